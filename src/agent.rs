@@ -5,12 +5,12 @@ use std::path::Path;
 use std::sync::Arc;
 
 use anyhow::{Context as _, Result};
-use kontiki_agents::ApiConfig;
-use kontiki_agents::node::runtime::PodRuntime;
-use kontiki_agents::node::runtime::cri::CriRuntime;
-use kontiki_agents::node::runtime::hollow::{HollowOptions, HollowRuntime, LEDGER};
-use kontiki_agents::node::{NodeAgent, NodeConfig, NodePolicy};
 use kontiki_base::env::Env;
+use kontiki_client::ApiConfig;
+use kontiki_node::runtime::PodRuntime;
+use kontiki_node::runtime::cri::CriRuntime;
+use kontiki_node::runtime::hollow::{HollowOptions, HollowRuntime, LEDGER};
+use kontiki_node::{NodeAgent, NodeConfig, NodePolicy};
 use kontiki_proto::env::{SystemEnv, terminated};
 
 use crate::cli::AgentArgs;

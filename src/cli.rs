@@ -5,7 +5,7 @@ use std::path::PathBuf;
 use std::time::Duration;
 
 use clap::{Args, Parser, Subcommand, ValueEnum};
-use kontiki_agents::node::cgroup::CgroupDriver;
+use kontiki_node::cgroup::CgroupDriver;
 
 pub(crate) use crate::store::args::StoreArgs;
 

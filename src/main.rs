@@ -101,7 +101,7 @@ fn log_filter(cli: &Cli) -> anyhow::Result<String> {
     match &cli.command {
         // Simulated members log into this very process, of what is done to them; what matters stands in the report.
         Command::Chaos(_) if cli.log == cli::LOG => {
-            Ok("error,fuser::reply=off,openraft=off,kontiki_store=off,kontiki_apiserver=off,kontiki_agents=off".into())
+            Ok("error,fuser::reply=off,openraft=off,kontiki_store=off,kontiki_apiserver=off,kontiki_agents=off,kontiki_client=off,kontiki_node=off".into())
         }
         Command::Store(args) if cli.log == cli::LOG => {
             Ok(cli.log.replacen("info", kontiki_store::flags::apply::level(&args.serve.given()?)?, 1))

@@ -5,15 +5,15 @@ use futures::future::join_all;
 use k8s_openapi::api::core::v1::Pod;
 use kontiki_base::object::ObjectKey;
 use kontiki_base::{Code, Revision, Uid};
+use kontiki_client::api::{Client, DeleteOptions, Object, Scope, key_of};
+use kontiki_client::error::ApiError;
+use kontiki_client::events::Recorder;
 use kontiki_control::controllers::storage::claims;
 use kontiki_control::plan::{Action, Guard, Plan};
 use kontiki_control::world::ObjectId;
 use kontiki_control::{Kind, meta};
 use serde_json::Value;
 
-use crate::api::{Client, DeleteOptions, Object, Scope, key_of};
-use crate::error::ApiError;
-use crate::events::Recorder;
 use crate::informer::Written;
 use crate::metrics::{Metrics, WriteLabels};
 

@@ -1,36 +1,13 @@
 //! What the controllers are started with, checked once.
 
 use std::sync::Arc;
-use std::time::Duration;
 
 use kontiki_base::Term;
+use kontiki_client::error::ConfigError;
 use tokio::sync::watch;
 
-use crate::error::ConfigError;
 use crate::informer::Caches;
 use crate::session::Liveness;
-use crate::transport::SharedTransport;
-
-/// How to reach the API, and as whom.
-#[derive(Clone, Default)]
-pub struct ApiConfig {
-    /// `https://host:port` of every server. Plain `http://` is for tests.
-    pub endpoints: Vec<String>,
-    /// Certificate authority that signed the servers' certificates.
-    pub ca_pem: Vec<u8>,
-    /// The client's certificate.
-    pub cert_pem: Vec<u8>,
-    /// Its private key.
-    pub key_pem: Vec<u8>,
-    /// Reaches the servers in another way than by TLS; the certificates are of no use then.
-    pub transport: Option<SharedTransport>,
-}
-
-impl std::fmt::Debug for ApiConfig {
-    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.debug_struct("ApiConfig").field("endpoints", &self.endpoints).finish_non_exhaustive()
-    }
-}
 
 /// What the controllers need to run.
 pub struct ControllersConfig {
@@ -59,9 +36,3 @@ impl ControllersConfig {
         Ok(())
     }
 }
-
-/// One call to one server gives up after this long.
-pub const ATTEMPT_TIMEOUT: Duration = Duration::from_secs(5);
-
-/// A request, with all its attempts, gives up after this long.
-pub const REQUEST_TIMEOUT: Duration = Duration::from_secs(20);

@@ -8,9 +8,13 @@ use std::time::Duration;
 
 use k8s_openapi::api::core::v1::Pod;
 use kontiki_base::code::Retry;
-use kontiki_base::env::{Env, Task};
+use kontiki_base::env::Env;
 use kontiki_base::object::ObjectKey;
 use kontiki_base::{Code, Revision, Uid};
+use kontiki_client::ApiConfig;
+use kontiki_client::Owned;
+use kontiki_client::api::{Client, Object, Scope, WatchEvent, jittered};
+use kontiki_client::error::{ApiError, ConfigError};
 use kontiki_control::Kind;
 use kontiki_control::controllers::{self, Dirty};
 use kontiki_control::kind::Keep;
@@ -19,32 +23,12 @@ use kontiki_control::schedule::Snapshot;
 use kontiki_control::world::{Applied, Change, ObjectId, Settings, World};
 use tokio::sync::{Notify, watch};
 
-use crate::api::{Client, Object, Scope, WatchEvent, jittered};
-use crate::config::ApiConfig;
-use crate::error::{ApiError, ConfigError};
 use crate::metrics::{KindLabel, Metrics};
 use crate::queue::Queue;
 use crate::survey::{self, Survey};
 
 /// How long a kind that the server does not serve is left alone.
 const ABSENT_PAUSE: Duration = Duration::from_secs(30);
-
-/// A task that ends with its owner.
-#[derive(Debug)]
-pub struct Owned(Task);
-
-impl Owned {
-    /// Starts it.
-    pub fn spawn(env: &Arc<dyn Env>, name: &'static str, task: impl Future<Output = ()> + Send + 'static) -> Self {
-        Self(env.spawn(name, Box::pin(task)))
-    }
-}
-
-impl Drop for Owned {
-    fn drop(&mut self) {
-        self.0.abort();
-    }
-}
 
 /// What a node session is told: which of its node's pods have changed. Latest state wins; the pods themselves are in the world.
 #[derive(Debug, Default)]

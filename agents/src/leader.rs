@@ -7,15 +7,16 @@ use std::time::Duration;
 
 use kontiki_base::Term;
 use kontiki_base::env::Mono;
+use kontiki_client::Owned;
+use kontiki_client::error::ConfigError;
+use kontiki_client::events::Recorder;
 use kontiki_control::Kind;
 use kontiki_control::controllers;
 use kontiki_control::world::NodeLiveness;
 use tokio::sync::{mpsc, watch};
 
 use crate::config::ControllersConfig;
-use crate::error::ConfigError;
-use crate::events::Recorder;
-use crate::informer::{Caches, Owned};
+use crate::informer::Caches;
 use crate::runner::Runner;
 use crate::session::Liveness;
 
@@ -106,7 +107,7 @@ async fn reign(caches: Arc<Caches>, liveness: Arc<Liveness>, term: Term, workers
         }
     };
     let client = caches.client.under(term).as_manager("kontiki-events");
-    let (recorder, writer) = Recorder::new(client, caches.env.clone(), caches.metrics.clone());
+    let (recorder, writer) = Recorder::new(client, caches.env.clone(), caches.metrics.events_dropped.clone());
     let _writer = Owned::spawn(&caches.env, "events", writer);
     caches.tick(ages(&caches, &liveness, since));
     caches.feed(true);

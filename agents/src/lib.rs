@@ -1,18 +1,15 @@
-//! Everything that acts: controllers, scheduler, node agents. All of it are clients of the API, like anyone else.
+//! What acts in a server: controllers, scheduler, the sessions of nodes. All of it are clients of the API, like anyone else.
 //!
 //! | module | what it holds |
 //! |---|---|
-//! | [`transport`] | the seam to the servers: TLS, or a simulated network |
-//! | [`api`] | the client: any of several servers, retries by outcome code, fenced writes |
 //! | [`informer`] | [`Caches`]: list and watch of every kind that controllers read, into one world per process |
 //! | `survey` | the metadata of everything else, from one stream |
 //! | [`queue`] | keys to be looked at: never twice at once, never lost |
 //! | [`runner`], [`act`] | from a key to a plan to its effects |
 //! | [`schedule`] | the scheduler's loop: decisions, bound in batches |
 //! | [`leader`] | [`Controllers`]: acts only while the local member leads, under its term |
-//! | [`events`], [`metrics`] | what people and machines are told |
+//! | [`metrics`] | what machines are told |
 //! | [`session`] | the server's side of the node session |
-//! | [`node`] | the node agent |
 //!
 //! A server starts three things that share two:
 //! ```text
@@ -23,23 +20,16 @@
 //! ```
 
 pub mod act;
-pub mod api;
 pub mod config;
-pub mod error;
-pub mod events;
 pub mod informer;
 pub mod leader;
 pub mod metrics;
-pub mod node;
 pub mod queue;
 pub mod runner;
 pub mod schedule;
 pub mod session;
 mod survey;
-pub mod transport;
 
-pub use api::Client;
-pub use config::{ApiConfig, ControllersConfig};
-pub use error::{ApiError, ConfigError};
+pub use config::ControllersConfig;
 pub use informer::Caches;
 pub use leader::Controllers;

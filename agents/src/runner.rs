@@ -6,13 +6,14 @@ use std::time::Duration;
 
 use kontiki_base::env::Mono;
 use kontiki_base::{Code, Term};
+use kontiki_client::Owned;
+use kontiki_client::events::Recorder;
 use kontiki_control::controllers::{Dirty, Failure, Input};
 use kontiki_proto::trace::names;
 use tracing::Instrument as _;
 
 use crate::act::{Done, Hands, Stopped};
-use crate::events::Recorder;
-use crate::informer::{Caches, Owned, Written};
+use crate::informer::{Caches, Written};
 use crate::leader::Alive;
 use crate::metrics::{ControllerLabel, ReconcileLabels};
 

@@ -10,6 +10,9 @@ use k8s_openapi::api::core::v1::Pod;
 use kontiki_base::env::Mono;
 use kontiki_base::object::ObjectKey;
 use kontiki_base::{Code, Term, Uid, limits, mutant};
+use kontiki_client::api::Client;
+use kontiki_client::error::ApiError;
+use kontiki_client::events::Recorder;
 use kontiki_control::plan::{EventType, Plan, Regarding};
 use kontiki_control::schedule::{self, Decision, NamespaceLabels, preempt};
 use kontiki_control::{Kind, meta};
@@ -18,9 +21,6 @@ use tokio::sync::Notify;
 use tracing::Instrument as _;
 
 use crate::act::Hands;
-use crate::api::Client;
-use crate::error::ApiError;
-use crate::events::Recorder;
 use crate::informer::Caches;
 use crate::leader::Alive;
 
@@ -412,8 +412,8 @@ enum Fate {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::config::ApiConfig;
     use crate::metrics::Metrics;
+    use kontiki_client::ApiConfig;
     use kontiki_control::world::Settings;
     use kontiki_proto::env::SystemEnv;
 

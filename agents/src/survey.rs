@@ -8,14 +8,14 @@ use std::time::Duration;
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::OwnerReference;
 use kontiki_base::object::ObjectKey;
 use kontiki_base::{Code, Revision, Uid};
+use kontiki_client::api::jittered;
+use kontiki_client::error::ApiError;
 use kontiki_control::Kind;
 use kontiki_control::controllers;
 use kontiki_control::kind::Words;
 use kontiki_control::world::{GraphRow, ObjectId};
 use kontiki_proto::api as pb;
 
-use crate::api::jittered;
-use crate::error::ApiError;
 use crate::informer::Caches;
 
 /// How far the survey is.

@@ -9,13 +9,14 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use common::{Fake, config, eventually};
-use kontiki_agents::api::Scope;
 use kontiki_agents::metrics::Metrics;
 use kontiki_agents::session::{self, Liveness, SessionConfig};
-use kontiki_agents::{Caches, Client, Controllers, ControllersConfig};
+use kontiki_agents::{Caches, Controllers, ControllersConfig};
 use kontiki_base::env::Env;
 use kontiki_base::object::ObjectKey;
 use kontiki_base::{Code, Revision, Term};
+use kontiki_client::Client;
+use kontiki_client::api::Scope;
 use kontiki_control::Kind;
 use kontiki_control::world::Settings;
 use kontiki_proto::env::SystemEnv;

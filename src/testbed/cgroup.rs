@@ -6,7 +6,7 @@
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-use kontiki_agents::node::mountinfo;
+use kontiki_node::mountinfo;
 
 use super::exec::{TestbedError, at};
 use super::plan::NodePlan;

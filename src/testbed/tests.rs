@@ -4,10 +4,10 @@ use std::path::Path;
 use std::process::Command;
 use std::sync::Arc;
 
-use kontiki_agents::node::runtime::cri::CriRuntime;
-use kontiki_agents::node::runtime::suite::{Bench, LAWS};
-use kontiki_agents::node::runtime::{PodRuntime, wire};
 use kontiki_base::env::Env;
+use kontiki_node::runtime::cri::CriRuntime;
+use kontiki_node::runtime::suite::{Bench, LAWS};
+use kontiki_node::runtime::{PodRuntime, wire};
 use kontiki_proto::env::SystemEnv;
 
 use super::*;

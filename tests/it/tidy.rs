@@ -13,12 +13,23 @@ const MAY_IMPORT: &[(&str, &str, &[&str])] = &[
     ("kontiki-proto", "proto", &["kontiki-base"]),
     ("kontiki-store", "store", &["kontiki-base", "kontiki-mvcc", "kontiki-proto"]),
     ("kontiki-apiserver", "apiserver", &["kontiki-base", "kontiki-registry", "kontiki-proto"]),
-    ("kontiki-agents", "agents", &["kontiki-base", "kontiki-control", "kontiki-proto"]),
+    ("kontiki-client", "agents/client", &["kontiki-base", "kontiki-control", "kontiki-proto"]),
+    ("kontiki-agents", "agents", &["kontiki-base", "kontiki-client", "kontiki-control", "kontiki-proto"]),
+    ("kontiki-node", "agents/node", &["kontiki-base", "kontiki-client", "kontiki-control", "kontiki-proto"]),
     // The simulated world holds all of it; the checkers know none of it, and nobody may know the state machine.
     (
         "kontiki-chaos",
         "chaos",
-        &["kontiki-base", "kontiki-proto", "kontiki-store", "kontiki-control", "kontiki-agents", "kontiki-apiserver"],
+        &[
+            "kontiki-base",
+            "kontiki-proto",
+            "kontiki-store",
+            "kontiki-control",
+            "kontiki-client",
+            "kontiki-agents",
+            "kontiki-node",
+            "kontiki-apiserver",
+        ],
     ),
     ("kontiki-tests", "tests", &["kontiki-base", "kontiki-proto"]),
 ];
@@ -179,7 +190,7 @@ fn nothing_is_left_for_later_without_saying_so() {
 /// What the API warns about as having no effect must have none: a node that reads a field acts on it.
 #[test]
 fn a_field_of_pods_that_nodes_read_is_no_gap() {
-    let node: Vec<(String, String)> = all_rust_files().into_iter().filter(|(name, _)| name.starts_with("agents/src/node/")).collect();
+    let node: Vec<(String, String)> = all_rust_files().into_iter().filter(|(name, _)| name.starts_with("agents/node/src/")).collect();
     assert!(node.len() > 20, "the node agent has moved");
     for gap in kontiki_base::gaps::ALL.iter().filter(|gap| gap.kind == kontiki_base::gaps::POD_SPEC) {
         let field = gap.at.last().expect("a field has a name");

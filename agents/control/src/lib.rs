@@ -6,12 +6,13 @@
 //! | [`kind`] | the kinds that are watched, one row each |
 //! | [`store`], [`world`] | what controllers may look at |
 //! | [`plan`] | what they may ask for |
-//! | [`meta`], [`selector`], [`taint`], [`quantity`], [`intstr`], [`name`] | the small words: owners, conditions, selectors, amounts, names |
+//! | [`meta`], [`conditions`], [`selector`], [`taint`], [`quantity`], [`intstr`], [`name`] | the small words: owners, conditions, selectors, amounts, names |
 //! | [`controllers`] | one file per controller, in rooms by subject, and the table of them |
 //! | [`proxy`] | a node's packet rules: Services and network policies |
 //! | [`schedule`] | the scheduler: snapshot, filters, scores, explanation |
 //! | [`names`] | the cluster's names (DNS): from a question to its answer |
 
+pub mod conditions;
 pub mod controllers;
 pub mod intstr;
 pub mod kind;

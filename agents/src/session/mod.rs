@@ -23,6 +23,9 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
 
 use kontiki_base::{BoxFuture, Revision, Term, limits};
+use kontiki_client::ApiConfig;
+use kontiki_client::Owned;
+use kontiki_client::error::ConfigError;
 use kontiki_control::Kind;
 use kontiki_proto::node::agent_message::Message as Up;
 use kontiki_proto::node::node_session_server::{NodeSession, NodeSessionServer};
@@ -35,9 +38,7 @@ use tokio::sync::{mpsc, watch};
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::{Request, Response, Status, Streaming};
 
-use crate::config::ApiConfig;
-use crate::error::ConfigError;
-use crate::informer::{Caches, Owned};
+use crate::informer::Caches;
 
 pub use liveness::{Heard, Liveness};
 use relay::Relay;
@@ -331,7 +332,7 @@ impl Session {
     }
 }
 
-fn unavailable(error: &crate::error::ApiError) -> Status {
+fn unavailable(error: &kontiki_client::error::ApiError) -> Status {
     Status::unavailable(error.to_string())
 }
 

@@ -6,11 +6,11 @@ use std::sync::Arc;
 use k8s_openapi::api::core::v1::Pod;
 use kontiki_base::object::ObjectKey;
 use kontiki_base::{Revision, Uid};
+use kontiki_client::api::Scope;
+use kontiki_client::error::ApiError;
 use kontiki_control::{Kind, meta};
 use kontiki_proto::node::PodSet;
 
-use crate::api::Scope;
-use crate::error::ApiError;
 use crate::informer::Caches;
 
 /// All pods of a node, from the API itself and not from the caches: an agent that was served by another server a moment ago must not

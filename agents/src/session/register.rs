@@ -3,12 +3,12 @@
 
 use kontiki_base::Code;
 use kontiki_base::object::ObjectKey;
+use kontiki_client::error::ApiError;
 use kontiki_control::Kind;
 use kontiki_control::plan::PatchType;
 use kontiki_proto::node::Hello;
 use serde_json::{Map, Value, json};
 
-use crate::error::ApiError;
 use crate::informer::Caches;
 
 /// Parts of the status that are the agent's. Conditions and addresses are handled apart.

@@ -7,13 +7,13 @@ use std::time::Duration;
 
 use kontiki_base::Term;
 use kontiki_base::env::{Env, Mono};
+use kontiki_client::error::ConfigError;
+use kontiki_client::transport::{Channel, channels};
 use kontiki_proto::node::node_session_client::NodeSessionClient;
 use kontiki_proto::node::{Beat, RelayRequest};
 use tokio::sync::watch;
 
 use super::{HEARTBEAT, Liveness, SessionConfig};
-use crate::error::ConfigError;
-use crate::transport::{Channel, channels};
 
 /// Beats travel together for this long.
 const GATHER: Duration = Duration::from_millis(300);

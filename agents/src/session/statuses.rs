@@ -4,15 +4,15 @@
 use futures::future::join_all;
 use kontiki_base::object::ObjectKey;
 use kontiki_base::{Code, Uid, limits};
+use kontiki_client::api::{Client, DeleteOptions};
+use kontiki_client::error::ApiError;
+use kontiki_control::conditions::{RESIZE_IN_PROGRESS, RESIZE_PENDING};
 use kontiki_control::plan::PatchType;
 use kontiki_control::{Kind, meta};
 use kontiki_proto::node::PodStatus;
 use serde_json::{Value, json};
 
-use crate::api::{Client, DeleteOptions};
-use crate::error::ApiError;
 use crate::informer::Caches;
-use crate::node::lifecycle::conditions::{RESIZE_IN_PROGRESS, RESIZE_PENDING};
 
 /// Finished pods are removed from the API so many at a time.
 const REMOVALS_AT_ONCE: usize = 32;

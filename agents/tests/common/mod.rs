@@ -9,9 +9,9 @@ use std::pin::Pin;
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
-use kontiki_agents::ApiConfig;
 use kontiki_base::Code;
 use kontiki_base::object::ObjectKey;
+use kontiki_client::ApiConfig;
 use kontiki_control::Kind;
 use kontiki_proto::api as pb;
 use pb::resources_server::{Resources, ResourcesServer};

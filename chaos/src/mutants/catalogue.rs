@@ -79,7 +79,7 @@ catalogue! {
     "M66" "store/mvcc/src/txn.rs" "a transaction answers with the revision before it", "off by one" => "lost-write" | "phantom" | "stale-read" | "real-time";
     "M67" "store/src/lease.rs" "a lease gets the shortest time although more was asked for", "etcd's rule" => "lease";
     "M68" "apiserver/src/verbs/commit.rs" "an update does not ask whether somebody else wrote meanwhile", "lost update" => "K9" | "K10" | "K1" | "K4";
-    "M69" "agents/src/node/sync/report.rs" "a node says that a deleted pod is done with while its containers run", "Kubernetes, pods removed too early" => "K17";
+    "M69" "agents/node/src/sync/report.rs" "a node says that a deleted pod is done with while its containers run", "Kubernetes, pods removed too early" => "K17";
     "M70" "apiserver/src/cache/row.rs" "what changes while a cache is loaded is missing from it", "informer caches" => "K11" | "K4";
     "M71" "store/src/engine/memo.rs" "what is known of the state by heart misses deletions", "caches" => "replicas-equal" | "serializable" | "durable" | "prev";
 }

@@ -6,8 +6,8 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use anyhow::{Context as _, Result, bail};
-use kontiki_agents::node::runtime::hollow::LEDGER;
 use kontiki_base::env::Env;
+use kontiki_node::runtime::hollow::LEDGER;
 use nix::sys::signal::Signal;
 use tonic::transport::{Certificate, Channel, ClientTlsConfig, Endpoint, Identity};
 

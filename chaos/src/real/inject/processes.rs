@@ -3,7 +3,7 @@
 use std::os::unix::process::ExitStatusExt as _;
 use std::time::Duration;
 
-use kontiki_agents::node::runtime::hollow::{LEDGER, OUTAGE};
+use kontiki_node::runtime::hollow::{LEDGER, OUTAGE};
 use nix::sys::signal::Signal;
 
 use super::{Miss, Proof, Stage, Victims, views};

@@ -5,9 +5,9 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use ::http as http_types;
-use kontiki_agents::transport::{ApiTransport, Channel};
-use kontiki_agents::{ApiConfig, transport};
 use kontiki_apiserver::StaticToken;
+use kontiki_client::transport::{ApiTransport, Channel};
+use kontiki_client::{ApiConfig, transport};
 use tower::ServiceExt as _;
 
 use super::super::http::{self, Door};

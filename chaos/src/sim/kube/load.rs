@@ -5,11 +5,11 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::Duration;
 
-use kontiki_agents::api::{DeleteOptions, Object, Scope, WatchEvent};
-use kontiki_agents::{ApiError, Client};
 use kontiki_base::code::Code;
 use kontiki_base::ids::Uid;
 use kontiki_base::object::ObjectKey;
+use kontiki_client::api::{DeleteOptions, Object, Scope, WatchEvent};
+use kontiki_client::{ApiError, Client};
 use kontiki_control::Kind;
 use kontiki_control::plan::PatchType;
 use serde::Deserialize;
@@ -316,7 +316,7 @@ impl Informer {
     }
 
     /// Hears a watch until it ends or `until`; whether its history is gone.
-    async fn hear(&self, client: &Client, watch: &mut kontiki_agents::api::Watch, until: Instant) -> bool {
+    async fn hear(&self, client: &Client, watch: &mut kontiki_client::api::Watch, until: Instant) -> bool {
         while !self.over() {
             let Ok(next) = tokio::time::timeout_at(until, watch.next()).await else { return false };
             match next {

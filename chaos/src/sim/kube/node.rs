@@ -6,9 +6,9 @@ use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 
-use kontiki_agents::node::runtime::hollow::{HollowOptions, HollowRuntime};
-use kontiki_agents::node::runtime::label;
-use kontiki_agents::node::{Capacity, NodeAgent, NodeConfig};
+use kontiki_node::runtime::hollow::{HollowOptions, HollowRuntime};
+use kontiki_node::runtime::label;
+use kontiki_node::{Capacity, NodeAgent, NodeConfig};
 use kontiki_proto::cri::ContainerState;
 
 use super::super::net::Net;
@@ -191,7 +191,7 @@ pub const LOOK_EVERY: Duration = Duration::from_millis(20);
 
 #[cfg(test)]
 mod tests {
-    use kontiki_agents::node::runtime::PodRuntime as _;
+    use kontiki_node::runtime::PodRuntime as _;
     use kontiki_proto::cri::{ContainerConfig, ImageSpec, PodSandboxConfig};
 
     use super::*;

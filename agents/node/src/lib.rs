@@ -1,0 +1,171 @@
+//! The node agent: takes the node's pods from a session with the servers, makes the runtime run them, and reports what became of them.
+//!
+//! | module | what it does |
+//! |---|---|
+//! | [`lifecycle`] | decides, as pure functions |
+//! | [`sync`] | the one loop that owns all state: events in, steps out |
+//! | [`work`] | carries out one step; `pull.rs` fetches images, `launch.rs` starts containers |
+//! | [`session`] | the stream to a server: pods down, statuses and heartbeats up |
+//! | [`runtime`] | the seam to what runs pods: CRI, or simulated |
+//! | [`container_config`], [`security`], [`dns`], [`cgroup`], [`env`], [`volumes`], [`objects`] | from a pod's specification to what the runtime wants |
+//! | `placement.rs`, `userns.rs` | what else that depends on: the node, and what was settled for the pod |
+//! | `fields.rs` | for every field of a pod, where it is honoured |
+//! | [`network`] | the runtime's network configuration and routes to the other nodes |
+//! | `services` | the packet rules that make Services answer |
+//! | `names/` | the cluster's names (DNS), for the node's pods |
+//! | `follow.rs` | keeps the node's copy of a kind up to date |
+//! | `tool.rs` | runs `ip`, `nft` and `iptables`; what they refuse is logged and tried again |
+//! | `socket.rs` | gRPC to what serves on this machine |
+//! | `registry_auth.rs` | credentials for an image |
+//! | [`mountinfo`], `upkeep.rs` | what is mounted where; logs and leftovers |
+//! | [`probes`], [`logs`], [`events`], [`info`], [`server`] | probes, log files, Kubernetes events, the Node object, the agent's own port |
+//!
+//! Pods outlive the agent: it may be killed and started again at any moment, looks at what runs, and goes on from there. They also
+//! outlive every server: without a session the agent keeps its pods as they are.
+
+pub mod cgroup;
+pub mod container_config;
+pub mod dns;
+pub mod env;
+pub mod events;
+#[cfg(test)]
+mod fields;
+mod follow;
+pub mod info;
+mod launch;
+pub mod lifecycle;
+pub mod logs;
+pub mod mountinfo;
+mod names;
+pub mod network;
+pub mod objects;
+pub mod placement;
+pub mod probes;
+mod pull;
+mod registry_auth;
+pub mod runtime;
+pub mod security;
+pub mod server;
+mod services;
+pub mod session;
+mod socket;
+pub mod sync;
+#[cfg(test)]
+mod testing;
+pub mod time;
+mod tool;
+mod upkeep;
+mod userns;
+pub mod volumes;
+pub mod work;
+
+use std::collections::BTreeMap;
+use std::future::Future;
+use std::net::{IpAddr, SocketAddr};
+use std::path::PathBuf;
+use std::sync::Arc;
+
+use kontiki_base::env::Env;
+use kontiki_client::ApiConfig;
+use kontiki_client::error::ConfigError;
+
+use cgroup::CgroupDriver;
+use runtime::PodRuntime;
+
+/// What a node has, when that is not to be taken from the machine.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct Capacity {
+    /// Thousandths of a CPU.
+    pub cpu_milli: i64,
+    /// Memory.
+    pub memory_bytes: i64,
+    /// How many pods may run.
+    pub pods: u32,
+}
+
+/// What the node's owner says of it beside that.
+#[derive(Clone, Debug, Default)]
+pub struct NodePolicy {
+    /// Who makes control groups. `None`: whoever the runtime says.
+    pub cgroup_driver: Option<CgroupDriver>,
+    /// Kernel parameters that pods may set beside the safe ones; a `*` at the end stands for all that begin so.
+    pub unsafe_sysctls: Vec<String>,
+    /// Somebody else answers at the address of the cluster's name server.
+    pub other_dns: bool,
+    /// Another program makes Services answer here, and holds pods to network policies.
+    pub other_proxy: bool,
+}
+
+/// What a node agent is started with.
+#[derive(Clone)]
+pub struct NodeConfig {
+    /// The node's name.
+    pub name: String,
+    /// The servers, and who the agent is: a certificate for `system:node:NAME` in the group `system:nodes`.
+    pub api: ApiConfig,
+    /// What runs the pods.
+    pub runtime: Arc<dyn PodRuntime>,
+    /// The agent's own TLS port, for logs. Whoever has a certificate of the cluster's authority can connect; what each may ask for is in
+    /// [`server`]. `None`: no port.
+    pub listen: Option<SocketAddr>,
+    /// The node's address.
+    pub node_ip: IpAddr,
+    /// Volumes and the agent's other files.
+    pub data_dir: PathBuf,
+    /// Where the runtime writes logs; log collectors find links to them in `containers` beside it.
+    pub log_dir: PathBuf,
+    /// The cgroup under which pods are put: `/kubepods`.
+    pub cgroup_parent: String,
+    /// The range of all pods: traffic that leaves it is sent with the node's address.
+    pub cluster_cidr: String,
+    /// The range of the Services' own addresses, as the API server has it (`10.96.0.0/16`): what is addressed there and is no Service is refused.
+    pub service_cidr: String,
+    /// The address of the cluster's name server, which pods are told; the agent itself answers there. `None`: pods ask the node's own.
+    pub cluster_dns: Option<IpAddr>,
+    /// Labels of the Node beside the usual ones.
+    pub labels: BTreeMap<String, String>,
+    /// Overrides what the machine has.
+    pub capacity: Option<Capacity>,
+    /// What else its owner says.
+    pub policy: NodePolicy,
+    /// Clock, tasks, randomness.
+    pub env: Arc<dyn Env>,
+}
+
+impl std::fmt::Debug for NodeConfig {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.debug_struct("NodeConfig").field("name", &self.name).field("node_ip", &self.node_ip).finish_non_exhaustive()
+    }
+}
+
+/// Why an agent did not start.
+#[derive(Debug, thiserror::Error)]
+pub enum NodeError {
+    /// The configuration cannot work.
+    #[error(transparent)]
+    Config(#[from] ConfigError),
+    /// A directory or the port.
+    #[error("{what}")]
+    Io {
+        /// What was attempted.
+        what: String,
+        /// Why not.
+        #[source]
+        source: std::io::Error,
+    },
+}
+
+/// The node agent.
+#[derive(Debug)]
+pub struct NodeAgent;
+
+impl NodeAgent {
+    /// Runs until `shutdown` completes. Pods are left running: another agent of the same node finds them.
+    ///
+    /// # Errors
+    /// If it cannot start: unusable credentials, a data directory that cannot be made, a port that is taken. Once it runs it never ends
+    /// by itself: servers and runtime may come and go.
+    pub async fn run(config: NodeConfig, shutdown: impl Future<Output = ()> + Send) -> Result<(), NodeError> {
+        sync::run(config, shutdown).await
+    }
+}

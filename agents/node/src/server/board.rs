@@ -1,0 +1,56 @@
+//! The node's pods as the port shows them.
+
+use std::collections::BTreeMap;
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+
+use k8s_openapi::api::core::v1::Pod;
+use serde_json::Value;
+
+use crate::lifecycle::seen::PodSeen;
+
+/// Pods by uid, each with what the runtime shows of it.
+type Shown = BTreeMap<String, (Arc<Pod>, Arc<PodSeen>)>;
+
+/// The node's pods; the loop writes, the port reads.
+#[derive(Default)]
+pub struct Board {
+    pods: Mutex<Shown>,
+}
+
+impl Board {
+    fn lock(&self) -> MutexGuard<'_, Shown> {
+        // A map of plain values: a panic elsewhere cannot have left it half-changed.
+        self.pods.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    /// Shows a pod, its status as it was last reported.
+    pub(crate) fn put(&self, uid: &str, pod: &Arc<Pod>, seen: &Arc<PodSeen>) {
+        self.lock().insert(uid.to_owned(), (Arc::clone(pod), Arc::clone(seen)));
+    }
+
+    pub(crate) fn remove(&self, uid: &str) {
+        self.lock().remove(uid);
+    }
+
+    /// A pod by name; of two with the same name the one that is not being deleted.
+    pub(super) fn find(&self, namespace: &str, name: &str) -> Option<(Arc<Pod>, Arc<PodSeen>)> {
+        let pods = self.lock();
+        let named = |pod: &Pod| pod.metadata.namespace.as_deref() == Some(namespace) && pod.metadata.name.as_deref() == Some(name);
+        pods.values().filter(|(pod, _)| named(pod)).min_by_key(|(pod, _)| pod.metadata.deletion_timestamp.is_some()).cloned()
+    }
+
+    /// A pod by uid.
+    pub(super) fn of(&self, uid: &str) -> Option<(Arc<Pod>, Arc<PodSeen>)> {
+        self.lock().get(uid).cloned()
+    }
+
+    pub(super) fn len(&self) -> usize {
+        self.lock().len()
+    }
+
+    /// All pods, as JSON.
+    pub(super) fn all(&self) -> Vec<Value> {
+        let pods: Vec<Arc<Pod>> = self.lock().values().map(|(pod, _)| Arc::clone(pod)).collect();
+        pods.iter().filter_map(|pod| serde_json::to_value(pod.as_ref()).ok()).collect()
+    }
+}

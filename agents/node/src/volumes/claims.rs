@@ -1,0 +1,102 @@
+//! Volumes that a pod has through a claim: directories on this node. Where one lies is noted as a link in the pod's own directory, which no container
+//! can write: the containers get what it names, and whoever wants to remove a directory sees who has it.
+
+use std::io;
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+
+use k8s_openapi::api::core::v1::{Node, PersistentVolume, PersistentVolumeClaim, Pod, Volume};
+use kontiki_base::disk;
+use kontiki_base::object::ObjectKey;
+use kontiki_control::controllers::storage::{matching, words};
+use kontiki_control::{Kind, meta};
+use serde::de::DeserializeOwned;
+
+use super::disk::blocking;
+use super::{csi, host, local, ownership};
+use crate::objects::Objects;
+
+/// The claim of a volume, and whether it was made for the pod alone.
+pub(super) fn claim_of(pod: &Pod, volume: &Volume) -> Option<(String, bool)> {
+    match (&volume.persistent_volume_claim, &volume.ephemeral) {
+        (Some(source), _) => Some((source.claim_name.clone(), false)),
+        (None, Some(_)) => Some((format!("{}-{}", meta::name(&pod.metadata), volume.name), true)),
+        (None, None) => None,
+    }
+}
+
+/// Whether no container may write to the volume, whatever its mounts say.
+pub(super) fn is_read_only(volume: &Volume) -> bool {
+    volume.persistent_volume_claim.as_ref().is_some_and(|source| source.read_only == Some(true))
+}
+
+/// Finds the volume of a claim, makes it ready, and notes at `link` where it lies.
+///
+/// # Errors
+/// Why the pod cannot have it; some of it may be different in a moment.
+pub(super) async fn prepare(pod: &Pod, volume: &Volume, link: &Path, data_dir: &Path, objects: &Objects) -> Result<(), String> {
+    if let Ok(there) = std::fs::read_link(link) {
+        // A pod that runs keeps what it has, also while no server answers.
+        return if there.exists() { Ok(()) } else { Err(format!("{} is gone from this node", there.display())) };
+    }
+    let (name, own) = claim_of(pod, volume).unwrap_or_default();
+    let key = ObjectKey::new(meta::namespace(&pod.metadata), name);
+    let claim: PersistentVolumeClaim = read(objects, Kind::PersistentVolumeClaim, &key).await?;
+    if own && meta::controller_uid(&claim.metadata) != Some(meta::uid(&pod.metadata)) {
+        return Err(format!("PVC {key} was not created for pod {} (pod is not owner)", meta::key(&pod.metadata)));
+    }
+    if !words::is_bound(&claim) {
+        return Err(format!("claim {key} has no volume yet"));
+    }
+    let behind: PersistentVolume = read(objects, Kind::PersistentVolume, &ObjectKey::new("", words::volume_name(&claim))).await?;
+    if !words::is_for(&behind, &claim) {
+        return Err(format!("volume {} belongs to another claim than {key}", meta::name(&behind.metadata)));
+    }
+    if behind.spec.as_ref().is_some_and(|s| s.volume_mode.as_deref() == Some("Block")) {
+        return Err("block devices are not supported by this node agent".into());
+    }
+    let node: Node = read(objects, Kind::Node, &ObjectKey::new("", meta::node_of(pod))).await?;
+    if !matching::reaches(&node, &behind) {
+        return Err(format!("volume {} is on another node", meta::name(&behind.metadata)));
+    }
+    let source = behind.spec.as_ref().and_then(|s| s.csi.as_ref());
+    let (path, has_group) = match source {
+        Some(source) => csi::publish(&behind, source, pod, is_read_only(volume), data_dir, objects).await?,
+        None => (place(&behind, data_dir, objects).await?, behind.spec.as_ref().is_some_and(|s| s.local.is_some())),
+    };
+    let group = ownership::wanted(pod).filter(|_| has_group && !is_read_only(volume));
+    let (target, link) = (path.clone(), link.to_owned());
+    let work = move || {
+        if let Some(group) = group {
+            group.give(&target)?;
+        }
+        std::fs::create_dir_all(link.parent().unwrap_or(&link))?;
+        std::os::unix::fs::symlink(&target, &link)
+    };
+    blocking(work).await.map_err(|e: io::Error| format!("{}: {e}", path.display()))
+}
+
+async fn read<T: DeserializeOwned>(objects: &Objects, kind: Kind, key: &ObjectKey) -> Result<T, String> {
+    let found: Option<Arc<serde_json::Value>> = objects.get(kind, key).await.map_err(|e| e.to_string())?;
+    let found = found.ok_or_else(|| format!("{} {key} not found", kind.word()))?;
+    serde_json::from_value((*found).clone()).map_err(|e| format!("{} {key}: {e}", kind.word()))
+}
+
+/// Where the volume lies on this node.
+async fn place(volume: &PersistentVolume, data_dir: &Path, objects: &Objects) -> Result<PathBuf, String> {
+    let Some(source) = &volume.spec else { return Err("the volume has no spec".into()) };
+    if source.mount_options.as_ref().is_some_and(|options| !options.is_empty()) {
+        return Err("a directory has no mount options".into());
+    }
+    if meta::annotation(&volume.metadata, words::PROVISIONED_BY) == Some(disk::PROVISIONER) {
+        return local::provide(volume, data_dir, objects).await;
+    }
+    if let Some(local) = &source.local {
+        let is_there = tokio::fs::metadata(&local.path).await.is_ok_and(|found| found.is_dir());
+        return if is_there { Ok(PathBuf::from(&local.path)) } else { Err(format!("{} does not exist or is no directory", local.path)) };
+    }
+    let host = source.host_path.as_ref().ok_or("this sort of persistent volume is not supported by this node agent")?;
+    let (path, kind) = (host.path.clone(), host.type_.clone().unwrap_or_default());
+    blocking(move || Ok::<_, io::Error>(host::check(&path, &kind))).await.map_err(|e| e.to_string())??;
+    Ok(PathBuf::from(&host.path))
+}

@@ -1,0 +1,157 @@
+//! Drivers put a socket into the agent's folder of plugins. The node says in its `CSINode` object which ones it has, and in its labels what they say
+//! about where it is.
+
+use std::collections::BTreeMap;
+use std::os::unix::fs::{FileTypeExt as _, MetadataExt as _};
+use std::path::{Path, PathBuf};
+use std::time::Duration;
+
+use kontiki_base::Code;
+use kontiki_base::object::ObjectKey;
+use kontiki_client::api::Client;
+use kontiki_client::error::ApiError;
+use kontiki_control::Kind;
+use kontiki_control::plan::PatchType;
+use kontiki_proto::csi as wire;
+use kontiki_proto::plugin::registration_client::RegistrationClient;
+use kontiki_proto::plugin::{InfoRequest, RegistrationStatus};
+use serde_json::{Value, json};
+
+use super::driver::{Driver, timed};
+use crate::socket;
+use crate::work::Workshop;
+
+/// The folder is looked at this often.
+const LOOK_EVERY: Duration = Duration::from_secs(2);
+/// What the socket of a driver says that it is.
+const CSI: &str = "CSIPlugin";
+/// So often a change of an object is tried that others change, too.
+const ATTEMPTS: usize = 5;
+
+/// A socket in the folder: another one may take its name.
+type Print = (u64, i64);
+
+fn sockets(dir: &Path) -> BTreeMap<PathBuf, Print> {
+    let entries = std::fs::read_dir(dir).into_iter().flatten().flatten();
+    let print = |entry: std::fs::DirEntry| {
+        let found = entry.metadata().ok().filter(|m| m.file_type().is_socket())?;
+        Some((entry.path(), (found.ino(), found.ctime())))
+    };
+    entries.filter_map(print).collect()
+}
+
+/// The node that drivers come to.
+#[derive(Clone, Copy)]
+pub(super) struct Home<'a> {
+    pub(super) node: &'a str,
+    pub(super) data_dir: &'a Path,
+    pub(super) client: &'a Client,
+}
+
+/// Takes notice of drivers, for ever.
+pub(in crate::volumes) async fn look_after(shop: &Workshop) {
+    let home = Home { node: &shop.node.node_name, data_dir: &shop.data_dir, client: shop.objects.client() };
+    let dir = shop.data_dir.join("plugins_registry");
+    if let Err(error) = std::fs::create_dir_all(&dir) {
+        tracing::warn!(dir = %dir.display(), %error, "drivers of volumes have no place where they can make themselves known");
+    }
+    let mut known: BTreeMap<PathBuf, (Print, String)> = BTreeMap::new();
+    loop {
+        let present = sockets(&dir);
+        for (path, print) in &present {
+            if known.get(path).is_some_and(|(before, _)| before == print) {
+                continue;
+            }
+            match register(home, path).await {
+                Ok(name) => {
+                    tracing::info!(driver = name, socket = %path.display(), "a plugin has come");
+                    known.insert(path.clone(), (*print, name));
+                }
+                // It may not be ready yet.
+                Err(error) => tracing::info!(socket = %path.display(), error, "a plugin does not register"),
+            }
+        }
+        let gone: Vec<PathBuf> = known.keys().filter(|path| !present.contains_key(*path)).cloned().collect();
+        for path in gone {
+            let Some((_, name)) = known.get(&path) else { continue };
+            match change_drivers(home, name, None).await {
+                Ok(()) => drop(known.remove(&path)),
+                Err(error) => tracing::info!(driver = name, %error, "a driver that has gone is still in the CSINode object"),
+            }
+        }
+        shop.env.sleep(LOOK_EVERY).await;
+    }
+}
+
+/// Asks a plugin what it is; if it is a driver of volumes, the cluster gets to know that the node has it.
+pub(super) async fn register(home: Home<'_>, path: &Path) -> Result<String, String> {
+    let mut client = RegistrationClient::new(socket::channel(path));
+    let info = client.get_info(timed(InfoRequest {})).await.map_err(|e| e.message().to_owned())?.into_inner();
+    let outcome = if info.r#type == CSI {
+        let endpoint = if info.endpoint.is_empty() { path.to_owned() } else { PathBuf::from(&info.endpoint) };
+        take(home, &Driver { name: info.name.clone(), endpoint }).await
+    } else {
+        Err(format!("plugins of type {:?} are not used by this node agent", info.r#type))
+    };
+    let error = outcome.as_ref().err().cloned().unwrap_or_default();
+    let told = client.notify_registration_status(timed(RegistrationStatus { plugin_registered: outcome.is_ok(), error })).await;
+    told.map_err(|e| e.message().to_owned())?;
+    if info.r#type == CSI { outcome.map(|()| info.name) } else { Ok(info.name) }
+}
+
+async fn take(home: Home<'_>, driver: &Driver) -> Result<(), String> {
+    let info = driver.node().node_get_info(timed(wire::NodeGetInfoRequest {})).await.map_err(|e| e.message().to_owned())?.into_inner();
+    driver.keep(home.data_dir)?;
+    let place = info.accessible_topology.unwrap_or_default().segments;
+    if !place.is_empty() {
+        let labels: Value = place.iter().map(|(key, value)| (key.clone(), Value::from(value.as_str()))).collect();
+        let key = ObjectKey::new("", home.node);
+        let patch = json!({"metadata": {"labels": labels}});
+        home.client.patch(Kind::Node, &key, "", PatchType::Merge, &patch).await.map_err(|e| e.to_string())?;
+    }
+    let mut keys: Vec<&String> = place.keys().collect();
+    keys.sort();
+    let mut row = json!({"name": driver.name, "nodeID": info.node_id, "topologyKeys": keys});
+    if info.max_volumes_per_node > 0 {
+        row["allocatable"] = json!({"count": info.max_volumes_per_node});
+    }
+    change_drivers(home, &driver.name, Some(row)).await.map_err(|e| e.to_string())
+}
+
+/// Writes the row of a driver in the node's `CSINode` object; `None`: it has none.
+async fn change_drivers(home: Home<'_>, name: &str, row: Option<Value>) -> Result<(), ApiError> {
+    let client = home.client;
+    let key = ObjectKey::new("", home.node);
+    for _ in 0..ATTEMPTS {
+        let written = match client.get(Kind::CSINode, &key).await {
+            Ok(found) => {
+                let mut object: Value = found.parse()?;
+                let before = object["spec"]["drivers"].as_array().cloned().unwrap_or_default();
+                let mut drivers: Vec<Value> = before.iter().filter(|d| d["name"] != name).cloned().collect();
+                drivers.extend(row.clone());
+                if drivers == before {
+                    return Ok(());
+                }
+                object["spec"]["drivers"] = Value::Array(drivers);
+                client.update(Kind::CSINode, "", &object).await.map(drop)
+            }
+            Err(e) if e.code == Code::NotFound && row.is_none() => return Ok(()),
+            Err(e) if e.code == Code::NotFound => {
+                let node: Value = client.get(Kind::Node, &key).await?.parse()?;
+                let owner = json!({"apiVersion": "v1", "kind": "Node", "name": key.name, "uid": node["metadata"]["uid"]});
+                let drivers: Vec<&Value> = row.iter().collect();
+                let object = json!({
+                    "apiVersion": "storage.k8s.io/v1", "kind": "CSINode",
+                    "metadata": {"name": key.name, "ownerReferences": [owner]}, "spec": {"drivers": drivers},
+                });
+                client.create(Kind::CSINode, &object).await.map(drop)
+            }
+            Err(e) => return Err(e),
+        };
+        match written {
+            Err(e) if matches!(e.code, Code::Conflict | Code::AlreadyExists | Code::FailedPrecondition) => {}
+            other => return other,
+        }
+    }
+    Err(ApiError::new(format!("drivers of {}", key.name), Code::Conflict, "the object keeps changing"))
+}

@@ -1,0 +1,159 @@
+//! emptyDir: a directory on the node's disk, in its memory, or of huge pages.
+
+use std::collections::BTreeSet;
+use std::io;
+use std::os::unix::fs::{PermissionsExt as _, chown};
+use std::path::Path;
+
+use k8s_openapi::api::core::v1::{EmptyDirVolumeSource, Pod};
+use kontiki_control::quantity;
+use nix::mount::MsFlags;
+
+use super::memory;
+use crate::lifecycle::{containers, init_containers, resources};
+
+/// The medium, and the name of resources, of huge pages; the size stands behind it.
+const HUGE_PAGES: (&str, &str) = ("HugePages", "hugepages-");
+
+/// What lies behind the directory.
+#[derive(Clone, Debug, PartialEq, Eq)]
+enum Medium {
+    Disk,
+    /// With a limit in bytes.
+    Memory(i64),
+    /// Size of a page, as the resource names it: `2Mi`.
+    HugePages(String),
+}
+
+/// How the directory is to be made.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(super) struct Empty {
+    medium: Medium,
+    group: Option<u32>,
+}
+
+impl Empty {
+    /// From the pod. `memory_bytes` is what the node can give away.
+    ///
+    /// # Errors
+    /// If the medium is not known, or is of pages that the pod does not ask for.
+    pub(super) fn of(pod: &Pod, source: &EmptyDirVolumeSource, memory_bytes: i64, group: Option<u32>) -> Result<Self, String> {
+        let medium = source.medium.as_deref().unwrap_or_default();
+        let own_limit = source.size_limit.as_ref().and_then(|q| quantity::units(&q.0));
+        let medium = match medium {
+            "" => Medium::Disk,
+            "Memory" => {
+                let limits = [Some(memory_bytes), memory_limit(pod), own_limit];
+                Medium::Memory(limits.into_iter().flatten().filter(|bytes| *bytes > 0).min().unwrap_or(0))
+            }
+            _ => match medium.strip_prefix(HUGE_PAGES.0) {
+                Some(size) => Medium::HugePages(page_size(pod, medium, size.trim_start_matches('-'))?),
+                None => return Err(format!("unknown storage medium {medium:?}")),
+            },
+        };
+        Ok(Self { medium, group })
+    }
+
+    /// Makes the directory, unless it is there. It comes into being with its mode: afterwards that is the containers' to change.
+    ///
+    /// # Errors
+    /// Of the file system.
+    pub(super) fn make(&self, dir: &Path) -> io::Result<()> {
+        // With a group of its own, what is made in it belongs to that group.
+        let mode = if self.group.is_some() { 0o2777 } else { 0o777 };
+        let whose = format!("mode={mode:o},gid={}", self.group.unwrap_or(0));
+        match &self.medium {
+            Medium::Disk => self.make_on_disk(dir, mode),
+            Medium::Memory(limit) => {
+                std::fs::create_dir_all(dir)?;
+                let size = if *limit > 0 { format!(",size={limit}") } else { String::new() };
+                memory::mount(dir, MsFlags::empty(), &format!("{whose}{size}"))
+            }
+            Medium::HugePages(page) => {
+                std::fs::create_dir_all(dir)?;
+                if memory::is_mounted(dir)? {
+                    return Ok(());
+                }
+                let options = format!("{whose},pagesize={page}");
+                Ok(nix::mount::mount(Some("nodev"), dir, Some("hugetlbfs"), MsFlags::empty(), Some(options.as_str()))?)
+            }
+        }
+    }
+
+    fn make_on_disk(&self, dir: &Path, mode: u32) -> io::Result<()> {
+        if dir.exists() {
+            return Ok(());
+        }
+        // Names of volumes have no dots, so this is nobody else's.
+        let fresh = dir.with_extension("new");
+        std::fs::create_dir_all(&fresh)?;
+        chown(&fresh, None, self.group)?;
+        std::fs::set_permissions(&fresh, std::fs::Permissions::from_mode(mode))?;
+        std::fs::rename(&fresh, dir)
+    }
+}
+
+/// The memory that all containers together may use; `None` if one of them has no limit.
+fn memory_limit(pod: &Pod) -> Option<i64> {
+    let limits: Vec<i64> = containers(pod).iter().map(|c| resources::limit(c, "memory")).collect();
+    limits.iter().all(|limit| *limit > 0).then(|| limits.iter().sum())
+}
+
+/// The one size of huge pages that is meant. Requests and limits are the same for these.
+fn page_size(pod: &Pod, medium: &str, wanted: &str) -> Result<String, String> {
+    let all = containers(pod).iter().chain(init_containers(pod));
+    let asked = all.flat_map(|c| c.resources.iter()).flat_map(|r| r.requests.iter().chain(&r.limits)).flat_map(|map| map.keys());
+    let sizes: BTreeSet<&str> = asked.filter_map(|name| name.strip_prefix(HUGE_PAGES.1)).collect();
+    let same = |size: &&str| wanted.is_empty() || quantity::units(size) == quantity::units(wanted);
+    let mut fitting = sizes.into_iter().filter(same);
+    match (fitting.next(), fitting.next()) {
+        (Some(size), None) => Ok(size.to_owned()),
+        (None, _) => Err(format!("medium {medium}: hugePages storage requested, but there is no resource request for huge pages")),
+        _ => Err(format!("medium: {medium} can't be used if container requests multiple huge page sizes")),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn pod(limits: &str) -> Pod {
+        serde_json::from_str(&format!(r#"{{"spec":{{"containers":[{{"name":"c","resources":{{"limits":{limits}}}}}]}}}}"#)).unwrap()
+    }
+
+    #[test]
+    fn the_medium_fits_what_the_pod_asks_for() {
+        let pages = |size: &str| Ok(Medium::HugePages(size.to_owned()));
+        let table = [
+            (r#"{"medium":""}"#, "{}", Ok(Medium::Disk)),
+            (r#"{"medium":"Memory"}"#, "{}", Ok(Medium::Memory(1_000))),
+            (r#"{"medium":"Memory"}"#, r#"{"memory":"500"}"#, Ok(Medium::Memory(500))),
+            (r#"{"medium":"Memory","sizeLimit":"200"}"#, r#"{"memory":"500"}"#, Ok(Medium::Memory(200))),
+            (r#"{"medium":"HugePages"}"#, r#"{"hugepages-2Mi":"4Mi"}"#, pages("2Mi")),
+            (r#"{"medium":"HugePages-1Gi"}"#, r#"{"hugepages-2Mi":"4Mi","hugepages-1Gi":"1Gi"}"#, pages("1Gi")),
+            (r#"{"medium":"HugePages"}"#, r#"{"hugepages-2Mi":"4Mi","hugepages-1Gi":"1Gi"}"#, Err("multiple huge page sizes")),
+            (r#"{"medium":"HugePages-1Gi"}"#, r#"{"hugepages-2Mi":"4Mi"}"#, Err("no resource request for huge pages")),
+            (r#"{"medium":"Floppy"}"#, "{}", Err("unknown storage medium")),
+        ];
+        for (source, limits, expected) in table {
+            let made = Empty::of(&pod(limits), &serde_json::from_str(source).unwrap(), 1_000, None).map(|empty| empty.medium);
+            match expected {
+                Ok(medium) => assert_eq!(made, Ok(medium), "{source} {limits}"),
+                Err(why) => assert!(made.as_ref().is_err_and(|e| e.contains(why)), "{source} {limits}: {made:?}"),
+            }
+        }
+    }
+
+    #[test]
+    fn a_directory_is_its_containers_to_change() {
+        let mode = |path: &Path| std::fs::metadata(path).unwrap().permissions().mode() & 0o7777;
+        let dir = tempfile::tempdir().unwrap();
+        let volume = dir.path().join("v");
+        let empty = Empty { medium: Medium::Disk, group: None };
+        empty.make(&volume).unwrap();
+        assert_eq!(mode(&volume), 0o777, "whoever the container runs as");
+        std::fs::set_permissions(&volume, std::fs::Permissions::from_mode(0o700)).unwrap();
+        empty.make(&volume).unwrap();
+        assert_eq!(mode(&volume), 0o700);
+    }
+}

@@ -1,0 +1,145 @@
+//! Volumes of the local driver: directories below the agent's own, one for each, named after it. No path in an object leads anywhere else.
+
+use std::io;
+use std::os::unix::fs::PermissionsExt as _;
+use std::path::{Path, PathBuf};
+
+use k8s_openapi::api::core::v1::PersistentVolume;
+use kontiki_base::object::ObjectKey;
+use kontiki_base::{Code, disk};
+use kontiki_client::api::Client;
+use kontiki_client::error::ApiError;
+use kontiki_control::controllers::finalizers;
+use kontiki_control::plan::PatchType;
+use kontiki_control::{Kind, meta};
+use serde_json::{Value, json};
+
+use super::disk::blocking;
+use super::place::{CLAIMED, inside};
+use super::remove::unmount_below;
+use crate::objects::Objects;
+
+/// So often a change of an object is tried that others change, too.
+const ATTEMPTS: usize = 5;
+
+/// Where the agent keeps volumes.
+pub fn directory(data_dir: &Path) -> PathBuf {
+    std::path::absolute(data_dir).unwrap_or_else(|_| data_dir.to_owned()).join("volumes")
+}
+
+/// The directory of a volume.
+fn place(volume: &PersistentVolume, data_dir: &Path) -> Result<PathBuf, String> {
+    let name = meta::name(&volume.metadata);
+    let clean = inside(name)?;
+    if clean.components().count() == 1 { Ok(directory(data_dir).join(clean)) } else { Err(format!("{name:?} names no directory")) }
+}
+
+/// The directory of a volume, which is made when the first pod wants it. From then on the volume has a finalizer: the node has data of it.
+///
+/// # Errors
+/// If it cannot be made, or was there once and is gone.
+pub(super) async fn provide(volume: &PersistentVolume, data_dir: &Path, objects: &Objects) -> Result<PathBuf, String> {
+    let dir = place(volume, data_dir)?;
+    let has_data = finalizers::holds(&volume.metadata, disk::DATA);
+    let target = dir.clone();
+    let found = blocking(move || if has_data { Ok::<_, io::Error>(target.is_dir()) } else { make(&target).map(|()| true) }).await;
+    if !found.map_err(|e| format!("{}: {e}", dir.display()))? {
+        // A database that finds itself empty may do harm to those that are not.
+        return Err(format!(
+            "the data of the volume is gone: {} does not exist; delete the claim to begin with an empty one",
+            dir.display()
+        ));
+    }
+    if !has_data {
+        hold(objects.client(), meta::name(&volume.metadata), true).await.map_err(|e| e.to_string())?;
+    }
+    Ok(dir)
+}
+
+/// Makes the directory, for whoever the containers run as. It is on the disk before anybody is told that it is there.
+fn make(dir: &Path) -> io::Result<()> {
+    let parent = dir.parent().unwrap_or(dir);
+    std::fs::create_dir_all(parent)?;
+    // Nobody else on this machine has any business in there.
+    std::fs::set_permissions(parent, std::fs::Permissions::from_mode(0o711))?;
+    if !dir.exists() {
+        // No volume has such a name.
+        let fresh = parent.join(format!("{}~", dir.file_name().unwrap_or_default().to_string_lossy()));
+        std::fs::create_dir_all(&fresh)?;
+        std::fs::set_permissions(&fresh, std::fs::Permissions::from_mode(0o777))?;
+        std::fs::rename(&fresh, dir)?;
+    }
+    std::fs::File::open(parent)?.sync_all()
+}
+
+/// Says on the volume whether this node has data of it.
+async fn hold(client: &Client, name: &str, on: bool) -> Result<(), ApiError> {
+    let key = ObjectKey::new("", name);
+    let mut last = None;
+    for _ in 0..ATTEMPTS {
+        let volume: PersistentVolume = match client.get(Kind::PersistentVolume, &key).await {
+            Ok(object) => object.parse()?,
+            Err(e) if e.code == Code::NotFound && !on => return Ok(()),
+            Err(e) => return Err(e),
+        };
+        if finalizers::holds(&volume.metadata, disk::DATA) == on {
+            return Ok(());
+        }
+        let others = volume.metadata.finalizers.iter().flatten().map(String::as_str).filter(|f| *f != disk::DATA);
+        let finalizers: Vec<&str> = others.chain(on.then_some(disk::DATA)).collect();
+        let mut metadata = meta::pin(&volume.metadata);
+        metadata["finalizers"] = if finalizers.is_empty() { Value::Null } else { json!(finalizers) };
+        match client.patch(Kind::PersistentVolume, &key, "", PatchType::Merge, &json!({ "metadata": metadata })).await {
+            Ok(_) => return Ok(()),
+            Err(e) if e.code == Code::NotFound && !on => return Ok(()),
+            Err(e) if matches!(e.code, Code::Conflict | Code::FailedPrecondition) => last = Some(e),
+            Err(e) => return Err(e),
+        }
+    }
+    Err(last.unwrap_or_else(|| ApiError::new(format!("finalizers of volume {name}"), Code::Conflict, "the volume keeps changing")))
+}
+
+/// Removes what this node has of a volume that is being deleted, unless it is to be kept, and lets the volume go. False: a pod still has it.
+///
+/// # Errors
+/// Of the disk or the API.
+pub(super) async fn clear(volume: &PersistentVolume, data_dir: &Path, client: &Client) -> Result<bool, String> {
+    let dir = place(volume, data_dir)?;
+    let policy = volume.spec.as_ref().and_then(|s| s.persistent_volume_reclaim_policy.as_deref());
+    let (data_dir, deletes) = (data_dir.to_owned(), policy == Some("Delete"));
+    let work = move || {
+        if in_use(&data_dir, &dir)? {
+            return Ok(false);
+        }
+        if deletes {
+            // What a container has mounted in there is somebody else's.
+            unmount_below(&dir)?;
+            match std::fs::remove_dir_all(&dir) {
+                Err(e) if e.kind() != io::ErrorKind::NotFound => return Err(e),
+                _ => {}
+            }
+        }
+        Ok(true)
+    };
+    let done = blocking(work).await.map_err(|e: io::Error| e.to_string())?;
+    if done {
+        hold(client, meta::name(&volume.metadata), false).await.map_err(|e| e.to_string())?;
+    }
+    Ok(done)
+}
+
+/// Whether a pod on this node has a directory as a volume, or is not cleaned up yet.
+fn in_use(data_dir: &Path, dir: &Path) -> io::Result<bool> {
+    let entries = |dir: PathBuf| match std::fs::read_dir(dir) {
+        Err(e) if e.kind() == io::ErrorKind::NotFound => Ok(Vec::new()),
+        entries => entries?.map(|entry| Ok(entry?.path())).collect::<io::Result<Vec<_>>>(),
+    };
+    for pod in entries(data_dir.join("pods"))? {
+        for link in entries(pod.join("volumes").join(CLAIMED))? {
+            if std::fs::read_link(&link).is_ok_and(|target| target == dir) {
+                return Ok(true);
+            }
+        }
+    }
+    Ok(false)
+}

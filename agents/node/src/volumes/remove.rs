@@ -1,0 +1,115 @@
+//! Takes everything of a pod off the node.
+
+use std::collections::BTreeSet;
+use std::io;
+use std::path::{Path, PathBuf};
+
+use nix::errno::Errno;
+use nix::mount::{MntFlags, MsFlags, mount, umount2};
+
+use super::csi;
+use super::disk::blocking;
+use super::place::pod_dir;
+use crate::mountinfo;
+
+/// Removes everything of a pod from the disk. Fine if there is nothing.
+///
+/// # Errors
+/// Of the file system, or if something stays mounted: what is behind a mount is somebody else's, and is never removed with the pod.
+pub async fn remove(data_dir: &Path, uid: &str) -> io::Result<()> {
+    if uid.is_empty() {
+        // That would be the directory of all pods.
+        return Ok(());
+    }
+    let dir = pod_dir(data_dir, uid);
+    csi::unpublish(data_dir, &dir).await?;
+    blocking(move || {
+        unmount_below(&dir)?;
+        match std::fs::remove_dir_all(&dir) {
+            Err(e) if e.kind() != io::ErrorKind::NotFound => Err(e),
+            _ => Ok(()),
+        }
+    })
+    .await
+}
+
+/// Unmounts whatever is mounted in a directory, the innermost first. Parts of the node's own tree may be among it, with other mounts in them:
+/// the originals must not notice.
+pub(super) fn unmount_below(dir: &Path) -> io::Result<()> {
+    // The kernel knows no links.
+    let dir = match dir.canonicalize() {
+        Err(e) if e.kind() == io::ErrorKind::NotFound => return Ok(()),
+        dir => dir?,
+    };
+    let mut before = usize::MAX;
+    loop {
+        let mounts = mountinfo::read()?.into_iter().map(|mount| mount.point);
+        let points: Vec<PathBuf> = mounts.filter(|point| point.starts_with(&dir)).collect();
+        let Some(last) = points.last() else { return Ok(()) };
+        if points.len() >= before {
+            return Err(io::Error::new(io::ErrorKind::ResourceBusy, format!("{} is still mounted", last.display())));
+        }
+        before = points.len();
+        // Each place once: below one mount there may be another, with mounts of its own that are only seen in the next round.
+        let places: BTreeSet<PathBuf> = points.into_iter().collect();
+        for place in &places {
+            // What is not seen yet is no mount.
+            let _ = mount(None::<&str>, place, None::<&str>, MsFlags::MS_PRIVATE, None::<&str>);
+        }
+        for place in places.iter().rev() {
+            match umount2(place, MntFlags::MNT_DETACH | MntFlags::UMOUNT_NOFOLLOW) {
+                Ok(()) | Err(Errno::EINVAL | Errno::ENOENT) => {}
+                Err(e) => return Err(io::Error::new(io::Error::from(e).kind(), format!("{}: {e}", place.display()))),
+            }
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// Unmounts when dropped.
+    struct Mounted(PathBuf);
+
+    impl Mounted {
+        fn new(source: &Path, point: &Path, flags: MsFlags) -> Self {
+            mount(Some(source), point, Some("tmpfs"), flags, None::<&str>).unwrap();
+            Self(point.to_owned())
+        }
+    }
+
+    impl Drop for Mounted {
+        fn drop(&mut self) {
+            // What failed before is what is to be told.
+            let _ = umount2(&self.0, MntFlags::MNT_DETACH);
+        }
+    }
+
+    #[tokio::test]
+    async fn what_is_mounted_in_a_volume_stays_whole() {
+        if !nix::unistd::geteuid().is_root() {
+            eprintln!("skipped: only root can mount");
+            return;
+        }
+        let dir = tempfile::Builder::new().prefix("with space").tempdir().unwrap();
+        let (theirs, volume) = (dir.path().join("theirs"), dir.path().join("pods/u/volumes/x/v 1"));
+        std::fs::create_dir_all(theirs.join("disk")).unwrap();
+        std::fs::create_dir_all(&volume).unwrap();
+        // A tree of the machine, shared as systemd does it, with a disk in it.
+        let _theirs = Mounted::new(&theirs, &theirs, MsFlags::MS_BIND);
+        mount(None::<&str>, &theirs, None::<&str>, MsFlags::MS_SHARED, None::<&str>).unwrap();
+        let _disk = Mounted::new(Path::new("tmpfs"), &theirs.join("disk"), MsFlags::empty());
+        std::fs::write(theirs.join("disk/data"), "1").unwrap();
+        // Twice: the second hides the first.
+        for _ in 0..2 {
+            mount(Some(&theirs), &volume, None::<&str>, MsFlags::MS_BIND | MsFlags::MS_REC, None::<&str>).unwrap();
+        }
+        remove(dir.path(), "").await.unwrap();
+        assert!(volume.join("disk/data").exists());
+        remove(dir.path(), "u").await.unwrap();
+        assert!(!dir.path().join("pods/u").exists());
+        assert!(theirs.join("disk/data").exists(), "what the machine has mounted stays mounted");
+        remove(dir.path(), "u").await.unwrap();
+    }
+}

@@ -1,0 +1,215 @@
+//! The files of configMap, secret, downwardAPI and projected volumes.
+
+use std::path::PathBuf;
+use std::sync::Arc;
+
+use k8s_openapi::api::core::v1::{DownwardAPIVolumeFile, KeyToPath, Pod, Volume, VolumeProjection};
+use kontiki_base::object::ObjectKey;
+use kontiki_control::Kind;
+use serde_json::Value;
+
+use super::atomic::{FileEntry, Files};
+use super::place::inside;
+use super::token;
+use crate::env::{Situation, entries, field_value, resource_value};
+use crate::lifecycle::{container, containers, init_containers, spec};
+use crate::objects::Objects;
+
+/// What the files are made from.
+pub(super) struct Sources<'a> {
+    pub(super) pod: &'a Pod,
+    pub(super) at: &'a Situation,
+    pub(super) objects: &'a Objects,
+    /// The files that the volume has now.
+    pub(super) present: Option<PathBuf>,
+    /// Seconds since the epoch.
+    pub(super) now: i64,
+}
+
+/// What is wanted of a config map or secret.
+struct Keyed<'a> {
+    items: Option<&'a [KeyToPath]>,
+    mode: u32,
+    optional: bool,
+}
+
+fn mode(own: Option<i32>, otherwise: u32) -> u32 {
+    own.and_then(|mode| u32::try_from(mode).ok()).unwrap_or(otherwise) & 0o777
+}
+
+/// A file's path in the volume. Names that begin with two dots are the writer's own.
+fn path(text: &str) -> Result<PathBuf, String> {
+    let path = inside(text)?;
+    if path.as_os_str().is_empty() || path.to_string_lossy().starts_with("..") {
+        return Err(format!("path {text:?} must name a file, and must not start with '..'"));
+    }
+    Ok(path)
+}
+
+impl Sources<'_> {
+    /// The files of a volume.
+    ///
+    /// # Errors
+    /// If something that is not optional is missing or cannot be fetched, or the volume is of another sort.
+    pub(super) async fn files(&self, volume: &Volume) -> Result<Files, String> {
+        if let Some(source) = &volume.config_map {
+            let how =
+                Keyed { items: source.items.as_deref(), mode: mode(source.default_mode, 0o644), optional: source.optional == Some(true) };
+            return self.keyed(Kind::ConfigMap, &source.name, how).await;
+        }
+        if let Some(source) = &volume.secret {
+            let how =
+                Keyed { items: source.items.as_deref(), mode: mode(source.default_mode, 0o644), optional: source.optional == Some(true) };
+            return self.keyed(Kind::Secret, source.secret_name.as_deref().unwrap_or_default(), how).await;
+        }
+        if let Some(source) = &volume.downward_api {
+            return self.downward(source.items.as_deref().unwrap_or_default(), mode(source.default_mode, 0o644));
+        }
+        if let Some(source) = &volume.projected {
+            let mut files = Files::new();
+            for part in source.sources.iter().flatten() {
+                files.extend(self.projected(part, mode(source.default_mode, 0o644)).await?);
+            }
+            return Ok(files);
+        }
+        Err("this sort of volume is not supported by this node agent".to_owned())
+    }
+
+    async fn projected(&self, part: &VolumeProjection, mode: u32) -> Result<Files, String> {
+        if let Some(source) = &part.config_map {
+            let how = Keyed { items: source.items.as_deref(), mode, optional: source.optional == Some(true) };
+            return self.keyed(Kind::ConfigMap, &source.name, how).await;
+        }
+        if let Some(source) = &part.secret {
+            let how = Keyed { items: source.items.as_deref(), mode, optional: source.optional == Some(true) };
+            return self.keyed(Kind::Secret, &source.name, how).await;
+        }
+        if let Some(source) = &part.downward_api {
+            return self.downward(source.items.as_deref().unwrap_or_default(), mode);
+        }
+        if let Some(source) = &part.service_account_token {
+            let path = path(&source.path)?;
+            let old = self.present.as_ref().and_then(|dir| std::fs::read(dir.join(&path)).ok());
+            let bytes = token::current(self.pod, source, old, self.now, self.objects).await?;
+            return Ok(Files::from([(path, credential(self.pod, bytes, mode))]));
+        }
+        Err("this sort of projection is not supported by this node agent".to_owned())
+    }
+
+    /// An object that files are made from. What cannot change is not asked for again: a pod that runs keeps what it began with.
+    async fn object(&self, kind: Kind, name: &str) -> Result<Option<Arc<Value>>, String> {
+        let key = ObjectKey::new(self.pod.metadata.namespace.as_deref().unwrap_or_default(), name);
+        if self.present.is_some()
+            && let Some(known) = self.objects.immutable(kind, &key)
+        {
+            return Ok(Some(known));
+        }
+        self.objects.get(kind, &key).await.map_err(|e| e.to_string())
+    }
+
+    async fn keyed(&self, kind: Kind, name: &str, how: Keyed<'_>) -> Result<Files, String> {
+        let word = if kind == Kind::Secret { "secret" } else { "configmap" };
+        let Some(object) = self.object(kind, name).await? else {
+            return if how.optional { Ok(Files::new()) } else { Err(format!("{word} {name:?} not found")) };
+        };
+        chosen(entries(kind, &object), word, &how)
+    }
+
+    fn downward(&self, items: &[DownwardAPIVolumeFile], otherwise: u32) -> Result<Files, String> {
+        let mut files = Files::new();
+        for item in items {
+            let value = if let Some(field) = &item.field_ref {
+                field_value(self.pod, &field.field_path, self.at).ok_or_else(|| format!("unsupported fieldPath: {}", field.field_path))?
+            } else if let Some(r) = &item.resource_field_ref {
+                let of =
+                    r.container_name.as_deref().and_then(|name| container(self.pod, name)).ok_or("resourceFieldRef without a container")?;
+                let divisor = r.divisor.as_ref().map_or("", |d| d.0.as_str());
+                resource_value(of, &r.resource, divisor, self.at).ok_or_else(|| format!("unsupported resource: {}", r.resource))?
+            } else {
+                continue;
+            };
+            let file = FileEntry { bytes: value.into_bytes(), mode: mode(item.mode, otherwise), owner: None };
+            files.insert(path(&item.path)?, file);
+        }
+        Ok(files)
+    }
+}
+
+/// The entries of a config map or secret that are wanted, as files. One entry may be several.
+fn chosen(entries: std::collections::BTreeMap<String, Vec<u8>>, word: &str, how: &Keyed<'_>) -> Result<Files, String> {
+    let Some(items) = how.items.filter(|items| !items.is_empty()) else {
+        let file = |bytes| FileEntry { bytes, mode: how.mode, owner: None };
+        return entries.into_iter().map(|(name, bytes)| Ok((path(&name)?, file(bytes)))).collect();
+    };
+    let mut files = Files::new();
+    for item in items {
+        match entries.get(&item.key) {
+            Some(bytes) => {
+                files.insert(path(&item.path)?, FileEntry { bytes: bytes.clone(), mode: mode(item.mode, how.mode), owner: None });
+            }
+            None if how.optional => {}
+            None => return Err(format!("{word} references non-existent key: {}", item.key)),
+        }
+    }
+    Ok(files)
+}
+
+/// A file with a credential of the pod itself. If the pod says who its containers are, it is for them alone.
+fn credential(pod: &Pod, bytes: Vec<u8>, mode: u32) -> FileEntry {
+    let security = spec(pod).security_context.as_ref();
+    let user = |own: Option<i64>| own.or_else(|| security?.run_as_user).and_then(|uid| u32::try_from(uid).ok());
+    let all = containers(pod).iter().chain(init_containers(pod));
+    let users: Vec<Option<u32>> = all.map(|c| user(c.security_context.as_ref().and_then(|s| s.run_as_user))).collect();
+    let owner = users.first().copied().flatten().filter(|first| users.iter().all(|user| *user == Some(*first)));
+    let private = owner.is_some() || security.is_some_and(|s| s.fs_group.is_some());
+    FileEntry { bytes, mode: if private { 0o600 } else { mode }, owner }
+}
+
+/// Whether the files of a volume are secrets, or are made from what only this pod may know.
+pub(super) fn is_secret(volume: &Volume) -> bool {
+    volume.secret.is_some() || volume.projected.is_some() || volume.downward_api.is_some()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use serde_json::json;
+
+    #[test]
+    fn one_entry_may_be_several_files() {
+        let entries = std::collections::BTreeMap::from([("ca.crt".to_owned(), b"x".to_vec())]);
+        let items = |list: Value| serde_json::from_value::<Vec<KeyToPath>>(list).unwrap();
+        let choose = |items: &[KeyToPath], optional| {
+            let how = Keyed { items: Some(items), mode: 0o644, optional };
+            let files = chosen(entries.clone(), "configmap", &how)?;
+            Ok::<_, String>(files.into_iter().map(|(path, file)| (path.to_string_lossy().into_owned(), file.mode)).collect::<Vec<_>>())
+        };
+        let twice = items(json!([{"key": "ca.crt", "path": "./ca.crt"}, {"key": "ca.crt", "path": "root/ca.pem", "mode": 256}]));
+        assert_eq!(choose(&twice, false), Ok(vec![("ca.crt".to_owned(), 0o644), ("root/ca.pem".to_owned(), 0o400)]));
+        let missing = items(json!([{"key": "none", "path": "a"}]));
+        assert_eq!(choose(&missing, true), Ok(Vec::new()));
+        assert_eq!(choose(&missing, false), Err("configmap references non-existent key: none".to_owned()));
+        for bad in ["", ".", "..data", "../x", "/x"] {
+            assert!(choose(&items(json!([{"key": "ca.crt", "path": bad}])), false).is_err(), "{bad}");
+        }
+    }
+
+    #[test]
+    fn a_token_is_for_the_pods_own_user() {
+        let pod = |pod: Value, containers: Value| -> Pod {
+            serde_json::from_value(json!({"spec": {"securityContext": pod, "containers": containers}})).unwrap()
+        };
+        let user = |uid: i64| json!({"name": "c", "securityContext": {"runAsUser": uid}});
+        let table = [
+            (json!({}), json!([{"name": "c"}]), None, 0o644),
+            (json!({"runAsUser": 7}), json!([{"name": "c"}]), Some(7), 0o600),
+            (json!({"runAsUser": 7}), json!([user(7), user(8)]), None, 0o644),
+            (json!({}), json!([user(7), {"name": "d"}]), None, 0o644),
+            (json!({"fsGroup": 9}), json!([{"name": "c"}]), None, 0o600),
+        ];
+        for (security, containers, owner, mode) in table {
+            let file = credential(&pod(security.clone(), containers.clone()), Vec::new(), 0o644);
+            assert_eq!((file.owner, file.mode), (owner, mode), "{security} {containers}");
+        }
+    }
+}

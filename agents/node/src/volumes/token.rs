@@ -1,0 +1,111 @@
+//! Tokens of service accounts for projected volumes. The file in the volume is the memory: a token that is there is kept until it is due.
+
+use base64::Engine as _;
+use base64::engine::general_purpose::URL_SAFE_NO_PAD;
+use k8s_openapi::api::core::v1::{Pod, ServiceAccountTokenProjection};
+use kontiki_base::object::ObjectKey;
+use kontiki_control::Kind;
+use serde_json::{Value, json};
+
+use crate::lifecycle::spec;
+use crate::objects::Objects;
+
+/// A token without a wish lives so long, in seconds.
+const LIFE: i64 = 3_600;
+/// No token is used for longer than this, however long it would live.
+const DAY: i64 = 86_400;
+
+/// When a token was made, and when it ends; seconds since the epoch.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+struct Life {
+    from: i64,
+    until: i64,
+}
+
+impl Life {
+    /// From the claims of a token. `None` if they cannot be read: then nobody knows how long it may be used.
+    fn of(token: &[u8]) -> Option<Self> {
+        let claims = URL_SAFE_NO_PAD.decode(token.split(|b| *b == b'.').nth(1)?).ok()?;
+        let claims: Value = serde_json::from_slice(&claims).ok()?;
+        Some(Self { from: claims["iat"].as_i64()?, until: claims["exp"].as_i64()? })
+    }
+
+    /// A token is renewed when four fifths of the life that was asked for are over.
+    fn is_due(self, wanted: i64, now: i64) -> bool {
+        now >= self.from + (wanted / 5 * 4).min(DAY) || now >= self.until
+    }
+}
+
+/// The token for a file of a pod: `old`, what is in the file now, or a new one.
+///
+/// # Errors
+/// If there is none that can still be used.
+pub(super) async fn current(
+    pod: &Pod,
+    source: &ServiceAccountTokenProjection,
+    old: Option<Vec<u8>>,
+    now: i64,
+    objects: &Objects,
+) -> Result<Vec<u8>, String> {
+    let wanted = source.expiration_seconds.unwrap_or(LIFE);
+    let old = old.and_then(|token| Some((Life::of(&token)?, token))).filter(|(life, _)| now < life.until);
+    if let Some((_, token)) = old.as_ref().filter(|(life, _)| !life.is_due(wanted, now)) {
+        return Ok(token.clone());
+    }
+    match (request(pod, source.audience.as_deref(), wanted, objects).await, old) {
+        (Ok(token), _) => Ok(token.into_bytes()),
+        // It is good for a while yet.
+        (Err(error), Some((_, token))) => {
+            tracing::info!(pod = pod.metadata.name, %error, "the token of a pod cannot be renewed now");
+            Ok(token)
+        }
+        (Err(error), None) => Err(error),
+    }
+}
+
+/// Asks for a token of the pod's service account, bound to the pod.
+async fn request(pod: &Pod, audience: Option<&str>, seconds: i64, objects: &Objects) -> Result<String, String> {
+    let meta = &pod.metadata;
+    let account = spec(pod).service_account_name.as_deref().unwrap_or("default");
+    let request = json!({
+        "apiVersion": "authentication.k8s.io/v1", "kind": "TokenRequest",
+        "spec": {
+            "audiences": audience.into_iter().collect::<Vec<_>>(), "expirationSeconds": seconds,
+            "boundObjectRef": {"apiVersion": "v1", "kind": "Pod", "name": meta.name, "uid": meta.uid},
+        },
+    });
+    let key = ObjectKey::new(meta.namespace.as_deref().unwrap_or_default(), account);
+    let answer = objects.client().create_sub(Kind::ServiceAccount, &key, "token", &request).await.map_err(|e| e.to_string())?;
+    let answer: Value = answer.parse().map_err(|e| e.to_string())?;
+    answer["status"]["token"].as_str().map(str::to_owned).ok_or_else(|| "the answer to a TokenRequest has no token".to_owned())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_token_is_renewed_before_it_ends() {
+        let token = |from: i64, until: i64| {
+            let claims = URL_SAFE_NO_PAD.encode(json!({"iat": from, "exp": until}).to_string());
+            format!("e30.{claims}.c2ln").into_bytes()
+        };
+        // Life of the token, life that was asked for, now, whether it is due.
+        let table = [
+            ((0, 3_600), 3_600, 0, false),
+            ((0, 3_600), 3_600, 2_879, false),
+            ((0, 3_600), 3_600, 2_880, true),
+            // The API server makes tokens for old clients live longer than was asked for.
+            ((0, 31_536_000), 3_607, 2_900, true),
+            ((0, 31_536_000), 31_536_000, 86_399, false),
+            ((0, 31_536_000), 31_536_000, 86_400, true),
+            ((0, 600), 3_600, 600, true),
+        ];
+        for ((from, until), wanted, now, due) in table {
+            assert_eq!(Life::of(&token(from, until)).unwrap().is_due(wanted, now), due, "{from} {until} {wanted} {now}");
+        }
+        for broken in [&b""[..], b"a.b.c", b"opaque"] {
+            assert_eq!(Life::of(broken), None);
+        }
+    }
+}
