@@ -7,6 +7,7 @@ use std::time::Duration;
 use clap::{Args, Parser, Subcommand, ValueEnum};
 use kontiki_node::cgroup::CgroupDriver;
 
+use crate::kubeconfig::default_data_dir;
 pub(crate) use crate::store::args::StoreArgs;
 
 /// What is logged if nobody says.
@@ -376,11 +377,6 @@ pub(crate) enum ImageCommand {
         #[arg(long, value_name = "DIR", default_value = default_data_dir(), env = "KONTIKI_DATA_DIR")]
         data_dir: PathBuf,
     },
-}
-
-fn default_data_dir() -> std::ffi::OsString {
-    let home = std::env::var_os("HOME").unwrap_or_else(|| "/var/lib".into());
-    PathBuf::from(home).join(".kontiki").into_os_string()
 }
 
 pub(crate) fn seconds(text: &str) -> Result<Duration, String> {

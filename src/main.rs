@@ -5,6 +5,8 @@ mod begin;
 mod bench;
 mod cli;
 mod image;
+mod kube;
+mod kubeconfig;
 #[cfg(test)]
 mod manual;
 mod member;

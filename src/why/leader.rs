@@ -1,10 +1,10 @@
-//! `kontiki why`: explanations with evidence. Why the leader changed.
+//! `kontiki why leader`: each election with its cause.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
 
 use anyhow::{Result, bail};
-use clap::{Args, Subcommand, ValueEnum};
+use clap::{Args, ValueEnum};
 use kontiki_proto::client::endpoint;
 use kontiki_proto::store::leadership_client::LeadershipClient;
 use kontiki_proto::store::{MemberObservations, ObservationsRequest, ObservationsResponse, Silent};
@@ -14,31 +14,8 @@ use tonic::Request;
 
 use crate::remote::RemoteArgs;
 
-/// `kontiki why`.
 #[derive(Debug, Args)]
-pub(crate) struct WhyArgs {
-    /// What to explain
-    #[command(subcommand)]
-    subject: Subject,
-}
-
-#[derive(Debug, Subcommand)]
-enum Subject {
-    /// Why the store's leader changed: each election with its cause, its votes, and how long nobody led
-    ///
-    /// Members remember what they saw of elections, over restarts, too: why they stood, whom they voted for, what the disk and the
-    /// connections of a leader were like when it ended. One endpoint is enough, since members ask each other; with several, a member whose peers
-    /// do not reach it can be heard, too. It needs no leader, so it answers while there is none. Members that were replaced because they
-    /// were gone (--auto-heal) are told of, too.
-    ///
-    ///   kontiki why leader --endpoints http://10.0.0.1:2379
-    ///   kontiki why leader --last 0 -w json | jq '.elections[] | {term, cause, leaderless_ms}'
-    #[command(verbatim_doc_comment)]
-    Leader(LeaderArgs),
-}
-
-#[derive(Debug, Args)]
-struct LeaderArgs {
+pub(super) struct LeaderArgs {
     #[command(flatten)]
     remote: RemoteArgs,
 
@@ -63,8 +40,7 @@ enum WriteOut {
 const TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Runs the command.
-pub(crate) async fn run(args: &WhyArgs) -> Result<()> {
-    let Subject::Leader(args) = &args.subject;
+pub(super) async fn run(args: &LeaderArgs) -> Result<()> {
     let remote = args.remote.open()?;
     let (told, silent) = gather(&remote).await?;
     let mut history = join(&told, &silent);

@@ -1,0 +1,134 @@
+//! The REST API of a cluster, for commands that find it by a kubeconfig.
+
+use std::path::PathBuf;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicUsize, Ordering};
+use std::time::Duration;
+
+use anyhow::{Context as _, Result, bail};
+use clap::Args;
+use kontiki_proto::client::ClientTls;
+use kontiki_proto::trust::Trusted;
+pub(crate) use reqwest::Method;
+use rustls::pki_types::pem::PemObject as _;
+use rustls::pki_types::{CertificateDer, PrivateKeyDer};
+use serde_json::Value;
+
+use crate::kubeconfig::{Kubeconfig, usual_files};
+
+/// A server that takes no connection in this time is passed over.
+const CONNECT: Duration = Duration::from_secs(3);
+/// One that is silent for so long is given up.
+const SILENCE: Duration = Duration::from_secs(30);
+
+/// Which cluster, as kubectl is told.
+#[derive(Clone, Debug, Default, Args)]
+pub(crate) struct KubeArgs {
+    /// The kubeconfig; by default those of KUBECONFIG, else ~/.kube/config, else that of `kontiki up`
+    #[arg(long, value_name = "FILE")]
+    pub(crate) kubeconfig: Option<PathBuf>,
+
+    /// Its context; by default the current one
+    #[arg(long, value_name = "NAME")]
+    pub(crate) context: Option<String>,
+
+    /// The namespace; by default that of the context
+    #[arg(short, long, value_name = "NAME")]
+    pub(crate) namespace: Option<String>,
+}
+
+/// A server's answer that is no success.
+#[derive(Debug, thiserror::Error)]
+#[error("{message} ({code})")]
+pub(crate) struct Refused {
+    /// The HTTP status.
+    pub(crate) code: u16,
+    message: String,
+}
+
+/// A cluster to ask.
+pub(crate) struct Kube {
+    /// The namespace that the user means.
+    pub(crate) namespace: String,
+    http: reqwest::Client,
+    token: Option<String>,
+    servers: Vec<String>,
+    /// The server that answered last.
+    current: AtomicUsize,
+}
+
+impl KubeArgs {
+    /// Reads the kubeconfig. Connections are made when they are needed.
+    pub(crate) fn connect(&self) -> Result<Kube> {
+        let files = self.kubeconfig.clone().map_or_else(usual_files, |file| vec![file]);
+        let context = Kubeconfig::read(&files)?.context(self.context.as_deref())?;
+        Ok(Kube {
+            namespace: self.namespace.clone().unwrap_or(context.namespace),
+            http: https(&context.tls).context("the certificates of the kubeconfig cannot be used")?,
+            token: context.token,
+            servers: context.servers,
+            current: AtomicUsize::new(0),
+        })
+    }
+}
+
+/// An HTTPS client with these certificates.
+pub(crate) fn https(tls: &ClientTls) -> Result<reqwest::Client> {
+    let provider = Arc::new(rustls::crypto::ring::default_provider());
+    let servers = Trusted::from_pem(&tls.ca_pem, provider.clone())?.servers()?;
+    let config = rustls::ClientConfig::builder_with_provider(provider).with_safe_default_protocol_versions()?;
+    let config = config.dangerous().with_custom_certificate_verifier(servers);
+    let config = match &tls.identity {
+        Some((cert, key)) => config
+            .with_client_auth_cert(CertificateDer::pem_slice_iter(cert).collect::<Result<_, _>>()?, PrivateKeyDer::from_pem_slice(key)?)?,
+        None => config.with_no_client_auth(),
+    };
+    let client = reqwest::Client::builder().use_preconfigured_tls(config).no_proxy().user_agent("kontiki");
+    Ok(client.connect_timeout(CONNECT).read_timeout(SILENCE).build()?)
+}
+
+impl Kube {
+    /// The JSON at a path such as `/api/v1/nodes`.
+    pub(crate) async fn get(&self, path: &str) -> Result<Value> {
+        self.send(Method::GET, path, &Value::Null).await
+    }
+
+    /// Sends `body`, unless it is null; a PATCH is a merge patch. The next server is tried where that cannot do a write twice.
+    pub(crate) async fn send(&self, method: Method, path: &str, body: &Value) -> Result<Value> {
+        let first = self.current.load(Ordering::Relaxed);
+        let mut failures = Vec::new();
+        for index in (first..self.servers.len()).chain(0..first) {
+            let server = &self.servers[index];
+            let mut request = self.http.request(method.clone(), format!("{server}{path}")).header("accept", "application/json");
+            if let Some(token) = &self.token {
+                request = request.bearer_auth(token);
+            }
+            if !body.is_null() {
+                let media = if method == Method::PATCH { "application/merge-patch+json" } else { "application/json" };
+                request = request.header("content-type", media).body(body.to_string());
+            }
+            match request.send().await {
+                Ok(response) => {
+                    self.current.store(index, Ordering::Relaxed);
+                    return json(response).await;
+                }
+                Err(error) if error.is_connect() || method == Method::GET => {
+                    failures.push(format!("{server}: {}", anyhow::Error::new(error).root_cause()));
+                }
+                Err(error) => return Err(error).with_context(|| format!("{server} did not say what became of {method} {path}")),
+            }
+        }
+        bail!("no server answers:\n  {}", failures.join("\n  "))
+    }
+}
+
+async fn json(response: reqwest::Response) -> Result<Value> {
+    let status = response.status();
+    let bytes = response.bytes().await.context("the answer was cut off")?;
+    let value = serde_json::from_slice::<Value>(&bytes);
+    if status.is_success() {
+        return value.context("the answer is no JSON");
+    }
+    let message = value.ok().and_then(|status| status["message"].as_str().map(str::to_owned));
+    Err(Refused { code: status.as_u16(), message: message.unwrap_or_else(|| String::from_utf8_lossy(&bytes).trim().to_owned()) }.into())
+}

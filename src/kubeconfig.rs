@@ -1,0 +1,189 @@
+//! Reads kubeconfig files as kubectl does: where they are, how several merge, and what a context stands for.
+
+use std::path::{Path, PathBuf};
+use std::process::{Command, Stdio};
+
+use anyhow::{Context as _, Result, bail, ensure};
+use base64::Engine as _;
+use base64::engine::general_purpose::STANDARD;
+use kontiki_proto::client::ClientTls;
+use serde_json::{Value, json};
+
+/// What would change whom we trust or who we are, and is not built.
+const REFUSED: [&str; 6] = ["insecure-skip-tls-verify", "tls-server-name", "proxy-url", "auth-provider", "username", "as"];
+
+/// Where `kontiki up` keeps a cluster if nobody says.
+pub(crate) fn default_data_dir() -> std::ffi::OsString {
+    home().join(".kontiki").into_os_string()
+}
+
+fn home() -> PathBuf {
+    std::env::var_os("HOME").unwrap_or_else(|| "/var/lib".into()).into()
+}
+
+/// The files to read if none is named: those of `KUBECONFIG`, else kubectl's own, else that of `kontiki up`.
+pub(crate) fn usual_files() -> Vec<PathBuf> {
+    if let Some(list) = std::env::var_os("KUBECONFIG").filter(|list| !list.is_empty()) {
+        return std::env::split_paths(&list).filter(|path| path.exists()).collect();
+    }
+    let up = PathBuf::from(std::env::var_os("KONTIKI_DATA_DIR").unwrap_or_else(default_data_dir)).join("kubeconfig");
+    [home().join(".kube/config"), up].into_iter().filter(|path| path.exists()).take(1).collect()
+}
+
+/// A cluster, and who we are there.
+pub(crate) struct Context {
+    /// The context's server, then the others that have the same authority.
+    pub(crate) servers: Vec<String>,
+    pub(crate) tls: ClientTls,
+    pub(crate) token: Option<String>,
+    pub(crate) namespace: String,
+}
+
+/// Several files; of entries with one name the first counts.
+pub(crate) struct Kubeconfig(Vec<(PathBuf, Value)>);
+
+/// A cluster, user or context, with the folder that its paths begin in.
+struct Entry<'a> {
+    name: &'a str,
+    dir: &'a Path,
+    fields: &'a Value,
+}
+
+impl Kubeconfig {
+    /// Reads all of `files`.
+    pub(crate) fn read(files: &[PathBuf]) -> Result<Self> {
+        ensure!(
+            !files.is_empty(),
+            "there is no kubeconfig: name one with --kubeconfig or KUBECONFIG, or start a cluster with `kontiki up`"
+        );
+        let read = |path: &PathBuf| {
+            let text = std::fs::read_to_string(path).with_context(|| format!("cannot read the kubeconfig {}", path.display()))?;
+            let config = serde_yaml_ng::from_str(text.trim_start_matches('\u{feff}'));
+            Ok((path.with_file_name(""), config.with_context(|| format!("{} is no kubeconfig", path.display()))?))
+        };
+        files.iter().map(read).collect::<Result<_>>().map(Self)
+    }
+
+    /// The context of this name, or the current one.
+    pub(crate) fn context(&self, name: Option<&str>) -> Result<Context> {
+        let current = self.0.iter().find_map(|(_, file)| file["current-context"].as_str().filter(|name| !name.is_empty()));
+        let context = self.named("context", name.or(current).context("the kubeconfig has no current context: name one with --context")?)?;
+        let cluster = self.named("cluster", context.text("cluster").unwrap_or_default())?;
+        let user = self.named("user", context.text("user").unwrap_or_default())?;
+        let ca_pem = cluster.pem("certificate-authority")?.with_context(|| format!("cluster {:?} names no authority", cluster.name))?;
+        let mut servers = vec![cluster.text("server").with_context(|| format!("cluster {:?} names no server", cluster.name))?];
+        // Our own commands name the entries of single servers after that of their cluster.
+        let prefix = format!("{}-", cluster.name);
+        let same =
+            |other: &Entry| other.name.starts_with(&prefix) && other.pem("certificate-authority").ok().flatten().as_ref() == Some(&ca_pem);
+        servers.extend(self.entries("cluster").filter(same).filter_map(|other| other.text("server")));
+        let mut context = Context {
+            servers: servers.into_iter().map(|url| url.trim_end_matches('/').to_owned()).collect(),
+            tls: ClientTls { ca_pem, identity: user.pem("client-certificate")?.zip(user.pem("client-key")?) },
+            token: match user.file("tokenFile")? {
+                Some(bytes) => Some(String::from_utf8_lossy(&bytes).trim().to_owned()),
+                None => user.text("token").map(str::to_owned),
+            },
+            namespace: context.text("namespace").unwrap_or("default").to_owned(),
+        };
+        if user.fields["exec"].is_object() {
+            let status = credential(&user.fields["exec"], user.dir)?;
+            let text = |field: &str| status[field].as_str().map(str::to_owned);
+            context.token = text("token");
+            context.tls.identity = text("clientCertificateData").map(String::into_bytes).zip(text("clientKeyData").map(String::into_bytes));
+        }
+        Ok(context)
+    }
+
+    fn entries<'a>(&'a self, kind: &'a str) -> impl Iterator<Item = Entry<'a>> {
+        self.0.iter().flat_map(move |(dir, file)| {
+            let entries = file[format!("{kind}s")].as_array().into_iter().flatten();
+            entries.map(move |entry| Entry { name: entry["name"].as_str().unwrap_or_default(), dir, fields: &entry[kind] })
+        })
+    }
+
+    fn named<'a>(&'a self, kind: &'a str, name: &str) -> Result<Entry<'a>> {
+        let Some(entry) = self.entries(kind).find(|entry| entry.name == name) else {
+            bail!("the kubeconfig has no {kind} {name:?}; it has {:?}", self.entries(kind).map(|entry| entry.name).collect::<Vec<_>>());
+        };
+        match REFUSED.iter().find(|field| !matches!(entry.fields[field], Value::Null | Value::Bool(false))) {
+            Some(field) => bail!("{kind} {name:?} of the kubeconfig has `{field}`, which is not supported: use a context without it"),
+            None => Ok(entry),
+        }
+    }
+}
+
+impl<'a> Entry<'a> {
+    fn text(&self, field: &str) -> Option<&'a str> {
+        self.fields[field].as_str().filter(|text| !text.is_empty())
+    }
+
+    fn file(&self, field: &str) -> Result<Option<Vec<u8>>> {
+        let read =
+            |path: PathBuf| std::fs::read(&path).with_context(|| format!("cannot read {}, the {field} of {:?}", path.display(), self.name));
+        self.text(field).map(|path| read(self.dir.join(path))).transpose()
+    }
+
+    /// What stands in `FIELD-data`, or in the file that `FIELD` names.
+    fn pem(&self, field: &str) -> Result<Option<Vec<u8>>> {
+        let Some(data) = self.text(&format!("{field}-data")) else { return self.file(field) };
+        let data: String = data.split_whitespace().collect();
+        STANDARD.decode(data).map(Some).with_context(|| format!("{field}-data of {:?} is not base64", self.name))
+    }
+}
+
+/// Runs a credential plugin, and returns the status of its `ExecCredential`.
+fn credential(exec: &Value, dir: &Path) -> Result<Value> {
+    let program = exec["command"].as_str().context("`exec` in the kubeconfig names no command")?;
+    let list = |field: &str| exec[field].as_array().into_iter().flatten();
+    let info = json!({ "apiVersion": exec["apiVersion"], "kind": "ExecCredential", "spec": { "interactive": false } });
+    let output = Command::new(if program.contains('/') { dir.join(program) } else { program.into() })
+        .args(list("args").filter_map(Value::as_str))
+        .envs(list("env").filter_map(|pair| pair["name"].as_str().zip(pair["value"].as_str())))
+        .env("KUBERNETES_EXEC_INFO", info.to_string())
+        .stderr(Stdio::inherit())
+        .output()
+        .with_context(|| format!("cannot run {program}, which the kubeconfig names for credentials"))?;
+    ensure!(output.status.success(), "{program} gave no credentials: {}", output.status);
+    let answer: Value = serde_json::from_slice(&output.stdout).with_context(|| format!("{program} printed no ExecCredential"))?;
+    Ok(answer["status"].clone())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const CLUSTERS: &str = "\u{feff}current-context: a\r\nclusters:\r
+- {name: k, cluster: {server: 'https://one/', certificate-authority: ca.pem}}\r
+- {name: k-2, cluster: {server: 'https://two', certificate-authority-data: Q0E=}}\r
+- {name: k-3, cluster: {server: 'https://stranger', certificate-authority-data: WFg=}}\r
+- {name: staging, cluster: {server: 'https://staging', certificate-authority-data: Q0E=}}\r
+";
+    const USERS: &str = r#"current-context: b
+contexts:
+- {name: a, context: {cluster: k, user: a, namespace: dev}}
+- {name: b, context: {cluster: k-2, user: b}}
+- {name: c, context: {cluster: k, user: c}}
+users:
+- {name: a, user: {token: t}}
+- {name: b, user: {exec: {command: echo, args: ['{"status": {"token": "made"}}']}}}
+- {name: c, user: {token: t, as: somebody}}
+"#;
+
+    #[test]
+    fn files_merge_and_a_cluster_has_all_its_servers() {
+        let dir = tempfile::tempdir().unwrap();
+        for (name, text) in [("one", CLUSTERS), ("two", USERS), ("ca.pem", "CA")] {
+            std::fs::write(dir.path().join(name), text).unwrap();
+        }
+        let config = Kubeconfig::read(&[dir.path().join("one"), dir.path().join("two")]).unwrap();
+        let a = config.context(None).unwrap();
+        assert_eq!(a.servers, ["https://one", "https://two"]);
+        assert_eq!((a.token.as_deref(), a.namespace.as_str()), (Some("t"), "dev"));
+        let b = config.context(Some("b")).unwrap();
+        assert_eq!((b.servers.len(), b.token.as_deref(), b.namespace.as_str()), (1, Some("made"), "default"));
+        let refusal = |name| config.context(Some(name)).err().unwrap().to_string();
+        assert!(refusal("c").contains("`as`"));
+        assert!(refusal("d").contains(r#"it has ["a", "b", "c"]"#));
+    }
+}

@@ -1,0 +1,36 @@
+//! `kontiki why`: explanations with evidence, one file for each question.
+
+mod leader;
+
+use anyhow::Result;
+use clap::{Args, Subcommand};
+
+/// `kontiki why`.
+#[derive(Debug, Args)]
+pub(crate) struct WhyArgs {
+    /// What to explain
+    #[command(subcommand)]
+    subject: Subject,
+}
+
+#[derive(Debug, Subcommand)]
+enum Subject {
+    /// Why the store's leader changed: each election with its cause, its votes, and how long nobody led
+    ///
+    /// Members remember what they saw of elections, over restarts, too: why they stood, whom they voted for, what the disk and the
+    /// connections of a leader were like when it ended. One endpoint is enough, since members ask each other; with several, a member whose peers
+    /// do not reach it can be heard, too. It needs no leader, so it answers while there is none. Members that were replaced because they
+    /// were gone (--auto-heal) are told of, too.
+    ///
+    ///   kontiki why leader --endpoints http://10.0.0.1:2379
+    ///   kontiki why leader --last 0 -w json | jq '.elections[] | {term, cause, leaderless_ms}'
+    #[command(verbatim_doc_comment)]
+    Leader(leader::LeaderArgs),
+}
+
+/// Runs the command.
+pub(crate) async fn run(args: &WhyArgs) -> Result<()> {
+    match &args.subject {
+        Subject::Leader(args) => leader::run(args).await,
+    }
+}
