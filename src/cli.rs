@@ -51,7 +51,11 @@ pub(crate) enum Command {
     /// End a cluster that `up` started: no process, mount, namespace or link is left
     Down(DownArgs),
     /// Show members, nodes, and what is wrong, if anything
-    Status(StatusArgs),
+    ///
+    /// Of the cluster that `up` runs, or else of the kubeconfig's. One living server is enough. Exits with 1 if something is wrong.
+    Status(crate::status::StatusArgs),
+    /// Show a cluster in the browser: serves its console on this machine, with the kubeconfig's credentials
+    Console(crate::status::ConsoleArgs),
     /// Run one control-plane member: store, API server, controllers and scheduler
     Server(Box<ServerArgs>),
     /// Run one node: starts pods and reports on them
@@ -134,14 +138,6 @@ pub(crate) struct DownArgs {
     /// Remove the data folder, too
     #[arg(long)]
     pub(crate) purge: bool,
-}
-
-/// `kontiki status`.
-#[derive(Debug, Args)]
-pub(crate) struct StatusArgs {
-    /// The data folder that was given to `up`
-    #[arg(long, value_name = "DIR", default_value = default_data_dir(), env = "KONTIKI_DATA_DIR")]
-    pub(crate) data_dir: PathBuf,
 }
 
 /// What a server's own store member needs to know. `kontiki store` takes etcd's flags instead.

@@ -93,13 +93,18 @@ impl Kube {
         self.send(Method::GET, path, &Value::Null).await
     }
 
-    /// Sends `body`, unless it is null; a PATCH is a merge patch. The next server is tried where that cannot do a write twice.
+    /// Sends `body`, unless it is null; a PATCH is a merge patch.
     pub(crate) async fn send(&self, method: Method, path: &str, body: &Value) -> Result<Value> {
+        json(self.request(method, path, "application/json", body).await?).await
+    }
+
+    /// The answer as it comes, whatever its status. The next server is tried where that cannot do a write twice.
+    pub(crate) async fn request(&self, method: Method, path: &str, accept: &str, body: &Value) -> Result<reqwest::Response> {
         let first = self.current.load(Ordering::Relaxed);
         let mut failures = Vec::new();
         for index in (first..self.servers.len()).chain(0..first) {
             let server = &self.servers[index];
-            let mut request = self.http.request(method.clone(), format!("{server}{path}")).header("accept", "application/json");
+            let mut request = self.http.request(method.clone(), format!("{server}{path}")).header("accept", accept);
             if let Some(token) = &self.token {
                 request = request.bearer_auth(token);
             }
@@ -110,7 +115,7 @@ impl Kube {
             match request.send().await {
                 Ok(response) => {
                     self.current.store(index, Ordering::Relaxed);
-                    return json(response).await;
+                    return Ok(response);
                 }
                 Err(error) if error.is_connect() || method == Method::GET => {
                     failures.push(format!("{server}: {}", anyhow::Error::new(error).root_cause()));

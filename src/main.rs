@@ -144,6 +144,7 @@ async fn run(command: Command, otlp_endpoint: Option<&str>) -> anyhow::Result<u8
         Command::Up(args) => up::run(&args, otlp_endpoint).await?,
         Command::Down(args) => up::down::run(&args).await?,
         Command::Status(args) => status::run(&args).await?,
+        Command::Console(args) => status::console(&args).await?,
         Command::Server(args) => server::run(*args).await?,
         Command::Agent(args) => agent::run(*args).await?,
         Command::Store(line) => match line.command {

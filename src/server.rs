@@ -63,6 +63,7 @@ pub(crate) async fn run(args: ServerArgs) -> Result<()> {
         authorize: Arc::new(authorize),
     })?;
     let sessions = tonic::service::Routes::new(sessions).into_axum_router().reset_fallback();
+    let sessions = sessions.merge(crate::status::routes(store.service(), &caches, &args.tls.cert));
     let listed = caches.clone();
     let informers: ExtraCheck = ("informers", Arc::new(move || listed.ready()));
     let api = api_config(&args, store.kv(), env.clone(), sessions)?;

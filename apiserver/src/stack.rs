@@ -36,6 +36,9 @@ use crate::tokens::documents;
 use crate::verbs::Said;
 use crate::{aggregate, endpoints, websocket};
 
+/// Paths that the process around this server answers, through its extra routes.
+const PAGES: [&str; 3] = ["/console", "/console/status", "/metrics/store"];
+
 /// The other end of a connection.
 #[derive(Clone, Debug)]
 pub(crate) struct Peer {
@@ -167,6 +170,9 @@ impl Stack {
             return aggregate::pass::request(&self.core, &user, &api, parts, body).await;
         }
         match path {
+            Path::Other(path) if PAGES.contains(&path.as_str()) => {
+                self.grpc.clone().oneshot(Request::from_parts(parts, body)).await.unwrap_or_else(|never| match never {})
+            }
             Path::Other(path) => {
                 let answer = match documents::serve(&self.core, &parts.method, &path).await {
                     Some(answer) => answer,

@@ -12,7 +12,7 @@
 
 pub(crate) mod down;
 mod forward;
-mod kubeconfig;
+pub(crate) mod kubeconfig;
 pub(crate) mod layout;
 mod plan;
 pub(crate) mod ready;

@@ -117,7 +117,9 @@ impl LogFile for Metered<dyn LogFile> {
     fn sync(&self) -> io::Result<()> {
         let begun = self.meter.env.now_mono();
         let synced = self.inner.sync();
-        self.meter.metrics.fsync.observe(self.meter.env.now_mono().since(begun).as_secs_f64());
+        let (took, metrics) = (self.meter.env.now_mono().since(begun), &self.meter.metrics);
+        metrics.fsync.observe(took.as_secs_f64());
+        metrics.recent_sync.inc_by((i64::try_from(took.as_micros()).unwrap_or(i64::MAX) - metrics.recent_sync.get()) / 16);
         synced
     }
 }

@@ -245,6 +245,8 @@ metrics! {
     compact: Gauge = "etcd_debugging_mvcc_compact_revision";
     /// History before this revision has been removed: behind the compact revision while that goes on.
     swept: Gauge = "kontiki_store_swept_revision";
+    /// How long the last syncs of the log took: a moving average.
+    recent_sync: Gauge = "kontiki_store_recent_sync_microseconds";
     /// Events brought to watchers.
     events: Counter = "etcd_debugging_mvcc_events";
     /// Watchers.

@@ -27,7 +27,7 @@ use crate::metrics::Metrics;
 use crate::net::{PeerServerHandle, TcpPeerNet};
 use crate::propose::Proposer;
 use crate::raft::node::{InitialMember, RaftConfig, RaftNode, Storage};
-use crate::raft::{AppliedBatch, ApplySink, Consensus, LeaderDesk, Member, RaftStatus};
+use crate::raft::{AppliedBatch, ApplySink, Consensus, LeaderDesk, Member, RaftStatus, VitalsSource};
 use crate::read::{Reader, Views, Workers};
 use crate::room::{Board, Room};
 use crate::service::{Roster, Service};
@@ -345,6 +345,10 @@ impl Roster for RaftNode {
 
     fn replaced(&self, what: Replaced) {
         Self::replaced(self, what);
+    }
+
+    fn tell_vitals(&self, source: VitalsSource) {
+        Self::tell_vitals(self, source);
     }
 
     fn observations(&self, everyone: bool) -> BoxFuture<'static, (Vec<MemberObservations>, Vec<Silent>)> {

@@ -17,7 +17,7 @@ use crate::config::Bounds;
 use crate::lease::Leases;
 use crate::metrics::{Metrics, Sample};
 use crate::propose::Proposer;
-use crate::raft::{Consensus, Member, RaftStatus, Role};
+use crate::raft::{Consensus, Member, RaftStatus, Role, VitalsSource};
 use crate::read::{Reader, Views};
 use crate::room::Room;
 use crate::watch::{Hub, Pace, Session};
@@ -44,6 +44,9 @@ pub trait Roster: Send + Sync + 'static {
 
     /// What this member saw of elections; with `everyone`, the others, too. Second: whom it could not ask.
     fn observations(&self, everyone: bool) -> BoxFuture<'static, (Vec<MemberObservations>, Vec<Silent>)>;
+
+    /// From now on its observations also say how it is. The first source stays.
+    fn tell_vitals(&self, source: VitalsSource);
 
     /// Removes a member that has no vote.
     fn remove_learner(&self, id: MemberId) -> BoxFuture<'static, Result<(), KvError>>;

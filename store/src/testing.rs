@@ -232,8 +232,10 @@ impl Roster for Solo {
 
     fn replaced(&self, _what: Replaced) {}
 
+    fn tell_vitals(&self, _source: crate::raft::VitalsSource) {}
+
     fn observations(&self, _everyone: bool) -> BoxFuture<'static, (Vec<MemberObservations>, Vec<Silent>)> {
-        let told = MemberObservations { member_id: 0xa11, name: "solo".into(), observations: Vec::new() };
+        let told = MemberObservations { member_id: 0xa11, name: "solo".into(), observations: Vec::new(), vitals: None };
         Box::pin(async move { (vec![told], Vec::new()) })
     }
 

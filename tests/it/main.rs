@@ -9,6 +9,7 @@ mod manual;
 #[path = "../src/ports.rs"]
 mod ports;
 mod services;
+mod status;
 mod tidy;
 mod tracing;
 mod volumes;

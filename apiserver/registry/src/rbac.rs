@@ -125,12 +125,13 @@ const NODE_RULES: &[(&[&str], &str, &[&str])] = &[
 ];
 
 /// Paths that everybody may read.
-const PUBLIC_PATHS: &[&str] = &["/healthz", "/livez", "/readyz", "/version", "/version/"];
+const PUBLIC_PATHS: &[&str] = &["/console", "/healthz", "/livez", "/readyz", "/version", "/version/"];
 /// Paths that whoever has a name may read; those that end with a star are prefixes.
 const DISCOVERY_PATHS: &[&str] =
     &["/", "/api", "/api/*", "/apis", "/apis/*", "/openapi", "/openapi/*", "/healthz/*", "/livez/*", "/readyz/*"];
 /// Paths that `system:monitoring` may read.
-const MONITORING_PATHS: &[&str] = &["/metrics", "/metrics/*", "/healthz", "/healthz/*", "/livez", "/livez/*", "/readyz", "/readyz/*"];
+const MONITORING_PATHS: &[&str] =
+    &["/console/status", "/metrics", "/metrics/*", "/healthz", "/healthz/*", "/livez", "/livez/*", "/readyz", "/readyz/*"];
 /// Reviews of oneself.
 const SELF_REVIEWS: &[(&str, &str)] = &[
     ("authorization.k8s.io", "selfsubjectaccessreviews"),

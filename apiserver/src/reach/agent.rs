@@ -79,7 +79,7 @@ pub(crate) async fn words(answer: Response<Incoming>) -> String {
 /// Where the agent of a node listens.
 pub(super) async fn address(core: &Core, node: &str) -> Result<(String, u16)> {
     let target = Target::of(&core.builtin("", "v1", "nodes"), "", node);
-    let object = core.get(&target, None).await?.value();
+    let object = core.get_last_known(&target).await?.value();
     let addresses = object["status"]["addresses"].as_array().cloned().unwrap_or_default();
     let of = |kind: &str| addresses.iter().find(|a| a["type"] == kind).and_then(|a| a["address"].as_str()).map(str::to_owned);
     let port =

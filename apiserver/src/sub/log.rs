@@ -29,7 +29,7 @@ const PROTOCOLS: &[&str] = &["binary.k8s.io", BASE64];
 
 /// GET pods/{name}/log.
 pub(super) async fn serve(call: &mut Call) -> Result<Response<Body>> {
-    let pod = call.core.get(&call.target(), None).await?.value();
+    let pod = call.core.get_last_known(&call.target()).await?.value();
     let container = kubelet::container(&pod, call.query.get("container"))?;
     let node = pod["spec"]["nodeName"].as_str().unwrap_or_default();
     if node.is_empty() {

@@ -245,6 +245,11 @@ impl Core {
         self.get_from_store(target, Revision::ZERO, consistency).await
     }
 
+    /// The latest state of an object; while the store has no leader, the last that this server knows.
+    pub(crate) async fn get_last_known(&self, target: &Target) -> Result<Arc<Cached>> {
+        self.get(target, (!self.kv.status().has_leader).then_some(Revision::ZERO)).await
+    }
+
     /// The object as it was at a revision.
     pub(crate) async fn get_at(&self, target: &Target, revision: Revision) -> Result<Arc<Cached>> {
         self.get_from_store(target, revision, Consistency::Linearizable).await

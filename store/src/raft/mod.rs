@@ -60,6 +60,7 @@ pub mod types;
 mod upkeep;
 mod wire;
 
+pub use chronicle::VitalsSource;
 pub use config::{InitialMember, RaftConfig, StartError, Storage, Timings};
 pub use identity::{cluster_id, member_id};
 pub use node::RaftNode;

@@ -189,6 +189,11 @@ impl RaftNode {
         Box::pin(async move { members::reachable(&inner).await })
     }
 
+    /// From now on its observations also say how it is. The first source stays.
+    pub fn tell_vitals(&self, source: super::VitalsSource) {
+        let _ = self.inner.chronicle.vitals.set(source);
+    }
+
     /// What this member saw of elections; with `everyone`, the others, too. Second: whom it could not ask.
     pub fn observations(&self, everyone: bool) -> BoxFuture<'static, (Vec<MemberObservations>, Vec<Silent>)> {
         let inner = self.inner.clone();

@@ -11,7 +11,7 @@ mod keep;
 
 use std::collections::VecDeque;
 use std::path::PathBuf;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError};
 use std::time::Duration;
 
 use kontiki_base::env::{Env, Mono};
@@ -27,6 +27,9 @@ use super::types::TypeConfig;
 /// What happened when this member was asked to lead by the leader.
 type Asked = (u64, pb::HandOver);
 
+/// Says how a member is now.
+pub type VitalsSource = Box<dyn Fn() -> Option<pb::Vitals> + Send + Sync>;
+
 /// Remembers.
 pub(crate) struct Chronicle {
     me: u64,
@@ -36,6 +39,7 @@ pub(crate) struct Chronicle {
     timeout: Duration,
     state: Mutex<State>,
     keeper: Option<keep::Keeper>,
+    pub(crate) vitals: OnceLock<VitalsSource>,
 }
 
 struct State {
@@ -109,7 +113,7 @@ impl Chronicle {
             health: pb::Health::default(),
             looked: env.now_mono(),
         };
-        Arc::new(Self { me: me.get(), name: name.to_owned(), env, timeout, state: Mutex::new(state), keeper })
+        Arc::new(Self { me: me.get(), name: name.to_owned(), env, timeout, state: Mutex::new(state), keeper, vitals: OnceLock::new() })
     }
 
     fn state(&self) -> MutexGuard<'_, State> {
@@ -270,7 +274,13 @@ impl Chronicle {
 
     /// Everything that is remembered, oldest first.
     pub(crate) fn told(&self) -> pb::MemberObservations {
-        pb::MemberObservations { member_id: self.me, name: self.name.clone(), observations: self.state().seen.iter().cloned().collect() }
+        let vitals = self.vitals.get().and_then(|source| source());
+        pb::MemberObservations {
+            member_id: self.me,
+            vitals,
+            name: self.name.clone(),
+            observations: self.state().seen.iter().cloned().collect(),
+        }
     }
 
     /// Writes what is new to the file whenever there is something.

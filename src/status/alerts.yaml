@@ -1,0 +1,81 @@
+# Prometheus rules for the jobs `kontiki` (/metrics) and `kontiki-store` (/metrics/store): see docs/monitoring.md.
+groups:
+- name: kontiki
+  rules:
+  - alert: KontikiServerDown
+    expr: up{job="kontiki"} == 0
+    for: 2m
+    labels: {severity: warning}
+    annotations:
+      summary: '{{ $labels.instance }} does not answer'
+      action: kontiki status
+  - alert: KontikiNoLeader
+    expr: etcd_server_has_leader{job="kontiki-store"} == 0
+    for: 30s
+    labels: {severity: critical}
+    annotations:
+      summary: '{{ $labels.instance }} knows no leader and changes nothing'
+      action: kontiki status
+  - alert: KontikiLeaderChanges
+    expr: increase(etcd_server_leader_changes_seen_total{job="kontiki-store"}[15m]) > 4
+    for: 1m
+    labels: {severity: warning}
+    annotations:
+      summary: 'The leader changes again and again'
+      action: kontiki why leader
+  - alert: KontikiMemberBehind
+    expr: scalar(max(etcd_server_proposals_applied_total{job="kontiki-store"} offset 2m)) > etcd_server_proposals_applied_total{job="kontiki-store"}
+    for: 5m
+    labels: {severity: warning}
+    annotations:
+      summary: '{{ $labels.instance }} is more than two minutes behind'
+      action: kontiki status
+  - alert: KontikiSlowDisk
+    expr: histogram_quantile(0.99, rate(etcd_disk_wal_fsync_duration_seconds_bucket{job="kontiki-store"}[5m])) > 0.35
+    for: 10m
+    labels: {severity: warning}
+    annotations:
+      summary: 'The disk of {{ $labels.instance }} takes {{ $value | humanizeDuration }} for a sync'
+      action: Give its data folder a disk that nothing else keeps busy
+  - alert: KontikiWritesFail
+    expr: rate(etcd_server_proposals_failed_total{job="kontiki-store"}[5m]) > 1
+    for: 10m
+    labels: {severity: critical}
+    annotations:
+      summary: 'Writes through {{ $labels.instance }} fail'
+      action: kontiki status
+  - alert: KontikiApiErrors
+    expr: sum(rate(apiserver_request_total{job="kontiki",code=~"5.."}[5m])) / sum(rate(apiserver_request_total{job="kontiki",door="rest"}[5m])) > 0.05
+    for: 10m
+    labels: {severity: critical}
+    annotations:
+      summary: '{{ $value | humanizePercentage }} of REST requests fail'
+      action: Look for a webhook or an aggregated API that is down
+  - alert: KontikiApiOverloaded
+    expr: rate(apiserver_requests_refused_total{job="kontiki"}[5m]) > 1
+    for: 10m
+    labels: {severity: warning}
+    annotations:
+      summary: '{{ $labels.instance }} refuses requests for lack of room'
+      action: Look for a client that asks in a loop
+  - alert: KontikiPanics
+    expr: increase(apiserver_panics_total{job="kontiki"}[1h]) > 0
+    for: 0m
+    labels: {severity: warning}
+    annotations:
+      summary: 'A request made {{ $labels.instance }} panic'
+      action: Report it as a bug, with the line in its log
+  - alert: KontikiControllerFails
+    expr: sum by (controller) (rate(kontiki_agents_reconciles_total{job="kontiki",outcome="retry"}[5m])) > 1
+    for: 15m
+    labels: {severity: warning}
+    annotations:
+      summary: 'The controller {{ $labels.controller }} tries again and again'
+      action: kubectl get events -A --field-selector type=Warning
+  - alert: KontikiFewFiles
+    expr: process_open_fds{job="kontiki"} / process_max_fds{job="kontiki"} > 0.8
+    for: 10m
+    labels: {severity: warning}
+    annotations:
+      summary: '{{ $labels.instance }} runs out of file descriptors'
+      action: Raise LimitNOFILE of its unit
