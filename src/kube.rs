@@ -93,7 +93,7 @@ impl Kube {
         self.send(Method::GET, path, &Value::Null).await
     }
 
-    /// Sends `body`, unless it is null; a PATCH is a merge patch.
+    /// Sends `body`, unless it is null; a PATCH is a merge patch, or an apply if the path names a `fieldManager`.
     pub(crate) async fn send(&self, method: Method, path: &str, body: &Value) -> Result<Value> {
         json(self.request(method, path, "application/json", body).await?).await
     }
@@ -109,7 +109,11 @@ impl Kube {
                 request = request.bearer_auth(token);
             }
             if !body.is_null() {
-                let media = if method == Method::PATCH { "application/merge-patch+json" } else { "application/json" };
+                let media = match method {
+                    Method::PATCH if path.contains("fieldManager=") => "application/apply-patch+yaml",
+                    Method::PATCH => "application/merge-patch+json",
+                    _ => "application/json",
+                };
                 request = request.header("content-type", media).body(body.to_string());
             }
             match request.send().await {
@@ -128,12 +132,17 @@ impl Kube {
 }
 
 async fn json(response: reqwest::Response) -> Result<Value> {
+    let bytes = success(response).await?.bytes().await.context("the answer was cut off")?;
+    serde_json::from_slice(&bytes).context("the answer is no JSON")
+}
+
+/// The answer if it is a success; [`Refused`] otherwise.
+pub(crate) async fn success(response: reqwest::Response) -> Result<reqwest::Response> {
     let status = response.status();
-    let bytes = response.bytes().await.context("the answer was cut off")?;
-    let value = serde_json::from_slice::<Value>(&bytes);
     if status.is_success() {
-        return value.context("the answer is no JSON");
+        return Ok(response);
     }
-    let message = value.ok().and_then(|status| status["message"].as_str().map(str::to_owned));
-    Err(Refused { code: status.as_u16(), message: message.unwrap_or_else(|| String::from_utf8_lossy(&bytes).trim().to_owned()) }.into())
+    let text = response.text().await.unwrap_or_default();
+    let message = serde_json::from_str::<Value>(&text).ok().and_then(|status| status["message"].as_str().map(str::to_owned));
+    Err(Refused { code: status.as_u16(), message: message.unwrap_or_else(|| text.trim().to_owned()) }.into())
 }

@@ -10,6 +10,7 @@
 //! | `procs` | what processes use, from `/proc` |
 //! | `history` | many puts over few keys, while history is compacted |
 //! | `large` | a store beyond the memory it is allowed |
+//! | `kube/` | any Kubernetes API server |
 //! | `cage` | a limit on the memory of members |
 //! | `restart` | memory, and the time from a restart to the first read |
 //! | `stats`, `report` | figures |
@@ -19,6 +20,7 @@ mod callers;
 mod cells;
 mod fleet;
 mod history;
+mod kube;
 mod large;
 mod procs;
 mod report;
@@ -64,6 +66,11 @@ enum Bench {
     /// /registry/range, /registry/pods/bench and /registry/watched: never point it at a store in use.
     #[command(after_help = cells::help())]
     Etcd(Box<EtcdArgs>),
+    /// A Kubernetes API server, alone or against another
+    ///
+    /// Makes pods that no scheduler takes, in a namespace of their own; reads, changes, lists and watches them, in turns on both servers; and
+    /// deletes them. Processor time and memory are what the server's /metrics say: name one server, not a load balancer.
+    Kube(Box<kube::KubeBenchArgs>),
     /// Many puts over few keys while old revisions go by themselves
     ///
     /// Starts a cluster of `kontiki store` in a temporary folder, puts until there were enough, and prints: what is on the disk
@@ -166,6 +173,7 @@ pub(crate) async fn run(args: BenchArgs) -> Result<()> {
         done = async {
             match args.bench {
                 Bench::Etcd(args) => etcd(&args).await,
+                Bench::Kube(args) => kube::run(&args).await,
                 Bench::History(args) => history::run(&args).await,
                 Bench::Large(args) => large::run(&args).await,
             }

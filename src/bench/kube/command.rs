@@ -1,0 +1,154 @@
+//! The turns of `kontiki bench kube`, and its table.
+
+use std::collections::BTreeSet;
+use std::net::SocketAddr;
+use std::path::PathBuf;
+
+use anyhow::{Context as _, Result};
+use clap::{Args, ValueEnum as _};
+use indicatif::ProgressBar;
+use serde_json::{Value, json};
+
+use super::load::{Pods, Size, Workload};
+use crate::bench::procs::{self, Usage};
+use crate::bench::stats::Spread;
+use crate::kube::{self, Kube, KubeArgs, Method, Refused};
+
+/// `kontiki bench kube`.
+#[derive(Debug, Args)]
+#[command(mut_arg("namespace", |arg| arg.help("The namespace to make and delete; by default one with a new name")))]
+pub(crate) struct KubeBenchArgs {
+    #[command(flatten)]
+    kube: KubeArgs,
+
+    /// The kubeconfig of a server to compare with
+    #[arg(long, value_name = "FILE")]
+    vs: Option<PathBuf>,
+
+    /// That server's etcd on this machine, whose processor time and memory count with it: host:port
+    #[arg(long, value_name = "ADDR", requires = "vs")]
+    vs_etcd: Option<SocketAddr>,
+
+    /// What to measure; by default everything
+    #[arg(long, value_name = "LIST", value_delimiter = ',')]
+    run: Vec<Workload>,
+
+    #[command(flatten)]
+    size: Size,
+
+    /// Leave the pods there
+    #[arg(long)]
+    keep: bool,
+}
+
+/// A server with a namespace of ours.
+struct Side {
+    kube: Kube,
+    namespace: String,
+    /// Processes that count with it.
+    beside: BTreeSet<u32>,
+}
+
+/// Runs the command.
+pub(crate) async fn run(args: &KubeBenchArgs) -> Result<()> {
+    kontiki_proto::files::raise_limit().ok();
+    let etcd = args.vs_etcd.map(|addr| procs::listener(addr).with_context(|| format!("no process of this machine listens at {addr}")));
+    let mut wanted = vec![(args.kube.connect()?, None)];
+    if args.vs.is_some() {
+        wanted.push((KubeArgs { kubeconfig: args.vs.clone(), ..KubeArgs::default() }.connect()?, etcd.transpose()?));
+    }
+    let mut sides = Vec::new();
+    let outcome = async {
+        for (kube, etcd) in wanted {
+            sides.push(Side::open(kube, args.kube.namespace.as_deref(), etcd).await?);
+        }
+        measure(args, &sides).await
+    };
+    let outcome = outcome.await;
+    for side in sides.iter().filter(|_| !args.keep) {
+        if let Err(error) = side.kube.send(Method::DELETE, &side.path(""), &Value::Null).await {
+            eprintln!("warning: the namespace {} is still there: {error:#}", side.namespace);
+        }
+    }
+    outcome
+}
+
+async fn measure(args: &KubeBenchArgs, sides: &[Side]) -> Result<()> {
+    let mut memory = vec![("before", resident(sides).await?)];
+    println!("| workload | per second | p50, ms | p99, ms | processor, µs each |\n|---|---|---|---|---|");
+    let chosen = |workload: &&Workload| **workload == Workload::Create || args.run.is_empty() || args.run.contains(workload);
+    for &workload in Workload::value_variants().iter().filter(chosen) {
+        let name = format!("{workload:?}").to_lowercase();
+        let progress = ProgressBar::new(u64::from(args.size.repeat) * sides.len() as u64);
+        let mut turns = vec![Vec::new(); sides.len()];
+        for turn in 0..args.size.repeat {
+            for (side, turns) in sides.iter().zip(&mut turns) {
+                turns.push(side.turn(workload, args.size, turn).await.with_context(|| format!("{name} in {}", side.namespace))?);
+                progress.inc(1);
+            }
+        }
+        progress.finish_and_clear();
+        let median =
+            |turns: &[[f64; 4]], column: usize| Spread::of(turns.iter().map(|turn| turn[column]).collect()).unwrap_or_default().median;
+        let cells = [0, 1, 2, 3].map(|column| cell(&turns.iter().map(|turns| median(turns, column)).collect::<Vec<_>>()));
+        println!("| {name} | {} |", cells.join(" | "));
+        if workload == Workload::Create {
+            memory.push(("with the pods", resident(sides).await?));
+        }
+    }
+    memory.push(("at the end", resident(sides).await?));
+    println!();
+    memory.iter().for_each(|(when, megabytes)| println!("memory {when}, MB: {}", cell(megabytes)));
+    Ok(())
+}
+
+async fn resident(sides: &[Side]) -> Result<Vec<f64>> {
+    futures::future::try_join_all(sides.iter().map(|side| async { anyhow::Ok(side.usage().await?.1 / 1e6) })).await
+}
+
+/// `ours / theirs (ratio)`.
+fn cell(figures: &[f64]) -> String {
+    let shown = figures.iter().map(|figure| format!("{figure:.*}", usize::from(*figure < 100.0))).collect::<Vec<_>>().join(" / ");
+    if let [ours, theirs] = figures { format!("{shown} ({:.2})", ours / theirs) } else { shown }
+}
+
+impl Side {
+    async fn open(kube: Kube, name: Option<&str>, beside: Option<u32>) -> Result<Self> {
+        let metadata = name.map_or_else(|| json!({"generateName": "bench-"}), |name| json!({"name": name}));
+        let made = kube.send(Method::POST, "/api/v1/namespaces", &json!({"metadata": metadata})).await?;
+        let namespace = made["metadata"]["name"].as_str().context("the new namespace has no name")?.to_owned();
+        eprintln!("measuring in the namespace {namespace}: delete it if this is interrupted");
+        let side = Self { kube, namespace, beside: beside.into_iter().collect() };
+        // A server without controllers makes none, and takes no pod without it.
+        match side.kube.send(Method::POST, &side.path("/serviceaccounts"), &json!({"metadata": {"name": "default"}})).await {
+            Err(error) if !matches!(error.downcast_ref(), Some(Refused { code: 409, .. })) => Err(error),
+            _ => Ok(side),
+        }
+    }
+
+    fn path(&self, rest: &str) -> String {
+        format!("/api/v1/namespaces/{}{rest}", self.namespace)
+    }
+
+    /// Microseconds of processor time so far, and resident bytes.
+    async fn usage(&self) -> Result<(f64, f64)> {
+        let text = kube::success(self.kube.request(Method::GET, "/metrics", "text/plain", &Value::Null).await?).await?.text().await?;
+        let value = |name: &str| {
+            let value = text.lines().find_map(|line| line.strip_prefix(name)?.trim().parse::<f64>().ok());
+            value.with_context(|| format!("the server's /metrics has no {name}"))
+        };
+        let beside = Usage::of(&self.beside);
+        Ok((
+            value("process_cpu_seconds_total")? * 1e6 + beside.cpu_us as f64,
+            value("process_resident_memory_bytes")? + beside.resident as f64,
+        ))
+    }
+
+    /// The columns of the table.
+    async fn turn(&self, workload: Workload, size: Size, turn: u32) -> Result<[f64; 4]> {
+        let before = self.usage().await?.0;
+        let done = Pods { kube: &self.kube, path: self.path("/pods") }.turn(workload, size, turn).await?;
+        let (count, millis) = (f64::from(done.count), |share| done.latency.quantile(share) as f64 / 1e6);
+        Ok([count / done.took.as_secs_f64(), millis(0.5), millis(0.99), (self.usage().await?.0 - before) / count])
+    }
+}

@@ -1,0 +1,143 @@
+//! What is asked of an API server.
+
+use std::time::Duration;
+
+use anyhow::{Context as _, Result};
+use futures::future::try_join_all;
+use futures::{StreamExt as _, TryStreamExt as _, stream};
+use serde_json::{Value, json};
+use tokio::time::Instant;
+
+use crate::bench::stats::Histogram;
+use crate::kube::{self, Kube, Method};
+
+const JSON: &str = "application/json";
+const TABLE: &str = "application/json;as=Table;v=v1;g=meta.k8s.io";
+/// Lists of all pods in a turn.
+const LISTS: u32 = 2;
+/// Changes that every watcher is told of in a turn.
+const CHANGES: u32 = 500;
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq, clap::ValueEnum)]
+pub(super) enum Workload {
+    /// Always runs, and first: the others need its pods
+    Create,
+    Get,
+    /// A merge patch of a label
+    Patch,
+    /// A merge patch of the status
+    Status,
+    /// Server-side apply of an annotation
+    Apply,
+    /// All pods as JSON; counts objects
+    List,
+    /// All pods as kubectl's table; counts objects
+    Table,
+    /// Patches while many watch; counts events, and times the patches
+    Watch,
+}
+
+/// How much of it.
+#[derive(Clone, Copy, Debug, clap::Args)]
+pub(super) struct Size {
+    /// Pods
+    #[arg(long, value_name = "N", default_value_t = 6_000, value_parser = clap::value_parser!(u32).range(100..))]
+    pub(super) pods: u32,
+
+    /// Requests under way at once
+    #[arg(long, value_name = "N", default_value_t = 64, value_parser = clap::value_parser!(u16).range(1..))]
+    clients: u16,
+
+    /// Watches of all pods, in the workload `watch`
+    #[arg(long, value_name = "N", default_value_t = 100, value_parser = clap::value_parser!(u32).range(1..=10_000))]
+    watchers: u32,
+
+    /// Turns of each workload on each server; each takes its share of the pods
+    #[arg(long, value_name = "N", default_value_t = 3, value_parser = clap::value_parser!(u32).range(1..=100))]
+    pub(super) repeat: u32,
+}
+
+/// What one turn did.
+pub(super) struct Done {
+    pub(super) count: u32,
+    pub(super) took: Duration,
+    pub(super) latency: Histogram,
+}
+
+/// The pods of one namespace.
+pub(super) struct Pods<'a> {
+    pub(super) kube: &'a Kube,
+    /// The path of their collection.
+    pub(super) path: String,
+}
+
+impl Pods<'_> {
+    pub(super) async fn turn(&self, workload: Workload, size: Size, turn: u32) -> Result<Done> {
+        let share = (turn..size.pods).step_by(size.repeat as usize);
+        match workload {
+            Workload::List | Workload::Table => Ok(Done { count: LISTS * size.pods, ..self.each(workload, 0..LISTS, 1).await? }),
+            Workload::Watch => self.watched(share.take(CHANGES as usize), size).await,
+            _ => self.each(workload, share, size.clients).await,
+        }
+    }
+
+    async fn each(&self, workload: Workload, numbers: impl Iterator<Item = u32>, clients: u16) -> Result<Done> {
+        let (began, mut count, mut latency) = (Instant::now(), 0, Histogram::default());
+        let mut answers = stream::iter(numbers).map(|number| self.one(workload, number)).buffer_unordered(clients.into());
+        while let Some(took) = answers.try_next().await? {
+            latency.record(u64::try_from(took.as_nanos()).unwrap_or(u64::MAX));
+            count += 1;
+        }
+        Ok(Done { count, took: began.elapsed(), latency })
+    }
+
+    async fn one(&self, workload: Workload, number: u32) -> Result<Duration> {
+        let name = format!("pod-{number}");
+        let (method, rest, body) = match workload {
+            Workload::Create => (Method::POST, String::new(), pod(&name)),
+            Workload::Get => (Method::GET, format!("/{name}"), Value::Null),
+            Workload::Patch | Workload::Watch => {
+                (Method::PATCH, format!("/{name}"), json!({"metadata": {"labels": {"last": format!("{workload:?}")}}}))
+            }
+            Workload::Status => (Method::PATCH, format!("/{name}/status"), json!({"status": {"message": "measured"}})),
+            Workload::Apply => {
+                let part = json!({"apiVersion": "v1", "kind": "Pod", "metadata": {"name": name, "annotations": {"applied": "yes"}}});
+                (Method::PATCH, format!("/{name}?fieldManager=bench"), part)
+            }
+            Workload::List | Workload::Table => (Method::GET, String::new(), Value::Null),
+        };
+        let began = Instant::now();
+        let mut answer = self.open(method, &rest, if workload == Workload::Table { TABLE } else { JSON }, &body).await?;
+        while answer.chunk().await?.is_some() {}
+        Ok(began.elapsed())
+    }
+
+    /// Answers are not parsed: that would take the processor from the server.
+    async fn open(&self, method: Method, rest: &str, accept: &str, body: &Value) -> Result<reqwest::Response> {
+        kube::success(self.kube.request(method, &format!("{}{rest}", self.path), accept, body).await?).await
+    }
+
+    async fn watched(&self, numbers: impl ExactSizeIterator<Item = u32>, size: Size) -> Result<Done> {
+        let list = self.kube.get(&format!("{}?limit=1", self.path)).await?;
+        let query = format!("?watch=true&resourceVersion={}", list["metadata"]["resourceVersion"].as_str().unwrap_or_default());
+        let opening = stream::iter(0..size.watchers).map(|_| self.open(Method::GET, &query, JSON, &Value::Null));
+        let watches: Vec<_> = opening.buffer_unordered(size.clients.into()).try_collect().await?;
+        let (began, changes) = (Instant::now(), numbers.len());
+        let hearing = try_join_all(watches.into_iter().map(|mut watch| async move {
+            let mut heard = 0;
+            while heard < changes {
+                let chunk = watch.chunk().await?.context("the server has ended a watch: try fewer --watchers")?;
+                heard += memchr::memchr_iter(b'\n', &chunk).count();
+            }
+            anyhow::Ok(())
+        }));
+        let (done, _) = tokio::try_join!(self.each(Workload::Watch, numbers, size.clients), hearing)?;
+        Ok(Done { count: done.count * size.watchers, took: began.elapsed(), ..done })
+    }
+}
+
+fn pod(name: &str) -> Value {
+    let container = json!({"name": "web", "image": "kontiki.dev/demo:1", "resources": {"requests": {"cpu": "100m", "memory": "64Mi"}}});
+    let spec = json!({"schedulerName": "nobody", "automountServiceAccountToken": false, "containers": [container]});
+    json!({"apiVersion": "v1", "kind": "Pod", "metadata": {"name": name, "labels": {"app": "bench"}}, "spec": spec})
+}
