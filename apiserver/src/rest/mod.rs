@@ -1,5 +1,6 @@
 //! The REST door: from method, path and query to a verb, and back to an answer.
 
+mod list;
 pub(crate) mod respond;
 mod socket;
 pub(crate) mod watch;
@@ -151,7 +152,7 @@ async fn collection(call: &mut Call) -> Result<Response<Body>> {
             let request = call.query.list(&call.row, call.path.object_namespace())?;
             let (form, show) = (call.form()?, call.show(&call.row)?);
             let listed = call.core.list(&request).await?;
-            respond::list(&call.row, form, &show, &listed)
+            list::answer(call.row.clone(), form, show, listed).await
         }
         "POST" if !call.row.is_stored() => {
             require(&call.row, Verb::Create)?;

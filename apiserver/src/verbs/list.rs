@@ -289,6 +289,7 @@ impl Core {
         let mut remaining;
         let mut next = None;
         let mut read = FIRST_PAGE;
+        let cache = self.hub.ready(&selection.row);
         loop {
             request.limit = if limit > 0 && unfiltered { (limit - items.len()).min(PAGE_OBJECTS) } else { read };
             let answer = self.read_page(selection, &request).await?;
@@ -305,7 +306,9 @@ impl Core {
                     break;
                 }
                 request.range.start = after(&kv.key);
-                let object = Cached::new(kv.key.clone(), &kv.value, kv.mod_revision).map(Arc::new);
+                // Most have not changed since: those are neither read nor held a second time.
+                let kept = cache.as_ref().and_then(|cache| cache.get(&kv.key)).filter(|kept| kept.revision == kv.mod_revision);
+                let object = kept.or_else(|| Cached::new(kv.key.clone(), &kv.value, kv.mod_revision).map(Arc::new));
                 items.extend(object.filter(|o| selection.matches(o)));
             }
             remaining = count.saturating_sub(seen);

@@ -170,3 +170,27 @@ async fn collections_are_deleted_by_selector() {
     assert_eq!(names(&s.get(CM).await.1), ["c00", "c02", "c04"]);
     assert_eq!(s.delete("/api/v1/configmaps", &Value::Null).await.0, 405);
 }
+
+#[tokio::test]
+async fn a_long_list_comes_in_pieces_and_is_the_same_in_every_form() {
+    let s = Server::start().await;
+    for i in 0..5 {
+        let data = json!({"text": format!("[{}]\n\n", "x".repeat(40_000))});
+        assert_eq!(s.post(CM, &json!({"metadata": {"name": format!("c{i}")}, "data": data})).await.0, 201);
+    }
+    let get = async |accept: &str| {
+        let (code, headers, body) = s.send(Method::GET, CM, &[("accept", accept)], "").await;
+        assert_eq!((code, headers.get("content-length")), (200, None), "{accept}");
+        body
+    };
+    let json = async |accept: &str| serde_json::from_slice::<Value>(&get(accept).await).unwrap();
+    let plain = json("application/json").await;
+    assert_eq!(names(&plain), ["c0", "c1", "c2", "c3", "c4"]);
+    assert_eq!(json("application/json;pretty=1").await["items"], plain["items"]);
+    assert_eq!(serde_yaml_ng::from_slice::<Value>(&get("application/yaml").await).unwrap()["items"], plain["items"]);
+    let (_, decoded) = kontiki_registry::protobuf::decode(&get("application/vnd.kubernetes.protobuf").await).unwrap();
+    assert_eq!((&decoded["items"], rv(&decoded) >= rv(&plain)), (&plain["items"], true));
+    assert_eq!(names(&json("application/json;as=PartialObjectMetadataList;v=v1;g=meta.k8s.io").await), names(&plain));
+    let table = json("application/json;as=Table;v=v1;g=meta.k8s.io").await;
+    assert_eq!((&table["columnDefinitions"][0]["name"], &table["rows"][4]["cells"][0]), (&json!("Name"), &json!("c4")));
+}

@@ -12,16 +12,21 @@ use crate::{time, times};
 type Result<T> = std::result::Result<T, EncodeError>;
 
 pub(super) fn envelope(gvk: &Gvk, message: &[u8]) -> Vec<u8> {
+    let (head, tail) = envelope_around(gvk, message.len());
+    [&head, message, &tail].concat()
+}
+
+/// What stands before and behind a message of this length.
+pub fn envelope_around(gvk: &Gvk, length: usize) -> (Vec<u8>, Vec<u8>) {
     let mut meta = Vec::new();
     put_bytes(&mut meta, 1, gvk.api_version().as_bytes());
     put_bytes(&mut meta, 2, gvk.kind.as_bytes());
-    let mut out = Vec::with_capacity(message.len() + meta.len() + 24);
-    out.extend_from_slice(&MAGIC);
-    put_bytes(&mut out, 1, &meta);
-    put_bytes(&mut out, 2, message);
-    put_bytes(&mut out, 3, b"");
-    put_bytes(&mut out, 4, b"");
-    out
+    let (mut head, mut tail) = (MAGIC.to_vec(), Vec::new());
+    put_bytes(&mut head, 1, &meta);
+    put_length(&mut head, 2, length);
+    put_bytes(&mut tail, 3, b"");
+    put_bytes(&mut tail, 4, b"");
+    (head, tail)
 }
 
 pub(super) fn message(id: MessageId, value: &Value) -> Result<Vec<u8>> {
@@ -46,9 +51,13 @@ pub(crate) fn put_int(out: &mut Vec<u8>, number: u32, n: i64) {
     put_varint(out, n as u64);
 }
 
-pub(crate) fn put_bytes(out: &mut Vec<u8>, number: u32, bytes: &[u8]) {
+fn put_length(out: &mut Vec<u8>, number: u32, length: usize) {
     put_varint(out, u64::from(number) << 3 | 2);
-    put_varint(out, bytes.len() as u64);
+    put_varint(out, length as u64);
+}
+
+pub(crate) fn put_bytes(out: &mut Vec<u8>, number: u32, bytes: &[u8]) {
+    put_length(out, number, bytes.len());
     out.extend_from_slice(bytes);
 }
 

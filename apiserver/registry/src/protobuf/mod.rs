@@ -13,6 +13,7 @@ mod decode;
 mod encode;
 pub mod table;
 
+pub use encode::envelope_around;
 pub(crate) use encode::{put_bytes, put_int};
 
 use kontiki_base::object::Gvk;
