@@ -10,6 +10,7 @@ mod kubeconfig;
 #[cfg(test)]
 mod manual;
 mod member;
+mod memory;
 mod pki;
 mod remote;
 mod server;

@@ -41,6 +41,7 @@ pub(crate) async fn run(args: ServerArgs) -> Result<()> {
     // The disk is the limit, and the past can be read: nobody else compacts here.
     store_config.quota_backend_bytes = -1;
     (store_config.history_keep, store_config.history_max_bytes) = (HISTORY, HISTORY_BYTES);
+    store_config.buffers = kontiki_store::buffers::Buffers::sharing(crate::memory::limit());
     let (_threads, store) = Threads::start(store_config).await?;
     let leadership = leadership(store.status());
     let liveness = Arc::new(Liveness::new(env.clone()));

@@ -9,6 +9,7 @@ use kontiki_base::env::Env;
 use kontiki_base::limits;
 
 use crate::auth::AuthOptions;
+use crate::buffers::Buffers;
 use crate::compactor::{CompactionMode, Retention};
 use crate::error::StoreError;
 pub use crate::http::Connections;
@@ -97,6 +98,8 @@ pub struct StoreConfig {
     pub history_keep: Duration,
     /// History by time gives way while the store has more bytes than this; 0 for never.
     pub history_max_bytes: u64,
+    /// Memory for caches and buffers.
+    pub buffers: Buffers,
     /// A voter that has not answered for so long is replaced by a learner that waits; `None`: never.
     pub heal_after: Option<Duration>,
     /// Tokens and passwords of the users that clients log in as.
@@ -134,6 +137,7 @@ impl StoreConfig {
             auto_compaction_retention: "0".into(),
             history_keep: Duration::ZERO,
             history_max_bytes: 0,
+            buffers: Buffers::default(),
             heal_after: None,
             auth: AuthOptions::default(),
             env,

@@ -28,6 +28,7 @@
 //! | [`error`] | what can go wrong with a member as a whole |
 
 pub mod auth;
+pub mod buffers;
 pub mod compactor;
 pub mod config;
 mod crew;

@@ -33,7 +33,7 @@ use crate::room::{Board, Room};
 use crate::service::{Roster, Service};
 use crate::tls::{self, CallerTls, ServerTls};
 use crate::watch::Hub;
-use crate::watch::hub::{HubLimits, Tip};
+use crate::watch::hub::Tip;
 
 /// When a member stops, clients that are in the middle of something have so long to finish it.
 const GOODBYE: Duration = Duration::from_secs(2);
@@ -145,7 +145,7 @@ impl Store {
         let metrics = Arc::new(Metrics::new(config.extensive_metrics));
         let meter = Meter::new(Arc::clone(&config.env), Arc::clone(&metrics));
         let empty = Tip { revision: kontiki_mvcc::EMPTY, compact: kontiki_mvcc::NEVER_COMPACTED };
-        let hub = Hub::new(HubLimits::default(), empty, Arc::clone(&metrics));
+        let hub = Hub::new(config.buffers.hub(), empty, Arc::clone(&metrics));
         let clock = Arc::new(LeaseClock::default());
         let board = Arc::new(Board::default());
         let keeper = Arc::new(Keeper::new(config.auth.token_ttl));
@@ -290,11 +290,7 @@ fn raft_config(config: &StoreConfig, ports: &Ports, net: Arc<dyn PeerNet>, meter
         initial_cluster,
         cluster_token: config.cluster_token.clone(),
         join: config.join,
-        storage: Some(Storage::Dir {
-            path: config.data_dir.clone(),
-            engine: crate::engine::rocks::RocksOptions::default(),
-            log: crate::log::LogOptions::default(),
-        }),
+        storage: Some(Storage::Dir { path: config.data_dir.clone(), engine: config.buffers.engine(), log: config.buffers.log() }),
         id: None,
         net: meter.net(net),
         env: Arc::clone(&config.env),

@@ -121,11 +121,15 @@ fn parse<T: serde::de::DeserializeOwned>(kind: Kind, raw: &[u8]) -> Result<T, Ba
 /// Takes a change into the store of its kind; `None`: of this kind the object is not kept.
 fn put<T>(kind: Kind, store: &mut Store<T>, change: Change<'_>) -> Result<(ObjectKey, Option<Pair<T>>), BadObject>
 where
-    T: Metadata<Ty = ObjectMeta> + serde::de::DeserializeOwned,
+    T: Metadata<Ty = ObjectMeta> + serde::de::DeserializeOwned + Clone,
 {
     match change {
         Change::Upsert(raw) => {
-            let new = Arc::new(parse::<T>(kind, raw)?);
+            let mut read = parse::<T>(kind, raw)?;
+            // As trees they outweigh the object. Nobody here reads them, and an update without them leaves them as they are.
+            read.metadata_mut().managed_fields = None;
+            // The lists of a copy have no spare room: that for three more containers and volumes is half of a pod.
+            let new = Arc::new(read.clone());
             let key = meta::key(new.metadata());
             if matches!(kind.keep(), Keep::Named(name) if name != key.name) {
                 return Ok((key, None));
