@@ -24,8 +24,8 @@ fn autoscaler(a: &Value, e: &mut Errors) {
     let spec = Part::of(a, "spec");
     let (min, max) = (spec.get("minReplicas"), spec.get("maxReplicas"));
     let lowest = min.int().unwrap_or(1);
-    if lowest < 1 {
-        min.invalid(e, "must be greater than or equal to 1");
+    if lowest < 0 {
+        min.invalid(e, "must be greater than or equal to 0");
     }
     match max.int().unwrap_or(0) {
         0 => max.required(e, "must be set and greater than 0"),
@@ -37,7 +37,7 @@ fn autoscaler(a: &Value, e: &mut Errors) {
     }
     let target = spec.get("scaleTargetRef");
     reference(&target, e);
-    if !target.get("apiVersion").text().contains('/') {
+    if !target.get("apiVersion").text().contains('/') && target.get("kind").text() != "ReplicationController" {
         e.invalid(&target.path.child("apiVersion"), target.get("apiVersion").text(), "apiVersion must specify API group");
     }
     let metrics = spec.get("metrics");
