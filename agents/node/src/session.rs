@@ -98,6 +98,8 @@ pub struct Session {
     pub node_json: watch::Receiver<Vec<u8>>,
     /// What goes into heartbeats.
     pub pulse: watch::Receiver<Pulse>,
+    /// What node and pods use, whenever that is worth telling.
+    pub samples: watch::Receiver<pb::Sample>,
     /// Statuses to deliver.
     pub outbox: Arc<Outbox>,
     /// Clock and randomness.
@@ -191,6 +193,7 @@ impl Session {
         let (mut seq, mut batch_seq) = (0_u64, 0_u64);
         let (mut unanswered, mut unheard) = (0_u32, 0_u32);
         let mut shown: Option<Vec<u8>> = None;
+        let mut samples = self.samples.clone();
         let mut timer = Box::pin(self.env.sleep(Duration::ZERO));
         loop {
             tokio::select! {
@@ -228,6 +231,7 @@ impl Session {
                     send(up, Up::Heartbeat(pb::Heartbeat { seq, conditions_json, usage: Some(pulse.usage) }))?;
                     timer = Box::pin(self.env.sleep(beat));
                 }
+                Ok(()) = samples.changed() => send(up, Up::Sample(samples.borrow_and_update().clone()))?,
                 () = self.outbox.filled.notified(), if unsettled.is_none() => {}
             }
             // One batch at a time: while it travels, the next one gathers.

@@ -9,12 +9,14 @@
 //! | `pods.rs` | pod sets down |
 //! | `statuses.rs` | pod statuses up |
 //! | `relay.rs` | beats from followers to the leader |
+//! | `usage.rs` | samples to the leader, and questions about them |
 
 mod liveness;
 mod pods;
 mod register;
 mod relay;
 mod statuses;
+mod usage;
 
 use std::collections::VecDeque;
 use std::pin::Pin;
@@ -32,7 +34,7 @@ use kontiki_proto::node::node_session_server::{NodeSession, NodeSessionServer};
 use kontiki_proto::node::server_message::Message as Down;
 use kontiki_proto::node::{
     AgentMessage, HeartbeatAck, Hello, LivenessRequest, LivenessResponse, PodStatusBatch, RelayRequest, RelayResponse, ServerMessage,
-    StatusAck, Welcome,
+    StatusAck, UsageRequest, UsageResponse, Welcome,
 };
 use tokio::sync::{mpsc, watch};
 use tokio_stream::wrappers::ReceiverStream;
@@ -103,6 +105,7 @@ impl std::fmt::Debug for SessionConfig {
 struct Shared {
     config: SessionConfig,
     relay: Arc<Relay>,
+    usage: Arc<usage::Desk>,
     sessions: AtomicUsize,
 }
 
@@ -110,16 +113,18 @@ struct Shared {
 #[derive(Clone)]
 pub struct Sessions {
     shared: Arc<Shared>,
-    /// Ends with the last clone.
-    _relay: Arc<Owned>,
+    /// End with the last clone.
+    _relays: Arc<[Owned; 2]>,
 }
 
 /// The service, ready to be mounted. Must be called inside a tokio runtime: it starts the relay to the leader.
 pub fn service(config: SessionConfig) -> Result<NodeSessionServer<Sessions>, ConfigError> {
     let relay = Arc::new(Relay::new(&config)?);
     let task = Owned::spawn(&config.caches.env, "beat-relay", relay.clone().run());
-    let shared = Arc::new(Shared { config, relay, sessions: AtomicUsize::new(0) });
-    let sessions = Sessions { shared, _relay: Arc::new(task) };
+    let usage = Arc::new(usage::Desk::new(config.caches.clone(), config.leadership.clone(), &config.peers)?);
+    let samples = Owned::spawn(&config.caches.env, "sample-relay", usage.clone().run());
+    let shared = Arc::new(Shared { config, relay, usage, sessions: AtomicUsize::new(0) });
+    let sessions = Sessions { shared, _relays: Arc::new([task, samples]) };
     Ok(NodeSessionServer::new(sessions).max_decoding_message_size(MESSAGE_BYTES).max_encoding_message_size(64 << 20))
 }
 
@@ -171,6 +176,12 @@ impl NodeSession for Sessions {
         let pod_cidr = register::pod_cidr(&self.shared.config.caches, &name);
         let last_heartbeat_age_ms = age.map_or(0, |a| u64::try_from(a.as_millis()).unwrap_or(u64::MAX));
         Ok(Response::new(LivenessResponse { known: age.is_some(), last_heartbeat_age_ms, pod_cidr }))
+    }
+
+    async fn usage(&self, request: Request<UsageRequest>) -> Result<Response<UsageResponse>, Status> {
+        let (_, extensions, request) = request.into_parts();
+        (self.shared.config.authorize)(&extensions, Caller::Server).map_err(Status::permission_denied)?;
+        self.shared.usage.serve(request).await.map(Response::new)
     }
 
     async fn relay(&self, request: Request<RelayRequest>) -> Result<Response<RelayResponse>, Status> {
@@ -278,6 +289,7 @@ impl Session {
                         }
                         waiting.push_back(Work::Statuses(batch));
                     }
+                    Some(AgentMessage { message: Some(Up::Sample(sample)) }) => self.shared.usage.heard(&self.hello.node_name, sample),
                     Some(AgentMessage { message: Some(Up::Hello(_)) }) => return Err(Status::invalid_argument("a second Hello")),
                     Some(AgentMessage { message: None }) => {}
                 },

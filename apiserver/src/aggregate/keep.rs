@@ -51,6 +51,8 @@ pub(crate) struct Api {
 pub(crate) struct Apis {
     known: RwLock<Arc<Vec<Api>>>,
     front: OnceLock<Option<Front>>,
+    /// The sessions of nodes, if this server holds any: they know what is used.
+    pub(crate) sessions: OnceLock<axum::Router>,
 }
 
 impl Apis {

@@ -4,8 +4,10 @@
 //! |---|---|
 //! | `keep` | which APIs there are, whether they answer, and what they say of themselves |
 //! | `pass` | a request on its way there, with the name of its author |
+//! | `usage` | `metrics.k8s.io`, which is answered here unless an `APIService` names another server |
 //! | `identity` | how those servers know that it is this one which speaks |
 
 pub(crate) mod identity;
 pub(crate) mod keep;
 pub(crate) mod pass;
+pub(crate) mod usage;

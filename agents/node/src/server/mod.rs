@@ -9,6 +9,7 @@
 //! | `stream.rs` | `exec`, `attach`, `port-forward`: passed through to the runtime |
 //! | `usage.rs`, `machine.rs` | what containers and node use |
 //! | `summary.rs`, `metrics.rs` | the same as the kubelet tells it: as JSON, and for Prometheus |
+//! | `sampler.rs` | the same for the session: `kubectl top` and the autoscaler |
 //! | `shared.rs` | what all answers need |
 
 mod access;
@@ -17,6 +18,7 @@ mod connect;
 mod log;
 mod machine;
 mod metrics;
+pub(crate) mod sampler;
 mod shared;
 mod stream;
 mod summary;

@@ -1,0 +1,22 @@
+//! The loops around the autoscalers of `kontiki-control`.
+//!
+//! | file | what it holds |
+//! |---|---|
+//! | `state.rs` | what they know besides objects |
+//! | `usage.rs` | the last sample of every node |
+//! | `pods.rs` | HorizontalPodAutoscalers: read the scale, decide, write |
+//! | `adapters.rs` | custom and external metrics |
+//! | `nodes.rs` | node groups: ask the provider, decide, carry out |
+//! | `provider.rs`, `external.rs` | who makes machines; one that is reached by `externalgrpc` |
+
+mod adapters;
+mod external;
+pub(crate) mod nodes;
+pub(crate) mod pods;
+mod provider;
+mod state;
+mod usage;
+
+pub use external::External;
+pub use provider::{Answer, Provider};
+pub use state::Autoscaling;

@@ -1,0 +1,33 @@
+//! What the autoscalers of a server know besides objects. All of it is in memory.
+
+use std::collections::BTreeMap;
+use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError};
+
+use kontiki_base::object::ObjectKey;
+use kontiki_control::autoscale::pods::Journal;
+
+use super::provider::Provider;
+use super::usage::Usage;
+
+/// Shared by the autoscalers and the sessions of nodes.
+#[derive(Default)]
+pub struct Autoscaling {
+    usage: Mutex<Usage>,
+    journals: Mutex<BTreeMap<ObjectKey, Journal>>,
+    pub(super) provider: OnceLock<Arc<dyn Provider>>,
+}
+
+impl Autoscaling {
+    /// Says who makes machines: once, before the controllers run. Without one, nodes are not scaled.
+    pub fn provide(&self, provider: Arc<dyn Provider>) {
+        self.provider.get_or_init(|| provider);
+    }
+
+    pub(crate) fn usage(&self) -> MutexGuard<'_, Usage> {
+        self.usage.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    pub(crate) fn journals(&self) -> MutexGuard<'_, BTreeMap<ObjectKey, Journal>> {
+        self.journals.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+}

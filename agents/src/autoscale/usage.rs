@@ -1,0 +1,101 @@
+//! The last sample of every node, in the leader's memory.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
+use std::time::Duration;
+
+use k8s_openapi::api::core::v1::Pod;
+use kontiki_base::env::{Mono, WallMs};
+use kontiki_base::limits;
+use kontiki_control::autoscale::pods::{Level, Values};
+use kontiki_control::meta;
+use kontiki_proto::node::{ContainerSample, PodSample, Sample};
+
+/// A sample says nothing any more after so long.
+const STALE: Duration = Duration::from_secs(20);
+
+/// The table.
+#[derive(Default)]
+pub(crate) struct Usage {
+    nodes: BTreeMap<String, (Mono, Sample)>,
+    /// Nodes that have told something since [`Usage::news`].
+    told: BTreeSet<String>,
+}
+
+impl Usage {
+    pub(crate) fn record(&mut self, sample: Sample, now: Mono) {
+        if self.nodes.len() < limits::LIVENESS_NODES || self.nodes.contains_key(&sample.node_name) {
+            self.told.insert(sample.node_name.clone());
+            self.nodes.insert(sample.node_name.clone(), (now, sample));
+        }
+    }
+
+    fn prune(&mut self, now: Mono) {
+        self.nodes.retain(|_, (at, _)| now.since(*at) < STALE);
+    }
+
+    /// The namespaces of which there are new samples. Forgets stale ones.
+    pub(super) fn news(&mut self, now: Mono) -> BTreeSet<String> {
+        self.prune(now);
+        let samples = std::mem::take(&mut self.told).into_iter().filter_map(|node| self.nodes.get(&node));
+        samples.flat_map(|(_, sample)| &sample.pods).map(|pod| pod.namespace.clone()).collect()
+    }
+
+    /// All samples, with the pods that are `wanted`.
+    pub(crate) fn samples(&mut self, now: Mono, wanted: impl Fn(&PodSample) -> bool) -> Vec<Sample> {
+        self.prune(now);
+        let part =
+            |s: &Sample| Sample { node_name: s.node_name.clone(), pods: s.pods.iter().filter(|p| wanted(p)).cloned().collect(), ..*s };
+        self.nodes.values().map(|(_, sample)| part(sample)).collect()
+    }
+
+    /// What pods use of a resource, or one container of each. Of a pod, only the node that it is bound to is believed.
+    pub(super) fn values(&self, pods: &[Arc<Pod>], resource: &str, container: Option<&str>) -> Result<Values, String> {
+        let milli: fn(&ContainerSample) -> u64 = match resource {
+            "cpu" => |c| c.cpu_nano_cores.div_ceil(1_000_000),
+            "memory" => |c| c.memory_bytes.saturating_mul(1_000),
+            _ => return Err("nodes measure cpu and memory alone".into()),
+        };
+        let level = |pod: &Arc<Pod>| {
+            let (_, node) = self.nodes.get(meta::node_of(pod))?;
+            let all = &node.pods.iter().find(|sample| pod.metadata.uid.as_ref() == Some(&sample.uid))?.containers;
+            let sum = all.iter().filter(|c| container.is_none_or(|name| name == c.name)).map(milli).reduce(u64::saturating_add)?;
+            let since = WallMs(node.at_ms.saturating_sub(node.window_ms.into()));
+            Some((meta::name(&pod.metadata).to_owned(), Level { milli: i64::try_from(sum).ok()?, since }))
+        };
+        Ok(Values::PerPod(pods.iter().filter_map(level).collect()))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use serde_json::json;
+
+    use super::*;
+
+    #[test]
+    fn a_pod_is_measured_by_its_own_node_and_not_for_ever() {
+        let pod = json!({"metadata": {"name": "p", "uid": "u"}, "spec": {"nodeName": "own", "containers": []}});
+        let pods = [Arc::new(serde_json::from_value(pod).unwrap())];
+        let sample = |node: &str| {
+            let containers =
+                ["a", "b"].map(|name| ContainerSample { name: name.into(), cpu_nano_cores: 7_000_000, memory_bytes: 0 }).into();
+            Sample {
+                node_name: node.into(),
+                pods: vec![PodSample { namespace: "n".into(), uid: "u".into(), containers }],
+                ..Sample::default()
+            }
+        };
+        let cpu = |usage: &Usage, container| match usage.values(&pods, "cpu", container) {
+            Ok(Values::PerPod(levels)) => levels.get("p").map(|level| level.milli),
+            other => panic!("{other:?}"),
+        };
+        let (mut usage, start) = (Usage::default(), Mono::default());
+        usage.record(sample("other"), start);
+        assert_eq!(cpu(&usage, None), None);
+        usage.record(sample("own"), start);
+        assert_eq!([None, Some("a"), Some("c")].map(|container| cpu(&usage, container)), [Some(14), Some(7), None]);
+        assert_eq!([usage.news(start).len(), usage.news(start.plus(STALE)).len()], [1, 0]);
+        assert_eq!(cpu(&usage, None), None);
+    }
+}
