@@ -114,6 +114,7 @@ impl Testbed {
     ///
     /// # Panics
     /// If the plan has fewer nodes.
+    #[cfg(test)]
     pub(crate) fn node(&self, index: usize) -> &NodePlan {
         &self.plan.nodes[index]
     }
@@ -123,11 +124,23 @@ impl Testbed {
     /// # Errors
     /// If a node does not run, or containerd refuses the archive.
     pub(crate) fn import_image(&self, archive: &Path) -> Result<(), TestbedError> {
-        for node in &self.plan.nodes {
-            let line = import_line(node, archive)?;
-            exec::output(Command::new(&line[0]).args(&line[1..]))?;
-        }
-        Ok(())
+        network::node_indices(&self.plan.prefix).into_iter().try_for_each(|number| import(&self.plan.node(number), archive))
+    }
+
+    /// Where the node with this index, counted from 0, is or would be.
+    pub(crate) fn place(&self, index: usize) -> NodePlan {
+        self.plan.node(index + 1)
+    }
+
+    /// Brings up a node beyond the planned ones, with the images of an archive.
+    pub(crate) fn add_node(&self, index: usize, archive: &Path) -> Result<(), TestbedError> {
+        node::ensure(&self.plan, &self.place(index))?;
+        import(&self.place(index), archive)
+    }
+
+    /// Removes it again. Its disk stays.
+    pub(crate) fn remove_node(&self, index: usize) -> Result<(), TestbedError> {
+        node::remove(&self.place(index))
     }
 
     /// Kills a node as a power failure would: every process on it at once. Its disk stays. `up` starts it again.
@@ -156,6 +169,11 @@ impl Testbed {
     pub(crate) fn isolate_node(&self, index: usize, cut: bool) -> Result<(), TestbedError> {
         network::set_link(&self.plan, self.node(index), !cut)
     }
+}
+
+fn import(node: &NodePlan, archive: &Path) -> Result<(), TestbedError> {
+    let line = import_line(node, archive)?;
+    exec::output(Command::new(&line[0]).args(&line[1..])).map(|_| ())
 }
 
 /// The command that imports an archive on a node. It runs in the node's own view of the file system, where this process's current folder

@@ -122,6 +122,11 @@ impl Layout {
         self.dir.join("kubeconfig")
     }
 
+    /// The images that every real node gets.
+    pub(crate) fn images(&self) -> PathBuf {
+        self.dir.join("images.tar")
+    }
+
     /// Data of one process.
     pub(crate) fn of(&self, name: &str) -> PathBuf {
         self.dir.join(name)

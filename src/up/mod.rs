@@ -5,6 +5,7 @@
 //! | `layout.rs` | paths, ports, and the state file |
 //! | `plan.rs` | the command line of each process |
 //! | `supervise.rs` | keeps them running |
+//! | `pool.rs` | adds and removes nodes when the autoscaler says so |
 //! | `forward.rs` | one address for all servers |
 //! | `kubeconfig.rs` | credentials for kubectl |
 //! | `ready.rs` | waits until the cluster serves, and says how far it is |
@@ -15,6 +16,7 @@ mod forward;
 pub(crate) mod kubeconfig;
 pub(crate) mod layout;
 mod plan;
+pub(crate) mod pool;
 pub(crate) mod ready;
 mod supervise;
 
@@ -39,6 +41,7 @@ const DETACHED: &str = "KONTIKI_DETACHED";
 
 /// Runs the command. All processes of the cluster send their traces to `otlp_endpoint`, if there is one.
 pub(crate) async fn run(args: &UpArgs, otlp_endpoint: Option<&str>) -> Result<()> {
+    args.pool.check(args.nodes)?;
     let layout = Layout::open(&args.data_dir)?;
     if args.detach && std::env::var_os(DETACHED).is_none() {
         return detach(args, &layout).await;
@@ -138,8 +141,11 @@ async fn serve(
     kubeconfig::write(layout, &state, &identities.authority, &identities.admin)?;
     let specs = plan::specs(layout, &state, &identities, testbed, otlp)?;
     let book = Book::new(layout.clone(), state.clone());
+    let spares = plan::spares(layout, &state, &identities, testbed, otlp, args.pool.max_nodes.map_or(0, usize::from))?;
+    let pool = pool::Pool::open(layout, &book, testbed, spares)?;
     let (stop, stopped) = watch::channel(false);
-    let (agents, servers): (Vec<_>, Vec<_>) = specs.into_iter().partition(|spec| spec.name.starts_with("node-"));
+    let (agents, mut servers): (Vec<_>, Vec<_>) = specs.into_iter().partition(|spec| spec.name.starts_with("node-"));
+    servers.iter_mut().for_each(|server| server.command.extend(args.pool.server_flags(layout)));
     let (stop_servers, servers_stopped) = watch::channel(false);
     let servers: Vec<_> = servers.into_iter().map(|s| tokio::spawn(supervise::keep(s, book.clone(), servers_stopped.clone()))).collect();
     let agents: Vec<_> = agents.into_iter().map(|s| tokio::spawn(supervise::keep(s, book.clone(), stopped.clone()))).collect();
@@ -154,6 +160,7 @@ async fn serve(
                 report.print(layout, &state);
                 tokio::select! {
                     () = signals.wait() => {}
+                    broken = pool.serve(&state) => failed = Some(broken),
                     broken = forwarder => failed = Some(broken.context("the forwarder panicked").and_then(|r| r)),
                 }
             }
@@ -166,6 +173,7 @@ async fn serve(
     join(agents).await;
     let _ = stop_servers.send(true);
     join(servers).await;
+    pool.close().await;
     failed.unwrap_or(Ok(()))
 }
 
@@ -176,7 +184,7 @@ fn say(text: &str) {
 
 /// Makes the nodes, with their images. `false` if it was told to end meanwhile.
 async fn make_nodes(layout: &Layout, testbed: &Testbed, signals: &mut Signals) -> Result<bool> {
-    let (archive, testbed) = (layout.dir.join("images.tar"), testbed.clone());
+    let (archive, testbed) = (layout.images(), testbed.clone());
     let mut making = tokio::task::spawn_blocking(move || {
         testbed.up()?;
         // Nodes need the pause image for every pod, and there may be no registry: both images come out of this binary.

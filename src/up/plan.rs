@@ -6,6 +6,7 @@ use std::path::Path;
 use anyhow::{Context as _, Result};
 
 use super::layout::{Layout, Node, Server, State};
+use super::pool::Spare;
 use super::server_ip;
 use super::supervise::Spec;
 use crate::pki::{Authority, Files, Subject};
@@ -49,9 +50,7 @@ pub(crate) fn specs(
     testbed: Option<&Testbed>,
     otlp_endpoint: Option<&str>,
 ) -> Result<Vec<Spec>> {
-    let program = std::env::current_exe().context("cannot find this program")?;
-    let mut program = vec![program.to_str().context("the path of this program is not UTF-8")?.to_owned()];
-    program.extend(otlp_endpoint.map(|url| format!("--otlp-endpoint={url}")));
+    let program = program(otlp_endpoint)?;
     let host = server_ip(testbed);
     let mut specs = Vec::new();
     for server in &state.servers {
@@ -61,6 +60,32 @@ pub(crate) fn specs(
         specs.push(node_spec(layout, state, ids, node, &program, host, testbed.map(|t| (t, index)))?);
     }
     Ok(specs)
+}
+
+/// The nodes that can be added, up to `most` in all.
+pub(super) fn spares(
+    layout: &Layout,
+    state: &State,
+    ids: &Identities,
+    testbed: Option<&Testbed>,
+    otlp_endpoint: Option<&str>,
+    most: usize,
+) -> Result<Vec<Spare>> {
+    let (program, host) = (program(otlp_endpoint)?, server_ip(testbed));
+    let spare = |(index, mut node): (usize, Node)| {
+        // Simulated nodes share this machine's ports, and one that is free now may be taken when the node comes.
+        node.port = if testbed.is_some() { node.port } else { 0 };
+        Ok(Spare { index, agent: node_spec(layout, state, ids, &node, &program, host, testbed.map(|t| (t, index)))?, node })
+    };
+    State::plan(0, most, &state.runtime)?.nodes.into_iter().enumerate().skip(state.nodes.len()).map(spare).collect()
+}
+
+/// How every command line begins.
+fn program(otlp_endpoint: Option<&str>) -> Result<Vec<String>> {
+    let program = std::env::current_exe().context("cannot find this program")?;
+    let mut program = vec![program.to_str().context("the path of this program is not UTF-8")?.to_owned()];
+    program.extend(otlp_endpoint.map(|url| format!("--otlp-endpoint={url}")));
+    Ok(program)
 }
 
 fn list<'a>(items: impl Iterator<Item = String> + 'a) -> String {
@@ -104,7 +129,7 @@ fn node_spec(
     host: IpAddr,
     testbed: Option<(&Testbed, usize)>,
 ) -> Result<Spec> {
-    let ip = testbed.map_or(IpAddr::V4(Ipv4Addr::LOCALHOST), |(t, index)| t.node(index).ip);
+    let ip = testbed.map_or(IpAddr::V4(Ipv4Addr::LOCALHOST), |(t, index)| t.place(index).ip);
     let subject = Subject {
         user: format!("system:node:{}", node.name),
         groups: vec!["system:nodes".into()],
@@ -123,7 +148,7 @@ fn node_spec(
     flag("cert", text(&files.cert));
     flag("key", text(&files.key));
     if let Some((testbed, index)) = testbed {
-        let node = testbed.node(index);
+        let node = testbed.place(index);
         flag("cri-socket", text(&node.cri_socket));
         flag("cgroup-parent", node.cgroup_parent.clone());
         flag("pod-logs-dir", text(&node.pod_logs_dir()));

@@ -14,7 +14,7 @@ use super::kubeconfig::{self, CONTEXT};
 use super::layout::{Layout, State};
 
 /// Between two looks.
-const POLL: Duration = Duration::from_millis(100);
+pub(super) const POLL: Duration = Duration::from_millis(100);
 
 /// One question may take this long.
 const ASK: Duration = Duration::from_secs(2);

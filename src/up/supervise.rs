@@ -55,12 +55,17 @@ impl Book {
         self.state.lock().expect("no holder of this lock panics").clone()
     }
 
-    /// Writes down the process of a child. A disk that is full must not end the supervision, or the child would be nobody's.
+    /// Writes down the process of a child.
     fn record(&self, name: &str, pid: i32) {
+        self.change(|state| state.set_pid(name, pid));
+    }
+
+    /// Changes the state. A disk that is full must not end the supervision, or the children would be nobody's.
+    pub(super) fn change(&self, change: impl FnOnce(&mut State)) {
         let mut state = self.state.lock().expect("no holder of this lock panics");
-        state.set_pid(name, pid);
+        change(&mut state);
         if let Err(e) = self.layout.save(&state) {
-            tracing::warn!(child = name, pid, error = format!("{e:#}"), "the state file is out of date: make room on the disk");
+            tracing::warn!(error = format!("{e:#}"), "the state file is out of date: make room on the disk");
         }
     }
 }

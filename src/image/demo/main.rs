@@ -94,8 +94,13 @@ fn hog(mib: usize) -> Outcome {
 fn burn() -> Outcome {
     let mut x = 1_u64;
     loop {
-        x = std::hint::black_box(x.wrapping_mul(6_364_136_223_846_793_005).wrapping_add(1));
+        x = churn(x);
     }
+}
+
+/// Work that no compiler takes away.
+fn churn(x: u64) -> u64 {
+    std::hint::black_box(x.wrapping_mul(6_364_136_223_846_793_005).wrapping_add(1))
 }
 
 fn hostname() -> String {
@@ -236,6 +241,10 @@ fn answer(server: &Server, target: &str) -> (&'static str, String) {
         "/slow" => {
             std::thread::sleep(Duration::from_millis(number("ms").unwrap_or(1_000).min(600_000)));
             ("200 OK", "done\n".into())
+        }
+        "/work" => {
+            (0..number("rounds").unwrap_or(1_000_000)).fold(1, |x, _| churn(x));
+            ("200 OK", hostname() + "\n")
         }
         "/exit" => std::process::exit(number("code").and_then(|c| i32::try_from(c).ok()).unwrap_or(1)),
         "/" => {
