@@ -16,6 +16,7 @@ const FILES: &[&str] = &[
     "etcd/lock.proto",
     "etcd/rpc.proto",
     "node/session.proto",
+    "provider/externalgrpc.proto",
     "store/leadership.proto",
 ];
 

@@ -70,6 +70,8 @@ pub(crate) enum Command {
     Chaos(kontiki_chaos::cli::ChaosArgs),
     /// Measure a store that speaks etcd v3, alone or against another
     Bench(crate::bench::BenchArgs),
+    /// Watch a cluster of its own do something: scale
+    Demo(crate::demo::DemoArgs),
     /// Images that come with this binary
     Image(ImageArgs),
     /// Save, inspect, restore and import the store's state
@@ -106,6 +108,9 @@ pub(crate) struct UpArgs {
     /// Nodes
     #[arg(long, default_value_t = 2, value_parser = clap::value_parser!(u8).range(0..=50))]
     pub(crate) nodes: u8,
+
+    #[command(flatten)]
+    pub(crate) pool: crate::up::pool::PoolArgs,
 
     /// How nodes run pods
     #[arg(long, value_enum, default_value_t = Runtime::Auto)]
@@ -232,6 +237,9 @@ pub(crate) struct ServerArgs {
     /// API addresses of all servers, this one included: https://host:port,…
     #[arg(long, value_name = "LIST", value_delimiter = ',')]
     pub(crate) api_servers: Vec<String>,
+
+    #[command(flatten)]
+    pub(crate) node_groups: crate::node_groups::NodeGroupArgs,
 
     /// IP addresses under which pods reach the servers' API ports, for the `kubernetes` service: ip:port,…
     #[arg(long, value_name = "LIST", value_delimiter = ',')]

@@ -4,6 +4,7 @@ mod agent;
 mod begin;
 mod bench;
 mod cli;
+mod demo;
 mod image;
 mod kube;
 mod kubeconfig;
@@ -11,6 +12,7 @@ mod kubeconfig;
 mod manual;
 mod member;
 mod memory;
+mod node_groups;
 mod pki;
 mod remote;
 mod server;
@@ -156,6 +158,7 @@ async fn run(command: Command, otlp_endpoint: Option<&str>) -> anyhow::Result<u8
         Command::Member(args) => member::run(&args).await?,
         Command::Chaos(args) => return Ok(kontiki_chaos::cli::run(&args, &tools()).await),
         Command::Bench(args) => bench::run(args).await?,
+        Command::Demo(args) => demo::run(&args).await?,
         Command::Image(args) => image::run(args).await?,
         Command::Snapshot(args) => snapshot::run(*args).await?,
     }

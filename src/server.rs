@@ -55,6 +55,7 @@ pub(crate) async fn run(args: ServerArgs) -> Result<()> {
         kontiki_store::process::describe(text);
     });
     let caches = Caches::new(&client, env.clone(), metrics, settings)?;
+    args.node_groups.apply(&caches.autoscaling)?;
     let sessions = session::service(SessionConfig {
         caches: caches.clone(),
         leadership: leadership.clone(),

@@ -81,6 +81,8 @@ pub struct Caches {
     feeding: AtomicBool,
     /// A pod waits for a node, or something changed that may help one that does.
     pub scheduling: crate::schedule::Inbox,
+    /// What the autoscalers know besides objects.
+    pub autoscaling: crate::autoscale::Autoscaling,
     feeds: Mutex<BTreeMap<String, Vec<std::sync::Weak<NodeFeed>>>>,
     over: watch::Sender<bool>,
     /// The metadata of everything.
@@ -110,6 +112,7 @@ impl Caches {
             moved: Notify::new(),
             feeding: AtomicBool::new(false),
             scheduling: crate::schedule::Inbox::default(),
+            autoscaling: crate::autoscale::Autoscaling::default(),
             feeds: Mutex::new(BTreeMap::new()),
             over: watch::Sender::new(false),
             surveyed: Survey::default(),

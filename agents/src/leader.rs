@@ -15,6 +15,7 @@ use kontiki_control::controllers;
 use kontiki_control::world::NodeLiveness;
 use tokio::sync::{mpsc, watch};
 
+use crate::autoscale;
 use crate::config::ControllersConfig;
 use crate::informer::Caches;
 use crate::runner::Runner;
@@ -116,6 +117,8 @@ async fn reign(caches: Arc<Caches>, liveness: Arc<Liveness>, term: Term, workers
     everything.into_iter().for_each(|dirty| caches.queue.add(dirty));
     let runner = Runner::new(caches.clone(), term, recorder.clone(), alive.clone());
     let _workers = runner.start(workers);
+    let _pods = Owned::spawn(&caches.env, "pod-autoscaler", autoscale::pods::run(caches.clone(), term, recorder.clone(), alive.clone()));
+    let _nodes = Owned::spawn(&caches.env, "node-autoscaler", autoscale::nodes::run(caches.clone(), term, recorder.clone(), alive.clone()));
     let _scheduler = Owned::spawn(&caches.env, "scheduler", crate::schedule::run(caches.clone(), term, recorder, alive.clone()));
     let mut tidied = since;
     loop {

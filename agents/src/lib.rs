@@ -7,6 +7,7 @@
 //! | [`queue`] | keys to be looked at: never twice at once, never lost |
 //! | [`runner`], [`act`] | from a key to a plan to its effects |
 //! | [`schedule`] | the scheduler's loop: decisions, bound in batches |
+//! | [`autoscale`] | what pods use, and the loops that scale pods and nodes |
 //! | [`leader`] | [`Controllers`]: acts only while the local member leads, under its term |
 //! | [`metrics`] | what machines are told |
 //! | [`session`] | the server's side of the node session |
@@ -20,6 +21,7 @@
 //! ```
 
 pub mod act;
+pub mod autoscale;
 pub mod config;
 pub mod informer;
 pub mod leader;

@@ -43,7 +43,7 @@ pub(crate) fn serve(core: &Core, method: &http::Method, path: &str, query: &Quer
         ["api"] => discover(headers, accept, || discovery::aggregated(&registry, true), || discovery::api_versions(&address(core))),
         ["apis"] => {
             let with = |mut list: Value, add: fn(&mut Value, &[Remote])| {
-                add(&mut list, &core.remotes());
+                add(&mut list, &core.remotes_and_metrics());
                 list
             };
             let groups = || with(discovery::api_groups(&registry), aggregation::add_to_groups);
@@ -52,7 +52,7 @@ pub(crate) fn serve(core: &Core, method: &http::Method, path: &str, query: &Quer
         ["api", version] => version_of(&registry, "", version),
         ["apis", group] => {
             let own = discovery::api_group(&registry, group);
-            document(aggregation::api_group(own, &core.remotes(), group))
+            document(aggregation::api_group(own, &core.remotes_and_metrics(), group))
         }
         ["apis", group, version] => version_of(&registry, group, version),
         ["version"] => Ok(plain_answer(&version())),

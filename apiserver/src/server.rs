@@ -118,6 +118,9 @@ fn compose(config: ApiConfig, advertise: Vec<SocketAddr>) -> Result<(Arc<Stack>,
         node_tls,
     }));
     core.apis.introduce(front);
+    if let Some(sessions) = &config.extra_routes {
+        core.apis.sessions.get_or_init(|| sessions.clone());
+    }
     let stack = Arc::new(Stack { core: core.clone(), lanes: Lanes::new(), grpc: grpc::router(&core, config.extra_routes) });
     let tasks = vec![
         core.env.spawn("watch-cache", Box::pin(core.hub.clone().run())),

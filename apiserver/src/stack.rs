@@ -169,6 +169,9 @@ impl Stack {
         {
             return aggregate::pass::request(&self.core, &user, &api, parts, body).await;
         }
+        if let Some(answer) = aggregate::usage::serve(&self.core, &path, &query, &parts).await {
+            return answer.unwrap_or_else(|status| failure(&status));
+        }
         match path {
             Path::Other(path) if PAGES.contains(&path.as_str()) => {
                 self.grpc.clone().oneshot(Request::from_parts(parts, body)).await.unwrap_or_else(|never| match never {})

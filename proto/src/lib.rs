@@ -23,6 +23,12 @@ pub mod node {
     tonic::include_proto!("kontiki.node.v1");
 }
 
+/// Generated: the cluster autoscaler's `externalgrpc`, which providers of node groups speak.
+#[allow(missing_docs, clippy::all, clippy::too_many_lines, unreachable_pub)]
+pub mod provider {
+    tonic::include_proto!("clusterautoscaler.cloudprovider.v1.externalgrpc");
+}
+
 /// Generated: `runtime.v1`, the Container Runtime Interface.
 #[allow(missing_docs, clippy::all, clippy::too_many_lines, unreachable_pub)]
 pub mod cri {

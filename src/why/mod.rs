@@ -1,6 +1,7 @@
 //! `kontiki why`: explanations with evidence, one file for each question.
 
 mod leader;
+mod scale;
 
 use anyhow::Result;
 use clap::{Args, Subcommand};
@@ -26,11 +27,18 @@ enum Subject {
     ///   kontiki why leader --last 0 -w json | jq '.elections[] | {term, cause, leaderless_ms}'
     #[command(verbatim_doc_comment)]
     Leader(leader::LeaderArgs),
+    /// Why a workload has so many replicas: the arithmetic of its autoscaler's last decisions
+    ///
+    ///   kontiki why scale web
+    ///   kontiki why scale web --replay calmer.yaml
+    #[command(verbatim_doc_comment)]
+    Scale(scale::ScaleArgs),
 }
 
 /// Runs the command.
 pub(crate) async fn run(args: &WhyArgs) -> Result<()> {
     match &args.subject {
         Subject::Leader(args) => leader::run(args).await,
+        Subject::Scale(args) => scale::run(args).await,
     }
 }

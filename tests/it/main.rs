@@ -1,5 +1,6 @@
 //! One binary for all tests from outside: it is linked once.
 
+mod autoscaling;
 mod cluster;
 mod commands;
 mod crash;

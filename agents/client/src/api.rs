@@ -104,6 +104,7 @@ type Traced = InterceptedService<Channel, trace::Inject>;
 struct Server {
     url: String,
     client: ResourcesClient<Traced>,
+    rest: Channel,
 }
 
 /// A client of the API. Cheap to clone; clones share connections and the choice of the server.
@@ -164,10 +165,11 @@ impl Client {
         let servers = channels(config)?
             .into_iter()
             .map(|(url, channel)| {
+                let rest = channel.clone();
                 let channel = Traced::new(channel, trace::inject);
                 let client =
                     ResourcesClient::new(channel).max_decoding_message_size(MESSAGE_BYTES).max_encoding_message_size(MESSAGE_BYTES);
-                Server { url, client }
+                Server { url, client, rest }
             })
             .collect::<Vec<_>>();
         Ok(Self { servers: Arc::new(servers), current: Arc::new(AtomicUsize::new(0)), env, fence: None, manager: "kontiki" })
@@ -192,8 +194,19 @@ impl Client {
 
     /// One object, as it is now (linearizable).
     pub async fn get(&self, kind: Kind, key: &ObjectKey) -> Result<Object, ApiError> {
+        self.get_sub(kind, key, "").await
+    }
+
+    /// What a REST path answers: aggregated APIs have no other door. One attempt.
+    pub async fn get_path(&self, path: &str) -> Result<Value, ApiError> {
+        let channel = self.servers[self.current.load(Ordering::Relaxed) % self.servers.len()].rest.clone();
+        self.in_time(crate::rest::get(channel, path)).await.map_err(|status| ApiError::from_status(format!("get {path}"), &status))
+    }
+
+    /// A subresource of an object, as it is now: `scale`.
+    pub async fn get_sub(&self, kind: Kind, key: &ObjectKey, subresource: &str) -> Result<Object, ApiError> {
         let op = format!("get {kind} {key}");
-        let request = pb::GetRequest { r#ref: Some(object_ref(kind, key, "")), revision: 0 };
+        let request = pb::GetRequest { r#ref: Some(object_ref(kind, key, subresource)), revision: 0 };
         self.call(&op, |mut c| {
             let request = request.clone();
             async move { c.get(request).await }

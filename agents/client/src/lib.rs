@@ -10,6 +10,7 @@
 pub mod api;
 pub mod error;
 pub mod events;
+mod rest;
 mod task;
 pub mod transport;
 

@@ -157,7 +157,7 @@ kinds! {
     ControllerRevision         "apps"                       "v1"    "controllerrevisions"      Ns      Whole;
     Job                        "batch"                      "v1"    "jobs"                     Ns      Whole;
     CronJob                    "batch"                      "v1"    "cronjobs"                 Ns      Whole;
-    HorizontalPodAutoscaler    "autoscaling"                "v2"    "horizontalpodautoscalers" Ns      Nothing;
+    HorizontalPodAutoscaler    "autoscaling"                "v2"    "horizontalpodautoscalers" Ns      Whole;
     PodDisruptionBudget        "policy"                     "v1"    "poddisruptionbudgets"     Ns      Whole;
     EndpointSlice              "discovery.k8s.io"           "v1"    "endpointslices"           Ns      Whole;
     Ingress                    "networking.k8s.io"          "v1"    "ingresses"                Ns      Nothing;

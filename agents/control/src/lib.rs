@@ -8,10 +8,12 @@
 //! | [`plan`] | what they may ask for |
 //! | [`meta`], [`conditions`], [`selector`], [`taint`], [`quantity`], [`intstr`], [`name`] | the small words: owners, conditions, selectors, amounts, names |
 //! | [`controllers`] | one file per controller, in rooms by subject, and the table of them |
+//! | [`autoscale`] | how many pods a workload needs, and how many nodes the cluster |
 //! | [`proxy`] | a node's packet rules: Services and network policies |
 //! | [`schedule`] | the scheduler: snapshot, filters, scores, explanation |
 //! | [`names`] | the cluster's names (DNS): from a question to its answer |
 
+pub mod autoscale;
 pub mod conditions;
 pub mod controllers;
 pub mod intstr;

@@ -187,6 +187,7 @@ impl NodeSession for FakeServer {
                                 server.state().usage = beat.usage;
                                 pb::ServerMessage { message: Some(Down::Ack(pb::HeartbeatAck { seq: beat.seq, leader_knows: true })) }
                             }
+                            Up::Sample(_) => continue,
                             Up::Statuses(batch) => {
                                 let seq = batch.seq;
                                 server.take_statuses(batch);
@@ -206,6 +207,10 @@ impl NodeSession for FakeServer {
 
     async fn liveness(&self, _request: Request<pb::LivenessRequest>) -> Result<Response<pb::LivenessResponse>, Status> {
         Err(Status::unimplemented("not in tests"))
+    }
+
+    async fn usage(&self, _: Request<pb::UsageRequest>) -> Result<Response<pb::UsageResponse>, Status> {
+        Err(Status::unimplemented("only servers ask"))
     }
 
     async fn relay(&self, _request: Request<pb::RelayRequest>) -> Result<Response<pb::RelayResponse>, Status> {

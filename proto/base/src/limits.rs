@@ -109,6 +109,9 @@ limits! {
     BIND_BATCH: usize = 256 => "the rest is bound in the next transaction";
     LIVENESS_NODES: usize = 50_000 => "heartbeats of further nodes are not recorded, and their sessions are refused: TooManyRequests";
     EVENT_ROWS: usize = 4_096 => "the oldest row of the aggregation is forgotten: its next event starts a new count";
+    SAMPLE_PODS: usize = 1_024 => "further pods of the node have no metrics";
+    SCALE_DECISIONS: usize = 256 => "the oldest decision of the autoscaler can no longer be shown or replayed";
+    NODES_PER_SCALE_UP: usize = 1_000 => "further nodes are ordered in the next round";
     EVENTS_QUEUED: usize = 1_024 => "the event is dropped and counted";
     NODE_SESSIONS: usize = 10_000 => "the session is refused: TooManyRequests, and the agent tries another server";
     // traces

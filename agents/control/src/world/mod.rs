@@ -10,6 +10,7 @@ use std::time::Duration;
 
 use k8s_openapi::Metadata;
 use k8s_openapi::api::apps::v1::{ControllerRevision, DaemonSet, Deployment, ReplicaSet, StatefulSet};
+use k8s_openapi::api::autoscaling::v2::HorizontalPodAutoscaler;
 use k8s_openapi::api::batch::v1::{CronJob, Job};
 use k8s_openapi::api::core::v1::{
     ConfigMap, Endpoints, Namespace, Node, PersistentVolume, PersistentVolumeClaim, Pod, ReplicationController, ResourceQuota, Service,
@@ -229,6 +230,8 @@ world! {
     Job jobs;
     /// Jobs that come again and again.
     CronJob cron_jobs;
+    /// Autoscalers of pods.
+    HorizontalPodAutoscaler autoscalers;
     /// Replication controllers.
     ReplicationController replication_controllers;
     /// Claims to volumes.

@@ -4,6 +4,7 @@ use std::sync::Arc;
 
 use k8s_openapi::Metadata;
 use k8s_openapi::api::apps::v1::{ControllerRevision, DaemonSet, Deployment, ReplicaSet, StatefulSet};
+use k8s_openapi::api::autoscaling::v2::HorizontalPodAutoscaler;
 use k8s_openapi::api::batch::v1::{CronJob, Job};
 use k8s_openapi::api::core::v1::{
     ConfigMap, Endpoints, Namespace, Node, PersistentVolume, PersistentVolumeClaim, Pod, ReplicationController, ResourceQuota, Service,
@@ -76,6 +77,7 @@ pub enum Seen {
     StatefulSet(Pair<StatefulSet>),
     Job(Pair<Job>),
     CronJob(Pair<CronJob>),
+    HorizontalPodAutoscaler(Pair<HorizontalPodAutoscaler>),
     ReplicationController(Pair<ReplicationController>),
     PersistentVolumeClaim(Pair<PersistentVolumeClaim>),
     PersistentVolume(Pair<PersistentVolume>),

@@ -2,6 +2,8 @@
 
 #![allow(clippy::unwrap_used, reason = "a test that cannot go on fails")]
 
+mod autoscaled_nodes;
+mod autoscaled_pods;
 mod cluster;
 mod common;
 mod cronjobs;

@@ -58,6 +58,7 @@ pub(super) async fn start(config: NodeConfig) -> Result<(Node, mpsc::Receiver<In
     let (node_tx, node_json) = watch::channel(Vec::new());
     let port = address.rsplit(':').next().and_then(|p| p.parse().ok()).unwrap_or(0);
     tasks.push(env.spawn("node pulse", Box::pin(beat(Arc::clone(&shop), facts, config.clone(), port, (node_tx, pulse_tx)))));
+    let samples = server::sampler::start(&shop, &board, &mut tasks);
     let session = Session {
         name: config.name.clone(),
         boot: env.random_u64(),
@@ -65,6 +66,7 @@ pub(super) async fn start(config: NodeConfig) -> Result<(Node, mpsc::Receiver<In
         servers,
         node_json,
         pulse,
+        samples,
         outbox: Arc::clone(&outbox),
         env: Arc::clone(&env),
         inputs: inputs.clone(),
