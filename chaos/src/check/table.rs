@@ -168,6 +168,12 @@ pub const CHECKS: &[Check] = &[
     },
     Check { name: "K18", predicate: "every revision has one audit record", judge: Judge::NotYet("the product has no audit log") },
     Check {
+        name: "autoscale",
+        predicate: "replicas stay within their autoscaler's bounds and do not fall within its window after they rose; no pod is evicted against \
+                    its budget, and no node is removed under a pod",
+        judge: Judge::History(kube::autoscale::judge),
+    },
+    Check {
         name: "panic",
         predicate: "no part of the product panics, and no member stops for good, while the faults are those it promises to survive",
         judge: Judge::World,

@@ -44,6 +44,7 @@ const OTHERS: &[(&str, &str)] = &[
     ("bridge", "two halves that see one common member, and not each other"),
     ("one-way", "the leader hears its peers, and is not heard"),
     ("blackout", "all members lose power at once: what was acknowledged is there afterwards"),
+    ("black-friday", "load rises fivefold, nodes run out, the leader dies, a node hangs, load falls (simulated world)"),
     ("families", "one fault of each kind of trouble: a process, the network, power, a clock, load, a node"),
     ("all", "every fault of this world, one after another"),
 ];
@@ -79,6 +80,7 @@ pub fn plan(name: &str) -> Option<Plan> {
             plan.schedule.push(entry(Fault::PowerLoss { unsynced: Default::default() }, Target::AllServers, 15, Spread::secs(1)));
             plan.budget = Budget { impaired: None, mode: Mode::BeyondModel };
         }
+        "black-friday" => black_friday(&mut plan),
         "families" => {
             let all = every_fault().into_iter();
             plan.schedule = in_turn(all.filter(|entry| FAMILIES.contains(&entry.label())).collect());
@@ -98,6 +100,16 @@ pub fn plan(name: &str) -> Option<Plan> {
         }
     }
     Some(plan)
+}
+
+fn black_friday(plan: &mut Plan) {
+    let once =
+        |fault, target, at, hold| Entry { when: When { at: Some(Spread::secs(at)), ..When::default() }, ..entry(fault, target, 0, hold) };
+    plan.schedule =
+        vec![once(Fault::Crash {}, Target::Leader, 35, Spread::secs(2)), once(Fault::NodeFreeze {}, Target::AnyNode, 70, Spread::secs(20))];
+    plan.workload =
+        Workload { kv: KvLoad { clients: 1, rate: 4, ..KvLoad::default() }, watches: 1, leases: 1, rush: true, deployment: None };
+    (plan.topology.nodes, plan.duration) = (2, Span::secs(150));
 }
 
 /// One fault again and again, for measuring it: `n` times.
@@ -120,7 +132,7 @@ fn base(name: &str, about: &str) -> Plan {
         about: about.to_owned(),
         seed: 1,
         topology: Topology::default(),
-        workload: Workload { kv: KvLoad::default(), watches: 3, leases: 2, deployment: Some(Deployment::default()) },
+        workload: Workload { kv: KvLoad::default(), watches: 3, leases: 2, rush: false, deployment: Some(Deployment::default()) },
         schedule: Vec::new(),
         duration: Span::secs(60),
         budget: Budget::default(),

@@ -115,6 +115,9 @@ pub struct Workload {
     pub watches: u16,
     /// Clients that hold a lease each, keep it alive, and now and then let it expire.
     pub leases: u16,
+    /// In the place of `deployment`, in the simulated world: an autoscaled one whose load rises fivefold at 15 s and falls at 100 s.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub rush: bool,
     /// A Deployment that is disturbed, and must be complete in the end. Not there: no Kubernetes object is used.
     pub deployment: Option<Deployment>,
 }

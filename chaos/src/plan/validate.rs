@@ -46,6 +46,8 @@ impl Plan {
         let many = |n: u16| n <= 512;
         need(many(self.workload.watches), || "workload.watches".into(), || "at most 512".into())?;
         need(many(self.workload.leases), || "workload.leases".into(), || "at most 512".into())?;
+        let alone = self.topology.nodes > 0 && self.workload.deployment.is_none();
+        need(!self.workload.rush || alone, || "workload.rush".into(), || "it needs nodes, and no `deployment` beside it".into())?;
         let Some(deployment) = &self.workload.deployment else { return Ok(()) };
         need(self.topology.nodes > 0, || "workload.deployment".into(), || "pods need nodes: topology.nodes is 0".into())?;
         let replicas = deployment.replicas;

@@ -105,6 +105,7 @@ pub async fn collect_garbage(quiet: bool) -> Result<bool> {
 /// The run could not be carried out.
 pub async fn execute(plan: &Plan, tools: &Tools, out: Option<&Path>, keep: bool) -> Result<Outcome> {
     collect_garbage(true).await?;
+    anyhow::ensure!(!plan.workload.rush, "only the simulated world has workload.rush; `kontiki demo scale` is its like with real pods");
     let unseen = plan.schedule.iter().filter_map(|e| e.when.event).find(|e| !e.in_real());
     if let Some(event) = unseen {
         anyhow::bail!("the plan waits for {event:?}, which only the simulated world sees");

@@ -186,6 +186,9 @@ impl Control {
             machine.start_agent(&world.net, world.knobs.members);
         }
         let load = kube::load::Load::new(recorder.clone());
+        // In a rush the nodes are the shop's: operators stay away.
+        load.stop.store(world.knobs.rush, Ordering::Relaxed);
+        let mut rush = world.cloud.as_ref().map(|cloud| kube::rush::Rush::start(world.seed, world.knobs, &world.net, cloud));
         let running = kube::load::start(world.seed, world.knobs, &world.net, &load);
         let (machines, trace, recorder) = (Arc::clone(&world.machines), Arc::clone(&world.trace), recorder.clone());
         // The world's own task: it belongs to no process.
@@ -193,6 +196,9 @@ impl Control {
             loop {
                 for machine in machines.lock().await.iter_mut() {
                     machine.look(&trace, &recorder);
+                }
+                if let Some(rush) = &mut rush {
+                    rush.tend(&mut *machines.lock().await, &recorder).await;
                 }
                 tokio::time::sleep(kube::node::LOOK_EVERY).await;
             }

@@ -311,6 +311,9 @@ pub struct Knobs {
     /// Nodes of the control plane; 0: the world is the store alone.
     #[serde(default, skip_serializing_if = "is_default")]
     pub nodes: u8,
+    /// Load rises and falls, and pods and nodes are scaled.
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub rush: bool,
     /// Machines that members may be added on.
     #[serde(default, skip_serializing_if = "is_default")]
     pub spares: u8,
@@ -462,6 +465,7 @@ fn knobs(random: &mut Stream) -> Knobs {
         shuffle: *random.pick(&[0, 0, 20_000, 300_000]),
         value_bytes: *random.pick(&[10, 200, 2_000]),
         nodes: 0,
+        rush: false,
         spares: 0,
         busy_us: *random.pick(&[0, 0, 0, 500, 20_000]),
         lists_us: 0,

@@ -15,6 +15,7 @@ use kontiki_store::log::sim::SimDisk;
 use kontiki_store::raft::{Storage, Timings};
 use tokio::sync::mpsc;
 
+use super::kube::cloud::Cloud;
 use super::kube::node::Machine;
 use super::kube::server::ControlPlane;
 use super::net::Net;
@@ -105,6 +106,8 @@ pub struct World {
     pub hosts: Vec<Host>,
     /// The machines of nodes: they are looked at by a task of the world's own.
     pub machines: Arc<tokio::sync::Mutex<Vec<Machine>>>,
+    /// Who adds machines, in a rush.
+    pub cloud: Option<Arc<Cloud>>,
     /// Watches the invariants of consensus.
     pub oracle: Arc<Oracle>,
     votes: VoteSink,
@@ -137,7 +140,8 @@ impl World {
         let machines = (0..Node::from(knobs.nodes)).map(|n| Machine::new(seed, n, knobs.shuffle, &trace)).collect();
         let machines = Arc::new(tokio::sync::Mutex::new(machines));
         let disks = Stream::new(seed, "disk", 0);
-        let mut world = Self { seed, knobs, trace, net, hosts: Vec::new(), machines, oracle, votes, disks, scratch };
+        let cloud = knobs.rush.then(|| Arc::new(Cloud::new(knobs.nodes)));
+        let mut world = Self { seed, knobs, trace, net, hosts: Vec::new(), machines, cloud, oracle, votes, disks, scratch };
         let founders = Node::from(knobs.members);
         world.hosts = (0..founders + Node::from(knobs.spares)).map(|n| Host::new(n, &world.scratch, n >= founders)).collect();
         (world, heard)
@@ -202,7 +206,7 @@ impl World {
         let slot = Arc::new(Mutex::new(Slot::Starting));
         let (net, trace, into, own) = (Arc::clone(&self.net), Arc::clone(&self.trace), Arc::clone(&slot), Arc::clone(&process));
         let oracle = Arc::clone(&self.oracle);
-        let knobs = self.knobs;
+        let (knobs, cloud) = (self.knobs, self.cloud.clone());
         process.run(async move {
             match Member::start(config, ground).await {
                 Ok(member) => {
@@ -210,7 +214,7 @@ impl World {
                     oracle.returns(own.node(), &member);
                     net.listen(&own, Some(member.peer_handler()), Some(member.router()));
                     if knobs.nodes > 0 {
-                        match ControlPlane::start(&member, &own, &net, knobs, &oracle) {
+                        match ControlPlane::start(&member, &own, &net, knobs, &oracle, cloud) {
                             Ok(plane) => net.open_api(&own, plane.router()),
                             Err(why) => trace.say(own.node(), Event::Process, 6, 0, format_args!("no control plane: {why:#}")),
                         }

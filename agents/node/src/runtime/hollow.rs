@@ -118,6 +118,8 @@ struct State {
     ledger: Option<Ledger>,
     /// The end of the last interruption in which a verb was refused.
     refused: i64,
+    /// CPU time that running containers were given to use, beyond what their pods say.
+    spent: BTreeMap<String, Duration>,
 }
 
 /// A node's worth of simulated pods.
@@ -171,6 +173,13 @@ impl HollowRuntime {
     /// Refuses every verb until this time, in milliseconds since the Unix epoch, as if the runtime's process were gone.
     pub fn interrupt(&self, until_ms: i64) {
         self.down_until.store(until_ms, Ordering::Relaxed);
+    }
+
+    /// Every running container uses so much more CPU time.
+    pub fn spend(&self, cpu: Duration) {
+        let (mut state, now) = (self.lock(), self.now());
+        let running = state.containers.iter().filter(|(_, c)| c.state(now) == wire::ContainerState::ContainerRunning);
+        state.spent = running.map(|(id, _)| (id.clone(), state.spent.get(id).copied().unwrap_or_default() + cpu)).collect();
     }
 
     /// Loses track of all containers, as a runtime does that was restarted while their shims hung: they run on, and their state is unknown
@@ -690,7 +699,8 @@ impl PodRuntime for HollowRuntime {
             let stats = running.map(|(id, c)| {
                 let config = state.sandboxes.get(&c.sandbox).map(|s| &s.config);
                 let setting = |key, default| config.and_then(|config| Self::setting::<u64>(config, c.name(), key)).unwrap_or(default);
-                stats_to_wire(id, c, setting(behaviour::CPU_MILLIS, 1), setting(behaviour::MEMORY_MIB, 4), now)
+                let spent_ns = state.spent.get(id).map_or(0, |cpu| u64::try_from(cpu.as_nanos()).unwrap_or(0));
+                stats_to_wire(id, c, setting(behaviour::CPU_MILLIS, 1), spent_ns, setting(behaviour::MEMORY_MIB, 4), now)
             });
             Ok(stats.collect())
         })
@@ -713,7 +723,7 @@ fn image_to_wire(name: &str, size: u64) -> wire::Image {
     wire::Image { id: image_id(name), repo_tags: vec![name.to_owned()], size, ..Default::default() }
 }
 
-fn stats_to_wire(id: &str, c: &Container, cpu_millis: u64, memory_mib: u64, now: i64) -> wire::ContainerStats {
+fn stats_to_wire(id: &str, c: &Container, cpu_millis: u64, spent_ns: u64, memory_mib: u64, now: i64) -> wire::ContainerStats {
     let ran_ms = u64::try_from(now - c.started_ms.unwrap_or(now)).unwrap_or(0);
     let value = |value| Some(wire::UInt64Value { value });
     wire::ContainerStats {
@@ -726,7 +736,7 @@ fn stats_to_wire(id: &str, c: &Container, cpu_millis: u64, memory_mib: u64, now:
         cpu: Some(wire::CpuUsage {
             timestamp: now * 1_000_000,
             // A millicore is a thousandth of a second of CPU per second: 1,000 ns per ms.
-            usage_core_nano_seconds: value(ran_ms * cpu_millis * 1_000),
+            usage_core_nano_seconds: value(ran_ms * cpu_millis * 1_000 + spent_ns),
             usage_nano_cores: value(cpu_millis * 1_000_000),
             psi: None,
         }),

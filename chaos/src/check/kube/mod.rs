@@ -2,6 +2,7 @@
 //!
 //! Objects are read from the changes of `/registry/` keys as plain JSON: nothing of the product's own types is used.
 
+pub mod autoscale;
 pub mod bind;
 pub mod capacity;
 pub mod chain;

@@ -8,10 +8,15 @@
 //! | [`door`] | how clients of the API reach it over the simulated network |
 //! | [`node`] | machines with an agent and hollow pods; what really ran on them |
 //! | [`load`] | clients of the API |
+//! | [`rush`], [`cloud`] | load that rises and falls, and a faulty provider of nodes |
 //! | [`witness`] | who takes down under which term controllers write |
 
+pub mod cloud;
 pub mod door;
 pub mod load;
 pub mod node;
+pub mod rush;
+#[cfg(test)]
+mod rush_tests;
 pub mod server;
 pub mod witness;

@@ -72,6 +72,11 @@ impl Machine {
         &self.name
     }
 
+    /// What runs its pods.
+    pub fn pods(&self) -> &HollowRuntime {
+        &self.runtime
+    }
+
     /// Its agent's node of the world.
     pub const fn node(&self) -> Node {
         FIRST_AGENT + self.number

@@ -19,6 +19,7 @@ use super::super::net::Net;
 use super::super::oracle::Oracle;
 use super::super::rt::Proc;
 use super::super::schedule::Knobs;
+use super::cloud::{Cloud, STOCK};
 use super::witness::Witness;
 use super::{door, node};
 
@@ -41,14 +42,24 @@ impl ControlPlane {
     ///
     /// # Errors
     /// Its parts do not fit together.
-    pub fn start(member: &Member, own: &Arc<Proc>, net: &Arc<Net>, knobs: Knobs, oracle: &Arc<Oracle>) -> Result<Self> {
+    pub fn start(
+        member: &Member,
+        own: &Arc<Proc>,
+        net: &Arc<Net>,
+        knobs: Knobs,
+        oracle: &Arc<Oracle>,
+        cloud: Option<Arc<Cloud>>,
+    ) -> Result<Self> {
         let number = own.node();
-        let (env, nodes) = (own.env(), node::names(knobs.nodes));
+        let (env, nodes) = (own.env(), node::names(knobs.nodes.saturating_add(STOCK)));
         let name = format!("m{number}");
         let leadership = leadership(member.consensus().status(), own);
         let liveness = Arc::new(Liveness::new(env.clone()));
         let client = door::config(own, net, knobs.members, usize::from(number), None);
         let caches = Caches::new(&client, env.clone(), Arc::new(Metrics::default()), Settings::default())?;
+        if let Some(cloud) = cloud {
+            caches.autoscaling.provide(cloud);
+        }
         let sessions = session::service(SessionConfig {
             caches: caches.clone(),
             leadership: leadership.clone(),
