@@ -8,12 +8,14 @@
 //! | [`plan`] | what they may ask for |
 //! | [`meta`], [`conditions`], [`selector`], [`taint`], [`quantity`], [`intstr`], [`name`] | the small words: owners, conditions, selectors, amounts, names |
 //! | [`controllers`] | one file per controller, in rooms by subject, and the table of them |
+//! | [`failover`] | the lease on a pod that must never run twice |
 //! | [`proxy`] | a node's packet rules: Services and network policies |
 //! | [`schedule`] | the scheduler: snapshot, filters, scores, explanation |
 //! | [`names`] | the cluster's names (DNS): from a question to its answer |
 
 pub mod conditions;
 pub mod controllers;
+pub mod failover;
 pub mod intstr;
 pub mod kind;
 pub mod meta;

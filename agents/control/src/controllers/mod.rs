@@ -10,7 +10,7 @@
 //! | [`workload`] | whatever makes pods |
 //!
 //! What they share stands beside the rooms: [`controller`], [`input`], [`claim`], [`finalizers`], [`pods`], [`revisions`], [`scale`],
-//! [`template`].
+//! [`stranded`], [`template`].
 //!
 //! A reconcile sees the world as of at least its own last write: the shell does not run a key before the informers have delivered
 //! what the key's last plan wrote. That takes the place of the *expectations* of Kubernetes' controllers.
@@ -27,6 +27,7 @@ pub mod policy;
 pub mod revisions;
 pub mod scale;
 pub mod storage;
+pub mod stranded;
 pub mod template;
 pub mod workload;
 

@@ -9,7 +9,7 @@ use serde_json::{Value, json};
 
 use crate::kind::Kind;
 use crate::meta;
-use crate::plan::{Action, PatchType};
+use crate::plan::{Action, Guard, PatchType};
 
 /// The annotation that says how costly the deletion of a pod is.
 const DELETION_COST: &str = "controller.kubernetes.io/pod-deletion-cost";
@@ -73,6 +73,19 @@ pub(crate) fn with_condition(pod: &Pod, type_: &str, reason: &str, message: &str
         }));
     }
     list
+}
+
+/// Removes a pod without waiting for its node.
+pub(crate) fn remove(pod: &Pod, guards: Vec<Guard>) -> Action {
+    Action::Delete {
+        kind: Kind::Pod,
+        key: meta::key(&pod.metadata),
+        uid: meta::uid(&pod.metadata),
+        expect: None,
+        grace: Some(0),
+        propagation: None,
+        guards,
+    }
 }
 
 /// A patch of the pod's status that hits this version of this pod only.

@@ -26,6 +26,7 @@ use kontiki_base::object::ObjectKey;
 pub use graph::{Graph, GraphRow, ObjectId};
 pub use seen::{Pair, Seen};
 
+use crate::failover::Revocations;
 use crate::kind::{Keep, Kind};
 use crate::meta;
 use crate::store::Store;
@@ -152,6 +153,8 @@ macro_rules! world {
             pub graph: Graph,
             /// Heartbeats by node name.
             pub liveness: BTreeMap<String, NodeLiveness>,
+            /// Leases on pods that the servers have revoked.
+            pub revocations: Revocations,
             /// Pods by the node they are bound to.
             pods_by_node: BTreeMap<String, BTreeSet<ObjectKey>>,
             /// Nodes that pods are bound to and that do not exist, and since when.
@@ -173,6 +176,7 @@ macro_rules! world {
                 for seen in &applied.seen {
                     if let Seen::Pod(pair) = seen {
                         self.index_pod(pair);
+                        self.revocations.see(pair.old.as_deref(), pair.new.as_deref());
                     }
                 }
                 Ok(applied)
@@ -321,6 +325,9 @@ impl World {
 
     /// Time passes: takes in the heartbeats, and notices nodes that are missing and taints that are new.
     pub fn tick(&mut self, now: WallMs, liveness: BTreeMap<String, NodeLiveness>) -> Seen {
+        if let Some(any) = liveness.values().next() {
+            self.revocations.tick(any.since_leader_ms);
+        }
         self.liveness = liveness;
         let nodes = &self.nodes;
         let exists = |node: &str| nodes.get(&ObjectKey::new("", node)).is_some();

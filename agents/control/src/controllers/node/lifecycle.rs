@@ -8,6 +8,7 @@ use std::time::Duration;
 
 use k8s_openapi::api::core::v1::{Node, NodeCondition, Pod, Taint};
 use kontiki_base::env::WallMs;
+use kontiki_base::mutant;
 use serde_json::json;
 
 use crate::controllers::controller::{Controller, Wake};
@@ -74,7 +75,7 @@ fn is_silent(world: &World, node: &Node) -> bool {
     let Some(liveness) = world.liveness.get(meta::name(&node.metadata)) else { return false };
     let never = liveness.last_beat_age_ms.is_none() && meta::node_condition(node, "Ready").is_empty();
     let grace = if never { world.settings.node_startup_grace } else { world.settings.node_grace };
-    u128::from(liveness.silent_ms()) > grace.as_millis()
+    u128::from(mutant!("M72", liveness.silent_ms(), liveness.last_beat_age_ms.unwrap_or(u64::MAX))) > grace.as_millis()
 }
 
 /// Whether a node's silence is not yet written in its conditions.
@@ -126,8 +127,12 @@ pub fn reconcile(input: &Input<'_>) -> Plan {
             // The taints are decided on the conditions that this write makes.
             continue;
         }
+        if !silent && meta::node_condition(node, "Ready") == "Unknown" {
+            // If it stays away no object changes, and nothing else would wake this key.
+            plan.recheck_in(Duration::from_secs(1));
+        }
         if let Some(zone) = zones.get_mut(&zone_of(node)) {
-            taint(node, zone, if all_lost || heard_again(node, silent) { Hold::Evictions } else { Hold::Nothing }, input.now, &mut plan);
+            taint(node, zone, if all_lost { Hold::Evictions } else { hold(input.world, node) }, input.now, &mut plan);
         }
         if silent && meta::node_condition(node, "Ready") == "Unknown" {
             unready_pods(input.world, node, input.now, &mut plan);
@@ -140,13 +145,20 @@ pub fn reconcile(input: &Input<'_>) -> Plan {
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum Hold {
     Nothing,
+    /// NoExecute taints are not set, and those that are there stay.
+    NewEvictions,
     /// NoExecute taints are not set, and those that are there are taken away.
     Evictions,
 }
 
-/// A node that beats again is about to say so in its conditions.
-fn heard_again(node: &Node, silent: bool) -> bool {
-    !silent && meta::node_condition(node, "Ready") == "Unknown"
+/// A node that beats again is about to say so in its conditions. One that a new leader has yet to listen for stays as it was: without its
+/// taint the tolerations of its pods would begin anew with every election.
+fn hold(world: &World, node: &Node) -> Hold {
+    if is_silent(world, node) || meta::node_condition(node, "Ready") != "Unknown" {
+        return Hold::Nothing;
+    }
+    let age = world.liveness.get(meta::name(&node.metadata)).and_then(|liveness| liveness.last_beat_age_ms);
+    if age.is_some_and(|age| u128::from(age) <= world.settings.node_grace.as_millis()) { Hold::Evictions } else { Hold::NewEvictions }
 }
 
 fn zone_of(node: &Node) -> (String, String) {
@@ -246,7 +258,7 @@ fn taint(node: &Node, zone: &mut Zone, hold: Hold, now: WallMs, plan: &mut Plan)
     if let Some(key) = lost {
         wanted.push((key, "NoSchedule"));
         let given_up = present.iter().any(is_eviction);
-        if hold == Hold::Nothing && (given_up || may_give_up(zone, now, plan)) {
+        if hold != Hold::Evictions && (given_up || (hold == Hold::Nothing && may_give_up(zone, now, plan))) {
             wanted.push((key, "NoExecute"));
         }
     }

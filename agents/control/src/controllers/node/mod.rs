@@ -1,11 +1,14 @@
 //! Nodes, and the pods of those that are lost or closed.
 
+pub mod failover;
 pub mod ipam;
 pub mod lifecycle;
+pub mod outlook;
 pub mod pod_gc;
 pub mod taint_eviction;
 
 use super::controller::Controller;
 
 /// The controllers of this room.
-pub const TABLE: &[&Controller] = &[&ipam::CONTROLLER, &lifecycle::CONTROLLER, &pod_gc::CONTROLLER, &taint_eviction::CONTROLLER];
+pub const TABLE: &[&Controller] =
+    &[&failover::CONTROLLER, &ipam::CONTROLLER, &lifecycle::CONTROLLER, &pod_gc::CONTROLLER, &taint_eviction::CONTROLLER];

@@ -10,7 +10,7 @@ use serde_json::json;
 
 use crate::controllers::controller::{Controller, Wake};
 use crate::controllers::input::Input;
-use crate::controllers::pods::{status_patch, with_condition};
+use crate::controllers::pods::{remove, status_patch, with_condition};
 use crate::kind::Kind;
 use crate::meta;
 use crate::plan::{Action, Guard, Plan};
@@ -113,18 +113,6 @@ fn fail(pod: &Pod, message: &str, input: &Input<'_>, plan: &mut Plan) {
     }
     let conditions = with_condition(pod, "DisruptionTarget", "DeletionByPodGC", message, input.now);
     plan.push(status_patch(pod, json!({ "phase": "Failed", "conditions": conditions })));
-}
-
-fn remove(pod: &Pod, guards: Vec<Guard>) -> Action {
-    Action::Delete {
-        kind: Kind::Pod,
-        key: meta::key(&pod.metadata),
-        uid: meta::uid(&pod.metadata),
-        expect: None,
-        grace: Some(0),
-        propagation: None,
-        guards,
-    }
 }
 
 fn surplus(input: &Input<'_>, plan: &mut Plan) {

@@ -5,6 +5,7 @@ use std::time::Duration;
 
 use k8s_openapi::api::core::v1::{Node, Pod};
 use kontiki_base::env::WallMs;
+use kontiki_base::mutant;
 use serde_json::json;
 
 use crate::controllers::controller::{Controller, Wake};
@@ -78,7 +79,7 @@ pub fn reconcile(input: &Input<'_>) -> Plan {
     let Some(node) = input.world.node(meta::node_of(pod)) else { return plan };
     let Leave::At(at) = leave(pod, node, input.world, input.now) else { return plan };
     let left = at.0 - input.now.0;
-    if left > 0 {
+    if mutant!("M73", left > 0, false) {
         plan.recheck_in(Duration::from_millis(u64::try_from(left).unwrap_or(0)));
         return plan;
     }

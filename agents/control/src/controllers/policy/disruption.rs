@@ -190,7 +190,7 @@ fn counted(
     disrupted: BTreeMap<String, Time>,
 ) -> PodDisruptionBudgetStatus {
     let leaving = |pod: &Pod| meta::deleting(&pod.metadata) || disrupted.contains_key(meta::name(&pod.metadata));
-    let healthy = pods.iter().filter(|pod| !leaving(pod) && meta::pod_ready(pod)).count();
+    let healthy = pods.iter().filter(|pod| kontiki_base::mutant!("M76", !leaving(pod), true) && meta::pod_ready(pod)).count();
     let healthy = i32::try_from(healthy).unwrap_or(i32::MAX);
     // A budget without pods allows nothing: the first ones may appear before they are counted.
     let allowed = if demand.expected > 0 { healthy.saturating_sub(demand.healthy).max(0) } else { 0 };

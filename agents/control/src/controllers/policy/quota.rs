@@ -103,7 +103,7 @@ fn count(quota: &ResourceQuota, world: &World, now: WallMs, plan: &mut Plan) -> 
         if let Some(left) = left.filter(|left| !left.is_zero()) {
             plan.recheck_in(left);
         }
-        used.add(&usage::of_pod(pod, left != Some(Duration::ZERO)));
+        used.add(&usage::of_pod(pod, kontiki_base::mutant!("M78", left != Some(Duration::ZERO), !meta::node_of(pod).is_empty())));
     });
     let claims = world.claims.in_namespace(namespace).filter(|claim| usage::counts_claim(quota, claim));
     claims.for_each(|claim| used.add(&usage::of_claim(claim)));

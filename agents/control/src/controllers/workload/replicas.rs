@@ -1,25 +1,28 @@
 //! As many pods as a spec says: what ReplicaSets and ReplicationControllers have in common (Kubernetes `pkg/controller/replicaset`).
 
-use std::cmp::Ordering;
 use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
 use k8s_openapi::api::apps::v1::{ReplicaSet, ReplicaSetCondition, ReplicaSetStatus};
-use k8s_openapi::api::core::v1::Pod;
+use k8s_openapi::api::core::v1::{Node, Pod};
 use kontiki_base::Code;
 use kontiki_base::env::WallMs;
+use kontiki_base::object::ObjectKey;
 use serde_json::Value;
 
 use crate::controllers::claim::{self, Claimant};
+use crate::controllers::controller::Wake;
 use crate::controllers::input::{Failure, Input};
 use crate::controllers::pods::deletion_order;
+use crate::controllers::stranded::{Contact, replaceable};
 use crate::controllers::template::{self, Names};
+use crate::failover::Lease;
 use crate::kind::Kind;
 use crate::meta;
 use crate::plan::{Action, EventType, Plan, Regarding};
 use crate::selector;
-use crate::world::World;
+use crate::world::{Pair, World};
 
 /// At most so many pods are created or deleted by one plan.
 const BURST: usize = 500;
@@ -40,12 +43,12 @@ pub(super) fn reconcile(set: Set<'_>, object: impl FnOnce() -> Value, input: &In
     let Some(spec) = &rs.spec else { return plan };
     let claimant = Claimant { kind: set.kind, owner: &rs.metadata, selector: &spec.selector, finalizer: None };
     let pods = claim::pods(&claimant, input.world, &mut plan);
-    let active: Vec<&Arc<Pod>> = pods.iter().copied().filter(|p| meta::active(p)).collect();
     let terminating = pods.iter().filter(|p| meta::deleting(&p.metadata) && !meta::terminal(p)).count();
     let quota_failure = input.failure.filter(|f| f.code != Code::AlreadyExists);
     let wanted = usize::try_from(wanted(rs)).unwrap_or(0);
-    let spawn = if meta::deleting(&rs.metadata) { Vec::new() } else { manage(set, &active, wanted, input) };
-    let mut status = status_of(rs, &active, terminating, wanted, quota_failure, input.now, &mut plan);
+    let roll = Roll::call(&pods, wanted, input.world);
+    let spawn = if meta::deleting(&rs.metadata) { Vec::new() } else { manage(set, &roll, wanted, input) };
+    let mut status = status_of(rs, &roll.counted, terminating, wanted, quota_failure, input.now, &mut plan);
     if set.kind == Kind::ReplicationController {
         // It has no such field.
         status.terminating_replicas = None;
@@ -68,18 +71,63 @@ pub fn wanted(rs: &ReplicaSet) -> i32 {
     rs.spec.as_ref().and_then(|s| s.replicas).unwrap_or(1).max(0)
 }
 
-fn manage(set: Set<'_>, active: &[&Arc<Pod>], wanted: usize, input: &Input<'_>) -> Vec<Action> {
-    match active.len().cmp(&wanted) {
-        Ordering::Less => create(set, (wanted - active.len()).min(BURST), input.world),
-        Ordering::Greater => delete(set, active, (active.len() - wanted).min(BURST), input),
-        Ordering::Equal => Vec::new(),
+/// Wakes the owners of this kind whose pods are on a node that falls silent, is given up, or is back.
+pub(super) fn wake_for_node(kind: Kind, pair: &Pair<Node>, world: &World, wake: &mut Wake<'_>) {
+    let Some(node) = pair.any().filter(|_| pair.changed(Contact::with)) else { return };
+    for pod in world.pods_on(meta::name(&node.metadata)) {
+        if let Some(owner) = meta::controller_of(&pod.metadata).filter(|owner| owner.kind == kind.word()) {
+            wake.key(ObjectKey::new(meta::namespace(&pod.metadata), &owner.name));
+        }
     }
+}
+
+/// A set's pods, by whether they count.
+#[derive(Default)]
+struct Roll<'a> {
+    /// Its replicas.
+    counted: Vec<&'a Arc<Pod>>,
+    /// On nodes that nobody hears, with others in their places. They may still serve, so they stay for as long as they tolerate that.
+    stranded: Vec<&'a Arc<Pod>>,
+    /// Deleted there while their lease lets them run: their places are not free yet.
+    leased: usize,
+}
+
+impl<'a> Roll<'a> {
+    fn call(pods: &[&'a Arc<Pod>], wanted: usize, world: &World) -> Self {
+        let (mut roll, mut silent) = (Self::default(), Vec::new());
+        for &pod in pods.iter().filter(|pod| !meta::terminal(pod)) {
+            let contact = Contact::of(pod, world);
+            if meta::deleting(&pod.metadata) {
+                roll.leased += usize::from(contact != Contact::Heard && Lease::of(pod).is_some());
+            } else if contact == Contact::Heard || replaceable(pod, world).is_err() {
+                roll.counted.push(pod);
+            } else if contact == Contact::Lost {
+                roll.stranded.push(pod);
+            } else {
+                silent.push(pod);
+            }
+        }
+        // Mere silence is neither a reason to start a pod nor one to end a replacement.
+        roll.stranded.extend(silent.split_off(wanted.saturating_sub(roll.counted.len()).min(silent.len())));
+        roll.counted.extend(silent);
+        roll
+    }
+}
+
+fn manage(set: Set<'_>, roll: &Roll<'_>, wanted: usize, input: &Input<'_>) -> Vec<Action> {
+    let mut actions = Vec::new();
+    // A set never has more than twice what it wants, and none when it wants none.
+    for (pods, most) in [(&roll.counted, wanted), (&roll.stranded, kontiki_base::mutant!("M75", wanted, 0))] {
+        actions.extend(delete(set, pods, pods.len().saturating_sub(most).min(BURST), input));
+    }
+    actions.extend(create(set, wanted.saturating_sub(roll.counted.len() + roll.leased).min(BURST), input.world));
+    actions
 }
 
 fn create(set: Set<'_>, count: usize, world: &World) -> Vec<Action> {
     let rs = set.set;
     let Some(template) = rs.spec.as_ref().and_then(|s| s.template.as_ref()) else { return Vec::new() };
-    if !world.namespace_active(meta::namespace(&rs.metadata)) {
+    if count == 0 || !world.namespace_active(meta::namespace(&rs.metadata)) {
         return Vec::new();
     }
     let mut actions = Vec::with_capacity(count * 2);
@@ -95,6 +143,9 @@ fn create(set: Set<'_>, count: usize, world: &World) -> Vec<Action> {
 }
 
 fn delete(set: Set<'_>, active: &[&Arc<Pod>], count: usize, input: &Input<'_>) -> Vec<Action> {
+    if count == 0 {
+        return Vec::new();
+    }
     let neighbours = colocated(set.set, input.world);
     let mut ranked: Vec<&Arc<Pod>> = active.to_vec();
     ranked.sort_by(|a, b| deletion_order(a, b, &neighbours, input.now));

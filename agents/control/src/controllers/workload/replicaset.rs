@@ -34,6 +34,7 @@ fn wakes(world: &World, seen: &Seen, wake: &mut Wake<'_>) {
         Seen::Namespace(Pair { old: None, new: Some(ns) }) => {
             world.replica_sets.in_namespace(meta::name(&ns.metadata)).for_each(|rs| wake.object(&rs.metadata));
         }
+        Seen::Node(pair) => replicas::wake_for_node(Kind::ReplicaSet, pair, world, wake),
         Seen::ResourceQuota(pair) => {
             let short = |rs: &&Arc<ReplicaSet>| rs.status.as_ref().map_or(0, |s| s.replicas) < wanted(rs);
             let waiting = usage::opens(pair).into_iter().flat_map(|namespace| world.replica_sets.in_namespace(namespace)).filter(short);

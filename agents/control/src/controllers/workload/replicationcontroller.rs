@@ -31,6 +31,7 @@ fn wakes(world: &World, seen: &Seen, wake: &mut Wake<'_>) {
         Seen::Namespace(Pair { old: None, new: Some(ns) }) => {
             world.replication_controllers.in_namespace(meta::name(&ns.metadata)).for_each(|rc| wake.object(&rc.metadata));
         }
+        Seen::Node(pair) => replicas::wake_for_node(Kind::ReplicationController, pair, world, wake),
         Seen::ResourceQuota(pair) => {
             let sets = usage::opens(pair).into_iter().flat_map(|namespace| world.replication_controllers.in_namespace(namespace));
             let short = |rc: &&Arc<ReplicationController>| {

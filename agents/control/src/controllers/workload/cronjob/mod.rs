@@ -150,7 +150,7 @@ fn due(cron: &CronJob, status: &CronJobStatus, input: &Input<'_>, plan: &mut Pla
     if input.world.jobs.get(&ObjectKey::new(input.key.namespace.clone(), jobs::name(cron, at))).is_some() {
         return None;
     }
-    if spec.concurrency_policy.as_deref() == Some("Forbid") && status.active.is_some() {
+    if spec.concurrency_policy.as_deref() == Some("Forbid") && kontiki_base::mutant!("M85", status.active.is_some(), false) {
         let message = "Not starting job because prior execution is running and concurrency policy is Forbid";
         told.push((EventType::Normal, "JobAlreadyActive", message.to_owned()));
         return None;

@@ -103,7 +103,11 @@ fn look_after<'a>(view: &View<'a>, node: &'a str, place: Place, work: &mut Work<
     let surges = view.surge(1) > 0;
     // One that is on its way out still holds ports and volumes, unless the pods are made to stand two of them.
     let free = surges || !pods.iter().any(|pod| meta::deleting(&pod.metadata));
-    if place == Place::Wanted && running.is_empty() && free && !waits {
+    if place == Place::Wanted
+        && kontiki_base::mutant!("M83", running.is_empty(), running.iter().all(|pod| meta::node_of(pod).is_empty()))
+        && free
+        && !waits
+    {
         work.needs.push(Need { node, ended });
     }
     if !surges {

@@ -49,7 +49,8 @@ pub(super) fn count<'a>(view: &View<'a>, tally: &Tally, target: Option<&Target>,
     let held: BTreeSet<&str> = view.pods.iter().filter(|pod| is_tracked(pod)).filter_map(|pod| pod.metadata.uid.as_deref()).collect();
     let old = status.uncounted_terminated_pods.take().unwrap_or_default();
     let split = |list: Option<Vec<String>>, counter: &mut Option<i32>| {
-        let (still, gone): (Vec<_>, Vec<_>) = list.into_iter().flatten().partition(|uid| held.contains(uid.as_str()));
+        let (still, gone): (Vec<_>, Vec<_>) =
+            list.into_iter().flatten().partition(|uid| kontiki_base::mutant!("M84", held.contains(uid.as_str()), true));
         let sum = counter.unwrap_or(0) + i32::try_from(gone.len()).unwrap_or(0);
         *counter = (sum > 0).then_some(sum);
         still

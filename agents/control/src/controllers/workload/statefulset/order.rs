@@ -104,7 +104,9 @@ fn update(view: &View<'_>, templates: &Templates, plan: &mut Plan) {
     let down = count(view.replicas()).saturating_sub(wanted().filter(|(_, pod)| view.available(pod)).count());
     let outdated_down = wanted().filter(|(_, pod)| outdated(pod) && !view.available(pod)).count();
     let (mut places, mut spare) = (most.saturating_sub(down - outdated_down), most.saturating_sub(down));
-    for (_, pod) in wanted().filter(|(ordinal, pod)| **ordinal >= view.first_updated() && outdated(pod)) {
+    for (_, pod) in wanted().filter(|(ordinal, pod)| {
+        kontiki_base::mutant!("M86", **ordinal >= view.first_updated(), **ordinal > view.first_updated()) && outdated(pod)
+    }) {
         let works = view.available(pod);
         if places == 0 || (works && spare == 0) {
             continue;
