@@ -166,6 +166,7 @@ impl Scheduler {
             // Somebody may have repaired what kept it from fitting: it need not wait for the cluster to change.
             if waiting.pod.spec != pod.spec || waiting.pod.metadata.labels != pod.metadata.labels {
                 waiting.rejected_at = None;
+                waiting.not_before = self.caches.env.now_mono();
             }
             waiting.priority = schedule::priority(&pod);
             waiting.pod = pod;

@@ -7,7 +7,7 @@ use k8s_openapi::api::core::v1::{Node, Pod, PodAffinityTerm, TopologySpreadConst
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::LabelSelector;
 
 use super::filter;
-use super::snapshot::{Placed, Snapshot};
+use super::snapshot::{NodeInfo, Placed, Snapshot};
 use crate::meta::{self, Labels};
 use crate::selector;
 
@@ -65,8 +65,39 @@ fn preferred(pod: &Pod) -> impl Iterator<Item = (i64, &PodAffinityTerm)> {
     near.chain(far.into_iter().flatten().map(|w| (-i64::from(w.weight), &w.pod_affinity_term)))
 }
 
-/// A topology key and one of its values.
-type Domain = (String, String);
+/// Something for each of some domains, by topology key and value: there are few keys, and as many values as nodes.
+pub type Domains<T> = BTreeMap<String, BTreeMap<String, T>>;
+
+/// The domains that a node is in: key, value, and what is noted for it.
+fn around<'a, T>(domains: &'a Domains<T>, node: &'a Node) -> impl Iterator<Item = (&'a str, &'a str, &'a T)> {
+    domains.iter().filter_map(|(key, values)| {
+        let value = domain(node, key)?;
+        Some((key.as_str(), value, values.get(value)?))
+    })
+}
+
+/// Changes the value under a name. The name is copied only when it is new: this runs for every pod of a cluster.
+fn update<T: Default>(map: &mut BTreeMap<String, T>, name: &str, change: impl FnOnce(&mut T)) {
+    match map.get_mut(name) {
+        Some(value) => change(value),
+        None => change(map.entry(name.to_owned()).or_default()),
+    }
+}
+
+/// The domain that a pod is in.
+fn domain_of<'a>(placed: &Placed, key: &str, snapshot: &'a Snapshot) -> Option<&'a str> {
+    domain(snapshot.node(&placed.node)?.node.as_ref()?, key)
+}
+
+/// Adds to the number of the domain that a pod is in.
+fn add(domains: &mut Domains<i64>, placed: &Placed, key: &str, amount: i64, snapshot: &Snapshot) {
+    if let Some(value) = domain_of(placed, key, snapshot) {
+        update(domains, key, |values| update(values, value, |sum| *sum += amount));
+    }
+}
+
+/// A refusal: kube-scheduler's words, and the numbers behind them.
+type Why = (&'static str, String);
 
 /// What the required terms come to for one pod.
 #[derive(Debug, Default)]
@@ -76,38 +107,34 @@ pub struct Required {
     /// No pod anywhere satisfies the terms, but the pod satisfies them itself: it may be the first.
     first_of_its_kind: bool,
     /// Domains that the pod's own anti-affinity forbids.
-    far: BTreeSet<Domain>,
+    far: Domains<i64>,
     /// Domains that placed pods forbid to this pod.
-    forbidden: BTreeSet<Domain>,
+    forbidden: Domains<i64>,
 }
 
 impl Required {
     /// Computes them.
     pub fn of(pod: &Pod, snapshot: &Snapshot, namespaces: &NamespaceLabels) -> Self {
         let mut out = Required::default();
-        let domain_of = |placed: &Placed, key: &str| {
-            let node = snapshot.node(&placed.node)?.node.as_ref()?;
-            domain(node, key).map(str::to_owned)
-        };
         let near = required_affinity(pod);
         // One pod must satisfy all terms: two that satisfy one each are no company.
         let is_company = |other: &Pod| near.iter().all(|term| term_selects(term, pod, other, namespaces));
         let company: Vec<&Placed> =
             if near.is_empty() { Vec::new() } else { snapshot.all_placed().filter(|p| is_company(&p.pod)).collect() };
         for term in near {
-            let domains = company.iter().filter_map(|p| domain_of(p, &term.topology_key)).collect();
-            out.near.push((term.topology_key.clone(), domains));
+            let domains: BTreeSet<&str> = company.iter().filter_map(|p| domain_of(p, &term.topology_key, snapshot)).collect();
+            out.near.push((term.topology_key.clone(), domains.into_iter().map(str::to_owned).collect()));
         }
         let nobody = out.near.iter().all(|(_, domains)| domains.is_empty());
         out.first_of_its_kind = nobody && is_company(pod);
         for term in required_anti_affinity(pod) {
             for placed in snapshot.all_placed().filter(|p| term_selects(term, pod, &p.pod, namespaces)) {
-                out.far.extend(domain_of(placed, &term.topology_key).map(|d| (term.topology_key.clone(), d)));
+                add(&mut out.far, placed, &term.topology_key, 1, snapshot);
             }
         }
         for placed in snapshot.with_affinity() {
             for term in required_anti_affinity(&placed.pod).iter().filter(|t| term_selects(t, &placed.pod, pod, namespaces)) {
-                out.forbidden.extend(domain_of(placed, &term.topology_key).map(|d| (term.topology_key.clone(), d)));
+                add(&mut out.forbidden, placed, &term.topology_key, 1, snapshot);
             }
         }
         out
@@ -118,81 +145,92 @@ impl Required {
         !self.near.is_empty()
     }
 
-    /// Why the pod cannot go to a node, in kube-scheduler's words.
-    pub fn refuses(&self, node: &Node) -> Option<&'static str> {
-        let in_domain = |(key, value): &Domain| domain(node, key) == Some(value);
-        let near = |(key, domains): &(String, BTreeSet<String>)| match domain(node, key) {
-            Some(value) => self.first_of_its_kind || domains.contains(value),
-            None => false,
-        };
-        if !self.near.iter().all(near) {
-            Some("node(s) didn't match pod affinity rules")
-        } else if self.far.iter().any(in_domain) {
-            Some("node(s) didn't match pod anti-affinity rules")
-        } else if self.forbidden.iter().any(in_domain) {
-            Some("node(s) didn't satisfy existing pods anti-affinity rules")
-        } else {
-            None
+    /// The topology key under which the node has none of the company that the pod wants.
+    pub(super) fn lonely(&self, node: &Node) -> Option<&str> {
+        let near = |key: &str, domains: &BTreeSet<String>| domain(node, key).is_some_and(|d| self.first_of_its_kind || domains.contains(d));
+        self.near.iter().find(|(key, domains)| !near(key, domains)).map(|(key, _)| key.as_str())
+    }
+
+    /// A domain of the node that has pods which this one avoids, and how many.
+    pub(super) fn avoided<'a>(&'a self, node: &'a Node) -> Option<(&'a str, &'a str, &'a i64)> {
+        around(&self.far, node).next()
+    }
+
+    /// Why the pod cannot go to a node.
+    pub fn refuses(&self, node: &Node) -> Option<Why> {
+        if let Some(key) = self.lonely(node) {
+            return Some(("node(s) didn't match pod affinity rules", format!("no pod that it wants to be near has the node's {key}")));
         }
+        if let Some((key, value, count)) = self.avoided(node) {
+            return Some(("node(s) didn't match pod anti-affinity rules", format!("{key}={value} has {count} pod(s) that it avoids")));
+        }
+        let (key, value, count) = around(&self.forbidden, node).next()?;
+        Some(("node(s) didn't satisfy existing pods anti-affinity rules", format!("{key}={value} has {count} pod(s) that avoid it")))
     }
 }
 
-/// Weights by domain from preferred terms, in both directions; a placed pod's required affinity counts 1.
-pub fn preferences(pod: &Pod, snapshot: &Snapshot, namespaces: &NamespaceLabels) -> BTreeMap<Domain, i64> {
-    let mut weights: BTreeMap<Domain, i64> = BTreeMap::new();
-    let mut add = |placed: &Placed, key: &str, weight: i64| {
-        let node = snapshot.node(&placed.node).and_then(|i| i.node.as_ref());
-        if let Some(value) = node.and_then(|n| domain(n, key)) {
-            *weights.entry((key.to_owned(), value.to_owned())).or_default() += weight;
-        }
+/// A placed pod whose anti-affinity keeps this one from a node.
+pub(super) fn repellent<'a>(pod: &Pod, node: &Node, snapshot: &'a Snapshot, namespaces: &NamespaceLabels) -> Option<&'a Pod> {
+    let repels = |placed: &Placed, term: &PodAffinityTerm| {
+        let together = domain(node, &term.topology_key).is_some_and(|d| domain_of(placed, &term.topology_key, snapshot) == Some(d));
+        together && term_selects(term, &placed.pod, pod, namespaces)
     };
+    snapshot.with_affinity().find(|p| required_anti_affinity(&p.pod).iter().any(|term| repels(p, term))).map(|placed| placed.pod.as_ref())
+}
+
+/// Weights by domain from preferred terms, in both directions; a placed pod's required affinity counts 1.
+pub fn preferences(pod: &Pod, snapshot: &Snapshot, namespaces: &NamespaceLabels) -> Domains<i64> {
+    let mut weights = Domains::new();
     let own: Vec<_> = preferred(pod).collect();
     if !own.is_empty() {
         for placed in snapshot.all_placed() {
             for (weight, term) in own.iter().filter(|(_, t)| term_selects(t, pod, &placed.pod, namespaces)) {
-                add(placed, &term.topology_key, *weight);
+                add(&mut weights, placed, &term.topology_key, *weight, snapshot);
             }
         }
     }
     for placed in snapshot.with_affinity() {
         let theirs = preferred(&placed.pod).chain(required_affinity(&placed.pod).iter().map(|t| (1, t)));
         for (weight, term) in theirs.filter(|(_, t)| term_selects(t, &placed.pod, pod, namespaces)) {
-            add(placed, &term.topology_key, weight);
+            add(&mut weights, placed, &term.topology_key, weight, snapshot);
         }
     }
     weights
 }
 
 /// The sum of the weights of a node's domains.
-pub fn preference(weights: &BTreeMap<Domain, i64>, node: &Node) -> i64 {
-    weights.iter().filter(|((key, value), _)| domain(node, key) == Some(value)).map(|(_, w)| w).sum()
+pub fn preference(weights: &Domains<i64>, node: &Node) -> i64 {
+    around(weights, node).map(|(_, _, weight)| weight).sum()
 }
 
 /// A spread constraint with the counts of its domains.
 #[derive(Debug)]
 pub struct Spread {
-    key: String,
+    pub(super) key: String,
     max_skew: i64,
     /// Matching pods by domain, over the nodes that take part.
     counts: BTreeMap<String, i64>,
     /// Whether the pod itself matches.
     own: i64,
-    min_domains: usize,
+    /// The fewest pods in any domain; none while there are too few domains.
+    minimum: i64,
 }
 
 impl Spread {
-    /// The fewest pods in any domain; none while there are too few domains.
-    fn minimum(&self) -> i64 {
-        if self.counts.len() < self.min_domains { 0 } else { self.counts.values().copied().min().unwrap_or(0) }
+    /// The skew that the pod would make on a node; `None`: the node has no such domain.
+    pub(super) fn skew(&self, node: &Node) -> Option<i64> {
+        Some(self.counts.get(domain(node, &self.key)?).copied().unwrap_or(0) + self.own - self.minimum)
     }
 
     /// Why the pod cannot go to a node.
-    pub fn refuses(&self, node: &Node) -> Option<&'static str> {
-        let Some(value) = domain(node, &self.key) else {
-            return Some("node(s) didn't match pod topology spread constraints (missing required label)");
+    pub fn refuses(&self, node: &Node) -> Option<Why> {
+        let Self { key, max_skew, .. } = self;
+        let Some(skew) = self.skew(node) else {
+            let reason = "node(s) didn't match pod topology spread constraints (missing required label)";
+            return Some((reason, format!("no label {key} to spread over")));
         };
-        let skew = self.counts.get(value).copied().unwrap_or(0) + self.own - self.minimum();
-        (skew > self.max_skew).then_some("node(s) didn't match pod topology spread constraints")
+        let reason = "node(s) didn't match pod topology spread constraints";
+        (skew > *max_skew).then(|| (reason, format!("skew over {key} would be {skew}, maxSkew is {max_skew}")))
     }
 
     /// How full the node's domain is, weighted as kube-scheduler does; `None`: the node has no such domain.
@@ -224,34 +262,35 @@ fn spread(c: &TopologySpreadConstraint, pod: &Pod, snapshot: &Snapshot, takes_pa
             meta::namespace(&p.pod.metadata) == meta::namespace(&pod.metadata) && !meta::deleting(&p.pod.metadata) && selects(&p.pod)
         };
         let here = info.pods.iter().filter_map(|k| snapshot.placed(k)).filter(|p| same(p)).count();
-        *counts.entry(value.to_owned()).or_default() += i64::try_from(here).unwrap_or(i64::MAX);
+        update(&mut counts, value, |count| *count += i64::try_from(here).unwrap_or(i64::MAX));
     }
-    Spread {
-        key: c.topology_key.clone(),
-        max_skew: i64::from(c.max_skew),
-        counts,
-        own: i64::from(selects(pod)),
-        min_domains: c.min_domains.and_then(|m| usize::try_from(m).ok()).unwrap_or(1),
-    }
+    let min_domains = c.min_domains.and_then(|m| usize::try_from(m).ok()).unwrap_or(1);
+    let minimum = if counts.len() < min_domains { 0 } else { counts.values().copied().min().unwrap_or(0) };
+    Spread { key: c.topology_key.clone(), max_skew: i64::from(c.max_skew), counts, own: i64::from(selects(pod)), minimum }
 }
 
-/// The spreading that a pod of a controller gets without asking: over hosts (skew 3) and zones (skew 5), counted by controller.
-pub fn default_spreads(pod: &Pod, snapshot: &Snapshot) -> Vec<Spread> {
+/// The spreading that a pod of a controller gets without asking: over hosts (skew 3) and zones (skew 5), counted by controller. Only
+/// the domains of feasible nodes are counted.
+pub fn default_spreads(pod: &Pod, snapshot: &Snapshot, feasible: &[(&str, &NodeInfo, &Node)]) -> Vec<Spread> {
     let constraints = pod.spec.as_ref().and_then(|s| s.topology_spread_constraints.as_deref()).unwrap_or_default();
     let Some(siblings) = meta::controller_uid(&pod.metadata).and_then(|owner| snapshot.siblings(&owner)) else { return Vec::new() };
     if !constraints.is_empty() {
         return Vec::new();
     }
-    let keys = [("kubernetes.io/hostname", 3), ("topology.kubernetes.io/zone", 5)];
-    let count = |(key, max_skew): (&str, i64)| {
-        let mut counts: BTreeMap<String, i64> = BTreeMap::new();
-        for (name, _, node) in snapshot.nodes() {
-            if let Some(value) = domain(node, key) {
-                let here = siblings.get(name).copied().unwrap_or(0);
-                *counts.entry(value.to_owned()).or_default() += i64::try_from(here).unwrap_or(i64::MAX);
+    let (host, zone) = ("kubernetes.io/hostname", "topology.kubernetes.io/zone");
+    let number = |count: &usize| i64::try_from(*count).unwrap_or(i64::MAX);
+    let (mut hosts, mut zones) = (BTreeMap::new(), BTreeMap::<String, i64>::new());
+    for (name, _, node) in feasible {
+        hosts.extend(domain(node, host).map(|value| (value.to_owned(), siblings.get(*name).map_or(0, number))));
+        domain(node, zone).into_iter().for_each(|value| update(&mut zones, value, |_| ()));
+    }
+    if zones.len() > 1 {
+        for (name, here) in siblings {
+            if let Some(count) = snapshot.node(name).and_then(|info| zones.get_mut(domain(info.node.as_ref()?, zone)?)) {
+                *count += number(here);
             }
         }
-        Spread { key: key.to_owned(), max_skew, counts, own: 1, min_domains: 1 }
-    };
-    keys.into_iter().map(count).filter(|s| !s.counts.is_empty()).collect()
+    }
+    let both = [(host, 3, hosts), (zone, 5, zones)].into_iter().filter(|(_, _, counts)| !counts.is_empty());
+    both.map(|(key, max_skew, counts)| Spread { key: key.to_owned(), max_skew, counts, own: 1, minimum: 0 }).collect()
 }

@@ -2,6 +2,7 @@
 //! refuses speaks.
 
 use k8s_openapi::api::core::v1::{Node, Pod, Taint};
+use kontiki_base::object::ObjectKey;
 
 use super::affinity::{NamespaceLabels, Required, Spread, spreads};
 use super::resources::{Resources, requests, show};
@@ -36,8 +37,8 @@ pub struct Prepared<'a> {
     pub(super) pod: &'a Pod,
     pub(super) requests: Resources,
     ports: Vec<HostPort>,
-    required: Required,
-    spreads: Vec<Spread>,
+    pub(super) required: Required,
+    pub(super) spreads: Vec<Spread>,
     pub(super) volumes: Needs,
 }
 
@@ -71,8 +72,8 @@ impl<'a> Prepared<'a> {
             4 => self.ports_refusal(info, snapshot),
             5 => self.fit(info),
             6 => self.volumes_refusal(node, snapshot),
-            7 => self.spreads.iter().find_map(|s| s.refuses(node)).map(|r| Refusal::plain(r, r)),
-            _ => self.required.refuses(node).map(|r| Refusal::plain(r, r)),
+            7 => self.spreads.iter().find_map(|s| s.refuses(node)).map(|(reason, numbers)| Refusal::plain(reason, numbers)),
+            _ => self.required.refuses(node).map(|(reason, numbers)| Refusal::plain(reason, numbers)),
         })
     }
 
@@ -90,21 +91,21 @@ impl<'a> Prepared<'a> {
             .then(|| Refusal::plain(reason, format!("the pod asks for node {wanted}")))
     }
 
-    fn ports_refusal(&self, info: &NodeInfo, snapshot: &Snapshot) -> Option<Refusal> {
-        if self.ports.is_empty() {
-            return None;
-        }
-        for key in &info.pods {
-            let taken = snapshot.placed(key).map(|p| p.ports.as_slice()).unwrap_or_default();
-            if let Some(port) = self.ports.iter().find(|p| taken.iter().any(|t| t.clashes(p))) {
-                let numbers = format!("host port {}/{} is taken by pod {key}", port.port, port.protocol);
-                return Some(Refusal::plain("node(s) didn't have free ports for the requested pod ports", numbers));
-            }
-        }
-        None
+    /// A pod on the node that has a port which this one wants, and the port.
+    pub(super) fn port_clash<'b>(&'b self, info: &'b NodeInfo, snapshot: &Snapshot) -> Option<(&'b ObjectKey, &'b HostPort)> {
+        self.ports.iter().find_map(|port| {
+            let has_it = |key: &&ObjectKey| snapshot.placed(key).is_some_and(|placed| placed.ports.iter().any(|taken| taken.clashes(port)));
+            Some((info.pods.iter().find(has_it)?, port))
+        })
     }
 
-    fn fit(&self, info: &NodeInfo) -> Option<Refusal> {
+    fn ports_refusal(&self, info: &NodeInfo, snapshot: &Snapshot) -> Option<Refusal> {
+        let (key, port) = self.port_clash(info, snapshot)?;
+        let numbers = format!("host port {}/{} is taken by pod {key}", port.port, port.protocol);
+        Some(Refusal::plain("node(s) didn't have free ports for the requested pod ports", numbers))
+    }
+
+    pub(super) fn fit(&self, info: &NodeInfo) -> Option<Refusal> {
         let mut refusal = Refusal { reasons: Vec::new(), numbers: Vec::new(), short: Vec::new(), hopeless: false };
         if info.free("pods") < 1 {
             refusal.reasons.push("Too many pods".into());
@@ -126,7 +127,7 @@ impl<'a> Prepared<'a> {
     }
 }
 
-fn unschedulable(pod: &Pod, node: &Node) -> Option<Refusal> {
+pub(super) fn unschedulable(pod: &Pod, node: &Node) -> Option<Refusal> {
     if node.spec.as_ref().and_then(|s| s.unschedulable) != Some(true) {
         return None;
     }

@@ -9,17 +9,20 @@
 //! | `affinity.rs` | pods near, far from, and spread over others |
 //! | `storage.rs`, `volumes.rs` | which nodes can have a pod's volumes |
 //! | `settle.rs` | how its claims get their volumes once it has a node |
-//! | `score.rs` | which possible node is the best |
+//! | `score.rs`, `images.rs` | which possible node is the best |
 //! | `preempt.rs` | who goes so that a more important pod can come |
 //! | `explain.rs` | node by node why not, and the smallest change that would do |
-//!
-//! Image locality is not part of it.
+//! | `remedy.rs` | what would have to change for one node |
+//! | `diagnosis.rs` | the whole answer of `kontiki why pending` |
 
 pub mod affinity;
+pub mod diagnosis;
 pub mod explain;
 pub mod filter;
+mod images;
 mod pending;
 pub mod preempt;
+pub mod remedy;
 pub mod resources;
 pub mod score;
 mod settle;
@@ -123,7 +126,7 @@ pub fn schedule(pod: &Pod, snapshot: &mut Snapshot, namespaces: &NamespaceLabels
     let start = snapshot.next_start;
     let barred = barred(pod, snapshot, namespaces);
     let (decision, looked_at) = preempt::with_promised(pod, snapshot, |snapshot| decide(pod, snapshot, namespaces, start, &barred));
-    let count = snapshot.nodes().count();
+    let count = snapshot.node_count();
     snapshot.next_start = (start + looked_at) % count.max(1);
     decision
 }

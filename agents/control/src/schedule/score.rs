@@ -91,12 +91,14 @@ pub fn scores(pod: &Pod, feasible: &[(&str, &NodeInfo, &Node)], snapshot: &Snaps
     normalize(&mut affinity, false);
     add(2, affinity);
 
+    add(1, snapshot.images.scores(pod, feasible.iter().map(|(name, _, _)| *name), snapshot.node_count()));
+
     let weights = affinity::preferences(pod, snapshot, namespaces);
     if !weights.is_empty() {
         add(2, between(&feasible.iter().map(|(_, _, node)| affinity::preference(&weights, node)).collect::<Vec<_>>()));
     }
     let mut soft = affinity::spreads(pod, snapshot, false);
-    soft.extend(affinity::default_spreads(pod, snapshot));
+    soft.extend(affinity::default_spreads(pod, snapshot, feasible));
     if !soft.is_empty() {
         add(2, spread(&soft, feasible));
     }

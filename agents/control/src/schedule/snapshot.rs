@@ -9,6 +9,7 @@ use k8s_openapi::api::core::v1::{Node, Pod};
 use kontiki_base::Uid;
 use kontiki_base::object::ObjectKey;
 
+use super::images::Images;
 use super::pending::priority;
 use super::resources::{Resources, allocatable, requests, requests_for_scoring};
 use super::storage::Storage;
@@ -107,6 +108,10 @@ pub struct Snapshot {
     promised: BTreeMap<ObjectKey, (Arc<Pod>, String)>,
     /// Claims, volumes and classes.
     pub storage: Storage,
+    /// Which nodes have which images.
+    pub(super) images: Images,
+    /// How many nodes exist.
+    node_count: usize,
     /// Where the next search for feasible nodes starts.
     pub(super) next_start: usize,
 }
@@ -121,13 +126,21 @@ impl Snapshot {
     pub fn upsert_node(&mut self, node: Arc<Node>) {
         let info = self.nodes.entry(meta::name(&node.metadata).to_owned()).or_default();
         info.allocatable = allocatable(&node);
+        match &info.node {
+            Some(old) => self.images.remove(old),
+            None => self.node_count += 1,
+        }
+        self.images.add(&node);
         info.node = Some(node);
     }
 
     /// A node is gone. Its pods are still accounted for, until they are gone too.
     pub fn remove_node(&mut self, name: &str) {
         if let Some(info) = self.nodes.get_mut(name) {
-            info.node = None;
+            if let Some(old) = info.node.take() {
+                self.images.remove(&old);
+                self.node_count -= 1;
+            }
             info.allocatable = Resources::default();
             if info.pods.is_empty() {
                 self.nodes.remove(name);
@@ -238,6 +251,11 @@ impl Snapshot {
     /// The nodes that exist, by name.
     pub fn nodes(&self) -> impl Iterator<Item = (&str, &NodeInfo, &Arc<Node>)> {
         self.nodes.iter().filter_map(|(name, info)| info.node.as_ref().map(|node| (name.as_str(), info, node)))
+    }
+
+    /// How many nodes exist.
+    pub fn node_count(&self) -> usize {
+        self.node_count
     }
 
     /// A node by name.

@@ -88,7 +88,7 @@ fn the_smallest_change_is_named() {
     let s = snapshot(&[node("n1", "2", Value::Null), node("n2", "2500m", Value::Null)], &[on(pod("a", "800m", Value::Null), "n1")]);
     let e = explain(&pod("p", "3", Value::Null), &s, &BTreeMap::new());
     assert_eq!(e.nodes.len(), 2);
-    assert_eq!(e.smallest_change.as_deref(), Some("on n2: 500m cpu more free, or that much less requested"));
+    assert_eq!(e.smallest_change.unwrap().to_string(), "on n2: request at most 2500m cpu, or free or add 500m");
     assert_eq!(explain(&pod("p", "1", Value::Null), &s, &BTreeMap::new()).smallest_change, None);
 }
 
