@@ -43,7 +43,9 @@ pub(crate) async fn run(args: ServerArgs) -> Result<()> {
     (store_config.history_keep, store_config.history_max_bytes) = (HISTORY, HISTORY_BYTES);
     store_config.buffers = kontiki_store::buffers::Buffers::sharing(crate::memory::limit());
     let (_threads, store) = Threads::start(store_config).await?;
-    let leadership = leadership(store.status());
+    // A leader that has lost its majority must send nodes on to its successor.
+    let confirmed = leadership(store.status(), |status| status.leader.and(status.led()));
+    let leadership = leadership(store.status(), RaftStatus::led);
     let liveness = Arc::new(Liveness::new(env.clone()));
     let client = client(&args)?;
     let root_ca = String::from_utf8(read(&args.tls.ca)?).context("the certificate authority is not PEM")?;
@@ -57,7 +59,7 @@ pub(crate) async fn run(args: ServerArgs) -> Result<()> {
     let caches = Caches::new(&client, env.clone(), metrics, settings)?;
     let sessions = session::service(SessionConfig {
         caches: caches.clone(),
-        leadership: leadership.clone(),
+        leadership: confirmed,
         liveness: liveness.clone(),
         peers: client,
         server: args.member.name.clone(),
@@ -106,11 +108,11 @@ async fn until(mut stopped: watch::Receiver<bool>) {
 }
 
 /// `Some(term)` while this member leads in `term`.
-fn leadership(mut status: watch::Receiver<RaftStatus>) -> watch::Receiver<Option<Term>> {
-    let (sender, receiver) = watch::channel(status.borrow().led());
+fn leadership(mut status: watch::Receiver<RaftStatus>, led: fn(&RaftStatus) -> Option<Term>) -> watch::Receiver<Option<Term>> {
+    let (sender, receiver) = watch::channel(led(&status.borrow()));
     tokio::spawn(async move {
         while status.changed().await.is_ok() {
-            let now = status.borrow_and_update().led();
+            let now = led(&status.borrow_and_update());
             sender.send_if_modified(|known| std::mem::replace(known, now) != now);
         }
         let _ = sender.send(None);

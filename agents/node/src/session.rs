@@ -22,10 +22,10 @@ use super::sync::Input;
 
 /// Time for a server to say Welcome.
 const WELCOME_TIMEOUT: Duration = Duration::from_secs(5);
-/// Heartbeats that may stay unanswered before the server is given up.
-const SILENT_BEATS: u32 = 5;
+/// Heartbeats that may stay unanswered before the server is given up: another must hear the node before its grace of 6 s is over.
+const SILENT_BEATS: u32 = 3;
 /// Beats in a row that may go without the leader hearing of them, before another server is tried: this one may be cut off.
-const UNHEARD_BEATS: u32 = 10;
+const UNHEARD_BEATS: u32 = 3;
 /// How often to beat until a server says otherwise, and the bounds of what it may say.
 const BEAT: Duration = Duration::from_secs(1);
 const BEAT_BOUNDS: (Duration, Duration) = (Duration::from_millis(100), Duration::from_secs(30));
@@ -150,7 +150,7 @@ impl Session {
         let hello = pb::Hello {
             node_name: self.name.clone(),
             boot: self.boot,
-            node_json: self.node_json.borrow().clone().into(),
+            node_json: with_conditions(&self.node_json.borrow(), &self.pulse.borrow().conditions).into(),
             agent_address: self.address.clone(),
         };
         send(&up, Up::Hello(hello))?;
@@ -241,6 +241,15 @@ impl Session {
             }
         }
     }
+}
+
+/// The Node object with the conditions of now: those of the agent's start would make it not ready with every new session.
+fn with_conditions(node: &[u8], conditions: &[u8]) -> Vec<u8> {
+    let (Ok(mut object), Ok(conditions)) = (serde_json::from_slice::<serde_json::Value>(node), serde_json::from_slice(conditions)) else {
+        return node.to_vec();
+    };
+    object["status"]["conditions"] = conditions;
+    object.to_string().into_bytes()
 }
 
 fn send(up: &mpsc::Sender<pb::AgentMessage>, message: Up) -> Result<(), Ended> {

@@ -82,7 +82,7 @@ pub type Authorize = Arc<dyn Fn(&tonic::Extensions, Caller<'_>) -> Result<(), St
 pub struct SessionConfig {
     /// The caches of this process.
     pub caches: Arc<Caches>,
-    /// `Some(term)` while the local member leads.
+    /// `Some(term)` while the local member leads, and a majority answers it.
     pub leadership: watch::Receiver<Option<Term>>,
     /// The table of heartbeats, shared with the controllers.
     pub liveness: Arc<Liveness>,

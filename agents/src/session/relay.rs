@@ -68,7 +68,7 @@ impl Relay {
 
     /// Whether what was heard here a moment ago is known to a leader.
     pub(super) fn leader_knows(&self) -> bool {
-        let recent = |at: Mono| self.env.now_mono().since(at) < HEARTBEAT * 3;
+        let recent = |at: Mono| self.env.now_mono().since(at) < HEARTBEAT * 3 / 2;
         self.leads() || self.lock().delivered.is_some_and(recent)
     }
 
