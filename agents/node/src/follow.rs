@@ -17,7 +17,7 @@ const PAUSE: (Duration, Duration) = (Duration::from_millis(20), Duration::from_s
 
 /// What the follower of a kind is told.
 #[derive(Debug)]
-pub(crate) enum News {
+pub enum News {
     /// These are all there are: what was known beside them is gone.
     All(Vec<Object>),
     /// A new object, or one that has changed.
@@ -27,7 +27,7 @@ pub(crate) enum News {
 }
 
 /// Lists a kind, then watches it, for ever; lists again when the watch cannot go on. What was told before stays true while no server answers.
-pub(crate) async fn follow(client: &Client, env: &Arc<dyn Env>, kind: Kind, scope: &Scope, mut tell: impl FnMut(News) + Send) {
+pub async fn follow(client: &Client, env: &Arc<dyn Env>, kind: Kind, scope: &Scope, mut tell: impl FnMut(News) + Send) {
     let mut pause = PAUSE.0;
     loop {
         match client.list(kind, scope).await {

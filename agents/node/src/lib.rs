@@ -6,6 +6,7 @@
 //! | [`sync`] | the one loop that owns all state: events in, steps out |
 //! | [`work`] | carries out one step; `pull.rs` fetches images, `launch.rs` starts containers |
 //! | [`session`] | the stream to a server: pods down, statuses and heartbeats up |
+//! | `fence.rs`, [`watchdog`] | leases of pods that asked for failover, and the process that ends them in time |
 //! | [`runtime`] | the seam to what runs pods: CRI, or simulated |
 //! | [`container_config`], [`security`], [`dns`], [`cgroup`], [`env`], [`volumes`], [`objects`] | from a pod's specification to what the runtime wants |
 //! | `placement.rs`, `userns.rs` | what else that depends on: the node, and what was settled for the pod |
@@ -21,16 +22,17 @@
 //! | [`probes`], [`logs`], [`events`], [`info`], [`server`] | probes, log files, Kubernetes events, the Node object, the agent's own port |
 //!
 //! Pods outlive the agent: it may be killed and started again at any moment, looks at what runs, and goes on from there. They also
-//! outlive every server: without a session the agent keeps its pods as they are.
+//! outlive every server: without a session the agent keeps its pods as they are, but for those that asked for failover.
 
 pub mod cgroup;
 pub mod container_config;
 pub mod dns;
 pub mod env;
 pub mod events;
+mod fence;
 #[cfg(test)]
 mod fields;
-mod follow;
+pub mod follow;
 pub mod info;
 mod launch;
 pub mod lifecycle;
@@ -57,6 +59,7 @@ mod tool;
 mod upkeep;
 mod userns;
 pub mod volumes;
+pub mod watchdog;
 pub mod work;
 
 use std::collections::BTreeMap;

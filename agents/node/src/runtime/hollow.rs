@@ -107,6 +107,8 @@ struct Container {
 
 #[derive(Debug, Default)]
 struct State {
+    /// When pods are killed, by their uid.
+    deadlines: BTreeMap<String, i64>,
     sandboxes: BTreeMap<String, Sandbox>,
     containers: BTreeMap<String, Container>,
     images: BTreeMap<String, u64>,
@@ -202,7 +204,9 @@ impl HollowRuntime {
     }
 
     fn lock(&self) -> MutexGuard<'_, State> {
-        self.state.lock().expect("no holder of this lock can panic")
+        let mut state = self.state.lock().expect("no holder of this lock can panic");
+        state.expire(self.now());
+        state
     }
 
     fn now(&self) -> i64 {
@@ -328,6 +332,17 @@ impl State {
         for container in self.containers.values_mut().filter(|c| c.sandbox == id) {
             container.lost = false;
             container.end_by(now, 137);
+        }
+    }
+
+    /// Kills the pods whose deadline has passed, as of that deadline.
+    fn expire(&mut self, now: i64) {
+        for (uid, at_ms) in self.deadlines.extract_if(.., |_, at| *at <= now).collect::<Vec<_>>() {
+            let its = self.sandboxes.iter().filter(|(_, s)| s.ready && matches(&s.config.labels, Some(&uid)));
+            for id in its.map(|(id, _)| id.clone()).collect::<Vec<_>>() {
+                self.stop_sandbox(&id, at_ms);
+                self.write(&Line::Stopped { id, at_ms });
+            }
         }
     }
 
@@ -487,6 +502,12 @@ impl PodRuntime for HollowRuntime {
             state.stop_sandbox(id, now);
             Ok(())
         })
+    }
+
+    fn kill_after(&self, pod_uid: &str, after: Duration) -> bool {
+        let at = self.now().saturating_add(i64::try_from(after.as_millis()).unwrap_or(i64::MAX));
+        self.lock().deadlines.insert(pod_uid.to_owned(), at);
+        true
     }
 
     fn remove_sandbox<'a>(&'a self, id: &'a str) -> Answer<'a, ()> {

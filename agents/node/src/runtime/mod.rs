@@ -206,6 +206,11 @@ pub trait PodRuntime: Send + Sync + 'static {
     /// Stops all containers of a sandbox and gives back its network. Idempotent.
     fn stop_sandbox<'a>(&'a self, id: &'a str) -> Answer<'a, ()>;
 
+    /// Kills a pod after this time, unless it is told another before. False: it cannot, and the agent is to set a watchdog.
+    fn kill_after(&self, _pod_uid: &str, _after: Duration) -> bool {
+        false
+    }
+
     /// Removes a sandbox with all its containers. Idempotent.
     fn remove_sandbox<'a>(&'a self, id: &'a str) -> Answer<'a, ()>;
 

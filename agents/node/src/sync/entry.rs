@@ -6,6 +6,7 @@ use k8s_openapi::api::core::v1::{Pod, PodStatus};
 use kontiki_base::object::ObjectKey;
 
 use super::observe::Print;
+use crate::fence::Fence;
 use crate::lifecycle::admission::came_by_itself;
 use crate::lifecycle::conditions::is_ours;
 use crate::lifecycle::memory::{Op, PodMemory, ResizeMemory};
@@ -27,6 +28,8 @@ pub(super) struct Entry {
     pub(super) print: Print,
     /// What is remembered beside that.
     pub(super) memory: PodMemory,
+    /// Its lease, if it must never run twice.
+    pub(super) fence: Fence,
     /// Counts looks at the runtime; an answer to an older question than the latest is void.
     pub(super) look: u64,
     /// Whether the latest look has been answered.
@@ -63,6 +66,7 @@ impl Entry {
             seen: Arc::default(),
             print: Print::new(),
             memory: PodMemory { first_seen_ms: now_ms, to_admit, ..PodMemory::default() },
+            fence: Fence::default(),
             look: 0,
             looked: false,
             dirty: true,

@@ -369,7 +369,9 @@ impl Node {
         if decide::is_ending(&entry.pod, &entry.seen, &entry.memory) {
             entry.memory.ending_ms.get_or_insert(now);
         }
-        let decision = decide::decide(&entry.pod, &entry.seen, &entry.memory, now);
+        let mut decision = decide::decide(&entry.pod, &entry.seen, &entry.memory, now);
+        let no_lease = entry.fence.hold_back(&mut decision.steps, &entry.pod, &self.shop);
+        entry.wake(no_lease.map(|ms| now + ms));
         entry.wake(decision.recheck_ms);
         let mut steps = Vec::new();
         for step in decision.steps {
