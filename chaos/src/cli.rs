@@ -102,7 +102,7 @@ pub enum World {
 /// Runs the command; the exit code.
 pub async fn run(args: &ChaosArgs, tools: &Tools) -> u8 {
     match dispatch(args, tools).await {
-        Ok(verdict) => verdict.code(),
+        Ok(code) => code,
         Err(e) => {
             eprintln!("error: {e:#}");
             Verdict::Invalid.code()
@@ -110,19 +110,19 @@ pub async fn run(args: &ChaosArgs, tools: &Tools) -> u8 {
     }
 }
 
-async fn dispatch(args: &ChaosArgs, tools: &Tools) -> anyhow::Result<Verdict> {
-    let held = |yes: bool| if yes { Verdict::Pass } else { Verdict::Invalid };
-    let kept = |yes: bool| if yes { Verdict::Pass } else { Verdict::Violation };
+async fn dispatch(args: &ChaosArgs, tools: &Tools) -> anyhow::Result<u8> {
+    let held = |yes: bool| if yes { Verdict::Pass } else { Verdict::Invalid }.code();
+    let kept = |yes: bool| if yes { Verdict::Pass } else { Verdict::Violation }.code();
     match &args.world {
         World::Real(real) => return crate::real::run(real, tools).await,
         World::Sim(args) => return Ok(kept(simulate(args)?)),
         World::Replay(args) => return Ok(kept(tokio::task::block_in_place(|| crate::sim::cli::replay(args, tools.version))?)),
-        World::Bench(bench) => return crate::real::bench::run(bench, tools).await,
-        World::Check(args) => return Ok(if crate::check::cli::check(args)? { Verdict::Pass } else { Verdict::Violation }),
+        World::Bench(bench) => return crate::real::bench::run(bench, tools).await.map(Verdict::code),
+        World::Check(args) => return Ok(kept(crate::check::cli::check(args)?)),
         World::Report(args) => {
             crate::check::cli::report(args)?;
         }
-        World::Score(args) => return Ok(if crate::mutants::arena::run(args, tools.version)? { Verdict::Pass } else { Verdict::Violation }),
+        World::Score(args) => return Ok(kept(crate::mutants::arena::run(args, tools.version)?)),
         World::List => list(),
         World::Explain { fault } => explain(fault)?,
         World::Schema => println!("{}", serde_json::to_string_pretty(&Plan::schema())?),
@@ -139,7 +139,7 @@ async fn dispatch(args: &ChaosArgs, tools: &Tools) -> anyhow::Result<Verdict> {
             tokio::task::spawn_blocking(move || crate::real::delay(by, jitter, hold, seed)).await??;
         }
     }
-    Ok(Verdict::Pass)
+    Ok(Verdict::Pass.code())
 }
 
 /// As [`crate::sim::cli::sim`], until Ctrl-C.

@@ -13,7 +13,7 @@
 //! | [`real`] | the real binary as processes, and faults on them |
 //! | [`plan`] | what runs, what breaks when and where, and what must hold: from a file, a table or a seed |
 //! | [`fault`] | the vocabulary of faults, and the table of what is known of each |
-//! | [`measure`] | what each fault cost |
+//! | [`measure`], [`recovery`] | what each fault cost: the store, and workloads |
 //! | [`mutants`] | planted bugs, and the score of the harness that must find them |
 //! | [`report`] | what a run is told as: a page, JSON, JUnit |
 
@@ -26,20 +26,27 @@ pub mod measure;
 pub mod mutants;
 pub mod plan;
 pub mod real;
+pub mod recovery;
 pub mod report;
 pub mod sim;
 
+use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
 
 /// Makes a certificate in a folder, and the authority if there is none yet: `(folder, name of the files, user, group, names and addresses)`.
 /// Gives the paths of certificate and key; the authority's certificate is `ca.crt` in the same folder.
 pub type Certify = fn(&Path, &str, &str, &str, &[String]) -> anyhow::Result<(PathBuf, PathBuf)>;
 
+/// Listens at an address, and forwards each connection to one of these servers that lives, until it is dropped.
+pub type Forward = fn(SocketAddr, Vec<SocketAddr>) -> kontiki_base::BoxFuture<'static, anyhow::Result<()>>;
+
 /// What the program hands to the harness.
 #[derive(Clone, Debug)]
 pub struct Tools {
     /// Makes certificates.
     pub certify: Certify,
+    /// Gives all servers one address.
+    pub forward: Forward,
     /// What is running: version, and commit if it is known.
     pub version: &'static str,
     /// What servers and nodes run instead of this very program.

@@ -81,7 +81,7 @@ impl Spread {
         Self { n: all.len(), p50: rank(0.5), p99: rank(0.99), max: rank(1.0) }
     }
 
-    fn cell(&self) -> String {
+    pub(crate) fn cell(&self) -> String {
         if self.n == 0 { "—".into() } else { format!("{:.0} / {:.0} / {:.0}", self.p50, self.p99, self.max) }
     }
 }

@@ -141,7 +141,7 @@ fn spend(budget: &Value, pod: &str, now: &str) -> Result<Value> {
         return Err(refuse(&exhausted(budget, name), 0));
     }
     let mut new = budget.clone();
-    val::put(&mut new, &["status", "disruptionsAllowed"], json!(allowed - 1));
+    val::put(&mut new, &["status", "disruptionsAllowed"], json!(kontiki_base::mutant!("M42", allowed - 1, allowed)));
     val::put(&mut new, &["status", "disruptedPods", pod], json!(now));
     if allowed == 1 {
         set_condition(&mut new, json!({"type": "DisruptionAllowed", "status": "False", "reason": "InsufficientPods"}), now);

@@ -78,7 +78,7 @@ fn charged(row: &Row, quotas: Vec<KeyValue>, writes: &[Prepared]) -> Result<Vec<
             let room = charge(write).take(&mut quota);
             touched |= room.map_err(|why| Status::forbidden(&write.target.row, &write.target.name, &why))?;
         }
-        if !touched {
+        if kontiki_base::mutant!("M77", !touched, true) {
             continue;
         }
         if writes.iter().any(|write| write.write.key == key) {

@@ -105,14 +105,13 @@ pub const CHECKS: &[Check] = &[
     },
     Check {
         name: "K6",
-        predicate: "no wrongful delete: nothing that a living controller wants is collected as garbage: a pod whose owners are all gone may \
-                    be, a ReplicaSet's pod beyond its wish, one that is finished, or one that somebody asked to delete",
-        judge: Judge::NotYet("needs the writer of each change: the product has no audit log"),
+        predicate: "no wrongful delete: no controller deletes a ReplicaSet, a running Job or a replica that its living owner wants",
+        judge: Judge::History(kube::wrongful::judge),
     },
     Check {
         name: "K7",
         predicate: "disruption budgets: an eviction leaves enough healthy pods, as history counts them",
-        judge: Judge::NotYet("needs evictions to be told from other deletions: the product has no audit log"),
+        judge: Judge::History(kube::budget::judge),
     },
     Check {
         name: "K8",
@@ -147,8 +146,9 @@ pub const CHECKS: &[Check] = &[
     },
     Check {
         name: "K14",
-        predicate: "node lifecycle: a node is tainted only after it was silent for its grace, and nothing is evicted before its toleration ends",
-        judge: Judge::NotYet("heartbeats are not in the store, and node records have none"),
+        predicate: "node lifecycle: a node is declared unreachable only if a fault kept it silent for its grace, never for the loss of one \
+                    server or an outage of all; nothing is evicted before its toleration ends",
+        judge: Judge::History(kube::lifecycle::judge),
     },
     Check {
         name: "K15",
@@ -158,15 +158,41 @@ pub const CHECKS: &[Check] = &[
     },
     Check {
         name: "K16",
-        predicate: "quota: at each revision what is used is within what is allowed",
-        judge: Judge::NotYet("the product has no quota controller"),
+        predicate: "quota: at the revision of each creation a namespace's living pods are within its quotas",
+        judge: Judge::History(kube::admission::quotas),
     },
     Check {
         name: "K17",
         predicate: "teardown: a pod's containers have stopped when its object goes, unless its node was gone or it was deleted by force",
         judge: Judge::History(kube::teardown::judge),
     },
-    Check { name: "K18", predicate: "every revision has one audit record", judge: Judge::NotYet("the product has no audit log") },
+    Check { name: "K18", predicate: "every revision has one audit record", judge: Judge::NotYet("neither world records an audit log") },
+    Check {
+        name: "K19",
+        predicate: "guards: no privileged pod is stored at a revision at which its namespace forbids it",
+        judge: Judge::History(kube::admission::guards),
+    },
+    Check {
+        name: "K20",
+        predicate: "no dead ends: a node routes to no address at which nothing has run for 2 s, 10 s if a node died",
+        judge: Judge::History(kube::dataplane::gone),
+    },
+    Check {
+        name: "K21",
+        predicate: "no empty Service: a node has an endpoint for every Service that has had a ready pod for 2 s",
+        judge: Judge::History(kube::dataplane::served),
+    },
+    Check {
+        name: "K22",
+        predicate: "names: at the end every node resolves each Service to its address, or to its ready pods",
+        judge: Judge::History(kube::dataplane::names),
+    },
+    Check {
+        name: "K23",
+        predicate: "workloads: DaemonSets, Jobs and CronJobs never have more at work than they may; at the end sets are complete, Jobs \
+                    have counted each pod once, and each bound claim has one volume",
+        judge: Judge::History(kube::workloads::judge),
+    },
     Check {
         name: "panic",
         predicate: "no part of the product panics, and no member stops for good, while the faults are those it promises to survive",

@@ -19,7 +19,7 @@ impl Times {
     pub fn new(history: &History) -> Self {
         let answers = history.ops.iter().filter_map(|op| Some((op.ret, op.answer.revision()?)));
         let samples = history.samples.iter().map(|s| (s.at, s.revision));
-        let mut seen: Vec<(At, i64)> = answers.chain(samples).collect();
+        let mut seen: Vec<(At, i64)> = answers.chain(samples).chain(history.applied.iter().copied()).collect();
         seen.sort_unstable();
         let mut existed: Vec<(At, i64)> = Vec::new();
         for (at, revision) in seen {

@@ -105,7 +105,9 @@ fn at(record: &Record) -> Option<At> {
         Record::Heal(h) => Some(h.at),
         Record::Node(n) => Some(n.at),
         Record::Api(a) => Some(a.at),
-        Record::Header(_) | Record::Change(_) | Record::Fenced(_) | Record::Final(_) | Record::Alarm { .. } => None,
+        Record::Header(_) | Record::Change(_) | Record::Fenced(_) | Record::Applied { .. } | Record::Final(_) | Record::Alarm { .. } => {
+            None
+        }
     }
 }
 
@@ -216,6 +218,7 @@ impl Gather {
             Record::Final(end) => history.finals.push(end),
             Record::Node(node) => history.nodes.push(node),
             Record::Api(api) => history.api.push(api),
+            Record::Applied { at, revision } => history.applied.push((at, revision)),
             Record::Fenced(write) => history.fenced.push(write),
             Record::Alarm { check, detail } => history.alarms.push((check, detail)),
             Record::End { at } => history.ended = Some(at),
@@ -277,6 +280,8 @@ impl History {
         let nodes = self.nodes.iter().cloned().map(Record::Node).chain(self.api.iter().cloned().map(Record::Api));
         let alarms = self.alarms.iter().cloned().map(|(check, detail)| Record::Alarm { check, detail });
         ops.chain(changes)
+            .chain(self.fenced.iter().copied().map(Record::Fenced))
+            .chain(self.applied.iter().map(|&(at, revision)| Record::Applied { at, revision }))
             .chain(watches)
             .chain(samples)
             .chain(faults)

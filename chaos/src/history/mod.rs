@@ -53,6 +53,8 @@ pub struct History {
     pub api: Vec<ApiWatch>,
     /// Writes of controllers, in order of revision.
     pub fenced: Vec<Fenced>,
+    /// When revisions of Kubernetes objects were first applied, where the world sees that.
+    pub applied: Vec<(At, i64)>,
     /// Things that the world itself saw go wrong, by the name of the check: a panic, an invariant, a cluster that does not come back.
     pub alarms: Vec<(String, String)>,
     /// When the run ended; `None`: the harness was killed before.

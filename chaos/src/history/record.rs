@@ -53,6 +53,13 @@ pub enum Record {
     Api(ApiWatch),
     /// A controller wrote.
     Fenced(Fenced),
+    /// The first member applied a revision.
+    Applied {
+        /// When.
+        at: At,
+        /// Which.
+        revision: i64,
+    },
     /// The world itself saw something that must not happen.
     Alarm {
         /// The check that it violates.
@@ -370,6 +377,13 @@ pub enum NodeFact {
         service: String,
         /// The pod addresses.
         endpoints: Vec<String>,
+    },
+    /// What its name server answers for a service.
+    Name {
+        /// The service: namespace and name.
+        service: String,
+        /// The addresses.
+        addresses: Vec<String>,
     },
 }
 

@@ -28,43 +28,61 @@ fn reference(group: &str, plural: &str, namespace: &str, name: &str) -> Option<O
     Some(ObjectRef { resource: resource(group, plural), namespace: namespace.into(), name: name.into(), subresource: String::new() })
 }
 
+fn workload(kind: &str, name: &str, namespace: &str, replicas: u32) -> Value {
+    json!({
+        "apiVersion": "apps/v1", "kind": kind,
+        "metadata": { "name": name, "namespace": namespace },
+        "spec": {
+            "replicas": replicas,
+            "selector": { "matchLabels": { "app": name } },
+            "template": {
+                "metadata": { "labels": { "app": name } },
+                "spec": { "terminationGracePeriodSeconds": 1, "containers": [{ "name": "main", "image": "kontiki.dev/demo:1" }] },
+            },
+        },
+    })
+}
+
 impl Pods {
     /// Creates the Deployment, and a Service in front of it.
     ///
     /// # Errors
     /// The API server refuses, or does not answer.
     pub async fn create(channel: Channel, namespace: &str, replicas: u32) -> Result<Self> {
-        let mut client = ResourcesClient::new(channel);
-        let deployment = json!({
-            "apiVersion": "apps/v1", "kind": "Deployment",
-            "metadata": { "name": NAME, "namespace": namespace },
-            "spec": {
-                "replicas": replicas,
-                "selector": { "matchLabels": { "app": NAME } },
-                "template": {
-                    "metadata": { "labels": { "app": NAME } },
-                    "spec": { "terminationGracePeriodSeconds": 1, "containers": [{ "name": "main", "image": "kontiki.dev/demo:1" }] },
-                },
-            },
-        });
+        let mut pods = Self { client: ResourcesClient::new(channel), namespace: namespace.to_owned(), replicas };
+        let deployment = workload("Deployment", NAME, namespace, replicas);
         let service = json!({
             "apiVersion": "v1", "kind": "Service",
             "metadata": { "name": NAME, "namespace": namespace },
             "spec": { "selector": { "app": NAME }, "ports": [{ "port": 80, "targetPort": 8080 }] },
         });
-        for (group, plural, object) in [("", "services", &service), ("apps", "deployments", &deployment)] {
-            let kind = object["kind"].as_str().unwrap_or_default().to_owned();
-            let api_version = object["apiVersion"].as_str().unwrap_or_default().to_owned();
-            let raw = Bytes::from(serde_json::to_vec(object)?);
-            let object = Some(Object { api_version, kind, raw, ..Object::default() });
-            let request = CreateRequest { resource: resource(group, plural), namespace: namespace.into(), object, ..Default::default() };
-            match client.create(request).await {
-                // An earlier attempt, of which only the answer was lost, or that got no further.
-                Err(status) if status.code() == tonic::Code::AlreadyExists => {}
-                answer => drop(answer.with_context(|| format!("cannot create one of the {plural}"))?),
-            }
+        pods.make("", "services", &service).await?;
+        pods.make("apps", "deployments", &deployment).await?;
+        Ok(pods)
+    }
+
+    /// Creates a StatefulSet of three that asks for fenced failover.
+    ///
+    /// # Errors
+    /// The API server refuses, or does not answer.
+    pub async fn add_fenced(&mut self) -> Result<()> {
+        let mut set = workload("StatefulSet", "fenced", &self.namespace, 3);
+        set["spec"]["podManagementPolicy"] = json!("Parallel");
+        set["spec"]["template"]["metadata"]["annotations"][kontiki_control::failover::ANNOTATION] = json!("10");
+        self.make("apps", "statefulsets", &set).await
+    }
+
+    async fn make(&mut self, group: &str, plural: &str, object: &Value) -> Result<()> {
+        let kind = object["kind"].as_str().unwrap_or_default().to_owned();
+        let api_version = object["apiVersion"].as_str().unwrap_or_default().to_owned();
+        let raw = Bytes::from(serde_json::to_vec(object)?);
+        let object = Some(Object { api_version, kind, raw, ..Object::default() });
+        let request = CreateRequest { resource: resource(group, plural), namespace: self.namespace.clone(), object, ..Default::default() };
+        match self.client.create(request).await {
+            // An earlier attempt, of which only the answer was lost, or that got no further.
+            Err(status) if status.code() == tonic::Code::AlreadyExists => Ok(()),
+            answer => answer.map(drop).with_context(|| format!("cannot create one of the {plural}")),
         }
-        Ok(Self { client, namespace: namespace.to_owned(), replicas })
     }
 
     /// Ready replicas, by the Deployment's own status.

@@ -55,7 +55,9 @@ catalogue! {
     "M35" "apiserver/src/verbs/list.rs" "a list is answered from a cache that may lag behind what the client has seen", "Kubernetes #59848, #97294" => "K11";
     "M38" "agents/src/schedule.rs" "the scheduler forgets what it has bound until it sees it bound", "kube-scheduler's assumed pods" => "K2";
     "M39" "apiserver/src/sub/binding.rs" "a pod that has a node can be bound to another", "two schedulers" => "K1";
+    "M40" "agents/control/src/controllers/node/failover.rs" "a pod with an identity is replaced before its lease has run out", "failover without fencing" => "K3" | "K17";
     "M41" "agents/control/src/controllers/cluster/gc.rs" "an owner is known by its name: a new one of that name keeps the old one's dependents", "Kubernetes, garbage collector" => "K5" | "K4";
+    "M42" "apiserver/src/sub/eviction.rs" "an eviction looks at its budget and does not spend it", "check, then act" => "K7";
     "M44" "store/mvcc/src/apply.rs" "the store does not ask under which term a controller writes", "leader election without fencing" => "K12";
     "M46" "store/mvcc/src/txn.rs" "a comparison with the value of a missing key can hold", "etcd's rule" => "wrong-compare" | "lost-write";
     "M47" "store/mvcc/src/history.rs" "what was before an event is read at its own revision", "prevKV at the wrong revision" => "prev";
@@ -82,6 +84,21 @@ catalogue! {
     "M69" "agents/node/src/sync/report.rs" "a node says that a deleted pod is done with while its containers run", "Kubernetes, pods removed too early" => "K17";
     "M70" "apiserver/src/cache/row.rs" "what changes while a cache is loaded is missing from it", "informer caches" => "K11" | "K4";
     "M71" "store/src/engine/memo.rs" "what is known of the state by heart misses deletions", "caches" => "replicas-equal" | "serializable" | "durable" | "prev";
+    "M72" "agents/control/src/controllers/node/lifecycle.rs" "a new leader gives nodes no grace", "liveness in memory" => "K14";
+    "M73" "agents/control/src/controllers/node/taint_eviction.rs" "a pod is evicted before its toleration ends", "Kubernetes' rule" => "K14";
+    "M74" "agents/node/src/fence.rs" "a node that is cut off lets a leased pod run on", "failover without fencing" => "K3" | "K17" | "K5";
+    "M75" "agents/control/src/controllers/workload/replicas.rs" "a replica on a silent node is deleted when it is replaced", "Kubernetes' rule" => "K6";
+    "M76" "agents/control/src/controllers/policy/disruption.rs" "a budget counts pods that are being evicted as healthy", "disruption budgets" => "K7";
+    "M77" "apiserver/src/verbs/quota.rs" "a quota is looked at and not charged", "check, then act" => "K16";
+    "M78" "agents/control/src/controllers/policy/quota.rs" "pods without a node use no quota", "Kubernetes' rule" => "K16";
+    "M79" "apiserver/registry/src/admit/standards/mod.rs" "the level that is audited is enforced in place of the right one", "pod security" => "K19";
+    "M80" "agents/control/src/proxy/state.rs" "the proxy ignores a slice that shrinks", "incremental rules" => "K20";
+    "M81" "agents/control/src/proxy/state.rs" "changed endpoints do not reach the rules", "incremental rules" => "K21" | "K20";
+    "M82" "agents/control/src/names/index.rs" "names know a slice as it first was", "caches" => "K22";
+    "M83" "agents/control/src/controllers/workload/daemonset/nodes.rs" "a daemon pod that is not bound yet does not count", "Kubernetes, expectations" => "K23";
+    "M84" "agents/control/src/controllers/workload/job/track.rs" "pods that have ended never reach the counters of their Job", "Kubernetes, job tracking" => "K23";
+    "M85" "agents/control/src/controllers/workload/cronjob/mod.rs" "a CronJob starts a run while it forbids that", "Kubernetes' rule" => "K23";
+    "M86" "agents/control/src/controllers/workload/statefulset/order.rs" "the first pod of a StatefulSet is never updated", "off by one" => "K23";
 }
 
 #[cfg(test)]

@@ -27,11 +27,13 @@ const LIES_BREAK: &[&str] = &[
     "K2",
     "K4",
     "K5",
+    "K6",
     "K8",
     "K9",
     "K10",
     "K11",
     "K13",
+    "K14",
     "K15",
     "K17",
 ];
@@ -44,6 +46,7 @@ const OTHERS: &[(&str, &str)] = &[
     ("bridge", "two halves that see one common member, and not each other"),
     ("one-way", "the leader hears its peers, and is not heard"),
     ("blackout", "all members lose power at once: what was acknowledged is there afterwards"),
+    ("node-death", "a node stands still for 25 s: how long until a Deployment and a fenced StatefulSet are whole again"),
     ("families", "one fault of each kind of trouble: a process, the network, power, a clock, load, a node"),
     ("all", "every fault of this world, one after another"),
 ];
@@ -78,6 +81,13 @@ pub fn plan(name: &str) -> Option<Plan> {
         "blackout" => {
             plan.schedule.push(entry(Fault::PowerLoss { unsynced: Default::default() }, Target::AllServers, 15, Spread::secs(1)));
             plan.budget = Budget { impaired: None, mode: Mode::BeyondModel };
+        }
+        "node-death" => {
+            let mut death = entry(Fault::NodeFreeze {}, Target::AnyNode, 35, Spread::secs(25));
+            death.when.first = Some(Span::secs(10));
+            plan.schedule.push(death);
+            (plan.duration, plan.topology.nodes) = (Span::secs(40), 3);
+            plan.workload = Workload { kv: KvLoad { clients: 2, rate: 20, ..KvLoad::default() }, failover: true, ..plan.workload };
         }
         "families" => {
             let all = every_fault().into_iter();
@@ -120,7 +130,7 @@ fn base(name: &str, about: &str) -> Plan {
         about: about.to_owned(),
         seed: 1,
         topology: Topology::default(),
-        workload: Workload { kv: KvLoad::default(), watches: 3, leases: 2, deployment: Some(Deployment::default()) },
+        workload: Workload { kv: KvLoad::default(), watches: 3, leases: 2, deployment: Some(Deployment::default()), failover: false },
         schedule: Vec::new(),
         duration: Span::secs(60),
         budget: Budget::default(),

@@ -117,6 +117,9 @@ pub struct Workload {
     pub leases: u16,
     /// A Deployment that is disturbed, and must be complete in the end. Not there: no Kubernetes object is used.
     pub deployment: Option<Deployment>,
+    /// Beside the Deployment, a StatefulSet of three that asks for fenced failover after 10 s; nobody changes either.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub failover: bool,
 }
 
 /// Clients of the store.

@@ -42,6 +42,7 @@ impl Plan {
 fn workload(dice: &mut Dice) -> Workload {
     let small = |dice: &mut Dice, bound: u64| u16::try_from(dice.below(bound)).unwrap_or(0);
     Workload {
+        failover: false,
         kv: KvLoad { clients: 4 + small(dice, 20), keys: 1 + u32::from(small(dice, 40)), ..KvLoad::default() },
         watches: small(dice, 6),
         leases: small(dice, 4),

@@ -46,7 +46,9 @@ impl Plan {
         let many = |n: u16| n <= 512;
         need(many(self.workload.watches), || "workload.watches".into(), || "at most 512".into())?;
         need(many(self.workload.leases), || "workload.leases".into(), || "at most 512".into())?;
-        let Some(deployment) = &self.workload.deployment else { return Ok(()) };
+        let Some(deployment) = &self.workload.deployment else {
+            return need(!self.workload.failover, || "workload.failover".into(), || "it needs workload.deployment".into());
+        };
         need(self.topology.nodes > 0, || "workload.deployment".into(), || "pods need nodes: topology.nodes is 0".into())?;
         let replicas = deployment.replicas;
         need((1..=1_000).contains(&replicas), || "workload.deployment.replicas".into(), || format!("{replicas}: from 1 to 1000"))

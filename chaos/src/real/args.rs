@@ -48,6 +48,11 @@ pub struct RealArgs {
     /// With --target: what may be done to it. Everything lapses by itself
     #[arg(long, value_enum, value_delimiter = ',', requires = "target")]
     pub allow: Vec<Allow>,
+
+    /// Run this meanwhile, with KUBECONFIG and ETCDCTL_ENDPOINTS set. Faults go on until it ends, for --duration (1h) at most. The exit code
+    /// is the command's if it fails, else the verdict's
+    #[arg(last = true, value_name = "COMMAND", conflicts_with = "target")]
+    pub command: Vec<String>,
 }
 
 /// What an operator allows on a running cluster.

@@ -45,7 +45,7 @@ fn plan(args: &BenchArgs) -> Result<Plan> {
 pub async fn run(args: &BenchArgs, tools: &Tools) -> Result<Verdict> {
     let plan = plan(args)?;
     let tools = &Tools { program: args.program.clone(), ..tools.clone() };
-    let outcome = super::execute(&plan, tools, None, false).await?;
+    let outcome = super::execute(&plan, tools, None, false, &[]).await?;
     outcome.findings.print(&plan, &outcome.history, &outcome.rows);
     let verdict = outcome.findings.verdict();
     if let Some(path) = &args.json {

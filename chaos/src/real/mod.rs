@@ -6,6 +6,7 @@ mod delayer;
 mod disk;
 pub mod doctor;
 mod facts;
+mod guest;
 mod inject;
 mod keeper;
 mod lossy;
@@ -32,9 +33,12 @@ use kontiki_proto::env::{SystemEnv, terminated};
 use crate::Tools;
 use crate::history::History;
 use crate::measure::{self, Row};
-use crate::plan::Plan;
+use crate::plan::{Plan, Span};
 use args::RealArgs;
 use verdict::{Findings, Verdict};
+
+/// For so long at most a command is beset with faults, unless --duration says otherwise.
+const WITH_GUEST: Span = Span(Duration::from_secs(3_600));
 
 /// What a run gave.
 pub struct Outcome {
@@ -44,6 +48,8 @@ pub struct Outcome {
     pub rows: Vec<Row>,
     /// What was found.
     pub findings: Findings,
+    /// The exit code of the command that ran meanwhile.
+    pub guest: Option<u8>,
 }
 
 /// The plan that the flags mean.
@@ -58,26 +64,33 @@ pub fn plan(args: &RealArgs) -> Result<Plan> {
             when.first = None;
         }
     }
-    plan.duration = args.duration.unwrap_or(plan.duration);
+    plan.duration = args.duration.unwrap_or(if args.command.is_empty() { plan.duration } else { WITH_GUEST });
     plan.workload.kv.clients = args.clients.unwrap_or(plan.workload.kv.clients);
+    if !args.command.is_empty() && plan.workload.kv.rate == 0 {
+        // The machine is for the guest, and the history of an hour has to fit into memory.
+        plan.workload.kv.rate = 50;
+    }
     plan.seed = args.seed.unwrap_or(plan.seed);
     plan.validate()?;
     Ok(plan)
 }
 
-/// `kontiki chaos real`.
+/// `kontiki chaos real`; the exit code.
 ///
 /// # Errors
 /// The run could not be carried out.
-pub async fn run(args: &RealArgs, tools: &Tools) -> Result<Verdict> {
+pub async fn run(args: &RealArgs, tools: &Tools) -> Result<u8> {
     if let Some(kubeconfig) = &args.target {
-        return target::run(args, kubeconfig).await;
+        return target::run(args, kubeconfig).await.map(Verdict::code);
     }
     let plan = plan(args)?;
     let tools = &Tools { program: args.program.clone(), ..tools.clone() };
-    let outcome = execute(&plan, tools, args.out.as_deref(), args.keep).await?;
+    let outcome = execute(&plan, tools, args.out.as_deref(), args.keep, &args.command).await?;
     outcome.findings.print(&plan, &outcome.history, &outcome.rows);
-    Ok(outcome.findings.verdict())
+    if let Some(code) = outcome.guest {
+        println!("the command {}", if code == 0 { "passed".into() } else { format!("FAILED with exit code {code}") });
+    }
+    Ok(outcome.guest.filter(|code| *code != 0).unwrap_or(outcome.findings.verdict().code()))
 }
 
 /// Removes what dead runs left, and says so. A quiet one, before each run, leaves the folders that were to be kept.
@@ -103,7 +116,7 @@ pub async fn collect_garbage(quiet: bool) -> Result<bool> {
 ///
 /// # Errors
 /// The run could not be carried out.
-pub async fn execute(plan: &Plan, tools: &Tools, out: Option<&Path>, keep: bool) -> Result<Outcome> {
+pub async fn execute(plan: &Plan, tools: &Tools, out: Option<&Path>, keep: bool, command: &[String]) -> Result<Outcome> {
     collect_garbage(true).await?;
     let unseen = plan.schedule.iter().filter_map(|e| e.when.event).find(|e| !e.in_real());
     if let Some(event) = unseen {
@@ -119,7 +132,7 @@ pub async fn execute(plan: &Plan, tools: &Tools, out: Option<&Path>, keep: bool)
         None => None,
     };
     let handle = runtime.as_ref().map_or_else(tokio::runtime::Handle::current, |r| r.handle().clone());
-    let session = session::run(plan.clone(), tools.clone(), env, prepared, out.map(Path::to_path_buf), keep);
+    let session = session::run(plan.clone(), tools.clone(), env, prepared, out.map(Path::to_path_buf), keep, command.to_vec());
     let mut session = handle.spawn(session);
     let outcome = tokio::select! {
         ended = &mut session => ended.context("the run panicked").and_then(|outcome| outcome),
@@ -157,7 +170,7 @@ pub async fn execute(plan: &Plan, tools: &Tools, out: Option<&Path>, keep: bool)
         crate::report::files::write(out, &outcome.history, &told)
             .with_context(|| format!("cannot write the report into {}", out.display()))?;
     }
-    Ok(Outcome { history: outcome.history, rows, findings })
+    Ok(Outcome { history: outcome.history, rows, findings, guest: outcome.guest })
 }
 
 /// Writes a file into a run's folder.

@@ -16,10 +16,10 @@ use super::facts::Clocks;
 use super::inject::Stage;
 use super::keeper::Keeper;
 use super::net::Net;
-use super::progress;
 use super::scene::Scene;
 use super::views::{self, Views};
 use super::world::{Lacks, World};
+use super::{guest, progress};
 use crate::Tools;
 use crate::check::{self, Outcome};
 use crate::fault::Fault;
@@ -59,6 +59,8 @@ pub(crate) struct Seen {
     pub(crate) elections: usize,
     /// How long it took until everything was whole again.
     pub(crate) converged: Option<Duration>,
+    /// The exit code of the command that ran meanwhile.
+    pub(crate) guest: Option<u8>,
 }
 
 /// Runs a plan from beginning to end; the cluster is gone afterwards if this returns a session.
@@ -72,6 +74,7 @@ pub(crate) async fn run(
     prepared: (Scene, Keeper, Option<Net>, Lacks),
     out: Option<PathBuf>,
     keep: bool,
+    command: Vec<String>,
 ) -> Result<Seen> {
     let (servers, nodes) = (plan.topology.servers, plan.topology.nodes);
     let place = if prepared.2.is_some() { "each in a network namespace" } else { "on loopback" };
@@ -86,8 +89,8 @@ pub(crate) async fn run(
         replay: format!("kontiki chaos real --plan {} --seed {}", plan.name, plan.seed),
         members: world.servers.iter().map(|s| s.name.clone()).collect(),
         started_ms: env.now_wall().0,
-        // The observer leaves out what overload writes.
-        observes_all: !plan.schedule.iter().any(|e| matches!(e.fault, Fault::Overload { .. })),
+        // The observer leaves out what overload and guests write.
+        observes_all: command.is_empty() && !plan.schedule.iter().any(|e| matches!(e.fault, Fault::Overload { .. })),
         ..Header::default()
     };
     let recorder = Recorder::file(&folder, header).with_context(|| format!("cannot write into {}", folder.display()))?;
@@ -102,7 +105,7 @@ pub(crate) async fn run(
     });
     let views = Arc::new(Views::default());
     let watchers = watch_members(&run, &views, &world);
-    let outcome = attack(&plan, &run, &views, world, keep).await;
+    let outcome = attack(&plan, &run, &views, world, keep, (&command, &tools)).await;
     run.stop.store(true, Ordering::Relaxed);
     drop(watchers);
     outcome
@@ -118,20 +121,21 @@ fn watch_members(run: &Arc<Run>, views: &Arc<Views>, world: &World) -> JoinSet<(
     tasks
 }
 
-async fn attack(plan: &Plan, run: &Arc<Run>, views: &Arc<Views>, world: World, keep: bool) -> Result<Seen> {
+async fn attack(
+    plan: &Plan,
+    run: &Arc<Run>,
+    views: &Arc<Views>,
+    world: World,
+    keep: bool,
+    (command, tools): (&[String], &Tools),
+) -> Result<Seen> {
     for member in 0..world.servers.len() {
         if !views::serves(run.env.as_ref(), run, views, member, START).await {
             let log = world.scene.dir.join("log").join(format!("{}.log", world.servers[member].name));
             bail!("{} does not serve after {} s; the end of its log:\n{}", world.servers[member].name, START.as_secs(), tail(&log));
         }
     }
-    let mut pods = None;
-    if let Some(deployment) = plan.workload.deployment {
-        let mut own = deploy(&world, run, deployment.replicas).await?;
-        let took = own.complete(run.env.as_ref(), START).await.context("before any fault")?;
-        progress::say(&format!("Deployment of {} complete after {:.1} s", deployment.replicas, took.as_secs_f64()));
-        pods = Some(own);
-    }
+    let pods = populate(plan, &world, run).await?;
     let observer = Arc::new(Observer::new(run.clone()));
     let watching = tokio::spawn({
         let observer = observer.clone();
@@ -150,12 +154,12 @@ async fn attack(plan: &Plan, run: &Arc<Run>, views: &Arc<Views>, world: World, k
             });
         }
     }
-    let telling = tokio::spawn(tell(stage.clone(), run.clone(), plan.duration.0 + Duration::from_nanos(begin)));
+    let telling = tokio::spawn(tell(stage.clone(), run.clone(), plan.duration.0 + Duration::from_nanos(begin), command.is_empty()));
     progress::say(&format!(
         "{} clients, {} watchers, {} leases; faults for {}",
         plan.workload.kv.clients, plan.workload.watches, plan.workload.leases, plan.duration
     ));
-    stage.run_schedule().await;
+    let guest = strike(&stage, command, tools).await?;
     let lull = if pods.is_some() { REST } else { LULL };
     let converged = converge(&stage, run, views, pods).await;
     run.env.sleep(lull).await;
@@ -182,7 +186,30 @@ async fn attack(plan: &Plan, run: &Arc<Run>, views: &Arc<Views>, world: World, k
     let outcomes = check::judge(&history);
     let world = stage.into_world().context("something still uses the cluster")?;
     world.end(keep).await?;
-    Ok(Seen { history, outcomes, elections, converged })
+    Ok(Seen { history, outcomes, elections, converged, guest })
+}
+
+/// Runs the schedule, and the command if there is one: then the schedule ends with it. Its exit code.
+async fn strike(stage: &Arc<Stage>, command: &[String], tools: &Tools) -> Result<Option<u8>> {
+    let guest = async {
+        let Some((program, arguments)) = command.split_first() else { return Ok(None) };
+        let code = guest::run(program, arguments, &stage.world, tools).await;
+        stage.cut_short();
+        code.inspect(|_| progress::say("the command has ended: healing and judging")).map(Some)
+    };
+    tokio::join!(stage.run_schedule(), guest).1
+}
+
+/// The plan's pods, before any fault.
+async fn populate(plan: &Plan, world: &World, run: &Run) -> Result<Option<Pods>> {
+    let Some(deployment) = plan.workload.deployment else { return Ok(None) };
+    let mut pods = deploy(world, run, deployment.replicas).await?;
+    let took = pods.complete(run.env.as_ref(), START).await.context("before any fault")?;
+    progress::say(&format!("Deployment of {} complete after {:.1} s", deployment.replicas, took.as_secs_f64()));
+    if plan.workload.failover {
+        pods.add_fenced().await?;
+    }
+    Ok(Some(pods))
 }
 
 /// Creates the Deployment; a cluster that has just been born may not have its namespaces yet.
@@ -225,8 +252,8 @@ async fn finish(mut clients: JoinSet<Result<()>>) -> Result<()> {
     tokio::time::timeout(STOP, all).await.context("clients do not stop")?
 }
 
-/// The live line, and elections as events.
-async fn tell(stage: Arc<Stage>, run: Arc<Run>, until: Duration) {
+/// The live line, and elections as events. A guest has the terminal to itself.
+async fn tell(stage: Arc<Stage>, run: Arc<Run>, until: Duration, live: bool) {
     let mut known = stage.views.leader();
     loop {
         run.env.sleep(Duration::from_millis(50)).await;
@@ -234,6 +261,9 @@ async fn tell(stage: Arc<Stage>, run: Arc<Run>, until: Duration) {
         if leader != known {
             known = leader;
             stage.tell(Event::Elected);
+        }
+        if !live {
+            continue;
         }
         let leads =
             known.map_or_else(|| "no leader".to_owned(), |(m, term)| format!("{} leads in term {term}", stage.world.servers[m].name));

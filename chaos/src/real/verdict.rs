@@ -170,6 +170,7 @@ impl Findings {
     pub fn print(&self, plan: &Plan, history: &History, rows: &[Row]) {
         if !rows.is_empty() {
             print!("{}", measure::markdown(&measure::summarize(rows)));
+            print!("{}", crate::recovery::markdown(&crate::recovery::of(history)));
         }
         let count = |test: fn(&Answer) -> bool| history.ops.iter().filter(|op| test(&op.answer)).count();
         println!(

@@ -311,6 +311,11 @@ impl World {
         self.scene.dir.join("log").join(format!("{name}.log"))
     }
 
+    /// The folder of its certificates.
+    pub(crate) fn pki(&self) -> &Path {
+        &self.certificates.dir
+    }
+
     /// The members' etcd URLs.
     pub(crate) fn client_urls(&self) -> Vec<String> {
         self.servers.iter().map(|s| format!("http://{}", s.client)).collect()
@@ -395,7 +400,7 @@ impl World {
     }
 }
 
-fn free_port() -> Result<(TcpListener, SocketAddr)> {
+pub(super) fn free_port() -> Result<(TcpListener, SocketAddr)> {
     let listener = TcpListener::bind((Ipv4Addr::LOCALHOST, 0)).context("no free port on this machine")?;
     let address = listener.local_addr().context("a listener has an address")?;
     Ok((listener, address))

@@ -19,6 +19,7 @@ use super::shrink::shrink;
 use crate::history::{Header, History};
 use crate::measure::{self, Row};
 use crate::plan::{Plan, Span};
+use crate::recovery::{self, Recovery};
 use crate::report::files;
 
 /// `kontiki chaos sim`.
@@ -133,6 +134,7 @@ struct Total {
     checks: BTreeMap<&'static str, u64>,
     /// What each fault of a plan cost.
     costs: Vec<Row>,
+    recoveries: Vec<Recovery>,
     failed: Vec<String>,
 }
 
@@ -174,6 +176,7 @@ impl Total {
         if !self.costs.is_empty() {
             print!("{}", measure::markdown(&measure::summarize(&self.costs)));
         }
+        print!("{}", recovery::markdown(&self.recoveries));
         println!("determinism        {} runs done twice", self.twice);
         let per = |d: Duration| if d.is_zero() { 0.0 } else { self.simulated.as_secs_f64() / d.as_secs_f64() };
         println!(
@@ -333,6 +336,7 @@ impl Work {
         let mut total = self.lock();
         total.add(&outcome);
         total.costs.extend(costs);
+        total.recoveries.extend(recovery::of(&outcome.history));
         if self.args.verbose {
             println!("seed {seed}: {}", one_line(&outcome));
         }

@@ -15,7 +15,7 @@ use super::lanes::Lanes;
 use super::trace::{Event, Node, Trace};
 use super::world::Cue;
 use crate::check::Violation;
-use crate::history::{Change, Fenced, Sample};
+use crate::history::{At, Change, Fenced, Sample};
 
 /// Violations that are kept: the first ones say it all.
 const KEEP: usize = 20;
@@ -54,6 +54,7 @@ struct State {
     revisions: BTreeMap<Revision, (u64, Node)>,
     changes: Vec<Change>,
     fenced: Vec<Fenced>,
+    first_applied: Vec<(At, i64)>,
     violations: Vec<Violation>,
     lanes: Lanes,
     steps: u64,
@@ -145,6 +146,11 @@ impl Oracle {
     pub fn fenced(&self, node: Node, term: Term, revision: Revision) {
         let write = Fenced { revision: revision.get(), term: term.get(), member: node.into() };
         self.lock().fenced.push(write);
+    }
+
+    /// When each revision of Kubernetes objects was first applied.
+    pub fn first_applied(&self) -> Vec<(At, i64)> {
+        self.lock().first_applied.clone()
     }
 
     /// All writes of controllers.
@@ -348,6 +354,9 @@ impl ApplySink for Observer {
                 Entry::Vacant(vacant) => {
                     vacant.insert((sum, *node));
                     state.changes.extend(events.iter().map(|event| change(event)));
+                    if state.changes.last().is_some_and(Change::is_registry) {
+                        state.first_applied.push((oracle.trace.now(), revision.get()));
+                    }
                 }
                 Entry::Occupied(first) if first.get().0 != sum => {
                     let detail = format!("n{node} makes something else of revision {revision} than n{}", first.get().1);

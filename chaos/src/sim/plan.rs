@@ -3,6 +3,7 @@
 
 use std::time::Duration;
 
+use super::kube::workloads::{Workload, Workloads};
 use super::schedule::{Entry, Fault, Knobs, Schedule, Shape, Torn, Trigger, Who};
 use crate::fault::table::{self, In};
 use crate::fault::{Direction, Fault as Planned, Plane, Shape as PlannedShape, Unsynced};
@@ -200,30 +201,35 @@ impl Schedule {
             }
         }
         faults.sort_by_key(|entry| entry.at_ms);
-        let kv = plan.workload.kv;
-        let clients = u8::try_from(kv.clients).unwrap_or(u8::MAX);
-        // Clients pause so long on average that all together ask as often as the plan says; without a rate they hardly pause.
-        let think_ms = (2_000 * u32::from(kv.clients)).checked_div(kv.rate).map_or(10, |ms| u16::try_from(ms).unwrap_or(u16::MAX));
-        let knobs = Knobs {
-            members,
-            clients,
-            keys: u8::try_from(kv.keys).unwrap_or(u8::MAX),
-            think_ms,
-            segment_bytes: 64 << 10,
-            tail_bytes: 1 << 20,
-            keep_log_bytes: 64 << 10,
-            flush_bytes: 64 << 10,
-            flush_every_ms: 5_000,
-            shuffle: 0,
-            value_bytes: 200,
-            nodes: if plan.workload.deployment.is_some() { plan.topology.nodes } else { 0 },
-            spares: 0,
-            busy_us: 0,
-            lists_us: 0,
-        };
         let names = plan.schedule.iter().map(|entry| entry.label().to_owned()).collect();
         let beyond_model = plan.budget.mode == Mode::BeyondModel;
-        Ok(Self { seed: plan.seed, knobs, run_ms: millis(run), beyond_model, faults, names })
+        Ok(Self { seed: plan.seed, knobs: knobs(plan), run_ms: millis(run), beyond_model, faults, names })
+    }
+}
+
+fn knobs(plan: &Plan) -> Knobs {
+    let kv = plan.workload.kv;
+    let clients = u8::try_from(kv.clients).unwrap_or(u8::MAX);
+    // Clients pause so long on average that all together ask as often as the plan says; without a rate they hardly pause.
+    let think_ms = (2_000 * u32::from(kv.clients)).checked_div(kv.rate).map_or(10, |ms| u16::try_from(ms).unwrap_or(u16::MAX));
+    Knobs {
+        members: plan.topology.servers,
+        clients,
+        keys: u8::try_from(kv.keys).unwrap_or(u8::MAX),
+        think_ms,
+        segment_bytes: 64 << 10,
+        tail_bytes: 1 << 20,
+        keep_log_bytes: 64 << 10,
+        flush_bytes: 64 << 10,
+        flush_every_ms: 5_000,
+        shuffle: 0,
+        value_bytes: 200,
+        nodes: if plan.workload.deployment.is_some() { plan.topology.nodes } else { 0 },
+        spares: 0,
+        busy_us: 0,
+        lists_us: 0,
+        workloads: if plan.workload.failover { vec![Workload::Front, Workload::Fenced].into() } else { Workloads::default() },
+        steady: plan.workload.failover,
     }
 }
 

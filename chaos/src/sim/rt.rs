@@ -17,8 +17,8 @@ use tokio::time::Instant;
 use super::rng::Stream;
 use super::trace::{Event, Node, Trace};
 
-/// Wall-clock time when a world begins: 2026-01-01.
-const EPOCH_MS: i64 = 1_767_225_600_000;
+/// Wall-clock time when a world begins: 2026-01-01, half a minute after midnight, so that a short run sees a new minute.
+const EPOCH_MS: i64 = 1_767_225_630_000;
 
 /// The world's time of a moment on its wall clock, both in nanoseconds.
 pub fn moment(wall_ns: i64) -> u64 {

@@ -157,6 +157,7 @@ async fn play(schedule: &Schedule, print: bool, scratch: PathBuf) -> Outcome {
     changes.sort_by_key(|change| change.revision);
     changes.into_iter().for_each(|change| recorder.record(Record::Change(change)));
     world.oracle.controllers().into_iter().for_each(|write| recorder.record(Record::Fenced(write)));
+    world.oracle.first_applied().into_iter().for_each(|(at, revision)| recorder.record(Record::Applied { at, revision }));
     world.oracle.samples().into_iter().for_each(|sample| recorder.record(Record::Sample(sample)));
     let mut outcome = judge(&world, &recorder, faults);
     if schedule.knobs.nodes > 0 {
@@ -183,7 +184,7 @@ impl Control {
             return None;
         }
         for machine in world.machines.lock().await.iter_mut() {
-            machine.start_agent(&world.net, world.knobs.members);
+            machine.start_agent(&world.net, world.knobs);
         }
         let load = kube::load::Load::new(recorder.clone());
         let running = kube::load::start(world.seed, world.knobs, &world.net, &load);

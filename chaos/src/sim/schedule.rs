@@ -4,6 +4,7 @@ use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
 
+use super::kube::workloads::{Workload, Workloads};
 use super::rng::Stream;
 
 /// Whom a fault strikes: decided when it strikes.
@@ -320,6 +321,12 @@ pub struct Knobs {
     /// An API server gets what it lists from its store up to so much later than it was read, as it does when there is much of it.
     #[serde(default, skip_serializing_if = "is_default")]
     pub lists_us: u32,
+    /// What runs beside the operators' Deployments.
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub workloads: Workloads,
+    /// Nobody changes those, and there are no operators: whatever happens is the faults' doing.
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub steady: bool,
 }
 
 fn is_default<T: Default + PartialEq>(value: &T) -> bool {
@@ -418,6 +425,8 @@ impl Schedule {
         let mut random = Stream::new(seed, "nodes", 0);
         let lists_us = *Stream::new(seed, "lists", 0).pick(&[0, 20_000, 200_000]);
         schedule.knobs = Knobs { nodes, clients: 1, think_ms: 150, members: schedule.knobs.members.max(3), lists_us, ..schedule.knobs };
+        let mut choice = Stream::new(seed, "workloads", 0);
+        schedule.knobs.workloads = Workload::ALL.into_iter().filter(|_| choice.chance(400_000)).collect::<Vec<_>>().into();
         schedule.beyond_model = false;
         let kept = *random.pick(&[100_000, 300_000, 600_000]);
         schedule.faults.retain(|_| random.chance(kept));
@@ -438,7 +447,7 @@ impl Schedule {
                 // Its controllers wake up when others have long been at work.
                 _ => Fault::Pause(Who::Leader),
             };
-            let for_ms = *random.pick(&[300, 2_000, 9_000, 14_000]);
+            let for_ms = *random.pick(&[300, 2_000, 9_000, 14_000, 36_000]);
             schedule.faults.push(Entry { at_ms, on: Trigger::Now, fault, for_ms: random.between(for_ms / 2, for_ms), part_of: None });
             at_ms += random.between(1_000, 9_000);
         }
@@ -465,6 +474,8 @@ fn knobs(random: &mut Stream) -> Knobs {
         spares: 0,
         busy_us: *random.pick(&[0, 0, 0, 500, 20_000]),
         lists_us: 0,
+        workloads: Workloads::default(),
+        steady: false,
     }
 }
 

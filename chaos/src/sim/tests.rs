@@ -4,8 +4,10 @@ use std::process::Command;
 use std::sync::atomic::AtomicBool;
 use std::time::Duration;
 
+use super::kube::workloads::Workload;
 use super::run::{Outcome, run};
 use super::schedule::{Entry, Fault, Knobs, Schedule, Shape, Torn, Trigger, Who};
+use crate::check::kube;
 
 const TIME: Duration = Duration::from_secs(3);
 
@@ -164,5 +166,50 @@ fn the_control_plane_is_the_same_twice_and_works() {
     // Pods were bound, ran, were told of, and converged.
     for check in ["K1", "K2", "K4", "K9", "K11"] {
         assert!(one.checks[check], "{check} saw nothing: {:?}", one.checks);
+    }
+}
+
+/// Three servers and three nodes on which nothing happens but these faults: (at, what, for how long), in seconds.
+fn cluster(workloads: Vec<Workload>, faults: &[(u64, Fault, u64)]) -> Schedule {
+    let mut schedule = Schedule::from_plan(&crate::plan::builtin::plan("node-death").unwrap()).unwrap();
+    schedule.knobs = Knobs { members: 3, nodes: 3, clients: 1, think_ms: 2_000, workloads: workloads.into(), ..schedule.knobs };
+    schedule.faults = faults.iter().map(|(at, fault, hold)| Entry { for_ms: hold * 1_000, ..entry(at * 1_000, *fault) }).collect();
+    schedule.run_ms = schedule.faults.iter().map(|entry| entry.at_ms + entry.for_ms).max().unwrap_or(10_000);
+    Schedule { beyond_model: true, ..schedule }
+}
+
+/// Its pods run on, and its agent is dead: K3 holds all the same.
+#[test]
+fn a_node_that_is_cut_off_is_made_up_for_in_seconds() {
+    let faults = [(10, Fault::NodeCut(0), 23), (11, Fault::AgentKill(0), 22)];
+    let outcome = run(&cluster(vec![Workload::Front, Workload::Fenced], &faults), false).unwrap();
+    assert_eq!(outcome.violations, []);
+    let seconds: Vec<_> = crate::recovery::of(&outcome.history).iter().map(|r| (r.kind, r.ms.map(|ms| ms as u64 / 1_000))).collect();
+    assert!(matches!(seconds[..], [("ReplicaSet", Some(5..=8)), ("StatefulSet", Some(18..=22))]), "{seconds:?}");
+}
+
+/// Nodes stayed with a server that was cut off, or stood still, for longer than their grace, and were given up; and each new session made
+/// them not ready for a moment.
+#[test]
+fn trouble_of_servers_replaces_no_pod_and_stops_only_those_that_asked() {
+    let alone = |n: u8| (10 + u64::from(n) * 11, Fault::Partition(Shape::Alone(Who::Member(n))), 10);
+    let faults = [alone(0), alone(1), (32, Fault::Pause(Who::Member(2)), 10), (44, Fault::PowerAll { torn: Torn::Nothing }, 15)];
+    let outcome = run(&cluster(vec![Workload::Front, Workload::Fenced], &faults), false).unwrap();
+    assert_eq!(outcome.violations, []);
+    assert_eq!(kube::steps(&outcome.history, kube::PODS).iter().filter_map(kube::Step::creates).count(), 6);
+    let nodes = kube::steps(&outcome.history, "/registry/minions/");
+    assert!(nodes.iter().filter_map(kube::Step::lives_on).all(|(before, after)| kube::is(after, "Ready") || !kube::is(before, "Ready")));
+    let stopped: Vec<_> = kube::runs(&outcome.history).into_iter().filter(|run| run.until != u64::MAX).collect();
+    assert!(stopped.len() == 3 && stopped.iter().all(|run| run.pod.starts_with("fenced/") && run.until > 44 * kube::SECOND), "{stopped:?}");
+}
+
+#[test]
+fn every_workload_runs_and_is_judged() {
+    let mut schedule = cluster(Workload::ALL.into(), &[(8, Fault::Kill(Who::Leader), 1)]);
+    schedule.knobs.steady = false;
+    let outcome = run(&schedule, false).unwrap();
+    assert_eq!(outcome.violations, []);
+    for check in ["K3", "K6", "K7", "K8", "K14", "K16", "K19", "K20", "K21", "K22", "K23"] {
+        assert!(outcome.checks[check], "{check} saw nothing: {:?}", outcome.checks);
     }
 }

@@ -175,7 +175,8 @@ impl World {
                 disk: Arc::new(host.disk.clone()),
                 log: LogOptions {
                     first_segment_bytes: self.knobs.segment_bytes / 4,
-                    segment_bytes: self.knobs.segment_bytes,
+                    // A control plane writes its default roles in large entries, and never gets ready without them.
+                    segment_bytes: self.knobs.segment_bytes.max(if self.knobs.nodes > 0 { 512 << 10 } else { 0 }),
                     tail_bytes: usize::try_from(self.knobs.tail_bytes).unwrap_or(usize::MAX),
                     spares: 2,
                 },

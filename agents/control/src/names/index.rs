@@ -66,6 +66,12 @@ impl Names {
     /// A slice is new, or has changed.
     pub fn put_slice(&mut self, slice: &EndpointSlice) {
         let key = meta::key(&slice.metadata);
+        kontiki_base::mutant!(
+            "M82",
+            if self.slices.contains_key(&key) {
+                return;
+            }
+        );
         self.remove_slice(&key);
         // One that belongs to no Service gives nobody a name.
         let Some(service) = meta::label(&slice.metadata, SERVICE_NAME).filter(|name| !name.is_empty()) else { return };

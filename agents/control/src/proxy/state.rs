@@ -145,10 +145,14 @@ impl Proxy {
         }
         let Some((service, slice)) = read else { return };
         let slices = self.slices.entry(service.clone()).or_default();
-        if slices.get(key) != Some(&slice) {
+        if kontiki_base::mutant!(
+            "M80",
+            slices.get(key) != Some(&slice),
+            slices.get(key).is_none_or(|old| old.endpoints.len() <= slice.endpoints.len())
+        ) {
             slices.insert(key.clone(), slice);
             self.service_of.insert(key.clone(), service.clone());
-            self.changed.insert(service);
+            kontiki_base::mutant!("M81", self.changed.insert(service), false);
         }
     }
 

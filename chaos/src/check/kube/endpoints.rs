@@ -1,5 +1,4 @@
-//! K8: while an EndpointSlice shows a pod as ready, a container of that pod ran within the last 2 s, 8 s if its machine went down. The same
-//! for what nodes route.
+//! K8: while an EndpointSlice shows a pod as ready, a container of that pod ran within the last 2 s, 8 s if its machine went down.
 //!
 //! The state of the slices at a moment is that of the largest revision that anybody had seen by then: the real one may only be newer, which
 //! is why a slice that is corrected at the last moment is not accused.
@@ -8,10 +7,8 @@ use std::collections::BTreeMap;
 
 use super::super::times::Times;
 use super::super::{Outcome, Tally, Violation, clock};
-use super::{list, runs, steps, text};
-use crate::history::{At, History};
-
-const SECOND: At = 1_000_000_000;
+use super::{SECOND, list, runs, steps, text};
+use crate::history::{At, Fault, History};
 
 /// From when to when, in revisions, each pod's uid is ready in some slice.
 fn ready(history: &History) -> BTreeMap<(String, String), Vec<(i64, i64)>> {
@@ -44,22 +41,23 @@ pub fn judge(history: &History) -> Outcome {
     let mut tally = Tally::default();
     let times = Times::new(history);
     let end = history.end();
-    let mut of: BTreeMap<&str, Vec<(At, At, bool)>> = BTreeMap::new();
+    let mut of: BTreeMap<&str, Vec<(At, At, bool, &str)>> = BTreeMap::new();
     for run in runs(history) {
-        of.entry(run.uid).or_default().push((run.from, run.until, run.lost));
+        of.entry(run.uid).or_default().push((run.from, run.until, run.lost, run.node));
     }
-    let faults = |from: At, until: At| {
-        // While the store cannot write, nobody can correct anything: bounds count after healing.
-        history.faults.iter().any(|f| f.installed() && !f.members.is_empty() && f.at < until && history.healed(f) + 5 * SECOND > from)
+    let faults = |node: &str, from: At, until: At| {
+        // While the store cannot write, or a living node cannot tell, nobody can correct anything: bounds count after healing.
+        let hinders = |f: &Fault| f.nodes.is_empty() || (f.kind != "node-loss" && f.nodes.iter().any(|hit| hit == node));
+        history.faults.iter().any(|f| f.installed() && hinders(f) && f.at < until && history.healed(f) + 5 * SECOND > from)
     };
     for ((slice, uid), spans) in ready(history) {
         let Some(runs) = of.get(uid.as_str()) else { continue };
-        for (_, stopped, lost) in runs.iter().filter(|(_, until, _)| *until != At::MAX) {
+        for (_, stopped, lost, node) in runs.iter().filter(|(_, until, ..)| *until != At::MAX) {
             tally.saw("ends of containers behind an endpoint");
             let grace = if *lost { 8 * SECOND } else { 2 * SECOND };
             let late = stopped.saturating_add(grace);
-            let runs_again = runs.iter().any(|(from, until, _)| *from <= late && *until > *stopped && *from >= *stopped);
-            if late > end || runs_again || faults(*stopped, late) {
+            let runs_again = runs.iter().any(|(from, until, ..)| *from <= late && *until > *stopped && *from >= *stopped);
+            if late > end || runs_again || faults(node, *stopped, late) {
                 continue;
             }
             let revision = times.at_least(late);

@@ -1,10 +1,10 @@
 //! K3: containers of two pods with the name of one ordinal of a StatefulSet never run at the same time, unless a user deleted the first one
-//! by force (grace 0) or its node was declared out of service.
+//! by force (grace 0) or its node was declared out of service. A failover is no such excuse.
 
 use std::collections::{BTreeMap, BTreeSet};
 
 use super::super::{Outcome, Tally, Violation, clock};
-use super::{Run, full_name, number, owner, runs, steps, uid};
+use super::{Run, disruption, full_name, number, owner, runs, steps, uid};
 use crate::history::History;
 
 /// The check `K3`.
@@ -16,6 +16,7 @@ pub fn judge(history: &History) -> Outcome {
         let Some(pod) = step.after.as_deref() else {
             if let Some(pod) = step.before.as_deref()
                 && number(pod, "/metadata/deletionGracePeriodSeconds").unwrap_or(0) == 0
+                && disruption(pod) != "FailedOver"
             {
                 // Gone without having been asked to stop: deleted by force.
                 forced.insert(uid(pod).to_owned());

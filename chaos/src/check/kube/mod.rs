@@ -2,26 +2,41 @@
 //!
 //! Objects are read from the changes of `/registry/` keys as plain JSON: nothing of the product's own types is used.
 
+pub mod admission;
 pub mod bind;
+pub mod budget;
 pub mod capacity;
 pub mod chain;
 pub mod converge;
+pub mod dataplane;
 pub mod endpoints;
 pub mod fencing;
 pub mod generation;
 pub mod identity;
 pub mod informer;
+pub mod lifecycle;
 pub mod orphan;
+pub mod past;
 pub mod rollout;
 pub mod teardown;
 pub mod unique;
+pub mod workloads;
+pub mod wrongful;
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use serde_json::Value;
 
-use crate::history::{At, History, NodeFact};
+use super::times::Times;
+use crate::history::{At, Fault, History, NodeFact};
+
+/// Where pods are stored.
+pub const PODS: &str = "/registry/pods/";
+/// On a history's clock.
+pub const SECOND: At = 1_000_000_000;
+/// For so long after a fault somebody may still wait for a time-out, or pause before the next try.
+const AFTERMATH: At = 12 * SECOND;
 
 /// A change of an object.
 #[derive(Clone, Debug)]
@@ -37,6 +52,16 @@ pub struct Step<'a> {
 }
 
 impl Step<'_> {
+    /// The object, if it is new.
+    pub fn creates(&self) -> Option<&Value> {
+        self.after.as_deref().filter(|_| self.before.is_none())
+    }
+
+    /// The object as it was, if its deletion begins here.
+    pub fn deletes(&self) -> Option<&Value> {
+        self.before.as_deref().filter(|before| !deleting(before) && self.after.as_deref().is_none_or(deleting))
+    }
+
     /// Whether the object goes on living with the same uid.
     pub fn lives_on(&self) -> Option<(&Value, &Value)> {
         let (before, after) = (self.before.as_deref()?, self.after.as_deref()?);
@@ -116,6 +141,44 @@ pub fn terminal(pod: &Value) -> bool {
     matches!(text(pod, "/status/phase"), "Succeeded" | "Failed")
 }
 
+/// An object's condition of this type.
+pub fn condition<'v>(object: &'v Value, kind: &str) -> Option<&'v Value> {
+    object["status"]["conditions"].as_array()?.iter().find(|c| c["type"] == kind)
+}
+
+/// Whether that condition is true.
+pub fn is(object: &Value, kind: &str) -> bool {
+    condition(object, kind).is_some_and(|c| c["status"] == "True")
+}
+
+/// Whether a pod is ready, and stays.
+pub fn serves(pod: &Value) -> bool {
+    is(pod, "Ready") && !deleting(pod) && !terminal(pod)
+}
+
+/// Why a pod is made to go; empty if it is not.
+pub fn disruption(pod: &Value) -> &str {
+    condition(pod, "DisruptionTarget").map_or("", |c| text(c, "/reason"))
+}
+
+/// Whether a pod is in the object's namespace, and has the labels that the object names at `pointer`.
+pub fn selects(object: &Value, pointer: &str, pod: &Value) -> bool {
+    let has = |labels: &serde_json::Map<String, Value>| labels.iter().all(|(key, value)| pod["metadata"]["labels"][key] == *value);
+    object["metadata"]["namespace"] == pod["metadata"]["namespace"] && object.pointer(pointer).and_then(Value::as_object).is_some_and(has)
+}
+
+/// The faults that hold at a time, or whose effects may.
+pub fn faults_before(history: &History, at: At) -> impl Iterator<Item = &Fault> {
+    history.faults.iter().filter(move |fault| fault.installed() && fault.at <= at && at < history.healed(fault).saturating_add(AFTERMATH))
+}
+
+/// The oldest state on which a write may have been decided: that of 2 s before it, or before the servers' trouble began.
+pub fn believed_from(history: &History, times: &Times, revision: i64) -> i64 {
+    let at = times.there_by(revision).unwrap_or(0);
+    let since = faults_before(history, at).filter(|fault| fault.nodes.is_empty()).map(|fault| fault.at).fold(at, At::min);
+    times.at_least(since.saturating_sub(2 * SECOND))
+}
+
 /// When a container ran on a node.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Run<'a> {
@@ -151,7 +214,7 @@ pub fn runs(history: &History) -> Vec<Run<'_>> {
                 }
             }
             NodeFact::Down => runs.iter_mut().filter(open).for_each(|run| (run.until, run.lost) = (record.at, true)),
-            NodeFact::Up | NodeFact::Route { .. } => {}
+            NodeFact::Up | NodeFact::Route { .. } | NodeFact::Name { .. } => {}
         }
     }
     runs
@@ -167,7 +230,8 @@ pub(super) mod tests {
     use serde_json::json;
 
     use super::*;
-    use crate::history::{Change, NodeRecord};
+    use crate::check::{Outcome, Verdict};
+    use crate::history::{Change, FaultOutcome, NodeRecord};
 
     /// A change of an object: the key follows from its kind's folder and its name.
     pub(in super::super) fn put(revision: i64, folder: &str, object: &Value) -> Change {
@@ -179,6 +243,47 @@ pub(super) mod tests {
     /// A pod with a uid like its name, on a node.
     pub(in super::super) fn pod(name: &str, node: &str) -> Value {
         json!({"metadata": {"name": name, "namespace": "d", "uid": name}, "spec": {"nodeName": node}, "status": {"phase": "Running"}})
+    }
+
+    /// An object with a uid like its name.
+    pub(super) fn object(name: &str, spec: Value) -> Value {
+        json!({"metadata": {"name": name, "namespace": "d", "uid": name, "labels": {"app": "x"}}, "spec": spec})
+    }
+
+    pub(super) fn ready(name: &str, node: &str) -> Value {
+        let mut pod = object(name, json!({"nodeName": node}));
+        pod["status"] = json!({"podIP": format!("ip-{name}"), "conditions": [{"type": "Ready", "status": "True"}]});
+        pod
+    }
+
+    /// The same, controlled by `s`.
+    pub(super) fn owned(mut object: Value, kind: &str) -> Value {
+        object["metadata"]["ownerReferences"] = json!([{"kind": kind, "uid": "s", "controller": true}]);
+        object
+    }
+
+    pub(super) fn disrupted(mut pod: Value, reason: &str) -> Value {
+        pod["metadata"]["deletionTimestamp"] = json!("2026-01-01T00:00:00Z");
+        pod["status"]["conditions"] = json!([{"type": "DisruptionTarget", "reason": reason}]);
+        pod
+    }
+
+    /// A write every 10 s, from revision 1 on, and a calm end.
+    pub(super) fn story(writes: &[(&str, Value)]) -> History {
+        let changes = writes.iter().zip(1..).map(|((folder, object), revision)| put(revision, folder, object)).collect();
+        let applied = (1..10).map(|revision| (revision as At * 10 * SECOND, revision)).collect();
+        History { changes, applied, ended: Some(100 * SECOND), ..History::default() }
+    }
+
+    /// A node is cut off for good.
+    pub(super) fn fault(second: At, node: &str) -> Fault {
+        let outcome = FaultOutcome::Installed { proof: String::new() };
+        Fault { at: second * SECOND, kind: "node-cut".into(), nodes: vec![node.into()], outcome, ..Fault::default() }
+    }
+
+    /// `None`: the check saw nothing.
+    pub(super) fn holds(outcome: Outcome) -> Option<bool> {
+        (!matches!(outcome.verdict, Verdict::Vacuous(_))).then_some(outcome.verdict == Verdict::Pass)
     }
 
     pub(in super::super) fn fact(at: At, node: &str, fact: NodeFact) -> NodeRecord {

@@ -46,6 +46,8 @@ pub(crate) struct Stage {
     pods: Mutex<Option<Pods>>,
     /// Told of every event.
     events: tokio::sync::broadcast::Sender<Event>,
+    /// True: the schedule ends before its time.
+    cut_short: tokio::sync::watch::Sender<bool>,
 }
 
 /// One injection, as it went.
@@ -105,6 +107,7 @@ impl Stage {
             seen: Mutex::default(),
             pods: Mutex::new(pods),
             events,
+            cut_short: tokio::sync::watch::Sender::new(false),
         })
     }
 
@@ -135,8 +138,14 @@ impl Stage {
         (self.begin + at).saturating_sub(Duration::from_nanos(self.run.now()))
     }
 
-    async fn sleep_until(&self, at: Duration) {
-        self.run.env.sleep(self.left(at)).await;
+    /// No fault begins from now on.
+    pub(crate) fn cut_short(&self) {
+        self.cut_short.send_replace(true);
+    }
+
+    /// False: the schedule was cut short.
+    async fn sleep_until(&self, at: Duration) -> bool {
+        tokio::time::timeout(self.left(at), self.cut_short.subscribe().wait_for(|cut| *cut)).await.is_err()
     }
 
     /// The leader now, by index.
@@ -270,7 +279,7 @@ impl Stage {
     /// Some pods are deleted with every fault, so that there is something to make complete again.
     async fn disturb(&self) {
         let pods = self.pods.lock().expect("no holder of this lock panics").clone();
-        let Some((mut pods, deployment)) = pods.zip(self.plan.workload.deployment) else { return };
+        let Some((mut pods, deployment)) = pods.zip(self.plan.workload.deployment).filter(|_| !self.plan.workload.failover) else { return };
         let count = usize::try_from(deployment.disturb).unwrap_or(0);
         tokio::spawn(async move { pods.disturb(count).await });
     }
@@ -322,7 +331,9 @@ impl Stage {
             tasks.spawn(self.clone().on_event(entry, first));
         }
         for injection in timed {
-            self.sleep_until(injection.at).await;
+            if !self.sleep_until(injection.at).await {
+                break;
+            }
             let Injection { entry, hold, .. } = injection;
             let dice = self.plan.dice(&injection);
             let stage = self.clone();
@@ -340,8 +351,10 @@ impl Stage {
         let mut dice = Dice::new(self.plan.seed, &format!("event/{entry}"));
         let mut number = 0;
         loop {
-            let left = self.left(self.plan.duration.0);
-            let Ok(received) = tokio::time::timeout(left, events.recv()).await else { return };
+            let received = tokio::select! {
+                received = events.recv() => received,
+                _ = self.sleep_until(self.plan.duration.0) => return,
+            };
             let Ok(event) = received else { continue };
             if Some(event) != line.when.event || !dice.chance(line.when.p.unwrap_or(1.0)) {
                 continue;

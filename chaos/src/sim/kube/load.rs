@@ -21,6 +21,8 @@ use super::super::rng::Stream;
 use super::super::rt::Proc;
 use super::super::schedule::Knobs;
 use super::super::trace::{Event, Node};
+use super::tenant::Tenant;
+use super::workloads::Workload;
 use super::{door, node};
 use crate::history::{ApiFrame, ApiWatch, Record, Recorder};
 
@@ -39,8 +41,8 @@ const OPERATORS: u16 = 2;
 /// Informers.
 const INFORMERS: u16 = 2;
 
-/// How many nodes of clients there are.
-pub const CLIENTS: u16 = OPERATORS + INFORMERS;
+/// How many nodes of clients there are. Tenants share one.
+pub const CLIENTS: u16 = OPERATORS + INFORMERS + 1;
 
 /// What the clients of the API share.
 pub struct Load {
@@ -90,14 +92,20 @@ pub fn start(seed: u64, knobs: Knobs, net: &Arc<Net>, load: &Arc<Load>) -> Runni
     let client = |process: &Arc<Proc>, number: u16| {
         Client::new(&door::config(process, net, knobs.members, usize::from(number), None), process.env()).expect("the world has servers")
     };
-    let operators = (0..OPERATORS).map(|number| {
+    let operators = (0..OPERATORS).filter(|_| !knobs.steady).map(|number| {
         let process = process(number);
         let random = Stream::new(seed, "operator", number.into());
         let nodes = node::names(knobs.nodes);
         let operator = Operator { client: client(&process, number), load: Arc::clone(load), random, number, changes: 0, nodes };
         process.run(operator.work(Arc::clone(&process), Arc::clone(net)))
     });
-    let operators = operators.collect();
+    let shared = process(OPERATORS + INFORMERS);
+    let tenants = Vec::<Workload>::from(knobs.workloads).into_iter().map(|workload| {
+        let clients = (0..u16::from(knobs.members)).map(|first| client(&shared, first + workload as u16)).collect();
+        let (tenant, load) = (Tenant { workload, clients, random: Stream::new(seed, "tenant", workload as u64) }, Arc::clone(load));
+        shared.run(async move { tenant.work(knobs.steady, &load.stop).await })
+    });
+    let operators = operators.chain(tenants).collect();
     let informers = (0..INFORMERS).map(|number| {
         let process = process(OPERATORS + number);
         let random = Stream::new(seed, "informer", number.into());

@@ -8,10 +8,15 @@
 //! | [`door`] | how clients of the API reach it over the simulated network |
 //! | [`node`] | machines with an agent and hollow pods; what really ran on them |
 //! | [`load`] | clients of the API |
+//! | [`workloads`], [`tenant`] | StatefulSets, Jobs, budgets, quotas and the like, and who disturbs them |
+//! | [`dataplane`] | where a node's Services lead, and what their names resolve to |
 //! | [`witness`] | who takes down under which term controllers write |
 
+pub mod dataplane;
 pub mod door;
 pub mod load;
 pub mod node;
 pub mod server;
+pub mod tenant;
 pub mod witness;
+pub mod workloads;

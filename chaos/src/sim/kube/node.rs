@@ -6,15 +6,21 @@ use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 
+use kontiki_client::Client;
+use kontiki_control::proxy::Place;
 use kontiki_node::runtime::hollow::{HollowOptions, HollowRuntime};
 use kontiki_node::runtime::label;
 use kontiki_node::{Capacity, NodeAgent, NodeConfig};
 use kontiki_proto::cri::ContainerState;
+use tokio::sync::watch;
 
 use super::super::net::Net;
 use super::super::rt::{self, Proc};
+use super::super::schedule::Knobs;
 use super::super::trace::{Event, Node, Trace};
+use super::dataplane::{self, Tables};
 use super::door;
+use super::workloads::Workload;
 use crate::history::{At, NodeFact, NodeRecord, Record, Recorder};
 
 /// Agents are on these nodes of the world…
@@ -46,6 +52,8 @@ pub struct Machine {
     ran: Vec<u64>,
     /// When that was.
     looked: At,
+    /// Its dataplane now, and at the last look.
+    tables: (watch::Sender<Tables>, Tables),
 }
 
 /// The names of so many machines.
@@ -64,7 +72,20 @@ impl Machine {
     pub fn new(seed: u64, number: Node, shuffle: u32, trace: &Arc<Trace>) -> Self {
         let (below, runtime) = runtime(seed, number, 0, shuffle, trace);
         let name = format!("n{}", number + 1);
-        Self { number, name, seed, shuffle, lives: 0, below, runtime, agent: None, known: BTreeMap::new(), ran: Vec::new(), looked: 0 }
+        Self {
+            number,
+            name,
+            seed,
+            shuffle,
+            lives: 0,
+            below,
+            runtime,
+            agent: None,
+            known: BTreeMap::new(),
+            ran: Vec::new(),
+            looked: 0,
+            tables: Default::default(),
+        }
     }
 
     /// Its name.
@@ -78,7 +99,7 @@ impl Machine {
     }
 
     /// Starts the agent, if none runs.
-    pub fn start_agent(&mut self, net: &Arc<Net>, members: u8) {
+    pub fn start_agent(&mut self, net: &Arc<Net>, knobs: Knobs) {
         if self.agent.is_some() {
             return;
         }
@@ -88,7 +109,7 @@ impl Machine {
         let last = u8::try_from(self.number + 1).unwrap_or(u8::MAX);
         let config = NodeConfig {
             name: self.name.clone(),
-            api: door::config(&process, net, members, usize::from(self.number), Some(&self.name)),
+            api: door::config(&process, net, knobs.members, usize::from(self.number), Some(&self.name)),
             runtime: Arc::clone(&self.runtime) as _,
             listen: None,
             node_ip: IpAddr::V4(Ipv4Addr::new(10, 1, 0, last)),
@@ -99,10 +120,16 @@ impl Machine {
             service_cidr: "10.96.0.0/16".into(),
             cluster_dns: None,
             labels: BTreeMap::new(),
-            capacity: Some(Capacity { cpu_milli: 1_000, memory_bytes: 4 << 30, pods: 20 }),
+            capacity: Some(Capacity { cpu_milli: 1_000, memory_bytes: 4 << 30, pods: 40 }),
             policy: Default::default(),
             env: process.env(),
         };
+        if knobs.workloads.has(Workload::Front) {
+            let [pods, services] = [&config.cluster_cidr, &config.service_cidr].map(|range| range.parse().expect("they are ranges"));
+            let place = Place { node: self.name.clone(), zone: None, addresses: Vec::new(), pods, services, reserved: BTreeSet::new() };
+            let client = Client::new(&config.api, process.env()).expect("the world has servers");
+            process.run(dataplane::run(place, client, process.env(), self.tables.0.clone()));
+        }
         let (trace, node) = (Arc::clone(net.trace()), self.node());
         process.run(async move {
             if let Err(error) = NodeAgent::run(config, std::future::pending()).await {
@@ -138,6 +165,7 @@ impl Machine {
         self.below.bury().await?;
         self.known.clear();
         self.ran.clear();
+        self.tables = Default::default();
         self.tell(net.trace().now(), NodeFact::Down, recorder);
         (self.below, self.runtime) = runtime(self.seed, self.number, self.lives, self.shuffle, net.trace());
         Ok(())
@@ -156,6 +184,10 @@ impl Machine {
     pub fn look(&mut self, trace: &Trace, recorder: &Recorder) {
         let now = trace.now();
         let before = std::mem::replace(&mut self.looked, now);
+        if *self.tables.0.borrow() != self.tables.1 {
+            let old = std::mem::replace(&mut self.tables.1, self.tables.0.borrow().clone());
+            dataplane::news(&old, &self.tables.1).into_iter().for_each(|fact| self.tell(now, fact, recorder));
+        }
         let running = self.runtime.running();
         if running == self.ran {
             return;

@@ -45,13 +45,15 @@ impl ControlPlane {
         let number = own.node();
         let (env, nodes) = (own.env(), node::names(knobs.nodes));
         let name = format!("m{number}");
-        let leadership = leadership(member.consensus().status(), own);
+        // A leader that has lost its majority must send nodes on to its successor.
+        let confirmed = leadership(member.consensus().status(), |status| status.leader.and(status.led()), own);
+        let leadership = leadership(member.consensus().status(), RaftStatus::led, own);
         let liveness = Arc::new(Liveness::new(env.clone()));
         let client = door::config(own, net, knobs.members, usize::from(number), None);
         let caches = Caches::new(&client, env.clone(), Arc::new(Metrics::default()), Settings::default())?;
         let sessions = session::service(SessionConfig {
             caches: caches.clone(),
-            leadership: leadership.clone(),
+            leadership: confirmed,
             liveness: liveness.clone(),
             peers: client,
             server: name.clone(),
@@ -88,11 +90,15 @@ fn authorize(extensions: &tonic::Extensions, claimed: SessionCaller<'_>) -> Resu
 }
 
 /// `Some(term)` while the member leads in `term`.
-fn leadership(mut status: watch::Receiver<RaftStatus>, own: &Arc<Proc>) -> watch::Receiver<Option<Term>> {
-    let (sender, receiver) = watch::channel(status.borrow().led());
+fn leadership(
+    mut status: watch::Receiver<RaftStatus>,
+    led: fn(&RaftStatus) -> Option<Term>,
+    own: &Arc<Proc>,
+) -> watch::Receiver<Option<Term>> {
+    let (sender, receiver) = watch::channel(led(&status.borrow()));
     own.run(async move {
         while status.changed().await.is_ok() {
-            let now = status.borrow_and_update().led();
+            let now = led(&status.borrow_and_update());
             sender.send_if_modified(|known| std::mem::replace(known, now) != now);
         }
         let _ = sender.send(None);

@@ -64,7 +64,7 @@ impl Nemesis<'_> {
         let count = machines.len().max(1);
         if let Some(machine) = machines.get_mut(n % count) {
             machine.freeze(false);
-            machine.start_agent(&self.world.net, self.world.knobs.members);
+            machine.start_agent(&self.world.net, self.world.knobs);
         }
     }
 }

@@ -33,7 +33,7 @@ pub fn check(row: &Row, object: &Value, old: Option<&Value>, namespace: &Value) 
         return Ok(Verdict::default());
     }
     if is_pod {
-        let violations = checks::of(pod, policy.get(Mode::Enforce));
+        let violations = checks::of(pod, policy.get(kontiki_base::mutant!("M79", Mode::Enforce, Mode::Audit)));
         if !violations.is_empty() {
             let why = format!("violates PodSecurity {}: {}", go_quote(&policy.get(Mode::Enforce).to_string()), details(&violations));
             return Err(Status::forbidden(row, str_at(object, &["metadata", "name"]), &why));

@@ -1,0 +1,133 @@
+//! Who owns a [`Workload`]: creates it, and disturbs it until the run ends. What servers must decide between them is asked of all at once.
+
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::time::Duration;
+
+use futures::future::join_all;
+use kontiki_base::code::Code;
+use kontiki_base::object::ObjectKey;
+use kontiki_client::api::{DeleteOptions, Scope, key_of};
+use kontiki_client::{ApiError, Client};
+use kontiki_control::Kind;
+use kontiki_control::plan::PatchType;
+use serde_json::{Value, json};
+
+use super::super::rng::Stream;
+use super::workloads::Workload;
+
+/// Clients retry an eviction that a budget refuses; a tenant gives up after this.
+const EVICTION: Duration = Duration::from_millis(500);
+
+/// The owner of one workload.
+pub struct Tenant {
+    /// Which.
+    pub workload: Workload,
+    /// One for each server.
+    pub clients: Vec<Client>,
+    /// Its choices.
+    pub random: Stream,
+}
+
+fn kind_of(object: &Value) -> Kind {
+    let word = |field: &str| object[field].as_str().unwrap_or_default();
+    Kind::of(word("apiVersion"), word("kind")).expect("workloads are made of built-in kinds")
+}
+
+impl Tenant {
+    /// Works until `stop`; a `steady` one only creates. Answers do not matter: what was stored is judged.
+    pub async fn work(mut self, steady: bool, stop: &AtomicBool) {
+        let objects = self.workload.objects();
+        // Pods are spread over the nodes that are ready.
+        tokio::time::sleep(Duration::from_secs(if steady { 7 } else { 1 })).await;
+        for object in &objects {
+            while !stop.load(Ordering::Relaxed) && self.create(object).await.is_err() {
+                tokio::time::sleep(Duration::from_millis(200)).await;
+            }
+        }
+        let Some(main) = objects.last().filter(|_| !steady) else { return };
+        for turn in 0.. {
+            tokio::time::sleep(Duration::from_millis(self.random.between(500, 5_000))).await;
+            if stop.load(Ordering::Relaxed) {
+                return;
+            }
+            let _ = self.disturb(main, turn).await;
+        }
+    }
+
+    async fn disturb(&mut self, main: &Value, turn: u64) -> Result<(), ApiError> {
+        match (self.workload, self.random.below(4)) {
+            (Workload::Front, 0) => self.recreate(&self.workload.service(turn.is_multiple_of(2))).await,
+            (Workload::Front, _) => self.drain().await,
+            (Workload::Batch, 0) => self.recreate(main).await,
+            (Workload::Batch, _) => Ok(()),
+            (Workload::Quota, _) => self.rush(turn).await,
+            (Workload::Guard, _) => {
+                let level = if turn.is_multiple_of(2) { "baseline" } else { "privileged" };
+                self.patch(main, json!({ "metadata": { "labels": { "pod-security.kubernetes.io/enforce": level } } })).await?;
+                self.rush(turn).await
+            }
+            (Workload::Fenced | Workload::Disks, 0) => self.patch(main, json!({ "spec": { "replicas": 1 + turn % 3 } })).await,
+            (_, 1) => {
+                self.patch(main, json!({ "spec": { "template": { "metadata": { "annotations": { "turn": turn.to_string() } } } } })).await
+            }
+            _ => self.delete_a_pod().await,
+        }
+    }
+
+    async fn create(&self, object: &Value) -> Result<(), ApiError> {
+        match self.clients[0].create(kind_of(object), object).await {
+            Err(error) if error.code != Code::AlreadyExists => {
+                assert!(!matches!(error.code, Code::Invalid | Code::BadRequest), "a workload is refused: {error}");
+                Err(error)
+            }
+            _ => Ok(()),
+        }
+    }
+
+    async fn recreate(&self, object: &Value) -> Result<(), ApiError> {
+        let options = DeleteOptions { propagation: "Background", ..DeleteOptions::default() };
+        let _ = self.clients[0].delete(kind_of(object), &key_of(object), &options).await;
+        self.create(object).await
+    }
+
+    async fn patch(&self, object: &Value, patch: Value) -> Result<(), ApiError> {
+        self.clients[0].patch(kind_of(object), &key_of(object), "", PatchType::Merge, &patch).await.map(drop)
+    }
+
+    async fn pods(&self) -> Result<Vec<ObjectKey>, ApiError> {
+        let (_, pods) = self.clients[0].list(Kind::Pod, &Scope { namespace: self.workload.name(), ..Scope::default() }).await?;
+        pods.iter().map(|pod| Ok(key_of(&pod.parse()?))).collect()
+    }
+
+    async fn delete_a_pod(&mut self) -> Result<(), ApiError> {
+        let pods = self.pods().await?;
+        if pods.is_empty() {
+            return Ok(());
+        }
+        self.clients[0].delete(Kind::Pod, self.random.pick(&pods), &DeleteOptions::default()).await.map(drop)
+    }
+
+    /// Evicts all pods at once, each through another server.
+    async fn drain(&self) -> Result<(), ApiError> {
+        let mut evictions = Vec::new();
+        for (index, pod) in self.pods().await?.into_iter().enumerate() {
+            let client = &self.clients[index % self.clients.len()];
+            let body =
+                json!({ "apiVersion": "policy/v1", "kind": "Eviction", "metadata": { "name": pod.name, "namespace": pod.namespace } });
+            evictions.push(async move { client.create_sub(Kind::Pod, &pod, "eviction", &body).await });
+        }
+        let _ = tokio::time::timeout(EVICTION, join_all(evictions)).await;
+        Ok(())
+    }
+
+    /// Asks every server for a pod at once, and makes room for one.
+    async fn rush(&mut self, turn: u64) -> Result<(), ApiError> {
+        let mut creations = Vec::new();
+        for (index, client) in self.clients.iter().enumerate() {
+            let pod = self.workload.idle_pod(&format!("p{turn}-{index}"));
+            creations.push(async move { client.create(Kind::Pod, &pod).await });
+        }
+        join_all(creations).await;
+        self.delete_a_pod().await
+    }
+}

@@ -1,0 +1,125 @@
+//! What runs in a simulated cluster beside the operators' Deployments. A seed draws a few of these: runs stay cheap, and what is left out of
+//! one cannot hide a bug in the rest.
+
+use kontiki_control::failover::ANNOTATION;
+use serde::{Deserialize, Serialize};
+use serde_json::{Value, json};
+
+/// One of them. Each has a namespace of its name.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "kebab-case")]
+pub enum Workload {
+    /// A Deployment with the usual tolerations, a disruption budget and two Services; nodes have a dataplane.
+    Front,
+    /// A StatefulSet that asks for fenced failover.
+    Fenced,
+    /// An ordered StatefulSet with a claim for each pod.
+    Disks,
+    /// A DaemonSet.
+    Daemon,
+    /// A Job, and a CronJob whose runs must not overlap.
+    Batch,
+    /// A quota that clients of all servers compete for.
+    Quota,
+    /// A level of pod security that comes and goes while forbidden pods are tried.
+    Guard,
+}
+
+/// Some of them.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(from = "Vec<Workload>", into = "Vec<Workload>")]
+pub struct Workloads(u8);
+
+impl Workloads {
+    /// Whether this is among them.
+    pub const fn has(self, workload: Workload) -> bool {
+        self.0 & (1 << workload as u8) != 0
+    }
+}
+
+impl From<Vec<Workload>> for Workloads {
+    fn from(list: Vec<Workload>) -> Self {
+        Self(list.into_iter().fold(0, |bits, workload| bits | (1 << workload as u8)))
+    }
+}
+
+impl From<Workloads> for Vec<Workload> {
+    fn from(set: Workloads) -> Self {
+        Workload::ALL.into_iter().filter(|workload| set.has(*workload)).collect()
+    }
+}
+
+impl Workload {
+    /// Every one.
+    pub const ALL: [Self; 7] = [Self::Front, Self::Fenced, Self::Disks, Self::Daemon, Self::Batch, Self::Quota, Self::Guard];
+
+    /// Its name, and that of its namespace and its objects.
+    pub fn name(self) -> String {
+        format!("{self:?}").to_lowercase()
+    }
+
+    /// What it begins with, in order; the last is what its tenant changes.
+    pub fn objects(self) -> Vec<Value> {
+        let name = self.name();
+        let selector = json!({ "matchLabels": { "app": name } });
+        let mut set = json!({ "selector": selector, "template": self.template() });
+        let mut all = vec![json!({ "apiVersion": "v1", "kind": "Namespace", "metadata": { "name": name } })];
+        match self {
+            Self::Front => {
+                set["replicas"] = json!(3);
+                let budget = self.object("policy/v1", "PodDisruptionBudget", json!({ "selector": selector, "minAvailable": 2 }));
+                all.extend([self.service(false), self.service(true), budget, self.object("apps/v1", "Deployment", set)]);
+            }
+            Self::Fenced => {
+                (set["replicas"], set["podManagementPolicy"]) = (json!(3), json!("Parallel"));
+                set["template"]["metadata"]["annotations"][ANNOTATION] = json!("10");
+                all.push(self.object("apps/v1", "StatefulSet", set));
+            }
+            Self::Disks => {
+                let claim = json!({ "accessModes": ["ReadWriteOnce"], "resources": { "requests": { "storage": "1Gi" } } });
+                (set["replicas"], set["volumeClaimTemplates"]) = (json!(2), json!([{ "metadata": { "name": "data" }, "spec": claim }]));
+                all.push(self.object("apps/v1", "StatefulSet", set));
+            }
+            Self::Daemon => all.push(self.object("apps/v1", "DaemonSet", set)),
+            Self::Batch => {
+                let mut job = json!({ "template": self.template() });
+                job["template"]["spec"]["restartPolicy"] = json!("OnFailure");
+                // Its first run never ends, so there must be no second.
+                let cron = json!({ "schedule": "@every 5s", "concurrencyPolicy": "Forbid", "jobTemplate": { "spec": job } });
+                (job["completions"], job["parallelism"]) = (json!(3), json!(2));
+                job["template"]["spec"]["containers"][0]["args"] = json!(["sleep", "1"]);
+                all.extend([self.object("batch/v1", "CronJob", cron), self.object("batch/v1", "Job", job)]);
+            }
+            Self::Quota => all.push(self.object("v1", "ResourceQuota", json!({ "hard": { "pods": "2" } }))),
+            Self::Guard => {}
+        }
+        all
+    }
+
+    /// A Service in front of its pods.
+    pub fn service(self, headless: bool) -> Value {
+        let mut service = self.object("v1", "Service", json!({ "selector": { "app": self.name() }, "ports": [{ "port": 80 }] }));
+        if headless {
+            (service["metadata"]["name"], service["spec"]["clusterIP"]) = (json!("each"), json!("None"));
+        }
+        service
+    }
+
+    /// A pod that is only stored: its gate keeps it off the nodes. It asks for what the baseline forbids.
+    pub fn idle_pod(self, name: &str) -> Value {
+        let mut pod = self.object("v1", "Pod", self.template()["spec"].take());
+        pod["metadata"]["name"] = json!(name);
+        (pod["spec"]["schedulingGates"], pod["spec"]["hostPID"]) = (json!([{ "name": "never" }]), json!(true));
+        pod
+    }
+
+    fn object(self, api_version: &str, kind: &str, spec: Value) -> Value {
+        json!({ "apiVersion": api_version, "kind": kind, "metadata": { "name": self.name(), "namespace": self.name() }, "spec": spec })
+    }
+
+    fn template(self) -> Value {
+        let containers = json!([{ "name": "main", "image": "kontiki.dev/demo:1" }]);
+        let spec = json!({ "terminationGracePeriodSeconds": 1, "automountServiceAccountToken": false, "containers": containers });
+        json!({ "metadata": { "labels": { "app": self.name() } }, "spec": spec })
+    }
+}
