@@ -1,4 +1,4 @@
-//! `kontiki bench`: our store and any other etcd under the same load, in turns, on the same machine.
+//! `kontiki bench`: our store and any other etcd under the same load, in turns, on the same machine; and the scheduler.
 //!
 //! | file | what it holds |
 //! |---|---|
@@ -13,6 +13,7 @@
 //! | `kube/` | any Kubernetes API server |
 //! | `cage` | a limit on the memory of members |
 //! | `restart` | memory, and the time from a restart to the first read |
+//! | `schedule` | the scheduler's decisions in a large cluster |
 //! | `stats`, `report` | figures |
 
 mod cage;
@@ -26,6 +27,7 @@ mod procs;
 mod report;
 mod restart;
 mod run;
+mod schedule;
 mod stats;
 mod wire;
 
@@ -83,6 +85,11 @@ enum Bench {
     /// memory, page cache included, and prints how long it takes until the first read, and how fast random keys are read and
     /// written. Needs root for the limit, and room on the disk: 29 GB as it stands; begin with `--large 4000 --small 400 --memory 800`: a member needs 600 MB for its caches and buffers, whatever it holds.
     Large(Box<large::LargeArgs>),
+    /// Pods that the scheduler places in a second, in a large simulated cluster
+    ///
+    /// Times filters, scores and preemption on one thread, pod after pod. No API server and no store take part, so the writes that bind
+    /// pods are not in the figures.
+    Schedule(schedule::ScheduleArgs),
 }
 
 /// `kontiki bench etcd`.
@@ -176,6 +183,7 @@ pub(crate) async fn run(args: BenchArgs) -> Result<()> {
                 Bench::Kube(args) => kube::run(&args).await,
                 Bench::History(args) => history::run(&args).await,
                 Bench::Large(args) => large::run(&args).await,
+                Bench::Schedule(args) => schedule::run(&args, build()).await,
             }
         } => done,
     }

@@ -1,6 +1,7 @@
 //! `kontiki why`: explanations with evidence, one file for each question.
 
 mod leader;
+mod pending;
 
 use anyhow::Result;
 use clap::{Args, Subcommand};
@@ -26,11 +27,17 @@ enum Subject {
     ///   kontiki why leader --last 0 -w json | jq '.elections[] | {term, cause, leaderless_ms}'
     #[command(verbatim_doc_comment)]
     Leader(leader::LeaderArgs),
+    /// Why a pod does not run: node by node with numbers, and the smallest change that would place it
+    ///
+    /// For a pod whose node is dead it says what the cluster waits for, for how long, and how to end the wait. It lists the nodes, pods and
+    /// volumes of the whole cluster, and changes nothing.
+    Pending(pending::PendingArgs),
 }
 
 /// Runs the command.
 pub(crate) async fn run(args: &WhyArgs) -> Result<()> {
     match &args.subject {
         Subject::Leader(args) => leader::run(args).await,
+        Subject::Pending(args) => pending::run(args).await,
     }
 }

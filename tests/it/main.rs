@@ -4,6 +4,7 @@ mod cluster;
 mod commands;
 mod crash;
 mod etcdctl;
+mod failover;
 mod leader_kills;
 mod manual;
 #[path = "../src/ports.rs"]
