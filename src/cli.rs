@@ -68,8 +68,14 @@ pub(crate) enum Command {
     Why(crate::why::WhyArgs),
     /// Break a cluster, and prove what held
     Chaos(kontiki_chaos::cli::ChaosArgs),
-    /// Measure a store that speaks etcd v3, alone or against another
+    /// Measure the scheduler, or a store that speaks etcd v3
     Bench(crate::bench::BenchArgs),
+    /// Kill pods whose failover lease runs out: agents start this themselves
+    #[command(hide = true)]
+    Watchdog {
+        /// The folder of the leases
+        dir: PathBuf,
+    },
     /// Images that come with this binary
     Image(ImageArgs),
     /// Save, inspect, restore and import the store's state

@@ -156,6 +156,9 @@ async fn run(command: Command, otlp_endpoint: Option<&str>) -> anyhow::Result<u8
         Command::Member(args) => member::run(&args).await?,
         Command::Chaos(args) => return Ok(kontiki_chaos::cli::run(&args, &tools()).await),
         Command::Bench(args) => bench::run(args).await?,
+        Command::Watchdog { dir } => {
+            kontiki_node::watchdog::run(&dir, &kontiki_proto::env::SystemEnv::new(), kontiki_proto::env::terminated()).await?
+        }
         Command::Image(args) => image::run(args).await?,
         Command::Snapshot(args) => snapshot::run(*args).await?,
     }
@@ -164,7 +167,12 @@ async fn run(command: Command, otlp_endpoint: Option<&str>) -> anyhow::Result<u8
 
 /// What the chaos harness gets from this program.
 fn tools() -> kontiki_chaos::Tools {
-    kontiki_chaos::Tools { certify, version: env!("CARGO_PKG_VERSION"), program: None }
+    kontiki_chaos::Tools {
+        certify,
+        forward: |listen, servers| Box::pin(up::forward::run(listen, servers)),
+        version: env!("CARGO_PKG_VERSION"),
+        program: None,
+    }
 }
 
 fn certify(dir: &Path, name: &str, user: &str, group: &str, names: &[String]) -> anyhow::Result<(PathBuf, PathBuf)> {

@@ -11,7 +11,7 @@
 //! | `down.rs` | ends it, also when the supervisor has been killed |
 
 pub(crate) mod down;
-mod forward;
+pub(crate) mod forward;
 pub(crate) mod kubeconfig;
 pub(crate) mod layout;
 mod plan;
