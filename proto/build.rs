@@ -8,8 +8,10 @@ use prost::Message as _;
 const FILES: &[&str] = &[
     "api/resources.proto",
     "cri/api.proto",
+    "cri/snapshots.proto",
     "csi/csi.proto",
     "csi/registration.proto",
+    "device/plugin.proto",
     "etcd/auth.proto",
     "etcd/election.proto",
     "etcd/kv.proto",

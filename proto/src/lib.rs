@@ -29,6 +29,18 @@ pub mod cri {
     tonic::include_proto!("runtime.v1");
 }
 
+/// Generated: containerd's snapshots, for the files of images.
+#[allow(missing_docs, clippy::all, clippy::too_many_lines, unreachable_pub)]
+pub mod snapshots {
+    tonic::include_proto!("containerd.services.snapshots.v1");
+}
+
+/// Generated: the interface of device plugins.
+#[allow(missing_docs, clippy::all, clippy::too_many_lines, unreachable_pub)]
+pub mod device {
+    tonic::include_proto!("v1beta1");
+}
+
 /// Generated: `csi.v1`, the Container Storage Interface.
 #[allow(missing_docs, clippy::all, clippy::too_many_lines, unreachable_pub)]
 pub mod csi {

@@ -37,6 +37,9 @@ gaps! {
     // devices
     "resource.k8s.io" "ResourceClaim" [] "" => "devices are not allocated yet";
     "resource.k8s.io" "ResourceClaimTemplate" [] "" => "devices are not allocated yet";
+    // volumes
+    "storage.k8s.io" "CSIDriver" ["spec" "requiresRepublish"] "true" => "a volume is published once for each pod, and not again while it runs";
+    "storage.k8s.io" "CSIDriver" ["spec" "storageCapacity"] "true" => "the scheduler does not look at the capacity that a driver has left";
     // networks
     "networking.k8s.io" "ServiceCIDR" [] "" => "Services get addresses of the first range alone";
 }

@@ -99,6 +99,8 @@ limits! {
     NODE_SESSION_QUEUE: usize = 1_024 => "the session is closed and the agent comes back with its full state";
     STATUS_BATCH: usize = 256 => "the rest goes in the next batch";
     NODE_OBJECTS: usize = 4_096 => "the object that a node fetched longest ago is forgotten and fetched again when needed";
+    DEVICE_PLUGINS: usize = 256 => "a plugin with another resource is refused: ResourceExhausted";
+    DRIVER_CALLS: usize = 16 => "further claims, volumes and attachments of that CSI driver wait for their turn";
     NODE_INPUTS: usize = 1_024 => "a finished step waits until the node's loop has taken it";
     NODE_CONNECTIONS: usize = 1_024 => "a client of the agent's port waits to be accepted until another has gone";
     NAMES_FORWARDED: usize = 1_024 => "a further question about a name outside the cluster is answered at once: SERVFAIL, and its asker tries again";
