@@ -66,6 +66,8 @@ struct Progress {
 pub struct Caches {
     /// The client that feeds them.
     pub client: Client,
+    /// Who this server is, also to the agents of nodes.
+    pub(crate) api: ApiConfig,
     /// Clock, tasks, randomness.
     pub env: Arc<dyn Env>,
     /// Counters.
@@ -100,6 +102,7 @@ impl Caches {
         let world = World::new(settings);
         Ok(Arc::new(Self {
             client,
+            api: api.clone(),
             queue: Queue::new(env.clone()),
             env,
             metrics,
@@ -410,7 +413,7 @@ impl Caches {
                 drop(snapshot);
                 self.scheduling.cluster_changed();
             }
-            Kind::PersistentVolumeClaim | Kind::PersistentVolume | Kind::StorageClass => {
+            Kind::PersistentVolumeClaim | Kind::PersistentVolume | Kind::StorageClass | Kind::CSINode => {
                 let (mut snapshot, mut news) = (self.snapshot(), false);
                 for seen in &applied.seen {
                     news |= snapshot.storage.see(seen);

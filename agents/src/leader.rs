@@ -116,10 +116,12 @@ async fn reign(caches: Arc<Caches>, liveness: Arc<Liveness>, term: Term, workers
     everything.into_iter().for_each(|dirty| caches.queue.add(dirty));
     let runner = Runner::new(caches.clone(), term, recorder.clone(), alive.clone());
     let _workers = runner.start(workers);
+    let mut sidecars = crate::sidecars::Sidecars::new(caches.clone(), term, recorder.clone(), alive.clone());
     let _scheduler = Owned::spawn(&caches.env, "scheduler", crate::schedule::run(caches.clone(), term, recorder, alive.clone()));
     let mut tidied = since;
     loop {
         caches.env.sleep(TICK).await;
+        sidecars.tick();
         if caches.env.now_mono().since(tidied) >= TIDY {
             tidied = caches.env.now_mono();
             runner.tidy();

@@ -7,6 +7,7 @@
 //! | [`queue`] | keys to be looked at: never twice at once, never lost |
 //! | [`runner`], [`act`] | from a key to a plan to its effects |
 //! | [`schedule`] | the scheduler's loop: decisions, bound in batches |
+//! | `sidecars` | calls CSI drivers that bring no provisioner, attacher and resizer |
 //! | [`leader`] | [`Controllers`]: acts only while the local member leads, under its term |
 //! | [`metrics`] | what machines are told |
 //! | [`session`] | the server's side of the node session |
@@ -28,6 +29,7 @@ pub mod queue;
 pub mod runner;
 pub mod schedule;
 pub mod session;
+mod sidecars;
 mod survey;
 
 pub use config::ControllersConfig;

@@ -169,7 +169,7 @@ kinds! {
     StorageClass               "storage.k8s.io"             "v1"    "storageclasses"           Cluster Whole;
     VolumeAttachment           "storage.k8s.io"             "v1"    "volumeattachments"        Cluster Whole;
     CSIDriver                  "storage.k8s.io"             "v1"    "csidrivers"               Cluster Whole;
-    CSINode                    "storage.k8s.io"             "v1"    "csinodes"                 Cluster Nothing;
+    CSINode                    "storage.k8s.io"             "v1"    "csinodes"                 Cluster Whole;
     RuntimeClass               "node.k8s.io"                "v1"    "runtimeclasses"           Cluster Nothing;
     Lease                      "coordination.k8s.io"        "v1"    "leases"                   Ns      Nothing;
 }

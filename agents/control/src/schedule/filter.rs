@@ -80,7 +80,8 @@ impl<'a> Prepared<'a> {
         if let Some(why) = &self.volumes.nowhere {
             return Some(Refusal::plain(why, why));
         }
-        self.volumes.refuses(node, &snapshot.storage).map(|(reason, numbers)| Refusal::plain(reason, numbers))
+        let why = self.volumes.refuses(node, &snapshot.storage).or_else(|| super::volume_limits::refuses(self.pod, node, snapshot));
+        why.map(|(reason, numbers)| Refusal::plain(reason, numbers))
     }
 
     fn node_name(&self, node: &Node) -> Option<Refusal> {

@@ -7,7 +7,7 @@
 //! | `snapshot.rs` | what the scheduler knows, kept up to date change by change |
 //! | `filter.rs` | which nodes are possible, in kube-scheduler's order and words |
 //! | `affinity.rs` | pods near, far from, and spread over others |
-//! | `storage.rs`, `volumes.rs` | which nodes can have a pod's volumes |
+//! | `storage.rs`, `volumes.rs`, `volume_limits.rs` | which nodes can have a pod's volumes |
 //! | `settle.rs` | how its claims get their volumes once it has a node |
 //! | `score.rs` | which possible node is the best |
 //! | `preempt.rs` | who goes so that a more important pod can come |
@@ -25,6 +25,7 @@ pub mod score;
 mod settle;
 pub mod snapshot;
 pub mod storage;
+mod volume_limits;
 pub mod volumes;
 
 use std::collections::BTreeMap;

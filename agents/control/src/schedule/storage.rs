@@ -4,7 +4,7 @@ use std::sync::Arc;
 
 use k8s_openapi::Metadata;
 use k8s_openapi::api::core::v1::{PersistentVolume, PersistentVolumeClaim};
-use k8s_openapi::api::storage::v1::StorageClass;
+use k8s_openapi::api::storage::v1::{CSINode, StorageClass};
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
 use kontiki_base::object::ObjectKey;
 
@@ -22,6 +22,8 @@ pub struct Storage {
     pub volumes: Store<PersistentVolume>,
     /// Classes.
     pub classes: Store<StorageClass>,
+    /// The drivers of each node.
+    pub csi_nodes: Store<CSINode>,
 }
 
 impl Storage {
@@ -42,6 +44,10 @@ impl Storage {
             }
             Seen::StorageClass(pair) => {
                 take(&mut self.classes, pair);
+                true
+            }
+            Seen::CSINode(pair) => {
+                take(&mut self.csi_nodes, pair);
                 true
             }
             _ => false,

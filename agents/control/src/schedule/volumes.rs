@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 
-use k8s_openapi::api::core::v1::{Node, PersistentVolume, PersistentVolumeClaim, Pod, TopologySelectorTerm};
+use k8s_openapi::api::core::v1::{Node, PersistentVolume, PersistentVolumeClaim, Pod};
 use kontiki_base::disk;
 use kontiki_base::object::ObjectKey;
 
@@ -154,12 +154,7 @@ fn may_be_made(claim: &PersistentVolumeClaim, node: &Node, storage: &Storage) ->
     if class.provisioner == NOBODY {
         return Err("no volume of its class is free here");
     }
-    let terms = class.allowed_topologies.as_deref().unwrap_or_default();
-    let fits = |term: &TopologySelectorTerm| {
-        let mut wanted = term.match_label_expressions.iter().flatten();
-        wanted.all(|r| meta::label(&node.metadata, &r.key).is_some_and(|value| r.values.iter().any(|v| v == value)))
-    };
-    if !terms.is_empty() && !terms.iter().any(fits) {
+    if !matching::allows(class, node) {
         return Err("its class allows no volumes here");
     }
     if class.provisioner == disk::PROVISIONER && directory_of(node).is_none() {

@@ -17,7 +17,7 @@ use k8s_openapi::api::core::v1::{
 };
 use k8s_openapi::api::discovery::v1::EndpointSlice;
 use k8s_openapi::api::policy::v1::PodDisruptionBudget;
-use k8s_openapi::api::storage::v1::{CSIDriver, StorageClass, VolumeAttachment};
+use k8s_openapi::api::storage::v1::{CSIDriver, CSINode, StorageClass, VolumeAttachment};
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
 use kontiki_base::Uid;
 use kontiki_base::env::WallMs;
@@ -241,6 +241,8 @@ world! {
     VolumeAttachment attachments;
     /// What drivers of volumes want.
     CSIDriver drivers;
+    /// Which drivers each node has.
+    CSINode csi_nodes;
     /// Disruption budgets.
     PodDisruptionBudget budgets;
     /// Quotas.

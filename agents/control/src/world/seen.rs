@@ -11,7 +11,7 @@ use k8s_openapi::api::core::v1::{
 };
 use k8s_openapi::api::discovery::v1::EndpointSlice;
 use k8s_openapi::api::policy::v1::PodDisruptionBudget;
-use k8s_openapi::api::storage::v1::{CSIDriver, StorageClass, VolumeAttachment};
+use k8s_openapi::api::storage::v1::{CSIDriver, CSINode, StorageClass, VolumeAttachment};
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
 
 use super::graph::{GraphRow, ObjectId};
@@ -82,6 +82,7 @@ pub enum Seen {
     StorageClass(Pair<StorageClass>),
     VolumeAttachment(Pair<VolumeAttachment>),
     CSIDriver(Pair<CSIDriver>),
+    CSINode(Pair<CSINode>),
     PodDisruptionBudget(Pair<PodDisruptionBudget>),
     ResourceQuota(Pair<ResourceQuota>),
     /// The metadata of an object of any kind.

@@ -6,6 +6,7 @@ mod cluster;
 mod common;
 mod cronjobs;
 mod daemons;
+mod drivers;
 mod jobs;
 mod network;
 mod policy;

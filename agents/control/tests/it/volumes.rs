@@ -23,7 +23,7 @@ fn name(name: &str) -> ObjectKey {
 }
 
 /// Three nodes whose agents keep volumes, and the class that every cluster has.
-fn cluster(seed: u64) -> Cluster {
+pub(crate) fn cluster(seed: u64) -> Cluster {
     let mut c = Cluster::new(seed);
     for node in ["n0", "n1", "n2"] {
         let mut object = c.get(Kind::Node, node).unwrap().clone();
@@ -44,7 +44,7 @@ fn class(name: &str, mode: &str) -> Value {
     })
 }
 
-fn claim(name: &str, more: Value) -> Value {
+pub(crate) fn claim(name: &str, more: Value) -> Value {
     let mut claim = json!({
         "apiVersion": "v1", "kind": "PersistentVolumeClaim", "metadata": { "name": name },
         "spec": { "accessModes": ["ReadWriteOnce"], "storageClassName": "hand", "resources": { "requests": { "storage": "1Gi" } } },
@@ -65,12 +65,12 @@ fn volume(name: &str, more: Value) -> Value {
     volume
 }
 
-fn snapshot(c: &Cluster) -> Snapshot {
+pub(crate) fn snapshot(c: &Cluster) -> Snapshot {
     let mut snapshot = Snapshot::new();
     c.world.nodes.all().for_each(|node| snapshot.upsert_node(node.clone()));
     c.world.pods.all().for_each(|pod| snapshot.upsert_pod(pod.clone()));
     let (claims, volumes, classes) = (c.world.claims.clone(), c.world.volumes.clone(), c.world.storage_classes.clone());
-    snapshot.storage = Storage { claims, volumes, classes };
+    snapshot.storage = Storage { claims, volumes, classes, csi_nodes: c.world.csi_nodes.clone() };
     snapshot
 }
 

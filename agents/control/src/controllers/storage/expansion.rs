@@ -3,9 +3,10 @@
 
 use std::time::Duration;
 
+use k8s_openapi::api::core::v1::PersistentVolumeClaim;
 use kontiki_base::disk;
 use kontiki_base::object::ObjectKey;
-use serde_json::json;
+use serde_json::{Value, json};
 
 use super::words::{self, PROVISIONED_BY, asked, change, size, tell, volume_name};
 use crate::controllers::controller::{Controller, Wake};
@@ -18,6 +19,19 @@ use crate::world::{Pair, Seen, World};
 
 /// The controller.
 pub const CONTROLLER: Controller = Controller { name: "persistentvolume-expander-controller", reconcile, wakes, all, pace: Duration::ZERO };
+
+/// Condition of a claim: a driver's controller has done its part, and a node's is left.
+pub const GROWS_ON_NODE: &str = "FileSystemResizePending";
+
+/// Whether a claim has that condition.
+pub fn waits_for_node(claim: &PersistentVolumeClaim) -> bool {
+    claim.status.iter().flat_map(|s| s.conditions.iter().flatten()).any(|c| c.type_ == GROWS_ON_NODE && c.status == "True")
+}
+
+/// The patch of a claim's status when its growth is done.
+pub fn grown(capacity: &Value) -> Value {
+    json!({ "capacity": capacity, "conditions": null, "allocatedResourceStatuses": null })
+}
 
 fn wakes(_: &World, seen: &Seen, wake: &mut Wake<'_>) {
     if let Seen::PersistentVolumeClaim(Pair { new: Some(claim), .. }) = seen

@@ -2,7 +2,8 @@
 
 use std::sync::Arc;
 
-use k8s_openapi::api::core::v1::{Node, PersistentVolume, PersistentVolumeClaim};
+use k8s_openapi::api::core::v1::{Node, PersistentVolume, PersistentVolumeClaim, TopologySelectorTerm};
+use k8s_openapi::api::storage::v1::StorageClass;
 
 use super::words::{asked, class_of, class_of_volume, is_for, reference, size};
 use crate::meta;
@@ -49,6 +50,16 @@ pub fn mismatch(volume: &PersistentVolume, claim: &PersistentVolumeClaim) -> Opt
 pub fn reaches(node: &Node, volume: &PersistentVolume) -> bool {
     let affinity = volume.spec.as_ref().and_then(|s| s.node_affinity.as_ref()?.required.as_ref());
     affinity.is_none_or(|required| selector::node_selector(required, node))
+}
+
+/// Whether a class allows volumes where a node is.
+pub fn allows(class: &StorageClass, node: &Node) -> bool {
+    let terms = class.allowed_topologies.as_deref().unwrap_or_default();
+    let fits = |term: &TopologySelectorTerm| {
+        let mut wanted = term.match_label_expressions.iter().flatten();
+        wanted.all(|r| meta::label(&node.metadata, &r.key).is_some_and(|value| r.values.iter().any(|v| v == value)))
+    };
+    terms.is_empty() || terms.iter().any(fits)
 }
 
 /// The volume for a claim: the one that is meant for it, or else the smallest that will do. `taken`: others get these.

@@ -6,6 +6,7 @@
 //! | `provision.rs` | volumes are made for claims |
 //! | `reclaim.rs` | what becomes of volumes that nobody claims |
 //! | `attach.rs` | volumes of drivers are attached to the nodes of their pods |
+//! | `sidecars/` | volumes of drivers that bring no sidecars are made, attached, grown and deleted |
 //! | `expansion.rs` | claims grow |
 //! | `ephemeral.rs` | claims that pods bring with them |
 //! | `claim_protection.rs`, `volume_protection.rs`, `claims.rs` | what is in use stays |
@@ -20,6 +21,7 @@ pub mod expansion;
 pub mod matching;
 pub mod provision;
 pub mod reclaim;
+pub mod sidecars;
 pub mod volume_protection;
 pub mod words;
 

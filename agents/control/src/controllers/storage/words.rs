@@ -1,6 +1,6 @@
 //! What claims, volumes and classes say of themselves, and how that is written, in Kubernetes' own words.
 
-use k8s_openapi::api::core::v1::{ObjectReference, PersistentVolume, PersistentVolumeClaim};
+use k8s_openapi::api::core::v1::{CSIPersistentVolumeSource, ObjectReference, PersistentVolume, PersistentVolumeClaim};
 use k8s_openapi::api::storage::v1::StorageClass;
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
 use kontiki_base::env::WallMs;
@@ -63,6 +63,16 @@ pub fn asked(claim: &PersistentVolumeClaim) -> i64 {
 pub fn size(volume: &PersistentVolume) -> i64 {
     let capacity = volume.spec.as_ref().and_then(|s| s.capacity.as_ref()?.get("storage"));
     capacity.and_then(|q| quantity::units(&q.0)).unwrap_or(0)
+}
+
+/// What a volume is to its driver, if it has one.
+pub fn csi(volume: &PersistentVolume) -> Option<&CSIPersistentVolumeSource> {
+    volume.spec.as_ref()?.csi.as_ref()
+}
+
+/// Whether a volume is a device, and no file system.
+pub fn is_block(volume: &PersistentVolume) -> bool {
+    volume.spec.as_ref().is_some_and(|s| s.volume_mode.as_deref() == Some("Block"))
 }
 
 /// The volume that a claim names; empty for none.
