@@ -110,7 +110,7 @@ fn balance(mounts: &[String], class: &str, least: bool) {
 }
 
 /// Work on the kernel's files, which may keep it waiting: with many pods they are many.
-async fn aside<T: Default + Send + 'static>(work: impl FnOnce() -> T + Send + 'static) -> T {
+pub(crate) async fn aside<T: Default + Send + 'static>(work: impl FnOnce() -> T + Send + 'static) -> T {
     tokio::task::spawn_blocking(work).await.unwrap_or_default()
 }
 
@@ -133,6 +133,13 @@ pub async fn limit(root: &str, driver: CgroupDriver, pod: &Pod) {
         }
     };
     aside(work).await;
+}
+
+/// How many process ids a pod has taken.
+pub(crate) fn pids(root: &str, driver: CgroupDriver, pod: &Pod) -> i64 {
+    let group = pod_group(root, driver, pod);
+    let read = |mount: &String| std::fs::read_to_string(format!("{mount}{group}/pids.current")).ok()?.trim().parse().ok();
+    hierarchies().iter().find_map(read).unwrap_or(0)
 }
 
 /// So long systemd may take to stop a slice that is empty.

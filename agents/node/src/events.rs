@@ -5,6 +5,7 @@ use std::sync::Arc;
 use k8s_openapi::api::core::v1::Pod;
 use kontiki_base::Uid;
 use kontiki_base::env::Env;
+use kontiki_base::object::ObjectKey;
 use kontiki_client::api::Client;
 use kontiki_client::events::Recorder;
 use kontiki_control::plan::{EventType, Regarding};
@@ -22,6 +23,16 @@ impl Events {
         let (recorder, writer) = Recorder::on(node.to_owned(), client, Arc::clone(env), Default::default());
         env.spawn("node events", Box::pin(writer));
         Self(recorder)
+    }
+
+    /// Warns of something on the node. `kubectl describe` looks for such events by the node's name in the place of its uid.
+    pub fn warn_node(&self, node: &str, reason: &str, message: &str) {
+        self.warn(Kind::Node, ObjectKey::new("", node), Uid(node.to_owned()), reason, message);
+    }
+
+    /// Warns of something about any object.
+    pub fn warn(&self, kind: Kind, key: ObjectKey, uid: Uid, reason: &str, message: &str) {
+        self.0.record("kubelet", Regarding { kind, key, uid }, EventType::Warning, reason, message.to_owned());
     }
 
     /// Says something about a pod, or about one of its containers.

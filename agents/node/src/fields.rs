@@ -100,7 +100,7 @@ const CONTAINER: &[(&str, By)] = &[
     ("terminationMessagePath", LAUNCH),
     ("terminationMessagePolicy", CONFIG),
     ("tty", CONFIG),
-    ("volumeDevices", SECURITY),
+    ("volumeDevices", MOUNTS),
     ("volumeMounts", MOUNTS),
     ("workingDir", CONFIG),
 ];

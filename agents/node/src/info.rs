@@ -1,15 +1,17 @@
 //! What the node says of itself: the Node object, its conditions, its usage.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};
 
 use kontiki_base::disk;
 use kontiki_base::env::WallMs;
+use kontiki_control::controllers::storage::attach;
 use kontiki_control::schedule::resources::Resources;
 use kontiki_proto::node as pb;
 use serde_json::{Value, json};
 
 use super::NodeConfig;
+use super::pressure::policy::{Condition, Signal};
 use super::runtime::{Features, Readiness, RuntimeError, wire};
 use super::time::to_time;
 use super::volumes::directory;
@@ -34,6 +36,8 @@ pub struct Facts {
     pub disk_bytes: i64,
     /// Large pages: how many bytes there are of each size.
     pub huge_pages: BTreeMap<i64, i64>,
+    /// What pods cannot ask for.
+    reserved: Resources,
     kernel: String,
     os_image: String,
     machine_id: String,
@@ -69,6 +73,11 @@ impl Facts {
             facts.cpu_milli = i64::try_from(cpus).unwrap_or(1) * 1_000;
             facts.memory_bytes = memory_total(&file("/proc/meminfo")).unwrap_or(1 << 30);
         }
+        // Pods that keep to their requests must not bring the node to where it evicts.
+        for (signal, all) in [(Signal::Memory, facts.memory_bytes), (Signal::NodeBytes, facts.disk_bytes)] {
+            facts.reserved.set(signal.resource(), config.policy.eviction.hard.0.get(&signal).map_or(0, |amount| amount.of(all)));
+        }
+        facts.reserved.add(&config.policy.reserved);
         facts
     }
 }
@@ -80,7 +89,7 @@ impl Facts {
         let set_aside: i64 = self.huge_pages.values().sum();
         let plain = [("cpu", self.cpu_milli), ("memory", self.memory_bytes - set_aside), ("pods", i64::from(self.pods))];
         for (name, amount) in plain.into_iter().chain([("ephemeral-storage", self.disk_bytes)]) {
-            all.set(name, amount);
+            all.set(name, amount.saturating_sub(self.reserved.get(name)).max(0));
         }
         for (size, bytes) in &self.huge_pages {
             all.set(&format!("hugepages-{}", binary(*size)), *bytes);
@@ -125,6 +134,28 @@ fn memory_total(meminfo: &str) -> Option<i64> {
 /// A runtime that answers nothing is restarted within this, and its containers have run on: the node stays ready. As long as with the kubelet.
 const RUNTIME_GRACE_MS: i64 = 30_000;
 
+/// Reason and message of each condition: when it does not hold, and when it does.
+const PRESSURES: [(Condition, [(&str, &str); 2]); 3] = [
+    (
+        Condition::MemoryPressure,
+        [
+            ("KubeletHasSufficientMemory", "kubelet has sufficient memory available"),
+            ("KubeletHasInsufficientMemory", "kubelet has insufficient memory available"),
+        ],
+    ),
+    (
+        Condition::DiskPressure,
+        [("KubeletHasNoDiskPressure", "kubelet has no disk pressure"), ("KubeletHasDiskPressure", "kubelet has disk pressure")],
+    ),
+    (
+        Condition::PIDPressure,
+        [
+            ("KubeletHasSufficientPID", "kubelet has sufficient PID available"),
+            ("KubeletHasInsufficientPID", "kubelet has insufficient PID available"),
+        ],
+    ),
+];
+
 /// The node's conditions, with the times of their last changes.
 #[derive(Clone, Debug, Default)]
 pub struct Conditions {
@@ -132,6 +163,8 @@ pub struct Conditions {
     since: WallMs,
     /// When the runtime answered last.
     answered: WallMs,
+    /// What the node is short of.
+    pub pressure: BTreeSet<Condition>,
 }
 
 impl Conditions {
@@ -161,12 +194,12 @@ impl Conditions {
             json!({"type": kind, "status": status, "reason": reason, "message": message, "lastTransitionTime": since})
         };
         let (ready, reason, message) = self.ready.clone().unwrap_or_default();
-        json!([
-            condition("MemoryPressure", false, "KubeletHasSufficientMemory", "kubelet has sufficient memory available"),
-            condition("DiskPressure", false, "KubeletHasNoDiskPressure", "kubelet has no disk pressure"),
-            condition("PIDPressure", false, "KubeletHasSufficientPID", "kubelet has sufficient PID available"),
-            condition("Ready", ready, &reason, &message),
-        ])
+        let pressure = PRESSURES.iter().map(|(kind, words)| {
+            let holds = self.pressure.contains(kind);
+            let (reason, message) = words[usize::from(holds)];
+            condition(&format!("{kind:?}"), holds, reason, message)
+        });
+        pressure.chain([condition("Ready", ready, &reason, &message)]).collect()
     }
 
     /// As heartbeats carry them.
@@ -203,10 +236,12 @@ pub fn node_object(
     labels.insert("kubernetes.io/arch".into(), architecture().into());
     // A simulated node keeps nothing, and says the same wherever it runs.
     let volumes = if config.runtime.simulated() { PathBuf::from("/hollow/volumes") } else { directory(&config.data_dir) };
-    let annotations = json!({disk::DIRECTORY: volumes});
+    let annotations = json!({disk::DIRECTORY: volumes, attach::REPORTS_USE: "true"});
     let allocatable = facts.allocatable();
     let mut capacity = allocatable.clone();
     capacity.set("memory", facts.memory_bytes);
+    capacity.set("cpu", facts.cpu_milli);
+    capacity.set("ephemeral-storage", facts.disk_bytes);
     let handlers: std::collections::BTreeSet<&String> = features.user_namespaces.union(&features.recursive_read_only).collect();
     let handler = |name: &&String| {
         let (mounts, users) = (features.recursive_read_only.contains(*name), features.user_namespaces.contains(*name));

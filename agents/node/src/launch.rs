@@ -15,7 +15,7 @@ use super::placement::Placement;
 use super::probes;
 use super::runtime::{Features, RuntimeError};
 use super::work::{Job, StepError, Workshop, failed};
-use super::{logs, security, volumes};
+use super::{devices, logs, security, volumes};
 
 /// While a postStart hook runs, the runtime is asked this often whether its container still does.
 const HOOK_LOOK: Duration = Duration::from_secs(1);
@@ -48,7 +48,13 @@ impl Workshop {
             return Err(bad(&why));
         }
         let prepared = self.prepare_container(job, c, attempt, &at).await.map_err(|e| bad(&e))?;
-        let config = container_config::container(&job.pod, c, attempt, &self.node, &at, prepared);
+        let mut config = container_config::container(&job.pod, c, attempt, &self.node, &at, prepared);
+        if !self.runtime.simulated() {
+            config.devices = volumes::devices(&job.pod, c, &self.data_dir).map_err(|e| bad(&e))?;
+            for needs in Box::pin(devices::allocate(&self.devices, &self.data_dir, &job.pod, c, sandbox)).await.map_err(|e| bad(&e))? {
+                devices::give(needs, &mut config);
+            }
+        }
         let sandbox_attempt = job.seen.sandbox().map_or(0, |s| s.attempt);
         let sandbox_config = container_config::sandbox(&job.pod, sandbox_attempt, &self.log_dir, &self.node, &at).map_err(|e| bad(&e))?;
         let created = self.runtime.create_container(sandbox, config, sandbox_config).await;

@@ -9,12 +9,16 @@
 //! | [`runtime`] | the seam to what runs pods: CRI, or simulated |
 //! | [`container_config`], [`security`], [`dns`], [`cgroup`], [`env`], [`volumes`], [`objects`] | from a pod's specification to what the runtime wants |
 //! | `placement.rs`, `userns.rs` | what else that depends on: the node, and what was settled for the pod |
+//! | [`pressure`] | what is done when memory, disk or process ids run short |
+//! | `statics/` | pods from files of the node, and their mirrors |
+//! | `devices/` | device plugins |
 //! | `fields.rs` | for every field of a pod, where it is honoured |
 //! | [`network`] | the runtime's network configuration and routes to the other nodes |
 //! | `services` | the packet rules that make Services answer |
 //! | `names/` | the cluster's names (DNS), for the node's pods |
 //! | `follow.rs` | keeps the node's copy of a kind up to date |
 //! | `tool.rs` | runs `ip`, `nft` and `iptables`; what they refuse is logged and tried again |
+//! | `note.rs` | files that say what was begun, for the next agent |
 //! | `socket.rs` | gRPC to what serves on this machine |
 //! | `registry_auth.rs` | credentials for an image |
 //! | [`mountinfo`], `upkeep.rs` | what is mounted where; logs and leftovers |
@@ -25,6 +29,7 @@
 
 pub mod cgroup;
 pub mod container_config;
+mod devices;
 pub mod dns;
 pub mod env;
 pub mod events;
@@ -38,8 +43,10 @@ pub mod logs;
 pub mod mountinfo;
 mod names;
 pub mod network;
+mod note;
 pub mod objects;
 pub mod placement;
+pub mod pressure;
 pub mod probes;
 mod pull;
 mod registry_auth;
@@ -49,6 +56,7 @@ pub mod server;
 mod services;
 pub mod session;
 mod socket;
+mod statics;
 pub mod sync;
 #[cfg(test)]
 mod testing;
@@ -94,6 +102,14 @@ pub struct NodePolicy {
     pub other_dns: bool,
     /// Another program makes Services answer here, and holds pods to network policies.
     pub other_proxy: bool,
+    /// When pods are evicted.
+    pub eviction: pressure::policy::Eviction,
+    /// When images are removed. `None`: never.
+    pub images: Option<pressure::policy::ImageCollection>,
+    /// What is kept from pods for the system.
+    pub reserved: kontiki_control::schedule::resources::Resources,
+    /// Where the manifests of static pods are.
+    pub manifests: Option<PathBuf>,
 }
 
 /// What a node agent is started with.

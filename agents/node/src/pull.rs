@@ -1,4 +1,4 @@
-//! Fetches the image of a container.
+//! Fetches the images of a container: its own, and those that it mounts.
 
 use kontiki_base::object::ObjectKey;
 use kontiki_control::Kind;
@@ -8,17 +8,36 @@ use super::lifecycle::ephemeral::any_container;
 use super::lifecycle::spec;
 use super::registry_auth::{credentials, servers_of};
 use super::runtime::RuntimeError;
+use super::volumes::image;
 use super::work::{Job, StepError, Workshop, failed};
 
 impl Workshop {
     pub(super) async fn pull(&self, job: &Job, name: &str) -> Result<(), StepError> {
         let Some(c) = any_container(&job.pod, name) else { return Ok(()) };
-        let image = c.image.as_deref().unwrap_or_default();
+        let mounted = spec(&job.pod).volumes.iter().flatten().filter(|v| c.volume_mounts.iter().flatten().any(|m| m.name == v.name));
+        let wanted: Vec<_> = mounted.filter_map(|volume| Some((volume, volume.image.as_ref()?))).collect();
+        for (volume, source) in wanted {
+            if self.runtime.simulated() || image::is_mounted(&self.data_dir, &job.pod, volume) {
+                continue;
+            }
+            let reference = source.reference.as_deref().unwrap_or_default();
+            self.ensure(job, name, reference, source.pull_policy.as_deref()).await?;
+            if let Err(e) = image::mount(self.runtime.as_ref(), &self.data_dir, &job.pod, volume, reference).await {
+                let message = format!("image {reference:?} cannot be mounted as volume {:?}: {e}", volume.name);
+                self.events.about(&job.pod, Some(name), "Warning", "FailedMount", &message);
+                return Err(failed("ImageVolumeMountFailed", message));
+            }
+        }
+        self.ensure(job, name, c.image.as_deref().unwrap_or_default(), c.image_pull_policy.as_deref()).await
+    }
+
+    /// Sees that an image is there for the container of this name.
+    async fn ensure(&self, job: &Job, name: &str, image: &str, policy: Option<&str>) -> Result<(), StepError> {
         if image.is_empty() || image.contains(char::is_whitespace) || image.contains("//") {
             return Err(failed("InvalidImageName", format!("Failed to apply default image tag {image:?}: couldn't parse image name")));
         }
         let present = self.runtime.image_status(image).await.map_err(|e| failed("ImageInspectError", e))?.is_some();
-        let policy = c.image_pull_policy.as_deref().unwrap_or(default_policy(image));
+        let policy = policy.unwrap_or(default_policy(image));
         match (policy, present) {
             ("Never", false) => {
                 return Err(failed("ErrImageNeverPull", format!("Container image {image:?} is not present with pull policy of Never")));

@@ -268,12 +268,9 @@ pub fn finish_mounts(c: &Container, mounts: &mut [wire::Mount], at: &Placement, 
 /// What a container asks for and this agent has not built: it is refused with this, and not run without.
 pub fn not_built(pod: &Pod, c: &Container) -> Option<ConfigProblem> {
     let claims = c.resources.as_ref().and_then(|r| r.claims.as_ref()).is_some_and(|claims| !claims.is_empty());
-    let devices = c.volume_devices.as_ref().is_some_and(|devices| !devices.is_empty());
     let rule = c.restart_policy_rules.iter().flatten().find(|rule| rule.action != RESTART);
     let what = if claims || spec(pod).resource_claims.as_ref().is_some_and(|claims| !claims.is_empty()) {
         "resource claims: no driver of this node could allocate one".to_owned()
-    } else if devices {
-        "volumeDevices: volumes are mounted, not handed over as devices".to_owned()
     } else if let Some(rule) = rule {
         format!("the restart rule {:?}: only {RESTART:?} is", rule.action)
     } else {
@@ -401,9 +398,8 @@ mod tests {
             let pod = pod(spec, container);
             not_built(&pod, &containers(&pod)[0]).map(|e| e.0)
         };
-        assert_eq!(refused(json!({}), json!({"volumeDevices": []})), None);
+        assert_eq!(refused(json!({}), json!({})), None);
         let table = [
-            (json!({}), json!({"volumeDevices": [{"name": "v", "devicePath": "/dev/x"}]}), "volumeDevices"),
             (json!({"resourceClaims": [{"name": "gpu"}]}), json!({}), "resource claims"),
             (json!({}), json!({"restartPolicyRules": [{"action": "RestartAllContainers"}]}), "RestartAllContainers"),
         ];

@@ -14,8 +14,9 @@ use kontiki_client::api::{Client, Scope};
 use kontiki_control::Kind;
 
 use super::runtime::{PodRuntime, label};
+use super::statics::manifest::is_static;
 use super::work::Workshop;
-use super::{logs, volumes};
+use super::{devices, logs, volumes};
 
 /// Leftovers are looked for when the agent starts, and then this often.
 const SWEEP_EVERY: Duration = Duration::from_secs(3_600);
@@ -33,7 +34,8 @@ pub(super) async fn run(shop: Arc<Workshop>) {
             shop.env.sleep(if swept.is_ok() { SWEEP_EVERY } else { SWEEP_RETRY }).await;
         }
     };
-    tokio::join!(logs::look_after(Arc::clone(&shop)), volumes::look_after(&shop), sweeping);
+    let devices = devices::look_after(&shop.devices, &shop.data_dir, &shop.node.node_name, shop.objects.client(), &shop.env);
+    tokio::join!(logs::look_after(Arc::clone(&shop)), Box::pin(volumes::look_after(&shop)), Box::pin(devices), sweeping);
 }
 
 /// Removes the files of pods that neither the API nor the runtime has. The order matters: a pod that comes while this runs has no directory in
@@ -54,9 +56,11 @@ async fn sweep(runtime: &dyn PodRuntime, client: &Client, node: &str, [data, log
     for container in runtime.list_containers(None).await.map_err(|e| e.to_string())? {
         known.extend(container.labels.get(label::POD_UID).cloned());
     }
-    for uid in found.difference(&known) {
+    // The API does not know static pods by their uids.
+    for uid in found.difference(&known).filter(|uid| !is_static(uid)) {
         tracing::info!(%uid, "a pod that is gone has left files, which are removed");
         remove_logs(logs, uid).map_err(|e| e.to_string())?;
+        volumes::image::unmount(runtime, data, uid).await.map_err(|e| e.to_string())?;
         volumes::remove(data, uid).await.map_err(|e| e.to_string())?;
     }
     Ok(())

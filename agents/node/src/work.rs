@@ -2,6 +2,7 @@
 //!
 //! Images are fetched in `pull.rs`, containers are started in `launch.rs`.
 
+use std::collections::BTreeSet;
 use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
@@ -11,7 +12,7 @@ use kontiki_base::env::Env;
 use kontiki_base::object::ObjectKey;
 use kontiki_control::Kind;
 use kontiki_control::schedule::resources::Resources;
-use tokio::sync::OnceCell;
+use tokio::sync::{OnceCell, watch};
 
 use super::cgroup::{self, CgroupDriver};
 use super::container_config::{self, linux_resources};
@@ -25,9 +26,10 @@ use super::lifecycle::{admission, resources, spec};
 use super::names::Counts;
 use super::objects::Objects;
 use super::placement::{NodeSide, Placement};
+use super::pressure::policy::Condition;
 use super::probes::{self, Target};
 use super::runtime::{PodRuntime, RuntimeError};
-use super::{NodePolicy, dns, security, volumes};
+use super::{NodePolicy, devices, dns, security, volumes};
 
 /// Everything that steps need of the node.
 pub struct Workshop {
@@ -51,6 +53,10 @@ pub struct Workshop {
     pub allocatable: Resources,
     /// What its owner says.
     pub policy: NodePolicy,
+    /// What it is short of.
+    pub(super) pressure: watch::Sender<BTreeSet<Condition>>,
+    /// What its device plugins offer.
+    pub(super) devices: Arc<devices::Inventory>,
     /// Who makes control groups, once the runtime has said so.
     pub cgroup_driver: OnceCell<CgroupDriver>,
     /// What its name server was asked, if it has one.
@@ -107,7 +113,7 @@ pub fn op_of(step: &Step) -> Option<Op> {
         Step::StopContainer { id, .. } => Some(Op::Stop(id.clone())),
         Step::StopSandbox { id } => Some(Op::StopSandbox(id.clone())),
         Step::Prune { .. } => Some(Op::Prune),
-        Step::CleanUp => Some(Op::CleanUp),
+        Step::Release | Step::CleanUp => Some(Op::CleanUp),
         Step::GiveUp(_) => None,
     }
 }
@@ -125,6 +131,7 @@ impl Workshop {
             Step::StopContainer { id, name, grace, why, .. } => self.stop(job, &id, &name, grace, &why).await,
             Step::StopSandbox { id } => self.runtime.stop_sandbox(&id).await.map_err(|e| failed("FailedKillPod", e)),
             Step::Prune { containers, sandboxes } => self.prune(containers, sandboxes).await,
+            Step::Release => self.release(job).await,
             Step::CleanUp => self.clean_up(job).await,
             Step::GiveUp(_) => Ok(()),
         }
@@ -344,6 +351,21 @@ impl Workshop {
         Ok(())
     }
 
+    async fn release(&self, job: &Job) -> Result<(), StepError> {
+        if self.runtime.simulated() {
+            return Ok(());
+        }
+        let released = async {
+            devices::release(&volumes::pod_dir(&self.data_dir, job.uid()))?;
+            volumes::image::unmount(self.runtime.as_ref(), &self.data_dir, job.uid()).await?;
+            volumes::release(&self.data_dir, job.uid()).await
+        };
+        released.await.map_err(|e| {
+            self.events.about(&job.pod, None, "Warning", "FailedUnmount", &e.to_string());
+            failed("FailedCleanUp", e)
+        })
+    }
+
     async fn clean_up(&self, job: &Job) -> Result<(), StepError> {
         let bad = |e: &dyn std::fmt::Display| failed("FailedCleanUp", e);
         for sandbox in &job.seen.sandboxes {
@@ -356,6 +378,7 @@ impl Workshop {
         if self.runtime.simulated() {
             return Ok(());
         }
+        self.release(job).await?;
         volumes::remove(&self.data_dir, job.uid()).await.map_err(|e| bad(&e))?;
         // The second is where an earlier version of the agent had them.
         for logs in [self.log_dir.clone(), self.data_dir.join("logs")] {

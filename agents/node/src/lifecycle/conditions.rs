@@ -35,7 +35,7 @@ struct Writer<'a> {
 /// All conditions of a pod: the agent's, and others' as they are.
 pub fn conditions(pod: &Pod, seen: &PodSeen, memory: &PodMemory, standing: &Standing<'_>, now_ms: i64) -> Vec<PodCondition> {
     let to = Writer { pod, now_ms };
-    let over = matches!(standing.phase, "Succeeded" | "Failed");
+    let over = matches!(standing.phase, "Succeeded" | "Failed") || memory.purge.is_some();
     let completed = standing.phase == "Succeeded";
     let network = seen.live_sandbox().is_some_and(|s| !s.ips.is_empty() || spec(pod).host_network == Some(true));
     let unready: Vec<&str> = standing.proper.iter().filter(|c| !c.ready).map(|c| c.name.as_str()).collect();
@@ -69,6 +69,10 @@ pub fn conditions(pod: &Pod, seen: &PodSeen, memory: &PodMemory, standing: &Stan
         all.extend(to.resize(seen, memory));
     }
     all.extend(to.before().iter().filter(|c| !is_ours(&c.type_)).cloned());
+    if let Some(verdict) = memory.verdict.as_ref().filter(|_| memory.purge.is_some_and(|purge| purge.disrupted)) {
+        all.retain(|c| c.type_ != "DisruptionTarget");
+        all.push(to.condition("DisruptionTarget", true, "TerminationByKubelet", verdict.message.clone()));
+    }
     if !all.iter().any(|c| c.type_ == "PodScheduled") {
         all.push(to.condition("PodScheduled", true, "", String::new()));
     }

@@ -34,7 +34,7 @@ pub fn stop(memory: &PodMemory, decision: &mut Decision, seen: &ContainerSeen, g
 
 /// The seconds that are left of the pod's one grace period.
 fn grace_left(pod: &Pod, memory: &PodMemory, now_ms: i64) -> i64 {
-    let whole = grace_seconds(pod);
+    let whole = grace_seconds(pod).min(memory.purge.map_or(i64::MAX, |purge| purge.grace));
     let spent_ms = now_ms - memory.ending_ms.unwrap_or(now_ms);
     // Rounded up: it must never be less than what was said before.
     let left = whole.saturating_sub(spent_ms.max(0) / 1_000);
@@ -67,8 +67,13 @@ pub fn wind_down(pod: &Pod, seen: &PodSeen, memory: &PodMemory, now_ms: i64, dec
     for sandbox in seen.sandboxes.iter().filter(|s| holds(s)) {
         decision.ask(memory, Op::StopSandbox(sandbox.id.clone()), Step::StopSandbox { id: sandbox.id.clone() });
     }
-    if is_deleted(pod) && !memory.cleaned && seen.sandboxes.iter().all(|s| !s.ready) {
+    if memory.cleaned || seen.sandboxes.iter().any(holds) {
+        return;
+    }
+    if is_deleted(pod) || memory.purge.is_some() {
         decision.ask(memory, Op::CleanUp, Step::CleanUp);
+    } else if memory.holds {
+        decision.ask(memory, Op::CleanUp, Step::Release);
     }
 }
 

@@ -55,6 +55,20 @@ pub struct Verdict {
     pub message: String,
 }
 
+/// The reason of a pod that its node has ended for want of something.
+pub const EVICTED: &str = "Evicted";
+
+/// A pod is taken off the node although its object stays.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct Purge {
+    /// Since when.
+    pub since_ms: i64,
+    /// Its containers get at most so many seconds.
+    pub grace: i64,
+    /// The node is the cause: Jobs need not count it against the pod.
+    pub disrupted: bool,
+}
+
 /// How a change of the resources of a running pod goes.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct ResizeMemory {
@@ -105,6 +119,12 @@ pub struct PodMemory {
     pub verdict: Option<Verdict>,
     /// Whether everything of the pod has been removed.
     pub cleaned: bool,
+    /// When that was.
+    pub cleaned_ms: i64,
+    /// Set once everything is to be removed without the pod being deleted.
+    pub purge: Option<Purge>,
+    /// Whether it may have volumes and devices, which it gives back when it has ended.
+    pub holds: bool,
 }
 
 impl PodMemory {

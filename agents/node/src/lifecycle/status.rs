@@ -5,6 +5,8 @@ use k8s_openapi::api::core::v1::{
     PodStatus, VolumeMountStatus,
 };
 
+use kontiki_control::meta;
+
 use super::backoff::go_duration;
 use super::conditions::{self, Standing};
 use super::decide::{backs_off, crash_backoff, is_ending};
@@ -263,6 +265,8 @@ impl View<'_> {
         let never_ran = |c: &ContainerStatus| !ended(c.last_state.as_ref()) && c.state.as_ref().is_some_and(|s| s.waiting.is_some());
         match outcome {
             Outcome::Succeeded => "Succeeded",
+            // Whoever reads "Failed" starts a successor, which may have the same identity.
+            Outcome::Failed if self.memory.purge.is_some() && self.seen.alive().next().is_some() && !meta::terminal(self.pod) => "Running",
             Outcome::Failed => "Failed",
             // One that waits for its first start holds the pod back, however many others run.
             Outcome::Open if !self.initialized() || init.iter().chain(proper).any(never_ran) => "Pending",

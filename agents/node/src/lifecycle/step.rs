@@ -66,6 +66,8 @@ pub enum Step {
         /// Sandbox ids.
         sandboxes: Vec<String>,
     },
+    /// Give back the volumes and devices of a pod that has ended. Its logs stay.
+    Release,
     /// Remove everything of the pod: containers, sandboxes, volumes, cgroup.
     CleanUp,
     /// Give the pod up for good.

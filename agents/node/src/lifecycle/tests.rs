@@ -5,7 +5,7 @@ use serde_json::{Value, json};
 
 use super::backoff::{Backoff, FIRST_MS};
 use super::decide::{backs_off, charge_restart, decide, due_probes};
-use super::memory::{Blocked, Op, PodMemory};
+use super::memory::{Blocked, EVICTED, Op, PodMemory, Purge, Verdict};
 use super::outcome::{Outcome, outcome};
 use super::probe::{ProbeKind, ProbeMemory, Timing};
 use super::resize::Allotment;
@@ -83,6 +83,22 @@ fn steps(pod: &Pod, seen: &PodSeen, memory: &PodMemory) -> Vec<Step> {
 
 fn stops(steps: &[Step]) -> Vec<(&str, i64)> {
     steps.iter().filter_map(|s| if let Step::StopContainer { id, grace, .. } = s { Some((id.as_str(), *grace)) } else { None }).collect()
+}
+
+#[test]
+fn an_evicted_pod_has_failed_only_when_it_has_stopped_and_then_leaves_nothing() {
+    let pod = pod("Always");
+    let verdict = Some(Verdict { reason: EVICTED.into(), message: "short".into() });
+    let mut memory = PodMemory { verdict, purge: Some(Purge { since_ms: NOW, grace: 5, disrupted: true }), holds: true, ..ready_memory() };
+    let phase = |seen: &PodSeen, memory: &PodMemory| status(&pod, seen, memory, &NodeFacts { ip: "", runtime: "r" }, NOW).phase.unwrap();
+    let mut seen = seen_of(&pod, &[("a", 0, SeenState::Running { started_ms: NOW })]);
+    assert!(matches!(decide(&pod, &seen, &memory, NOW).steps[..], [Step::StopContainer { grace: 5, .. }]));
+    assert_eq!(phase(&seen, &memory), "Running");
+    (seen.containers, seen.sandboxes, memory.released) = (Vec::new(), vec![sandbox(0, false)], ["s0".to_owned()].into());
+    assert_eq!(phase(&seen, &memory), "Failed");
+    assert_eq!(decide(&pod, &seen, &memory, NOW).steps, [Step::CleanUp]);
+    memory.purge = None;
+    assert_eq!(decide(&pod, &seen, &memory, NOW).steps, [Step::Release], "any other that has ended keeps its logs");
 }
 
 #[test]

@@ -6,9 +6,10 @@ use std::time::Duration;
 use kontiki_proto::cri as wire;
 use kontiki_proto::cri::image_service_client::ImageServiceClient;
 use kontiki_proto::cri::runtime_service_client::RuntimeServiceClient;
+use kontiki_proto::snapshots::{self, snapshots_client::SnapshotsClient};
 use tonic::transport::Channel;
 
-use super::{Answer, ExecOutput, Features, LogSource, PodRuntime, Readiness, RuntimeError, label};
+use super::{Answer, ExecOutput, Features, ImageStore, LogSource, PodRuntime, Readiness, RuntimeError, label};
 use crate::cgroup::CgroupDriver;
 use crate::socket;
 
@@ -49,6 +50,12 @@ impl CriRuntime {
         Ok(self.runtime().status(request).await.map_err(error)?.into_inner())
     }
 
+    /// Who keeps containerd's layers: its directory is named after it. `None` with other runtimes.
+    async fn snapshotter(&self) -> Result<Option<String>, RuntimeError> {
+        let dir = self.image_store().await?.dir.unwrap_or_default();
+        Ok(dir.to_string_lossy().rsplit_once("/io.containerd.snapshotter.v1.").map(|(_, name)| name.to_owned()))
+    }
+
     fn images(&self) -> ImageServiceClient<Channel> {
         ImageServiceClient::new(self.channel.clone()).max_decoding_message_size(MAX_MESSAGE)
     }
@@ -58,6 +65,13 @@ impl CriRuntime {
 fn timed<T>(message: T, timeout: Duration) -> tonic::Request<T> {
     let mut request = tonic::Request::new(message);
     request.set_timeout(timeout);
+    request
+}
+
+/// A request to containerd itself, about what its CRI keeps.
+fn of_cri<T>(message: T) -> tonic::Request<T> {
+    let mut request = timed(message, WRITE_TIMEOUT);
+    request.metadata_mut().insert("containerd-namespace", tonic::metadata::MetadataValue::from_static("k8s.io"));
     request
 }
 
@@ -326,6 +340,37 @@ impl PodRuntime for CriRuntime {
         Box::pin(async move {
             let request = timed(wire::RemoveImageRequest { image: image_spec(image) }, WRITE_TIMEOUT);
             self.images().remove_image(request).await.map(drop).or_else(unless_absent)
+        })
+    }
+
+    fn image_store(&self) -> Answer<'_, ImageStore> {
+        Box::pin(async move {
+            let disks = self.images().image_fs_info(timed(wire::ImageFsInfoRequest {}, READ_TIMEOUT)).await.map_err(error)?.into_inner();
+            let dir = disks.image_filesystems.into_iter().find_map(|disk| disk.fs_id).map(|id| PathBuf::from(id.mountpoint));
+            Ok(ImageStore { dir, sandbox_image: config_of(&self.verbose_status().await?)["sandboxImage"].as_str().map(str::to_owned) })
+        })
+    }
+
+    // The CRI has a field for this, which runtimes that do not know it drop without a word. Snapshots work with every containerd.
+    fn view_image<'a>(&'a self, image: &'a str, key: &'a str) -> Answer<'a, Vec<snapshots::Mount>> {
+        Box::pin(async move {
+            let snapshotter =
+                self.snapshotter().await?.ok_or_else(|| RuntimeError::Unimplemented("image volumes need containerd".into()))?;
+            let request = timed(wire::ImageStatusRequest { image: image_spec(image), verbose: true }, READ_TIMEOUT);
+            let status = self.images().image_status(request).await.map_err(error)?.into_inner();
+            let info: serde_json::Value = status.info.get("info").and_then(|text| serde_json::from_str(text).ok()).unwrap_or_default();
+            let parent = info["chainID"].as_str().ok_or_else(|| absent("chain id of the image"))?.to_owned();
+            let labels = [("containerd.io/gc.root".to_owned(), "kontiki".to_owned())].into();
+            let request = of_cri(snapshots::ViewSnapshotRequest { snapshotter, key: key.to_owned(), parent, labels });
+            Ok(SnapshotsClient::new(self.channel.clone()).view(request).await.map_err(error)?.into_inner().mounts)
+        })
+    }
+
+    fn drop_view<'a>(&'a self, key: &'a str) -> Answer<'a, ()> {
+        Box::pin(async move {
+            let Some(snapshotter) = self.snapshotter().await? else { return Ok(()) };
+            let request = of_cri(snapshots::RemoveSnapshotRequest { snapshotter, key: key.to_owned() });
+            SnapshotsClient::new(self.channel.clone()).remove(request).await.map(drop).or_else(unless_absent)
         })
     }
 

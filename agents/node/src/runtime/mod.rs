@@ -117,6 +117,15 @@ pub struct Features {
     pub cgroup_driver: Option<CgroupDriver>,
 }
 
+/// How a runtime keeps its images, as far as it says.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct ImageStore {
+    /// A directory on their disk.
+    pub dir: Option<PathBuf>,
+    /// The image of sandboxes, which no container names.
+    pub sandbox_image: Option<String>,
+}
+
 /// Output of a command that ran in a container.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct ExecOutput {
@@ -264,6 +273,21 @@ pub trait PodRuntime: Send + Sync + 'static {
 
     /// Removes an image with all its tags. Idempotent.
     fn remove_image<'a>(&'a self, image: &'a str) -> Answer<'a, ()>;
+
+    /// How images are kept.
+    fn image_store(&self) -> Answer<'_, ImageStore> {
+        Box::pin(std::future::ready(Ok(ImageStore::default())))
+    }
+
+    /// How to mount the files of an image that is present. They are kept under `key` until [`PodRuntime::drop_view`].
+    fn view_image<'a>(&'a self, _image: &'a str, _key: &'a str) -> Answer<'a, Vec<kontiki_proto::snapshots::Mount>> {
+        Box::pin(std::future::ready(Err(RuntimeError::Unimplemented("image volumes".into()))))
+    }
+
+    /// Lets the files of an image go. Idempotent.
+    fn drop_view<'a>(&'a self, _key: &'a str) -> Answer<'a, ()> {
+        Box::pin(std::future::ready(Ok(())))
+    }
 
     /// Usage of every running container.
     fn list_stats(&self) -> Answer<'_, Vec<wire::ContainerStats>>;

@@ -5,6 +5,7 @@
 //! | `access.rs` | who may ask for what |
 //! | `board.rs` | the node's pods, as the loop last saw them |
 //! | `connect.rs` | connections to the ports of pods |
+//! | `drivers.rs` | calls of the servers to CSI drivers |
 //! | `log.rs` | logs of containers |
 //! | `stream.rs` | `exec`, `attach`, `port-forward`: passed through to the runtime |
 //! | `usage.rs`, `machine.rs` | what containers and node use |
@@ -14,6 +15,7 @@
 mod access;
 mod board;
 mod connect;
+mod drivers;
 mod log;
 mod machine;
 mod metrics;
@@ -65,7 +67,7 @@ fn acceptor(api: &ApiConfig) -> Result<TlsAcceptor, ConfigError> {
         rustls::server::WebPkiClientVerifier::builder_with_provider(Arc::new(roots), Arc::clone(&provider)).build().map_err(|e| bad(&e))?;
     let builder = rustls::ServerConfig::builder_with_provider(provider).with_safe_default_protocol_versions().map_err(|e| bad(&e))?;
     let mut config = builder.with_client_cert_verifier(verifier).with_single_cert(chain, key).map_err(|e| bad(&e))?;
-    config.alpn_protocols = vec![b"http/1.1".to_vec()];
+    config.alpn_protocols = vec![b"http/1.1".to_vec(), b"h2".to_vec()];
     Ok(TlsAcceptor::from(Arc::new(config)))
 }
 
@@ -121,6 +123,9 @@ pub(super) fn serve(
 async fn converse(shared: Arc<Shared>, tls: TlsStream<TcpStream>) {
     let certificate = tls.get_ref().1.peer_certificates().and_then(<[_]>::first);
     let caller = Arc::new(certificate.map(|c| Caller::of(c)).unwrap_or_default());
+    if tls.get_ref().1.alpn_protocol() == Some(b"h2") {
+        return drivers::converse(shared, caller, tls).await;
+    }
     let service = hyper::service::service_fn(move |request| {
         let (shared, caller) = (Arc::clone(&shared), Arc::clone(&caller));
         async move { Ok::<_, Infallible>(answer(&shared, &caller, request).await) }

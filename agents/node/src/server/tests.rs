@@ -173,6 +173,27 @@ impl Drop for Rig {
     }
 }
 
+#[tokio::test]
+async fn only_servers_reach_the_controllers_of_drivers() {
+    use kontiki_proto::csi::controller_client::ControllerClient;
+    let rig = Rig::new().await;
+    for (who, code, said) in
+        [(OTHER_NODE, tonic::Code::PermissionDenied, "Forbidden"), (SERVER, tonic::Code::Unavailable, "no driver's name")]
+    {
+        let ((cert, key), endpoints) = (rig.authority.issue(who), vec![format!("https://127.0.0.1:{}", rig.port)]);
+        let api = ApiConfig {
+            endpoints,
+            ca_pem: rig.authority.cert.pem().into(),
+            cert_pem: cert.into(),
+            key_pem: key.into(),
+            ..Default::default()
+        };
+        let mut client = ControllerClient::new(kontiki_client::transport::channels(&api).unwrap().remove(0).1);
+        let refused = client.delete_volume(kontiki_proto::csi::DeleteVolumeRequest::default()).await.unwrap_err();
+        assert!(refused.code() == code && refused.message().contains(said), "{refused}");
+    }
+}
+
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn the_servers_get_logs_pods_and_usage() {
     let rig = Rig::new().await;

@@ -50,7 +50,8 @@ pub(super) fn note(memory: &mut PodMemory, step: Step, result: Result<(), StepEr
         (Step::StopSandbox { id }, Ok(())) => {
             memory.released.insert(id);
         }
-        (Step::CleanUp, Ok(())) => memory.cleaned = true,
-        (Step::CleanUp | Step::StopSandbox { .. } | Step::Prune { .. } | Step::GiveUp(_), _) => {}
+        (Step::Release, Ok(())) => (memory.holds, memory.volumes_ready) = (false, false),
+        (Step::CleanUp, Ok(())) => (memory.cleaned, memory.cleaned_ms, memory.volumes_ready) = (true, now, false),
+        (Step::Release | Step::CleanUp | Step::StopSandbox { .. } | Step::Prune { .. } | Step::GiveUp(_), _) => {}
     }
 }

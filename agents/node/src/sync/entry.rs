@@ -4,11 +4,12 @@ use std::sync::Arc;
 
 use k8s_openapi::api::core::v1::{Pod, PodStatus};
 use kontiki_base::object::ObjectKey;
+use kontiki_control::meta;
 
 use super::observe::Print;
 use crate::lifecycle::admission::came_by_itself;
 use crate::lifecycle::conditions::is_ours;
-use crate::lifecycle::memory::{Op, PodMemory, ResizeMemory};
+use crate::lifecycle::memory::{EVICTED, Op, PodMemory, Purge, ResizeMemory, Verdict};
 use crate::lifecycle::resize::Allotment;
 use crate::lifecycle::seen::PodSeen;
 
@@ -41,8 +42,10 @@ pub(super) struct Entry {
     pub(super) differs_since_ms: Option<i64>,
     /// When it was last said that the pod is done with; 0 is never.
     pub(super) finished_said_ms: i64,
-    /// Whether the API still has the pod.
+    /// Whether the API, or for a static pod a file, still has the pod.
     pub(super) in_api: bool,
+    /// Whether the API knows that it has ended.
+    pub(super) ended_in_api: bool,
     /// When the files of its volumes are to be brought up to date.
     pub(super) files_due_ms: i64,
 }
@@ -56,13 +59,18 @@ impl Entry {
         }
         // An earlier agent has taken it, and nobody takes that back.
         let to_admit = in_api && pod.status.as_ref().is_none_or(|s| s.start_time.is_none());
+        // An earlier agent has begun to evict it.
+        let evicted = pod.status.as_ref().filter(|s| s.reason.as_deref() == Some(EVICTED));
+        let verdict = evicted.map(|s| Verdict { reason: EVICTED.into(), message: s.message.clone().unwrap_or_default() });
+        let purge = evicted.map(|_| Purge { since_ms: now_ms, ..Purge::default() });
         Self {
             wanted,
+            ended_in_api: meta::terminal(&pod),
             came_by_itself: came_by_itself(&pod),
             pod: Arc::new(pod),
             seen: Arc::default(),
             print: Print::new(),
-            memory: PodMemory { first_seen_ms: now_ms, to_admit, ..PodMemory::default() },
+            memory: PodMemory { first_seen_ms: now_ms, to_admit, verdict, purge, holds: true, ..PodMemory::default() },
             look: 0,
             looked: false,
             dirty: true,
@@ -108,6 +116,7 @@ impl Entry {
             self.wanted = wanted;
             self.memory.resize = ResizeMemory::default();
         }
+        self.ended_in_api = meta::terminal(&pod);
         if let Some(sent) = &self.sent {
             let theirs = pod.status.take().unwrap_or_default();
             if ours_of(&theirs) == ours_of(sent) {

@@ -3,10 +3,13 @@
 
 mod done;
 mod entry;
+mod evict;
 mod observe;
+mod relief;
 mod report;
 mod room;
 mod start;
+mod statics;
 #[cfg(test)]
 mod tests;
 
@@ -27,6 +30,8 @@ use super::lifecycle::{container, is_deleted, spec};
 use super::probes::{self, Target};
 use super::server::Board;
 use super::session::Outbox;
+use super::statics::manifest::is_static;
+use super::statics::mirror::{Mirror, Statics};
 use super::userns::Ranges;
 use super::work::{Job, StepError, Workshop, op_of};
 use super::{NodeConfig, NodeError, volumes};
@@ -47,6 +52,10 @@ pub enum Input {
     },
     /// The node's pods.
     Pods(pb::PodSet),
+    /// All of its static pods.
+    Static(Vec<Pod>),
+    /// It runs short of something, or may.
+    Relief(evict::Order),
     /// The runtime was asked about one pod.
     Looked(LookedAt),
     /// A step has ended.
@@ -104,6 +113,8 @@ struct Node {
     runtime_name: String,
     /// User ids of pods that have some to themselves.
     ranges: Ranges,
+    /// Static pods and their mirrors.
+    statics: tokio::sync::watch::Sender<Statics>,
     /// What the agent's own port shows.
     board: Arc<Board>,
 }
@@ -154,6 +165,8 @@ impl Node {
         match input {
             Input::Welcome { pod_cidr } => self.take_range(pod_cidr),
             Input::Pods(set) => self.take_pods(set),
+            Input::Static(pods) => self.statics.send_modify(|statics| statics.pods = pods),
+            Input::Relief(order) => self.take_order(order),
             Input::Looked(looked) => self.take_look(looked),
             Input::Done { uid, step, result } => self.take_done(&uid, step, result),
             Input::Probed { uid, id, name, kind, outcome } => self.take_probe(&uid, &id, &name, kind, outcome),
@@ -181,7 +194,7 @@ impl Node {
     /// What the API says.
     fn take_pods(&mut self, set: pb::PodSet) {
         let now = self.now();
-        let mut present = BTreeSet::new();
+        let (mut present, mut mirrors) = (BTreeSet::new(), Vec::new());
         for bytes in &set.pods {
             let pod: Pod = match serde_json::from_slice(bytes) {
                 Ok(pod) => pod,
@@ -191,6 +204,10 @@ impl Node {
                 }
             };
             let Some(uid) = pod.metadata.uid.clone() else { continue };
+            if let Some(mirror) = Mirror::of(&pod) {
+                mirrors.push((mirror, pod));
+                continue;
+            }
             present.insert(uid.clone());
             match self.pods.get_mut(&uid) {
                 Some(entry) => entry.update(pod, now),
@@ -201,9 +218,10 @@ impl Node {
             }
         }
         let removed: BTreeSet<&str> = set.removed.iter().map(|r| r.rsplit('/').next().unwrap_or(r)).collect();
+        self.take_mirrors(mirrors, &removed, set.full, now);
         for (uid, entry) in &mut self.pods {
             let gone = removed.contains(uid.as_str()) || (set.full && !present.contains(uid));
-            if gone && entry.in_api {
+            if gone && entry.in_api && !is_static(uid) {
                 entry.lost(now);
             }
         }
@@ -259,12 +277,10 @@ impl Node {
         let empty = Print::new();
         let changed = |e: &(&String, &Entry)| e.1.looked && all.get(e.0).map_or(&empty, |l| &l.print) != &e.1.print;
         let changed: Vec<String> = self.pods.iter().filter(changed).map(|(uid, _)| uid.clone()).collect();
-        if self.complete {
-            let orphans: Vec<_> = all.iter().filter(|(uid, _)| !self.pods.contains_key(*uid)).collect();
-            for (uid, listed) in orphans {
-                tracing::info!(pod = %listed.name, namespace = %listed.namespace, %uid, "a pod runs that the API does not have: it is ended");
-                self.pods.insert(uid.clone(), Entry::new(observe::ghost(uid, listed, now), false, now));
-            }
+        let orphans: Vec<_> = all.iter().filter(|(uid, _)| !self.pods.contains_key(*uid) && self.is_orphan(uid)).collect();
+        for (uid, listed) in orphans {
+            tracing::info!(pod = %listed.name, namespace = %listed.namespace, %uid, "a pod runs that the API does not have: it is ended");
+            self.pods.insert(uid.clone(), Entry::new(observe::ghost(uid, listed, now), false, now));
         }
         for (uid, first) in all.iter().filter_map(|(uid, listed)| Some((uid, listed.first_user?))) {
             self.ranges.note(uid, first);
@@ -309,6 +325,7 @@ impl Node {
         if !self.listing && self.next_list_ms <= now {
             self.list();
         }
+        self.follow_files(now);
         let due: Vec<String> = self.due(now).filter(|(_, at)| *at <= now).map(|(uid, _)| uid.clone()).collect();
         for uid in due {
             self.process(&uid, now);
@@ -405,7 +422,10 @@ impl Node {
             Box::pin(async move {
                 let result = shop.carry_out(&job, step.clone()).await;
                 if result.is_err()
-                    && matches!(step, Step::CleanUp | Step::StopSandbox { .. } | Step::Prune { .. } | Step::StopContainer { .. })
+                    && matches!(
+                        step,
+                        Step::Release | Step::CleanUp | Step::StopSandbox { .. } | Step::Prune { .. } | Step::StopContainer { .. }
+                    )
                 {
                     // These are asked for again as soon as they have ended; not in a tight circle.
                     shop.env.sleep(Duration::from_secs(1)).await;

@@ -12,6 +12,7 @@ use crate::lifecycle::decide::{backs_off, is_ending};
 use crate::lifecycle::ephemeral::any_container;
 use crate::lifecycle::status::{NodeFacts, full_name, same, status};
 use crate::lifecycle::{containers, init_containers, is_deleted};
+use crate::statics::manifest::is_static;
 
 /// For so long `ErrImagePull` is shown before it becomes `ImagePullBackOff`.
 const PULL_ERROR_SHOWN_MS: i64 = 2_000;
@@ -56,10 +57,12 @@ impl Node {
         pod.status = Some(fresh.clone());
         entry.pod = Arc::new(pod);
         entry.sent = Some(fresh);
+        let shown_as = if is_static(uid) { self.statics.borrow().mirror_of(&entry.pod) } else { Some(uid.to_owned()) };
+        let Some(uid) = shown_as else { return };
         self.outbox.put(pb::PodStatus {
             namespace: key.namespace,
             name: key.name,
-            uid: uid.to_owned(),
+            uid,
             status_json: json.into(),
             finished_deleting: finished,
         });

@@ -7,6 +7,7 @@ use crate::lifecycle::admission::{self, Room};
 use crate::lifecycle::decide::is_ending;
 use crate::lifecycle::memory::Verdict;
 use crate::lifecycle::resize::Allotment;
+use crate::pressure::rank::unwelcome;
 
 /// A pod that waits for room to grow looks again this often.
 const DEFERRED_EVERY_MS: i64 = 5_000;
@@ -33,6 +34,7 @@ impl Node {
         let Some(entry) = self.pods.get_mut(uid) else { return };
         let refused = admission::not_for_linux(&entry.pod)
             .or_else(|| admission::forbidden_sysctl(&entry.pod, &self.shop.policy.unsafe_sysctls))
+            .or_else(|| unwelcome(&entry.pod, &self.shop.pressure.borrow()))
             .or_else(|| admission::no_room(&entry.pod, &room));
         if let Some(Verdict { reason, message }) = refused {
             self.shop.events.about(&entry.pod, None, "Warning", &reason, &message);

@@ -11,7 +11,7 @@ use kontiki_client::api::Client;
 use kontiki_client::transport::channels;
 use tokio::sync::{mpsc, watch};
 
-use super::{Input, LIST_EVERY_MS, Node};
+use super::{Input, LIST_EVERY_MS, Node, relief, statics};
 use crate::dns::Resolver;
 use crate::events::Events;
 use crate::info::{self, Facts};
@@ -20,6 +20,8 @@ use crate::placement::NodeSide;
 use crate::security::thermal_paths;
 use crate::server::Board;
 use crate::session::{Outbox, Pulse, Session};
+use crate::statics::folder::Folder;
+use crate::statics::mirror::{self, Statics};
 use crate::work::Workshop;
 use crate::{NodeConfig, NodeError, names, network, server, services, upkeep};
 
@@ -75,9 +77,7 @@ pub(super) async fn start(config: NodeConfig) -> Result<(Node, mpsc::Receiver<In
     }
     tasks.push(env.spawn("node network", Box::pin(network::run(config.clone(), client.clone(), range))));
     tasks.push(env.spawn("node services", Box::pin(services::run(config.clone(), client))));
-    if !config.runtime.simulated() {
-        tasks.push(env.spawn("node upkeep", Box::pin(upkeep::run(Arc::clone(&shop)))));
-    }
+    let statics = look_after(&shop, &inputs, &mut tasks)?;
     let runtime_name = config.runtime.name().to_owned();
     let node = Node {
         shop,
@@ -92,9 +92,31 @@ pub(super) async fn start(config: NodeConfig) -> Result<(Node, mpsc::Receiver<In
         pod_cidr,
         runtime_name,
         ranges: crate::userns::Ranges::default(),
+        statics,
         board,
     };
     Ok((node, rx, tasks))
+}
+
+/// Starts what looks after the machine, and after its static pods.
+fn look_after(shop: &Arc<Workshop>, inputs: &mpsc::Sender<Input>, tasks: &mut Vec<Task>) -> Result<watch::Sender<Statics>, NodeError> {
+    let env = &shop.env;
+    if !shop.runtime.simulated() {
+        shop.devices
+            .remember(&shop.data_dir)
+            .map_err(|source| NodeError::Io { what: "cannot read which devices the node had".into(), source })?;
+        tasks.push(env.spawn("node upkeep", Box::pin(upkeep::run(Arc::clone(shop)))));
+        tasks.push(env.spawn("node relief", Box::pin(relief::run(Arc::clone(shop), inputs.clone()))));
+    }
+    let Some(path) = &shop.policy.manifests else { return Ok(watch::Sender::default()) };
+    let mut folder = Folder::new(path.clone(), shop.node.node_name.clone());
+    // Before the loop begins: it would take those that run for orphans.
+    let pods =
+        statics::read(&mut folder, shop).map_err(|source| NodeError::Io { what: format!("cannot read {}", path.display()), source })?;
+    let (known, changes) = watch::channel(Statics { pods: pods.clone(), mirrors: None });
+    tasks.push(env.spawn("node manifests", Box::pin(statics::follow(folder, pods, Arc::clone(shop), inputs.clone()))));
+    tasks.push(env.spawn("node mirrors", Box::pin(mirror::run(Arc::clone(shop), changes))));
+    Ok(known)
 }
 
 fn workshop(config: &NodeConfig, client: &Client, facts: &Facts) -> Workshop {
@@ -118,6 +140,8 @@ fn workshop(config: &NodeConfig, client: &Client, facts: &Facts) -> Workshop {
         node_ip: config.node_ip.to_string(),
         allocatable: facts.allocatable(),
         policy: config.policy.clone(),
+        pressure: watch::Sender::default(),
+        devices: Arc::default(),
         cgroup_driver: tokio::sync::OnceCell::new(),
         // Simulated pods ask for no names.
         names: config.cluster_dns.filter(|_| !config.runtime.simulated() && !config.policy.other_dns).map(|_| Arc::default()),
@@ -136,9 +160,11 @@ async fn beat(shop: Arc<Workshop>, facts: Facts, config: NodeConfig, port: u16, 
     let (node_json, pulse) = out;
     let mut before: Option<(kontiki_base::env::Mono, u64)> = None;
     let mut conditions = info::Conditions::default();
+    let mut pressure = shop.pressure.subscribe();
     loop {
         let readiness = shop.runtime.readiness().await;
         conditions.update(&readiness, shop.env.now_wall());
+        conditions.pressure.clone_from(&pressure.borrow_and_update());
         let unknown = node_json.borrow().is_empty();
         if unknown && let (Ok(version), Ok(features)) = (shop.runtime.version().await, shop.runtime.features().await) {
             let node = info::node_object(&config, &facts, (&version, &features), &conditions, port);
@@ -156,6 +182,10 @@ async fn beat(shop: Arc<Workshop>, facts: Facts, config: NodeConfig, port: u16, 
         pulse.send_replace(Pulse { usage, conditions: conditions.to_json() });
         // Until the runtime answers, look more often: the node cannot show itself before.
         let pause = if node_json.borrow().is_empty() { Duration::from_millis(300) } else { PULSE_EVERY };
-        shop.env.sleep(pause).await;
+        tokio::select! {
+            biased;
+            () = shop.env.sleep(pause) => {}
+            _ = pressure.changed() => {}
+        }
     }
 }

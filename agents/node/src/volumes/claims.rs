@@ -1,7 +1,8 @@
-//! Volumes that a pod has through a claim: directories on this node. Where one lies is noted as a link in the pod's own directory, which no container
+//! Volumes that a pod has through a claim, or from a driver. Where one lies is noted as a link in the pod's own directory, which no container
 //! can write: the containers get what it names, and whoever wants to remove a directory sees who has it.
 
 use std::io;
+use std::os::unix::fs::FileTypeExt as _;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
@@ -17,7 +18,7 @@ use super::{csi, host, local, ownership};
 use crate::objects::Objects;
 
 /// The claim of a volume, and whether it was made for the pod alone.
-pub(super) fn claim_of(pod: &Pod, volume: &Volume) -> Option<(String, bool)> {
+fn claim_of(pod: &Pod, volume: &Volume) -> Option<(String, bool)> {
     match (&volume.persistent_volume_claim, &volume.ephemeral) {
         (Some(source), _) => Some((source.claim_name.clone(), false)),
         (None, Some(_)) => Some((format!("{}-{}", meta::name(&pod.metadata), volume.name), true)),
@@ -28,6 +29,7 @@ pub(super) fn claim_of(pod: &Pod, volume: &Volume) -> Option<(String, bool)> {
 /// Whether no container may write to the volume, whatever its mounts say.
 pub(super) fn is_read_only(volume: &Volume) -> bool {
     volume.persistent_volume_claim.as_ref().is_some_and(|source| source.read_only == Some(true))
+        || volume.csi.as_ref().is_some_and(|source| source.read_only == Some(true))
 }
 
 /// Finds the volume of a claim, makes it ready, and notes at `link` where it lies.
@@ -37,8 +39,33 @@ pub(super) fn is_read_only(volume: &Volume) -> bool {
 pub(super) async fn prepare(pod: &Pod, volume: &Volume, link: &Path, data_dir: &Path, objects: &Objects) -> Result<(), String> {
     if let Ok(there) = std::fs::read_link(link) {
         // A pod that runs keeps what it has, also while no server answers.
-        return if there.exists() { Ok(()) } else { Err(format!("{} is gone from this node", there.display())) };
+        if !csi::is_unmounted(&there) {
+            return if there.exists() { Ok(()) } else { Err(format!("{} is gone from this node", there.display())) };
+        }
+        std::fs::remove_file(link).map_err(|e| format!("{}: {e}", link.display()))?;
     }
+    let behind = match &volume.csi {
+        Some(source) => csi::inline(pod, &volume.name, source),
+        None => claimed(pod, volume, objects).await?,
+    };
+    let (path, has_group) = match words::csi(&behind) {
+        Some(source) => csi::publish(&behind, source, pod, is_read_only(volume), data_dir, objects).await?,
+        None => (place(&behind, data_dir, objects).await?, behind.spec.as_ref().is_some_and(|s| s.local.is_some())),
+    };
+    let group = ownership::wanted(pod).filter(|_| has_group && !words::is_block(&behind) && !is_read_only(volume));
+    let (target, link) = (path.clone(), link.to_owned());
+    let work = move || {
+        if let Some(group) = group {
+            group.give(&target)?;
+        }
+        std::fs::create_dir_all(link.parent().unwrap_or(&link))?;
+        std::os::unix::fs::symlink(&target, &link)
+    };
+    blocking(work).await.map_err(|e: io::Error| format!("{}: {e}", path.display()))
+}
+
+/// The volume behind a claim, if the pod may have it here.
+async fn claimed(pod: &Pod, volume: &Volume, objects: &Objects) -> Result<PersistentVolume, String> {
     let (name, own) = claim_of(pod, volume).unwrap_or_default();
     let key = ObjectKey::new(meta::namespace(&pod.metadata), name);
     let claim: PersistentVolumeClaim = read(objects, Kind::PersistentVolumeClaim, &key).await?;
@@ -52,28 +79,11 @@ pub(super) async fn prepare(pod: &Pod, volume: &Volume, link: &Path, data_dir: &
     if !words::is_for(&behind, &claim) {
         return Err(format!("volume {} belongs to another claim than {key}", meta::name(&behind.metadata)));
     }
-    if behind.spec.as_ref().is_some_and(|s| s.volume_mode.as_deref() == Some("Block")) {
-        return Err("block devices are not supported by this node agent".into());
-    }
     let node: Node = read(objects, Kind::Node, &ObjectKey::new("", meta::node_of(pod))).await?;
     if !matching::reaches(&node, &behind) {
         return Err(format!("volume {} is on another node", meta::name(&behind.metadata)));
     }
-    let source = behind.spec.as_ref().and_then(|s| s.csi.as_ref());
-    let (path, has_group) = match source {
-        Some(source) => csi::publish(&behind, source, pod, is_read_only(volume), data_dir, objects).await?,
-        None => (place(&behind, data_dir, objects).await?, behind.spec.as_ref().is_some_and(|s| s.local.is_some())),
-    };
-    let group = ownership::wanted(pod).filter(|_| has_group && !is_read_only(volume));
-    let (target, link) = (path.clone(), link.to_owned());
-    let work = move || {
-        if let Some(group) = group {
-            group.give(&target)?;
-        }
-        std::fs::create_dir_all(link.parent().unwrap_or(&link))?;
-        std::os::unix::fs::symlink(&target, &link)
-    };
-    blocking(work).await.map_err(|e: io::Error| format!("{}: {e}", path.display()))
+    Ok(behind)
 }
 
 async fn read<T: DeserializeOwned>(objects: &Objects, kind: Kind, key: &ObjectKey) -> Result<T, String> {
@@ -92,8 +102,13 @@ async fn place(volume: &PersistentVolume, data_dir: &Path, objects: &Objects) ->
         return local::provide(volume, data_dir, objects).await;
     }
     if let Some(local) = &source.local {
-        let is_there = tokio::fs::metadata(&local.path).await.is_ok_and(|found| found.is_dir());
-        return if is_there { Ok(PathBuf::from(&local.path)) } else { Err(format!("{} does not exist or is no directory", local.path)) };
+        let found = tokio::fs::metadata(&local.path).await.map(|found| found.file_type());
+        let (is_there, what) = if words::is_block(volume) {
+            (found.is_ok_and(|f| f.is_block_device()), "block device")
+        } else {
+            (found.is_ok_and(|f| f.is_dir()), "directory")
+        };
+        return if is_there { Ok(PathBuf::from(&local.path)) } else { Err(format!("{} does not exist or is no {what}", local.path)) };
     }
     let host = source.host_path.as_ref().ok_or("this sort of persistent volume is not supported by this node agent")?;
     let (path, kind) = (host.path.clone(), host.type_.clone().unwrap_or_default());

@@ -1,4 +1,4 @@
-//! Volumes of pods: emptyDir, hostPath, configMap, secret, downwardAPI, projected, and directories behind claims. Others are refused by name.
+//! Volumes of pods: emptyDir, hostPath, configMap, secret, downwardAPI, projected, images, those of drivers and behind claims. Others are refused by name.
 //!
 //! | file | what it does |
 //! |---|---|
@@ -7,6 +7,7 @@
 //! | `sources.rs`, `token.rs` | the files of configMap, secret, downwardAPI and projected |
 //! | `atomic.rs` | writes them so that a reader sees all of the old or all of the new |
 //! | `empty.rs`, `memory.rs`, `host.rs` | emptyDir, what lies in memory, hostPath |
+//! | `image.rs` | the files of an image |
 //! | `claims.rs`, `ownership.rs` | the directories that pods have claims to, and whose their files are |
 //! | `local.rs`, `reclaim.rs` | those that the agent itself makes for claims, and removes when nobody has one any more |
 //! | [`csi`] | volumes of drivers that run on this node |
@@ -22,6 +23,7 @@ mod csi;
 mod disk;
 mod empty;
 mod host;
+pub(crate) mod image;
 mod local;
 mod memory;
 mod mounts;
@@ -37,9 +39,11 @@ mod tests;
 mod token;
 mod upkeep;
 
+pub(crate) use csi::Driver;
 pub use local::directory;
-pub use mounts::{mounted, mounts};
+pub use mounts::{devices, mounted, mounts};
 pub use place::pod_dir;
+pub(crate) use place::volume_dir;
 pub use prepare::{VolumeError, has_files, prepare, refresh};
-pub use remove::remove;
+pub use remove::{release, remove};
 pub use upkeep::look_after;

@@ -1,6 +1,7 @@
 //! What a container gets to see of the pod's volumes.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::os::unix::fs::FileTypeExt as _;
 use std::path::{Path, PathBuf};
 
 use k8s_openapi::api::core::v1::{Container, Pod, Volume, VolumeMount};
@@ -8,7 +9,7 @@ use kontiki_proto::cri as wire;
 
 use super::claims;
 use super::disk::blocking;
-use super::place::{inside, parts_dir, volume_dir};
+use super::place::{inside, is_linked, parts_dir, volume_dir};
 use super::subpath;
 use crate::env::expand_with;
 use crate::lifecycle::spec;
@@ -22,13 +23,10 @@ pub async fn mounts(pod: &Pod, c: &Container, data_dir: &Path, known: &BTreeMap<
     for (index, mount) in c.volume_mounts.iter().flatten().enumerate() {
         let volumes = spec(pod).volumes.as_deref().unwrap_or_default();
         let volume = volumes.iter().find(|v| v.name == mount.name).ok_or_else(|| format!("volume {:?} is not in the pod", mount.name))?;
-        let behind_claim = claims::claim_of(pod, volume).is_some();
+
         let mut host = match &volume.host_path {
             Some(host) => PathBuf::from(&host.path),
-            None if behind_claim => {
-                let link = volume_dir(data_dir, pod, volume);
-                tokio::fs::read_link(&link).await.map_err(|e| format!("volume {:?} is not there: {e}", volume.name))?
-            }
+            None if is_linked(volume) => linked(pod, volume, data_dir, false)?,
             None => volume_dir(data_dir, pod, volume),
         };
         let sub = sub_path(mount, known)?;
@@ -62,9 +60,38 @@ pub async fn mounts(pod: &Pod, c: &Container, data_dir: &Path, known: &BTreeMap<
     Ok(all)
 }
 
-/// Whether the files in it are the agent's to write: those of config maps and secrets.
+/// Where a linked volume lies, if it is what the container takes it for.
+fn linked(pod: &Pod, volume: &Volume, data_dir: &Path, as_device: bool) -> Result<PathBuf, String> {
+    let name = &volume.name;
+    let path = std::fs::read_link(volume_dir(data_dir, pod, volume)).map_err(|e| format!("volume {name:?} is not there: {e}"))?;
+    match (path.metadata().is_ok_and(|found| found.file_type().is_block_device()), as_device) {
+        (true, false) => Err(format!("volume {name:?} is a block device: name it in volumeDevices, not in volumeMounts")),
+        (false, true) => Err(format!("volume {name:?} is no block device: name it in volumeMounts, or claim one with volumeMode Block")),
+        _ => Ok(path),
+    }
+}
+
+/// The volumes that a container gets as devices.
+///
+/// # Errors
+/// If one is no block device.
+pub fn devices(pod: &Pod, c: &Container, data_dir: &Path) -> Result<Vec<wire::Device>, String> {
+    let mut all = Vec::new();
+    for device in c.volume_devices.iter().flatten() {
+        let volume = spec(pod).volumes.iter().flatten().find(|v| v.name == device.name);
+        let volume = volume.ok_or_else(|| format!("volume {:?} is not in the pod", device.name))?;
+        all.push(wire::Device {
+            container_path: device.device_path.clone(),
+            host_path: linked(pod, volume, data_dir, true)?.to_string_lossy().into_owned(),
+            permissions: if claims::is_read_only(volume) { "r" } else { "mrw" }.to_owned(),
+        });
+    }
+    Ok(all)
+}
+
+/// Whether the files in it are not the pod's to write: those of config maps, secrets and images.
 fn is_agents(volume: &Volume) -> bool {
-    volume.empty_dir.is_none() && volume.host_path.is_none() && volume.persistent_volume_claim.is_none() && volume.ephemeral.is_none()
+    volume.empty_dir.is_none() && volume.host_path.is_none() && !is_linked(volume)
 }
 
 /// The part of the volume that is meant; empty: all of it.

@@ -16,11 +16,21 @@ fn own_dir(data_dir: &Path, pod: &Pod) -> PathBuf {
 /// The directory of the links to volumes behind claims.
 pub(super) const CLAIMED: &str = "kubernetes.io~local-volume";
 
+/// The directory of volumes that are images.
+pub(super) const IMAGES: &str = "kubernetes.io~image";
+
+/// Whether a volume lies elsewhere, and a link says where.
+pub(super) fn is_linked(volume: &Volume) -> bool {
+    volume.persistent_volume_claim.is_some() || volume.ephemeral.is_some() || volume.csi.is_some()
+}
+
 /// Where a volume stands; of one behind a claim, the link to it.
-pub(super) fn volume_dir(data_dir: &Path, pod: &Pod, volume: &Volume) -> PathBuf {
+pub(crate) fn volume_dir(data_dir: &Path, pod: &Pod, volume: &Volume) -> PathBuf {
     let plugin = if volume.empty_dir.is_some() {
         "kubernetes.io~empty-dir"
-    } else if volume.persistent_volume_claim.is_some() || volume.ephemeral.is_some() {
+    } else if volume.image.is_some() {
+        IMAGES
+    } else if is_linked(volume) {
         CLAIMED
     } else {
         "kubernetes.io~files"

@@ -9,7 +9,7 @@ use nix::mount::MsFlags;
 
 use super::disk::blocking;
 use super::empty::Empty;
-use super::place::volume_dir;
+use super::place::{is_linked, volume_dir};
 use super::sources::{Sources, is_secret};
 use super::{atomic, claims, host, memory};
 use crate::env::Situation;
@@ -70,8 +70,11 @@ pub async fn prepare(pod: &Pod, data_dir: &Path, at: &Situation, objects: &Objec
             let (path, kind) = (source.path.clone(), source.type_.clone().unwrap_or_default());
             let checked = blocking(move || Ok::<_, io::Error>(host::check(&path, &kind))).await.map_err(io)?;
             checked.map_err(set_up)?;
-        } else if claims::claim_of(pod, volume).is_some() {
-            claims::prepare(pod, volume, &dir, data_dir, objects).await.map_err(set_up)?;
+        } else if volume.image.is_some() {
+            // It is mounted when the images of a container are fetched.
+            std::fs::create_dir_all(&dir).map_err(io)?;
+        } else if is_linked(volume) {
+            Box::pin(claims::prepare(pod, volume, &dir, data_dir, objects)).await.map_err(set_up)?;
         } else {
             let (target, secret) = (dir.clone(), is_secret(volume));
             if is_files(volume) {

@@ -17,6 +17,18 @@ use crate::mountinfo;
 /// # Errors
 /// Of the file system, or if something stays mounted: what is behind a mount is somebody else's, and is never removed with the pod.
 pub async fn remove(data_dir: &Path, uid: &str) -> io::Result<()> {
+    clear(data_dir, uid, "").await
+}
+
+/// Removes the volumes alone.
+///
+/// # Errors
+/// As [`remove`].
+pub async fn release(data_dir: &Path, uid: &str) -> io::Result<()> {
+    clear(data_dir, uid, "volumes").await
+}
+
+async fn clear(data_dir: &Path, uid: &str, part: &'static str) -> io::Result<()> {
     if uid.is_empty() {
         // That would be the directory of all pods.
         return Ok(());
@@ -25,7 +37,7 @@ pub async fn remove(data_dir: &Path, uid: &str) -> io::Result<()> {
     csi::unpublish(data_dir, &dir).await?;
     blocking(move || {
         unmount_below(&dir)?;
-        match std::fs::remove_dir_all(&dir) {
+        match std::fs::remove_dir_all(dir.join(part)) {
             Err(e) if e.kind() != io::ErrorKind::NotFound => Err(e),
             _ => Ok(()),
         }

@@ -11,7 +11,7 @@ use crate::lifecycle::spec;
 use crate::objects::Objects;
 
 /// A token without a wish lives so long, in seconds.
-const LIFE: i64 = 3_600;
+pub(super) const LIFE: i64 = 3_600;
 /// No token is used for longer than this, however long it would live.
 const DAY: i64 = 86_400;
 
@@ -64,7 +64,7 @@ pub(super) async fn current(
 }
 
 /// Asks for a token of the pod's service account, bound to the pod.
-async fn request(pod: &Pod, audience: Option<&str>, seconds: i64, objects: &Objects) -> Result<String, String> {
+pub(super) async fn request(pod: &Pod, audience: Option<&str>, seconds: i64, objects: &Objects) -> Result<String, String> {
     let meta = &pod.metadata;
     let account = spec(pod).service_account_name.as_deref().unwrap_or("default");
     let request = json!({

@@ -1,30 +1,24 @@
 //! A driver behind a unix socket, and where the node remembers it.
 
-use std::io;
 use std::path::{Path, PathBuf};
-use std::time::Duration;
 
+use kontiki_client::csi::timed;
 use kontiki_proto::csi as wire;
 use kontiki_proto::csi::node_client::NodeClient;
 use serde::{Deserialize, Serialize};
 use tonic::transport::Channel;
 
-use crate::socket;
 use crate::volumes::place::inside;
+use crate::{note, socket};
 
-/// A driver may format a disk.
-const TIMEOUT: Duration = Duration::from_secs(120);
-
-/// A request with a deadline.
-pub(super) fn timed<T>(message: T) -> tonic::Request<T> {
-    let mut request = tonic::Request::new(message);
-    request.set_timeout(TIMEOUT);
-    request
+/// A path, as a driver is told it: its working directory is not the agent's.
+pub(super) fn text(path: &Path) -> String {
+    std::path::absolute(path).as_deref().unwrap_or(path).to_string_lossy().into_owned()
 }
 
 /// A driver that has made itself known. It stays known while the agent is restarted: pods that end need it.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub(super) struct Driver {
+pub(crate) struct Driver {
     /// Its name.
     pub(super) name: String,
     /// Its socket.
@@ -42,7 +36,7 @@ impl Driver {
     ///
     /// # Errors
     /// If it has never come.
-    pub(super) fn find(data_dir: &Path, name: &str) -> Result<Self, String> {
+    pub(crate) fn find(data_dir: &Path, name: &str) -> Result<Self, String> {
         let missing = || format!("driver name {name} not found in the list of registered CSI drivers");
         let text = std::fs::read(file(data_dir, name)?).map_err(|_| missing())?;
         serde_json::from_slice(&text).map_err(|_| missing())
@@ -53,27 +47,26 @@ impl Driver {
     /// # Errors
     /// Of the disk.
     pub(super) fn keep(&self, data_dir: &Path) -> Result<(), String> {
-        let path = file(data_dir, &self.name)?;
-        let write = || {
-            std::fs::create_dir_all(path.parent().unwrap_or(&path))?;
-            let fresh = path.with_extension("json~");
-            std::fs::write(&fresh, serde_json::to_vec(self)?)?;
-            std::fs::rename(&fresh, &path)
-        };
-        write().map_err(|e: io::Error| format!("{}: {e}", path.display()))
+        note::write(&file(data_dir, &self.name)?, self)
+    }
+
+    /// A way to its socket.
+    pub(crate) fn channel(&self) -> Channel {
+        socket::channel(&self.endpoint)
     }
 
     /// Its service of the node.
     pub(super) fn node(&self) -> NodeClient<Channel> {
-        NodeClient::new(socket::channel(&self.endpoint))
+        NodeClient::new(self.channel())
     }
 
     /// What it can do on a node.
     ///
     /// # Errors
     /// If it does not answer.
-    pub(super) async fn abilities(&self) -> Result<Vec<wire::node_service_capability::rpc::Type>, tonic::Status> {
-        let answer = self.node().node_get_capabilities(timed(wire::NodeGetCapabilitiesRequest {})).await?.into_inner();
+    pub(super) async fn abilities(&self) -> Result<Vec<wire::node_service_capability::rpc::Type>, String> {
+        let answer = self.node().node_get_capabilities(timed(wire::NodeGetCapabilitiesRequest {})).await;
+        let answer = answer.map_err(|e| format!("driver {}: {}", self.name, e.message()))?.into_inner();
         let rpc = |c: wire::NodeServiceCapability| c.r#type.map(|wire::node_service_capability::Type::Rpc(rpc)| rpc.r#type());
         Ok(answer.capabilities.into_iter().filter_map(rpc).collect())
     }

@@ -1,17 +1,24 @@
-//! Volumes of CSI drivers that run on this node. Their makers' own provisioner and attacher stand beside them and follow the API; the agent does
-//! what a node has to do.
+//! Volumes of CSI drivers that run on this node. They are made and attached by the servers, or by sidecars of the driver; the agent does what a
+//! node has to do.
 //!
 //! | file | what it does |
 //! |---|---|
 //! | `driver.rs` | calls a driver |
 //! | `register.rs` | takes notice of the drivers that come and go |
 //! | `publish.rs` | mounts a volume for a pod, and gives it back |
+//! | `held.rs` | which volumes the node has, on its disk and in its object |
+//! | `expand.rs` | mounted volumes grow |
+//! | `upkeep.rs` | does those of these that no pod asks for |
 
 mod driver;
+mod expand;
+mod held;
 mod publish;
 mod register;
 #[cfg(test)]
 mod tests;
+mod upkeep;
 
-pub(super) use publish::{publish, unpublish};
-pub(super) use register::look_after;
+pub(crate) use driver::Driver;
+pub(super) use publish::{inline, is_unmounted, publish, unpublish};
+pub(super) use upkeep::look_after;

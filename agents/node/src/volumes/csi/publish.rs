@@ -1,56 +1,53 @@
 //! A volume of a driver comes to a pod: attached to the node, mounted there once, and then for the pod. It goes the other way round.
-//!
-//! What was begun for a pod is noted beside the mount before it is begun: whoever cleans up after the pod knows whom to ask, also after a restart.
 
 use std::collections::HashMap;
 use std::io;
 use std::path::{Path, PathBuf};
 
-use k8s_openapi::api::core::v1::{CSIPersistentVolumeSource, PersistentVolume, Pod, SecretReference};
-use k8s_openapi::api::storage::v1::{CSIDriver, VolumeAttachment};
+use k8s_openapi::api::core::v1::{
+    CSIPersistentVolumeSource, CSIVolumeSource, PersistentVolume, PersistentVolumeSpec, Pod, SecretReference,
+};
+use k8s_openapi::api::storage::v1::{CSIDriver, CSIDriverSpec, VolumeAttachment};
+use kontiki_base::Code;
 use kontiki_base::object::ObjectKey;
+use kontiki_client::api::Client;
+use kontiki_client::csi::{capability, secrets, timed};
 use kontiki_control::controllers::storage::attach::attachment_name;
+use kontiki_control::controllers::storage::words;
 use kontiki_control::{Kind, meta};
 use kontiki_proto::csi as wire;
 use kontiki_proto::csi::node_service_capability::rpc::Type as Ability;
-use kontiki_proto::csi::volume_capability::access_mode::Mode;
-use serde::de::DeserializeOwned;
-use serde::{Deserialize, Serialize};
-use tokio::sync::Mutex;
+use serde::Deserialize as _;
+use serde_json::{Value, json};
 
-use super::driver::{Driver, timed};
-use crate::env::entries;
+use super::driver::{Driver, text};
+use super::held::{self, MOUNTED, NOTE, Note, TARGET};
+use crate::note;
 use crate::objects::Objects;
+use crate::time::to_time;
 use crate::volumes::place::pod_dir;
+use crate::volumes::{memory, token};
 
-/// The directory of such volumes in that of a pod.
-const MOUNTED: &str = "kubernetes.io~csi";
-/// The note beside a mount.
-const NOTE: &str = "vol_data.json";
-
-/// One volume is staged and unstaged by one step at a time; different ones seldom meet.
-static TURNS: [Mutex<()>; 16] = [const { Mutex::const_new(()) }; 16];
-
-fn turn(volume: &str) -> &'static Mutex<()> {
-    let sum = kontiki_control::name::fnv64(volume.as_bytes());
-    &TURNS[usize::try_from(sum % 16).unwrap_or(0)]
+/// A volume that stands in a pod's own specification, in the form of all others. It has no claim.
+pub(in crate::volumes) fn inline(pod: &Pod, name: &str, source: &CSIVolumeSource) -> PersistentVolume {
+    let handle = attachment_name(name, &source.driver, &meta::uid(&pod.metadata).0);
+    let secret = source.node_publish_secret_ref.as_ref();
+    let csi = CSIPersistentVolumeSource {
+        driver: source.driver.clone(),
+        volume_handle: handle.clone(),
+        fs_type: source.fs_type.clone(),
+        volume_attributes: source.volume_attributes.clone(),
+        node_publish_secret_ref: secret.map(|s| SecretReference { name: Some(s.name.clone()), namespace: pod.metadata.namespace.clone() }),
+        ..Default::default()
+    };
+    let mut volume = PersistentVolume { spec: Some(PersistentVolumeSpec { csi: Some(csi), ..Default::default() }), ..Default::default() };
+    volume.metadata.name = Some(handle);
+    volume
 }
 
-/// What was begun for a pod.
-#[derive(Debug, Serialize, Deserialize)]
-struct Note {
-    driver: String,
-    volume: String,
-    /// Where the volume is mounted for the whole node, if the driver does that.
-    staging: Option<PathBuf>,
-}
-
-/// A volume with all that a driver wants to know of it.
-struct Order<'a> {
-    source: &'a CSIPersistentVolumeSource,
-    capability: wire::VolumeCapability,
-    attachment: HashMap<String, String>,
-    context: HashMap<String, String>,
+/// Whether a driver's volume was here and is no more, as after a restart of the machine: the pod would write into a bare directory.
+pub(in crate::volumes) fn is_unmounted(target: &Path) -> bool {
+    target.with_file_name(NOTE).exists() && !target.canonicalize().and_then(|target| memory::is_mounted(&target)).unwrap_or(false)
 }
 
 /// Mounts a volume for a pod. Gives where it is, and whether its files are to belong to the pod's group.
@@ -65,58 +62,72 @@ pub(in crate::volumes) async fn publish(
     data_dir: &Path,
     objects: &Objects,
 ) -> Result<(PathBuf, bool), String> {
-    let driver = Driver::find(data_dir, &source.driver)?;
-    let abilities = driver.abilities().await.map_err(|e| e.message().to_owned())?;
-    let about: Option<CSIDriver> = find(objects, Kind::CSIDriver, &ObjectKey::new("", &source.driver)).await?;
-    let order = Order {
-        source,
-        capability: capability(volume, source, &abilities),
-        attachment: attachment(source, meta::node_of(pod), about.as_ref(), objects).await?,
-        context: context(source, pod, about.as_ref()),
-    };
-    let home = pod_dir(data_dir, &meta::uid(&pod.metadata).0).join("volumes").join(MOUNTED).join(meta::name(&volume.metadata));
-    let staging = abilities.contains(&Ability::StageUnstageVolume).then(|| staging_dir(data_dir, source));
-    let note = Note { driver: source.driver.clone(), volume: source.volume_handle.clone(), staging: staging.clone() };
-    let target = home.join("mount");
-    let io = |e: io::Error| format!("{}: {e}", home.display());
-    let _turn = turn(&source.volume_handle).lock().await;
-    std::fs::create_dir_all(&home).map_err(io)?;
-    std::fs::write(home.join(NOTE), serde_json::to_vec(&note).map_err(|e| e.to_string())?).map_err(io)?;
-    if let Some(staging) = &staging {
-        stage(&driver, &order, staging, objects).await?;
+    let (client, node, claim) = (objects.client(), meta::node_of(pod), words::reference(volume).map(words::claim_key));
+    let (driver, inline) = (Driver::find(data_dir, &source.driver)?, claim.is_none());
+    let (about, abilities) = (wishes(&source.driver, inline, objects).await?, driver.abilities().await?);
+    let home = pod_dir(data_dir, &meta::uid(&pod.metadata).0).join(MOUNTED).join(meta::name(&volume.metadata));
+    let staging = (!inline && abilities.contains(&Ability::StageUnstageVolume)).then(|| staging_dir(data_dir, source));
+    let mut note =
+        Note { driver: source.driver.clone(), volume: source.volume_handle.clone(), staging, inline, waiting: true, grows: None };
+    let _turn = held::turn(&source.volume_handle).lock().await;
+    if !home.join(NOTE).exists() {
+        note::write(&home.join(NOTE), &note)?;
     }
+    // First say so, then look: what is attached after that stays attached.
+    held::tell(data_dir, node, client).await?;
+    let attaches = !inline && about.attach_required != Some(false);
     let request = wire::NodePublishVolumeRequest {
         volume_id: source.volume_handle.clone(),
-        publish_context: order.attachment,
-        staging_target_path: staging.map(|path| text(&path)).unwrap_or_default(),
-        target_path: text(&target),
-        volume_capability: Some(order.capability),
+        publish_context: if attaches { attachment(source, node, client).await? } else { HashMap::new() },
+        staging_target_path: note.staging.as_deref().map(text).unwrap_or_default(),
+        target_path: text(&home.join(TARGET)),
+        volume_capability: Some(capability(volume, abilities.contains(&Ability::SingleNodeMultiWriter))),
         readonly: read_only || source.read_only == Some(true),
-        secrets: secrets(source.node_publish_secret_ref.as_ref(), objects).await?,
-        volume_context: order.context,
+        secrets: secrets(client, source.node_publish_secret_ref.as_ref()).await?,
+        volume_context: context(source, pod, &about, inline, objects).await?,
     };
+    note.waiting = false;
+    note::write(&home.join(NOTE), &note)?;
+    if note.staging.is_some() {
+        stage(&driver, source, &request, client).await?;
+    }
+    let writable = !request.readonly;
     driver.node().node_publish_volume(timed(request)).await.map_err(|e| e.message().to_owned())?;
-    let policy = about.and_then(|d| d.spec.fs_group_policy).unwrap_or_else(|| "ReadWriteOnceWithFSType".into());
+    if let Some(claim) = claim.filter(|_| writable && abilities.contains(&Ability::ExpandVolume)) {
+        note::write(&home.join(NOTE), &Note { grows: Some((claim.namespace, claim.name)), ..note })?;
+    }
+    let policy = about.fs_group_policy.unwrap_or_else(|| "ReadWriteOnceWithFSType".into());
     let once = volume.spec.iter().flat_map(|s| s.access_modes.iter().flatten()).all(|mode| mode.starts_with("ReadWriteOnce"));
     let formatted = source.fs_type.as_ref().is_some_and(|kind| !kind.is_empty());
-    Ok((target, policy == "File" || (policy == "ReadWriteOnceWithFSType" && once && formatted)))
+    Ok((home.join(TARGET), writable && (policy == "File" || (policy == "ReadWriteOnceWithFSType" && once && formatted))))
 }
 
-async fn stage(driver: &Driver, order: &Order<'_>, staging: &Path, objects: &Objects) -> Result<(), String> {
-    std::fs::create_dir_all(staging).map_err(|e| format!("{}: {e}", staging.display()))?;
+/// What a driver's object says. Whoever may make pods chooses all attributes of an inline volume, so a driver must ask for that.
+async fn wishes(driver: &str, inline: bool, objects: &Objects) -> Result<CSIDriverSpec, String> {
+    let found = objects.get(Kind::CSIDriver, &ObjectKey::new("", driver)).await.map_err(|e| e.to_string())?;
+    let about = found.map(|found| CSIDriver::deserialize(found.as_ref())).transpose().map_err(|e| e.to_string())?.unwrap_or_default().spec;
+    let (mode, modes) = (if inline { "Ephemeral" } else { "Persistent" }, about.volume_lifecycle_modes.as_deref().unwrap_or_default());
+    let allowed = modes.iter().any(|own| own == mode) || (modes.is_empty() && !inline);
+    allowed.then_some(about).ok_or_else(|| format!("the CSIDriver {driver} does not have {mode} among its volumeLifecycleModes"))
+}
+
+async fn stage(
+    driver: &Driver,
+    source: &CSIPersistentVolumeSource,
+    next: &wire::NodePublishVolumeRequest,
+    client: &Client,
+) -> Result<(), String> {
+    let staging = next.staging_target_path.clone();
+    std::fs::create_dir_all(&staging).map_err(|e| format!("{staging}: {e}"))?;
     let request = wire::NodeStageVolumeRequest {
-        volume_id: order.source.volume_handle.clone(),
-        publish_context: order.attachment.clone(),
-        staging_target_path: text(staging),
-        volume_capability: Some(order.capability.clone()),
-        secrets: secrets(order.source.node_stage_secret_ref.as_ref(), objects).await?,
-        volume_context: order.context.clone(),
+        volume_id: next.volume_id.clone(),
+        publish_context: next.publish_context.clone(),
+        staging_target_path: staging,
+        volume_capability: next.volume_capability.clone(),
+        secrets: secrets(client, source.node_stage_secret_ref.as_ref()).await?,
+        volume_context: source.volume_attributes.clone().into_iter().flatten().collect(),
     };
     driver.node().node_stage_volume(timed(request)).await.map(drop).map_err(|e| e.message().to_owned())
-}
-
-fn text(path: &Path) -> String {
-    path.to_string_lossy().into_owned()
 }
 
 /// Where a volume is mounted for the whole node.
@@ -125,79 +136,49 @@ fn staging_dir(data_dir: &Path, source: &CSIPersistentVolumeSource) -> PathBuf {
     plugins.join(&source.driver).join(attachment_name(&source.volume_handle, &source.driver, "")).join("globalmount")
 }
 
-fn capability(volume: &PersistentVolume, source: &CSIPersistentVolumeSource, abilities: &[Ability]) -> wire::VolumeCapability {
-    let spec = volume.spec.as_ref();
-    let first = spec.and_then(|s| s.access_modes.as_ref()?.first()).map_or("", String::as_str);
-    let mode = match (first, abilities.contains(&Ability::SingleNodeMultiWriter)) {
-        ("ReadOnlyMany", _) => Mode::MultiNodeReaderOnly,
-        ("ReadWriteMany", _) => Mode::MultiNodeMultiWriter,
-        ("ReadWriteOncePod", true) => Mode::SingleNodeSingleWriter,
-        (_, true) => Mode::SingleNodeMultiWriter,
-        (_, false) => Mode::SingleNodeWriter,
+/// What the attacher has said of the volume on this node. Never from a cache: it may be being detached.
+async fn attachment(source: &CSIPersistentVolumeSource, node: &str, client: &Client) -> Result<HashMap<String, String>, String> {
+    let key = ObjectKey::new("", attachment_name(&source.volume_handle, &source.driver, node));
+    let order: VolumeAttachment = match client.get(Kind::VolumeAttachment, &key).await.and_then(|found| found.parse()) {
+        // A node may read only the orders that there are for it.
+        Err(e) if matches!(e.code, Code::NotFound | Code::Forbidden) => return Err("the volume is not attached to this node yet".into()),
+        found => found.map_err(|e| e.to_string())?,
     };
-    let mount = wire::volume_capability::MountVolume {
-        fs_type: source.fs_type.clone().unwrap_or_default(),
-        mount_flags: spec.and_then(|s| s.mount_options.clone()).unwrap_or_default(),
-        volume_mount_group: String::new(),
-    };
-    wire::VolumeCapability {
-        access_mode: Some(wire::volume_capability::AccessMode { mode: mode.into() }),
-        access_type: Some(wire::volume_capability::AccessType::Mount(mount)),
+    let status = order.status.filter(|_| !meta::deleting(&order.metadata)).unwrap_or_default();
+    match status.attach_error.and_then(|e| e.message) {
+        _ if status.attached => Ok(status.attachment_metadata.into_iter().flatten().collect()),
+        Some(why) => Err(format!("the volume cannot be attached to this node: {why}")),
+        None => Err("the volume is being attached to this node".into()),
     }
 }
 
-/// What the attacher has said of the volume on this node; nothing if the driver needs no attaching.
-async fn attachment(
+/// The volume's attributes, and what the driver wants to know of the pod.
+async fn context(
     source: &CSIPersistentVolumeSource,
-    node: &str,
-    about: Option<&CSIDriver>,
+    pod: &Pod,
+    about: &CSIDriverSpec,
+    inline: bool,
     objects: &Objects,
 ) -> Result<HashMap<String, String>, String> {
-    if about.is_some_and(|driver| driver.spec.attach_required == Some(false)) {
-        return Ok(HashMap::new());
-    }
-    let name = attachment_name(&source.volume_handle, &source.driver, node);
-    let found: Option<VolumeAttachment> = find(objects, Kind::VolumeAttachment, &ObjectKey::new("", &name)).await?;
-    let status = found.and_then(|attachment| attachment.status);
-    match status {
-        Some(status) if status.attached => Ok(status.attachment_metadata.into_iter().flatten().collect()),
-        Some(status) => Err(match status.attach_error.and_then(|e| e.message) {
-            Some(why) => format!("the volume cannot be attached to this node: {why}"),
-            None => "the volume is being attached to this node".into(),
-        }),
-        None => Err("the volume is not attached to this node yet".into()),
-    }
-}
-
-fn context(source: &CSIPersistentVolumeSource, pod: &Pod, about: Option<&CSIDriver>) -> HashMap<String, String> {
     let mut context: HashMap<String, String> = source.volume_attributes.clone().into_iter().flatten().collect();
-    if about.is_some_and(|driver| driver.spec.pod_info_on_mount == Some(true)) {
-        let account = pod.spec.as_ref().and_then(|s| s.service_account_name.clone()).unwrap_or_default();
-        let pod = &pod.metadata;
-        for (key, value) in [
-            ("pod.name", meta::name(pod)),
-            ("pod.namespace", meta::namespace(pod)),
-            ("pod.uid", meta::uid(pod).0.as_str()),
-            ("serviceAccount.name", account.as_str()),
-            ("ephemeral", "false"),
-        ] {
-            context.insert(format!("csi.storage.k8s.io/{key}"), value.to_owned());
-        }
+    let mut tell = |key: &str, value: &str| context.insert(format!("csi.storage.k8s.io/{key}"), value.to_owned());
+    if about.pod_info_on_mount == Some(true) {
+        tell("pod.name", meta::name(&pod.metadata));
+        tell("pod.namespace", meta::namespace(&pod.metadata));
+        tell("pod.uid", &meta::uid(&pod.metadata).0);
+        tell("serviceAccount.name", pod.spec.as_ref().and_then(|s| s.service_account_name.as_deref()).unwrap_or_default());
+        tell("ephemeral", &inline.to_string());
     }
-    context
-}
-
-async fn secrets(reference: Option<&SecretReference>, objects: &Objects) -> Result<HashMap<String, String>, String> {
-    let Some(reference) = reference else { return Ok(HashMap::new()) };
-    let key = ObjectKey::new(reference.namespace.clone().unwrap_or_default(), reference.name.clone().unwrap_or_default());
-    let found = objects.get(Kind::Secret, &key).await.map_err(|e| e.to_string())?.ok_or_else(|| format!("secret {key} not found"))?;
-    let text = |(name, bytes): (String, Vec<u8>)| Ok((name, String::from_utf8(bytes).map_err(|_| format!("secret {key} is no text"))?));
-    entries(Kind::Secret, &found).into_iter().map(text).collect()
-}
-
-async fn find<T: DeserializeOwned>(objects: &Objects, kind: Kind, key: &ObjectKey) -> Result<Option<T>, String> {
-    let found = objects.get(kind, key).await.map_err(|e| e.to_string())?;
-    found.map(|found| serde_json::from_value((*found).clone()).map_err(|e| format!("{} {key}: {e}", kind.word()))).transpose()
+    let mut tokens = Value::Null;
+    for wish in about.token_requests.iter().flatten() {
+        let seconds = wish.expiration_seconds.unwrap_or(token::LIFE);
+        let token = token::request(pod, Some(wish.audience.as_str()).filter(|audience| !audience.is_empty()), seconds, objects).await?;
+        tokens[&wish.audience] = json!({"token": token, "expirationTimestamp": to_time(objects.now().0 + seconds * 1_000)});
+    }
+    if !tokens.is_null() {
+        tell("serviceAccount.tokens", &tokens.to_string());
+    }
+    Ok(context)
 }
 
 /// Gives back what was mounted for a pod; what no other pod uses is taken from the node.
@@ -205,20 +186,10 @@ async fn find<T: DeserializeOwned>(objects: &Objects, kind: Kind, key: &ObjectKe
 /// # Errors
 /// If a driver does not do it: the pod keeps its files until it does.
 pub(in crate::volumes) async fn unpublish(data_dir: &Path, pod: &Path) -> io::Result<()> {
-    let homes = pod.join("volumes").join(MOUNTED);
-    for home in list(&homes)? {
-        let Ok(bytes) = std::fs::read(home.join(NOTE)) else { continue };
-        let note: Note = serde_json::from_slice(&bytes)?;
-        let _turn = turn(&note.volume).lock().await;
-        let driver = Driver::find(data_dir, &note.driver).map_err(io::Error::other)?;
-        let refused = |e: tonic::Status| io::Error::other(format!("driver {}: {}", note.driver, e.message()));
-        let request = wire::NodeUnpublishVolumeRequest { volume_id: note.volume.clone(), target_path: text(&home.join("mount")) };
-        driver.node().node_unpublish_volume(timed(request)).await.map_err(refused)?;
-        if let Some(staging) = note.staging.as_ref().filter(|staging| !is_staged_for_others(data_dir, &home, staging)) {
-            let request = wire::NodeUnstageVolumeRequest { volume_id: note.volume.clone(), staging_target_path: text(staging) };
-            driver.node().node_unstage_volume(timed(request)).await.map_err(refused)?;
-            // Only if it is empty: what is still mounted is not touched.
-            let _ = std::fs::remove_dir(staging);
+    for (home, note) in held::of_pod(pod)? {
+        let _turn = held::turn(&note.volume).lock().await;
+        if !note.waiting {
+            take_back(data_dir, &home, &note).await?;
         }
         // The last: whoever is interrupted begins again.
         std::fs::remove_file(home.join(NOTE))?;
@@ -226,17 +197,21 @@ pub(in crate::volumes) async fn unpublish(data_dir: &Path, pod: &Path) -> io::Re
     Ok(())
 }
 
-/// Whether another pod has the volume, too.
-fn is_staged_for_others(data_dir: &Path, own: &Path, staging: &Path) -> bool {
-    let pods = list(&data_dir.join("pods")).unwrap_or_default();
-    let homes = pods.iter().flat_map(|pod| list(&pod.join("volumes").join(MOUNTED)).unwrap_or_default());
-    let note = |home: PathBuf| serde_json::from_slice::<Note>(&std::fs::read(home.join(NOTE)).ok()?).ok();
-    homes.filter(|home| home != own).filter_map(note).any(|note| note.staging.as_deref() == Some(staging))
-}
-
-fn list(dir: &Path) -> io::Result<Vec<PathBuf>> {
-    match std::fs::read_dir(dir) {
-        Err(e) if e.kind() == io::ErrorKind::NotFound => Ok(Vec::new()),
-        entries => entries?.map(|entry| Ok(entry?.path())).collect(),
+async fn take_back(data_dir: &Path, home: &Path, note: &Note) -> io::Result<()> {
+    let driver = Driver::find(data_dir, &note.driver).map_err(io::Error::other)?;
+    // An inline volume is gone after the first call, whose answer may have been lost.
+    let unless_gone = |e: tonic::Status| match e.code() {
+        tonic::Code::NotFound => Ok(()),
+        _ => Err(io::Error::other(format!("driver {}: {}", note.driver, e.message()))),
+    };
+    let request = wire::NodeUnpublishVolumeRequest { volume_id: note.volume.clone(), target_path: text(&home.join(TARGET)) };
+    driver.node().node_unpublish_volume(timed(request)).await.map(drop).or_else(unless_gone)?;
+    let Some(staging) = &note.staging else { return Ok(()) };
+    if !held::all(data_dir)?.iter().any(|(place, other)| place != home && !other.waiting && other.staging == note.staging) {
+        let request = wire::NodeUnstageVolumeRequest { volume_id: note.volume.clone(), staging_target_path: text(staging) };
+        driver.node().node_unstage_volume(timed(request)).await.map(drop).or_else(unless_gone)?;
+        // Only if they are empty: what is still mounted is not touched.
+        let _ = staging.ancestors().take(2).try_for_each(std::fs::remove_dir);
     }
+    Ok(())
 }

@@ -9,20 +9,22 @@ use std::time::Duration;
 use kontiki_base::Code;
 use kontiki_base::object::ObjectKey;
 use kontiki_client::api::Client;
+use kontiki_client::csi::timed;
 use kontiki_client::error::ApiError;
 use kontiki_control::Kind;
 use kontiki_control::plan::PatchType;
 use kontiki_proto::csi as wire;
+use kontiki_proto::csi::identity_client::IdentityClient;
 use kontiki_proto::plugin::registration_client::RegistrationClient;
 use kontiki_proto::plugin::{InfoRequest, RegistrationStatus};
 use serde_json::{Value, json};
 
-use super::driver::{Driver, timed};
+use super::driver::Driver;
 use crate::socket;
 use crate::work::Workshop;
 
 /// The folder is looked at this often.
-const LOOK_EVERY: Duration = Duration::from_secs(2);
+const LOOK_EVERY: Duration = Duration::from_secs(1);
 /// What the socket of a driver says that it is.
 const CSI: &str = "CSIPlugin";
 /// So often a change of an object is tried that others change, too.
@@ -49,7 +51,7 @@ pub(super) struct Home<'a> {
 }
 
 /// Takes notice of drivers, for ever.
-pub(in crate::volumes) async fn look_after(shop: &Workshop) {
+pub(super) async fn look_after(shop: &Workshop) {
     let home = Home { node: &shop.node.node_name, data_dir: &shop.data_dir, client: shop.objects.client() };
     let dir = shop.data_dir.join("plugins_registry");
     if let Err(error) = std::fs::create_dir_all(&dir) {
@@ -86,7 +88,15 @@ pub(in crate::volumes) async fn look_after(shop: &Workshop) {
 /// Asks a plugin what it is; if it is a driver of volumes, the cluster gets to know that the node has it.
 pub(super) async fn register(home: Home<'_>, path: &Path) -> Result<String, String> {
     let mut client = RegistrationClient::new(socket::channel(path));
-    let info = client.get_info(timed(InfoRequest {})).await.map_err(|e| e.message().to_owned())?.into_inner();
+    let info = match client.get_info(timed(InfoRequest {})).await {
+        // No registrar stands in between: it is the driver's own socket.
+        Err(e) if e.code() == tonic::Code::Unimplemented => {
+            let info = IdentityClient::new(socket::channel(path)).get_plugin_info(timed(wire::GetPluginInfoRequest {})).await;
+            let driver = Driver { name: info.map_err(|e| e.message().to_owned())?.into_inner().name, endpoint: path.to_owned() };
+            return take(home, &driver).await.map(|()| driver.name);
+        }
+        info => info.map_err(|e| e.message().to_owned())?.into_inner(),
+    };
     let outcome = if info.r#type == CSI {
         let endpoint = if info.endpoint.is_empty() { path.to_owned() } else { PathBuf::from(&info.endpoint) };
         take(home, &Driver { name: info.name.clone(), endpoint }).await

@@ -164,6 +164,13 @@ async fn a_driver_comes_and_its_volumes_are_mounted_once_for_all_pods() {
     ready("p2").await.unwrap();
     let staged = "stage vol-1 on /dev/x, secret secret";
     assert_eq!(driver.take(), [staged, "publish vol-1 for p1", staged, "publish vol-1 for p2"]);
+    // This driver mounts nothing, which is how every volume looks after a restart of the machine.
+    ready("p1").await.unwrap();
+    assert_eq!(driver.take(), [staged, "publish vol-1 for p1"]);
+    let mut inline = pod("p3");
+    inline.spec.as_mut().unwrap().volumes = serde_json::from_value(json!([{"name": "v", "csi": {"driver": "disks.example.com"}}])).unwrap();
+    let why = prepare(&inline, data, &Situation::default(), &fetched).await.unwrap_err().to_string();
+    assert!(why.contains("does not have Ephemeral"), "{why}");
     let container = pod("p1").spec.unwrap().containers[0].clone();
     let seen = mounts(&pod("p1"), &container, data, &Default::default()).await.unwrap();
     assert_eq!(PathBuf::from(&seen[0].host_path), data.join("pods/p1/volumes/kubernetes.io~csi/pv/mount"));

@@ -1,0 +1,107 @@
+//! The flags of `kontiki agent` that say what a node keeps for itself, and what it does when it runs short. They are the kubelet's.
+
+use std::path::{Path, PathBuf};
+
+use anyhow::{Result, ensure};
+use clap::Args;
+use kontiki_control::quantity;
+use kontiki_control::schedule::resources::Resources;
+use kontiki_node::NodePolicy;
+use kontiki_node::pressure::policy::{Amount, BySignal, Eviction, ImageCollection, Period};
+
+const HARD: &str = "memory.available<100Mi,nodefs.available<10%,nodefs.inodesFree<5%,imagefs.available<15%,imagefs.inodesFree<5%";
+const HARD_VARIABLE: &str = "KONTIKI_EVICTION_HARD";
+const HIGH_VARIABLE: &str = "KONTIKI_IMAGE_GC_HIGH_THRESHOLD";
+
+/// The flags for nodes of `kontiki up`, unless variables say otherwise. A workstation's disk is often nearly full, and not of pods.
+pub(crate) fn for_development() -> impl Iterator<Item = (&'static str, &'static str)> {
+    let all = [
+        (HARD_VARIABLE, "eviction-hard", "memory.available<100Mi,nodefs.available<256Mi"),
+        (HIGH_VARIABLE, "image-gc-high-threshold", "100"),
+    ];
+    all.into_iter().filter(|(variable, ..)| std::env::var_os(variable).is_none()).map(|(_, flag, value)| (flag, value))
+}
+
+#[derive(Debug, Args)]
+pub(crate) struct NodePolicyArgs {
+    /// Folder or file with the manifests of static pods; by default `manifests` in the data folder
+    #[arg(long, value_name = "PATH")]
+    pod_manifest_path: Option<PathBuf>,
+
+    /// What pods cannot ask for, because the system needs it: cpu=500m,memory=1Gi,ephemeral-storage=5Gi
+    #[arg(long, visible_alias = "kube-reserved", value_name = "LIST", value_delimiter = ',', value_parser = reserved)]
+    system_reserved: Vec<Resources>,
+
+    /// Below these levels pods are killed, one by one; empty: never
+    #[arg(long, value_name = "LIST", env = HARD_VARIABLE, default_value = HARD)]
+    eviction_hard: BySignal<Amount>,
+
+    /// Below these levels pods are ended if it lasts: memory.available<1Gi
+    #[arg(long, value_name = "LIST", env = "KONTIKI_EVICTION_SOFT")]
+    eviction_soft: Option<BySignal<Amount>>,
+
+    /// How long it must last: memory.available=1m30s
+    #[arg(long, value_name = "LIST", env = "KONTIKI_EVICTION_SOFT_GRACE_PERIOD")]
+    eviction_soft_grace_period: Option<BySignal<Period>>,
+
+    /// The most that a pod then gets to end; negative: what it asks for
+    #[arg(long, value_name = "SECONDS", env = "KONTIKI_EVICTION_MAX_POD_GRACE_PERIOD", default_value_t = 0, allow_negative_numbers = true)]
+    eviction_max_pod_grace_period: i64,
+
+    /// Evictions go on until so much more than the level is free: nodefs.available=1Gi
+    #[arg(long, value_name = "LIST", env = "KONTIKI_EVICTION_MINIMUM_RECLAIM")]
+    eviction_minimum_reclaim: Option<BySignal<Amount>>,
+
+    /// How long the node says that it is under pressure after that has ended
+    #[arg(long, value_name = "TIME", env = "KONTIKI_EVICTION_PRESSURE_TRANSITION_PERIOD", default_value = "5m")]
+    eviction_pressure_transition_period: Period,
+
+    /// Unused images are removed when their disk is this full; 100: never
+    #[arg(long, value_name = "PERCENT", env = HIGH_VARIABLE, default_value_t = 85, value_parser = clap::value_parser!(u8).range(..=100))]
+    image_gc_high_threshold: u8,
+
+    /// They are removed until it is this full
+    #[arg(long, value_name = "PERCENT", env = "KONTIKI_IMAGE_GC_LOW_THRESHOLD", default_value_t = 80)]
+    image_gc_low_threshold: u8,
+
+    /// An image stays at least this long after its last use
+    #[arg(long, value_name = "TIME", env = "KONTIKI_MINIMUM_IMAGE_TTL_DURATION", default_value = "2m")]
+    minimum_image_ttl_duration: Period,
+}
+
+fn reserved(text: &str) -> Result<Resources, String> {
+    let (name, value) = text.split_once('=').unwrap_or((text, ""));
+    let amount = match name {
+        "cpu" => quantity::milli(value),
+        "memory" | "ephemeral-storage" => quantity::units(value),
+        _ => return Err(format!("{name:?} is none of cpu, memory, ephemeral-storage")),
+    };
+    let mut one = Resources::default();
+    one.set(name, amount.filter(|amount| *amount >= 0).ok_or_else(|| format!("{value:?} is no quantity such as 500m or 1Gi"))?);
+    Ok(one)
+}
+
+impl NodePolicyArgs {
+    /// What the flags say, if they agree with each other.
+    pub(crate) fn policy(self, data_dir: &Path) -> Result<NodePolicy> {
+        let eviction = Eviction {
+            hard: self.eviction_hard,
+            soft: self.eviction_soft.unwrap_or_default(),
+            soft_grace: self.eviction_soft_grace_period.unwrap_or_default(),
+            max_pod_grace: self.eviction_max_pod_grace_period,
+            minimum_reclaim: self.eviction_minimum_reclaim.unwrap_or_default(),
+            transition: self.eviction_pressure_transition_period.0,
+        };
+        ensure!(
+            eviction.soft.0.keys().eq(eviction.soft_grace.0.keys()),
+            "--eviction-soft and --eviction-soft-grace-period must name the same signals"
+        );
+        let (high, low) = (self.image_gc_high_threshold, self.image_gc_low_threshold);
+        ensure!(low <= high, "--image-gc-low-threshold ({low}) must not be above --image-gc-high-threshold ({high})");
+        let images = (high < 100).then_some(ImageCollection { high, low, minimum_age: self.minimum_image_ttl_duration.0 });
+        let mut reserved = Resources::default();
+        self.system_reserved.iter().for_each(|one| reserved.add(one));
+        let manifests = Some(self.pod_manifest_path.unwrap_or_else(|| data_dir.join("manifests")));
+        Ok(NodePolicy { eviction, images, reserved, manifests, ..NodePolicy::default() })
+    }
+}
