@@ -35,6 +35,7 @@ pub(crate) async fn run(args: AgentArgs) -> Result<()> {
         Some(socket) => Arc::new(CriRuntime::new(socket)),
         None => Arc::new(hollow(&args.data_dir, env.clone())?),
     };
+    let policy = args.policy.policy(&args.data_dir)?;
     let config = NodeConfig {
         name: args.name,
         api: ApiConfig {
@@ -60,6 +61,7 @@ pub(crate) async fn run(args: AgentArgs) -> Result<()> {
             unsafe_sysctls: args.allowed_unsafe_sysctls,
             other_dns: args.other_dns,
             other_proxy: args.other_proxy,
+            ..policy
         },
         env,
     };

@@ -332,6 +332,9 @@ pub(crate) struct AgentArgs {
     /// Kernel parameters that pods may set beside the safe ones: net.core.somaxconn,kernel.msg*
     #[arg(long, value_name = "LIST", value_delimiter = ',')]
     pub(crate) allowed_unsafe_sysctls: Vec<String>,
+
+    #[command(flatten)]
+    pub(crate) policy: crate::node_policy::NodePolicyArgs,
 }
 
 /// The address of the cluster's name server, or the word `none`.

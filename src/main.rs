@@ -11,6 +11,7 @@ mod kubeconfig;
 mod manual;
 mod member;
 mod memory;
+mod node_policy;
 mod pki;
 mod remote;
 mod server;

@@ -31,7 +31,7 @@ exec nsenter --net="$2" unshare --mount --propagation private --uts setsid sh -c
   mount -t tmpfs -o mode=755 tmpfs /run
   mkdir -p /run/netns /run/containerd /run/lock
   mount -t tmpfs tmpfs /var/lib/cni
-  mount --bind "$2" "$2" && mount --make-rshared "$2"
+  for dir in "$2" "${2%/*}/plugins"; do mkdir -p "$dir" && mount --bind "$dir" "$dir" && mount --make-rshared "$dir"; done
   [ ! -d /var/log ] || mount --bind "$3" /var/log
   : > "$4"
   exec sleep infinity' holder "$3" "$4" "$5" "$6"

@@ -126,6 +126,7 @@ fn node_spec(
         let node = testbed.node(index);
         flag("cri-socket", text(&node.cri_socket));
         flag("cgroup-parent", node.cgroup_parent.clone());
+        crate::node_policy::for_development().for_each(|(name, value)| flag(name, value.into()));
         flag("pod-logs-dir", text(&node.pod_logs_dir()));
         command = node.enter(command);
     }
