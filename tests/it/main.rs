@@ -2,10 +2,13 @@
 
 mod cluster;
 mod commands;
+mod containers;
 mod crash;
+mod drivers;
 mod etcdctl;
 mod leader_kills;
 mod manual;
+mod nodes;
 #[path = "../src/ports.rs"]
 mod ports;
 mod services;

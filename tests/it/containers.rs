@@ -1,0 +1,47 @@
+//! A cluster with real containers, and short words for what tests do with it.
+
+use std::os::unix::fs::MetadataExt as _;
+
+use kontiki_tests::Cluster;
+use kontiki_tests::run::have;
+
+use crate::cluster::eventually;
+
+pub(crate) struct Containers(pub(crate) Cluster);
+
+impl Containers {
+    /// `None` on a machine that cannot run any.
+    pub(crate) fn start(nodes: u8) -> Option<Self> {
+        let needs = ["containerd", "runc", "nft", "kubectl"];
+        if !std::fs::metadata("/proc/self").is_ok_and(|me| me.uid() == 0) || !needs.into_iter().all(have) {
+            eprintln!("SKIPPED: real containers need root and {}", needs.join(", "));
+            return None;
+        }
+        let cluster = Cluster::start_with(1, nodes, &["--runtime", "cri"]);
+        cluster.kontiki(&["image", "demo"]).expect_ok();
+        Some(Self(cluster))
+    }
+
+    pub(crate) fn kubectl(&self, line: &str) -> String {
+        self.0.kubectl(&line.split(' ').collect::<Vec<_>>()).expect_ok().trim().to_owned()
+    }
+
+    pub(crate) fn apply(&self, yaml: &str) {
+        let file = self.0.file("applied.yaml");
+        std::fs::write(&file, yaml).expect("the cluster's folder takes a file");
+        self.0.kubectl(&["apply", "-f", &file.to_string_lossy()]).expect_ok();
+    }
+
+    /// Waits until kubectl prints this.
+    pub(crate) fn until(&self, line: &str, wanted: &str) {
+        eventually(&format!("kubectl {line}: {wanted}"), || self.0.kubectl(&line.split(' ').collect::<Vec<_>>()).out.contains(wanted));
+    }
+}
+
+impl Drop for Containers {
+    fn drop(&mut self) {
+        if std::thread::panicking() {
+            eprintln!("{}", self.0.kubectl(&["get", "pods,pvc,pv,volumeattachments,events"]).out);
+        }
+    }
+}
