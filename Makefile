@@ -13,6 +13,6 @@ fix: ## format, and apply what clippy can
 	cargo fmt --all
 	cargo clippy --workspace --all-targets --fix --allow-dirty --allow-staged
 
-dist: ## what is shipped, and what speed is measured with: one optimised whole, slow to build
+dist: ## what is shipped, and what speed is measured with: one static program and its packages, slow to build
 	@.ci/prepare up
-	cargo build --profile dist
+	.ci/dist $(PROFILE)
