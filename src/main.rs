@@ -65,6 +65,9 @@ fn main() -> ExitCode {
     }
     write_for_us_alone(&cli.command);
     have_files(&cli.command);
+    if matches!(cli.command, Command::Server(_)) {
+        memory::use_small_pages();
+    }
     let runtime = match tokio::runtime::Builder::new_multi_thread().enable_all().build() {
         Ok(runtime) => runtime,
         Err(e) => {

@@ -2,6 +2,12 @@
 
 use std::path::Path;
 
+/// The allocator asks for huge pages, which double what a fresh server holds and are never given back in part. Children inherit this.
+pub(crate) fn use_small_pages() {
+    // A system that refuses costs memory, nothing else.
+    let _ = nix::sys::prctl::set_thp_disable(true);
+}
+
 /// Bytes; `u64::MAX` if the system does not say.
 pub(crate) fn limit() -> u64 {
     limit_by(|path| std::fs::read_to_string(path).unwrap_or_default())

@@ -9,6 +9,7 @@ use axum::routing::get;
 use axum::{Json, Router};
 use k8s_openapi::api::core::v1 as core;
 use kontiki_agents::Caches;
+use kontiki_control::quantity;
 use kontiki_proto::store as pb;
 use kontiki_store::service::Service;
 
@@ -115,7 +116,7 @@ fn node(node: &core::Node) -> Node {
         cordoned: node.spec.as_ref().is_some_and(|spec| spec.unschedulable == Some(true)),
         address: status.addresses.iter().flatten().find(|a| a.type_ == "InternalIP").map(|a| a.address.clone()).unwrap_or_default(),
         cpu: has("cpu").unwrap_or_default(),
-        memory: has("memory").unwrap_or_default(),
+        memory: has("memory").and_then(|text| quantity::units(&text)).map(|bytes| format!("{}Mi", bytes >> 20)).unwrap_or_default(),
         version: status.node_info.as_ref().map(|info| info.kubelet_version.clone()).unwrap_or_default(),
         troubles: unready.into_iter().chain(pressed.map(|condition| format!("has {}: {}", condition.type_, why(condition)))).collect(),
     }
