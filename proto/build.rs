@@ -10,6 +10,7 @@ const FILES: &[&str] = &[
     "cri/api.proto",
     "csi/csi.proto",
     "csi/registration.proto",
+    "kms/api.proto",
     "etcd/auth.proto",
     "etcd/election.proto",
     "etcd/kv.proto",

@@ -35,6 +35,12 @@ pub mod csi {
     tonic::include_proto!("csi.v1");
 }
 
+/// Key management plugins, for encryption at rest.
+#[allow(missing_docs, clippy::all, clippy::too_many_lines, unreachable_pub)]
+pub mod kms {
+    tonic::include_proto!("v2");
+}
+
 /// Generated: `pluginregistration`, how drivers make themselves known to a node agent.
 #[allow(missing_docs, clippy::all, clippy::too_many_lines, unreachable_pub)]
 pub mod plugin {

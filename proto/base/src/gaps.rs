@@ -30,10 +30,6 @@ macro_rules! gaps {
 gaps! {
     // workloads
     "autoscaling" "HorizontalPodAutoscaler" [] "" => "no controller scales by metrics yet: the number of replicas stays as it is";
-    // guards
-    "flowcontrol.apiserver.k8s.io" "FlowSchema" [] "" => "priority and fairness is not built yet: requests are not told apart by it";
-    "flowcontrol.apiserver.k8s.io" "PriorityLevelConfiguration" [] "" => "priority and fairness is not built yet: requests are not told apart by it";
-    "certificates.k8s.io" "CertificateSigningRequest" [] "" => "no signer is built yet: an approved request gets no certificate";
     // devices
     "resource.k8s.io" "ResourceClaim" [] "" => "devices are not allocated yet";
     "resource.k8s.io" "ResourceClaimTemplate" [] "" => "devices are not allocated yet";

@@ -83,6 +83,13 @@ limits! {
     CACHE_EVENT_SECS: u64 = 120 => "as above, for changes that are older";
     WATCHER_QUEUE: usize = 1_024 => "the rest waits in the window; a watch that the window has left behind reads the store's history";
     REQUESTS_IN_FLIGHT: usize = 2_000 => "429 with Retry-After";
+    SEAT_WAIT_SECS: u64 = 15 => "429 with Retry-After for a request that has waited so long in a queue of its priority level";
+    SEAT_SEND_SECS: u64 = 10 => "a large list that takes longer to send goes on without its seats";
+    AUDIT_BODY_BYTES: usize = 3 << 20 => "a longer object is left out of its audit event, which is marked as truncated";
+    AUDIT_BATCH_BYTES: usize = 1 << 20 => "the rest goes in the next call of the audit webhook; an event that is larger has one to itself";
+    AUDIT_BUFFER_BYTES: usize = 64 << 20 => "further events do not reach the audit webhook, and are counted as errors";
+    KMS_SEEDS: usize = 4_096 => "a seed is forgotten, and the KMS plugin is asked for it again";
+    TOKEN_REVIEWS: usize = 256 => "503 for a token that the token webhook would have to be asked about";
     TOKENS_VERIFIED: usize = 8_192 => "the signature of a token that was not shown lately is verified again";
     TOKEN_KEYS: usize = 16 => "a new key takes the place of the oldest: what that one has signed is refused from then on";
     AGENT_CONNECTIONS: usize = 4_096 => "429 with Retry-After: the server opens no further connection to a node, for logs, commands or what is in pods";
