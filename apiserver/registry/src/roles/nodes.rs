@@ -1,0 +1,137 @@
+//! What a node may read because one of its pods needs it. The way goes from the pod to what its spec names, from a claim to its volume, and from
+//! there to the secrets that mount it.
+
+use std::collections::BTreeSet;
+
+use serde_json::Value;
+
+use crate::rbac::Target;
+use crate::val::{list_at, str_at};
+
+/// A kind of which nodes read only what they need.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub enum Needed {
+    /// `secrets`
+    Secret,
+    /// `configmaps`
+    ConfigMap,
+    /// `serviceaccounts`
+    Account,
+    /// `persistentvolumeclaims`
+    Claim,
+    /// `persistentvolumes`
+    Volume,
+    /// `volumeattachments`
+    Attachment,
+}
+
+const KINDS: [(Needed, &str, &str); 6] = [
+    (Needed::Secret, "", "secrets"),
+    (Needed::ConfigMap, "", "configmaps"),
+    (Needed::Account, "", "serviceaccounts"),
+    (Needed::Claim, "", "persistentvolumeclaims"),
+    (Needed::Volume, "", "persistentvolumes"),
+    (Needed::Attachment, "storage.k8s.io", "volumeattachments"),
+];
+
+impl Needed {
+    /// Kind, namespace and name of what a request asks for, if a node may ask that of an object which it needs.
+    pub fn asked<'a>(verb: &str, target: Target<'a>) -> Option<(Self, &'a str, &'a str)> {
+        let Target::Resource { group, resource, subresource, namespace, name } = target else { return None };
+        let (kind, ..) = KINDS.into_iter().find(|(_, g, plural)| *g == group && *plural == resource)?;
+        let fits = matches!((kind, subresource, verb), (_, "", "get" | "list" | "watch") | (Self::Claim, "status", "update" | "patch"));
+        fits.then_some((kind, namespace, name))
+    }
+
+    /// API group and plural name.
+    pub fn resource(self) -> (&'static str, &'static str) {
+        KINDS.into_iter().find(|(kind, ..)| *kind == self).map_or(("", ""), |(_, group, plural)| (group, plural))
+    }
+}
+
+/// Where the spec of a pod names objects. `*` is every element of a list, or every member of an object.
+const OF_SPEC: &[(Needed, &str)] = &[
+    (Needed::Account, "serviceAccountName"),
+    (Needed::Secret, "imagePullSecrets.*.name"),
+    (Needed::Secret, "volumes.*.*.secretName"),
+    (Needed::Secret, "volumes.*.*.secretRef.name"),
+    (Needed::Secret, "volumes.*.csi.nodePublishSecretRef.name"),
+    (Needed::Secret, "volumes.*.projected.sources.*.secret.name"),
+    (Needed::ConfigMap, "volumes.*.configMap.name"),
+    (Needed::ConfigMap, "volumes.*.projected.sources.*.configMap.name"),
+    (Needed::Claim, "volumes.*.persistentVolumeClaim.claimName"),
+];
+/// The same of a list of containers.
+const OF_CONTAINERS: &[(Needed, &str)] = &[
+    (Needed::Secret, "*.envFrom.*.secretRef.name"),
+    (Needed::Secret, "*.env.*.valueFrom.secretKeyRef.name"),
+    (Needed::ConfigMap, "*.envFrom.*.configMapRef.name"),
+    (Needed::ConfigMap, "*.env.*.valueFrom.configMapKeyRef.name"),
+];
+/// Secrets of a volume that its node uses. Those of the driver's controller are not among them.
+const OF_VOLUME: &[&str] = &["nodeStageSecretRef", "nodePublishSecretRef", "nodeExpandSecretRef"];
+
+fn names_at<'a>(from: &'a Value, path: &str) -> impl Iterator<Item = &'a str> {
+    let step = |value: &'a Value, word: &str| match (value, word) {
+        (Value::Array(all), "*") => all.iter().collect(),
+        (Value::Object(all), "*") => all.values().collect(),
+        _ => Vec::from_iter(value.get(word)),
+    };
+    let found = path.split('.').fold(vec![from], |values, word| values.into_iter().flat_map(|value| step(value, word)).collect());
+    found.into_iter().filter_map(Value::as_str).filter(|name| !name.is_empty())
+}
+
+/// The objects of its own namespace that a pod names.
+pub fn named_by(pod: &Value) -> BTreeSet<(Needed, String)> {
+    let spec = &pod["spec"];
+    let containers = ["containers", "initContainers", "ephemeralContainers"].map(|list| (&spec[list], OF_CONTAINERS));
+    let mut named = BTreeSet::new();
+    for (from, places) in containers.into_iter().chain([(spec, OF_SPEC)]) {
+        for (kind, path) in places {
+            named.extend(names_at(from, path).map(|name| (*kind, name.to_owned())));
+        }
+    }
+    for volume in list_at(spec, &["volumes"]).iter().filter(|volume| volume["ephemeral"].is_object()) {
+        named.insert((Needed::Claim, format!("{}-{}", str_at(pod, &["metadata", "name"]), str_at(volume, &["name"]))));
+    }
+    named
+}
+
+/// Namespace and name of the claim that a volume is bound to. What a claim says of its volume is only its author's wish.
+pub fn claim_of(volume: &Value) -> (&str, &str) {
+    (str_at(volume, &["spec", "claimRef", "namespace"]), str_at(volume, &["spec", "claimRef", "name"]))
+}
+
+/// Whether a node needs this secret to mount a volume.
+pub fn mounts_with(volume: &Value, namespace: &str, name: &str) -> bool {
+    OF_VOLUME.iter().map(|field| &volume["spec"]["csi"][field]).any(|secret| secret["namespace"] == namespace && secret["name"] == name)
+}
+
+#[cfg(test)]
+mod tests {
+    use serde_json::json;
+
+    use super::*;
+
+    #[test]
+    fn every_place_that_names_an_object_is_found() {
+        let pod = json!({"metadata": {"name": "p"}, "spec": {
+            "serviceAccountName": "a",
+            "imagePullSecrets": [{"name": "s1"}, {"name": ""}],
+            "containers": [{"name": "no", "envFrom": [{"secretRef": {"name": "s2"}}, {"configMapRef": {"name": "c1"}}]}],
+            "initContainers": [{"env": [{"name": "no", "valueFrom": {"secretKeyRef": {"name": "s3"}}}]}],
+            "ephemeralContainers": [{"env": [{"valueFrom": {"configMapKeyRef": {"name": "c2"}}}]}],
+            "volumes": [
+                {"name": "no", "secret": {"secretName": "s4"}},
+                {"csi": {"nodePublishSecretRef": {"name": "s5"}, "volumeAttributes": {"secretName": "no"}}},
+                {"projected": {"sources": [{"secret": {"name": "s6"}}, {"configMap": {"name": "c3"}}]}},
+                {"configMap": {"name": "c4"}},
+                {"persistentVolumeClaim": {"claimName": "data"}},
+                {"name": "scratch", "ephemeral": {}},
+            ],
+        }});
+        let of = |kind| named_by(&pod).into_iter().filter(|(k, _)| *k == kind).map(|(_, name)| name).collect::<Vec<_>>().join(" ");
+        let found = [Needed::Secret, Needed::ConfigMap, Needed::Account, Needed::Claim].map(of);
+        assert_eq!(found, ["s1 s2 s3 s4 s5 s6", "c1 c2 c3 c4", "a", "data p-scratch"]);
+    }
+}
