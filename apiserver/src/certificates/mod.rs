@@ -1,0 +1,13 @@
+//! Certificates for whoever asks with a CertificateSigningRequest. The rules are those of `kontiki_registry::signing`.
+//!
+//! | module | what it does |
+//! |---|---|
+//! | `request` | reads what is asked for |
+//! | `authority` | signs |
+//! | `admit` | who may ask, approve and sign |
+//! | `desk` | approves what needs no person, issues what is approved, clears away what is old |
+
+mod admit;
+pub(crate) mod authority;
+pub(crate) mod desk;
+mod request;
