@@ -1,0 +1,97 @@
+//! The providers that the file names now. A file that cannot be used changes nothing: those from before stay.
+
+use std::path::{Path, PathBuf};
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::{Arc, PoisonError, RwLock};
+
+use kontiki_base::kv::{KeyValue, KvError, PutReq};
+use prometheus_client::metrics::gauge::{ConstGauge, Gauge};
+use prometheus_client::registry::Registry;
+
+use super::providers::{Providers, is_sealed};
+use crate::settings_file;
+
+#[derive(Default)]
+pub(crate) struct Keyring {
+    file: Option<PathBuf>,
+    /// The text that the providers were made of; held while the file is read again.
+    text: tokio::sync::Mutex<String>,
+    providers: RwLock<Arc<Providers>>,
+    /// Some value may not be stored as it would be written now.
+    pub(super) stale: AtomicBool,
+    /// 1 if the last look at all values found none.
+    pub(super) settled: Gauge,
+}
+
+fn parse(file: &Path, text: &str) -> Result<Arc<Providers>, String> {
+    Providers::parse(text).map(Arc::new).map_err(|why| format!("{}: {why}", file.display()))
+}
+
+impl Keyring {
+    pub(crate) fn open(file: Option<PathBuf>) -> Result<Self, String> {
+        let Some(path) = &file else { return Ok(Self::default()) };
+        let text = settings_file::read(path)?;
+        Ok(Self { providers: parse(path, &text)?.into(), text: text.into(), file, stale: true.into(), settled: Gauge::default() })
+    }
+
+    pub(super) fn is_on(&self) -> bool {
+        self.file.is_some()
+    }
+
+    pub(super) fn providers(&self) -> Arc<Providers> {
+        self.providers.read().unwrap_or_else(PoisonError::into_inner).clone()
+    }
+
+    /// Takes over what the file says, if that has changed.
+    pub(super) async fn reload(&self) -> Result<(), String> {
+        let Some(file) = &self.file else { return Ok(()) };
+        let mut known = self.text.lock().await;
+        let text = settings_file::read(file)?;
+        if text != *known {
+            let providers = parse(file, &text)?;
+            providers.refresh().await?;
+            *self.providers.write().unwrap_or_else(PoisonError::into_inner) = providers;
+            *known = text;
+            self.stale.store(true, Ordering::SeqCst);
+            tracing::info!(file = %file.display(), "the keys for encryption at rest were read anew");
+        }
+        Ok(())
+    }
+
+    pub(super) async fn seal(&self, put: &mut PutReq) -> Result<(), KvError> {
+        if self.is_on() && !put.ignore_value {
+            let sealed = self.providers().seal(&put.key, &put.value).await;
+            put.value = sealed.map_err(|why| KvError::Internal(format!("{} cannot be encrypted: {why}", put.key.escape_ascii())))?;
+        }
+        Ok(())
+    }
+
+    pub(super) async fn unseal(&self, kv: &mut KeyValue) -> Result<(), KvError> {
+        if !is_sealed(&kv.key, &kv.value) {
+            return Ok(());
+        }
+        let providers = self.providers();
+        let mut opened = providers.open(&kv.key, &kv.value).await;
+        // Another server may have been quicker to see a new key.
+        if opened.is_err() && Box::pin(self.reload()).await.is_ok() && !Arc::ptr_eq(&providers, &self.providers()) {
+            opened = self.providers().open(&kv.key, &kv.value).await;
+        }
+        kv.value = opened.map_err(|why| KvError::Internal(format!("{} cannot be read: {why}", kv.key.escape_ascii())))?;
+        Ok(())
+    }
+
+    /// Looks at a value that somebody has written, who may have other keys.
+    pub(super) fn notice(&self, kv: &KeyValue) {
+        if self.is_on() && !kv.value.is_empty() && !self.providers().is_current(&kv.key, &kv.value) {
+            self.stale.store(true, Ordering::SeqCst);
+        }
+    }
+
+    pub(crate) fn register(&self, registry: &mut Registry) {
+        if self.is_on() {
+            let settled = if self.stale.load(Ordering::SeqCst) { 0 } else { self.settled.get() };
+            let help = "1 if every object is stored under the key that this server writes it with";
+            registry.register("kontiki_encryption_settled", help, ConstGauge::new(settled));
+        }
+    }
+}
