@@ -241,6 +241,9 @@ pub(crate) struct ServerArgs {
     #[arg(long, value_name = "FILE")]
     pub(crate) token_auth_file: Option<PathBuf>,
 
+    #[command(flatten)]
+    pub(crate) security: crate::security::SecurityArgs,
+
     /// Issuers of service account tokens: the first one signs new tokens, those of the others are believed as well
     #[arg(
         long = "service-account-issuer",

@@ -6,6 +6,7 @@ use std::process::{Command, Stdio};
 use anyhow::{Context as _, Result, bail, ensure};
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
+use kontiki_apiserver::RemoteSettings;
 use kontiki_proto::client::ClientTls;
 use serde_json::{Value, json};
 
@@ -66,8 +67,8 @@ impl Kubeconfig {
 
     /// The context of this name, or the current one.
     pub(crate) fn context(&self, name: Option<&str>) -> Result<Context> {
-        let current = self.0.iter().find_map(|(_, file)| file["current-context"].as_str().filter(|name| !name.is_empty()));
-        let context = self.named("context", name.or(current).context("the kubeconfig has no current context: name one with --context")?)?;
+        let context =
+            self.named("context", name.or(self.current()).context("the kubeconfig has no current context: name one with --context")?)?;
         let cluster = self.named("cluster", context.text("cluster").unwrap_or_default())?;
         let user = self.named("user", context.text("user").unwrap_or_default())?;
         let ca_pem = cluster.pem("certificate-authority")?.with_context(|| format!("cluster {:?} names no authority", cluster.name))?;
@@ -79,11 +80,8 @@ impl Kubeconfig {
         servers.extend(self.entries("cluster").filter(same).filter_map(|other| other.text("server")));
         let mut context = Context {
             servers: servers.into_iter().map(|url| url.trim_end_matches('/').to_owned()).collect(),
-            tls: ClientTls { ca_pem, identity: user.pem("client-certificate")?.zip(user.pem("client-key")?) },
-            token: match user.file("tokenFile")? {
-                Some(bytes) => Some(String::from_utf8_lossy(&bytes).trim().to_owned()),
-                None => user.text("token").map(str::to_owned),
-            },
+            tls: ClientTls { ca_pem, identity: user.identity()? },
+            token: user.token()?,
             namespace: context.text("namespace").unwrap_or("default").to_owned(),
         };
         if user.fields["exec"].is_object() {
@@ -93,6 +91,22 @@ impl Kubeconfig {
             context.tls.identity = text("clientCertificateData").map(String::into_bytes).zip(text("clientKeyData").map(String::into_bytes));
         }
         Ok(context)
+    }
+
+    /// The current context as that of a webhook, which needs neither an authority nor a user.
+    pub(crate) fn webhook(&self) -> Result<RemoteSettings> {
+        let context = self.named("context", self.current().context("it has no current-context")?)?;
+        let cluster = self.named("cluster", context.text("cluster").unwrap_or_default())?;
+        let nobody = Entry { fields: &Value::Null, ..context };
+        let user = context.text("user").map_or(Ok(nobody), |name| self.named("user", name))?;
+        ensure!(user.fields["exec"].is_null(), "`exec` is not supported here: give user {:?} a token or a certificate", user.name);
+        let url = cluster.text("server").with_context(|| format!("cluster {:?} names no server", cluster.name))?.to_owned();
+        let tls = ClientTls { ca_pem: cluster.pem("certificate-authority")?.unwrap_or_default(), identity: user.identity()? };
+        Ok(RemoteSettings { url, tls, token: user.token()? })
+    }
+
+    fn current(&self) -> Option<&str> {
+        self.0.iter().find_map(|(_, file)| file["current-context"].as_str().filter(|name| !name.is_empty()))
     }
 
     fn entries<'a>(&'a self, kind: &'a str) -> impl Iterator<Item = Entry<'a>> {
@@ -122,6 +136,15 @@ impl<'a> Entry<'a> {
         let read =
             |path: PathBuf| std::fs::read(&path).with_context(|| format!("cannot read {}, the {field} of {:?}", path.display(), self.name));
         self.text(field).map(|path| read(self.dir.join(path))).transpose()
+    }
+
+    fn token(&self) -> Result<Option<String>> {
+        let of_file = self.file("tokenFile")?.map(|bytes| String::from_utf8_lossy(&bytes).trim().to_owned());
+        Ok(of_file.or_else(|| self.text("token").map(str::to_owned)))
+    }
+
+    fn identity(&self) -> Result<Option<(Vec<u8>, Vec<u8>)>> {
+        Ok(self.pem("client-certificate")?.zip(self.pem("client-key")?))
     }
 
     /// What stands in `FIELD-data`, or in the file that `FIELD` names.

@@ -13,6 +13,7 @@ mod member;
 mod memory;
 mod pki;
 mod remote;
+mod security;
 mod server;
 mod snapshot;
 mod status;

@@ -37,6 +37,7 @@ const HISTORY_BYTES: u64 = 16 << 30;
 /// Runs the command until it is told to end.
 pub(crate) async fn run(args: ServerArgs) -> Result<()> {
     let env: Arc<dyn Env> = Arc::new(SystemEnv::new());
+    let guards = args.security.guards(&args.tls.ca).await?;
     let mut store_config = config(&args.member, &args.tls, env.clone())?;
     // The disk is the limit, and the past can be read: nobody else compacts here.
     store_config.quota_backend_bytes = -1;
@@ -68,7 +69,7 @@ pub(crate) async fn run(args: ServerArgs) -> Result<()> {
     let listed = caches.clone();
     let informers: ExtraCheck = ("informers", Arc::new(move || listed.ready()));
     let api = api_config(&args, store.kv(), env.clone(), sessions)?;
-    let api = ApiConfig { extra_metrics: Some(extra_metrics), extra_checks: vec![informers], ..api };
+    let api = ApiConfig { extra_metrics: Some(extra_metrics), extra_checks: vec![informers], guards, ..api };
     let api: ApiHandle = ApiServer::start(api).await.context("the API server did not start")?;
     let (stop, stopped) = watch::channel(false);
     let following = tokio::spawn(caches.clone().run(until(stopped.clone())));
@@ -149,6 +150,7 @@ fn api_config(args: &ServerArgs, kv: Arc<dyn kontiki_base::kv::Kv>, env: Arc<dyn
         advertise: args.api_endpoints.clone(),
         tokens: args.token_auth_file.as_deref().map(tokens).transpose()?.unwrap_or_default(),
         issuers: args.service_account_issuers.clone(),
+        guards: Default::default(),
         extra_routes: Some(sessions),
         extra_metrics: None,
         extra_checks: Vec::new(),

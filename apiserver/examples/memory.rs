@@ -38,6 +38,7 @@ async fn main() -> Result<(), Error> {
         advertise: Vec::new(),
         tokens: vec![token("admintoken", "admin", "system:masters"), token("bobtoken", "bob", "devs")],
         issuers: Vec::new(),
+        guards: Default::default(),
         extra_routes: None,
         extra_metrics: None,
         extra_checks: Vec::new(),

@@ -1,4 +1,4 @@
-//! Who may do what: the fixed rules of `rbac` first, then roles and bindings, kept as an index beside the watch cache.
+//! Who may do what: the fixed rules of `rbac` first, then what a node's pods need, then roles and bindings, kept as an index beside the watch cache.
 //!
 //! Cluster roles that are made of others are put together here, too, and the roles of a fresh cluster are created.
 
@@ -8,27 +8,32 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use kontiki_base::{Code, Revision};
+use kontiki_registry::admit::Request;
+use kontiki_registry::flow::defaults as flow;
 use kontiki_registry::rbac::{self, Decision, Target as Asked, User};
+use kontiki_registry::roles::nodes::Needed;
 use kontiki_registry::roles::{self, Grant, Kind, Policy, Refusal, Rule};
 use kontiki_registry::row::Row;
 use kontiki_registry::select::LabelSelector;
 use kontiki_registry::status::Status;
-use kontiki_registry::val;
+use kontiki_registry::{signing, val};
 use serde_json::{Value, json};
 
+use crate::audit::notes;
 use crate::bootstrap::{options, server_user};
 use crate::cache::row::RowCache;
 use crate::core::Core;
 use crate::error::Result;
-use crate::verbs::Target;
+use crate::tend;
 use crate::verbs::create::NewObject;
 use crate::verbs::transact::OneWrite;
 use crate::verbs::update::Update;
+use crate::verbs::{Said, Target};
 
 /// Wait before a failed attempt is repeated.
 const RETRY: Duration = Duration::from_millis(200);
-/// Servers that do not lead the store leave others this time to put roles together, and mostly find it done.
-const BEHIND: Duration = Duration::from_secs(3);
+/// The annotation of audit events that says whether a request was let in.
+const DECISION: &str = "authorization.k8s.io/decision";
 /// Roles and bindings that are created in one transaction: etcd takes no more than 128 operations.
 const AT_ONCE: usize = 100;
 
@@ -48,7 +53,61 @@ impl Core {
         match rbac::authorize(user, verb, target) {
             Decision::Allow => (Decision::Allow, String::new()),
             Decision::Deny(why) if !why.is_empty() => (Decision::Deny(why), String::new()),
-            Decision::Deny(_) => self.access.policy().authorize(user, verb, target),
+            Decision::Deny(_) => match user.node().zip(Needed::asked(verb, target)) {
+                Some((node, asked)) if self.node_needs(node, asked) => (Decision::Allow, "a pod of this node needs it".into()),
+                of_node => match (self.access.policy().authorize(user, verb, target), of_node) {
+                    ((Decision::Deny(_), _), Some((node, _))) => {
+                        (Decision::Deny(format!("no relationship found between node '{node}' and this object")), String::new())
+                    }
+                    (decided, _) => decided,
+                },
+            },
+        }
+    }
+
+    /// Lets a request in or refuses it, and tells the audit log.
+    pub(crate) fn allow(&self, user: &User, verb: &str, target: Asked<'_>) -> Result<()> {
+        let (decision, reason) = self.decide(user, verb, target);
+        notes::annotate(DECISION, if decision == Decision::Allow { "allow" } else { "forbid" });
+        notes::annotate("authorization.k8s.io/reason", &reason);
+        match decision {
+            Decision::Allow => Ok(()),
+            Decision::Deny(why) => Err(rbac::forbidden(user, verb, target, &why)),
+        }
+    }
+
+    /// The same, of a request that a node may make before this server knows why. `labels`: its label selector.
+    pub(crate) async fn allow_patiently(&self, user: &User, verb: &str, target: Asked<'_>, labels: &str) -> Result<()> {
+        let allowed = self.allow(user, verb, target);
+        if allowed.is_err() && Box::pin(self.node_may_after_all(user, verb, target, labels)).await? {
+            notes::annotate(DECISION, "allow");
+            return Ok(());
+        }
+        allowed
+    }
+
+    /// Admits a write of one of the kinds that the guards themselves go by.
+    pub(crate) fn check_write(
+        &self,
+        request: &Request<'_>,
+        target: &Target,
+        new: &mut Value,
+        old: Option<&Value>,
+        said: &Said,
+    ) -> Result<()> {
+        match (target.row.group.as_str(), target.row.plural.as_str(), old) {
+            (signing::GROUP, signing::REQUESTS, None) => self.check_signing_request(target, new, said),
+            (signing::GROUP, signing::REQUESTS, Some(old)) => {
+                self.check_signing_status(request.user, target, request.sub.map_or("", |sub| &sub.name), new, old)
+            }
+            (flow::GROUP, plural, Some(old)) if flow::changes_fixed(plural, &target.name, new, old) => {
+                Err(Status::forbidden(&target.row, &target.name, "its spec is fixed: make a FlowSchema and a level of your own"))
+            }
+            (flow::GROUP, ..) if !self.guards.gate.settings.enabled => {
+                said.add(&["this has no effect: the server was started with --enable-priority-and-fairness=false".into()]);
+                Ok(())
+            }
+            _ => self.check_grant(request.user, target, new, old),
         }
     }
 
@@ -60,7 +119,7 @@ impl Core {
     }
 
     /// Roles and bindings are written only by those who have what they grant.
-    pub(crate) fn check_grant(&self, user: &User, target: &Target, new: &Value, old: Option<&Value>) -> Result<()> {
+    fn check_grant(&self, user: &User, target: &Target, new: &Value, old: Option<&Value>) -> Result<()> {
         let Some((kind, _)) = (target.row.group == roles::GROUP).then(|| kind_of(&target.row)).flatten() else { return Ok(()) };
         let grant = Grant { kind, namespace: &target.namespace, name: &target.name, new, old };
         let may = |verb: &str, asked: Asked<'_>| self.decide(user, verb, asked).0;
@@ -127,9 +186,7 @@ pub(crate) async fn assemble(core: Arc<Core>) {
         }
         // The sender cannot be gone: the cache is held here.
         let _ = changes.changed().await;
-        if !core.kv.status().is_leader {
-            core.env.sleep(BEHIND).await;
-        }
+        tend::leader_first(&core).await;
     }
 }
 

@@ -36,7 +36,8 @@ impl Tokens {
     }
 }
 
-fn known(name: String, mut groups: Vec<String>) -> User {
+/// A user whose credentials are good.
+pub(crate) fn known(name: String, mut groups: Vec<String>) -> User {
     if !groups.iter().any(|g| g == AUTHENTICATED) {
         groups.push(AUTHENTICATED.into());
     }

@@ -11,13 +11,13 @@ use kontiki_registry::val;
 use kontiki_registry::write_rules::Write;
 use serde_json::{Value, json};
 
-use crate::access;
 use crate::core::Core;
 use crate::error::Result;
 use crate::servers::{self, Roll};
 use crate::verbs::create::NewObject;
 use crate::verbs::update::Update;
 use crate::verbs::{Target, WriteOptions};
+use crate::{access, fairness};
 
 /// Namespaces that are always there.
 const NAMESPACES: &[&str] = &["default", "kube-system", "kube-public", "kube-node-lease"];
@@ -56,6 +56,11 @@ pub(crate) async fn run(core: Arc<Core>) {
     }
 }
 
+/// The same for the objects of priority and fairness, whenever one of them changes.
+pub(crate) async fn keep_flows(core: Arc<Core>) {
+    fairness::keep::tend(core, &server_user(), &options()).await;
+}
+
 async fn first(core: &Arc<Core>) {
     loop {
         let status = core.kv.status();
@@ -89,6 +94,7 @@ pub(crate) fn options() -> WriteOptions {
 async fn all(core: &Arc<Core>) -> Result<()> {
     ensure_namespaces(core).await?;
     access::ensure_defaults(core).await?;
+    fairness::keep::ensure(core, &server_user(), &options()).await?;
     ensure_all(core).await?;
     // Servers may be others than at the last start.
     let row = core.builtin("discovery.k8s.io", "v1", "endpointslices");

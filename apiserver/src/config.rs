@@ -28,6 +28,8 @@ pub struct ApiConfig {
     /// Who issues the tokens of service accounts, as a URL: the first one signs new tokens, those of the others count as well. Without any, the
     /// name that Kubernetes has for the API in its cluster.
     pub issuers: Vec<String>,
+    /// Identity providers, the signer, fairness, the audit log, encryption at rest.
+    pub guards: crate::Guards,
     /// More gRPC services for the same port, such as the node session. They see the caller as
     /// [`crate::Caller`] in the request's extensions, and authorize on their own.
     pub extra_routes: Option<axum::Router>,

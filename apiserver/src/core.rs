@@ -20,9 +20,11 @@ use crate::cache::row::RowCache;
 use crate::config::{ExtraCheck, ExtraMetrics, ServiceCidr};
 use crate::crd::{Custom, Kinds};
 use crate::error::Result;
+use crate::guards::Guards;
 use crate::hooks::client::Outside;
 use crate::hooks::keep::Hooks;
 use crate::metrics::Metrics;
+use crate::nodes::Placed;
 use crate::tokens::Issuer;
 use crate::verbs::expiry::Leases;
 use crate::verbs::quota::Turns;
@@ -38,6 +40,10 @@ pub(crate) struct Core {
     pub(crate) metrics: Metrics,
     /// Roles and bindings.
     pub(crate) access: Access,
+    /// The pods of each node.
+    pub(crate) placed: Placed,
+    /// What the administrator has set up.
+    pub(crate) guards: Guards,
     /// Tokens that are known from the start.
     pub(crate) tokens: Tokens,
     /// Tokens of service accounts.
@@ -76,6 +82,7 @@ impl std::fmt::Debug for Core {
 pub(crate) struct Parts {
     pub(crate) kv: Arc<dyn Kv>,
     pub(crate) env: Arc<dyn Env>,
+    pub(crate) guards: Guards,
     pub(crate) tokens: Tokens,
     pub(crate) issuer: Issuer,
     pub(crate) service_cidr: ServiceCidr,
@@ -95,6 +102,8 @@ impl Core {
             env: parts.env,
             metrics: Metrics::new(),
             access: Access::default(),
+            placed: Placed::default(),
+            guards: parts.guards,
             tokens: parts.tokens,
             issuer: parts.issuer,
             service_cidr: parts.service_cidr,

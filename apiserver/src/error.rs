@@ -8,6 +8,14 @@ pub enum StartError {
     /// A certificate, key or authority cannot be used.
     #[error("invalid TLS material: {0}")]
     Tls(String),
+    /// A setting of a guard, or a file that it names, cannot be used.
+    #[error("cannot set up {what}: {why}")]
+    Setting {
+        /// The guard.
+        what: &'static str,
+        /// What is wrong.
+        why: String,
+    },
     /// The address cannot be listened on.
     #[error("cannot listen on {addr}")]
     Listen {

@@ -20,7 +20,7 @@ use crate::query::{Query, only_name};
 use crate::rest::respond::failure;
 
 /// A request that does not wait on purpose is answered within this time.
-const DEADLINE: Duration = Duration::from_secs(60);
+pub(crate) const DEADLINE: Duration = Duration::from_secs(60);
 
 /// What a request is about.
 pub(crate) struct Facts {
@@ -144,7 +144,7 @@ pub(crate) fn tell(span: &tracing::Span, resource: &str, namespace: &str, name: 
 }
 
 /// A duration in Go's notation, of one or more numbers with units: `1m30s`, `500ms`.
-fn go_duration(text: &str) -> Option<Duration> {
+pub(crate) fn go_duration(text: &str) -> Option<Duration> {
     let mut rest = text;
     let mut total = 0.0;
     while !rest.is_empty() {

@@ -12,48 +12,63 @@
 //! | `reach` | the ways to nodes, pods and Services |
 //! | `websocket` | WebSockets on which the server speaks itself |
 //! | `components` | the state of the control plane's parts, as objects |
-//! | `access` | roles and bindings beside the cache; who may do what |
+//! | `access`, `nodes` | roles, bindings and the pods of each node beside the cache; who may do what |
 //! | `auth`, `token_file` | who asks: certificates, tokens that are known from the start |
-//! | `tokens` | tokens of service accounts: issued, known again, verified by others |
+//! | `tokens` | tokens of service accounts: issued, known again, verified by others; tokens of identity providers |
+//! | `certificates` | signing requests: approved, signed, cleared away |
+//! | `fairness`, `audit` | whose turn it is; who did what. Both go by `deed`, and watch bodies by `tap` |
+//! | `encryption` | values are sealed on their way to the store |
+//! | `guards`, `settings_file`, `remote` | how all of these are set up: settings, files, other servers |
 //! | `endpoints`, `openapi`, `health`, `metrics` | paths that are no resources |
 //! | `crd` | kinds that definitions add at run time |
 //! | `aggregate` | APIs that other servers serve |
 //! | `hooks` | webhooks that are asked before an object is stored |
 //! | `bootstrap`, `servers`, `addresses` | what a cluster always has; the way to its servers; the addresses of Services as objects |
-//! | `upkeep` | what goes with time |
+//! | `upkeep`, `tend` | what goes with time; the loop that keeps objects in order |
 //!
 //! What a kind is and which rules it has stands in `kontiki-registry`; nothing here knows a kind that the table could tell.
 
 mod access;
 mod addresses;
 mod aggregate;
+mod audit;
 mod auth;
 mod body;
 mod bootstrap;
 mod cache;
+mod certificates;
 mod codec;
 mod components;
 mod config;
 mod core;
 mod crd;
+mod deed;
+mod encryption;
 mod endpoints;
 mod error;
 mod facts;
+mod fairness;
 mod grpc;
+mod guards;
 mod health;
 mod hooks;
 mod metrics;
 mod negotiate;
+mod nodes;
 mod openapi;
 mod path;
 mod query;
 mod reach;
+mod remote;
 mod repeats;
 mod rest;
 mod server;
 mod servers;
+mod settings_file;
 mod stack;
 mod sub;
+mod tap;
+mod tend;
 mod tls;
 mod token_file;
 mod tokens;
@@ -61,8 +76,14 @@ mod upkeep;
 mod verbs;
 mod websocket;
 
+pub use audit::{file::AuditLogSettings, sink::AuditSettings, webhook::AuditWebhookSettings};
 pub use auth::Caller;
+pub use certificates::authority::SigningSettings;
 pub use config::{ApiConfig, BadCidr, ClientIdentity, ExtraCheck, ExtraMetrics, ServiceCidr, StaticToken, TlsConfig};
 pub use error::StartError;
+pub use fairness::gate::FairnessSettings;
+pub use guards::{GuardSettings, Guards};
+pub use remote::RemoteSettings;
 pub use server::{ApiHandle, ApiInside, ApiServer};
 pub use token_file::BadTokenFile;
+pub use tokens::{oidc::OidcSettings, webhook::TokenWebhookSettings};

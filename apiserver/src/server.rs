@@ -18,10 +18,13 @@ use tokio_rustls::TlsAcceptor;
 use crate::aggregate::identity::Front;
 use crate::config::ApiConfig;
 use crate::core::{Core, Parts};
+use crate::encryption::store::Sealed;
 use crate::error::StartError;
 use crate::stack::{Lanes, Peer, Stack};
 use crate::tokens::{Issuer, secrets};
-use crate::{access, addresses, aggregate, auth, bootstrap, crd, grpc, health, hooks, tls, upkeep};
+use crate::{
+    access, addresses, aggregate, audit, auth, bootstrap, certificates, crd, encryption, fairness, grpc, health, hooks, tls, upkeep,
+};
 
 /// HTTP/2 streams per connection: controllers keep all their watches on one.
 const STREAMS: u32 = 1_000;
@@ -64,6 +67,9 @@ impl ApiHandle {
         self.core.stopping.send_replace(true);
         // An error means that the listener is gone already.
         let _ = self.done.wait_for(|done| *done).await;
+        if let Some(webhook) = self.core.guards.audit.as_ref().and_then(|audit| audit.webhook.as_ref()) {
+            webhook.finish(&*self.core.env).await;
+        }
         for task in self.tasks.drain(..) {
             task.abort();
         }
@@ -105,8 +111,10 @@ impl ApiInside {
 fn compose(config: ApiConfig, advertise: Vec<SocketAddr>) -> Result<(Arc<Stack>, Vec<Task>), StartError> {
     let node_tls = config.node_client.as_ref().map(tls::client).transpose()?;
     let front = Front::of(config.node_client.as_ref(), &config.tls.client_ca_pem);
+    let sealed = Arc::new(Sealed { store: config.kv, keyring: config.guards.keyring.clone() });
     let core = Arc::new(Core::new(Parts {
-        kv: config.kv,
+        kv: sealed.clone(),
+        guards: config.guards,
         env: config.env,
         tokens: auth::Tokens::new(config.tokens),
         issuer: Issuer::new(config.issuers),
@@ -125,6 +133,12 @@ fn compose(config: ApiConfig, advertise: Vec<SocketAddr>) -> Result<(Arc<Stack>,
         core.env.spawn("custom-resources", Box::pin(crd::run(core.clone()))),
         core.env.spawn("access", Box::pin(access::run(core.clone()))),
         core.env.spawn("cluster-roles", Box::pin(access::assemble(core.clone()))),
+        core.env.spawn("certificates", Box::pin(certificates::desk::run(core.clone()))),
+        core.env.spawn("fairness", Box::pin(fairness::keep::run(core.clone()))),
+        core.env.spawn("flow-objects", Box::pin(bootstrap::keep_flows(core.clone()))),
+        core.env.spawn("audit", Box::pin(audit::sink::deliver(core.guards.audit.clone(), core.env.clone()))),
+        core.env.spawn("encryption", Box::pin(encryption::rotate::run(sealed, core.env.clone()))),
+        core.env.spawn("policy-types", Box::pin(hooks::types::run(core.clone()))),
         core.env.spawn("webhooks", Box::pin(hooks::keep::run(core.clone()))),
         core.env.spawn("other-apis", Box::pin(aggregate::keep::run(core.clone()))),
         core.env.spawn("identity", Box::pin(aggregate::identity::publish(core.clone()))),
@@ -138,8 +152,11 @@ fn compose(config: ApiConfig, advertise: Vec<SocketAddr>) -> Result<(Arc<Stack>,
 
 impl ApiServer {
     /// Starts an API server: binds its port, spawns its tasks. It answers at once; it is ready when its caches are loaded.
-    pub async fn start(config: ApiConfig) -> Result<ApiHandle, StartError> {
-        let acceptor = TlsAcceptor::from(tls::server(&config.tls)?);
+    pub async fn start(mut config: ApiConfig) -> Result<ApiHandle, StartError> {
+        let acceptor = TlsAcceptor::from(tls::server(&config.guards.port(&config.tls))?);
+        if let Some(nodes) = &mut config.node_client {
+            nodes.ca_pem = config.guards.and_signer(&nodes.ca_pem);
+        }
         let listen = config.listen;
         let bound = |source| StartError::Listen { addr: listen, source };
         let listener = TcpListener::bind(listen).await.map_err(bound)?;
@@ -171,11 +188,15 @@ impl ApiServer {
     }
 }
 
+/// Loads the caches that readiness depends on, and again after the store's history has broken off.
 async fn warm(core: Arc<Core>) {
-    for row in health::warm(&core) {
-        while core.cache(&row).await.is_none() {
-            core.env.sleep(Duration::from_millis(200)).await;
+    loop {
+        for row in health::warm(&core) {
+            while core.cache(&row).await.is_none() {
+                core.env.sleep(Duration::from_millis(200)).await;
+            }
         }
+        core.env.sleep(Duration::from_secs(1)).await;
     }
 }
 

@@ -1,13 +1,14 @@
 //! What every request goes through before a verb sees it, in this order, whichever door it came by:
 //!
 //! 1. a panic is answered with 500, and the connection lives on;
-//! 2. a span, a metric, an audit id;
+//! 2. a span, a metric, a trail for the audit log;
 //! 3. who asks: certificate, token, nobody;
 //! 4. a place among the requests in flight, system and people apart;
 //! 5. whom they act as: impersonation;
-//! 6. a deadline;
-//! 7. may they: authorization;
-//! 8. the verb.
+//! 6. their turn: priority and fairness;
+//! 7. a deadline;
+//! 8. may they: authorization;
+//! 9. the verb.
 
 use std::collections::BTreeSet;
 use std::net::SocketAddr;
@@ -25,10 +26,13 @@ use tokio::sync::Semaphore;
 use tower::ServiceExt as _;
 use tracing::Instrument as _;
 
+use crate::audit::trail::Trail;
 use crate::auth::{self, Caller, Impersonation};
 use crate::core::Core;
+use crate::deed::{self, Deed};
 use crate::error::Result;
-use crate::facts::Facts;
+use crate::facts::{DEADLINE, Facts};
+use crate::fairness::weigh::{Seated, is_probe};
 use crate::path::Path;
 use crate::rest::respond::failure;
 use crate::rest::{self, Call};
@@ -99,7 +103,9 @@ impl Stack {
         let core = self.core.clone();
         let audit = audit_id(&core, request.headers());
         let (door, labels, dry_run) = (facts.door, facts.labels.clone(), facts.query.has("dryRun"));
-        let mut response = self.identified(&peer, facts, request).instrument(span.clone()).await;
+        let trail = Trail::new(&core, audit.as_ref(), peer.addr, &facts, &request);
+        let response = trail.noting(self.identified(&peer, &trail, facts, request)).instrument(span.clone()).await;
+        let mut response = trail.answer(response);
         let code = code_of(door, &response);
         span.record("code", code);
         core.metrics.request(labels, dry_run, code, core.env.now_mono().since(began));
@@ -111,7 +117,7 @@ impl Stack {
         response
     }
 
-    async fn identified(self: Arc<Self>, peer: &Peer, facts: Facts, mut request: Request<Body>) -> Response<Body> {
+    async fn identified(self: Arc<Self>, peer: &Peer, trail: &Trail, facts: Facts, mut request: Request<Body>) -> Response<Body> {
         if let Err(status) = websocket::take_token(request.headers_mut()) {
             return facts.refusal(&status);
         }
@@ -120,10 +126,11 @@ impl Stack {
             Err(status) => return facts.refusal(&status),
         };
         auth::strip(request.headers_mut());
+        trail.asked_by(&user);
         if let Some(seconds) = peer.expires.map(|end| end - self.core.now_seconds()) {
             self.core.metrics.certificate(seconds);
         }
-        let Ok(_place) = self.lanes.of(&user).try_acquire() else {
+        let Ok(_place) = (!is_probe(&facts)).then(|| self.lanes.of(&user).try_acquire()).transpose() else {
             self.core.metrics.refused.inc();
             self.core.metrics.terminated(&facts.labels, 429);
             return facts.refusal(&Status::too_many_requests("Too many requests, please try again later.", 1));
@@ -135,6 +142,38 @@ impl Stack {
         };
         // Whoever the request is passed on to would take them for a wish of the server's.
         remove_all(request.headers_mut(), "impersonate-");
+        match self.turn(&user, trail, &facts, &mut request).await {
+            Ok(seated) => seated.answer(&*self.core.env, self.timed(user, peer, facts, request).await),
+            Err(status) => {
+                self.core.metrics.terminated(&facts.labels, status.http.into());
+                facts.refusal(&status)
+            }
+        }
+    }
+
+    /// Finds out what a request does, writes that down, and waits for its turn.
+    async fn turn(&self, user: &User, trail: &Trail, facts: &Facts, request: &mut Request<Body>) -> Result<Seated> {
+        let core = &self.core;
+        let mut deeds = Vec::new();
+        if facts.door == "grpc" && core.guards.audit.is_none() && !core.takes_seats(user, facts) {
+            return Ok(Seated::default());
+        }
+        if deed::is_in_body(facts) {
+            let kinds = core.registry();
+            deeds = tokio::select! {
+                biased;
+                deeds = deed::read(&kinds, facts.verb(), request) => deeds?,
+                () = core.env.sleep(DEADLINE) => return Err(Status::new(Code::Timeout, "Timeout: the request's message did not arrive")),
+            };
+        }
+        if deeds.is_empty() {
+            deeds.push(Deed::of(facts));
+        }
+        trail.received(user, &deeds, request);
+        core.seat(user, facts, &deeds).await
+    }
+
+    async fn timed(&self, user: User, peer: &Peer, facts: Facts, mut request: Request<Body>) -> Response<Body> {
         if facts.door == "grpc" {
             request.extensions_mut().insert(Caller(user));
             return self.grpc.clone().oneshot(request).await.unwrap_or_else(|never| match never {});
@@ -160,8 +199,8 @@ impl Stack {
 
     async fn allowed(&self, user: User, from: SocketAddr, facts: Facts, request: Request<Body>) -> Response<Body> {
         let (mut parts, body) = request.into_parts();
-        if let Decision::Deny(why) = self.core.decide(&user, facts.verb(), facts.target()).0 {
-            return failure(&rbac::forbidden(&user, facts.verb(), facts.target(), &why));
+        if let Err(status) = self.core.allow_patiently(&user, facts.verb(), facts.target(), facts.query.get("labelSelector")).await {
+            return failure(&status);
         }
         let Facts { path, query, row, .. } = facts;
         if row.is_none()
@@ -185,6 +224,11 @@ impl Stack {
                     let known = self.core.registry().has_group(&path.group);
                     return if known { failure(&Status::no_such_resource()) } else { endpoints::page_not_found() };
                 };
+                // It was let in for that namespace, in which objects of this kind do not lie.
+                let is_itself = path.object_namespace().is_empty() && path.name == path.namespace;
+                if !row.namespaced && !path.namespace.is_empty() && !is_itself {
+                    return failure(&Status::no_such_resource());
+                }
                 let core = self.core.clone();
                 let (upgrade, body) = (parts.extensions.remove(), Mutex::new(body));
                 let (warnings, said) = (Vec::new(), Said::default());

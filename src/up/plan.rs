@@ -89,6 +89,10 @@ fn server_spec(layout: &Layout, state: &State, ids: &Identities, server: &Server
     flag("listen-api", format!("{listen}:{}", server.api));
     flag("api-servers", list(state.servers.iter().map(|s| format!("https://127.0.0.1:{}", s.api))));
     flag("api-endpoints", list(state.servers.iter().map(|s| format!("{host}:{}", s.api))));
+    // An authority of its own: what it signs opens the API, and not the store.
+    let signer = Authority::open(&layout.pki().join("signer"))?.ca_cert();
+    flag("cluster-signing-cert-file", text(&signer));
+    flag("cluster-signing-key-file", text(&signer.with_extension("key")));
     flag("ca", text(&ids.authority.ca_cert()));
     flag("cert", text(&files.cert));
     flag("key", text(&files.key));

@@ -19,18 +19,21 @@
 //! | [`discovery`], [`openapi`] | what the server says about itself |
 //! | [`aggregation`] | APIs that other servers serve |
 //! | [`rbac`], [`roles`] | who may do what |
+//! | [`signing`], [`flow`], [`audit`] | who gets a certificate, whose turn it is, what is written down |
 //! | [`patch`], [`protobuf`], [`columns`], [`quantity`] | patches, the binary encoding, tables for people, quantities |
 //!
 //! An object is a [`serde_json::Value`] with an object at the top.
 
 pub mod admit;
 pub mod aggregation;
+pub mod audit;
 pub mod cel;
 pub mod columns;
 pub mod defaults;
 pub mod delete;
 pub mod discovery;
 pub mod field;
+pub mod flow;
 pub mod gaps;
 pub mod hooks;
 pub mod meta;
@@ -44,6 +47,7 @@ pub mod row;
 pub mod rules;
 pub mod schema;
 pub mod select;
+pub mod signing;
 pub mod status;
 pub mod structural;
 pub mod table;

@@ -3,7 +3,7 @@
 //! | group | may |
 //! |---|---|
 //! | `system:masters` | everything |
-//! | `system:nodes` | what node agents need |
+//! | `system:nodes` | what every node agent needs; for what depends on its pods see [`crate::roles::nodes`] |
 //! | `system:monitoring` | metrics and health |
 //! | `system:authenticated` | discovery, version, health, reviews of oneself |
 //! | `system:unauthenticated` | version, health |
@@ -106,9 +106,7 @@ const NODE_RULES: &[(&[&str], &str, &[&str])] = &[
     (&["get", "list", "watch", "create", "delete"], "", &["pods"]),
     (&["get", "update", "patch"], "", &["pods/status"]),
     (&["create"], "", &["pods/eviction", "serviceaccounts/token"]),
-    (&["get", "list", "watch"], "", &["services", "endpoints", "namespaces", "persistentvolumes", "persistentvolumeclaims"]),
-    (&["get", "list", "watch"], "", &["secrets", "configmaps", "serviceaccounts"]),
-    (&["update", "patch"], "", &["persistentvolumeclaims/status"]),
+    (&["get", "list", "watch"], "", &["services", "endpoints", "namespaces"]),
     // Whether the node has data of it, and nothing else: see admission.
     (&["patch"], "", &["persistentvolumes"]),
     (&["create", "update", "patch"], "", &["events"]),
@@ -117,7 +115,7 @@ const NODE_RULES: &[(&[&str], &str, &[&str])] = &[
     (&["get", "list", "watch"], "discovery.k8s.io", &["endpointslices"]),
     (&["get", "list", "watch"], "networking.k8s.io", &["networkpolicies"]),
     (&["get", "list", "watch"], "node.k8s.io", &["runtimeclasses"]),
-    (&["get", "list", "watch"], "storage.k8s.io", &["csidrivers", "volumeattachments"]),
+    (&["get", "list", "watch"], "storage.k8s.io", &["csidrivers"]),
     (&["get", "create", "update", "patch", "delete", "list", "watch"], "storage.k8s.io", &["csinodes"]),
     (&["get", "list", "watch", "create"], "certificates.k8s.io", &["certificatesigningrequests"]),
     (&["create"], "authentication.k8s.io", &["tokenreviews"]),
@@ -160,8 +158,9 @@ pub fn authorize(user: &User, verb: &str, target: Target<'_>) -> Decision {
     if allowed { Decision::Allow } else { Decision::Deny(String::new()) }
 }
 
-fn matches_path(patterns: &[&str], path: &str) -> bool {
-    patterns.iter().any(|p| p.strip_suffix('*').map_or(*p == path, |prefix| path.starts_with(prefix)))
+/// Whether a path is among these, of which those that end with a star are prefixes.
+pub(crate) fn matches_path(patterns: &[impl AsRef<str>], path: &str) -> bool {
+    patterns.iter().map(AsRef::as_ref).any(|p| p.strip_suffix('*').map_or(p == path, |prefix| path.starts_with(prefix)))
 }
 
 /// A node may do what the table says, and to nodes, leases and storage nodes only where they are its own.

@@ -59,6 +59,7 @@ fn violations(causes: &[Cause], details: &mut ErrorDetails) {
 
 /// The gRPC status of a failed request.
 pub(crate) fn to_tonic(status: &Status) -> tonic::Status {
+    crate::audit::notes::failed(status);
     let mut details = ErrorDetails::new();
     let mut metadata = HashMap::from([("http".to_owned(), status.http.to_string())]);
     if let Some(d) = &status.details {

@@ -132,20 +132,23 @@ impl Door {
 
     /// The same question that the REST door asks.
     fn authorize(&self, user: &User, verb: &str, row: &Row, sub: &str, namespace: &str, name: &str) -> Result<()> {
-        // A namespace lies in itself, as in its URL.
-        let namespace = if row.group.is_empty() && row.plural == "namespaces" { name } else { namespace };
-        let target = rbac::Target::row(row, sub, namespace, name);
-        match self.core.decide(user, verb, target).0 {
-            Decision::Allow if sub.is_empty() && !Verb::parse(verb).is_some_and(|v| row.has_verb(v)) => Err(Status::method_not_allowed()),
-            Decision::Allow => Ok(()),
-            Decision::Deny(why) => Err(rbac::forbidden(user, verb, target, &why)),
-        }
+        // The name of a new object is the one in it, not the one that the request gives beside it.
+        let name = if verb == "create" && sub.is_empty() { "" } else { name };
+        self.core.allow(user, verb, asked(row, sub, namespace, name))?;
+        served_verb(verb, row, sub)
+    }
+
+    /// The same of a list or a watch, by its selectors of labels and of fields.
+    async fn authorize_all(&self, user: &User, verb: &str, row: &Row, namespace: &str, labels: &str, fields: &str) -> Result<()> {
+        self.core.allow_patiently(user, verb, asked(row, "", namespace, only_name(fields)), labels).await?;
+        served_verb(verb, row, "")
     }
 
     async fn get_object(&self, user: &User, request: &api::GetRequest) -> Result<api::Object> {
         let named = convert::named(&self.core, request.r#ref.as_ref())?;
         let target = &named.target;
-        self.authorize(user, "get", &target.row, &named.sub, &target.namespace, &target.name)?;
+        self.core.allow_patiently(user, "get", asked(&target.row, &named.sub, &target.namespace, &target.name), "").await?;
+        served_verb("get", &target.row, &named.sub)?;
         named.sub()?;
         let object = match convert::revision(request.revision)? {
             None => self.core.get(target, None).await?,
@@ -164,13 +167,13 @@ impl Door {
     async fn list_objects(&self, user: &User, request: &api::ListRequest) -> Result<Answers<api::ListResponse>> {
         let list = convert::list(&self.core, request)?;
         let row = list.selection.row.clone();
-        self.authorize(user, "list", &row, "", &list.selection.namespace, only_name(&request.field_selector))?;
+        self.authorize_all(user, "list", &row, &list.selection.namespace, &request.label_selector, &request.field_selector).await?;
         Ok(streams::list(row, self.core.list(&list).await?))
     }
 
     async fn watch_objects(&self, user: &User, request: &api::WatchRequest) -> Result<Answers<api::WatchResponse>> {
         let row = convert::row(&self.core, request.resource.as_ref())?;
-        self.authorize(user, "watch", &row, "", &request.namespace, only_name(&request.field_selector))?;
+        self.authorize_all(user, "watch", &row, &request.namespace, &request.label_selector, &request.field_selector).await?;
         let selection = convert::select(&row, &request.namespace, &request.label_selector, &request.field_selector)?;
         let begin = convert::revision(request.after_revision)?.map_or(Begin::State(None), Begin::After);
         // A gRPC stream lives as long as its client wants: HTTP/2 pings find the dead ones.
@@ -178,6 +181,16 @@ impl Door {
         let watch = WatchRequest { selection, begin, bookmarks: request.bookmarks, mark_end: true, timeout };
         Ok(streams::watch(row, self.core.watch(watch).await?))
     }
+}
+
+fn asked<'a>(row: &'a Row, sub: &'a str, namespace: &'a str, name: &'a str) -> rbac::Target<'a> {
+    // A namespace lies in itself, as in its URL. Other kinds without one lie in none, whatever the request says: no RoleBinding reaches them.
+    let outside = if row.group.is_empty() && row.plural == "namespaces" { name } else { "" };
+    rbac::Target::row(row, sub, if row.namespaced { namespace } else { outside }, name)
+}
+
+fn served_verb(verb: &str, row: &Row, sub: &str) -> Result<()> {
+    if sub.is_empty() && !Verb::parse(verb).is_some_and(|v| row.has_verb(v)) { Err(Status::method_not_allowed()) } else { Ok(()) }
 }
 
 /// Says on the request's span what it is about.

@@ -67,7 +67,7 @@ fn is_same(a: &Place, b: &Place) -> bool {
 }
 
 /// What is at the bottom of an error: the layers above say little.
-fn root(error: &dyn Error) -> String {
+pub(crate) fn root(error: &dyn Error) -> String {
     let mut last = error;
     while let Some(source) = last.source() {
         last = source;

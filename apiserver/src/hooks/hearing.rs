@@ -120,6 +120,7 @@ impl Core {
         how: &DeleteOptions,
         options: &WriteOptions,
     ) -> Result<()> {
+        crate::nodes::check_removal(user, target, old)?;
         let Some(mut hearing) = self.hearing(user, target, "", Operation::Delete, options).await? else { return Ok(()) };
         hearing.told = told_of_deletion(how);
         hearing.ask_all(None, Some(old)).await

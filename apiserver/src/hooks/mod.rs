@@ -6,6 +6,7 @@
 //! | `hearing` | one request: in which order they are asked |
 //! | `webhooks`, `policies` | one of them, and what comes of it |
 //! | `subresources` | connections into pods, bindings, evictions |
+//! | `types` | the status of policies: expressions that do not fit the kinds which they are about |
 //! | `client` | calls to servers outside: connections, time limits, sizes |
 
 pub(crate) mod client;
@@ -13,4 +14,5 @@ pub(crate) mod hearing;
 pub(crate) mod keep;
 mod policies;
 pub(crate) mod subresources;
+pub(crate) mod types;
 mod webhooks;

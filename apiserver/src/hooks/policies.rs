@@ -13,6 +13,7 @@ use serde_json::Value;
 
 use super::hearing::{Hearing, Seen};
 use super::keep::Bound;
+use crate::audit::notes;
 use crate::error::Result;
 use crate::verbs::list::{ListRequest, Selection};
 use crate::verbs::{Target, served};
@@ -131,6 +132,7 @@ impl Hearing<'_> {
 
     fn report(&self, policy: &Policy, binding: &Binding, name: &str, findings: Findings) -> Result<()> {
         for (key, value) in &findings.notes {
+            notes::annotate(&format!("{}/{key}", policy.name), value);
             tracing::info!(policy = %policy.name, key, value, object = name, "an admission policy has a note on a request");
         }
         for Finding { message, .. } in &findings.wrong {
@@ -139,6 +141,8 @@ impl Hearing<'_> {
                 self.options.said.add(&[text]);
             }
             if binding.audits {
+                let failure = serde_json::json!({"message": message, "policy": policy.name, "binding": binding.name});
+                notes::append("validation.policy.admission.k8s.io/validation_failure", failure);
                 let (resource, user) = (self.target.row.group_resource(), &self.user.name);
                 tracing::warn!(policy = %policy.name, binding = %binding.name, resource, object = name, user, "an admission policy is broken: {message}");
             }

@@ -8,6 +8,7 @@ use kontiki_registry::status::Status;
 use serde_json::Value;
 
 use super::hearing::{Hearing, Seen};
+use crate::audit::notes;
 use crate::error::Result;
 
 impl Hearing<'_> {
@@ -70,6 +71,7 @@ impl Hearing<'_> {
             Ok(answer) => {
                 self.options.said.add(&answer.warnings);
                 for (key, value) in &answer.notes {
+                    notes::annotate(&format!("{}/{key}", hook.name), value);
                     tracing::info!(webhook = %hook.name, key, value, object = %self.target.name, "a webhook has a note on a request");
                 }
                 if answer.allowed { Ok(Some(answer)) } else { Err(review::denied(&hook.name, &answer.status)) }

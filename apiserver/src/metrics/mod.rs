@@ -176,6 +176,7 @@ pub(crate) fn text(core: &Core) -> String {
     // Writing to a String cannot fail.
     let _ = encode_registry(&mut out, &core.metrics.registry);
     let _ = invariants(&mut out);
+    let _ = core.guards.describe(&mut out);
     let _ = watch_cache(core, &mut out);
     if let Some(extra) = &core.extra_metrics {
         extra(&mut out);

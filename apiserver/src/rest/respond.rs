@@ -35,6 +35,7 @@ pub(crate) fn line(json: &[u8]) -> Bytes {
 
 /// The answer to a request that failed.
 pub(crate) fn failure(status: &Status) -> Response<Body> {
+    crate::audit::notes::failed(status);
     let mut response = respond(status.http, "application/json", line(&codec::to_bytes(&status.to_json())));
     if let Some(seconds) = status.retry_after() {
         response.headers_mut().insert(header::RETRY_AFTER, HeaderValue::from(seconds));

@@ -40,6 +40,7 @@ pub(crate) async fn evict(core: &Core, user: &User, target: &Target, how: &Delet
     for _ in 0..WRITE_TRIES {
         let mut current = core.read_fresh(target).await?;
         let pod = current.value.clone().ok_or_else(|| Status::not_found(&target.row, &target.name))?;
+        crate::nodes::check_removal(user, target, &pod)?;
         let mut writes: Vec<Prepared> = Vec::new();
         if !ignores_budgets(&pod) {
             writes.extend(charge(core, user, target, &pod, options).await?);

@@ -15,6 +15,7 @@ use serde_json::Value;
 
 use super::claims::{Claims, LEEWAY, Lasting, Life, Named, OF_SECRETS};
 use super::keys::{ALGORITHM, Keys};
+use super::refusal::Refusal;
 use super::seen::Seen;
 use crate::auth::{self, Shown};
 use crate::core::Core;
@@ -49,27 +50,6 @@ impl Issuer {
     /// Whom a token for this API is meant for.
     pub(crate) fn audiences(&self) -> &[String] {
         &self.names
-    }
-}
-
-/// Why a token stands for nobody.
-#[derive(Debug)]
-pub(crate) enum Refusal {
-    /// The cluster has not issued it.
-    Foreign,
-    /// It counts no more, or not here.
-    Void(String),
-    /// It cannot be told now.
-    Unclear(Status),
-}
-
-impl Refusal {
-    /// As the answer to a request with such a token.
-    pub(crate) fn status(self) -> Status {
-        match self {
-            Self::Foreign | Self::Void(_) => Status::unauthorized(),
-            Self::Unclear(status) => status,
-        }
     }
 }
 
@@ -137,13 +117,30 @@ impl Core {
     /// Who makes a request. A token that is present and wrong is refused, even where nobody would be let in.
     pub(crate) async fn identify(&self, certificate: Option<&User>, headers: &HeaderMap) -> Result<User> {
         match auth::identify(certificate, headers, &self.tokens)? {
+            Shown::User(user) if self.guards.refuse_anonymous && user == User::anonymous() => Err(Status::unauthorized()),
             Shown::User(user) => Ok(user),
             Shown::Token(token) => self.holder(&token, self.issuer.audiences()).await.map(|(user, _)| user).map_err(Refusal::status),
         }
     }
 
-    /// The service account that a token stands for, and for which of these audiences.
+    /// Whom a token stands for, and for which of these audiences. A token that the cluster has issued is shown to nobody else.
     pub(crate) async fn holder(&self, token: &str, audiences: &[String]) -> std::result::Result<(User, Vec<String>), Refusal> {
+        let mut found = self.account(token, audiences).await;
+        if let (Err(Refusal::Foreign), Some(oidc)) = (&found, &self.guards.oidc) {
+            found = Box::pin(oidc.holder(&*self.env, token)).await.map(|user| (user, Vec::new()));
+        }
+        if let (Err(Refusal::Foreign), Some(webhook)) = (&found, &self.guards.token_webhook) {
+            found = Box::pin(webhook.holder(&*self.env, token, audiences)).await;
+        }
+        let (user, named) = found?;
+        // One that names no audience is for this API.
+        let mut meant = if named.is_empty() { self.issuer.names.clone() } else { named };
+        meant.retain(|one| audiences.contains(one));
+        if meant.is_empty() { Err(Refusal::Void("the token is meant for another audience".into())) } else { Ok((user, meant)) }
+    }
+
+    /// The same, of a service account.
+    async fn account(&self, token: &str, audiences: &[String]) -> std::result::Result<(User, Vec<String>), Refusal> {
         let known = self.verified(token).await?;
         let now = self.now_seconds();
         known.life.check(now).map_err(|why| Refusal::Void(why.into()))?;

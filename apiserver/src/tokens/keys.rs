@@ -20,7 +20,7 @@ use serde_json::{Value, json};
 use tokio::sync::Mutex;
 
 /// Each key is a PEM under this prefix and the second in which it was made, of ten digits.
-const PREFIX: &str = "/registry/tokenkeys/";
+pub(crate) const PREFIX: &str = "/registry/tokenkeys/";
 /// A key is followed by the next one after so many seconds…
 const MONTH: i64 = 30 * 86_400;
 /// …which signs when others who verify tokens have had time to learn of it: they may keep the list of keys for an hour.

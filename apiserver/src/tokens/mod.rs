@@ -9,13 +9,20 @@
 //! | `seen.rs` | tokens whose signature has been verified |
 //! | `secrets.rs` | tokens that lie in secrets, for whoever cannot ask for new ones |
 //! | `documents.rs` | what others need who want to verify tokens |
+//! | `oidc.rs`, `webhook.rs` | tokens that others have issued |
+//! | `refusal.rs` | why a token does not count |
 
 mod check;
 mod claims;
 pub(crate) mod documents;
 mod issue;
 mod keys;
+pub(crate) mod oidc;
+mod refusal;
 pub(crate) mod secrets;
 mod seen;
+pub(crate) mod webhook;
 
-pub(crate) use check::{Issuer, Refusal};
+pub(crate) use check::Issuer;
+pub(crate) use keys::PREFIX as KEYS;
+pub(crate) use refusal::Refusal;

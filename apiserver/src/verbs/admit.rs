@@ -71,6 +71,7 @@ impl Gathered {
     pub(crate) fn check(&self, request: &Request<'_>, object: &Value, old: Option<&Value>, said: &Said) -> Result<()> {
         let verdict = self.with_facts(|facts| admit::check(request, object, old, facts))?;
         for text in &verdict.audit {
+            crate::audit::notes::annotate("pod-security.kubernetes.io/audit-violations", text);
             let (resource, namespace, user) = (request.row.group_resource(), request.namespace, &request.user.name);
             tracing::info!(resource, namespace, name = object["metadata"]["name"].as_str(), user, "audit: {text}");
         }

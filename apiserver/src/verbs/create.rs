@@ -114,7 +114,8 @@ impl Core {
         }
         gathered.check(&request, &object, None, &options.said)?;
         let target = Target::of(row, namespace, str_of(&object, "name"));
-        self.check_grant(user, &target, &object, None)?;
+        crate::audit::notes::created(&target.name);
+        self.check_write(&request, &target, &mut object, None, &options.said)?;
         check_depth(&object)?;
         if let Some(hearing) = &hearing {
             Box::pin(hearing.judge(Some(&object), None)).await?;

@@ -6,7 +6,7 @@ use kontiki_base::Code;
 use kontiki_registry::admit::{Request, quota};
 use kontiki_registry::hooks::matching::Operation;
 use kontiki_registry::meta;
-use kontiki_registry::rbac::User;
+use kontiki_registry::rbac::{self, User};
 use kontiki_registry::row::Sub;
 use kontiki_registry::status::Status;
 use kontiki_registry::write_rules::{self, Write, WriteDecision};
@@ -137,7 +137,7 @@ impl Core {
             note_owners(&mut object, sent, note);
         }
         gathered.check(&request, &object, Some(old), &options.said)?;
-        self.check_grant(user, target, &object, Some(old))?;
+        self.check_write(&request, target, &mut object, Some(old), &options.said)?;
         check_depth(&object)?;
         if let Some(hearing) = &hearing {
             Box::pin(hearing.judge(Some(&object), Some(old))).await?;
@@ -174,6 +174,9 @@ impl Core {
 
     /// A PUT or an apply of an object that is not there yet.
     async fn insert(&self, user: &User, update: &Update<'_>, mut object: Value, options: &WriteOptions) -> Result<Prepared> {
+        // The door has asked only whether they may change it.
+        let Target { row, namespace, name } = &update.target;
+        self.allow(user, "create", rbac::Target::row(row, "", namespace, name))?;
         if let Some(meta) = object["metadata"].as_object_mut() {
             meta.remove("resourceVersion");
             meta.remove("uid");

@@ -312,6 +312,7 @@ mod tests {
             env: Arc::new(SystemEnv::new()),
             tokens: Tokens::default(),
             issuer: Issuer::new(Vec::new()),
+            guards: Default::default(),
             service_cidr: Default::default(),
             advertise: Vec::new(),
             server_name: "test".into(),

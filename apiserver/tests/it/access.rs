@@ -1,14 +1,15 @@
 //! Roles and bindings: what they let through, what they refuse, and what nobody may grant.
 
 use std::sync::Arc;
-use std::time::Duration;
 
 use http::Method;
 use kontiki_base::Term;
 use kontiki_mvcc::LocalKv;
+use kontiki_proto::api::{self, resources_client::ResourcesClient};
 use serde_json::{Value, json};
 
 use crate::common::{BOB, Etcd, Pki, Server, config};
+use crate::guarded::{SECRETS, resource, soon};
 
 const ROLES: &str = "/apis/rbac.authorization.k8s.io/v1/namespaces/default/roles";
 const BINDINGS: &str = "/apis/rbac.authorization.k8s.io/v1/namespaces/default/rolebindings";
@@ -20,17 +21,6 @@ async fn bob(server: &Server, method: Method, path: &str, body: &Value) -> (u16,
     let headers = [("authorization", authorization.as_str()), ("content-type", "application/json")];
     let (code, _, bytes) = server.send(method, path, &headers, body.to_string()).await;
     (code, serde_json::from_slice(&bytes).unwrap())
-}
-
-/// Roles take effect when the index has seen them.
-async fn soon(what: &str, mut holds: impl AsyncFnMut() -> bool) {
-    for _ in 0..500 {
-        if holds().await {
-            return;
-        }
-        tokio::time::sleep(Duration::from_millis(20)).await;
-    }
-    panic!("{what}");
 }
 
 fn role(name: &str, resources: &[&str], verbs: &[&str]) -> Value {
@@ -118,4 +108,34 @@ async fn roles_are_there_over_a_store_that_no_server_leads() {
     let server = Server::start_with(pki, kv, config).await;
     let view = format!("{CLUSTER_ROLES}/view");
     soon("view has its rules", async || server.get(&view).await.1["rules"].as_array().is_some_and(|rules| !rules.is_empty())).await;
+}
+
+#[tokio::test]
+async fn a_binding_in_a_namespace_reaches_nothing_outside() {
+    let s = Server::start().await;
+    let binding = json!({"metadata": {"name": "b"}, "roleRef": {"kind": "ClusterRole", "name": "cluster-admin"}, "subjects": [{"kind": "User", "name": "bob"}]});
+    s.must("/apis/rbac.authorization.k8s.io/v1/namespaces/default/rolebindings", binding).await;
+    soon("the binding counts", async || s.by("bob", Method::GET, SECRETS, Value::Null).await.0 == 200).await;
+    for outside in ["nodes", "namespaces", "namespaces/kube-system"] {
+        let code = s.by("bob", Method::GET, &format!("/api/v1/namespaces/default/{outside}"), Value::Null).await.0;
+        assert!(matches!(code, 403 | 404), "{outside}: {code}");
+    }
+    let mut bob = ResourcesClient::new(s.channel(Some(s.pki.issue("bob", &[]))).await);
+    let watch = api::WatchRequest { resource: resource("nodes"), namespace: "default".into(), ..Default::default() };
+    assert_eq!(bob.watch(watch).await.unwrap_err().code(), tonic::Code::PermissionDenied);
+    let object = Some(api::Object { raw: r#"{"metadata":{"name":"n"}}"#.into(), ..Default::default() });
+    let create = api::CreateRequest { resource: resource("nodes"), namespace: "default".into(), object, ..Default::default() };
+    assert_eq!(bob.create(create.clone()).await.unwrap_err().code(), tonic::Code::PermissionDenied);
+    let create = api::CreateRequest { resource: resource("namespaces"), name: "default".into(), ..create };
+    assert_eq!(bob.create(create).await.unwrap_err().code(), tonic::Code::PermissionDenied);
+}
+
+#[tokio::test]
+async fn who_may_only_change_objects_makes_none_by_applying() {
+    let (s, path) = (Server::start().await, format!("{SECRETS}/a?fieldManager=m"));
+    let headers = [("content-type", "application/apply-patch+yaml"), ("impersonate-user", "bob")];
+    for (verb, code) in [("patch", 403), ("create", 201)] {
+        s.entitle("bob", verb, "", "secrets", &[]).await;
+        assert_eq!(s.send(Method::PATCH, &path, &headers, "{apiVersion: v1, kind: Secret, metadata: {name: a}}").await.0, code);
+    }
 }

@@ -256,6 +256,7 @@ pub(crate) fn config(pki: &Pki, kv: &LocalKv) -> ApiConfig {
         advertise: Vec::new(),
         tokens: vec![token(ADMIN, "admin", "system:masters"), token(BOB, "bob", "devs")],
         issuers: Vec::new(),
+        guards: Default::default(),
         extra_routes: None,
         extra_metrics: None,
         extra_checks: Vec::new(),

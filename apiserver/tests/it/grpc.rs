@@ -239,7 +239,8 @@ async fn who_asks_decides_here_as_well() {
     let mut nobody = ResourcesClient::new(s.channel(None).await);
     assert_eq!(nobody.get(get("a", 0)).await.unwrap_err().code(), Code::PermissionDenied);
     let mut node = ResourcesClient::new(s.channel(Some(s.pki.issue("system:node:n1", &["system:nodes"]))).await);
-    assert_eq!(node.get(get("a", 0)).await.unwrap_err().code(), Code::NotFound, "a node may read configmaps");
+    assert_eq!(node.get(get("a", 0)).await.unwrap_err().code(), Code::PermissionDenied, "none of its pods needs it");
+    node.list(api::ListRequest { resource: crate::guarded::resource("services"), ..Default::default() }).await.unwrap();
     assert_eq!(node.create(create("a")).await.unwrap_err().code(), Code::PermissionDenied);
 }
 

@@ -6,6 +6,7 @@ use http::Method;
 use serde_json::{Value, json};
 
 use crate::common::{BOB, Server};
+use crate::guarded::soon;
 
 const GROUP: &str = "/apis/admissionregistration.k8s.io/v1";
 const MAPS: &str = "/api/v1/namespaces/default/configmaps";
@@ -120,4 +121,16 @@ async fn a_policy_changes_objects() {
     tokio::time::sleep(Duration::from_millis(300)).await;
     let (code, made) = server.post(MAPS, &map("a", 7)).await;
     assert_eq!((code, &made["data"]["ab"], &made["metadata"]["annotations"]["size"]), (201, &json!("c"), &json!("7")), "{made}");
+}
+
+#[tokio::test]
+async fn the_status_names_expressions_that_do_not_fit_until_they_are_mended() {
+    let (server, path) = (Server::start().await, format!("{GROUP}/validatingadmissionpolicies/p"));
+    let spec = |expression: &str| json!({"matchConstraints": maps(), "validations": [{"expression": expression}]});
+    assert_eq!(server.policy("ValidatingAdmissionPolicy", "p", &spec("object.data.size < 5")).await.0, 201);
+    let status = async || server.get(&path).await.1["status"].take();
+    soon("a warning", async || status().await["typeChecking"]["expressionWarnings"][0]["fieldRef"] == "spec.validations[0].expression")
+        .await;
+    assert_eq!(server.merge(&path, &json!({"spec": spec("int(object.data.size) < 5")})).await.0, 200);
+    soon("none", async || status().await == json!({"observedGeneration": 2, "typeChecking": {}})).await;
 }

@@ -4,6 +4,7 @@ use kontiki_base::disk;
 use serde_json::{Value, json};
 
 use super::Request;
+use crate::roles::nodes;
 use crate::status::Status;
 use crate::val::{list_at, map_at, same, str_at, vec_mut};
 
@@ -45,6 +46,10 @@ pub fn restrict(req: &Request<'_>, obj: &Value, old: Option<&Value>) -> Result<(
                     "pod does not have \"kubernetes.io/config.mirror\" annotation, node \"{node}\" can only create mirror pods"
                 )),
                 (true, false) => refuse(format!("node \"{node}\" can only create pods with spec.nodeName set to itself")),
+                // It could read whatever its pods name.
+                _ if !nodes::named_by(obj).is_empty() => {
+                    refuse(format!("node \"{node}\" can not create pods that reference accounts, secrets, configmaps or claims"))
+                }
                 _ => Ok(()),
             }
         }

@@ -8,11 +8,13 @@
 //! | `library` | functions |
 //! | [`authorizer`] | what the author of a request may do besides |
 //! | [`check`] | names that an expression may use, without running it |
+//! | [`types`] | whether it fits the kinds that it speaks of |
 
 pub mod authorizer;
 pub mod check;
 mod eval;
 mod library;
+pub mod types;
 pub mod value;
 
 use kontiki_base::limits;

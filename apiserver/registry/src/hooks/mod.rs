@@ -6,6 +6,7 @@
 //! | [`matching`] | which requests are meant: rules, selectors, versions |
 //! | [`expression`] | the CEL of conditions, and the names that it knows |
 //! | [`policy`] | admission policies and their bindings |
+//! | [`typing`] | what a policy's status says about its expressions |
 //! | [`conversion`] | `ConversionReview`: custom resources from one version to another |
 //! | [`place`] | where a server outside is found |
 //! | [`webhook`] | a webhook of a configuration |
@@ -17,4 +18,5 @@ pub mod matching;
 pub mod place;
 pub mod policy;
 pub mod review;
+pub mod typing;
 pub mod webhook;

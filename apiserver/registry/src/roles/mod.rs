@@ -5,9 +5,13 @@
 //! | `rule` | what a rule lets through |
 //! | `escalation` | nobody grants what they do not have |
 //! | `defaults` | the roles and bindings of a fresh cluster |
+//! | [`nodes`] | what a node may read without a role, because its pods need it |
+//! | [`advice`] | what is missing for a request that was refused |
 
+pub mod advice;
 mod defaults;
 mod escalation;
+pub mod nodes;
 mod rule;
 
 use std::collections::BTreeMap;

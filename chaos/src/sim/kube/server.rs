@@ -68,6 +68,7 @@ impl ControlPlane {
             advertise: vec![address],
             tokens: door::tokens(&nodes),
             issuers: Vec::new(),
+            guards: Default::default(),
             extra_routes: Some(tonic::service::Routes::new(sessions).into_axum_router().reset_fallback()),
             extra_metrics: None,
             extra_checks: Vec::new(),

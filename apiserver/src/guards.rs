@@ -1,0 +1,92 @@
+//! The guards that an administrator sets up when a server starts: their settings, and what is made of them.
+
+use std::path::PathBuf;
+use std::sync::Arc;
+
+use crate::audit::sink::{Audit, AuditSettings};
+use crate::certificates::authority::{Authority, SigningSettings};
+use crate::config::TlsConfig;
+use crate::encryption::keyring::Keyring;
+use crate::error::StartError;
+use crate::fairness::gate::{FairnessSettings, Gate};
+use crate::tokens::oidc::{Oidc, OidcSettings};
+use crate::tokens::webhook::{TokenWebhook, TokenWebhookSettings};
+
+/// What the guards are to do. By default requests are treated fairly, and nothing else is on.
+#[derive(Default)]
+pub struct GuardSettings {
+    /// Requests without credentials are answered with 401, those for health and version, too.
+    pub refuse_anonymous: bool,
+    /// An identity provider whose tokens count.
+    pub oidc: Option<OidcSettings>,
+    /// Who is asked about tokens that nobody else knows.
+    pub token_webhook: Option<TokenWebhookSettings>,
+    /// The authority that answers certificate signing requests.
+    pub signing: Option<SigningSettings>,
+    /// Priority and fairness.
+    pub fairness: FairnessSettings,
+    /// The audit log.
+    pub audit: Option<AuditSettings>,
+    /// The file of an `EncryptionConfiguration`.
+    pub encryption: Option<PathBuf>,
+}
+
+/// The guards of one server, with their files read and checked.
+#[derive(Default)]
+pub struct Guards {
+    pub(crate) refuse_anonymous: bool,
+    pub(crate) oidc: Option<Oidc>,
+    pub(crate) token_webhook: Option<TokenWebhook>,
+    pub(crate) authority: Option<Authority>,
+    pub(crate) gate: Arc<Gate>,
+    pub(crate) audit: Option<Arc<Audit>>,
+    pub(crate) keyring: Arc<Keyring>,
+}
+
+impl Guards {
+    /// Reads and opens what the settings name. No other server is called yet.
+    ///
+    /// # Errors
+    /// A file or a setting cannot be used.
+    pub async fn open(settings: GuardSettings) -> Result<Self, StartError> {
+        let bad = |what| move |why| StartError::Setting { what, why };
+        let mut guards = Self {
+            refuse_anonymous: settings.refuse_anonymous,
+            authority: settings.signing.map(Authority::open).transpose().map_err(bad("the signer of certificates"))?,
+            gate: Arc::new(Gate::new(settings.fairness)),
+            keyring: Arc::new(Keyring::open(settings.encryption).map_err(bad("encryption at rest"))?),
+            ..Self::default()
+        };
+        if let Some(oidc) = settings.oidc {
+            guards.oidc = Some(Oidc::open(oidc).await.map_err(bad("OpenID Connect"))?);
+        }
+        if let Some(webhook) = settings.token_webhook {
+            guards.token_webhook = Some(TokenWebhook::open(webhook).await.map_err(bad("the token webhook"))?);
+        }
+        if let Some(audit) = settings.audit {
+            guards.audit = Some(Arc::new(Audit::open(audit).await.map_err(bad("the audit log"))?));
+        }
+        Ok(guards)
+    }
+
+    /// These authorities, and the signer.
+    pub(crate) fn and_signer(&self, ca_pem: &[u8]) -> Vec<u8> {
+        [ca_pem, b"\n", self.authority.as_ref().map_or(&[], Authority::pem)].concat()
+    }
+
+    /// The certificates of the API's port: it is the only one that believes the signer's clients.
+    pub(crate) fn port(&self, tls: &TlsConfig) -> TlsConfig {
+        TlsConfig { client_ca_pem: self.and_signer(&tls.client_ca_pem), ..tls.clone() }
+    }
+
+    /// Appends what they count to the text of `/metrics`.
+    pub(crate) fn describe(&self, out: &mut String) -> std::fmt::Result {
+        let mut registry = prometheus_client::registry::Registry::default();
+        self.gate.register(&mut registry);
+        self.keyring.register(&mut registry);
+        if let Some(audit) = &self.audit {
+            audit.register(&mut registry);
+        }
+        prometheus_client::encoding::text::encode_registry(out, &registry)
+    }
+}
