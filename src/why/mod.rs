@@ -1,5 +1,6 @@
 //! `kontiki why`: explanations with evidence, one file for each question.
 
+mod forbidden;
 mod leader;
 
 use anyhow::Result;
@@ -15,6 +16,15 @@ pub(crate) struct WhyArgs {
 
 #[derive(Debug, Subcommand)]
 enum Subject {
+    /// Why a request gets 403: the bindings that miss it by one thing, and the smallest role that would allow it
+    ///
+    /// It changes nothing: it prints the kubectl commands that would.
+    ///
+    ///   kontiki why forbidden list deployments -n shop --as system:serviceaccount:shop:app
+    ///   kontiki why forbidden create pods/web-0 --subresource exec --as jane --as-group devs
+    #[command(verbatim_doc_comment)]
+    Forbidden(forbidden::ForbiddenArgs),
+
     /// Why the store's leader changed: each election with its cause, its votes, and how long nobody led
     ///
     /// Members remember what they saw of elections, over restarts, too: why they stood, whom they voted for, what the disk and the
@@ -31,6 +41,7 @@ enum Subject {
 /// Runs the command.
 pub(crate) async fn run(args: &WhyArgs) -> Result<()> {
     match &args.subject {
+        Subject::Forbidden(args) => forbidden::run(args).await,
         Subject::Leader(args) => leader::run(args).await,
     }
 }

@@ -4,6 +4,7 @@ mod cluster;
 mod commands;
 mod crash;
 mod etcdctl;
+mod guards;
 mod leader_kills;
 mod manual;
 #[path = "../src/ports.rs"]

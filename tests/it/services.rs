@@ -52,7 +52,7 @@ fn is_root() -> bool {
     std::fs::metadata("/proc/self").is_ok_and(|me| me.uid() == 0)
 }
 
-fn kill_the_leader(cluster: &Cluster) {
+pub(crate) fn leader_pid(cluster: &Cluster) -> String {
     let servers = cluster.state()["servers"].as_array().unwrap().len();
     let leads = |i: &usize| {
         let status = cluster.etcdctl(*i, &["endpoint", "status", "-w", "json"]).expect_ok();
@@ -60,7 +60,11 @@ fn kill_the_leader(cluster: &Cluster) {
         status[0]["Status"]["leader"] == status[0]["Status"]["header"]["member_id"]
     };
     let leader = (0..servers).find(leads).expect("one of them leads");
-    let pid = cluster.server(leader)["pid"].to_string();
+    cluster.server(leader)["pid"].to_string()
+}
+
+fn kill_the_leader(cluster: &Cluster) {
+    let pid = leader_pid(cluster);
     run(Command::new("kill").args(["-9", &pid]), Duration::from_secs(5)).expect_ok();
 }
 

@@ -1,0 +1,137 @@
+//! `kontiki why forbidden`: the server's own verdict on a request, the bindings that miss it by one thing, and the smallest role that allows it.
+
+use anyhow::{Context as _, Result, bail};
+use clap::Args;
+use kontiki_registry::rbac::{Target, User};
+use kontiki_registry::roles::advice::{self, Roles};
+use kontiki_registry::val::{list_at, str_at};
+use serde_json::{Value, json};
+
+use crate::kube::{Kube, KubeArgs, Method, Refused};
+
+const DISCOVERY: &str = "application/json;g=apidiscovery.k8s.io;v=v2;as=APIGroupDiscoveryList";
+
+#[derive(Debug, Args)]
+pub(super) struct ForbiddenArgs {
+    /// get, list, watch, create, update, patch, delete, …
+    verb: String,
+
+    /// As kubectl takes it: pods, deploy/web, widgets.example.com; or a path such as /metrics
+    #[arg(value_name = "TYPE[/NAME]")]
+    what: String,
+
+    /// Such as log, exec or status
+    #[arg(long, value_name = "NAME")]
+    subresource: Option<String>,
+
+    /// Whose request: a user, or system:serviceaccount:NAMESPACE:NAME; by default your own
+    #[arg(long = "as", value_name = "USER")]
+    user: Option<String>,
+
+    /// A group of that user; may be repeated
+    #[arg(long = "as-group", value_name = "GROUP", requires = "user")]
+    groups: Vec<String>,
+
+    /// In all namespaces at once
+    #[arg(short = 'A', long, conflicts_with = "namespace")]
+    all_namespaces: bool,
+
+    #[command(flatten)]
+    kube: KubeArgs,
+}
+
+pub(super) async fn run(args: &ForbiddenArgs) -> Result<()> {
+    let (kube, verb) = (args.kube.connect()?, args.verb.as_str());
+    let user = user(&kube, args).await?;
+    let (word, name) = args.what.split_once('/').unwrap_or((&args.what, ""));
+    let kind = if word.is_empty() { None } else { Some(resolve(&kube, word).await?) };
+    let (target, mut spec) = match &kind {
+        None => (Target::Path(&args.what), json!({"nonResourceAttributes": {"verb": verb, "path": args.what}})),
+        Some((group, resource, namespaced)) => {
+            let namespace = if *namespaced && !args.all_namespaces { kube.namespace.as_str() } else { "" };
+            let subresource = args.subresource.as_deref().unwrap_or_default();
+            let asked = json!({"verb": verb, "group": group, "resource": resource, "subresource": subresource, "namespace": namespace, "name": name});
+            (Target::Resource { group, resource, subresource, namespace, name }, json!({"resourceAttributes": asked}))
+        }
+    };
+    let reviews = if args.user.is_some() {
+        (spec["user"], spec["groups"]) = (json!(user.name), json!(user.groups));
+        "subjectaccessreviews"
+    } else {
+        "selfsubjectaccessreviews"
+    };
+    let review = kube.send(Method::POST, &format!("/apis/authorization.k8s.io/v1/{reviews}"), &json!({"spec": spec})).await?;
+    let allowed = review["status"]["allowed"] == true;
+    let reason = review["status"]["reason"].as_str().map(|reason| format!(": {reason}")).unwrap_or_default();
+    println!("{} {} {}{reason}", user.name, if allowed { "may" } else { "may not" }, advice::words(verb, target));
+    if allowed {
+        println!("If it gets 403 all the same, admission refuses it, and the message names the quota, policy or webhook.");
+        return Ok(());
+    }
+    println!("Groups: {}", user.groups.join(", "));
+    match roles(&kube).await {
+        Ok(roles) => print!("{}", roles.advise(&user, verb, target)),
+        Err(error) if error.downcast_ref::<Refused>().is_some_and(|refused| refused.code == 403) => {
+            println!("You may not read all roles and bindings. An administrator learns more from this command with --as and --as-group.");
+        }
+        Err(error) => return Err(error),
+    }
+    Ok(())
+}
+
+/// The user with the groups that the server would give it.
+async fn user(kube: &Kube, args: &ForbiddenArgs) -> Result<User> {
+    let Some(name) = args.user.clone() else {
+        let review = kube.send(Method::POST, "/apis/authentication.k8s.io/v1/selfsubjectreviews", &json!({})).await?;
+        let me = &review["status"]["userInfo"];
+        let groups = list_at(me, &["groups"]).iter().filter_map(Value::as_str).map(str::to_owned).collect();
+        return Ok(User { name: str_at(me, &["username"]).into(), groups, ..User::default() });
+    };
+    let mut groups = args.groups.clone();
+    match name.split(':').collect::<Vec<_>>()[..] {
+        ["system", "anonymous"] => return Ok(User::anonymous()),
+        ["system", "serviceaccount", namespace, _] => {
+            groups.extend(["system:serviceaccounts".into(), format!("system:serviceaccounts:{namespace}")])
+        }
+        ["system", "node", _] => groups.push("system:nodes".into()),
+        _ => {}
+    }
+    groups.push("system:authenticated".into());
+    Ok(User { name, groups, ..User::default() })
+}
+
+/// The group and the plural of what people call so, and whether it has namespaces.
+async fn resolve(kube: &Kube, word: &str) -> Result<(String, String, bool)> {
+    let word = word.to_lowercase();
+    let (short, wanted) = word.split_once('.').map_or((word.as_str(), None), |(short, group)| (short, Some(group)));
+    for root in ["/api", "/apis"] {
+        let answer = kube.request(Method::GET, root, DISCOVERY, &Value::Null).await?.error_for_status()?.bytes().await?;
+        let groups: Value = serde_json::from_slice(&answer).context("the server's list of resources is no JSON")?;
+        for group in list_at(&groups, &["items"]) {
+            let name = str_at(group, &["metadata", "name"]);
+            let mut all = list_at(group, &["versions"]).iter().flat_map(|version| list_at(version, &["resources"]));
+            let is_called = |one: &&Value| {
+                list_at(one, &["shortNames"]).iter().chain([&one["resource"], &one["singularResource"]]).any(|name| name == short)
+            };
+            if let Some(found) = all.find(is_called).filter(|_| wanted.is_none_or(|wanted| wanted == name)) {
+                return Ok((name.into(), str_at(found, &["resource"]).into(), found["scope"] == "Namespaced"));
+            }
+        }
+    }
+    match (short, wanted) {
+        // Roles name these, and nobody serves them.
+        ("users" | "groups", None) => Ok((String::new(), short.into(), false)),
+        ("signers", _) => Ok((kontiki_registry::signing::GROUP.into(), short.into(), false)),
+        _ => bail!("the server has no resource {word:?}: `kubectl api-resources` lists them"),
+    }
+}
+
+async fn roles(kube: &Kube) -> Result<Roles> {
+    let all = async |plural: &str| {
+        anyhow::Ok(list_at(&kube.get(&format!("/apis/rbac.authorization.k8s.io/v1/{plural}")).await?, &["items"]).to_vec())
+    };
+    Ok(Roles {
+        roles: [all("clusterroles").await?, all("roles").await?].concat(),
+        bindings: [all("clusterrolebindings").await?, all("rolebindings").await?].concat(),
+    })
+}

@@ -1,0 +1,106 @@
+//! The guards of a whole cluster: a quota while the leader dies, and a new colleague's way in.
+
+#![allow(clippy::unwrap_used, reason = "a test that cannot go on fails here")]
+
+use std::process::Command;
+use std::time::Duration;
+
+use kontiki_proto::api::{self, resources_client::ResourcesClient};
+use kontiki_tests::run::have;
+use kontiki_tests::{Cluster, run};
+use serde_json::json;
+use tonic::Code;
+use tonic::transport::{Certificate, Channel, ClientTlsConfig, Endpoint, Identity};
+
+use crate::cluster::eventually;
+use crate::services::leader_pid;
+
+const LIMIT: Duration = Duration::from_secs(60);
+
+fn client(cluster: &Cluster, server: usize) -> ResourcesClient<Channel> {
+    let [ca, cert, key] = ["ca.crt", "admin.crt", "admin.key"].map(|name| std::fs::read(cluster.file("pki").join(name)).unwrap());
+    let tls = ClientTlsConfig::new().ca_certificate(Certificate::from_pem(ca)).identity(Identity::from_pem(cert, key));
+    let endpoint = Endpoint::from_shared(format!("https://127.0.0.1:{}", cluster.server(server)["api"])).unwrap();
+    ResourcesClient::new(endpoint.tls_config(tls).unwrap().timeout(LIMIT).connect_lazy())
+}
+
+/// Asks one server after the other until the secret is there or the quota refuses it. Returns how many gave no such answer.
+async fn create(servers: [ResourcesClient<Channel>; 3], number: usize) -> usize {
+    let request = api::CreateRequest {
+        resource: Some(api::Resource { group: String::new(), version: "v1".into(), resource: "secrets".into() }),
+        namespace: "default".into(),
+        object: Some(api::Object { raw: json!({"metadata": {"name": format!("s{number}")}}).to_string().into(), ..Default::default() }),
+        ..Default::default()
+    };
+    for failures in 0..300 {
+        match servers[(number + failures) % 3].clone().create(request.clone()).await {
+            Err(status) if status.code() != Code::AlreadyExists && !status.message().contains("exceeded quota") => {
+                tokio::time::sleep(Duration::from_millis(200)).await;
+            }
+            _ => return failures,
+        }
+    }
+    panic!("no server decides about secret {number}");
+}
+
+#[tokio::test]
+async fn a_quota_of_100_admits_100_of_200_while_the_leader_is_killed() {
+    if !have("kubectl") || !have("etcdctl") {
+        return;
+    }
+    let cluster = Cluster::start(3, 1);
+    cluster.kubectl(&["create", "quota", "q", "--hard=secrets=100"]).expect_ok();
+    let used = || cluster.kubectl(&["get", "quota", "q", "-o", "jsonpath={.status.used.secrets}"]).out;
+    eventually("the quota is counted", || used() == "0");
+    let (servers, leader) = ([0, 1, 2].map(|server| client(&cluster, server)), leader_pid(&cluster));
+    let mut creations: tokio::task::JoinSet<usize> = (0..200).map(|number| create(servers.clone(), number)).collect();
+    for _ in 0..10 {
+        creations.join_next().await.unwrap().unwrap();
+    }
+    run(Command::new("kill").args(["-9", &leader]), LIMIT).expect_ok();
+    println!("{} attempts were cut off", creations.join_all().await.iter().sum::<usize>());
+    eventually("the quota is full", || used() == "100");
+    assert_eq!(cluster.kubectl(&["get", "secrets", "-o", "name"]).expect_ok().lines().count(), 100);
+}
+
+/// What docs/security.md says, and then the advice of `kontiki why forbidden`, word for word.
+const COLLEAGUE: &str = r#"
+openssl req -new -newkey rsa:2048 -nodes -keyout jane.key -subj /CN=jane/O=devs/O=ops/O=qa -out jane.csr
+kubectl apply -f - <<END
+apiVersion: certificates.k8s.io/v1
+kind: CertificateSigningRequest
+metadata: {name: jane}
+spec: {request: $(base64 -w0 jane.csr), signerName: kubernetes.io/kube-apiserver-client, usages: [client auth]}
+END
+kubectl certificate approve jane
+until [ -s jane.crt ]; do kubectl get csr jane -o jsonpath='{.status.certificate}' | base64 -d > jane.crt; done
+openssl verify -purpose sslclient -CAfile pki/signer/ca.crt jane.crt
+openssl verify -CAfile pki/ca.crt jane.crt || echo "the store would not trust it"
+kubectl config set-credentials jane --client-certificate=jane.crt --client-key=jane.key
+kubectl --user jane auth whoami
+kubectl --user jane get deployments || echo "refused at first"
+"$KONTIKI" why forbidden list deploy --as jane | tee advice
+tail -n 2 advice | sh -e
+until kubectl --user jane get deployments; do sleep 0.1; done
+"$KONTIKI" why forbidden delete deploy/web --as jane
+"#;
+
+#[test]
+fn a_colleague_gets_a_certificate_and_then_the_role_that_is_advised() {
+    if !have("kubectl") || !have("openssl") {
+        return;
+    }
+    let cluster = Cluster::start(1, 1);
+    let mut shell = Command::new("sh");
+    shell.current_dir(cluster.file("")).env("HOME", cluster.file("")).env("KUBECONFIG", cluster.file("kubeconfig"));
+    let said = run(shell.env("KONTIKI", kontiki_tests::cluster::program()).args(["-ec", COLLEAGUE]), 2 * LIMIT).expect_ok();
+    for expected in [
+        "the store would not trust it",
+        "[devs ops qa system:authenticated]",
+        "refused at first",
+        "The smallest role that allows it is ClusterRole view",
+        "grants Role default/list-deployments, which allows only list",
+    ] {
+        assert!(said.contains(expected), "{expected}:\n{said}");
+    }
+}
