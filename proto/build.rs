@@ -12,6 +12,7 @@ const FILES: &[&str] = &[
     "csi/csi.proto",
     "csi/registration.proto",
     "device/plugin.proto",
+    "kms/api.proto",
     "etcd/auth.proto",
     "etcd/election.proto",
     "etcd/kv.proto",

@@ -6,6 +6,7 @@ mod containers;
 mod crash;
 mod drivers;
 mod etcdctl;
+mod guards;
 mod leader_kills;
 mod manual;
 mod nodes;
