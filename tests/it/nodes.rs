@@ -69,7 +69,6 @@ fn plug_in(dir: &Path) -> tokio::runtime::Runtime {
 
 fn pod(name: &str, mut container: Value, volume: Option<Value>) -> String {
     (container["name"], container["image"]) = (json!("c"), json!("kontiki.dev/demo:1"));
-    container["volumeMounts"] = volume.iter().map(|_| json!({"name": "v", "mountPath": "/v"})).collect();
     let spec = json!({"restartPolicy": "OnFailure", "containers": [container], "volumes": volume.as_slice()});
     json!({"apiVersion": "v1", "kind": "Pod", "metadata": {"name": name}, "spec": spec}).to_string()
 }
@@ -113,13 +112,18 @@ fn a_node_runs_its_own_pods_hands_out_devices_and_keeps_itself_alive() {
     let manifest = c.0.file("node-1/manifests/own.json");
     std::fs::create_dir_all(manifest.parent().unwrap()).unwrap();
     std::fs::write(&manifest, pod("own", json!({"args": ["count"]}), None)).unwrap();
-    c.apply(&pod("greedy", json!({}), Some(json!({"name": "v", "emptyDir": {"sizeLimit": "8Ki"}}))));
-    c.apply(&pod("tools", json!({}), Some(json!({"name": "v", "image": {"reference": "kontiki.dev/demo:2"}}))));
+    c.apply(&pod(
+        "greedy",
+        json!({"volumeMounts": [{"name": "v", "mountPath": "/v"}]}),
+        Some(json!({"name": "v", "emptyDir": {"sizeLimit": "8Ki"}})),
+    ));
+    let mounts = json!({"volumeMounts": [{"name": "v", "mountPath": "/v"}, {"name": "v", "mountPath": "/tool", "subPath": "demo"}]});
+    c.apply(&pod("tools", mounts, Some(json!({"name": "v", "image": {"reference": "kontiki.dev/demo:2"}}))));
     c.until("get pod greedy", "Running");
     let files = c.0.file("node-1/pods").join(c.kubectl("get pod greedy -o jsonpath={.metadata.uid}"));
     // It may be evicted before it answers.
     c.0.kubectl(&["exec", "greedy", "--", "/demo", "write", "/v/f", &"x".repeat(20_000)]);
-    c.until("exec tools -- /v/demo echo from the volume", "from the volume");
+    c.until("exec tools -- /tool echo from the volume", "from the volume");
     assert!(c.0.kubectl(&["exec", "tools", "--", "/demo", "write", "/v/f", "x"]).err.contains("Read-only"));
 
     c.until("logs own-node-1", "line 1");

@@ -161,6 +161,10 @@ fn volume(v: &mut Value) {
     if let Some(Value::Object(h)) = m.get_mut("hostPath") {
         default(h, "type", "");
     }
+    if let Some(Value::Object(i)) = m.get_mut("image") {
+        let always = pulls_always(i.get("reference").and_then(Value::as_str).unwrap_or_default());
+        default_str(i, "pullPolicy", if always { "Always" } else { "IfNotPresent" });
+    }
     if let Some(Value::Object(i)) = m.get_mut("iscsi") {
         default_str(i, "iscsiInterface", "default");
     }

@@ -31,21 +31,15 @@ pub fn all(c: &Part<'_>, volumes: &BTreeMap<&str, &Value>, e: &mut Errors) {
         if named(&devices, "devicePath", at.text()) {
             at.invalid(e, "must not already exist as a path in volumeDevices");
         }
-        let image = volume.is_some_and(|v| v["image"].is_object());
-        sub_paths(&m, &mounts, image, e);
+        sub_paths(&m, &mounts, e);
         propagation(&m, &mounts, privileged, e);
     }
     block_devices(&devices, &mounts, volumes, e);
 }
 
 /// Upstream names the list, and not the mount, where a path leads out of the volume.
-fn sub_paths(m: &Part<'_>, mounts: &Part<'_>, image: bool, e: &mut Errors) {
+fn sub_paths(m: &Part<'_>, mounts: &Part<'_>, e: &mut Errors) {
     let (plain, expression) = (m.get("subPath"), m.get("subPathExpr"));
-    for path in [&plain, &expression].into_iter().filter(|p| !p.text().is_empty()) {
-        if image {
-            path.invalid(e, "not allowed in image volume sources");
-        }
-    }
     if !plain.text().is_empty() && !expression.text().is_empty() {
         expression.invalid(e, "subPathExpr and subPath are mutually exclusive");
     }
