@@ -9,6 +9,7 @@ use serde_json::Value;
 
 use super::lifecycle::{resources, spec};
 use super::objects::Objects;
+use super::statics::manifest::is_static;
 
 /// Why a container cannot be configured; the message of `CreateContainerConfigError`.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
@@ -32,7 +33,11 @@ pub struct Situation {
 /// If something that is not optional is missing, or cannot be fetched.
 pub async fn variables(pod: &Pod, c: &Container, at: &Situation, objects: &Objects) -> Result<Vec<(String, String)>, ConfigProblem> {
     let namespace = pod.metadata.namespace.as_deref().unwrap_or_default();
-    let mut known: BTreeMap<String, String> = service_variables(pod, namespace, objects).await;
+    let mut known = tokio::select! {
+        all = service_variables(pod, namespace, objects) => all,
+        // It may be what the servers need to start.
+        () = objects.patience(), if pod.metadata.uid.as_deref().is_some_and(is_static) => BTreeMap::new(),
+    };
     let mut order: Vec<String> = known.keys().cloned().collect();
     let mut set = |known: &mut BTreeMap<String, String>, name: String, value: String| {
         if known.insert(name.clone(), value).is_none() {

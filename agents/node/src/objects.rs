@@ -49,6 +49,11 @@ impl Objects {
         self.env.now_wall()
     }
 
+    /// Completes when whoever can do without an answer should.
+    pub(crate) async fn patience(&self) {
+        self.env.sleep(kontiki_client::api::ATTEMPT_TIMEOUT).await;
+    }
+
     /// An object that was fetched before and cannot have changed since, unless it was deleted and made anew.
     pub fn immutable(&self, kind: Kind, key: &ObjectKey) -> Option<Arc<Value>> {
         self.cached(&(kind.plural(), key.clone())).map(|c| c.value).filter(|value| value["immutable"] == true)
