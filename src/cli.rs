@@ -247,6 +247,9 @@ pub(crate) struct ServerArgs {
     #[arg(long, value_name = "FILE")]
     pub(crate) token_auth_file: Option<PathBuf>,
 
+    #[command(flatten)]
+    pub(crate) security: crate::security::SecurityArgs,
+
     /// Issuers of service account tokens: the first one signs new tokens, those of the others are believed as well
     #[arg(
         long = "service-account-issuer",
@@ -338,6 +341,9 @@ pub(crate) struct AgentArgs {
     /// Kernel parameters that pods may set beside the safe ones: net.core.somaxconn,kernel.msg*
     #[arg(long, value_name = "LIST", value_delimiter = ',')]
     pub(crate) allowed_unsafe_sysctls: Vec<String>,
+
+    #[command(flatten)]
+    pub(crate) policy: crate::node_policy::NodePolicyArgs,
 }
 
 /// The address of the cluster's name server, or the word `none`.

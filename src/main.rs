@@ -11,8 +11,10 @@ mod kubeconfig;
 mod manual;
 mod member;
 mod memory;
+mod node_policy;
 mod pki;
 mod remote;
+mod security;
 mod server;
 mod snapshot;
 mod status;
@@ -65,6 +67,9 @@ fn main() -> ExitCode {
     }
     write_for_us_alone(&cli.command);
     have_files(&cli.command);
+    if matches!(cli.command, Command::Server(_)) {
+        memory::use_small_pages();
+    }
     let runtime = match tokio::runtime::Builder::new_multi_thread().enable_all().build() {
         Ok(runtime) => runtime,
         Err(e) => {

@@ -30,13 +30,12 @@ macro_rules! gaps {
 gaps! {
     // workloads
     "autoscaling" "HorizontalPodAutoscaler" [] "" => "no controller scales by metrics yet: the number of replicas stays as it is";
-    // guards
-    "flowcontrol.apiserver.k8s.io" "FlowSchema" [] "" => "priority and fairness is not built yet: requests are not told apart by it";
-    "flowcontrol.apiserver.k8s.io" "PriorityLevelConfiguration" [] "" => "priority and fairness is not built yet: requests are not told apart by it";
-    "certificates.k8s.io" "CertificateSigningRequest" [] "" => "no signer is built yet: an approved request gets no certificate";
     // devices
     "resource.k8s.io" "ResourceClaim" [] "" => "devices are not allocated yet";
     "resource.k8s.io" "ResourceClaimTemplate" [] "" => "devices are not allocated yet";
+    // volumes
+    "storage.k8s.io" "CSIDriver" ["spec" "requiresRepublish"] "true" => "a volume is published once for each pod, and not again while it runs";
+    "storage.k8s.io" "CSIDriver" ["spec" "storageCapacity"] "true" => "the scheduler does not look at the capacity that a driver has left";
     // networks
     "networking.k8s.io" "ServiceCIDR" [] "" => "Services get addresses of the first range alone";
 }

@@ -7,6 +7,7 @@ mod common;
 mod cronjobs;
 mod daemons;
 mod dead_nodes;
+mod drivers;
 mod jobs;
 mod network;
 mod policy;
