@@ -2,11 +2,10 @@
 
 use std::process::Command;
 
-use kontiki_tests::Cluster;
 use kontiki_tests::cluster::program;
 
 use crate::cluster::eventually;
-use crate::services::have_containers;
+use crate::containers::Containers;
 
 const SET: &str = r#"{"apiVersion":"apps/v1","kind":"StatefulSet","metadata":{"name":"db"},"spec":{"selector":{"matchLabels":{"app":"db"}},
     "template":{"metadata":{"labels":{"app":"db"},"annotations":{"kontiki.dev/failover-seconds":"10"}},
@@ -21,14 +20,9 @@ fn runs(uid: &str) -> bool {
 /// The agent stands still while the containers run on: only the watchdog can keep its promise.
 #[test]
 fn a_pod_with_an_identity_is_dead_before_it_is_replaced() {
-    if !have_containers() {
-        return;
-    }
-    let cluster = Cluster::start_with(1, 2, &["--runtime", "cri"]);
-    cluster.kontiki(&["image", "demo"]).expect_ok();
-    let file = cluster.file("set.json");
-    std::fs::write(&file, SET).unwrap();
-    cluster.kubectl(&["apply", "-f", file.to_str().unwrap()]).expect_ok();
+    let Some(containers) = Containers::start(2) else { return };
+    containers.apply(SET);
+    let cluster = &containers.0;
     cluster.kubectl(&["rollout", "status", "statefulset/db", "--timeout=60s"]).expect_ok();
     let field = |path: &str| cluster.kubectl(&["get", "pod", "db-0", "-o", &format!("jsonpath={{{path}}}")]).out;
     let (old, home) = (field(".metadata.uid"), field(".spec.nodeName"));

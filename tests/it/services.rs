@@ -68,19 +68,11 @@ fn kill_the_leader(cluster: &Cluster) {
     run(Command::new("kill").args(["-9", &pid]), Duration::from_secs(5)).expect_ok();
 }
 
-/// Whether this machine can run real containers; says why not.
-pub(crate) fn have_containers() -> bool {
+#[test]
+fn a_service_answers_by_name_while_pods_and_the_leader_go() {
     let needs = ["containerd", "runc", "nft", "kubectl", "etcdctl"];
     if !is_root() || !needs.into_iter().all(have) {
         eprintln!("skipped: real containers need root and {}", needs.join(", "));
-        return false;
-    }
-    true
-}
-
-#[test]
-fn a_service_answers_by_name_while_pods_and_the_leader_go() {
-    if !have_containers() {
         return;
     }
     let cluster = Cluster::start_with(3, 2, &["--runtime", "cri"]);

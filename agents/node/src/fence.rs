@@ -16,6 +16,7 @@ use serde_json::json;
 use tokio::sync::watch;
 
 use crate::lifecycle::step::Step;
+use crate::statics::manifest::is_static;
 use crate::watchdog;
 use crate::work::Workshop;
 
@@ -34,7 +35,8 @@ impl Fence {
     /// Takes out the steps that would start something without a lease. If there were any: in how many milliseconds to decide anew.
     pub(crate) fn hold_back(&mut self, steps: &mut Vec<Step>, pod: &Pod, shop: &Arc<Workshop>) -> Option<i64> {
         if self.0.is_none() {
-            let term = failover::term(pod)?;
+            // A static pod runs without servers, and on no other node.
+            let term = failover::term(pod).filter(|_| !is_static(&meta::uid(&pod.metadata).0))?;
             let (until, told) = watch::channel(Mono::default());
             let keeper = Keeper { shop: Arc::clone(shop), key: meta::key(&pod.metadata), uid: meta::uid(&pod.metadata).0, term, until };
             self.0 = Some((Owned::spawn(&shop.env, "pod lease", keeper.run()), told));
