@@ -68,10 +68,16 @@ pub(crate) enum Command {
     Why(crate::why::WhyArgs),
     /// Break a cluster, and prove what held
     Chaos(kontiki_chaos::cli::ChaosArgs),
-    /// Measure a store that speaks etcd v3, alone or against another
+    /// Measure the scheduler, or a store that speaks etcd v3
     Bench(crate::bench::BenchArgs),
     /// Watch a cluster of its own do something: scale
     Demo(crate::demo::DemoArgs),
+    /// Kill pods whose failover lease runs out: agents start this themselves
+    #[command(hide = true)]
+    Watchdog {
+        /// The folder of the leases
+        dir: PathBuf,
+    },
     /// Images that come with this binary
     Image(ImageArgs),
     /// Save, inspect, restore and import the store's state
@@ -249,6 +255,9 @@ pub(crate) struct ServerArgs {
     #[arg(long, value_name = "FILE")]
     pub(crate) token_auth_file: Option<PathBuf>,
 
+    #[command(flatten)]
+    pub(crate) security: crate::security::SecurityArgs,
+
     /// Issuers of service account tokens: the first one signs new tokens, those of the others are believed as well
     #[arg(
         long = "service-account-issuer",
@@ -340,6 +349,9 @@ pub(crate) struct AgentArgs {
     /// Kernel parameters that pods may set beside the safe ones: net.core.somaxconn,kernel.msg*
     #[arg(long, value_name = "LIST", value_delimiter = ',')]
     pub(crate) allowed_unsafe_sysctls: Vec<String>,
+
+    #[command(flatten)]
+    pub(crate) policy: crate::node_policy::NodePolicyArgs,
 }
 
 /// The address of the cluster's name server, or the word `none`.

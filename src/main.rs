@@ -13,8 +13,10 @@ mod manual;
 mod member;
 mod memory;
 mod node_groups;
+mod node_policy;
 mod pki;
 mod remote;
+mod security;
 mod server;
 mod snapshot;
 mod status;
@@ -67,6 +69,9 @@ fn main() -> ExitCode {
     }
     write_for_us_alone(&cli.command);
     have_files(&cli.command);
+    if matches!(cli.command, Command::Server(_)) {
+        memory::use_small_pages();
+    }
     let runtime = match tokio::runtime::Builder::new_multi_thread().enable_all().build() {
         Ok(runtime) => runtime,
         Err(e) => {
@@ -159,6 +164,9 @@ async fn run(command: Command, otlp_endpoint: Option<&str>) -> anyhow::Result<u8
         Command::Chaos(args) => return Ok(kontiki_chaos::cli::run(&args, &tools()).await),
         Command::Bench(args) => bench::run(args).await?,
         Command::Demo(args) => demo::run(&args).await?,
+        Command::Watchdog { dir } => {
+            kontiki_node::watchdog::run(&dir, &kontiki_proto::env::SystemEnv::new(), kontiki_proto::env::terminated()).await?
+        }
         Command::Image(args) => image::run(args).await?,
         Command::Snapshot(args) => snapshot::run(*args).await?,
     }
@@ -167,7 +175,12 @@ async fn run(command: Command, otlp_endpoint: Option<&str>) -> anyhow::Result<u8
 
 /// What the chaos harness gets from this program.
 fn tools() -> kontiki_chaos::Tools {
-    kontiki_chaos::Tools { certify, version: env!("CARGO_PKG_VERSION"), program: None }
+    kontiki_chaos::Tools {
+        certify,
+        forward: |listen, servers| Box::pin(up::forward::run(listen, servers)),
+        version: env!("CARGO_PKG_VERSION"),
+        program: None,
+    }
 }
 
 fn certify(dir: &Path, name: &str, user: &str, group: &str, names: &[String]) -> anyhow::Result<(PathBuf, PathBuf)> {

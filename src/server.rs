@@ -37,13 +37,16 @@ const HISTORY_BYTES: u64 = 16 << 30;
 /// Runs the command until it is told to end.
 pub(crate) async fn run(args: ServerArgs) -> Result<()> {
     let env: Arc<dyn Env> = Arc::new(SystemEnv::new());
+    let guards = args.security.guards(&args.tls.ca).await?;
     let mut store_config = config(&args.member, &args.tls, env.clone())?;
     // The disk is the limit, and the past can be read: nobody else compacts here.
     store_config.quota_backend_bytes = -1;
     (store_config.history_keep, store_config.history_max_bytes) = (HISTORY, HISTORY_BYTES);
     store_config.buffers = kontiki_store::buffers::Buffers::sharing(crate::memory::limit());
     let (_threads, store) = Threads::start(store_config).await?;
-    let leadership = leadership(store.status());
+    // A leader that has lost its majority must send nodes on to its successor.
+    let confirmed = leadership(store.status(), |status| status.leader.and(status.led()));
+    let leadership = leadership(store.status(), RaftStatus::led);
     let liveness = Arc::new(Liveness::new(env.clone()));
     let client = client(&args)?;
     let root_ca = String::from_utf8(read(&args.tls.ca)?).context("the certificate authority is not PEM")?;
@@ -58,7 +61,7 @@ pub(crate) async fn run(args: ServerArgs) -> Result<()> {
     args.node_groups.apply(&caches.autoscaling)?;
     let sessions = session::service(SessionConfig {
         caches: caches.clone(),
-        leadership: leadership.clone(),
+        leadership: confirmed,
         liveness: liveness.clone(),
         peers: client,
         server: args.member.name.clone(),
@@ -69,7 +72,7 @@ pub(crate) async fn run(args: ServerArgs) -> Result<()> {
     let listed = caches.clone();
     let informers: ExtraCheck = ("informers", Arc::new(move || listed.ready()));
     let api = api_config(&args, store.kv(), env.clone(), sessions)?;
-    let api = ApiConfig { extra_metrics: Some(extra_metrics), extra_checks: vec![informers], ..api };
+    let api = ApiConfig { extra_metrics: Some(extra_metrics), extra_checks: vec![informers], guards, ..api };
     let api: ApiHandle = ApiServer::start(api).await.context("the API server did not start")?;
     let (stop, stopped) = watch::channel(false);
     let following = tokio::spawn(caches.clone().run(until(stopped.clone())));
@@ -107,11 +110,11 @@ async fn until(mut stopped: watch::Receiver<bool>) {
 }
 
 /// `Some(term)` while this member leads in `term`.
-fn leadership(mut status: watch::Receiver<RaftStatus>) -> watch::Receiver<Option<Term>> {
-    let (sender, receiver) = watch::channel(status.borrow().led());
+fn leadership(mut status: watch::Receiver<RaftStatus>, led: fn(&RaftStatus) -> Option<Term>) -> watch::Receiver<Option<Term>> {
+    let (sender, receiver) = watch::channel(led(&status.borrow()));
     tokio::spawn(async move {
         while status.changed().await.is_ok() {
-            let now = status.borrow_and_update().led();
+            let now = led(&status.borrow_and_update());
             sender.send_if_modified(|known| std::mem::replace(known, now) != now);
         }
         let _ = sender.send(None);
@@ -150,6 +153,7 @@ fn api_config(args: &ServerArgs, kv: Arc<dyn kontiki_base::kv::Kv>, env: Arc<dyn
         advertise: args.api_endpoints.clone(),
         tokens: args.token_auth_file.as_deref().map(tokens).transpose()?.unwrap_or_default(),
         issuers: args.service_account_issuers.clone(),
+        guards: Default::default(),
         extra_routes: Some(sessions),
         extra_metrics: None,
         extra_checks: Vec::new(),

@@ -8,6 +8,7 @@
 //! | [`runner`], [`act`] | from a key to a plan to its effects |
 //! | [`schedule`] | the scheduler's loop: decisions, bound in batches |
 //! | [`autoscale`] | what pods use, and the loops that scale pods and nodes |
+//! | `sidecars` | calls CSI drivers that bring no provisioner, attacher and resizer |
 //! | [`leader`] | [`Controllers`]: acts only while the local member leads, under its term |
 //! | [`metrics`] | what machines are told |
 //! | [`session`] | the server's side of the node session |
@@ -30,6 +31,7 @@ pub mod queue;
 pub mod runner;
 pub mod schedule;
 pub mod session;
+mod sidecars;
 mod survey;
 
 pub use config::ControllersConfig;

@@ -1,6 +1,8 @@
 //! `kontiki why`: explanations with evidence, one file for each question.
 
+mod forbidden;
 mod leader;
+mod pending;
 mod scale;
 
 use anyhow::Result;
@@ -16,6 +18,15 @@ pub(crate) struct WhyArgs {
 
 #[derive(Debug, Subcommand)]
 enum Subject {
+    /// Why a request gets 403: the bindings that miss it by one thing, and the smallest role that would allow it
+    ///
+    /// It changes nothing: it prints the kubectl commands that would.
+    ///
+    ///   kontiki why forbidden list deployments -n shop --as system:serviceaccount:shop:app
+    ///   kontiki why forbidden create pods/web-0 --subresource exec --as jane --as-group devs
+    #[command(verbatim_doc_comment)]
+    Forbidden(forbidden::ForbiddenArgs),
+
     /// Why the store's leader changed: each election with its cause, its votes, and how long nobody led
     ///
     /// Members remember what they saw of elections, over restarts, too: why they stood, whom they voted for, what the disk and the
@@ -33,12 +44,19 @@ enum Subject {
     ///   kontiki why scale web --replay calmer.yaml
     #[command(verbatim_doc_comment)]
     Scale(scale::ScaleArgs),
+    /// Why a pod does not run: node by node with numbers, and the smallest change that would place it
+    ///
+    /// For a pod whose node is dead it says what the cluster waits for, for how long, and how to end the wait. It lists the nodes, pods and
+    /// volumes of the whole cluster, and changes nothing.
+    Pending(pending::PendingArgs),
 }
 
 /// Runs the command.
 pub(crate) async fn run(args: &WhyArgs) -> Result<()> {
     match &args.subject {
+        Subject::Forbidden(args) => forbidden::run(args).await,
         Subject::Leader(args) => leader::run(args).await,
         Subject::Scale(args) => scale::run(args).await,
+        Subject::Pending(args) => pending::run(args).await,
     }
 }

@@ -3,10 +3,15 @@
 mod autoscaling;
 mod cluster;
 mod commands;
+mod containers;
 mod crash;
+mod drivers;
 mod etcdctl;
+mod failover;
+mod guards;
 mod leader_kills;
 mod manual;
+mod nodes;
 #[path = "../src/ports.rs"]
 mod ports;
 mod services;

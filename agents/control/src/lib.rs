@@ -9,6 +9,7 @@
 //! | [`meta`], [`conditions`], [`selector`], [`taint`], [`quantity`], [`intstr`], [`name`] | the small words: owners, conditions, selectors, amounts, names |
 //! | [`controllers`] | one file per controller, in rooms by subject, and the table of them |
 //! | [`autoscale`] | how many pods a workload needs, and how many nodes the cluster |
+//! | [`failover`] | the lease on a pod that must never run twice |
 //! | [`proxy`] | a node's packet rules: Services and network policies |
 //! | [`schedule`] | the scheduler: snapshot, filters, scores, explanation |
 //! | [`names`] | the cluster's names (DNS): from a question to its answer |
@@ -16,6 +17,7 @@
 pub mod autoscale;
 pub mod conditions;
 pub mod controllers;
+pub mod failover;
 pub mod intstr;
 pub mod kind;
 pub mod meta;

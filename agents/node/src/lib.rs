@@ -6,31 +6,38 @@
 //! | [`sync`] | the one loop that owns all state: events in, steps out |
 //! | [`work`] | carries out one step; `pull.rs` fetches images, `launch.rs` starts containers |
 //! | [`session`] | the stream to a server: pods down, statuses and heartbeats up |
+//! | `fence.rs`, [`watchdog`] | leases of pods that asked for failover, and the process that ends them in time |
 //! | [`runtime`] | the seam to what runs pods: CRI, or simulated |
 //! | [`container_config`], [`security`], [`dns`], [`cgroup`], [`env`], [`volumes`], [`objects`] | from a pod's specification to what the runtime wants |
 //! | `placement.rs`, `userns.rs` | what else that depends on: the node, and what was settled for the pod |
+//! | [`pressure`] | what is done when memory, disk or process ids run short |
+//! | `statics/` | pods from files of the node, and their mirrors |
+//! | `devices/` | device plugins |
 //! | `fields.rs` | for every field of a pod, where it is honoured |
 //! | [`network`] | the runtime's network configuration and routes to the other nodes |
 //! | `services` | the packet rules that make Services answer |
 //! | `names/` | the cluster's names (DNS), for the node's pods |
 //! | `follow.rs` | keeps the node's copy of a kind up to date |
 //! | `tool.rs` | runs `ip`, `nft` and `iptables`; what they refuse is logged and tried again |
+//! | `note.rs` | files that say what was begun, for the next agent |
 //! | `socket.rs` | gRPC to what serves on this machine |
 //! | `registry_auth.rs` | credentials for an image |
 //! | [`mountinfo`], `upkeep.rs` | what is mounted where; logs and leftovers |
 //! | [`probes`], [`logs`], [`events`], [`info`], [`server`] | probes, log files, Kubernetes events, the Node object, the agent's own port |
 //!
 //! Pods outlive the agent: it may be killed and started again at any moment, looks at what runs, and goes on from there. They also
-//! outlive every server: without a session the agent keeps its pods as they are.
+//! outlive every server: without a session the agent keeps its pods as they are, but for those that asked for failover.
 
 pub mod cgroup;
 pub mod container_config;
+mod devices;
 pub mod dns;
 pub mod env;
 pub mod events;
+mod fence;
 #[cfg(test)]
 mod fields;
-mod follow;
+pub mod follow;
 pub mod info;
 mod launch;
 pub mod lifecycle;
@@ -38,8 +45,10 @@ pub mod logs;
 pub mod mountinfo;
 mod names;
 pub mod network;
+mod note;
 pub mod objects;
 pub mod placement;
+pub mod pressure;
 pub mod probes;
 mod pull;
 mod registry_auth;
@@ -49,6 +58,7 @@ pub mod server;
 mod services;
 pub mod session;
 mod socket;
+mod statics;
 pub mod sync;
 #[cfg(test)]
 mod testing;
@@ -57,6 +67,7 @@ mod tool;
 mod upkeep;
 mod userns;
 pub mod volumes;
+pub mod watchdog;
 pub mod work;
 
 use std::collections::BTreeMap;
@@ -94,6 +105,14 @@ pub struct NodePolicy {
     pub other_dns: bool,
     /// Another program makes Services answer here, and holds pods to network policies.
     pub other_proxy: bool,
+    /// When pods are evicted.
+    pub eviction: pressure::policy::Eviction,
+    /// When images are removed. `None`: never.
+    pub images: Option<pressure::policy::ImageCollection>,
+    /// What is kept from pods for the system.
+    pub reserved: kontiki_control::schedule::resources::Resources,
+    /// Where the manifests of static pods are.
+    pub manifests: Option<PathBuf>,
 }
 
 /// What a node agent is started with.

@@ -40,6 +40,7 @@ pub(crate) async fn evict(core: &Core, user: &User, target: &Target, how: &Delet
     for _ in 0..WRITE_TRIES {
         let mut current = core.read_fresh(target).await?;
         let pod = current.value.clone().ok_or_else(|| Status::not_found(&target.row, &target.name))?;
+        crate::nodes::check_removal(user, target, &pod)?;
         let mut writes: Vec<Prepared> = Vec::new();
         if !ignores_budgets(&pod) {
             writes.extend(charge(core, user, target, &pod, options).await?);
@@ -141,7 +142,7 @@ fn spend(budget: &Value, pod: &str, now: &str) -> Result<Value> {
         return Err(refuse(&exhausted(budget, name), 0));
     }
     let mut new = budget.clone();
-    val::put(&mut new, &["status", "disruptionsAllowed"], json!(allowed - 1));
+    val::put(&mut new, &["status", "disruptionsAllowed"], json!(kontiki_base::mutant!("M42", allowed - 1, allowed)));
     val::put(&mut new, &["status", "disruptedPods", pod], json!(now));
     if allowed == 1 {
         set_condition(&mut new, json!({"type": "DisruptionAllowed", "status": "False", "reason": "InsufficientPods"}), now);

@@ -27,11 +27,13 @@ const LIES_BREAK: &[&str] = &[
     "K2",
     "K4",
     "K5",
+    "K6",
     "K8",
     "K9",
     "K10",
     "K11",
     "K13",
+    "K14",
     "K15",
     "K17",
 ];
@@ -45,6 +47,7 @@ const OTHERS: &[(&str, &str)] = &[
     ("one-way", "the leader hears its peers, and is not heard"),
     ("blackout", "all members lose power at once: what was acknowledged is there afterwards"),
     ("black-friday", "load rises fivefold, nodes run out, the leader dies, a node hangs, load falls (simulated world)"),
+    ("node-death", "a node stands still for 25 s: how long until a Deployment and a fenced StatefulSet are whole again"),
     ("families", "one fault of each kind of trouble: a process, the network, power, a clock, load, a node"),
     ("all", "every fault of this world, one after another"),
 ];
@@ -81,6 +84,13 @@ pub fn plan(name: &str) -> Option<Plan> {
             plan.budget = Budget { impaired: None, mode: Mode::BeyondModel };
         }
         "black-friday" => black_friday(&mut plan),
+        "node-death" => {
+            let mut death = entry(Fault::NodeFreeze {}, Target::AnyNode, 35, Spread::secs(25));
+            death.when.first = Some(Span::secs(10));
+            plan.schedule.push(death);
+            (plan.duration, plan.topology.nodes) = (Span::secs(40), 3);
+            plan.workload = Workload { kv: KvLoad { clients: 2, rate: 20, ..KvLoad::default() }, failover: true, ..plan.workload };
+        }
         "families" => {
             let all = every_fault().into_iter();
             plan.schedule = in_turn(all.filter(|entry| FAMILIES.contains(&entry.label())).collect());
@@ -108,7 +118,7 @@ fn black_friday(plan: &mut Plan) {
     plan.schedule =
         vec![once(Fault::Crash {}, Target::Leader, 35, Spread::secs(2)), once(Fault::NodeFreeze {}, Target::AnyNode, 70, Spread::secs(20))];
     plan.workload =
-        Workload { kv: KvLoad { clients: 1, rate: 4, ..KvLoad::default() }, watches: 1, leases: 1, rush: true, deployment: None };
+        Workload { kv: KvLoad { clients: 1, rate: 4, ..KvLoad::default() }, watches: 1, leases: 1, rush: true, ..Workload::default() };
     (plan.topology.nodes, plan.duration) = (2, Span::secs(150));
 }
 
@@ -132,7 +142,14 @@ fn base(name: &str, about: &str) -> Plan {
         about: about.to_owned(),
         seed: 1,
         topology: Topology::default(),
-        workload: Workload { kv: KvLoad::default(), watches: 3, leases: 2, rush: false, deployment: Some(Deployment::default()) },
+        workload: Workload {
+            kv: KvLoad::default(),
+            watches: 3,
+            leases: 2,
+            rush: false,
+            deployment: Some(Deployment::default()),
+            failover: false,
+        },
         schedule: Vec::new(),
         duration: Span::secs(60),
         budget: Budget::default(),

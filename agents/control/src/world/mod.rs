@@ -18,7 +18,7 @@ use k8s_openapi::api::core::v1::{
 };
 use k8s_openapi::api::discovery::v1::EndpointSlice;
 use k8s_openapi::api::policy::v1::PodDisruptionBudget;
-use k8s_openapi::api::storage::v1::{CSIDriver, StorageClass, VolumeAttachment};
+use k8s_openapi::api::storage::v1::{CSIDriver, CSINode, StorageClass, VolumeAttachment};
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
 use kontiki_base::Uid;
 use kontiki_base::env::WallMs;
@@ -27,6 +27,7 @@ use kontiki_base::object::ObjectKey;
 pub use graph::{Graph, GraphRow, ObjectId};
 pub use seen::{Pair, Seen};
 
+use crate::failover::Revocations;
 use crate::kind::{Keep, Kind};
 use crate::meta;
 use crate::store::Store;
@@ -153,6 +154,8 @@ macro_rules! world {
             pub graph: Graph,
             /// Heartbeats by node name.
             pub liveness: BTreeMap<String, NodeLiveness>,
+            /// Leases on pods that the servers have revoked.
+            pub revocations: Revocations,
             /// Pods by the node they are bound to.
             pods_by_node: BTreeMap<String, BTreeSet<ObjectKey>>,
             /// Nodes that pods are bound to and that do not exist, and since when.
@@ -174,6 +177,7 @@ macro_rules! world {
                 for seen in &applied.seen {
                     if let Seen::Pod(pair) = seen {
                         self.index_pod(pair);
+                        self.revocations.see(pair.old.as_deref(), pair.new.as_deref());
                     }
                 }
                 Ok(applied)
@@ -244,6 +248,8 @@ world! {
     VolumeAttachment attachments;
     /// What drivers of volumes want.
     CSIDriver drivers;
+    /// Which drivers each node has.
+    CSINode csi_nodes;
     /// Disruption budgets.
     PodDisruptionBudget budgets;
     /// Quotas.
@@ -324,6 +330,9 @@ impl World {
 
     /// Time passes: takes in the heartbeats, and notices nodes that are missing and taints that are new.
     pub fn tick(&mut self, now: WallMs, liveness: BTreeMap<String, NodeLiveness>) -> Seen {
+        if let Some(any) = liveness.values().next() {
+            self.revocations.tick(any.since_leader_ms);
+        }
         self.liveness = liveness;
         let nodes = &self.nodes;
         let exists = |node: &str| nodes.get(&ObjectKey::new("", node)).is_some();

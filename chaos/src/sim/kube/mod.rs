@@ -9,9 +9,12 @@
 //! | [`node`] | machines with an agent and hollow pods; what really ran on them |
 //! | [`load`] | clients of the API |
 //! | [`rush`], [`cloud`] | load that rises and falls, and a faulty provider of nodes |
+//! | [`workloads`], [`tenant`] | StatefulSets, Jobs, budgets, quotas and the like, and who disturbs them |
+//! | [`dataplane`] | where a node's Services lead, and what their names resolve to |
 //! | [`witness`] | who takes down under which term controllers write |
 
 pub mod cloud;
+pub mod dataplane;
 pub mod door;
 pub mod load;
 pub mod node;
@@ -19,4 +22,6 @@ pub mod rush;
 #[cfg(test)]
 mod rush_tests;
 pub mod server;
+pub mod tenant;
 pub mod witness;
+pub mod workloads;
