@@ -78,7 +78,7 @@ impl Rush {
         let before = std::mem::replace(&mut self.powered, self.cloud.powered());
         for number in self.powered.iter().filter(|number| !before.contains(number)) {
             let mut machine = Machine::new(self.seed, *number, self.knobs.shuffle, self.net.trace());
-            machine.start_agent(&self.net, self.knobs.members);
+            machine.start_agent(&self.net, self.knobs);
             machines.push(machine);
         }
         for number in before.iter().filter(|number| !self.powered.contains(number)) {
