@@ -3,12 +3,14 @@
 //! | file | what it does |
 //! |---|---|
 //! | `conflist.rs` | how the runtime connects pods: CNI's `ptp` plugin |
-//! | `routes.rs` | other nodes are reached by plain routes over a common network; there is no tunnel |
+//! | `routes.rs` | other nodes are reached by plain routes over a common network |
+//! | `tunnel.rs` | and by VXLAN where a router lies between |
 //! | `rules.rs` | the address of what leaves, and a way through firewalls |
 
 mod conflist;
 mod routes;
 mod rules;
+mod tunnel;
 
 use std::time::Duration;
 
@@ -109,15 +111,16 @@ async fn follow_nodes(config: &NodeConfig, client: &Client, cidr: &str) -> Resul
         }
         note(&mut ways, &node);
     }
+    let own = tunnel::End::of(cidr, &config.node_ip.to_string());
     // What was refused (the link was down) is tried again soon.
     let pause = |settled| config.env.sleep(if settled { LOOK } else { RETRY });
-    let mut look = pause(routes::set(&ways).await);
+    let mut look = pause(routes::set(own, &ways).await);
     let mut watch = client.watch(Kind::Node, &Scope::default(), Revision::new(revision.get())).await?;
     loop {
         let event = tokio::select! {
             event = watch.next() => event?,
             () = &mut look => {
-                look = pause(routes::set(&ways).await);
+                look = pause(routes::set(own, &ways).await);
                 if let Err(error) = rules::set(cidr, &config.cluster_cidr).await {
                     tracing::warn!(node = %config.name, %error, "the packet rules of the pod network cannot be set");
                 }
@@ -137,7 +140,7 @@ async fn follow_nodes(config: &NodeConfig, client: &Client, cidr: &str) -> Resul
             Some(WatchEvent::Bookmark(_)) => false,
         };
         if changed {
-            look = pause(routes::set(&ways).await);
+            look = pause(routes::set(own, &ways).await);
         }
     }
 }

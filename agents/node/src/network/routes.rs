@@ -1,9 +1,10 @@
-//! Routes to the pods of other nodes, over the network that the nodes share.
+//! Routes to the pods of other nodes: over the network that they share, or else through the tunnel.
 
 use std::collections::BTreeMap;
 
 use serde_json::Value;
 
+use super::tunnel::{self, DEVICE, End};
 use crate::tool::run;
 
 /// Marks our routes in the kernel's table, so that others' are left alone.
@@ -21,13 +22,24 @@ pub(super) fn way(node: &Value) -> Option<(String, String)> {
 }
 
 /// Adds what is missing and removes what is too much. False if something was refused.
-pub(super) async fn set(ways: &Ways) -> bool {
+pub(super) async fn set(own: Option<End>, ways: &Ways) -> bool {
     let mut settled = true;
+    let mut far = Vec::new();
     for (name, (cidr, address)) in ways {
-        if let Err(error) = run("ip", &["route", "replace", cidr, "via", address, "proto", ROUTE_PROTOCOL], "").await {
+        let Err(error) = run("ip", &["route", "replace", cidr, "via", address, "proto", ROUTE_PROTOCOL], "").await else { continue };
+        let routed = run("ip", &["route", "get", address], "").await.is_ok_and(|way| way.contains(" via "));
+        if let Some(end) = End::of(cidr, address).filter(|_| routed && own.is_some()) {
+            far.push((cidr.as_str(), end));
+        } else {
             tracing::warn!(node = %name, %error, "no route to the pods of a node");
             settled = false;
         }
+    }
+    if let Some(own) = own
+        && let Err(error) = through_tunnel(own, &far).await
+    {
+        tracing::warn!(%error, "no tunnel to the pods of nodes in other subnets");
+        settled = false;
     }
     let present = run("ip", &["-4", "route", "show", "proto", ROUTE_PROTOCOL], "").await.unwrap_or_default();
     for cidr in present.lines().filter_map(|line| line.split(' ').next()).filter(|c| !ways.values().any(|(cidr, _)| cidr == c)) {
@@ -36,10 +48,53 @@ pub(super) async fn set(ways: &Ways) -> bool {
     settled
 }
 
+async fn through_tunnel(own: End, far: &[(&str, End)]) -> Result<(), String> {
+    tunnel::set(own, &far.iter().map(|(_, end)| *end).collect::<Vec<_>>()).await?;
+    for (cidr, end) in far {
+        run("ip", &["route", "replace", cidr, "via", &end.inner.to_string(), "dev", DEVICE, "onlink", "proto", ROUTE_PROTOCOL], "").await?;
+    }
+    Ok(())
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
     use serde_json::json;
+
+    /// Two nodes and a router, each a network that is gone with the test.
+    #[tokio::test]
+    async fn pods_behind_a_router_are_reached() {
+        use nix::sched::{CloneFlags, setns, unshare};
+        use std::os::fd::AsRawFd as _;
+        let network = || unshare(CloneFlags::CLONE_NEWNET).ok().and_then(|()| std::fs::File::open("/proc/thread-self/ns/net").ok());
+        let ip = async |commands: &str| run("ip", &["-batch", "-"], commands).await;
+        let [Some(a), Some(b), Some(router)] = [network(), network(), network()] else { return eprintln!("skipped: needs root") };
+        if ip("link add probe type vxlan id 1 dstport 1\n").await.is_err() {
+            return eprintln!("skipped: needs the program ip, and a kernel with VXLAN");
+        }
+        std::fs::write("/proc/sys/net/ipv4/ip_forward", "1").unwrap();
+        let way = |n: u8| (format!("10.244.{n}.0/24"), format!("10.0.{n}.2"));
+        let ways = |all: &[u8]| all.iter().map(|n| (n.to_string(), way(*n))).collect::<Ways>();
+        let end = |n| End::of(&way(n).0, &way(n).1);
+        let mut pods = Vec::new();
+        for (n, node) in [(1, &a), (2, &b)] {
+            setns(&router, CloneFlags::CLONE_NEWNET).unwrap();
+            let there = format!("/proc/{}/fd/{}", std::process::id(), node.as_raw_fd());
+            ip(&format!("link add r{n} up type veth peer name eth0 netns {there}\naddress add 10.0.{n}.1/24 dev r{n}\n")).await.unwrap();
+            setns(node, CloneFlags::CLONE_NEWNET).unwrap();
+            ip(&format!("link set eth0 up\naddress add 10.0.{n}.2/24 dev eth0\nroute add default via 10.0.{n}.1\n")).await.unwrap();
+            ip(&format!("link set lo up\naddress add 10.244.{n}.5/32 dev lo\n")).await.unwrap();
+            assert!(set(end(n), &ways(&[3 - n, 9])).await && set(end(n), &ways(&[3 - n])).await);
+            assert_eq!(run("bridge", &["fdb", "show", "dev", DEVICE], "").await.unwrap().lines().count(), 1, "the ninth has left");
+            pods.push(std::net::UdpSocket::bind(format!("10.244.{n}.5:0")).unwrap());
+        }
+        for (from, to) in [(&pods[0], &pods[1]), (&pods[1], &pods[0])] {
+            from.send_to(&[7; 3_000], to.local_addr().unwrap()).unwrap();
+            to.set_read_timeout(Some(std::time::Duration::from_secs(30))).unwrap();
+            assert_eq!(to.recv_from(&mut [0; 4_000]).unwrap(), (3_000, from.local_addr().unwrap()));
+        }
+        assert!(set(end(2), &Ways::new()).await && ip(&format!("link show {DEVICE}\n")).await.is_err());
+    }
 
     #[test]
     fn a_way_needs_range_and_address() {
