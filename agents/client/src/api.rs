@@ -21,7 +21,7 @@ use serde_json::Value;
 use tonic::service::interceptor::InterceptedService;
 
 use crate::error::{ApiError, ConfigError};
-use crate::transport::{ApiConfig, Channel, channels};
+use crate::transport::{ApiConfig, Channel, Servers};
 
 /// One call to one server gives up after this long.
 pub const ATTEMPT_TIMEOUT: Duration = Duration::from_secs(5);
@@ -101,16 +101,15 @@ pub struct DeleteOptions {
 /// A channel whose requests say whose child their work is.
 type Traced = InterceptedService<Channel, trace::Inject>;
 
-struct Server {
-    url: String,
-    client: ResourcesClient<Traced>,
-    rest: Channel,
+fn resources(channel: Channel) -> ResourcesClient<Traced> {
+    let client = ResourcesClient::new(Traced::new(channel, trace::inject));
+    client.max_decoding_message_size(MESSAGE_BYTES).max_encoding_message_size(MESSAGE_BYTES)
 }
 
 /// A client of the API. Cheap to clone; clones share connections and the choice of the server.
 #[derive(Clone)]
 pub struct Client {
-    servers: Arc<Vec<Server>>,
+    servers: Arc<Servers>,
     /// Index of the server that answered last.
     current: Arc<AtomicUsize>,
     env: Arc<dyn Env>,
@@ -120,7 +119,7 @@ pub struct Client {
 
 impl std::fmt::Debug for Client {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.debug_struct("Client").field("servers", &self.servers.len()).field("fence", &self.fence).finish_non_exhaustive()
+        f.debug_struct("Client").field("servers", &self.servers.now().len()).field("fence", &self.fence).finish_non_exhaustive()
     }
 }
 
@@ -162,16 +161,7 @@ impl Watch {
 impl Client {
     /// A client of the servers in `config`. Connects when first used; must be called inside a tokio runtime.
     pub fn new(config: &ApiConfig, env: Arc<dyn Env>) -> Result<Self, ConfigError> {
-        let servers = channels(config)?
-            .into_iter()
-            .map(|(url, channel)| {
-                let rest = channel.clone();
-                let channel = Traced::new(channel, trace::inject);
-                let client =
-                    ResourcesClient::new(channel).max_decoding_message_size(MESSAGE_BYTES).max_encoding_message_size(MESSAGE_BYTES);
-                Server { url, client, rest }
-            })
-            .collect::<Vec<_>>();
+        let servers = Servers::new(config)?;
         Ok(Self { servers: Arc::new(servers), current: Arc::new(AtomicUsize::new(0)), env, fence: None, manager: "kontiki" })
     }
 
@@ -188,8 +178,8 @@ impl Client {
     }
 
     /// The URL of the server that is asked first.
-    pub fn server(&self) -> &str {
-        &self.servers[self.current.load(Ordering::Relaxed) % self.servers.len()].url
+    pub fn server(&self) -> String {
+        self.servers.nth(self.current.load(Ordering::Relaxed)).0
     }
 
     /// One object, as it is now (linearizable).
@@ -199,7 +189,7 @@ impl Client {
 
     /// What a REST path answers: aggregated APIs have no other door. One attempt.
     pub async fn get_path(&self, path: &str) -> Result<Value, ApiError> {
-        let channel = self.servers[self.current.load(Ordering::Relaxed) % self.servers.len()].rest.clone();
+        let (_, channel) = self.servers.nth(self.current.load(Ordering::Relaxed));
         self.in_time(crate::rest::get(channel, path)).await.map_err(|status| ApiError::from_status(format!("get {path}"), &status))
     }
 
@@ -497,13 +487,13 @@ impl Client {
         let mut tries: usize = 0;
         loop {
             let index = self.current.load(Ordering::Relaxed);
-            let server = &self.servers[index % self.servers.len()];
+            let (url, channel) = self.servers.nth(index);
             let error = tokio::select! {
-                answer = send(server.client.clone()) => match answer {
+                answer = send(resources(channel)) => match answer {
                     Ok(answer) => return Ok(answer.into_inner()),
                     Err(status) => ApiError::from_status(op, &status),
                 },
-                () = patience() => ApiError::new(op, Code::Timeout, format!("{} did not answer in time", server.url)),
+                () = patience() => ApiError::new(op, Code::Timeout, format!("{url} did not answer in time")),
             };
             tries += 1;
             let retry = error.code.retry();
@@ -515,7 +505,7 @@ impl Client {
                 // Only the first of several concurrent calls moves on; the others follow it.
                 let _ = self.current.compare_exchange(index, index.wrapping_add(1), Ordering::Relaxed, Ordering::Relaxed);
             }
-            if retry == Retry::Backoff || tries.is_multiple_of(self.servers.len()) {
+            if retry == Retry::Backoff || tries.is_multiple_of(self.servers.now().len()) {
                 tracing::debug!(op, %error, tries, "trying again");
                 self.env.sleep(jittered(pause, self.env.random_u64())).await;
                 pause = (pause * 2).min(Duration::from_secs(1));

@@ -3,10 +3,11 @@
 //! A [`Channel`] is what generated clients stand on. The usual one is HTTP/2 over TLS; a simulation gives one that carries requests over its
 //! own network, and everything above it stays as it is.
 
-use std::sync::Arc;
+use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 
 use kontiki_proto::client::{ClientTls, secured};
+use tokio::sync::watch;
 use tonic::body::Body;
 use tonic::transport::Endpoint;
 use tower::ServiceExt as _;
@@ -27,6 +28,28 @@ pub struct ApiConfig {
     pub key_pem: Vec<u8>,
     /// Reaches the servers in another way than by TLS; the certificates are of no use then.
     pub transport: Option<SharedTransport>,
+}
+
+impl ApiConfig {
+    /// One whose servers and certificates change while it is used: clients go by what was sent last. `node_ca`: the authority of nodes,
+    /// if they have their own and this client calls them.
+    pub fn following(latest: watch::Receiver<Arc<Self>>, node_ca: Option<Vec<u8>>) -> Self {
+        let first = Self::clone(&latest.borrow());
+        Self { transport: Some(Arc::new(Following { latest, node_ca })), ..first }
+    }
+
+    /// The same client as it is now, for the ports of nodes.
+    #[must_use]
+    pub fn towards_nodes(&self, endpoints: Vec<String>) -> Self {
+        let now = self.latest().as_deref().unwrap_or(self).clone();
+        let node_ca = self.transport.as_ref().and_then(|transport| transport.node_ca());
+        Self { endpoints, ca_pem: node_ca.unwrap_or(now.ca_pem), ..now }
+    }
+
+    /// What it is now, if it is one that changes.
+    pub fn latest(&self) -> Option<Arc<Self>> {
+        self.transport.as_ref()?.latest()
+    }
 }
 
 impl std::fmt::Debug for ApiConfig {
@@ -56,6 +79,75 @@ pub type Channel = BoxCloneSyncService<http::Request<Body>, http::Response<Body>
 pub trait ApiTransport: Send + Sync + 'static {
     /// A way to the server at `url`; `None`: there is no such server.
     fn channel(&self, url: &str) -> Option<Channel>;
+
+    /// Servers and certificates as they are now, if they can change.
+    fn latest(&self) -> Option<Arc<ApiConfig>> {
+        None
+    }
+
+    /// The authority of nodes, if it is not that of the servers.
+    fn node_ca(&self) -> Option<Vec<u8>> {
+        None
+    }
+}
+
+struct Following {
+    latest: watch::Receiver<Arc<ApiConfig>>,
+    node_ca: Option<Vec<u8>>,
+}
+
+impl ApiTransport for Following {
+    fn channel(&self, url: &str) -> Option<Channel> {
+        channel(&self.latest.borrow(), url).ok()
+    }
+
+    fn latest(&self) -> Option<Arc<ApiConfig>> {
+        Some(self.latest.borrow().clone())
+    }
+
+    fn node_ca(&self) -> Option<Vec<u8>> {
+        self.node_ca.clone()
+    }
+}
+
+/// Servers by their URLs, each with a way to it.
+pub type Channels = Arc<[(String, Channel)]>;
+
+/// The servers of a configuration, as it changes. Streams that are open stay on the connections that they have.
+pub struct Servers {
+    config: ApiConfig,
+    /// The channels, and what they were made for.
+    known: Mutex<(Channels, Option<Arc<ApiConfig>>)>,
+}
+
+impl Servers {
+    /// Connects when first used.
+    pub fn new(config: &ApiConfig) -> Result<Self, ConfigError> {
+        let latest = config.latest();
+        let first = channels(latest.as_deref().unwrap_or(config))?;
+        Ok(Self { config: config.clone(), known: Mutex::new((first.into(), latest)) })
+    }
+
+    /// Those of this moment: at least one.
+    pub fn now(&self) -> Channels {
+        let mut known = self.known.lock().unwrap_or_else(PoisonError::into_inner);
+        if let Some(latest) = self.config.latest()
+            && !known.1.as_ref().is_some_and(|seen| Arc::ptr_eq(seen, &latest))
+        {
+            match channels(&latest) {
+                Ok(fresh) => known.0 = fresh.into(),
+                Err(error) => tracing::warn!(%error, "servers or certificates have changed and cannot be used: the ones before stay"),
+            }
+            known.1 = Some(latest);
+        }
+        Arc::clone(&known.0)
+    }
+
+    /// One of them, counted round and round.
+    pub fn nth(&self, index: usize) -> (String, Channel) {
+        let all = self.now();
+        all[index % all.len()].clone()
+    }
 }
 
 /// Every server with a way to it, connected when first used.
@@ -88,3 +180,22 @@ fn channel(config: &ApiConfig, url: &str) -> Result<Channel, ConfigError> {
 
 /// A transport that is shared.
 pub type SharedTransport = Arc<dyn ApiTransport>;
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[tokio::test]
+    async fn servers_follow_what_can_be_used() {
+        let of = |urls: &[&str]| Arc::new(ApiConfig { endpoints: urls.iter().map(|url| (*url).into()).collect(), ..ApiConfig::default() });
+        let (tell, latest) = watch::channel(of(&["http://127.0.0.1:1"]));
+        let config = ApiConfig::following(latest, Some(vec![7]));
+        let (servers, nodes) = (Servers::new(&config).unwrap(), config.towards_nodes(Vec::new()));
+        assert!(nodes.ca_pem == [7] && nodes.transport.is_none() && config.ca_pem.is_empty());
+        assert!(Arc::ptr_eq(&servers.now(), &servers.now()), "connections are kept");
+        for next in [&["http://127.0.0.1:1", "http://127.0.0.1:2"][..], &[], &["nonsense"]] {
+            tell.send_replace(of(next));
+            assert_eq!(servers.nth(3).0, "http://127.0.0.1:2", "{next:?}");
+        }
+    }
+}

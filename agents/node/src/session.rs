@@ -10,7 +10,7 @@ use std::time::Duration;
 use kontiki_base::env::Env;
 use kontiki_base::limits;
 use kontiki_client::api::jittered;
-use kontiki_client::transport::Channel;
+use kontiki_client::transport::{Channel, Servers};
 use kontiki_proto::node as pb;
 use kontiki_proto::node::agent_message::Message as Up;
 use kontiki_proto::node::node_session_client::NodeSessionClient;
@@ -93,7 +93,7 @@ pub struct Session {
     /// Where servers reach the agent; empty if it has no port.
     pub address: String,
     /// All servers.
-    pub servers: Vec<(String, Channel)>,
+    pub servers: Servers,
     /// The Node object, JSON.
     pub node_json: watch::Receiver<Vec<u8>>,
     /// What goes into heartbeats.
@@ -129,9 +129,9 @@ impl Session {
     /// Holds a session with some server, for ever.
     pub async fn run(self) {
         let mut pause = Duration::from_millis(100);
-        let mut index = usize::try_from(self.env.random_u64() % self.servers.len().max(1) as u64).unwrap_or(0);
+        let mut index = usize::try_from(self.env.random_u64() % self.servers.now().len() as u64).unwrap_or(0);
         while !self.inputs.is_closed() {
-            let (url, channel) = &self.servers[index % self.servers.len()];
+            let (url, channel) = &self.servers.nth(index);
             let started = self.env.now_mono();
             let ended = self.hold(channel.clone()).await;
             if let Err(error) = ended {

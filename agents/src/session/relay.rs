@@ -8,7 +8,7 @@ use std::time::Duration;
 use kontiki_base::Term;
 use kontiki_base::env::{Env, Mono};
 use kontiki_client::error::ConfigError;
-use kontiki_client::transport::{Channel, channels};
+use kontiki_client::transport::Servers;
 use kontiki_proto::node::node_session_client::NodeSessionClient;
 use kontiki_proto::node::{Beat, RelayRequest};
 use tokio::sync::watch;
@@ -26,7 +26,7 @@ pub(super) struct Relay {
     env: Arc<dyn Env>,
     leadership: watch::Receiver<Option<Term>>,
     liveness: Arc<Liveness>,
-    peers: Vec<(String, NodeSessionClient<Channel>)>,
+    peers: Option<Servers>,
     state: Mutex<State>,
 }
 
@@ -42,13 +42,13 @@ struct State {
 
 impl Relay {
     pub(super) fn new(config: &SessionConfig) -> Result<Self, ConfigError> {
-        let peers = if config.peers.endpoints.is_empty() { Vec::new() } else { channels(&config.peers)? };
+        let peers = if config.peers.endpoints.is_empty() { None } else { Some(Servers::new(&config.peers)?) };
         Ok(Self {
             server: config.server.clone(),
             env: config.caches.env.clone(),
             leadership: config.leadership.clone(),
             liveness: config.liveness.clone(),
-            peers: peers.into_iter().map(|(url, channel)| (url, NodeSessionClient::new(channel))).collect(),
+            peers,
             state: Mutex::default(),
         })
     }
@@ -77,7 +77,7 @@ impl Relay {
         loop {
             self.env.sleep(GATHER).await;
             let heard = std::mem::take(&mut self.lock().heard);
-            if heard.is_empty() || self.leads() || self.peers.is_empty() {
+            if heard.is_empty() || self.leads() || self.peers.is_none() {
                 continue;
             }
             if self.deliver(&heard).await {
@@ -91,11 +91,12 @@ impl Relay {
 
     async fn deliver(&self, heard: &BTreeSet<String>) -> bool {
         let first = self.lock().leader;
-        for offset in 0..self.peers.len() {
-            let index = (first + offset) % self.peers.len();
-            let (url, client) = &self.peers[index];
+        let peers = self.peers.as_ref().map(Servers::now).unwrap_or_default();
+        for offset in 0..peers.len() {
+            let index = (first + offset) % peers.len();
+            let (url, channel) = &peers[index];
             let request = RelayRequest { from: self.server.clone(), beats: self.beats(heard) };
-            let mut client = client.clone();
+            let mut client = NodeSessionClient::new(channel.clone());
             let answer = tokio::select! {
                 answer = client.relay(request) => answer,
                 () = self.env.sleep(PATIENCE) => Err(tonic::Status::deadline_exceeded("relay")),

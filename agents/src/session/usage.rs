@@ -10,7 +10,7 @@ use kontiki_base::object::ObjectKey;
 use kontiki_base::{Term, limits};
 use kontiki_client::ApiConfig;
 use kontiki_client::error::ConfigError;
-use kontiki_client::transport::{Channel, channels};
+use kontiki_client::transport::Servers;
 use kontiki_proto::node::node_session_client::NodeSessionClient;
 use kontiki_proto::node::usage_request::Question;
 use kontiki_proto::node::{Sample, UsageRequest, UsageResponse};
@@ -31,7 +31,7 @@ const ANSWER_BYTES: usize = 64 << 20;
 pub(super) struct Desk {
     caches: Arc<Caches>,
     leadership: watch::Receiver<Option<Term>>,
-    peers: Vec<NodeSessionClient<Channel>>,
+    peers: Option<Servers>,
     /// Index of the peer that answered last.
     leader: AtomicUsize,
     /// The newest sample of each node that has a session here.
@@ -41,8 +41,7 @@ pub(super) struct Desk {
 
 impl Desk {
     pub(super) fn new(caches: Arc<Caches>, leadership: watch::Receiver<Option<Term>>, peers: &ApiConfig) -> Result<Self, ConfigError> {
-        let peers = if peers.endpoints.is_empty() { Vec::new() } else { channels(peers)? };
-        let peers = peers.into_iter().map(|(_, channel)| NodeSessionClient::new(channel).max_decoding_message_size(ANSWER_BYTES)).collect();
+        let peers = if peers.endpoints.is_empty() { None } else { Some(Servers::new(peers)?) };
         Ok(Self { caches, leadership, peers, leader: AtomicUsize::new(0), waiting: Mutex::default(), filled: Notify::new() })
     }
 
@@ -79,9 +78,10 @@ impl Desk {
             return Err(Status::unavailable("this server does not lead"));
         }
         let first = self.leader.load(Ordering::Relaxed);
-        for offset in 0..self.peers.len() {
-            let index = (first + offset) % self.peers.len();
-            let mut peer = self.peers[index].clone();
+        let peers = self.peers.as_ref().map(Servers::now).unwrap_or_default();
+        for offset in 0..peers.len() {
+            let index = (first + offset) % peers.len();
+            let mut peer = NodeSessionClient::new(peers[index].1.clone()).max_decoding_message_size(ANSWER_BYTES);
             tokio::select! {
                 answer = peer.usage(UsageRequest { forwarded: true, ..request.clone() }) => if let Ok(answer) = answer {
                     self.leader.store(index, Ordering::Relaxed);

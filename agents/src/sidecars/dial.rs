@@ -4,7 +4,6 @@ use std::collections::HashMap;
 use std::net::SocketAddr;
 
 use k8s_openapi::api::core::v1::{CSIPersistentVolumeSource, Node};
-use kontiki_client::ApiConfig;
 use kontiki_client::csi::{DRIVER_HEADER, capability, secrets, timed};
 use kontiki_client::transport::{Channel, channels};
 use kontiki_control::controllers::storage::sidecars::call::{Answer, Call, Failure, Map, Verb};
@@ -44,7 +43,7 @@ pub(super) async fn call(caches: &Caches, call: &Call, failures: usize) -> Resul
     };
     let said = |why: &str| format!("driver {driver} on node {node}: {why}");
     let agent = caches.world().node(node).and_then(|node| agent_of(node));
-    let api = ApiConfig { endpoints: agent.iter().map(|agent| format!("https://{agent}")).collect(), ..caches.api.clone() };
+    let api = caches.api.towards_nodes(agent.iter().map(|agent| format!("https://{agent}")).collect());
     let (_, channel) = channels(&api).map_err(|e| Failure::Unknown(said(&e.to_string())))?.remove(0);
     // A secret that goes with its namespace must not keep the claims in it.
     let secrets = secrets(&caches.client, call.secret.as_ref()).await.map_err(Failure::Refused)?;

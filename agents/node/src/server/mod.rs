@@ -83,7 +83,7 @@ pub(super) fn serve(
     shop: Arc<Workshop>,
     board: Arc<Board>,
 ) -> Result<impl Future<Output = ()> + Send + use<>, ConfigError> {
-    let acceptor = acceptor(api)?;
+    let (first, api) = (acceptor(api)?, api.clone());
     let env = Arc::clone(&shop.env);
     let shared = Arc::new(Shared::new(shop, board));
     let room = Arc::new(Semaphore::new(limits::NODE_CONNECTIONS));
@@ -103,7 +103,8 @@ pub(super) fn serve(
             if let Err(error) = kontiki_proto::socket::tune(&stream) {
                 tracing::debug!(%error, "a connection could not be set up to notice a dead end");
             }
-            let (acceptor, shared) = (acceptor.clone(), Arc::clone(&shared));
+            let renewed = api.latest().and_then(|latest| acceptor(&latest).ok());
+            let (acceptor, shared) = (renewed.unwrap_or_else(|| first.clone()), Arc::clone(&shared));
             env.spawn(
                 "node connection",
                 Box::pin(async move {

@@ -34,7 +34,9 @@ pub(super) fn take_in(config: &NodeConfig, address: Ipv4Addr, news: News, tell: 
 fn of(config: &NodeConfig, address: Ipv4Addr, node: &Value) -> Result<Option<Place>, BadRange> {
     let Some(pods) = node["spec"]["podCIDR"].as_str().filter(|range| !range.is_empty()) else { return Ok(None) };
     let own = config.listen.map(|listen| SocketAddrV4::new(address, listen.port()));
-    let servers = config.api.endpoints.iter().filter_map(|url| url.split_once("://")?.1.trim_end_matches('/').parse().ok());
+    let latest = config.api.latest();
+    let api = latest.as_deref().unwrap_or(&config.api);
+    let servers = api.endpoints.iter().filter_map(|url| url.split_once("://")?.1.trim_end_matches('/').parse().ok());
     Ok(Some(Place {
         node: config.name.clone(),
         zone: node["metadata"]["labels"]["topology.kubernetes.io/zone"].as_str().map(str::to_owned),

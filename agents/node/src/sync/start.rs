@@ -8,7 +8,7 @@ use std::time::Duration;
 use kontiki_base::env::Task;
 use kontiki_base::limits;
 use kontiki_client::api::Client;
-use kontiki_client::transport::channels;
+use kontiki_client::transport::Servers;
 use tokio::sync::{mpsc, watch};
 
 use super::{Input, LIST_EVERY_MS, Node, relief, statics};
@@ -40,7 +40,7 @@ pub(super) async fn start(config: NodeConfig) -> Result<(Node, mpsc::Receiver<In
     }
     let env = Arc::clone(&config.env);
     let client = Client::new(&config.api, Arc::clone(&env))?.as_manager("kubelet");
-    let servers = channels(&config.api)?;
+    let servers = Servers::new(&config.api)?;
     let facts = Facts::gather(&config);
     let (inputs, rx) = mpsc::channel(limits::NODE_INPUTS);
     let (pod_cidr, range) = watch::channel(String::new());
