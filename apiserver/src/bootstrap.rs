@@ -36,6 +36,7 @@ const RETRY: Duration = Duration::from_secs(1);
 /// Creates what is missing as soon as the store has a leader, and whatever of it somebody deletes. Every server does this; whoever comes
 /// second finds it done.
 pub(crate) async fn run(core: Arc<Core>) {
+    let mut known = core.advertise.now();
     first(&core).await;
     let mut roll = Roll::default();
     loop {
@@ -45,9 +46,13 @@ pub(crate) async fn run(core: Arc<Core>) {
             continue;
         }
         let mut outcome = ensure_all(&core).await.and(ensure_names(&core).await);
+        let servers = core.advertise.now();
+        if store.is_leader && servers != known && lead_to_all(&core).await.is_ok() {
+            known.clone_from(&servers);
+        }
         // One server asks for all, and one that is alone need not ask.
-        if store.is_leader && core.advertise.len() > 1 {
-            let living = roll.call(&core.env, &core.advertise).await;
+        if store.is_leader && servers.len() > 1 {
+            let living = roll.call(&core.env, &servers).await;
             outcome = outcome.and(lead_to(&core, &living).await);
         }
         if let Err(status) = outcome {
@@ -97,12 +102,7 @@ async fn all(core: &Arc<Core>) -> Result<()> {
     fairness::keep::ensure(core, &server_user(), &options()).await?;
     ensure_all(core).await?;
     // Servers may be others than at the last start.
-    let row = core.builtin("discovery.k8s.io", "v1", "endpointslices");
-    for name in servers::spare_slices(&core.advertise) {
-        let gone = core.delete(&server_user(), &Target::of(&row, "default", &name), &DeleteOptions::default(), &options()).await;
-        gone.map(drop).or_else(|status| if status.code == Code::NotFound { Ok(()) } else { Err(status) })?;
-    }
-    lead_to(core, &core.advertise).await?;
+    lead_to_all(core).await?;
     match ensure_names(core).await {
         // In a cluster that is older than this Service another one may have its address. Everything else goes on.
         Err(status) if status.code == Code::Invalid => {
@@ -118,9 +118,19 @@ async fn ensure_names(core: &Arc<Core>) -> Result<()> {
     ensure(core, ("", "services"), "kube-system", names(core)).await.map(drop)
 }
 
+/// Makes the Service `kubernetes` lead to all servers, and to none that there was before.
+async fn lead_to_all(core: &Arc<Core>) -> Result<()> {
+    let row = core.builtin("discovery.k8s.io", "v1", "endpointslices");
+    for name in servers::spare_slices(&core.advertise.now()) {
+        let gone = core.delete(&server_user(), &Target::of(&row, "default", &name), &DeleteOptions::default(), &options()).await;
+        gone.map(drop).or_else(|status| if status.code == Code::NotFound { Ok(()) } else { Err(status) })?;
+    }
+    lead_to(core, &core.advertise.now()).await
+}
+
 /// Makes the Service `kubernetes` lead to these servers.
 async fn lead_to(core: &Arc<Core>, living: &[SocketAddr]) -> Result<()> {
-    for sign in servers::signs(&core.advertise, living) {
+    for sign in servers::signs(&core.advertise.now(), living) {
         let target = ensure(core, sign.resource, "default", sign.object.clone()).await?;
         keep(core, target, sign.fields, sign.object).await?;
     }
@@ -151,7 +161,7 @@ async fn ensure_all(core: &Arc<Core>) -> Result<()> {
     ensure(core, ("storage.k8s.io", "storageclasses"), "", storage_class()).await?;
     ensure(core, ("networking.k8s.io", "servicecidrs"), "", range(core)).await?;
     ensure(core, ("", "services"), "default", service(core)).await?;
-    for sign in servers::signs(&core.advertise, &core.advertise) {
+    for sign in servers::signs(&core.advertise.now(), &core.advertise.now()) {
         ensure(core, sign.resource, "default", sign.object).await?;
     }
     Ok(())
@@ -249,7 +259,7 @@ fn service(core: &Core) -> Value {
             "ipFamilyPolicy": "SingleStack",
             "type": "ClusterIP",
             "sessionAffinity": "None",
-            "ports": [{"name": "https", "protocol": "TCP", "port": 443, "targetPort": servers::port(&core.advertise)}],
+            "ports": [{"name": "https", "protocol": "TCP", "port": 443, "targetPort": servers::port(&core.advertise.now())}],
         },
     })
 }

@@ -49,7 +49,7 @@ pub(crate) struct Core {
     /// Tokens of service accounts.
     pub(crate) issuer: Issuer,
     pub(crate) service_cidr: ServiceCidr,
-    pub(crate) advertise: Vec<std::net::SocketAddr>,
+    pub(crate) advertise: crate::servers::Addresses,
     pub(crate) server_name: String,
     pub(crate) extra_metrics: Option<ExtraMetrics>,
     pub(crate) extra_checks: Vec<ExtraCheck>,
@@ -107,7 +107,7 @@ impl Core {
             tokens: parts.tokens,
             issuer: parts.issuer,
             service_cidr: parts.service_cidr,
-            advertise: parts.advertise,
+            advertise: parts.advertise.into(),
             server_name: parts.server_name,
             extra_metrics: parts.extra_metrics,
             extra_checks: parts.extra_checks,

@@ -71,7 +71,7 @@ fn version_of(registry: &kontiki_registry::table::Registry, group: &str, version
 }
 
 fn address(core: &Core) -> String {
-    core.advertise.first().map(ToString::to_string).unwrap_or_default()
+    core.advertise.now().first().map(ToString::to_string).unwrap_or_default()
 }
 
 fn json_answer(value: &Value) -> Response<Body> {

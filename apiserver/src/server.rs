@@ -10,16 +10,18 @@ use hyper_util::rt::{TokioExecutor, TokioIo, TokioTimer};
 use hyper_util::server::conn::auto;
 use hyper_util::server::graceful::GracefulShutdown;
 use kontiki_base::env::Task;
-use kontiki_base::limits;
+use kontiki_base::{Code, limits};
+use kontiki_registry::status::Status;
 use tokio::net::{TcpListener, TcpStream};
-use tokio::sync::{OwnedSemaphorePermit, Semaphore};
+use tokio::sync::{OwnedSemaphorePermit, Semaphore, watch};
 use tokio_rustls::TlsAcceptor;
 
 use crate::aggregate::identity::Front;
-use crate::config::ApiConfig;
+use crate::config::{ApiConfig, TlsConfig};
 use crate::core::{Core, Parts};
 use crate::encryption::store::Sealed;
 use crate::error::StartError;
+use crate::rest::respond::failure;
 use crate::stack::{Lanes, Peer, Stack};
 use crate::tokens::{Issuer, secrets};
 use crate::{
@@ -42,11 +44,20 @@ const PING_PATIENCE: Duration = Duration::from_secs(15);
 #[derive(Debug)]
 pub struct ApiServer;
 
+/// What can change about the port while it serves.
+#[derive(Debug)]
+struct Port {
+    tls: Arc<rustls::ServerConfig>,
+    /// Why the store has had no leader for longer than an election takes.
+    cut_off: Option<String>,
+}
+
 /// A running API server. Dropping this leaves it running; [`ApiHandle::shutdown`] stops it.
 #[derive(Debug)]
 pub struct ApiHandle {
     addr: SocketAddr,
     core: Arc<Core>,
+    port: watch::Sender<Port>,
     done: tokio::sync::watch::Receiver<bool>,
     tasks: Vec<Task>,
 }
@@ -60,6 +71,29 @@ impl ApiHandle {
     /// Whether it can answer everything: caches loaded, a leader in the store.
     pub fn is_ready(&self) -> bool {
         health::is_ready(&self.core)
+    }
+
+    /// New connections go by these certificates: those of clients, and those to nodes and other APIs.
+    ///
+    /// # Errors
+    /// They cannot be used; the ones before stay.
+    pub fn renew(&self, certificates: &TlsConfig) -> Result<(), StartError> {
+        let tls = tls::server(&self.core.guards.port(certificates))?;
+        if let Some(front) = self.core.apis.front() {
+            front.identity.renew(&certificates.cert_pem, &certificates.key_pem)?;
+        }
+        self.port.send_modify(|port| port.tls = tls);
+        Ok(())
+    }
+
+    /// The Service `kubernetes` stands for these servers from now on.
+    pub fn advertise(&self, servers: Vec<SocketAddr>) {
+        self.core.advertise.set(servers);
+    }
+
+    /// While there is a reason, requests that find no leader are told it, and are not told to try again: kubectl would, ten times, in silence.
+    pub fn cut_off(&self, why: Option<String>) {
+        self.port.send_modify(|port| port.cut_off = why);
     }
 
     /// Stops: not ready first, then watches end, answers under way are finished, connections are closed.
@@ -109,8 +143,10 @@ impl ApiInside {
 
 /// All of a server but its port.
 fn compose(config: ApiConfig, advertise: Vec<SocketAddr>) -> Result<(Arc<Stack>, Vec<Task>), StartError> {
-    let node_tls = config.node_client.as_ref().map(tls::client).transpose()?;
-    let front = Front::of(config.node_client.as_ref(), &config.tls.client_ca_pem);
+    let own = config.node_client.as_ref().map(tls::OwnCertificate::new).transpose()?;
+    let shown = config.node_client.as_ref().zip(own.as_ref());
+    let node_tls = shown.map(|(identity, own)| tls::client(identity, own)).transpose()?;
+    let front = shown.and_then(|(identity, own)| Front::of(identity, own, &config.tls.client_ca_pem));
     let sealed = Arc::new(Sealed { store: config.kv, keyring: config.guards.keyring.clone() });
     let core = Arc::new(Core::new(Parts {
         kv: sealed.clone(),
@@ -156,7 +192,7 @@ fn compose(config: ApiConfig, advertise: Vec<SocketAddr>) -> Result<(Arc<Stack>,
 impl ApiServer {
     /// Starts an API server: binds its port, spawns its tasks. It answers at once; it is ready when its caches are loaded.
     pub async fn start(mut config: ApiConfig) -> Result<ApiHandle, StartError> {
-        let acceptor = TlsAcceptor::from(tls::server(&config.guards.port(&config.tls))?);
+        let (port, latest) = watch::channel(Port { tls: tls::server(&config.guards.port(&config.tls))?, cut_off: None });
         if let Some(nodes) = &mut config.node_client {
             nodes.ca_pem = config.guards.and_signer(&nodes.ca_pem);
         }
@@ -172,12 +208,12 @@ impl ApiServer {
         tasks.push(core.env.spawn(
             "api-listener",
             Box::pin(async move {
-                accept(listener, acceptor, stack, serving).await;
+                accept(listener, latest, stack, serving).await;
                 done.send_replace(true);
             }),
         ));
         tracing::info!(%addr, "API server listens");
-        Ok(ApiHandle { addr, core, done: finished, tasks })
+        Ok(ApiHandle { addr, core, port, done: finished, tasks })
     }
 
     /// Starts one without a port: neither `listen` nor `tls` of the configuration is used.
@@ -203,7 +239,7 @@ async fn warm(core: Arc<Core>) {
     }
 }
 
-async fn accept(listener: TcpListener, acceptor: TlsAcceptor, stack: Arc<Stack>, core: Arc<Core>) {
+async fn accept(listener: TcpListener, port: watch::Receiver<Port>, stack: Arc<Stack>, core: Arc<Core>) {
     let graceful = Arc::new(GracefulShutdown::new());
     let places = Arc::new(Semaphore::new(kontiki_proto::files::connections(limits::API_CONNECTIONS)));
     let stopped = core.stopped();
@@ -215,7 +251,7 @@ async fn accept(listener: TcpListener, acceptor: TlsAcceptor, stack: Arc<Stack>,
         };
         match accepted {
             Ok((place, socket, addr)) => {
-                let connection = serve_connection(socket, addr, acceptor.clone(), stack.clone(), graceful.watcher());
+                let connection = serve_connection(socket, addr, port.clone(), stack.clone(), graceful.watcher());
                 let connection = async move {
                     connection.await;
                     drop(place);
@@ -243,10 +279,23 @@ async fn next(listener: &TcpListener, places: &Arc<Semaphore>) -> std::io::Resul
     Ok((place, socket, addr))
 }
 
+/// See [`ApiHandle::cut_off`]. A timeout stays one: its write may have happened.
+fn explained(response: http::Response<Body>, port: &watch::Receiver<Port>) -> http::Response<Body> {
+    let code = match response.status().as_u16() {
+        503 => Code::NoLeader,
+        504 => Code::Timeout,
+        _ => return response,
+    };
+    match &port.borrow().cut_off {
+        Some(why) if response.headers().contains_key(http::header::RETRY_AFTER) => failure(&Status::new(code, why.clone())),
+        _ => response,
+    }
+}
+
 async fn serve_connection(
     socket: TcpStream,
     addr: SocketAddr,
-    acceptor: TlsAcceptor,
+    port: watch::Receiver<Port>,
     stack: Arc<Stack>,
     watcher: hyper_util::server::graceful::Watcher,
 ) {
@@ -254,6 +303,7 @@ async fn serve_connection(
         tracing::debug!(%error, "a connection could not be set up to notice a dead end");
     }
     let env = stack.core.env.clone();
+    let acceptor = TlsAcceptor::from(port.borrow().tls.clone());
     let secured = tokio::select! {
         secured = acceptor.accept(socket) => secured,
         () = env.sleep(HANDSHAKE) => return,
@@ -266,8 +316,8 @@ async fn serve_connection(
     let (user, expires) = (certificate.and_then(|der| auth::from_certificate(der)), certificate.and_then(|der| auth::expiry(der)));
     let peer = Arc::new(Peer { addr, user, expires });
     let service = service_fn(move |request: hyper::Request<hyper::body::Incoming>| {
-        let (stack, peer) = (stack.clone(), peer.clone());
-        async move { Ok::<_, std::convert::Infallible>(stack.serve(peer, request.map(Body::new)).await) }
+        let (stack, peer, port) = (stack.clone(), peer.clone(), port.clone());
+        async move { Ok::<_, std::convert::Infallible>(explained(stack.serve(peer, request.map(Body::new)).await, &port)) }
     });
     let mut builder = auto::Builder::new(TokioExecutor::new());
     builder.http1().timer(TokioTimer::new()).header_read_timeout(Duration::from_secs(32)).title_case_headers(true);

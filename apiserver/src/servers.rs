@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
-use std::sync::Arc;
+use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 
 use kontiki_base::env::Env;
@@ -15,6 +15,26 @@ const MISSES: u32 = 2;
 const PATIENCE: Duration = Duration::from_secs(1);
 /// Servers on one address have different ports, and each port needs a slice of its own. So many may there have been.
 const MOST_SLICES: usize = 9;
+
+/// The addresses of all servers, which come and go.
+#[derive(Debug)]
+pub(crate) struct Addresses(Mutex<Vec<SocketAddr>>);
+
+impl From<Vec<SocketAddr>> for Addresses {
+    fn from(all: Vec<SocketAddr>) -> Self {
+        Self(Mutex::new(all))
+    }
+}
+
+impl Addresses {
+    pub(crate) fn now(&self) -> Vec<SocketAddr> {
+        self.0.lock().unwrap_or_else(PoisonError::into_inner).clone()
+    }
+
+    pub(crate) fn set(&self, all: Vec<SocketAddr>) {
+        *self.0.lock().unwrap_or_else(PoisonError::into_inner) = all;
+    }
+}
 
 /// An object that leads to the servers.
 pub(crate) struct Sign {
@@ -95,6 +115,7 @@ pub(crate) struct Roll {
 impl Roll {
     /// Those that are. If none answers it is the asker who is alone: then it is all of them.
     pub(crate) async fn call(&mut self, env: &Arc<dyn Env>, all: &[SocketAddr]) -> Vec<SocketAddr> {
+        self.missed.retain(|server, _| all.contains(server));
         let answers = futures::future::join_all(all.iter().map(|server| async move {
             tokio::select! {
                 stream = TcpStream::connect(server) => stream.is_ok(),

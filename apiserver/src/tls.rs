@@ -1,13 +1,14 @@
 //! TLS on both sides: towards clients, whose certificates are asked for but not required, towards node agents, and towards servers outside.
 
-use std::sync::Arc;
+use std::sync::{Arc, PoisonError, RwLock};
 
 use kontiki_proto::trust::Trusted;
-use rustls::client::WantsClientCert;
 use rustls::client::danger::ServerCertVerifier;
+use rustls::client::{ResolvesClientCert, WantsClientCert};
 use rustls::pki_types::pem::PemObject as _;
 use rustls::pki_types::{CertificateDer, PrivateKeyDer};
-use rustls::{ClientConfig, ConfigBuilder, ServerConfig};
+use rustls::sign::CertifiedKey;
+use rustls::{ClientConfig, ConfigBuilder, ServerConfig, SignatureScheme};
 
 use crate::config::{ClientIdentity, TlsConfig};
 use crate::error::StartError;
@@ -28,6 +29,36 @@ fn key(pem: &[u8], what: &str) -> Result<PrivateKeyDer<'static>, StartError> {
 
 fn provider() -> Arc<rustls::crypto::CryptoProvider> {
     Arc::new(rustls::crypto::ring::default_provider())
+}
+
+/// What this server shows to those whom it calls. Each connection takes that of its moment.
+#[derive(Debug)]
+pub(crate) struct OwnCertificate(RwLock<Arc<CertifiedKey>>);
+
+fn certified(cert_pem: &[u8], key_pem: &[u8]) -> Result<Arc<CertifiedKey>, StartError> {
+    let both = CertifiedKey::from_der(chain(cert_pem, "client certificate")?, key(key_pem, "client key")?, &provider());
+    both.map(Arc::new).map_err(|e| bad("client certificate", e))
+}
+
+impl OwnCertificate {
+    pub(crate) fn new(identity: &ClientIdentity) -> Result<Arc<Self>, StartError> {
+        Ok(Arc::new(Self(RwLock::new(certified(&identity.cert_pem, &identity.key_pem)?))))
+    }
+
+    pub(crate) fn renew(&self, cert_pem: &[u8], key_pem: &[u8]) -> Result<(), StartError> {
+        *self.0.write().unwrap_or_else(PoisonError::into_inner) = certified(cert_pem, key_pem)?;
+        Ok(())
+    }
+}
+
+impl ResolvesClientCert for OwnCertificate {
+    fn resolve(&self, _: &[&[u8]], _: &[SignatureScheme]) -> Option<Arc<CertifiedKey>> {
+        Some(self.0.read().unwrap_or_else(PoisonError::into_inner).clone())
+    }
+
+    fn has_certs(&self) -> bool {
+        true
+    }
 }
 
 /// The server's side. HTTP/2 and HTTP/1.1 by ALPN.
@@ -56,7 +87,7 @@ fn towards(verifier: Arc<dyn ServerCertVerifier>) -> Result<ConfigBuilder<Client
 pub(crate) async fn outside(
     ca_pem: &[u8],
     anybody: bool,
-    identity: Option<&ClientIdentity>,
+    identity: Option<&Arc<OwnCertificate>>,
 ) -> Result<tokio_rustls::TlsConnector, StartError> {
     let mut ca = ca_pem.to_vec();
     for path in SYSTEM_ROOTS {
@@ -72,21 +103,17 @@ pub(crate) async fn outside(
     let builder = towards(verifier)?;
     let mut config = match identity {
         None => builder.with_no_client_auth(),
-        Some(ClientIdentity { cert_pem, key_pem, .. }) => builder
-            .with_client_auth_cert(chain(cert_pem, "client certificate")?, key(key_pem, "client key")?)
-            .map_err(|e| bad("client certificate", e))?,
+        Some(own) => builder.with_client_cert_resolver(own.clone()),
     };
     config.alpn_protocols = vec![b"http/1.1".to_vec()];
     Ok(tokio_rustls::TlsConnector::from(Arc::new(config)))
 }
 
 /// The side towards node agents: HTTP/1.1, with our own certificate.
-pub(crate) fn client(identity: &ClientIdentity) -> Result<tokio_rustls::TlsConnector, StartError> {
+pub(crate) fn client(identity: &ClientIdentity, own: &Arc<OwnCertificate>) -> Result<tokio_rustls::TlsConnector, StartError> {
     let trusted = Trusted::from_pem(&identity.ca_pem, provider());
     let nodes = trusted.and_then(|trusted| trusted.servers()).map_err(|e| bad("node CA", e))?;
-    let mut config = towards(nodes)?
-        .with_client_auth_cert(chain(&identity.cert_pem, "node client certificate")?, key(&identity.key_pem, "node client key")?)
-        .map_err(|e| bad("node client certificate", e))?;
+    let mut config = towards(nodes)?.with_client_cert_resolver(own.clone());
     config.alpn_protocols = vec![b"http/1.1".to_vec()];
     Ok(tokio_rustls::TlsConnector::from(Arc::new(config)))
 }

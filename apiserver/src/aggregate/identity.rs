@@ -15,6 +15,7 @@ use crate::bootstrap::{options, server_user};
 use crate::config::ClientIdentity;
 use crate::core::Core;
 use crate::error::Result;
+use crate::tls::OwnCertificate;
 use crate::verbs::Target;
 use crate::verbs::create::NewObject;
 use crate::verbs::update::Update;
@@ -28,7 +29,7 @@ const RETRY: Duration = Duration::from_millis(100);
 #[derive(Clone)]
 pub(crate) struct Front {
     /// What it shows.
-    pub(crate) identity: ClientIdentity,
+    pub(crate) identity: Arc<OwnCertificate>,
     /// Authorities of client certificates.
     clients: String,
     /// The name on its own.
@@ -36,12 +37,11 @@ pub(crate) struct Front {
 }
 
 impl Front {
-    /// From the certificates that the server was started with; `None` if it has none to show.
-    pub(crate) fn of(identity: Option<&ClientIdentity>, client_ca_pem: &[u8]) -> Option<Self> {
-        let identity = identity?.clone();
+    /// From the certificates that the server was started with; `None` if its own names nobody.
+    pub(crate) fn of(identity: &ClientIdentity, own: &Arc<OwnCertificate>, client_ca_pem: &[u8]) -> Option<Self> {
         let certificate = CertificateDer::from_pem_slice(&identity.cert_pem).ok()?;
         let name = auth::from_certificate(&certificate)?.name;
-        Some(Self { identity, clients: String::from_utf8_lossy(client_ca_pem).into_owned(), name })
+        Some(Self { identity: own.clone(), clients: String::from_utf8_lossy(client_ca_pem).into_owned(), name })
     }
 
     /// What the ConfigMap says. `names`: those of other servers, which stay.

@@ -21,7 +21,6 @@ use tokio::net::TcpStream;
 use tokio::sync::Semaphore;
 use tokio_rustls::TlsConnector;
 
-use crate::config::ClientIdentity;
 use crate::core::Core;
 use crate::reach::{ServicePort, to_service};
 use crate::tls;
@@ -76,7 +75,7 @@ pub(crate) fn root(error: &dyn Error) -> String {
 }
 
 impl Outside {
-    async fn server(&self, place: &Place, manner: Manner, identity: Option<&ClientIdentity>) -> Result<Arc<Server>, String> {
+    async fn server(&self, place: &Place, manner: Manner, identity: Option<&Arc<tls::OwnCertificate>>) -> Result<Arc<Server>, String> {
         let lock = || self.0.lock().unwrap_or_else(PoisonError::into_inner);
         let known = |all: &mut Vec<Arc<Server>>| {
             let at = all.iter().position(|server| is_same(&server.place, place) && server.manner == manner)?;
