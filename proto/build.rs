@@ -18,6 +18,7 @@ const FILES: &[&str] = &[
     "etcd/kv.proto",
     "etcd/lock.proto",
     "etcd/rpc.proto",
+    "machine/machines.proto",
     "node/session.proto",
     "provider/externalgrpc.proto",
     "store/leadership.proto",

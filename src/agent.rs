@@ -1,6 +1,7 @@
 //! `kontiki agent`: one node.
 
 use std::collections::BTreeMap;
+use std::net::IpAddr;
 use std::path::Path;
 use std::sync::Arc;
 
@@ -14,7 +15,10 @@ use kontiki_node::{NodeAgent, NodeConfig, NodePolicy};
 use kontiki_proto::env::{SystemEnv, terminated};
 
 use crate::cli::AgentArgs;
-use crate::store::read;
+use crate::machine::holder::Holder;
+use crate::machine::installed::PKI;
+use crate::machine::{address, upkeep};
+use crate::trust::token::Role;
 
 /// The range that all pods' addresses come from.
 pub(crate) const CLUSTER_CIDR: &str = "10.244.0.0/16";
@@ -22,14 +26,42 @@ pub(crate) const CLUSTER_CIDR: &str = "10.244.0.0/16";
 pub(crate) const SERVICE_CIDR: &str = "10.96.0.0/16";
 
 fn hollow(data_dir: &Path, env: Arc<dyn Env>) -> Result<HollowRuntime> {
+    tracing::warn!("pods are SIMULATED, and no container is started: name a runtime with --cri-socket, or use `kontiki agent install`");
     std::fs::create_dir_all(data_dir).with_context(|| format!("cannot make {}", data_dir.display()))?;
     let ledger = data_dir.join(LEDGER);
     let options = HollowOptions::default();
     HollowRuntime::open(env, options, &ledger).with_context(|| format!("cannot open {}", ledger.display()))
 }
 
+/// As the flag says, or the one that leads to a server.
+fn node_ip(args: &AgentArgs, servers: &[String]) -> Result<IpAddr> {
+    let found = || servers.iter().filter_map(|url| address::resolve(url)).find_map(address::towards);
+    args.node_ip.or_else(found).with_context(|| format!("there is no way to {}, and no --node-ip", args.servers.join(",")))
+}
+
+/// Who an installed agent is to its cluster.
+pub(crate) fn holder(args: &AgentArgs) -> Result<Holder> {
+    let holder =
+        Holder { dir: args.data_dir.join(PKI), role: Role::Agent, name: args.name.clone(), address: None, seeds: args.servers.clone() };
+    Ok(Holder { address: Some(node_ip(args, &holder.candidates())?), ..holder })
+}
+
 /// Runs the command until it is told to end. Pods go on running.
 pub(crate) async fn run(args: AgentArgs) -> Result<()> {
+    if !args.tls.installed {
+        let (api, node_ip) = (upkeep::client(&args.tls, args.servers.clone())?, node_ip(&args, &args.servers)?);
+        return serve(args, api, node_ip).await;
+    }
+    let holder = holder(&args)?;
+    let node_ip = node_ip(&args, &holder.candidates())?;
+    let (clients, latest) = tokio::sync::watch::channel(Arc::new(holder.api().context("run `kontiki agent install` again")?));
+    tokio::select! {
+        ended = serve(args, ApiConfig::following(latest, None), node_ip) => ended,
+        failed = holder.keep(&clients) => failed,
+    }
+}
+
+async fn serve(args: AgentArgs, api: ApiConfig, node_ip: IpAddr) -> Result<()> {
     let env: Arc<dyn Env> = Arc::new(SystemEnv::new());
     let runtime: Arc<dyn PodRuntime> = match &args.cri_socket {
         Some(socket) => Arc::new(CriRuntime::new(socket)),
@@ -38,16 +70,10 @@ pub(crate) async fn run(args: AgentArgs) -> Result<()> {
     let policy = args.policy.policy(&args.data_dir)?;
     let config = NodeConfig {
         name: args.name,
-        api: ApiConfig {
-            endpoints: args.servers,
-            ca_pem: read(&args.tls.ca)?,
-            cert_pem: read(&args.tls.cert)?,
-            key_pem: read(&args.tls.key)?,
-            transport: None,
-        },
+        api,
         runtime,
         listen: Some(args.listen),
-        node_ip: args.node_ip,
+        node_ip,
         data_dir: args.data_dir,
         log_dir: args.pod_logs_dir,
         cgroup_parent: args.cgroup_parent,

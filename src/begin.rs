@@ -100,7 +100,10 @@ mod tests {
         let given = line.serve.given().unwrap();
         assert_eq!((given.get("initial-cluster-token"), given.get("listen-peer-urls")), ("kontiki", "https://0.0.0.0:2380"));
         let more = ["--ca=a", "--cert=b", "--key=c"].map(str::to_owned);
-        let Command::Server(args) = Cli::try_parse_from(server.iter().chain(&more)).unwrap().command else { panic!("{server:?}") };
+        let Command::Server(crate::config::args::Daemon::Run(args)) = Cli::try_parse_from(server.iter().chain(&more)).unwrap().command
+        else {
+            panic!("{server:?}")
+        };
         assert_eq!((args.member.initial_cluster_token.as_str(), args.member.initial_cluster.len()), ("kontiki", 2));
         assert!(begin(None).lines().contains("TOKEN is the"));
     }

@@ -7,6 +7,7 @@ use std::time::Duration;
 use clap::{Args, Parser, Subcommand, ValueEnum};
 use kontiki_node::cgroup::CgroupDriver;
 
+use crate::config::args::{AgentInstallArgs, Daemon, ServerInstallArgs};
 use crate::kubeconfig::default_data_dir;
 pub(crate) use crate::store::args::StoreArgs;
 
@@ -57,9 +58,26 @@ pub(crate) enum Command {
     /// Show a cluster in the browser: serves its console on this machine, with the kubeconfig's credentials
     Console(crate::status::ConsoleArgs),
     /// Run one control-plane member: store, API server, controllers and scheduler
-    Server(Box<ServerArgs>),
+    Server(Daemon<ServerArgs, ServerInstallArgs>),
     /// Run one node: starts pods and reports on them
-    Agent(Box<AgentArgs>),
+    Agent(Daemon<AgentArgs, AgentInstallArgs>),
+    /// Write a kubeconfig for an installed cluster that survives the loss of any server
+    Login(crate::login::command::LoginArgs),
+    /// The credential plugin that such a kubeconfig names
+    #[command(hide = true)]
+    Credential(crate::login::credential::CredentialArgs),
+    /// Make and revoke the tokens with which machines and people join
+    #[command(subcommand)]
+    Token(crate::machine::command::TokenCommand),
+    /// Show and remove the machines of an installed cluster
+    #[command(subcommand)]
+    Machine(crate::machine::command::MachineCommand),
+    /// Plan the upgrade of an installed cluster
+    #[command(subcommand)]
+    Upgrade(crate::machine::command::UpgradeCommand),
+    /// Check and explain a configuration file
+    #[command(subcommand)]
+    Config(crate::config::args::ConfigCommand),
     /// Run the store alone: speaks etcd v3, and takes etcd's flags; or verify its data directory
     Store(Box<StoreLine>),
     /// Show and change who belongs to a store's cluster
@@ -166,9 +184,9 @@ pub(crate) struct MemberArgs {
     #[arg(long, value_name = "ADDR", default_value = "127.0.0.1:2379")]
     pub(crate) listen_client: SocketAddr,
 
-    /// Where other members are served
-    #[arg(long, value_name = "ADDR", default_value = "127.0.0.1:2380")]
-    pub(crate) listen_peer: SocketAddr,
+    /// Where other members are served; by default this member's address in --initial-cluster, else 127.0.0.1:2380
+    #[arg(long, value_name = "ADDR")]
+    pub(crate) listen_peer: Option<SocketAddr>,
 
     /// The URL that this member tells clients; by default its listening address
     #[arg(long, value_name = "URL")]
@@ -214,16 +232,20 @@ pub(crate) struct MemberArgs {
 /// Certificate files.
 #[derive(Debug, Args)]
 pub(crate) struct TlsArgs {
+    /// `install` has set this machine up: certificates are in the data folder and renew themselves, and the cluster says where its servers are
+    #[arg(long, conflicts_with_all = ["ca", "cert", "key"])]
+    pub(crate) installed: bool,
+
     /// Certificate authority of the cluster (PEM)
-    #[arg(long, value_name = "FILE")]
+    #[arg(long, value_name = "FILE", required = false, required_unless_present = "installed", default_value_if("installed", "true", "-"))]
     pub(crate) ca: PathBuf,
 
     /// This process's certificate (PEM): it serves with it, and is known to others by it
-    #[arg(long, value_name = "FILE")]
+    #[arg(long, value_name = "FILE", required = false, required_unless_present = "installed", default_value_if("installed", "true", "-"))]
     pub(crate) cert: PathBuf,
 
     /// Its key (PEM)
-    #[arg(long, value_name = "FILE")]
+    #[arg(long, value_name = "FILE", required = false, required_unless_present = "installed", default_value_if("installed", "true", "-"))]
     pub(crate) key: PathBuf,
 }
 
@@ -235,6 +257,9 @@ pub(crate) struct ServerArgs {
 
     #[command(flatten)]
     pub(crate) tls: TlsArgs,
+
+    #[command(flatten)]
+    pub(crate) machine: crate::machine::args::MachineArgs,
 
     /// Where the Kubernetes API is served: REST and gRPC on one TLS port
     #[arg(long, value_name = "ADDR", default_value = "0.0.0.0:6443")]
@@ -318,9 +343,9 @@ pub(crate) struct AgentArgs {
     #[arg(long, value_name = "ADDR", default_value = "0.0.0.0:10250")]
     pub(crate) listen: SocketAddr,
 
-    /// The node's own address
-    #[arg(long, value_name = "IP", default_value = "127.0.0.1")]
-    pub(crate) node_ip: std::net::IpAddr,
+    /// The node's own address; by default the one that leads to the servers
+    #[arg(long, value_name = "IP")]
+    pub(crate) node_ip: Option<std::net::IpAddr>,
 
     /// Socket of a CRI v1 runtime; without it pods are simulated
     #[arg(long, value_name = "PATH")]

@@ -18,17 +18,18 @@ pub(crate) fn default_data_dir() -> std::ffi::OsString {
     home().join(".kontiki").into_os_string()
 }
 
-fn home() -> PathBuf {
+pub(crate) fn home() -> PathBuf {
     std::env::var_os("HOME").unwrap_or_else(|| "/var/lib".into()).into()
 }
 
-/// The files to read if none is named: those of `KUBECONFIG`, else kubectl's own, else that of `kontiki up`.
+/// The files to read if none is named: those of `KUBECONFIG`, else kubectl's own, else that of `kontiki up`, else an installed server's.
 pub(crate) fn usual_files() -> Vec<PathBuf> {
     if let Some(list) = std::env::var_os("KUBECONFIG").filter(|list| !list.is_empty()) {
         return std::env::split_paths(&list).filter(|path| path.exists()).collect();
     }
     let up = PathBuf::from(std::env::var_os("KONTIKI_DATA_DIR").unwrap_or_else(default_data_dir)).join("kubeconfig");
-    [home().join(".kube/config"), up].into_iter().filter(|path| path.exists()).take(1).collect()
+    let server = crate::config::file::usual_path().with_file_name("kubeconfig");
+    [home().join(".kube/config"), up, server].into_iter().filter(|path| path.exists()).take(1).collect()
 }
 
 /// A cluster, and who we are there.

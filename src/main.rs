@@ -4,10 +4,14 @@ mod agent;
 mod begin;
 mod bench;
 mod cli;
+mod config;
 mod demo;
 mod image;
+mod install;
 mod kube;
 mod kubeconfig;
+mod login;
+mod machine;
 #[cfg(test)]
 mod manual;
 mod member;
@@ -23,6 +27,7 @@ mod status;
 mod store;
 mod telemetry;
 mod testbed;
+mod trust;
 mod up;
 mod verify;
 mod why;
@@ -30,8 +35,8 @@ mod why;
 use std::path::{Path, PathBuf};
 use std::process::ExitCode;
 
-use clap::Parser as _;
 use cli::{Cli, Command};
+use config::args::Daemon::{Install, Run};
 use nix::sys::stat::{Mode, umask};
 use telemetry::Collector;
 
@@ -61,7 +66,13 @@ fn main() -> ExitCode {
         println!("{version}");
         return ExitCode::SUCCESS;
     }
-    let cli = Cli::parse_from(store::args::command_line(words));
+    let cli = match config::parse::command_line(store::args::command_line(words)) {
+        Ok(cli) => cli,
+        Err(e) => {
+            eprintln!("error: {e:#}");
+            return ExitCode::FAILURE;
+        }
+    };
     #[cfg(feature = "mutants")]
     if let Err(e) = kontiki_chaos::mutants::from_environment() {
         eprintln!("error: {e}");
@@ -99,9 +110,9 @@ fn main() -> ExitCode {
 /// What a process is called in traces.
 fn identity(command: &Command) -> anyhow::Result<(&'static str, String)> {
     Ok(match command {
-        Command::Server(args) => ("kontiki-server", args.member.name.clone()),
+        Command::Server(Run(args)) => ("kontiki-server", args.member.name.clone()),
         Command::Store(args) => ("kontiki-store", args.serve.given()?.get("name").to_owned()),
-        Command::Agent(args) => ("kontiki-agent", args.name.clone()),
+        Command::Agent(Run(args)) => ("kontiki-agent", args.name.clone()),
         _ => ("kontiki", "cli".into()),
     })
 }
@@ -123,7 +134,7 @@ fn log_filter(cli: &Cli) -> anyhow::Result<String> {
 /// Whether it runs until it is told to end, and others depend on it.
 fn serves(command: &Command) -> bool {
     match command {
-        Command::Server(_) | Command::Agent(_) => true,
+        Command::Server(Run(_)) | Command::Agent(Run(_)) => true,
         Command::Store(line) => line.command.is_none(),
         _ => false,
     }
@@ -131,7 +142,7 @@ fn serves(command: &Command) -> bool {
 
 /// What a store writes, and every copy of it, holds all secrets of its cluster: nobody else may read those files.
 fn write_for_us_alone(command: &Command) {
-    if matches!(command, Command::Server(_) | Command::Store(_) | Command::Snapshot(_)) {
+    if matches!(command, Command::Server(Run(_)) | Command::Store(_) | Command::Snapshot(_)) {
         umask(Mode::S_IRWXG | Mode::S_IRWXO);
     }
 }
@@ -153,8 +164,16 @@ async fn run(command: Command, otlp_endpoint: Option<&str>) -> anyhow::Result<u8
         Command::Down(args) => up::down::run(&args).await?,
         Command::Status(args) => status::run(&args).await?,
         Command::Console(args) => status::console(&args).await?,
-        Command::Server(args) => server::run(*args).await?,
-        Command::Agent(args) => agent::run(*args).await?,
+        Command::Server(Run(args)) => Box::pin(server::run(*args)).await?,
+        Command::Server(Install(args, settings)) => Box::pin(install::server::run(args, settings)).await?,
+        Command::Agent(Run(args)) => Box::pin(agent::run(*args)).await?,
+        Command::Agent(Install(args, settings)) => Box::pin(install::agent::run(args, settings)).await?,
+        Command::Login(args) => login::command::run(args).await?,
+        Command::Credential(args) => login::credential::run(&args).await?,
+        Command::Token(command) => command.run().await?,
+        Command::Machine(command) => command.run().await?,
+        Command::Upgrade(command) => command.run().await?,
+        Command::Config(command) => config::check::run(&command)?,
         Command::Store(line) => match line.command {
             Some(cli::StoreCommand::Verify(args)) => return Ok(u8::from(!verify::run(&args)?)),
             None => store::run(&line.serve).await?,

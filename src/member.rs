@@ -151,7 +151,7 @@ fn called(member: &pb::Member) -> &str {
 }
 
 fn table(members: &[pb::Member]) -> String {
-    let head = ["ID", "STATUS", "NAME", "PEERS", "CLIENTS", "VOTE"].map(str::to_owned);
+    let head = ["ID", "STATUS", "NAME", "PEERS", "CLIENTS", "VOTE"];
     let row = |m: &pb::Member| {
         let status = if m.name.is_empty() { "unstarted" } else { "started" };
         [
@@ -163,10 +163,15 @@ fn table(members: &[pb::Member]) -> String {
             if m.is_learner { "learner" } else { "yes" }.into(),
         ]
     };
-    let rows: Vec<[String; 6]> = std::iter::once(head).chain(members.iter().map(row)).collect();
+    columns(head, members.iter().map(row))
+}
+
+/// Rows below a head, each column as wide as it must be.
+pub(crate) fn columns<const N: usize>(head: [&str; N], rows: impl Iterator<Item = [String; N]>) -> String {
+    let rows: Vec<[String; N]> = std::iter::once(head.map(str::to_owned)).chain(rows).collect();
     let width = |column: usize| rows.iter().map(|row| row[column].len()).max().unwrap_or(0);
-    let widths: Vec<usize> = (0..6).map(width).collect();
-    let line = |row: &[String; 6]| {
+    let widths: Vec<usize> = (0..N).map(width).collect();
+    let line = |row: &[String; N]| {
         let cells = row.iter().zip(&widths).map(|(cell, width)| format!("{cell:width$}"));
         format!("{}\n", cells.collect::<Vec<_>>().join("  ").trim_end())
     };

@@ -13,6 +13,21 @@ use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
 use rcgen::{BasicConstraints, CertificateParams, DnType, ExtendedKeyUsagePurpose, IsCa, Issuer, KeyPair, KeyUsagePurpose, SanType};
 
+/// The group that may do everything.
+pub(crate) const MASTERS: &str = "system:masters";
+
+/// What every server is called: on this machine, and by pods.
+pub(crate) const SERVER_NAMES: &[&str] = &[
+    "localhost",
+    "127.0.0.1",
+    "::1",
+    "10.96.0.1",
+    "kubernetes",
+    "kubernetes.default",
+    "kubernetes.default.svc",
+    "kubernetes.default.svc.cluster.local",
+];
+
 /// Who a certificate is for.
 #[derive(Clone, Debug)]
 pub(crate) struct Subject {
@@ -77,7 +92,7 @@ impl Authority {
     }
 }
 
-fn ca_params() -> Result<CertificateParams> {
+pub(crate) fn ca_params() -> Result<CertificateParams> {
     let mut params = CertificateParams::new(Vec::<String>::new())?;
     params.is_ca = IsCa::Ca(BasicConstraints::Unconstrained);
     params.key_usages = vec![KeyUsagePurpose::KeyCertSign, KeyUsagePurpose::DigitalSignature, KeyUsagePurpose::CrlSign];
@@ -87,7 +102,7 @@ fn ca_params() -> Result<CertificateParams> {
     Ok(params)
 }
 
-fn leaf_params(subject: &Subject) -> Result<CertificateParams> {
+pub(crate) fn leaf_params(subject: &Subject) -> Result<CertificateParams> {
     let mut params = CertificateParams::new(Vec::<String>::new())?;
     params.distinguished_name.push(DnType::CommonName, subject.user.as_str());
     // One organization per certificate is what the builder can hold; our identities need no more.
@@ -127,7 +142,8 @@ fn has_names(pem: &str, names: &[String]) -> bool {
     })
 }
 
-fn write(path: &Path, text: &str) -> Result<()> {
+/// Writes a file that everybody may read.
+pub(crate) fn write(path: &Path, text: &str) -> Result<()> {
     write_whole(path, text, 0o644).with_context(|| format!("cannot write {}", path.display()))
 }
 
@@ -146,7 +162,8 @@ fn write_whole(path: &Path, text: &str, mode: u32) -> std::io::Result<()> {
     let mut file = fs::OpenOptions::new().write(true).create_new(true).mode(mode).open(&fresh)?;
     file.write_all(text.as_bytes())?;
     file.sync_all()?;
-    fs::rename(&fresh, path)
+    fs::rename(&fresh, path)?;
+    fs::File::open(path.with_file_name("."))?.sync_all()
 }
 
 #[cfg(test)]

@@ -22,7 +22,7 @@ const ENCRYPTION: &str = "Encryption at rest";
 pub(crate) struct SecurityArgs {
     /// Whether requests without credentials are those of system:anonymous, who may read health and version; else they get 401
     #[arg(long, help_heading = WHO, value_name = "BOOL", default_value_t = true, action = ArgAction::Set)]
-    anonymous_auth: bool,
+    pub(crate) anonymous_auth: bool,
 
     /// ID tokens of this OpenID Connect provider count
     #[arg(long, help_heading = WHO, value_name = "URL", requires = "oidc_client_id")]

@@ -12,16 +12,20 @@ use kontiki_agents::metrics::Metrics;
 use kontiki_agents::session::{self, Caller as SessionCaller, Liveness, SessionConfig};
 use kontiki_agents::{Caches, Controllers, ControllersConfig};
 use kontiki_apiserver::{ApiConfig, ClientIdentity, ExtraCheck, ExtraMetrics, ServiceCidr, StaticToken, TlsConfig};
-use kontiki_apiserver::{ApiHandle, ApiServer, Caller};
+use kontiki_apiserver::{ApiHandle, ApiServer, Caller, Guards};
 use kontiki_base::Term;
 use kontiki_base::env::Env;
 use kontiki_client::ApiConfig as ClientConfig;
 use kontiki_control::world::Settings;
 use kontiki_proto::env::{SystemEnv, terminated};
 use kontiki_store::raft::RaftStatus;
+use kontiki_store::server::StoreHandle;
 use tokio::sync::watch;
 
 use crate::cli::{ServerArgs, TlsArgs};
+use crate::machine::installed::{self, Installed};
+use crate::machine::upkeep::Upkeep;
+use crate::machine::{diagnosis, witness};
 use crate::store::{Threads, config, failed, read, reload_on_hangup};
 
 /// Keys that are reconciled at once.
@@ -35,7 +39,8 @@ const HISTORY: Duration = Duration::from_secs(3600);
 const HISTORY_BYTES: u64 = 16 << 30;
 
 /// Runs the command until it is told to end.
-pub(crate) async fn run(args: ServerArgs) -> Result<()> {
+pub(crate) async fn run(mut args: ServerArgs) -> Result<()> {
+    let installed = Installed::open(&mut args)?;
     let env: Arc<dyn Env> = Arc::new(SystemEnv::new());
     let guards = args.security.guards(&args.tls.ca).await?;
     let mut store_config = config(&args.member, &args.tls, env.clone())?;
@@ -43,12 +48,19 @@ pub(crate) async fn run(args: ServerArgs) -> Result<()> {
     store_config.quota_backend_bytes = -1;
     (store_config.history_keep, store_config.history_max_bytes) = (HISTORY, HISTORY_BYTES);
     store_config.buffers = kontiki_store::buffers::Buffers::sharing(crate::memory::limit());
+    installed.iter().for_each(|installed| installed.secure(&mut store_config));
     let (_threads, store) = Threads::start(store_config).await?;
+    let upkeep = Upkeep::new(&args, installed, &store)?;
+    if args.machine.witness { witness::run(upkeep, store).await } else { Box::pin(serve(&args, env, store, upkeep, guards)).await }
+}
+
+/// All that stands on the store.
+async fn serve(args: &ServerArgs, env: Arc<dyn Env>, store: StoreHandle, upkeep: Upkeep<'_>, guards: Guards) -> Result<()> {
     // A leader that has lost its majority must send nodes on to its successor.
     let confirmed = leadership(store.status(), |status| status.leader.and(status.led()));
     let leadership = leadership(store.status(), RaftStatus::led);
     let liveness = Arc::new(Liveness::new(env.clone()));
-    let client = client(&args)?;
+    let client = upkeep.client();
     let root_ca = String::from_utf8(read(&args.tls.ca)?).context("the certificate authority is not PEM")?;
     let settings = Settings { root_ca_pem: root_ca, ..Settings::default() };
     let metrics = Arc::new(Metrics::default());
@@ -70,10 +82,10 @@ pub(crate) async fn run(args: ServerArgs) -> Result<()> {
     let sessions = tonic::service::Routes::new(sessions).into_axum_router().reset_fallback();
     let sessions = sessions.merge(crate::status::routes(store.service(), &caches, &args.tls.cert));
     let listed = caches.clone();
-    let informers: ExtraCheck = ("informers", Arc::new(move || listed.ready()));
-    let api = api_config(&args, store.kv(), env.clone(), sessions)?;
+    let informers = informers(move || listed.ready(), args, upkeep.client());
+    let api = api_config(args, store.kv(), env.clone(), sessions)?;
     let api = ApiConfig { extra_metrics: Some(extra_metrics), extra_checks: vec![informers], guards, ..api };
-    let api: ApiHandle = ApiServer::start(api).await.context("the API server did not start")?;
+    let api: ApiHandle = ApiServer::start(upkeep.complete(api).await).await.context("the API server did not start")?;
     let (stop, stopped) = watch::channel(false);
     let following = tokio::spawn(caches.clone().run(until(stopped.clone())));
     let controllers = ControllersConfig { caches, leadership, liveness, workers: WORKERS };
@@ -81,6 +93,7 @@ pub(crate) async fn run(args: ServerArgs) -> Result<()> {
     let outcome = tokio::select! {
         () = terminated() => Ok(()),
         () = reload_on_hangup(&store) => Ok(()),
+        () = upkeep.run(Some(&api)) => Ok(()),
         why = failed(&store) => Err(anyhow::anyhow!("the store stopped: {why}")),
         ended = &mut controllers => match ended.context("the controllers panicked")? {
             Ok(()) => bail!("the controllers ended by themselves"),
@@ -89,6 +102,7 @@ pub(crate) async fn run(args: ServerArgs) -> Result<()> {
     };
     // Whoever leads next begins while this member still ends its work.
     store.hand_over().await;
+    upkeep.leave().await;
     let _ = stop.send(true);
     if !controllers.is_finished() {
         let _ = tokio::time::timeout(GOODBYE, controllers).await;
@@ -122,16 +136,17 @@ fn leadership(mut status: watch::Receiver<RaftStatus>, led: fn(&RaftStatus) -> O
     receiver
 }
 
-/// How the controllers of this process reach the API: this server first, the others if it does not answer.
-fn client(args: &ServerArgs) -> Result<ClientConfig> {
-    let own = format!(":{}", args.listen_api.port());
-    let mut endpoints = args.api_servers.clone();
-    if endpoints.is_empty() {
-        endpoints.push(format!("https://127.0.0.1{own}"));
-    }
-    endpoints.sort_by_key(|url| !url.ends_with(&own));
-    let TlsArgs { ca, cert, key } = &args.tls;
-    Ok(ClientConfig { endpoints, ca_pem: read(ca)?, cert_pem: read(cert)?, key_pem: read(key)?, transport: None })
+/// Refuses flags that contradict each other, without touching anything.
+pub(crate) fn check(args: &ServerArgs) -> Result<()> {
+    installed::check(args)?;
+    Ok(config(&args.member, &args.tls, Arc::new(SystemEnv::new()))?.check()?)
+}
+
+/// Whether the controllers have read everything. If not, a certificate that was made by hand is the usual cause.
+fn informers(caches: impl Fn() -> Result<(), String> + Send + Sync + 'static, args: &ServerArgs, client: ClientConfig) -> ExtraCheck {
+    let cert = args.tls.cert.clone();
+    let fault = move || diagnosis::certificate(&cert, client.endpoints.first()?);
+    ("informers", Arc::new(move || caches().map_err(|missing| fault().unwrap_or(missing))))
 }
 
 /// The bearer tokens of a file.
@@ -141,7 +156,7 @@ fn tokens(path: &Path) -> Result<Vec<StaticToken>> {
 }
 
 fn api_config(args: &ServerArgs, kv: Arc<dyn kontiki_base::kv::Kv>, env: Arc<dyn Env>, sessions: axum::Router) -> Result<ApiConfig> {
-    let TlsArgs { ca, cert, key } = &args.tls;
+    let TlsArgs { ca, cert, key, .. } = &args.tls;
     let (ca_pem, cert_pem, key_pem) = (read(ca)?, read(cert)?, read(key)?);
     Ok(ApiConfig {
         kv,

@@ -2,6 +2,7 @@
 
 pub(crate) mod args;
 
+use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -17,6 +18,10 @@ use tokio::runtime::{Builder, Runtime};
 use tokio::signal::unix::{SignalKind, signal};
 
 use crate::cli::{ClusterState, MemberArgs, StoreArgs, TlsArgs};
+use crate::machine::address;
+
+/// The folder of the store within the data directory of a server.
+pub(crate) const STORE: &str = "store";
 
 /// Threads that consensus and the etcd services run on: half of the processors, but no more than eight. A call is a few microseconds of work on
 /// its way through tasks that wait for each other: waking another thread for the next step costs more than the step.
@@ -89,6 +94,21 @@ pub(crate) async fn failed(store: &StoreHandle) -> String {
     }
 }
 
+/// Where `--initial-cluster` says that this member is.
+pub(crate) fn peer_address(args: &MemberArgs) -> Option<SocketAddr> {
+    args.initial_cluster
+        .iter()
+        .filter_map(|row| row.split_once('='))
+        .find(|(name, _)| *name == args.name)
+        .and_then(|(_, url)| address::resolve(url))
+}
+
+/// Where the other members are served: as the flag says, or where they are told to call.
+pub(crate) fn listen_peer(args: &MemberArgs) -> SocketAddr {
+    let told = || peer_address(args).filter(|at| address::is_own(at.ip()));
+    args.listen_peer.or_else(told).unwrap_or(SocketAddr::from(([127, 0, 0, 1], 2380)))
+}
+
 /// What a server's flags say of its member, checked.
 pub(crate) fn config(args: &MemberArgs, tls: &TlsArgs, env: Arc<dyn Env>) -> Result<StoreConfig> {
     let list = args.initial_cluster.join(",");
@@ -106,7 +126,7 @@ pub(crate) fn config(args: &MemberArgs, tls: &TlsArgs, env: Arc<dyn Env>) -> Res
         name: args.name.clone(),
         listen_clients: vec![Listen { addr: args.listen_client, tls: args.client_tls }],
         advertise_client_urls: args.advertise_client_url.iter().cloned().collect(),
-        listen_peer: args.listen_peer,
+        listen_peer: listen_peer(args),
         initial_cluster,
         cluster_token: args.initial_cluster_token.clone(),
         join: args.initial_cluster_state == ClusterState::Existing,
@@ -119,7 +139,7 @@ pub(crate) fn config(args: &MemberArgs, tls: &TlsArgs, env: Arc<dyn Env>) -> Res
             bcrypt_cost: args.bcrypt_cost,
             ..AuthOptions::default()
         },
-        ..StoreConfig::single(&args.name, args.data_dir.join("store"), env)
+        ..StoreConfig::single(&args.name, args.data_dir.join(STORE), env)
     })
 }
 

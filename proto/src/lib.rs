@@ -17,6 +17,12 @@ pub mod api {
     tonic::include_proto!("kontiki.api.v1");
 }
 
+/// Generated: `kontiki.machine.v1`, how machines join an installed cluster.
+#[allow(missing_docs, clippy::all, clippy::too_many_lines, unreachable_pub)]
+pub mod machine {
+    tonic::include_proto!("kontiki.machine.v1");
+}
+
 /// Generated: `kontiki.node.v1`, the session between node agents and servers.
 #[allow(missing_docs, clippy::all, clippy::too_many_lines, unreachable_pub)]
 pub mod node {

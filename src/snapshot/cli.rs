@@ -65,7 +65,7 @@ pub(crate) enum SnapshotCommand {
 }
 
 /// How buckets are reached.
-#[derive(Debug, Args)]
+#[derive(Debug, Default, Args)]
 #[command(next_help_heading = "Buckets")]
 pub(crate) struct S3Args {
     /// URL of an S3-compatible service, for s3://… [default: AWS_ENDPOINT_URL, or Amazon's]
@@ -212,7 +212,7 @@ pub(crate) struct ImportArgs {
 }
 
 /// An interval: a number and its unit.
-fn interval(text: &str) -> Result<Duration, String> {
+pub(crate) fn interval(text: &str) -> Result<Duration, String> {
     let wrong = || format!("{text:?} is not an interval like 30s, 15m, 1h or 1d");
     let digits = text.find(|c: char| !c.is_ascii_digit()).unwrap_or(text.len());
     let (number, unit) = text.split_at(digits);

@@ -1,7 +1,7 @@
 //! `kontiki snapshot`: save, look at, restore, import.
 
 pub(crate) mod cli;
-mod schedule;
+pub(crate) mod schedule;
 pub(crate) mod show;
 
 use std::path::{Path, PathBuf};
@@ -23,9 +23,10 @@ use kontiki_store::snapshot::restore::{self, Plan, Restored};
 use self::cli::{ImportArgs, NewMemberArgs, RestoreArgs, SaveArgs, SnapshotArgs, SnapshotCommand, StatusArgs};
 use self::show::Bar;
 use crate::begin::Begin;
+use crate::store::STORE;
 
-/// The folder of the store within the data directory of a server.
-const STORE: &str = "store";
+/// A snapshot from elsewhere, within a data directory.
+const SCRATCH: &str = "restoring.db";
 
 /// Runs the command.
 pub(crate) async fn run(args: SnapshotArgs) -> Result<()> {
@@ -142,7 +143,7 @@ impl DataDir {
 
     /// A file in it, for a snapshot that is not on this machine yet.
     fn scratch(&self) -> PathBuf {
-        self.path.join("restoring.db")
+        self.path.join(SCRATCH)
     }
 }
 
@@ -171,6 +172,41 @@ async fn restore_file(file: &Path, plan: Plan, member: &NewMemberArgs, bar: &Bar
     bar.clear();
     report(&restored, member, &members);
     Ok(())
+}
+
+/// A whole snapshot on this machine, on which an installation founds a cluster.
+pub(crate) struct Seed {
+    at_hand: AtHand,
+}
+
+impl Seed {
+    pub(crate) async fn fetch(from: &Place, data_dir: &Path) -> Result<Self> {
+        let bar = Bar::new();
+        let at_hand = from.at_hand(data_dir.join(SCRATCH), &|progress| bar.show(progress)).await?;
+        SnapshotFile::open(at_hand.path())?.check(&|progress| bar.show(progress))?;
+        Ok(Self { at_hand })
+    }
+
+    pub(crate) fn value(&self, key: &str) -> Result<Option<bytes::Bytes>> {
+        Ok(file::value(&SnapshotFile::open(self.at_hand.path())?, key.as_bytes())?)
+    }
+
+    /// Makes the store of a cluster's only member.
+    pub(crate) async fn restore(&self, data_dir: &Path, name: &str, peer_url: String, cluster_token: String) -> Result<Restored> {
+        let plan = Plan {
+            dir: data_dir.join(STORE),
+            name: name.into(),
+            initial_cluster: vec![InitialMember { name: name.into(), peer_urls: vec![peer_url], client_urls: Vec::new() }],
+            cluster_token,
+            bump_revision: restore::BUMP,
+            mark_compacted: true,
+            // That was done when it was fetched.
+            skip_hash_check: true,
+            stopped: Arc::default(),
+        };
+        let (file, bar) = (SnapshotFile::open(self.at_hand.path())?, Bar::new());
+        Ok(restore::restore(file, plan, SystemEnv::new().random_u64(), &|progress| bar.show(progress)).await?)
+    }
 }
 
 fn report(restored: &Restored, member: &NewMemberArgs, members: &[InitialMember]) {

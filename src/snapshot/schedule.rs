@@ -4,6 +4,7 @@ use std::time::Duration;
 
 use anyhow::{Context as _, Result};
 use kontiki_base::env::{Env, Mono, WallMs};
+use kontiki_proto::env::SystemEnv;
 use kontiki_store::snapshot::SnapshotError;
 use kontiki_store::snapshot::fetch::{Remote, Stop};
 use kontiki_store::snapshot::place::Place;
@@ -12,6 +13,9 @@ const PREFIX: &str = "snapshot-";
 const SUFFIX: &str = ".db";
 /// What stands between them, 0 for any digit.
 const TIME: &str = "00000000T000000Z";
+
+/// How often a server looks whether a backup is due.
+const LOOK: Duration = Duration::from_secs(60);
 
 /// Saves at every interval, the first at once, until it is to stop.
 pub(super) async fn run(remote: &Remote, dir: &Place, every: Duration, keep: Option<u32>, env: &dyn Env, mut stop: Stop<'_>) -> Result<()> {
@@ -39,6 +43,36 @@ pub(super) async fn run(remote: &Remote, dir: &Place, every: Duration, keep: Opt
             () = stop.as_mut() => return Ok(()),
         }
     }
+}
+
+/// The backups of a server, for ever. What is there says when one is due: restarts push no old ones out, and servers can share a bucket.
+pub(crate) async fn keep(remote: impl Fn() -> Result<Remote>, dir: &Place, every: Duration, keep: u32) {
+    let env = SystemEnv::new();
+    let attempt = async || {
+        dir.make_dir()?;
+        let names = dir.names(is_ours).await?;
+        let now = env.now_wall();
+        if is_due(&names, now, every)? {
+            let name = name_at(now)?;
+            let said = super::save_once(&remote()?, &dir.join(&name), &env, std::pin::pin!(std::future::pending())).await?;
+            tracing::info!("{said}");
+            clean_up(dir, &name, keep as usize).await?;
+        }
+        anyhow::Ok(())
+    };
+    loop {
+        if let Err(error) = attempt().await {
+            tracing::error!("the backup to {dir} failed: {error:#}");
+        }
+        env.sleep(kontiki_client::api::jittered(LOOK.min(every / 4), env.random_u64())).await;
+    }
+}
+
+/// Whether no snapshot is within an interval of now. One from the far future is of a clock that was wrong.
+fn is_due(names: &[String], now: WallMs, every: Duration) -> Result<bool> {
+    let every = i64::try_from(every.as_millis()).unwrap_or(i64::MAX).min(now.0);
+    let (from, to) = (name_at(WallMs(now.0 - every))?, name_at(WallMs(now.0 + every))?);
+    Ok(!names.iter().any(|name| from < *name && *name < to))
 }
 
 /// When the next save is due. Those that a slow one has missed are left out: made up for at once, they would push the older snapshots out.
@@ -76,6 +110,14 @@ async fn clean_up(dir: &Place, fresh: &str, keep: usize) -> Result<()> {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn a_backup_is_due_when_none_is_recent() {
+        let names = [name_at(WallMs(1_000_000)).unwrap()];
+        for (second, due) in [(1_000, false), (1_059, false), (1_060, true), (990, false), (100, true)] {
+            assert_eq!(is_due(&names, WallMs(second * 1_000), Duration::from_secs(60)).unwrap(), due, "{second}");
+        }
+    }
 
     #[test]
     fn what_a_slow_save_has_missed_is_not_made_up_for() {

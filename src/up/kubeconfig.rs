@@ -46,13 +46,13 @@ pub(crate) fn is_current(layout: &Layout) -> bool {
 }
 
 /// What is in the file; null if there is none.
-fn read(path: &Path) -> Result<Value> {
+pub(crate) fn read(path: &Path) -> Result<Value> {
     let text = match fs::read_to_string(path) {
         Err(error) if error.kind() == std::io::ErrorKind::NotFound => String::new(),
         read => read.with_context(|| format!("cannot read {}", path.display()))?,
     };
     let advice = || format!("{} is no kubeconfig any more: mend it, or move it away, and a new one is written", path.display());
-    let config: Value = serde_yaml_ng::from_str(&text).with_context(advice)?;
+    let config: Value = serde_yaml_ng::from_str(text.trim_start_matches('\u{feff}')).with_context(advice)?;
     let lists = ["clusters", "contexts", "users"].map(|list| &config[list]);
     ensure!((config.is_null() || config.is_object()) && lists.iter().all(|list| list.is_null() || list.is_array()), advice());
     Ok(config)
@@ -81,12 +81,12 @@ fn merge(mut config: Value, clusters: &[(String, Value)], user: &Value) -> Value
     config
 }
 
-fn find<'a>(config: &'a Value, list: &str, name: &str) -> Option<&'a Value> {
+pub(crate) fn find<'a>(config: &'a Value, list: &str, name: &str) -> Option<&'a Value> {
     config[list].as_array()?.iter().find(|entry| entry["name"] == name)
 }
 
 /// Puts an entry in the place of the one with its name, or at the end.
-fn put(config: &mut Value, list: &str, entry: Value) {
+pub(crate) fn put(config: &mut Value, list: &str, entry: Value) {
     let entries = &mut config[list];
     match entries.as_array_mut() {
         None => *entries = json!([entry]),

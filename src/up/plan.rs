@@ -9,20 +9,8 @@ use super::layout::{Layout, Node, Server, State};
 use super::pool::Spare;
 use super::server_ip;
 use super::supervise::Spec;
-use crate::pki::{Authority, Files, Subject};
+use crate::pki::{Authority, Files, SERVER_NAMES, Subject};
 use crate::testbed::Testbed;
-
-/// What every server is called: on this machine, and by pods.
-const SERVER_NAMES: &[&str] = &[
-    "localhost",
-    "127.0.0.1",
-    "::1",
-    "10.96.0.1",
-    "kubernetes",
-    "kubernetes.default",
-    "kubernetes.default.svc",
-    "kubernetes.default.svc.cluster.local",
-];
 
 /// The certificates of a cluster.
 pub(crate) struct Identities {

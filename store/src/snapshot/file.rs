@@ -4,7 +4,10 @@ use std::fs::File;
 use std::io::Read as _;
 use std::path::{Path, PathBuf};
 
+use bytes::Bytes;
 use kontiki_base::ids::Revision;
+use kontiki_proto::etcd::mvccpb::KeyValue;
+use prost::Message as _;
 use sha2::{Digest as _, Sha256};
 
 use super::bbolt::Db;
@@ -134,4 +137,23 @@ pub fn status(file: &SnapshotFile, progress: OnProgress<'_>) -> Result<Status, S
         }
     }
     Ok(status)
+}
+
+/// The last value of a key. The file is ordered by revision, so all of it is read.
+///
+/// # Errors
+/// [`SnapshotError`]: the file is damaged.
+pub fn value(file: &SnapshotFile, key: &[u8]) -> Result<Option<Bytes>, SnapshotError> {
+    let db = file.db()?;
+    let mut last = None;
+    for bucket in db.buckets()?.iter().filter(|bucket| bucket.name == bucket::KEY) {
+        let mut cursor = db.cursor(bucket)?;
+        while let Some((stamp, record)) = cursor.next()? {
+            let kv = KeyValue::decode(record).map_err(|e| SnapshotError::Record { bucket: bucket::KEY, why: e.to_string() })?;
+            if kv.key == key {
+                last = records::parse_stamp(&stamp).is_some_and(|(_, deleted)| !deleted).then_some(kv.value);
+            }
+        }
+    }
+    Ok(last)
 }

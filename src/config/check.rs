@@ -1,0 +1,50 @@
+//! `kontiki config check`.
+
+use anyhow::{Context as _, Result, ensure};
+
+use super::args::{ConfigCommand, Daemon};
+use super::file::{ConfigFile, SECTIONS, Settings};
+use super::{flags, parse};
+use crate::cli::Command;
+
+/// Runs the command. What it prints is a configuration file, too.
+pub(crate) fn run(command: &ConfigCommand) -> Result<()> {
+    let ConfigCommand::Check { file: path, all } = command;
+    let file = ConfigFile::read(path)?;
+    let mut lines = Vec::new();
+    for section in SECTIONS {
+        let Some(settings) = file.section(section) else { continue };
+        // One that is written ahead of an installation gets the rest from it.
+        let mut whole = settings.clone();
+        if !settings.contains_key("installed") && !settings.contains_key("cert") {
+            lines.push(format!("# To be completed by `kontiki {section} install`."));
+            whole.insert("installed".into(), true.into());
+            for (name, _) in flags::all(&parse::table(section)).filter(|(_, flag)| flag.is_required_set()) {
+                whole.entry(name.into()).or_insert(section.into());
+            }
+        }
+        if let Command::Server(Daemon::Run(args)) = parse::settings(section, &whole, &file.path)? {
+            crate::server::check(&args).with_context(|| format!("{}: {section}", path.display()))?;
+        }
+        lines.push(format!("{section}:"));
+        lines.extend(explain(section, settings, *all)?);
+    }
+    ensure!(!lines.is_empty(), "{} has no settings: they stand below `server:` or `agent:`", path.display());
+    println!("# {} can be used.\n{}", path.display(), lines.join("\n"));
+    Ok(())
+}
+
+fn explain(section: &str, settings: &Settings, all: bool) -> Result<Vec<String>> {
+    let mut lines = Vec::new();
+    for (name, flag) in flags::all(&parse::table(section)) {
+        let default: Vec<_> = flag.get_default_values().iter().map(|value| value.to_string_lossy()).collect();
+        let line = match settings.get(name) {
+            Some(value) => format!("  {name}: {}", serde_json::to_string(value)?),
+            None if all && !flag.is_hide_set() => format!("  # {name}: {}", default.join(",")),
+            None => continue,
+        };
+        lines.extend(flag.get_help().map(|help| format!("  ## {}", help.to_string().replace('\n', " "))));
+        lines.push(line);
+    }
+    Ok(lines)
+}

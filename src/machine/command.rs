@@ -1,0 +1,139 @@
+//! `kontiki machine`, `token` and `upgrade`: thin clients, by a kubeconfig.
+
+use anyhow::{Context as _, Result};
+use clap::Subcommand;
+use kontiki_proto::machine::{self as pb, Nothing};
+
+use super::address::authority;
+use super::args::lifetime;
+use super::directory::{Directory, urls};
+use super::upgrade;
+use crate::kube::{KubeArgs, Method, Refused};
+use crate::kubeconfig::{Kubeconfig, usual_files};
+use crate::member::columns;
+use crate::trust::certificate::date;
+use crate::trust::token::{Role, Token};
+
+/// `kontiki machine`.
+#[derive(Debug, Subcommand)]
+pub(crate) enum MachineCommand {
+    /// Show servers, witnesses, nodes and logins
+    List(KubeArgs),
+    /// Take one out: a server stops, a node's object is deleted, and no certificate of it is renewed
+    Remove {
+        /// Its name
+        name: String,
+        #[command(flatten)]
+        kube: KubeArgs,
+    },
+}
+
+/// `kontiki token`.
+#[derive(Debug, Subcommand)]
+pub(crate) enum TokenCommand {
+    /// Make a token, and print the command that uses it
+    Create {
+        /// Whom it lets in, any number of times
+        role: Role,
+        /// When it ends
+        #[arg(long, value_name = "INTERVAL", default_value = "1d", value_parser = lifetime)]
+        ttl: i64,
+        #[command(flatten)]
+        kube: KubeArgs,
+    },
+    /// End a token now; who came in with it stays
+    Revoke {
+        /// The token
+        token: String,
+        #[command(flatten)]
+        kube: KubeArgs,
+    },
+}
+
+/// `kontiki upgrade`.
+#[derive(Debug, Subcommand)]
+pub(crate) enum UpgradeCommand {
+    /// Say whether an upgrade to this program's version may begin, and in which order; exits with 1 if not
+    Plan(KubeArgs),
+}
+
+/// All servers of the kubeconfig's cluster, and their URLs as machines reach them.
+async fn connect(kube: &KubeArgs) -> Result<(Directory, Vec<String>)> {
+    let files = kube.kubeconfig.clone().map_or_else(usual_files, |file| vec![file]);
+    let context = Kubeconfig::read(&files)?.context(kube.context.as_deref())?;
+    let mut directory = Directory::trusting(context.servers, &context.tls)?;
+    let (first, cluster) = directory.describe().await?;
+    Ok((directory.at([first].into_iter().chain(urls(&cluster)))?, urls(&cluster)))
+}
+
+async fn list(kube: &KubeArgs) -> Result<Vec<pb::Machine>> {
+    Ok(connect(kube).await?.0.ask(async |mut server| server.list(Nothing {}).await).await?.machines)
+}
+
+fn row(machine: pb::Machine) -> [String; 5] {
+    let state = match &machine.member {
+        None => format!("certified until {}", date(machine.expires)),
+        Some(member) if !member.answers => "does not answer".into(),
+        Some(member) if member.leads => "leads".into(),
+        Some(member) if member.votes => "votes".into(),
+        Some(_) => "catches up".into(),
+    };
+    [machine.name, machine.role, machine.address, machine.member.unwrap_or_default().version, state]
+}
+
+impl MachineCommand {
+    pub(crate) async fn run(self) -> Result<()> {
+        match self {
+            Self::List(kube) => {
+                print!("{}", columns(["NAME", "ROLE", "ADDRESS", "VERSION", "STATE"], list(&kube).await?.into_iter().map(row)))
+            }
+            Self::Remove { name, kube } => remove(&name, &kube).await?,
+        }
+        Ok(())
+    }
+}
+
+async fn remove(name: &str, kube: &KubeArgs) -> Result<()> {
+    let (mut directory, _) = connect(kube).await?;
+    for gone in directory.ask(async |mut server| server.remove(pb::RemoveRequest { name: name.into() }).await).await?.machines {
+        match gone.member {
+            Some(_) => println!("removed the {} {name}; its disk still has the cluster's keys: wipe it", gone.role),
+            None => println!("removed the {} {name}; its certificate counts until {}", gone.role, date(gone.expires)),
+        }
+        if Role::named(&gone.role) == Some(Role::Agent)
+            && let Err(error) = kube.connect()?.send(Method::DELETE, &format!("/api/v1/nodes/{name}"), &serde_json::Value::Null).await
+            && error.downcast_ref::<Refused>().is_none_or(|refused| refused.code != 404)
+        {
+            return Err(error).with_context(|| format!("its Node is left: run `kubectl delete node {name}`"));
+        }
+    }
+    Ok(())
+}
+
+impl TokenCommand {
+    pub(crate) async fn run(self) -> Result<()> {
+        match self {
+            Self::Create { role, ttl, kube } => {
+                let (mut directory, servers) = connect(&kube).await?;
+                let request = &pb::CreateTokenRequest { role: role.to_string(), seconds: ttl };
+                let token: Token = directory.ask(async |mut server| server.create_token(request.clone()).await).await?.text.parse()?;
+                // From here they may all be out of reach, behind a load balancer.
+                let living = directory.at(servers.clone())?.describe().await.ok().map(|(url, _)| url);
+                println!("{}", token.command(living.as_ref().or(servers.first()).map_or("SERVER", |url| authority(url))));
+            }
+            Self::Revoke { token, kube } => {
+                connect(&kube).await?.0.ask(async |mut server| server.revoke_token(pb::Token { text: token.clone() }).await).await?;
+                println!("the token lets nobody in any more");
+            }
+        }
+        Ok(())
+    }
+}
+
+impl UpgradeCommand {
+    pub(crate) async fn run(self) -> Result<()> {
+        let Self::Plan(kube) = self;
+        println!("{}", upgrade::plan(&list(&kube).await?, env!("CARGO_PKG_VERSION"))?);
+        Ok(())
+    }
+}

@@ -1,0 +1,121 @@
+//! Keys, requests and certificates of one holder. A key is made where it is used and stays, so a renewal replaces one file, at once.
+
+use std::collections::BTreeSet;
+use std::net::IpAddr;
+use std::os::unix::fs::PermissionsExt as _;
+use std::path::Path;
+
+use anyhow::{Context as _, Result, anyhow};
+use kontiki_base::env::Env as _;
+use kontiki_proto::env::SystemEnv;
+use rcgen::{CertificateParams, CertificateSigningRequestParams, DnType, DnValue, KeyPair, PublicKey, SanType};
+use ring::rand::{SecureRandom as _, SystemRandom};
+use x509_parser::extensions::GeneralName;
+
+use crate::pki::write_private;
+
+/// Seconds since the epoch, by this machine's clock.
+pub(crate) fn now() -> i64 {
+    SystemEnv::new().now_wall().0 / 1_000
+}
+
+/// Such a time for people.
+pub(crate) fn date(seconds: i64) -> String {
+    jiff::Timestamp::from_second(seconds).map_or_else(|_| seconds.to_string(), |time| time.to_string())
+}
+
+/// Bytes that nobody can guess.
+pub(crate) fn random<const N: usize>() -> Result<[u8; N]> {
+    let mut bytes = [0; N];
+    SystemRandom::new().fill(&mut bytes).map_err(|_| anyhow!("the system gives no random numbers"))?;
+    Ok(bytes)
+}
+
+pub(crate) fn text(path: &Path) -> Result<String> {
+    std::fs::read_to_string(path).with_context(|| format!("cannot read {}", path.display()))
+}
+
+/// Makes a folder that nobody else can look into.
+pub(crate) fn private_dir(dir: &Path) -> Result<()> {
+    let made = std::fs::create_dir_all(dir).and_then(|()| std::fs::set_permissions(dir, std::fs::Permissions::from_mode(0o700)));
+    made.with_context(|| format!("cannot create {}", dir.display()))
+}
+
+/// The key in a file, made now if there is none.
+pub(crate) fn own_key(path: &Path) -> Result<KeyPair> {
+    if !path.exists() {
+        write_private(path, &KeyPair::generate()?.serialize_pem())?;
+    }
+    KeyPair::from_pem(&text(path)?).with_context(|| format!("{} is not a key", path.display()))
+}
+
+/// What somebody asks for, over the signature of the key that is to be certified.
+pub(crate) struct SigningRequest {
+    pub(crate) name: String,
+    pub(crate) address: Option<IpAddr>,
+    pub(crate) key: PublicKey,
+}
+
+impl SigningRequest {
+    pub(crate) fn write(name: &str, address: Option<IpAddr>, key: &KeyPair) -> Result<String> {
+        let mut params = CertificateParams::default();
+        params.distinguished_name.push(DnType::CommonName, name);
+        params.subject_alt_names.extend(address.map(SanType::IpAddress));
+        Ok(params.serialize_request(key)?.pem()?)
+    }
+
+    /// Checks the signature. Whatever else the request wishes for is left behind.
+    pub(crate) fn read(pem: &str) -> Result<Self> {
+        let CertificateSigningRequestParams { params, public_key: key } = CertificateSigningRequestParams::from_pem(pem)?;
+        let Some(DnValue::Utf8String(name)) = params.distinguished_name.get(&DnType::CommonName) else {
+            return Err(anyhow!("the request has no common name"));
+        };
+        let address = params.subject_alt_names.iter().find_map(|name| if let SanType::IpAddress(ip) = name { Some(*ip) } else { None });
+        Ok(Self { name: name.clone(), address, key })
+    }
+}
+
+/// What a certificate says.
+#[derive(Debug)]
+pub(crate) struct Certificate {
+    pub(crate) groups: Vec<String>,
+    pub(crate) names: BTreeSet<String>,
+    pub(crate) expires: i64,
+}
+
+impl Certificate {
+    /// The first one in a file, if there is one.
+    pub(crate) fn read(path: &Path) -> Option<Self> {
+        let (_, pem) = x509_parser::pem::parse_x509_pem(&std::fs::read(path).ok()?).ok()?;
+        let parsed = pem.parse_x509().ok()?;
+        let name = |name: &GeneralName<'_>| match *name {
+            GeneralName::DNSName(name) => Some(name.to_owned()),
+            GeneralName::IPAddress(bytes) => {
+                let ip = <[u8; 4]>::try_from(bytes).map(IpAddr::from).or_else(|_| <[u8; 16]>::try_from(bytes).map(IpAddr::from));
+                ip.ok().map(|ip| ip.to_string())
+            }
+            _ => None,
+        };
+        let names = parsed.subject_alternative_name().ok()?.iter().flat_map(|all| &all.value.general_names).filter_map(name).collect();
+        let groups = parsed.subject().iter_organization().filter_map(|group| group.as_str().ok()).map(str::to_owned).collect();
+        Some(Self { groups, names, expires: parsed.validity().not_after.timestamp() })
+    }
+
+    /// Whether a third of its life is over, or it was signed by a clock that was far ahead.
+    pub(crate) fn is_due(&self, now: i64, lifetime: i64) -> bool {
+        !(lifetime * 2 / 3..=lifetime * 2).contains(&(self.expires - now))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_certificate_is_due_early_and_when_clocks_jump() {
+        let certificate = Certificate { groups: Vec::new(), names: BTreeSet::new(), expires: 1_090 };
+        for (now, due) in [(1_000, false), (1_030, false), (1_031, true), (9_000, true), (990, false), (0, true)] {
+            assert_eq!(certificate.is_due(now, 90), due, "{now}");
+        }
+    }
+}
