@@ -10,6 +10,7 @@ mod etcdctl;
 mod failover;
 mod guards;
 mod leader_kills;
+mod machines;
 mod manual;
 mod nodes;
 #[path = "../src/ports.rs"]

@@ -3,6 +3,7 @@
 
 pub mod cluster;
 pub mod collector;
+pub mod machine;
 mod ports;
 pub mod python;
 pub mod run;

@@ -1,0 +1,158 @@
+//! Clusters as operators install them, by the lines that the first installation prints.
+
+use kontiki_tests::Output;
+use kontiki_tests::machine::Machine;
+use kontiki_tests::run::have;
+
+const SERVER: &str = "var/lib/kontiki/server/pki";
+const AGENT: &str = "var/lib/kontiki/agent/pki";
+
+/// The lines for servers, nodes and people. Pods are simulated here.
+fn invitations(printed: &str) -> [String; 3] {
+    let line = |begin| printed.lines().map(str::trim).find(|line| line.starts_with(begin)).expect("the line is printed").to_owned();
+    [line("kontiki server install"), line("kontiki agent install") + " --simulate-pods", line("kontiki login")]
+}
+
+#[track_caller]
+fn refused(output: Output, why: &str) {
+    assert!(!output.ok && output.err.contains(why), "not refused with {why:?}: {output:?}");
+}
+
+/// Controllers, scheduler and nodes work, and a server reaches a node's port.
+fn deploy(from: &Machine, name: &str) {
+    from.until(&format!("kubectl create deployment {name} --image=web --replicas=2"), "already exists");
+    from.until(&format!("kubectl get deployment {name}"), "2/2");
+    from.until("kubectl get --raw /api/v1/nodes/w1/proxy/pods", "PodList");
+}
+
+/// Makes a certificate one that has just ended, as a week would.
+fn expire(signer: &Machine, authority: &str, cert: &str) {
+    let ca = format!("-CA {SERVER}/{authority}.crt -CAkey {SERVER}/{authority}.key");
+    let ended = signer.run(&format!("openssl x509 -in {cert} {ca} -set_serial 1 -days 0")).expect_ok();
+    let chain = std::fs::read_to_string(signer.file(&format!("{SERVER}/{authority}.crt"))).expect("the authority is there");
+    std::fs::write(cert, ended + &chain).expect("the certificate is ours");
+}
+
+#[test]
+fn five_machines_by_seven_commands_outlive_the_first() {
+    if !have("kubectl") {
+        return;
+    }
+    let [mut c1, mut c2, mut c3, mut w1, mut w2, laptop] = [("c1", 1), ("c2", 2), ("c3", 3), ("w1", 4), ("w2", 5), ("laptop", 6)]
+        .map(|(name, n)| Machine::new(name, &format!("127.25.1.{n}")));
+    let [server, agent, login] = invitations(&c1.install("kontiki server install").expect_ok());
+    // This one learns of the other servers while it runs.
+    w1.install(&agent).expect_ok();
+    std::thread::scope(|both| drop([&mut c2, &mut c3].map(|machine| both.spawn(|| machine.install(&server).expect_ok()))));
+    w2.install(&agent).expect_ok();
+    laptop.run(&login).expect_ok();
+    let status = laptop.run("kontiki status");
+    assert!(["c1", "c2", "c3"].iter().all(|name| status.out.contains(name)) && !status.out.contains("certificate of"), "{status:?}");
+    deploy(&laptop, "web");
+    let pods = laptop.run("kubectl get pods -o wide").expect_ok();
+    assert!(pods.contains(" w1 ") && pods.contains(" w2 "), "{pods}");
+    laptop.until("kontiki upgrade plan", "  3. c");
+
+    [&c2, &c3].iter().for_each(|server| w1.until(&format!("cat {AGENT}/servers"), &server.api()));
+    let mut successor = Machine::new("c1", "127.25.1.7");
+    refused(successor.install(&format!("{server} --replace")), "is a member, and runs");
+    c1.kill();
+    deploy(&laptop, "later");
+    refused(laptop.run("kontiki upgrade plan"), "c1 does not answer");
+    refused(laptop.run("kontiki machine remove c2"), "too few servers would answer");
+    let server = laptop.run("kontiki token create server").expect_ok();
+    refused(successor.install(&server), "add --replace");
+    successor.install(&format!("{server} --replace")).expect_ok();
+
+    c3.kill();
+    c3.ip = "127.25.1.8".into();
+    c3.install("kontiki server install --shutdown-delay 600").expect_ok();
+    laptop.run("kontiki machine remove w2").expect_ok();
+    let all = laptop.run("kontiki machine list").expect_ok();
+    assert!(all.contains(&successor.ip) && all.contains(&c3.ip) && !all.contains(&c1.ip) && !all.contains("w2"), "{all}");
+    refused(w2.install("kontiki agent install"), "was removed");
+
+    c3.terminate();
+    c3.until("kubectl get --raw /readyz", "told to stop");
+    c3.until("kubectl get deployments", "later");
+    c3.kill();
+    successor.kill();
+    c2.until("kubectl create namespace alone", "c3 at 127.25.1.8");
+}
+
+#[test]
+fn a_cluster_with_a_witness_heals_and_is_restored_elsewhere() {
+    if !have("kubectl") || !have("openssl") {
+        return;
+    }
+    let [mut c1, mut c2, mut witness, mut w1, mut new] =
+        [("c1", 1), ("c2", 2), ("witness", 3), ("w1", 4), ("new", 5)].map(|(name, n)| Machine::new(name, &format!("127.25.2.{n}")));
+    let [server, agent, _] = invitations(&c1.install("kontiki server install").expect_ok());
+    c2.install(&server).expect_ok();
+    witness.install(&format!("{server} --witness")).expect_ok();
+    w1.install(&agent).expect_ok();
+
+    // Only the witness will have this, so only the witness can be elected.
+    c2.kill();
+    c1.until("kubectl create namespace kept", "already exists");
+    [&mut c1, &mut witness, &mut w1].into_iter().for_each(Machine::kill);
+    expire(&c1, "node-ca", &w1.file(&format!("{AGENT}/tls.crt")));
+    for member in [&c2, &witness] {
+        for (leaf, authority) in [("tls", "ca"), ("admin", "ca"), ("peer", "peer-ca"), ("store", "store-ca")] {
+            expire(&c1, authority, &member.file(&format!("{SERVER}/{leaf}.crt")));
+        }
+    }
+    witness.start();
+    c2.install("kontiki server install --backup-to backups").expect_ok();
+    w1.start();
+    deploy(&c2, "healed");
+
+    c2.until("ls backups", ".db\n");
+    let backup = c2.file(&format!("backups/{}", c2.run("ls backups").expect_ok().trim()));
+    [&mut c2, &mut witness, &mut w1].into_iter().for_each(Machine::kill);
+    new.install(&format!("kontiki server install --restore {backup}")).expect_ok();
+    w1.install(&format!("kontiki agent install --join {}", new.api())).expect_ok();
+    new.until("kubectl get namespaces", "kept");
+    deploy(&new, "restored");
+}
+
+#[test]
+fn tokens_and_certificates_open_one_door_each() {
+    if !have("openssl") {
+        return;
+    }
+    let [mut c1, mut stranger, mut w1, mut twin] =
+        [("c1", 1), ("stranger", 2), ("w1", 3), ("w1", 4)].map(|(name, n)| Machine::new(name, &format!("127.25.3.{n}")));
+    let [_, agent, _] = invitations(&c1.install("kontiki server install").expect_ok());
+    assert!(c1.run("kontiki config check etc/kontiki/config.yaml").expect_ok().contains("  name: \"c1\""));
+    let unstarted = stranger.install("kontiki server install --no-service");
+    assert!(unstarted.out.starts_with("[Unit]") && unstarted.out.ends_with(".target\n"), "{unstarted:?}");
+    refused(w1.install(&invitations(&unstarted.err)[1].replace(&stranger.api(), &c1.api())), "not of the cluster that made the token");
+    let real = agent.trim_end_matches(" --simulate-pods");
+    refused(w1.install(real), "no container runtime answers");
+    assert_eq!(w1.run("ls").expect_ok(), "systemctl\n", "nothing is left");
+    refused(w1.install(&real.replace("agent install", "server install")), "for the role agent, not server");
+    w1.install(&format!("{agent} --no-service")).expect_ok();
+    refused(twin.install(&agent), "another agent is called w1");
+    c1.run(&format!("kontiki token revoke {}", real.rsplit(' ').next().unwrap())).expect_ok();
+    refused(twin.install(&agent), "the token was revoked");
+
+    let (node, store) = (w1.file(&format!("{AGENT}/tls")), format!("--endpoints {} --cacert {SERVER}/store-ca.crt", c1.store()));
+    for (who, may) in [(&format!("{SERVER}/store"), true), (&format!("{SERVER}/admin"), false), (&node, false)] {
+        assert_eq!(c1.run(&format!("kontiki member list {store} --cert {who}.crt --key {who}.key")).ok, may, "{who}");
+    }
+    let kubeconfig = c1.run("cat etc/kontiki/kubeconfig").expect_ok();
+    std::fs::write(c1.file("as-node"), kubeconfig.replace(&c1.file(&format!("{SERVER}/admin")), &node)).unwrap();
+    for command in ["token create server", "machine remove c1", "machine list"] {
+        refused(c1.run(&format!("kontiki {command} --kubeconfig as-node")), "system:masters");
+    }
+
+    // Renewed, and served without a restart.
+    expire(&c1, "ca", &c1.file(&format!("{SERVER}/tls.crt")));
+    c1.until(&format!("openssl x509 -in {SERVER}/tls.crt -checkend 86400"), "will not expire");
+    c1.until(&format!("openssl s_client -connect {}", c1.api()), &c1.run(&format!("openssl x509 -in {SERVER}/tls.crt")).expect_ok());
+
+    c1.kill();
+    std::fs::remove_dir_all(c1.file("var/lib/kontiki/server/store")).unwrap();
+    refused(c1.run("kontiki server --config etc/kontiki/config.yaml"), "the store's data is gone");
+}
