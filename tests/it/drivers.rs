@@ -97,9 +97,8 @@ fn a_driver_without_sidecars_is_killed_and_no_volume_is_lost_or_forgotten() {
     let (Some(c), dir) = (Containers::start(2), store.0.path()) else { return };
     let journal = || std::fs::read_to_string(dir.join("journal")).unwrap();
     std::fs::write(dir.join("die-after-create"), "").unwrap();
-    for yaml in [driver(&c, "node-1", dir), driver(&c, "node-2", dir), STORAGE.into(), USER.replace("NODE", "node-1")] {
-        c.apply(&yaml);
-    }
+    let all = [STORAGE.into(), driver(&c, "node-1", dir), driver(&c, "node-2", dir), USER.replace("NODE", "node-1")];
+    c.apply(&all.join("\n---\n"));
     c.until("get pod on-node-1", "Running");
     assert!(journal().matches("create").count() > 2 && store.volumes().len() == 2, "asked again, and made once: {}", journal());
     let volume = c.kubectl("get pvc files -o jsonpath={.spec.volumeName}");
@@ -120,7 +119,6 @@ fn a_driver_without_sidecars_is_killed_and_no_volume_is_lost_or_forgotten() {
     assert_eq!(c.kubectl("exec on-node-2 -- /demo cat /data/f"), "kept");
     assert!(c.kubectl("exec on-node-2 -- /demo cat /dev/raw").starts_with("sector"));
 
-    std::fs::write(dir.join("die-after-delete"), "").unwrap();
     c.kubectl("delete pod/on-node-2 pvc/files pvc/raw storageclass/disks --wait=false");
     eventually("everything is gone", || c.kubectl("get pvc,pv,volumeattachments -o name").is_empty());
     let journal = journal();

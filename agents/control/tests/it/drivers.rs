@@ -8,7 +8,7 @@ use kontiki_control::controllers::storage::sidecars::call::{Answer, Call, Failur
 use kontiki_control::controllers::storage::sidecars::route::CONTROLLER_NODES;
 use kontiki_control::controllers::storage::sidecars::{after, due, next};
 use kontiki_control::schedule::explain;
-use kontiki_control::{Kind, meta};
+use kontiki_control::{Kind, failover, meta};
 use serde_json::{Value, json};
 
 use crate::common::{Cluster, merge};
@@ -147,7 +147,11 @@ fn a_volume_stays_attached_until_nothing_on_its_node_can_write_to_it() {
         site.c.apply(claim("data", json!({})));
         site.pod("p", "data", Some("n0"));
         if end == "fenced" {
-            site.edit(Kind::Pod, "p", json!({ "status": { "conditions": [{ "type": "kontiki.dev/FailoverLease", "status": "True" }] } }));
+            site.edit(
+                Kind::Pod,
+                "p",
+                json!({ "status": { "conditions": [{ "type": failover::CONDITION, "status": "True", "message": "30s" }] } }),
+            );
         }
         site.rest();
         let name = unique_name(DRIVER, site.disks.keys().next().unwrap());

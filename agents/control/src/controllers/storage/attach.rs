@@ -13,6 +13,7 @@ use super::claims;
 use super::words::{change, claim_key, csi, is_bound, reference, tell, volume_name};
 use crate::controllers::controller::{Controller, Wake};
 use crate::controllers::input::Input;
+use crate::failover::Lease;
 use crate::kind::Kind;
 use crate::meta;
 use crate::name::fnv64;
@@ -33,8 +34,6 @@ const PATIENCE_MS: i64 = 360_000;
 pub const REPORTS_USE: &str = "volumes.kubernetes.io/controller-managed-attach-detach";
 /// Annotation of an order: the node has agreed to stop all pods of the volume when it is cut off, so their objects outlive their containers.
 const FENCED: &str = "csi.kontiki.dev/fenced";
-/// The condition of such a pod.
-const LEASE: &str = "kontiki.dev/FailoverLease";
 
 /// A volume in a node's `status.volumesInUse`.
 pub fn unique_name(driver: &str, handle: &str) -> String {
@@ -51,7 +50,7 @@ pub fn is_in_use(node: &Node, source: &CSIPersistentVolumeSource) -> bool {
 }
 
 fn is_fenced(pod: &Pod) -> bool {
-    meta::pod_condition(pod, LEASE).is_some()
+    Lease::of(pod).is_some()
 }
 
 fn is_out_of_service(node: &Node) -> bool {
