@@ -28,9 +28,10 @@ fn deploy(from: &Machine, name: &str) {
 /// Makes a certificate one that has just ended, as a week would.
 fn expire(signer: &Machine, authority: &str, cert: &str) {
     let ca = format!("-CA {SERVER}/{authority}.crt -CAkey {SERVER}/{authority}.key");
-    // openssl signs only what has signed itself.
-    signer.run(&format!("openssl x509 -in {cert} -signkey {} -out self.crt", cert.replace(".crt", ".key"))).expect_ok();
-    let ended = signer.run(&format!("openssl x509 -in self.crt {ca} -set_serial 1 -days 0")).expect_ok();
+    signer
+        .run(&format!("openssl x509 -in {cert} -x509toreq -signkey {} -copy_extensions copy -out request", cert.replace(".crt", ".key")))
+        .expect_ok();
+    let ended = signer.run(&format!("openssl x509 -req -in request -copy_extensions copy {ca} -set_serial 1 -days 0")).expect_ok();
     let chain = std::fs::read_to_string(signer.file(&format!("{SERVER}/{authority}.crt"))).expect("the authority is there");
     std::fs::write(cert, ended + &chain).expect("the certificate is ours");
 }
