@@ -7,6 +7,7 @@ use anyhow::{Context as _, Result};
 use clap::{ArgAction, ArgGroup, Args};
 use kontiki_apiserver::{AuditLogSettings, AuditSettings, AuditWebhookSettings, FairnessSettings, GuardSettings, Guards};
 use kontiki_apiserver::{OidcSettings, RemoteSettings, SigningSettings, TokenWebhookSettings};
+use kontiki_store::config::{Pem, StoreConfig};
 use kontiki_store::flags::value::duration;
 
 use crate::kubeconfig::Kubeconfig;
@@ -147,8 +148,8 @@ fn remote(kubeconfig: &Path) -> Result<RemoteSettings> {
 }
 
 impl SecurityArgs {
-    /// Reads and checks all that the flags name. `store_ca`: the authority that the store's ports trust.
-    pub(crate) async fn guards(&self, store_ca: &Path) -> Result<Guards> {
+    /// Reads and checks all that the flags name. The signer must be neither `ca` nor one that the store's ports trust.
+    pub(crate) async fn guards(&self, ca: &Path, store: &StoreConfig) -> Result<Guards> {
         let token_webhook = self.token_webhook.as_deref().map(remote).transpose()?.map(|remote| TokenWebhookSettings {
             remote,
             version: self.authentication_token_webhook_version.clone(),
@@ -159,7 +160,7 @@ impl SecurityArgs {
             refuse_anonymous: !self.anonymous_auth,
             oidc: self.oidc()?,
             token_webhook,
-            signing: self.signing(store_ca)?,
+            signing: self.signing(ca, store)?,
             fairness: FairnessSettings { enabled: self.enable_priority_and_fairness, seats },
             audit: self.audit()?,
             encryption: self.encryption_provider_config.clone(),
@@ -182,10 +183,18 @@ impl SecurityArgs {
         }))
     }
 
-    fn signing(&self, store_ca: &Path) -> Result<Option<SigningSettings>> {
+    fn signing(&self, ca: &Path, store: &StoreConfig) -> Result<Option<SigningSettings>> {
         let (Some(cert), Some(key)) = (&self.cluster_signing_cert_file, &self.cluster_signing_key_file) else { return Ok(None) };
+        let mut trusted = vec![pem(ca)?];
+        let of_clients = store.client_tls.as_ref().and_then(|tls| tls.client_ca.as_ref());
+        for authority in store.peer_tls.iter().map(|tls| &tls.ca).chain(of_clients) {
+            trusted.push(match authority {
+                Pem::File(path) => pem(path)?,
+                Pem::Given(text) => text.clone(),
+            });
+        }
         let duration = self.cluster_signing_duration;
-        Ok(Some(SigningSettings { cert_pem: pem(cert)?, key_pem: pem(key)?, duration, store_ca_pem: pem(store_ca)? }))
+        Ok(Some(SigningSettings { cert_pem: pem(cert)?, key_pem: pem(key)?, duration, store_ca_pem: trusted.join(&b'\n') }))
     }
 
     fn audit(&self) -> Result<Option<AuditSettings>> {

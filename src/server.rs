@@ -42,13 +42,13 @@ const HISTORY_BYTES: u64 = 16 << 30;
 pub(crate) async fn run(mut args: ServerArgs) -> Result<()> {
     let installed = Installed::open(&mut args)?;
     let env: Arc<dyn Env> = Arc::new(SystemEnv::new());
-    let guards = args.security.guards(&args.tls.ca).await?;
     let mut store_config = config(&args.member, &args.tls, env.clone())?;
     // The disk is the limit, and the past can be read: nobody else compacts here.
     store_config.quota_backend_bytes = -1;
     (store_config.history_keep, store_config.history_max_bytes) = (HISTORY, HISTORY_BYTES);
     store_config.buffers = kontiki_store::buffers::Buffers::sharing(crate::memory::limit());
     installed.iter().for_each(|installed| installed.secure(&mut store_config));
+    let guards = args.security.guards(&args.tls.ca, &store_config).await?;
     let (_threads, store) = Threads::start(store_config).await?;
     let upkeep = Upkeep::new(&args, installed, &store)?;
     if args.machine.witness { witness::run(upkeep, store).await } else { Box::pin(serve(&args, env, store, upkeep, guards)).await }
