@@ -25,6 +25,8 @@ const SLOT: u32 = 0x4b54_0000;
 const MASQUERADE: &str = "0x4000";
 /// The door that a packet comes to.
 const DOOR: &str = "ip daddr . meta l4proto . th dport";
+/// The same for a set of ranges. There nft 1.0.6 swaps the bytes of `meta l4proto`, which has one, and newer kernels refuse that.
+const DOOR_IN_RANGES: &str = "ip daddr . ip protocol . th dport";
 /// Protocols that have ports; without these words `nft` does not believe it.
 const PORTED: &str = "meta l4proto { tcp, udp, sctp }";
 
@@ -180,7 +182,7 @@ pub fn frame(place: &Place) -> String {
   }}
   chain fence {{
     fib saddr type local {DOOR} vmap @behind
-    {DOOR} . ip saddr @sources {DOOR} vmap @behind
+    {DOOR_IN_RANGES} . ip saddr @sources {DOOR} vmap @behind
     drop
   }}
   chain dispatch {{
