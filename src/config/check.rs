@@ -30,7 +30,7 @@ pub(crate) fn run(command: &ConfigCommand) -> Result<()> {
         lines.extend(explain(section, settings, *all)?);
     }
     ensure!(!lines.is_empty(), "{} has no settings: they stand below `server:` or `agent:`", path.display());
-    println!("# {} can be used.\n{}", path.display(), lines.join("\n"));
+    println!("# {} is valid; the files that it names were not read.\n{}", path.display(), lines.join("\n"));
     Ok(())
 }
 

@@ -10,7 +10,7 @@ use kontiki_proto::machine::JoinRequest;
 use serde_json::json;
 
 use super::setup::Setup;
-use crate::cli::{Command, ServerArgs};
+use crate::cli::{ClusterState, Command, ServerArgs};
 use crate::config::args::{Daemon, ServerInstallArgs};
 use crate::config::file::Settings;
 use crate::machine::address::{self, own_url};
@@ -41,7 +41,8 @@ pub(crate) async fn run(install: ServerInstallArgs, given: Settings) -> Result<(
     let data_dir = flags(&setup)?.member.data_dir;
     let store = data_dir.join(STORE);
     ensure!(setup.token.is_none() || setup.join.is_some() || setup.again, "a token is for joining: name a server with --join");
-    if store.exists() {
+    let has_run = store.exists();
+    if has_run {
         let fresh = !setup.again || install.replace || install.restore.is_some();
         ensure!(!fresh, "{} holds a store: stop its server and move it away, or choose another --data-dir", store.display());
     } else if !setup.again || setup.join.is_some() || install.restore.is_some() {
@@ -55,10 +56,12 @@ pub(crate) async fn run(install: ServerInstallArgs, given: Settings) -> Result<(
         "this server belongs to another cluster than the token: to leave it, stop the server and delete {}",
         data_dir.display()
     );
+    // A server that runs must not be restarted with files that it cannot use.
+    Box::pin(args.security.guards(&args.tls.ca)).await?;
     setup.save()?;
     write_access(&setup, &args, &installed.dir)?;
     setup.start(async || ready(&args, &installed, pin).await).await?;
-    if setup.join.is_none() && (!setup.again || install.restore.is_some()) {
+    if setup.join.is_none() && !has_run && args.member.initial_cluster_state == ClusterState::New {
         invite(&setup, &installed)?;
     }
     Ok(())

@@ -128,6 +128,8 @@ fn tokens_and_certificates_open_one_door_each() {
         [("c1", 1), ("stranger", 2), ("w1", 3), ("w1", 4)].map(|(name, n)| Machine::new(name, &format!("127.25.3.{n}")));
     let [_, agent, _] = invitations(&c1.install("kontiki server install").expect_ok());
     assert!(c1.run("kontiki config check etc/kontiki/config.yaml").expect_ok().contains("  name: \"c1\""));
+    refused(c1.install("kontiki server install --encryption-provider-config absent.yaml"), "absent.yaml");
+    assert!(!c1.run("cat etc/kontiki/config.yaml").expect_ok().contains("absent"));
     let unstarted = stranger.install("kontiki server install --no-service");
     assert!(unstarted.out.starts_with("[Unit]") && unstarted.out.ends_with(".target\n"), "{unstarted:?}");
     refused(w1.install(&invitations(&unstarted.err)[1].replace(&stranger.api(), &c1.api())), "not of the cluster that made the token");
