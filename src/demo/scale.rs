@@ -77,6 +77,7 @@ async fn play(layout: &Layout) -> Result<Story> {
     println!("starting 3 servers and 2 nodes; to look on: kubectl --kubeconfig {} get hpa,pods,nodes", layout.kubeconfig().display());
     kontiki(&format!("{UP} --while-process={}", std::process::id()), layout).await?;
     let kube = KubeArgs { kubeconfig: Some(layout.kubeconfig()), ..KubeArgs::default() }.connect()?;
+    println!("starting the service");
     let door = deploy(&kube).await?;
     let mut story = Story { kube, began: Instant::now(), traffic: Arc::default(), moments: Vec::new(), marks: Vec::new() };
     story.traffic.rate.store(CALM, Ordering::Relaxed);

@@ -46,8 +46,9 @@ pub(super) async fn run(args: &ScaleArgs) -> Result<()> {
         print!("{}", compare(&journal.course(), &journal.replay(&serde_json::from_value(changed)?), end));
         return Ok(());
     }
-    let skip = if args.last == 0 { 0 } else { journal.0.len().saturating_sub(args.last) };
-    journal.0.iter().skip(skip).for_each(|entry| print!("{}", tell(entry)));
+    let entries = folded(journal);
+    let skip = if args.last == 0 { 0 } else { entries.len().saturating_sub(args.last) };
+    entries.iter().skip(skip).for_each(|entry| print!("{}", tell(entry)));
     Ok(())
 }
 
@@ -81,6 +82,17 @@ async fn changed(kube: &Kube, path: &str, spec: &Value, file: &Path) -> Result<V
         );
     }
     Ok(new)
+}
+
+/// A stay for one reason is told once, with its last numbers, however the wishes of the metrics have wavered.
+fn folded(journal: Journal) -> Vec<Entry> {
+    let gist = |Entry { decision: d, .. }: &Entry| (d.current, d.desired, d.holds.clone(), d.fault().cloned());
+    let mut entries: Vec<Entry> = Vec::new();
+    for entry in journal.0 {
+        let from_ms = entries.pop_if(|last| gist(last) == gist(&entry)).map_or(entry.from_ms, |last| last.from_ms);
+        entries.push(Entry { from_ms, ..entry });
+    }
+    entries
 }
 
 fn clock(ms: i64) -> String {
@@ -124,7 +136,19 @@ fn compare(was: &Course, replayed: &Course, end: i64) -> String {
 
 #[cfg(test)]
 mod tests {
+    use kontiki_control::autoscale::pods::Decision;
+
     use super::*;
+
+    #[test]
+    fn a_stay_is_told_once() {
+        let mut journal = Journal::default();
+        for (at, current, wanted) in [(0, 4, 30), (1, 8, 32), (2, 8, 35), (3, 8, 31)] {
+            journal.note(Decision { current, desired: 8, wanted: Some(wanted), ..Decision::default() }, at);
+        }
+        let told: Vec<_> = folded(journal).iter().map(|entry| (entry.from_ms, entry.until_ms, entry.decision.wanted)).collect();
+        assert_eq!(told, [(0, 0, Some(30)), (1, 3, Some(31))]);
+    }
 
     #[test]
     fn courses_are_compared_by_what_they_cost() {
