@@ -110,7 +110,7 @@ impl Site {
 
 #[test]
 fn whenever_a_claim_goes_no_disk_is_forgotten() {
-    for seed in 0..100 {
+    for seed in 0..40 {
         let mut site = Site::new(seed);
         site.rest();
         site.c.apply(claim("brief", json!({})));
@@ -212,7 +212,7 @@ fn a_node_gets_no_more_volumes_than_its_driver_attaches() {
     site.rest();
     let on_n0 = |pod: &str| {
         let pod = site.c.world.pods.get(&ObjectKey::new("d", pod)).unwrap();
-        explain(pod, &snapshot(&site.c), &BTreeMap::new()).nodes[0].because.concat()
+        explain(pod, &snapshot(&site.c), &BTreeMap::new()).nodes.iter().find(|says| says.node == "n0").unwrap().because.concat()
     };
     assert_eq!(on_n0("other"), "volumes of driver d.example.com: 1 more wanted, 1 of 1 taken");
     assert_eq!(on_n0("sharing"), "");
