@@ -166,7 +166,7 @@ pub const CHECKS: &[Check] = &[
         predicate: "teardown: a pod's containers have stopped when its object goes, unless its node was gone or it was deleted by force",
         judge: Judge::History(kube::teardown::judge),
     },
-    Check { name: "K18", predicate: "every revision has one audit record", judge: Judge::NotYet("neither world records an audit log") },
+    Check { name: "K18", predicate: "every revision has one audit record", judge: Judge::NotYet("audit events name no revision, and neither world records them") },
     Check {
         name: "K19",
         predicate: "guards: no privileged pod is stored at a revision at which its namespace forbids it",

@@ -180,6 +180,7 @@ fn cluster(workloads: Vec<Workload>, faults: &[(u64, Fault, u64)]) -> Schedule {
 
 /// Its pods run on, and its agent is dead: K3 holds all the same.
 #[test]
+#[cfg_attr(debug_assertions, ignore = "too slow without optimization")]
 fn a_node_that_is_cut_off_is_made_up_for_in_seconds() {
     let faults = [(10, Fault::NodeCut(0), 23), (11, Fault::AgentKill(0), 22)];
     let outcome = run(&cluster(vec![Workload::Front, Workload::Fenced], &faults), false).unwrap();
@@ -204,6 +205,7 @@ fn trouble_of_servers_replaces_no_pod_and_stops_only_those_that_asked() {
 }
 
 #[test]
+#[cfg_attr(debug_assertions, ignore = "too slow without optimization")]
 fn every_workload_runs_and_is_judged() {
     let mut schedule = cluster(Workload::ALL.into(), &[(8, Fault::Kill(Who::Leader), 1)]);
     schedule.knobs.steady = false;

@@ -76,6 +76,7 @@ const RELEASE: &[(&str, Step)] = &[
     ("release build", Step::Cargo(&["build", "--locked", "--release", "--quiet"])),
     ("one seed, two builds", Step::Alike(SEED)),
     ("simulations", Step::Released(SIMULATIONS)),
+    ("dead nodes", Step::Released(&["chaos", "sim", "--plan", "node-death", "--from", "1", "--seeds", "3", "--out", "target"])),
 ];
 
 const TESTS: &[&str] = &["nextest", "run", "--locked", "--workspace", "--no-fail-fast"];
