@@ -2,8 +2,10 @@
 
 use std::net::SocketAddr;
 use std::path::Path;
+use std::sync::Arc;
 
 use anyhow::{Context as _, Result, bail, ensure};
+use kontiki_proto::env::SystemEnv;
 use kontiki_proto::etcd::etcdserverpb::StatusRequest;
 use kontiki_proto::etcd::etcdserverpb::maintenance_client::MaintenanceClient;
 use kontiki_proto::machine::JoinRequest;
@@ -57,7 +59,9 @@ pub(crate) async fn run(install: ServerInstallArgs, given: Settings) -> Result<(
         data_dir.display()
     );
     // A server that runs must not be restarted with files that it cannot use.
-    Box::pin(args.security.guards(&args.tls.ca)).await?;
+    let mut member = crate::store::config(&args.member, &args.tls, Arc::new(SystemEnv::new()))?;
+    installed.secure(&mut member);
+    Box::pin(args.security.guards(&args.tls.ca, &member)).await?;
     setup.save()?;
     write_access(&setup, &args, &installed.dir)?;
     setup.start(async || ready(&args, &installed, pin).await).await?;
