@@ -166,7 +166,11 @@ pub const CHECKS: &[Check] = &[
         predicate: "teardown: a pod's containers have stopped when its object goes, unless its node was gone or it was deleted by force",
         judge: Judge::History(kube::teardown::judge),
     },
-    Check { name: "K18", predicate: "every revision has one audit record", judge: Judge::NotYet("audit events name no revision, and neither world records them") },
+    Check {
+        name: "K18",
+        predicate: "every revision has one audit record",
+        judge: Judge::NotYet("audit events name no revision, and neither world records them"),
+    },
     Check {
         name: "K19",
         predicate: "guards: no privileged pod is stored at a revision at which its namespace forbids it",
@@ -195,8 +199,8 @@ pub const CHECKS: &[Check] = &[
     },
     Check {
         name: "autoscale",
-        predicate: "replicas stay within their autoscaler's bounds and do not fall within its window after they rose; no pod is evicted against \
-                    its budget, and no node is removed under a pod",
+        predicate: "replicas stay within their autoscaler's bounds and do not fall within its window after they rose; no node is removed under \
+                    a pod",
         judge: Judge::History(kube::autoscale::judge),
     },
     Check {

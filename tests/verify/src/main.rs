@@ -76,6 +76,7 @@ const RELEASE: &[(&str, Step)] = &[
     ("release build", Step::Cargo(&["build", "--locked", "--release", "--quiet"])),
     ("one seed, two builds", Step::Alike(SEED)),
     ("simulations", Step::Released(SIMULATIONS)),
+    ("autoscaling", Step::Released(&["chaos", "replay", "0", "--plan", "black-friday"])),
     ("dead nodes", Step::Released(&["chaos", "sim", "--plan", "node-death", "--from", "1", "--seeds", "3", "--out", "target"])),
 ];
 

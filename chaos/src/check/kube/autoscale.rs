@@ -1,5 +1,5 @@
-//! What autoscalers must not do: leave their bounds, take back within the stabilization window what they have added, evict against a
-//! budget, remove a node that has pods. Nobody else may scale a Deployment that has an autoscaler.
+//! What autoscalers must not do: leave their bounds, take back within the stabilization window what they have added, remove a node
+//! that has pods. Their evictions are judged by K7. Nobody else may scale a Deployment that has an autoscaler.
 
 use std::collections::BTreeMap;
 
@@ -24,14 +24,6 @@ impl Living<'_> {
     }
 }
 
-fn has(pod: &Value, field: &str, value: &str) -> bool {
-    list(pod, "/status/conditions").iter().any(|condition| condition[field] == value && condition["status"] == "True")
-}
-
-fn serves(pod: &Value) -> bool {
-    !deleting(pod) && has(pod, "type", "Ready")
-}
-
 /// The check `autoscale`.
 pub fn judge(history: &History) -> Outcome {
     let (mut tally, times, steps) = (Tally::default(), Times::new(history), steps(history, "/registry/"));
@@ -45,10 +37,6 @@ pub fn judge(history: &History) -> Outcome {
             (Some("deployments"), Some(old), Some(new)) => {
                 let grown = grown.entry(step.key).or_insert(0);
                 rescaled((old, new), &living, (step.revision, grown), &times, &mut tally)
-            }
-            (Some("pods"), Some(old), Some(new)) if serves(old) && deleting(new) && has(new, "reason", "EvictionByEvictionAPI") => {
-                tally.saw("evictions");
-                evicted(new, &living)
             }
             (_, Some(node), None) if list(node, "/spec/taints").iter().any(|taint| taint["key"] == "ToBeDeletedByClusterAutoscaler") => {
                 tally.saw("nodes removed");
@@ -87,13 +75,4 @@ fn rescaled(
     let window = number(hpa, "/spec/behavior/scaleDown/stabilizationWindowSeconds").unwrap_or(300).unsigned_abs();
     times.not_yet(*grown, times.there_by(now)?.saturating_sub(window * 1_000_000_000))?;
     Some(format!("{} flaps: from {from} to {to} within {window} s of its scale-up at {grown}", full_name(new)))
-}
-
-fn evicted(pod: &Value, living: &Living<'_>) -> Option<String> {
-    living.all("poddisruptionbudgets", pod).into_iter().find_map(|budget| {
-        let (least, labels) = (number(budget, "/spec/minAvailable")?, budget.pointer("/spec/selector/matchLabels")?.as_object()?);
-        let selected = |pod: &Value| labels.iter().all(|(key, value)| pod["metadata"]["labels"][key] == *value);
-        let left = living.all("pods", pod).into_iter().filter(|other| selected(other) && serves(other)).count() as i64;
-        (selected(pod) && left < least).then(|| format!("{} is evicted, which leaves {left} ready where {least} must be", full_name(pod)))
-    })
 }

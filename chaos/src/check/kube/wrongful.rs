@@ -27,7 +27,8 @@ pub fn judge(history: &History) -> Outcome {
         let wanted = match kind {
             "Deployment" => replicas(object) > 0,
             "CronJob" => !is(object, "Complete") && !is(object, "Failed") && text(above, "/spec/concurrencyPolicy") != "Replace",
-            "ReplicaSet" if disruption(object).is_empty() && !terminal(object) => {
+            // An eviction marks the pod in the write that deletes it.
+            "ReplicaSet" if disruption(step.after.as_deref().unwrap_or(object)).is_empty() && !terminal(object) => {
                 !(believed_from(history, &times, step.revision)..step.revision).rev().any(had_surplus)
             }
             _ => false,
