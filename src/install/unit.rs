@@ -32,6 +32,8 @@ ExecStart={program} {section} --config {config}
 EnvironmentFile=-{variables}
 Restart=always
 RestartSec=2
+# The watchdog of fenced pods outlives a restart of the agent.
+KillMode=process
 LimitNOFILE=1048576
 OOMScoreAdjust=-999
 
