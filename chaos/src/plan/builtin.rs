@@ -47,7 +47,7 @@ const OTHERS: &[(&str, &str)] = &[
     ("one-way", "the leader hears its peers, and is not heard"),
     ("blackout", "all members lose power at once: what was acknowledged is there afterwards"),
     ("black-friday", "load rises fivefold, nodes run out, the leader dies, a node hangs, load falls (simulated world)"),
-    ("node-death", "a node stands still for 25 s: how long until a Deployment and a fenced StatefulSet are whole again"),
+    ("node-death", "a node stands still for 35 s: how long until a Deployment and a fenced StatefulSet are whole again"),
     ("families", "one fault of each kind of trouble: a process, the network, power, a clock, load, a node"),
     ("all", "every fault of this world, one after another"),
 ];
@@ -85,10 +85,11 @@ pub fn plan(name: &str) -> Option<Plan> {
         }
         "black-friday" => black_friday(&mut plan),
         "node-death" => {
-            let mut death = entry(Fault::NodeFreeze {}, Target::AnyNode, 35, Spread::secs(25));
+            let mut death = entry(Fault::NodeFreeze {}, Target::AnyNode, 45, Spread::secs(35));
             death.when.first = Some(Span::secs(10));
             plan.schedule.push(death);
-            (plan.duration, plan.topology.nodes) = (Span::secs(40), 3);
+            (plan.duration, plan.topology.nodes) = (Span::secs(50), 3);
+            (plan.expect.coverage.writes, plan.expect.coverage.reads) = (10, 10);
             plan.workload = Workload { kv: KvLoad { clients: 2, rate: 20, ..KvLoad::default() }, failover: true, ..plan.workload };
         }
         "families" => {
