@@ -25,7 +25,7 @@ pub(crate) struct DemoArgs {
 enum Story {
     /// A web service under load grows from 1 to 10 pods and from 2 to 4 nodes, loses its leader, and shrinks again
     ///
-    /// It starts a cluster of its own with real containers, which needs root and containerd, and removes it afterwards. It takes about two
+    /// It starts a cluster of its own with real containers, which needs root and containerd, and removes it afterwards. It takes a few
     /// minutes, and fails if a request has failed.
     Scale(scale::ScaleArgs),
 }

@@ -24,8 +24,8 @@ use crate::up::layout::Layout;
 use crate::up::ready::is_ready;
 
 /// Requests a second.
-const CALM: u32 = 10;
-const RUSH: u32 = 200;
+const CALM: u32 = 5;
+const RUSH: u32 = 100;
 const PORT: u16 = 30_080;
 const DEPLOYMENTS: &str = "/apis/apps/v1/namespaces/default/deployments";
 /// The cluster. Its nodes go sooner than usual, as do the pods below: nobody watches for a quarter of an hour.
@@ -95,7 +95,7 @@ async fn deploy(kube: &Kube) -> Result<SocketAddr> {
     let container = json!({
         "name": "web", "image": crate::image::DEMO_IMAGES[0],
         // Three fit a node, whatever the machine has.
-        "resources": {"requests": {"cpu": "100m", "memory": (memory * 3 / 10).to_string()}},
+        "resources": {"requests": {"cpu": "100m", "memory": (memory * 3 / 10).to_string()}, "limits": {"cpu": "300m"}},
         "readinessProbe": {"httpGet": {"path": "/readyz", "port": 8080}, "periodSeconds": 1},
         "lifecycle": {"preStop": {"sleep": {"seconds": 2}}},
     });

@@ -63,7 +63,7 @@ impl Traffic {
 pub(super) async fn ask(to: SocketAddr) -> std::io::Result<String> {
     let asking = async {
         let (mut stream, mut answer) = (tokio::net::TcpStream::connect(to).await?, String::new());
-        stream.write_all(b"GET /work HTTP/1.0\r\n\r\n").await?;
+        stream.write_all(b"GET /work?rounds=200000 HTTP/1.0\r\n\r\n").await?;
         stream.read_to_string(&mut answer).await?;
         let body = answer.strip_prefix("HTTP/1.1 200").and_then(|rest| rest.split_once("\r\n\r\n"));
         body.map(|(_, pod)| pod.to_owned()).ok_or_else(|| std::io::Error::other(format!("the answer is {answer:?}")))

@@ -178,7 +178,7 @@ fn an_adapter_scales_a_custom_kind_to_zero_and_back() {
 }
 
 #[test]
-#[ignore = "two minutes of real containers, as root"]
+#[ignore = "minutes of real containers, as root"]
 fn the_demo_grows_and_shrinks_and_no_request_fails() {
     let dir = tempfile::tempdir().unwrap();
     let said = run(Command::new(program()).args(["demo", "scale"]).current_dir(&dir), Duration::from_secs(350)).expect_ok();
