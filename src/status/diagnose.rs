@@ -27,7 +27,10 @@ fn of_quorum(report: &Report) -> Option<Problem> {
     if living <= all / 2 {
         let what =
             format!("{} reaches {living} of {all} voters and needs {}: nothing can be changed, pods run on", report.server, all / 2 + 1);
-        return Some(problem(what, "start the servers that are down; if they are lost for good: kontiki server install --restore SNAPSHOT"));
+        return Some(problem(
+            what,
+            "start the servers that are down; if they are lost for good: kontiki server install --restore SNAPSHOT",
+        ));
     }
     voters().all(|member| member.role != Role::Leader).then(|| problem("no member leads".into(), "kontiki why leader"))
 }
