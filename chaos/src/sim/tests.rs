@@ -21,8 +21,9 @@ fn short(seed: u64) -> Outcome {
 fn prints_a_hash() {
     let seed = std::env::var("KONTIKI_SIM_SEED").unwrap().parse().unwrap();
     // Another run before it: nothing of it may be left.
-    short(seed + 1);
-    println!("hash {:032x}", short(seed).hash);
+    let (other, hash) = (short(seed + 1).hash, short(seed).hash);
+    assert_ne!(other, hash);
+    println!("hash {hash:032x}");
 }
 
 #[test]
@@ -33,7 +34,6 @@ fn the_same_seed_is_the_same_run_in_any_process() {
     other.args(["--exact", "sim::tests::prints_a_hash", "--ignored", "--nocapture"]).env("KONTIKI_SIM_SEED", seed.to_string());
     let there = String::from_utf8(other.output().unwrap().stdout).unwrap();
     assert!(there.contains(&here), "{here} here, and there:\n{there}");
-    assert_ne!(short(seed + 2).hash, short(seed).hash);
 }
 
 #[test]

@@ -106,7 +106,7 @@ fn every_node_that_fits_has_one_pod() {
     let ssd = || json!({ "disk": "ssd" });
     join(&mut c, "ready", ssd(), json!({}));
     join(&mut c, "cordoned", ssd(), json!({ "unschedulable": true }));
-    join(&mut c, "silent", ssd(), json!({}));
+    join(&mut c, "unready", ssd(), json!({}));
     join(&mut c, "full", ssd(), json!({}));
     say(&mut c, "full", &[("Ready", "True"), ("DiskPressure", "True")]);
     join(&mut c, "reserved", ssd(), json!({}));
@@ -119,7 +119,7 @@ fn every_node_that_fits_has_one_pod() {
         json!({ "nodeAffinity": { "requiredDuringSchedulingIgnoredDuringExecution": { "nodeSelectorTerms": not } } });
     c.apply(ds);
     c.settle(|_| true, |_| {});
-    assert_eq!(nodes(&c), ["cordoned", "full", "ready", "silent"]);
+    assert_eq!(nodes(&c), ["cordoned", "full", "ready", "unready"]);
     let want = json!({
         "currentNumberScheduled": 4, "desiredNumberScheduled": 4, "numberAvailable": 4, "numberMisscheduled": 0, "numberReady": 4,
         "observedGeneration": 1, "updatedNumberScheduled": 4,
@@ -132,9 +132,9 @@ fn every_node_that_fits_has_one_pod() {
     c.apply(tainted("full", "team", "NoExecute"));
     c.apply(node("cordoned", json!({}), json!({})));
     join(&mut c, "late", ssd(), json!({}));
-    say(&mut c, "silent", &[("Ready", "Unknown")]);
+    say(&mut c, "unready", &[("Ready", "False")]);
     c.settle(|_| true, |_| {});
-    assert_eq!(nodes(&c), ["late", "ready", "silent"]);
+    assert_eq!(nodes(&c), ["late", "ready", "unready"]);
     assert_eq!((&status(&c)["desiredNumberScheduled"], &status(&c)["numberMisscheduled"]), (&json!(1), &json!(2)));
     c.assert_idle();
 }
