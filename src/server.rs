@@ -50,6 +50,7 @@ pub(crate) async fn run(mut args: ServerArgs) -> Result<()> {
     installed.iter().for_each(|installed| installed.secure(&mut store_config));
     let guards = args.security.guards(&args.tls.ca, &store_config).await?;
     let (_threads, store) = Threads::start(store_config).await?;
+    crate::status::tell_vitals(store.service(), &args.tls.cert);
     let upkeep = Upkeep::new(&args, installed, &store)?;
     if args.machine.witness { witness::run(upkeep, store).await } else { Box::pin(serve(&args, env, store, upkeep, guards)).await }
 }
@@ -80,7 +81,7 @@ async fn serve(args: &ServerArgs, env: Arc<dyn Env>, store: StoreHandle, upkeep:
         authorize: Arc::new(authorize),
     })?;
     let sessions = tonic::service::Routes::new(sessions).into_axum_router().reset_fallback();
-    let sessions = sessions.merge(crate::status::routes(store.service(), &caches, &args.tls.cert));
+    let sessions = sessions.merge(crate::status::routes(store.service(), caches.clone()));
     let listed = caches.clone();
     let informers = informers(move || listed.ready(), args, upkeep.client());
     let api = api_config(args, store.kv(), env.clone(), sessions)?;

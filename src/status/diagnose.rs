@@ -38,7 +38,9 @@ fn of_quorum(report: &Report) -> Option<Problem> {
 fn of_member(member: &Member, report: &Report) -> Vec<Problem> {
     let Member { name, address, .. } = member;
     if member.role == Role::Down {
-        let cure = format!("start it, or let its peers reach it; if it is gone for good: kontiki machine remove {name} (not installed: member remove)");
+        let cure = format!(
+            "start it, or let its peers reach it; if it is gone for good: kontiki machine remove {name} (not installed: member remove)"
+        );
         return vec![problem(format!("{name} does not answer at {address}"), cure)];
     }
     let Some(vitals) = &member.vitals else { return Vec::new() };

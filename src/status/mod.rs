@@ -18,4 +18,4 @@ mod serve;
 
 pub(crate) use command::{StatusArgs, run};
 pub(crate) use relay::{ConsoleArgs, run as console};
-pub(crate) use serve::routes;
+pub(crate) use serve::{routes, tell_vitals};

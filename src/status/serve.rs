@@ -16,13 +16,17 @@ use kontiki_store::service::Service;
 use super::report::{self, Member, Node, Report, Role, Vitals};
 use super::{diagnose, page};
 
-/// The routes for the API's port, which authorizes their callers. From now on this member tells its peers how it is.
-pub(crate) fn routes(store: &Arc<Service>, caches: &Arc<Caches>, certificate: &Path) -> Router {
-    // Weak: whoever holds the store keeps its files open.
-    let [asked, reported, measured] = [(); 3].map(|()| Arc::downgrade(store));
-    let open = |store: &Weak<Service>| store.upgrade().ok_or(StatusCode::SERVICE_UNAVAILABLE);
-    let (caches, certificate) = (caches.clone(), certificate.to_owned());
+/// From now on this member tells its peers how it is.
+pub(crate) fn tell_vitals(store: &Arc<Service>, certificate: &Path) {
+    let (asked, certificate) = (Arc::downgrade(store), certificate.to_owned());
     store.roster.tell_vitals(Box::new(move || asked.upgrade().map(|store| own_vitals(&store, &certificate))));
+}
+
+/// The routes for the API's port, which authorizes their callers.
+pub(crate) fn routes(store: &Arc<Service>, caches: Arc<Caches>) -> Router {
+    // Weak: whoever holds the store keeps its files open.
+    let (reported, measured) = (Arc::downgrade(store), Arc::downgrade(store));
+    let open = |store: &Weak<Service>| store.upgrade().ok_or(StatusCode::SERVICE_UNAVAILABLE);
     let status = move || async move { Ok::<_, StatusCode>(Json(gather(&*open(&reported)?, &caches).await)) };
     let metrics = move || async move {
         let media = [(header::CONTENT_TYPE, "application/openmetrics-text; version=1.0.0; charset=utf-8")];
