@@ -52,7 +52,7 @@ e get k/1 -w json
 e get --prefix k/ -w json --limit=2
 e get k/1 -w table
 e get k/1 -w nonsense
-printf '$ etcdctl get k/1 -w protobuf\n'; etcdctl get k/1 -w protobuf | wc -c | awk '{ print ($1 > 20) ? "bytes" : "nothing" }'
+printf '$ etcdctl get k/1 -w protobuf\n'; ctl get k/1 -w protobuf | wc -c | awk '{ print ($1 > 20) ? "bytes" : "nothing" }'
 e put k/1 v6 -w json
 e put k/1 v7 -w fields --prev-kv
 e put k/1 v8 --prev-kv -w json
