@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use tokio::fs::File;
-use tokio::io::{AsyncReadExt as _, AsyncSeekExt as _};
+use tokio::io::{AsyncReadExt as _, AsyncSeekExt as _, Take};
 use tokio::sync::mpsc;
 
 use super::record::{Printer, tail_offset};
@@ -87,20 +87,29 @@ pub(crate) async fn stream(
     }
 }
 
-async fn stream_file(
-    shop: &Workshop,
-    id: &str,
-    (mut file, path): (File, PathBuf),
-    options: LogOptions,
-    out: &mpsc::Sender<io::Result<Bytes>>,
-) -> io::Result<()> {
+/// The part of a log that is asked for. Unless it is followed, it ends where the log ends now.
+async fn wanted(mut file: File, path: &Path, options: &LogOptions) -> io::Result<Take<File>> {
+    let mut length = file.metadata().await?.len();
     if let Some(lines) = options.tail {
-        let name = path.clone();
+        let name = path.to_owned();
         // A log may be larger than the limit of rotation until it is rotated; further back than this nobody looks.
         let end = tokio::task::spawn_blocking(move || last_part(&name, 2 * ROTATE_BYTES)).await;
         let (bytes, from) = end.map_err(io::Error::other)??;
-        file.seek(io::SeekFrom::Start(from + tail_offset(&bytes, lines) as u64)).await?;
+        let skipped = tail_offset(&bytes, lines);
+        file.seek(io::SeekFrom::Start(from + skipped as u64)).await?;
+        length = (bytes.len() - skipped) as u64;
     }
+    Ok(file.take(if options.follow { u64::MAX } else { length }))
+}
+
+async fn stream_file(
+    shop: &Workshop,
+    id: &str,
+    (file, path): (File, PathBuf),
+    options: LogOptions,
+    out: &mpsc::Sender<io::Result<Bytes>>,
+) -> io::Result<()> {
+    let mut file = wanted(file, &path, &options).await?;
     let follow = options.follow;
     let mut printer = Printer::new(options);
     let mut block = vec![0; BLOCK];
@@ -116,14 +125,14 @@ async fn stream_file(
             continue;
         }
         if let Some(newer) = next.take() {
-            file = newer;
+            *file.get_mut() = newer;
             continue;
         }
         if !follow {
             return Ok(());
         }
         // What was written before the runtime changed files is still to be read.
-        next = rotated(&file, &path).await;
+        next = rotated(file.get_ref(), &path).await;
         if next.is_some() {
             continue;
         }
@@ -162,6 +171,21 @@ mod tests {
         assert!(error.to_string().starts_with(&path.display().to_string()), "{error}");
         std::fs::write(&path, "").unwrap();
         assert!(matches!(open(LogSource::File(path)).await, Ok(Log::File(..))));
+    }
+
+    #[tokio::test]
+    async fn lines_that_come_meanwhile_are_for_followers_alone() {
+        let dir = tempfile::tempdir().unwrap();
+        let path = dir.path().join("0.log");
+        for (tail, follow, lines) in [(Some(1), false, 1), (None, false, 3), (Some(1), true, 2)] {
+            std::fs::write(&path, "t stdout F line\n".repeat(3)).unwrap();
+            let options = LogOptions { tail, follow, ..LogOptions::default() };
+            let mut part = wanted(File::open(&path).await.unwrap(), &path, &options).await.unwrap();
+            std::fs::write(&path, "t stdout F line\n".repeat(4)).unwrap();
+            let mut text = String::new();
+            part.read_to_string(&mut text).await.unwrap();
+            assert_eq!(text.lines().count(), lines, "{tail:?} {follow}");
+        }
     }
 
     #[test]
