@@ -3,7 +3,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::atomic::{AtomicBool, AtomicI64, Ordering};
-use std::sync::{Arc, Mutex, PoisonError, RwLock, RwLockReadGuard, RwLockWriteGuard};
+use std::sync::{Arc, Mutex, OnceLock, PoisonError, RwLock, RwLockReadGuard, RwLockWriteGuard};
 use std::time::Duration;
 
 use k8s_openapi::api::core::v1::Pod;
@@ -29,6 +29,12 @@ use crate::survey::{self, Survey};
 
 /// How long a kind that the server does not serve is left alone.
 const ABSENT_PAUSE: Duration = Duration::from_secs(30);
+
+/// A pod that nobody has looked at for between once and twice this time is packed.
+const REST: Duration = Duration::from_secs(5);
+
+/// The JSON of a pod, as another part of this process has it.
+pub type Neighbour = Box<dyn Fn(&ObjectKey) -> Option<bytes::Bytes> + Send + Sync>;
 
 /// What a node session is told: which of its node's pods have changed. Latest state wins; the pods themselves are in the world.
 #[derive(Debug, Default)]
@@ -76,8 +82,7 @@ pub struct Caches {
     pub queue: Queue<Dirty>,
     world: RwLock<World>,
     snapshot: Mutex<Snapshot>,
-    /// Raw pods by name, as they came: what node agents are sent.
-    raw_pods: RwLock<BTreeMap<ObjectKey, bytes::Bytes>>,
+    neighbour: OnceLock<Neighbour>,
     progress: Vec<Progress>,
     pub(crate) moved: Notify,
     feeding: AtomicBool,
@@ -110,7 +115,7 @@ impl Caches {
             metrics,
             world: RwLock::new(world),
             snapshot: Mutex::new(Snapshot::new()),
-            raw_pods: RwLock::new(BTreeMap::new()),
+            neighbour: OnceLock::new(),
             progress: Kind::ALL.iter().map(|_| Progress::default()).collect(),
             moved: Notify::new(),
             feeding: AtomicBool::new(false),
@@ -126,8 +131,15 @@ impl Caches {
     pub async fn run(self: Arc<Self>, shutdown: impl Future<Output = ()>) {
         let tasks: Vec<Owned> = Kind::watched().map(|kind| Owned::spawn(&self.env, "informer", self.clone().follow(kind))).collect();
         let survey = Owned::spawn(&self.env, "survey", survey::follow(self.clone()));
+        let caches = self.clone();
+        let rest = Owned::spawn(&self.env, "rest", async move {
+            loop {
+                caches.env.sleep(REST).await;
+                caches.rest();
+            }
+        });
         shutdown.await;
-        drop((tasks, survey));
+        drop((tasks, survey, rest));
         self.over.send_replace(true);
     }
 
@@ -152,9 +164,15 @@ impl Caches {
         self.snapshot.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// A pod's JSON as the API sent it.
-    pub fn raw_pod(&self, key: &ObjectKey) -> Option<bytes::Bytes> {
-        self.raw_pods.read().unwrap_or_else(PoisonError::into_inner).get(key).cloned()
+    /// Somebody in this process holds the pods, too: from now on their bytes are held once. The first one stays.
+    pub fn share_with(&self, neighbour: Neighbour) {
+        self.neighbour.get_or_init(|| neighbour);
+    }
+
+    /// Packs the pods that nobody has looked at since the last call.
+    pub fn rest(&self) {
+        self.world_mut().pods.rest();
+        self.snapshot().rest();
     }
 
     /// Changes the world by something that is not an object: heartbeats.
@@ -281,8 +299,8 @@ impl Caches {
         self.metrics.lists.get_or_create(&KindLabel { kind: kind.plural() }).inc();
         let (revision, objects) = self.client.list(kind, &scope(kind)).await?;
         let mut gone: BTreeSet<ObjectKey> = self.world().keys(kind).into_iter().collect();
-        for object in &objects {
-            if let Some(key) = self.apply(kind, object) {
+        for object in objects {
+            if let Some(key) = self.apply(kind, &object) {
                 gone.remove(&key);
             }
             self.queue.room().await;
@@ -355,10 +373,10 @@ impl Caches {
         let applied = controllers::apply(&mut self.world_mut(), kind, Change::Upsert(&object.raw));
         match applied {
             Ok((applied, dirty)) => {
-                if kind == Kind::Pod {
-                    let mut raw = self.raw_pods.write().unwrap_or_else(PoisonError::into_inner);
-                    // A copy: the bytes of a message hold all of it.
-                    raw.insert(applied.key.clone(), bytes::Bytes::copy_from_slice(&object.raw));
+                if kind == Kind::Pod
+                    && let Some(json) = self.neighbour.get().and_then(|neighbour| neighbour(&applied.key))
+                {
+                    self.world_mut().pods.share(&applied.key, json);
                 }
                 let key = applied.key.clone();
                 self.after(kind, &applied, dirty);
@@ -378,9 +396,6 @@ impl Caches {
     }
 
     fn remove(&self, kind: Kind, key: &ObjectKey) {
-        if kind == Kind::Pod {
-            self.raw_pods.write().unwrap_or_else(PoisonError::into_inner).remove(key);
-        }
         let applied = controllers::apply(&mut self.world_mut(), kind, Change::Remove(key));
         if let Ok((applied, dirty)) = applied {
             self.after(kind, &applied, dirty);
@@ -392,10 +407,10 @@ impl Caches {
         let place = |p: &Arc<Pod>| (meta::node_of(p).to_owned(), meta::uid(&p.metadata));
         match kind {
             Kind::Pod => {
-                let pod = self.world().pods.get(key).cloned();
+                let (pod, packed) = (applied.new_pod().cloned(), self.world().pods.packed(key).cloned());
                 let mut snapshot = self.snapshot();
-                match &pod {
-                    Some(pod) => snapshot.upsert_pod(pod.clone()),
+                match pod.clone().zip(packed) {
+                    Some((pod, packed)) => snapshot.upsert_packed(pod, packed),
                     None => snapshot.remove_pod(key),
                 }
                 drop(snapshot);

@@ -129,7 +129,7 @@ pub(crate) async fn run(caches: Arc<Caches>, term: Term, recorder: Recorder, _al
     let mut me = Scheduler { client, recorder, waiting: BTreeMap::new(), next_seq: 0, caches };
     let pending: Vec<ObjectKey> = {
         let world = me.caches.world();
-        world.pods.all().filter(|p| schedule::is_pending(p)).map(|p| meta::key(&p.metadata)).collect()
+        world.pods.such(|pod| pod.pending).map(|p| meta::key(&p.metadata)).collect()
     };
     pending.iter().for_each(|key| me.look(key));
     loop {
@@ -156,8 +156,8 @@ fn forget_assumed(caches: &Caches) {
 impl Scheduler {
     /// Takes notice of a pod's present state.
     fn look(&mut self, key: &ObjectKey) {
-        let pod = self.caches.world().pods.get(key).cloned();
-        let Some(pod) = pod.filter(|p| schedule::is_pending(p) && !self.caches.snapshot().is_assumed(key)) else {
+        let pod = self.caches.world().pods.packed(key).filter(|pod| pod.brief.pending).map(|pod| pod.unpack().clone());
+        let Some(pod) = pod.filter(|_| !self.caches.snapshot().is_assumed(key)) else {
             self.waiting.remove(key);
             return;
         };

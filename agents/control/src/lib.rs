@@ -4,7 +4,7 @@
 //! | module | what it holds |
 //! |---|---|
 //! | [`kind`] | the kinds that are watched, one row each |
-//! | [`store`], [`world`] | what controllers may look at |
+//! | [`store`], [`packed`], [`world`] | what controllers may look at |
 //! | [`plan`] | what they may ask for |
 //! | [`meta`], [`conditions`], [`selector`], [`taint`], [`quantity`], [`intstr`], [`name`] | the small words: owners, conditions, selectors, amounts, names |
 //! | [`controllers`] | one file per controller, in rooms by subject, and the table of them |
@@ -23,6 +23,7 @@ pub mod kind;
 pub mod meta;
 pub mod name;
 pub mod names;
+pub mod packed;
 pub mod plan;
 pub mod proxy;
 pub mod quantity;

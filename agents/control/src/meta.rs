@@ -62,6 +62,18 @@ pub fn label<'a>(meta: &'a ObjectMeta, name: &str) -> Option<&'a str> {
     meta.labels.as_ref()?.get(name).map(String::as_str)
 }
 
+/// Reads an object in order to keep it.
+pub(crate) fn read<T>(json: &[u8]) -> serde_json::Result<std::sync::Arc<T>>
+where
+    T: k8s_openapi::Metadata<Ty = ObjectMeta> + serde::de::DeserializeOwned + Clone,
+{
+    let mut read: T = serde_json::from_slice(json)?;
+    // As trees they outweigh the object. Nobody here reads them, and an update without them leaves them as they are.
+    read.metadata_mut().managed_fields = None;
+    // The lists of a copy have no spare room: that for three more containers and volumes is half of a pod.
+    Ok(read.clone().into())
+}
+
 /// An annotation's value.
 pub fn annotation<'a>(meta: &'a ObjectMeta, name: &str) -> Option<&'a str> {
     meta.annotations.as_ref()?.get(name).map(String::as_str)

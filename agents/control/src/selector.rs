@@ -12,8 +12,12 @@ pub fn is_everything(selector: &LabelSelector) -> bool {
 
 /// Whether `labels` satisfy all requirements of `selector`. A selector with an operator that does not exist selects nothing.
 pub fn matches(selector: &LabelSelector, labels: Option<&Labels>) -> bool {
+    holds(selector, |key| labels?.get(key).map(String::as_str))
+}
+
+/// The same for labels that are kept in another form.
+pub fn holds<'a>(selector: &LabelSelector, value_of: impl Fn(&str) -> Option<&'a str>) -> bool {
     let wanted = selector.match_labels.iter().flatten();
-    let value_of = |key: &str| labels.and_then(|l| l.get(key)).map(String::as_str);
     wanted.into_iter().all(|(k, v)| value_of(k) == Some(v))
         && selector.match_expressions.iter().flatten().all(|r| requirement(r, value_of(&r.key)))
 }

@@ -48,7 +48,8 @@ pub(crate) async fn run(caches: Arc<Caches>, term: Term, recorder: Recorder, _al
     let (mut due, mut waited) = (caches.env.now_mono(), Vec::new());
     loop {
         caches.env.sleep(TICK).await;
-        let waiting: Vec<Uid> = caches.world().pods.all().filter(|pod| waits_for_room(pod)).map(|pod| meta::uid(&pod.metadata)).collect();
+        let waiting: Vec<Uid> =
+            caches.world().pods.such(|pod| pod.pending).filter(|pod| waits_for_room(pod)).map(|pod| meta::uid(&pod.metadata)).collect();
         if waiting != waited || caches.env.now_mono() >= due {
             let busy = Box::pin(me.round()).await.unwrap_or_else(|error| {
                 tracing::warn!(%error, "node groups are not scaled in this round");

@@ -220,8 +220,7 @@ impl Scaler {
         let own = labels::parse(text).ok_or_else(invalid)?;
         let selects = |selector: &LabelSelector, pod: &Pod| selector::matches(selector, pod.metadata.labels.as_ref());
         let namespace = &self.key.namespace;
-        let pods: Vec<Arc<Pod>> =
-            self.reign.caches.world().pods.in_namespace(namespace).filter(|pod| selects(&own, pod)).cloned().collect();
+        let pods: Vec<Arc<Pod>> = self.reign.caches.world().pods.such_in(namespace, |pod| pod.matches(&own)).into_iter().cloned().collect();
         let mut selectors = self.reign.selectors();
         selectors.insert(self.key.clone(), own);
         let mut neighbours = selectors.range(ObjectKey::new(namespace.clone(), "")..).take_while(|(key, _)| key.namespace == *namespace);

@@ -1,9 +1,7 @@
 //! Pod sets on their way down to an agent: all of a node's pods at first, then what changed.
 
 use std::collections::BTreeSet;
-use std::sync::Arc;
 
-use k8s_openapi::api::core::v1::Pod;
 use kontiki_base::object::ObjectKey;
 use kontiki_base::{Revision, Uid};
 use kontiki_client::api::Scope;
@@ -27,12 +25,10 @@ pub(super) fn change(caches: &Caches, node: &str, full: Revision, dirty: BTreeSe
     let revision = caches.reached(Kind::Pod).max(full).get();
     let (mut pods, mut removed, mut sent) = (Vec::new(), Vec::new(), BTreeSet::new());
     for (key, uid) in dirty {
-        let view = |p: &Arc<Pod>| (meta::uid(&p.metadata), meta::node_of(p) == node, meta::revision(&p.metadata));
-        let present = caches.world().pods.get(&key).map(view);
-        match present {
-            Some((now, true, revision)) if now == uid => {
-                if revision > full && sent.insert(key.clone()) {
-                    pods.extend(caches.raw_pod(&key));
+        match caches.world().pods.packed(&key) {
+            Some(pod) if meta::uid(&pod.metadata) == uid && meta::node_of(pod) == node => {
+                if pod.brief.revision > full && sent.insert(key.clone()) {
+                    pods.push(pod.json().clone());
                 }
             }
             _ => removed.push(format!("{}/{}/{uid}", key.namespace, key.name)),

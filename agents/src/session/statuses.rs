@@ -61,11 +61,11 @@ fn write_of(caches: &Caches, node: &str, status: &PodStatus) -> Option<Write> {
         }
     };
     let world = caches.world();
-    if let Some(pod) = world.pods.get(&key) {
+    if let Some(pod) = world.pods.packed(&key) {
         if meta::uid(&pod.metadata).0 != status.uid || meta::node_of(pod) != node {
             return None;
         }
-        let raw = caches.raw_pod(&key).and_then(|raw| serde_json::from_slice::<Value>(&raw).ok());
+        let raw = serde_json::from_slice::<Value>(pod.json()).ok();
         if let Some(present) = raw.as_ref().map(|pod| &pod["status"]) {
             let said = without_what_passed(present, said);
             return (!says_the_same(present, &said)).then(|| Write { key, patch: patch_of(&status.uid, said) });

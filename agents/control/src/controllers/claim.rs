@@ -57,11 +57,17 @@ pub struct Claimant<'a> {
     pub finalizer: Option<&'a str>,
 }
 
+/// The pods that a controller owns, and those of nobody that it selects.
+pub fn candidates<'a>(owner: &ObjectMeta, selector: &LabelSelector, world: &'a World) -> Vec<&'a Arc<Pod>> {
+    let uid = meta::uid(owner);
+    world.pods.such_in(meta::namespace(owner), |pod| pod.controller.as_ref().map_or_else(|| pod.matches(selector), |its| *its == uid))
+}
+
 /// The pods of a controller. Those that it takes in count already, those that it lets go no longer.
 pub fn pods<'a>(claimant: &Claimant<'_>, world: &'a World, plan: &mut Plan) -> Vec<&'a Arc<Pod>> {
     let owner = claimant.owner;
     let mut mine = Vec::new();
-    for pod in world.pods_in(meta::namespace(owner)) {
+    for pod in candidates(owner, claimant.selector, world) {
         let selected = selector::matches(claimant.selector, pod.metadata.labels.as_ref());
         match claim(owner, &pod.metadata, selected) {
             Claim::Mine => mine.push(pod),

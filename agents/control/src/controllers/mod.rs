@@ -108,6 +108,32 @@ mod tests {
     }
 
     #[test]
+    fn pods_that_concern_nobody_stay_packed() {
+        let mut world = World::default();
+        let mut put =
+            |kind, object: serde_json::Value| drop(apply(&mut world, kind, Change::Upsert(object.to_string().as_bytes())).unwrap());
+        let named = |name: &str| serde_json::json!({ "name": name, "namespace": "d", "uid": name, "labels": { "app": name } });
+        put(Kind::Namespace, serde_json::json!({ "metadata": { "name": "d" } }));
+        put(
+            Kind::Node,
+            serde_json::json!({ "metadata": { "name": "n" }, "status": { "conditions": [{ "type": "Ready", "status": "True" }] } }),
+        );
+        for name in ["web", "other", "another"] {
+            put(Kind::Pod, serde_json::json!({ "metadata": named(name), "spec": { "nodeName": "n", "containers": [] } }));
+        }
+        put(Kind::ReplicaSet, serde_json::json!({ "metadata": named("set"), "spec": { "selector": { "matchLabels": { "app": "web" } } } }));
+        put(Kind::Service, serde_json::json!({ "metadata": named("service"), "spec": { "selector": { "app": "web" } } }));
+        for dirty in everything(&world) {
+            let _ = (dirty.controller.reconcile)(&Input { key: &dirty.key, world: &world, now: WallMs(0), failure: None });
+        }
+        let unpacked = [(); 2].map(|()| {
+            world.pods.rest();
+            world.pods.unpacked()
+        });
+        assert_eq!(unpacked, [1, 0]);
+    }
+
+    #[test]
     fn names_are_given_once_and_an_empty_world_is_quiet() {
         let world = World::default();
         let names: BTreeSet<&str> = all().map(|controller| controller.name).collect();

@@ -9,6 +9,7 @@ use k8s_openapi::apimachinery::pkg::apis::meta::v1::LabelSelector;
 use super::filter;
 use super::snapshot::{NodeInfo, Placed, Snapshot};
 use crate::meta::{self, Labels};
+use crate::packed::Brief;
 use crate::selector;
 
 /// A node's value of a topology key.
@@ -20,8 +21,8 @@ fn domain<'a>(node: &'a Node, key: &str) -> Option<&'a str> {
 pub type NamespaceLabels = BTreeMap<String, Labels>;
 
 /// Whether a term of `owner` selects `pod`. `mismatchLabelKeys` demand other values than the owner's.
-fn term_selects(term: &PodAffinityTerm, owner: &Pod, pod: &Pod, namespaces: &NamespaceLabels) -> bool {
-    let namespace = meta::namespace(&pod.metadata);
+fn term_selects(term: &PodAffinityTerm, owner: &Pod, pod: &Brief, namespaces: &NamespaceLabels) -> bool {
+    let namespace = &*pod.namespace;
     let listed = term.namespaces.as_deref().unwrap_or_default();
     let in_namespace = match &term.namespace_selector {
         None if listed.is_empty() => namespace == meta::namespace(&owner.metadata),
@@ -29,7 +30,7 @@ fn term_selects(term: &PodAffinityTerm, owner: &Pod, pod: &Pod, namespaces: &Nam
         Some(selector) => listed.iter().any(|n| n == namespace) || selector::matches(selector, namespaces.get(namespace)),
     };
     let differs = |key: &String| match meta::label(&owner.metadata, key) {
-        Some(value) => meta::label(&pod.metadata, key) != Some(value),
+        Some(value) => pod.label(key) != Some(value),
         None => true,
     };
     in_namespace
@@ -38,13 +39,13 @@ fn term_selects(term: &PodAffinityTerm, owner: &Pod, pod: &Pod, namespaces: &Nam
 }
 
 /// A missing selector selects nothing; `matchLabelKeys` demand the owner's own values.
-fn selects_labels(label_selector: Option<&LabelSelector>, keys: Option<&[String]>, owner: &Pod, pod: &Pod) -> bool {
+fn selects_labels(label_selector: Option<&LabelSelector>, keys: Option<&[String]>, owner: &Pod, pod: &Brief) -> bool {
     let Some(label_selector) = label_selector else { return false };
     let same = |key: &String| match meta::label(&owner.metadata, key) {
-        Some(value) => meta::label(&pod.metadata, key) == Some(value),
+        Some(value) => pod.label(key) == Some(value),
         None => true,
     };
-    selector::matches(label_selector, pod.metadata.labels.as_ref()) && keys.unwrap_or_default().iter().all(same)
+    pod.matches(label_selector) && keys.unwrap_or_default().iter().all(same)
 }
 
 fn required_affinity(pod: &Pod) -> &[PodAffinityTerm] {
@@ -115,25 +116,25 @@ pub struct Required {
 impl Required {
     /// Computes them.
     pub fn of(pod: &Pod, snapshot: &Snapshot, namespaces: &NamespaceLabels) -> Self {
-        let mut out = Required::default();
+        let (mut out, brief) = (Required::default(), Brief::of(pod));
         let near = required_affinity(pod);
         // One pod must satisfy all terms: two that satisfy one each are no company.
-        let is_company = |other: &Pod| near.iter().all(|term| term_selects(term, pod, other, namespaces));
+        let is_company = |other: &Brief| near.iter().all(|term| term_selects(term, pod, other, namespaces));
         let company: Vec<&Placed> =
-            if near.is_empty() { Vec::new() } else { snapshot.all_placed().filter(|p| is_company(&p.pod)).collect() };
+            if near.is_empty() { Vec::new() } else { snapshot.all_placed().filter(|p| is_company(&p.pod.brief)).collect() };
         for term in near {
             let domains: BTreeSet<&str> = company.iter().filter_map(|p| domain_of(p, &term.topology_key, snapshot)).collect();
             out.near.push((term.topology_key.clone(), domains.into_iter().map(str::to_owned).collect()));
         }
         let nobody = out.near.iter().all(|(_, domains)| domains.is_empty());
-        out.first_of_its_kind = nobody && is_company(pod);
+        out.first_of_its_kind = nobody && is_company(&brief);
         for term in required_anti_affinity(pod) {
-            for placed in snapshot.all_placed().filter(|p| term_selects(term, pod, &p.pod, namespaces)) {
+            for placed in snapshot.all_placed().filter(|p| term_selects(term, pod, &p.pod.brief, namespaces)) {
                 add(&mut out.far, placed, &term.topology_key, 1, snapshot);
             }
         }
         for placed in snapshot.with_affinity() {
-            for term in required_anti_affinity(&placed.pod).iter().filter(|t| term_selects(t, &placed.pod, pod, namespaces)) {
+            for term in required_anti_affinity(&placed.pod).iter().filter(|t| term_selects(t, &placed.pod, &brief, namespaces)) {
                 add(&mut out.forbidden, placed, &term.topology_key, 1, snapshot);
             }
         }
@@ -171,27 +172,28 @@ impl Required {
 
 /// A placed pod whose anti-affinity keeps this one from a node.
 pub(super) fn repellent<'a>(pod: &Pod, node: &Node, snapshot: &'a Snapshot, namespaces: &NamespaceLabels) -> Option<&'a Pod> {
+    let brief = Brief::of(pod);
     let repels = |placed: &Placed, term: &PodAffinityTerm| {
         let together = domain(node, &term.topology_key).is_some_and(|d| domain_of(placed, &term.topology_key, snapshot) == Some(d));
-        together && term_selects(term, &placed.pod, pod, namespaces)
+        together && term_selects(term, &placed.pod, &brief, namespaces)
     };
-    snapshot.with_affinity().find(|p| required_anti_affinity(&p.pod).iter().any(|term| repels(p, term))).map(|placed| placed.pod.as_ref())
+    snapshot.with_affinity().find(|p| required_anti_affinity(&p.pod).iter().any(|term| repels(p, term))).map(|placed| &*placed.pod)
 }
 
 /// Weights by domain from preferred terms, in both directions; a placed pod's required affinity counts 1.
 pub fn preferences(pod: &Pod, snapshot: &Snapshot, namespaces: &NamespaceLabels) -> Domains<i64> {
-    let mut weights = Domains::new();
+    let (mut weights, brief) = (Domains::new(), Brief::of(pod));
     let own: Vec<_> = preferred(pod).collect();
     if !own.is_empty() {
         for placed in snapshot.all_placed() {
-            for (weight, term) in own.iter().filter(|(_, t)| term_selects(t, pod, &placed.pod, namespaces)) {
+            for (weight, term) in own.iter().filter(|(_, t)| term_selects(t, pod, &placed.pod.brief, namespaces)) {
                 add(&mut weights, placed, &term.topology_key, *weight, snapshot);
             }
         }
     }
     for placed in snapshot.with_affinity() {
         let theirs = preferred(&placed.pod).chain(required_affinity(&placed.pod).iter().map(|t| (1, t)));
-        for (weight, term) in theirs.filter(|(_, t)| term_selects(t, &placed.pod, pod, namespaces)) {
+        for (weight, term) in theirs.filter(|(_, t)| term_selects(t, &placed.pod, &brief, namespaces)) {
             add(&mut weights, placed, &term.topology_key, weight, snapshot);
         }
     }
@@ -253,20 +255,18 @@ pub fn spreads(pod: &Pod, snapshot: &Snapshot, hard: bool) -> Vec<Spread> {
 fn spread(c: &TopologySpreadConstraint, pod: &Pod, snapshot: &Snapshot, takes_part: impl Fn(&Node) -> bool) -> Spread {
     let by_affinity = c.node_affinity_policy.as_deref() != Some("Ignore");
     let by_taints = c.node_taints_policy.as_deref() == Some("Honor");
-    let selects = |p: &Pod| selects_labels(c.label_selector.as_ref(), c.match_label_keys.as_deref(), pod, p);
+    let selects = |p: &Brief| selects_labels(c.label_selector.as_ref(), c.match_label_keys.as_deref(), pod, p);
     let mut counts: BTreeMap<String, i64> = BTreeMap::new();
     for (_, info, node) in snapshot.nodes() {
         let excluded = (by_affinity && !filter::matches_affinity(pod, node)) || (by_taints && filter::untolerated(pod, node).is_some());
         let Some(value) = domain(node, &c.topology_key).filter(|_| !excluded && takes_part(node)) else { continue };
-        let same = |p: &Placed| {
-            meta::namespace(&p.pod.metadata) == meta::namespace(&pod.metadata) && !meta::deleting(&p.pod.metadata) && selects(&p.pod)
-        };
-        let here = info.pods.iter().filter_map(|k| snapshot.placed(k)).filter(|p| same(p)).count();
+        let same = |p: &Brief| *p.namespace == *meta::namespace(&pod.metadata) && !p.deleting && selects(p);
+        let here = info.pods.iter().filter_map(|k| snapshot.placed(k)).filter(|p| same(&p.pod.brief)).count();
         update(&mut counts, value, |count| *count += i64::try_from(here).unwrap_or(i64::MAX));
     }
     let min_domains = c.min_domains.and_then(|m| usize::try_from(m).ok()).unwrap_or(1);
     let minimum = if counts.len() < min_domains { 0 } else { counts.values().copied().min().unwrap_or(0) };
-    Spread { key: c.topology_key.clone(), max_skew: i64::from(c.max_skew), counts, own: i64::from(selects(pod)), minimum }
+    Spread { key: c.topology_key.clone(), max_skew: i64::from(c.max_skew), counts, own: i64::from(selects(&Brief::of(pod))), minimum }
 }
 
 /// The spreading that a pod of a controller gets without asking: over hosts (skew 3) and zones (skew 5), counted by controller. Only

@@ -20,7 +20,7 @@ pub mod diagnosis;
 pub mod explain;
 pub mod filter;
 mod images;
-mod pending;
+pub(crate) mod pending;
 pub mod preempt;
 pub mod remedy;
 pub mod resources;

@@ -145,7 +145,7 @@ fn on_node(
     budgets: &Store<PodDisruptionBudget>,
 ) -> Option<Candidate> {
     let placed = snapshot.node(&node)?.pods.iter().filter_map(|key| snapshot.placed(key));
-    let mut lower: Vec<Placed> = placed.filter(|placed| priority(&placed.pod) < priority(pod)).cloned().collect();
+    let mut lower: Vec<Placed> = placed.filter(|placed| placed.pod.brief.priority < priority(pod)).cloned().collect();
     if lower.is_empty() {
         return None;
     }
@@ -160,7 +160,7 @@ fn on_node(
             snapshot.put_back(placed.clone());
             if !fits(pod, &node, snapshot, namespaces) {
                 snapshot.remove_pod(&key(placed));
-                victims.push(placed.pod.clone());
+                victims.push(placed.pod.unpack().clone());
                 violations += usize::from(guarded);
             }
         }

@@ -12,9 +12,9 @@ pub const DEFAULT_CPU_MILLI: i64 = 100;
 /// The same for memory: 200 MiB.
 pub const DEFAULT_MEMORY: i64 = 200 * 1024 * 1024;
 
-/// Amounts by resource name; what is not there is zero.
+/// Amounts by resource name; what is not there is zero. A sorted list: there are few, and two for every pod.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct Resources(BTreeMap<String, i64>);
+pub struct Resources(Vec<(String, i64)>);
 
 impl Resources {
     /// Reads quantities. One that cannot be read counts as nothing: the API server has refused it.
@@ -28,18 +28,27 @@ impl Resources {
 
     /// The amount of a resource.
     pub fn get(&self, name: &str) -> i64 {
-        self.0.get(name).copied().unwrap_or(0)
+        self.iter().find(|(its, _)| *its == name).map_or(0, |(_, amount)| amount)
+    }
+
+    fn amount(&mut self, name: &str) -> &mut i64 {
+        let place = self.0.binary_search_by(|(its, _)| its.as_str().cmp(name)).unwrap_or_else(|place| {
+            self.0.reserve_exact(1);
+            self.0.insert(place, (name.to_owned(), 0));
+            place
+        });
+        &mut self.0[place].1
     }
 
     /// Sets an amount.
     pub fn set(&mut self, name: &str, amount: i64) {
-        self.0.insert(name.to_owned(), amount);
+        *self.amount(name) = amount;
     }
 
     /// Adds all of `other`.
     pub fn add(&mut self, other: &Self) {
         for (name, amount) in &other.0 {
-            let sum = self.0.entry(name.clone()).or_default();
+            let sum = self.amount(name);
             *sum = sum.saturating_add(*amount);
         }
     }
@@ -47,16 +56,16 @@ impl Resources {
     /// Takes all of `other` away.
     pub fn subtract(&mut self, other: &Self) {
         for (name, amount) in &other.0 {
-            let rest = self.0.entry(name.clone()).or_default();
+            let rest = self.amount(name);
             *rest = rest.saturating_sub(*amount);
         }
-        self.0.retain(|_, amount| *amount != 0);
+        self.0.retain(|(_, amount)| *amount != 0);
     }
 
     /// The larger of each amount.
     pub fn raise_to(&mut self, other: &Self) {
         for (name, amount) in &other.0 {
-            let mine = self.0.entry(name.clone()).or_default();
+            let mine = self.amount(name);
             *mine = (*mine).max(*amount);
         }
     }
@@ -123,7 +132,7 @@ fn effective(pod: &Pod, which: Which) -> Resources {
     let mut cost = Resources::of(spec.overhead.as_ref());
     if which == Which::Limits {
         // What has no limit gets none by what running the pod costs.
-        cost.0.retain(|name, _| total.0.contains_key(name));
+        cost.0.retain(|(name, _)| total.iter().any(|(limited, _)| limited == name));
     }
     total.add(&cost);
     total

@@ -10,10 +10,10 @@ use kontiki_base::Uid;
 use kontiki_base::object::ObjectKey;
 
 use super::images::Images;
-use super::pending::priority;
 use super::resources::{Resources, allocatable, requests, requests_for_scoring};
 use super::storage::Storage;
 use crate::meta;
+use crate::packed::Packed;
 
 /// A port that a pod takes on its node.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -53,7 +53,7 @@ impl HostPort {
 #[derive(Clone, Debug)]
 pub struct Placed {
     /// The pod.
-    pub pod: Arc<Pod>,
+    pub pod: Packed,
     /// Its node.
     pub node: String,
     /// What it takes.
@@ -151,6 +151,11 @@ impl Snapshot {
     /// A pod is there, or has changed: what the API says replaces any assumption, except that a pod that is not yet seen bound
     /// stays assumed.
     pub fn upsert_pod(&mut self, pod: Arc<Pod>) {
+        self.upsert_packed(pod.clone(), pod.into());
+    }
+
+    /// The same for a pod of the world, which is kept as it is there.
+    pub fn upsert_packed(&mut self, pod: Arc<Pod>, packed: Packed) {
         let key = meta::key(&pod.metadata);
         let node = meta::node_of(&pod).to_owned();
         if node.is_empty() {
@@ -163,7 +168,7 @@ impl Snapshot {
         }
         self.remove_pod(&key);
         if !meta::terminal(&pod) {
-            self.place(key, pod, node, false);
+            self.place(&pod, packed, node, false);
         }
     }
 
@@ -172,19 +177,19 @@ impl Snapshot {
         self.promised.remove(key);
         let Some(old) = self.placed.remove(key) else { return };
         self.with_affinity.remove(key);
-        if let Some(count) = self.priorities.get_mut(&priority(&old.pod)) {
+        if let Some(count) = self.priorities.get_mut(&old.pod.brief.priority) {
             *count -= 1;
         }
         self.priorities.retain(|_, count| *count > 0);
-        if let Some(owner) = meta::controller_uid(&old.pod.metadata)
-            && let Some(counts) = self.siblings.get_mut(&owner)
+        if let Some(owner) = &old.pod.brief.controller
+            && let Some(counts) = self.siblings.get_mut(owner)
         {
             if let Some(count) = counts.get_mut(&old.node) {
                 *count -= 1;
             }
             counts.retain(|_, count| *count > 0);
             if counts.is_empty() {
-                self.siblings.remove(&owner);
+                self.siblings.remove(owner);
             }
         }
         if let Some(info) = self.nodes.get_mut(&old.node) {
@@ -201,7 +206,7 @@ impl Snapshot {
     pub fn assume(&mut self, pod: Arc<Pod>, node: &str) {
         let key = meta::key(&pod.metadata);
         self.remove_pod(&key);
-        self.place(key, pod, node.to_owned(), true);
+        self.place(&pod, pod.clone().into(), node.to_owned(), true);
     }
 
     /// The binding has failed for certain. A pod that was seen bound in the meantime stays.
@@ -227,11 +232,16 @@ impl Snapshot {
 
     /// Puts a pod back that was taken out to see how things would be without it.
     pub(super) fn put_back(&mut self, placed: Placed) {
-        self.place(meta::key(&placed.pod.metadata), placed.pod, placed.node, placed.assumed);
+        self.place(&placed.pod.unpack().clone(), placed.pod, placed.node, placed.assumed);
     }
 
-    fn place(&mut self, key: ObjectKey, pod: Arc<Pod>, node: String, assumed: bool) {
-        let (requests, scoring) = (requests(&pod), requests_for_scoring(&pod));
+    /// Packs the pods that nobody has looked at since the last call.
+    pub fn rest(&mut self) {
+        self.placed.values_mut().for_each(|placed| placed.pod.rest());
+    }
+
+    fn place(&mut self, pod: &Pod, packed: Packed, node: String, assumed: bool) {
+        let (key, requests, scoring) = (meta::key(&pod.metadata), requests(pod), requests_for_scoring(pod));
         let info = self.nodes.entry(node.clone()).or_default();
         info.pods.insert(key.clone());
         info.requested.add(&requests);
@@ -243,9 +253,9 @@ impl Snapshot {
         if affinity.is_some_and(|a| a.pod_affinity.is_some() || a.pod_anti_affinity.is_some()) {
             self.with_affinity.insert(key.clone());
         }
-        *self.priorities.entry(priority(&pod)).or_default() += 1;
-        let ports = HostPort::of(&pod);
-        self.placed.insert(key, Placed { pod, node, requests, scoring, ports, assumed });
+        *self.priorities.entry(packed.brief.priority).or_default() += 1;
+        let ports = HostPort::of(pod);
+        self.placed.insert(key, Placed { pod: packed, node, requests, scoring, ports, assumed });
     }
 
     /// The nodes that exist, by name.

@@ -28,7 +28,7 @@ pub(super) fn refuses(pod: &Pod, node: &Node, snapshot: &Snapshot) -> Option<Why
     let (storage, name) = (&snapshot.storage, meta::name(&node.metadata));
     storage.csi_nodes.get(&ObjectKey::new("", name))?.spec.drivers.iter().find_map(|row| {
         let (driver, limit) = (&row.name, usize::try_from(row.allocatable.as_ref()?.count?).ok()?);
-        let others = snapshot.node(name)?.pods.iter().filter_map(|key| snapshot.placed(key));
+        let others = snapshot.node(name)?.pods.iter().filter_map(|key| snapshot.placed(key)).filter(|placed| placed.pod.brief.claims);
         let taken: BTreeSet<ObjectKey> = others.flat_map(|placed| of_driver(&placed.pod, driver, storage)).collect();
         let more = of_driver(pod, driver, storage).filter(|claim| !taken.contains(claim)).collect::<BTreeSet<_>>().len();
         let numbers = || format!("volumes of driver {driver}: {more} more wanted, {} of {limit} taken", taken.len());

@@ -89,7 +89,7 @@ impl Needs {
         let mut modes = claim.spec.iter().flat_map(|s| s.access_modes.iter().flatten());
         if self.rival.is_none() && modes.any(|mode| mode == "ReadWriteOncePod") {
             let uses = |other: &Pod| other.metadata.uid != pod.metadata.uid && claims::keys(other).any(|theirs| theirs == key);
-            let rival = snapshot.all_placed().find(|placed| uses(&placed.pod));
+            let rival = snapshot.all_placed().find(|placed| placed.pod.brief.claims && uses(&placed.pod));
             self.rival = rival.map(|placed| (name.to_owned(), meta::key(&placed.pod.metadata)));
         }
         if is_bound(claim) {

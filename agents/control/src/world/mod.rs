@@ -2,9 +2,10 @@
 //! through [`World::apply`], which says what it was.
 
 mod graph;
+mod pods;
 mod seen;
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -25,6 +26,7 @@ use kontiki_base::env::WallMs;
 use kontiki_base::object::ObjectKey;
 
 pub use graph::{Graph, GraphRow, ObjectId};
+pub use pods::Pods;
 pub use seen::{Pair, Seen};
 
 use crate::failover::Revocations;
@@ -104,6 +106,11 @@ impl Applied {
     pub fn old_pod(&self) -> Option<&Arc<Pod>> {
         if let Some(Seen::Pod(pair)) = self.seen.first() { pair.old.as_ref() } else { None }
     }
+
+    /// The pod as it is now, if it is one and is there.
+    pub fn new_pod(&self) -> Option<&Arc<Pod>> {
+        if let Some(Seen::Pod(pair)) = self.seen.last() { pair.new.as_ref() } else { None }
+    }
 }
 
 /// An object that cannot be read.
@@ -116,8 +123,10 @@ pub struct BadObject {
     pub why: String,
 }
 
-fn parse<T: serde::de::DeserializeOwned>(kind: Kind, raw: &[u8]) -> Result<T, BadObject> {
-    serde_json::from_slice(raw).map_err(|e| BadObject { kind, why: e.to_string() })
+impl BadObject {
+    fn of(kind: Kind) -> impl Fn(serde_json::Error) -> Self {
+        move |error| Self { kind, why: error.to_string() }
+    }
 }
 
 /// Takes a change into the store of its kind; `None`: of this kind the object is not kept.
@@ -127,11 +136,7 @@ where
 {
     match change {
         Change::Upsert(raw) => {
-            let mut read = parse::<T>(kind, raw)?;
-            // As trees they outweigh the object. Nobody here reads them, and an update without them leaves them as they are.
-            read.metadata_mut().managed_fields = None;
-            // The lists of a copy have no spare room: that for three more containers and volumes is half of a pod.
-            let new = Arc::new(read.clone());
+            let new = meta::read::<T>(raw).map_err(BadObject::of(kind))?;
             let key = meta::key(new.metadata());
             if matches!(kind.keep(), Keep::Named(name) if name != key.name) {
                 return Ok((key, None));
@@ -150,14 +155,14 @@ macro_rules! world {
             /// What the controllers are told once.
             pub settings: Settings,
             $($(#[$doc])* pub $field: Store<$kind>,)*
+            /// Pods.
+            pub pods: Pods,
             /// A little metadata of every object of every kind, and who owns whom.
             pub graph: Graph,
             /// Heartbeats by node name.
             pub liveness: BTreeMap<String, NodeLiveness>,
             /// Leases on pods that the servers have revoked.
             pub revocations: Revocations,
-            /// Pods by the node they are bound to.
-            pods_by_node: BTreeMap<String, BTreeSet<ObjectKey>>,
             /// Nodes that pods are bound to and that do not exist, and since when.
             missing_nodes: BTreeMap<String, WallMs>,
             /// NoExecute taints that do not say since when they are there, by node and key, and since when they were seen.
@@ -167,26 +172,21 @@ macro_rules! world {
         impl World {
             /// Takes in a change of an object that informers follow. An object that cannot be read changes nothing.
             pub fn apply(&mut self, kind: Kind, change: Change<'_>) -> Result<Applied, BadObject> {
-                let applied = match kind {
+                match kind {
                     $(Kind::$kind => {
                         let (key, pair) = put(kind, &mut self.$field, change)?;
-                        Applied { key, seen: pair.into_iter().flat_map(Pair::apart).map(Seen::$kind).collect() }
+                        Ok(Applied { key, seen: pair.into_iter().flat_map(Pair::apart).map(Seen::$kind).collect() })
                     })*
-                    _ => return Err(BadObject { kind, why: "nobody follows this kind".into() }),
-                };
-                for seen in &applied.seen {
-                    if let Seen::Pod(pair) = seen {
-                        self.index_pod(pair);
-                        self.revocations.see(pair.old.as_deref(), pair.new.as_deref());
-                    }
+                    Kind::Pod => self.put_pod(change),
+                    _ => Err(BadObject { kind, why: "nobody follows this kind".into() }),
                 }
-                Ok(applied)
             }
 
             /// The names of all objects of a kind that are kept, for a list that replaces them.
             pub fn keys(&self, kind: Kind) -> Vec<ObjectKey> {
                 match kind {
                     $(Kind::$kind => self.$field.all().map(|object| meta::key(object.metadata())).collect(),)*
+                    Kind::Pod => self.pods.keys().cloned().collect(),
                     _ => Vec::new(),
                 }
             }
@@ -195,6 +195,7 @@ macro_rules! world {
             pub fn holds(&self, id: &ObjectId, uid: &Uid) -> bool {
                 let kept = match id.kind {
                     $(Kind::$kind => self.$field.get(&id.key).is_some_and(|object| meta::uid(object.metadata()) == *uid),)*
+                    Kind::Pod => self.pods.get(&id.key).is_some_and(|pod| meta::uid(&pod.metadata) == *uid),
                     _ => false,
                 };
                 kept || self.graph.get(id).is_some_and(|row| row.uid == *uid)
@@ -208,8 +209,6 @@ world! {
     Namespace namespaces;
     /// Nodes.
     Node nodes;
-    /// Pods.
-    Pod pods;
     /// Services.
     Service services;
     /// Endpoints.
@@ -277,34 +276,22 @@ impl World {
         }
     }
 
-    fn index_pod(&mut self, pair: &Pair<Pod>) {
-        let place = |p: &Arc<Pod>| (meta::node_of(p).to_owned(), meta::key(&p.metadata));
-        let (old, new) = (pair.old.as_ref().map(place), pair.new.as_ref().map(place));
-        if old == new {
-            return;
-        }
-        if let Some((node, key)) = old
-            && let Some(keys) = self.pods_by_node.get_mut(&node)
-        {
-            keys.remove(&key);
-            if keys.is_empty() {
-                self.pods_by_node.remove(&node);
+    fn put_pod(&mut self, change: Change<'_>) -> Result<Applied, BadObject> {
+        let (key, pair) = match change {
+            Change::Upsert(raw) => {
+                let new = meta::read::<Pod>(raw).map_err(BadObject::of(Kind::Pod))?;
+                (meta::key(&new.metadata), Pair { old: self.pods.upsert(&new, raw), new: Some(new) })
             }
-        }
-        if let Some((node, key)) = new.filter(|(node, _)| !node.is_empty()) {
-            self.pods_by_node.entry(node).or_default().insert(key);
-        }
+            Change::Remove(key) => (key.clone(), Pair { old: self.pods.remove(key), new: None }),
+        };
+        let pairs = pair.apart();
+        pairs.iter().for_each(|pair| self.revocations.see(pair.old.as_deref(), pair.new.as_deref()));
+        Ok(Applied { key, seen: pairs.into_iter().map(Seen::Pod).collect() })
     }
 
     /// The pods that are bound to a node.
     pub fn pods_on<'a>(&'a self, node: &str) -> impl Iterator<Item = &'a Arc<Pod>> + 'a {
-        self.pods_by_node.get(node).into_iter().flatten().filter_map(|key| self.pods.get(key))
-    }
-
-    /// The pods of a namespace, by name.
-    pub fn pods_in(&self, namespace: &str) -> Vec<&Arc<Pod>> {
-        let from = ObjectKey::new(namespace, "");
-        self.pods.from(&from).take_while(|pod| meta::namespace(&pod.metadata) == namespace).collect()
+        self.pods.keys_on(node).filter_map(|key| self.pods.get(key))
     }
 
     /// The node of this name.
@@ -336,10 +323,9 @@ impl World {
         self.liveness = liveness;
         let nodes = &self.nodes;
         let exists = |node: &str| nodes.get(&ObjectKey::new("", node)).is_some();
-        let by_node = &self.pods_by_node;
-        self.missing_nodes.retain(|node, _| !exists(node) && by_node.contains_key(node));
+        self.missing_nodes.retain(|node, _| !exists(node) && self.pods.keys_on(node).next().is_some());
         let missing: Vec<String> =
-            by_node.keys().filter(|node| !exists(node) && !self.missing_nodes.contains_key(*node)).cloned().collect();
+            self.pods.nodes().filter(|node| !exists(node) && !self.missing_nodes.contains_key(*node)).cloned().collect();
         self.missing_nodes.extend(missing.iter().map(|node| (node.clone(), now)));
         self.taints_seen = self.undated_taints().map(|key| (key.clone(), self.taints_seen.get(&key).copied().unwrap_or(now))).collect();
         Seen::Tick { missing }

@@ -209,12 +209,3 @@ fn nodes_do_not_go_into_each_other_nor_below_the_minimum_nor_in_an_outage() {
         assert_eq!(s.at(30), want);
     }
 }
-
-#[test]
-#[ignore = "a measurement: the runner tells how long it takes"]
-fn ten_thousand_pending_pods_and_twenty_groups() {
-    let mut s = Scene::default();
-    (0..20).for_each(|n| _ = s.group(&format!("g{n}"), 32 + n * 4, &[]));
-    (0..100).for_each(|n| s.pods(&format!("app{n}-"), 100, 1 + n % 4, "", &json!({})));
-    assert_eq!(s.at(0), ["g2 +625"]);
-}

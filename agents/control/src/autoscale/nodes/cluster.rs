@@ -49,7 +49,7 @@ impl Cluster {
     /// From a copy of the scheduler's snapshot.
     pub fn of(world: &World, snapshot: Snapshot) -> Self {
         let waits = |pod: &&Arc<Pod>| waits_for_room(pod) && snapshot.placed(&meta::key(&pod.metadata)).is_none();
-        let mut pending: Vec<Arc<Pod>> = world.pods.all().filter(waits).cloned().collect();
+        let mut pending: Vec<Arc<Pod>> = world.pods.such(|pod| pod.pending).filter(waits).cloned().collect();
         pending.sort_by_cached_key(|pod| {
             let asked = requests(pod);
             (Reverse((asked.get("cpu"), asked.get("memory"))), meta::controller_uid(&pod.metadata))
@@ -77,7 +77,7 @@ impl Cluster {
 
     pub(super) fn pods_on(&self, node: &str) -> Vec<Arc<Pod>> {
         let keys = self.snapshot.node(node).into_iter().flat_map(|info| &info.pods);
-        keys.filter_map(|key| self.snapshot.placed(key)).map(|placed| placed.pod.clone()).collect()
+        keys.filter_map(|key| self.snapshot.placed(key)).map(|placed| placed.pod.unpack().clone()).collect()
     }
 
     /// Adds a node like `template`, with the daemons that it would get, under a name that no real one can have.

@@ -30,9 +30,8 @@ pub(crate) fn selected_pods<'a>(service: &Service, world: &'a World) -> Option<V
     let wanted = spec.selector.as_ref().filter(|s| !s.is_empty())?;
     let namespace = service.metadata.namespace.as_deref().unwrap_or_default();
     let has_address = |pod: &&Arc<Pod>| pod.status.as_ref().and_then(|s| s.pod_ip.as_deref()).is_some_and(|ip| !ip.is_empty());
-    let keep = |pod: &&Arc<Pod>| !meta::terminal(pod) && selector::contains(pod.metadata.labels.as_ref(), wanted);
-    let pods: Vec<_> = world.pods_in(namespace).into_iter().filter(has_address).filter(keep).collect();
-    Some(pods)
+    let selected = world.pods.such_in(namespace, |pod| !pod.terminal && wanted.iter().all(|(key, value)| pod.label(key) == Some(value)));
+    Some(selected.into_iter().filter(has_address).collect())
 }
 
 /// The pod's addresses of one family.

@@ -36,7 +36,7 @@ fn wakes(world: &World, seen: &Seen, wake: &mut Wake<'_>) {
 }
 
 fn all(world: &World, wake: &mut Wake<'_>) {
-    world.pods.all().filter(|pod| Lease::of(pod).is_some()).for_each(|pod| wake.object(&pod.metadata));
+    world.pods.such(|pod| pod.marked).filter(|pod| Lease::of(pod).is_some()).for_each(|pod| wake.object(&pod.metadata));
 }
 
 /// One look at one pod.

@@ -29,7 +29,7 @@ fn wakes(world: &World, seen: &Seen, wake: &mut Wake<'_>) {
             if nobody_ends(world, pod) {
                 wake.object(&pod.metadata);
             }
-            if meta::terminal(pod) && world.pods.len() > world.settings.terminated_pods_kept {
+            if meta::terminal(pod) && world.pods.count() > world.settings.terminated_pods_kept {
                 wake.whole();
             }
         }
@@ -58,7 +58,8 @@ fn nobody_ends(world: &World, pod: &Pod) -> bool {
 
 fn all(world: &World, wake: &mut Wake<'_>) {
     wake.whole();
-    world.pods.all().for_each(|pod| wake.object(&pod.metadata));
+    let lost = world.pods.nodes().filter(|node| world.node(node).is_none()).flat_map(|node| world.pods_on(node));
+    world.pods.such(|pod| pod.deleting).chain(lost).for_each(|pod| wake.object(&pod.metadata));
 }
 
 /// One look at one pod; under the empty key, at all pods that have run to their end.
@@ -118,11 +119,11 @@ fn fail(pod: &Pod, message: &str, input: &Input<'_>, plan: &mut Plan) {
 fn surplus(input: &Input<'_>, plan: &mut Plan) {
     plan.independent = true;
     let kept = input.world.settings.terminated_pods_kept;
-    if input.world.pods.len() <= kept {
+    if input.world.pods.count() <= kept {
         plan.independent = false;
         return;
     }
-    let mut done: Vec<_> = input.world.pods.all().filter(|p| meta::terminal(p) && !meta::deleting(&p.metadata)).collect();
+    let mut done: Vec<_> = input.world.pods.such(|pod| pod.terminal && !pod.deleting).collect();
     let surplus = done.len().saturating_sub(kept);
     done.sort_by_key(|p| (p.metadata.creation_timestamp.as_ref().map(meta::millis), meta::key(&p.metadata)));
     done.truncate(surplus.min(BURST));

@@ -57,7 +57,7 @@ fn wakes(world: &World, seen: &Seen, wake: &mut Wake<'_>) {
     match seen {
         Seen::Node(pair) if pair.changed(|node| node.spec.clone()) => {
             let Some(node) = pair.any() else { return };
-            world.pods_on(meta::name(&node.metadata)).for_each(|pod| wake.object(&pod.metadata));
+            wake_pods(world, node, wake);
         }
         Seen::Pod(Pair { new: Some(pod), .. }) if world.node(meta::node_of(pod)).is_some_and(|n| evicts(n)) => wake.object(&pod.metadata),
         _ => {}
@@ -69,7 +69,13 @@ fn evicts(node: &Node) -> bool {
 }
 
 fn all(world: &World, wake: &mut Wake<'_>) {
-    world.pods.all().for_each(|pod| wake.object(&pod.metadata));
+    world.nodes.all().for_each(|node| wake_pods(world, node, wake));
+}
+
+fn wake_pods(world: &World, node: &Node, wake: &mut Wake<'_>) {
+    if evicts(node) {
+        world.pods.keys_on(meta::name(&node.metadata)).for_each(|key| wake.key(key.clone()));
+    }
 }
 
 /// One look at one pod.

@@ -89,8 +89,8 @@ struct Demand {
 pub fn reconcile(input: &Input<'_>) -> Plan {
     let mut plan = Plan::nothing();
     let Some(budget) = input.world.budgets.get(input.key) else { return plan };
-    let selected = |pod: &&Arc<Pod>| selects(budget, pod.metadata.labels.as_ref());
-    let pods: Vec<&Arc<Pod>> = input.world.pods.in_namespace(&input.key.namespace).filter(selected).collect();
+    let selector = budget.spec.as_ref().and_then(|spec| spec.selector.as_ref());
+    let pods = input.world.pods.such_in(&input.key.namespace, |pod| selector.is_some_and(|selector| pod.matches(selector)));
     let old = budget.status.clone().unwrap_or_default();
     let mut events = Vec::new();
     let new = match demand(budget, &pods, input.world, &mut events) {

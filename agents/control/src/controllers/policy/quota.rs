@@ -87,8 +87,9 @@ fn knows_all(world: &World, quota: &ResourceQuota) -> bool {
         there.all(|(key, row)| store.get(key).is_some_and(|known| meta::revision(known.metadata()) >= row.revision))
     }
     let namespace = meta::namespace(&quota.metadata);
+    let mut pods = world.graph.in_namespace(Kind::Pod, namespace);
     world.graph.revision() >= meta::revision(&quota.metadata)
-        && holds(world, Kind::Pod, &world.pods, namespace)
+        && pods.all(|(key, row)| world.pods.packed(key).is_some_and(|known| known.brief.revision >= row.revision))
         && holds(world, Kind::Service, &world.services, namespace)
         && holds(world, Kind::PersistentVolumeClaim, &world.claims, namespace)
 }
@@ -97,7 +98,7 @@ fn knows_all(world: &World, quota: &ResourceQuota) -> bool {
 fn count(quota: &ResourceQuota, world: &World, now: WallMs, plan: &mut Plan) -> Resources {
     let namespace = meta::namespace(&quota.metadata);
     let mut used = Resources::default();
-    let pods = world.pods.in_namespace(namespace).filter(|pod| usage::counts_pod(quota, pod));
+    let pods = world.pods.such_in(namespace, |_| true).into_iter().filter(|pod| usage::counts_pod(quota, pod));
     pods.for_each(|pod: &Arc<Pod>| {
         let left = usage::left(pod, now);
         if let Some(left) = left.filter(|left| !left.is_zero()) {

@@ -31,7 +31,7 @@ fn wakes(_: &World, seen: &Seen, wake: &mut Wake<'_>) {
 }
 
 fn all(world: &World, wake: &mut Wake<'_>) {
-    world.pods.all().filter(|pod| stale_at(pod).is_some()).for_each(|pod| wake.object(&pod.metadata));
+    world.pods.such(|pod| pod.marked).filter(|pod| stale_at(pod).is_some()).for_each(|pod| wake.object(&pod.metadata));
 }
 
 /// When the pod's condition stops being true; `None`: it has none, or it stays. What a node says of itself stays.

@@ -84,7 +84,8 @@ fn wake_pod(world: &World, pod: &Pod, wake: &mut Wake<'_>) {
 }
 
 fn wake_users(world: &World, claim: &ObjectKey, wake: &mut Wake<'_>) {
-    let pods = world.pods.in_namespace(&claim.namespace).filter(|pod| claims::keys(pod).any(|other| other == *claim));
+    let pods =
+        world.pods.such_in(&claim.namespace, |pod| pod.claims).into_iter().filter(|pod| claims::keys(pod).any(|other| other == *claim));
     pods.for_each(|pod| wake_pod(world, pod, wake));
 }
 
@@ -125,7 +126,7 @@ fn wakes(world: &World, seen: &Seen, wake: &mut Wake<'_>) {
 }
 
 fn all(world: &World, wake: &mut Wake<'_>) {
-    world.pods.all().for_each(|pod| wake_pod(world, pod, wake));
+    world.pods.such(|pod| pod.claims).for_each(|pod| wake_pod(world, pod, wake));
     world.attachments.all().for_each(|order| wake_order(order, wake));
 }
 

@@ -47,7 +47,7 @@ pub fn reconcile(input: &Input<'_>) -> Plan {
         (false, false) => plan.push(finalizers::add(Kind::PersistentVolumeClaim, &claim.metadata, FINALIZER)),
         (true, true) => {
             let owner = meta::controller_uid(&claim.metadata);
-            let mut pods = input.world.pods.in_namespace(&input.key.namespace);
+            let mut pods = input.world.pods.such_in(&input.key.namespace, |pod| pod.claims).into_iter();
             if !pods.any(|pod| claims::in_use(pod, &input.key.name, owner.as_ref())) {
                 let guards = vec![Guard::Unused { claim: input.key.clone(), owner }];
                 plan.push(finalizers::remove(Kind::PersistentVolumeClaim, &claim.metadata, FINALIZER, guards));

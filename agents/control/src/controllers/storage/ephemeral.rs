@@ -27,7 +27,7 @@ fn wakes(world: &World, seen: &Seen, wake: &mut Wake<'_>) {
         // A pod does not change what it brings.
         Seen::Pod(Pair { old: None, new: Some(pod) }) if brings_claims(pod) => wake.object(&pod.metadata),
         Seen::PersistentVolumeClaim(Pair { old: Some(gone), new: None }) => {
-            let pods = world.pods.in_namespace(meta::namespace(&gone.metadata)).filter(|pod| brings_claims(pod));
+            let pods = world.pods.such_in(meta::namespace(&gone.metadata), |pod| pod.claims).into_iter().filter(|pod| brings_claims(pod));
             let name = meta::name(&gone.metadata);
             pods.filter(|pod| name.starts_with(meta::name(&pod.metadata))).for_each(|pod| wake.object(&pod.metadata));
         }
@@ -36,7 +36,7 @@ fn wakes(world: &World, seen: &Seen, wake: &mut Wake<'_>) {
 }
 
 fn all(world: &World, wake: &mut Wake<'_>) {
-    world.pods.all().filter(|pod| brings_claims(pod)).for_each(|pod| wake.object(&pod.metadata));
+    world.pods.such(|pod| pod.claims).filter(|pod| brings_claims(pod)).for_each(|pod| wake.object(&pod.metadata));
 }
 
 /// One look at one pod.

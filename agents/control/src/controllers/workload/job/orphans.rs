@@ -31,7 +31,7 @@ fn wakes(world: &World, seen: &Seen, wake: &mut Wake<'_>) {
 }
 
 fn all(world: &World, wake: &mut Wake<'_>) {
-    world.pods.all().filter(|pod| is_tracked(pod)).for_each(|pod| wake.object(&pod.metadata));
+    world.pods.such(|pod| pod.marked).filter(|pod| is_tracked(pod)).for_each(|pod| wake.object(&pod.metadata));
 }
 
 /// Whether somebody counts the pod. The error: nobody does, provided that this holds.

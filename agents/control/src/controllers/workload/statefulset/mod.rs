@@ -100,7 +100,7 @@ pub fn reconcile(input: &Input<'_>) -> Plan {
 fn pods<'a>(set: &StatefulSet, spec: &StatefulSetSpec, world: &'a World, plan: &mut Plan) -> BTreeMap<i64, &'a Arc<Pod>> {
     let owner = &set.metadata;
     let mut mine = BTreeMap::new();
-    for pod in world.pods_in(meta::namespace(owner)) {
+    for pod in claim::candidates(owner, &spec.selector, world) {
         let ordinal = identity::ordinal(meta::name(owner), meta::name(&pod.metadata));
         let selected = ordinal.is_some() && selector::matches(&spec.selector, pod.metadata.labels.as_ref());
         match claim::claim(owner, &pod.metadata, selected) {
