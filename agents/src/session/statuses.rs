@@ -31,13 +31,18 @@ pub(super) async fn store(caches: &Caches, node: &str, statuses: &[PodStatus]) -
     let client = caches.client.as_manager("kubelet");
     caches.metrics.pod_statuses.inc_by(statuses.len() as u64);
     let writes: Vec<Write> = statuses.iter().filter_map(|s| write_of(caches, node, s)).collect();
+    let mut outcome = Ok(());
     for batch in writes.chunks(limits::STATUS_BATCH) {
         let all = batch.iter().map(|w| client.patch_write(Kind::Pod, &w.key, "status", PatchType::Strategic, &w.patch)).collect();
         let Err(error) = client.transact(all).await else { continue };
         // One that cannot be written must not hold the others up.
         tracing::debug!(node, %error, pods = batch.len(), "statuses are written one by one");
         for write in batch {
-            settle(client.patch(Kind::Pod, &write.key, "status", PatchType::Strategic, &write.patch).await)?;
+            match settle(client.patch(Kind::Pod, &write.key, "status", PatchType::Strategic, &write.patch).await) {
+                // A webhook that is down refuses this one, and a later one may be that of its own pod.
+                Err(error) if error.code == Code::Internal => outcome = Err(error),
+                other => other?,
+            }
         }
     }
     let finished: Vec<&PodStatus> = statuses.iter().filter(|s| s.finished_deleting).collect();
@@ -46,7 +51,7 @@ pub(super) async fn store(caches: &Caches, node: &str, statuses: &[PodStatus]) -
             removed?;
         }
     }
-    Ok(())
+    outcome
 }
 
 /// The write that a status needs; `None`: it is not this node's pod, or the API says the same already.

@@ -57,11 +57,11 @@ impl Webhook {
     }
 
     /// Whether a write may pass while the webhook does not answer, although it is needed: without such writes its own pods could never start
-    /// again. These are the writes of nodes, and of controllers (`fenced`: under the term of a leader), in the namespace of its Service or in
+    /// again. These are the writes of nodes, and of servers `acting` as controllers or for nodes, in the namespace of its Service or in
     /// none. What people write there waits: controllers only carry out what was admitted before.
-    pub fn lets_pass(&self, user: &User, fenced: bool, namespace: &str) -> bool {
+    pub fn lets_pass(&self, user: &User, acting: bool, namespace: &str) -> bool {
         let Ok(Place { service: Some((own, _)), .. }) = &self.place else { return false };
-        let is_control_plane = user.node().is_some() || fenced && user.in_group("system:masters");
+        let is_control_plane = user.node().is_some() || acting && user.in_group("system:masters");
         is_control_plane && (namespace.is_empty() || namespace == own)
     }
 }
@@ -78,8 +78,8 @@ mod tests {
         let hook = behind(json!({"service": {"namespace": "policy", "name": "s"}}));
         let user = |name: &str, group: &str| User { name: name.into(), groups: vec![group.into()], ..User::default() };
         let (admin, node, bob) = (user("admin", "system:masters"), user("system:node:a", "system:nodes"), user("bob", "devs"));
-        //  who    fenced  namespace  passes
-        for (who, fenced, namespace, passes) in [
+        //  who    acting  namespace  passes
+        for (who, acting, namespace, passes) in [
             (&admin, true, "policy", true),
             (&admin, true, "", true),
             (&admin, true, "other", false),
@@ -87,7 +87,7 @@ mod tests {
             (&node, false, "policy", true),
             (&bob, true, "policy", false),
         ] {
-            assert_eq!(hook.lets_pass(who, fenced, namespace), passes, "{} {fenced} {namespace}", who.name);
+            assert_eq!(hook.lets_pass(who, acting, namespace), passes, "{} {acting} {namespace}", who.name);
         }
         assert!(!behind(json!({"url": "https://a"})).lets_pass(&admin, true, "policy"));
         assert_eq!((hook.seconds, hook.is_needed, hook.review), (10, true, None));

@@ -1,0 +1,92 @@
+//! A webhook in a pod, behind its Service, with a certificate that the cluster has signed; and what happens when its pods are gone.
+
+use std::process::Command;
+use std::time::Duration;
+
+use kontiki_tests::run;
+use kontiki_tests::run::have;
+
+use crate::cluster::eventually;
+use crate::containers::Containers;
+
+/// The pod borrows the machine's Python.
+const SET_UP: &str = r#"
+openssl req -new -newkey rsa:2048 -nodes -keyout tls.key -subj /CN=system:node:hook/O=system:nodes -addext subjectAltName=DNS:hook.default.svc -out csr
+kubectl apply -f - <<END
+apiVersion: certificates.k8s.io/v1
+kind: CertificateSigningRequest
+metadata: {name: hook}
+spec: {request: $(base64 -w0 csr), signerName: kubernetes.io/kubelet-serving, usages: [digital signature, key encipherment, server auth]}
+END
+kubectl certificate approve hook
+until [ -s tls.crt ]; do kubectl get csr hook -o jsonpath='{.status.certificate}' | base64 -d > tls.crt; done
+cat > hook.py <<END
+import http.server, json, ssl
+class Hook(http.server.BaseHTTPRequestHandler):
+    def do_POST(self):
+        review = json.loads(self.rfile.read(int(self.headers["Content-Length"])))
+        asked = review.pop("request")
+        review["response"] = {"uid": asked["uid"], "allowed": asked.get("name") != "bad", "status": {"message": "not this one"}}
+        body = json.dumps(review).encode()
+        self.send_response(200)
+        self.send_header("Content-Length", len(body))
+        self.end_headers()
+        self.wfile.write(body)
+server, tls = http.server.HTTPServer(("", 8443), Hook, False), ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
+tls.load_cert_chain("/hook/tls.crt", "/hook/tls.key")
+server.socket = tls.wrap_socket(ssl.socket(), server_side=True)
+server.socket.bind(server.server_address)
+server.server_activate()
+server.serve_forever()
+END
+kubectl create secret generic hook --from-file=tls.key --from-file=tls.crt --from-file=hook.py
+kubectl create service clusterip hook --tcp=443:8443
+for dir in $(ls / | grep -xE 'usr|lib|lib64'); do
+  volumes="$volumes, {name: $dir, hostPath: {path: /$dir}}" mounts="$mounts, {name: $dir, mountPath: /$dir, readOnly: true}"
+done
+kubectl apply -f - <<END
+apiVersion: admissionregistration.k8s.io/v1
+kind: ValidatingWebhookConfiguration
+metadata: {name: hook}
+webhooks:
+- name: hook.example.com
+  clientConfig: {service: {namespace: default, name: hook}, caBundle: $(base64 -w0 pki/signer/ca.crt)}
+  rules: [{apiGroups: [""], apiVersions: [v1], operations: ["*"], resources: ["pods", "pods/status", "pods/binding"]}]
+  sideEffects: None
+  admissionReviewVersions: [v1]
+---
+apiVersion: apps/v1
+kind: Deployment
+metadata: {name: hook}
+spec:
+  selector: {matchLabels: {app: hook}}
+  template:
+    metadata: {labels: {app: hook}}
+    spec:
+      terminationGracePeriodSeconds: 1
+      volumes: [{name: hook, secret: {secretName: hook}} $volumes]
+      containers:
+      - {name: c, image: "kontiki.dev/demo:1", command: [/usr/bin/python3, /hook/hook.py], volumeMounts: [{name: hook, mountPath: /hook} $mounts]}
+END
+"#;
+
+#[test]
+fn a_webhook_decides_fails_as_its_policy_says_and_does_not_keep_its_own_pod_from_starting() {
+    let Some(c) = (have("openssl") && std::path::Path::new("/usr/bin/python3").exists()).then(|| Containers::start(1)).flatten() else {
+        return;
+    };
+    let mut shell = Command::new("sh");
+    shell.current_dir(c.0.file("")).env("HOME", c.0.file("")).env("KUBECONFIG", c.0.file("kubeconfig"));
+    run(shell.args(["-ec", SET_UP]), Duration::from_secs(120)).expect_ok();
+    let create = |name: &str| c.0.kubectl(&["run", name, "--image=web", "--dry-run=server"]);
+    // It was there before its pod, and is asked about every pod.
+    eventually("it refuses", || create("bad").err.contains("not this one"));
+    create("good").expect_ok();
+
+    c.kubectl("scale deployment hook --replicas=0");
+    eventually("its pod is gone", || c.kubectl("get pods -o name").is_empty());
+    let refused = create("good").err;
+    assert!(refused.contains("failed calling webhook \"hook.example.com\""), "{refused}");
+    c.kubectl(r#"patch validatingwebhookconfiguration hook -p {"webhooks":[{"name":"hook.example.com","failurePolicy":"Ignore"}]}"#);
+    eventually("nobody is asked", || create("bad").ok);
+}
