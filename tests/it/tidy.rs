@@ -206,3 +206,21 @@ fn a_field_of_pods_that_nodes_read_is_no_gap() {
         assert_eq!(reader.map(|(name, _)| name), None, "{snake}: take its row out of proto/base/src/gaps.rs");
     }
 }
+
+/// A folder's `mod.rs` is its table: it imports its children, and they import neither it nor each other both ways.
+#[test]
+fn controllers_import_in_no_circle() {
+    let import = regex::Regex::new(r"(?m)^use super::(?:\{([^}]*)\}|(\w+))").unwrap();
+    let files = all_rust_files();
+    let mut edges = Vec::new();
+    for (name, text) in files.iter().filter(|(name, _)| name.starts_with("agents/control/src/controllers/")) {
+        let module = name.trim_end_matches(".rs").trim_end_matches("/mod");
+        let (folder, _) = module.rsplit_once('/').unwrap();
+        let words = import.captures_iter(text).flat_map(|found| found.extract::<1>().1[0].split(','));
+        edges.extend(words.filter(|word| *word != "super").map(|word| (module.to_owned(), format!("{folder}/{}", word.trim()))));
+    }
+    let is_module = |path: &str| root().join(path).is_dir() || root().join(format!("{path}.rs")).is_file();
+    let wrong = edges.iter().filter(|(from, to)| !is_module(to) || edges.contains(&(to.clone(), from.clone())));
+    assert!(edges.len() > 20, "the controllers have moved");
+    assert_none("imports in a circle", &wrong.map(|(from, to)| format!("{from} imports {to}")).collect::<Vec<_>>());
+}

@@ -72,7 +72,6 @@ impl Brief {
 }
 
 /// A pod. Reading it as one unpacks it.
-#[derive(Debug)]
 pub struct Packed {
     /// Costs nothing to look at.
     pub brief: Arc<Brief>,
@@ -133,6 +132,12 @@ impl From<Arc<Pod>> for Packed {
 impl Clone for Packed {
     fn clone(&self) -> Self {
         Self { brief: self.brief.clone(), json: self.json.clone(), unpacked: self.unpacked.clone(), used: false.into() }
+    }
+}
+
+impl std::fmt::Debug for Packed {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        self.unpack().fmt(f)
     }
 }
 

@@ -101,6 +101,23 @@ fn fail(c: &mut Cluster, node: &str) {
 }
 
 #[test]
+fn a_silent_node_keeps_its_pod() {
+    let mut c = Cluster::new(1);
+    ["heard", "silent"].iter().for_each(|name| join(&mut c, name, json!({}), json!({})));
+    c.apply(daemons("v1", one_by_one()));
+    c.settle(|_| true, |_| {});
+    let before = nodes(&c).len();
+    say(&mut c, "silent", &[("Ready", "Unknown")]);
+    // It never settles: the node is looked at every second.
+    for _ in 0..600 {
+        while c.step() {}
+        c.now.0 += 1_000;
+    }
+    assert!(c.get(Kind::Node, "silent").is_some_and(|node| node.to_string().contains("node.kubernetes.io/unreachable")));
+    assert_eq!(c.pods().filter(|pod| crate::common::is_active(pod)).count(), before);
+}
+
+#[test]
 fn every_node_that_fits_has_one_pod() {
     let mut c = Cluster::new(1);
     let ssd = || json!({ "disk": "ssd" });

@@ -9,7 +9,6 @@ use k8s_openapi::api::core::v1::ObjectReference;
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::{ObjectMeta, Time};
 use kontiki_base::env::WallMs;
 
-use super::Told;
 use crate::controllers::workload::job::view::is_finished;
 use crate::kind::Kind;
 use crate::meta;
@@ -17,6 +16,9 @@ use crate::plan::{Action, EventType, Plan, Propagation};
 
 /// Carries the time for which a Job was made.
 const SCHEDULED: &str = "batch.kubernetes.io/cronjob-scheduled-timestamp";
+
+/// What is to be said of a CronJob.
+pub(super) type Told = (EventType, &'static str, String);
 
 /// The time for which the controller made the Job, in seconds; `None`: somebody else made it.
 fn scheduled(job: &Job) -> Option<i64> {

@@ -24,6 +24,7 @@ use crate::kind::Kind;
 use crate::meta;
 use crate::plan::{Action, EventType, Plan, Regarding};
 use crate::world::{Pair, Seen, World};
+use jobs::Told;
 use schedule::Schedule;
 
 /// More missed starts than this are worth a warning.
@@ -33,9 +34,6 @@ const SLACK_MS: i64 = 100;
 
 /// The controller.
 pub const CONTROLLER: Controller = Controller { name: "cronjob-controller", reconcile, wakes, all, pace: Duration::ZERO };
-
-/// What is to be said of a CronJob.
-type Told = (EventType, &'static str, String);
 
 fn wakes(_: &World, seen: &Seen, wake: &mut Wake<'_>) {
     match seen {

@@ -29,10 +29,10 @@ use crate::controllers::policy::usage;
 use crate::controllers::revisions::{self, POD_LABEL, hash_of};
 use crate::kind::Kind;
 use crate::meta::{self, Labels};
-use crate::plan::{Action, EventType, Plan, Regarding};
+use crate::plan::{EventType, Plan};
 use crate::selector;
 use crate::world::{Pair, Seen, World};
-use view::View;
+use view::{View, event};
 
 /// The controller.
 pub const CONTROLLER: Controller = Controller { name: "daemonset-controller", reconcile, wakes, all, pace: Duration::from_millis(20) };
@@ -105,10 +105,4 @@ pub fn reconcile(input: &Input<'_>) -> Plan {
     revisions::clean_up(&history.old, spec.revision_history_limit, in_use, &mut plan);
     revisions::clean_up(&history.same, Some(0), in_use, &mut plan);
     plan
-}
-
-fn event(set: &DaemonSet, event_type: EventType, reason: &'static str, message: String) -> Action {
-    let meta = &set.metadata;
-    let regarding = Regarding { kind: Kind::DaemonSet, key: meta::key(meta), uid: meta::uid(meta) };
-    Action::Event { regarding, event_type, reason, message }
 }

@@ -5,8 +5,8 @@ use std::time::Duration;
 
 use k8s_openapi::api::core::v1::Pod;
 
-use super::view::{self, Place, View};
-use super::{backoff, event, update};
+use super::view::{self, Place, View, event};
+use super::{backoff, update};
 use crate::controllers::input::Input;
 use crate::controllers::revisions::POD_LABEL;
 use crate::controllers::template::{self, Names};

@@ -9,7 +9,9 @@ use kontiki_base::env::WallMs;
 
 use crate::controllers::revisions::POD_LABEL;
 use crate::intstr::share;
+use crate::kind::Kind;
 use crate::meta;
+use crate::plan::{Action, EventType, Regarding};
 use crate::schedule::filter::{matches_affinity, untolerated};
 use crate::taint::{NOT_READY, UNREACHABLE, UNSCHEDULABLE, tolerates};
 
@@ -159,4 +161,10 @@ impl View<'_> {
     pub(super) fn available(&self, pod: &Pod) -> bool {
         meta::available(pod, self.spec.min_ready_seconds.unwrap_or(0), self.now).is_ok()
     }
+}
+
+pub(super) fn event(set: &DaemonSet, event_type: EventType, reason: &'static str, message: String) -> Action {
+    let meta = &set.metadata;
+    let regarding = Regarding { kind: Kind::DaemonSet, key: meta::key(meta), uid: meta::uid(meta) };
+    Action::Event { regarding, event_type, reason, message }
 }

@@ -8,24 +8,11 @@ use k8s_openapi::apimachinery::pkg::apis::meta::v1::{ObjectMeta, OwnerReference}
 use kontiki_base::object::ObjectKey;
 use serde_json::{Value, json};
 
-use super::identity;
+use super::identity::{self, claim_name, templates};
 use super::view::View;
 use crate::kind::Kind;
 use crate::meta;
 use crate::plan::{Action, EventType, PatchType, Plan};
-
-/// The volumes of a pod that are claims of its own, and the names of the claims.
-pub(super) fn names<'a>(view: &'a View<'_>, pod: &'a str) -> impl Iterator<Item = (&'a str, String)> {
-    templates(view).map(move |template| (meta::name(&template.metadata), claim_name(template, pod)))
-}
-
-fn templates<'a>(view: &View<'a>) -> impl Iterator<Item = &'a PersistentVolumeClaim> + use<'a> {
-    view.spec.volume_claim_templates.iter().flatten()
-}
-
-fn claim_name(template: &PersistentVolumeClaim, pod: &str) -> String {
-    format!("{}-{pod}", meta::name(&template.metadata))
-}
 
 /// Whether a claim has a name that a StatefulSet gives.
 pub(super) fn is_of(set: &StatefulSet, claim: &str) -> bool {

@@ -1,9 +1,8 @@
 //! What makes a pod the one of its ordinal: its name, its labels, its host name and its volumes.
 
-use k8s_openapi::api::core::v1::{PersistentVolumeClaimVolumeSource, Pod, Volume};
+use k8s_openapi::api::core::v1::{PersistentVolumeClaim, PersistentVolumeClaimVolumeSource, Pod, Volume};
 use serde_json::{Map, Value, json};
 
-use super::claims;
 use super::view::{Template, View};
 use crate::controllers::revisions::POD_LABEL;
 use crate::controllers::template;
@@ -15,6 +14,19 @@ use crate::plan::{Action, PatchType, Plan};
 const NAME_LABEL: &str = "statefulset.kubernetes.io/pod-name";
 /// Its ordinal.
 const INDEX_LABEL: &str = "apps.kubernetes.io/pod-index";
+
+/// The volumes of a pod that are claims of its own, and the names of the claims.
+pub(super) fn claims<'a>(view: &'a View<'_>, pod: &'a str) -> impl Iterator<Item = (&'a str, String)> {
+    templates(view).map(move |template| (meta::name(&template.metadata), claim_name(template, pod)))
+}
+
+pub(super) fn templates<'a>(view: &View<'a>) -> impl Iterator<Item = &'a PersistentVolumeClaim> + use<'a> {
+    view.spec.volume_claim_templates.iter().flatten()
+}
+
+pub(super) fn claim_name(template: &PersistentVolumeClaim, pod: &str) -> String {
+    format!("{}-{pod}", meta::name(&template.metadata))
+}
 
 /// The ordinal in the name of a pod, if it is a name that the StatefulSet `set` gives.
 pub(super) fn ordinal(set: &str, pod: &str) -> Option<i64> {
@@ -42,7 +54,7 @@ pub(super) fn pod(view: &View<'_>, from: &Template, ordinal: i64) -> Pod {
     let spec = pod.spec.get_or_insert_default();
     spec.subdomain = view.spec.service_name.clone().filter(|name| !name.is_empty());
     // A volume of the same name gives way to the claim.
-    let mut volumes: Vec<Volume> = claims::names(view, &name)
+    let mut volumes: Vec<Volume> = claims(view, &name)
         .map(|(volume, claim_name)| Volume {
             name: volume.to_owned(),
             persistent_volume_claim: Some(PersistentVolumeClaimVolumeSource { claim_name, read_only: None }),
