@@ -164,7 +164,7 @@ fn merge(live: &Value, applied: &Value, managers: &Managers, writer: &Writer<'_>
     }
     managed::take_away(&mut managers, &change, Some(&id));
     if let Some(entry) = managers.get_mut(&id) {
-        entry.set = entry.set.difference(&managed::unowned());
+        entry.set = entry.set.difference(&managed::UNOWNED);
     }
     Ok(Merged { object: merged, managers, changes })
 }

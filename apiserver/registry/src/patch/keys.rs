@@ -217,7 +217,8 @@ impl<'s> Type<'s> {
     pub fn normalized(self, value: &Value) -> Value {
         match (self, value) {
             (Self::Message(id), Value::Object(map)) => {
-                let mut out = map.clone();
+                let field = |name: &str, value: &Value| self.child(name).unwrap_or(Type::Open).normalized(value);
+                let mut out: serde_json::Map<_, _> = map.iter().map(|(name, value)| (name.clone(), field(name, value))).collect();
                 for (name, info) in &Schema::get().fields[id.index()] {
                     let zero = match (info.field.label, single(info)) {
                         (Label::One, Self::Message(_)) if !info.field.pointer => Some(Value::Object(serde_json::Map::new())),
@@ -225,18 +226,11 @@ impl<'s> Type<'s> {
                         (Label::One, Self::Leaf) if info.field.keep && info.field.pointer => Some(Value::Null),
                         _ => None,
                     };
-                    if let Some(zero) = zero {
-                        out.entry(*name).or_insert(zero);
+                    if let Some(zero) = zero.filter(|_| !map.contains_key(*name)) {
+                        out.insert((*name).to_owned(), field(name, &zero));
                     }
                 }
-                Value::Object(
-                    out.into_iter()
-                        .map(|(name, v)| {
-                            let v = self.child(&name).unwrap_or(Type::Open).normalized(&v);
-                            (name, v)
-                        })
-                        .collect(),
-                )
+                Value::Object(out)
             }
             (Self::Many(info), Value::Array(list)) => list.iter().map(|v| element_of(info).normalized(v)).collect(),
             (Self::Many(info), Value::Object(map)) => {

@@ -1,6 +1,7 @@
 //! `metadata.managedFields`: reading and writing its entries, and what writes other than apply do to ownership.
 
 use std::collections::BTreeMap;
+use std::sync::LazyLock;
 
 use kontiki_base::object::Gvk;
 use serde_json::{Map, Value, json};
@@ -148,8 +149,8 @@ fn entry_json(id: &Id, entry: &Entry) -> Value {
         "operation": id.operation.text(),
         "apiVersion": entry.api_version,
         "fieldsType": "FieldsV1",
-        "fieldsV1": entry.set.to_json(),
     });
+    json["fieldsV1"] = entry.set.to_json();
     if let Some(time) = &entry.time {
         json["time"] = time.as_str().into();
     }
@@ -160,7 +161,7 @@ fn entry_json(id: &Id, entry: &Entry) -> Value {
 }
 
 /// Fields that the server keeps and nobody owns.
-pub(super) fn unowned() -> Set {
+pub(super) static UNOWNED: LazyLock<Set> = LazyLock::new(|| {
     let mut set = Set::default();
     for name in ["apiVersion", "kind", "metadata"] {
         set.insert(&[Element::Field(name.into())]);
@@ -171,7 +172,7 @@ pub(super) fn unowned() -> Set {
         set.insert(&[Element::Field("metadata".into()), Element::Field(name.into())]);
     }
     set
-}
+});
 
 /// An object without its managed fields.
 pub(super) fn without_managed(object: &Value) -> Value {
@@ -214,6 +215,9 @@ pub(super) fn differing(old: &Value, new: &Value) -> (Value, Value) {
 
 /// Takes what changed away from everybody but `writer`.
 pub(super) fn take_away(managers: &mut Managers, change: &Comparison, writer: Option<&Id>) {
+    if managers.is_empty() {
+        return;
+    }
     let taken = change.modified.union(&change.added).union(&change.removed);
     managers.retain(|id, entry| {
         if Some(id) != writer {
@@ -227,7 +231,7 @@ pub(super) fn take_away(managers: &mut Managers, change: &Comparison, writer: Op
 pub(super) fn record_update(managers: &mut Managers, old: &Value, new: &Value, writer: &Writer<'_>) {
     let change = typed::compare(writer.schema, old, new);
     take_away(managers, &change, None);
-    let taken = change.modified.union(&change.added).recursive_difference(&writer.ignored_set()).difference(&unowned());
+    let taken = change.modified.union(&change.added).recursive_difference(&writer.ignored_set()).difference(&UNOWNED);
     if taken.is_empty() {
         return;
     }

@@ -155,8 +155,9 @@ prop_compose! {
     }
 }
 
+// 30 decisions in each case: `PROPTEST_CASES=33334` makes a million.
 proptest! {
-    #![proptest_config(ProptestConfig { cases: 300, rng_seed: proptest::test_runner::RngSeed::Fixed(7), failure_persistence: None, ..ProptestConfig::default() })]
+    #![proptest_config(ProptestConfig { rng_seed: proptest::test_runner::RngSeed::Fixed(7), failure_persistence: None, ..ProptestConfig::default() })]
     #[test]
     fn decisions_agree_with_a_naive_model(
         roles in prop::collection::vec((0..3usize, 0..3usize, prop::collection::vec(rule_of(), 0..3)), 0..8),
