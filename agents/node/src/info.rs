@@ -134,6 +134,9 @@ fn memory_total(meminfo: &str) -> Option<i64> {
 /// A runtime that answers nothing is restarted within this, and its containers have run on: the node stays ready. As long as with the kubelet.
 const RUNTIME_GRACE_MS: i64 = 30_000;
 
+/// The condition of a node whose Services or network policies are not as the API says.
+pub const RULES_REFUSED: &str = "PacketRulesRefused";
+
 /// Reason and message of each condition: when it does not hold, and when it does.
 const PRESSURES: [(Condition, [(&str, &str); 2]); 3] = [
     (
@@ -165,6 +168,8 @@ pub struct Conditions {
     answered: WallMs,
     /// What the node is short of.
     pub pressure: BTreeSet<Condition>,
+    /// Why packet rules cannot be set, by what they are for.
+    pub refusals: BTreeMap<&'static str, String>,
 }
 
 impl Conditions {
@@ -199,7 +204,14 @@ impl Conditions {
             let (reason, message) = words[usize::from(holds)];
             condition(&format!("{kind:?}"), holds, reason, message)
         });
-        pressure.chain([condition("Ready", ready, &reason, &message)]).collect()
+        let refused: Vec<_> = self.refusals.iter().map(|(what, why)| format!("the rules for {what} cannot be set: {why}")).collect();
+        let rules = if refused.is_empty() {
+            condition(RULES_REFUSED, false, "NoneRefused", "the kernel has refused no packet rules")
+        } else {
+            condition(RULES_REFUSED, true, "NftFailed", &refused.join("; "))
+        };
+        // Scripts take the last one for `Ready`.
+        pressure.chain([rules, condition("Ready", ready, &reason, &message)]).collect()
     }
 
     /// As heartbeats carry them.
@@ -303,6 +315,14 @@ mod tests {
     }
 
     #[test]
+    fn refused_rules_are_a_condition() {
+        let rules = |refusals| Conditions { refusals, ..Conditions::default() }.list()[3].take();
+        assert_eq!(rules([].into())["status"], "False");
+        let refused = rules([("Services", "nft: not found".into())].into());
+        assert_eq!([&refused["status"], &refused["message"]], ["True", "the rules for Services cannot be set: nft: not found"]);
+    }
+
+    #[test]
     fn a_change_of_readiness_has_its_time() {
         let mut conditions = Conditions::default();
         let fine = Ok(Readiness { runtime: true, network: true, message: String::new() });
@@ -311,11 +331,11 @@ mod tests {
         assert_eq!(conditions.since, WallMs(1_000));
         let down = Err(RuntimeError::Unreachable("x".into()));
         conditions.update(&down, WallMs(10_000));
-        assert_eq!((conditions.since, &conditions.list()[3]["status"]), (WallMs(1_000), &json!("True")), "it may only be restarting");
+        assert_eq!((conditions.since, &conditions.list()[4]["status"]), (WallMs(1_000), &json!("True")), "it may only be restarting");
         conditions.update(&down, WallMs(39_000));
         assert_eq!(conditions.since, WallMs(39_000));
         let list = conditions.list();
-        assert_eq!(list[3]["status"], "False");
-        assert!(list[3]["message"].as_str().unwrap().contains("down"));
+        assert_eq!(list[4]["status"], "False");
+        assert!(list[4]["message"].as_str().unwrap().contains("down"));
     }
 }

@@ -81,6 +81,7 @@ use kontiki_client::ApiConfig;
 use kontiki_client::error::ConfigError;
 
 use cgroup::CgroupDriver;
+pub use info::RULES_REFUSED;
 use runtime::PodRuntime;
 
 /// What a node has, when that is not to be taken from the machine.

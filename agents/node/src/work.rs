@@ -55,6 +55,8 @@ pub struct Workshop {
     pub policy: NodePolicy,
     /// What it is short of.
     pub(super) pressure: watch::Sender<BTreeSet<Condition>>,
+    /// Packet rules that the kernel does not take.
+    pub(super) refusals: crate::services::Refusals,
     /// What its device plugins offer.
     pub(super) devices: Arc<devices::Inventory>,
     /// Who makes control groups, once the runtime has said so.

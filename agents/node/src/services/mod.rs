@@ -31,9 +31,10 @@ use super::NodeConfig;
 use super::follow::follow;
 use book::{Book, Part};
 use kontiki_client::api::{Client, Scope};
+pub(crate) use table::Refusals;
 
 /// Keeps the rules as they should be, for ever.
-pub(super) async fn run(config: NodeConfig, client: Client) {
+pub(super) async fn run(config: NodeConfig, client: Client, refusals: Refusals) {
     // Without a network of its own the node has no place for rules.
     if config.runtime.simulated() || config.node_ip.is_loopback() {
         return;
@@ -52,22 +53,22 @@ pub(super) async fn run(config: NodeConfig, client: Client) {
         loop {
             let place = places.borrow_and_update().clone();
             tokio::select! {
-                () = keep(&config, &client, place) => {}
+                () = keep(&config, &client, place, &refusals) => {}
                 told = places.changed() => if told.is_err() { return },
             }
         }
     };
-    tokio::join!(node, rules, policies::keep(&config, &client));
+    tokio::join!(node, rules, policies::keep(&config, &client, &refusals));
 }
 
 /// Keeps the rules of this place, for ever. A node without a range of pods waits for one.
-async fn keep(config: &NodeConfig, client: &Client, place: Option<Place>) {
+async fn keep(config: &NodeConfig, client: &Client, place: Option<Place>, refusals: &Refusals) {
     let Some(place) = place else { return std::future::pending().await };
     let (book, everywhere) = (Book::new(place), Scope::default());
     tokio::join!(
         follow(client, &config.env, Kind::Service, &everywhere, |news| book.take_in(Part::Services, news)),
         follow(client, &config.env, Kind::EndpointSlice, &everywhere, |news| book.take_in(Part::Slices, news)),
-        table::keep(config, &book),
+        table::keep(config, &book, "Services", refusals),
         health::keep(config, book.checks.subscribe()),
     );
 }

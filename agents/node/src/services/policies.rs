@@ -61,7 +61,7 @@ impl Author for Book {
 }
 
 /// Holds the node's pods to the policies, for ever.
-pub(super) async fn keep(config: &NodeConfig, client: &Client) {
+pub(super) async fn keep(config: &NodeConfig, client: &Client, refusals: &table::Refusals) {
     let pages = Pages { policies: Policies::new(&config.name), listed: BTreeSet::new() };
     let book = Book { pages: Mutex::new(pages), changed: Notify::new(), any: watch::Sender::new(false) };
     let everywhere = Scope::default();
@@ -83,7 +83,11 @@ pub(super) async fn keep(config: &NodeConfig, client: &Client) {
             }
         }
     };
-    tokio::join!(follow(client, &config.env, Kind::NetworkPolicy, &everywhere, tell(Part::Policies)), meant, table::keep(config, &book),);
+    tokio::join!(
+        follow(client, &config.env, Kind::NetworkPolicy, &everywhere, tell(Part::Policies)),
+        meant,
+        table::keep(config, &book, "network policies", refusals)
+    );
 }
 
 impl Book {

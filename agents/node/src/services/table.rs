@@ -1,9 +1,10 @@
 //! Has a table of the kernel as it should be.
 
+use std::collections::BTreeMap;
 use std::time::Duration;
 
 use kontiki_control::proxy::{Update, policies, rules};
-use tokio::sync::Notify;
+use tokio::sync::{Notify, watch};
 
 use super::flows;
 use crate::NodeConfig;
@@ -15,6 +16,9 @@ const GATHER: Duration = Duration::from_millis(5);
 const RETRY: Duration = Duration::from_secs(5);
 /// The table is looked for this often: firewalls that are started anew flush it.
 const LOOK: Duration = Duration::from_secs(60);
+
+/// Why the kernel does not have the latest rules, by what they are for.
+pub(crate) type Refusals = watch::Sender<BTreeMap<&'static str, String>>;
 
 /// Who says what a table must be.
 pub(super) trait Author {
@@ -32,17 +36,20 @@ pub(super) trait Author {
 }
 
 /// Tells the kernel of every change, for ever. The first time, and after something went wrong, the whole table is replaced, in one step.
-pub(super) async fn keep(config: &NodeConfig, author: &impl Author) {
+pub(super) async fn keep(config: &NodeConfig, author: &impl Author, what: &'static str, refusals: &Refusals) {
     let mut whole = true;
     loop {
         if let Some(update) = author.update(whole) {
             if let Err(error) = apply(&update).await {
                 tracing::warn!(node = %config.name, %error, "packet rules cannot be set: the node goes on with those that it has");
+                // The lines after the first quote the rule, which may be long.
+                refusals.send_modify(|all| drop(all.insert(what, error.lines().next().unwrap_or_default().to_owned())));
                 whole = true;
                 config.env.sleep(RETRY).await;
                 continue;
             }
             whole = false;
+            refusals.send_if_modified(|all| all.remove(what).is_some());
             author.done();
         }
         tokio::select! {

@@ -78,7 +78,7 @@ pub(super) async fn start(config: NodeConfig) -> Result<(Node, mpsc::Receiver<In
         tasks.extend(names::start(&config, address, &client, counts));
     }
     tasks.push(env.spawn("node network", Box::pin(network::run(config.clone(), client.clone(), range))));
-    tasks.push(env.spawn("node services", Box::pin(services::run(config.clone(), client))));
+    tasks.push(env.spawn("node services", Box::pin(services::run(config.clone(), client, shop.refusals.clone()))));
     let statics = look_after(&shop, &inputs, &mut tasks)?;
     let runtime_name = config.runtime.name().to_owned();
     let node = Node {
@@ -143,6 +143,7 @@ fn workshop(config: &NodeConfig, client: &Client, facts: &Facts) -> Workshop {
         allocatable: facts.allocatable(),
         policy: config.policy.clone(),
         pressure: watch::Sender::default(),
+        refusals: watch::Sender::default(),
         devices: Arc::default(),
         cgroup_driver: tokio::sync::OnceCell::new(),
         // Simulated pods ask for no names.
@@ -167,6 +168,7 @@ async fn beat(shop: Arc<Workshop>, facts: Facts, config: NodeConfig, port: u16, 
         let readiness = shop.runtime.readiness().await;
         conditions.update(&readiness, shop.env.now_wall());
         conditions.pressure.clone_from(&pressure.borrow_and_update());
+        conditions.refusals.clone_from(&shop.refusals.borrow());
         let unknown = node_json.borrow().is_empty();
         if unknown && let (Ok(version), Ok(features)) = (shop.runtime.version().await, shop.runtime.features().await) {
             let node = info::node_object(&config, &facts, (&version, &features), &conditions, port);

@@ -221,8 +221,9 @@ async fn agent(tell: SyncSender<FakeServer>, mut stop: watch::Receiver<bool>) {
         env,
     };
     tell.send(server).unwrap();
+    let refusals = crate::services::Refusals::default();
     tokio::select! {
-        () = keep(&config, &client, Some(place())) => {}
+        () = keep(&config, &client, Some(place()), &refusals) => {}
         _ = stop.wait_for(|stop| *stop) => {}
     }
 }
