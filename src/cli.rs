@@ -276,6 +276,10 @@ pub(crate) struct ServerArgs {
     #[arg(long, value_name = "LIST", value_delimiter = ',')]
     pub(crate) api_endpoints: Vec<SocketAddr>,
 
+    /// Memory that this server may use, as 512Mi or 2Gi; by default what its cgroup or the machine has
+    #[arg(long, value_name = "SIZE")]
+    pub(crate) memory: Option<crate::memory::Budget>,
+
     /// A file of bearer tokens with their users: token,user,uid,"group1,group2" on each line, read when the server starts
     #[arg(long, value_name = "FILE")]
     pub(crate) token_auth_file: Option<PathBuf>,

@@ -26,6 +26,7 @@ use crate::cli::{ServerArgs, TlsArgs};
 use crate::machine::installed::{self, Installed};
 use crate::machine::upkeep::Upkeep;
 use crate::machine::{diagnosis, witness};
+use crate::memory::Keeper;
 use crate::store::{Threads, config, failed, read, reload_on_hangup};
 
 /// Keys that are reconciled at once.
@@ -46,17 +47,25 @@ pub(crate) async fn run(mut args: ServerArgs) -> Result<()> {
     // The disk is the limit, and the past can be read: nobody else compacts here.
     store_config.quota_backend_bytes = -1;
     (store_config.history_keep, store_config.history_max_bytes) = (HISTORY, HISTORY_BYTES);
-    store_config.buffers = kontiki_store::buffers::Buffers::sharing(crate::memory::limit());
+    let memory = Keeper::new(args.memory);
+    store_config.buffers = memory.buffers();
     installed.iter().for_each(|installed| installed.secure(&mut store_config));
     let guards = args.security.guards(&args.tls.ca, &store_config).await?;
     let (_threads, store) = Threads::start(store_config).await?;
-    crate::status::tell_vitals(store.service(), &args.tls.cert);
+    crate::status::tell_vitals(store.service(), &args.tls.cert, memory.clone());
     let upkeep = Upkeep::new(&args, installed, &store)?;
-    if args.machine.witness { witness::run(upkeep, store).await } else { Box::pin(serve(&args, env, store, upkeep, guards)).await }
+    if args.machine.witness { witness::run(upkeep, store).await } else { Box::pin(serve(&args, env, store, upkeep, guards, memory)).await }
 }
 
 /// All that stands on the store.
-async fn serve(args: &ServerArgs, env: Arc<dyn Env>, store: StoreHandle, upkeep: Upkeep<'_>, guards: Guards) -> Result<()> {
+async fn serve(
+    args: &ServerArgs,
+    env: Arc<dyn Env>,
+    store: StoreHandle,
+    upkeep: Upkeep<'_>,
+    guards: Guards,
+    memory: Arc<Keeper>,
+) -> Result<()> {
     // A leader that has lost its majority must send nodes on to its successor.
     let confirmed = leadership(store.status(), |status| status.leader.and(status.led()));
     let leadership = leadership(store.status(), RaftStatus::led);
@@ -65,9 +74,10 @@ async fn serve(args: &ServerArgs, env: Arc<dyn Env>, store: StoreHandle, upkeep:
     let root_ca = String::from_utf8(read(&args.tls.ca)?).context("the certificate authority is not PEM")?;
     let settings = Settings { root_ca_pem: root_ca, ..Settings::default() };
     let metrics = Arc::new(Metrics::default());
-    let acting = metrics.writer();
+    let (acting, holding) = (metrics.writer(), memory.clone());
     let extra_metrics: ExtraMetrics = Arc::new(move |text: &mut String| {
         acting(text);
+        holding.describe(text);
         kontiki_store::process::describe(text);
     });
     let caches = Caches::new(&client, env.clone(), metrics, settings)?;
@@ -87,14 +97,16 @@ async fn serve(args: &ServerArgs, env: Arc<dyn Env>, store: StoreHandle, upkeep:
     let api = api_config(args, store.kv(), env.clone(), sessions)?;
     let api = ApiConfig { extra_metrics: Some(extra_metrics), extra_checks: vec![informers], guards, ..api };
     let api: ApiHandle = ApiServer::start(upkeep.complete(api).await).await.context("the API server did not start")?;
+    caches.share_with(Box::new(api.pods()));
     let (stop, stopped) = watch::channel(false);
     let following = tokio::spawn(caches.clone().run(until(stopped.clone())));
-    let controllers = ControllersConfig { caches, leadership, liveness, workers: WORKERS };
+    let controllers = ControllersConfig { caches: caches.clone(), leadership, liveness, workers: WORKERS };
     let mut controllers = tokio::spawn(Controllers::run(controllers, until(stopped)));
     let outcome = tokio::select! {
         () = terminated() => Ok(()),
         () = reload_on_hangup(&store) => Ok(()),
         () = upkeep.run(Some(&api)) => Ok(()),
+        () = memory.run(&store, &api, &caches) => Ok(()),
         why = failed(&store) => Err(anyhow::anyhow!("the store stopped: {why}")),
         ended = &mut controllers => match ended.context("the controllers panicked")? {
             Ok(()) => bail!("the controllers ended by themselves"),

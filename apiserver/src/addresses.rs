@@ -64,14 +64,14 @@ async fn settle(core: &Core, row: &Arc<Row>, services: &RowCache, addresses: &Ro
     let everything = |cache: &RowCache, row: &Row| cache.snapshot(row.storage_prefix(None).as_bytes(), || core.hub.applied()).1;
     let mut wanted: BTreeMap<String, Owner> = BTreeMap::new();
     for service in everything(services, &services.row) {
-        let service = service.value();
+        let service = service.gist();
         let (address, meta) = (text(&service["spec"]["clusterIP"]), &service["metadata"]);
         if !matches!(address.as_str(), "" | "None") {
             wanted.insert(address, (text(&meta["namespace"]), text(&meta["name"])));
         }
     }
     for address in everything(addresses, row) {
-        let address = address.value();
+        let address = address.gist();
         let (meta, parent) = (&address["metadata"], &address["spec"]["parentRef"]);
         let name = text(&meta["name"]);
         let owner = (text(&parent["namespace"]), text(&parent["name"]));

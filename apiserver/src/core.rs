@@ -15,6 +15,7 @@ use tokio::sync::{Semaphore, watch};
 use crate::access::Access;
 use crate::aggregate::keep::Apis;
 use crate::auth::Tokens;
+use crate::budget::Budget;
 use crate::cache::Hub;
 use crate::cache::row::RowCache;
 use crate::config::{ExtraCheck, ExtraMetrics, ServiceCidr};
@@ -38,6 +39,7 @@ pub(crate) struct Core {
     pub(crate) env: Arc<dyn Env>,
     pub(crate) hub: Arc<Hub>,
     pub(crate) metrics: Metrics,
+    pub(crate) budget: Budget,
     /// Roles and bindings.
     pub(crate) access: Access,
     /// The pods of each node.
@@ -61,6 +63,8 @@ pub(crate) struct Core {
     pub(crate) leases: Leases,
     /// Of writes to namespaces with quotas.
     pub(crate) turns: Turns,
+    /// Held while a Service is written.
+    pub(crate) service_writes: tokio::sync::Mutex<()>,
     /// Webhooks that want to be asked.
     pub(crate) hooks: Hooks,
     /// APIs that other servers serve.
@@ -101,6 +105,7 @@ impl Core {
             kv: parts.kv,
             env: parts.env,
             metrics: Metrics::new(),
+            budget: Budget::new(),
             access: Access::default(),
             placed: Placed::default(),
             guards: parts.guards,
@@ -115,6 +120,7 @@ impl Core {
             agent_places: Arc::new(Semaphore::new(limits::AGENT_CONNECTIONS)),
             leases: Leases::default(),
             turns: Turns::default(),
+            service_writes: tokio::sync::Mutex::default(),
             hooks: Hooks::default(),
             apis: Apis::default(),
             outside: Outside::default(),

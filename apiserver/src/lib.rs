@@ -8,6 +8,7 @@
 //! | `rest`, `grpc` | the doors: requests to verbs, results to answers |
 //! | `verbs` | get, list, watch, create, update, patch, delete, several writes as one |
 //! | `cache` | every object once, as bytes; a window of changes that all watchers share |
+//! | `budget` | its share of the memory |
 //! | `sub` | subresources, and kinds that are asked and not stored |
 //! | `reach` | the ways to nodes, pods and Services |
 //! | `websocket` | WebSockets on which the server speaks itself |
@@ -35,6 +36,7 @@ mod audit;
 mod auth;
 mod body;
 mod bootstrap;
+mod budget;
 mod cache;
 mod certificates;
 mod codec;
@@ -78,6 +80,7 @@ mod websocket;
 
 pub use audit::{file::AuditLogSettings, sink::AuditSettings, webhook::AuditWebhookSettings};
 pub use auth::Caller;
+pub use budget::{Allowance, Held};
 pub use certificates::authority::SigningSettings;
 pub use config::{ApiConfig, BadCidr, ClientIdentity, ExtraCheck, ExtraMetrics, ServiceCidr, StaticToken, TlsConfig};
 pub use error::StartError;

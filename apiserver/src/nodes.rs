@@ -54,6 +54,14 @@ fn place(pod: &Cached) -> (String, Bytes) {
 }
 
 impl Placed {
+    /// Forgets an index that nobody has asked since the window passed it: it holds pods as they no longer are.
+    pub(crate) fn tidy(&self) {
+        let mut index = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        if index.cursor.clone().is_some_and(|mut cursor| matches!(cursor.step(|| Revision::ZERO), Step::Lost | Step::Over)) {
+            *index = Index::default();
+        }
+    }
+
     fn on(&self, node: &str, cache: &Arc<RowCache>) -> Vec<Arc<Pod>> {
         let entry = |object: Arc<Cached>| (place(&object), Arc::new(Pod { object, named: OnceLock::new() }));
         let mut index = self.0.lock().unwrap_or_else(PoisonError::into_inner);

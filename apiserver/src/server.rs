@@ -10,6 +10,7 @@ use hyper_util::rt::{TokioExecutor, TokioIo, TokioTimer};
 use hyper_util::server::conn::auto;
 use hyper_util::server::graceful::GracefulShutdown;
 use kontiki_base::env::Task;
+use kontiki_base::object::ObjectKey;
 use kontiki_base::{Code, limits};
 use kontiki_registry::status::Status;
 use tokio::net::{TcpListener, TcpStream};
@@ -17,6 +18,7 @@ use tokio::sync::{OwnedSemaphorePermit, Semaphore, watch};
 use tokio_rustls::TlsAcceptor;
 
 use crate::aggregate::identity::Front;
+use crate::budget::{Allowance, Held};
 use crate::config::{ApiConfig, TlsConfig};
 use crate::core::{Core, Parts};
 use crate::encryption::store::Sealed;
@@ -94,6 +96,25 @@ impl ApiHandle {
     /// While there is a reason, requests that find no leader are told it, and are not told to try again: kubectl would, ten times, in silence.
     pub fn cut_off(&self, why: Option<String>) {
         self.port.send_modify(|port| port.cut_off = why);
+    }
+
+    /// Its share of the memory from now on.
+    pub fn allow(&self, allowance: Allowance) {
+        self.core.hub.allow(allowance.changes);
+        self.core.budget.allow(allowance);
+    }
+
+    /// What it holds.
+    pub fn held(&self) -> Held {
+        let (objects, changes) = self.core.hub.weights();
+        Held { objects, changes, bodies: self.core.budget.bodies() }
+    }
+
+    /// The bytes that it holds of a pod, for others in this process who would hold the same.
+    pub fn pods(&self) -> impl Fn(&ObjectKey) -> Option<bytes::Bytes> + Send + Sync + use<> {
+        // Weak: whoever holds the caches holds the store.
+        let (hub, row) = (Arc::downgrade(&self.core.hub), self.core.builtin("", "v1", "pods"));
+        move |key| Some(hub.upgrade()?.ready(&row)?.get(row.storage_key(&key.namespace, &key.name).as_bytes())?.bytes.clone())
     }
 
     /// Stops: not ready first, then watches end, answers under way are finished, connections are closed.

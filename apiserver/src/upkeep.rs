@@ -25,6 +25,7 @@ pub(crate) async fn run(core: Arc<Core>) {
         let stored = registry.rows().filter(|row| row.is_stored());
         let served: BTreeSet<Vec<u8>> = stored.map(|row| row.storage_prefix(None).into_bytes()).collect();
         core.hub.tidy(|prefix| served.contains(prefix));
+        core.placed.tidy();
         while let Some(row) = ageless.last() {
             if let Err(error) = give_time(&core, row).await {
                 tracing::debug!(%error, resource = row.plural, "objects without a time to live are left for later");

@@ -1,4 +1,4 @@
-//! How much memory this process may have: the least of the machine's and of the limits of its cgroups.
+//! What the system says: how much memory this process has, and how much it may have.
 
 use std::path::Path;
 
@@ -8,8 +8,15 @@ pub(crate) fn use_small_pages() {
     let _ = nix::sys::prctl::set_thp_disable(true);
 }
 
-/// Bytes; `u64::MAX` if the system does not say.
-pub(crate) fn limit() -> u64 {
+/// Bytes that it has and the system cannot take back, as it can the pages of the program.
+pub(super) fn used() -> u64 {
+    let status = std::fs::read_to_string("/proc/self/status").unwrap_or_default();
+    let kilobytes = status.lines().find_map(|line| line.strip_prefix("RssAnon:")?.split_whitespace().next()?.parse::<u64>().ok());
+    kilobytes.unwrap_or(0) << 10
+}
+
+/// The least of the machine's and of the limits of its cgroups; `u64::MAX` if the system does not say.
+pub(super) fn limit() -> u64 {
     limit_by(|path| std::fs::read_to_string(path).unwrap_or_default())
 }
 

@@ -79,3 +79,10 @@ groups:
     annotations:
       summary: '{{ $labels.instance }} runs out of file descriptors'
       action: Raise LimitNOFILE of its unit
+  - alert: KontikiMemoryShort
+    expr: sum by (instance) (kontiki_memory_bytes{job="kontiki"}) / max by (instance) (kontiki_memory_budget_bytes{job="kontiki"}) > 0.85
+    for: 5m
+    labels: {severity: warning}
+    annotations:
+      summary: '{{ $labels.instance }} will soon have no memory for new objects'
+      action: kontiki status

@@ -9,6 +9,7 @@ use clap::Args;
 use super::report::{self, Member, Node, Problem, Report};
 use crate::kube::{KubeArgs, Refused};
 use crate::kubeconfig::default_data_dir;
+use crate::memory::HOLDERS;
 use crate::up::kubeconfig::CONTEXT;
 use crate::up::layout::{Layout, State};
 
@@ -76,6 +77,8 @@ fn cluster(args: &StatusArgs) -> Result<(KubeArgs, Option<State>)> {
 
 fn print(report: &Report, pids: &BTreeMap<String, String>) {
     table("MEMBER ROLE TERM APPLIED LAG DB SYNC VERSION CERTIFICATE", report.members.iter().map(|one| member(one, report.now)), pids);
+    let titles = format!("MEMORY BUDGET USED {}", HOLDERS.join(" ").to_uppercase());
+    table(&titles, report.members.iter().filter_map(memory), &BTreeMap::new());
     table("NODE READY ADDRESS CPU MEMORY VERSION", report.nodes.iter().map(node), pids);
     for Problem { what, cure } in &report.problems {
         // Nodes write part of it: nothing of theirs may steer the terminal.
@@ -96,6 +99,13 @@ fn member(member: &Member, now: i64) -> Vec<String> {
         row.extend(its.certificate.map(|(_, ends)| format!("{} days left", (ends - now).max(0) / 86_400)));
     }
     row
+}
+
+fn memory(member: &Member) -> Option<Vec<String>> {
+    let its = member.vitals.as_ref().filter(|its| !its.memory.is_empty())?;
+    let held = HOLDERS.map(|holder| its.memory.get(holder).copied().unwrap_or(0));
+    let cells = [its.memory_budget, its.memory.values().sum()].into_iter().chain(held).map(|bytes| format!("{}Mi", bytes >> 20));
+    Some(std::iter::once(member.name.clone()).chain(cells).collect())
 }
 
 fn node(node: &Node) -> Vec<String> {

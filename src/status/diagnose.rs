@@ -8,6 +8,8 @@ const LAG: u64 = 1_000;
 const SLOW_SYNC_MICROS: i64 = 350_000;
 /// Clocks that differ by more disagree about tokens and certificates.
 const SKEW_MS: i64 = 5_000;
+/// By then its caches have given back what they can.
+const MEMORY_PERCENT: u64 = 85;
 
 fn problem(what: String, cure: impl Into<String>) -> Problem {
     Problem { what, cure: cure.into() }
@@ -57,6 +59,12 @@ fn of_member(member: &Member, report: &Report) -> Vec<Problem> {
         let what = format!("the clock of {name} is {:+} s from that of {}", vitals.skew_ms / 1_000, report.server);
         found.push(problem(what, "on both: timedatectl set-ntp true"));
     }
+    if let Some(percent) =
+        (vitals.memory.values().sum::<u64>() * 100).checked_div(vitals.memory_budget).filter(|used| *used >= MEMORY_PERCENT)
+    {
+        let cure = "delete objects, or give it more (--memory, or the limit of its cgroup), before it creates none";
+        found.push(problem(format!("{name} uses {percent} % of its memory"), cure));
+    }
     // By its share, since certificates live for days or for years.
     if let Some((_, ends)) = vitals.certificate.filter(|(begins, ends)| ends - report.now < (ends - begins) / 10) {
         let when = if ends < report.now { "has ended".into() } else { format!("ends in {} h", (ends - report.now) / 3_600) };
@@ -96,10 +104,12 @@ mod tests {
     #[test]
     fn what_ails_a_member_has_its_number() {
         let ill = Vitals { lag: 1_001, sync_micros: 400_000, skew_ms: -9_000, certificate: Some((0, 107_200)), ..Vitals::default() };
+        let ill = Vitals { memory_budget: 200, memory: [("objects".into(), 150), ("other".into(), 30)].into(), ..ill };
         let expected = [
             "c is 1001 entries behind",
             "the disk of c takes 400 ms for a sync",
             "the clock of c is -9 s from that of a",
+            "c uses 90 % of its memory",
             "the certificate of c ends in 2 h",
         ];
         assert_eq!(said(|all| all[2].vitals = Some(ill)), expected);

@@ -1,5 +1,7 @@
 //! What a server tells of its cluster, as JSON. Fields are only ever added: commands and servers differ in version.
 
+use std::collections::BTreeMap;
+
 use serde::{Deserialize, Serialize};
 
 /// Where servers answer with it.
@@ -53,6 +55,9 @@ pub(super) struct Vitals {
     pub(super) skew_ms: i64,
     /// The life of its certificate, in seconds since the epoch.
     pub(super) certificate: Option<(i64, i64)>,
+    /// Bytes that it may have, and those that it has by holder.
+    pub(super) memory_budget: u64,
+    pub(super) memory: BTreeMap<String, u64>,
     pub(super) troubles: Vec<String>,
 }
 

@@ -15,11 +15,12 @@ use kontiki_store::service::Service;
 
 use super::report::{self, Member, Node, Report, Role, Vitals};
 use super::{diagnose, page};
+use crate::memory::Keeper;
 
 /// From now on this member tells its peers how it is.
-pub(crate) fn tell_vitals(store: &Arc<Service>, certificate: &Path) {
+pub(crate) fn tell_vitals(store: &Arc<Service>, certificate: &Path, memory: Arc<Keeper>) {
     let (asked, certificate) = (Arc::downgrade(store), certificate.to_owned());
-    store.roster.tell_vitals(Box::new(move || asked.upgrade().map(|store| own_vitals(&store, &certificate))));
+    store.roster.tell_vitals(Box::new(move || asked.upgrade().map(|store| own_vitals(&store, &certificate, &memory))));
 }
 
 /// The routes for the API's port, which authorizes their callers.
@@ -35,7 +36,7 @@ pub(crate) fn routes(store: &Arc<Service>, caches: Arc<Caches>) -> Router {
     page::route().route(report::PATH, get(status)).route("/metrics/store", get(metrics))
 }
 
-fn own_vitals(store: &Service, certificate: &Path) -> pb::Vitals {
+fn own_vitals(store: &Service, certificate: &Path, memory: &Keeper) -> pb::Vitals {
     let raft = store.raft();
     let (certificate_begins, certificate_ends) = life(certificate).unwrap_or_default();
     pb::Vitals {
@@ -48,6 +49,8 @@ fn own_vitals(store: &Service, certificate: &Path) -> pb::Vitals {
         now_ms: store.env.now_wall().0,
         certificate_begins,
         certificate_ends,
+        memory_budget: memory.budget(),
+        memory: memory.holders().into_iter().map(|(holder, bytes)| (holder.to_owned(), bytes)).collect(),
         troubles: raft.fatal.into_iter().chain(store.room.alarms().iter().map(ToString::to_string)).collect(),
     }
 }
@@ -100,6 +103,8 @@ fn vitals(its: &pb::Vitals, furthest: u64, asked: &RangeInclusive<i64>) -> Vital
         skew_ms: its.now_ms - its.now_ms.clamp(*asked.start(), *asked.end()),
         certificate: (its.certificate_ends != 0).then_some((its.certificate_begins, its.certificate_ends)),
         troubles: its.troubles.clone(),
+        memory_budget: its.memory_budget,
+        memory: its.memory.clone().into_iter().collect(),
     }
 }
 
@@ -113,7 +118,8 @@ fn node(node: &core::Node) -> Node {
         Some(ready) => (ready.status != "True").then(|| format!("is not ready: {}", why(ready))),
         None => Some("is not ready: it has never reported".into()),
     };
-    let pressed = conditions().filter(|c| c.status == "True" && (c.type_.ends_with("Pressure") || c.type_ == "NetworkUnavailable"));
+    let is_trouble = |kind: &str| kind.ends_with("Pressure") || ["NetworkUnavailable", kontiki_node::RULES_REFUSED].contains(&kind);
+    let pressed = conditions().filter(|condition| condition.status == "True" && is_trouble(&condition.type_));
     Node {
         name: node.metadata.name.clone().unwrap_or_default(),
         ready: unready.is_none(),

@@ -29,16 +29,12 @@ impl Default for Buffers {
 }
 
 impl Buffers {
-    /// For a store whose client is in its process and has caches of its own: an eighth of the process's `memory`, from 32 to 352 MiB.
-    pub fn sharing(memory: u64) -> Self {
-        let part = usize::try_from(memory / 64).unwrap_or(usize::MAX).clamp(limits::PROPOSAL_BATCH_BYTES, 1 << 29);
-        let alone = Self::default();
-        Self {
-            blocks: alone.blocks.min(4 * part),
-            writes: alone.writes.min(2 * part),
-            log_tail: (alone.log_tail / 4).min(part),
-            watch_ring: (alone.watch_ring / 4).min(part),
-        }
+    /// For a store whose client is in its process, has caches of its own and watches without a pause: so many bytes, from 24 to 296 MiB.
+    pub fn sharing(bytes: u64) -> Self {
+        // Each of the two holds a batch at least.
+        let (alone, batch) = (Self::default(), limits::PROPOSAL_BATCH_BYTES);
+        let engine = usize::try_from(bytes).unwrap_or(usize::MAX).saturating_sub(2 * batch).max(4 * batch);
+        Self { blocks: alone.blocks.min(engine / 2), writes: (alone.writes / 2).min(engine / 2), log_tail: batch, watch_ring: batch }
     }
 
     pub(crate) fn engine(self) -> RocksOptions {

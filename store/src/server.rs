@@ -433,6 +433,19 @@ fn count_leaders(env: &dyn Env, mut status: tokio::sync::watch::Receiver<RaftSta
 }
 
 impl StoreHandle {
+    /// Bytes that the engine holds in memory.
+    pub fn memory(&self) -> u64 {
+        self.engine.upgrade().map_or(0, |engine| engine.memory())
+    }
+
+    /// Has it give them back: what is read next comes from the disk.
+    pub async fn release(&self) {
+        let Some(engine) = self.engine.upgrade() else { return };
+        if let Ok(Err(error)) = tokio::task::spawn_blocking(move || engine.release()).await {
+            tracing::warn!(%error, "memory was not given back");
+        }
+    }
+
     /// The store, in process.
     pub fn kv(&self) -> Arc<dyn Kv> {
         Arc::new(LocalStoreKv::new(Arc::clone(&self.service)))

@@ -17,7 +17,7 @@ use crate::services::leader_pid;
 
 const LIMIT: Duration = Duration::from_secs(60);
 
-fn client(cluster: &Cluster, server: usize) -> ResourcesClient<Channel> {
+pub(crate) fn client(cluster: &Cluster, server: usize) -> ResourcesClient<Channel> {
     let [ca, cert, key] = ["ca.crt", "admin.crt", "admin.key"].map(|name| std::fs::read(cluster.file("pki").join(name)).unwrap());
     let tls = ClientTlsConfig::new().ca_certificate(Certificate::from_pem(ca)).identity(Identity::from_pem(cert, key));
     let endpoint = Endpoint::from_shared(format!("https://127.0.0.1:{}", cluster.server(server)["api"])).unwrap();
@@ -61,6 +61,24 @@ async fn a_quota_of_100_admits_100_of_200_while_the_leader_is_killed() {
     println!("{} attempts were cut off", creations.join_all().await.iter().sum::<usize>());
     eventually("the quota is full", || used() == "100");
     assert_eq!(cluster.kubectl(&["get", "secrets", "-o", "name"]).expect_ok().lines().count(), 100);
+}
+
+#[tokio::test]
+async fn services_that_are_created_at_once_all_get_an_address() {
+    let cluster = Cluster::start(1, 0);
+    let server = client(&cluster, 0);
+    let create = |number| {
+        let service = json!({"metadata": {"name": format!("s{number}")}, "spec": {"ports": [{"port": 80}]}});
+        let request = api::CreateRequest {
+            resource: Some(api::Resource { group: String::new(), version: "v1".into(), resource: "services".into() }),
+            namespace: "default".into(),
+            object: Some(api::Object { raw: service.to_string().into(), ..Default::default() }),
+            ..Default::default()
+        };
+        let mut server = server.clone();
+        async move { drop(server.create(request).await.unwrap()) }
+    };
+    (0..60).map(create).collect::<tokio::task::JoinSet<()>>().join_all().await;
 }
 
 /// What docs/security.md says, and then the advice of `kontiki why forbidden`, word for word.

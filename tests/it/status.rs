@@ -60,10 +60,11 @@ fn one_server_of_three_says_what_is_wrong() {
     let pids = [1, 2].map(|index| cluster.server(index)["pid"].to_string());
     let signal = |name| run(Command::new("kill").arg(name).args(&pids), Duration::from_secs(5)).expect_ok();
     signal("-STOP");
-    let status = cluster.kontiki(&["status", "--kubeconfig", cluster.file("kubeconfig").to_str().unwrap()]);
+    // At once: the server still believes in its leader.
     let log = cluster.kubectl(&["--context=kontiki-server-1", "get", "--raw", "/api/v1/namespaces/default/pods/web/log"]);
+    let status = cluster.kontiki(&["status", "--kubeconfig", cluster.file("kubeconfig").to_str().unwrap()]);
     signal("-CONT");
-    for expected in ["server-1 reaches 1 of 3 voters", "server-3 does not answer", "days left", "node-1"] {
+    for expected in ["server-1 reaches 1 of 3 voters", "server-3 does not answer", "days left", "node-1", "OBJECTS"] {
         assert!(!status.ok && status.out.contains(expected), "{expected}: {status:?}");
     }
     log.expect_ok();

@@ -32,6 +32,7 @@ pub(crate) struct Cached {
     digits: Digits,
     /// The schema that it was last held against; the lowest bit says whether it fitted.
     fits: AtomicU64,
+    gist: OnceLock<Box<Value>>,
 }
 
 impl Cached {
@@ -59,6 +60,7 @@ impl Cached {
             facets: Facets::of(&value),
             digits,
             fits: AtomicU64::new(0),
+            gist: OnceLock::new(),
         })
     }
 
@@ -66,6 +68,17 @@ impl Cached {
     pub(crate) fn value(&self) -> Value {
         // It was read once already, in `new`.
         serde_json::from_slice(&self.bytes).unwrap_or_default()
+    }
+
+    /// The tree without status, annotations and managed fields. It is kept: for kinds that are small, and read whole for every write of another.
+    pub(crate) fn gist(&self) -> &Value {
+        self.gist.get_or_init(|| {
+            let mut tree = self.value();
+            for path in [&["status"][..], &["metadata", "annotations"], &["metadata", "managedFields"]] {
+                kontiki_registry::val::take(&mut tree, path);
+            }
+            Box::new(tree)
+        })
     }
 
     /// Whether the object is as a schema wants it, of which `hash` is the number: looked at once.

@@ -8,35 +8,44 @@ use serde_json::Value;
 /// Labels, and the fields that selectors of the kind may name.
 #[derive(Debug, Default)]
 pub(super) struct Facets {
-    labels: Box<[(Box<str>, Box<str>)]>,
-    /// In the order of the kind's rules.
-    fields: Box<[Box<str>]>,
+    /// The fields in the order of the kind's rules, then each label's key and value, with nothing between them.
+    text: Box<str>,
+    /// Where each of them ends.
+    ends: Box<[u32]>,
+    fields: usize,
 }
 
 impl Facets {
     /// Of an object as it is stored.
     pub(super) fn of(stored: &Value) -> Self {
-        let kind = Gvk::from_api_version(str_at(stored, &["apiVersion"]), str_at(stored, &["kind"]));
+        let fields = rules_of(&Gvk::from_api_version(str_at(stored, &["apiVersion"]), str_at(stored, &["kind"]))).fields;
+        let (mut text, mut ends) = (String::new(), Vec::new());
+        let mut add = |word: &str| {
+            text.push_str(word);
+            ends.push(u32::try_from(text.len()).unwrap_or(u32::MAX));
+        };
+        fields.iter().for_each(|(_, read)| add(&read(stored)));
         let labels = map_at(stored, &["metadata", "labels"]).into_iter().flatten();
-        Self {
-            labels: labels.filter_map(|(key, value)| Some((key.as_str().into(), value.as_str()?.into()))).collect(),
-            fields: rules_of(&kind).fields.iter().map(|(_, read)| read(stored).into()).collect(),
-        }
+        labels.filter_map(|(key, value)| Some([key.as_str(), value.as_str()?])).flatten().for_each(add);
+        Self { text: text[..].into(), ends: ends[..].into(), fields: fields.len() }
+    }
+
+    fn word(&self, number: usize) -> Option<&str> {
+        let end = *self.ends.get(number)? as usize;
+        self.text.get(number.checked_sub(1).map_or(0, |before| self.ends[before] as usize)..end)
     }
 
     pub(super) fn label(&self, key: &str) -> Option<&str> {
-        self.labels.iter().find(|(k, _)| **k == *key).map(|(_, value)| &**value)
+        self.word((self.fields..self.ends.len()).step_by(2).find(|number| self.word(*number) == Some(key))? + 1)
     }
 
     pub(super) fn field(&self, number: usize) -> Option<&str> {
-        self.fields.get(number).map(|value| &**value)
+        self.word(number).filter(|_| number < self.fields)
     }
 
     /// Bytes in memory.
     pub(super) fn weight(&self) -> usize {
-        let labels: usize = self.labels.iter().map(|(key, value)| key.len() + value.len()).sum();
-        let fields: usize = self.fields.iter().map(|value| value.len()).sum();
-        size_of_val(&*self.labels) + size_of_val(&*self.fields) + labels + fields
+        self.text.len() + size_of_val(&*self.ends)
     }
 }
 

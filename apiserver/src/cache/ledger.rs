@@ -19,10 +19,18 @@ struct Entry {
 }
 
 /// The books of all windows.
-#[derive(Debug, Default)]
+#[derive(Debug)]
 pub(super) struct Ledger {
     entries: VecDeque<Entry>,
     held: usize,
+    /// Bytes that they may hold.
+    pub(super) most: usize,
+}
+
+impl Default for Ledger {
+    fn default() -> Self {
+        Self { entries: VecDeque::new(), held: 0, most: limits::CACHE_EVENT_BYTES }
+    }
 }
 
 impl Ledger {
@@ -38,7 +46,7 @@ impl Ledger {
     pub(super) fn trim(&mut self, now: Mono) {
         let keeps = Duration::from_secs(limits::CACHE_EVENT_SECS);
         while let Some(first) = self.entries.front()
-            && (self.held > limits::CACHE_EVENT_BYTES || now.since(first.at) > keeps)
+            && (self.held > self.most || now.since(first.at) > keeps)
         {
             if let Some(cache) = first.cache.upgrade() {
                 cache.forget(first.taken.upto);

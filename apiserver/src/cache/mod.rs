@@ -22,7 +22,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use kontiki_base::env::Env;
 use kontiki_base::kv::{Event, KeyValue, Kv, KvError, RangeReq, WatchMsg, WatchReq};
-use kontiki_base::{KeyRange, Revision};
+use kontiki_base::{KeyRange, Revision, limits};
 use kontiki_registry::row::Row;
 use tokio::sync::watch;
 
@@ -126,6 +126,13 @@ impl Hub {
         let mut ledger = self.ledger();
         ledger.add(cache, taken, now);
         ledger.trim(now);
+    }
+
+    /// The windows hold so many bytes at most from now on.
+    pub(crate) fn allow(&self, bytes: usize) {
+        let mut ledger = self.ledger();
+        ledger.most = bytes.min(limits::CACHE_EVENT_BYTES);
+        ledger.trim(self.env.now_mono());
     }
 
     fn ledger(&self) -> std::sync::MutexGuard<'_, Ledger> {

@@ -187,6 +187,12 @@ impl RowCache {
         (state.last.max(applied()), state.select(prefix))
     }
 
+    /// A cursor that delivers what comes next, and the revision that it stands behind.
+    pub(crate) fn follow_next(self: &Arc<Self>, applied: impl FnOnce() -> Revision) -> (Revision, Cursor) {
+        let state = self.read();
+        (state.last.max(applied()), Cursor { row: self.clone(), next: state.next() })
+    }
+
     /// The objects of a snapshot, and a cursor that stands right behind it.
     pub(crate) fn snapshot_and_follow(
         self: &Arc<Self>,
@@ -268,6 +274,12 @@ pub(super) fn parse(kv: &KeyValue, told: EventType) -> Option<Cached> {
     object
 }
 
+/// How many of these objects a watch is sent at once: every watch makes a copy of them.
+pub(crate) fn portion<'a>(objects: impl Iterator<Item = &'a Arc<Cached>>) -> usize {
+    let bytes_before = objects.scan(0, |sum, object| Some(std::mem::replace(sum, *sum + object.bytes.len())));
+    bytes_before.take(limits::WATCHER_QUEUE).take_while(|bytes| *bytes < limits::WATCHER_BYTES).count()
+}
+
 /// A place in the window of a [`RowCache`].
 #[derive(Clone, Debug)]
 pub(crate) struct Cursor {
@@ -289,14 +301,16 @@ pub(crate) enum Step {
 }
 
 impl Cursor {
-    /// The next changes, at most [`limits::WATCHER_QUEUE`] of them. The changes of one revision are never split.
+    /// The next changes, a [`portion`] of them. The changes of one revision are never split.
     pub(crate) fn step(&mut self, applied: impl FnOnce() -> Revision) -> Step {
         if self.row.phase() == Phase::Dead {
             return Step::Over;
         }
         let state = self.row.read();
         let Some(skip) = self.next.checked_sub(state.first).and_then(|n| usize::try_from(n).ok()) else { return Step::Lost };
-        let mut changes: Vec<_> = state.window.range(skip.min(state.window.len())..).take(limits::WATCHER_QUEUE).cloned().collect();
+        let unseen = state.window.range(skip.min(state.window.len())..);
+        let count = portion(unseen.clone().filter_map(|change| change.new.as_ref().or(change.old.as_ref())));
+        let mut changes: Vec<_> = unseen.take(count).cloned().collect();
         while let (Some(last), Some(more)) = (changes.last(), state.window.get(skip + changes.len())) {
             if last.revision != more.revision {
                 break;
@@ -443,6 +457,15 @@ mod tests {
         assert_eq!(first.iter().filter(|r| **r == shared).count(), 4, "none is left for the next step");
         assert_eq!(step(&mut cursor), [shared + 1]);
         assert!(matches!(cursor.step(|| Revision::new(99_999)), Step::Idle(r) if r == Revision::new(99_999)));
+    }
+
+    #[test]
+    fn large_changes_come_one_by_one() {
+        let cache = cache();
+        fill(&cache, 1, &[]);
+        let mut cursor = cache.follow(Revision::new(1)).unwrap();
+        cache.apply(&[2, 3].map(|revision| put(&"x".repeat(limits::WATCHER_BYTES), revision)));
+        assert_eq!([step(&mut cursor), step(&mut cursor)], [[2], [3]]);
     }
 
     #[test]

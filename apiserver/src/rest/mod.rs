@@ -128,9 +128,14 @@ impl Call {
 /// Carries out a request on a resource.
 pub(crate) async fn serve(call: &mut Call) -> Result<Response<Body>> {
     // What cannot be answered is not carried out. What a connection carries is another's answer.
-    if !CONNECTIONS.contains(&call.path.sub.as_str()) {
+    let core = call.core.clone();
+    let _room = if CONNECTIONS.contains(&call.path.sub.as_str()) {
+        None
+    } else {
         call.form()?;
-    }
+        // Everybody may ask for a review, and must not hold up writers with one that never ends.
+        if call.row.is_stored() { core.budget.room_for(&call.headers).await } else { None }
+    };
     call.warnings.extend(call.core.custom(&call.row).and_then(|custom| custom.deprecation.clone()));
     call.warnings.extend(warnings::of_kind(&call.row).map(String::from));
     if !call.path.sub.is_empty() {

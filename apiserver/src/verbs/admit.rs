@@ -7,11 +7,14 @@ use bytes::Bytes;
 use kontiki_base::kv::RangeReq;
 use kontiki_base::{Code, KeyRange, Revision};
 use kontiki_registry::admit::{self, Facts, Request, Wants};
+use kontiki_registry::row::Row;
 use kontiki_registry::status::Status;
 use serde_json::Value;
+use tokio::sync::MutexGuard;
 
 use super::commit::{Effect, KeyWrite};
 use super::{Current, Said, Target};
+use crate::cache::change::Cached;
 use crate::core::Core;
 use crate::error::Result;
 
@@ -27,12 +30,12 @@ pub(crate) struct Gathered {
     namespace: Option<Value>,
     service_account: Option<Value>,
     runtime_class: Option<Value>,
-    priority_classes: Vec<Value>,
+    priority_classes: Vec<Arc<Cached>>,
     storage_classes: Vec<Value>,
     ingress_classes: Vec<Value>,
     limit_ranges: Vec<Value>,
     pods: Vec<Value>,
-    services: Vec<Value>,
+    services: Vec<Arc<Cached>>,
     /// Keys that must not have changed.
     pub(crate) guards: Vec<(Bytes, Revision)>,
     /// Keys to write along.
@@ -41,9 +44,10 @@ pub(crate) struct Gathered {
 
 impl Gathered {
     fn with_facts<T>(&self, decide: impl FnOnce(&Facts<'_>) -> T) -> T {
-        let [priority_classes, storage_classes, ingress_classes] =
-            [&self.priority_classes, &self.storage_classes, &self.ingress_classes].map(|v| v.iter().collect::<Vec<_>>());
-        let [limit_ranges, pods, services] = [&self.limit_ranges, &self.pods, &self.services].map(|v| v.iter().collect::<Vec<_>>());
+        let [priority_classes, services] =
+            [&self.priority_classes, &self.services].map(|all| all.iter().map(|object| object.gist()).collect::<Vec<_>>());
+        let [storage_classes, ingress_classes, limit_ranges, pods] =
+            [&self.storage_classes, &self.ingress_classes, &self.limit_ranges, &self.pods].map(|all| all.iter().collect::<Vec<_>>());
         decide(&Facts {
             namespace: self.namespace.as_ref(),
             service_account: self.service_account.as_ref(),
@@ -112,13 +116,15 @@ impl Core {
             gathered.runtime_class = class.value;
         }
         for (wanted, group, plural, into) in [
-            (wants.priority_classes, "scheduling.k8s.io", "priorityclasses", &mut gathered.priority_classes),
             (wants.storage_classes, "storage.k8s.io", "storageclasses", &mut gathered.storage_classes),
             (wants.ingress_classes, "networking.k8s.io", "ingressclasses", &mut gathered.ingress_classes),
         ] {
             if wanted {
                 *into = self.everything(group, plural, None).await?;
             }
+        }
+        if wants.priority_classes {
+            gathered.priority_classes = self.kept("scheduling.k8s.io", "priorityclasses", None).await?;
         }
         if wants.limit_ranges {
             gathered.limit_ranges = self.everything("", "limitranges", Some(request.namespace)).await?;
@@ -131,11 +137,17 @@ impl Core {
             let expect = lock.kvs.first().map_or(Revision::ZERO, |kv| kv.mod_revision);
             // Every Service that was written under the key as it is now is in the cache from here on.
             self.not_older(expect).await?;
-            gathered.services = self.everything("", "services", None).await?;
+            gathered.services = self.kept("", "services", None).await?;
             let value = format!("{{\"serialized\":\"{}\"}}", request.suffix);
             gathered.also.push(KeyWrite { key: Bytes::from_static(SERVICES_KEY), expect, effect: Effect::Put(value.into()) });
         }
         Ok(gathered)
+    }
+
+    /// Of writes of Services at once only one wins, so those of this server take turns. Not so where others are asked: they may write one, too.
+    pub(super) async fn service_turn(&self, row: &Row) -> Option<MutexGuard<'_, ()>> {
+        let is_service = row.group.is_empty() && row.plural == "services";
+        if is_service && !self.hooks.concern(row) { Some(self.service_writes.lock().await) } else { None }
     }
 
     /// A service account. `coming`: a pod may follow right after its namespace, whose account is about to be made; it is waited for.
@@ -162,9 +174,13 @@ impl Core {
 
     /// All objects of a kind, or those in a namespace, from the cache.
     pub(crate) async fn everything(&self, group: &str, plural: &str, namespace: Option<&str>) -> Result<Vec<Value>> {
+        Ok(self.kept(group, plural, namespace).await?.iter().map(|object| object.value()).collect())
+    }
+
+    async fn kept(&self, group: &str, plural: &str, namespace: Option<&str>) -> Result<Vec<Arc<Cached>>> {
         let row = self.builtin(group, "v1", plural);
         let cache = self.cache(&row).await.ok_or_else(|| Status::new(Code::Unavailable, format!("the cache of {plural} is not ready")))?;
         let (_, objects) = cache.snapshot(row.storage_prefix(namespace).as_bytes(), || self.hub.applied());
-        Ok(objects.iter().map(|o: &Arc<_>| o.value()).collect())
+        Ok(objects)
     }
 }

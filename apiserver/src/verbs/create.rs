@@ -32,6 +32,7 @@ impl Core {
     /// Creates an object.
     pub(crate) async fn create(&self, user: &User, new: &NewObject, options: &WriteOptions) -> Result<Done> {
         let generated = str_of(&new.body, "name").is_empty() && !str_of(&new.body, "generateName").is_empty();
+        let _turn = self.service_turn(&new.target.row).await;
         let mut names_tried = 0;
         for _ in 0..WRITE_TRIES {
             let prepared = self.prepare_create(user, new, options).await?;
@@ -72,6 +73,7 @@ impl Core {
     /// Decides a creation. The write expects that there is no such object.
     pub(crate) async fn prepare_create(&self, user: &User, new: &NewObject, options: &WriteOptions) -> Result<Prepared> {
         let Target { row, namespace, .. } = &new.target;
+        self.budget.has_room()?;
         let mut object = new.body.clone();
         if let WriteDecision::Refuse(why) = write_rules::decide_write(row, Write::Create, &object, None)? {
             return Err(write_rules::refusal(row, why, str_of(&new.body, "name"), &object, None));

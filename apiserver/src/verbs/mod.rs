@@ -247,7 +247,21 @@ impl Core {
 
     /// The latest state of an object; while the store has no leader, the last that this server knows.
     pub(crate) async fn get_last_known(&self, target: &Target) -> Result<Arc<Cached>> {
-        self.get(target, (!self.kv.status().has_leader).then_some(Revision::ZERO)).await
+        // A leader that has just died counts as one for another second.
+        let leaderless = async {
+            while let Some(status) = Some(self.kv.status()).filter(|status| status.has_leader) {
+                self.kv.status_changed(status).await;
+            }
+        };
+        tokio::select! {
+            biased;
+            () = leaderless => {}
+            latest = self.get(target, None) => match latest {
+                Err(status) if status.code == Code::NoLeader => {}
+                latest => return latest,
+            },
+        }
+        self.get(target, Some(Revision::ZERO)).await
     }
 
     /// The object as it was at a revision.
@@ -258,7 +272,8 @@ impl Core {
     async fn get_from_store(&self, target: &Target, at: Revision, consistency: Consistency) -> Result<Arc<Cached>> {
         let request = RangeReq { at, consistency, ..RangeReq::new(KeyRange::single(target.key())) };
         let kv = self.kv.range(request).await?.kvs.pop().ok_or_else(|| Status::not_found(&target.row, &target.name))?;
-        let object = Cached::new(kv.key.clone(), &kv.value, kv.mod_revision).map(Arc::new);
+        let kept = self.hub.ready(&target.row).and_then(|cache| cache.get(&kv.key)).filter(|kept| kept.revision == kv.mod_revision);
+        let object = kept.or_else(|| Cached::new(kv.key.clone(), &kv.value, kv.mod_revision).map(Arc::new));
         let unreadable = || Status::internal(&format!("stored object {} cannot be read", String::from_utf8_lossy(&kv.key)));
         self.shown_one(&target.row, object.ok_or_else(unreadable)?).await
     }

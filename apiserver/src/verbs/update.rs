@@ -57,6 +57,7 @@ impl std::fmt::Debug for Update<'_> {
 impl Core {
     /// Updates an object.
     pub(crate) async fn update(&self, user: &User, update: &Update<'_>, options: &WriteOptions) -> Result<Done> {
+        let _turn = self.service_turn(&update.target.row).await;
         let mut current = self.read_before_asking(&update.target).await?;
         for _ in 0..WRITE_TRIES {
             let prepared = match self.prepare_update(user, update, &current, options).await {

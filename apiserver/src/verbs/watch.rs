@@ -13,12 +13,10 @@ use tokio::sync::watch;
 use super::list::Selection;
 use super::replay::History;
 use crate::cache::change::{Cached, Change, EventType};
-use crate::cache::row::{Cursor, Phase, RowCache, Step};
+use crate::cache::row::{Cursor, Phase, RowCache, Step, portion};
 use crate::core::Core;
 use crate::error::Result;
 
-/// Objects of the initial state per step.
-const INITIAL_BATCH: usize = 256;
 /// How often an idle watch hears how far the store is.
 const BOOKMARK_EVERY: Duration = Duration::from_secs(60);
 /// So long before a watch times out it hears a last time how far the store is.
@@ -126,24 +124,22 @@ impl Core {
         let cache = self.cache(&selection.row).await.ok_or_else(unavailable)?;
         let applied = || self.hub.applied();
         let ticks = cache.subscribe();
-        let (label, objects, cursor) = cache.snapshot_and_follow(&selection.prefix(), applied);
-        let mut reached = label;
-        let mut source = Source::Window(cursor);
         let mut present = VecDeque::new();
-        match request.begin {
+        let (reached, source) = match request.begin {
             Begin::State(_) => {
-                let objects = self.shown(&selection.row, objects).await?;
-                present = objects.into_iter().filter(|o| selection.matches(o)).collect();
+                let (revision, objects, cursor) = cache.snapshot_and_follow(&selection.prefix(), applied);
+                present.extend(self.shown(&selection.row, objects).await?.into_iter().filter(|o| selection.matches(o)));
+                (revision, Source::Window(cursor))
             }
-            Begin::Now => {}
-            Begin::After(revision) => {
-                reached = revision;
-                source = match cache.follow(revision) {
-                    Ok(there) => Source::Window(there),
-                    Err(gone) => self.before_window(&selection, revision, gone.floor).await?,
-                };
+            Begin::Now => {
+                let (revision, cursor) = cache.follow_next(applied);
+                (revision, Source::Window(cursor))
             }
-        }
+            Begin::After(revision) => match cache.follow(revision) {
+                Ok(there) => (revision, Source::Window(there)),
+                Err(gone) => (revision, self.before_window(&selection, revision, gone.floor).await?),
+            },
+        };
         let now = self.env.now_mono();
         let jitter = Duration::from_secs(self.env.random_u64() % LIFE.as_secs());
         let ends = now.plus(request.timeout.unwrap_or(LIFE + jitter));
@@ -156,7 +152,7 @@ impl Core {
             source,
             ticks,
             present,
-            initial_end: (request.mark_end && wants_state).then_some(label),
+            initial_end: (request.mark_end && wants_state).then_some(reached),
             reached,
             bookmarks: request.bookmarks,
             next_bookmark: now,
@@ -184,9 +180,10 @@ impl Watch {
     pub(crate) async fn next(&mut self) -> Option<Result<Vec<Item>>> {
         loop {
             if !self.present.is_empty() {
-                let batch = self.present.len().min(INITIAL_BATCH);
+                let batch = portion(self.present.iter());
                 return Some(Ok(self.present.drain(..batch).map(Item::Present).collect()));
             }
+            self.present.shrink_to_fit();
             if let Some(revision) = self.initial_end.take() {
                 return Some(Ok(vec![Item::Bookmark(revision, true)]));
             }

@@ -59,6 +59,7 @@ limits! {
     // API server
     API_CONNECTIONS: usize = 65_536 => "a client waits to be accepted until another has gone; fewer where the process may not have so many files open";
     BODY_BYTES: usize = 3 << 20 => "413 RequestEntityTooLarge";
+    BODIES_BYTES: usize = 64 << 20 => "a further write with a large body waits, until its deadline; sooner where the server has little memory";
     GRPC_MESSAGE_BYTES: usize = 1 << 20 => "the rest of a list goes in the next message; an object that is larger has one to itself";
     TRANSACT_ANSWER_BYTES: usize = 3 << 20 => "objects that a transaction has deleted, or left as they were, come without their bytes";
     LIST_PAGE_MAX: usize = 10_000 => "a longer page is cut to this and a continue token is given";
@@ -82,6 +83,7 @@ limits! {
     CACHE_EVENT_BYTES: usize = 64 << 20 => "the oldest changes, of whatever kind, leave the watch cache: watches from before read the store's history, or answer 410 Expired if that is gone";
     CACHE_EVENT_SECS: u64 = 120 => "as above, for changes that are older";
     WATCHER_QUEUE: usize = 1_024 => "the rest waits in the window; a watch that the window has left behind reads the store's history";
+    WATCHER_BYTES: usize = 128 << 10 => "the rest is sent when the watch has taken these; one revision is never split";
     REQUESTS_IN_FLIGHT: usize = 2_000 => "429 with Retry-After";
     SEAT_WAIT_SECS: u64 = 15 => "429 with Retry-After for a request that has waited so long in a queue of its priority level";
     SEAT_SEND_SECS: u64 = 10 => "a large list that takes longer to send goes on without its seats";

@@ -130,6 +130,16 @@ pub trait Engine: Send + Sync + 'static {
     /// Bytes of [`Engine::size`] that hold what can be read, roughly.
     fn in_use(&self) -> u64;
 
+    /// Bytes in memory: blocks that were read, and writes that are in no file yet.
+    fn memory(&self) -> u64 {
+        0
+    }
+
+    /// Gives that memory back. Blocks.
+    fn release(&self) -> Result<(), EngineError> {
+        Ok(())
+    }
+
     /// The member stops: who waits for room gives up, here and from now on.
     fn stop_waiting(&self);
 

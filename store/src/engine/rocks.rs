@@ -78,6 +78,8 @@ pub struct RocksEngine {
 /// One open database. Snapshots keep it alive after it was replaced; then its directory goes with the last of them.
 pub(super) struct Open {
     db: Option<DB>,
+    /// None where it is only inspected.
+    cache: Option<Cache>,
     dir: PathBuf,
     generation: u64,
     flushes: Arc<Flushes>,
@@ -375,6 +377,19 @@ impl Engine for RocksEngine {
         live.saturating_sub(open.forgotten()).min(self.size())
     }
 
+    fn memory(&self) -> u64 {
+        let open = self.current();
+        open.sum(&["rocksdb.size-all-mem-tables"]) + open.cache.as_ref().map_or(0, |cache| cache.get_usage() as u64)
+    }
+
+    fn release(&self) -> Result<(), EngineError> {
+        if let Some(mut cache) = self.current().cache.clone() {
+            cache.set_capacity(0);
+            cache.set_capacity(self.options.cache_bytes);
+        }
+        self.flush().map(drop)
+    }
+
     fn stop_waiting(&self) {
         self.stopping.store(true, Ordering::Release);
         self.current().db().disable_manual_compaction();
@@ -486,6 +501,7 @@ pub(super) fn open_read_only(dir: &Path) -> Result<Open, EngineError> {
     let db = DB::open_cf_descriptors_read_only(&options, dir, plain_families(), false).map_err(|e| io(dir, "open", &e))?;
     Ok(Open {
         db: Some(db),
+        cache: None,
         dir: dir.to_owned(),
         generation: 0,
         flushes: Arc::default(),
@@ -534,7 +550,7 @@ pub(super) fn open_db(dir: &Path, generation: u64, options: &RocksOptions, creat
     let opened = opened.map_err(|e| io(dir, "open", &e))?;
     // There is nothing in it but files.
     forgetting.flushed_up_to(opened.latest_sequence_number());
-    Ok(Open { db: Some(opened), dir: dir.to_owned(), generation, flushes, forgetting, retired: false.into() })
+    Ok(Open { db: Some(opened), cache: Some(cache), dir: dir.to_owned(), generation, flushes, forgetting, retired: false.into() })
 }
 
 pub(super) fn family_options(space: Option<Space>, options: &RocksOptions, cache: &Cache) -> Options {
