@@ -12,7 +12,7 @@ use kontiki_proto::trust::Trusted;
 pub(crate) use reqwest::Method;
 use rustls::pki_types::pem::PemObject as _;
 use rustls::pki_types::{CertificateDer, PrivateKeyDer};
-use serde_json::Value;
+use serde_json::{Value, json};
 
 use crate::kubeconfig::{Kubeconfig, usual_files};
 
@@ -52,6 +52,8 @@ pub(crate) struct Kube {
     pub(crate) namespace: String,
     http: reqwest::Client,
     token: Option<String>,
+    /// Whom it acts as.
+    other: Option<&'static str>,
     servers: Vec<String>,
     /// The server that answered last.
     current: AtomicUsize,
@@ -66,6 +68,7 @@ impl KubeArgs {
             namespace: self.namespace.clone().unwrap_or(context.namespace),
             http: https(&context.tls).context("the certificates of the kubeconfig cannot be used")?,
             token: context.token,
+            other: None,
             servers: context.servers,
             current: AtomicUsize::new(0),
         })
@@ -88,9 +91,29 @@ pub(crate) fn https(tls: &ClientTls) -> Result<reqwest::Client> {
 }
 
 impl Kube {
+    /// One server, without a kubeconfig.
+    pub(crate) fn at(server: String, tls: &ClientTls) -> Result<Self> {
+        Ok(Self { namespace: "default".into(), http: https(tls)?, token: None, other: None, servers: vec![server], current: 0.into() })
+    }
+
+    /// The same cluster, asked as another user.
+    pub(crate) fn as_user(&self, user: &'static str) -> Self {
+        let (namespace, http, token, servers) = (self.namespace.clone(), self.http.clone(), self.token.clone(), self.servers.clone());
+        Self { namespace, http, token, other: Some(user), servers, current: self.current.load(Ordering::Relaxed).into() }
+    }
+
     /// The JSON at a path such as `/api/v1/nodes`.
     pub(crate) async fn get(&self, path: &str) -> Result<Value> {
         self.send(Method::GET, path, &Value::Null).await
+    }
+
+    /// Makes a namespace for a benchmark; without a name, one with a new name.
+    pub(crate) async fn make_namespace(&self, name: Option<&str>) -> Result<String> {
+        let metadata = name.map_or_else(|| json!({"generateName": "bench-"}), |name| json!({"name": name}));
+        let made = self.send(Method::POST, "/api/v1/namespaces", &json!({"metadata": metadata})).await?;
+        let namespace = made["metadata"]["name"].as_str().context("the new namespace has no name")?.to_owned();
+        eprintln!("measuring in the namespace {namespace}: delete it if this is interrupted");
+        Ok(namespace)
     }
 
     /// Sends `body`, unless it is null; a PATCH is a merge patch, or an apply if the path names a `fieldManager`.
@@ -107,6 +130,9 @@ impl Kube {
             let mut request = self.http.request(method.clone(), format!("{server}{path}")).header("accept", accept);
             if let Some(token) = &self.token {
                 request = request.bearer_auth(token);
+            }
+            if let Some(user) = self.other {
+                request = request.header("impersonate-user", user);
             }
             if !body.is_null() {
                 let media = match method {

@@ -64,7 +64,7 @@ pub(super) struct Special {
     pub(super) cage: Option<Cage>,
 }
 
-fn free_ports(count: usize) -> Result<Vec<u16>> {
+pub(super) fn free_ports(count: usize) -> Result<Vec<u16>> {
     // All are held until all are picked, so that none is picked twice.
     let held: Vec<TcpListener> = (0..count).map(|_| TcpListener::bind((Ipv4Addr::LOCALHOST, 0))).collect::<Result<_, _>>()?;
     held.iter().map(|socket| Ok(socket.local_addr()?.port())).collect()
@@ -271,7 +271,7 @@ impl Fleet {
 }
 
 /// A command that is killed by the system when this process ends, in whatever way; without `setpriv` only when it ends in order.
-async fn tied_to_us(binary: &Path, cage: Option<&Cage>) -> Command {
+pub(super) async fn tied_to_us(binary: &Path, cage: Option<&Cage>) -> Command {
     let probe = Command::new("setpriv").args(["--pdeathsig=KILL", "true"]).stdout(Stdio::null()).stderr(Stdio::null()).status().await;
     if probe.is_ok_and(|status| status.success()) {
         let mut command = Command::new("setpriv");

@@ -14,11 +14,13 @@
 //! | `cage` | a limit on the memory of members |
 //! | `restart` | memory, and the time from a restart to the first read |
 //! | `schedule` | the scheduler's decisions in a large cluster |
+//! | `decide` | those of the authorizer and of the node autoscaler |
 //! | `stats`, `report` | figures |
 
 mod cage;
 mod callers;
 mod cells;
+mod decide;
 mod fleet;
 mod history;
 mod kube;
@@ -90,6 +92,13 @@ enum Bench {
     /// Times filters, scores and preemption on one thread, pod after pod. No API server and no store take part, so the writes that bind
     /// pods are not in the figures.
     Schedule(schedule::ScheduleArgs),
+    /// One decision of the authorizer among 10,000 bindings, and of the node autoscaler for 10,000 pods
+    Decide,
+    /// How long a changed endpoint takes to reach the packet rules of all nodes, among many Services
+    ///
+    /// Makes the Services in a namespace of their own, and one more whose node port leads to this machine. Changes that one's endpoint, and
+    /// connects through every node until the new one answers. The nodes must be real, and able to reach this machine.
+    Services(kube::services::ServicesArgs),
 }
 
 /// `kontiki bench etcd`.
@@ -180,7 +189,9 @@ pub(crate) async fn run(args: BenchArgs) -> Result<()> {
         done = async {
             match args.bench {
                 Bench::Etcd(args) => etcd(&args).await,
-                Bench::Kube(args) => kube::run(&args).await,
+                Bench::Kube(args) => Box::pin(kube::run(&args)).await,
+                Bench::Services(args) => kube::services::run(&args).await,
+                Bench::Decide => decide::run(build()),
                 Bench::History(args) => history::run(&args).await,
                 Bench::Large(args) => large::run(&args).await,
                 Bench::Schedule(args) => schedule::run(&args, build()).await,

@@ -9,7 +9,8 @@ use clap::{Args, ValueEnum as _};
 use indicatif::ProgressBar;
 use serde_json::{Value, json};
 
-use super::load::{Pods, Size, Workload};
+use super::load::{Pods, Size, USERS, Workload};
+use super::servers::{Servers, Start};
 use crate::bench::procs::{self, Usage};
 use crate::bench::stats::Spread;
 use crate::kube::{self, Kube, KubeArgs, Method, Refused};
@@ -29,15 +30,22 @@ pub(crate) struct KubeBenchArgs {
     #[arg(long, value_name = "ADDR", requires = "vs")]
     vs_etcd: Option<SocketAddr>,
 
-    /// What to measure; by default everything
+    #[command(flatten)]
+    start: Start,
+
+    /// What to measure; by default everything but `flood`
     #[arg(long, value_name = "LIST", value_delimiter = ',')]
     run: Vec<Workload>,
 
     #[command(flatten)]
     size: Size,
 
+    /// At the end wait so many seconds, and tell the memory again
+    #[arg(long, value_name = "SECONDS", value_parser = crate::cli::seconds)]
+    idle: Option<std::time::Duration>,
+
     /// Leave the pods there
-    #[arg(long)]
+    #[arg(long, conflicts_with = "start")]
     keep: bool,
 }
 
@@ -52,11 +60,21 @@ struct Side {
 /// Runs the command.
 pub(crate) async fn run(args: &KubeBenchArgs) -> Result<()> {
     kontiki_proto::files::raise_limit().ok();
+    if args.start.wanted {
+        let mut servers = Servers::prepare(&args.start).await?;
+        let outcome = async { compare(args, servers.start(&args.start).await?).await }.await;
+        return outcome.and(servers.stop().await);
+    }
     let etcd = args.vs_etcd.map(|addr| procs::listener(addr).with_context(|| format!("no process of this machine listens at {addr}")));
     let mut wanted = vec![(args.kube.connect()?, None)];
     if args.vs.is_some() {
         wanted.push((KubeArgs { kubeconfig: args.vs.clone(), ..KubeArgs::default() }.connect()?, etcd.transpose()?));
     }
+    compare(args, wanted).await
+}
+
+/// Measures servers, each with the process that counts with it.
+async fn compare(args: &KubeBenchArgs, wanted: Vec<(Kube, Option<u32>)>) -> Result<()> {
     let mut sides = Vec::new();
     let outcome = async {
         for (kube, etcd) in wanted {
@@ -65,7 +83,7 @@ pub(crate) async fn run(args: &KubeBenchArgs) -> Result<()> {
         measure(args, &sides).await
     };
     let outcome = outcome.await;
-    for side in sides.iter().filter(|_| !args.keep) {
+    for side in sides.iter().filter(|_| !args.keep && !args.start.wanted) {
         if let Err(error) = side.kube.send(Method::DELETE, &side.path(""), &Value::Null).await {
             eprintln!("warning: the namespace {} is still there: {error:#}", side.namespace);
         }
@@ -76,7 +94,8 @@ pub(crate) async fn run(args: &KubeBenchArgs) -> Result<()> {
 async fn measure(args: &KubeBenchArgs, sides: &[Side]) -> Result<()> {
     let mut memory = vec![("before", resident(sides).await?)];
     println!("| workload | per second | p50, ms | p99, ms | processor, µs each |\n|---|---|---|---|---|");
-    let chosen = |workload: &&Workload| **workload == Workload::Create || args.run.is_empty() || args.run.contains(workload);
+    let usual = |workload: Workload| workload == Workload::Create || (args.run.is_empty() && workload != Workload::Flood);
+    let chosen = |workload: &&Workload| usual(**workload) || args.run.contains(workload);
     for &workload in Workload::value_variants().iter().filter(chosen) {
         let name = format!("{workload:?}").to_lowercase();
         let progress = ProgressBar::new(u64::from(args.size.repeat) * sides.len() as u64);
@@ -97,6 +116,11 @@ async fn measure(args: &KubeBenchArgs, sides: &[Side]) -> Result<()> {
         }
     }
     memory.push(("at the end", resident(sides).await?));
+    if let Some(idle) = args.idle {
+        eprintln!("idle for {idle:?}");
+        tokio::time::sleep(idle).await;
+        memory.push(("after a rest", resident(sides).await?));
+    }
     println!();
     memory.iter().for_each(|(when, megabytes)| println!("memory {when}, MB: {}", cell(megabytes)));
     Ok(())
@@ -114,11 +138,15 @@ fn cell(figures: &[f64]) -> String {
 
 impl Side {
     async fn open(kube: Kube, name: Option<&str>, beside: Option<u32>) -> Result<Self> {
-        let metadata = name.map_or_else(|| json!({"generateName": "bench-"}), |name| json!({"name": name}));
-        let made = kube.send(Method::POST, "/api/v1/namespaces", &json!({"metadata": metadata})).await?;
-        let namespace = made["metadata"]["name"].as_str().context("the new namespace has no name")?.to_owned();
-        eprintln!("measuring in the namespace {namespace}: delete it if this is interrupted");
+        let namespace = kube.make_namespace(name).await?;
         let side = Self { kube, namespace, beside: beside.into_iter().collect() };
+        let rbac = format!("/apis/rbac.authorization.k8s.io/v1/namespaces/{}", side.namespace);
+        let role =
+            json!({"metadata": {"name": "bench"}, "rules": [{"apiGroups": [""], "resources": ["pods"], "verbs": ["list", "patch"]}]});
+        side.kube.send(Method::POST, &format!("{rbac}/roles"), &role).await?;
+        let subjects = USERS.map(|name| json!({"kind": "User", "name": name}));
+        let binding = json!({"metadata": {"name": "bench"}, "roleRef": {"kind": "Role", "name": "bench"}, "subjects": subjects});
+        side.kube.send(Method::POST, &format!("{rbac}/rolebindings"), &binding).await?;
         // A server without controllers makes none, and takes no pod without it.
         match side.kube.send(Method::POST, &side.path("/serviceaccounts"), &json!({"metadata": {"name": "default"}})).await {
             Err(error) if !matches!(error.downcast_ref(), Some(Refused { code: 409, .. })) => Err(error),
@@ -147,7 +175,7 @@ impl Side {
     /// The columns of the table.
     async fn turn(&self, workload: Workload, size: Size, turn: u32) -> Result<[f64; 4]> {
         let before = self.usage().await?.0;
-        let done = Pods { kube: &self.kube, path: self.path("/pods") }.turn(workload, size, turn).await?;
+        let done = Pods { kube: &self.kube, path: self.path("/pods"), size }.turn(workload, turn).await?;
         let (count, millis) = (f64::from(done.count), |share| done.latency.quantile(share) as f64 / 1e6);
         Ok([count / done.took.as_secs_f64(), millis(0.5), millis(0.99), (self.usage().await?.0 - before) / count])
     }

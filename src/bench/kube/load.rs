@@ -9,7 +9,7 @@ use serde_json::{Value, json};
 use tokio::time::Instant;
 
 use crate::bench::stats::Histogram;
-use crate::kube::{self, Kube, Method};
+use crate::kube::{self, Kube, Method, Refused};
 
 const JSON: &str = "application/json";
 const TABLE: &str = "application/json;as=Table;v=v1;g=meta.k8s.io";
@@ -17,6 +17,11 @@ const TABLE: &str = "application/json;as=Table;v=v1;g=meta.k8s.io";
 const LISTS: u32 = 2;
 /// Changes that every watcher is told of in a turn.
 const CHANGES: u32 = 500;
+/// A turn of `flood`, and the pause between its writes.
+const FLOOD: Duration = Duration::from_secs(10);
+const PAUSE: Duration = Duration::from_millis(20);
+/// Who lists in it, and who writes: administrators are exempt from fairness.
+pub(super) const USERS: [&str; 2] = ["kontiki-bench:lister", "kontiki-bench:writer"];
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, clap::ValueEnum)]
 pub(super) enum Workload {
@@ -35,6 +40,10 @@ pub(super) enum Workload {
     Table,
     /// Patches while many watch; counts events, and times the patches
     Watch,
+    /// Four gets for each patch
+    Mix,
+    /// One user patches, while another lists all pods in a loop for each client; times the patches
+    Flood,
 }
 
 /// How much of it.
@@ -43,6 +52,10 @@ pub(super) struct Size {
     /// Pods
     #[arg(long, value_name = "N", default_value_t = 6_000, value_parser = clap::value_parser!(u32).range(100..))]
     pub(super) pods: u32,
+
+    /// Bytes that an annotation adds to each, beyond its 1.5 kB
+    #[arg(long, value_name = "BYTES", default_value_t = 0, value_parser = clap::value_parser!(u32).range(..=250_000))]
+    padding: u32,
 
     /// Requests under way at once
     #[arg(long, value_name = "N", default_value_t = 64, value_parser = clap::value_parser!(u16).range(1..))]
@@ -69,14 +82,17 @@ pub(super) struct Pods<'a> {
     pub(super) kube: &'a Kube,
     /// The path of their collection.
     pub(super) path: String,
+    pub(super) size: Size,
 }
 
 impl Pods<'_> {
-    pub(super) async fn turn(&self, workload: Workload, size: Size, turn: u32) -> Result<Done> {
+    pub(super) async fn turn(&self, workload: Workload, turn: u32) -> Result<Done> {
+        let size = self.size;
         let share = (turn..size.pods).step_by(size.repeat as usize);
         match workload {
             Workload::List | Workload::Table => Ok(Done { count: LISTS * size.pods, ..self.each(workload, 0..LISTS, 1).await? }),
             Workload::Watch => self.watched(share.take(CHANGES as usize), size).await,
+            Workload::Flood => self.flooded(share).await,
             _ => self.each(workload, share, size.clients).await,
         }
     }
@@ -94,9 +110,10 @@ impl Pods<'_> {
     async fn one(&self, workload: Workload, number: u32) -> Result<Duration> {
         let name = format!("pod-{number}");
         let (method, rest, body) = match workload {
-            Workload::Create => (Method::POST, String::new(), pod(&name)),
+            Workload::Create => (Method::POST, String::new(), pod(&name, self.size.padding)),
+            Workload::Mix if !number.is_multiple_of(5) => (Method::GET, format!("/{name}"), Value::Null),
             Workload::Get => (Method::GET, format!("/{name}"), Value::Null),
-            Workload::Patch | Workload::Watch => {
+            Workload::Patch | Workload::Watch | Workload::Mix | Workload::Flood => {
                 (Method::PATCH, format!("/{name}"), json!({"metadata": {"labels": {"last": format!("{workload:?}")}}}))
             }
             Workload::Status => (Method::PATCH, format!("/{name}/status"), json!({"status": {"message": "measured"}})),
@@ -115,6 +132,31 @@ impl Pods<'_> {
     /// Answers are not parsed: that would take the processor from the server.
     async fn open(&self, method: Method, rest: &str, accept: &str, body: &Value) -> Result<reqwest::Response> {
         kube::success(self.kube.request(method, &format!("{}{rest}", self.path), accept, body).await?).await
+    }
+
+    async fn flooded(&self, numbers: impl Iterator<Item = u32>) -> Result<Done> {
+        let users = USERS.map(|user| self.kube.as_user(user));
+        let [lister, writer] = users.each_ref().map(|kube| Pods { kube, path: self.path.clone(), size: self.size });
+        let list = async |_| loop {
+            match lister.one(Workload::List, 0).await {
+                Err(error) if !matches!(error.downcast_ref(), Some(Refused { code: 429, .. })) => return Err::<(), _>(error),
+                _ => {}
+            }
+        };
+        let write = async {
+            let (began, mut count, mut latency) = (Instant::now(), 0, Histogram::default());
+            for number in numbers.take_while(|_| began.elapsed() < FLOOD) {
+                tokio::time::sleep(PAUSE).await;
+                latency.record(u64::try_from(writer.one(Workload::Flood, number).await?.as_nanos()).unwrap_or(u64::MAX));
+                count += 1;
+            }
+            Ok(Done { count, took: began.elapsed(), latency })
+        };
+        tokio::select! {
+            biased;
+            done = write => done,
+            Err(error) = try_join_all((0..self.size.clients).map(list)) => Err(error),
+        }
     }
 
     async fn watched(&self, numbers: impl ExactSizeIterator<Item = u32>, size: Size) -> Result<Done> {
@@ -136,8 +178,12 @@ impl Pods<'_> {
     }
 }
 
-fn pod(name: &str) -> Value {
+fn pod(name: &str, padding: u32) -> Value {
     let container = json!({"name": "web", "image": "kontiki.dev/demo:1", "resources": {"requests": {"cpu": "100m", "memory": "64Mi"}}});
     let spec = json!({"schedulerName": "nobody", "automountServiceAccountToken": false, "containers": [container]});
-    json!({"apiVersion": "v1", "kind": "Pod", "metadata": {"name": name, "labels": {"app": "bench"}}, "spec": spec})
+    let mut metadata = json!({"name": name, "labels": {"app": "bench"}});
+    if padding > 0 {
+        metadata["annotations"] = json!({"padding": "x".repeat(padding as usize)});
+    }
+    json!({"apiVersion": "v1", "kind": "Pod", "metadata": metadata, "spec": spec})
 }

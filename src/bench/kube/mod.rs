@@ -1,6 +1,15 @@
-//! `kontiki bench kube`: Kubernetes API servers under the same load, in turns. `load.rs` has the workloads, `command.rs` turns and figures.
+//! Benchmarks through the Kubernetes API.
+//!
+//! | file | what it holds |
+//! |---|---|
+//! | `command.rs` | `kontiki bench kube`: servers under the same load in turns, and their figures |
+//! | `load.rs` | its workloads |
+//! | `servers.rs` | servers that are started for it |
+//! | `services.rs` | `kontiki bench services` |
 
 mod command;
 mod load;
+mod servers;
+pub(super) mod services;
 
 pub(super) use command::{KubeBenchArgs, run};
