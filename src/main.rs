@@ -199,6 +199,7 @@ fn tools() -> kontiki_chaos::Tools {
         forward: |listen, servers| Box::pin(up::forward::run(listen, servers)),
         version: env!("CARGO_PKG_VERSION"),
         program: None,
+        earlier: None,
     }
 }
 

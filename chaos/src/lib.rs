@@ -51,4 +51,6 @@ pub struct Tools {
     pub version: &'static str,
     /// What servers and nodes run instead of this very program.
     pub program: Option<PathBuf>,
+    /// What they run at every second start.
+    pub earlier: Option<PathBuf>,
 }

@@ -41,6 +41,10 @@ pub struct RealArgs {
     #[arg(long, value_name = "FILE")]
     pub program: Option<PathBuf>,
 
+    /// Every second start of a server or node runs this earlier build: each restart is a rollback or an upgrade
+    #[arg(long, value_name = "FILE", conflicts_with = "target")]
+    pub earlier: Option<PathBuf>,
+
     /// Run against the cluster of this kubeconfig instead of one of our own; faults are those of --allow
     #[arg(long, value_name = "KUBECONFIG")]
     pub target: Option<PathBuf>,

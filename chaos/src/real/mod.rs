@@ -84,7 +84,10 @@ pub async fn run(args: &RealArgs, tools: &Tools) -> Result<u8> {
         return target::run(args, kubeconfig).await.map(Verdict::code);
     }
     let plan = plan(args)?;
-    let tools = &Tools { program: args.program.clone(), ..tools.clone() };
+    if let Some(missing) = args.earlier.as_ref().filter(|earlier| !earlier.is_file()) {
+        anyhow::bail!("--earlier: there is no program {}", missing.display());
+    }
+    let tools = &Tools { program: args.program.clone(), earlier: args.earlier.clone(), ..tools.clone() };
     let outcome = execute(&plan, tools, args.out.as_deref(), args.keep, &args.command).await?;
     outcome.findings.print(&plan, &outcome.history, &outcome.rows);
     if let Some(code) = outcome.guest {

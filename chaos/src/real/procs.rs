@@ -31,6 +31,8 @@ pub(crate) struct Spec {
     pub(crate) name: String,
     /// Program and arguments.
     pub(crate) command: Vec<String>,
+    /// At every second start the first of these words of the command gives way to the second.
+    pub(crate) in_turns: Option<(String, String)>,
     /// Added to its environment.
     pub(crate) variables: Vec<(String, String)>,
     /// Where it writes.
@@ -168,7 +170,10 @@ async fn keep(
     ends: Arc<Mutex<Vec<UnexpectedEnd>>>,
 ) {
     while want.wait_for(|want| *want).await.is_ok() && want.has_changed().is_ok() {
-        let spec = spec.lock().expect("no holder of this lock panics").clone();
+        let mut spec = spec.lock().expect("no holder of this lock panics").clone();
+        if let Some((usual, other)) = spec.in_turns.as_ref().filter(|_| told.borrow().starts % 2 == 1) {
+            spec.command.iter_mut().filter(|word| *word == usual).for_each(|word| word.clone_from(other));
+        }
         let mut child = match spawn(&spec, &id) {
             Ok(child) => child,
             Err(e) => {
@@ -238,7 +243,7 @@ mod tests {
 
     fn sleeper(dir: &std::path::Path, script: &str) -> Proc {
         let command = ["sh", "-c", script].map(str::to_owned).to_vec();
-        let spec = Spec { name: "p".into(), command, variables: vec![], log: dir.join("log") };
+        let spec = Spec { name: "p".into(), command, in_turns: None, variables: vec![], log: dir.join("log") };
         Proc::start(spec, "000000", Arc::new(SystemEnv::new()))
     }
 

@@ -240,6 +240,10 @@ impl World {
         Ok(program.to_str().context("the path of this program is not UTF-8")?.to_owned())
     }
 
+    fn in_turns(tools: &Tools) -> Result<Option<(String, String)>> {
+        Ok(Some(Self::program(tools)?).zip(tools.earlier.as_ref().map(|earlier| earlier.display().to_string())))
+    }
+
     fn server(&self, index: usize, name: &str, tools: &Tools, disk: Disk, shim: Option<&Path>) -> Result<Server> {
         let ports = self.ports[index];
         let names = ["localhost", "127.0.0.1", "kubernetes", "kubernetes.default", "kubernetes.default.svc", "10.96.0.1"];
@@ -276,7 +280,7 @@ impl World {
                 Some(page)
             }
         };
-        let spec = Spec { name: name.to_owned(), command, variables, log: self.log(name) };
+        let spec = Spec { name: name.to_owned(), command, in_turns: Self::in_turns(tools)?, variables, log: self.log(name) };
         let proc = Proc::start(spec, &self.scene.id, self.env.clone());
         let Ports { client, peer, api } = ports;
         Ok(Server { short, name: name.to_owned(), client, peer, api, proc, disk, clock })
@@ -302,7 +306,7 @@ impl World {
         flag("ca", text(&self.certificates.dir.join("ca.crt")));
         flag("cert", text(&files.0));
         flag("key", text(&files.1));
-        let spec = Spec { name: name.clone(), command, variables: vec![], log: self.log(&name) };
+        let spec = Spec { name: name.clone(), command, in_turns: Self::in_turns(tools)?, variables: vec![], log: self.log(&name) };
         let proc = Proc::start(spec, &self.scene.id, self.env.clone());
         Ok(Node { short, name, proc })
     }
