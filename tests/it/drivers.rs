@@ -10,7 +10,7 @@ use serde_json::json;
 use crate::cluster::eventually;
 use crate::containers::Containers;
 
-const STORAGE: &str = r#"
+pub(crate) const STORAGE: &str = r#"
 apiVersion: storage.k8s.io/v1
 kind: CSIDriver
 metadata: {name: disks.example.com, annotations: {csi.kontiki.dev/controller-nodes: "*"}}
@@ -26,7 +26,9 @@ allowVolumeExpansion: true
 parameters:
   csi.storage.k8s.io/provisioner-secret-name: array
   csi.storage.k8s.io/provisioner-secret-namespace: ${pvc.namespace}
----
+"#;
+
+const CLAIMS: &str = "
 apiVersion: v1
 kind: PersistentVolumeClaim
 metadata: {name: files}
@@ -36,7 +38,7 @@ apiVersion: v1
 kind: PersistentVolumeClaim
 metadata: {name: raw}
 spec: {storageClassName: disks, volumeMode: Block, accessModes: [ReadWriteOnce], resources: {requests: {storage: 4Ki}}}
-"#;
+";
 
 const USER: &str = "
 apiVersion: v1
@@ -72,7 +74,7 @@ impl Drop for Store {
 }
 
 /// The driver's pod on a node. It borrows libraries and `mount` from the machine.
-fn driver(c: &Containers, node: &str, store: &Path) -> String {
+pub(crate) fn driver(c: &Containers, node: &str, store: &Path) -> String {
     let (home, program) = (c.0.file(node), env!("CARGO_BIN_EXE_csi-driver"));
     let shared = ["pods", "plugins"].map(|dir| (home.join(dir), "Bidirectional", false));
     let own = [home.join("plugins_registry"), store.to_owned()].map(|dir| (dir, "None", false));
@@ -97,7 +99,7 @@ fn a_driver_without_sidecars_is_killed_and_no_volume_is_lost_or_forgotten() {
     let (Some(c), dir) = (Containers::start(2), store.0.path()) else { return };
     let journal = || std::fs::read_to_string(dir.join("journal")).unwrap();
     std::fs::write(dir.join("die-after-create"), "").unwrap();
-    let all = [STORAGE.into(), driver(&c, "node-1", dir), driver(&c, "node-2", dir), USER.replace("NODE", "node-1")];
+    let all = [STORAGE.into(), CLAIMS.into(), driver(&c, "node-1", dir), driver(&c, "node-2", dir), USER.replace("NODE", "node-1")];
     c.apply(&all.join("\n---\n"));
     c.until("get pod on-node-1", "Running");
     assert!(journal().matches("create").count() > 2 && store.volumes().len() == 2, "asked again, and made once: {}", journal());

@@ -12,6 +12,7 @@ mod guards;
 mod leader_kills;
 mod machines;
 mod manual;
+mod memory;
 mod nodes;
 #[path = "../src/ports.rs"]
 mod ports;
@@ -19,4 +20,6 @@ mod services;
 mod status;
 mod tidy;
 mod tracing;
+mod upgrade;
 mod volumes;
+mod webhook;

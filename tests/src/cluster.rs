@@ -15,6 +15,7 @@ const LIMIT: Duration = Duration::from_secs(150);
 #[derive(Debug)]
 pub struct Cluster {
     dir: tempfile::TempDir,
+    program: PathBuf,
 }
 
 /// The program under test: built by `cargo verify` before the tests run.
@@ -43,7 +44,15 @@ impl Cluster {
     /// # Panics
     /// It does not start.
     pub fn start_with(servers: u8, nodes: u8, more: &[&str]) -> Self {
-        let cluster = Self { dir: tempfile::tempdir().expect("a temporary folder") };
+        Self::start_by(program(), servers, nodes, more)
+    }
+
+    /// The same with another build of the program.
+    ///
+    /// # Panics
+    /// It does not start.
+    pub fn start_by(program: PathBuf, servers: u8, nodes: u8, more: &[&str]) -> Self {
+        let cluster = Self { dir: tempfile::tempdir().expect("a temporary folder"), program };
         cluster.up_with(servers, nodes, more);
         cluster
     }
@@ -69,7 +78,7 @@ impl Cluster {
 
     /// Runs `kontiki` on this cluster's data folder.
     pub fn kontiki(&self, args: &[&str]) -> Output {
-        run(Command::new(program()).args(args).arg("--data-dir").arg(self.dir.path()), LIMIT)
+        run(Command::new(&self.program).args(args).arg("--data-dir").arg(self.dir.path()), LIMIT)
     }
 
     /// Runs `kubectl` as the administrator.

@@ -133,7 +133,9 @@ impl Controller for Driver {
         request: Request<ControllerUnpublishVolumeRequest>,
     ) -> Answer<ControllerUnpublishVolumeResponse> {
         let r = request.into_inner();
-        self.expect(self.get(&r.volume_id, "staged").is_empty(), "detach while mounted")?;
+        // With a file `dead-NODE` in the store, nobody is left there to unmount.
+        let dead = self.store.join(format!("dead-{}", r.node_id)).exists();
+        self.expect(dead || self.get(&r.volume_id, "staged").is_empty(), "detach while mounted")?;
         self.set(&r.volume_id, "attached", "")?;
         self.done("detach", &r.volume_id, ControllerUnpublishVolumeResponse {})
     }

@@ -66,8 +66,6 @@ const STEPS: &[(&str, Step)] = &[
     // Tests from outside start the binary, so it is built before they run.
     ("build", Step::Cargo(&["build", "--locked", "--workspace", "--all-targets", "--quiet"])),
     ("tests", Step::Cargo(TESTS)),
-    ("bugs found before", Step::Checked(REGRESSIONS)),
-    ("clusters", Step::Checked(CLUSTERS)),
     ("faults", Step::Checked(FAULTS)),
 ];
 
@@ -76,6 +74,7 @@ const RELEASE: &[(&str, Step)] = &[
     ("release build", Step::Cargo(&["build", "--locked", "--release", "--quiet"])),
     ("one seed, two builds", Step::Alike(SEED)),
     ("simulations", Step::Released(SIMULATIONS)),
+    ("clusters", Step::Released(CLUSTERS)),
     ("autoscaling", Step::Released(&["chaos", "replay", "0", "--plan", "black-friday"])),
     ("dead nodes", Step::Released(&["chaos", "sim", "--plan", "node-death", "--from", "1", "--seeds", "3", "--out", "target"])),
 ];
@@ -83,19 +82,16 @@ const RELEASE: &[(&str, Step)] = &[
 const TESTS: &[&str] = &["nextest", "run", "--locked", "--workspace", "--no-fail-fast"];
 const TESTS_WITHOUT_NEXTEST: &[&str] = &["test", "--locked", "--workspace", "--no-fail-fast"];
 
-/// The schedules of bugs that were found once, and a few seeds.
-const REGRESSIONS: &[&str] =
-    &["chaos", "sim", "--regress", "chaos/seeds", "--from", "1", "--seeds", "2", "--time", "5s", "--out", "target"];
-
-/// A whole cluster: API servers, controllers, scheduler and nodes. It is run twice, and must be the same.
-const CLUSTERS: &[&str] = &["chaos", "sim", "--nodes", "4", "--from", "1", "--seeds", "1", "--time", "5s", "--out", "target"];
+/// Whole clusters: API servers, controllers, scheduler and nodes.
+const CLUSTERS: &[&str] = &["chaos", "sim", "--nodes", "8", "--from", "1", "--seeds", "20", "--time", "10s", "--out", "target"];
 
 /// A seed with faults of many kinds, the control plane included. The answer has the hash of everything that happened.
 const SEED: &[&str] = &["chaos", "replay", "5", "--time", "8s", "--nodes", "3"];
 
 /// The first seeds, the same in every run: a change is judged by what it does, not by luck. `kontiki chaos sim --fresh` looks for what nobody
 /// has seen yet.
-const SIMULATIONS: &[&str] = &["chaos", "sim", "--from", "1", "--seeds", "200", "--time", "10s", "--out", "target"];
+const SIMULATIONS: &[&str] =
+    &["chaos", "sim", "--regress", "chaos/seeds", "--from", "1", "--seeds", "200", "--time", "10s", "--out", "target"];
 
 /// Real processes, and one fault of each kind of trouble.
 const FAULTS: &[&str] = &["chaos", "real", "--plan", "families"];
