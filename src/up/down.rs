@@ -107,8 +107,9 @@ fn is_ours(pid: i32, layout: &Layout, word: &str) -> bool {
     }
     let cmdline = std::fs::read(format!("/proc/{pid}/cmdline")).unwrap_or_default();
     let cmdline = String::from_utf8_lossy(&cmdline);
-    let folder = layout.dir.to_string_lossy();
-    cmdline.contains("kontiki") && cmdline.contains(word) && (word == "up" || cmdline.contains(folder.as_ref()))
+    let (mut words, folder) = (cmdline.split('\0'), format!("{word}{}/", layout.dir.display()));
+    // Not by the program's name: people rename what they download.
+    words.any(|its| if word == "up" { its == word } else { its.starts_with(&folder) })
 }
 
 #[cfg(test)]

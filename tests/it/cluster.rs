@@ -164,3 +164,13 @@ fn nothing_is_left_when_it_ends() {
     }
     assert!(!cluster.kontiki(&["status"]).ok, "status says that it is down");
 }
+
+#[test]
+fn a_program_of_another_name_ends_its_cluster() {
+    let dir = tempfile::tempdir().unwrap();
+    std::fs::copy(kontiki_tests::cluster::program(), dir.path().join("k")).unwrap();
+    let cluster = Cluster::start_by(dir.path().join("k"), 1, 0, &[]);
+    let api = format!("127.0.0.1:{}", cluster.server(0)["api"]);
+    cluster.kontiki(&["down"]).expect_ok();
+    assert!(std::net::TcpStream::connect(api).is_err());
+}
