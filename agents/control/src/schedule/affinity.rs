@@ -133,9 +133,9 @@ impl Required {
                 add(&mut out.far, placed, &term.topology_key, 1, snapshot);
             }
         }
-        for placed in snapshot.with_affinity() {
-            for term in required_anti_affinity(&placed.pod).iter().filter(|t| term_selects(t, &placed.pod, &brief, namespaces)) {
-                add(&mut out.forbidden, placed, &term.topology_key, 1, snapshot);
+        for (one, alike) in snapshot.with_affinity() {
+            for term in required_anti_affinity(one).iter().filter(|t| term_selects(t, one, &brief, namespaces)) {
+                alike.clone().for_each(|placed| add(&mut out.forbidden, placed, &term.topology_key, 1, snapshot));
             }
         }
         out
@@ -177,7 +177,8 @@ pub(super) fn repellent<'a>(pod: &Pod, node: &Node, snapshot: &'a Snapshot, name
         let together = domain(node, &term.topology_key).is_some_and(|d| domain_of(placed, &term.topology_key, snapshot) == Some(d));
         together && term_selects(term, &placed.pod, &brief, namespaces)
     };
-    snapshot.with_affinity().find(|p| required_anti_affinity(&p.pod).iter().any(|term| repels(p, term))).map(|placed| &*placed.pod)
+    let mut all = snapshot.with_affinity().flat_map(|(_, alike)| alike);
+    all.find(|p| required_anti_affinity(&p.pod).iter().any(|term| repels(p, term))).map(|placed| &*placed.pod)
 }
 
 /// Weights by domain from preferred terms, in both directions; a placed pod's required affinity counts 1.
@@ -191,10 +192,10 @@ pub fn preferences(pod: &Pod, snapshot: &Snapshot, namespaces: &NamespaceLabels)
             }
         }
     }
-    for placed in snapshot.with_affinity() {
-        let theirs = preferred(&placed.pod).chain(required_affinity(&placed.pod).iter().map(|t| (1, t)));
-        for (weight, term) in theirs.filter(|(_, t)| term_selects(t, &placed.pod, &brief, namespaces)) {
-            add(&mut weights, placed, &term.topology_key, weight, snapshot);
+    for (one, alike) in snapshot.with_affinity() {
+        let theirs = preferred(one).chain(required_affinity(one).iter().map(|t| (1, t)));
+        for (weight, term) in theirs.filter(|(_, t)| term_selects(t, one, &brief, namespaces)) {
+            alike.clone().for_each(|placed| add(&mut weights, placed, &term.topology_key, weight, snapshot));
         }
     }
     weights
@@ -257,12 +258,13 @@ fn spread(c: &TopologySpreadConstraint, pod: &Pod, snapshot: &Snapshot, takes_pa
     let by_taints = c.node_taints_policy.as_deref() == Some("Honor");
     let selects = |p: &Brief| selects_labels(c.label_selector.as_ref(), c.match_label_keys.as_deref(), pod, p);
     let mut counts: BTreeMap<String, i64> = BTreeMap::new();
-    for (_, info, node) in snapshot.nodes() {
+    let same = |p: &Brief| *p.namespace == *meta::namespace(&pod.metadata) && !p.deleting && selects(p);
+    let mut by_node: BTreeMap<&str, i64> = BTreeMap::new();
+    snapshot.all_placed().filter(|placed| same(&placed.pod.brief)).for_each(|placed| *by_node.entry(&placed.node).or_default() += 1);
+    for (name, _, node) in snapshot.nodes() {
         let excluded = (by_affinity && !filter::matches_affinity(pod, node)) || (by_taints && filter::untolerated(pod, node).is_some());
         let Some(value) = domain(node, &c.topology_key).filter(|_| !excluded && takes_part(node)) else { continue };
-        let same = |p: &Brief| *p.namespace == *meta::namespace(&pod.metadata) && !p.deleting && selects(p);
-        let here = info.pods.iter().filter_map(|k| snapshot.placed(k)).filter(|p| same(&p.pod.brief)).count();
-        update(&mut counts, value, |count| *count += i64::try_from(here).unwrap_or(i64::MAX));
+        update(&mut counts, value, |count| *count += by_node.get(name).unwrap_or(&0));
     }
     let min_domains = c.min_domains.and_then(|m| usize::try_from(m).ok()).unwrap_or(1);
     let minimum = if counts.len() < min_domains { 0 } else { counts.values().copied().min().unwrap_or(0) };

@@ -64,6 +64,14 @@ pub struct Placed {
     pub ports: Vec<HostPort>,
     /// Bound in the scheduler's mind only.
     pub assumed: bool,
+    wishes: Option<Arc<str>>,
+}
+
+/// All that decides whom a pod's terms select: the same for the replicas of a set. `None` if it has no terms.
+fn wishes(pod: &Pod) -> Option<Arc<str>> {
+    let affinity = pod.spec.as_ref()?.affinity.as_ref().filter(|a| a.pod_affinity.is_some() || a.pod_anti_affinity.is_some())?;
+    let all = (&pod.metadata.namespace, &pod.metadata.labels, &affinity.pod_affinity, &affinity.pod_anti_affinity);
+    Some(meta::to_json(&all).to_string().into())
 }
 
 /// A node and what is taken on it.
@@ -98,8 +106,8 @@ impl NodeInfo {
 pub struct Snapshot {
     nodes: BTreeMap<String, NodeInfo>,
     placed: BTreeMap<ObjectKey, Placed>,
-    /// Pods that keep others away from where they are, or pull them there.
-    with_affinity: BTreeSet<ObjectKey>,
+    /// Pods that keep others away from where they are, or pull them there, by [`wishes`].
+    with_affinity: BTreeMap<Arc<str>, BTreeSet<ObjectKey>>,
     /// How many pods of one controller are on each node.
     siblings: BTreeMap<Uid, BTreeMap<String, usize>>,
     /// How many pods there are of each priority.
@@ -176,7 +184,11 @@ impl Snapshot {
     pub fn remove_pod(&mut self, key: &ObjectKey) {
         self.promised.remove(key);
         let Some(old) = self.placed.remove(key) else { return };
-        self.with_affinity.remove(key);
+        if let Some(wishes) = &old.wishes
+            && self.with_affinity.get_mut(wishes).is_some_and(|alike| alike.remove(key) && alike.is_empty())
+        {
+            self.with_affinity.remove(wishes);
+        }
         if let Some(count) = self.priorities.get_mut(&old.pod.brief.priority) {
             *count -= 1;
         }
@@ -249,13 +261,15 @@ impl Snapshot {
         if let Some(owner) = meta::controller_uid(&pod.metadata) {
             *self.siblings.entry(owner).or_default().entry(node.clone()).or_default() += 1;
         }
-        let affinity = pod.spec.as_ref().and_then(|s| s.affinity.as_ref());
-        if affinity.is_some_and(|a| a.pod_affinity.is_some() || a.pod_anti_affinity.is_some()) {
-            self.with_affinity.insert(key.clone());
-        }
+        let wishes = wishes(pod).map(|wishes| {
+            let alike = self.with_affinity.entry(wishes);
+            let shared = alike.key().clone();
+            alike.or_default().insert(key.clone());
+            shared
+        });
         *self.priorities.entry(packed.brief.priority).or_default() += 1;
         let ports = HostPort::of(pod);
-        self.placed.insert(key, Placed { pod: packed, node, requests, scoring, ports, assumed });
+        self.placed.insert(key, Placed { pod: packed, node, requests, scoring, ports, assumed, wishes });
     }
 
     /// The nodes that exist, by name.
@@ -288,9 +302,10 @@ impl Snapshot {
         self.priorities.keys().next().copied()
     }
 
-    /// The pods with affinity or anti-affinity terms.
-    pub fn with_affinity(&self) -> impl Iterator<Item = &Placed> {
-        self.with_affinity.iter().filter_map(|key| self.placed.get(key))
+    /// The pods with affinity or anti-affinity terms, in groups whose terms select the same: one of each group, and all of it.
+    pub fn with_affinity(&self) -> impl Iterator<Item = (&Pod, impl Iterator<Item = &Placed> + Clone)> {
+        let groups = self.with_affinity.values().map(|keys| keys.iter().filter_map(|key| self.placed.get(key)));
+        groups.filter_map(|alike| Some((&*alike.clone().next()?.pod, alike)))
     }
 
     /// How many pods of a controller are on each node.
