@@ -20,16 +20,17 @@ pub(super) enum Pressure {
     None,
     /// From 80 %: caches give back what they can do without.
     Short,
-    /// From 95 %: no object is created.
+    /// From 95 %, with a fifth in objects: no object is created.
     Full,
 }
 
 impl Budget {
-    pub(super) fn pressure(self, used: u64) -> Pressure {
+    pub(super) fn pressure(self, used: u64, objects: u64) -> Pressure {
         match used.saturating_mul(100) / self.0.max(1) {
             ..80 => Pressure::None,
-            80..95 => Pressure::Short,
-            _ => Pressure::Full,
+            // Once they are deleted there is room for new ones, whatever the allocator has kept.
+            95.. if objects > self.0 / 5 => Pressure::Full,
+            _ => Pressure::Short,
         }
     }
 
@@ -64,9 +65,10 @@ mod tests {
     #[test]
     fn caches_give_way_before_anything_is_refused() {
         let budget: Budget = "1000MiB".parse().unwrap();
-        let [calm, short, full] = [799, 800, 950].map(|used| budget.api(budget.pressure(used << 20)));
+        let [calm, short, full] = [799, 800, 950].map(|used| budget.api(budget.pressure(used << 20, 500 << 20)));
         assert!(short.changes < calm.changes && short.bodies < calm.bodies);
         assert_eq!([calm.full, short.full, full.full], [false, false, true]);
+        assert_eq!(budget.pressure(990 << 20, 0), Pressure::Short);
         assert!(["512", "-1Gi", "much"].iter().all(|text| text.parse::<Budget>().is_err()));
     }
 }

@@ -75,8 +75,9 @@ impl Keeper {
     async fn share_out(&self, store: &StoreHandle, api: &ApiHandle, caches: &Caches) {
         let (mut before, mut said) = (Pressure::None, None::<Instant>);
         loop {
+            system::return_free_pages();
             let (used, held) = (system::used(), api.held());
-            let pressure = self.budget.pressure(used);
+            let pressure = self.budget.pressure(used, held.objects as u64);
             api.allow(self.budget.api(pressure));
             let counted = [held.objects as u64, held.changes as u64, held.bodies as u64, store.memory()];
             let other = used.saturating_sub(counted.iter().sum());
@@ -99,7 +100,7 @@ impl Keeper {
             let before = store.service().revision().get();
             sleep(RELEASE).await;
             let idle = store.service().revision().get() - before < IDLE_WRITES;
-            if (idle || self.budget.pressure(system::used()) > Pressure::None) && store.memory() > WORTH {
+            if (idle || self.budget.pressure(system::used(), 0) > Pressure::None) && store.memory() > WORTH {
                 store.release().await;
             }
         }

@@ -8,6 +8,11 @@ pub(crate) fn use_small_pages() {
     let _ = nix::sys::prctl::set_thp_disable(true);
 }
 
+/// The allocator returns free pages to the system when it frees another one, which an idle process never does. This is one; it is never touched.
+pub(super) fn return_free_pages() {
+    drop(std::hint::black_box(Vec::<u8>::with_capacity(8 << 20)));
+}
+
 /// Bytes that it has and the system cannot take back, as it can the pages of the program.
 pub(super) fn used() -> u64 {
     let status = std::fs::read_to_string("/proc/self/status").unwrap_or_default();

@@ -168,6 +168,14 @@ impl Engine for Metered<dyn Engine> {
         self.inner.in_use()
     }
 
+    fn memory(&self) -> u64 {
+        self.inner.memory()
+    }
+
+    fn release(&self) -> Result<(), EngineError> {
+        self.inner.release()
+    }
+
     fn stop_waiting(&self) {
         self.inner.stop_waiting();
     }

@@ -131,14 +131,10 @@ pub trait Engine: Send + Sync + 'static {
     fn in_use(&self) -> u64;
 
     /// Bytes in memory: blocks that were read, and writes that are in no file yet.
-    fn memory(&self) -> u64 {
-        0
-    }
+    fn memory(&self) -> u64;
 
     /// Gives that memory back. Blocks.
-    fn release(&self) -> Result<(), EngineError> {
-        Ok(())
-    }
+    fn release(&self) -> Result<(), EngineError>;
 
     /// The member stops: who waits for room gives up, here and from now on.
     fn stop_waiting(&self);

@@ -379,7 +379,7 @@ impl Engine for RocksEngine {
 
     fn memory(&self) -> u64 {
         let open = self.current();
-        open.sum(&["rocksdb.size-all-mem-tables"]) + open.cache.as_ref().map_or(0, |cache| cache.get_usage() as u64)
+        open.sum(&["rocksdb.cur-size-all-mem-tables"]) + open.cache.as_ref().map_or(0, |cache| cache.get_usage() as u64)
     }
 
     fn release(&self) -> Result<(), EngineError> {

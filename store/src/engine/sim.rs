@@ -201,6 +201,15 @@ impl Engine for SimEngine {
         self.size()
     }
 
+    /// Its memory stands for the disk.
+    fn memory(&self) -> u64 {
+        0
+    }
+
+    fn release(&self) -> Result<(), EngineError> {
+        self.flush().map(drop)
+    }
+
     fn stop_waiting(&self) {}
 
     fn forget(&self, before: Revision) {

@@ -202,7 +202,7 @@ async fn a_token_of_one_member_counts_at_all_and_users_outlive_a_restart() {
     }
 }
 
-async fn one(dir: &Path, auth: AuthOptions) -> StoreHandle {
+pub(crate) async fn one(dir: &Path, auth: AuthOptions) -> StoreHandle {
     let mut config = StoreConfig::single("solo", dir.join("data"), Arc::new(SystemEnv::new()));
     config.auth = auth;
     let store = Store::start(config).await.unwrap();

@@ -160,3 +160,17 @@ async fn a_port_for_metrics_serves_nothing_else() {
     }
     store.shutdown().await;
 }
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn the_engines_memory_is_told_and_given_back() {
+    let dir = tempfile::tempdir().unwrap();
+    let store = super::auth::one(dir.path(), Default::default()).await;
+    for n in 0..4 {
+        let put = PutReq { key: format!("k{n}").into(), value: vec![n; 1 << 20].into(), ..PutReq::default() };
+        store.kv().txn(Txn { success: vec![Op::Put(put)], ..Txn::default() }, None).await.unwrap();
+    }
+    assert!(store.memory() > 4 << 20, "{}", store.memory());
+    store.release().await;
+    assert!(store.memory() < 2 << 20, "{}", store.memory());
+    store.shutdown().await;
+}
