@@ -39,11 +39,6 @@ impl<T: Metadata<Ty = ObjectMeta>> Store<T> {
             .map(|(_, object)| object)
     }
 
-    /// All objects from a name on.
-    pub fn from(&self, key: &ObjectKey) -> impl Iterator<Item = &Arc<T>> {
-        self.objects.range((Bound::Included(key.clone()), Bound::Unbounded)).map(|(_, object)| object)
-    }
-
     /// All objects, by namespace and name.
     pub fn all(&self) -> impl Iterator<Item = &Arc<T>> {
         self.objects.values()

@@ -127,8 +127,8 @@ impl Call {
 
 /// Carries out a request on a resource.
 pub(crate) async fn serve(call: &mut Call) -> Result<Response<Body>> {
-    // What cannot be answered is not carried out. What a connection carries is another's answer.
     let core = call.core.clone();
+    // What cannot be answered is not carried out. What a connection carries is another's answer.
     let _room = if CONNECTIONS.contains(&call.path.sub.as_str()) {
         None
     } else {
