@@ -18,6 +18,15 @@ pub(crate) fn eventually(what: &str, mut holds: impl FnMut() -> bool) {
     panic!("never: {what}");
 }
 
+/// Deletes a pod that comes back under its name, and waits until it has. Older versions of kubectl wait for ever for its end if the new one
+/// comes between their get and their list.
+pub(crate) fn replace_pod(cluster: &Cluster, name: &str) {
+    let uid = || cluster.kubectl(&["get", "pod", name, "--ignore-not-found", "-o", "jsonpath={.metadata.uid}"]).expect_ok();
+    let old = uid();
+    cluster.kubectl(&["delete", "pod", name, "--wait=false"]).expect_ok();
+    eventually("another pod has its name", || ![old.as_str(), ""].contains(&uid().as_str()));
+}
+
 #[test]
 fn kubectl_runs_a_deployment() {
     if !have("kubectl") {

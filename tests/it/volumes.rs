@@ -3,7 +3,7 @@
 use kontiki_tests::Cluster;
 use kontiki_tests::run::have;
 
-use crate::cluster::eventually;
+use crate::cluster::{eventually, replace_pod};
 
 const SET: &str = r#"{"apiVersion":"apps/v1","kind":"StatefulSet","metadata":{"name":"db"},"spec":{
     "serviceName":"db","replicas":2,"selector":{"matchLabels":{"app":"db"}},
@@ -33,8 +33,8 @@ fn a_stateful_set_gets_its_disks_and_they_go_with_it() {
     eventually("the claim has grown", || kubectl(&["get", "pvc", "data-db-0", "--no-headers"]).contains("2Gi"));
 
     let home = kubectl(&["get", "pod", "db-0", "-o", "jsonpath={.spec.nodeName}"]);
-    kubectl(&["delete", "pod", "db-0"]);
-    kubectl(&["rollout", "status", "statefulset/db", "--timeout=60s"]);
+    replace_pod(&cluster, "db-0");
+    kubectl(&["wait", "pod/db-0", "--for=condition=Ready", "--timeout=60s"]);
     assert_eq!(kubectl(&["get", "pod", "db-0", "-o", "jsonpath={.spec.nodeName}"]), home, "a pod comes back to its disk");
 
     kubectl(&["delete", "statefulset", "db"]);
