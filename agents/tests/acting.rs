@@ -100,7 +100,7 @@ fn agent_with(url: String, name: &'static str, cpu: &'static str) -> tokio::task
         out.send(up(Up::Hello(hello))).await.unwrap();
         let mut down = client.session(tokio_stream::wrappers::ReceiverStream::new(messages)).await.unwrap().into_inner();
         let mut beat = tokio::time::interval(Duration::from_millis(300));
-        let mut seq = 0;
+        let (mut seq, mut said) = (0, Vec::<PodStatus>::new());
         loop {
             seq += 1;
             tokio::select! {
@@ -110,11 +110,14 @@ fn agent_with(url: String, name: &'static str, cpu: &'static str) -> tokio::task
                 }
                 message = down.message() => {
                     let Ok(Some(message)) = message else { return };
-                    if let Some(Down::Pods(set)) = message.message {
-                        let statuses: Vec<PodStatus> = set.pods.iter().map(|raw| status_of(raw)).collect();
-                        if !statuses.is_empty() {
-                            out.send(up(Up::Statuses(PodStatusBatch { seq, statuses }))).await.unwrap();
-                        }
+                    let statuses: Vec<PodStatus> = match message.message {
+                        Some(Down::Pods(set)) => set.pods.iter().map(|raw| status_of(raw)).collect(),
+                        Some(Down::StatusAck(ack)) => said.iter().filter(|s| ack.refused.contains(&s.uid)).cloned().collect(),
+                        _ => Vec::new(),
+                    };
+                    if !statuses.is_empty() {
+                        said.clone_from(&statuses);
+                        out.send(up(Up::Statuses(PodStatusBatch { seq, statuses, retries: true }))).await.unwrap();
                     }
                 }
             }
@@ -372,6 +375,21 @@ async fn the_scheduler_binds_one_by_one_when_a_batch_fails_and_says_why_it_canno
     let huge = agent_with(server.url.clone(), "huge", "128");
     eventually("bound after the change", || fake.get(Kind::Pod, &key("big")).unwrap()["spec"]["nodeName"] == "huge").await;
     huge.abort();
+    agent.abort();
+}
+
+/// This agent does not come back when its session has ended.
+#[tokio::test(flavor = "multi_thread")]
+async fn a_status_that_a_dead_webhook_refuses_ends_no_session() {
+    let fake = Fake::new();
+    let api = fake.serve().await;
+    let server = server(&api, &[], None).await;
+    let agent = agent(server.url.clone(), "n1");
+    eventually("a node", || !fake.all(Kind::Node).is_empty()).await;
+    fake.with(|s| s.refuse.extend([("transact", Code::Internal), ("patch", Code::Internal)]));
+    let spec = json!({ "nodeName": "n1", "containers": [{ "name": "c" }] });
+    fake.create(json!({ "apiVersion": "v1", "kind": "Pod", "metadata": { "name": "a", "namespace": "d" }, "spec": spec }));
+    eventually("it is said again", || fake.get(Kind::Pod, &key("a")).unwrap()["status"]["phase"] == "Running").await;
     agent.abort();
 }
 

@@ -16,8 +16,11 @@ use tokio_stream::StreamExt as _;
 use tonic::codegen::BoxStream;
 use tonic::{Request, Response, Status};
 
-use crate::cluster::eventually;
+use crate::cluster::{eventually, replace_pod};
 use crate::containers::Containers;
+
+/// At a port of the node itself where nobody listens.
+const ABSENT: &str = "127.0.0.1:1/absent:1";
 
 /// Offers the devices a, b and a broken one, and likes b best.
 struct Plugin;
@@ -119,6 +122,8 @@ fn a_node_runs_its_own_pods_hands_out_devices_and_keeps_itself_alive() {
     ));
     let mounts = json!({"volumeMounts": [{"name": "v", "mountPath": "/v"}, {"name": "v", "mountPath": "/tool", "subPath": "demo"}]});
     c.apply(&pod("tools", mounts, Some(json!({"name": "v", "image": {"reference": "kontiki.dev/demo:2"}}))));
+    let mounts = json!({"volumeMounts": [{"name": "v", "mountPath": "/v"}]});
+    c.apply(&pod("lacking", mounts, Some(json!({"name": "v", "image": {"reference": ABSENT}}))));
     c.until("get pod greedy", "Running");
     let files = c.0.file("node-1/pods").join(c.kubectl("get pod greedy -o jsonpath={.metadata.uid}"));
     // It may be evicted before it answers.
@@ -130,10 +135,12 @@ fn a_node_runs_its_own_pods_hands_out_devices_and_keeps_itself_alive() {
     let container = "get pod own-node-1 -o jsonpath={.status.containerStatuses[0].containerID}";
     c.until(container, "containerd://");
     let first = c.kubectl(container);
+    c.until("get events", &format!("Back-off pulling image {ABSENT:?}"));
+    c.kubectl("delete pod lacking --wait=false");
     no_device_is_given_twice(&c);
     std::fs::write(&manifest, "spec: [").unwrap();
     c.until("get events", "InvalidStaticPod");
-    c.kubectl("delete pod own-node-1");
+    replace_pod(&c.0, "own-node-1");
     c.until(container, &first);
     std::fs::write(&manifest, pod("own", json!({"env": [{"name": "NEW", "value": "1"}]}), None)).unwrap();
     c.until("exec own-node-1 -- /demo env", "NEW=1");

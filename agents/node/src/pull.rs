@@ -60,7 +60,7 @@ impl Workshop {
             Err(e) => {
                 let message = format!("failed to pull image {image:?}: {e}");
                 self.events.about(&job.pod, Some(name), "Warning", "Failed", &message);
-                Err(failed("ErrImagePull", message))
+                Err(StepError { image: image.to_owned(), ..failed("ErrImagePull", message) })
             }
         }
     }

@@ -75,6 +75,28 @@ impl Outbox {
     }
 }
 
+/// Statuses that have left the outbox and are not stored yet.
+#[derive(Default)]
+struct Unsettled {
+    /// The batch that travels, and its number.
+    sent: Option<(u64, Vec<pb::PodStatus>)>,
+    /// Those that were refused for now. They go back with the next heartbeat.
+    refused: Vec<pb::PodStatus>,
+}
+
+impl Unsettled {
+    fn send(&mut self, seq: u64, batch: Vec<pb::PodStatus>) {
+        // An older one must not follow a newer one.
+        self.refused.retain(|old| batch.iter().all(|new| new.uid != old.uid));
+        self.sent = Some((seq, batch));
+    }
+
+    fn settle(&mut self, ack: &pb::StatusAck) {
+        let batch = self.sent.take_if(|(seq, _)| *seq == ack.seq).into_iter().flat_map(|(_, batch)| batch);
+        self.refused.extend(batch.filter(|status| ack.refused.contains(&status.uid)));
+    }
+}
+
 /// What goes into heartbeats.
 #[derive(Clone, Debug, Default)]
 pub struct Pulse {
@@ -175,11 +197,9 @@ impl Session {
         if self.inputs.send(Input::Welcome { pod_cidr: welcome.pod_cidr }).await.is_err() {
             return Ok(());
         }
-        let mut unsettled: Option<(u64, Vec<pb::PodStatus>)> = None;
+        let mut unsettled = Unsettled::default();
         let outcome = self.converse(&up, down, beat, &mut unsettled).await;
-        if let Some((_, batch)) = unsettled {
-            self.outbox.put_back(batch);
-        }
+        self.outbox.put_back([unsettled.sent.unwrap_or_default().1, unsettled.refused].concat());
         outcome
     }
 
@@ -188,7 +208,7 @@ impl Session {
         up: &mpsc::Sender<pb::AgentMessage>,
         mut down: tonic::Streaming<pb::ServerMessage>,
         beat: Duration,
-        unsettled: &mut Option<(u64, Vec<pb::PodStatus>)>,
+        unsettled: &mut Unsettled,
     ) -> Result<(), Ended> {
         let (mut seq, mut batch_seq) = (0_u64, 0_u64);
         let (mut unanswered, mut unheard) = (0_u32, 0_u32);
@@ -209,9 +229,7 @@ impl Session {
                                     return Err(Ended::Unheard);
                                 }
                             }
-                            Down::StatusAck(ack) => if unsettled.as_ref().is_some_and(|(sent, _)| *sent == ack.seq) {
-                                *unsettled = None;
-                            },
+                            Down::StatusAck(ack) => unsettled.settle(&ack),
                             Down::Pods(set) => if self.inputs.send(Input::Pods(set)).await.is_err() { return Ok(()) },
                             // A second welcome says that the pod range has been assigned since.
                             Down::Welcome(w) => if self.inputs.send(Input::Welcome { pod_cidr: w.pod_cidr }).await.is_err() { return Ok(()) },
@@ -229,18 +247,21 @@ impl Session {
                     seq += 1;
                     unanswered += 1;
                     send(up, Up::Heartbeat(pb::Heartbeat { seq, conditions_json, usage: Some(pulse.usage) }))?;
+                    if !unsettled.refused.is_empty() {
+                        self.outbox.put_back(std::mem::take(&mut unsettled.refused));
+                    }
                     timer = Box::pin(self.env.sleep(beat));
                 }
                 Ok(()) = samples.changed() => send(up, Up::Sample(samples.borrow_and_update().clone()))?,
-                () = self.outbox.filled.notified(), if unsettled.is_none() => {}
+                () = self.outbox.filled.notified(), if unsettled.sent.is_none() => {}
             }
             // One batch at a time: while it travels, the next one gathers.
-            if unsettled.is_none() {
+            if unsettled.sent.is_none() {
                 let batch = self.outbox.take();
                 if !batch.is_empty() {
                     batch_seq += 1;
-                    *unsettled = Some((batch_seq, batch.clone()));
-                    send(up, Up::Statuses(pb::PodStatusBatch { seq: batch_seq, statuses: batch }))?;
+                    unsettled.send(batch_seq, batch.clone());
+                    send(up, Up::Statuses(pb::PodStatusBatch { seq: batch_seq, statuses: batch, retries: true }))?;
                 }
             }
         }
@@ -266,6 +287,16 @@ mod tests {
 
     fn status(uid: &str, text: &str) -> pb::PodStatus {
         pb::PodStatus { uid: uid.into(), status_json: text.to_owned().into(), ..Default::default() }
+    }
+
+    #[test]
+    fn what_was_refused_is_kept_until_there_is_something_newer() {
+        let mut unsettled = Unsettled::default();
+        unsettled.send(1, vec![status("a", "1"), status("b", "1"), status("c", "1")]);
+        unsettled.settle(&pb::StatusAck { seq: 0, refused: Vec::new() });
+        unsettled.settle(&pb::StatusAck { seq: 1, refused: vec!["a".into(), "b".into()] });
+        unsettled.send(2, vec![status("a", "2")]);
+        assert_eq!(unsettled.refused, [status("b", "1")]);
     }
 
     #[test]

@@ -191,7 +191,7 @@ impl NodeSession for FakeServer {
                             Up::Statuses(batch) => {
                                 let seq = batch.seq;
                                 server.take_statuses(batch);
-                                pb::ServerMessage { message: Some(Down::StatusAck(pb::StatusAck { seq })) }
+                                pb::ServerMessage { message: Some(Down::StatusAck(pb::StatusAck { seq, refused: Vec::new() })) }
                             }
                         },
                         _ => return,

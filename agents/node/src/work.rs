@@ -74,14 +74,16 @@ pub struct StepError {
     pub message: String,
     /// Whether it is no use to try again: the pod is given up.
     pub is_final: bool,
+    /// The image that could not be pulled: the container's own, or one that it mounts.
+    pub image: String,
 }
 
 pub(super) fn failed(reason: &str, error: impl std::fmt::Display) -> StepError {
-    StepError { reason: reason.to_owned(), message: error.to_string(), is_final: false }
+    StepError { reason: reason.to_owned(), message: error.to_string(), is_final: false, image: String::new() }
 }
 
 fn rejected(reason: &str, why: &str) -> StepError {
-    StepError { reason: reason.to_owned(), message: format!("Pod was rejected: {why}"), is_final: true }
+    StepError { is_final: true, ..failed(reason, format!("Pod was rejected: {why}")) }
 }
 
 /// What a step is done for.
@@ -177,7 +179,7 @@ impl Workshop {
         let node = self.objects.get(Kind::Node, &key).await.map_err(|e| unknown(&e))?;
         let node = node.and_then(|node| serde_json::from_value::<Node>(node.as_ref().clone()).ok());
         match node.and_then(|node| admission::misplaced(&job.pod, &node)) {
-            Some(verdict) => Err(StepError { reason: verdict.reason, message: verdict.message, is_final: true }),
+            Some(verdict) => Err(StepError { is_final: true, ..failed(&verdict.reason, verdict.message) }),
             None => Ok(()),
         }
     }

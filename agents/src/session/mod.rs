@@ -310,8 +310,11 @@ impl Session {
         let (caches, node) = (&self.shared.config.caches, &self.hello.node_name);
         match work {
             Work::Statuses(batch) => {
-                statuses::store(caches, node, &batch.statuses).await.map_err(|e| unavailable(&e))?;
-                self.send(Down::StatusAck(StatusAck { seq: batch.seq }))
+                let refused = statuses::store(caches, node, &batch.statuses).await.map_err(|e| unavailable(&e))?;
+                if !refused.is_empty() && !batch.retries {
+                    return Err(Status::unavailable(format!("the statuses of {} pods were refused for now", refused.len())));
+                }
+                self.send(Down::StatusAck(StatusAck { seq: batch.seq, refused }))
             }
             Work::Conditions(conditions) => {
                 if let Err(error) = register::write_conditions(caches, node, &conditions).await {

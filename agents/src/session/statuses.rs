@@ -22,36 +22,42 @@ const PASSING: [&str; 2] = [RESIZE_PENDING, RESIZE_IN_PROGRESS];
 
 /// A status to be written.
 struct Write {
+    uid: String,
     key: ObjectKey,
     patch: Value,
 }
 
-/// Stores a batch. On an error the agent sends it again; what was stored already is then found to be so.
-pub(super) async fn store(caches: &Caches, node: &str, statuses: &[PodStatus]) -> Result<(), ApiError> {
+/// Stores a batch, and names the pods that were refused for now. On an error the agent sends all of it again; what was stored already is
+/// then found to be so.
+pub(super) async fn store(caches: &Caches, node: &str, statuses: &[PodStatus]) -> Result<Vec<String>, ApiError> {
     let client = caches.client.as_manager("kubelet");
     caches.metrics.pod_statuses.inc_by(statuses.len() as u64);
     let writes: Vec<Write> = statuses.iter().filter_map(|s| write_of(caches, node, s)).collect();
-    let mut outcome = Ok(());
+    let mut refused = Vec::new();
+    let mut note = |uid: &str, outcome: Result<(), ApiError>| match outcome {
+        // A webhook that is down refuses this one, and a later one may be that of its own pod.
+        Err(error) if error.code == Code::Internal => {
+            tracing::debug!(node, uid, %error, "a status is refused for now");
+            refused.push(uid.to_owned());
+            Ok(())
+        }
+        other => other,
+    };
     for batch in writes.chunks(limits::STATUS_BATCH) {
         let all = batch.iter().map(|w| client.patch_write(Kind::Pod, &w.key, "status", PatchType::Strategic, &w.patch)).collect();
         let Err(error) = client.transact(all).await else { continue };
         // One that cannot be written must not hold the others up.
         tracing::debug!(node, %error, pods = batch.len(), "statuses are written one by one");
         for write in batch {
-            match settle(client.patch(Kind::Pod, &write.key, "status", PatchType::Strategic, &write.patch).await) {
-                // A webhook that is down refuses this one, and a later one may be that of its own pod.
-                Err(error) if error.code == Code::Internal => outcome = Err(error),
-                other => other?,
-            }
+            note(&write.uid, settle(client.patch(Kind::Pod, &write.key, "status", PatchType::Strategic, &write.patch).await))?;
         }
     }
     let finished: Vec<&PodStatus> = statuses.iter().filter(|s| s.finished_deleting).collect();
     for batch in finished.chunks(REMOVALS_AT_ONCE) {
-        for removed in join_all(batch.iter().map(|status| remove(caches, &client, node, status))).await {
-            removed?;
-        }
+        let removed = join_all(batch.iter().map(|status| remove(caches, &client, node, status))).await;
+        batch.iter().zip(removed).try_for_each(|(status, outcome)| note(&status.uid, outcome))?;
     }
-    outcome
+    Ok(refused)
 }
 
 /// The write that a status needs; `None`: it is not this node's pod, or the API says the same already.
@@ -65,6 +71,7 @@ fn write_of(caches: &Caches, node: &str, status: &PodStatus) -> Option<Write> {
             return None;
         }
     };
+    let write = |said| Write { uid: status.uid.clone(), key: key.clone(), patch: patch_of(&status.uid, said) };
     let world = caches.world();
     if let Some(pod) = world.pods.packed(&key) {
         if meta::uid(&pod.metadata).0 != status.uid || meta::node_of(pod) != node {
@@ -73,10 +80,10 @@ fn write_of(caches: &Caches, node: &str, status: &PodStatus) -> Option<Write> {
         let raw = serde_json::from_slice::<Value>(pod.json()).ok();
         if let Some(present) = raw.as_ref().map(|pod| &pod["status"]) {
             let said = without_what_passed(present, said);
-            return (!says_the_same(present, &said)).then(|| Write { key, patch: patch_of(&status.uid, said) });
+            return (!says_the_same(present, &said)).then(|| write(said));
         }
     }
-    Some(Write { key, patch: patch_of(&status.uid, said) })
+    Some(write(said))
 }
 
 /// Conditions that a node takes away again. They are merged by their type, so one that is not said any more has to be deleted.

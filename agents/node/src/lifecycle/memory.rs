@@ -40,6 +40,8 @@ pub struct Blocked {
     pub reason: String,
     /// Its message.
     pub message: String,
+    /// The image that could not be pulled, if that is why.
+    pub image: String,
     /// No further attempt before this time.
     pub until_ms: i64,
     /// How the attempts have been going.

@@ -535,7 +535,8 @@ fn statuses_tell_the_story() {
     assert_eq!(message, "back-off 20s restarting failed container=a pod=p_n(u)");
 
     let mut memory = ready_memory();
-    let blocked = Blocked { reason: "ErrImagePull".into(), message: "no".into(), until_ms: NOW + 9, backoff: Backoff::default() };
+    let blocked =
+        Blocked { reason: "ErrImagePull".into(), message: "no".into(), image: "x".into(), until_ms: NOW + 9, backoff: Backoff::default() };
     memory.blocked.insert("a".into(), blocked);
     assert_eq!(waiting(&show(&pod, &seen_of(&pod, &[]), &memory).container_statuses.unwrap()[0]), Some("ErrImagePull"));
 }

@@ -21,7 +21,7 @@ pub(super) fn note(memory: &mut PodMemory, step: Step, result: Result<(), StepEr
             let before = memory.pod_blocked.as_ref().map_or(0, |b| b.backoff.delay_ms);
             let delay_ms = (before * 2).clamp(POD_RETRY_MS.0, POD_RETRY_MS.1);
             let backoff = Backoff { delay_ms, charged_ms: now };
-            memory.pod_blocked = Some(Blocked { reason: e.reason, message: e.message, until_ms: now + delay_ms, backoff });
+            memory.pod_blocked = Some(Blocked { reason: e.reason, message: e.message, image: e.image, until_ms: now + delay_ms, backoff });
         }
         (Step::PullImage { name }, Ok(())) => {
             memory.image_ready.insert(name);
@@ -37,7 +37,7 @@ pub(super) fn note(memory: &mut PodMemory, step: Step, result: Result<(), StepEr
             let before = memory.blocked.get(&name).map(|b| b.backoff).unwrap_or_default();
             let charged = if missing { Backoff::resumed(now) } else { before.charge(now, 0) };
             let until_ms = now + charged.delay_ms;
-            memory.blocked.insert(name, Blocked { reason: e.reason, message: e.message, until_ms, backoff: charged });
+            memory.blocked.insert(name, Blocked { reason: e.reason, message: e.message, image: e.image, until_ms, backoff: charged });
         }
         (Step::Resize { id, to, .. }, Ok(())) => {
             memory.resized.insert(id, to);

@@ -9,7 +9,6 @@ use super::Node;
 use super::entry::Entry;
 use crate::events::Events;
 use crate::lifecycle::decide::{backs_off, is_ending};
-use crate::lifecycle::ephemeral::any_container;
 use crate::lifecycle::status::{NodeFacts, full_name, same, status};
 use crate::lifecycle::{containers, init_containers, is_deleted};
 use crate::statics::manifest::is_static;
@@ -79,7 +78,7 @@ pub(super) fn show_back_off(entry: &mut Entry, events: &Events, now: i64) {
             wake = Some(wake.map_or(shown_until, |at: i64| at.min(shown_until)));
             continue;
         }
-        let image = any_container(&entry.pod, name).and_then(|c| c.image.clone()).unwrap_or_default();
+        let image = &blocked.image;
         blocked.reason = "ImagePullBackOff".to_owned();
         blocked.message = format!("Back-off pulling image {image:?}: {}", blocked.message);
         events.about(&entry.pod, Some(name), "Normal", "BackOff", &format!("Back-off pulling image {image:?}"));
