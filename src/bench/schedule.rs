@@ -7,6 +7,7 @@ use std::time::Duration;
 use anyhow::{Context as _, Result, bail, ensure};
 use clap::{Args, ValueEnum};
 use indicatif::ProgressBar;
+use k8s_openapi::api::core::v1::Pod;
 use kontiki_base::env::Env as _;
 use kontiki_control::meta;
 use kontiki_control::schedule::preempt::Search;
@@ -123,17 +124,17 @@ async fn measure(case: Case, nodes: u32, pods: u32) -> Result<Figures> {
     for number in 0..pods {
         // In a small cluster a set is no larger than a zone.
         let set = format!("set-{}", number / SET.min(nodes / 3));
-        let pod = from_value(pod(&format!("pod-{number}"), &set, demands(case, &set)))?;
+        let mut pod: Pod = from_value(pod(&format!("pod-{number}"), &set, demands(case, &set)))?;
         let began = env.now_mono();
         let mut decision = schedule(&pod, &mut snapshot, &namespaces);
         if matches!(decision, Decision::Unschedulable(_))
             && let Some(mut search) = Search::of(&pod, &snapshot)
         {
             while search.step(&pod, &mut snapshot, &namespaces, &budgets) {}
-            for victim in search.best(&pod, &mut snapshot, &namespaces, &budgets).into_iter().flat_map(|best| best.victims) {
-                snapshot.remove_pod(&meta::key(&victim.metadata));
-                preempted += 1;
-            }
+            let best = search.best(&pod, &mut snapshot, &namespaces, &budgets).context("nobody makes room")?;
+            best.victims.iter().for_each(|victim| snapshot.remove_pod(&meta::key(&victim.metadata)));
+            preempted += best.victims.len();
+            pod.status.get_or_insert_default().nominated_node_name = Some(best.node);
             decision = schedule(&pod, &mut snapshot, &namespaces);
         }
         match decision {

@@ -28,6 +28,8 @@ pub struct Brief {
     pub revision: Revision,
     /// Its priority.
     pub priority: i32,
+    /// Since when it runs, in milliseconds; one that does not is the youngest.
+    pub started: i64,
     /// It waits for our scheduler.
     pub pending: bool,
     /// It is on its way out.
@@ -52,6 +54,7 @@ impl Brief {
             controller: meta::controller_uid(&pod.metadata),
             revision: meta::revision(&pod.metadata),
             priority: priority(pod),
+            started: pod.status.as_ref().and_then(|s| s.start_time.as_ref()).map_or(i64::MAX, meta::millis),
             pending: is_pending(pod),
             deleting: meta::deleting(&pod.metadata),
             terminal: meta::terminal(pod),

@@ -146,6 +146,11 @@ impl Required {
         !self.near.is_empty()
     }
 
+    /// Whether no placed pod has a say in where this one goes.
+    pub(super) fn is_empty(&self) -> bool {
+        self.near.is_empty() && self.far.is_empty() && self.forbidden.is_empty()
+    }
+
     /// The topology key under which the node has none of the company that the pod wants.
     pub(super) fn lonely(&self, node: &Node) -> Option<&str> {
         let near = |key: &str, domains: &BTreeSet<String>| domain(node, key).is_some_and(|d| self.first_of_its_kind || domains.contains(d));

@@ -45,7 +45,7 @@ pub fn explain(pod: &Pod, snapshot: &Snapshot, namespaces: &NamespaceLabels) -> 
         let nodes: Vec<NodeSays> = ranked.into_iter().map(|(_, says)| says).collect();
         let remedies = nodes.iter().take(TRIED).filter_map(|says| remedy::on(&says.node, pod, snapshot, namespaces));
         let smallest_change = remedies.min_by_key(size).filter(|remedy| !remedy.changes.is_empty());
-        Explanation { nodes, nowhere: prepared.volumes.nowhere, smallest_change }
+        Explanation { nodes, nowhere: prepared.nowhere().map(str::to_owned), smallest_change }
     })
 }
 

@@ -8,6 +8,7 @@ use super::affinity::{NamespaceLabels, Required, Spread, spreads};
 use super::resources::{Resources, requests, show};
 use super::snapshot::{HostPort, NodeInfo, Snapshot};
 use super::volumes::Needs;
+use crate::controllers::storage::claims;
 use crate::meta;
 use crate::selector;
 use crate::taint::{UNSCHEDULABLE, tolerates};
@@ -40,6 +41,8 @@ pub struct Prepared<'a> {
     pub(super) required: Required,
     pub(super) spreads: Vec<Spread>,
     pub(super) volumes: Needs,
+    /// Refusals for lack of resources come without numbers: most nodes of a full cluster say that, and wording it is most of the work.
+    pub(super) terse: bool,
 }
 
 impl<'a> Prepared<'a> {
@@ -47,12 +50,40 @@ impl<'a> Prepared<'a> {
     pub fn of(pod: &'a Pod, snapshot: &Snapshot, namespaces: &NamespaceLabels) -> Self {
         let required = Required::of(pod, snapshot, namespaces);
         let (spreads, volumes) = (spreads(pod, snapshot, true), Needs::of(pod, snapshot));
-        Self { pod, requests: requests(pod), ports: HostPort::of(pod), required, spreads, volumes }
+        Self { pod, requests: requests(pod), ports: HostPort::of(pod), required, spreads, volumes, terse: false }
     }
 
     /// Whether it may be because of other pods that a node takes it: then it needs those that are there.
     pub(super) fn leans_on_others(&self) -> bool {
         !self.spreads.is_empty() || self.required.wants_company()
+    }
+
+    /// What keeps it from every node, whatever the nodes have.
+    pub(super) fn nowhere(&self) -> Option<&str> {
+        self.volumes.nowhere.as_deref()
+    }
+
+    /// Whether other pods are in its way by their requests alone.
+    pub(super) fn needs_only_room(&self) -> bool {
+        self.ports.is_empty() && self.spreads.is_empty() && self.required.is_empty() && claims::of_pod(self.pod).next().is_none()
+    }
+
+    /// Whether the node refuses it whoever is there.
+    pub(super) fn is_shut_out(&self, node: &Node) -> bool {
+        unschedulable(self.pod, node).is_some()
+            || self.node_name(node).is_some()
+            || untolerated(self.pod, node).is_some()
+            || !matches_affinity(self.pod, node)
+    }
+
+    /// The resources that it asks for. What is not asked for always fits; the pod itself counts as one of `pods`.
+    pub(super) fn wanted(&self) -> impl Iterator<Item = (&str, i64)> {
+        [("pods", 1)].into_iter().chain(self.requests.iter().filter(|(name, wanted)| *wanted > 0 && *name != "pods"))
+    }
+
+    /// Whether no filter refuses the node.
+    pub fn fits(&self, info: &NodeInfo, node: &Node, snapshot: &Snapshot) -> bool {
+        self.wanted().all(|(name, wanted)| wanted <= info.free(name)) && self.refusal(info, node, snapshot).is_none()
     }
 
     /// The first filter that refuses the node.
@@ -108,20 +139,16 @@ impl<'a> Prepared<'a> {
 
     pub(super) fn fit(&self, info: &NodeInfo) -> Option<Refusal> {
         let mut refusal = Refusal { reasons: Vec::new(), numbers: Vec::new(), short: Vec::new(), hopeless: false };
-        if info.free("pods") < 1 {
-            refusal.reasons.push("Too many pods".into());
-            refusal.numbers.push(format!("pods: {} of {} taken", info.taken("pods"), info.allocatable.get("pods")));
-            refusal.short.push(("pods".into(), 1 - info.free("pods")));
-            refusal.hopeless |= info.allocatable.get("pods") < 1;
-        }
-        // What is not asked for always fits.
-        for (name, wanted) in self.requests.iter().filter(|(name, wanted)| *wanted > 0 && *name != "pods") {
+        for (name, wanted) in self.wanted().filter(|(name, wanted)| *wanted > info.free(name)) {
             let (free, all) = (info.free(name), info.allocatable.get(name));
-            if wanted > free {
-                refusal.reasons.push(format!("Insufficient {name}"));
-                refusal.numbers.push(format!("{name} requested {}, free {} of {}", show(name, wanted), show(name, free), show(name, all)));
+            refusal.reasons.push(if name == "pods" { "Too many pods".into() } else { ["Insufficient ", name].concat() });
+            refusal.hopeless |= wanted > all;
+            if !self.terse {
                 refusal.short.push((name.to_owned(), wanted.saturating_sub(free)));
-                refusal.hopeless |= wanted > all;
+                refusal.numbers.push(match name {
+                    "pods" => format!("pods: {} of {all} taken", info.taken(name)),
+                    _ => format!("{name} requested {}, free {} of {}", show(name, wanted), show(name, free), show(name, all)),
+                });
             }
         }
         (!refusal.reasons.is_empty()).then_some(refusal)

@@ -10,7 +10,7 @@
 //! | `storage.rs`, `volumes.rs`, `volume_limits.rs` | which nodes can have a pod's volumes |
 //! | `settle.rs` | how its claims get their volumes once it has a node |
 //! | `score.rs`, `images.rs` | which possible node is the best |
-//! | `preempt.rs` | who goes so that a more important pod can come |
+//! | `preempt.rs`, `victims.rs` | on which node others go so that a more important pod can come, and who |
 //! | `explain.rs` | node by node why not, and the smallest change that would do |
 //! | `remedy.rs` | what would have to change for one node |
 //! | `diagnosis.rs` | the whole answer of `kontiki why pending` |
@@ -28,6 +28,7 @@ pub mod score;
 mod settle;
 pub mod snapshot;
 pub mod storage;
+mod victims;
 mod volume_limits;
 pub mod volumes;
 
@@ -152,53 +153,50 @@ fn decide(
     barred: &BTreeMap<String, Refusal>,
 ) -> (Decision, usize) {
     let prepared = Prepared::of(pod, snapshot, namespaces);
-    let nodes: Vec<_> = snapshot.nodes().collect();
-    if let Some(why) = &prepared.volumes.nowhere {
-        let why = Unschedulable { nowhere: Some(why.clone()), nodes: nodes.len(), ..Unschedulable::default() };
+    if let Some(why) = prepared.nowhere() {
+        let why = Unschedulable { nowhere: Some(why.to_owned()), nodes: snapshot.node_count(), ..Unschedulable::default() };
         return (Decision::Unschedulable(why), 0);
     }
-    let enough = enough_nodes(nodes.len());
-    let mut feasible: Vec<(&str, &NodeInfo, &Node)> = Vec::new();
-    let mut why = Unschedulable { nodes: nodes.len(), ..Unschedulable::default() };
-    let mut looked_at = 0;
-    for i in 0..nodes.len() {
-        if feasible.len() >= enough {
-            break;
-        }
-        looked_at += 1;
-        let (name, info, node) = nodes[(start + i) % nodes.len()];
-        match barred.get(name).cloned().or_else(|| prepared.refusal(info, node, snapshot)) {
-            None => feasible.push((name, info, node)),
-            Some(refusal) if feasible.is_empty() => {
-                for reason in refusal.reasons {
-                    *why.reasons.entry(reason).or_default() += 1;
-                }
-                if why.numbers.len() < NODES_IN_TEXT {
-                    why.numbers.push((name.to_owned(), refusal.numbers.join(", ")));
-                } else {
-                    why.more += 1;
-                }
-            }
-            Some(_) => {}
-        }
+    let fits = |(name, info, node): &(&str, &NodeInfo, &Node)| !barred.contains_key(*name) && prepared.fits(info, node, snapshot);
+    // Others have left that node for it, or its volumes were made there.
+    let promised = preempt::nominated(pod).and_then(|name| Some((name, snapshot.node(name)?, snapshot.node(name)?.node.as_deref()?)));
+    if let Some((node, ..)) = promised.filter(fits) {
+        return (Decision::Bind { node: node.to_owned(), score: 0, feasible: 1 }, 0);
     }
+    let (count, mut looked_at) = (snapshot.node_count(), 0);
+    let in_turn = snapshot.nodes().skip(start).chain(snapshot.nodes().take(start)).map(|(name, info, node)| (name, info, &**node));
+    let feasible: Vec<_> = in_turn.inspect(|_| looked_at += 1).filter(fits).take(enough_nodes(count)).collect();
     let decision = match feasible.as_slice() {
-        [] => {
-            // By name, wherever the search began: the same refusal reads the same every time.
-            why.numbers.sort();
-            Decision::Unschedulable(why)
-        }
+        [] => Decision::Unschedulable(refusals(prepared, snapshot, barred)),
         [(only, _, _)] => Decision::Bind { node: (*only).to_owned(), score: 0, feasible: 1 },
         several => {
             let scores = score::scores(pod, several, snapshot, namespaces);
             let uid = pod.metadata.uid.as_deref().unwrap_or_default();
             match score::best(uid, several, &scores) {
                 Some((node, score)) => Decision::Bind { node: node.to_owned(), score, feasible: several.len() },
-                None => Decision::Unschedulable(why),
+                None => Decision::Unschedulable(refusals(prepared, snapshot, barred)),
             }
         }
     };
     (decision, looked_at)
+}
+
+/// What all nodes say. The numbers are those of the first by name: the same refusal reads the same every time.
+fn refusals(mut prepared: Prepared<'_>, snapshot: &Snapshot, barred: &BTreeMap<String, Refusal>) -> Unschedulable {
+    let mut why = Unschedulable { nodes: snapshot.node_count(), ..Unschedulable::default() };
+    for (name, info, node) in snapshot.nodes() {
+        let Some(refusal) = barred.get(name).cloned().or_else(|| prepared.refusal(info, node, snapshot)) else { continue };
+        for reason in refusal.reasons {
+            *why.reasons.entry(reason).or_default() += 1;
+        }
+        if prepared.terse {
+            why.more += 1;
+        } else {
+            why.numbers.push((name.to_owned(), refusal.numbers.join(", ")));
+            prepared.terse = why.numbers.len() >= NODES_IN_TEXT;
+        }
+    }
+    why
 }
 
 /// The write that says on the pod why it is not scheduled; `None` if it says so already.

@@ -4,30 +4,29 @@
 //! room that is made for it.
 
 use std::cmp::Reverse;
-use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use k8s_openapi::api::core::v1::Pod;
 use k8s_openapi::api::policy::v1::PodDisruptionBudget;
 use kontiki_base::env::WallMs;
-use kontiki_base::object::ObjectKey;
 use serde_json::{Value, json};
 
 use super::affinity::NamespaceLabels;
-use super::filter::{Prepared, Refusal};
+use super::filter::Prepared;
 use super::pending::{SCHEDULER, priority};
 use super::snapshot::{Placed, Snapshot};
+use super::victims::{self, Victim};
 use crate::controllers::pods::{status_patch, with_condition};
 use crate::kind::Kind;
 use crate::meta;
 use crate::plan::{Action, EventType, PatchType, Plan, Regarding};
-use crate::selector;
 use crate::store::Store;
 
 /// So many possible nodes are enough, or a tenth of all.
 const CANDIDATES: usize = 100;
-/// So many nodes are looked at before others may use the snapshot.
-const AT_ONCE: usize = 16;
+/// So many nodes are looked at before others may use the snapshot: for a pod that needs only room, and for any other.
+const SUMS_AT_ONCE: usize = 512;
+const TRIALS_AT_ONCE: usize = 16;
 /// Why a pod was told to go.
 const REASON: &str = "PreemptionByScheduler";
 
@@ -42,22 +41,17 @@ pub struct Candidate {
     pub violations: usize,
 }
 
-impl Candidate {
-    /// The least is the best: few broken budgets; then unimportant victims; then few; then those that have run for the shortest time.
-    fn cost(&self) -> impl Ord + use<> {
-        let highest = self.victims.iter().map(|pod| priority(pod)).max().unwrap_or(i32::MIN);
-        let sum: i64 = self.victims.iter().map(|pod| i64::from(priority(pod)) + (1 << 31)).sum();
-        let earliest = self.victims.iter().filter(|pod| priority(pod) == highest).map(|pod| started(pod)).min();
-        (self.violations, highest, sum, self.victims.len(), Reverse(earliest))
-    }
+/// The least is the best: few broken budgets; then unimportant victims; then few; then those that have run for the shortest time.
+type Cost = (usize, i32, i64, usize, Reverse<i64>);
+
+/// `None` if nobody would go.
+fn cost(victims: &[Victim]) -> Option<Cost> {
+    let first = victims.iter().min_by_key(|victim| victim.rank())?;
+    let sum = victims.iter().map(|victim| i64::from(victim.brief.priority) + (1 << 31)).sum();
+    Some((victims.iter().filter(|victim| victim.guarded).count(), first.brief.priority, sum, victims.len(), Reverse(first.brief.started)))
 }
 
-/// Since when the pod runs; one that does not is the youngest.
-fn started(pod: &Pod) -> i64 {
-    pod.status.as_ref().and_then(|s| s.start_time.as_ref()).map_or(i64::MAX, meta::millis)
-}
-
-fn nominated(pod: &Pod) -> Option<&str> {
+pub(super) fn nominated(pod: &Pod) -> Option<&str> {
     pod.status.as_ref().and_then(|s| s.nominated_node_name.as_deref()).filter(|node| !node.is_empty())
 }
 
@@ -94,7 +88,7 @@ pub struct Search {
     nodes: std::vec::IntoIter<String>,
     /// So many possible nodes are enough.
     enough: usize,
-    found: Vec<Candidate>,
+    found: Vec<(Cost, String)>,
 }
 
 impl Search {
@@ -112,97 +106,38 @@ impl Search {
 
     /// Looks at the next nodes; whether there may be more to look at. The snapshot is as before afterwards.
     pub fn step(&mut self, pod: &Pod, snapshot: &mut Snapshot, namespaces: &NamespaceLabels, budgets: &Store<PodDisruptionBudget>) -> bool {
-        let next: Vec<String> = self.nodes.by_ref().take(AT_ONCE).collect();
-        let more = !next.is_empty() && self.found.len() < self.enough;
-        if more {
-            self.found.extend(with_promised(pod, snapshot, |snapshot| {
-                next.into_iter().filter_map(|node| on_node(pod, node, snapshot, namespaces, budgets)).collect::<Vec<_>>()
-            }));
-        }
-        more
+        with_promised(pod, snapshot, |snapshot| {
+            let prepared = Prepared::of(pod, snapshot, namespaces);
+            for node in self.nodes.by_ref().take(if prepared.needs_only_room() { SUMS_AT_ONCE } else { TRIALS_AT_ONCE }) {
+                self.found.extend(cost(&victims::on(&node, &prepared, snapshot, namespaces, budgets)).map(|cost| (cost, node)));
+                if self.found.len() >= self.enough {
+                    return false;
+                }
+            }
+            self.nodes.len() > 0
+        })
     }
 
     /// The best node as things are now: they may have changed since it was looked at.
     pub fn best(
-        self,
+        mut self,
         pod: &Pod,
         snapshot: &mut Snapshot,
         namespaces: &NamespaceLabels,
         budgets: &Store<PodDisruptionBudget>,
     ) -> Option<Candidate> {
-        let mut found = self.found;
-        found.sort_by_cached_key(Candidate::cost);
-        with_promised(pod, snapshot, |snapshot| found.into_iter().find_map(|c| on_node(pod, c.node, snapshot, namespaces, budgets)))
+        self.found.sort_by_key(|(cost, _)| *cost);
+        with_promised(pod, snapshot, |snapshot| {
+            let prepared = Prepared::of(pod, snapshot, namespaces);
+            self.found.into_iter().find_map(|(_, node)| {
+                let mut victims = victims::on(&node, &prepared, snapshot, namespaces, budgets);
+                let (violations, ..) = cost(&victims)?;
+                victims.sort_by_key(Victim::rank);
+                let victims = victims.iter().filter_map(|victim| Some(snapshot.placed(&victim.key)?.pod.unpack().clone())).collect();
+                Some(Candidate { node, victims, violations })
+            })
+        })
     }
-}
-
-/// Who must leave this node: all that are less important go, and as many as possible come back, the most important first.
-fn on_node(
-    pod: &Pod,
-    node: String,
-    snapshot: &mut Snapshot,
-    namespaces: &NamespaceLabels,
-    budgets: &Store<PodDisruptionBudget>,
-) -> Option<Candidate> {
-    let placed = snapshot.node(&node)?.pods.iter().filter_map(|key| snapshot.placed(key));
-    let mut lower: Vec<Placed> = placed.filter(|placed| placed.pod.brief.priority < priority(pod)).cloned().collect();
-    if lower.is_empty() {
-        return None;
-    }
-    let importance = |pod: &Pod| (Reverse(priority(pod)), started(pod));
-    lower.sort_by_key(|placed| importance(&placed.pod));
-    let key = |placed: &Placed| meta::key(&placed.pod.metadata);
-    lower.iter().for_each(|placed| snapshot.remove_pod(&key(placed)));
-    let (mut victims, mut violations) = (Vec::new(), 0);
-    if fits(pod, &node, snapshot, namespaces) {
-        let (guarded, free): (Vec<_>, Vec<_>) = guarded(&lower, budgets).into_iter().partition(|(guarded, _)| *guarded);
-        for (guarded, placed) in guarded.into_iter().chain(free) {
-            snapshot.put_back(placed.clone());
-            if !fits(pod, &node, snapshot, namespaces) {
-                snapshot.remove_pod(&key(placed));
-                victims.push(placed.pod.unpack().clone());
-                violations += usize::from(guarded);
-            }
-        }
-    }
-    for placed in lower {
-        if snapshot.placed(&key(&placed)).is_none() {
-            snapshot.put_back(placed);
-        }
-    }
-    victims.sort_by_key(|pod| importance(pod));
-    (!victims.is_empty()).then_some(Candidate { node, victims, violations })
-}
-
-fn fits(pod: &Pod, node: &str, snapshot: &Snapshot, namespaces: &NamespaceLabels) -> bool {
-    refusal(pod, node, snapshot, namespaces).is_none()
-}
-
-/// Why the pod cannot go to a node that exists.
-fn refusal(pod: &Pod, node: &str, snapshot: &Snapshot, namespaces: &NamespaceLabels) -> Option<Refusal> {
-    let info = snapshot.node(node)?;
-    Prepared::of(pod, snapshot, namespaces).refusal(info, info.node.as_ref()?, snapshot)
-}
-
-/// Says of each pod whether its eviction, after that of those before it, would break a disruption budget.
-fn guarded<'a>(pods: &'a [Placed], budgets: &Store<PodDisruptionBudget>) -> Vec<(bool, &'a Placed)> {
-    let mut left: BTreeMap<ObjectKey, i32> = BTreeMap::new();
-    let mut breaks = |pod: &Pod| {
-        let mut breaks = false;
-        for budget in budgets.in_namespace(meta::namespace(&pod.metadata)) {
-            let selector = budget.spec.as_ref().and_then(|s| s.selector.as_ref()).filter(|s| !selector::is_everything(s));
-            let status = budget.status.as_ref();
-            let counted = status.and_then(|s| s.disrupted_pods.as_ref()).is_some_and(|pods| pods.contains_key(meta::name(&pod.metadata)));
-            if !counted && selector.is_some_and(|s| selector::matches(s, pod.metadata.labels.as_ref())) {
-                let allowed = status.and_then(|s| s.disruptions_allowed).unwrap_or(0);
-                let left = left.entry(meta::key(&budget.metadata)).or_insert(allowed);
-                *left -= 1;
-                breaks |= *left < 0;
-            }
-        }
-        breaks
-    };
-    pods.iter().map(|placed| (breaks(&placed.pod), placed)).collect()
 }
 
 /// Makes room for a pod that fits nowhere, if there are less important ones whose going helps. `candidate`: where.

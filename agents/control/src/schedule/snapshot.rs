@@ -242,34 +242,32 @@ impl Snapshot {
         self.promised.iter().filter(|(key, _)| !self.placed.contains_key(*key)).map(|(_, promise)| promise)
     }
 
-    /// Puts a pod back that was taken out to see how things would be without it.
-    pub(super) fn put_back(&mut self, placed: Placed) {
-        self.place(&placed.pod.unpack().clone(), placed.pod, placed.node, placed.assumed);
-    }
-
     /// Packs the pods that nobody has looked at since the last call.
     pub fn rest(&mut self) {
         self.placed.values_mut().for_each(|placed| placed.pod.rest());
     }
 
     fn place(&mut self, pod: &Pod, packed: Packed, node: String, assumed: bool) {
-        let (key, requests, scoring) = (meta::key(&pod.metadata), requests(pod), requests_for_scoring(pod));
-        let info = self.nodes.entry(node.clone()).or_default();
+        let (requests, scoring, ports) = (requests(pod), requests_for_scoring(pod), HostPort::of(pod));
+        self.put(meta::key(&pod.metadata), Placed { pod: packed, node, requests, scoring, ports, assumed, wishes: wishes(pod) });
+    }
+
+    /// Counts a pod on its node: a new one, or one that was taken out to see how things would be without it.
+    pub(super) fn put(&mut self, key: ObjectKey, mut placed: Placed) {
+        let info = self.nodes.entry(placed.node.clone()).or_default();
         info.pods.insert(key.clone());
-        info.requested.add(&requests);
-        info.scoring.add(&scoring);
-        if let Some(owner) = meta::controller_uid(&pod.metadata) {
-            *self.siblings.entry(owner).or_default().entry(node.clone()).or_default() += 1;
+        info.requested.add(&placed.requests);
+        info.scoring.add(&placed.scoring);
+        if let Some(owner) = &placed.pod.brief.controller {
+            *self.siblings.entry(owner.clone()).or_default().entry(placed.node.clone()).or_default() += 1;
         }
-        let wishes = wishes(pod).map(|wishes| {
-            let alike = self.with_affinity.entry(wishes);
-            let shared = alike.key().clone();
+        if let Some(wishes) = &mut placed.wishes {
+            let alike = self.with_affinity.entry(wishes.clone());
+            *wishes = alike.key().clone();
             alike.or_default().insert(key.clone());
-            shared
-        });
-        *self.priorities.entry(packed.brief.priority).or_default() += 1;
-        let ports = HostPort::of(pod);
-        self.placed.insert(key, Placed { pod: packed, node, requests, scoring, ports, assumed, wishes });
+        }
+        *self.priorities.entry(placed.pod.brief.priority).or_default() += 1;
+        self.placed.insert(key, placed);
     }
 
     /// The nodes that exist, by name.

@@ -105,11 +105,9 @@ impl Cluster {
 
     /// Puts a pod on the first of `nodes` that takes it, and says which.
     pub(super) fn place(&mut self, pod: &Arc<Pod>, nodes: &[String]) -> Option<usize> {
-        let (prepared, asked) = (Prepared::of(pod, &self.snapshot, &self.namespaces), requests(pod));
+        let prepared = Prepared::of(pod, &self.snapshot, &self.namespaces);
         let takes = |name: &String| {
-            // Most nodes are simply full, and the filters would word a refusal for each.
-            let info = self.snapshot.node(name).filter(|info| asked.iter().all(|(what, amount)| amount <= info.free(what).max(0)));
-            info.is_some_and(|info| info.node.as_ref().is_some_and(|node| prepared.refusal(info, node, &self.snapshot).is_none()))
+            self.snapshot.node(name).is_some_and(|info| info.node.as_ref().is_some_and(|node| prepared.fits(info, node, &self.snapshot)))
         };
         let found = nodes.iter().position(takes)?;
         self.snapshot.assume(pod.clone(), &nodes[found]);
