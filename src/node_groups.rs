@@ -32,7 +32,7 @@ pub(crate) struct NodeGroupArgs {
     pace: PaceArgs,
 }
 
-/// When nodes go, by the cluster autoscaler's names.
+/// When nodes come and go, by the cluster autoscaler's names.
 #[derive(Debug, Args)]
 pub(crate) struct PaceArgs {
     /// A node stays while its pods request this share of its CPU or memory [default: 0.5]
@@ -54,6 +54,14 @@ pub(crate) struct PaceArgs {
     /// A machine that is no node after so long is given up [default: 15m]
     #[arg(long, value_name = "DURATION", value_parser = duration, help_heading = HEADING)]
     max_node_provision_time: Option<Duration>,
+
+    /// No node is ordered beyond so many in the cluster, whether they are of a group or not; 0: no limit [default: 0]
+    #[arg(long, value_name = "N", help_heading = HEADING)]
+    max_nodes_total: Option<usize>,
+
+    /// Share each order among the groups whose nodes would do the same, such as those of several zones
+    #[arg(long, help_heading = HEADING)]
+    balance_similar_node_groups: bool,
 }
 
 fn share(text: &str) -> Result<f64, String> {
@@ -69,6 +77,8 @@ impl PaceArgs {
             unready_time: self.scale_down_unready_time.unwrap_or(usual.unready_time),
             delay_after_add: self.scale_down_delay_after_add.unwrap_or(usual.delay_after_add),
             max_provision_time: self.max_node_provision_time.unwrap_or(usual.max_provision_time),
+            max_nodes_total: self.max_nodes_total.filter(|most| *most > 0),
+            balance: self.balance_similar_node_groups,
         }
     }
 
@@ -81,7 +91,12 @@ impl PaceArgs {
             ("max-node-provision-time", self.max_node_provision_time),
         ];
         let times = times.into_iter().filter_map(|(name, time)| Some(format!("--{name}={}s", time?.as_secs_f64())));
-        times.chain(self.scale_down_utilization_threshold.map(|share| format!("--scale-down-utilization-threshold={share}"))).collect()
+        let others = [
+            self.scale_down_utilization_threshold.map(|share| format!("--scale-down-utilization-threshold={share}")),
+            self.max_nodes_total.map(|most| format!("--max-nodes-total={most}")),
+            self.balance_similar_node_groups.then(|| "--balance-similar-node-groups".into()),
+        ];
+        times.chain(others.into_iter().flatten()).collect()
     }
 }
 

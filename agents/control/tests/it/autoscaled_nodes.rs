@@ -94,6 +94,29 @@ fn the_group_with_the_least_cost_grows_once() {
 }
 
 #[test]
+fn similar_groups_even_out_within_the_size_of_the_cluster() {
+    for (balance, total, want) in [
+        (false, None, vec!["a +5"]),
+        (true, None, vec!["a +2", "b +3"]),
+        (true, Some(4), vec!["a +1", "b +1"]),
+        (
+            true,
+            Some(2),
+            vec!["a: max total nodes in cluster reached; b: max total nodes in cluster reached; c: max total nodes in cluster reached"],
+        ),
+    ] {
+        let mut s = Scene::default();
+        s.put(Kind::Node, node("stranger", 0), &json!({}));
+        s.group("a", 4, &["a1"]);
+        s.group("b", 4, &[]);
+        s.group("c", 5, &[]);
+        s.groups.iter_mut().for_each(|group| (group.settings.balance, group.settings.max_nodes_total) = (balance, total));
+        s.pods("web", 6, 4, "", &json!({}));
+        assert_eq!(s.at(0), want);
+    }
+}
+
+#[test]
 fn new_nodes_are_judged_by_the_schedulers_filters() {
     let term = json!({"topologyKey": "kubernetes.io/hostname", "labelSelector": {"matchLabels": {"app": "web"}}});
     for (spec, max, want) in [

@@ -25,12 +25,24 @@ pub struct Settings {
     pub delay_after_add: Duration,
     /// A machine that is no node after so long is given up.
     pub max_provision_time: Duration,
+    /// No order makes the cluster larger than this, its nodes outside of groups included.
+    pub max_nodes_total: Option<usize>,
+    /// An order is shared with the groups whose nodes would do the same, so that their sizes even out.
+    pub balance: bool,
 }
 
 impl Default for Settings {
     fn default() -> Self {
         let [unneeded_time, unready_time, delay_after_add, max_provision_time] = [10, 20, 10, 15].map(Duration::from_mins);
-        Self { utilization_threshold: 0.5, unneeded_time, unready_time, delay_after_add, max_provision_time }
+        Self {
+            utilization_threshold: 0.5,
+            unneeded_time,
+            unready_time,
+            delay_after_add,
+            max_provision_time,
+            max_nodes_total: None,
+            balance: false,
+        }
     }
 }
 
@@ -100,6 +112,11 @@ pub(super) fn join<'a>(groups: &'a [Group], snapshot: &Snapshot) -> (Vec<Members
 }
 
 impl Members<'_> {
+    /// Machines that are there or ordered. A provider that tells a target below what it runs gets no order beyond a bound for it.
+    pub(super) fn size(&self) -> usize {
+        self.group.target.max(self.nodes.len() + self.unregistered.len())
+    }
+
     /// What a new node will look like: like one that works, without what has befallen that one; else as the provider says.
     pub(super) fn template(&self) -> Option<Node> {
         let nodes = || self.nodes.iter().map(|(_, node)| node.as_ref());

@@ -10,7 +10,8 @@ use kontiki_base::limits;
 
 use super::cluster::{Cluster, is_daemon};
 use super::group::{self, Group, LEAVING, Members, has_taint};
-use super::{grow, shrink};
+use super::grow::{self, Order};
+use super::shrink;
 use crate::meta;
 
 /// A group that has failed gets no order for so long.
@@ -130,7 +131,7 @@ impl Planner {
                 (0..coming).for_each(|_| _ = cluster.imagine(&template));
             }
         }
-        if self.grow(&mut cluster, &all, &mut round) {
+        if self.grow(&mut cluster, &all, strangers.len(), &mut round) {
             self.unneeded.clear();
         } else {
             self.shrink(&mut cluster, &all, (&real, hosts), now, &mut round);
@@ -208,28 +209,33 @@ impl Planner {
         coming
     }
 
-    /// Orders nodes of one group for the pods that fit neither those that are there nor those that come.
-    fn grow(&self, cluster: &mut Cluster, all: &[Members<'_>], round: &mut Round) -> bool {
+    /// Orders nodes for the pods that fit neither those that are there nor those that come. `others`: nodes of no group.
+    fn grow(&self, cluster: &mut Cluster, all: &[Members<'_>], others: usize, round: &mut Round) -> bool {
         let (pending, mut nodes) = (std::mem::take(&mut cluster.pending), cluster.names());
         let [_, pods] = cluster.pack(&pending, &mut nodes, None);
         if pods.is_empty() {
             return false;
         }
         let (mut offers, mut refusals) = (Vec::new(), Vec::new());
+        let total = others + all.iter().map(Members::size).sum::<usize>();
         for members in all {
             let failed = self.failed.get(&members.group.id);
-            match failed.map_or_else(|| grow::offer(cluster, members, &pods), |(_, why)| Err(why.as_str())) {
+            match failed.map_or_else(|| grow::offer(cluster, members, &pods, total), |(_, why)| Err(why.as_str())) {
                 Ok(offer) => offers.push(offer),
                 Err(why) => refusals.push(format!("{}: {why}", members.group.id)),
             }
         }
-        let Some(best) = grow::best(offers) else {
+        if offers.is_empty() {
             let why = if all.is_empty() { "the provider has no groups".into() } else { refusals.join("; ") };
             round.report.push(format!("{} pods get no node: {why}", pods.len()));
             round.steps.push(Step::Refuse { pods, why });
             return false;
-        };
-        round.steps.push(Step::Grow { group: best.group.id.clone(), by: best.nodes, pods: best.pods });
+        }
+        round.steps.extend(grow::orders(&offers).into_iter().map(|Order { group, by, pods }| Step::Grow {
+            group: group.id.clone(),
+            by,
+            pods,
+        }));
         true
     }
 
