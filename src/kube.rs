@@ -51,6 +51,7 @@ pub(crate) struct Kube {
     /// The namespace that the user means.
     pub(crate) namespace: String,
     http: reqwest::Client,
+    tls: ClientTls,
     token: Option<String>,
     /// Whom it acts as.
     other: Option<&'static str>,
@@ -67,6 +68,7 @@ impl KubeArgs {
         Ok(Kube {
             namespace: self.namespace.clone().unwrap_or(context.namespace),
             http: https(&context.tls).context("the certificates of the kubeconfig cannot be used")?,
+            tls: context.tls,
             token: context.token,
             other: None,
             servers: context.servers,
@@ -93,13 +95,31 @@ pub(crate) fn https(tls: &ClientTls) -> Result<reqwest::Client> {
 impl Kube {
     /// One server, without a kubeconfig.
     pub(crate) fn at(server: String, tls: &ClientTls) -> Result<Self> {
-        Ok(Self { namespace: "default".into(), http: https(tls)?, token: None, other: None, servers: vec![server], current: 0.into() })
+        let (http, tls) = (https(tls)?, tls.clone());
+        Ok(Self { namespace: "default".into(), http, tls, token: None, other: None, servers: vec![server], current: 0.into() })
     }
 
     /// The same cluster, asked as another user.
     pub(crate) fn as_user(&self, user: &'static str) -> Self {
         let (namespace, http, token, servers) = (self.namespace.clone(), self.http.clone(), self.token.clone(), self.servers.clone());
-        Self { namespace, http, token, other: Some(user), servers, current: self.current.load(Ordering::Relaxed).into() }
+        Self {
+            namespace,
+            http,
+            tls: self.tls.clone(),
+            token,
+            other: Some(user),
+            servers,
+            current: self.current.load(Ordering::Relaxed).into(),
+        }
+    }
+
+    /// A connection of its own to the gRPC door of the server that answered last, and a call with the credentials.
+    pub(crate) async fn grpc<T>(&self, message: T) -> Result<(tonic::transport::Channel, tonic::Request<T>)> {
+        let (server, mut request) = (&self.servers[self.current.load(Ordering::Relaxed)], tonic::Request::new(message));
+        if let Some(token) = &self.token {
+            request.metadata_mut().insert("authorization", format!("Bearer {token}").parse()?);
+        }
+        Ok((kontiki_proto::client::endpoint(server, Some(&self.tls))?.connect().await?, request))
     }
 
     /// The JSON at a path such as `/api/v1/nodes`.

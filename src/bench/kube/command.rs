@@ -33,12 +33,16 @@ pub(crate) struct KubeBenchArgs {
     #[command(flatten)]
     start: Start,
 
-    /// What to measure; by default everything but `flood`
+    /// What to measure; by default everything but the floods
     #[arg(long, value_name = "LIST", value_delimiter = ',')]
     run: Vec<Workload>,
 
     #[command(flatten)]
     size: Size,
+
+    /// Then replace 100 pods a second for so many seconds, and tell the memory again
+    #[arg(long, value_name = "SECONDS", value_parser = crate::cli::seconds)]
+    churn: Option<std::time::Duration>,
 
     /// At the end wait so many seconds, and tell the memory again
     #[arg(long, value_name = "SECONDS", value_parser = crate::cli::seconds)]
@@ -94,10 +98,10 @@ async fn compare(args: &KubeBenchArgs, wanted: Vec<(Kube, Option<u32>)>) -> Resu
 async fn measure(args: &KubeBenchArgs, sides: &[Side]) -> Result<()> {
     let mut memory = vec![("before", resident(sides).await?)];
     println!("| workload | per second | p50, ms | p99, ms | processor, µs each |\n|---|---|---|---|---|");
-    let usual = |workload: Workload| workload == Workload::Create || (args.run.is_empty() && workload != Workload::Flood);
+    let usual = |workload: Workload| workload == Workload::Create || (args.run.is_empty() && workload.is_usual());
     let chosen = |workload: &&Workload| usual(**workload) || args.run.contains(workload);
     for &workload in Workload::value_variants().iter().filter(chosen) {
-        let name = format!("{workload:?}").to_lowercase();
+        let name = workload.to_possible_value().map(|value| value.get_name().to_owned()).unwrap_or_default();
         let progress = ProgressBar::new(u64::from(args.size.repeat) * sides.len() as u64);
         let mut turns = vec![Vec::new(); sides.len()];
         for turn in 0..args.size.repeat {
@@ -116,6 +120,11 @@ async fn measure(args: &KubeBenchArgs, sides: &[Side]) -> Result<()> {
         }
     }
     memory.push(("at the end", resident(sides).await?));
+    if let Some(time) = args.churn {
+        eprintln!("replacing pods for {time:?}");
+        futures::future::try_join_all(sides.iter().map(async |side| side.pods(args.size).churn(time).await)).await?;
+        memory.push(("after churn", resident(sides).await?));
+    }
     if let Some(idle) = args.idle {
         eprintln!("idle for {idle:?}");
         tokio::time::sleep(idle).await;
@@ -158,6 +167,10 @@ impl Side {
         format!("/api/v1/namespaces/{}{rest}", self.namespace)
     }
 
+    fn pods(&self, size: Size) -> Pods<'_> {
+        Pods { kube: &self.kube, namespace: &self.namespace, size }
+    }
+
     /// Microseconds of processor time so far, and resident bytes.
     async fn usage(&self) -> Result<(f64, f64)> {
         let text = kube::success(self.kube.request(Method::GET, "/metrics", "text/plain", &Value::Null).await?).await?.text().await?;
@@ -175,7 +188,7 @@ impl Side {
     /// The columns of the table.
     async fn turn(&self, workload: Workload, size: Size, turn: u32) -> Result<[f64; 4]> {
         let before = self.usage().await?.0;
-        let done = Pods { kube: &self.kube, path: self.path("/pods"), size }.turn(workload, turn).await?;
+        let done = self.pods(size).turn(workload, turn).await?;
         let (count, millis) = (f64::from(done.count), |share| done.latency.quantile(share) as f64 / 1e6);
         Ok([count / done.took.as_secs_f64(), millis(0.5), millis(0.99), (self.usage().await?.0 - before) / count])
     }

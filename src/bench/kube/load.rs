@@ -1,13 +1,15 @@
 //! What is asked of an API server.
 
+use std::cell::RefCell;
 use std::time::Duration;
 
-use anyhow::{Context as _, Result};
+use anyhow::{Context as _, Result, bail};
 use futures::future::try_join_all;
 use futures::{StreamExt as _, TryStreamExt as _, stream};
 use serde_json::{Value, json};
 use tokio::time::Instant;
 
+use super::node::Node;
 use crate::bench::stats::Histogram;
 use crate::kube::{self, Kube, Method, Refused};
 
@@ -20,6 +22,10 @@ const CHANGES: u32 = 500;
 /// A turn of `flood`, and the pause between its writes.
 const FLOOD: Duration = Duration::from_secs(10);
 const PAUSE: Duration = Duration::from_millis(20);
+/// Heartbeats of each node in a turn of `beat`.
+const BEATS: u32 = 50;
+/// Pods that are replaced in each second of churn.
+const CHURN: u32 = 100;
 /// Who lists in it, and who writes: administrators are exempt from fairness.
 pub(super) const USERS: [&str; 2] = ["kontiki-bench:lister", "kontiki-bench:writer"];
 
@@ -44,6 +50,17 @@ pub(super) enum Workload {
     Mix,
     /// One user patches, while another lists all pods in a loop for each client; times the patches
     Flood,
+    /// Heartbeats, of a node for each client: in sessions to Kontiki, as renewals of Leases to any other server
+    Beat,
+    /// As flood, but times the heartbeats of one node
+    FloodBeat,
+}
+
+impl Workload {
+    /// Whether it runs if none is named.
+    pub(super) fn is_usual(self) -> bool {
+        !matches!(self, Self::Flood | Self::FloodBeat)
+    }
 }
 
 /// How much of it.
@@ -71,17 +88,24 @@ pub(super) struct Size {
 }
 
 /// What one turn did.
+#[derive(Default)]
 pub(super) struct Done {
     pub(super) count: u32,
     pub(super) took: Duration,
     pub(super) latency: Histogram,
 }
 
+impl Done {
+    fn one_more(&mut self, took: Duration) {
+        self.latency.record(u64::try_from(took.as_nanos()).unwrap_or(u64::MAX));
+        self.count += 1;
+    }
+}
+
 /// The pods of one namespace.
 pub(super) struct Pods<'a> {
     pub(super) kube: &'a Kube,
-    /// The path of their collection.
-    pub(super) path: String,
+    pub(super) namespace: &'a str,
     pub(super) size: Size,
 }
 
@@ -92,19 +116,64 @@ impl Pods<'_> {
         match workload {
             Workload::List | Workload::Table => Ok(Done { count: LISTS * size.pods, ..self.each(workload, 0..LISTS, 1).await? }),
             Workload::Watch => self.watched(share.take(CHANGES as usize), size).await,
-            Workload::Flood => self.flooded(share).await,
+            Workload::Flood => {
+                let (kube, mut numbers) = (self.kube.as_user(USERS[1]), share);
+                let writer = Pods { kube: &kube, ..*self };
+                // A second patch of a pod would change nothing.
+                self.flooded(numbers.len(), async || writer.one(workload, numbers.next().unwrap_or(0)).await.map(drop)).await
+            }
+            Workload::FloodBeat => {
+                let mut node = Node::open(self.kube, self.namespace, 0).await?;
+                let done = self.flooded(usize::MAX, async || node.beat().await).await;
+                node.close().await.and(done)
+            }
+            Workload::Beat => self.beats().await,
             _ => self.each(workload, share, size.clients).await,
         }
     }
 
     async fn each(&self, workload: Workload, numbers: impl Iterator<Item = u32>, clients: u16) -> Result<Done> {
-        let (began, mut count, mut latency) = (Instant::now(), 0, Histogram::default());
+        let (began, mut done) = (Instant::now(), Done::default());
         let mut answers = stream::iter(numbers).map(|number| self.one(workload, number)).buffer_unordered(clients.into());
         while let Some(took) = answers.try_next().await? {
-            latency.record(u64::try_from(took.as_nanos()).unwrap_or(u64::MAX));
-            count += 1;
+            done.one_more(took);
         }
-        Ok(Done { count, took: began.elapsed(), latency })
+        Ok(Done { took: began.elapsed(), ..done })
+    }
+
+    async fn beats(&self) -> Result<Done> {
+        let mut nodes = try_join_all((0..self.size.clients).map(|number| Node::open(self.kube, self.namespace, number))).await?;
+        let (began, done) = (Instant::now(), RefCell::new(Done::default()));
+        let beat = async |node: &mut Node<'_>| {
+            for _ in 0..BEATS {
+                let began = Instant::now();
+                node.beat().await?;
+                done.borrow_mut().one_more(began.elapsed());
+            }
+            anyhow::Ok(())
+        };
+        let outcome = try_join_all(nodes.iter_mut().map(beat)).await;
+        let took = began.elapsed();
+        try_join_all(nodes.into_iter().map(Node::close)).await?;
+        outcome.map(|_| Done { took, ..done.take() })
+    }
+
+    /// Deletes pods and makes them anew, at a steady pace.
+    pub(super) async fn churn(&self, time: Duration) -> Result<()> {
+        let (began, mut numbers, mut second) = (Instant::now(), (0..self.size.pods).cycle(), tokio::time::interval(Duration::from_secs(1)));
+        let replace = async |number: u32| {
+            self.kube.send(Method::DELETE, &format!("{}/pod-{number}", self.path()), &Value::Null).await?;
+            self.one(Workload::Create, number).await
+        };
+        while began.elapsed() < time {
+            second.tick().await;
+            try_join_all(numbers.by_ref().take(CHURN as usize).map(replace)).await?;
+        }
+        Ok(())
+    }
+
+    fn path(&self) -> String {
+        format!("/api/v1/namespaces/{}/pods", self.namespace)
     }
 
     async fn one(&self, workload: Workload, number: u32) -> Result<Duration> {
@@ -122,6 +191,7 @@ impl Pods<'_> {
                 (Method::PATCH, format!("/{name}?fieldManager=bench"), part)
             }
             Workload::List | Workload::Table => (Method::GET, String::new(), Value::Null),
+            Workload::Beat | Workload::FloodBeat => bail!("heartbeats are no requests about pods"),
         };
         let began = Instant::now();
         let mut answer = self.open(method, &rest, if workload == Workload::Table { TABLE } else { JSON }, &body).await?;
@@ -131,12 +201,12 @@ impl Pods<'_> {
 
     /// Answers are not parsed: that would take the processor from the server.
     async fn open(&self, method: Method, rest: &str, accept: &str, body: &Value) -> Result<reqwest::Response> {
-        kube::success(self.kube.request(method, &format!("{}{rest}", self.path), accept, body).await?).await
+        kube::success(self.kube.request(method, &format!("{}{rest}", self.path()), accept, body).await?).await
     }
 
-    async fn flooded(&self, numbers: impl Iterator<Item = u32>) -> Result<Done> {
-        let users = USERS.map(|user| self.kube.as_user(user));
-        let [lister, writer] = users.each_ref().map(|kube| Pods { kube, path: self.path.clone(), size: self.size });
+    /// Times `probe`, at most so often, while all clients list.
+    async fn flooded(&self, most: usize, mut probe: impl AsyncFnMut() -> Result<()>) -> Result<Done> {
+        let lister = Pods { kube: &self.kube.as_user(USERS[0]), ..*self };
         let list = async |_| loop {
             match lister.one(Workload::List, 0).await {
                 Err(error) if !matches!(error.downcast_ref(), Some(Refused { code: 429, .. })) => return Err::<(), _>(error),
@@ -144,13 +214,14 @@ impl Pods<'_> {
             }
         };
         let write = async {
-            let (began, mut count, mut latency) = (Instant::now(), 0, Histogram::default());
-            for number in numbers.take_while(|_| began.elapsed() < FLOOD) {
+            let (began, mut done) = (Instant::now(), Done::default());
+            for _ in (0..most).take_while(|_| began.elapsed() < FLOOD) {
                 tokio::time::sleep(PAUSE).await;
-                latency.record(u64::try_from(writer.one(Workload::Flood, number).await?.as_nanos()).unwrap_or(u64::MAX));
-                count += 1;
+                let asked = Instant::now();
+                probe().await?;
+                done.one_more(asked.elapsed());
             }
-            Ok(Done { count, took: began.elapsed(), latency })
+            Ok(Done { took: began.elapsed(), ..done })
         };
         tokio::select! {
             biased;
@@ -160,7 +231,7 @@ impl Pods<'_> {
     }
 
     async fn watched(&self, numbers: impl ExactSizeIterator<Item = u32>, size: Size) -> Result<Done> {
-        let list = self.kube.get(&format!("{}?limit=1", self.path)).await?;
+        let list = self.kube.get(&format!("{}?limit=1", self.path())).await?;
         let query = format!("?watch=true&resourceVersion={}", list["metadata"]["resourceVersion"].as_str().unwrap_or_default());
         let opening = stream::iter(0..size.watchers).map(|_| self.open(Method::GET, &query, JSON, &Value::Null));
         let watches: Vec<_> = opening.buffer_unordered(size.clients.into()).try_collect().await?;
