@@ -75,6 +75,9 @@ pub(crate) enum Command {
     /// Plan the upgrade of an installed cluster
     #[command(subcommand)]
     Upgrade(crate::machine::command::UpgradeCommand),
+    /// Print objects for `kubectl apply -f -`
+    #[command(subcommand)]
+    Manifest(crate::manifest::Manifest),
     /// Check and explain a configuration file
     #[command(subcommand)]
     Config(crate::config::args::ConfigCommand),

@@ -12,6 +12,7 @@ mod kube;
 mod kubeconfig;
 mod login;
 mod machine;
+mod manifest;
 #[cfg(test)]
 mod manual;
 mod member;
@@ -173,6 +174,7 @@ async fn run(command: Command, otlp_endpoint: Option<&str>) -> anyhow::Result<u8
         Command::Token(command) => command.run().await?,
         Command::Machine(command) => command.run().await?,
         Command::Upgrade(command) => command.run().await?,
+        Command::Manifest(manifest) => print!("{}", manifest.text()),
         Command::Config(command) => config::check::run(&command)?,
         Command::Store(line) => match line.command {
             Some(cli::StoreCommand::Verify(args)) => return Ok(u8::from(!verify::run(&args)?)),

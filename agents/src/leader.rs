@@ -119,6 +119,7 @@ async fn reign(caches: Arc<Caches>, liveness: Arc<Liveness>, term: Term, workers
     let _workers = runner.start(workers);
     let _pods = Owned::spawn(&caches.env, "pod-autoscaler", autoscale::pods::run(caches.clone(), term, recorder.clone(), alive.clone()));
     let _nodes = Owned::spawn(&caches.env, "node-autoscaler", autoscale::nodes::run(caches.clone(), term, recorder.clone(), alive.clone()));
+    let _requests = Owned::spawn(&caches.env, "vertical-autoscaler", autoscale::vertical::run(caches.clone(), term, alive.clone()));
     let mut sidecars = crate::sidecars::Sidecars::new(caches.clone(), term, recorder.clone(), alive.clone());
     let _scheduler = Owned::spawn(&caches.env, "scheduler", crate::schedule::run(caches.clone(), term, recorder, alive.clone()));
     let mut tidied = since;

@@ -23,6 +23,17 @@ spec:
       containers: [{name: web, image: web, ports: [{containerPort: 80, hostPort: 80}], resources: {requests: {cpu: 100m}}}]
 "#;
 
+const VERTICAL: &str = r"
+{apiVersion: autoscaling.k8s.io/v1, kind: VerticalPodAutoscaler, metadata: {name: typo},
+ spec: {targetRef: {apiVersion: apps/v1, kind: Deployment, name: wep}}}
+---
+{apiVersion: autoscaling.k8s.io/v1, kind: VerticalPodAutoscaler, metadata: {name: theirs},
+ spec: {targetRef: {apiVersion: apps/v1, kind: Deployment, name: web}, recommenders: [{name: default}]}}
+---
+{apiVersion: autoscaling.k8s.io/v1, kind: VerticalPodAutoscaler, metadata: {name: web},
+ spec: {targetRef: {apiVersion: apps/v1, kind: Deployment, name: web}, resourcePolicy: {containerPolicies: [{containerName: web, maxAllowed: {cpu: 1}}]}}}
+";
+
 /// Serves every group of metrics on loopback, until its input is closed. It knows the older version of custom metrics alone.
 const ADAPTER: &str = r#"
 import http.server, json, ssl, sys, threading
@@ -119,6 +130,17 @@ fn why(cluster: &Cluster, words: &[&str]) -> Output {
     run(Command::new(program()).args(["why", "scale", "--kubeconfig"]).arg(cluster.file("kubeconfig")).args(words), Duration::from_secs(60))
 }
 
+fn requests_are_recommended(cluster: &Cluster) {
+    wait(cluster, "condition=RecommendationProvided vpa/web");
+    let table = kubectl(cluster, "get vpa web --no-headers").expect_ok();
+    assert!(table.split_whitespace().take(5).eq(["web", "Off", "249m", "250Mi", "True"]), "{table}");
+    assert!(kubectl(cluster, "get vpa web -o yaml").expect_ok().contains("usage-history"));
+    assert!(kubectl(cluster, "get vpa typo -o yaml").expect_ok().contains("deployments.apps/wep cannot be read"));
+    assert_eq!(kubectl(cluster, "get vpa theirs -o jsonpath={.status}").expect_ok(), "");
+    let refused = kubectl(cluster, r#"patch vpa web --type=merge -p {"spec":{"updatePolicy":{"updateMode":"Recreate"}}}"#);
+    assert!(refused.err.contains("only recommends"), "{refused:?}");
+}
+
 #[test]
 fn usage_brings_pods_and_pods_bring_nodes() {
     if !have("kubectl") {
@@ -126,7 +148,10 @@ fn usage_brings_pods_and_pods_bring_nodes() {
     }
     let cluster = Cluster::start_with(2, 1, &["--max-nodes=3", "--scale-down-unneeded-time=0s", "--scale-down-delay-after-add=0s"]);
     apply(&cluster, WEB);
+    apply(&cluster, &run(Command::new(program()).args(["manifest", "vpa"]), Duration::from_secs(60)).expect_ok());
     kubectl(&cluster, "autoscale deploy/web --max=2").expect_ok();
+    wait(&cluster, "condition=Established crd/verticalpodautoscalers.autoscaling.k8s.io");
+    apply(&cluster, VERTICAL);
     wait(&cluster, "jsonpath={.status.readyReplicas}=2 deploy/web");
     for server in ["--context=kontiki-server-1", "--context=kontiki-server-2"] {
         for what in ["pods -l app=web", "node node-1"] {
@@ -143,6 +168,7 @@ fn usage_brings_pods_and_pods_bring_nodes() {
     let said = replay("behavior: {scaleUp: {selectPolicy: Disabled}}").expect_ok();
     assert!(said.lines().any(|line| line.split_whitespace().eq(["changes", "1", "0"])), "{said}");
     assert!(replay("behaviour: {}").err.contains("spec.behaviour"));
+    requests_are_recommended(&cluster);
     kubectl(&cluster, "scale deploy/web --replicas=0").expect_ok();
     wait(&cluster, "delete node/node-2");
     assert_eq!(kubectl(&cluster, "get nodes -o name").expect_ok().trim(), "node/node-1");

@@ -8,6 +8,7 @@ use k8s_openapi::api::core::v1::Pod;
 use kontiki_base::env::{Mono, WallMs};
 use kontiki_base::limits;
 use kontiki_control::autoscale::pods::{Level, Values};
+use kontiki_control::autoscale::vertical::Used;
 use kontiki_control::meta;
 use kontiki_proto::node::{ContainerSample, PodSample, Sample};
 
@@ -49,7 +50,19 @@ impl Usage {
         self.nodes.values().map(|(_, sample)| part(sample)).collect()
     }
 
-    /// What pods use of a resource, or one container of each. Of a pod, only the node that it is bound to is believed.
+    /// The containers of a pod, and the sample that they are from. Only the node that it is bound to is believed.
+    fn of(&self, pod: &Pod) -> Option<(&Sample, &[ContainerSample])> {
+        let (_, node) = self.nodes.get(meta::node_of(pod))?;
+        Some((node, &node.pods.iter().find(|sample| pod.metadata.uid.as_ref() == Some(&sample.uid))?.containers))
+    }
+
+    /// What one container uses.
+    pub(super) fn used(&self, pod: &Pod, container: &str) -> Option<Used> {
+        let sample = self.of(pod)?.1.iter().find(|sample| sample.name == container)?;
+        Some(Used { cpu_milli: sample.cpu_nano_cores.div_ceil(1_000_000), memory_bytes: sample.memory_bytes })
+    }
+
+    /// What pods use of a resource, or one container of each.
     pub(super) fn values(&self, pods: &[Arc<Pod>], resource: &str, container: Option<&str>) -> Result<Values, String> {
         let milli: fn(&ContainerSample) -> u64 = match resource {
             "cpu" => |c| c.cpu_nano_cores.div_ceil(1_000_000),
@@ -57,8 +70,7 @@ impl Usage {
             _ => return Err("nodes measure cpu and memory alone".into()),
         };
         let level = |pod: &Arc<Pod>| {
-            let (_, node) = self.nodes.get(meta::node_of(pod))?;
-            let all = &node.pods.iter().find(|sample| pod.metadata.uid.as_ref() == Some(&sample.uid))?.containers;
+            let (node, all) = self.of(pod)?;
             let sum = all.iter().filter(|c| container.is_none_or(|name| name == c.name)).map(milli).reduce(u64::saturating_add)?;
             let since = WallMs(node.at_ms.saturating_sub(node.window_ms.into()));
             Some((meta::name(&pod.metadata).to_owned(), Level { milli: i64::try_from(sum).ok()?, since }))

@@ -4,7 +4,9 @@
 //! | room | what it decides |
 //! |---|---|
 //! | [`pods`] | how many replicas a workload needs: HorizontalPodAutoscaler |
+//! | [`vertical`] | what its containers should request: VerticalPodAutoscaler |
 //! | [`nodes`] | which node group grows, and which nodes go |
 
 pub mod nodes;
 pub mod pods;
+pub mod vertical;
