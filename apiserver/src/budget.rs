@@ -67,7 +67,11 @@ impl Budget {
 
     /// Waits until there is room for the body that the headers announce.
     pub(crate) async fn room_for(&self, headers: &HeaderMap) -> Option<Room<'_>> {
-        let length = headers.get(header::CONTENT_LENGTH)?.to_str().ok()?.parse::<usize>().ok()?;
+        self.room(headers.get(header::CONTENT_LENGTH)?.to_str().ok()?.parse().ok()?).await
+    }
+
+    /// Waits until there is room for a body of this length; a small one needs none.
+    pub(crate) async fn room(&self, length: usize) -> Option<Room<'_>> {
         let wanted = Some(length.min(limits::BODY_BYTES)).filter(|length| *length > SMALL_BODY)?;
         // Whoever finds any room takes what it needs, or smaller bodies would pass a large one for ever.
         let take = |held: usize| (held <= self.most.load(Ordering::Acquire)).then_some(held + wanted);

@@ -2,6 +2,7 @@
 
 use axum::body::Body;
 use bytes::{Buf as _, Bytes};
+use futures::StreamExt as _;
 use http::Request;
 use http_body_util::{BodyExt as _, LengthLimitError, Limited};
 use kontiki_base::limits;
@@ -95,14 +96,34 @@ pub(crate) fn is_in_body(facts: &Facts) -> bool {
     facts.door == "grpc" && matches!(&facts.path, Path::Other(service) if service == SERVICE_NAME)
 }
 
-/// Reads the message of such a request, and leaves it there for its handler. Nothing if it makes no sense: the handler will say so.
-pub(crate) async fn read(kinds: &Registry, method: &str, request: &mut Request<Body>) -> Result<Vec<Deed>> {
+/// Whether its message may hold objects.
+pub(crate) fn brings_objects(facts: &Facts) -> bool {
+    is_in_body(facts) && matches!(facts.verb(), "Create" | "Update" | "Patch" | "Apply" | "Transact")
+}
+
+/// The length that the message of such a request says it has. No more is read than that takes, and it is left there for the handler.
+pub(crate) async fn announced(request: &mut Request<Body>) -> usize {
+    let mut rest = std::mem::take(request.body_mut()).into_data_stream();
+    let first = rest.next().await;
+    // Who sends the head in pieces is taken for large.
+    let length = first.iter().flatten().find_map(|bytes| usize::try_from(bytes.get(1..FRAME_HEAD)?.try_get_u32().ok()?).ok());
+    *request.body_mut() = Body::from_stream(futures::stream::iter(first).chain(rest));
+    length.unwrap_or(limits::BODY_BYTES)
+}
+
+/// Waits for the whole message, and leaves it there for the handler.
+pub(crate) async fn arrived(request: &mut Request<Body>) -> Result<Bytes> {
     let body = Limited::new(std::mem::take(request.body_mut()), limits::BODY_BYTES + FRAME_HEAD).collect().await;
     let body = body
         .map_err(|e| if e.is::<LengthLimitError>() { Status::too_large(limits::BODY_BYTES) } else { Status::bad_request(e.to_string()) });
     let body = body?.to_bytes();
     *request.body_mut() = body.clone().into();
-    let mut deeds = messages(body).next().and_then(|message| asked(method, message)).unwrap_or_default();
+    Ok(body)
+}
+
+/// What such a request does. Nothing if its message makes no sense: the handler will say so.
+pub(crate) async fn read(kinds: &Registry, method: &str, request: &mut Request<Body>) -> Result<Vec<Deed>> {
+    let mut deeds = messages(arrived(request).await?).next().and_then(|message| asked(method, message)).unwrap_or_default();
     for deed in &mut deeds {
         // The handler passes over a namespace that the kind cannot have: it must not choose a rule.
         if let Path::Resource(path) = &mut deed.path

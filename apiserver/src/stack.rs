@@ -5,7 +5,7 @@
 //! 3. who asks: certificate, token, nobody;
 //! 4. a place among the requests in flight, system and people apart;
 //! 5. whom they act as: impersonation;
-//! 6. their turn: priority and fairness;
+//! 6. their turn: memory for a large message of gRPC, then priority and fairness;
 //! 7. a deadline;
 //! 8. may they: authorization;
 //! 9. the verb.
@@ -28,6 +28,7 @@ use tracing::Instrument as _;
 
 use crate::audit::trail::Trail;
 use crate::auth::{self, Caller, Impersonation};
+use crate::budget::Room;
 use crate::core::Core;
 use crate::deed::{self, Deed};
 use crate::error::Result;
@@ -142,12 +143,36 @@ impl Stack {
         };
         // Whoever the request is passed on to would take them for a wish of the server's.
         remove_all(request.headers_mut(), "impersonate-");
+        let _room = match self.room(&user, &facts, &mut request).await {
+            Ok(room) => room,
+            Err(status) => return facts.refusal(&status),
+        };
         match self.turn(&user, trail, &facts, &mut request).await {
             Ok(seated) => seated.answer(&*self.core.env, self.timed(user, peer, facts, request).await),
             Err(status) => {
                 self.core.metrics.terminated(&facts.labels, status.http.into());
                 facts.refusal(&status)
             }
+        }
+    }
+
+    /// Waits until there is memory for a large message of gRPC, and for the message. Who is nobody keeps no other waiting.
+    async fn room(&self, user: &User, facts: &Facts, request: &mut Request<Body>) -> Result<Option<Room<'_>>> {
+        if !deed::brings_objects(facts) || !user.in_group("system:authenticated") {
+            return Ok(None);
+        }
+        self.in_time(async {
+            let Some(room) = self.core.budget.room(deed::announced(request).await).await else { return Ok(None) };
+            deed::arrived(request).await.map(|_| Some(room))
+        })
+        .await
+    }
+
+    async fn in_time<T>(&self, reading: impl Future<Output = Result<T>>) -> Result<T> {
+        tokio::select! {
+            biased;
+            read = reading => read,
+            () = self.core.env.sleep(DEADLINE) => Err(Status::new(Code::Timeout, "Timeout: the request's message did not arrive")),
         }
     }
 
@@ -159,12 +184,7 @@ impl Stack {
             return Ok(Seated::default());
         }
         if deed::is_in_body(facts) {
-            let kinds = core.registry();
-            deeds = tokio::select! {
-                biased;
-                deeds = deed::read(&kinds, facts.verb(), request) => deeds?,
-                () = core.env.sleep(DEADLINE) => return Err(Status::new(Code::Timeout, "Timeout: the request's message did not arrive")),
-            };
+            deeds = self.in_time(deed::read(&core.registry(), facts.verb(), request)).await?;
         }
         if deeds.is_empty() {
             deeds.push(Deed::of(facts));

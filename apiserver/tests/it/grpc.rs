@@ -66,6 +66,30 @@ async fn objects_have_their_revision_and_their_past() {
     assert_eq!(s.get("/api/v1/namespaces/default/configmaps/a").await.1, value(&patched), "the other door shows the same");
 }
 
+/// They share a connection, whose window those that wait must not use up.
+#[tokio::test]
+async fn large_messages_wait_for_memory_one_by_one() {
+    const BYTES: usize = 600_000;
+    let s = Server::start().await;
+    s.handle.allow(kontiki_apiserver::Allowance { changes: 0, bodies: 0, full: false });
+    let (c, mut most) = (client(&s).await, 0);
+    let large = async |number: u8| {
+        let object = object(&json!({"metadata": {"name": number.to_string()}, "data": {"k": "v".repeat(BYTES)}}));
+        c.clone().create(api::CreateRequest { object, ..create("") }).await
+    };
+    let watch = async {
+        loop {
+            most = most.max(s.handle.held().bodies);
+            tokio::task::yield_now().await;
+        }
+    };
+    tokio::select! {
+        all = futures::future::try_join_all((0..12).map(large)) => drop(all.unwrap()),
+        () = watch => {}
+    }
+    assert!((BYTES..2 * BYTES).contains(&most), "{most}");
+}
+
 #[tokio::test]
 async fn a_stale_update_is_aborted() {
     let s = Server::start().await;
