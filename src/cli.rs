@@ -72,6 +72,9 @@ pub(crate) enum Command {
     /// Show and remove the machines of an installed cluster
     #[command(subcommand)]
     Machine(crate::machine::command::MachineCommand),
+    /// Replace the certificate authorities of an installed cluster
+    #[command(subcommand)]
+    Authority(crate::machine::command::AuthorityCommand),
     /// Plan the upgrade of an installed cluster
     #[command(subcommand)]
     Upgrade(crate::machine::command::UpgradeCommand),

@@ -173,6 +173,7 @@ async fn run(command: Command, otlp_endpoint: Option<&str>) -> anyhow::Result<u8
         Command::Credential(args) => login::credential::run(&args).await?,
         Command::Token(command) => command.run().await?,
         Command::Machine(command) => command.run().await?,
+        Command::Authority(command) => command.run().await?,
         Command::Upgrade(command) => command.run().await?,
         Command::Manifest(manifest) => print!("{}", manifest.text()),
         Command::Config(command) => config::check::run(&command)?,

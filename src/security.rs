@@ -147,6 +147,12 @@ fn remote(kubeconfig: &Path) -> Result<RemoteSettings> {
     Kubeconfig::read(&[kubeconfig.to_owned()])?.webhook().with_context(|| format!("{} names no webhook", kubeconfig.display()))
 }
 
+/// The authorities that a store's ports believe.
+pub(crate) fn trusted_by(store: &StoreConfig) -> Vec<Pem> {
+    let of_clients = store.client_tls.as_ref().and_then(|tls| tls.client_ca.as_ref());
+    store.peer_tls.iter().map(|tls| &tls.ca).chain(of_clients).cloned().collect()
+}
+
 impl SecurityArgs {
     /// Reads and checks all that the flags name. The signer must be neither `ca` nor one that the store's ports trust.
     pub(crate) async fn guards(&self, ca: &Path, store: &StoreConfig) -> Result<Guards> {
@@ -160,7 +166,7 @@ impl SecurityArgs {
             refuse_anonymous: !self.anonymous_auth,
             oidc: self.oidc()?,
             token_webhook,
-            signing: self.signing(ca, store)?,
+            signing: self.signing(ca, &trusted_by(store))?,
             fairness: FairnessSettings { enabled: self.enable_priority_and_fairness, seats },
             audit: self.audit()?,
             encryption: self.encryption_provider_config.clone(),
@@ -183,11 +189,11 @@ impl SecurityArgs {
         }))
     }
 
-    fn signing(&self, ca: &Path, store: &StoreConfig) -> Result<Option<SigningSettings>> {
+    /// The signer, as its files are now. `store`: see [`trusted_by`].
+    pub(crate) fn signing(&self, ca: &Path, store: &[Pem]) -> Result<Option<SigningSettings>> {
         let (Some(cert), Some(key)) = (&self.cluster_signing_cert_file, &self.cluster_signing_key_file) else { return Ok(None) };
         let mut trusted = vec![pem(ca)?];
-        let of_clients = store.client_tls.as_ref().and_then(|tls| tls.client_ca.as_ref());
-        for authority in store.peer_tls.iter().map(|tls| &tls.ca).chain(of_clients) {
+        for authority in store {
             trusted.push(match authority {
                 Pem::File(path) => pem(path)?,
                 Pem::Given(text) => text.clone(),

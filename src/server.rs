@@ -51,9 +51,10 @@ pub(crate) async fn run(mut args: ServerArgs) -> Result<()> {
     store_config.buffers = memory.buffers();
     installed.iter().for_each(|installed| installed.secure(&mut store_config));
     let guards = args.security.guards(&args.tls.ca, &store_config).await?;
+    let store_trusts = crate::security::trusted_by(&store_config);
     let (_threads, store) = Threads::start(store_config).await?;
     crate::status::tell_vitals(store.service(), &args.tls.cert, memory.clone());
-    let upkeep = Upkeep::new(&args, installed, &store)?;
+    let upkeep = Upkeep::new(&args, installed, &store, store_trusts)?;
     if args.machine.witness { witness::run(upkeep, store).await } else { Box::pin(serve(&args, env, store, upkeep, guards, memory)).await }
 }
 
@@ -106,6 +107,7 @@ async fn serve(
         () = terminated() => Ok(()),
         () = reload_on_hangup(&store) => Ok(()),
         () = upkeep.run(Some(&api)) => Ok(()),
+        () = publish_root_ca(upkeep.clients(), &caches) => Ok(()),
         () = memory.run(&store, &api, &caches) => Ok(()),
         why = failed(&store) => Err(anyhow::anyhow!("the store stopped: {why}")),
         ended = &mut controllers => match ended.context("the controllers panicked")? {
@@ -124,6 +126,13 @@ async fn serve(
     api.shutdown().await;
     store.shutdown().await;
     outcome
+}
+
+/// Pods believe whom this server believes.
+async fn publish_root_ca(mut clients: watch::Receiver<Arc<ClientConfig>>, caches: &Caches) {
+    while clients.changed().await.is_ok() {
+        caches.set_root_ca(String::from_utf8_lossy(&clients.borrow_and_update().ca_pem).into_owned());
+    }
 }
 
 /// Who may open a node session or relay heartbeats: the node itself, and servers.

@@ -169,6 +169,12 @@ impl Caches {
         self.neighbour.get_or_init(|| neighbour);
     }
 
+    /// Pods get these authorities from now on.
+    pub fn set_root_ca(&self, pem: String) {
+        let dirty = controllers::set_root_ca(&mut self.world_mut(), pem);
+        self.wake(dirty);
+    }
+
     /// Packs the pods that nobody has looked at since the last call.
     pub fn rest(&self) {
         self.world_mut().pods.rest();

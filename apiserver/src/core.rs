@@ -56,7 +56,7 @@ pub(crate) struct Core {
     pub(crate) extra_metrics: Option<ExtraMetrics>,
     pub(crate) extra_checks: Vec<ExtraCheck>,
     /// TLS to node agents, with the server's own certificate.
-    pub(crate) node_tls: Option<tokio_rustls::TlsConnector>,
+    pub(crate) node_tls: watch::Sender<Option<tokio_rustls::TlsConnector>>,
     /// One for each connection to a node agent.
     pub(crate) agent_places: Arc<Semaphore>,
     /// Leases for objects that go by themselves.
@@ -116,7 +116,7 @@ impl Core {
             server_name: parts.server_name,
             extra_metrics: parts.extra_metrics,
             extra_checks: parts.extra_checks,
-            node_tls: parts.node_tls,
+            node_tls: watch::Sender::new(parts.node_tls),
             agent_places: Arc::new(Semaphore::new(limits::AGENT_CONNECTIONS)),
             leases: Leases::default(),
             turns: Turns::default(),

@@ -1,7 +1,7 @@
 //! The guards that an administrator sets up when a server starts: their settings, and what is made of them.
 
 use std::path::PathBuf;
-use std::sync::Arc;
+use std::sync::{Arc, PoisonError, RwLock};
 
 use crate::audit::sink::{Audit, AuditSettings};
 use crate::certificates::authority::{Authority, SigningSettings};
@@ -37,7 +37,7 @@ pub struct Guards {
     pub(crate) refuse_anonymous: bool,
     pub(crate) oidc: Option<Oidc>,
     pub(crate) token_webhook: Option<TokenWebhook>,
-    pub(crate) authority: Option<Authority>,
+    signer: RwLock<Option<Arc<Authority>>>,
     pub(crate) gate: Arc<Gate>,
     pub(crate) audit: Option<Arc<Audit>>,
     pub(crate) keyring: Arc<Keyring>,
@@ -52,11 +52,11 @@ impl Guards {
         let bad = |what| move |why| StartError::Setting { what, why };
         let mut guards = Self {
             refuse_anonymous: settings.refuse_anonymous,
-            authority: settings.signing.map(Authority::open).transpose().map_err(bad("the signer of certificates"))?,
             gate: Arc::new(Gate::new(settings.fairness)),
             keyring: Arc::new(Keyring::open(settings.encryption).map_err(bad("encryption at rest"))?),
             ..Self::default()
         };
+        settings.signing.map(|signing| guards.sign_with(signing)).transpose()?;
         if let Some(oidc) = settings.oidc {
             guards.oidc = Some(Oidc::open(oidc).await.map_err(bad("OpenID Connect"))?);
         }
@@ -69,9 +69,20 @@ impl Guards {
         Ok(guards)
     }
 
+    /// The authority that answers certificate signing requests.
+    pub(crate) fn signer(&self) -> Option<Arc<Authority>> {
+        self.signer.read().unwrap_or_else(PoisonError::into_inner).clone()
+    }
+
+    pub(crate) fn sign_with(&self, settings: SigningSettings) -> Result<(), StartError> {
+        let signer = Authority::open(settings).map_err(|why| StartError::Setting { what: "the signer of certificates", why })?;
+        *self.signer.write().unwrap_or_else(PoisonError::into_inner) = Some(Arc::new(signer));
+        Ok(())
+    }
+
     /// These authorities, and the signer.
     pub(crate) fn and_signer(&self, ca_pem: &[u8]) -> Vec<u8> {
-        [ca_pem, b"\n", self.authority.as_ref().map_or(&[], Authority::pem)].concat()
+        [ca_pem, b"\n", self.signer().as_deref().map_or(&[], Authority::pem)].concat()
     }
 
     /// The certificates of the API's port: it is the only one that believes the signer's clients.

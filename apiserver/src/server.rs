@@ -9,16 +9,18 @@ use hyper::service::service_fn;
 use hyper_util::rt::{TokioExecutor, TokioIo, TokioTimer};
 use hyper_util::server::conn::auto;
 use hyper_util::server::graceful::GracefulShutdown;
-use kontiki_base::env::Task;
+use kontiki_base::env::{Env, Task};
 use kontiki_base::object::ObjectKey;
 use kontiki_base::{Code, limits};
 use kontiki_registry::status::Status;
+use rustls::pki_types::CertificateDer;
 use tokio::net::{TcpListener, TcpStream};
 use tokio::sync::{OwnedSemaphorePermit, Semaphore, watch};
 use tokio_rustls::TlsAcceptor;
 
 use crate::aggregate::identity::Front;
 use crate::budget::{Allowance, Held};
+use crate::certificates::authority::SigningSettings;
 use crate::config::{ApiConfig, TlsConfig};
 use crate::core::{Core, Parts};
 use crate::encryption::store::Sealed;
@@ -49,7 +51,7 @@ pub struct ApiServer;
 /// What can change about the port while it serves.
 #[derive(Debug)]
 struct Port {
-    tls: Arc<rustls::ServerConfig>,
+    tls: tls::Serving,
     /// Why the store has had no leader for longer than an election takes.
     cut_off: Option<String>,
 }
@@ -75,14 +77,20 @@ impl ApiHandle {
         health::is_ready(&self.core)
     }
 
-    /// New connections go by these certificates: those of clients, and those to nodes and other APIs.
+    /// New connections go by these certificates: those of clients, and those to nodes and other APIs. Clients that would not be let in any
+    /// more lose the connections that they have.
     ///
     /// # Errors
     /// They cannot be used; the ones before stay.
-    pub fn renew(&self, certificates: &TlsConfig) -> Result<(), StartError> {
-        let tls = tls::server(&self.core.guards.port(certificates))?;
+    pub fn renew(&self, certificates: &TlsConfig, node_ca_pem: &[u8], signer: Option<SigningSettings>) -> Result<(), StartError> {
+        let guards = &self.core.guards;
+        signer.map(|signer| guards.sign_with(signer)).transpose()?;
+        let tls = tls::server(&guards.port(certificates))?;
         if let Some(front) = self.core.apis.front() {
+            let nodes = tls::client(&guards.and_signer(node_ca_pem), &front.identity)?;
             front.identity.renew(&certificates.cert_pem, &certificates.key_pem)?;
+            front.believe(&certificates.client_ca_pem);
+            self.core.node_tls.send_replace(Some(nodes));
         }
         self.port.send_modify(|port| port.tls = tls);
         Ok(())
@@ -166,7 +174,7 @@ impl ApiInside {
 fn compose(config: ApiConfig, advertise: Vec<SocketAddr>) -> Result<(Arc<Stack>, Vec<Task>), StartError> {
     let own = config.node_client.as_ref().map(tls::OwnCertificate::new).transpose()?;
     let shown = config.node_client.as_ref().zip(own.as_ref());
-    let node_tls = shown.map(|(identity, own)| tls::client(identity, own)).transpose()?;
+    let node_tls = shown.map(|(identity, own)| tls::client(&identity.ca_pem, own)).transpose()?;
     let front = shown.and_then(|(identity, own)| Front::of(identity, own, &config.tls.client_ca_pem));
     let sealed = Arc::new(Sealed { store: config.kv, keyring: config.guards.keyring.clone() });
     let core = Arc::new(Core::new(Parts {
@@ -324,7 +332,7 @@ async fn serve_connection(
         tracing::debug!(%error, "a connection could not be set up to notice a dead end");
     }
     let env = stack.core.env.clone();
-    let acceptor = TlsAcceptor::from(port.borrow().tls.clone());
+    let acceptor = TlsAcceptor::from(port.borrow().tls.config.clone());
     let secured = tokio::select! {
         secured = acceptor.accept(socket) => secured,
         () = env.sleep(HANDSHAKE) => return,
@@ -336,6 +344,7 @@ async fn serve_connection(
     let certificate = stream.get_ref().1.peer_certificates().and_then(<[_]>::first);
     let (user, expires) = (certificate.and_then(|der| auth::from_certificate(der)), certificate.and_then(|der| auth::expiry(der)));
     let peer = Arc::new(Peer { addr, user, expires });
+    let disowned = disowned(stream.get_ref().1.peer_certificates().unwrap_or_default().to_vec(), port.clone(), env);
     let service = service_fn(move |request: hyper::Request<hyper::body::Incoming>| {
         let (stack, peer, port) = (stack.clone(), peer.clone(), port.clone());
         async move { Ok::<_, std::convert::Infallible>(explained(stack.serve(peer, request.map(Body::new)).await, &port)) }
@@ -347,11 +356,26 @@ async fn serve_connection(
         .timer(TokioTimer::new())
         .max_concurrent_streams(STREAMS)
         .initial_stream_window_size(WINDOW)
+        // Bodies that wait for memory must not use up the window of the one that they wait for.
+        .initial_connection_window_size(STREAMS * WINDOW)
         .max_frame_size(WINDOW)
         .keep_alive_interval(PING_EVERY)
         .keep_alive_timeout(PING_PATIENCE);
     let connection = builder.serve_connection_with_upgrades(TokioIo::new(stream), service).into_owned();
-    if let Err(error) = watcher.watch(connection).await {
-        tracing::debug!(%addr, %error, "connection ended");
+    tokio::select! {
+        ended = watcher.watch(connection) => if let Err(error) = ended {
+            tracing::debug!(%addr, %error, "connection ended");
+        },
+        () = disowned => tracing::info!(%addr, "a connection is closed: its certificate does not count any more"),
     }
+}
+
+/// Completes when the port has changed, and would not let in a client with these certificates.
+async fn disowned(chain: Vec<CertificateDer<'static>>, mut port: watch::Receiver<Port>, env: Arc<dyn Env>) {
+    while port.changed().await.is_ok() {
+        if !port.borrow().tls.believes(&chain, env.now_wall()) {
+            return;
+        }
+    }
+    std::future::pending().await
 }

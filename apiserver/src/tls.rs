@@ -1,12 +1,15 @@
 //! TLS on both sides: towards clients, whose certificates are asked for but not required, towards node agents, and towards servers outside.
 
 use std::sync::{Arc, PoisonError, RwLock};
+use std::time::Duration;
 
+use kontiki_base::env::WallMs;
 use kontiki_proto::trust::Trusted;
 use rustls::client::danger::ServerCertVerifier;
 use rustls::client::{ResolvesClientCert, WantsClientCert};
 use rustls::pki_types::pem::PemObject as _;
-use rustls::pki_types::{CertificateDer, PrivateKeyDer};
+use rustls::pki_types::{CertificateDer, PrivateKeyDer, UnixTime};
+use rustls::server::danger::ClientCertVerifier;
 use rustls::sign::CertifiedKey;
 use rustls::{ClientConfig, ConfigBuilder, ServerConfig, SignatureScheme};
 
@@ -61,18 +64,33 @@ impl ResolvesClientCert for OwnCertificate {
     }
 }
 
-/// The server's side. HTTP/2 and HTTP/1.1 by ALPN.
-pub(crate) fn server(tls: &TlsConfig) -> Result<Arc<ServerConfig>, StartError> {
+/// The server's side.
+#[derive(Debug)]
+pub(crate) struct Serving {
+    pub(crate) config: Arc<ServerConfig>,
+    clients: Arc<dyn ClientCertVerifier>,
+}
+
+impl Serving {
+    /// Whether a client that has shown this chain would be let in now.
+    pub(crate) fn believes(&self, chain: &[CertificateDer<'_>], now: WallMs) -> bool {
+        let now = UnixTime::since_unix_epoch(Duration::from_millis(now.0.max(0).unsigned_abs()));
+        chain.split_first().is_none_or(|(own, between)| self.clients.verify_client_cert(own, between, now).is_ok())
+    }
+}
+
+/// HTTP/2 and HTTP/1.1 by ALPN.
+pub(crate) fn server(tls: &TlsConfig) -> Result<Serving, StartError> {
     let trusted = Trusted::from_pem(&tls.client_ca_pem, provider());
-    let verifier = trusted.and_then(|trusted| trusted.clients(false)).map_err(|e| bad("client CA", e))?;
+    let clients = trusted.and_then(|trusted| trusted.clients(false)).map_err(|e| bad("client CA", e))?;
     let mut config = ServerConfig::builder_with_provider(provider())
         .with_safe_default_protocol_versions()
         .map_err(|e| bad("protocol versions", e))?
-        .with_client_cert_verifier(verifier)
+        .with_client_cert_verifier(clients.clone())
         .with_single_cert(chain(&tls.cert_pem, "server certificate")?, key(&tls.key_pem, "server key")?)
         .map_err(|e| bad("server certificate", e))?;
     config.alpn_protocols = vec![b"h2".to_vec(), b"http/1.1".to_vec()];
-    Ok(Arc::new(config))
+    Ok(Serving { config: Arc::new(config), clients })
 }
 
 /// Where systems keep the authorities that everybody trusts.
@@ -110,8 +128,8 @@ pub(crate) async fn outside(
 }
 
 /// The side towards node agents: HTTP/1.1, with our own certificate.
-pub(crate) fn client(identity: &ClientIdentity, own: &Arc<OwnCertificate>) -> Result<tokio_rustls::TlsConnector, StartError> {
-    let trusted = Trusted::from_pem(&identity.ca_pem, provider());
+pub(crate) fn client(node_ca_pem: &[u8], own: &Arc<OwnCertificate>) -> Result<tokio_rustls::TlsConnector, StartError> {
+    let trusted = Trusted::from_pem(node_ca_pem, provider());
     let nodes = trusted.and_then(|trusted| trusted.servers()).map_err(|e| bad("node CA", e))?;
     let mut config = towards(nodes)?.with_client_cert_resolver(own.clone());
     config.alpn_protocols = vec![b"http/1.1".to_vec()];

@@ -52,10 +52,10 @@ pub(crate) async fn run(install: ServerInstallArgs, given: Settings) -> Result<(
     }
     let mut args = flags(&setup)?;
     let installed = Installed::open(&mut args)?.context("the settings are not those of an installed server")?;
-    let pin = Pin::of(installed.authorities.cert(Ca::Api))?;
+    let pin = Pin::of(installed.authorities().cert(Ca::Api))?;
     ensure!(
         setup.token.as_ref().is_none_or(|token| token.pin == pin),
-        "this server belongs to another cluster than the token: to leave it, stop the server and delete {}",
+        "the token is of another cluster, or older than the authorities: leave it out or, to leave this cluster, stop the server and delete {}",
         data_dir.display()
     );
     // A server that runs must not be restarted with files that it cannot use.
@@ -119,7 +119,7 @@ async fn join(setup: &mut Setup, args: &ServerArgs, url: String, peer: SocketAdd
     setup.set("initial-cluster", joined.members);
     setup.set("initial-cluster-token", joined.cluster_token);
     setup.set("initial-cluster-state", "existing");
-    Authorities::from_files(joined.authorities.into_iter().collect())
+    Authorities::from_json(joined.authorities.as_bytes())
 }
 
 async fn found(setup: &mut Setup, args: &ServerArgs, peer: SocketAddr, restore: Option<&Path>) -> Result<Authorities> {
@@ -133,9 +133,9 @@ async fn found(setup: &mut Setup, args: &ServerArgs, peer: SocketAddr, restore: 
     private_dir(data_dir)?;
     let Some(snapshot) = restore else { return Authorities::generate() };
     let seed = Seed::fetch(&S3Args::default().place(snapshot)?, data_dir).await?;
-    let authorities = if let Some(files) = seed.value(AUTHORITIES)? {
+    let authorities = if let Some(json) = seed.value(AUTHORITIES)? {
         // Members of the old cluster that come back must not be taken for those of this one.
-        Authorities::from_files(serde_json::from_slice(&files).context("the snapshot's authorities cannot be read")?)?.with_new(Ca::Peer)?
+        Authorities::from_json(&json).context("the snapshot cannot be used")?.with_new(Ca::Peer)?
     } else {
         eprintln!("the snapshot is not of an installed cluster: the authorities are new, and nodes and people join with tokens");
         Authorities::generate()?
@@ -186,7 +186,7 @@ fn invite(setup: &Setup, installed: &Installed) -> Result<()> {
     let api = installed.api.context("a witness lets nobody in")?;
     let mut lines = Vec::new();
     for (role, place) in [(Role::Server, "two more servers"), (Role::Agent, "each node"), (Role::Admin, "your own machine")] {
-        lines.push(format!("\nOn {place}:\n  {}", Token::new(&installed.authorities, role, now() + TOKEN_HOURS * 3_600)?.command(api)));
+        lines.push(format!("\nOn {place}:\n  {}", Token::new(&installed.authorities(), role, now() + TOKEN_HOURS * 3_600)?.command(api)));
     }
     lines.push(format!("\nThe tokens end in {TOKEN_HOURS} hours; `kontiki token create` makes new ones."));
     lines.push(format!("On this machine: export KUBECONFIG={}", setup.file.path.with_file_name("kubeconfig").display()));

@@ -4,8 +4,6 @@ use std::net::{Ipv4Addr, SocketAddr, TcpListener};
 use std::path::{Path, PathBuf};
 
 use anyhow::{Context as _, Result};
-use base64::Engine as _;
-use base64::engine::general_purpose::STANDARD;
 use clap::Args;
 use serde_json::{Value, json};
 
@@ -78,10 +76,11 @@ fn add(config: &mut Value, context: &str, profile: &Profile, dir: &Path) -> Resu
     let (program, folder) = program.to_str().zip(dir.to_str()).context("the paths of this program and of your home must be UTF-8")?;
     let exec = json!({"apiVersion": API_VERSION, "command": program, "args": ["credential", folder], "interactiveMode": "Never"});
     put(config, "users", json!({"name": context, "user": {"exec": exec}}));
-    let ca = STANDARD.encode(crate::store::read(&Leaf::OWN.authority(dir))?);
+    // By its name: the plugin keeps the file as the authorities change.
+    let ca = Leaf::OWN.authority(dir);
     let single = profile.holder(dir).servers().into_iter().map(|url| (format!("{context}-{}", authority(&url)), url));
     for (name, url) in [(context.to_owned(), format!("https://{}", profile.listen))].into_iter().chain(single) {
-        put(config, "clusters", json!({"name": name, "cluster": {"server": url, "certificate-authority-data": ca}}));
+        put(config, "clusters", json!({"name": name, "cluster": {"server": url, "certificate-authority": ca}}));
         if find(config, "contexts", &name).is_none() {
             put(config, "contexts", json!({"name": name, "context": {"cluster": name, "user": context}}));
         }

@@ -1,4 +1,6 @@
-//! `kontiki machine`, `token` and `upgrade`: thin clients, by a kubeconfig.
+//! `kontiki machine`, `token`, `authority` and `upgrade`: thin clients, by a kubeconfig.
+
+use std::time::Duration;
 
 use anyhow::{Context as _, Result};
 use clap::Subcommand;
@@ -12,7 +14,12 @@ use crate::kube::{KubeArgs, Method, Refused};
 use crate::kubeconfig::{Kubeconfig, usual_files};
 use crate::member::columns;
 use crate::trust::certificate::date;
+use crate::trust::step::{Phase, Step};
 use crate::trust::token::{Role, Token};
+
+/// A rotation is looked at this often, and given up after so many looks in a row that fail.
+const POLL: Duration = Duration::from_secs(1);
+const RETRIES: u32 = 5;
 
 /// `kontiki machine`.
 #[derive(Debug, Subcommand)]
@@ -45,6 +52,19 @@ pub(crate) enum TokenCommand {
     Revoke {
         /// The token
         token: String,
+        #[command(flatten)]
+        kube: KubeArgs,
+    },
+}
+
+/// `kontiki authority`.
+#[derive(Debug, Subcommand)]
+pub(crate) enum AuthorityCommand {
+    /// Replace all authorities while the cluster serves: what the old ones have signed, and every token, ends. Goes on with a rotation that is under way
+    Rotate {
+        /// Stop when the new ones sign and the old ones are still believed; run it again without this to end it
+        #[arg(long)]
+        keep_old: bool,
         #[command(flatten)]
         kube: KubeArgs,
     },
@@ -127,6 +147,55 @@ impl TokenCommand {
             }
         }
         Ok(())
+    }
+}
+
+impl AuthorityCommand {
+    pub(crate) async fn run(self) -> Result<()> {
+        let Self::Rotate { keep_old, kube } = self;
+        // Connected anew each time: the certificate that asks is among those that are replaced.
+        let ask = async |goal| connect(&kube).await?.0.ask(async |mut server| server.rotate(pb::RotateRequest { goal }).await).await;
+        let now = ask(0).await?;
+        // One whose last step has not reached every member is not over.
+        let end = if now.members_behind.is_empty() || now.step == 0 { Step(now.step).end() } else { Step(now.step - 1).end() };
+        let goal = end.0 - u64::from(keep_old);
+        let (mut said, mut failures) = (String::new(), 0);
+        let reached = loop {
+            match ask(goal).await {
+                Ok(now) if now.step >= goal && now.members_behind.is_empty() => break now,
+                Ok(now) => {
+                    failures = 0;
+                    if std::mem::replace(&mut said, progress(&now)) != said {
+                        eprintln!("{said}");
+                    }
+                }
+                Err(error) if failures >= RETRIES => return Err(error.context("the servers go on by themselves: run this again to see")),
+                Err(_) => failures += 1,
+            }
+            tokio::time::sleep(POLL).await;
+        };
+        match Step(reached.step).phase() {
+            Phase::Signing => {
+                println!("the new authorities sign, and the old ones are still believed: `kontiki authority rotate` ends that")
+            }
+            _ => println!("the authorities are new; certificates of the old ones, and earlier tokens, do not count any more"),
+        }
+        Ok(())
+    }
+}
+
+fn progress(now: &pb::Rotation) -> String {
+    let (phase, nodes) = (Step(now.step).phase(), now.nodes_behind.len());
+    let step = match phase {
+        Phase::Introduced => "1/3 the new authorities are believed",
+        Phase::Signing => "2/3 they sign",
+        Phase::Settled if now.step < now.goal => "0/3 the rotation begins",
+        Phase::Settled => "3/3 the old ones are dropped",
+    };
+    match now.members_behind.as_slice() {
+        [] if phase == Phase::Signing && nodes > 0 => format!("{step}; nodes without a new certificate: {nodes}"),
+        [] => step.into(),
+        behind => format!("{step}; waiting for {} (`kontiki machine remove` takes out one that is gone)", behind.join(", ")),
     }
 }
 

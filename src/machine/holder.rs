@@ -5,8 +5,9 @@ use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 
-use anyhow::{Context as _, Result, ensure};
+use anyhow::{Context as _, Result};
 use kontiki_client::ApiConfig;
+use kontiki_proto::client::ClientTls;
 use kontiki_proto::machine::CertifyRequest;
 use tokio::sync::watch;
 
@@ -46,22 +47,32 @@ impl Holder {
         [self.servers(), self.seeds.clone()].concat()
     }
 
-    fn pin(&self) -> Result<Pin> {
-        Pin::of(&text(&Leaf::OWN.authority(&self.dir))?)
+    /// The authorities as they were last.
+    fn authority(&self) -> Result<String> {
+        text(&Leaf::OWN.authority(&self.dir))
     }
 
-    /// It shows no certificate: one that has expired would end the handshake.
+    /// It shows no certificate: one that has expired, or is of an earlier authority, would end the handshake.
+    fn directory_at(&self, urls: Vec<String>) -> Result<Directory> {
+        Directory::trusting(urls, &ClientTls { ca_pem: self.authority()?.into(), identity: None })
+    }
+
     pub(crate) fn directory(&self) -> Result<Directory> {
-        Directory::pinned(self.candidates(), self.pin()?)
+        self.directory_at(self.candidates())
     }
 
     /// Gets a certificate. Without a token, the cluster must know the key.
     pub(crate) async fn enrol(&self, token: Option<&Token>) -> Result<()> {
-        let known = self.pin().ok();
+        let (known, urls) = (self.authority().and_then(|pem| Pin::of(&pem)).ok(), [self.seeds.clone(), self.servers()].concat());
         let pin = token.map(|token| token.pin).or(known).context("--token is needed: `kontiki token create` makes one")?;
-        ensure!(known.is_none_or(|known| known == pin), "{} belongs to another cluster: remove it first", self.dir.display());
-        let mut directory = Directory::pinned([self.seeds.clone(), self.servers()].concat(), pin)?;
-        directory.describe().await?;
+        let mut directory = if known.is_some() { self.directory_at(urls)? } else { Directory::pinned(urls, pin)? };
+        match directory.describe().await {
+            // If it has only missed a rotation, the servers are known all the same.
+            Err(error) if known.is_some_and(|known| known != pin) => {
+                return Err(error.context(format!("{} belongs to another cluster: remove it first", self.dir.display())));
+            }
+            described => described?,
+        };
         private_dir(&self.dir)?;
         self.certify(&mut directory, token).await?;
         self.refresh(&mut directory).await
@@ -75,11 +86,14 @@ impl Holder {
             token: token.map(Token::to_string).unwrap_or_default(),
         };
         let signed = directory.ask(async |mut server| server.certify(request.clone()).await).await?;
+        // In this order: with the authorities of before, it asks again.
+        write_private(&files.cert, &signed.certificate)?;
         write_private(&Leaf::OWN.authority(&self.dir), &signed.authority)?;
-        write_private(&files.cert, &signed.certificate)
+        *directory = self.directory()?;
+        Ok(())
     }
 
-    /// Learns where the servers are, and renews the certificate if it is due by their clock.
+    /// Learns where the servers are, and renews the certificate if it is due by their clock, or the authorities have changed.
     pub(crate) async fn refresh(&self, directory: &mut Directory) -> Result<()> {
         let (_, cluster) = directory.describe().await?;
         // One that is not ready may be far behind.
@@ -90,7 +104,8 @@ impl Holder {
         let good = |have: Certificate| {
             !have.is_due(cluster.now, cluster.lifetime) && self.address.is_none_or(|ip| have.names.contains(&ip.to_string()))
         };
-        if !Certificate::read(&Leaf::OWN.files(&self.dir).cert).is_some_and(good) {
+        let rotated = cluster.ready && cluster.authority != self.authority()?;
+        if rotated || !Certificate::read(&Leaf::OWN.files(&self.dir).cert).is_some_and(good) {
             self.certify(directory, None).await.context("the certificate was not renewed")?;
         }
         Ok(())

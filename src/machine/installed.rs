@@ -2,11 +2,13 @@
 
 use std::net::{IpAddr, SocketAddr};
 use std::path::{Path, PathBuf};
+use std::sync::Arc;
 use std::time::Duration;
 
 use anyhow::{Context as _, Result, ensure};
 use kontiki_proto::client::ClientTls;
 use kontiki_store::config::{PeerTls, Pem, StoreConfig, TlsOptions};
+use tokio::sync::watch;
 
 use super::address;
 use super::args::MachineArgs;
@@ -15,6 +17,7 @@ use crate::pki::{Files, MASTERS, SERVER_NAMES, Subject, write_private};
 use crate::store::{STORE, listen_peer, peer_address, read};
 use crate::trust::authorities::{Authorities, Ca};
 use crate::trust::certificate::{Certificate, date, now, own_key};
+use crate::trust::step::Step;
 
 /// The folder of keys and certificates within a data folder.
 pub(crate) const PKI: &str = "pki";
@@ -55,7 +58,9 @@ impl Leaf {
 /// A server that `kontiki server install` has set up.
 pub(crate) struct Installed {
     pub(crate) dir: PathBuf,
-    pub(crate) authorities: Authorities,
+    authorities: watch::Sender<Arc<Authorities>>,
+    /// The step of the authorities that all ports of this process go by.
+    pub(super) in_use: watch::Sender<Step>,
     pub(crate) name: String,
     pub(crate) cluster_token: String,
     /// Seconds that a certificate lives.
@@ -111,7 +116,8 @@ impl Installed {
         let url = |listen: SocketAddr| format!("https://{}", SocketAddr::new(ip, listen.port()));
         let installed = Self {
             dir,
-            authorities,
+            in_use: watch::Sender::new(authorities.step),
+            authorities: watch::Sender::new(Arc::new(authorities)),
             name: args.member.name.clone(),
             cluster_token: args.member.initial_cluster_token.clone(),
             lifetime: args.machine.certificate_lifetime.unwrap_or(WEEK),
@@ -120,12 +126,24 @@ impl Installed {
             client_url: url(args.member.listen_client),
             names,
         };
+        installed.authorities().write(&installed.dir)?;
         installed.renew()?;
         args.tls.ca = Leaf::OWN.authority(&installed.dir);
         Files { cert: args.tls.cert, key: args.tls.key } = Leaf::OWN.files(&installed.dir);
         args.member.client_tls = true;
         args.member.advertise_client_url.get_or_insert_with(|| installed.client_url.clone());
         Ok(Some(installed))
+    }
+
+    pub(crate) fn authorities(&self) -> Arc<Authorities> {
+        self.authorities.borrow().clone()
+    }
+
+    /// Goes by these authorities from now on.
+    pub(super) fn adopt(&self, authorities: Authorities) -> Result<()> {
+        authorities.write(&self.dir)?;
+        self.authorities.send_replace(Arc::new(authorities));
+        self.renew()
     }
 
     /// Gives the store's ports their own authorities.
@@ -140,16 +158,17 @@ impl Installed {
     }
 
     fn renew(&self) -> Result<()> {
+        let authorities = self.authorities();
         for leaf in [Leaf::OWN, Leaf::PEER, Leaf::STORE, Leaf::ADMIN] {
             let (user, names) = if leaf == Leaf::ADMIN { ("kontiki-admin", &[][..]) } else { ("kontiki", &self.names[..]) };
-            let (files, authority, now) = (leaf.files(&self.dir), self.authorities.cert(leaf.1), now());
+            let (files, chain, now) = (leaf.files(&self.dir), authorities.chain(leaf.1), now());
             let good = Certificate::read(&files.cert).is_some_and(|have| !have.is_due(now, self.lifetime) && have.names.iter().eq(names));
-            if good && files.key.exists() && read(&files.cert)?.ends_with(authority.as_bytes()) {
+            if good && files.key.exists() && read(&files.cert)?.ends_with(chain.as_bytes()) {
                 continue;
             }
             let subject = Subject { user: format!("{user}:{}", self.name), groups: vec![MASTERS.into()], names: names.to_vec() };
-            let cert = self.authorities.sign(leaf.1, &subject, &own_key(&files.key)?, now, self.lifetime)?;
-            write_private(&files.cert, &(cert + authority))?;
+            let cert = authorities.sign(leaf.1, &subject, &own_key(&files.key)?, now, self.lifetime)?;
+            write_private(&files.cert, &(cert + &chain))?;
             tracing::debug!(file = %files.cert.display(), until = date(now + self.lifetime), "a certificate was renewed");
         }
         Ok(())

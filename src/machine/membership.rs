@@ -3,6 +3,7 @@
 use std::time::Duration;
 
 use anyhow::{Context as _, Result};
+use kontiki_base::Revision;
 use kontiki_base::ids::MemberId;
 use kontiki_base::kv::KvError;
 use kontiki_proto::machine::MoveRequest;
@@ -13,6 +14,7 @@ use tonic::Status;
 use super::directory::Directory;
 use super::installed::{Installed, Leaf};
 use super::records::{AUTHORITIES, Records, SERVERS, ServerRecord, server_key};
+use crate::trust::authorities::Authorities;
 
 const RETRY: Duration = Duration::from_millis(250);
 /// Of attempts that fail, one in so many is logged.
@@ -91,7 +93,7 @@ pub(super) async fn update(store: &Service, id: MemberId, change: impl FnOnce(&m
 
 /// Tells the others where this member's API is, and whether it serves.
 pub(super) async fn publish(records: &Records, installed: &Installed, stopped: bool) -> Result<(), KvError> {
-    let record = ServerRecord { api: installed.api, version: env!("CARGO_PKG_VERSION").into(), stopped };
+    let record = ServerRecord { api: installed.api, version: env!("CARGO_PKG_VERSION").into(), stopped, step: *installed.in_use.borrow() };
     records.set(&server_key(records.0.raft().id), &record).await
 }
 
@@ -129,7 +131,11 @@ async fn take_place(records: &Records, installed: &Installed) -> Result<()> {
         directory.ask(async |mut server| server.r#move(request.clone()).await).await?;
         tracing::info!(address = installed.peer_url, "the members know this server's new address");
     }
-    records.set(AUTHORITIES, installed.authorities.files()).await?;
+    // A restored cluster has another authority for its members than the snapshot. Later ones are taken from the store, not put there.
+    let (own, stored) = (installed.authorities(), records.get::<Authorities>(AUTHORITIES).await?);
+    if stored.as_ref().is_none_or(|stored| stored.value.step <= own.step && stored.value != *own) {
+        records.put(AUTHORITIES, &*own, stored.map_or(Revision::ZERO, |stored| stored.revision)).await?;
+    }
     publish(records, installed, false).await?;
     // In this order: whoever has a record by now was a member before.
     let known = records.list::<ServerRecord>(SERVERS).await?;

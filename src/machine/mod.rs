@@ -9,8 +9,9 @@
 //! | `service.rs`, `directory.rs` | `kontiki.machine.v1.Machines`, and its client |
 //! | `holder.rs` | the certificate of a node or a person, and the servers that it knows |
 //! | `upkeep.rs`, `witness.rs` | what runs beside an API server, and instead of one |
+//! | `rotation.rs` | the authorities are replaced, step by step |
 //! | `diagnosis.rs` | why a server cannot serve |
-//! | `command.rs`, `upgrade.rs` | `kontiki machine`, `token` and `upgrade` |
+//! | `command.rs`, `upgrade.rs` | `kontiki machine`, `token`, `authority` and `upgrade` |
 
 pub(crate) mod address;
 pub(crate) mod args;
@@ -21,6 +22,7 @@ pub(crate) mod holder;
 pub(crate) mod installed;
 mod membership;
 pub(crate) mod records;
+mod rotation;
 mod service;
 mod upgrade;
 pub(crate) mod upkeep;

@@ -10,12 +10,18 @@ use kontiki_store::service::Service;
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 
-/// The files of the authorities.
+use crate::trust::step::Step;
+
+/// The authorities.
 pub(crate) const AUTHORITIES: &str = "/kontiki/authorities";
+/// The step that their rotation is to reach.
+pub(super) const GOAL: &str = "/kontiki/rotation";
 /// A [`ServerRecord`] under each member's id.
 pub(super) const SERVERS: &str = "/kontiki/servers/";
 /// A [`HolderRecord`] under `ROLE/NAME`.
 pub(super) const HOLDERS: &str = "/kontiki/holders/";
+/// Those of them that are nodes.
+pub(super) const NODES: &str = "/kontiki/holders/agent/";
 /// When a token was revoked, under its id.
 pub(super) const REVOKED: &str = "/kontiki/revoked/";
 
@@ -27,6 +33,8 @@ pub(super) struct ServerRecord {
     pub(super) version: String,
     /// It was told to stop, and has not come back.
     pub(super) stopped: bool,
+    /// Of the authorities that all its ports go by.
+    pub(super) step: Step,
 }
 
 /// A node or a person whose certificate is renewed.
@@ -37,6 +45,8 @@ pub(super) struct HolderRecord {
     pub(super) address: Option<IpAddr>,
     /// When the last certificate ends.
     pub(super) expires: i64,
+    /// Of the authorities that it was told with that one.
+    pub(super) step: Step,
 }
 
 pub(super) fn server_key(member: MemberId) -> String {

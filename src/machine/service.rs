@@ -19,9 +19,11 @@ use super::args::LONGEST;
 use super::installed::Installed;
 use super::membership::{self, unavailable};
 use super::records::{HOLDERS, HolderRecord, REVOKED, Records, SERVERS, ServerRecord, server_key};
+use super::rotation;
 use crate::pki::{MASTERS, Subject};
 use crate::trust::authorities::Ca;
 use crate::trust::certificate::{SigningRequest, now};
+use crate::trust::step::Step;
 use crate::trust::token::{Role, Token};
 
 /// Anybody may call, and nobody has more to say. Longer requests are refused.
@@ -85,7 +87,7 @@ impl Registrar {
             return Err(refused("this key was removed from the cluster or never in it, and needs a token"));
         }
         let token: Token = token.parse().map_err(invalid)?;
-        token.admits(&self.installed.authorities, role, now()).map_err(|error| refused(&error.to_string()))?;
+        token.admits(&self.installed.authorities(), role, now()).map_err(|error| refused(&error.to_string()))?;
         match self.records.get::<i64>(&format!("{REVOKED}{}", token.id)).await.map_err(unavailable)? {
             Some(_) => Err(refused("the token was revoked")),
             None => Ok(()),
@@ -132,7 +134,8 @@ impl Machines for Registrar {
         let ready = self.ready.load(Ordering::Relaxed);
         let servers = self.records.servers().await.map_err(unavailable)?;
         let servers = servers.iter().filter_map(|server| server.api).map(|api| api.to_string()).collect();
-        Ok(Response::new(pb::Description { servers, ready, now: now(), lifetime: self.installed.lifetime }))
+        let authority = self.installed.authorities().believed(Ca::Api);
+        Ok(Response::new(pb::Description { servers, ready, now: now(), lifetime: self.installed.lifetime, authority }))
     }
 
     async fn join(&self, request: Request<pb::JoinRequest>) -> Answer<pb::JoinResponse> {
@@ -144,7 +147,7 @@ impl Machines for Registrar {
         let members = membership::members(&self.records.0).await.map_err(unavailable)?;
         let named = members.iter().filter(|member| !member.name.is_empty());
         Ok(Response::new(pb::JoinResponse {
-            authorities: self.installed.authorities.files().clone().into_iter().collect(),
+            authorities: self.installed.authorities().to_json().map_err(internal)?,
             members: named.flat_map(|member| member.peer_urls.iter().map(|url| format!("{}={url}", member.name))).collect(),
             cluster_token: self.installed.cluster_token.clone(),
         }))
@@ -166,8 +169,8 @@ impl Machines for Registrar {
             }
         }
         let (now, lifetime) = (now(), self.installed.lifetime);
-        let record = HolderRecord { key, address: asked.address, expires: now + lifetime };
-        let authorities = &self.installed.authorities;
+        let authorities = self.installed.authorities();
+        let record = HolderRecord { key, address: asked.address, expires: now + lifetime, step: authorities.step };
         let certificate = authorities.sign(ca, &subject, &asked.key, now, lifetime).map_err(internal)?;
         match self.records.put(&at, &record, known.as_ref().map_or(Revision::ZERO, |known| known.revision)).await {
             // A full disk must not lock out those who would make room.
@@ -175,7 +178,7 @@ impl Machines for Registrar {
             written => written.map_err(unavailable)?,
         }
         tracing::info!(%role, name, new = known.is_none(), "a certificate was signed");
-        Ok(Response::new(pb::CertifyResponse { certificate, authority: authorities.cert(Ca::Api).into() }))
+        Ok(Response::new(pb::CertifyResponse { certificate, authority: authorities.believed(Ca::Api) }))
     }
 
     async fn r#move(&self, request: Request<pb::MoveRequest>) -> Answer<Nothing> {
@@ -217,14 +220,18 @@ impl Machines for Registrar {
         if !(1..=LONGEST).contains(&request.seconds) {
             return Err(invalid(format!("a token lives for 1 to {LONGEST} seconds")));
         }
-        let token = Token::new(&self.installed.authorities, role(&request.role)?, now() + request.seconds).map_err(internal)?;
+        let token = Token::new(&self.installed.authorities(), role(&request.role)?, now() + request.seconds).map_err(internal)?;
         Ok(Response::new(pb::Token { text: token.to_string() }))
     }
 
     async fn revoke_token(&self, request: Request<pb::Token>) -> Answer<Nothing> {
         let token: Token = of_master(request)?.text.parse().map_err(invalid)?;
-        token.verify(&self.installed.authorities).map_err(invalid)?;
+        token.verify(&self.installed.authorities()).map_err(invalid)?;
         self.records.set(&format!("{REVOKED}{}", token.id), &now()).await.map_err(unavailable)?;
         Ok(Response::new(Nothing {}))
+    }
+
+    async fn rotate(&self, request: Request<pb::RotateRequest>) -> Answer<pb::Rotation> {
+        rotation::aim(&self.records, Step(of_master(request)?.goal)).await.map(Response::new)
     }
 }

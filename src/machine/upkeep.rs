@@ -6,9 +6,11 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use anyhow::Result;
-use kontiki_apiserver::{ApiConfig, ApiHandle, TlsConfig};
+use futures::future::join_all;
+use kontiki_apiserver::{ApiConfig, ApiHandle, SigningSettings, TlsConfig};
 use kontiki_client::ApiConfig as ClientConfig;
 use kontiki_proto::client::ClientTls;
+use kontiki_store::config::Pem;
 use kontiki_store::server::StoreHandle;
 use kontiki_store::snapshot::fetch::Remote;
 use kontiki_store::snapshot::place::Place;
@@ -16,11 +18,12 @@ use tokio::sync::watch;
 use tokio::time::{sleep, timeout};
 
 use super::address::{own_first, own_url};
+use super::args::MachineArgs;
 use super::holder::{same_files, tell};
 use super::installed::{Installed, Leaf};
 use super::records::{Records, ServerRecord};
 use super::service::Registrar;
-use super::{diagnosis, membership};
+use super::{diagnosis, membership, rotation};
 use crate::cli::{ServerArgs, TlsArgs};
 use crate::snapshot::cli::S3Args;
 use crate::snapshot::schedule;
@@ -39,6 +42,9 @@ pub(crate) struct Upkeep<'a> {
     records: Records,
     backups: Option<Place>,
     clients: watch::Sender<Arc<ClientConfig>>,
+    /// The authorities of nodes, if they have their own.
+    node_ca: watch::Sender<Vec<u8>>,
+    store_trusts: Vec<Pem>,
     settled: AtomicBool,
     ready: Arc<AtomicBool>,
     leaving: Arc<AtomicBool>,
@@ -54,13 +60,15 @@ fn serving(servers: &[ServerRecord]) -> Vec<SocketAddr> {
 }
 
 impl<'a> Upkeep<'a> {
-    pub(crate) fn new(args: &'a ServerArgs, installed: Option<Installed>, store: &StoreHandle) -> Result<Self> {
+    pub(crate) fn new(args: &'a ServerArgs, installed: Option<Installed>, store: &StoreHandle, store_trusts: Vec<Pem>) -> Result<Self> {
         let mut endpoints = own_first(args.api_servers.clone(), args.listen_api);
         if endpoints.is_empty() {
             endpoints.push(own_url("https", args.listen_api));
         }
         Ok(Self {
             args,
+            node_ca: watch::Sender::new(installed.as_ref().map(|own| own.authorities().believed(Ca::Node).into()).unwrap_or_default()),
+            store_trusts,
             installed: installed.map(Arc::new),
             records: Records(store.service().clone()),
             backups: args.machine.backup_to.as_deref().map(|to| S3Args::default().place(to)).transpose()?,
@@ -73,12 +81,12 @@ impl<'a> Upkeep<'a> {
 
     /// How the controllers of this process reach the API: this server first, the others if it does not answer.
     pub(crate) fn client(&self) -> ClientConfig {
-        ClientConfig::following(self.clients.subscribe(), self.installed.is_some().then(|| self.node_ca().to_vec()))
+        ClientConfig::following(self.clients.subscribe(), self.installed.is_some().then(|| self.node_ca.subscribe()))
     }
 
-    /// The authority of nodes, if they have their own.
-    fn node_ca(&self) -> &[u8] {
-        self.installed.as_ref().map_or(&[], |installed| installed.authorities.cert(Ca::Node).as_bytes())
+    /// The same, as it changes.
+    pub(crate) fn clients(&self) -> watch::Receiver<Arc<ClientConfig>> {
+        self.clients.subscribe()
     }
 
     /// Adds what an API server among several machines needs.
@@ -87,8 +95,8 @@ impl<'a> Upkeep<'a> {
         let staying = move || if leaving.load(Ordering::Relaxed) { Err("this server was told to stop".into()) } else { Ok(()) };
         api.extra_checks.push(("staying", Arc::new(staying)));
         let Some(installed) = &self.installed else { return api };
-        api.tls.client_ca_pem.extend(self.node_ca());
-        api.node_client.iter_mut().for_each(|towards| towards.ca_pem = self.node_ca().into());
+        api.tls.client_ca_pem.extend(self.node_ca.borrow().iter());
+        api.node_client.iter_mut().for_each(|towards| towards.ca_pem = self.node_ca.borrow().clone());
         api.advertise = serving(&self.records.servers().await.unwrap_or_default());
         if api.advertise.is_empty() {
             api.advertise.extend(installed.api);
@@ -104,14 +112,16 @@ impl<'a> Upkeep<'a> {
         let settle = async {
             membership::settle(&self.records, installed, self.args.member.advertise_client_url.as_deref()).await;
             self.settled.store(true, Ordering::Relaxed);
-            if let Some(place) = &self.backups {
-                schedule::keep(|| self.own_store(), place, self.args.machine.backup_every, self.args.machine.backup_keep).await;
-            }
+            let MachineArgs { backup_every, backup_keep, .. } = self.args.machine;
+            tokio::join!(
+                join_all(self.backups.iter().map(|place| schedule::keep(|| self.own_store(), place, backup_every, backup_keep))),
+                join_all(installed.map(|installed| rotation::keep(&self.records, installed))),
+            );
         };
         tokio::join!(
             Box::pin(settle),
-            futures::future::join_all(installed.map(Installed::keep_files)),
-            futures::future::join_all(api.map(|api| self.follow(api))),
+            join_all(installed.map(Installed::keep_files)),
+            join_all(api.map(|api| self.follow(api))),
             diagnosis::quorum(&self.records.0, |why| api.iter().for_each(|api| api.cut_off(why.clone()))),
             std::future::pending::<()>(),
         );
@@ -128,20 +138,36 @@ impl<'a> Upkeep<'a> {
         Ok(Remote { endpoints: vec![url], tls, user: None })
     }
 
+    /// Hands the API server certificates that have changed, and then `next`. `tried`: those that it was handed last.
+    fn renew(&self, api: &ApiHandle, next: &mut ClientConfig, tried: &mut (ClientConfig, Option<SigningSettings>)) -> Result<()> {
+        let authorities = self.installed.as_ref().map(|installed| installed.authorities());
+        let now = (client(&self.args.tls, next.endpoints.clone())?, self.args.security.signing(&self.args.tls.ca, &self.store_trusts)?);
+        if same_files(&now.0, &tried.0) && now.1 == tried.1 {
+            return Ok(());
+        }
+        *tried = now.clone();
+        let (own, signer) = now;
+        let node_ca: Vec<u8> = authorities.as_ref().map(|all| all.believed(Ca::Node).into()).unwrap_or_default();
+        let tls =
+            TlsConfig { cert_pem: own.cert_pem.clone(), key_pem: own.key_pem.clone(), client_ca_pem: [&*own.ca_pem, &node_ca].concat() };
+        api.renew(&tls, if node_ca.is_empty() { &own.ca_pem } else { &node_ca }, signer)?;
+        *next = own;
+        self.node_ca.send_replace(node_ca);
+        if let Some((installed, authorities)) = self.installed.as_ref().zip(authorities) {
+            installed.in_use.send_replace(authorities.step);
+        }
+        Ok(())
+    }
+
     async fn follow(&self, api: &ApiHandle) {
-        let mut tried = ClientConfig::clone(&self.clients.borrow());
+        let (mut tried, mut said) = ((ClientConfig::clone(&self.clients.borrow()), None), None);
         loop {
             let mut next = ClientConfig::clone(&self.clients.borrow());
-            if let Ok(now) = client(&self.args.tls, next.endpoints.clone())
-                && !same_files(&now, &tried)
-            {
-                let client_ca_pem = [now.ca_pem.as_slice(), self.node_ca()].concat();
-                match api.renew(&TlsConfig { cert_pem: now.cert_pem.clone(), key_pem: now.key_pem.clone(), client_ca_pem }) {
-                    Ok(()) => next = now.clone(),
-                    Err(error) => tracing::warn!(%error, "certificates have changed and cannot be used: the ones before stay"),
-                }
-                tried = now;
+            let trouble = self.renew(api, &mut next, &mut tried).err().map(|error| format!("{error:#}"));
+            if let Some(error) = trouble.as_ref().filter(|_| trouble != said) {
+                tracing::warn!(error, "certificates have changed and cannot be used: the ones before stay");
             }
+            said = trouble;
             if let Some(installed) = &self.installed
                 && let Ok(servers) = self.records.servers().await
                 && !serving(&servers).is_empty()

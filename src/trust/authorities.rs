@@ -1,14 +1,20 @@
 //! The authorities of an installed cluster. Every server has all of them, so it signs its own certificates without asking anybody.
 
-use std::collections::BTreeMap;
 use std::path::Path;
 use std::time::Duration;
 
 use anyhow::{Context as _, Result};
-use rcgen::{DnType, Issuer, KeyPair, PublicKeyData};
+use rcgen::{CertificateParams, DnType, Issuer, KeyPair, PublicKeyData};
+use serde::{Deserialize, Serialize};
 
 use super::certificate::{private_dir, random, text};
+use super::step::{Phase, Step};
 use crate::pki::{Subject, ca_params, leaf_params, write_private};
+
+/// The file that has all of them.
+const WHOLE: &str = "authorities.json";
+/// Who has missed more rotations than this does not know the servers any more. Verifiers follow few links.
+const BRIDGES: usize = 4;
 
 /// Whom an authority vouches for. A port believes those alone that have business there.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -46,55 +52,126 @@ impl Ca {
     }
 }
 
-/// Certificates and keys of all authorities in PEM, by the names of their files.
-#[derive(Clone, PartialEq, Eq)]
-pub(crate) struct Authorities(BTreeMap<String, String>);
+/// One authority, with what a rotation adds to it. All in PEM.
+#[derive(Clone, PartialEq, Eq, Serialize, Deserialize)]
+struct Authority {
+    signer: Pair,
+    /// Is believed, and will sign after the next step.
+    coming: Option<Pair>,
+    /// The certificate of the one that signed before: believed until the next step.
+    going: Option<String>,
+}
+
+#[derive(Clone, PartialEq, Eq, Serialize, Deserialize)]
+struct Pair {
+    cert: String,
+    key: String,
+}
+
+/// Each generation has a name of its own, by which verifiers find it.
+fn params(ca: Ca, generation: u64) -> Result<CertificateParams> {
+    let mut params = ca_params()?;
+    params.distinguished_name.push(DnType::CommonName, format!("kontiki-{}-{generation}", ca.name()));
+    Ok(params)
+}
+
+impl Pair {
+    fn generate(ca: Ca, generation: u64) -> Result<Self> {
+        let key = KeyPair::generate()?;
+        Ok(Self { cert: params(ca, generation)?.self_signed(&key)?.pem(), key: key.serialize_pem() })
+    }
+}
+
+/// All authorities of a cluster.
+#[derive(Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct Authorities {
+    /// How far rotations have come.
+    pub(crate) step: Step,
+    /// In the order of [`ALL`].
+    each: [Authority; 4],
+    /// The API's authority as the one before it has signed it, then that one as its own predecessor has. Servers show them, so whoever knows
+    /// only an earlier authority still knows the servers: a node that was off, a pod that has read its file once.
+    bridges: Vec<String>,
+}
 
 impl Authorities {
     /// Those of a new cluster.
     pub(crate) fn generate() -> Result<Self> {
-        ALL.into_iter().try_fold(Self(BTreeMap::new()), Self::with_new)
+        let new = |ca| anyhow::Ok(Authority { signer: Pair::generate(ca, 0)?, coming: None, going: None });
+        Ok(Self { step: Step::default(), each: [new(Ca::Api)?, new(Ca::Node)?, new(Ca::Peer)?, new(Ca::Store)?], bridges: Vec::new() })
     }
 
     /// The same, but for one that nobody has known.
     pub(crate) fn with_new(mut self, ca: Ca) -> Result<Self> {
-        let (key, mut params) = (KeyPair::generate()?, ca_params()?);
-        params.distinguished_name.push(DnType::CommonName, format!("kontiki-{}", ca.name()));
-        self.0.extend([(ca.cert(), params.self_signed(&key)?.pem()), (ca.key(), key.serialize_pem())]);
+        self.each[ca as usize] = Authority { signer: Pair::generate(ca, self.step.generation())?, coming: None, going: None };
         Ok(self)
     }
 
-    fn gather(mut file: impl FnMut(&str) -> Result<String>) -> Result<Self> {
-        let names = ALL.into_iter().flat_map(|ca| [ca.cert(), ca.key()]);
-        let all = Self(names.map(|name| file(&name).map(|pem| (name, pem))).collect::<Result<_>>()?);
+    /// After the next step of a rotation. Whoever is at this one and whoever is at that one believe each other.
+    pub(crate) fn next(&self) -> Result<Self> {
+        let mut next = Self { step: self.step.next(), ..self.clone() };
+        let generation = next.step.generation();
+        for (ca, authority) in ALL.into_iter().zip(&mut next.each) {
+            match next.step.phase() {
+                Phase::Introduced => authority.coming = Some(Pair::generate(ca, generation + 1)?),
+                Phase::Signing => authority.going = authority.coming.take().map(|new| std::mem::replace(&mut authority.signer, new).cert),
+                Phase::Settled => authority.going = None,
+            }
+        }
+        if next.step.phase() == Phase::Signing {
+            let mut bridge = params(Ca::Api, generation)?;
+            bridge.use_authority_key_identifier_extension = true;
+            next.bridges.insert(0, bridge.signed_by(&next.key(Ca::Api)?, &self.issuer(Ca::Api)?)?.pem());
+            next.bridges.truncate(BRIDGES);
+        }
+        Ok(next)
+    }
+
+    /// From what [`Self::to_json`] gave elsewhere.
+    pub(crate) fn from_json(json: &[u8]) -> Result<Self> {
+        let all: Self = serde_json::from_slice(json).context("the authorities cannot be read")?;
         ALL.into_iter().try_for_each(|ca| all.issuer(ca).map(drop))?;
         Ok(all)
     }
 
-    /// From what [`Self::files`] gave elsewhere.
-    pub(crate) fn from_files(mut files: BTreeMap<String, String>) -> Result<Self> {
-        Self::gather(|name| files.remove(name).with_context(|| format!("{name} is missing among the authorities")))
+    pub(crate) fn to_json(&self) -> Result<String> {
+        Ok(serde_json::to_string(self)?)
     }
 
     pub(crate) fn read(dir: &Path) -> Result<Self> {
-        Self::gather(|name| text(&dir.join(name)))
+        Self::from_json(text(&dir.join(WHOLE))?.as_bytes())
     }
 
+    /// Writes what differs. The first file is the one that counts: the others are made from it, for those who need PEM.
     pub(crate) fn write(&self, dir: &Path) -> Result<()> {
         private_dir(dir)?;
-        self.0.iter().try_for_each(|(name, pem)| write_private(&dir.join(name), pem))
+        let parts = ALL.into_iter().flat_map(|ca| [(ca.cert(), self.believed(ca)), (ca.key(), self.each[ca as usize].signer.key.clone())]);
+        for (name, now) in [(WHOLE.to_owned(), self.to_json()?)].into_iter().chain(parts) {
+            if text(&dir.join(&name)).ok().as_ref() != Some(&now) {
+                write_private(&dir.join(name), &now)?;
+            }
+        }
+        Ok(())
     }
 
-    pub(crate) fn files(&self) -> &BTreeMap<String, String> {
-        &self.0
-    }
-
+    /// The certificate of the one that signs.
     pub(crate) fn cert(&self, ca: Ca) -> &str {
-        &self.0[&ca.cert()]
+        &self.each[ca as usize].signer.cert
+    }
+
+    /// That one, and another while it is being replaced.
+    pub(crate) fn believed(&self, ca: Ca) -> String {
+        let Authority { signer, coming, going } = &self.each[ca as usize];
+        [&signer.cert].into_iter().chain(coming.as_ref().map(|pair| &pair.cert)).chain(going).map(String::as_str).collect()
+    }
+
+    /// What a server shows behind its own certificate.
+    pub(crate) fn chain(&self, ca: Ca) -> String {
+        self.bridges.iter().filter(|_| ca == Ca::Api).map(String::as_str).chain([self.cert(ca)]).collect()
     }
 
     pub(super) fn key(&self, ca: Ca) -> Result<KeyPair> {
-        KeyPair::from_pem(&self.0[&ca.key()]).with_context(|| format!("{} is not a key", ca.key()))
+        KeyPair::from_pem(&self.each[ca as usize].signer.key).with_context(|| format!("{} is not a key", ca.key()))
     }
 
     fn issuer(&self, ca: Ca) -> Result<Issuer<'static, KeyPair>> {
@@ -109,5 +186,64 @@ impl Authorities {
         // By default it is made of the key, which stays.
         params.serial_number = Some(random::<16>()?.to_vec().into());
         Ok(params.signed_by(key, &self.issuer(ca)?)?.pem())
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::sync::Arc;
+
+    use kontiki_proto::trust::Trusted;
+    use rustls::pki_types::pem::PemObject as _;
+    use rustls::pki_types::{CertificateDer, UnixTime};
+
+    use super::*;
+
+    const NOW: u32 = 1_800_000_000;
+
+    /// Whether who is at `judge` believes a machine that is at `shower`: as a server, and as a client.
+    fn believes(judge: &Authorities, shower: &Authorities, ca: Ca) -> [bool; 2] {
+        let subject = Subject { user: "s".into(), groups: Vec::new(), names: vec!["s".into()] };
+        let shown = shower.sign(ca, &subject, &KeyPair::generate().unwrap(), NOW.into(), 1).unwrap() + &shower.chain(ca);
+        let shown: Vec<_> = CertificateDer::pem_slice_iter(shown.as_bytes()).map(Result::unwrap).collect();
+        let trusted = Trusted::from_pem(judge.believed(ca).as_bytes(), Arc::new(rustls::crypto::ring::default_provider())).unwrap();
+        let now = UnixTime::since_unix_epoch(Duration::from_secs(NOW.into()));
+        [
+            trusted.servers().unwrap().verify_server_cert(&shown[0], &shown[1..], &"s".try_into().unwrap(), &[], now).is_ok(),
+            trusted.clients(true).unwrap().verify_client_cert(&shown[0], &shown[1..], now).is_ok(),
+        ]
+    }
+
+    fn steps(first: Authorities, count: usize) -> Vec<Authorities> {
+        std::iter::successors(Some(first), |all| Some(all.next().unwrap())).take(count + 1).collect()
+    }
+
+    #[test]
+    fn neighbours_believe_each_other_and_nobody_believes_the_past() {
+        let at = steps(Authorities::generate().unwrap(), 3 * (BRIDGES + 1));
+        for ca in ALL {
+            assert!(at.windows(2).all(|two| believes(&two[0], &two[1], ca) == [true; 2] && believes(&two[1], &two[0], ca) == [true; 2]));
+            assert_eq!(believes(&at[3], &at[1], ca), [false; 2], "{ca:?}");
+            assert_eq!(believes(&at[0], &at[3 * BRIDGES], ca)[0], ca == Ca::Api, "{ca:?}");
+        }
+        assert!(!believes(&at[0], &at[3 * (BRIDGES + 1)], Ca::Api)[0]);
+        assert!(!at[2].to_json().unwrap().contains(at[0].each[0].signer.key.lines().nth(1).unwrap()), "the old key is gone");
+    }
+
+    #[test]
+    fn a_cluster_that_is_restored_in_the_middle_ends_the_rotation() {
+        let before = Authorities::generate().unwrap().next().unwrap();
+        let at = steps(before.clone().with_new(Ca::Peer).unwrap(), 2);
+        assert_eq!(believes(&at[2], &at[0], Ca::Peer), [true; 2]);
+        assert_eq!(believes(&at[2], &before.next().unwrap(), Ca::Peer), [false; 2]);
+    }
+
+    #[test]
+    fn files_that_a_crash_has_left_behind_are_made_again() {
+        let (dir, at) = (tempfile::tempdir().unwrap(), steps(Authorities::generate().unwrap(), 2));
+        at[1].write(dir.path()).unwrap();
+        write_private(&dir.path().join(WHOLE), &at[2].to_json().unwrap()).unwrap();
+        Authorities::read(dir.path()).unwrap().write(dir.path()).unwrap();
+        assert_eq!(text(&dir.path().join("ca.crt")).unwrap(), [at[2].cert(Ca::Api), at[1].cert(Ca::Api)].concat());
     }
 }

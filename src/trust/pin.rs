@@ -11,6 +11,8 @@ use rustls::pki_types::{CertificateDer, ServerName, UnixTime};
 use rustls::{DigitallySignedStruct, Error, RootCertStore, SignatureScheme};
 use sha2::{Digest as _, Sha256};
 
+const UNKNOWN: &str = "the server is not of the cluster that made the token, or the authorities were rotated since";
+
 /// SHA-256 of an authority's certificate.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct Pin(pub(crate) [u8; 32]);
@@ -36,7 +38,7 @@ impl ServerCertVerifier for Pin {
     ) -> Result<ServerCertVerified, Error> {
         let authority = chain.iter().find(|shown| Self::of_der(shown) == *self);
         let mut roots = RootCertStore::empty();
-        roots.add(authority.ok_or_else(|| Error::General("the server is not of the cluster that made the token".into()))?.clone())?;
+        roots.add(authority.ok_or_else(|| Error::General(UNKNOWN.into()))?.clone())?;
         let issued = WebPkiServerVerifier::builder_with_provider(Arc::new(roots), Arc::new(default_provider())).build();
         issued.map_err(|error| Error::General(error.to_string()))?.verify_server_cert(cert, &[], name, ocsp, now)
     }

@@ -120,6 +120,61 @@ fn a_cluster_with_a_witness_heals_and_is_restored_elsewhere() {
 }
 
 #[test]
+fn the_authorities_are_replaced_while_the_cluster_serves() {
+    if !have("kubectl") {
+        return;
+    }
+    let [mut c1, mut c2, mut witness, mut w1, mut late, laptop] =
+        [("c1", 1), ("c2", 2), ("witness", 3), ("w1", 4), ("late", 5), ("laptop", 6)]
+            .map(|(name, n)| Machine::new(name, &format!("127.25.4.{n}")));
+    let [server, agent, login] = invitations(&c1.install("kontiki server install").expect_ok());
+    c2.install(&server).expect_ok();
+    witness.install(&format!("{server} --witness")).expect_ok();
+    w1.install(&agent).expect_ok();
+    laptop.run(&login).expect_ok();
+    c1.run(&format!("cp -r {SERVER} old")).expect_ok();
+    let with = |ca: &str, user: &str| {
+        format!("kubectl --certificate-authority {ca}/ca.crt --client-certificate {user}/admin.crt --client-key {user}/admin.key")
+    };
+    let store = |who: &str| {
+        c1.run(&format!(
+            "kontiki member list --endpoints {} --cacert {SERVER}/store-ca.crt --cert {who}/store.crt --key {who}/store.key",
+            c2.store()
+        ))
+    };
+
+    laptop.run("kontiki authority rotate --keep-old").expect_ok();
+    c1.run(&format!("{} get nodes", with("old", "old"))).expect_ok();
+    store("old").expect_ok();
+    refused(late.install(&agent), "the authorities were rotated");
+    late.install(&format!("{} --simulate-pods", laptop.run("kontiki token create agent").expect_ok())).expect_ok();
+    laptop.run("kontiki authority rotate").expect_ok();
+    assert!(!c1.run(&format!("{} get nodes", with(SERVER, "old"))).ok && !store("old").ok);
+    store(SERVER).expect_ok();
+
+    // One node misses a whole rotation, and a member the beginning.
+    late.kill();
+    witness.kill();
+    std::thread::scope(|both| {
+        both.spawn(|| laptop.run("kontiki authority rotate").expect_ok());
+        c1.until(&format!("cat {SERVER}/authorities.json"), r#""step":4"#);
+        witness.start();
+    });
+    late.start();
+    laptop.until("kubectl get --raw /api/v1/nodes/late/proxy/pods", "PodList");
+    deploy(&laptop, "web");
+    // As a pod does that has read its file once.
+    c1.run(&format!("{} get nodes", with("old", SERVER))).expect_ok();
+    let only = format!("<{}>", c1.run(&format!("cat {SERVER}/ca.crt")).expect_ok());
+    laptop.until("kubectl get configmap kube-root-ca.crt -o jsonpath=<{.data.*}>", &only);
+
+    // Members that connect anew believe each other.
+    c1.kill();
+    c2.start();
+    deploy(&laptop, "later");
+}
+
+#[test]
 fn tokens_and_certificates_open_one_door_each() {
     if !have("openssl") {
         return;

@@ -33,7 +33,7 @@ pub struct ApiConfig {
 impl ApiConfig {
     /// One whose servers and certificates change while it is used: clients go by what was sent last. `node_ca`: the authority of nodes,
     /// if they have their own and this client calls them.
-    pub fn following(latest: watch::Receiver<Arc<Self>>, node_ca: Option<Vec<u8>>) -> Self {
+    pub fn following(latest: watch::Receiver<Arc<Self>>, node_ca: Option<watch::Receiver<Vec<u8>>>) -> Self {
         let first = Self::clone(&latest.borrow());
         Self { transport: Some(Arc::new(Following { latest, node_ca })), ..first }
     }
@@ -93,7 +93,7 @@ pub trait ApiTransport: Send + Sync + 'static {
 
 struct Following {
     latest: watch::Receiver<Arc<ApiConfig>>,
-    node_ca: Option<Vec<u8>>,
+    node_ca: Option<watch::Receiver<Vec<u8>>>,
 }
 
 impl ApiTransport for Following {
@@ -106,7 +106,7 @@ impl ApiTransport for Following {
     }
 
     fn node_ca(&self) -> Option<Vec<u8>> {
-        self.node_ca.clone()
+        Some(self.node_ca.as_ref()?.borrow().clone())
     }
 }
 
@@ -189,7 +189,7 @@ mod tests {
     async fn servers_follow_what_can_be_used() {
         let of = |urls: &[&str]| Arc::new(ApiConfig { endpoints: urls.iter().map(|url| (*url).into()).collect(), ..ApiConfig::default() });
         let (tell, latest) = watch::channel(of(&["http://127.0.0.1:1"]));
-        let config = ApiConfig::following(latest, Some(vec![7]));
+        let config = ApiConfig::following(latest, Some(watch::channel(vec![7]).1));
         let (servers, nodes) = (Servers::new(&config).unwrap(), config.towards_nodes(Vec::new()));
         assert!(nodes.ca_pem == [7] && nodes.transport.is_none() && config.ca_pem.is_empty());
         assert!(Arc::ptr_eq(&servers.now(), &servers.now()), "connections are kept");

@@ -9,6 +9,7 @@ use kontiki_registry::val::str_at;
 use rustls::pki_types::CertificateDer;
 use rustls::pki_types::pem::PemObject as _;
 use serde_json::{Value, json};
+use tokio::sync::watch;
 
 use crate::auth;
 use crate::bootstrap::{options, server_user};
@@ -31,7 +32,7 @@ pub(crate) struct Front {
     /// What it shows.
     pub(crate) identity: Arc<OwnCertificate>,
     /// Authorities of client certificates.
-    clients: String,
+    clients: watch::Sender<String>,
     /// The name on its own.
     name: String,
 }
@@ -41,7 +42,13 @@ impl Front {
     pub(crate) fn of(identity: &ClientIdentity, own: &Arc<OwnCertificate>, client_ca_pem: &[u8]) -> Option<Self> {
         let certificate = CertificateDer::from_pem_slice(&identity.cert_pem).ok()?;
         let name = auth::from_certificate(&certificate)?.name;
-        Some(Self { identity: own.clone(), clients: String::from_utf8_lossy(client_ca_pem).into_owned(), name })
+        Some(Self { identity: own.clone(), clients: watch::Sender::new(String::from_utf8_lossy(client_ca_pem).into_owned()), name })
+    }
+
+    /// These are the authorities of client certificates from now on.
+    pub(crate) fn believe(&self, client_ca_pem: &[u8]) {
+        let now = String::from_utf8_lossy(client_ca_pem);
+        self.clients.send_if_modified(|known| std::mem::replace(known, now.to_string()) != now);
     }
 
     /// What the ConfigMap says. `names`: those of other servers, which stay.
@@ -49,8 +56,8 @@ impl Front {
         let mut all: BTreeSet<String> = serde_json::from_str(names).unwrap_or_default();
         all.insert(self.name.clone());
         json!({
-            "client-ca-file": self.clients,
-            "requestheader-client-ca-file": self.clients,
+            "client-ca-file": *self.clients.borrow(),
+            "requestheader-client-ca-file": *self.clients.borrow(),
             "requestheader-allowed-names": json!(all).to_string(),
             "requestheader-username-headers": json!([super::pass::USER]).to_string(),
             "requestheader-uid-headers": json!([super::pass::UID]).to_string(),
@@ -60,12 +67,16 @@ impl Front {
     }
 }
 
-/// Writes the ConfigMap, and ends.
+/// Writes the ConfigMap, and again when the authorities have changed.
 pub(crate) async fn publish(core: Arc<Core>) {
     let Some(front) = core.apis.front() else { return };
-    while let Err(status) = write(&core, front).await {
-        tracing::debug!(%status, "other servers cannot know this one yet");
-        core.env.sleep(RETRY).await;
+    let mut clients = front.clients.subscribe();
+    clients.mark_changed();
+    while clients.changed().await.is_ok() {
+        while let Err(status) = write(&core, front).await {
+            tracing::debug!(%status, "other servers cannot know this one yet");
+            core.env.sleep(RETRY).await;
+        }
     }
 }
 

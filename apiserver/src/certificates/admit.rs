@@ -25,7 +25,7 @@ impl Core {
         if signing::signer(new) == signing::CLIENT && wish.subject.is_master() {
             return Err(Status::forbidden(&target.row, &target.name, signing::NO_MASTERS));
         }
-        if self.guards.authority.is_none() {
+        if self.guards.signer().is_none() {
             said.add(&["this server signs nothing: it was started without --cluster-signing-cert-file".into()]);
         } else if let Err(why) = signing::judge(new, &wish.subject) {
             said.add(&[format!("this request will fail when it is approved: {why}")]);

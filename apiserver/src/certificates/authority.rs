@@ -20,6 +20,7 @@ const ISSUER: usize = 3;
 const SUBJECT: usize = 5;
 
 /// The signer's certificate and key.
+#[derive(Clone, PartialEq, Eq)]
 pub struct SigningSettings {
     /// Its certificate.
     pub cert_pem: Vec<u8>,

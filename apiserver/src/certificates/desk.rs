@@ -56,7 +56,7 @@ fn step(core: &Core, request: &Value) -> Option<Value> {
         let right = right_of_requester(core, request)?;
         return Some(said("Approved", "AutoApproved", format!("the requester may create {REQUESTS}/{right}")));
     }
-    Some(match core.guards.authority.as_ref()?.issue(request, core.now_seconds(), core.env.random_u64()) {
+    Some(match core.guards.signer()?.issue(request, core.now_seconds(), core.env.random_u64()) {
         Ok(pem) => {
             let mut new = request.clone();
             put(&mut new, &["status", "certificate"], STANDARD.encode(pem).into());

@@ -33,7 +33,7 @@ impl Agent {
     /// Connects to the agent of a node.
     pub(crate) async fn of(core: &Core, node: &str) -> Result<Self> {
         let (host, port) = address(core, node).await?;
-        let Some(connector) = &core.node_tls else {
+        let Some(connector) = core.node_tls.borrow().clone() else {
             return Err(Status::unimplemented("requests to nodes, for which this server has no certificate"));
         };
         let place = place(core)?;

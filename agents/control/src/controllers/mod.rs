@@ -67,6 +67,16 @@ pub fn tick(world: &mut World, now: WallMs, liveness: BTreeMap<String, NodeLiven
     woken(world, &[seen])
 }
 
+/// Takes in the authorities that pods get, and says who must look because they are others.
+pub fn set_root_ca(world: &mut World, pem: String) -> Vec<Dirty> {
+    let (publisher, mut out) = (&cluster::root_ca::CONTROLLER, Vec::new());
+    if world.settings.root_ca_pem != pem {
+        world.settings.root_ca_pem = pem;
+        (publisher.all)(world, &mut Wake::of(publisher, &mut out));
+    }
+    out
+}
+
 /// Everything there is to look at, for a new leader: every key of every controller.
 pub fn everything(world: &World) -> Vec<Dirty> {
     collect(|controller, wake| (controller.all)(world, wake))
