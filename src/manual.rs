@@ -20,7 +20,7 @@ fn commands(text: &str) -> Vec<Vec<String>> {
     found
 }
 
-/// Enough of a shell: quotes, and comments.
+/// Enough of a shell: quotes, comments, and the end of a command at a pipe.
 fn words(line: &str) -> Vec<String> {
     let (mut words, mut quote) = (vec![String::from("kontiki")], None);
     let mut word: Option<String> = None;
@@ -31,7 +31,7 @@ fn words(line: &str) -> Vec<String> {
                 quote = Some(c);
                 word.get_or_insert_default();
             }
-            (None, '#') if word.is_none() => break,
+            (None, '#' | '|') if word.is_none() => break,
             (None, ' ') => words.extend(word.take()),
             _ => word.get_or_insert_default().push(c),
         }

@@ -104,11 +104,17 @@ pub(crate) fn brings_objects(facts: &Facts) -> bool {
 /// The length that the message of such a request says it has. No more is read than that takes, and it is left there for the handler.
 pub(crate) async fn announced(request: &mut Request<Body>) -> usize {
     let mut rest = std::mem::take(request.body_mut()).into_data_stream();
-    let first = rest.next().await;
-    // Who sends the head in pieces is taken for large.
-    let length = first.iter().flatten().find_map(|bytes| usize::try_from(bytes.get(1..FRAME_HEAD)?.try_get_u32().ok()?).ok());
-    *request.body_mut() = Body::from_stream(futures::stream::iter(first).chain(rest));
-    length.unwrap_or(limits::BODY_BYTES)
+    let (mut head, mut pieces) = (Vec::new(), Vec::new());
+    while head.len() < FRAME_HEAD
+        && pieces.len() < FRAME_HEAD
+        && let Some(piece) = rest.next().await
+    {
+        head.extend(piece.iter().flatten().take(FRAME_HEAD));
+        pieces.push(piece);
+    }
+    *request.body_mut() = Body::from_stream(futures::stream::iter(pieces).chain(rest));
+    // Who does not get to the point is taken for large.
+    head.get(1..FRAME_HEAD).and_then(|mut length| usize::try_from(length.get_u32()).ok()).unwrap_or(limits::BODY_BYTES)
 }
 
 /// Waits for the whole message, and leaves it there for the handler.
