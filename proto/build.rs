@@ -11,6 +11,7 @@ const FILES: &[&str] = &[
     "cri/snapshots.proto",
     "csi/csi.proto",
     "csi/registration.proto",
+    "device/dra.proto",
     "device/plugin.proto",
     "kms/api.proto",
     "etcd/auth.proto",

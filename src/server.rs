@@ -82,6 +82,7 @@ async fn serve(
         kontiki_store::process::describe(text);
     });
     let caches = Caches::new(&client, env.clone(), metrics, settings)?;
+    caches.snapshot().devices.evaluate_with(kontiki_apiserver::device_selector);
     args.node_groups.apply(&caches.autoscaling)?;
     let sessions = session::service(SessionConfig {
         caches: caches.clone(),

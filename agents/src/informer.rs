@@ -437,10 +437,16 @@ impl Caches {
                 drop(snapshot);
                 self.scheduling.cluster_changed();
             }
-            Kind::PersistentVolumeClaim | Kind::PersistentVolume | Kind::StorageClass | Kind::CSINode => {
+            Kind::PersistentVolumeClaim
+            | Kind::PersistentVolume
+            | Kind::StorageClass
+            | Kind::CSINode
+            | Kind::DeviceClass
+            | Kind::ResourceSlice
+            | Kind::ResourceClaim => {
                 let (mut snapshot, mut news) = (self.snapshot(), false);
                 for seen in &applied.seen {
-                    news |= snapshot.storage.see(seen);
+                    news |= snapshot.storage.see(seen) | snapshot.devices.see(seen);
                 }
                 drop(snapshot);
                 if news {

@@ -13,6 +13,7 @@ use kontiki_base::{Code, Term, Uid, limits, mutant};
 use kontiki_client::api::Client;
 use kontiki_client::error::ApiError;
 use kontiki_client::events::Recorder;
+use kontiki_control::controllers::device;
 use kontiki_control::plan::{EventType, Plan, Regarding};
 use kontiki_control::schedule::{self, Decision, NamespaceLabels, preempt};
 use kontiki_control::{Kind, meta};
@@ -20,7 +21,7 @@ use kontiki_proto::trace::names;
 use tokio::sync::Notify;
 use tracing::Instrument as _;
 
-use crate::act::Hands;
+use crate::act::{Hands, Stopped};
 use crate::informer::Caches;
 use crate::leader::Alive;
 
@@ -151,6 +152,7 @@ fn forget_assumed(caches: &Caches) {
     let mut snapshot = caches.snapshot();
     let assumed: Vec<_> = snapshot.assumed().map(|(key, placed)| (key.clone(), meta::uid(&placed.pod.metadata))).collect();
     assumed.iter().for_each(|(key, uid)| snapshot.forget(key, uid));
+    snapshot.devices.forget_all();
 }
 
 impl Scheduler {
@@ -164,7 +166,8 @@ impl Scheduler {
         let uid = meta::uid(&pod.metadata);
         if let Some(waiting) = self.waiting.get_mut(key).filter(|w| w.uid == uid) {
             // Somebody may have repaired what kept it from fitting: it need not wait for the cluster to change.
-            if waiting.pod.spec != pod.spec || waiting.pod.metadata.labels != pod.metadata.labels {
+            let other_claims = !device::words::keys(&waiting.pod).eq(device::words::keys(&pod));
+            if waiting.pod.spec != pod.spec || waiting.pod.metadata.labels != pod.metadata.labels || other_claims {
                 waiting.rejected_at = None;
                 waiting.not_before = self.caches.env.now_mono();
             }
@@ -238,7 +241,7 @@ impl Scheduler {
                 (decision, volumes)
             };
             if let Some(plan) = volumes {
-                self.wait_for_volumes(&key, &plan, changes).await;
+                self.wait_for_claims(&key, &plan, changes).await;
                 continue;
             }
             match decision {
@@ -249,6 +252,8 @@ impl Scheduler {
                 Decision::Unschedulable(why) => {
                     self.reject(&key, changes);
                     self.say_why(&pod, &why.message()).await;
+                    let devices = schedule::devices::give_back(&pod, &self.caches.snapshot().devices);
+                    self.hands().carry_out(&devices).await;
                     self.preempt(&pod, &namespaces).await;
                 }
             }
@@ -276,9 +281,16 @@ impl Scheduler {
         }
     }
 
-    /// The pod has a node, and its claims are told of it. It is looked at again when they have their volumes.
-    async fn wait_for_volumes(&mut self, key: &ObjectKey, plan: &Plan, changes: u64) {
+    /// The pod has a node, and its claims are told of it. It is looked at again when they have their volumes and devices.
+    async fn wait_for_claims(&mut self, key: &ObjectKey, plan: &Plan, changes: u64) {
         let stopped = self.hands().carry_out(plan).await.stopped;
+        // A conflict may be with this very write, made before: the informer will tell.
+        if let Some(Stopped::Failed { error, object }) = &stopped
+            && matches!(error.code, Code::Forbidden | Code::Invalid | Code::BadRequest)
+        {
+            tracing::warn!(pod = %key, %error, "a claim cannot be given what the pod needs");
+            self.caches.snapshot().devices.forget(object);
+        }
         let now = self.caches.env.now_mono();
         if let Some(waiting) = self.waiting.get_mut(key) {
             // Somebody else has changed a claim or has taken a volume: that is seen in a moment.

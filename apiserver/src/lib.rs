@@ -86,6 +86,7 @@ pub use config::{ApiConfig, BadCidr, ClientIdentity, ExtraCheck, ExtraMetrics, S
 pub use error::StartError;
 pub use fairness::gate::FairnessSettings;
 pub use guards::{GuardSettings, Guards};
+pub use kontiki_registry::cel::device::compile as device_selector;
 pub use remote::RemoteSettings;
 pub use server::{ApiHandle, ApiInside, ApiServer};
 pub use token_file::BadTokenFile;

@@ -53,6 +53,12 @@ pub mod device {
     tonic::include_proto!("v1beta1");
 }
 
+/// Generated: the interface of drivers for dynamic resource allocation.
+#[allow(missing_docs, clippy::all, clippy::too_many_lines, unreachable_pub)]
+pub mod dra {
+    tonic::include_proto!("k8s.io.kubelet.pkg.apis.dra.v1");
+}
+
 /// Generated: `csi.v1`, the Container Storage Interface.
 #[allow(missing_docs, clippy::all, clippy::too_many_lines, unreachable_pub)]
 pub mod csi {

@@ -51,7 +51,7 @@ pub(super) async fn run(args: &PendingArgs) -> Result<()> {
     kube.get(&path).await.with_context(|| format!("cannot read pod {} in namespace {}", key.name, key.namespace))?;
     let world = read(&kube).await?;
     let pod = world.pods.get(&key).with_context(|| format!("pod {key} has just been deleted"))?;
-    let found = diagnose(pod, &world, SystemEnv::new().now_wall());
+    let found = diagnose(pod, &world, kontiki_apiserver::device_selector, SystemEnv::new().now_wall());
     if args.write_out == "json" {
         let nodes: Vec<_> = found.nodes.iter().map(|says| json!({ "node": says.node, "because": says.because })).collect();
         let change = found

@@ -5,6 +5,7 @@ mod cluster;
 mod commands;
 mod containers;
 mod crash;
+mod devices;
 mod drivers;
 mod etcdctl;
 mod failover;

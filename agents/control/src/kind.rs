@@ -170,6 +170,10 @@ kinds! {
     VolumeAttachment           "storage.k8s.io"             "v1"    "volumeattachments"        Cluster Whole;
     CSIDriver                  "storage.k8s.io"             "v1"    "csidrivers"               Cluster Whole;
     CSINode                    "storage.k8s.io"             "v1"    "csinodes"                 Cluster Whole;
+    DeviceClass                "resource.k8s.io"            "v1"    "deviceclasses"            Cluster Whole;
+    ResourceSlice              "resource.k8s.io"            "v1"    "resourceslices"           Cluster Whole;
+    ResourceClaim              "resource.k8s.io"            "v1"    "resourceclaims"           Ns      Whole;
+    ResourceClaimTemplate      "resource.k8s.io"            "v1"    "resourceclaimtemplates"   Ns      Whole;
     RuntimeClass               "node.k8s.io"                "v1"    "runtimeclasses"           Cluster Nothing;
     Lease                      "coordination.k8s.io"        "v1"    "leases"                   Ns      Nothing;
 }

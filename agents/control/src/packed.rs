@@ -38,6 +38,8 @@ pub struct Brief {
     pub terminal: bool,
     /// A volume of it is a claim.
     pub claims: bool,
+    /// It claims devices.
+    pub devices: bool,
     /// It has a finalizer, or a condition that not every pod has.
     pub marked: bool,
 }
@@ -59,6 +61,7 @@ impl Brief {
             deleting: meta::deleting(&pod.metadata),
             terminal: meta::terminal(pod),
             claims: volumes.any(|volume| volume.persistent_volume_claim.is_some() || volume.ephemeral.is_some()),
+            devices: pod.spec.as_ref().and_then(|spec| spec.resource_claims.as_ref()).is_some_and(|claims| !claims.is_empty()),
             marked: pod.metadata.finalizers.is_some() || conditions.any(|one| !USUAL_CONDITIONS.contains(&one.type_.as_str())),
         }
     }

@@ -57,7 +57,7 @@ const POD_SPEC: &[(&str, By)] = &[
     ("priority", SCHEDULE),
     ("priorityClassName", ADMIT),
     ("readinessGates", File("agents/node/src/lifecycle/conditions.rs")),
-    ("resourceClaims", SECURITY),
+    ("resourceClaims", File("agents/control/src/controllers/device/words.rs")),
     ("resources", RESOURCES),
     ("restartPolicy", POLICY),
     ("runtimeClassName", File("agents/node/src/work.rs")),

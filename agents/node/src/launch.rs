@@ -44,16 +44,14 @@ impl Workshop {
         };
         let mut at = self.placement(job).await.map_err(|e| bad(&e))?;
         at.target = security::target(&job.pod, c, &job.seen).map_err(|e| bad(&e))?;
-        if let Some(why) = security::not_built(&job.pod, c) {
+        if let Some(why) = security::not_built(c) {
             return Err(bad(&why));
         }
         let prepared = self.prepare_container(job, c, attempt, &at).await.map_err(|e| bad(&e))?;
         let mut config = container_config::container(&job.pod, c, attempt, &self.node, &at, prepared);
         if !self.runtime.simulated() {
             config.devices = volumes::devices(&job.pod, c, &self.data_dir).map_err(|e| bad(&e))?;
-            for needs in Box::pin(devices::allocate(&self.devices, &self.data_dir, &job.pod, c, sandbox)).await.map_err(|e| bad(&e))? {
-                devices::give(needs, &mut config);
-            }
+            Box::pin(self.give_devices(job, c, sandbox, &mut config)).await.map_err(|e| bad(&e))?;
         }
         let sandbox_attempt = job.seen.sandbox().map_or(0, |s| s.attempt);
         let sandbox_config = container_config::sandbox(&job.pod, sandbox_attempt, &self.log_dir, &self.node, &at).map_err(|e| bad(&e))?;
@@ -73,6 +71,20 @@ impl Workshop {
         }
         self.events.about(&job.pod, Some(name), "Normal", "Started", &format!("Started container {name}"));
         Ok(id)
+    }
+
+    /// Those of device plugins, and those that the container claims.
+    async fn give_devices(&self, job: &Job, c: &Container, sandbox: &str, config: &mut wire::ContainerConfig) -> Result<(), String> {
+        for needs in devices::allocate(&self.devices, &self.data_dir, &job.pod, c, sandbox).await? {
+            devices::give(needs, config);
+        }
+        config
+            .cdi_devices
+            .extend(devices::claims::of_container(&job.pod, c, &self.data_dir)?.into_iter().map(|name| wire::CdiDevice { name }));
+        if !config.cdi_devices.is_empty() && !self.runtime.features().await.map_err(|e| e.to_string())?.cdi {
+            devices::cdi::resolve(config, &self.data_dir)?;
+        }
+        Ok(())
     }
 
     /// A runtime that does not know the container's stop signal says nothing: its status shows none.

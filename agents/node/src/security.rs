@@ -266,16 +266,9 @@ pub fn finish_mounts(c: &Container, mounts: &mut [wire::Mount], at: &Placement, 
 }
 
 /// What a container asks for and this agent has not built: it is refused with this, and not run without.
-pub fn not_built(pod: &Pod, c: &Container) -> Option<ConfigProblem> {
-    let claims = c.resources.as_ref().and_then(|r| r.claims.as_ref()).is_some_and(|claims| !claims.is_empty());
-    let rule = c.restart_policy_rules.iter().flatten().find(|rule| rule.action != RESTART);
-    let what = if claims || spec(pod).resource_claims.as_ref().is_some_and(|claims| !claims.is_empty()) {
-        "resource claims: no driver of this node could allocate one".to_owned()
-    } else if let Some(rule) = rule {
-        format!("the restart rule {:?}: only {RESTART:?} is", rule.action)
-    } else {
-        return None;
-    };
+pub fn not_built(c: &Container) -> Option<ConfigProblem> {
+    let rule = &c.restart_policy_rules.iter().flatten().find(|rule| rule.action != RESTART)?.action;
+    let what = format!("the restart rule {rule:?}: only {RESTART:?} is");
     Some(ConfigProblem(format!("container {} asks for what this node agent does not support, {what}", c.name)))
 }
 
@@ -394,18 +387,9 @@ mod tests {
 
     #[test]
     fn what_is_not_built_is_refused_by_name() {
-        let refused = |spec: Value, container: Value| {
-            let pod = pod(spec, container);
-            not_built(&pod, &containers(&pod)[0]).map(|e| e.0)
-        };
-        assert_eq!(refused(json!({}), json!({})), None);
-        let table = [
-            (json!({"resourceClaims": [{"name": "gpu"}]}), json!({}), "resource claims"),
-            (json!({}), json!({"restartPolicyRules": [{"action": "RestartAllContainers"}]}), "RestartAllContainers"),
-        ];
-        for (spec, container, word) in table {
-            assert!(refused(spec, container).is_some_and(|why| why.contains(word)), "{word}");
-        }
+        let refused = |container: Value| not_built(&containers(&pod(json!({}), container))[0]).map(|e| e.0);
+        assert_eq!(refused(json!({})), None);
+        assert!(refused(json!({"restartPolicyRules": [{"action": "RestartAllContainers"}]})).unwrap().contains("RestartAllContainers"));
     }
 
     #[test]

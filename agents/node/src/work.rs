@@ -192,6 +192,10 @@ impl Workshop {
         made.map_err(|e| {
             self.events.about(&job.pod, None, "Warning", "FailedMount", &e.to_string());
             failed("ContainerCreating", e)
+        })?;
+        Box::pin(devices::claims::prepare(&job.pod, &self.data_dir, self.objects.client())).await.map_err(|why| {
+            self.events.about(&job.pod, None, "Warning", "FailedPrepareDynamicResources", &why);
+            failed("ContainerCreating", why)
         })
     }
 
@@ -359,6 +363,10 @@ impl Workshop {
         if self.runtime.simulated() {
             return Ok(());
         }
+        Box::pin(devices::claims::release(&self.data_dir, job.uid())).await.map_err(|why| {
+            self.events.about(&job.pod, None, "Warning", "FailedUnprepareDynamicResources", &why);
+            failed("FailedCleanUp", why)
+        })?;
         let released = async {
             devices::release(&volumes::pod_dir(&self.data_dir, job.uid()))?;
             volumes::image::unmount(self.runtime.as_ref(), &self.data_dir, job.uid()).await?;

@@ -43,14 +43,15 @@ async fn json_is_written_as_kubernetes_writes_it() {
 #[tokio::test]
 async fn what_has_no_effect_yet_is_said_with_every_write() {
     let s = Server::start().await;
-    let claims = "/apis/resource.k8s.io/v1/namespaces/default/resourceclaims";
-    let object = json!({"apiVersion": "resource.k8s.io/v1", "kind": "ResourceClaim", "metadata": {"name": "w"}, "spec": {}});
-    let expected = ["299 - \"devices are not allocated yet\""];
-    let one = format!("{claims}/w");
+    let classes = "/apis/resource.k8s.io/v1/deviceclasses";
+    let spec = json!({"extendedResourceName": "example.com/gpu"});
+    let object = json!({"apiVersion": "resource.k8s.io/v1", "kind": "DeviceClass", "metadata": {"name": "w"}, "spec": spec});
+    let expected = ["299 - \"pods get these devices by claims alone, not as an extended resource\""];
+    let one = format!("{classes}/w");
     let (apply, merge) = (format!("{one}?fieldManager=m"), ("content-type", "application/merge-patch+json"));
-    let (_, live) = s.post(claims, &object).await;
+    let (_, live) = s.post(classes, &object).await;
     let writes = [
-        (Method::POST, format!("{claims}?dryRun=All"), JSON, json!({"metadata": {"generateName": "w-"}, "spec": {}})),
+        (Method::POST, format!("{classes}?dryRun=All"), JSON, json!({"metadata": {"generateName": "w-"}, "spec": spec})),
         (Method::PUT, one.clone(), JSON, live),
         (Method::PATCH, one.clone(), merge, json!({"metadata": {"labels": {"a": "b"}}})),
         (Method::PATCH, apply, ("content-type", "application/apply-patch+yaml"), object),

@@ -198,6 +198,11 @@ pub const CHECKS: &[Check] = &[
         judge: Judge::History(kube::workloads::judge),
     },
     Check {
+        name: "K24",
+        predicate: "devices: none is in two claims; a pod is bound when its claims have theirs and name it, and they do until it has ended",
+        judge: Judge::History(kube::devices::judge),
+    },
+    Check {
         name: "autoscale",
         predicate: "replicas stay within their autoscaler's bounds and do not fall within its window after they rose; no node is removed under \
                     a pod",

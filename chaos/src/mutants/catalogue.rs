@@ -99,6 +99,8 @@ catalogue! {
     "M84" "agents/control/src/controllers/workload/job/track.rs" "pods that have ended never reach the counters of their Job", "Kubernetes, job tracking" => "K23";
     "M85" "agents/control/src/controllers/workload/cronjob/mod.rs" "a CronJob starts a run while it forbids that", "Kubernetes' rule" => "K23";
     "M86" "agents/control/src/controllers/workload/statefulset/order.rs" "the first pod of a StatefulSet is never updated", "off by one" => "K23";
+    "M87" "agents/control/src/schedule/devices/inventory.rs" "devices count as taken only when the informer says so", "check, then act" => "K24";
+    "M88" "agents/control/src/controllers/device/release.rs" "a claim lets go of a pod that is still ending", "Kubernetes' rule" => "K24";
 }
 
 #[cfg(test)]

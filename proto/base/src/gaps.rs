@@ -29,8 +29,11 @@ macro_rules! gaps {
 
 gaps! {
     // devices
-    "resource.k8s.io" "ResourceClaim" [] "" => "devices are not allocated yet";
-    "resource.k8s.io" "ResourceClaimTemplate" [] "" => "devices are not allocated yet";
+    "resource.k8s.io" "DeviceClass" ["spec" "extendedResourceName"] "" => "pods get these devices by claims alone, not as an extended resource";
+    "resource.k8s.io" "ResourceSlice" ["spec" "devices" "*" "allowMultipleAllocations"] "true" => "a device goes to one claim at a time";
+    "resource.k8s.io" "ResourceSlice" ["spec" "devices" "*" "bindingConditions"] "" => "devices with binding conditions are not allocated";
+    "resource.k8s.io" "ResourceSlice" ["spec" "devices" "*" "nodeAllocatableResourceMappings"] "" => "devices do not count as resources of their node";
+    "resource.k8s.io" "ResourceSlice" ["spec" "devices" "*" "taints" "*" "effect"] "NoExecute" => "a taint of a device keeps new claims away, and evicts no pod";
     // volumes
     "storage.k8s.io" "CSIDriver" ["spec" "requiresRepublish"] "true" => "a volume is published once for each pod, and not again while it runs";
     "storage.k8s.io" "CSIDriver" ["spec" "storageCapacity"] "true" => "the scheduler does not look at the capacity that a driver has left";

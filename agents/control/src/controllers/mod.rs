@@ -3,6 +3,7 @@
 //! | room | whose objects it looks after |
 //! |---|---|
 //! | [`cluster`] | everybody's: namespaces, garbage, what every namespace gets |
+//! | [`device`] | claims to devices |
 //! | [`network`] | services |
 //! | [`node`] | nodes, and the pods of lost ones |
 //! | [`policy`] | what may be disturbed, and how much may be used |
@@ -18,6 +19,7 @@
 pub mod claim;
 pub mod cluster;
 pub mod controller;
+pub mod device;
 pub mod finalizers;
 pub mod input;
 pub mod network;
@@ -41,7 +43,8 @@ pub use input::{Failure, Input};
 use crate::kind::Kind;
 use crate::world::{Applied, BadObject, Change, GraphRow, NodeLiveness, ObjectId, Seen, World};
 
-const ROOMS: [&[&Controller]; 6] = [cluster::TABLE, network::TABLE, node::TABLE, policy::TABLE, storage::TABLE, workload::TABLE];
+const ROOMS: [&[&Controller]; 7] =
+    [cluster::TABLE, device::TABLE, network::TABLE, node::TABLE, policy::TABLE, storage::TABLE, workload::TABLE];
 
 /// Every controller.
 pub fn all() -> impl Iterator<Item = &'static Controller> {

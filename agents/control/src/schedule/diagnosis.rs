@@ -3,6 +3,7 @@
 use k8s_openapi::api::core::v1::Pod;
 use kontiki_base::env::WallMs;
 
+use super::devices::{Compile, Inventory};
 use super::explain::{NodeSays, explain};
 use super::pending::SCHEDULER;
 use super::remedy::Remedy;
@@ -13,13 +14,17 @@ use crate::meta;
 use crate::world::World;
 
 /// What the world must hold for a diagnosis.
-pub const READS: [Kind; 9] = [
+pub const READS: [Kind; 13] = [
     Kind::Namespace,
     Kind::Node,
     Kind::Pod,
     Kind::PersistentVolumeClaim,
     Kind::PersistentVolume,
     Kind::StorageClass,
+    Kind::CSINode,
+    Kind::DeviceClass,
+    Kind::ResourceSlice,
+    Kind::ResourceClaim,
     Kind::ReplicaSet,
     Kind::ReplicationController,
     Kind::Deployment,
@@ -36,8 +41,8 @@ pub struct Diagnosis {
     pub smallest_change: Option<Remedy>,
 }
 
-/// Why the pod does not run.
-pub fn diagnose(pod: &Pod, world: &World, now: WallMs) -> Diagnosis {
+/// Why the pod does not run. `selectors`: how those of devices are read.
+pub fn diagnose(pod: &Pod, world: &World, selectors: Compile, now: WallMs) -> Diagnosis {
     let (key, node) = (meta::key(&pod.metadata), meta::node_of(pod));
     let only = |summary| Diagnosis { summary, ..Diagnosis::default() };
     if meta::terminal(pod) && !meta::deleting(&pod.metadata) {
@@ -56,7 +61,7 @@ pub fn diagnose(pod: &Pod, world: &World, now: WallMs) -> Diagnosis {
             [format!("Pod {key} is on node {node}; its phase is {}.", meta::phase(pod))].into_iter().chain(waiting(pod)).collect(),
         );
     }
-    let mut found = placement(pod, world);
+    let mut found = placement(pod, world, selectors);
     found.summary.extend(held_up(pod));
     found
 }
@@ -82,13 +87,15 @@ fn held_up(pod: &Pod) -> impl Iterator<Item = String> {
         .chain(promised.map(|node| format!("Node {node} is promised to it: it waits for preempted pods to end there, or for its volumes.")))
 }
 
-fn placement(pod: &Pod, world: &World) -> Diagnosis {
+fn placement(pod: &Pod, world: &World, selectors: Compile) -> Diagnosis {
     let mut snapshot = Snapshot::new();
     world.nodes.all().for_each(|node| snapshot.upsert_node(node.clone()));
     world.pods.all().for_each(|pod| snapshot.upsert_pod(pod.clone()));
     snapshot.storage.claims = world.claims.clone();
     snapshot.storage.volumes = world.volumes.clone();
     snapshot.storage.classes = world.storage_classes.clone();
+    snapshot.storage.csi_nodes = world.csi_nodes.clone();
+    snapshot.devices = Inventory::of(world, selectors);
     let namespaces = world.namespaces.all().map(|ns| (meta::name(&ns.metadata).to_owned(), ns.metadata.labels.clone().unwrap_or_default()));
     let (key, told) = (meta::key(&pod.metadata), explain(pod, &snapshot, &namespaces.collect()));
     if let Some(why) = told.nowhere {
@@ -114,7 +121,7 @@ mod tests {
             ("volumes", json!([{ "name": "v", "persistentVolumeClaim": { "claimName": "data" } }]), "\"data\" not found"),
         ] {
             let pod = serde_json::from_value(json!({ "metadata": {}, "spec": { "containers": [], field: value } })).unwrap();
-            let said = diagnose(&pod, &World::default(), WallMs(0)).summary.join("\n");
+            let said = diagnose(&pod, &World::default(), |_| Err(String::new()), WallMs(0)).summary.join("\n");
             assert!(said.contains(words), "{said}");
         }
     }

@@ -5,6 +5,7 @@ use k8s_openapi::api::core::v1::{Node, Pod, Taint};
 use kontiki_base::object::ObjectKey;
 
 use super::affinity::{NamespaceLabels, Required, Spread, spreads};
+use super::devices;
 use super::resources::{Resources, requests, show};
 use super::snapshot::{HostPort, NodeInfo, Snapshot};
 use super::volumes::Needs;
@@ -41,6 +42,7 @@ pub struct Prepared<'a> {
     pub(super) required: Required,
     pub(super) spreads: Vec<Spread>,
     pub(super) volumes: Needs,
+    devices: devices::Needs,
     /// Refusals for lack of resources come without numbers: most nodes of a full cluster say that, and wording it is most of the work.
     pub(super) terse: bool,
 }
@@ -50,7 +52,16 @@ impl<'a> Prepared<'a> {
     pub fn of(pod: &'a Pod, snapshot: &Snapshot, namespaces: &NamespaceLabels) -> Self {
         let required = Required::of(pod, snapshot, namespaces);
         let (spreads, volumes) = (spreads(pod, snapshot, true), Needs::of(pod, snapshot));
-        Self { pod, requests: requests(pod), ports: HostPort::of(pod), required, spreads, volumes, terse: false }
+        Self {
+            pod,
+            requests: requests(pod),
+            ports: HostPort::of(pod),
+            required,
+            spreads,
+            volumes,
+            devices: devices::Needs::of(pod, &snapshot.devices),
+            terse: false,
+        }
     }
 
     /// Whether it may be because of other pods that a node takes it: then it needs those that are there.
@@ -60,7 +71,7 @@ impl<'a> Prepared<'a> {
 
     /// What keeps it from every node, whatever the nodes have.
     pub(super) fn nowhere(&self) -> Option<&str> {
-        self.volumes.nowhere.as_deref()
+        self.volumes.nowhere.as_deref().or(self.devices.nowhere.as_deref())
     }
 
     /// Whether other pods are in its way by their requests alone.
@@ -69,11 +80,13 @@ impl<'a> Prepared<'a> {
     }
 
     /// Whether the node refuses it whoever is there.
-    pub(super) fn is_shut_out(&self, node: &Node) -> bool {
-        unschedulable(self.pod, node).is_some()
+    pub(super) fn is_shut_out(&self, node: &Node, snapshot: &Snapshot) -> bool {
+        self.nowhere().is_some()
+            || unschedulable(self.pod, node).is_some()
             || self.node_name(node).is_some()
             || untolerated(self.pod, node).is_some()
             || !matches_affinity(self.pod, node)
+            || self.devices.refuses(node, &snapshot.devices).is_some()
     }
 
     /// The resources that it asks for. What is not asked for always fits; the pod itself counts as one of `pods`.
@@ -93,7 +106,7 @@ impl<'a> Prepared<'a> {
 
     /// Every filter that refuses the node.
     pub fn all<'b>(&'b self, info: &'b NodeInfo, node: &'b Node, snapshot: &'b Snapshot) -> impl Iterator<Item = Refusal> + 'b {
-        (0..9).filter_map(move |i| match i {
+        (0..10).filter_map(move |i| match i {
             0 => unschedulable(self.pod, node),
             1 => self.node_name(node),
             2 => untolerated(self.pod, node).map(taint_refusal),
@@ -104,12 +117,13 @@ impl<'a> Prepared<'a> {
             5 => self.fit(info),
             6 => self.volumes_refusal(node, snapshot),
             7 => self.spreads.iter().find_map(|s| s.refuses(node)).map(|(reason, numbers)| Refusal::plain(reason, numbers)),
-            _ => self.required.refuses(node).map(|(reason, numbers)| Refusal::plain(reason, numbers)),
+            8 => self.required.refuses(node).map(|(reason, numbers)| Refusal::plain(reason, numbers)),
+            _ => self.devices.refuses(node, &snapshot.devices).map(|(reason, numbers)| Refusal::plain(reason, numbers)),
         })
     }
 
     fn volumes_refusal(&self, node: &Node, snapshot: &Snapshot) -> Option<Refusal> {
-        if let Some(why) = &self.volumes.nowhere {
+        if let Some(why) = self.nowhere() {
             return Some(Refusal::plain(why, why));
         }
         let why = self.volumes.refuses(node, &snapshot.storage).or_else(|| super::volume_limits::refuses(self.pod, node, snapshot));

@@ -8,7 +8,8 @@
 //! | `filter.rs` | which nodes are possible, in kube-scheduler's order and words |
 //! | `affinity.rs` | pods near, far from, and spread over others |
 //! | `storage.rs`, `volumes.rs`, `volume_limits.rs` | which nodes can have a pod's volumes |
-//! | `settle.rs` | how its claims get their volumes once it has a node |
+//! | `devices/` | which nodes have the devices that it claims |
+//! | `settle.rs` | how its claims get their volumes and devices once it has a node |
 //! | `score.rs`, `images.rs` | which possible node is the best |
 //! | `preempt.rs`, `victims.rs` | on which node others go so that a more important pod can come, and who |
 //! | `explain.rs` | node by node why not, and the smallest change that would do |
@@ -16,6 +17,7 @@
 //! | `diagnosis.rs` | the whole answer of `kontiki why pending` |
 
 pub mod affinity;
+pub mod devices;
 pub mod diagnosis;
 pub mod explain;
 pub mod filter;

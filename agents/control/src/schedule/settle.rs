@@ -5,6 +5,7 @@ use std::sync::Arc;
 use k8s_openapi::api::core::v1::Pod;
 use serde_json::json;
 
+use super::devices;
 use super::preempt::nominate;
 use super::snapshot::Snapshot;
 use super::volumes::{Needs, Source};
@@ -14,15 +15,15 @@ use crate::kind::Kind;
 use crate::meta;
 use crate::plan::Plan;
 
-/// What must be written so that the pod gets its volumes on `node`; `None`: it has them all, and can be bound. The pod is looked at again when its
-/// claims are bound; until then the node is promised to it.
+/// What must be written so that the pod gets its volumes and devices on `node`; `None`: it has them all, and can be bound. The pod is looked at again
+/// when its claims have them; until then the node is promised to it.
 pub fn settle(pod: &Arc<Pod>, node: &str, snapshot: &mut Snapshot) -> Option<Plan> {
-    let needs = Needs::of(pod, snapshot);
-    if needs.open.is_empty() {
+    let (needs, found) = (Needs::of(pod, snapshot), snapshot.node(node).and_then(|info| info.node.clone())?);
+    let actions = devices::Needs::of(pod, &snapshot.devices).reserve(pod, &found, &mut snapshot.devices);
+    if needs.open.is_empty() && actions.is_empty() {
         return None;
     }
-    let mut plan = Plan::nothing();
-    let found = snapshot.node(node).and_then(|info| info.node.clone())?;
+    let mut plan = Plan { actions, ..Plan::default() };
     // The filters have just said that there are some.
     let sources = needs.sources(&found, &snapshot.storage).unwrap_or_default();
     for (claim, source) in needs.open.iter().zip(sources) {

@@ -9,6 +9,7 @@ use k8s_openapi::api::core::v1::{Node, Pod};
 use kontiki_base::Uid;
 use kontiki_base::object::ObjectKey;
 
+use super::devices::Inventory;
 use super::images::Images;
 use super::resources::{Resources, allocatable, requests, requests_for_scoring};
 use super::storage::Storage;
@@ -116,6 +117,8 @@ pub struct Snapshot {
     promised: BTreeMap<ObjectKey, (Arc<Pod>, String)>,
     /// Claims, volumes and classes.
     pub storage: Storage,
+    /// Devices, and the claims to them.
+    pub devices: Inventory,
     /// Which nodes have which images.
     pub(super) images: Images,
     /// How many nodes exist.

@@ -2,16 +2,14 @@
 
 use std::sync::Arc;
 
-use k8s_openapi::Metadata;
 use k8s_openapi::api::core::v1::{PersistentVolume, PersistentVolumeClaim};
 use k8s_openapi::api::storage::v1::{CSINode, StorageClass};
-use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
 use kontiki_base::object::ObjectKey;
 
 use crate::controllers::storage::words::{SELECTED_NODE, class_of, is_bound, reference, waits_for_consumer};
 use crate::meta;
 use crate::store::Store;
-use crate::world::{Pair, Seen};
+use crate::world::Seen;
 
 /// Claims, volumes and classes, as the informers last saw them.
 #[derive(Clone, Debug, Default)]
@@ -31,7 +29,7 @@ impl Storage {
     pub fn see(&mut self, seen: &Seen) -> bool {
         match seen {
             Seen::PersistentVolumeClaim(pair) => {
-                take(&mut self.claims, pair);
+                pair.repeat_in(&mut self.claims);
                 // What else is written to a claim changes no pod's chances.
                 pair.changed(|claim| {
                     let node = meta::annotation(&claim.metadata, SELECTED_NODE).map(str::to_owned);
@@ -39,15 +37,15 @@ impl Storage {
                 })
             }
             Seen::PersistentVolume(pair) => {
-                take(&mut self.volumes, pair);
+                pair.repeat_in(&mut self.volumes);
                 pair.new.as_ref().is_some_and(|volume| reference(volume).is_none()) && pair.changed(|volume| volume.spec.clone())
             }
             Seen::StorageClass(pair) => {
-                take(&mut self.classes, pair);
+                pair.repeat_in(&mut self.classes);
                 true
             }
             Seen::CSINode(pair) => {
-                take(&mut self.csi_nodes, pair);
+                pair.repeat_in(&mut self.csi_nodes);
                 true
             }
             _ => false,
@@ -62,13 +60,5 @@ impl Storage {
     /// Whether a claim gets its volume only when a pod wants it.
     pub fn waits(&self, claim: &PersistentVolumeClaim) -> bool {
         self.class(claim).is_some_and(|class| waits_for_consumer(class))
-    }
-}
-
-fn take<T: Metadata<Ty = ObjectMeta>>(store: &mut Store<T>, pair: &Pair<T>) {
-    match (&pair.new, &pair.old) {
-        (Some(new), _) => drop(store.upsert(new.clone())),
-        (None, Some(old)) => drop(store.remove(&meta::key(old.metadata()))),
-        (None, None) => {}
     }
 }

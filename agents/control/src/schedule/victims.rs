@@ -40,7 +40,7 @@ pub(super) fn on(
     namespaces: &NamespaceLabels,
     budgets: &Store<PodDisruptionBudget>,
 ) -> Vec<Victim> {
-    if snapshot.node(node).and_then(|info| info.node.as_ref()).is_none_or(|node| prepared.is_shut_out(node)) {
+    if snapshot.node(node).and_then(|info| info.node.as_ref()).is_none_or(|node| prepared.is_shut_out(node, snapshot)) {
         return Vec::new();
     }
     let lower = lower(node, priority(prepared.pod), snapshot, budgets);

@@ -19,6 +19,7 @@ use k8s_openapi::api::core::v1::{
 };
 use k8s_openapi::api::discovery::v1::EndpointSlice;
 use k8s_openapi::api::policy::v1::PodDisruptionBudget;
+use k8s_openapi::api::resource::v1::{DeviceClass, ResourceClaim, ResourceClaimTemplate, ResourceSlice};
 use k8s_openapi::api::storage::v1::{CSIDriver, CSINode, StorageClass, VolumeAttachment};
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
 use kontiki_base::Uid;
@@ -249,6 +250,14 @@ world! {
     CSIDriver drivers;
     /// Which drivers each node has.
     CSINode csi_nodes;
+    /// Classes of devices.
+    DeviceClass device_classes;
+    /// The devices that drivers offer.
+    ResourceSlice device_slices;
+    /// Claims to devices.
+    ResourceClaim device_claims;
+    /// What claims of pods to devices are made from.
+    ResourceClaimTemplate device_templates;
     /// Disruption budgets.
     PodDisruptionBudget budgets;
     /// Quotas.

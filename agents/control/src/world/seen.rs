@@ -12,10 +12,13 @@ use k8s_openapi::api::core::v1::{
 };
 use k8s_openapi::api::discovery::v1::EndpointSlice;
 use k8s_openapi::api::policy::v1::PodDisruptionBudget;
+use k8s_openapi::api::resource::v1::{DeviceClass, ResourceClaim, ResourceClaimTemplate, ResourceSlice};
 use k8s_openapi::api::storage::v1::{CSIDriver, CSINode, StorageClass, VolumeAttachment};
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
 
 use super::graph::{GraphRow, ObjectId};
+use crate::meta;
+use crate::store::Store;
 
 /// Old and new state of one object.
 #[derive(Clone, Debug)]
@@ -43,6 +46,18 @@ impl<T> Pair<T> {
                 vec![Self { old: self.old, new: None }, Self { old: None, new: self.new }]
             }
             _ => vec![self],
+        }
+    }
+
+    /// Does the same to a store of one's own.
+    pub fn repeat_in(&self, store: &mut Store<T>)
+    where
+        T: Metadata<Ty = ObjectMeta>,
+    {
+        match (&self.new, &self.old) {
+            (Some(new), _) => drop(store.upsert(new.clone())),
+            (None, Some(old)) => drop(store.remove(&meta::key(old.metadata()))),
+            (None, None) => {}
         }
     }
 
@@ -85,6 +100,10 @@ pub enum Seen {
     VolumeAttachment(Pair<VolumeAttachment>),
     CSIDriver(Pair<CSIDriver>),
     CSINode(Pair<CSINode>),
+    DeviceClass(Pair<DeviceClass>),
+    ResourceSlice(Pair<ResourceSlice>),
+    ResourceClaim(Pair<ResourceClaim>),
+    ResourceClaimTemplate(Pair<ResourceClaimTemplate>),
     PodDisruptionBudget(Pair<PodDisruptionBudget>),
     ResourceQuota(Pair<ResourceQuota>),
     /// The metadata of an object of any kind.

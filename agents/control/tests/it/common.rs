@@ -126,10 +126,13 @@ impl Cluster {
             }
             Some(old) if subresource == "status" => {
                 let (status, annotations) = (object["status"].take(), object["metadata"]["annotations"].take());
+                let finalizers = object["metadata"]["finalizers"].take();
                 object = old.clone();
                 object["status"] = status;
                 if kind == Kind::Deployment {
                     object["metadata"]["annotations"] = annotations;
+                } else if kind == Kind::ResourceClaim {
+                    object["metadata"]["finalizers"] = finalizers;
                 }
             }
             Some(old) => {

@@ -9,6 +9,7 @@ mod common;
 mod cronjobs;
 mod daemons;
 mod dead_nodes;
+mod devices;
 mod drivers;
 mod jobs;
 mod network;

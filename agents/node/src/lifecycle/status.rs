@@ -68,10 +68,10 @@ pub fn status(pod: &Pod, seen: &PodSeen, memory: &PodMemory, node: &NodeFacts<'_
     }
 }
 
-/// Two statuses that say the same. The order of conditions does not matter.
+/// Two statuses that say the same. The order of conditions does not matter, nor do the names of claims, which no node says.
 pub fn same(a: &PodStatus, b: &PodStatus) -> bool {
     let sorted = |status: &PodStatus| {
-        let mut status = status.clone();
+        let mut status = PodStatus { resource_claim_statuses: None, ..status.clone() };
         if let Some(conditions) = &mut status.conditions {
             conditions.sort_by(|x, y| x.type_.cmp(&y.type_));
         }

@@ -111,6 +111,11 @@ fn configured_driver(config: &serde_json::Value) -> Option<CgroupDriver> {
     Some(if systemd { CgroupDriver::Systemd } else { CgroupDriver::Cgroupfs })
 }
 
+/// Of the runtimes that are in use only containerd 1 may not, whose configuration alone has `sandboxImage`.
+fn knows_cdi(config: &serde_json::Value) -> bool {
+    config["enableCDI"].as_bool().unwrap_or(config["sandboxImage"].is_null())
+}
+
 fn seconds(d: Duration) -> i64 {
     i64::try_from(d.as_secs()).unwrap_or(i64::MAX)
 }
@@ -181,6 +186,7 @@ impl PodRuntime for CriRuntime {
                 user_namespaces: named(|f| f.user_namespaces),
                 recursive_read_only: named(|f| f.recursive_read_only_mounts),
                 strict_groups: status.features.as_ref().is_some_and(|f| f.supplemental_groups_policy),
+                cdi: knows_cdi(&config_of(&status)),
                 cgroup_driver,
             })
         })

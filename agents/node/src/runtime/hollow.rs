@@ -435,6 +435,7 @@ impl PodRuntime for HollowRuntime {
                 user_namespaces: usual(),
                 recursive_read_only: usual(),
                 strict_groups: true,
+                cdi: true,
                 cgroup_driver: Some(CgroupDriver::Cgroupfs),
             })
         })

@@ -113,6 +113,8 @@ pub struct Features {
     pub recursive_read_only: BTreeSet<String>,
     /// A pod can have the groups that it names, and no others.
     pub strict_groups: bool,
+    /// It knows devices by their names in the Container Device Interface.
+    pub cdi: bool,
     /// Who makes control groups, if the runtime says so.
     pub cgroup_driver: Option<CgroupDriver>,
 }

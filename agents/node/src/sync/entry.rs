@@ -155,16 +155,18 @@ fn ours_of(status: &PodStatus) -> PodStatus {
     conditions.sort_by(|a, b| a.type_.cmp(&b.type_));
     own.conditions = Some(conditions);
     own.nominated_node_name = None;
+    own.resource_claim_statuses = None;
     own.observed_generation = None;
     own
 }
 
-/// Our status with others' conditions.
+/// Our status with what others wrote into theirs.
 fn merge(theirs: PodStatus, ours: &PodStatus) -> PodStatus {
     let mut merged = ours.clone();
     let mut conditions: Vec<_> = ours.conditions.iter().flatten().filter(|c| is_ours(&c.type_)).cloned().collect();
     conditions.extend(theirs.conditions.into_iter().flatten().filter(|c| !is_ours(&c.type_)));
     merged.conditions = Some(conditions);
     merged.nominated_node_name = theirs.nominated_node_name;
+    merged.resource_claim_statuses = theirs.resource_claim_statuses;
     merged
 }

@@ -2,6 +2,7 @@
 
 use std::sync::Arc;
 
+use k8s_openapi::api::core::v1::PodStatus;
 use kontiki_base::mutant;
 use kontiki_proto::node as pb;
 
@@ -53,7 +54,9 @@ impl Node {
         // A status is made of strings and numbers: it cannot fail to be written.
         let json = serde_json::to_vec(&fresh).unwrap_or_default();
         let mut pod = (*entry.pod).clone();
-        pod.status = Some(fresh.clone());
+        // The names of the pod's claims are the control plane's to write: kept, and never said.
+        let resource_claim_statuses = pod.status.take().and_then(|theirs| theirs.resource_claim_statuses);
+        pod.status = Some(PodStatus { resource_claim_statuses, ..fresh.clone() });
         entry.pod = Arc::new(pod);
         entry.sent = Some(fresh);
         let shown_as = if is_static(uid) { self.statics.borrow().mirror_of(&entry.pod) } else { Some(uid.to_owned()) };

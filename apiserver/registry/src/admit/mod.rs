@@ -4,6 +4,7 @@
 //! stored, [`check`] has the last word; what quotas say is asked right before the write is carried out.
 
 pub mod claim;
+mod device;
 pub mod limits;
 pub mod namespace;
 pub mod node;
@@ -176,6 +177,7 @@ pub fn check(req: &Request<'_>, obj: &Value, old: Option<&Value>, facts: &Facts<
             let warnings = old.map(|old| standards::warn_of(obj, old, facts.pods)).unwrap_or_default();
             return Ok(Verdict { warnings, ..Verdict::default() });
         }
+        ("resource.k8s.io", "ResourceClaim" | "ResourceClaimTemplate", _) => device::check(obj, old, facts.namespace).map_err(forbidden)?,
         ("scheduling.k8s.io", "PriorityClass", "") => priority::check(obj, facts.priority_classes).map_err(forbidden)?,
         _ => {}
     }

@@ -62,6 +62,10 @@ pub fn restrict(req: &Request<'_>, obj: &Value, old: Option<&Value>) -> Result<(
             if !same(&obj["metadata"]["labels"], &old["metadata"]["labels"]) {
                 return refuse(format!("node \"{node}\" cannot update labels through pod status"));
             }
+            // It could read whatever claim they name.
+            if !same(&obj["status"]["resourceClaimStatuses"], &old["status"]["resourceClaimStatuses"]) {
+                return refuse(format!("node \"{node}\" cannot update resource claim statuses"));
+            }
             Ok(())
         }
         ("", "persistentvolumes") => match old {
@@ -157,6 +161,9 @@ mod tests {
         assert!(check("", "pods", "ns", &mine, Some(&mine)));
         assert!(!check("", "pods", "ns", &pod("n1", json!({"a": "b"})), Some(&mine)), "labels are not its to change");
         assert!(!check("", "pods", "ns", &pod("n2", json!({})), Some(&pod("n2", json!({})))));
+        let mut claiming = mine.clone();
+        claiming["status"] = json!({"resourceClaimStatuses": [{"name": "a", "resourceClaimName": "theirs"}]});
+        assert!(!check("", "pods", "ns", &claiming, Some(&mine)));
         assert!(!check("", "pods", "ns", &mine, None), "only mirror pods");
         let lease = |name: &str| json!({"metadata": {"name": name}});
         assert!(check("coordination.k8s.io", "leases", "kube-node-lease", &lease("n1"), None));

@@ -6,7 +6,7 @@ use std::sync::LazyLock;
 use cel::common::ast::{CallExpr, ComprehensionExpr, EntryExpr, Expr, IdedExpr, SelectExpr, operators};
 use serde_json::{Value, json};
 
-use super::eval::is_structure;
+use super::eval::{binding, is_structure};
 use super::value::unescaped;
 use super::{Program, library};
 
@@ -98,6 +98,13 @@ impl<'s> Check<'s> {
     }
 
     fn call(&mut self, call: &'s CallExpr) -> Option<&'s Value> {
+        if let Some((name, value, body)) = binding(call) {
+            let schema = self.visit(value);
+            self.scope.push((name, schema));
+            let schema = self.visit(body);
+            self.scope.pop();
+            return schema;
+        }
         let name = call.func_name.as_str();
         let known = |name: &str| library::NAMES.iter().any(|names| names.contains(&name));
         let space = match call.target.as_deref() {

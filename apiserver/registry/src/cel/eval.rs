@@ -17,6 +17,18 @@ pub(super) fn is_structure(name: &str) -> bool {
     name == "JSONPatch" || name == "Object" || name.starts_with("Object.")
 }
 
+/// The parts of `cel.bind(name, value, body)`.
+pub(super) fn binding(call: &CallExpr) -> Option<(&str, &IdedExpr, &IdedExpr)> {
+    match (call.target.as_deref().map(|target| &target.expr), call.args.as_slice()) {
+        (Some(Expr::Ident(space)), [IdedExpr { expr: Expr::Ident(name), .. }, value, body])
+            if space == "cel" && call.func_name == "bind" =>
+        {
+            Some((name, value, body))
+        }
+        _ => None,
+    }
+}
+
 /// Names that are bound, the latest first.
 #[derive(Clone, Copy)]
 struct Scope<'s, 'v> {
@@ -100,6 +112,10 @@ impl Run<'_> {
                 };
             }
             _ => {}
+        }
+        if let Some((name, value, body)) = binding(call) {
+            let value = self.eval(value, scope)?;
+            return self.with(&[(name, value)], scope, body);
         }
         // A name with dots before it, such as `optional.of`, is a function and no member.
         let target = call.target.as_deref();

@@ -7,11 +7,13 @@
 //! | `eval` | expressions |
 //! | `library` | functions |
 //! | [`authorizer`] | what the author of a request may do besides |
+//! | [`device`] | selectors of devices |
 //! | [`check`] | names that an expression may use, without running it |
 //! | [`types`] | whether it fits the kinds that it speaks of |
 
 pub mod authorizer;
 pub mod check;
+pub mod device;
 mod eval;
 mod library;
 pub mod types;

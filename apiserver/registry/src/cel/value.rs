@@ -27,6 +27,8 @@ pub enum Val<'v> {
     Bytes(Arc<[u8]>),
     List(Arc<Vec<Val<'v>>>),
     Map(Arc<BTreeMap<Key, Val<'v>>>),
+    /// Maps by domain: under any other name it has an empty one.
+    Domains(Arc<BTreeMap<Key, Val<'v>>>),
     /// A list or an object with its schema, which is null where nothing is known.
     Data(&'v Value, &'v Value),
     Duration(SignedDuration),
@@ -89,7 +91,7 @@ impl<'v> Val<'v> {
             Self::Text(_) => "string",
             Self::Bytes(_) => "bytes",
             Self::List(_) | Self::Data(Value::Array(_), _) => "list",
-            Self::Map(_) | Self::Data(..) => "map",
+            Self::Map(_) | Self::Domains(_) | Self::Data(..) => "map",
             Self::Duration(_) => "google.protobuf.Duration",
             Self::Time(_) => "google.protobuf.Timestamp",
             Self::Optional(_) => "optional_type",
@@ -108,7 +110,7 @@ impl<'v> Val<'v> {
     pub fn size(&self) -> Option<usize> {
         match self {
             Self::List(list) => Some(list.len()),
-            Self::Map(map) => Some(map.len()),
+            Self::Map(map) | Self::Domains(map) => Some(map.len()),
             Self::Data(Value::Array(list), _) => Some(list.len()),
             Self::Data(Value::Object(map), _) => Some(map.len()),
             _ => None,
@@ -127,7 +129,7 @@ impl<'v> Val<'v> {
     /// The keys of a map.
     pub fn keys(&self) -> Option<Vec<Self>> {
         match self {
-            Self::Map(map) => Some(map.keys().map(Key::value).collect()),
+            Self::Map(map) | Self::Domains(map) => Some(map.keys().map(Key::value).collect()),
             Self::Data(Value::Object(map), _) => Some(map.keys().map(Self::text).collect()),
             _ => None,
         }
@@ -143,6 +145,7 @@ impl<'v> Val<'v> {
                 Self::of(value, child(node, name).unwrap_or(&NULL)).map(Some)
             }
             (Self::Map(map), key) => Ok(Key::of(key).and_then(|key| map.get(&key).cloned())),
+            (Self::Domains(map), key) => Ok(Key::of(key).map(|key| map.get(&key).cloned().unwrap_or_else(|| Self::Map(Arc::default())))),
             (Self::List(list), Self::Int(i)) => Ok(usize::try_from(*i).ok().and_then(|i| list.get(i).cloned())),
             (Self::Data(Value::Array(list), node), Self::Int(i)) => {
                 usize::try_from(*i).ok().and_then(|i| list.get(i)).map(|item| Self::of(item, &node["items"])).transpose()

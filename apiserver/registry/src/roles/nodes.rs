@@ -23,15 +23,18 @@ pub enum Needed {
     Volume,
     /// `volumeattachments`
     Attachment,
+    /// `resourceclaims`
+    Devices,
 }
 
-const KINDS: [(Needed, &str, &str); 6] = [
+const KINDS: [(Needed, &str, &str); 7] = [
     (Needed::Secret, "", "secrets"),
     (Needed::ConfigMap, "", "configmaps"),
     (Needed::Account, "", "serviceaccounts"),
     (Needed::Claim, "", "persistentvolumeclaims"),
     (Needed::Volume, "", "persistentvolumes"),
     (Needed::Attachment, "storage.k8s.io", "volumeattachments"),
+    (Needed::Devices, "resource.k8s.io", "resourceclaims"),
 ];
 
 impl Needed {
@@ -60,7 +63,10 @@ const OF_SPEC: &[(Needed, &str)] = &[
     (Needed::ConfigMap, "volumes.*.configMap.name"),
     (Needed::ConfigMap, "volumes.*.projected.sources.*.configMap.name"),
     (Needed::Claim, "volumes.*.persistentVolumeClaim.claimName"),
+    (Needed::Devices, "resourceClaims.*.resourceClaimName"),
 ];
+/// The same of its status.
+const OF_STATUS: &[(Needed, &str)] = &[(Needed::Devices, "resourceClaimStatuses.*.resourceClaimName")];
 /// The same of a list of containers.
 const OF_CONTAINERS: &[(Needed, &str)] = &[
     (Needed::Secret, "*.envFrom.*.secretRef.name"),
@@ -86,7 +92,7 @@ pub fn named_by(pod: &Value) -> BTreeSet<(Needed, String)> {
     let spec = &pod["spec"];
     let containers = ["containers", "initContainers", "ephemeralContainers"].map(|list| (&spec[list], OF_CONTAINERS));
     let mut named = BTreeSet::new();
-    for (from, places) in containers.into_iter().chain([(spec, OF_SPEC)]) {
+    for (from, places) in containers.into_iter().chain([(spec, OF_SPEC), (&pod["status"], OF_STATUS)]) {
         for (kind, path) in places {
             named.extend(names_at(from, path).map(|name| (*kind, name.to_owned())));
         }

@@ -65,7 +65,7 @@ static RULES: &[(&str, &str, &str, Rules)] = &[
     (RBAC, "", "ClusterRoleBinding", rbac::ROLE_BINDING),
     (RBAC, "", "Role", rbac::ROLE),
     (RBAC, "", "RoleBinding", rbac::ROLE_BINDING),
-    (RESOURCE, "", "DeviceClass", device::RETURNED_WITH_SPEC),
+    (RESOURCE, "", "DeviceClass", device::DEVICE_CLASS),
     (RESOURCE, "", "ResourceClaim", device::RESOURCE_CLAIM),
     (RESOURCE, "", "ResourceClaimTemplate", device::RESOURCE_CLAIM_TEMPLATE),
     (RESOURCE, "", "ResourceSlice", device::RESOURCE_SLICE),

@@ -1,6 +1,7 @@
 //! What must hold of objects: syntax of names and metadata, and parts that several kinds share.
 
 pub mod cron;
+pub mod device;
 pub mod meta;
 pub mod names;
 pub mod net;

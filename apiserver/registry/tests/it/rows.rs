@@ -78,6 +78,7 @@ fn minimal(row: &Row) -> Value {
             json!({"spec": {"accessModes": ["ReadWriteOnce"], "capacity": {"storage": "1Gi"}, "hostPath": {"path": "/x"}}})
         }
         "StorageClass" => json!({"provisioner": "p"}),
+        "ResourceSlice" => json!({"spec": {"driver": "x.io", "allNodes": true, "pool": {"name": "p", "resourceSliceCount": 1}}}),
         "VolumeAttributesClass" => json!({"driverName": "d", "parameters": {"a": "b"}}),
         "VolumeAttachment" => json!({"spec": {"attacher": "a", "nodeName": "n", "source": {"persistentVolumeName": "v"}}}),
         "CSIStorageCapacity" => json!({"storageClassName": "c"}),

@@ -10,6 +10,7 @@ pub mod capacity;
 pub mod chain;
 pub mod converge;
 pub mod dataplane;
+pub mod devices;
 pub mod endpoints;
 pub mod fencing;
 pub mod generation;

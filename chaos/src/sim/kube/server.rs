@@ -59,6 +59,7 @@ impl ControlPlane {
         let liveness = Arc::new(Liveness::new(env.clone()));
         let client = door::config(own, net, knobs.members, usize::from(number), None);
         let caches = Caches::new(&client, env.clone(), Arc::new(Metrics::default()), Settings::default())?;
+        caches.snapshot().devices.evaluate_with(kontiki_apiserver::device_selector);
         if let Some(cloud) = cloud {
             caches.autoscaling.provide(cloud);
         }

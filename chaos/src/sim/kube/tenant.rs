@@ -66,6 +66,8 @@ impl Tenant {
                 self.patch(main, json!({ "metadata": { "labels": { "pod-security.kubernetes.io/enforce": level } } })).await?;
                 self.rush(turn).await
             }
+            // A rolling update would wait for ever for a fourth device.
+            (Workload::Devices, 0 | 1) => self.patch(main, json!({ "spec": { "replicas": 1 + turn % 3 } })).await,
             (Workload::Fenced | Workload::Disks, 0) => self.patch(main, json!({ "spec": { "replicas": 1 + turn % 3 } })).await,
             (_, 1) => {
                 self.patch(main, json!({ "spec": { "template": { "metadata": { "annotations": { "turn": turn.to_string() } } } } })).await

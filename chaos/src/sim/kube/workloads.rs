@@ -23,6 +23,8 @@ pub enum Workload {
     Quota,
     /// A level of pod security that comes and goes while forbidden pods are tried.
     Guard,
+    /// A Deployment whose pods each claim one of as many devices.
+    Devices,
 }
 
 /// Some of them.
@@ -51,7 +53,7 @@ impl From<Workloads> for Vec<Workload> {
 
 impl Workload {
     /// Every one.
-    pub const ALL: [Self; 7] = [Self::Front, Self::Fenced, Self::Disks, Self::Daemon, Self::Batch, Self::Quota, Self::Guard];
+    pub const ALL: [Self; 8] = [Self::Front, Self::Fenced, Self::Disks, Self::Daemon, Self::Batch, Self::Quota, Self::Guard, Self::Devices];
 
     /// Its name, and that of its namespace and its objects.
     pub fn name(self) -> String {
@@ -92,8 +94,34 @@ impl Workload {
             }
             Self::Quota => all.push(self.object("v1", "ResourceQuota", json!({ "hard": { "pods": "2" } }))),
             Self::Guard => {}
+            Self::Devices => {
+                set["replicas"] = json!(3);
+                set["template"]["spec"]["resourceClaims"] = json!([{ "name": "one", "resourceClaimTemplateName": name }]);
+                all.extend(self.devices().into_iter().chain([self.object("apps/v1", "Deployment", set)]));
+            }
         }
         all
+    }
+
+    /// Four devices that every node reaches, a class that leaves one of them out, and a template for one.
+    fn devices(self) -> [Value; 3] {
+        let (name, driver) = (self.name(), "sim.kontiki.dev");
+        let devices = [0, 1, 2, 3].map(|n| json!({ "name": format!("d{n}"), "attributes": { "works": { "bool": n > 0 } } }));
+        let pool = json!({ "name": name, "generation": 1, "resourceSliceCount": 1 });
+        let selectors = json!([{ "cel": { "expression": format!("device.attributes['{driver}'].works") } }]);
+        [
+            ("ResourceSlice", json!({ "driver": driver, "pool": pool, "allNodes": true, "devices": devices })),
+            ("DeviceClass", json!({ "selectors": selectors })),
+            (
+                "ResourceClaimTemplate",
+                json!({ "spec": { "devices": { "requests": [{ "name": "one", "exactly": { "deviceClassName": name } }] } } }),
+            ),
+        ]
+        .map(|(kind, spec)| {
+            let mut object = self.object("resource.k8s.io/v1", kind, spec);
+            object["metadata"]["namespace"] = json!(kind.ends_with("Template").then_some(&name));
+            object
+        })
     }
 
     /// A Service in front of its pods.

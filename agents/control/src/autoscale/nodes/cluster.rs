@@ -147,6 +147,7 @@ fn alike(a: &Pod, b: &Pod) -> bool {
         [x, y].iter().flat_map(|spec| spec.volumes.iter().flatten()).any(|v| v.persistent_volume_claim.is_some() || v.ephemeral.is_some());
     meta::controller_of(&a.metadata).is_some_and(|owner| Some(owner) == meta::controller_of(&b.metadata))
         && !claims
+        && x.resource_claims.is_none()
         && x.topology_spread_constraints.is_none()
         && (&x.node_selector, &x.affinity, &x.tolerations) == (&y.node_selector, &y.affinity, &y.tolerations)
         && x.containers.iter().map(|c| &c.resources).eq(y.containers.iter().map(|c| &c.resources))

@@ -20,6 +20,7 @@ use kontiki_proto::plugin::{InfoRequest, RegistrationStatus};
 use serde_json::{Value, json};
 
 use super::driver::Driver;
+use crate::devices::claims;
 use crate::socket;
 use crate::work::Workshop;
 
@@ -85,7 +86,7 @@ pub(super) async fn look_after(shop: &Workshop) {
     }
 }
 
-/// Asks a plugin what it is; if it is a driver of volumes, the cluster gets to know that the node has it.
+/// Asks a plugin what it is; if it is a driver of volumes, the cluster gets to know that the node has it. Drivers of devices say that themselves.
 pub(super) async fn register(home: Home<'_>, path: &Path) -> Result<String, String> {
     let mut client = RegistrationClient::new(socket::channel(path));
     let info = match client.get_info(timed(InfoRequest {})).await {
@@ -100,6 +101,8 @@ pub(super) async fn register(home: Home<'_>, path: &Path) -> Result<String, Stri
     let outcome = if info.r#type == CSI {
         let endpoint = if info.endpoint.is_empty() { path.to_owned() } else { PathBuf::from(&info.endpoint) };
         take(home, &Driver { name: info.name.clone(), endpoint }).await
+    } else if info.r#type == claims::TYPE {
+        claims::register(home.data_dir, &info, path)
     } else {
         Err(format!("plugins of type {:?} are not used by this node agent", info.r#type))
     };

@@ -57,6 +57,6 @@ pub(super) fn plain(value: &Val<'_>) -> Option<String> {
         Val::Cidr(ip, length) => format!("{ip}/{length}"),
         Val::Type(name) => (*name).into(),
         Val::Data(value, _) => value.to_string(),
-        Val::Optional(_) | Val::List(_) | Val::Map(_) | Val::Authorizer(_) | Val::Decision(_) => return None,
+        Val::Optional(_) | Val::List(_) | Val::Map(_) | Val::Domains(_) | Val::Authorizer(_) | Val::Decision(_) => return None,
     })
 }

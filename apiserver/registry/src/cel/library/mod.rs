@@ -16,7 +16,7 @@ mod net;
 mod operators;
 mod strings;
 pub(super) mod time;
-mod units;
+pub(super) mod units;
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, PoisonError, RwLock};

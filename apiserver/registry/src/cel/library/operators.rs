@@ -109,6 +109,9 @@ fn numbers<'v>(name: &str, a: &Val<'v>, b: &Val<'v>) -> Option<Result<Val<'v>>> 
 }
 
 fn contains<'v>(element: &Val<'v>, all: &Val<'v>, budget: &mut Budget) -> Option<Result<Val<'v>>> {
+    if let Val::Domains(known) = all {
+        return contains(element, &Val::Map(known.clone()), budget);
+    }
     if all.keys().is_some() {
         return Some(all.get(element).map(|found| Val::Bool(found.is_some())));
     }

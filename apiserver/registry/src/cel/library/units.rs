@@ -40,12 +40,7 @@ pub(super) fn call<'v>(name: &str, args: &[Val<'v>]) -> Option<Result<Val<'v>>> 
                 [Val::Bool(loose)] => *loose,
                 _ => return None,
             };
-            let parsed = version(text, loose);
-            if name == "isSemver" {
-                return Some(Ok(Val::Bool(parsed.is_some())));
-            }
-            let wrong = || Fault::Failed(format!("{text:?} is no semantic version"));
-            parsed.map(|(numbers, rest)| Val::Version(Arc::new(numbers), rest.into())).ok_or_else(wrong)
+            if name == "isSemver" { Ok(Val::Bool(version(text, loose).is_some())) } else { semver(text, loose) }
         }
         (_, [Val::Quantity(a)]) => Ok(match name {
             "sign" => Val::Int(i64::try_from(a.nanos().signum()).unwrap_or(0)),
@@ -70,6 +65,12 @@ pub(super) fn call<'v>(name: &str, args: &[Val<'v>]) -> Option<Result<Val<'v>>> 
         ("patch", [Val::Version(v, _)]) => Ok(Val::Int(v[2] as i64)),
         _ => return None,
     })
+}
+
+/// A version as a value.
+pub(in crate::cel) fn semver<'v>(text: &str, loose: bool) -> Result<Val<'v>> {
+    let (numbers, rest) = version(text, loose).ok_or_else(|| Fault::Failed(format!("{text:?} is no semantic version")))?;
+    Ok(Val::Version(Arc::new(numbers), rest.into()))
 }
 
 fn compared<'v>(name: &str, order: std::cmp::Ordering) -> Option<Result<Val<'v>>> {

@@ -1,0 +1,153 @@
+//! Devices by their names in the Container Device Interface, for runtimes that would pass over such names in silence: containerd before 2.0, unless
+//! it is configured. Variables, device files and bind mounts are what a container can be given without the runtime's help.
+
+use std::collections::BTreeMap;
+use std::path::{Path, PathBuf};
+
+use kontiki_proto::cri;
+use serde::Deserialize;
+use serde_json::Value;
+
+use crate::note;
+
+/// Where drivers describe their devices, beside `cdi` in the agent's directory. A later folder goes over an earlier one.
+const FOLDERS: [&str; 2] = ["/etc/cdi", "/var/run/cdi"];
+const CURE: &str = "that needs a runtime with CDI: containerd 2, containerd 1.7 with enable_cdi, or CRI-O";
+
+#[derive(Deserialize)]
+#[serde(rename_all = "camelCase")]
+struct Spec {
+    kind: String,
+    devices: Vec<Device>,
+    /// For any of its devices.
+    #[serde(default)]
+    container_edits: Edits,
+}
+
+#[derive(Deserialize)]
+#[serde(rename_all = "camelCase")]
+struct Device {
+    name: String,
+    container_edits: Edits,
+}
+
+#[derive(Default, Deserialize)]
+#[serde(default, rename_all = "camelCase")]
+struct Edits {
+    env: Vec<String>,
+    device_nodes: Vec<Node>,
+    mounts: Vec<Mount>,
+    #[serde(flatten)]
+    others: BTreeMap<String, Value>,
+}
+
+#[derive(Default, Deserialize)]
+#[serde(default, rename_all = "camelCase")]
+struct Node {
+    path: String,
+    host_path: Option<String>,
+    permissions: Option<String>,
+}
+
+#[derive(Default, Deserialize)]
+#[serde(default, rename_all = "camelCase")]
+struct Mount {
+    host_path: String,
+    container_path: String,
+    options: Vec<String>,
+    r#type: String,
+}
+
+/// All descriptions that can be read, the one that counts first.
+fn specs(folders: impl Iterator<Item = PathBuf>) -> Vec<Spec> {
+    let files = folders.flat_map(|folder| note::list(&folder).unwrap_or_default());
+    let files = files.filter(|file| file.extension().is_some_and(|ending| ending == "json" || ending == "yaml"));
+    let read = |file: PathBuf| {
+        let spec =
+            std::fs::read(&file).map_err(|e| e.to_string()).and_then(|text| serde_yaml_ng::from_slice(&text).map_err(|e| e.to_string()));
+        spec.inspect_err(|error| tracing::warn!(file = %file.display(), error, "a description of devices cannot be read")).ok()
+    };
+    let mut all: Vec<Spec> = files.filter_map(read).collect();
+    all.reverse();
+    all
+}
+
+/// Puts what the names of devices stand for in their place.
+pub(crate) fn resolve(config: &mut cri::ContainerConfig, data_dir: &Path) -> Result<(), String> {
+    let specs = specs(FOLDERS.map(PathBuf::from).into_iter().chain([data_dir.join("cdi")]));
+    for cri::CdiDevice { name } in std::mem::take(&mut config.cdi_devices) {
+        let (kind, device) = name.split_once('=').unwrap_or_default();
+        let found = specs
+            .iter()
+            .filter(|spec| spec.kind == kind)
+            .find_map(|spec| Some((spec, spec.devices.iter().find(|one| one.name == device)?)));
+        let (spec, device) = found.ok_or_else(|| format!("no file in {} describes the device {name}", FOLDERS.join(" or ")))?;
+        [&spec.container_edits, &device.container_edits]
+            .into_iter()
+            .try_for_each(|edits| edit(config, edits))
+            .map_err(|why| format!("device {name} {why}: {CURE}"))?;
+    }
+    Ok(())
+}
+
+fn edit(config: &mut cri::ContainerConfig, edits: &Edits) -> Result<(), String> {
+    if let Some((what, _)) = edits.others.iter().find(|(_, value)| !value.is_null() && value.as_array().is_none_or(|all| !all.is_empty())) {
+        return Err(format!("has {what}"));
+    }
+    for (key, value) in edits.env.iter().filter_map(|variable| variable.split_once('=')) {
+        config.envs.retain(|own| own.key != key);
+        config.envs.push(cri::KeyValue { key: key.into(), value: value.to_owned().into() });
+    }
+    for Node { path, host_path, permissions } in &edits.device_nodes {
+        config.devices.retain(|own| own.container_path != *path);
+        let (host_path, permissions) = (host_path.as_ref().unwrap_or(path).clone(), permissions.as_deref().unwrap_or("rwm").into());
+        config.devices.push(cri::Device { container_path: path.clone(), host_path, permissions });
+    }
+    for Mount { host_path, container_path, options, r#type } in &edits.mounts {
+        if !["", "bind", "none"].contains(&r#type.as_str()) {
+            return Err(format!("has a mount of the type {type}"));
+        }
+        config.mounts.retain(|own| own.container_path != *container_path);
+        let (container_path, host_path) = (container_path.clone(), host_path.clone());
+        config.mounts.push(cri::Mount {
+            container_path,
+            host_path,
+            readonly: options.iter().any(|option| option == "ro"),
+            ..Default::default()
+        });
+    }
+    Ok(())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const SPEC: &str = "
+cdiVersion: 0.6.0
+kind: test.kontiki.dev/gpu
+containerEdits: {env: [ALL=1], mounts: [{hostPath: /h, containerPath: /c, options: [ro, bind]}]}
+devices:
+- {name: a, containerEdits: {env: [A=x=y], deviceNodes: [{path: /dev/a}]}}
+- {name: b, containerEdits: {hooks: [{hookName: createContainer, path: /bin/true}]}}
+";
+
+    #[test]
+    fn a_device_is_given_whole_or_refused() {
+        let dir = tempfile::tempdir().unwrap();
+        std::fs::create_dir(dir.path().join("cdi")).unwrap();
+        std::fs::write(dir.path().join("cdi/gpu.yaml"), SPEC).unwrap();
+        let with = |names: &[&str]| {
+            let cdi_devices = names.iter().map(|name| cri::CdiDevice { name: format!("test.kontiki.dev/gpu={name}") }).collect();
+            let mut config = cri::ContainerConfig { cdi_devices, ..Default::default() };
+            resolve(&mut config, dir.path()).map(|()| config)
+        };
+        let given = with(&["a", "a"]).unwrap();
+        assert_eq!((given.envs.len(), &given.envs[1].value[..], given.cdi_devices.len()), (2, &b"x=y"[..], 0));
+        assert_eq!(
+            (given.devices.len(), given.devices[0].host_path.as_str(), given.mounts.len(), given.mounts[0].readonly),
+            (1, "/dev/a", 1, true)
+        );
+        assert!(with(&["b"]).unwrap_err().contains("has hooks") && with(&["c"]).unwrap_err().contains("no file"));
+    }
+}
