@@ -1,5 +1,5 @@
 //! What autoscalers must not do: leave their bounds, take back within the stabilization window what they have added, remove a node
-//! that has pods. Their evictions are judged by K7. Nobody else may scale a Deployment that has an autoscaler.
+//! that has pods, recommend outside their own bounds, or forget with a leader what they have recommended. Their evictions are judged by K7. Nobody else may scale a Deployment that has an autoscaler.
 
 use std::collections::BTreeMap;
 
@@ -38,6 +38,7 @@ pub fn judge(history: &History) -> Outcome {
                 let grown = grown.entry(step.key).or_insert(0);
                 rescaled((old, new), &living, (step.revision, grown), &times, &mut tally)
             }
+            (Some("autoscaling.k8s.io"), Some(old), Some(new)) if old["status"] != new["status"] => recommended(old, new, &mut tally),
             (_, Some(node), None) if list(node, "/spec/taints").iter().any(|taint| taint["key"] == "ToBeDeletedByClusterAutoscaler") => {
                 tally.saw("nodes removed");
                 let on_it = |pod: &&Value| pod["spec"]["nodeName"] == node["metadata"]["name"] && !deleting(pod) && !terminal(pod);
@@ -50,6 +51,18 @@ pub fn judge(history: &History) -> Outcome {
         }
     }
     tally.finish(CHECK, &["scale-ups", "scale-downs"])
+}
+
+fn recommended(old: &Value, new: &Value, tally: &mut Tally) -> Option<String> {
+    let [before, now] = [old, new].map(|vpa| list(vpa, "/status/recommendation/containerRecommendations"));
+    if now.len() < before.len() {
+        return Some(format!("{} takes a recommendation back", full_name(new)));
+    }
+    now.iter().find_map(|one| {
+        tally.saw("recommendations");
+        let cpu = ["lowerBound", "target", "upperBound"].map(|field| text(&one[field], "/cpu").trim_end_matches('m').parse::<u64>().ok());
+        (!cpu.is_sorted() || cpu[0].is_none()).then(|| format!("{} recommends outside its bounds: {one}", full_name(new)))
+    })
 }
 
 /// `grown`: the revision of the Deployment's last scale-up.

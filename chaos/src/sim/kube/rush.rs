@@ -1,4 +1,4 @@
-//! A shop whose load rises fivefold and falls again, with an autoscaler, a disruption budget, and the machines of a faulty provider.
+//! A shop whose load rises fivefold and falls again, with autoscalers, a disruption budget, and the machines of a faulty provider.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -6,6 +6,8 @@ use std::time::Duration;
 use kontiki_base::code::Code;
 use kontiki_client::Client;
 use kontiki_control::Kind;
+use kontiki_control::autoscale::vertical;
+use kontiki_control::kind::Words;
 use serde_json::{Value, json};
 use tokio::time::{Instant, sleep};
 
@@ -42,6 +44,22 @@ fn objects() -> [(Kind, Value); 3] {
     })
 }
 
+/// The definition of VerticalPodAutoscalers, and one for the shop.
+fn recommender() -> [(Kind, Value); 2] {
+    let kind = |group: &str, plural: &str, word: &str, namespaced| {
+        Kind::learn(Words { group: group.into(), plural: plural.into(), word: word.into(), namespaced })
+            .expect("a simulation has few kinds")
+    };
+    let definition = serde_yaml_ng::from_str(vertical::DEFINITION).expect("it is YAML");
+    let (metadata, target) =
+        (json!({"name": "shop", "namespace": "default"}), json!({"apiVersion": "apps/v1", "kind": "Deployment", "name": "shop"}));
+    let one = json!({"apiVersion": format!("{}/v1", vertical::GROUP), "kind": "VerticalPodAutoscaler", "metadata": metadata, "spec": {"targetRef": target}});
+    [
+        (kind("apiextensions.k8s.io", "customresourcedefinitions", "CustomResourceDefinition", false), definition),
+        (kind(vertical::GROUP, vertical::PLURAL, "VerticalPodAutoscaler", true), one),
+    ]
+}
+
 /// The world's side of it.
 pub struct Rush {
     seed: u64,
@@ -60,7 +78,7 @@ impl Rush {
         net.join(&process);
         let client = Client::new(&door::config(&process, net, knobs.members, 0, None), process.env()).expect("the world has servers");
         process.run(async move {
-            for (kind, object) in objects() {
+            for (kind, object) in objects().into_iter().chain(recommender()) {
                 while client.create(kind, &object).await.is_err_and(|error| error.code != Code::AlreadyExists) {
                     sleep(Duration::from_millis(200)).await;
                 }

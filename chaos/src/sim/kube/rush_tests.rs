@@ -8,7 +8,7 @@ use crate::sim::run::run;
 use crate::sim::schedule::Schedule;
 
 #[test]
-#[ignore = "a minute in a debug build; `make test` runs the plan itself in a release build"]
+#[ignore = "a minute in a debug build; `cargo verify release` runs the plan itself in a release build"]
 fn pods_and_nodes_follow_the_load_and_the_check_would_notice_a_breach() {
     let outcome = run(&Schedule::from_plan(&builtin::plan("black-friday").unwrap()).unwrap(), false).unwrap();
     assert_eq!(outcome.violations, []);
@@ -18,7 +18,7 @@ fn pods_and_nodes_follow_the_load_and_the_check_would_notice_a_breach() {
     let ready: Vec<i64> = ready.collect();
     assert_eq!((ready.iter().max(), ready.last()), (Some(&9), Some(&4)), "{ready:?}");
     let counts = autoscale::judge(&history).counts;
-    assert!(counts.contains_key("nodes removed"), "{counts:?}");
+    assert!(counts.contains_key("nodes removed") && counts.contains_key("recommendations"), "{counts:?}");
     assert_eq!(last(&history, "/registry/minions/").len(), 2);
     // The same run, held to stricter promises than were made.
     for (promised, stricter, said) in [
