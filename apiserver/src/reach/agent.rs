@@ -71,9 +71,20 @@ fn unreachable(node: &str, authority: &str, why: &str) -> Status {
 }
 
 /// What an agent says when it refuses.
-pub(crate) async fn words(answer: Response<Incoming>) -> String {
+pub(super) async fn words(answer: Response<Incoming>) -> String {
     let body = http_body_util::Limited::new(answer.into_body(), ERROR_BYTES).collect().await;
     body.map(|b| String::from_utf8_lossy(&b.to_bytes()).trim().to_owned()).unwrap_or_default()
+}
+
+/// The same as a status. Plain text would not do: `kubectl` reads it as YAML, and of one with a colon it prints nothing.
+pub(crate) async fn refusal(answer: Response<Incoming>) -> Status {
+    let (code, text) = (answer.status().as_u16(), words(answer).await);
+    match code {
+        404 => Status::new(Code::NotFound, text),
+        429 => Status::too_many_requests(text, 1),
+        400..500 => Status::bad_request(text),
+        _ => Status::new(Code::Internal, format!("the node agent answered {code}: {text}")),
+    }
 }
 
 /// Where the agent of a node listens.

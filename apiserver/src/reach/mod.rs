@@ -16,7 +16,7 @@ mod pod;
 mod service;
 mod unchecked;
 
-pub(crate) use agent::{Agent, words};
+pub(crate) use agent::{Agent, refusal};
 pub(crate) use exchange::Exchange;
 pub(crate) use pipe::Pipe;
 pub(crate) use pod::to_port;

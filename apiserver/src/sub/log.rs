@@ -9,13 +9,11 @@ use http::{Request, Response, StatusCode, header};
 use http_body_util::{BodyDataStream, BodyExt as _};
 use hyper::body::Incoming;
 use hyper::upgrade::OnUpgrade;
-use kontiki_base::Code;
-use kontiki_registry::status::Status;
 
 use super::endless::while_serving;
 use super::kubelet;
 use crate::error::Result;
-use crate::reach::{Agent, words};
+use crate::reach::{Agent, refusal};
 use crate::rest::Call;
 use crate::websocket::{self, Deaf, Form, Voice, converse};
 
@@ -82,10 +80,5 @@ async fn pass_on(call: &Call, answer: Response<Incoming>) -> Result<Response<Bod
         response.headers_mut().insert(header::CONTENT_TYPE, http::HeaderValue::from_static("text/plain"));
         return Ok(response);
     }
-    let text = words(answer).await;
-    Err(match status.as_u16() {
-        404 => Status::new(Code::NotFound, text),
-        400..500 => Status::bad_request(text),
-        code => Status::new(Code::Internal, format!("the node agent answered {code}: {text}")),
-    })
+    Err(refusal(answer).await)
 }

@@ -6,7 +6,7 @@
 use std::time::Duration;
 
 use axum::body::Body;
-use http::{HeaderValue, Request, Response, StatusCode, header};
+use http::{Request, Response, StatusCode, header};
 use hyper::upgrade::OnUpgrade;
 use kontiki_base::Code;
 use kontiki_registry::rbac::{self, Decision};
@@ -17,7 +17,7 @@ use super::splice::splice;
 use super::{command, kubelet, tunnel};
 use crate::error::Result;
 use crate::query::Query;
-use crate::reach::{Agent, words};
+use crate::reach::{Agent, refusal};
 use crate::rest::Call;
 use crate::websocket::{self, Form, converse};
 
@@ -55,7 +55,7 @@ pub(super) async fn serve(call: &mut Call) -> Result<Response<Body>> {
     }
     let answer = Agent::of(&call.core, node).await?.ask(request, Body::empty()).await?;
     if answer.status() != StatusCode::SWITCHING_PROTOCOLS {
-        return Ok(refusal(answer.status(), words(answer).await));
+        return Err(refusal(answer).await);
     }
     Ok(splice(&call.core, near, answer))
 }
@@ -70,7 +70,7 @@ async fn translated(call: &Call, node: &str, uri: String, near: OnUpgrade, proto
     let request = request.header("x-stream-protocol-version", older);
     let answer = Agent::of(&call.core, node).await?.ask(request, Body::empty()).await?;
     if answer.status() != StatusCode::SWITCHING_PROTOCOLS {
-        return Ok(refusal(answer.status(), words(answer).await));
+        return Err(refusal(answer).await);
     }
     let late = || Status::new(Code::Unavailable, "the runtime takes too long to open the streams");
     let core = call.core.clone();
@@ -126,12 +126,4 @@ fn uri(call: &Call, pod: &Value) -> Result<String> {
     }
     let switches = wanted.into_iter().chain([("tty", tty)]).filter(|(_, on)| *on).map(|(name, _)| (name, "1"));
     Ok(format!("/{}/{namespace}/{name}/{container}?{}", call.path.sub, kubelet::query(command.into_iter().chain(switches))))
-}
-
-/// The agent's own answer, as it is: `kubectl` puts "unable to upgrade connection" before it.
-fn refusal(status: StatusCode, text: String) -> Response<Body> {
-    let mut response = Response::new(Body::from(text));
-    *response.status_mut() = status;
-    response.headers_mut().insert(header::CONTENT_TYPE, HeaderValue::from_static("text/plain; charset=utf-8"));
-    response
 }
