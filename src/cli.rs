@@ -102,7 +102,7 @@ pub(crate) enum Command {
         /// The folder of the leases
         dir: PathBuf,
     },
-    /// Images that come with this binary
+    /// Put images on the nodes of `up`, without a registry
     Image(ImageArgs),
     /// Save, inspect, restore and import the store's state
     Snapshot(Box<crate::snapshot::cli::SnapshotArgs>),
@@ -425,6 +425,16 @@ pub(crate) enum ImageCommand {
         output: Option<PathBuf>,
 
         /// The data folder that was given to `up`; its nodes get the image
+        #[arg(long, value_name = "DIR", default_value = default_data_dir(), env = "KONTIKI_DATA_DIR")]
+        data_dir: PathBuf,
+    },
+    /// Import archives, as `docker save` and `podman save` write them, on the nodes that `up` runs now
+    Import {
+        /// OCI or docker archives
+        #[arg(required = true, value_name = "FILE")]
+        archives: Vec<PathBuf>,
+
+        /// The data folder that was given to `up`; its nodes get the images
         #[arg(long, value_name = "DIR", default_value = default_data_dir(), env = "KONTIKI_DATA_DIR")]
         data_dir: PathBuf,
     },

@@ -1,8 +1,8 @@
-//! `kontiki image demo`, and the images that every node of `up` has.
+//! `kontiki image`, and the images that every node of `up` has.
 
 use std::fs::File;
 use std::io::{BufWriter, Write as _};
-use std::path::Path;
+use std::path::{Path, PathBuf};
 
 use anyhow::{Context as _, Result};
 
@@ -13,8 +13,11 @@ use crate::up::layout::Layout;
 
 /// Runs the command.
 pub(crate) async fn run(args: ImageArgs) -> Result<()> {
-    let ImageCommand::Demo { output, data_dir } = args.image;
-    tokio::task::spawn_blocking(move || demo(output.as_deref(), &data_dir)).await.context("writing the image panicked")?
+    let work = move || match args.image {
+        ImageCommand::Demo { output, data_dir } => demo(output.as_deref(), &data_dir),
+        ImageCommand::Import { archives, data_dir } => import(&archives, &data_dir),
+    };
+    tokio::task::spawn_blocking(work).await.context("importing images panicked")?
 }
 
 fn demo(output: Option<&Path>, data_dir: &Path) -> Result<()> {
@@ -22,25 +25,57 @@ fn demo(output: Option<&Path>, data_dir: &Path) -> Result<()> {
         write(output)?;
         println!("{}: an OCI archive with {PAUSE_IMAGE}, {}", output.display(), DEMO_IMAGES.join(", "));
     }
-    let layout = if data_dir.exists() { Some(Layout::open(data_dir)?) } else { None };
-    let running = layout.as_ref().map(Layout::load).transpose()?.flatten();
-    let Some((layout, state)) = layout.zip(running.filter(|state| state.runtime == "cri" && state.supervisor != 0)) else {
-        println!("not imported: no cluster with real nodes runs in {} (simulated nodes take any image)", data_dir.display());
+    let Some(nodes) = Nodes::running_in(data_dir)? else {
+        println!("not imported: {}", no_nodes(data_dir));
         if output.is_none() {
             println!("for nodes elsewhere, --output FILE writes an OCI archive");
         }
         return Ok(());
     };
-    // Where the nodes can read it, and only for as long as they do.
-    let archive = tempfile::Builder::new().prefix("demo-").suffix(".tar").tempfile_in(&layout.dir).context("cannot write the images")?;
-    write(archive.path())?;
-    Testbed::plan(&layout.dir, state.nodes.len())?.import_image(archive.path())?;
-    println!(
-        "imported on {} nodes; try: kubectl create deployment web --image={} --replicas=3 --port=8080",
-        state.nodes.len(),
-        DEMO_IMAGES[0]
-    );
+    nodes.import(write)?;
+    println!("imported on {} nodes; try: kubectl create deployment web --image={} --replicas=3 --port=8080", nodes.count, DEMO_IMAGES[0]);
     Ok(())
+}
+
+fn import(archives: &[PathBuf], data_dir: &Path) -> Result<()> {
+    let open = |path: &PathBuf| File::open(path).with_context(|| format!("cannot read {}", path.display()));
+    let files: Vec<File> = archives.iter().map(open).collect::<Result<_>>()?;
+    let nodes = Nodes::running_in(data_dir)?.with_context(|| no_nodes(data_dir))?;
+    for (path, mut file) in archives.iter().zip(files) {
+        let copy = |to: &Path| Ok(std::io::copy(&mut file, &mut File::create(to)?).map(drop)?);
+        nodes.import(copy).with_context(|| format!("cannot import {}: is it an archive as `docker save` writes it?", path.display()))?;
+        println!("{}: imported on {} nodes", path.display(), nodes.count);
+    }
+    Ok(())
+}
+
+fn no_nodes(data_dir: &Path) -> String {
+    format!("no cluster with real nodes runs in {} (simulated nodes take any image)", data_dir.display())
+}
+
+/// The real nodes of a cluster that `up` runs.
+struct Nodes {
+    layout: Layout,
+    count: usize,
+}
+
+impl Nodes {
+    fn running_in(data_dir: &Path) -> Result<Option<Self>> {
+        if !data_dir.exists() {
+            return Ok(None);
+        }
+        let layout = Layout::open(data_dir)?;
+        let state = layout.load()?.filter(|state| state.runtime == "cri" && state.supervisor != 0);
+        Ok(state.map(|state| Self { layout, count: state.nodes.len() }))
+    }
+
+    /// Has an archive written where the nodes can read it, and only for as long as they do.
+    fn import(&self, write: impl FnOnce(&Path) -> Result<()>) -> Result<()> {
+        let dir = &self.layout.dir;
+        let archive = tempfile::Builder::new().prefix("import-").suffix(".tar").tempfile_in(dir).context("cannot write the images")?;
+        write(archive.path())?;
+        Ok(Testbed::plan(dir, self.count)?.import_image(archive.path())?)
+    }
 }
 
 /// Writes the archive to a file.
