@@ -3,7 +3,7 @@
 use serde_json::{Map, Value};
 
 use super::names;
-use crate::field::{Errors, Path};
+use crate::field::{Errors, Path, Reason};
 use crate::quantity::Quantity;
 use crate::val::NULL;
 
@@ -148,6 +148,14 @@ impl<'a> Part<'a> {
     pub fn one_of_if_set(&self, e: &mut Errors, allowed: &[&str]) {
         if self.is_set() && !allowed.contains(&self.text()) {
             self.unsupported(e, allowed);
+        }
+    }
+
+    /// A list or a map that is not too long.
+    pub fn at_most(&self, e: &mut Errors, most: usize) {
+        let count = self.map().map_or(self.list().len(), Map::len);
+        if count > most {
+            e.push(Reason::TooMany, &self.path, count, format!("must have at most {most} items"));
         }
     }
 

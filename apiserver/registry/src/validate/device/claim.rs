@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 
 use serde_json::Value;
 
-use super::words::{self, at_most, named, one_of};
+use super::words::{self, named, one_of};
 use crate::cel::device::compile;
 use crate::field::Errors;
 use crate::val::same;
@@ -38,7 +38,7 @@ pub fn claim(claim: &Value, e: &mut Errors) {
     let (requests, status) = (spec(&Part::of(claim, "spec"), e), Part::of(claim, "status"));
     let (allocation, users) = (status.get("allocation"), status.get("reservedFor"));
     let results = allocation.get("devices").get("results");
-    at_most(&results, MOST, e);
+    results.at_most(e, MOST);
     for result in results.items() {
         refers(&result.get("request"), &requests, e);
         result.get("driver").need_form(e, words::driver);
@@ -49,7 +49,7 @@ pub fn claim(claim: &Value, e: &mut Errors) {
     if allocation.get("nodeSelector").is_set() {
         node_selector(&allocation.get("nodeSelector"), e);
     }
-    at_most(&users, 256, e);
+    users.at_most(e, 256);
     if !users.list().is_empty() && !allocation.is_set() {
         users.forbidden(e, "may not be specified when `allocated` is not set");
     }
@@ -97,7 +97,7 @@ fn spec(spec: &Part<'_>, e: &mut Errors) -> BTreeSet<String> {
         }
         names.extend(choices.items().map(|choice| format!("{name}/{}", choice.get("name").text())).chain([name.to_owned()]));
     }
-    at_most(&devices.get("constraints"), MOST, e);
+    devices.get("constraints").at_most(e, MOST);
     for constraint in devices.get("constraints").items() {
         constraint.get("requests").items().for_each(|request| refers(&request, &names, e));
         let Some(attribute) = one_of(&constraint, &["matchAttribute", "distinctAttribute"], e).map(|kind| constraint.get(kind)) else {
@@ -130,7 +130,7 @@ fn asks(request: &Part<'_>, e: &mut Errors) {
         _ => {}
     }
     words::keys(&request.get("capacity").get("requests"), words::qualified, e);
-    at_most(&request.get("tolerations"), 16, e);
+    request.get("tolerations").at_most(e, 16);
     for toleration in request.get("tolerations").items() {
         let (operator, value) = (toleration.get("operator"), toleration.get("value"));
         toleration.get("key").form(e, names::qualified_name);
@@ -146,7 +146,7 @@ fn asks(request: &Part<'_>, e: &mut Errors) {
 }
 
 fn selectors(all: &Part<'_>, e: &mut Errors) {
-    at_most(all, MOST, e);
+    all.at_most(e, MOST);
     for cel in all.items().take(MOST).map(|selector| selector.get("cel")) {
         let expression = cel.get("expression");
         if !cel.is_set() {
@@ -160,7 +160,7 @@ fn selectors(all: &Part<'_>, e: &mut Errors) {
 }
 
 fn configs(all: &Part<'_>, requests: &BTreeSet<String>, most: usize, e: &mut Errors) {
-    at_most(all, most, e);
+    all.at_most(e, most);
     for config in all.items() {
         config.get("requests").items().for_each(|request| refers(&request, requests, e));
         let (opaque, parameters) = (config.get("opaque"), config.get("opaque").get("parameters"));

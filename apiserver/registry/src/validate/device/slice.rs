@@ -2,7 +2,7 @@
 
 use serde_json::Value;
 
-use super::words::{self, at_most, named, one_of};
+use super::words::{self, named, one_of};
 use crate::cel::device::is_version;
 use crate::field::Errors;
 use crate::validate::names;
@@ -73,7 +73,7 @@ fn device(device: &Part<'_>, has_its_own_place: bool, e: &mut Errors) {
             value.invalid(e, "must be a string compatible with semver.org spec 2.0.0");
         }
     }
-    at_most(&device.get("taints"), 16, e);
+    device.get("taints").at_most(e, 16);
     for taint in device.get("taints").items() {
         taint.get("key").need_form(e, names::qualified_name);
         taint.get("value").form(e, names::label_value);
@@ -93,6 +93,6 @@ fn counters(all: &Part<'_>, e: &mut Errors) {
     if all.entries().next().is_none() {
         all.required(e, "");
     }
-    at_most(all, 32, e);
+    all.at_most(e, 32);
     words::keys(all, names::dns1123_label, e);
 }

@@ -2,21 +2,13 @@
 
 use std::collections::BTreeSet;
 
-use crate::field::{Errors, Reason};
+use crate::field::Errors;
 use crate::validate::names;
 use crate::validate::part::Part;
 
-/// A list or a map that is not too long.
-pub(super) fn at_most(all: &Part<'_>, most: usize, e: &mut Errors) {
-    let count = all.map().map_or(all.list().len(), serde_json::Map::len);
-    if count > most {
-        e.push(Reason::TooMany, &all.path, count, format!("must have at most {most} items"));
-    }
-}
-
-/// The same, of elements that each have a label of their own in `key`.
+/// A list that is not too long, of elements that each have a label of their own in `key`.
 pub(super) fn named(all: &Part<'_>, key: &str, most: usize, e: &mut Errors) {
-    at_most(all, most, e);
+    all.at_most(e, most);
     let mut seen = BTreeSet::new();
     for name in all.items().map(|one| one.get(key)) {
         name.need_form(e, names::dns1123_label);

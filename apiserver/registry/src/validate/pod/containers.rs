@@ -20,19 +20,20 @@ pub fn all(spec: &Part<'_>, known: &Names<'_>, place: Place<'_>, e: &mut Errors)
         common(&c, spec, known, e);
         unique(&c, &mut all, e);
         handlers::all(&c, grace, e);
-        if c.get("restartPolicy").is_set() {
-            c.get("restartPolicy").forbidden(e, "may not be set for non-init containers");
-        }
+        restarts(&c, e);
     }
     host_ports(ordinary.items(), e);
     for c in init.items() {
         common(&c, spec, known, e);
-        let policy = c.get("restartPolicy");
-        policy.one_of_if_set(e, &["Always"]);
+        restarts(&c, e);
         unique(&c, &mut all, e);
         host_ports(std::iter::once(c.clone()), e);
-        if policy.text() == "Always" {
+        if c.get("restartPolicy").text() == "Always" {
             handlers::all(&c, grace, e);
+            let rules = c.get("restartPolicyRules");
+            if !rules.list().is_empty() {
+                rules.forbidden(e, "restartPolicyRules are not allowed for init containers with restart policy Always");
+            }
         } else {
             for field in ["lifecycle", "livenessProbe", "readinessProbe", "startupProbe"].map(|f| c.get(f)).iter().filter(|f| f.is_set()) {
                 field.forbidden(e, "may not be set for init containers without restartPolicy=Always");
@@ -42,6 +43,26 @@ pub fn all(spec: &Part<'_>, known: &Names<'_>, place: Place<'_>, e: &mut Errors)
     ephemeral(spec, known, &mut all, e);
     if spec.get("hostNetwork").is_true() {
         host_network_ports(&ordinary, place.pod, e);
+    }
+}
+
+/// A container's own restart policy, and the rules that speak before it.
+fn restarts(c: &Part<'_>, e: &mut Errors) {
+    let (policy, rules) = (c.get("restartPolicy"), c.get("restartPolicyRules"));
+    policy.one_of_if_set(e, &["Always", "Never", "OnFailure"]);
+    if !policy.is_set() && !rules.list().is_empty() {
+        policy.required(e, "must specify restartPolicy when restart rules are used");
+    }
+    rules.at_most(e, 20);
+    for rule in rules.items() {
+        rule.get("action").one_of(e, &["Restart"]);
+        let codes = rule.get("exitCodes");
+        if codes.is_set() {
+            codes.get("operator").one_of(e, &["In", "NotIn"]);
+            codes.get("values").at_most(e, 255);
+        } else {
+            codes.required(e, "must be specified");
+        }
     }
 }
 
