@@ -440,7 +440,9 @@ impl Caches {
             Kind::PersistentVolumeClaim
             | Kind::PersistentVolume
             | Kind::StorageClass
+            | Kind::CSIDriver
             | Kind::CSINode
+            | Kind::CSIStorageCapacity
             | Kind::DeviceClass
             | Kind::ResourceSlice
             | Kind::ResourceClaim => {

@@ -76,6 +76,52 @@ fn pod(name: &str, mut container: Value, volume: Option<Value>) -> String {
     json!({"apiVersion": "v1", "kind": "Pod", "metadata": {"name": name}, "spec": spec}).to_string()
 }
 
+/// The demo's archive with another name in its index stands for a user's own.
+fn an_archive_is_imported(c: &Containers) {
+    let file = c.0.file("mine.tar");
+    let path = file.to_string_lossy();
+    c.0.kontiki(&["image", "demo", "--output", &path]).expect_ok();
+    let mut archive = std::fs::read(&file).unwrap();
+    let at = archive.windows(6).position(|bytes| bytes == b"demo:2").unwrap();
+    archive[at..at + 4].copy_from_slice(b"mine");
+    std::fs::write(&file, archive).unwrap();
+    c.0.kontiki(&["image", "import", &path]).expect_ok();
+    std::fs::write(&file, "no archive").unwrap();
+    let refused = c.0.kontiki(&["image", "import", &path]);
+    assert!(!refused.ok && refused.err.contains("docker save"), "{}", refused.err);
+}
+
+/// A pod with a claim, whose containers have restart policies of their own.
+const RULED: &str = r#"
+apiVersion: v1
+kind: PersistentVolumeClaim
+metadata: {name: disk}
+spec: {accessModes: [ReadWriteOnce], resources: {requests: {storage: 1Mi}}}
+---
+apiVersion: v1
+kind: Pod
+metadata: {name: ruled}
+spec:
+  volumes: [{name: v, persistentVolumeClaim: {claimName: disk}}]
+  containers:
+  - {name: stays, image: "kontiki.dev/demo:1", args: [exit, "1"], restartPolicy: Never}
+  - {name: returns, image: "kontiki.dev/demo:1", args: [exit, "42"], restartPolicy: Never, restartPolicyRules: [{action: Restart, exitCodes: {operator: In, values: [42]}}]}
+"#;
+
+fn containers_follow_their_own_rules_and_claims_are_measured(c: &Containers) {
+    let restarts =
+        |name: &str| c.kubectl(&format!("get pod ruled -o jsonpath={{.status.containerStatuses[?(@.name=={name:?})].restartCount}}"));
+    eventually("the rule brings its container back", || restarts("returns").parse().is_ok_and(|count: u32| count > 0));
+    assert_eq!(restarts("stays"), "0");
+    let refused = c.0.kubectl(&["exec", "ruled", "-c", "stays", "--", "/demo", "env"]).err;
+    assert!(refused.contains("does not run"), "{refused}");
+    c.until(
+        "get --raw /api/v1/nodes/node-1/proxy/metrics",
+        r#"kubelet_volume_stats_used_bytes{namespace="default",persistentvolumeclaim="disk"}"#,
+    );
+    c.kubectl("delete pod ruled --wait=false");
+}
+
 /// The agent is killed in the middle.
 fn no_device_is_given_twice(c: &Containers) {
     let sockets = c.0.file("node-1/device-plugins");
@@ -112,6 +158,7 @@ fn memory_runs_short(c: &Containers) {
 #[test]
 fn a_node_runs_its_own_pods_hands_out_devices_and_keeps_itself_alive() {
     let Some(c) = Containers::start(1) else { return };
+    an_archive_is_imported(&c);
     let manifest = c.0.file("node-1/manifests/own.json");
     std::fs::create_dir_all(manifest.parent().unwrap()).unwrap();
     std::fs::write(&manifest, pod("own", json!({"args": ["count"]}), None)).unwrap();
@@ -121,9 +168,10 @@ fn a_node_runs_its_own_pods_hands_out_devices_and_keeps_itself_alive() {
         Some(json!({"name": "v", "emptyDir": {"sizeLimit": "8Ki"}})),
     ));
     let mounts = json!({"volumeMounts": [{"name": "v", "mountPath": "/v"}, {"name": "v", "mountPath": "/tool", "subPath": "demo"}]});
-    c.apply(&pod("tools", mounts, Some(json!({"name": "v", "image": {"reference": "kontiki.dev/demo:2"}}))));
+    c.apply(&pod("tools", mounts, Some(json!({"name": "v", "image": {"reference": "kontiki.dev/mine:2"}}))));
     let mounts = json!({"volumeMounts": [{"name": "v", "mountPath": "/v"}]});
     c.apply(&pod("lacking", mounts, Some(json!({"name": "v", "image": {"reference": ABSENT}}))));
+    c.apply(RULED);
     c.until("get pod greedy", "Running");
     let files = c.0.file("node-1/pods").join(c.kubectl("get pod greedy -o jsonpath={.metadata.uid}"));
     // It may be evicted before it answers.
@@ -137,6 +185,7 @@ fn a_node_runs_its_own_pods_hands_out_devices_and_keeps_itself_alive() {
     let first = c.kubectl(container);
     c.until("get events", &format!("Back-off pulling image {ABSENT:?}"));
     c.kubectl("delete pod lacking --wait=false");
+    containers_follow_their_own_rules_and_claims_are_measured(&c);
     no_device_is_given_twice(&c);
     std::fs::write(&manifest, "spec: [").unwrap();
     c.until("get events", "InvalidStaticPod");

@@ -170,6 +170,7 @@ kinds! {
     VolumeAttachment           "storage.k8s.io"             "v1"    "volumeattachments"        Cluster Whole;
     CSIDriver                  "storage.k8s.io"             "v1"    "csidrivers"               Cluster Whole;
     CSINode                    "storage.k8s.io"             "v1"    "csinodes"                 Cluster Whole;
+    CSIStorageCapacity         "storage.k8s.io"             "v1"    "csistoragecapacities"     Ns      Whole;
     DeviceClass                "resource.k8s.io"            "v1"    "deviceclasses"            Cluster Whole;
     ResourceSlice              "resource.k8s.io"            "v1"    "resourceslices"           Cluster Whole;
     ResourceClaim              "resource.k8s.io"            "v1"    "resourceclaims"           Ns      Whole;

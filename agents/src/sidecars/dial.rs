@@ -4,10 +4,10 @@ use std::collections::HashMap;
 use std::net::SocketAddr;
 
 use k8s_openapi::api::core::v1::{CSIPersistentVolumeSource, Node};
+use kontiki_base::disk::CONTROLLER_NODES;
 use kontiki_client::csi::{DRIVER_HEADER, capability, secrets, timed};
 use kontiki_client::transport::{Channel, channels};
 use kontiki_control::controllers::storage::sidecars::call::{Answer, Call, Failure, Map, Verb};
-use kontiki_control::controllers::storage::sidecars::route::CONTROLLER_NODES;
 use kontiki_control::controllers::storage::words::{csi, size};
 use kontiki_control::meta;
 use kontiki_proto::csi as wire;

@@ -1,4 +1,4 @@
-//! Volumes that are directories on a node's own disk: the words on which controllers, node agents and the API server agree.
+//! Volumes, mostly those that are directories on a node's own disk: the words on which controllers, node agents and the API server agree.
 
 /// Name of the class that every cluster has, and the default one.
 pub const CLASS: &str = "local";
@@ -11,6 +11,9 @@ pub const NODE: &str = "kontiki.dev/node";
 /// Finalizer of a PersistentVolume: a node has data of it. The node's agent puts it there when it makes the directory, and takes it away when the
 /// data is gone. Of a volume without it there is no data anywhere.
 pub const DATA: &str = "kontiki.dev/local-data";
+/// Annotation of a `CSIDriver` that brings no sidecars: the names of the nodes where its controller is called, or `*` for any that reaches
+/// the volume. Calls carry secrets, so an administrator says this, and not a node.
+pub const CONTROLLER_NODES: &str = "csi.kontiki.dev/controller-nodes";
 
 /// The longest value of a label.
 const LABEL_MAX: usize = 63;

@@ -34,9 +34,6 @@ gaps! {
     "resource.k8s.io" "ResourceSlice" ["spec" "devices" "*" "bindingConditions"] "" => "devices with binding conditions are not allocated";
     "resource.k8s.io" "ResourceSlice" ["spec" "devices" "*" "nodeAllocatableResourceMappings"] "" => "devices do not count as resources of their node";
     "resource.k8s.io" "ResourceSlice" ["spec" "devices" "*" "taints" "*" "effect"] "NoExecute" => "a taint of a device keeps new claims away, and evicts no pod";
-    // volumes
-    "storage.k8s.io" "CSIDriver" ["spec" "requiresRepublish"] "true" => "a volume is published once for each pod, and not again while it runs";
-    "storage.k8s.io" "CSIDriver" ["spec" "storageCapacity"] "true" => "the scheduler does not look at the capacity that a driver has left";
     // networks
     "networking.k8s.io" "ServiceCIDR" [] "" => "Services get addresses of the first range alone";
 }

@@ -14,14 +14,16 @@ use crate::meta;
 use crate::world::World;
 
 /// What the world must hold for a diagnosis.
-pub const READS: [Kind; 13] = [
+pub const READS: [Kind; 15] = [
     Kind::Namespace,
     Kind::Node,
     Kind::Pod,
     Kind::PersistentVolumeClaim,
     Kind::PersistentVolume,
     Kind::StorageClass,
+    Kind::CSIDriver,
     Kind::CSINode,
+    Kind::CSIStorageCapacity,
     Kind::DeviceClass,
     Kind::ResourceSlice,
     Kind::ResourceClaim,

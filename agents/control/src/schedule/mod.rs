@@ -7,7 +7,7 @@
 //! | `snapshot.rs` | what the scheduler knows, kept up to date change by change |
 //! | `filter.rs` | which nodes are possible, in kube-scheduler's order and words |
 //! | `affinity.rs` | pods near, far from, and spread over others |
-//! | `storage.rs`, `volumes.rs`, `volume_limits.rs` | which nodes can have a pod's volumes |
+//! | `storage.rs`, `volumes.rs`, `volume_limits.rs`, `capacity.rs` | which nodes can have a pod's volumes |
 //! | `devices/` | which nodes have the devices that it claims |
 //! | `settle.rs` | how its claims get their volumes and devices once it has a node |
 //! | `score.rs`, `images.rs` | which possible node is the best |
@@ -17,6 +17,7 @@
 //! | `diagnosis.rs` | the whole answer of `kontiki why pending` |
 
 pub mod affinity;
+mod capacity;
 pub mod devices;
 pub mod diagnosis;
 pub mod explain;

@@ -3,7 +3,7 @@
 use std::sync::Arc;
 
 use k8s_openapi::api::core::v1::{PersistentVolume, PersistentVolumeClaim};
-use k8s_openapi::api::storage::v1::{CSINode, StorageClass};
+use k8s_openapi::api::storage::v1::{CSIDriver, CSINode, CSIStorageCapacity, StorageClass};
 use kontiki_base::object::ObjectKey;
 
 use crate::controllers::storage::words::{SELECTED_NODE, class_of, is_bound, reference, waits_for_consumer};
@@ -22,6 +22,10 @@ pub struct Storage {
     pub classes: Store<StorageClass>,
     /// The drivers of each node.
     pub csi_nodes: Store<CSINode>,
+    /// What drivers want.
+    pub drivers: Store<CSIDriver>,
+    /// How much room they have left.
+    pub capacities: Store<CSIStorageCapacity>,
 }
 
 impl Storage {
@@ -46,6 +50,14 @@ impl Storage {
             }
             Seen::CSINode(pair) => {
                 pair.repeat_in(&mut self.csi_nodes);
+                true
+            }
+            Seen::CSIDriver(pair) => {
+                pair.repeat_in(&mut self.drivers);
+                true
+            }
+            Seen::CSIStorageCapacity(pair) => {
+                pair.repeat_in(&mut self.capacities);
                 true
             }
             _ => false,

@@ -6,6 +6,7 @@ use k8s_openapi::api::core::v1::{Node, PersistentVolume, PersistentVolumeClaim, 
 use kontiki_base::disk;
 use kontiki_base::object::ObjectKey;
 
+use super::capacity::Room;
 use super::snapshot::Snapshot;
 use super::storage::Storage;
 use crate::controllers::storage::claims;
@@ -36,6 +37,8 @@ pub struct Needs {
     bound: Vec<Arc<PersistentVolume>>,
     /// The claims that wait for the pod to get a node; those that ask for least first.
     pub(super) open: Vec<Arc<PersistentVolumeClaim>>,
+    /// Where there is room for each of them.
+    room: Vec<Room>,
     /// The volumes that they may get: the free ones, and those that are meant for them.
     free: Vec<Arc<PersistentVolume>>,
     /// A pod that has a claim to itself which this one wants, too.
@@ -62,6 +65,7 @@ impl Needs {
             }
         }
         needs.open.sort_by_key(|claim| asked(claim));
+        needs.room = needs.open.iter().map(|claim| Room::of(claim, &snapshot.storage)).collect();
         if !needs.open.is_empty() {
             let open = |volume: &PersistentVolume| reference(volume).is_none() || needs.open.iter().any(|claim| is_for(volume, claim));
             needs.free = snapshot.storage.volumes.all().filter(|volume| open(volume)).cloned().collect();
@@ -119,7 +123,18 @@ impl Needs {
                 return Some(("node(s) had no available volume zone", format!("volume {name} is in another zone")));
             }
         }
-        self.sources(node, storage).err().map(|why| ("node(s) didn't find available persistent volumes to bind", why))
+        let sources = match self.sources(node, storage) {
+            Ok(sources) => sources,
+            Err(why) => return Some(("node(s) didn't find available persistent volumes to bind", why)),
+        };
+        // A volume that is being made has taken its room already.
+        let to_order = |claim: &PersistentVolumeClaim| meta::annotation(&claim.metadata, SELECTED_NODE).is_none();
+        let mut all = self.open.iter().zip(&self.room).zip(sources);
+        let ((claim, _), _) = all.find(|((claim, room), source)| matches!(source, Source::Made) && to_order(claim) && !room.is_on(node))?;
+        Some((
+            "node(s) did not have enough free storage",
+            format!("claim {}: its driver has no room for it here", meta::name(&claim.metadata)),
+        ))
     }
 
     /// Where the volumes of the claims that wait come from, if the pod goes to this node.

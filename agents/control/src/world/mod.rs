@@ -20,7 +20,7 @@ use k8s_openapi::api::core::v1::{
 use k8s_openapi::api::discovery::v1::EndpointSlice;
 use k8s_openapi::api::policy::v1::PodDisruptionBudget;
 use k8s_openapi::api::resource::v1::{DeviceClass, ResourceClaim, ResourceClaimTemplate, ResourceSlice};
-use k8s_openapi::api::storage::v1::{CSIDriver, CSINode, StorageClass, VolumeAttachment};
+use k8s_openapi::api::storage::v1::{CSIDriver, CSINode, CSIStorageCapacity, StorageClass, VolumeAttachment};
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
 use kontiki_base::Uid;
 use kontiki_base::env::WallMs;
@@ -250,6 +250,8 @@ world! {
     CSIDriver drivers;
     /// Which drivers each node has.
     CSINode csi_nodes;
+    /// How much room drivers have left.
+    CSIStorageCapacity capacities;
     /// Classes of devices.
     DeviceClass device_classes;
     /// The devices that drivers offer.

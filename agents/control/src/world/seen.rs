@@ -13,7 +13,7 @@ use k8s_openapi::api::core::v1::{
 use k8s_openapi::api::discovery::v1::EndpointSlice;
 use k8s_openapi::api::policy::v1::PodDisruptionBudget;
 use k8s_openapi::api::resource::v1::{DeviceClass, ResourceClaim, ResourceClaimTemplate, ResourceSlice};
-use k8s_openapi::api::storage::v1::{CSIDriver, CSINode, StorageClass, VolumeAttachment};
+use k8s_openapi::api::storage::v1::{CSIDriver, CSINode, CSIStorageCapacity, StorageClass, VolumeAttachment};
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
 
 use super::graph::{GraphRow, ObjectId};
@@ -100,6 +100,7 @@ pub enum Seen {
     VolumeAttachment(Pair<VolumeAttachment>),
     CSIDriver(Pair<CSIDriver>),
     CSINode(Pair<CSINode>),
+    CSIStorageCapacity(Pair<CSIStorageCapacity>),
     DeviceClass(Pair<DeviceClass>),
     ResourceSlice(Pair<ResourceSlice>),
     ResourceClaim(Pair<ResourceClaim>),

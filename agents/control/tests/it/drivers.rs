@@ -2,10 +2,10 @@
 
 use std::collections::BTreeMap;
 
+use kontiki_base::disk::CONTROLLER_NODES;
 use kontiki_base::object::ObjectKey;
 use kontiki_control::controllers::storage::attach::{REPORTS_USE, unique_name};
 use kontiki_control::controllers::storage::sidecars::call::{Answer, Call, Failure, Verb, Work};
-use kontiki_control::controllers::storage::sidecars::route::CONTROLLER_NODES;
 use kontiki_control::controllers::storage::sidecars::{after, due, next};
 use kontiki_control::schedule::explain;
 use kontiki_control::{Kind, failover, meta};

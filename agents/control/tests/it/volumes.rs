@@ -70,7 +70,8 @@ pub(crate) fn snapshot(c: &Cluster) -> Snapshot {
     c.world.nodes.all().for_each(|node| snapshot.upsert_node(node.clone()));
     c.world.pods.all().for_each(|pod| snapshot.upsert_pod(pod.clone()));
     let (claims, volumes, classes) = (c.world.claims.clone(), c.world.volumes.clone(), c.world.storage_classes.clone());
-    snapshot.storage = Storage { claims, volumes, classes, csi_nodes: c.world.csi_nodes.clone() };
+    let (csi_nodes, drivers, capacities) = (c.world.csi_nodes.clone(), c.world.drivers.clone(), c.world.capacities.clone());
+    snapshot.storage = Storage { claims, volumes, classes, csi_nodes, drivers, capacities };
     snapshot
 }
 
@@ -310,6 +311,47 @@ fn the_local_driver_says_what_it_cannot_make() {
     }
 }
 
+fn pod(name: &str, claim: &str) -> Value {
+    let volume = json!({ "name": "v", "persistentVolumeClaim": { "claimName": claim } });
+    json!({ "apiVersion": "v1", "kind": "Pod", "metadata": { "name": name }, "spec": { "containers": [], "volumes": [volume] } })
+}
+
+/// The node that a pod would get, or why there is none.
+fn why(c: &Cluster, pod: &str) -> String {
+    let pod = c.world.pods.get(&ObjectKey::new("d", pod)).unwrap().clone();
+    match schedule(&pod, &mut snapshot(c), &BTreeMap::new()) {
+        Decision::Unschedulable(why) => why.sentence(),
+        Decision::Bind { node, .. } => node,
+    }
+}
+
+#[test]
+fn a_volume_is_ordered_where_its_driver_has_room() {
+    let mut c = cluster(7);
+    let storage = |kind: &str, name: &str, more: Value| {
+        let mut object = json!({ "apiVersion": "storage.k8s.io/v1", "kind": kind, "metadata": { "name": name } });
+        merge(&mut object, &more);
+        object
+    };
+    let room = |node: &str, class: &str, largest: &str| {
+        let topology = json!({ "matchLabels": { "kubernetes.io/hostname": node } });
+        let says = json!({ "storageClassName": class, "nodeTopology": topology, "capacity": "9Gi", "maximumVolumeSize": largest });
+        storage("CSIStorageCapacity", node, says)
+    };
+    c.apply(storage("StorageClass", "hand", json!({ "provisioner": "lvm", "volumeBindingMode": "WaitForFirstConsumer" })));
+    c.apply(storage("CSIDriver", "lvm", json!({ "spec": { "storageCapacity": true } })));
+    c.apply(room("n0", "hand", "1023Mi"));
+    c.apply(room("n1", "other", "1Gi"));
+    c.apply(claim("one", json!({})));
+    c.apply(pod("p", "one"));
+    assert_eq!(why(&c, "p"), "0/3 nodes are available: 3 node(s) did not have enough free storage.");
+    c.apply(room("n2", "hand", "1Gi"));
+    assert_eq!(why(&c, "p"), "n2");
+    rest(&mut c);
+    c.apply(room("n2", "hand", "0"));
+    assert_eq!(why(&c, "p"), "n2", "the room went to this very claim");
+}
+
 #[test]
 fn pods_go_where_their_volumes_are() {
     let mut c = cluster(6);
@@ -322,17 +364,6 @@ fn pods_go_where_their_volumes_are() {
     c.apply(hand);
     c.apply(volume("v1", json!({ "spec": on("n1") })));
     c.apply(volume("v2", json!({ "spec": on("n2") })));
-    let pod = |name: &str, claim: &str| {
-        let volume = json!({ "name": "v", "persistentVolumeClaim": { "claimName": claim } });
-        json!({ "apiVersion": "v1", "kind": "Pod", "metadata": { "name": name }, "spec": { "containers": [], "volumes": [volume] } })
-    };
-    let why = |c: &Cluster, pod: &str| {
-        let pod = c.world.pods.get(&ObjectKey::new("d", pod)).unwrap().clone();
-        match schedule(&pod, &mut snapshot(c), &BTreeMap::new()) {
-            Decision::Unschedulable(why) => why.sentence(),
-            Decision::Bind { node, .. } => node,
-        }
-    };
     c.apply(claim("one", json!({ "spec": { "accessModes": ["ReadWriteOnce"] } })));
     c.apply(pod("p1", "one"));
     c.apply(pod("p0", "nothing"));

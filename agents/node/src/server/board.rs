@@ -4,7 +4,6 @@ use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 use k8s_openapi::api::core::v1::Pod;
-use serde_json::Value;
 
 use crate::lifecycle::seen::PodSeen;
 
@@ -49,8 +48,7 @@ impl Board {
     }
 
     /// All pods, as JSON.
-    pub(super) fn all(&self) -> Vec<Value> {
-        let pods: Vec<Arc<Pod>> = self.lock().values().map(|(pod, _)| Arc::clone(pod)).collect();
-        pods.iter().filter_map(|pod| serde_json::to_value(pod.as_ref()).ok()).collect()
+    pub(super) fn all(&self) -> Vec<Arc<Pod>> {
+        self.lock().values().map(|(pod, _)| Arc::clone(pod)).collect()
     }
 }

@@ -3,6 +3,8 @@
 use std::path::Path;
 
 use http::{Response, StatusCode};
+use kontiki_proto::csi::VolumeUsage;
+use kontiki_proto::csi::volume_usage::Unit;
 use prometheus_client::collector::Collector;
 use prometheus_client::encoding::text::encode;
 use prometheus_client::encoding::{DescriptorEncoder, MetricEncoder, NoLabelSet};
@@ -14,6 +16,7 @@ use super::shared::{Body, Shared, plain, typed};
 use super::usage::{self, Row};
 use crate::cgroup::{self, CgroupDriver};
 use crate::lifecycle::{container, resources};
+use crate::volumes;
 
 const CONTENT_TYPE: &str = "application/openmetrics-text; version=1.0.0; charset=utf-8";
 
@@ -117,6 +120,7 @@ pub(super) async fn own(shared: &Shared) -> Response<Body> {
         gauge("kubelet_running_pods", "Pods on the node", [(Labels::new(), float(pods))]),
         gauge("kubelet_running_containers", "Containers on the node", [(vec![("container_state", "running".to_owned())], float(running))]),
     ]);
+    series.extend(claims(shared).await);
     if let Some(names) = &shared.shop.names {
         let outcomes = names.outcomes().map(|(outcome, count)| (vec![("outcome", outcome.to_owned())], float(count)));
         let elsewhere = names.elsewhere().map(|(source, count)| (vec![("source", source.to_owned())], float(count)));
@@ -126,6 +130,26 @@ pub(super) async fn own(shared: &Shared) -> Response<Body> {
         ]);
     }
     page(series)
+}
+
+/// How full the volumes behind claims are.
+async fn claims(shared: &Shared) -> Vec<Series> {
+    let pods = shared.board.all();
+    let claims = volumes::fullness(pods.iter().map(AsRef::as_ref), &shared.shop.data_dir, shared.shop.env.as_ref()).await;
+    let of = |unit: Unit, value: fn(&VolumeUsage) -> i64| {
+        claims.iter().filter_map(move |(claim, usage)| {
+            let amount = u64::try_from(value(usage.iter().find(|usage| usage.unit() == unit)?)).ok()?;
+            Some((vec![("namespace", claim.namespace.clone()), ("persistentvolumeclaim", claim.name.clone())], float(amount)))
+        })
+    };
+    vec![
+        gauge("kubelet_volume_stats_capacity_bytes", "Size of the volume", of(Unit::Bytes, |u| u.total)),
+        gauge("kubelet_volume_stats_used_bytes", "Bytes of the volume that are used", of(Unit::Bytes, |u| u.used)),
+        gauge("kubelet_volume_stats_available_bytes", "Bytes of the volume that are left", of(Unit::Bytes, |u| u.available)),
+        gauge("kubelet_volume_stats_inodes", "Inodes of the volume", of(Unit::Inodes, |u| u.total)),
+        gauge("kubelet_volume_stats_inodes_used", "Inodes of the volume that are used", of(Unit::Inodes, |u| u.used)),
+        gauge("kubelet_volume_stats_inodes_free", "Inodes of the volume that are left", of(Unit::Inodes, |u| u.available)),
+    ]
 }
 
 /// `/metrics/resource`: what `kubectl top` and the autoscaler's metrics server read.

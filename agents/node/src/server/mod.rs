@@ -149,7 +149,10 @@ async fn answer(shared: &Arc<Shared>, caller: &Caller, request: Request<Incoming
     }
     match parts.as_slice() {
         ["healthz"] => plain(StatusCode::OK, "ok"),
-        ["pods"] => json_body(&json!({"kind": "PodList", "apiVersion": "v1", "metadata": {}, "items": shared.board.all()})),
+        ["pods"] => {
+            let items: Vec<_> = shared.board.all().iter().map(|pod| json!(**pod)).collect();
+            json_body(&json!({"kind": "PodList", "apiVersion": "v1", "metadata": {}, "items": items}))
+        }
         ["metrics"] => metrics::own(shared).await,
         ["metrics", "resource"] => metrics::resource(shared).await,
         ["metrics", "cadvisor"] => metrics::cadvisor(shared).await,

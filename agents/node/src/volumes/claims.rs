@@ -18,7 +18,7 @@ use super::{csi, host, local, ownership};
 use crate::objects::Objects;
 
 /// The claim of a volume, and whether it was made for the pod alone.
-fn claim_of(pod: &Pod, volume: &Volume) -> Option<(String, bool)> {
+pub(super) fn claim_of(pod: &Pod, volume: &Volume) -> Option<(String, bool)> {
     match (&volume.persistent_volume_claim, &volume.ephemeral) {
         (Some(source), _) => Some((source.claim_name.clone(), false)),
         (None, Some(_)) => Some((format!("{}-{}", meta::name(&pod.metadata), volume.name), true)),
@@ -44,15 +44,12 @@ pub(super) async fn prepare(pod: &Pod, volume: &Volume, link: &Path, data_dir: &
         }
         std::fs::remove_file(link).map_err(|e| format!("{}: {e}", link.display()))?;
     }
-    let behind = match &volume.csi {
-        Some(source) => csi::inline(pod, &volume.name, source),
-        None => claimed(pod, volume, objects).await?,
-    };
+    let (behind, read_only) = (behind(pod, volume, objects).await?, is_read_only(volume));
     let (path, has_group) = match words::csi(&behind) {
-        Some(source) => csi::publish(&behind, source, pod, is_read_only(volume), data_dir, objects).await?,
+        Some(source) => csi::publish(csi::Order { volume: &behind, source, pod, read_only }, data_dir, objects).await?,
         None => (place(&behind, data_dir, objects).await?, behind.spec.as_ref().is_some_and(|s| s.local.is_some())),
     };
-    let group = ownership::wanted(pod).filter(|_| has_group && !words::is_block(&behind) && !is_read_only(volume));
+    let group = ownership::wanted(pod).filter(|_| has_group && !words::is_block(&behind) && !read_only);
     let (target, link) = (path.clone(), link.to_owned());
     let work = move || {
         if let Some(group) = group {
@@ -62,6 +59,24 @@ pub(super) async fn prepare(pod: &Pod, volume: &Volume, link: &Path, data_dir: &
         std::os::unix::fs::symlink(&target, &link)
     };
     blocking(work).await.map_err(|e: io::Error| format!("{}: {e}", path.display()))
+}
+
+/// Lets a driver that asks for it bring a mounted volume up to date.
+///
+/// # Errors
+/// Why it could not; the pod keeps what it has.
+pub(super) async fn refresh(pod: &Pod, volume: &Volume, link: &Path, data_dir: &Path, objects: &Objects) -> Result<(), String> {
+    let Some(target) = std::fs::read_link(link).ok().filter(|target| csi::is_republished(target)) else { return Ok(()) };
+    let behind = behind(pod, volume, objects).await?;
+    let Some(source) = words::csi(&behind) else { return Ok(()) };
+    csi::republish(csi::Order { volume: &behind, source, pod, read_only: is_read_only(volume) }, &target, data_dir, objects).await
+}
+
+async fn behind(pod: &Pod, volume: &Volume, objects: &Objects) -> Result<PersistentVolume, String> {
+    match &volume.csi {
+        Some(source) => Ok(csi::inline(pod, &volume.name, source)),
+        None => claimed(pod, volume, objects).await,
+    }
 }
 
 /// The volume behind a claim, if the pod may have it here.

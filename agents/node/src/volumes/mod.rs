@@ -12,6 +12,7 @@
 //! | `local.rs`, `reclaim.rs` | those that the agent itself makes for claims, and removes when nobody has one any more |
 //! | [`csi`] | volumes of drivers that run on this node |
 //! | `mounts.rs`, `subpath.rs` | what a container gets to see of a volume |
+//! | `fullness.rs` | how full those behind claims are |
 //! | `remove.rs` | takes everything away again |
 //! | `disk.rs` | runs such work where it may wait |
 //!
@@ -22,6 +23,7 @@ mod claims;
 mod csi;
 mod disk;
 mod empty;
+mod fullness;
 mod host;
 pub(crate) mod image;
 mod local;
@@ -40,6 +42,7 @@ mod token;
 mod upkeep;
 
 pub(crate) use csi::Driver;
+pub use fullness::fullness;
 pub use local::directory;
 pub use mounts::{devices, mounted, mounts};
 pub use place::pod_dir;

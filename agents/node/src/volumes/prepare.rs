@@ -50,7 +50,7 @@ fn is_files(volume: &Volume) -> bool {
 
 /// Whether the pod has volumes whose files may change.
 pub fn has_files(pod: &Pod) -> bool {
-    spec(pod).volumes.iter().flatten().any(is_files)
+    spec(pod).volumes.iter().flatten().any(|volume| is_files(volume) || is_linked(volume))
 }
 
 /// Makes all volumes of a pod. Idempotent.
@@ -96,6 +96,11 @@ pub async fn refresh(pod: &Pod, data_dir: &Path, at: &Situation, objects: &Objec
         if atomic::present(&dir).is_some() {
             write(pod, volume, &dir, at, objects).await?;
         }
+    }
+    // Last: a driver that fails must not keep the pod's token from being renewed.
+    for volume in spec(pod).volumes.iter().flatten().filter(|v| is_linked(v)) {
+        let refreshed = Box::pin(claims::refresh(pod, volume, &volume_dir(data_dir, pod, volume), data_dir, objects)).await;
+        refreshed.map_err(|why| VolumeError::SetUp { volume: volume.name.clone(), why })?;
     }
     Ok(())
 }

@@ -84,6 +84,7 @@ static KINDS: &[(&str, &str, Warn)] = &[
         }
     }),
     ("storage.k8s.io", "StorageClass", storage::class),
+    ("storage.k8s.io", "CSIDriver", storage::driver),
 ];
 
 /// Whole kinds that have had their day: said on every request.

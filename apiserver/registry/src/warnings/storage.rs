@@ -1,5 +1,6 @@
 //! Claims, volumes and their classes.
 
+use kontiki_base::disk::CONTROLLER_NODES;
 use serde_json::Value;
 
 use super::{has_annotation, old_label, old_labels_in_term};
@@ -71,5 +72,11 @@ pub(super) fn volume(o: &Value, w: &mut Vec<String>) {
 pub(super) fn class(o: &Value, w: &mut Vec<String>) {
     for key in Part::of(o, "allowedTopologies").items().flat_map(|t| t.get("matchLabelExpressions").items()).map(|r| r.get("key")) {
         w.extend(old_label(key.text()).map(|why| format!("{}: {why}", key.path)));
+    }
+}
+
+pub(super) fn driver(o: &Value, w: &mut Vec<String>) {
+    if o["spec"]["storageCapacity"] == true && has_annotation(o, CONTROLLER_NODES) {
+        w.push(format!("spec.storageCapacity: with {CONTROLLER_NODES} nobody publishes capacities, and the scheduler looks at none"));
     }
 }

@@ -46,6 +46,13 @@ pub(super) struct Note {
     pub(super) waiting: bool,
     /// Namespace and name of its claim, once it is mounted, if the driver grows volumes on nodes.
     pub(super) grows: Option<(String, String)>,
+    /// The driver wants to publish it again and again, to bring what is in it up to date.
+    pub(super) again: bool,
+}
+
+/// The note of the volume that is mounted here; `None` if it is no driver's.
+pub(super) fn at(target: &Path) -> Option<Note> {
+    target.ends_with(TARGET).then(|| note::read(&target.with_file_name(NOTE)).ok().flatten())?
 }
 
 /// The volumes of one pod, each with its directory.

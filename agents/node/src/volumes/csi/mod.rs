@@ -8,6 +8,7 @@
 //! | `publish.rs` | mounts a volume for a pod, and gives it back |
 //! | `held.rs` | which volumes the node has, on its disk and in its object |
 //! | `expand.rs` | mounted volumes grow |
+//! | `usage.rs` | how full a driver says that a volume is |
 //! | `upkeep.rs` | does those of these that no pod asks for |
 
 mod driver;
@@ -18,7 +19,9 @@ mod register;
 #[cfg(test)]
 mod tests;
 mod upkeep;
+mod usage;
 
 pub(crate) use driver::Driver;
-pub(super) use publish::{inline, is_unmounted, publish, unpublish};
+pub(super) use publish::{Order, inline, is_republished, is_unmounted, publish, republish, unpublish};
 pub(super) use upkeep::look_after;
+pub(super) use usage::usage;

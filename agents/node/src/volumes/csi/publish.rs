@@ -50,42 +50,77 @@ pub(in crate::volumes) fn is_unmounted(target: &Path) -> bool {
     target.with_file_name(NOTE).exists() && !target.canonicalize().and_then(|target| memory::is_mounted(&target)).unwrap_or(false)
 }
 
+/// A volume as a pod wants it.
+#[derive(Clone, Copy)]
+pub(in crate::volumes) struct Order<'a> {
+    pub(in crate::volumes) volume: &'a PersistentVolume,
+    pub(in crate::volumes) source: &'a CSIPersistentVolumeSource,
+    pub(in crate::volumes) pod: &'a Pod,
+    pub(in crate::volumes) read_only: bool,
+}
+
+impl Order<'_> {
+    async fn request(
+        self,
+        home: &Path,
+        note: &Note,
+        about: &CSIDriverSpec,
+        abilities: &[Ability],
+        objects: &Objects,
+    ) -> Result<wire::NodePublishVolumeRequest, String> {
+        let (source, client) = (self.source, objects.client());
+        let attaches = !note.inline && about.attach_required != Some(false);
+        Ok(wire::NodePublishVolumeRequest {
+            volume_id: source.volume_handle.clone(),
+            publish_context: if attaches { attachment(source, meta::node_of(self.pod), client).await? } else { HashMap::new() },
+            staging_target_path: note.staging.as_deref().map(text).unwrap_or_default(),
+            target_path: text(&home.join(TARGET)),
+            volume_capability: Some(capability(self.volume, abilities.contains(&Ability::SingleNodeMultiWriter))),
+            readonly: self.read_only || source.read_only == Some(true),
+            secrets: secrets(client, source.node_publish_secret_ref.as_ref()).await?,
+            volume_context: context(source, self.pod, about, note.inline, objects).await?,
+        })
+    }
+}
+
+/// Whether the driver of what is mounted here wants to publish it again and again.
+pub(in crate::volumes) fn is_republished(target: &Path) -> bool {
+    held::at(target).is_some_and(|note| note.again)
+}
+
+/// Publishes a mounted volume once more, with new tokens and secrets. One that was given back meanwhile stays away.
+///
+/// # Errors
+/// In the words of whoever refused. What is mounted stays.
+pub(in crate::volumes) async fn republish(order: Order<'_>, target: &Path, data_dir: &Path, objects: &Objects) -> Result<(), String> {
+    let _turn = held::turn(&order.source.volume_handle).lock().await;
+    let (Some(note), Some(home)) = (held::at(target), target.parent()) else { return Ok(()) };
+    let driver = Driver::find(data_dir, &note.driver)?;
+    let (about, abilities) = (wishes(&note.driver, note.inline, objects).await?, driver.abilities().await?);
+    let request = order.request(home, &note, &about, &abilities, objects).await?;
+    driver.node().node_publish_volume(timed(request)).await.map(drop).map_err(|e| e.message().to_owned())
+}
+
 /// Mounts a volume for a pod. Gives where it is, and whether its files are to belong to the pod's group.
 ///
 /// # Errors
 /// In the words of whoever refused.
-pub(in crate::volumes) async fn publish(
-    volume: &PersistentVolume,
-    source: &CSIPersistentVolumeSource,
-    pod: &Pod,
-    read_only: bool,
-    data_dir: &Path,
-    objects: &Objects,
-) -> Result<(PathBuf, bool), String> {
+pub(in crate::volumes) async fn publish(order: Order<'_>, data_dir: &Path, objects: &Objects) -> Result<(PathBuf, bool), String> {
+    let Order { volume, source, pod, .. } = order;
     let (client, node, claim) = (objects.client(), meta::node_of(pod), words::reference(volume).map(words::claim_key));
     let (driver, inline) = (Driver::find(data_dir, &source.driver)?, claim.is_none());
     let (about, abilities) = (wishes(&source.driver, inline, objects).await?, driver.abilities().await?);
     let home = pod_dir(data_dir, &meta::uid(&pod.metadata).0).join(MOUNTED).join(meta::name(&volume.metadata));
     let staging = (!inline && abilities.contains(&Ability::StageUnstageVolume)).then(|| staging_dir(data_dir, source));
-    let mut note =
-        Note { driver: source.driver.clone(), volume: source.volume_handle.clone(), staging, inline, waiting: true, grows: None };
+    let (name, again) = (source.driver.clone(), about.requires_republish == Some(true));
+    let mut note = Note { driver: name, volume: source.volume_handle.clone(), staging, inline, waiting: true, grows: None, again };
     let _turn = held::turn(&source.volume_handle).lock().await;
     if !home.join(NOTE).exists() {
         note::write(&home.join(NOTE), &note)?;
     }
     // First say so, then look: what is attached after that stays attached.
     held::tell(data_dir, node, client).await?;
-    let attaches = !inline && about.attach_required != Some(false);
-    let request = wire::NodePublishVolumeRequest {
-        volume_id: source.volume_handle.clone(),
-        publish_context: if attaches { attachment(source, node, client).await? } else { HashMap::new() },
-        staging_target_path: note.staging.as_deref().map(text).unwrap_or_default(),
-        target_path: text(&home.join(TARGET)),
-        volume_capability: Some(capability(volume, abilities.contains(&Ability::SingleNodeMultiWriter))),
-        readonly: read_only || source.read_only == Some(true),
-        secrets: secrets(client, source.node_publish_secret_ref.as_ref()).await?,
-        volume_context: context(source, pod, &about, inline, objects).await?,
-    };
+    let request = order.request(&home, &note, &about, &abilities, objects).await?;
     note.waiting = false;
     note::write(&home.join(NOTE), &note)?;
     if note.staging.is_some() {

@@ -4,6 +4,7 @@ use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex};
 
 use k8s_openapi::api::core::v1::Pod;
+use kontiki_base::object::ObjectKey;
 use kontiki_client::ApiConfig;
 use kontiki_client::api::Client;
 use kontiki_proto::csi as wire;
@@ -18,7 +19,7 @@ use super::register::{Home, register};
 use crate::env::Situation;
 use crate::objects::Objects;
 use crate::testing::FakeServer;
-use crate::volumes::{mounts, prepare, remove};
+use crate::volumes::{fullness, mounts, prepare, refresh, remove};
 
 /// Makes directories instead of mounts, and remembers what it was asked.
 #[derive(Clone, Default)]
@@ -33,6 +34,8 @@ impl Driver {
         std::mem::take(&mut *self.0.lock().unwrap())
     }
 }
+
+const USAGE: wire::VolumeUsage = wire::VolumeUsage { available: 3, total: 10, used: 7, unit: wire::volume_usage::Unit::Bytes as i32 };
 
 type Answer<T> = Result<Response<T>, Status>;
 
@@ -83,7 +86,7 @@ impl Node for Driver {
     }
 
     async fn node_get_volume_stats(&self, _: Request<wire::NodeGetVolumeStatsRequest>) -> Answer<wire::NodeGetVolumeStatsResponse> {
-        Err(Status::unimplemented(""))
+        Ok(Response::new(wire::NodeGetVolumeStatsResponse { usage: vec![USAGE], volume_condition: None }))
     }
 
     async fn node_expand_volume(&self, _: Request<wire::NodeExpandVolumeRequest>) -> Answer<wire::NodeExpandVolumeResponse> {
@@ -92,8 +95,9 @@ impl Node for Driver {
 
     async fn node_get_capabilities(&self, _: Request<wire::NodeGetCapabilitiesRequest>) -> Answer<wire::NodeGetCapabilitiesResponse> {
         use wire::node_service_capability::{Rpc, Type, rpc};
-        let able = Type::Rpc(Rpc { r#type: rpc::Type::StageUnstageVolume.into() });
-        Ok(Response::new(wire::NodeGetCapabilitiesResponse { capabilities: vec![wire::NodeServiceCapability { r#type: Some(able) }] }))
+        let able = |to: rpc::Type| wire::NodeServiceCapability { r#type: Some(Type::Rpc(Rpc { r#type: to.into() })) };
+        let capabilities = vec![able(rpc::Type::StageUnstageVolume), able(rpc::Type::GetVolumeStats)];
+        Ok(Response::new(wire::NodeGetCapabilitiesResponse { capabilities }))
     }
 
     async fn node_get_info(&self, _: Request<wire::NodeGetInfoRequest>) -> Answer<wire::NodeGetInfoResponse> {
@@ -127,12 +131,13 @@ fn objects() -> Vec<(String, Value)> {
     let spec = json!({"accessModes": ["ReadWriteOnce"], "claimRef": {"namespace": "d", "name": "c", "uid": "cu"}, "csi": source});
     let attached = json!({"attached": true, "attachmentMetadata": {"device": "/dev/x"}});
     let order = json!({"attacher": "disks.example.com", "nodeName": "n1", "source": {"persistentVolumeName": "pv"}});
+    let wishes = json!({"podInfoOnMount": true, "requiresRepublish": true});
     vec![
         ("nodes//n1".into(), json!({"metadata": {"name": "n1", "uid": "nu"}})),
         ("persistentvolumeclaims/d/c".into(), json!({"metadata": bound, "spec": {"volumeName": "pv"}})),
         ("persistentvolumes//pv".into(), json!({"metadata": {"name": "pv"}, "spec": spec})),
         ("secrets/d/s".into(), json!({"data": {"key": "c2VjcmV0"}})),
-        ("csidrivers//disks.example.com".into(), json!({"metadata": {"name": "disks.example.com"}, "spec": {"podInfoOnMount": true}})),
+        ("csidrivers//disks.example.com".into(), json!({"metadata": {"name": "disks.example.com"}, "spec": wishes})),
         (format!("volumeattachments//{attachment}"), json!({"metadata": {"name": attachment}, "spec": order, "status": attached})),
     ]
 }
@@ -147,7 +152,7 @@ async fn a_driver_comes_and_its_volumes_are_mounted_once_for_all_pods() {
     let env = Arc::new(SystemEnv::new());
     let client = Client::new(&api, env.clone()).unwrap();
     server.state().objects.extend(objects());
-    let fetched = Objects::new(client.clone(), env);
+    let fetched = Objects::new(client.clone(), env.clone());
     let ready = async |uid: &str| prepare(&pod(uid), data, &Situation::default(), &fetched).await.map_err(|e| e.to_string());
 
     let why = ready("p1").await.unwrap_err();
@@ -167,6 +172,9 @@ async fn a_driver_comes_and_its_volumes_are_mounted_once_for_all_pods() {
     // This driver mounts nothing, which is how every volume looks after a restart of the machine.
     ready("p1").await.unwrap();
     assert_eq!(driver.take(), [staged, "publish vol-1 for p1"]);
+    refresh(&pod("p2"), data, &Situation::default(), &fetched).await.unwrap();
+    assert_eq!(driver.take(), ["publish vol-1 for p2"]);
+    assert_eq!(fullness([pod("p1"), pod("p2")].iter(), data, env.as_ref()).await, [(ObjectKey::new("d", "c"), vec![USAGE])]);
     let mut inline = pod("p3");
     inline.spec.as_mut().unwrap().volumes = serde_json::from_value(json!([{"name": "v", "csi": {"driver": "disks.example.com"}}])).unwrap();
     let why = prepare(&inline, data, &Situation::default(), &fetched).await.unwrap_err().to_string();

@@ -2,16 +2,13 @@
 
 use k8s_openapi::api::core::v1::Node;
 use k8s_openapi::api::storage::v1::CSINodeDriver;
+use kontiki_base::disk::CONTROLLER_NODES;
 use kontiki_base::object::ObjectKey;
 
 use super::call::Map;
 use crate::meta;
 use crate::name::fnv64;
 use crate::world::World;
-
-/// Annotation of a `CSIDriver` that brings no sidecars: the names of the nodes where its controller is called, or `*` for any that reaches
-/// the volume. Calls carry secrets, so an administrator says this, and not a node.
-pub const CONTROLLER_NODES: &str = "csi.kontiki.dev/controller-nodes";
 
 /// The annotation of a driver.
 pub(super) fn controller_nodes<'a>(world: &'a World, driver: &str) -> Option<&'a str> {
