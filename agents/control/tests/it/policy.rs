@@ -123,6 +123,26 @@ fn an_eviction_that_does_not_happen_is_given_back() {
 }
 
 #[test]
+fn an_eviction_by_a_server_with_a_slow_clock_is_not_given_back() {
+    let mut c = Cluster::new(4);
+    c.apply(deployment(2, json!(1), json!(1), "v1"));
+    c.apply(budget(json!({ "selector": { "matchLabels": { "app": "web" } }, "minAvailable": 1 })));
+    c.settle(|_| true, |_| {});
+    let mut spent = c.get(Kind::PodDisruptionBudget, "b").unwrap().clone();
+    let name = c.pods().next().unwrap()["metadata"]["name"].as_str().unwrap().to_owned();
+    // The pod is deleted, and the controller hears of the budget first.
+    c.objects.remove(&(Kind::Pod, ObjectKey::new("d", &name)));
+    spent["status"]["disruptionsAllowed"] = json!(0);
+    spent["status"]["disruptedPods"] = json!({ name: meta::rfc3339(c.now) });
+    c.now.0 += 3_600_000;
+    c.set_status(Kind::PodDisruptionBudget, spent);
+    for _ in 0..20 {
+        c.step();
+    }
+    assert_eq!(status(&c)["disruptionsAllowed"], 0);
+}
+
+#[test]
 fn a_pod_that_was_spared_says_so() {
     let mut c = Cluster::new(5);
     let condition = |reason: &str| json!({ "type": "DisruptionTarget", "status": "True", "reason": reason, "lastTransitionTime": meta::rfc3339(c.now) });

@@ -10,6 +10,7 @@ use k8s_openapi::api::policy::v1::{PodDisruptionBudget, PodDisruptionBudgetStatu
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::{Condition, Time};
 use k8s_openapi::apimachinery::pkg::util::intstr::IntOrString;
 use kontiki_base::env::WallMs;
+use serde_json::json;
 
 use crate::controllers::controller::{Controller, Wake};
 use crate::controllers::input::Input;
@@ -17,7 +18,7 @@ use crate::controllers::scale;
 use crate::intstr::share;
 use crate::kind::Kind;
 use crate::meta::{self, Labels};
-use crate::plan::{Action, EventType, Plan, Regarding};
+use crate::plan::{Action, EventType, Guard, PatchType, Plan, Regarding};
 use crate::selector;
 use crate::world::{Seen, World};
 
@@ -95,7 +96,7 @@ pub fn reconcile(input: &Input<'_>) -> Plan {
     let mut events = Vec::new();
     let new = match demand(budget, &pods, input.world, &mut events) {
         Ok(demand) => {
-            let disrupted = disrupted(&old, &pods, input.now, &mut plan);
+            let disrupted = disrupted(budget, &pods, input.now, &mut plan);
             let new = counted(budget, &old, demand, &pods, disrupted);
             let enough = new.disruptions_allowed > Some(0);
             let reason = if enough { "SufficientPods" } else { "InsufficientPods" };
@@ -168,18 +169,33 @@ fn expected(pods: &[&Arc<Pod>], world: &World, events: &mut Vec<Told>) -> Result
 }
 
 /// The pods whose eviction was allowed and that are not yet seen to go.
-fn disrupted(old: &PodDisruptionBudgetStatus, pods: &[&Arc<Pod>], now: WallMs, plan: &mut Plan) -> BTreeMap<String, Time> {
+fn disrupted(budget: &PodDisruptionBudget, pods: &[&Arc<Pod>], now: WallMs, plan: &mut Plan) -> BTreeMap<String, Time> {
+    let listed = budget.status.as_ref().and_then(|status| status.disrupted_pods.as_ref());
     let mut kept = BTreeMap::new();
     for pod in pods.iter().filter(|pod| !meta::deleting(&pod.metadata)) {
         let name = meta::name(&pod.metadata);
-        let Some(since) = old.disrupted_pods.as_ref().and_then(|pods| pods.get(name)) else { continue };
+        let Some(since) = listed.and_then(|pods| pods.get(name)) else { continue };
         let left = meta::millis(since).saturating_add(DELETION_PATIENCE_MS).saturating_sub(now.0);
-        if let Ok(left) = u64::try_from(left) {
-            plan.recheck_in(Duration::from_millis(left + 1));
-            kept.insert(name.to_owned(), since.clone());
+        match u64::try_from(left) {
+            Ok(left) => plan.recheck_in(Duration::from_millis(left + 1)),
+            Err(_) => plan.push(give_back(budget, pod)),
         }
+        kept.insert(name.to_owned(), since.clone());
     }
     kept
+}
+
+/// Takes a pod off that list, if it is really there still: the time on the list is another server's, and the pod seen here may be an old one.
+fn give_back(budget: &PodDisruptionBudget, pod: &Pod) -> Action {
+    let stays = Guard::Alive { kind: Kind::Pod, key: meta::key(&pod.metadata), uid: meta::uid(&pod.metadata) };
+    Action::Patch {
+        kind: Kind::PodDisruptionBudget,
+        key: meta::key(&budget.metadata),
+        patch_type: PatchType::Merge,
+        patch: json!({ "metadata": meta::pin(&budget.metadata), "status": { "disruptedPods": { meta::name(&pod.metadata): null } } }),
+        subresource: "status",
+        guards: vec![stays],
+    }
 }
 
 fn counted(
