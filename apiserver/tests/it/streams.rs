@@ -130,7 +130,7 @@ async fn what_cannot_be_opened_is_refused_in_kubernetes_words() {
         (ADMIN, "POST", "p/exec?stdout=1", SPDY.into(), 400, "you must specify at least one command"),
         (ADMIN, "POST", "p/exec?command=sh&stdout=1&container=zz", SPDY.into(), 400, "container zz is not valid for pod p"),
         (ADMIN, "GET", "p/portforward?ports=0", WEBSOCKET.into(), 400, "is no port"),
-        (ADMIN, "POST", "p/attach?stdout=1", SPDY.into(), 500, "container not found (\"c\")"),
+        (ADMIN, "POST", "p/attach?stdout=1", SPDY.into(), 500, "container not found (\\\"c\\\")"),
         (BOB, "POST", "p/exec?command=sh&stdout=1", SPDY.into(), 403, "cannot create resource \\\"pods/exec\\\""),
     ];
     for (token, method, path, headers, code, why) in table {
