@@ -75,7 +75,7 @@ pub(crate) enum Command {
     /// Replace the certificate authorities of an installed cluster
     #[command(subcommand)]
     Authority(crate::machine::command::AuthorityCommand),
-    /// Plan the upgrade of an installed cluster
+    /// Plan the upgrade of a cluster
     #[command(subcommand)]
     Upgrade(crate::machine::command::UpgradeCommand),
     /// Print objects for `kubectl apply -f -`

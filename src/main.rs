@@ -203,6 +203,7 @@ fn tools() -> kontiki_chaos::Tools {
         version: env!("CARGO_PKG_VERSION"),
         program: None,
         earlier: None,
+        by_flags: false,
     }
 }
 

@@ -9,6 +9,8 @@ use kontiki_proto::convert::error::EtcdError;
 use kontiki_proto::etcd::etcdserverpb as pb;
 use kontiki_store::snapshot::fetch::{Remote, Token};
 use pb::cluster_client::ClusterClient;
+use pb::kv_client::KvClient;
+use pb::maintenance_client::MaintenanceClient;
 use tonic::transport::Channel;
 use tonic::{Request, Status};
 
@@ -103,8 +105,19 @@ pub(crate) async fn run(args: &MemberCommand) -> Result<()> {
     Ok(())
 }
 
+/// The members, the id of their leader, and the value of a key.
+pub(crate) async fn survey(remote: &Remote, key: &'static str) -> Result<(Vec<pb::Member>, u64, Option<bytes::Bytes>)> {
+    let mut cluster = Cluster::connect(remote).await?;
+    let members = cluster.list().await?;
+    let status = MaintenanceClient::new(cluster.channel.clone()).status(cluster.request(pb::StatusRequest {})).await.map_err(explained)?;
+    let range = cluster.request(pb::RangeRequest { key: key.into(), ..pb::RangeRequest::default() });
+    let found = KvClient::new(cluster.channel).range(range).await.map_err(explained)?.into_inner().kvs.pop();
+    Ok((members, status.into_inner().leader, found.map(|kv| kv.value)))
+}
+
 /// A member that is asked.
 struct Cluster {
+    channel: Channel,
     client: ClusterClient<Channel>,
     /// Says who we are, if a user was named.
     token: Option<Token>,
@@ -118,7 +131,7 @@ impl Cluster {
             match endpoint(url, remote.tls.as_ref())?.connect_timeout(CONNECT).timeout(TIMEOUT).connect().await {
                 Ok(channel) => {
                     let token = remote.log_in(&channel).await.map_err(explained)?;
-                    return Ok(Self { client: ClusterClient::new(channel), token });
+                    return Ok(Self { client: ClusterClient::new(channel.clone()), channel, token });
                 }
                 Err(error) => failures.push(format!("{url}: {:#}", anyhow::Error::from(error))),
             }

@@ -7,6 +7,7 @@ use anyhow::{Context as _, Result};
 use clap::{ArgAction, ArgGroup, Args};
 use kontiki_apiserver::{AuditLogSettings, AuditSettings, AuditWebhookSettings, FairnessSettings, GuardSettings, Guards};
 use kontiki_apiserver::{OidcSettings, RemoteSettings, SigningSettings, TokenWebhookSettings};
+use kontiki_base::format;
 use kontiki_store::config::{Pem, StoreConfig};
 use kontiki_store::flags::value::duration;
 
@@ -172,6 +173,11 @@ impl SecurityArgs {
             encryption: self.encryption_provider_config.clone(),
         };
         Ok(Guards::open(settings).await?)
+    }
+
+    /// The format of what a server with these flags writes.
+    pub(crate) fn format(&self) -> u32 {
+        if self.encryption_provider_config.is_some() { format::ENCRYPTED } else { format::FIRST }
     }
 
     fn oidc(&self) -> Result<Option<OidcSettings>> {

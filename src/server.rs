@@ -25,7 +25,7 @@ use tokio::sync::watch;
 use crate::cli::{ServerArgs, TlsArgs};
 use crate::machine::installed::{self, Installed};
 use crate::machine::upkeep::Upkeep;
-use crate::machine::{diagnosis, witness};
+use crate::machine::{diagnosis, format, witness};
 use crate::memory::Keeper;
 use crate::store::{Threads, config, failed, read, reload_on_hangup};
 
@@ -54,6 +54,15 @@ pub(crate) async fn run(mut args: ServerArgs) -> Result<()> {
     let store_trusts = crate::security::trusted_by(&store_config);
     let (_threads, store) = Threads::start(store_config).await?;
     crate::status::tell_vitals(store.service(), &args.tls.cert, memory.clone());
+    let admitted = tokio::select! {
+        admitted = format::admit(store.service(), args.security.format()) => admitted.map(|()| true),
+        why = failed(&store) => Err(anyhow::anyhow!("the store stopped: {why}")),
+        () = terminated() => Ok(false),
+    };
+    if !matches!(admitted, Ok(true)) {
+        store.shutdown().await;
+        return admitted.map(drop);
+    }
     let upkeep = Upkeep::new(&args, installed, &store, store_trusts)?;
     if args.machine.witness { witness::run(upkeep, store).await } else { Box::pin(serve(&args, env, store, upkeep, guards, memory)).await }
 }
@@ -111,6 +120,7 @@ async fn serve(
         () = publish_root_ca(upkeep.clients(), &caches) => Ok(()),
         () = memory.run(&store, &api, &caches) => Ok(()),
         why = failed(&store) => Err(anyhow::anyhow!("the store stopped: {why}")),
+        why = format::outgrown(store.service()) => Err(why),
         ended = &mut controllers => match ended.context("the controllers panicked")? {
             Ok(()) => bail!("the controllers ended by themselves"),
             Err(e) => Err(e).context("the controllers did not start"),

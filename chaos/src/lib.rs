@@ -53,4 +53,6 @@ pub struct Tools {
     pub program: Option<PathBuf>,
     /// What they run at every second start.
     pub earlier: Option<PathBuf>,
+    /// They are started by flags, and not installed.
+    pub by_flags: bool,
 }

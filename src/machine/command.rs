@@ -13,6 +13,7 @@ use super::upgrade;
 use crate::kube::{KubeArgs, Method, Refused};
 use crate::kubeconfig::{Kubeconfig, usual_files};
 use crate::member::columns;
+use crate::remote::Credentials;
 use crate::trust::certificate::date;
 use crate::trust::step::{Phase, Step};
 use crate::trust::token::{Role, Token};
@@ -74,7 +75,15 @@ pub(crate) enum AuthorityCommand {
 #[derive(Debug, Subcommand)]
 pub(crate) enum UpgradeCommand {
     /// Say whether an upgrade to this program's version may begin, and in which order; exits with 1 if not
-    Plan(KubeArgs),
+    Plan {
+        #[command(flatten)]
+        kube: KubeArgs,
+        /// For a cluster that was started by flags: members of its store, instead of a kubeconfig
+        #[arg(long, value_name = "LIST", value_delimiter = ',', conflicts_with_all = ["kubeconfig", "context"])]
+        endpoints: Vec<String>,
+        #[command(flatten)]
+        credentials: Credentials,
+    },
 }
 
 /// All servers of the kubeconfig's cluster, and their URLs as machines reach them.
@@ -86,8 +95,8 @@ async fn connect(kube: &KubeArgs) -> Result<(Directory, Vec<String>)> {
     Ok((directory.at([first].into_iter().chain(urls(&cluster)))?, urls(&cluster)))
 }
 
-async fn list(kube: &KubeArgs) -> Result<Vec<pb::Machine>> {
-    Ok(connect(kube).await?.0.ask(async |mut server| server.list(Nothing {}).await).await?.machines)
+async fn list(kube: &KubeArgs) -> Result<pb::ListResponse> {
+    connect(kube).await?.0.ask(async |mut server| server.list(Nothing {}).await).await
 }
 
 fn row(machine: pb::Machine) -> [String; 5] {
@@ -105,7 +114,7 @@ impl MachineCommand {
     pub(crate) async fn run(self) -> Result<()> {
         match self {
             Self::List(kube) => {
-                print!("{}", columns(["NAME", "ROLE", "ADDRESS", "VERSION", "STATE"], list(&kube).await?.into_iter().map(row)))
+                print!("{}", columns(["NAME", "ROLE", "ADDRESS", "VERSION", "STATE"], list(&kube).await?.machines.into_iter().map(row)))
             }
             Self::Remove { name, kube } => remove(&name, &kube).await?,
         }
@@ -201,8 +210,16 @@ fn progress(now: &pb::Rotation) -> String {
 
 impl UpgradeCommand {
     pub(crate) async fn run(self) -> Result<()> {
-        let Self::Plan(kube) = self;
-        println!("{}", upgrade::plan(&list(&kube).await?, env!("CARGO_PKG_VERSION"))?);
+        let Self::Plan { kube, endpoints, credentials } = self;
+        let (cluster, way) = if endpoints.is_empty() {
+            (
+                list(&kube).await.context("the machines are not known (a cluster that was started by flags needs --endpoints)")?,
+                upgrade::INSTALLED,
+            )
+        } else {
+            (upgrade::survey(&credentials.open(&endpoints)?).await?, upgrade::BY_FLAGS)
+        };
+        println!("{}", upgrade::plan(&cluster, env!("CARGO_PKG_VERSION"), &way)?);
         Ok(())
     }
 }

@@ -10,6 +10,7 @@
 //! | `holder.rs` | the certificate of a node or a person, and the servers that it knows |
 //! | `upkeep.rs`, `witness.rs` | what runs beside an API server, and instead of one |
 //! | `rotation.rs` | the authorities are replaced, step by step |
+//! | `format.rs` | new formats of data are used when every member reads them |
 //! | `diagnosis.rs` | why a server cannot serve |
 //! | `command.rs`, `upgrade.rs` | `kontiki machine`, `token`, `authority` and `upgrade` |
 
@@ -18,6 +19,7 @@ pub(crate) mod args;
 pub(crate) mod command;
 pub(crate) mod diagnosis;
 pub(crate) mod directory;
+pub(crate) mod format;
 pub(crate) mod holder;
 pub(crate) mod installed;
 mod membership;

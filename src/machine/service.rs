@@ -94,6 +94,10 @@ impl Registrar {
         }
     }
 
+    async fn listed(&self, machines: Vec<pb::Machine>) -> Answer<pb::ListResponse> {
+        Ok(Response::new(pb::ListResponse { machines, format: super::format::in_use(&self.records).await.map_err(unavailable)? }))
+    }
+
     async fn machines(&self) -> Result<Vec<pb::Machine>, Status> {
         let store = &self.records.0;
         // Without a leader, what this member has is still worth showing.
@@ -190,7 +194,7 @@ impl Machines for Registrar {
 
     async fn list(&self, request: Request<Nothing>) -> Answer<pb::ListResponse> {
         of_master(request)?;
-        Ok(Response::new(pb::ListResponse { machines: self.machines().await? }))
+        self.listed(self.machines().await?).await
     }
 
     async fn remove(&self, request: Request<pb::RemoveRequest>) -> Answer<pb::ListResponse> {
@@ -212,7 +216,7 @@ impl Machines for Registrar {
             self.records.delete(format!("{HOLDERS}{}/{name}", holder.role)).await.map_err(unavailable)?;
         }
         tracing::info!(name, "a machine was removed");
-        Ok(Response::new(pb::ListResponse { machines }))
+        self.listed(machines).await
     }
 
     async fn create_token(&self, request: Request<pb::CreateTokenRequest>) -> Answer<pb::Token> {

@@ -56,7 +56,7 @@ pub(super) async fn run(args: &LeaderArgs) -> Result<()> {
 }
 
 /// What all members say that can be reached through any of the endpoints.
-async fn gather(remote: &Remote) -> Result<(Vec<MemberObservations>, Vec<Silent>)> {
+pub(crate) async fn gather(remote: &Remote) -> Result<(Vec<MemberObservations>, Vec<Silent>)> {
     let answers = futures::future::join_all(remote.endpoints.iter().map(|url| async move { (url, ask(remote, url).await) })).await;
     let (mut told, mut silent, mut failures) = (BTreeMap::new(), Vec::new(), Vec::new());
     let mut cluster = None;

@@ -1,7 +1,7 @@
 //! `kontiki why`: explanations with evidence, one file for each question.
 
 mod forbidden;
-mod leader;
+pub(crate) mod leader;
 mod pending;
 mod scale;
 

@@ -235,7 +235,7 @@ impl Roster for Solo {
     fn tell_vitals(&self, _source: crate::raft::VitalsSource) {}
 
     fn observations(&self, _everyone: bool) -> BoxFuture<'static, (Vec<MemberObservations>, Vec<Silent>)> {
-        let told = MemberObservations { member_id: 0xa11, name: "solo".into(), observations: Vec::new(), vitals: None };
+        let told = MemberObservations { member_id: 0xa11, name: "solo".into(), ..MemberObservations::default() };
         Box::pin(async move { (vec![told], Vec::new()) })
     }
 

@@ -216,3 +216,39 @@ fn tokens_and_certificates_open_one_door_each() {
     std::fs::remove_dir_all(c1.file("var/lib/kontiki/server/store")).unwrap();
     refused(c1.run("kontiki server --config etc/kontiki/config.yaml"), "the store's data is gone");
 }
+
+#[test]
+fn a_format_is_used_when_all_members_read_it_and_shuts_earlier_programs_out() {
+    if !have("kubectl") || !have("etcdctl") {
+        return;
+    }
+    let [mut c1, mut c2, mut c3] = [("c1", 1), ("c2", 2), ("c3", 3)].map(|(name, n)| Machine::new(name, &format!("127.25.5.{n}")));
+    let [server, _, _] = invitations(&c1.install("kontiki server install --shutdown-delay 0").expect_ok());
+    for witness in [&mut c2, &mut c3] {
+        witness.install(&format!("{server} --witness")).expect_ok();
+    }
+    let store =
+        format!("--endpoints https://{} --cacert {SERVER}/store-ca.crt --cert {SERVER}/store.crt --key {SERVER}/store.key", c1.store());
+    c1.run("kubectl create secret generic kept").expect_ok();
+    c1.until(&format!("kontiki upgrade plan {store}"), "has format 1");
+
+    c3.kill();
+    let providers = "[{aesgcm: {keys: [{name: k, secret: MDEyMzQ1Njc4OWFiY2RlZg==}]}}]";
+    let keys = format!(
+        "apiVersion: apiserver.config.k8s.io/v1\nkind: EncryptionConfiguration\nresources: [{{resources: [secrets], providers: {providers}}}]"
+    );
+    std::fs::write(c1.file("keys"), keys).unwrap();
+    refused(c1.install("kontiki server install --encryption-provider-config keys --wait 1"), "is not ready");
+    c1.until("cat log", "c3 does not answer (bring it back");
+    let secret = format!("etcdctl {store} get /registry/secrets/default/kept -w fields");
+    assert!(c1.run(&secret).expect_ok().contains("metadata"), "nothing is encrypted yet");
+    c3.start();
+    c1.until(&secret, "k8s:enc:");
+    c1.until("kontiki upgrade plan --kubeconfig etc/kontiki/kubeconfig", "has format 2");
+
+    // As a later version would.
+    c1.run(&format!("etcdctl {store} put /kontiki/format 3")).expect_ok();
+    c1.until("cat log", "has format 3");
+    c1.kill();
+    refused(c1.run("kontiki server --config etc/kontiki/config.yaml"), "use a later program");
+}

@@ -14,7 +14,7 @@ use crate::history::{Final, History, Seen};
 /// The check `durable`.
 pub fn judge(history: &History) -> Outcome {
     let mut tally = Tally::default();
-    let log = Log::new(history.changes.iter().filter(|c| !c.is_registry()));
+    let log = Log::new(history.changes.iter().filter(|c| c.is_of_clients()));
     let hard: Vec<_> = history.faults.iter().filter(|f| f.installed() && f.restarts()).collect();
     tally.add("losses of power or process", hard.len());
     let last = hard.iter().map(|f| f.at).max().unwrap_or(0);

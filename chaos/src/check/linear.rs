@@ -34,7 +34,7 @@ pub fn check(history: &History) -> Vec<Violation> {
 /// The check `linearizable`.
 pub fn judge(history: &History) -> Outcome {
     let mut tally = Tally::default();
-    let log = Log::new(history.changes.iter().filter(|c| !c.is_registry()));
+    let log = Log::new(history.changes.iter().filter(|c| c.is_of_clients()));
     log.broken.iter().cloned().for_each(|v| tally.fail(v));
     if history.header.observes_all {
         gaps(history, &mut tally);

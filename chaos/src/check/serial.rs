@@ -12,7 +12,7 @@ use crate::history::{Answer, Ask, History, Step};
 /// The check `serializable`.
 pub fn judge(history: &History) -> Outcome {
     let mut tally = Tally::default();
-    let log = Log::new(history.changes.iter().filter(|c| !c.is_registry()));
+    let log = Log::new(history.changes.iter().filter(|c| c.is_of_clients()));
     let times = Times::new(history);
     for op in history.ops.iter().filter(|op| definite(&op.answer)) {
         let (Ask::Do(Step::Range(range)), Answer::Did { revision, step }) = (&op.ask, &op.answer) else { continue };

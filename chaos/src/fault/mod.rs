@@ -108,6 +108,14 @@ pub enum Fault {
     },
     /// The target is removed from the cluster, its disk is wiped, and it joins again as a new member.
     ReplaceMember {},
+    /// All authorities of the cluster are replaced, as `kontiki authority rotate` does it.
+    RotateAuthorities {},
+    /// The wall clocks of all machines leap ahead, and stay there: every certificate has ended.
+    ClocksAhead {
+        /// How far.
+        #[serde(default = "default_days")]
+        days: u16,
+    },
     /// Everything on the node stops, pods included, and goes on later: the node that was thought dead and comes back.
     NodeFreeze {},
     /// The node's agent is killed (SIGKILL), stays away, and is started again. Its pods go on where the runtime keeps them.
@@ -186,6 +194,10 @@ fn default_jump() -> i64 {
     -30_000
 }
 
+fn default_days() -> u16 {
+    366
+}
+
 fn default_ppm() -> i32 {
     500
 }
@@ -222,6 +234,8 @@ impl Fault {
             Self::ClockDrift { .. } => "clock-drift",
             Self::Overload { .. } => "overload",
             Self::ReplaceMember {} => "replace-member",
+            Self::RotateAuthorities {} => "rotate-authorities",
+            Self::ClocksAhead { .. } => "clocks-ahead",
             Self::NodeFreeze {} => "node-freeze",
             Self::AgentCrash {} => "agent-crash",
             Self::RuntimeCrash {} => "runtime-crash",
@@ -237,7 +251,7 @@ impl Fault {
     pub const fn site(&self) -> Site {
         match self {
             Self::NodeFreeze {} | Self::AgentCrash {} | Self::RuntimeCrash {} => Site::Node,
-            Self::Overload { .. } => Site::Cluster,
+            Self::Overload { .. } | Self::RotateAuthorities {} | Self::ClocksAhead { .. } => Site::Cluster,
             _ => Site::Server,
         }
     }
@@ -249,6 +263,8 @@ impl Fault {
             Self::ClockJump { .. }
             | Self::ClockDrift { .. }
             | Self::Overload { .. }
+            | Self::RotateAuthorities {}
+            | Self::ClocksAhead { .. }
             | Self::Duplicate { .. }
             | Self::NodeFreeze {}
             | Self::AgentCrash {}

@@ -67,6 +67,8 @@ pub struct Row {
 
 const BY_KEEPER: &str = "started again when the time is over; if the harness dies, its keeper ends the whole cluster";
 
+const NO_CERTIFICATES: In = In::No("its machines have no certificates");
+
 /// All faults.
 pub const FAULTS: &[Row] = &[
     Row {
@@ -265,10 +267,30 @@ pub const FAULTS: &[Row] = &[
         about: "a server is removed, its disk wiped, and it joins as a new member",
         sim: In::Yes,
         real: In::Yes,
-        how: "SIGKILL, MemberRemove, wipe, MemberAdd at the same address, start, MemberPromote",
+        how: "SIGKILL, wipe, `kontiki server install --join --replace`; in a cluster of flags MemberRemove, MemberAdd at the same address, MemberPromote",
         heals: "it is the healing",
         proof: "the member list has another id in its place, and the new member serves",
         needs: &[],
+    },
+    Row {
+        name: "rotate-authorities",
+        about: "all certificate authorities are replaced while the cluster serves",
+        sim: NO_CERTIFICATES,
+        real: In::Yes,
+        how: "`kontiki authority rotate --keep-old` on a server, the clients copy its new certificates, `kontiki authority rotate`",
+        heals: "it is not undone; the servers go on with it by themselves",
+        proof: "a server refuses the clients' certificates of before at both of its ports, and takes the new ones",
+        needs: &[],
+    },
+    Row {
+        name: "clocks-ahead",
+        about: "the clocks of all machines leap a year ahead, and stay there: every certificate has ended",
+        sim: NO_CERTIFICATES,
+        real: In::Yes,
+        how: "the shim of clock-jump, in all servers and nodes; the clients go by the same date, and copy certificates that a server has renewed",
+        heals: "it is not undone; machines renew their certificates by themselves",
+        proof: "a server refuses the clients' certificates of before at both of its ports, and takes the new ones",
+        needs: &[Need::Compiler],
     },
     Row {
         name: "node-freeze",

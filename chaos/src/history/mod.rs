@@ -28,6 +28,9 @@ pub type At = u64;
 /// Keys of Kubernetes objects. All other keys belong to the store's own workload.
 pub const REGISTRY: &str = "/registry/";
 
+/// Where servers keep what they know of machines and authorities.
+pub const MACHINES: &str = "/kontiki/";
+
 /// Everything that a run recorded, sorted by kind. Within a kind records are in the order of their times.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct History {

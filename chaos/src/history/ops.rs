@@ -420,6 +420,11 @@ impl Change {
     pub fn is_registry(&self) -> bool {
         self.key.starts_with(super::REGISTRY)
     }
+
+    /// Whether a client of the store has made it, and not the servers.
+    pub fn is_of_clients(&self) -> bool {
+        !self.is_registry() && !self.key.starts_with(super::MACHINES)
+    }
 }
 
 #[expect(clippy::trivially_copy_pass_by_ref, reason = "serde passes a reference")]

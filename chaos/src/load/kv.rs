@@ -4,15 +4,16 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
-use anyhow::{Context as _, Result};
+use anyhow::Result;
 use kontiki_base::env::{Env, Mono};
 use kontiki_proto::etcd::etcdserverpb::compare::{CompareResult, CompareTarget, TargetUnion};
 use kontiki_proto::etcd::etcdserverpb::kv_client::KvClient;
 use kontiki_proto::etcd::etcdserverpb::request_op::Request;
 use kontiki_proto::etcd::etcdserverpb::{Compare, DeleteRangeRequest, PutRequest, RangeRequest, RequestOp, TxnRequest};
 use tonic::Code;
-use tonic::transport::{Channel, Endpoint};
+use tonic::transport::Channel;
 
+use super::dial::Port;
 use crate::history::{Answer, Ask, Recorder};
 use crate::plan::{Dice, KvLoad, Mix};
 
@@ -36,8 +37,8 @@ pub struct Run {
     pub origin: Mono,
     /// True: finish the operation at hand and stop.
     pub stop: AtomicBool,
-    /// The members' client URLs.
-    pub members: Vec<String>,
+    /// The members' client ports.
+    pub members: Vec<Port>,
     /// Decides what is asked.
     pub seed: u64,
     /// What clients do.
@@ -54,18 +55,16 @@ impl Run {
 }
 
 /// Connects when first used; a call on a connection that is down fails at once.
-pub(crate) fn channel(url: &str) -> Result<Channel> {
-    let endpoint = Endpoint::from_shared(url.to_owned()).with_context(|| format!("{url:?} is not a URL"))?;
-    let endpoint = endpoint.connect_timeout(Duration::from_secs(1)).timeout(LIMIT).tcp_nodelay(true);
-    Ok(endpoint.http2_keep_alive_interval(PING).keep_alive_timeout(PING).connect_lazy())
+pub(crate) fn channel(member: &Port) -> Result<Channel> {
+    member.channel(|to| to.connect_timeout(Duration::from_secs(1)).timeout(LIMIT).http2_keep_alive_interval(PING).keep_alive_timeout(PING))
 }
 
 /// Works until told to stop; everything is recorded.
 ///
 /// # Errors
-/// A member's URL is not one.
+/// A member's address is none.
 pub async fn client(run: Arc<Run>, id: u16) -> Result<()> {
-    let mut members = run.members.iter().map(|url| Ok(KvClient::new(channel(url)?))).collect::<Result<Vec<_>>>()?;
+    let mut members = run.members.iter().map(|member| Ok(KvClient::new(channel(member)?))).collect::<Result<Vec<_>>>()?;
     let mut dice = Dice::new(run.seed, &format!("client/{id}"));
     let mut known = vec![0_i64; run.load.keys as usize];
     let mut asked = 0_u64;

@@ -41,7 +41,7 @@ struct Holder {
 /// # Errors
 /// A member's URL is not one.
 pub async fn client(run: Arc<Run>, number: u16, granted: Arc<dyn Fn() + Send + Sync>) -> Result<()> {
-    let links = run.members.iter().map(|url| channel(url)).collect::<Result<Vec<_>>>()?;
+    let links = run.members.iter().map(channel).collect::<Result<Vec<_>>>()?;
     let member = usize::from(number) % links.len();
     let mut dice = Dice::new(run.seed, &format!("lease/{number}"));
     let mut holder = Holder { run: run.clone(), id: FIRST_ID + number, member, links, asked: 0 };

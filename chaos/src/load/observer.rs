@@ -12,7 +12,7 @@ use kontiki_proto::etcd::mvccpb::event::EventType;
 
 use super::kv::{PREFIX, Run, channel};
 use super::watch;
-use crate::history::{Change, REGISTRY, Record, WatchAsk};
+use crate::history::{Change, MACHINES, REGISTRY, Record, WatchAsk};
 
 /// A member that says nothing for so long is left.
 const SILENCE: Duration = Duration::from_secs(3);
@@ -70,10 +70,12 @@ impl Observer {
     fn record(&self, kv: &kontiki_proto::etcd::mvccpb::KeyValue, put: bool) {
         let key = String::from_utf8_lossy(&kv.key).into_owned();
         // What nobody judges is not kept: overload writes much, and large values.
-        if !key.starts_with(PREFIX) && !key.starts_with(REGISTRY) {
+        if ![PREFIX, REGISTRY, MACHINES].iter().any(|prefix| key.starts_with(prefix)) {
             return;
         }
-        let value = put.then(|| String::from_utf8_lossy(&kv.value).into_owned());
+        // Histories are passed around, and the authorities' keys are among these.
+        let value = if key.starts_with(MACHINES) { &[] } else { &*kv.value };
+        let value = put.then(|| String::from_utf8_lossy(value).into_owned());
         let (create, version, lease) = (kv.create_revision, kv.version, kv.lease);
         self.run.recorder.record(Record::Change(Change { revision: kv.mod_revision, key, value, create, version, lease }));
     }
@@ -86,9 +88,9 @@ impl Observer {
         let mut until = None;
         let start = self.run.now();
         loop {
-            for url in &self.run.members {
+            for member in &self.run.members {
                 if until.is_none()
-                    && let Ok(channel) = channel(url)
+                    && let Ok(channel) = channel(member)
                 {
                     let range = RangeRequest { key: PREFIX.into(), count_only: true, ..RangeRequest::default() };
                     until = KvClient::new(channel).range(range).await.ok().and_then(|r| r.into_inner().header).map(|h| h.revision);

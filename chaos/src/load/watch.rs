@@ -11,8 +11,8 @@ use kontiki_proto::etcd::etcdserverpb::{WatchCreateRequest, WatchProgressRequest
 use kontiki_proto::etcd::mvccpb::{Event, KeyValue, event::EventType};
 use tokio_stream::StreamExt as _;
 use tonic::Streaming;
-use tonic::transport::Endpoint;
 
+use super::dial::Port;
 use super::kv::{PREFIX, Run};
 use crate::history::{Frame, Record, Seen, SeenEvent, Watch, WatchAsk};
 
@@ -49,7 +49,7 @@ fn seen_event(event: &Event) -> SeenEvent {
 }
 
 /// Opens a watch at a member, and keeps asking how far it is.
-pub(super) async fn open(url: &str, ask: &WatchAsk) -> Result<Streaming<WatchResponse>> {
+pub(super) async fn open(member: &Port, ask: &WatchAsk) -> Result<Streaming<WatchResponse>> {
     let create = WatchCreateRequest {
         key: ask.key.clone().into(),
         range_end: ask.end.clone().into(),
@@ -61,10 +61,10 @@ pub(super) async fn open(url: &str, ask: &WatchAsk) -> Result<Streaming<WatchRes
     let progress = WatchRequest { request_union: Some(RequestUnion::ProgressRequest(WatchProgressRequest {})) };
     let ticks = tokio_stream::wrappers::IntervalStream::new(tokio::time::interval(PROGRESS)).skip(1);
     let requests = tokio_stream::once(create).chain(ticks.map(move |_| progress.clone()));
-    let endpoint = Endpoint::from_shared(url.to_owned())?.connect_timeout(CONNECT).tcp_nodelay(true);
-    let endpoint = endpoint.http2_keep_alive_interval(PROGRESS).keep_alive_timeout(PROGRESS).keep_alive_while_idle(true);
-    let client = WatchClient::new(endpoint.connect().await?).max_decoding_message_size(usize::MAX);
-    let mut client = client;
+    let channel = member.channel(|to| {
+        to.connect_timeout(CONNECT).http2_keep_alive_interval(PROGRESS).keep_alive_timeout(PROGRESS).keep_alive_while_idle(true)
+    })?;
+    let mut client = WatchClient::new(channel).max_decoding_message_size(usize::MAX);
     Ok(tokio::time::timeout(CONNECT * 2, client.watch(requests)).await??.into_inner())
 }
 

@@ -49,7 +49,8 @@ const OTHERS: &[(&str, &str)] = &[
     ("black-friday", "load rises fivefold, nodes run out, the leader dies, a node hangs, load falls (simulated world)"),
     ("node-death", "a node stands still for 35 s: how long until a Deployment and a fenced StatefulSet are whole again"),
     ("families", "one fault of each kind of trouble: a process, the network, power, a clock, load, a node"),
-    ("all", "every fault of this world, one after another"),
+    ("years", "authorities are rotated and clocks leap a year, each time while a server or a node is down or cut off (real world)"),
+    ("all", "every fault but those of `years`, one after another"),
 ];
 
 /// The faults of `families`: the entries of `all` that stand for the others like them.
@@ -84,6 +85,7 @@ pub fn plan(name: &str) -> Option<Plan> {
             plan.budget = Budget { impaired: None, mode: Mode::BeyondModel };
         }
         "black-friday" => black_friday(&mut plan),
+        "years" => years(&mut plan),
         "node-death" => {
             let mut death = entry(Fault::NodeFreeze {}, Target::AnyNode, 45, Spread::secs(35));
             death.when.first = Some(Span::secs(10));
@@ -113,9 +115,31 @@ pub fn plan(name: &str) -> Option<Plan> {
     Some(plan)
 }
 
+fn once(fault: Fault, target: Target, at: u64, hold: Spread) -> Entry {
+    Entry { when: When { at: Some(Spread::secs(at)), ..When::default() }, ..entry(fault, target, 0, hold) }
+}
+
+/// Connections outlive their certificates, so something must connect anew after each change.
+fn years(plan: &mut Plan) {
+    let isolate = || partition(Shape::Isolate, Direction::Both, Plane::All);
+    let round = [
+        (3, Fault::RotateAuthorities {}, Target::Cluster, 1),
+        (4, Fault::Crash {}, Target::Leader, 2),
+        (6, Fault::AgentCrash {}, Target::AnyNode, 3),
+        (13, isolate(), Target::Leader, 3),
+        (24, Fault::Crash {}, Target::Leader, 2),
+        (24, Fault::AgentCrash {}, Target::AnyNode, 3),
+        (25, Fault::ClocksAhead { days: 366 }, Target::Cluster, 1),
+        (32, Fault::ReplaceMember {}, Target::Leader, 1),
+    ];
+    plan.duration = Span::secs(40);
+    let when = |first| When { every: Some(Spread::just(plan.duration.0)), first: Some(Span::secs(first)), ..When::default() };
+    plan.schedule =
+        round.map(|(first, fault, target, hold)| Entry { when: when(first), ..entry(fault, target, 0, Spread::secs(hold)) }).into();
+    plan.expect.coverage.faults = u32::try_from(plan.schedule.len()).unwrap_or(1);
+}
+
 fn black_friday(plan: &mut Plan) {
-    let once =
-        |fault, target, at, hold| Entry { when: When { at: Some(Spread::secs(at)), ..When::default() }, ..entry(fault, target, 0, hold) };
     plan.schedule =
         vec![once(Fault::Crash {}, Target::Leader, 35, Spread::secs(2)), once(Fault::NodeFreeze {}, Target::AnyNode, 70, Spread::secs(20))];
     plan.workload =
@@ -179,13 +203,14 @@ fn usual(fault: Fault) -> Entry {
         Fault::NodeFreeze {} => (Target::AnyNode, 25, Spread::secs(12)),
         Fault::AgentCrash {} | Fault::RuntimeCrash {} => (Target::AnyNode, 12, Spread::secs(3)),
         Fault::Overload { .. } => (Target::Cluster, 12, Spread::secs(4)),
+        Fault::RotateAuthorities {} | Fault::ClocksAhead { .. } => (Target::Cluster, 20, Spread::secs(1)),
         _ => (Target::AnyServer, 10, Spread::secs(4)),
     };
     debug_assert!(fault.site() != Site::Node || target == Target::AnyNode);
     entry(fault, target, every, hold)
 }
 
-/// Every fault within the model, each once.
+/// Every fault within the model that the simulated world has, too, each once.
 fn every_fault() -> Vec<Entry> {
     let shapes = [
         ("isolate", partition(Shape::Isolate, Direction::Both, Plane::All), Target::Leader),
@@ -195,7 +220,7 @@ fn every_fault() -> Vec<Entry> {
         ("stale-trap", partition(Shape::Isolate, Direction::Both, Plane::Peers), Target::Leader),
     ];
     let shapes = shapes.map(|(id, fault, target)| Entry { id: id.into(), target, ..usual(fault) });
-    let others = FAULTS.iter().filter(|row| row.name != "partition").filter_map(|row| Fault::named(row.name));
+    let others = FAULTS.iter().filter(|row| row.name != "partition" && row.sim.yes()).filter_map(|row| Fault::named(row.name));
     let others = others.filter(|fault| !fault.breaks_the_model()).map(usual);
     shapes.into_iter().chain(others).collect()
 }

@@ -188,6 +188,8 @@ fn validate_fault(at: &str, fault: &Fault) -> Result<(), PlanError> {
         }
         Fault::DiskSlow { by } => need(!by.0.is_zero(), || field("by"), || "not slow at all".into()),
         Fault::ClockJump { ms } => need(*ms != 0, || field("ms"), || "no jump at all".into()),
+        // Less would not end the certificates, which is how it is proved.
+        Fault::ClocksAhead { days } => need((8..=3_660).contains(days), || field("days"), || format!("{days}: from 8 to 3660")),
         Fault::ClockDrift { ppm } => need(*ppm != 0 && ppm.abs() <= 500_000, || field("ppm"), || "not 0, at most 500000 either way".into()),
         Fault::Overload { clients, bytes } => {
             need((1..=2_000).contains(clients), || field("clients"), || format!("{clients}: from 1 to 2000"))?;

@@ -45,6 +45,10 @@ pub struct RealArgs {
     #[arg(long, value_name = "FILE", conflicts_with = "target")]
     pub earlier: Option<PathBuf>,
 
+    /// Start servers and nodes by flags instead of `install`, with a store in plain text. So it is with builds that have no `install`
+    #[arg(long, conflicts_with = "target")]
+    pub by_flags: bool,
+
     /// Run against the cluster of this kubeconfig instead of one of our own; faults are those of --allow
     #[arg(long, value_name = "KUBECONFIG")]
     pub target: Option<PathBuf>,

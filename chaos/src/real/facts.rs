@@ -1,6 +1,7 @@
 //! What simulated nodes really ran, from the ledgers that they keep: not what the API says of them.
 
 use std::collections::BTreeMap;
+use std::ops::Range;
 use std::path::Path;
 
 use serde::Deserialize;
@@ -57,17 +58,20 @@ struct Container {
 
 /// Clocks of a moment: the wall clock's milliseconds, and the run's nanoseconds.
 #[derive(Clone, Copy, Debug)]
-pub(crate) struct Clocks {
-    /// Milliseconds since the Unix epoch.
+pub(crate) struct Clocks<'a> {
+    /// Milliseconds since the Unix epoch, on the nodes.
     pub(crate) wall_ms: i64,
+    /// The times that the nodes' clocks have leapt over.
+    pub(crate) leaps: &'a [Range<i64>],
     /// Nanoseconds since the run began.
     pub(crate) at: At,
 }
 
-impl Clocks {
+impl Clocks<'_> {
     /// A time of the wall clock on the run's; before the run is its beginning.
     fn on_run(self, wall_ms: i64) -> At {
-        let ago = i128::from(self.wall_ms - wall_ms) * 1_000_000;
+        let leapt: i64 = self.leaps.iter().map(|leap| leap.end - wall_ms.clamp(leap.start, leap.end)).sum();
+        let ago = i128::from(self.wall_ms - wall_ms - leapt) * 1_000_000;
         u64::try_from(i128::from(self.at) - ago).unwrap_or(0)
     }
 }
@@ -77,7 +81,7 @@ impl Clocks {
 ///
 /// # Errors
 /// The file cannot be read.
-pub(crate) fn read(path: &Path, node: &str, now: Clocks) -> std::io::Result<Vec<NodeRecord>> {
+pub(crate) fn read(path: &Path, node: &str, now: Clocks<'_>) -> std::io::Result<Vec<NodeRecord>> {
     let text = std::fs::read_to_string(path)?;
     let mut containers: BTreeMap<String, Container> = BTreeMap::new();
     for line in text.lines().filter_map(|line| serde_json::from_str(line).ok()) {
@@ -127,6 +131,12 @@ mod tests {
     use super::*;
 
     #[test]
+    fn a_leap_of_the_clocks_takes_no_time() {
+        let now = Clocks { wall_ms: 9_100, leaps: &[1_200..5_000, 5_300..9_000], at: 600_000_000 };
+        assert_eq!([1_100, 3_000, 5_100, 9_050].map(|ms| now.on_run(ms) / 1_000_000), [100, 200, 300, 550]);
+    }
+
+    #[test]
     fn a_ledger_says_what_ran_when() {
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("ledger");
@@ -149,7 +159,7 @@ mod tests {
             r#"{"what":"sta"#.into(),
         ];
         std::fs::write(&path, lines.join("\n")).unwrap();
-        let facts = read(&path, "n", Clocks { wall_ms: 2000, at: 1_000_000_000 }).unwrap();
+        let facts = read(&path, "n", Clocks { wall_ms: 2000, leaps: &[], at: 1_000_000_000 }).unwrap();
         let facts: Vec<(u64, &str, bool)> = facts
             .iter()
             .map(|r| match &r.fact {

@@ -1,5 +1,6 @@
 //! The real world: the real binary as processes, each member in a network namespace of its own, and faults on all of it.
 
+mod access;
 pub mod args;
 pub mod bench;
 mod delayer;
@@ -7,11 +8,13 @@ mod disk;
 pub mod doctor;
 mod facts;
 mod guest;
+mod host;
 mod inject;
 mod keeper;
 mod lossy;
 mod native;
 mod net;
+mod operator;
 mod procs;
 mod progress;
 mod scene;
@@ -31,6 +34,7 @@ use kontiki_base::env::Env;
 use kontiki_proto::env::{SystemEnv, terminated};
 
 use crate::Tools;
+use crate::fault::Fault;
 use crate::history::History;
 use crate::measure::{self, Row};
 use crate::plan::{Plan, Span};
@@ -70,6 +74,8 @@ pub fn plan(args: &RealArgs) -> Result<Plan> {
         // The machine is for the guest, and the history of an hour has to fit into memory.
         plan.workload.kv.rate = 50;
     }
+    let leaps = plan.schedule.iter().any(|e| matches!(e.fault, Fault::ClocksAhead { .. }));
+    anyhow::ensure!(!leaps || args.command.is_empty(), "the clock of a command does not follow clocks-ahead: choose a plan without it");
     plan.seed = args.seed.unwrap_or(plan.seed);
     plan.validate()?;
     Ok(plan)
@@ -87,7 +93,7 @@ pub async fn run(args: &RealArgs, tools: &Tools) -> Result<u8> {
     if let Some(missing) = args.earlier.as_ref().filter(|earlier| !earlier.is_file()) {
         anyhow::bail!("--earlier: there is no program {}", missing.display());
     }
-    let tools = &Tools { program: args.program.clone(), earlier: args.earlier.clone(), ..tools.clone() };
+    let tools = &Tools { program: args.program.clone(), earlier: args.earlier.clone(), by_flags: args.by_flags, ..tools.clone() };
     let outcome = execute(&plan, tools, args.out.as_deref(), args.keep, &args.command).await?;
     outcome.findings.print(&plan, &outcome.history, &outcome.rows);
     if let Some(code) = outcome.guest {

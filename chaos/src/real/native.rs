@@ -33,7 +33,7 @@ pub(crate) fn fsdown(dir: &Path) -> Result<PathBuf, ToolError> {
     compile(dir, FSDOWN, "fsdown", &[])
 }
 
-/// The page of a process's clock: an offset, and how often it was applied.
+/// The page of a machine's clock: an offset for a while, how often the time was shifted, and an offset for good.
 #[derive(Clone, Debug)]
 pub(crate) struct ClockPage {
     path: PathBuf,
@@ -59,9 +59,26 @@ impl ClockPage {
     /// # Errors
     /// The file cannot be written.
     pub(crate) fn set(&self, ms: i64) -> Result<(), ToolError> {
+        self.write(0, ms)
+    }
+
+    /// Says how far the clock is ahead while it is not shifted.
+    ///
+    /// # Errors
+    /// The file cannot be written.
+    pub(crate) fn set_ahead(&self, ms: i64) -> Result<(), ToolError> {
+        self.write(16, ms)
+    }
+
+    /// What a process needs in its environment to go by this page.
+    pub(crate) fn variables(&self, shim: &Path) -> Vec<(String, String)> {
+        [("LD_PRELOAD", shim), ("KONTIKI_CHAOS_CLOCK", &self.path)].map(|(name, path)| (name.into(), path.display().to_string())).into()
+    }
+
+    fn write(&self, place: u64, ms: i64) -> Result<(), ToolError> {
         use std::os::unix::fs::FileExt as _;
         let file = tool::at(&self.path, std::fs::File::options().write(true).open(&self.path))?;
-        tool::at(&self.path, file.write_all_at(&ms.saturating_mul(1_000_000).to_ne_bytes(), 0))
+        tool::at(&self.path, file.write_all_at(&ms.saturating_mul(1_000_000).to_ne_bytes(), place))
     }
 
     /// How often the process was told a shifted time.
@@ -98,6 +115,9 @@ mod tests {
         let ahead = date(true) - date(false);
         assert!((3_540..3_660).contains(&ahead), "{ahead}");
         assert!(page.shifted().unwrap() > 0);
+        page.set_ahead(-3_600_000).unwrap();
+        assert!((date(true) - date(false)).abs() < 60, "the two add up");
+        page.set_ahead(0).unwrap();
         page.set(0).unwrap();
         assert!((date(true) - date(false)).abs() < 60);
     }

@@ -80,7 +80,8 @@ pub(crate) async fn run(
     let place = if prepared.2.is_some() { "each in a network namespace" } else { "on loopback" };
     progress::say(&format!("run {}: starting {servers} servers and {nodes} simulated nodes, {place}", prepared.0.id));
     let folder = out.unwrap_or_else(|| prepared.0.dir.join("run"));
-    let world = World::start(&plan, &tools, env.clone(), prepared)?;
+    let world = World::start(&plan, &tools, env.clone(), prepared).await?;
+    progress::say(if world.installed { "installed by `kontiki server install` and `kontiki agent install`" } else { "started by flags" });
     let header = Header {
         world: "real".into(),
         plan: plan.name.clone(),
@@ -98,7 +99,7 @@ pub(crate) async fn run(
         env: env.clone(),
         origin: env.now_mono(),
         stop: AtomicBool::new(false),
-        members: world.client_urls(),
+        members: world.members(),
         seed: plan.seed,
         load: plan.workload.kv,
         recorder,
@@ -113,10 +114,10 @@ pub(crate) async fn run(
 
 fn watch_members(run: &Arc<Run>, views: &Arc<Views>, world: &World) -> JoinSet<()> {
     let mut tasks = JoinSet::new();
-    for (member, (server, url)) in world.servers.iter().zip(world.client_urls()).enumerate() {
+    for (member, server) in world.servers.iter().enumerate() {
         let proc = server.proc.clone();
         let life = Arc::new(move || proc.state().starts);
-        tasks.spawn(views::watch(run.clone(), views.clone(), member, url, life));
+        tasks.spawn(views::watch(run.clone(), views.clone(), member, life));
     }
     tasks
 }
@@ -129,10 +130,9 @@ async fn attack(
     keep: bool,
     (command, tools): (&[String], &Tools),
 ) -> Result<Seen> {
-    for member in 0..world.servers.len() {
-        if !views::serves(run.env.as_ref(), run, views, member, START).await {
-            let log = world.scene.dir.join("log").join(format!("{}.log", world.servers[member].name));
-            bail!("{} does not serve after {} s; the end of its log:\n{}", world.servers[member].name, START.as_secs(), tail(&log));
+    for (member, server) in world.servers.iter().enumerate() {
+        if !views::votes(run, member, START).await || !views::serves(run.env.as_ref(), run, views, member, START).await {
+            bail!("{} does not serve after {} s; the end of its log:\n{}", server.name, START.as_secs(), server.host.tail());
         }
     }
     let pods = populate(plan, &world, run).await?;
@@ -178,7 +178,7 @@ async fn attack(
     hashes(run, revision, &lives).await;
     finals(run, revision).await;
     alarms(&stage, run);
-    for fact in stage.world.facts(Clocks { wall_ms: run.env.now_wall().0, at: run.now() })? {
+    for fact in stage.world.facts(Clocks { wall_ms: stage.world.access.calendar.now_ms(), leaps: &stage.leaps(), at: run.now() })? {
         run.recorder.record(Record::Node(fact));
     }
     let elections = views.elections().iter().filter(|(_, _, at)| *at > begin).count();
@@ -216,7 +216,7 @@ async fn populate(plan: &Plan, world: &World, run: &Run) -> Result<Option<Pods>>
 async fn deploy(world: &World, run: &Run, replicas: u32) -> Result<Pods> {
     let start = run.env.now_mono();
     loop {
-        match Pods::create(world.api()?, "default", replicas).await {
+        match Pods::create(world.api(), "default", replicas).await {
             Ok(pods) => return Ok(pods),
             Err(e) if run.env.now_mono().since(start) > START => return Err(e),
             Err(_) => run.env.sleep(Duration::from_millis(200)).await,
@@ -292,8 +292,8 @@ async fn converge(stage: &Stage, run: &Run, views: &Views, pods: Option<Pods>) -
 
 /// Asks every member for the hash of its state as of one revision.
 async fn hashes(run: &Run, revision: i64, lives: &[u32]) {
-    for (member, url) in run.members.iter().enumerate() {
-        let Ok(link) = kv::channel(url) else { continue };
+    for (member, port) in run.members.iter().enumerate() {
+        let Ok(link) = kv::channel(port) else { continue };
         let mut client = MaintenanceClient::new(link);
         let state = client.status(StatusRequest {}).await.map(tonic::Response::into_inner);
         let hash = client.hash_kv(HashKvRequest { revision }).await.map(tonic::Response::into_inner);
@@ -345,11 +345,10 @@ fn alarms(stage: &Stage, run: &Run) {
             }
         }
     }
-    let procs = stage.world.servers.iter().map(|s| s.name.clone()).chain(stage.world.nodes.iter().map(|n| n.name.clone()));
-    for name in procs {
-        let text = std::fs::read_to_string(stage.world.scene.dir.join("log").join(format!("{name}.log"))).unwrap_or_default();
+    for host in stage.world.hosts() {
+        let text = std::fs::read_to_string(&host.log).unwrap_or_default();
         for line in text.lines().filter(|l| l.contains("panicked at")).take(3) {
-            alarm(format!("{name}: {line}"));
+            alarm(format!("{}: {line}", host.name));
         }
     }
 }
@@ -363,8 +362,8 @@ async fn finals(run: &Run, revision: i64) {
         serializable: true,
         ..RangeRequest::default()
     };
-    for (member, url) in run.members.iter().enumerate() {
-        let Ok(link) = kv::channel(url) else { continue };
+    for (member, port) in run.members.iter().enumerate() {
+        let Ok(link) = kv::channel(port) else { continue };
         let mut client = KvClient::new(link);
         let start = run.env.now_mono();
         let answer = loop {
@@ -384,11 +383,4 @@ async fn finals(run: &Run, revision: i64) {
             Err(status) => progress::say(&format!("member {} cannot be read at the end: {}", member + 1, status.message())),
         }
     }
-}
-
-/// The last lines of a log.
-fn tail(path: &std::path::Path) -> String {
-    let text = std::fs::read_to_string(path).unwrap_or_default();
-    let lines: Vec<&str> = text.lines().collect();
-    lines[lines.len().saturating_sub(15)..].join("\n")
 }

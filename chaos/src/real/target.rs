@@ -112,7 +112,7 @@ async fn work(
     };
     let (origin, load) = (env.now_mono(), plan.workload.kv);
     let run =
-        Arc::new(Run { env: env.clone(), origin, stop: AtomicBool::new(false), members: cluster.names(), seed: plan.seed, load, recorder });
+        Arc::new(Run { env: env.clone(), origin, stop: AtomicBool::new(false), members: Vec::new(), seed: plan.seed, load, recorder });
     let mut pods = Pods::create(cluster.any()?, namespace, REPLICAS).await?;
     let took = pods.complete(env.as_ref(), CONVERGE).await.context("before any fault")?;
     progress::say(&format!("Deployment of {REPLICAS} complete after {:.1} s", took.as_secs_f64()));

@@ -6,11 +6,13 @@ use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use kontiki_base::env::Env;
+use kontiki_proto::etcd::etcdserverpb::cluster_client::ClusterClient;
 use kontiki_proto::etcd::etcdserverpb::maintenance_client::MaintenanceClient;
-use kontiki_proto::etcd::etcdserverpb::{RangeRequest, StatusRequest, kv_client::KvClient};
-use tonic::transport::{Channel, Endpoint};
+use kontiki_proto::etcd::etcdserverpb::{MemberListRequest, MemberListResponse, RangeRequest, StatusRequest, kv_client::KvClient};
+use tonic::transport::Channel;
 
 use crate::history::{At, Record, Recorder, Role, Sample};
+use crate::load::dial::Port;
 use crate::load::kv::Run;
 
 /// How often members are asked.
@@ -89,16 +91,16 @@ impl Views {
 
 /// A connection to one member.
 struct Link {
-    url: String,
+    port: Port,
     channel: Channel,
     /// Requests in a row that had no answer.
     silent: u32,
 }
 
 impl Link {
-    fn new(url: String) -> Option<Self> {
-        let channel = channel(&url)?;
-        Some(Self { url, channel, silent: 0 })
+    fn new(port: &Port) -> Option<Self> {
+        let channel = channel(port)?;
+        Some(Self { port: port.clone(), channel, silent: 0 })
     }
 
     /// Whether the last request was answered. A connection that was cut may take long to notice: a new one does not.
@@ -106,23 +108,22 @@ impl Link {
         self.silent = if answered { 0 } else { self.silent + 1 };
         if self.silent > 0
             && self.silent.is_multiple_of(2)
-            && let Some(fresh) = channel(&self.url)
+            && let Some(fresh) = channel(&self.port)
         {
             self.channel = fresh;
         }
     }
 }
 
-fn channel(url: &str) -> Option<Channel> {
-    let endpoint = Endpoint::from_shared(url.to_owned()).ok()?;
-    Some(endpoint.connect_timeout(PATIENCE).timeout(PATIENCE).tcp_nodelay(true).connect_lazy())
+fn channel(port: &Port) -> Option<Channel> {
+    port.channel(|to| to.connect_timeout(PATIENCE).timeout(PATIENCE)).ok()
 }
 
 /// Asks one member for its state, and for linearizable reads, until the run stops. `life` counts its starts.
 ///
 /// The two do not wait for each other: while there is no leader a read takes all of its time, and that is when the state is wanted.
-pub(crate) async fn watch(run: Arc<Run>, views: Arc<Views>, member: usize, url: String, life: Arc<dyn Fn() -> u32 + Send + Sync>) {
-    let (Some(states), Some(reads)) = (Link::new(url.clone()), Link::new(url)) else { return };
+pub(crate) async fn watch(run: Arc<Run>, views: Arc<Views>, member: usize, life: Arc<dyn Fn() -> u32 + Send + Sync>) {
+    let (Some(states), Some(reads)) = (Link::new(&run.members[member]), Link::new(&run.members[member])) else { return };
     tokio::join!(watch_state(&run, &views, member, states, &*life), watch_service(&run, &views, member, reads));
 }
 
@@ -184,6 +185,24 @@ pub(crate) async fn serves(env: &dyn Env, run: &Run, views: &Views, member: usiz
     false
 }
 
+/// Waits until a member says that it has a vote: one that joins is a learner first.
+pub(crate) async fn votes(run: &Run, member: usize, limit: Duration) -> bool {
+    let voting = async {
+        loop {
+            // A new connection each time: the process may not be there yet.
+            if let Some(link) = channel(&run.members[member])
+                && let Ok(list) = ClusterClient::new(link).member_list(MemberListRequest { linearizable: true }).await
+                && let MemberListResponse { header: Some(header), members } = list.into_inner()
+                && members.iter().any(|member| member.id == header.member_id && !member.is_learner)
+            {
+                return;
+            }
+            run.env.sleep(POLL).await;
+        }
+    };
+    tokio::time::timeout(limit, voting).await.is_ok()
+}
+
 #[cfg(test)]
 mod tests {
     use std::future::pending;
@@ -230,14 +249,14 @@ mod tests {
     async fn a_state_does_not_wait_for_a_read() {
         let asked = Arc::new(Asked::default());
         let incoming = TcpIncoming::bind(([127, 0, 0, 1], 0).into()).unwrap();
-        let url = format!("http://{}", incoming.local_addr().unwrap());
+        let port = Port { address: incoming.local_addr().unwrap().to_string(), credentials: None };
         let server = tokio::spawn(Server::builder().add_routes(leaderless(&asked)).serve_with_incoming(incoming));
         let env = Arc::new(SystemEnv::new());
         let recorder = Recorder::memory(Header::default());
-        let (origin, members) = (env.now_mono(), vec![url.clone()]);
+        let (origin, members) = (env.now_mono(), vec![port]);
         let run = Run { env, origin, stop: AtomicBool::new(false), members, seed: 0, load: KvLoad::default(), recorder };
         let (run, views) = (Arc::new(run), Arc::new(Views::default()));
-        let watching = tokio::spawn(watch(run.clone(), views.clone(), 0, url, Arc::new(|| 1)));
+        let watching = tokio::spawn(watch(run.clone(), views.clone(), 0, Arc::new(|| 1)));
         let count = || (asked.states.load(Ordering::Relaxed), asked.reads.load(Ordering::Relaxed));
         while count().0 < count().1 + 2 {
             assert!(count().1 < 20, "asked for its state only as often as reads ended: {:?}", count());

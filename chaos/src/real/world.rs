@@ -1,7 +1,7 @@
 //! A cluster of real processes on one machine: servers and nodes, each in a network namespace of its own if this machine lets us.
 
 use std::net::{Ipv4Addr, SocketAddr, TcpListener};
-use std::path::{Path, PathBuf};
+use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -9,19 +9,21 @@ use anyhow::{Context as _, Result, bail};
 use kontiki_base::env::Env;
 use kontiki_node::runtime::hollow::LEDGER;
 use nix::sys::signal::Signal;
-use tonic::transport::{Certificate, Channel, ClientTlsConfig, Endpoint, Identity};
+use tonic::transport::{Channel, Endpoint};
 
+use super::access::{Access, Door};
 use super::disk::Disk;
 use super::facts::{self, Clocks};
+use super::host::{Host, Hosts, flag};
 use super::keeper::Keeper;
-use super::native::{self, ClockPage};
 use super::net::{self, Net};
-use super::procs::{Proc, Spec};
+use super::procs::Proc;
 use super::scene::Scene;
-use super::{delayer, tool};
+use super::{delayer, operator, tool};
 use crate::Tools;
 use crate::fault::{Fault, Unsynced};
 use crate::history::NodeRecord;
+use crate::load::dial::{Calendar, Port};
 use crate::plan::{self, Plan, Topology};
 
 /// Ports in a namespace of one's own.
@@ -49,11 +51,18 @@ pub(crate) struct Server {
     pub(crate) proc: Proc,
     /// What its data is on.
     pub(crate) disk: Disk,
-    /// Its clock, if it can be shifted.
-    pub(crate) clock: Option<ClockPage>,
+    /// Its machine.
+    pub(crate) host: Host,
+    /// What it is told of itself, however it is set up.
+    pub(crate) flags: Vec<String>,
 }
 
 impl Server {
+    /// Where an installed one keeps its certificates.
+    pub(crate) fn pki(&self) -> PathBuf {
+        self.disk.path().join("data/pki")
+    }
+
     /// Its Raft URL now.
     pub(crate) fn peer_url(&self) -> String {
         format!("https://{}", self.peer)
@@ -78,6 +87,8 @@ pub(crate) struct Node {
     pub(crate) name: String,
     /// Its agent.
     pub(crate) proc: Proc,
+    /// Its machine.
+    pub(crate) host: Host,
 }
 
 /// What this machine does not let us do, and why.
@@ -109,13 +120,11 @@ pub(crate) struct World {
     pub(crate) lacks: Lacks,
     /// Time.
     pub(crate) env: Arc<dyn Env>,
-    certificates: Certificates,
+    /// What its clients show.
+    pub(crate) access: Access,
+    /// By `install`, and not by flags and certificates of the harness.
+    pub(crate) installed: bool,
     ports: Vec<Ports>,
-}
-
-#[derive(Clone, Debug)]
-struct Certificates {
-    dir: PathBuf,
 }
 
 #[derive(Clone, Copy, Debug)]
@@ -187,181 +196,146 @@ impl World {
     ///
     /// # Errors
     /// A process, disk or certificate cannot be made. What was made goes with the scene.
-    pub(crate) fn start(plan: &Plan, tools: &Tools, env: Arc<dyn Env>, prepared: (Scene, Keeper, Option<Net>, Lacks)) -> Result<Self> {
+    pub(crate) async fn start(
+        plan: &Plan,
+        tools: &Tools,
+        env: Arc<dyn Env>,
+        prepared: (Scene, Keeper, Option<Net>, Lacks),
+    ) -> Result<Self> {
         let (scene, keeper, net, mut lacks) = prepared;
-        let certificates = Certificates { dir: scene.dir.join("pki") };
+        let access = Access { dir: scene.dir.join("pki"), calendar: Arc::new(Calendar::new(env.clone())) };
         let ports = ports(&plan.topology, net.is_some())?;
         std::fs::create_dir_all(scene.dir.join("log")).context("cannot make a folder for logs")?;
-        let mut world = Self { scene, keeper, net, servers: vec![], nodes: vec![], lacks: Lacks::default(), env, certificates, ports };
-        let shim = world.shim(plan, &mut lacks);
+        let mut hosts = Hosts::new(&scene, net.as_ref(), tools)?;
+        if plan.schedule.iter().any(|e| matches!(e.fault, Fault::ClockJump { .. } | Fault::ClocksAhead { .. })) {
+            lacks.clock = hosts.shift_clocks().err().map(|e| e.to_string());
+        }
+        let installed = !tools.by_flags && hosts.can_install();
+        let of = |kind: &str, count: u8| -> Result<Vec<_>> {
+            let short = |number| format!("{}{number}", &kind[..1]);
+            (1..=count).map(|number| Ok((short(number), hosts.host(format!("{kind}-{number}"), &short(number))?))).collect()
+        };
+        let (servers, nodes) = (of("server", plan.topology.servers)?, of("node", plan.topology.nodes)?);
+        let mut world = Self { scene, keeper, net, servers: vec![], nodes: vec![], lacks, env, access, installed, ports };
         let mut kind = disk_for(plan);
-        (tools.certify)(&world.certificates.dir, "admin", "kontiki-admin", "system:masters", &[]).context("cannot make certificates")?;
-        for index in 0..plan.topology.servers {
-            let name = format!("server-{}", index + 1);
-            let disk = match Disk::make(&world.scene, &name, kind) {
+        for (short, host) in servers {
+            let disk = match Disk::make(&world.scene, &host.name, kind) {
                 Ok(disk) => disk,
                 Err(e) if plan.topology.disk == plan::Disk::Auto => {
-                    lacks.disk = Some(e.to_string());
+                    world.lacks.disk = Some(e.to_string());
                     kind = plan::Disk::Plain;
-                    Disk::make(&world.scene, &name, kind)?
+                    Disk::make(&world.scene, &host.name, kind)?
                 }
                 Err(e) => return Err(e).context("the disk that the plan asks for cannot be made"),
             };
-            let server = world.server(usize::from(index), &name, tools, disk, shim.as_deref())?;
+            let server = world.server(short, host, disk, tools).await?;
             world.servers.push(server);
         }
-        for index in 1..=plan.topology.nodes {
-            let node = world.node(index, tools)?;
+        for (short, host) in nodes {
+            let node = world.node(short, host, tools).await?;
             world.nodes.push(node);
         }
-        world.lacks = lacks;
+        if installed {
+            world.access.copy(&world.servers[0].pki())?;
+        } else {
+            (tools.certify)(&world.access.dir, "admin", "kontiki-admin", "system:masters", &[]).context("cannot make certificates")?;
+        }
         Ok(world)
     }
 
-    fn shim(&self, plan: &Plan, lacks: &mut Lacks) -> Option<PathBuf> {
-        if !plan.schedule.iter().any(|e| matches!(e.fault, Fault::ClockJump { .. })) {
-            return None;
-        }
-        match native::clock_shim(&self.scene.dir) {
-            Ok(shim) => Some(shim),
-            Err(e) => {
-                lacks.clock = Some(e.to_string());
-                None
-            }
-        }
-    }
-
-    /// What servers and nodes run: this very program, unless another build of it is under test.
-    fn program(tools: &Tools) -> Result<String> {
-        let program = match &tools.program {
-            Some(program) => program.clone(),
-            None => std::env::current_exe().context("cannot find this program")?,
+    /// The next one.
+    async fn server(&self, short: String, host: Host, disk: Disk, tools: &Tools) -> Result<Server> {
+        let (index, name) = (self.servers.len(), host.name.clone());
+        let Ports { client, peer, api } = self.ports[index];
+        let mut flags = vec![flag("name", &name), flag("data-dir", disk.path().join("data").display())];
+        flags.extend([flag("listen-client", client), flag("listen-peer", peer), flag("listen-api", api)]);
+        let arguments = if self.installed {
+            flags.push(flag("advertise-address", api.ip()));
+            self.install(&host, "server", &flags).await?
+        } else {
+            let names = ["localhost", "127.0.0.1", "kubernetes", "kubernetes.default", "kubernetes.default.svc", "10.96.0.1"];
+            let names: Vec<String> = names.map(str::to_owned).into_iter().chain([name.clone(), api.ip().to_string()]).collect();
+            let mut apis = self.api_urls();
+            // Its own first: it is asked first.
+            apis.rotate_left(index);
+            let members: Vec<_> = self.ports.iter().enumerate().map(|(i, p)| format!("server-{}=https://{}", i + 1, p.peer)).collect();
+            let cluster = vec![
+                "server".to_owned(),
+                flag("advertise-client-url", format!("http://{client}")),
+                flag("initial-cluster", members.join(",")),
+                flag("api-servers", apis.join(",")),
+                flag("api-endpoints", self.ports.iter().map(|p| p.api.to_string()).collect::<Vec<_>>().join(",")),
+            ];
+            [cluster, flags.clone(), self.certify(tools, &name, ("kontiki", "system:masters"), &names)?].concat()
         };
-        Ok(program.to_str().context("the path of this program is not UTF-8")?.to_owned())
+        Ok(Server { short, name, client, peer, api, proc: host.start(arguments, self.env.clone()), disk, host, flags })
     }
 
-    fn in_turns(tools: &Tools) -> Result<Option<(String, String)>> {
-        Ok(Some(Self::program(tools)?).zip(tools.earlier.as_ref().map(|earlier| earlier.display().to_string())))
-    }
-
-    fn server(&self, index: usize, name: &str, tools: &Tools, disk: Disk, shim: Option<&Path>) -> Result<Server> {
-        let ports = self.ports[index];
-        let names = ["localhost", "127.0.0.1", "kubernetes", "kubernetes.default", "kubernetes.default.svc", "10.96.0.1"];
-        let names: Vec<String> = names.iter().map(|n| (*n).to_owned()).chain([name.to_owned(), ports.api.ip().to_string()]).collect();
-        let files = (tools.certify)(&self.certificates.dir, name, &format!("kontiki:{name}"), "system:masters", &names)?;
-        let text = |path: &Path| path.to_string_lossy().into_owned();
-        let mut apis: Vec<String> = self.ports.iter().map(|p| format!("https://{}", p.api)).collect();
-        // Its own first: it is asked first.
-        apis.rotate_left(index);
-        let members = self.ports.iter().enumerate().map(|(i, p)| format!("server-{}=https://{}", i + 1, p.peer)).collect::<Vec<_>>();
-        let short = format!("s{}", index + 1);
-        let mut command = self.net.as_ref().map_or_else(Vec::new, |net| net.enter(&short));
-        command.extend([Self::program(tools)?, "server".into()]);
-        let mut flag = |name: &str, value: String| command.push(format!("--{name}={value}"));
-        flag("name", name.to_owned());
-        flag("data-dir", text(&disk.path().join("data")));
-        flag("listen-client", ports.client.to_string());
-        flag("advertise-client-url", format!("http://{}", ports.client));
-        flag("listen-peer", ports.peer.to_string());
-        flag("initial-cluster", members.join(","));
-        flag("listen-api", ports.api.to_string());
-        flag("api-servers", apis.join(","));
-        flag("api-endpoints", self.ports.iter().map(|p| p.api.to_string()).collect::<Vec<_>>().join(","));
-        flag("ca", text(&self.certificates.dir.join("ca.crt")));
-        flag("cert", text(&files.0));
-        flag("key", text(&files.1));
-        let mut variables = Vec::new();
-        let clock = match shim {
-            None => None,
-            Some(shim) => {
-                let page = ClockPage::make(self.scene.dir.join(format!("clock-{name}")))?;
-                variables.push(("LD_PRELOAD".to_owned(), text(shim)));
-                variables.push(("KONTIKI_CHAOS_CLOCK".to_owned(), text(page.path())));
-                Some(page)
-            }
-        };
-        let spec = Spec { name: name.to_owned(), command, in_turns: Self::in_turns(tools)?, variables, log: self.log(name) };
-        let proc = Proc::start(spec, &self.scene.id, self.env.clone());
-        let Ports { client, peer, api } = ports;
-        Ok(Server { short, name: name.to_owned(), client, peer, api, proc, disk, clock })
-    }
-
-    fn node(&self, index: u8, tools: &Tools) -> Result<Node> {
-        let (name, short) = (format!("node-{index}"), format!("n{index}"));
+    async fn node(&self, short: String, host: Host, tools: &Tools) -> Result<Node> {
+        let name = host.name.clone();
         let listen = match &self.net {
             Some(_) => SocketAddr::from((net::address(&short), AGENT_PORT)),
             None => free_port()?.1,
         };
-        let names = [name.clone(), listen.ip().to_string()];
-        let files = (tools.certify)(&self.certificates.dir, &name, &format!("system:node:{name}"), "system:nodes", &names)?;
-        let text = |path: &Path| path.to_string_lossy().into_owned();
-        let mut command = self.net.as_ref().map_or_else(Vec::new, |net| net.enter(&short));
-        command.extend([Self::program(tools)?, "agent".into()]);
-        let mut flag = |name: &str, value: String| command.push(format!("--{name}={value}"));
-        flag("name", name.clone());
-        flag("data-dir", text(&self.scene.dir.join(&name)));
-        flag("servers", self.ports.iter().map(|p| format!("https://{}", p.api)).collect::<Vec<_>>().join(","));
-        flag("listen", listen.to_string());
-        flag("node-ip", listen.ip().to_string());
-        flag("ca", text(&self.certificates.dir.join("ca.crt")));
-        flag("cert", text(&files.0));
-        flag("key", text(&files.1));
-        let spec = Spec { name: name.clone(), command, in_turns: Self::in_turns(tools)?, variables: vec![], log: self.log(&name) };
-        let proc = Proc::start(spec, &self.scene.id, self.env.clone());
-        Ok(Node { short, name, proc })
+        let mut flags = vec![flag("name", &name), flag("data-dir", self.scene.dir.join(&name).display())];
+        flags.extend([flag("listen", listen), flag("node-ip", listen.ip())]);
+        let arguments = if self.installed {
+            flags.push("--simulate-pods".into());
+            self.install(&host, "agent", &flags).await?
+        } else {
+            let files = self.certify(tools, &name, ("system:node", "system:nodes"), &[name.clone(), listen.ip().to_string()])?;
+            [vec!["agent".to_owned(), flag("servers", self.api_urls().join(","))], flags, files].concat()
+        };
+        Ok(Node { short, name, proc: host.start(arguments, self.env.clone()), host })
     }
 
-    fn log(&self, name: &str) -> PathBuf {
-        self.scene.dir.join("log").join(format!("{name}.log"))
+    async fn install(&self, host: &Host, role: &str, flags: &[String]) -> Result<Vec<String>> {
+        let first: Vec<&Host> = self.servers.iter().take(1).map(|server| &server.host).collect();
+        let logs = || first.iter().map(|host| format!("; the end of the log of {}:\n{}\n", host.name, host.tail())).collect::<String>();
+        operator::install(host, role, flags, &first).await.with_context(|| format!("cannot install {}{}", host.name, logs()))
     }
 
-    /// The folder of its certificates.
-    pub(crate) fn pki(&self) -> &Path {
-        &self.certificates.dir
+    /// The flags that name a new certificate. `kind` comes before the name in that of its user.
+    fn certify(&self, tools: &Tools, name: &str, (kind, group): (&str, &str), names: &[String]) -> Result<Vec<String>> {
+        let (cert, key) = (tools.certify)(&self.access.dir, name, &format!("{kind}:{name}"), group, names)?;
+        Ok(vec![flag("ca", self.access.to(Door::API).ca.display()), flag("cert", cert.display()), flag("key", key.display())])
     }
 
-    /// The members' etcd URLs.
-    pub(crate) fn client_urls(&self) -> Vec<String> {
-        self.servers.iter().map(|s| format!("http://{}", s.client)).collect()
+    fn api_urls(&self) -> Vec<String> {
+        self.ports.iter().map(|p| format!("https://{}", p.api)).collect()
     }
 
-    /// A channel to all API ports, as the administrator: a dead server is passed over.
-    ///
-    /// # Errors
-    /// A certificate cannot be read.
-    pub(crate) fn api(&self) -> Result<Channel> {
-        Ok(Channel::balance_list(self.api_endpoints()?.into_iter()))
+    /// Servers and nodes.
+    pub(crate) fn hosts(&self) -> impl Iterator<Item = &Host> {
+        self.servers.iter().map(|server| &server.host).chain(self.nodes.iter().map(|node| &node.host))
+    }
+
+    /// The members' etcd ports.
+    pub(crate) fn members(&self) -> Vec<Port> {
+        let credentials = self.installed.then(|| self.access.to(Door::STORE));
+        self.servers.iter().map(|server| Port { address: server.client.to_string(), credentials: credentials.clone() }).collect()
+    }
+
+    /// A channel to the API, as the administrator: when a server is lost it goes to the next.
+    pub(crate) fn api(&self) -> Channel {
+        let all = self.servers.iter().map(|server| server.api.to_string()).collect();
+        self.access.to(Door::API).channel(&watchful(Endpoint::from_static("http://kubernetes")), all)
     }
 
     /// A channel to each API port alone. They connect when they are used.
     ///
     /// # Errors
-    /// A certificate cannot be read.
+    /// An address is none.
     pub(crate) fn apis(&self) -> Result<Vec<Channel>> {
-        Ok(self.api_endpoints()?.iter().map(Endpoint::connect_lazy).collect())
-    }
-
-    fn api_endpoints(&self) -> Result<Vec<Endpoint>> {
-        let read = |name: &str| std::fs::read(self.certificates.dir.join(name)).with_context(|| format!("cannot read {name}"));
-        let tls = ClientTlsConfig::new()
-            .domain_name("localhost")
-            .ca_certificate(Certificate::from_pem(read("ca.crt")?))
-            .identity(Identity::from_pem(read("admin.crt")?, read("admin.key")?));
-        let endpoints = self.servers.iter().map(|server| {
-            let endpoint = Endpoint::from_shared(format!("https://{}", server.api))?;
-            let endpoint = endpoint.connect_timeout(Duration::from_secs(1)).timeout(Duration::from_secs(5));
-            // A cut link is silent: without these a call would wait for TCP to give up.
-            let endpoint = endpoint.http2_keep_alive_interval(Duration::from_secs(1)).keep_alive_timeout(Duration::from_secs(1));
-            endpoint.keep_alive_while_idle(true).tls_config(tls.clone())
-        });
-        Ok(endpoints.collect::<Result<Vec<_>, _>>()?)
+        let port = |server: &Server| Port { address: server.api.to_string(), credentials: Some(self.access.to(Door::API)) };
+        self.servers.iter().map(|server| port(server).channel(watchful)).collect()
     }
 
     /// What each node ran, by its own ledger.
     ///
     /// # Errors
     /// A ledger cannot be read.
-    pub(crate) fn facts(&self, now: Clocks) -> Result<Vec<NodeRecord>> {
+    pub(crate) fn facts(&self, now: Clocks<'_>) -> Result<Vec<NodeRecord>> {
         let ledgers = self.nodes.iter().map(|node| {
             let path = self.scene.dir.join(&node.name).join(LEDGER);
             facts::read(&path, &node.name, now).with_context(|| format!("cannot read {}", path.display()))
@@ -402,6 +376,17 @@ impl World {
         }
         removed.map_err(|left| anyhow::anyhow!("this is left on the machine: {left}"))
     }
+}
+
+/// A cut link is silent: without these a call would wait for TCP to give up.
+pub(super) fn watchful(endpoint: Endpoint) -> Endpoint {
+    let second = Duration::from_secs(1);
+    endpoint
+        .connect_timeout(second)
+        .timeout(second * 5)
+        .http2_keep_alive_interval(second)
+        .keep_alive_timeout(second)
+        .keep_alive_while_idle(true)
 }
 
 pub(super) fn free_port() -> Result<(TcpListener, SocketAddr)> {

@@ -143,6 +143,8 @@ impl Line<'_> {
                 Planned::Overload { .. } => vec![Fault::Busy { who, most_us: OVERLOADED_US }],
                 // Faults of nodes were dealt with.
                 Planned::NodeFreeze {} | Planned::AgentCrash {} | Planned::RuntimeCrash {} => Vec::new(),
+                // The table has refused them.
+                Planned::RotateAuthorities {} | Planned::ClocksAhead { .. } => Vec::new(),
             };
             all.extend(parts.into_iter().map(|part| (at, part)));
         }

@@ -12,6 +12,7 @@
 //! | [`code`] | the outcome table: gRPC code, HTTP status, Kubernetes reason, when to retry |
 //! | [`disk`] | volumes on the nodes' own disks |
 //! | [`limits`] | every bound and what happens at it |
+//! | [`format`](mod@format) | the formats of stored data |
 //! | [`gaps`] | what the API accepts and nobody acts on yet |
 //! | [`invariant`] | invariants by name, and [`check!`] |
 //! | [`mutant`] | planted bugs, in builds that measure the chaos harness |
@@ -26,6 +27,7 @@ pub mod causes;
 pub mod code;
 pub mod disk;
 pub mod env;
+pub mod format;
 pub mod gaps;
 pub mod ids;
 pub mod invariant;

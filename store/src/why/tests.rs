@@ -24,7 +24,7 @@ fn followed(leader: u64, leaderless_ms: Option<u64>) -> What {
 }
 
 fn told(id: u64, observations: Vec<pb::Observation>) -> pb::MemberObservations {
-    pb::MemberObservations { member_id: id, name: format!("m{id}"), observations, vitals: None }
+    pb::MemberObservations { member_id: id, name: format!("m{id}"), observations, ..Default::default() }
 }
 
 /// m1 led in term 1 and was killed; m2 stood in term 2 and lost, m3 stood in term 3 and won.

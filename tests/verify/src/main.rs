@@ -67,6 +67,7 @@ const STEPS: &[(&str, Step)] = &[
     ("build", Step::Cargo(&["build", "--locked", "--workspace", "--all-targets", "--quiet"])),
     ("tests", Step::Cargo(TESTS)),
     ("faults", Step::Checked(FAULTS)),
+    ("installed machines", Step::Checked(YEARS)),
 ];
 
 /// What `cargo verify release` runs besides: the second build takes as long as all the rest.
@@ -94,7 +95,10 @@ const SIMULATIONS: &[&str] =
     &["chaos", "sim", "--regress", "chaos/seeds", "--from", "1", "--seeds", "200", "--time", "10s", "--out", "target"];
 
 /// Real processes, and one fault of each kind of trouble.
-const FAULTS: &[&str] = &["chaos", "real", "--plan", "families"];
+const FAULTS: &[&str] = &["chaos", "real", "--plan", "families", "--by-flags"];
+
+/// A cluster as operators install it, while its certificates end.
+const YEARS: &[&str] = &["chaos", "real", "--plan", "years"];
 
 fn main() -> ExitCode {
     let has_nextest = cargo(&["nextest", "--version"]).output().is_ok_and(|o| o.status.success());

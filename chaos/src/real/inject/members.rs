@@ -11,7 +11,7 @@ use nix::sys::signal::Signal;
 use super::{Miss, Proof, Stage, Victims, views};
 use crate::load::kv::channel;
 use crate::plan::Dice;
-use crate::real::tool;
+use crate::real::{operator, tool};
 
 const END: Duration = Duration::from_secs(20);
 
@@ -63,24 +63,36 @@ impl Stage {
             server.proc.end(Signal::SIGKILL, END).await?;
         }
         server.proc.down();
+        let replaced = if self.world.installed { self.install_again(victim).await } else { self.join_again(victim, old).await };
+        server.proc.up();
+        replaced?;
+        if !views::votes(&self.run, victim, BACK).await || !views::serves(self.run.env.as_ref(), &self.run, &self.views, victim, BACK).await
+        {
+            return Err(Miss::Unproved(format!("{} does not serve {} s after it was replaced", server.name, BACK.as_secs())));
+        }
+        let id = own(&self.again("MemberList", || self.members(victim)).await?).filter(|id| *id != old);
+        let id = id.ok_or_else(|| Miss::Unproved("no other member is in its place".into()))?;
+        Ok(format!("member {old:x} is gone, {id:x} is in its place"))
+    }
+
+    /// As on a new machine with the same name and address.
+    async fn install_again(&self, victim: usize) -> Result<(), Miss> {
+        let server = &self.world.servers[victim];
+        let disk = server.disk.clone();
+        tokio::task::spawn_blocking(move || disk.wipe()).await??;
+        tool::at(&server.host.root, std::fs::remove_dir_all(&server.host.root))?;
+        let others: Vec<_> = self.world.servers.iter().filter(|other| other.name != server.name).map(|other| &other.host).collect();
+        operator::install(&server.host, "server", &[&server.flags[..], &["--replace".into()]].concat(), &others).await?;
+        Ok(())
+    }
+
+    async fn join_again(&self, victim: usize, old: u64) -> Result<(), Miss> {
+        let server = &self.world.servers[victim];
         let remove = || async {
             self.cluster(victim)?.member_remove(MemberRemoveRequest { id: old }).await?;
             Ok(())
         };
-        let replaced = match self.again("MemberRemove", remove).await {
-            Ok(()) => self.join_again(victim, old).await,
-            Err(e) => Err(e),
-        };
-        server.proc.up();
-        let id = replaced?;
-        if !views::serves(self.run.env.as_ref(), &self.run, &self.views, victim, BACK).await {
-            return Err(Miss::Unproved(format!("{} does not serve {} s after it was replaced", server.name, BACK.as_secs())));
-        }
-        Ok(format!("member {old:x} is gone, {id:x} is in its place"))
-    }
-
-    async fn join_again(&self, victim: usize, old: u64) -> Result<u64, Miss> {
-        let server = &self.world.servers[victim];
+        self.again("MemberRemove", remove).await?;
         let disk = server.disk.clone();
         tokio::task::spawn_blocking(move || disk.wipe()).await??;
         let url = server.become_another();
@@ -96,16 +108,12 @@ impl Stage {
             }
         };
         let id = self.again("MemberAdd", add).await?;
-        if id == old {
-            return Err(Miss::Unproved("the new member has the id of the old one".into()));
-        }
         server.proc.up();
         let promote = || async {
             self.cluster(victim)?.member_promote(MemberPromoteRequest { id }).await?;
             Ok(())
         };
-        self.again("MemberPromote", promote).await?;
-        Ok(id)
+        self.again("MemberPromote", promote).await
     }
 
     /// The newest segment of a server's log that holds something: segments are made ahead, full of zeros, under other names.

@@ -6,8 +6,10 @@ mod members;
 mod power;
 mod processes;
 mod traffic;
+mod trust;
 
 use std::collections::BTreeSet;
+use std::ops::Range;
 use std::sync::atomic::Ordering;
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
@@ -44,6 +46,10 @@ pub(crate) struct Stage {
     impaired: Mutex<BTreeSet<usize>>,
     seen: Mutex<Vec<Seen>>,
     pods: Mutex<Option<Pods>>,
+    /// What the machines' clocks have leapt over.
+    leaps: Mutex<Vec<Range<i64>>>,
+    /// Held while the clients' certificates are replaced, which each fault needs for itself to prove that it was the cause.
+    renewing: tokio::sync::Mutex<()>,
     /// Told of every event.
     events: tokio::sync::broadcast::Sender<Event>,
     /// True: the schedule ends before its time.
@@ -76,7 +82,7 @@ pub(crate) enum Miss {
 
 impl<E: std::fmt::Display> From<E> for Miss {
     fn from(e: E) -> Self {
-        Self::Unproved(e.to_string())
+        Self::Unproved(format!("{e:#}"))
     }
 }
 
@@ -106,6 +112,8 @@ impl Stage {
             impaired: Mutex::default(),
             seen: Mutex::default(),
             pods: Mutex::new(pods),
+            leaps: Mutex::default(),
+            renewing: tokio::sync::Mutex::default(),
             events,
             cut_short: tokio::sync::watch::Sender::new(false),
         })
@@ -121,6 +129,11 @@ impl Stage {
         let mut all = self.seen.lock().expect("no holder of this lock panics").clone();
         all.sort_by_key(|s| s.at);
         all
+    }
+
+    /// What the machines' clocks have leapt over so far.
+    pub(crate) fn leaps(&self) -> Vec<Range<i64>> {
+        self.leaps.lock().expect("no holder of this lock panics").clone()
     }
 
     /// The clients tell of something that a schedule may wait for.
@@ -307,6 +320,8 @@ impl Stage {
             Fault::ClockJump { ms } => self.clock_jump(victims, *ms, hold, id).await,
             Fault::Overload { clients, bytes } => self.overload(*clients, *bytes, hold, id).await,
             Fault::ReplaceMember {} => self.replace_member(victims).await,
+            Fault::RotateAuthorities {} => self.rotate_authorities().await,
+            Fault::ClocksAhead { days } => self.clocks_ahead(*days).await,
             Fault::Duplicate { .. } | Fault::ClockDrift { .. } => {
                 let why = crate::fault::table::row(fault.name()).map(|row| row.real);
                 let why = if let Some(crate::fault::table::In::No(why)) = why { why } else { "only the simulated world has it" };

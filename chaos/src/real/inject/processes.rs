@@ -68,7 +68,7 @@ impl Stage {
 
     /// The runtime has no process of its own: it is told to answer nothing until a time.
     pub(super) async fn runtime_crash(&self, victims: &Victims, hold: Duration) -> Proof {
-        let began = self.run.env.now_wall().0;
+        let began = self.world.access.calendar.now_ms();
         let until = began + i64::try_from(hold.as_millis()).unwrap_or(0);
         let dirs: Vec<_> = victims.nodes.iter().map(|n| self.world.scene.dir.join(&self.world.nodes[*n].name)).collect();
         for dir in &dirs {

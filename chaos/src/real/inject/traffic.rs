@@ -22,7 +22,7 @@ impl Stage {
         for server in &victims.servers {
             let server = &self.world.servers[*server];
             let why = self.world.lacks.clock.clone().unwrap_or_else(|| "its process was started without the shim".into());
-            pages.push(server.clock.clone().ok_or(Miss::Skipped(why))?);
+            pages.push(server.host.clock.clone().ok_or(Miss::Skipped(why))?);
         }
         let mut proofs = Vec::new();
         let mut leases = Vec::new();

@@ -10,7 +10,7 @@
 #include <time.h>
 #include <unistd.h>
 
-struct page { volatile int64_t offset_ns; volatile uint64_t shifted; };
+struct page { volatile int64_t offset_ns; volatile uint64_t shifted; volatile int64_t ahead_ns; };
 static struct page nothing, *page = &nothing;
 
 __attribute__((constructor)) static void open_page(void) {
@@ -24,7 +24,7 @@ __attribute__((constructor)) static void open_page(void) {
 }
 
 static void shift(struct timespec *t) {
-    int64_t offset = page->offset_ns;
+    int64_t offset = page->offset_ns + page->ahead_ns;
     if (offset == 0) return;
     int64_t ns = t->tv_nsec + offset % 1000000000;
     t->tv_sec += offset / 1000000000;

@@ -278,6 +278,7 @@ impl Chronicle {
         pb::MemberObservations {
             member_id: self.me,
             vitals,
+            format: kontiki_base::format::KNOWN,
             name: self.name.clone(),
             observations: self.state().seen.iter().cloned().collect(),
         }

@@ -1,0 +1,124 @@
+//! Connections with certificates that change during a run, by a calendar that may not be this machine's.
+
+use std::path::PathBuf;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicI64, AtomicUsize, Ordering};
+use std::time::Duration;
+
+use anyhow::{Context as _, Result};
+use hyper_util::rt::TokioIo;
+use kontiki_base::env::Env;
+use rustls::pki_types::pem::PemObject as _;
+use rustls::pki_types::{CertificateDer, PrivateKeyDer, ServerName, UnixTime};
+use rustls::time_provider::TimeProvider;
+use rustls::{ClientConfig, RootCertStore};
+use tokio::net::TcpStream;
+use tokio_rustls::TlsConnector;
+use tokio_rustls::client::TlsStream;
+use tonic::transport::{Channel, Endpoint};
+
+/// The wall clock of a run's machines.
+pub struct Calendar {
+    env: Arc<dyn Env>,
+    ahead_ms: AtomicI64,
+}
+
+impl Calendar {
+    /// That of this machine, so far.
+    pub fn new(env: Arc<dyn Env>) -> Self {
+        Self { env, ahead_ms: AtomicI64::new(0) }
+    }
+
+    /// Milliseconds since the Unix epoch.
+    pub fn now_ms(&self) -> i64 {
+        self.env.now_wall().0 + self.ahead_ms.load(Ordering::Relaxed)
+    }
+
+    /// Moves it on; how far it is ahead of this machine's then.
+    pub fn leap(&self, ms: i64) -> i64 {
+        self.ahead_ms.fetch_add(ms, Ordering::Relaxed) + ms
+    }
+}
+
+impl std::fmt::Debug for Calendar {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        write!(f, "Calendar({})", self.now_ms())
+    }
+}
+
+impl TimeProvider for Calendar {
+    fn current_time(&self) -> Option<UnixTime> {
+        u64::try_from(self.now_ms()).ok().map(|ms| UnixTime::since_unix_epoch(Duration::from_millis(ms)))
+    }
+}
+
+/// Files that are read anew for each connection.
+#[derive(Clone, Debug)]
+pub struct Credentials {
+    /// The authorities of servers.
+    pub ca: PathBuf,
+    /// Our certificate.
+    pub cert: PathBuf,
+    /// Its key.
+    pub key: PathBuf,
+    /// Says whether a server's certificate has begun, and not ended.
+    pub calendar: Arc<Calendar>,
+}
+
+impl Credentials {
+    /// A channel with the settings of `endpoint`, which connects when it is used: each time to the next of `servers`.
+    pub fn channel(&self, endpoint: &Endpoint, servers: Vec<String>) -> Channel {
+        let (own, turn) = (self.clone(), AtomicUsize::new(0));
+        endpoint.connect_with_connector_lazy(tower::service_fn(move |_| {
+            let (own, server) = (own.clone(), servers[turn.fetch_add(1, Ordering::Relaxed) % servers.len()].clone());
+            async move { own.connect(&server).await.map(TokioIo::new) }
+        }))
+    }
+
+    async fn connect(&self, server: &str) -> Result<TlsStream<TcpStream>> {
+        let stream = TcpStream::connect(server).await?;
+        stream.set_nodelay(true)?;
+        let name = ServerName::from(stream.peer_addr()?.ip());
+        Ok(TlsConnector::from(Arc::new(self.config()?)).connect(name, stream).await?)
+    }
+
+    fn config(&self) -> Result<ClientConfig> {
+        let all = |path: &PathBuf| {
+            let read = CertificateDer::pem_file_iter(path).and_then(Iterator::collect::<Result<Vec<_>, _>>);
+            read.with_context(|| format!("cannot read {}", path.display()))
+        };
+        let mut roots = RootCertStore::empty();
+        roots.add_parsable_certificates(all(&self.ca)?);
+        let key = PrivateKeyDer::from_pem_file(&self.key).with_context(|| format!("cannot read {}", self.key.display()))?;
+        let builder = ClientConfig::builder_with_details(Arc::new(rustls::crypto::ring::default_provider()), self.calendar.clone());
+        let mut config =
+            builder.with_safe_default_protocol_versions()?.with_root_certificates(roots).with_client_auth_cert(all(&self.cert)?, key)?;
+        config.alpn_protocols = vec![b"h2".to_vec()];
+        Ok(config)
+    }
+}
+
+/// A server's port.
+#[derive(Clone, Debug)]
+pub struct Port {
+    /// `HOST:PORT`.
+    pub address: String,
+    /// Without them it speaks plain text.
+    pub credentials: Option<Credentials>,
+}
+
+impl Port {
+    /// A channel with these settings, which connects when it is used.
+    ///
+    /// # Errors
+    /// The address is none.
+    pub fn channel(&self, settings: impl FnOnce(Endpoint) -> Endpoint) -> Result<Channel> {
+        // With https tonic would want to do TLS itself, by this machine's clock.
+        let endpoint = Endpoint::from_shared(format!("http://{}", self.address));
+        let endpoint = settings(endpoint.with_context(|| format!("{:?} is no address", self.address))?);
+        Ok(match &self.credentials {
+            Some(credentials) => credentials.channel(&endpoint, vec![self.address.clone()]),
+            None => endpoint.tcp_nodelay(true).connect_lazy(),
+        })
+    }
+}
