@@ -290,7 +290,18 @@ async fn removed(inner: &Inner, own: &StoredMembership) -> bool {
         let unknown = latest.membership().nodes().filter(|(id, _)| own.membership().get_node(id).is_none());
         said.extend(read(ask_them(inner, unknown, HELLO, &Request::Belongs).await));
     }
+    let Some(deciding) = latest(&said).filter(|_| verdict(inner.id, own, &said)).cloned() else { return false };
+    // Whoever has a member's address answers a question, and may be a newcomer that is still replaying the log: this one, even.
+    let asked = deciding.membership().nodes().map(|(id, peer)| is_there(inner, MemberId::new(*id), peer));
+    let there: Vec<MemberId> = futures::future::join_all(asked).await.into_iter().flatten().collect();
+    said.retain(|(id, _)| there.contains(id));
     verdict(inner.id, own, &said)
+}
+
+/// The member, if it answers what no other may answer in its place.
+async fn is_there(inner: &Inner, id: MemberId, peer: &Peer) -> Option<MemberId> {
+    let call = inner.net.call(id, peer.address(), PeerRpc::Voted, Bytes::new());
+    within(&*inner.env, HELLO, call).await?.ok().map(|_| id)
 }
 
 fn verdict(me: MemberId, own: &StoredMembership, said: &[Said]) -> bool {

@@ -346,6 +346,39 @@ async fn the_log_goes_behind_what_the_engine_flushes_by_itself() {
     assert_eq!(world.node(0).inner.log.status().purged, flushed);
 }
 
+/// While it catches up it goes by the first membership, and asks the founder whether it belongs: at its own address.
+#[tokio::test(start_paused = true)]
+async fn who_has_the_address_of_the_only_founder_does_not_remove_itself() {
+    let mut world = World::new(1, 22);
+    (world.timings.flush_bytes, world.timings.keep_log_bytes) = (64 << 20, 64 << 20);
+    world.start_all().await;
+    world.wait_leader().await;
+    for _ in 0..kontiki_base::limits::RAFT_APPLY_CHUNK * 2 {
+        write(&world.node(0), "k", "v").await.unwrap();
+    }
+    let second = world.start_joiner().await;
+    world.node(0).add_learner(joining(&world, second)).await.unwrap();
+    world.converge().await;
+    world.node(0).set_voters(vec![world.hosts[0].id, world.hosts[second].id]).await.unwrap();
+    world.node(second).remove_voter(world.hosts[0].id).await.unwrap();
+    world.crash(0).await;
+    world.wait_leader().await;
+
+    let heir = world.start_joiner().await;
+    world.hand_address(0, heir);
+    let (node, learner) = (world.node(second), joining(&world, heir));
+    let adding = tokio::spawn(async move { node.add_learner(learner).await });
+    let mut status = world.node(heir).inner.status.subscribe();
+    status.wait_for(|status| !status.members.is_empty()).await.unwrap();
+    world.cut(heir, second);
+    sleep_ms(10_000).await;
+    assert_eq!(world.status(heir).members.iter().map(|member| member.id).collect::<Vec<_>>(), [world.hosts[0].id]);
+    assert_eq!(world.status(heir).fatal, None);
+    world.heal();
+    adding.await.unwrap().unwrap();
+    world.converge().await;
+}
+
 #[tokio::test(start_paused = true)]
 async fn a_removed_id_never_comes_back_and_an_address_does_under_another() {
     let mut world = World::new(3, 21);

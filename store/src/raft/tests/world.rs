@@ -149,6 +149,9 @@ impl PeerNet for MemNet {
             let Some(handler) = handler else {
                 return Err(NetError::Closed { to });
             };
+            if crate::net::speaks_for_itself(rpc) && !handler.is(to) {
+                return Err(NetError::Refused { to, why: "another member is here".into() });
+            }
             tokio::time::sleep(there).await;
             let lost = {
                 let w = lock(&wires);
@@ -427,6 +430,11 @@ impl World {
         let Some(node) = self.hosts[n].node.take() else { return };
         node.shutdown().await;
         self.unplug(n);
+    }
+
+    /// What is sent to a member that is gone reaches another one.
+    pub(super) fn hand_address(&self, from: usize, to: usize) {
+        lock(&self.wires).handlers.insert(self.hosts[from].id, self.node(to).handler());
     }
 
     /// Loses everything that a member has stored.
