@@ -3,7 +3,7 @@
 //! With the driver `cgroupfs` a group is a path of directories; with `systemd` it is a slice, whose name says where it stands:
 //! `kubepods-burstable-podUID.slice` is in `kubepods-burstable.slice`, which is in `kubepods.slice`. A runtime takes one form only.
 
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 
@@ -43,8 +43,12 @@ fn class(qos: Qos) -> Option<&'static str> {
 }
 
 fn group(root: &str, driver: CgroupDriver, qos: Qos, uid: &str) -> String {
-    let pod = format!("pod{uid}");
-    let parts = root.split('/').filter(|part| !part.is_empty()).chain(class(qos)).chain([pod.as_str()]);
+    path(&format!("{root}/{}/pod{uid}", class(qos).unwrap_or_default()), driver)
+}
+
+/// A path of names, as the driver has it.
+fn path(names: &str, driver: CgroupDriver) -> String {
+    let parts = names.split('/').filter(|part| !part.is_empty());
     match driver {
         CgroupDriver::Cgroupfs => parts.map(|part| format!("/{part}")).collect(),
         CgroupDriver::Systemd => {
@@ -69,44 +73,122 @@ fn weight(shares: i64) -> i64 {
     1 + (shares.clamp(2, 262_144) - 2) * 9_999 / 262_142
 }
 
-/// Writes those of the files that a hierarchy has. A kernel that refuses a value leaves the pod with its containers' own limits.
-fn write(dir: &Path, files: &[(&str, String)]) {
-    for (name, value) in files.iter().filter(|(name, _)| dir.join(name).exists()) {
-        if let Err(error) = std::fs::write(dir.join(name), value) {
-            tracing::info!(%error, dir = %dir.display(), file = name, %value, "a pod's control group is not limited");
-        }
+/// A file of a group, what it is to say, and the same as a property of systemd.
+type Setting = (&'static str, String, String);
+
+/// Is given a slice and its properties.
+type Tell<'a> = &'a dyn Fn(&str, &[&str]);
+
+/// The hierarchies of a machine, and who else writes their files.
+struct Tree<'a> {
+    mounts: Vec<String>,
+    /// systemd writes what it was told at each of its reloads, and defaults for the rest.
+    systemd: Option<Tell<'a>>,
+}
+
+fn tell_systemd(slice: &str, properties: &[&str]) {
+    match std::process::Command::new("systemctl").args(["set-property", "--runtime", slice]).args(properties).output() {
+        Ok(told) if told.status.success() => {}
+        outcome => tracing::warn!(slice, ?outcome, "systemd has not taken the limits of a slice: they end with its next reload"),
     }
 }
 
-fn set(mounts: &[String], group: &str, limits: PodLimits) {
-    let or = |value: i64, none: &str| if value > 0 { value.to_string() } else { none.to_owned() };
-    let files = [
-        ("cpu.shares", limits.cpu_shares.to_string()),
-        ("cpu.cfs_period_us", CPU_PERIOD.to_string()),
-        ("cpu.cfs_quota_us", or(limits.cpu_quota, "-1")),
-        ("memory.limit_in_bytes", or(limits.memory_bytes, "-1")),
-        ("cpu.weight", weight(limits.cpu_shares).to_string()),
-        ("cpu.max", format!("{} {CPU_PERIOD}", or(limits.cpu_quota, "max"))),
-        ("memory.max", or(limits.memory_bytes, "max")),
-    ];
-    for mount in mounts {
-        write(&Path::new(mount).join(group.trim_start_matches('/')), &files);
+fn read(dir: &Path, file: &str) -> Option<String> {
+    std::fs::read_to_string(dir.join(file)).ok().map(|text| text.trim().to_owned())
+}
+
+impl Tree<'_> {
+    fn of(driver: CgroupDriver) -> Self {
+        Self { mounts: hierarchies(), systemd: (driver == CgroupDriver::Systemd).then_some(&tell_systemd) }
+    }
+
+    fn dirs(&self, group: &str) -> impl Iterator<Item = PathBuf> {
+        self.mounts.iter().map(move |mount| Path::new(mount).join(group.trim_start_matches('/')))
+    }
+
+    /// Writes those of the files that a hierarchy has. A kernel that refuses a value leaves the pod with its containers' own limits.
+    fn write(&self, group: &str, settings: &[Setting]) {
+        let all = self.dirs(group).flat_map(|dir| settings.iter().map(move |setting| (dir.clone(), setting)));
+        let due: Vec<_> = all.filter(|(dir, (file, value, _))| read(dir, file).is_some_and(|now| now != *value)).collect();
+        let properties: Vec<&str> = due.iter().map(|(_, (.., property))| property.as_str()).collect();
+        if let Some((tell, slice)) = self.systemd.zip(group.rsplit('/').next()).filter(|_| !due.is_empty()) {
+            tell(slice, &properties);
+        }
+        for (dir, (file, value, _)) in due {
+            if let Err(error) = std::fs::write(dir.join(file), value) {
+                tracing::info!(%error, dir = %dir.display(), file, %value, "a pod's control group is not limited");
+            }
+        }
+    }
+
+    fn set(&self, group: &str, PodLimits { cpu_shares, cpu_quota, memory_bytes }: PodLimits) {
+        let or = |value: i64, none: &str| if value > 0 { value.to_string() } else { none.to_owned() };
+        // In whole percent, and never below a container's.
+        let quota =
+            if cpu_quota > 0 { format!("CPUQuota={}%", (cpu_quota * 100 + CPU_PERIOD - 1) / CPU_PERIOD) } else { "CPUQuota=".into() };
+        let settings = [
+            ("cpu.shares", cpu_shares.to_string(), format!("CPUShares={cpu_shares}")),
+            ("cpu.cfs_quota_us", or(cpu_quota, "-1"), quota.clone()),
+            ("memory.limit_in_bytes", or(memory_bytes, "-1"), format!("MemoryLimit={}", or(memory_bytes, "infinity"))),
+            ("cpu.weight", weight(cpu_shares).to_string(), format!("CPUWeight={}", weight(cpu_shares))),
+            ("cpu.max", format!("{} {CPU_PERIOD}", or(cpu_quota, "max")), quota),
+            ("memory.max", or(memory_bytes, "max"), format!("MemoryMax={}", or(memory_bytes, "infinity"))),
+        ];
+        self.write(group, &settings);
+    }
+
+    /// Gives a class of pods the weight of all of its pods together: beside it stand pods of the best class, one by one.
+    fn balance(&self, class: &str, least: bool) {
+        // Whoever reads the weights writes their sum before the next one reads.
+        static ONE_BY_ONE: Mutex<()> = Mutex::new(());
+        let _mine = ONE_BY_ONE.lock().unwrap_or_else(PoisonError::into_inner);
+        let sums = [("cpu.shares", "CPUShares", 2, 262_144), ("cpu.weight", "CPUWeight", 1, 10_000)].map(|(file, property, low, high)| {
+            let pods = self.dirs(class).flat_map(|dir| std::fs::read_dir(dir).into_iter().flatten().flatten());
+            let weights = pods.filter_map(|pod| read(&pod.path(), file)?.parse::<i64>().ok());
+            let sum = if least { low } else { weights.sum::<i64>().clamp(low, high) };
+            (file, sum.to_string(), format!("{property}={sum}"))
+        });
+        self.write(class, &sums);
+    }
+
+    /// Removes a group's directory from every hierarchy. Busy ones are left: the next clean-up of the node finds them. The pod's class loses
+    /// the pod's weight.
+    fn leave(&self, group: &str, qos: Qos) {
+        for dir in self.dirs(group) {
+            let children = std::fs::read_dir(&dir).into_iter().flatten().flatten().filter(|e| e.path().is_dir());
+            for child in children {
+                let _ = std::fs::remove_dir(child.path());
+            }
+            let _ = std::fs::remove_dir(&dir);
+        }
+        if qos == Qos::Burstable
+            && let Some((class, _)) = group.rsplit_once('/')
+        {
+            self.balance(class, false);
+        }
+    }
+
+    /// The memory that a group uses and cannot give back at once.
+    fn working_set(&self, group: &str) -> Option<i64> {
+        let versions = [("memory.current", "inactive_file "), ("memory.usage_in_bytes", "total_inactive_file ")];
+        self.dirs(group).find_map(|dir| {
+            let (used, idle) = versions.iter().find_map(|(file, idle)| Some((read(&dir, file)?.parse::<i64>().ok()?, idle)))?;
+            let idle = read(&dir, "memory.stat")?.lines().find_map(|line| line.strip_prefix(idle)?.parse::<i64>().ok())?;
+            Some((used - idle).max(0))
+        })
     }
 }
 
-/// Gives a class of pods the weight of all of its pods together: beside it stand pods of the best class, one by one.
-fn balance(mounts: &[String], class: &str, least: bool) {
-    // Whoever reads the weights writes their sum before the next one reads.
-    static ONE_BY_ONE: Mutex<()> = Mutex::new(());
-    let _mine = ONE_BY_ONE.lock().unwrap_or_else(PoisonError::into_inner);
-    for dir in mounts.iter().map(|mount| Path::new(mount).join(class.trim_start_matches('/'))) {
-        for (file, bounds) in [("cpu.shares", (2, 262_144)), ("cpu.weight", (1, 10_000))] {
-            let pods = std::fs::read_dir(&dir).into_iter().flatten().flatten().map(|e| e.path().join(file));
-            let weights = pods.filter_map(|path| std::fs::read_to_string(path).ok()?.trim().parse::<i64>().ok());
-            let sum = if least { bounds.0 } else { weights.sum::<i64>().clamp(bounds.0, bounds.1) };
-            write(&dir, &[(file, sum.to_string())]);
-        }
-    }
+/// What every container gets where groups are of version 2: it dies as a whole when memory runs out, and does not swap.
+pub(crate) fn unified() -> Vec<(String, String)> {
+    let own = std::fs::read_to_string("/proc/self/cgroup").unwrap_or_default();
+    unified_beside(&Path::new("/sys/fs/cgroup").join(own.trim().strip_prefix("0::/").unwrap_or("none")))
+}
+
+/// A runtime refuses a file that the kernel does not have: the agent's own group shows which it has.
+fn unified_beside(own: &Path) -> Vec<(String, String)> {
+    let all = [("memory.oom.group", "1"), ("memory.swap.max", "0")].into_iter();
+    all.filter(|(file, _)| own.join(file).exists()).map(|(file, value)| (file.into(), value.into())).collect()
 }
 
 /// Work on the kernel's files, which may keep it waiting: with many pods they are many.
@@ -117,22 +199,35 @@ pub(crate) async fn aside<T: Default + Send + 'static>(work: impl FnOnce() -> T 
 /// Takes a pod's common limits away for a moment: the kernel lets no container have more than its pod, nor a pod less than a container.
 pub async fn lift(root: &str, driver: CgroupDriver, pod: &Pod) {
     let (group, limits) = (pod_group(root, driver, pod), PodLimits { cpu_quota: 0, memory_bytes: 0, ..PodLimits::of(pod) });
-    aside(move || set(&hierarchies(), &group, limits)).await;
+    aside(move || Tree::of(driver).set(&group, limits)).await;
 }
 
 /// Limits what the containers of a pod use together, and settles what it gets when processors are short. The runtime has made the group.
 pub async fn limit(root: &str, driver: CgroupDriver, pod: &Pod) {
     let (qos, group, limits) = (Qos::of(pod), pod_group(root, driver, pod), PodLimits::of(pod));
     let work = move || {
-        let mounts = hierarchies();
-        set(&mounts, &group, limits);
+        let tree = Tree::of(driver);
+        tree.set(&group, limits);
         if qos != Qos::Guaranteed
             && let Some((class, _)) = group.rsplit_once('/')
         {
-            balance(&mounts, class, qos == Qos::BestEffort);
+            tree.balance(class, qos == Qos::BestEffort);
         }
     };
     aside(work).await;
+}
+
+/// Limits what all pods use together, once there is one. Pods that stand at the top of the hierarchies have no group to limit.
+pub async fn confine(root: &str, driver: CgroupDriver, limits: PodLimits) {
+    let group = path(root, driver);
+    if !group.is_empty() {
+        aside(move || Tree::of(driver).set(&group, limits)).await;
+    }
+}
+
+/// The memory that all pods use together.
+pub(crate) fn working_set(root: &str, driver: CgroupDriver) -> Option<i64> {
+    Some(path(root, driver)).filter(|group| !group.is_empty()).and_then(|group| Tree::of(driver).working_set(&group))
 }
 
 /// How many process ids a pod has taken.
@@ -141,6 +236,9 @@ pub(crate) fn pids(root: &str, driver: CgroupDriver, pod: &Pod) -> i64 {
     let read = |mount: &String| std::fs::read_to_string(format!("{mount}{group}/pids.current")).ok()?.trim().parse().ok();
     hierarchies().iter().find_map(read).unwrap_or(0)
 }
+
+/// Where systemd keeps the properties that it was told.
+const PROPERTIES: &str = "/run/systemd/system.control";
 
 /// So long systemd may take to stop a slice that is empty.
 const SYSTEMD_TIMEOUT: Duration = Duration::from_secs(10);
@@ -162,8 +260,10 @@ pub async fn remove(root: &str, driver: CgroupDriver, uid: &str, env: &Arc<dyn E
             if !done {
                 tracing::info!(%slice, "systemd did not stop the slice of a pod that is gone");
             }
+            // `systemctl revert` would do this, and reload all of systemd.
+            let _ = tokio::fs::remove_dir_all(format!("{PROPERTIES}/{slice}.d")).await;
         }
-        aside(move || leave(&hierarchies(), &group, qos)).await;
+        aside(move || Tree::of(driver).leave(&group, qos)).await;
     }
 }
 
@@ -176,24 +276,6 @@ fn hierarchies() -> Vec<String> {
 
 async fn exists(group: String) -> bool {
     aside(move || hierarchies().iter().any(|mount| Path::new(mount).join(group.trim_start_matches('/')).exists())).await
-}
-
-/// Removes a group's directory from every hierarchy. Busy ones are left: the next clean-up of the node finds them. The pod's class loses the
-/// pod's weight.
-fn leave(mounts: &[String], group: &str, qos: Qos) {
-    for mount in mounts {
-        let dir = Path::new(mount).join(group.trim_start_matches('/'));
-        let children = std::fs::read_dir(&dir).into_iter().flatten().flatten().filter(|e| e.path().is_dir());
-        for child in children {
-            let _ = std::fs::remove_dir(child.path());
-        }
-        let _ = std::fs::remove_dir(&dir);
-    }
-    if qos == Qos::Burstable
-        && let Some((class, _)) = group.rsplit_once('/')
-    {
-        balance(mounts, class, false);
-    }
 }
 
 #[cfg(test)]
@@ -226,17 +308,55 @@ mod tests {
         };
         let read = |dir: &Path, file: &str| std::fs::read_to_string(dir.join(file)).unwrap();
         let (class, a, b) = (dir("k/burstable"), dir("k/burstable/poda"), dir("k/burstable/podb"));
-        let mounts = [root.path().to_string_lossy().into_owned()];
-        set(&mounts, "/k/burstable/poda", PodLimits { cpu_shares: 2_048, cpu_quota: 0, memory_bytes: 0 });
-        set(&mounts, "/k/burstable/podb", PodLimits { cpu_shares: 102, cpu_quota: 20_000, memory_bytes: 1 });
+        let tree = Tree { mounts: vec![root.path().display().to_string()], systemd: None };
+        tree.set("/k/burstable/poda", PodLimits { cpu_shares: 2_048, cpu_quota: 0, memory_bytes: 0 });
+        tree.set("/k/burstable/podb", PodLimits { cpu_shares: 102, cpu_quota: 20_000, memory_bytes: 1 });
         assert_eq!([read(&a, "cpu.shares"), read(&a, "cpu.cfs_quota_us"), read(&b, "cpu.cfs_quota_us")], ["2048", "-1", "20000"]);
         assert!(!b.join("memory.limit_in_bytes").exists(), "what the hierarchy has not is not made");
-        balance(&mounts, "/k/burstable", false);
+        tree.balance("/k/burstable", false);
         assert_eq!(read(&class, "cpu.shares"), "2150");
         std::fs::remove_dir_all(&a).unwrap();
-        leave(&mounts, "/k/burstable/poda", Qos::Burstable);
+        tree.leave("/k/burstable/poda", Qos::Burstable);
         assert_eq!(read(&class, "cpu.shares"), "102", "who is gone has no weight");
-        balance(&mounts, "/k/burstable", true);
+        tree.balance("/k/burstable", true);
         assert_eq!(read(&class, "cpu.shares"), "2");
+    }
+
+    /// A group of version 2, as systemd has just made it.
+    fn slice(root: &Path, group: &str) -> PathBuf {
+        let dir = root.join(group);
+        std::fs::create_dir_all(&dir).unwrap();
+        let files =
+            [("cpu.weight", "100"), ("cpu.max", "max 100000"), ("memory.max", "max"), ("memory.oom.group", "0"), ("memory.current", "900")];
+        for (file, value) in files.into_iter().chain([("memory.stat", "active_file 7\ninactive_file 200")]) {
+            std::fs::write(dir.join(file), format!("{value}\n")).unwrap();
+        }
+        dir
+    }
+
+    #[test]
+    fn systemd_is_told_what_changes_since_its_reloads_undo_the_rest() {
+        let (root, told) = (tempfile::tempdir().unwrap(), std::cell::RefCell::new(Vec::new()));
+        let tell = |slice: &str, properties: &[&str]| told.borrow_mut().push(format!("{slice} {}", properties.join(" ")));
+        let tree = Tree { mounts: vec![root.path().display().to_string()], systemd: Some(&tell) };
+        let (_, pod) = (slice(root.path(), "k.slice"), slice(root.path(), "k.slice/k-a.slice"));
+        for _ in 0..2 {
+            tree.set("/k.slice/k-a.slice", PodLimits { cpu_shares: 102, cpu_quota: 12_500, memory_bytes: 4_096 });
+            tree.balance("/k.slice", false);
+        }
+        assert_eq!(read(&pod, "cpu.max").unwrap(), "12500 100000");
+        tree.set("/k.slice/k-a.slice", PodLimits { cpu_shares: 102, cpu_quota: 0, memory_bytes: 0 });
+        let expected =
+            ["k-a.slice CPUWeight=4 CPUQuota=13% MemoryMax=4096", "k.slice CPUWeight=4", "k-a.slice CPUQuota= MemoryMax=infinity"];
+        assert_eq!(*told.borrow(), expected);
+    }
+
+    #[test]
+    fn version_2_is_asked_for_what_it_has() {
+        let root = tempfile::tempdir().unwrap();
+        assert_eq!(unified_beside(&slice(root.path(), "k")), [("memory.oom.group".to_owned(), "1".to_owned())]);
+        assert!(unified_beside(root.path()).is_empty());
+        let tree = Tree { mounts: vec![root.path().display().to_string()], systemd: None };
+        assert_eq!([tree.working_set("/k"), tree.working_set("/none")], [Some(700), None]);
     }
 }

@@ -152,6 +152,7 @@ pub fn linux_resources(pod: &Pod, c: &Container, node: &NodeSide) -> wire::Linux
         memory_limit_in_bytes: resources::limit(c, "memory"),
         oom_score_adj: resources::oom_score_adj(pod, c, node.memory_bytes),
         hugepage_limits: pages.collect(),
+        unified: node.unified.iter().cloned().collect(),
         ..Default::default()
     }
 }

@@ -15,6 +15,7 @@ use super::pressure::policy::{Condition, Signal};
 use super::runtime::{Features, Readiness, RuntimeError, wire};
 use super::time::to_time;
 use super::volumes::directory;
+use crate::lifecycle::resources::{PodLimits, cpu_shares};
 
 /// How many pods a node takes, unless it is told otherwise.
 const MAX_PODS: u32 = 110;
@@ -83,6 +84,13 @@ impl Facts {
 }
 
 impl Facts {
+    /// What all pods may use together. `reserved` is the owner's; what eviction keeps free is not taken off, so that it comes first.
+    pub fn for_pods(&self, reserved: &Resources) -> PodLimits {
+        let set_aside = self.huge_pages.values().sum::<i64>() + reserved.get("memory");
+        let memory_bytes = if reserved.get("memory") > 0 { ((self.memory_bytes - set_aside) >> 20).max(1) << 20 } else { 0 };
+        PodLimits { cpu_shares: cpu_shares(self.cpu_milli - reserved.get("cpu")), cpu_quota: 0, memory_bytes }
+    }
+
     /// What the node can give to pods. Pages that were set aside as large ones are no ordinary memory any more.
     pub fn allocatable(&self) -> Resources {
         let mut all = Resources::default();
@@ -173,6 +181,11 @@ pub struct Conditions {
 }
 
 impl Conditions {
+    /// Whether pods can run.
+    pub fn is_ready(&self) -> bool {
+        self.ready.as_ref().is_some_and(|(holds, ..)| *holds)
+    }
+
     /// Takes what the runtime says of itself.
     pub fn update(&mut self, readiness: &Result<Readiness, RuntimeError>, now: WallMs) {
         if readiness.is_ok() {
@@ -300,6 +313,15 @@ mod tests {
         assert_eq!(memory_total("MemFree: 1 kB\nMemTotal:       24576 kB\n"), Some(24_576 * 1_024));
         assert_eq!(os_image("NAME=\"x\"\nPRETTY_NAME=\"Debian 12\"\n"), "Debian 12");
         assert_eq!(os_image(""), "Linux");
+    }
+
+    #[test]
+    fn pods_together_get_what_is_not_reserved() {
+        let (facts, mut reserved) = (Facts { cpu_milli: 4_000, memory_bytes: (8 << 30) + 5, ..Facts::default() }, Resources::default());
+        assert_eq!(facts.for_pods(&reserved), PodLimits { cpu_shares: 4_096, cpu_quota: 0, memory_bytes: 0 });
+        reserved.set("cpu", 1_000);
+        reserved.set("memory", 1 << 30);
+        assert_eq!(facts.for_pods(&reserved), PodLimits { cpu_shares: 3_072, cpu_quota: 0, memory_bytes: 7 << 30 });
     }
 
     #[test]

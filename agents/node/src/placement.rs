@@ -23,6 +23,8 @@ pub struct NodeSide {
     pub masked: Vec<String>,
     /// The sizes of large pages that the machine has.
     pub huge_pages: Vec<i64>,
+    /// Files that the control group of each container gets, where groups are of version 2.
+    pub unified: Vec<(String, String)>,
 }
 
 /// What has been settled for one pod, or for one of its containers.

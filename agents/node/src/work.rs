@@ -20,6 +20,7 @@ use super::env::Situation;
 use super::events::Events;
 use super::lifecycle::ephemeral::any_container;
 use super::lifecycle::memory::Op;
+use super::lifecycle::resources::PodLimits;
 use super::lifecycle::seen::PodSeen;
 use super::lifecycle::step::Step;
 use super::lifecycle::{admission, resources, spec};
@@ -51,6 +52,8 @@ pub struct Workshop {
     pub node_ip: String,
     /// What the node can give away.
     pub allocatable: Resources,
+    /// What all pods may use together.
+    pub for_pods: PodLimits,
     /// What its owner says.
     pub policy: NodePolicy,
     /// What it is short of.
@@ -312,7 +315,9 @@ impl Workshop {
     /// Limits the pod as a whole.
     async fn limit(&self, pod: &Pod) -> Result<(), RuntimeError> {
         if !self.runtime.simulated() {
-            cgroup::limit(&self.node.cgroup_parent, self.cgroup_driver().await?, pod).await;
+            let (root, driver) = (&self.node.cgroup_parent, self.cgroup_driver().await?);
+            cgroup::limit(root, driver, pod).await;
+            cgroup::confine(root, driver, self.for_pods).await;
         }
         Ok(())
     }

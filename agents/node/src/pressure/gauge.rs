@@ -61,10 +61,11 @@ fn pids() -> Option<Level> {
     Some(Level { available: capacity - threads, capacity })
 }
 
-/// What is left now.
-pub(crate) fn levels(data_dir: &Path, image_dir: Option<&Path>) -> Levels {
+/// What is left now. `left_to_pods`: of the memory, if they have a limit together.
+pub(crate) fn levels(data_dir: &Path, image_dir: Option<&Path>, left_to_pods: Option<i64>) -> Levels {
     let mut all = Levels::new();
-    all.extend(memory(&std::fs::read_to_string("/proc/meminfo").unwrap_or_default()).map(|level| (Signal::Memory, level)));
+    let machine = memory(&std::fs::read_to_string("/proc/meminfo").unwrap_or_default());
+    all.extend(machine.map(|level| (Signal::Memory, Level { available: level.available.min(left_to_pods.unwrap_or(i64::MAX)), ..level })));
     all.extend(pids().map(|level| (Signal::Pids, level)));
     for (dir, bytes, inodes) in
         [(Some(data_dir), Signal::NodeBytes, Signal::NodeInodes), (image_dir, Signal::ImageBytes, Signal::ImageInodes)]
@@ -151,7 +152,8 @@ mod tests {
         std::os::unix::fs::symlink(dir.path(), volume.join("link")).unwrap();
         let found = space(&volume);
         assert_eq!((found.bytes >> 20, found.inodes), (1, 3));
-        let read = levels(dir.path(), None);
+        assert_eq!(levels(dir.path(), None, Some(7))[&Signal::Memory].available, 7);
+        let read = levels(dir.path(), None, None);
         assert!([Signal::Memory, Signal::Pids, Signal::NodeBytes].iter().all(|s| (1..=read[s].capacity).contains(&read[s].available)));
     }
 }

@@ -69,7 +69,13 @@ impl Relief {
 
     async fn levels(&self) -> Levels {
         let (data, images) = (self.shop.data_dir.clone(), self.store.dir.clone());
-        aside(move || gauge::levels(&data, images.as_deref())).await
+        let (root, limit) = (self.shop.node.cgroup_parent.clone(), self.shop.for_pods.memory_bytes);
+        let driver = if limit > 0 { self.shop.cgroup_driver().await.ok() } else { None };
+        aside(move || {
+            let left_to_pods = driver.and_then(|driver| cgroup::working_set(&root, driver)).map(|used| limit - used);
+            gauge::levels(&data, images.as_deref(), left_to_pods)
+        })
+        .await
     }
 
     /// What pods use. Only what counts for the condition is measured: to walk directories takes long.

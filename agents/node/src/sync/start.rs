@@ -23,10 +23,13 @@ use crate::session::{Outbox, Pulse, Session};
 use crate::statics::folder::Folder;
 use crate::statics::mirror::{self, Statics};
 use crate::work::Workshop;
-use crate::{NodeConfig, NodeError, names, network, server, services, upkeep};
+use crate::{NodeConfig, NodeError, cgroup, names, network, server, services, upkeep};
 
 /// Usage and conditions of the node are taken this often.
 const PULSE_EVERY: Duration = Duration::from_secs(5);
+/// The first looks at a node that is not ready come sooner.
+const QUICK_LOOK: Duration = Duration::from_millis(300);
+const QUICK_LOOKS: u64 = 30;
 
 /// Makes all parts and starts the tasks. They end when they are aborted.
 pub(super) async fn start(config: NodeConfig) -> Result<(Node, mpsc::Receiver<Input>, Vec<Task>), NodeError> {
@@ -138,9 +141,11 @@ fn workshop(config: &NodeConfig, client: &Client, facts: &Facts) -> Workshop {
             seccomp_dir: config.data_dir.join("seccomp"),
             masked: if config.runtime.simulated() { Vec::new() } else { thermal_paths() },
             huge_pages: facts.huge_pages.keys().copied().collect(),
+            unified: if config.runtime.simulated() { Vec::new() } else { cgroup::unified() },
         },
         node_ip: config.node_ip.to_string(),
         allocatable: facts.allocatable(),
+        for_pods: facts.for_pods(&config.policy.reserved),
         policy: config.policy.clone(),
         pressure: watch::Sender::default(),
         refusals: watch::Sender::default(),
@@ -163,7 +168,7 @@ async fn beat(shop: Arc<Workshop>, facts: Facts, config: NodeConfig, port: u16, 
     let (node_json, pulse) = out;
     let mut before: Option<(kontiki_base::env::Mono, u64)> = None;
     let mut conditions = info::Conditions::default();
-    let mut pressure = shop.pressure.subscribe();
+    let (mut pressure, mut unready) = (shop.pressure.subscribe(), 0_u64);
     loop {
         let readiness = shop.runtime.readiness().await;
         conditions.update(&readiness, shop.env.now_wall());
@@ -184,8 +189,9 @@ async fn beat(shop: Arc<Workshop>, facts: Facts, config: NodeConfig, port: u16, 
         }
         before = Some((now, total_ns));
         pulse.send_replace(Pulse { usage, conditions: conditions.to_json() });
-        // Until the runtime answers, look more often: the node cannot show itself before.
-        let pause = if node_json.borrow().is_empty() { Duration::from_millis(300) } else { PULSE_EVERY };
+        // Until the runtime answers, look more often: the node cannot show itself before. Its network follows within moments, as a rule.
+        unready = if conditions.is_ready() { 0 } else { unready + 1 };
+        let pause = if node_json.borrow().is_empty() || (1..=QUICK_LOOKS).contains(&unready) { QUICK_LOOK } else { PULSE_EVERY };
         tokio::select! {
             biased;
             () = shop.env.sleep(pause) => {}
