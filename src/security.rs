@@ -24,7 +24,11 @@ const ENCRYPTION: &str = "Encryption at rest";
 pub(crate) struct SecurityArgs {
     /// Whether requests without credentials are those of system:anonymous, who may read health and version; else they get 401
     #[arg(long, help_heading = WHO, value_name = "BOOL", default_value_t = true, action = ArgAction::Set)]
-    pub(crate) anonymous_auth: bool,
+    anonymous_auth: bool,
+
+    /// An AuthenticationConfiguration: identity providers, and paths that need no credentials. Changes count without a restart
+    #[arg(long, help_heading = WHO, value_name = "FILE", conflicts_with = "oidc_issuer_url")]
+    authentication_config: Option<PathBuf>,
 
     /// ID tokens of this OpenID Connect provider count
     #[arg(long, help_heading = WHO, value_name = "URL", requires = "oidc_client_id")]
@@ -166,6 +170,7 @@ impl SecurityArgs {
         let settings = GuardSettings {
             refuse_anonymous: !self.anonymous_auth,
             oidc: self.oidc()?,
+            authentication: self.authentication_config.clone(),
             token_webhook,
             signing: self.signing(ca, &trusted_by(store))?,
             fairness: FairnessSettings { enabled: self.enable_priority_and_fairness, seats },

@@ -9,7 +9,8 @@ use crate::config::TlsConfig;
 use crate::encryption::keyring::Keyring;
 use crate::error::StartError;
 use crate::fairness::gate::{FairnessSettings, Gate};
-use crate::tokens::oidc::{Oidc, OidcSettings};
+use crate::tokens::logins::Logins;
+use crate::tokens::oidc::OidcSettings;
 use crate::tokens::webhook::{TokenWebhook, TokenWebhookSettings};
 
 /// What the guards are to do. By default requests are treated fairly, and nothing else is on.
@@ -19,6 +20,8 @@ pub struct GuardSettings {
     pub refuse_anonymous: bool,
     /// An identity provider whose tokens count.
     pub oidc: Option<OidcSettings>,
+    /// The file of an `AuthenticationConfiguration`, in the place of `oidc`.
+    pub authentication: Option<PathBuf>,
     /// Who is asked about tokens that nobody else knows.
     pub token_webhook: Option<TokenWebhookSettings>,
     /// The authority that answers certificate signing requests.
@@ -34,8 +37,10 @@ pub struct GuardSettings {
 /// The guards of one server, with their files read and checked.
 #[derive(Default)]
 pub struct Guards {
-    pub(crate) refuse_anonymous: bool,
-    pub(crate) oidc: Option<Oidc>,
+    refuse_anonymous: bool,
+    /// How the paths begin whose handlers ask for credentials of their own.
+    open: Option<&'static str>,
+    pub(crate) logins: Arc<Logins>,
     pub(crate) token_webhook: Option<TokenWebhook>,
     signer: RwLock<Option<Arc<Authority>>>,
     pub(crate) gate: Arc<Gate>,
@@ -57,8 +62,10 @@ impl Guards {
             ..Self::default()
         };
         settings.signing.map(|signing| guards.sign_with(signing)).transpose()?;
-        if let Some(oidc) = settings.oidc {
-            guards.oidc = Some(Oidc::open(oidc).await.map_err(bad("OpenID Connect"))?);
+        if let Some(file) = settings.authentication {
+            guards.logins = Arc::new(Logins::of_file(file).await.map_err(bad("authentication"))?);
+        } else if let Some(oidc) = settings.oidc {
+            guards.logins = Arc::new(Logins::of_flags(oidc).await.map_err(bad("OpenID Connect"))?);
         }
         if let Some(webhook) = settings.token_webhook {
             guards.token_webhook = Some(TokenWebhook::open(webhook).await.map_err(bad("the token webhook"))?);
@@ -67,6 +74,16 @@ impl Guards {
             guards.audit = Some(Arc::new(Audit::open(audit).await.map_err(bad("the audit log"))?));
         }
         Ok(guards)
+    }
+
+    /// Lets requests without credentials reach the paths that begin so, whatever the settings say: their handlers ask for others.
+    pub fn keep_open(&mut self, prefix: &'static str) {
+        self.open = Some(prefix);
+    }
+
+    /// Whether a request for this path needs no credentials.
+    pub(crate) fn is_open(&self, path: &str) -> bool {
+        self.open.is_some_and(|prefix| path.starts_with(prefix)) || !self.refuse_anonymous && self.logins.rules().is_open(path)
     }
 
     /// The authority that answers certificate signing requests.

@@ -122,7 +122,7 @@ impl Stack {
         if let Err(status) = websocket::take_token(request.headers_mut()) {
             return facts.refusal(&status);
         }
-        let user = match self.core.identify(peer.user.as_ref(), request.headers()).await {
+        let user = match self.core.identify(peer.user.as_ref(), request.headers(), request.uri().path()).await {
             Ok(user) => user,
             Err(status) => return facts.refusal(&status),
         };

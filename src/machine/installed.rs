@@ -78,7 +78,6 @@ pub(crate) fn check(args: &ServerArgs) -> Result<()> {
     if args.tls.installed {
         let none = args.api_servers.is_empty() && args.api_endpoints.is_empty();
         ensure!(none, "an installed server knows the others from the members: leave api-servers and api-endpoints out");
-        ensure!(args.security.anonymous_auth, "machines join and renew without a certificate: an installed server needs anonymous-auth");
     } else {
         ensure!(
             advertise_address.is_none() && tls_san.is_empty() && certificate_lifetime.is_none() && !witness,

@@ -101,6 +101,8 @@ impl<'a> Upkeep<'a> {
         if api.advertise.is_empty() {
             api.advertise.extend(installed.api);
         }
+        // Machines join with a token and renew with their key.
+        api.guards.keep_open("/kontiki.machine.v1.Machines/");
         let registrar = Registrar { installed: installed.clone(), records: self.records.clone(), ready: self.ready.clone() };
         api.extra_routes = Some(api.extra_routes.take().unwrap_or_default().merge(registrar.routes()));
         api

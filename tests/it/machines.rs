@@ -181,7 +181,7 @@ fn tokens_and_certificates_open_one_door_each() {
     }
     let [mut c1, mut stranger, mut w1, mut twin] =
         [("c1", 1), ("stranger", 2), ("w1", 3), ("w1", 4)].map(|(name, n)| Machine::new(name, &format!("127.25.3.{n}")));
-    let [_, agent, _] = invitations(&c1.install("kontiki server install").expect_ok());
+    let [_, agent, _] = invitations(&c1.install("kontiki server install --anonymous-auth=false").expect_ok());
     assert!(c1.run("kontiki config check etc/kontiki/config.yaml").expect_ok().contains("  name: \"c1\""));
     refused(c1.install("kontiki server install --encryption-provider-config absent.yaml"), "absent.yaml");
     assert!(!c1.run("cat etc/kontiki/config.yaml").expect_ok().contains("absent"));

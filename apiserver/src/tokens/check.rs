@@ -115,9 +115,9 @@ fn state(object: &Value, mark: &Mark, now: i64) -> State {
 
 impl Core {
     /// Who makes a request. A token that is present and wrong is refused, even where nobody would be let in.
-    pub(crate) async fn identify(&self, certificate: Option<&User>, headers: &HeaderMap) -> Result<User> {
+    pub(crate) async fn identify(&self, certificate: Option<&User>, headers: &HeaderMap, path: &str) -> Result<User> {
         match auth::identify(certificate, headers, &self.tokens)? {
-            Shown::User(user) if self.guards.refuse_anonymous && user == User::anonymous() => Err(Status::unauthorized()),
+            Shown::User(user) if user == User::anonymous() && !self.guards.is_open(path) => Err(Status::unauthorized()),
             Shown::User(user) => Ok(user),
             Shown::Token(token) => self.holder(&token, self.issuer.audiences()).await.map(|(user, _)| user).map_err(Refusal::status),
         }
@@ -126,8 +126,10 @@ impl Core {
     /// Whom a token stands for, and for which of these audiences. A token that the cluster has issued is shown to nobody else.
     pub(crate) async fn holder(&self, token: &str, audiences: &[String]) -> std::result::Result<(User, Vec<String>), Refusal> {
         let mut found = self.account(token, audiences).await;
-        if let (Err(Refusal::Foreign), Some(oidc)) = (&found, &self.guards.oidc) {
-            found = Box::pin(oidc.holder(&*self.env, token)).await.map(|user| (user, Vec::new()));
+        for provider in &self.guards.logins.rules().providers {
+            if matches!(found, Err(Refusal::Foreign)) {
+                found = Box::pin(provider.holder(&*self.env, token)).await.map(|user| (user, Vec::new()));
+            }
         }
         if let (Err(Refusal::Foreign), Some(webhook)) = (&found, &self.guards.token_webhook) {
             found = Box::pin(webhook.holder(&*self.env, token, audiences)).await;

@@ -10,6 +10,7 @@
 //! | `secrets.rs` | tokens that lie in secrets, for whoever cannot ask for new ones |
 //! | `documents.rs` | what others need who want to verify tokens |
 //! | `oidc.rs`, `webhook.rs` | tokens that others have issued |
+//! | `logins.rs`, `mapping.rs` | the file that names identity providers; from their claims to users |
 //! | `refusal.rs` | why a token does not count |
 
 mod check;
@@ -17,6 +18,8 @@ mod claims;
 pub(crate) mod documents;
 mod issue;
 mod keys;
+pub(crate) mod logins;
+mod mapping;
 pub(crate) mod oidc;
 mod refusal;
 pub(crate) mod secrets;

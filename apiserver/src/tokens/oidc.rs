@@ -13,8 +13,8 @@ use kontiki_registry::val::{list_at, str_at};
 use serde_json::Value;
 
 use super::claims::LEEWAY;
+use super::mapping::{ClaimRule, Mapping, Mappings, Source, texts};
 use super::refusal::Refusal;
-use crate::auth::known;
 use crate::remote::{Remote, RemoteSettings};
 
 /// The provider is not asked more often, whatever tokens are shown.
@@ -22,7 +22,10 @@ const PAUSE: Duration = Duration::from_secs(2);
 /// A key that it has withdrawn counts no longer than this.
 const KEPT: Duration = Duration::from_secs(600);
 
-/// The provider, and how its tokens name users.
+/// Those that can count: none with a shared secret.
+pub(super) const ALGORITHMS: [&str; 8] = ["RS256", "RS384", "RS512", "PS256", "PS384", "PS512", "ES256", "ES384"];
+
+/// The provider, and how its tokens name users, as flags say it.
 #[derive(Clone, Debug, Default)]
 pub struct OidcSettings {
     /// Its URL, exactly as tokens have it.
@@ -45,8 +48,45 @@ pub struct OidcSettings {
     pub algorithms: Vec<String>,
 }
 
-pub(crate) struct Oidc {
-    settings: OidcSettings,
+/// The same, and what only a file can say.
+pub(super) struct Provider {
+    pub(super) issuer: String,
+    /// Where it describes itself, if not below its own URL.
+    pub(super) discovery_url: Option<String>,
+    pub(super) ca_pem: Vec<u8>,
+    /// Tokens must be meant for one of them.
+    pub(super) audiences: Vec<String>,
+    pub(super) algorithms: Vec<String>,
+    pub(super) mapping: Mapping,
+}
+
+impl From<OidcSettings> for Provider {
+    fn from(flags: OidcSettings) -> Self {
+        let prefix = match flags.username_prefix.as_deref().unwrap_or_default() {
+            "" if flags.username_claim != "email" => format!("{}#", flags.issuer),
+            "-" => String::new(),
+            prefix => prefix.to_owned(),
+        };
+        let mappings = Mappings {
+            username: Source { claim: Some(flags.username_claim), prefix: Some(prefix), expression: None },
+            groups: Source { claim: flags.groups_claim, prefix: Some(flags.groups_prefix), expression: None },
+            ..Mappings::default()
+        };
+        let rule = |(claim, required_value)| ClaimRule { claim: Some(claim), required_value, ..ClaimRule::default() };
+        let mapping = Mapping { claim_rules: flags.required_claims.into_iter().map(rule).collect(), mappings, user_rules: Vec::new() };
+        Self {
+            issuer: flags.issuer,
+            discovery_url: None,
+            ca_pem: flags.ca_pem,
+            audiences: vec![flags.client_id],
+            algorithms: flags.algorithms,
+            mapping,
+        }
+    }
+}
+
+pub(super) struct Oidc {
+    settings: Provider,
     algorithms: Vec<Algorithm>,
     remote: Remote,
     keys: Mutex<Arc<Keys>>,
@@ -63,18 +103,23 @@ struct Keys {
 }
 
 impl Oidc {
-    pub(crate) async fn open(settings: OidcSettings) -> Result<Self, String> {
-        if !settings.issuer.starts_with("https://") || settings.client_id.is_empty() {
-            return Err("it needs an issuer whose URL begins with https://, and a client id".into());
+    pub(super) async fn open(settings: Provider) -> Result<Self, String> {
+        let safe = std::iter::once(&settings.issuer).chain(&settings.discovery_url).all(|url| url.starts_with("https://"));
+        if !safe || settings.audiences.is_empty() || settings.audiences.iter().any(String::is_empty) {
+            return Err("it needs URLs that begin with https://, and a client id as its audience".into());
         }
         let algorithm = |name: &String| {
-            let known = name.parse().ok().filter(|_| ["RS", "PS", "ES"].iter().any(|family| name.starts_with(family)));
-            known.ok_or_else(|| format!("{name:?} is none of RS256, RS384, RS512, PS256, PS384, PS512, ES256, ES384"))
+            let known = name.parse().ok().filter(|_| ALGORITHMS.contains(&name.as_str()));
+            known.ok_or_else(|| format!("{name:?} is none of {}", ALGORITHMS.join(", ")))
         };
         let algorithms = settings.algorithms.iter().map(algorithm).collect::<Result<_, _>>()?;
         let tls = ClientTls { ca_pem: settings.ca_pem.clone(), identity: None };
         let remote = Remote::open(RemoteSettings { url: settings.issuer.clone(), tls, token: None }).await?;
         Ok(Self { settings, algorithms, remote, keys: Mutex::default(), fetching: tokio::sync::Mutex::default() })
+    }
+
+    pub(super) fn issuer(&self) -> &str {
+        &self.settings.issuer
     }
 
     /// Whose a token is.
@@ -85,7 +130,7 @@ impl Oidc {
         }
         let void = |why: &str| Refusal::Void(format!("oidc: {why}"));
         let header = jsonwebtoken::decode_header(token).ok().filter(|header| self.algorithms.contains(&header.alg));
-        let header = header.ok_or_else(|| void("its algorithm is not among --oidc-signing-algs"))?;
+        let header = header.ok_or_else(|| void("its algorithm is not among those that count"))?;
         // The library proves the signature; the claims are judged by our own clock.
         let mut signature = Validation::new(header.alg);
         (signature.validate_exp, signature.validate_aud) = (false, false);
@@ -125,9 +170,10 @@ impl Oidc {
 
     async fn fetch(&self) -> Result<Vec<(String, DecodingKey)>, String> {
         let issuer = &self.settings.issuer;
-        let about = self.remote.get(&format!("{}/.well-known/openid-configuration", issuer.trim_end_matches('/'))).await?;
+        let usual = format!("{}/.well-known/openid-configuration", issuer.trim_end_matches('/'));
+        let about = self.remote.get(self.settings.discovery_url.as_ref().unwrap_or(&usual)).await?;
         if about["issuer"] != *issuer {
-            return Err(format!("it calls itself {}: --oidc-issuer-url must be exactly that", about["issuer"]));
+            return Err(format!("it calls itself {}: the issuer's URL must be exactly that", about["issuer"]));
         }
         let set = self.remote.get(str_at(&about, &["jwks_uri"])).await?;
         let read = |jwk: &Value| {
@@ -149,37 +195,16 @@ impl Keys {
     }
 }
 
-/// A claim that is a text or a list of texts.
-fn texts(claim: &Value) -> Option<Vec<&str>> {
-    match claim {
-        Value::Null => Some(Vec::new()),
-        Value::String(one) => Some(vec![one]),
-        other => other.as_array()?.iter().map(Value::as_str).collect(),
-    }
-}
-
-impl OidcSettings {
+impl Provider {
     /// The user of claims that the issuer has signed. `now`: in seconds.
     fn user(&self, claims: &Value, now: i64) -> Result<User, String> {
         let time = |claim: &str| claims[claim].as_f64().map(|seconds| seconds as i64);
-        let (name, by_mail) = (str_at(claims, &[&self.username_claim]), self.username_claim == "email");
+        let meant = texts(&claims["aud"]).is_some_and(|all| self.audiences.iter().any(|own| all.contains(&own.as_str())));
         let faults = [
             (time("exp").is_none_or(|end| end <= now), "it has expired"),
             (time("nbf").is_some_and(|start| start > now + LEEWAY), "it is not valid yet"),
-            (!texts(&claims["aud"]).is_some_and(|all| all.contains(&self.client_id.as_str())), "its audience is not --oidc-client-id"),
-            (name.is_empty(), "it lacks the claim of --oidc-username-claim"),
-            (by_mail && claims.get("email_verified").is_some_and(|verified| *verified != true), "its email is not verified"),
-            (self.required_claims.iter().any(|(claim, value)| claims[claim] != *value), "it does not meet --oidc-required-claim"),
+            (!meant, "it is meant for another audience"),
         ];
-        if let Some((_, why)) = faults.into_iter().find(|(found, _)| *found) {
-            return Err(why.into());
-        }
-        let name = match self.username_prefix.as_deref().unwrap_or_default() {
-            "" if !by_mail => format!("{}#{name}", self.issuer),
-            "-" => name.to_owned(),
-            prefix => format!("{prefix}{name}"),
-        };
-        let groups = texts(self.groups_claim.as_ref().map_or(&Value::Null, |claim| &claims[claim])).ok_or("its groups are no texts")?;
-        Ok(known(name, groups.iter().map(|group| format!("{}{group}", self.groups_prefix)).collect()))
+        faults.into_iter().find(|(found, _)| *found).map_or_else(|| self.mapping.user(claims), |(_, why)| Err(why.into()))
     }
 }

@@ -8,7 +8,7 @@ use base64::engine::general_purpose::URL_SAFE_NO_PAD;
 use bytes::Bytes;
 use http::{Method, Request, Response};
 use jsonwebtoken::{Algorithm, EncodingKey, Header};
-use kontiki_apiserver::{GuardSettings, OidcSettings, TokenWebhookSettings};
+use kontiki_apiserver::{GuardSettings, OidcSettings, RemoteSettings, TokenWebhookSettings};
 use kontiki_mvcc::LocalKv;
 use rcgen::KeyPair;
 use serde_json::{Value, json};
@@ -33,11 +33,8 @@ fn signed(key: &KeyPair, claims: &Value) -> String {
     jsonwebtoken::encode(&Header::new(Algorithm::ES256), claims, &EncodingKey::from_ec_der(key.serialized_der())).unwrap()
 }
 
-#[tokio::test]
-async fn an_id_token_counts_if_all_of_it_is_right() {
-    let [key, next] = [(); 2].map(|()| KeyPair::generate().unwrap());
-    let keys = Arc::new(Mutex::new(published(&key)));
-    let shown = keys.clone();
+/// An identity provider that publishes these keys.
+async fn provider(shown: Arc<Mutex<Value>>) -> RemoteSettings {
     let answer = move |request: &Request<Bytes>| {
         let issuer = format!("https://{}", request.headers()["host"].to_str().unwrap());
         match request.uri().path() {
@@ -45,7 +42,62 @@ async fn an_id_token_counts_if_all_of_it_is_right() {
             _ => reply(&shown.lock().unwrap()),
         }
     };
-    let provider = Outside::start(answer, Duration::ZERO).await.remote();
+    Outside::start(answer, Duration::ZERO).await.remote()
+}
+
+#[tokio::test]
+async fn a_file_names_providers_and_maps_their_claims_and_may_change() {
+    let (dir, [key, other_key]) = (tempfile::tempdir().unwrap(), [(); 2].map(|()| KeyPair::generate().unwrap()));
+    let (staff, robots) = (provider(Arc::new(published(&key).into())).await, provider(Arc::new(published(&other_key).into())).await);
+    let issuer = |of: &RemoteSettings| {
+        let authority = String::from_utf8_lossy(&of.tls.ca_pem);
+        json!({"url": of.url, "certificateAuthority": authority, "audiences": ["a", "b"], "audienceMatchPolicy": "MatchAny"})
+    };
+    let mut file = json!({
+        "apiVersion": "apiserver.config.k8s.io/v1", "kind": "AuthenticationConfiguration",
+        "anonymous": {"enabled": true, "conditions": [{"path": "/livez"}]},
+        "jwt": [{
+            "issuer": issuer(&staff),
+            "claimValidationRules": [{"claim": "hd", "requiredValue": "example.com"}, {"expression": "claims.?strong.orValue(true)"}],
+            "claimMappings": {
+                "username": {"expression": "claims.name + ':staff'"},
+                "groups": {"expression": "claims.roles.split(',')"},
+                "uid": {"claim": "sub"},
+                "extra": [{"key": "example.com/hd", "valueExpression": "claims.hd"}, {"key": "example.com/none", "valueExpression": "''"}],
+            },
+            "userValidationRules": [{"expression": "user.groups.all(group, !group.startsWith('system:'))"}],
+        }, {"issuer": issuer(&robots), "claimMappings": {"username": {"claim": "sub", "prefix": "robot:"}}}],
+    });
+    let path = dir.path().join("logins");
+    std::fs::write(&path, file.to_string()).unwrap();
+    let s = Server::guarded(&LocalKv::new(), GuardSettings { authentication: Some(path.clone()), ..GuardSettings::default() }).await;
+    let good =
+        json!({"iss": staff.url, "aud": "b", "exp": 1_u64 << 34, "sub": "7", "name": "jane", "roles": "devs,ops", "hd": "example.com"});
+    let groups = ["devs", "ops", "system:authenticated"];
+    let jane = json!({"username": "jane:staff", "uid": "7", "groups": groups, "extra": {"example.com/hd": ["example.com"]}});
+    assert_eq!(who(&s, &signed(&key, &good)).await, jane);
+    let wrong = json!({"iss": robots.url, "aud": "c", "hd": "x", "strong": false, "name": 1, "sub": null, "roles": "system:masters"});
+    for (claim, value) in wrong.as_object().unwrap() {
+        let mut claims = good.clone();
+        claims[claim] = value.clone();
+        assert_eq!(who(&s, &signed(&key, &claims)).await, 401, "{claim}");
+    }
+    let robot = signed(&other_key, &json!({"iss": robots.url, "aud": "a", "exp": 1_u64 << 34, "sub": "ci"}));
+    assert_eq!(who(&s, &robot).await["username"], "robot:ci");
+    let nobody = async |path| s.send(Method::GET, path, &[("authorization", "")], "").await.0;
+    assert_eq!([nobody("/livez").await, nobody("/version").await], [200, 401]);
+
+    file["jwt"].as_array_mut().unwrap().pop();
+    std::fs::write(&path, file.to_string()).unwrap();
+    soon("a provider that was taken out does not count", async || who(&s, &robot).await == 401).await;
+    assert_eq!(who(&s, &signed(&key, &good)).await, jane);
+}
+
+#[tokio::test]
+async fn an_id_token_counts_if_all_of_it_is_right() {
+    let [key, next] = [(); 2].map(|()| KeyPair::generate().unwrap());
+    let keys = Arc::new(Mutex::new(published(&key)));
+    let provider = provider(keys.clone()).await;
     let oidc = OidcSettings {
         issuer: provider.url.clone(),
         client_id: "kontiki".into(),
