@@ -175,7 +175,11 @@ impl Machines for Registrar {
         let (now, lifetime) = (now(), self.installed.lifetime);
         let authorities = self.installed.authorities();
         let record = HolderRecord { key, address: asked.address, expires: now + lifetime, step: authorities.step };
-        let certificate = authorities.sign(ca, &subject, &asked.key, now, lifetime).map_err(internal)?;
+        let mut certificate = authorities.sign(ca, &subject, &asked.key, now, lifetime).map_err(internal)?;
+        // Nodes are servers, too.
+        if ca == Ca::Node {
+            certificate += &authorities.chain(ca);
+        }
         match self.records.put(&at, &record, known.as_ref().map_or(Revision::ZERO, |known| known.revision)).await {
             // A full disk must not lock out those who would make room.
             Err(kontiki_base::kv::KvError::NoSpace) if known.is_some() => {}

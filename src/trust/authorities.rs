@@ -60,6 +60,9 @@ struct Authority {
     coming: Option<Pair>,
     /// The certificate of the one that signed before: believed until the next step.
     going: Option<String>,
+    /// For as long: the signer as that one has signed it. Whoever has a copy of the old certificate alone has time to replace it.
+    #[serde(default)]
+    bridge: Option<String>,
 }
 
 #[derive(Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -97,13 +100,13 @@ pub(crate) struct Authorities {
 impl Authorities {
     /// Those of a new cluster.
     pub(crate) fn generate() -> Result<Self> {
-        let new = |ca| anyhow::Ok(Authority { signer: Pair::generate(ca, 0)?, coming: None, going: None });
+        let new = |ca| anyhow::Ok(Authority { signer: Pair::generate(ca, 0)?, coming: None, going: None, bridge: None });
         Ok(Self { step: Step::default(), each: [new(Ca::Api)?, new(Ca::Node)?, new(Ca::Peer)?, new(Ca::Store)?], bridges: Vec::new() })
     }
 
     /// The same, but for one that nobody has known.
     pub(crate) fn with_new(mut self, ca: Ca) -> Result<Self> {
-        self.each[ca as usize] = Authority { signer: Pair::generate(ca, self.step.generation())?, coming: None, going: None };
+        self.each[ca as usize] = Authority { signer: Pair::generate(ca, self.step.generation())?, coming: None, going: None, bridge: None };
         Ok(self)
     }
 
@@ -114,14 +117,18 @@ impl Authorities {
         for (ca, authority) in ALL.into_iter().zip(&mut next.each) {
             match next.step.phase() {
                 Phase::Introduced => authority.coming = Some(Pair::generate(ca, generation + 1)?),
-                Phase::Signing => authority.going = authority.coming.take().map(|new| std::mem::replace(&mut authority.signer, new).cert),
-                Phase::Settled => authority.going = None,
+                Phase::Signing => {
+                    let Some(new) = authority.coming.take() else { continue };
+                    let mut bridge = params(ca, generation)?;
+                    bridge.use_authority_key_identifier_extension = true;
+                    authority.bridge = Some(bridge.signed_by(&KeyPair::from_pem(&new.key)?, &self.issuer(ca)?)?.pem());
+                    authority.going = Some(std::mem::replace(&mut authority.signer, new).cert);
+                }
+                Phase::Settled => (authority.going, authority.bridge) = (None, None),
             }
         }
-        if next.step.phase() == Phase::Signing {
-            let mut bridge = params(Ca::Api, generation)?;
-            bridge.use_authority_key_identifier_extension = true;
-            next.bridges.insert(0, bridge.signed_by(&next.key(Ca::Api)?, &self.issuer(Ca::Api)?)?.pem());
+        if let Some(bridge) = next.each[Ca::Api as usize].bridge.take() {
+            next.bridges.insert(0, bridge);
             next.bridges.truncate(BRIDGES);
         }
         Ok(next)
@@ -161,13 +168,14 @@ impl Authorities {
 
     /// That one, and another while it is being replaced.
     pub(crate) fn believed(&self, ca: Ca) -> String {
-        let Authority { signer, coming, going } = &self.each[ca as usize];
+        let Authority { signer, coming, going, .. } = &self.each[ca as usize];
         [&signer.cert].into_iter().chain(coming.as_ref().map(|pair| &pair.cert)).chain(going).map(String::as_str).collect()
     }
 
     /// What a server shows behind its own certificate.
     pub(crate) fn chain(&self, ca: Ca) -> String {
-        self.bridges.iter().filter(|_| ca == Ca::Api).map(String::as_str).chain([self.cert(ca)]).collect()
+        let bridges = self.bridges.iter().filter(|_| ca == Ca::Api).chain(&self.each[ca as usize].bridge);
+        bridges.map(String::as_str).chain([self.cert(ca)]).collect()
     }
 
     pub(super) fn key(&self, ca: Ca) -> Result<KeyPair> {
@@ -223,6 +231,10 @@ mod tests {
         let at = steps(Authorities::generate().unwrap(), 3 * (BRIDGES + 1));
         for ca in ALL {
             assert!(at.windows(2).all(|two| believes(&two[0], &two[1], ca) == [true; 2] && believes(&two[1], &two[0], ca) == [true; 2]));
+            assert!(
+                believes(&at[0], &at[2], ca)[0] && believes(&at[2], &at[0], ca)[1],
+                "{ca:?}: a copy of before works until the last step"
+            );
             assert_eq!(believes(&at[3], &at[1], ca), [false; 2], "{ca:?}");
             assert_eq!(believes(&at[0], &at[3 * BRIDGES], ca)[0], ca == Ca::Api, "{ca:?}");
         }

@@ -109,6 +109,9 @@ async fn no_write_fails_and_no_event_is_missed() {
     install(&earlier, &place);
     let cluster = Cluster::start_by(place.clone(), 3, 2, &[]);
     cluster.kubectl(&["create", "deployment", "web", "--image=web", "--replicas=2"]).expect_ok();
+    let store = format!("127.0.0.1:{}", cluster.server(0)["client"]);
+    let plan = Command::new(program()).args(["upgrade", "plan", "--endpoints", &store]).output().unwrap();
+    assert!(String::from_utf8_lossy(&plan.stdout).contains(", leads)"), "{plan:?}");
     let (servers, stop) = ([0, 1, 2].map(|server| client(&cluster, server)), Arc::new(AtomicBool::new(false)));
     let from = create(&servers, 0, "first").await.unwrap();
     let watchers: JoinSet<_> = (0..CLIENTS).map(|number| watch(servers.clone(), number, from)).collect();

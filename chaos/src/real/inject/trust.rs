@@ -63,7 +63,7 @@ impl Stage {
     }
 
     pub(super) async fn rotate_authorities(&self) -> Proof {
-        let _alone = self.renewing.lock().await;
+        let _alone = self.renewing.try_lock().map_err(|_| Miss::Skipped("the certificates are still being replaced".into()))?;
         let (before, began) = (self.keep_access()?, self.run.now());
         persist(|turn| administer(&self.in_turn(turn).host, "authority rotate --keep-old")).await?;
         persist(|turn| self.copy_access(self.in_turn(turn))).await?;
