@@ -1,8 +1,9 @@
 //! Connections with certificates that change during a run, by a calendar that may not be this machine's.
 
+use std::ops::Range;
 use std::path::PathBuf;
-use std::sync::Arc;
-use std::sync::atomic::{AtomicI64, AtomicUsize, Ordering};
+use std::sync::atomic::{AtomicUsize, Ordering};
+use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use anyhow::{Context as _, Result};
@@ -20,23 +21,34 @@ use tonic::transport::{Channel, Endpoint};
 /// The wall clock of a run's machines.
 pub struct Calendar {
     env: Arc<dyn Env>,
-    ahead_ms: AtomicI64,
+    leaps: Mutex<Vec<Range<i64>>>,
 }
 
 impl Calendar {
     /// That of this machine, so far.
     pub fn new(env: Arc<dyn Env>) -> Self {
-        Self { env, ahead_ms: AtomicI64::new(0) }
+        Self { env, leaps: Mutex::default() }
     }
 
     /// Milliseconds since the Unix epoch.
     pub fn now_ms(&self) -> i64 {
-        self.env.now_wall().0 + self.ahead_ms.load(Ordering::Relaxed)
+        self.env.now_wall().0 + self.ahead_ms()
     }
 
     /// Moves it on; how far it is ahead of this machine's then.
     pub fn leap(&self, ms: i64) -> i64 {
-        self.ahead_ms.fetch_add(ms, Ordering::Relaxed) + ms
+        let from = self.now_ms();
+        self.leaps.lock().expect("no holder of this lock panics").push(from..from + ms);
+        self.ahead_ms()
+    }
+
+    /// The times that it has leapt over.
+    pub fn leaps(&self) -> Vec<Range<i64>> {
+        self.leaps.lock().expect("no holder of this lock panics").clone()
+    }
+
+    fn ahead_ms(&self) -> i64 {
+        self.leaps().iter().map(|leap| leap.end - leap.start).sum()
     }
 }
 

@@ -178,7 +178,8 @@ async fn attack(
     hashes(run, revision, &lives).await;
     finals(run, revision).await;
     alarms(&stage, run);
-    for fact in stage.world.facts(Clocks { wall_ms: stage.world.access.calendar.now_ms(), leaps: &stage.leaps(), at: run.now() })? {
+    let calendar = &stage.world.access.calendar;
+    for fact in stage.world.facts(Clocks { wall_ms: calendar.now_ms(), leaps: &calendar.leaps(), at: run.now() })? {
         run.recorder.record(Record::Node(fact));
     }
     let elections = views.elections().iter().filter(|(_, _, at)| *at > begin).count();

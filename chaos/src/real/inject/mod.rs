@@ -9,7 +9,6 @@ mod traffic;
 mod trust;
 
 use std::collections::BTreeSet;
-use std::ops::Range;
 use std::sync::atomic::Ordering;
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
@@ -46,8 +45,6 @@ pub(crate) struct Stage {
     impaired: Mutex<BTreeSet<usize>>,
     seen: Mutex<Vec<Seen>>,
     pods: Mutex<Option<Pods>>,
-    /// What the machines' clocks have leapt over.
-    leaps: Mutex<Vec<Range<i64>>>,
     /// Held while the clients' certificates are replaced, which each fault needs for itself to prove that it was the cause.
     renewing: tokio::sync::Mutex<()>,
     /// Told of every event.
@@ -112,7 +109,6 @@ impl Stage {
             impaired: Mutex::default(),
             seen: Mutex::default(),
             pods: Mutex::new(pods),
-            leaps: Mutex::default(),
             renewing: tokio::sync::Mutex::default(),
             events,
             cut_short: tokio::sync::watch::Sender::new(false),
@@ -129,11 +125,6 @@ impl Stage {
         let mut all = self.seen.lock().expect("no holder of this lock panics").clone();
         all.sort_by_key(|s| s.at);
         all
-    }
-
-    /// What the machines' clocks have leapt over so far.
-    pub(crate) fn leaps(&self) -> Vec<Range<i64>> {
-        self.leaps.lock().expect("no holder of this lock panics").clone()
     }
 
     /// The clients tell of something that a schedule may wait for.

@@ -89,9 +89,7 @@ impl Stage {
         if let Some(why) = &self.world.lacks.clock {
             return Err(Miss::Skipped(why.clone()));
         }
-        let (from, by) = (calendar.now_ms(), i64::from(days) * DAY_MS);
-        let ahead = calendar.leap(by);
-        self.leaps.lock().expect("no holder of this lock panics").push(from..from + by);
+        let ahead = calendar.leap(i64::from(days) * DAY_MS);
         self.world.hosts().filter_map(|host| host.clock.as_ref()).try_for_each(|clock| clock.set_ahead(ahead))?;
         let server = self.renewed(&before).await?;
         let took = (self.run.now() - began) as f64 / 1e9;
