@@ -15,7 +15,7 @@ pub fn warnings(row: &Row, object: &Value) -> Vec<&'static str> {
 }
 
 /// Where a kind has the spec of its pods. Of a kind without pods: where nothing is.
-fn pod_spec(row: &Row) -> &'static [&'static str] {
+pub(crate) fn pod_spec(row: &Row) -> &'static [&'static str] {
     match (row.group.as_str(), row.kind.as_str()) {
         ("", "Pod") => &["spec"],
         ("", "PodTemplate") => &["template", "spec"],

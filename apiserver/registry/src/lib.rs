@@ -15,6 +15,7 @@
 //! | [`hooks`] | who else is asked before an object is stored |
 //! | [`select`] | label and field selectors |
 //! | [`gaps`] | warnings about what has no effect yet |
+//! | [`disabled`] | fields behind feature gates that are off: dropped or refused |
 //! | [`status`], [`field`] | errors, to the letter |
 //! | [`discovery`], [`openapi`] | what the server says about itself |
 //! | [`aggregation`] | APIs that other servers serve |
@@ -31,6 +32,7 @@ pub mod cel;
 pub mod columns;
 pub mod defaults;
 pub mod delete;
+pub mod disabled;
 pub mod discovery;
 pub mod field;
 pub mod flow;

@@ -2,6 +2,7 @@
 
 use serde_json::{Value, json};
 
+use crate::disabled;
 use crate::field::Errors;
 use crate::rbac::User;
 use crate::row::{Row, Sub};
@@ -60,6 +61,7 @@ pub fn prepare_create(row: &Row, obj: &mut Value, ctx: &CreateCtx<'_>) -> Result
     if row.has_status() && !row.rules.status_on_create {
         put(obj, &["status"], json!({}));
     }
+    disabled::drop_fields(row, obj, None);
     (row.rules.defaults)(obj);
     (row.rules.prepare_create)(obj);
     if row.has_status() && obj.get("status").is_none() {
@@ -69,6 +71,7 @@ pub fn prepare_create(row: &Row, obj: &mut Value, ctx: &CreateCtx<'_>) -> Result
     validate::meta::check(row, obj, &mut e);
     (row.rules.validate)(obj, &mut e);
     (row.rules.validate_create)(obj, &mut e);
+    disabled::validate(row, obj, None, &mut e);
     refuse(row, obj, &e)
 }
 
@@ -132,6 +135,7 @@ pub fn prepare_update(row: &Row, obj: &mut Value, old: &Value, sub: Option<&Sub>
     }
     dedup_owners(obj);
     let is_status = split(row, obj, old, sub);
+    disabled::drop_fields(row, obj, Some(old));
     (row.rules.defaults)(obj);
     if is_status {
         (row.rules.prepare_status)(obj, old);
@@ -149,9 +153,10 @@ pub fn prepare_update(row: &Row, obj: &mut Value, old: &Value, sub: Option<&Sub>
     // Twice, as upstream: once for all kinds and once in the kind's own check. The causes of a 422 show both.
     validate::meta::check_update(row, obj, old, &mut e);
     validate::meta::check_update(row, obj, old, &mut e);
-    if !is_status {
+    if !is_status || row.rules.validates_status {
         valid_as_before(row, obj, old, &mut e);
-        match sub {
+        disabled::validate(row, obj, Some(old), &mut e);
+        match sub.filter(|_| !is_status) {
             None => (row.rules.validate_update)(obj, old, &mut e),
             Some(sub) => (row.rules.validate_sub)(&sub.name, obj, old, &mut e),
         }

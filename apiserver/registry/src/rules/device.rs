@@ -1,16 +1,26 @@
 //! Rules of devices that pods claim.
 
+use std::collections::BTreeSet;
+
+use serde_json::Value;
+
 use super::{Generation, OBJECT_BACK, Rules, SelectableField};
 use crate::defaults;
-use crate::val::str_at;
+use crate::val::{at_mut, list_at, str_at, take};
 use crate::validate::device::{claim, slice};
 use crate::validate::part::Part;
 
 /// DeviceClasses.
 pub const DEVICE_CLASS: Rules = Rules { generation: Generation::Spec, validate: claim::class, ..OBJECT_BACK };
 /// ResourceClaims.
-pub const RESOURCE_CLAIM: Rules =
-    Rules { defaults: defaults::cluster::resource_claim, validate: claim::claim, validate_update: claim::claim_update, ..OBJECT_BACK };
+pub const RESOURCE_CLAIM: Rules = Rules {
+    defaults: defaults::cluster::resource_claim,
+    prepare_status: drop_deallocated_device_statuses,
+    validate: claim::claim,
+    validate_update: claim::claim_update,
+    validates_status: true,
+    ..OBJECT_BACK
+};
 /// ResourceClaimTemplates.
 pub const RESOURCE_CLAIM_TEMPLATE: Rules = Rules {
     defaults: defaults::cluster::resource_claim_template,
@@ -30,9 +40,31 @@ pub const RESOURCE_SLICE: Rules = Rules {
 const SLICE_FIELDS: &[SelectableField] =
     &[("spec.nodeName", |s| str_at(s, &["spec", "nodeName"]).into()), ("spec.driver", |s| str_at(s, &["spec", "driver"]).into())];
 
+/// Removes what drivers reported about the devices that this write deallocates, so that a scheduler need not know of `status.devices`.
+fn drop_deallocated_device_statuses(claim: &mut Value, old: &Value) {
+    let still_allocated = allocated_devices(claim);
+    let deallocated: BTreeSet<DeviceId> = allocated_devices(old).difference(&still_allocated).cloned().collect();
+    let Some(Value::Array(statuses)) = at_mut(claim, &["status", "devices"]) else { return };
+    statuses.retain(|status| !deallocated.contains(&device_id(status)));
+    if statuses.is_empty() {
+        take(claim, &["status", "devices"]);
+    }
+}
+
+/// Driver, pool, device name and share.
+type DeviceId = [String; 4];
+
+fn device_id(device: &Value) -> DeviceId {
+    ["driver", "pool", "device", "shareID"].map(|field| str_at(device, &[field]).to_owned())
+}
+
+fn allocated_devices(claim: &Value) -> BTreeSet<DeviceId> {
+    list_at(claim, &["status", "allocation", "devices", "results"]).iter().map(device_id).collect()
+}
+
 #[cfg(test)]
 mod tests {
-    use serde_json::{Value, json};
+    use serde_json::json;
 
     use super::*;
     use crate::field::Errors;
@@ -67,6 +99,45 @@ mod tests {
         }
         let user = json!({"status": {"reservedFor": [{"resource": "pods", "name": "p", "uid": "u"}]}});
         assert_eq!(wrong(&RESOURCE_CLAIM, &good, &user), "status.reservedFor");
+    }
+
+    fn allocated_claim() -> Value {
+        let result = json!({"request": "a", "driver": "x.io", "pool": "p", "device": "d"});
+        json!({
+            "metadata": {"name": "c", "namespace": "default", "uid": "u", "resourceVersion": "1"},
+            "spec": {"devices": {"requests": [{"name": "a", "exactly": {"deviceClassName": "gpu", "allocationMode": "ExactCount", "count": 1}}]}},
+            "status": {"allocation": {"devices": {"results": [result]}}, "devices": [{"driver": "x.io", "pool": "p", "device": "d"}]},
+        })
+    }
+
+    /// Merges a patch into the status of an allocated claim. Returns the stored status, or the message of the refusal.
+    fn patch_status(patch: &Value) -> Result<Value, String> {
+        let row = crate::table::Registry::builtin().resource("resource.k8s.io", "v1", "resourceclaims").unwrap();
+        let old = allocated_claim();
+        let mut claim = old.clone();
+        json_patch::merge(&mut claim["status"], patch);
+        crate::meta::prepare_update(&row, &mut claim, &old, row.subresource("status"), "").map_err(|status| status.to_string())?;
+        Ok(claim["status"].take())
+    }
+
+    #[test]
+    fn claim_status_writes_are_validated() {
+        let pod = json!({"resource": "pods", "name": "p", "uid": "u"});
+        assert_eq!(patch_status(&json!({"reservedFor": [pod]})).unwrap()["devices"], allocated_claim()["status"]["devices"]);
+        let other_device = json!({"request": "a", "driver": "x.io", "pool": "p", "device": "e"});
+        for (patch, expected) in [
+            (json!({"allocation": {"devices": {"results": [other_device]}}}), "field is immutable"),
+            (json!({"allocation": null, "reservedFor": [pod]}), "status.reservedFor: Forbidden"),
+            (json!({"devices": [{"driver": "x.io", "pool": "p", "device": "e"}]}), "must be an allocated device"),
+        ] {
+            let message = patch_status(&patch).unwrap_err();
+            assert!(message.contains(expected), "{patch}: {message}");
+        }
+    }
+
+    #[test]
+    fn claim_deallocation_drops_device_statuses() {
+        assert_eq!(patch_status(&json!({"allocation": null})), Ok(json!({})));
     }
 
     #[test]

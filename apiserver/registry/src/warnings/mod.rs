@@ -5,6 +5,7 @@ mod pod;
 mod storage;
 
 use std::collections::BTreeMap;
+use std::net::Ipv6Addr;
 
 use serde_json::Value;
 
@@ -29,6 +30,13 @@ static KINDS: &[(&str, &str, Warn)] = &[
         let spec = Part::of(o, "spec");
         if spec.get("externalID").is_set() {
             w.push("spec.externalID: this field is deprecated, and is unused by Kubernetes".into());
+        }
+        spec.get("podCIDRs").items().for_each(|cidr| ambiguous_cidr(&cidr, w));
+    }),
+    ("", "Endpoints", |o, w| {
+        for subset in Part::of(o, "subsets").items() {
+            let addresses = subset.get("addresses").items().chain(subset.get("notReadyAddresses").items());
+            addresses.for_each(|address| ipv4_mapped(&address.get("ip"), w));
         }
     }),
     ("", "PersistentVolume", storage::volume),
@@ -64,6 +72,7 @@ static KINDS: &[(&str, &str, Warn)] = &[
         if o["addressType"] == "FQDN" {
             w.push("spec.addressType: FQDN endpoints are deprecated".into());
         }
+        Part::of(o, "endpoints").items().flat_map(|endpoint| endpoint.get("addresses").items()).for_each(|ip| ipv4_mapped(&ip, w));
     }),
     ("networking.k8s.io", "Ingress", |o, w| {
         if has_annotation(o, "kubernetes.io/ingress.class") {
@@ -160,6 +169,7 @@ fn service(o: &Value, w: &mut Vec<String>) {
         w.push(format!("annotation {OLD_HINTS} is deprecated, please use service.kubernetes.io/topology-mode instead"));
     }
     spec.get("loadBalancerSourceRanges").items().for_each(|c| ambiguous_cidr(&c, w));
+    spec.get("externalIPs").items().for_each(|ip| ipv4_mapped(&ip, w));
     let external = !is_empty(spec.get("externalIPs").v);
     if spec.get("type").text() == "ExternalName" && external {
         w.push("spec.externalIPs is ignored when spec.type is \"ExternalName\"".into());
@@ -171,6 +181,13 @@ fn service(o: &Value, w: &mut Vec<String>) {
         if spec.get("sessionAffinity").text() == "ClientIP" {
             w.push("spec.SessionAffinity is ignored for headless services".into());
         }
+    }
+}
+
+/// Warns about an IPv4 address in IPv6 notation, which programs disagree about.
+fn ipv4_mapped(ip: &Part<'_>, w: &mut Vec<String>) {
+    if let Some(plain) = ip.text().parse::<Ipv6Addr>().ok().and_then(|address| address.to_ipv4_mapped()) {
+        w.push(format!("{}: non-standard IP address {} is invalid: use \"{plain}\"", ip.path, go_quote(ip.text())));
     }
 }
 

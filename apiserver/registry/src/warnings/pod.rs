@@ -3,7 +3,7 @@
 use serde_json::Value;
 
 use super::storage::{fraction, fractional, old_source};
-use super::{old_label, old_labels_in_term, repeated};
+use super::{ipv4_mapped, old_label, old_labels_in_term, repeated};
 use crate::val::{go_quote, map_at};
 use crate::validate::part::Part;
 use crate::validate::pod::security::{APP_ARMOR, SECCOMP_CONTAINER, SECCOMP_POD};
@@ -29,6 +29,8 @@ pub(super) fn spec(meta: &Value, spec: &Part<'_>, prefix: &str, w: &mut Vec<Stri
     for ip in repeated(spec.get("hostAliases").items().map(|a| a.get("ip"))) {
         w.push(format!("{}: duplicate ip {}", ip.path, go_quote(ip.text())));
     }
+    spec.get("dnsConfig").get("nameservers").items().for_each(|ip| ipv4_mapped(&ip, w));
+    spec.get("hostAliases").items().for_each(|alias| ipv4_mapped(&alias.get("ip"), w));
     let secrets = || spec.get("imagePullSecrets").items().map(|s| s.get("name"));
     for name in repeated(secrets()).iter().filter(|n| !n.text().is_empty()) {
         w.push(format!("{}: duplicate name {}", name.path, go_quote(name.text())));

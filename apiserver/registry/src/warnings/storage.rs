@@ -22,10 +22,28 @@ pub(super) const OLD_SOURCES: &[(&str, &str, &str)] = &[
     ("rbd", "rbd", "deprecated in v1.28, non-functional in v1.31+"),
 ];
 
+/// In-tree volume types that a kubelet mounts, itself or through a CSI driver, and that the node agent does not.
+const UNSUPPORTED_SOURCES: &[&str] = &[
+    "awsElasticBlockStore",
+    "azureDisk",
+    "azureFile",
+    "cinder",
+    "fc",
+    "flexVolume",
+    "gcePersistentDisk",
+    "iscsi",
+    "nfs",
+    "portworxVolume",
+    "vsphereVolume",
+];
+
 /// Volumes of old kinds: of a pod, or the spec of a PersistentVolume.
 pub(super) fn old_source(volume: &Part<'_>, w: &mut Vec<String>) {
     for (_, shown, why) in OLD_SOURCES.iter().filter(|(field, ..)| volume.get(field).is_set()) {
         w.push(format!("{}: {why}", volume.path.child(shown)));
+    }
+    for field in UNSUPPORTED_SOURCES.iter().filter(|field| !volume.v[**field].is_null()) {
+        w.push(format!("{}: the node agent cannot mount this volume type; use a CSI driver instead", volume.path.child(field)));
     }
 }
 

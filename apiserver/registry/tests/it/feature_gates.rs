@@ -1,0 +1,181 @@
+//! Holds `docs/feature-gates.md` to the code. The evidence for each row is in `tests/feature_gates.txt`, whose header gives the format.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::path::Path;
+
+use kontiki_base::object::Gvk;
+use kontiki_registry::row::Row;
+use kontiki_registry::status::Status;
+use kontiki_registry::table::Registry;
+use kontiki_registry::{disabled, gaps, warnings};
+use serde_json::Value;
+
+use super::mistakes::{change, create, update};
+
+const PAGE: &str = include_str!("../../../../docs/feature-gates.md");
+const LIMITS_PAGE: &str = include_str!("../../../../docs/limits.md");
+const EVIDENCE: &str = include_str!("../feature_gates.txt");
+
+/// The number of gates that are on by default in Kubernetes 1.36, by its `versioned_feature_list.yaml`.
+const DEFAULT_ON_GATES: usize = 162;
+
+/// One gate of the evidence file.
+struct Gate {
+    name: &'static str,
+    /// `on` or `off`.
+    default: &'static str,
+    status: &'static str,
+    evidence: Vec<&'static str>,
+}
+
+fn gates() -> Vec<Gate> {
+    let mut gates: Vec<Gate> = Vec::new();
+    for line in EVIDENCE.lines().filter(|line| !line.is_empty() && !line.starts_with(['#', '='])) {
+        if let Some(evidence) = line.strip_prefix("  ") {
+            gates.last_mut().unwrap().evidence.push(evidence);
+        } else {
+            let [name, default, status] = line.split(' ').collect::<Vec<_>>()[..] else { panic!("not a gate: {line}") };
+            gates.push(Gate { name, default, status, evidence: Vec::new() });
+        }
+    }
+    gates
+}
+
+/// The evidence lines of one type, each with its gate.
+fn evidence_of_type(keyword: &str) -> Vec<(&'static str, &'static str)> {
+    let mut found = Vec::new();
+    for gate in gates() {
+        found.extend(gate.evidence.iter().filter_map(|line| Some((gate.name, line.strip_prefix(keyword)?.strip_prefix(' ')?))));
+    }
+    assert!(!found.is_empty(), "no evidence of type {keyword}");
+    found
+}
+
+/// The gate and status of each row in one section of the page.
+fn documented(heading: &str) -> Vec<(&'static str, &'static str)> {
+    let section = PAGE.split("\n## ").find(|section| section.starts_with(heading)).unwrap();
+    let rows = section.lines().filter_map(|line| line.strip_prefix("| `")?.split_once("` | "));
+    rows.map(|(name, rest)| (name, rest.split(' ').next().unwrap())).collect()
+}
+
+/// A valid object with the changes of one evidence line, and the result of writing it.
+struct Sample {
+    sent: Value,
+    result: Result<Value, Status>,
+    warnings: Vec<String>,
+    expected: &'static str,
+}
+
+impl Sample {
+    fn write(registry: &Registry, line: &'static str) -> Self {
+        let (kind, rest) = line.split_once(' ').unwrap();
+        let (changes, expected) = rest.split_once(" => ").unwrap_or((rest, ""));
+        let header = EVIDENCE.lines().find_map(|line| line.strip_prefix(&format!("= {kind} "))).unwrap_or_else(|| panic!("no {kind}"));
+        let (api_version, valid) = header.split_once(' ').unwrap();
+        let row: &Row = &registry.kind(&Gvk::from_api_version(api_version, kind)).unwrap();
+        let valid: Value = serde_json::from_str(valid).unwrap();
+        let old = changes.starts_with("~ ").then(|| create(row, valid.clone()).unwrap());
+        let mut sent = old.clone().unwrap_or(valid);
+        changes.trim_start_matches("~ ").split(" ; ").for_each(|step| change(&mut sent, step));
+        let result = match &old {
+            Some(old) => update(row, old, sent.clone()),
+            None => create(row, sent.clone()),
+        };
+        let mut all_warnings = disabled::warnings(row, &sent, old.as_ref());
+        if let Ok(stored) = &result {
+            all_warnings.extend(warnings::of_object(row, stored));
+            all_warnings.extend(gaps::warnings(row, stored).into_iter().map(str::to_owned));
+        }
+        Self { sent, result, warnings: all_warnings, expected }
+    }
+}
+
+/// Writes every sample of one type, and fails with all those for which `holds` is false.
+fn check_samples(keyword: &str, holds: impl Fn(&str, &Sample) -> bool) {
+    let registry = Registry::builtin();
+    let mut failures = Vec::new();
+    for (gate, line) in evidence_of_type(keyword) {
+        let sample = Sample::write(&registry, line);
+        if !holds(gate, &sample) {
+            let result = sample.result.as_ref().map(Value::to_string).map_err(Status::to_string);
+            failures.push(format!("{gate}: {keyword} {line}\n  result: {result:?}\n  warnings: {:?}", sample.warnings));
+        }
+    }
+    assert!(failures.is_empty(), "{}", failures.join("\n"));
+}
+
+#[test]
+fn page_lists_every_gate_once_with_its_status() {
+    let gates = gates();
+    let names: BTreeSet<&str> = gates.iter().map(|gate| gate.name).collect();
+    assert_eq!(names.len(), gates.len(), "a gate is listed twice");
+    let with_default =
+        |default: &str| gates.iter().filter(|gate| gate.default == default).map(|gate| (gate.name, gate.status)).collect::<Vec<_>>();
+    assert_eq!(with_default("on").len(), DEFAULT_ON_GATES);
+    assert_eq!(documented("On by default"), with_default("on"));
+    assert_eq!(documented("Off by default"), with_default("off"));
+}
+
+#[test]
+fn status_of_every_gate_has_matching_evidence() {
+    let required = BTreeMap::from([("built", "source"), ("warned", "warns"), ("refused", "refuses"), ("dropped", "drops")]);
+    for gate in gates() {
+        let keywords: Vec<&str> = gate.evidence.iter().map(|line| line.split(' ').next().unwrap()).collect();
+        assert!(keywords.iter().all(|word| *word == "accepts" || required.values().any(|known| known == word)), "{}", gate.name);
+        match required.get(gate.status) {
+            Some(keyword) => assert!(keywords.contains(keyword), "{} is {} and needs a `{keyword}` line", gate.name, gate.status),
+            None => assert!(["missing", "n/a"].contains(&gate.status), "{} has the unknown status {}", gate.name, gate.status),
+        }
+    }
+}
+
+#[test]
+fn limits_page_names_exactly_the_default_gates_that_are_not_built() {
+    for gate in gates().iter().filter(|gate| gate.default == "on" && gate.status != "n/a") {
+        let is_listed = LIMITS_PAGE.contains(&format!("`{}`", gate.name));
+        assert_eq!(is_listed, gate.status != "built", "{} is {}: update docs/limits.md", gate.name, gate.status);
+    }
+}
+
+#[test]
+fn built_gates_name_their_source() {
+    let root = Path::new(env!("CARGO_MANIFEST_DIR")).join("../..");
+    let mut failures = Vec::new();
+    for (gate, line) in evidence_of_type("source") {
+        let (file, text) = line.split_once(' ').unwrap();
+        match std::fs::read_to_string(root.join(file)) {
+            Ok(source) if source.contains(text) => {}
+            Ok(_) => failures.push(format!("{gate}: {file} does not contain {text:?}")),
+            Err(error) => failures.push(format!("{gate}: cannot read {file}: {error}")),
+        }
+    }
+    assert!(failures.is_empty(), "update tests/feature_gates.txt:\n{}", failures.join("\n"));
+}
+
+#[test]
+fn accepted_samples_get_no_warning() {
+    check_samples("accepts", |_, sample| sample.result.is_ok() && sample.warnings.is_empty());
+}
+
+#[test]
+fn warned_samples_get_their_warning() {
+    check_samples("warns", |_, sample| {
+        sample.result.is_ok() && !sample.expected.is_empty() && sample.warnings.iter().any(|text| text.contains(sample.expected))
+    });
+}
+
+#[test]
+fn refused_samples_get_their_error() {
+    check_samples("refuses", |_, sample| {
+        !sample.expected.is_empty() && sample.result.as_ref().is_err_and(|status| status.to_string().contains(sample.expected))
+    });
+}
+
+#[test]
+fn dropped_samples_lose_their_field_with_a_warning() {
+    check_samples("drops", |gate, sample| {
+        let was_sent = sample.sent.pointer(sample.expected).is_some();
+        let is_gone = sample.result.as_ref().is_ok_and(|stored| stored.pointer(sample.expected).is_none());
+        was_sent && is_gone && sample.warnings.iter().any(|text| text.contains(gate))
+    });
+}
