@@ -3,6 +3,7 @@
 //! With the driver `cgroupfs` a group is a path of directories; with `systemd` it is a slice, whose name says where it stands:
 //! `kubepods-burstable-podUID.slice` is in `kubepods-burstable.slice`, which is in `kubepods.slice`. A runtime takes one form only.
 
+use std::io;
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
@@ -10,7 +11,7 @@ use std::time::Duration;
 use k8s_openapi::api::core::v1::Pod;
 use kontiki_base::env::Env;
 
-use super::lifecycle::resources::{CPU_PERIOD, PodLimits, Qos};
+use super::lifecycle::resources::{CPU_PERIOD, PodLimits, Qos, huge_pages, page_size, pod_resources};
 
 /// Who makes the groups.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -74,7 +75,7 @@ fn weight(shares: i64) -> i64 {
 }
 
 /// A file of a group, what it is to say, and the same as a property of systemd.
-type Setting = (&'static str, String, String);
+type Setting<'a> = (&'a str, String, String);
 
 /// Is given a slice and its properties.
 type Tell<'a> = &'a dyn Fn(&str, &[&str]);
@@ -106,22 +107,33 @@ impl Tree<'_> {
         self.mounts.iter().map(move |mount| Path::new(mount).join(group.trim_start_matches('/')))
     }
 
-    /// Writes those of the files that a hierarchy has. A kernel that refuses a value leaves the pod with its containers' own limits.
-    fn write(&self, group: &str, settings: &[Setting]) {
+    /// Writes those of the files that a hierarchy has. A value that the kernel refuses does not keep the others from being written.
+    fn write(&self, group: &str, settings: &[Setting<'_>]) -> io::Result<()> {
         let all = self.dirs(group).flat_map(|dir| settings.iter().map(move |setting| (dir.clone(), setting)));
         let due: Vec<_> = all.filter(|(dir, (file, value, _))| read(dir, file).is_some_and(|now| now != *value)).collect();
-        let properties: Vec<&str> = due.iter().map(|(_, (.., property))| property.as_str()).collect();
-        if let Some((tell, slice)) = self.systemd.zip(group.rsplit('/').next()).filter(|_| !due.is_empty()) {
+        let properties: Vec<&str> = due.iter().map(|(_, (.., property))| property.as_str()).filter(|p| !p.is_empty()).collect();
+        if let Some((tell, slice)) = self.systemd.zip(group.rsplit('/').next()).filter(|_| !properties.is_empty()) {
             tell(slice, &properties);
         }
+        let mut result = Ok(());
         for (dir, (file, value, _)) in due {
-            if let Err(error) = std::fs::write(dir.join(file), value) {
-                tracing::info!(%error, dir = %dir.display(), file, %value, "a pod's control group is not limited");
+            let path = dir.join(file);
+            if let Err(error) = std::fs::write(&path, value) {
+                result = Err(io::Error::new(error.kind(), format!("cannot write {value} to {}: {error}", path.display())));
             }
         }
+        result
     }
 
-    fn set(&self, group: &str, PodLimits { cpu_shares, cpu_quota, memory_bytes }: PodLimits) {
+    /// Limits huge pages, given as pairs of page size and limit. systemd has no property for them, and leaves their files alone.
+    fn set_huge_pages(&self, group: &str, pages: &[(i64, i64)]) -> io::Result<()> {
+        pages.iter().try_for_each(|(size, bytes)| {
+            let files = ["limit_in_bytes", "max"].map(|suffix| format!("hugetlb.{}.{suffix}", page_size(*size)));
+            self.write(group, &files.each_ref().map(|file| (file.as_str(), bytes.to_string(), String::new())))
+        })
+    }
+
+    fn set(&self, group: &str, PodLimits { cpu_shares, cpu_quota, memory_bytes }: PodLimits) -> io::Result<()> {
         let or = |value: i64, none: &str| if value > 0 { value.to_string() } else { none.to_owned() };
         // In whole percent, and never below a container's.
         let quota =
@@ -134,7 +146,7 @@ impl Tree<'_> {
             ("cpu.max", format!("{} {CPU_PERIOD}", or(cpu_quota, "max")), quota),
             ("memory.max", or(memory_bytes, "max"), format!("MemoryMax={}", or(memory_bytes, "infinity"))),
         ];
-        self.write(group, &settings);
+        self.write(group, &settings)
     }
 
     /// Gives a class of pods the weight of all of its pods together: beside it stand pods of the best class, one by one.
@@ -148,7 +160,9 @@ impl Tree<'_> {
             let sum = if least { low } else { weights.sum::<i64>().clamp(low, high) };
             (file, sum.to_string(), format!("{property}={sum}"))
         });
-        self.write(class, &sums);
+        if let Err(error) = self.write(class, &sums) {
+            tracing::info!(%error, "cannot set the CPU weight of a QoS class");
+        }
     }
 
     /// Removes a group's directory from every hierarchy. Busy ones are left: the next clean-up of the node finds them. The pod's class loses
@@ -196,33 +210,52 @@ pub(crate) async fn aside<T: Default + Send + 'static>(work: impl FnOnce() -> T 
     tokio::task::spawn_blocking(work).await.unwrap_or_default()
 }
 
+/// Changes cgroups on a thread that may block.
+async fn configure(driver: CgroupDriver, change: impl FnOnce(&Tree<'_>) -> io::Result<()> + Send + 'static) -> io::Result<()> {
+    tokio::task::spawn_blocking(move || change(&Tree::of(driver))).await.map_err(io::Error::other)?
+}
+
 /// Takes a pod's common limits away for a moment: the kernel lets no container have more than its pod, nor a pod less than a container.
-pub async fn lift(root: &str, driver: CgroupDriver, pod: &Pod) {
-    let (group, limits) = (pod_group(root, driver, pod), PodLimits { cpu_quota: 0, memory_bytes: 0, ..PodLimits::of(pod) });
-    aside(move || Tree::of(driver).set(&group, limits)).await;
+///
+/// # Errors
+/// The kernel refuses a value.
+pub async fn lift(root: &str, driver: CgroupDriver, pod: &Pod) -> io::Result<()> {
+    let group = pod_group(root, driver, pod);
+    let limits = PodLimits { cpu_quota: 0, memory_bytes: 0, ..PodLimits::of(pod) };
+    configure(driver, move |tree| tree.set(&group, limits)).await
 }
 
 /// Limits what the containers of a pod use together, and settles what it gets when processors are short. The runtime has made the group.
-pub async fn limit(root: &str, driver: CgroupDriver, pod: &Pod) {
-    let (qos, group, limits) = (Qos::of(pod), pod_group(root, driver, pod), PodLimits::of(pod));
-    let work = move || {
-        let tree = Tree::of(driver);
-        tree.set(&group, limits);
+///
+/// # Errors
+/// The kernel refuses a value.
+pub async fn limit(root: &str, driver: CgroupDriver, pod: &Pod) -> io::Result<()> {
+    let qos = Qos::of(pod);
+    let group = pod_group(root, driver, pod);
+    let limits = PodLimits::of(pod);
+    let pages: Vec<(i64, i64)> = huge_pages(Some(&pod_resources(pod))).collect();
+    configure(driver, move |tree| {
+        let result = tree.set(&group, limits).and(tree.set_huge_pages(&group, &pages));
         if qos != Qos::Guaranteed
             && let Some((class, _)) = group.rsplit_once('/')
         {
             tree.balance(class, qos == Qos::BestEffort);
         }
-    };
-    aside(work).await;
+        result
+    })
+    .await
 }
 
 /// Limits what all pods use together, once there is one. Pods that stand at the top of the hierarchies have no group to limit.
-pub async fn confine(root: &str, driver: CgroupDriver, limits: PodLimits) {
+///
+/// # Errors
+/// The kernel refuses a value.
+pub async fn confine(root: &str, driver: CgroupDriver, limits: PodLimits) -> io::Result<()> {
     let group = path(root, driver);
-    if !group.is_empty() {
-        aside(move || Tree::of(driver).set(&group, limits)).await;
+    if group.is_empty() {
+        return Ok(());
     }
+    configure(driver, move |tree| tree.set(&group, limits)).await
 }
 
 /// The memory that all pods use together.
@@ -309,8 +342,8 @@ mod tests {
         let read = |dir: &Path, file: &str| std::fs::read_to_string(dir.join(file)).unwrap();
         let (class, a, b) = (dir("k/burstable"), dir("k/burstable/poda"), dir("k/burstable/podb"));
         let tree = Tree { mounts: vec![root.path().display().to_string()], systemd: None };
-        tree.set("/k/burstable/poda", PodLimits { cpu_shares: 2_048, cpu_quota: 0, memory_bytes: 0 });
-        tree.set("/k/burstable/podb", PodLimits { cpu_shares: 102, cpu_quota: 20_000, memory_bytes: 1 });
+        tree.set("/k/burstable/poda", PodLimits { cpu_shares: 2_048, cpu_quota: 0, memory_bytes: 0 }).unwrap();
+        tree.set("/k/burstable/podb", PodLimits { cpu_shares: 102, cpu_quota: 20_000, memory_bytes: 1 }).unwrap();
         assert_eq!([read(&a, "cpu.shares"), read(&a, "cpu.cfs_quota_us"), read(&b, "cpu.cfs_quota_us")], ["2048", "-1", "20000"]);
         assert!(!b.join("memory.limit_in_bytes").exists(), "what the hierarchy has not is not made");
         tree.balance("/k/burstable", false);
@@ -341,14 +374,24 @@ mod tests {
         let tree = Tree { mounts: vec![root.path().display().to_string()], systemd: Some(&tell) };
         let (_, pod) = (slice(root.path(), "k.slice"), slice(root.path(), "k.slice/k-a.slice"));
         for _ in 0..2 {
-            tree.set("/k.slice/k-a.slice", PodLimits { cpu_shares: 102, cpu_quota: 12_500, memory_bytes: 4_096 });
+            tree.set("/k.slice/k-a.slice", PodLimits { cpu_shares: 102, cpu_quota: 12_500, memory_bytes: 4_096 }).unwrap();
             tree.balance("/k.slice", false);
         }
         assert_eq!(read(&pod, "cpu.max").unwrap(), "12500 100000");
-        tree.set("/k.slice/k-a.slice", PodLimits { cpu_shares: 102, cpu_quota: 0, memory_bytes: 0 });
+        tree.set("/k.slice/k-a.slice", PodLimits { cpu_shares: 102, cpu_quota: 0, memory_bytes: 0 }).unwrap();
         let expected =
             ["k-a.slice CPUWeight=4 CPUQuota=13% MemoryMax=4096", "k.slice CPUWeight=4", "k-a.slice CPUQuota= MemoryMax=infinity"];
         assert_eq!(*told.borrow(), expected);
+    }
+
+    #[test]
+    fn pod_cgroup_limits_huge_pages() {
+        let root = tempfile::tempdir().unwrap();
+        let pod = slice(root.path(), "pod");
+        std::fs::write(pod.join("hugetlb.2MB.max"), "max").unwrap();
+        let tree = Tree { mounts: vec![root.path().display().to_string()], systemd: None };
+        tree.set_huge_pages("/pod", &[(2 << 20, 4 << 20)]).unwrap();
+        assert_eq!(read(&pod, "hugetlb.2MB.max").unwrap(), "4194304");
     }
 
     #[test]

@@ -130,26 +130,23 @@ pub fn sandbox(pod: &Pod, attempt: u32, log_dir: &Path, node: &NodeSide, at: &Pl
     })
 }
 
-/// `2MB`, `1GB`: as the kernel names a size of pages.
-fn page_size(bytes: i64) -> String {
-    let units = [("GB", 30), ("MB", 20), ("KB", 10)];
-    let (unit, shift) = units.into_iter().find(|(_, shift)| bytes >> shift > 0).unwrap_or(("B", 0));
-    format!("{}{unit}", bytes >> shift)
-}
-
-/// Limits of a container as the kernel wants them.
+/// Limits of a container as the kernel wants them. Where it has none of its own, the pod-level limits apply.
 pub fn linux_resources(pod: &Pod, c: &Container, node: &NodeSide) -> wire::LinuxContainerResources {
-    let asked: BTreeMap<i64, i64> = resources::huge_pages(c).collect();
+    let pod_level = spec(pod).resources.as_ref();
+    let limit = |name: &str| resources::effective_limit(c.resources.as_ref(), pod_level, name);
+    let has_cpu_request = c.resources.as_ref().and_then(|r| r.requests.as_ref()).is_some_and(|requests| requests.contains_key("cpu"));
+    let mut asked: BTreeMap<i64, i64> = resources::huge_pages(pod_level).collect();
+    asked.extend(resources::huge_pages(c.resources.as_ref()));
     let pages = node.huge_pages.iter().map(|size| wire::HugepageLimit {
-        page_size: page_size(*size),
+        page_size: resources::page_size(*size),
         // What is not asked for is not given.
         limit: asked.get(size).and_then(|bytes| u64::try_from(*bytes).ok()).unwrap_or(0),
     });
     wire::LinuxContainerResources {
         cpu_period: resources::CPU_PERIOD,
-        cpu_quota: resources::cpu_quota(resources::limit(c, "cpu")),
-        cpu_shares: resources::cpu_shares(resources::request(c, "cpu")),
-        memory_limit_in_bytes: resources::limit(c, "memory"),
+        cpu_quota: resources::cpu_quota(limit("cpu")),
+        cpu_shares: resources::cpu_shares(if has_cpu_request { resources::request(c, "cpu") } else { limit("cpu") }),
+        memory_limit_in_bytes: limit("memory"),
         oom_score_adj: resources::oom_score_adj(pod, c, node.memory_bytes),
         hugepage_limits: pages.collect(),
         unified: node.unified.iter().cloned().collect(),
@@ -193,7 +190,7 @@ pub struct Prepared {
     pub image: wire::Image,
 }
 
-fn annotations(c: &Container, attempt: u32, message_file: String) -> HashMap<String, String> {
+fn annotations(pod: &Pod, c: &Container, attempt: u32, message_file: String) -> HashMap<String, String> {
     let policy = c.termination_message_policy.clone().unwrap_or_else(|| "File".to_owned());
     let mut all = HashMap::from([
         (label::HASH.to_owned(), container_hash(c)),
@@ -202,8 +199,9 @@ fn annotations(c: &Container, attempt: u32, message_file: String) -> HashMap<Str
         (label::MESSAGE_POLICY.to_owned(), policy),
     ]);
     // Quantities are text: they can be written.
-    let resources = c.resources.as_ref().and_then(|r| serde_json::to_string(r).ok());
-    all.extend(resources.map(|text| (label::RESOURCES.to_owned(), text)));
+    for (key, resources) in [(label::RESOURCES, &c.resources), (label::POD_RESOURCES, &spec(pod).resources)] {
+        all.extend(serde_json::to_string(&resources.clone().unwrap_or_default()).ok().map(|text| (key.to_owned(), text)));
+    }
     all
 }
 
@@ -223,7 +221,7 @@ pub fn container(pod: &Pod, c: &Container, attempt: u32, node: &NodeSide, at: &P
         envs: prepared.env.into_iter().map(|(key, value)| wire::KeyValue { key, value: value.into() }).collect(),
         mounts: prepared.mounts,
         labels,
-        annotations: annotations(c, attempt, prepared.message_file),
+        annotations: annotations(pod, c, attempt, prepared.message_file),
         log_path: format!("{}/{attempt}.log", c.name),
         stdin: c.stdin == Some(true),
         stdin_once: c.stdin_once == Some(true),
@@ -270,6 +268,20 @@ mod tests {
         let sandbox = sandbox(&pod, 0, Path::new("/d"), &node, &at).unwrap();
         assert_eq!(sandbox.log_directory, "/d/n_p_u");
         assert_eq!(sandbox.linux.unwrap().cgroup_parent, "/kubepods/podu");
+    }
+
+    #[test]
+    fn container_without_limits_inherits_the_pod_level_ones() {
+        let limits = serde_json::json!({"cpu": "500m", "memory": "64Mi", "hugepages-2Mi": "4Mi"});
+        let own = serde_json::json!({"requests": {"cpu": "125m"}, "limits": {"memory": "32Mi", "hugepages-2Mi": "2Mi"}});
+        let containers = serde_json::json!([{"name": "plain"}, {"name": "own", "resources": own}]);
+        let pod = pod(serde_json::json!({"spec": {"resources": {"limits": limits}, "containers": containers}}));
+        let node = NodeSide { huge_pages: vec![2 << 20], ..NodeSide::default() };
+        let of = |i: usize| {
+            let r = linux_resources(&pod, &spec(&pod).containers[i], &node);
+            (r.cpu_quota, r.cpu_shares, r.memory_limit_in_bytes, r.hugepage_limits[0].limit)
+        };
+        assert_eq!([of(0), of(1)], [(50_000, 512, 64 << 20, 4 << 20), (50_000, 128, 32 << 20, 2 << 20)]);
     }
 
     #[test]

@@ -4,7 +4,7 @@
 //! |---|---|
 //! | [`lifecycle`] | decides, as pure functions |
 //! | [`sync`] | the one loop that owns all state: events in, steps out |
-//! | [`work`] | carries out one step; `pull.rs` fetches images, `launch.rs` starts containers |
+//! | [`work`] | carries out one step; `pull.rs` fetches images, `launch.rs` starts containers, `resize.rs` resizes pods |
 //! | [`session`] | the stream to a server: pods down, statuses and heartbeats up |
 //! | `fence.rs`, [`watchdog`] | leases of pods that asked for failover, and the process that ends them in time |
 //! | [`runtime`] | the seam to what runs pods: CRI, or simulated |
@@ -52,6 +52,7 @@ pub mod pressure;
 pub mod probes;
 mod pull;
 mod registry_auth;
+mod resize;
 pub mod runtime;
 pub mod security;
 pub mod server;

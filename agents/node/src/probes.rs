@@ -1,5 +1,6 @@
 //! Carries out one probe: a command, an HTTP request, a question for gRPC's health service, or a connection.
 
+use std::collections::BTreeMap;
 use std::sync::{Arc, LazyLock};
 use std::time::Duration;
 
@@ -14,10 +15,35 @@ use tonic_health::pb::HealthCheckRequest;
 use tonic_health::pb::health_check_response::ServingStatus;
 use tonic_health::pb::health_client::HealthClient;
 
+use super::env::expand;
 use super::runtime::{NetProbe, PodRuntime, RuntimeError};
 
 /// How many redirects a probe follows. Go's HTTP client, which Kubernetes asks with, has the same bound.
 const REDIRECTS: usize = 10;
+
+/// How often a probe that cannot be run is attempted before it is discarded.
+const MAX_ATTEMPTS: usize = 3;
+/// Maximum size of a command's output or a response body in an event.
+const MAX_OUTPUT_BYTES: usize = 10 * 1024;
+
+/// The result of one probe.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum ProbeOutcome {
+    /// The container is healthy.
+    Success,
+    /// A success that its owner should hear about: a redirect that was not followed.
+    Warning(String),
+    /// The container answered badly, or not in time.
+    Failure(String),
+    /// The probe could not be run, for example because the runtime is down. This says nothing about the container.
+    Error(String),
+}
+
+impl From<Result<(), String>> for ProbeOutcome {
+    fn from(result: Result<(), String>) -> Self {
+        result.map_or_else(Self::Failure, |()| Self::Success)
+    }
+}
 
 /// Where a probe goes.
 #[derive(Clone, Debug, Default)]
@@ -41,7 +67,7 @@ pub fn port_number(c: &Container, port: &IntOrString) -> Option<u16> {
     }
 }
 
-/// One probe. `Err` is what the failure said.
+/// Runs one probe.
 pub async fn run(
     runtime: &dyn PodRuntime,
     env: &Arc<dyn Env>,
@@ -49,31 +75,47 @@ pub async fn run(
     probe: &Probe,
     at: &Target,
     timeout: Duration,
-) -> Result<(), String> {
-    if let Some(exec) = &probe.exec {
-        return exec_probe(runtime, at, exec.command.clone().unwrap_or_default(), timeout).await;
-    }
-    let net = if let Some(http) = &probe.http_get {
-        http_target(c, http, &at.ip, false)?
-    } else if let Some(tcp) = &probe.tcp_socket {
-        let port = port_number(c, &tcp.port).ok_or("the probe's port is not a port of the container")?;
-        NetProbe::Tcp { host: tcp.host.clone().unwrap_or_else(|| at.ip.clone()), port }
-    } else if let Some(grpc) = &probe.grpc {
-        let port = u16::try_from(grpc.port).map_err(|_| "the probe's port is not a port")?;
-        NetProbe::Grpc { host: at.ip.clone(), port, service: grpc.service.clone().unwrap_or_default() }
-    } else {
-        return Err("this sort of probe is not supported by this node agent".to_owned());
+) -> ProbeOutcome {
+    let Some(exec) = &probe.exec else {
+        return match net_target(c, probe, &at.ip) {
+            Ok(net) => ask(runtime, env, at, &net, timeout).await,
+            Err(why) => ProbeOutcome::Error(why),
+        };
     };
-    ask(runtime, env, at, &net, timeout).await
+    // As in the kubelet, only variables with a literal value are expanded.
+    let literals: BTreeMap<String, String> =
+        c.env.iter().flatten().map(|v| (v.name.clone(), v.value.clone().unwrap_or_default())).collect();
+    let command: Vec<String> = exec.command.iter().flatten().map(|word| expand(word, &literals)).collect();
+    let mut attempts = 1;
+    loop {
+        match exec_probe(runtime, at, command.clone(), timeout).await {
+            ProbeOutcome::Error(_) if attempts < MAX_ATTEMPTS => attempts += 1,
+            outcome => return outcome,
+        }
+    }
 }
 
-async fn ask(runtime: &dyn PodRuntime, env: &Arc<dyn Env>, at: &Target, net: &NetProbe, timeout: Duration) -> Result<(), String> {
+fn net_target(c: &Container, probe: &Probe, ip: &str) -> Result<NetProbe, String> {
+    if let Some(http) = &probe.http_get {
+        http_target(c, http, ip, false)
+    } else if let Some(tcp) = &probe.tcp_socket {
+        let port = port_number(c, &tcp.port).ok_or("the probe's port is not a port of the container")?;
+        Ok(NetProbe::Tcp { host: tcp.host.as_deref().filter(|host| !host.is_empty()).unwrap_or(ip).to_owned(), port })
+    } else if let Some(grpc) = &probe.grpc {
+        let port = u16::try_from(grpc.port).map_err(|_| "the probe's port is not a port")?;
+        Ok(NetProbe::Grpc { host: ip.to_owned(), port, service: grpc.service.clone().unwrap_or_default() })
+    } else {
+        Err("this sort of probe is not supported by this node agent".to_owned())
+    }
+}
+
+async fn ask(runtime: &dyn PodRuntime, env: &Arc<dyn Env>, at: &Target, net: &NetProbe, timeout: Duration) -> ProbeOutcome {
     if let Some(answer) = runtime.probe(&at.sandbox, net).await {
-        return answer;
+        return answer.into();
     }
     tokio::select! {
         answer = over_network(net) => answer,
-        () = env.sleep(timeout) => Err("context deadline exceeded (Client.Timeout exceeded while awaiting headers)".to_owned()),
+        () = env.sleep(timeout) => ProbeOutcome::Failure("context deadline exceeded (Client.Timeout exceeded while awaiting headers)".to_owned()),
     }
 }
 
@@ -90,24 +132,27 @@ fn http_target(c: &Container, http: &HTTPGetAction, ip: &str, any_answer: bool) 
     })
 }
 
-async fn exec_probe(runtime: &dyn PodRuntime, at: &Target, command: Vec<String>, timeout: Duration) -> Result<(), String> {
+async fn exec_probe(runtime: &dyn PodRuntime, at: &Target, command: Vec<String>, timeout: Duration) -> ProbeOutcome {
     match runtime.exec_sync(&at.container_id, command, timeout).await {
-        Ok(out) if out.exit_code == 0 => Ok(()),
+        Ok(out) if out.exit_code == 0 => ProbeOutcome::Success,
         Ok(out) => {
-            let said = if out.stderr.is_empty() { out.stdout } else { out.stderr };
-            let said = String::from_utf8_lossy(&said).trim().to_owned();
-            Err(if said.is_empty() { format!("exit code {}", out.exit_code) } else { said })
+            let output: Vec<u8> = out.stdout.iter().chain(out.stderr.iter()).copied().take(MAX_OUTPUT_BYTES).collect();
+            let output = String::from_utf8_lossy(&output).trim().to_owned();
+            ProbeOutcome::Failure(if output.is_empty() { format!("exit code {}", out.exit_code) } else { output })
         }
-        Err(RuntimeError::Timeout(_)) => Err(format!("command timed out after {}s", timeout.as_secs())),
-        Err(e) => Err(e.to_string()),
+        Err(RuntimeError::Timeout(_)) => ProbeOutcome::Failure(format!("command timed out after {}s", timeout.as_secs())),
+        Err(e) => ProbeOutcome::Error(e.to_string()),
     }
 }
 
-async fn over_network(probe: &NetProbe) -> Result<(), String> {
+async fn over_network(probe: &NetProbe) -> ProbeOutcome {
     match probe {
-        NetProbe::Http { url, headers, any_answer } => over_http(url, headers, *any_answer).await,
-        NetProbe::Tcp { host, port } => connect(host, *port).await.map(drop),
-        NetProbe::Grpc { host, port, service } => grpc_health(connect(host, *port).await?, service).await,
+        NetProbe::Http { url, headers, any_answer } => over_http(url, headers, *any_answer).await.unwrap_or_else(ProbeOutcome::Failure),
+        NetProbe::Tcp { host, port } => connect(host, *port).await.map(drop).into(),
+        NetProbe::Grpc { host, port, service } => match connect(host, *port).await {
+            Ok(stream) => grpc_health(stream, service).await.into(),
+            Err(why) => ProbeOutcome::Failure(why),
+        },
     }
 }
 
@@ -135,14 +180,28 @@ static HTTP: LazyLock<Result<reqwest::Client, String>> = LazyLock::new(|| {
     builder.build().map_err(|e| with_causes(&e))
 });
 
-async fn over_http(url: &str, headers: &[(String, String)], any_answer: bool) -> Result<(), String> {
+async fn over_http(url: &str, headers: &[(String, String)], any_answer: bool) -> Result<ProbeOutcome, String> {
     let mut request = HTTP.as_ref().map_err(Clone::clone)?.get(url).header("Connection", "close");
     for (name, value) in headers {
         request = request.header(name, value);
     }
-    let answer = request.send().await.map_err(|e| format!("Get {url:?}: {}", with_causes(&e.without_url())))?;
+    let failed = |e: reqwest::Error| format!("Get {url:?}: {}", with_causes(&e.without_url()));
+    let mut answer = request.send().await.map_err(failed)?;
     let status = answer.status().as_u16();
-    if any_answer || (200..400).contains(&status) { Ok(()) } else { Err(format!("HTTP probe failed with statuscode: {status}")) }
+    if any_answer || (200..300).contains(&status) {
+        return Ok(ProbeOutcome::Success);
+    }
+    if !(300..400).contains(&status) {
+        return Err(format!("HTTP probe failed with statuscode: {status}"));
+    }
+    let mut body = Vec::new();
+    while body.len() < MAX_OUTPUT_BYTES
+        && let Some(chunk) = answer.chunk().await.map_err(failed)?
+    {
+        body.extend_from_slice(&chunk);
+    }
+    body.truncate(MAX_OUTPUT_BYTES);
+    Ok(ProbeOutcome::Warning(format!("Probe terminated redirects, Response body: {}", String::from_utf8_lossy(&body))))
 }
 
 /// Asks a server how one of its services is.
@@ -181,11 +240,17 @@ pub async fn hook(
         env.sleep(Duration::from_secs(u64::try_from(sleep.seconds).unwrap_or(0)).min(timeout)).await;
         return Ok(());
     }
-    if let Some(http) = &handler.http_get {
-        return ask(runtime, env, at, &http_target(c, http, &at.ip, true)?, timeout).await;
+    let outcome = if let Some(http) = &handler.http_get {
+        ask(runtime, env, at, &http_target(c, http, &at.ip, true)?, timeout).await
+    } else if let Some(exec) = &handler.exec {
+        exec_probe(runtime, at, exec.command.clone().unwrap_or_default(), timeout).await
+    } else {
+        run(runtime, env, c, &Probe { tcp_socket: handler.tcp_socket.clone(), ..Probe::default() }, at, timeout).await
+    };
+    match outcome {
+        ProbeOutcome::Success | ProbeOutcome::Warning(_) => Ok(()),
+        ProbeOutcome::Failure(why) | ProbeOutcome::Error(why) => Err(why),
     }
-    let probe = Probe { exec: handler.exec.clone(), tcp_socket: handler.tcp_socket.clone(), ..Probe::default() };
-    run(runtime, env, c, &probe, at, timeout).await
 }
 
 #[cfg(test)]
@@ -236,7 +301,7 @@ mod tests {
         (CriRuntime::new("/nonexistent/cri.sock"), Arc::new(SystemEnv::new()))
     }
 
-    async fn probe_http(http: HTTPGetAction) -> Result<(), String> {
+    async fn probe_http(http: HTTPGetAction) -> ProbeOutcome {
         let (runtime, env) = outside();
         let probe = Probe { http_get: Some(http), ..Probe::default() };
         run(&runtime, &env, &Container::default(), &probe, &at_home(), Duration::from_secs(10)).await
@@ -260,15 +325,16 @@ mod tests {
             }
         });
         let https = HTTPGetAction { scheme: Some("HTTPS".into()), ..get(port, None) };
-        assert_eq!(probe_http(https.clone()).await, Ok(()));
-        assert_eq!(probe_http(https).await, Err("HTTP probe failed with statuscode: 503".to_owned()));
+        assert_eq!(probe_http(https.clone()).await, ProbeOutcome::Success);
+        assert_eq!(probe_http(https).await, ProbeOutcome::Failure("HTTP probe failed with statuscode: 503".to_owned()));
     }
 
     #[tokio::test]
     async fn http_status_decides() {
         for (status, fine) in [("200 OK", true), ("302 Found", true), ("404 Not Found", false), ("500 Oops", false)] {
             let (port, requests) = answer_with(&[status]).await;
-            assert_eq!(probe_http(get(port, Some("healthz"))).await.is_ok(), fine, "{status}");
+            let outcome = probe_http(get(port, Some("healthz"))).await;
+            assert_eq!(matches!(outcome, ProbeOutcome::Success | ProbeOutcome::Warning(_)), fine, "{status}");
             assert_eq!(requests.await.unwrap(), ["GET /healthz HTTP/1.1"]);
         }
     }
@@ -276,10 +342,31 @@ mod tests {
     #[tokio::test]
     async fn redirects_are_followed_within_the_host() {
         let (port, requests) = answer_with(&["302 Found\r\nLocation: http://127.0.0.1:PORT/b", "307 On\r\nLocation: c", "500 Oops"]).await;
-        assert_eq!(probe_http(get(port, Some("/a"))).await, Err("HTTP probe failed with statuscode: 500".to_owned()));
+        assert_eq!(probe_http(get(port, Some("/a"))).await, ProbeOutcome::Failure("HTTP probe failed with statuscode: 500".to_owned()));
         assert_eq!(requests.await.unwrap(), ["GET /a HTTP/1.1", "GET /b HTTP/1.1", "GET /c HTTP/1.1"]);
-        let (port, _) = answer_with(&["302 Found\r\nLocation: http://elsewhere.example/"]).await;
-        assert_eq!(probe_http(get(port, None)).await, Ok(()));
+    }
+
+    #[tokio::test]
+    async fn redirect_to_another_host_is_a_warning_with_the_body() {
+        let listener = tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap();
+        let port = listener.local_addr().unwrap().port();
+        tokio::spawn(async move {
+            let (mut stream, _) = listener.accept().await.unwrap();
+            assert!(stream.read(&mut [0; 1_024]).await.unwrap() > 0);
+            let response = format!("HTTP/1.1 302 Found\r\nLocation: http://localhost:{port}/\r\nContent-Length: 5\r\n\r\nmoved");
+            stream.write_all(response.as_bytes()).await.unwrap();
+        });
+        assert_eq!(probe_http(get(port, None)).await, ProbeOutcome::Warning("Probe terminated redirects, Response body: moved".to_owned()));
+    }
+
+    #[tokio::test]
+    async fn probe_that_cannot_be_run_is_an_error_and_no_failure() {
+        let (runtime, env) = outside();
+        for probe in [r#"{"exec":{"command":["true"]}}"#, r#"{"tcpSocket":{"port":"unnamed"}}"#, r#"{"httpGet":{"port":"unnamed"}}"#] {
+            let probe: Probe = serde_json::from_str(probe).unwrap();
+            let outcome = run(&runtime, &env, &Container::default(), &probe, &at_home(), Duration::from_secs(10)).await;
+            assert!(matches!(outcome, ProbeOutcome::Error(_)), "{probe:?}: {outcome:?}");
+        }
     }
 
     #[tokio::test]
@@ -309,7 +396,7 @@ mod tests {
             let grpc = GRPCAction { port, service: service.map(str::to_owned) };
             let probe = Probe { grpc: Some(grpc), ..Probe::default() };
             let answer = run(&runtime, &env, &Container::default(), &probe, &at_home(), Duration::from_secs(10)).await;
-            assert_eq!(answer.is_ok(), fine, "{service:?}: {answer:?}");
+            assert_eq!(answer == ProbeOutcome::Success, fine, "{service:?}: {answer:?}");
         }
     }
 
@@ -318,9 +405,9 @@ mod tests {
         let listener = tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap();
         let port = listener.local_addr().unwrap().port();
         let probe = NetProbe::Tcp { host: "127.0.0.1".into(), port };
-        assert!(over_network(&probe).await.is_ok());
+        assert_eq!(over_network(&probe).await, ProbeOutcome::Success);
         drop(listener);
-        assert!(over_network(&probe).await.unwrap_err().contains("refused"));
+        assert!(matches!(over_network(&probe).await, ProbeOutcome::Failure(why) if why.contains("refused")));
     }
 
     #[test]

@@ -8,7 +8,7 @@ use kontiki_proto::cri as wire;
 
 use super::env::ConfigProblem;
 use super::lifecycle::ephemeral::target_of;
-use super::lifecycle::policy::RESTART;
+use super::lifecycle::policy::{RESTART, RESTART_ALL};
 use super::lifecycle::seen::PodSeen;
 use super::lifecycle::{containers, init_containers, spec};
 use super::placement::{NodeSide, Placement};
@@ -267,8 +267,8 @@ pub fn finish_mounts(c: &Container, mounts: &mut [wire::Mount], at: &Placement, 
 
 /// What a container asks for and this agent has not built: it is refused with this, and not run without.
 pub fn not_built(c: &Container) -> Option<ConfigProblem> {
-    let rule = &c.restart_policy_rules.iter().flatten().find(|rule| rule.action != RESTART)?.action;
-    let what = format!("the restart rule {rule:?}: only {RESTART:?} is");
+    let rule = &c.restart_policy_rules.iter().flatten().find(|rule| rule.action != RESTART && rule.action != RESTART_ALL)?.action;
+    let what = format!("the restart rule {rule:?}: only {RESTART:?} and {RESTART_ALL:?} are");
     Some(ConfigProblem(format!("container {} asks for what this node agent does not support, {what}", c.name)))
 }
 
@@ -389,7 +389,7 @@ mod tests {
     fn what_is_not_built_is_refused_by_name() {
         let refused = |container: Value| not_built(&containers(&pod(json!({}), container))[0]).map(|e| e.0);
         assert_eq!(refused(json!({})), None);
-        assert!(refused(json!({"restartPolicyRules": [{"action": "RestartAllContainers"}]})).unwrap().contains("RestartAllContainers"));
+        assert!(refused(json!({"restartPolicyRules": [{"action": "Terminate"}]})).unwrap().contains("Terminate"));
     }
 
     #[test]

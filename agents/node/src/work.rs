@@ -1,13 +1,13 @@
 //! Carries out one step of a pod. Owns no state: what it needs comes with the step, what came of it goes back to the loop.
 //!
-//! Images are fetched in `pull.rs`, containers are started in `launch.rs`.
+//! Images are fetched in `pull.rs`, containers are started in `launch.rs`, pods are resized in `resize.rs`.
 
 use std::collections::BTreeSet;
 use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 
-use k8s_openapi::api::core::v1::{Node, Pod, ResourceRequirements};
+use k8s_openapi::api::core::v1::{Node, Pod};
 use kontiki_base::env::Env;
 use kontiki_base::object::ObjectKey;
 use kontiki_control::Kind;
@@ -15,7 +15,7 @@ use kontiki_control::schedule::resources::Resources;
 use tokio::sync::{OnceCell, watch};
 
 use super::cgroup::{self, CgroupDriver};
-use super::container_config::{self, linux_resources};
+use super::container_config;
 use super::env::Situation;
 use super::events::Events;
 use super::lifecycle::ephemeral::any_container;
@@ -89,6 +89,10 @@ fn rejected(reason: &str, why: &str) -> StepError {
     StepError { is_final: true, ..failed(reason, format!("Pod was rejected: {why}")) }
 }
 
+fn seconds(grace: i64) -> Duration {
+    Duration::from_secs(u64::try_from(grace).unwrap_or(0))
+}
+
 /// What a step is done for.
 #[derive(Clone)]
 pub struct Job {
@@ -116,7 +120,8 @@ pub fn op_of(step: &Step) -> Option<Op> {
         Step::CreateSandbox { .. } => Some(Op::Sandbox),
         Step::PullImage { name } => Some(Op::Pull(name.clone())),
         Step::StartContainer { name, .. } => Some(Op::Start(name.clone())),
-        Step::Resize { id, .. } => Some(Op::Resize(id.clone())),
+        Step::Resize(_) => Some(Op::Resize),
+        Step::PreStop { id, .. } => Some(Op::PreStop(id.clone())),
         Step::StopContainer { id, .. } => Some(Op::Stop(id.clone())),
         Step::StopSandbox { id } => Some(Op::StopSandbox(id.clone())),
         Step::Prune { .. } => Some(Op::Prune),
@@ -134,8 +139,12 @@ impl Workshop {
             Step::CreateSandbox { attempt, dead } => self.create_sandbox(job, attempt, dead).await,
             Step::PullImage { name } => self.pull(job, &name).await,
             Step::StartContainer { name, attempt, sandbox } => self.start(job, &name, attempt, &sandbox).await,
-            Step::Resize { id, name, to } => self.resize(job, &id, &name, to).await,
-            Step::StopContainer { id, name, grace, why, .. } => self.stop(job, &id, &name, grace, &why).await,
+            Step::Resize(plan) => self.resize(job, &plan).await,
+            Step::PreStop { id, name, grace } => {
+                self.pre_stop(job, &id, &name, seconds(grace)).await;
+                Ok(())
+            }
+            Step::StopContainer { id, name, grace, why, run_hook, .. } => self.stop(job, &id, &name, seconds(grace), &why, run_hook).await,
             Step::StopSandbox { id } => self.runtime.stop_sandbox(&id).await.map_err(|e| failed("FailedKillPod", e)),
             Step::Prune { containers, sandboxes } => self.prune(containers, sandboxes).await,
             Step::Release => self.release(job).await,
@@ -147,7 +156,12 @@ impl Workshop {
     pub(super) fn situation(&self, job: &Job) -> Situation {
         let on_host = spec(&job.pod).host_network == Some(true);
         let pod_ips = if on_host { vec![self.node_ip.clone()] } else { job.seen.sandbox().map(|s| s.ips.clone()).unwrap_or_default() };
-        let allocatable = (self.allocatable.get("cpu"), self.allocatable.get("memory"));
+        // To a container without a limit, the downward API shows the pod-level limit, or else what the node has.
+        let available = |name: &str| match resources::limit_of(spec(&job.pod).resources.as_ref(), name) {
+            0 => self.allocatable.get(name),
+            limit => limit,
+        };
+        let allocatable = (available("cpu"), available("memory"));
         Situation { host_ip: self.node_ip.clone(), pod_ips, allocatable }
     }
 
@@ -204,6 +218,9 @@ impl Workshop {
 
     /// Brings the files of config maps and secrets up to date. A failure is an event; the files stay as they are.
     pub async fn refresh_files(&self, job: &Job) {
+        if self.runtime.simulated() {
+            return;
+        }
         if let Err(e) = volumes::refresh(&job.pod, &self.data_dir, &self.situation(job), &self.objects).await {
             self.events.about(&job.pod, None, "Warning", "FailedMount", &e.to_string());
         }
@@ -282,42 +299,14 @@ impl Workshop {
         }
     }
 
-    /// Gives a running container other resources.
-    async fn resize(&self, job: &Job, id: &str, name: &str, to: ResourceRequirements) -> Result<(), StepError> {
-        let Some(mut c) = any_container(&job.pod, name).map(std::borrow::Cow::into_owned) else { return Ok(()) };
-        c.resources = Some(to);
-        let refused = |e: &dyn std::fmt::Display| {
-            self.events.about(&job.pod, Some(name), "Warning", "ResizeError", &format!("Container {name} is not resized: {e}"));
-            failed("ResizeError", e)
-        };
-        let limit = u64::try_from(resources::limit(&c, "memory")).unwrap_or(0);
-        if limit > 0 {
-            let stats = self.runtime.list_stats().await.map_err(|e| refused(&e))?;
-            let own = stats.iter().find(|s| s.attributes.as_ref().is_some_and(|a| a.id == id)).and_then(|s| s.memory.as_ref());
-            let used = own.and_then(|m| m.working_set_bytes.as_ref()).map_or(0, |v| v.value);
-            // The kernel would end the container on the spot.
-            if used > limit {
-                return Err(refused(&format!("attempting to set the memory limit to {limit} below the current usage of {used}")));
-            }
-        }
-        let mut wanted = linux_resources(&job.pod, &c, &self.node);
-        // Nothing would leave the old limit in place.
-        wanted.cpu_quota = if wanted.cpu_quota == 0 { -1 } else { wanted.cpu_quota };
-        if !self.runtime.simulated() {
-            let driver = self.cgroup_driver().await.map_err(|e| refused(&e))?;
-            cgroup::lift(&self.node.cgroup_parent, driver, &job.pod).await;
-        }
-        let updated = self.runtime.update_resources(id, wanted).await;
-        self.limit(&job.pod).await.map_err(|e| refused(&e))?;
-        updated.map_err(|e| refused(&e))
-    }
-
-    /// Limits the pod as a whole.
+    /// Limits a new pod as a whole. If the kernel refuses a value, the pod runs with the limits of its containers.
     async fn limit(&self, pod: &Pod) -> Result<(), RuntimeError> {
         if !self.runtime.simulated() {
-            let (root, driver) = (&self.node.cgroup_parent, self.cgroup_driver().await?);
-            cgroup::limit(root, driver, pod).await;
-            cgroup::confine(root, driver, self.for_pods).await;
+            let root = &self.node.cgroup_parent;
+            let driver = self.cgroup_driver().await?;
+            if let Err(error) = cgroup::limit(root, driver, pod).await.and(cgroup::confine(root, driver, self.for_pods).await) {
+                tracing::info!(%error, pod = ?pod.metadata.name, "cannot limit the cgroup of a pod");
+            }
         }
         Ok(())
     }
@@ -327,25 +316,31 @@ impl Workshop {
         Target { container_id: id.to_owned(), sandbox: sandbox.to_owned(), ip }
     }
 
-    async fn stop(&self, job: &Job, id: &str, name: &str, grace: i64, why: &str) -> Result<(), StepError> {
+    /// Runs a container's preStop hook, if it has one, for at most `grace`. A failure is an event.
+    async fn pre_stop(&self, job: &Job, id: &str, name: &str, grace: Duration) {
+        let Some(c) = any_container(&job.pod, name) else { return };
+        let Some(handler) = c.lifecycle.as_ref().and_then(|l| l.pre_stop.as_ref()) else { return };
+        // A container that the runtime has lost cannot be spoken to.
+        if grace.is_zero() || !job.seen.running().any(|c| c.id == id) {
+            return;
+        }
+        let sandbox = job.seen.sandbox().map(|s| s.id.clone()).unwrap_or_default();
+        let target = self.target(job, id, &sandbox);
+        let outcome = tokio::select! {
+            outcome = probes::hook(self.runtime.as_ref(), &self.env, &c, handler, &target, grace) => outcome,
+            () = self.env.sleep(grace) => Err("it did not end within the grace period".to_owned()),
+        };
+        if let Err(said) = outcome {
+            self.events.about(&job.pod, Some(name), "Warning", "FailedPreStopHook", &format!("PreStopHook failed: {said}"));
+        }
+    }
+
+    async fn stop(&self, job: &Job, id: &str, name: &str, whole: Duration, why: &str, run_hook: bool) -> Result<(), StepError> {
         let message = if why == "Stopping container" { format!("Stopping container {name}") } else { why.to_owned() };
         self.events.about(&job.pod, Some(name), "Normal", "Killing", &message);
         let started = self.env.now_mono();
-        let whole = Duration::from_secs(u64::try_from(grace).unwrap_or(0));
-        let c = any_container(&job.pod, name);
-        let hook = c.as_deref().and_then(|c| Some((c, c.lifecycle.as_ref()?.pre_stop.as_ref()?)));
-        // A container that the runtime has lost cannot be spoken to.
-        let speaks = job.seen.containers.iter().any(|c| c.id == id && c.is_running());
-        if let (Some((c, handler)), true) = (hook, grace > 0 && speaks) {
-            let sandbox = job.seen.sandbox().map(|s| s.id.clone()).unwrap_or_default();
-            let target = self.target(job, id, &sandbox);
-            let outcome = tokio::select! {
-                outcome = probes::hook(self.runtime.as_ref(), &self.env, c, handler, &target, whole) => outcome,
-                () = self.env.sleep(whole) => Err("it did not end within the grace period".to_owned()),
-            };
-            if let Err(said) = outcome {
-                self.events.about(&job.pod, Some(name), "Warning", "FailedPreStopHook", &format!("PreStopHook failed: {said}"));
-            }
+        if run_hook {
+            self.pre_stop(job, id, name, whole).await;
         }
         // The hook counts into the grace, but two seconds are always left for the stop signal.
         let least = whole.min(Duration::from_secs(2));
@@ -389,7 +384,7 @@ impl Workshop {
             self.runtime.stop_sandbox(&sandbox.id).await.map_err(|e| bad(&e))?;
             self.runtime.remove_sandbox(&sandbox.id).await.map_err(|e| bad(&e))?;
         }
-        for container in &job.seen.containers {
+        for container in job.seen.containers.iter().filter(|c| !c.is_removed()) {
             self.runtime.remove_container(&container.id).await.map_err(|e| bad(&e))?;
         }
         if self.runtime.simulated() {

@@ -5,7 +5,7 @@
 
 use k8s_openapi::api::core::v1::{Container, Pod};
 
-use super::backoff::{Backoff, FORGET_MS};
+use super::backoff::Backoff;
 use super::ending::{Why, prune, replace_sandbox, stop, wind_down};
 use super::ephemeral::ephemerals;
 use super::memory::{Op, PodMemory, Verdict};
@@ -15,7 +15,9 @@ use super::probe::{self, ProbeKind};
 use super::resize::{self, Change};
 use super::seen::{ContainerSeen, PodSeen, SeenState};
 use super::step::{Decision, Step};
-use super::{container, container_hash, containers, init_containers, is_deleted, is_sidecar, spec};
+use super::{
+    container, container_hash, containers, init_containers, is_deleted, is_regular_init, is_sidecar, restart_all, spec, usable_sandbox,
+};
 
 /// Whether the pod is to end, or has ended.
 pub fn is_ending(pod: &Pod, seen: &PodSeen, memory: &PodMemory) -> bool {
@@ -49,11 +51,23 @@ pub fn decide(pod: &Pod, seen: &PodSeen, memory: &PodMemory, now_ms: i64) -> Dec
         decision.ask(memory, Op::Volumes, Step::PrepareVolumes);
         return decision;
     }
-    let Some(sandbox) = seen.live_sandbox() else {
-        replace_sandbox(seen, memory, now_ms, &mut decision);
+    if restart_all::is_pending(pod, seen) {
+        // The crash back-off of the container that exited keeps the pod from restarting in a tight loop.
+        let remove_at_ms = restart_all::triggers(pod, seen).map(|trigger| restart_at(memory, trigger)).max().unwrap_or(now_ms);
+        restart_all::reset(pod, seen, memory, remove_at_ms, now_ms, &mut decision);
+        return decision;
+    }
+    let Some(sandbox) = usable_sandbox(pod, seen) else {
+        replace_sandbox(pod, seen, memory, now_ms, &mut decision);
         return decision;
     };
-    let turn = Turn { pod, seen, memory, sandbox: &sandbox.id, now_ms };
+    let is_resizing = resize::is_in_progress(pod, seen, memory);
+    if is_resizing {
+        resize_pod(pod, seen, memory, now_ms, &mut decision);
+    }
+    // A container cannot start with a higher limit than its pod's cgroup has. A resize that fails holds no container back.
+    let holds_starts = memory.busy(&Op::Resize) || (is_resizing && memory.resize.error.is_none());
+    let turn = Turn { pod, seen, memory, sandbox: &sandbox.id, holds_starts, now_ms };
     turn.run(&mut decision);
     prune(pod, seen, memory, &mut decision);
     decision
@@ -62,16 +76,28 @@ pub fn decide(pod: &Pod, seen: &PodSeen, memory: &PodMemory, now_ms: i64) -> Dec
 /// When `activeDeadlineSeconds` is over.
 fn deadline(pod: &Pod, memory: &PodMemory) -> Option<i64> {
     let seconds = spec(pod).active_deadline_seconds?;
-    let started = pod.status.as_ref().and_then(|s| s.start_time.as_ref()).map_or(memory.first_seen_ms, crate::time::from_time);
-    Some(started.saturating_add(seconds.saturating_mul(1_000)))
+    Some(memory.first_seen_ms.saturating_add(seconds.saturating_mul(1_000)))
+}
+
+/// Applies the allocated resources, unless a container is just being created with the previous ones.
+fn resize_pod(pod: &Pod, seen: &PodSeen, memory: &PodMemory, now_ms: i64, decision: &mut Decision) {
+    let is_creating = |op: &Op| matches!(op, Op::Start(name) if !seen.latest(name).is_some_and(ContainerSeen::is_running));
+    if memory.resize.retry_ms > now_ms {
+        decision.wait(memory.resize.retry_ms);
+    } else if let Some(plan) = resize::plan(pod, seen, memory).filter(|_| !memory.in_flight.iter().any(is_creating)) {
+        decision.ask(memory, Op::Resize, Step::Resize(Box::new(plan)));
+    }
 }
 
 /// One look at a pod whose sandbox stands.
+#[derive(Clone, Copy)]
 struct Turn<'a> {
     pod: &'a Pod,
     seen: &'a PodSeen,
     memory: &'a PodMemory,
     sandbox: &'a str,
+    /// No container starts for now: a resize or a postStart hook comes first.
+    holds_starts: bool,
     now_ms: i64,
 }
 
@@ -87,39 +113,47 @@ impl Turn<'_> {
         for ephemeral in ephemerals(self.pod) {
             self.ephemeral(&ephemeral.name, decision);
         }
-        // Containers proper exist only once the init containers are through; those may have been removed since.
-        let initialized = containers(self.pod).iter().any(|c| self.seen.current(&c.name).is_some());
-        for init in init_containers(self.pod) {
-            let gate = if is_sidecar(init) { self.sidecar(init, decision) } else { self.init(init, initialized, decision) };
-            if matches!(gate, Gate::Closed) && !initialized {
+        // A container exists only once the init containers before it are through; those may have been removed or restarted since.
+        let exists = |c: &Container| self.seen.current(&c.name).is_some();
+        let inits = init_containers(self.pod);
+        let passed = if containers(self.pod).iter().any(exists) { inits.len() } else { inits.iter().rposition(exists).unwrap_or(0) };
+        for (position, init) in inits.iter().enumerate() {
+            let is_passed = position < passed;
+            let gate = if is_sidecar(init) { self.sidecar(init, decision) } else { self.init(init, is_passed, decision) };
+            if matches!(gate, Gate::Closed) && !is_passed {
                 return;
             }
         }
+        // The kubelet starts containers one by one, and pods rely on a postStart hook to hold back the containers after it.
+        let mut turn = *self;
         for container in containers(self.pod) {
-            self.proper(container, decision);
+            let asked = decision.steps.len();
+            turn.proper(container, decision);
+            let begins = decision.steps[asked..].iter().any(|step| matches!(step, Step::PullImage { .. } | Step::StartContainer { .. }));
+            let has_hook = container.lifecycle.as_ref().is_some_and(|l| l.post_start.is_some());
+            turn.holds_starts |= has_hook && (begins || self.is_starting(&container.name));
         }
+    }
+
+    fn is_starting(&self, name: &str) -> bool {
+        self.memory.busy(&Op::Start(name.to_owned())) || self.memory.busy(&Op::Pull(name.to_owned()))
     }
 
     /// A container to look around in: it is started once.
     fn ephemeral(&self, name: &str, decision: &mut Decision) {
-        let statuses = self.pod.status.as_ref().and_then(|s| s.ephemeral_container_statuses.as_deref()).unwrap_or_default();
-        // One that ran in a sandbox of which nothing is left has had its time, too.
-        let ran_before = || statuses.iter().any(|s| s.name == name && s.container_id.is_some());
-        match self.seen.latest(name).map(|s| &s.state) {
-            Some(SeenState::Created) => self.start(name, decision),
-            None if !ran_before() => self.start(name, decision),
-            _ => {}
+        if self.seen.latest(name).is_none_or(|s| s.state == SeenState::Created) {
+            self.start(name, decision);
         }
     }
 
     /// An init container: those behind it wait until it has ended well.
-    fn init(&self, c: &Container, initialized: bool, decision: &mut Decision) -> Gate {
+    fn init(&self, c: &Container, is_passed: bool, decision: &mut Decision) -> Gate {
         match self.seen.current(&c.name).map(|s| (s, &s.state)) {
-            _ if initialized => return Gate::Open,
+            _ if is_passed => return Gate::Open,
             Some((_, SeenState::Exited { code: 0, .. })) => return Gate::Open,
             Some((_, SeenState::Running { .. })) => {}
             Some((seen, SeenState::Unknown)) => self.make_sure(seen, decision),
-            Some((seen, SeenState::Exited { .. })) => self.restart(seen, decision),
+            Some((seen, SeenState::Exited { .. })) => self.restart(c, seen, decision),
             Some((_, SeenState::Created)) | None => self.start(&c.name, decision),
         }
         Gate::Closed
@@ -129,14 +163,13 @@ impl Turn<'_> {
     fn sidecar(&self, c: &Container, decision: &mut Decision) -> Gate {
         match self.seen.current(&c.name) {
             Some(seen) if seen.is_running() => {
-                if self.stop_if_bad(c, seen, decision) || !probe::is_started(c, self.memory.probes_of(&seen.id)) {
-                    return Gate::Closed;
-                }
-                Gate::Open
+                self.stop_if_bad(c, seen, decision);
+                let has_started = probe::is_started(c, self.memory.probes_of(&seen.id)) && !self.memory.awaits_post_start(c);
+                if has_started { Gate::Open } else { Gate::Closed }
             }
             Some(seen) => {
                 match seen.state {
-                    SeenState::Exited { .. } => self.restart(seen, decision),
+                    SeenState::Exited { .. } => self.restart(c, seen, decision),
                     SeenState::Unknown => self.make_sure(seen, decision),
                     _ => self.start(&c.name, decision),
                 }
@@ -152,13 +185,9 @@ impl Turn<'_> {
     fn proper(&self, c: &Container, decision: &mut Decision) {
         match self.seen.current(&c.name) {
             Some(seen) => match seen.state {
-                SeenState::Running { .. } => {
-                    self.stop_if_bad(c, seen, decision);
-                }
+                SeenState::Running { .. } => self.stop_if_bad(c, seen, decision),
                 SeenState::Unknown => self.make_sure(seen, decision),
-                // With another image it is another container: what the old one did is not held against it.
-                SeenState::Exited { .. } if seen.hash != container_hash(c) => self.start(&c.name, decision),
-                SeenState::Exited { .. } if returns(self.pod, c, seen, self.memory) => self.restart(seen, decision),
+                SeenState::Exited { .. } if returns(self.pod, c, seen, self.memory) => self.restart(c, seen, decision),
                 SeenState::Exited { .. } => {}
                 SeenState::Created => self.start(&c.name, decision),
             },
@@ -177,8 +206,8 @@ impl Turn<'_> {
         stop(self.memory, decision, seen, own, &Why { text: &text, again: false }, self.now_ms);
     }
 
-    /// Stops a running container that is not as it should be. True if it is not.
-    fn stop_if_bad(&self, c: &Container, seen: &ContainerSeen, decision: &mut Decision) -> bool {
+    /// Stops a running container that is not as it should be.
+    fn stop_if_bad(&self, c: &Container, seen: &ContainerSeen, decision: &mut Decision) {
         let own = spec(self.pod).termination_grace_period_seconds.unwrap_or(30);
         // A sidecar's policy is to be restarted always.
         let again = RestartPolicy::of_container(self.pod, c) != RestartPolicy::Never;
@@ -188,41 +217,18 @@ impl Turn<'_> {
         };
         if seen.hash != container_hash(c) {
             end(own, format!("Container {} definition changed", c.name), true);
-            return true;
-        }
-        if let Some((kind, _)) = probe::fatal(c, self.memory.probes_of(&seen.id)) {
-            debug_assert!(kind != ProbeKind::Readiness);
+        } else if let Some((kind, _)) = probe::fatal(c, self.memory.probes_of(&seen.id)) {
             let grace = kind.of(c).and_then(|p| p.termination_grace_period_seconds).unwrap_or(own);
             end(grace, format!("Container {} failed {} probe", c.name, kind.word().to_lowercase()), again);
-            return true;
+        } else if resize::change(self.pod, c, seen, self.memory) == Change::Restart {
+            end(own, format!("Container {} resize requires restart", c.name), true);
         }
-        match resize::change(c, seen, self.memory) {
-            Change::None => false,
-            Change::Restart => {
-                end(own, format!("Container {} is resized", c.name), true);
-                true
-            }
-            Change::InPlace => {
-                self.resize(c, seen, decision);
-                false
-            }
-        }
-    }
-
-    /// Has the runtime give a running container what it was given.
-    fn resize(&self, c: &Container, seen: &ContainerSeen, decision: &mut Decision) {
-        if self.memory.resize.retry_ms > self.now_ms {
-            decision.wait(self.memory.resize.retry_ms);
-            return;
-        }
-        let to = c.resources.clone().unwrap_or_default();
-        decision.ask(self.memory, Op::Resize(seen.id.clone()), Step::Resize { id: seen.id.clone(), name: c.name.clone(), to });
     }
 
     /// Starts an ended container again, when its backoff is over.
-    fn restart(&self, seen: &ContainerSeen, decision: &mut Decision) {
+    fn restart(&self, c: &Container, seen: &ContainerSeen, decision: &mut Decision) {
         let at = restart_at(self.memory, seen);
-        if at > self.now_ms {
+        if at > self.now_ms && !is_redefined(self.pod, c, seen) {
             decision.wait(at);
         } else {
             self.start(&seen.name, decision);
@@ -231,10 +237,10 @@ impl Turn<'_> {
 
     /// Starts a container: image first.
     fn start(&self, name: &str, decision: &mut Decision) {
-        let name = name.to_owned();
-        if self.memory.busy(&Op::Start(name.clone())) || self.memory.busy(&Op::Pull(name.clone())) {
+        if self.holds_starts || self.is_starting(name) {
             return;
         }
+        let name = name.to_owned();
         if let Some(blocked) = self.memory.blocked.get(&name).filter(|b| b.until_ms > self.now_ms) {
             decision.wait(blocked.until_ms);
             return;
@@ -248,49 +254,49 @@ impl Turn<'_> {
     }
 }
 
+/// Whether the next start has another image or other resources. The crashes of the old definition are not held against it.
+fn is_redefined(pod: &Pod, c: &Container, seen: &ContainerSeen) -> bool {
+    seen.hash != container_hash(c) || resize::changed_since_creation(pod, c, seen)
+}
+
 /// When an ended container may be started again.
 pub fn restart_at(memory: &PodMemory, seen: &ContainerSeen) -> i64 {
-    let SeenState::Exited { started_ms, finished_ms, .. } = &seen.state else { return 0 };
-    let ran_ms = if *started_ms == 0 { 0 } else { finished_ms - started_ms };
-    crash_backoff(memory, seen).ready_at(*finished_ms, ran_ms)
+    memory.exit_ms(seen).map_or(0, |(exited_ms, ran_ms)| crash_backoff(memory, seen).ready_at(exited_ms, ran_ms))
 }
 
 /// The crash backoff that applies to an ended container. An agent that was restarted has forgotten it, and assumes the shortest.
 pub fn crash_backoff(memory: &PodMemory, seen: &ContainerSeen) -> Backoff {
-    let known = memory.crashes.get(&seen.name).copied();
-    known.unwrap_or_else(|| if seen.attempt == 0 { Backoff::default() } else { Backoff::resumed(seen.created_ms) })
+    let assumed = || if seen.attempt == 0 { Backoff::default() } else { Backoff::resumed(memory.started_ms(seen).unwrap_or(0)) };
+    memory.crashes.get(&seen.name).copied().unwrap_or_else(assumed)
 }
 
 /// Whether a container that has ended is held back for a while before it runs again, because it keeps ending.
 pub fn backs_off(pod: &Pod, c: &Container, seen: &ContainerSeen, memory: &PodMemory, now_ms: i64) -> bool {
-    let plain_init = || !is_sidecar(c) && init_containers(pod).iter().any(|i| i.name == c.name);
-    let through = seen.exit_code() == Some(0) && plain_init();
+    let through = seen.exit_code() == Some(0) && is_regular_init(pod, c);
     // The next wait is charged when a start begins; until that start is seen it does not apply.
     let held = restart_at(memory, seen) > now_ms && !memory.busy(&Op::Start(c.name.clone()));
-    held && !through && seen.hash == container_hash(c) && returns(pod, c, seen, memory)
+    held && !through && !is_redefined(pod, c, seen) && returns(pod, c, seen, memory)
 }
 
-/// To be noted when a container is started again: the next crash waits longer. With another image it starts over.
+/// To be noted when a container is started again: the next crash waits longer. With another image or other resources it starts over.
 pub fn charge_restart(memory: &mut PodMemory, pod: &Pod, seen: Option<&ContainerSeen>, now_ms: i64) {
     let Some(seen) = seen else { return };
-    let SeenState::Exited { started_ms, finished_ms, .. } = seen.state else { return };
-    if container(pod, &seen.name).is_some_and(|c| seen.hash != container_hash(c)) {
-        memory.crashes.insert(seen.name.clone(), Backoff::default());
-        return;
-    }
-    let ran_ms = if started_ms == 0 { 0 } else { (finished_ms - started_ms).min(FORGET_MS) };
-    let charged = crash_backoff(memory, seen).charge(now_ms, ran_ms);
+    let Some((_, ran_ms)) = memory.exit_ms(seen) else { return };
+    let starts_over = container(pod, &seen.name).is_some_and(|c| is_redefined(pod, c, seen));
+    let charged = if starts_over { Backoff::default() } else { crash_backoff(memory, seen).charge(now_ms, ran_ms) };
     memory.crashes.insert(seen.name.clone(), charged);
 }
 
 /// The containers of the pod that are to be probed now, and when to look again.
 pub fn due_probes(pod: &Pod, seen: &PodSeen, memory: &PodMemory, now_ms: i64) -> (Vec<(String, String, ProbeKind)>, Option<i64>) {
-    let (mut all, mut next): (Vec<(String, String, ProbeKind)>, Option<i64>) = (Vec::new(), None);
+    let mut all = Vec::new();
+    let mut next = None;
     // A pod that is ending may drain: whether it is ready is still asked.
-    let asked = |kind: &ProbeKind| *kind == ProbeKind::Readiness || !is_deleted(pod);
+    let is_ending = is_ending(pod, seen, memory);
+    let asked = |kind: &ProbeKind| *kind == ProbeKind::Readiness || !is_ending;
     for seen in seen.running() {
-        let (SeenState::Running { started_ms }, Some(c)) = (&seen.state, container(pod, &seen.name)) else { continue };
-        let (kinds, later) = probe::due(c, memory.probes_of(&seen.id), *started_ms, now_ms);
+        let Some(c) = container(pod, &seen.name).filter(|c| !memory.awaits_post_start(c)) else { continue };
+        let (kinds, later) = probe::due(c, memory.probes_of(&seen.id), memory.started_ms(seen).unwrap_or(0), now_ms);
         all.extend(kinds.into_iter().filter(asked).map(|kind| (seen.id.clone(), seen.name.clone(), kind)));
         next = [next, later].into_iter().flatten().min();
     }

@@ -1,6 +1,6 @@
 //! How a pod, or one of its containers, comes to its end.
 
-use k8s_openapi::api::core::v1::Pod;
+use k8s_openapi::api::core::v1::{Container, Pod};
 
 use super::memory::{Op, PodMemory};
 use super::seen::{ContainerSeen, PodSeen, SandboxSeen};
@@ -27,39 +27,56 @@ pub fn stop(memory: &PodMemory, decision: &mut Decision, seen: &ContainerSeen, g
     // What is left is rounded to seconds: less than one is no news.
     let shorter = told.is_some_and(|until_ms| now_ms.saturating_add(grace.saturating_add(1).saturating_mul(1_000)) <= *until_ms);
     if shorter || (told.is_none() && !memory.busy(&Op::Stop(seen.id.clone()))) {
-        let (id, name, text) = (seen.id.clone(), seen.name.clone(), why.text.to_owned());
-        decision.steps.push(Step::StopContainer { id, name, grace, why: text, again: why.again });
+        let run_hook = !memory.pre_stopped.contains(&seen.id);
+        decision.steps.push(Step::StopContainer {
+            id: seen.id.clone(),
+            name: seen.name.clone(),
+            grace,
+            why: why.text.to_owned(),
+            again: why.again,
+            run_hook,
+        });
     }
 }
 
-/// The seconds that are left of the pod's one grace period.
-fn grace_left(pod: &Pod, memory: &PodMemory, now_ms: i64) -> i64 {
-    let whole = grace_seconds(pod).min(memory.purge.map_or(i64::MAX, |purge| purge.grace));
-    let spent_ms = now_ms - memory.ending_ms.unwrap_or(now_ms);
+/// Seconds of the pod's one grace period.
+fn grace_period(pod: &Pod, memory: &PodMemory) -> i64 {
+    grace_seconds(pod).min(memory.purge.map_or(i64::MAX, |purge| purge.grace))
+}
+
+/// Stops the regular containers first, then the sidecars from the last to the first. All preStop hooks start at once, and when the grace
+/// period is over, the order no longer holds.
+fn stop_in_order(pod: &Pod, seen: &PodSeen, memory: &PodMemory, now_ms: i64, decision: &mut Decision) {
+    let period = grace_period(pod, memory);
+    let began_ms = memory.ending_ms.unwrap_or(now_ms);
+    let over_ms = began_ms.saturating_add(period.saturating_mul(1_000));
     // Rounded up: it must never be less than what was said before.
-    let left = whole.saturating_sub(spent_ms.max(0) / 1_000);
-    left.max(whole.min(LEAST_GRACE))
-}
-
-/// The pod is to end, or has ended: containers proper first, then sidecars from the last to the first, then the sandbox; and when
-/// the object is being deleted, everything that is left. All containers together have one grace period.
-pub fn wind_down(pod: &Pod, seen: &PodSeen, memory: &PodMemory, now_ms: i64, decision: &mut Decision) {
-    let grace = grace_left(pod, memory, now_ms);
+    let grace = period.saturating_sub((now_ms - began_ms).max(0) / 1_000).max(period.min(LEAST_GRACE));
     let why = Why { text: "Stopping container", again: false };
-    let is_side = |c: &ContainerSeen| init_containers(pod).iter().any(|i| i.name == c.name && is_sidecar(i));
-    let (sidecars, proper): (Vec<_>, Vec<_>) = seen.alive().partition(|c| is_side(c));
-    for container in &proper {
-        stop(memory, decision, container, grace, &why, now_ms);
-    }
-    if proper.is_empty() {
-        let position = |c: &ContainerSeen| init_containers(pod).iter().position(|i| i.name == c.name);
-        if let Some(last) = sidecars.iter().max_by_key(|c| position(c)) {
-            stop(memory, decision, last, grace, &why, now_ms);
+    let sidecar = |c: &ContainerSeen| init_containers(pod).iter().enumerate().find(|(_, i)| i.name == c.name && is_sidecar(i));
+    let rank = |c: &ContainerSeen| sidecar(c).map_or(usize::MAX, |(position, _)| position);
+    let has_hook = |c: &Container| c.lifecycle.as_ref().is_some_and(|l| l.pre_stop.is_some());
+    let first = seen.alive().map(rank).max();
+    for container in seen.alive() {
+        let hook = Op::PreStop(container.id.clone());
+        if now_ms >= over_ms || (Some(rank(container)) == first && !memory.busy(&hook)) {
+            stop(memory, decision, container, grace, &why, now_ms);
+            continue;
+        }
+        decision.wait(over_ms);
+        if sidecar(container).is_some_and(|(_, c)| has_hook(c)) && !memory.pre_stopped.contains(&container.id) {
+            decision.ask(memory, hook, Step::PreStop { id: container.id.clone(), name: container.name.clone(), grace });
         }
     }
-    // An image may take half an hour to come, and nothing of the pod hangs on it.
-    let busy = memory.in_flight.iter().any(|op| !matches!(op, Op::Pull(_)));
-    if !proper.is_empty() || !sidecars.is_empty() || busy {
+}
+
+/// The pod is to end, or has ended: its containers stop, then the sandbox; and when the object is being deleted, everything that is left
+/// is removed.
+pub fn wind_down(pod: &Pod, seen: &PodSeen, memory: &PodMemory, now_ms: i64, decision: &mut Decision) {
+    stop_in_order(pod, seen, memory, now_ms, decision);
+    // An image may take half an hour to come, and nothing of the pod hangs on it, nor on the hook of a container that has exited.
+    let busy = memory.in_flight.iter().any(|op| !matches!(op, Op::Pull(_) | Op::PreStop(_)));
+    if seen.alive().next().is_some() || busy {
         return;
     }
     // One that died by itself, as when the machine was restarted, keeps its address until it is stopped. A clean-up does that too.
@@ -78,12 +95,12 @@ pub fn wind_down(pod: &Pod, seen: &PodSeen, memory: &PodMemory, now_ms: i64, dec
 }
 
 /// The sandbox is absent or dead: whatever still runs in the old one has lost its network, so the whole pod is started again.
-pub fn replace_sandbox(seen: &PodSeen, memory: &PodMemory, now_ms: i64, decision: &mut Decision) {
+pub fn replace_sandbox(pod: &Pod, seen: &PodSeen, memory: &PodMemory, now_ms: i64, decision: &mut Decision) {
     let mut old_runs = false;
     for container in seen.alive() {
         old_runs = true;
         let why = Why { text: "the pod's sandbox is gone", again: false };
-        stop(memory, decision, container, LEAST_GRACE, &why, now_ms);
+        stop(memory, decision, container, grace_seconds(pod), &why, now_ms);
     }
     if old_runs || memory.in_flight.iter().any(|op| matches!(op, Op::Stop(_) | Op::Start(_) | Op::StopSandbox(_))) {
         return;

@@ -2,11 +2,12 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use k8s_openapi::api::core::v1::{ContainerStatus, Pod, ResourceRequirements};
+use k8s_openapi::api::core::v1::{Container, Pod, ResourceRequirements};
 
 use super::backoff::Backoff;
 use super::probe::ProbeMemory;
-use super::seen::PodSeen;
+use super::seen::{ContainerSeen, PodSeen, SeenState};
+use super::{container, reported_containers, spec};
 
 /// Something that is being done for a pod right now.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -21,8 +22,10 @@ pub enum Op {
     Pull(String),
     /// A container of this name is being made and started.
     Start(String),
-    /// The container with this id gets other resources.
-    Resize(String),
+    /// The pod and its containers get other resources.
+    Resize,
+    /// The preStop hook of the sidecar with this id is running.
+    PreStop(String),
     /// The container with this id is being stopped.
     Stop(String),
     /// The sandbox with this id is being stopped.
@@ -82,10 +85,19 @@ pub struct ResizeMemory {
     pub retry_ms: i64,
 }
 
+/// The resources that are in effect for a container.
+#[derive(Clone, Debug, Default, PartialEq)]
+pub struct Actuated {
+    /// Its own requests and limits.
+    pub container: ResourceRequirements,
+    /// The pod-level resources, whose limits apply where the container has none.
+    pub pod: ResourceRequirements,
+}
+
 /// Everything remembered of one pod.
 #[derive(Clone, Debug, Default)]
 pub struct PodMemory {
-    /// When the agent first saw the pod.
+    /// The pod's start time: when this agent, or an earlier one, first saw it.
     pub first_seen_ms: i64,
     /// Whether it has yet to be decided that the node takes the pod.
     pub to_admit: bool,
@@ -109,8 +121,18 @@ pub struct PodMemory {
     pub again: BTreeSet<String>,
     /// Since when the pod as a whole has been ending: its one grace period began then.
     pub ending_ms: Option<i64>,
-    /// The resources that running containers have got since they were made, by container id.
-    pub resized: BTreeMap<String, ResourceRequirements>,
+    /// Sidecars, by id, whose preStop hook has been started ahead of their stop.
+    pub pre_stopped: BTreeSet<String>,
+    /// The resources in effect for containers that have not exited, by id.
+    pub resized: BTreeMap<String, Actuated>,
+    /// The totals that the pod's cgroup was last configured for. `None`: those of the spec.
+    pub pod_actuated: Option<ResourceRequirements>,
+    /// Whether the last resize failed, and may have changed some cgroups. The next one writes all of them.
+    pub resize_interrupted: bool,
+    /// When containers started, by id.
+    pub started_at: BTreeMap<String, i64>,
+    /// When containers exited, by id.
+    pub exited_at: BTreeMap<String, i64>,
     /// Why a resize is not, or not yet, done.
     pub resize: ResizeMemory,
     /// Ended containers, by id, whose wait for the next start has been told in an event.
@@ -135,24 +157,64 @@ impl PodMemory {
         self.in_flight.contains(op)
     }
 
-    /// Takes over what the pod's status says of running containers that this agent has not probed yet: a restart of the agent must not
+    /// Whether a container of the pod runs, may run, or is being started.
+    pub fn could_run(&self, seen: &PodSeen) -> bool {
+        seen.alive().next().is_some() || self.in_flight.iter().any(|op| matches!(op, Op::Start(_)))
+    }
+
+    /// Whether the container is being started and has a postStart hook. It does not count as running until the hook has returned.
+    pub fn awaits_post_start(&self, c: &Container) -> bool {
+        c.lifecycle.as_ref().is_some_and(|l| l.post_start.is_some()) && self.busy(&Op::Start(c.name.clone()))
+    }
+
+    /// Takes over what the pod's status says of containers that this agent sees for the first time: a restart of the agent must not
     /// take a pod out of its services, nor ask a container once more whether it has started, nor forget what it was resized to.
     pub fn resume(&mut self, pod: &Pod, seen: &PodSeen) {
-        let Some(status) = &pod.status else { return };
-        for container in seen.running() {
-            let is_it = |c: &&ContainerStatus| {
-                let id = c.container_id.as_deref().and_then(|id| id.split_once("://"));
-                id.is_some_and(|(_, id)| id == container.id)
-            };
-            let mut all = status.init_container_statuses.iter().chain(status.container_statuses.iter()).flatten();
-            if let Some(said) = all.find(is_it) {
-                let resumed = || ProbeMemory::resumed(said.started == Some(true), said.ready);
-                if let Some(resources) = &said.resources {
-                    self.resized.entry(container.id.clone()).or_insert_with(|| resources.clone());
-                }
-                self.probes.entry(container.id.clone()).or_insert_with(resumed);
+        for live in seen.containers.iter().filter(|c| !c.is_exited()) {
+            let Some(c) = container(pod, &live.name) else { continue };
+            let has_id = |id: &str| id.split_once("://").is_some_and(|(_, id)| id == live.id);
+            let reported = reported_containers(pod).find(|r| r.container_id.as_deref().is_some_and(has_id));
+            if let Some(reported) = reported {
+                self.probes.entry(live.id.clone()).or_insert_with(|| ProbeMemory::resumed(reported.started == Some(true), reported.ready));
+            }
+            self.resized.entry(live.id.clone()).or_insert_with(|| {
+                let current = spec(pod).resources.as_ref();
+                let (own, pod_level) = match reported.and_then(|r| r.resources.as_ref()) {
+                    Some(own) => (Some(own), current),
+                    None => (live.resources.as_ref().or(c.resources.as_ref()), live.pod_resources.as_ref().or(current)),
+                };
+                Actuated { container: own.cloned().unwrap_or_default(), pod: pod_level.cloned().unwrap_or_default() }
+            });
+        }
+    }
+
+    /// Converts the runtime's timestamps to the monotonic clock when they are first seen, so that a later step of the wall clock moves
+    /// no timer. `wall_offset_ms` is the wall clock minus the monotonic clock.
+    pub fn note_times(&mut self, seen: &PodSeen, now_ms: i64, wall_offset_ms: i64) {
+        let monotonic = |wall_ms: i64| wall_ms.saturating_sub(wall_offset_ms).min(now_ms);
+        for c in &seen.containers {
+            if let SeenState::Running { started_ms } | SeenState::Exited { started_ms, .. } = c.state
+                && started_ms > 0
+            {
+                self.started_at.entry(c.id.clone()).or_insert_with(|| monotonic(started_ms));
+            }
+            if let SeenState::Exited { finished_ms, .. } = c.state {
+                self.exited_at.entry(c.id.clone()).or_insert_with(|| monotonic(finished_ms));
             }
         }
+    }
+
+    /// When a container started; `None` if it never did.
+    pub fn started_ms(&self, c: &ContainerSeen) -> Option<i64> {
+        let (SeenState::Running { started_ms } | SeenState::Exited { started_ms, .. }) = c.state else { return None };
+        self.started_at.get(&c.id).copied().or((started_ms > 0).then_some(started_ms))
+    }
+
+    /// When a container exited, and how long it had run.
+    pub fn exit_ms(&self, c: &ContainerSeen) -> Option<(i64, i64)> {
+        let SeenState::Exited { finished_ms, .. } = c.state else { return None };
+        let exited_ms = self.exited_at.get(&c.id).copied().unwrap_or(finished_ms);
+        Some((exited_ms, self.started_ms(c).map_or(0, |started_ms| (exited_ms - started_ms).max(0))))
     }
 
     /// Forgets what was remembered of containers that are gone, or have ended.
@@ -160,10 +222,13 @@ impl PodMemory {
         let there = |id: &String| seen.containers.iter().any(|c| c.id == *id);
         let alive = |id: &String| seen.alive().any(|c| c.id == *id);
         self.probes.retain(|id, _| there(id));
+        self.started_at.retain(|id, _| there(id));
+        self.exited_at.retain(|id, _| there(id));
         self.again.retain(there);
         self.told_to_wait.retain(there);
+        self.pre_stopped.retain(alive);
         self.stopping.retain(|id, _| alive(id));
-        self.resized.retain(|id, _| alive(id));
+        self.resized.retain(|id, _| seen.containers.iter().any(|c| c.id == *id && !c.is_exited()));
     }
 
     /// The probes of a container; nothing known yet if it is new.

@@ -4,23 +4,29 @@
 //! | module | decides |
 //! |---|---|
 //! | [`seen`] | what the runtime shows of a pod, as plain values |
+//! | [`removed`] | containers that only the pod's status still knows |
 //! | [`memory`] | what the agent remembers of a pod beside that |
 //! | [`admission`] | whether the node takes the pod |
 //! | [`decide`] | the next steps: start, restart, stop, clean up; [`step`] has the words for them |
 //! | [`ending`] | how a pod, or one of its containers, comes to its end |
 //! | [`outcome`], [`policy`] | whether a pod has run its course, and whether a container runs again |
+//! | [`restart_all`] | the restart rule `RestartAllContainers` |
 //! | [`backoff`] | how long a crashing container or a failing pull waits |
 //! | [`probe`] | when a probe is due and what its results add up to |
 //! | [`ephemeral`] | containers that are put into a running pod |
 //! | [`resize`] | other resources for a running pod |
-//! | [`status`], [`conditions`] | the PodStatus to report |
+//! | [`status`], [`container_status`], [`conditions`] | the PodStatus to report |
 //! | [`resources`] | quality of service, cgroup limits, the kernel's victim score |
 //!
 //! The rules are those of Kubernetes' kubelet (pkg/kubelet/kubelet_pods.go, pkg/kubelet/kuberuntime).
+//!
+//! `now_ms` and every remembered time are readings of the agent's monotonic clock. Only the runtime's and the API's timestamps are
+//! wall-clock times.
 
 pub mod admission;
 pub mod backoff;
 pub mod conditions;
+pub mod container_status;
 pub mod decide;
 pub mod ending;
 pub mod ephemeral;
@@ -28,19 +34,28 @@ pub mod memory;
 pub mod outcome;
 pub mod policy;
 pub mod probe;
+pub mod removed;
 pub mod resize;
 pub mod resources;
+pub mod restart_all;
 pub mod seen;
 pub mod status;
 pub mod step;
 #[cfg(test)]
 mod tests;
 
-use k8s_openapi::api::core::v1::{Container, Pod, PodSpec};
+use k8s_openapi::api::core::v1::{Container, ContainerStatus, Pod, PodSpec};
+
+use seen::{PodSeen, SandboxSeen};
 
 /// An init container that stays: `restartPolicy: Always` on it.
 pub fn is_sidecar(container: &Container) -> bool {
     container.restart_policy.as_deref() == Some("Always")
+}
+
+/// Whether a container is an init container that runs to completion.
+pub fn is_regular_init(pod: &Pod, container: &Container) -> bool {
+    !is_sidecar(container) && init_containers(pod).iter().any(|c| c.name == container.name)
 }
 
 /// The pod's specification; a pod without one (which the API does not admit) has no containers.
@@ -62,6 +77,29 @@ pub fn containers(pod: &Pod) -> &[Container] {
 /// A container of the pod by name, of either sort.
 pub fn container<'a>(pod: &'a Pod, name: &str) -> Option<&'a Container> {
     init_containers(pod).iter().chain(containers(pod)).find(|c| c.name == name)
+}
+
+/// The last reported statuses of the pod's init, regular and ephemeral containers.
+pub fn reported_containers(pod: &Pod) -> impl Iterator<Item = &ContainerStatus> {
+    let lists = pod.status.iter().flat_map(|s| [&s.init_container_statuses, &s.container_statuses, &s.ephemeral_container_statuses]);
+    lists.flatten().flatten()
+}
+
+/// Whether the pod's status has this condition with the status `True`.
+pub fn reported_condition(pod: &Pod, kind: &str) -> bool {
+    pod.status.iter().flat_map(|s| s.conditions.iter().flatten()).any(|c| c.type_ == kind && c.status == "True")
+}
+
+/// The sandbox that containers can start in: it is ready, and has an address unless the pod uses the host's network.
+pub fn usable_sandbox<'a>(pod: &Pod, seen: &'a PodSeen) -> Option<&'a SandboxSeen> {
+    seen.live_sandbox().filter(|s| !s.ips.is_empty() || spec(pod).host_network == Some(true))
+}
+
+/// `NAME_NAMESPACE(UID)`: as events and statuses name a pod.
+pub fn full_name(pod: &Pod) -> String {
+    let meta = &pod.metadata;
+    let [name, namespace, uid] = [&meta.name, &meta.namespace, &meta.uid].map(|word| word.as_deref().unwrap_or_default());
+    format!("{name}_{namespace}({uid})")
 }
 
 /// Whether somebody has asked for the pod to end.

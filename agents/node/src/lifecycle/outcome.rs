@@ -1,11 +1,11 @@
-//! How a pod as a whole stands.
+//! Whether a pod has finished, and with which result.
 
-use k8s_openapi::api::core::v1::Pod;
+use k8s_openapi::api::core::v1::{Container, Pod};
 
 use super::memory::PodMemory;
-use super::policy::returns;
-use super::seen::PodSeen;
-use super::{containers, init_containers, is_sidecar};
+use super::policy::{RestartPolicy, returns};
+use super::seen::{ContainerSeen, PodSeen};
+use super::{containers, init_containers, is_deleted, is_sidecar, restart_all, spec, usable_sandbox};
 
 /// How the pod as a whole stands.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -18,7 +18,7 @@ pub enum Outcome {
     Failed,
 }
 
-/// Whether the pod has run its course.
+/// The pod's result. Its containers may still be running: the reported phase follows only after they have stopped.
 pub fn outcome(pod: &Pod, seen: &PodSeen, memory: &PodMemory) -> Outcome {
     match pod.status.as_ref().and_then(|s| s.phase.as_deref()) {
         // What has been reported once as ended never comes back.
@@ -27,24 +27,33 @@ pub fn outcome(pod: &Pod, seen: &PodSeen, memory: &PodMemory) -> Outcome {
         _ if memory.verdict.is_some() => return Outcome::Failed,
         _ => {}
     }
-    let plain_inits = init_containers(pod).iter().filter(|c| !is_sidecar(c));
-    let init_failed = plain_inits.filter_map(|c| Some((c, seen.current(&c.name)?))).any(|(c, seen)| {
-        // One that ended well is through, whatever its policy says.
-        seen.exit_code().is_some_and(|code| code != 0) && !returns(pod, c, seen, memory)
-    });
-    if init_failed {
+    if is_deleted(pod) {
+        return if memory.could_run(seen) { Outcome::Open } else { by_exit_codes(pod, seen) };
+    }
+    if restart_all::is_pending(pod, seen) {
+        return Outcome::Open;
+    }
+    let final_code = |c: &Container| seen.latest(&c.name).filter(|s| !returns(pod, c, s, memory)).and_then(ContainerSeen::exit_code);
+    if init_containers(pod).iter().filter(|c| !is_sidecar(c)).any(|c| final_code(c).is_some_and(|code| code != 0)) {
         return Outcome::Failed;
     }
-    let mut codes = Vec::new();
-    for c in containers(pod) {
-        match seen.latest(&c.name).and_then(|s| Some((s, s.exit_code()?))) {
-            Some((seen, code)) if !returns(pod, c, seen, memory) => codes.push(code),
-            _ => return Outcome::Open,
-        }
+    let all_finished = !containers(pod).is_empty() && containers(pod).iter().all(|c| final_code(c).is_some());
+    if all_finished || cannot_resume(pod, seen, memory) { by_exit_codes(pod, seen) } else { Outcome::Open }
+}
+
+/// A pod succeeds if every regular container has run and exited with 0. Sidecars do not count.
+fn by_exit_codes(pod: &Pod, seen: &PodSeen) -> Outcome {
+    let succeeded = |c: &Container| seen.latest(&c.name).and_then(ContainerSeen::exit_code) == Some(0);
+    if containers(pod).iter().all(succeeded) { Outcome::Succeeded } else { Outcome::Failed }
+}
+
+/// Whether a pod with `restartPolicy: Never` has lost its sandbox after a container ran. A new sandbox would run its init containers a
+/// second time. Restart policies and rules of single containers take precedence.
+fn cannot_resume(pod: &Pod, seen: &PodSeen, memory: &PodMemory) -> bool {
+    if RestartPolicy::of(spec(pod)) != RestartPolicy::Never || usable_sandbox(pod, seen).is_some() || memory.could_run(seen) {
+        return false;
     }
-    match codes.iter().all(|code| *code == 0) {
-        _ if codes.is_empty() => Outcome::Open,
-        true => Outcome::Succeeded,
-        false => Outcome::Failed,
-    }
+    let run_once = || init_containers(pod).iter().filter(|c| !is_sidecar(c)).chain(containers(pod));
+    let has_run = run_once().any(|c| seen.latest(&c.name).is_some_and(ContainerSeen::is_exited));
+    has_run && !run_once().any(|c| seen.latest(&c.name).is_some_and(|s| returns(pod, c, s, memory)))
 }

@@ -4,10 +4,14 @@ use k8s_openapi::api::core::v1::{Container, ContainerRestartRule, Pod, PodSpec};
 
 use super::memory::PodMemory;
 use super::seen::ContainerSeen;
-use super::{container_hash, spec};
+use super::spec;
 
-/// The action of a container's own restart rules that is built.
+/// The action of a restart rule that restarts the container.
 pub const RESTART: &str = "Restart";
+/// The action of a restart rule that restarts all containers of the pod.
+pub const RESTART_ALL: &str = "RestartAllContainers";
+/// The exit reason of a container that was removed for [`RESTART_ALL`].
+pub const RESTARTING_ALL_REASON: &str = "RestartingAllContainers";
 
 /// A restart policy, of a pod or of one of its containers.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -53,18 +57,23 @@ impl RestartPolicy {
 fn applies(rule: &ContainerRestartRule, exit_code: i32) -> bool {
     let Some(codes) = &rule.exit_codes else { return false };
     let listed = codes.values.iter().flatten().any(|code| *code == exit_code);
-    rule.action == RESTART && if codes.operator == "NotIn" { !listed } else { listed }
+    if codes.operator == "NotIn" { !listed } else { listed }
+}
+
+/// The action of the first restart rule that matches an exit code.
+pub fn matching_action(c: &Container, exit_code: i32) -> Option<&str> {
+    c.restart_policy_rules.iter().flatten().find(|rule| applies(rule, exit_code)).map(|rule| rule.action.as_str())
 }
 
 /// Whether a container that ended with this code is started again: its own rules speak first, then its policy, then its pod's.
 pub fn restarts(pod: &Pod, c: &Container, exit_code: i32) -> bool {
-    c.restart_policy_rules.iter().flatten().any(|rule| applies(rule, exit_code)) || RestartPolicy::of_container(pod, c).restarts(exit_code)
+    matches!(matching_action(c, exit_code), Some(RESTART | RESTART_ALL)) || RestartPolicy::of_container(pod, c).restarts(exit_code)
 }
 
 /// Whether a container that has ended is to run again. One that the agent has ended in order to start it anew is, whatever its exit code.
 pub fn returns(pod: &Pod, c: &Container, seen: &ContainerSeen, memory: &PodMemory) -> bool {
     let Some(code) = seen.exit_code() else { return false };
-    memory.again.contains(&seen.id) || seen.hash != container_hash(c) || restarts(pod, c, code)
+    memory.again.contains(&seen.id) || seen.exit_reason() == Some(RESTARTING_ALL_REASON) || restarts(pod, c, code)
 }
 
 #[cfg(test)]

@@ -81,10 +81,20 @@ pub struct Row {
 }
 
 impl Row {
-    /// Notes a result. True if the verdict changed.
-    pub fn record(&mut self, timing: &Timing, ok: bool, said: String, now_ms: i64) -> bool {
-        self.running = false;
+    /// Notes that a probe starts. The period counts from here, so a slow probe does not stretch it.
+    pub fn begin(&mut self, timing: &Timing, now_ms: i64) {
+        self.running = true;
         self.due_ms = now_ms.saturating_add(timing.period_ms);
+    }
+
+    /// Notes that a probe could not be run. That says nothing about the container, and counts as neither success nor failure.
+    pub fn discard(&mut self) {
+        self.running = false;
+    }
+
+    /// Notes a result. True if the verdict changed.
+    pub fn record(&mut self, timing: &Timing, ok: bool, said: String) -> bool {
+        self.running = false;
         let count = match self.latest {
             Some((was, count)) if was == ok => count.saturating_add(1),
             _ => 1,
@@ -161,8 +171,10 @@ pub fn due(container: &Container, memory: Option<&ProbeMemory>, started_ms: i64,
     let started = is_started(container, memory);
     for kind in ProbeKind::ALL {
         let Some(probe) = kind.of(container) else { continue };
-        let wanted = if kind == ProbeKind::Startup { !started } else { started };
         let row = memory.map(|m| m.row(kind));
+        // A failed startup or liveness probe is final: the container is being killed.
+        let has_failed = kind != ProbeKind::Readiness && row.is_some_and(|r| r.verdict == Some(false));
+        let wanted = !has_failed && if kind == ProbeKind::Startup { !started } else { started };
         if !wanted || row.is_some_and(|r| r.running) {
             continue;
         }

@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use k8s_openapi::api::core::v1::{Container, Pod, ResourceRequirements};
 use k8s_openapi::apimachinery::pkg::api::resource::Quantity;
 use kontiki_control::quantity;
-use kontiki_control::schedule::resources::requests;
+use kontiki_control::schedule::resources::{Resources, limits, requests};
 
 use super::{containers, init_containers, is_sidecar, spec};
 
@@ -70,10 +70,62 @@ pub fn request(container: &Container, name: &str) -> i64 {
     request_of(container.resources.as_ref(), name)
 }
 
-/// Limits for pages of a size of their own: `hugepages-2Mi` gives 2 MiB and how many bytes of them.
-pub fn huge_pages(container: &Container) -> impl Iterator<Item = (i64, i64)> {
-    let limits = container.resources.as_ref().and_then(|r| r.limits.as_ref()).into_iter().flatten();
+/// A container's limit, or else the pod-level limit; 0 is none.
+pub fn effective_limit(own: Option<&ResourceRequirements>, pod_level: Option<&ResourceRequirements>, name: &str) -> i64 {
+    match limit_of(own, name) {
+        0 => limit_of(pod_level, name),
+        limit => limit,
+    }
+}
+
+/// Limits for huge pages, as pairs of page size and limit in bytes.
+pub fn huge_pages(resources: Option<&ResourceRequirements>) -> impl Iterator<Item = (i64, i64)> {
+    let limits = resources.and_then(|r| r.limits.as_ref()).into_iter().flatten();
     limits.filter_map(|(name, amount)| Some((quantity::units(name.strip_prefix("hugepages-")?)?, quantity::units(&amount.0)?)))
+}
+
+/// `2MB`, `1GB`: as the kernel names a size of pages.
+pub fn page_size(bytes: i64) -> String {
+    let units = [("GB", 30), ("MB", 20), ("KB", 10)];
+    let (unit, shift) = units.into_iter().find(|(_, shift)| bytes >> shift > 0).unwrap_or(("B", 0));
+    format!("{}{unit}", bytes >> shift)
+}
+
+/// An amount (millicores for `cpu`) as a quantity in canonical form, with a binary suffix where that is the shorter one.
+pub fn to_quantity(name: &str, amount: i64) -> Quantity {
+    let scaled = |base: i64, suffixes: &[&str]| {
+        let mut value = amount;
+        let mut step = 0;
+        while value != 0 && value % base == 0 && step + 1 < suffixes.len() {
+            value /= base;
+            step += 1;
+        }
+        (value, format!("{value}{}", if value == 0 { "" } else { suffixes[step] }))
+    };
+    if name == "cpu" {
+        return Quantity(scaled(1_000, &["m", "", "k", "M", "G", "T", "P"]).1);
+    }
+    Quantity(scaled(1_024, &["", "Ki", "Mi", "Gi", "Ti", "Pi", "Ei"]).min(scaled(1_000, &["", "k", "M", "G", "T", "P", "E"])).1)
+}
+
+/// The requests and limits of a pod as a whole, overhead included: its pod-level resources, or else those of its containers together.
+pub fn pod_resources(pod: &Pod) -> ResourceRequirements {
+    let list = |amounts: Resources| {
+        let list: BTreeMap<String, Quantity> = amounts.iter().map(|(name, amount)| (name.to_owned(), to_quantity(name, amount))).collect();
+        Some(list).filter(|list| !list.is_empty())
+    };
+    ResourceRequirements { requests: list(requests(pod)), limits: list(limits(pod)), claims: None }
+}
+
+/// Each container's share of the pod-level memory request that no container requests itself.
+fn unclaimed_memory_share(pod: &Pod) -> i64 {
+    let Some(pod_level) = amount(spec(pod).resources.as_ref().and_then(|r| r.requests.as_ref()), "memory") else { return 0 };
+    let mut only_containers = pod.clone();
+    let spec = only_containers.spec.get_or_insert_default();
+    spec.resources = None;
+    spec.overhead = None;
+    let count = i64::try_from(init_containers(pod).len() + containers(pod).len()).unwrap_or(i64::MAX);
+    (pod_level - requests(&only_containers).get("memory")).max(0) / count.max(1)
 }
 
 /// Length of the kernel's CPU period, microseconds.
@@ -102,7 +154,8 @@ pub fn oom_score_adj(pod: &Pod, container: &Container, capacity_bytes: i64) -> i
             let is_side = init_containers(pod).iter().any(|c| c.name == container.name && is_sidecar(c));
             // A sidecar is not killed before the containers that need it.
             let least = containers(pod).iter().map(|c| request(c, "memory")).min().filter(|_| is_side).unwrap_or(0);
-            let score = 1_000 - i64::try_from(1_000 * i128::from(own.max(least)) / i128::from(capacity_bytes.max(1))).unwrap_or(1_000);
+            let requested = own.max(least).saturating_add(unclaimed_memory_share(pod));
+            let score = 1_000 - i64::try_from(1_000 * i128::from(requested) / i128::from(capacity_bytes.max(1))).unwrap_or(1_000);
             score.clamp(3, 999)
         }
     }
@@ -193,6 +246,21 @@ mod tests {
     fn what_the_pod_asks_for_as_a_whole_decides_its_class() {
         let text = r#"{"spec":{"resources":{"limits":{"cpu":"1","memory":"1Gi"}},"containers":[{"name":"a"}]}}"#;
         assert_eq!(Qos::of(&serde_json::from_str(text).unwrap()), Qos::Guaranteed);
+    }
+
+    #[test]
+    fn oom_score_counts_a_share_of_the_pod_level_request() {
+        let containers = serde_json::json!([{"name": "a", "resources": {"requests": {"memory": "1Gi"}}}, {"name": "b"}]);
+        let spec = serde_json::json!({"resources": {"requests": {"memory": "3Gi"}}, "containers": containers});
+        let pod: Pod = serde_json::from_value(serde_json::json!({"spec": spec})).unwrap();
+        let scores: Vec<i64> = super::containers(&pod).iter().map(|c| oom_score_adj(&pod, c, 4 << 30)).collect();
+        assert_eq!(scores, [500, 750]);
+    }
+
+    #[test]
+    fn quantities_are_written_in_canonical_form() {
+        assert_eq!([0, 35, 1_000, 1_500, 2_000_000].map(|milli| to_quantity("cpu", milli).0), ["0", "35m", "1", "1500m", "2k"]);
+        assert_eq!([0, 1_001, 20 << 20, 512_000_000].map(|bytes| to_quantity("memory", bytes).0), ["0", "1001", "20Mi", "512M"]);
     }
 
     #[test]

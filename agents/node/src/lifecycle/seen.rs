@@ -49,7 +49,7 @@ pub enum SeenState {
 pub struct ContainerSeen {
     /// The runtime's id.
     pub id: String,
-    /// The sandbox it is in.
+    /// The sandbox it is in; empty if the runtime no longer has the container.
     pub sandbox: String,
     /// Its name in the pod.
     pub name: String,
@@ -67,6 +67,8 @@ pub struct ContainerSeen {
     pub created_ms: i64,
     /// The resources that it was made with, if the agent has noted them.
     pub resources: Option<ResourceRequirements>,
+    /// The pod-level resources that it was made with, if the agent has noted them.
+    pub pod_resources: Option<ResourceRequirements>,
     /// Who its first process runs as, if the runtime says so.
     pub user: Option<ContainerUser>,
     /// Where it has mounts below which nothing can be written, not even in other mounts.
@@ -87,6 +89,19 @@ impl ContainerSeen {
     /// Whether it has ended.
     pub fn is_exited(&self) -> bool {
         matches!(self.state, SeenState::Exited { .. })
+    }
+
+    /// Whether only the pod's status still knows it; see [`super::removed`].
+    pub fn is_removed(&self) -> bool {
+        self.sandbox.is_empty()
+    }
+
+    /// The reason of its exit, once it has ended.
+    pub fn exit_reason(&self) -> Option<&str> {
+        match &self.state {
+            SeenState::Exited { reason, .. } => Some(reason),
+            _ => None,
+        }
     }
 
     /// The exit code, once it has ended.

@@ -1,8 +1,7 @@
 //! One thing to do for a pod, and what a decision is made of.
 
-use k8s_openapi::api::core::v1::ResourceRequirements;
-
 use super::memory::{Op, PodMemory, Verdict};
+use super::resize::ResizePlan;
 
 /// One thing to do.
 #[derive(Clone, Debug, PartialEq)]
@@ -32,14 +31,16 @@ pub enum Step {
         /// The sandbox to start it in.
         sandbox: String,
     },
-    /// Give a running container other resources.
-    Resize {
+    /// Apply the allocated resources to the pod's cgroup and to running containers.
+    Resize(Box<ResizePlan>),
+    /// Run a sidecar's preStop hook while the sidecar waits for its turn to stop.
+    PreStop {
         /// Its id.
         id: String,
         /// Its name.
         name: String,
-        /// What it gets.
-        to: ResourceRequirements,
+        /// Seconds that the hook may take.
+        grace: i64,
     },
     /// Ask a container to end.
     StopContainer {
@@ -53,6 +54,8 @@ pub enum Step {
         why: String,
         /// Whether it is to be started anew, however it ends.
         again: bool,
+        /// Whether its preStop hook has yet to run.
+        run_hook: bool,
     },
     /// Give back a sandbox's network.
     StopSandbox {
@@ -79,7 +82,7 @@ pub enum Step {
 pub struct Decision {
     /// All of these, concurrently.
     pub steps: Vec<Step>,
-    /// Milliseconds since the epoch.
+    /// On the monotonic clock.
     pub recheck_ms: Option<i64>,
 }
 

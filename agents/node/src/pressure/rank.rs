@@ -22,6 +22,9 @@ const STORAGE: &str = "ephemeral-storage";
 /// The priority of `system-cluster-critical`.
 const CRITICAL: i32 = 2_000_000_000;
 
+/// How the message of an eviction begins that the node caused, and not a limit of the pod.
+pub(crate) const NODE_PRESSURE: &str = "The node was low on resource";
+
 /// Whether the pod is never evicted.
 pub(crate) fn is_critical(pod: &Pod) -> bool {
     priority(pod) >= CRITICAL || pod.metadata.uid.as_deref().is_some_and(is_static)
@@ -49,7 +52,7 @@ pub(crate) fn victim<'a>(pods: &'a [(Arc<Pod>, Usage)], short: &Shortage, apart:
     let rows = rows.filter(|(pod, used, _)| *used > 0 && !is_critical(pod));
     let (pod, used, asked) = rows.min_by_key(|(pod, used, asked)| (used <= asked, priority(pod), Reverse(used - asked)))?;
     let [threshold, available, used, asked] = [short.threshold, short.available, used, asked].map(|amount| show(resource, amount));
-    let node = format!("The node was low on resource: {resource}. Threshold quantity: {threshold}, available: {available}.");
+    let node = format!("{NODE_PRESSURE}: {resource}. Threshold quantity: {threshold}, available: {available}.");
     Some((pod, format!("{node} The pod was using {used}, request is {asked}.")))
 }
 

@@ -90,6 +90,12 @@ fn error(status: tonic::Status) -> RuntimeError {
     }
 }
 
+/// Maps the status of `ExecSync`. Only an expired deadline counts against the command; a runtime that shuts down cancels the call too.
+fn exec_error(status: tonic::Status) -> RuntimeError {
+    let is_aborted = status.code() == tonic::Code::Cancelled && status.message() != tonic::TimeoutExpired(()).to_string();
+    if is_aborted { RuntimeError::Unreachable(status.message().to_owned()) } else { error(status) }
+}
+
 fn pod_selector(uid: Option<&str>) -> std::collections::HashMap<String, String> {
     uid.map(|uid| (label::POD_UID.to_owned(), uid.to_owned())).into_iter().collect()
 }
@@ -293,7 +299,7 @@ impl PodRuntime for CriRuntime {
         Box::pin(async move {
             // The runtime counts in whole seconds, and 0 would mean "no limit".
             let message = wire::ExecSyncRequest { container_id: id.to_owned(), cmd: command, timeout: seconds(timeout).max(1) };
-            let reply = self.runtime().exec_sync(timed(message, timeout + READ_TIMEOUT)).await.map_err(error)?.into_inner();
+            let reply = self.runtime().exec_sync(timed(message, timeout + READ_TIMEOUT)).await.map_err(exec_error)?.into_inner();
             Ok(ExecOutput { stdout: reply.stdout, stderr: reply.stderr, exit_code: reply.exit_code })
         })
     }
@@ -406,6 +412,13 @@ mod tests {
         assert!(matches!(error(reserved), RuntimeError::AlreadyExists(_)));
         assert!(matches!(error(tonic::Status::unknown("boom")), RuntimeError::Other(_)));
         assert!(unless_absent(tonic::Status::not_found("x")).is_ok() && unless_absent(tonic::Status::unavailable("x")).is_err());
+    }
+
+    #[test]
+    fn exec_that_the_runtime_cancels_has_not_timed_out() {
+        assert!(matches!(exec_error(tonic::Status::cancelled("context canceled")), RuntimeError::Unreachable(_)));
+        assert!(matches!(exec_error(tonic::Status::deadline_exceeded("timeout 1s exceeded")), RuntimeError::Timeout(_)));
+        assert!(matches!(exec_error(tonic::Status::from_error(Box::new(tonic::TimeoutExpired(())))), RuntimeError::Timeout(_)));
     }
 
     #[test]

@@ -38,6 +38,8 @@ pub mod label {
     pub const MESSAGE_POLICY: &str = "io.kubernetes.container.terminationMessagePolicy";
     /// Annotation: the resources that the container was made with, as JSON.
     pub const RESOURCES: &str = "kontiki.dev/resources";
+    /// Annotation: the pod-level resources that the container was made with, as JSON.
+    pub const POD_RESOURCES: &str = "kontiki.dev/pod-resources";
     /// Annotation of a sandbox: the first of the user ids that its pod has to itself.
     pub const FIRST_USER: &str = "kontiki.dev/first-user";
     /// Annotation: seconds of grace that the pod had when the container was made; used for orphans, whose object is gone.

@@ -39,11 +39,19 @@ pub(super) fn note(memory: &mut PodMemory, step: Step, result: Result<(), StepEr
             let until_ms = now + charged.delay_ms;
             memory.blocked.insert(name, Blocked { reason: e.reason, message: e.message, image: e.image, until_ms, backoff: charged });
         }
-        (Step::Resize { id, to, .. }, Ok(())) => {
-            memory.resized.insert(id, to);
-            (memory.resize.error, memory.resize.retry_ms) = (None, 0);
+        (Step::Resize(plan), Ok(())) => {
+            let plan = *plan;
+            memory.resized.extend(plan.containers.into_iter().map(|c| (c.id, c.to)));
+            memory.pod_actuated = Some(plan.pod);
+            memory.resize_interrupted = false;
+            memory.resize.error = None;
+            memory.resize.retry_ms = 0;
         }
-        (Step::Resize { .. }, Err(e)) => (memory.resize.error, memory.resize.retry_ms) = (Some(e.message), now + RESIZE_RETRY_MS),
+        (Step::Resize(_), Err(e)) => {
+            memory.resize_interrupted = true;
+            memory.resize.error = Some(e.message);
+            memory.resize.retry_ms = now + RESIZE_RETRY_MS;
+        }
         (Step::StopContainer { id, .. }, _) => {
             memory.stopping.remove(&id);
         }
@@ -52,6 +60,6 @@ pub(super) fn note(memory: &mut PodMemory, step: Step, result: Result<(), StepEr
         }
         (Step::Release, Ok(())) => (memory.holds, memory.volumes_ready) = (false, false),
         (Step::CleanUp, Ok(())) => (memory.cleaned, memory.cleaned_ms, memory.volumes_ready) = (true, now, false),
-        (Step::Release | Step::CleanUp | Step::StopSandbox { .. } | Step::Prune { .. } | Step::GiveUp(_), _) => {}
+        (Step::Release | Step::CleanUp | Step::StopSandbox { .. } | Step::PreStop { .. } | Step::Prune { .. } | Step::GiveUp(_), _) => {}
     }
 }

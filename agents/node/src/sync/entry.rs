@@ -12,7 +12,14 @@ use crate::lifecycle::admission::came_by_itself;
 use crate::lifecycle::conditions::is_ours;
 use crate::lifecycle::memory::{EVICTED, Op, PodMemory, Purge, ResizeMemory, Verdict};
 use crate::lifecycle::resize::Allotment;
+use crate::lifecycle::resources::pod_resources;
 use crate::lifecycle::seen::PodSeen;
+use crate::lifecycle::status::{same, with_fields_of_others};
+use crate::lifecycle::{container, is_deleted};
+use crate::pressure::rank::NODE_PRESSURE;
+use crate::statics::manifest::is_static;
+use crate::time::from_time;
+use crate::volumes;
 
 /// One pod.
 pub(super) struct Entry {
@@ -51,10 +58,13 @@ pub(super) struct Entry {
     pub(super) ended_in_api: bool,
     /// When the files of its volumes are to be brought up to date.
     pub(super) files_due_ms: i64,
+    /// Whether that is being done.
+    pub(super) is_refreshing: bool,
 }
 
 impl Entry {
-    pub(super) fn new(mut pod: Pod, in_api: bool, now_ms: i64) -> Self {
+    /// `wall_offset_ms` is the wall clock minus the monotonic clock.
+    pub(super) fn new(mut pod: Pod, in_api: bool, now_ms: i64, wall_offset_ms: i64) -> Self {
         let wanted = Allotment::of(&pod);
         let given = Allotment::reported(&pod);
         if given != wanted {
@@ -65,7 +75,10 @@ impl Entry {
         // An earlier agent has begun to evict it.
         let evicted = pod.status.as_ref().filter(|s| s.reason.as_deref() == Some(EVICTED));
         let verdict = evicted.map(|s| Verdict { reason: EVICTED.into(), message: s.message.clone().unwrap_or_default() });
-        let purge = evicted.map(|_| Purge { since_ms: now_ms, ..Purge::default() });
+        let purge = verdict.as_ref().map(|v| Purge { since_ms: now_ms, grace: 0, disrupted: v.message.starts_with(NODE_PRESSURE) });
+        let start_time = pod.status.as_ref().and_then(|s| s.start_time.as_ref());
+        let first_seen_ms = start_time.map_or(now_ms, |time| (from_time(time) - wall_offset_ms).min(now_ms));
+        let pod_actuated = Some(pod.status.as_ref().and_then(|s| s.resources.clone()).unwrap_or_else(|| pod_resources(&pod)));
         Self {
             wanted,
             ended_in_api: meta::terminal(&pod),
@@ -74,7 +87,7 @@ impl Entry {
             seen: Arc::default(),
             print: Print::new(),
             fence: Fence::default(),
-            memory: PodMemory { first_seen_ms: now_ms, to_admit, verdict, purge, holds: true, ..PodMemory::default() },
+            memory: PodMemory { first_seen_ms, to_admit, verdict, purge, pod_actuated, holds: true, ..PodMemory::default() },
             look: 0,
             looked: false,
             dirty: true,
@@ -84,6 +97,7 @@ impl Entry {
             finished_said_ms: 0,
             in_api,
             files_due_ms: now_ms + super::FILES_EVERY_MS,
+            is_refreshing: false,
         }
     }
 
@@ -109,6 +123,12 @@ impl Entry {
         self.in_api && taken && !over
     }
 
+    /// Whether the pod has mounted files to keep fresh. A terminating pod needs a valid token until its containers have stopped.
+    pub(super) fn needs_fresh_files(&self) -> bool {
+        let is_in_use = !is_deleted(&self.pod) || self.seen.alive().next().is_some();
+        self.memory.volumes_ready && is_in_use && volumes::has_files(&self.pod)
+    }
+
     /// Takes a newer object from the API.
     pub(super) fn update(&mut self, mut pod: Pod, now_ms: i64) {
         let wanted = Allotment::of(&pod);
@@ -121,14 +141,27 @@ impl Entry {
             self.memory.resize = ResizeMemory::default();
         }
         self.ended_in_api = meta::terminal(&pod);
+        if pod.metadata.labels != self.pod.metadata.labels || pod.metadata.annotations != self.pod.metadata.annotations {
+            // Downward API volumes show them.
+            self.files_due_ms = now_ms;
+        }
+        // The failures of one image neither delay another one, nor does its pull count for it.
+        let image = |pod: &Pod, name: &str| container(pod, name).and_then(|c| c.image.clone());
+        self.memory.blocked.retain(|name, _| image(&pod, name) == image(&self.pod, name));
+        self.memory.image_ready.retain(|name| image(&pod, name) == image(&self.pod, name));
         if let Some(sent) = &self.sent {
             let theirs = pod.status.take().unwrap_or_default();
-            if ours_of(&theirs) == ours_of(sent) {
+            if same(&theirs, sent) {
                 self.differs_since_ms = None;
             } else {
                 self.differs_since_ms.get_or_insert(now_ms);
             }
-            pod.status = Some(merge(theirs, sent));
+            let mut merged = merge(&theirs, sent);
+            // No pod leaves a terminal phase, whoever set it. The phase of a mirror pod says nothing about its static pod.
+            if self.ended_in_api && !is_static(&meta::uid(&pod.metadata).0) {
+                merged = PodStatus { phase: theirs.phase, reason: theirs.reason, message: theirs.message, ..merged };
+            }
+            pod.status = Some(merged);
         }
         self.pod = Arc::new(pod);
         self.in_api = true;
@@ -147,26 +180,9 @@ impl Entry {
     }
 }
 
-/// The part of a status that the agent answers for, in a form that can be compared.
-fn ours_of(status: &PodStatus) -> PodStatus {
-    let mut own = status.clone();
-    let mut conditions = own.conditions.take().unwrap_or_default();
-    conditions.retain(|c| is_ours(&c.type_));
-    conditions.sort_by(|a, b| a.type_.cmp(&b.type_));
-    own.conditions = Some(conditions);
-    own.nominated_node_name = None;
-    own.resource_claim_statuses = None;
-    own.observed_generation = None;
-    own
-}
-
 /// Our status with what others wrote into theirs.
-fn merge(theirs: PodStatus, ours: &PodStatus) -> PodStatus {
-    let mut merged = ours.clone();
-    let mut conditions: Vec<_> = ours.conditions.iter().flatten().filter(|c| is_ours(&c.type_)).cloned().collect();
-    conditions.extend(theirs.conditions.into_iter().flatten().filter(|c| !is_ours(&c.type_)));
-    merged.conditions = Some(conditions);
-    merged.nominated_node_name = theirs.nominated_node_name;
-    merged.resource_claim_statuses = theirs.resource_claim_statuses;
-    merged
+fn merge(theirs: &PodStatus, ours: &PodStatus) -> PodStatus {
+    let own = ours.conditions.iter().flatten().filter(|c| is_ours(&c.type_));
+    let others = theirs.conditions.iter().flatten().filter(|c| !is_ours(&c.type_));
+    with_fields_of_others(PodStatus { conditions: Some(own.chain(others).cloned().collect()), ..ours.clone() }, theirs)
 }

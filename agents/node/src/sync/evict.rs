@@ -82,7 +82,7 @@ impl Node {
             } else if !is_ending(&entry.pod, &entry.seen, &entry.memory) {
                 census.running.push(Arc::clone(&entry.pod));
             // Dead containers are all that says that a pod has run, until the API does: without them the next agent would run it again.
-            } else if entry.ended_in_api && !is_static(uid) && !entry.seen.containers.is_empty() {
+            } else if entry.ended_in_api && !is_static(uid) && entry.seen.containers.iter().any(|c| !c.is_removed()) {
                 census.finished.push(uid.clone());
             }
         }

@@ -1,6 +1,8 @@
 //! The one loop that owns the state of a node: events come in, decisions are made by `node::lifecycle`, steps go out as tasks whose ends
 //! come back as events. Nothing else changes this state, so there are no locks and no order of events that it must fear.
 
+mod blocking;
+mod clock;
 mod done;
 mod entry;
 mod evict;
@@ -12,6 +14,7 @@ mod start;
 mod statics;
 #[cfg(test)]
 mod tests;
+mod usage;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::future::Future;
@@ -24,17 +27,19 @@ use tokio::sync::mpsc;
 
 use super::lifecycle::decide;
 use super::lifecycle::probe::{ProbeKind, Timing};
+use super::lifecycle::resources::pod_resources;
 use super::lifecycle::seen::PodSeen;
 use super::lifecycle::step::Step;
-use super::lifecycle::{container, is_deleted, spec};
-use super::probes::{self, Target};
+use super::lifecycle::{container, removed, spec};
+use super::probes::{self, ProbeOutcome, Target};
 use super::server::Board;
 use super::session::Outbox;
 use super::statics::manifest::is_static;
 use super::statics::mirror::{Mirror, Statics};
 use super::userns::Ranges;
 use super::work::{Job, StepError, Workshop, op_of};
-use super::{NodeConfig, NodeError, volumes};
+use super::{NodeConfig, NodeError};
+use clock::Clock;
 use entry::Entry;
 use observe::{Listed, Print};
 
@@ -78,7 +83,7 @@ pub enum Input {
         /// Which probe.
         kind: ProbeKind,
         /// What came of it.
-        outcome: Result<(), String>,
+        outcome: ProbeOutcome,
     },
     /// The runtime's lists; `None` if it did not answer.
     Listed(RuntimeList),
@@ -98,6 +103,7 @@ pub struct LookedAt {
 
 /// The loop's state.
 struct Node {
+    clock: Clock,
     shop: Arc<Workshop>,
     outbox: Arc<Outbox>,
     inputs: mpsc::Sender<Input>,
@@ -145,7 +151,7 @@ pub(super) async fn run(config: NodeConfig, shutdown: impl Future<Output = ()> +
 
 impl Node {
     fn now(&self) -> i64 {
-        self.shop.env.now_wall().0
+        self.clock.now_ms()
     }
 
     /// Time until something is due.
@@ -172,9 +178,10 @@ impl Node {
             Input::Probed { uid, id, name, kind, outcome } => self.take_probe(&uid, &id, &name, kind, outcome),
             Input::Listed(list) => self.take_list(list),
             Input::FilesDone(uid) => {
-                let now = self.now();
                 if let Some(entry) = self.pods.get_mut(&uid) {
-                    entry.files_due_ms = now + FILES_EVERY_MS;
+                    entry.is_refreshing = false;
+                    // The next refresh is scheduled when the pod is processed, and nothing else may wake the pod.
+                    entry.dirty = true;
                 }
             }
         }
@@ -212,7 +219,7 @@ impl Node {
             match self.pods.get_mut(&uid) {
                 Some(entry) => entry.update(pod, now),
                 None => {
-                    self.pods.insert(uid.clone(), Entry::new(pod, true, now));
+                    self.pods.insert(uid.clone(), Entry::new(pod, true, now, self.clock.wall_offset_ms()));
                     self.look_at(&uid);
                 }
             }
@@ -254,11 +261,13 @@ impl Node {
 
     fn take_look(&mut self, looked: LookedAt) {
         let Some(entry) = self.pods.get_mut(&looked.uid).filter(|e| e.look == looked.look) else { return };
-        let Some((seen, print)) = looked.seen else {
+        let Some((mut seen, print)) = looked.seen else {
             self.look_at(&looked.uid);
             return;
         };
+        removed::restore(&entry.pod, &mut seen);
         entry.memory.prune(&seen);
+        entry.memory.note_times(&seen, self.clock.now_ms(), self.clock.wall_offset_ms());
         entry.memory.resume(&entry.pod, &seen);
         // What runs has been taken, whoever took it.
         entry.memory.to_admit &= seen.sandboxes.is_empty();
@@ -280,7 +289,7 @@ impl Node {
         let orphans: Vec<_> = all.iter().filter(|(uid, _)| !self.pods.contains_key(*uid) && self.is_orphan(uid)).collect();
         for (uid, listed) in orphans {
             tracing::info!(pod = %listed.name, namespace = %listed.namespace, %uid, "a pod runs that the API does not have: it is ended");
-            self.pods.insert(uid.clone(), Entry::new(observe::ghost(uid, listed, now), false, now));
+            self.pods.insert(uid.clone(), Entry::new(observe::ghost(uid, listed, now), false, now, 0));
         }
         for (uid, first) in all.iter().filter_map(|(uid, listed)| Some((uid, listed.first_user?))) {
             self.ranges.note(uid, first);
@@ -305,17 +314,30 @@ impl Node {
         self.look_at(uid);
     }
 
-    fn take_probe(&mut self, uid: &str, id: &str, name: &str, kind: ProbeKind, outcome: Result<(), String>) {
-        let now = self.now();
+    fn take_probe(&mut self, uid: &str, id: &str, name: &str, kind: ProbeKind, outcome: ProbeOutcome) {
         let Some(entry) = self.pods.get_mut(uid) else { return };
         let Some(timing) = container(&entry.pod, name).and_then(|c| kind.of(c)).map(Timing::of) else { return };
-        let Some(memory) = entry.memory.probes.get_mut(id) else { return };
-        let (ok, said) = (outcome.is_ok(), outcome.err().unwrap_or_default());
-        if !ok {
-            let message = format!("{} probe failed: {said}", kind.word());
-            self.shop.events.about(&entry.pod, Some(name), "Warning", "Unhealthy", &message);
+        let Some(row) = entry.memory.probes.get_mut(id).map(|memory| memory.row_mut(kind)) else { return };
+        let warn = |reason: &str, what: &str, output: &str| {
+            self.shop.events.about(&entry.pod, Some(name), "Warning", reason, &format!("{} probe {what}: {output}", kind.word()));
+        };
+        match outcome {
+            ProbeOutcome::Success => {
+                row.record(&timing, true, String::new());
+            }
+            ProbeOutcome::Warning(output) => {
+                warn("ProbeWarning", "warning", &output);
+                row.record(&timing, true, String::new());
+            }
+            ProbeOutcome::Failure(output) => {
+                warn("Unhealthy", "failed", &output);
+                row.record(&timing, false, output);
+            }
+            ProbeOutcome::Error(error) => {
+                warn("Unhealthy", "errored and resulted in unknown state", &error);
+                row.discard();
+            }
         }
-        memory.row_mut(kind).record(&timing, ok, said, now);
         entry.dirty = true;
     }
 
@@ -361,8 +383,9 @@ impl Node {
         let Some(entry) = self.pods.get_mut(uid) else { return };
         let (due, next) = decide::due_probes(&entry.pod, &entry.seen, &entry.memory, now);
         entry.wake(next);
-        for (id, _, kind) in &due {
-            entry.memory.probes.entry(id.clone()).or_default().row_mut(*kind).running = true;
+        for (id, name, kind) in &due {
+            let Some(probe) = container(&entry.pod, name).and_then(|c| kind.of(c)) else { continue };
+            entry.memory.probes.entry(id.clone()).or_default().row_mut(*kind).begin(&Timing::of(probe), now);
         }
         let users = (spec(&entry.pod).host_users == Some(false)).then(|| self.ranges.of(uid)).flatten();
         let job = Job { pod: Arc::clone(&entry.pod), seen: Arc::clone(&entry.seen), users, came_by_itself: entry.came_by_itself };
@@ -398,6 +421,16 @@ impl Node {
                     entry.memory.verdict = Some(verdict.clone());
                     entry.dirty = true;
                     continue;
+                }
+                Step::CreateSandbox { dead, .. } => {
+                    entry.memory.pod_actuated = Some(pod_resources(&entry.pod));
+                    if !dead.is_empty() {
+                        let message = "Pod sandbox changed, it will be killed and re-created.";
+                        self.shop.events.about(&entry.pod, None, "Normal", "SandboxChanged", message);
+                    }
+                }
+                Step::PreStop { id, .. } => {
+                    entry.memory.pre_stopped.insert(id.clone());
                 }
                 Step::StartContainer { name, .. } => {
                     let before = entry.seen.latest(name).cloned();
@@ -459,16 +492,15 @@ impl Node {
     /// Brings the files of config maps and secrets up to date, now and then.
     fn refresh_files(&mut self, uid: &str, now: i64) {
         let Some(entry) = self.pods.get_mut(uid) else { return };
-        let wanted =
-            entry.memory.volumes_ready && !is_deleted(&entry.pod) && !self.shop.runtime.simulated() && volumes::has_files(&entry.pod);
-        if !wanted {
+        if entry.is_refreshing || !entry.needs_fresh_files() {
             return;
         }
         if entry.files_due_ms > now {
             entry.wake(Some(entry.files_due_ms));
             return;
         }
-        entry.files_due_ms = i64::MAX;
+        entry.is_refreshing = true;
+        entry.files_due_ms = now + FILES_EVERY_MS;
         let job = Job { pod: Arc::clone(&entry.pod), seen: Arc::clone(&entry.seen), users: None, came_by_itself: false };
         let (shop, inputs, uid) = (Arc::clone(&self.shop), self.inputs.clone(), uid.to_owned());
         self.shop.env.spawn(

@@ -7,6 +7,7 @@ use std::sync::Arc;
 use k8s_openapi::api::core::v1::{ContainerUser, LinuxContainerUser, Pod, PodSpec};
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
 
+use crate::cgroup::aside;
 use crate::lifecycle::seen::{ContainerSeen, PodSeen, SandboxSeen, SeenState};
 use crate::runtime::{PodRuntime, RuntimeError, label, wire};
 use crate::time::to_time;
@@ -79,12 +80,18 @@ pub(super) async fn look(runtime: &dyn PodRuntime, uid: &str, before: &Arc<PodSe
     }
     for container in runtime.list_containers(Some(uid)).await? {
         print.push((container.id.clone(), container.state));
-        if let Some(known) = before.containers.iter().find(|c| c.id == container.id && c.is_exited()) {
+        if let Some(known) = before.containers.iter().find(|c| c.id == container.id && c.is_exited() && !c.is_removed()) {
             seen.containers.push(known.clone());
             continue;
         }
         match runtime.container_status(&container.id).await {
-            Ok(status) => seen.containers.push(container_seen(container, status, runtime.simulated())),
+            Ok(mut status) => {
+                if status.state() == wire::ContainerState::ContainerExited && !runtime.simulated() {
+                    let exited = status.clone();
+                    status.message = aside(move || termination_message(&exited)).await;
+                }
+                seen.containers.push(container_seen(container, status));
+            }
             Err(e) if e.is_not_found() => {}
             Err(e) => return Err(e),
         }
@@ -106,14 +113,14 @@ async fn sandbox_ips(runtime: &dyn PodRuntime, id: &str) -> Result<Vec<String>, 
     }
 }
 
-fn container_seen(listed: wire::Container, status: wire::ContainerStatus, simulated: bool) -> ContainerSeen {
+fn container_seen(listed: wire::Container, status: wire::ContainerStatus) -> ContainerSeen {
     let word = |key: &str| status.annotations.get(key).cloned().unwrap_or_default();
     let state = match status.state() {
         wire::ContainerState::ContainerRunning => SeenState::Running { started_ms: status.started_at / 1_000_000 },
         wire::ContainerState::ContainerExited => SeenState::Exited {
             code: status.exit_code,
             reason: status.reason.clone(),
-            message: if simulated { status.message.clone() } else { termination_message(&status) },
+            message: status.message.clone(),
             started_ms: status.started_at.max(0) / 1_000_000,
             finished_ms: status.finished_at.max(0) / 1_000_000,
         },
@@ -139,6 +146,7 @@ fn container_seen(listed: wire::Container, status: wire::ContainerStatus, simula
         hash: word(label::HASH),
         created_ms: listed.created_at / 1_000_000,
         resources: serde_json::from_str(&word(label::RESOURCES)).ok(),
+        pod_resources: serde_json::from_str(&word(label::POD_RESOURCES)).ok(),
         user,
         sealed: status.mounts.iter().filter(|m| m.recursive_read_only).map(|m| m.container_path.clone()).collect(),
     }
@@ -152,7 +160,7 @@ fn beginning(file: &str) -> std::io::Result<Vec<u8>> {
     Ok(bytes)
 }
 
-/// What the container left as its last words: the runtime's own, the message file, or the end of the log.
+/// What the container left as its last words: the runtime's message, followed by the message file or the end of the log. Blocks.
 fn termination_message(status: &wire::ContainerStatus) -> String {
     let file = status.annotations.get(label::MESSAGE_FILE).filter(|f| !f.is_empty());
     let mut bytes = file.and_then(|f| beginning(f).ok()).unwrap_or_default();
@@ -161,7 +169,8 @@ fn termination_message(status: &wire::ContainerStatus) -> String {
         bytes = crate::logs::tail_text(Path::new(&status.log_path), MESSAGE_FROM_LOG);
     }
     let text = String::from_utf8_lossy(&bytes).into_owned();
-    if text.is_empty() { status.message.clone() } else { text }
+    let parts: Vec<&str> = [status.message.as_str(), text.as_str()].into_iter().filter(|part| !part.is_empty()).collect();
+    parts.join(": ")
 }
 
 #[cfg(test)]
@@ -172,7 +181,7 @@ mod tests {
     fn a_container_that_the_runtime_has_lost_is_not_one_that_was_never_started() {
         let seen = |state: wire::ContainerState| {
             let status = wire::ContainerStatus { state: state.into(), ..Default::default() };
-            container_seen(wire::Container::default(), status, true)
+            container_seen(wire::Container::default(), status)
         };
         let unknown = seen(wire::ContainerState::ContainerUnknown);
         assert!(unknown.is_alive() && !unknown.is_running(), "{unknown:?}");

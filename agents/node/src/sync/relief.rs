@@ -125,7 +125,9 @@ impl Relief {
             }
             return Ok(());
         }
-        let apart = self.store.dir.as_ref().is_some_and(|images| gauge::are_apart(images, &self.shop.data_dir));
+        let image_dir = self.store.dir.clone();
+        let data_dir = self.shop.data_dir.clone();
+        let apart = aside(move || image_dir.is_some_and(|images| gauge::are_apart(&images, &data_dir))).await;
         for short in due {
             let condition = short.signal.condition();
             if condition == Condition::DiskPressure {

@@ -2,16 +2,16 @@
 
 use std::sync::Arc;
 
-use k8s_openapi::api::core::v1::PodStatus;
 use kontiki_base::mutant;
 use kontiki_proto::node as pb;
 
 use super::Node;
 use super::entry::Entry;
 use crate::events::Events;
+use crate::lifecycle::conditions::RESIZE_IN_PROGRESS;
 use crate::lifecycle::decide::{backs_off, is_ending};
-use crate::lifecycle::status::{NodeFacts, full_name, same, status};
-use crate::lifecycle::{containers, init_containers, is_deleted};
+use crate::lifecycle::status::{NodeFacts, owned, same, status, with_fields_of_others};
+use crate::lifecycle::{containers, full_name, init_containers, is_deleted, reported_condition};
 use crate::statics::manifest::is_static;
 
 /// For so long `ErrImagePull` is shown before it becomes `ImagePullBackOff`.
@@ -25,7 +25,7 @@ impl Node {
     /// Hands the pod's status to the session, if it says something new.
     pub(super) fn report(&mut self, uid: &str, now: i64) {
         let Some(entry) = self.pods.get_mut(uid).filter(|e| e.in_api) else { return };
-        let facts = NodeFacts { ip: &self.shop.node_ip, runtime: &self.runtime_name };
+        let facts = NodeFacts { ip: &self.shop.node_ip, runtime: &self.runtime_name, wall_offset_ms: self.clock.wall_offset_ms() };
         let fresh = status(&entry.pod, &entry.seen, &entry.memory, &facts, now);
         let finished = is_deleted(&entry.pod) && mutant!("M69", entry.memory.cleaned, true);
         let overwritten = entry.differs_since_ms.is_some_and(|since| now - since >= DIFFERS_MS);
@@ -52,11 +52,14 @@ impl Node {
         }
         let key = entry.key();
         // A status is made of strings and numbers: it cannot fail to be written.
-        let json = serde_json::to_vec(&fresh).unwrap_or_default();
+        let json = serde_json::to_vec(&owned(&fresh)).unwrap_or_default();
         let mut pod = (*entry.pod).clone();
-        // The names of the pod's claims are the control plane's to write: kept, and never said.
-        let resource_claim_statuses = pod.status.take().and_then(|theirs| theirs.resource_claim_statuses);
-        pod.status = Some(PodStatus { resource_claim_statuses, ..fresh.clone() });
+        let before = pod.status.take().unwrap_or_default();
+        pod.status = Some(with_fields_of_others(fresh.clone(), &before));
+        let has_resized = reported_condition(&entry.pod, RESIZE_IN_PROGRESS) && !reported_condition(&pod, RESIZE_IN_PROGRESS);
+        if has_resized && !is_ending(&pod, &entry.seen, &entry.memory) {
+            self.shop.events.about(&pod, None, "Normal", "ResizeCompleted", "Pod resize completed");
+        }
         entry.pod = Arc::new(pod);
         entry.sent = Some(fresh);
         let shown_as = if is_static(uid) { self.statics.borrow().mirror_of(&entry.pod) } else { Some(uid.to_owned()) };

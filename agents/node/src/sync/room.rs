@@ -1,16 +1,29 @@
 //! Room on the node: whether it takes a pod, and whether one that runs may grow.
 
+use std::cmp::Reverse;
 use std::sync::Arc;
 
 use super::Node;
+use super::entry::Entry;
 use crate::lifecycle::admission::{self, Room};
+use crate::lifecycle::conditions::RESIZE_PENDING;
 use crate::lifecycle::decide::is_ending;
 use crate::lifecycle::memory::Verdict;
 use crate::lifecycle::resize::Allotment;
+use crate::lifecycle::resources::Qos;
+use crate::lifecycle::spec;
 use crate::pressure::rank::unwelcome;
+use crate::time::from_time;
 
 /// A pod that waits for room to grow looks again this often.
 const DEFERRED_EVERY_MS: i64 = 5_000;
+
+/// The order in which resizes get free resources: by priority, then Guaranteed pods first, then by how long they have waited.
+fn resize_rank(entry: &Entry) -> (Reverse<i32>, bool, i64) {
+    let pending = entry.pod.status.iter().flat_map(|s| s.conditions.iter().flatten()).find(|c| c.type_ == RESIZE_PENDING);
+    let since_ms = pending.and_then(|c| c.last_transition_time.as_ref()).map_or(i64::MAX, from_time);
+    (Reverse(spec(&entry.pod).priority.unwrap_or(0)), Qos::of(&entry.pod) != Qos::Guaranteed, since_ms)
+}
 
 impl Node {
     /// What the other pods leave.
@@ -25,8 +38,19 @@ impl Node {
         if entry.memory.to_admit {
             self.admit(uid);
         } else if entry.wanted != Allotment::of(&entry.pod) {
+            for earlier in self.deferred_before(entry) {
+                self.grow(&earlier, now);
+            }
             self.grow(uid, now);
         }
+    }
+
+    /// The pods whose deferred resizes come before that of `entry`, in order.
+    fn deferred_before(&self, entry: &Entry) -> Vec<String> {
+        let is_deferred = |e: &Entry| matches!(e.memory.resize.pending, Some(("Deferred", _))) && !is_ending(&e.pod, &e.seen, &e.memory);
+        let mut earlier: Vec<_> = self.pods.iter().filter(|(_, e)| is_deferred(e) && resize_rank(e) < resize_rank(entry)).collect();
+        earlier.sort_by_key(|(_, e)| resize_rank(e));
+        earlier.into_iter().map(|(uid, _)| uid.clone()).collect()
     }
 
     fn admit(&mut self, uid: &str) {
@@ -55,6 +79,7 @@ impl Node {
             None => {
                 self.shop.events.about(&grown, None, "Normal", "ResizeStarted", "The node gives the pod the resources that it asks for");
                 entry.pod = Arc::new(grown);
+                entry.dirty = true;
             }
             Some((reason, message)) => {
                 if before != pending {

@@ -2,7 +2,7 @@
 
 use std::fs::Permissions;
 use std::os::unix::fs::PermissionsExt as _;
-use std::sync::Arc;
+use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use kontiki_base::env::Task;
@@ -11,7 +11,9 @@ use kontiki_client::api::Client;
 use kontiki_client::transport::Servers;
 use tokio::sync::{mpsc, watch};
 
-use super::{Input, LIST_EVERY_MS, Node, relief, statics};
+use super::clock::Clock;
+use super::usage::UsageMeter;
+use super::{Input, LIST_EVERY_MS, Node, blocking, relief, statics};
 use crate::dns::Resolver;
 use crate::events::Events;
 use crate::info::{self, Facts};
@@ -34,22 +36,14 @@ const QUICK_LOOKS: u64 = 30;
 /// Makes all parts and starts the tasks. They end when they are aborted.
 pub(super) async fn start(config: NodeConfig) -> Result<(Node, mpsc::Receiver<Input>, Vec<Task>), NodeError> {
     let io = |what: String| move |source| NodeError::Io { what, source };
-    if !config.runtime.simulated() {
-        let dir = config.data_dir.clone();
-        let pods = dir.join("pods");
-        // Secrets lie there: other users of the machine have no business in it.
-        let made = std::fs::create_dir_all(&pods).and_then(|()| std::fs::set_permissions(&pods, Permissions::from_mode(0o700)));
-        made.map_err(io(format!("cannot make {}", pods.display())))?;
-    }
     let env = Arc::clone(&config.env);
     let client = Client::new(&config.api, Arc::clone(&env))?.as_manager("kubelet");
     let servers = Servers::new(&config.api)?;
-    let facts = Facts::gather(&config);
+    let (facts, shop) = prepare_host(&config, &client).await?;
     let (inputs, rx) = mpsc::channel(limits::NODE_INPUTS);
     let (pod_cidr, range) = watch::channel(String::new());
     let outbox = Arc::new(Outbox::default());
     let board = Arc::new(Board::default());
-    let shop = Arc::new(workshop(&config, &client, &facts));
     let mut tasks = Vec::new();
     let mut address = String::new();
     if let Some(listen) = config.listen {
@@ -82,9 +76,10 @@ pub(super) async fn start(config: NodeConfig) -> Result<(Node, mpsc::Receiver<In
     }
     tasks.push(env.spawn("node network", Box::pin(network::run(config.clone(), client.clone(), range))));
     tasks.push(env.spawn("node services", Box::pin(services::run(config.clone(), client, shop.refusals.clone()))));
-    let statics = look_after(&shop, &inputs, &mut tasks)?;
+    let statics = look_after(&shop, &inputs, &mut tasks).await?;
     let runtime_name = config.runtime.name().to_owned();
     let node = Node {
+        clock: Clock::start(env),
         shop,
         outbox,
         inputs,
@@ -103,21 +98,46 @@ pub(super) async fn start(config: NodeConfig) -> Result<(Node, mpsc::Receiver<In
     Ok((node, rx, tasks))
 }
 
+/// Creates the directory for pods, and reads what the agent needs to know of the host.
+async fn prepare_host(config: &NodeConfig, client: &Client) -> Result<(Facts, Arc<Workshop>), NodeError> {
+    let simulated = config.runtime.simulated();
+    let pods = config.data_dir.join("pods");
+    let what = format!("cannot make {}", pods.display());
+    let config = config.clone();
+    let client = client.clone();
+    let prepare = move || {
+        if !simulated {
+            std::fs::create_dir_all(&pods)?;
+            // Secrets lie there: other users of the machine have no business in it.
+            std::fs::set_permissions(&pods, Permissions::from_mode(0o700))?;
+        }
+        let facts = Facts::gather(&config);
+        let shop = Arc::new(workshop(&config, &client, &facts));
+        Ok((facts, shop))
+    };
+    blocking::run(simulated, prepare).await.map_err(|source| NodeError::Io { what, source })
+}
+
 /// Starts what looks after the machine, and after its static pods.
-fn look_after(shop: &Arc<Workshop>, inputs: &mpsc::Sender<Input>, tasks: &mut Vec<Task>) -> Result<watch::Sender<Statics>, NodeError> {
+async fn look_after(
+    shop: &Arc<Workshop>,
+    inputs: &mpsc::Sender<Input>,
+    tasks: &mut Vec<Task>,
+) -> Result<watch::Sender<Statics>, NodeError> {
     let env = &shop.env;
     if !shop.runtime.simulated() {
-        shop.devices
-            .remember(&shop.data_dir)
+        let node = Arc::clone(shop);
+        blocking::run(false, move || node.devices.remember(&node.data_dir))
+            .await
             .map_err(|source| NodeError::Io { what: "cannot read which devices the node had".into(), source })?;
         tasks.push(env.spawn("node upkeep", Box::pin(upkeep::run(Arc::clone(shop)))));
         tasks.push(env.spawn("node relief", Box::pin(relief::run(Arc::clone(shop), inputs.clone()))));
     }
     let Some(path) = &shop.policy.manifests else { return Ok(watch::Sender::default()) };
-    let mut folder = Folder::new(path.clone(), shop.node.node_name.clone());
+    let folder = Arc::new(Mutex::new(Folder::new(path.clone(), shop.node.node_name.clone())));
     // Before the loop begins: it would take those that run for orphans.
     let pods =
-        statics::read(&mut folder, shop).map_err(|source| NodeError::Io { what: format!("cannot read {}", path.display()), source })?;
+        statics::read(&folder, shop).await.map_err(|source| NodeError::Io { what: format!("cannot read {}", path.display()), source })?;
     let (known, changes) = watch::channel(Statics { pods: pods.clone(), mirrors: None });
     tasks.push(env.spawn("node manifests", Box::pin(statics::follow(folder, pods, Arc::clone(shop), inputs.clone()))));
     tasks.push(env.spawn("node mirrors", Box::pin(mirror::run(Arc::clone(shop), changes))));
@@ -166,7 +186,7 @@ async fn begin_session(mut session: Session) {
 /// Takes usage and conditions of the node, for ever.
 async fn beat(shop: Arc<Workshop>, facts: Facts, config: NodeConfig, port: u16, out: (watch::Sender<Vec<u8>>, watch::Sender<Pulse>)) {
     let (node_json, pulse) = out;
-    let mut before: Option<(kontiki_base::env::Mono, u64)> = None;
+    let mut meter = UsageMeter::default();
     let mut conditions = info::Conditions::default();
     let (mut pressure, mut unready) = (shop.pressure.subscribe(), 0_u64);
     loop {
@@ -179,15 +199,8 @@ async fn beat(shop: Arc<Workshop>, facts: Facts, config: NodeConfig, port: u16, 
             let node = info::node_object(&config, &facts, (&version, &features), &conditions, port);
             node_json.send_replace(node.to_string().into_bytes());
         }
-        let stats = shop.runtime.list_stats().await.unwrap_or_default();
-        let now = shop.env.now_mono();
-        let (total_ns, mut usage) = info::usage_of(&stats);
-        if let Some((at, then)) = before {
-            let nanos = u64::try_from(now.since(at).as_nanos()).unwrap_or(u64::MAX).max(1);
-            let spent = u128::from(total_ns.saturating_sub(then));
-            usage.cpu_nano_cores = u64::try_from(spent * 1_000_000_000 / u128::from(nanos)).unwrap_or(u64::MAX);
-        }
-        before = Some((now, total_ns));
+        let stats = shop.runtime.list_stats().await;
+        let usage = meter.update(stats, shop.env.now_mono());
         pulse.send_replace(Pulse { usage, conditions: conditions.to_json() });
         // Until the runtime answers, look more often: the node cannot show itself before. Its network follows within moments, as a rule.
         unready = if conditions.is_ready() { 0 } else { unready + 1 };

@@ -1,7 +1,7 @@
 //! Static pods in the loop: files take the API's place, and their mirrors are never run.
 
 use std::collections::BTreeSet;
-use std::sync::Arc;
+use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 
 use k8s_openapi::api::core::v1::Pod;
@@ -9,7 +9,7 @@ use kontiki_control::meta;
 use tokio::sync::mpsc;
 
 use super::entry::Entry;
-use super::{Input, Node};
+use super::{Input, Node, blocking};
 use crate::statics::folder::Folder;
 use crate::statics::manifest::is_static;
 use crate::statics::mirror::Mirror;
@@ -19,8 +19,10 @@ use crate::work::Workshop;
 const READ_EVERY: Duration = Duration::from_secs(1);
 
 /// Reads the files, and tells people what is wrong with them.
-pub(super) fn read(folder: &mut Folder, shop: &Workshop) -> std::io::Result<Vec<Pod>> {
-    let (pods, wrong) = folder.read()?;
+pub(super) async fn read(folder: &Arc<Mutex<Folder>>, shop: &Workshop) -> std::io::Result<Vec<Pod>> {
+    let folder = Arc::clone(folder);
+    let read = move || folder.lock().unwrap_or_else(PoisonError::into_inner).read();
+    let (pods, wrong) = blocking::run(shop.runtime.simulated(), read).await?;
     for why in wrong {
         tracing::warn!(why, "a manifest is not used");
         shop.events.warn_node(&shop.node.node_name, "InvalidStaticPod", &why);
@@ -29,10 +31,10 @@ pub(super) fn read(folder: &mut Folder, shop: &Workshop) -> std::io::Result<Vec<
 }
 
 /// Tells the loop when the files say something else than `known`, for ever.
-pub(super) async fn follow(mut folder: Folder, mut known: Vec<Pod>, shop: Arc<Workshop>, inputs: mpsc::Sender<Input>) {
+pub(super) async fn follow(folder: Arc<Mutex<Folder>>, mut known: Vec<Pod>, shop: Arc<Workshop>, inputs: mpsc::Sender<Input>) {
     loop {
         shop.env.sleep(READ_EVERY).await;
-        match read(&mut folder, &shop) {
+        match read(&folder, &shop).await {
             Ok(pods) if pods == known => {}
             Ok(pods) => {
                 known.clone_from(&pods);
@@ -59,7 +61,8 @@ impl Node {
         let new: Vec<Pod> = statics.pods.iter().filter(|pod| !taken(pod)).cloned().collect();
         drop(statics);
         for pod in new {
-            let (uid, mut entry) = (meta::uid(&pod.metadata).0, Entry::new(pod, true, now));
+            let uid = meta::uid(&pod.metadata).0;
+            let mut entry = Entry::new(pod, true, now, self.clock.wall_offset_ms());
             // The node's owner has put it there, and there may be no server to ask.
             entry.memory.to_admit = false;
             self.pods.insert(uid.clone(), entry);

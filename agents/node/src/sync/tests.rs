@@ -1,7 +1,7 @@
 //! The whole agent against a server in memory and simulated pods.
 
 use std::sync::Arc;
-use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::atomic::{AtomicI64, AtomicU64, Ordering};
 use std::time::Duration;
 
 use kontiki_base::BoxFuture;
@@ -15,15 +15,19 @@ use crate::runtime::{PodRuntime, wire};
 use crate::testing::FakeServer;
 use crate::{NodeAgent, NodeConfig};
 
-/// The system's, and how often somebody wanted to sleep.
+/// The system's environment, with clocks that a test can step, and counts of sleeps and volume refreshes.
 #[derive(Default)]
 struct Counted {
     system: SystemEnv,
     sleeps: AtomicU64,
+    refreshes: AtomicU64,
+    skipped_seconds: AtomicU64,
+    wall_offset_ms: AtomicI64,
 }
 
 impl Env for Counted {
     fn spawn(&self, name: &'static str, task: BoxFuture<'static, ()>) -> Task {
+        self.refreshes.fetch_add(u64::from(name == "pod files"), Ordering::Relaxed);
         self.system.spawn(name, task)
     }
 
@@ -33,11 +37,11 @@ impl Env for Counted {
     }
 
     fn now_mono(&self) -> Mono {
-        self.system.now_mono()
+        self.system.now_mono().plus(Duration::from_secs(self.skipped_seconds.load(Ordering::Relaxed)))
     }
 
     fn now_wall(&self) -> WallMs {
-        self.system.now_wall()
+        WallMs(self.system.now_wall().0 + self.wall_offset_ms.load(Ordering::Relaxed))
     }
 
     fn random_u64(&self) -> u64 {
@@ -154,6 +158,7 @@ async fn pods_come_up_and_go_down_and_the_last_word_comes_before_the_end() {
     {
         let state = rig.server.state();
         let last = state.told["web"].last().unwrap();
+        assert_eq!(last["phase"], "Failed", "{last:#}");
         assert!(last["containerStatuses"][0]["state"]["terminated"]["exitCode"].is_number(), "{last:#}");
     }
     for reason in ["Pulling", "Pulled", "Created", "Started", "Killing"] {
@@ -323,7 +328,7 @@ async fn a_pod_that_names_its_node_is_looked_at() {
         rig.until(reason, |s| phase(s, pod) == "Failed" && s.state().events.iter().any(|e| e.starts_with(reason))).await;
         let state = rig.server.state();
         let status = &state.pods[pod]["status"];
-        assert_eq!((&status["reason"], &status["startTime"]), (&json!(reason), &Value::Null), "{status:#}");
+        assert_eq!((&status["reason"], &status["containerStatuses"]), (&json!(reason), &Value::Null), "{status:#}");
     }
     assert_eq!(rig.running().await.len(), 1);
 }
@@ -369,4 +374,139 @@ async fn a_running_pod_gets_other_resources_and_a_visitor() {
     let look = |s: &FakeServer| s.state().pods["web"]["status"]["ephemeralContainerStatuses"][0]["state"]["running"].clone();
     rig.until("somebody looks around", |s| look(s).is_object()).await;
     assert!(!condition(&rig.server), "and nothing is wanted any more");
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn volumes_of_an_idle_pod_are_refreshed_every_minute() {
+    let rig = Rig::new().await;
+    let mut spec = one("x:1");
+    spec["volumes"] = json!([{"name": "v", "configMap": {"name": "m"}}]);
+    rig.add("idle", spec, json!({}));
+    rig.until("it runs", |s| phase(s, "idle") == "Running").await;
+    for minute in 1..=3 {
+        rig.env.skipped_seconds.fetch_add(61, Ordering::Relaxed);
+        rig.until("the next refresh", |_| rig.env.refreshes.load(Ordering::Relaxed) == minute).await;
+    }
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn crash_is_noticed_after_the_wall_clock_was_set_back() {
+    let rig = Rig::new().await;
+    rig.add("web", one("x:1"), json!({}));
+    rig.until("it runs", |s| phase(s, "web") == "Running").await;
+    rig.env.wall_offset_ms.store(-3_600_000, Ordering::Relaxed);
+    rig.runtime.stop_container(&rig.running().await[0], Duration::ZERO).await.unwrap();
+    rig.until("it runs again", |s| s.state().pods["web"]["status"]["containerStatuses"][0]["restartCount"] == 1).await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn exec_liveness_probe_kills_nothing_while_the_runtime_is_down() {
+    let rig = Rig::new().await;
+    let mut spec = one("x:1");
+    spec["containers"][0]["livenessProbe"] = json!({"exec": {"command": ["exit", "0"]}, "periodSeconds": 1, "failureThreshold": 1});
+    rig.add("web", spec, json!({}));
+    rig.until("it runs", |s| phase(s, "web") == "Running").await;
+    let before = rig.running().await;
+    rig.runtime.interrupt(i64::MAX);
+    let errored = |s: &FakeServer| s.state().events.iter().filter(|e| e.contains("Liveness probe errored")).count();
+    rig.until("a probe is discarded", |s| errored(s) > 0).await;
+    rig.runtime.interrupt(0);
+    rig.add("later", one("x:1"), json!({}));
+    rig.until("the agent goes on", |s| phase(s, "later") == "Running").await;
+    assert!(rig.running().await.contains(&before[0]));
+    assert!(!rig.server.state().events.iter().any(|e| e.starts_with("Killing")));
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn never_pod_fails_when_the_runtime_has_lost_its_containers() {
+    let mut rig = Rig::new().await;
+    rig.add("once", json!({"restartPolicy": "Never", "containers": [{"name": "c", "image": "x:1"}]}), json!({}));
+    rig.until("it runs", |s| phase(s, "once") == "Running").await;
+    rig.stop().await;
+    let sandbox = rig.runtime.list_sandboxes(None).await.unwrap().remove(0);
+    rig.runtime.remove_sandbox(&sandbox.id).await.unwrap();
+    rig.start();
+    rig.until("it has failed", |s| phase(s, "once") == "Failed").await;
+    assert!(rig.runtime.containers().is_empty());
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn pod_that_the_control_plane_failed_is_stopped() {
+    let rig = Rig::new().await;
+    rig.add("web", one("x:1"), json!({}));
+    rig.until("it runs", |s| phase(s, "web") == "Running").await;
+    rig.server.change(|s| s.pods.get_mut("web").unwrap()["status"]["phase"] = "Failed".into());
+    rig.until("it stops", |s| s.state().pods["web"]["status"]["containerStatuses"][0]["state"]["terminated"].is_object()).await;
+    assert_eq!(phase(&rig.server, "web"), "Failed");
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn restart_all_rule_restarts_every_container_in_the_same_sandbox() {
+    let rig = Rig::new().await;
+    let rules = json!([{"action": "RestartAllContainers", "exitCodes": {"operator": "In", "values": [137]}}]);
+    let containers =
+        json!([{"name": "a", "image": "x:1", "restartPolicy": "Never", "restartPolicyRules": rules}, {"name": "b", "image": "x:1"}]);
+    let init = json!([{"name": "init", "image": "x:1", "args": ["exit", "0"]}]);
+    rig.add("all", json!({"restartPolicy": "Never", "initContainers": init, "containers": containers}), json!({}));
+    rig.until("it runs", |s| phase(s, "all") == "Running").await;
+    let trigger = rig.runtime.containers().into_iter().find(|c| c.metadata.as_ref().unwrap().name == "a").unwrap();
+    rig.runtime.stop_container(&trigger.id, Duration::ZERO).await.unwrap();
+    let restarted = |s: &FakeServer| {
+        let status = s.state().pods["all"]["status"].clone();
+        let all = [&status["initContainerStatuses"][0], &status["containerStatuses"][0], &status["containerStatuses"][1]];
+        all.iter()
+            .all(|c| c["ready"] == true && c["restartCount"] == 1 && c["lastState"]["terminated"]["reason"] == "RestartingAllContainers")
+    };
+    rig.until("all have restarted", restarted).await;
+    assert_eq!((rig.runtime.list_sandboxes(None).await.unwrap().len(), rig.runtime.containers().len()), (1, 3));
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn pod_level_memory_limit_is_resized_but_not_below_the_usage() {
+    let rig = Rig::new().await;
+    let resize =
+        |memory: &str| rig.server.change(|s| s.pods.get_mut("web").unwrap()["spec"]["resources"]["limits"]["memory"] = memory.into());
+    let status = |s: &FakeServer| s.state().pods["web"]["status"].clone();
+    let in_effect = || rig.runtime.containers()[0].resources.clone().unwrap().linux.unwrap().memory_limit_in_bytes;
+    let mut spec = one("x:1");
+    spec["resources"] = json!({"limits": {"memory": "64Mi"}});
+    rig.add("web", spec, json!({"hollow.kontiki.dev/memory-mib": "10"}));
+    rig.until("it runs", |s| phase(s, "web") == "Running").await;
+    resize("32Mi");
+    rig.until("it is resized", |s| status(s)["resources"]["limits"]["memory"] == "32Mi").await;
+    rig.until("an event says so", |s| s.state().events.iter().any(|e| e.starts_with("ResizeCompleted"))).await;
+    assert_eq!(in_effect(), 32 << 20);
+    resize("8Mi");
+    rig.until("it is refused", |s| status(s)["conditions"].to_string().contains("pod memory limit (8388608) below current usage")).await;
+    assert_eq!((in_effect(), &status(&rig.server)["resources"]["limits"]["memory"]), (32 << 20, &json!("32Mi")));
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn deferred_resize_of_the_higher_priority_is_granted_first() {
+    let rig = Rig::new().await;
+    let sized = |priority: i32, cpu: &str| json!({"priority": priority, "containers": [{"name": "c", "image": "x:1", "resources": {"requests": {"cpu": cpu}}}]});
+    let status = |s: &FakeServer, uid: &str| s.state().pods[uid]["status"].clone();
+    let is_deferred = |s: &FakeServer, uid: &str| status(s, uid)["conditions"].to_string().contains("Deferred");
+    for (name, priority, cpu) in [("a-low", 0, "1"), ("b-high", 9, "1"), ("filler", 0, "6")] {
+        rig.add(name, sized(priority, cpu), json!({}));
+        rig.until(name, |s| phase(s, name) == "Running").await;
+    }
+    for (name, priority) in [("a-low", 0), ("b-high", 9)] {
+        rig.server.change(|s| s.pods.get_mut(name).unwrap()["spec"] = sized(priority, "5"));
+        rig.until(name, |s| is_deferred(s, name)).await;
+    }
+    rig.server.change(|s| _ = s.pods.remove("filler"));
+    rig.until("one is resized", |s| !is_deferred(s, "a-low") || !is_deferred(s, "b-high")).await;
+    assert_eq!(status(&rig.server, "b-high")["allocatedResources"]["cpu"], "5");
+}
+
+#[test]
+fn corrected_image_does_not_wait_for_the_back_off_of_the_old_one() {
+    let pod = |image: &str| serde_json::from_value(json!({"spec": one(image)})).unwrap();
+    let mut entry = super::Entry::new(pod("typo:1"), true, 0, 0);
+    super::done::note(&mut entry.memory, super::Step::PullImage { name: "c".into() }, Err(crate::work::failed("ErrImagePull", "no")), 0);
+    entry.update(pod("typo:1"), 1);
+    assert_eq!(entry.memory.blocked.len(), 1);
+    entry.update(pod("x:1"), 2);
+    assert!(entry.memory.blocked.is_empty());
 }

@@ -1,18 +1,22 @@
 //! Tables of decisions and statuses.
 
+mod fields;
+mod ordering;
+mod phases;
+
 use k8s_openapi::api::core::v1::{ContainerStatus, Pod, PodStatus};
 use serde_json::{Value, json};
 
 use super::backoff::{Backoff, FIRST_MS};
 use super::decide::{backs_off, charge_restart, decide, due_probes};
-use super::memory::{Blocked, EVICTED, Op, PodMemory, Purge, Verdict};
+use super::memory::{Actuated, Blocked, EVICTED, Op, PodMemory, Purge, Verdict};
 use super::outcome::{Outcome, outcome};
 use super::probe::{ProbeKind, ProbeMemory, Timing};
 use super::resize::Allotment;
 use super::seen::{ContainerSeen, PodSeen, SandboxSeen, SeenState};
 use super::status::{NodeFacts, same, status};
 use super::step::Step;
-use super::{container, container_hash};
+use super::{container, container_hash, removed};
 
 /// Containers: name, attempt, state.
 type Shape<'a> = &'a [(&'a str, u32, SeenState)];
@@ -56,12 +60,28 @@ fn seen_of(pod: &Pod, containers: Shape<'_>) -> PodSeen {
         hash: container(pod, name).map(container_hash).unwrap_or_default(),
         created_ms: NOW + i64::from(*attempt),
         resources: None,
+        pod_resources: None,
         user: None,
         sealed: Vec::new(),
     });
     let mut seen = PodSeen { sandboxes: vec![sandbox(0, true)], containers: containers.collect() };
     seen.sort();
     seen
+}
+
+/// The same containers after their sandbox has stopped.
+fn stopped(seen: PodSeen) -> PodSeen {
+    PodSeen { sandboxes: vec![SandboxSeen { ips: Vec::new(), ..sandbox(0, false) }], ..seen }
+}
+
+/// What the runtime shows, with the containers that only the status still knows.
+fn restored(pod: &Pod, mut seen: PodSeen) -> PodSeen {
+    removed::restore(pod, &mut seen);
+    seen
+}
+
+fn phase(pod: &Pod, seen: &PodSeen, memory: &PodMemory) -> String {
+    show(pod, seen, memory).phase.unwrap()
 }
 
 fn running() -> SeenState {
@@ -90,7 +110,7 @@ fn an_evicted_pod_has_failed_only_when_it_has_stopped_and_then_leaves_nothing() 
     let pod = pod("Always");
     let verdict = Some(Verdict { reason: EVICTED.into(), message: "short".into() });
     let mut memory = PodMemory { verdict, purge: Some(Purge { since_ms: NOW, grace: 5, disrupted: true }), holds: true, ..ready_memory() };
-    let phase = |seen: &PodSeen, memory: &PodMemory| status(&pod, seen, memory, &NodeFacts { ip: "", runtime: "r" }, NOW).phase.unwrap();
+    let phase = |seen: &PodSeen, memory: &PodMemory| phase(&pod, seen, memory);
     let mut seen = seen_of(&pod, &[("a", 0, SeenState::Running { started_ms: NOW })]);
     assert!(matches!(decide(&pod, &seen, &memory, NOW).steps[..], [Step::StopContainer { grace: 5, .. }]));
     assert_eq!(phase(&seen, &memory), "Running");
@@ -198,7 +218,7 @@ fn a_dead_sandbox_is_replaced_after_its_containers() {
     let pod = pod("Always");
     let mut seen = seen_of(&pod, &[("a", 0, running())]);
     seen.sandboxes = vec![sandbox(0, false)];
-    assert_eq!(stops(&steps(&pod, &seen, &ready_memory())), [("a0", 2)]);
+    assert_eq!(stops(&steps(&pod, &seen, &ready_memory())), [("a0", 30)]);
     let mut seen = seen_of(&pod, &[("a", 0, exited(137))]);
     seen.sandboxes = vec![sandbox(0, false)];
     let replaced = Step::CreateSandbox { attempt: 1, dead: vec!["s0".into()] };
@@ -324,7 +344,7 @@ fn ephemeral_containers_start_once_and_weigh_nothing() {
     let look = &shown.ephemeral_container_statuses.as_ref().unwrap()[0];
     assert_eq!((look.name.as_str(), look.state.as_ref().unwrap().terminated.as_ref().unwrap().exit_code), ("look", 1));
     pod.status = Some(shown);
-    let seen = seen_of(&pod, &[("init", 0, exited(0)), ("a", 0, running())]);
+    let seen = restored(&pod, seen_of(&pod, &[("init", 0, exited(0)), ("a", 0, running())]));
     assert_eq!(steps(&pod, &seen, &memory), [], "not even when the runtime has forgotten it");
     let pod = deleted(pod, 5);
     let seen = seen_of(&pod, &[("look", 0, running())]);
@@ -343,9 +363,10 @@ fn other_resources_are_given_in_place_or_with_a_new_start() {
     seen.containers[0].resources = container(&before, "a").unwrap().resources.clone();
     assert_eq!(steps(&pod("1000m", "1024Mi"), &seen, &ready_memory()), [], "the same in other words");
     let after = pod("2", "1Gi");
-    let to = container(&after, "a").unwrap().resources.clone().unwrap();
-    let resize = Step::Resize { id: "a0".into(), name: "a".into(), to: to.clone() };
-    assert_eq!(steps(&after, &seen, &ready_memory()), [resize]);
+    let to = Actuated { container: container(&after, "a").unwrap().resources.clone().unwrap(), ..Actuated::default() };
+    let next = steps(&after, &seen, &ready_memory());
+    let [Step::Resize(plan)] = &next[..] else { panic!("{next:?}") };
+    assert_eq!(plan.containers.iter().map(|c| (c.id.as_str(), &c.to)).collect::<Vec<_>>(), [("a0", &to)]);
     let shown = show(&after, &seen, &ready_memory());
     assert_eq!(condition(&shown, "PodResizeInProgress").0, "True");
     let status = &shown.container_statuses.as_ref().unwrap()[0];
@@ -398,6 +419,9 @@ fn a_deadline_ends_the_pod() {
     let memory = PodMemory { verdict: Some(verdict), ..ready_memory() };
     assert_eq!(stops(&steps(&pod, &seen, &memory)), [("a0", 30)]);
     let shown = show(&pod, &seen, &memory);
+    assert_eq!((shown.phase.as_deref(), shown.reason.as_deref()), (Some("Running"), None), "its container still runs");
+    assert_eq!(condition(&shown, "Ready"), ("False".into(), Some("PodFailed".into())));
+    let shown = show(&pod, &stopped(seen_of(&pod, &[("a", 0, exited(0))])), &memory);
     assert_eq!((shown.phase.as_deref(), shown.reason.as_deref()), (Some("Failed"), Some("DeadlineExceeded")));
 }
 
@@ -419,7 +443,8 @@ fn recorded(pod: &Pod, kind: ProbeKind, results: &[bool]) -> PodMemory {
     let timing = Timing::of(kind.of(container(pod, "a").unwrap()).unwrap());
     let mut row = ProbeMemory::default();
     for (i, ok) in results.iter().enumerate() {
-        row.row_mut(kind).record(&timing, *ok, "no".into(), NOW + i as i64);
+        row.row_mut(kind).begin(&timing, NOW + i as i64);
+        row.row_mut(kind).record(&timing, *ok, "no".into());
     }
     memory.probes.insert("a0".into(), row);
     memory
@@ -495,7 +520,7 @@ fn a_pod_that_ends_is_still_asked_whether_it_is_ready() {
 }
 
 fn show(pod: &Pod, seen: &PodSeen, memory: &PodMemory) -> PodStatus {
-    status(pod, seen, memory, &NodeFacts { ip: "10.9.9.9", runtime: "containerd" }, NOW + 1)
+    status(pod, seen, memory, &NodeFacts { ip: "10.9.9.9", runtime: "containerd", wall_offset_ms: 0 }, NOW + 1)
 }
 
 fn waiting(status: &ContainerStatus) -> Option<&str> {
@@ -575,7 +600,7 @@ fn who_is_held_back_is_told_so() {
 fn ended_pods_say_how() {
     for (code, phase, reason) in [(0, "Succeeded", "PodCompleted"), (1, "Failed", "PodFailed")] {
         let pod = pod("Never");
-        let shown = show(&pod, &seen_of(&pod, &[("a", 0, exited(code))]), &ready_memory());
+        let shown = show(&pod, &stopped(seen_of(&pod, &[("a", 0, exited(code))])), &ready_memory());
         assert_eq!(shown.phase.as_deref(), Some(phase));
         assert_eq!(condition(&shown, "Ready"), ("False".into(), Some(reason.into())));
         assert_eq!(shown.container_statuses.as_ref().unwrap()[0].state.as_ref().unwrap().terminated.as_ref().unwrap().exit_code, code);

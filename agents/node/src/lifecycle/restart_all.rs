@@ -1,0 +1,83 @@
+//! The restart rule `RestartAllContainers`: one container's exit restarts the whole pod in its sandbox, from the first init container.
+//!
+//! The agent kills and removes all init and regular containers. The condition `AllContainersRestarting` records that this has begun, so an
+//! agent that restarts meanwhile completes it.
+
+use k8s_openapi::api::core::v1::Pod;
+
+use super::ending::{Why, stop};
+use super::memory::{Op, PodMemory};
+use super::policy::{RESTART_ALL, RESTARTING_ALL_REASON, matching_action};
+use super::seen::{ContainerSeen, PodSeen, SeenState};
+use super::step::{Decision, Step};
+use super::{container, containers, init_containers, reported_condition};
+
+/// The pod condition that is true while containers are being removed for the restart.
+pub const CONDITION: &str = "AllContainersRestarting";
+
+/// The message of a container that was removed for the restart.
+pub const REMOVED_MESSAGE: &str = "The container is removed because RestartAllContainers in place";
+
+/// Whether any container of the pod has the rule.
+pub fn is_possible(pod: &Pod) -> bool {
+    let mut rules = init_containers(pod).iter().chain(containers(pod)).flat_map(|c| c.restart_policy_rules.iter().flatten());
+    rules.any(|rule| rule.action == RESTART_ALL)
+}
+
+/// The exited containers whose exit code matches the rule.
+pub fn triggers<'a>(pod: &'a Pod, seen: &'a PodSeen) -> impl Iterator<Item = &'a ContainerSeen> {
+    init_containers(pod).iter().chain(containers(pod)).filter_map(|c| {
+        let latest = seen.latest(&c.name).filter(|s| s.exit_reason() != Some(RESTARTING_ALL_REASON))?;
+        (matching_action(c, latest.exit_code()?) == Some(RESTART_ALL)).then_some(latest)
+    })
+}
+
+fn is_requested(pod: &Pod, seen: &PodSeen) -> bool {
+    reported_condition(pod, CONDITION) || triggers(pod, seen).next().is_some()
+}
+
+/// The init and regular containers that the runtime still has.
+fn remaining<'a>(pod: &'a Pod, seen: &'a PodSeen) -> impl Iterator<Item = &'a ContainerSeen> {
+    seen.containers.iter().filter(|c| !c.is_removed() && container(pod, &c.name).is_some())
+}
+
+/// Whether the pod is to restart and still has containers to remove.
+pub fn is_pending(pod: &Pod, seen: &PodSeen) -> bool {
+    is_requested(pod, seen) && remaining(pod, seen).next().is_some()
+}
+
+/// Once all containers are removed, gives them the exit reason that restarts them regardless of their restart policy.
+pub fn mark_removed(pod: &Pod, seen: &mut PodSeen) {
+    if !is_requested(pod, seen) || remaining(pod, seen).next().is_some() {
+        return;
+    }
+    for removed in seen.containers.iter_mut().filter(|c| container(pod, &c.name).is_some()) {
+        removed.state = SeenState::Exited {
+            code: 137,
+            reason: RESTARTING_ALL_REASON.to_owned(),
+            message: REMOVED_MESSAGE.to_owned(),
+            started_ms: 0,
+            finished_ms: 0,
+        };
+    }
+}
+
+/// Kills the containers without a grace period, and removes them at `remove_at_ms` at the earliest.
+pub fn reset(pod: &Pod, seen: &PodSeen, memory: &PodMemory, remove_at_ms: i64, now_ms: i64, decision: &mut Decision) {
+    let why = Why { text: "Stopping container for RestartAllContainers", again: false };
+    for alive in remaining(pod, seen).filter(|c| c.is_alive()) {
+        stop(memory, decision, alive, 0, &why, now_ms);
+    }
+    let is_busy = memory.in_flight.iter().any(|op| matches!(op, Op::Start(_) | Op::Stop(_)));
+    if is_busy || remaining(pod, seen).any(ContainerSeen::is_alive) {
+        return;
+    }
+    if remove_at_ms > now_ms {
+        decision.wait(remove_at_ms);
+        return;
+    }
+    // The triggers go last: if the removal is interrupted, they still show that it has to be completed.
+    let mut ids: Vec<String> = remaining(pod, seen).map(|c| c.id.clone()).collect();
+    ids.sort_by_key(|id| triggers(pod, seen).any(|trigger| trigger.id == *id));
+    decision.ask(memory, Op::Prune, Step::Prune { containers: ids, sandboxes: Vec::new() });
+}

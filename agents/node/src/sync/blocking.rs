@@ -1,0 +1,21 @@
+//! File system calls of the sync loop's own tasks, kept off the async workers.
+
+use std::io;
+
+/// Runs `work` on a thread that may block. A simulated node runs it in place, because a simulation has one thread and must stay
+/// deterministic.
+pub(super) async fn run<T: Send + 'static>(simulated: bool, work: impl FnOnce() -> io::Result<T> + Send + 'static) -> io::Result<T> {
+    if simulated { work() } else { tokio::task::spawn_blocking(work).await.map_err(io::Error::other)? }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[tokio::test]
+    async fn work_of_a_real_node_leaves_the_async_worker() {
+        let thread = || Ok(std::thread::current().id());
+        assert_ne!(run(false, thread).await.unwrap(), std::thread::current().id());
+        assert_eq!(run(true, thread).await.unwrap(), std::thread::current().id());
+    }
+}
