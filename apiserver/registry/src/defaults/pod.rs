@@ -6,7 +6,7 @@ use crate::field::Path;
 use crate::quantity::Quantity;
 use crate::val::{default, default_int, default_str, list_at, list_mut, map_mut, str_at, vec_mut};
 use crate::validate::part::Part;
-use crate::validate::pod::resources::of_containers;
+use crate::validate::pod::resources::{HUGE_PAGES, of_containers};
 
 /// Lists of containers, in the order in which they start.
 const CONTAINERS: [&str; 3] = ["initContainers", "containers", "ephemeralContainers"];
@@ -26,6 +26,7 @@ pub fn pod(obj: &mut Value) {
         }
     }
     if let Some(spec) = crate::val::at_mut(obj, &["spec"]) {
+        huge_page_limits_from_containers(spec);
         requests_from_containers(spec);
         requests_from_limits(spec);
     }
@@ -67,6 +68,9 @@ pub fn pod_spec(obj: &mut Value, path: &[&str]) {
         volume(v);
     }
     round(spec.get_mut("overhead"));
+    for list in ["limits", "requests"] {
+        round(spec.get_mut("resources").and_then(|resources| resources.get_mut(list)));
+    }
 }
 
 /// The old name of the field shows what the new one says.
@@ -202,6 +206,18 @@ fn requests_from_limits(holder: &mut Value) {
     }
 }
 
+/// A pod with pod-level resources is limited to the huge pages of its containers, unless it names that page size itself.
+fn huge_page_limits_from_containers(spec: &mut Value) {
+    if ["limits", "requests"].iter().all(|list| crate::val::is_empty(&spec["resources"][list])) {
+        return;
+    }
+    for (name, sum) in of_containers(&Part::new(spec, Path::root()), "limits") {
+        if name.starts_with(HUGE_PAGES) && spec["resources"]["requests"].get(&name).is_none() {
+            map_mut(spec, &["resources", "limits"]).entry(name).or_insert_with(|| json!(sum.to_string()));
+        }
+    }
+}
+
 /// A pod with limits of its own requests what its containers do, where it does not say.
 fn requests_from_containers(spec: &mut Value) {
     if crate::val::is_empty(&spec["resources"]["limits"]) {
@@ -259,6 +275,15 @@ pub fn eviction_tolerations(pod: &mut Value) {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn pod_level_resources_default_to_those_of_the_containers() {
+        let container = |name: &str| json!({"name": name, "resources": {"limits": {"memory": "1Mi", "hugepages-2Mi": "2Mi"}}});
+        let mut obj = json!({"spec": {"resources": {"requests": {"cpu": "0.0001"}}, "containers": [container("a"), container("b")]}});
+        pod(&mut obj);
+        let expected = json!({"limits": {"hugepages-2Mi": "4Mi"}, "requests": {"cpu": "1m", "memory": "2Mi", "hugepages-2Mi": "4Mi"}});
+        assert_eq!(obj["spec"]["resources"], expected);
+    }
 
     #[test]
     fn pull_policy_follows_the_tag() {

@@ -30,11 +30,8 @@ pub fn all(spec: &Part<'_>, known: &Names<'_>, place: Place<'_>, e: &mut Errors)
         host_ports(std::iter::once(c.clone()), e);
         if c.get("restartPolicy").text() == "Always" {
             handlers::all(&c, grace, e);
-            let rules = c.get("restartPolicyRules");
-            if !rules.list().is_empty() {
-                rules.forbidden(e, "restartPolicyRules are not allowed for init containers with restart policy Always");
-            }
         } else {
+            init_resize_policy(&c, e);
             for field in ["lifecycle", "livenessProbe", "readinessProbe", "startupProbe"].map(|f| c.get(f)).iter().filter(|f| f.is_set()) {
                 field.forbidden(e, "may not be set for init containers without restartPolicy=Always");
             }
@@ -43,6 +40,13 @@ pub fn all(spec: &Part<'_>, known: &Names<'_>, place: Place<'_>, e: &mut Errors)
     ephemeral(spec, known, &mut all, e);
     if spec.get("hostNetwork").is_true() {
         host_network_ports(&ordinary, place.pod, e);
+    }
+}
+
+/// An init container that runs to completion cannot be restarted for a resize.
+fn init_resize_policy(c: &Part<'_>, e: &mut Errors) {
+    for policy in c.get("resizePolicy").items().map(|p| p.get("restartPolicy")).filter(|p| p.text() == "RestartContainer") {
+        policy.invalid(e, "must not be set to 'RestartContainer' for non-sidecar initContainers");
     }
 }
 
@@ -55,7 +59,7 @@ fn restarts(c: &Part<'_>, e: &mut Errors) {
     }
     rules.at_most(e, 20);
     for rule in rules.items() {
-        rule.get("action").one_of(e, &["Restart"]);
+        rule.get("action").one_of(e, &["Restart", "RestartAllContainers"]);
         let codes = rule.get("exitCodes");
         if codes.is_set() {
             codes.get("operator").one_of(e, &["In", "NotIn"]);
@@ -197,7 +201,7 @@ fn resize_policy(list: &Part<'_>, restart: &str, e: &mut Errors) {
         Part::new(name.v, list.path.clone()).one_of(e, &["cpu", "memory"]);
         Part::new(policy.v, list.path.clone()).one_of(e, &["NotRequired", "RestartContainer"]);
         if restart == "Never" && policy.text() != "NotRequired" {
-            e.invalid(&list.path, policy.text(), "must be 'NotRequired' when `restartPolicy` is 'Never'");
+            e.invalid(&list.path, policy.text(), "must be 'NotRequired' when pod `restartPolicy` is 'Never'");
         }
     }
 }

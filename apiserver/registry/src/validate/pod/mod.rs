@@ -65,6 +65,7 @@ pub fn spec(spec: &Part<'_>, place: Place<'_>, e: &mut Errors) {
     security::of_pod(spec, e);
     affinity::affinity(&spec.get("affinity"), e);
     dns(spec, e);
+    hostname_override(spec, e);
     for gate in spec.get("readinessGates").items() {
         gate.get("conditionType").must(e, names::qualified_name);
     }
@@ -107,6 +108,24 @@ pub fn template(template: &Part<'_>, e: &mut Errors) {
     if !inner.get("ephemeralContainers").list().is_empty() {
         inner.get("ephemeralContainers").forbidden(e, "ephemeral containers not allowed in pod template");
     }
+}
+
+/// The kernel's limit for a host name.
+const MAX_HOSTNAME_BYTES: usize = 64;
+
+/// `hostnameOverride`, and the fields that exclude it.
+fn hostname_override(spec: &Part<'_>, e: &mut Errors) {
+    let name = spec.get("hostnameOverride");
+    if !name.is_set() {
+        return;
+    }
+    for field in ["setHostnameAsFQDN", "hostNetwork"].into_iter().filter(|field| spec.get(field).is_true()) {
+        name.forbidden(e, &format!("may not be specified when {field} is true"));
+    }
+    if name.text().len() > MAX_HOSTNAME_BYTES {
+        e.too_long(&name.path, MAX_HOSTNAME_BYTES);
+    }
+    name.must(e, names::dns1123_subdomain);
 }
 
 /// Marks a pod that a node runs by itself and only shows to the API.

@@ -192,15 +192,21 @@ pub fn of_pod(spec: &Part<'_>, e: &mut Errors) {
     if !r.is_set() {
         return;
     }
+    if spec.get("os").get("name").text() == "windows" {
+        return r.forbidden(e, "may not be set for a windows pod");
+    }
     if r.get("claims").is_set() {
-        r.get("claims").forbidden(e, "claims cannot be set for Resources at pod-level");
+        r.get("claims").forbidden(e, "claims may not be set for Resources at pod-level");
     }
     requirements(&r, pod_level_name, e);
-    for (name, sum) in of_containers(spec, "requests") {
-        let request = r.get("requests").v.get(&name).and_then(Value::as_str).unwrap_or("0");
-        if Quantity::parse(request).is_ok_and(|q| sum > q) {
-            let why = format!("must be greater than or equal to aggregate container requests of {sum}");
-            e.invalid(&r.path.child("requests").key(&name), request, why);
+    for list in ["requests", "limits"] {
+        // Limits of CPU and memory may add up to more than the pod's.
+        for (name, sum) in of_containers(spec, list).into_iter().filter(|(name, _)| list == "requests" || name.starts_with(HUGE_PAGES)) {
+            let own = r.get(list).get(&name);
+            if own.quantity().is_some_and(|q| sum > q) {
+                let why = format!("must be greater than or equal to aggregate container {list} of {sum}");
+                e.invalid(&r.path.child(list).key(&name), own.text(), why);
+            }
         }
     }
     for (i, c) in spec.get("containers").items().enumerate() {
