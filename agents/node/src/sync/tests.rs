@@ -484,7 +484,10 @@ async fn pod_level_memory_limit_is_resized_but_not_below_the_usage() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn deferred_resize_of_the_higher_priority_is_granted_first() {
     let rig = Rig::new().await;
-    let sized = |priority: i32, cpu: &str| json!({"priority": priority, "containers": [{"name": "c", "image": "x:1", "resources": {"requests": {"cpu": cpu}}}]});
+    let sized = |priority: i32, cpu: &str| {
+        let container = json!({"name": "c", "image": "x:1", "resources": {"requests": {"cpu": cpu}}});
+        json!({"priority": priority, "containers": [container]})
+    };
     let status = |s: &FakeServer, uid: &str| s.state().pods[uid]["status"].clone();
     let is_deferred = |s: &FakeServer, uid: &str| status(s, uid)["conditions"].to_string().contains("Deferred");
     for (name, priority, cpu) in [("a-low", 0, "1"), ("b-high", 9, "1"), ("filler", 0, "6")] {
