@@ -19,7 +19,7 @@ use kontiki_control::Kind;
 use kontiki_control::controllers::{self, Dirty};
 use kontiki_control::kind::Keep;
 use kontiki_control::meta;
-use kontiki_control::schedule::Snapshot;
+use kontiki_control::schedule::{ClusterEvent, Snapshot, is_pending};
 use kontiki_control::world::{Applied, Change, ObjectId, Settings, World};
 use tokio::sync::{Notify, watch};
 
@@ -413,19 +413,8 @@ impl Caches {
         let place = |p: &Arc<Pod>| (meta::node_of(p).to_owned(), meta::uid(&p.metadata));
         match kind {
             Kind::Pod => {
-                let (pod, packed) = (applied.new_pod().cloned(), self.world().pods.packed(key).cloned());
-                let mut snapshot = self.snapshot();
-                match pod.clone().zip(packed) {
-                    Some((pod, packed)) => snapshot.upsert_packed(pod, packed),
-                    None => snapshot.remove_pod(key),
-                }
-                drop(snapshot);
-                if applied.seen.len() > 1 {
-                    // Another pod of its name has gone.
-                    self.scheduling.pod(key, None);
-                }
-                self.scheduling.pod(key, pod.as_deref());
-                self.tell_sessions(key, applied.old_pod().map(place), pod.as_ref().map(place));
+                self.update_scheduled_pod(applied);
+                self.tell_sessions(key, applied.old_pod().map(place), applied.new_pod().map(place));
             }
             Kind::Node => {
                 let node = self.world().nodes.get(key).cloned();
@@ -434,30 +423,53 @@ impl Caches {
                     Some(node) => snapshot.upsert_node(node),
                     None => snapshot.remove_node(&key.name),
                 }
-                drop(snapshot);
-                self.scheduling.cluster_changed();
             }
             Kind::PersistentVolumeClaim
             | Kind::PersistentVolume
             | Kind::StorageClass
             | Kind::CSIDriver
             | Kind::CSINode
-            | Kind::CSIStorageCapacity
-            | Kind::DeviceClass
-            | Kind::ResourceSlice
-            | Kind::ResourceClaim => {
-                let (mut snapshot, mut news) = (self.snapshot(), false);
+            | Kind::CSIStorageCapacity => {
+                let event = if kind == Kind::PersistentVolumeClaim { ClusterEvent::Pvc(key.clone()) } else { ClusterEvent::Storage };
                 for seen in &applied.seen {
-                    news |= snapshot.storage.see(seen) | snapshot.devices.see(seen);
+                    if self.snapshot().storage.see(seen) {
+                        self.scheduling.event(event.clone());
+                    }
                 }
-                drop(snapshot);
-                if news {
-                    self.scheduling.cluster_changed();
+            }
+            Kind::DeviceClass | Kind::ResourceSlice | Kind::ResourceClaim => {
+                for seen in &applied.seen {
+                    if self.snapshot().devices.see(seen) {
+                        self.scheduling.event(ClusterEvent::Devices);
+                    }
                 }
             }
             _ => {}
         }
+        if self.feeding.load(Ordering::Acquire) {
+            applied.seen.iter().flat_map(ClusterEvent::of).for_each(|event| self.scheduling.event(event));
+        }
         self.wake(dirty);
+    }
+
+    /// Applies the change of a pod to the scheduler's snapshot, and tells the scheduler if the pod is or was pending.
+    fn update_scheduled_pod(&self, applied: &Applied) {
+        let key = &applied.key;
+        let packed = self.world().pods.packed(key).cloned();
+        let mut snapshot = self.snapshot();
+        let assumed_on = snapshot.placed(key).filter(|placed| placed.assumed).map(|placed| placed.node.clone());
+        match applied.new_pod().cloned().zip(packed) {
+            Some((pod, packed)) => snapshot.upsert_packed(pod, packed),
+            None => snapshot.remove_pod(key),
+        }
+        // A pod that disappears before it is seen bound releases a node that none of its states names.
+        if let Some(node) = assumed_on.filter(|node| snapshot.placed(key).is_none_or(|placed| placed.node != *node)) {
+            self.scheduling.event(ClusterEvent::Node(node));
+        }
+        drop(snapshot);
+        if applied.old_pod().into_iter().chain(applied.new_pod()).any(|pod| is_pending(pod)) {
+            self.scheduling.pod(key);
+        }
     }
 
     /// Has keys looked at, if anybody looks at any.

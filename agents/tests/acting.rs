@@ -378,6 +378,41 @@ async fn the_scheduler_binds_one_by_one_when_a_batch_fails_and_says_why_it_canno
     agent.abort();
 }
 
+#[tokio::test(flavor = "multi_thread")]
+async fn scheduler_writes_each_unschedulable_pod_once_and_binds_the_pods_behind_them() {
+    const UNSCHEDULABLE: usize = 50;
+    let fake = Fake::new();
+    let api = fake.serve().await;
+    namespace(&fake);
+    let server = server(&api, &[], Some(1)).await;
+    let agent = agent(server.url.clone(), "n1");
+    let create = |name: &str, cpu: &str| {
+        let spec = json!({ "containers": [{ "name": "c", "resources": { "requests": { "cpu": cpu } } }] });
+        fake.create(json!({ "apiVersion": "v1", "kind": "Pod", "metadata": { "name": name, "namespace": "d" }, "spec": spec }));
+    };
+    let is_running = |name: &str| fake.get(Kind::Pod, &key(name)).unwrap()["status"]["phase"] == "Running";
+    let reported = || -> Vec<Value> {
+        fake.all(Kind::Pod).into_iter().filter(|pod| pod["status"]["conditions"][0]["reason"] == "Unschedulable").collect()
+    };
+    create("first", "100m");
+    eventually("the node runs pods", || is_running("first")).await;
+
+    fake.with(|s| s.refuse.push(("patch", Code::Conflict)));
+    (0..UNSCHEDULABLE).for_each(|i| create(&format!("big-{i}"), "64"));
+    eventually("every pod says why, also after a failed write", || reported().len() == UNSCHEDULABLE).await;
+    let before = reported();
+
+    // This pod changes the free CPU that the messages name. It is bound only after its own back-off, so theirs has ended too.
+    create("small", "3");
+    create("waiting", "3");
+    eventually("one pod fits", || is_running("small") && reported().len() == UNSCHEDULABLE + 1).await;
+    fake.with(|s| s.remove(Kind::Pod, &key("first")));
+    fake.with(|s| s.remove(Kind::Pod, &key("small")));
+    eventually("the released CPU is used", || is_running("waiting")).await;
+    assert_eq!(reported()[..UNSCHEDULABLE], before);
+    agent.abort();
+}
+
 /// This agent does not come back when its session has ended.
 #[tokio::test(flavor = "multi_thread")]
 async fn a_status_that_a_dead_webhook_refuses_ends_no_session() {

@@ -69,6 +69,7 @@ pub(crate) fn with_condition(pod: &Pod, type_: &str, reason: &str, message: &str
             "status": "True",
             "reason": reason,
             "message": message,
+            "observedGeneration": pod.metadata.generation,
             "lastTransitionTime": meta::rfc3339(now),
         }));
     }

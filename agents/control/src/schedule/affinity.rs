@@ -48,12 +48,12 @@ fn selects_labels(label_selector: Option<&LabelSelector>, keys: Option<&[String]
     pod.matches(label_selector) && keys.unwrap_or_default().iter().all(same)
 }
 
-fn required_affinity(pod: &Pod) -> &[PodAffinityTerm] {
+pub(super) fn required_affinity(pod: &Pod) -> &[PodAffinityTerm] {
     let affinity = pod.spec.as_ref().and_then(|s| s.affinity.as_ref()).and_then(|a| a.pod_affinity.as_ref());
     affinity.and_then(|a| a.required_during_scheduling_ignored_during_execution.as_deref()).unwrap_or_default()
 }
 
-fn required_anti_affinity(pod: &Pod) -> &[PodAffinityTerm] {
+pub(super) fn required_anti_affinity(pod: &Pod) -> &[PodAffinityTerm] {
     let affinity = pod.spec.as_ref().and_then(|s| s.affinity.as_ref()).and_then(|a| a.pod_anti_affinity.as_ref());
     affinity.and_then(|a| a.required_during_scheduling_ignored_during_execution.as_deref()).unwrap_or_default()
 }

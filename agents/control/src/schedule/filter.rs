@@ -14,9 +14,30 @@ use crate::meta;
 use crate::selector;
 use crate::taint::{UNSCHEDULABLE, tolerates};
 
+/// The filter that rejected a node. It determines which cluster events make the scheduler try the pod again.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub enum Filter {
+    /// The node's name, labels, taints or `spec.unschedulable`.
+    Node,
+    /// Host ports.
+    Ports,
+    /// Resource requests, and the number of pods.
+    Resources,
+    /// Volume binding, zones, restrictions and limits.
+    Volumes,
+    /// Topology spread constraints.
+    TopologySpread,
+    /// Inter-pod affinity and anti-affinity.
+    PodAffinity,
+    /// ResourceClaims.
+    Devices,
+}
+
 /// A node's refusal.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Refusal {
+    /// The filter that rejected the node.
+    pub filter: Filter,
     /// kube-scheduler's words: `Insufficient cpu`. More than one only for resources.
     pub reasons: Vec<String>,
     /// The same with numbers: `cpu requested 3000m, free 1200m of 2000m`.
@@ -28,8 +49,8 @@ pub struct Refusal {
 }
 
 impl Refusal {
-    fn plain(reason: impl Into<String>, numbers: impl Into<String>) -> Self {
-        Self { reasons: vec![reason.into()], numbers: vec![numbers.into()], short: Vec::new(), hopeless: false }
+    fn plain(filter: Filter, reason: impl Into<String>, numbers: impl Into<String>) -> Self {
+        Self { filter, reasons: vec![reason.into()], numbers: vec![numbers.into()], short: Vec::new(), hopeless: false }
     }
 }
 
@@ -74,6 +95,11 @@ impl<'a> Prepared<'a> {
         self.volumes.nowhere.as_deref().or(self.devices.nowhere.as_deref())
     }
 
+    /// The filter behind [`Self::nowhere`].
+    pub(super) fn nowhere_filter(&self) -> Filter {
+        if self.volumes.nowhere.is_some() { Filter::Volumes } else { Filter::Devices }
+    }
+
     /// Whether other pods are in its way by their requests alone.
     pub(super) fn needs_only_room(&self) -> bool {
         self.ports.is_empty() && self.spreads.is_empty() && self.required.is_empty() && claims::of_pod(self.pod).next().is_none()
@@ -111,30 +137,38 @@ impl<'a> Prepared<'a> {
             1 => self.node_name(node),
             2 => untolerated(self.pod, node).map(taint_refusal),
             3 => (!matches_affinity(self.pod, node)).then(|| {
-                Refusal::plain("node(s) didn't match Pod's node affinity/selector", "labels do not match the pod's node affinity/selector")
+                Refusal::plain(
+                    Filter::Node,
+                    "node(s) didn't match Pod's node affinity/selector",
+                    "labels do not match the pod's node affinity/selector",
+                )
             }),
             4 => self.ports_refusal(info, snapshot),
             5 => self.fit(info),
             6 => self.volumes_refusal(node, snapshot),
-            7 => self.spreads.iter().find_map(|s| s.refuses(node)).map(|(reason, numbers)| Refusal::plain(reason, numbers)),
-            8 => self.required.refuses(node).map(|(reason, numbers)| Refusal::plain(reason, numbers)),
-            _ => self.devices.refuses(node, &snapshot.devices).map(|(reason, numbers)| Refusal::plain(reason, numbers)),
+            7 => self
+                .spreads
+                .iter()
+                .find_map(|s| s.refuses(node))
+                .map(|(reason, numbers)| Refusal::plain(Filter::TopologySpread, reason, numbers)),
+            8 => self.required.refuses(node).map(|(reason, numbers)| Refusal::plain(Filter::PodAffinity, reason, numbers)),
+            _ => self.devices.refuses(node, &snapshot.devices).map(|(reason, numbers)| Refusal::plain(Filter::Devices, reason, numbers)),
         })
     }
 
     fn volumes_refusal(&self, node: &Node, snapshot: &Snapshot) -> Option<Refusal> {
         if let Some(why) = self.nowhere() {
-            return Some(Refusal::plain(why, why));
+            return Some(Refusal::plain(self.nowhere_filter(), why, why));
         }
         let why = self.volumes.refuses(node, &snapshot.storage).or_else(|| super::volume_limits::refuses(self.pod, node, snapshot));
-        why.map(|(reason, numbers)| Refusal::plain(reason, numbers))
+        why.map(|(reason, numbers)| Refusal::plain(Filter::Volumes, reason, numbers))
     }
 
     fn node_name(&self, node: &Node) -> Option<Refusal> {
         let wanted = meta::node_of(self.pod);
         let reason = "node(s) didn't match the requested node name";
         (!wanted.is_empty() && wanted != meta::name(&node.metadata))
-            .then(|| Refusal::plain(reason, format!("the pod asks for node {wanted}")))
+            .then(|| Refusal::plain(Filter::Node, reason, format!("the pod asks for node {wanted}")))
     }
 
     /// A pod on the node that has a port which this one wants, and the port.
@@ -148,11 +182,12 @@ impl<'a> Prepared<'a> {
     fn ports_refusal(&self, info: &NodeInfo, snapshot: &Snapshot) -> Option<Refusal> {
         let (key, port) = self.port_clash(info, snapshot)?;
         let numbers = format!("host port {}/{} is taken by pod {key}", port.port, port.protocol);
-        Some(Refusal::plain("node(s) didn't have free ports for the requested pod ports", numbers))
+        Some(Refusal::plain(Filter::Ports, "node(s) didn't have free ports for the requested pod ports", numbers))
     }
 
     pub(super) fn fit(&self, info: &NodeInfo) -> Option<Refusal> {
-        let mut refusal = Refusal { reasons: Vec::new(), numbers: Vec::new(), short: Vec::new(), hopeless: false };
+        let mut refusal =
+            Refusal { filter: Filter::Resources, reasons: Vec::new(), numbers: Vec::new(), short: Vec::new(), hopeless: false };
         for (name, wanted) in self.wanted().filter(|(name, wanted)| *wanted > info.free(name)) {
             let (free, all) = (info.free(name), info.allocatable.get(name));
             refusal.reasons.push(if name == "pods" { "Too many pods".into() } else { ["Insufficient ", name].concat() });
@@ -175,7 +210,7 @@ pub(super) fn unschedulable(pod: &Pod, node: &Node) -> Option<Refusal> {
     }
     let taint = Taint { key: UNSCHEDULABLE.into(), effect: "NoSchedule".into(), ..Taint::default() };
     let tolerated = tolerations(pod).iter().any(|t| tolerates(t, &taint));
-    (!tolerated).then(|| Refusal::plain("node(s) were unschedulable", "the node is cordoned"))
+    (!tolerated).then(|| Refusal::plain(Filter::Node, "node(s) were unschedulable", "the node is cordoned"))
 }
 
 fn tolerations(pod: &Pod) -> &[k8s_openapi::api::core::v1::Toleration] {
@@ -199,6 +234,7 @@ pub(super) fn unpreferred(pod: &Pod, node: &Node) -> i64 {
 fn taint_refusal(taint: &Taint) -> Refusal {
     let (key, value) = (&taint.key, taint.value.as_deref().unwrap_or_default());
     Refusal::plain(
+        Filter::Node,
         format!("node(s) had untolerated taint {{{key}: {value}}}"),
         format!("taint {key}={value}:{} is not tolerated", taint.effect),
     )

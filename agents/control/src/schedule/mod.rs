@@ -3,6 +3,7 @@
 //! | file | what it holds |
 //! |---|---|
 //! | `pending.rs` | which pods wait for it, and who goes first |
+//! | `queue.rs`, `hints.rs` | the scheduling queue, and the cluster events after which an unschedulable pod is tried again |
 //! | `resources.rs` | what pods ask for and what nodes have |
 //! | `snapshot.rs` | what the scheduler knows, kept up to date change by change |
 //! | `filter.rs` | which nodes are possible, in kube-scheduler's order and words |
@@ -22,9 +23,11 @@ pub mod devices;
 pub mod diagnosis;
 pub mod explain;
 pub mod filter;
+mod hints;
 mod images;
 pub(crate) mod pending;
 pub mod preempt;
+pub mod queue;
 pub mod remedy;
 pub mod resources;
 pub mod score;
@@ -35,7 +38,7 @@ mod victims;
 mod volume_limits;
 pub mod volumes;
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use k8s_openapi::api::core::v1::{Node, Pod};
 use kontiki_base::env::WallMs;
@@ -43,6 +46,7 @@ use serde_json::{Value, json};
 
 pub use affinity::NamespaceLabels;
 pub use explain::{Explanation, explain};
+pub use hints::ClusterEvent;
 pub use pending::{SCHEDULER, is_pending, priority};
 pub use settle::settle;
 pub use snapshot::Snapshot;
@@ -50,7 +54,7 @@ pub use snapshot::Snapshot;
 use crate::kind::Kind;
 use crate::meta;
 use crate::plan::{Action, PatchType};
-use filter::{Prepared, Refusal};
+use filter::{Filter, Prepared, Refusal};
 use snapshot::NodeInfo;
 
 /// The numbers of at most so many nodes stand in the text; [`explain`] has all.
@@ -81,6 +85,8 @@ pub struct Unschedulable {
     pub nodes: usize,
     /// How many nodes gave which reason.
     pub reasons: BTreeMap<String, usize>,
+    /// The filters that rejected a node.
+    pub filters: BTreeSet<Filter>,
     /// Node by node, with numbers; the first few.
     pub numbers: Vec<(String, String)>,
     /// Nodes whose numbers are not in `numbers`.
@@ -157,7 +163,8 @@ fn decide(
 ) -> (Decision, usize) {
     let prepared = Prepared::of(pod, snapshot, namespaces);
     if let Some(why) = prepared.nowhere() {
-        let why = Unschedulable { nowhere: Some(why.to_owned()), nodes: snapshot.node_count(), ..Unschedulable::default() };
+        let filters = [prepared.nowhere_filter()].into();
+        let why = Unschedulable { nowhere: Some(why.to_owned()), filters, nodes: snapshot.node_count(), ..Unschedulable::default() };
         return (Decision::Unschedulable(why), 0);
     }
     let fits = |(name, info, node): &(&str, &NodeInfo, &Node)| !barred.contains_key(*name) && prepared.fits(info, node, snapshot);
@@ -189,6 +196,7 @@ fn refusals(mut prepared: Prepared<'_>, snapshot: &Snapshot, barred: &BTreeMap<S
     let mut why = Unschedulable { nodes: snapshot.node_count(), ..Unschedulable::default() };
     for (name, info, node) in snapshot.nodes() {
         let Some(refusal) = barred.get(name).cloned().or_else(|| prepared.refusal(info, node, snapshot)) else { continue };
+        why.filters.insert(refusal.filter);
         for reason in refusal.reasons {
             *why.reasons.entry(reason).or_default() += 1;
         }
@@ -202,11 +210,18 @@ fn refusals(mut prepared: Prepared<'_>, snapshot: &Snapshot, barred: &BTreeMap<S
     why
 }
 
-/// The write that says on the pod why it is not scheduled; `None` if it says so already.
-pub fn unscheduled_condition(pod: &Pod, message: &str, now: WallMs) -> Option<Action> {
+/// The write of the `PodScheduled` condition of an unschedulable pod; `None` if the condition already gives the same reasons.
+///
+/// The per-node numbers in the message are not compared: they change with every pod that starts or ends.
+pub fn unscheduled_condition(pod: &Pod, why: &Unschedulable, now: WallMs) -> Option<Action> {
+    let sentence = why.sentence();
     let current = meta::pod_condition(pod, "PodScheduled");
     let same = |c: &k8s_openapi::api::core::v1::PodCondition| {
-        c.status == "False" && c.reason.as_deref() == Some("Unschedulable") && c.message.as_deref() == Some(message)
+        let numbers = c.message.as_deref().and_then(|message| message.strip_prefix(&sentence));
+        c.status == "False"
+            && c.reason.as_deref() == Some("Unschedulable")
+            && c.observed_generation == pod.metadata.generation
+            && numbers.is_some_and(|numbers| numbers.is_empty() || numbers.starts_with(' '))
     };
     if current.is_some_and(same) {
         return None;
@@ -218,7 +233,8 @@ pub fn unscheduled_condition(pod: &Pod, message: &str, now: WallMs) -> Option<Ac
         "type": "PodScheduled",
         "status": "False",
         "reason": "Unschedulable",
-        "message": message,
+        "message": why.message(),
+        "observedGeneration": pod.metadata.generation,
         "lastTransitionTime": since.unwrap_or_else(|| meta::rfc3339(now)),
     }));
     Some(Action::Patch {

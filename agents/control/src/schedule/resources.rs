@@ -5,7 +5,8 @@ use std::collections::BTreeMap;
 use k8s_openapi::api::core::v1::{Container, Node, Pod, ResourceRequirements};
 use k8s_openapi::apimachinery::pkg::api::resource::Quantity;
 
-use crate::quantity;
+use crate::conditions::RESIZE_PENDING;
+use crate::{meta, quantity};
 
 /// What a container without a request counts as in scores (kube-scheduler's `DefaultMilliCPURequest`).
 pub const DEFAULT_CPU_MILLI: i64 = 100;
@@ -91,8 +92,36 @@ impl Which {
     }
 }
 
-fn container(c: &Container, which: Which) -> Resources {
+/// Whether the requests in a pod's status count beside those in its spec. The two differ during an in-place resize.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Source {
+    Spec,
+    SpecAndStatus,
+}
+
+/// The largest of the desired, allocated and actuated requests. The desired requests of an infeasible resize do not count.
+fn during_resize(
+    pod: &Pod,
+    desired: Resources,
+    actuated: &ResourceRequirements,
+    allocated: Option<&BTreeMap<String, Quantity>>,
+) -> Resources {
+    let infeasible = meta::pod_condition(pod, RESIZE_PENDING).is_some_and(|pending| pending.reason.as_deref() == Some("Infeasible"));
+    let mut amounts = if infeasible { Resources::default() } else { desired };
+    amounts.raise_to(&Resources::of(actuated.requests.as_ref()));
+    amounts.raise_to(&Resources::of(allocated));
+    amounts
+}
+
+fn container(pod: &Pod, c: &Container, which: Which, source: Source) -> Resources {
     let mut r = which.of(c.resources.as_ref());
+    let mut statuses = pod.status.iter().flat_map(|s| s.container_statuses.iter().chain(&s.init_container_statuses).flatten());
+    if source == Source::SpecAndStatus
+        && let Some(status) = statuses.find(|status| status.name == c.name)
+        && let Some(actuated) = &status.resources
+    {
+        r = during_resize(pod, r, actuated, status.allocated_resources.as_ref());
+    }
     if which == Which::RequestsOrDefaults {
         for (name, amount) in [("cpu", DEFAULT_CPU_MILLI), ("memory", DEFAULT_MEMORY)] {
             if r.get(name) == 0 {
@@ -103,16 +132,16 @@ fn container(c: &Container, which: Which) -> Resources {
     r
 }
 
-fn effective(pod: &Pod, which: Which) -> Resources {
+fn effective(pod: &Pod, which: Which, source: Source) -> Resources {
     let Some(spec) = &pod.spec else { return Resources::default() };
     let mut total = Resources::default();
     for c in &spec.containers {
-        total.add(&container(c, which));
+        total.add(&container(pod, c, which, source));
     }
     // Init containers run one after the other, beside the sidecars that were started before them.
     let (mut sidecars, mut peak) = (Resources::default(), Resources::default());
     for c in spec.init_containers.iter().flatten() {
-        let own = container(c, which);
+        let own = container(pod, c, which, source);
         if c.restart_policy.as_deref() == Some("Always") {
             sidecars.add(&own);
             peak.raise_to(&sidecars);
@@ -126,8 +155,10 @@ fn effective(pod: &Pod, which: Which) -> Resources {
     total.raise_to(&peak);
     // What the pod asks for as a whole stands for what its containers do.
     let whole = which.of(spec.resources.as_ref());
+    let status = pod.status.as_ref().filter(|_| source == Source::SpecAndStatus);
+    let resized = status.and_then(|s| Some(during_resize(pod, whole.clone(), s.resources.as_ref()?, s.allocated_resources.as_ref())));
     for (name, amount) in whole.iter().filter(|(name, _)| ["cpu", "memory"].contains(name) || name.starts_with("hugepages-")) {
-        total.set(name, amount);
+        total.set(name, resized.as_ref().map_or(amount, |resized| resized.get(name)));
     }
     let mut cost = Resources::of(spec.overhead.as_ref());
     if which == Which::Limits {
@@ -140,17 +171,22 @@ fn effective(pod: &Pod, which: Which) -> Resources {
 
 /// What a pod needs at its peak: all that is compared with what a node has free.
 pub fn requests(pod: &Pod) -> Resources {
-    effective(pod, Which::Requests)
+    effective(pod, Which::Requests, Source::Spec)
+}
+
+/// The requests that a pod holds on its node. During an in-place resize they are the larger of the old and the new ones.
+pub fn reserved_requests(pod: &Pod) -> Resources {
+    effective(pod, Which::Requests, Source::SpecAndStatus)
 }
 
 /// What a pod may take at its peak, as far as there is a limit.
 pub fn limits(pod: &Pod) -> Resources {
-    effective(pod, Which::Limits)
+    effective(pod, Which::Limits, Source::Spec)
 }
 
-/// The same with defaults for containers that ask for nothing: what scores count with.
+/// The reserved requests with defaults for containers that request nothing. Scores use these.
 pub fn requests_for_scoring(pod: &Pod) -> Resources {
-    effective(pod, Which::RequestsOrDefaults)
+    effective(pod, Which::RequestsOrDefaults, Source::SpecAndStatus)
 }
 
 /// What a node has for pods.
@@ -206,6 +242,18 @@ mod tests {
         let whole = json!({ "requests": { "cpu": "4" } });
         let p = pod(json!({ "containers": [cpu("1"), { "name": "b" }], "resources": whole, "overhead": { "cpu": "50m" } }));
         assert_eq!((requests(&p).get("cpu"), requests_for_scoring(&p).get("cpu")), (4_050, 4_050));
+    }
+
+    #[test]
+    fn reserved_requests_hold_the_larger_amount_during_a_resize() {
+        let reserved = |desired: &str, conditions: serde_json::Value| {
+            let mut resized = pod(json!({ "containers": [cpu(desired)] }));
+            resized.status = serde_json::from_value(json!({ "containerStatuses": [cpu("1")], "conditions": conditions })).unwrap();
+            reserved_requests(&resized).get("cpu")
+        };
+        assert_eq!(reserved("500m", json!([])), 1000);
+        assert_eq!(reserved("2", json!([])), 2000);
+        assert_eq!(reserved("2", json!([{ "type": RESIZE_PENDING, "status": "True", "reason": "Infeasible" }])), 1000);
     }
 
     #[test]

@@ -11,7 +11,7 @@ use kontiki_base::object::ObjectKey;
 
 use super::devices::Inventory;
 use super::images::Images;
-use super::resources::{Resources, allocatable, requests, requests_for_scoring};
+use super::resources::{Resources, allocatable, requests_for_scoring, reserved_requests};
 use super::storage::Storage;
 use crate::meta;
 use crate::packed::Packed;
@@ -251,7 +251,9 @@ impl Snapshot {
     }
 
     fn place(&mut self, pod: &Pod, packed: Packed, node: String, assumed: bool) {
-        let (requests, scoring, ports) = (requests(pod), requests_for_scoring(pod), HostPort::of(pod));
+        let requests = reserved_requests(pod);
+        let scoring = requests_for_scoring(pod);
+        let ports = HostPort::of(pod);
         self.put(meta::key(&pod.metadata), Placed { pod: packed, node, requests, scoring, ports, assumed, wishes: wishes(pod) });
     }
 

@@ -6,7 +6,7 @@ use k8s_openapi::api::core::v1::{PersistentVolume, PersistentVolumeClaim};
 use k8s_openapi::api::storage::v1::{CSIDriver, CSINode, CSIStorageCapacity, StorageClass};
 use kontiki_base::object::ObjectKey;
 
-use crate::controllers::storage::words::{SELECTED_NODE, class_of, is_bound, reference, waits_for_consumer};
+use crate::controllers::storage::words::{SELECTED_NODE, class_of, is_bound, waits_for_consumer};
 use crate::meta;
 use crate::store::Store;
 use crate::world::Seen;
@@ -37,12 +37,15 @@ impl Storage {
                 // What else is written to a claim changes no pod's chances.
                 pair.changed(|claim| {
                     let node = meta::annotation(&claim.metadata, SELECTED_NODE).map(str::to_owned);
-                    (is_bound(claim), meta::uid(&claim.metadata), meta::deleting(&claim.metadata), node)
+                    let owner = meta::controller_uid(&claim.metadata);
+                    let phase = claim.status.as_ref().and_then(|status| status.phase.clone());
+                    (is_bound(claim), claim.spec.clone(), phase, owner, meta::deleting(&claim.metadata), node)
                 })
             }
             Seen::PersistentVolume(pair) => {
                 pair.repeat_in(&mut self.volumes);
-                pair.new.as_ref().is_some_and(|volume| reference(volume).is_none()) && pair.changed(|volume| volume.spec.clone())
+                // A bound PV counts too: its PVC may have been seen first.
+                pair.changed(|volume| (volume.spec.clone(), volume.metadata.labels.clone()))
             }
             Seen::StorageClass(pair) => {
                 pair.repeat_in(&mut self.classes);

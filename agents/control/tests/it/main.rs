@@ -20,6 +20,7 @@ mod quotas;
 mod remedies;
 mod rollouts;
 mod scheduling;
+mod scheduling_queue;
 mod statefulsets;
 mod storage;
 mod volumes;

@@ -6,7 +6,7 @@ use std::sync::Arc;
 use k8s_openapi::api::core::v1::{Node, Pod};
 use kontiki_base::env::WallMs;
 use kontiki_control::Action;
-use kontiki_control::schedule::{Decision, Snapshot, enough_nodes, explain, is_pending, schedule, unscheduled_condition};
+use kontiki_control::schedule::{Decision, Snapshot, Unschedulable, enough_nodes, explain, is_pending, schedule, unscheduled_condition};
 use proptest::prelude::*;
 use serde_json::{Value, json};
 
@@ -93,16 +93,29 @@ fn the_smallest_change_is_named() {
 }
 
 #[test]
-fn the_condition_is_written_once() {
-    let p = pod("p", "3", Value::Null);
-    let Some(Action::Patch { patch, subresource: "status", .. }) = unscheduled_condition(&p, "m", WallMs(0)) else { panic!() };
-    let mut said = json!(&*p);
-    merge(&mut said, json!({ "status": patch["status"] }));
-    let said: Pod = serde_json::from_value(said).unwrap();
-    assert_eq!(unscheduled_condition(&said, "m", WallMs(5_000)), None);
-    let Some(Action::Patch { patch, .. }) = unscheduled_condition(&said, "other", WallMs(5_000)) else { panic!() };
+fn pod_scheduled_condition_is_written_only_when_reasons_or_generation_change() {
+    let because = |reason: &str, numbers: &str| Unschedulable {
+        nodes: 1,
+        reasons: [(reason.to_owned(), 1)].into(),
+        numbers: vec![("n".into(), numbers.into())],
+        ..Unschedulable::default()
+    };
+    let p = pod("p", "3", json!({ "metadata": { "generation": 4 } }));
+    let first = unscheduled_condition(&p, &because("Insufficient cpu", "free 1"), WallMs(0));
+    let Some(Action::Patch { patch, subresource: "status", .. }) = first else { panic!("{first:?}") };
+    assert_eq!(patch["status"]["conditions"][0]["observedGeneration"], 4);
+    let mut written = json!(&*p);
+    merge(&mut written, json!({ "status": patch["status"] }));
+    let mut written: Pod = serde_json::from_value(written).unwrap();
+    assert_eq!(unscheduled_condition(&written, &because("Insufficient cpu", "free 2"), WallMs(5_000)), None);
+
+    let other = unscheduled_condition(&written, &because("Too many pods", ""), WallMs(5_000));
+    let Some(Action::Patch { patch, .. }) = other else { panic!("{other:?}") };
     assert_eq!(patch["status"]["conditions"][0]["lastTransitionTime"], "1970-01-01T00:00:00Z", "still the same state");
     assert_eq!(patch["status"]["conditions"].as_array().unwrap().len(), 1);
+
+    written.metadata.generation = Some(5);
+    assert!(unscheduled_condition(&written, &because("Insufficient cpu", "free 1"), WallMs(5_000)).is_some());
 }
 
 #[test]
