@@ -311,7 +311,7 @@ fn missing_is_done(kind: Kind, answer: Result<Object, ApiError>) -> Result<Optio
 }
 
 fn controller_uid(object: &Value) -> Option<Uid> {
-    let metadata = serde_json::from_value(object["metadata"].clone()).ok()?;
+    let metadata = kontiki_control::decode::from_value(&object["metadata"]).ok()?;
     meta::controller_uid(&metadata)
 }
 

@@ -26,6 +26,7 @@ use tokio::sync::{Notify, watch};
 use crate::metrics::{KindLabel, Metrics};
 use crate::queue::Queue;
 use crate::survey::{self, Survey};
+use crate::unreadable::Unreadable;
 
 /// How long a kind that the server does not serve is left alone.
 const ABSENT_PAUSE: Duration = Duration::from_secs(30);
@@ -94,6 +95,7 @@ pub struct Caches {
     over: watch::Sender<bool>,
     /// The metadata of everything.
     pub(crate) surveyed: Survey,
+    pub(crate) unreadable: Unreadable,
 }
 
 impl std::fmt::Debug for Caches {
@@ -124,6 +126,7 @@ impl Caches {
             feeds: Mutex::new(BTreeMap::new()),
             over: watch::Sender::new(false),
             surveyed: Survey::default(),
+            unreadable: Unreadable::default(),
         }))
     }
 
@@ -365,7 +368,7 @@ impl Caches {
             WatchEvent::Upsert(object) => {
                 self.apply(kind, &object);
             }
-            WatchEvent::Removed(object) => match serde_json::from_slice::<MetaOnly>(&object.raw) {
+            WatchEvent::Removed(object) => match object.parse::<MetaOnly>() {
                 Ok(last) => self.remove(kind, &meta::key(&last.metadata)),
                 Err(error) => tracing::warn!(%kind, %error, "a removed object has no name"),
             },
@@ -385,23 +388,30 @@ impl Caches {
                     self.world_mut().pods.share(&applied.key, json);
                 }
                 let key = applied.key.clone();
+                self.unreadable.remove(kind, &key);
                 self.after(kind, &applied, dirty);
                 Some(key)
             }
-            Err(error) => {
-                self.unreadable(kind, &error);
-                // It is there, though: a list that contains it must not end what is known of it.
-                serde_json::from_slice::<MetaOnly>(&object.raw).ok().map(|o| meta::key(&o.metadata))
-            }
+            // The object exists, so a list that contains it must not remove its last readable state.
+            Err(error) => self.note_unreadable(kind, object, error.why),
         }
     }
 
-    fn unreadable(&self, kind: Kind, error: &dyn std::fmt::Display) {
-        tracing::warn!(%kind, %error, "unreadable object is left out");
+    /// Logs, counts and reports an object that cannot be decoded, and returns its key.
+    fn note_unreadable(&self, kind: Kind, object: &Object, error: String) -> Option<ObjectKey> {
         self.metrics.unreadable.get_or_create(&KindLabel { kind: kind.plural() }).inc();
+        let Ok(MetaOnly { metadata }) = object.parse() else {
+            tracing::error!(%kind, error, "cannot decode an object or its metadata; controllers ignore it");
+            return None;
+        };
+        let key = meta::key(&metadata);
+        tracing::error!(%kind, %key, error, "cannot decode an object; controllers ignore its changes until it is corrected");
+        self.unreadable.insert(kind, key.clone(), meta::uid(&metadata), error);
+        Some(key)
     }
 
     fn remove(&self, kind: Kind, key: &ObjectKey) {
+        self.unreadable.remove(kind, key);
         let applied = controllers::apply(&mut self.world_mut(), kind, Change::Remove(key));
         if let Ok((applied, dirty)) = applied {
             self.after(kind, &applied, dirty);

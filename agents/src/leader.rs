@@ -121,11 +121,12 @@ async fn reign(caches: Arc<Caches>, liveness: Arc<Liveness>, term: Term, workers
     let _nodes = Owned::spawn(&caches.env, "node-autoscaler", autoscale::nodes::run(caches.clone(), term, recorder.clone(), alive.clone()));
     let _requests = Owned::spawn(&caches.env, "vertical-autoscaler", autoscale::vertical::run(caches.clone(), term, alive.clone()));
     let mut sidecars = crate::sidecars::Sidecars::new(caches.clone(), term, recorder.clone(), alive.clone());
-    let _scheduler = Owned::spawn(&caches.env, "scheduler", crate::schedule::run(caches.clone(), term, recorder, alive.clone()));
+    let _scheduler = Owned::spawn(&caches.env, "scheduler", crate::schedule::run(caches.clone(), term, recorder.clone(), alive.clone()));
     let mut tidied = since;
     loop {
         caches.env.sleep(TICK).await;
         sidecars.tick();
+        caches.unreadable.report(&recorder);
         if caches.env.now_mono().since(tidied) >= TIDY {
             tidied = caches.env.now_mono();
             runner.tidy();

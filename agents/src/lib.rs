@@ -4,6 +4,7 @@
 //! |---|---|
 //! | [`informer`] | [`Caches`]: list and watch of every kind that controllers read, into one world per process |
 //! | `survey` | the metadata of everything else, from one stream |
+//! | `unreadable` | Warning events for objects that an informer cannot decode |
 //! | [`queue`] | keys to be looked at: never twice at once, never lost |
 //! | [`runner`], [`act`] | from a key to a plan to its effects |
 //! | [`schedule`] | the scheduler's loop: decisions, bound in batches |
@@ -33,6 +34,7 @@ pub mod schedule;
 pub mod session;
 mod sidecars;
 mod survey;
+mod unreadable;
 
 pub use config::ControllersConfig;
 pub use informer::Caches;

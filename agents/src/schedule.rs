@@ -154,10 +154,11 @@ impl Scheduler<'_> {
             }
             Decision::Unschedulable(why) => {
                 self.queue.unschedulable(&key, why.filters.clone(), self.caches.env.now_mono());
-                self.reporter.report(pod.clone(), why);
                 let devices = schedule::devices::give_back(&pod, &self.caches.snapshot().devices);
                 let deallocated = self.hands.carry_out(&devices).await.stopped.is_none();
                 let preempted = self.preempt(&pod, namespaces).await;
+                // After the nomination: the informer's echo of an earlier status write would erase it from the snapshot.
+                self.reporter.report(pod, why);
                 if !(deallocated && preempted) {
                     // The write that would have caused an event has failed.
                     self.queue.retry_with_backoff(&key, self.caches.env.now_mono());

@@ -413,6 +413,17 @@ async fn scheduler_writes_each_unschedulable_pod_once_and_binds_the_pods_behind_
     agent.abort();
 }
 
+#[tokio::test(flavor = "multi_thread")]
+async fn unreadable_object_gets_a_warning_event() {
+    let fake = Fake::new();
+    let api = fake.serve().await;
+    namespace(&fake);
+    fake.create(json!({ "apiVersion": "v1", "kind": "Service", "metadata": { "name": "s", "namespace": "d" }, "spec": { "ports": 80 } }));
+    let _server = server(&api, &[], Some(1)).await;
+    let warns = |event: &Value| event["reason"] == "Unreadable" && event["type"] == "Warning" && event["involvedObject"]["name"] == "s";
+    eventually("an event names the Service", || fake.all(Kind::Event).iter().any(warns)).await;
+}
+
 /// This agent does not come back when its session has ended.
 #[tokio::test(flavor = "multi_thread")]
 async fn a_status_that_a_dead_webhook_refuses_ends_no_session() {

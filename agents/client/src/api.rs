@@ -44,7 +44,7 @@ pub struct Object {
 impl Object {
     /// Reads it.
     pub fn parse<T: serde::de::DeserializeOwned>(&self) -> Result<T, ApiError> {
-        serde_json::from_slice(&self.raw).map_err(|e| ApiError::new("decode", Code::Internal, e.to_string()))
+        kontiki_control::decode::from_slice(&self.raw).map_err(|e| ApiError::new("decode", Code::Internal, e.to_string()))
     }
 }
 

@@ -5,6 +5,7 @@
 //! |---|---|
 //! | [`kind`] | the kinds that are watched, one row each |
 //! | [`store`], [`packed`], [`world`] | what controllers may look at |
+//! | [`decode`] | how API objects become typed structs |
 //! | [`plan`] | what they may ask for |
 //! | [`meta`], [`conditions`], [`selector`], [`taint`], [`quantity`], [`intstr`], [`name`] | the small words: owners, conditions, selectors, amounts, names |
 //! | [`controllers`] | one file per controller, in rooms by subject, and the table of them |
@@ -17,6 +18,7 @@
 pub mod autoscale;
 pub mod conditions;
 pub mod controllers;
+pub mod decode;
 pub mod failover;
 pub mod intstr;
 pub mod kind;

@@ -67,7 +67,7 @@ pub(crate) fn read<T>(json: &[u8]) -> serde_json::Result<std::sync::Arc<T>>
 where
     T: k8s_openapi::Metadata<Ty = ObjectMeta> + serde::de::DeserializeOwned + Clone,
 {
-    let mut read: T = serde_json::from_slice(json)?;
+    let mut read: T = crate::decode::from_slice(json)?;
     // As trees they outweigh the object. Nobody here reads them, and an update without them leaves them as they are.
     read.metadata_mut().managed_fields = None;
     // The lists of a copy have no spare room: that for three more containers and volumes is half of a pod.

@@ -56,7 +56,7 @@ impl<'a> History<'a> {
 pub fn template_of(revision: &ControllerRevision) -> Option<PodTemplateSpec> {
     let mut template = revision.data.as_ref()?.0.get("spec")?.get("template")?.clone();
     template.as_object_mut()?.remove("$patch");
-    serde_json::from_value(template).ok()
+    crate::decode::from_value(&template).ok()
 }
 
 /// The hash by which a revision is told from others of its owner: in its labels, or, where somebody has taken them off, in its name.

@@ -7,6 +7,7 @@ mod feature_gates;
 mod fuzz;
 mod golden;
 mod mistakes;
+mod readable;
 mod replay;
 mod rows;
 mod usage;
