@@ -2,8 +2,12 @@
 //! arrives, and then rests.
 
 use crate::common::{Cluster, deployment, is_active, is_ready};
+use kontiki_base::Code;
 use kontiki_base::object::ObjectKey;
-use kontiki_control::Kind;
+use kontiki_control::controllers::workload::deployment::CONTROLLER;
+use kontiki_control::controllers::{Failure, Input};
+use kontiki_control::plan::Propagation;
+use kontiki_control::{Action, Kind};
 use proptest::prelude::*;
 use serde_json::{Value, json};
 
@@ -152,12 +156,12 @@ fn the_published_arithmetic_of_a_rollout() {
     d["metadata"]["annotations"] = c.get(Kind::Deployment, "web").unwrap()["metadata"]["annotations"].clone();
     c.apply(d);
     let key = ObjectKey::new("d", "web");
-    let plan = c.run(&kontiki_control::controllers::workload::deployment::CONTROLLER, &key);
+    let plan = c.run(&CONTROLLER, &key);
     let scaled: Vec<i64> = plan
         .actions
         .iter()
         .filter_map(|a| match a {
-            kontiki_control::Action::Patch { kind: Kind::ReplicaSet, patch, .. } => patch["spec"]["replicas"].as_i64(),
+            Action::Patch { kind: Kind::ReplicaSet, patch, .. } => patch["spec"]["replicas"].as_i64(),
             _ => None,
         })
         .collect();
@@ -237,4 +241,113 @@ fn a_rollout_without_progress_says_so_at_its_deadline() {
     assert_eq!((&progressing["status"], &progressing["reason"]), (&json!("False"), &json!("ProgressDeadlineExceeded")));
     assert_eq!(images(&c).iter().filter(|i| *i == "v1").count(), 2, "nothing is rolled back, nothing is lost");
     c.assert_idle();
+}
+
+fn replica_sets(c: &Cluster) -> Vec<Value> {
+    c.objects.iter().filter(|((kind, _), _)| *kind == Kind::ReplicaSet).map(|(_, rs)| rs.clone()).collect()
+}
+
+/// Reconciles the Deployment alone, and carries out its plan up to the first creation, which is returned.
+fn reconcile_until_create(c: &mut Cluster, failure: Option<&Failure>) -> Option<Value> {
+    let key = ObjectKey::new("d", "web");
+    let plan = (CONTROLLER.reconcile)(&Input { key: &key, world: &c.world, now: c.now, failure });
+    for action in plan.actions {
+        if let Action::Create { object, .. } = action {
+            return Some(object);
+        }
+        assert!(c.act(&action), "{action:?}");
+    }
+    None
+}
+
+#[test]
+fn deployment_that_adopts_a_replica_set_creates_no_other() {
+    let mut c = Cluster::new(1);
+    let mut web = deployment(1, json!(1), json!(0), "v1");
+    c.apply(web.clone());
+    c.settle(|_| true, |_| {});
+    let uid = replica_sets(&c)[0]["metadata"]["uid"].clone();
+    c.delete(Kind::Deployment, &ObjectKey::new("d", "web"), None, Some(Propagation::Orphan));
+    c.settle(|_| true, |_| {});
+    web["metadata"]["name"] = json!("heir");
+    c.apply(web);
+    c.settle(|_| true, |c| assert_eq!((replica_sets(c).len(), c.pods().count()), (1, 1)));
+    let adopted = &replica_sets(&c)[0]["metadata"];
+    assert_eq!((&adopted["uid"], &adopted["ownerReferences"][0]["name"]), (&uid, &json!("heir")));
+    assert_eq!(c.get(Kind::Deployment, "heir").unwrap()["status"]["availableReplicas"], 1);
+}
+
+#[test]
+fn deployment_reports_a_replica_set_that_the_api_refuses() {
+    let mut c = Cluster::new(1);
+    c.apply(deployment(1, json!(1), json!(0), "v1"));
+    let progressing = |c: &Cluster| {
+        let conditions = c.get(Kind::Deployment, "web").unwrap()["status"]["conditions"].as_array().unwrap();
+        conditions.iter().find(|condition| condition["type"] == "Progressing").unwrap().clone()
+    };
+    let refused = reconcile_until_create(&mut c, None).unwrap();
+    let object = ObjectKey::new("d", refused["metadata"]["name"].as_str().unwrap());
+    let failure = Failure { code: Code::Forbidden, message: "exceeded quota".into(), object };
+    assert!(reconcile_until_create(&mut c, Some(&failure)).is_some(), "it keeps trying");
+    assert_eq!((&progressing(&c)["status"], &progressing(&c)["reason"]), (&json!("False"), &json!("ReplicaSetCreateError")));
+    assert!(c.events.iter().any(|event| event.starts_with("ReplicaSetCreateError") && event.ends_with("exceeded quota")), "{:?}", c.events);
+    c.settle(|_| true, |_| {});
+    assert_eq!(progressing(&c)["reason"], "NewReplicaSetAvailable");
+}
+
+#[test]
+fn recreate_waits_until_the_old_replica_set_has_observed_its_scale_down() {
+    let mut c = Cluster::new(1);
+    let recreate = |image: &str| {
+        let mut web = deployment(2, json!(0), json!(0), image);
+        web["spec"]["strategy"] = json!({ "type": "Recreate" });
+        web
+    };
+    c.apply(recreate("v1"));
+    let old = reconcile_until_create(&mut c, None).unwrap();
+    c.apply(old);
+    // The ReplicaSet controller may be creating its pods right now.
+    c.apply(recreate("v2"));
+    for _ in 0..3 {
+        assert_eq!(reconcile_until_create(&mut c, None), None);
+    }
+    c.settle(|_| true, |_| {});
+    assert_eq!(images(&c), ["v2", "v2"]);
+}
+
+#[test]
+fn replica_set_name_and_revision_history_stay_within_the_limits_of_the_api() {
+    let mut c = Cluster::new(1);
+    let roll_to = |c: &mut Cluster, image: &str| {
+        let mut web = deployment(0, json!(1), json!(0), image);
+        web["metadata"]["name"] = json!("w".repeat(253));
+        c.apply(web);
+        controllers(c);
+    };
+    roll_to(&mut c, "v1");
+    let mut first = replica_sets(&c).remove(0);
+    let name = first["metadata"]["name"].as_str().unwrap().to_owned();
+    assert_eq!(name.len(), 253);
+    let history = "deployment.kubernetes.io/revision-history";
+    first["metadata"]["annotations"][history] = json!(["999"; 500].join(","));
+    c.apply(first);
+    roll_to(&mut c, "v2");
+    roll_to(&mut c, "v1");
+    let kept = c.get(Kind::ReplicaSet, &name).unwrap()["metadata"]["annotations"][history].as_str().unwrap();
+    assert!(kept.len() <= 2000 && kept.starts_with("999,") && kept.ends_with(",1"), "{kept}");
+}
+
+#[test]
+fn paused_deployment_prunes_its_history() {
+    let mut c = Cluster::new(1);
+    for image in ["v1", "v2"] {
+        c.apply(deployment(1, json!(1), json!(0), image));
+        c.settle(|_| true, |_| {});
+    }
+    let mut web = deployment(1, json!(1), json!(0), "v3");
+    web["spec"]["paused"] = json!(true);
+    web["spec"]["revisionHistoryLimit"] = json!(0);
+    c.apply(web);
+    c.settle(|_| true, |_| {});
+    assert_eq!(sizes(&c), [("v2".into(), 1)]);
 }

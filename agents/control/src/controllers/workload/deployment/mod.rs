@@ -24,6 +24,7 @@ use super::replicaset::wanted;
 use crate::controllers::claim::{self, Claim};
 use crate::controllers::controller::{Controller, Wake};
 use crate::controllers::input::Input;
+use crate::controllers::policy::usage;
 use crate::kind::Kind;
 use crate::meta;
 use crate::plan::{Action, EventType, Plan};
@@ -46,6 +47,10 @@ fn wakes(world: &World, seen: &Seen, wake: &mut Wake<'_>) {
             let Some(owner) = meta::controller_of(&pod.metadata).filter(|o| o.kind == Kind::ReplicaSet.word()) else { return };
             let rs = world.replica_sets.get(&ObjectKey::new(meta::namespace(&pod.metadata), owner.name.clone()));
             rs.into_iter().filter(|rs| meta::controller_of(&rs.metadata).is_some()).for_each(|rs| wake_owner(world, rs, wake));
+        }
+        Seen::ResourceQuota(pair) => {
+            let deployments = usage::opens(pair).into_iter().flat_map(|namespace| world.deployments.in_namespace(namespace));
+            deployments.filter(|deployment| status::has_create_error(deployment)).for_each(|deployment| wake.object(&deployment.metadata));
         }
         _ => {}
     }
@@ -82,6 +87,10 @@ pub fn reconcile(input: &Input<'_>) -> Plan {
         plan.push(view.event(EventType::Warning, "SelectingAll", message));
         return plan;
     }
+    if !plan.is_quiet() {
+        // A ReplicaSet is being adopted or released. Deciding without it would create a second one for its template.
+        return plan;
+    }
     let mut note = status::Note { collision: collides(&view, input), ..status::Note::default() };
     if !meta::deleting(&deployment.metadata) {
         if spec.paused == Some(true) {
@@ -93,7 +102,7 @@ pub fn reconcile(input: &Input<'_>) -> Plan {
         } else {
             roll_out(&view, input, &mut note, &mut plan);
         }
-        if status::is_complete(&view) {
+        if spec.paused == Some(true) || status::is_complete(&view) {
             clean_up(&view, &mut plan);
         }
     }
@@ -172,6 +181,12 @@ fn roll_out(view: &View<'_>, input: &Input<'_>, note: &mut status::Note, plan: &
     }
     let Some(new) = view.new else {
         let size = if recreate { view.bounds.replicas } else { rolling::first_size(view) };
+        let name = revision::new_name(view.deployment);
+        if let Some(failure) = input.failure.filter(|failure| failure.object.name == name) {
+            let message = format!("Failed to create new replica set {name:?}: {}", failure.message);
+            plan.push(view.event(EventType::Warning, status::CREATE_ERROR, message.clone()));
+            note.create_error = Some(message);
+        }
         revision::create(view, size, note, plan);
         return;
     };
@@ -195,9 +210,13 @@ fn roll_out(view: &View<'_>, input: &Input<'_>, note: &mut status::Note, plan: &
     }
 }
 
-/// Recreate: a pod of an old template, even one that is terminating, keeps the new ones away.
+/// Recreate: a pod of an old template, even one that is terminating, keeps the new ones away. Until a ReplicaSet has observed that it was
+/// scaled down, it may be creating pods that the cache does not show yet.
 fn old_pods_running(view: &View<'_>, input: &Input<'_>) -> bool {
-    view.old().any(|rs| input.world.pods.owned_by(&meta::uid(&rs.metadata)).any(|p| !meta::terminal(p)))
+    view.old().any(|rs| {
+        let observed = rs.status.as_ref().and_then(|s| s.observed_generation) >= rs.metadata.generation;
+        !observed || input.world.pods.owned_by(&meta::uid(&rs.metadata)).any(|p| !meta::terminal(p))
+    })
 }
 
 /// Deletes the oldest ReplicaSets beyond the history limit.

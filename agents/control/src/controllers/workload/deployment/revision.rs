@@ -18,6 +18,11 @@ use crate::plan::{Action, EventType, PatchType, Plan};
 const NOT_COPIED: &[&str] =
     &["kubectl.kubernetes.io/last-applied-configuration", REVISION, REVISION_HISTORY, DESIRED, MAX, "deprecated.deployment.rollback.to"];
 
+/// Maximum length of an object's name.
+const MAX_NAME_LEN: usize = 253;
+/// Maximum length of the revision history annotation. Without a limit, rollbacks would eventually make the ReplicaSet too large to update.
+const MAX_HISTORY_LEN: usize = 2000;
+
 /// The number of a ReplicaSet's template; 0 where it has none.
 pub fn number(meta: &ObjectMeta) -> i64 {
     meta::annotation(meta, REVISION).and_then(|n| n.parse().ok()).unwrap_or(0)
@@ -54,7 +59,10 @@ pub fn template_hash(deployment: &Deployment) -> String {
 
 /// The name of the ReplicaSet of the current template.
 pub fn new_name(deployment: &Deployment) -> String {
-    format!("{}-{}", meta::name(&deployment.metadata), template_hash(deployment))
+    let hash = template_hash(deployment);
+    let name = meta::name(&deployment.metadata);
+    let prefix = name.get(..MAX_NAME_LEN - hash.len() - 1).unwrap_or(name);
+    format!("{}-{hash}", prefix.trim_end_matches('.'))
 }
 
 /// The number that the current template gets.
@@ -125,7 +133,11 @@ pub(crate) fn renumber(view: &View<'_>, note: &mut Note, plan: &mut Plan) -> boo
         if is > 0 {
             let history = meta::annotation(&new.metadata, REVISION_HISTORY).unwrap_or_default();
             let joined = if history.is_empty() { is.to_string() } else { format!("{history},{is}") };
-            annotations.insert(REVISION_HISTORY.into(), json!(joined));
+            let mut kept = joined.as_str();
+            while kept.len() > MAX_HISTORY_LEN {
+                kept = kept.split_once(',').map_or("", |(_, newer)| newer);
+            }
+            annotations.insert(REVISION_HISTORY.into(), json!(kept));
         }
     }
     let changed = !annotations.is_empty() || min_ready != has_min_ready;

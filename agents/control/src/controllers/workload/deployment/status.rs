@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use k8s_openapi::api::apps::v1::{DeploymentCondition, DeploymentStatus, ReplicaSet};
+use k8s_openapi::api::apps::v1::{Deployment, DeploymentCondition, DeploymentStatus, ReplicaSet};
 use kontiki_base::env::WallMs;
 use serde_json::json;
 
@@ -15,18 +15,28 @@ use crate::plan::{Action, Plan};
 const NEW_AVAILABLE: &str = "NewReplicaSetAvailable";
 const TIMED_OUT: &str = "ProgressDeadlineExceeded";
 const PAUSED: &str = "DeploymentPaused";
+/// The reason of the condition and the event when the API refuses the new ReplicaSet.
+pub(crate) const CREATE_ERROR: &str = "ReplicaSetCreateError";
 
 /// What this reconcile did that the conditions mention.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Note {
     /// The ReplicaSet of the current template is being created.
     pub(crate) created: Option<String>,
+    /// The API refused the last attempt to create it, with this message.
+    pub(crate) create_error: Option<String>,
     /// It was there.
     pub(crate) found: Option<String>,
     /// Its name is taken by something else.
     pub(crate) collision: bool,
     /// The number of the current template, which the Deployment carries, too.
     pub(crate) revision: Option<String>,
+}
+
+/// Whether the status says that the API refused the new ReplicaSet.
+pub(crate) fn has_create_error(deployment: &Deployment) -> bool {
+    let mut conditions = deployment.status.iter().flat_map(|status| status.conditions.iter().flatten());
+    conditions.any(|condition| condition.reason.as_deref() == Some(CREATE_ERROR))
 }
 
 fn sum(view: &View<'_>, count: impl Fn(&ReplicaSet) -> i32) -> i32 {
@@ -127,12 +137,16 @@ fn progress(view: &View<'_>, old: &DeploymentStatus, status: &DeploymentStatus, 
     if reason == PAUSED {
         conditions.set("Progressing", "Unknown", "DeploymentResumed", "Deployment is resumed".into());
     }
+    if let Some(message) = &note.create_error {
+        conditions.set("Progressing", "False", CREATE_ERROR, message.clone());
+        return;
+    }
     if let Some(created) = &note.created {
         conditions.set("Progressing", "True", "NewReplicaSetCreated", format!("Created new replica set \"{created}\""));
         plan.recheck_in(millis(deadline + 1000));
         return;
     }
-    if let Some(found) = note.found.as_ref().filter(|_| conditions.get("Progressing").is_none()) {
+    if let Some(found) = note.found.as_ref().filter(|_| conditions.get("Progressing").is_none() || reason == CREATE_ERROR) {
         conditions.set("Progressing", "True", "FoundNewReplicaSet", format!("Found new replica set \"{found}\""));
     }
     let at_rest = status.replicas == status.updated_replicas && conditions.reason("Progressing") == NEW_AVAILABLE;
