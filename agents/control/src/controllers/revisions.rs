@@ -183,9 +183,9 @@ fn create(claimant: &Claimant<'_>, template: &PodTemplateSpec, key: &ObjectKey, 
     Action::Create { kind: Kind::ControllerRevision, object, guards: Vec::new() }
 }
 
-/// Deletes the oldest of `old` beyond a limit, but none that is in use.
+/// Deletes the oldest of `old` beyond a limit, but none that is in use. A negative limit keeps all.
 pub fn clean_up(old: &[&Arc<ControllerRevision>], limit: Option<i32>, in_use: impl Fn(&ControllerRevision) -> bool, plan: &mut Plan) {
-    let surplus = old.len().saturating_sub(usize::try_from(limit.unwrap_or(10)).unwrap_or(0));
+    let surplus = old.len().saturating_sub(usize::try_from(limit.unwrap_or(10)).unwrap_or(usize::MAX));
     for revision in old.iter().filter(|revision| !in_use(revision)).take(surplus) {
         plan.push(Action::Delete {
             kind: Kind::ControllerRevision,

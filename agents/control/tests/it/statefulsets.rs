@@ -380,3 +380,24 @@ proptest! {
         prop_assert!(wanted.iter().all(has_claim));
     }
 }
+
+#[test]
+fn status_names_the_new_revision_as_soon_as_it_has_observed_the_new_generation() {
+    let mut c = Cluster::new(1);
+    c.apply(set(json!({})));
+    c.settle(|_| true, |_| {});
+    let first = status(&c)["updateRevision"].clone();
+    c.apply(set(json!({ "image": "v2" })));
+    c.settle(|_| true, |c| assert_eq!(status(c)["observedGeneration"] == 1, status(c)["updateRevision"] == first, "{}", status(c)));
+    assert_eq!(status(&c)["observedGeneration"], 2);
+}
+
+#[test]
+fn negative_revision_history_limit_keeps_all_revisions() {
+    let mut c = Cluster::new(1);
+    for image in ["v1", "v2", "v3"] {
+        c.apply(set(json!({ "replicas": 1, "revisionHistoryLimit": -1, "image": image })));
+        c.settle(|_| true, |_| {});
+    }
+    assert_eq!(c.world.controller_revisions.len(), 3);
+}

@@ -57,7 +57,8 @@ fn status_of(view: &View<'_>, old: Option<&StatefulSetStatus>, collisions: Optio
         current_revision: current,
         update_revision: update,
         collision_count: Some(collisions.unwrap_or(0)),
-        observed_generation: view.set.metadata.generation,
+        // Clients take the revisions for those of the observed generation, so it advances only when its revision exists.
+        observed_generation: if view.templates.is_some() { view.set.metadata.generation } else { old.and_then(|s| s.observed_generation) },
         conditions: old.and_then(|s| s.conditions.clone()),
     }
 }
