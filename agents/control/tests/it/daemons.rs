@@ -214,7 +214,7 @@ proptest! {
 }
 
 #[test]
-fn a_percentage_is_rounded_up_and_what_is_broken_takes_no_turn() {
+fn unavailable_old_pod_is_replaced_at_once_and_counts_against_max_unavailable() {
     let mut c = Cluster::new(3);
     c.apply(daemons("v1", rolling(json!("10%"), json!(0))));
     // The pod of one node has never worked.
@@ -223,9 +223,9 @@ fn a_percentage_is_rounded_up_and_what_is_broken_takes_no_turn() {
     assert_eq!((&status(&c)["numberAvailable"], &status(&c)["numberUnavailable"]), (&json!(2), &json!(1)));
     c.apply(daemons("v2", rolling(json!("10%"), json!(0))));
     c.settle(works, |_| {});
-    // Replaced at once; as its successor does not work either, one more at most was touched.
+    // Replaced at once; its successor does not work either, so no working pod is touched.
     let new: Vec<_> = running(&c).into_iter().filter(|(_, image)| image == "v2").map(|(node, _)| node).collect();
-    assert!(new.contains(&"n1".to_owned()), "{new:?}");
+    assert_eq!(new, ["n1"]);
     c.assert_idle();
     c.settle(|_| true, |_| {});
     assert_eq!(images(&c), ["v2", "v2", "v2"]);

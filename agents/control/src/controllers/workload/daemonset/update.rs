@@ -38,7 +38,7 @@ pub(super) fn step<'a>(view: &View<'a>) -> Step<'a> {
     }
 }
 
-/// Old pods go first, as many as may be missing. Those that do not work anyway go at once and take nobody's turn.
+/// Old pods go first, as many as may be missing. Those that are unavailable anyway go at once, and count as missing.
 fn replace<'a>(view: &View<'a>, wanted: i32) -> Step<'a> {
     let (mut missing, mut gone, mut candidates) = (0, Vec::new(), Vec::new());
     for (node, pods) in &view.pods {
@@ -46,7 +46,7 @@ fn replace<'a>(view: &View<'a>, wanted: i32) -> Step<'a> {
             Some((None, Some(old))) => {
                 let list = if view.available(old) { &mut candidates } else { &mut gone };
                 list.push(old);
-                false
+                !view.available(old)
             }
             Some((Some(new), None)) => !view.available(new),
             // One is on its way out, or the node is about to be put in order.
