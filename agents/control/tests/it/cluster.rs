@@ -427,5 +427,8 @@ fn pods_that_were_deleted_before_they_had_a_node_go() {
     c.apply(pod);
     c.delete(Kind::Pod, &key("p"), None, None);
     let plan = c.run(&node::pod_gc::CONTROLLER, &key("p"));
-    assert!(matches!(plan.actions.as_slice(), [Action::Delete { grace: Some(0), .. }]), "{plan:?}");
+    let [Action::Patch { patch, subresource: "status", .. }, Action::Delete { grace: Some(0), .. }] = &plan.actions[..] else {
+        panic!("{plan:?}")
+    };
+    assert_eq!(patch["status"]["phase"], "Failed");
 }

@@ -1,6 +1,7 @@
 //! Jobs: every pod is counted once, whatever the order of things, and the end comes when it should.
 
 use kontiki_base::object::ObjectKey;
+use kontiki_control::controllers::workload::job::CONTROLLER;
 use kontiki_control::{Kind, meta};
 use proptest::prelude::*;
 use serde_json::{Value, json};
@@ -293,4 +294,60 @@ proptest! {
         prop_assert_eq!(status(&c)["uncountedTerminatedPods"].clone(), json!({}));
         c.assert_idle();
     }
+}
+
+/// Lets the Job's pods start, and returns the name of the first.
+fn start(c: &mut Cluster) -> String {
+    c.settle(|_| true, |_| {});
+    active(c).remove(0)
+}
+
+#[test]
+fn job_replaces_a_pod_that_was_deleted_before_it_was_scheduled() {
+    let mut c = Cluster::new(1);
+    c.apply(job(json!({ "podReplacementPolicy": "Failed" })));
+    rest(&mut c);
+    let first = active(&c).remove(0);
+    c.delete(Kind::Pod, &ObjectKey::new("d", &first), None, None);
+    run(&mut c, |_| 0);
+    assert_eq!((count(&c, "failed"), count(&c, "succeeded"), count(&c, "terminating")), (1, 1, 0));
+}
+
+#[test]
+fn pods_that_end_because_the_job_is_suspended_are_no_failures() {
+    let on_any_error = json!({ "rules": [{ "action": "FailJob", "onExitCodes": { "operator": "NotIn", "values": [0] } }] });
+    for spec in [json!({}), json!({ "podFailurePolicy": on_any_error }), json!({ "completionMode": "Indexed", "backoffLimitPerIndex": 1 })]
+    {
+        let mut c = Cluster::new(1);
+        c.apply(job(spec.clone()));
+        let first = start(&mut c);
+        let mut suspended = job(spec.clone());
+        suspended["spec"]["suspend"] = json!(true);
+        c.apply(suspended);
+        rest(&mut c);
+        end(&mut c, &first, 143);
+        rest(&mut c);
+        assert_eq!(conditions(&c), ["Suspended JobSuspended"], "{spec}");
+
+        c.apply(job(spec.clone()));
+        rest(&mut c);
+        let [second] = &active(&c)[..] else { panic!("{spec}: the Job resumes without a back-off") };
+        let failures = &c.get(Kind::Pod, second).unwrap()["metadata"]["annotations"]["batch.kubernetes.io/job-index-failure-count"];
+        assert!(failures.is_null() || failures == "0", "{spec}: {failures}");
+    }
+}
+
+#[test]
+fn deleted_pod_that_was_recorded_as_failed_does_not_also_count_as_succeeded() {
+    let mut c = Cluster::new(1);
+    c.apply(job(json!({})));
+    let first = start(&mut c);
+    c.delete(Kind::Pod, &ObjectKey::new("d", &first), None, None);
+    // The status is written, and the pod exits before its finalizer is removed.
+    let plan = c.run(&CONTROLLER, &ObjectKey::new("d", "j"));
+    assert!(c.act(&plan.actions[0]));
+    assert_eq!(status(&c)["uncountedTerminatedPods"]["failed"].as_array().map(Vec::len), Some(1));
+    end(&mut c, &first, 0);
+    run(&mut c, |_| 0);
+    assert_eq!((count(&c, "failed"), count(&c, "succeeded")), (1, 1), "{}", status(&c));
 }

@@ -73,6 +73,10 @@ pub fn reconcile(input: &Input<'_>) -> Plan {
     let node_name = meta::node_of(pod);
     if node_name.is_empty() {
         if meta::deleting(&pod.metadata) {
+            // No node will give it a terminal phase, and a Job waits for one before it removes its finalizer.
+            if !meta::terminal(pod) {
+                plan.push(status_patch(pod, json!({ "phase": "Failed", "observedGeneration": pod.metadata.generation })));
+            }
             plan.push(remove(pod, Vec::new()));
         }
         return plan;
@@ -113,7 +117,7 @@ fn fail(pod: &Pod, message: &str, input: &Input<'_>, plan: &mut Plan) {
         return;
     }
     let conditions = with_condition(pod, "DisruptionTarget", "DeletionByPodGC", message, input.now);
-    plan.push(status_patch(pod, json!({ "phase": "Failed", "conditions": conditions })));
+    plan.push(status_patch(pod, json!({ "phase": "Failed", "observedGeneration": pod.metadata.generation, "conditions": conditions })));
 }
 
 fn surplus(input: &Input<'_>, plan: &mut Plan) {

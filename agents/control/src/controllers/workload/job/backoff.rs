@@ -4,7 +4,7 @@
 
 use kontiki_base::env::WallMs;
 
-use super::view::{View, ended_at, is_tracked};
+use super::view::{View, ended_at};
 use crate::meta;
 
 const FIRST_MS: i64 = 10_000;
@@ -20,7 +20,7 @@ pub(super) fn left(failures: usize, last: i64, now: WallMs) -> u64 {
 /// The same for the Job as a whole: failures since the last success.
 pub(super) fn of_job(view: &View<'_>, now: WallMs) -> u64 {
     let success = view.pods.iter().filter(|pod| meta::phase(pod) == "Succeeded").map(|pod| ended_at(pod)).max();
-    let failed = view.pods.iter().filter(|pod| meta::phase(pod) == "Failed" || (is_tracked(pod) && view.failed(pod)));
+    let failed = view.pods.iter().filter(|pod| view.failed_undismissed(pod));
     let since: Vec<i64> = failed.map(|pod| ended_at(pod)).filter(|at| success.is_none_or(|success| *at > success)).collect();
     left(since.len(), since.iter().copied().max().unwrap_or(0), now)
 }

@@ -65,7 +65,7 @@ pub(super) fn target(view: &View<'_>, tally: &Tally, now: WallMs, plan: &mut Pla
 fn by_policy(view: &View<'_>) -> Option<Target> {
     let policy = view.spec.pod_failure_policy.as_ref()?;
     let fatal = |pod: &Pod| if let Verdict::FailsJob(why) = policy::judge(Some(policy), pod) { Some(why) } else { None };
-    let why = view.pods.iter().filter(|pod| view.failed(pod)).find_map(|pod| fatal(pod))?;
+    let why = view.pods.iter().filter(|pod| view.failed_undismissed(pod)).find_map(|pod| fatal(pod))?;
     Target::failure("PodFailurePolicy", why)
 }
 

@@ -211,6 +211,6 @@ pub(super) fn fails_index(view: &View<'_>, pod: &Pod) -> bool {
 
 /// The newest pod of an index that has failed: its successor goes on counting from it.
 pub(super) fn last_failed<'a>(view: &View<'a>, index: i32) -> Option<&'a Arc<Pod>> {
-    let failed = view.pods.iter().copied().filter(|pod| view.index(pod) == Some(index) && view.failed(pod));
+    let failed = view.pods.iter().copied().filter(|pod| view.index(pod) == Some(index) && view.failed_undismissed(pod));
     failed.max_by_key(|pod| (failures(pod), ended_at(pod)))
 }

@@ -22,7 +22,9 @@ pub(super) fn tally(view: &View<'_>) -> Tally {
     let uncounted = view.status.uncounted_terminated_pods.clone().unwrap_or_default();
     let (done, lost) = (uncounted.succeeded.unwrap_or_default(), uncounted.failed.unwrap_or_default());
     let count = |n: usize| i32::try_from(n).unwrap_or(i32::MAX);
-    let succeeded = view.news(|pod| meta::phase(pod) == "Succeeded", &done);
+    // A deleted pod that was recorded as failed may still exit with 0. It counts once, as what was recorded.
+    let recorded_as_failed = |pod: &Pod| !view.indexed() && pod.metadata.uid.as_ref().is_some_and(|uid| lost.contains(uid));
+    let succeeded = view.news(|pod| meta::phase(pod) == "Succeeded" && !recorded_as_failed(pod), &done);
     let failed = view.news(|pod| view.failed(pod), &lost);
     let counts = |pod: &&&Arc<Pod>| policy::judge(view.spec.pod_failure_policy.as_ref(), pod) != Verdict::Ignored;
     let mut tally = Tally {

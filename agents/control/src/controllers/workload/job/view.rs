@@ -68,6 +68,12 @@ impl<'a> View<'a> {
         meta::phase(pod) == "Failed" || (!self.replaces_ended_only() && meta::deleting(&pod.metadata) && meta::phase(pod) != "Succeeded")
     }
 
+    /// Whether the pod's failure matters to the Job. A pod that the controller has dismissed, because the Job was suspended or scaled down,
+    /// also ends as Failed. It differs from the others by being deleted without the tracking finalizer.
+    pub(super) fn failed_undismissed(&self, pod: &Pod) -> bool {
+        self.failed(pod) && (is_tracked(pod) || !meta::deleting(&pod.metadata))
+    }
+
     /// Pods that are done and stand neither in the counters nor among those that are about to be counted.
     pub(super) fn news(&self, done: impl Fn(&Pod) -> bool, known: &[String]) -> Vec<&'a Arc<Pod>> {
         let is_known = |pod: &Pod| pod.metadata.uid.as_ref().is_some_and(|uid| known.contains(uid));
