@@ -59,7 +59,7 @@ impl Turns {
 /// The writes that quotas may count.
 fn counted(writes: &[Prepared]) -> impl Iterator<Item = &Prepared> {
     let writes = writes.iter().filter(|write| matches!(write.write.effect, Effect::Put(_)) && (write.created || write.before.is_some()));
-    writes.filter(|write| quota::limits(&write.target.row))
+    writes.filter(|write| quota::limits(&write.target.row) && (write.created || !charge(write).is_free()))
 }
 
 fn charge(write: &Prepared) -> Charge<'_> {

@@ -119,3 +119,53 @@ fn who_waits_for_room_is_woken_when_there_is_some() {
     };
     assert_eq!([woken("4"), woken("5"), woken("3"), woken("3")], [false, false, true, false]);
 }
+
+#[test]
+fn pod_that_leaves_a_scope_is_no_longer_counted() {
+    let mut c = Cluster::new(6);
+    c.apply(pod("p", "1"));
+    c.apply(quota(json!({ "scopes": ["NotTerminating"], "hard": { "pods": "5" } })));
+    settle(&mut c);
+    assert_eq!(status(&c)["used"]["pods"], "1");
+    let mut with_deadline = pod("p", "1");
+    with_deadline["spec"]["activeDeadlineSeconds"] = json!(60);
+    c.apply(with_deadline);
+    settle(&mut c);
+    assert_eq!(status(&c)["used"]["pods"], "0");
+}
+
+#[test]
+fn resource_claim_counts_by_device_class_until_it_is_deleted() {
+    let mut c = Cluster::new(7);
+    let gold = "gold.deviceclass.resource.k8s.io/devices";
+    let requests = json!([{ "name": "r", "exactly": { "deviceClassName": "gold", "allocationMode": "ExactCount", "count": 2 } }]);
+    let spec = json!({ "devices": { "requests": requests } });
+    c.apply(json!({ "apiVersion": "resource.k8s.io/v1", "kind": "ResourceClaim", "metadata": { "name": "c" }, "spec": spec }));
+    c.apply(quota(json!({ "hard": { gold: "5" } })));
+    settle(&mut c);
+    assert_eq!(status(&c)["used"][gold], "2");
+    c.drop_object(Kind::ResourceClaim, &ObjectKey::new("d", "c"));
+    settle(&mut c);
+    assert_eq!(status(&c)["used"][gold], "0");
+}
+
+#[test]
+fn pvc_counts_for_its_old_attributes_class_until_the_volume_is_modified() {
+    let mut c = Cluster::new(8);
+    let gold = json!({ "spec": { "volumeAttributesClassName": "gold" } });
+    c.apply(crate::volumes::volume("pv", gold.clone()));
+    c.apply(crate::volumes::claim("data", gold));
+    let selector = json!({ "matchExpressions": [{ "scopeName": "VolumeAttributesClass", "operator": "In", "values": ["gold"] }] });
+    c.apply(quota(json!({ "scopeSelector": selector, "hard": { "persistentvolumeclaims": "1" } })));
+    settle(&mut c);
+    let mut pvc = c.get(Kind::PersistentVolumeClaim, "data").unwrap().clone();
+    assert_eq!(pvc["status"]["currentVolumeAttributesClassName"], "gold");
+    pvc["spec"]["volumeAttributesClassName"] = json!("silver");
+    c.apply(pvc.clone());
+    settle(&mut c);
+    assert_eq!(status(&c)["used"]["persistentvolumeclaims"], "1");
+    pvc["status"]["currentVolumeAttributesClassName"] = json!("silver");
+    c.set_status(Kind::PersistentVolumeClaim, pvc);
+    settle(&mut c);
+    assert_eq!(status(&c)["used"]["persistentvolumeclaims"], "0");
+}

@@ -53,7 +53,7 @@ pub(crate) fn claim(name: &str, more: Value) -> Value {
     claim
 }
 
-fn volume(name: &str, more: Value) -> Value {
+pub(crate) fn volume(name: &str, more: Value) -> Value {
     let mut volume = json!({
         "apiVersion": "v1", "kind": "PersistentVolume", "metadata": { "name": name },
         "spec": {

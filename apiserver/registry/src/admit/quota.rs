@@ -16,6 +16,10 @@ use crate::validate::pod::resources::{self, Amounts, HUGE_PAGES};
 
 /// Between the name of a storage class and what is limited of it.
 const OF_CLASS: &str = ".storageclass.storage.k8s.io/";
+/// Follows the name of a DeviceClass in the name of the quota on its devices.
+const OF_DEVICE_CLASS: &str = ".deviceclass.resource.k8s.io/devices";
+/// A request for all devices is charged as the most that one ResourceClaim can be allocated.
+const MAX_DEVICES_PER_CLAIM: i64 = 32;
 /// Where a quota limits one of these, every container must say it.
 const MUST_BE_SAID: [&str; 6] = ["cpu", "limits.cpu", "limits.memory", "memory", "requests.cpu", "requests.memory"];
 /// Kinds that quotas have limited by their plain names since before there was `count/`.
@@ -26,7 +30,7 @@ pub fn counts(name: &str) -> bool {
     let device = name.strip_prefix("requests.").is_some_and(resources::is_extended);
     let class = name.split_once(OF_CLASS).is_some_and(|(_, what)| ["persistentvolumeclaims", "requests.storage"].contains(&what));
     let pages = name.strip_prefix("requests.").unwrap_or(name).starts_with(HUGE_PAGES);
-    resources::QUOTA.contains(&name) || name.starts_with("count/") || device || class || pages
+    resources::QUOTA.contains(&name) || name.starts_with("count/") || name.ends_with(OF_DEVICE_CLASS) || device || class || pages
 }
 
 /// Whether quotas have anything to say about objects of a kind. Events come and go by themselves.
@@ -39,7 +43,7 @@ pub fn limits(row: &Row) -> bool {
 pub fn follows(row: &Row, sub: Option<&str>) -> bool {
     let core = row.group.is_empty();
     core && match row.kind.as_str() {
-        "Pod" => sub == Some("resize"),
+        "Pod" => matches!(sub, None | Some("resize")),
         "PersistentVolumeClaim" | "ResourceQuota" | "Service" => sub.is_none(),
         _ => false,
     }
@@ -51,49 +55,67 @@ pub struct Charge<'a> {
     object: &'a Value,
     is_pod: bool,
     is_claim: bool,
+    old: Option<&'a Value>,
+    /// All that the object uses. A quota is charged this when the object enters its scope.
+    usage: Amounts,
     /// What it uses more than before, or less.
     delta: Amounts,
 }
 
 impl<'a> Charge<'a> {
     /// Of a write that makes `new` out of `old`.
-    pub fn of(row: &Row, new: &'a Value, old: Option<&Value>) -> Self {
-        let mut delta = usage(row, new);
+    pub fn of(row: &Row, new: &'a Value, old: Option<&'a Value>) -> Self {
+        let mut total = usage(row, new);
+        let mut delta = total.clone();
+        total.retain(|_, amount| !amount.is_zero());
         for (name, before) in old.map(|old| usage(row, old)).into_iter().flatten() {
             let now = delta.remove(&name).unwrap_or_else(|| Quantity::from_value(0));
             delta.insert(name, now.sub(&before));
         }
         delta.retain(|_, amount| !amount.is_zero());
         let is = |kind: &str| row.group.is_empty() && row.kind == kind;
-        Self { object: new, is_pod: is("Pod"), is_claim: is("PersistentVolumeClaim"), delta }
+        Self { object: new, is_pod: is("Pod"), is_claim: is("PersistentVolumeClaim"), old, usage: total, delta }
+    }
+
+    /// Whether the write is an update that no quota can be charged for, whatever its scopes are.
+    pub fn is_free(&self) -> bool {
+        let same_scopes =
+            |old: &Value| is_terminating(old) == is_terminating(self.object) && attributes_classes(old) == attributes_classes(self.object);
+        self.delta.is_empty() && self.old.is_some_and(same_scopes)
+    }
+
+    /// What the write adds to a quota. The controller subtracts an object that leaves the quota's scope.
+    fn amounts_for(&self, quota: &Value) -> Option<&Amounts> {
+        let was_in_scope = self.old.is_some_and(|old| self.is_in(old, quota));
+        let amounts = if was_in_scope { &self.delta } else { &self.usage };
+        (self.is_in(self.object, quota) && !amounts.is_empty()).then_some(amounts)
     }
 
     /// Whether a quota is about such an object and its status does not yet say what its spec does.
     pub fn awaits(&self, quota: &Value) -> bool {
         let limit = |part: &str, name: &str| quota[part]["hard"].get(name).and_then(Value::as_str).map(Quantity::parse);
-        self.is_in(quota) && self.delta.keys().any(|name| limit("spec", name) != limit("status", name))
+        self.amounts_for(quota).is_some_and(|amounts| amounts.keys().any(|name| limit("spec", name) != limit("status", name)))
     }
 
-    fn is_in(&self, quota: &Value) -> bool {
+    fn is_in(&self, object: &Value, quota: &Value) -> bool {
         const NONE: &[Value] = &[];
         let plain = list_at(quota, &["spec", "scopes"]).iter().filter_map(Value::as_str).map(|scope| (scope, "Exists", NONE));
         let selected = list_at(quota, &["spec", "scopeSelector", "matchExpressions"]).iter();
         let selected = selected.map(|e| (str_at(e, &["scopeName"]), str_at(e, &["operator"]), list_at(e, &["values"])));
-        plain.chain(selected).all(|(scope, operator, values)| self.has_scope(scope, operator, values))
+        plain.chain(selected).all(|(scope, operator, values)| self.has_scope(object, scope, operator, values))
     }
 
-    fn has_scope(&self, scope: &str, operator: &str, values: &[Value]) -> bool {
-        let spec = &self.object["spec"];
+    fn has_scope(&self, object: &Value, scope: &str, operator: &str, values: &[Value]) -> bool {
+        let spec = &object["spec"];
         if self.is_claim && scope == "VolumeAttributesClass" {
-            let now = str_at(self.object, &["status", "currentVolumeAttributesClassName"]);
-            return chosen(&[str_at(spec, &["volumeAttributesClassName"]), now], operator, values);
+            return chosen(&attributes_classes(object), operator, values);
         }
         self.is_pod
             && match scope {
-                "Terminating" => spec["activeDeadlineSeconds"].is_i64(),
-                "NotTerminating" => !spec["activeDeadlineSeconds"].is_i64(),
-                "BestEffort" => qos_class(self.object) == "BestEffort",
-                "NotBestEffort" => qos_class(self.object) != "BestEffort",
+                "Terminating" => is_terminating(object),
+                "NotTerminating" => !is_terminating(object),
+                "BestEffort" => qos_class(object) == "BestEffort",
+                "NotBestEffort" => qos_class(object) != "BestEffort",
                 "CrossNamespacePodAffinity" => looks_into_others(spec),
                 "PriorityClass" => chosen(&[str_at(spec, &["priorityClassName"])], operator, values),
                 _ => false,
@@ -106,16 +128,14 @@ impl<'a> Charge<'a> {
     /// # Errors
     /// Why there is no room, in Kubernetes' words.
     pub fn take(&self, quota: &mut Value) -> Result<bool, String> {
-        if !self.is_in(quota) {
-            return Ok(false);
-        }
+        let Some(amounts) = self.amounts_for(quota) else { return Ok(false) };
         let name = str_at(quota, &["metadata", "name"]);
         if let Some(unsaid) = self.unsaid(quota) {
             return Err(format!("failed quota: {name}: must specify {unsaid}"));
         }
         let of = |list: &str| resources::amounts(&Part::of(quota, "status").get(list));
         let (hard, used) = (of("hard"), of("used"));
-        let asked: Vec<(&String, &Quantity)> = self.delta.iter().filter(|(name, _)| hard.contains_key(*name)).collect();
+        let asked: Vec<(&String, &Quantity)> = amounts.iter().filter(|(name, _)| hard.contains_key(*name)).collect();
         let unknown: Vec<&str> = asked.iter().filter(|(name, _)| !used.contains_key(*name)).map(|(name, _)| name.as_str()).collect();
         if !unknown.is_empty() {
             return Err(format!("status unknown for quota: {name}, resources: {}", unknown.join(",")));
@@ -126,7 +146,7 @@ impl<'a> Charge<'a> {
             asked.iter().filter(|(name, more)| more.nanos() > 0 && after(name, more) > hard[*name]).map(|(name, _)| *name).collect();
         if !above.is_empty() {
             let show = |list: &Amounts| above.iter().map(|name| format!("{name}={}", list[*name])).collect::<Vec<_>>().join(",");
-            let (requested, used, limited) = (show(&self.delta), show(&used), show(&hard));
+            let (requested, used, limited) = (show(amounts), show(&used), show(&hard));
             return Err(format!("exceeded quota: {name}, requested: {requested}, used: {used}, limited: {limited}"));
         }
         let new: Vec<(String, Value)> = asked.iter().map(|(name, more)| ((*name).clone(), json!(after(name, more).to_string()))).collect();
@@ -160,15 +180,28 @@ impl<'a> Charge<'a> {
     }
 }
 
+fn is_terminating(pod: &Value) -> bool {
+    pod["spec"]["activeDeadlineSeconds"].is_i64()
+}
+
+/// The VolumeAttributesClasses that a PVC refers to: the desired one, the current one, and the target of a modification in progress.
+fn attributes_classes(pvc: &Value) -> [&str; 3] {
+    [
+        str_at(pvc, &["spec", "volumeAttributesClassName"]),
+        str_at(pvc, &["status", "currentVolumeAttributesClassName"]),
+        str_at(pvc, &["status", "modifyVolumeStatus", "targetVolumeAttributesClassName"]),
+    ]
+}
+
 /// Whether classes of these names, of which empty ones are none, are what a scope selects.
 fn chosen(names: &[&str], operator: &str, values: &[Value]) -> bool {
     let any = names.iter().any(|name| !name.is_empty());
-    let named = || names.iter().any(|name| !name.is_empty() && values.iter().any(|value| value == name));
+    let mut listed = names.iter().filter(|name| !name.is_empty()).map(|name| values.iter().any(|value| value == name));
     match operator {
         "Exists" => any,
         "DoesNotExist" => !any,
-        "In" => named(),
-        _ => !named(),
+        "In" => listed.any(|listed| listed),
+        _ => !any || listed.any(|listed| !listed),
     }
 }
 
@@ -185,6 +218,9 @@ fn looks_into_others(spec: &Value) -> bool {
 pub fn usage(row: &Row, object: &Value) -> Amounts {
     let one = || Quantity::from_value(1);
     let mut used = Amounts::from([(format!("count/{}", row.group_resource()), one())]);
+    if row.group == "resource.k8s.io" && row.kind == "ResourceClaim" {
+        devices(object, &mut used);
+    }
     if !row.group.is_empty() {
         return used;
     }
@@ -224,6 +260,22 @@ fn pod(pod: &Value, used: &mut Amounts) {
     }
     let limits = limits.into_iter().filter(|(name, _)| ["cpu", "memory", "ephemeral-storage"].contains(&name.as_str()));
     used.extend(limits.map(|(name, amount)| (format!("limits.{name}"), amount)));
+}
+
+/// A request with alternatives is charged, for each DeviceClass, the most that any alternative would take.
+fn devices(claim: &Value, used: &mut Amounts) {
+    for request in list_at(claim, &["spec", "devices", "requests"]) {
+        let mut most = Amounts::new();
+        for alternative in list_at(request, &["firstAvailable"]).iter().chain(request.get("exactly")) {
+            let all = alternative["allocationMode"] == "All";
+            let count = Quantity::from_value(if all { MAX_DEVICES_PER_CLAIM } else { alternative["count"].as_i64().unwrap_or(1) });
+            let name = format!("{}{OF_DEVICE_CLASS}", str_at(alternative, &["deviceClassName"]));
+            if most.get(&name).is_none_or(|known| *known < count) {
+                most.insert(name, count);
+            }
+        }
+        resources::add(used, &most);
+    }
 }
 
 fn service(service: &Value, used: &mut Amounts) {
@@ -317,10 +369,11 @@ mod tests {
     #[test]
     fn names_that_count() {
         let gold = "gold.storageclass.storage.k8s.io/requests.storage";
+        assert!(counts("gold.deviceclass.resource.k8s.io/devices"));
         for name in ["pods", "limits.cpu", "count/foos.ex.com", "requests.x.io/gpu", gold, "hugepages-2Mi", "requests.hugepages-1Gi"] {
             assert!(counts(name), "{name}");
         }
-        for name in ["limits.x.io/gpu", "x.io/gpu", "gold.storageclass.storage.k8s.io/pods", "gold.deviceclass.resource.k8s.io/devices"] {
+        for name in ["limits.x.io/gpu", "x.io/gpu", "gold.storageclass.storage.k8s.io/pods", "gold.deviceclass.resource.k8s.io/pods"] {
             assert!(!counts(name), "{name}");
         }
     }
@@ -355,6 +408,39 @@ mod tests {
         assert_eq!(q["status"]["used"]["limits.cpu"], "2");
         let why = "exceeded quota: q, requested: limits.cpu=1, used: limits.cpu=2, limited: limits.cpu=2";
         assert_eq!(Charge::of(&pods, &large, Some(&small)).take(&mut q), Err(why.into()));
+    }
+
+    #[test]
+    fn pod_that_an_update_moves_into_a_scope_is_charged_in_full() {
+        let pods = row("pods");
+        let old = pod(json!({"limits": {"cpu": "1"}}));
+        let mut new = old.clone();
+        new["spec"]["activeDeadlineSeconds"] = json!(60);
+        let charge = Charge::of(&pods, &new, Some(&old));
+        assert!(follows(&pods, None) && !charge.is_free());
+        let mut terminating = quota(json!({"scopes": ["Terminating"], "hard": {"pods": "1"}}), json!({"pods": "0"}));
+        assert_eq!(charge.take(&mut terminating), Ok(true));
+        assert_eq!(charge.take(&mut terminating), Err("exceeded quota: q, requested: pods=1, used: pods=1, limited: pods=1".into()));
+
+        // The pod is older than this quota, and lacks the memory limit that the quota demands of new pods.
+        let mut unscoped = quota(json!({"hard": {"pods": "1", "limits.memory": "1Gi"}}), json!({"pods": "1", "limits.memory": "0"}));
+        assert_eq!(charge.take(&mut unscoped), Ok(false));
+        assert!(Charge::of(&pods, &new, Some(&new)).is_free());
+    }
+
+    #[test]
+    fn pvc_that_changes_its_attributes_class_is_charged_to_the_new_class() {
+        let pvc =
+            |class: &str| json!({"spec": {"volumeAttributesClassName": class}, "status": {"currentVolumeAttributesClassName": "gold"}});
+        let old = pvc("gold");
+        let new = pvc("silver");
+        let charge = Charge::of(&row("persistentvolumeclaims"), &new, Some(&old));
+        assert!(!charge.is_free());
+        for (operator, class, charged) in [("In", "gold", false), ("In", "silver", true), ("NotIn", "gold", true)] {
+            let selector = json!({"matchExpressions": [{"scopeName": "VolumeAttributesClass", "operator": operator, "values": [class]}]});
+            let spec = json!({"scopeSelector": selector, "hard": {"persistentvolumeclaims": "1"}});
+            assert_eq!(charge.take(&mut quota(spec, json!({"persistentvolumeclaims": "0"}))), Ok(charged), "{operator} {class}");
+        }
     }
 
     #[test]

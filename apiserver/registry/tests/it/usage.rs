@@ -93,3 +93,18 @@ fn both_know_which_pods_a_quota_is_about() {
         }
     }
 }
+
+#[test]
+fn admission_and_controller_count_the_same_devices() {
+    let row = Registry::builtin().resource("resource.k8s.io", "v1", "resourceclaims").unwrap();
+    let exactly = |class: &str, count: i64| json!({"deviceClassName": class, "allocationMode": "ExactCount", "count": count});
+    let all = json!({"deviceClassName": "silver", "allocationMode": "All"});
+    let requests = json!([{"exactly": exactly("gold", 2)}, {"firstAvailable": [exactly("gold", 3), exactly("gold", 1), all]}]);
+    let claim = json!({"metadata": {}, "spec": {"devices": {"requests": requests}}});
+    let devices = |class: &str, count| (format!("{class}.deviceclass.resource.k8s.io/devices"), Quantity::from_value(count));
+    let expected = BTreeMap::from([devices("gold", 5), devices("silver", 32)]);
+    assert_eq!(counted(&usage::of_devices(&typed(&claim))), expected);
+    let mut charged = quota::usage(&row, &claim);
+    assert!(charged.remove("count/resourceclaims.resource.k8s.io").is_some());
+    assert_eq!(charged, expected);
+}

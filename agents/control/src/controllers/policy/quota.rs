@@ -39,15 +39,23 @@ fn wakes(world: &World, seen: &Seen, wake: &mut Wake<'_>) {
         Seen::ResourceQuota(pair) if pair.changed(|q| (q.spec.clone(), q.status.as_ref().and_then(|s| s.hard.clone()))) => {
             pair.new.iter().for_each(|quota| count(meta::namespace(&quota.metadata)));
         }
-        // One that is gone uses nothing, nor does one that has ended.
-        Seen::Pod(pair) if pair.changed(|pod| (meta::terminal(pod), meta::deleting(&pod.metadata))) => {
+        // A pod that is gone or has ended uses nothing. One that gets a deadline leaves the scope NotTerminating.
+        Seen::Pod(pair) if pair.changed(|pod| (meta::terminal(pod), meta::deleting(&pod.metadata), has_deadline(pod))) => {
             pair.old.iter().for_each(|pod| count(meta::namespace(&pod.metadata)));
         }
         Seen::Service(pair) if pair.new.is_none() => pair.old.iter().for_each(|old| count(meta::namespace(&old.metadata))),
-        Seen::PersistentVolumeClaim(pair) if pair.new.is_none() => pair.old.iter().for_each(|old| count(meta::namespace(&old.metadata))),
+        // The status of a PVC decides on its scopes and its size too, and admission does not see status updates.
+        Seen::PersistentVolumeClaim(pair) if pair.changed(|pvc| (usage::of_claim(pvc), usage::attributes_classes(pvc).join(","))) => {
+            pair.old.iter().for_each(|old| count(meta::namespace(&old.metadata)));
+        }
+        Seen::ResourceClaim(pair) if pair.new.is_none() => pair.old.iter().for_each(|old| count(meta::namespace(&old.metadata))),
         Seen::Object { id, new: None, .. } => count(&id.key.namespace),
         _ => {}
     }
+}
+
+fn has_deadline(pod: &Pod) -> bool {
+    pod.spec.as_ref().is_some_and(|spec| spec.active_deadline_seconds.is_some())
 }
 
 fn all(world: &World, wake: &mut Wake<'_>) {
@@ -92,6 +100,7 @@ fn knows_all(world: &World, quota: &ResourceQuota) -> bool {
         && pods.all(|(key, row)| world.pods.packed(key).is_some_and(|known| known.brief.revision >= row.revision))
         && holds(world, Kind::Service, &world.services, namespace)
         && holds(world, Kind::PersistentVolumeClaim, &world.claims, namespace)
+        && holds(world, Kind::ResourceClaim, &world.device_claims, namespace)
 }
 
 /// What a namespace uses of what a quota counts.
@@ -110,6 +119,7 @@ fn count(quota: &ResourceQuota, world: &World, now: WallMs, plan: &mut Plan) -> 
     claims.for_each(|claim| used.add(&usage::of_claim(claim)));
     if !usage::has_scopes(quota) {
         world.services.in_namespace(namespace).for_each(|service| used.add(&usage::of_service(service)));
+        world.device_claims.in_namespace(namespace).for_each(|claim| used.add(&usage::of_devices(claim)));
         let others = world.graph.content_of(namespace);
         let others = others.filter(|(kind, _)| ![Kind::Pod, Kind::PersistentVolumeClaim, Kind::Service].contains(kind));
         others.for_each(|(kind, number)| used.add(&usage::of_objects(kind, number)));

@@ -5,6 +5,7 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use k8s_openapi::api::core::v1::{Affinity, PersistentVolumeClaim, Pod, PodAffinityTerm, ResourceQuota, Service};
+use k8s_openapi::api::resource::v1::ResourceClaim;
 use k8s_openapi::apimachinery::pkg::api::resource::Quantity;
 use kontiki_base::env::WallMs;
 
@@ -18,6 +19,9 @@ use crate::world::Pair;
 const COMPUTE: [&str; 3] = ["cpu", "memory", "ephemeral-storage"];
 /// Kinds that quotas also count by their plain names.
 const PLAIN_NAMES: [&str; 6] = ["configmaps", "persistentvolumeclaims", "replicationcontrollers", "resourcequotas", "secrets", "services"];
+
+/// A request for all devices counts as the most that one ResourceClaim can be allocated.
+const MAX_DEVICES_PER_CLAIM: i64 = 32;
 
 /// An amount as a quota has it; `None` if it is none.
 pub fn read(name: &str, amount: &Quantity) -> Option<i64> {
@@ -125,6 +129,23 @@ pub fn of_claim(claim: &PersistentVolumeClaim) -> Resources {
     used
 }
 
+/// The devices of a ResourceClaim, by DeviceClass. A request with alternatives counts as the most that any alternative would take.
+pub fn of_devices(claim: &ResourceClaim) -> Resources {
+    let mut used = Resources::default();
+    for request in claim.spec.devices.iter().flat_map(|devices| devices.requests.iter().flatten()) {
+        let exact = request.exactly.iter().map(|r| (&r.device_class_name, &r.allocation_mode, r.count));
+        let alternatives = request.first_available.iter().flatten().map(|r| (&r.device_class_name, &r.allocation_mode, r.count));
+        let mut most = Resources::default();
+        for (class, mode, count) in exact.chain(alternatives) {
+            let name = format!("{class}.deviceclass.resource.k8s.io/devices");
+            let count = if mode.as_deref() == Some("All") { MAX_DEVICES_PER_CLAIM } else { count.unwrap_or(1) };
+            most.set(&name, most.get(&name).max(count));
+        }
+        used.add(&most);
+    }
+    used
+}
+
 /// The namespace of a quota that has more room than before, or none of whose limits are left: what it kept from being made may come now.
 pub fn opens(pair: &Pair<ResourceQuota>) -> Option<&str> {
     let room = |quota: &ResourceQuota, name: &String| {
@@ -153,12 +174,12 @@ pub fn has_scopes(quota: &ResourceQuota) -> bool {
 
 /// Whether classes of these names are what a scope selects.
 fn chosen(names: &[&str], operator: &str, values: &[String]) -> bool {
-    let named = || names.iter().any(|name| values.iter().any(|value| value == name));
+    let listed = |name: &&str| values.iter().any(|value| value == name);
     match operator {
         "Exists" => !names.is_empty(),
         "DoesNotExist" => names.is_empty(),
-        "In" => named(),
-        _ => !named(),
+        "In" => names.iter().any(listed),
+        _ => names.is_empty() || !names.iter().all(listed),
     }
 }
 
@@ -178,11 +199,18 @@ pub fn counts_pod(quota: &ResourceQuota, pod: &Pod) -> bool {
     })
 }
 
+/// The VolumeAttributesClasses that a PVC refers to: the desired one, the current one, and the target of a modification in progress.
+pub fn attributes_classes(claim: &PersistentVolumeClaim) -> Vec<&str> {
+    let status = claim.status.as_ref();
+    let desired = claim.spec.as_ref().and_then(|s| s.volume_attributes_class_name.as_deref());
+    let current = status.and_then(|s| s.current_volume_attributes_class_name.as_deref());
+    let target = status.and_then(|s| s.modify_volume_status.as_ref()?.target_volume_attributes_class_name.as_deref());
+    [desired, current, target].into_iter().flatten().filter(|name| !name.is_empty()).collect()
+}
+
 /// Whether a quota counts a claim.
 pub fn counts_claim(quota: &ResourceQuota, claim: &PersistentVolumeClaim) -> bool {
-    let wanted = claim.spec.as_ref().and_then(|s| s.volume_attributes_class_name.as_deref());
-    let now = claim.status.as_ref().and_then(|s| s.current_volume_attributes_class_name.as_deref());
-    let classes: Vec<&str> = wanted.into_iter().chain(now).filter(|name| !name.is_empty()).collect();
+    let classes = attributes_classes(claim);
     scopes(quota).all(|(scope, operator, values)| scope == "VolumeAttributesClass" && chosen(&classes, operator, values))
 }
 

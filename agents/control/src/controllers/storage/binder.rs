@@ -157,6 +157,7 @@ fn bind(volume: &PersistentVolume, claim: &PersistentVolumeClaim, now: WallMs, p
             "phase": "Bound",
             "accessModes": has.and_then(|s| s.access_modes.as_ref()),
             "capacity": has.and_then(|s| s.capacity.as_ref()),
+            "currentVolumeAttributesClassName": has.and_then(|s| s.volume_attributes_class_name.as_ref()),
         });
         plan.push(words::status(Kind::PersistentVolumeClaim, ours, status, Vec::new()));
     }
