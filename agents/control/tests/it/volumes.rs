@@ -421,3 +421,69 @@ fn volumes_of_drivers_are_attached_where_pods_want_them() {
     assert_eq!(orders(&c).len(), 2, "what others order is theirs to end");
     c.assert_idle();
 }
+
+/// Two PVs, `a` and `b`, that name the same CSI volume, each bound to a PVC of its own name.
+fn aliased_volume() -> Cluster {
+    let mut c = cluster(8);
+    for name in ["a", "b"] {
+        c.apply(volume(name, json!({ "spec": { "hostPath": null, "csi": { "driver": "d.example.com", "volumeHandle": "v-1" } } })));
+        c.apply(claim(name, json!({ "spec": { "volumeName": name } })));
+    }
+    rest(&mut c);
+    c
+}
+
+fn pod_on(node: &str, name: &str, claim: &str) -> Value {
+    let mut pod = pod(name, claim);
+    pod["spec"]["nodeName"] = json!(node);
+    pod
+}
+
+fn attached_nodes(c: &Cluster) -> Vec<&str> {
+    c.world.attachments.all().map(|attachment| attachment.spec.node_name.as_str()).collect()
+}
+
+#[test]
+fn exclusive_volume_is_attached_to_one_node_whichever_pv_names_it() {
+    let mut c = aliased_volume();
+    c.apply(pod_on("n0", "first", "a"));
+    rest(&mut c);
+    c.apply(pod_on("n0", "beside", "b"));
+    c.apply(pod_on("n1", "elsewhere", "b"));
+    rest(&mut c);
+    assert_eq!(attached_nodes(&c), ["n0"]);
+    let uid = |c: &Cluster| c.world.attachments.all().next().unwrap().metadata.uid.clone();
+    let before = uid(&c);
+    c.drop_object(Kind::Pod, &ObjectKey::new("d", "first"));
+    rest(&mut c);
+    assert_eq!(uid(&c), before, "a pod on the node still uses it through the other PV");
+    c.drop_object(Kind::Pod, &ObjectKey::new("d", "beside"));
+    rest(&mut c);
+    assert_eq!(attached_nodes(&c), ["n1"]);
+}
+
+#[test]
+fn concurrent_reconciles_attach_an_exclusive_volume_once() {
+    let mut c = aliased_volume();
+    c.apply(pod_on("n0", "p0", "a"));
+    c.apply(pod_on("n1", "p1", "a"));
+    // Workers take all keys at once, and none sees the writes of another.
+    let keys = std::mem::take(&mut c.queue);
+    let plans: Vec<_> = keys.iter().map(|key| c.reconcile(key)).collect();
+    for action in plans.iter().flat_map(|plan| &plan.actions) {
+        c.act(action);
+    }
+    assert_eq!(attached_nodes(&c).len(), 1);
+}
+
+#[test]
+fn volume_is_attached_when_its_pv_is_seen_after_the_pod_and_the_pvc() {
+    let mut c = aliased_volume();
+    let pv = c.get(VOLUME, "a").unwrap().clone();
+    c.drop_object(VOLUME, &name("a"));
+    c.apply(pod_on("n0", "p", "a"));
+    c.queue.clear();
+    c.apply(pv);
+    rest(&mut c);
+    assert_eq!(attached_nodes(&c), ["n0"]);
+}

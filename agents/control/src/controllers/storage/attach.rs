@@ -2,9 +2,10 @@
 //! is the order; the driver's attacher carries it out. It is taken back when no pod wants the volume and the node says that it has
 //! let go of it: the object of a pod that is deleted by force goes before its containers.
 
+use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
-use k8s_openapi::api::core::v1::{CSIPersistentVolumeSource, Node, Pod};
+use k8s_openapi::api::core::v1::{CSIPersistentVolumeSource, Node, PersistentVolume, Pod};
 use k8s_openapi::api::storage::v1::VolumeAttachment;
 use kontiki_base::object::ObjectKey;
 use serde_json::json;
@@ -19,9 +20,12 @@ use crate::meta;
 use crate::name::fnv64;
 use crate::plan::{Action, EventType, Plan};
 use crate::taint::OUT_OF_SERVICE;
-use crate::world::{Seen, World};
+use crate::world::{Pair, Seen, World};
 
-/// The controller. Its keys are a node and a volume, in the place of namespace and name.
+/// The controller. A volume is identified by its driver and handle, because several PVs can name the same one.
+///
+/// A volume that only one node can attach has one key, `DRIVER^HANDLE` without a namespace: a key is never reconciled twice at once, so two
+/// nodes cannot both find the volume free. Any other volume has a key for each node, with node and PV in the place of namespace and name.
 pub const CONTROLLER: Controller = Controller { name: "attachdetach-controller", reconcile, wakes, all, pace: Duration::ZERO };
 
 /// A volume that is attached elsewhere is looked at again after this long.
@@ -76,10 +80,38 @@ fn volumes<'a>(world: &'a World, pod: &'a Pod) -> impl Iterator<Item = &'a str> 
     bound.map(|claim| volume_name(claim)).filter(of_driver)
 }
 
+fn source_of<'a>(world: &'a World, pv: &str) -> Option<&'a CSIPersistentVolumeSource> {
+    csi(world.volumes.get(&ObjectKey::new("", pv))?)
+}
+
+fn is_shared(pv: &PersistentVolume) -> bool {
+    pv.spec.iter().flat_map(|s| s.access_modes.iter().flatten()).any(|mode| mode.ends_with("Many"))
+}
+
+/// Whether two PVs are one volume.
+fn same_volume(world: &World, pv: &str, other: &str) -> bool {
+    let id = |name| source_of(world, name).map(|source| (&source.driver, &source.volume_handle));
+    pv == other || id(pv).is_some_and(|volume| Some(volume) == id(other))
+}
+
+/// The PVs that name a volume.
+fn aliases<'a>(world: &'a World, driver: &'a str, handle: &'a str) -> impl Iterator<Item = &'a PersistentVolume> {
+    let all = world.volumes.all().map(AsRef::as_ref);
+    all.filter(move |pv| csi(pv).is_some_and(|source| source.driver == driver && source.volume_handle == handle))
+}
+
+fn wake_volume(world: &World, node: &str, pv: &str, wake: &mut Wake<'_>) {
+    let exclusive = world.volumes.get(&ObjectKey::new("", pv)).filter(|pv| !is_shared(pv)).and_then(|pv| csi(pv));
+    wake.key(match exclusive {
+        Some(source) => ObjectKey::new("", format!("{}^{}", source.driver, source.volume_handle)),
+        None => ObjectKey::new(node, pv),
+    });
+}
+
 fn wake_pod(world: &World, pod: &Pod, wake: &mut Wake<'_>) {
     let node = meta::node_of(pod);
     if !node.is_empty() {
-        volumes(world, pod).for_each(|volume| wake.key(ObjectKey::new(node, volume)));
+        volumes(world, pod).for_each(|volume| wake_volume(world, node, volume, wake));
     }
 }
 
@@ -89,9 +121,9 @@ fn wake_users(world: &World, claim: &ObjectKey, wake: &mut Wake<'_>) {
     pods.for_each(|pod| wake_pod(world, pod, wake));
 }
 
-fn wake_order(order: &VolumeAttachment, wake: &mut Wake<'_>) {
+fn wake_order(world: &World, order: &VolumeAttachment, wake: &mut Wake<'_>) {
     if let Some(volume) = &order.spec.source.persistent_volume_name {
-        wake.key(ObjectKey::new(&order.spec.node_name, volume));
+        wake_volume(world, &order.spec.node_name, volume, wake);
     }
 }
 
@@ -101,17 +133,25 @@ fn wakes(world: &World, seen: &Seen, wake: &mut Wake<'_>) {
             pair.both().for_each(|pod| wake_pod(world, pod, wake))
         }
         Seen::VolumeAttachment(pair) => {
-            pair.both().for_each(|order| wake_order(order, wake));
+            pair.both().for_each(|order| wake_order(world, order, wake));
             // Pods on other nodes may have waited for it to go.
             let name = pair.old.as_ref().filter(|_| pair.new.is_none()).and_then(|gone| gone.spec.source.persistent_volume_name.as_ref());
-            let claim = name.and_then(|name| reference(world.volumes.get(&ObjectKey::new("", name))?));
-            if let Some(key) = claim.map(claim_key) {
-                wake_users(world, &key, wake);
+            let Some(source) = name.and_then(|name| source_of(world, name)) else { return };
+            for claim in aliases(world, &source.driver, &source.volume_handle).filter_map(reference) {
+                wake_users(world, &claim_key(claim), wake);
             }
+        }
+        // The informer may deliver a PV after the PVC that is bound to it.
+        Seen::PersistentVolume(Pair { old: None, new: Some(pv) }) if csi(pv).is_some() => {
+            reference(pv).into_iter().for_each(|claim| wake_users(world, &claim_key(claim), wake));
         }
         Seen::Node(pair) if pair.changed(|node| (in_use(node).to_vec(), meta::node_ready(node), is_out_of_service(node))) => {
             let name = pair.any().map(|node| meta::name(&node.metadata));
-            world.attachments.all().filter(|order| Some(order.spec.node_name.as_str()) == name).for_each(|order| wake_order(order, wake));
+            world
+                .attachments
+                .all()
+                .filter(|order| Some(order.spec.node_name.as_str()) == name)
+                .for_each(|order| wake_order(world, order, wake));
         }
         // A pod may name its node before its claims have volumes.
         Seen::PersistentVolumeClaim(pair) if pair.changed(is_bound) => {
@@ -119,7 +159,7 @@ fn wakes(world: &World, seen: &Seen, wake: &mut Wake<'_>) {
             let (key, volume) = (meta::key(&claim.metadata), volume_name(claim));
             wake_users(world, &key, wake);
             let its = |order: &VolumeAttachment| order.spec.source.persistent_volume_name.as_deref() == Some(volume);
-            world.attachments.all().filter(|order| its(order)).for_each(|order| wake_order(order, wake));
+            world.attachments.all().filter(|order| its(order)).for_each(|order| wake_order(world, order, wake));
         }
         _ => {}
     }
@@ -127,43 +167,76 @@ fn wakes(world: &World, seen: &Seen, wake: &mut Wake<'_>) {
 
 fn all(world: &World, wake: &mut Wake<'_>) {
     world.pods.such(|pod| pod.claims).for_each(|pod| wake_pod(world, pod, wake));
-    world.attachments.all().for_each(|order| wake_order(order, wake));
+    world.attachments.all().for_each(|order| wake_order(world, order, wake));
 }
 
-/// One look at one volume on one node.
+/// Reconciles one exclusive volume on all nodes, or one shared volume on one node.
 pub fn reconcile(input: &Input<'_>) -> Plan {
     let mut plan = Plan::nothing();
-    let (world, node, name) = (input.world, input.key.namespace.as_str(), input.key.name.as_str());
-    let orders = world.attachments.all().filter(|order| order.spec.source.persistent_volume_name.as_deref() == Some(name));
+    let exclusive = input.key.name.split_once('^').filter(|_| input.key.namespace.is_empty());
+    let Some((driver, handle)) = exclusive else {
+        reconcile_on_node(input, &input.key.namespace, &input.key.name, &mut plan);
+        return plan;
+    };
+    for (node, pv) in nodes_concerned(input.world, driver, handle) {
+        reconcile_on_node(input, node, pv, &mut plan);
+        if matches!(plan.actions.last(), Some(Action::Create { .. })) {
+            // The other nodes are reconciled when the cache shows this attachment.
+            break;
+        }
+    }
+    plan
+}
+
+/// The nodes that have an attachment of a volume or a pod that uses it, each with a PV through which it does.
+fn nodes_concerned<'a>(world: &'a World, driver: &'a str, handle: &'a str) -> BTreeMap<&'a str, &'a str> {
+    let pvs: BTreeSet<&str> = aliases(world, driver, handle).map(|pv| meta::name(&pv.metadata)).collect();
+    let mut nodes = BTreeMap::new();
+    for order in world.attachments.all() {
+        let pv = order.spec.source.persistent_volume_name.as_deref().filter(|pv| pvs.contains(pv));
+        nodes.extend(pv.map(|pv| (order.spec.node_name.as_str(), pv)));
+    }
+    for claim in world.claims.all().filter(|claim| pvs.contains(volume_name(claim))) {
+        let key = meta::key(&claim.metadata);
+        let pods = world.pods.such_in(&key.namespace, |pod| pod.claims).into_iter();
+        let users = pods.filter(|pod| !meta::node_of(pod).is_empty() && claims::keys(pod).any(|used| used == key));
+        nodes.extend(users.map(|pod| (meta::node_of(pod), volume_name(claim))));
+    }
+    nodes
+}
+
+/// Attaches or detaches the volume of the PV `name` on one node.
+fn reconcile_on_node(input: &Input<'_>, node: &str, name: &str, plan: &mut Plan) {
+    let world = input.world;
+    let is_this_volume = |pv: &str| same_volume(world, name, pv);
+    let orders = world.attachments.all().filter(|order| order.spec.source.persistent_volume_name.as_deref().is_some_and(is_this_volume));
     let (here, elsewhere): (Vec<_>, Vec<_>) = orders.partition(|order| order.spec.node_name == node);
     let reports = world.node(node).is_some_and(|node| meta::annotation(&node.metadata, REPORTS_USE).is_some());
-    let wants = |pod: &Pod| !(reports && meta::terminal(pod)) && volumes(world, pod).any(|volume| volume == name);
+    let wants = |pod: &Pod| !(reports && meta::terminal(pod)) && volumes(world, pod).any(is_this_volume);
     let users: Vec<_> = world.pods_on(node).filter(|pod| wants(pod)).collect();
     let fenced = users.iter().all(|pod| is_fenced(pod)).then_some("true");
     for order in here.iter().filter(|order| is_ours(order) && !meta::deleting(&order.metadata)) {
         if users.is_empty() {
-            detach(input, order, &mut plan);
+            detach(input, name, order, plan);
         } else if meta::annotation(&order.metadata, FENCED) != fenced {
             let patch = json!({ "metadata": { "annotations": { FENCED: fenced } } });
             plan.push(change(Kind::VolumeAttachment, &order.metadata, patch, Vec::new()));
         }
     }
-    let Some(user) = users.first() else { return plan };
+    let Some(user) = users.first() else { return };
     let volume = world.volumes.get(&ObjectKey::new("", name));
-    let Some((volume, source)) = volume.and_then(|volume| Some((volume, csi(volume)?))) else { return plan };
+    let Some((volume, source)) = volume.and_then(|volume| Some((volume, csi(volume)?))) else { return };
     let driver = world.drivers.get(&ObjectKey::new("", &source.driver));
     if !here.is_empty() || driver.is_some_and(|driver| driver.spec.attach_required == Some(false)) {
-        return plan;
+        return;
     }
-    let shared = volume.spec.iter().flat_map(|s| s.access_modes.iter().flatten()).any(|mode| mode.ends_with("Many"));
-    if let Some(other) = elsewhere.first().filter(|_| !shared) {
+    if let Some(other) = elsewhere.first().filter(|_| !is_shared(volume)) {
         let message = format!(
             "Multi-Attach error for volume {name:?} Volume is already exclusively attached to node {} and can't be attached to another",
             other.spec.node_name
         );
         plan.push(tell(Kind::Pod, &user.metadata, EventType::Warning, "FailedAttachVolume", message));
-        plan.recheck_in(AGAIN);
-        return plan;
+        return plan.recheck_in(AGAIN);
     }
     let object = json!({
         "apiVersion": "storage.k8s.io/v1",
@@ -172,12 +245,11 @@ pub fn reconcile(input: &Input<'_>) -> Plan {
         "spec": { "attacher": source.driver, "nodeName": node, "source": { "persistentVolumeName": name } },
     });
     plan.push(Action::Create { kind: Kind::VolumeAttachment, object, guards: Vec::new() });
-    plan
 }
 
 /// Takes back an order that no pod needs, once nothing on its node can write to the volume.
-fn detach(input: &Input<'_>, order: &VolumeAttachment, plan: &mut Plan) {
-    let source = input.world.volumes.get(&ObjectKey::new("", &input.key.name)).and_then(|volume| csi(volume));
+fn detach(input: &Input<'_>, pv: &str, order: &VolumeAttachment, plan: &mut Plan) {
+    let source = source_of(input.world, pv);
     let holder = input.world.node(&order.spec.node_name).filter(|node| source.is_some_and(|source| is_in_use(node, source)));
     if let Some(node) = holder.filter(|node| !is_out_of_service(node)) {
         if meta::node_ready(node) {
