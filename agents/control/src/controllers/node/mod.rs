@@ -1,5 +1,6 @@
 //! Nodes, and the pods of those that are lost or closed.
 
+pub mod extended_resources;
 pub mod failover;
 pub mod ipam;
 pub mod lifecycle;
@@ -10,5 +11,11 @@ pub mod taint_eviction;
 use super::controller::Controller;
 
 /// The controllers of this room.
-pub const TABLE: &[&Controller] =
-    &[&failover::CONTROLLER, &ipam::CONTROLLER, &lifecycle::CONTROLLER, &pod_gc::CONTROLLER, &taint_eviction::CONTROLLER];
+pub const TABLE: &[&Controller] = &[
+    &extended_resources::CONTROLLER,
+    &failover::CONTROLLER,
+    &ipam::CONTROLLER,
+    &lifecycle::CONTROLLER,
+    &pod_gc::CONTROLLER,
+    &taint_eviction::CONTROLLER,
+];

@@ -1,0 +1,76 @@
+//! Extended resources that an administrator advertises by patching a node's `status.capacity`. The scheduler reads `status.allocatable`,
+//! which the kubelet derives from the capacity with every status update. Our node agents send no periodic status, so this controller does it.
+//!
+//! An allocatable amount that exists is never changed: it may come from a device plugin that has unhealthy devices.
+
+use std::time::Duration;
+
+use k8s_openapi::api::core::v1::Node;
+use serde_json::{Map, Value, json};
+
+use crate::controllers::controller::{Controller, Wake};
+use crate::controllers::input::Input;
+use crate::kind::Kind;
+use crate::meta;
+use crate::plan::{Action, PatchType, Plan};
+use crate::world::{Pair, Seen, World};
+
+/// The controller.
+pub const CONTROLLER: Controller = Controller { name: "extended-resource-controller", reconcile, wakes, all, pace: Duration::ZERO };
+
+fn wakes(_: &World, seen: &Seen, wake: &mut Wake<'_>) {
+    if let Seen::Node(Pair { new: Some(node), .. }) = seen
+        && !allocatable_patch(node).is_empty()
+    {
+        wake.object(&node.metadata);
+    }
+}
+
+fn all(world: &World, wake: &mut Wake<'_>) {
+    world.nodes.all().filter(|node| !allocatable_patch(node).is_empty()).for_each(|node| wake.object(&node.metadata));
+}
+
+/// The merge patch that adds the extended resources which only the capacity has, and removes those which it lacks.
+fn allocatable_patch(node: &Node) -> Map<String, Value> {
+    let Some((capacity, allocatable)) = node.status.as_ref().and_then(|s| s.capacity.as_ref().zip(s.allocatable.as_ref())) else {
+        return Map::new();
+    };
+    let is_extended = |name: &&String| name.contains('/') && !name.contains("kubernetes.io/");
+    let names = capacity.keys().chain(allocatable.keys()).filter(is_extended);
+    let in_one_only = names.filter(|name| capacity.contains_key(*name) != allocatable.contains_key(*name));
+    in_one_only.map(|name| (name.clone(), json!(capacity.get(name)))).collect()
+}
+
+fn reconcile(input: &Input<'_>) -> Plan {
+    let mut plan = Plan::nothing();
+    let Some(node) = input.world.nodes.get(input.key) else { return plan };
+    let allocatable = allocatable_patch(node);
+    if !allocatable.is_empty() {
+        let patch = json!({ "metadata": meta::pin(&node.metadata), "status": { "allocatable": allocatable } });
+        let key = input.key.clone();
+        plan.push(Action::Patch { kind: Kind::Node, key, patch_type: PatchType::Merge, patch, subresource: "status", guards: Vec::new() });
+    }
+    plan
+}
+
+#[cfg(test)]
+mod tests {
+    use kontiki_base::env::WallMs;
+
+    use super::*;
+    use crate::controllers::apply;
+    use crate::world::Change;
+
+    #[test]
+    fn allocatable_follows_the_extended_resources_of_the_capacity() {
+        let capacity = json!({ "cpu": "4", "hugepages-2Mi": "2Mi", "example.com/new": "10", "example.com/gpu": "2" });
+        let allocatable = json!({ "cpu": "3", "example.com/withdrawn": "1", "example.com/gpu": "1" });
+        let node = json!({ "metadata": { "name": "n" }, "status": { "capacity": capacity, "allocatable": allocatable } });
+        let mut world = World::default();
+        let (_, woken) = apply(&mut world, Kind::Node, Change::Upsert(node.to_string().as_bytes())).unwrap();
+        let dirty = woken.iter().find(|dirty| *dirty.controller == CONTROLLER).unwrap();
+        let plan = reconcile(&Input { key: &dirty.key, world: &world, now: WallMs(0), failure: None });
+        let [Action::Patch { patch, subresource: "status", .. }] = &plan.actions[..] else { panic!("{plan:?}") };
+        assert_eq!(patch["status"], json!({ "allocatable": { "example.com/new": "10", "example.com/withdrawn": null } }));
+    }
+}
