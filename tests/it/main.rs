@@ -18,6 +18,7 @@ mod nodes;
 #[path = "../src/ports.rs"]
 mod ports;
 mod services;
+mod sessions;
 mod status;
 mod tidy;
 mod tracing;

@@ -18,6 +18,8 @@ use kontiki_control::plan::PatchType;
 use kontiki_proto::api::{self as pb, resources_client::ResourcesClient};
 use kontiki_proto::trace;
 use serde_json::Value;
+use tonic::metadata::AsciiMetadataValue;
+use tonic::service::Interceptor;
 use tonic::service::interceptor::InterceptedService;
 
 use crate::error::{ApiError, ConfigError};
@@ -98,13 +100,23 @@ pub struct DeleteOptions {
     pub propagation: &'static str,
 }
 
-/// A channel whose requests say whose child their work is.
-type Traced = InterceptedService<Channel, trace::Inject>;
-
-fn resources(channel: Channel) -> ResourcesClient<Traced> {
-    let client = ResourcesClient::new(Traced::new(channel, trace::inject));
-    client.max_decoding_message_size(MESSAGE_BYTES).max_encoding_message_size(MESSAGE_BYTES)
+/// Adds the trace context and, if there is one, the impersonated node to every request.
+#[derive(Clone)]
+struct RequestHeaders {
+    node_user: Option<AsciiMetadataValue>,
 }
+
+impl Interceptor for RequestHeaders {
+    fn call(&mut self, mut request: tonic::Request<()>) -> Result<tonic::Request<()>, tonic::Status> {
+        if let Some(user) = &self.node_user {
+            request.metadata_mut().insert("impersonate-user", user.clone());
+            request.metadata_mut().insert("impersonate-group", AsciiMetadataValue::from_static("system:nodes"));
+        }
+        trace::inject(request)
+    }
+}
+
+type Traced = InterceptedService<Channel, RequestHeaders>;
 
 /// A client of the API. Cheap to clone; clones share connections and the choice of the server.
 #[derive(Clone)]
@@ -115,6 +127,7 @@ pub struct Client {
     env: Arc<dyn Env>,
     fence: Option<Term>,
     manager: &'static str,
+    headers: RequestHeaders,
 }
 
 impl std::fmt::Debug for Client {
@@ -162,13 +175,25 @@ impl Client {
     /// A client of the servers in `config`. Connects when first used; must be called inside a tokio runtime.
     pub fn new(config: &ApiConfig, env: Arc<dyn Env>) -> Result<Self, ConfigError> {
         let servers = Servers::new(config)?;
-        Ok(Self { servers: Arc::new(servers), current: Arc::new(AtomicUsize::new(0)), env, fence: None, manager: "kontiki" })
+        let headers = RequestHeaders { node_user: None };
+        Ok(Self { servers: Arc::new(servers), current: Arc::new(AtomicUsize::new(0)), env, fence: None, manager: "kontiki", headers })
     }
 
     /// The same client, writing as `manager` (the `fieldManager` of its writes).
     #[must_use]
     pub fn as_manager(&self, manager: &'static str) -> Self {
         Self { manager, ..self.clone() }
+    }
+
+    /// The same client, whose gRPC calls impersonate the user `system:node:NODE` in the group `system:nodes`. The API server authorizes,
+    /// admits and audits them as that node's requests.
+    pub fn as_node(&self, node: &str) -> Result<Self, ConfigError> {
+        let invalid = || ConfigError::Invalid(format!("{node:?} is not a valid node name"));
+        if node.is_empty() || !node.bytes().all(|byte| byte.is_ascii_graphic()) {
+            return Err(invalid());
+        }
+        let user: AsciiMetadataValue = format!("system:node:{node}").parse().map_err(|_| invalid())?;
+        Ok(Self { headers: RequestHeaders { node_user: Some(user) }, ..self.as_manager("kubelet") })
     }
 
     /// The same client, whose writes are carried out only while `term` is the term of the store.
@@ -405,6 +430,11 @@ impl Client {
         pb::Write { write: Some(pb::write::Write::Patch(self.patch_request(kind, key, subresource, patch_type, patch))) }
     }
 
+    fn resources(&self, channel: Channel) -> ResourcesClient<Traced> {
+        let client = ResourcesClient::new(Traced::new(channel, self.headers.clone()));
+        client.max_decoding_message_size(MESSAGE_BYTES).max_encoding_message_size(MESSAGE_BYTES)
+    }
+
     fn options(&self) -> pb::WriteOptions {
         pb::WriteOptions {
             dry_run: false,
@@ -489,7 +519,7 @@ impl Client {
             let index = self.current.load(Ordering::Relaxed);
             let (url, channel) = self.servers.nth(index);
             let error = tokio::select! {
-                answer = send(resources(channel)) => match answer {
+                answer = send(self.resources(channel)) => match answer {
                     Ok(answer) => return Ok(answer.into_inner()),
                     Err(status) => ApiError::from_status(op, &status),
                 },

@@ -1,6 +1,8 @@
-//! The server's side of the node session: one stream per node agent, to any server. Registration and pod statuses go to the API like
-//! anybody's writes; heartbeats stay in memory and are relayed to the leader; the node's pods come down from the caches of this
-//! process. While nothing happens, nothing is written.
+//! The server's side of the node session: one stream per node agent, to any server. Heartbeats stay in memory and are relayed to the
+//! leader; the node's pods come down from the caches of this process. While nothing happens, nothing is written.
+//!
+//! Every API request of a session impersonates the session's node, so authorization, NodeRestriction, admission and audit treat it like a
+//! request of a kubelet. A session must never write with the server's own identity: its input comes from the node.
 //!
 //! | file | what it holds |
 //! |---|---|
@@ -8,6 +10,7 @@
 //! | `register.rs` | from Hello to the Node object, and conditions that are said again |
 //! | `pods.rs` | pod sets down |
 //! | `statuses.rs` | pod statuses up |
+//! | `status_patch.rs` | which parts of a pod's status a node owns, and the patch that replaces them |
 //! | `relay.rs` | beats from followers to the leader |
 //! | `usage.rs` | samples to the leader, and questions about them |
 
@@ -15,6 +18,7 @@ mod liveness;
 mod pods;
 mod register;
 mod relay;
+mod status_patch;
 mod statuses;
 mod usage;
 
@@ -24,10 +28,8 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
 
-use kontiki_base::{BoxFuture, Revision, Term, limits};
-use kontiki_client::ApiConfig;
-use kontiki_client::Owned;
-use kontiki_client::error::ConfigError;
+use kontiki_base::{BoxFuture, Code, Revision, Term, limits};
+use kontiki_client::{ApiConfig, ApiError, Client, ConfigError, Owned};
 use kontiki_control::Kind;
 use kontiki_proto::node::agent_message::Message as Up;
 use kontiki_proto::node::node_session_server::{NodeSession, NodeSessionServer};
@@ -67,10 +69,11 @@ impl Caller<'_> {
     /// Why not, for the caller.
     pub fn may_be(self, user: &str, groups: &[String]) -> Result<(), String> {
         let server = groups.iter().any(|group| group == "system:masters");
+        let node = user.strip_prefix("system:node:").filter(|_| groups.iter().any(|group| group == "system:nodes"));
         match self {
-            Self::Node(name) if server || user.strip_prefix("system:node:") == Some(name) => Ok(()),
+            Self::Node(name) if server || node == Some(name) => Ok(()),
             Self::Server if server => Ok(()),
-            Self::Node(name) => Err(format!("{user} is not node {name}")),
+            Self::Node(name) => Err(format!("{user} is not node {name}: it must be system:node:{name} in the group system:nodes")),
             Self::Server => Err(format!("{user} is not a server")),
         }
     }
@@ -143,9 +146,10 @@ impl NodeSession for Sessions {
             return Err(Status::invalid_argument("Hello names no node"));
         }
         (self.shared.config.authorize)(&extensions, Caller::Node(&hello.node_name)).map_err(Status::permission_denied)?;
+        let client = self.shared.config.caches.client.as_node(&hello.node_name).map_err(|e| Status::invalid_argument(e.to_string()))?;
         let open = Open::new(self.shared.clone())?;
         let (outbound, replies) = mpsc::channel(limits::NODE_SESSION_QUEUE);
-        let session = Session { shared: self.shared.clone(), hello, outbound };
+        let session = Session { shared: self.shared.clone(), client, hello, outbound };
         let env = self.shared.config.caches.env.clone();
         let caches = self.shared.config.caches.clone();
         // The task ends by itself when the agent hangs up: its stream ends, or its replies cannot be sent. A server that stops has no news
@@ -171,7 +175,8 @@ impl NodeSession for Sessions {
     }
 
     async fn liveness(&self, request: Request<LivenessRequest>) -> Result<Response<LivenessResponse>, Status> {
-        let name = request.into_inner().node_name;
+        let (_, extensions, LivenessRequest { node_name: name }) = request.into_parts();
+        (self.shared.config.authorize)(&extensions, Caller::Node(&name)).map_err(Status::permission_denied)?;
         let age = self.shared.config.liveness.age(&name);
         let pod_cidr = register::pod_cidr(&self.shared.config.caches, &name);
         let last_heartbeat_age_ms = age.map_or(0, |a| u64::try_from(a.as_millis()).unwrap_or(u64::MAX));
@@ -236,6 +241,8 @@ async fn poll_work(work: &mut Option<BoxFuture<'_, Result<(), Status>>>) -> Resu
 /// One agent's session.
 struct Session {
     shared: Arc<Shared>,
+    /// Impersonates the node.
+    client: Client,
     hello: Hello,
     outbound: mpsc::Sender<Result<ServerMessage, Status>>,
 }
@@ -245,14 +252,14 @@ impl Session {
         let config = &self.shared.config;
         let caches = &config.caches;
         self.beat(None)?;
-        let mut conditions = register::register(caches, &self.hello).await.map_err(|e| unavailable(&e))?;
+        let mut conditions = register::register(caches, &self.client, &self.hello).await.map_err(|e| session_error(&e))?;
         let feed = caches.subscribe(&self.hello.node_name);
         let pod_cidr = register::pod_cidr(caches, &self.hello.node_name);
         let heartbeat_ms = u32::try_from(HEARTBEAT.as_millis()).unwrap_or(1000);
         self.send(Down::Welcome(Welcome { server: config.server.clone(), heartbeat_ms, pod_cidr }))?;
         // What this session tells of. Another kind that cannot be listed must not keep the node from its pods.
         caches.until(|caches| caches.listed(Kind::Pod) && caches.listed(Kind::Node)).await;
-        let full = pods::full(caches, &self.hello.node_name).await.map_err(|e| unavailable(&e))?;
+        let full = pods::full(&self.client, &self.hello.node_name).await.map_err(|e| session_error(&e))?;
         let from = Revision::new(full.revision);
         self.send(Down::Pods(full))?;
         tracing::info!(node = self.hello.node_name, boot = self.hello.boot, "node session begins");
@@ -310,17 +317,17 @@ impl Session {
         let (caches, node) = (&self.shared.config.caches, &self.hello.node_name);
         match work {
             Work::Statuses(batch) => {
-                let refused = statuses::store(caches, node, &batch.statuses).await.map_err(|e| unavailable(&e))?;
+                let refused = statuses::store(caches, &self.client, node, &batch.statuses).await.map_err(|e| session_error(&e))?;
                 if !refused.is_empty() && !batch.retries {
                     return Err(Status::unavailable(format!("the statuses of {} pods were refused for now", refused.len())));
                 }
                 self.send(Down::StatusAck(StatusAck { seq: batch.seq, refused }))
             }
             Work::Conditions(conditions) => {
-                if let Err(error) = register::write_conditions(caches, node, &conditions).await {
+                if let Err(error) = register::write_conditions(caches, &self.client, node, &conditions).await {
                     // The agent comes back with its full state, and says it again.
                     tracing::warn!(node, %error, "conditions not written");
-                    return Err(unavailable(&error));
+                    return Err(session_error(&error));
                 }
                 Ok(())
             }
@@ -347,8 +354,12 @@ impl Session {
     }
 }
 
-fn unavailable(error: &kontiki_client::error::ApiError) -> Status {
-    Status::unavailable(error.to_string())
+/// The status with which a failed API request ends the session.
+fn session_error(error: &ApiError) -> Status {
+    match error.code {
+        Code::Forbidden => Status::permission_denied(error.to_string()),
+        _ => Status::unavailable(error.to_string()),
+    }
 }
 
 #[cfg(test)]
@@ -363,6 +374,7 @@ mod tests {
         assert_eq!(Caller::Server.may_be("kontiki:server-1", &masters), Ok(()));
         assert!(Caller::Node("n2").may_be("system:node:n1", &nodes).is_err(), "another node");
         assert!(Caller::Node("n1").may_be("n1", &nodes).is_err(), "a user of the same name");
+        assert!(Caller::Node("n1").may_be("system:node:n1", &["devs".to_owned()]).is_err(), "the name without the group");
         assert!(Caller::Server.may_be("system:node:n1", &nodes).is_err());
     }
 }

@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 
 use kontiki_base::object::ObjectKey;
 use kontiki_base::{Revision, Uid};
-use kontiki_client::api::Scope;
+use kontiki_client::api::{Client, Scope};
 use kontiki_client::error::ApiError;
 use kontiki_control::{Kind, meta};
 use kontiki_proto::node::PodSet;
@@ -13,9 +13,9 @@ use crate::informer::Caches;
 
 /// All pods of a node, from the API itself and not from the caches: an agent that was served by another server a moment ago must not
 /// be told to stop what was bound since these caches last moved.
-pub(super) async fn full(caches: &Caches, node: &str) -> Result<PodSet, ApiError> {
+pub(super) async fn full(client: &Client, node: &str) -> Result<PodSet, ApiError> {
     let scope = Scope { field_selector: format!("spec.nodeName={node}"), ..Scope::default() };
-    let (revision, pods) = caches.client.list(Kind::Pod, &scope).await?;
+    let (revision, pods) = client.list(Kind::Pod, &scope).await?;
     Ok(PodSet { revision: revision.get(), full: true, pods: pods.into_iter().map(|p| p.raw).collect(), removed: Vec::new() })
 }
 

@@ -3,7 +3,7 @@
 
 use kontiki_base::Code;
 use kontiki_base::object::ObjectKey;
-use kontiki_client::error::ApiError;
+use kontiki_client::{ApiError, Client};
 use kontiki_control::Kind;
 use kontiki_control::plan::PatchType;
 use kontiki_proto::node::Hello;
@@ -13,7 +13,7 @@ use crate::informer::Caches;
 
 /// Parts of the status that are the agent's. Conditions and addresses are handled apart.
 const OWN_STATUS: &[&str] =
-    &["capacity", "allocatable", "addresses", "daemonEndpoints", "nodeInfo", "images", "runtimeHandlers", "features"];
+    &["capacity", "allocatable", "addresses", "daemonEndpoints", "nodeInfo", "images", "runtimeHandlers", "features", "declaredFeatures"];
 
 /// The pod addresses of a node, once assigned.
 pub(super) fn pod_cidr(caches: &Caches, node: &str) -> String {
@@ -36,7 +36,7 @@ pub(super) fn parse_conditions(json: &[u8]) -> Result<Vec<Value>, String> {
 }
 
 /// Registers the node; the conditions that it came with.
-pub(super) async fn register(caches: &Caches, hello: &Hello) -> Result<Vec<Value>, ApiError> {
+pub(super) async fn register(caches: &Caches, client: &Client, hello: &Hello) -> Result<Vec<Value>, ApiError> {
     let op = format!("register node {}", hello.node_name);
     let bad = |why: String| ApiError::new(op.as_str(), Code::Invalid, why);
     let mut node: Value = serde_json::from_slice(&hello.node_json).map_err(|e| bad(format!("node: {e}")))?;
@@ -44,7 +44,6 @@ pub(super) async fn register(caches: &Caches, hello: &Hello) -> Result<Vec<Value
         return Err(bad("the node object has another name than Hello says".into()));
     }
     let conditions = node["status"]["conditions"].as_array().cloned().unwrap_or_default();
-    let client = caches.client.as_manager("kubelet");
     let key = ObjectKey::new("", hello.node_name.clone());
     for _ in 0..3 {
         let present: Value = match client.get(Kind::Node, &key).await {
@@ -60,7 +59,7 @@ pub(super) async fn register(caches: &Caches, hello: &Hello) -> Result<Vec<Value
             }
             Err(e) => return Err(e),
         };
-        match update(caches, &key, &present, &node).await {
+        match update(caches, client, &key, &present, &node).await {
             Err(e) if e.code == Code::Conflict => {}
             other => return other.map(|()| conditions),
         }
@@ -69,8 +68,7 @@ pub(super) async fn register(caches: &Caches, hello: &Hello) -> Result<Vec<Value
 }
 
 /// Labels, annotations and status of a present node, where they differ from what the agent says.
-async fn update(caches: &Caches, key: &ObjectKey, present: &Value, wanted: &Value) -> Result<(), ApiError> {
-    let client = caches.client.as_manager("kubelet");
+async fn update(caches: &Caches, client: &Client, key: &ObjectKey, present: &Value, wanted: &Value) -> Result<(), ApiError> {
     let mut metadata = Map::new();
     for part in ["labels", "annotations"] {
         let missing = differing(&present["metadata"][part], &wanted["metadata"][part]);
@@ -144,8 +142,7 @@ fn merged_conditions(present: &Value, said: &[Value], now: &str) -> Option<Value
 }
 
 /// Writes the node's conditions if the API says something else.
-pub(super) async fn write_conditions(caches: &Caches, node: &str, said: &[Value]) -> Result<(), ApiError> {
-    let client = caches.client.as_manager("kubelet");
+pub(super) async fn write_conditions(caches: &Caches, client: &Client, node: &str, said: &[Value]) -> Result<(), ApiError> {
     let key = ObjectKey::new("", node);
     for _ in 0..3 {
         let present: Value = client.get(Kind::Node, &key).await?.parse()?;

@@ -53,7 +53,7 @@ pub fn error(code: Code, message: &str) -> Status {
     Status::with_error_details(tonic::Code::from(code.grpc()), message, details)
 }
 
-fn merge(target: &mut Value, patch: &Value, strategic: bool) {
+fn merge(target: &mut Value, patch: &Value) {
     let Value::Object(patch) = patch else {
         *target = patch.clone();
         return;
@@ -64,16 +64,8 @@ fn merge(target: &mut Value, patch: &Value, strategic: bool) {
     for (k, v) in patch {
         if v.is_null() {
             target.as_object_mut().unwrap().remove(k);
-        } else if strategic && k == "conditions" && target[k].is_array() {
-            for c in v.as_array().unwrap() {
-                let list = target[k].as_array_mut().unwrap();
-                match list.iter_mut().find(|o| o["type"] == c["type"]) {
-                    Some(old) => merge(old, c, strategic),
-                    None => list.push(c.clone()),
-                }
-            }
         } else {
-            merge(&mut target[k], v, strategic);
+            merge(&mut target[k], v);
         }
     }
 }
@@ -172,7 +164,12 @@ impl State {
         let patch: Value = serde_json::from_slice(&r.patch).unwrap();
         let Some(old) = self.objects.get(&(kind, key.clone())) else { return Err(error(Code::NotFound, "not found")) };
         let mut object = old.clone();
-        merge(&mut object, &patch, r.r#type() == pb::PatchType::StrategicMergePatch);
+        if r.r#type() == pb::PatchType::StrategicMergePatch {
+            let row = kontiki_registry::table::Registry::builtin().resource(kind.group(), kind.version(), kind.plural()).unwrap();
+            object = kontiki_registry::patch::strategic(old, &patch, &row.gvk()).unwrap();
+        } else {
+            merge(&mut object, &patch);
+        }
         self.note("patch", kind);
         Ok((kind, self.replace(kind, &key, object, &sub)?))
     }
