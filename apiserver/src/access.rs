@@ -96,7 +96,8 @@ impl Core {
         said: &Said,
     ) -> Result<()> {
         match (target.row.group.as_str(), target.row.plural.as_str(), old) {
-            (signing::GROUP, signing::REQUESTS, None) => self.check_signing_request(target, new, said),
+            (signing::GROUP, signing::REQUESTS, None) => self.check_signing_request(request, target, new, said),
+            ("", "pods", None) => self.check_mirror_owner(request, new),
             (signing::GROUP, signing::REQUESTS, Some(old)) => {
                 self.check_signing_status(request.user, target, request.sub.map_or("", |sub| &sub.name), new, old)
             }

@@ -8,6 +8,7 @@ use std::sync::{Arc, Mutex, OnceLock, PoisonError};
 
 use bytes::Bytes;
 use kontiki_base::{Code, Revision, disk};
+use kontiki_registry::admit::{Request, node as restriction};
 use kontiki_registry::rbac::{Target as Asked, User};
 use kontiki_registry::roles::nodes::{self, Needed};
 use kontiki_registry::row::Row;
@@ -33,7 +34,7 @@ impl Pod {
     }
 
     fn names(&self, kind: Needed) -> impl Iterator<Item = &str> {
-        let named = self.named.get_or_init(|| nodes::named_by(&self.object.value()));
+        let named = self.named.get_or_init(|| nodes::readable_through(&self.object.value()));
         named.iter().filter(move |(of, _)| *of == kind).map(|(_, name)| name.as_str())
     }
 }
@@ -113,7 +114,9 @@ impl Core {
                 .is_some_and(|volume| nodes::claim_of(&volume) == (pod.namespace(), claim) && nodes::mounts_with(&volume, namespace, name))
         };
         match kind {
-            Needed::Attachment => self.cached(kind, "", name).is_some_and(|order| order["spec"]["nodeName"] == node),
+            Needed::Attachment | Needed::ResourceSlice => {
+                self.cached(kind, "", name).is_some_and(|object| object["spec"]["nodeName"] == node)
+            }
             Needed::Volume => self.cached(kind, "", name).is_some_and(|volume| {
                 str_at(&volume, &["metadata", "labels", disk::NODE]) == disk::label(node) || named(Needed::Claim, nodes::claim_of(&volume))
             }),
@@ -144,15 +147,18 @@ impl Core {
         }
         Ok(self.node_needs(node, asked))
     }
+
+    /// The part of NodeRestriction that needs the Node object: a node's new mirror pod must be owned by it.
+    pub(crate) fn check_mirror_owner(&self, request: &Request<'_>, pod: &Value) -> Result<()> {
+        let Some(node) = request.user.node() else { return Ok(()) };
+        let row = self.builtin("", "v1", "nodes");
+        let cache = self.hub.ready(&row).ok_or_else(|| Status::new(Code::Unavailable, "the cache of nodes is not ready"))?;
+        let object = cache.get(row.storage_key("", node).as_bytes()).map(|cached| cached.value());
+        restriction::restrict_mirror_owner(request, pod, object.as_ref().map(|object| str_at(object, &["metadata", "uid"])))
+    }
 }
 
-/// A node deletes and evicts its own pods, and no others.
+/// NodeRestriction for a deletion or an eviction of `object`.
 pub(crate) fn check_removal(user: &User, target: &Target, object: &Value) -> Result<()> {
-    match user.node() {
-        Some(node) if target.row.group.is_empty() && target.row.plural == "pods" && object["spec"]["nodeName"] != node => {
-            let why = format!("node \"{node}\" can only delete pods with spec.nodeName set to itself");
-            Err(Status::forbidden(&target.row, &target.name, &why))
-        }
-        _ => Ok(()),
-    }
+    restriction::restrict_delete(user, &target.row, object)
 }

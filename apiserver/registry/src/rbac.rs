@@ -101,22 +101,24 @@ pub enum Decision {
 
 /// What node agents need: verbs, group, resources (`*` stands for every subresource).
 const NODE_RULES: &[(&[&str], &str, &[&str])] = &[
-    (&["create", "get", "list", "watch", "update", "patch", "delete"], "", &["nodes"]),
-    (&["get", "update", "patch"], "", &["nodes/status"]),
+    (&["create", "get", "list", "watch", "update", "patch"], "", &["nodes"]),
+    (&["update", "patch"], "", &["nodes/status"]),
     (&["get", "list", "watch", "create", "delete"], "", &["pods"]),
-    (&["get", "update", "patch"], "", &["pods/status"]),
+    (&["update", "patch"], "", &["pods/status"]),
     (&["create"], "", &["pods/eviction", "serviceaccounts/token"]),
     (&["get", "list", "watch"], "", &["services", "endpoints", "namespaces"]),
     // Whether the node has data of it, and nothing else: see admission.
     (&["patch"], "", &["persistentvolumes"]),
     (&["create", "update", "patch"], "", &["events"]),
     (&["create", "update", "patch"], "events.k8s.io", &["events"]),
-    (&["get", "create", "update", "patch", "delete", "list", "watch"], "coordination.k8s.io", &["leases"]),
+    (&["get", "create", "update", "patch", "delete"], "coordination.k8s.io", &["leases"]),
     (&["get", "list", "watch"], "discovery.k8s.io", &["endpointslices"]),
     (&["get", "list", "watch"], "networking.k8s.io", &["networkpolicies"]),
     (&["get", "list", "watch"], "node.k8s.io", &["runtimeclasses"]),
     (&["get", "list", "watch"], "storage.k8s.io", &["csidrivers"]),
-    (&["get", "create", "update", "patch", "delete", "list", "watch"], "storage.k8s.io", &["csinodes"]),
+    (&["get", "create", "update", "patch", "delete"], "storage.k8s.io", &["csinodes"]),
+    // NodeRestriction checks each slice that is created or deleted.
+    (&["create", "deletecollection"], "resource.k8s.io", &["resourceslices"]),
     (&["get", "list", "watch", "create"], "certificates.k8s.io", &["certificatesigningrequests"]),
     (&["create"], "authentication.k8s.io", &["tokenreviews"]),
     (&["create"], "authorization.k8s.io", &["subjectaccessreviews", "localsubjectaccessreviews"]),
@@ -175,8 +177,8 @@ fn node_may(node: &str, verb: &str, target: Target<'_>) -> bool {
     let own = name == node || (verb == "create" && name.is_empty());
     match (group, resource) {
         ("", "nodes") => reads || own,
-        ("coordination.k8s.io", "leases") => namespace == "kube-node-lease" && (own || matches!(verb, "list" | "watch")),
-        ("storage.k8s.io", "csinodes") => reads || own,
+        ("coordination.k8s.io", "leases") => namespace == "kube-node-lease" && own,
+        ("storage.k8s.io", "csinodes") => own,
         _ => true,
     }
 }
@@ -248,6 +250,11 @@ mod tests {
             (&n1, "patch", resource("", "nodes", "status", "", "n2"), false),
             (&n1, "update", resource("coordination.k8s.io", "leases", "", "kube-node-lease", "n1"), true),
             (&n1, "update", resource("coordination.k8s.io", "leases", "", "kube-system", "n1"), false),
+            (&n1, "delete", resource("", "nodes", "", "", "n1"), false),
+            (&n1, "list", resource("coordination.k8s.io", "leases", "", "kube-node-lease", ""), false),
+            (&n1, "get", resource("storage.k8s.io", "csinodes", "", "", "n1"), true),
+            (&n1, "get", resource("storage.k8s.io", "csinodes", "", "", "n2"), false),
+            (&n1, "deletecollection", resource("resource.k8s.io", "resourceslices", "", "", ""), true),
             (&n1, "delete", resource("apps", "deployments", "", "ns", "d"), false),
             (&user("system:node:n1", &["system:authenticated"]), "list", pods, false),
         ];

@@ -1,5 +1,7 @@
 //! Certificate signing requests: what the cluster's own signers sign, who may change what of a request, and when it goes.
 
+use std::collections::BTreeSet;
+
 use serde_json::{Value, json};
 
 use crate::field::{Errors, Path};
@@ -127,17 +129,38 @@ pub fn check_status(sub: &str, new: &Value, old: &Value, e: &mut Errors) {
             (None, Some(_)) if sub != "approval" && kind != "Failed" => {
                 e.forbidden(&place, format!("updates may not add a condition of type {kind:?}"));
             }
-            (_, Some(one)) if one["status"] != "True" => e.unsupported(&place, str_at(one, &["status"]), &["True"]),
-            _ if all.iter().filter(|one| one["type"] == kind).count() > 1 => e.invalid(&place, kind, "must be there only once"),
+            (Some(before), Some(after)) if sub != "approval" && kind != "Failed" && !same(before, after) => {
+                e.forbidden(&place, format!("updates may not modify a condition of type {kind:?}"));
+            }
             _ => {}
         }
     }
+    check_conditions(all, &place, e);
     if condition(new, "Approved").is_some() && condition(new, "Denied").is_some() {
         e.invalid(&place, "Denied", "Approved and Denied conditions are mutually exclusive");
     }
     let issued = str_at(old, &["status", "certificate"]);
     if !issued.is_empty() && issued != str_at(new, &["status", "certificate"]) {
         e.forbidden(&Path::new("status.certificate"), "updates may not modify existing certificate content");
+    }
+}
+
+fn check_conditions(conditions: &[Value], path: &Path, e: &mut Errors) {
+    let mut seen = BTreeSet::new();
+    for (index, condition) in conditions.iter().enumerate() {
+        let path = path.index(index);
+        let kind = str_at(condition, &["type"]);
+        if kind.is_empty() {
+            e.required(&path.child("type"), "");
+        } else if !seen.insert(kind) {
+            e.duplicate(&path.child("type"), kind);
+        }
+        let allowed: &[&str] = if FINAL.contains(&kind) { &["True"] } else { &["False", "True", "Unknown"] };
+        match str_at(condition, &["status"]) {
+            "" => e.required(&path.child("status"), ""),
+            status if !allowed.contains(&status) => e.unsupported(&path.child("status"), status, allowed),
+            _ => {}
+        }
     }
 }
 
@@ -186,6 +209,28 @@ mod tests {
         ] {
             let request = json!({"metadata": {"creationTimestamp": time::format(0)}, "status": status});
             assert_eq!([end - 1, end].map(|now| is_over(&request, now)), [false, true], "{request}");
+        }
+    }
+
+    #[test]
+    fn status_update_cannot_rewrite_the_approval_or_add_malformed_conditions() {
+        let approved = json!({"type": "Approved", "status": "True", "reason": "Checked"});
+        let reworded = json!({"type": "Approved", "status": "True", "reason": "Other"});
+        let custom = |kind: &str, status: &str| json!({"type": kind, "status": status});
+        let old = json!({"status": {"conditions": [approved]}});
+        for (sub, conditions, valid) in [
+            ("status", json!([approved, custom("Queued", "False")]), true),
+            ("approval", json!([reworded]), true),
+            ("status", json!([reworded]), false),
+            ("status", json!([approved, custom("", "True")]), false),
+            ("status", json!([approved, custom("Queued", "")]), false),
+            ("status", json!([approved, custom("Queued", "Maybe")]), false),
+            ("status", json!([approved, custom("Failed", "False")]), false),
+            ("status", json!([approved, custom("Queued", "True"), custom("Queued", "True")]), false),
+        ] {
+            let mut errors = Errors::default();
+            check_status(sub, &json!({"status": {"conditions": conditions}}), &old, &mut errors);
+            assert_eq!(errors.is_empty(), valid, "{sub} {conditions}");
         }
     }
 }

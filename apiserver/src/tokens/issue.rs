@@ -4,7 +4,7 @@ use kontiki_base::Code;
 use kontiki_registry::field::{Errors, Path};
 use kontiki_registry::rbac::User;
 use kontiki_registry::status::{Details, Status};
-use kontiki_registry::val::{go_quote, list_at, str_at};
+use kontiki_registry::val::{go_quote, str_at};
 use serde_json::{Value, json};
 
 use super::claims::{Claims, Holder, Named};
@@ -90,11 +90,7 @@ impl Core {
         if let Some(node) = user.node() {
             let refuse = |why: &str| Status::forbidden(&account.row, &account.name, why);
             let pod = check_node(node, &wish, pod.as_ref()).map_err(refuse)?;
-            let known = self.audiences_of(pod).await?;
-            if let Some(strange) = wish.audiences.iter().find(|one| !known.contains(one)) {
-                let why = format!("audience {} not found in pod spec volume, system:node:{node}", go_quote(strange));
-                return Err(refuse(&format!("{why} is not authorized to request tokens for this audience")));
-            }
+            self.check_node_audience(user, account, pod, &request).await?;
         }
         let now = self.now_seconds();
         let longer = wish.seconds == OF_PODS && pod.is_some() && wish.audiences.iter().all(|one| self.issuer.audiences().contains(one));
@@ -156,26 +152,6 @@ impl Core {
         }
         let node = self.read_for_write(&Target::of(&self.builtin("", "v1", "nodes"), "", name)).await?;
         Ok(Some(node.value.as_ref().map_or_else(|| Named { name: name.into(), uid: String::new() }, named)))
-    }
-
-    /// Whom the volumes of a pod have tokens for. Which drivers its claims come to is not looked at: those of all count.
-    async fn audiences_of(&self, pod: &Value) -> Result<Vec<String>> {
-        let volumes = list_at(pod, &["spec", "volumes"]);
-        let sources = volumes.iter().flat_map(|volume| list_at(volume, &["projected", "sources"]));
-        let mut named: Vec<String> = sources
-            .filter(|s| s["serviceAccountToken"].is_object())
-            .map(|s| str_at(s, &["serviceAccountToken", "audience"]).into())
-            .collect();
-        if volumes.iter().any(|volume| ["csi", "persistentVolumeClaim", "ephemeral"].iter().any(|kind| volume[kind].is_object())) {
-            for driver in self.everything("storage.k8s.io", "csidrivers", None).await? {
-                named.extend(list_at(&driver, &["spec", "tokenRequests"]).iter().map(|request| str_at(request, &["audience"]).into()));
-            }
-        }
-        // None that is named is this API.
-        if named.iter().any(String::is_empty) {
-            named.extend_from_slice(self.issuer.audiences());
-        }
-        Ok(named)
     }
 
     async fn named_object(&self, plural: &str, namespace: &str, name: &str) -> Result<Value> {

@@ -5,6 +5,7 @@
 //! | `claims.rs` | what a token says |
 //! | `keys.rs` | the keys that sign, which all servers share |
 //! | `issue.rs` | TokenRequest: a new token |
+//! | `node_audience.rs` | which audiences a node may request |
 //! | `check.rs` | whose a token is, and whether it still counts |
 //! | `seen.rs` | tokens whose signature has been verified |
 //! | `secrets.rs` | tokens that lie in secrets, for whoever cannot ask for new ones |
@@ -20,6 +21,7 @@ mod issue;
 mod keys;
 pub(crate) mod logins;
 mod mapping;
+mod node_audience;
 pub(crate) mod oidc;
 mod refusal;
 pub(crate) mod secrets;

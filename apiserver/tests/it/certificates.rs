@@ -79,13 +79,13 @@ async fn who_is_approved_by_somebody_who_may_logs_in_with_all_groups() {
 async fn a_node_renews_its_own_certificate_and_old_requests_go() {
     let (s, node) = (Server::guarded(&LocalKv::new(), signer(false)).await, "system:node:n1");
     s.entitle(node, "create", GROUP, "certificatesigningrequests/selfnodeclient", &[]).await;
-    for (name, user, group) in
-        [("another", "system:node:n2", "system:nodes"), ("greedy", node, "system:masters"), ("own", node, "system:nodes")]
+    for (name, user, group, code) in
+        [("another", "system:node:n2", "system:nodes", 403), ("greedy", node, "system:masters", 201), ("own", node, "system:nodes", 201)]
     {
-        assert_eq!(s.by(node, Method::POST, ALL, request(name, NODE_CLIENT, user, &[group]).0).await.0, 201);
+        assert_eq!(s.by(node, Method::POST, ALL, request(name, NODE_CLIENT, user, &[group]).0).await.0, code, "{name}");
     }
     soon("its own is issued", async || status(&s, "own").await["certificate"].is_string()).await;
-    assert_eq!([status(&s, "another").await, status(&s, "greedy").await], [json!({}), json!({})]);
+    assert_eq!(status(&s, "greedy").await, json!({}));
     assert_eq!(s.merge(&format!("{ALL}/greedy/approval"), &says("Approved")).await.0, 200);
     soon("the signer refuses it", async || status(&s, "greedy").await["conditions"][1]["type"] == "Failed").await;
 
@@ -104,4 +104,21 @@ async fn a_node_renews_its_own_certificate_and_old_requests_go() {
 #[tokio::test]
 async fn the_authority_of_the_store_is_no_signer() {
     assert!(Guards::open(signer(true)).await.err().unwrap().to_string().contains("the store trusts it"));
+}
+
+#[tokio::test]
+async fn status_certificate_must_be_x509_in_pem() {
+    let s = Server::start().await;
+    s.must(ALL, request("jane", "example.com/signer", "jane", &[]).0).await;
+    let (certificate, key) = s.pki.issue("jane", &[]);
+    for (text, code) in [
+        ("no PEM".to_owned(), 422),
+        (pem::encode(&pem::Pem::new("CERTIFICATE", *b"no DER")), 422),
+        (format!("{certificate}{key}"), 422),
+        (certificate.replacen("-----\n", "-----\nName: value\n\n", 1), 422),
+        (format!("before\n{certificate}between\n{}after", s.pki.ca_pem()), 200),
+    ] {
+        let (answered, answer) = s.merge(&format!("{ALL}/jane/status"), &json!({"status": {"certificate": STANDARD.encode(&text)}})).await;
+        assert_eq!(answered, code, "{text}: {answer}");
+    }
 }

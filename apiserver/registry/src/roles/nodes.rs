@@ -7,6 +7,7 @@ use serde_json::Value;
 
 use crate::rbac::Target;
 use crate::val::{list_at, str_at};
+use crate::validate::pod::MIRROR;
 
 /// A kind of which nodes read only what they need.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -25,9 +26,11 @@ pub enum Needed {
     Attachment,
     /// `resourceclaims`
     Devices,
+    /// `resourceslices`
+    ResourceSlice,
 }
 
-const KINDS: [(Needed, &str, &str); 7] = [
+const KINDS: [(Needed, &str, &str); 8] = [
     (Needed::Secret, "", "secrets"),
     (Needed::ConfigMap, "", "configmaps"),
     (Needed::Account, "", "serviceaccounts"),
@@ -35,6 +38,7 @@ const KINDS: [(Needed, &str, &str); 7] = [
     (Needed::Volume, "", "persistentvolumes"),
     (Needed::Attachment, "storage.k8s.io", "volumeattachments"),
     (Needed::Devices, "resource.k8s.io", "resourceclaims"),
+    (Needed::ResourceSlice, "resource.k8s.io", "resourceslices"),
 ];
 
 impl Needed {
@@ -42,7 +46,12 @@ impl Needed {
     pub fn asked<'a>(verb: &str, target: Target<'a>) -> Option<(Self, &'a str, &'a str)> {
         let Target::Resource { group, resource, subresource, namespace, name } = target else { return None };
         let (kind, ..) = KINDS.into_iter().find(|(_, g, plural)| *g == group && *plural == resource)?;
-        let fits = matches!((kind, subresource, verb), (_, "", "get" | "list" | "watch") | (Self::Claim, "status", "update" | "patch"));
+        let fits = matches!(
+            (kind, subresource, verb),
+            (_, "", "get" | "list" | "watch")
+                | (Self::Claim, "status", "update" | "patch")
+                | (Self::ResourceSlice, "", "update" | "patch" | "delete")
+        );
         fits.then_some((kind, namespace, name))
     }
 
@@ -66,7 +75,8 @@ const OF_SPEC: &[(Needed, &str)] = &[
     (Needed::Devices, "resourceClaims.*.resourceClaimName"),
 ];
 /// The same of its status.
-const OF_STATUS: &[(Needed, &str)] = &[(Needed::Devices, "resourceClaimStatuses.*.resourceClaimName")];
+const OF_STATUS: &[(Needed, &str)] =
+    &[(Needed::Devices, "resourceClaimStatuses.*.resourceClaimName"), (Needed::Devices, "extendedResourceClaimStatus.resourceClaimName")];
 /// The same of a list of containers.
 const OF_CONTAINERS: &[(Needed, &str)] = &[
     (Needed::Secret, "*.envFrom.*.secretRef.name"),
@@ -76,6 +86,8 @@ const OF_CONTAINERS: &[(Needed, &str)] = &[
 ];
 /// Secrets of a volume that its node uses. Those of the driver's controller are not among them.
 const OF_VOLUME: &[&str] = &["nodeStageSecretRef", "nodePublishSecretRef", "nodeExpandSecretRef"];
+/// In-tree sources of a PersistentVolume whose `secretRef` a kubelet reads.
+const IN_TREE_SOURCES_WITH_SECRET: &[&str] = &["cephfs", "cinder", "flexVolume", "iscsi", "rbd", "scaleIO", "storageos"];
 
 fn names_at<'a>(from: &'a Value, path: &str) -> impl Iterator<Item = &'a str> {
     let step = |value: &'a Value, word: &str| match (value, word) {
@@ -85,6 +97,16 @@ fn names_at<'a>(from: &'a Value, path: &str) -> impl Iterator<Item = &'a str> {
     };
     let found = path.split('.').fold(vec![from], |values, word| values.into_iter().flat_map(|value| step(value, word)).collect());
     found.into_iter().filter_map(Value::as_str).filter(|name| !name.is_empty())
+}
+
+/// Whether a pod mirrors a static pod. Nodes create such pods themselves.
+pub fn is_mirror_pod(pod: &Value) -> bool {
+    !pod["metadata"]["annotations"][MIRROR].is_null()
+}
+
+/// The objects that a pod entitles its node to read. A mirror pod entitles it to none, however it got past admission.
+pub fn readable_through(pod: &Value) -> BTreeSet<(Needed, String)> {
+    if is_mirror_pod(pod) { BTreeSet::new() } else { named_by(pod) }
 }
 
 /// The objects of its own namespace that a pod names.
@@ -110,7 +132,15 @@ pub fn claim_of(volume: &Value) -> (&str, &str) {
 
 /// Whether a node needs this secret to mount a volume.
 pub fn mounts_with(volume: &Value, namespace: &str, name: &str) -> bool {
-    OF_VOLUME.iter().map(|field| &volume["spec"]["csi"][field]).any(|secret| secret["namespace"] == namespace && secret["name"] == name)
+    let spec = &volume["spec"];
+    // Old in-tree volumes name no namespace: their Secret is next to the PVC.
+    let is_meant = |secret_namespace: &Value, secret_name: &Value| {
+        *secret_name == name && secret_namespace.as_str().filter(|given| !given.is_empty()).unwrap_or(claim_of(volume).0) == namespace
+    };
+    let of_csi = OF_VOLUME.iter().map(|field| &spec["csi"][field]);
+    let in_tree = IN_TREE_SOURCES_WITH_SECRET.iter().map(|source| &spec[source]["secretRef"]);
+    of_csi.chain(in_tree).any(|secret| is_meant(&secret["namespace"], &secret["name"]))
+        || is_meant(&spec["azureFile"]["secretNamespace"], &spec["azureFile"]["secretName"])
 }
 
 #[cfg(test)]
@@ -139,5 +169,26 @@ mod tests {
         let of = |kind| named_by(&pod).into_iter().filter(|(k, _)| *k == kind).map(|(_, name)| name).collect::<Vec<_>>().join(" ");
         let found = [Needed::Secret, Needed::ConfigMap, Needed::Account, Needed::Claim].map(of);
         assert_eq!(found, ["s1 s2 s3 s4 s5 s6", "c1 c2 c3 c4", "a", "data p-scratch"]);
+    }
+
+    #[test]
+    fn pod_grants_its_extended_resource_claim_unless_it_is_a_mirror() {
+        let mut pod = json!({"status": {"extendedResourceClaimStatus": {"resourceClaimName": "gpus"}}});
+        assert_eq!(readable_through(&pod), [(Needed::Devices, "gpus".to_owned())].into());
+        pod["metadata"] = json!({"annotations": {MIRROR: ""}});
+        assert_eq!(readable_through(&pod), BTreeSet::new());
+    }
+
+    #[test]
+    fn in_tree_volume_grants_its_secret() {
+        let volume = |source: &str, fields: Value| json!({"spec": {"claimRef": {"namespace": "app"}, source: fields}});
+        for (volume, namespace) in [
+            (volume("iscsi", json!({"secretRef": {"name": "s", "namespace": "storage"}})), "storage"),
+            (volume("flexVolume", json!({"secretRef": {"name": "s"}})), "app"),
+            (volume("azureFile", json!({"secretName": "s"})), "app"),
+        ] {
+            assert!(mounts_with(&volume, namespace, "s"), "{volume}");
+            assert!(!mounts_with(&volume, "other", "s") && !mounts_with(&volume, namespace, "other"), "{volume}");
+        }
     }
 }
