@@ -14,7 +14,7 @@ use serde::Deserialize as _;
 use serde_json::Value;
 
 use super::claims::{Claims, LEEWAY, Lasting, Life, Named, OF_SECRETS};
-use super::keys::{ALGORITHM, Keys};
+use super::keys::{ALGORITHM, Keys, PublicKey, Ring};
 use super::refusal::Refusal;
 use super::seen::Seen;
 use crate::auth::{self, Shown};
@@ -62,6 +62,13 @@ pub(super) struct Verified {
     life: Life,
     /// The account, and what the token is bound to.
     needs: Vec<Need>,
+}
+
+impl Verified {
+    /// The key that must have signed this token, if it is still there.
+    fn key_in<'a>(&self, ring: &'a Ring) -> Option<PublicKey<'a>> {
+        if self.life == Life::LASTING { ring.find_for_secret(&self.key) } else { ring.find(&self.key) }
+    }
 }
 
 /// An object without which a token does not count.
@@ -169,7 +176,7 @@ impl Core {
     async fn verified(&self, token: &str) -> std::result::Result<Arc<Verified>, Refusal> {
         let mut ring = self.issuer.keys.ring(&*self.kv, &*self.env).await;
         if let Some(known) = self.issuer.seen.get(token)
-            && ring.find(&known.key).is_some()
+            && known.key_in(&ring).is_some()
         {
             return Ok(known);
         }
@@ -178,11 +185,11 @@ impl Core {
         let id = header.and_then(|header| header.kid).ok_or(Refusal::Foreign)?;
         let claims = message.split_once('.').and_then(|(_, claims)| URL_SAFE_NO_PAD.decode(claims).ok()).ok_or(Refusal::Foreign)?;
         let known = Arc::new(self.read(token, &id, &claims).ok_or(Refusal::Foreign)?);
-        if ring.find(&id).is_none() {
+        if known.key_in(&ring).is_none() {
             // Another server may have made it a moment ago.
             ring = self.issuer.keys.newest(&*self.kv, &*self.env).await.map_err(|error| Refusal::Unclear(error.into()))?;
         }
-        if !ring.find(&id).is_some_and(|key| key.has_signed(message, signature)) {
+        if !known.key_in(&ring).is_some_and(|key| key.has_signed(message, signature)) {
             return Err(Refusal::Foreign);
         }
         self.issuer.seen.put(token, &known);

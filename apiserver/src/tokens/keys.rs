@@ -1,6 +1,7 @@
 //! The keys that sign tokens. They lie in the store, where every server finds them, and beside its objects: the API does not serve them.
 //!
 //! Every month there is a new one. Older ones still verify what they have signed, and the oldest goes when all of that has ended.
+//! Tokens in Secrets never expire, so the public half of a key that goes is kept. It verifies those tokens and no others.
 
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, PoisonError, RwLock};
@@ -11,7 +12,7 @@ use base64::engine::general_purpose::URL_SAFE_NO_PAD;
 use bytes::Bytes;
 use jsonwebtoken::{Algorithm, DecodingKey, EncodingKey, Header};
 use kontiki_base::env::{Env, Mono};
-use kontiki_base::kv::{Compare, CompareOp, CompareTarget, Consistency, DeleteReq, Kv, KvError, Op, PutReq, RangeReq, Txn};
+use kontiki_base::kv::{Compare, CompareOp, CompareTarget, Consistency, DeleteReq, KeyValue, Kv, KvError, Op, PutReq, RangeReq, Txn};
 use kontiki_base::{KeyRange, Revision, limits};
 use kontiki_registry::status::Status;
 use rcgen::{CertificateParams, KeyPair, PKCS_ECDSA_P256_SHA256};
@@ -21,6 +22,11 @@ use tokio::sync::Mutex;
 
 /// Each key is a PEM under this prefix and the second in which it was made, of ten digits.
 pub(crate) const PREFIX: &str = "/registry/tokenkeys/";
+/// The public half of a retired key is stored, in base64, under the prefix, this word, the second in which it was made, a dot, and its
+/// ID. Servers of earlier releases skip such entries.
+const RETIRED: &str = "retired.";
+/// At one key a month this is a century. Beyond it the oldest is deleted.
+const MAX_RETIRED_KEYS: usize = 1_200;
 /// A key is followed by the next one after so many seconds…
 const MONTH: i64 = 30 * 86_400;
 /// …which signs when others who verify tokens have had time to learn of it: they may keep the list of keys for an hour.
@@ -39,7 +45,6 @@ pub(super) struct Key {
     id: String,
     made: i64,
     signs: EncodingKey,
-    verifies: DecodingKey,
     /// The public key: a point, as 4 and two numbers of 32 bytes.
     point: Vec<u8>,
 }
@@ -55,7 +60,6 @@ impl Key {
             id: URL_SAFE_NO_PAD.encode(CertificateParams::default().key_identifier(&pair)),
             made,
             signs: EncodingKey::from_ec_der(pair.serialized_der()),
-            verifies: DecodingKey::from_ec_der(&point),
             point,
         })
     }
@@ -66,11 +70,6 @@ impl Key {
         jsonwebtoken::encode(&header, claims, &self.signs)
     }
 
-    /// Whether this key has signed a message.
-    pub(super) fn has_signed(&self, message: &str, signature: &str) -> bool {
-        jsonwebtoken::crypto::verify(signature, message.as_bytes(), &self.verifies, ALGORITHM).unwrap_or(false)
-    }
-
     /// Its public part, as a JSON Web Key.
     fn public(&self) -> Value {
         let number = |from: usize| URL_SAFE_NO_PAD.encode(self.point.get(from..from + 32).unwrap_or_default());
@@ -78,17 +77,52 @@ impl Key {
     }
 }
 
+/// The public half of a key that no longer signs.
+struct RetiredKey {
+    /// Its key in the store.
+    entry: Bytes,
+    id: String,
+    point: Vec<u8>,
+}
+
+impl RetiredKey {
+    /// `None` if the entry is not that of a retired key.
+    fn read(entry: &KeyValue) -> Option<Self> {
+        let name = std::str::from_utf8(&entry.key).ok()?;
+        let (_, id) = name.strip_prefix(PREFIX)?.strip_prefix(RETIRED)?.split_once('.')?;
+        let point = URL_SAFE_NO_PAD.decode(&entry.value).inspect_err(|error| tracing::error!(name, %error, "unreadable retired token key"));
+        Some(Self { entry: entry.key.clone(), id: id.to_owned(), point: point.ok()? })
+    }
+}
+
+/// A public key that verifies tokens.
+#[derive(Clone, Copy)]
+pub(super) struct PublicKey<'a>(&'a [u8]);
+
+impl PublicKey<'_> {
+    /// Whether this key has signed a message.
+    pub(super) fn has_signed(self, message: &str, signature: &str) -> bool {
+        jsonwebtoken::crypto::verify(signature, message.as_bytes(), &DecodingKey::from_ec_der(self.0), ALGORITHM).unwrap_or(false)
+    }
+}
+
 /// All keys, the newest last, as the store had them at a revision.
 #[derive(Default)]
 pub(super) struct Ring {
     keys: Vec<Key>,
+    retired: Vec<RetiredKey>,
     at: Revision,
 }
 
 impl Ring {
-    /// The key that tokens call so.
-    pub(super) fn find(&self, id: &str) -> Option<&Key> {
-        self.keys.iter().find(|key| key.id == id)
+    /// The key with this ID, among those that verify every token.
+    pub(super) fn find(&self, id: &str) -> Option<PublicKey<'_>> {
+        self.keys.iter().find(|key| key.id == id).map(|key| PublicKey(&key.point))
+    }
+
+    /// The key with this ID, for a token that is stored in a Secret: it may be retired.
+    pub(super) fn find_for_secret(&self, id: &str) -> Option<PublicKey<'_>> {
+        self.find(id).or_else(|| self.retired.iter().find(|key| key.id == id).map(|key| PublicKey(&key.point)))
     }
 
     /// The key that signs now: the newest that others know.
@@ -176,7 +210,8 @@ impl Keys {
             let key = Key::from_pem(made, std::str::from_utf8(&kv.value).unwrap_or_default());
             key.inspect_err(|error| tracing::error!(%name, %error, "a key for tokens cannot be used")).ok()
         });
-        let ring = Arc::new(Ring { keys: keys.collect(), at: found.revision });
+        let retired = found.kvs.iter().filter_map(RetiredKey::read).collect();
+        let ring = Arc::new(Ring { keys: keys.collect(), retired, at: found.revision });
         *self.known.write().unwrap_or_else(PoisonError::into_inner) = (ring.clone(), Some(env.now_mono()));
         Ok(ring)
     }
@@ -192,11 +227,18 @@ async fn add(kv: &dyn Kv, env: &dyn Env, ring: &Ring) -> Result<(), KvError> {
     let at = |made: i64| Bytes::from(format!("{PREFIX}{made:010}"));
     // Clocks may have been set back.
     let made = now(env).max(ring.keys.last().map_or(0, |newest| newest.made + 1));
-    let gone = ring.keys.iter().take((ring.keys.len() + 1).saturating_sub(limits::TOKEN_KEYS));
-    let gone = gone.map(|key| Op::Delete(DeleteReq { range: KeyRange::single(at(key.made)), prev_kv: false }));
-    let put = Op::Put(PutReq { key: at(made), value: pair.serialize_pem().into(), ..PutReq::default() });
+    let put = |key: Bytes, value: String| Op::Put(PutReq { key, value: value.into(), ..PutReq::default() });
+    let delete = |key: Bytes| Op::Delete(DeleteReq { range: KeyRange::single(key), prev_kv: false });
+    let mut success = vec![put(at(made), pair.serialize_pem())];
+    let retiring = (ring.keys.len() + 1).saturating_sub(limits::TOKEN_KEYS);
+    for key in ring.keys.iter().take(retiring) {
+        success.push(delete(at(key.made)));
+        success.push(put(format!("{PREFIX}{RETIRED}{:010}.{}", key.made, key.id).into(), URL_SAFE_NO_PAD.encode(&key.point)));
+    }
+    let surplus = (ring.retired.len() + retiring).saturating_sub(MAX_RETIRED_KEYS);
+    success.extend(ring.retired.iter().take(surplus).map(|key| delete(key.entry.clone())));
     let unchanged = Compare { range: all(), target: CompareTarget::Mod(ring.at.next()), op: CompareOp::Less };
-    let txn = Txn { compare: vec![unchanged], success: gone.chain([put]).collect(), failure: Vec::new() };
+    let txn = Txn { compare: vec![unchanged], success, failure: Vec::new() };
     if kv.txn(txn, None).await?.succeeded {
         tracing::info!("made a key for the tokens of service accounts");
     }
@@ -272,6 +314,9 @@ mod tests {
             needed.for_each(|(id, _)| assert!(ring.find(id).is_some(), "day {day}"));
         }
         assert!(last_signed.len() > 30, "{}", last_signed.len());
+        let ring = keys.newest(&kv, &env).await.unwrap();
+        assert!(last_signed.keys().all(|id| ring.find_for_secret(id).is_some()), "tokens in Secrets outlive the rotation");
+        assert!(last_signed.keys().any(|id| ring.find(id).is_none()), "retired keys verify no other tokens");
     }
 
     #[tokio::test]

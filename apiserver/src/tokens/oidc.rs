@@ -198,13 +198,25 @@ impl Keys {
 impl Provider {
     /// The user of claims that the issuer has signed. `now`: in seconds.
     fn user(&self, claims: &Value, now: i64) -> Result<User, String> {
-        let time = |claim: &str| claims[claim].as_f64().map(|seconds| seconds as i64);
+        let expires = time_claim(claims, "exp")?;
+        let not_before = time_claim(claims, "nbf")?;
+        time_claim(claims, "iat")?;
         let meant = texts(&claims["aud"]).is_some_and(|all| self.audiences.iter().any(|own| all.contains(&own.as_str())));
         let faults = [
-            (time("exp").is_none_or(|end| end <= now), "it has expired"),
-            (time("nbf").is_some_and(|start| start > now + LEEWAY), "it is not valid yet"),
+            (expires.is_none_or(|end| end <= now), "it has expired"),
+            (not_before.is_some_and(|start| start > now + LEEWAY), "it is not valid yet"),
             (!meant, "it is meant for another audience"),
         ];
         faults.into_iter().find(|(found, _)| *found).map_or_else(|| self.mapping.user(claims), |(_, why)| Err(why.into()))
     }
+}
+
+/// A claim in seconds since the epoch; `None` if the token lacks it. Like kube-apiserver, this also reads a number in a string.
+fn time_claim(claims: &Value, name: &str) -> Result<Option<i64>, String> {
+    let seconds = match &claims[name] {
+        Value::Null => return Ok(None),
+        Value::String(text) => serde_json::from_str::<f64>(text).ok(),
+        other => other.as_f64(),
+    };
+    seconds.map(|seconds| Some(seconds as i64)).ok_or_else(|| format!("its claim {name} is not a number"))
 }

@@ -153,7 +153,7 @@ async fn data(core: &Core, secret: &Value, claims: Lasting) -> Result<BTreeMap<&
     let old = STANDARD.decode(str_at(secret, &["data", "token"])).ok().and_then(|token| String::from_utf8(token).ok());
     let known = |token: &String| {
         let id = jsonwebtoken::decode_header(token).ok().and_then(|header| header.kid);
-        id.is_some_and(|id| ring.find(&id).is_some())
+        id.is_some_and(|id| ring.find_for_secret(&id).is_some())
     };
     let token = match old.filter(known) {
         Some(token) => token,

@@ -119,6 +119,12 @@ async fn an_id_token_counts_if_all_of_it_is_right() {
         claims[claim] = value.clone();
         assert_eq!(who(&s, &signed(&key, &claims)).await, 401, "{claim}");
     }
+    for (claim, value) in [("nbf", json!("tomorrow")), ("nbf", json!([1])), ("nbf", json!((1_u64 << 33).to_string())), ("iat", json!(true))]
+    {
+        let mut claims = good.clone();
+        claims[claim] = value;
+        assert_eq!(who(&s, &signed(&key, &claims)).await, 401, "{claims}");
+    }
     let by_public_key =
         jsonwebtoken::encode(&Header::new(Algorithm::HS256), &good, &EncodingKey::from_secret(key.public_key_raw())).unwrap();
     assert_eq!([who(&s, &by_public_key).await, who(&s, &signed(&next, &good)).await], [401, 401]);
