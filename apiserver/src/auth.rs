@@ -6,13 +6,12 @@ use std::collections::BTreeMap;
 use base64::Engine as _;
 use base64::engine::general_purpose::URL_SAFE_NO_PAD;
 use http::{HeaderMap, HeaderValue, header};
-use kontiki_registry::rbac::{self, User};
+use kontiki_registry::rbac::User;
 use kontiki_registry::status::Status;
 use x509_parser::prelude::{FromDer as _, X509Certificate};
 
 use crate::config::StaticToken;
 use crate::error::Result;
-use crate::path;
 
 /// Who made a request: an extension of every request, REST and gRPC.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -79,7 +78,8 @@ fn protocols(headers: &HeaderMap) -> impl Iterator<Item = &str> {
 fn bearer(headers: &HeaderMap) -> Result<Option<Cow<'_, str>>> {
     if let Some(header) = headers.get(header::AUTHORIZATION) {
         let text = header.to_str().map_err(|_| Status::unauthorized())?;
-        return Ok(text.strip_prefix("Bearer ").or_else(|| text.strip_prefix("bearer ")).map(|token| token.trim().into()));
+        let credentials = text.trim().split_once(' ').filter(|(scheme, _)| scheme.eq_ignore_ascii_case("bearer"));
+        return Ok(credentials.map(|(_, token)| token.trim().into()));
     }
     let Some(shown) = protocols(headers).find_map(|protocol| protocol.strip_prefix(TOKEN_PROTOCOL)) else { return Ok(None) };
     if protocols(headers).all(|protocol| protocol.starts_with(TOKEN_PROTOCOL)) {
@@ -110,90 +110,6 @@ pub(crate) fn identify<'a>(certificate: Option<&User>, headers: &'a HeaderMap, t
     Ok(known.map_or(Shown::Token(token), Shown::User))
 }
 
-/// Whom a caller wants to act as.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub(crate) struct Impersonation {
-    /// As this user.
-    pub(crate) user: User,
-    /// What the caller must be allowed to impersonate for that: everything that its headers name.
-    pub(crate) needs: Vec<Need>,
-}
-
-/// One thing that can be impersonated, as authorization names it.
-#[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub(crate) struct Need {
-    group: &'static str,
-    resource: &'static str,
-    subresource: String,
-    namespace: String,
-    name: String,
-}
-
-impl Need {
-    fn new(group: &'static str, resource: &'static str, name: &str) -> Self {
-        Self { group, resource, name: name.into(), ..Self::default() }
-    }
-
-    /// What authorization is asked about.
-    pub(crate) fn target(&self) -> rbac::Target<'_> {
-        rbac::Target::Resource {
-            group: self.group,
-            resource: self.resource,
-            subresource: &self.subresource,
-            namespace: &self.namespace,
-            name: &self.name,
-        }
-    }
-}
-
-/// Group of the things that are impersonated beside users and groups.
-const AUTHENTICATION: &str = "authentication.k8s.io";
-/// Headers that begin like this name more about the user; the rest is the key, percent-encoded.
-const EXTRA: &str = "impersonate-extra-";
-
-/// Namespace and name of the service account that a user name stands for.
-fn service_account(user: &str) -> Option<(&str, &str)> {
-    let (namespace, name) = user.strip_prefix("system:serviceaccount:")?.split_once(':')?;
-    (!namespace.is_empty() && !name.is_empty() && !name.contains(':')).then_some((namespace, name))
-}
-
-/// The user that the caller wants to act as, if it asks for that.
-pub(crate) fn impersonated(headers: &HeaderMap) -> Result<Option<Impersonation>> {
-    let all = |name: &str| headers.get_all(name).iter().filter_map(|v| v.to_str().ok()).map(str::to_owned).collect::<Vec<_>>();
-    let uid = all("impersonate-uid").into_iter().next().unwrap_or_default();
-    let mut groups = all("impersonate-group");
-    let mut extra = BTreeMap::new();
-    for header in headers.keys().map(http::HeaderName::as_str) {
-        let Some(key) = header.strip_prefix(EXTRA) else { continue };
-        let decoded = path::percent(key.as_bytes()).and_then(|key| String::from_utf8(key).ok());
-        extra.insert(decoded.unwrap_or_else(|| key.to_owned()).to_lowercase(), all(header));
-    }
-    let Some(name) = all("impersonate-user").into_iter().next().filter(|n| !n.is_empty()) else {
-        if groups.is_empty() && uid.is_empty() && extra.is_empty() {
-            return Ok(None);
-        }
-        return Err(Status::bad_request("requested impersonation of groups, uid or extra without impersonating a user"));
-    };
-    let mut needs: Vec<Need> = groups.iter().map(|group| Need::new("", "groups", group)).collect();
-    match service_account(&name) {
-        None => needs.insert(0, Need::new("", "users", &name)),
-        Some((namespace, account)) => {
-            needs.insert(0, Need { namespace: namespace.into(), ..Need::new("", "serviceaccounts", account) });
-            if groups.is_empty() {
-                groups = vec!["system:serviceaccounts".into(), format!("system:serviceaccounts:{namespace}")];
-            }
-        }
-    }
-    for (key, value) in extra.iter().flat_map(|(key, values)| values.iter().map(move |value| (key, value))) {
-        needs.push(Need { subresource: key.clone(), ..Need::new(AUTHENTICATION, "userextras", value) });
-    }
-    if !uid.is_empty() {
-        needs.push(Need::new(AUTHENTICATION, "uids", &uid));
-    }
-    let user = if name == User::anonymous().name && groups.is_empty() { User::anonymous() } else { known(name, groups) };
-    Ok(Some(Impersonation { user: User { uid, extra, ..user }, needs }))
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -213,6 +129,8 @@ mod tests {
             (None, &[], Shown::User(User::anonymous())),
             (None, &[("authorization", "Bearer t")], Shown::User(u)),
             (None, &[("authorization", "Bearer x")], Shown::Token("x".into())),
+            (None, &[("authorization", "BEARER x")], Shown::Token("x".into())),
+            (None, &[("authorization", "bEaReR x")], Shown::Token("x".into())),
             (None, &[("authorization", "Basic x")], Shown::User(User::anonymous())),
             (Some(&alice), &[("authorization", "Bearer x")], Shown::User(alice.clone())),
         ];
@@ -246,44 +164,5 @@ mod tests {
         let user = from_certificate(cert.der()).unwrap();
         assert_eq!((user.name.as_str(), user.node()), ("system:node:n1", Some("n1")));
         assert_eq!(from_certificate(b"junk"), None);
-    }
-
-    fn acting(pairs: &[(&'static str, &'static str)]) -> Impersonation {
-        impersonated(&headers(pairs)).unwrap().unwrap()
-    }
-
-    #[test]
-    fn nothing_but_a_user_can_be_impersonated_alone() {
-        assert_eq!(impersonated(&headers(&[])).unwrap(), None);
-        for alone in ["impersonate-group", "impersonate-uid", "impersonate-extra-scopes"] {
-            assert_eq!(impersonated(&headers(&[(alone, "x")])).unwrap_err().http, 400, "{alone}");
-        }
-        assert_eq!(acting(&[("impersonate-user", "carol")]).user.groups, [AUTHENTICATED]);
-        assert_eq!(acting(&[("impersonate-user", "system:anonymous")]).user, User::anonymous());
-    }
-
-    #[test]
-    fn service_accounts_bring_their_groups() {
-        let account = ("impersonate-user", "system:serviceaccount:ns:robot");
-        let robot = acting(&[account]);
-        assert_eq!(robot.user.groups, ["system:serviceaccounts", "system:serviceaccounts:ns", AUTHENTICATED]);
-        assert_eq!(robot.needs, [Need { namespace: "ns".into(), ..Need::new("", "serviceaccounts", "robot") }]);
-        assert_eq!(acting(&[account, ("impersonate-group", "g")]).user.groups, ["g", AUTHENTICATED], "who names groups means those");
-        assert_eq!(acting(&[("impersonate-user", "system:serviceaccount:ns")]).needs, [Need::new("", "users", "system:serviceaccount:ns")]);
-    }
-
-    #[test]
-    fn everything_that_is_taken_on_must_be_allowed() {
-        let carol = acting(&[
-            ("impersonate-user", "carol"),
-            ("impersonate-group", "g"),
-            ("impersonate-uid", "7"),
-            ("impersonate-extra-example.com%2fscopes", "view"),
-        ]);
-        assert_eq!(carol.user.uid, "7");
-        assert_eq!(carol.user.extra["example.com/scopes"], ["view"]);
-        let scope = Need { subresource: "example.com/scopes".into(), ..Need::new(AUTHENTICATION, "userextras", "view") };
-        let needs = [Need::new("", "users", "carol"), Need::new("", "groups", "g"), scope, Need::new(AUTHENTICATION, "uids", "7")];
-        assert_eq!(carol.needs, needs);
     }
 }

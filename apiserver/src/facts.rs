@@ -42,9 +42,9 @@ impl Facts {
     pub(crate) fn of(request: &Request<Body>, registry: &Registry) -> Self {
         let content = request.headers().get(header::CONTENT_TYPE).map(HeaderValue::as_bytes).unwrap_or_default();
         let query = Query::parse(request.uri().query().unwrap_or_default());
-        if content.starts_with(b"application/grpc") {
-            let path = request.uri().path();
-            let (service, method) = path.trim_start_matches('/').split_once('/').unwrap_or(("", path));
+        if content.starts_with(b"application/grpc")
+            && let Some((service, method)) = grpc_method(request)
+        {
             let labels = Labels::grpc(service, method);
             return Self { door: "grpc", path: Path::Other(service.into()), query, row: None, labels, verb: method.to_owned() };
         }
@@ -130,6 +130,17 @@ impl Facts {
     pub(crate) fn refusal(&self, status: &Status) -> Response<Body> {
         if self.door == "grpc" { crate::grpc::errors::to_tonic(status).into_http() } else { failure(status) }
     }
+}
+
+/// Service and method, if the request has the form of a gRPC call: `POST /package.Service/Method`.
+///
+/// gRPC services authorize their callers themselves, and their router also serves plain pages. So the content type alone must not make a
+/// request a gRPC call: every other path goes through authorization.
+fn grpc_method(request: &Request<Body>) -> Option<(&str, &str)> {
+    let is_identifier = |word: &str| !word.is_empty() && word.bytes().all(|byte| byte.is_ascii_alphanumeric() || byte == b'_');
+    let (service, method) = request.uri().path().strip_prefix('/')?.split_once('/')?;
+    let is_service = service.contains('.') && service.split('.').all(is_identifier);
+    (request.method() == http::Method::POST && is_service && is_identifier(method)).then_some((service, method))
 }
 
 /// Says on a request's span what it is about. Must be called once: an attribute that is there twice is an error in OpenTelemetry.

@@ -15,6 +15,7 @@
 //! | `components` | the state of the control plane's parts, as objects |
 //! | `access`, `nodes` | roles, bindings and the pods of each node beside the cache; who may do what |
 //! | `auth`, `token_file` | who asks: certificates, tokens that are known from the start |
+//! | `impersonation`, `inflight` | whom a request acts as; how many requests a caller may have in flight |
 //! | `tokens` | tokens of service accounts: issued, known again, verified by others; tokens of identity providers |
 //! | `certificates` | signing requests: approved, signed, cleared away |
 //! | `fairness`, `audit` | whose turn it is; who did what. Both go by `deed`, and watch bodies by `tap` |
@@ -54,6 +55,8 @@ mod grpc;
 mod guards;
 mod health;
 mod hooks;
+mod impersonation;
+mod inflight;
 mod metrics;
 mod negotiate;
 mod nodes;

@@ -25,8 +25,9 @@ use crate::config::{ApiConfig, TlsConfig};
 use crate::core::{Core, Parts};
 use crate::encryption::store::Sealed;
 use crate::error::StartError;
+use crate::inflight::InFlight;
 use crate::rest::respond::failure;
-use crate::stack::{Lanes, Peer, Stack};
+use crate::stack::{Peer, Stack};
 use crate::tokens::{Issuer, secrets};
 use crate::{
     access, addresses, aggregate, audit, auth, bootstrap, certificates, crd, encryption, fairness, grpc, health, hooks, tls, upkeep,
@@ -43,6 +44,8 @@ const DRAIN: Duration = Duration::from_secs(5);
 /// HTTP/2 pings find connections whose other end is gone.
 const PING_EVERY: Duration = Duration::from_secs(30);
 const PING_PATIENCE: Duration = Duration::from_secs(15);
+/// How often a connection is checked for an expired client certificate. Requests are checked one by one; this ends watches and sessions.
+const CERTIFICATE_CHECK_INTERVAL: Duration = Duration::from_secs(60);
 
 /// An API server. Start one with [`ApiServer::start`].
 #[derive(Debug)]
@@ -87,9 +90,10 @@ impl ApiHandle {
         signer.map(|signer| guards.sign_with(signer)).transpose()?;
         let tls = tls::server(&guards.port(certificates))?;
         if let Some(front) = self.core.apis.front() {
-            let nodes = tls::client(&guards.and_signer(node_ca_pem), &front.identity)?;
+            let node_ca_pem = guards.and_signer(node_ca_pem);
+            let nodes = tls::client(&node_ca_pem, &front.identity)?;
             front.identity.renew(&certificates.cert_pem, &certificates.key_pem)?;
-            front.believe(&certificates.client_ca_pem);
+            front.set_cas(&certificates.client_ca_pem, &node_ca_pem);
             self.core.node_tls.send_replace(Some(nodes));
         }
         self.port.send_modify(|port| port.tls = tls);
@@ -194,7 +198,11 @@ fn compose(config: ApiConfig, advertise: Vec<SocketAddr>) -> Result<(Arc<Stack>,
     if let Some(sessions) = &config.extra_routes {
         core.apis.sessions.get_or_init(|| sessions.clone());
     }
-    let stack = Arc::new(Stack { core: core.clone(), lanes: Lanes::new(), grpc: grpc::router(&core, config.extra_routes) });
+    let stack = Arc::new(Stack {
+        core: core.clone(),
+        in_flight: InFlight::new(limits::REQUESTS_IN_FLIGHT),
+        grpc: grpc::router(&core, config.extra_routes),
+    });
     let tasks = vec![
         core.env.spawn("watch-cache", Box::pin(core.hub.clone().run())),
         core.env.spawn("warm-caches", Box::pin(warm(core.clone()))),
@@ -371,12 +379,16 @@ async fn serve_connection(
     }
 }
 
-/// Completes when the port has changed, and would not let in a client with these certificates.
+/// Completes when a client with this certificate chain would no longer be accepted: the chain has expired, or the CAs have changed.
 async fn disowned(chain: Vec<CertificateDer<'static>>, mut port: watch::Receiver<Port>, env: Arc<dyn Env>) {
-    while port.changed().await.is_ok() {
-        if !port.borrow().tls.believes(&chain, env.now_wall()) {
+    let Some(first_expiry) = chain.iter().filter_map(|der| auth::expiry(der)).min() else { return std::future::pending().await };
+    loop {
+        let must_verify = tokio::select! {
+            Ok(()) = port.changed() => true,
+            () = env.sleep(CERTIFICATE_CHECK_INTERVAL) => env.now_wall().0 / 1_000 > first_expiry,
+        };
+        if must_verify && !port.borrow().tls.believes(&chain, env.now_wall()) {
             return;
         }
     }
-    std::future::pending().await
 }

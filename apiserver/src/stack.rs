@@ -3,9 +3,9 @@
 //! 1. a panic is answered with 500, and the connection lives on;
 //! 2. a span, a metric, a trail for the audit log;
 //! 3. who asks: certificate, token, nobody;
-//! 4. a place among the requests in flight, system and people apart;
+//! 4. a permit among the requests in flight, and memory for a large message of gRPC;
 //! 5. whom they act as: impersonation;
-//! 6. their turn: memory for a large message of gRPC, then priority and fairness;
+//! 6. their turn: priority and fairness;
 //! 7. a deadline;
 //! 8. may they: authorization;
 //! 9. the verb.
@@ -18,22 +18,23 @@ use std::sync::{Arc, Mutex};
 use axum::body::Body;
 use futures::FutureExt as _;
 use http::{HeaderMap, HeaderName, HeaderValue, Request, Response, header};
-use kontiki_base::{Code, limits};
+use kontiki_base::Code;
 use kontiki_proto::trace;
-use kontiki_registry::rbac::{self, Decision, User};
+use kontiki_registry::rbac::{self, User};
 use kontiki_registry::status::{Details, Status};
-use tokio::sync::Semaphore;
 use tower::ServiceExt as _;
 use tracing::Instrument as _;
 
 use crate::audit::trail::Trail;
-use crate::auth::{self, Caller, Impersonation};
+use crate::auth::{self, Caller};
 use crate::budget::Room;
 use crate::core::Core;
 use crate::deed::{self, Deed};
 use crate::error::Result;
 use crate::facts::{DEADLINE, Facts};
 use crate::fairness::weigh::{Seated, is_probe};
+use crate::impersonation::Wanted;
+use crate::inflight::InFlight;
 use crate::path::Path;
 use crate::rest::respond::failure;
 use crate::rest::{self, Call};
@@ -55,28 +56,10 @@ pub(crate) struct Peer {
     pub(crate) expires: Option<i64>,
 }
 
-/// Requests in flight. The system's own (nodes, controllers, administrators) never wait behind other people's.
-pub(crate) struct Lanes {
-    system: Semaphore,
-    people: Semaphore,
-}
-
-impl Lanes {
-    pub(crate) fn new() -> Self {
-        let half = limits::REQUESTS_IN_FLIGHT / 2;
-        Self { system: Semaphore::new(half), people: Semaphore::new(half) }
-    }
-
-    fn of(&self, user: &User) -> &Semaphore {
-        let system = user.in_group("system:masters") || user.in_group("system:nodes") || user.name.starts_with("system:kube-");
-        if system { &self.system } else { &self.people }
-    }
-}
-
 /// The shared parts of the stack.
 pub(crate) struct Stack {
     pub(crate) core: Arc<Core>,
-    pub(crate) lanes: Lanes,
+    pub(crate) in_flight: InFlight,
     /// The gRPC door.
     pub(crate) grpc: axum::Router,
 }
@@ -122,38 +105,62 @@ impl Stack {
         if let Err(status) = websocket::take_token(request.headers_mut()) {
             return facts.refusal(&status);
         }
-        let user = match self.core.identify(peer.user.as_ref(), request.headers(), request.uri().path()).await {
-            Ok(user) => user,
+        let caller = match self.authenticate(peer, request.headers(), request.uri().path()).await {
+            Ok(caller) => caller,
             Err(status) => return facts.refusal(&status),
         };
         auth::strip(request.headers_mut());
-        trail.asked_by(&user);
-        if let Some(seconds) = peer.expires.map(|end| end - self.core.now_seconds()) {
-            self.core.metrics.certificate(seconds);
-        }
-        let Ok(_place) = (!is_probe(&facts)).then(|| self.lanes.of(&user).try_acquire()).transpose() else {
+        trail.asked_by(&caller);
+        let Ok(_permit) = (!is_probe(&facts)).then(|| self.in_flight.try_acquire(&caller, peer.addr.ip())).transpose() else {
             self.core.metrics.refused.inc();
             self.core.metrics.terminated(&facts.labels, 429);
             return facts.refusal(&Status::too_many_requests("Too many requests, please try again later.", 1));
         };
         let _inflight = self.core.metrics.inflight(&facts.labels);
-        let user = match act_as(&self.core, user, &facts, request.headers()) {
+        let _room = match self.room(&caller, &facts, &mut request).await {
+            Ok(room) => room,
+            Err(status) => return facts.refusal(&status),
+        };
+        let user = match self.impersonate(&caller, trail, &facts, &mut request).await {
             Ok(user) => user,
             Err(status) => return facts.refusal(&status),
         };
         // Whoever the request is passed on to would take them for a wish of the server's.
         remove_all(request.headers_mut(), "impersonate-");
-        let _room = match self.room(&user, &facts, &mut request).await {
-            Ok(room) => room,
-            Err(status) => return facts.refusal(&status),
-        };
-        match self.turn(&user, trail, &facts, &mut request).await {
+        match self.turn(&caller, &user, trail, &facts, &mut request).await {
             Ok(seated) => seated.answer(&*self.core.env, self.timed(user, peer, facts, request).await),
             Err(status) => {
                 self.core.metrics.terminated(&facts.labels, status.http.into());
                 facts.refusal(&status)
             }
         }
+    }
+
+    /// Who makes the request. TLS verified the client certificate when the connection was opened, and it may have expired since: then only
+    /// a token can authenticate the request.
+    async fn authenticate(&self, peer: &Peer, headers: &HeaderMap, path: &str) -> Result<User> {
+        let seconds_left = peer.expires.map(|end| end - self.core.now_seconds());
+        if let Some(seconds) = seconds_left {
+            self.core.metrics.certificate(seconds);
+        }
+        let expired = seconds_left.is_some_and(|seconds| seconds < 0);
+        let user = self.core.identify(peer.user.as_ref().filter(|_| !expired), headers, path).await?;
+        if expired && user == User::anonymous() { Err(Status::unauthorized()) } else { Ok(user) }
+    }
+
+    /// The user that the request acts as: the caller, or the one that its headers name if the caller may impersonate that one.
+    async fn impersonate(&self, caller: &User, trail: &Trail, facts: &Facts, request: &mut Request<Body>) -> Result<User> {
+        let Some(wanted) = Wanted::from_headers(request.headers())? else { return Ok(caller.clone()) };
+        let authorizer = |verb: &str, target: rbac::Target<'_>| self.core.decide(caller, verb, target).0;
+        // Constrained impersonation depends on what the request does, which a gRPC call says in its message.
+        let deeds =
+            if wanted.has_constrained_mode(caller, &authorizer) { self.deeds(facts, request).await? } else { vec![Deed::of(facts)] };
+        let actions: Vec<_> = deeds.iter().map(|deed| (deed.verb.as_str(), deed.target())).collect();
+        let granted = wanted.authorize(caller, &actions, &authorizer)?;
+        if let Some(verb) = &granted.constraint {
+            trail.impersonation_constraint(verb);
+        }
+        Ok(granted.user)
     }
 
     /// Waits until there is memory for a large message of gRPC, and for the message. Who is nobody keeps no other waiting.
@@ -176,27 +183,44 @@ impl Stack {
         }
     }
 
-    /// Finds out what a request does, writes that down, and waits for its turn.
-    async fn turn(&self, user: &User, trail: &Trail, facts: &Facts, request: &mut Request<Body>) -> Result<Seated> {
-        let core = &self.core;
+    /// What a request does: at least one deed.
+    async fn deeds(&self, facts: &Facts, request: &mut Request<Body>) -> Result<Vec<Deed>> {
         let mut deeds = Vec::new();
-        if facts.door == "grpc" && core.guards.audit.is_none() && !core.takes_seats(user, facts) {
-            return Ok(Seated::default());
-        }
         if deed::is_in_body(facts) {
-            deeds = self.in_time(deed::read(&core.registry(), facts.verb(), request)).await?;
+            deeds = self.in_time(deed::read(&self.core.registry(), facts.verb(), request)).await?;
         }
         if deeds.is_empty() {
             deeds.push(Deed::of(facts));
         }
+        Ok(deeds)
+    }
+
+    /// Finds out what a request does, writes that down, and waits for its turn. `user`: whom the caller acts as.
+    async fn turn(&self, caller: &User, user: &User, trail: &Trail, facts: &Facts, request: &mut Request<Body>) -> Result<Seated> {
+        let core = &self.core;
+        // A server writes for a node session by impersonating the node. No FlowSchema may hold that up.
+        let is_admin = caller.in_group("system:masters");
+        let flow_user = if is_admin && user.node().is_some() { caller } else { user };
+        if facts.door == "grpc" && core.guards.audit.is_none() && !core.takes_seats(flow_user, facts) {
+            if !is_admin && deed::is_in_body(facts) {
+                // The handler would wait for the message without a deadline.
+                self.in_time(deed::arrived(request)).await?;
+            }
+            return Ok(Seated::default());
+        }
+        let deeds = self.deeds(facts, request).await?;
         trail.received(user, &deeds, request);
-        core.seat(user, facts, &deeds).await
+        core.seat(flow_user, facts, &deeds).await
     }
 
     async fn timed(&self, user: User, peer: &Peer, facts: Facts, mut request: Request<Body>) -> Response<Body> {
         if facts.door == "grpc" {
+            // The other services wait for their first message before they look at the caller.
+            let needs_deadline = !deed::is_in_body(&facts) && !user.in_group("system:masters");
             request.extensions_mut().insert(Caller(user));
-            return self.grpc.clone().oneshot(request).await.unwrap_or_else(|never| match never {});
+            let call = async { Ok(self.grpc.clone().oneshot(request).await.unwrap_or_else(|never| match never {})) };
+            let response = if needs_deadline { self.in_time(call).await } else { call.await };
+            return response.unwrap_or_else(|status| facts.refusal(&status));
         }
         let deadline = match facts.deadline() {
             Ok(deadline) => deadline,
@@ -266,18 +290,6 @@ impl Stack {
     }
 }
 
-/// The user that the caller acts as: itself, or whom it may impersonate.
-fn act_as(core: &Core, user: User, facts: &Facts, headers: &HeaderMap) -> Result<User> {
-    let Some(Impersonation { user: other, needs }) = auth::impersonated(headers)? else { return Ok(user) };
-    for need in &needs {
-        if let Decision::Deny(why) = core.decide(&user, "impersonate", need.target()).0 {
-            let verb = format!("impersonate-on:user-info:{}", facts.verb());
-            return Err(rbac::forbidden(&user, &verb, facts.target(), &why));
-        }
-    }
-    Ok(other)
-}
-
 /// Removes all headers whose names begin like this.
 fn remove_all(headers: &mut HeaderMap, beginning: &str) {
     let names: Vec<HeaderName> = headers.keys().filter(|name| name.as_str().starts_with(beginning)).cloned().collect();
@@ -334,13 +346,5 @@ mod tests {
         assert_eq!(told(&["a".repeat(3_000), "a".repeat(3_000)]), [3_000 + around], "once, and whole");
         let many: Vec<String> = (0..100).map(|i| format!("{i:03}{}", "b".repeat(1_000))).collect();
         assert_eq!(told(&many), [WARNING + around; WARNINGS / WARNING]);
-    }
-
-    #[test]
-    fn the_system_has_a_lane_of_its_own() {
-        let lanes = Lanes::new();
-        let node = User { name: "system:node:a".into(), groups: vec!["system:nodes".into()], ..User::default() };
-        assert!(std::ptr::eq(lanes.of(&node), &lanes.system));
-        assert!(std::ptr::eq(lanes.of(&User::anonymous()), &lanes.people));
     }
 }

@@ -86,6 +86,10 @@ pub(crate) async fn request(core: &Arc<Core>, user: &User, api: &Api, mut parts:
         Ok(answer) => answer,
         Err(why) => return plain(503, format!("error trying to reach service: {why}\n")),
     };
+    // Clients follow redirects, and would send their credentials or requests wherever the backend points.
+    if answer.status().is_redirection() && answer.headers().get(header::LOCATION).is_some_and(|location| !location.is_empty()) {
+        return plain(502, "the backend attempted to redirect this request, which is not permitted".into());
+    }
     let mut response = Response::new(Body::empty());
     *response.status_mut() = answer.status();
     *response.headers_mut() = answer.headers().clone();

@@ -89,6 +89,13 @@ impl Trail {
         (record.common["user"], record.user) = (user.to_json(), user.clone());
     }
 
+    /// Records the verb of the constrained impersonation mode that allowed the request.
+    pub(crate) fn impersonation_constraint(&self, verb: &str) {
+        if let Some(mut record) = self.0.as_deref().map(lock) {
+            record.common["authenticationMetadata"] = json!({"impersonationConstraint": verb});
+        }
+    }
+
     /// The request is understood, and nothing of it is done yet.
     pub(crate) fn received(&self, acting_as: &User, deeds: &[Deed], request: &mut Request<Body>) {
         let Some(shared) = &self.0 else { return };

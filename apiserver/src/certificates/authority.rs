@@ -113,6 +113,7 @@ impl Authority {
     }
 }
 
-fn pem_of(der: &[u8]) -> String {
+/// A DER certificate as PEM.
+pub(crate) fn pem_of(der: &[u8]) -> String {
     pem::encode_config(&pem::Pem::new("CERTIFICATE", der), pem::EncodeConfig::new().set_line_ending(pem::LineEnding::LF))
 }

@@ -9,10 +9,12 @@ use kontiki_mvcc::LocalKv;
 use serde_json::{Value, json};
 
 use crate::common::{self, ADMIN, BOB, Pki, Server};
+use crate::guarded::soon;
 use crate::outside::{Outside, reply};
 
 const APIS: &str = "/apis/apiregistration.k8s.io/v1/apiservices";
 const PODS: &str = "/apis/metrics.test.io/v1beta1/pods";
+const MOVED: &str = "/apis/metrics.test.io/v1beta1/moved";
 
 /// A server that says what it was asked, and by whom.
 fn serve(request: &Request<Bytes>) -> Response<Bytes> {
@@ -29,6 +31,7 @@ fn serve(request: &Request<Bytes>) -> Response<Bytes> {
                 &json!({"uri": uri, "method": method, "user": all("x-remote-user"), "groups": all("x-remote-group"), "tokens": all("authorization"), "body": body}),
             )
         }
+        MOVED => Response::builder().status(302).header("location", "/elsewhere").body(Bytes::new()).unwrap(),
         _ => Response::builder().status(404).body("nothing here".into()).unwrap(),
     }
 }
@@ -104,4 +107,40 @@ async fn an_api_that_is_down_disturbs_nobody() {
     assert_eq!(server.delete(&format!("{APIS}/v1beta1.metrics.test.io"), &Value::Null).await.0, 200);
     tokio::time::sleep(Duration::from_millis(300)).await;
     assert_eq!(server.get(PODS).await.0, 404);
+}
+
+#[tokio::test]
+async fn redirect_of_a_backend_does_not_reach_the_client() {
+    let server = Server::start().await;
+    let outside = Outside::start(serve, Duration::ZERO).await;
+    outside.stand_behind_service(&server).await;
+    server.must(APIS, api(&outside, "outside")).await;
+    server.state("Passed").await;
+    let (code, headers, _) = server.send(Method::GET, MOVED, &[], "").await;
+    assert_eq!((code, headers.get("location")), (502, None));
+}
+
+/// As on an installed cluster, whose node CA also signs CSRs.
+#[tokio::test]
+async fn request_header_ca_excludes_the_ca_of_nodes_and_csrs() {
+    let pki = Pki::new();
+    let kv = LocalKv::new();
+    let mut config = common::config(&pki, &kv);
+    let node_ca = Pki::new().ca_pem();
+    config.tls.client_ca_pem.extend(node_ca.as_bytes());
+    let (cert, key) = pki.issue("kontiki:server-1", &["system:masters"]);
+    config.node_client = Some(ClientIdentity { cert_pem: cert.into(), key_pem: key.into(), ca_pem: node_ca.clone().into() });
+    let mut tls = config.tls.clone();
+    let server = Server::start_with(pki, kv, config).await;
+    let published =
+        async || server.get("/api/v1/namespaces/kube-system/configmaps/extension-apiserver-authentication").await.1["data"].take();
+    let server_ca = server.pki.ca_pem();
+    soon("the ConfigMap is written", async || published().await["client-ca-file"] == format!("{server_ca}{node_ca}")).await;
+    assert_eq!(published().await["requestheader-client-ca-file"], server_ca);
+
+    // During a rotation there are two CAs of each kind.
+    let [next_server_ca, next_node_ca] = [(); 2].map(|()| Pki::new().ca_pem());
+    tls.client_ca_pem = format!("{server_ca}{next_server_ca}{node_ca}{next_node_ca}").into();
+    server.handle.renew(&tls, format!("{node_ca}{next_node_ca}").as_bytes(), None).unwrap();
+    soon("both server CAs", async || published().await["requestheader-client-ca-file"] == format!("{server_ca}{next_server_ca}")).await;
 }

@@ -67,6 +67,7 @@ async fn both_doors_tell_who_did_what_and_no_more_than_the_policy_wants() {
     assert_eq!(all.iter().map(|event| json!(fields.map(|field| event.pointer(field)))).collect::<Vec<_>>(), expected);
     assert!(!json!(all).to_string().contains("hush"));
     assert_eq!([&all[2]["impersonatedUser"]["username"], &all[2]["annotations"]["authorization.k8s.io/decision"]], ["bob", "forbid"]);
+    assert_eq!(all[2]["authenticationMetadata"]["impersonationConstraint"], "impersonate:user-info");
     assert_eq!(all[5]["auditID"], head["audit-id"].to_str().unwrap());
     for event in [&all[5], &all[8]] {
         let meta = &event["responseObject"]["metadata"];

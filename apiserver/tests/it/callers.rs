@@ -1,9 +1,11 @@
 //! Who asks, and in whose name.
 
 use http::Method;
+use kontiki_proto::api;
 use serde_json::{Value, json};
 
 use crate::common::{BOB, Server};
+use crate::guarded::resource;
 
 const WHO: &str = "/apis/authentication.k8s.io/v1/selfsubjectreviews";
 
@@ -55,4 +57,33 @@ async fn impersonation_counts_at_both_doors() {
     let mut as_bob = list();
     as_bob.metadata_mut().insert("impersonate-user", "bob".parse().unwrap());
     assert_eq!(client.list(as_bob).await.unwrap_err().code(), tonic::Code::PermissionDenied);
+}
+
+#[tokio::test]
+async fn constrained_impersonation_allows_only_the_granted_actions() {
+    let s = Server::start().await;
+    s.entitle("carol", "*", "", "*", &[]).await;
+    s.entitle("bob", "impersonate:user-info", "authentication.k8s.io", "users", &["carol"]).await;
+    for verb in ["impersonate-on:user-info:list", "impersonate-on:user-info:create"] {
+        s.entitle("bob", verb, "", "configmaps", &[]).await;
+    }
+    let bob = format!("Bearer {BOB}");
+    for (plural, user, code) in [("configmaps", "carol", 200), ("secrets", "carol", 403), ("configmaps", "admin", 403)] {
+        let headers = [("authorization", bob.as_str()), ("impersonate-user", user)];
+        assert_eq!(s.send(Method::GET, &format!("/api/v1/{plural}"), &headers, "").await.0, code, "{plural} as {user}");
+    }
+
+    let mut client = api::resources_client::ResourcesClient::new(s.channel(Some(s.pki.issue("bob", &[]))).await);
+    let mut create_as_carol = async |plurals: &[&str]| {
+        let write = |plural: &&str| {
+            let object = Some(api::Object { raw: json!({"metadata": {"name": "new"}}).to_string().into(), ..Default::default() });
+            let create = api::CreateRequest { resource: resource(plural), namespace: "default".into(), object, ..Default::default() };
+            api::Write { write: Some(api::write::Write::Create(create)) }
+        };
+        let mut request = tonic::Request::new(api::TransactRequest { writes: plurals.iter().map(write).collect(), options: None });
+        request.metadata_mut().insert("impersonate-user", "carol".parse().unwrap());
+        client.transact(request).await.err().map(|status| status.code())
+    };
+    assert_eq!(create_as_carol(&["configmaps", "secrets"]).await, Some(tonic::Code::PermissionDenied), "every write is checked");
+    assert_eq!(create_as_carol(&["configmaps"]).await, None);
 }

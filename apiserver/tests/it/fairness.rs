@@ -49,6 +49,7 @@ async fn a_full_level_queues_and_refuses_at_both_doors_and_holds_up_nobody_else(
         assert_eq!(bob.list(list("secrets")).await.unwrap_err().code(), tonic::Code::ResourceExhausted);
         bob.list(list("pods")).await.unwrap();
         assert_eq!(s.get(SECRETS).await.0, 200);
+        assert_eq!(s.by("system:node:n1", Method::GET, SECRETS, Value::Null).await.0, 403, "a node session's request does not queue");
         assert_eq!(s.send(Method::GET, "/readyz", &[("authorization", "")], "").await.0, 200);
         drop(slow);
     };
