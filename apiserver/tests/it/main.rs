@@ -3,6 +3,7 @@
 #![allow(clippy::unwrap_used, reason = "a test that cannot go on has failed")]
 
 mod access;
+mod access_matrix;
 mod aggregation;
 mod answers;
 mod audit;
@@ -12,6 +13,7 @@ mod callers;
 mod certificates;
 mod common;
 mod components;
+mod connections;
 mod conversion;
 mod crds;
 mod encryption;
@@ -25,6 +27,7 @@ mod lists;
 mod logins;
 mod logs;
 mod metrics;
+mod node_restriction;
 mod nodes;
 mod outside;
 mod passed;

@@ -1,0 +1,390 @@
+//! Every route of the API server, tried by callers who have no right to it. Each request must be refused, and the store must not change.
+//!
+//! The routes come from the resource table, the server's own list of paths and the gRPC descriptors. What a caller may do is written down
+//! here a second time, apart from the authorizer, so a new permission fails this test until it is listed.
+
+use std::collections::BTreeSet;
+use std::time::Duration;
+
+use axum::body::Body;
+use axum::routing::any;
+use base64::Engine as _;
+use bytes::{BufMut as _, Bytes};
+use http::{Method, Request};
+use hyper::client::conn::http2::SendRequest;
+use kontiki_apiserver::ApiConfig;
+use kontiki_base::kv::{Kv as _, RangeReq};
+use kontiki_base::{KeyRange, Revision};
+use kontiki_mvcc::LocalKv;
+use kontiki_proto::api::resources_server::SERVICE_NAME;
+use kontiki_proto::api::{self, write::Write};
+use kontiki_registry::row::{Row, Verb};
+use kontiki_registry::table::Registry;
+use prost::Message as _;
+use serde_json::{Value, json};
+
+use crate::common::{Pki, Server, config};
+use crate::guarded::soon;
+
+/// The name of every object that is asked for, and of the node that owns them.
+const TARGET: &str = "target";
+/// Pages that the `kontiki` binary mounts on the router of the gRPC services.
+const PAGES: [&str; 3] = ["/console", "/console/status", "/metrics/store"];
+const METHODS: [Method; 7] = [Method::GET, Method::HEAD, Method::POST, Method::PUT, Method::PATCH, Method::DELETE, Method::OPTIONS];
+const GRPC: &str = "application/grpc";
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum Caller {
+    Anonymous,
+    UserWithoutRights,
+    /// A node that runs no pod and owns no object.
+    ForeignNode,
+}
+
+impl Caller {
+    fn identity(self, pki: &Pki) -> Option<(String, String)> {
+        match self {
+            Self::Anonymous => None,
+            Self::UserWithoutRights => Some(pki.issue("mallory", &["devs"])),
+            Self::ForeignNode => Some(pki.issue("system:node:foreign", &["system:nodes"])),
+        }
+    }
+
+    /// Whether the caller may use this verb on objects that are not its own.
+    fn may(self, verb: &str, row: &Row, sub: &str) -> bool {
+        let self_reviews = ["selfsubjectaccessreviews", "selfsubjectrulesreviews", "selfsubjectreviews"];
+        let node_reviews = ["tokenreviews", "subjectaccessreviews", "localsubjectaccessreviews"];
+        let node_reads = [
+            "certificatesigningrequests.certificates.k8s.io",
+            "csidrivers.storage.k8s.io",
+            "endpoints",
+            "endpointslices.discovery.k8s.io",
+            "namespaces",
+            "networkpolicies.networking.k8s.io",
+            "nodes",
+            "pods",
+            "runtimeclasses.node.k8s.io",
+            "services",
+        ];
+        let plural = row.plural.as_str();
+        match (self, verb, sub) {
+            (Self::UserWithoutRights | Self::ForeignNode, "create", "") if self_reviews.contains(&plural) => true,
+            (Self::ForeignNode, "create", "") if node_reviews.contains(&plural) => true,
+            (Self::ForeignNode, "create" | "update" | "patch", "") => plural == "events",
+            (Self::ForeignNode, "get" | "list" | "watch", "") => node_reads.contains(&row.group_resource().as_str()),
+            _ => false,
+        }
+    }
+
+    /// Whether the caller may read this non-resource path.
+    fn may_read(self, path: &str) -> bool {
+        let first_segment = path.split('/').nth(1).unwrap();
+        let is_public = ["/console", "/healthz", "/livez", "/readyz", "/version"].contains(&path);
+        is_public || self != Self::Anonymous && ["", "api", "apis", "openapi", "healthz", "livez", "readyz"].contains(&first_segment)
+    }
+}
+
+fn namespace_of(row: &Row) -> &'static str {
+    match row.plural.as_str() {
+        _ if !row.namespaced => "",
+        "leases" => "kube-node-lease",
+        _ => "default",
+    }
+}
+
+fn version_path(row: &Row) -> String {
+    if row.group.is_empty() { format!("/api/{}", row.version) } else { format!("/apis/{}", row.api_version()) }
+}
+
+/// The path of the collection below [`version_path`].
+fn collection_path(row: &Row) -> String {
+    if row.namespaced { format!("/namespaces/{}/{}", namespace_of(row), row.plural) } else { format!("/{}", row.plural) }
+}
+
+/// The spec of an object of the target node, for the resources on which a node passes the authorizer and only admission can stop it.
+fn target_spec(row: &Row) -> Option<Value> {
+    let size = json!({"storage": "1Gi"});
+    Some(match row.group_resource().as_str() {
+        "nodes" | "leases.coordination.k8s.io" => json!({}),
+        "csinodes.storage.k8s.io" => json!({"drivers": []}),
+        "pods" => json!({"nodeName": TARGET, "serviceAccountName": TARGET, "containers": [{"name": "c", "image": "i"}]}),
+        "persistentvolumes" => json!({"capacity": size, "accessModes": ["ReadWriteOnce"], "hostPath": {"path": "/data"}}),
+        "persistentvolumeclaims" => json!({"resources": {"requests": size}, "accessModes": ["ReadWriteOnce"]}),
+        "volumeattachments.storage.k8s.io" => {
+            json!({"attacher": "a.example.com", "nodeName": TARGET, "source": {"persistentVolumeName": TARGET}})
+        }
+        "resourceslices.resource.k8s.io" => {
+            json!({"driver": "d.example.com", "nodeName": TARGET, "pool": {"name": "p", "generation": 1, "resourceSliceCount": 1}})
+        }
+        "certificatesigningrequests.certificates.k8s.io" => {
+            let mut params = rcgen::CertificateParams::default();
+            params.distinguished_name.push(rcgen::DnType::CommonName, format!("system:node:{TARGET}"));
+            params.distinguished_name.push(rcgen::DnType::OrganizationName, "system:nodes");
+            let pem = params.serialize_request(&rcgen::KeyPair::generate().unwrap()).unwrap().pem().unwrap();
+            let request = base64::engine::general_purpose::STANDARD.encode(pem);
+            json!({"request": request, "signerName": kontiki_registry::signing::NODE_CLIENT, "usages": ["client auth"]})
+        }
+        _ => return None,
+    })
+}
+
+/// A body that would change the target object, as an object, a merge patch and an apply configuration.
+fn tampered(row: &Row, sub: &str) -> Bytes {
+    let kind = row.subresource(sub).map_or_else(|| row.gvk(), |sub| sub.gvk.clone());
+    let mut object =
+        json!({"apiVersion": kind.api_version(), "kind": kind.kind, "metadata": {"name": TARGET, "labels": {"tampered": "yes"}}});
+    if let Some(spec) = target_spec(row).filter(|_| kind == row.gvk()) {
+        object["spec"] = spec;
+    }
+    object.to_string().into()
+}
+
+/// The built-in resources and a custom resource.
+fn resources() -> Vec<Row> {
+    let registry = Registry::builtin();
+    let deployments = Row::clone(&registry.resource("apps", "v1", "deployments").unwrap());
+    let custom = Row { group: "example.com".into(), plural: "widgets".into(), kind: "Widget".into(), ..deployments };
+    registry.rows().map(|row| Row::clone(row)).chain([custom]).collect()
+}
+
+/// A server with the pages of the binary, a CRD, and the objects of the target node.
+async fn start() -> Server {
+    let pki = Pki::new();
+    let kv = LocalKv::new();
+    let pages = PAGES.into_iter().fold(axum::Router::new(), |router, path| router.route(path, any(|| async { "page" })));
+    let config = ApiConfig { extra_routes: Some(pages), ..config(&pki, &kv) };
+    let server = Server::start_with(pki, kv, config).await;
+    let subresources = json!({"status": {}, "scale": {"specReplicasPath": ".spec.replicas", "statusReplicasPath": ".status.replicas"}});
+    let schema = json!({"openAPIV3Schema": {"type": "object", "x-kubernetes-preserve-unknown-fields": true}});
+    let version = json!({"name": "v1", "served": true, "storage": true, "subresources": subresources, "schema": schema});
+    let spec =
+        json!({"group": "example.com", "scope": "Namespaced", "names": {"plural": "widgets", "kind": "Widget"}, "versions": [version]});
+    let crd = json!({"metadata": {"name": "widgets.example.com"}, "spec": spec});
+    server.must("/apis/apiextensions.k8s.io/v1/customresourcedefinitions", crd).await;
+    soon("the CRD is served", async || server.get("/apis/example.com/v1/widgets").await.0 == 200).await;
+    for plural in ["serviceaccounts", "secrets", "configmaps"] {
+        server.must(&format!("/api/v1/namespaces/default/{plural}"), json!({"metadata": {"name": TARGET}})).await;
+    }
+    for row in resources() {
+        if let Some(spec) = target_spec(&row) {
+            server.must(&(version_path(&row) + &collection_path(&row)), json!({"metadata": {"name": TARGET}, "spec": spec})).await;
+        }
+    }
+    soon("the server's own writes are over", async || {
+        let before = server.kv.revisions().revision;
+        tokio::time::sleep(Duration::from_millis(300)).await;
+        server.kv.revisions().revision == before
+    })
+    .await;
+    server
+}
+
+async fn store_contents(server: &Server) -> BTreeSet<(Bytes, Revision)> {
+    let everything = server.kv.range(RangeReq::new(KeyRange::prefix(Bytes::from_static(b"/")))).await.unwrap();
+    everything.kvs.into_iter().map(|entry| (entry.key, entry.mod_revision)).collect()
+}
+
+/// One caller's requests, and those among them that were not refused.
+struct Attempts {
+    caller: Caller,
+    connection: SendRequest<Body>,
+    tried: usize,
+    bypasses: Vec<String>,
+    grpc_methods: BTreeSet<String>,
+}
+
+impl Attempts {
+    async fn send(&mut self, method: &Method, path: &str, content_type: &str, body: Bytes) -> http::response::Parts {
+        self.tried += 1;
+        let request = Request::builder().method(method).uri(format!("https://localhost{path}")).header("content-type", content_type);
+        self.connection.send_request(request.body(body.into()).unwrap()).await.unwrap().into_parts().0
+    }
+
+    /// Sends a REST request, and GET and POST again with the content type of gRPC. `served`: whether the path has this method.
+    async fn rest(&mut self, method: &Method, path: &str, body: &Bytes, served: bool) {
+        let has_body = [Method::POST, Method::PUT, Method::PATCH].contains(method);
+        let json = if method == Method::PATCH { "application/merge-patch+json" } else { "application/json" };
+        let content_types = if [Method::GET, Method::POST].contains(method) { &[json, GRPC][..] } else { &[json] };
+        for content_type in content_types {
+            let status = self.send(method, path, content_type, if has_body { body.clone() } else { Bytes::new() }).await.status.as_u16();
+            // Where the authorizer leaves a node to admission, a request that makes no sense fails before it gets there.
+            let is_malformed = status == 405 && !served || status == 415 && *content_type == GRPC;
+            if status != 403 && !(self.caller == Caller::ForeignNode && is_malformed) {
+                self.bypasses.push(format!("{:?}: {method} {path} as {content_type}: {status}", self.caller));
+            }
+        }
+    }
+
+    async fn grpc(&mut self, method: &str, about: &str, message: Vec<u8>) {
+        self.grpc_methods.insert(method.to_owned());
+        let mut frame = vec![0];
+        frame.put_u32(message.len().try_into().unwrap());
+        frame.extend(message);
+        let response = self.send(&Method::POST, &format!("/{SERVICE_NAME}/{method}"), GRPC, frame.into()).await;
+        let code = response.headers.get("grpc-status").map_or(tonic::Code::Ok, |status| tonic::Code::from_bytes(status.as_bytes()));
+        // A node may evict and request tokens, but not inside a transaction.
+        let is_unsupported = self.caller == Caller::ForeignNode && method == "Transact" && code == tonic::Code::Unimplemented;
+        if code != tonic::Code::PermissionDenied && !is_unsupported {
+            self.bypasses.push(format!("{:?}: {method} {about}: {code:?} {:?}", self.caller, response.headers.get("grpc-message")));
+        }
+    }
+
+    async fn rest_routes(&mut self, row: &Row) {
+        let version = version_path(row);
+        let collection = format!("{version}{}", collection_path(row));
+        let object = format!("{collection}/{TARGET}");
+        // Path, subresource, whether it names an object, whether it takes writes.
+        let mut routes = vec![(collection.clone(), "", false, true), (object.clone(), "", true, true)];
+        routes.extend(row.namespaced.then(|| (format!("{version}/{}", row.plural), "", false, false)));
+        routes.extend(row.subresources.iter().map(|sub| (format!("{object}/{}", sub.name), sub.name.as_str(), true, true)));
+        for (path, sub, named, writable) in routes {
+            let body = tampered(row, sub);
+            for method in &METHODS {
+                let verb = verb_of(method, named);
+                let verbs = row.subresource(sub).map_or(row.verbs, |sub| sub.verbs);
+                let fits_path = writable && (!sub.is_empty() || named != matches!(verb, "create" | "list" | "deletecollection"));
+                if !self.caller.may(verb, row, sub) {
+                    self.rest(method, &path, &body, fits_path && Verb::parse(verb).is_some_and(|verb| verbs.has(verb))).await;
+                }
+            }
+        }
+        if !self.caller.may("watch", row, "") {
+            let legacy = format!("{version}/watch{}", collection_path(row));
+            let by_name = format!("{collection}?watch=1&fieldSelector=metadata.name%3D{TARGET}");
+            for path in [format!("{collection}?watch=1"), by_name, format!("{legacy}/{TARGET}"), legacy] {
+                self.rest(&Method::GET, &path, &Bytes::new(), true).await;
+            }
+        }
+    }
+
+    async fn grpc_routes(&mut self, row: &Row) {
+        for sub in row.subresources.iter().map(|sub| sub.name.as_str()).chain([""]) {
+            for (method, verb, message) in grpc_calls(row, sub) {
+                if !self.caller.may(verb, row, sub) {
+                    self.grpc(method, &format!("{verb} {}/{sub}", row.group_resource()), message).await;
+                }
+            }
+        }
+    }
+
+    async fn non_resource_routes(&mut self, paths: &[String]) {
+        for path in paths {
+            for method in &METHODS {
+                if !([Method::GET, Method::HEAD].contains(method) && self.caller.may_read(path)) {
+                    self.rest(method, path, &Bytes::new(), true).await;
+                }
+            }
+        }
+        self.grpc("Survey", "", api::SurveyRequest::default().encode_to_vec()).await;
+    }
+}
+
+fn verb_of(method: &Method, named: bool) -> &'static str {
+    match (method.as_str(), named) {
+        ("GET" | "HEAD", true) => "get",
+        ("GET" | "HEAD", false) => "list",
+        ("POST", _) => "create",
+        ("PUT", _) => "update",
+        ("PATCH", _) => "patch",
+        ("DELETE", true) => "delete",
+        ("DELETE", false) => "deletecollection",
+        _ => "",
+    }
+}
+
+/// Every gRPC call on a resource or a subresource: method, verb, request.
+fn grpc_calls(row: &Row, sub: &str) -> Vec<(&'static str, &'static str, Vec<u8>)> {
+    let resource = Some(api::Resource { group: row.group.clone(), version: row.version.clone(), resource: row.plural.clone() });
+    let namespace = namespace_of(row).to_owned();
+    let target = api::ObjectRef { resource: resource.clone(), namespace: namespace.clone(), name: TARGET.into(), subresource: sub.into() };
+    let body = tampered(row, sub);
+    let object = Some(api::Object { raw: body.clone(), ..Default::default() });
+    let create = api::CreateRequest {
+        resource: resource.clone(),
+        namespace: namespace.clone(),
+        object: object.clone(),
+        subresource: sub.into(),
+        name: TARGET.into(),
+        options: None,
+    };
+    let update = api::UpdateRequest { r#ref: Some(target.clone()), object: object.clone(), options: None };
+    let patch = api::PatchRequest { r#ref: Some(target.clone()), r#type: api::PatchType::MergePatch.into(), patch: body, options: None };
+    let apply = api::ApplyRequest { r#ref: Some(target.clone()), object, field_manager: "m".into(), force: true, options: None };
+    let delete = api::DeleteRequest { r#ref: Some(target.clone()), ..Default::default() };
+    let transact = |write| api::TransactRequest { writes: vec![api::Write { write: Some(write) }], options: None }.encode_to_vec();
+    let mut calls = vec![
+        ("Get", "get", api::GetRequest { r#ref: Some(target), revision: 0 }.encode_to_vec()),
+        ("Create", "create", create.encode_to_vec()),
+        ("Update", "update", update.encode_to_vec()),
+        ("Patch", "patch", patch.encode_to_vec()),
+        ("Apply", "patch", apply.encode_to_vec()),
+        ("Delete", "delete", delete.encode_to_vec()),
+        ("Transact", "create", transact(Write::Create(create))),
+        ("Transact", "update", transact(Write::Update(update))),
+        ("Transact", "patch", transact(Write::Patch(patch))),
+        ("Transact", "delete", transact(Write::Delete(delete))),
+    ];
+    if sub.is_empty() {
+        let list = api::ListRequest { resource: resource.clone(), namespace: namespace.clone(), ..Default::default() };
+        calls.extend([
+            ("List", "list", list.encode_to_vec()),
+            ("Watch", "watch", api::WatchRequest { resource, namespace, ..Default::default() }.encode_to_vec()),
+            (
+                "DeleteCollection",
+                "deletecollection",
+                api::DeleteCollectionRequest { list: Some(list), ..Default::default() }.encode_to_vec(),
+            ),
+        ]);
+    }
+    calls
+}
+
+/// The paths that the server lists at `/`, and those that it does not list.
+async fn non_resource_paths(server: &Server) -> Vec<String> {
+    let unlisted = ["/", "/metrics/slis", "/logs/", "/debug/pprof/", "/openapi/v3/api/v1", "/no/such/path"];
+    let listed: Vec<String> = serde_json::from_value(server.get("/").await.1["paths"].take()).unwrap();
+    PAGES.into_iter().chain(unlisted).map(str::to_owned).chain(listed).collect()
+}
+
+/// Resources that are served from the node sessions and have no entry in the resource table.
+const UNTABLED_RESOURCES: [&str; 3] = [
+    "/apis/metrics.k8s.io/v1beta1/nodes",
+    "/apis/metrics.k8s.io/v1beta1/namespaces/default/pods",
+    "/apis/autoscaling/v2/namespaces/default/horizontalpodautoscalers/target/decisions",
+];
+
+#[tokio::test]
+async fn every_route_refuses_callers_without_rights() {
+    let server = start().await;
+    let paths = non_resource_paths(&server).await;
+    let service = kontiki_proto::pool().get_service_by_name(SERVICE_NAME).unwrap();
+    let grpc_methods: BTreeSet<String> = service.methods().map(|method| method.name().to_owned()).collect();
+    let before = store_contents(&server).await;
+    let mut tried = 0;
+    let mut bypasses = Vec::new();
+    for caller in [Caller::Anonymous, Caller::UserWithoutRights, Caller::ForeignNode] {
+        let identity = caller.identity(&server.pki);
+        let connection = server.connect(identity.clone()).await;
+        let mut attempts = Attempts { caller, connection, tried: 0, bypasses: Vec::new(), grpc_methods: BTreeSet::new() };
+        attempts.non_resource_routes(&paths).await;
+        for path in UNTABLED_RESOURCES {
+            attempts.rest(&Method::GET, path, &Bytes::new(), true).await;
+        }
+        for row in resources() {
+            // HTTP/2 closes a connection on which too many streams were reset, as refused requests with a body are.
+            attempts.connection = server.connect(identity.clone()).await;
+            attempts.rest_routes(&row).await;
+            attempts.grpc_routes(&row).await;
+        }
+        assert_eq!(attempts.grpc_methods, grpc_methods, "a gRPC method was not tried");
+        tried += attempts.tried;
+        bypasses.append(&mut attempts.bypasses);
+    }
+    println!("routes tried: {tried}; bypasses found: {}", bypasses.len());
+    assert!(bypasses.is_empty(), "{}", bypasses.join("\n"));
+    let after = store_contents(&server).await;
+    assert_eq!(Vec::from_iter(before.symmetric_difference(&after)), Vec::<&(Bytes, Revision)>::new(), "the store has changed");
+    for page in PAGES {
+        assert_eq!(server.get(page).await, (200, json!("page")), "an administrator reads it");
+    }
+}

@@ -1,0 +1,179 @@
+//! Long-lived connections and credentials: certificates that expire, streams that stay idle, tokens that outlive their signing key.
+
+use std::sync::Arc;
+use std::sync::atomic::{AtomicI64, Ordering};
+use std::time::Duration;
+
+use axum::body::Body;
+use base64::Engine as _;
+use base64::engine::general_purpose::STANDARD;
+use bytes::Bytes;
+use futures::StreamExt as _;
+use futures::stream::FuturesUnordered;
+use http::{Method, Request};
+use hyper::client::conn::http2::{self, SendRequest};
+use hyper_util::rt::{TokioExecutor, TokioIo};
+use kontiki_apiserver::ApiConfig;
+use kontiki_base::env::{Env, Mono, Task, WallMs};
+use kontiki_base::{BoxFuture, limits};
+use kontiki_mvcc::LocalKv;
+use kontiki_proto::env::SystemEnv;
+use serde_json::json;
+use tokio::sync::Notify;
+
+use crate::common::{ADMIN, Pki, Server, config};
+use crate::guarded::{SECRETS, soon};
+
+const DAY_SECONDS: i64 = 86_400;
+
+impl Server {
+    /// Opens an HTTP/2 connection for many requests. `identity`: a client certificate and its key.
+    pub(crate) async fn connect(&self, identity: Option<(String, String)>) -> SendRequest<Body> {
+        let tcp = tokio::net::TcpStream::connect(self.addr()).await.unwrap();
+        tcp.set_nodelay(true).unwrap();
+        let tls = self.tls(b"h2", identity).connect("localhost".try_into().unwrap(), tcp).await.unwrap();
+        let (sender, connection) = http2::handshake(TokioExecutor::new(), TokioIo::new(tls)).await.unwrap();
+        tokio::spawn(connection);
+        sender
+    }
+}
+
+/// The system's environment, with a wall clock that the test moves ahead and long timers that it can fire.
+struct TestClock {
+    system: SystemEnv,
+    ahead_seconds: AtomicI64,
+    long_timers: Arc<Notify>,
+}
+
+impl Env for TestClock {
+    fn spawn(&self, name: &'static str, task: BoxFuture<'static, ()>) -> Task {
+        self.system.spawn(name, task)
+    }
+
+    fn sleep(&self, duration: Duration) -> BoxFuture<'static, ()> {
+        let timer = self.system.sleep(duration);
+        if duration < Duration::from_secs(60) {
+            return timer;
+        }
+        let long_timers = self.long_timers.clone();
+        Box::pin(async move {
+            tokio::select! {
+                () = timer => {}
+                () = long_timers.notified() => {}
+            }
+        })
+    }
+
+    fn now_mono(&self) -> Mono {
+        self.system.now_mono()
+    }
+
+    fn now_wall(&self) -> WallMs {
+        WallMs(self.system.now_wall().0 + self.ahead_seconds.load(Ordering::Relaxed) * 1_000)
+    }
+
+    fn random_u64(&self) -> u64 {
+        self.system.random_u64()
+    }
+}
+
+async fn start_with_clock() -> (Server, Arc<TestClock>) {
+    let clock = Arc::new(TestClock { system: SystemEnv::new(), ahead_seconds: AtomicI64::new(0), long_timers: Arc::default() });
+    let pki = Pki::new();
+    let kv = LocalKv::new();
+    let config = ApiConfig { env: clock.clone(), ..config(&pki, &kv) };
+    (Server::start_with(pki, kv, config).await, clock)
+}
+
+async fn get(connection: &mut SendRequest<Body>, path: &str, token: Option<&str>) -> u16 {
+    let mut request = Request::get(format!("https://localhost{path}"));
+    if let Some(token) = token {
+        request = request.header("authorization", format!("Bearer {token}"));
+    }
+    connection.send_request(request.body(Body::empty()).unwrap()).await.unwrap().status().as_u16()
+}
+
+#[tokio::test]
+async fn expired_certificate_stops_working_on_an_open_connection() {
+    let (server, clock) = start_with_clock().await;
+    let mut connection = server.connect(server.admin()).await;
+    assert_eq!(get(&mut connection, SECRETS, None).await, 200);
+    // The certificates of these tests expire in the year 4096.
+    clock.ahead_seconds.store(2_100 * 365 * DAY_SECONDS, Ordering::Relaxed);
+    assert_eq!(get(&mut connection, SECRETS, None).await, 401);
+    assert_eq!(get(&mut connection, "/version", None).await, 401, "the caller does not become anonymous");
+    assert_eq!(get(&mut connection, SECRETS, Some(ADMIN)).await, 200, "a token still counts");
+    soon("the connection is closed, and with it every watch", async || {
+        clock.long_timers.notify_waiters();
+        connection.is_closed()
+    })
+    .await;
+}
+
+#[tokio::test]
+async fn idle_grpc_streams_of_one_caller_do_not_lock_out_others() {
+    const STREAMS: usize = limits::REQUESTS_IN_FLIGHT / 2;
+    let server = Server::start().await;
+    let callers = [None, Some(server.pki.issue("mallory", &[])), Some(server.pki.issue("system:node:n1", &["system:nodes"]))];
+    let mut still_open = Vec::new();
+    for caller in callers {
+        let mut connection = server.connect(caller).await;
+        let idle_call = |_| {
+            let request = Request::post("https://localhost/kontiki.api.v1.Resources/Get").header("content-type", "application/grpc");
+            connection.send_request(request.body(Body::from_stream(futures::stream::pending::<std::io::Result<Bytes>>())).unwrap())
+        };
+        let mut calls: FuturesUnordered<_> = (0..STREAMS).map(idle_call).collect();
+        for _ in 0..STREAMS / 2 {
+            let refusal = calls.next().await.unwrap().unwrap();
+            assert_eq!(tonic::Code::from_bytes(refusal.headers()["grpc-status"].as_bytes()), tonic::Code::ResourceExhausted);
+        }
+        still_open.push((connection, calls));
+    }
+    for (name, groups) in [("alice", &[][..]), ("system:node:n2", &["system:nodes"]), ("admin", &["system:masters"])] {
+        let mut connection = server.connect(Some(server.pki.issue(name, groups))).await;
+        assert_eq!(get(&mut connection, "/api", None).await, 200, "{name}");
+    }
+}
+
+#[tokio::test]
+async fn grpc_call_without_a_message_times_out() {
+    let (server, clock) = start_with_clock().await;
+    let mut connection = server.connect(None).await;
+    let request = Request::post("https://localhost/grpc.health.v1.Health/Check").header("content-type", "application/grpc");
+    let body = Body::from_stream(futures::stream::pending::<std::io::Result<Bytes>>());
+    let call = tokio::spawn(connection.send_request(request.body(body).unwrap()));
+    soon("the call ends", async || {
+        clock.long_timers.notify_waiters();
+        call.is_finished()
+    })
+    .await;
+    let response = call.await.unwrap().unwrap();
+    let status = tonic::Status::from_header_map(response.headers()).unwrap();
+    assert!(status.message().contains("message did not arrive"), "{status}");
+}
+
+#[tokio::test]
+async fn secret_token_outlives_the_rotation_of_signing_keys() {
+    const NAMESPACE: &str = "/api/v1/namespaces/default";
+    let (server, clock) = start_with_clock().await;
+    server.must(&format!("{NAMESPACE}/serviceaccounts"), json!({"metadata": {"name": "robot"}})).await;
+    server.must(&format!("{NAMESPACE}/configmaps"), json!({"metadata": {"name": "kube-root-ca.crt"}, "data": {"ca.crt": "pem"}})).await;
+    let metadata = json!({"name": "ci", "annotations": {"kubernetes.io/service-account.name": "robot"}});
+    server.must(SECRETS, json!({"metadata": metadata, "type": "kubernetes.io/service-account-token"})).await;
+    let secret = format!("{SECRETS}/ci");
+    let data = async |key: &str| server.get(&secret).await.1["data"][key].as_str().map(str::to_owned);
+    soon("the Secret has a token", async || data("token").await.is_some()).await;
+    let encoded = data("token").await.unwrap();
+
+    for _ in 0..=limits::TOKEN_KEYS {
+        clock.ahead_seconds.fetch_add(31 * DAY_SECONDS, Ordering::Relaxed);
+        // Signing a token creates the key that is due.
+        server.must(&format!("{NAMESPACE}/serviceaccounts/robot/token"), json!({"spec": {}})).await;
+    }
+    // Makes the token controller go over the Secret again.
+    assert_eq!(server.merge(&secret, &json!({"data": {"namespace": null}})).await.0, 200);
+    soon("the Secret is repaired", async || data("namespace").await.is_some()).await;
+    assert_eq!(data("token").await.unwrap(), encoded);
+    let bearer = format!("Bearer {}", String::from_utf8(STANDARD.decode(encoded).unwrap()).unwrap());
+    assert_eq!(server.send(Method::GET, "/api", &[("authorization", &bearer)], "").await.0, 200);
+}
