@@ -65,6 +65,8 @@ pub(crate) struct Core {
     pub(crate) turns: Turns,
     /// Held while a Service is written.
     pub(crate) service_writes: tokio::sync::Mutex<()>,
+    /// Held while a key is written only to advance the store's revision.
+    pub(crate) revision_writes: tokio::sync::Mutex<()>,
     /// Webhooks that want to be asked.
     pub(crate) hooks: Hooks,
     /// APIs that other servers serve.
@@ -121,6 +123,7 @@ impl Core {
             leases: Leases::default(),
             turns: Turns::default(),
             service_writes: tokio::sync::Mutex::default(),
+            revision_writes: tokio::sync::Mutex::default(),
             hooks: Hooks::default(),
             apis: Apis::default(),
             outside: Outside::default(),

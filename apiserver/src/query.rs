@@ -150,7 +150,7 @@ impl Query {
             (None, _) => Begin::State(None),
             (Some(Revision::ZERO), _) => Begin::State(Some(Revision::ZERO)),
             (Some(at), Some(true)) => Begin::State(Some(at)),
-            (Some(at), _) => Begin::After(at),
+            (Some(at), _) => Begin::Resume(at),
         };
         let timeout = self.number("timeoutSeconds")?.filter(|s| *s > 0);
         Ok(WatchRequest {
@@ -261,7 +261,7 @@ mod tests {
         assert_eq!(watch("resourceVersionMatch=NotOlderThan"), Err(422));
         assert_eq!(watch("resourceVersion=abc"), Err(500));
         assert_eq!(watch("sendInitialEvents=true&resourceVersionMatch=NotOlderThan"), Ok(Begin::State(None)));
-        assert_eq!(watch("resourceVersion=7"), Ok(Begin::After(Revision::new(7))));
+        assert_eq!(watch("resourceVersion=7"), Ok(Begin::Resume(Revision::new(7))));
         assert_eq!(watch("resourceVersion=0"), Ok(Begin::State(Some(Revision::ZERO))));
     }
 }

@@ -9,10 +9,12 @@
 //! | `change.rs`, `facets.rs` | one object, one change |
 //! | `row.rs` | the objects of a kind, and a window of its changes |
 //! | `ledger.rs` | what all windows hold together, and what of it goes |
+//! | `quorum.rs` | whether the store has been without a leader for too long |
 
 pub(crate) mod change;
 mod facets;
 mod ledger;
+pub(crate) mod quorum;
 pub(crate) mod row;
 
 use std::collections::BTreeMap;
@@ -26,9 +28,9 @@ use kontiki_base::{KeyRange, Revision, limits};
 use kontiki_registry::row::Row;
 use tokio::sync::watch;
 
-use change::{Cached, EventType};
+use change::EventType;
 use ledger::Ledger;
-use row::{Phase, RowCache, Taken};
+use row::{Loaded, Phase, RowCache, Taken};
 
 /// Objects per read when many are read from the store, and what a read should not exceed by much.
 pub(crate) const PAGE_OBJECTS: usize = 1_000;
@@ -45,6 +47,8 @@ pub(crate) struct Hub {
     ledger: Mutex<Ledger>,
     /// Everything up to here has been applied to every cache; zero while there is no stream.
     applied: watch::Sender<Revision>,
+    /// Whether the store has been without a leader for too long to keep watches open.
+    quorum_lost: watch::Sender<bool>,
 }
 
 impl std::fmt::Debug for Hub {
@@ -56,7 +60,14 @@ impl std::fmt::Debug for Hub {
 impl Hub {
     /// Without caches; [`Hub::run`] has to be spawned.
     pub(crate) fn new(kv: Arc<dyn Kv>, env: Arc<dyn Env>) -> Arc<Self> {
-        Arc::new(Self { kv, env, rows: RwLock::default(), ledger: Mutex::default(), applied: watch::Sender::new(Revision::ZERO) })
+        Arc::new(Self {
+            kv,
+            env,
+            rows: RwLock::default(),
+            ledger: Mutex::default(),
+            applied: watch::Sender::new(Revision::ZERO),
+            quorum_lost: watch::Sender::new(false),
+        })
     }
 
     /// Everything up to here has been applied.
@@ -66,6 +77,31 @@ impl Hub {
 
     /// Feeds the caches until the store shuts down.
     pub(crate) async fn run(self: Arc<Self>) {
+        tokio::select! {
+            biased;
+            () = self.feed() => {}
+            () = quorum::monitor(&*self.kv, &*self.env, |lost| self.set_quorum_lost(lost)) => {}
+        }
+    }
+
+    /// Whether watches must be closed and refused, because this server sees no changes.
+    pub(crate) fn is_quorum_lost(&self) -> bool {
+        *self.quorum_lost.borrow()
+    }
+
+    /// Completes when [`Hub::is_quorum_lost`] is true.
+    pub(crate) async fn wait_for_quorum_loss(&self) {
+        // The sender lives as long as `self`, so the wait cannot fail.
+        let _ = self.quorum_lost.subscribe().wait_for(|lost| *lost).await;
+    }
+
+    fn set_quorum_lost(&self, lost: bool) {
+        self.quorum_lost.send_replace(lost);
+        let rows = self.rows.read().unwrap_or_else(PoisonError::into_inner);
+        rows.values().for_each(|cache| cache.wake_watchers());
+    }
+
+    async fn feed(&self) {
         loop {
             match self.follow().await {
                 Ok(()) => tracing::info!("the store ended the watch stream"),
@@ -214,9 +250,10 @@ impl Hub {
         }
         while cache.phase() == Phase::Loading {
             match self.list(prefix).await {
-                Ok((revision, objects)) => {
-                    tracing::debug!(prefix = %String::from_utf8_lossy(prefix), objects = objects.len(), %revision, "cache loaded");
-                    return self.note(cache, cache.fill(revision, objects));
+                Ok(loaded) => {
+                    let prefix = String::from_utf8_lossy(prefix);
+                    tracing::debug!(%prefix, objects = loaded.objects.len(), revision = %loaded.revision, "cache loaded");
+                    return self.note(cache, cache.fill(loaded));
                 }
                 Err(error) => {
                     tracing::warn!(prefix = %String::from_utf8_lossy(prefix), %error, "cannot load a cache yet");
@@ -226,22 +263,41 @@ impl Hub {
         }
     }
 
-    async fn list(&self, prefix: &Bytes) -> Result<(Revision, Vec<Cached>), KvError> {
-        let whole = KeyRange::prefix(prefix.clone());
-        let mut request = RangeReq { limit: FIRST_PAGE, ..RangeReq::new(whole.clone()) };
-        let mut all = Vec::new();
+    async fn list(&self, prefix: &Bytes) -> Result<Loaded, KvError> {
+        let mut request = RangeReq { limit: FIRST_PAGE, ..RangeReq::new(KeyRange::prefix(prefix.clone())) };
+        let mut objects = Vec::new();
+        let mut written_last = 0;
+        let mut created_earlier = 0;
         loop {
             let page = self.kv.range(request.clone()).await?;
             if request.at == Revision::ZERO {
                 request.at = page.revision;
             }
             request.limit = next_page(&page.kvs);
-            let last = page.kvs.last().map(|kv| kv.key.clone());
-            all.extend(page.kvs.iter().filter_map(|kv| row::parse(kv, EventType::Added)));
-            match last {
-                Some(last) if page.more => request.range.start = after(&last),
-                _ => return Ok((request.at, all)),
+            written_last += page.kvs.iter().filter(|kv| kv.mod_revision == request.at).count();
+            created_earlier += page.kvs.iter().filter(|kv| kv.create_revision < request.at).count();
+            objects.extend(page.kvs.iter().filter_map(|kv| row::parse(kv, EventType::Added)));
+            match page.kvs.last() {
+                Some(last) if page.more => request.range.start = after(&last.key),
+                _ => break,
             }
+        }
+        let deleted_last = self.count_before(prefix, request.at).await?.map(|before| before.saturating_sub(created_earlier));
+        let shared = deleted_last.is_none_or(|deleted| written_last + deleted > 1);
+        Ok(Loaded { revision: request.at, objects, shared })
+    }
+
+    /// How many keys had the prefix just before `revision`; `None` if that state has been compacted.
+    async fn count_before(&self, prefix: &Bytes, revision: Revision) -> Result<Option<usize>, KvError> {
+        let at = Revision::new(revision.get() - 1);
+        if at <= Revision::ZERO {
+            return Ok(Some(0));
+        }
+        let range = KeyRange::prefix(prefix.clone());
+        match self.kv.range(RangeReq { at, count_only: true, ..RangeReq::new(range) }).await {
+            Ok(answer) => Ok(usize::try_from(answer.count).ok()),
+            Err(KvError::Compacted { .. }) => Ok(None),
+            Err(error) => Err(error),
         }
     }
 

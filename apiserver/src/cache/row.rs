@@ -40,6 +40,15 @@ pub(crate) struct Taken {
     pub(crate) bytes: usize,
 }
 
+/// The first list of a cache.
+#[derive(Debug)]
+pub(crate) struct Loaded {
+    pub(crate) revision: Revision,
+    pub(crate) objects: Vec<Cached>,
+    /// Whether that revision may have changed several objects of this resource.
+    pub(crate) shared: bool,
+}
+
 /// Changes that came while the first list was under way.
 #[derive(Debug, Default)]
 struct Early {
@@ -73,6 +82,10 @@ struct State {
     first: u64,
     /// Every change after this revision is in the window.
     floor: Revision,
+    /// Whether the revision `floor` changed several objects.
+    floor_is_shared: bool,
+    /// The latest revision that changed several objects.
+    last_shared: Revision,
     /// Revision of the last change, or of the list that the cache began with.
     last: Revision,
     /// Revision of the list that the cache began with: it has every change up to there.
@@ -106,13 +119,15 @@ impl RowCache {
         self.tick.subscribe()
     }
 
-    /// The first list is complete as of `revision`: whatever came meanwhile is applied on top of it.
-    pub(crate) fn fill(&self, revision: Revision, objects: Vec<Cached>) -> Taken {
+    /// The first list is complete: whatever came meanwhile is applied on top of it.
+    pub(crate) fn fill(&self, Loaded { revision, objects, shared }: Loaded) -> Taken {
         let mut state = self.write();
         for object in objects {
             state.put(Arc::new(object));
         }
         state.floor = revision;
+        state.floor_is_shared = shared;
+        state.last_shared = if shared { revision } else { Revision::ZERO };
         state.last = revision;
         state.loaded = revision;
         let early = state.early.take().unwrap_or_default().events;
@@ -133,6 +148,11 @@ impl RowCache {
     /// The cache cannot go on: its watchers end, its readers go elsewhere.
     pub(crate) fn kill(&self) {
         self.tick.send_modify(|t| t.1 = Phase::Dead);
+    }
+
+    /// Makes idle watchers check whether they should end.
+    pub(crate) fn wake_watchers(&self) {
+        self.tick.send_modify(|_| {});
     }
 
     /// Applies changes of this kind, in order, whole revisions at a time.
@@ -162,6 +182,7 @@ impl RowCache {
             && let Some(gone) = state.window.pop_front()
         {
             state.first += 1;
+            state.floor_is_shared = state.floor == gone.revision;
             state.floor = gone.revision;
         }
         if state.window.is_empty() {
@@ -213,6 +234,22 @@ impl RowCache {
         let skip = state.window.partition_point(|c| c.revision <= revision);
         Ok(Cursor { row: self.clone(), next: state.first + skip as u64 })
     }
+
+    /// The latest revision that changed several objects; zero if there is none.
+    pub(crate) fn last_shared(&self) -> Revision {
+        self.read().last_shared
+    }
+
+    /// Whether `revision` is known to have changed at most one object. Nothing is known of revisions before the window or after the last change.
+    pub(crate) fn is_unshared(&self, revision: Revision) -> bool {
+        let state = self.read();
+        if revision == state.floor {
+            return !state.floor_is_shared;
+        }
+        let first = state.window.partition_point(|change| change.revision < revision);
+        let has_second = state.window.get(first + 1).is_some_and(|change| change.revision == revision);
+        (state.floor..=state.last).contains(&revision) && !has_second
+    }
 }
 
 impl State {
@@ -258,6 +295,9 @@ impl State {
                 continue;
             }
             let change = Change::new(event.kv.mod_revision, old, new);
+            if taken.upto == change.revision {
+                self.last_shared = change.revision;
+            }
             taken = Taken { upto: change.revision, bytes: taken.bytes + change.weight() };
             self.window.push_back(Arc::new(change));
         }
@@ -266,7 +306,7 @@ impl State {
 }
 
 /// Reads what the store has. `told`: what most watches will hear of it as.
-pub(super) fn parse(kv: &KeyValue, told: EventType) -> Option<Cached> {
+pub(crate) fn parse(kv: &KeyValue, told: EventType) -> Option<Cached> {
     let object = Cached::told(&kv.key, &kv.value, kv.mod_revision, told);
     if object.is_none() {
         tracing::error!(key = %String::from_utf8_lossy(&kv.key), revision = %kv.mod_revision, "stored bytes are no object; it is left out of lists");
@@ -350,7 +390,8 @@ mod tests {
     }
 
     fn fill(cache: &RowCache, revision: i64, present: &[Event]) -> Taken {
-        cache.fill(Revision::new(revision), present.iter().filter_map(|e| parse(&e.kv, EventType::Added)).collect())
+        let objects = present.iter().filter_map(|e| parse(&e.kv, EventType::Added)).collect();
+        cache.fill(Loaded { revision: Revision::new(revision), objects, shared: false })
     }
 
     fn names(cache: &RowCache) -> Vec<String> {
@@ -457,6 +498,20 @@ mod tests {
         assert_eq!(first.iter().filter(|r| **r == shared).count(), 4, "none is left for the next step");
         assert_eq!(step(&mut cursor), [shared + 1]);
         assert!(matches!(cursor.step(|| Revision::new(99_999)), Step::Idle(r) if r == Revision::new(99_999)));
+    }
+
+    #[test]
+    fn cache_knows_shared_revisions_until_the_window_has_passed_them() {
+        let cache = cache();
+        fill(&cache, 1, &[]);
+        cache.apply(&[put("a", 2), put("b", 4), put("c", 4), put("d", 5)]);
+        let unshared = || (1..=6).filter(|revision| cache.is_unshared(Revision::new(*revision))).collect::<Vec<_>>();
+        assert_eq!(cache.last_shared(), Revision::new(4));
+        assert_eq!(unshared(), [1, 2, 3, 5]);
+        cache.forget(Revision::new(4));
+        assert_eq!(unshared(), [5]);
+        cache.forget(Revision::new(5));
+        assert_eq!(unshared(), [5]);
     }
 
     #[test]

@@ -8,12 +8,13 @@ use futures::{Stream, stream};
 use kontiki_base::{Revision, limits};
 use kontiki_proto::api;
 use kontiki_registry::row::Row;
+use kontiki_registry::status::Status;
 
 use super::convert::{from_cached, from_tree};
 use super::errors::to_tonic;
 use crate::cache::change::{Cached, Change, EventType};
 use crate::verbs::list::{Listed, Token};
-use crate::verbs::watch::{Item, Watch};
+use crate::verbs::watch::{Item, Watch, parse_event_object};
 use crate::verbs::{as_stored, served};
 
 /// A stream of answers.
@@ -53,8 +54,8 @@ fn next_batch(left: &mut VecDeque<Arc<Cached>>) -> Vec<Arc<Cached>> {
 /// A watch. A change that is not the last one of its revision carries the revision before: whoever resumes from it misses nothing.
 pub(super) fn watch(row: Arc<Row>, watch: Watch) -> Answers<api::WatchResponse> {
     let batches = stream::unfold((watch, row), |(mut watch, row)| async move {
-        let answers: Vec<_> = match watch.next().await? {
-            Ok(items) => responses(&row, &items).into_iter().map(Ok).collect(),
+        let answers: Vec<_> = match watch.next().await?.and_then(|items| responses(&row, &items)) {
+            Ok(responses) => responses.into_iter().map(Ok).collect(),
             Err(why) => vec![Err(to_tonic(&why))],
         };
         Some((stream::iter(answers), (watch, row)))
@@ -62,29 +63,29 @@ pub(super) fn watch(row: Arc<Row>, watch: Watch) -> Answers<api::WatchResponse> 
     Box::pin(futures::StreamExt::flatten(batches))
 }
 
-fn responses(row: &Row, items: &[Item]) -> Vec<api::WatchResponse> {
+fn responses(row: &Row, items: &[Item]) -> Result<Vec<api::WatchResponse>, Status> {
     let same = |item: &Item, next: &Item| match (item, next) {
         (Item::Change(_, a), Item::Change(_, b)) => a.revision == b.revision,
         _ => false,
     };
-    let mut out: Vec<api::WatchResponse> = items.iter().map(|item| response(row, item)).collect();
+    let mut out = items.iter().map(|item| response(row, item)).collect::<Result<Vec<_>, _>>()?;
     for (answer, pair) in out.iter_mut().zip(items.windows(2)) {
         if same(&pair[0], &pair[1]) {
             answer.revision -= 1;
         }
     }
-    out
+    Ok(out)
 }
 
-fn response(row: &Row, item: &Item) -> api::WatchResponse {
+fn response(row: &Row, item: &Item) -> Result<api::WatchResponse, Status> {
     let answer =
         |kind: api::EventType, object: Option<api::Object>, revision: i64| api::WatchResponse { r#type: kind.into(), object, revision };
-    match item {
+    Ok(match item {
         // Resuming from an object of the initial state would skip the others: only the bookmark that ends them has a revision.
         Item::Present(object) => answer(api::EventType::Added, Some(from_cached(row, object)), 0),
-        Item::Change(kind, change) => answer(event_type(*kind), Some(changed(row, *kind, change)), change.revision.get()),
+        Item::Change(kind, change) => answer(event_type(*kind), Some(changed(row, *kind, change)?), change.revision.get()),
         Item::Bookmark(revision, _) => answer(api::EventType::Bookmark, None, revision.get()),
-    }
+    })
 }
 
 fn event_type(kind: EventType) -> api::EventType {
@@ -95,16 +96,16 @@ fn event_type(kind: EventType) -> api::EventType {
     }
 }
 
-fn changed(row: &Row, kind: EventType, change: &Change) -> api::Object {
+fn changed(row: &Row, kind: EventType, change: &Change) -> Result<api::Object, Status> {
     let bytes = change.object(kind);
     if !as_stored(row) {
-        return from_tree(&served(row, serde_json::from_slice(&bytes).unwrap_or_default()));
+        return Ok(from_tree(&served(row, parse_event_object(row, &bytes)?)));
     }
-    api::Object {
+    Ok(api::Object {
         api_version: row.api_version(),
         kind: row.kind.clone(),
         encoding: api::Encoding::Json.into(),
         raw: bytes,
         revision: change.revision.max(Revision::ZERO).get(),
-    }
+    })
 }

@@ -80,6 +80,7 @@ impl Survey {
                 Step::Changes(mut watch) => {
                     let message = tokio::select! {
                         message = watch.next() => message,
+                        () = self.core.hub.wait_for_quorum_loss() => Some(Err(KvError::NoLeader)),
                         () = self.core.stopped() => None,
                     };
                     match message.transpose()? {

@@ -156,7 +156,7 @@ async fn collection(call: &mut Call) -> Result<Response<Body>> {
             require(&call.row, Verb::List)?;
             let request = call.query.list(&call.row, call.path.object_namespace())?;
             let (form, show) = (call.form()?, call.show(&call.row)?);
-            let listed = call.core.list(&request).await?;
+            let listed = call.core.list_for_watching(&request).await?;
             list::answer(call.row.clone(), form, show, listed).await
         }
         "POST" if !call.row.is_stored() => {

@@ -15,7 +15,7 @@ use super::respond::{Show, partial, respond, table};
 use crate::cache::change::{Cached, EventType, frame};
 use crate::error::Result;
 use crate::negotiate::{Form, MEDIA_TYPES, Media, View};
-use crate::verbs::watch::{Item, Watch};
+use crate::verbs::watch::{Item, Watch, parse_event_object};
 use crate::verbs::{bytes_of, is_shown_as_stored, served};
 
 /// What a stream of protobuf messages is called.
@@ -101,8 +101,10 @@ impl Encoder {
     }
 
     fn converted(&mut self, row: &Row, kind: EventType, stored: &[u8]) -> Bytes {
-        let value = served(row, serde_json::from_slice(stored).unwrap_or_default());
-        self.shown(row, kind.as_str(), value.to_string().as_bytes())
+        match parse_event_object(row, stored) {
+            Ok(value) => self.shown(row, kind.as_str(), served(row, value).to_string().as_bytes()),
+            Err(status) => self.write("ERROR", &status.to_json()),
+        }
     }
 
     /// An object that is not sent as it is.
@@ -110,9 +112,13 @@ impl Encoder {
         if self.form.view == View::Whole && self.form.media == Media::Json {
             return frame(kind, object);
         }
-        let value: Value = serde_json::from_slice(object).unwrap_or_default();
-        let shown = self.view(row, &value);
-        self.write(kind, &shown)
+        match parse_event_object(row, object) {
+            Ok(value) => {
+                let shown = self.view(row, &value);
+                self.write(kind, &shown)
+            }
+            Err(status) => self.write("ERROR", &status.to_json()),
+        }
     }
 
     fn view(&mut self, row: &Row, value: &Value) -> Value {
@@ -162,6 +168,8 @@ pub(crate) fn answer(row: std::sync::Arc<Row>, form: Form, show: Show, watch: Re
         Err(status) if status.code == Code::Compacted => {
             return Ok(respond(200, content_type, encoder.write("ERROR", &status.to_json())));
         }
+        // As kube-apiserver without its storage: on 429, client-go backs off and resumes. On any other error it would list everything again.
+        Err(status) if status.code == Code::NoLeader => return Err(Status::too_many_requests(status.message, 1)),
         Err(status) => return Err(status),
     };
     let events = stream::unfold((watch, encoder, row), |(mut watch, mut encoder, row)| async move {
@@ -179,6 +187,16 @@ pub(crate) fn answer(row: std::sync::Arc<Row>, form: Form, show: Show, watch: Re
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn unreadable_object_becomes_an_error_event() {
+        let row = kontiki_registry::table::Registry::builtin().resource("", "v1", "configmaps").unwrap();
+        let show = Show { include: super::super::respond::include("").unwrap(), custom: None, now: 0 };
+        let mut encoder = Encoder { form: Form::default(), show, columns_sent: false };
+        let event: Value = serde_json::from_slice(&encoder.converted(&row, EventType::Modified, b"{")).unwrap();
+        assert_eq!(event["type"], "ERROR");
+        assert_eq!(event["object"]["code"], 500);
+    }
 
     #[test]
     fn a_protobuf_event_is_a_length_and_a_message() {

@@ -14,7 +14,8 @@ use kontiki_registry::status::Status;
 use serde_json::{Value, json};
 
 use super::{as_stored, served};
-use crate::cache::change::Cached;
+use crate::cache::change::{Cached, EventType};
+use crate::cache::row::parse;
 use crate::cache::{FIRST_PAGE, PAGE_OBJECTS, after, next_page};
 use crate::core::{Core, FRESHNESS_PATIENCE};
 use crate::error::Result;
@@ -308,7 +309,7 @@ impl Core {
                 request.range.start = after(&kv.key);
                 // Most have not changed since: those are neither read nor held a second time.
                 let kept = cache.as_ref().and_then(|cache| cache.get(&kv.key)).filter(|kept| kept.revision == kv.mod_revision);
-                let object = kept.or_else(|| Cached::new(kv.key.clone(), &kv.value, kv.mod_revision).map(Arc::new));
+                let object = kept.or_else(|| parse(&kv, EventType::Added).map(Arc::new));
                 items.extend(object.filter(|o| selection.matches(o)));
             }
             remaining = count.saturating_sub(seen);

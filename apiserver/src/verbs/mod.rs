@@ -12,6 +12,7 @@ pub(crate) mod list;
 pub(crate) mod managed;
 pub(crate) mod quota;
 mod replay;
+mod resume;
 pub(crate) mod transact;
 pub(crate) mod update;
 pub(crate) mod watch;

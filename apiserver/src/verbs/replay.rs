@@ -7,7 +7,8 @@ use kontiki_base::kv::{Event, EventKind, KeyValue, KvError, WatchMsg, WatchReq, 
 use kontiki_base::{KeyRange, Revision};
 
 use super::list::Selection;
-use crate::cache::change::{Cached, Change};
+use crate::cache::change::{Change, EventType};
+use crate::cache::row::parse;
 use crate::core::Core;
 
 /// Changes of whole revisions, in order, and up to where there are no others.
@@ -18,16 +19,18 @@ pub(super) struct History {
     stream: Box<dyn WatchStream>,
     /// A piece that was read to see whether there is any history.
     first: Option<Piece>,
+    /// The client has received one event of this revision: if there is no other, that event is not needed.
+    resumed: Option<Revision>,
 }
 
 impl Core {
-    /// The history after `from`, which must lie before the store's present revision.
+    /// The history after `from`, which must lie before the store's present revision. `resumed`: the revision that a REST client resumes from.
     ///
     /// # Errors
     /// [`KvError::Compacted`] if that is gone.
-    pub(super) async fn history(&self, selection: &Selection, from: Revision) -> Result<History, KvError> {
+    pub(super) async fn history(&self, selection: &Selection, from: Revision, resumed: Option<Revision>) -> Result<History, KvError> {
         let request = WatchReq { range: KeyRange::prefix(selection.prefix()), from: from.next(), prev_kv: true };
-        let mut history = History { stream: self.kv.watch(request).await?, first: None };
+        let mut history = History { stream: self.kv.watch(request).await?, first: None, resumed };
         history.first = Some(history.next().await?);
         Ok(history)
     }
@@ -46,14 +49,24 @@ impl History {
             match self.stream.next().await.ok_or(KvError::Stopped)?? {
                 WatchMsg::Created { .. } => {}
                 WatchMsg::Progress { revision } => return Ok((Vec::new(), revision)),
-                WatchMsg::Events { revision, events } => return Ok((events.iter().map(|e| Arc::new(change(e))).collect(), revision)),
+                WatchMsg::Events { revision, events } => {
+                    let repeated = events.iter().take_while(|event| Some(event.kv.mod_revision) == self.resumed).count();
+                    let needed = if repeated == 1 { &events[1..] } else { &events[..] };
+                    return Ok((needed.iter().map(change).collect::<Result<_, _>>()?, revision));
+                }
             }
         }
     }
 }
 
-fn change(event: &Event) -> Change {
-    let object = |kv: &KeyValue| Cached::new(kv.key.clone(), &kv.value, kv.mod_revision).map(Arc::new);
+/// An event as a change. The previous state of an object is compacted one revision before the event itself: without it, a deletion could not be
+/// reported, so the history counts as compacted.
+fn change(event: &Event) -> Result<Arc<Change>, KvError> {
+    let is_creation = event.kind == EventKind::Put && event.kv.create_revision == event.kv.mod_revision;
+    if event.prev.is_none() && !is_creation {
+        return Err(KvError::Compacted { compact: event.kv.mod_revision });
+    }
+    let object = |kv: &KeyValue| parse(kv, EventType::Added).map(Arc::new);
     let new = if event.kind == EventKind::Put { object(&event.kv) } else { None };
-    Change::new(event.kv.mod_revision, event.prev.as_ref().and_then(object), new)
+    Ok(Arc::new(Change::new(event.kv.mod_revision, event.prev.as_ref().and_then(object), new)))
 }

@@ -6,13 +6,16 @@ use std::time::Duration;
 
 use kontiki_base::env::Mono;
 use kontiki_base::kv::KvError;
-use kontiki_base::{Code, Revision};
+use kontiki_base::{Code, Revision, mutant};
+use kontiki_registry::row::Row;
 use kontiki_registry::status::Status;
+use serde_json::Value;
 use tokio::sync::watch;
 
 use super::list::Selection;
 use super::replay::History;
 use crate::cache::change::{Cached, Change, EventType};
+use crate::cache::quorum;
 use crate::cache::row::{Cursor, Phase, RowCache, Step, portion};
 use crate::core::Core;
 use crate::error::Result;
@@ -33,6 +36,8 @@ pub(crate) enum Begin {
     State(Option<Revision>),
     /// With the changes after this revision.
     After(Revision),
+    /// With the changes that a client may have missed if the last event it received had this resourceVersion (see [`super::resume`]).
+    Resume(Revision),
     /// With whatever comes next.
     Now,
 }
@@ -83,6 +88,8 @@ pub(crate) struct Watch {
     initial_end: Option<Revision>,
     /// Changes up to here have been delivered, or are not wanted.
     reached: Revision,
+    /// The revision that a REST client resumes from, until the watch has reached it. Its first event is skipped.
+    resumed: Option<Revision>,
     bookmarks: bool,
     next_bookmark: Mono,
     ends: Mono,
@@ -101,6 +108,15 @@ impl Drop for Watch {
     }
 }
 
+/// Parses the object of an event, to show it in another version or format.
+pub(crate) fn parse_event_object(row: &Row, json: &[u8]) -> Result<Value> {
+    serde_json::from_slice(json).map_err(|error| {
+        let resource = row.group_resource();
+        tracing::error!(resource, %error, "cannot read the object of a watch event");
+        Status::internal(&format!("cannot read the object of a watch event for {resource}: {error}"))
+    })
+}
+
 /// What became of reading history from before the window.
 fn history_failed(asked: Revision, floor: Revision, error: KvError) -> Status {
     match error {
@@ -112,19 +128,26 @@ fn history_failed(asked: Revision, floor: Revision, error: KvError) -> Status {
 impl Core {
     /// WATCH. Too far back is [`Code::Compacted`].
     pub(crate) async fn watch(self: &Arc<Self>, request: WatchRequest) -> Result<Watch> {
+        if self.hub.is_quorum_lost() {
+            return Err(quorum::lost());
+        }
         let selection = request.selection;
-        let quorum = match request.begin {
+        let oldest = match request.begin {
             Begin::State(None) => self.quorum_revision().await?,
             Begin::State(Some(revision)) => revision,
-            Begin::After(_) | Begin::Now => Revision::ZERO,
+            Begin::After(_) | Begin::Resume(_) | Begin::Now => Revision::ZERO,
         };
         let unavailable = || Status::new(Code::Unavailable, "the watch cache is not ready yet");
         // In this order: a cache that dies during the wait would show its last state as if it were that of now.
-        self.not_older(quorum).await?;
+        self.not_older(oldest).await?;
         let cache = self.cache(&selection.row).await.ok_or_else(unavailable)?;
         let applied = || self.hub.applied();
         let ticks = cache.subscribe();
         let mut present = VecDeque::new();
+        let resumed = match request.begin {
+            Begin::Resume(revision) if mutant!("M89", !cache.is_unshared(revision), false) => Some(revision),
+            _ => None,
+        };
         let (reached, source) = match request.begin {
             Begin::State(_) => {
                 let (revision, objects, cursor) = cache.snapshot_and_follow(&selection.prefix(), applied);
@@ -135,10 +158,13 @@ impl Core {
                 let (revision, cursor) = cache.follow_next(applied);
                 (revision, Source::Window(cursor))
             }
-            Begin::After(revision) => match cache.follow(revision) {
-                Ok(there) => (revision, Source::Window(there)),
-                Err(gone) => (revision, self.before_window(&selection, revision, gone.floor).await?),
-            },
+            Begin::After(revision) | Begin::Resume(revision) => {
+                let after = if resumed.is_some() { Revision::new(revision.get() - 1) } else { revision };
+                match cache.follow(after) {
+                    Ok(cursor) => (after, Source::Window(cursor)),
+                    Err(gone) => (after, self.before_window(&selection, after, resumed, gone.floor).await?),
+                }
+            }
         };
         let now = self.env.now_mono();
         let jitter = Duration::from_secs(self.env.random_u64() % LIFE.as_secs());
@@ -154,6 +180,7 @@ impl Core {
             present,
             initial_end: (request.mark_end && wants_state).then_some(reached),
             reached,
+            resumed,
             bookmarks: request.bookmarks,
             next_bookmark: now,
             ends,
@@ -163,14 +190,14 @@ impl Core {
         Ok(watch)
     }
 
-    async fn before_window(&self, selection: &Selection, from: Revision, floor: Revision) -> Result<Source> {
+    async fn before_window(&self, selection: &Selection, from: Revision, resumed: Option<Revision>, floor: Revision) -> Result<Source> {
         let history = tokio::select! {
-            history = self.history(selection, from) => history,
+            history = self.history(selection, from, resumed) => history,
             () = self.env.sleep(HISTORY_PATIENCE) => Err(KvError::Timeout),
         };
         match history {
             Ok(history) => Ok(Source::History(Box::new(history))),
-            Err(error) => Err(history_failed(from, floor, error)),
+            Err(error) => Err(history_failed(resumed.unwrap_or(from), floor, error)),
         }
     }
 }
@@ -215,9 +242,10 @@ impl Watch {
                 let upto = changes.last().map_or(self.reached, |last| last.revision);
                 Ok(self.deliver(&changes, upto))
             }
+            Step::Idle(_) if self.core.hub.is_quorum_lost() => Err(quorum::lost()),
             Step::Idle(revision) => Ok(self.idle(revision).await.into_iter().collect()),
             Step::Lost => {
-                self.source = self.core.before_window(&self.selection, self.reached, Revision::ZERO).await?;
+                self.source = self.core.before_window(&self.selection, self.reached, self.resumed, Revision::ZERO).await?;
                 Ok(Vec::new())
             }
             Step::Over => {
@@ -237,6 +265,7 @@ impl Watch {
         let core = self.core.clone();
         let piece = tokio::select! {
             piece = history.next() => piece,
+            () = core.hub.wait_for_quorum_loss() => return Err(quorum::lost()),
             () = core.stopped() => {
                 self.over = true;
                 return Ok(Vec::new());
@@ -253,7 +282,12 @@ impl Watch {
             let kind = change.seen_by(|object| self.selection.matches(object))?;
             Some(Item::Change(kind, change.clone()))
         };
-        let items = changes.iter().filter(|c| c.revision > self.reached).filter_map(seen).collect();
+        let mut items: Vec<Item> = changes.iter().filter(|c| c.revision > self.reached).filter_map(seen).collect();
+        if let Some(resumed) = self.resumed.take_if(|resumed| upto >= *resumed)
+            && matches!(items.first(), Some(Item::Change(_, first)) if first.revision == resumed)
+        {
+            items.remove(0);
+        }
         self.reached = self.reached.max(upto);
         items
     }
@@ -266,8 +300,11 @@ impl Watch {
             return None;
         }
         if self.bookmarks && now >= self.next_bookmark {
+            if self.core.advance_past_shared(&self.selection.row, revision).await {
+                return None;
+            }
             self.plan_bookmark(now);
-            if revision >= self.reached {
+            if revision >= self.resumed.unwrap_or(self.reached) {
                 return Some(Item::Bookmark(revision, false));
             }
         }

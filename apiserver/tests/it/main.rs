@@ -34,6 +34,7 @@ mod passed;
 mod policies;
 mod proxies;
 mod quotas;
+mod resume;
 mod streams;
 mod survey;
 mod tokens;

@@ -101,6 +101,7 @@ catalogue! {
     "M86" "agents/control/src/controllers/workload/statefulset/order.rs" "the first pod of a StatefulSet is never updated", "off by one" => "K23";
     "M87" "agents/control/src/schedule/devices/inventory.rs" "devices count as taken only when the informer says so", "check, then act" => "K24";
     "M88" "agents/control/src/controllers/device/release.rs" "a claim lets go of a pod that is still ending", "Kubernetes' rule" => "K24";
+    "M89" "apiserver/src/verbs/watch.rs" "a REST watch that resumes inside a transaction skips the rest of it", "lost watch events" => "K11";
 }
 
 #[cfg(test)]

@@ -1,0 +1,45 @@
+//! Whether the store has been without a leader for so long that watches must not stay open.
+//!
+//! A server that is cut off from the quorum receives no changes. Its watches would look like those of a quiet cluster, so they are closed, and
+//! their clients resume at another server.
+
+use std::time::Duration;
+
+use kontiki_base::Code;
+use kontiki_base::env::Env;
+use kontiki_base::kv::Kv;
+use kontiki_registry::status::Status;
+
+/// How long watches stay open while the store has no leader. An ordinary election ends well before.
+const NO_LEADER_TIMEOUT: Duration = Duration::from_secs(5);
+
+/// Why a watch is closed or refused while the quorum is lost.
+pub(crate) fn lost() -> Status {
+    Status::new(Code::NoLeader, "this server cannot reach a quorum of the store and sees no changes; resume the watch at another server")
+}
+
+/// Calls `report(true)` when the quorum is lost and `report(false)` when it is back. Never returns.
+pub(super) async fn monitor(kv: &dyn Kv, env: &dyn Env, report: impl Fn(bool)) {
+    loop {
+        wait_until_leader_is(false, kv).await;
+        tokio::select! {
+            biased;
+            () = wait_until_leader_is(true, kv) => continue,
+            () = env.sleep(NO_LEADER_TIMEOUT) => {}
+        }
+        tracing::warn!(timeout = ?NO_LEADER_TIMEOUT, "the store has no leader; closing all watches");
+        report(true);
+        wait_until_leader_is(true, kv).await;
+        report(false);
+    }
+}
+
+async fn wait_until_leader_is(known: bool, kv: &dyn Kv) {
+    loop {
+        let status = kv.status();
+        if status.has_leader == known {
+            return;
+        }
+        kv.status_changed(status).await;
+    }
+}

@@ -1,0 +1,221 @@
+//! Watches that are cut and resumed, and watches on a server without quorum.
+
+use std::collections::BTreeSet;
+use std::sync::Arc;
+
+use futures::StreamExt as _;
+use kontiki_base::kv::{Kv, KvError, KvStatus, RangeReq, RangeRes, Txn, TxnRes, WatchReq, WatchStream};
+use kontiki_base::{BoxFuture, LeaseId, Revision, Term};
+use kontiki_mvcc::LocalKv;
+use kontiki_proto::api::{self, resources_client::ResourcesClient, write::Write};
+use serde_json::{Value, json};
+use tokio::sync::watch;
+
+use crate::common::{Pki, Server, config, rv};
+use crate::guarded::{resource, soon};
+
+/// A resource whose cache is loaded from the start.
+const WARM: &str = "configmaps";
+/// A resource whose cache is loaded by the first list or watch.
+const COLD: &str = "limitranges";
+
+/// Type, name and resourceVersion.
+type Event = (String, String, i64);
+
+fn path(plural: &str) -> String {
+    format!("/api/v1/namespaces/default/{plural}")
+}
+
+fn create(plural: &str, name: &str) -> Write {
+    let object = api::Object { raw: json!({"metadata": {"name": name}}).to_string().into(), ..Default::default() };
+    Write::Create(api::CreateRequest {
+        resource: resource(plural),
+        namespace: "default".into(),
+        object: Some(object),
+        ..Default::default()
+    })
+}
+
+fn delete(plural: &str, name: &str) -> Write {
+    let object = api::ObjectRef { resource: resource(plural), namespace: "default".into(), name: name.into(), ..Default::default() };
+    Write::Delete(api::DeleteRequest { r#ref: Some(object), ..Default::default() })
+}
+
+async fn transact(server: &Server, writes: impl IntoIterator<Item = Write>) -> i64 {
+    let writes = writes.into_iter().map(|write| api::Write { write: Some(write) }).collect();
+    let mut client = ResourcesClient::new(server.channel(server.admin()).await);
+    client.transact(api::TransactRequest { writes, options: None }).await.unwrap().into_inner().revision
+}
+
+/// The names in the events after `version`, up to an object that is created to mark the end.
+async fn names_after(server: &Server, plural: &str, version: i64) -> Vec<String> {
+    let mut watch = server.watch(&format!("{}?watch=1&resourceVersion={version}", path(plural))).await;
+    let end = server.must(&path(plural), json!({"metadata": {"generateName": "end-"}})).await;
+    let mut names = Vec::new();
+    loop {
+        let (kind, name, _) = watch.event().await;
+        assert_ne!(kind, "ERROR");
+        if name == end["metadata"]["name"] {
+            return names;
+        }
+        names.push(name);
+    }
+}
+
+#[tokio::test]
+async fn watch_that_is_cut_after_any_event_misses_nothing() {
+    const CUTS: usize = 1_000;
+    let server = Server::start().await;
+    let start = rv(&server.get(&path(WARM)).await.1);
+    let mut expected: Vec<Event> = Vec::new();
+    let mut round = 0;
+    // Each round creates one to six objects and deletes those of the round before.
+    while expected.len() <= CUTS + 20 {
+        let names = |round: usize| (0..=round % 6).map(move |index| format!("r{round}-{index}"));
+        let created: Vec<String> = names(round).collect();
+        let deleted: Vec<String> = round.checked_sub(1).into_iter().flat_map(names).collect();
+        let writes = created.iter().map(|name| create(WARM, name)).chain(deleted.iter().map(|name| delete(WARM, name)));
+        let revision = transact(&server, writes).await;
+        expected.extend(created.into_iter().map(|name| ("ADDED".to_owned(), name, revision)));
+        expected.extend(deleted.into_iter().map(|name| ("DELETED".to_owned(), name, revision)));
+        round += 1;
+    }
+    let mut uncut = server.watch(&format!("{}?watch=1&resourceVersion={start}", path(WARM))).await;
+    for event in &expected {
+        assert_eq!(&uncut.event().await, event);
+    }
+    for (cut, (_, _, version)) in expected.iter().enumerate().take(CUTS) {
+        let mut resumed = server.watch(&format!("{}?watch=1&resourceVersion={version}", path(WARM))).await;
+        let first_of_revision = expected.iter().position(|event| event.2 == *version).unwrap();
+        // From the second event of the revision on, and so everything after the cut.
+        for event in &expected[first_of_revision + 1..=cut + 1] {
+            assert_eq!(&resumed.event().await, event, "cut after event {cut}");
+        }
+    }
+}
+
+#[tokio::test]
+async fn watch_resumes_inside_a_transaction_that_the_cache_has_not_seen() {
+    for deletes in [false, true] {
+        let server = Server::start().await;
+        let mut revision = transact(&server, ["a", "b", "c"].map(|name| create(COLD, name))).await;
+        if deletes {
+            revision = transact(&server, ["a", "b", "c"].map(|name| delete(COLD, name))).await;
+        }
+        assert_eq!(names_after(&server, COLD, revision).await, ["b", "c"], "the cache was loaded at that very revision");
+    }
+    let server = Server::start().await;
+    let revision = transact(&server, ["a", "b", "c"].map(|name| create(COLD, name))).await;
+    let single = transact(&server, [create(COLD, "d")]).await;
+    transact(&server, [create(COLD, "e")]).await;
+    assert_eq!(names_after(&server, COLD, revision).await, ["b", "c", "d", "e"], "the cache was loaded later");
+    assert_eq!(names_after(&server, COLD, single).await[0], "e", "a revision with one event is not repeated");
+}
+
+#[tokio::test]
+async fn watch_from_a_list_or_a_bookmark_repeats_nothing() {
+    let server = Server::start().await;
+    for plural in [WARM, COLD] {
+        transact(&server, ["a", "b", "c"].map(|name| create(plural, name))).await;
+        let (_, list) = server.get(&path(plural)).await;
+        assert_eq!(names_after(&server, plural, rv(&list)).await, [""; 0], "{plural}");
+    }
+    let revision = transact(&server, ["d", "e"].map(|name| create(WARM, name))).await;
+    let query = format!("watch=1&resourceVersion={revision}&allowWatchBookmarks=true&timeoutSeconds=3");
+    let mut watch = server.watch(&format!("{}?{query}", path(WARM))).await;
+    assert_eq!(watch.event().await.1, "e");
+    let (kind, _, bookmark) = watch.event().await;
+    assert_eq!(kind, "BOOKMARK");
+    assert_eq!(names_after(&server, WARM, bookmark).await, [""; 0]);
+}
+
+#[tokio::test]
+async fn deletion_whose_last_state_is_compacted_expires_the_watch() {
+    let server = Server::start().await;
+    let created = transact(&server, [create(COLD, "a")]).await;
+    let deleted = transact(&server, [delete(COLD, "a")]).await;
+    transact(&server, [create(COLD, "b")]).await;
+    server.kv.compact(Revision::new(deleted)).await.unwrap();
+    let mut client = ResourcesClient::new(server.channel(server.admin()).await);
+    let request = api::WatchRequest { resource: resource(COLD), after_revision: created, ..Default::default() };
+    assert_eq!(client.watch(request).await.unwrap_err().code(), tonic::Code::OutOfRange);
+}
+
+#[tokio::test]
+async fn grpc_watch_shows_a_transaction_at_one_revision() {
+    let server = Server::start().await;
+    let before = server.kv.revisions().revision.get();
+    let revision = transact(&server, ["a", "b", "c"].map(|name| create(WARM, name))).await;
+    let mut client = ResourcesClient::new(server.channel(server.admin()).await);
+    let request = api::WatchRequest { resource: resource(WARM), after_revision: before, ..Default::default() };
+    let messages: Vec<_> = client.watch(request).await.unwrap().into_inner().take(3).map(Result::unwrap).collect().await;
+    let revisions: BTreeSet<i64> = messages.iter().map(|message| message.object.as_ref().unwrap().revision).collect();
+    assert_eq!(revisions, BTreeSet::from([revision]));
+    assert_eq!(messages.iter().map(|message| message.revision).collect::<Vec<_>>(), [revision - 1, revision - 1, revision]);
+}
+
+/// A store that can lose its leader.
+struct Partitionable {
+    kv: LocalKv,
+    has_leader: watch::Sender<bool>,
+}
+
+impl Kv for Partitionable {
+    fn range(&self, req: RangeReq) -> BoxFuture<'_, Result<RangeRes, KvError>> {
+        self.kv.range(req)
+    }
+
+    fn txn(&self, txn: Txn, fence: Option<Term>) -> BoxFuture<'_, Result<TxnRes, KvError>> {
+        self.kv.txn(txn, fence)
+    }
+
+    fn grant(&self, seconds: i64) -> BoxFuture<'_, Result<LeaseId, KvError>> {
+        self.kv.grant(seconds)
+    }
+
+    fn watch(&self, req: WatchReq) -> BoxFuture<'_, Result<Box<dyn WatchStream>, KvError>> {
+        self.kv.watch(req)
+    }
+
+    fn compact(&self, revision: Revision) -> BoxFuture<'_, Result<(), KvError>> {
+        self.kv.compact(revision)
+    }
+
+    fn status(&self) -> KvStatus {
+        KvStatus { has_leader: *self.has_leader.borrow(), ..self.kv.status() }
+    }
+
+    fn status_changed(&self, seen: KvStatus) -> BoxFuture<'_, ()> {
+        Box::pin(async move {
+            self.has_leader.subscribe().wait_for(|has_leader| *has_leader != seen.has_leader).await.unwrap();
+        })
+    }
+}
+
+#[tokio::test]
+async fn watches_end_on_a_server_without_quorum() {
+    let pki = Pki::new();
+    let kv = LocalKv::new();
+    let store = Arc::new(Partitionable { kv: kv.clone(), has_leader: watch::Sender::new(true) });
+    let mut config = config(&pki, &kv);
+    config.kv = store.clone();
+    let server = Server::start_with(pki, kv, config).await;
+    let now = server.kv.revisions().revision.get();
+    let url = format!("{}?watch=1&resourceVersion={now}", path(WARM));
+    let mut client = ResourcesClient::new(server.channel(server.admin()).await);
+    let request = api::WatchRequest { resource: resource(WARM), after_revision: now, ..Default::default() };
+    let mut rest = server.watch(&url).await;
+    let mut grpc = client.watch(request.clone()).await.unwrap().into_inner();
+    let survey = client.survey(api::SurveyRequest { after_revision: now, without: Vec::new() }).await.unwrap().into_inner();
+
+    store.has_leader.send_replace(false);
+    assert_eq!(rest.next().await, None::<Value>);
+    assert_eq!(grpc.message().await.unwrap_err().code(), tonic::Code::Unavailable);
+    let survey_end = survey.collect::<Vec<_>>().await.pop().unwrap();
+    assert_eq!(survey_end.unwrap_err().code(), tonic::Code::Unavailable);
+    assert_eq!(server.watch(&url).await.code, 429);
+    assert_eq!(client.watch(request).await.unwrap_err().code(), tonic::Code::Unavailable);
+
+    store.has_leader.send_replace(true);
+    soon("watches are served again", async || server.watch(&url).await.code == 200).await;
+}
