@@ -125,6 +125,21 @@ pub(super) fn write_options(options: Option<&api::WriteOptions>) -> Result<Write
     })
 }
 
+/// The options of one write of a transaction: its own, and where it sets none, the `common` ones of the transaction.
+pub(super) fn write_options_within(common: &api::WriteOptions, own: Option<&api::WriteOptions>) -> Result<WriteOptions> {
+    let Some(own) = own else { return write_options(Some(common)) };
+    if own.fence_term > 0 && common.fence_term > 0 && own.fence_term != common.fence_term {
+        return Err(Status::bad_request("options.fence_term: a write names another term than its transaction"));
+    }
+    let own_or_common = |own: &String, common: &String| if own.is_empty() { common.clone() } else { own.clone() };
+    write_options(Some(&api::WriteOptions {
+        dry_run: own.dry_run || common.dry_run,
+        field_manager: own_or_common(&own.field_manager, &common.field_manager),
+        field_validation: own_or_common(&own.field_validation, &common.field_validation),
+        fence_term: own.fence_term.max(common.fence_term),
+    }))
+}
+
 /// The object of a write.
 pub(super) fn object(
     core: &Core,

@@ -13,7 +13,7 @@ use axum::body::Body;
 use kontiki_base::limits;
 use kontiki_proto::api;
 use kontiki_proto::api::resources_server::{Resources, ResourcesServer, SERVICE_NAME};
-use kontiki_registry::rbac::{self, Decision, User};
+use kontiki_registry::rbac::{self, User};
 use kontiki_registry::row::{Row, Verb};
 use kontiki_registry::status::Status;
 use tonic::{Request, Response};
@@ -244,10 +244,7 @@ impl Resources for Door {
     async fn survey(&self, request: Request<api::SurveyRequest>) -> std::result::Result<Response<Self::SurveyStream>, tonic::Status> {
         let user = Self::user(&request);
         let everything = rbac::Target::Resource { group: "*", resource: "*", subresource: "", namespace: "", name: "" };
-        let allowed = match rbac::authorize(&user, "watch", everything) {
-            Decision::Allow => Ok(()),
-            Decision::Deny(why) => Err(rbac::forbidden(&user, "watch", everything, &why)),
-        };
+        let allowed = self.core.allow(&user, "watch", everything);
         answer(allowed.map(|()| survey::survey(self.core.clone(), request.into_inner())))
     }
 

@@ -17,14 +17,13 @@ use serde_json::Value;
 use super::{Door, convert};
 use crate::body;
 use crate::error::Result;
-use crate::hooks::subresources::hear_fixed;
 use crate::rest::patch_of;
 use crate::sub::{binding, eviction, review, scale};
 use crate::verbs::commit::Done;
 use crate::verbs::create::NewObject;
-use crate::verbs::transact::OneWrite;
+use crate::verbs::transact::{OneWrite, check_size};
 use crate::verbs::update::{Change, Update};
-use crate::verbs::{Said, Target, WriteOptions};
+use crate::verbs::{Target, WriteOptions, check_namespace};
 
 /// The subresource that shows a workload as a number of replicas.
 const SCALE: &str = "scale";
@@ -50,12 +49,10 @@ impl Door {
             }
             _ => {}
         }
-        let creation = self.creation(user, request, &options, warnings)?;
-        self.hear(user, request, &options, warnings).await?;
-        let done = match creation {
+        let done = match self.creation(user, request, &options, warnings).await? {
             OneWrite::Create(new) => self.core.create(user, &new, &options).await?,
-            OneWrite::Update(update) => self.core.update(user, &update, &options).await?,
-            OneWrite::Delete(..) => return Err(Status::internal("a creation became a deletion")),
+            OneWrite::Derived(binding) => self.core.update_derived(user, &binding, &options).await?,
+            OneWrite::Update(_) | OneWrite::Delete(..) => return Err(Status::internal("a creation became another kind of write")),
         };
         self.warn(&done, &request.subresource, &options, warnings);
         Ok(convert::from_done(&done))
@@ -71,11 +68,10 @@ impl Door {
         let row = convert::row(&self.core, request.resource.as_ref())?;
         let sub = subresource(&row, &request.subresource)?;
         self.authorize(user, "create", &row, &sub.name, &request.namespace, &request.name)?;
-        let body = sub_body(&sub, request.object.as_ref(), options, warnings)?;
-        let how = DeleteOptions::from_body(&body["deleteOptions"])?;
-        self.hear(user, request, options, warnings).await?;
-        let target = Target::of(&row, &request.namespace, &request.name);
-        eviction::evict(&self.core, user, &target, &how, options).await?;
+        let mut body = sub_body(&sub, request.object.as_ref(), options, warnings)?;
+        // The request names the pod, so the Eviction need not.
+        val::default_str(val::map_mut(&mut body, &["metadata"]), "name", &request.name);
+        eviction::evict(&self.core, user, &Target::of(&row, &request.namespace, &request.name), body, options).await?;
         warnings.extend(options.said.take());
         Ok(convert::from_tree(&crate::rest::success()))
     }
@@ -107,26 +103,11 @@ impl Door {
         self.authorize(user, "create", &row, &sub.name, &request.namespace, &request.name)?;
         let body = sub_body(&sub, request.object.as_ref(), options, warnings)?;
         let account = Target::of(&row, &request.namespace, &request.name);
-        Ok(convert::from_tree(&self.core.issue(user, &account, body, warnings).await?))
-    }
-
-    /// Asks others about what is created at a subresource.
-    async fn hear(&self, user: &User, request: &api::CreateRequest, options: &WriteOptions, warnings: &mut Vec<String>) -> Result<()> {
-        if request.subresource.is_empty() {
-            return Ok(());
-        }
-        let row = convert::row(&self.core, request.resource.as_ref())?;
-        if !self.core.hooks.concern(&row) {
-            return Ok(());
-        }
-        let sub = subresource(&row, &request.subresource)?;
-        let (target, body) =
-            (Target::of(&row, &request.namespace, &request.name), sub_body(&sub, request.object.as_ref(), options, warnings)?);
-        hear_fixed(&self.core, user, &target, &sub.name, &body, options).await
+        Ok(convert::from_tree(&self.core.issue(user, &account, body, options, warnings).await?))
     }
 
     /// What a CreateRequest comes to: a new object, or a binding of one that is there.
-    fn creation<'a>(
+    async fn creation<'a>(
         &self,
         user: &User,
         request: &api::CreateRequest,
@@ -139,20 +120,14 @@ impl Door {
         match request.subresource.as_str() {
             "" if row.is_stored() => {
                 let mut object = convert::object(&self.core, &row, request.object.as_ref(), options, warnings)?;
-                if row.namespaced {
-                    let given = object["metadata"]["namespace"].as_str().unwrap_or_default();
-                    if !given.is_empty() && given != request.namespace {
-                        return Err(Status::bad_request(
-                            "the namespace of the provided object does not match the namespace sent on the request",
-                        ));
-                    }
-                    val::put(&mut object, &["metadata", "namespace"], Value::String(request.namespace.clone()));
-                }
-                Ok(OneWrite::Create(NewObject { target: Target::of(&row, &request.namespace, ""), body: object, applied: false }))
+                let target = Target::of(&row, &request.namespace, "");
+                check_namespace(&target, &mut object)?;
+                Ok(OneWrite::Create(NewObject { target, body: object, applied: false }))
             }
             "binding" => {
                 let body = sub_body(&subresource(&row, "binding")?, request.object.as_ref(), options, warnings)?;
-                Ok(OneWrite::Update(binding::bind(&self.core, &request.namespace, &request.name, &body)?))
+                let pod = Target::of(&row, &request.namespace, &request.name);
+                Ok(OneWrite::Derived(binding::admit(&self.core, user, &pod, "binding", body, options).await?))
             }
             "" => Err(Status::unimplemented(&format!("Create of {} over gRPC", row.kind))),
             other => Err(Status::unimplemented(&format!("Create of subresource {other}"))),
@@ -162,8 +137,10 @@ impl Door {
     pub(super) async fn update_object(&self, user: &User, request: &api::UpdateRequest, warnings: &mut Vec<String>) -> Result<api::Object> {
         let options = convert::write_options(request.options.as_ref())?;
         let update = self.replacement(user, request, &options, warnings)?;
-        // Controllers come through this door. Who finalizes by hand, through the other one, wants the end whatever is left.
-        if !options.dry_run && request.r#ref.as_ref().is_some_and(|r| r.subresource == "finalize") {
+        // The namespace controller finalizes over gRPC. Who does so by hand, over REST, wants the namespace gone whatever is left in it. The
+        // deletions are made in the server's name, so the right to finalize is not enough for them.
+        let finalizes = subresource_of(request.r#ref.as_ref()) == "finalize";
+        if finalizes && !options.dry_run && user.in_group("system:masters") {
             crate::crd::empty_namespace(&self.core, &update.target, &options).await?;
         }
         let done = self.core.update(user, &update, &options).await?;
@@ -192,14 +169,19 @@ impl Door {
         self.authorize(user, "update", &target.row, &named.sub, &target.namespace, &target.name)?;
         let sub = named.sub()?;
         if let Some(sub) = sub.as_ref().filter(|sub| sub.name == SCALE) {
-            let change = scale::replacing(&self.core, &target, sub_body(sub, request.object.as_ref(), options, warnings)?);
+            let mut body = sub_body(sub, request.object.as_ref(), options, warnings)?;
+            require_revision(&mut body, request.object.as_ref(), warnings)?;
+            let change = scale::replacing(&self.core, &target, body);
             return Ok(Update { target, sub: Some(sub.clone()), write: Write::Patch, own: false, change });
         }
-        let object = convert::object(&self.core, &target.row, request.object.as_ref(), options, warnings)?;
-        if named.sub == "finalize" {
-            return Ok(crate::sub::finalizing(target, object));
+        if named.sub != "finalize" {
+            whole_only(&named.sub, "Update")?;
         }
-        whole_only(&named.sub, "Update")?;
+        let mut object = convert::object(&self.core, &target.row, request.object.as_ref(), options, warnings)?;
+        require_revision(&mut object, request.object.as_ref(), warnings)?;
+        if let Some(sub) = sub.as_ref().filter(|sub| sub.name == "finalize") {
+            return Ok(crate::sub::finalizing(target, sub, object));
+        }
         let change: Box<Change<'a>> = Box::new(move |_| Ok(object.clone()));
         Ok(Update { target, sub, write: Write::Update, own: false, change })
     }
@@ -268,6 +250,10 @@ impl Door {
         whole_only(&named.sub, "Apply")?;
         let object = request.object.as_ref().ok_or_else(|| Status::bad_request("object: required"))?;
         let (change, write) = patch_of(&self.core, &target.row, PatchType::ApplyYaml, &object.raw, &options, request.force, &named.sub)?;
+        let change = match convert::revision(object.revision)? {
+            Some(revision) => only_at(revision, &target, change),
+            None => change,
+        };
         let update = Update { target, sub, write, own: false, change };
         let done = self.core.update(user, &update, &options).await?;
         self.warn(&done, subresource_of(request.r#ref.as_ref()), &options, warnings);
@@ -320,43 +306,81 @@ impl Door {
         request: &api::TransactRequest,
         warnings: &mut Vec<String>,
     ) -> Result<api::TransactResponse> {
-        let options = convert::write_options(request.options.as_ref())?;
+        check_size(request.writes.len())?;
+        let common = request.options.clone().unwrap_or_default();
         let mut writes = Vec::with_capacity(request.writes.len());
-        // Each write speaks for itself.
-        let mut own = Vec::with_capacity(request.writes.len());
-        for (i, write) in request.writes.iter().enumerate() {
-            use api::write::Write as One;
-            let options = WriteOptions { said: Said::default(), ..options.clone() };
-            let (one, sub) = match &write.write {
-                Some(One::Create(create)) => {
-                    let creation = self.creation(user, create, &options, warnings)?;
-                    self.hear(user, create, &options, warnings).await?;
-                    (creation, create.subresource.as_str())
-                }
-                Some(One::Update(update)) => {
-                    (OneWrite::Update(self.replacement(user, update, &options, warnings)?), subresource_of(update.r#ref.as_ref()))
-                }
-                Some(One::Patch(patch)) => (OneWrite::Update(self.patching(user, patch, &options)?), subresource_of(patch.r#ref.as_ref())),
-                Some(One::Delete(delete)) => {
-                    let (target, how) = self.deletion(user, delete)?;
-                    (OneWrite::Delete(target, how), "")
-                }
-                None => return Err(Status::bad_request(format!("writes[{i}]: nothing in it"))),
-            };
-            writes.push(one);
-            own.push((sub, options));
+        for (index, write) in request.writes.iter().enumerate() {
+            let write = write.write.as_ref().ok_or_else(|| Status::bad_request(format!("writes[{index}]: nothing in it")))?;
+            writes.push(self.transaction_write(user, write, &common, warnings).await?);
         }
-        let (revision, done) = self.core.transact(user, &writes, &options).await?;
-        warnings.extend(options.said.take());
-        for ((one, done), (sub, options)) in writes.iter().zip(&done).zip(&own) {
-            match one {
+        let each: Vec<_> = writes.iter().map(|one| (&one.write, &one.options)).collect();
+        let (revision, done) = self.core.transact_each(user, &each).await?;
+        for (TransactionWrite { write, sub, options }, done) in writes.iter().zip(&done) {
+            match write {
                 OneWrite::Delete(target, how) => self.warn_deleted(target, how, options, warnings),
-                OneWrite::Create(_) | OneWrite::Update(_) => self.warn(done, sub, options, warnings),
+                OneWrite::Create(_) | OneWrite::Update(_) | OneWrite::Derived(_) => self.warn(done, sub, options, warnings),
             }
         }
-        warnings.extend(options.said.take());
         Ok(api::TransactResponse { revision: revision.get(), objects: answer(revision, &done) })
     }
+
+    /// Authorizes and decodes one write of a transaction whose own options are `common`.
+    async fn transaction_write<'a>(
+        &self,
+        user: &User,
+        write: &'a api::write::Write,
+        common: &api::WriteOptions,
+        warnings: &mut Vec<String>,
+    ) -> Result<TransactionWrite<'a>> {
+        use api::write::Write as One;
+        let (own, sub) = match write {
+            One::Create(create) => (&create.options, create.subresource.as_str()),
+            One::Update(update) => (&update.options, subresource_of(update.r#ref.as_ref())),
+            One::Patch(patch) => (&patch.options, subresource_of(patch.r#ref.as_ref())),
+            One::Delete(delete) => (&delete.options, ""),
+        };
+        let options = convert::write_options_within(common, own.as_ref())?;
+        let write = match write {
+            One::Create(create) => self.creation(user, create, &options, warnings).await?,
+            One::Update(update) => OneWrite::Update(self.replacement(user, update, &options, warnings)?),
+            One::Patch(patch) => OneWrite::Update(self.patching(user, patch, &options)?),
+            One::Delete(delete) => {
+                let (target, how) = self.deletion(user, delete)?;
+                OneWrite::Delete(target, how)
+            }
+        };
+        Ok(TransactionWrite { write, sub, options })
+    }
+}
+
+/// One write of a `Transact`, authorized and decoded.
+struct TransactionWrite<'a> {
+    write: OneWrite<'a>,
+    sub: &'a str,
+    options: WriteOptions,
+}
+
+/// Makes `Object.revision` the precondition of an update whose JSON has no `resourceVersion`.
+fn require_revision(object: &mut Value, sent: Option<&api::Object>, warnings: &mut Vec<String>) -> Result<()> {
+    let Some(revision) = convert::revision(sent.map_or(0, |sent| sent.revision))? else { return Ok(()) };
+    let revision = revision.to_resource_version();
+    match val::str_at(object, &["metadata", "resourceVersion"]) {
+        "" | "0" => val::put(object, &["metadata", "resourceVersion"], Value::String(revision)),
+        given if given == revision => {}
+        given => warnings.push(format!("object.revision ({revision}) is ignored: it differs from metadata.resourceVersion ({given})")),
+    }
+    Ok(())
+}
+
+/// A change that conflicts unless the object is at `revision`.
+fn only_at(revision: Revision, target: &Target, change: Box<Change<'static>>) -> Box<Change<'static>> {
+    let target = target.clone();
+    Box::new(move |live| match live {
+        Some(live) if live["metadata"]["resourceVersion"] != revision.to_resource_version() => {
+            Err(Status::modified(&target.row, &target.name))
+        }
+        _ => change(live),
+    })
 }
 
 /// What a transaction tells of its objects. The store has taken all that was written in one request, so that it fits into one answer. What

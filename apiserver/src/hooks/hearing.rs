@@ -133,31 +133,58 @@ fn is_due(looks_again: bool, seen: Option<usize>, changes: usize) -> bool {
     seen.is_none_or(|seen| looks_again && seen < changes)
 }
 
+/// The mutating phase of one request: which policies and webhooks have seen which state of the object.
+pub(crate) struct Mutation<'a> {
+    hearing: &'a Hearing<'a>,
+    /// How often the object has been changed.
+    changes: usize,
+    /// For each policy, then each webhook: the value of `changes` after it last ran.
+    seen: Vec<Option<usize>>,
+}
+
+impl Mutation<'_> {
+    /// One round: policies, then webhooks, one after the other. Returns whether they changed the object.
+    pub(crate) async fn run(&mut self, object: &mut Value, old: Option<&Value>) -> Result<bool> {
+        let hearing = self.hearing;
+        let before = self.changes;
+        let (policies_seen, webhooks_seen) = self.seen.split_at_mut(hearing.all.changing.len());
+        for (bound, seen) in hearing.all.changing.iter().zip(policies_seen) {
+            if is_due(bound.policy.looks_again, *seen, self.changes) {
+                self.changes += usize::from(hearing.changed_by_policy(bound, object, old).await?);
+                *seen = Some(self.changes);
+            }
+        }
+        for (hook, seen) in hearing.all.mutating.iter().zip(webhooks_seen) {
+            if is_due(hook.looks_again, *seen, self.changes) {
+                self.changes += usize::from(hearing.changed_by_webhook(hook, object, old).await?);
+                *seen = Some(self.changes);
+            }
+        }
+        Ok(self.changes > before)
+    }
+
+    /// Records that a built-in plugin has changed the object since the last round.
+    pub(crate) fn note_change(&mut self) {
+        self.changes += 1;
+    }
+}
+
 impl Hearing<'_> {
     /// The same, of a request that has no options.
     pub(super) fn without_options(self) -> Self {
         Self { told: Value::Null, ..self }
     }
 
-    /// Asks those who may change an object, one after the other: policies, then webhooks.
+    /// Begins the mutating phase.
+    pub(crate) fn mutation(&self) -> Mutation<'_> {
+        Mutation { hearing: self, changes: 0, seen: vec![None; self.all.changing.len() + self.all.mutating.len()] }
+    }
+
+    /// The whole mutating phase, for requests that no built-in plugin changes between its two rounds.
     pub(crate) async fn change(&self, object: &mut Value, old: Option<&Value>) -> Result<()> {
-        let (policies, hooks) = (&self.all.changing, &self.all.mutating);
-        let mut changes = 0;
-        let mut seen = vec![None; policies.len() + hooks.len()];
-        for _round in 0..2 {
-            for (at, bound) in policies.iter().enumerate() {
-                if is_due(bound.policy.looks_again, seen[at], changes) {
-                    changes += usize::from(self.changed_by_policy(bound, object, old).await?);
-                    seen[at] = Some(changes);
-                }
-            }
-            for (at, hook) in hooks.iter().enumerate() {
-                let at = policies.len() + at;
-                if is_due(hook.looks_again, seen[at], changes) {
-                    changes += usize::from(self.changed_by_webhook(hook, object, old).await?);
-                    seen[at] = Some(changes);
-                }
-            }
+        let mut mutation = self.mutation();
+        if mutation.run(object, old).await? {
+            mutation.run(object, old).await?;
         }
         Ok(())
     }
@@ -176,9 +203,12 @@ impl Hearing<'_> {
         self.judge(object, old).await
     }
 
+    fn is_about_namespace(&self) -> bool {
+        self.target.row.group.is_empty() && self.target.row.kind == "Namespace"
+    }
+
     /// The request as rules see it.
     pub(super) fn asked<'v>(&'v self, object: Option<&'v Value>, old: Option<&'v Value>) -> Asked<'v> {
-        let is_namespace = self.target.row.group.is_empty() && self.target.row.kind == "Namespace";
         // Before it is created, an object has the name that it wants.
         let name =
             if self.target.name.is_empty() { object.map_or("", |object| str_at(object, &["metadata", "name"])) } else { &self.target.name };
@@ -187,7 +217,7 @@ impl Hearing<'_> {
             rows: &self.rows,
             sub: self.sub,
             name,
-            namespace: if is_namespace { object.or(old) } else { self.namespace.as_ref() },
+            namespace: if self.is_about_namespace() { object.or(old) } else { self.namespace.as_ref() },
             object,
             old,
         }
@@ -195,8 +225,8 @@ impl Hearing<'_> {
 
     /// The request in a version of its kind.
     pub(super) async fn seen<'v>(&'v self, asked: Asked<'v>, version: usize) -> Result<Seen<'v>> {
-        let (namespace, dry_run) = (&self.target.namespace, self.options.dry_run);
-        let request = Question { asked, user: self.user, namespace, dry_run, options: &self.told }.describe(version);
+        let namespace = if self.is_about_namespace() { asked.name } else { &self.target.namespace };
+        let request = Question { asked, user: self.user, namespace, dry_run: self.options.dry_run, options: &self.told }.describe(version);
         let (object, old) = (self.shown(asked.object, version).await?, self.shown(asked.old, version).await?);
         Ok(Seen { version, request, object, old })
     }

@@ -5,7 +5,7 @@
 //! | `keep` | the configurations and policies, read and ready |
 //! | `hearing` | one request: in which order they are asked |
 //! | `webhooks`, `policies` | one of them, and what comes of it |
-//! | `subresources` | connections into pods, bindings, evictions |
+//! | `subresources` | connections into pods |
 //! | `types` | the status of policies: expressions that do not fit the kinds which they are about |
 //! | `client` | calls to servers outside: connections, time limits, sizes |
 

@@ -1,38 +1,12 @@
-//! What others are asked about subresources that are no part of an object: connections into pods, bindings, evictions.
+//! Admission of connections: exec, attach, port-forward and proxy.
 
 use kontiki_registry::hooks::matching::Operation;
-use kontiki_registry::rbac::User;
 use kontiki_registry::row::Sub;
 use serde_json::{Value, json};
 
-use crate::core::Core;
 use crate::error::Result;
 use crate::rest::Call;
-use crate::verbs::{Target, WriteOptions};
-
-impl Core {
-    /// Asks about what is created at a subresource; it may be changed.
-    pub(crate) async fn hear_creation(
-        &self,
-        user: &User,
-        target: &Target,
-        sub: &str,
-        object: &mut Value,
-        options: &WriteOptions,
-    ) -> Result<()> {
-        let Some(hearing) = self.hearing(user, target, sub, Operation::Create, options).await? else { return Ok(()) };
-        hearing.change(object, None).await?;
-        hearing.judge(Some(object), None).await
-    }
-}
-
-/// The same where the object is what it is.
-pub(crate) async fn hear_fixed(core: &Core, user: &User, target: &Target, sub: &str, object: &Value, options: &WriteOptions) -> Result<()> {
-    match core.hearing(user, target, sub, Operation::Create, options).await? {
-        Some(hearing) => hearing.ask_all(Some(object), None).await,
-        None => Ok(()),
-    }
-}
+use crate::verbs::WriteOptions;
 
 /// Asks whether a connection may be opened.
 pub(crate) async fn hear_connection(call: &Call, sub: &Sub) -> Result<()> {

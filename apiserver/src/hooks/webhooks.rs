@@ -77,9 +77,8 @@ impl Hearing<'_> {
                 if answer.allowed { Ok(Some(answer)) } else { Err(review::denied(&hook.name, &answer.status)) }
             }
             Err(why) => {
-                // Servers write what nodes report in their sessions, in their own name and under no term.
-                let acting = self.options.fence.is_some() || self.options.manager == "kubelet";
-                let passes = !hook.is_needed || hook.lets_pass(self.user, acting, &self.target.namespace);
+                let fenced = self.options.fence.is_some();
+                let passes = !hook.is_needed || hook.lets_pass(self.user, fenced, &self.target.row, &self.target.namespace);
                 let text = format!("failed calling webhook {:?}: {why}", hook.name);
                 if !passes {
                     return Err(Status::internal(&text));

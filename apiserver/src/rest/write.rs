@@ -17,10 +17,10 @@ use crate::body;
 use crate::core::Core;
 use crate::error::Result;
 use crate::negotiate::{self, Media};
-use crate::verbs::Target;
 use crate::verbs::commit::Done;
 use crate::verbs::create::NewObject;
 use crate::verbs::update::{Change, Update};
+use crate::verbs::{Target, check_namespace};
 
 /// POST to a collection.
 pub(super) async fn create(call: &mut Call) -> Result<Response<Body>> {
@@ -29,24 +29,11 @@ pub(super) async fn create(call: &mut Call) -> Result<Response<Body>> {
     let bytes = call.read_body().await?;
     let row = call.row.clone();
     let mut object = body::object(&row, media, &bytes, options.validation, &mut call.warnings)?;
-    let namespace = call.path.object_namespace().to_owned();
-    check_namespace(&row, &namespace, &mut object)?;
-    let target = Target::of(&row, &namespace, "");
+    let target = Target::of(&row, call.path.object_namespace(), "");
+    check_namespace(&target, &mut object)?;
     let done = call.core.create(&call.user, &NewObject { target, body: object, applied: false }, &options).await?;
     call.warnings.extend(options.said.take());
     call.answer_object(201, &row, &done.object)
-}
-
-fn check_namespace(row: &Row, namespace: &str, object: &mut Value) -> Result<()> {
-    if !row.namespaced {
-        return Ok(());
-    }
-    let given = object["metadata"]["namespace"].as_str().unwrap_or_default();
-    if !given.is_empty() && given != namespace {
-        return Err(Status::bad_request("the namespace of the provided object does not match the namespace sent on the request"));
-    }
-    object["metadata"]["namespace"] = json!(namespace);
-    Ok(())
 }
 
 /// PUT.

@@ -4,6 +4,7 @@ use axum::body::Body;
 use http::Response;
 use kontiki_base::{Code, mutant};
 use kontiki_registry::field::{Errors, Path};
+use kontiki_registry::rbac::User;
 use kontiki_registry::status::{Details, Status};
 use kontiki_registry::val;
 use serde_json::{Value, json};
@@ -11,25 +12,40 @@ use serde_json::{Value, json};
 use crate::core::Core;
 use crate::error::Result;
 use crate::rest::{Call, success};
-use crate::verbs::Target;
-use crate::verbs::update::Update;
+use crate::verbs::update::DerivedUpdate;
+use crate::verbs::{Target, WriteOptions};
 
 /// POST pods/{name}/binding.
 pub(super) async fn serve(call: &mut Call) -> Result<Response<Body>> {
     let sub = call.row.subresource("binding").cloned().ok_or_else(Status::no_such_resource)?;
     let (binding, options) = super::read_object(call, &sub, "CreateOptions").await?;
-    let update = bind(&call.core, call.path.object_namespace(), &call.path.name, &binding)?;
-    call.core.update(&call.user, &update, &options).await?;
+    let update = admit(&call.core, &call.user, &call.target(), &sub.name, binding, &options).await?;
+    call.core.update_derived(&call.user, &update, &options).await?;
     call.answer_tree(201, &success())
 }
 
-/// The change that a binding makes to its pod.
-pub(crate) fn bind<'a>(core: &Core, namespace: &str, pod: &str, binding: &Value) -> Result<Update<'a>> {
+/// Admits a Binding, and returns the change that it makes to its pod. `target` and `sub` are what the request names: the pod and `binding`, or
+/// the resource `bindings` with the pod's name and no subresource.
+pub(crate) async fn admit<'a>(
+    core: &Core,
+    user: &User,
+    target: &Target,
+    sub: &str,
+    mut binding: Value,
+    options: &WriteOptions,
+) -> Result<DerivedUpdate<'a>> {
+    let admitted = core.admit_request(user, target, sub, &mut binding, options).await?;
+    validate(&target.name, &binding)?;
+    let pod = Target::of(&core.builtin("", "v1", "pods"), &target.namespace, &target.name);
+    let now = core.now();
+    Ok(DerivedUpdate::new(admitted, pod, move |live| assign(live, &binding, &now)))
+}
+
+fn validate(pod: &str, binding: &Value) -> Result<()> {
     let named = binding["metadata"]["name"].as_str().unwrap_or_default();
     if !named.is_empty() && named != pod {
         return Err(Status::bad_request("name in URL does not match name in Binding object"));
     }
-    let target = Target::of(&core.builtin("", "v1", "pods"), namespace, pod);
     let mut errors = Errors::default();
     let kind = binding["target"]["kind"].as_str().unwrap_or_default();
     if !matches!(kind, "" | "Node") {
@@ -38,11 +54,7 @@ pub(crate) fn bind<'a>(core: &Core, namespace: &str, pod: &str, binding: &Value)
     if binding["target"]["name"].as_str().unwrap_or_default().is_empty() {
         errors.required(&Path::new("target.name"), "");
     }
-    if !errors.is_empty() {
-        return Err(Status::invalid_kind("", "Binding", pod, &errors));
-    }
-    let (binding, now) = (binding.clone(), core.now());
-    Ok(Update::own(target, move |live| assign(live, &binding, &now)))
+    if errors.is_empty() { Ok(()) } else { Err(Status::invalid_kind("", "Binding", pod, &errors)) }
 }
 
 fn assign(live: &Value, binding: &Value, now: &str) -> Result<Value> {

@@ -14,9 +14,10 @@ use super::binding::set_condition;
 use crate::core::Core;
 use crate::error::Result;
 use crate::rest::{Call, success};
+use crate::verbs::chain::Admitted;
 use crate::verbs::commit::{Committed, Prepared};
 use crate::verbs::create::contended;
-use crate::verbs::update::Update;
+use crate::verbs::update::DerivedUpdate;
 use crate::verbs::{Target, WRITE_TRIES, WriteOptions};
 
 /// A budget that has this many evictions under way takes no more.
@@ -26,31 +27,31 @@ const MAX_DISRUPTED: usize = 2_000;
 pub(super) async fn serve(call: &mut Call) -> Result<Response<Body>> {
     let sub = call.row.subresource("eviction").cloned().ok_or_else(Status::no_such_resource)?;
     let (eviction, options) = super::read_object(call, &sub, "CreateOptions").await?;
-    let how = DeleteOptions::from_body(&eviction["deleteOptions"])?;
-    let named = eviction["metadata"]["name"].as_str().unwrap_or_default();
-    if named != call.path.name {
-        return Err(Status::bad_request("name in URL does not match name in Eviction object"));
-    }
-    evict(&call.core, &call.user, &call.target(), &how, &options).await?;
+    evict(&call.core, &call.user, &call.target(), eviction, &options).await?;
     call.answer_tree(201, &success())
 }
 
-/// Evicts a pod. Either options may ask for a dry run.
-pub(crate) async fn evict(core: &Core, user: &User, target: &Target, how: &DeleteOptions, options: &WriteOptions) -> Result<()> {
+/// Admits an Eviction and carries it out. Both `options` and the Eviction's own delete options may ask for a dry run.
+pub(crate) async fn evict(core: &Core, user: &User, target: &Target, mut eviction: Value, options: &WriteOptions) -> Result<()> {
+    let admitted = core.admit_request(user, target, "eviction", &mut eviction, options).await?;
+    let how = &DeleteOptions::from_body(&eviction["deleteOptions"])?;
+    if val::str_at(&eviction, &["metadata", "name"]) != target.name {
+        return Err(Status::bad_request("name in URL does not match name in Eviction object"));
+    }
     for _ in 0..WRITE_TRIES {
         let mut current = core.read_fresh(target).await?;
         let pod = current.value.clone().ok_or_else(|| Status::not_found(&target.row, &target.name))?;
         crate::nodes::check_removal(user, target, &pod)?;
         let mut writes: Vec<Prepared> = Vec::new();
         if !ignores_budgets(&pod) {
-            writes.extend(charge(core, user, target, &pod, options).await?);
+            writes.extend(charge(core, admitted, user, target, &pod, options).await?);
         }
         if let Some(value) = &mut current.value {
             let why = "Eviction API: evicting";
             let condition = json!({"type": "DisruptionTarget", "status": "True", "reason": "EvictionByEvictionAPI", "message": why});
             set_condition(value, condition, &core.now());
         }
-        writes.push(core.prepare_delete(target, &current, how)?);
+        writes.push(core.prepare_admitted_delete(admitted, target, &current, how)?);
         if options.dry_run || how.dry_run || writes.iter().all(Prepared::is_noop) {
             return Ok(());
         }
@@ -67,7 +68,14 @@ fn ignores_budgets(pod: &Value) -> bool {
 }
 
 /// The write that charges the pod's budget; `None` if there is none to charge.
-async fn charge(core: &Core, user: &User, target: &Target, pod: &Value, options: &WriteOptions) -> Result<Option<Prepared>> {
+async fn charge(
+    core: &Core,
+    admitted: Admitted,
+    user: &User,
+    target: &Target,
+    pod: &Value,
+    options: &WriteOptions,
+) -> Result<Option<Prepared>> {
     let row = core.builtin("policy", "v1", "poddisruptionbudgets");
     core.not_older(core.quorum_revision().await?).await?;
     let cache = core.cache(&row).await.ok_or_else(|| Status::new(Code::Unavailable, "the cache of disruption budgets is not ready"))?;
@@ -95,9 +103,9 @@ async fn charge(core: &Core, user: &User, target: &Target, pod: &Value, options:
     let name = budget["metadata"]["name"].as_str().unwrap_or_default();
     let budget_target = Target::of(&row, &target.namespace, name);
     let (pod_name, now) = (target.name.clone(), core.now());
-    let update = Update::own(budget_target.clone(), move |live| spend(live, &pod_name, &now));
+    let update = DerivedUpdate::new(admitted, budget_target.clone(), move |live| spend(live, &pod_name, &now));
     let current = core.read_fresh(&budget_target).await?;
-    core.prepare_update(user, &update, &current, options).await.map(Some)
+    core.prepare_derived(user, &update, &current, options).await.map(Some)
 }
 
 fn is_ready(pod: &Value) -> bool {

@@ -29,6 +29,7 @@ use axum::body::Body;
 use http::Response;
 use kontiki_registry::row::Sub;
 use kontiki_registry::status::Status;
+use kontiki_registry::write_rules::Write;
 use serde_json::Value;
 
 use crate::error::Result;
@@ -53,13 +54,13 @@ pub(crate) async fn serve(call: &mut Call, sub: &Sub) -> Result<Response<Body>> 
         ("scale", "GET" | "PUT" | "PATCH") => scale::serve(call, sub).await,
         ("binding", "POST") => binding::serve(call).await,
         ("eviction", "POST") => eviction::serve(call).await,
-        ("finalize", "PUT") => finalize(call).await,
+        ("finalize", "PUT") => finalize(call, sub).await,
         ("log", "GET") => log::serve(call).await,
         ("exec" | "attach" | "portforward", "GET" | "POST") => stream::serve(call).await,
         ("proxy", _) => proxy::serve(call).await,
         ("token", "POST") => {
-            let (request, _) = read_object(call, sub, "CreateOptions").await?;
-            let issued = call.core.issue(&call.user, &call.target(), request, &mut call.warnings).await?;
+            let (request, options) = read_object(call, sub, "CreateOptions").await?;
+            let issued = call.core.issue(&call.user, &call.target(), request, &options, &mut call.warnings).await?;
             call.answer_tree(201, &issued)
         }
         _ => Err(Status::method_not_allowed()),
@@ -71,29 +72,27 @@ pub(crate) async fn read_object(call: &mut Call, sub: &Sub, kind: &str) -> Resul
     let options = call.write_options(kind)?;
     let media = negotiate::content(call.header("content-type"))?;
     let bytes = call.read_body().await?;
-    let mut object = body::of_kind(&sub.gvk, media, &bytes, options.validation, &mut call.warnings)?;
-    if call.method == http::Method::POST {
-        call.core.hear_creation(&call.user, &call.target(), &sub.name, &mut object, &options).await?;
-    }
+    let object = body::of_kind(&sub.gvk, media, &bytes, options.validation, &mut call.warnings)?;
     Ok((object, options))
 }
 
 /// PUT namespaces/{name}/finalize: only `spec.finalizers` is taken.
-async fn finalize(call: &mut Call) -> Result<Response<Body>> {
+async fn finalize(call: &mut Call, sub: &Sub) -> Result<Response<Body>> {
     let options = call.write_options("UpdateOptions")?;
     let media = negotiate::content(call.header("content-type"))?;
     let bytes = call.read_body().await?;
     let row = call.row.clone();
     let given = body::object(&row, media, &bytes, options.validation, &mut call.warnings)?;
-    let update = finalizing(call.target(), given);
+    let update = finalizing(call.target(), sub, given);
     let done = call.core.update(&call.user, &update, &options).await?;
     call.answer_object(200, &row, &done.object)
 }
 
 /// The change that takes `spec.finalizers` of `given`, with its resource version and uid as preconditions.
-pub(crate) fn finalizing<'a>(target: Target, given: Value) -> Update<'a> {
-    Update::own(target, move |live| {
-        let mut new = live.clone();
+pub(crate) fn finalizing<'a>(target: Target, sub: &Sub, given: Value) -> Update<'a> {
+    let change = move |live: Option<&Value>| {
+        // A patch is refused before this runs if there is no object.
+        let mut new = live.cloned().unwrap_or_default();
         for field in ["resourceVersion", "uid"] {
             if given["metadata"][field].is_string() {
                 kontiki_registry::val::copy(&mut new, &given, &["metadata", field]);
@@ -104,5 +103,6 @@ pub(crate) fn finalizing<'a>(target: Target, given: Value) -> Update<'a> {
             kontiki_registry::val::take(&mut new, &["spec", "finalizers"]);
         }
         Ok(new)
-    })
+    };
+    Update { target, sub: Some(sub.clone()), write: Write::Patch, own: false, change: Box::new(change) }
 }

@@ -15,6 +15,7 @@ use crate::error::Result;
 use crate::negotiate::View;
 use crate::rest::{Call, success};
 use crate::tokens::Refusal;
+use crate::verbs::Target;
 use crate::{body, negotiate};
 
 /// POST to the collection of a kind that is not stored.
@@ -30,9 +31,9 @@ pub(crate) async fn create(call: &mut Call) -> Result<Response<Body>> {
     }
     let mut object = body::object(&row, media, &bytes, options.validation, &mut call.warnings)?;
     if row.kind == "Binding" {
-        let pod = object["metadata"]["name"].as_str().unwrap_or_default().to_owned();
-        let update = super::binding::bind(&call.core, call.path.object_namespace(), &pod, &object)?;
-        call.core.update(&call.user, &update, &options).await?;
+        let target = Target::of(&row, call.path.object_namespace(), val::str_at(&object, &["metadata", "name"]));
+        let update = super::binding::admit(&call.core, &call.user, &target, "", object, &options).await?;
+        call.core.update_derived(&call.user, &update, &options).await?;
         return call.answer_tree(201, &success());
     }
     object["status"] = answer(&call.core, &call.user, call.path.object_namespace(), &row, &object).await?;

@@ -11,7 +11,7 @@ use super::claims::{Claims, Holder, Named};
 use super::keys::LONGEST_LIFE;
 use crate::core::{Core, rfc3339};
 use crate::error::Result;
-use crate::verbs::Target;
+use crate::verbs::{Target, WriteOptions};
 
 /// A token lives so long if nobody says otherwise, and at least and at most so long, in seconds.
 const LIFE: i64 = 3_600;
@@ -69,8 +69,17 @@ fn named(object: &Value) -> Named {
 }
 
 impl Core {
-    /// Answers a TokenRequest. What has to be said besides goes to `warnings`.
-    pub(crate) async fn issue(&self, user: &User, account: &Target, mut request: Value, warnings: &mut Vec<String>) -> Result<Value> {
+    /// Admits and answers a TokenRequest. What has to be said besides goes to `warnings`.
+    pub(crate) async fn issue(
+        &self,
+        user: &User,
+        account: &Target,
+        mut request: Value,
+        options: &WriteOptions,
+        warnings: &mut Vec<String>,
+    ) -> Result<Value> {
+        self.admit_request(user, account, "token", &mut request, options).await?;
+        warnings.extend(options.said.take());
         let found = self.get(account, None).await?.value();
         for (field, own) in [("name", &account.name), ("namespace", &account.namespace)] {
             let given = str_at(&request, &["metadata", field]);

@@ -15,6 +15,7 @@ use tokio::sync::MutexGuard;
 use super::commit::{Effect, KeyWrite};
 use super::{Current, Said, Target};
 use crate::cache::change::Cached;
+use crate::cache::row::RowCache;
 use crate::core::Core;
 use crate::error::Result;
 
@@ -30,6 +31,7 @@ pub(crate) struct Gathered {
     namespace: Option<Value>,
     service_account: Option<Value>,
     runtime_class: Option<Value>,
+    node: Option<Value>,
     priority_classes: Vec<Arc<Cached>>,
     storage_classes: Vec<Value>,
     ingress_classes: Vec<Value>,
@@ -49,6 +51,7 @@ impl Gathered {
         let [storage_classes, ingress_classes, limit_ranges, pods] =
             [&self.storage_classes, &self.ingress_classes, &self.limit_ranges, &self.pods].map(|all| all.iter().collect::<Vec<_>>());
         decide(&Facts {
+            node: self.node.as_ref(),
             namespace: self.namespace.as_ref(),
             service_account: self.service_account.as_ref(),
             runtime_class: self.runtime_class.as_ref(),
@@ -64,6 +67,11 @@ impl Gathered {
     /// Admits a creation.
     pub(crate) fn create(&self, request: &Request<'_>, object: &mut Value) -> Result<()> {
         self.with_facts(|facts| admit::create(request, object, facts))
+    }
+
+    /// Allocates the addresses and ports of a new Service.
+    pub(crate) fn allocate(&self, request: &Request<'_>, object: &mut Value) -> Result<()> {
+        self.with_facts(|facts| admit::allocate(request, object, facts))
     }
 
     /// Admits an update.
@@ -114,6 +122,9 @@ impl Core {
                 class = self.read_fresh(&target).await?;
             }
             gathered.runtime_class = class.value;
+        }
+        if let Some(name) = &wants.node {
+            gathered.node = self.cached_node(name).await?.map(|node| node.value());
         }
         for (wanted, group, plural, into) in [
             (wants.storage_classes, "storage.k8s.io", "storageclasses", &mut gathered.storage_classes),
@@ -177,10 +188,20 @@ impl Core {
         Ok(self.kept(group, plural, namespace).await?.iter().map(|object| object.value()).collect())
     }
 
+    /// A Node from the watch cache.
+    pub(super) async fn cached_node(&self, name: &str) -> Result<Option<Arc<Cached>>> {
+        let cache = self.ready_cache("", "nodes").await?;
+        Ok(cache.get(cache.row.storage_key("", name).as_bytes()))
+    }
+
     async fn kept(&self, group: &str, plural: &str, namespace: Option<&str>) -> Result<Vec<Arc<Cached>>> {
-        let row = self.builtin(group, "v1", plural);
-        let cache = self.cache(&row).await.ok_or_else(|| Status::new(Code::Unavailable, format!("the cache of {plural} is not ready")))?;
-        let (_, objects) = cache.snapshot(row.storage_prefix(namespace).as_bytes(), || self.hub.applied());
+        let cache = self.ready_cache(group, plural).await?;
+        let (_, objects) = cache.snapshot(cache.row.storage_prefix(namespace).as_bytes(), || self.hub.applied());
         Ok(objects)
+    }
+
+    async fn ready_cache(&self, group: &str, plural: &str) -> Result<Arc<RowCache>> {
+        let cache = self.cache(&self.builtin(group, "v1", plural)).await;
+        cache.ok_or_else(|| Status::new(Code::Unavailable, format!("the cache of {plural} is not ready")))
     }
 }

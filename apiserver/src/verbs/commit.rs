@@ -8,6 +8,7 @@ use kontiki_base::{KeyRange, LeaseId, Revision, Term, mutant};
 use serde_json::Value;
 
 use super::Target;
+use super::chain::Admitted;
 use crate::codec;
 use crate::core::Core;
 use crate::error::Result;
@@ -37,6 +38,8 @@ pub(crate) struct KeyWrite {
 /// A decided write.
 #[derive(Clone, Debug)]
 pub(crate) struct Prepared {
+    /// Makes it a compile error to commit a write that has not passed admission.
+    pub(super) _admitted: Admitted,
     /// The object that it is about.
     pub(crate) target: Target,
     /// Its own key.
@@ -110,6 +113,11 @@ impl Prepared {
     /// Whether there is anything to write.
     pub(crate) fn is_noop(&self) -> bool {
         self.write.effect == Effect::Keep && self.also.iter().all(|w| w.effect == Effect::Keep)
+    }
+
+    /// The write as a mere condition of its transaction: its object must still be as it was found, and nothing is written.
+    pub(super) fn as_condition(&self) -> Self {
+        Self { write: KeyWrite { effect: Effect::Keep, ..self.write.clone() }, also: Vec::new(), ..self.clone() }
     }
 
     /// The result, once it was carried out at `revision` (or not at all, for a dry run or a write that changes nothing).

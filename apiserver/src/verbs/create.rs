@@ -3,16 +3,16 @@
 use std::slice;
 
 use kontiki_base::{Code, Revision};
-use kontiki_registry::admit::Request;
-use kontiki_registry::hooks::matching::Operation;
-use kontiki_registry::meta::{self, CreateCtx, GENERATE_NAME_TRIES};
+use kontiki_registry::meta::GENERATE_NAME_TRIES;
 use kontiki_registry::rbac::User;
 use kontiki_registry::status::Status;
 use kontiki_registry::write_rules::{self, Write, WriteDecision};
 use serde_json::Value;
 
+use super::admit::Gathered;
+use super::chain::{AdmittedObject, Attributes};
 use super::commit::{Committed, Done, Effect, KeyWrite, Prepared};
-use super::{Current, Target, WRITE_TRIES, WriteOptions, check_depth};
+use super::{Current, Target, WRITE_TRIES, WriteOptions};
 use crate::codec;
 use crate::core::Core;
 use crate::error::Result;
@@ -78,8 +78,7 @@ impl Core {
         if let WriteDecision::Refuse(why) = write_rules::decide_write(row, Write::Create, &object, None)? {
             return Err(write_rules::refusal(row, why, str_of(&new.body, "name"), &object, None));
         }
-        let custom = self.custom(row);
-        if let Some(custom) = &custom {
+        if let Some(custom) = self.custom(row) {
             if custom.terminating {
                 return Err(Status::forbidden(row, "", "create not allowed while custom resource definition is terminating"));
             }
@@ -89,42 +88,13 @@ impl Core {
                 kontiki_registry::val::take(&mut object, &["status"]);
             }
         }
-        let (now, suffix) = (self.now(), self.suffix());
-        let request = Request { user, row, sub: None, namespace, suffix: &suffix };
-        let gathered = self.gather(&request, &object, None).await?;
-        (row.rules.defaults)(&mut object);
-        if !new.applied {
-            // Here, and not later: what admission and the kind's own rules add is nobody's. Whoever applies the object without it would
-            // otherwise be taken to want it gone.
-            super::managed::on_write(row, custom.as_deref(), &mut object, None, options, None, &now);
-        }
-        let managed = object["metadata"]["managedFields"].clone();
-        gathered.create(&request, &mut object)?;
-        let hearing = self.hearing(user, &new.target, "", Operation::Create, options).await?;
-        if let Some(hearing) = &hearing {
-            Box::pin(hearing.change(&mut object, None)).await?;
-        }
-        if let Some(custom) = &custom {
-            custom.validate(row, &object, None).await?;
-        }
-        let context = CreateCtx { uid: self.uid(), now: &now, user, suffix: &suffix, namespace };
-        meta::prepare_create(row, &mut object, &context)?;
-        kontiki_registry::val::put(&mut object, &["metadata", "managedFields"], managed);
-        codec::tidy(&mut object);
-        if let Some(custom) = &custom {
-            custom.settle(&mut object);
-        }
-        gathered.check(&request, &object, None, &options.said)?;
+        let attributes = Attributes { user, target: &new.target, sub: None, applied: new.applied, options };
+        let AdmittedObject { admitted, object, gathered } = self.admit_create(attributes, object).await?;
         let target = Target::of(row, namespace, str_of(&object, "name"));
-        crate::audit::notes::created(&target.name);
-        self.check_write(&request, &target, &mut object, None, &options.said)?;
-        check_depth(&object)?;
-        if let Some(hearing) = &hearing {
-            Box::pin(hearing.judge(Some(&object), None)).await?;
-        }
         let value = codec::encode(&mut self.to_stored(row, object.clone()).await?);
         let write = KeyWrite { key: target.key(), expect: Revision::ZERO, effect: Effect::Put(value) };
-        Ok(Prepared { target, write, also: gathered.also, guards: gathered.guards, before: None, object, created: true, gone: false })
+        let Gathered { also, guards, .. } = gathered;
+        Ok(Prepared { _admitted: admitted, target, write, also, guards, before: None, object, created: true, gone: false })
     }
 }
 

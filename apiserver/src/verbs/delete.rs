@@ -6,6 +6,7 @@ use kontiki_registry::delete::{self, DeleteDecision, DeleteOptions};
 use kontiki_registry::rbac::User;
 use kontiki_registry::status::Status;
 
+use super::chain::Admitted;
 use super::commit::{Committed, Done, Effect, KeyWrite, Prepared};
 use super::create::contended;
 use super::list::{ListRequest, Token};
@@ -35,16 +36,13 @@ impl Core {
         let mut current = self.read_before_asking(target).await?;
         let dry_run = how.dry_run || options.dry_run;
         for _ in 0..WRITE_TRIES {
-            let prepared = match self.prepare_delete(target, &current, how) {
+            let prepared = match self.prepare_delete(user, target, &current, how, options).await {
                 Err(_) if !current.fresh => {
                     current = self.read_fresh(target).await?;
                     continue;
                 }
                 other => other?,
             };
-            if let Some(old) = &current.value {
-                Box::pin(self.hear_deletion(user, target, old, how, options)).await?;
-            }
             if prepared.is_noop() || dry_run {
                 if !current.fresh {
                     current = self.read_fresh(target).await?;
@@ -63,7 +61,27 @@ impl Core {
     }
 
     /// Decides a deletion against the object as it was found.
-    pub(crate) fn prepare_delete(&self, target: &Target, current: &Current, how: &DeleteOptions) -> Result<Prepared> {
+    pub(super) async fn prepare_delete(
+        &self,
+        user: &User,
+        target: &Target,
+        current: &Current,
+        how: &DeleteOptions,
+        options: &WriteOptions,
+    ) -> Result<Prepared> {
+        let live = current.value.as_ref().ok_or_else(|| Status::not_found(&target.row, &target.name))?;
+        let admitted = self.admit_delete(user, target, live, how, options).await?;
+        self.prepare_admitted_delete(admitted, target, current, how)
+    }
+
+    /// Decides a deletion that has passed admission: as a deletion, or as an Eviction.
+    pub(crate) fn prepare_admitted_delete(
+        &self,
+        admitted: Admitted,
+        target: &Target,
+        current: &Current,
+        how: &DeleteOptions,
+    ) -> Result<Prepared> {
         let row = &target.row;
         let Some(live) = &current.value else { return Err(Status::not_found(row, &target.name)) };
         let (object, effect, gone) = match delete::decide_delete(row, live, how, &self.now()) {
@@ -76,7 +94,17 @@ impl Core {
             }
         };
         let write = KeyWrite { key: target.key(), expect: current.revision, effect };
-        Ok(Prepared { target: target.clone(), write, also: Vec::new(), guards: Vec::new(), before: None, object, created: false, gone })
+        Ok(Prepared {
+            _admitted: admitted,
+            target: target.clone(),
+            write,
+            also: Vec::new(),
+            guards: Vec::new(),
+            before: None,
+            object,
+            created: false,
+            gone,
+        })
     }
 
     /// Deletes what a list shows, one by one, and returns what was deleted. Objects that are gone meanwhile are passed over.

@@ -4,6 +4,7 @@
 //! committed: one store transaction that compares those revisions. Whoever lost a race prepares again on what the store answered.
 
 pub(crate) mod admit;
+pub(crate) mod chain;
 pub(crate) mod commit;
 pub(crate) mod create;
 pub(crate) mod delete;
@@ -25,6 +26,7 @@ use kontiki_base::{Code, KeyRange, Revision, Term, limits};
 use kontiki_registry::row::Row;
 use kontiki_registry::schema::decode::FieldValidation;
 use kontiki_registry::status::Status;
+use kontiki_registry::val;
 use serde_json::Value;
 
 use crate::cache::change::Cached;
@@ -187,9 +189,32 @@ pub(crate) fn stored(row: &Row, value: Value) -> Value {
 
 /// Refuses a new state that nests too deep to be read back from the store. Managed fields nest deeper than the fields that they name.
 pub(crate) fn check_depth(object: &Value) -> Result<()> {
-    if kontiki_registry::val::depth(object) > limits::OBJECT_DEPTH {
+    if val::depth(object) > limits::OBJECT_DEPTH {
         return Err(Status::new(Code::TooLarge, format!("The allowed maximum depth of an object is {}", limits::OBJECT_DEPTH)));
     }
+    Ok(())
+}
+
+/// The object must be the one that the URL names; what it leaves out is filled in.
+fn check_identity(target: &Target, object: &mut Value) -> Result<()> {
+    let name = val::str_at(object, &["metadata", "name"]);
+    if !name.is_empty() && name != target.name {
+        return Err(Status::bad_request(format!("the name of the object ({name}) does not match the name on the URL ({})", target.name)));
+    }
+    val::put(object, &["metadata", "name"], Value::String(target.name.clone()));
+    check_namespace(target, object)
+}
+
+/// The object must be in the namespace that the request names; if it names none itself, that one is filled in.
+pub(crate) fn check_namespace(target: &Target, object: &mut Value) -> Result<()> {
+    if !target.row.namespaced {
+        return Ok(());
+    }
+    let namespace = val::str_at(object, &["metadata", "namespace"]);
+    if !namespace.is_empty() && namespace != target.namespace {
+        return Err(Status::bad_request("the namespace of the provided object does not match the namespace sent on the request"));
+    }
+    val::put(object, &["metadata", "namespace"], Value::String(target.namespace.clone()));
     Ok(())
 }
 

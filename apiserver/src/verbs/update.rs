@@ -2,23 +2,21 @@
 
 use std::slice;
 
-use kontiki_base::Code;
-use kontiki_registry::admit::{Request, quota};
-use kontiki_registry::hooks::matching::Operation;
-use kontiki_registry::meta;
+use kontiki_registry::admit::quota;
 use kontiki_registry::rbac::{self, User};
 use kontiki_registry::row::Sub;
 use kontiki_registry::status::Status;
 use kontiki_registry::write_rules::{self, Write, WriteDecision};
 use serde_json::Value;
 
+use super::admit::Gathered;
+use super::chain::{Admitted, AdmittedObject, Attributes};
 use super::commit::{Committed, Done, Effect, KeyWrite, Prepared};
-use super::create::{NewObject, contended, str_of};
-use super::{Current, Target, WRITE_TRIES, WriteOptions, check_depth};
+use super::create::{NewObject, contended};
+use super::{Current, Target, WRITE_TRIES, WriteOptions, check_identity};
 use crate::codec;
 use crate::core::Core;
 use crate::error::Result;
-use crate::hooks::hearing::Hearing;
 
 /// Makes the new object from the live one. Called again whenever a race was lost.
 pub(crate) type Change<'a> = dyn Fn(Option<&Value>) -> Result<Value> + Send + Sync + 'a;
@@ -31,7 +29,7 @@ pub(crate) struct Update<'a> {
     pub(crate) sub: Option<Sub>,
     /// What kind of write it is, for the preconditions.
     pub(crate) write: Write,
-    /// The change is the server's own (a binding, an eviction, a finalizer): it is stored as it is, without the rules for what a
+    /// The change is made by one of the server's own controllers: it is stored as it is, without admission and without the rules for what a
     /// client may change.
     pub(crate) own: bool,
     /// The new object.
@@ -54,13 +52,35 @@ impl std::fmt::Debug for Update<'_> {
     }
 }
 
+/// A change that the server derives from an admitted request: a pod gets the node of a Binding, a PodDisruptionBudget is charged for an Eviction.
+#[derive(Debug)]
+pub(crate) struct DerivedUpdate<'a> {
+    admitted: Admitted,
+    pub(super) update: Update<'a>,
+}
+
+impl<'a> DerivedUpdate<'a> {
+    pub(crate) fn new(admitted: Admitted, target: Target, change: impl Fn(&Value) -> Result<Value> + Send + Sync + 'a) -> Self {
+        Self { admitted, update: Update::own(target, change) }
+    }
+}
+
 impl Core {
     /// Updates an object.
     pub(crate) async fn update(&self, user: &User, update: &Update<'_>, options: &WriteOptions) -> Result<Done> {
+        self.update_as(user, update, None, options).await
+    }
+
+    /// Carries out a derived update.
+    pub(crate) async fn update_derived(&self, user: &User, derived: &DerivedUpdate<'_>, options: &WriteOptions) -> Result<Done> {
+        self.update_as(user, &derived.update, Some(derived.admitted), options).await
+    }
+
+    async fn update_as(&self, user: &User, update: &Update<'_>, admitted: Option<Admitted>, options: &WriteOptions) -> Result<Done> {
         let _turn = self.service_turn(&update.target.row).await;
         let mut current = self.read_before_asking(&update.target).await?;
         for _ in 0..WRITE_TRIES {
-            let prepared = match self.prepare_update(user, update, &current, options).await {
+            let prepared = match self.prepare_update_as(user, update, admitted, &current, options).await {
                 // What a cache that lags made us refuse may be right by now.
                 Err(_) if !current.fresh => {
                     current = self.read_fresh(&update.target).await?;
@@ -94,6 +114,29 @@ impl Core {
         current: &Current,
         options: &WriteOptions,
     ) -> Result<Prepared> {
+        self.prepare_update_as(user, update, None, current, options).await
+    }
+
+    /// Decides a derived update against the object as it was found.
+    pub(crate) async fn prepare_derived(
+        &self,
+        user: &User,
+        derived: &DerivedUpdate<'_>,
+        current: &Current,
+        options: &WriteOptions,
+    ) -> Result<Prepared> {
+        self.prepare_update_as(user, &derived.update, Some(derived.admitted), current, options).await
+    }
+
+    /// `admitted`: the request that the update derives from has passed admission already.
+    async fn prepare_update_as(
+        &self,
+        user: &User,
+        update: &Update<'_>,
+        admitted: Option<Admitted>,
+        current: &Current,
+        options: &WriteOptions,
+    ) -> Result<Prepared> {
         let Update { target, sub, write, .. } = update;
         let row = &target.row;
         let live = current.value.as_ref();
@@ -109,41 +152,12 @@ impl Core {
         }
         let Some(old) = live else { return Err(Status::not_found(row, &target.name)) };
         if update.own {
-            return self.settle(target, object, old, current, super::admit::Gathered::default()).await;
+            let admitted = admitted.map_or_else(|| Admitted::internal(options), Ok)?;
+            return self.settle(target, AdmittedObject { admitted, object, gathered: Gathered::default() }, old, current).await;
         }
-        let (now, suffix) = (self.now(), self.suffix());
-        let request = Request { user, row, sub: sub.as_ref(), namespace: &target.namespace, suffix: &suffix };
-        let gathered = self.gather(&request, &object, Some(old)).await?;
-        let custom = self.custom(row);
-        if let Some(custom) = &custom {
-            custom.shape(&mut object)?;
-        }
-        let sub_name = sub.as_ref().map_or("", |sub| sub.name.as_str());
-        let hearing = self.hearing(user, target, sub_name, Operation::Update, options).await?;
-        let sent = match &hearing {
-            Some(hearing) => changed_by_others(hearing, target, &mut object, old).await?,
-            None => None,
-        };
-        meta::prepare_update(row, &mut object, old, sub.as_ref(), &now)?;
-        if let Some(custom) = &custom {
-            custom.settle(&mut object);
-            custom.validate(row, &object, Some(old)).await?;
-        }
-        gathered.update(&request, &mut object, old)?;
-        codec::tidy(&mut object);
-        if *write != Write::Apply {
-            let sub_name = Some(sub_name).filter(|name| !name.is_empty());
-            let note = |object: &mut Value| super::managed::on_write(row, custom.as_deref(), object, Some(old), options, sub_name, &now);
-            let sent = sent.and_then(|mut sent| meta::prepare_update(row, &mut sent, old, sub.as_ref(), &now).ok().map(|()| sent));
-            note_owners(&mut object, sent, note);
-        }
-        gathered.check(&request, &object, Some(old), &options.said)?;
-        self.check_write(&request, target, &mut object, Some(old), &options.said)?;
-        check_depth(&object)?;
-        if let Some(hearing) = &hearing {
-            Box::pin(hearing.judge(Some(&object), Some(old))).await?;
-        }
-        let mut prepared = self.settle(target, object, old, current, gathered).await?;
+        let attributes = Attributes { user, target, sub: sub.as_ref(), applied: *write == Write::Apply, options };
+        let new = self.admit_update(attributes, object, old).await?;
+        let mut prepared = self.settle(target, new, old, current).await?;
         if quota::follows(row, sub.as_ref().map(|s| s.name.as_str())) && !prepared.gone {
             prepared.before = Some(old.clone());
         }
@@ -151,14 +165,8 @@ impl Core {
     }
 
     /// What an accepted new state comes to: a write, the end of a deletion, or nothing.
-    async fn settle(
-        &self,
-        target: &Target,
-        object: Value,
-        old: &Value,
-        current: &Current,
-        gathered: super::admit::Gathered,
-    ) -> Result<Prepared> {
+    async fn settle(&self, target: &Target, new: AdmittedObject, old: &Value, current: &Current) -> Result<Prepared> {
+        let AdmittedObject { admitted, object, gathered } = new;
         let gone = write_rules::completes_deletion(&object, old);
         let keep = !gone && write_rules::is_no_op(&object, old);
         let (object, effect, also) = match (gone, keep) {
@@ -170,7 +178,8 @@ impl Core {
             }
         };
         let write = KeyWrite { key: target.key(), expect: current.revision, effect };
-        Ok(Prepared { target: target.clone(), write, also, guards: gathered.guards, before: None, object, created: false, gone })
+        let guards = gathered.guards;
+        Ok(Prepared { _admitted: admitted, target: target.clone(), write, also, guards, before: None, object, created: false, gone })
     }
 
     /// A PUT or an apply of an object that is not there yet.
@@ -189,41 +198,4 @@ impl Core {
         )
         .await
     }
-}
-
-/// Notes who owns which field. What others have changed is nobody's: whoever applies the object without it would otherwise be taken to want it gone.
-/// So if they have, it is noted as the client `sent` it.
-fn note_owners(object: &mut Value, sent: Option<Value>, note: impl Fn(&mut Value)) {
-    note(object);
-    if let Some(mut sent) = sent {
-        note(&mut sent);
-        kontiki_registry::val::copy(object, &sent, &["metadata", "managedFields"]);
-    }
-}
-
-/// Lets others change the object. If they have: what it was before.
-async fn changed_by_others(hearing: &Hearing<'_>, target: &Target, object: &mut Value, old: &Value) -> Result<Option<Value>> {
-    (target.row.rules.defaults)(object);
-    let sent = object.clone();
-    Box::pin(hearing.change(object, Some(old))).await?;
-    check_identity(target, object)?;
-    Ok((sent != *object).then_some(sent))
-}
-
-/// The object must be the one that the URL names; what it leaves out is filled in.
-fn check_identity(target: &Target, object: &mut Value) -> Result<()> {
-    let bad = |message: String| Err(Status::new(Code::BadRequest, message));
-    let name = str_of(object, "name");
-    if !name.is_empty() && name != target.name {
-        return bad(format!("the name of the object ({name}) does not match the name on the URL ({})", target.name));
-    }
-    let namespace = str_of(object, "namespace");
-    if target.row.namespaced && !namespace.is_empty() && namespace != target.namespace {
-        return bad("the namespace of the provided object does not match the namespace sent on the request".into());
-    }
-    kontiki_registry::val::put(object, &["metadata", "name"], Value::String(target.name.clone()));
-    if target.row.namespaced {
-        kontiki_registry::val::put(object, &["metadata", "namespace"], Value::String(target.namespace.clone()));
-    }
-    Ok(())
 }

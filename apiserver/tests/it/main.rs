@@ -4,6 +4,7 @@
 
 mod access;
 mod access_matrix;
+mod admission;
 mod aggregation;
 mod answers;
 mod audit;
@@ -16,6 +17,7 @@ mod components;
 mod connections;
 mod conversion;
 mod crds;
+mod deny_all;
 mod encryption;
 mod fairness;
 mod grpc;
@@ -38,6 +40,7 @@ mod resume;
 mod streams;
 mod survey;
 mod tokens;
+mod transact;
 mod verbs;
 mod watches;
 mod websockets;

@@ -1,18 +1,21 @@
 //! Admission: what is added to an object, and why it may be refused, given a few facts about the rest of the cluster.
 //!
-//! The server first asks [`wants`], reads those objects, and calls [`create`] or [`update`] with them. When the object is as it is to be
+//! The server first asks [`wants`], reads those objects, and calls [`create`] and [`allocate`], or [`update`], with them. When the object is as it is to be
 //! stored, [`check`] has the last word; what quotas say is asked right before the write is carried out.
 
 pub mod claim;
 mod device;
 pub mod limits;
+mod mountable;
 pub mod namespace;
 pub mod node;
 pub mod pod;
 pub mod priority;
 pub mod quota;
+mod resize;
 pub mod service;
 pub mod standards;
+pub mod topology;
 
 use serde_json::Value;
 
@@ -30,6 +33,8 @@ pub struct Wants {
     pub service_account: Option<String>,
     /// This RuntimeClass.
     pub runtime_class: Option<String>,
+    /// This Node.
+    pub node: Option<String>,
     /// All PriorityClasses.
     pub priority_classes: bool,
     /// All StorageClasses.
@@ -54,6 +59,8 @@ pub struct Facts<'a> {
     pub service_account: Option<&'a Value>,
     /// As asked; `None` is "there is none".
     pub runtime_class: Option<&'a Value>,
+    /// As asked; `None` is "there is none".
+    pub node: Option<&'a Value>,
     /// As asked.
     pub priority_classes: &'a [&'a Value],
     /// As asked.
@@ -102,23 +109,28 @@ pub struct Verdict {
 pub fn wants(req: &Request<'_>, obj: &Value, old: Option<&Value>) -> Wants {
     let core = req.row.group.is_empty() && req.sub.is_none();
     let is = |kind: &str| core && req.row.kind == kind;
-    let resized = req.row.group.is_empty() && req.row.kind == "Pod" && req.sub_name() == "resize";
+    let is_pod_subresource = |name: &str| req.row.group.is_empty() && req.row.kind == "Pod" && req.sub_name() == name;
+    let resized = is_pod_subresource("resize");
+    let new_pod = is("Pod") && old.is_none();
+    let spec_field = |field: &str| obj["spec"][field].as_str().map(String::from);
     let pods_in =
         old.filter(|old| is("Namespace") && standards::asks_for_pods(obj, old)).map(|old| str_at(old, &["metadata", "name"]).into());
     Wants {
         namespace: req.row.namespaced,
-        service_account: is("Pod").then(|| pod::service_account_name(obj).to_string()),
-        runtime_class: is("Pod").then(|| obj["spec"]["runtimeClassName"].as_str().map(Into::into)).flatten(),
-        priority_classes: is("Pod") || req.sub.is_none() && priority::is_default(req.row, obj),
+        service_account: (new_pod || is_pod_subresource("ephemeralcontainers")).then(|| pod::service_account_name(obj).to_string()),
+        runtime_class: new_pod.then(|| spec_field("runtimeClassName")).flatten(),
+        node: (new_pod || resized).then(|| spec_field("nodeName")).flatten(),
+        priority_classes: new_pod || req.sub.is_none() && priority::is_default(req.row, obj),
         storage_classes: is("PersistentVolumeClaim"),
         ingress_classes: req.row.group == "networking.k8s.io" && req.row.kind == "Ingress" && req.sub.is_none(),
-        limit_ranges: is("Pod") && old.is_none() || resized || is("PersistentVolumeClaim"),
+        limit_ranges: new_pod || resized || is("PersistentVolumeClaim"),
         pods_in,
         services: is("Service"),
     }
 }
 
-/// Admits a creation. `obj` has its defaults; it may be changed, and must get its defaults again afterwards.
+/// Runs the mutating plugins on a new object, which has its defaults and must get them again afterwards. A second run changes only what
+/// others have added since the first.
 pub fn create(req: &Request<'_>, obj: &mut Value, facts: &Facts<'_>) -> Result<(), Status> {
     namespace::check_create(req, obj, facts.namespace)?;
     node::restrict(req, obj, None)?;
@@ -134,7 +146,6 @@ pub fn create(req: &Request<'_>, obj: &mut Value, facts: &Facts<'_>) -> Result<(
             node::taint_not_ready(obj);
             Ok(())
         }
-        ("", "Service") => service::allocate(req.row, obj, None, facts.services),
         ("", "PersistentVolumeClaim") => {
             service::default_storage_class(obj, facts.storage_classes);
             service::protect(obj, "kubernetes.io/pvc-protection");
@@ -152,6 +163,12 @@ pub fn create(req: &Request<'_>, obj: &mut Value, facts: &Facts<'_>) -> Result<(
     }
 }
 
+/// Gives a new Service its addresses and ports. This comes after all mutations, which may change its type.
+pub fn allocate(req: &Request<'_>, obj: &mut Value, facts: &Facts<'_>) -> Result<(), Status> {
+    let is_service = req.sub.is_none() && req.row.group.is_empty() && req.row.kind == "Service";
+    if is_service { service::allocate(req.row, obj, None, facts.services) } else { Ok(()) }
+}
+
 /// Admits an update. `obj` is the new state with defaults and with what an update copies from `old`.
 pub fn update(req: &Request<'_>, obj: &mut Value, old: &Value, facts: &Facts<'_>) -> Result<(), Status> {
     namespace::check_update(req, facts.namespace)?;
@@ -166,7 +183,17 @@ pub fn update(req: &Request<'_>, obj: &mut Value, old: &Value, facts: &Facts<'_>
 pub fn check(req: &Request<'_>, obj: &Value, old: Option<&Value>, facts: &Facts<'_>) -> Result<Verdict, Status> {
     let forbidden = |why: String| Status::forbidden(req.row, str_at(obj, &["metadata", "name"]), &why);
     match (req.row.group.as_str(), req.row.kind.as_str(), req.sub_name()) {
-        ("", "Pod", sub) if old.is_none() || sub == "resize" => limits::check_pod(obj, facts.limit_ranges).map_err(forbidden)?,
+        ("", "Pod", "") if old.is_none() => {
+            limits::check_pod(obj, facts.limit_ranges).map_err(forbidden)?;
+            pod::check_new(req, obj, facts)?;
+        }
+        ("", "Pod", "resize") => {
+            limits::check_pod(obj, facts.limit_ranges).map_err(forbidden)?;
+            old.zip(facts.node).map_or(Ok(()), |(old, node)| resize::check(req.row, obj, old, node))?;
+        }
+        ("", "Pod", "ephemeralcontainers") => {
+            facts.service_account.map_or(Ok(()), |account| mountable::check_ephemeral_containers(obj, account)).map_err(forbidden)?;
+        }
         // One that is there may stay as it is.
         ("", "PersistentVolumeClaim", "") if old.is_none_or(|old| !same(&old["spec"]["resources"], &obj["spec"]["resources"])) => {
             limits::check_claim(obj, facts.limit_ranges).map_err(forbidden)?;

@@ -3,7 +3,7 @@
 
 use serde_json::{Value, json};
 
-use super::{Facts, Request, priority};
+use super::{Facts, Request, mountable, priority, topology};
 use crate::defaults::pod::eviction_tolerations;
 use crate::status::Status;
 use crate::val::{go_quote, is_empty, list_at, list_mut, map_at, map_mut, put, same, str_at, vec_mut};
@@ -23,17 +23,45 @@ pub fn service_account_name(pod: &Value) -> &str {
 
 /// Admits the creation of a pod.
 pub fn create(req: &Request<'_>, pod: &mut Value, facts: &Facts<'_>) -> Result<(), Status> {
-    let mirror = map_at(pod, &["metadata", "annotations"]).is_some_and(|a| a.contains_key(MIRROR));
-    if mirror {
-        let name = str_at(pod, &["metadata", "name"]);
-        has_no_credentials(pod).map_err(|what| Status::forbidden(req.row, name, &format!("a mirror pod may not {what}")))?;
+    if is_mirror(pod) {
+        check_mirror(req, pod)?;
     } else {
         service_account(req, pod, facts.service_account)?;
     }
     priority::give(req, pod, facts.priority_classes)?;
     runtime_class(req, pod, facts.runtime_class)?;
     eviction_tolerations(pod);
+    if let Some(node) = facts.node {
+        topology::copy_labels(pod, |key| node["metadata"]["labels"][key].as_str());
+    }
     Ok(())
+}
+
+/// Checks a new pod after all mutations: a webhook that is reinvoked can change it after [`create`] has run for the last time.
+pub(super) fn check_new(req: &Request<'_>, pod: &Value, facts: &Facts<'_>) -> Result<(), Status> {
+    check_overhead(req, pod, facts.runtime_class)?;
+    if is_mirror(pod) {
+        return check_mirror(req, pod);
+    }
+    let account = facts.service_account.ok_or_else(|| account_not_found(req, pod))?;
+    mountable::check_pod(pod, account).map_err(|why| forbidden(req, pod, &why))
+}
+
+fn forbidden(req: &Request<'_>, pod: &Value, why: &str) -> Status {
+    Status::forbidden(req.row, str_at(pod, &["metadata", "name"]), why)
+}
+
+fn account_not_found(req: &Request<'_>, pod: &Value) -> Status {
+    let name = service_account_name(pod);
+    forbidden(req, pod, &format!("error looking up service account {}/{name}: serviceaccount \"{name}\" not found", req.namespace))
+}
+
+fn is_mirror(pod: &Value) -> bool {
+    map_at(pod, &["metadata", "annotations"]).is_some_and(|annotations| annotations.contains_key(MIRROR))
+}
+
+fn check_mirror(req: &Request<'_>, pod: &Value) -> Result<(), Status> {
+    has_no_credentials(pod).map_err(|what| forbidden(req, pod, &format!("a mirror pod may not {what}")))
 }
 
 /// A node makes mirror pods itself: one with an account or a secret would get it whatever it wants.
@@ -59,10 +87,7 @@ fn has_no_credentials(pod: &Value) -> Result<(), &'static str> {
 
 fn service_account(req: &Request<'_>, pod: &mut Value, account: Option<&Value>) -> Result<(), Status> {
     let name = service_account_name(pod).to_string();
-    let Some(account) = account else {
-        let why = format!("error looking up service account {}/{name}: serviceaccount \"{name}\" not found", req.namespace);
-        return Err(Status::forbidden(req.row, str_at(pod, &["metadata", "name"]), &why));
-    };
+    let account = account.ok_or_else(|| account_not_found(req, pod))?;
     put(pod, &["spec", "serviceAccountName"], json!(name));
     put(pod, &["spec", "serviceAccount"], json!(name));
     let secrets = list_at(account, &["imagePullSecrets"]);
@@ -101,23 +126,31 @@ fn mount_token(pod: &mut Value, account: &Value, suffix: &str) {
     }
 }
 
+/// The RuntimeClass that a pod names must exist, and the pod's overhead must be that of the class.
+fn check_overhead(req: &Request<'_>, pod: &Value, class: Option<&Value>) -> Result<(), Status> {
+    let refuse = |why: &str| Err(forbidden(req, pod, &format!("pod rejected: {why}")));
+    if let (Some(name), None) = (pod["spec"]["runtimeClassName"].as_str(), class) {
+        return refuse(&format!("RuntimeClass {} not found", go_quote(name)));
+    }
+    let defined = class.map_or(&Value::Null, |class| &class["overhead"]["podFixed"]);
+    let given = &pod["spec"]["overhead"];
+    match (is_empty(defined), is_empty(given)) {
+        (true, true) => Ok(()),
+        (true, false) => refuse("Pod Overhead set without corresponding RuntimeClass defined Overhead"),
+        (false, _) if same(defined, given) => Ok(()),
+        (false, _) => refuse("Pod's Overhead doesn't match RuntimeClass's defined Overhead"),
+    }
+}
+
 /// A pod of a RuntimeClass costs what the class says, and runs only where the class can.
 fn runtime_class(req: &Request<'_>, pod: &mut Value, class: Option<&Value>) -> Result<(), Status> {
-    let refuse = |pod: &Value, why: &str| Err(Status::forbidden(req.row, str_at(pod, &["metadata", "name"]), why));
-    let named = pod["spec"]["runtimeClassName"].as_str().map(str::to_string);
-    if let (Some(name), None) = (&named, class) {
-        return refuse(pod, &format!("pod rejected: RuntimeClass {} not found", go_quote(name)));
+    let refuse = |pod: &Value, why: &str| Err(forbidden(req, pod, why));
+    let overhead = class.map(|class| &class["overhead"]["podFixed"]).filter(|overhead| !is_empty(overhead));
+    if let Some(overhead) = overhead.filter(|_| is_empty(&pod["spec"]["overhead"])) {
+        put(pod, &["spec", "overhead"], overhead.clone());
     }
-    let class = class.filter(|_| named.is_some()).unwrap_or(&Value::Null);
-    let (cost, given) = (&class["overhead"]["podFixed"], &pod["spec"]["overhead"]);
-    match (is_empty(cost), is_empty(given)) {
-        (true, false) => return refuse(pod, "pod rejected: Pod Overhead set without corresponding RuntimeClass defined Overhead"),
-        (false, false) if !same(cost, given) => {
-            return refuse(pod, "pod rejected: Pod's Overhead doesn't match RuntimeClass's defined Overhead");
-        }
-        (false, true) => put(pod, &["spec", "overhead"], cost.clone()),
-        _ => {}
-    }
+    check_overhead(req, pod, class)?;
+    let Some(class) = class else { return Ok(()) };
     for (key, value) in map_at(class, &["scheduling", "nodeSelector"]).into_iter().flatten() {
         let selector = map_mut(pod, &["spec", "nodeSelector"]);
         let have = selector.entry(key).or_insert_with(|| value.clone());

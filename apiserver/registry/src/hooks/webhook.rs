@@ -7,6 +7,7 @@ use super::matching::Constraints;
 use super::place::Place;
 use super::review::VERSIONS;
 use crate::rbac::User;
+use crate::row::Row;
 use crate::val::{int_at, list_at, str_at};
 
 /// How long an answer may take where a configuration does not say.
@@ -56,13 +57,14 @@ impl Webhook {
         }
     }
 
-    /// Whether a write may pass while the webhook does not answer, although it is needed: without such writes its own pods could never start
-    /// again. These are the writes of nodes, and of servers `acting` as controllers or for nodes, in the namespace of its Service or in
-    /// none. What people write there waits: controllers only carry out what was admitted before.
-    pub fn lets_pass(&self, user: &User, acting: bool, namespace: &str) -> bool {
+    /// Whether a write may pass while the webhook does not answer, although its failure policy is `Fail`. Without such writes, the webhook's own
+    /// pods could never start again: they are the writes of nodes and of controllers (administrators whose write is `fenced` by a term) to Nodes
+    /// and in the namespace of the webhook's Service. Users are refused there too: controllers only carry out what was admitted before.
+    pub fn lets_pass(&self, user: &User, fenced: bool, row: &Row, namespace: &str) -> bool {
         let Ok(Place { service: Some((own, _)), .. }) = &self.place else { return false };
-        let is_control_plane = user.node().is_some() || acting && user.in_group("system:masters");
-        is_control_plane && (namespace.is_empty() || namespace == own)
+        let is_control_plane = user.node().is_some() || fenced && user.in_group("system:masters");
+        let is_node = row.group.is_empty() && row.kind == "Node";
+        is_control_plane && (is_node || namespace == own)
     }
 }
 
@@ -78,18 +80,21 @@ mod tests {
         let hook = behind(json!({"service": {"namespace": "policy", "name": "s"}}));
         let user = |name: &str, group: &str| User { name: name.into(), groups: vec![group.into()], ..User::default() };
         let (admin, node, bob) = (user("admin", "system:masters"), user("system:node:a", "system:nodes"), user("bob", "devs"));
-        //  who    acting  namespace  passes
-        for (who, acting, namespace, passes) in [
-            (&admin, true, "policy", true),
-            (&admin, true, "", true),
-            (&admin, true, "other", false),
-            (&admin, false, "policy", false),
-            (&node, false, "policy", true),
-            (&bob, true, "policy", false),
+        let row = |plural: &str| crate::table::Registry::builtin().resource("", "v1", plural).unwrap();
+        for (who, fenced, resource, namespace, passes) in [
+            (&admin, true, "pods", "policy", true),
+            (&admin, true, "nodes", "", true),
+            (&admin, true, "persistentvolumes", "", false),
+            (&admin, true, "namespaces", "", false),
+            (&admin, true, "pods", "other", false),
+            (&admin, false, "pods", "policy", false),
+            (&node, false, "pods", "policy", true),
+            (&node, false, "persistentvolumes", "", false),
+            (&bob, true, "pods", "policy", false),
         ] {
-            assert_eq!(hook.lets_pass(who, acting, namespace), passes, "{} {acting} {namespace}", who.name);
+            assert_eq!(hook.lets_pass(who, fenced, &row(resource), namespace), passes, "{} {fenced} {resource} {namespace}", who.name);
         }
-        assert!(!behind(json!({"url": "https://a"})).lets_pass(&admin, true, "policy"));
+        assert!(!behind(json!({"url": "https://a"})).lets_pass(&admin, true, &row("pods"), "policy"));
         assert_eq!((hook.seconds, hook.is_needed, hook.review), (10, true, None));
     }
 }

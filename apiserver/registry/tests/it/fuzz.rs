@@ -102,6 +102,7 @@ fn live(row: &Row, obj: Value, other: Value) -> bool {
     let mut admitted = obj.clone();
     // A refusal is fine, a panic is not.
     drop(admit::create(&request, &mut admitted, &facts));
+    drop(admit::allocate(&request, &mut admitted, &facts));
     drop(admit::check(&request, &admitted, None, &Facts { namespace: Some(&other), ..facts.clone() }));
     drop(admit::quota::Charge::of(row, &admitted, Some(&other)).take(&mut other.clone()));
     let ctx = CreateCtx { uid: "u".into(), now: NOW, user: &user, suffix: "abcde", namespace: ns };

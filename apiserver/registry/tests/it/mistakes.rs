@@ -63,6 +63,7 @@ pub(crate) fn create(row: &Row, body: Value) -> Result<Value, Status> {
     let mut object = decode(row, body, &[], FieldValidation::Warn)?.object;
     (row.rules.defaults)(&mut object);
     with_request(row, |request, facts| admit::create(request, &mut object, facts))?;
+    with_request(row, |request, facts| admit::allocate(request, &mut object, facts))?;
     let namespace = if row.namespaced { "default" } else { "" };
     let ctx = CreateCtx { uid: "u".into(), now: NOW, user: &User::default(), suffix: "abcde", namespace };
     meta::prepare_create(row, &mut object, &ctx)?;

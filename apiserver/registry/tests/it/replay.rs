@@ -74,7 +74,7 @@ impl Server {
         };
         match old {
             Some(old) => admit::update(&request, obj, old, &facts),
-            None => admit::create(&request, obj, &facts),
+            None => admit::create(&request, obj, &facts).and_then(|()| admit::allocate(&request, obj, &facts)),
         }
     }
 

@@ -1,0 +1,145 @@
+//! The built-in admission plugins together with mutating webhooks.
+
+use kontiki_proto::api::{self, resources_client::ResourcesClient};
+use serde_json::{Value, json};
+
+use crate::common::Server;
+use crate::guarded::{resource, soon};
+use crate::outside::{Outside, patching};
+
+const DEFAULT: &str = "/api/v1/namespaces/default";
+
+fn pod(name: &str) -> Value {
+    json!({"metadata": {"name": name}, "spec": {"containers": [{"name": "app", "image": "i"}]}})
+}
+
+async fn start() -> Server {
+    let server = Server::start().await;
+    server.must(&format!("{DEFAULT}/serviceaccounts"), json!({"metadata": {"name": "default"}})).await;
+    server
+}
+
+/// Registers a mutating webhook for `resources`, and waits until it is called. It answers about everything but ConfigMaps.
+async fn mutate(server: &Server, resources: &[&str], answer: impl Fn(&Value) -> Value + Send + Sync + 'static) -> Outside {
+    let webhook =
+        Outside::webhook(move |request| if request["kind"]["kind"] == "ConfigMap" { json!({"allowed": false}) } else { answer(request) })
+            .await;
+    let resources = [resources, &["configmaps"]].concat();
+    let rule = json!({"operations": ["CREATE", "UPDATE"], "apiGroups": [""], "apiVersions": ["v1"], "resources": resources});
+    let hook = json!({
+        "name": "mutate.test.io", "clientConfig": webhook.client_config("/"), "rules": [rule], "sideEffects": "None",
+        "admissionReviewVersions": ["v1"],
+    });
+    let configuration = json!({"metadata": {"name": "mutate"}, "webhooks": [hook]});
+    server.must("/apis/admissionregistration.k8s.io/v1/mutatingwebhookconfigurations", configuration).await;
+    let probe = json!({"metadata": {"name": "probe"}});
+    soon("the webhook is called", async || server.post(&format!("{DEFAULT}/configmaps?dryRun=All"), &probe).await.0 == 403).await;
+    webhook.asked();
+    webhook
+}
+
+#[tokio::test]
+async fn injected_container_gets_defaults_and_a_token() {
+    let server = start().await;
+    let limits = json!([{"type": "Container", "default": {"cpu": "250m"}}]);
+    server.must(&format!("{DEFAULT}/limitranges"), json!({"metadata": {"name": "l"}, "spec": {"limits": limits}})).await;
+    let sidecar = json!([{"op": "add", "path": "/spec/containers/-", "value": {"name": "sidecar", "image": "i"}}]);
+    let _webhook = mutate(&server, &["pods"], move |_| patching(&sidecar)).await;
+    let created = server.must(&format!("{DEFAULT}/pods"), pod("p")).await;
+    let containers = created["spec"]["containers"].as_array().unwrap();
+    assert_eq!(containers.len(), 2, "the webhook is not reinvoked");
+    assert_eq!(containers[1]["resources"]["limits"]["cpu"], "250m");
+    assert_eq!(containers[1]["volumeMounts"], containers[0]["volumeMounts"]);
+    assert_eq!(created["spec"]["volumes"].as_array().unwrap().len(), 1);
+}
+
+#[tokio::test]
+async fn account_and_priority_class_that_a_webhook_sets_are_resolved() {
+    let server = start().await;
+    let account = json!({"metadata": {"name": "other"}, "imagePullSecrets": [{"name": "pull"}]});
+    server.must(&format!("{DEFAULT}/serviceaccounts"), account).await;
+    let _webhook = mutate(&server, &["pods"], |request| {
+        patching(&json!([
+            {"op": "add", "path": "/spec/serviceAccountName", "value": request["name"]},
+            {"op": "add", "path": "/spec/priorityClassName", "value": "system-cluster-critical"},
+            {"op": "remove", "path": "/spec/priority"},
+        ]))
+    })
+    .await;
+    let created = server.must(&format!("{DEFAULT}/pods"), pod("other")).await;
+    assert_eq!(created["spec"]["imagePullSecrets"][0]["name"], "pull");
+    assert_eq!(created["spec"]["priority"], 2_000_000_000);
+    let (code, refusal) = server.post(&format!("{DEFAULT}/pods"), &pod("missing")).await;
+    assert_eq!(code, 403);
+    assert!(refusal["message"].as_str().unwrap().ends_with("serviceaccount \"missing\" not found"), "{refusal}");
+}
+
+#[tokio::test]
+async fn service_that_is_mutated_to_node_port_gets_a_port() {
+    let server = start().await;
+    let _webhook = mutate(&server, &["services"], |_| patching(&json!([{"op": "add", "path": "/spec/type", "value": "NodePort"}]))).await;
+    let created = server.must(&format!("{DEFAULT}/services"), json!({"metadata": {"name": "s"}, "spec": {"ports": [{"port": 80}]}})).await;
+    assert!(created["spec"]["ports"][0]["nodePort"].as_u64().is_some_and(|port| port >= 30_000), "{created}");
+}
+
+#[tokio::test]
+async fn webhook_is_told_a_namespace_as_its_own_namespace() {
+    let server = start().await;
+    let webhook = mutate(&server, &["namespaces"], |_| json!({"allowed": true})).await;
+    server.must("/api/v1/namespaces", json!({"metadata": {"name": "team"}})).await;
+    server.merge("/api/v1/namespaces/team", &json!({"metadata": {"labels": {"a": "b"}}})).await;
+    let namespaces: Vec<Value> = webhook.asked().iter().map(|review| review["request"]["namespace"].clone()).collect();
+    assert_eq!(namespaces, ["team", "team"]);
+}
+
+#[tokio::test]
+async fn pod_gets_the_topology_labels_of_its_node() {
+    const ZONE: &str = "topology.kubernetes.io/zone";
+    let server = start().await;
+    server.must("/api/v1/nodes", json!({"metadata": {"name": "n", "labels": {ZONE: "a", "topology.kubernetes.io/rack": "r"}}})).await;
+    // A list waits for the watch cache.
+    server.get("/api/v1/nodes").await;
+    let mut placed = pod("placed");
+    placed["spec"]["nodeName"] = json!("n");
+    placed["metadata"]["labels"] = json!({ZONE: "wrong"});
+    assert_eq!(server.must(&format!("{DEFAULT}/pods"), placed).await["metadata"]["labels"], json!({ZONE: "a"}));
+
+    server.must(&format!("{DEFAULT}/pods"), pod("bound")).await;
+    server
+        .must(&format!("{DEFAULT}/pods/bound/binding"), json!({"metadata": {"name": "bound"}, "target": {"kind": "Node", "name": "n"}}))
+        .await;
+    assert_eq!(server.get(&format!("{DEFAULT}/pods/bound")).await.1["metadata"]["labels"], json!({ZONE: "a"}));
+}
+
+#[tokio::test]
+async fn binding_over_grpc_can_be_mutated() {
+    let server = start().await;
+    server.must(&format!("{DEFAULT}/pods"), pod("p")).await;
+    let _webhook =
+        mutate(&server, &["pods/binding"], |_| patching(&json!([{"op": "add", "path": "/target/name", "value": "other"}]))).await;
+    let object = api::Object { raw: json!({"target": {"kind": "Node", "name": "n"}}).to_string().into(), ..Default::default() };
+    let request = api::CreateRequest {
+        resource: resource("pods"),
+        namespace: "default".into(),
+        name: "p".into(),
+        subresource: "binding".into(),
+        object: Some(object),
+        options: None,
+    };
+    ResourcesClient::new(server.channel(server.admin()).await).create(request).await.unwrap();
+    assert_eq!(server.get(&format!("{DEFAULT}/pods/p")).await.1["spec"]["nodeName"], "other");
+}
+
+#[tokio::test]
+async fn account_that_enforces_mountable_secrets_refuses_others() {
+    let server = start().await;
+    let annotations = json!({"kubernetes.io/enforce-mountable-secrets": "true"});
+    let account = json!({"metadata": {"name": "strict", "annotations": annotations}, "secrets": [{"name": "listed"}]});
+    server.must(&format!("{DEFAULT}/serviceaccounts"), account).await;
+    for (secret, code) in [("listed", 201), ("other", 403)] {
+        let mut pod = pod(secret);
+        pod["spec"]["serviceAccountName"] = json!("strict");
+        pod["spec"]["volumes"] = json!([{"name": "v", "secret": {"secretName": secret}}]);
+        assert_eq!(server.post(&format!("{DEFAULT}/pods"), &pod).await.0, code, "{secret}");
+    }
+}

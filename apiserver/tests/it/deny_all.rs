@@ -1,0 +1,252 @@
+//! Every write route of the resource table, over REST and gRPC, under a webhook and under a policy that deny everything.
+
+use std::sync::Arc;
+
+use http::Method;
+use kontiki_base::kv::PutReq;
+use kontiki_mvcc::Command;
+use kontiki_proto::api::{self, resources_client::ResourcesClient, write::Write};
+use kontiki_registry::row::{Row, Sub, Verb};
+use kontiki_registry::table::Registry;
+use serde_json::{Value, json};
+use tonic::transport::Channel;
+
+use crate::common::Server;
+use crate::guarded::soon;
+use crate::outside::Outside;
+
+const ADMISSION: &str = "/apis/admissionregistration.k8s.io/v1";
+/// What the webhook and the policy say.
+const DENIED: &str = "everything is denied";
+/// Stands for the error of a route that one of the front ends does not serve.
+const UNSERVED: &str = "not served this way";
+/// The name of the object of each resource that exists.
+const EXISTING: &str = "existing";
+/// Groups that admission leaves alone: its own configuration, and the reviews.
+const EXEMPT: [&str; 3] = ["admissionregistration.k8s.io", "authentication.k8s.io", "authorization.k8s.io"];
+
+/// One way to write.
+struct Route {
+    row: Arc<Row>,
+    sub: Option<Sub>,
+    verb: Verb,
+}
+
+impl Route {
+    fn all() -> Vec<Self> {
+        let is_write = |verb: &Verb| !matches!(verb, Verb::Get | Verb::List | Verb::Watch);
+        let mut routes = Vec::new();
+        for row in Registry::builtin().rows().filter(|row| !EXEMPT.contains(&row.group.as_str())) {
+            routes.extend(row.verbs.iter().filter(is_write).map(|verb| Self { row: row.clone(), sub: None, verb }));
+            for sub in &row.subresources {
+                // GET opens a connection, too.
+                let verbs = sub.verbs.iter().filter(|verb| is_write(verb) || sub.gvk.kind.ends_with("Options"));
+                routes.extend(verbs.map(|verb| Self { row: row.clone(), sub: Some(sub.clone()), verb }));
+            }
+        }
+        routes
+    }
+
+    fn sub_name(&self) -> &str {
+        self.sub.as_ref().map_or("", |sub| &sub.name)
+    }
+
+    fn namespace(&self) -> &str {
+        if self.row.namespaced { "default" } else { "" }
+    }
+
+    fn describe(&self) -> String {
+        format!("{} {}/{}", self.verb.as_str(), self.row.group_resource(), self.sub_name())
+    }
+
+    fn creates_object(&self) -> bool {
+        self.verb == Verb::Create && self.sub.is_none() && self.row.is_stored()
+    }
+
+    /// The least that can be decoded. `revision`: that of the existing object.
+    fn body(&self, revision: &str) -> Value {
+        let gvk = self.sub.as_ref().map_or_else(|| self.row.gvk(), |sub| sub.gvk.clone());
+        let name = if self.creates_object() { "new" } else { EXISTING };
+        let mut body = json!({"apiVersion": gvk.api_version(), "kind": gvk.kind, "metadata": {"name": name}});
+        if self.verb == Verb::Update {
+            body["metadata"]["resourceVersion"] = json!(revision);
+        }
+        if gvk.kind == "Binding" {
+            body["target"] = json!({"kind": "Node", "name": EXISTING});
+        }
+        body
+    }
+
+    fn collection_url(&self) -> String {
+        let root = if self.row.group.is_empty() { "api" } else { "apis" };
+        let namespace = if self.row.namespaced { "/namespaces/default" } else { "" };
+        format!("/{root}/{}{namespace}/{}", self.row.api_version(), self.row.plural)
+    }
+
+    /// The outcome of each REST request for this route: a description, and the error message unless it succeeded.
+    async fn over_rest(&self, server: &Server, body: &Value) -> Vec<(String, Option<String>)> {
+        let url = match (self.verb, &self.sub) {
+            (Verb::Create, None) => self.collection_url(),
+            (Verb::DeleteCollection, _) => format!("{}?fieldSelector=metadata.name%3D{EXISTING}", self.collection_url()),
+            (_, None) => format!("{}/{EXISTING}", self.collection_url()),
+            (_, Some(sub)) => format!("{}/{EXISTING}/{}", self.collection_url(), sub.name),
+        };
+        let json = "application/json";
+        let requests = match self.verb {
+            Verb::Create => vec![(Method::POST, json, body.to_string())],
+            Verb::Update => vec![(Method::PUT, json, body.to_string())],
+            Verb::Patch => vec![
+                (Method::PATCH, "application/json-patch+json", "[]".to_owned()),
+                (Method::PATCH, "application/merge-patch+json", "{}".to_owned()),
+                (Method::PATCH, "application/strategic-merge-patch+json", "{}".to_owned()),
+                (Method::PATCH, "application/apply-patch+yaml", body.to_string()),
+            ],
+            Verb::Delete | Verb::DeleteCollection => vec![(Method::DELETE, json, String::new())],
+            Verb::Get | Verb::List | Verb::Watch => vec![(Method::GET, json, String::new())],
+        };
+        let mut outcomes = Vec::new();
+        for (method, content_type, body) in requests {
+            let url = if method == Method::PATCH { format!("{url}?fieldManager=kubelet") } else { url.clone() };
+            let (code, _, answer) = server.send(method, &url, &[("content-type", content_type)], body).await;
+            let error = match code {
+                ..400 => None,
+                501 => Some(UNSERVED.to_owned()),
+                _ => Some(format!("{code} {}", String::from_utf8_lossy(&answer))),
+            };
+            outcomes.push((format!("REST {} as {content_type}", self.describe()), error));
+        }
+        outcomes
+    }
+
+    /// The same over gRPC, alone and inside `Transact`.
+    async fn over_grpc(&self, client: &mut ResourcesClient<Channel>, body: &Value) -> Vec<(String, Option<String>)> {
+        let resource =
+            Some(api::Resource { group: self.row.group.clone(), version: self.row.version.clone(), resource: self.row.plural.clone() });
+        let namespace = self.namespace().to_owned();
+        let subresource = self.sub_name().to_owned();
+        let name = EXISTING.to_owned();
+        let r#ref = Some(api::ObjectRef {
+            resource: resource.clone(),
+            namespace: namespace.clone(),
+            name: name.clone(),
+            subresource: subresource.clone(),
+        });
+        let object = Some(api::Object { raw: body.to_string().into(), ..Default::default() });
+        let mut results = Vec::new();
+        let write = match self.verb {
+            Verb::Create => {
+                let request = api::CreateRequest { resource, namespace, object, options: None, subresource, name };
+                results.push(("Create", client.create(request.clone()).await.err()));
+                Some(Write::Create(request))
+            }
+            Verb::Update => {
+                let request = api::UpdateRequest { r#ref, object, options: None };
+                results.push(("Update", client.update(request.clone()).await.err()));
+                Some(Write::Update(request))
+            }
+            Verb::Patch => {
+                let apply = api::ApplyRequest { r#ref: r#ref.clone(), object, field_manager: "kubelet".into(), ..Default::default() };
+                results.push(("Apply", client.apply(apply).await.err()));
+                let request = api::PatchRequest { r#ref, r#type: api::PatchType::MergePatch.into(), patch: "{}".into(), options: None };
+                results.push(("Patch", client.patch(request.clone()).await.err()));
+                Some(Write::Patch(request))
+            }
+            Verb::Delete => {
+                let request = api::DeleteRequest { r#ref, ..Default::default() };
+                results.push(("Delete", client.delete(request.clone()).await.err()));
+                Some(Write::Delete(request))
+            }
+            Verb::DeleteCollection => {
+                let list = api::ListRequest { resource, namespace, field_selector: format!("metadata.name={name}"), ..Default::default() };
+                let request = api::DeleteCollectionRequest { list: Some(list), ..Default::default() };
+                results.push(("DeleteCollection", client.delete_collection(request).await.err()));
+                None
+            }
+            Verb::Get | Verb::List | Verb::Watch => None,
+        };
+        if write.is_some() {
+            let request = api::TransactRequest { writes: vec![api::Write { write }], options: None };
+            results.push(("Transact", client.transact(request).await.err()));
+        }
+        let message =
+            |status: tonic::Status| if status.code() == tonic::Code::Unimplemented { UNSERVED } else { status.message() }.to_owned();
+        results.into_iter().map(|(method, error)| (format!("gRPC {method} {}", self.describe()), error.map(message))).collect()
+    }
+}
+
+/// Stores one object of every resource. They go past the API, so they need not be valid. Their creation time is in the future: none of them expires.
+fn store_existing_objects(server: &Server) {
+    for row in Registry::builtin().stored().filter(|row| row.stored_as == row.gvk() && !EXEMPT.contains(&row.group.as_str())) {
+        let namespace = if row.namespaced { "default" } else { "" };
+        let mut metadata = json!({"name": EXISTING, "uid": "uid", "creationTimestamp": "2126-01-01T00:00:00Z"});
+        if row.namespaced {
+            metadata["namespace"] = json!(namespace);
+        }
+        let object = json!({"kind": row.kind, "apiVersion": row.api_version(), "metadata": metadata});
+        let put = PutReq { key: row.storage_key(namespace, EXISTING).into(), value: object.to_string().into(), ..PutReq::default() };
+        server.kv.apply(&Command::Put(put)).unwrap().reply.unwrap();
+    }
+}
+
+async fn start() -> Server {
+    let server = Server::start().await;
+    server.must("/api/v1/namespaces/default/serviceaccounts", json!({"metadata": {"name": "default"}})).await;
+    store_existing_objects(&server);
+    server
+}
+
+/// Tries every route as an administrator, once admission denies.
+async fn try_all_routes(server: &Server) -> Vec<(String, Option<String>)> {
+    let probe = json!({"metadata": {"name": "probe"}});
+    soon("admission denies", async || server.post("/api/v1/namespaces/default/configmaps?dryRun=All", &probe).await.0 >= 400).await;
+    let mut client = ResourcesClient::new(server.channel(server.admin()).await);
+    let mut outcomes = Vec::new();
+    for route in Route::all() {
+        let (_, existing) = server.get(&format!("{}/{EXISTING}", route.collection_url())).await;
+        let body = route.body(existing["metadata"]["resourceVersion"].as_str().unwrap_or_default());
+        outcomes.extend(route.over_rest(server, &body).await);
+        outcomes.extend(route.over_grpc(&mut client, &body).await);
+    }
+    outcomes
+}
+
+fn everything() -> Value {
+    json!([{"operations": ["*"], "apiGroups": ["*"], "apiVersions": ["*"], "resources": ["*/*"]}])
+}
+
+/// A mutating webhook runs before validation, so every request must get as far as that, however incomplete its object is.
+#[tokio::test]
+async fn every_write_route_asks_the_webhooks() {
+    let server = start().await;
+    let webhook = Outside::webhook(|_| json!({"allowed": false, "status": {"message": DENIED}})).await;
+    let hook = json!({
+        "name": "deny.test.io", "clientConfig": webhook.client_config("/"), "rules": everything(), "sideEffects": "None",
+        "admissionReviewVersions": ["v1"],
+    });
+    server.must(&format!("{ADMISSION}/mutatingwebhookconfigurations"), json!({"metadata": {"name": "deny"}, "webhooks": [hook]})).await;
+    let outcomes = try_all_routes(&server).await;
+    let denied = outcomes.iter().filter(|(_, error)| error.as_ref().is_some_and(|error| error.contains(DENIED))).count();
+    println!("{} requests, {denied} denied by the webhook, the others not served", outcomes.len());
+    let others: Vec<_> =
+        outcomes.iter().filter(|(_, error)| !error.as_ref().is_some_and(|error| error.contains(DENIED) || error == UNSERVED)).collect();
+    assert!(others.is_empty(), "not denied by the webhook: {others:#?}");
+    assert!(denied > 1_000, "{denied}");
+}
+
+/// A validating policy runs after validation, which refuses some of the incomplete objects first.
+#[tokio::test]
+async fn no_write_route_passes_a_policy_that_denies_everything() {
+    let server = start().await;
+    let spec = json!({"matchConstraints": {"resourceRules": everything()}, "validations": [{"expression": "false", "message": DENIED}]});
+    server.must(&format!("{ADMISSION}/validatingadmissionpolicies"), json!({"metadata": {"name": "deny"}, "spec": spec})).await;
+    let spec = json!({"policyName": "deny", "validationActions": ["Deny"]});
+    server.must(&format!("{ADMISSION}/validatingadmissionpolicybindings"), json!({"metadata": {"name": "deny"}, "spec": spec})).await;
+    let outcomes = try_all_routes(&server).await;
+    let passed: Vec<_> = outcomes.iter().filter(|(_, error)| error.is_none()).map(|(route, _)| route).collect();
+    assert!(passed.is_empty(), "not denied: {passed:#?}");
+    let denied: Vec<_> = outcomes.iter().filter(|(_, error)| error.as_ref().is_some_and(|error| error.contains(DENIED))).collect();
+    println!("{} requests, {} denied by the policy, the others invalid or not served", outcomes.len(), denied.len());
+    for route in ["REST create bindings/", "gRPC Create create serviceaccounts/token", "REST update namespaces/finalize"] {
+        assert!(denied.iter().any(|(described, _)| described.starts_with(route)), "{route}");
+    }
+}

@@ -1,0 +1,100 @@
+//! Options and preconditions of gRPC writes, alone and inside `Transact`.
+
+use kontiki_base::Term;
+use kontiki_proto::api::{self, resources_client::ResourcesClient, write::Write};
+use serde_json::{Value, json};
+use tonic::transport::Channel;
+use tonic::{Code, Status};
+
+use crate::common::{Server, rv};
+use crate::guarded::resource;
+
+const CONFIG_MAPS: &str = "/api/v1/namespaces/default/configmaps";
+
+async fn start() -> (Server, ResourcesClient<Channel>) {
+    let server = Server::start().await;
+    let client = ResourcesClient::new(server.channel(server.admin()).await);
+    (server, client)
+}
+
+fn reference(name: &str) -> Option<api::ObjectRef> {
+    Some(api::ObjectRef { resource: resource("configmaps"), namespace: "default".into(), name: name.into(), ..Default::default() })
+}
+
+fn create(body: &Value, options: api::WriteOptions) -> Write {
+    let object = Some(api::Object { raw: body.to_string().into(), ..Default::default() });
+    let namespace = "default".into();
+    Write::Create(api::CreateRequest { resource: resource("configmaps"), namespace, object, options: Some(options), ..Default::default() })
+}
+
+fn named(name: &str) -> Value {
+    json!({"metadata": {"name": name}, "data": {"k": "v"}})
+}
+
+async fn transact(client: &mut ResourcesClient<Channel>, writes: Vec<Write>) -> Result<api::TransactResponse, Status> {
+    let writes = writes.into_iter().map(|write| api::Write { write: Some(write) }).collect();
+    client.transact(api::TransactRequest { writes, options: None }).await.map(tonic::Response::into_inner)
+}
+
+#[tokio::test]
+async fn dry_run_inside_a_transaction_is_checked_and_not_written() {
+    let (server, mut client) = start().await;
+    server.must(CONFIG_MAPS, named("kept")).await;
+    let dry_run = || api::WriteOptions { dry_run: true, ..Default::default() };
+    let delete = || Write::Delete(api::DeleteRequest { r#ref: reference("kept"), options: Some(dry_run()), ..Default::default() });
+    let real = |name: &str| create(&named(name), api::WriteOptions::default());
+
+    transact(&mut client, vec![delete()]).await.unwrap();
+    transact(&mut client, vec![delete(), create(&named("dry"), dry_run()), real("real")]).await.unwrap();
+    let refused = transact(&mut client, vec![create(&named("kept"), dry_run()), real("never")]).await.unwrap_err();
+    assert_eq!(refused.code(), Code::AlreadyExists);
+    for (name, code) in [("kept", 200), ("dry", 404), ("real", 200), ("never", 404)] {
+        assert_eq!(server.get(&format!("{CONFIG_MAPS}/{name}")).await.0, code, "{name}");
+    }
+}
+
+#[tokio::test]
+async fn fence_validation_and_manager_of_a_write_hold_inside_a_transaction() {
+    let (server, mut client) = start().await;
+    server.kv.set_leadership(Term::new(5), true);
+    let fenced = |name: &str, fence_term| create(&named(name), api::WriteOptions { fence_term, ..Default::default() });
+    assert!(transact(&mut client, vec![fenced("a", 0), fenced("b", 4)]).await.unwrap_err().message().contains("fenced"));
+    assert_eq!(transact(&mut client, vec![fenced("a", 5), fenced("b", 4)]).await.unwrap_err().code(), Code::InvalidArgument);
+
+    let strict = api::WriteOptions { field_validation: "Strict".into(), ..Default::default() };
+    let unknown_field = create(&json!({"metadata": {"name": "a"}, "unknown": 1}), strict);
+    assert_eq!(transact(&mut client, vec![unknown_field]).await.unwrap_err().code(), Code::InvalidArgument);
+    assert_eq!(server.get(&format!("{CONFIG_MAPS}/a")).await.0, 404);
+
+    let managed = create(&named("a"), api::WriteOptions { field_manager: "mine".into(), ..Default::default() });
+    transact(&mut client, vec![managed, fenced("b", 5)]).await.unwrap();
+    assert_eq!(server.get(&format!("{CONFIG_MAPS}/a")).await.1["metadata"]["managedFields"][0]["manager"], "mine");
+}
+
+#[tokio::test]
+async fn revision_of_an_object_is_a_precondition() {
+    let (server, mut client) = start().await;
+    let stale = rv(&server.must(CONFIG_MAPS, named("a")).await);
+    let current = rv(&server.merge(&format!("{CONFIG_MAPS}/a"), &json!({"data": {"k": "newer"}})).await.1);
+    let body = json!({"apiVersion": "v1", "kind": "ConfigMap", "metadata": {"name": "a"}, "data": {"k": "mine"}});
+    let object = |revision| Some(api::Object { raw: body.to_string().into(), revision, ..Default::default() });
+    let update = |revision| api::UpdateRequest { r#ref: reference("a"), object: object(revision), options: None };
+    let apply = api::ApplyRequest { r#ref: reference("a"), object: object(stale), field_manager: "m".into(), force: true, options: None };
+
+    assert_eq!(client.update(update(stale)).await.unwrap_err().code(), Code::Aborted);
+    assert_eq!(transact(&mut client, vec![Write::Update(update(stale))]).await.unwrap_err().code(), Code::Aborted);
+    assert_eq!(client.apply(apply).await.unwrap_err().code(), Code::Aborted);
+    assert_eq!(server.get(&format!("{CONFIG_MAPS}/a")).await.1["data"]["k"], "newer");
+    client.update(update(current)).await.unwrap();
+    assert_eq!(server.get(&format!("{CONFIG_MAPS}/a")).await.1["data"]["k"], "mine");
+}
+
+#[tokio::test]
+async fn survey_is_open_to_a_role_that_may_watch_everything() {
+    let server = Server::start().await;
+    let mut client = ResourcesClient::new(server.channel(Some(server.pki.issue("carol", &[]))).await);
+    assert_eq!(client.survey(api::SurveyRequest::default()).await.unwrap_err().code(), Code::PermissionDenied);
+    server.entitle("carol", "watch", "*", "*", &[]).await;
+    let mut survey = client.survey(api::SurveyRequest::default()).await.unwrap().into_inner();
+    assert!(!survey.message().await.unwrap().unwrap().kinds.is_empty());
+}
