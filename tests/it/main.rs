@@ -11,6 +11,7 @@ mod etcdctl;
 mod failover;
 mod guards;
 mod leader_kills;
+mod lifecycle;
 mod machines;
 mod manual;
 mod memory;
