@@ -15,6 +15,7 @@
 //! | [`format`](mod@format) | the formats of stored data |
 //! | [`gaps`] | what the API accepts and nobody acts on yet |
 //! | [`invariant`] | invariants by name, and [`check!`] |
+//! | [`metrics`] | content negotiation for metrics endpoints |
 //! | [`mutant`] | planted bugs, in builds that measure the chaos harness |
 //! | [`kv`] | the seam between API server and store: requests, replies, [`kv::Kv`] |
 //! | [`env`] | the seam to time, tasks and randomness |
@@ -34,6 +35,7 @@ pub mod invariant;
 pub mod key;
 pub mod kv;
 pub mod limits;
+pub mod metrics;
 pub mod mutant;
 pub mod net;
 pub mod object;

@@ -59,6 +59,15 @@ limits! {
     // API server
     API_CONNECTIONS: usize = 65_536 => "a client waits to be accepted until another has gone; fewer where the process may not have so many files open";
     BODY_BYTES: usize = 3 << 20 => "413 RequestEntityTooLarge";
+    BODY_DEPTH: usize = 128 => "a JSON or YAML body that nests deeper is refused with BadRequest";
+    BODY_VALUES: usize = 500_000 => "a JSON or YAML body with more values, or a YAML body with more tokens, is refused with BadRequest";
+    BODY_OBJECTS: usize = 100_000 => "a body with more objects (maps or protobuf messages) is refused with BadRequest";
+    FIELD_ERRORS: usize = 100 => "further validation errors and apply conflicts are left out of the Status, which says so";
+    FIELD_ERROR_BYTES: usize = 5 << 10 => "a longer value or message in a validation error is truncated";
+    STATUS_MESSAGE_BYTES: usize = 64 << 10 => "a longer message of a Status is truncated";
+    SELECTOR_BYTES: usize = 64 << 10 => "a request with a longer label or field selector is refused with BadRequest";
+    SELECTOR_TERMS: usize = 256 => "a request whose label or field selector has more requirements is refused with BadRequest";
+    PATCH_STEPS: usize = 2_000_000 => "413: a JSON or strategic merge patch that revisits more values of the object is refused";
     BODIES_BYTES: usize = 64 << 20 => "a further write with a large body waits, until its deadline; sooner where the server has little memory";
     GRPC_MESSAGE_BYTES: usize = 1 << 20 => "the rest of a list goes in the next message; an object that is larger has one to itself";
     TRANSACT_ANSWER_BYTES: usize = 3 << 20 => "objects that a transaction has deleted, or left as they were, come without their bytes";
@@ -66,7 +75,7 @@ limits! {
     YAML_BYTES: usize = 3 << 20 => "a YAML body that holds more, with its aliases written out, is refused with BadRequest";
     OBJECT_DEPTH: usize = 120 => "413: an object that nests deeper, its managed fields included, is not stored: it could not be read back";
     PROTOBUF_DEPTH: usize = 100 => "a body that nests deeper is refused with BadRequest";
-    PROTOBUF_VALUES: usize = 500_000 => "a body that holds more values is refused with 413, whatever its size in bytes";
+    PROTOBUF_VALUES: usize = 500_000 => "a protobuf body with more values is refused with BadRequest";
     JSON_PATCH_OPS: usize = 10_000 => "413: a JSON patch of more operations is refused";
     JSON_PATCH_DEPTH: usize = 100 => "413: a JSON patch may not nest values deeper than this";
     JSON_PATCH_COPY_BYTES: usize = 3 << 20 => "413: the copies of one JSON patch may not make more bytes than this";
