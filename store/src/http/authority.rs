@@ -29,6 +29,10 @@ pub(super) const PRIORITY: u8 = 0x20;
 /// A header block may take so much; a client that sends more is cut off. Above what the server itself accepts.
 pub(super) const BLOCK_BYTES: usize = 1 << 20;
 
+/// Maximum size to which the header blocks of one read may expand. One byte of a block can refer to 4 KiB of the HPACK table, and blocks are
+/// passed on without such references.
+pub(super) const MAX_EXPANDED_BYTES: usize = 16 << 20;
+
 /// Payload of the frames that are written anew: what every peer must take.
 pub(super) const FRAME_BYTES: usize = 16_384;
 
@@ -180,8 +184,13 @@ impl Mender {
         }
         self.raw.clear();
         rewrite(&fields, [self.start[5], self.start[6], self.start[7], self.start[8]], self.start[4] & END_STREAM, out);
-        Ok(())
+        check_expansion(out.len())
     }
+}
+
+/// Fails if one read has expanded to more than [`MAX_EXPANDED_BYTES`].
+pub(super) fn check_expansion(bytes: usize) -> io::Result<()> {
+    if bytes > MAX_EXPANDED_BYTES { Err(broken("header blocks expand to too many bytes")) } else { Ok(()) }
 }
 
 /// What a header frame's payload has beside padding and priority.
@@ -425,5 +434,23 @@ mod tests {
                 }
             }
         }
+    }
+
+    #[test]
+    fn mender_refuses_header_blocks_that_expand_without_bound() {
+        let headers = |block: &[u8]| {
+            let [_, length @ ..] = u32::try_from(block.len()).unwrap().to_be_bytes();
+            [&length[..], &[HEADERS, END_HEADERS, 0, 0, 0, 1], block].concat()
+        };
+        // An unreadable authority, which the table learns.
+        let mut first = vec![0x41];
+        put_string(&mut first, b"http://a");
+        first.push(0x40);
+        put_string(&mut first, b"x");
+        put_string(&mut first, &[b'y'; 4_000]);
+        let input = [PREFACE.to_vec(), headers(&first), headers(&[0x80 | 62; 250]).repeat(60)].concat();
+        let mut out = Vec::new();
+        assert!(Mender::new().feed(&input, &mut out).is_err());
+        assert!((MAX_EXPANDED_BYTES..MAX_EXPANDED_BYTES + 2 * BLOCK_BYTES).contains(&out.len()));
     }
 }

@@ -17,6 +17,7 @@ use axum::routing::get;
 use http::{HeaderMap, StatusCode, header};
 use kontiki_base::key::KeyRange;
 use kontiki_base::kv::{Consistency, RangeReq};
+use kontiki_base::metrics::Format;
 use kontiki_mvcc::{Alarm, AlarmKind};
 
 pub use serve::Connections;
@@ -219,9 +220,10 @@ async fn version() -> Response {
     ([(header::CONTENT_TYPE, "application/json")], body).into_response()
 }
 
-async fn metrics(State(service): State<Arc<Service>>) -> Response {
-    let text = service.metrics.text(&service.sample());
-    ([(header::CONTENT_TYPE, "application/openmetrics-text; version=1.0.0; charset=utf-8")], text).into_response()
+async fn metrics(State(service): State<Arc<Service>>, headers: HeaderMap) -> Response {
+    let format = Format::negotiate(headers.get(header::ACCEPT));
+    let text = format.render(service.metrics.text(&service.sample()));
+    ([(header::CONTENT_TYPE, format.content_type())], text).into_response()
 }
 
 #[cfg(test)]
@@ -299,5 +301,17 @@ mod tests {
     #[test]
     fn json_strings_are_escaped() {
         assert_eq!(quoted("a\"b\\c\n"), "\"a\\\"b\\\\c\\u000a\"");
+    }
+
+    #[tokio::test]
+    async fn metrics_are_prometheus_text_unless_open_metrics_is_requested() {
+        let bench = bench();
+        for (accept, format) in [("*/*", Format::Text), ("application/openmetrics-text", Format::OpenMetrics)] {
+            let headers = HeaderMap::from_iter([(header::ACCEPT, http::HeaderValue::from_static(accept))]);
+            let response = metrics(State(Arc::clone(&bench.service)), headers).await;
+            assert_eq!(response.headers()[header::CONTENT_TYPE], format.content_type());
+            let body = axum::body::to_bytes(response.into_body(), usize::MAX).await.unwrap();
+            assert_eq!(body.ends_with(b"# EOF\n"), format == Format::OpenMetrics);
+        }
     }
 }

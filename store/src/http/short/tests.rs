@@ -11,11 +11,12 @@ use kontiki_base::limits;
 use kontiki_proto::env::SystemEnv;
 use kontiki_proto::etcd::etcdserverpb as pb;
 use proptest::prelude::*;
+use proptest::test_runner::RngSeed;
 use prost::Message as _;
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _, DuplexStream};
 
 use super::super::Peer;
-use super::super::authority::{END_HEADERS, END_STREAM, HEAD, HEADERS, PREFACE, put_string};
+use super::super::authority::{BLOCK_BYTES, CONTINUATION, END_HEADERS, END_STREAM, HEAD, HEADERS, MAX_EXPANDED_BYTES, PREFACE, put_string};
 use super::Shortcut;
 use super::outlet::DEFAULT_WINDOW;
 use super::wire::{DATA, Wire, put_head};
@@ -288,4 +289,112 @@ proptest! {
             wire.answer(number, &answer(100));
         }
     }
+}
+
+#[tokio::test]
+async fn wire_refuses_header_blocks_that_expand_without_bound() {
+    let mut wire = begun();
+    let mut entry = vec![0x40];
+    put_string(&mut entry, b"x");
+    put_string(&mut entry, &[b'y'; 4_000]);
+    let references = frame(HEADERS, END_HEADERS, 1, &[0x80 | 62; 250]);
+    let mut input = BytesMut::from(&[frame(HEADERS, END_HEADERS, 1, &entry), references.repeat(200)].concat()[..]);
+    assert!(wire.feed(&mut input).is_err());
+    assert!((MAX_EXPANDED_BYTES..MAX_EXPANDED_BYTES + 2 * BLOCK_BYTES).contains(&wire.to_server.len()));
+}
+
+#[tokio::test]
+async fn wire_passes_on_a_call_with_more_header_names_than_a_map_holds() {
+    let mut fields = block("/etcdserverpb.KV/Put", false);
+    for i in 0..26_000 {
+        fields.push(0);
+        put_string(&mut fields, format!("{i:x}").as_bytes());
+        put_string(&mut fields, b"");
+    }
+    let mut input = frame(HEADERS, 0, 1, &[]);
+    fields.chunks(16_384).for_each(|piece| input.extend(frame(CONTINUATION, 0, 1, piece)));
+    input.extend(frame(CONTINUATION, END_HEADERS, 1, &[]));
+    let mut wire = begun();
+    feed(&mut wire, &input, 65_536);
+    assert!(wire.to_server.len() > 26_000);
+}
+
+/// One thing that happens on a connection.
+#[derive(Clone, Debug)]
+enum Event {
+    Client(Vec<u8>),
+    Server(Vec<u8>),
+    Answer { stream: u32, bytes: usize },
+}
+
+/// A frame that is valid more often than not, so that connections get far before they fail.
+fn any_frame() -> impl Strategy<Value = Vec<u8>> {
+    let stream = || prop::sample::select(&[0_u32, 1, 1, 3, 3, 4, 5][..]);
+    let flags = || prop_oneof![4 => Just(END_HEADERS), 2 => Just(END_STREAM), 1 => any::<u8>()];
+    let noise = || prop::collection::vec(any::<u8>(), 0..40);
+    let number = || prop_oneof![0..70_000_u32, any::<u32>()].prop_map(u32::to_be_bytes);
+    let path = prop::sample::select(&["/etcdserverpb.KV/Put", "/etcdserverpb.Watch/Watch"][..]);
+    let fields = prop_oneof![
+        6 => (path, any::<bool>()).prop_map(|(path, index)| block(path, index)),
+        2 => prop::collection::vec(0x81..0xc2_u8, 0..8),
+        1 => noise(),
+    ];
+    prop_oneof![
+        4 => stream().prop_map(put),
+        4 => (prop_oneof![9 => Just(HEADERS), 1 => Just(CONTINUATION)], flags(), stream(), fields)
+            .prop_map(|(kind, flags, stream, fields)| frame(kind, flags, stream, &fields)),
+        3 => (flags(), stream(), noise()).prop_map(|(flags, stream, data)| frame(DATA, flags, stream, &data)),
+        3 => (stream(), number()).prop_map(|(stream, more)| frame(WINDOW_UPDATE, 0, stream, &more)),
+        2 => (0..7_u8, number()).prop_map(|(id, value)| frame(SETTINGS, 0, 0, &[&[0, id][..], &value].concat())),
+        2 => (0..11_u8, any::<u8>(), stream(), noise()).prop_map(|(kind, flags, stream, payload)| frame(kind, flags, stream, &payload)),
+    ]
+}
+
+fn any_event() -> impl Strategy<Value = Event> {
+    prop_oneof![
+        6 => any_frame().prop_map(Event::Client),
+        1 => any_frame().prop_map(Event::Server),
+        2 => (0..6_u32, prop_oneof![0..100_usize, 0..100_000_usize]).prop_map(|(stream, bytes)| Event::Answer { stream, bytes }),
+    ]
+}
+
+#[tokio::test]
+async fn fuzz_wire_writes_whole_frames_of_bounded_size() {
+    let calls = Calls::new(&bench().service);
+    let config = ProptestConfig { failure_persistence: None, rng_seed: RngSeed::Fixed(1), ..ProptestConfig::default() };
+    proptest!(config, |(events in prop::collection::vec(any_event(), 0..24), step in 1_usize..200)| {
+        let mut wire = Wire::new(calls.clone(), Peer { addr: ([127, 0, 0, 1], 1).into(), common_name: None }, 2);
+        let mut input = BytesMut::from(PREFACE);
+        wire.feed(&mut input).unwrap();
+        wire.to_server.clear();
+        let mut received = 0;
+        let mut given = 0;
+        for event in events {
+            match event {
+                Event::Client(bytes) => {
+                    received += bytes.len();
+                    let mut feed = |piece: &[u8]| {
+                        input.put_slice(piece);
+                        wire.feed(&mut input)
+                    };
+                    if bytes.chunks(step).try_for_each(&mut feed).is_err() {
+                        break;
+                    }
+                }
+                Event::Server(bytes) => {
+                    given += bytes.len();
+                    bytes.chunks(step).for_each(|piece| wire.written_behind(piece));
+                }
+                Event::Answer { stream, bytes } => {
+                    given += bytes + 100;
+                    wire.answer(stream, &answer(bytes));
+                }
+            }
+        }
+        // These assert that the frames are whole.
+        frames(&wire.outlet.ready);
+        frames(&wire.to_server);
+        // A byte of a header block expands to one field of the table, and every frame of the client can cost a frame header.
+        prop_assert!(wire.to_server.len() <= 64 * received && wire.outlet.len() <= 2 * (given + received));
+    });
 }

@@ -17,7 +17,8 @@ use http::HeaderMap;
 
 use super::super::Peer;
 use super::super::authority::{
-    BLOCK_BYTES, CONTINUATION, END_HEADERS, END_STREAM, FRAME_BYTES, HEAD, HEADERS, PADDED, PREFACE, broken, fragment, put_string, rewrite,
+    BLOCK_BYTES, CONTINUATION, END_HEADERS, END_STREAM, FRAME_BYTES, HEAD, HEADERS, PADDED, PREFACE, broken, check_expansion, fragment,
+    put_string, rewrite,
 };
 use super::super::hpack::{Decoder, TABLE_BYTES};
 use super::outlet::{DEFAULT_WINDOW, Outlet};
@@ -47,6 +48,9 @@ const REPLENISH: u32 = 256 << 10;
 
 /// Header blocks of short calls that are known by heart.
 const KNOWN_BLOCKS: usize = 32;
+
+/// Calls with more header fields go to the general server, which limits them. A `HeaderMap` panics when it gets too many names.
+const MAX_HEADER_FIELDS: usize = 64;
 
 /// A header block without a reference to any table: `:status: 200`, `content-type: application/grpc`.
 const HEADERS_OK: &[u8] = b"\x88\x0f\x10\x10application/grpc";
@@ -178,6 +182,7 @@ impl Wire {
     /// # Errors
     /// What came makes no sense: the connection is of no use any more.
     pub(super) fn feed(&mut self, input: &mut BytesMut) -> io::Result<()> {
+        let unread = self.to_server.len();
         loop {
             match self.mode {
                 Mode::Through => {
@@ -205,6 +210,7 @@ impl Wire {
                     } else {
                         let frame = input.split_to(HEAD + length).freeze();
                         self.frame(&frame)?;
+                        check_expansion(self.to_server.len() - unread)?;
                     }
                 }
             }
@@ -274,7 +280,8 @@ impl Wire {
             Some(head) => (Some(head), Vec::new()),
             None => {
                 let fields = self.decoder.decode(block).ok_or_else(|| broken("a header block cannot be decoded"))?;
-                (self.calls.head(&fields, &self.peer), fields)
+                let head = if fields.len() <= MAX_HEADER_FIELDS { self.calls.head(&fields, &self.peer) } else { None };
+                (head, fields)
             }
         };
         if self.streams.contains_key(&number) {

@@ -191,8 +191,10 @@ pub struct Cursor<'d> {
     /// The path to the next element: each node with the index of what is next in it.
     path: Vec<(Node, usize)>,
     last: Option<Bytes>,
-    /// Pages that may still be read. A file whose pages point in circles has an end all the same.
-    left: u64,
+    /// Bytes of nodes that may still be read. No page is in a tree twice, so a file whose pages point in circles is not read without end.
+    node_bytes_left: u64,
+    /// Bytes of keys and values that may still be returned. Elements that overlap could otherwise yield far more than the file holds.
+    record_bytes_left: u64,
 }
 
 impl<'d> Cursor<'d> {
@@ -201,7 +203,7 @@ impl<'d> Cursor<'d> {
             Root::Page(id) => db.node(*id)?,
             Root::Inline { at, node } => Node::new(*at, node.clone())?,
         };
-        Ok(Self { db, path: vec![(node, 0)], last: None, left: db.meta.pages })
+        Ok(Self { db, path: vec![(node, 0)], last: None, node_bytes_left: db.size(), record_bytes_left: db.size() })
     }
 
     /// The next record; `None` at the end.
@@ -227,17 +229,21 @@ impl<'d> Cursor<'d> {
             *next += 1;
             if !node.is_leaf {
                 let (child, at) = (node.child(index), node.at);
-                self.left = self.left.checked_sub(1).ok_or_else(|| corrupt(at, "pages point in circles"))?;
                 if self.path.len() >= MAX_DEPTH {
                     return Err(corrupt(at, "the tree is too deep"));
                 }
-                self.path.push((self.db.node(child)?, 0));
+                let child = self.db.node(child)?;
+                let left = self.node_bytes_left.checked_sub(child.bytes.len() as u64);
+                self.node_bytes_left = left.ok_or_else(|| corrupt(at, "pages point in circles"))?;
+                self.path.push((child, 0));
                 continue;
             }
             let (flags, key, value, at) = node.leaf(index)?;
             if key.is_empty() || self.last.as_ref().is_some_and(|last| *last >= key) {
                 return Err(corrupt(at, "keys are out of order"));
             }
+            let left = self.record_bytes_left.checked_sub((key.len() + value.len()) as u64);
+            self.record_bytes_left = left.ok_or_else(|| corrupt(at, "records overlap"))?;
             self.last = Some(key.clone());
             return Ok(Some((flags, key, value, at)));
         }

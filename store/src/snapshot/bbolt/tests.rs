@@ -4,6 +4,7 @@ use std::io::Write as _;
 
 use proptest::collection::{btree_map, vec};
 use proptest::prelude::*;
+use proptest::test_runner::RngSeed;
 
 use super::*;
 
@@ -177,4 +178,55 @@ proptest! {
             prop_assert!(all.iter().map(|(_, records)| records.len()).sum::<usize>() <= 70_000);
         }
     }
+}
+
+/// The offset of the first node with these flags and this many elements or more.
+fn find_node(bytes: &[u8], flags: u16, count: u16) -> usize {
+    let is_wanted = |at: &usize| {
+        let head = Head::get(&bytes[*at..]);
+        head.id == (at / PAGE) as u64 && head.flags == flags && head.count >= count
+    };
+    (0..bytes.len()).step_by(PAGE).find(is_wanted).unwrap()
+}
+
+#[test]
+fn cursor_reads_no_more_bytes_than_the_file_has() {
+    let mut bytes = write(&[("a", &many(500, 40)), ("b", &many(1, 100 * PAGE))]);
+    // A branch that spans the rest of the file, and is its own child.
+    let at = find_node(&bytes, BRANCH, 1);
+    let overflow = u32::try_from((bytes.len() - at) / PAGE - 1).unwrap();
+    bytes[at + 12..at + PAGE_HEAD].copy_from_slice(&overflow.to_le_bytes());
+    bytes[at + PAGE_HEAD + 8..at + PAGE_HEAD + ELEMENT].copy_from_slice(&((at / PAGE) as u64).to_le_bytes());
+    let error = read_all(&open(&bytes).1.unwrap()).unwrap_err().to_string();
+    assert!(error.contains("pages point in circles"), "{error}");
+}
+
+#[test]
+fn cursor_refuses_records_that_overlap() {
+    let mut bytes = write(&[("key", &many(100, 0))]);
+    let at = find_node(&bytes, LEAF, 100);
+    for element in (at + PAGE_HEAD..).step_by(ELEMENT).take(100) {
+        bytes[element + 12..element + ELEMENT].copy_from_slice(&2_000_u32.to_le_bytes());
+    }
+    let error = read_all(&open(&bytes).1.unwrap()).unwrap_err().to_string();
+    assert!(error.contains("records overlap"), "{error}");
+}
+
+#[test]
+fn fuzz_bbolt_reader_returns_no_more_than_the_file_holds() {
+    let intact = write(&[("a", &many(3, 10)), ("b", &many(2, 2 * PAGE)), ("key", &many(200, 40))]);
+    // Damage goes to page headers and elements. Random offsets would mostly hit values, which the reader does not interpret.
+    let word = prop_oneof![0..20_u32, 0..20_000_u32, any::<u32>(), Just(u32::MAX)];
+    let damage = vec((2..intact.len() / PAGE, 0..20_usize, word), 1..4);
+    let config = ProptestConfig { failure_persistence: None, rng_seed: RngSeed::Fixed(1), ..ProptestConfig::default() };
+    proptest!(config, |(damage in damage)| {
+        let mut bytes = intact.clone();
+        for (page, index, word) in damage {
+            bytes[page * PAGE + 4 * index..][..4].copy_from_slice(&word.to_le_bytes());
+        }
+        let (_file, db) = open(&bytes);
+        for (_, records) in db.and_then(|db| read_all(&db)).unwrap_or_default() {
+            prop_assert!(records.iter().map(|(key, value)| key.len() + value.len()).sum::<usize>() <= bytes.len());
+        }
+    });
 }
