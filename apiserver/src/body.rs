@@ -8,6 +8,7 @@ use kontiki_base::object::Gvk;
 use kontiki_registry::row::Row;
 use kontiki_registry::schema::decode::{self, FieldValidation};
 use kontiki_registry::schema::json::{self, Parsed};
+use kontiki_registry::schema::yaml;
 use kontiki_registry::status::Status;
 use serde_json::{Map, Value};
 
@@ -42,14 +43,17 @@ pub(crate) fn parse(media: Media, body: &[u8], must_be: &str) -> Result<Parsed> 
     }
 }
 
-/// Reads YAML, as long as its aliases do not make far more of it than was sent.
-pub(crate) fn yaml(body: &[u8]) -> std::result::Result<Parsed, serde_yaml_ng::Error> {
-    json::read(serde_yaml_ng::Deserializer::from_slice(body), limits::YAML_BYTES)
+/// Reads YAML within the limits of a request body.
+pub(crate) fn yaml(body: &[u8]) -> std::result::Result<Parsed, yaml::Error> {
+    yaml::parse(body)
 }
 
 /// What is to be said about keys that a YAML body names twice: a text each, or all in the one text of an error.
 pub(crate) fn repeated_lines(body: &[u8], validation: FieldValidation) -> Vec<String> {
-    let lines = repeats::lines(body);
+    let mut lines = repeats::lines(body);
+    if lines.is_empty() {
+        lines.push("a key is set more than once in a map".into());
+    }
     if validation == FieldValidation::Strict { vec![format!("yaml: unmarshal errors:\n  {}", lines.join("\n  "))] } else { lines }
 }
 
@@ -112,15 +116,6 @@ mod tests {
         let lead = "the object provided is unrecognized (must be of type ConfigMap): couldn't get version/kind; json parse error: ";
         assert_eq!(message(b""), format!("{lead}unexpected end of JSON input (<empty>)"));
         assert_eq!(message(b"{not json"), format!("{lead}invalid character 'n' looking for beginning of object key string ({{not json)"));
-    }
-
-    #[test]
-    fn aliases_count_as_what_they_stand_for() {
-        let quarter = "x".repeat(limits::YAML_BYTES / 4);
-        let body = |aliases: usize| format!("a: &a {quarter}\nl: [{}]\n", vec!["*a"; aliases].join(", "));
-        assert_eq!(yaml(body(2).as_bytes()).unwrap().value["l"][1], quarter.as_str());
-        let refused = yaml(body(4).as_bytes()).unwrap_err().to_string();
-        assert!(refused.contains("document contains excessive aliasing"), "{refused}");
     }
 
     #[test]

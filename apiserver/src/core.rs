@@ -22,6 +22,7 @@ use crate::config::{ExtraCheck, ExtraMetrics, ServiceCidr};
 use crate::crd::{Custom, Kinds};
 use crate::error::Result;
 use crate::guards::Guards;
+use crate::health::Health;
 use crate::hooks::client::Outside;
 use crate::hooks::keep::Hooks;
 use crate::metrics::Metrics;
@@ -39,6 +40,7 @@ pub(crate) struct Core {
     pub(crate) env: Arc<dyn Env>,
     pub(crate) hub: Arc<Hub>,
     pub(crate) metrics: Metrics,
+    pub(crate) health: Health,
     pub(crate) budget: Budget,
     /// Roles and bindings.
     pub(crate) access: Access,
@@ -104,6 +106,7 @@ impl Core {
         let hub = Hub::new(parts.kv.clone(), parts.env.clone());
         Self {
             hub,
+            health: Health::new(&*parts.env),
             kv: parts.kv,
             env: parts.env,
             metrics: Metrics::new(),

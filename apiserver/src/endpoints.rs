@@ -2,6 +2,7 @@
 
 use axum::body::Body;
 use http::{HeaderMap, HeaderValue, Response, StatusCode, header};
+use kontiki_base::metrics::Format;
 use kontiki_registry::aggregation::{self, Remote};
 use kontiki_registry::discovery;
 use kontiki_registry::status::Status;
@@ -39,7 +40,7 @@ pub(crate) fn serve(core: &Core, method: &http::Method, path: &str, query: &Quer
         None => Ok(page_not_found()),
     };
     match segments.as_slice() {
-        [] => Ok(plain_answer(&root(&registry))),
+        [] => Ok(plain_answer(&root(core, &registry))),
         ["api"] => discover(headers, accept, || discovery::aggregated(&registry, true), || discovery::api_versions(&address(core))),
         ["apis"] => {
             let with = |mut list: Value, add: fn(&mut Value, &[Remote])| {
@@ -56,10 +57,16 @@ pub(crate) fn serve(core: &Core, method: &http::Method, path: &str, query: &Quer
         }
         ["apis", group, version] => version_of(&registry, group, version),
         ["version"] => Ok(plain_answer(&version())),
-        ["metrics"] => Ok(respond(200, "application/openmetrics-text; version=1.0.0; charset=utf-8", metrics::text(core))),
+        ["metrics"] => Ok(metrics_page(headers, metrics::text(core))),
+        ["metrics", "slis"] => Ok(metrics_page(headers, core.health.slis.text())),
         ["openapi", path @ ..] => openapi::serve(core, path, query, headers),
         _ => Ok(page_not_found()),
     }
+}
+
+fn metrics_page(headers: &HeaderMap, open_metrics: String) -> Response<Body> {
+    let format = Format::negotiate(headers.get(header::ACCEPT));
+    respond(200, format.content_type(), format.render(open_metrics))
 }
 
 fn version_of(registry: &kontiki_registry::table::Registry, group: &str, version: &str) -> Result<Response<Body>> {
@@ -116,15 +123,15 @@ pub(crate) fn fnv(bytes: &[u8]) -> u64 {
     bytes.iter().fold(0xcbf2_9ce4_8422_2325, |hash, b| (hash ^ u64::from(*b)).wrapping_mul(0x0100_0000_01b3))
 }
 
-fn root(registry: &kontiki_registry::table::Registry) -> Value {
+fn root(core: &Core, registry: &kontiki_registry::table::Registry) -> Value {
     let mut paths = vec!["/api".to_owned(), "/api/v1".into(), "/apis".into(), "/apis/".into()];
     for group in registry.groups().iter().filter(|g| !g.name.is_empty()) {
         paths.push(format!("/apis/{}", group.name));
         paths.extend(group.versions.iter().map(|v| format!("/apis/{}/{v}", group.name)));
     }
-    paths.extend(["/metrics", "/openapi/v2", "/openapi/v3", "/version"].map(str::to_owned));
+    paths.extend(["/metrics", "/metrics/slis", "/openapi/v2", "/openapi/v3", "/version"].map(str::to_owned));
     paths.extend(documents::PATHS.iter().map(|path| (*path).to_owned()));
-    paths.extend(health::paths());
+    paths.extend(health::paths(core));
     paths.sort();
     json!({"paths": paths})
 }

@@ -117,13 +117,7 @@ impl Facts {
         if waits {
             return Ok(None);
         }
-        let text = self.query.get("timeout");
-        if text.is_empty() {
-            return Ok(Some(DEADLINE));
-        }
-        let asked =
-            go_duration(text).ok_or_else(|| Status::bad_request(format!("invalid timeout specified in the request URL: {text:?}")))?;
-        Ok(Some(if asked.is_zero() { DEADLINE } else { asked.min(DEADLINE) }))
+        Ok(Some(self.query.timeout()?.map_or(DEADLINE, |asked| asked.min(DEADLINE))))
     }
 
     /// The answer to a request that is refused, whichever door it came by.

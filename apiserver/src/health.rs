@@ -1,16 +1,21 @@
-//! `/healthz`, `/livez`, `/readyz`: one list of checks, and which of them each endpoint asks.
+//! `/healthz`, `/livez` and `/readyz`: the checks of each endpoint, under the names that kube-apiserver has for them.
 
-use std::fmt::Write as _;
+mod startup;
+
 use std::sync::Arc;
 
 use axum::body::Body;
 use http::Response;
 use kontiki_base::Revision;
+use kontiki_base::env::Env;
 use kontiki_registry::row::Row;
+use kontiki_registry::val::go_quote;
 
 use crate::core::Core;
+use crate::metrics::slis::Slis;
 use crate::query::Query;
 use crate::rest::respond::respond;
+use startup::Startup;
 
 /// Kinds whose caches are loaded from the start; the server is ready when they are.
 pub(crate) const WARM: &[(&str, &str)] = &[
@@ -36,35 +41,71 @@ pub(crate) const WARM: &[(&str, &str)] = &[
     ("rbac.authorization.k8s.io", "rolebindings"),
 ];
 
-/// A check, under the name that Kubernetes has for it.
-struct Check {
-    name: &'static str,
-    /// Another name that it answers to.
-    alias: &'static str,
-    holds: fn(&Core) -> bool,
-    /// The endpoints that ask it.
-    asked_by: &'static [&'static str],
+const ENDPOINTS: &[&str] = &["healthz", "livez", "readyz"];
+const READYZ: &[&str] = &["readyz"];
+const PLAIN_TEXT: &str = "text/plain; charset=utf-8";
+
+/// The state behind the health endpoints.
+pub(crate) struct Health {
+    startup: Startup,
+    pub(crate) slis: Slis,
 }
 
-/// All checks. A server that has lost the store is not dead: to start it again would not help.
-const CHECKS: &[Check] = &[
-    Check { name: "ping", alias: "", holds: |_| true, asked_by: &["livez", "healthz", "readyz"] },
-    Check { name: "etcd", alias: "store", holds: |core| core.kv.status().has_leader, asked_by: &["healthz", "readyz"] },
-    Check { name: "informer-sync", alias: "caches", holds: caches, asked_by: &["readyz"] },
-    Check { name: "shutdown", alias: "", holds: |core| !*core.stopping.borrow(), asked_by: &["readyz"] },
-];
-const ENDPOINTS: &[&str] = &["healthz", "livez", "readyz"];
+impl Health {
+    pub(crate) fn new(env: &dyn Env) -> Self {
+        Self { startup: Startup::default(), slis: Slis::new(env) }
+    }
+}
 
-fn caches(core: &Core) -> bool {
+struct Check<'a> {
+    name: &'static str,
+    /// A second name for `exclude` and for the path of a single check.
+    alias: Option<&'static str>,
+    endpoints: &'static [&'static str],
+    /// Fails with a reason that anonymous users may read.
+    run: Box<dyn Fn() -> Result<(), String> + 'a>,
+}
+
+impl<'a> Check<'a> {
+    fn new(name: &'static str, endpoints: &'static [&'static str], passes: impl Fn() -> bool + 'a) -> Self {
+        Self { name, alias: None, endpoints, run: Box::new(move || if passes() { Ok(()) } else { Err("reason withheld".into()) }) }
+    }
+
+    fn is_named(&self, name: &str) -> bool {
+        self.name == name || self.alias == Some(name)
+    }
+}
+
+/// All checks, in the order in which they are listed.
+fn checks(core: &Core) -> Vec<Check<'_>> {
+    let mut checks = vec![
+        Check::new("ping", ENDPOINTS, || true),
+        // Upstream checks that its log buffer can be flushed. Logging is synchronous here, so there is no buffer that could be stuck.
+        Check::new("log", ENDPOINTS, || true),
+        Check { alias: Some("store"), ..Check::new("etcd", ENDPOINTS, || core.kv.status().has_leader) },
+        Check { alias: Some("caches"), ..Check::new("informer-sync", READYZ, || caches_are_warm(core)) },
+    ];
+    for step in startup::STEPS {
+        checks.push(Check::new(step.name, ENDPOINTS, move || core.health.startup.is_done(core, step)));
+    }
+    checks.push(Check::new("shutdown", READYZ, || !*core.stopping.borrow()));
+    for (name, check) in &core.extra_checks {
+        checks.push(Check { name, alias: None, endpoints: READYZ, run: Box::new(move || check()) });
+    }
+    checks
+}
+
+fn caches_are_warm(core: &Core) -> bool {
     core.hub.applied() > Revision::ZERO && warm(core).iter().all(|row| core.hub.ready(row).is_some())
 }
 
 /// Every path that is answered here.
-pub(crate) fn paths() -> impl Iterator<Item = String> {
-    ENDPOINTS.iter().flat_map(|endpoint| {
-        let single = CHECKS.iter().map(move |check| format!("/{endpoint}/{}", check.name));
-        std::iter::once(format!("/{endpoint}")).chain(single)
-    })
+pub(crate) fn paths(core: &Core) -> Vec<String> {
+    let single = |check: Check<'_>| {
+        let name = check.name;
+        check.endpoints.iter().map(move |endpoint| format!("/{endpoint}/{name}"))
+    };
+    ENDPOINTS.iter().map(|endpoint| format!("/{endpoint}")).chain(checks(core).into_iter().flat_map(single)).collect()
 }
 
 /// The rows of [`WARM`].
@@ -72,59 +113,49 @@ pub(crate) fn warm(core: &Core) -> Vec<Arc<Row>> {
     WARM.iter().map(|(group, plural)| core.builtin(group, "v1", plural)).collect()
 }
 
-/// Whether the server can answer everything.
+/// Whether `/readyz` would pass.
 pub(crate) fn is_ready(core: &Core) -> bool {
-    CHECKS.iter().filter(|check| check.asked_by.contains(&"readyz")).all(|check| (check.holds)(core))
-        && core.extra_checks.iter().all(|(_, check)| check().is_ok())
+    checks(core).iter().all(|check| (check.run)().is_ok())
 }
 
 /// Answers a health path; `None` if it is none. A single check can be asked for at every endpoint.
 pub(crate) fn serve(core: &Core, path: &str, query: &Query) -> Option<Response<Body>> {
-    let (endpoint, one) = path.strip_prefix('/')?.split_once('/').unwrap_or((path.strip_prefix('/')?, ""));
-    if !ENDPOINTS.contains(&endpoint) {
+    let path = path.strip_prefix('/')?;
+    let (endpoint, single) = path.split_once('/').unwrap_or((path, ""));
+    let endpoint = *ENDPOINTS.iter().find(|known| **known == endpoint)?;
+    let mut checks = checks(core);
+    checks.retain(|check| if single.is_empty() { check.endpoints.contains(&endpoint) } else { check.is_named(single) });
+    if checks.is_empty() {
         return None;
     }
-    let asked = |check: &&Check| match one {
-        "" => check.asked_by.contains(&endpoint),
-        one => check.name == one || check.alias == one,
-    };
-    let checks: Vec<&Check> = CHECKS.iter().filter(asked).collect();
-    let extra: Vec<_> =
-        core.extra_checks.iter().filter(|(name, _)| if one.is_empty() { endpoint == "readyz" } else { *name == one }).collect();
-    if checks.is_empty() && extra.is_empty() {
-        return None;
-    }
+    // A restart does not help a server that waits for the store, so `/livez` excludes the checks that do not pass.
+    let is_lenient = endpoint == "livez" && single.is_empty();
     let mut text = String::new();
     let mut failed = false;
-    for Check { name, alias, holds, .. } in checks {
-        let excluded = query.all("exclude").any(|e| !e.is_empty() && (e == *name || e == *alias));
-        // Writing to a String cannot fail.
-        let _ = match excluded || holds(core) {
-            true if excluded => writeln!(text, "[+]{name} excluded: ok"),
-            true => writeln!(text, "[+]{name} ok"),
-            false => {
-                failed = true;
-                writeln!(text, "[-]{name} failed: reason withheld")
-            }
+    for check in &checks {
+        let name = check.name;
+        let is_excluded = query.all("exclude").any(|excluded| check.is_named(excluded));
+        let result = (!is_excluded).then(|| (check.run)()).filter(|result| result.is_ok() || !is_lenient);
+        if let Some(result) = &result {
+            failed |= result.is_err();
+            core.health.slis.observe(name, endpoint, result.is_ok());
+        }
+        text += &match result {
+            None => format!("[+]{name} excluded: ok\n"),
+            Some(Ok(())) => format!("[+]{name} ok\n"),
+            Some(Err(reason)) => format!("[-]{name} failed: {reason}\n"),
         };
     }
-    for (name, check) in extra {
-        let excluded = query.all("exclude").any(|e| e == *name);
-        let missing = if excluded { None } else { check().err() };
-        failed |= missing.is_some();
-        let _ = match missing {
-            None => writeln!(text, "[+]{name} ok"),
-            Some(missing) => writeln!(text, "[-]{name} failed: {missing}"),
-        };
+    let is_unknown = |name: &&str| !name.is_empty() && !checks.iter().any(|check| check.is_named(name));
+    let unknown: Vec<String> = query.all("exclude").filter(is_unknown).map(go_quote).collect();
+    if !unknown.is_empty() {
+        text += &format!("warn: some health checks cannot be excluded: no matches for {}\n", unknown.join(","));
     }
-    let plain = "text/plain; charset=utf-8";
-    if failed {
-        let _ = write!(text, "{endpoint} check failed");
-        return Some(respond(500, plain, text));
-    }
-    if query.has("verbose") {
-        let _ = writeln!(text, "{endpoint} check passed");
-        return Some(respond(200, plain, text));
-    }
-    Some(respond(200, plain, "ok"))
+    Some(if failed {
+        respond(500, PLAIN_TEXT, format!("{text}{endpoint} check failed"))
+    } else if query.has("verbose") {
+        respond(200, PLAIN_TEXT, format!("{text}{endpoint} check passed\n"))
+    } else {
+        respond(200, PLAIN_TEXT, "ok")
+    })
 }

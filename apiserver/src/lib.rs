@@ -22,6 +22,7 @@
 //! | `encryption` | values are sealed on their way to the store |
 //! | `guards`, `settings_file`, `remote` | how all of these are set up: settings, files, other servers |
 //! | `endpoints`, `openapi`, `health`, `metrics` | paths that are no resources |
+//! | `compress` | gzip for large responses |
 //! | `crd` | kinds that definitions add at run time |
 //! | `aggregate` | APIs that other servers serve |
 //! | `hooks` | webhooks that are asked before an object is stored |
@@ -42,6 +43,7 @@ mod cache;
 mod certificates;
 mod codec;
 mod components;
+mod compress;
 mod config;
 mod core;
 mod crd;

@@ -110,7 +110,8 @@ fn view_of(clause: &Clause<'_>) -> Option<View> {
     }
 }
 
-/// Chooses the form of an answer. Protobuf is chosen only by clients that take nothing else: all that list it take JSON, too.
+/// Chooses the form of an answer. Whole objects are kept as JSON, so they are sent as protobuf only to clients that accept nothing else.
+/// Metadata has to be encoded either way, and follows the client's preference.
 pub(crate) fn accept(header: &str) -> Result<Form> {
     if header.trim().is_empty() {
         return Ok(Form::default());
@@ -124,7 +125,7 @@ pub(crate) fn accept(header: &str) -> Result<Form> {
         let form = Form { media, view, pretty: matches!(clause.param("pretty"), "1" | "true") };
         match (media, view) {
             (Media::Protobuf, View::Whole) => protobuf = protobuf.or(Some(form)),
-            (Media::Protobuf, _) => {}
+            (Media::Protobuf, View::Table(_)) => {}
             _ => return Ok(form),
         }
     }
@@ -188,7 +189,7 @@ mod tests {
         assert_eq!(form("application/vnd.kubernetes.protobuf,application/json"), Ok((Media::Json, View::Whole)));
         assert_eq!(form("application/vnd.kubernetes.protobuf"), Ok((Media::Protobuf, View::Whole)));
         let metadata = "application/vnd.kubernetes.protobuf;as=PartialObjectMetadataList;g=meta.k8s.io;v=v1,application/json;as=PartialObjectMetadataList;g=meta.k8s.io;v=v1,application/json";
-        assert_eq!(form(metadata), Ok((Media::Json, View::PartialList("v1"))));
+        assert_eq!(form(metadata), Ok((Media::Protobuf, View::PartialList("v1"))));
         assert_eq!(form("text/html"), Err(406));
         assert_eq!(form(""), Ok((Media::Json, View::Whole)));
         assert_eq!(form("*/*"), Ok((Media::Json, View::Whole)));

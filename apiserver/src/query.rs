@@ -8,6 +8,7 @@ use kontiki_registry::row::Row;
 use kontiki_registry::schema::decode::FieldValidation;
 use kontiki_registry::select::{FieldSelector, LabelSelector};
 use kontiki_registry::status::Status;
+use kontiki_registry::times::parse_go_duration;
 
 use crate::error::Result;
 use crate::path::percent;
@@ -65,6 +66,17 @@ impl Query {
             return Ok(None);
         }
         text.parse().map(Some).map_err(|_| Status::bad_request(format!("strconv.ParseInt: parsing {text:?}: invalid syntax")))
+    }
+
+    /// The `timeout` of a request; `None` if it is absent or not positive, which both mean the server's default.
+    pub(crate) fn timeout(&self) -> Result<Option<Duration>> {
+        let text = self.get("timeout");
+        if text.is_empty() {
+            return Ok(None);
+        }
+        let invalid = || Status::bad_request(format!("invalid timeout specified in the request URL: {text:?}"));
+        let nanos = parse_go_duration(text).ok_or_else(invalid)?;
+        Ok((nanos > 0).then(|| Duration::from_nanos(nanos.unsigned_abs())))
     }
 
     /// `resourceVersion` of a GET or a LIST.

@@ -4,15 +4,20 @@ use std::cell::{Cell, RefCell};
 use std::collections::BTreeSet;
 use std::fmt;
 
+use kontiki_base::limits;
+use kontiki_registry::schema::yaml::check;
 use serde::de::{DeserializeSeed, Deserializer, Error, IgnoredAny, MapAccess, SeqAccess, Visitor};
 
 /// So many are looked for: the document is read once for each.
 const REPORTED: usize = 10;
 
-/// `line 9: key "foo" already set in map`, for the first of them.
+/// `line 9: key "foo" already set in map`, for the first of them. Fewer are reported for a long document, so that all passes together
+/// read no more than the longest body.
 pub(crate) fn lines(yaml: &[u8]) -> Vec<String> {
     let mut out = Vec::new();
-    while out.len() < REPORTED {
+    // A body that was read as JSON has not been checked yet.
+    let passes = if check(yaml).is_ok() { (limits::BODY_BYTES / yaml.len().max(1)).min(REPORTED) } else { 0 };
+    while out.len() < passes {
         let search = Search { passed: Cell::new(out.len()), found: RefCell::default() };
         let Err(error) = Node(&search).deserialize(serde_yaml_ng::Deserializer::from_slice(yaml)) else { break };
         let (Some(key), Some(place)) = (search.found.take(), error.location()) else { break };
@@ -122,5 +127,11 @@ mod tests {
         assert!(lines(b"a: 1\nb: [1, {c: null}]\n").is_empty());
         let many: String = (0..30).map(|i| format!("k{i}: 1\nk{i}: 2\n")).collect();
         assert_eq!(lines(many.as_bytes()).len(), REPORTED);
+    }
+
+    #[test]
+    fn repeated_keys_of_a_long_document_take_few_passes() {
+        let yaml = format!("{}# {}\n", "a: 1\n".repeat(30), "x".repeat(limits::BODY_BYTES / 2));
+        assert_eq!(lines(yaml.as_bytes()), ["line 2: key \"a\" already set in map"]);
     }
 }

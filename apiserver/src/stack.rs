@@ -40,7 +40,7 @@ use crate::rest::respond::failure;
 use crate::rest::{self, Call};
 use crate::tokens::documents;
 use crate::verbs::Said;
-use crate::{aggregate, endpoints, websocket};
+use crate::{aggregate, compress, endpoints, websocket};
 
 /// Paths that the process around this server answers, through its extra routes.
 const PAGES: [&str; 3] = ["/console", "/console/status", "/metrics/store"];
@@ -88,8 +88,9 @@ impl Stack {
         let audit = audit_id(&core, request.headers());
         let (door, labels, dry_run) = (facts.door, facts.labels.clone(), facts.query.has("dryRun"));
         let trail = Trail::new(&core, audit.as_ref(), peer.addr, &facts, &request);
+        let accepts_gzip = compress::accepts_gzip(request.headers());
         let response = trail.noting(self.identified(&peer, &trail, facts, request)).instrument(span.clone()).await;
-        let mut response = trail.answer(response);
+        let mut response = compress::gzip(trail.answer(response), accepts_gzip);
         let code = code_of(door, &response);
         span.record("code", code);
         core.metrics.request(labels, dry_run, code, core.env.now_mono().since(began));

@@ -1,6 +1,9 @@
 //! Discovery: what the server says it serves, in the classic form and in the aggregated one.
 
+use base64::Engine as _;
+use kontiki_base::object::Gvk;
 use serde_json::{Map, Value, json};
+use sha2::{Digest as _, Sha256};
 
 use crate::row::{Row, Sub, VerbSet};
 use crate::table::{Group, Registry};
@@ -59,6 +62,12 @@ pub fn resource_list(registry: &Registry, group: &str, version: &str) -> Option<
         v["groupVersion"] = json!(format!("{group}/{version}"));
     }
     Some(v)
+}
+
+/// The `storageVersionHash` of a resource that is stored as `gvk`. Storage version migrators watch it for changes.
+pub fn storage_version_hash(gvk: &Gvk) -> String {
+    let digest = Sha256::digest(format!("{}/{}/{}", gvk.group, gvk.version, gvk.kind));
+    base64::engine::general_purpose::STANDARD.encode(&digest[..8])
 }
 
 fn verbs(set: VerbSet) -> Vec<&'static str> {
@@ -144,4 +153,15 @@ fn resource_discovery(row: &Row) -> Value {
         v["subresources"] = row.subresources.iter().map(sub).collect();
     }
     v
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn storage_version_hash_matches_upstream() {
+        assert_eq!(storage_version_hash(&Gvk::from_api_version("v1", "Pod")), "xPOwRZ+Yhw8=");
+        assert_eq!(storage_version_hash(&Gvk::from_api_version("apps/v1", "Deployment")), "8aSe+NMegvE=");
+    }
 }

@@ -2,9 +2,14 @@
 
 use std::fmt;
 
+use kontiki_base::limits;
 use serde_json::Value;
 
-use crate::val::{go_json, go_quote};
+use crate::val::{abbreviate, go_json, go_quote};
+
+/// Maximum length of a field path. Validation builds a path for every value that it visits, so a long map key must not be copied for each
+/// value below it.
+pub(crate) const MAX_PATH_BYTES: usize = 1_024;
 
 /// Where in an object: `spec.containers[0].name`.
 #[derive(Clone, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
@@ -18,19 +23,28 @@ impl Path {
 
     /// A path given as text.
     pub fn new(text: &str) -> Self {
-        Self(text.into())
+        Self::of(&[text])
+    }
+
+    /// Concatenates parts, up to [`MAX_PATH_BYTES`].
+    fn of(parts: &[&str]) -> Self {
+        if parts.iter().map(|part| part.len()).sum::<usize>() <= MAX_PATH_BYTES {
+            return Self(parts.concat());
+        }
+        let text: String = parts.iter().map(|part| abbreviate(part, MAX_PATH_BYTES)).collect();
+        Self(abbreviate(&text, MAX_PATH_BYTES).into_owned())
     }
 
     /// A field below this one.
     #[must_use]
     pub fn child(&self, name: &str) -> Self {
-        if self.0.is_empty() { Self(name.into()) } else { Self([&self.0, ".", name].concat()) }
+        if self.0.is_empty() { Self::new(name) } else { Self::of(&[&self.0, ".", name]) }
     }
 
     /// An element of this list.
     #[must_use]
     pub fn index(&self, i: usize) -> Self {
-        Self(format!("{}[{i}]", self.0))
+        self.key(&i.to_string())
     }
 
     /// A place as seen from this one.
@@ -38,7 +52,7 @@ impl Path {
     pub fn join(&self, below: &Self) -> Self {
         match below.0.as_str() {
             "" => self.clone(),
-            item if item.starts_with('[') => Self(format!("{}{item}", self.0)),
+            item if item.starts_with('[') => Self::of(&[&self.0, item]),
             field => self.child(field),
         }
     }
@@ -46,7 +60,7 @@ impl Path {
     /// An entry of this map.
     #[must_use]
     pub fn key(&self, key: &str) -> Self {
-        Self([&self.0, "[", key, "]"].concat())
+        Self::of(&[&self.0, "[", key, "]"])
     }
 }
 
@@ -165,14 +179,37 @@ impl fmt::Display for FieldError {
     }
 }
 
+/// A copy of a value for an error message. A value longer than [`limits::FIELD_ERROR_BYTES`] becomes the start of its JSON text.
+pub fn excerpt(value: &Value) -> Value {
+    match value {
+        Value::String(text) => abbreviate(text, limits::FIELD_ERROR_BYTES).into(),
+        Value::Array(_) | Value::Object(_) => {
+            let mut buffer = [0; limits::FIELD_ERROR_BYTES + 1];
+            match serde_json::to_writer(&mut buffer[..], value) {
+                Ok(()) => value.clone(),
+                Err(_buffer_full) => abbreviate(&String::from_utf8_lossy(&buffer), limits::FIELD_ERROR_BYTES).into(),
+            }
+        }
+        _ => value.clone(),
+    }
+}
+
 /// What is wrong with an object, in the order in which it was found.
 #[derive(Clone, Debug, Default, PartialEq)]
 pub struct Errors(pub Vec<FieldError>);
 
 impl Errors {
-    /// Adds an error.
+    /// Adds an error, unless the list is full. Long values and details are truncated.
     pub fn push(&mut self, reason: Reason, path: &Path, value: impl Into<Value>, detail: impl Into<String>) {
-        self.0.push(FieldError { reason, path: path.clone(), value: value.into(), detail: detail.into() });
+        if !self.is_full() {
+            let detail = abbreviate(&detail.into(), limits::FIELD_ERROR_BYTES).into_owned();
+            self.0.push(FieldError { reason, path: path.clone(), value: excerpt(&value.into()), detail });
+        }
+    }
+
+    /// Whether the list has more errors than a Status reports. Further errors are dropped, so a full list may be incomplete.
+    pub fn is_full(&self) -> bool {
+        self.0.len() > limits::FIELD_ERRORS
     }
 
     /// A field is missing.
@@ -214,7 +251,7 @@ impl Errors {
     /// Checks that a field did not change.
     pub fn immutable(&mut self, path: &Path, new: &Value, old: &Value) {
         if !crate::val::same(new, old) {
-            self.invalid(path, new.clone(), "field is immutable");
+            self.invalid(path, excerpt(new), "field is immutable");
         }
     }
 

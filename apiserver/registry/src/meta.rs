@@ -1,5 +1,8 @@
 //! The road of an object from a request to the store: what the server sets, what clients cannot, defaults, validation.
 
+use std::collections::BTreeSet;
+
+use kontiki_base::limits;
 use serde_json::{Value, json};
 
 use crate::disabled;
@@ -8,7 +11,7 @@ use crate::rbac::User;
 use crate::row::{Row, Sub};
 use crate::rules::{Generation, StatusMeta};
 use crate::status::Status;
-use crate::val::{at, copy, int_at, map_mut, put, same, str_at, take};
+use crate::val::{Size, at, copy, int_at, map_mut, put, same, str_at, take};
 use crate::validate;
 
 /// What the server brings to a creation.
@@ -63,6 +66,7 @@ pub fn prepare_create(row: &Row, obj: &mut Value, ctx: &CreateCtx<'_>) -> Result
     }
     disabled::drop_fields(row, obj, None);
     (row.rules.defaults)(obj);
+    check_size(obj, None)?;
     (row.rules.prepare_create)(obj);
     if row.has_status() && obj.get("status").is_none() {
         put(obj, &["status"], json!({}));
@@ -101,15 +105,19 @@ fn generate_name(obj: &mut Value, suffix: &str) {
 
 /// An owner that is named twice is kept once.
 fn dedup_owners(obj: &mut Value) {
-    if let Some(Value::Array(owners)) = crate::val::at_mut(obj, &["metadata", "ownerReferences"]) {
-        let mut seen: Vec<Value> = Vec::with_capacity(owners.len());
-        owners.retain(|o| {
-            !seen.contains(o) && {
-                seen.push(o.clone());
-                true
-            }
-        });
+    if let Some(Value::Array(owners)) = crate::val::at_mut(obj, &["metadata", "ownerReferences"])
+        && owners.len() > 1
+    {
+        let mut seen = BTreeSet::new();
+        owners.retain(|owner| seen.insert(owner.to_string()));
     }
+}
+
+/// Refuses an object that defaults or a patch have made larger than a request body may be, before validation spends time on it.
+fn check_size(obj: &Value, old: Option<&Value>) -> Result<(), Status> {
+    let bytes = Size::of(obj).bytes;
+    let too_large = bytes > limits::BODY_BYTES && old.is_none_or(|old| bytes > Size::of(old).bytes);
+    if too_large { Err(Status::too_large(limits::BODY_BYTES)) } else { Ok(()) }
 }
 
 fn refuse(row: &Row, obj: &Value, e: &Errors) -> Result<(), Status> {
@@ -137,6 +145,7 @@ pub fn prepare_update(row: &Row, obj: &mut Value, old: &Value, sub: Option<&Sub>
     let is_status = split(row, obj, old, sub);
     disabled::drop_fields(row, obj, Some(old));
     (row.rules.defaults)(obj);
+    check_size(obj, Some(old))?;
     if is_status {
         (row.rules.prepare_status)(obj, old);
     } else {
@@ -169,11 +178,18 @@ pub fn prepare_update(row: &Row, obj: &mut Value, old: &Value, sub: Option<&Sub>
 fn valid_as_before(row: &Row, obj: &Value, old: &Value, e: &mut Errors) {
     let (mut now, mut before) = (Errors::default(), Errors::default());
     (row.rules.validate)(obj, &mut now);
-    if !now.is_empty() {
+    // A full list may hide a new error behind the old ones.
+    let is_conclusive = !now.is_full() || differs_only_in_metadata(obj, old);
+    if !now.is_empty() && is_conclusive {
         (row.rules.validate)(old, &mut before);
         now.0.retain(|error| !before.0.contains(error));
     }
     e.0.append(&mut now.0);
+}
+
+fn differs_only_in_metadata(obj: &Value, old: &Value) -> bool {
+    let mut fields = [obj, old].into_iter().filter_map(Value::as_object).flat_map(|map| map.keys());
+    fields.all(|field| field == "metadata" || obj[field] == old[field])
 }
 
 /// Takes from `obj` what the endpoint owns and everything else from `old`. Returns whether the endpoint is `status` or like it.

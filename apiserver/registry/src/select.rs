@@ -5,6 +5,7 @@ mod lex;
 use std::collections::BTreeSet;
 use std::fmt;
 
+use kontiki_base::limits;
 use serde_json::Value;
 
 use crate::row::Row;
@@ -96,7 +97,9 @@ impl LabelSelector {
 
     /// Reads `a=b,c in (d,e),!f`. The empty text selects everything. An error is a 400.
     pub fn parse(text: &str) -> Result<Self, Status> {
+        check_length("label", text)?;
         let mut requirements = lex::parse(text).map_err(Status::bad_request)?;
+        check_terms("label", requirements.len())?;
         requirements.sort_by(|a, b| a.key.cmp(&b.key));
         Ok(Self { requirements, nothing: false })
     }
@@ -181,7 +184,9 @@ pub struct FieldSelector(Vec<Term>);
 impl FieldSelector {
     /// Reads `a=b,c!=d` and checks that the kind has such fields. The empty text selects everything. An error is a 400.
     pub fn parse(row: &Row, text: &str) -> Result<Self, Status> {
+        check_length("field", text)?;
         let mut terms = parse_terms(text).map_err(Status::bad_request)?;
+        check_terms("field", terms.len())?;
         for t in &mut terms {
             if row.group.is_empty() && row.kind == "Pod" && t.field == "spec.host" {
                 t.field = "spec.nodeName".into();
@@ -229,6 +234,21 @@ impl fmt::Display for FieldSelector {
         let texts: Vec<String> = self.0.iter().map(text).collect();
         f.write_str(&texts.join(","))
     }
+}
+
+fn check_length(kind: &str, text: &str) -> Result<(), Status> {
+    if text.len() > limits::SELECTOR_BYTES {
+        return Err(Status::bad_request(format!("the {kind} selector is longer than {} bytes", limits::SELECTOR_BYTES)));
+    }
+    Ok(())
+}
+
+/// A list evaluates every requirement for every object, and a watch for every event.
+fn check_terms(kind: &str, count: usize) -> Result<(), Status> {
+    if count > limits::SELECTOR_TERMS {
+        return Err(Status::bad_request(format!("the {kind} selector has more than {} requirements", limits::SELECTOR_TERMS)));
+    }
+    Ok(())
 }
 
 fn check_field(row: &Row, field: &str) -> Result<(), Status> {

@@ -1,11 +1,11 @@
 //! The Kubernetes `Status` object: what a request that failed is answered with, with kube-apiserver's own texts.
 
-use kontiki_base::{Code, KvError};
+use kontiki_base::{Code, KvError, limits};
 use serde_json::{Map, Value, json};
 
 use crate::field::Errors;
 use crate::row::Row;
-use crate::val::go_quote;
+use crate::val::{abbreviate, go_quote};
 
 /// One cause of a failure.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -59,13 +59,13 @@ const NO_METHOD: &str = "the server does not allow this method on the requested 
 const MODIFIED: &str = "the object has been modified; please apply your changes to the latest version and try again";
 
 impl Status {
-    /// A status with the code's own HTTP status and reason, and no details.
+    /// A status with the code's own HTTP status and reason, and no details. Messages quote requests, so a long one is truncated.
     pub fn new(code: Code, message: impl Into<String>) -> Self {
         Self {
             code,
             http: code.http(),
             reason: code.reason().into(),
-            message: message.into(),
+            message: abbreviate(&message.into(), limits::STATUS_MESSAGE_BYTES).into_owned(),
             details: None,
             continue_token: String::new(),
         }
@@ -79,6 +79,7 @@ impl Status {
     }
 
     fn about(code: Code, message: String, name: &str, group: &str, kind: &str) -> Self {
+        let name = abbreviate(name, limits::FIELD_ERROR_BYTES);
         Self::new(code, message).with_details(Details { name: name.into(), group: group.into(), kind: kind.into(), ..Details::default() })
     }
 
@@ -144,15 +145,20 @@ impl Status {
     /// 422 that names any group and kind, such as `DeleteOptions.meta.k8s.io`.
     pub fn invalid_kind(group: &str, kind: &str, name: &str, errors: &Errors) -> Self {
         let mut texts: Vec<String> = Vec::new();
-        for e in &errors.0 {
+        let reported = &errors.0[..errors.0.len().min(limits::FIELD_ERRORS)];
+        for e in reported {
             let text = e.to_string();
             if !texts.contains(&text) {
                 texts.push(text);
             }
         }
+        if errors.is_full() {
+            texts.push("and more errors".into());
+        }
+        let name = &*abbreviate(name, limits::FIELD_ERROR_BYTES);
         let all = if texts.len() == 1 { texts.remove(0) } else { format!("[{}]", texts.join(", ")) };
         let group_kind = if group.is_empty() { kind.to_string() } else { format!("{kind}.{group}") };
-        let causes = errors.0.iter().map(|e| Cause { reason: e.reason.cause().into(), message: e.body(), field: e.path.to_string() });
+        let causes = reported.iter().map(|e| Cause { reason: e.reason.cause().into(), message: e.body(), field: e.path.to_string() });
         let mut s = Self::about(Code::Invalid, format!("{group_kind} {} is invalid: {all}", go_quote(name)), name, group, kind);
         if let Some(d) = &mut s.details {
             d.causes = causes.collect();
@@ -230,6 +236,7 @@ impl Status {
 
     /// 500: `Internal error occurred: why`.
     pub fn internal(why: &str) -> Self {
+        let why = &*abbreviate(why, limits::STATUS_MESSAGE_BYTES);
         let cause = Cause { reason: String::new(), message: why.into(), field: String::new() };
         Self::new(Code::Internal, format!("Internal error occurred: {why}"))
             .with_details(Details { causes: vec![cause], ..Details::default() })

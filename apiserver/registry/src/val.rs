@@ -1,5 +1,7 @@
 //! Reading and writing fields of an object that is a JSON tree. An absent field and one of the wrong type read as absent.
 
+use std::borrow::Cow;
+
 use serde_json::{Map, Value};
 
 /// The empty object, for reading through absent parents.
@@ -17,6 +19,54 @@ pub fn depth(v: &Value) -> usize {
         Value::Object(map) => 1 + map.values().map(depth).max().unwrap_or(0),
         _ => 0,
     }
+}
+
+/// How large a value is.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct Size {
+    /// The value itself and all values in it.
+    pub values: usize,
+    /// The objects among them.
+    pub objects: usize,
+    /// A lower bound of its length as JSON.
+    pub bytes: usize,
+}
+
+impl Size {
+    /// Measures a value without allocating.
+    pub fn of(v: &Value) -> Self {
+        let mut size = Self::default();
+        size.add(v);
+        size
+    }
+
+    fn add(&mut self, v: &Value) {
+        self.values += 1;
+        self.bytes += 1;
+        match v {
+            Value::String(text) => self.bytes += text.len() + 1,
+            Value::Array(list) => {
+                self.bytes += list.len();
+                list.iter().for_each(|item| self.add(item));
+            }
+            Value::Object(map) => {
+                self.objects += 1;
+                for (key, value) in map {
+                    self.bytes += key.len() + r#""":,"#.len();
+                    self.add(value);
+                }
+            }
+            _ => {}
+        }
+    }
+}
+
+/// Cuts text for an error message to at most `max_bytes`, and marks the cut with `...`.
+pub fn abbreviate(text: &str, max_bytes: usize) -> Cow<'_, str> {
+    if text.len() <= max_bytes {
+        return text.into();
+    }
+    format!("{}...", &text[..text.floor_char_boundary(max_bytes.saturating_sub(3))]).into()
 }
 
 /// The string at a path; empty when absent.

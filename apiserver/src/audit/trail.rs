@@ -10,7 +10,7 @@ use kontiki_base::env::Env;
 use kontiki_base::limits;
 use kontiki_registry::audit::{Level, Stage, Wanted};
 use kontiki_registry::rbac::User;
-use kontiki_registry::{protobuf, time, val};
+use kontiki_registry::{protobuf, schema, time, val};
 use serde_json::{Value, json};
 
 use super::notes::{NOTES, Notes};
@@ -221,7 +221,7 @@ impl Record {
     }
 }
 
-/// A body as JSON, whatever it came as.
+/// A body as JSON, whatever it came as. The caller may be anonymous, so it is read within the limits of a request body.
 fn object(bytes: &[u8]) -> Option<Value> {
     if bytes.is_empty() || bytes.len() > limits::AUDIT_BODY_BYTES {
         return None;
@@ -229,7 +229,7 @@ fn object(bytes: &[u8]) -> Option<Value> {
     if protobuf::is_enveloped(bytes) {
         return protobuf::decode(bytes).ok().map(|(_, object)| object);
     }
-    serde_json::from_slice(bytes).ok().or_else(|| body::yaml(bytes).ok().map(|parsed| parsed.value))
+    schema::json::parse(bytes).ok().or_else(|| body::yaml(bytes).ok()).map(|parsed| parsed.value)
 }
 
 fn attach(event: &mut Value, field: &str, body: &[u8], object: Option<Value>, wanted: &Wanted) {

@@ -4,6 +4,7 @@ use std::sync::Arc;
 
 use kontiki_base::object::Gvk;
 use kontiki_registry::columns::custom::CustomColumns;
+use kontiki_registry::discovery::storage_version_hash;
 use kontiki_registry::row::{Row, Stage, Sub, Verb, VerbSet};
 use kontiki_registry::rules::CUSTOM_RULES;
 use kontiki_registry::rules::definition::storage_version;
@@ -61,7 +62,7 @@ fn one(definition: &Value, names: &Value, version: &Value, storage: &str, known:
         subresources: subresources(version, &own),
         categories: list("categories"),
         storage: format!("/registry/{group}/{plural}"),
-        storage_version_hash: String::new(),
+        storage_version_hash: storage_version_hash(&gvk(storage)),
         stage: Stage::Stable,
         stored_as: gvk(storage),
         rules: &CUSTOM_RULES,

@@ -68,10 +68,13 @@ impl Custom {
 
     /// Checks an object against the schema. `old`: the one that it takes the place of.
     pub(crate) async fn validate(&self, row: &Row, object: &Value, old: Option<&Value>) -> Result<()> {
-        let errors = match self.schema.validate_within(AT_ONCE, object, old) {
+        let mut errors = match self.schema.validate_within(AT_ONCE, object, old) {
             Some(errors) => errors,
             None => self.validate_aside(object.clone(), old.cloned()).await?,
         };
+        if let Some(paths) = &self.scale {
+            kontiki_registry::validate::scale::check(paths, object, old, &mut errors);
+        }
         if errors.is_empty() { Ok(()) } else { Err(Status::invalid(row, str_at(object, &["metadata", "name"]), &errors)) }
     }
 

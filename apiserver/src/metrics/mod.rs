@@ -1,6 +1,7 @@
 //! What the server counts, as Prometheus text.
 
 pub(crate) mod labels;
+pub(crate) mod slis;
 
 use std::fmt::Write as _;
 use std::sync::atomic::AtomicU64;
@@ -164,7 +165,7 @@ impl Metrics {
     }
 }
 
-/// The text of `/metrics`.
+/// The page of `/metrics`, as OpenMetrics.
 pub(crate) fn text(core: &Core) -> String {
     // A kind that is gone is not there any more.
     core.metrics.objects.clear();

@@ -15,6 +15,7 @@ use serde_json::{Map, Value, json};
 
 use super::respond::{Show, encoded, partial, respond, table, tree, wrong_shape};
 use crate::cache::change::Cached;
+use crate::compress::{self, Compressible};
 use crate::error::Result;
 use crate::negotiate::{Form, MEDIA_TYPES, Media, View};
 use crate::verbs::list::Listed;
@@ -45,13 +46,18 @@ pub(super) async fn answer(row: Arc<Row>, form: Form, show: Show, listed: Listed
     if pieces.len() <= 1 {
         return Ok(respond(200, form.media.content_type(), [head, list.piece(all)?, tail].concat()));
     }
+    let is_large = list.items.iter().map(|object| object.bytes.len()).sum::<usize>() > compress::THRESHOLD_BYTES;
     let middle = stream::iter(pieces).then(|piece| async {
         tokio::task::yield_now().await;
         piece
     });
     let middle = middle.map(move |piece| list.piece(piece).map_err(|status| std::io::Error::other(status.message)));
     let body = stream::iter([Ok(head)]).chain(middle).chain(stream::iter([Ok(tail)]));
-    Ok(respond(200, form.media.content_type(), Body::from_stream(body)))
+    let mut response = respond(200, form.media.content_type(), Body::from_stream(body));
+    if is_large {
+        response.extensions_mut().insert(Compressible);
+    }
+    Ok(response)
 }
 
 fn list_meta(listed: &Listed) -> Value {
@@ -139,8 +145,12 @@ impl List {
         let mut document = self.document(piece);
         match self.form.media {
             Media::Yaml => encoded(self.form, &document[self.field()]),
-            // The items follow the metadata, which the head has.
-            Media::Protobuf => Ok(Bytes::from(self.message(&document)?).slice(self.message(&self.document(0..0))?.len()..)),
+            Media::Protobuf => {
+                // The head has the list's metadata. It precedes the items in every message but the v1beta1 PartialObjectMetadataList.
+                let message = Bytes::from(self.message(&document)?);
+                let meta = self.message(&self.document(0..0))?;
+                Ok(if message.starts_with(&meta) { message.slice(meta.len()..) } else { message.slice(..message.len() - meta.len()) })
+            }
             Media::Json => {
                 let alone = Map::from_iter([(self.field().to_owned(), document[self.field()].take())]);
                 let text = encoded(self.form, &Value::Object(alone))?;
@@ -163,7 +173,10 @@ impl List {
     }
 
     fn gvk(&self) -> Gvk {
-        Gvk::from_api_version(&self.row.api_version(), &self.row.list_kind)
+        match self.form.view {
+            View::PartialList(version) => Gvk::from_api_version(&format!("meta.k8s.io/{version}"), "PartialObjectMetadataList"),
+            _ => Gvk::from_api_version(&self.row.api_version(), &self.row.list_kind),
+        }
     }
 
     fn message(&self, document: &Value) -> Result<Vec<u8>> {

@@ -223,6 +223,7 @@ pub(crate) async fn patch(call: &mut Call, sub: &Sub) -> Result<Response<Body>> 
 }
 
 use respond::Show;
+pub(crate) use write::check_patch_options;
 /// The patch function of a request: from the live object to the new one.
 pub(crate) use write::patch_of;
 

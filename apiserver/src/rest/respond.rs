@@ -5,6 +5,7 @@ use std::sync::Arc;
 use axum::body::Body;
 use bytes::{BufMut as _, Bytes, BytesMut};
 use http::{HeaderValue, Response, StatusCode, header};
+use http_body::Body as _;
 use kontiki_registry::columns::{self, IncludeObject};
 use kontiki_registry::row::Row;
 use kontiki_registry::status::Status;
@@ -12,6 +13,7 @@ use serde_json::{Value, json};
 
 use crate::cache::change::Cached;
 use crate::codec;
+use crate::compress::{self, Compressible};
 use crate::crd::Custom;
 use crate::error::Result;
 use crate::negotiate::{Form, MEDIA_TYPES, Media, View};
@@ -19,7 +21,10 @@ use crate::verbs::{bytes_of, served};
 
 /// An answer with a body.
 pub(crate) fn respond(code: u16, content_type: &'static str, body: impl Into<Body>) -> Response<Body> {
-    let mut response = Response::new(body.into());
+    let mut response: Response<Body> = Response::new(body.into());
+    if response.body().size_hint().exact().is_some_and(|length| length > compress::THRESHOLD_BYTES as u64) {
+        response.extensions_mut().insert(Compressible);
+    }
     *response.status_mut() = StatusCode::from_u16(code).unwrap_or(StatusCode::INTERNAL_SERVER_ERROR);
     response.headers_mut().insert(header::CONTENT_TYPE, HeaderValue::from_static(content_type));
     response

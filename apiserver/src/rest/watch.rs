@@ -151,6 +151,7 @@ pub(crate) fn check_form(row: &Row, form: Form) -> Result<()> {
     let writable = match form.media {
         Media::Json => true,
         Media::Yaml => false,
+        Media::Protobuf if form.view != View::Whole => true,
         Media::Protobuf => !matches!(protobuf::encode(&row.gvk(), &json!({})), Err(protobuf::EncodeError::UnknownKind(_))),
     };
     if writable { Ok(()) } else { Err(Status::not_acceptable(MEDIA_TYPES)) }

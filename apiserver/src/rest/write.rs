@@ -64,7 +64,7 @@ pub(super) async fn patch(call: &mut Call, sub: Option<&Sub>) -> Result<Response
     call.answer_object(if done.created { 201 } else { 200 }, &row, &done.object)
 }
 
-fn check_patch_options(kind: PatchType, force_given: bool, manager: &str) -> Result<()> {
+pub(crate) fn check_patch_options(kind: PatchType, force_given: bool, manager: &str) -> Result<()> {
     use kontiki_registry::field::{Errors, Path};
     let mut errors = Errors::default();
     if kind == PatchType::ApplyYaml {

@@ -4,6 +4,7 @@ use axum::body::Body;
 use http::Response;
 use kontiki_registry::field::{Errors, Path};
 use kontiki_registry::patch::PatchType;
+use kontiki_registry::patch::scale::{has_replicas_owner, owners_to_parent, owners_to_scale};
 use kontiki_registry::row::{Row, Sub};
 use kontiki_registry::status::Status;
 use kontiki_registry::val;
@@ -13,9 +14,12 @@ use serde_json::{Map, Value, json};
 use crate::core::Core;
 use crate::error::Result;
 use crate::negotiate;
-use crate::rest::{Call, patch_of};
+use crate::rest::{Call, check_patch_options, patch_of};
 use crate::verbs::update::{Change, Update};
 use crate::verbs::{Target, WriteOptions, served};
+
+/// What a patch sees as the replicas of a custom resource that has none. Zero would not do: a Scale omits it.
+const UNSET_REPLICAS: i64 = i32::MIN as i64;
 
 pub(super) async fn serve(call: &mut Call, sub: &Sub) -> Result<Response<Body>> {
     let row = call.row.clone();
@@ -23,9 +27,8 @@ pub(super) async fn serve(call: &mut Call, sub: &Sub) -> Result<Response<Body>> 
         let object = call.core.get(&call.target(), call.query.revision()?).await?;
         return answer(call, &of(&Paths::of(&call.core, &row), &served(&row, object.value()))?);
     }
-    let update = if call.method == http::Method::PUT { put(call, sub).await? } else { patch(call).await? };
-    let (change, options) = update;
-    let update = Update { target: call.target(), sub: Some(sub.clone()), write: Write::Patch, own: false, change };
+    let (change, write, options) = if call.method == http::Method::PUT { put(call, sub).await? } else { patch(call).await? };
+    let update = Update { target: call.target(), sub: Some(sub.clone()), write, own: false, change };
     let done = call.core.update(&call.user, &update, &options).await?;
     answer(call, &of(&Paths::of(&call.core, &row), &done.object)?)
 }
@@ -35,9 +38,9 @@ fn answer(call: &mut Call, scale: &Value) -> Result<Response<Body>> {
     call.answer_object(200, &row, scale)
 }
 
-async fn put(call: &mut Call, sub: &Sub) -> Result<(Box<Change<'static>>, WriteOptions)> {
+async fn put(call: &mut Call, sub: &Sub) -> Result<(Box<Change<'static>>, Write, WriteOptions)> {
     let (scale, options) = super::read_object(call, sub, "UpdateOptions").await?;
-    Ok((replacing(&call.core, &call.target(), scale), options))
+    Ok((replacing(&call.core, &call.target(), scale), Write::Patch, options))
 }
 
 /// The change that a new Scale makes to its parent.
@@ -46,14 +49,18 @@ pub(crate) fn replacing(core: &Core, target: &Target, scale: Value) -> Box<Chang
     Box::new(move |live| apply(&paths, live, &scale, &name))
 }
 
-async fn patch(call: &mut Call) -> Result<(Box<Change<'static>>, WriteOptions)> {
+async fn patch(call: &mut Call) -> Result<(Box<Change<'static>>, Write, WriteOptions)> {
     let options = call.write_options("PatchOptions")?;
     let kind = negotiate::patch(call.header("content-type"))?;
+    check_patch_options(kind, call.query.has("force"), call.query.get("fieldManager"))?;
     let bytes = call.read_body().await?;
-    Ok((patching(&call.core, &call.target(), kind, &bytes, &options)?, options))
+    if kind == PatchType::ApplyYaml {
+        return Ok((applying(&call.core, &call.target(), &bytes, &options, call.query.flag("force"))?, Write::Apply, options));
+    }
+    Ok((patching(&call.core, &call.target(), kind, &bytes, &options)?, Write::Patch, options))
 }
 
-/// The change that a patch of its Scale makes to a parent.
+/// The change that a patch of its Scale makes to a parent. Server-side apply goes through [`applying`].
 pub(crate) fn patching(
     core: &Core,
     target: &Target,
@@ -61,15 +68,35 @@ pub(crate) fn patching(
     patch: &[u8],
     options: &WriteOptions,
 ) -> Result<Box<Change<'static>>> {
-    if kind == PatchType::ApplyYaml {
-        return Err(Status::unimplemented("server-side apply of a scale"));
-    }
     let (inner, _) = patch_of(core, &scale_row(&target.row), kind, patch, options, false, "")?;
     let (name, paths) = (target.name.clone(), Paths::of(core, &target.row));
     Ok(Box::new(move |live| {
-        let shown = live.map(|l| of(&paths, l)).transpose()?;
+        let shown = live.map(|parent| scale_of(&paths, parent, Some(paths.replicas(parent).unwrap_or(UNSET_REPLICAS))));
         let scale = inner(shown.as_ref())?;
+        if scale["spec"]["replicas"] == UNSET_REPLICAS && live.is_some_and(|parent| paths.replicas(parent).is_none()) {
+            return Err(paths.replicas_required());
+        }
         apply(&paths, live, &scale, &name)
+    }))
+}
+
+/// The change that a server-side apply of its Scale makes to a parent. It sets the managed fields, so it is stored as [`Write::Apply`].
+pub(crate) fn applying(core: &Core, target: &Target, body: &[u8], options: &WriteOptions, force: bool) -> Result<Box<Change<'static>>> {
+    let (inner, _) = patch_of(core, &scale_row(&target.row), PatchType::ApplyYaml, body, options, force, "scale")?;
+    let paths = Paths::of(core, &target.row);
+    let target = target.clone();
+    Ok(Box::new(move |live| {
+        let parent = live.ok_or_else(|| Status::not_found(&target.row, &target.name))?;
+        let replicas = paths.replicas(parent);
+        let mut shown = scale_of(&paths, parent, replicas);
+        owners_to_scale(parent, &paths.spec, &mut shown);
+        let scale = inner(Some(&shown))?;
+        if replicas.is_none() && !has_replicas_owner(&scale) {
+            return Err(paths.replicas_required());
+        }
+        let mut new = apply(&paths, live, &scale, &target.name)?;
+        owners_to_parent(&scale, &paths.spec, &mut new);
+        Ok(new)
     }))
 }
 
@@ -120,6 +147,15 @@ impl Paths {
             None => Self { spec: split("spec.replicas"), status: split("status.replicas"), selector: None },
         }
     }
+
+    /// The desired replicas of a parent; `None` only for a custom resource that lacks the field.
+    fn replicas(&self, parent: &Value) -> Option<i64> {
+        look(parent, &self.spec).as_i64().or(self.selector.is_none().then_some(0))
+    }
+
+    fn replicas_required(&self) -> Status {
+        Status::bad_request(format!("the spec replicas field \".{}\" cannot be empty", self.spec.join(".")))
+    }
 }
 
 fn look<'a>(object: &'a Value, path: &[String]) -> &'a Value {
@@ -128,6 +164,11 @@ fn look<'a>(object: &'a Value, path: &[String]) -> &'a Value {
 
 /// The Scale of a workload.
 pub(crate) fn of(paths: &Paths, parent: &Value) -> Result<Value> {
+    let missing = || Status::internal(&format!("the spec replicas field \".{}\" does not exist", paths.spec.join(".")));
+    Ok(scale_of(paths, parent, Some(paths.replicas(parent).ok_or_else(missing)?)))
+}
+
+fn scale_of(paths: &Paths, parent: &Value, replicas: Option<i64>) -> Value {
     let meta = &parent["metadata"];
     let mut shown = Map::new();
     for field in ["name", "namespace", "uid", "resourceVersion", "creationTimestamp"] {
@@ -144,13 +185,8 @@ pub(crate) fn of(paths: &Paths, parent: &Value) -> Result<Value> {
     if !selector.is_empty() {
         status["selector"] = json!(selector);
     }
-    let replicas = match look(parent, &paths.spec).as_i64() {
-        None if paths.selector.is_some() => {
-            return Err(Status::internal(&format!("the spec replicas field \".{}\" does not exist", paths.spec.join("."))));
-        }
-        found => found.unwrap_or(0),
-    };
-    Ok(json!({"kind": "Scale", "apiVersion": "autoscaling/v1", "metadata": shown, "spec": {"replicas": replicas}, "status": status}))
+    let spec = replicas.map_or_else(|| json!({}), |replicas| json!({"replicas": replicas}));
+    json!({"kind": "Scale", "apiVersion": "autoscaling/v1", "metadata": shown, "spec": spec, "status": status})
 }
 
 /// A LabelSelector, or the plain map of a ReplicationController, as text.

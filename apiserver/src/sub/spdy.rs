@@ -146,6 +146,11 @@ fn deflated(block: &[u8], first: bool) -> Vec<u8> {
 
 #[cfg(test)]
 mod tests {
+    use futures::FutureExt as _;
+    use proptest::collection::vec;
+    use proptest::prelude::*;
+    use proptest::test_runner::RngSeed;
+
     use super::*;
 
     #[tokio::test]
@@ -177,5 +182,35 @@ mod tests {
         assert_eq!(reader.next().await.unwrap_err().kind(), ErrorKind::UnexpectedEof);
         let older = [0x80, 2, 0, 1, 0, 0, 0, 0];
         assert_eq!(Reader::new(&older[..]).next().await.unwrap_err().kind(), ErrorKind::InvalidData);
+    }
+
+    /// A data or control frame whose length may be true, false or enormous.
+    fn any_frame() -> impl Strategy<Value = Vec<u8>> {
+        let start = prop_oneof![
+            10 => (0..10_u8).prop_map(|kind| [CONTROL[0], CONTROL[1], 0, kind]),
+            10 => (0..4_u32).prop_map(u32::to_be_bytes),
+            1 => any::<[u8; 4]>(),
+        ];
+        let claimed = prop::option::weighted(0.1, prop_oneof![0..100_usize, 0..1_usize << 24]);
+        (start, any::<u8>(), claimed, vec(any::<u8>(), 0..40)).prop_map(|(start, flags, claimed, body)| {
+            let [_, length @ ..] = count(claimed.unwrap_or(body.len()));
+            [&start[..], &[flags], &length, &body].concat()
+        })
+    }
+
+    proptest! {
+        #![proptest_config(ProptestConfig { failure_persistence: None, rng_seed: RngSeed::Fixed(1), ..ProptestConfig::default() })]
+
+        #[test]
+        fn fuzz_spdy_reader_is_bounded_by_its_input(frames in vec(any_frame(), 0..10)) {
+            let input = frames.concat();
+            let mut reader = Reader::new(&input[..]);
+            let mut consumed = 0;
+            while let Ok(said) = reader.next().now_or_never().expect("a slice never blocks") {
+                let bytes = if let Said::Data(_, bytes) = said { bytes } else { Vec::new() };
+                consumed += bytes.len().max(1);
+                prop_assert!(bytes.capacity() <= PIECE && consumed <= input.len());
+            }
+        }
     }
 }

@@ -163,6 +163,11 @@ impl<W: AsyncWrite + Unpin> Writer<W> {
 
 #[cfg(test)]
 mod tests {
+    use futures::FutureExt as _;
+    use proptest::collection::vec;
+    use proptest::prelude::*;
+    use proptest::test_runner::RngSeed;
+
     use super::*;
 
     /// A frame as a client sends it.
@@ -209,6 +214,40 @@ mod tests {
             assert!(writer.send(opcode::BINARY, b"late").await.is_err());
             let written = writer.0.into_inner().0;
             assert!(written.starts_with(&head) && written.len() == head.len() + length + 2, "{length}");
+        }
+    }
+
+    /// A frame whose header is mostly valid, and whose length may be true, false or enormous.
+    fn any_frame() -> impl Strategy<Value = Vec<u8>> {
+        let head = prop_oneof![20 => prop::sample::select(&[0x00, 0x01, 0x02, 0x80, 0x81, 0x82, 0x89, 0x8a][..]), 1 => any::<u8>()];
+        let claimed = prop::option::weighted(0.1, prop_oneof![0..300_u64, any::<u64>()]);
+        (head, 0..3_u8, claimed, vec(any::<u8>(), 4..140)).prop_map(|(head, form, claimed, masked)| {
+            let length = claimed.unwrap_or(masked.len() as u64 - 4).to_be_bytes();
+            let length = match form {
+                0 => vec![0x80 | length[7]],
+                1 => [&[0xfe], &length[6..]].concat(),
+                _ => [&[0xff], &length[..]].concat(),
+            };
+            [vec![head], length, masked].concat()
+        })
+    }
+
+    proptest! {
+        #![proptest_config(ProptestConfig { failure_persistence: None, rng_seed: RngSeed::Fixed(1), ..ProptestConfig::default() })]
+
+        #[test]
+        fn fuzz_websocket_reader_is_bounded_by_its_input(frames in vec(any_frame(), 0..8)) {
+            let input = frames.concat();
+            let mut reader = Reader::new(&input[..]);
+            let mut consumed = 0;
+            while let Ok(said) = reader.next().now_or_never().expect("a slice never blocks") {
+                let bytes = match said {
+                    Said::Piece { bytes, .. } | Said::Ping(bytes) => bytes,
+                    Said::Close => Vec::new(),
+                };
+                consumed += bytes.len().max(1);
+                prop_assert!(bytes.capacity() <= PIECE && consumed <= input.len());
+            }
         }
     }
 }

@@ -63,3 +63,22 @@ async fn what_callers_make_up_takes_no_memory() {
     assert!(!text.contains("made-up"), "{text}");
     assert!(text.lines().count() < before + 200, "three kinds of requests, not 150");
 }
+
+#[tokio::test]
+async fn metrics_are_prometheus_text_unless_open_metrics_is_requested() {
+    let s = start().await;
+    for path in ["/metrics", "/metrics/slis"] {
+        let (_, headers, body) = s.send(Method::GET, path, &[("accept", "application/json, */*")], "").await;
+        assert_eq!(headers["content-type"], "text/plain; version=0.0.4; charset=utf-8");
+        let text = String::from_utf8(body.to_vec()).unwrap();
+        let mut families = std::collections::BTreeSet::new();
+        for (name, kind) in text.lines().filter_map(|line| line.strip_prefix("# TYPE ")?.split_once(' ')) {
+            assert!(["counter", "gauge", "histogram"].contains(&kind) && families.insert(name), "{name} {kind}");
+            assert!(kind != "counter" || name.ends_with("_total"), "{name}");
+        }
+        assert!(families.len() >= 3 && !text.contains("# EOF"), "{text}");
+        let (_, headers, body) = s.send(Method::GET, path, &[("accept", "application/openmetrics-text;version=1.0.0")], "").await;
+        assert_eq!(headers["content-type"], "application/openmetrics-text; version=1.0.0; charset=utf-8");
+        assert!(body.ends_with(b"# EOF\n"));
+    }
+}

@@ -313,7 +313,7 @@ async fn metrics_and_health_speak() {
     config.extra_checks.push(("informers", std::sync::Arc::new(move || asked.lock().unwrap().clone())));
     let s = Server::start_with(pki, kv, config).await;
     s.get(CM).await;
-    let (_, _, text) = s.send(Method::GET, "/metrics", &[], "").await;
+    let (_, _, text) = s.send(Method::GET, "/metrics", &[("accept", "application/openmetrics-text")], "").await;
     let text = String::from_utf8(text.to_vec()).unwrap();
     assert!(text.contains("resource=\"configmaps\""), "{text}");
     for line in ["kontiki_invariants_broken_total{invariant=\"watch-in-order\"} 0", "others_say_total 7"] {

@@ -3,15 +3,16 @@
 
 use std::collections::BTreeMap;
 
-use kontiki_base::Code;
 use kontiki_base::object::Gvk;
+use kontiki_base::{Code, limits};
 use serde_json::{Value, json};
 
 use super::PatchError;
-use super::fields::{Set, path_text};
+use super::fields::Set;
 use super::managed::{self, Entry, Id, Managers, Operation, Writer};
 use super::typed;
 use crate::schema::conform;
+use crate::val::abbreviate;
 
 /// One field that another manager owns with another value.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -30,7 +31,7 @@ pub enum ApplyError {
     Conflicts {
         /// The message of the Status.
         message: String,
-        /// One per field.
+        /// One per field, up to [`limits::FIELD_ERRORS`].
         causes: Vec<ConflictCause>,
     },
     /// The configuration is no object of its kind.
@@ -174,7 +175,9 @@ fn prune(merged: Value, managers: &Managers, last: &Set, writer: &Writer<'_>) ->
     let ty = writer.schema;
     let last = last.with_named_parents(ty);
     let pruned = typed::remove(ty, &merged, &last);
-    let owned = managers.values().fold(Set::default(), |all, e| all.union(&e.set)).with_named_parents(ty);
+    let mut owned = Set::default();
+    managers.values().for_each(|entry| owned.extend(&entry.set));
+    let owned = owned.with_named_parents(ty);
     let everything = typed::to_set(ty, &merged).with_named_parents(ty);
     // What others own comes back …
     let left = typed::to_set(ty, &pruned).with_named_parents(ty);
@@ -230,10 +233,18 @@ fn manager_text(id: &Id) -> String {
 }
 
 fn refuse(conflicts: &Conflicts) -> ApplyError {
-    let mut by_manager: Vec<(String, Vec<String>)> =
-        conflicts.iter().map(|(id, set)| (manager_text(id), set.paths().iter().map(|path| path_text(path)).collect())).collect();
+    let count: usize = conflicts.values().map(Set::len).sum();
+    let mut by_manager: Vec<(String, Vec<String>)> = Vec::new();
+    let mut left = limits::FIELD_ERRORS;
+    for (id, set) in conflicts {
+        let paths = set.path_texts(left);
+        if paths.is_empty() {
+            break;
+        }
+        left -= paths.len();
+        by_manager.push((abbreviate(&manager_text(id), limits::FIELD_ERROR_BYTES).into_owned(), paths));
+    }
     by_manager.sort();
-    let count: usize = by_manager.iter().map(|(_, paths)| paths.len()).sum();
     let causes = by_manager
         .iter()
         .flat_map(|(manager, paths)| {
@@ -248,7 +259,8 @@ fn refuse(conflicts: &Conflicts) -> ApplyError {
         }
     };
     let noun = if count == 1 { "conflict" } else { "conflicts" };
-    ApplyError::Conflicts { message: format!("Apply failed with {count} {noun}: {what}"), causes }
+    let more = if count > causes.len() { format!("\nand {} more", count - causes.len()) } else { String::new() };
+    ApplyError::Conflicts { message: format!("Apply failed with {count} {noun}: {what}{more}"), causes }
 }
 
 #[cfg(test)]

@@ -7,22 +7,50 @@ use std::cmp::Ordering;
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
 
-use serde_json::{Map, Value};
+use serde_json::{Map, Number, Value};
+
+use crate::field::MAX_PATH_BYTES;
+use crate::schema::budget::Budget;
+use crate::schema::json;
+use crate::val::abbreviate;
 
 /// A JSON value with an order: numbers, strings, booleans, lists, objects, null.
 #[derive(Clone, Debug)]
 pub struct Scalar(pub Value);
 
-impl Scalar {
-    fn rank(&self) -> u8 {
-        match self.0 {
-            Value::Number(_) => 0,
-            Value::String(_) => 1,
-            Value::Bool(_) => 2,
-            Value::Array(_) => 3,
-            Value::Object(_) => 4,
-            Value::Null => 5,
+fn rank(value: &Value) -> u8 {
+    match value {
+        Value::Number(_) => 0,
+        Value::String(_) => 1,
+        Value::Bool(_) => 2,
+        Value::Array(_) => 3,
+        Value::Object(_) => 4,
+        Value::Null => 5,
+    }
+}
+
+/// Orders integers and floats together. Integers that round to the same float are told apart by their exact values.
+fn compare_numbers(a: &Number, b: &Number) -> Ordering {
+    let float = |n: &Number| n.as_f64().unwrap_or(0.0);
+    let exact = |n: &Number| n.as_i128().unwrap_or(float(n) as i128);
+    float(a).total_cmp(&float(b)).then_with(|| exact(a).cmp(&exact(b)))
+}
+
+/// Stops at the first difference, so the smaller value bounds the work.
+fn compare(a: &Value, b: &Value) -> Ordering {
+    match (a, b) {
+        (Value::Number(a), Value::Number(b)) => compare_numbers(a, b),
+        (Value::String(a), Value::String(b)) => a.cmp(b),
+        (Value::Bool(a), Value::Bool(b)) => a.cmp(b),
+        (Value::Array(a), Value::Array(b)) => {
+            let mut items = a.iter().zip(b).map(|(a, b)| compare(a, b));
+            items.find(|order| order.is_ne()).unwrap_or(a.len().cmp(&b.len()))
         }
+        (Value::Object(a), Value::Object(b)) => {
+            let mut entries = a.iter().zip(b).map(|((key_a, a), (key_b, b))| key_a.cmp(key_b).then_with(|| compare(a, b)));
+            entries.find(|order| order.is_ne()).unwrap_or(a.len().cmp(&b.len()))
+        }
+        _ => rank(a).cmp(&rank(b)),
     }
 }
 
@@ -42,16 +70,7 @@ impl PartialOrd for Scalar {
 
 impl Ord for Scalar {
     fn cmp(&self, other: &Self) -> Ordering {
-        match (&self.0, &other.0) {
-            (Value::Number(a), Value::Number(b)) => match (a.as_i64(), b.as_i64()) {
-                (Some(a), Some(b)) => a.cmp(&b),
-                _ => a.as_f64().unwrap_or(0.0).total_cmp(&b.as_f64().unwrap_or(0.0)),
-            },
-            (Value::String(a), Value::String(b)) => a.cmp(b),
-            (Value::Bool(a), Value::Bool(b)) => a.cmp(b),
-            (a @ (Value::Array(_) | Value::Object(_)), b) if self.rank() == other.rank() => a.to_string().cmp(&b.to_string()),
-            _ => self.rank().cmp(&other.rank()),
-        }
+        compare(&self.0, &other.0)
     }
 }
 
@@ -82,15 +101,16 @@ impl Element {
         }
     }
 
-    fn decode(text: &str) -> Option<Self> {
+    fn decode(text: &str, budget: &Budget) -> Option<Self> {
         let (tag, rest) = text.split_once(':')?;
+        let value = || json::parse_within(rest.as_bytes(), budget).ok().map(|parsed| parsed.value);
         Some(match tag {
             "f" => Self::Field(rest.to_owned()),
             "k" => {
-                let keys: BTreeMap<String, Value> = serde_json::from_str(rest).ok()?;
+                let Value::Object(keys) = value()? else { return None };
                 Self::Key(keys.into_iter().map(|(k, v)| (k, Scalar(v))).collect())
             }
-            "v" => Self::Item(Scalar(serde_json::from_str(rest).ok()?)),
+            "v" => Self::Item(Scalar(value()?)),
             "i" => Self::Index(rest.parse().ok()?),
             _ => return None,
         })
@@ -113,7 +133,11 @@ impl fmt::Display for Element {
 
 /// A path as error texts print it.
 pub fn path_text(path: &[Element]) -> String {
-    path.iter().map(Element::to_string).collect()
+    text_of(path.iter())
+}
+
+fn text_of<'a>(path: impl Iterator<Item = &'a Element>) -> String {
+    abbreviate(&path.map(Element::to_string).collect::<String>(), MAX_PATH_BYTES).into_owned()
 }
 
 /// Tries deeper than this are refused when they are read: an object cannot be.
@@ -143,6 +167,25 @@ impl Set {
         }
     }
 
+    /// Adds the paths of `below`, each prefixed with `element`, and the one-step path `element` itself if `is_member`.
+    pub(super) fn insert_below(&mut self, element: &Element, is_member: bool, below: Self) {
+        if is_member {
+            self.members.insert(element.clone());
+        }
+        if below.members.is_empty() && below.children.is_empty() {
+            return;
+        }
+        match self.children.get_mut(element) {
+            Some(child) => child.extend(&below),
+            None => _ = self.children.insert(element.clone(), below),
+        }
+    }
+
+    /// The number of paths.
+    pub fn len(&self) -> usize {
+        self.members.len() + self.children.values().map(Self::len).sum::<usize>()
+    }
+
     /// True if the one-step path is a member.
     pub fn has(&self, element: &Element) -> bool {
         self.members.contains(element)
@@ -157,12 +200,16 @@ impl Set {
     #[must_use]
     pub fn union(&self, other: &Self) -> Self {
         let mut out = self.clone();
-        out.members.extend(other.members.iter().cloned());
-        for (element, set) in &other.children {
-            let child = out.children.entry(element.clone()).or_default();
-            *child = child.union(set);
-        }
+        out.extend(other);
         out
+    }
+
+    /// Adds the paths of `other`, in time proportional to the size of `other`.
+    pub fn extend(&mut self, other: &Self) {
+        self.members.extend(other.members.iter().cloned());
+        for (element, set) in &other.children {
+            self.children.entry(element.clone()).or_default().extend(set);
+        }
     }
 
     /// Paths in both.
@@ -203,7 +250,7 @@ impl Set {
     /// Adds declared fields that have paths below them, as members.
     #[must_use]
     pub fn with_named_parents(&self, ty: super::keys::Type<'_>) -> Self {
-        let mut out = self.clone();
+        let mut out = Self { members: self.members.clone(), children: BTreeMap::new() };
         for (element, set) in &self.children {
             let below = match element {
                 Element::Field(name) => {
@@ -214,29 +261,39 @@ impl Set {
                 }
                 _ => Some(ty.element()),
             };
-            if let Some(below) = below {
-                out.children.insert(element.clone(), set.with_named_parents(below));
-            }
+            out.children.insert(element.clone(), below.map_or_else(|| set.clone(), |below| set.with_named_parents(below)));
         }
         out
     }
 
     /// Every path, in order.
     pub fn paths(&self) -> Vec<Vec<Element>> {
+        self.first_paths(usize::MAX).into_iter().map(|path| path.into_iter().cloned().collect()).collect()
+    }
+
+    /// The first `limit` paths, as error texts print them.
+    pub(super) fn path_texts(&self, limit: usize) -> Vec<String> {
+        self.first_paths(limit).into_iter().map(|path| text_of(path.into_iter())).collect()
+    }
+
+    fn first_paths(&self, limit: usize) -> Vec<Vec<&Element>> {
         let mut out = Vec::new();
-        self.collect(&mut Vec::new(), &mut out);
+        self.collect(&mut Vec::new(), limit, &mut out);
         out
     }
 
-    fn collect(&self, prefix: &mut Vec<Element>, out: &mut Vec<Vec<Element>>) {
+    fn collect<'a>(&'a self, prefix: &mut Vec<&'a Element>, limit: usize, out: &mut Vec<Vec<&'a Element>>) {
         let steps: BTreeSet<&Element> = self.members.iter().chain(self.children.keys()).collect();
         for step in steps {
-            prefix.push(step.clone());
+            if out.len() >= limit {
+                return;
+            }
+            prefix.push(step);
             if self.members.contains(step) {
                 out.push(prefix.clone());
             }
             if let Some(child) = self.children.get(step) {
-                child.collect(prefix, out);
+                child.collect(prefix, limit, out);
             }
             prefix.pop();
         }
@@ -260,10 +317,15 @@ impl Set {
 
     /// Reads the `fieldsV1` form; `None` if it is none.
     pub fn from_json(value: &Value) -> Option<Self> {
-        Self::read(value, 0)
+        Self::from_json_within(value, &Budget::default())
     }
 
-    fn read(value: &Value, depth: u32) -> Option<Self> {
+    /// As [`Self::from_json`]. The JSON inside of keys is charged to `budget`.
+    pub(super) fn from_json_within(value: &Value, budget: &Budget) -> Option<Self> {
+        Self::read(value, 0, budget)
+    }
+
+    fn read(value: &Value, depth: u32, budget: &Budget) -> Option<Self> {
         if depth > MAX_DEPTH {
             return None;
         }
@@ -272,12 +334,12 @@ impl Set {
             if key == "." {
                 continue;
             }
-            let element = Element::decode(key)?;
+            let element = Element::decode(key, budget)?;
             let fields = inner.as_object()?;
             if fields.is_empty() || fields.contains_key(".") {
                 out.members.insert(element.clone());
             }
-            let child = Self::read(inner, depth + 1)?;
+            let child = Self::read(inner, depth + 1, budget)?;
             if !child.is_empty() {
                 out.children.insert(element, child);
             }
@@ -315,6 +377,12 @@ mod tests {
         for bad in [json!([]), json!({"x": {}}), json!({"f:a": 1}), json!({"k:1": {}}), json!({"v:": {}})] {
             assert_eq!(Set::from_json(&bad), None, "{bad}");
         }
+    }
+
+    #[test]
+    fn scalar_order_is_transitive_for_large_numbers() {
+        let [integer, float, next] = [json!(1_i64 << 53), json!(2_f64.powi(53)), json!((1_i64 << 53) + 1)].map(Scalar);
+        assert!(integer == float && integer < next && float < next);
     }
 
     fn set() -> impl Strategy<Value = Set> {

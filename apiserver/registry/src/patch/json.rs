@@ -5,7 +5,12 @@ use kontiki_base::limits;
 use serde_json::Value;
 
 use super::PatchError;
-use crate::val::depth;
+use super::steps::Steps;
+use crate::schema::budget::Budget;
+use crate::val::{Size, depth};
+
+/// Inserting into a list or removing from it shifts the later items. Shifting this many takes about one step.
+const SHIFTS_PER_STEP: usize = 32;
 
 /// Applies a list of operations: all of them or none.
 ///
@@ -28,25 +33,50 @@ pub fn json(doc: &Value, patch: &Value) -> Result<Value, PatchError> {
     }
     let mut out = doc.clone();
     let mut copied = 0usize;
+    let copied_objects = Budget::default();
+    let steps = Steps::default();
     for item in list {
         let op = serde_json::from_value::<PatchOperation>(item.clone())
             .map_err(|e| PatchError::Malformed(format!("error decoding patch: {e}")))?;
         let op = from_the_end(&out, op);
         if let PatchOperation::Copy(copy) = &op {
-            copied += out.pointer(copy.from.as_str()).map_or(0, |v| v.to_string().len());
+            let source = out.pointer(copy.from.as_str());
+            copied += source.map_or(0, |v| v.to_string().len());
             if copied > limits::JSON_PATCH_COPY_BYTES {
                 return Err(PatchError::TooLarge(format!(
                     "Unable to complete the copy, the accumulated size increase of copy is {copied}, exceeding the limit {}",
                     limits::JSON_PATCH_COPY_BYTES
                 )));
             }
+            let objects = source.map_or(0, |v| Size::of(v).objects);
+            copied_objects.charge_objects(objects).map_err(|e| PatchError::TooLarge(format!("Unable to complete the copy: {e}")))?;
         }
+        steps.take(steps_of(&out, &op))?;
         if depth_after(&out, &op) > limits::JSON_PATCH_DEPTH {
             return Err(PatchError::TooLarge(format!("The allowed maximum depth of a patched object is {}", limits::JSON_PATCH_DEPTH)));
         }
-        json_patch::patch(&mut out, std::slice::from_ref(&op)).map_err(|e| PatchError::DoesNotApply(e.to_string()))?;
+        // A failed patch discards `out`, so no undo log is needed.
+        json_patch::patch_unsafe(&mut out, std::slice::from_ref(&op)).map_err(|e| PatchError::DoesNotApply(e.to_string()))?;
     }
     Ok(out)
+}
+
+/// The work of an operation that its own size does not account for: measuring the depth of a moved value, and shifting list items.
+fn steps_of(doc: &Value, op: &PatchOperation) -> usize {
+    let shifts = |path: &str| {
+        let (parent, index) = path.rsplit_once('/')?;
+        Some(doc.pointer(parent)?.as_array()?.len().saturating_sub(index.parse().ok()?) / SHIFTS_PER_STEP)
+    };
+    let (removed, inserted) = match op {
+        PatchOperation::Add(o) => (None, Some(&o.path)),
+        PatchOperation::Copy(o) => (None, Some(&o.path)),
+        PatchOperation::Remove(o) => (Some(&o.path), None),
+        PatchOperation::Move(o) => (Some(&o.from), Some(&o.path)),
+        PatchOperation::Replace(_) | PatchOperation::Test(_) => (None, None),
+    };
+    let moved = removed.filter(|_| inserted.is_some()).and_then(|from| doc.pointer(from.as_str()));
+    moved.map_or(0, |value| Size::of(value).values)
+        + removed.into_iter().chain(inserted).filter_map(|path| shifts(path.as_str())).sum::<usize>()
 }
 
 /// How deep the object becomes where an operation writes. One operation goes on where another ended: without a bound, a short patch
@@ -154,5 +184,26 @@ mod tests {
         let many = vec![json!({"op": "test", "path": "/a", "value": 1}); limits::JSON_PATCH_OPS + 1];
         let e = json(&doc, &Value::Array(many)).unwrap_err();
         assert_eq!(e.to_string(), "The allowed maximum operations in a JSON patch is 10000, got 10001");
+    }
+
+    #[test]
+    fn json_patch_steps_are_limited() {
+        let doc = json!({"a": vec![0; 100_000]});
+        let repeated = |operations: &[Value], times: usize| json(&doc, &operations.iter().cycle().take(times).cloned().collect());
+        let moves = [json!({"op": "move", "from": "/a", "path": "/b"}), json!({"op": "move", "from": "/b", "path": "/a"})];
+        let shifts = [json!({"op": "add", "path": "/a/0", "value": 0}), json!({"op": "remove", "path": "/a/0"})];
+        for operations in [moves, shifts] {
+            assert_eq!(repeated(&operations, 10).as_ref(), Ok(&doc));
+            assert!(matches!(repeated(&operations, 9_800), Err(PatchError::TooLarge(_))), "{operations:?}");
+        }
+        assert!(repeated(&[json!({"op": "add", "path": "/a/-", "value": 0})], 9_800).is_ok(), "appending shifts nothing");
+    }
+
+    #[test]
+    fn json_patch_copies_a_limited_number_of_objects() {
+        let doc = json!({"a": vec![json!({}); limits::BODY_OBJECTS / 2]});
+        let copies = |count: usize| json(&doc, &vec![json!({"op": "copy", "from": "/a", "path": "/b"}); count].into());
+        assert!(copies(2).is_ok());
+        assert!(matches!(copies(3), Err(PatchError::TooLarge(_))));
     }
 }

@@ -9,6 +9,7 @@ use serde_json::{Map, Value, json};
 use super::fields::{Element, Set};
 use super::keys::{self, Type};
 use super::typed::{self, Comparison};
+use crate::schema::budget::Budget;
 
 /// How a manager writes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -111,6 +112,7 @@ const ANCIENT: &str = "ancient-changes";
 pub(super) fn decode(object: &Value) -> Option<Managers> {
     let mut managers = Managers::new();
     let Some(list) = object.pointer("/metadata/managedFields").filter(|v| !v.is_null()) else { return Some(managers) };
+    let budget = Budget::default();
     for entry in list.as_array()? {
         let text = |field: &str| entry.get(field).and_then(Value::as_str).unwrap_or("").to_owned();
         let operation = match text("operation").as_str() {
@@ -122,7 +124,7 @@ pub(super) fn decode(object: &Value) -> Option<Managers> {
         if text("fieldsType") != "FieldsV1" || api_version.is_empty() {
             return None;
         }
-        let set = Set::from_json(entry.get("fieldsV1").unwrap_or(&Value::Object(Map::new())))?;
+        let set = Set::from_json_within(entry.get("fieldsV1").unwrap_or(&Value::Object(Map::new())), &budget)?;
         let id_version = if operation == Operation::Apply { String::new() } else { api_version.clone() };
         let id = Id { operation, manager: text("manager"), api_version: id_version, subresource: text("subresource") };
         managers.insert(id, Entry { api_version, set, time: Some(text("time")).filter(|t| !t.is_empty()) });
@@ -190,11 +192,11 @@ pub(super) fn differing(old: &Value, new: &Value) -> (Value, Value) {
         let (mut before, mut after) = (Map::new(), Map::new());
         for (name, a) in old.iter().filter(|(name, _)| *name != left_out) {
             let (a, b) = match (a, new.get(name)) {
+                (Value::Object(a), Some(Value::Object(b))) => match part(a, b, if name == "metadata" { "managedFields" } else { "" }) {
+                    (a, b) if a.is_empty() && b.is_empty() => continue,
+                    (a, b) => (a.into(), Some(b.into())),
+                },
                 (a, Some(b)) if a == b => continue,
-                (Value::Object(a), Some(Value::Object(b))) => {
-                    let (a, b) = part(a, b, if name == "metadata" { "managedFields" } else { "" });
-                    (a.into(), Some(b.into()))
-                }
                 (a, b) => (a.clone(), b.cloned()),
             };
             before.insert(name.clone(), a);
@@ -257,9 +259,9 @@ pub(super) fn cap(managers: &mut Managers) {
         let bucket =
             Id { operation: Operation::Update, manager: ANCIENT.into(), api_version: id.api_version.clone(), subresource: String::new() };
         let base = managers.remove(&bucket).or_else(|| managers.remove(&older));
-        if let (Some(base), Some(entry)) = (base, managers.remove(&id)) {
-            let merged = Entry { api_version: entry.api_version, set: base.set.union(&entry.set), time: entry.time };
-            managers.insert(bucket, merged);
+        if let (Some(mut base), Some(entry)) = (base, managers.remove(&id)) {
+            base.set.extend(&entry.set);
+            managers.insert(bucket, Entry { set: base.set, ..entry });
             count -= 1;
         }
     }

@@ -7,6 +7,7 @@
 //! | [`strategic`](mod@strategic) | Kubernetes strategic merge patch |
 //! | [`apply`](mod@apply) | server-side apply |
 //! | [`managed`] | `metadata.managedFields`: what other writes do to ownership |
+//! | [`scale`] | ownership of the replicas field through the `scale` subresource |
 //! | [`fields`] | sets of field paths and their `fieldsV1` form |
 //! | [`keys`] | list and merge keys of the built-in kinds, by schema path |
 
@@ -16,6 +17,8 @@ pub mod json;
 pub mod keys;
 pub mod managed;
 pub mod merge;
+pub mod scale;
+mod steps;
 pub mod strategic;
 mod typed;
 

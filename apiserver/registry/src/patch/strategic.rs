@@ -2,12 +2,13 @@
 //!
 //! The semantics, warts included, are those of `k8s.io/apimachinery/pkg/util/strategicpatch`.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 
 use kontiki_base::object::Gvk;
 use serde_json::{Map, Value};
 
 use super::keys::{Info, Type, message_name, of_kind};
+use super::steps::Steps;
 use super::{PatchError, go_text};
 
 mod lists;
@@ -18,6 +19,8 @@ const DELETE_FROM: &str = "$deleteFromPrimitiveList/";
 const SET_ORDER: &str = "$setElementOrder/";
 
 type Object = Map<String, Value>;
+/// The lists of `$setElementOrder` directives, by field.
+type Orders = BTreeMap<String, Vec<Value>>;
 type Result<T> = std::result::Result<T, PatchError>;
 
 /// Applies a strategic merge patch to an object of a built-in kind.
@@ -33,24 +36,24 @@ pub fn strategic(doc: &Value, patch: &Value, gvk: &Gvk) -> Result<Value> {
         )));
     };
     let original = doc.as_object().cloned().unwrap_or_default();
-    merge_map(original, patch.clone(), of_kind(gvk), false).map(Value::Object)
+    merge_map(original, patch.clone(), of_kind(gvk), &Steps::default()).map(Value::Object)
 }
 
 /// The sorted elements that `$setElementOrder/<field>` asks for, taken out of a patch.
-fn take_orders(patch: &mut Object) -> Result<Vec<(String, Vec<Value>)>> {
+fn take_orders(patch: &mut Object) -> Result<Orders> {
     let keys: Vec<String> = patch.keys().filter(|k| k.starts_with(SET_ORDER)).cloned().collect();
-    let mut orders = Vec::new();
+    let mut orders = Orders::new();
     for key in keys {
         match patch.remove(&key) {
-            Some(Value::Array(order)) => orders.push((key[SET_ORDER.len()..].to_owned(), order)),
+            Some(Value::Array(order)) => orders.insert(key[SET_ORDER.len()..].to_owned(), order),
             _ => return Err(PatchError::Malformed("invalid patch format of setElementOrder list".into())),
-        }
+        };
     }
     Ok(orders)
 }
 
-/// Merges `patch` into `original`. `fresh` says that there was no original: directives have nothing to act on.
-fn merge_map(mut original: Object, mut patch: Object, ty: Type<'_>, fresh: bool) -> Result<Object> {
+/// Merges `patch` into `original`.
+fn merge_map(mut original: Object, mut patch: Object, ty: Type<'_>, steps: &Steps) -> Result<Object> {
     if let Some(directive) = patch.get(DIRECTIVE) {
         return match directive.as_str() {
             Some("replace") => {
@@ -71,7 +74,7 @@ fn merge_map(mut original: Object, mut patch: Object, ty: Type<'_>, fresh: bool)
         // A list that is only reordered: as if the patch had an empty list there.
         if !patch.contains_key(field) && original.get(field).is_some_and(Value::is_array) {
             let current = original.remove(field).unwrap_or_default();
-            let merged = lists::merge(current, Vec::new(), ty, field, Some(order))?;
+            let merged = lists::merge(current, Vec::new(), ty, field, Some(order), steps)?;
             original.insert(field.clone(), merged);
         }
     }
@@ -80,31 +83,24 @@ fn merge_map(mut original: Object, mut patch: Object, ty: Type<'_>, fresh: bool)
             delete_primitives(&mut original, field, change)?;
             continue;
         }
-        merge_field(&mut original, key, change, ty, &orders, fresh)?;
+        merge_field(&mut original, key, change, ty, &orders, steps)?;
     }
     Ok(original)
 }
 
-fn merge_field(
-    original: &mut Object,
-    key: String,
-    change: Value,
-    ty: Type<'_>,
-    orders: &[(String, Vec<Value>)],
-    fresh: bool,
-) -> Result<()> {
+fn merge_field(original: &mut Object, key: String, change: Value, ty: Type<'_>, orders: &Orders, steps: &Steps) -> Result<()> {
     if change.is_null() {
         original.remove(&key);
         return Ok(());
     }
-    let order = orders.iter().find(|(f, _)| *f == key).map(|(_, o)| o.as_slice());
+    let order = orders.get(&key).map(Vec::as_slice);
     let merged = match (original.remove(&key), change) {
         (Some(Value::Object(old)), Value::Object(change)) => {
-            Value::Object(merge_map(old, change, ty.child(&key).unwrap_or(Type::Open), fresh)?)
+            Value::Object(merge_map(old, change, ty.child(&key).unwrap_or(Type::Open), steps)?)
         }
-        (None, Value::Object(change)) => Value::Object(merge_map(Object::new(), change, ty.child(&key).unwrap_or(Type::Open), true)?),
-        (Some(old @ Value::Array(_)), Value::Array(change)) => lists::merge(old, change, ty, &key, order)?,
-        (None, Value::Array(change)) => lists::fresh(change, ty, &key, order)?,
+        (None, Value::Object(change)) => Value::Object(merge_map(Object::new(), change, ty.child(&key).unwrap_or(Type::Open), steps)?),
+        (Some(old @ Value::Array(_)), Value::Array(change)) => lists::merge(old, change, ty, &key, order, steps)?,
+        (None, Value::Array(change)) => lists::fresh(change, ty, &key, order, steps)?,
         (_, change) => change,
     };
     original.insert(key, merged);
@@ -219,5 +215,14 @@ mod tests {
         ] {
             assert_eq!(strategic(&doc, &patch, &pod).unwrap_err().code().http(), code, "{patch}");
         }
+    }
+
+    #[test]
+    fn strategic_merges_into_one_element_are_limited() {
+        let env: Vec<Value> = (0..10_000).map(|i| json!({"name": format!("v{i}")})).collect();
+        let doc = json!({"spec": {"containers": [{"name": "c", "env": env}]}});
+        let repeated = |times: usize| json!({"spec": {"containers": vec![json!({"name": "c", "env": [{"name": "v0"}]}); times]}});
+        assert_eq!(strategic(&doc, &repeated(3), &gvk_of("Pod")).as_ref(), Ok(&doc));
+        assert!(matches!(strategic(&doc, &repeated(10_000), &gvk_of("Pod")), Err(PatchError::TooLarge(_))));
     }
 }

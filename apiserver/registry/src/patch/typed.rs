@@ -3,6 +3,7 @@
 
 use std::collections::BTreeMap;
 
+use kontiki_base::limits;
 use serde_json::{Map, Value};
 
 use super::fields::{Element, Scalar, Set, path_text};
@@ -66,7 +67,7 @@ fn step(kind: &ListKind, element: Type<'_>, item: &Value, index: usize) -> Eleme
     }
 }
 
-/// Checks that a value fits its schema. All problems, in order.
+/// Checks that a value fits its schema. Collects the first [`limits::FIELD_ERRORS`] problems, in order.
 pub(super) fn validate(ty: Type<'_>, value: &Value, path: &mut Vec<Element>, errors: &mut Vec<String>) {
     match (form_of(ty, value), value) {
         (_, Value::Null) => {}
@@ -77,6 +78,9 @@ pub(super) fn validate(ty: Type<'_>, value: &Value, path: &mut Vec<Element>, err
         }
         (Form::Object, Value::Object(map)) => {
             for (name, inner) in map {
+                if errors.len() >= limits::FIELD_ERRORS {
+                    return;
+                }
                 path.push(Element::Field(name.clone()));
                 match ty.child(name) {
                     Some(child) => validate(child, inner, path, errors),
@@ -89,6 +93,9 @@ pub(super) fn validate(ty: Type<'_>, value: &Value, path: &mut Vec<Element>, err
             let element = ty.element();
             let mut seen = std::collections::BTreeSet::new();
             for (i, item) in list.iter().enumerate() {
+                if errors.len() >= limits::FIELD_ERRORS {
+                    return;
+                }
                 let key = step(&kind, element, item, i);
                 if !seen.insert(key.clone()) {
                     errors.push(format!("{}: duplicate entries for key {key}", path_text(path)));
@@ -127,82 +134,78 @@ fn scalar_problem(ty: Type<'_>, value: &Value) -> Option<String> {
 }
 
 /// The paths that a configuration names.
+///
+/// Sets are built from the leaves up. Inserting whole paths would copy and compare each key once for every value below it.
 pub(super) fn to_set(ty: Type<'_>, value: &Value) -> Set {
+    let is_leaf = |ty: Type<'_>, value: &Value| matches!(form_of(ty, value), Form::Leaf | Form::Dynamic);
     let mut set = Set::default();
-    collect(ty, value, &mut Vec::new(), &mut set);
-    set
-}
-
-fn collect(ty: Type<'_>, value: &Value, path: &mut Vec<Element>, set: &mut Set) {
     match form_of(ty, value) {
-        Form::Leaf | Form::Dynamic => set.insert(path),
+        Form::Leaf | Form::Dynamic => {}
         Form::Object => {
             for (name, inner) in entries(value) {
-                path.push(Element::Field(name.clone()));
-                collect(child_of(ty, name), inner, path, set);
+                let child = child_of(ty, name);
                 // Keys of open maps are owned by themselves; so is what has nothing below it.
-                if is_void(Some(inner)) || !ty.declares(name) {
-                    set.insert(path);
-                }
-                path.pop();
+                let is_member = is_leaf(child, inner) || is_void(Some(inner)) || !ty.declares(name);
+                set.insert_below(&Element::Field(name.clone()), is_member, to_set(child, inner));
             }
         }
         Form::List(kind) => {
             let element = ty.element();
             for (i, item) in items(Some(value)).iter().enumerate() {
-                path.push(step(&kind, element, item, i));
-                collect(element, item, path, set);
-                set.insert(path);
-                path.pop();
+                set.insert_below(&step(&kind, element, item, i), true, to_set(element, item));
             }
         }
     }
+    set
 }
 
 /// What changed from `old` to `new`.
 pub(super) fn compare(ty: Type<'_>, old: &Value, new: &Value) -> Comparison {
-    let mut out = Comparison::default();
-    compare_at(ty, Some(old), Some(new), &mut Vec::new(), &mut out);
-    out
+    compare_below(ty, Some(old), Some(new)).unwrap_or_default()
 }
 
-fn compare_at(ty: Type<'_>, old: Option<&Value>, new: Option<&Value>, path: &mut Vec<Element>, out: &mut Comparison) {
+/// What changed below two values; `None` if they are compared as a whole.
+fn compare_below(ty: Type<'_>, old: Option<&Value>, new: Option<&Value>) -> Option<Comparison> {
     let form = match (old, new) {
         (_, Some(new)) if !new.is_null() || old.is_none() => form_of(ty, new),
-        (Some(old), _) => form_of(ty, old),
-        _ => return,
+        _ => form_of(ty, old?),
     };
     // A value that changes its nature is a change of the whole.
     let mismatch = matches!((old, new), (Some(a), Some(b)) if !a.is_null() && !b.is_null() && form_of(ty, a) != form_of(ty, b));
-    let leaf = matches!(form, Form::Leaf | Form::Dynamic) || mismatch || (is_void(old) && is_void(new));
-    if !leaf {
-        match form {
-            Form::Object => {
-                let names: std::collections::BTreeSet<&String> = old.into_iter().chain(new).flat_map(entries).map(|(k, _)| k).collect();
-                for name in names {
-                    path.push(Element::Field(name.clone()));
-                    compare_at(child_of(ty, name), old.and_then(|v| v.get(name)), new.and_then(|v| v.get(name)), path, out);
-                    path.pop();
-                }
+    if mismatch || (is_void(old) && is_void(new)) {
+        return None;
+    }
+    let mut out = Comparison::default();
+    match form {
+        Form::Leaf | Form::Dynamic => return None,
+        Form::Object => {
+            let names: std::collections::BTreeSet<&String> = old.into_iter().chain(new).flat_map(entries).map(|(k, _)| k).collect();
+            for name in names {
+                out.add(&Element::Field(name.clone()), child_of(ty, name), old.and_then(|v| v.get(name)), new.and_then(|v| v.get(name)));
             }
-            Form::List(kind) => {
-                let element = ty.element();
-                let (before, after) = (index(&kind, element, items(old)), index(&kind, element, items(new)));
-                let all: std::collections::BTreeSet<&Element> = before.keys().chain(after.keys()).collect();
-                for key in all {
-                    path.push(key.clone());
-                    compare_at(element, before.get(key).copied(), after.get(key).copied(), path, out);
-                    path.pop();
-                }
+        }
+        Form::List(kind) => {
+            let element = ty.element();
+            let before = index(&kind, element, items(old));
+            let after = index(&kind, element, items(new));
+            let all: std::collections::BTreeSet<&Element> = before.keys().chain(after.keys()).collect();
+            for key in all {
+                out.add(key, element, before.get(key).copied(), after.get(key).copied());
             }
-            Form::Leaf | Form::Dynamic => {}
         }
     }
-    match (old, new) {
-        (None, Some(_)) => out.added.insert(path),
-        (Some(_), None) => out.removed.insert(path),
-        (Some(a), Some(b)) if leaf && !same(a, b) => out.modified.insert(path),
-        _ => {}
+    Some(out)
+}
+
+impl Comparison {
+    /// Adds what changed at and below one field or list element.
+    fn add(&mut self, key: &Element, ty: Type<'_>, old: Option<&Value>, new: Option<&Value>) {
+        let below = compare_below(ty, old, new);
+        let is_modified = below.is_none() && old.zip(new).is_some_and(|(a, b)| !same(a, b));
+        let below = below.unwrap_or_default();
+        self.added.insert_below(key, old.is_none(), below.added);
+        self.modified.insert_below(key, is_modified, below.modified);
+        self.removed.insert_below(key, new.is_none(), below.removed);
     }
 }
 
@@ -232,9 +235,10 @@ pub(super) fn merge(ty: Type<'_>, live: &Value, config: &Value) -> Value {
         _ if void || !live_fits => config.clone(),
         Form::Leaf | Form::Dynamic => config.clone(),
         Form::Object => {
-            let mut out = live.as_object().cloned().unwrap_or_default();
+            let untouched = entries(live).filter(|(name, _)| config.get(name).is_none());
+            let mut out: Map<String, Value> = untouched.map(|(name, value)| (name.clone(), value.clone())).collect();
             for (name, value) in entries(config) {
-                let merged = match out.get(name) {
+                let merged = match live.get(name) {
                     Some(old) => merge(child_of(ty, name), old, value),
                     None => value.clone(),
                 };

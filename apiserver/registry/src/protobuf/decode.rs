@@ -7,6 +7,8 @@ use serde_json::{Map, Number, Value};
 
 use super::table::{Field, Kind, Label, Message, MessageId, Shape, Table};
 use super::{DecodeError, MAGIC, MAX_DEPTH, MAX_VALUES};
+use crate::schema::budget::Budget;
+use crate::schema::json;
 use crate::{time, times};
 
 type Result<T> = std::result::Result<T, DecodeError>;
@@ -90,14 +92,16 @@ impl<'a> Reader<'a> {
 struct Decoder {
     table: &'static Table,
     values: u32,
+    /// Charged for messages, and for embedded JSON.
+    budget: Budget,
 }
 
 pub(super) fn envelope(body: &[u8]) -> Result<(Gvk, Value)> {
-    nested_envelope(&mut Decoder { table: Table::get(), values: MAX_VALUES }, body, 0)
+    nested_envelope(&mut Decoder::new(), body, 0)
 }
 
 pub(super) fn message(id: MessageId, bytes: &[u8]) -> Result<Value> {
-    Decoder { table: Table::get(), values: MAX_VALUES }.message(id, bytes, 0)
+    Decoder::new().message(id, bytes, 0)
 }
 
 /// Reads `runtime.Unknown`: 1 typeMeta {1 apiVersion, 2 kind}, 2 raw, 3 contentEncoding, 4 contentType.
@@ -129,7 +133,7 @@ fn nested_envelope(decoder: &mut Decoder, body: &[u8], depth: u32) -> Result<(Gv
             let id = decoder.table.of_kind(&gvk).ok_or_else(|| DecodeError::UnknownKind(gvk.clone()))?;
             decoder.message(id, raw, depth)?
         }
-        "application/json" => json(raw)?,
+        "application/json" => decoder.json(raw)?,
         other => return Err(DecodeError::Content(other.into())),
     };
     let fields = value.as_object_mut().ok_or_else(|| DecodeError::Json("expected an object".into()))?;
@@ -142,11 +146,15 @@ fn utf8<'a>(bytes: &'a [u8], field: &'static str) -> Result<&'a str> {
     std::str::from_utf8(bytes).map_err(|_| DecodeError::NotUtf8(field))
 }
 
-fn json(bytes: &[u8]) -> Result<Value> {
-    serde_json::from_slice(bytes).map_err(|e| DecodeError::Json(e.to_string()))
-}
-
 impl Decoder {
+    fn new() -> Self {
+        Self { table: Table::get(), values: MAX_VALUES, budget: Budget::default() }
+    }
+
+    fn json(&self, bytes: &[u8]) -> Result<Value> {
+        json::parse_within(bytes, &self.budget).map(|parsed| parsed.value).map_err(|e| DecodeError::Json(e.to_string()))
+    }
+
     fn spend(&mut self) -> Result<()> {
         self.values = self.values.checked_sub(1).ok_or(DecodeError::TooMany)?;
         Ok(())
@@ -173,6 +181,7 @@ impl Decoder {
 
     /// Reads the fields of a message into the JSON object that they stand in.
     fn fields(&mut self, message: &'static Message, bytes: &[u8], depth: u32, out: &mut Map<String, Value>) -> Result<()> {
+        self.budget.charge_objects(1).map_err(|_| DecodeError::TooMany)?;
         let mut reader = Reader(bytes);
         while let Some((number, wire)) = reader.next()? {
             let Some(field) = message.field(number) else { continue };
@@ -319,7 +328,7 @@ impl Decoder {
             }
             return nested_envelope(self, raw, depth + 1).map(|(_, value)| value);
         }
-        json(raw)
+        self.json(raw)
     }
 
     /// `JSONSchemaPropsOr…`: 1 is the boolean or the schema, 2 the schema or the list.

@@ -70,7 +70,7 @@ pub enum DecodeError {
     /// Deeper than [`MAX_DEPTH`].
     #[error("protobuf message is nested too deeply")]
     TooDeep,
-    /// More values than [`MAX_VALUES`].
+    /// More values than [`MAX_VALUES`], or more messages than [`limits::BODY_OBJECTS`].
     #[error("protobuf message holds too many values")]
     TooMany,
 }

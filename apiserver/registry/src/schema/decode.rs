@@ -7,11 +7,12 @@ use serde_json::{Map, Value};
 
 use super::json::{self, REPORTED};
 use super::{Node, SchemaNode, node, schema_of};
+use crate::field::MAX_PATH_BYTES;
 use crate::quantity::Quantity;
 use crate::row::Row;
 use crate::status::Status;
 use crate::time;
-use crate::val::{go_quote, str_at};
+use crate::val::{abbreviate, go_quote, str_at};
 
 /// What becomes of unknown and duplicate fields.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -221,8 +222,8 @@ impl Place<'_> {
         let text = self.up.map_or_else(String::new, Place::shown);
         match self.step {
             Step::Root => text,
-            Step::Field(name) | Step::Key(name) if text.is_empty() => name.to_owned(),
-            Step::Field(name) | Step::Key(name) => text + "." + name,
+            Step::Field(name) | Step::Key(name) if text.is_empty() => abbreviate(name, MAX_PATH_BYTES).into_owned(),
+            Step::Field(name) | Step::Key(name) => text + "." + &abbreviate(name, MAX_PATH_BYTES),
             Step::Item(i) => text + &format!("[{i}]"),
         }
     }

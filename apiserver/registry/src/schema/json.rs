@@ -1,10 +1,14 @@
 //! Reading JSON so that keys that appear twice are noticed: the last one counts, as in Go, and the path is reported.
 
-use std::cell::{Cell, RefCell};
+use std::cell::RefCell;
 use std::fmt;
 
 use serde::de::{DeserializeSeed, Deserializer, Error, MapAccess, SeqAccess, Visitor};
 use serde_json::{Map, Number, Value};
+
+use super::budget::Budget;
+use crate::field::MAX_PATH_BYTES;
+use crate::val::abbreviate;
 
 /// So many duplicate or unknown fields are reported, as by Kubernetes' own parser: a body can hold far more than anybody reads.
 pub const REPORTED: usize = 100;
@@ -18,18 +22,22 @@ pub struct Parsed {
     pub duplicates: Vec<String>,
 }
 
-/// Reads one JSON document.
+/// Reads one JSON document within the limits of a request body.
 pub fn parse(bytes: &[u8]) -> Result<Parsed, serde_json::Error> {
+    parse_within(bytes, &Budget::default())
+}
+
+/// Reads a JSON document that is embedded in a body, and shares that body's budget.
+pub(crate) fn parse_within(bytes: &[u8], budget: &Budget) -> Result<Parsed, serde_json::Error> {
     let mut de = serde_json::Deserializer::from_slice(bytes);
-    let parsed = read(&mut de, usize::MAX)?;
+    let parsed = read(&mut de, budget)?;
     de.end()?;
     Ok(parsed)
 }
 
-/// Reads a document of any format that has the values of JSON. `room`: how many bytes it may hold. An alias of YAML takes three bytes and
-/// can stand for megabytes: it counts as what it stands for.
-pub fn read<'de, D: Deserializer<'de>>(d: D, room: usize) -> Result<Parsed, D::Error> {
-    let shared = Shared { duplicates: RefCell::default(), room: Cell::new(room) };
+/// Reads a document of any format that has the values of JSON.
+pub(super) fn read<'de, D: Deserializer<'de>>(d: D, budget: &Budget) -> Result<Parsed, D::Error> {
+    let shared = Shared { duplicates: RefCell::default(), budget };
     let value = Seed { place: Place::Root, shared: &shared }.deserialize(d)?;
     let mut unique = Vec::new();
     for path in shared.duplicates.into_inner() {
@@ -56,45 +64,38 @@ impl fmt::Display for Place<'_> {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
             Self::Root => Ok(()),
-            Self::Key(Self::Root, key) => f.write_str(key),
-            Self::Key(parent, key) => write!(f, "{parent}.{key}"),
+            Self::Key(Self::Root, key) => f.write_str(&abbreviate(key, MAX_PATH_BYTES)),
+            Self::Key(parent, key) => write!(f, "{parent}.{}", abbreviate(key, MAX_PATH_BYTES)),
             Self::Item(parent, i) => write!(f, "{parent}[{i}]"),
         }
     }
 }
 
 /// What all values of a document share.
-struct Shared {
+struct Shared<'a> {
     duplicates: RefCell<Vec<String>>,
-    /// So many bytes may still come.
-    room: Cell<usize>,
+    budget: &'a Budget,
 }
 
-impl Shared {
+impl Shared<'_> {
     fn report(&self, place: &Place<'_>) {
         let mut duplicates = self.duplicates.borrow_mut();
         if duplicates.len() < REPORTED {
-            duplicates.push(place.to_string());
+            duplicates.push(abbreviate(&place.to_string(), MAX_PATH_BYTES).into_owned());
         }
-    }
-
-    fn take<E: Error>(&self, bytes: usize) -> Result<(), E> {
-        let left = self.room.get().checked_sub(bytes).ok_or_else(|| E::custom("document contains excessive aliasing"))?;
-        self.room.set(left);
-        Ok(())
     }
 }
 
 struct Seed<'a> {
     place: Place<'a>,
-    shared: &'a Shared,
+    shared: &'a Shared<'a>,
 }
 
 impl<'de> DeserializeSeed<'de> for Seed<'_> {
     type Value = Value;
 
     fn deserialize<D: Deserializer<'de>>(self, d: D) -> Result<Value, D::Error> {
-        self.shared.take::<D::Error>(1)?;
+        self.shared.budget.charge_value().map_err(D::Error::custom)?;
         d.deserialize_any(self)
     }
 }
@@ -111,24 +112,27 @@ impl<'de> Visitor<'de> for Seed<'_> {
     }
 
     fn visit_i64<E: Error>(self, v: i64) -> Result<Value, E> {
+        self.shared.budget.charge_number().map_err(E::custom)?;
         Ok(v.into())
     }
 
     fn visit_u64<E: Error>(self, v: u64) -> Result<Value, E> {
+        self.shared.budget.charge_number().map_err(E::custom)?;
         Ok(v.into())
     }
 
     fn visit_f64<E: Error>(self, v: f64) -> Result<Value, E> {
+        self.shared.budget.charge_number().map_err(E::custom)?;
         Number::from_f64(v).map(Value::Number).ok_or_else(|| E::custom("number out of range"))
     }
 
     fn visit_str<E: Error>(self, v: &str) -> Result<Value, E> {
-        self.shared.take::<E>(v.len())?;
+        self.shared.budget.charge_string(v).map_err(E::custom)?;
         Ok(Value::String(v.into()))
     }
 
     fn visit_string<E: Error>(self, v: String) -> Result<Value, E> {
-        self.shared.take::<E>(v.len())?;
+        self.shared.budget.charge_string(&v).map_err(E::custom)?;
         Ok(Value::String(v))
     }
 
@@ -143,15 +147,18 @@ impl<'de> Visitor<'de> for Seed<'_> {
     fn visit_seq<A: SeqAccess<'de>>(self, mut seq: A) -> Result<Value, A::Error> {
         let mut out = Vec::new();
         while let Some(v) = seq.next_element_seed(Seed { place: Place::Item(&self.place, out.len()), shared: self.shared })? {
+            // In a list of structs, decoding turns null into an object, which then gets defaults.
+            self.shared.budget.charge_objects(usize::from(v.is_null())).map_err(A::Error::custom)?;
             out.push(v);
         }
         Ok(Value::Array(out))
     }
 
     fn visit_map<A: MapAccess<'de>>(self, mut map: A) -> Result<Value, A::Error> {
+        self.shared.budget.charge_objects(1).map_err(A::Error::custom)?;
         let mut out = Map::new();
         while let Some(key) = map.next_key::<String>()? {
-            self.shared.take::<A::Error>(key.len())?;
+            self.shared.budget.charge_string(&key).map_err(A::Error::custom)?;
             let place = Place::Key(&self.place, &key);
             if out.contains_key(&key) {
                 self.shared.report(&place);
@@ -187,5 +194,22 @@ mod tests {
         for bad in [&b"{not json"[..], b"", b"{} x", b"[1,]", &[b'['; 1000]] {
             assert!(parse(bad).is_err(), "{}", String::from_utf8_lossy(bad));
         }
+    }
+
+    #[test]
+    fn json_values_and_objects_are_limited() {
+        use kontiki_base::limits::{BODY_OBJECTS, BODY_VALUES};
+        let list = |item: &str, count: usize| parse(format!("[{}]", vec![item; count].join(",")).as_bytes()).map(drop);
+        assert!(list("0", BODY_VALUES - 1).is_ok() && list("{}", BODY_OBJECTS).is_ok());
+        assert!(list("0", BODY_VALUES).unwrap_err().to_string().starts_with("document contains more than 500000 values"));
+        for item in ["{}", "null"] {
+            assert!(list(item, BODY_OBJECTS + 1).unwrap_err().to_string().starts_with("document contains more than 100000 objects"));
+        }
+    }
+
+    #[test]
+    fn duplicate_paths_are_abbreviated() {
+        let parsed = parse(format!(r#"{{"{}":{{"a":1,"a":2}}}}"#, "k".repeat(100_000)).as_bytes()).unwrap();
+        assert_eq!(parsed.duplicates[0].len(), MAX_PATH_BYTES);
     }
 }

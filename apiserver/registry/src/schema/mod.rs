@@ -2,9 +2,11 @@
 //!
 //! It drives decoding (types, unknown fields, pruning) and the OpenAPI documents.
 
+pub mod budget;
 pub mod decode;
 pub mod json;
 mod kinds;
+pub mod yaml;
 
 pub use decode::{FieldValidation, conform, decode, unknown_fields};
 

@@ -1,10 +1,12 @@
 //! `metadata`: names, labels, annotations, owners, finalizers, and what an update may change of them (apimachinery
 //! `pkg/api/validation/objectmeta.go`).
 
+use std::collections::BTreeSet;
+
 use serde_json::Value;
 
 use super::names;
-use crate::field::{Errors, Path};
+use crate::field::{Errors, Path, excerpt};
 use crate::row::Row;
 use crate::val::{go_quote, list_at, map_at, same, str_at};
 
@@ -56,6 +58,9 @@ fn check_open_parts(m: &Value, path: &Path, e: &mut Errors) {
 /// Syntax of labels.
 pub fn labels(v: &Value, path: &Path, e: &mut Errors) {
     for (key, value) in v.as_object().into_iter().flatten() {
+        if e.is_full() {
+            return;
+        }
         for why in names::qualified_name(key) {
             e.invalid(path, key.as_str(), why);
         }
@@ -85,6 +90,9 @@ fn owners(m: &Value, path: &Path, e: &mut Errors) {
     let mut controller: Option<String> = None;
     // Upstream names the list alone, not the place in it.
     for owner in list_at(m, &["ownerReferences"]) {
+        if e.is_full() {
+            return;
+        }
         let field = |f: &str| str_at(owner, &[f]);
         let api = field("apiVersion");
         if api.is_empty() || api.matches('/').count() > 1 {
@@ -103,7 +111,7 @@ fn owners(m: &Value, path: &Path, e: &mut Errors) {
             if let Some(first) = &controller {
                 let why =
                     format!("Only one reference can have Controller set to true. Found \"true\" in references for {first} and {this}");
-                e.invalid(path, m["ownerReferences"].clone(), why);
+                e.invalid(path, excerpt(&m["ownerReferences"]), why);
             } else {
                 controller = Some(this);
             }
@@ -149,7 +157,7 @@ pub fn check_update(row: &Row, new: &Value, old: &Value, e: &mut Errors) {
     let (m, o) = (&new["metadata"], &old["metadata"]);
     let path = Path::new("metadata");
     if o["deletionTimestamp"].is_string() {
-        let had: Vec<&str> = list_at(o, &["finalizers"]).iter().filter_map(Value::as_str).collect();
+        let had: BTreeSet<&str> = list_at(o, &["finalizers"]).iter().filter_map(Value::as_str).collect();
         let mut added: Vec<&str> = list_at(m, &["finalizers"]).iter().filter_map(Value::as_str).filter(|f| !had.contains(f)).collect();
         added.sort_unstable();
         if !added.is_empty() {

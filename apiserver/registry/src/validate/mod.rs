@@ -7,4 +7,5 @@ pub mod names;
 pub mod net;
 pub mod part;
 pub mod pod;
+pub mod scale;
 pub mod storage;

@@ -3,7 +3,7 @@
 use serde_json::{Map, Value};
 
 use super::names;
-use crate::field::{Errors, Path, Reason};
+use crate::field::{Errors, Path, Reason, excerpt};
 use crate::quantity::Quantity;
 use crate::val::NULL;
 
@@ -82,9 +82,14 @@ impl<'a> Part<'a> {
         *self.v == Value::Bool(true)
     }
 
+    /// The value for an error. Checks may report one list once per item, so nothing is copied for an error that is dropped.
+    fn shown(&self, e: &Errors) -> Value {
+        if e.is_full() { Value::Null } else { excerpt(self.v) }
+    }
+
     /// It is wrong.
     pub fn invalid(&self, e: &mut Errors, why: impl Into<String>) {
-        e.invalid(&self.path, self.v.clone(), why);
+        e.invalid(&self.path, self.shown(e), why);
     }
 
     /// It is missing.
@@ -99,12 +104,12 @@ impl<'a> Part<'a> {
 
     /// It is there twice.
     pub fn duplicate(&self, e: &mut Errors) {
-        e.duplicate(&self.path, self.v.clone());
+        e.duplicate(&self.path, self.shown(e));
     }
 
     /// It is none of the values that are allowed.
     pub fn unsupported(&self, e: &mut Errors, allowed: &[&str]) {
-        e.unsupported(&self.path, self.v.clone(), allowed);
+        e.unsupported(&self.path, self.shown(e), allowed);
     }
 
     /// A text that must be there. Returns whether it is.

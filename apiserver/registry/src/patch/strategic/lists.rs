@@ -1,16 +1,25 @@
 //! Lists in a strategic merge: matching by key, and the order of the result. Elements are the same if their keys print the same; each key is printed once,
 //! so that a merge of long lists takes no more than n log n.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use serde_json::Value;
 
 use super::{DIRECTIVE, Object, Result, list_info, merge_map};
 use crate::patch::keys::Type;
+use crate::patch::steps::Steps;
 use crate::patch::{PatchError, go_text};
+use crate::val::Size;
 
 /// Merges a patch list into the list of a field.
-pub(super) fn merge(original: Value, patch: Vec<Value>, ty: Type<'_>, field: &str, order: Option<&[Value]>) -> Result<Value> {
+pub(super) fn merge(
+    original: Value,
+    patch: Vec<Value>,
+    ty: Type<'_>,
+    field: &str,
+    order: Option<&[Value]>,
+    steps: &Steps,
+) -> Result<Value> {
     let (info, element) = list_info(ty, field)?;
     let Value::Array(original) = original else { return Ok(Value::Array(patch)) };
     let Some(info) = info.filter(|i| i.merge) else {
@@ -20,18 +29,18 @@ pub(super) fn merge(original: Value, patch: Vec<Value>, ty: Type<'_>, field: &st
         return Err(PatchError::DoesNotApply("merging lists of lists is not supported".into()));
     }
     match info.merge_key {
-        Some(key) => keyed(original, patch, key, element, order),
+        Some(key) => keyed(original, patch, key, element, order, steps),
         None => scalars(original, patch, order),
     }
 }
 
 /// A list where there was none: only the directives are carried out.
-pub(super) fn fresh(patch: Vec<Value>, ty: Type<'_>, field: &str, order: Option<&[Value]>) -> Result<Value> {
+pub(super) fn fresh(patch: Vec<Value>, ty: Type<'_>, field: &str, order: Option<&[Value]>, steps: &Steps) -> Result<Value> {
     let directives = patch.iter().any(|v| v.get(DIRECTIVE).is_some());
     if !directives && order.is_none() {
         return Ok(Value::Array(patch));
     }
-    merge(Value::Array(Vec::new()), patch, ty, field, order)
+    merge(Value::Array(Vec::new()), patch, ty, field, order, steps)
 }
 
 /// The printed key of an element that must have one.
@@ -56,7 +65,14 @@ fn positions(keys: impl Iterator<Item = Option<String>>) -> BTreeMap<String, usi
     out
 }
 
-fn keyed(mut original: Vec<Value>, patch: Vec<Value>, key: &str, element: Type<'_>, order: Option<&[Value]>) -> Result<Value> {
+fn keyed(
+    mut original: Vec<Value>,
+    patch: Vec<Value>,
+    key: &str,
+    element: Type<'_>,
+    order: Option<&[Value]>,
+    steps: &Steps,
+) -> Result<Value> {
     if patch.iter().any(|v| v.get(DIRECTIVE).and_then(Value::as_str) == Some("replace")) {
         return Ok(Value::Array(patch.into_iter().filter(|v| v.get(DIRECTIVE).is_none()).collect()));
     }
@@ -87,11 +103,16 @@ fn keyed(mut original: Vec<Value>, patch: Vec<Value>, key: &str, element: Type<'
     };
     let server = positions(original.iter().map(|v| old_key(v, key)));
     let mut at = server.clone();
+    let mut visited = BTreeSet::new();
     for (change, id) in changes.into_iter().zip(&patched) {
         match (at.get(id).copied(), change) {
             (Some(i), Value::Object(change)) => {
-                let old = original[i].as_object().cloned().unwrap_or_default();
-                original[i] = Value::Object(merge_map(old, change, element, false)?);
+                // A patch may name an element any number of times, and each merge can sort all lists of that element again.
+                if !visited.insert(i) {
+                    steps.take(Size::of(&original[i]).bytes)?;
+                }
+                let old = original[i].as_object_mut().map(std::mem::take).unwrap_or_default();
+                original[i] = Value::Object(merge_map(old, change, element, steps)?);
             }
             (_, change) => {
                 at.insert(id.clone(), original.len());

@@ -60,11 +60,14 @@ pub fn claim(claim: &Value, e: &mut Errors) {
             user.duplicate(e);
         }
     }
-    let allocated =
-        |device: &Value| results.list().iter().any(|result| ["driver", "pool", "device"].iter().all(|f| result[f] == device[f]));
-    for device in status.get("devices").items().filter(|device| !allocated(device.v)) {
+    let allocated: BTreeSet<[&str; 3]> = results.list().iter().map(device_id).collect();
+    for device in status.get("devices").items().filter(|device| !allocated.contains(&device_id(device.v))) {
         e.invalid(&device.path, device.get("device").text(), "must be an allocated device in the claim");
     }
+}
+
+fn device_id(device: &Value) -> [&str; 3] {
+    ["driver", "pool", "device"].map(|field| device[field].as_str().unwrap_or_default())
 }
 
 /// What must hold of a change of a ResourceClaim: nodes rely on its devices staying the same while pods have it.

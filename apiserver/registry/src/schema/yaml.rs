@@ -1,0 +1,111 @@
+//! Reads YAML request bodies in time and memory proportional to their size.
+//!
+//! The YAML library tokenizes a whole document before it applies any limit, and its work per token grows with the nesting depth. A linear
+//! scan therefore checks the document first, and a [`Budget`] bounds what aliases expand to.
+
+mod scan;
+
+use super::budget::Budget;
+use super::json::{self, Parsed};
+
+pub use scan::Refused;
+
+/// Why a YAML body cannot be read.
+#[derive(Debug, thiserror::Error)]
+pub enum Error {
+    /// The document exceeds a limit, and was not parsed.
+    #[error(transparent)]
+    Refused(#[from] Refused),
+    /// The document is malformed, or decodes to too much.
+    #[error(transparent)]
+    Parse(#[from] serde_yaml_ng::Error),
+}
+
+/// Checks that the YAML library can parse `body` in bounded time and memory.
+pub fn check(body: &[u8]) -> Result<(), Refused> {
+    scan::scan(body).map(drop)
+}
+
+/// Reads one YAML document.
+pub fn parse(body: &[u8]) -> Result<Parsed, Error> {
+    // Most clients send JSON as the body of an apply, and the JSON parser is several times faster.
+    if body.starts_with(b"{")
+        && let Ok(parsed) = json::parse(body)
+    {
+        return Ok(parsed);
+    }
+    let summary = scan::scan(body)?;
+    let budget = if summary.has_aliases { Budget::with_aliases(summary.longest_number) } else { Budget::default() };
+    Ok(json::read(serde_yaml_ng::Deserializer::from_slice(body), &budget)?)
+}
+
+#[cfg(test)]
+mod tests {
+    use kontiki_base::limits;
+
+    use super::*;
+
+    fn refusal(body: &str) -> String {
+        parse(body.as_bytes()).map(drop).unwrap_err().to_string()
+    }
+
+    #[test]
+    fn yaml_nesting_is_refused_before_parsing() {
+        for level in ["[", "{a: ", "- ", "? ", "[\"]\", ", "[']', ", "[ # ]\n", "[a', ", "[!<]> a, ", "[\"\\\"]\", "] {
+            let body = format!("a:\n {}", level.repeat(20_000));
+            assert!(matches!(parse(body.as_bytes()), Err(Error::Refused(Refused::TooDeep))), "{level:?}");
+        }
+    }
+
+    #[test]
+    fn yaml_nesting_is_found_after_text_that_looks_like_an_open_quote() {
+        let deep = "[".repeat(1_000);
+        for before in
+            ["a: it's\n", "a: |\n  \"\n", "a: x\n  \"\n", "# \"\n", "- a: |\n    '\n  ", "a: >1\n \"\n", "# c\u{85}", "a: !t' x\n"]
+        {
+            assert_eq!(check(format!("{before}b: {deep}").as_bytes()), Err(Refused::TooDeep), "{before:?}");
+        }
+    }
+
+    #[test]
+    fn yaml_brackets_in_scalars_and_comments_are_not_nesting() {
+        let open = "[{".repeat(1_000);
+        for template in
+            ["a: '@'", "a: \"@\"", "a: x@", "a: x\n  @", "a: |\n  @\n\n  @\n", "- a: >-\n    @\n  b: 1", "a: 1 # @", "a:\n- |\n @"]
+        {
+            let body = template.replace('@', &open);
+            assert!(parse(body.as_bytes()).is_ok(), "{template:?}");
+        }
+    }
+
+    #[test]
+    fn yaml_tokens_are_counted_before_parsing() {
+        assert_eq!(check(format!("[{}]", "?,".repeat(limits::BODY_VALUES / 2)).as_bytes()), Err(Refused::TooManyTokens));
+    }
+
+    #[test]
+    fn yaml_tag_directives_are_refused() {
+        assert_eq!(check(b"%TAG !e! tag:example.com,2000:\n---\na: !e!x 1\n"), Err(Refused::TagDirective));
+        assert_eq!(parse(b"%YAML 1.1\n---\na: !!str 1\n").unwrap().value["a"], "1");
+    }
+
+    #[test]
+    fn yaml_aliases_count_as_what_they_expand_to() {
+        let aliased = |anchor: &str, count: usize| format!("a: &a {anchor}\nl: [{}]\n", vec!["*a"; count].join(", "));
+        let quarter = "x".repeat(limits::YAML_BYTES / 4);
+        assert_eq!(parse(aliased(&quarter, 2).as_bytes()).unwrap().value["l"][1], quarter.as_str());
+        assert!(refusal(&aliased(&quarter, 4)).contains("excessive aliasing"));
+        let objects = format!("[{}]", "{}, ".repeat(1_000));
+        assert!(refusal(&aliased(&objects, 101)).contains("more than 100000 objects"));
+    }
+
+    #[test]
+    fn yaml_number_literals_reduce_the_budget_of_aliases() {
+        let zeros = "0".repeat(100_000);
+        for literal in [format!("0.{zeros}"), format!("!!float \"0.{zeros}\""), format!("!!float &b |-\n  0.{zeros}")] {
+            let summary = scan::scan(format!("a: {literal}\n").as_bytes()).unwrap();
+            let budget = Budget::with_aliases(summary.longest_number);
+            assert!((0..1_000).any(|_| budget.charge_number().is_err()), "{}", &literal[..12]);
+        }
+    }
+}

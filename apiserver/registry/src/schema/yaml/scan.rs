@@ -1,0 +1,311 @@
+//! Measures a YAML stream in one pass, without building anything.
+//!
+//! Whether a bracket opens a collection depends on where scalars and comments end, which depends on indentation. This scanner therefore
+//! finds the same token boundaries as libyaml's. It does not report syntax errors: the parser stops at the first one, so what the scanner
+//! makes of the rest does not matter.
+
+use kontiki_base::limits;
+
+/// An implicit key must be followed by its colon within this many bytes.
+const MAX_IMPLICIT_KEY_BYTES: usize = 1_024;
+
+/// Why a YAML stream is not given to the parser.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
+pub enum Refused {
+    /// Collections nest too deeply.
+    #[error("exceeded max depth of {}", limits::BODY_DEPTH)]
+    TooDeep,
+    /// The parser would hold too many events in memory.
+    #[error("document contains more than {} tokens", limits::BODY_VALUES)]
+    TooManyTokens,
+    /// The parser copies the prefix of a `%TAG` directive into every tag that uses it.
+    #[error("%TAG directives are not supported")]
+    TagDirective,
+}
+
+/// What a scan found.
+#[derive(Clone, Copy, Debug, Default)]
+pub(super) struct Summary {
+    pub has_aliases: bool,
+    /// Length of the longest scalar that may be read as a number.
+    pub longest_number: usize,
+}
+
+#[derive(Clone, Copy, Default)]
+struct Mark {
+    offset: usize,
+    line: usize,
+    /// In characters.
+    column: usize,
+}
+
+#[derive(Default)]
+struct Scanner<'a> {
+    text: &'a [u8],
+    at: Mark,
+    flow_depth: usize,
+    /// Columns of the open block collections, innermost last.
+    indents: Vec<usize>,
+    /// Whether an implicit key may start at the next token.
+    key_allowed: bool,
+    /// Start of the node that becomes a key of a block mapping if a colon follows.
+    key: Option<Mark>,
+    /// Whether the next node has a tag, which can make a number of any scalar.
+    tagged: bool,
+    summary: Summary,
+}
+
+pub(super) fn scan(text: &[u8]) -> Result<Summary, Refused> {
+    let mut scanner = Scanner { text, key_allowed: true, ..Scanner::default() };
+    for _ in 0..=limits::BODY_VALUES {
+        scanner.skip_to_token();
+        if scanner.rest().is_empty() {
+            return Ok(scanner.summary);
+        }
+        scanner.token()?;
+        if scanner.flow_depth + scanner.indents.len() > limits::BODY_DEPTH {
+            return Err(Refused::TooDeep);
+        }
+    }
+    Err(Refused::TooManyTokens)
+}
+
+/// Length of the line break that `text` starts with; 0 if there is none.
+fn line_break(text: &[u8]) -> usize {
+    match text {
+        [b'\r', b'\n', ..] | [0xc2, 0x85, ..] => 2,
+        [b'\r' | b'\n', ..] => 1,
+        [0xe2, 0x80, 0xa8 | 0xa9, ..] => 3,
+        _ => 0,
+    }
+}
+
+/// Whether `text` is empty or starts with white space.
+fn is_separator(text: &[u8]) -> bool {
+    matches!(text, [] | [b' ' | b'\t', ..]) || line_break(text) > 0
+}
+
+impl<'a> Scanner<'a> {
+    fn rest(&self) -> &'a [u8] {
+        &self.text[self.at.offset..]
+    }
+
+    /// Moves past one character or line break, unless the text has ended.
+    fn advance(&mut self) {
+        let rest = self.rest();
+        match line_break(rest) {
+            0 if rest.is_empty() => {}
+            0 => {
+                self.at.offset += 1 + rest[1..].iter().take_while(|byte| **byte & 0xc0 == 0x80).count();
+                self.at.column += 1;
+            }
+            length => self.at = Mark { offset: self.at.offset + length, line: self.at.line + 1, column: 0 },
+        }
+    }
+
+    fn advance_while(&mut self, wanted: impl Fn(&[u8]) -> bool) {
+        while !self.rest().is_empty() && wanted(self.rest()) {
+            self.advance();
+        }
+    }
+
+    fn advance_to_line_end(&mut self) {
+        self.advance_while(|rest| line_break(rest) == 0);
+    }
+
+    fn at_document_marker(&self) -> bool {
+        let rest = self.rest();
+        self.at.column == 0 && (rest.starts_with(b"---") || rest.starts_with(b"...")) && is_separator(&rest[3..])
+    }
+
+    /// The least indentation of a line that continues a scalar of the innermost block collection.
+    fn content_indent(&self) -> usize {
+        self.indents.last().map_or(0, |indent| indent + 1)
+    }
+
+    fn skip_to_token(&mut self) {
+        loop {
+            if self.at.column == 0 && self.rest().starts_with("\u{feff}".as_bytes()) {
+                self.advance();
+            }
+            self.advance_while(|rest| matches!(rest[0], b' ' | b'\t'));
+            if self.rest().starts_with(b"#") {
+                self.advance_to_line_end();
+            }
+            if line_break(self.rest()) == 0 {
+                return;
+            }
+            self.advance();
+            self.key_allowed |= self.flow_depth == 0;
+        }
+    }
+
+    /// Moves past one token, which is at least one byte long.
+    fn token(&mut self) -> Result<(), Refused> {
+        let rest = self.rest();
+        let column = self.at.column;
+        let in_flow = self.flow_depth > 0;
+        let stands_alone = is_separator(&rest[1..]);
+        let tagged = std::mem::take(&mut self.tagged);
+        while !in_flow && self.indents.last().is_some_and(|indent| *indent > column) {
+            self.indents.pop();
+        }
+        match rest[0] {
+            b'%' if column == 0 && rest.starts_with(b"%TAG") => return Err(Refused::TagDirective),
+            b'%' if column == 0 => self.advance_to_line_end(),
+            _ if self.at_document_marker() => self.document_marker(),
+            b'[' | b'{' => {
+                self.start_node();
+                self.flow_depth += 1;
+                self.advance();
+            }
+            b']' | b'}' => {
+                self.indicator(false);
+                self.flow_depth = self.flow_depth.saturating_sub(1);
+            }
+            b',' => self.indicator(true),
+            b'-' if stands_alone => self.entry(column, true),
+            b'?' if stands_alone || in_flow => self.entry(column, true),
+            b':' if stands_alone || in_flow => self.value_indicator(),
+            b'*' | b'&' => {
+                self.summary.has_aliases |= rest[0] == b'*';
+                self.tagged = tagged;
+                self.start_node();
+                self.advance();
+                self.advance_while(|rest| rest[0].is_ascii_alphanumeric() || matches!(rest[0], b'_' | b'-'));
+            }
+            b'!' => self.tag(),
+            _ => self.scalar(tagged),
+        }
+        Ok(())
+    }
+
+    /// Notes the start of a node or of its properties.
+    fn start_node(&mut self) {
+        if self.key_allowed && self.flow_depth == 0 {
+            self.key = Some(self.at);
+        }
+        self.key_allowed = false;
+    }
+
+    /// Moves past an indicator of one character.
+    fn indicator(&mut self, key_allowed: bool) {
+        if self.flow_depth == 0 {
+            self.key = None;
+        }
+        self.key_allowed = key_allowed;
+        self.advance();
+    }
+
+    /// Moves past the indicator of an entry that starts at `column`, and opens a block collection if the entry is indented.
+    fn entry(&mut self, column: usize, key_allowed: bool) {
+        if self.flow_depth == 0 && column >= self.content_indent() {
+            self.indents.push(column);
+        }
+        self.indicator(key_allowed);
+    }
+
+    fn value_indicator(&mut self) {
+        match self.key.filter(|key| key.line == self.at.line && key.offset + MAX_IMPLICIT_KEY_BYTES >= self.at.offset) {
+            Some(key) => self.entry(key.column, false),
+            None => self.entry(self.at.column, true),
+        }
+    }
+
+    fn document_marker(&mut self) {
+        if self.flow_depth == 0 {
+            self.indents.clear();
+        }
+        (0..3).for_each(|_| self.indicator(false));
+    }
+
+    fn tag(&mut self) {
+        self.start_node();
+        self.tagged = true;
+        if self.rest().starts_with(b"!<") {
+            self.advance_while(|rest| !is_separator(rest) && rest[0] != b'>');
+        }
+        self.advance_while(|rest| !is_separator(rest) && rest[0] != b',');
+    }
+
+    fn scalar(&mut self, tagged: bool) {
+        let start = self.at.offset;
+        let first = self.text[start];
+        match first {
+            b'|' | b'>' if self.flow_depth == 0 => self.block_scalar(),
+            b'\'' | b'"' => self.quoted_scalar(first),
+            _ => self.plain_scalar(),
+        }
+        if tagged || first.is_ascii_digit() || matches!(first, b'+' | b'-' | b'.') {
+            self.summary.longest_number = self.summary.longest_number.max(self.at.offset - start);
+        }
+    }
+
+    fn quoted_scalar(&mut self, quote: u8) {
+        self.start_node();
+        self.advance();
+        loop {
+            match (quote, self.rest()) {
+                (_, []) => return,
+                (b'"', [b'\\', ..]) | (b'\'', [b'\'', b'\'', ..]) => self.advance(),
+                (_, [next, ..]) if *next == quote => return self.advance(),
+                _ => {}
+            }
+            self.advance();
+        }
+    }
+
+    fn plain_scalar(&mut self) {
+        self.start_node();
+        let in_flow = self.flow_depth > 0;
+        let ends_scalar = |rest: &[u8]| match rest {
+            [] => true,
+            [b':', after @ ..] => is_separator(after),
+            [next, ..] => in_flow && matches!(next, b',' | b'[' | b']' | b'{' | b'}'),
+        };
+        loop {
+            self.advance();
+            self.advance_while(|rest| !is_separator(rest) && !ends_scalar(rest));
+            let line = self.at.line;
+            self.advance_while(is_separator);
+            let dedented = !in_flow && self.at.column < self.content_indent();
+            if dedented || ends_scalar(self.rest()) || self.rest().starts_with(b"#") || self.at_document_marker() {
+                self.key_allowed = self.at.line > line;
+                return;
+            }
+        }
+    }
+
+    fn block_scalar(&mut self) {
+        self.indicator(true);
+        let explicit = match self.rest() {
+            [digit @ b'1'..=b'9', ..] | [b'+' | b'-', digit @ b'1'..=b'9', ..] => Some(usize::from(digit - b'0')),
+            _ => None,
+        };
+        let explicit = explicit.map(|increment| self.indents.last().copied().unwrap_or(0) + increment);
+        self.advance_to_line_end();
+        self.advance();
+        let deepest = self.skip_indentation(explicit.unwrap_or(usize::MAX));
+        let indent = explicit.unwrap_or(deepest.max(self.content_indent()).max(1));
+        while self.at.column == indent && !self.rest().is_empty() {
+            self.advance_to_line_end();
+            self.advance();
+            self.skip_indentation(indent);
+        }
+    }
+
+    /// Moves past empty lines and at most `indent` spaces of the next line. Returns the deepest column that it reached.
+    fn skip_indentation(&mut self, indent: usize) -> usize {
+        let mut deepest = 0;
+        loop {
+            while self.at.column < indent && self.rest().starts_with(b" ") {
+                self.advance();
+            }
+            deepest = deepest.max(self.at.column);
+            if line_break(self.rest()) == 0 {
+                return deepest;
+            }
+            self.advance();
+        }
+    }
+}

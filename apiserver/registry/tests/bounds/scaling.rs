@@ -1,0 +1,177 @@
+//! Requests that would take quadratic work, or build an answer of quadratic size, if they were handled naively.
+
+use std::sync::Arc;
+
+use kontiki_base::limits;
+use kontiki_base::object::Gvk;
+use kontiki_registry::field::{Errors, Path};
+use kontiki_registry::meta::{self, CreateCtx};
+use kontiki_registry::patch::{self, ApplyError, Operation};
+use kontiki_registry::rbac::User;
+use kontiki_registry::row::Row;
+use kontiki_registry::select::{FieldSelector, LabelSelector};
+use kontiki_registry::status::Status;
+use kontiki_registry::table::Registry;
+use kontiki_registry::{protobuf, val};
+use serde_json::{Value, json};
+
+pub(crate) const NOW: &str = "2026-01-01T00:00:00Z";
+
+fn row(plural: &str) -> Arc<Row> {
+    Registry::builtin().resource("", "v1", plural).unwrap()
+}
+
+pub(crate) fn create(row: &Row, object: &mut Value) -> Result<(), Status> {
+    let user = User::default();
+    meta::prepare_create(row, object, &CreateCtx { uid: "u".into(), now: NOW, user: &user, suffix: "abcde", namespace: "n" })
+}
+
+/// Asserts that `work` allocates about four times as much for four times the size, not sixteen times.
+#[track_caller]
+fn assert_linear(size: usize, work: impl Fn(usize)) {
+    // The first run builds lazily initialized tables.
+    work(1);
+    let [small, large] = [size, 4 * size].map(|size| allocation_counter::measure(|| work(size)).bytes_total);
+    assert!(large < 6 * small, "{small} bytes for size {size}, but {large} bytes for four times that size");
+}
+
+fn map_of(count: usize, entry: impl Fn(usize) -> (String, Value)) -> Value {
+    Value::Object((0..count).map(entry).collect())
+}
+
+fn widget(spec: Value) -> Value {
+    let mut widget = json!({"apiVersion": "example.com/v1", "kind": "Widget", "metadata": {"name": "a"}});
+    widget["spec"] = spec;
+    widget
+}
+
+fn apply(live: Option<&Value>, config: &Value, manager: &str) -> Result<Value, ApplyError> {
+    patch::apply(live, config, &Gvk::from_api_version("example.com/v1", "Widget"), manager, false, NOW)
+}
+
+fn managers(operation: &str, count: usize) -> Value {
+    let entry = |i: usize| {
+        let fields = json!({"f:spec": {format!("f:k{i}"): {}}});
+        json!({"manager": format!("m{i}"), "operation": operation, "apiVersion": "v1", "fieldsType": "FieldsV1", "fieldsV1": fields})
+    };
+    (0..count).map(entry).collect()
+}
+
+#[test]
+fn controller_owners_are_reported_in_linear_space() {
+    let row = row("configmaps");
+    assert_linear(150, |size| {
+        let owner = |i: usize| json!({"apiVersion": "v1", "kind": "Pod", "name": format!("p{i}"), "uid": "u", "controller": true});
+        let mut object = json!({"metadata": {"name": "a", "ownerReferences": (0..=size).map(owner).collect::<Value>()}});
+        assert_eq!(create(&row, &mut object).unwrap_err().http, 422);
+    });
+}
+
+#[test]
+fn status_reports_a_limited_number_of_errors() {
+    let labels = map_of(20_000, |i| (format!("invalid {i}"), json!("")));
+    let status = create(&row("configmaps"), &mut json!({"metadata": {"name": "a", "labels": labels}})).unwrap_err();
+    assert!(status.message.ends_with(", and more errors]"));
+    assert_eq!(status.details.unwrap().causes.len(), limits::FIELD_ERRORS);
+}
+
+#[test]
+fn status_truncates_names_paths_values_and_details() {
+    let long = "é".repeat(1 << 20);
+    let mut errors = Errors::default();
+    errors.invalid(&Path::new("a").key(&long).index(0), long.as_str(), long.as_str());
+    errors.invalid(&Path::new("b"), json!([long]), "");
+    for status in [Status::invalid_kind("", "Kind", &long, &errors), Status::bad_request(long.as_str()), Status::internal(&long)] {
+        assert!(status.to_json().to_string().len() < 3 * limits::STATUS_MESSAGE_BYTES);
+    }
+}
+
+#[test]
+fn update_cannot_hide_a_new_error_behind_a_full_list_of_old_ones() {
+    let row = row("configmaps");
+    let old = json!({"metadata": {"name": "a", "namespace": "n"}, "data": map_of(200, |i| (format!("invalid {i}"), json!("")))});
+    let update = |path: &[&str]| {
+        let mut new = old.clone();
+        val::put(&mut new, path, json!("x"));
+        meta::prepare_update(&row, &mut new, &old, None, NOW).map_err(|status| status.http)
+    };
+    assert_eq!(update(&["metadata", "labels", "a"]), Ok(()));
+    assert_eq!(update(&["data", "z invalid"]), Err(422));
+}
+
+#[test]
+fn object_that_defaults_make_too_large_is_refused_before_validation() {
+    let mut pod = json!({"metadata": {"name": "a"}, "spec": {"containers": vec![json!({}); 40_000]}});
+    assert_eq!(create(&row("pods"), &mut pod).unwrap_err().http, 413);
+}
+
+#[test]
+fn apply_does_not_copy_a_long_key_for_each_field_below_it() {
+    assert_linear(200, |size| {
+        let config = |value: i32| widget(json!({"k".repeat(100 * size): map_of(size, |i| (format!("k{i}"), json!(value)))}));
+        let live = apply(None, &config(1), "a").unwrap();
+        apply(Some(&live), &config(2), "a").unwrap();
+        apply(Some(&live), &config(2), "b").unwrap_err();
+    });
+}
+
+#[test]
+fn apply_does_not_copy_a_value_for_each_level_above_it() {
+    assert_linear(25, |size| {
+        let wide = map_of(10 * size, |i| (format!("k{i}"), json!(1)));
+        let config = widget((0..size).fold(wide, |inner, _| Value::from_iter([("a", inner)])));
+        let live = apply(None, &config, "a").unwrap();
+        apply(Some(&live), &config, "a").unwrap();
+    });
+}
+
+#[test]
+fn apply_reports_a_limited_number_of_conflicts() {
+    let config = |value: i32| widget(map_of(1_000, |i| (format!("k{i}"), json!(value))));
+    let live = apply(None, &config(1), "a").unwrap();
+    let Err(ApplyError::Conflicts { message, causes }) = apply(Some(&live), &config(2), "b") else { panic!("no conflict") };
+    assert_eq!(causes.len(), limits::FIELD_ERRORS);
+    assert!(message.starts_with("Apply failed with 1000 conflicts") && message.ends_with("\nand 900 more"), "{message}");
+}
+
+#[test]
+fn apply_reports_a_limited_number_of_unknown_fields() {
+    let mut config = map_of(1_000, |i| (format!("k{i}"), json!(1)));
+    config["apiVersion"] = json!("v1");
+    config["kind"] = json!("Pod");
+    let error = patch::apply(None, &config, &Gvk::from_api_version("v1", "Pod"), "a", false, NOW).unwrap_err();
+    assert_eq!(error.to_string().matches("field not declared").count(), limits::FIELD_ERRORS);
+}
+
+#[test]
+fn many_field_managers_take_linear_work() {
+    assert_linear(200, |size| {
+        let mut live = widget(map_of(size, |i| (format!("k{i}"), json!(1))));
+        let old = live.clone();
+        live["metadata"]["managedFields"] = managers("Apply", size);
+        apply(Some(&live), &widget(json!({"other": 1})), "m0").unwrap();
+        live["metadata"]["managedFields"] = managers("Update", size);
+        patch::update_managed(Some(&old), &mut live, &Gvk::from_api_version("v1", "Widget"), "a", Operation::Update, "", NOW);
+    });
+}
+
+#[test]
+fn selectors_are_limited_in_length_and_requirements() {
+    let row = row("pods");
+    let terms = |count: usize| vec!["metadata.name!=a"; count].join(",");
+    let too_long = format!("metadata.name=a{}", " ".repeat(limits::SELECTOR_BYTES));
+    for (text, is_accepted) in [(terms(limits::SELECTOR_TERMS), true), (terms(limits::SELECTOR_TERMS + 1), false), (too_long, false)] {
+        assert_eq!(LabelSelector::parse(&text).is_ok(), is_accepted);
+        assert_eq!(FieldSelector::parse(&row, &text).is_ok(), is_accepted);
+    }
+}
+
+#[test]
+fn protobuf_messages_and_embedded_json_share_the_limit_of_objects() {
+    // Field 2 of a PodSpec is a container.
+    let containers = [0x12, 0x00].repeat(limits::BODY_OBJECTS);
+    assert_eq!(protobuf::decode_message(&Gvk::from_api_version("v1", "PodSpec"), &containers), Err(protobuf::DecodeError::TooMany));
+    let gvk = Gvk::from_api_version("apps/v1", "ControllerRevision");
+    let body = protobuf::encode(&gvk, &json!({"data": {"a": vec![json!({}); limits::BODY_OBJECTS]}})).unwrap();
+    assert!(protobuf::decode(&body).map(drop).unwrap_err().to_string().contains("more than 100000 objects"));
+}

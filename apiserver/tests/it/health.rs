@@ -1,0 +1,66 @@
+//! The checks of `/healthz`, `/livez` and `/readyz`, and their metrics.
+
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
+
+use kontiki_apiserver::ApiServer;
+use kontiki_mvcc::LocalKv;
+use serde_json::Value;
+
+use crate::common::{Pki, Server, config};
+
+async fn text(s: &Server, path: &str) -> (u16, String) {
+    let (code, body) = s.get(path).await;
+    (code, body.as_str().unwrap().to_owned())
+}
+
+#[tokio::test]
+async fn health_endpoints_list_the_checks_of_kube_apiserver() {
+    let s = Server::start().await;
+    for endpoint in ["healthz", "livez", "readyz"] {
+        let (code, listed) = text(&s, &format!("/{endpoint}?verbose&exclude=nope")).await;
+        assert_eq!(code, 200, "{listed}");
+        for name in ["log", "etcd", "poststarthook/crd-informer-synced", "poststarthook/bootstrap-controller", "autoregister-completion"] {
+            assert!(listed.contains(&format!("[+]{name} ok\n")), "{name} is not in {listed}");
+        }
+        assert!(listed.contains("warn: some health checks cannot be excluded: no matches for \"nope\"\n"), "{listed}");
+    }
+    assert_eq!(s.delete("/api/v1/namespaces/default/services/kubernetes", &Value::Null).await.0, 200);
+    assert_eq!(text(&s, "/readyz/poststarthook/bootstrap-controller").await, (200, "ok".into()), "a finished step stays finished");
+}
+
+#[tokio::test]
+async fn livez_passes_while_the_server_waits_for_the_store() {
+    let pki = Pki::new();
+    let kv = LocalKv::new();
+    kv.close();
+    let handle = ApiServer::start(config(&pki, &kv)).await.unwrap();
+    let s = Server { handle, kv, pki };
+    let (code, ready) = text(&s, "/healthz").await;
+    assert!(code == 500 && ready.contains("[-]poststarthook/bootstrap-controller failed"), "{ready}");
+    let (code, live) = text(&s, "/livez?verbose").await;
+    assert!(code == 200 && live.contains("[+]poststarthook/bootstrap-controller excluded: ok\n"), "{live}");
+    assert_eq!(s.get("/livez/poststarthook/bootstrap-controller").await.0, 500);
+}
+
+#[tokio::test]
+async fn slis_count_the_results_of_health_checks() {
+    let pki = Pki::new();
+    let kv = LocalKv::new();
+    let mut config = config(&pki, &kv);
+    let broken = Arc::new(AtomicBool::new(false));
+    let is_broken = broken.clone();
+    config.extra_checks.push(("extra", Arc::new(move || if is_broken.load(Ordering::Relaxed) { Err("broken".into()) } else { Ok(()) })));
+    let s = Server::start_with(pki, kv, config).await;
+    broken.store(true, Ordering::Relaxed);
+    assert_eq!(s.get("/readyz").await.0, 500);
+    assert_eq!(s.get("/livez").await.0, 200);
+    let (_, slis) = text(&s, "/metrics/slis").await;
+    for line in [
+        r#"kubernetes_healthcheck{name="extra",type="readyz"} 0"#,
+        r#"kubernetes_healthchecks_total{name="extra",status="error",type="readyz"} 1"#,
+        r#"kubernetes_healthcheck{name="ping",type="livez"} 1"#,
+    ] {
+        assert!(slis.lines().any(|found| found == line), "{line} is not in {slis}");
+    }
+}
