@@ -194,7 +194,7 @@ impl Workshop {
         }
         let key = ObjectKey::new("", self.node.node_name.clone());
         let node = self.objects.get(Kind::Node, &key).await.map_err(|e| unknown(&e))?;
-        let node = node.and_then(|node| serde_json::from_value::<Node>(node.as_ref().clone()).ok());
+        let node = node.and_then(|node| kontiki_control::decode::from_value::<Node>(&node).ok());
         match node.and_then(|node| admission::misplaced(&job.pod, &node)) {
             Some(verdict) => Err(StepError { is_final: true, ..failed(&verdict.reason, verdict.message) }),
             None => Ok(()),

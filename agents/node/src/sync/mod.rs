@@ -203,7 +203,7 @@ impl Node {
         let now = self.now();
         let (mut present, mut mirrors) = (BTreeSet::new(), Vec::new());
         for bytes in &set.pods {
-            let pod: Pod = match serde_json::from_slice(bytes) {
+            let pod: Pod = match kontiki_control::decode::from_slice(bytes) {
                 Ok(pod) => pod,
                 Err(error) => {
                     tracing::warn!(%error, "a pod of this node cannot be read and is left out");

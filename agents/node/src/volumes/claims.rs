@@ -104,7 +104,7 @@ async fn claimed(pod: &Pod, volume: &Volume, objects: &Objects) -> Result<Persis
 async fn read<T: DeserializeOwned>(objects: &Objects, kind: Kind, key: &ObjectKey) -> Result<T, String> {
     let found: Option<Arc<serde_json::Value>> = objects.get(kind, key).await.map_err(|e| e.to_string())?;
     let found = found.ok_or_else(|| format!("{} {key} not found", kind.word()))?;
-    serde_json::from_value((*found).clone()).map_err(|e| format!("{} {key}: {e}", kind.word()))
+    kontiki_control::decode::from_value(&found).map_err(|e| format!("{} {key}: {e}", kind.word()))
 }
 
 /// Where the volume lies on this node.

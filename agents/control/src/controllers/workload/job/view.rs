@@ -123,8 +123,21 @@ pub(super) fn ended_at(pod: &Pod) -> i64 {
     let unready = || meta::pod_condition(pod, "Ready").filter(|c| c.status == "False")?.last_transition_time.as_ref().map(meta::millis);
     let deleted = || {
         let grace = pod.metadata.deletion_grace_period_seconds.unwrap_or(0);
-        pod.metadata.deletion_timestamp.as_ref().map(|at| meta::millis(at) - grace * 1000)
+        pod.metadata.deletion_timestamp.as_ref().map(|at| meta::millis(at).saturating_sub(grace.saturating_mul(1000)).max(0))
     };
     let created = || pod.metadata.creation_timestamp.as_ref().map(meta::millis);
     containers().or_else(unready).or_else(deleted).or_else(created).unwrap_or(0)
+}
+
+#[cfg(test)]
+mod tests {
+    use serde_json::json;
+
+    use super::*;
+
+    #[test]
+    fn ended_at_survives_the_longest_grace_period() {
+        let metadata = json!({ "deletionTimestamp": "9999-12-31T23:59:59Z", "deletionGracePeriodSeconds": i64::MAX });
+        assert_eq!(ended_at(&crate::decode::from_value(&json!({ "metadata": metadata })).unwrap()), 0);
+    }
 }
