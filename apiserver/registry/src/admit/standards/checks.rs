@@ -5,7 +5,7 @@ use std::collections::BTreeSet;
 use serde_json::Value;
 
 use super::labels::{Level, Standard};
-use crate::val::{at, bool_at, go_quote, is_empty, list_at, map_at, str_at};
+use crate::val::{at, bool_at, go_quote, list_at, map_at, str_at};
 
 /// Something that a pod does and may not.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -18,33 +18,34 @@ pub(super) struct Violation {
 
 type Check = fn(&Pod<'_>) -> Option<Violation>;
 
-/// At which level it is checked.
+/// The levels at which a check applies.
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum On {
-    /// From baseline on.
+    /// Baseline and restricted.
     Baseline,
-    /// At baseline: a check of restricted covers it.
-    OnlyBaseline,
-    /// At restricted.
+    /// Baseline, and restricted before this minor version: from then on a restricted check overrides it.
+    BaselineOverriddenSince(u32),
+    /// Restricted only.
     Restricted,
 }
 
-/// Level, first minor release, check; in the order in which violations are told.
+/// Level, first minor version and check. Violations are reported in this order, which is upstream's: by level, then by check ID.
 const CHECKS: &[(On, u32, Check)] = &[
     (On::Baseline, 0, app_armor),
+    (On::BaselineOverriddenSince(22), 0, added_capabilities),
     (On::Baseline, 0, host_namespaces),
+    (On::BaselineOverriddenSince(0), 0, host_path),
     (On::Baseline, 0, host_ports),
     (On::Baseline, 34, hosts_of_probes),
     (On::Baseline, 0, privileged),
-    (On::Baseline, 0, proc_mount),
+    (On::BaselineOverriddenSince(35), 0, proc_mount_baseline),
     (On::Baseline, 0, se_linux),
+    (On::BaselineOverriddenSince(19), 0, seccomp_baseline),
     (On::Baseline, 0, sysctls),
     (On::Baseline, 0, host_process),
-    (On::OnlyBaseline, 0, added_capabilities),
-    (On::OnlyBaseline, 0, host_path),
-    (On::OnlyBaseline, 19, seccomp),
     (On::Restricted, 8, escalation),
     (On::Restricted, 22, capabilities),
+    (On::Restricted, 35, proc_mount),
     (On::Restricted, 0, volumes),
     (On::Restricted, 0, non_root),
     (On::Restricted, 23, root_user),
@@ -64,7 +65,7 @@ pub(super) fn of(pod: &Value, standard: Standard) -> Vec<Violation> {
     let applies = |on: On| match standard.level {
         Level::Privileged => false,
         Level::Baseline => on != On::Restricted,
-        Level::Restricted => on != On::OnlyBaseline,
+        Level::Restricted => !matches!(on, On::BaselineOverriddenSince(version) if version <= pod.release),
     };
     let checks = CHECKS.iter().filter(|(on, since, _)| applies(*on) && *since <= pod.release);
     checks.filter_map(|(.., check)| check(&pod)).collect()
@@ -151,7 +152,7 @@ fn app_armor(pod: &Pod<'_>) -> Option<Violation> {
 }
 
 fn host_namespaces(pod: &Pod<'_>) -> Option<Violation> {
-    let shared = ["hostIPC", "hostNetwork", "hostPID"].into_iter().filter(|field| bool_at(pod.spec, &[field]));
+    let shared = ["hostNetwork", "hostPID", "hostIPC"].into_iter().filter(|field| bool_at(pod.spec, &[field]));
     let shared: Vec<String> = shared.map(|field| format!("{field}=true")).collect();
     (!shared.is_empty()).then(|| Violation { reason: "host namespaces", detail: shared.join(", ") })
 }
@@ -167,21 +168,21 @@ fn host_ports(pod: &Pod<'_>) -> Option<Violation> {
     })
 }
 
-/// A probe of another host is a way to look around from where the node stands.
+/// The node runs probes and lifecycle handlers, so any `host` reaches what the node can reach. That includes its loopback addresses.
 fn hosts_of_probes(pod: &Pod<'_>) -> Option<Violation> {
     const HANDLERS: [&[&str]; 5] =
         [&["livenessProbe"], &["readinessProbe"], &["startupProbe"], &["lifecycle", "postStart"], &["lifecycle", "preStop"]];
     fn others(container: &Value) -> BTreeSet<&str> {
         let handlers = HANDLERS.iter().map(|path| at(container, path));
         let hosts = handlers.flat_map(|handler| ["httpGet", "tcpSocket"].map(|way| str_at(handler, &[way, "host"])));
-        hosts.filter(|host| !["", "127.0.0.1", "::1"].contains(host)).collect()
+        hosts.filter(|host| !host.is_empty()).collect()
     }
-    let users = pod.that(|c| !others(c).is_empty());
+    let mut users = pod.that(|c| !others(c).is_empty());
+    users.sort_unstable();
     let all: BTreeSet<&str> = pod.containers().flat_map(others).collect();
-    of_containers("hostProbesOrHostLifecycle", &users, || {
+    of_containers("probe or lifecycle host", &users, || {
         let (use_, s) = (if users.len() == 1 { "uses" } else { "use" }, if all.len() == 1 { "" } else { "s" });
-        let what = if s.is_empty() { "hostProbeOrHostLifecycle" } else { "hostProbesOrHostLifecycles" };
-        format!("{use_} {what} {}", quoted(all.iter().copied()))
+        format!("{use_} probe or lifecycle host{s} {}", quoted(all.iter().copied()))
     })
 }
 
@@ -190,10 +191,12 @@ fn privileged(pod: &Pod<'_>) -> Option<Violation> {
     of_containers("privileged", &names, || "must not set securityContext.privileged=true".into())
 }
 
+/// Baseline allows any `procMount` in a user namespace. Restricted does not.
+fn proc_mount_baseline(pod: &Pod<'_>) -> Option<Violation> {
+    if pod.has_own_users() { None } else { proc_mount(pod) }
+}
+
 fn proc_mount(pod: &Pod<'_>) -> Option<Violation> {
-    if pod.has_own_users() {
-        return None;
-    }
     let own = |c: &Value| !["", "Default"].contains(&str_at(c, &["securityContext", "procMount"]));
     let all = pod.values(&["procMount"]);
     of_containers("procMount", &pod.that(own), || {
@@ -295,8 +298,27 @@ fn is_profile(kind: &str) -> bool {
     ["RuntimeDefault", "Localhost"].contains(&kind)
 }
 
+/// Before v1.19, annotations selected the seccomp profile.
+fn seccomp_baseline(pod: &Pod<'_>) -> Option<Violation> {
+    if pod.release >= 19 {
+        return seccomp(pod);
+    }
+    let container_keys = pod.containers().map(|c| format!("container.seccomp.security.alpha.kubernetes.io/{}", str_at(c, &["name"])));
+    let mut forbidden = BTreeSet::new();
+    for key in container_keys.chain(["seccomp.security.alpha.kubernetes.io/pod".to_owned()]) {
+        let Some(profile) = pod.metadata["annotations"][&key].as_str() else { continue };
+        if !matches!(profile, "runtime/default" | "docker/default") && !profile.starts_with("localhost/") {
+            forbidden.insert(format!("{key}={}", go_quote(profile)));
+        }
+    }
+    let plural = if forbidden.len() == 1 { "" } else { "s" };
+    let forbidden: Vec<String> = forbidden.into_iter().collect();
+    let detail = format!("forbidden annotation{plural} {}", forbidden.join(", "));
+    (!forbidden.is_empty()).then_some(Violation { reason: "seccompProfile", detail })
+}
+
 fn seccomp(pod: &Pod<'_>) -> Option<Violation> {
-    let wrong = |context: &Value| !is_empty(&context["seccompProfile"]) && !is_profile(str_at(context, &["seccompProfile", "type"]));
+    let wrong = |context: &Value| context["seccompProfile"].is_object() && !is_profile(str_at(context, &["seccompProfile", "type"]));
     found("seccompProfile", &pod.setters(wrong), || {
         let all = pod.values(&["seccompProfile", "type"]).into_iter().filter(|kind| !is_profile(kind));
         format!("must not set securityContext.seccompProfile.type to {}", quoted(all))
@@ -351,7 +373,10 @@ const VOLUMES: [&str; 9] =
 
 fn volumes(pod: &Pod<'_>) -> Option<Violation> {
     let list = list_at(pod.spec, &["volumes"]);
-    let kind = |v: &'_ Value| v.as_object().into_iter().flatten().map(|(key, _)| key.clone()).find(|key| key != "name").unwrap_or_default();
+    let kind = |volume: &Value| {
+        let source = volume.as_object().into_iter().flatten().find(|(_, source)| source.is_object());
+        source.map_or("unknown", |(key, _)| key.as_str()).to_owned()
+    };
     let wrong: Vec<(&str, String)> =
         list.iter().map(|v| (str_at(v, &["name"]), kind(v))).filter(|(_, kind)| !VOLUMES.contains(&kind.as_str())).collect();
     let (names, kinds): (Vec<&str>, BTreeSet<&str>) = wrong.iter().map(|(name, kind)| (*name, kind.as_str())).unzip();
@@ -436,7 +461,7 @@ mod tests {
             (|p| p["spec"]["containers"][0]["ports"] = json!([{"hostPort": 80}]), "hostPort (container \"c\" uses hostPort 80)", true),
             (
                 |p| p["spec"]["containers"][0]["livenessProbe"] = json!({"httpGet": {"host": "10.0.0.1"}}),
-                "hostProbesOrHostLifecycle (container \"c\" uses hostProbeOrHostLifecycle \"10.0.0.1\")",
+                "probe or lifecycle host (container \"c\" uses probe or lifecycle host \"10.0.0.1\")",
                 true,
             ),
             (
@@ -523,5 +548,71 @@ mod tests {
         assert_eq!(said(&pod, Level::Restricted, None).len(), 1);
         pod["spec"]["hostUsers"] = json!(false);
         assert_eq!(said(&pod, Level::Restricted, None), [""; 0], "root in a user namespace is nobody outside");
+    }
+
+    fn reasons(pod: &Value, level: Level, minor: u32) -> Vec<&'static str> {
+        of(pod, Standard { level, version: Some(minor) }).iter().map(|violation| violation.reason).collect()
+    }
+
+    #[test]
+    fn restricted_refuses_whatever_baseline_refuses_at_every_version() {
+        let changes: [fn(&mut Value); 4] = [
+            |pod| pod["spec"]["containers"][0]["securityContext"]["capabilities"]["add"] = json!(["SYS_ADMIN"]),
+            |pod| pod["spec"]["containers"][0]["securityContext"]["procMount"] = json!("Unmasked"),
+            |pod| pod["spec"]["volumes"][0] = json!({"name": "v", "hostPath": {"path": "/"}}),
+            |pod| {
+                pod["metadata"]["annotations"] = json!({"seccomp.security.alpha.kubernetes.io/pod": "unconfined"});
+                pod["spec"]["securityContext"]["seccompProfile"]["type"] = json!("Unconfined");
+            },
+        ];
+        for change in changes {
+            let mut pod = careful();
+            change(&mut pod);
+            for minor in 0..=37 {
+                assert_eq!(reasons(&pod, Level::Baseline, minor).len(), 1, "v1.{minor}: {pod}");
+                assert_eq!(reasons(&pod, Level::Restricted, minor).len(), 1, "v1.{minor}: {pod}");
+            }
+        }
+    }
+
+    #[test]
+    fn proc_mount_in_a_user_namespace_passes_only_baseline_since_1_35() {
+        let mut pod = careful();
+        pod["spec"]["hostUsers"] = json!(false);
+        pod["spec"]["containers"][0]["securityContext"]["procMount"] = json!("Unmasked");
+        assert_eq!(reasons(&pod, Level::Baseline, 34), ["procMount"]);
+        assert_eq!(reasons(&pod, Level::Baseline, 35), [""; 0]);
+        assert_eq!(reasons(&pod, Level::Restricted, 34), ["procMount"]);
+        assert_eq!(reasons(&pod, Level::Restricted, 35), ["procMount"]);
+    }
+
+    #[test]
+    fn probe_hosts_include_loopback_addresses_since_1_34() {
+        let mut pod = careful();
+        pod["spec"]["containers"][0]["readinessProbe"] = json!({"tcpSocket": {"host": "127.0.0.1"}});
+        pod["spec"]["containers"][0]["lifecycle"] = json!({"preStop": {"httpGet": {"host": "::1"}}});
+        assert_eq!(reasons(&pod, Level::Baseline, 33), [""; 0]);
+        let expected = r#"probe or lifecycle host (container "c" uses probe or lifecycle hosts "127.0.0.1", "::1")"#;
+        assert_eq!(said(&pod, Level::Baseline, Some(34)), [expected]);
+    }
+
+    #[test]
+    fn seccomp_annotations_are_checked_before_1_19() {
+        let mut pod = careful();
+        let key = "container.seccomp.security.alpha.kubernetes.io/c";
+        pod["metadata"]["annotations"] = json!({key: "unconfined", "seccomp.security.alpha.kubernetes.io/pod": "docker/default"});
+        assert_eq!(said(&pod, Level::Baseline, Some(18)), [format!("seccompProfile (forbidden annotation {key}=\"unconfined\")")]);
+        assert_eq!(reasons(&pod, Level::Baseline, 19), [""; 0]);
+    }
+
+    #[test]
+    fn violations_are_reported_in_the_order_of_their_check_ids() {
+        let pod = json!({"spec": {
+            "hostIPC": true, "hostNetwork": true,
+            "volumes": [{"name": "v", "hostPath": {"path": "/"}}],
+            "containers": [{"name": "c", "securityContext": {"privileged": true, "capabilities": {"add": ["NET_RAW"]}}}],
+        }});
+        assert_eq!(reasons(&pod, Level::Baseline, 36), ["non-default capabilities", "host namespaces", "hostPath volumes", "privileged"]);
+        assert_eq!(said(&pod, Level::Baseline, None)[1], "host namespaces (hostNetwork=true, hostIPC=true)");
     }
 }
