@@ -5,15 +5,65 @@ use serde_json::{Value, json};
 use super::reference;
 use crate::row::Row;
 use crate::schema;
+use crate::structural::child;
 
 const OBJECT_META: &str = "io.k8s.apimachinery.pkg.apis.meta.v1.ObjectMeta";
+const PRESERVE_UNKNOWN: &str = "x-kubernetes-preserve-unknown-fields";
+/// Keywords that a CRD may have and that are not part of a structural schema. Nothing validates them, so they could break a client's parser.
+const UNPUBLISHED: [&str; 3] = ["$schema", "example", "externalDocs"];
 
 /// The schema of a kind in version 3.
 pub(super) fn schema(row: &Row) -> Value {
     let mut node = row.own.as_ref().map_or_else(|| json!({"type": "object"}), |own| own.node().clone());
     add_object(&mut node, false);
-    finish(&mut node);
+    finish(&mut node, false);
     node
+}
+
+/// The schema of a kind in version 2. kubectl validates against it, so it omits whatever would make kubectl refuse a valid object.
+pub(super) fn schema_v2(row: &Row) -> Value {
+    let Some(own) = row.own.as_ref().filter(|own| own.node()[PRESERVE_UNKNOWN] != true) else { return json!({"type": "object"}) };
+    let mut node = own.node().clone();
+    relax_for_v2(&mut node);
+    add_object(&mut node, false);
+    finish(&mut node, true);
+    node
+}
+
+/// Removes the constraints that kubectl would misread, because version 2 can express neither `null` nor unknown fields.
+fn relax_for_v2(node: &mut Value) {
+    let nullable = node["nullable"] == true;
+    let preserves_unknown = node[PRESERVE_UNKNOWN] == true;
+    let is_collection = node["type"] == "array" || node["type"] == "object";
+    let lacks_items = node["type"] == "array" && node["items"].is_null();
+    let mut required = node["required"].as_array().cloned().unwrap_or_default();
+    // kubectl treats a null value as a missing field.
+    required.retain(|name| child(node, name.as_str().unwrap_or_default()).is_none_or(|field| field["nullable"] != true));
+    let Some(keywords) = node.as_object_mut() else { return };
+    // kubectl cannot parse a document that has an array without `items`.
+    if nullable || lacks_items || preserves_unknown && is_collection {
+        keywords.remove("type");
+    }
+    if nullable || preserves_unknown {
+        keywords.remove("items");
+        keywords.remove("properties");
+    }
+    keywords.remove("required");
+    if !required.is_empty() {
+        keywords.insert("required".into(), required.into());
+    }
+    for_each_child(node, relax_for_v2);
+}
+
+fn for_each_child(node: &mut Value, mut visit: impl FnMut(&mut Value)) {
+    if let Some(fields) = node.get_mut("properties").and_then(Value::as_object_mut) {
+        fields.values_mut().for_each(&mut visit);
+    }
+    for keyword in ["items", "additionalProperties"] {
+        if let Some(child) = node.get_mut(keyword).filter(|child| child.is_object()) {
+            visit(child);
+        }
+    }
 }
 
 /// The fields that every object has, in the words of a built-in kind.
@@ -39,16 +89,14 @@ fn add_object(node: &mut Value, required: bool) {
 }
 
 /// Embedded objects are objects, and what may be a number or a text says so.
-fn finish(node: &mut Value) {
-    if let Some(fields) = node.get_mut("properties").and_then(Value::as_object_mut) {
-        fields.values_mut().for_each(finish);
+fn finish(node: &mut Value, v2: bool) {
+    for_each_child(node, |child| finish(child, v2));
+    if let Some(keywords) = node.as_object_mut() {
+        keywords.retain(|keyword, _| !UNPUBLISHED.contains(&keyword.as_str()));
     }
-    for word in ["items", "additionalProperties"] {
-        if let Some(below) = node.get_mut(word).filter(|below| below.is_object()) {
-            finish(below);
-        }
-    }
-    if node["x-kubernetes-embedded-resource"] == true {
+    // In version 2, an object that lists any fields has no others.
+    let stays_open = v2 && node[PRESERVE_UNKNOWN] == true;
+    if node["x-kubernetes-embedded-resource"] == true && !stays_open {
         add_object(node, true);
     }
     let types = json!([{"type": "integer"}, {"type": "string"}]);

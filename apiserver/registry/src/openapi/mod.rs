@@ -128,4 +128,28 @@ mod tests {
         assert_ne!(hash(&registry, "apps", "v1"), before.0);
         assert_eq!(hash(&registry, "", "v1"), before.1);
     }
+
+    /// The paths of the lists and maps that a Go client omits when it encodes the document again.
+    fn empty_collections(value: &Value, path: &str, found: &mut Vec<String>) {
+        let is_map_keyword = ["/properties", "/content", "/responses"].iter().any(|keyword| path.ends_with(keyword));
+        match value {
+            Value::Array(items) if items.is_empty() => found.push(path.to_owned()),
+            Value::Object(map) if map.is_empty() && is_map_keyword => found.push(path.to_owned()),
+            Value::Array(items) => items.iter().for_each(|item| empty_collections(item, path, found)),
+            Value::Object(map) => map.iter().for_each(|(key, item)| empty_collections(item, &format!("{path}/{key}"), found)),
+            _ => {}
+        }
+    }
+
+    #[test]
+    fn v3_documents_have_no_empty_collections() {
+        let registry = Registry::builtin();
+        let mut found = Vec::new();
+        for group in registry.groups() {
+            for version in &group.versions {
+                empty_collections(&document(&registry, &group.name, version).unwrap(), "", &mut found);
+            }
+        }
+        assert_eq!(found, [""; 0]);
+    }
 }

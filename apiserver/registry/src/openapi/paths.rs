@@ -101,11 +101,14 @@ fn operation(row: &Row, action: &str, gvk: &Value, queries: &[(&str, &str)], bod
     let mut op = json!({
         "tags": [format!("{group}_{}", row.version)],
         "description": format!("{action} {}", row.kind),
-        "parameters": parameters,
         "responses": responses,
         "x-kubernetes-action": action,
         "x-kubernetes-group-version-kind": gvk,
     });
+    // Clients drop an empty list when they encode the document again, and then it differs from what they have read.
+    if !parameters.is_empty() {
+        op["parameters"] = parameters.into();
+    }
     if let Some(body) = body {
         op["requestBody"] = body;
     }

@@ -4,7 +4,7 @@
 
 use serde_json::{Map, Value, json};
 
-use super::{VERSION, paths, schema_name, schemas};
+use super::{VERSION, custom, paths, schema_name, schemas};
 use crate::row::Row;
 use crate::table::Registry;
 
@@ -18,7 +18,11 @@ pub fn document(registry: &Registry) -> Value {
     let paths: Map<String, Value> = all.into_iter().map(|(path, item)| (path, path_item(item))).collect();
     let mut definitions = schemas::of(&rows);
     for row in rows.iter().filter(|row| row.own.is_some()) {
-        open(&mut definitions[schema_name(row)]);
+        const GVK: &str = "x-kubernetes-group-version-kind";
+        let definition = &mut definitions[schema_name(row)];
+        let mut converted = custom::schema_v2(row);
+        converted[GVK] = definition[GVK].take();
+        *definition = converted;
     }
     if let Some(definitions) = definitions.as_object_mut() {
         definitions.iter_mut().for_each(|(name, schema)| self::definition(name, schema));
@@ -121,33 +125,6 @@ fn downgrade(node: &mut Value) {
     }
 }
 
-/// Makes room in the schema of a custom resource for whatever version 2 cannot say: its readers refuse what they do not find.
-fn open(root: &mut Value) {
-    fn below(node: &mut Value) {
-        let unknown = node["x-kubernetes-preserve-unknown-fields"] == true;
-        let Some(words) = node.as_object_mut() else { return };
-        let nullable = words.get("nullable").is_some_and(|n| *n == true);
-        if nullable {
-            words.remove("type");
-        }
-        if nullable || unknown {
-            words.remove("items");
-            words.remove("properties");
-        }
-        for (_, field) in words.get_mut("properties").and_then(Value::as_object_mut).into_iter().flatten() {
-            below(field);
-        }
-        for word in ["items", "additionalProperties"] {
-            words.get_mut(word).into_iter().for_each(below);
-        }
-    }
-    if root["x-kubernetes-preserve-unknown-fields"] == true {
-        *root = json!({"type": "object", "x-kubernetes-group-version-kind": root["x-kubernetes-group-version-kind"]});
-    } else {
-        below(root);
-    }
-}
-
 #[cfg(test)]
 mod tests {
     use std::sync::Arc;
@@ -175,17 +152,17 @@ mod tests {
         assert!(patch["consumes"].as_array().unwrap().contains(&json!("application/strategic-merge-patch+json")));
     }
 
+    fn published(schema: Value) -> Value {
+        let mut registry = Registry::builtin();
+        let pods = registry.resource("", "v1", "pods").unwrap();
+        let own = Some(Arc::new(structural::Schema::new(&schema)));
+        let row = Row { group: "ex.com".into(), kind: "Foo".into(), plural: "foos".into(), schema: String::new(), own, ..(*pods).clone() };
+        registry.add(row).unwrap();
+        document(&registry)["definitions"]["com.ex.v1.Foo"].clone()
+    }
+
     #[test]
     fn custom_resources_are_as_open_as_they_are() {
-        let published = |schema: Value| {
-            let mut registry = Registry::builtin();
-            let pods = registry.resource("", "v1", "pods").unwrap();
-            let own = Some(Arc::new(structural::Schema::new(&schema)));
-            let row =
-                Row { group: "ex.com".into(), kind: "Foo".into(), plural: "foos".into(), schema: String::new(), own, ..(*pods).clone() };
-            registry.add(row).unwrap();
-            document(&registry)["definitions"]["com.ex.v1.Foo"].clone()
-        };
         let spec = json!({"type": "object", "description": "S", "properties": {"a": {"type": "array", "items": {"type": "string", "pattern": "a|b"}}}});
         let closed = published(json!({"type": "object", "description": "F", "properties": {"spec": spec}}));
         assert_eq!((&closed["properties"]["spec"], &closed["description"]), (&spec, &json!("F")));
@@ -196,5 +173,36 @@ mod tests {
         let nullable =
             json!({"type": "object", "properties": {"n": {"type": "object", "nullable": true, "properties": {"x": {"type": "string"}}}}});
         assert_eq!(published(nullable)["properties"]["n"], json!({}));
+    }
+
+    #[test]
+    fn v2_schema_of_a_crd_has_nothing_that_kubectl_rejects() {
+        const PRESERVE: &str = "x-kubernetes-preserve-unknown-fields";
+        const EMBEDDED: &str = "x-kubernetes-embedded-resource";
+        let string = json!({"type": "string"});
+        let nullable = json!({"type": "string", "nullable": true});
+        let cases = [
+            (json!({"type": "array", "items": string, PRESERVE: true}), json!({PRESERVE: true})),
+            (json!({"type": "object", "properties": {"a": string}, PRESERVE: true}), json!({PRESERVE: true})),
+            (json!({"type": "object", EMBEDDED: true, PRESERVE: true}), json!({EMBEDDED: true, PRESERVE: true})),
+            (
+                json!({"type": "object", "required": ["a", "b"], "properties": {"a": nullable, "b": string}}),
+                json!({"type": "object", "required": ["b"], "properties": {"a": {}, "b": string}}),
+            ),
+            (
+                json!({"type": "object", "required": ["a"], "additionalProperties": nullable}),
+                json!({"type": "object", "additionalProperties": {}}),
+            ),
+            (
+                json!({"type": "array", "items": {"type": "array", "items": string, PRESERVE: true}}),
+                json!({"type": "array", "items": {PRESERVE: true}}),
+            ),
+            (json!({"type": "string", "not": {"enum": ["a"]}, "default": "b", "externalDocs": {"description": "no URL"}}), string.clone()),
+        ];
+        let fields: Map<String, Value> = cases.iter().enumerate().map(|(i, (schema, _))| (format!("f{i}"), schema.clone())).collect();
+        let definition = published(json!({"type": "object", "properties": fields}));
+        for (i, (schema, expected)) in cases.iter().enumerate() {
+            assert_eq!(&definition["properties"][format!("f{i}")], expected, "{schema}");
+        }
     }
 }
