@@ -424,5 +424,5 @@ async fn rules_are_enforced_and_checked_when_they_are_written() {
     let (_, mut live) = s.get(&format!("{CRDS}/foos.ex.com")).await;
     rules(&mut live, "self.mood == 'a'");
     let (code, refused) = s.put(&format!("{CRDS}/foos.ex.com"), &live).await;
-    assert!(code == 422 && refused["message"].as_str().unwrap().contains("compilation failed: undefined field 'mood'"), "{refused}");
+    assert!(code == 422 && refused["message"].as_str().unwrap().contains("undefined field 'mood'"), "{refused}");
 }

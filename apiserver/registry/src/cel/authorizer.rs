@@ -3,15 +3,17 @@
 use std::fmt;
 use std::sync::Arc;
 
+use super::library::Outcome;
 use super::value::Val;
-use super::{Fault, failed};
+use super::{Budget, Fault, failed};
 use crate::rbac::{Target, User};
+use crate::validate::names;
 
 /// Says whether a user may do something.
 pub type May<'v> = &'v (dyn Fn(&User, &str, Target<'_>) -> bool + Sync);
 
-pub(super) const NAMES: &[&str] =
-    &["allowed", "check", "error", "errored", "group", "name", "namespace", "path", "reason", "resource", "serviceAccount", "subresource"];
+/// The cost of one authorization check. One expression can make about a hundred.
+const CHECK_STEPS: usize = 10_000;
 
 /// What is asked about.
 #[derive(Clone, Debug, Default)]
@@ -28,11 +30,17 @@ pub struct Resource {
     pub name: String,
 }
 
+impl Resource {
+    fn bytes(&self) -> usize {
+        [&self.group, &self.resource, &self.sub, &self.namespace, &self.name].iter().map(|part| part.len()).sum()
+    }
+}
+
 #[derive(Clone, Debug)]
 enum Asked {
     Nothing,
     Path(Arc<str>),
-    Resource(Resource),
+    Resource(Arc<Resource>),
 }
 
 /// A question in the making.
@@ -57,14 +65,19 @@ impl<'v> Authorizer<'v> {
     }
 
     /// `authorizer.requestResource`.
-    pub(super) fn of_request(&self) -> Self {
-        Self { asked: Asked::Resource(Resource::clone(&self.request)), ..self.clone() }
+    pub(super) fn of_request(&self) -> Val<'v> {
+        self.asking(Asked::Resource(self.request.clone()))
     }
 
-    fn about(&self, change: impl FnOnce(&mut Resource)) -> Val<'v> {
-        let mut asked = if let Asked::Resource(resource) = &self.asked { resource.clone() } else { Resource::default() };
+    fn asking(&self, asked: Asked) -> Val<'v> {
+        Val::Authorizer(Arc::new(Self { asked, ..self.clone() }))
+    }
+
+    fn about(&self, budget: &mut Budget, change: impl FnOnce(&mut Resource)) -> Result<Val<'v>, Fault> {
+        let mut asked = if let Asked::Resource(resource) = &self.asked { Resource::clone(resource) } else { Resource::default() };
+        budget.spend_ticks(50 + asked.bytes())?;
         change(&mut asked);
-        Val::Authorizer(Arc::new(Self { asked: Asked::Resource(asked), ..self.clone() }))
+        Ok(self.asking(Asked::Resource(Arc::new(asked))))
     }
 
     fn check(&self, verb: &str) -> Result<Val<'v>, Fault> {
@@ -84,33 +97,46 @@ fn service_account(namespace: &str, name: &str) -> User {
     User { name: format!("system:serviceaccount:{namespace}:{name}"), groups: groups.into(), ..User::default() }
 }
 
-pub(super) fn call<'v>(name: &str, args: &[Val<'v>]) -> Option<Result<Val<'v>, Fault>> {
-    Some(match (name, args) {
-        ("check", [Val::Authorizer(of), Val::Text(verb)]) => of.check(verb),
-        ("path", [Val::Authorizer(of), Val::Text(path)]) => {
-            Ok(Val::Authorizer(Arc::new(Authorizer { asked: Asked::Path(path.clone()), ..Authorizer::clone(of) })))
+pub(super) fn call<'v>(name: &str, args: &[Val<'v>], budget: &mut Budget) -> Outcome<'v> {
+    Ok(Some(match (name, args) {
+        ("check", [Val::Authorizer(of), Val::Text(verb)]) => {
+            budget.spend(CHECK_STEPS)?;
+            of.check(verb)?
         }
+        ("path" | "resource", [Val::Authorizer(_), Val::Text(text)]) if text.trim().is_empty() => {
+            return failed(format!("{name} must not be empty"));
+        }
+        ("path", [Val::Authorizer(of), Val::Text(path)]) => of.asking(Asked::Path(Arc::from(&**path))),
         ("serviceAccount", [Val::Authorizer(of), Val::Text(namespace), Val::Text(account)]) => {
+            if !names::is_dns1123_subdomain(account) {
+                return failed("Invalid service account name");
+            }
+            if !names::is_dns1123_label(namespace) {
+                return failed("Invalid service account namespace");
+            }
+            budget.spend(10)?;
             let user = Arc::new(service_account(namespace, account));
-            Ok(Val::Authorizer(Arc::new(Authorizer { user, ..Authorizer::clone(of) })))
+            Val::Authorizer(Arc::new(Authorizer { user, ..Authorizer::clone(of) }))
         }
-        ("group", [Val::Authorizer(of), Val::Text(text)]) => Ok(of.about(|r| r.group = text.to_string())),
-        ("resource", [Val::Authorizer(of), Val::Text(text)]) => Ok(of.about(|r| r.resource = text.to_string())),
-        ("subresource", [Val::Authorizer(of), Val::Text(text)]) => Ok(of.about(|r| r.sub = text.to_string())),
-        ("namespace", [Val::Authorizer(of), Val::Text(text)]) => Ok(of.about(|r| r.namespace = text.to_string())),
-        ("name", [Val::Authorizer(of), Val::Text(text)]) => Ok(of.about(|r| r.name = text.to_string())),
-        ("allowed", [Val::Decision(allowed)]) => Ok(Val::Bool(*allowed)),
+        ("group", [Val::Authorizer(of), Val::Text(text)]) => of.about(budget, |r| r.group = text.to_string())?,
+        ("resource", [Val::Authorizer(of), Val::Text(text)]) => of.about(budget, |r| r.resource = text.to_string())?,
+        ("subresource", [Val::Authorizer(of), Val::Text(text)]) => of.about(budget, |r| r.sub = text.to_string())?,
+        ("namespace", [Val::Authorizer(of), Val::Text(text)]) => of.about(budget, |r| r.namespace = text.to_string())?,
+        ("name", [Val::Authorizer(of), Val::Text(text)]) => of.about(budget, |r| r.name = text.to_string())?,
+        // A selector only narrows a request, and RBAC decides without looking at it.
+        ("fieldSelector" | "labelSelector", [check @ Val::Authorizer(_), Val::Text(_)]) => check.clone(),
+        ("allowed", [Val::Decision(allowed)]) => Val::Bool(*allowed),
         // There is no outside authorizer that could fail, or give reasons.
-        ("errored", [Val::Decision(_)]) => Ok(Val::Bool(false)),
-        ("error" | "reason", [Val::Decision(_)]) => Ok(Val::text("")),
-        _ => return None,
-    })
+        ("errored", [Val::Decision(_)]) => Val::Bool(false),
+        ("error" | "reason", [Val::Decision(_)]) => Val::text(""),
+        _ => return Ok(None),
+    }))
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::cel::{Budget, Program};
+    use crate::cel::Program;
 
     #[test]
     fn the_author_of_a_request_is_asked_about() {
@@ -128,13 +154,14 @@ mod tests {
             ("authorizer.group('').resource('pods').subresource('log').namespace('n').check('get').allowed()", true),
             ("authorizer.group('').resource('pods').namespace('n').check('get').allowed()", false),
             ("authorizer.requestResource.check('get').allowed() && !authorizer.requestResource.check('get').errored()", true),
+            ("authorizer.requestResource.fieldSelector('a=b').labelSelector('c').check('get').allowed()", true),
             ("authorizer.serviceAccount('n', 'a').group('').resource('x').check('get').allowed()", true),
         ] {
             let program = Program::new(source).unwrap();
-            let value = program.eval(&[("authorizer", authorizer.clone())], &mut Budget::new(1_000));
+            let value = program.eval(&[("authorizer", authorizer.clone())], &mut Budget::new(100_000));
             assert!(matches!(value, Ok(Val::Bool(is)) if is == holds), "{source}: {value:?}");
         }
         let wrong = Program::new("authorizer.check('get')").unwrap();
-        assert!(wrong.eval(&[("authorizer", authorizer)], &mut Budget::new(1_000)).is_err());
+        assert!(wrong.eval(&[("authorizer", authorizer)], &mut Budget::new(100_000)).is_err());
     }
 }

@@ -14,8 +14,11 @@ use crate::val::NULL;
 /// What one selector may cost for one device.
 const STEPS: u64 = 1_000_000;
 
-static DEVICE: LazyLock<Value> =
-    LazyLock::new(|| json!({"properties": {"driver": {}, "attributes": {}, "capacity": {}, "allowMultipleAllocations": {}}}));
+static DEVICE: LazyLock<Value> = LazyLock::new(|| {
+    let properties =
+        json!({"driver": {"type": "string"}, "attributes": {}, "capacity": {}, "allowMultipleAllocations": {"type": "boolean"}});
+    json!({"type": "object", "properties": properties})
+});
 
 /// Says whether it selects a device of a driver, as a ResourceSlice has it.
 pub type Selector = Box<dyn Fn(&str, &Value) -> Result<bool, String> + Send + Sync>;
@@ -23,7 +26,7 @@ pub type Selector = Box<dyn Fn(&str, &Value) -> Result<bool, String> + Send + Sy
 /// Reads a selector; an error says what is wrong with it.
 pub fn compile(expression: &str) -> Result<Selector, String> {
     let program = Program::new(expression)?;
-    let wrong = check::names(&program, &[("device", Some(&DEVICE))]);
+    let wrong = check::returning(&program, &[("device", Some(&DEVICE))], &["bool"]);
     if !wrong.is_empty() {
         return Err(wrong.join("\n"));
     }
@@ -41,7 +44,7 @@ pub fn is_version(text: &str) -> bool {
     semver(text, false).is_ok()
 }
 
-fn of<'v>(driver: &str, device: &'v Value) -> Result<Val<'v>, Fault> {
+fn of<'v>(driver: &'v str, device: &'v Value) -> Result<Val<'v>, Fault> {
     let attribute = |of: &'v Value| match of.as_object().and_then(|one| one.iter().next()) {
         Some((kind, Value::String(text))) if kind == "version" => semver(text, false),
         Some((_, value)) => Val::of(value, &NULL),
@@ -61,8 +64,8 @@ fn of<'v>(driver: &str, device: &'v Value) -> Result<Val<'v>, Fault> {
 }
 
 /// A name without a domain is of the driver's.
-fn by_domain<'v>(driver: &str, all: &'v Value, value: impl Fn(&'v Value) -> Result<Val<'v>, Fault>) -> Result<Val<'v>, Fault> {
-    let mut domains: BTreeMap<&str, BTreeMap<Key, Val<'v>>> = BTreeMap::new();
+fn by_domain<'v>(driver: &'v str, all: &'v Value, value: impl Fn(&'v Value) -> Result<Val<'v>, Fault>) -> Result<Val<'v>, Fault> {
+    let mut domains: BTreeMap<&'v str, BTreeMap<Key<'v>, Val<'v>>> = BTreeMap::new();
     for (name, of) in all.as_object().into_iter().flatten() {
         let (domain, name) = name.split_once('/').unwrap_or((driver, name));
         domains.entry(domain).or_default().insert(Key::Text(name.into()), value(of)?);
@@ -85,7 +88,8 @@ mod tests {
             ("cel.bind(own, device.attributes['gpu.io'], own.ecc && own.firmware.isGreaterThan(semver('1.9.0')))", "true"),
             ("has(device.attributes['other.io'].model) || 'other.io' in device.attributes", "false"),
             ("device.attributes['other.io'].model == 'a'", "no such key: model"),
-            ("device.driver", "not bool"),
+            ("device.driver", "must evaluate to bool but got string"),
+            ("device.attributes['gpu.io'].model", "not bool"),
             ("device.atributes.size() > 0", "undefined field 'atributes'"),
             ("cel.bind(a, 1, b)", "undeclared reference to 'b'"),
         ] {

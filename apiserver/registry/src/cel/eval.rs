@@ -1,330 +1,304 @@
-//! Evaluation: every node of an expression costs a step, and long texts and lists more.
+//! Evaluation of expressions. Every node is paid for from a [`Budget`], at about the price that Kubernetes charges.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use cel::common::ast::{
-    CallExpr, ComprehensionExpr, EntryExpr, Expr, IdedExpr, ListExpr, LiteralValue, MapExpr, SelectExpr, StructExpr, operators,
+    CallExpr, ComprehensionExpr, EntryExpr, Expr, IdedExpr, ListExpr, LiteralValue, MapExpr, SelectExpr, StructExpr, operators as op,
 };
 
-use super::value::{Key, Val, unescaped};
-use super::{Budget, Fault, failed, library};
+use super::overloads::MAP_INSERT;
+use super::value::{Key, MAP_STEPS, Val, unescaped};
+use super::{Budget, Fault, ast, failed, fault, library, types};
 
 type Result<T> = std::result::Result<T, Fault>;
+type Entries<'v> = BTreeMap<Key<'v>, Val<'v>>;
 
-/// `Object{}`, `Object.spec.template{}`, `JSONPatch{}`.
-pub(super) fn is_structure(name: &str) -> bool {
-    name == "JSONPatch" || name == "Object" || name.starts_with("Object.")
+/// The variables that are in scope, innermost first.
+enum Scope<'s, 'v> {
+    Global(&'s [(&'s str, Val<'v>)]),
+    /// An accumulator can hold an error, which a later element of `all` or `exists` may override.
+    Local(&'s str, &'s Result<Val<'v>>, &'s Scope<'s, 'v>),
 }
 
-/// The parts of `cel.bind(name, value, body)`.
-pub(super) fn binding(call: &CallExpr) -> Option<(&str, &IdedExpr, &IdedExpr)> {
-    match (call.target.as_deref().map(|target| &target.expr), call.args.as_slice()) {
-        (Some(Expr::Ident(space)), [IdedExpr { expr: Expr::Ident(name), .. }, value, body])
-            if space == "cel" && call.func_name == "bind" =>
-        {
-            Some((name, value, body))
+impl<'v> Scope<'_, 'v> {
+    fn lookup(&self, wanted: &str) -> Result<Val<'v>> {
+        match self {
+            Self::Local(name, value, _) if *name == wanted => (*value).clone(),
+            Self::Local(.., outer) => outer.lookup(wanted),
+            Self::Global(names) => match names.iter().rev().find(|(name, _)| *name == wanted) {
+                Some((_, value)) => Ok(value.clone()),
+                None => types::type_identifier(wanted).map(Val::Type).ok_or_else(|| fault(format!("undeclared reference to '{wanted}'"))),
+            },
         }
-        _ => None,
     }
-}
-
-/// Names that are bound, the latest first.
-#[derive(Clone, Copy)]
-struct Scope<'s, 'v> {
-    name: &'s str,
-    value: &'s Val<'v>,
-    up: Option<&'s Scope<'s, 'v>>,
-}
-
-struct Run<'r> {
-    budget: &'r mut Budget,
-    patterns: library::Patterns,
 }
 
 pub(super) fn eval<'v>(expr: &'v IdedExpr, names: &[(&str, Val<'v>)], budget: &mut Budget) -> Result<Val<'v>> {
-    let mut run = Run { budget, patterns: library::Patterns::default() };
-    run.with(names, None, expr)
+    Evaluator { budget }.eval(expr, &Scope::Global(names))
 }
 
-impl Run<'_> {
-    /// Binds names one after the other, and evaluates below them.
-    fn with<'v>(&mut self, names: &[(&str, Val<'v>)], scope: Option<&Scope<'_, 'v>>, expr: &'v IdedExpr) -> Result<Val<'v>> {
-        match names {
-            [] => self.eval(expr, scope),
-            [(name, value), rest @ ..] => self.with(rest, Some(&Scope { name, value, up: scope }), expr),
-        }
-    }
+/// Ends the evaluation if the budget is spent. CEL lets an expression recover from any other error.
+fn recoverable<T>(result: Result<T>) -> Result<Result<T>> {
+    if matches!(result, Err(Fault::Cost)) { Err(Fault::Cost) } else { Ok(result) }
+}
 
-    fn eval<'v>(&mut self, expr: &'v IdedExpr, scope: Option<&Scope<'_, 'v>>) -> Result<Val<'v>> {
-        self.budget.spend(1)?;
+struct Evaluator<'b> {
+    budget: &'b mut Budget,
+}
+
+impl Evaluator<'_> {
+    fn eval<'v>(&mut self, expr: &'v IdedExpr, scope: &Scope<'_, 'v>) -> Result<Val<'v>> {
         match &expr.expr {
-            Expr::Literal(literal) => Ok(match literal {
-                LiteralValue::Boolean(b) => Val::Bool(*b.inner()),
-                LiteralValue::Int(i) => Val::Int(*i.inner()),
-                LiteralValue::UInt(u) => Val::Uint(*u.inner()),
-                LiteralValue::Double(d) => Val::Double(*d.inner()),
-                LiteralValue::String(s) => Val::text(s.inner()),
-                LiteralValue::Bytes(b) => Val::Bytes(b.inner().into()),
-                LiteralValue::Null => Val::Null,
-            }),
-            Expr::Ident(name) => lookup(name, scope),
+            Expr::Literal(literal) => self.literal(literal),
+            Expr::Ident(name) => self.ident(name, scope),
             Expr::Select(select) => self.select(select, scope),
             Expr::Call(call) => self.call(call, scope),
             Expr::List(list) => self.list(list, scope),
             Expr::Map(map) => self.map(map, scope),
             Expr::Comprehension(each) => self.comprehension(each, scope),
-            Expr::Struct(of) => self.structure(of, scope),
-            Expr::Unspecified => failed("an empty expression"),
+            Expr::Struct(message) => self.message(message, scope),
+            Expr::Unspecified => failed("the expression is empty"),
         }
     }
 
-    fn select<'v>(&mut self, select: &'v SelectExpr, scope: Option<&Scope<'_, 'v>>) -> Result<Val<'v>> {
-        let of = self.eval(&select.operand, scope)?;
-        let key = Val::text(&select.field);
-        if select.test {
-            return Ok(Val::Bool(match &of {
-                Val::Optional(None) => false,
-                Val::Optional(Some(of)) => of.get(&key)?.is_some(),
-                of => of.get(&key)?.is_some(),
-            }));
-        }
-        match of {
-            Val::Optional(of) => optional(of.map(|of| of.get(&key)).transpose()?.flatten()),
-            of => of.get(&key)?.ok_or_else(|| Fault::Failed(format!("no such key: {}", select.field))),
-        }
-    }
-
-    fn call<'v>(&mut self, call: &'v CallExpr, scope: Option<&Scope<'_, 'v>>) -> Result<Val<'v>> {
-        let name = call.func_name.as_str();
-        match (name, call.args.as_slice()) {
-            (operators::LOGICAL_AND, [a, b]) => return self.logic(a, b, false, scope),
-            (operators::LOGICAL_OR, [a, b]) => return self.logic(a, b, true, scope),
-            (operators::CONDITIONAL, [condition, yes, no]) => {
-                let chosen = if self.truth(condition, scope)? { yes } else { no };
-                return self.eval(chosen, scope);
+    fn literal<'v>(&mut self, literal: &'v LiteralValue) -> Result<Val<'v>> {
+        self.budget.spend_ticks(1)?;
+        Ok(match literal {
+            LiteralValue::Boolean(b) => Val::Bool(*b.inner()),
+            LiteralValue::Int(i) => Val::Int(*i.inner()),
+            LiteralValue::UInt(u) => Val::Uint(*u.inner()),
+            LiteralValue::Double(d) => Val::Double(*d.inner()),
+            LiteralValue::String(text) => Val::Text(text.inner().into()),
+            LiteralValue::Bytes(bytes) => {
+                self.budget.spend_ticks(10 + bytes.inner().len())?;
+                Val::Bytes(bytes.inner().into())
             }
-            // Of a comprehension: what fails may be made good by a later element.
-            (operators::NOT_STRICTLY_FALSE, [a]) => {
-                return match self.eval(a, scope) {
-                    Err(Fault::Cost) => Err(Fault::Cost),
-                    value => Ok(Val::Bool(!matches!(value, Ok(Val::Bool(false))))),
-                };
-            }
-            _ => {}
-        }
-        if let Some((name, value, body)) = binding(call) {
-            let value = self.eval(value, scope)?;
-            return self.with(&[(name, value)], scope, body);
-        }
-        // A name with dots before it, such as `optional.of`, is a function and no member.
-        let target = call.target.as_deref();
-        if let Some(IdedExpr { expr: Expr::Ident(space), .. }) = target
-            && library::is_namespace(space)
-            && find(space, scope).is_none()
-        {
-            let args = call.args.iter().map(|arg| self.eval(arg, scope)).collect::<Result<Vec<_>>>()?;
-            return library::call(&format!("{space}.{name}"), &args, self.budget, &mut self.patterns);
-        }
-        let args = target.into_iter().chain(&call.args).map(|arg| self.eval(arg, scope)).collect::<Result<Vec<_>>>()?;
-        library::call(name, &args, self.budget, &mut self.patterns)
+            LiteralValue::Null => Val::Null,
+        })
     }
 
-    fn truth<'v>(&mut self, expr: &'v IdedExpr, scope: Option<&Scope<'_, 'v>>) -> Result<bool> {
+    fn ident<'v>(&mut self, name: &str, scope: &Scope<'_, 'v>) -> Result<Val<'v>> {
+        self.budget.spend(1)?;
+        self.budget.spend_scan(name.len())?;
+        scope.lookup(name)
+    }
+
+    fn select<'v>(&mut self, select: &'v SelectExpr, scope: &Scope<'_, 'v>) -> Result<Val<'v>> {
+        let operand = self.eval(&select.operand, scope)?;
+        self.budget.spend_ticks(5)?;
+        let key = Val::Text(select.field.as_str().into());
+        let found = library::operators::lookup(&operand, &key, self.budget)?;
+        match operand {
+            _ if select.test => Ok(Val::Bool(found.is_some())),
+            Val::Optional(_) => Ok(Val::optional(found)),
+            _ => found.ok_or_else(|| fault(format!("no such key: {}", select.field))),
+        }
+    }
+
+    fn call<'v>(&mut self, call: &'v CallExpr, scope: &Scope<'_, 'v>) -> Result<Val<'v>> {
+        self.budget.spend_ticks(1)?;
+        match (call.func_name.as_str(), call.target.as_deref(), call.args.as_slice()) {
+            (op::LOGICAL_AND, None, [a, b]) => self.logic(a, b, false, scope),
+            (op::LOGICAL_OR, None, [a, b]) => self.logic(a, b, true, scope),
+            (op::CONDITIONAL, None, [condition, yes, no]) => {
+                let chosen = if self.boolean(condition, scope)? { yes } else { no };
+                self.eval(chosen, scope)
+            }
+            (op::NOT_STRICTLY_FALSE, None, [operand]) => Ok(Val::Bool(recoverable(self.boolean(operand, scope))?.unwrap_or(true))),
+            (name @ ("or" | "orValue"), Some(optional), [fallback]) => self.fallback(name, optional, fallback, scope),
+            (name, target, args) => {
+                let mut values = Vec::with_capacity(args.len() + 1);
+                for arg in target.into_iter().chain(args) {
+                    values.push(self.eval(arg, scope)?);
+                }
+                library::call(name, &values, self.budget)
+            }
+        }
+    }
+
+    /// `or` and `orValue` evaluate their argument only if the optional is empty.
+    fn fallback<'v>(&mut self, name: &str, optional: &'v IdedExpr, fallback: &'v IdedExpr, scope: &Scope<'_, 'v>) -> Result<Val<'v>> {
+        match self.eval(optional, scope)? {
+            Val::Optional(None) => self.eval(fallback, scope),
+            Val::Optional(Some(value)) if name == "orValue" => Ok(Arc::unwrap_or_clone(value)),
+            present @ Val::Optional(_) => Ok(present),
+            other => failed(format!("no such overload: {name}({})", other.type_name())),
+        }
+    }
+
+    fn boolean<'v>(&mut self, expr: &'v IdedExpr, scope: &Scope<'_, 'v>) -> Result<bool> {
         match self.eval(expr, scope)? {
             Val::Bool(b) => Ok(b),
-            other => failed(format!("no such overload: {} is no bool", other.type_name())),
+            other => failed(format!("no such overload: expected bool, found {}", other.type_name())),
         }
     }
 
-    /// `&&` and `||`: one side can decide whatever the other one is, an error included.
-    fn logic<'v>(&mut self, a: &'v IdedExpr, b: &'v IdedExpr, decides: bool, scope: Option<&Scope<'_, 'v>>) -> Result<Val<'v>> {
-        let left = self.truth(a, scope);
-        match left {
-            Err(Fault::Cost) => Err(Fault::Cost),
-            Ok(value) if value == decides => Ok(Val::Bool(decides)),
-            _ => match self.truth(b, scope)? {
-                value if value == decides => Ok(Val::Bool(decides)),
-                _ => left.map(|_| Val::Bool(!decides)),
-            },
+    /// `&&` and `||`: a side with the value `decisive` decides, even if the other side is an error.
+    fn logic<'v>(&mut self, a: &'v IdedExpr, b: &'v IdedExpr, decisive: bool, scope: &Scope<'_, 'v>) -> Result<Val<'v>> {
+        let left = recoverable(self.boolean(a, scope))?;
+        if left == Ok(decisive) {
+            return Ok(Val::Bool(decisive));
+        }
+        let right = recoverable(self.boolean(b, scope))?;
+        if right == Ok(decisive) { right } else { left.and(right) }.map(Val::Bool)
+    }
+
+    /// An element of a literal. One that is marked with `?` is an optional, and is left out if it is empty.
+    fn element<'v>(&mut self, expr: &'v IdedExpr, is_optional: bool, scope: &Scope<'_, 'v>) -> Result<Option<Val<'v>>> {
+        self.budget.spend_ticks(5)?;
+        match self.eval(expr, scope)?.nestable(self.budget)? {
+            Val::Optional(value) if is_optional => Ok(value.map(Arc::unwrap_or_clone)),
+            other if is_optional => failed(format!("cannot initialize an optional entry from a value of type {}", other.type_name())),
+            value => Ok(Some(value)),
         }
     }
 
-    fn list<'v>(&mut self, list: &'v ListExpr, scope: Option<&Scope<'_, 'v>>) -> Result<Val<'v>> {
+    fn list<'v>(&mut self, list: &'v ListExpr, scope: &Scope<'_, 'v>) -> Result<Val<'v>> {
+        self.budget.spend(2)?;
         let mut items = Vec::with_capacity(list.elements.len());
         for (i, element) in list.elements.iter().enumerate() {
-            let value = self.eval(element, scope)?;
-            match value {
-                Val::Optional(value) if list.optional_indices.contains(&i) => items.extend(value.map(|v| *v)),
-                value => items.push(value),
-            }
+            items.extend(self.element(element, list.optional_indices.binary_search(&i).is_ok(), scope)?);
         }
         Ok(Val::list(items))
     }
 
-    fn map<'v>(&mut self, map: &'v MapExpr, scope: Option<&Scope<'_, 'v>>) -> Result<Val<'v>> {
-        let mut entries = BTreeMap::new();
+    fn insert<'v>(&mut self, entries: &mut Entries<'v>, key: &Val<'v>, value: Val<'v>) -> Result<()> {
+        self.budget.spend_ticks(20 + key.byte_len() / 4)?;
+        let inserted = Key::of(key).ok_or_else(|| fault(format!("unsupported key type: {}", key.type_name())))?;
+        match entries.insert(inserted, value) {
+            None => Ok(()),
+            Some(_) => failed("insert failed: the key already exists"),
+        }
+    }
+
+    fn map<'v>(&mut self, map: &'v MapExpr, scope: &Scope<'_, 'v>) -> Result<Val<'v>> {
+        self.budget.spend(MAP_STEPS)?;
+        let mut entries = Entries::new();
         for entry in &map.entries {
-            let EntryExpr::MapEntry(entry) = &entry.expr else { return failed("an entry of a map has a key") };
+            let EntryExpr::MapEntry(entry) = &entry.expr else { return failed("a map entry has no key") };
             let key = self.eval(&entry.key, scope)?;
-            let key = Key::of(&key).ok_or_else(|| Fault::Failed(format!("unsupported key type: {}", key.type_name())))?;
-            let value = match self.eval(&entry.value, scope)? {
-                Val::Optional(None) if entry.optional => continue,
-                Val::Optional(Some(value)) if entry.optional => *value,
-                value => value,
-            };
-            if entries.insert(key, value).is_some() {
-                return failed("Failed with repeated key");
+            if let Some(value) = self.element(&entry.value, entry.optional, scope)? {
+                self.insert(&mut entries, &key, value)?;
             }
         }
         Ok(Val::Map(Arc::new(entries)))
     }
 
-    /// What mutations are made of: an object as far as it is named, an operation of a JSON patch.
-    fn structure<'v>(&mut self, of: &'v StructExpr, scope: Option<&Scope<'_, 'v>>) -> Result<Val<'v>> {
-        if !is_structure(&of.type_name) {
-            return failed(format!("undeclared reference to '{}'", of.type_name));
+    /// A partial object or a JSON patch operation of a mutating policy, or a duration or timestamp given by its fields.
+    fn message<'v>(&mut self, message: &'v StructExpr, scope: &Scope<'_, 'v>) -> Result<Val<'v>> {
+        self.budget.spend(MAP_STEPS)?;
+        let mut fields = Entries::new();
+        for entry in &message.entries {
+            let EntryExpr::StructField(field) = &entry.expr else { return failed("a field has no name") };
+            self.budget.spend_ticks(20 + field.field.len())?;
+            if let Some(value) = self.element(&field.value, field.optional, scope)? {
+                fields.extend(Key::of(&Val::text(unescaped(&field.field))).map(|name| (name, value)));
+            }
         }
-        let mut fields = BTreeMap::new();
-        for entry in &of.entries {
-            let EntryExpr::StructField(field) = &entry.expr else { return failed("a field has a name") };
-            let value = match self.eval(&field.value, scope)? {
-                Val::Optional(None) if field.optional => continue,
-                Val::Optional(Some(value)) if field.optional => *value,
-                value => value,
-            };
-            fields.insert(Key::Text(unescaped(&field.field).into()), value);
+        let int_field = |name: &'static str| match fields.get(&Key::Text(name.into())) {
+            None => Ok(0),
+            Some(Val::Int(value)) => Ok(*value),
+            Some(other) => failed(format!("field {name} must be an int, not {}", other.type_name())),
+        };
+        match message.type_name.as_str() {
+            name @ (types::DURATION | types::TIMESTAMP) => library::time::from_fields(name, int_field("seconds")?, int_field("nanos")?),
+            name if ast::is_mutation_type(name) => Ok(Val::Map(Arc::new(fields))),
+            name => failed(format!("undeclared reference to '{name}'")),
         }
-        Ok(Val::Map(Arc::new(fields)))
     }
 
-    fn comprehension<'v>(&mut self, each: &'v ComprehensionExpr, scope: Option<&Scope<'_, 'v>>) -> Result<Val<'v>> {
+    fn comprehension<'v>(&mut self, each: &'v ComprehensionExpr, scope: &Scope<'_, 'v>) -> Result<Val<'v>> {
+        let mut accumulator = recoverable(self.eval(&each.accu_init, scope))?;
+        if !ast::is_binding(each) {
+            self.iterate(each, &mut accumulator, scope)?;
+        }
+        self.eval(&each.result, &Scope::Local(&each.accu_var, &accumulator, scope))
+    }
+
+    fn iterate<'v>(&mut self, each: &'v ComprehensionExpr, accumulator: &mut Result<Val<'v>>, scope: &Scope<'_, 'v>) -> Result<()> {
         let range = self.eval(&each.iter_range, scope)?;
-        let elements = match (range.items(), range.keys()) {
-            (Some(items), _) => items?,
-            (None, Some(keys)) => keys,
-            _ => return failed(format!("no such overload: {} has no elements", range.type_name())),
-        };
-        self.budget.spend(elements.len())?;
-        let mut accu = self.eval(&each.accu_init, scope);
-        for (i, element) in elements.iter().enumerate() {
-            // With two names, they are index and element, or key and value.
-            let second = match &each.iter_var2 {
-                Some(name) if range.keys().is_some() => Some((name, range.get(element)?.unwrap_or(Val::Null))),
-                Some(name) => Some((name, element.clone())),
-                None => None,
+        let Some(len) = range.size() else { return failed(format!("no such overload: cannot iterate over {}", range.type_name())) };
+        let mut keys = range.keys();
+        let collector = Collector::of(each);
+        for index in 0..len {
+            // One variable is an element or a key. Two are the index and the element, or the key and the value.
+            let (first, second) = match (keys.next(), &each.iter_var2) {
+                (Some(key), None) => (Some(key), None),
+                (Some(key), Some(_)) => (Some(key.clone()), range.entry(&key, self.budget)?),
+                (None, None) => (range.item(index, self.budget)?, None),
+                (None, Some(_)) => (Some(Val::Int(index as i64)), range.item(index, self.budget)?),
             };
-            let first = if each.iter_var2.is_some() && range.keys().is_none() { Val::Int(i as i64) } else { element.clone() };
-            let mut names = vec![(each.iter_var.as_str(), first)];
-            names.extend(second.map(|(name, value)| (name.as_str(), value)));
-            if let Some(step) = Append::of(each) {
-                let mut list = accu?;
-                self.append(step, &names, scope, &mut list)?;
-                accu = Ok(list);
+            let first = Ok(first.unwrap_or(Val::Null));
+            let second = Ok(second.unwrap_or(Val::Null));
+            let with_first = Scope::Local(&each.iter_var, &first, scope);
+            let with_second = each.iter_var2.as_deref().map(|name| Scope::Local(name, &second, &with_first));
+            let inner = with_second.as_ref().unwrap_or(&with_first);
+            if let (Some(collector), Ok(collection)) = (&collector, &mut *accumulator) {
+                self.collect(collector, collection, inner)?;
                 continue;
             }
-            let held = match accu {
-                Ok(value) => value,
-                Err(Fault::Cost) => return Err(Fault::Cost),
-                // An error that a later element may override: `exists` and `all` go on.
-                Err(error) => {
-                    let rest = self.past_error(each, &names, scope)?;
-                    accu = rest.ok_or(error);
-                    if accu.is_ok() {
-                        break;
-                    }
-                    continue;
-                }
-            };
-            names.push((each.accu_var.as_str(), held.clone()));
-            if !matches!(self.with(&names, scope, &each.loop_cond)?, Val::Bool(true)) {
-                accu = Ok(held);
+            let inner = Scope::Local(&each.accu_var, accumulator, inner);
+            if !self.boolean(&each.loop_cond, &inner)? {
                 break;
             }
-            accu = self.with(&names, scope, &each.loop_step);
+            *accumulator = recoverable(self.eval(&each.loop_step, &inner))?;
         }
-        let accu = accu?;
-        self.with(&[(each.accu_var.as_str(), accu)], scope, &each.result)
+        Ok(())
     }
 
-    /// After an element of `all` or `exists` has failed: whether this one decides alone.
-    fn past_error<'v>(
-        &mut self,
-        each: &'v ComprehensionExpr,
-        names: &[(&str, Val<'v>)],
-        scope: Option<&Scope<'_, 'v>>,
-    ) -> Result<Option<Val<'v>>> {
-        let Expr::Call(CallExpr { func_name, args, .. }) = &each.loop_step.expr else { return Ok(None) };
-        let decides = match func_name.as_str() {
-            operators::LOGICAL_AND => false,
-            operators::LOGICAL_OR => true,
-            _ => return Ok(None),
-        };
-        let [_, predicate] = args.as_slice() else { return Ok(None) };
-        match self.with(names, scope, predicate) {
-            Err(Fault::Cost) => Err(Fault::Cost),
-            Ok(Val::Bool(value)) if value == decides => Ok(Some(Val::Bool(value))),
-            _ => Ok(None),
-        }
-    }
-
-    /// Adds an element to the list of a `map` or `filter` in its place: a new list for each would be work for its square.
-    fn append<'v>(&mut self, step: Append<'v>, names: &[(&str, Val<'v>)], scope: Option<&Scope<'_, 'v>>, list: &mut Val<'v>) -> Result<()> {
-        if let Some(condition) = step.condition
-            && !matches!(self.with(names, scope, condition)?, Val::Bool(true))
+    /// Adds to the accumulated list or map in place. A copy for each element would take quadratic time.
+    fn collect<'v>(&mut self, collector: &Collector<'v>, collection: &mut Val<'v>, scope: &Scope<'_, 'v>) -> Result<()> {
+        if let Some(filter) = collector.filter
+            && !self.boolean(filter, scope)?
         {
             return Ok(());
         }
-        let (Val::List(more), Val::List(list)) = (self.with(names, scope, step.element)?, list) else { return failed("no list") };
-        Arc::make_mut(list).extend(more.iter().cloned());
+        self.budget.spend(1)?;
+        match (collection, collector.args) {
+            (Val::List(list), [element]) => Arc::make_mut(list).extend(self.element(element, false, scope)?),
+            (Val::Map(map), [key, value]) => {
+                let key = self.eval(key, scope)?;
+                let value = self.eval(value, scope)?.nestable(self.budget)?;
+                self.insert(Arc::make_mut(map), &key, value)?;
+            }
+            (Val::Map(map), [entries]) => {
+                let entries = self.eval(entries, scope)?;
+                if !entries.is_map() {
+                    return failed(format!("no such overload: transformMapEntry needs a map, found {}", entries.type_name()));
+                }
+                for key in entries.keys() {
+                    let value = entries.entry(&key, self.budget)?.unwrap_or(Val::Null);
+                    self.insert(Arc::make_mut(map), &key, value)?;
+                }
+            }
+            _ => return failed("the accumulator is neither a list nor a map"),
+        }
         Ok(())
     }
 }
 
-/// The step of a comprehension that makes a list: `result + [element]`, if a condition holds.
-#[derive(Clone, Copy)]
-struct Append<'v> {
-    condition: Option<&'v IdedExpr>,
-    element: &'v IdedExpr,
+/// The step of a comprehension that builds a list or a map.
+struct Collector<'v> {
+    filter: Option<&'v IdedExpr>,
+    /// An element of the list; or a key and a value; or a map of entries.
+    args: &'v [IdedExpr],
 }
 
-impl<'v> Append<'v> {
+impl<'v> Collector<'v> {
     fn of(each: &'v ComprehensionExpr) -> Option<Self> {
-        let parts = |expr: &'v IdedExpr, name: &str| match &expr.expr {
-            Expr::Call(call) if call.func_name == name => Some(call.args.as_slice()),
+        let call = |expr: &'v IdedExpr| match &expr.expr {
+            Expr::Call(call) => Some((call.func_name.as_str(), call.args.as_slice())),
             _ => None,
         };
-        let (condition, add) = match parts(&each.loop_step, operators::CONDITIONAL) {
-            Some([condition, add, _]) => (Some(condition), add),
-            _ => (None, &each.loop_step),
+        let (filter, step) = match call(&each.loop_step)? {
+            (op::CONDITIONAL, [filter, step, _]) => (Some(filter), call(step)?),
+            step => (None, step),
         };
-        let Some([held, element]) = parts(add, operators::ADD) else { return None };
-        let grows = matches!(&held.expr, Expr::Ident(name) if *name == each.accu_var) && matches!(&element.expr, Expr::List(_));
-        grows.then_some(Self { condition, element })
-    }
-}
-
-fn optional(value: Option<Val<'_>>) -> Result<Val<'_>> {
-    Ok(Val::Optional(value.map(Box::new)))
-}
-
-fn find<'s, 'v>(name: &str, mut scope: Option<&'s Scope<'s, 'v>>) -> Option<&'s Val<'v>> {
-    while let Some(here) = scope {
-        if here.name == name {
-            return Some(here.value);
+        match step {
+            (op::ADD, [_, IdedExpr { expr: Expr::List(list), .. }]) => Some(Self { filter, args: &list.elements }),
+            (MAP_INSERT, [_, args @ ..]) => Some(Self { filter, args }),
+            _ => None,
         }
-        scope = here.up;
-    }
-    None
-}
-
-fn lookup<'v>(name: &str, scope: Option<&Scope<'_, 'v>>) -> Result<Val<'v>> {
-    if let Some(value) = find(name, scope) {
-        return Ok(value.clone());
-    }
-    let types = ["bool", "int", "uint", "double", "string", "bytes", "list", "map", "null_type", "type"];
-    match types.iter().find(|t| **t == name) {
-        Some(name) => Ok(Val::Type(name)),
-        None => failed(format!("undeclared reference to '{name}'")),
     }
 }

@@ -1,58 +1,89 @@
-//! CEL, the language of rules that users write, with what Kubernetes adds to it. The parser is the `cel` crate's; expressions are
-//! evaluated here, because every step must be counted: rules and objects are users' data.
+//! CEL with the libraries of Kubernetes. The parser is the `cel` crate's. Type checking, cost estimation and evaluation are done here,
+//! because expressions and objects are user input and all work on them must be counted.
 //!
 //! | module | what it does |
 //! |---|---|
-//! | [`value`] | values: those of an object are looked at where they are, and typed by its schema |
-//! | `eval` | expressions |
-//! | `library` | functions |
-//! | [`authorizer`] | what the author of a request may do besides |
-//! | [`device`] | selectors of devices |
-//! | [`check`] | names that an expression may use, without running it |
-//! | [`types`] | whether it fits the kinds that it speaks of |
+//! | `ast`, `macros` | helpers for the syntax tree; the macros that Kubernetes adds |
+//! | [`types`], [`schema`], `overloads` | static types; the types of a schema; the signatures of all functions |
+//! | [`check`], `literals` | type checking; checks of literal arguments |
+//! | [`cost`] | the static estimate of an expression's cost |
+//! | [`value`], `compare` | run-time values; their equality and order |
+//! | `eval`, `library`, `patterns` | evaluation; functions; the cache of regular expressions |
+//! | [`authorizer`] | the `authorizer` variable |
+//! | [`device`] | device selectors |
 
+mod ast;
 pub mod authorizer;
 pub mod check;
+mod compare;
+pub mod cost;
 pub mod device;
 mod eval;
 mod library;
+mod literals;
+mod macros;
+mod overloads;
+mod patterns;
+pub mod schema;
 pub mod types;
 pub mod value;
 
+use cel::common::ast::{Expr, IdedExpr, SourceInfo};
 use kontiki_base::limits;
-
-use cel::common::ast::{Expr, IdedExpr};
 
 pub use value::Val;
 
-/// What an expression may cost, in steps.
+/// The cost limit of one evaluation of one expression, in steps.
+pub const PER_CALL_STEPS: u64 = limits::CEL_STEPS as u64 / 10;
+
+/// A step is what Kubernetes charges for a variable, a field or a call. A tick is what it charges for one byte of a string.
+const TICKS_PER_STEP: u64 = 10;
+/// Bytes that can be compared or counted in one tick.
+const SCANNED_BYTES_PER_TICK: usize = 16;
+/// Maximum length of an evaluation error, which may quote its input.
+const MAX_ERROR_BYTES: usize = 512;
+
+/// The work that evaluations may still do. Time and allocated memory are both proportional to what is spent.
 #[derive(Debug)]
 pub struct Budget {
-    left: u64,
+    ticks: u64,
+    /// The regular expressions whose compilation this budget has already paid for.
+    patterns: patterns::Cache,
 }
 
 impl Budget {
-    /// So many steps.
+    /// A budget of so many steps.
     pub const fn new(steps: u64) -> Self {
-        Self { left: steps }
+        Self { ticks: steps.saturating_mul(TICKS_PER_STEP), patterns: patterns::Cache::new() }
     }
 
-    /// How many are left.
+    /// The steps that are left.
     pub const fn left(&self) -> u64 {
-        self.left
+        self.ticks / TICKS_PER_STEP
+    }
+
+    /// Runs one evaluation, which may spend at most [`PER_CALL_STEPS`] of this budget.
+    pub fn per_call<T>(&mut self, run: impl FnOnce(&mut Self) -> T) -> T {
+        let reserved = self.ticks.saturating_sub(PER_CALL_STEPS * TICKS_PER_STEP);
+        self.ticks -= reserved;
+        let result = run(self);
+        self.ticks += reserved;
+        result
     }
 
     fn spend(&mut self, steps: usize) -> Result<(), Fault> {
-        match self.left.checked_sub(steps as u64) {
-            Some(left) => {
-                self.left = left;
-                Ok(())
-            }
-            None => {
-                self.left = 0;
-                Err(Fault::Cost)
-            }
-        }
+        self.spend_ticks(steps.saturating_mul(TICKS_PER_STEP as usize))
+    }
+
+    /// Pays for comparing or counting bytes.
+    pub(crate) fn spend_scan(&mut self, bytes: usize) -> Result<(), Fault> {
+        self.spend_ticks(bytes / SCANNED_BYTES_PER_TICK)
+    }
+
+    fn spend_ticks(&mut self, ticks: usize) -> Result<(), Fault> {
+        let left = self.ticks.checked_sub(ticks as u64);
+        self.ticks = left.unwrap_or(0);
+        left.map(drop).ok_or(Fault::Cost)
     }
 }
 
@@ -67,12 +98,21 @@ pub enum Fault {
     Failed(String),
 }
 
-fn failed<T>(why: impl Into<String>) -> Result<T, Fault> {
-    Err(Fault::Failed(why.into()))
+fn fault(message: impl AsRef<str>) -> Fault {
+    let message = message.as_ref();
+    Fault::Failed(message[..message.floor_char_boundary(MAX_ERROR_BYTES)].to_owned())
+}
+
+fn failed<T>(message: impl AsRef<str>) -> Result<T, Fault> {
+    Err(fault(message))
 }
 
 /// Room for the deepest tree that [`limits::CEL_BYTES`] can make, in a debug build: most of it is never touched.
 const PARSER_STACK: usize = 256 << 20;
+/// Maximum number of errors that are reported for one expression.
+const MAX_ISSUES: usize = 10;
+/// A longer source line is not quoted under an error.
+const MAX_QUOTED_LINE_BYTES: usize = 256;
 
 fn too_deep() -> String {
     format!("the expression nests deeper than {} brackets or {} levels", limits::CEL_BRACKETS, limits::CEL_DEPTH)
@@ -81,23 +121,30 @@ fn too_deep() -> String {
 /// Reads an expression. Whoever walks its tree later has less room than this thread: one that is too deep does not leave it.
 fn parse(source: &str) -> Result<Program, String> {
     let brackets = u16::try_from(limits::CEL_BRACKETS).unwrap_or(u16::MAX);
-    let parser = cel::Env::stdlib().parser().enable_ident_escape_syntax(true).max_recursion_depth(brackets);
-    let expr = parser.parse(source).map_err(|errors| {
-        let stopped = |e: &cel::ParseError| e.msg.contains("Recursion limit");
-        let one = |e: &cel::ParseError| format!("ERROR: <input>:{}:{}: {}", e.pos.0, e.pos.1, e.msg);
-        if errors.errors.iter().any(stopped) { too_deep() } else { errors.errors.iter().map(one).collect::<Vec<_>>().join("\n") }
+    let parser = macros::environment()?.parser().enable_ident_escape_syntax(true).max_recursion_depth(brackets);
+    let (mut expr, source) = parser.parse_with_source_info(source).map_err(|errors| {
+        if errors.errors.iter().any(|error| error.msg.contains("Recursion limit")) {
+            return too_deep();
+        }
+        let describe = |error: &cel::ParseError| format!("ERROR: <input>:{}:{}: {}", error.pos.0, error.pos.1, error.msg);
+        errors.errors.iter().take(MAX_ISSUES).map(describe).collect::<Vec<_>>().join("\n")
     })?;
-    if is_deeper(&expr, limits::CEL_DEPTH) { Err(too_deep()) } else { Ok(Program { expr }) }
+    if is_deeper(&expr, limits::CEL_DEPTH) {
+        return Err(too_deep());
+    }
+    macros::resolve_qualified_names(&mut expr);
+    Ok(Program { expr, source })
 }
 
 fn is_deeper(expr: &IdedExpr, levels: usize) -> bool {
-    levels == 0 || check::below(expr).into_iter().any(|below| is_deeper(below, levels - 1))
+    levels == 0 || ast::children(expr).into_iter().any(|child| is_deeper(child, levels - 1))
 }
 
 /// An expression that was read.
 #[derive(Debug)]
 pub struct Program {
     expr: IdedExpr,
+    source: SourceInfo,
 }
 
 impl Program {
@@ -115,10 +162,16 @@ impl Program {
         })
     }
 
-    /// Whether the expression uses a name that is not bound in it.
+    /// Whether the expression refers to a variable. A comprehension variable of the same name does not count.
     pub fn uses(&self, name: &str) -> bool {
         fn within(expr: &IdedExpr, name: &str) -> bool {
-            matches!(&expr.expr, Expr::Ident(ident) if ident == name) || check::below(expr).into_iter().any(|below| within(below, name))
+            match &expr.expr {
+                Expr::Ident(ident) => ident == name,
+                Expr::Comprehension(each) if each.iter_var == name || each.accu_var == name || each.iter_var2.as_deref() == Some(name) => {
+                    within(&each.iter_range, name) || within(&each.accu_init, name)
+                }
+                _ => ast::children(expr).into_iter().any(|child| within(child, name)),
+            }
         }
         within(&self.expr, name)
     }
@@ -127,7 +180,23 @@ impl Program {
     pub fn eval<'v>(&'v self, names: &[(&str, Val<'v>)], budget: &mut Budget) -> Result<Val<'v>, Fault> {
         eval::eval(&self.expr, names, budget)
     }
+
+    /// Formats an error with the position of the node `id`, as cel-go does.
+    fn describe(&self, id: u64, message: &str) -> String {
+        let source = &self.source.source;
+        let offset = source.floor_char_boundary(self.source.offset_for(id).map_or(0, |(start, _)| start as usize));
+        let line_start = source[..offset].rfind('\n').map_or(0, |newline| newline + 1);
+        let line_number = source[..offset].matches('\n').count() + 1;
+        let column = source[line_start..offset].chars().count();
+        let error = format!("ERROR: <input>:{line_number}:{}: {message}", column + 1);
+        match source[line_start..].lines().next() {
+            Some(line) if line.len() <= MAX_QUOTED_LINE_BYTES => format!("{error}\n | {line}\n | {}^", ".".repeat(column)),
+            _ => error,
+        }
+    }
 }
 
+#[cfg(test)]
+mod fuzz;
 #[cfg(test)]
 mod tests;

@@ -2,6 +2,8 @@
 
 use serde_json::{Value, json};
 
+use super::overloads::Style;
+use super::types::Type;
 use super::*;
 
 fn run(source: &str, object: &Value, schema: &Value) -> Result<String, String> {
@@ -69,7 +71,7 @@ fn faults_are_named() {
         ("9223372036854775807 + 1", "integer overflow"),
         ("1 + 'a'", "no such overload: _+_(int, string)"),
         ("x", "undeclared reference to 'x'"),
-        ("self.a && true", "no such overload: int is no bool"),
+        ("self.a && true", "no such overload: expected bool, found int"),
         ("[0, 1].all(x, 1 / x == 1)", "division by zero"),
     ] {
         assert_eq!(run(source, &object, &Value::Null), Err(why.into()), "{source}");
@@ -124,17 +126,252 @@ fn work_has_an_end() {
 }
 
 #[test]
-fn names_are_checked_without_running() {
-    let schema = json!({"type": "object", "properties": {"l": {"type": "array", "items": {"type": "object", "properties": {"x": {"type": "integer"}}}}}});
-    let wrong = |source: &str| check::names(&Program::new(source).unwrap(), &[("self", Some(&schema))]);
-    for fine in
-        ["self.l.all(i, i.x > 0)", "self.l[0].x > 1 && size(self.l) > 0", "optional.none().hasValue()", "has(self.l) && type(1) == int"]
-    {
-        assert_eq!(wrong(fine), Vec::<String>::new(), "{fine}");
+fn lenient_check_refuses_only_what_cannot_be_evaluated() {
+    let items = json!({"type": "object", "properties": {"x": {"type": "integer"}}});
+    let schema = json!({"type": "object", "properties": {"l": {"type": "array", "items": items}}});
+    let errors = |source: &str| check::names(&Program::new(source).unwrap(), &[("self", Some(&schema)), ("authorizer", None)]);
+    for accepted in [
+        "self.l.all(i, i.x > 0) && self.l[0].x > 1 && size(self.l) > 0",
+        "optional.none().hasValue() || has(self.l) && type(1) == int",
+        "1 == 1.0 && [1, 'a'] + [true] != [] && (true ? 'a' : null) != null",
+        "[JSONPatch{op: 'add', value: Object.spec{a: 1}}]",
+    ] {
+        assert_eq!(errors(accepted), [""; 0], "{accepted}");
     }
-    assert_eq!(wrong("self.m == 1"), ["undefined field 'm'"]);
-    assert_eq!(wrong("self.l.all(i, i.y > 0)"), ["undefined field 'y'"]);
-    assert_eq!(wrong("self.l.filter(i, j)"), ["undeclared reference to 'j' (in container '')"]);
-    assert_eq!(wrong("frob(self)"), ["undeclared reference to 'frob' (in container '')"]);
-    assert!(Program::new("oldSelf.x == self.x").unwrap().uses("oldSelf") && !Program::new("self.x").unwrap().uses("oldSelf"));
+    assert_eq!(errors("frob"), ["ERROR: <input>:1:1: undeclared reference to 'frob' (in container '')\n | frob\n | ^"]);
+    for (refused, why) in [
+        ("self.m == 1", "undefined field 'm'"),
+        ("self.l.all(i, i.y > 0)", "undefined field 'y'"),
+        ("self.l.filter(i, j)", "undeclared reference to 'j'"),
+        ("frob(self)", "undeclared reference to 'frob'"),
+        ("format.frob()", "undeclared reference to 'format'"),
+        ("'a'.substring()", "no matching overload for 'substring'"),
+        ("'a'.reverse()", "no matching overload for 'reverse'"),
+        ("authorizer.check('get')", "no matching overload for 'check'"),
+        ("'%z'.format([1])", "unrecognized formatting clause"),
+        ("'a'.find('[')", "invalid find argument"),
+        ("timestamp('today')", "invalid timestamp argument"),
+    ] {
+        assert!(errors(refused).first().is_some_and(|error| error.contains(why)), "{refused}: {:?}", errors(refused));
+    }
+}
+
+#[test]
+fn uses_ignores_comprehension_variables() {
+    let uses = |source: &str| Program::new(source).unwrap().uses("oldSelf");
+    assert!(uses("oldSelf.x == self.x") && uses("oldSelf.all(oldSelf, true)"));
+    assert!(!uses("self.x") && !uses("self.all(oldSelf, oldSelf > 0)"));
+}
+
+/// Asserts that expressions pass the strict check and are true.
+fn assert_true(sources: &[&str]) {
+    let schema = json!({"type": "object", "properties": {
+        "set": {"type": "array", "x-kubernetes-list-type": "set", "items": {"type": "string"}},
+        "timeouts": {"type": "array", "items": {"type": "string", "format": "duration"}},
+        "ttl": {"type": "string", "format": "duration"},
+        "expiry": {"type": "string", "format": "date-time"},
+        "unset": {"type": "string", "nullable": true},
+    }});
+    let object = json!({"set": ["a", "b"], "timeouts": [], "ttl": "2 days", "expiry": "9999-12-31T23:59:59Z", "unset": null});
+    let decl = schema::Decl::for_rule(&schema, false).unwrap();
+    let mut failures = Vec::new();
+    for source in sources {
+        let program = Program::new(source).unwrap();
+        let errors = check::check(&program, &[("self", Type::of(&decl))], check::Mode::Strict, &mut Budget::new(100_000)).errors;
+        let value = program.eval(&[("self", Val::Data(&object, &schema))], &mut Budget::new(100_000));
+        if !errors.is_empty() || !matches!(value, Ok(Val::Bool(true))) {
+            failures.push(format!("{source}: {errors:?} {value:?}"));
+        }
+    }
+    assert_eq!(failures, [""; 0]);
+}
+
+#[test]
+fn macros_of_kubernetes_are_expanded() {
+    assert_true(&[
+        "[5, 6].all(i, v, v == i + 5) && {'a': 1}.exists(k, v, k == 'a' && v == 1)",
+        "[1, 1].existsOne(i, v, i == v) && !{'a': 1, 'b': 1}.exists_one(k, v, v == 1)",
+        "[0, 2].exists(i, v, 2 / v == i)",
+        "[5, 6].transformList(i, v, i * v) == [0, 6] && [5, 6].transformList(i, v, i > 0, v) == [6]",
+        "{'a': 1, 'b': 2}.transformMap(k, v, v > 1, v * 2) == {'b': 4} && ['a'].transformMap(i, v, v) == {0: 'a'}",
+        "{'a': 1}.transformMapEntry(k, v, {v: k}) == {1: 'a'}",
+        "['ccc', 'a', 'bb'].sortBy(s, s.size()) == ['a', 'bb', 'ccc']",
+        "optional.of(1).optMap(x, x + 1).value() == 2 && cel.bind(a, 2, a * a) == 4",
+    ]);
+    assert!(Program::new("[1].all(a, a, true)").unwrap_err().contains("duplicate variable name"));
+    assert!(run("[1, 2].transformMapEntry(i, v, {'a': v})", &Value::Null, &Value::Null).unwrap_err().contains("already exists"));
+}
+
+#[test]
+fn string_functions_match_kubernetes() {
+    assert_true(&[
+        r#"strings.quote('a"\né') == '"a\\"\\né"'"#,
+        "'héllo héllo'.lastIndexOf('llo', 7) == 2 && 'héllo héllo'.lastIndexOf('llo', 8) == 8 && 'abc'.indexOf('c', 9) == -1",
+        "'abc'.split('', 2) == ['a', 'bc'] && 'a,b,c'.split(',', 0) == []",
+        "'%x %X %x %o %b %b'.format(['hi', 255u, -255, 8u, true, 5]) == '6869 FF -ff 10 1 101'",
+        r#"'%s %s'.format([['a', 1.5], {'k': b'v'}]) == '["a", 1.500000] {"k":b"v"}'"#,
+        "'%.1f %e'.format([1234.56, 1052.032911275]) == '1,234.6 1.052033\u{202f}×\u{202f}10⁰³'",
+        "string(1e6) == '1e+06' && string(0.5) == '0.5'",
+        "!format.dns1123LabelPrefix().validate('a-').hasValue() && format.dns1123Label().validate('a-').hasValue()",
+    ]);
+}
+
+#[test]
+fn time_functions_match_kubernetes() {
+    assert_true(&[
+        "timestamp('2026-07-01T12:00:00Z').getHours('Europe/Berlin') == 14 && timestamp('2026-01-01T12:00:00Z').getHours('-08:00') == 4",
+        "timestamp('2026-01-01T01:00:00.5+01:00') == timestamp('2026-01-01T00:00:00Z') + duration('.5s')",
+        "duration('1.5s').getMilliseconds() == 1500 && duration('2562047h1ns') > duration('2562047h')",
+        "type(self.ttl) == google.protobuf.Duration && type(self.expiry) == google.protobuf.Timestamp",
+        "self.ttl == google.protobuf.Duration{seconds: 172800} && self.expiry.getFullYear() == 9999",
+        "self.timeouts.sum() == duration('0s')",
+    ]);
+}
+
+#[test]
+fn collections_and_optionals_match_kubernetes() {
+    assert_true(&[
+        "optional.unwrap([optional.of(1), optional.none()]) == [1] && [optional.of('a')].unwrapOpt() == ['a']",
+        "optional.of(1).orValue(1 / 0) == 1 && optional.of([1]).value() == [1]",
+        "[[[1], [2]], [[3]]].flatten(2) == [1, 2, 3]",
+        "self.set == ['b', 'a'] && self.set + ['a', 'c'] == ['c', 'b', 'a']",
+        "!has(self.unset) && self.?unset.orValue('x') == 'x'",
+        "{1u: 'a'}.all(k, type(k) == uint)",
+    ]);
+}
+
+#[test]
+fn addresses_and_versions_match_kubernetes() {
+    assert_true(&[
+        "!isIP('::ffff:1.2.3.4') && !isCIDR('::ffff:1.2.3.4/120') && type(ip('::1')) == net.IP",
+        "url('https://a/b c?k=x%20y+z').getQuery() == {'k': ['x y z']} && url('https://a/b c').getEscapedPath() == '/b%20c'",
+        "semver('1.0.0+a') == semver('1.0.0+b') && semver('v01.2', true) == semver('1.2.0')",
+        "!isSemver('1.0.0-') && !isSemver('1.0.0-01') && !isSemver('1.0-a', true)",
+        "!quantity('1e20').isInteger()",
+    ]);
+}
+
+/// An expression of a type. Type parameters stand for `int`.
+pub(super) fn sample(ty: &Type<'_>) -> String {
+    match ty {
+        Type::List(items) => return format!("[{}]", sample(items)),
+        Type::Map(keys, values) => return format!("{{{}: {}}}", sample(keys), sample(values)),
+        Type::Optional(value) => return format!("optional.of({})", sample(value)),
+        _ => {}
+    }
+    let source = match ty.name() {
+        "int" | "dyn" => "1",
+        "uint" => "1u",
+        "double" => "1.5",
+        "bool" => "true",
+        "string" => "'a'",
+        "bytes" => "b'a'",
+        "type" => "int",
+        types::DURATION => "duration('1s')",
+        types::TIMESTAMP => "timestamp(1)",
+        types::QUANTITY => "quantity('1')",
+        types::IP => "ip('::1')",
+        types::CIDR => "cidr('::1/64')",
+        types::URL => "url('/a?b=c')",
+        types::SEMVER => "semver('1.2.3')",
+        types::FORMAT => "format.uuid()",
+        types::AUTHORIZER => "authorizer",
+        types::PATH_CHECK => "authorizer.path('/')",
+        types::GROUP_CHECK => "authorizer.group('')",
+        types::RESOURCE_CHECK => "authorizer.requestResource",
+        types::DECISION => "authorizer.path('/').check('get')",
+        other => panic!("a signature names the unknown type {other:?}"),
+    };
+    source.to_owned()
+}
+
+/// The source of a call; `None` for a function that only macros call.
+pub(super) fn call_source(name: &str, style: Style, args: &[String]) -> Option<String> {
+    Some(match (name, args) {
+        ("@in", [a, b]) => format!("({a} in {b})"),
+        _ if name.contains('@') => return None,
+        _ if name.contains('_') => {
+            let mut parts = name.split('_');
+            let prefix = parts.next().unwrap_or_default();
+            format!("({prefix}{})", args.iter().zip(parts).map(|(arg, part)| format!("({arg}){part}")).collect::<String>())
+        }
+        (_, [receiver, rest @ ..]) if style == Style::Member => format!("({receiver}).{name}({})", rest.join(", ")),
+        _ => format!("{name}({})", args.join(", ")),
+    })
+}
+
+pub(super) fn permissive_authorizer() -> Val<'static> {
+    let user = crate::rbac::User::anonymous();
+    Val::Authorizer(authorizer::Authorizer::new(&|_, _, _| true, &user, authorizer::Resource::default()).into())
+}
+
+#[test]
+fn every_declared_overload_is_implemented() {
+    let mut failures = Vec::new();
+    for (name, overload) in overloads::ALL.iter().flat_map(|(name, all)| all.iter().map(move |overload| (name, overload))) {
+        let args: Vec<String> = overload.params.iter().map(sample).collect();
+        let Some(source) = call_source(name, overload.style, &args) else { continue };
+        let program = Program::new(&source).unwrap();
+        // A sample may be an invalid value, such as 'a' for a time zone. That is another error than a missing function.
+        let is_implemented = match program.eval(&[("authorizer", permissive_authorizer())], &mut Budget::new(100_000)) {
+            Ok(value) => [value.type_name(), "dyn"].contains(&overload.result.name()) || value.type_name() == types::AUTHORIZER,
+            Err(fault) => !fault.to_string().contains("no such overload") && !fault.to_string().contains("undeclared"),
+        };
+        if !is_implemented {
+            failures.push(source);
+        }
+    }
+    assert_eq!(failures, [""; 0]);
+}
+
+#[test]
+fn evaluation_allocates_in_proportion_to_its_budget() {
+    const STEPS: u64 = 50_000;
+    let big = "a".repeat(100_000);
+    let object = json!({"big": big, "blob": big, "l": vec![1; 1_000], "nested": vec![vec![1; 1_000]; 10]});
+    let schema = json!({"type": "object", "properties": {"blob": {"type": "string", "format": "byte"}}});
+    for source in [
+        "self.l.map(x, self.big)",
+        "self.l.map(x, self.blob)",
+        "self.l.map(x, bytes(self.big))",
+        "self.l.map(x, {self.big: 1})",
+        "self.l.map(x, string(self.nested))",
+        "self.l.map(x, self.nested).flatten(2)",
+        "self.l.map(x, self.l.map(y, {x: y}))",
+        "self.l.map(x, self.big).join()",
+        "'%s'.format([self.l.map(x, self.big)])",
+        "self.big.replace('', self.big)",
+        "self.big.split('')",
+        "self.big.findAll('')",
+        "self.l.exists(x, int(self.big) > 0)",
+        "self.l.exists(x, self.nested[self.big] > 0 || self[self.big] > 0)",
+        "self.l.map(x, authorizer.group(self.big).resource('a'))",
+    ] {
+        let program = Program::new(source).unwrap();
+        let names = [("self", Val::Data(&object, &schema)), ("authorizer", permissive_authorizer())];
+        let allocated = allocation_counter::measure(|| drop(program.eval(&names, &mut Budget::new(STEPS)))).bytes_total;
+        assert!(allocated < 200 * STEPS, "{source}: {allocated}");
+    }
+}
+
+#[test]
+fn values_and_types_cannot_grow_exponentially_or_nest_without_limit() {
+    let doubling = format!("[1]{}", ".map(a, {1: a, 2: a})".repeat(60));
+    assert_eq!(run(&doubling, &Value::Null, &Value::Null), Err(Fault::Cost.to_string()));
+    let deep = format!("[1]{}", ".map(a, [[[[[[[[a]]]]]]]])".repeat(20));
+    assert!(run(&deep, &Value::Null, &Value::Null).unwrap_err().contains("nests deeper"));
+    let doubling_type = Program::new(&format!("[1]{}", ".map(a, {a: a})".repeat(60))).unwrap();
+    assert_eq!(check::names(&doubling_type, &[]), [""; 0]);
+    let deepest = Program::new(&("1+".repeat(limits::CEL_DEPTH - 10) + "1")).unwrap();
+    let checked = check::check(&deepest, &[], check::Mode::Strict, &mut Budget::new(0));
+    assert_eq!(cost::estimate(&checked, &schema::MAP_KEY), limits::CEL_DEPTH as u64 - 10);
+    let big = json!("a".repeat(1 << 20));
+    assert_eq!(Val::list(vec![Val::of(&big, &Value::Null).unwrap(); 100]).to_json(), None);
+}
+
+#[test]
+fn sort_refuses_values_without_a_total_order() {
+    for source in ["[1.0, 0.0 / 0.0].sort()", "[1, 2.0].sort()", "[[1]].sort()"] {
+        assert!(run(source, &Value::Null, &Value::Null).unwrap_err().starts_with("list elements must"), "{source}");
+    }
 }

@@ -1,161 +1,287 @@
-//! An expression against the kinds that it speaks of: fields that they do not have, and operators between types that do not go together. What is
-//! not known, such as the result of most functions, is taken to fit.
+//! Static types, and the unification of types that contain type variables. The rules are those of cel-go's checker.
 
-use cel::common::ast::{CallExpr, ComprehensionExpr, Expr, IdedExpr, LiteralValue};
-use serde_json::Value;
+use std::fmt;
 
-use super::Program;
-use super::check::below;
+use super::schema::{Decl, Kind};
 use super::value::unescaped;
-use crate::row::Row;
 use crate::schema::{self, Node, SchemaNode};
-use crate::structural;
 
-const METADATA: &str = "io.k8s.apimachinery.pkg.apis.meta.v1.ObjectMeta";
+pub(super) const DURATION: &str = "google.protobuf.Duration";
+pub(super) const TIMESTAMP: &str = "google.protobuf.Timestamp";
+pub(super) const QUANTITY: &str = "kubernetes.Quantity";
+pub(super) const IP: &str = "net.IP";
+pub(super) const CIDR: &str = "net.CIDR";
+pub(super) const URL: &str = "kubernetes.URL";
+pub(super) const SEMVER: &str = "kubernetes.Semver";
+pub(super) const FORMAT: &str = "kubernetes.NamedFormat";
+pub(super) const AUTHORIZER: &str = "kubernetes.authorization.Authorizer";
+pub(super) const PATH_CHECK: &str = "kubernetes.authorization.PathCheck";
+pub(super) const GROUP_CHECK: &str = "kubernetes.authorization.GroupCheck";
+pub(super) const RESOURCE_CHECK: &str = "kubernetes.authorization.ResourceCheck";
+pub(super) const DECISION: &str = "kubernetes.authorization.Decision";
 
-/// What is known of a value.
-#[derive(Clone, Debug)]
+const PRIMITIVES: [&str; 6] = ["bool", "int", "uint", "double", "string", "bytes"];
+const OBJECT_META: &str = "io.k8s.apimachinery.pkg.apis.meta.v1.ObjectMeta";
+/// The number of type nodes that one operation visits. A chain of `map` calls can double the size of a type at each link; what lies
+/// beyond this limit is treated as `dyn`.
+const MAX_TYPE_NODES: usize = 128;
+
+/// The type that an identifier stands for, as in `type(x) == int`.
+pub(super) fn type_identifier(name: &str) -> Option<&'static str> {
+    let others = ["list", "map", "null_type", "type", "optional_type", DURATION, TIMESTAMP, IP, CIDR];
+    PRIMITIVES.into_iter().chain(others).find(|known| *known == name)
+}
+
+/// The static type of an expression.
+#[derive(Clone, Debug, PartialEq)]
 pub enum Type<'s> {
-    /// Nothing.
-    Unknown,
-    /// A number, a text or a truth value, by its name in CEL.
-    Scalar(&'static str),
-    /// A list of these.
+    /// Known only at run time.
+    Dyn,
+    /// The type of `null`.
+    Null,
+    /// A type without parameters or fields, by its name in CEL.
+    Named(&'static str),
+    /// A list, by its elements.
     List(Box<Self>),
-    /// A map from texts to these.
-    Map(Box<Self>),
+    /// A map, by its keys and values.
+    Map(Box<Self>, Box<Self>),
+    /// An optional, by its value.
+    Optional(Box<Self>),
+    /// An object with declared fields.
+    Object(Object<'s>),
+    /// A type variable.
+    Var(usize),
+}
+
+/// An object type. Two are the same only if they come from the same node of a schema.
+#[derive(Clone, Copy, Debug)]
+pub enum Object<'s> {
+    /// A part of a custom resource.
+    Declared(&'s Decl),
     /// A part of a built-in kind.
     BuiltIn(&'static SchemaNode),
-    /// A part of a custom resource.
-    Custom(&'s Value),
+}
+
+impl PartialEq for Object<'_> {
+    fn eq(&self, other: &Self) -> bool {
+        match (self, other) {
+            (Self::Declared(a), Self::Declared(b)) => std::ptr::eq(*a, *b),
+            (Self::BuiltIn(a), Self::BuiltIn(b)) => std::ptr::eq(*a, *b),
+            _ => false,
+        }
+    }
+}
+
+impl<'s> Object<'s> {
+    /// The type of a field, by its name in an expression.
+    pub(super) fn field(self, name: &str) -> Option<Type<'s>> {
+        match self {
+            Self::Declared(decl) => decl.field(&unescaped(name)).map(Type::of),
+            Self::BuiltIn(node) => node.fields.get(unescaped(name).as_str()).map(Type::built_in),
+        }
+    }
 }
 
 impl<'s> Type<'s> {
-    /// Of the objects of a kind.
-    pub fn of(row: &'s Row) -> Self {
-        match &row.own {
-            Some(own) => Self::custom(own.node()),
-            None => schema::schema_of(&row.gvk()).map_or(Self::Unknown, Self::BuiltIn),
+    /// `bool`.
+    pub const BOOL: Self = Self::Named("bool");
+    /// `int`.
+    pub const INT: Self = Self::Named("int");
+    /// `string`.
+    pub const STRING: Self = Self::Named("string");
+
+    /// The type of a declared value.
+    pub fn of(decl: &'s Decl) -> Self {
+        match &decl.kind {
+            Kind::Dyn => Self::Dyn,
+            Kind::Scalar(name) => Self::Named(name),
+            Kind::List(items) => Self::List(Box::new(Self::of(items))),
+            Kind::Map(values) => Self::Map(Box::new(Self::STRING), Box::new(Self::of(values))),
+            Kind::Object(..) => Self::Object(Object::Declared(decl)),
+            Kind::ObjectMeta => Self::of_built_in(schema::node(OBJECT_META)),
         }
+    }
+
+    /// The type of the objects of a built-in schema; `dyn` without one.
+    pub fn of_built_in(node: Option<&'static SchemaNode>) -> Self {
+        node.map_or(Self::Dyn, |node| Self::Object(Object::BuiltIn(node)))
     }
 
     fn built_in(node: &Node) -> Self {
         match node {
-            Node::Struct(name) => schema::node(name).map_or(Self::Unknown, Self::BuiltIn),
-            Node::Map(of) => Self::Map(Box::new(Self::built_in(of))),
-            Node::List(of) => Self::List(Box::new(Self::built_in(of))),
-            Node::String => Self::Scalar("string"),
-            Node::Integer(_) => Self::Scalar("int"),
-            Node::Boolean => Self::Scalar("bool"),
-            _ => Self::Unknown,
+            Node::Struct(name) => Self::of_built_in(schema::node(name)),
+            Node::Map(values) => Self::Map(Box::new(Self::STRING), Box::new(Self::built_in(values))),
+            Node::List(items) => Self::List(Box::new(Self::built_in(items))),
+            Node::String => Self::STRING,
+            Node::Integer(_) => Self::INT,
+            Node::Boolean => Self::BOOL,
+            _ => Self::Dyn,
         }
     }
 
-    fn custom(node: &'s Value) -> Self {
-        match node["type"].as_str() {
-            Some("string") => Self::Scalar("string"),
-            Some("integer") => Self::Scalar("int"),
-            Some("boolean") => Self::Scalar("bool"),
-            Some("array") => Self::List(Box::new(Self::custom(&node["items"]))),
-            Some("object") => Self::Custom(node),
-            _ => Self::Unknown,
-        }
-    }
-
-    /// `None`: there is no such field.
-    fn field(self, name: &str) -> Option<Self> {
+    /// Its name without parameters.
+    pub(super) fn name(&self) -> &'static str {
         match self {
-            Self::Unknown => Some(self),
-            Self::Scalar(_) | Self::List(_) => None,
-            Self::Map(of) => Some(*of),
-            Self::BuiltIn(node) => node.fields.get(name).map(Self::built_in),
-            Self::Custom(node) if name == "metadata" && node["properties"]["kind"].is_object() => schema::node(METADATA).map(Self::BuiltIn),
-            Self::Custom(node) => {
-                let keeps_more =
-                    ["x-kubernetes-preserve-unknown-fields", "x-kubernetes-embedded-resource"].iter().any(|word| node[word] == true);
-                structural::child(node, name).map(Self::custom).or((keeps_more || node["properties"].is_null()).then_some(Self::Unknown))
-            }
+            Self::Dyn | Self::Var(_) => "dyn",
+            Self::Null => "null_type",
+            Self::Named(name) => name,
+            Self::List(_) => "list",
+            Self::Map(..) => "map",
+            Self::Optional(_) => "optional_type",
+            Self::Object(_) => "object",
+        }
+    }
+
+    /// A copy in which `replace` has been applied to each parameter.
+    pub(super) fn map_parameters(&self, mut replace: impl FnMut(&Self) -> Self) -> Self {
+        match self {
+            Self::List(items) => Self::List(Box::new(replace(items))),
+            Self::Map(keys, values) => Self::Map(Box::new(replace(keys)), Box::new(replace(values))),
+            Self::Optional(value) => Self::Optional(Box::new(replace(value))),
+            other => other.clone(),
+        }
+    }
+
+    fn mentions(&self, var: usize) -> bool {
+        match self {
+            Self::Var(own) => *own == var,
+            Self::List(inner) | Self::Optional(inner) => inner.mentions(var),
+            Self::Map(keys, values) => keys.mentions(var) || values.mentions(var),
+            _ => false,
+        }
+    }
+
+    fn is_nullable(&self) -> bool {
+        match self {
+            Self::Named(name) => !PRIMITIVES.contains(name) && *name != "type",
+            other => matches!(other, Self::Null | Self::Optional(_) | Self::Object(_)),
+        }
+    }
+
+    fn is_at_least_as_general_as(&self, other: &Self) -> bool {
+        match (self, other) {
+            (Self::Dyn | Self::Var(_), _) => true,
+            (Self::List(a), Self::List(b)) | (Self::Optional(a), Self::Optional(b)) => a.is_at_least_as_general_as(b),
+            (Self::Map(a_keys, a), Self::Map(b_keys, b)) => a_keys.is_at_least_as_general_as(b_keys) && a.is_at_least_as_general_as(b),
+            _ => self == other,
+        }
+    }
+
+    /// The more general of two types that unify.
+    pub(super) fn most_general(&self, other: &Self) -> Self {
+        if self.is_at_least_as_general_as(other) { self } else { other }.clone()
+    }
+}
+
+impl fmt::Display for Type<'_> {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self {
+            Self::Null => f.write_str("null"),
+            Self::Named(DURATION) => f.write_str("duration"),
+            Self::Named(TIMESTAMP) => f.write_str("timestamp"),
+            Self::List(inner) | Self::Optional(inner) => write!(f, "{}({inner})", self.name()),
+            Self::Map(keys, values) => write!(f, "map({keys}, {values})"),
+            Self::Object(Object::Declared(Decl { kind: Kind::Object(name, _), .. })) => write!(f, "object({name:.64})"),
+            other => f.write_str(other.name()),
         }
     }
 }
 
-/// The type of an expression, and what does not fit in it. A name may have a dot: `variables.replicas`.
-pub fn check<'s>(program: &Program, names: &[(String, Type<'s>)]) -> (Type<'s>, Vec<String>) {
-    let mut check = Check { scope: names.to_vec(), wrong: Vec::new() };
-    (check.visit(&program.expr), check.wrong)
+/// The type variables of one expression, and what they are bound to.
+pub(super) struct Unifier<'s> {
+    bindings: Vec<Option<Type<'s>>>,
+    /// The earlier bindings of the variables that the current attempt has changed.
+    undo: Vec<(usize, Option<Type<'s>>)>,
+    fuel: usize,
+    /// Whether a variable that has to be two different types becomes `dyn`. Otherwise that is a mismatch.
+    widens: bool,
 }
 
-struct Check<'s> {
-    scope: Vec<(String, Type<'s>)>,
-    wrong: Vec<String>,
-}
-
-impl<'s> Check<'s> {
-    fn bound(&self, name: &str) -> Type<'s> {
-        self.scope.iter().rev().find(|(bound, _)| bound == name).map_or(Type::Unknown, |(_, of)| of.clone())
+impl<'s> Unifier<'s> {
+    pub(super) const fn new(widens: bool) -> Self {
+        Self { bindings: Vec::new(), undo: Vec::new(), fuel: 0, widens }
     }
 
-    fn fault(&mut self, what: String) -> Type<'s> {
-        if !self.wrong.contains(&what) {
-            self.wrong.push(what);
+    /// A new type variable.
+    pub(super) fn fresh(&mut self) -> Type<'s> {
+        self.bindings.push(None);
+        Type::Var(self.bindings.len() - 1)
+    }
+
+    /// Replaces the variables that are bound.
+    pub(super) fn resolve(&self, ty: &Type<'s>) -> Type<'s> {
+        self.substitute(ty, false, &mut { MAX_TYPE_NODES })
+    }
+
+    /// Replaces the variables that are bound, and the others by `dyn`.
+    pub(super) fn finish(&self, ty: &Type<'s>) -> Type<'s> {
+        self.substitute(ty, true, &mut { MAX_TYPE_NODES })
+    }
+
+    fn substitute(&self, ty: &Type<'s>, unbound_to_dyn: bool, fuel: &mut usize) -> Type<'s> {
+        if *fuel == 0 {
+            return Type::Dyn;
         }
-        Type::Unknown
-    }
-
-    fn visit(&mut self, expr: &IdedExpr) -> Type<'s> {
-        match &expr.expr {
-            Expr::Ident(name) => self.bound(name),
-            Expr::Literal(LiteralValue::Boolean(_)) => Type::Scalar("bool"),
-            Expr::Literal(LiteralValue::Int(_)) => Type::Scalar("int"),
-            Expr::Literal(LiteralValue::String(_)) => Type::Scalar("string"),
-            Expr::Select(select) => {
-                let found = match (self.visit(&select.operand), &select.operand.expr) {
-                    (Type::Unknown, Expr::Ident(name)) => Some(self.bound(&format!("{name}.{}", select.field))),
-                    (of, _) => of.field(&unescaped(&select.field)),
-                };
-                let found = found.unwrap_or_else(|| self.fault(format!("undefined field '{}'", select.field)));
-                if select.test { Type::Scalar("bool") } else { found }
-            }
-            Expr::Comprehension(each) => self.comprehension(each),
-            other => {
-                let parts: Vec<Type<'s>> = below(expr).into_iter().map(|part| self.visit(part)).collect();
-                if let Expr::Call(call) = other { self.call(call, &parts) } else { Type::Unknown }
-            }
+        *fuel -= 1;
+        match ty {
+            Type::Var(var) => match &self.bindings[*var] {
+                Some(bound) => self.substitute(bound, unbound_to_dyn, fuel),
+                None if unbound_to_dyn => Type::Dyn,
+                None => ty.clone(),
+            },
+            other => other.map_parameters(|parameter| self.substitute(parameter, unbound_to_dyn, fuel)),
         }
     }
 
-    fn call(&mut self, CallExpr { func_name: name, .. }: &CallExpr, args: &[Type<'s>]) -> Type<'s> {
-        let scalars: Vec<&str> = args.iter().filter_map(|of| if let Type::Scalar(name) = of { Some(*name) } else { None }).collect();
-        let all = |name: &str| scalars.iter().all(|of| *of == name);
-        let (fits, result) = match (name.as_str(), args) {
-            ("_[_]", [Type::List(of) | Type::Map(of), _]) => return (**of).clone(),
-            ("size" | "int", _) => return Type::Scalar("int"),
-            ("string", _) => return Type::Scalar("string"),
-            ("_==_" | "_!=_" | "_<_" | "_<=_" | "_>_" | "_>=_", _) => (scalars.first() == scalars.last(), Some("bool")),
-            ("_&&_" | "_||_" | "!_", _) => (all("bool"), Some("bool")),
-            ("_+_", _) => (all("int") || all("string"), scalars.first().copied()),
-            ("_-_" | "_*_" | "_/_" | "_%_", _) => (all("int"), scalars.first().copied()),
-            _ => return Type::Unknown,
+    /// Unifies each pair of types. If one pair does not match, no variable changes.
+    pub(super) fn unify_all<'t>(&mut self, pairs: impl IntoIterator<Item = (&'t Type<'s>, &'t Type<'s>)>) -> bool
+    where
+        's: 't,
+    {
+        self.undo.clear();
+        self.fuel = MAX_TYPE_NODES;
+        let matches = pairs.into_iter().all(|(a, b)| self.unify(a, b));
+        while !matches && let Some((var, earlier)) = self.undo.pop() {
+            self.bindings[var] = earlier;
+        }
+        matches
+    }
+
+    fn unify(&mut self, a: &Type<'s>, b: &Type<'s>) -> bool {
+        if self.fuel == 0 {
+            return true;
+        }
+        self.fuel -= 1;
+        if let Type::Var(var) = b
+            && let Some(matches) = self.bind(*var, a)
+        {
+            return matches;
+        }
+        match (a, b) {
+            (Type::Var(var), _) => self.bind(*var, b).unwrap_or(false),
+            (Type::Dyn, _) | (_, Type::Dyn) => true,
+            (Type::Null, other) | (other, Type::Null) => other.is_nullable(),
+            (Type::List(a), Type::List(b)) | (Type::Optional(a), Type::Optional(b)) => self.unify(a, b),
+            (Type::Map(a_keys, a), Type::Map(b_keys, b)) => self.unify(a_keys, b_keys) && self.unify(a, b),
+            _ => a == b,
+        }
+    }
+
+    /// Whether a variable can stand for a type. `None`: the variable is unbound, and the type contains it.
+    fn bind(&mut self, var: usize, ty: &Type<'s>) -> Option<bool> {
+        let earlier = self.bindings[var].clone();
+        let binding = match &earlier {
+            _ if *ty == Type::Var(var) => return Some(true),
+            None => ty.clone(),
+            Some(bound) if self.unify(ty, bound) => ty.most_general(bound),
+            Some(_) if self.widens => Type::Dyn,
+            Some(_) => return Some(false),
         };
-        if fits {
-            return result.map_or(Type::Unknown, Type::Scalar);
+        if self.resolve(&binding).mentions(var) {
+            return earlier.map(|_| true);
         }
-        let names: Vec<&str> = args.iter().map(|of| if let Type::Scalar(name) = of { *name } else { "dyn" }).collect();
-        self.fault(format!("found no matching overload for '{name}' applied to '({})'", names.join(", ")))
-    }
-
-    fn comprehension(&mut self, each: &ComprehensionExpr) -> Type<'s> {
-        let (first, second) = match self.visit(&each.iter_range) {
-            Type::List(of) if each.iter_var2.is_none() => (*of, Type::Unknown),
-            Type::List(of) => (Type::Scalar("int"), *of),
-            Type::Map(of) => (Type::Scalar("string"), *of),
-            _ => (Type::Unknown, Type::Unknown),
-        };
-        let outside = self.scope.len();
-        self.scope.extend([(each.accu_var.clone(), Type::Unknown), (each.iter_var.clone(), first)]);
-        self.scope.extend(each.iter_var2.clone().map(|name| (name, second)));
-        self.visit(&each.loop_step);
-        self.scope.truncate(outside);
-        Type::Unknown
+        self.undo.push((var, earlier));
+        self.bindings[var] = Some(binding);
+        Some(true)
     }
 }

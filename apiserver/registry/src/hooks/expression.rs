@@ -8,8 +8,6 @@ use crate::val::{NULL, list_at, str_at};
 
 /// What the expressions of policies may speak of.
 pub const NAMES: &[&str] = &["object", "oldObject", "request", "params", "namespaceObject", "variables", "authorizer"];
-/// The steps that one expression may take.
-const STEPS: u64 = limits::CEL_STEPS as u64 / 10;
 
 /// An expression. One that cannot be read fails whenever it is used: it was stored when less was checked.
 #[derive(Debug)]
@@ -28,11 +26,7 @@ impl Expression {
     /// Its value.
     pub fn eval<'v>(&'v self, names: &[(&str, Val<'v>)], budget: &mut Budget) -> Result<Val<'v>, Fault> {
         let program = self.program.as_ref().map_err(|why| Fault::Failed(format!("compilation error: {why}")))?;
-        let allowed = budget.left().min(STEPS);
-        let mut own = Budget::new(allowed);
-        let value = program.eval(names, &mut own);
-        *budget = Budget::new(budget.left() - (allowed - own.left()));
-        value
+        budget.per_call(|budget| program.eval(names, budget))
     }
 
     /// Whether it is true.

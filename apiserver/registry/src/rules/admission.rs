@@ -204,14 +204,14 @@ const MAX_CONDITIONS: usize = 64;
 /// What the conditions of webhooks may speak of.
 const WEBHOOK_NAMES: &[&str] = &["object", "oldObject", "request", "authorizer"];
 
-/// An expression can be read, and knows the names that it uses.
-fn compiled(expression: &Part<'_>, names: &[&str], e: &mut Errors) {
+/// An expression can be parsed, is well-typed, and can have one of the `result_types`. None allow any type.
+fn compiled(expression: &Part<'_>, names: &[&str], result_types: &[&str], e: &mut Errors) {
     if expression.text().trim().is_empty() {
         return;
     }
     let wrong = match Program::new(expression.text()) {
         Err(why) => vec![why],
-        Ok(program) => check::names(&program, &names.iter().map(|name| (*name, None)).collect::<Vec<_>>()),
+        Ok(program) => check::returning(&program, &names.iter().map(|name| (*name, None)).collect::<Vec<_>>(), result_types),
     };
     if !wrong.is_empty() {
         expression.invalid(e, format!("compilation failed: {}", wrong.join("\n")));
@@ -228,7 +228,7 @@ fn conditions(list: &Part<'_>, names: &[&str], e: &mut Errors) {
         if c.get("expression").text().trim().is_empty() {
             c.get("expression").required(e, "");
         }
-        compiled(&c.get("expression"), names, e);
+        compiled(&c.get("expression"), names, &["bool"], e);
         name.need_form(e, names::qualified_name);
         if !name.text().is_empty() && !seen.insert(name.text()) {
             name.duplicate(e);
@@ -273,7 +273,7 @@ fn policy(p: &Value, e: &mut Errors) {
         if v.get("expression").text().trim().is_empty() {
             v.get("expression").required(e, "expression is not specified");
         }
-        compiled(&v.get("expression"), &known, e);
+        compiled(&v.get("expression"), &known, &[], e);
     }
 }
 
@@ -290,8 +290,8 @@ fn validations(spec: &Part<'_>, known: &[&str], e: &mut Errors) {
         if v.get("expression").text().trim().is_empty() {
             v.get("expression").required(e, "expression is not specified");
         }
-        compiled(&v.get("expression"), known, e);
-        compiled(&v.get("messageExpression"), known, e);
+        compiled(&v.get("expression"), known, &["bool"], e);
+        compiled(&v.get("messageExpression"), known, &["string"], e);
         let message = v.get("message");
         if message.is_set() && message.text().trim().is_empty() {
             message.invalid(e, "message must be non-empty if specified");
@@ -304,7 +304,7 @@ fn validations(spec: &Part<'_>, known: &[&str], e: &mut Errors) {
     for note in notes.items() {
         note.get("key").need_form(e, names::qualified_name);
         note.get("valueExpression").need(e);
-        compiled(&note.get("valueExpression"), known, e);
+        compiled(&note.get("valueExpression"), known, &["string", "null_type"], e);
     }
 }
 
@@ -322,7 +322,7 @@ fn mutations(spec: &Part<'_>, known: &[&str], e: &mut Errors) {
                 (true, false) => patch.required(e, &format!("must be specified when patchType is {name}")),
                 (true, true) => {
                     patch.get("expression").need(e);
-                    compiled(&patch.get("expression"), known, e);
+                    compiled(&patch.get("expression"), known, &["list", "map"], e);
                 }
                 (false, true) => patch.forbidden(e, &format!("must not be specified when patchType is {}", kind.text())),
                 (false, false) => {}

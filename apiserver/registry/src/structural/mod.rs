@@ -4,13 +4,14 @@
 //! |---|---|
 //! | `shape` | unknown fields leave, defaults come, metadata gets its types |
 //! | `validate` | values against the schema; what was wrong before and is not changed does not count |
-//! | `rules` | what expressions ask of values |
+//! | `rules`, `field_path` | what expressions ask of values, and where their errors are reported |
 //! | `format`, `pattern` | what a text may look like |
 //! | [`check`] | whether a schema may stand in a definition |
 //!
 //! Schemas and objects are users' data: every walk counts its steps.
 
 pub mod check;
+mod field_path;
 pub mod format;
 pub mod pattern;
 mod rules;
@@ -24,6 +25,7 @@ use regex::Regex;
 use serde_json::{Map, Value, json};
 
 use crate::field::Errors;
+use crate::val::NULL;
 
 /// Fields that every object has, whatever its schema says.
 const OBJECT_FIELDS: [&str; 3] = ["apiVersion", "kind", "metadata"];
@@ -40,6 +42,12 @@ pub struct Schema {
 impl Schema {
     /// From `openAPIV3Schema` of a version. Patterns that are none, which old definitions may have, are passed over.
     pub fn new(openapi: &Value) -> Self {
+        let mut schema = Self::without_rules(openapi);
+        schema.programs = rules::compile(&schema.node);
+        schema
+    }
+
+    fn without_rules(openapi: &Value) -> Self {
         let hash = Self::hash_of(openapi);
         let mut node = openapi.clone();
         if node["properties"].is_object() {
@@ -57,8 +65,7 @@ impl Schema {
                 patterns.insert(text.to_owned(), compiled);
             }
         });
-        let programs = rules::compile(&node);
-        Self { hash, node, patterns, programs }
+        Self { hash, node, patterns, programs: rules::Programs::new() }
     }
 
     /// A number for the text of a schema (FNV-1a).
@@ -138,12 +145,29 @@ pub(crate) fn identity(node: &Value, item: &Value) -> Option<Value> {
 }
 
 /// The fields that tell the elements of a keyed list apart.
-fn identity_keys(node: &Value) -> impl Iterator<Item = &str> {
+pub(crate) fn identity_keys(node: &Value) -> impl Iterator<Item = &str> {
     node["x-kubernetes-list-map-keys"].as_array().into_iter().flatten().filter_map(Value::as_str)
 }
 
-/// The elements that a list had before, as those that it has now are compared with them: in a keyed list by their keys, in one without a
-/// type by their places, in any other not at all.
+/// Whether an update leaves a value as it was. The order of the elements of a map list does not matter.
+fn is_unchanged(value: &Value, old: &Value, node: &Value) -> bool {
+    match (value, old) {
+        (Value::Array(items), Value::Array(old_items)) if node["x-kubernetes-list-type"] == "map" && items.len() == old_items.len() => {
+            let mut before = Before::of(node, Some(old));
+            if before.by_key.len() < old_items.len() {
+                // The old list has duplicate keys.
+                return items == old_items;
+            }
+            items.iter().all(|item| before.take(item).is_some_and(|old| is_unchanged(item, old, &node["items"])))
+        }
+        (Value::Object(map), Value::Object(old_map)) if map.len() == old_map.len() => {
+            map.iter().all(|(key, value)| old_map.get(key).is_some_and(|old| is_unchanged(value, old, child(node, key).unwrap_or(&NULL))))
+        }
+        _ => value == old,
+    }
+}
+
+/// The elements that a list had before an update. Only those of a map list can be matched with the new ones, by their keys.
 struct Before<'a> {
     node: &'a Value,
     list: &'a [Value],
@@ -158,11 +182,16 @@ impl<'a> Before<'a> {
         Self { node, list, by_key }
     }
 
-    fn get(&self, item: &Value, i: usize) -> Option<&'a Value> {
-        match self.node["x-kubernetes-list-type"].as_str() {
-            None => self.list.get(i),
-            Some("map") if !self.list.is_empty() => self.by_key.get(&identity(self.node, item)?.to_string()).copied(),
-            Some(_) => None,
-        }
+    fn key(&self, item: &Value) -> Option<String> {
+        if self.by_key.is_empty() { None } else { identity(self.node, item).map(|key| key.to_string()) }
+    }
+
+    fn get(&self, item: &Value) -> Option<&'a Value> {
+        self.by_key.get(&self.key(item)?).copied()
+    }
+
+    /// Like [`Before::get`], and no other element is matched with the same old one.
+    fn take(&mut self, item: &Value) -> Option<&'a Value> {
+        self.by_key.remove(&self.key(item)?)
     }
 }

@@ -7,13 +7,18 @@ use kontiki_base::limits;
 
 /// Compiles an expression as Go reads it. It runs in linear time; one that would take more than [`limits::PATTERN_BYTES`] is an error.
 pub fn compile(go: &str) -> Result<Regex, String> {
-    let built =
-        RegexBuilder::new(&translate(go)).octal(true).size_limit(limits::PATTERN_BYTES).dfa_size_limit(limits::PATTERN_BYTES).build();
-    built.map_err(|e| match e {
+    let limit = limits::PATTERN_BYTES;
+    compile_within(go, limit)?.ok_or_else(|| format!("it compiles to more than {limit} bytes"))
+}
+
+/// Like [`compile`], with a lower limit. `None`: the expression needs more than `max_bytes`.
+pub fn compile_within(go: &str, max_bytes: usize) -> Result<Option<Regex>, String> {
+    match RegexBuilder::new(&translate(go)).octal(true).size_limit(max_bytes).dfa_size_limit(limits::PATTERN_BYTES).build() {
+        Ok(regex) => Ok(Some(regex)),
+        Err(regex::Error::CompiledTooBig(_)) => Ok(None),
         // The last line says what is wrong, those before it show where in the translation.
-        regex::Error::Syntax(text) => text.lines().last().unwrap_or_default().trim_start_matches("error: ").to_owned(),
-        other => other.to_string(),
-    })
+        Err(error) => Err(error.to_string().lines().last().unwrap_or_default().trim_start_matches("error: ").to_owned()),
+    }
 }
 
 /// The same expression in the words of the `regex` crate.

@@ -1,30 +1,38 @@
 //! `x-kubernetes-validations`: what a definition asks of values beyond their form, in CEL.
 
 use std::collections::BTreeMap;
-use std::sync::Arc;
+use std::fmt;
 
-use kontiki_base::limits;
 use serde_json::Value;
 
-use super::{Before, Schema, child, each};
+use super::{Before, Schema, each, field_path, is_unchanged};
 use crate::cel::{Budget, Fault, Program, Val};
 use crate::field::{Errors, Path, Reason};
-use crate::schema::json::Place;
+use crate::schema::json::REPORTED;
+use crate::val::{list_at, str_at};
 
-const WORD: &str = "x-kubernetes-validations";
+pub(super) const KEYWORD: &str = "x-kubernetes-validations";
+/// A longer result of a `messageExpression` is not used.
+const MAX_MESSAGE_BYTES: usize = 5 << 10;
+
+#[derive(Debug)]
+pub(super) struct Compiled {
+    pub(super) program: Program,
+    pub(super) uses_old_self: bool,
+}
 
 /// The expressions of a schema, by their text. Those that are none, which old definitions may have, are passed over.
-pub(super) type Programs = BTreeMap<String, Arc<Program>>;
+pub(super) type Programs = BTreeMap<String, Compiled>;
 
 pub(super) fn compile(schema: &Value) -> Programs {
     let mut all = Programs::new();
     each(schema, &mut |node| {
-        for rule in node[WORD].as_array().into_iter().flatten() {
+        for rule in list_at(node, &[KEYWORD]) {
             for source in ["rule", "messageExpression"].iter().filter_map(|word| rule[*word].as_str()) {
                 if !all.contains_key(source)
                     && let Ok(program) = Program::new(source)
                 {
-                    all.insert(source.to_owned(), Arc::new(program));
+                    all.insert(source.to_owned(), Compiled { uses_old_self: program.uses("oldSelf"), program });
                 }
             }
         }
@@ -45,41 +53,94 @@ pub(super) fn validate(schema: &Schema, object: &Value, old: Option<&Value>, ste
         errors.invalid(&Path::root(), Value::Null, why);
         return true;
     }
-    let mut walk = Walk { schema, left: steps as u64, errors };
-    // Without steps there is an error already.
-    let _ = walk.value(object, old, &schema.node, &Place::Root);
-    walk.left > 0
+    let mut budget = Budget::new(steps as u64);
+    let mut walk = Walk { programs: &schema.programs, budget: &mut budget, errors };
+    let _stopped_with_an_error =
+        walk.value(object, Old { value: old, may_ratchet: true }, false, &schema.node, &Location::At(&Path::root()));
+    budget.left() > 0
+}
+
+/// Checks the default of a node against the rules at and below the node: as an update that changes nothing, and as a new value.
+pub(super) fn validate_default(programs: &Programs, node: &Value, at: &Path, budget: &mut Budget) -> Errors {
+    let mut errors = Errors::default();
+    let default = &node["default"];
+    for old in [Some(default), None] {
+        let mut walk = Walk { programs, budget, errors: &mut errors };
+        let _stopped_with_an_error = walk.value(default, Old { value: old, may_ratchet: false }, false, node, &Location::At(at));
+        if !errors.is_empty() {
+            break;
+        }
+    }
+    errors
+}
+
+/// Where a value is. Unlike errors of the schema, errors of rules put the key of a map in brackets.
+enum Location<'a> {
+    At(&'a Path),
+    Field(&'a Location<'a>, &'a str),
+    Key(&'a Location<'a>, &'a dyn fmt::Display),
+}
+
+impl Location<'_> {
+    fn path(&self) -> Path {
+        match self {
+            Self::At(path) => (*path).clone(),
+            Self::Field(parent, name) => parent.path().child(name),
+            Self::Key(parent, key) => parent.path().key(&key.to_string()),
+        }
+    }
+}
+
+/// What a value was before an update.
+#[derive(Clone, Copy)]
+struct Old<'a> {
+    value: Option<&'a Value>,
+    /// Whether a rule is skipped if the value is unchanged.
+    may_ratchet: bool,
 }
 
 struct Walk<'s> {
-    schema: &'s Schema,
-    left: u64,
+    programs: &'s Programs,
+    budget: &'s mut Budget,
     errors: &'s mut Errors,
 }
 
-/// There are no steps left.
-struct Spent;
+/// No further rules are run: a cost limit is exceeded, or there are enough errors.
+struct Stop;
 
 impl Walk<'_> {
-    fn value(&mut self, value: &Value, old: Option<&Value>, node: &Value, at: &Place<'_>) -> Result<(), Spent> {
-        if value.is_null() {
+    /// `in_unchanged`: the value is a part of one that the update has not changed.
+    fn value(&mut self, value: &Value, old: Old<'_>, in_unchanged: bool, node: &Value, at: &Location<'_>) -> Result<(), Stop> {
+        if value.is_null() || node.is_null() {
             return Ok(());
         }
-        for rule in node[WORD].as_array().into_iter().flatten() {
-            self.rule(rule, value, old, node, at)?;
+        let rules = list_at(node, &[KEYWORD]);
+        let old_value = old.value.filter(|old| !old.is_null());
+        let worth_comparing = old.may_ratchet && (!rules.is_empty() || value.is_array());
+        let unchanged = in_unchanged || worth_comparing && old_value.is_some_and(|old| is_unchanged(value, old, node));
+        for rule in rules {
+            self.rule(rule, value, old_value, unchanged, node, at)?;
         }
         match value {
             Value::Object(map) => {
                 for (key, value) in map {
-                    if let Some(known) = child(node, key) {
-                        self.value(value, old.and_then(|old| old.get(key)), known, &Place::Key(at, key))?;
+                    let old = Old { value: old_value.and_then(|old| old.get(key)), ..old };
+                    match node["properties"].get(key) {
+                        Some(property) => self.value(value, old, unchanged, property, &Location::Field(at, key))?,
+                        None => self.value(value, old, unchanged, &node["additionalProperties"], &Location::Key(at, key))?,
                     }
                 }
             }
             Value::Array(items) => {
-                let before = Before::of(node, old);
-                for (i, item) in items.iter().enumerate() {
-                    self.value(item, before.get(item, i), &node["items"], &Place::Item(at, i))?;
+                let before = Before::of(node, old_value);
+                for (index, item) in items.iter().enumerate() {
+                    let old = match node["x-kubernetes-list-type"] {
+                        // A new CRD cannot use `oldSelf` here. Earlier releases allowed it and matched elements by index, and stored
+                        // rules keep that meaning.
+                        Value::Null => Old { value: before.list.get(index), may_ratchet: false },
+                        _ => Old { value: before.get(item), ..old },
+                    };
+                    self.value(item, old, unchanged, &node["items"], &Location::Key(at, &index))?;
                 }
             }
             _ => {}
@@ -87,63 +148,79 @@ impl Walk<'_> {
         Ok(())
     }
 
-    fn rule(&mut self, rule: &Value, value: &Value, old: Option<&Value>, node: &Value, at: &Place<'_>) -> Result<(), Spent> {
-        let source = rule["rule"].as_str().unwrap_or_default();
-        let Some(program) = self.schema.programs.get(source).cloned() else { return Ok(()) };
-        let (changes, optional) = (program.uses("oldSelf"), rule["optionalOldSelf"] == true);
-        // A rule about a change needs one; any other says nothing new about what is as it was.
-        if changes && old.is_none() && !optional || !changes && old == Some(value) {
+    fn rule(
+        &mut self,
+        rule: &Value,
+        value: &Value,
+        old: Option<&Value>,
+        unchanged: bool,
+        node: &Value,
+        at: &Location<'_>,
+    ) -> Result<(), Stop> {
+        let source = str_at(rule, &["rule"]);
+        // Finding the program takes time even if the rule is then skipped.
+        self.budget.spend_scan(64 + source.len()).map_err(|_| self.out_of_budget(node, at))?;
+        let Some(compiled) = self.programs.get(source) else { return Ok(()) };
+        let is_optional = rule["optionalOldSelf"] == true;
+        // A transition rule needs an old value. Any other rule does not apply to a value that is unchanged.
+        let is_skipped = if compiled.uses_old_self { old.is_none() && !is_optional } else { unchanged };
+        if is_skipped {
             return Ok(());
         }
-        let place = Path::new(&at.to_string());
-        let names = || -> Result<Vec<(&str, Val<'_>)>, Fault> {
-            let mut names = vec![("self", Val::of(value, node)?)];
-            let before = old.map(|old| Val::of(old, node)).transpose()?;
-            match (optional, before) {
-                (true, before) => names.push(("oldSelf", Val::Optional(before.map(Box::new)))),
-                (false, Some(before)) => names.push(("oldSelf", before)),
-                (false, None) => {}
-            }
-            Ok(names)
-        };
-        let said = rule["message"].as_str().map(str::trim).filter(|said| !said.is_empty());
-        match names().and_then(|names| self.run(&program, &names)) {
-            Ok(Val::Bool(true)) => {}
-            Ok(Val::Bool(false)) => {
-                let expression = rule["messageExpression"].as_str().and_then(|source| self.schema.programs.get(source)).cloned();
-                let made = expression.and_then(|program| match names().and_then(|names| self.run(&program, &names)) {
-                    Ok(Val::Text(text)) if !text.trim().is_empty() && !text.contains('\n') => Some(text.to_string()),
-                    _ => None,
-                });
-                let why = made.or(said.map(str::to_owned)).unwrap_or_else(|| format!("failed rule: {}", source.trim()));
-                self.broken(rule, value, &place, why);
-            }
-            Ok(other) => self.errors.push(Reason::Broken, &place, Value::Null, format!("rule {source:?} is of type {}", other.type_name())),
-            Err(Fault::Cost) => {
-                let why = "validation failed due to running out of cost budget, no further validation rules will be run";
-                self.errors.push(Reason::Broken, &place, Value::Null, why);
-                return Err(Spent);
-            }
-            Err(fault) => {
-                let why = format!("{fault} evaluating rule: {}", said.unwrap_or(source));
-                self.errors.push(Reason::Broken, &place, Value::Null, why);
-            }
+        let old = old.filter(|_| compiled.uses_old_self || rule["messageExpression"].is_string());
+        let run =
+            |program: &Program, budget: &mut Budget| budget.per_call(|budget| evaluate(program, value, old, is_optional, node, budget));
+        let outcome = run(&compiled.program, self.budget);
+        if matches!(outcome, Ok(Outcome::Holds)) {
+            return Ok(());
         }
-        Ok(())
+        let message = Some(str_at(rule, &["message"]).trim()).filter(|message| !message.is_empty());
+        let name = message.unwrap_or(source.trim());
+        let detail = match outcome {
+            Ok(_) => {
+                let expression = self.programs.get(str_at(rule, &["messageExpression"]));
+                let detail = match expression.map(|expression| run(&expression.program, self.budget)) {
+                    Some(Ok(Outcome::Message(text))) => text,
+                    Some(Err(Fault::Cost)) => {
+                        return Err(self.too_expensive("messageExpression", str_at(rule, &["messageExpression"]), node, at));
+                    }
+                    _ => message.map_or_else(|| format!("failed rule: {name}"), str::to_owned),
+                };
+                self.broken(rule, value, node, &at.path(), detail);
+                return self.go_on();
+            }
+            Err(Fault::Cost) => return Err(self.too_expensive("rule", name, node, at)),
+            Err(Fault::Failed(why)) if why.starts_with("no such overload") => {
+                format!("'{why}': call arguments did not match a supported operator, function or macro signature for rule: {name}")
+            }
+            Err(fault) => format!("{fault} evaluating rule: {name}"),
+        };
+        self.errors.invalid(&at.path(), str_at(node, &["type"]), detail);
+        self.go_on()
     }
 
-    /// One rule may take a part of the steps that all have together.
-    fn run<'v>(&mut self, program: &'v Program, names: &[(&str, Val<'v>)]) -> Result<Val<'v>, Fault> {
-        let allowed = self.left.min(limits::CEL_STEPS as u64 / 10);
-        let mut budget = Budget::new(allowed);
-        let result = program.eval(names, &mut budget);
-        self.left -= allowed - budget.left();
-        result
+    fn go_on(&self) -> Result<(), Stop> {
+        if self.errors.0.len() < REPORTED { Ok(()) } else { Err(Stop) }
     }
 
-    fn broken(&mut self, rule: &Value, value: &Value, at: &Path, why: String) {
-        let field = rule["fieldPath"].as_str().unwrap_or_default().trim_start_matches('.');
-        let at = if field.is_empty() { at.clone() } else { at.join(&Path::new(field)) };
+    fn too_expensive(&mut self, what: &str, name: &str, node: &Value, at: &Location<'_>) -> Stop {
+        if self.budget.left() == 0 {
+            return self.out_of_budget(node, at);
+        }
+        let detail =
+            format!("'{}': no further validation rules will be run due to call cost exceeds limit for {what}: {name}", Fault::Cost);
+        self.errors.invalid(&at.path(), str_at(node, &["type"]), detail);
+        Stop
+    }
+
+    fn out_of_budget(&mut self, node: &Value, at: &Location<'_>) -> Stop {
+        let detail = "validation failed due to running out of cost budget, no further validation rules will be run";
+        self.errors.invalid(&at.path(), str_at(node, &["type"]), detail);
+        Stop
+    }
+
+    fn broken(&mut self, rule: &Value, value: &Value, node: &Value, at: &Path, why: String) {
+        let at = at.join(&field_path::resolve(str_at(rule, &["fieldPath"]), node).unwrap_or_default());
         match rule["reason"].as_str().unwrap_or_default() {
             "FieldValueForbidden" => self.errors.forbidden(&at, why),
             "FieldValueRequired" => self.errors.required(&at, &why),
@@ -152,6 +229,36 @@ impl Walk<'_> {
             _ => self.errors.invalid(&at, value.clone(), why),
         }
     }
+}
+
+/// The value of a rule or of a message expression.
+enum Outcome {
+    Holds,
+    /// A string that can be shown as a message.
+    Message(String),
+    Other,
+}
+
+fn evaluate(
+    program: &Program,
+    value: &Value,
+    old: Option<&Value>,
+    is_optional: bool,
+    node: &Value,
+    budget: &mut Budget,
+) -> Result<Outcome, Fault> {
+    let mut names = vec![("self", Val::read(value, node, budget)?)];
+    let old = old.map(|old| Val::read(old, node, budget)).transpose()?;
+    let old = if is_optional { Some(Val::optional(old)) } else { old };
+    names.extend(old.map(|old| ("oldSelf", old)));
+    Ok(match program.eval(&names, budget)? {
+        Val::Bool(true) => Outcome::Holds,
+        Val::Text(text) => match text.trim() {
+            text if (1..=MAX_MESSAGE_BYTES).contains(&text.len()) && !text.contains('\n') => Outcome::Message(text.to_owned()),
+            _ => Outcome::Other,
+        },
+        _ => Outcome::Other,
+    })
 }
 
 #[cfg(test)]
@@ -185,7 +292,7 @@ mod tests {
         assert_eq!(texts(&schema, &spec(json!({"min": -1, "max": 2})), None), ["spec: Forbidden: failed rule: self.min >= 0"]);
         assert_eq!(
             texts(&schema, &spec(json!({"min": 1})), None)[0],
-            "spec: Invalid value: no such key: max evaluating rule: min may not be above max"
+            "spec: Invalid value: \"object\": no such key: max evaluating rule: min may not be above max"
         );
         let old = spec(json!({"min": 3, "max": 2, "name": "a"}));
         assert!(texts(&schema, &old, Some(&old)).is_empty(), "what is as it was is no error");
@@ -216,6 +323,48 @@ mod tests {
         let rule = json!([{"rule": "self.all(a, self.all(b, self.all(c, a + b + c >= 0)))"}]);
         let schema = json!({"type": "object", "properties": {"l": {"type": "array", "items": {"type": "integer"}, "x-kubernetes-validations": rule}}});
         let found = texts(&schema, &json!({"l": vec![1; 300]}), None);
-        assert!(found.len() == 1 && found[0].contains("running out of cost budget"), "{found:?}");
+        assert!(found.len() == 1 && found[0].contains("call cost exceeds limit for rule"), "{found:?}");
+    }
+
+    fn list_schema(list_type: Value, rule: &str) -> Value {
+        let items = json!({"type": "object", "properties": {"k": {"type": "integer", KEYWORD: [{"rule": rule}]}}});
+        let list = json!({"type": "array", "x-kubernetes-list-type": list_type, "x-kubernetes-list-map-keys": ["k"], "items": items});
+        json!({"type": "object", "properties": {"l": list, "other": {"type": "integer"}}})
+    }
+
+    #[test]
+    fn ratcheting_skips_the_elements_of_an_atomic_list_only_if_the_whole_list_is_unchanged() {
+        let old = json!({"l": [{"k": 0}]});
+        for (list_type, errors_after_append) in [(Value::Null, 1), (json!("atomic"), 1), (json!("set"), 1), (json!("map"), 0)] {
+            let schema = list_schema(list_type.clone(), "self > 0");
+            assert_eq!(texts(&schema, &json!({"l": [{"k": 0}], "other": 1}), Some(&old)), [""; 0], "{list_type}");
+            assert_eq!(texts(&schema, &json!({"l": [{"k": 0}, {"k": 1}]}), Some(&old)).len(), errors_after_append, "{list_type}");
+        }
+    }
+
+    #[test]
+    fn stored_transition_rules_in_plain_lists_are_still_enforced() {
+        let found = texts(&list_schema(Value::Null, "self == oldSelf"), &json!({"l": [{"k": 1}]}), Some(&json!({"l": [{"k": 0}]})));
+        assert_eq!(found, ["l[0].k: Invalid value: 1: failed rule: self == oldSelf"]);
+    }
+
+    #[test]
+    fn error_paths_put_map_keys_in_brackets() {
+        let values = json!({"type": "object", "properties": {"n": {"type": "integer", KEYWORD: [{"rule": "self > 0"}]}}});
+        let schema = json!({
+            "type": "object",
+            KEYWORD: [{"rule": "false", "fieldPath": ".map['a.b'].n"}],
+            "properties": {"map": {"type": "object", "additionalProperties": values}},
+        });
+        let expected = ["map[a.b].n: Invalid value: failed rule: false", "map[x].n: Invalid value: 0: failed rule: self > 0"];
+        assert_eq!(texts(&schema, &json!({"map": {"x": {"n": 0}}}), None), expected);
+    }
+
+    #[test]
+    fn cost_budget_is_shared_by_all_rules_of_an_object() {
+        let items = json!({"type": "integer", KEYWORD: [{"rule": "lists.range(self).size() > 0"}]});
+        let schema = json!({"type": "object", "properties": {"l": {"type": "array", "items": items}}});
+        let found = texts(&schema, &json!({"l": vec![900_000; 20]}), None);
+        assert!(found.len() == 1 && found[0].starts_with("l[11]: ") && found[0].contains("running out of cost budget"), "{found:?}");
     }
 }

@@ -7,7 +7,7 @@ use std::collections::BTreeSet;
 use kontiki_base::limits;
 use serde_json::{Map, Value};
 
-use super::{Before, OBJECT_FIELDS, Schema, child, format, identity};
+use super::{Before, OBJECT_FIELDS, Schema, child, format, identity, is_unchanged};
 use crate::field::{Errors, Path, Reason};
 use crate::schema::json::{Place, REPORTED};
 use crate::validate::{meta, names};
@@ -50,7 +50,7 @@ impl Walk<'_> {
             return;
         }
         self.own(value, old, node, at);
-        if self.errors.0.len() > before && old == Some(value) {
+        if self.errors.0.len() > before && old.is_some_and(|old| is_unchanged(value, old, node)) {
             self.errors.0.truncate(before);
         }
     }
@@ -147,7 +147,7 @@ impl Walk<'_> {
     fn list(&mut self, items: &[Value], old: Option<&Value>, node: &Value, at: &Place<'_>) {
         let before = Before::of(node, old);
         for (i, item) in items.iter().enumerate() {
-            self.value(item, before.get(item, i), &node["items"], &Place::Item(at, i));
+            self.value(item, before.get(item), &node["items"], &Place::Item(at, i));
         }
         if let Some(max) = node["maxItems"].as_u64().filter(|max| items.len() as u64 > *max) {
             self.too_many(at, items.len(), max);
@@ -382,5 +382,23 @@ mod tests {
         let (found, done) = within(20_000, &schema, &object, None);
         assert!(!done);
         assert!(found.0.last().unwrap().detail.contains("steps to be checked"), "{found:?}");
+    }
+
+    #[test]
+    fn ratcheting_keeps_the_errors_of_an_atomic_list_that_has_changed() {
+        let list = json!({"type": "array", "items": {"type": "integer", "maximum": 5}});
+        let schema = Schema::new(&json!({"type": "object", "properties": {"l": list, "other": {"type": "integer"}}}));
+        let old = json!({"l": [9]});
+        assert_eq!(texts(&schema, &json!({"l": [9], "other": 1}), Some(&old)), [""; 0]);
+        assert_eq!(texts(&schema, &json!({"l": [9, 1]}), Some(&old)).len(), 1);
+    }
+
+    #[test]
+    fn ratcheting_ignores_the_order_of_a_map_list() {
+        let mut node = schema().node;
+        node["properties"]["spec"]["properties"]["items"]["maxItems"] = json!(1);
+        let with_items = |first: &str, second: &str| json!({"spec": {"replicas": 1, "items": [{"name": first}, {"name": second}]}});
+        assert_eq!(texts(&Schema::new(&node), &with_items("b", "a"), Some(&with_items("a", "b"))), [""; 0]);
+        assert_eq!(texts(&Schema::new(&node), &with_items("a", "a"), Some(&with_items("a", "b"))).len(), 2);
     }
 }

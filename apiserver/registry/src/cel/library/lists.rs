@@ -1,171 +1,183 @@
-//! Lists, sets, and values that may be missing.
+//! Lists, sets and optionals.
 
 use std::cmp::Ordering;
+use std::sync::Arc;
 
 use cel::common::ast::operators as op;
+use jiff::SignedDuration;
 
-use super::{Budget, Result, failed, operators};
-use crate::cel::Fault;
+use super::{Budget, Outcome, Result, operators};
+use crate::cel::overloads::SORT_BY_KEYS;
 use crate::cel::value::Val;
+use crate::cel::{failed, fault};
 
-pub(super) const NAMES: &[&str] = &[
-    "distinct",
-    "first",
-    "flatten",
-    "hasValue",
-    "indexOf",
-    "isSorted",
-    "last",
-    "lastIndexOf",
-    "lists.range",
-    "max",
-    "min",
-    "optional.none",
-    "optional.of",
-    "optional.ofNonZeroValue",
-    "or",
-    "orValue",
-    "reverse",
-    "sets.contains",
-    "sets.equivalent",
-    "sets.intersects",
-    "slice",
-    "sort",
-    "sum",
-    "value",
-];
-
-pub(super) fn call<'v>(name: &str, args: &[Val<'v>], budget: &mut Budget) -> Option<Result<Val<'v>>> {
-    if let Some(found) = optionals(name, args) {
-        return Some(found);
-    }
-    if let ("lists.range", [Val::Int(n)]) = (name, args) {
-        return Some(budget.spend(usize::try_from(*n).unwrap_or(0)).map(|()| Val::list((0..*n).map(Val::Int).collect())));
-    }
-    let (first, rest) = args.split_first()?;
-    let items = match first.items()? {
-        Ok(items) => items,
-        Err(fault) => return Some(Err(fault)),
-    };
-    if let Err(fault) = budget.spend(items.len()) {
-        return Some(Err(fault));
-    }
-    if name.starts_with("sets.") {
-        let other = match rest.first()?.items()? {
-            Ok(other) => other,
-            Err(fault) => return Some(Err(fault)),
-        };
-        return sets(name, &items, &other, budget);
-    }
-    if rest.is_empty() { alone(name, items, budget) } else { with(name, &items, rest, budget) }
+pub(super) fn call<'v>(name: &str, args: &[Val<'v>], budget: &mut Budget) -> Outcome<'v> {
+    Ok(Some(match (name, args) {
+        (_, [list, rest @ ..]) if list.is_list() && !name.starts_with("optional.of") => return list_function(name, list, rest, budget),
+        ("optional.none", []) => Val::Optional(None),
+        ("optional.ofNonZeroValue", [value]) if is_zero(value) => Val::Optional(None),
+        ("optional.of" | "optional.ofNonZeroValue", [value]) => Val::optional(Some(value.clone().nestable(budget)?)),
+        ("hasValue", [Val::Optional(value)]) => Val::Bool(value.is_some()),
+        ("value", [Val::Optional(value)]) => value.as_deref().cloned().ok_or_else(|| fault("optional.none() dereference"))?,
+        ("lists.range", [Val::Int(len)]) => {
+            budget.spend(usize::try_from(*len).unwrap_or(0))?;
+            Val::list((0..*len).map(Val::Int).collect())
+        }
+        _ => return Ok(None),
+    }))
 }
 
-fn optionals<'v>(name: &str, args: &[Val<'v>]) -> Option<Result<Val<'v>>> {
-    let zero = |value: &Val<'v>| match value {
+fn is_zero(value: &Val<'_>) -> bool {
+    match value {
         Val::Null | Val::Bool(false) | Val::Int(0) | Val::Uint(0) => true,
         Val::Double(d) => *d == 0.0,
-        Val::Text(text) => text.is_empty(),
-        Val::Bytes(bytes) => bytes.is_empty(),
+        Val::Text(_) | Val::Bytes(_) => value.byte_len() == 0,
+        Val::Duration(duration) => duration.is_zero(),
         other => other.size() == Some(0),
+    }
+}
+
+fn list_function<'v>(name: &str, list: &Val<'v>, rest: &[Val<'v>], budget: &mut Budget) -> Outcome<'v> {
+    let len = list.size().unwrap_or(0);
+    let index = |position: Option<usize>| Val::Int(position.map_or(-1, |position| position as i64));
+    Ok(Some(match (name, rest) {
+        ("first", []) => Val::optional(list.item(0, budget)?),
+        ("last", []) => Val::optional(list.item(len.saturating_sub(1), budget)?),
+        ("indexOf", [wanted]) => index(list.position(wanted, 0..len, budget)?),
+        ("lastIndexOf", [wanted]) => index(list.position(wanted, (0..len).rev(), budget)?),
+        ("slice", [Val::Int(start), Val::Int(end)]) => slice(list, *start, *end, budget)?,
+        ("reverse", []) => Val::list(list.items(budget)?.into_iter().rev().collect()),
+        ("distinct", []) => distinct(list, budget)?,
+        ("flatten", []) => flatten(list, 1, budget)?,
+        ("flatten", [Val::Int(depth)]) => flatten(list, *depth, budget)?,
+        ("sum", []) => sum(list, budget)?,
+        ("min", []) => extreme(name, list, Ordering::Less, budget)?,
+        ("max", []) => extreme(name, list, Ordering::Greater, budget)?,
+        ("isSorted", []) => Val::Bool(is_sorted(list, budget)?),
+        ("sort", []) => sort(list, list, budget)?,
+        (SORT_BY_KEYS, [keys]) => sort(list, keys, budget)?,
+        ("optional.unwrap" | "unwrapOpt", []) => unwrap(list, budget)?,
+        ("sets.contains", [other]) if other.is_list() => Val::Bool(!any_membership(other, list, false, budget)?),
+        ("sets.intersects", [other]) if other.is_list() => Val::Bool(any_membership(list, other, true, budget)?),
+        ("sets.equivalent", [other]) if other.is_list() => {
+            Val::Bool(!any_membership(other, list, false, budget)? && !any_membership(list, other, false, budget)?)
+        }
+        _ => return Ok(None),
+    }))
+}
+
+/// Whether one of `elements` is in `set`, or with `member` false, whether one is not.
+fn any_membership<'v>(elements: &Val<'v>, set: &Val<'v>, member: bool, budget: &mut Budget) -> Result<bool> {
+    for element in elements.items(budget)? {
+        if set.has_element(&element, budget)? == member {
+            return Ok(true);
+        }
+    }
+    Ok(false)
+}
+
+fn slice<'v>(list: &Val<'v>, start: i64, end: i64, budget: &mut Budget) -> Result<Val<'v>> {
+    let len = list.size().unwrap_or(0);
+    let problem = match (usize::try_from(start), usize::try_from(end)) {
+        (Ok(start), Ok(end)) if start > end => "start index must be less than or equal to end index".to_owned(),
+        (Ok(_), Ok(end)) if end > len => format!("list is length {len}"),
+        (Ok(start), Ok(end)) => {
+            budget.spend(end - start)?;
+            return (start..end).filter_map(|index| list.item(index, budget).transpose()).collect::<Result<_>>().map(Val::list);
+        }
+        _ => "negative indexes not supported".to_owned(),
     };
-    Some(match (name, args) {
-        ("optional.none", []) => Ok(Val::Optional(None)),
-        ("optional.of", [value]) => Ok(Val::Optional(Some(Box::new(value.clone())))),
-        ("optional.ofNonZeroValue", [value]) => Ok(Val::Optional((!zero(value)).then(|| Box::new(value.clone())))),
-        ("hasValue", [Val::Optional(value)]) => Ok(Val::Bool(value.is_some())),
-        ("value", [Val::Optional(value)]) => value.as_deref().cloned().ok_or_else(|| Fault::Failed("optional.none() dereference".into())),
-        ("orValue", [Val::Optional(value), other]) => Ok(value.as_deref().unwrap_or(other).clone()),
-        ("or", [Val::Optional(None), other @ Val::Optional(_)]) => Ok(other.clone()),
-        ("or", [value @ Val::Optional(_), Val::Optional(_)]) => Ok(value.clone()),
-        _ => return None,
+    failed(format!("cannot slice({start}, {end}), {problem}"))
+}
+
+fn distinct<'v>(list: &Val<'v>, budget: &mut Budget) -> Result<Val<'v>> {
+    let mut unique = Vec::new();
+    for (index, item) in list.items(budget)?.into_iter().enumerate() {
+        if list.position(&item, 0..index, budget)?.is_none() {
+            unique.push(item);
+        }
+    }
+    Ok(Val::list(unique))
+}
+
+fn flatten<'v>(list: &Val<'v>, depth: i64, budget: &mut Budget) -> Result<Val<'v>> {
+    fn append<'v>(flat: &mut Vec<Val<'v>>, list: &Val<'v>, depth: i64, budget: &mut Budget) -> Result<()> {
+        for item in list.items(budget)? {
+            if item.is_list() && depth > 0 {
+                append(flat, &item, depth - 1, budget)?;
+            } else {
+                flat.push(item);
+            }
+        }
+        Ok(())
+    }
+    if depth < 0 {
+        return failed("level must be non-negative");
+    }
+    let mut flat = Vec::new();
+    append(&mut flat, list, depth, budget)?;
+    Ok(Val::list(flat))
+}
+
+fn unwrap<'v>(list: &Val<'v>, budget: &mut Budget) -> Result<Val<'v>> {
+    let mut values = Vec::new();
+    for item in list.items(budget)? {
+        let Val::Optional(value) = item else { return failed(format!("no such overload: cannot unwrap {}", item.type_name())) };
+        values.extend(value.map(Arc::unwrap_or_clone));
+    }
+    Ok(Val::list(values))
+}
+
+fn sum<'v>(list: &Val<'v>, budget: &mut Budget) -> Result<Val<'v>> {
+    let items = list.items(budget)?;
+    let zero = match (items.first(), list) {
+        (Some(Val::Uint(_)), _) => Val::Uint(0),
+        (Some(Val::Double(_)), _) => Val::Double(0.0),
+        (Some(Val::Duration(_)), _) => Val::Duration(SignedDuration::ZERO),
+        (None, Val::Data(_, node)) if node["items"]["type"] == "number" => Val::Double(0.0),
+        (None, Val::Data(_, node)) if node["items"]["format"] == "duration" => Val::Duration(SignedDuration::ZERO),
+        _ => Val::Int(0),
+    };
+    items.iter().try_fold(zero, |total, item| {
+        operators::arithmetic(op::ADD, &total, item)?.ok_or_else(|| fault(format!("no such overload: sum of {}", item.type_name())))
     })
 }
 
-fn sets<'v>(name: &str, a: &[Val<'v>], b: &[Val<'v>], budget: &mut Budget) -> Option<Result<Val<'v>>> {
-    let mut has = |list: &[Val<'v>], element: &Val<'v>| {
-        for item in list {
-            if item.equals(element, budget)? {
-                return Ok(true);
-            }
-        }
-        Ok(false)
-    };
-    let mut all = |list: &[Val<'v>], within: &[Val<'v>]| {
-        for element in list {
-            if !has(within, element)? {
-                return Ok(false);
-            }
-        }
-        Ok(true)
-    };
-    let found = match name {
-        "sets.contains" => all(b, a),
-        "sets.equivalent" => all(a, b).and_then(|one| Ok(one && all(b, a)?)),
-        "sets.intersects" => {
-            a.iter().try_fold(false, |found, element| Ok(found || !b.is_empty() && all(std::slice::from_ref(element), b)?))
-        }
-        _ => return None,
-    };
-    Some(found.map(Val::Bool))
+fn order<'v>(a: &Val<'v>, b: &Val<'v>, budget: &mut Budget) -> Result<Ordering> {
+    budget.spend_scan(a.byte_len().min(b.byte_len()))?;
+    a.order(b).ok_or_else(|| fault(format!("no such overload: cannot compare {} with {}", a.type_name(), b.type_name())))
 }
 
-/// Functions of a list alone.
-fn alone<'v>(name: &str, mut items: Vec<Val<'v>>, budget: &mut Budget) -> Option<Result<Val<'v>>> {
-    let ordered = items.windows(2).all(|pair| pair[0].order(&pair[1]).is_some());
-    let none = || failed(format!("{name} called on empty list"));
-    Some(match name {
-        "isSorted" if ordered => Ok(Val::Bool(items.is_sorted_by(|a, b| a.order(b) != Some(Ordering::Greater)))),
-        "min" if ordered => items.into_iter().reduce(|a, b| if b.order(&a) == Some(Ordering::Less) { b } else { a }).map_or_else(none, Ok),
-        "max" if ordered => {
-            items.into_iter().reduce(|a, b| if b.order(&a) == Some(Ordering::Greater) { b } else { a }).map_or_else(none, Ok)
-        }
-        "sort" if ordered => {
-            items.sort_by(|a, b| a.order(b).unwrap_or(Ordering::Equal));
-            Ok(Val::list(items))
-        }
-        "sum" => {
-            let mut all = items.into_iter();
-            let Some(first) = all.next() else { return Some(Ok(Val::Int(0))) };
-            all.try_fold(first, |sum, item| {
-                operators::call(op::ADD, &[sum, item], budget).unwrap_or_else(|| failed("no such overload: sum"))
-            })
-        }
-        "reverse" => {
-            items.reverse();
-            Ok(Val::list(items))
-        }
-        "first" => Ok(Val::Optional(items.into_iter().next().map(Box::new))),
-        "last" => Ok(Val::Optional(items.pop().map(Box::new))),
-        "flatten" => {
-            let flat = items.into_iter().map(|item| item.items().unwrap_or_else(|| Ok(vec![item]))).collect::<Result<Vec<_>>>();
-            flat.map(|flat| Val::list(flat.into_iter().flatten().collect()))
-        }
-        "distinct" => {
-            let mut out: Vec<Val<'v>> = Vec::new();
-            for item in items {
-                let known = out.iter().try_fold(false, |known, other| Ok(known || other.equals(&item, budget)?));
-                match known {
-                    Ok(true) => {}
-                    Ok(false) => out.push(item),
-                    Err(fault) => return Some(Err(fault)),
-                }
-            }
-            Ok(Val::list(out))
-        }
-        _ => return None,
-    })
+fn extreme<'v>(name: &str, list: &Val<'v>, wanted: Ordering, budget: &mut Budget) -> Result<Val<'v>> {
+    let mut items = list.items(budget)?.into_iter();
+    let first = items.next().ok_or_else(|| fault(format!("{name} called on empty list")))?;
+    items.try_fold(first, |best, item| Ok(if order(&item, &best, budget)? == wanted { item } else { best }))
 }
 
-fn with<'v>(name: &str, items: &[Val<'v>], rest: &[Val<'v>], budget: &mut Budget) -> Option<Result<Val<'v>>> {
-    let mut is = |item: &Val<'v>| item.equals(&rest[0], budget).unwrap_or(false);
-    let found = match (name, rest) {
-        ("indexOf", [_]) => items.iter().position(&mut is),
-        ("lastIndexOf", [_]) => items.iter().rposition(&mut is),
-        ("slice", [Val::Int(from), Val::Int(to)]) => {
-            let range = usize::try_from(*from).ok().zip(usize::try_from(*to).ok()).and_then(|(from, to)| items.get(from..to));
-            return Some(range.map_or_else(|| failed(format!("cannot slice({from}, {to})")), |items| Ok(Val::list(items.to_vec()))));
+fn is_sorted(list: &Val<'_>, budget: &mut Budget) -> Result<bool> {
+    for pair in list.items(budget)?.windows(2) {
+        if order(&pair[0], &pair[1], budget)?.is_gt() {
+            return Ok(false);
         }
-        _ => return None,
-    };
-    Some(Ok(Val::Int(found.map_or(-1, |i| i as i64))))
+    }
+    Ok(true)
+}
+
+/// Sorts a list by a list of keys that has the same length.
+fn sort<'v>(list: &Val<'v>, keys: &Val<'v>, budget: &mut Budget) -> Result<Val<'v>> {
+    let keys = keys.items(budget)?;
+    // Sorting panics unless the order is total, which it is neither for NaN nor for a mix of integers and doubles.
+    if keys.iter().any(|key| key.type_name() != keys[0].type_name()) {
+        return failed("list elements must have the same type");
+    }
+    let bytes: usize = keys.iter().map(Val::byte_len).sum();
+    let rounds = keys.len().max(1).ilog2() as usize + 1;
+    budget.spend_ticks(keys.len() * rounds)?;
+    budget.spend_scan(bytes.saturating_mul(rounds))?;
+    if keys.iter().any(|key| key.order(key).is_none()) {
+        return failed("list elements must be comparable");
+    }
+    let mut pairs: Vec<(Val<'v>, Val<'v>)> = keys.into_iter().zip(list.items(budget)?).collect();
+    pairs.sort_by(|(a, _), (b, _)| a.order(b).unwrap_or(Ordering::Equal));
+    Ok(Val::list(pairs.into_iter().map(|(_, item)| item).collect()))
 }

@@ -1,167 +1,111 @@
-//! Operators.
-
-use std::cmp::Ordering;
+//! Operators, and the functions that take less than linear time in the length of a string.
 
 use cel::common::ast::operators as op;
-use serde_json::Value;
 
-use super::{Budget, Result, failed};
-use crate::cel::Fault;
+use super::{Budget, Outcome, Result, convert, time};
 use crate::cel::value::Val;
-use crate::structural::identity;
+use crate::cel::{failed, fault};
 
-pub(super) const NAMES: &[&str] = &[
-    op::ADD,
-    op::SUBSTRACT,
-    op::MULTIPLY,
-    op::DIVIDE,
-    op::MODULO,
-    op::NEGATE,
-    op::LOGICAL_NOT,
-    op::LOGICAL_AND,
-    op::LOGICAL_OR,
-    op::CONDITIONAL,
-    op::EQUALS,
-    op::NOT_EQUALS,
-    op::LESS,
-    op::LESS_EQUALS,
-    op::GREATER,
-    op::GREATER_EQUALS,
-    op::IN,
-    op::INDEX,
-    op::OPT_INDEX,
-    op::OPT_SELECT,
-    op::NOT_STRICTLY_FALSE,
-];
-
-pub(super) fn call<'v>(name: &str, args: &[Val<'v>], budget: &mut Budget) -> Option<Result<Val<'v>>> {
-    Some(match (name, args) {
-        (op::EQUALS, [a, b]) => a.equals(b, budget).map(Val::Bool),
-        (op::NOT_EQUALS, [a, b]) => a.equals(b, budget).map(|same| Val::Bool(!same)),
-        (op::LESS | op::LESS_EQUALS | op::GREATER | op::GREATER_EQUALS, [a, b]) => {
-            let order = a.order(b)?;
-            Ok(Val::Bool(match name {
-                op::LESS => order == Ordering::Less,
-                op::LESS_EQUALS => order != Ordering::Greater,
-                op::GREATER => order == Ordering::Greater,
-                _ => order != Ordering::Less,
-            }))
+pub(super) fn call<'v>(name: &str, args: &[Val<'v>], budget: &mut Budget) -> Outcome<'v> {
+    Ok(Some(match (name, args) {
+        (op::EQUALS, [a, b]) => Val::Bool(a.equals(b, budget)?),
+        (op::NOT_EQUALS, [a, b]) => Val::Bool(!a.equals(b, budget)?),
+        (op::LESS | op::LESS_EQUALS | op::GREATER | op::GREATER_EQUALS, [a, b]) => return compare(name, a, b, budget),
+        (op::LOGICAL_NOT, [Val::Bool(b)]) => Val::Bool(!b),
+        (op::NEGATE, [Val::Int(i)]) => Val::Int(i.checked_neg().ok_or_else(|| fault("integer overflow"))?),
+        (op::NEGATE, [Val::Double(d)]) => Val::Double(-d),
+        (op::IN, [element, list]) if list.is_list() => Val::Bool(list.has_element(element, budget)?),
+        (op::IN, [key, map @ Val::Domains(_)]) => Val::Bool(map.entry(key, budget)?.is_some()),
+        (op::IN, [key, map]) if map.is_map() => Val::Bool(map.get(key, budget)?.is_some()),
+        (op::OPT_INDEX | op::OPT_SELECT, [operand, key]) | (op::INDEX, [operand @ Val::Optional(_), key]) => {
+            Val::optional(lookup(operand, key, budget)?)
         }
-        (op::LOGICAL_NOT, [Val::Bool(b)]) => Ok(Val::Bool(!b)),
-        (op::NEGATE, [Val::Int(i)]) => whole(i.checked_neg()),
-        (op::NEGATE, [Val::Double(d)]) => Ok(Val::Double(-d)),
-        (op::IN, [element, all]) => contains(element, all, budget)?,
-        (op::INDEX, [of, key]) => index(of, key),
-        (op::OPT_INDEX | op::OPT_SELECT, [of, key]) => {
-            let found = match of {
-                Val::Optional(None) => Ok(None),
-                Val::Optional(Some(of)) => of.get(key),
-                of => of.get(key),
-            };
-            found.map(|found| Val::Optional(found.map(Box::new)))
+        (op::INDEX, [operand, key]) => match operand.get(key, budget)? {
+            Some(found) => found,
+            None => {
+                budget.spend_ticks(key.byte_len())?;
+                let problem = if operand.is_list() { "index out of bounds" } else { "no such key" };
+                return failed(format!("{problem}: {}", convert::to_string(key).as_deref().unwrap_or(key.type_name())));
+            }
+        },
+        (op::ADD, [a, b]) if a.is_list() && b.is_list() => a.concatenate(b, budget)?,
+        (op::ADD, [Val::Text(a), Val::Text(b)]) => {
+            budget.spend_ticks(a.len() + b.len())?;
+            Val::text([&**a, &**b].concat())
         }
-        (op::ADD, [a, b]) if a.size().is_some() && b.size().is_some() => joined(a, b, budget)?,
-        (op::ADD, [Val::Text(a), Val::Text(b)]) => budget.spend((a.len() + b.len()) >> 3).map(|()| Val::text(format!("{a}{b}"))),
         (op::ADD, [Val::Bytes(a), Val::Bytes(b)]) => {
-            budget.spend((a.len() + b.len()) >> 3).map(|()| Val::Bytes([&a[..], &b[..]].concat().into()))
+            budget.spend_ticks(a.len() + b.len())?;
+            Val::Bytes([&a[..], &b[..]].concat().into())
         }
-        (_, [a, b]) => return numbers(name, a, b),
-        _ => return None,
-    })
+        (op::ADD | op::SUBSTRACT | op::MULTIPLY | op::DIVIDE | op::MODULO, [a, b]) => return arithmetic(name, a, b),
+        ("dyn", [value]) => value.clone(),
+        ("type", [value]) => Val::Type(value.type_name()),
+        ("size", [Val::Text(text)]) => {
+            budget.spend_scan(text.len())?;
+            Val::Int(text.chars().count() as i64)
+        }
+        ("size", [Val::Bytes(bytes)]) => Val::Int(bytes.len() as i64),
+        ("size", [value]) => return Ok(value.size().map(|size| Val::Int(size as i64))),
+        ("startsWith" | "endsWith", [Val::Text(text), Val::Text(affix)]) => {
+            budget.spend_scan(affix.len())?;
+            Val::Bool(if name == "startsWith" { text.starts_with(&**affix) } else { text.ends_with(&**affix) })
+        }
+        _ => return Ok(None),
+    }))
 }
 
-fn whole<'v>(value: Option<i64>) -> Result<Val<'v>> {
-    value.map(Val::Int).ok_or_else(|| Fault::Failed("integer overflow".into()))
+/// Looks a key up in a value, or in the value of an optional.
+pub(in crate::cel) fn lookup<'v>(operand: &Val<'v>, key: &Val<'v>, budget: &mut Budget) -> Result<Option<Val<'v>>> {
+    match operand {
+        Val::Optional(None) => Ok(None),
+        Val::Optional(Some(value)) => value.get(key, budget),
+        value => value.get(key, budget),
+    }
 }
 
-fn numbers<'v>(name: &str, a: &Val<'v>, b: &Val<'v>) -> Option<Result<Val<'v>>> {
-    Some(match (name, a, b) {
-        (op::DIVIDE, Val::Int(_), Val::Int(0)) | (op::DIVIDE, Val::Uint(_), Val::Uint(0)) => failed("division by zero"),
-        (op::MODULO, Val::Int(_), Val::Int(0)) | (op::MODULO, Val::Uint(_), Val::Uint(0)) => failed("modulus by zero"),
-        (_, Val::Int(a), Val::Int(b)) => whole(match name {
-            op::ADD => a.checked_add(*b),
-            op::SUBSTRACT => a.checked_sub(*b),
-            op::MULTIPLY => a.checked_mul(*b),
-            op::DIVIDE => a.checked_div(*b),
-            op::MODULO => a.checked_rem(*b),
-            _ => return None,
-        }),
+fn compare<'v>(name: &str, a: &Val<'v>, b: &Val<'v>, budget: &mut Budget) -> Outcome<'v> {
+    budget.spend_scan(a.byte_len().min(b.byte_len()))?;
+    if [a, b].iter().any(|value| matches!(value, Val::Double(d) if d.is_nan())) {
+        return failed("NaN values cannot be ordered");
+    }
+    Ok(a.order(b).map(|order| {
+        Val::Bool(match name {
+            op::LESS => order.is_lt(),
+            op::LESS_EQUALS => order.is_le(),
+            op::GREATER => order.is_gt(),
+            _ => order.is_ge(),
+        })
+    }))
+}
+
+pub(super) fn arithmetic<'v>(name: &str, a: &Val<'v>, b: &Val<'v>) -> Outcome<'v> {
+    Ok(Some(match (name, a, b) {
+        (op::DIVIDE, Val::Int(_), Val::Int(0)) | (op::DIVIDE, Val::Uint(_), Val::Uint(0)) => return failed("division by zero"),
+        (op::MODULO, Val::Int(_), Val::Int(0)) | (op::MODULO, Val::Uint(_), Val::Uint(0)) => return failed("modulus by zero"),
+        (_, Val::Int(a), Val::Int(b)) => {
+            let value = match name {
+                op::ADD => a.checked_add(*b),
+                op::SUBSTRACT => a.checked_sub(*b),
+                op::MULTIPLY => a.checked_mul(*b),
+                op::DIVIDE => a.checked_div(*b),
+                _ => a.checked_rem(*b),
+            };
+            Val::Int(value.ok_or_else(|| fault("integer overflow"))?)
+        }
         (_, Val::Uint(a), Val::Uint(b)) => {
             let value = match name {
                 op::ADD => a.checked_add(*b),
                 op::SUBSTRACT => a.checked_sub(*b),
                 op::MULTIPLY => a.checked_mul(*b),
                 op::DIVIDE => a.checked_div(*b),
-                op::MODULO => a.checked_rem(*b),
-                _ => return None,
+                _ => a.checked_rem(*b),
             };
-            value.map(Val::Uint).ok_or_else(|| Fault::Failed("unsigned integer overflow".into()))
+            Val::Uint(value.ok_or_else(|| fault("unsigned integer overflow"))?)
         }
-        (_, Val::Double(a), Val::Double(b)) => Ok(Val::Double(match name {
-            op::ADD => a + b,
-            op::SUBSTRACT => a - b,
-            op::MULTIPLY => a * b,
-            op::DIVIDE => a / b,
-            _ => return None,
-        })),
-        _ => return super::time::arithmetic(name, a, b),
-    })
-}
-
-fn contains<'v>(element: &Val<'v>, all: &Val<'v>, budget: &mut Budget) -> Option<Result<Val<'v>>> {
-    if let Val::Domains(known) = all {
-        return contains(element, &Val::Map(known.clone()), budget);
-    }
-    if all.keys().is_some() {
-        return Some(all.get(element).map(|found| Val::Bool(found.is_some())));
-    }
-    let items = match all.items()? {
-        Ok(items) => items,
-        Err(fault) => return Some(Err(fault)),
-    };
-    for item in items {
-        match item.equals(element, budget) {
-            Ok(false) => {}
-            found => return Some(found.map(Val::Bool)),
-        }
-    }
-    Some(Ok(Val::Bool(false)))
-}
-
-fn index<'v>(of: &Val<'v>, key: &Val<'v>) -> Result<Val<'v>> {
-    let missing = || match key {
-        Val::Int(i) => Fault::Failed(format!("index out of bounds: {i}")),
-        Val::Text(name) => Fault::Failed(format!("no such key: {name}")),
-        other => Fault::Failed(format!("no such key: {}", other.type_name())),
-    };
-    match of {
-        Val::Optional(of) => Ok(Val::Optional(of.as_ref().map(|of| of.get(key)).transpose()?.flatten().map(Box::new))),
-        of => of.get(key)?.ok_or_else(missing),
-    }
-}
-
-/// Two lists, one after the other. To a set what it has is not added again; in a keyed list an element takes the place of that with its key.
-fn joined<'v>(a: &Val<'v>, b: &Val<'v>, budget: &mut Budget) -> Option<Result<Val<'v>>> {
-    let (first, second) = (a.items()?, b.items()?);
-    let all = || {
-        let (mut first, second) = (first?, second?);
-        budget.spend(first.len() + second.len())?;
-        let Some(((node, old), (_, new))) = a.unordered().zip(b.unordered()) else {
-            first.extend(second);
-            return Ok(Val::list(first));
-        };
-        let id = |item: &Value| identity(node, item).map(|id| id.to_string());
-        let mut places: std::collections::BTreeMap<_, _> = old.iter().enumerate().map(|(i, item)| (id(item), i)).collect();
-        for (item, value) in new.iter().zip(second) {
-            match places.get(&id(item)) {
-                Some(i) => first[*i] = value,
-                None => {
-                    places.insert(id(item), first.len());
-                    first.push(value);
-                }
-            }
-        }
-        Ok(Val::list(first))
-    };
-    Some(all())
+        (op::ADD, Val::Double(a), Val::Double(b)) => Val::Double(a + b),
+        (op::SUBSTRACT, Val::Double(a), Val::Double(b)) => Val::Double(a - b),
+        (op::MULTIPLY, Val::Double(a), Val::Double(b)) => Val::Double(a * b),
+        (op::DIVIDE, Val::Double(a), Val::Double(b)) => Val::Double(a / b),
+        _ => return time::arithmetic(name, a, b),
+    }))
 }

@@ -1,243 +1,179 @@
-//! Texts and regular expressions.
+//! Strings, regular expressions and named formats.
 
-use super::convert::plain;
-use super::{Budget, Patterns, Result, failed};
-use crate::cel::Fault;
+use super::{Budget, Outcome, Result, formatting};
 use crate::cel::value::Val;
+use crate::cel::{failed, fault, patterns};
 use crate::structural::format;
-use crate::validate::names;
+use crate::validate::names::{self, NameRule};
 
-pub(super) const NAMES: &[&str] = &[
-    "charAt",
-    "contains",
-    "endsWith",
-    "find",
-    "findAll",
-    "format",
-    "indexOf",
-    "join",
-    "jsonpatch.escapeKey",
-    "lastIndexOf",
-    "lowerAscii",
-    "matches",
-    "quote",
-    "replace",
-    "size",
-    "split",
-    "startsWith",
-    "substring",
-    "trim",
-    "upperAscii",
-    "validate",
-    "format.named",
-];
-
-/// What is wrong with a text.
+/// Returns what is wrong with a string.
 type Check = fn(&str) -> Vec<String>;
 
-/// Formats by name, and what is wrong with a text.
 const FORMATS: &[(&str, Check)] = &[
-    ("byte", |s| known("byte", s)),
-    ("date", |s| known("date", s)),
-    ("datetime", |s| known("datetime", s)),
+    ("byte", |s| schema_format("byte", s, "invalid base64")),
+    ("date", |s| schema_format("date", s, "invalid date")),
+    ("datetime", |s| schema_format("datetime", s, "invalid datetime")),
     ("dns1035Label", names::dns1035_label),
+    ("dns1035LabelPrefix", |s| NameRule::Label1035.check(s, true)),
     ("dns1123Label", names::dns1123_label),
+    ("dns1123LabelPrefix", |s| NameRule::Label.check(s, true)),
     ("dns1123Subdomain", names::dns1123_subdomain),
+    ("dns1123SubdomainPrefix", |s| NameRule::Subdomain.check(s, true)),
     ("labelValue", names::label_value),
     ("qualifiedName", names::qualified_name),
-    ("uri", |s| known("uri", s)),
-    ("uuid", |s| known("uuid", s)),
+    ("uri", |s| schema_format("uri", s, "invalid URI for request")),
+    ("uuid", |s| schema_format("uuid", s, "does not match the UUID format")),
 ];
 
-fn known(format: &str, text: &str) -> Vec<String> {
-    if format::fits(format, text) { Vec::new() } else { vec![format!("is no {format}")] }
+fn schema_format(format: &str, text: &str, problem: &str) -> Vec<String> {
+    if format::fits(format, text) { Vec::new() } else { vec![problem.to_owned()] }
 }
 
-pub(super) fn call<'v>(name: &str, args: &[Val<'v>], budget: &mut Budget, patterns: &mut Patterns) -> Option<Result<Val<'v>>> {
-    if let Some(name) = name.strip_prefix("format.") {
-        let name = match args {
-            [Val::Text(asked)] if name == "named" => asked,
-            [] => name,
-            _ => return None,
-        };
-        let found = FORMATS.iter().find(|(known, _)| *known == name).map(|(name, _)| Box::new(Val::Type(name)));
-        return Some(match found {
-            Some(format) if args.is_empty() => Ok(*format),
-            None if args.is_empty() => failed(format!("undeclared reference to 'format.{name}'")),
-            found => Ok(Val::Optional(found)),
-        });
-    }
-    if let ("join", [list, rest @ ..]) = (name, args) {
-        return join(list, rest, budget);
-    }
-    if let ("validate", [Val::Type(format), Val::Text(text)]) = (name, args) {
-        let (_, check) = FORMATS.iter().find(|(known, _)| known == format)?;
-        let wrong: Vec<Val<'v>> = check(text).iter().map(Val::text).collect();
-        return Some(Ok(Val::Optional((!wrong.is_empty()).then(|| Box::new(Val::list(wrong))))));
-    }
-    let [first, rest @ ..] = args else { return None };
-    if let ("size", [], Some(len)) = (name, rest, first.size()) {
-        return Some(Ok(Val::Int(len as i64)));
-    }
-    if let ("size", Val::Bytes(bytes), []) = (name, first, rest) {
-        return Some(Ok(Val::Int(bytes.len() as i64)));
-    }
-    let Val::Text(text) = first else { return None };
-    if let Err(fault) = budget.spend(text.len() >> 3) {
-        return Some(Err(fault));
-    }
-    searched(name, text, rest, budget, patterns).or_else(|| cut(name, text, rest))
+fn named_format<'v>(wanted: &str) -> Option<Val<'v>> {
+    FORMATS.iter().find(|(name, _)| *name == wanted).map(|(name, _)| Val::Format(name))
 }
 
-fn searched<'v>(name: &str, text: &str, rest: &[Val<'v>], budget: &mut Budget, patterns: &mut Patterns) -> Option<Result<Val<'v>>> {
-    let Some(Val::Text(what)) = rest.first() else { return None };
-    let mut regex = || patterns.get(what, budget);
-    Some(match (name, &rest[1..]) {
-        ("contains", []) => Ok(Val::Bool(text.contains(&**what))),
-        ("startsWith", []) => Ok(Val::Bool(text.starts_with(&**what))),
-        ("endsWith", []) => Ok(Val::Bool(text.ends_with(&**what))),
-        ("matches", []) => regex().map(|regex| Val::Bool(regex.is_match(text))),
-        ("find", []) => regex().map(|regex| Val::text(regex.find(text).map_or("", |found| found.as_str()))),
-        ("findAll", limit) => {
-            let limit = match limit {
-                [Val::Int(limit)] if *limit >= 0 => usize::try_from(*limit).unwrap_or(usize::MAX),
-                [] | [Val::Int(_)] => usize::MAX,
-                _ => return None,
-            };
-            regex().map(|regex| Val::list(regex.find_iter(text).take(limit).map(|found| Val::text(found.as_str())).collect()))
+pub(super) fn call<'v>(name: &str, args: &[Val<'v>], budget: &mut Budget) -> Outcome<'v> {
+    Ok(Some(match (name, args) {
+        (_, []) => return Ok(name.strip_prefix("format.").and_then(named_format)),
+        ("format.named", [Val::Text(wanted)]) => Val::optional(named_format(wanted)),
+        ("validate", [Val::Format(format), Val::Text(text)]) => {
+            let problems: Vec<String> = FORMATS.iter().filter(|(name, _)| name == format).flat_map(|(_, check)| check(text)).collect();
+            let list = collect(problems.iter().map(String::as_str), budget)?;
+            Val::optional((!problems.is_empty()).then_some(list))
         }
-        ("indexOf", from) => place(text, what, from, |text, what| text.find(what))?,
-        ("lastIndexOf", []) => place(text, what, &[], |text, what| text.rfind(what))?,
-        ("replace", [Val::Text(with), limit @ ..]) => {
-            let limit = match limit {
-                [Val::Int(limit)] if *limit >= 0 => usize::try_from(*limit).unwrap_or(usize::MAX),
-                [] | [Val::Int(_)] => usize::MAX,
-                _ => return None,
-            };
-            let more = text.matches(&**what).take(limit).count() * with.len();
-            budget.spend(more >> 3).map(|()| Val::text(text.replacen(&**what, with, limit)))
+        ("join", [list]) if list.is_list() => join(list, "", budget)?,
+        ("join", [list, Val::Text(separator)]) if list.is_list() => join(list, separator, budget)?,
+        ("format", [Val::Text(template), values]) if values.is_list() => formatting::format(template, values, budget)?,
+        ("matches" | "find" | "findAll", [Val::Text(text), Val::Text(pattern), rest @ ..]) => {
+            return regex(name, text, pattern, rest, budget);
         }
-        ("split", limit) => {
-            let parts: Vec<&str> = match limit {
-                [Val::Int(0)] => Vec::new(),
-                [Val::Int(limit)] if *limit > 0 => text.splitn(usize::try_from(*limit).unwrap_or(usize::MAX), &**what).collect(),
-                [] | [Val::Int(_)] if what.is_empty() => text.split("").filter(|part| !part.is_empty()).collect(),
-                [] | [Val::Int(_)] => text.split(&**what).collect(),
-                _ => return None,
-            };
-            budget.spend(parts.len()).map(|()| Val::list(parts.into_iter().map(Val::text).collect()))
+        (_, [Val::Text(text), Val::Text(needle), rest @ ..]) => return search(name, text, needle, rest, budget),
+        (_, [Val::Text(text), rest @ ..]) => return transform(name, text, rest),
+        _ => return Ok(None),
+    }))
+}
+
+/// Builds a list of strings, and pays for each one before it is copied.
+fn collect<'v, 't>(parts: impl Iterator<Item = &'t str>, budget: &mut Budget) -> Result<Val<'v>> {
+    parts.map(|part| budget.spend_ticks(10 + part.len()).map(|()| Val::text(part))).collect::<Result<_>>().map(Val::list)
+}
+
+/// An optional last argument that limits a count. A negative one is no limit.
+fn limit(args: &[Val<'_>]) -> Option<usize> {
+    match args {
+        [] => Some(usize::MAX),
+        [Val::Int(limit)] => Some(usize::try_from(*limit).unwrap_or(usize::MAX)),
+        _ => None,
+    }
+}
+
+fn regex<'v>(name: &str, text: &str, pattern: &str, rest: &[Val<'v>], budget: &mut Budget) -> Outcome<'v> {
+    let pattern = patterns::get(pattern, budget)?;
+    budget.spend_ticks((text.len() + 1).saturating_mul(pattern.ticks_per_byte))?;
+    Ok(Some(match (name, rest, limit(rest)) {
+        ("matches", [], _) => Val::Bool(pattern.regex.is_match(text)),
+        ("find", [], _) => Val::text(pattern.regex.find(text).map_or("", |found| found.as_str())),
+        ("findAll", _, Some(limit)) => {
+            let mut matches = Vec::new();
+            for found in pattern.regex.find_iter(text).take(limit) {
+                // Each search may read the rest of the string before it settles for a short match.
+                budget.spend_ticks(10 + (text.len() - found.end()) / 256 * pattern.ticks_per_byte)?;
+                matches.push(Val::text(found.as_str()));
+            }
+            Val::list(matches)
         }
-        _ => return None,
-    })
+        _ => return Ok(None),
+    }))
 }
 
-/// Where one text is in another, counted in characters.
-fn place<'v>(text: &str, what: &str, from: &[Val<'v>], find: impl Fn(&str, &str) -> Option<usize>) -> Option<Result<Val<'v>>> {
-    let skipped = match from {
-        [] => 0,
-        [Val::Int(from)] => usize::try_from(*from).unwrap_or(usize::MAX),
-        _ => return None,
-    };
-    let Some(start) = at(text, skipped) else { return Some(failed(format!("index out of range: {skipped}"))) };
-    let found = find(&text[start..], what).map(|i| text[..start + i].chars().count());
-    Some(Ok(Val::Int(found.map_or(-1, |i| i as i64))))
+fn search<'v>(name: &str, text: &str, needle: &str, rest: &[Val<'v>], budget: &mut Budget) -> Outcome<'v> {
+    Ok(Some(match (name, rest) {
+        ("contains", []) => Val::Bool(text.contains(needle)),
+        ("indexOf", []) => char_index(text, text.find(needle)),
+        ("lastIndexOf", []) => char_index(text, text.rfind(needle)),
+        ("indexOf" | "lastIndexOf", [Val::Int(offset)]) if needle.is_empty() => Val::Int(*offset),
+        ("indexOf" | "lastIndexOf", [Val::Int(offset)]) if *offset >= text.chars().count() as i64 => Val::Int(-1),
+        ("indexOf", [Val::Int(offset)]) => {
+            let start = byte_offset(text, *offset)?;
+            char_index(text, text[start..].find(needle).map(|found| start + found))
+        }
+        ("lastIndexOf", [Val::Int(offset)]) => {
+            let end = text.floor_char_boundary(byte_offset(text, *offset)? + needle.len());
+            char_index(text, text[..end].rfind(needle))
+        }
+        ("replace", [Val::Text(replacement), rest @ ..]) => {
+            let Some(limit) = limit(rest) else { return Ok(None) };
+            budget.spend_ticks(text.matches(needle).take(limit).count().saturating_mul(replacement.len()))?;
+            Val::text(text.replacen(needle, replacement, limit))
+        }
+        ("split", _) => match limit(rest) {
+            Some(limit) if needle.is_empty() => {
+                let parts = text.char_indices().take(limit).enumerate();
+                collect(
+                    parts.map(|(i, (start, c))| if i + 1 == limit { &text[start..] } else { &text[start..start + c.len_utf8()] }),
+                    budget,
+                )?
+            }
+            Some(limit) => collect(text.splitn(limit, needle), budget)?,
+            None => return Ok(None),
+        },
+        _ => return Ok(None),
+    }))
 }
 
-/// The byte at which a character begins, or the end.
-fn at(text: &str, character: usize) -> Option<usize> {
-    text.char_indices().map(|(i, _)| i).chain([text.len()]).nth(character)
+/// A byte offset as a count of characters; -1 for none.
+fn char_index<'v>(text: &str, offset: Option<usize>) -> Val<'v> {
+    Val::Int(offset.map_or(-1, |offset| text[..offset].chars().count() as i64))
 }
 
-fn cut<'v>(name: &str, text: &str, rest: &[Val<'v>]) -> Option<Result<Val<'v>>> {
-    Some(Ok(match (name, rest) {
-        ("size", []) => Val::Int(text.chars().count() as i64),
+/// The offset at which a character begins. The index after the last character gives the end of the string.
+fn byte_offset(text: &str, index: i64) -> Result<usize> {
+    let mut offsets = text.char_indices().map(|(offset, _)| offset).chain([text.len()]);
+    usize::try_from(index).ok().and_then(|index| offsets.nth(index)).ok_or_else(|| fault(format!("index out of range: {index}")))
+}
+
+fn transform<'v>(name: &str, text: &str, rest: &[Val<'v>]) -> Outcome<'v> {
+    Ok(Some(match (name, rest) {
         ("trim", []) => Val::text(text.trim()),
         ("jsonpatch.escapeKey", []) => Val::text(text.replace('~', "~0").replace('/', "~1")),
         ("lowerAscii", []) => Val::text(text.to_ascii_lowercase()),
         ("upperAscii", []) => Val::text(text.to_ascii_uppercase()),
-        ("quote", []) => Val::text(crate::val::go_quote(text)),
-        ("format", [values]) => return Some(values.items()?.and_then(|values| formatted(text, &values))),
-        ("charAt", [Val::Int(i)]) => {
-            let start = usize::try_from(*i).ok().and_then(|i| at(text, i));
-            let Some(start) = start else { return Some(failed(format!("index out of range: {i}"))) };
-            Val::text(text[start..].chars().take(1).collect::<String>())
+        ("strings.quote" | "quote", []) => Val::text(quote(text)),
+        ("charAt", [Val::Int(index)]) => Val::text(text[byte_offset(text, *index)?..].chars().take(1).collect::<String>()),
+        ("substring", [Val::Int(start)]) => Val::text(&text[byte_offset(text, *start)?..]),
+        ("substring", [Val::Int(start), Val::Int(end)]) if start > end => {
+            return failed(format!("invalid substring range. start: {start}, end: {end}"));
         }
-        ("substring", [Val::Int(from), to @ ..]) => {
-            let end = match to {
-                [Val::Int(to)] => usize::try_from(*to).ok().and_then(|to| at(text, to)),
-                [] => Some(text.len()),
-                _ => return None,
-            };
-            let start = usize::try_from(*from).ok().and_then(|from| at(text, from));
-            match start.zip(end).filter(|(start, end)| start <= end) {
-                Some((start, end)) => Val::text(&text[start..end]),
-                None => return Some(failed(format!("index out of range: {from}"))),
-            }
-        }
-        _ => return None,
+        ("substring", [Val::Int(start), Val::Int(end)]) => Val::text(&text[byte_offset(text, *start)?..byte_offset(text, *end)?]),
+        _ => return Ok(None),
     }))
 }
 
-fn join<'v>(list: &Val<'v>, separator: &[Val<'v>], budget: &mut Budget) -> Option<Result<Val<'v>>> {
-    let separator = match separator {
-        [] => "",
-        [Val::Text(separator)] => separator,
-        _ => return None,
-    };
-    let all = |items: Vec<Val<'v>>| {
-        let text = |item: &Val<'v>| match item {
-            Val::Text(text) => Ok(text.to_string()),
-            other => failed(format!("no such overload: join of {}", other.type_name())),
-        };
-        let texts = items.iter().map(text).collect::<Result<Vec<_>>>()?;
-        budget.spend(texts.iter().map(|t| t.len() + separator.len()).sum::<usize>() >> 3)?;
-        Ok(Val::text(texts.join(separator)))
-    };
-    Some(list.items()?.and_then(all))
+fn quote(text: &str) -> String {
+    let mut quoted = String::from('"');
+    for c in text.chars() {
+        match c {
+            '\x07' => quoted.push_str("\\a"),
+            '\x08' => quoted.push_str("\\b"),
+            '\x0b' => quoted.push_str("\\v"),
+            '\x0c' => quoted.push_str("\\f"),
+            '\n' | '\r' | '\t' | '\\' | '"' => quoted.extend(c.escape_default()),
+            _ => quoted.push(c),
+        }
+    }
+    quoted + "\""
 }
 
-/// `"%s has %d".format([a, b])`
-fn formatted<'v>(text: &str, values: &[Val<'v>]) -> Result<Val<'v>> {
-    let mut values = values.iter();
-    let mut out = String::new();
-    let mut rest = text;
-    while let Some((before, after)) = rest.split_once('%') {
-        out.push_str(before);
-        let end = after.find(|c: char| !c.is_ascii_digit() && c != '.').unwrap_or(after.len());
-        let precision = after[..end].strip_prefix('.').and_then(|p| p.parse::<usize>().ok()).unwrap_or(6).min(100);
-        let clause = after[end..].chars().next().ok_or_else(|| Fault::Failed("unexpected end of string".into()))?;
-        rest = &after[end + clause.len_utf8()..];
-        if clause == '%' {
-            out.push('%');
-            continue;
+fn join<'v>(list: &Val<'v>, separator: &str, budget: &mut Budget) -> Result<Val<'v>> {
+    let mut joined = String::new();
+    for (index, item) in list.items(budget)?.iter().enumerate() {
+        let Val::Text(text) = item else { return failed(format!("no such overload: join of {}", item.type_name())) };
+        budget.spend_ticks(separator.len() + text.len())?;
+        if index > 0 {
+            joined.push_str(separator);
         }
-        let value = values.next().ok_or_else(|| Fault::Failed("index out of range".into()))?;
-        let shown = match (clause, value) {
-            ('s', value) => shown(value),
-            ('d', Val::Int(_) | Val::Uint(_)) => plain(value),
-            ('f', Val::Double(d)) => Some(format!("{d:.precision$}")),
-            ('e', Val::Double(d)) => Some(format!("{d:.precision$e}")),
-            ('x', Val::Int(i)) => Some(format!("{i:x}")),
-            ('X', Val::Int(i)) => Some(format!("{i:X}")),
-            ('o', Val::Int(i)) => Some(format!("{i:o}")),
-            ('b', Val::Int(i)) => Some(format!("{i:b}")),
-            _ => None,
-        };
-        out.push_str(&shown.ok_or_else(|| Fault::Failed(format!("%{clause} does not take a value of type {}", value.type_name())))?);
+        joined.push_str(text);
     }
-    Ok(Val::text(out + rest))
-}
-
-/// A value within a message: lists and maps as well.
-fn shown(value: &Val<'_>) -> Option<String> {
-    let all = |values: Vec<Val<'_>>| values.iter().map(shown).collect::<Option<Vec<_>>>();
-    match value {
-        Val::List(_) | Val::Data(serde_json::Value::Array(_), _) => Some(format!("[{}]", all(value.items()?.ok()?)?.join(", "))),
-        Val::Map(map) => {
-            let keys = all(value.keys()?)?;
-            let values = map.values().map(shown).collect::<Option<Vec<_>>>()?;
-            Some(format!("{{{}}}", keys.iter().zip(values).map(|(k, v)| format!("{k}: {v}")).collect::<Vec<_>>().join(", ")))
-        }
-        other => plain(other),
-    }
+    Ok(Val::text(joined))
 }

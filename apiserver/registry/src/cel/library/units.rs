@@ -1,115 +1,85 @@
-//! Quantities and versions.
+//! Quantities and semantic versions.
 
+use std::cmp::Ordering;
 use std::sync::Arc;
 
-use super::Result;
-use crate::cel::Fault;
+use super::{Budget, Outcome, Result};
+use crate::cel::fault;
 use crate::cel::value::Val;
 use crate::quantity::Quantity;
 
-pub(super) const NAMES: &[&str] = &[
-    "add",
-    "asApproximateFloat",
-    "asInteger",
-    "compareTo",
-    "isGreaterThan",
-    "isInteger",
-    "isLessThan",
-    "isQuantity",
-    "isSemver",
-    "major",
-    "minor",
-    "patch",
-    "quantity",
-    "semver",
-    "sign",
-    "sub",
-];
-
 const NANO: i128 = 1_000_000_000;
 
-pub(super) fn call<'v>(name: &str, args: &[Val<'v>]) -> Option<Result<Val<'v>>> {
-    Some(match (name, args) {
-        ("quantity", [Val::Text(text)]) => {
-            Quantity::parse(text).map(|q| Val::Quantity(Arc::new(q))).map_err(|e| Fault::Failed(e.to_string()))
+pub(super) fn call<'v>(name: &str, args: &[Val<'v>], _: &mut Budget) -> Outcome<'v> {
+    let quantity = |quantity: Quantity| Val::Quantity(Arc::new(quantity));
+    Ok(Some(match (name, args) {
+        ("quantity", [Val::Text(text)]) => quantity(Quantity::parse(text).map_err(|error| fault(error.to_string()))?),
+        ("isQuantity", [Val::Text(text)]) => Val::Bool(Quantity::parse(text).is_ok()),
+        ("sign", [Val::Quantity(a)]) => Val::Int(a.nanos().signum() as i64),
+        ("isInteger", [Val::Quantity(a)]) => Val::Bool(as_integer(a).is_some()),
+        ("asInteger", [Val::Quantity(a)]) => Val::Int(as_integer(a).ok_or_else(|| fault("cannot convert value to integer"))?),
+        ("asApproximateFloat", [Val::Quantity(a)]) => Val::Double(a.as_f64()),
+        ("add", [Val::Quantity(a), Val::Quantity(b)]) => quantity(a.add(b)),
+        ("sub", [Val::Quantity(a), Val::Quantity(b)]) => quantity(a.sub(b)),
+        ("add", [Val::Quantity(a), Val::Int(b)]) => quantity(a.add(&Quantity::from_value(*b))),
+        ("sub", [Val::Quantity(a), Val::Int(b)]) => quantity(a.sub(&Quantity::from_value(*b))),
+        (_, [Val::Quantity(a), Val::Quantity(b)]) => return Ok(compared(name, a.nanos().cmp(&b.nanos()))),
+        ("semver", [Val::Text(text)]) => semver(text, false)?,
+        ("semver", [Val::Text(text), Val::Bool(normalize)]) => semver(text, *normalize)?,
+        ("isSemver", [Val::Text(text)]) => Val::Bool(semver(text, false).is_ok()),
+        ("isSemver", [Val::Text(text), Val::Bool(normalize)]) => Val::Bool(semver(text, *normalize).is_ok()),
+        ("major", [Val::Version(numbers, _)]) => Val::Int(numbers[0] as i64),
+        ("minor", [Val::Version(numbers, _)]) => Val::Int(numbers[1] as i64),
+        ("patch", [Val::Version(numbers, _)]) => Val::Int(numbers[2] as i64),
+        (_, [Val::Version(a, a_pre), Val::Version(b, b_pre)]) => {
+            return Ok(compared(name, a.cmp(b).then_with(|| pre_release_order(a_pre, b_pre))));
         }
-        ("isQuantity", [Val::Text(text)]) => Ok(Val::Bool(Quantity::parse(text).is_ok())),
-        ("semver" | "isSemver", [Val::Text(text), loose @ ..]) => {
-            let loose = match loose {
-                [] => false,
-                [Val::Bool(loose)] => *loose,
-                _ => return None,
-            };
-            if name == "isSemver" { Ok(Val::Bool(version(text, loose).is_some())) } else { semver(text, loose) }
-        }
-        (_, [Val::Quantity(a)]) => Ok(match name {
-            "sign" => Val::Int(i64::try_from(a.nanos().signum()).unwrap_or(0)),
-            "isInteger" => Val::Bool(a.nanos() % NANO == 0),
-            "asApproximateFloat" => Val::Double(a.as_f64()),
-            "asInteger" if a.nanos() % NANO == 0 => Val::Int(a.value()),
-            "asInteger" => return Some(Err(Fault::Failed("cannot convert value to integer".into()))),
-            _ => return None,
-        }),
-        ("add" | "sub", [Val::Quantity(a), b]) => {
-            let b = match b {
-                Val::Quantity(b) => (**b).clone(),
-                Val::Int(b) => Quantity::from_value(*b),
-                _ => return None,
-            };
-            Ok(Val::Quantity(Arc::new(if name == "add" { a.add(&b) } else { a.sub(&b) })))
-        }
-        (_, [Val::Quantity(a), Val::Quantity(b)]) => return compared(name, a.nanos().cmp(&b.nanos())),
-        (_, [Val::Version(a, x), Val::Version(b, y)]) => return compared(name, a.cmp(b).then_with(|| pre_release(x).cmp(&pre_release(y)))),
-        ("major", [Val::Version(v, _)]) => Ok(Val::Int(v[0] as i64)),
-        ("minor", [Val::Version(v, _)]) => Ok(Val::Int(v[1] as i64)),
-        ("patch", [Val::Version(v, _)]) => Ok(Val::Int(v[2] as i64)),
-        _ => return None,
-    })
+        _ => return Ok(None),
+    }))
 }
 
-/// A version as a value.
-pub(in crate::cel) fn semver<'v>(text: &str, loose: bool) -> Result<Val<'v>> {
-    let (numbers, rest) = version(text, loose).ok_or_else(|| Fault::Failed(format!("{text:?} is no semantic version")))?;
-    Ok(Val::Version(Arc::new(numbers), rest.into()))
+fn as_integer(quantity: &Quantity) -> Option<i64> {
+    i64::try_from(quantity.nanos() / NANO).ok().filter(|_| quantity.nanos() % NANO == 0)
 }
 
-fn compared<'v>(name: &str, order: std::cmp::Ordering) -> Option<Result<Val<'v>>> {
-    Some(Ok(match name {
+fn compared<'v>(name: &str, order: Ordering) -> Option<Val<'v>> {
+    Some(match name {
         "isGreaterThan" => Val::Bool(order.is_gt()),
         "isLessThan" => Val::Bool(order.is_lt()),
         "compareTo" => Val::Int(order as i64),
         _ => return None,
-    }))
+    })
 }
 
-/// The three numbers and the whole text. `loose`: a `v` before it, and numbers that are missing, are forgiven.
-fn version(text: &str, loose: bool) -> Option<([u64; 3], String)> {
-    let plain = if loose { text.strip_prefix('v').unwrap_or(text) } else { text };
-    let end = plain.find(['-', '+']).unwrap_or(plain.len());
-    let parts: Vec<&str> = plain[..end].split('.').collect();
-    let strict = |part: &&str| loose || *part == "0" || !part.starts_with('0');
-    let numbers = parts
-        .iter()
-        .filter(|p| strict(p) && p.bytes().all(|b| b.is_ascii_digit()))
-        .map(|p| p.parse().ok())
-        .collect::<Option<Vec<u64>>>()?;
-    let complete = numbers.len() == parts.len() && (parts.len() == 3 || loose && parts.len() < 3);
-    let at = |i: usize| numbers.get(i).copied().unwrap_or(0);
-    complete.then(|| ([at(0), at(1), at(2)], plain.to_owned()))
+/// Parses a semantic version. `normalize` allows a leading `v`, leading zeros, and a missing minor or patch number.
+pub(in crate::cel) fn semver<'v>(text: &str, normalize: bool) -> Result<Val<'v>> {
+    parse_version(text, normalize).ok_or_else(|| fault(format!("invalid semantic version {text:?}")))
 }
 
-/// What stands between `-` and `+`, in an order in which a release comes after all of it.
-fn pre_release(text: &str) -> (bool, Vec<(bool, u64, &str)>) {
-    let text = text.split('+').next().unwrap_or_default();
-    let Some((_, pre)) = text.split_once('-') else { return (true, Vec::new()) };
-    let part = |part: &'_ str| part.parse::<u64>().map_or((true, 0), |n| (false, n));
-    (
-        false,
-        pre.split('.')
-            .map(|p| {
-                let (text, number) = part(p);
-                (text, number, if text { p } else { "" })
-            })
-            .collect(),
-    )
+fn parse_version<'v>(text: &str, normalize: bool) -> Option<Val<'v>> {
+    let text = text.strip_prefix('v').filter(|_| normalize).unwrap_or(text);
+    let (version, build) = text.split_once('+').map_or((text, None), |(version, build)| (version, Some(build)));
+    let (core, pre_release) = version.split_once('-').map_or((version, None), |(core, pre_release)| (core, Some(pre_release)));
+    let is_numeric = |part: &str| part.bytes().all(|byte| byte.is_ascii_digit());
+    let has_leading_zero = |part: &str| part.len() > 1 && part.starts_with('0') && is_numeric(part);
+    let is_identifier = |part: &str| !part.is_empty() && part.bytes().all(|byte| byte.is_ascii_alphanumeric() || byte == b'-');
+    let valid_build = build.is_none_or(|build| build.split('.').all(is_identifier));
+    let valid_pre_release = pre_release.is_none_or(|pre| pre.split('.').all(|part| is_identifier(part) && !has_leading_zero(part)));
+    let may_be_short = normalize && core == text;
+    if !valid_build || !valid_pre_release || core.split('.').count() < 3 && !may_be_short {
+        return None;
+    }
+    let mut numbers = [0; 3];
+    for (index, part) in core.split('.').enumerate() {
+        *numbers.get_mut(index)? = part.parse().ok().filter(|_| normalize || !has_leading_zero(part))?;
+    }
+    Some(Val::Version(Arc::new(numbers), pre_release.unwrap_or_default().into()))
+}
+
+/// A release comes after its pre-releases, and a numeric identifier before any other.
+fn pre_release_order(a: &str, b: &str) -> Ordering {
+    fn identifiers(text: &str) -> impl Iterator<Item = std::result::Result<u64, &str>> {
+        text.split('.').map(|part| part.parse().map_err(|_| part))
+    }
+    a.is_empty().cmp(&b.is_empty()).then_with(|| identifiers(a).cmp(identifiers(b)))
 }

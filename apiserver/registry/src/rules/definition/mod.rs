@@ -19,7 +19,12 @@ pub const RULES: Rules = Rules {
     unconditional_update: false,
     prepare_create: note_storage,
     prepare_update: |new, _| note_storage(new),
-    validate_create: check,
+    validate_create: |new, e| {
+        check(new, e);
+        if e.is_empty() {
+            versions::check_rules(new, &Value::Null, e);
+        }
+    },
     validate_update: |new, old, e| {
         let mut found = Errors::default();
         check(new, &mut found);
@@ -29,6 +34,9 @@ pub const RULES: Rules = Rules {
             check(old, &mut before);
             let known: BTreeSet<String> = before.0.iter().map(ToString::to_string).collect();
             found.0.retain(|error| !known.contains(&error.to_string()));
+        }
+        if found.is_empty() {
+            versions::check_rules(new, old, &mut found);
         }
         e.0.append(&mut found.0);
         let fixed: &[&[&str]] = &[&["spec", "scope"], &["spec", "names", "kind"], &["spec", "group"], &["spec", "names", "plural"]];
@@ -313,5 +321,26 @@ mod tests {
         let mut established = definition();
         established["status"]["conditions"] = json!([{"type": "Established", "status": "True"}]);
         assert_eq!(update(&other, &established), ["spec.scope: Invalid value: \"Cluster\": field is immutable"]);
+    }
+
+    #[test]
+    fn crd_with_an_ill_typed_rule_cannot_be_created_but_a_stored_one_can_gain_a_version() {
+        let mut stored = definition();
+        stored["spec"]["versions"][0]["schema"]["openAPIV3Schema"]["x-kubernetes-validations"] = json!([{"rule": "self.kind == 1"}]);
+        let mut errors = Errors::default();
+        (RULES.validate_create)(&stored, &mut errors);
+        assert_eq!(errors.0[0].path.to_string(), "spec.validation.openAPIV3Schema.x-kubernetes-validations[0].rule");
+
+        let mut second = stored["spec"]["versions"][0].clone();
+        second["name"] = json!("v2");
+        second["storage"] = json!(false);
+        second["schema"]["openAPIV3Schema"]["properties"] = json!({"spec": {"type": "object"}});
+        let mut updated = stored.clone();
+        vec_mut(&mut updated, &["spec", "versions"]).push(second);
+        for (old, expected_errors) in [(&stored, 0), (&definition(), 2)] {
+            let mut errors = Errors::default();
+            (RULES.validate_update)(&updated, old, &mut errors);
+            assert_eq!(errors.0.len(), expected_errors, "{errors:?}");
+        }
     }
 }

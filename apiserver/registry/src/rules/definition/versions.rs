@@ -6,6 +6,7 @@ use serde_json::Value;
 
 use crate::field::{Errors, Path, Reason};
 use crate::structural;
+use crate::structural::check::validations;
 use crate::val::{list_at, str_at};
 use crate::validate::names;
 
@@ -37,6 +38,25 @@ pub(super) fn check(d: &Value, spec: &Path, e: &mut Errors) {
     }
     if versions.iter().filter(|v| v["storage"] == true).count() != 1 {
         e.invalid(&all, "", "must have exactly one version marked as storage version");
+    }
+}
+
+/// Checks the CEL rules of a CRD that is otherwise valid. `old` is the CRD before an update, or else null.
+pub(super) fn check_rules(crd: &Value, old: &Value, e: &mut Errors) {
+    fn schemas(crd: &Value) -> Vec<&Value> {
+        list_at(crd, &["spec", "versions"]).iter().map(|version| &version["schema"]["openAPIV3Schema"]).collect()
+    }
+    let mut stored = schemas(old);
+    stored.dedup();
+    match schemas(crd).as_slice() {
+        [first, others @ ..] if others.iter().all(|other| other == first) => {
+            validations::check(first, &stored, &Path::new("spec.validation.openAPIV3Schema"), e);
+        }
+        schemas => {
+            for (i, schema) in schemas.iter().enumerate() {
+                validations::check(schema, &stored, &Path::new("spec.versions").index(i).child("schema.openAPIV3Schema"), e);
+            }
+        }
     }
 }
 

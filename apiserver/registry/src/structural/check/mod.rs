@@ -4,8 +4,10 @@
 //! |---|---|
 //! | `structure` | does every field say its type, outside of `anyOf` and its kin? |
 //! | `words` | are there only words that Kubernetes knows, and do they fit each other? |
+//! | [`validations`] | are the CEL rules well-typed and affordable? |
 
 mod structure;
+pub mod validations;
 mod words;
 
 use kontiki_base::limits;
@@ -82,7 +84,7 @@ fn patterns(schema: &Value, at: &Path, errors: &mut Errors) {
 
 /// A default has no unknown fields, and is valid itself.
 fn defaults(schema: &Value, at: &Path, errors: &mut Errors) {
-    let compiled = Schema::new(schema);
+    let compiled = Schema::without_rules(schema);
     default_below(&compiled, schema, at, errors);
 }
 

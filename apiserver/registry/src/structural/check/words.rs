@@ -2,7 +2,6 @@
 
 use serde_json::Value;
 
-use crate::cel::{Program, check};
 use crate::field::{Errors, Path};
 use crate::structural::{LISTED, identity_keys};
 
@@ -181,17 +180,6 @@ fn keyed(schema: &Value, has_keys: bool, at: &Path, errors: &mut Errors) {
     }
 }
 
-/// An expression is one, and knows the names that it uses.
-fn compiled(source: &str, schema: &Value, at: &Path, errors: &mut Errors) {
-    let wrong = match Program::new(source) {
-        Err(why) => vec![why],
-        Ok(program) => check::names(&program, &[("self", Some(schema)), ("oldSelf", Some(schema))]),
-    };
-    if !wrong.is_empty() {
-        errors.invalid(at, source, format!("compilation failed: {}", wrong.join("\n")));
-    }
-}
-
 const REASONS: &[&str] = &["FieldValueDuplicate", "FieldValueForbidden", "FieldValueInvalid", "FieldValueRequired"];
 
 /// What can be said about rules without reading their expressions.
@@ -216,12 +204,6 @@ fn rules(schema: &Value, at: &Path, errors: &mut Errors) {
         }
         if lines("fieldPath") {
             errors.invalid(&at.child("fieldPath"), text(rule, "fieldPath"), "fieldPath must not contain line breaks");
-        }
-        for word in ["rule", "messageExpression"] {
-            let source = text(rule, word);
-            if !source.trim().is_empty() {
-                compiled(source, schema, &at.child(word), errors);
-            }
         }
         let reason = text(rule, "reason");
         if !reason.is_empty() && !REASONS.contains(&reason) {

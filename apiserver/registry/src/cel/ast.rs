@@ -1,0 +1,71 @@
+//! Helpers for the syntax tree of the `cel` crate.
+
+use cel::common::ast::{ComprehensionExpr, EntryExpr, Expr, IdedExpr, LiteralValue};
+
+/// The direct subexpressions, in evaluation order. A call's receiver comes before its arguments, and a map's key before its value.
+pub(super) fn children(expr: &IdedExpr) -> Vec<&IdedExpr> {
+    fn of_entry(entry: &EntryExpr) -> Vec<&IdedExpr> {
+        match entry {
+            EntryExpr::MapEntry(entry) => vec![&entry.key, &entry.value],
+            EntryExpr::StructField(field) => vec![&field.value],
+        }
+    }
+    match &expr.expr {
+        Expr::Call(call) => call.target.as_deref().into_iter().chain(&call.args).collect(),
+        Expr::Select(select) => vec![&select.operand],
+        Expr::List(list) => list.elements.iter().collect(),
+        Expr::Map(map) => map.entries.iter().flat_map(|entry| of_entry(&entry.expr)).collect(),
+        Expr::Struct(message) => message.entries.iter().flat_map(|entry| of_entry(&entry.expr)).collect(),
+        Expr::Comprehension(each) => vec![&each.iter_range, &each.accu_init, &each.loop_cond, &each.loop_step, &each.result],
+        Expr::Ident(_) | Expr::Literal(_) | Expr::Unspecified => Vec::new(),
+    }
+}
+
+/// The same subexpressions as [`children`], for rewriting.
+pub(super) fn children_mut(expr: &mut IdedExpr) -> Vec<&mut IdedExpr> {
+    fn of_entry(entry: &mut EntryExpr) -> Vec<&mut IdedExpr> {
+        match entry {
+            EntryExpr::MapEntry(entry) => vec![&mut entry.key, &mut entry.value],
+            EntryExpr::StructField(field) => vec![&mut field.value],
+        }
+    }
+    match &mut expr.expr {
+        Expr::Call(call) => call.target.as_deref_mut().into_iter().chain(&mut call.args).collect(),
+        Expr::Select(select) => vec![&mut select.operand],
+        Expr::List(list) => list.elements.iter_mut().collect(),
+        Expr::Map(map) => map.entries.iter_mut().flat_map(|entry| of_entry(&mut entry.expr)).collect(),
+        Expr::Struct(message) => message.entries.iter_mut().flat_map(|entry| of_entry(&mut entry.expr)).collect(),
+        Expr::Comprehension(each) => {
+            let ComprehensionExpr { iter_range, accu_init, loop_cond, loop_step, result, .. } = &mut **each;
+            vec![iter_range, accu_init, loop_cond, loop_step, result]
+        }
+        Expr::Ident(_) | Expr::Literal(_) | Expr::Unspecified => Vec::new(),
+    }
+}
+
+/// The iteration variable of a comprehension that only binds its accumulator to a value.
+pub(super) const UNUSED_VARIABLE: &str = "#unused";
+
+/// Whether a comprehension only binds a variable, as those of `cel.bind`, `optMap` and `sortBy` do.
+pub(super) fn is_binding(each: &ComprehensionExpr) -> bool {
+    each.iter_var == UNUSED_VARIABLE
+}
+
+pub(super) fn string_literal(expr: &IdedExpr) -> Option<&str> {
+    match &expr.expr {
+        Expr::Literal(LiteralValue::String(text)) => Some(text.inner()),
+        _ => None,
+    }
+}
+
+pub(super) fn int_literal(expr: &IdedExpr) -> Option<i64> {
+    match &expr.expr {
+        Expr::Literal(LiteralValue::Int(int)) => Some(*int.inner()),
+        _ => None,
+    }
+}
+
+/// Whether a type name is one that mutating policies construct: `Object`, `Object.spec.template`, `JSONPatch`.
+pub(super) fn is_mutation_type(name: &str) -> bool {
+    name == "JSONPatch" || name == "Object" || name.starts_with("Object.")
+}

@@ -1,0 +1,217 @@
+//! The macros that Kubernetes adds to the standard ones, and the resolution of qualified names.
+//!
+//! The expansions have the same shape as cel-go's, because the cost estimate is computed from the expanded tree.
+
+use std::mem::take;
+use std::sync::LazyLock;
+
+use cel::common::ast::{CallExpr, ComprehensionExpr, Expr, IdedExpr, ListExpr, LiteralValue, MapExpr, operators as op};
+use cel::parser::{Macro, MacroExprHelper};
+use cel::{Env, ParseError};
+
+use super::overloads::{self, MAP_INSERT, SORT_BY_KEYS};
+use super::{ast, types};
+
+const ACCUMULATOR: &str = "@result";
+const SORT_INPUT: &str = "@sortBy_input";
+
+type Expansion = Result<Option<IdedExpr>, ParseError>;
+
+#[derive(Clone, Copy)]
+enum Fold {
+    All,
+    Exists,
+    ExistsOne,
+    List,
+    Map,
+    MapEntry,
+}
+
+/// Name, argument counts and kind of the comprehensions with two variables.
+const TWO_VARIABLE_MACROS: [(&str, &[usize], Fold); 7] = [
+    ("all", &[3], Fold::All),
+    ("exists", &[3], Fold::Exists),
+    ("exists_one", &[3], Fold::ExistsOne),
+    ("existsOne", &[3], Fold::ExistsOne),
+    ("transformList", &[3, 4], Fold::List),
+    ("transformMap", &[3, 4], Fold::Map),
+    ("transformMapEntry", &[3, 4], Fold::MapEntry),
+];
+
+/// The parser environment with all macros.
+pub(super) fn environment() -> Result<&'static Env, String> {
+    static ENVIRONMENT: LazyLock<Result<Env, String>> = LazyLock::new(|| {
+        let mut macros = vec![Macro::receiver("sortBy", 2, sort_by), Macro::receiver("bind", 3, cel_bind)];
+        for (name, counts, fold) in TWO_VARIABLE_MACROS {
+            for count in counts {
+                macros.push(Macro::receiver(name, *count, move |helper, target, args| two_variables(fold, helper, target, args)));
+            }
+        }
+        let mut env = Env::stdlib();
+        for added in macros {
+            env.add_macro(added).map_err(|error| format!("cannot register a CEL macro: {error}"))?;
+        }
+        Ok(env)
+    });
+    ENVIRONMENT.as_ref().map_err(String::clone)
+}
+
+/// The nodes of an expansion.
+struct Nodes<'a, 'h>(&'a mut MacroExprHelper<'h>);
+
+impl Nodes<'_, '_> {
+    fn ident(&mut self, name: &str) -> IdedExpr {
+        self.0.next_expr(Expr::Ident(name.to_owned()))
+    }
+
+    fn boolean(&mut self, value: bool) -> IdedExpr {
+        self.0.next_expr(Expr::Literal(LiteralValue::Boolean(value.into())))
+    }
+
+    fn int(&mut self, value: i64) -> IdedExpr {
+        self.0.next_expr(Expr::Literal(LiteralValue::Int(value.into())))
+    }
+
+    fn list(&mut self, elements: Vec<IdedExpr>) -> IdedExpr {
+        self.0.next_expr(Expr::List(ListExpr::new(elements)))
+    }
+
+    fn call(&mut self, name: &str, args: Vec<IdedExpr>) -> IdedExpr {
+        self.0.next_expr(Expr::Call(CallExpr { func_name: name.to_owned(), target: None, args }))
+    }
+
+    /// A call whose first argument is the accumulator.
+    fn accumulate(&mut self, name: &str, mut args: Vec<IdedExpr>) -> IdedExpr {
+        args.insert(0, self.ident(ACCUMULATOR));
+        self.call(name, args)
+    }
+
+    fn variable(&self, arg: IdedExpr) -> Result<String, ParseError> {
+        match arg.expr {
+            Expr::Ident(name) => Ok(name),
+            _ => Err(self.0.new_error(arg.id, "argument must be a simple name")),
+        }
+    }
+
+    fn bind(&mut self, name: &str, value: IdedExpr, body: IdedExpr) -> IdedExpr {
+        let binding = ComprehensionExpr {
+            iter_range: self.list(Vec::new()),
+            iter_var: ast::UNUSED_VARIABLE.to_owned(),
+            iter_var2: None,
+            accu_var: name.to_owned(),
+            accu_init: value,
+            loop_cond: self.boolean(false),
+            loop_step: self.ident(name),
+            result: body,
+        };
+        self.0.next_expr(Expr::Comprehension(Box::new(binding)))
+    }
+
+    /// Completes a comprehension whose range and variables are set.
+    fn fold(&mut self, fold: Fold, mut each: ComprehensionExpr, mut filter: Option<IdedExpr>, body: IdedExpr) -> IdedExpr {
+        each.accu_var = ACCUMULATOR.to_owned();
+        each.loop_cond = self.boolean(true);
+        each.result = self.ident(ACCUMULATOR);
+        match fold {
+            Fold::All => {
+                each.accu_init = self.boolean(true);
+                each.loop_cond = self.accumulate(op::NOT_STRICTLY_FALSE, Vec::new());
+                each.loop_step = self.accumulate(op::LOGICAL_AND, vec![body]);
+            }
+            Fold::Exists => {
+                each.accu_init = self.boolean(false);
+                let not_found = self.accumulate(op::LOGICAL_NOT, Vec::new());
+                each.loop_cond = self.call(op::NOT_STRICTLY_FALSE, vec![not_found]);
+                each.loop_step = self.accumulate(op::LOGICAL_OR, vec![body]);
+            }
+            Fold::ExistsOne => {
+                each.accu_init = self.int(0);
+                filter = Some(body);
+                let increment = self.int(1);
+                each.loop_step = self.accumulate(op::ADD, vec![increment]);
+                let expected = self.int(1);
+                each.result = self.accumulate(op::EQUALS, vec![expected]);
+            }
+            Fold::List => {
+                each.accu_init = self.list(Vec::new());
+                let element = self.list(vec![body]);
+                each.loop_step = self.accumulate(op::ADD, vec![element]);
+            }
+            Fold::Map | Fold::MapEntry => {
+                each.accu_init = self.0.next_expr(Expr::Map(MapExpr::default()));
+                let args = if matches!(fold, Fold::Map) { vec![self.ident(&each.iter_var), body] } else { vec![body] };
+                each.loop_step = self.accumulate(MAP_INSERT, args);
+            }
+        }
+        if let Some(filter) = filter {
+            let unchanged = self.ident(ACCUMULATOR);
+            each.loop_step = self.call(op::CONDITIONAL, vec![filter, take(&mut each.loop_step), unchanged]);
+        }
+        self.0.next_expr(Expr::Comprehension(Box::new(each)))
+    }
+}
+
+fn two_variables(fold: Fold, helper: &mut MacroExprHelper<'_>, target: &mut Option<IdedExpr>, args: &mut Vec<IdedExpr>) -> Expansion {
+    let mut nodes = Nodes(helper);
+    let filter = (args.len() == 4).then(|| args.remove(2));
+    let [first, second, body] = args.as_mut_slice() else { return Ok(None) };
+    let second_id = second.id;
+    let first = nodes.variable(take(first))?;
+    let second = nodes.variable(take(second))?;
+    if first == second {
+        return Err(nodes.0.new_error(second_id, format!("duplicate variable name: {first}")));
+    }
+    let iter_range = target.take().unwrap_or_default();
+    let each = ComprehensionExpr { iter_range, iter_var: first, iter_var2: Some(second), ..ComprehensionExpr::default() };
+    Ok(Some(nodes.fold(fold, each, filter, take(body))))
+}
+
+/// `list.sortBy(e, key)` sorts the list by `list.map(e, key)`.
+fn sort_by(helper: &mut MacroExprHelper<'_>, target: &mut Option<IdedExpr>, args: &mut Vec<IdedExpr>) -> Expansion {
+    let mut nodes = Nodes(helper);
+    let Ok([variable, key]) = <[IdedExpr; 2]>::try_from(take(args)) else { return Ok(None) };
+    let each =
+        ComprehensionExpr { iter_range: nodes.ident(SORT_INPUT), iter_var: nodes.variable(variable)?, ..ComprehensionExpr::default() };
+    let keys = nodes.fold(Fold::List, each, None, key);
+    let input = nodes.ident(SORT_INPUT);
+    let sorted = nodes.call(SORT_BY_KEYS, vec![input, keys]);
+    Ok(Some(nodes.bind(SORT_INPUT, target.take().unwrap_or_default(), sorted)))
+}
+
+/// `cel.bind(name, value, body)`.
+fn cel_bind(helper: &mut MacroExprHelper<'_>, target: &mut Option<IdedExpr>, args: &mut Vec<IdedExpr>) -> Expansion {
+    if !matches!(target, Some(IdedExpr { expr: Expr::Ident(namespace), .. }) if namespace == "cel") {
+        return Ok(None);
+    }
+    let mut nodes = Nodes(helper);
+    let Ok([variable, value, body]) = <[IdedExpr; 3]>::try_from(take(args)) else { return Ok(None) };
+    let name = nodes.variable(variable)?;
+    Ok(Some(nodes.bind(&name, value, body)))
+}
+
+/// Turns `sets.contains(a, b)` into a global call of `sets.contains`, and `net.IP` into one identifier.
+pub(super) fn resolve_qualified_names(expr: &mut IdedExpr) {
+    if let Some(name) = qualified_name(expr, 3).filter(|name| types::type_identifier(name).is_some()) {
+        expr.expr = Expr::Ident(name);
+    }
+    if let Expr::Call(call) = &mut expr.expr
+        && let Some(namespace) = call.target.as_deref().and_then(|target| qualified_name(target, 1))
+    {
+        let name = format!("{namespace}.{}", call.func_name);
+        if overloads::of(&name).iter().any(|overload| overload.params.len() == call.args.len()) {
+            call.func_name = name;
+            call.target = None;
+        }
+    }
+    ast::children_mut(expr).into_iter().for_each(resolve_qualified_names);
+}
+
+fn qualified_name(expr: &IdedExpr, max_parts: usize) -> Option<String> {
+    match &expr.expr {
+        Expr::Ident(name) => Some(name.clone()),
+        Expr::Select(select) if !select.test && max_parts > 1 => {
+            Some(format!("{}.{}", qualified_name(&select.operand, max_parts - 1)?, select.field))
+        }
+        _ => None,
+    }
+}
