@@ -1,6 +1,5 @@
-//! The scheduling loop. It takes pods from the [`SchedulingQueue`], decides on each against the snapshot, and binds them in batches of one
-//! transaction each. A batch that fails is bound pod by pod. A binding whose response was lost stays assumed until the API says what became
-//! of it.
+//! The scheduling loop. It takes pods from the [`SchedulingQueue`], decides on each against the snapshot, and binds them in concurrent batches.
+//! A binding whose response was lost stays assumed until the API says what became of it.
 
 mod inbox;
 mod reporter;
@@ -8,6 +7,7 @@ mod reporter;
 use std::sync::Arc;
 use std::time::Duration;
 
+use futures::future::join_all;
 use k8s_openapi::api::core::v1::Pod;
 use kontiki_base::env::Mono;
 use kontiki_base::object::ObjectKey;
@@ -32,6 +32,9 @@ use crate::leader::Alive;
 
 /// How long a pod waits after a conflict on one of its claims, so that the informers can deliver the other write.
 const CLAIM_CONFLICT_PAUSE: Duration = Duration::from_millis(100);
+
+/// How many bindings are sent concurrently.
+const BINDINGS_IN_FLIGHT: usize = 128;
 
 struct Scheduler<'a> {
     caches: Arc<Caches>,
@@ -215,29 +218,31 @@ impl Scheduler<'_> {
         self.hands.carry_out(&plan).await.stopped.is_none()
     }
 
+    /// Binds pods concurrently. Each binding has a revision of its own, so that a watch can resume after any of them; the store puts concurrent
+    /// writes into one Raft entry.
     async fn bind(&mut self, bound: Vec<Bound>) {
         if bound.is_empty() {
             return;
         }
-        let writes = bound.iter().map(|b| self.client.bind_write(&b.key, &b.uid, &b.node)).collect();
         let span = tracing::debug_span!(parent: None, names::BIND, pods = bound.len());
-        match self.client.transact(writes).instrument(span).await {
-            Ok(_) => bound.iter().for_each(|b| self.tell(b)),
-            Err(error) => {
-                tracing::debug!(%error, pods = bound.len(), "batch is bound pod by pod");
-                for b in bound {
-                    self.bind_one(b).await;
-                }
-            }
+        let mut results = Vec::with_capacity(bound.len());
+        for batch in bound.chunks(BINDINGS_IN_FLIGHT) {
+            results.extend(join_all(batch.iter().map(|b| self.send_binding(b))).instrument(span.clone()).await);
+        }
+        drop(span);
+        for (b, result) in bound.into_iter().zip(results) {
+            self.finish_binding(b, result).await;
         }
     }
 
-    async fn bind_one(&mut self, b: Bound) {
+    async fn send_binding(&self, b: &Bound) -> Result<(), ApiError> {
+        self.client.transact(vec![self.client.bind_write(&b.key, &b.uid, &b.node)]).await.map(drop)
+    }
+
+    /// Acts on the result of a binding, and repeats the binding while its outcome is unknown.
+    async fn finish_binding(&mut self, b: Bound, mut result: Result<(), ApiError>) {
         loop {
-            let error = match self.client.transact(vec![self.client.bind_write(&b.key, &b.uid, &b.node)]).await {
-                Ok(_) => return self.tell(&b),
-                Err(error) => error,
-            };
+            let Err(error) = result else { return self.tell(&b) };
             match self.fate(&b).await {
                 Ok(Fate::Bound) => return self.tell(&b),
                 Ok(Fate::Elsewhere) => {
@@ -254,6 +259,7 @@ impl Scheduler<'_> {
                 Err(unknown) => tracing::warn!(pod = %b.key, error = %unknown, "fate of a binding is unknown"),
             }
             self.caches.env.sleep(Duration::from_millis(200)).await;
+            result = self.send_binding(&b).await;
         }
     }
 

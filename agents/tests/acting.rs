@@ -349,7 +349,7 @@ async fn caches_survive_broken_watches_and_forgotten_history() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn the_scheduler_binds_one_by_one_when_a_batch_fails_and_says_why_it_cannot() {
+async fn scheduler_retries_a_failed_binding_and_says_why_a_pod_does_not_fit() {
     let fake = Fake::new();
     let api = fake.serve().await;
     namespace(&fake);
@@ -432,10 +432,27 @@ async fn a_status_that_a_dead_webhook_refuses_ends_no_session() {
     let server = server(&api, &[], None).await;
     let agent = agent(server.url.clone(), "n1");
     eventually("a node", || !fake.all(Kind::Node).is_empty()).await;
-    fake.with(|s| s.refuse.extend([("transact", Code::Internal), ("patch", Code::Internal)]));
+    fake.with(|s| s.refuse.push(("patch", Code::Internal)));
     let spec = json!({ "nodeName": "n1", "containers": [{ "name": "c" }] });
     fake.create(json!({ "apiVersion": "v1", "kind": "Pod", "metadata": { "name": "a", "namespace": "d" }, "spec": spec }));
     eventually("it is said again", || fake.get(Kind::Pod, &key("a")).unwrap()["status"]["phase"] == "Running").await;
+    agent.abort();
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn bindings_and_statuses_never_share_a_revision() {
+    const PODS: usize = 20;
+    let fake = Fake::new();
+    let api = fake.serve().await;
+    namespace(&fake);
+    let server = server(&api, &[], Some(1)).await;
+    for index in 0..PODS {
+        let metadata = json!({ "name": format!("p{index}"), "namespace": "d" });
+        fake.create(json!({ "apiVersion": "v1", "kind": "Pod", "metadata": metadata, "spec": { "containers": [{ "name": "c" }] } }));
+    }
+    let agent = agent(server.url.clone(), "n1");
+    eventually("all run", || fake.all(Kind::Pod).iter().all(|pod| pod["status"]["phase"] == "Running")).await;
+    assert_eq!(fake.with(|s| s.largest_transaction), 1);
     agent.abort();
 }
 

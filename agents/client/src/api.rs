@@ -419,15 +419,10 @@ impl Client {
         Ok((Revision::new(answer.revision), answer.objects.into_iter().map(Object::from).collect()))
     }
 
-    /// The write that binds a pod, for [`Client::transact`] or alone.
+    /// The write that binds a pod, for [`Client::transact`].
     pub fn bind_write(&self, pod: &ObjectKey, uid: &Uid, node: &str) -> pb::Write {
         let request = self.create_request(Kind::Pod, &pod.namespace, &binding(pod, uid, node), "binding", &pod.name);
         pb::Write { write: Some(pb::write::Write::Create(request)) }
-    }
-
-    /// The write that patches an object, for [`Client::transact`].
-    pub fn patch_write(&self, kind: Kind, key: &ObjectKey, subresource: &str, patch_type: PatchType, patch: &Value) -> pb::Write {
-        pb::Write { write: Some(pb::write::Write::Patch(self.patch_request(kind, key, subresource, patch_type, patch))) }
     }
 
     fn resources(&self, channel: Channel) -> ResourcesClient<Traced> {

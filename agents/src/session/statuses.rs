@@ -1,9 +1,9 @@
-//! Pod statuses on their way up: a batch is one transaction where possible. A status that says what the API says already is not
-//! written; a pod that has been terminated on its node is then removed, that very one and no other of its name.
+//! Writes the pod statuses that a node reports, each at a revision of its own. A status that the API has already is not written. A pod that has
+//! been terminated on its node is then deleted, by its UID.
 
 use futures::future::join_all;
 use kontiki_base::object::ObjectKey;
-use kontiki_base::{Code, Uid, limits};
+use kontiki_base::{Code, Uid};
 use kontiki_client::api::{Client, DeleteOptions};
 use kontiki_client::error::ApiError;
 use kontiki_control::plan::PatchType;
@@ -14,8 +14,8 @@ use serde_json::Value;
 use super::status_patch::ReportedStatus;
 use crate::informer::Caches;
 
-/// Finished pods are removed from the API so many at a time.
-const REMOVALS_AT_ONCE: usize = 32;
+/// How many status updates or deletions of one node are sent concurrently.
+const WRITES_IN_FLIGHT: usize = 32;
 
 /// A status to be written.
 struct Write {
@@ -40,17 +40,12 @@ pub(super) async fn store(caches: &Caches, client: &Client, node: &str, statuses
         }
         other => other,
     };
-    for batch in writes.chunks(limits::STATUS_BATCH) {
-        let all = batch.iter().map(|w| client.patch_write(Kind::Pod, &w.key, "status", PatchType::Strategic, &w.patch)).collect();
-        let Err(error) = client.transact(all).await else { continue };
-        // One that cannot be written must not hold the others up.
-        tracing::debug!(node, %error, pods = batch.len(), "statuses are written one by one");
-        for write in batch {
-            note(&write.uid, settle(client.patch(Kind::Pod, &write.key, "status", PatchType::Strategic, &write.patch).await))?;
-        }
+    for batch in writes.chunks(WRITES_IN_FLIGHT) {
+        let written = join_all(batch.iter().map(|w| client.patch(Kind::Pod, &w.key, "status", PatchType::Strategic, &w.patch))).await;
+        batch.iter().zip(written).try_for_each(|(write, outcome)| note(&write.uid, settle(outcome)))?;
     }
     let finished: Vec<&PodStatus> = statuses.into_iter().filter(|s| s.finished_deleting).collect();
-    for batch in finished.chunks(REMOVALS_AT_ONCE) {
+    for batch in finished.chunks(WRITES_IN_FLIGHT) {
         let removed = join_all(batch.iter().map(|status| remove(client, status))).await;
         batch.iter().zip(removed).try_for_each(|(status, outcome)| note(&status.uid, outcome))?;
     }

@@ -32,6 +32,8 @@ pub struct State {
     pub term: u64,
     /// The next calls of these verbs fail so.
     pub refuse: Vec<(&'static str, Code)>,
+    /// The most writes that one transaction has had.
+    pub largest_transaction: usize,
     /// Lists of this kind come in a message that no client takes.
     pub unlistable: Option<Kind>,
     /// Watches deliver this much later.
@@ -484,6 +486,7 @@ impl Resources for Door {
         self.0.with(|s| {
             s.fence(r.get_ref().options.as_ref())?;
             s.refused("transact")?;
+            s.largest_transaction = s.largest_transaction.max(r.get_ref().writes.len());
             let before = (s.objects.clone(), s.history.len(), s.revision, s.writes.len());
             let mut objects = Vec::new();
             for write in &r.get_ref().writes {
