@@ -109,7 +109,7 @@ pub struct Place {
     pub pods: Range,
     /// The range of the Services' own addresses.
     pub services: Range,
-    /// Addresses that no Service may take over: those of the API servers and of the node's own agent.
+    /// Addresses of servers and agents that no Service may take over, in addition to the default ports. `0.0.0.0` matches every address.
     pub reserved: BTreeSet<SocketAddrV4>,
 }
 

@@ -6,6 +6,7 @@
 //! | [`door`] | where Services answer, and what lies behind |
 //! | `offer.rs` | what a node must know of Services and slices |
 //! | `ways.rs` | which endpoints are behind which door: policies, readiness, hints |
+//! | [`reserved`] | ports that the cluster needs, which no Service may take |
 //! | [`rules`] | the table, its chains and elements, in the words of `nft` |
 //! | [`elements`] | changes of single elements |
 //! | [`state`] | what is known of Services, and what has changed |
@@ -18,6 +19,7 @@ mod offer;
 pub mod policies;
 mod policy;
 pub mod range;
+pub mod reserved;
 pub mod rules;
 pub mod state;
 mod ways;
@@ -25,4 +27,4 @@ mod ways;
 pub use door::{Door, Place, Protocol};
 pub use policies::Policies;
 pub use range::Range;
-pub use state::{Check, Proxy, Update};
+pub use state::{Check, Proxy, ServiceRef, Update};

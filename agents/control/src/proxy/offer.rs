@@ -4,6 +4,7 @@ use std::net::Ipv4Addr;
 
 use k8s_openapi::api::core::v1::Service;
 use k8s_openapi::api::discovery::v1::{Endpoint as WireEndpoint, EndpointSlice};
+use kontiki_base::Uid;
 use kontiki_base::object::ObjectKey;
 
 use super::door::{Place, Protocol};
@@ -14,6 +15,8 @@ use crate::meta;
 const OTHER_PROXY: &str = "service.kubernetes.io/service-proxy-name";
 /// The label that names a slice's Service.
 const SERVICE_NAME: &str = "kubernetes.io/service-name";
+/// Slices with this label belong to a headless Service, and are not routed to.
+const HEADLESS: &str = "service.kubernetes.io/headless";
 /// How long a client stays with an endpoint if the Service does not say.
 const STICKY_SECONDS: u32 = 10_800;
 
@@ -29,6 +32,7 @@ pub(super) struct Port {
 /// A Service.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) struct Offer {
+    pub(super) uid: Uid,
     pub(super) ports: Vec<Port>,
     pub(super) cluster: Vec<Ipv4Addr>,
     pub(super) external: Vec<Ipv4Addr>,
@@ -77,6 +81,7 @@ impl Offer {
         let sources = spec.load_balancer_source_ranges.as_deref().filter(|ranges| !ranges.is_empty());
         let timeout = || spec.session_affinity_config.as_ref()?.client_ip.as_ref()?.timeout_seconds;
         Some(Self {
+            uid: meta::uid(&service.metadata),
             ports: spec.ports.iter().flatten().filter_map(read).collect(),
             cluster,
             external: addresses(spec.external_ips.iter().flatten()),
@@ -114,8 +119,11 @@ pub(super) struct Slice {
 }
 
 impl Slice {
-    /// Reads a slice, and whose it is; `None` if its addresses are of another family, or it belongs to no Service.
+    /// Reads a slice, and whose it is; `None` if its addresses are of another family, it is labelled as headless, or it belongs to no Service.
     pub(super) fn of(slice: &EndpointSlice, place: &Place) -> Option<(ObjectKey, Self)> {
+        if meta::label(&slice.metadata, HEADLESS).is_some() {
+            return None;
+        }
         let service = meta::label(&slice.metadata, SERVICE_NAME).filter(|_| slice.address_type == "IPv4")?;
         let key = ObjectKey::new(meta::namespace(&slice.metadata), service);
         let ports = slice.ports.iter().flatten();

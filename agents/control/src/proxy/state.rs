@@ -5,12 +5,14 @@ use std::net::{Ipv4Addr, SocketAddrV4};
 
 use k8s_openapi::api::core::v1::Service;
 use k8s_openapi::api::discovery::v1::EndpointSlice;
+use kontiki_base::Uid;
 use kontiki_base::object::ObjectKey;
 
 use super::door::{Door, Place, Protocol, Way};
 use super::elements::{Diff, Elements};
 use super::offer::{Offer, Slice};
 use super::range::Range;
+use super::reserved::needed_by;
 use super::rules::{self, Chain, Map};
 use super::ways::ways;
 
@@ -61,6 +63,15 @@ pub struct Check {
     pub endpoints: usize,
 }
 
+/// Identifies a Service in an event.
+#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub struct ServiceRef {
+    /// Namespace and name.
+    pub key: ObjectKey,
+    /// UID.
+    pub uid: Uid,
+}
+
 /// The state of a node's service proxy.
 #[derive(Debug)]
 pub struct Proxy {
@@ -75,6 +86,8 @@ pub struct Proxy {
     doors: BTreeMap<ObjectKey, BTreeSet<Door>>,
     /// Services that want a door which another one has: they get it when that one leaves it.
     waiting: BTreeMap<Door, BTreeSet<ObjectKey>>,
+    /// Addresses that a Service asks for and does not get, each with the cluster component that needs it.
+    refused: BTreeMap<ObjectKey, Vec<(Door, &'static str)>>,
     /// Services that must be looked at.
     changed: BTreeSet<ObjectKey>,
     /// How often a pod of this node stands behind a door.
@@ -99,6 +112,7 @@ impl Proxy {
             open: BTreeMap::new(),
             doors: BTreeMap::new(),
             waiting: BTreeMap::new(),
+            refused: BTreeMap::new(),
             changed: BTreeSet::new(),
             loops: BTreeMap::new(),
             chains: BTreeSet::new(),
@@ -161,9 +175,51 @@ impl Proxy {
         self.open.get(door).map(|(_, way)| way)
     }
 
+    fn reference(&self, key: &ObjectKey) -> Option<ServiceRef> {
+        Some(ServiceRef { key: key.clone(), uid: self.offers.get(key)?.uid.clone() })
+    }
+
+    /// The Service that receives traffic to this address, as of the last update.
+    pub fn service_at(&self, door: &Door) -> Option<ServiceRef> {
+        self.reference(&self.open.get(door)?.0)
+    }
+
+    /// The addresses that Services were refused, each with the cluster component that needs it, as of the last update.
+    pub fn refused(&self) -> Vec<(ServiceRef, Door, &'static str)> {
+        let all = self.refused.iter().flat_map(|(key, doors)| doors.iter().map(move |(door, component)| (key, *door, *component)));
+        all.filter_map(|(key, door, component)| Some((self.reference(key)?, door, component))).collect()
+    }
+
+    /// The cluster component that needs a Service's `healthCheckNodePort`, if there is one.
+    fn check_port_conflict(&self, offer: &Offer) -> Option<(Door, &'static str)> {
+        let port = offer.check_port?;
+        let mut doors = self.place.addresses.iter().map(|address| Door { address: *address, protocol: Protocol::Tcp, port });
+        doors.find_map(|door| Some((door, needed_by(&door, &self.place)?)))
+    }
+
+    /// The addresses that a Service may use. Records the others in `refused`.
+    fn allowed_ways(&mut self, key: &ObjectKey) -> BTreeMap<Door, Way> {
+        self.refused.remove(key);
+        let Some(offer) = self.offers.get(key) else { return BTreeMap::new() };
+        let slices = self.slices.get(key).into_iter().flat_map(BTreeMap::values);
+        let mut wanted = ways(offer, slices, &self.place);
+        let mut refused = Vec::from_iter(self.check_port_conflict(offer));
+        wanted.retain(|door, _| {
+            // A cluster IP belongs to its Service alone, whatever the port.
+            let component = needed_by(door, &self.place).filter(|_| !offer.cluster.contains(&door.address));
+            refused.extend(component.map(|component| (*door, component)));
+            component.is_none()
+        });
+        if !refused.is_empty() {
+            self.refused.insert(key.clone(), refused);
+        }
+        wanted
+    }
+
     /// What is to be told at which port of the node.
     pub fn checks(&self) -> BTreeMap<u16, Check> {
-        let asked = self.offers.iter().filter(|(_, offer)| offer.near_outside).filter_map(|(key, offer)| Some((offer.check_port?, key)));
+        let allowed = self.offers.iter().filter(|(_, offer)| offer.near_outside && self.check_port_conflict(offer).is_none());
+        let asked = allowed.filter_map(|(key, offer)| Some((offer.check_port?, key)));
         asked
             .map(|(port, key)| {
                 let endpoints = self.slices.get(key).into_iter().flat_map(BTreeMap::values).flat_map(|slice| &slice.endpoints);
@@ -228,8 +284,7 @@ impl Proxy {
                 waiting.remove(&key);
                 !waiting.is_empty()
             });
-            let slices = self.slices.get(&key).into_iter().flat_map(BTreeMap::values);
-            let mut wanted = self.offers.get(&key).map(|offer| ways(offer, slices, &self.place)).unwrap_or_default();
+            let mut wanted = self.allowed_ways(&key);
             let had = self.doors.remove(&key).unwrap_or_default();
             for door in had.iter().filter(|door| !wanted.contains_key(*door)) {
                 let before = self.open.remove(door).map(|(_, way)| way);

@@ -7,7 +7,7 @@ use super::door::{Door, Place, Way};
 use super::offer::{Endpoint, Offer, Port, Slice};
 use super::range::is_special;
 
-/// All doors of a Service.
+/// All addresses that a Service asks for. The caller removes those that the cluster needs.
 pub(super) fn ways<'a>(offer: &Offer, slices: impl Iterator<Item = &'a Slice> + Clone, place: &Place) -> BTreeMap<Door, Way> {
     let mut out = BTreeMap::new();
     for port in &offer.ports {
@@ -22,7 +22,7 @@ pub(super) fn ways<'a>(offer: &Offer, slices: impl Iterator<Item = &'a Slice> + 
         };
         offer.cluster.iter().for_each(|address| open(*address, port.port, &inside));
         let mut open = |address: Ipv4Addr, number: u16, way: &Way| {
-            if may_take(address, number, place) {
+            if may_take(address, place) {
                 open(address, number, way);
             }
         };
@@ -42,8 +42,8 @@ pub(super) fn ways<'a>(offer: &Offer, slices: impl Iterator<Item = &'a Slice> + 
 }
 
 /// Whether a Service may answer at an address that its owner has chosen: it must not take over what is not the owner's.
-fn may_take(address: Ipv4Addr, port: u16, place: &Place) -> bool {
-    !is_special(address) && !place.services.contains(address) && !place.reserved.contains(&SocketAddrV4::new(address, port))
+fn may_take(address: Ipv4Addr, place: &Place) -> bool {
+    !is_special(address) && !place.services.contains(address)
 }
 
 type Found<'a> = BTreeMap<SocketAddrV4, &'a Endpoint>;

@@ -231,3 +231,53 @@ fn changes_add_up_to_the_whole() {
     }
     assert!(proxy.update().text.is_empty(), "nothing has changed since");
 }
+
+#[test]
+fn services_cannot_take_cluster_ports_by_any_field() {
+    let port = |port: u16| json!([{ "name": "http", "port": port }]);
+    let external = |ip: &str, number: u16| json!({ "spec": { "externalIPs": [ip], "ports": port(number) } });
+    let balanced = |ip: &str, number: u16| json!({ "spec": { "type": "LoadBalancer", "ports": port(number) }, "status": { "loadBalancer": { "ingress": [{ "ip": ip }] } } });
+    let node_port = json!({ "spec": { "type": "NodePort", "ports": [{ "name": "http", "port": 80, "nodePort": 31_000 }] } });
+    let table = [
+        (balanced("192.0.2.1", 2_380), "192.0.2.1:2380", Some("Raft traffic between servers")),
+        (external("192.0.2.1", 2_379), "192.0.2.1:2379", Some("the store's client API")),
+        (external("192.0.2.77", 2_380), "192.0.2.77:2380", Some("Raft traffic between servers")),
+        (external("192.0.2.77", 10_250), "192.0.2.77:10250", Some("the node agent")),
+        (external("192.0.2.77", 7_250), "192.0.2.77:7250", Some("a Kontiki server or agent")),
+        (node_port, "192.0.2.1:31000", Some("a Kontiki server or agent")),
+        (balanced("198.51.100.1", 6_443), "198.51.100.1:6443", None),
+        (json!({ "spec": { "ports": port(2_380) } }), "10.96.0.5:2380", None),
+    ];
+    let reserved: BTreeSet<SocketAddrV4> = ["192.0.2.1:31000", "0.0.0.0:7250"].map(|text| text.parse().unwrap()).into();
+    for (change, address, component) in table {
+        let mut proxy = Proxy::new(Place { reserved: reserved.clone(), ..place() });
+        proxy.slice(&key("web-1"), Some(&slice(&json!({ "name": "http", "port": 8080 }), &["10.244.1.2 n1"])));
+        proxy.service(&key("web"), Some(&service(&change)));
+        proxy.update();
+        assert_eq!(behind(&proxy, address), if component.is_some() { "closed" } else { "2" }, "{address}");
+        let refused: Vec<_> = proxy.refused().into_iter().map(|(service, _, component)| (service.key, component)).collect();
+        assert_eq!(refused, Vec::from_iter(component.map(|component| (key("web"), component))), "{address}");
+        proxy.service(&key("web"), Some(&service(&json!({}))));
+        proxy.update();
+        assert_eq!(proxy.refused(), []);
+    }
+    let mut proxy = Proxy::new(Place { reserved, ..place() });
+    let checked = json!({ "spec": { "type": "LoadBalancer", "externalTrafficPolicy": "Local", "healthCheckNodePort": 31_000 } });
+    proxy.service(&key("web"), Some(&service(&checked)));
+    proxy.update();
+    assert_eq!((proxy.checks().len(), proxy.refused().len()), (0, 1));
+}
+
+#[test]
+fn slice_relabelled_as_headless_is_no_longer_routed() {
+    let mut proxy = Proxy::new(place());
+    let mut endpoints = slice(&json!({ "name": "http", "port": 8080 }), &["10.244.1.2 n1"]);
+    proxy.service(&key("web"), Some(&service(&json!({}))));
+    proxy.slice(&key("web-1"), Some(&endpoints));
+    proxy.update();
+    assert_eq!(behind(&proxy, "10.96.0.5:80"), "2");
+    endpoints.metadata.labels.get_or_insert_default().insert("service.kubernetes.io/headless".into(), String::new());
+    proxy.slice(&key("web-1"), Some(&endpoints));
+    proxy.update();
+    assert_eq!(behind(&proxy, "10.96.0.5:80"), "");
+}

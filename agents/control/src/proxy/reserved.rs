@@ -1,0 +1,46 @@
+//! Ports that the cluster itself needs. A Service or a `hostPort` that took one would cut servers and agents off from each other,
+//! and without a quorum nobody could delete it again.
+
+use std::net::{Ipv4Addr, SocketAddrV4};
+
+use super::door::{Door, Place, Protocol};
+
+/// The port on which external load balancers probe a node's Service proxy.
+pub const PROXY_HEALTH_PORT: u16 = 10_256;
+
+/// A default port of a cluster component.
+#[derive(Clone, Copy, Debug)]
+pub struct ClusterPort {
+    /// Transport protocol.
+    pub protocol: Protocol,
+    /// Port number.
+    pub port: u16,
+    /// The component that needs it, for messages.
+    pub component: &'static str,
+    /// Whether it is reserved on every address. A node connects to these ports on machines whose addresses its proxy does not know.
+    every_address: bool,
+}
+
+/// All default ports. They are reserved on every node, since any node can become a server.
+pub const CLUSTER_PORTS: [ClusterPort; 6] = [
+    ClusterPort { protocol: Protocol::Tcp, port: 2_379, component: "the store's client API", every_address: false },
+    ClusterPort { protocol: Protocol::Tcp, port: 2_380, component: "Raft traffic between servers", every_address: true },
+    ClusterPort { protocol: Protocol::Tcp, port: 6_443, component: "the Kubernetes API", every_address: false },
+    ClusterPort { protocol: Protocol::Udp, port: 8_472, component: "the VXLAN tunnel between nodes", every_address: true },
+    ClusterPort { protocol: Protocol::Tcp, port: 10_250, component: "the node agent", every_address: true },
+    ClusterPort { protocol: Protocol::Tcp, port: PROXY_HEALTH_PORT, component: "the Service proxy's health check", every_address: false },
+];
+
+/// The default port with this protocol and number, if there is one.
+pub fn cluster_port(protocol: Protocol, port: u16) -> Option<ClusterPort> {
+    CLUSTER_PORTS.into_iter().find(|known| known.protocol == protocol && known.port == port)
+}
+
+/// The component that needs this address and port, or `None` if a Service may use it.
+pub fn needed_by(door: &Door, place: &Place) -> Option<&'static str> {
+    let is_listed = [door.address, Ipv4Addr::UNSPECIFIED].iter().any(|ip| place.reserved.contains(&SocketAddrV4::new(*ip, door.port)));
+    match cluster_port(door.protocol, door.port) {
+        Some(known) => (is_listed || known.every_address || place.addresses.contains(&door.address)).then_some(known.component),
+        None => is_listed.then_some("a Kontiki server or agent"),
+    }
+}
