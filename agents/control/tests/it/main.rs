@@ -4,6 +4,7 @@
 
 mod autoscaled_nodes;
 mod autoscaled_pods;
+mod balancer;
 mod cluster;
 mod common;
 mod cronjobs;

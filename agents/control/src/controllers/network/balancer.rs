@@ -1,7 +1,8 @@
 //! The nodes themselves are the load balancer of Services that ask for one: each takes connections to the Service's port at its own address.
 //! Here it is said which nodes do so for which Service; a port can serve one Service alone, and who came first has it.
 //!
-//! Services with a `loadBalancerClass`, and those to which somebody else has given an address, are left alone.
+//! Services with a `loadBalancerClass`, and those to which somebody else has given an address, are left alone. A status condition
+//! lists the addresses that this controller wrote, so that it still recognises them after their nodes are deleted.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::Ipv4Addr;
@@ -10,6 +11,8 @@ use std::time::Duration;
 
 use k8s_openapi::api::core::v1::{LoadBalancerIngress, Node, Service};
 use k8s_openapi::api::discovery::v1::EndpointSlice;
+use k8s_openapi::apimachinery::pkg::apis::meta::v1::Condition;
+use kontiki_base::env::WallMs;
 use kontiki_base::object::ObjectKey;
 use serde_json::json;
 
@@ -19,12 +22,16 @@ use crate::controllers::input::Input;
 use crate::kind::Kind;
 use crate::meta;
 use crate::plan::{Action, EventType, Plan, Regarding};
+use crate::proxy::Protocol;
+use crate::proxy::reserved::cluster_port;
 use crate::world::{Seen, World};
 
 /// Nodes with this label take no connections from outside.
 const EXCLUDED: &str = "node.kubernetes.io/exclude-from-external-load-balancers";
 /// Says that packets come to a node with the node's own address.
 const MODE: &str = "Proxy";
+/// Type of the Service condition whose message lists the addresses that this controller wrote.
+const CONDITION: &str = "kontiki.dev/NodeLoadBalancer";
 /// A Service gets the addresses of so many nodes at most: the object must stay small, and clients try a few.
 const MOST_ADDRESSES: usize = 100;
 
@@ -34,8 +41,7 @@ pub const CONTROLLER: Controller = Controller { name: "service-lb-controller", r
 fn wakes(world: &World, seen: &Seen, wake: &mut Wake<'_>) {
     let concerns = match seen {
         Seen::Service(pair) => {
-            let concerns = |service: &Service| asks(service) || is_ours(given(service));
-            pair.both().any(|service| concerns(service))
+            pair.both().any(|service| is_relevant(service))
                 && pair.changed(|s| (s.spec.clone(), given(s).to_vec(), meta::deleting(&s.metadata)))
         }
         Seen::Node(pair) => pair.changed(address) && world.services.all().any(|service| asks(service)),
@@ -50,7 +56,7 @@ fn wakes(world: &World, seen: &Seen, wake: &mut Wake<'_>) {
 }
 
 fn all(world: &World, wake: &mut Wake<'_>) {
-    if world.services.all().any(|service| asks(service) || is_ours(given(service))) {
+    if world.services.all().any(|service| is_relevant(service)) {
         wake.whole();
     }
 }
@@ -77,8 +83,27 @@ fn given(service: &Service) -> &[LoadBalancerIngress] {
     balancer.and_then(|b| b.ingress.as_deref()).unwrap_or_default()
 }
 
-fn is_ours(given: &[LoadBalancerIngress]) -> bool {
-    !given.is_empty() && given.iter().all(|ingress| ingress.ip_mode.as_deref() == Some(MODE))
+fn condition(service: &Service) -> Option<&Condition> {
+    service.status.as_ref()?.conditions.as_ref()?.iter().find(|condition| condition.type_ == CONDITION)
+}
+
+/// Whether the Service's status has the form that this controller writes.
+fn may_be_ours(service: &Service) -> bool {
+    let has_class = service.spec.as_ref().is_some_and(|spec| spec.load_balancer_class.is_some());
+    let is_plain = |ingress: &LoadBalancerIngress| ingress.ip_mode.as_deref() == Some(MODE) && ingress.hostname.is_none();
+    !has_class && !given(service).is_empty() && given(service).iter().all(is_plain)
+}
+
+fn is_relevant(service: &Service) -> bool {
+    asks(service) || may_be_ours(service) || condition(service).is_some()
+}
+
+/// Whether this controller wrote the Service's addresses. Other load balancers also use `ipMode: Proxy`, so an address must be in the
+/// condition or, since earlier versions wrote no condition, belong to a node.
+fn is_ours(service: &Service, node_ips: &BTreeSet<&str>) -> bool {
+    let is_recorded = |ip: &str| condition(service).is_some_and(|condition| condition.message.split(' ').any(|word| word == ip));
+    let mut ips = given(service).iter().filter_map(|ingress| ingress.ip.as_deref());
+    may_be_ours(service) && ips.any(|ip| node_ips.contains(ip) || is_recorded(ip))
 }
 
 /// The address at which a node takes connections, if it does.
@@ -97,35 +122,52 @@ pub fn reconcile(input: &Input<'_>) -> Plan {
     let world = input.world;
     let mut plan = Plan::nothing();
     let nodes: BTreeMap<&str, Ipv4Addr> = world.nodes.all().filter_map(|node| Some((meta::name(&node.metadata), address(node)?))).collect();
-    let mut services: Vec<_> = world.services.all().filter(|service| asks(service) || is_ours(given(service))).collect();
+    let node_addresses = world.nodes.all().filter_map(|node| node.status.as_ref()?.addresses.as_ref()).flatten();
+    let node_ips: BTreeSet<&str> = node_addresses.map(|entry| entry.address.as_str()).collect();
+    let mut services: Vec<_> = world.services.all().filter(|service| is_relevant(service)).collect();
     services.sort_by_key(|s| (s.metadata.creation_timestamp.as_ref().map(meta::millis), meta::key(&s.metadata)));
     let mut taken: BTreeMap<(String, i32), ObjectKey> = BTreeMap::new();
     for service in services {
+        // What is refused for one Service does not stop the others.
+        plan.independent = true;
         let now = given(service);
-        if !now.is_empty() && !is_ours(now) {
+        if !now.is_empty() && !is_ours(service, &node_ips) {
+            if condition(service).is_some() {
+                plan.push(update(service, None, input.now));
+            }
             continue;
         }
         let ports = ports(service);
-        let clash = ports.iter().find_map(|port| Some((port, taken.get(port)?)));
         let wanted = if !asks(service) {
             Vec::new()
-        } else if let Some(((protocol, port), holder)) = clash {
-            plan.push(refusal(
-                service,
-                &format!("port {port}/{protocol} of the nodes belongs to the Service {holder}: choose another one"),
-            ));
+        } else if let Some(message) = ports.iter().find_map(|port| conflict(port, &taken)) {
+            plan.push(refusal(service, &message));
             Vec::new()
         } else {
             taken.extend(ports.into_iter().map(|port| (port, meta::key(&service.metadata))));
             addresses(world, service, &nodes)
         };
-        // What is refused for one Service does not stop the others.
-        plan.independent = true;
-        if now.iter().filter_map(|ingress| ingress.ip.clone()).ne(wanted.iter().map(ToString::to_string)) {
-            plan.push(update(service, &wanted));
+        let is_current = now.iter().filter_map(|ingress| ingress.ip.clone()).eq(wanted.iter().map(ToString::to_string));
+        if !is_current || condition(service).map(|condition| condition.message.clone()) != condition_message(&wanted) {
+            plan.push(update(service, Some(&wanted), input.now));
         }
     }
     plan
+}
+
+/// Why a Service cannot have this port of the nodes.
+fn conflict(wanted: &(String, i32), taken: &BTreeMap<(String, i32), ObjectKey>) -> Option<String> {
+    let (protocol, port) = wanted;
+    let reserved = Protocol::of(Some(protocol)).zip(u16::try_from(*port).ok()).and_then(|(protocol, port)| cluster_port(protocol, port));
+    match reserved {
+        Some(known) => Some(format!("port {port}/{protocol} of the nodes is reserved for {}: choose another one", known.component)),
+        None => Some(format!("port {port}/{protocol} of the nodes belongs to the Service {}: choose another one", taken.get(wanted)?)),
+    }
+}
+
+fn condition_message(addresses: &[Ipv4Addr]) -> Option<String> {
+    let list: Vec<String> = addresses.iter().map(ToString::to_string).collect();
+    (!list.is_empty()).then(|| format!("Served by the nodes at {}", list.join(" ")))
 }
 
 fn ports(service: &Service) -> Vec<(String, i32)> {
@@ -154,9 +196,26 @@ fn refusal(service: &Service, message: &str) -> Action {
     Action::Event { regarding, event_type: EventType::Warning, reason: "SyncLoadBalancerFailed", message: message.to_owned() }
 }
 
-fn update(service: &Service, addresses: &[Ipv4Addr]) -> Action {
+/// Writes the addresses and the condition. With `None` the addresses belong to another load balancer, and only the condition is removed.
+fn update(service: &Service, addresses: Option<&[Ipv4Addr]>, now: WallMs) -> Action {
     let mut object = meta::to_json(service);
-    let ingress: Vec<_> = addresses.iter().map(|ip| json!({ "ip": ip, "ipMode": MODE })).collect();
-    object["status"]["loadBalancer"] = if ingress.is_empty() { json!({}) } else { json!({ "ingress": ingress }) };
+    if let Some(addresses) = addresses {
+        let ingress: Vec<_> = addresses.iter().map(|ip| json!({ "ip": ip, "ipMode": MODE })).collect();
+        object["status"]["loadBalancer"] = if ingress.is_empty() { json!({}) } else { json!({ "ingress": ingress }) };
+    }
+    let mut conditions = service.status.as_ref().and_then(|status| status.conditions.clone()).unwrap_or_default();
+    conditions.retain(|condition| condition.type_ != CONDITION);
+    conditions.extend(addresses.and_then(condition_message).map(|message| Condition {
+        type_: CONDITION.to_owned(),
+        status: "True".to_owned(),
+        reason: "NodesAssigned".to_owned(),
+        message,
+        last_transition_time: condition(service).map_or_else(|| meta::time(now), |old| old.last_transition_time.clone()),
+        observed_generation: None,
+    }));
+    if let Some(status) = object["status"].as_object_mut() {
+        status.remove("conditions");
+        status.extend((!conditions.is_empty()).then(|| ("conditions".to_owned(), json!(conditions))));
+    }
     Action::Update { kind: Kind::Service, object, expect: meta::revision(&service.metadata), subresource: "status" }
 }
