@@ -1,12 +1,14 @@
 //! A container's environment: plain values, references to config maps, secrets, fields and resources, and the services of its namespace.
 
 use std::collections::BTreeMap;
+use std::path::Path;
 
 use k8s_openapi::api::core::v1::{Container, EnvVar, Pod};
 use kontiki_base::object::ObjectKey;
 use kontiki_control::Kind;
 use serde_json::Value;
 
+use super::env_file;
 use super::lifecycle::{resources, spec};
 use super::objects::Objects;
 use super::statics::manifest::is_static;
@@ -31,7 +33,13 @@ pub struct Situation {
 ///
 /// # Errors
 /// If something that is not optional is missing, or cannot be fetched.
-pub async fn variables(pod: &Pod, c: &Container, at: &Situation, objects: &Objects) -> Result<Vec<(String, String)>, ConfigProblem> {
+pub async fn variables(
+    pod: &Pod,
+    c: &Container,
+    at: &Situation,
+    objects: &Objects,
+    data_dir: &Path,
+) -> Result<Vec<(String, String)>, ConfigProblem> {
     let namespace = pod.metadata.namespace.as_deref().unwrap_or_default();
     let mut known = tokio::select! {
         all = service_variables(pod, namespace, objects) => all,
@@ -58,9 +66,12 @@ pub async fn variables(pod: &Pod, c: &Container, at: &Situation, objects: &Objec
     }
     for var in c.env.iter().flatten() {
         let value = match (&var.value, &var.value_from) {
-            (Some(text), _) => Some(expand(text, &known)),
-            (None, Some(_)) => referenced(pod, c, var, at, objects).await?,
-            (None, None) => Some(String::new()),
+            (Some(text), from) if !text.is_empty() || from.is_none() => Some(expand(text, &known)),
+            (_, Some(source)) => match &source.file_key_ref {
+                Some(selector) => env_file::value(pod, selector, data_dir).await.map_err(ConfigProblem)?,
+                None => referenced(pod, c, var, at, objects).await?,
+            },
+            (_, None) => Some(String::new()),
         };
         if let Some(value) = value {
             set(&mut known, var.name.clone(), value);

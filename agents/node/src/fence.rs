@@ -17,8 +17,8 @@ use tokio::sync::watch;
 
 use crate::lifecycle::step::Step;
 use crate::statics::manifest::is_static;
-use crate::watchdog;
 use crate::work::Workshop;
+use crate::{blocking, watchdog};
 
 /// A lease is renewed so many times in its term, and a server gets that long to answer before the next one is asked.
 const RENEWALS: u32 = 8;
@@ -113,13 +113,13 @@ impl Keeper {
         let until = began.plus(lease.term);
         if found.is_none() {
             // The pod may run already: nothing is promised before it can be kept.
-            self.arm(&pod, until)?;
+            self.arm(&pod, until).await?;
         }
         if found != Some(lease) {
             let patch = json!({ "metadata": meta::pin(&pod.metadata), "status": { "conditions": lease.conditions(&pod, env.now_wall()) } });
             client.patch(Kind::Pod, &self.key, "status", PatchType::Merge, &patch).await?;
         }
-        self.arm(&pod, until)?;
+        self.arm(&pod, until).await?;
         let before = self.until.send_replace(until);
         if before != Mono::default() && before < env.now_mono() {
             let message = format!("The node reached no server for {} s and stopped the pod", lease.term.as_secs());
@@ -128,12 +128,16 @@ impl Keeper {
         Ok(())
     }
 
-    fn arm(&self, pod: &Pod, until: Mono) -> Result<(), Lapse> {
-        let left = || mutant!("M74", until.since(self.shop.env.now_mono()), failover::LONGEST);
+    async fn arm(&self, pod: &Pod, until: Mono) -> Result<(), Lapse> {
+        let env = Arc::clone(&self.shop.env);
+        let left = move || mutant!("M74", until.since(env.now_mono()), failover::LONGEST);
         if self.shop.runtime.kill_after(&self.uid, left()) {
             return Ok(());
         }
-        let armed = watchdog::arm(&self.shop.data_dir.join("leases"), &self.uid, left).map_err(Lapse::Watchdog);
+        let dir = self.shop.data_dir.join("leases");
+        let uid = self.uid.clone();
+        // Queued by the pod's file: the write of a renewal that timed out must not overtake the next one.
+        let armed = blocking::change_volume(&dir.join(&uid), move |_| watchdog::arm(&dir, &uid, left)).await.map_err(Lapse::Watchdog);
         armed.inspect_err(|error| self.shop.events.about(pod, None, "Warning", "FailedLease", &error.to_string()))
     }
 }

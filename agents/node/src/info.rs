@@ -2,9 +2,10 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};
+use std::time::Duration;
 
 use kontiki_base::disk;
-use kontiki_base::env::WallMs;
+use kontiki_base::env::{Mono, WallMs};
 use kontiki_control::controllers::storage::attach;
 use kontiki_control::schedule::resources::Resources;
 use kontiki_proto::node as pb;
@@ -140,7 +141,7 @@ fn memory_total(meminfo: &str) -> Option<i64> {
 }
 
 /// A runtime that answers nothing is restarted within this, and its containers have run on: the node stays ready. As long as with the kubelet.
-const RUNTIME_GRACE_MS: i64 = 30_000;
+const RUNTIME_GRACE: Duration = Duration::from_secs(30);
 
 /// The condition of a node whose Services or network policies are not as the API says.
 pub const RULES_REFUSED: &str = "PacketRulesRefused";
@@ -173,7 +174,7 @@ pub struct Conditions {
     ready: Option<(bool, String, String)>,
     since: WallMs,
     /// When the runtime answered last.
-    answered: WallMs,
+    answered: Mono,
     /// What the node is short of.
     pub pressure: BTreeSet<Condition>,
     /// Why packet rules cannot be set, by what they are for.
@@ -186,11 +187,11 @@ impl Conditions {
         self.ready.as_ref().is_some_and(|(holds, ..)| *holds)
     }
 
-    /// Takes what the runtime says of itself.
-    pub fn update(&mut self, readiness: &Result<Readiness, RuntimeError>, now: WallMs) {
+    /// Takes what the runtime says of itself. `now` dates a transition, and `mono` times the grace period.
+    pub fn update(&mut self, readiness: &Result<Readiness, RuntimeError>, now: WallMs, mono: Mono) {
         if readiness.is_ok() {
-            self.answered = now;
-        } else if self.ready.is_some() && now.0 - self.answered.0 < RUNTIME_GRACE_MS {
+            self.answered = mono;
+        } else if self.ready.is_some() && mono.since(self.answered) < RUNTIME_GRACE {
             return;
         }
         let (holds, reason, message) = match readiness {
@@ -347,14 +348,16 @@ mod tests {
     #[test]
     fn a_change_of_readiness_has_its_time() {
         let mut conditions = Conditions::default();
+        let at = |seconds| Mono(Duration::from_secs(seconds));
         let fine = Ok(Readiness { runtime: true, network: true, message: String::new() });
-        conditions.update(&fine, WallMs(1_000));
-        conditions.update(&fine, WallMs(9_000));
+        conditions.update(&fine, WallMs(1_000), at(1));
+        conditions.update(&fine, WallMs(9_000), at(9));
         assert_eq!(conditions.since, WallMs(1_000));
         let down = Err(RuntimeError::Unreachable("x".into()));
-        conditions.update(&down, WallMs(10_000));
+        // A jump of the wall clock does not end the grace period.
+        conditions.update(&down, WallMs(900_000), at(10));
         assert_eq!((conditions.since, &conditions.list()[4]["status"]), (WallMs(1_000), &json!("True")), "it may only be restarting");
-        conditions.update(&down, WallMs(39_000));
+        conditions.update(&down, WallMs(39_000), at(39));
         assert_eq!(conditions.since, WallMs(39_000));
         let list = conditions.list();
         assert_eq!(list[4]["status"], "False");

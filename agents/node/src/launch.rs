@@ -15,7 +15,7 @@ use super::placement::Placement;
 use super::probes;
 use super::runtime::{Features, RuntimeError};
 use super::work::{Job, StepError, Workshop, failed};
-use super::{devices, logs, security, volumes};
+use super::{blocking, devices, logs, security, volumes};
 
 /// While a postStart hook runs, the runtime is asked this often whether its container still does.
 const HOOK_LOOK: Duration = Duration::from_secs(1);
@@ -50,7 +50,7 @@ impl Workshop {
         let prepared = self.prepare_container(job, c, attempt, &at).await.map_err(|e| bad(&e))?;
         let mut config = container_config::container(&job.pod, c, attempt, &self.node, &at, prepared);
         if !self.runtime.simulated() {
-            config.devices = volumes::devices(&job.pod, c, &self.data_dir).map_err(|e| bad(&e))?;
+            config.devices = volumes::devices(&job.pod, c, &self.data_dir).await.map_err(|e| bad(&e))?;
             Box::pin(self.give_devices(job, c, sandbox, &mut config)).await.map_err(|e| bad(&e))?;
         }
         let sandbox_attempt = job.seen.sandbox().map_or(0, |s| s.attempt);
@@ -78,11 +78,11 @@ impl Workshop {
         for needs in devices::allocate(&self.devices, &self.data_dir, &job.pod, c, sandbox).await? {
             devices::give(needs, config);
         }
-        config
-            .cdi_devices
-            .extend(devices::claims::of_container(&job.pod, c, &self.data_dir)?.into_iter().map(|name| wire::CdiDevice { name }));
+        let claimed = devices::claims::of_container(&job.pod, c, &self.data_dir).await?;
+        config.cdi_devices.extend(claimed.into_iter().map(|name| wire::CdiDevice { name }));
         if !config.cdi_devices.is_empty() && !self.runtime.features().await.map_err(|e| e.to_string())?.cdi {
-            devices::cdi::resolve(config, &self.data_dir)?;
+            let mut edited = std::mem::take(config);
+            *config = blocking::with_path(&self.data_dir, move |dir| devices::cdi::resolve(&mut edited, dir).map(|()| edited)).await?;
         }
         Ok(())
     }
@@ -135,33 +135,28 @@ impl Workshop {
         }
         let image = self.runtime.image_status(c.image.as_deref().unwrap_or_default()).await.map_err(|e| problem(&e))?.unwrap_or_default();
         container_config::check_user(&job.pod, c, &image)?;
-        if let Some(missing) = security::missing_profile(&job.pod, c, &self.node.seccomp_dir) {
+        if let Some(missing) = security::missing_profile(&job.pod, c, &self.node.seccomp_dir).await {
             return Err(missing);
         }
-        let env = variables(&job.pod, c, &self.situation(job), &self.objects).await?;
+        let env = variables(&job.pod, c, &self.situation(job), &self.objects, &self.data_dir).await?;
         let known: BTreeMap<String, String> = env.iter().cloned().collect();
         let mut mounts = volumes::mounts(&job.pod, c, &self.data_dir, &known).await.map_err(ConfigProblem)?;
-        let own = self.own_files(job, c, attempt, &mut mounts).map_err(|e| problem(&e))?;
+        let own = self.own_files(job, c, attempt, &mut mounts).await.map_err(|e| problem(&e))?;
         security::finish_mounts(c, &mut mounts, at, &features)?;
-        // Without a label of their own the pod could not read them. What was there before the pod keeps the label that it has.
-        let made_here = |m: &&mut wire::Mount| Path::new(&m.host_path).starts_with(&self.data_dir) && !is_of_host(&job.pod, c, m);
-        mounts.iter_mut().filter(made_here).for_each(|m| m.selinux_relabel = security::has_selinux());
+        let selinux = security::has_selinux();
+        mounts.iter_mut().for_each(|mount| mount.selinux_relabel &= selinux);
         Ok(Prepared { env, mounts, message_file: own.to_string_lossy().into_owned(), image })
     }
 
     /// The files that every container gets: `/etc/hosts`, and the termination message. Gives the path of the latter.
-    fn own_files(&self, job: &Job, c: &Container, attempt: u32, mounts: &mut Vec<wire::Mount>) -> std::io::Result<PathBuf> {
+    async fn own_files(&self, job: &Job, c: &Container, attempt: u32, mounts: &mut Vec<wire::Mount>) -> std::io::Result<PathBuf> {
         let dir = volumes::pod_dir(&self.data_dir, job.uid());
         let message = dir.join("containers").join(&c.name).join(attempt.to_string());
-        if let Some(parent) = message.parent() {
-            std::fs::create_dir_all(parent)?;
-        }
-        std::fs::write(&message, [])?;
         // Whatever user the container runs as must be able to write it.
-        std::fs::set_permissions(&message, std::os::unix::fs::PermissionsExt::from_mode(0o666))?;
+        blocking::with_path(&message, |path| write_file(path, "", 0o666)).await?;
         let mut add = |host: &Path, path: &str| {
             let (host_path, container_path) = (host.to_string_lossy().into_owned(), path.to_owned());
-            mounts.push(wire::Mount { host_path, container_path, ..Default::default() });
+            mounts.push(wire::Mount { host_path, container_path, selinux_relabel: true, ..Default::default() });
         };
         add(&message, c.termination_message_path.as_deref().unwrap_or("/dev/termination-log"));
         let taken = c.volume_mounts.iter().flatten().any(|m| m.mount_path == "/etc/hosts");
@@ -170,25 +165,24 @@ impl Workshop {
         if !taken && (!on_host || spec(&job.pod).host_aliases.as_ref().is_some_and(|names| !names.is_empty())) {
             let hosts = dir.join("etc-hosts");
             let text = if on_host {
-                let node = std::fs::read_to_string("/etc/hosts").unwrap_or_default();
+                let node = tokio::fs::read("/etc/hosts").await.map_err(|e| std::io::Error::other(format!("/etc/hosts: {e}")))?;
+                let node = String::from_utf8_lossy(&node);
                 with_aliases(&job.pod, format!("# Kubernetes-managed hosts file (host network).\n{node}\n"))
             } else {
                 hosts_file(&job.pod, &self.situation(job).pod_ips)
             };
-            std::fs::write(&hosts, text)?;
-            // Whatever umask the agent was started with.
-            std::fs::set_permissions(&hosts, std::os::unix::fs::PermissionsExt::from_mode(0o644))?;
+            blocking::with_path(&hosts, move |path| write_file(path, &text, 0o644)).await?;
             add(&hosts, "/etc/hosts");
         }
         Ok(message)
     }
 }
 
-/// Whether a mount is, or is a part of, a path of the node itself.
-fn is_of_host(pod: &Pod, c: &Container, mount: &wire::Mount) -> bool {
-    let same = |path: &str| path.trim_start_matches('/') == mount.container_path.trim_start_matches('/');
-    let own = c.volume_mounts.iter().flatten().find(|m| same(&m.mount_path));
-    own.is_some_and(|m| spec(pod).volumes.iter().flatten().any(|v| v.name == m.name && v.host_path.is_some()))
+/// Writes a file with this mode, whatever umask the agent was started with.
+fn write_file(path: &Path, text: &str, mode: u32) -> std::io::Result<()> {
+    std::fs::create_dir_all(path.parent().unwrap_or(path))?;
+    std::fs::write(path, text)?;
+    std::fs::set_permissions(path, std::os::unix::fs::PermissionsExt::from_mode(mode))
 }
 
 /// Whose log a container's is.

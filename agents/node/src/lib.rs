@@ -17,22 +17,26 @@
 //! | [`network`] | the runtime's network configuration and routes to the other nodes |
 //! | `services` | the packet rules that make Services answer |
 //! | `names/` | the cluster's names (DNS), for the node's pods |
+//! | `blocking/` | runs file system calls away from the async workers |
 //! | `follow.rs` | keeps the node's copy of a kind up to date |
 //! | `tool.rs` | runs `ip`, `nft` and `iptables`; what they refuse is logged and tried again |
 //! | `note.rs` | files that say what was begun, for the next agent |
 //! | `socket.rs` | gRPC to what serves on this machine |
-//! | `registry_auth.rs` | credentials for an image |
+//! | `registry_auth.rs`, `pull_records.rs` | credentials for an image, and which pods may use a cached one |
+//! | `env_file.rs` | variables from a file in an emptyDir volume |
 //! | [`mountinfo`], `upkeep.rs` | what is mounted where; logs and leftovers |
 //! | [`probes`], [`logs`], [`events`], [`info`], [`server`] | probes, log files, Kubernetes events, the Node object, the agent's own port |
 //!
 //! Pods outlive the agent: it may be killed and started again at any moment, looks at what runs, and goes on from there. They also
 //! outlive every server: without a session the agent keeps its pods as they are, but for those that asked for failover.
 
+mod blocking;
 pub mod cgroup;
 pub mod container_config;
 mod devices;
 pub mod dns;
 pub mod env;
+mod env_file;
 pub mod events;
 mod fence;
 #[cfg(test)]
@@ -51,6 +55,7 @@ pub mod placement;
 pub mod pressure;
 pub mod probes;
 mod pull;
+mod pull_records;
 mod registry_auth;
 mod resize;
 pub mod runtime;
@@ -61,6 +66,8 @@ pub mod session;
 mod socket;
 mod statics;
 pub mod sync;
+#[cfg(test)]
+mod test_clock;
 #[cfg(test)]
 mod testing;
 pub mod time;

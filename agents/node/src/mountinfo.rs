@@ -21,7 +21,7 @@ pub struct Mount {
 /// # Errors
 /// If the kernel's list cannot be read: then nobody may act as if nothing were mounted.
 pub fn read() -> io::Result<Vec<Mount>> {
-    Ok(parse(&std::fs::read("/proc/self/mountinfo")?))
+    Ok(parse(&std::fs::read("/proc/thread-self/mountinfo")?))
 }
 
 /// Reads the lines of a `mountinfo`: the fifth word is the mount point; type, source and options follow the lone dash.

@@ -6,6 +6,8 @@ use std::path::{Path, PathBuf};
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 
+use crate::blocking;
+
 /// `None` if there is none.
 pub(crate) fn read<T: DeserializeOwned>(path: &Path) -> io::Result<Option<T>> {
     match std::fs::read(path) {
@@ -33,4 +35,15 @@ pub(crate) fn list(dir: &Path) -> io::Result<Vec<PathBuf>> {
         Err(e) if matches!(e.kind(), io::ErrorKind::NotFound | io::ErrorKind::NotADirectory) => Ok(Vec::new()),
         entries => entries?.map(|entry| Ok(entry?.path())).collect(),
     }
+}
+
+/// [`read`] for async callers.
+pub(crate) async fn load<T: DeserializeOwned + Send + 'static>(path: &Path) -> io::Result<Option<T>> {
+    blocking::with_path(path, |path| read(path)).await
+}
+
+/// [`write`] for async callers.
+pub(crate) async fn save(path: &Path, note: &(impl Serialize + Sync)) -> Result<(), String> {
+    let value = serde_json::to_value(note).map_err(|e| format!("{}: {e}", path.display()))?;
+    blocking::with_path(path, move |path| write(path, &value)).await
 }

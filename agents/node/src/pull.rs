@@ -2,14 +2,18 @@
 
 use kontiki_base::object::ObjectKey;
 use kontiki_control::Kind;
-use kontiki_proto::cri::AuthConfig;
+use kontiki_proto::cri::{AuthConfig, Image};
 
 use super::lifecycle::ephemeral::any_container;
 use super::lifecycle::spec;
+use super::pull_records::{Outcome, SecretProof};
 use super::registry_auth::{credentials, servers_of};
 use super::runtime::RuntimeError;
 use super::volumes::image;
 use super::work::{Job, StepError, Workshop, failed};
+
+/// Credentials for a registry, and the secret that they come from.
+type Credentials = (AuthConfig, SecretProof);
 
 impl Workshop {
     pub(super) async fn pull(&self, job: &Job, name: &str) -> Result<(), StepError> {
@@ -17,7 +21,9 @@ impl Workshop {
         let mounted = spec(&job.pod).volumes.iter().flatten().filter(|v| c.volume_mounts.iter().flatten().any(|m| m.name == v.name));
         let wanted: Vec<_> = mounted.filter_map(|volume| Some((volume, volume.image.as_ref()?))).collect();
         for (volume, source) in wanted {
-            if self.runtime.simulated() || image::is_mounted(&self.data_dir, &job.pod, volume) {
+            if self.runtime.simulated()
+                || image::is_mounted(&self.data_dir, &job.pod, volume).await.map_err(|e| failed("ImageVolumeMountFailed", e))?
+            {
                 continue;
             }
             let reference = source.reference.as_deref().unwrap_or_default();
@@ -36,14 +42,18 @@ impl Workshop {
         if image.is_empty() || image.contains(char::is_whitespace) || image.contains("//") {
             return Err(failed("InvalidImageName", format!("Failed to apply default image tag {image:?}: couldn't parse image name")));
         }
-        let present = self.runtime.image_status(image).await.map_err(|e| failed("ImageInspectError", e))?.is_some();
+        let present = self.runtime.image_status(image).await.map_err(|e| failed("ImageInspectError", e))?;
         let policy = policy.unwrap_or(default_policy(image));
-        match (policy, present) {
+        let usable = match present.as_ref().filter(|_| policy != "Always") {
+            Some(present) => self.may_use(job, image, present).await.map_err(|e| failed("ImageInspectError", e))?,
+            None => false,
+        };
+        match (policy, usable) {
             ("Never", false) => {
                 return Err(failed("ErrImageNeverPull", format!("Container image {image:?} is not present with pull policy of Never")));
             }
             ("Never" | "IfNotPresent", true) => {
-                let message = format!("Container image {image:?} already present on machine");
+                let message = format!("Container image {image:?} already present on machine and can be accessed by the pod");
                 self.events.about(&job.pod, Some(name), "Normal", "Pulled", &message);
                 return Ok(());
             }
@@ -51,7 +61,7 @@ impl Workshop {
         }
         self.events.about(&job.pod, Some(name), "Normal", "Pulling", &format!("Pulling image {image:?}"));
         let from = self.env.now_mono();
-        match self.fetch(job, image).await {
+        match self.fetch(job, image, present.as_ref()).await {
             Ok(()) => {
                 let took = self.env.now_mono().since(from);
                 self.events.about(&job.pod, Some(name), "Normal", "Pulled", &format!("Successfully pulled image {image:?} in {took:.1?}"));
@@ -65,30 +75,54 @@ impl Workshop {
         }
     }
 
-    /// Tries all credentials that fit, one after the other; without any, nobody's.
-    async fn fetch(&self, job: &Job, image: &str) -> Result<(), RuntimeError> {
+    /// Whether the pod may use an image that is on the node. Its secrets are fetched only if the image is restricted.
+    async fn may_use(&self, job: &Job, name: &str, image: &Image) -> Result<bool, String> {
+        if self.pull_records.allows(name, image, &[]).await? {
+            return Ok(true);
+        }
+        let proofs: Vec<SecretProof> = self.pull_secrets(job, name).await.into_iter().map(|(_, proof)| proof).collect();
+        self.pull_records.allows(name, image, &proofs).await
+    }
+
+    /// Pulls an image, and records with which credentials.
+    async fn fetch(&self, job: &Job, image: &str, present: Option<&Image>) -> Result<(), String> {
         let all = self.pull_secrets(job, image).await;
+        let has_secrets = !all.is_empty();
+        if has_secrets {
+            self.pull_records.begin(image, present).await?;
+        }
+        let pulled = self.try_credentials(image, all).await;
+        let outcome = pulled.as_ref().unwrap_or(&Outcome::Failed);
+        let recorded = self.pull_records.finish(self.runtime.as_ref(), image, has_secrets, outcome).await;
+        pulled.map_err(|e| e.to_string()).and(recorded)
+    }
+
+    /// Tries all credentials that fit, one after the other; without any, nobody's.
+    async fn try_credentials(&self, image: &str, all: Vec<Credentials>) -> Result<Outcome, RuntimeError> {
         let mut failure = None;
-        for auth in all.iter().cloned().map(Some).chain(all.is_empty().then_some(None)) {
-            match self.runtime.pull_image(image, auth).await {
-                Ok(_) => return Ok(()),
+        for (auth, proof) in all {
+            match self.runtime.pull_image(image, Some(auth)).await {
+                Ok(_) => return Ok(Outcome::WithSecret(proof)),
                 // Another secret does not bring the runtime back.
                 Err(e @ RuntimeError::Unreachable(_)) => return Err(e),
                 // The best credentials' failure says most.
                 Err(e) => failure = failure.or(Some(e)),
             }
         }
-        failure.map_or(Ok(()), Err)
+        match failure {
+            Some(error) => Err(error),
+            None => self.runtime.pull_image(image, None).await.map(|_| Outcome::Anonymous),
+        }
     }
 
     /// The credentials for an image's registry from the pod's pull secrets.
-    async fn pull_secrets(&self, job: &Job, image: &str) -> Vec<AuthConfig> {
+    async fn pull_secrets(&self, job: &Job, image: &str) -> Vec<Credentials> {
         let namespace = job.pod.metadata.namespace.as_deref().unwrap_or_default();
         let mut all = Vec::new();
         // Charts leave empty names behind.
         for reference in spec(&job.pod).image_pull_secrets.iter().flatten().filter(|r| !r.name.is_empty()) {
             match self.objects.get(Kind::Secret, &ObjectKey::new(namespace, &reference.name)).await {
-                Ok(Some(secret)) => all.push(servers_of(&secret)),
+                Ok(Some(secret)) => all.push(secret),
                 // The image may be everybody's, so the pod is not held up; but if it is not, this is why.
                 _ => {
                     let message =
@@ -97,7 +131,13 @@ impl Workshop {
                 }
             }
         }
-        credentials(&all, image)
+        let servers: Vec<_> = all.iter().map(|secret| servers_of(secret)).collect();
+        let with_proof = |auth: AuthConfig| {
+            let source = servers.chunks(1).position(|of_one| credentials(of_one, image).contains(&auth))?;
+            let proof = SecretProof::new(&all[source], &auth);
+            Some((auth, proof))
+        };
+        credentials(&servers, image).into_iter().filter_map(with_proof).collect()
     }
 }
 

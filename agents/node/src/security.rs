@@ -2,13 +2,14 @@
 //! refused: it never runs with less.
 
 use std::path::Path;
+use std::sync::LazyLock;
 
 use k8s_openapi::api::core::v1::{AppArmorProfile, Container, Pod, PodSecurityContext, SELinuxOptions, SeccompProfile, SecurityContext};
 use kontiki_proto::cri as wire;
 
 use super::env::ConfigProblem;
-use super::lifecycle::ephemeral::target_of;
 use super::lifecycle::policy::{RESTART, RESTART_ALL};
+use super::lifecycle::ephemeral::{ephemerals, target_of};
 use super::lifecycle::seen::PodSeen;
 use super::lifecycle::{containers, init_containers, spec};
 use super::placement::{NodeSide, Placement};
@@ -118,14 +119,19 @@ fn apparmor(profile: Option<AppArmorProfile>) -> Option<wire::SecurityProfile> {
     Some(wire::SecurityProfile { profile_type: kind.into(), localhost_ref: profile.localhost_profile.unwrap_or_default() })
 }
 
+/// The kernel chooses its security modules at boot, so `/sys` is read only once.
+static APPARMOR: LazyLock<bool> =
+    LazyLock::new(|| std::fs::read_to_string("/sys/module/apparmor/parameters/enabled").is_ok_and(|text| text.starts_with('Y')));
+static SELINUX: LazyLock<bool> = LazyLock::new(|| Path::new("/sys/fs/selinux/enforce").exists());
+
 /// Whether this machine's kernel confines programs with AppArmor.
 pub fn has_apparmor() -> bool {
-    std::fs::read_to_string("/sys/module/apparmor/parameters/enabled").is_ok_and(|text| text.starts_with('Y'))
+    *APPARMOR
 }
 
 /// Whether this machine's kernel labels programs and files with SELinux.
 pub fn has_selinux() -> bool {
-    Path::new("/sys/fs/selinux/enforce").exists()
+    *SELINUX
 }
 
 /// What a pod says that means nothing here, and harms nobody by that: Kubernetes passes over it as well. People are told.
@@ -174,6 +180,8 @@ pub fn is_privileged(c: &Container) -> bool {
 pub fn of_sandbox(pod: &Pod, users: Option<u32>) -> wire::LinuxSandboxSecurityContext {
     let security = spec(pod).security_context.as_ref();
     let mut all = init_containers(pod).iter().chain(containers(pod));
+    // The runtime refuses a privileged container unless the sandbox configuration that is sent with it is privileged.
+    let has_privileged_ephemeral = ephemerals(pod).iter().any(|c| c.security_context.as_ref().and_then(|s| s.privileged) == Some(true));
     let user = security.and_then(|s| s.run_as_user);
     wire::LinuxSandboxSecurityContext {
         namespace_options: Some(namespaces(pod, users)),
@@ -183,7 +191,7 @@ pub fn of_sandbox(pod: &Pod, users: Option<u32>) -> wire::LinuxSandboxSecurityCo
         run_as_group: int64(security.and_then(|s| s.run_as_group).filter(|_| user.is_some())),
         supplemental_groups: groups(security),
         supplemental_groups_policy: groups_policy(pod),
-        privileged: all.any(is_privileged),
+        privileged: all.any(is_privileged) || has_privileged_ephemeral,
         // Nothing but a pause runs in it, whatever the containers need.
         seccomp: Some(wire::SecurityProfile::default()),
         ..Default::default()
@@ -283,11 +291,11 @@ pub fn target(pod: &Pod, c: &Container, seen: &PodSeen) -> Result<Option<String>
 }
 
 /// The seccomp profile of the node that a container needs and that is not there.
-pub fn missing_profile(pod: &Pod, c: &Container, dir: &Path) -> Option<ConfigProblem> {
+pub async fn missing_profile(pod: &Pod, c: &Container, dir: &Path) -> Option<ConfigProblem> {
     let own = c.security_context.as_ref().and_then(|s| s.seccomp_profile.as_ref());
     let profile = own.or_else(|| spec(pod).security_context.as_ref()?.seccomp_profile.as_ref())?;
     let file = (profile.type_ == "Localhost").then(|| seccomp_file(profile, dir))?;
-    let absent = !is_privileged(c) && !Path::new(&file).is_file();
+    let absent = !is_privileged(c) && !super::blocking::with_path(Path::new(&file), |file| file.is_file()).await;
     absent.then(|| {
         ConfigProblem(format!("seccomp profile {file} is not on this node: profiles of type Localhost are files in this directory"))
     })
@@ -396,5 +404,13 @@ mod tests {
     fn people_hear_of_what_has_no_effect() {
         let pod = pod(json!({"schedulingGroup": {}}), json!({"securityContext": {"seLinuxOptions": {"type": "spc_t"}}}));
         assert_eq!((without_effect(&pod, false).len(), without_effect(&pod, true).len()), (2, 1));
+    }
+
+    #[test]
+    fn privileged_ephemeral_container_makes_the_sandbox_configuration_privileged() {
+        for privileged in [false, true] {
+            let debugger = json!({"name": "debugger", "securityContext": {"privileged": privileged}});
+            assert_eq!(of_sandbox(&pod(json!({"ephemeralContainers": [debugger]}), json!({})), None).privileged, privileged);
+        }
     }
 }

@@ -1,5 +1,6 @@
 //! Runs the machine's own programs for the network, with their words in the error.
 
+use std::io;
 use std::process::Stdio;
 
 use tokio::io::AsyncWriteExt as _;
@@ -10,16 +11,35 @@ use tokio::process::Command;
 /// # Errors
 /// What it said, or why it could not be run.
 pub(crate) async fn run(program: &str, words: &[&str], input: &str) -> Result<String, String> {
+    run_if_installed(program, words, input).await?.ok_or_else(|| format!("{program}: No such file or directory; install it on this node"))
+}
+
+/// Like [`run`], but returns `None` if the program is not installed.
+pub(crate) async fn run_if_installed(program: &str, words: &[&str], input: &str) -> Result<Option<String>, String> {
     let mut command = Command::new(program);
     command.args(words).stdin(Stdio::piped()).stdout(Stdio::piped()).stderr(Stdio::piped()).kill_on_drop(true);
-    let mut child = command.spawn().map_err(|e| format!("{program}: {e}"))?;
+    let mut child = match command.spawn() {
+        Err(e) if e.kind() == io::ErrorKind::NotFound => return Ok(None),
+        child => child.map_err(|e| format!("{program}: {e}"))?,
+    };
     if let Some(mut stdin) = child.stdin.take() {
         // One that does not read to the end says why.
         let _ = stdin.write_all(input.as_bytes()).await;
     }
     let output = child.wait_with_output().await.map_err(|e| format!("{program}: {e}"))?;
     if output.status.success() {
-        return Ok(String::from_utf8_lossy(&output.stdout).into_owned());
+        return Ok(Some(String::from_utf8_lossy(&output.stdout).into_owned()));
     }
     Err(format!("{program} {}: {}", words.join(" "), String::from_utf8_lossy(&output.stderr).trim()))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[tokio::test]
+    async fn failing_program_is_not_taken_for_a_missing_one() {
+        assert_eq!(run_if_installed("kontiki-no-such-program", &[], "").await, Ok(None));
+        assert!(run_if_installed("false", &[], "").await.is_err());
+    }
 }

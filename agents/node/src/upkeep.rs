@@ -16,7 +16,7 @@ use kontiki_control::Kind;
 use super::runtime::{PodRuntime, label};
 use super::statics::manifest::is_static;
 use super::work::Workshop;
-use super::{devices, logs, volumes};
+use super::{blocking, devices, logs, volumes};
 
 /// Leftovers are looked for when the agent starts, and then this often.
 const SWEEP_EVERY: Duration = Duration::from_secs(3_600);
@@ -41,7 +41,7 @@ pub(super) async fn run(shop: Arc<Workshop>) {
 /// Removes the files of pods that neither the API nor the runtime has. The order matters: a pod that comes while this runs has no directory in
 /// the first list.
 async fn sweep(runtime: &dyn PodRuntime, client: &Client, node: &str, [data, logs]: [&Path; 2]) -> Result<(), String> {
-    let found = uids(&data.join("pods")).map_err(|e| e.to_string())?;
+    let found = blocking::with_path(&data.join("pods"), uids).await.map_err(|e| e.to_string())?;
     if found.is_empty() {
         return Ok(());
     }
@@ -59,7 +59,8 @@ async fn sweep(runtime: &dyn PodRuntime, client: &Client, node: &str, [data, log
     // The API does not know static pods by their uids.
     for uid in found.difference(&known).filter(|uid| !is_static(uid)) {
         tracing::info!(%uid, "a pod that is gone has left files, which are removed");
-        remove_logs(logs, uid).map_err(|e| e.to_string())?;
+        let owner = uid.clone();
+        blocking::with_path(logs, move |logs| remove_logs(logs, &owner)).await.map_err(|e| e.to_string())?;
         volumes::image::unmount(runtime, data, uid).await.map_err(|e| e.to_string())?;
         volumes::remove(data, uid).await.map_err(|e| e.to_string())?;
     }

@@ -62,6 +62,8 @@ pub struct Workshop {
     pub(super) refusals: crate::services::Refusals,
     /// What its device plugins offer.
     pub(super) devices: Arc<devices::Inventory>,
+    /// Which pods may use the images that it has pulled.
+    pub(super) pull_records: crate::pull_records::PullRecords,
     /// Who makes control groups, once the runtime has said so.
     pub cgroup_driver: OnceCell<CgroupDriver>,
     /// What its name server was asked, if it has one.
@@ -368,7 +370,7 @@ impl Workshop {
             failed("FailedCleanUp", why)
         })?;
         let released = async {
-            devices::release(&volumes::pod_dir(&self.data_dir, job.uid()))?;
+            devices::release(&volumes::pod_dir(&self.data_dir, job.uid())).await?;
             volumes::image::unmount(self.runtime.as_ref(), &self.data_dir, job.uid()).await?;
             volumes::release(&self.data_dir, job.uid()).await
         };

@@ -14,8 +14,8 @@ use serde::{Deserialize, Serialize};
 
 use super::inventory::{Inventory, Offer};
 use crate::lifecycle::{init_containers, is_sidecar, resources};
-use crate::note;
 use crate::volumes::pod_dir;
+use crate::{blocking, note};
 
 const NOTE: &str = "devices.json";
 const AWAY: &str = "its device plugin does not run on this node";
@@ -32,8 +32,8 @@ struct Grant {
     needs: Vec<u8>,
 }
 
-fn grants(pod_dir: &Path) -> Result<Vec<Grant>, String> {
-    note::read(&pod_dir.join(NOTE)).map(Option::unwrap_or_default).map_err(|e| e.to_string())
+async fn grants(pod_dir: &Path) -> Result<Vec<Grant>, String> {
+    note::load(&pod_dir.join(NOTE)).await.map(Option::unwrap_or_default).map_err(|e| e.to_string())
 }
 
 /// What a container needs for the devices that it asks for. Extended resources that no plugin has ever offered are only numbers.
@@ -60,15 +60,18 @@ pub(crate) async fn allocate(
 
 async fn grant(mut wish: Grant, count: usize, offer: &Offer, data_dir: &Path, pod: &Pod) -> Result<Needs, String> {
     let (dir, said) = (pod_dir(data_dir, &meta::uid(&pod.metadata).0), |e: tonic::Status| format!("its plugin says: {}", e.message()));
-    let mut own = grants(&dir)?;
+    let mut own = grants(&dir).await?;
     own.retain(|grant| grant.sandbox == wish.sandbox);
     if let Some(at) = own.iter().position(|grant| (&grant.container, &grant.resource) == (&wish.container, &wish.resource)) {
         wish = own.swap_remove(at);
     } else {
         let (mut client, _) = offer.plugin.clone().ok_or(AWAY)?;
         let mut taken = BTreeSet::new();
-        for other in note::list(&data_dir.join("pods")).map_err(|e| e.to_string())?.iter().filter(|other| **other != dir) {
-            taken.extend(grants(other)?.into_iter().filter(|grant| grant.resource == wish.resource).flat_map(|grant| grant.ids));
+        let mut others = blocking::with_path(&data_dir.join("pods"), note::list).await.map_err(|e| e.to_string())?;
+        others.retain(|other| *other != dir);
+        for other in &others {
+            let theirs = grants(other).await?;
+            taken.extend(theirs.into_iter().filter(|grant| grant.resource == wish.resource).flat_map(|grant| grant.ids));
         }
         // Plain init containers have ended when another one starts.
         own.retain(|grant| !init_containers(pod).iter().any(|c| c.name == grant.container && c.name != wish.container && !is_sidecar(c)));
@@ -77,7 +80,8 @@ async fn grant(mut wish: Grant, count: usize, offer: &Offer, data_dir: &Path, po
         let request = wire::AllocateRequest { container_requests: vec![wire::ContainerAllocateRequest { devices_ids: wish.ids.clone() }] };
         let mut answers = client.allocate(timed(request)).await.map_err(said)?.into_inner().container_responses;
         wish.needs = answers.pop().ok_or("the answer of its plugin is empty")?.encode_to_vec();
-        note::write(&dir.join(NOTE), &own.iter().chain([&wish]).collect::<Vec<_>>())?;
+        let all: Vec<&Grant> = own.iter().chain([&wish]).collect();
+        note::save(&dir.join(NOTE), &all).await?;
     }
     if let Some((mut client, _)) = offer.plugin.clone().filter(|(_, options)| options.pre_start_required) {
         client.pre_start_container(timed(wire::PreStartContainerRequest { devices_ids: wish.ids })).await.map_err(said)?;
@@ -122,6 +126,6 @@ pub(crate) fn give(needs: Needs, config: &mut cri::ContainerConfig) {
 }
 
 /// The devices of a pod that has ended are free.
-pub(crate) fn release(pod_dir: &Path) -> io::Result<()> {
-    std::fs::remove_file(pod_dir.join(NOTE)).or_else(|e| if e.kind() == io::ErrorKind::NotFound { Ok(()) } else { Err(e) })
+pub(crate) async fn release(pod_dir: &Path) -> io::Result<()> {
+    tokio::fs::remove_file(pod_dir.join(NOTE)).await.or_else(|e| if e.kind() == io::ErrorKind::NotFound { Ok(()) } else { Err(e) })
 }

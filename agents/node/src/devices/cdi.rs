@@ -60,7 +60,10 @@ struct Mount {
 
 /// All descriptions that can be read, the one that counts first.
 fn specs(folders: impl Iterator<Item = PathBuf>) -> Vec<Spec> {
-    let files = folders.flat_map(|folder| note::list(&folder).unwrap_or_default());
+    let files = folders.flat_map(|folder| {
+        let listed = note::list(&folder).inspect_err(|error| tracing::warn!(dir = %folder.display(), %error, "cannot list CDI specs"));
+        listed.unwrap_or_default()
+    });
     let files = files.filter(|file| file.extension().is_some_and(|ending| ending == "json" || ending == "yaml"));
     let read = |file: PathBuf| {
         let spec =

@@ -19,7 +19,7 @@ use tokio::sync::RwLock;
 use tonic::transport::Channel;
 
 use crate::volumes::pod_dir;
-use crate::{note, socket};
+use crate::{blocking, note, socket};
 
 /// What the socket of such a driver says that it is, and the service that it must offer.
 pub(crate) const TYPE: &str = "DRAPlugin";
@@ -55,8 +55,8 @@ impl Held {
     }
 }
 
-fn held(pod_dir: &Path) -> Result<Vec<Held>, String> {
-    note::read(&pod_dir.join(NOTE)).map(Option::unwrap_or_default).map_err(|e| e.to_string())
+async fn held(pod_dir: &Path) -> Result<Vec<Held>, String> {
+    note::load(&pod_dir.join(NOTE)).await.map(Option::unwrap_or_default).map_err(|e| e.to_string())
 }
 
 fn driver_file(data_dir: &Path, name: &str) -> Result<PathBuf, String> {
@@ -65,15 +65,17 @@ fn driver_file(data_dir: &Path, name: &str) -> Result<PathBuf, String> {
 }
 
 /// Remembers a driver that has made itself known at `socket`.
-pub(crate) fn register(data_dir: &Path, info: &PluginInfo, socket: &Path) -> Result<(), String> {
+pub(crate) async fn register(data_dir: &Path, info: &PluginInfo, socket: &Path) -> Result<(), String> {
     if !info.supported_versions.iter().any(|version| version == SERVICE) {
         return Err(format!("this node agent speaks {SERVICE}, and the driver {}", info.supported_versions.join(", ")));
     }
-    note::write(&driver_file(data_dir, &info.name)?, &if info.endpoint.is_empty() { socket } else { Path::new(&info.endpoint) })
+    let file = driver_file(data_dir, &info.name)?;
+    note::save(&file, &if info.endpoint.is_empty() { socket } else { Path::new(&info.endpoint) }).await
 }
 
-fn driver(data_dir: &Path, name: &str) -> Result<DraPluginClient<Channel>, String> {
-    let endpoint: Option<PathBuf> = note::read(&driver_file(data_dir, name)?).map_err(|e| e.to_string())?;
+async fn driver(data_dir: &Path, name: &str) -> Result<DraPluginClient<Channel>, String> {
+    let file = driver_file(data_dir, name)?;
+    let endpoint: Option<PathBuf> = note::load(&file).await.map_err(|e| e.to_string())?;
     Ok(DraPluginClient::new(socket::channel(&endpoint.ok_or_else(|| format!("DRA driver {name} is not registered on this node"))?)))
 }
 
@@ -104,18 +106,21 @@ pub(crate) async fn prepare(pod: &Pod, data_dir: &Path, client: &Client) -> Resu
         return Ok(());
     }
     let dir = pod_dir(data_dir, &meta::uid(&pod.metadata).0);
-    let known = held(&dir)?;
+    let known = held(&dir).await?;
     let mut all = if known.is_empty() { fetch(pod, client).await? } else { known };
     // A driver that has never come has nothing to undo, and must not keep the pod from ending.
-    all.iter().flat_map(|claim| claim.drivers.keys()).try_for_each(|name| driver(data_dir, name).map(drop))?;
+    let names: Vec<String> = all.iter().flat_map(|claim| claim.drivers.keys().cloned()).collect();
+    for name in &names {
+        driver(data_dir, name).await?;
+    }
     let _turn = TURN.read().await;
-    note::write(&dir.join(NOTE), &all)?;
+    note::save(&dir.join(NOTE), &all).await?;
     for claim in &mut all {
         let claims = claim.wire();
         for (name, devices) in &mut claim.drivers {
             let said = |why: &str| format!("driver {name} has not prepared ResourceClaim {}: {why}", claim.name);
-            let answer =
-                driver(data_dir, name)?.node_prepare_resources(timed(wire::NodePrepareResourcesRequest { claims: claims.clone() })).await;
+            let mut plugin = driver(data_dir, name).await?;
+            let answer = plugin.node_prepare_resources(timed(wire::NodePrepareResourcesRequest { claims: claims.clone() })).await;
             let answer =
                 answer.map_err(|e| said(e.message()))?.into_inner().claims.remove(&claim.uid).ok_or_else(|| said("its answer lacks it"))?;
             if !answer.error.is_empty() {
@@ -125,13 +130,13 @@ pub(crate) async fn prepare(pod: &Pod, data_dir: &Path, client: &Client) -> Resu
                 answer.devices.into_iter().map(|device| Device { requests: device.request_names, names: device.cdi_device_ids }).collect();
         }
     }
-    note::write(&dir.join(NOTE), &all)
+    note::save(&dir.join(NOTE), &all).await
 }
 
 /// The names by which the runtime knows the devices that a container claims.
-pub(crate) fn of_container(pod: &Pod, c: &Container, data_dir: &Path) -> Result<Vec<String>, String> {
+pub(crate) async fn of_container(pod: &Pod, c: &Container, data_dir: &Path) -> Result<Vec<String>, String> {
     let (mut names, wanted) = (Vec::new(), c.resources.as_ref().and_then(|r| r.claims.as_deref()).unwrap_or_default());
-    let all = if wanted.is_empty() { Vec::new() } else { held(&pod_dir(data_dir, &meta::uid(&pod.metadata).0))? };
+    let all = if wanted.is_empty() { Vec::new() } else { held(&pod_dir(data_dir, &meta::uid(&pod.metadata).0)).await? };
     for wish in wanted {
         let claim = all.iter().find(|claim| claim.wish == wish.name).ok_or_else(|| format!("the claim {} is not prepared", wish.name))?;
         // A driver may name the subrequest, a container names the request.
@@ -146,24 +151,26 @@ pub(crate) fn of_container(pod: &Pod, c: &Container, data_dir: &Path) -> Result<
 /// Undoes the claims of a pod that has ended, unless another pod of this node has them.
 pub(crate) async fn release(data_dir: &Path, uid: &str) -> Result<(), String> {
     let dir = pod_dir(data_dir, uid);
-    let mut all = held(&dir)?;
+    let mut all = held(&dir).await?;
     if all.is_empty() {
         return Ok(());
     }
     let _turn = TURN.write().await;
-    for other in note::list(&data_dir.join("pods")).map_err(|e| e.to_string())?.iter().filter(|other| **other != dir) {
-        let theirs = held(other)?;
+    let mut others = blocking::with_path(&data_dir.join("pods"), note::list).await.map_err(|e| e.to_string())?;
+    others.retain(|other| *other != dir);
+    for other in &others {
+        let theirs = held(other).await?;
         all.retain(|claim| theirs.iter().all(|their| their.uid != claim.uid));
     }
     for claim in &all {
         for name in claim.drivers.keys() {
             let said = |why: &str| format!("driver {name} has not unprepared ResourceClaim {}: {why}", claim.name);
-            let answer =
-                driver(data_dir, name)?.node_unprepare_resources(timed(wire::NodeUnprepareResourcesRequest { claims: claim.wire() })).await;
+            let mut plugin = driver(data_dir, name).await?;
+            let answer = plugin.node_unprepare_resources(timed(wire::NodeUnprepareResourcesRequest { claims: claim.wire() })).await;
             if let Some(failed) = answer.map_err(|e| said(e.message()))?.into_inner().claims.values().find(|one| !one.error.is_empty()) {
                 return Err(said(&failed.error));
             }
         }
     }
-    std::fs::remove_file(dir.join(NOTE)).map_err(|e| e.to_string())
+    tokio::fs::remove_file(dir.join(NOTE)).await.map_err(|e| e.to_string())
 }

@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use std::io;
 use std::os::unix::fs::{DirBuilderExt as _, FileTypeExt as _};
 use std::path::{Path, PathBuf};
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 
 use kontiki_base::env::Env;
@@ -18,11 +18,12 @@ use kontiki_proto::device::device_plugin_client::DevicePluginClient;
 use kontiki_proto::device::registration_server::{Registration, RegistrationServer};
 use kontiki_proto::device::{Empty, RegisterRequest};
 use serde_json::{Value, json};
+use tokio::sync::Mutex;
 use tokio_stream::wrappers::UnixListenerStream;
 use tonic::{Request, Response, Status};
 
 use super::inventory::{Inventory, KNOWN, Offer};
-use crate::{note, socket};
+use crate::{blocking, note, socket};
 
 /// In the agent's directory: the sockets.
 const SOCKETS: &str = "device-plugins";
@@ -59,12 +60,12 @@ impl Registration for Desk {
     async fn register(&self, request: Request<RegisterRequest>) -> Result<Response<Empty>, Status> {
         check(request.get_ref()).map_err(Status::invalid_argument)?;
         let RegisterRequest { endpoint, resource_name: name, .. } = request.into_inner();
-        let mut followers = self.followers.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut followers = self.followers.lock().await;
         let known: Vec<String> = self.inventory.offers.borrow().keys().filter(|other| **other != name).chain([&name]).cloned().collect();
         if known.len() > limits::DEVICE_PLUGINS {
             return Err(Status::resource_exhausted(format!("the node knows too many resources: remove old ones from {KNOWN}")));
         }
-        note::write(&self.data_dir.join(KNOWN), &known).map_err(Status::internal)?;
+        note::save(&self.data_dir.join(KNOWN), &known).await.map_err(Status::internal)?;
         self.inventory.offers.send_modify(|offers| _ = offers.entry(name.clone()).or_default());
         tracing::info!(resource = name, "a device plugin has come");
         let task = follow(Arc::clone(&self.inventory), name.clone(), self.data_dir.join(SOCKETS).join(endpoint), Arc::clone(&self.env));
@@ -97,15 +98,18 @@ async fn listen(inventory: &Inventory, name: &str, endpoint: &Path) -> Result<()
     Ok(())
 }
 
-async fn serve(desk: Desk) -> io::Result<()> {
-    let dir = desk.data_dir.join(SOCKETS);
+fn bind(dir: &Path) -> io::Result<tokio::net::UnixListener> {
     // A plugin says what is mounted into containers.
-    std::fs::DirBuilder::new().recursive(true).mode(0o750).create(&dir)?;
+    std::fs::DirBuilder::new().recursive(true).mode(0o750).create(dir)?;
     // That their sockets are gone is how plugins learn that they must register again.
-    for old in note::list(&dir)?.iter().filter(|path| path.symlink_metadata().is_ok_and(|found| found.file_type().is_socket())) {
+    for old in note::list(dir)?.iter().filter(|path| path.symlink_metadata().is_ok_and(|found| found.file_type().is_socket())) {
         std::fs::remove_file(old)?;
     }
-    let incoming = UnixListenerStream::new(tokio::net::UnixListener::bind(dir.join("kubelet.sock"))?);
+    tokio::net::UnixListener::bind(dir.join("kubelet.sock"))
+}
+
+async fn serve(desk: Desk) -> io::Result<()> {
+    let incoming = UnixListenerStream::new(blocking::with_path(&desk.data_dir.join(SOCKETS), bind).await?);
     tonic::transport::Server::builder().serve_with_incoming(RegistrationServer::new(desk), incoming).await.map_err(io::Error::other)
 }
 

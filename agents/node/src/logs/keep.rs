@@ -7,6 +7,7 @@ use std::time::Duration;
 
 use super::ROTATE_BYTES;
 use super::place::{self, Writer};
+use crate::blocking;
 use crate::runtime::wire;
 use crate::work::Workshop;
 
@@ -30,11 +31,11 @@ pub(crate) async fn look_after(shop: Arc<Workshop>) {
             writers.push(writer);
         }
         let logs = shop.log_dir.clone();
-        let linked = tokio::task::spawn_blocking(move || {
+        let linked = blocking::run(move || {
             writers.iter().try_for_each(|writer| place::show(&logs, writer))?;
             place::forget(&logs)
         });
-        if let Err(error) = linked.await.map_err(io::Error::other).flatten() {
+        if let Err(error) = linked.await {
             tracing::info!(%error, "the links for log collectors are not complete");
         }
     }
@@ -44,7 +45,7 @@ pub(crate) async fn look_after(shop: Arc<Workshop>) {
 pub(crate) async fn began(shop: &Workshop, writer: Writer) {
     let logs = shop.log_dir.clone();
     // What fails now is tried and told by the next look.
-    let _ = tokio::task::spawn_blocking(move || place::show(&logs, &writer)).await;
+    let _ = blocking::run(move || place::show(&logs, &writer)).await;
 }
 
 async fn keep_small(shop: &Workshop, writer: &Writer) -> io::Result<()> {
@@ -65,7 +66,8 @@ async fn keep_small(shop: &Workshop, writer: &Writer) -> io::Result<()> {
 }
 
 async fn rotate(shop: &Workshop, id: &str, path: &Path) -> io::Result<()> {
-    let older = PathBuf::from(format!("{}.{}", path.display(), shop.env.now_wall().0));
+    let stamp = next_stamp(&parts(path).await?, shop.env.now_wall().0);
+    let older = PathBuf::from(format!("{}.{stamp}", path.display()));
     tokio::fs::rename(path, &older).await?;
     if let Err(e) = shop.runtime.reopen_log(id).await {
         // The runtime goes on writing to the renamed file: it gets its name back.
@@ -78,6 +80,12 @@ async fn rotate(shop: &Workshop, id: &str, path: &Path) -> io::Result<()> {
         tokio::fs::remove_file(part).await?;
     }
     Ok(())
+}
+
+/// The suffix of the next part: the time, but later than all other parts, so that the newest is not deleted after the clock was set back.
+fn next_stamp(parts: &[PathBuf], now_ms: i64) -> i64 {
+    let stamps = parts.iter().filter_map(|part| part.extension()?.to_str()?.parse::<i64>().ok());
+    stamps.map(|stamp| stamp.saturating_add(1)).fold(now_ms, i64::max)
 }
 
 /// The older parts of a log, the oldest first.
@@ -93,4 +101,15 @@ async fn parts(path: &Path) -> io::Result<Vec<PathBuf>> {
     }
     parts.sort();
     Ok(parts)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn rotated_logs_stay_in_order_when_the_clock_is_set_back() {
+        let parts = [PathBuf::from("0.log.1000"), PathBuf::from("0.log.2000")];
+        assert_eq!([next_stamp(&parts, 3_000), next_stamp(&parts, 500)], [3_000, 2_001]);
+    }
 }

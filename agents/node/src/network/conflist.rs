@@ -29,7 +29,7 @@ pub(super) fn write(dir: &Path, data_dir: &Path, cidr: &str) -> io::Result<()> {
     std::fs::create_dir_all(dir)?;
     let target = dir.join(CONFLIST);
     let is_network = |path: &Path| path.extension().is_some_and(|end| ENDINGS.iter().any(|known| end == *known));
-    let others = std::fs::read_dir(dir)?.flatten().any(|entry| entry.path() != target && is_network(&entry.path()));
+    let others = crate::note::list(dir)?.iter().any(|path| *path != target && is_network(path));
     if others && !target.exists() {
         return Ok(());
     }

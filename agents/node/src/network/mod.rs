@@ -22,7 +22,7 @@ use kontiki_control::Kind;
 use serde_json::Value;
 use tokio::sync::watch;
 
-use super::NodeConfig;
+use super::{NodeConfig, blocking};
 use routes::Ways;
 
 /// Pause after something failed.
@@ -70,7 +70,11 @@ async fn pod_range(config: &NodeConfig, client: &Client, range: &mut watch::Rece
 
 async fn configure(config: &NodeConfig, cidr: &str) -> Result<(), String> {
     if let Some(dir) = config.runtime.network_config_dir().await.map_err(|e| e.to_string())? {
-        conflist::write(&dir, &config.data_dir, cidr).map_err(|e| format!("{}: {e}", dir.display()))?;
+        let data_dir = config.data_dir.clone();
+        let cidr = cidr.to_owned();
+        blocking::with_path(&dir, move |dir| conflist::write(dir, &data_dir, &cidr))
+            .await
+            .map_err(|e| format!("{}: {e}", dir.display()))?;
     }
     config.runtime.set_pod_cidr(cidr).await.map_err(|e| e.to_string())?;
     if !config.runtime.simulated() && !config.node_ip.is_loopback() {

@@ -4,7 +4,7 @@
 //! DROP, and other firewalls end the chain with a rule that refuses the rest: pods of different nodes would not reach each other. The way
 //! through is opened in that very chain, behind the rules that the machine's owner has for single cases.
 
-use crate::tool::run;
+use crate::tool::{run, run_if_installed};
 
 /// Our table of packet rules.
 const TABLE: &str = "kontiki-node";
@@ -29,8 +29,16 @@ fn masquerade(cidr: &str, cluster: &str) -> String {
 
 /// Lets the pods' packets through `FORWARD`, if it would drop them.
 async fn open_forward(cluster: &str) -> Result<(), String> {
-    // Without the program there is no such firewall.
-    let Ok(rules) = run("iptables", &["-w", "-S", "FORWARD"], "").await else { return Ok(()) };
+    let rules = match run_if_installed("iptables", &["-w", "-S", "FORWARD"], "").await {
+        Ok(Some(rules)) => rules,
+        // Without the program there is no such firewall.
+        Ok(None) => return Ok(()),
+        // The kernel may lack iptables, so this must not keep the node from setting its routes. The rules are checked again periodically.
+        Err(error) => {
+            tracing::warn!(%error, "cannot read the FORWARD chain; a firewall may drop the traffic of pods");
+            return Ok(());
+        }
+    };
     let Some(position) = position(&rules) else { return Ok(()) };
     let chain = format!("*filter\n:{CHAIN} - [0:0]\n-A {CHAIN} -s {cluster} -j ACCEPT\n-A {CHAIN} -d {cluster} -j ACCEPT\nCOMMIT\n");
     run("iptables-restore", &["-w", "--noflush"], &chain).await?;

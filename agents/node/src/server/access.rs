@@ -53,7 +53,7 @@ impl Caller {
         if self.is_in(MASTERS) || row.is_some_and(|(_, _, group)| reads && self.is_in(group)) {
             return Ok(());
         }
-        let subresource = row.map_or("proxy", |(_, subresource, _)| subresource);
+        let subresource = row.map_or(if first == "logs" { "log" } else { "proxy" }, |(_, subresource, _)| subresource);
         let user = if self.name.is_empty() { "system:anonymous" } else { &self.name };
         let verb = if reads { "get" } else { "create" };
         Err(format!("Forbidden (user={user}, verb={verb}, resource=nodes, subresource(s)=[{subresource}])"))
@@ -89,6 +89,7 @@ mod tests {
             ("/metrics/cadvisor", false, true),
             ("/stats/summary", false, true),
             ("/pods", false, false),
+            ("/logs/syslog", false, false),
             ("/containerLogs/d/web/c", false, false),
             ("/exec/d/web/c", false, false),
             ("/attach/d/web/c", false, false),

@@ -5,6 +5,7 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 use k8s_openapi::api::core::v1::Pod;
 
+use super::terminations::{Counts, Terminations};
 use crate::lifecycle::seen::PodSeen;
 
 /// Pods by uid, each with what the runtime shows of it.
@@ -14,6 +15,7 @@ type Shown = BTreeMap<String, (Arc<Pod>, Arc<PodSeen>)>;
 #[derive(Default)]
 pub struct Board {
     pods: Mutex<Shown>,
+    terminations: Terminations,
 }
 
 impl Board {
@@ -24,11 +26,18 @@ impl Board {
 
     /// Shows a pod, its status as it was last reported.
     pub(crate) fn put(&self, uid: &str, pod: &Arc<Pod>, seen: &Arc<PodSeen>) {
+        self.terminations.observe(uid, pod);
         self.lock().insert(uid.to_owned(), (Arc::clone(pod), Arc::clone(seen)));
     }
 
     pub(crate) fn remove(&self, uid: &str) {
+        self.terminations.forget(uid);
         self.lock().remove(uid);
+    }
+
+    /// How many containers have terminated since the agent started.
+    pub(super) fn terminations(&self) -> Counts {
+        self.terminations.counts()
     }
 
     /// A pod by name; of two with the same name the one that is not being deleted.

@@ -33,7 +33,7 @@ async fn pass_on(shared: &Shared, caller: &Caller, request: Request<Incoming>) -
         return Err(Status::unimplemented("only csi.v1.Controller is served over HTTP/2"));
     }
     let name = request.headers().get(DRIVER_HEADER).and_then(|name| name.to_str().ok()).unwrap_or_default();
-    let driver = Driver::find(&shared.shop.data_dir, name).map_err(Status::unavailable)?;
+    let driver = Driver::find(&shared.shop.data_dir, name).await.map_err(Status::unavailable)?;
     let answer = driver.channel().oneshot(request.map(Body::new)).await;
     answer.map_err(|e| Status::unavailable(format!("its socket does not answer: {}", Status::from_error(e.into()).message())))
 }

@@ -52,7 +52,7 @@ fn field(text: &str, name: &str) -> Option<u64> {
 impl Groups {
     /// Those of this machine.
     pub(super) fn mounted() -> Self {
-        let mut mounts = mountinfo::read().unwrap_or_default();
+        let mut mounts = mountinfo::read().inspect_err(|error| tracing::warn!(%error, "cannot find the cgroup mounts")).unwrap_or_default();
         mounts.retain(|mount| mount.kind.starts_with("cgroup"));
         Self { mounts }
     }

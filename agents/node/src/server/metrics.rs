@@ -16,7 +16,7 @@ use super::shared::{Body, Shared, plain, typed};
 use super::usage::{self, Row};
 use crate::cgroup::{self, CgroupDriver};
 use crate::lifecycle::{container, resources};
-use crate::volumes;
+use crate::{blocking, volumes};
 
 const CONTENT_TYPE: &str = "application/openmetrics-text; version=1.0.0; charset=utf-8";
 
@@ -111,14 +111,19 @@ fn containers(rows: &[Row], labels: fn(&Row) -> Labels) -> Vec<Series> {
 /// `/metrics`: of the agent itself. The usage of containers has always been here as well.
 pub(super) async fn own(shared: &Shared) -> Response<Body> {
     // Without its runtime the agent still has something to say.
-    let rows = usage::look(shared).await.map(|(rows, _)| rows).unwrap_or_default();
-    let mut series = containers(&rows, short);
-    let running = u64::try_from(rows.len()).unwrap_or(u64::MAX);
+    let rows = usage::look(shared).await.inspect_err(|error| tracing::warn!(%error, "cannot read container stats; /metrics omits them"));
+    let rows = rows.ok().map(|(rows, _)| rows);
+    let mut series = containers(rows.as_deref().unwrap_or_default(), short);
+    let running = rows.map(|rows| (vec![("container_state", "running".to_owned())], float(rows.len() as u64)));
+    let terminated = shared.board.terminations().into_iter().map(|((kind, code, reason), count)| {
+        (vec![("container_type", kind.to_owned()), ("exit_code", code.to_string()), ("reason", reason)], float(count))
+    });
     let pods = u64::try_from(shared.board.len()).unwrap_or(u64::MAX);
     series.extend([
         gauge("kubelet_node_name", "The node's name", [(vec![("node", shared.shop.node.node_name.clone())], 1.0)]),
         gauge("kubelet_running_pods", "Pods on the node", [(Labels::new(), float(pods))]),
-        gauge("kubelet_running_containers", "Containers on the node", [(vec![("container_state", "running".to_owned())], float(running))]),
+        gauge("kubelet_running_containers", "Containers on the node", running),
+        counter("kubelet_terminated_containers", "Cumulative number of container terminations", terminated),
     ]);
     series.extend(claims(shared).await);
     if let Some(names) = &shared.shop.names {
@@ -164,23 +169,34 @@ pub(super) async fn resource(shared: &Shared) -> Response<Body> {
             counter("node_cpu_usage_seconds", "CPU time used by the node", [(Labels::new(), seconds(node.cpu_ns))]),
             gauge("node_memory_working_set_bytes", "Memory that the node needs now", [(Labels::new(), float(node.working_set_bytes))]),
         ]);
-        let driver = shared.shop.cgroup_driver().await.unwrap_or(CgroupDriver::Cgroupfs);
-        series.extend(pods(shared, driver, &rows));
+        series.extend(from_cgroups(shared, rows, pods).await);
     }
     series.push(gauge("resource_scrape_error", "1 if the usage could not be taken, else 0", [(Labels::new(), failed)]));
     page(series)
 }
 
-/// Usage of whole pods, as the kernel counts it.
-fn pods(shared: &Shared, driver: CgroupDriver, rows: &[Row]) -> Vec<Series> {
+/// Reads series from the cgroup file system, on a thread that may block. A simulated node has none.
+async fn from_cgroups(shared: &Shared, rows: Vec<Row>, read: fn(&str, CgroupDriver, &[Row]) -> Vec<Series>) -> Vec<Series> {
     if shared.shop.runtime.simulated() {
         return Vec::new();
     }
+    let parent = shared.shop.node.cgroup_parent.clone();
+    match shared.shop.cgroup_driver().await {
+        Ok(driver) => blocking::run(move || read(&parent, driver, &rows)).await,
+        Err(error) => {
+            tracing::warn!(%error, "cannot determine the cgroup driver; metrics from cgroups are omitted");
+            Vec::new()
+        }
+    }
+}
+
+/// Usage of whole pods, as the kernel counts it.
+fn pods(parent: &str, driver: CgroupDriver, rows: &[Row]) -> Vec<Series> {
     let groups = Groups::mounted();
     let mut seen: Vec<&str> = Vec::new();
     let (mut cpu, mut memory) = (Vec::new(), Vec::new());
     for row in rows {
-        let Some(group) = group(shared, driver, row).filter(|_| !seen.contains(&row.uid.as_str())) else { continue };
+        let Some(group) = group(parent, driver, row).filter(|_| !seen.contains(&row.uid.as_str())) else { continue };
         seen.push(&row.uid);
         if let Some(used) = groups.used(Path::new(&group)) {
             let labels = vec![("namespace", row.namespace.clone()), ("pod", row.pod.clone())];
@@ -195,8 +211,8 @@ fn pods(shared: &Shared, driver: CgroupDriver, rows: &[Row]) -> Vec<Series> {
 }
 
 /// The control group of a container's pod.
-fn group(shared: &Shared, driver: CgroupDriver, row: &Row) -> Option<String> {
-    Some(cgroup::pod_group(&shared.shop.node.cgroup_parent, driver, row.object.as_deref()?))
+fn group(parent: &str, driver: CgroupDriver, row: &Row) -> Option<String> {
+    Some(cgroup::pod_group(parent, driver, row.object.as_deref()?))
 }
 
 fn long(row: &Row) -> Labels {
@@ -224,10 +240,7 @@ pub(super) async fn cadvisor(shared: &Shared) -> Response<Body> {
         gauge("container_memory_swap", "Swap used by the container", of(|r| r.swap_bytes)),
     ]);
     series.extend(limits(&rows));
-    if !shared.shop.runtime.simulated() {
-        let driver = shared.shop.cgroup_driver().await.unwrap_or(CgroupDriver::Cgroupfs);
-        series.extend(kernel(shared, driver, &rows));
-    }
+    series.extend(from_cgroups(shared, rows, kernel).await);
     page(series)
 }
 
@@ -254,13 +267,13 @@ fn limits(rows: &[Row]) -> Vec<Series> {
 }
 
 /// What only the kernel tells: throttling of containers, traffic of pods.
-fn kernel(shared: &Shared, driver: CgroupDriver, rows: &[Row]) -> Vec<Series> {
+fn kernel(parent: &str, driver: CgroupDriver, rows: &[Row]) -> Vec<Series> {
     let groups = Groups::mounted();
     let mut throttled: Vec<(Labels, Throttling)> = Vec::new();
     let mut traffic = Vec::new();
     let mut seen: Vec<&str> = Vec::new();
     for row in rows {
-        let Some(group) = group(shared, driver, row) else { continue };
+        let Some(group) = group(parent, driver, row) else { continue };
         throttled.extend(groups.throttling(Path::new(&group), &row.id).map(|throttling| (long(row), throttling)));
         let on_host = row.object.as_deref().and_then(|pod| pod.spec.as_ref()?.host_network) == Some(true);
         if on_host || seen.contains(&row.uid.as_str()) {

@@ -7,6 +7,8 @@
 //! | `connect.rs` | connections to the ports of pods |
 //! | `drivers.rs` | calls of the servers to CSI drivers |
 //! | `log.rs` | logs of containers |
+//! | `node_logs.rs` | the files in the node's `/var/log` |
+//! | `terminations.rs` | the counter of terminated containers |
 //! | `stream.rs` | `exec`, `attach`, `port-forward`: passed through to the runtime |
 //! | `usage.rs`, `machine.rs` | what containers and node use |
 //! | `summary.rs`, `metrics.rs` | the same as the kubelet tells it: as JSON, and for Prometheus |
@@ -20,10 +22,12 @@ mod drivers;
 mod log;
 mod machine;
 mod metrics;
+mod node_logs;
 pub(crate) mod sampler;
 mod shared;
 mod stream;
 mod summary;
+mod terminations;
 #[cfg(test)]
 mod tests;
 mod usage;
@@ -161,6 +165,7 @@ async fn answer(shared: &Arc<Shared>, caller: &Caller, request: Request<Incoming
             let query = request.uri().query().unwrap_or_default();
             log::answer(shared, namespace, pod, container, query).await
         }
+        ["logs", ..] => node_logs::answer(shared, request.uri()).await,
         ["connect", namespace, pod, port] => connect::answer(shared, namespace, pod, port, request).await,
         [verb @ ("exec" | "attach" | "portForward"), namespace, pod, rest @ ..] => {
             let target = stream::Target {

@@ -8,6 +8,7 @@ use k8s_openapi::api::core::v1::Pod;
 
 use super::machine::{Groups, Used};
 use super::shared::Shared;
+use crate::blocking;
 use crate::lifecycle::seen::SeenState;
 use crate::runtime::{RuntimeError, label, wire};
 
@@ -113,7 +114,7 @@ pub(super) async fn look(shared: &Shared) -> Result<(Vec<Row>, Used), RuntimeErr
     let cpu_ns = shared.meter.lock().unwrap_or_else(PoisonError::into_inner).take(&mut rows);
     let sum = |of: fn(&Row) -> u64| rows.iter().map(of).sum();
     let all = Used { cpu_ns, memory_bytes: sum(|r| r.memory_bytes), working_set_bytes: sum(|r| r.working_set_bytes) };
-    Ok((rows, node(shared).unwrap_or(all)))
+    Ok((rows, node(shared).await.unwrap_or(all)))
 }
 
 /// One row for each container of each pod, in their order: runtimes also list what has ended, which uses nothing, and two rows of one name
@@ -128,13 +129,13 @@ fn living(mut rows: Vec<Row>) -> Vec<Row> {
 }
 
 /// Usage of the node with all that runs beside its pods. A simulated one has nothing but these.
-fn node(shared: &Shared) -> Option<Used> {
+async fn node(shared: &Shared) -> Option<Used> {
     if shared.shop.runtime.simulated() {
         return None;
     }
     // Several nodes on one machine have a group each, in which that of their pods stands.
     let pods = Path::new(&shared.shop.node.cgroup_parent);
-    Groups::mounted().used(pods.parent().unwrap_or(Path::new("/")))
+    blocking::with_path(pods.parent().unwrap_or(Path::new("/")), |group| Groups::mounted().used(group)).await
 }
 
 #[cfg(test)]

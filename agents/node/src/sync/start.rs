@@ -170,6 +170,7 @@ fn workshop(config: &NodeConfig, client: &Client, facts: &Facts) -> Workshop {
         pressure: watch::Sender::default(),
         refusals: watch::Sender::default(),
         devices: Arc::default(),
+        pull_records: crate::pull_records::PullRecords::new(config),
         cgroup_driver: tokio::sync::OnceCell::new(),
         // Simulated pods ask for no names.
         names: config.cluster_dns.filter(|_| !config.runtime.simulated() && !config.policy.other_dns).map(|_| Arc::default()),
@@ -191,7 +192,7 @@ async fn beat(shop: Arc<Workshop>, facts: Facts, config: NodeConfig, port: u16, 
     let (mut pressure, mut unready) = (shop.pressure.subscribe(), 0_u64);
     loop {
         let readiness = shop.runtime.readiness().await;
-        conditions.update(&readiness, shop.env.now_wall());
+        conditions.update(&readiness, shop.env.now_wall(), shop.env.now_mono());
         conditions.pressure.clone_from(&pressure.borrow_and_update());
         conditions.refusals.clone_from(&shop.refusals.borrow());
         let unknown = node_json.borrow().is_empty();

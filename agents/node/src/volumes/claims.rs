@@ -1,7 +1,6 @@
 //! Volumes that a pod has through a claim, or from a driver. Where one lies is noted as a link in the pod's own directory, which no container
 //! can write: the containers get what it names, and whoever wants to remove a directory sees who has it.
 
-use std::io;
 use std::os::unix::fs::FileTypeExt as _;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -13,8 +12,9 @@ use kontiki_control::controllers::storage::{matching, words};
 use kontiki_control::{Kind, meta};
 use serde::de::DeserializeOwned;
 
-use super::disk::blocking;
-use super::{csi, host, local, ownership};
+use super::link::{self, LinkNote};
+use super::{csi, host, local, memory, ownership};
+use crate::blocking;
 use crate::objects::Objects;
 
 /// The claim of a volume, and whether it was made for the pod alone.
@@ -37,28 +37,51 @@ pub(super) fn is_read_only(volume: &Volume) -> bool {
 /// # Errors
 /// Why the pod cannot have it; some of it may be different in a moment.
 pub(super) async fn prepare(pod: &Pod, volume: &Volume, link: &Path, data_dir: &Path, objects: &Objects) -> Result<(), String> {
-    if let Ok(there) = std::fs::read_link(link) {
+    if let Some(there) = link::target(link).await? {
         // A pod that runs keeps what it has, also while no server answers.
-        if !csi::is_unmounted(&there) {
-            return if there.exists() { Ok(()) } else { Err(format!("{} is gone from this node", there.display())) };
+        if !needs_remount(&there).await? {
+            return Ok(());
         }
-        std::fs::remove_file(link).map_err(|e| format!("{}: {e}", link.display()))?;
+        tokio::fs::remove_file(link).await.map_err(|e| format!("{}: {e}", link.display()))?;
     }
-    let (behind, read_only) = (behind(pod, volume, objects).await?, is_read_only(volume));
-    let (path, has_group) = match words::csi(&behind) {
-        Some(source) => csi::publish(csi::Order { volume: &behind, source, pod, read_only }, data_dir, objects).await?,
-        None => (place(&behind, data_dir, objects).await?, behind.spec.as_ref().is_some_and(|s| s.local.is_some())),
+    let behind = behind(pod, volume, objects).await?;
+    let read_only = is_read_only(volume);
+    let writable_files = !read_only && !words::is_block(&behind);
+    let mut details = LinkNote::default();
+    let (path, has_group) = if let Some(source) = words::csi(&behind) {
+        let (path, has_group) = csi::publish(csi::Order { volume: &behind, source, pod, read_only }, data_dir, objects).await?;
+        let has_labels = blocking::with_path(&path, memory::supports_labels).await.map_err(|e| format!("{}: {e}", path.display()))?;
+        details.relabel = writable_files && source.read_only != Some(true) && has_labels;
+        (path, has_group)
+    } else {
+        // A `hostPath` volume belongs to the host, and keeps its owner and label.
+        let is_local = behind.spec.as_ref().is_some_and(|s| s.local.is_some());
+        let claim = words::reference(&behind).map(words::claim_key).filter(|_| is_local && !is_provisioned_here(&behind));
+        details.relabel = writable_files && is_local;
+        details.local_claim = claim.map(|key| (key.namespace, key.name));
+        (place(&behind, data_dir, objects).await?, is_local)
     };
-    let group = ownership::wanted(pod).filter(|_| has_group && !words::is_block(&behind) && !read_only);
-    let (target, link) = (path.clone(), link.to_owned());
-    let work = move || {
-        if let Some(group) = group {
-            group.give(&target)?;
-        }
-        std::fs::create_dir_all(link.parent().unwrap_or(&link))?;
-        std::os::unix::fs::symlink(&target, &link)
-    };
-    blocking(work).await.map_err(|e: io::Error| format!("{}: {e}", path.display()))
+    if let Some(group) = ownership::wanted(pod).filter(|_| has_group && writable_files) {
+        blocking::change_volume(&path, move |path| group.give(path)).await.map_err(|e| format!("{}: {e}", path.display()))?;
+    }
+    link::create(link, path, &details).await
+}
+
+/// Whether a driver must mount the volume again.
+///
+/// # Errors
+/// If the volume is gone or does not respond.
+async fn needs_remount(path: &Path) -> Result<bool, String> {
+    let state = blocking::probe_volume(path, |path| if csi::is_unmounted(path)? { Ok(None) } else { path.try_exists().map(Some) });
+    match state.await.map_err(|e| format!("{}: {e}", path.display()))? {
+        None => Ok(true),
+        Some(true) => Ok(false),
+        Some(false) => Err(format!("{} is gone from this node", path.display())),
+    }
+}
+
+fn is_provisioned_here(volume: &PersistentVolume) -> bool {
+    meta::annotation(&volume.metadata, words::PROVISIONED_BY) == Some(disk::PROVISIONER)
 }
 
 /// Lets a driver that asks for it bring a mounted volume up to date.
@@ -66,7 +89,10 @@ pub(super) async fn prepare(pod: &Pod, volume: &Volume, link: &Path, data_dir: &
 /// # Errors
 /// Why it could not; the pod keeps what it has.
 pub(super) async fn refresh(pod: &Pod, volume: &Volume, link: &Path, data_dir: &Path, objects: &Objects) -> Result<(), String> {
-    let Some(target) = std::fs::read_link(link).ok().filter(|target| csi::is_republished(target)) else { return Ok(()) };
+    let Some(target) = link::target(link).await? else { return Ok(()) };
+    if !csi::is_republished(&target).await? {
+        return Ok(());
+    }
     let behind = behind(pod, volume, objects).await?;
     let Some(source) = words::csi(&behind) else { return Ok(()) };
     csi::republish(csi::Order { volume: &behind, source, pod, read_only: is_read_only(volume) }, &target, data_dir, objects).await
@@ -113,20 +139,22 @@ async fn place(volume: &PersistentVolume, data_dir: &Path, objects: &Objects) ->
     if source.mount_options.as_ref().is_some_and(|options| !options.is_empty()) {
         return Err("a directory has no mount options".into());
     }
-    if meta::annotation(&volume.metadata, words::PROVISIONED_BY) == Some(disk::PROVISIONER) {
+    if is_provisioned_here(volume) {
         return local::provide(volume, data_dir, objects).await;
     }
     if let Some(local) = &source.local {
-        let found = tokio::fs::metadata(&local.path).await.map(|found| found.file_type());
-        let (is_there, what) = if words::is_block(volume) {
-            (found.is_ok_and(|f| f.is_block_device()), "block device")
-        } else {
-            (found.is_ok_and(|f| f.is_dir()), "directory")
+        let is_block = words::is_block(volume);
+        let what = if is_block { "block device" } else { "directory" };
+        let probe = blocking::probe_volume(Path::new(&local.path), move |path| {
+            path.metadata().map(|found| if is_block { found.file_type().is_block_device() } else { found.is_dir() })
+        });
+        let is_there = match probe.await {
+            Err(e) if e.kind() == std::io::ErrorKind::NotFound => false,
+            found => found.map_err(|e| format!("{}: {e}", local.path))?,
         };
         return if is_there { Ok(PathBuf::from(&local.path)) } else { Err(format!("{} does not exist or is no {what}", local.path)) };
     }
     let host = source.host_path.as_ref().ok_or("this sort of persistent volume is not supported by this node agent")?;
-    let (path, kind) = (host.path.clone(), host.type_.clone().unwrap_or_default());
-    blocking(move || Ok::<_, io::Error>(host::check(&path, &kind))).await.map_err(|e| e.to_string())??;
+    host::prepare(host).await?;
     Ok(PathBuf::from(&host.path))
 }

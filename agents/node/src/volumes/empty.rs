@@ -61,20 +61,21 @@ impl Empty {
     pub(super) fn make(&self, dir: &Path) -> io::Result<()> {
         // With a group of its own, what is made in it belongs to that group.
         let mode = if self.group.is_some() { 0o2777 } else { 0o777 };
-        let whose = format!("mode={mode:o},gid={}", self.group.unwrap_or(0));
+        let whose = |mode: u32| format!("mode={mode:o},gid={}", self.group.unwrap_or(0));
         match &self.medium {
             Medium::Disk => self.make_on_disk(dir, mode),
             Medium::Memory(limit) => {
                 std::fs::create_dir_all(dir)?;
                 let size = if *limit > 0 { format!(",size={limit}") } else { String::new() };
-                memory::mount(dir, MsFlags::empty(), &format!("{whose}{size}"))
+                // A tmpfs is sticky by default, and the kubelet leaves it so. A subPath inherits the bit.
+                memory::mount(dir, MsFlags::empty(), &format!("{}{size}", whose(mode | 0o1000)))
             }
             Medium::HugePages(page) => {
                 std::fs::create_dir_all(dir)?;
                 if memory::is_mounted(dir)? {
                     return Ok(());
                 }
-                let options = format!("{whose},pagesize={page}");
+                let options = format!("{},pagesize={page}", whose(mode));
                 Ok(nix::mount::mount(Some("nodev"), dir, Some("hugetlbfs"), MsFlags::empty(), Some(options.as_str()))?)
             }
         }

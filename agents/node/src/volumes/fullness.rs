@@ -12,27 +12,26 @@ use kontiki_base::object::ObjectKey;
 use kontiki_control::meta;
 use kontiki_proto::csi::VolumeUsage;
 use kontiki_proto::csi::volume_usage::Unit;
-use tokio::sync::Semaphore;
 
 use super::claims::claim_of;
-use super::csi;
-use super::disk::blocking;
 use super::place::volume_dir;
+use super::{csi, link};
+use crate::blocking;
 use crate::lifecycle::spec;
 
 /// A volume that is not measured in this time is left out.
 const PATIENCE: Duration = Duration::from_secs(2);
-/// Threads that ask file systems. If all hang on dead mounts, volumes without a driver are left out.
-static ASKING: Semaphore = Semaphore::const_new(4);
 
 /// Bytes and inodes of each claim that these pods have mounted.
 pub async fn fullness(pods: impl Iterator<Item = &Pod>, data_dir: &Path, env: &dyn Env) -> Vec<(ObjectKey, Vec<VolumeUsage>)> {
     let mut places = BTreeMap::new();
-    for pod in pods {
+    for pod in Vec::from_iter(pods) {
         for volume in spec(pod).volumes.iter().flatten() {
             let Some((claim, _)) = claim_of(pod, volume) else { continue };
-            let Ok(place) = std::fs::read_link(volume_dir(data_dir, pod, volume)) else { continue };
-            places.insert(ObjectKey::new(meta::namespace(&pod.metadata), claim), place);
+            match link::target(&volume_dir(data_dir, pod, volume)).await {
+                Ok(place) => places.extend(place.map(|place| (ObjectKey::new(meta::namespace(&pod.metadata), claim), place))),
+                Err(error) => tracing::warn!(error, "cannot find a volume; its usage is not reported"),
+            }
         }
     }
     let measure = |(claim, place): (ObjectKey, PathBuf)| async move {
@@ -48,12 +47,10 @@ async fn of(place: PathBuf, data_dir: &Path) -> Vec<VolumeUsage> {
     if let Some(said) = csi::usage(&place, data_dir).await {
         return said;
     }
-    let turn = ASKING.acquire().await;
-    let ask = move || {
-        let _turn = turn;
-        file_system(&place)
-    };
-    blocking(ask).await.unwrap_or_default()
+    blocking::probe_volume(&place, file_system).await.unwrap_or_else(|error| {
+        tracing::debug!(path = %place.display(), %error, "cannot measure a volume; its usage is not reported");
+        Vec::new()
+    })
 }
 
 /// A directory is as full as the file system that it lies on. Of a device nothing is known.

@@ -5,6 +5,10 @@ use std::io;
 use std::os::unix::fs::{FileTypeExt as _, PermissionsExt as _};
 use std::path::Path;
 
+use k8s_openapi::api::core::v1::HostPathVolumeSource;
+
+use crate::blocking;
+
 /// Whether a file is of some sort.
 type Is = fn(&Metadata) -> bool;
 
@@ -19,11 +23,18 @@ const TYPES: &[(&str, &str, Is, Option<u32>)] = &[
     ("BlockDevice", "block device", |m| m.file_type().is_block_device(), None),
 ];
 
+/// Runs [`check`] on a thread that may block.
+pub(super) async fn prepare(source: &HostPathVolumeSource) -> Result<(), String> {
+    let kind = source.type_.clone().unwrap_or_default();
+    let checked = blocking::probe_volume(Path::new(&source.path), move |path| Ok(check(&path.to_string_lossy(), &kind))).await;
+    checked.map_err(|e| format!("{}: {e}", source.path))?
+}
+
 /// Checks the path, and makes it if the pod says so.
 ///
 /// # Errors
 /// What is wrong with it.
-pub(super) fn check(path: &str, kind: &str) -> Result<(), String> {
+fn check(path: &str, kind: &str) -> Result<(), String> {
     let found = match std::fs::metadata(path) {
         Ok(found) => Some(found),
         Err(e) if e.kind() == io::ErrorKind::NotFound => None,

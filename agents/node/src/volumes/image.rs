@@ -9,12 +9,11 @@ use kontiki_proto::snapshots::Mount;
 use nix::mount::MsFlags;
 use tokio::sync::Mutex;
 
-use super::disk::blocking;
 use super::memory;
 use super::place::{IMAGES, pod_dir, volume_dir};
 use super::remove::unmount_below;
-use crate::note;
 use crate::runtime::PodRuntime;
+use crate::{blocking, note};
 
 /// The kernel reads one page of options, and drops the rest: layers would be missing.
 const OPTION_BYTES: usize = 4_095;
@@ -28,23 +27,22 @@ fn key(uid: &str, dir: &Path) -> String {
 }
 
 /// Whether the pod has the volume. It keeps what it has, whatever becomes of the tag.
-pub(crate) fn is_mounted(data_dir: &Path, pod: &Pod, volume: &Volume) -> bool {
-    volume_dir(data_dir, pod, volume).canonicalize().and_then(|dir| memory::is_mounted(&dir)).unwrap_or(false)
+pub(crate) async fn is_mounted(data_dir: &Path, pod: &Pod, volume: &Volume) -> io::Result<bool> {
+    blocking::with_path(&volume_dir(data_dir, pod, volume), |dir| memory::is_mounted(&dir.canonicalize()?)).await
 }
 
 /// Mounts an image that is present.
 pub(crate) async fn mount(runtime: &dyn PodRuntime, data_dir: &Path, pod: &Pod, volume: &Volume, image: &str) -> io::Result<()> {
     let _mine = ONE_BY_ONE.lock().await;
-    if is_mounted(data_dir, pod, volume) {
+    // The view is found again by its directory: this fails if the pod has ended meanwhile and no longer has one.
+    if is_mounted(data_dir, pod, volume).await? {
         return Ok(());
     }
     let dir = volume_dir(data_dir, pod, volume);
     let key = key(&meta::uid(&pod.metadata).0, &dir);
-    // The view is found again by its directory, which a pod that has ended meanwhile no longer has.
-    dir.metadata()?;
     runtime.drop_view(&key).await.map_err(io::Error::other)?;
     let mounts = runtime.view_image(image, &key).await.map_err(io::Error::other)?;
-    blocking(move || mounts.iter().try_for_each(|layers| mount_layers(layers, &dir))).await
+    blocking::run(move || mounts.iter().try_for_each(|layers| mount_layers(layers, &dir))).await
 }
 
 fn mount_layers(layers: &Mount, dir: &Path) -> io::Result<()> {
@@ -63,14 +61,14 @@ fn mount_layers(layers: &Mount, dir: &Path) -> io::Result<()> {
 /// Lets all images of a pod go.
 pub(crate) async fn unmount(runtime: &dyn PodRuntime, data_dir: &Path, uid: &str) -> io::Result<()> {
     let all = pod_dir(data_dir, uid).join("volumes").join(IMAGES);
-    if !all.exists() {
+    if !tokio::fs::try_exists(&all).await? {
         return Ok(());
     }
     let _mine = ONE_BY_ONE.lock().await;
-    for dir in note::list(&all)? {
+    for dir in blocking::with_path(&all, note::list).await? {
         let key = key(uid, &dir);
-        blocking(move || unmount_below(&dir)).await?;
+        blocking::with_path(&dir, unmount_below).await?;
         runtime.drop_view(&key).await.map_err(io::Error::other)?;
     }
-    std::fs::remove_dir_all(all)
+    tokio::fs::remove_dir_all(all).await
 }

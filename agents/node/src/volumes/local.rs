@@ -14,9 +14,9 @@ use kontiki_control::plan::PatchType;
 use kontiki_control::{Kind, meta};
 use serde_json::{Value, json};
 
-use super::disk::blocking;
 use super::place::{CLAIMED, inside};
 use super::remove::unmount_below;
+use crate::blocking;
 use crate::objects::Objects;
 
 /// So often a change of an object is tried that others change, too.
@@ -41,8 +41,7 @@ fn place(volume: &PersistentVolume, data_dir: &Path) -> Result<PathBuf, String> 
 pub(super) async fn provide(volume: &PersistentVolume, data_dir: &Path, objects: &Objects) -> Result<PathBuf, String> {
     let dir = place(volume, data_dir)?;
     let has_data = finalizers::holds(&volume.metadata, disk::DATA);
-    let target = dir.clone();
-    let found = blocking(move || if has_data { Ok::<_, io::Error>(target.is_dir()) } else { make(&target).map(|()| true) }).await;
+    let found = blocking::probe_volume(&dir, move |dir| if has_data { dir.try_exists() } else { make(dir).map(|()| true) }).await;
     if !found.map_err(|e| format!("{}: {e}", dir.display()))? {
         // A database that finds itself empty may do harm to those that are not.
         return Err(format!(
@@ -106,26 +105,29 @@ async fn hold(client: &Client, name: &str, on: bool) -> Result<(), ApiError> {
 pub(super) async fn clear(volume: &PersistentVolume, data_dir: &Path, client: &Client) -> Result<bool, String> {
     let dir = place(volume, data_dir)?;
     let policy = volume.spec.as_ref().and_then(|s| s.persistent_volume_reclaim_policy.as_deref());
-    let (data_dir, deletes) = (data_dir.to_owned(), policy == Some("Delete"));
-    let work = move || {
-        if in_use(&data_dir, &dir)? {
-            return Ok(false);
-        }
-        if deletes {
-            // What a container has mounted in there is somebody else's.
-            unmount_below(&dir)?;
-            match std::fs::remove_dir_all(&dir) {
-                Err(e) if e.kind() != io::ErrorKind::NotFound => return Err(e),
-                _ => {}
-            }
-        }
-        Ok(true)
-    };
-    let done = blocking(work).await.map_err(|e: io::Error| e.to_string())?;
+    let deletes = policy == Some("Delete");
+    let data_dir = data_dir.to_owned();
+    let done = blocking::change_volume(&dir, move |dir| remove_if_unused(&data_dir, dir, deletes)).await.map_err(|e| e.to_string())?;
     if done {
         hold(client, meta::name(&volume.metadata), false).await.map_err(|e| e.to_string())?;
     }
     Ok(done)
+}
+
+/// Returns false if a pod still uses the directory. Otherwise removes it if `deletes` is set.
+fn remove_if_unused(data_dir: &Path, dir: &Path, deletes: bool) -> io::Result<bool> {
+    if in_use(data_dir, dir)? {
+        return Ok(false);
+    }
+    if deletes {
+        // What a container has mounted in there is somebody else's.
+        unmount_below(dir)?;
+        match std::fs::remove_dir_all(dir) {
+            Err(e) if e.kind() != io::ErrorKind::NotFound => return Err(e),
+            _ => {}
+        }
+    }
+    Ok(true)
 }
 
 /// Whether a pod on this node has a directory as a volume, or is not cleaned up yet.

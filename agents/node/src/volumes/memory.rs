@@ -16,6 +16,17 @@ pub(super) fn is_mounted(dir: &Path) -> io::Result<bool> {
     Ok(mountinfo::read()?.iter().any(|mount| mount.point == dir))
 }
 
+/// Whether the file system that is mounted exactly here stores SELinux labels. Does not touch that file system.
+///
+/// # Errors
+/// If the kernel's list cannot be read, or the parent directory is missing.
+pub(super) fn supports_labels(dir: &Path) -> io::Result<bool> {
+    let point = dir.parent().unwrap_or(dir).canonicalize()?.join(dir.file_name().unwrap_or_default());
+    let mounts = mountinfo::read()?;
+    let topmost = mounts.iter().rfind(|mount| mount.point == point);
+    Ok(topmost.is_some_and(|mount| mount.options.split(',').any(|option| option == "seclabel")))
+}
+
 /// Mounts memory here, unless something is mounted already. `options` are those of the file system.
 ///
 /// # Errors

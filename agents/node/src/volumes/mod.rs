@@ -9,23 +9,26 @@
 //! | `empty.rs`, `memory.rs`, `host.rs` | emptyDir, what lies in memory, hostPath |
 //! | `image.rs` | the files of an image |
 //! | `claims.rs`, `ownership.rs` | the directories that pods have claims to, and whose their files are |
+//! | `link.rs` | the record of where such a volume is, and how it is used |
+//! | `resize.rs` | finishes the expansion of `local` volumes |
 //! | `local.rs`, `reclaim.rs` | those that the agent itself makes for claims, and removes when nobody has one any more |
 //! | [`csi`] | volumes of drivers that run on this node |
 //! | `mounts.rs`, `subpath.rs` | what a container gets to see of a volume |
 //! | `fullness.rs` | how full those behind claims are |
 //! | `remove.rs` | takes everything away again |
-//! | `disk.rs` | runs such work where it may wait |
 //!
 //! Containers write into some of these directories, and the agent is root: a path in them is never followed out of the volume.
 
 mod atomic;
 mod claims;
 mod csi;
-mod disk;
 mod empty;
 mod fullness;
 mod host;
 pub(crate) mod image;
+#[cfg(test)]
+mod isolation_tests;
+mod link;
 mod local;
 mod memory;
 mod mounts;
@@ -34,6 +37,7 @@ mod place;
 mod prepare;
 mod reclaim;
 mod remove;
+mod resize;
 mod sources;
 mod subpath;
 #[cfg(test)]
@@ -46,7 +50,8 @@ pub use fullness::fullness;
 pub use local::directory;
 pub use mounts::{devices, mounted, mounts};
 pub use place::pod_dir;
-pub(crate) use place::volume_dir;
+pub(crate) use place::{inside, volume_dir};
 pub use prepare::{VolumeError, has_files, prepare, refresh};
 pub use remove::{release, remove};
+pub(crate) use subpath::open_beneath;
 pub use upkeep::look_after;

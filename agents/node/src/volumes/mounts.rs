@@ -1,20 +1,21 @@
 //! What a container gets to see of the pod's volumes.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::io;
 use std::os::unix::fs::FileTypeExt as _;
 use std::path::{Path, PathBuf};
 
 use k8s_openapi::api::core::v1::{Container, Pod, Volume, VolumeMount};
 use kontiki_proto::cri as wire;
 
-use super::claims;
-use super::disk::blocking;
 use super::place::{inside, is_linked, parts_dir, volume_dir};
-use super::subpath;
+use super::{claims, link, subpath};
+use crate::blocking;
 use crate::env::expand_with;
 use crate::lifecycle::spec;
 
 /// The mounts of a container. `known` are its variables. What is mounted for parts of volumes is taken back with [`mounted`].
+/// `selinux_relabel` says whether the volume is relabelled on a node that uses SELinux.
 ///
 /// # Errors
 /// If a mount names a volume that the pod has not, or leaves its volume.
@@ -26,23 +27,21 @@ pub async fn mounts(pod: &Pod, c: &Container, data_dir: &Path, known: &BTreeMap<
 
         let mut host = match &volume.host_path {
             Some(host) => PathBuf::from(&host.path),
-            None if is_linked(volume) => linked(pod, volume, data_dir, false)?,
+            None if is_linked(volume) => linked(pod, volume, data_dir, false).await?,
             None => volume_dir(data_dir, pod, volume),
         };
+        let selinux_relabel = is_relabelled(pod, volume, &host, data_dir).await?;
         let sub = sub_path(mount, known)?;
         if !sub.as_os_str().is_empty() {
             let target = parts_dir(data_dir, pod, &c.name).join(index.to_string());
             let (part, make) = (sub.clone(), !is_agents(volume));
             // What a container mounts there is to appear in the volume itself. Only privileged ones may ask for this.
             let through = mount.mount_propagation.as_deref() == Some("Bidirectional");
-            let mounted =
-                blocking(
-                    move || {
-                        if through { subpath::find_part(&host, &part, make) } else { subpath::mount_part(&host, &part, &target, make) }
-                    },
-                );
-            let mounted = mounted.await;
-            host = mounted.map_err(|e: std::io::Error| format!("failed to prepare subPath {sub:?} of volume {:?}: {e}", volume.name))?;
+            let mounted = blocking::change_volume(&host, move |host| {
+                if through { subpath::find_part(host, &part, make) } else { subpath::mount_part(host, &part, &target, make) }
+            })
+            .await;
+            host = mounted.map_err(|e| format!("failed to prepare subPath {sub:?} of volume {:?}: {e}", volume.name))?;
         }
         let propagation = match mount.mount_propagation.as_deref() {
             Some("Bidirectional") => wire::MountPropagation::PropagationBidirectional,
@@ -54,17 +53,29 @@ pub async fn mounts(pod: &Pod, c: &Container, data_dir: &Path, known: &BTreeMap<
             host_path: host.to_string_lossy().into_owned(),
             readonly: mount.read_only == Some(true) || is_agents(volume) || claims::is_read_only(volume),
             propagation: propagation.into(),
+            selinux_relabel,
             ..Default::default()
         });
     }
     Ok(all)
 }
 
+/// Whether the files of a volume get the pod's SELinux label. Relabelling a volume that is not the pod's to write would lock out its other
+/// users, or fail on a read-only file system.
+async fn is_relabelled(pod: &Pod, volume: &Volume, path: &Path, data_dir: &Path) -> Result<bool, String> {
+    if !is_linked(volume) {
+        return Ok(volume.host_path.is_none() && volume.image.is_none());
+    }
+    let details = link::details(&volume_dir(data_dir, pod, volume)).await?;
+    Ok(details.map_or_else(|| path.starts_with(data_dir) && !claims::is_read_only(volume), |details| details.relabel))
+}
+
 /// Where a linked volume lies, if it is what the container takes it for.
-fn linked(pod: &Pod, volume: &Volume, data_dir: &Path, as_device: bool) -> Result<PathBuf, String> {
+async fn linked(pod: &Pod, volume: &Volume, data_dir: &Path, as_device: bool) -> Result<PathBuf, String> {
     let name = &volume.name;
-    let path = std::fs::read_link(volume_dir(data_dir, pod, volume)).map_err(|e| format!("volume {name:?} is not there: {e}"))?;
-    match (path.metadata().is_ok_and(|found| found.file_type().is_block_device()), as_device) {
+    let path = link::target(&volume_dir(data_dir, pod, volume)).await?.ok_or_else(|| format!("volume {name:?} is not there"))?;
+    let is_device = blocking::probe_volume(&path, |path| Ok(path.metadata()?.file_type().is_block_device())).await;
+    match (is_device.map_err(|e| format!("volume {name:?} at {}: {e}", path.display()))?, as_device) {
         (true, false) => Err(format!("volume {name:?} is a block device: name it in volumeDevices, not in volumeMounts")),
         (false, true) => Err(format!("volume {name:?} is no block device: name it in volumeMounts, or claim one with volumeMode Block")),
         _ => Ok(path),
@@ -75,14 +86,14 @@ fn linked(pod: &Pod, volume: &Volume, data_dir: &Path, as_device: bool) -> Resul
 ///
 /// # Errors
 /// If one is no block device.
-pub fn devices(pod: &Pod, c: &Container, data_dir: &Path) -> Result<Vec<wire::Device>, String> {
+pub async fn devices(pod: &Pod, c: &Container, data_dir: &Path) -> Result<Vec<wire::Device>, String> {
     let mut all = Vec::new();
     for device in c.volume_devices.iter().flatten() {
         let volume = spec(pod).volumes.iter().flatten().find(|v| v.name == device.name);
         let volume = volume.ok_or_else(|| format!("volume {:?} is not in the pod", device.name))?;
         all.push(wire::Device {
             container_path: device.device_path.clone(),
-            host_path: linked(pod, volume, data_dir, true)?.to_string_lossy().into_owned(),
+            host_path: linked(pod, volume, data_dir, true).await?.to_string_lossy().into_owned(),
             permissions: if claims::is_read_only(volume) { "r" } else { "mrw" }.to_owned(),
         });
     }
@@ -116,18 +127,21 @@ fn sub_path(mount: &VolumeMount, known: &BTreeMap<String, String>) -> Result<Pat
 
 /// A container has been started, or could not be: it has its own mounts by now, and those that the agent made for it are taken back.
 pub async fn mounted(pod: &Pod, container: &str, data_dir: &Path) {
-    let dir = parts_dir(data_dir, pod, container);
-    let work = move || {
-        let Ok(entries) = std::fs::read_dir(&dir) else { return Ok(()) };
-        for entry in entries {
-            subpath::unmount(&entry?.path())?;
-        }
-        std::fs::remove_dir(&dir)
-    };
-    if let Err(error) = blocking::<(), std::io::Error>(work).await {
+    if let Err(error) = blocking::change_volume(&parts_dir(data_dir, pod, container), unmount_parts).await {
         // The next start, or the end of the pod, tries it again.
         tracing::info!(pod = pod.metadata.name, container, %error, "a part of a volume stays mounted");
     }
+}
+
+fn unmount_parts(dir: &Path) -> io::Result<()> {
+    let entries = match std::fs::read_dir(dir) {
+        Err(e) if e.kind() == io::ErrorKind::NotFound => return Ok(()),
+        entries => entries?,
+    };
+    for entry in entries {
+        subpath::unmount(&entry?.path())?;
+    }
+    std::fs::remove_dir(dir)
 }
 
 #[cfg(test)]

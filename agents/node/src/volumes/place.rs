@@ -50,7 +50,7 @@ pub(super) const PARTS: &str = "volume-subpaths";
 ///
 /// # Errors
 /// If it is absolute, or goes up.
-pub(super) fn inside(path: &str) -> Result<PathBuf, String> {
+pub(crate) fn inside(path: &str) -> Result<PathBuf, String> {
     let mut clean = PathBuf::new();
     for part in Path::new(path).components() {
         match part {

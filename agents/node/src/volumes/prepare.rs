@@ -2,19 +2,24 @@
 
 use std::io;
 use std::path::{Path, PathBuf};
+use std::time::Duration;
 
+use futures::future::join_all;
 use k8s_openapi::api::core::v1::{Pod, Volume};
 use nix::errno::Errno;
 use nix::mount::MsFlags;
 
-use super::disk::blocking;
 use super::empty::Empty;
 use super::place::{is_linked, volume_dir};
 use super::sources::{Sources, is_secret};
 use super::{atomic, claims, host, memory};
+use crate::blocking;
 use crate::env::Situation;
 use crate::lifecycle::spec;
 use crate::objects::Objects;
+
+/// A driver that takes longer to republish a volume is abandoned, since the next refresh of the pod's tokens waits for this one.
+const REPUBLISH_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// Why a pod's volumes cannot be made; the message of a `FailedMount` event.
 #[derive(Debug, thiserror::Error)]
@@ -37,6 +42,14 @@ pub enum VolumeError {
         /// Why.
         source: io::Error,
     },
+    /// More than one volume failed.
+    #[error("{}", .0.iter().map(ToString::to_string).collect::<Vec<_>>().join("; "))]
+    Several(Vec<VolumeError>),
+}
+
+fn combine(results: Vec<Result<(), VolumeError>>) -> Result<(), VolumeError> {
+    let mut errors: Vec<VolumeError> = results.into_iter().filter_map(Result::err).collect();
+    if errors.len() > 1 { Err(VolumeError::Several(errors)) } else { errors.pop().map_or(Ok(()), Err) }
 }
 
 /// The group that the pod's volumes belong to.
@@ -53,64 +66,68 @@ pub fn has_files(pod: &Pod) -> bool {
     spec(pod).volumes.iter().flatten().any(|volume| is_files(volume) || is_linked(volume))
 }
 
-/// Makes all volumes of a pod. Idempotent.
+/// Makes all volumes of a pod, concurrently and independently of each other. Idempotent.
 ///
 /// # Errors
-/// The first volume that cannot be made.
+/// Every volume that cannot be made.
 pub async fn prepare(pod: &Pod, data_dir: &Path, at: &Situation, objects: &Objects) -> Result<(), VolumeError> {
-    for volume in spec(pod).volumes.iter().flatten() {
-        let dir = volume_dir(data_dir, pod, volume);
-        let set_up = |why| VolumeError::SetUp { volume: volume.name.clone(), why };
-        let io = |source| VolumeError::Io { volume: volume.name.clone(), path: dir.clone(), source };
-        if let Some(source) = &volume.empty_dir {
-            let empty = Empty::of(pod, source, at.allocatable.1, group(pod)).map_err(set_up)?;
-            let target = dir.clone();
-            blocking(move || empty.make(&target)).await.map_err(io)?;
-        } else if let Some(source) = &volume.host_path {
-            let (path, kind) = (source.path.clone(), source.type_.clone().unwrap_or_default());
-            let checked = blocking(move || Ok::<_, io::Error>(host::check(&path, &kind))).await.map_err(io)?;
-            checked.map_err(set_up)?;
-        } else if volume.image.is_some() {
-            // It is mounted when the images of a container are fetched.
-            std::fs::create_dir_all(&dir).map_err(io)?;
-        } else if is_linked(volume) {
-            Box::pin(claims::prepare(pod, volume, &dir, data_dir, objects)).await.map_err(set_up)?;
-        } else {
-            let (target, secret) = (dir.clone(), is_secret(volume));
-            if is_files(volume) {
-                blocking(move || make_place(&target, secret)).await.map_err(io)?;
-            }
-            write(pod, volume, &dir, at, objects).await?;
-        }
-    }
-    Ok(())
+    let all: Vec<_> = spec(pod).volumes.iter().flatten().map(|volume| prepare_one(pod, volume, data_dir, at, objects)).collect();
+    combine(join_all(all).await)
 }
 
-/// Brings the files of a pod's volumes up to date. Volumes that are not there any more are not made again: the pod may be going.
+async fn prepare_one(pod: &Pod, volume: &Volume, data_dir: &Path, at: &Situation, objects: &Objects) -> Result<(), VolumeError> {
+    let dir = volume_dir(data_dir, pod, volume);
+    let set_up = |why| VolumeError::SetUp { volume: volume.name.clone(), why };
+    let io = |source| VolumeError::Io { volume: volume.name.clone(), path: dir.clone(), source };
+    if let Some(source) = &volume.empty_dir {
+        let empty = Empty::of(pod, source, at.allocatable.1, group(pod)).map_err(set_up)?;
+        blocking::with_path(&dir, move |dir| empty.make(dir)).await.map_err(io)
+    } else if let Some(source) = &volume.host_path {
+        host::prepare(source).await.map_err(set_up)
+    } else if volume.image.is_some() {
+        // It is mounted when the images of a container are fetched.
+        tokio::fs::create_dir_all(&dir).await.map_err(io)
+    } else if is_linked(volume) {
+        Box::pin(claims::prepare(pod, volume, &dir, data_dir, objects)).await.map_err(set_up)
+    } else {
+        let secret = is_secret(volume);
+        if is_files(volume) {
+            blocking::with_path(&dir, move |dir| make_place(dir, secret)).await.map_err(io)?;
+        }
+        let present = blocking::with_path(&dir, atomic::present).await;
+        write(volume, &dir, Sources { pod, at, objects, present, now: objects.now().0 / 1_000 }).await
+    }
+}
+
+/// Brings the files of a pod's volumes up to date, concurrently and independently of each other. Volumes that are not there any more are
+/// not made again: the pod may be going.
 ///
 /// # Errors
-/// The first volume whose files cannot be fetched or written. They stay as they are.
+/// Every volume whose files cannot be fetched or written. They stay as they are.
 pub async fn refresh(pod: &Pod, data_dir: &Path, at: &Situation, objects: &Objects) -> Result<(), VolumeError> {
-    for volume in spec(pod).volumes.iter().flatten().filter(|v| is_files(v)) {
-        let dir = volume_dir(data_dir, pod, volume);
-        if atomic::present(&dir).is_some() {
-            write(pod, volume, &dir, at, objects).await?;
-        }
+    let all: Vec<_> = spec(pod).volumes.iter().flatten().map(|volume| refresh_one(pod, volume, data_dir, at, objects)).collect();
+    combine(join_all(all).await)
+}
+
+async fn refresh_one(pod: &Pod, volume: &Volume, data_dir: &Path, at: &Situation, objects: &Objects) -> Result<(), VolumeError> {
+    let dir = volume_dir(data_dir, pod, volume);
+    if is_linked(volume) {
+        let refreshed = tokio::time::timeout(REPUBLISH_TIMEOUT, Box::pin(claims::refresh(pod, volume, &dir, data_dir, objects))).await;
+        let refreshed = refreshed.unwrap_or_else(|_| Err(format!("the volume was not republished within {REPUBLISH_TIMEOUT:?}")));
+        return refreshed.map_err(|why| VolumeError::SetUp { volume: volume.name.clone(), why });
     }
-    // Last: a driver that fails must not keep the pod's token from being renewed.
-    for volume in spec(pod).volumes.iter().flatten().filter(|v| is_linked(v)) {
-        let refreshed = Box::pin(claims::refresh(pod, volume, &volume_dir(data_dir, pod, volume), data_dir, objects)).await;
-        refreshed.map_err(|why| VolumeError::SetUp { volume: volume.name.clone(), why })?;
+    if is_files(volume)
+        && let Some(present) = blocking::with_path(&dir, atomic::present).await
+    {
+        write(volume, &dir, Sources { pod, at, objects, present: Some(present), now: objects.now().0 / 1_000 }).await?;
     }
     Ok(())
 }
 
-async fn write(pod: &Pod, volume: &Volume, dir: &Path, at: &Situation, objects: &Objects) -> Result<(), VolumeError> {
-    let now = objects.now().0 / 1_000;
-    let sources = Sources { pod, at, objects, present: atomic::present(dir), now };
+async fn write(volume: &Volume, dir: &Path, sources: Sources<'_>) -> Result<(), VolumeError> {
     let files = sources.files(volume).await.map_err(|why| VolumeError::SetUp { volume: volume.name.clone(), why })?;
-    let (target, group) = (dir.to_owned(), group(pod));
-    let written = blocking(move || atomic::write(&target, &files, group)).await;
+    let group = group(sources.pod);
+    let written = blocking::with_path(dir, move |dir| atomic::write(dir, &files, group)).await;
     written.map_err(|source| VolumeError::Io { volume: volume.name.clone(), path: dir.to_owned(), source })
 }
 

@@ -8,9 +8,8 @@ use nix::errno::Errno;
 use nix::mount::{MntFlags, MsFlags, mount, umount2};
 
 use super::csi;
-use super::disk::blocking;
 use super::place::pod_dir;
-use crate::mountinfo;
+use crate::{blocking, mountinfo};
 
 /// Removes everything of a pod from the disk. Fine if there is nothing.
 ///
@@ -35,8 +34,8 @@ async fn clear(data_dir: &Path, uid: &str, part: &'static str) -> io::Result<()>
     }
     let dir = pod_dir(data_dir, uid);
     csi::unpublish(data_dir, &dir).await?;
-    blocking(move || {
-        unmount_below(&dir)?;
+    blocking::change_volume(&dir, move |dir| {
+        unmount_below(dir)?;
         match std::fs::remove_dir_all(dir.join(part)) {
             Err(e) if e.kind() != io::ErrorKind::NotFound => Err(e),
             _ => Ok(()),

@@ -89,7 +89,11 @@ impl Sources<'_> {
         }
         if let Some(source) = &part.service_account_token {
             let path = path(&source.path)?;
-            let old = self.present.as_ref().and_then(|dir| std::fs::read(dir.join(&path)).ok());
+            let old = match &self.present {
+                // A token that cannot be read is replaced.
+                Some(dir) => tokio::fs::read(dir.join(&path)).await.ok(),
+                None => None,
+            };
             let bytes = token::current(self.pod, source, old, self.now, self.objects).await?;
             return Ok(Files::from([(path, credential(self.pod, bytes, mode))]));
         }

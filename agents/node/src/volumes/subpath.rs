@@ -59,6 +59,20 @@ pub(super) fn find_part(volume: &Path, sub: &Path, make: bool) -> io::Result<Pat
     std::fs::read_link(format!("/proc/self/fd/{}", part.as_raw_fd()))
 }
 
+/// Opens a regular file or a directory below `root` for reading. Whoever can write there cannot redirect the agent with a link, or make it
+/// wait on a FIFO or open a device.
+///
+/// # Errors
+/// Of the file system; `PermissionDenied` if a link leads out of `root` or the file is of another type.
+pub(crate) fn open_beneath(root: &Path, sub: &Path) -> io::Result<std::fs::File> {
+    let part = open_part(root, sub, false)?;
+    let kind = SFlag::from_bits_truncate(fstat(&part)?.st_mode) & SFlag::S_IFMT;
+    if kind != SFlag::S_IFREG && kind != SFlag::S_IFDIR {
+        return Err(io::Error::new(io::ErrorKind::PermissionDenied, "not a regular file or directory"));
+    }
+    std::fs::File::open(format!("/proc/self/fd/{}", part.as_raw_fd()))
+}
+
 /// Takes a part back from its place: the container has its own mount of it by now. Fine if there is nothing. What is behind the mount is
 /// never touched.
 ///

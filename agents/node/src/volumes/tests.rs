@@ -286,3 +286,86 @@ async fn volumes_made_by_hand_are_used_as_they_are() {
     }
     assert!(place.exists());
 }
+
+#[tokio::test]
+async fn failing_volume_does_not_freeze_the_others() {
+    let rig = Rig::new(json!([
+        {"name": "a", "configMap": {"name": "deleted"}},
+        {"name": "b", "secret": {"secretName": "deleted"}},
+        {"name": "c", "configMap": {"name": "c"}},
+    ]))
+    .await;
+    rig.object("configmaps/d/deleted", json!({"data": {"key": "1"}}));
+    rig.object("secrets/d/deleted", secret("1"));
+    rig.object("configmaps/d/c", json!({"data": {"key": "1"}}));
+    rig.prepare().await;
+    rig.server.state().objects.retain(|key, _| !key.ends_with("deleted"));
+    rig.object("configmaps/d/c", json!({"data": {"key": "2"}}));
+    rig.env.seconds.fetch_add(60, Ordering::Relaxed);
+    let why = refresh(&rig.pod, rig.dir.path(), &Situation::default(), &rig.objects).await.unwrap_err().to_string();
+    let refreshed = [rig.read("a/key"), rig.read("c/key")];
+    // A restarted agent prepares the volumes of a running pod again.
+    rig.object("configmaps/d/c", json!({"data": {"key": "3"}}));
+    let prepared = (rig.try_prepare().await.is_err(), rig.read("c/key"));
+    rig.remove().await;
+    assert!(why.contains("volume \"a\"") && why.contains("volume \"b\""), "{why}");
+    assert_eq!(refreshed, ["1", "2"]);
+    assert_eq!(prepared, (true, "3".to_owned()));
+}
+
+#[tokio::test]
+async fn selinux_relabels_only_volumes_that_belong_to_the_pod() {
+    let outside = tempfile::tempdir().unwrap();
+    let path = outside.path().to_str().unwrap();
+    let claim = |read_only: bool| json!({"name": "v", "persistentVolumeClaim": {"claimName": "c", "readOnly": read_only}});
+    let table = [
+        (json!({"name": "v", "emptyDir": {}}), "", json!({}), true),
+        (json!({"name": "v", "image": {"reference": "x:1"}}), "", json!({}), false),
+        (json!({"name": "v", "hostPath": {"path": path}}), "", json!({}), false),
+        (claim(false), "", json!({"local": {"path": path}}), true),
+        (claim(false), "", json!({"hostPath": {"path": path}}), false),
+        (claim(true), "kontiki.dev/local", json!({"local": {"path": path}}), false),
+    ];
+    for (volume, provisioner, source, relabel) in table {
+        let mut rig = Rig::new(json!([volume])).await;
+        rig.bound(provisioner, source.clone());
+        rig.prepare().await;
+        let container = &rig.pod.spec.as_ref().unwrap().containers[0];
+        let made = mounts(&rig.pod, container, rig.dir.path(), &Default::default()).await.unwrap();
+        assert_eq!(made[0].selinux_relabel, relabel, "{volume} {source}");
+        let is_expandable = provisioner.is_empty() && source.get("local").is_some();
+        assert_eq!(super::resize::claims(rig.dir.path()).await.len(), usize::from(is_expandable), "{volume} {source}");
+    }
+}
+
+#[tokio::test]
+async fn file_key_ref_reads_only_regular_files_inside_the_volume() {
+    let rig = Rig::new(json!([{"name": "e", "emptyDir": {}}])).await;
+    rig.prepare().await;
+    let volume = rig.dir.path().join("pods/u/volumes/kubernetes.io~empty-dir/e");
+    std::fs::write(volume.join("vars"), "K='value'\n").unwrap();
+    std::fs::write(volume.join("large"), "\n".repeat(2 << 20)).unwrap();
+    std::fs::write(rig.dir.path().join("outside"), "K='outside'\n").unwrap();
+    std::os::unix::fs::symlink(rig.dir.path().join("outside"), volume.join("link")).unwrap();
+    nix::unistd::mkfifo(&volume.join("fifo"), nix::sys::stat::Mode::S_IRWXU).unwrap();
+    let table = [
+        ("vars", "K", false, Ok(Some("value"))),
+        ("vars", "OTHER", true, Ok(None)),
+        ("missing", "K", true, Ok(None)),
+        ("vars", "OTHER", false, Err("not found")),
+        ("missing", "K", false, Err("cannot read")),
+        ("link", "K", true, Err("leads out of the volume")),
+        ("fifo", "K", true, Err("not a regular file")),
+        ("large", "K", true, Err("larger than")),
+    ];
+    for (path, key, optional, expected) in table {
+        let selector = json!({"volumeName": "e", "path": path, "key": key, "optional": optional});
+        let container =
+            serde_json::from_value(json!({"name": "c", "env": [{"name": "V", "valueFrom": {"fileKeyRef": selector}}]})).unwrap();
+        match (crate::env::variables(&rig.pod, &container, &Situation::default(), &rig.objects, rig.dir.path()).await, expected) {
+            (Ok(all), Ok(value)) => assert_eq!(all.first().map(|(_, value)| value.as_str()), value, "{path} {key}"),
+            (Err(why), Err(part)) => assert!(why.0.contains(part), "{path}: {why}"),
+            (found, _) => panic!("{path} {key}: {found:?}"),
+        }
+    }
+}

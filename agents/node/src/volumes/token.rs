@@ -14,6 +14,8 @@ use crate::objects::Objects;
 pub(super) const LIFE: i64 = 3_600;
 /// No token is used for longer than this, however long it would live.
 const DAY: i64 = 86_400;
+/// A token that seems to be issued further in the future than this shows that the node's clock is behind, so that its age is unknown.
+const MAX_CLOCK_SKEW: i64 = 60;
 
 /// When a token was made, and when it ends; seconds since the epoch.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -32,7 +34,7 @@ impl Life {
 
     /// A token is renewed when four fifths of the life that was asked for are over.
     fn is_due(self, wanted: i64, now: i64) -> bool {
-        now >= self.from + (wanted / 5 * 4).min(DAY) || now >= self.until
+        now >= self.from + (wanted / 5 * 4).min(DAY) || now >= self.until || now + MAX_CLOCK_SKEW < self.from
     }
 }
 
@@ -100,6 +102,9 @@ mod tests {
             ((0, 31_536_000), 31_536_000, 86_399, false),
             ((0, 31_536_000), 31_536_000, 86_400, true),
             ((0, 600), 3_600, 600, true),
+            // The node's clock was set back.
+            ((1_000, 1_600), 600, 990, false),
+            ((1_000, 1_600), 600, 900, true),
         ];
         for ((from, until), wanted, now, due) in table {
             assert_eq!(Life::of(&token(from, until)).unwrap().is_due(wanted, now), due, "{from} {until} {wanted} {now}");

@@ -36,18 +36,19 @@ impl Driver {
     ///
     /// # Errors
     /// If it has never come.
-    pub(crate) fn find(data_dir: &Path, name: &str) -> Result<Self, String> {
-        let missing = || format!("driver name {name} not found in the list of registered CSI drivers");
-        let text = std::fs::read(file(data_dir, name)?).map_err(|_| missing())?;
-        serde_json::from_slice(&text).map_err(|_| missing())
+    pub(crate) async fn find(data_dir: &Path, name: &str) -> Result<Self, String> {
+        let path = file(data_dir, name)?;
+        let driver = note::load(&path).await.map_err(|e| format!("cannot read the registration of CSI driver {name}: {e}"))?;
+        driver.ok_or_else(|| format!("driver name {name} not found in the list of registered CSI drivers"))
     }
 
     /// Remembers it.
     ///
     /// # Errors
     /// Of the disk.
-    pub(super) fn keep(&self, data_dir: &Path) -> Result<(), String> {
-        note::write(&file(data_dir, &self.name)?, self)
+    pub(super) async fn keep(&self, data_dir: &Path) -> Result<(), String> {
+        let path = file(data_dir, &self.name)?;
+        note::save(&path, self).await
     }
 
     /// A way to its socket.

@@ -20,7 +20,11 @@ use crate::work::Workshop;
 /// Looks at the claims of all mounted volumes that can grow.
 pub(super) async fn all(shop: &Workshop) {
     let client = shop.objects.client();
-    for (home, note) in held::all(&shop.data_dir).unwrap_or_default() {
+    let volumes = match held::all(&shop.data_dir).await {
+        Ok(volumes) => volumes,
+        Err(error) => return tracing::warn!(%error, "cannot list the node's CSI volumes; none is expanded"),
+    };
+    for (home, note) in volumes {
         let Some((namespace, name)) = &note.grows else { continue };
         let found = client.get(Kind::PersistentVolumeClaim, &ObjectKey::new(namespace, name)).await;
         let Some(claim) = found.and_then(|found| found.parse()).ok().filter(expansion::waits_for_node) else { continue };
@@ -41,12 +45,12 @@ async fn grow(claim: &PersistentVolumeClaim, home: &Path, note: &Note, data_dir:
     let found = client.get(Kind::PersistentVolume, &ObjectKey::new("", words::volume_name(claim))).await;
     let volume: PersistentVolume = found.and_then(|found| found.parse()).map_err(|e| e.to_string())?;
     let Some(source) = words::csi(&volume).filter(|source| source.volume_handle == note.volume) else { return Ok(()) };
-    let _turn = held::turn(&note.volume).lock().await;
+    let _turn = held::turn(&note.volume).await;
     // The controller has not written the new size yet, or the pod has gone meanwhile.
-    if words::size(&volume) < words::asked(claim) || !home.join(NOTE).exists() {
+    if words::size(&volume) < words::asked(claim) || !tokio::fs::try_exists(home.join(NOTE)).await.map_err(|e| e.to_string())? {
         return Ok(());
     }
-    let driver = Driver::find(data_dir, &note.driver)?;
+    let driver = Driver::find(data_dir, &note.driver).await?;
     let request = wire::NodeExpandVolumeRequest {
         volume_id: note.volume.clone(),
         volume_path: text(&home.join(TARGET)),

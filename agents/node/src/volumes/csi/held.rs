@@ -12,8 +12,9 @@ use kontiki_control::controllers::storage::attach::unique_name;
 use kontiki_control::plan::PatchType;
 use serde::{Deserialize, Serialize};
 use serde_json::json;
-use tokio::sync::Mutex;
+use tokio::sync::{Mutex, OwnedMutexGuard};
 
+use crate::blocking::{self, KeyedLocks};
 use crate::note;
 
 /// The directory of such volumes in that of a pod.
@@ -22,14 +23,13 @@ pub(super) const MOUNTED: &str = "volumes/kubernetes.io~csi";
 pub(super) const TARGET: &str = "mount";
 pub(super) const NOTE: &str = "vol_data.json";
 
-/// One step at a time is taken with a volume; different ones seldom meet.
-static TURNS: [Mutex<()>; 16] = [const { Mutex::const_new(()) }; 16];
+/// A driver gets one call at a time for each volume.
+static TURNS: KeyedLocks = KeyedLocks::new();
 /// What the Node object is known to list.
 static TOLD: Mutex<Option<BTreeSet<String>>> = Mutex::const_new(None);
 
-pub(super) fn turn(volume: &str) -> &'static Mutex<()> {
-    let sum = kontiki_control::name::fnv64(volume.as_bytes());
-    &TURNS[usize::try_from(sum % 16).unwrap_or(0)]
+pub(super) async fn turn(volume: &str) -> OwnedMutexGuard<()> {
+    TURNS.lock(volume.as_ref()).await
 }
 
 /// What was begun for a pod.
@@ -51,8 +51,16 @@ pub(super) struct Note {
 }
 
 /// The note of the volume that is mounted here; `None` if it is no driver's.
-pub(super) fn at(target: &Path) -> Option<Note> {
-    target.ends_with(TARGET).then(|| note::read(&target.with_file_name(NOTE)).ok().flatten())?
+pub(super) async fn at(target: &Path) -> Result<Option<Note>, String> {
+    if !is_target(target) {
+        return Ok(None);
+    }
+    note::load(&target.with_file_name(NOTE)).await.map_err(|e| e.to_string())
+}
+
+/// Whether a path has the form of a driver's mount point. The parent directory of any other volume may be on a hung mount.
+pub(super) fn is_target(path: &Path) -> bool {
+    path.ends_with(TARGET) && path.ancestors().nth(2).is_some_and(|dir| dir.ends_with(MOUNTED))
 }
 
 /// The volumes of one pod, each with its directory.
@@ -65,15 +73,16 @@ pub(super) fn of_pod(pod: &Path) -> io::Result<Vec<(PathBuf, Note)>> {
 }
 
 /// Those of all pods.
-pub(super) fn all(data_dir: &Path) -> io::Result<Vec<(PathBuf, Note)>> {
-    let pods: io::Result<Vec<_>> = note::list(&data_dir.join("pods"))?.iter().map(|pod| of_pod(pod)).collect();
+pub(super) async fn all(data_dir: &Path) -> io::Result<Vec<(PathBuf, Note)>> {
+    let pods: io::Result<Vec<_>> =
+        blocking::with_path(&data_dir.join("pods"), |dir| note::list(dir)?.iter().map(|pod| of_pod(pod)).collect()).await;
     Ok(pods?.into_iter().flatten().collect())
 }
 
 /// Has the Node object list what the notes say.
 pub(super) async fn tell(data_dir: &Path, node: &str, client: &Client) -> Result<(), String> {
     let mut told = TOLD.lock().await;
-    let notes = all(data_dir).map_err(|e| e.to_string())?;
+    let notes = all(data_dir).await.map_err(|e| e.to_string())?;
     let names: BTreeSet<String> = notes.iter().filter(|(_, n)| !n.inline).map(|(_, n)| unique_name(&n.driver, &n.volume)).collect();
     // Taken: a write that fails may have been made.
     if told.take().as_ref() != Some(&names) {

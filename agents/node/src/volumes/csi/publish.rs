@@ -17,16 +17,20 @@ use kontiki_control::controllers::storage::words;
 use kontiki_control::{Kind, meta};
 use kontiki_proto::csi as wire;
 use kontiki_proto::csi::node_service_capability::rpc::Type as Ability;
+use kontiki_proto::csi::volume_capability::AccessType;
 use serde::Deserialize as _;
 use serde_json::{Value, json};
 
 use super::driver::{Driver, text};
 use super::held::{self, MOUNTED, NOTE, Note, TARGET};
-use crate::note;
 use crate::objects::Objects;
 use crate::time::to_time;
 use crate::volumes::place::pod_dir;
 use crate::volumes::{memory, token};
+use crate::{blocking, note};
+
+/// The key under which a driver receives the service account tokens that it requested.
+const TOKENS_KEY: &str = "csi.storage.k8s.io/serviceAccount.tokens";
 
 /// A volume that stands in a pod's own specification, in the form of all others. It has no claim.
 pub(in crate::volumes) fn inline(pod: &Pod, name: &str, source: &CSIVolumeSource) -> PersistentVolume {
@@ -46,8 +50,12 @@ pub(in crate::volumes) fn inline(pod: &Pod, name: &str, source: &CSIVolumeSource
 }
 
 /// Whether a driver's volume was here and is no more, as after a restart of the machine: the pod would write into a bare directory.
-pub(in crate::volumes) fn is_unmounted(target: &Path) -> bool {
-    target.with_file_name(NOTE).exists() && !target.canonicalize().and_then(|target| memory::is_mounted(&target)).unwrap_or(false)
+pub(in crate::volumes) fn is_unmounted(target: &Path) -> io::Result<bool> {
+    if !held::is_target(target) || !target.with_file_name(NOTE).try_exists()? {
+        return Ok(false);
+    }
+    // A mount point that is missing or broken, as after a crash of a FUSE daemon, is published again as well.
+    target.canonicalize().map_or(Ok(true), |target| Ok(!memory::is_mounted(&target)?))
 }
 
 /// A volume as a pod wants it.
@@ -70,22 +78,41 @@ impl Order<'_> {
     ) -> Result<wire::NodePublishVolumeRequest, String> {
         let (source, client) = (self.source, objects.client());
         let attaches = !note.inline && about.attach_required != Some(false);
-        Ok(wire::NodePublishVolumeRequest {
+        let mut request = wire::NodePublishVolumeRequest {
             volume_id: source.volume_handle.clone(),
             publish_context: if attaches { attachment(source, meta::node_of(self.pod), client).await? } else { HashMap::new() },
             staging_target_path: note.staging.as_deref().map(text).unwrap_or_default(),
             target_path: text(&home.join(TARGET)),
-            volume_capability: Some(capability(self.volume, abilities.contains(&Ability::SingleNodeMultiWriter))),
+            volume_capability: Some(self.capability(abilities)),
             readonly: self.read_only || source.read_only == Some(true),
             secrets: secrets(client, source.node_publish_secret_ref.as_ref()).await?,
-            volume_context: context(source, self.pod, about, note.inline, objects).await?,
-        })
+            volume_context: context(source, self.pod, about, note.inline),
+        };
+        if let Some(tokens) = tokens(self.pod, about, objects).await? {
+            // Drivers and their libraries log the volume context, but not the secrets.
+            let in_secrets = about.service_account_token_in_secrets == Some(true);
+            let carrier = if in_secrets { &mut request.secrets } else { &mut request.volume_context };
+            carrier.insert(TOKENS_KEY.to_owned(), tokens);
+        }
+        Ok(request)
+    }
+
+    /// A driver with `VOLUME_MOUNT_GROUP` applies the pod's `fsGroup` itself, as a mount option.
+    fn capability(self, abilities: &[Ability]) -> wire::VolumeCapability {
+        let mut capability = capability(self.volume, abilities.contains(&Ability::SingleNodeMultiWriter));
+        let group = self.pod.spec.as_ref().and_then(|spec| spec.security_context.as_ref()?.fs_group);
+        if let Some(AccessType::Mount(mount)) = &mut capability.access_type
+            && let Some(group) = group.filter(|_| abilities.contains(&Ability::VolumeMountGroup))
+        {
+            mount.volume_mount_group = group.to_string();
+        }
+        capability
     }
 }
 
 /// Whether the driver of what is mounted here wants to publish it again and again.
-pub(in crate::volumes) fn is_republished(target: &Path) -> bool {
-    held::at(target).is_some_and(|note| note.again)
+pub(in crate::volumes) async fn is_republished(target: &Path) -> Result<bool, String> {
+    Ok(held::at(target).await?.is_some_and(|note| note.again))
 }
 
 /// Publishes a mounted volume once more, with new tokens and secrets. One that was given back meanwhile stays away.
@@ -93,9 +120,9 @@ pub(in crate::volumes) fn is_republished(target: &Path) -> bool {
 /// # Errors
 /// In the words of whoever refused. What is mounted stays.
 pub(in crate::volumes) async fn republish(order: Order<'_>, target: &Path, data_dir: &Path, objects: &Objects) -> Result<(), String> {
-    let _turn = held::turn(&order.source.volume_handle).lock().await;
-    let (Some(note), Some(home)) = (held::at(target), target.parent()) else { return Ok(()) };
-    let driver = Driver::find(data_dir, &note.driver)?;
+    let _turn = held::turn(&order.source.volume_handle).await;
+    let (Some(note), Some(home)) = (held::at(target).await?, target.parent()) else { return Ok(()) };
+    let driver = Driver::find(data_dir, &note.driver).await?;
     let (about, abilities) = (wishes(&note.driver, note.inline, objects).await?, driver.abilities().await?);
     let request = order.request(home, &note, &about, &abilities, objects).await?;
     driver.node().node_publish_volume(timed(request)).await.map(drop).map_err(|e| e.message().to_owned())
@@ -108,33 +135,35 @@ pub(in crate::volumes) async fn republish(order: Order<'_>, target: &Path, data_
 pub(in crate::volumes) async fn publish(order: Order<'_>, data_dir: &Path, objects: &Objects) -> Result<(PathBuf, bool), String> {
     let Order { volume, source, pod, .. } = order;
     let (client, node, claim) = (objects.client(), meta::node_of(pod), words::reference(volume).map(words::claim_key));
-    let (driver, inline) = (Driver::find(data_dir, &source.driver)?, claim.is_none());
+    let driver = Driver::find(data_dir, &source.driver).await?;
+    let inline = claim.is_none();
     let (about, abilities) = (wishes(&source.driver, inline, objects).await?, driver.abilities().await?);
     let home = pod_dir(data_dir, &meta::uid(&pod.metadata).0).join(MOUNTED).join(meta::name(&volume.metadata));
     let staging = (!inline && abilities.contains(&Ability::StageUnstageVolume)).then(|| staging_dir(data_dir, source));
     let (name, again) = (source.driver.clone(), about.requires_republish == Some(true));
     let mut note = Note { driver: name, volume: source.volume_handle.clone(), staging, inline, waiting: true, grows: None, again };
-    let _turn = held::turn(&source.volume_handle).lock().await;
-    if !home.join(NOTE).exists() {
-        note::write(&home.join(NOTE), &note)?;
+    let _turn = held::turn(&source.volume_handle).await;
+    if !tokio::fs::try_exists(home.join(NOTE)).await.map_err(|e| format!("{}: {e}", home.display()))? {
+        note::save(&home.join(NOTE), &note).await?;
     }
     // First say so, then look: what is attached after that stays attached.
     held::tell(data_dir, node, client).await?;
     let request = order.request(&home, &note, &about, &abilities, objects).await?;
     note.waiting = false;
-    note::write(&home.join(NOTE), &note)?;
+    note::save(&home.join(NOTE), &note).await?;
     if note.staging.is_some() {
         stage(&driver, source, &request, client).await?;
     }
     let writable = !request.readonly;
     driver.node().node_publish_volume(timed(request)).await.map_err(|e| e.message().to_owned())?;
     if let Some(claim) = claim.filter(|_| writable && abilities.contains(&Ability::ExpandVolume)) {
-        note::write(&home.join(NOTE), &Note { grows: Some((claim.namespace, claim.name)), ..note })?;
+        note::save(&home.join(NOTE), &Note { grows: Some((claim.namespace, claim.name)), ..note }).await?;
     }
     let policy = about.fs_group_policy.unwrap_or_else(|| "ReadWriteOnceWithFSType".into());
     let once = volume.spec.iter().flat_map(|s| s.access_modes.iter().flatten()).all(|mode| mode.starts_with("ReadWriteOnce"));
     let formatted = source.fs_type.as_ref().is_some_and(|kind| !kind.is_empty());
-    Ok((home.join(TARGET), writable && (policy == "File" || (policy == "ReadWriteOnceWithFSType" && once && formatted))))
+    let allows_chown = policy == "File" || (policy == "ReadWriteOnceWithFSType" && once && formatted);
+    Ok((home.join(TARGET), writable && allows_chown && !abilities.contains(&Ability::VolumeMountGroup)))
 }
 
 /// What a driver's object says. Whoever may make pods chooses all attributes of an inline volume, so a driver must ask for that.
@@ -153,7 +182,8 @@ async fn stage(
     client: &Client,
 ) -> Result<(), String> {
     let staging = next.staging_target_path.clone();
-    std::fs::create_dir_all(&staging).map_err(|e| format!("{staging}: {e}"))?;
+    // It can be mounted already, for another pod.
+    blocking::probe_volume(Path::new(&staging), |dir| std::fs::create_dir_all(dir)).await.map_err(|e| format!("{staging}: {e}"))?;
     let request = wire::NodeStageVolumeRequest {
         volume_id: next.volume_id.clone(),
         publish_context: next.publish_context.clone(),
@@ -188,13 +218,7 @@ async fn attachment(source: &CSIPersistentVolumeSource, node: &str, client: &Cli
 }
 
 /// The volume's attributes, and what the driver wants to know of the pod.
-async fn context(
-    source: &CSIPersistentVolumeSource,
-    pod: &Pod,
-    about: &CSIDriverSpec,
-    inline: bool,
-    objects: &Objects,
-) -> Result<HashMap<String, String>, String> {
+fn context(source: &CSIPersistentVolumeSource, pod: &Pod, about: &CSIDriverSpec, inline: bool) -> HashMap<String, String> {
     let mut context: HashMap<String, String> = source.volume_attributes.clone().into_iter().flatten().collect();
     let mut tell = |key: &str, value: &str| context.insert(format!("csi.storage.k8s.io/{key}"), value.to_owned());
     if about.pod_info_on_mount == Some(true) {
@@ -204,16 +228,18 @@ async fn context(
         tell("serviceAccount.name", pod.spec.as_ref().and_then(|s| s.service_account_name.as_deref()).unwrap_or_default());
         tell("ephemeral", &inline.to_string());
     }
+    context
+}
+
+/// The service account tokens that the driver requested, as JSON by audience.
+async fn tokens(pod: &Pod, about: &CSIDriverSpec, objects: &Objects) -> Result<Option<String>, String> {
     let mut tokens = Value::Null;
     for wish in about.token_requests.iter().flatten() {
         let seconds = wish.expiration_seconds.unwrap_or(token::LIFE);
         let token = token::request(pod, Some(wish.audience.as_str()).filter(|audience| !audience.is_empty()), seconds, objects).await?;
         tokens[&wish.audience] = json!({"token": token, "expirationTimestamp": to_time(objects.now().0 + seconds * 1_000)});
     }
-    if !tokens.is_null() {
-        tell("serviceAccount.tokens", &tokens.to_string());
-    }
-    Ok(context)
+    Ok((!tokens.is_null()).then(|| tokens.to_string()))
 }
 
 /// Gives back what was mounted for a pod; what no other pod uses is taken from the node.
@@ -221,19 +247,19 @@ async fn context(
 /// # Errors
 /// If a driver does not do it: the pod keeps its files until it does.
 pub(in crate::volumes) async fn unpublish(data_dir: &Path, pod: &Path) -> io::Result<()> {
-    for (home, note) in held::of_pod(pod)? {
-        let _turn = held::turn(&note.volume).lock().await;
+    for (home, note) in blocking::with_path(pod, held::of_pod).await? {
+        let _turn = held::turn(&note.volume).await;
         if !note.waiting {
             take_back(data_dir, &home, &note).await?;
         }
         // The last: whoever is interrupted begins again.
-        std::fs::remove_file(home.join(NOTE))?;
+        tokio::fs::remove_file(home.join(NOTE)).await?;
     }
     Ok(())
 }
 
 async fn take_back(data_dir: &Path, home: &Path, note: &Note) -> io::Result<()> {
-    let driver = Driver::find(data_dir, &note.driver).map_err(io::Error::other)?;
+    let driver = Driver::find(data_dir, &note.driver).await.map_err(io::Error::other)?;
     // An inline volume is gone after the first call, whose answer may have been lost.
     let unless_gone = |e: tonic::Status| match e.code() {
         tonic::Code::NotFound => Ok(()),
@@ -242,11 +268,13 @@ async fn take_back(data_dir: &Path, home: &Path, note: &Note) -> io::Result<()> 
     let request = wire::NodeUnpublishVolumeRequest { volume_id: note.volume.clone(), target_path: text(&home.join(TARGET)) };
     driver.node().node_unpublish_volume(timed(request)).await.map(drop).or_else(unless_gone)?;
     let Some(staging) = &note.staging else { return Ok(()) };
-    if !held::all(data_dir)?.iter().any(|(place, other)| place != home && !other.waiting && other.staging == note.staging) {
+    if !held::all(data_dir).await?.iter().any(|(place, other)| place != home && !other.waiting && other.staging == note.staging) {
         let request = wire::NodeUnstageVolumeRequest { volume_id: note.volume.clone(), staging_target_path: text(staging) };
         driver.node().node_unstage_volume(timed(request)).await.map(drop).or_else(unless_gone)?;
         // Only if they are empty: what is still mounted is not touched.
-        let _ = staging.ancestors().take(2).try_for_each(std::fs::remove_dir);
+        if let Err(error) = blocking::probe_volume(staging, |dir| dir.ancestors().take(2).try_for_each(std::fs::remove_dir)).await {
+            tracing::debug!(dir = %staging.display(), %error, "the staging directory of a volume was not removed");
+        }
     }
     Ok(())
 }

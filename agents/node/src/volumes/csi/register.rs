@@ -21,8 +21,8 @@ use serde_json::{Value, json};
 
 use super::driver::Driver;
 use crate::devices::claims;
-use crate::socket;
 use crate::work::Workshop;
+use crate::{blocking, note, socket};
 
 /// The folder is looked at this often.
 const LOOK_EVERY: Duration = Duration::from_secs(1);
@@ -34,13 +34,13 @@ const ATTEMPTS: usize = 5;
 /// A socket in the folder: another one may take its name.
 type Print = (u64, i64);
 
-fn sockets(dir: &Path) -> BTreeMap<PathBuf, Print> {
-    let entries = std::fs::read_dir(dir).into_iter().flatten().flatten();
-    let print = |entry: std::fs::DirEntry| {
-        let found = entry.metadata().ok().filter(|m| m.file_type().is_socket())?;
-        Some((entry.path(), (found.ino(), found.ctime())))
+fn sockets(dir: &Path) -> std::io::Result<BTreeMap<PathBuf, Print>> {
+    let print = |path: PathBuf| {
+        // A plugin can remove its socket at any moment.
+        let found = path.symlink_metadata().ok().filter(|m| m.file_type().is_socket())?;
+        Some((path, (found.ino(), found.ctime())))
     };
-    entries.filter_map(print).collect()
+    Ok(note::list(dir)?.into_iter().filter_map(print).collect())
 }
 
 /// The node that drivers come to.
@@ -55,12 +55,19 @@ pub(super) struct Home<'a> {
 pub(super) async fn look_after(shop: &Workshop) {
     let home = Home { node: &shop.node.node_name, data_dir: &shop.data_dir, client: shop.objects.client() };
     let dir = shop.data_dir.join("plugins_registry");
-    if let Err(error) = std::fs::create_dir_all(&dir) {
+    if let Err(error) = tokio::fs::create_dir_all(&dir).await {
         tracing::warn!(dir = %dir.display(), %error, "drivers of volumes have no place where they can make themselves known");
     }
     let mut known: BTreeMap<PathBuf, (Print, String)> = BTreeMap::new();
     loop {
-        let present = sockets(&dir);
+        let present = match blocking::with_path(&dir, sockets).await {
+            Ok(present) => present,
+            Err(error) => {
+                tracing::warn!(dir = %dir.display(), %error, "cannot list the sockets of plugins; registered drivers stay registered");
+                shop.env.sleep(LOOK_EVERY).await;
+                continue;
+            }
+        };
         for (path, print) in &present {
             if known.get(path).is_some_and(|(before, _)| before == print) {
                 continue;
@@ -102,7 +109,7 @@ pub(super) async fn register(home: Home<'_>, path: &Path) -> Result<String, Stri
         let endpoint = if info.endpoint.is_empty() { path.to_owned() } else { PathBuf::from(&info.endpoint) };
         take(home, &Driver { name: info.name.clone(), endpoint }).await
     } else if info.r#type == claims::TYPE {
-        claims::register(home.data_dir, &info, path)
+        claims::register(home.data_dir, &info, path).await
     } else {
         Err(format!("plugins of type {:?} are not used by this node agent", info.r#type))
     };
@@ -114,7 +121,7 @@ pub(super) async fn register(home: Home<'_>, path: &Path) -> Result<String, Stri
 
 async fn take(home: Home<'_>, driver: &Driver) -> Result<(), String> {
     let info = driver.node().node_get_info(timed(wire::NodeGetInfoRequest {})).await.map_err(|e| e.message().to_owned())?.into_inner();
-    driver.keep(home.data_dir)?;
+    driver.keep(home.data_dir).await?;
     let place = info.accessible_topology.unwrap_or_default().segments;
     if !place.is_empty() {
         let labels: Value = place.iter().map(|(key, value)| (key.clone(), Value::from(value.as_str()))).collect();

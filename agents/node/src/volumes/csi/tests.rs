@@ -21,9 +21,9 @@ use crate::objects::Objects;
 use crate::testing::FakeServer;
 use crate::volumes::{fullness, mounts, prepare, refresh, remove};
 
-/// Makes directories instead of mounts, and remembers what it was asked.
+/// Makes directories instead of mounts, and remembers what it was asked and the last publish request.
 #[derive(Clone, Default)]
-struct Driver(Arc<Mutex<Vec<String>>>);
+struct Driver(Arc<Mutex<Vec<String>>>, Arc<Mutex<Option<wire::NodePublishVolumeRequest>>>);
 
 impl Driver {
     fn asked(&self, what: impl Into<String>) {
@@ -75,6 +75,7 @@ impl Node for Driver {
         let request = request.into_inner();
         std::fs::create_dir_all(&request.target_path).unwrap();
         self.asked(format!("publish {} for {}", request.volume_id, request.volume_context["csi.storage.k8s.io/pod.name"]));
+        *self.1.lock().unwrap() = Some(request);
         Ok(Response::new(wire::NodePublishVolumeResponse {}))
     }
 
@@ -96,7 +97,7 @@ impl Node for Driver {
     async fn node_get_capabilities(&self, _: Request<wire::NodeGetCapabilitiesRequest>) -> Answer<wire::NodeGetCapabilitiesResponse> {
         use wire::node_service_capability::{Rpc, Type, rpc};
         let able = |to: rpc::Type| wire::NodeServiceCapability { r#type: Some(Type::Rpc(Rpc { r#type: to.into() })) };
-        let capabilities = vec![able(rpc::Type::StageUnstageVolume), able(rpc::Type::GetVolumeStats)];
+        let capabilities = vec![able(rpc::Type::StageUnstageVolume), able(rpc::Type::GetVolumeStats), able(rpc::Type::VolumeMountGroup)];
         Ok(Response::new(wire::NodeGetCapabilitiesResponse { capabilities }))
     }
 
@@ -188,4 +189,35 @@ async fn a_driver_comes_and_its_volumes_are_mounted_once_for_all_pods() {
     remove(data, "p2").await.unwrap();
     assert_eq!(driver.take(), ["unpublish vol-1", "unstage vol-1"]);
     assert!(!data.join("pods/p1").exists() && !data.join("pods/p2").exists());
+}
+
+#[tokio::test]
+async fn driver_receives_tokens_and_mount_group_as_it_requests() {
+    use std::os::unix::fs::MetadataExt as _;
+    const TOKENS: &str = "csi.storage.k8s.io/serviceAccount.tokens";
+    for in_secrets in [false, true] {
+        let dir = tempfile::tempdir().unwrap();
+        let server = FakeServer::new("");
+        let (url, _) = server.serve("127.0.0.1:0".parse().unwrap()).await;
+        let env = Arc::new(SystemEnv::new());
+        let client = Client::new(&ApiConfig { endpoints: vec![url], ..ApiConfig::default() }, env.clone()).unwrap();
+        server.state().objects.extend(objects());
+        server.state().objects.get_mut("csidrivers//disks.example.com").unwrap()["spec"] = json!({
+            "podInfoOnMount": true, "fsGroupPolicy": "File",
+            "tokenRequests": [{"audience": "vault"}], "serviceAccountTokenInSecrets": in_secrets,
+        });
+        let driver = Driver::default();
+        let socket = dir.path().join("disks.sock");
+        serve(&socket, &driver);
+        register(Home { node: "n1", data_dir: dir.path(), client: &client }, &socket).await.unwrap();
+        let mut pod = pod("p");
+        pod.spec.as_mut().unwrap().security_context = serde_json::from_value(json!({"fsGroup": 4_711})).unwrap();
+        prepare(&pod, dir.path(), &Situation::default(), &Objects::new(client, env)).await.unwrap();
+
+        let request = driver.1.lock().unwrap().take().unwrap();
+        assert_eq!((request.secrets.contains_key(TOKENS), request.volume_context.contains_key(TOKENS)), (in_secrets, !in_secrets));
+        let Some(wire::volume_capability::AccessType::Mount(mount)) = request.volume_capability.unwrap().access_type else { panic!() };
+        assert_eq!(mount.volume_mount_group, "4711");
+        assert_ne!(std::fs::metadata(&request.target_path).unwrap().gid(), 4_711, "the agent leaves the group to the driver");
+    }
 }

@@ -11,9 +11,15 @@ use super::held;
 
 /// Of the volume that is mounted here; `None` if it is no driver's. Empty if its driver does not tell.
 pub(in crate::volumes) async fn usage(target: &Path, data_dir: &Path) -> Option<Vec<wire::VolumeUsage>> {
-    let note = held::at(target)?;
+    let note = match held::at(target).await {
+        Ok(note) => note?,
+        Err(error) => {
+            tracing::warn!(error, "cannot read the record of a CSI volume; its usage is not reported");
+            return Some(Vec::new());
+        }
+    };
     let ask = async {
-        let driver = Driver::find(data_dir, &note.driver).ok()?;
+        let driver = Driver::find(data_dir, &note.driver).await.ok()?;
         driver.abilities().await.ok()?.contains(&Ability::GetVolumeStats).then_some(())?;
         let staging_target_path = note.staging.as_deref().map(text).unwrap_or_default();
         let request = wire::NodeGetVolumeStatsRequest { volume_id: note.volume.clone(), volume_path: text(target), staging_target_path };

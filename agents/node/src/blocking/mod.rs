@@ -1,0 +1,117 @@
+//! Runs file system calls on threads that may block, so that the async workers keep serving heartbeats, probes and DNS.
+//!
+//! A call into a hung network mount never returns and cannot be cancelled. Calls on volumes are therefore queued by path, and a hung
+//! volume occupies at most two threads however many pods and retries use it. Volumes and the agent's own files have separate limits, whose
+//! sum stays below the 512 threads of tokio's blocking pool.
+//!
+//! A simulated node runs on one thread with virtual time, and must not call these functions.
+
+mod keyed;
+#[cfg(test)]
+mod lint;
+
+use std::io;
+use std::path::Path;
+use std::time::Duration;
+
+use tokio::sync::Semaphore;
+
+pub(crate) use keyed::KeyedLocks;
+
+/// Threads for the agent's own directories, `/proc` and `/sys`.
+static LOCAL_THREADS: Semaphore = Semaphore::const_new(64);
+/// Threads for volumes.
+static VOLUME_THREADS: Semaphore = Semaphore::const_new(320);
+/// Probes have their own queue, so that they do not wait for a long change such as a recursive `chown`.
+static PROBES: KeyedLocks = KeyedLocks::new();
+static CHANGES: KeyedLocks = KeyedLocks::new();
+/// A volume that does not answer a probe within this time is reported as hung.
+const PROBE_TIMEOUT: Duration = Duration::from_secs(20);
+
+/// The thread holds the permit until the work ends, even if the caller stops waiting.
+async fn spawn<T: Send + 'static>(threads: &'static Semaphore, work: impl FnOnce() -> T + Send + 'static) -> T {
+    let permit = threads.acquire().await;
+    let task = tokio::task::spawn_blocking(move || {
+        let _permit = permit;
+        work()
+    });
+    match task.await.map_err(tokio::task::JoinError::try_into_panic) {
+        Ok(result) => result,
+        Err(Ok(panic)) => std::panic::resume_unwind(panic),
+        // The runtime is shutting down, and drops the caller next.
+        Err(Err(_)) => std::future::pending().await,
+    }
+}
+
+/// Runs work that touches only the agent's own directories, `/proc` or `/sys`.
+pub(crate) async fn run<T: Send + 'static>(work: impl FnOnce() -> T + Send + 'static) -> T {
+    spawn(&LOCAL_THREADS, work).await
+}
+
+/// Like [`run`], and passes a copy of `path` to the work.
+pub(crate) async fn with_path<T: Send + 'static>(path: &Path, work: impl FnOnce(&Path) -> T + Send + 'static) -> T {
+    let path = path.to_owned();
+    run(move || work(&path)).await
+}
+
+async fn queued<T: Send + 'static>(queues: &KeyedLocks, path: &Path, work: impl FnOnce(&Path) -> T + Send + 'static) -> T {
+    let guard = queues.lock(path.as_os_str()).await;
+    let path = path.to_owned();
+    spawn(&VOLUME_THREADS, move || {
+        let _guard = guard;
+        work(&path)
+    })
+    .await
+}
+
+/// Runs work that changes the volume at `path`. There is no timeout: a mount that completed after its caller had given up could appear
+/// inside a pod directory that is being removed.
+pub(crate) async fn change_volume<T: Send + 'static>(path: &Path, work: impl FnOnce(&Path) -> T + Send + 'static) -> T {
+    queued(&CHANGES, path, work).await
+}
+
+/// Runs short work on the volume at `path` that does no harm if it completes late.
+///
+/// # Errors
+/// That of the work, or `TimedOut` if the volume does not respond.
+pub(crate) async fn probe_volume<T: Send + 'static>(
+    path: &Path,
+    work: impl FnOnce(&Path) -> io::Result<T> + Send + 'static,
+) -> io::Result<T> {
+    let answer = tokio::time::timeout(PROBE_TIMEOUT, queued(&PROBES, path, work)).await;
+    answer.unwrap_or_else(|_| Err(io::Error::new(io::ErrorKind::TimedOut, "the file system does not respond; check for a hung mount")))
+}
+
+#[cfg(test)]
+mod tests {
+    use std::sync::atomic::{AtomicUsize, Ordering};
+    use std::sync::{Arc, RwLock};
+
+    use super::*;
+
+    #[test]
+    fn hung_volume_occupies_one_thread_and_delays_no_other_volume() {
+        let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap();
+        let mount = Arc::new(RwLock::new(()));
+        let hang = mount.write().unwrap();
+        let started = Arc::new(AtomicUsize::new(0));
+        runtime.block_on(async {
+            for _ in 0..1_000 {
+                let mount = Arc::clone(&mount);
+                let started = Arc::clone(&started);
+                let probe = probe_volume(Path::new("/hung"), move |_| {
+                    started.fetch_add(1, Ordering::SeqCst);
+                    drop(mount.read());
+                    Ok(())
+                });
+                // Each caller gives up at once, as a scrape of metrics does after a while.
+                assert!(futures::poll!(Box::pin(probe)).is_pending());
+                tokio::task::yield_now().await;
+            }
+            assert_eq!(probe_volume(Path::new("/healthy"), |_| Ok(7)).await.unwrap(), 7);
+        });
+        drop(hang);
+        runtime.block_on(probe_volume(Path::new("/hung"), |_| Ok(()))).unwrap();
+        assert_eq!(started.load(Ordering::SeqCst), 1);
+    }
+}

@@ -1,0 +1,108 @@
+//! `env[].valueFrom.fileKeyRef`: the value of a variable comes from a file that another container wrote into an emptyDir volume.
+
+use std::io::{self, Read as _};
+use std::path::Path;
+
+use k8s_openapi::api::core::v1::{FileKeySelector, Pod};
+
+use crate::lifecycle::spec;
+use crate::{blocking, volumes};
+
+/// Maximum size of an env file. A container writes it, and the agent reads it into memory.
+const MAX_FILE_BYTES: u64 = 1 << 20;
+const BLANKS: [char; 2] = [' ', '\t'];
+
+/// The value of the variable, or `None` if it is optional and missing. As with the kubelet, an empty value counts as missing.
+///
+/// # Errors
+/// If the file cannot be read or parsed, or a required key is missing. The message never quotes the file's content.
+pub(crate) async fn value(pod: &Pod, selector: &FileKeySelector, data_dir: &Path) -> Result<Option<String>, String> {
+    let FileKeySelector { key, optional, path, volume_name } = selector;
+    let optional = *optional == Some(true);
+    let volume = spec(pod).volumes.iter().flatten().find(|volume| volume.name == *volume_name && volume.empty_dir.is_some());
+    let volume = volume.ok_or_else(|| format!("cannot find the emptyDir volume {volume_name:?} referenced by fileKeyRef"))?;
+    let file = volumes::inside(path)?;
+    let text = match blocking::probe_volume(&volumes::volume_dir(data_dir, pod, volume), move |dir| read(dir, &file)).await {
+        Err(e) if e.kind() == io::ErrorKind::NotFound && optional => return Ok(None),
+        text => text.map_err(|e| format!("cannot read env file {path:?} in volume {volume_name:?}: {e}"))?,
+    };
+    let found = find(&text, key).map_err(|why| format!("cannot parse env file {path:?} in volume {volume_name:?}: {why}"))?;
+    match found.filter(|value| !value.is_empty()) {
+        None if !optional => Err(format!("environment variable key {key:?} not found in file {path:?} of volume {volume_name:?}")),
+        found => Ok(found),
+    }
+}
+
+fn read(volume: &Path, file: &Path) -> io::Result<String> {
+    let mut bytes = Vec::new();
+    let size = volumes::open_beneath(volume, file)?.take(MAX_FILE_BYTES + 1).read_to_end(&mut bytes)?;
+    if size as u64 > MAX_FILE_BYTES {
+        return Err(io::Error::other(format!("the file is larger than {MAX_FILE_BYTES} bytes")));
+    }
+    Ok(String::from_utf8_lossy(&bytes).into_owned())
+}
+
+/// The first value of `key`. The format is a subset of the POSIX shell: `NAME='value'`, where the value is literal and can span lines.
+fn find(text: &str, key: &str) -> Result<Option<String>, String> {
+    let mut lines = text.lines().zip(1..);
+    while let Some((line, number)) = lines.next() {
+        let invalid = |why: &str| format!("line {number}: {why}");
+        let line = line.trim_start_matches(BLANKS);
+        if line.is_empty() || line.starts_with('#') {
+            continue;
+        }
+        let (name, assigned) = line.split_once('=').ok_or_else(|| invalid("missing '='"))?;
+        if name.is_empty() || name.ends_with(BLANKS) {
+            return Err(invalid("a variable name must stand directly before '='"));
+        }
+        let mut value = String::new();
+        // The shell reads `NAME= word` as an empty assignment.
+        if !assigned.starts_with(BLANKS) {
+            let mut rest = assigned.strip_prefix('\'').ok_or_else(|| invalid("the value must be enclosed in single quotes"))?;
+            let (last, after) = loop {
+                if let Some(end) = rest.split_once('\'') {
+                    break end;
+                }
+                value.extend([rest, "\n"]);
+                rest = lines.next().ok_or_else(|| invalid("unclosed single quote"))?.0;
+            };
+            value.push_str(last);
+            if after.trim_start_matches(BLANKS).chars().next().is_some_and(|c| c != '#') {
+                return Err(invalid("unexpected content after the closing quote"));
+            }
+        }
+        if name == key {
+            return Ok(Some(value));
+        }
+    }
+    Ok(None)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn env_file_syntax_follows_the_kubelet() {
+        let table = [
+            ("# note\n\n  K='a $b \\n' # note\n", Ok(Some("a $b \\n"))),
+            ("A='1\nK=2'\nK='x\r\n\ny'\nK='second'", Ok(Some("x\n\ny"))),
+            ("K= 'x'", Ok(Some(""))),
+            ("K='x'\nbroken", Ok(Some("x"))),
+            ("A='1'", Ok(None)),
+            ("broken\nK='x'", Err("line 1: missing")),
+            ("K ='x'", Err("directly before")),
+            ("='x'", Err("directly before")),
+            ("A='1'\nK=x", Err("line 2: the value must be enclosed")),
+            ("K='x", Err("unclosed")),
+            ("K='x'y", Err("unexpected content")),
+        ];
+        for (text, expected) in table {
+            match (find(text, "K"), expected) {
+                (Ok(value), Ok(expected)) => assert_eq!(value.as_deref(), expected, "{text}"),
+                (Err(why), Err(part)) => assert!(why.contains(part), "{text}: {why}"),
+                (found, _) => panic!("{text}: {found:?}"),
+            }
+        }
+    }
+}

@@ -1,0 +1,291 @@
+//! Which pods may use an image that is already on the node (upstream's `KubeletEnsureSecretPulledImages`, with its default policy
+//! `NeverVerifyPreloadedImages`).
+//!
+//! An image that the agent pulled with a pull secret has a record. A pod uses it without a pull only if it has the same secret or the same
+//! credentials. An image without a record was preloaded, pulled anonymously or pulled by an earlier version, and every pod may use it. An
+//! intent is stored before each pull with secrets, so that a crash of the agent cannot leave a private image without a record.
+
+use std::collections::BTreeMap;
+use std::path::PathBuf;
+
+use kontiki_proto::cri::{AuthConfig, Image};
+use serde::{Deserialize, Serialize};
+use serde_json::Value;
+use sha2::{Digest as _, Sha256};
+use tokio::sync::{MappedMutexGuard, Mutex, MutexGuard};
+
+use crate::note;
+use crate::runtime::PodRuntime;
+
+/// Maximum number of secrets that are remembered for one repository of an image. Pods with an older one pull again.
+const MAX_SECRETS: usize = 100;
+
+/// Credentials of a pull secret, without the password.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct SecretProof {
+    /// Namespace, name and UID of the Secret.
+    secret: String,
+    /// SHA-256 of the credentials.
+    hash: String,
+}
+
+impl SecretProof {
+    pub(crate) fn new(secret: &Value, auth: &AuthConfig) -> Self {
+        let [namespace, name, uid] = ["namespace", "name", "uid"].map(|field| secret["metadata"][field].as_str().unwrap_or_default());
+        let credentials = serde_json::json!([auth.username, auth.password, auth.identity_token]).to_string();
+        Self { secret: format!("{namespace}/{name}/{uid}"), hash: format!("{:x}", Sha256::digest(credentials)) }
+    }
+}
+
+/// How a pull ended.
+pub(crate) enum Outcome {
+    Failed,
+    Anonymous,
+    WithSecret(SecretProof),
+}
+
+/// Who has pulled an image from one repository.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+struct Access {
+    anonymous: bool,
+    secrets: Vec<SecretProof>,
+}
+
+impl Access {
+    fn add(&mut self, proof: &SecretProof) {
+        if !self.secrets.contains(proof) {
+            self.secrets.insert(0, proof.clone());
+            self.secrets.truncate(MAX_SECRETS);
+        }
+    }
+}
+
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+struct Intent {
+    /// The ID of the unrestricted image that had this name before the pull. It stays unrestricted.
+    preloaded: Option<String>,
+    /// Number of pulls in progress. An intent that an earlier agent left has none.
+    #[serde(skip)]
+    active: usize,
+}
+
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+struct State {
+    /// By image ID, then by repository.
+    images: BTreeMap<String, BTreeMap<String, Access>>,
+    /// By normalized image name.
+    intents: BTreeMap<String, Intent>,
+}
+
+impl State {
+    /// Whether pods must prove their access to `image`, which they request as `name`.
+    fn is_restricted(&self, name: &str, image: &Image) -> bool {
+        let mut names = image.repo_tags.iter().chain(&image.repo_digests).map(String::as_str).chain([name]);
+        let is_being_pulled = |name: &str| self.intents.get(&normalize(name)).is_some_and(|i| i.preloaded.as_ref() != Some(&image.id));
+        self.images.contains_key(&image.id) || names.any(is_being_pulled)
+    }
+}
+
+/// The repository of an image name with its registry, and the tag or digest with its separator.
+fn split(name: &str) -> (String, String) {
+    let (tagged, digest) = name.split_once('@').map_or((name, None), |(tagged, digest)| (tagged, Some(digest)));
+    let (path, tag) = tagged.rsplit_once(':').filter(|(_, tag)| !tag.contains('/')).unwrap_or((tagged, "latest"));
+    let has_registry = |(first, _): &(&str, &str)| first.contains(['.', ':']) || *first == "localhost";
+    let repository = match path.split_once('/').filter(has_registry).unwrap_or(("docker.io", path)) {
+        ("docker.io" | "index.docker.io", path) if path.contains('/') => format!("docker.io/{path}"),
+        ("docker.io" | "index.docker.io", path) => format!("docker.io/library/{path}"),
+        (registry, path) => format!("{registry}/{path}"),
+    };
+    (repository, digest.map_or_else(|| format!(":{tag}"), |digest| format!("@{digest}")))
+}
+
+fn normalize(name: &str) -> String {
+    let (repository, version) = split(name);
+    repository + &version
+}
+
+/// The records of a node.
+pub(crate) struct PullRecords {
+    /// `None` on a simulated node, which keeps them in memory.
+    file: Option<PathBuf>,
+    /// Loaded on first use.
+    state: Mutex<Option<State>>,
+}
+
+impl PullRecords {
+    pub(crate) fn new(config: &crate::NodeConfig) -> Self {
+        Self { file: (!config.runtime.simulated()).then(|| config.data_dir.join("image-pulls.json")), state: Mutex::default() }
+    }
+
+    async fn state(&self) -> Result<MappedMutexGuard<'_, State>, String> {
+        let mut state = self.state.lock().await;
+        if let Some(file) = self.file.as_ref().filter(|_| state.is_none()) {
+            *state = note::load(file).await.map_err(|e| format!("cannot read the image pull records in {}: {e}", file.display()))?;
+        }
+        Ok(MutexGuard::map(state, Option::get_or_insert_default))
+    }
+
+    /// Replaces the state once the new one is on disk.
+    async fn commit(&self, state: &mut State, next: State) -> Result<(), String> {
+        if let Some(file) = self.file.as_ref().filter(|_| *state != next) {
+            note::save(file, &next).await.map_err(|why| format!("cannot write the image pull records: {why}"))?;
+        }
+        *state = next;
+        Ok(())
+    }
+
+    /// Whether a pod with these credentials may use a present image without pulling it.
+    pub(crate) async fn allows(&self, name: &str, image: &Image, proofs: &[SecretProof]) -> Result<bool, String> {
+        let mut state = self.state().await?;
+        if !state.is_restricted(name, image) {
+            return Ok(true);
+        }
+        let repository = split(name).0;
+        let Some(access) = state.images.get(&image.id).and_then(|record| record.get(&repository)) else { return Ok(false) };
+        if access.anonymous || proofs.iter().any(|proof| access.secrets.contains(proof)) {
+            return Ok(true);
+        }
+        let is_known = |proof: &&SecretProof| access.secrets.iter().any(|known| known.secret == proof.secret || known.hash == proof.hash);
+        let Some(proof) = proofs.iter().find(is_known) else { return Ok(false) };
+        // A rotated secret, or a copy in another namespace: copies of its present value are accepted from now on.
+        let mut next = state.clone();
+        next.images.entry(image.id.clone()).or_default().entry(repository).or_default().add(proof);
+        if let Err(error) = self.commit(&mut state, next).await {
+            tracing::warn!(image = name, error, "a matching pull secret was not added to the image's record");
+        }
+        Ok(true)
+    }
+
+    /// Stores the intent to pull an image with secrets. `present` is the image that has this name now.
+    pub(crate) async fn begin(&self, name: &str, present: Option<&Image>) -> Result<(), String> {
+        let mut state = self.state().await?;
+        let preloaded = present.filter(|image| !state.is_restricted(name, image)).map(|image| image.id.clone());
+        let mut next = state.clone();
+        next.intents.entry(normalize(name)).or_insert(Intent { preloaded, active: 0 }).active += 1;
+        self.commit(&mut state, next).await
+    }
+
+    /// Records the end of a pull; `began` says whether [`Self::begin`] was called for it. A pull that failed can have left the image too.
+    ///
+    /// # Errors
+    /// If the runtime or the disk fails. The intent then stays, and keeps the image restricted.
+    pub(crate) async fn finish(&self, runtime: &dyn PodRuntime, name: &str, began: bool, outcome: &Outcome) -> Result<(), String> {
+        let mut state = self.state().await?;
+        let key = normalize(name);
+        if let Some(intent) = state.intents.get_mut(&key).filter(|_| began) {
+            intent.active = intent.active.saturating_sub(1);
+        }
+        if state.images.is_empty() && state.intents.is_empty() {
+            return Ok(());
+        }
+        let mut next = state.clone();
+        let present = runtime.image_status(name).await.map_err(|e| e.to_string())?;
+        if let Some(image) = present.filter(|image| state.is_restricted(name, image)) {
+            if !next.images.contains_key(&image.id) {
+                let all = runtime.list_images().await.map_err(|e| e.to_string())?;
+                next.images.retain(|id, _| all.iter().any(|image| image.id == *id));
+            }
+            let record = next.images.entry(image.id).or_default();
+            match outcome {
+                Outcome::Failed => {}
+                Outcome::Anonymous => record.entry(split(name).0).or_default().anonymous = true,
+                Outcome::WithSecret(proof) => record.entry(split(name).0).or_default().add(proof),
+            }
+        }
+        next.intents.retain(|other, intent| *other != key || intent.active > 0);
+        self.commit(&mut state, next).await
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::sync::Arc;
+    use std::time::Duration;
+
+    use kontiki_proto::env::SystemEnv;
+    use serde_json::json;
+
+    use super::*;
+    use crate::runtime::hollow::{HollowOptions, HollowRuntime};
+
+    const NAME: &str = "registry.example.com/app:1";
+
+    fn proof(namespace: &str, password: &str) -> SecretProof {
+        let auth = AuthConfig { username: "user".into(), password: password.into(), ..AuthConfig::default() };
+        SecretProof::new(&json!({"metadata": {"namespace": namespace, "name": "pull", "uid": namespace}}), &auth)
+    }
+
+    struct Rig {
+        runtime: HollowRuntime,
+        dir: tempfile::TempDir,
+    }
+
+    impl Rig {
+        fn new() -> Self {
+            let options = HollowOptions { pull: Duration::ZERO, ..HollowOptions::default() };
+            Self { runtime: HollowRuntime::new(Arc::new(SystemEnv::new()), options), dir: tempfile::tempdir().unwrap() }
+        }
+
+        /// The records as a restarted agent finds them.
+        fn records(&self) -> PullRecords {
+            PullRecords { file: Some(self.dir.path().join("records.json")), state: Mutex::default() }
+        }
+
+        async fn pull_with_secret(&self, outcome: Option<Outcome>) {
+            let records = self.records();
+            records.begin(NAME, self.runtime.image_status(NAME).await.unwrap().as_ref()).await.unwrap();
+            self.runtime.pull_image(NAME, None).await.unwrap();
+            if let Some(outcome) = outcome {
+                records.finish(&self.runtime, NAME, true, &outcome).await.unwrap();
+            }
+        }
+
+        async fn allows(&self, name: &str, proofs: &[SecretProof]) -> bool {
+            self.records().allows(name, &self.runtime.image_status(NAME).await.unwrap().unwrap(), proofs).await.unwrap()
+        }
+    }
+
+    #[tokio::test]
+    async fn private_image_needs_the_same_secret_or_credentials() {
+        let rig = Rig::new();
+        rig.pull_with_secret(Some(Outcome::WithSecret(proof("a", "first")))).await;
+        assert!(!rig.allows(NAME, &[]).await && !rig.allows(NAME, &[proof("b", "other")]).await);
+        assert!(rig.allows(NAME, &[proof("c", "first")]).await, "a copy of the secret");
+        assert!(rig.allows(NAME, &[proof("a", "rotated")]).await && rig.allows(NAME, &[proof("d", "rotated")]).await);
+        assert!(!std::fs::read_to_string(rig.dir.path().join("records.json")).unwrap().contains("first"));
+        rig.records().finish(&rig.runtime, NAME, false, &Outcome::Anonymous).await.unwrap();
+        assert!(rig.allows(NAME, &[]).await, "the image turned out to be public");
+    }
+
+    #[tokio::test]
+    async fn preloaded_image_stays_usable_by_every_pod() {
+        let rig = Rig::new();
+        rig.runtime.pull_image(NAME, None).await.unwrap();
+        assert!(rig.allows(NAME, &[]).await);
+        rig.pull_with_secret(Some(Outcome::WithSecret(proof("a", "first")))).await;
+        assert!(rig.allows(NAME, &[]).await);
+    }
+
+    #[tokio::test]
+    async fn crash_during_a_pull_leaves_the_image_restricted() {
+        let rig = Rig::new();
+        rig.pull_with_secret(None).await;
+        assert!(!rig.allows(NAME, &[]).await && !rig.allows("sha256:0123", &[]).await);
+        rig.records().finish(&rig.runtime, NAME, false, &Outcome::Failed).await.unwrap();
+        assert!(!rig.allows(NAME, &[]).await, "a failed pull does not clear the restriction");
+    }
+
+    #[test]
+    fn image_names_are_normalized_as_the_runtime_does() {
+        let table = [
+            ("nginx", "docker.io/library/nginx:latest"),
+            ("index.docker.io/team/app:1", "docker.io/team/app:1"),
+            ("localhost:5000/app", "localhost:5000/app:latest"),
+            ("example.com/app:1@sha256:ab", "example.com/app@sha256:ab"),
+        ];
+        for (name, normalized) in table {
+            assert_eq!(normalize(name), normalized);
+        }
+    }
+}

@@ -1,0 +1,84 @@
+//! Volumes on real mounts, in a mount namespace that ends with the test's thread.
+
+use std::collections::BTreeMap;
+use std::os::fd::AsRawFd as _;
+use std::os::unix::fs::MetadataExt as _;
+use std::path::Path;
+
+use k8s_openapi::api::core::v1::Pod;
+use nix::mount::{MsFlags, mount};
+use nix::sched::{CloneFlags, unshare};
+use serde_json::{Value, json};
+
+use super::empty::Empty;
+use super::{mounts, remove, volume_dir};
+use crate::lifecycle::spec;
+
+/// Threads that this thread starts afterwards share the namespace.
+fn enter_mount_namespace() -> bool {
+    if unshare(CloneFlags::CLONE_NEWNS).is_err() {
+        eprintln!("skipped: a mount namespace needs root");
+        return false;
+    }
+    mount(None::<&str>, "/", None::<&str>, MsFlags::MS_PRIVATE | MsFlags::MS_REC, None::<&str>).unwrap();
+    true
+}
+
+fn pod(uid: &str, volume: &Value, sub_path: &str) -> Pod {
+    let container = json!({"name": "c", "volumeMounts": [{"name": "v", "mountPath": "/v", "subPath": sub_path}]});
+    serde_json::from_value(json!({"metadata": {"uid": uid}, "spec": {"volumes": [volume], "containers": [container]}})).unwrap()
+}
+
+/// A pod whose PVC has been prepared at `target`.
+fn pod_with_claim(data_dir: &Path, uid: &str, target: &Path) -> Pod {
+    let pod = pod(uid, &json!({"name": "v", "persistentVolumeClaim": {"claimName": uid}}), "");
+    let link = volume_dir(data_dir, &pod, &spec(&pod).volumes.as_ref().unwrap()[0]);
+    std::fs::create_dir_all(link.parent().unwrap()).unwrap();
+    std::os::unix::fs::symlink(target, link).unwrap();
+    pod
+}
+
+#[tokio::test]
+async fn hung_mount_stalls_only_the_pod_that_uses_it() {
+    if !enter_mount_namespace() {
+        return;
+    }
+    let dir = tempfile::tempdir().unwrap();
+    let Ok(device) = std::fs::OpenOptions::new().read(true).write(true).open("/dev/fuse") else { return eprintln!("skipped: needs FUSE") };
+    let [hung, healthy] = ["hung", "healthy"].map(|name| dir.path().join(name));
+    std::fs::create_dir(&hung).unwrap();
+    std::fs::create_dir(&healthy).unwrap();
+    let stalled = pod_with_claim(dir.path(), "stalled", &hung);
+    let other = pod_with_claim(dir.path(), "other", &healthy);
+    // Nobody serves this file system, so every call into it waits until the device is closed.
+    let options = format!("fd={},rootmode=40000,user_id=0,group_id=0", device.as_raw_fd());
+    mount(Some("hung"), &hung, Some("fuse"), MsFlags::empty(), Some(options.as_str())).unwrap();
+
+    let variables = BTreeMap::new();
+    let mut waiting = Box::pin(mounts(&stalled, &spec(&stalled).containers[0], dir.path(), &variables));
+    // The runtime has one worker: a blocking call on it would hang the test.
+    for _ in 0..50 {
+        assert!(futures::poll!(&mut waiting).is_pending());
+        assert_eq!(mounts(&other, &spec(&other).containers[0], dir.path(), &variables).await.unwrap().len(), 1);
+    }
+    remove(dir.path(), "other").await.unwrap();
+    drop(device);
+    assert!(waiting.await.is_err());
+    nix::mount::umount2(&hung, nix::mount::MntFlags::MNT_DETACH).unwrap();
+}
+
+#[tokio::test]
+async fn sub_path_of_a_memory_empty_dir_is_sticky() {
+    if !enter_mount_namespace() {
+        return;
+    }
+    let dir = tempfile::tempdir().unwrap();
+    let pod = pod("u", &json!({"name": "v", "emptyDir": {"medium": "Memory"}}), "sub");
+    let volume = &spec(&pod).volumes.as_ref().unwrap()[0];
+    let empty = Empty::of(&pod, volume.empty_dir.as_ref().unwrap(), 1 << 20, Some(123)).unwrap();
+    empty.make(&volume_dir(dir.path(), &pod, volume)).unwrap();
+    let made = mounts(&pod, &spec(&pod).containers[0], dir.path(), &BTreeMap::new()).await.unwrap();
+    let metadata = std::fs::metadata(&made[0].host_path).unwrap();
+    assert_eq!((metadata.mode() & 0o7777, metadata.gid()), (0o3777, 123));
+    remove(dir.path(), "u").await.unwrap();
+}
