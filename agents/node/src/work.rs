@@ -267,6 +267,7 @@ impl Workshop {
     }
 
     async fn new_sandbox(&self, job: &Job, attempt: u32) -> Result<(), String> {
+        crate::services::check_host_ports(&job.pod, self.runtime.simulated()).await?;
         let at = self.placement(job).await?;
         if spec(&job.pod).host_users == Some(false) {
             let able = self.runtime.features().await.map_err(|e| e.to_string())?.user_namespaces.contains(&at.handler);

@@ -316,3 +316,46 @@ async fn prometheus_finds_the_usual_series() {
         }
     }
 }
+
+impl Rig {
+    async fn until_container(&self, uid: &str, holds: impl Fn(&serde_json::Value) -> bool) {
+        for attempt in 0.. {
+            let status = self.server.state().pods[uid]["status"].clone();
+            if holds(&status["containerStatuses"][0]["state"]) {
+                break;
+            }
+            assert!(attempt < 1_500, "{status}");
+            tokio::time::sleep(Duration::from_millis(20)).await;
+        }
+    }
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn cached_private_image_is_refused_to_a_pod_without_its_secret() {
+    use base64::Engine as _;
+    let rig = Rig::new().await;
+    let config = json!({"auths": {"registry.example.com": {"username": "u", "password": "p"}}}).to_string();
+    let data = json!({".dockerconfigjson": base64::engine::general_purpose::STANDARD.encode(config)});
+    rig.server.state().objects.insert("secrets/a/pull".into(), json!({"metadata": {"namespace": "a", "name": "pull"}, "data": data}));
+    let pod = |name: &str, namespace: &str, policy: &str| {
+        let container = json!({"name": "c", "image": "registry.example.com/app:1", "imagePullPolicy": policy});
+        let spec = json!({"imagePullSecrets": [{"name": "pull"}], "containers": [container]});
+        json!({"metadata": {"name": name, "namespace": namespace, "uid": name}, "spec": spec})
+    };
+    rig.run("owner", pod("owner", "a", "IfNotPresent")).await;
+    rig.run("sibling", pod("sibling", "a", "Never")).await;
+    rig.server.change(|s| _ = s.pods.insert("stranger".into(), pod("stranger", "b", "Never")));
+    rig.until_container("stranger", |state| state["waiting"]["reason"] == "ErrImageNeverPull").await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn pod_with_the_raft_port_as_host_port_waits_and_says_why() {
+    let rig = Rig::new().await;
+    let container = json!({"name": "c", "image": "x:1", "ports": [{"containerPort": 80, "hostPort": 2380}]});
+    let pod = json!({"metadata": {"name": "p", "namespace": "d", "uid": "p"}, "spec": {"containers": [container]}});
+    rig.server.change(|s| _ = s.pods.insert("p".into(), pod));
+    rig.until_container("p", |state| {
+        state["waiting"].is_object() && rig.server.state().events.iter().any(|event| event.contains("FailedCreatePodSandBox"))
+    })
+    .await;
+}

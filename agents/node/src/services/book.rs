@@ -1,6 +1,6 @@
 //! Services and their endpoints, as they are told.
 
-use std::sync::{Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 use k8s_openapi::api::core::v1::Service;
 use k8s_openapi::api::discovery::v1::EndpointSlice;
@@ -13,6 +13,7 @@ use serde_json::Value;
 use tokio::sync::{Notify, watch};
 
 use super::health::Checks;
+use super::healthz::ProxyHealth;
 use super::table::Author;
 use crate::follow::News;
 
@@ -35,6 +36,7 @@ struct Pages {
 pub(super) struct Book {
     pages: Mutex<Pages>,
     changed: Notify,
+    health: Arc<ProxyHealth>,
     /// What load balancers are to be told, as of the rules that the kernel has.
     pub(super) checks: watch::Sender<Checks>,
 }
@@ -47,10 +49,15 @@ impl Author for Book {
     /// `None` until both kinds have been listed: rules that an earlier agent left are better than half of ours.
     fn update(&self, whole: bool) -> Option<Update> {
         let mut pages = self.pages();
-        (pages.listed == (true, true)).then(|| if whole { pages.proxy.whole() } else { pages.proxy.update() })
+        if pages.listed != (true, true) {
+            return None;
+        }
+        self.health.update_started();
+        Some(if whole { pages.proxy.whole() } else { pages.proxy.update() })
     }
 
     fn done(&self) {
+        self.health.update_finished();
         let now = self.pages().proxy.checks();
         self.checks.send_if_modified(|told| {
             let changed = *told != now;
@@ -66,16 +73,22 @@ impl Author for Book {
 
 impl Book {
     /// An empty one.
-    pub(super) fn new(place: Place) -> Self {
+    pub(super) fn new(place: Place, health: Arc<ProxyHealth>) -> Self {
         Self {
             pages: Mutex::new(Pages { proxy: Proxy::new(place), listed: (false, false) }),
             changed: Notify::new(),
+            health,
             checks: watch::Sender::default(),
         }
     }
 
     fn pages(&self) -> MutexGuard<'_, Pages> {
         self.pages.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    /// Reads the proxy's state under its lock.
+    pub(super) fn with_proxy<T>(&self, read: impl FnOnce(&Proxy) -> T) -> T {
+        read(&self.pages().proxy)
     }
 
     /// Takes in what the follower of a kind was told.

@@ -1,26 +1,28 @@
 //! What the rules depend on of the node.
 
 use std::collections::BTreeSet;
-use std::net::{Ipv4Addr, SocketAddrV4};
+use std::net::Ipv4Addr;
 
 use kontiki_control::proxy::Place;
 use kontiki_control::proxy::range::BadRange;
 use serde_json::Value;
 use tokio::sync::watch;
 
+use super::healthz::ProxyHealth;
 use crate::NodeConfig;
 use crate::follow::News;
 
 /// Tells when the node's place is known, or has changed.
-pub(super) fn take_in(config: &NodeConfig, address: Ipv4Addr, news: News, tell: &watch::Sender<Option<Place>>) {
+pub(super) fn take_in(config: &NodeConfig, address: Ipv4Addr, news: News, tell: &watch::Sender<Option<Place>>, health: &ProxyHealth) {
     let objects = match news {
         News::All(objects) => objects,
         News::Put(object) => vec![object],
         // It registers again, and its pods stay: the rules do, too.
-        News::Gone(_) => return,
+        News::Gone(_) => return health.observe_node(None),
     };
     for object in objects {
-        match object.parse::<Value>().map_err(|e| e.to_string()).and_then(|node| of(config, address, &node).map_err(|e| e.to_string())) {
+        let node = object.parse::<Value>().inspect(|node| health.observe_node(Some(node)));
+        match node.map_err(|e| e.to_string()).and_then(|node| of(config, address, &node).map_err(|e| e.to_string())) {
             Ok(Some(place)) => {
                 tell.send_if_modified(|now| now.replace(place.clone()).as_ref() != Some(&place));
             }
@@ -33,16 +35,13 @@ pub(super) fn take_in(config: &NodeConfig, address: Ipv4Addr, news: News, tell: 
 /// The place that a Node object and the agent's own settings describe; `None` as long as the node has no range of pods.
 fn of(config: &NodeConfig, address: Ipv4Addr, node: &Value) -> Result<Option<Place>, BadRange> {
     let Some(pods) = node["spec"]["podCIDR"].as_str().filter(|range| !range.is_empty()) else { return Ok(None) };
-    let own = config.listen.map(|listen| SocketAddrV4::new(address, listen.port()));
-    let latest = config.api.latest();
-    let api = latest.as_deref().unwrap_or(&config.api);
-    let servers = api.endpoints.iter().filter_map(|url| url.split_once("://")?.1.trim_end_matches('/').parse().ok());
     Ok(Some(Place {
         node: config.name.clone(),
         zone: node["metadata"]["labels"]["topology.kubernetes.io/zone"].as_str().map(str::to_owned),
         addresses: vec![address],
         pods: pods.parse()?,
         services: config.service_cidr.parse()?,
-        reserved: own.into_iter().chain(servers).collect::<BTreeSet<_>>(),
+        // Filled in from the scan of the host.
+        reserved: BTreeSet::new(),
     }))
 }

@@ -18,7 +18,7 @@ use tokio::sync::watch;
 
 use super::net::{Net, Space, answers, until};
 use crate::runtime::hollow::{HollowOptions, HollowRuntime};
-use crate::services::{flows, keep};
+use crate::services::{flows, serve};
 use crate::testing::FakeServer;
 use crate::{NodeConfig, NodePolicy};
 
@@ -220,10 +220,12 @@ async fn agent(tell: SyncSender<FakeServer>, mut stop: watch::Receiver<bool>) {
         policy: NodePolicy::default(),
         env,
     };
+    let node = json!({ "metadata": { "name": "n1" }, "spec": { "podCIDR": "10.244.1.0/24" } });
+    server.change(|s| s.log.push(("nodes", node, false)));
     tell.send(server).unwrap();
     let refusals = crate::services::Refusals::default();
     tokio::select! {
-        () = keep(&config, &client, Some(place()), &refusals) => {}
+        () = Box::pin(serve(&config, &client, Ipv4Addr::new(10, 240, 0, 11), &refusals)) => {}
         _ = stop.wait_for(|stop| *stop) => {}
     }
 }
@@ -271,4 +273,47 @@ fn an_agent_follows_and_its_rules_outlive_it() {
     stop.send(true).unwrap();
     assert!(net.node.sh("nft list table ip kontiki-services > /dev/null"), "after the agent's end");
     assert_eq!(two.ask("10.96.0.5:80", 8), answers(["one 10.244.1.3"]));
+}
+
+fn http_get(space: &Space, address: &'static str, path: &'static str) -> String {
+    space.run(move || {
+        let mut stream = TcpStream::connect(address).unwrap();
+        write!(stream, "GET {path} HTTP/1.1\r\nHost: node\r\n\r\n").unwrap();
+        let mut answer = String::new();
+        stream.read_to_string(&mut answer).unwrap();
+        answer
+    })
+}
+
+#[test]
+fn agent_protects_cluster_ports_warns_about_host_ports_and_serves_healthz() {
+    let Some(net) = Net::new() else { return };
+    net.node.serve("raft", 2380);
+    net.node.serve("ssh", 22);
+    let (tell, told) = sync_channel(1);
+    let (stop, stopped) = watch::channel(false);
+    net.node.begin(|| {
+        let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap();
+        runtime.block_on(agent(tell, stopped));
+    });
+    let server = told.recv().unwrap();
+    for (name, cluster_ip, port) in [("raft", "10.96.0.5", 2380), ("ssh", "10.96.0.6", 22)] {
+        let spec = json!({ "clusterIP": cluster_ip, "externalIPs": ["10.240.0.11"], "ports": [{ "port": port }] });
+        let service = json!({ "metadata": { "name": name, "namespace": "default" }, "spec": spec });
+        let endpoints = slice(name, &json!({ "port": 8080 }), &["10.244.1.2"]);
+        server.change(|s| s.log.extend([("services", service, false), ("endpointslices", endpoints, false)]));
+    }
+    until(&net.outside, "10.240.0.11:22", &answers(["one 10.244.1.1"]));
+    assert_eq!(net.outside.ask("10.240.0.11:2380", 1), answers(["raft 10.240.0.1"]));
+    let has_event = |reason: &str| server.state().events.iter().any(|event| event.contains(reason));
+    for attempt in 0.. {
+        if has_event("PortReserved") && has_event("HostPortShadowed") {
+            break;
+        }
+        assert!(attempt < 1_500, "{:?}", server.state().events);
+        std::thread::sleep(Duration::from_millis(20));
+    }
+    let health = http_get(&net.outside, "10.240.0.11:10256", "/healthz");
+    assert!(health.starts_with("HTTP/1.1 200 OK") && health.contains("lastUpdated"), "{health}");
+    stop.send(true).unwrap();
 }

@@ -1,0 +1,121 @@
+//! Port conflicts between the host and Services or `hostPort`s: warning events for the former, and the check of the latter.
+
+use std::collections::BTreeSet;
+use std::net::Ipv4Addr;
+use std::time::Duration;
+
+use k8s_openapi::api::core::v1::{ContainerPort, Pod};
+use kontiki_control::Kind;
+use kontiki_control::proxy::reserved::cluster_port;
+use kontiki_control::proxy::{Door, Protocol, Proxy, ServiceRef};
+
+use super::book::Book;
+use super::host::Host;
+use super::sockets;
+use crate::events::Events;
+use crate::lifecycle::{containers, init_containers, is_sidecar, spec};
+use crate::{NodeConfig, blocking};
+
+/// How often Services are compared with the host's ports.
+const CHECK_INTERVAL: Duration = Duration::from_secs(2);
+
+/// A warning event: its Service, reason and message.
+type Warning = (ServiceRef, &'static str, String);
+
+fn describe(door: &Door) -> String {
+    format!("{}:{}/{}", door.address, door.port, door.protocol.word().to_uppercase())
+}
+
+fn warnings(proxy: &Proxy, listening: &BTreeSet<Door>) -> BTreeSet<Warning> {
+    let node = &proxy.place().node;
+    let refused = proxy.refused().into_iter().map(|(service, door, component)| {
+        let address = describe(&door);
+        (service, "PortReserved", format!("Node {node} does not serve {address}, which is reserved for {component}: choose another port"))
+    });
+    let shadowed = listening.iter().filter_map(|door| {
+        let address = describe(door);
+        let message = format!("A process on node {node} listens on {address}, but new connections to it now go to this Service");
+        Some((proxy.service_at(door)?, "HostPortShadowed", message))
+    });
+    refused.chain(shadowed).collect()
+}
+
+/// Records one event for each conflict when it appears. Never returns.
+pub(super) async fn report(config: &NodeConfig, book: &Book, host: &Host, events: &Events) {
+    let mut reported = BTreeSet::new();
+    loop {
+        config.env.sleep(CHECK_INTERVAL).await;
+        let current = book.with_proxy(|proxy| warnings(proxy, &host.listening.borrow()));
+        for (service, reason, message) in current.difference(&reported) {
+            events.warn(Kind::Service, service.key.clone(), service.uid.clone(), reason, message);
+        }
+        reported = current;
+    }
+}
+
+/// The addresses that the runtime will forward to a pod. A pod in the host's network binds its ports itself.
+fn host_ports(pod: &Pod) -> Vec<Door> {
+    if spec(pod).host_network == Some(true) {
+        return Vec::new();
+    }
+    let door = |port: &ContainerPort| {
+        let address = match port.host_ip.as_deref() {
+            None | Some("") => Ipv4Addr::UNSPECIFIED,
+            Some(ip) => ip.parse().ok()?,
+        };
+        let number = u16::try_from(port.host_port?).ok().filter(|number| *number > 0)?;
+        Some(Door { address, protocol: Protocol::of(port.protocol.as_deref())?, port: number })
+    };
+    let running = init_containers(pod).iter().filter(|c| is_sidecar(c)).chain(containers(pod));
+    running.flat_map(|c| c.ports.iter().flatten()).filter_map(door).collect()
+}
+
+fn host_port_conflict(wanted: &Door, kontiki: &BTreeSet<Door>) -> Option<String> {
+    let address = describe(wanted);
+    if let Some(known) = cluster_port(wanted.protocol, wanted.port) {
+        return Some(format!("hostPort {address} is reserved for {}: choose another port", known.component));
+    }
+    let overlaps = |ip: Ipv4Addr| ip == wanted.address || ip.is_unspecified() || wanted.address.is_unspecified();
+    let taken = kontiki.iter().find(|door| door.protocol == wanted.protocol && door.port == wanted.port && overlaps(door.address))?;
+    let remedy = if taken.address.is_unspecified() { "choose another port" } else { "choose another port or hostIP" };
+    Some(format!("hostPort {address} would take {} from a Kontiki server or agent: {remedy}", describe(taken)))
+}
+
+/// Checks that no `hostPort` of a pod takes a port that the cluster needs. A simulated node does not look at the host.
+///
+/// # Errors
+/// The first conflict, or why the host's sockets cannot be read.
+pub(crate) async fn check_host_ports(pod: &Pod, simulated: bool) -> Result<(), String> {
+    let wanted = host_ports(pod);
+    let mut kontiki = BTreeSet::new();
+    if !wanted.is_empty() && !simulated {
+        let found = blocking::run(|| sockets::of_kontiki(&sockets::listeners()?, None)).await;
+        kontiki = found.map_err(|e| format!("cannot check hostPorts against the host's sockets: {e}"))?;
+    }
+    wanted.iter().find_map(|door| host_port_conflict(door, &kontiki)).map_or(Ok(()), Err)
+}
+
+#[cfg(test)]
+mod tests {
+    use serde_json::{Value, json};
+
+    use super::*;
+
+    async fn check(port: Value, host_network: bool) -> Result<(), String> {
+        let spec = json!({"hostNetwork": host_network, "containers": [{"name": "c", "ports": [port]}]});
+        check_host_ports(&serde_json::from_value(json!({"spec": spec})).unwrap(), false).await
+    }
+
+    #[tokio::test]
+    async fn host_port_cannot_take_a_port_of_the_cluster() {
+        let raft = json!({"containerPort": 80, "hostPort": 2_380});
+        assert!(check(raft.clone(), false).await.unwrap_err().contains("reserved for Raft traffic"));
+        assert_eq!(check(raft, true).await, Ok(()));
+        // This process stands for an agent that listens on one address, as the cluster DNS does.
+        let listener = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
+        let port = listener.local_addr().unwrap().port();
+        let why = check(json!({"containerPort": 80, "hostPort": port}), false).await.unwrap_err();
+        assert!(why.contains("another port or hostIP"), "{why}");
+        assert_eq!(check(json!({"containerPort": 80, "hostPort": port, "hostIP": "192.0.2.1"}), false).await, Ok(()));
+    }
+}
