@@ -1,6 +1,7 @@
 //! How the containers of a pod resolve names.
 
 use std::collections::BTreeSet;
+use std::io;
 
 use k8s_openapi::api::core::v1::Pod;
 use kontiki_control::names::DOMAIN;
@@ -21,6 +22,8 @@ pub struct Resolver {
     pub config: wire::DnsConfig,
     /// Whether that is not what the runtime would find in `/etc/resolv.conf`: then a pod has to be told.
     pub told: bool,
+    /// `/etc/resolv.conf` without the search domain `.`, if the file has it. musl fails on that entry, so the runtime must not copy the file.
+    cleaned: Option<wire::DnsConfig>,
 }
 
 impl Resolver {
@@ -28,18 +31,31 @@ impl Resolver {
     /// this machine's loopback interface, which a pod does not reach: in its network that address is the pod itself.
     pub fn of(own: &str, upstream: Option<&str>) -> Self {
         let config = parse(own);
+        let has_root =
+            own.lines().filter(|line| line.trim_start().starts_with("search")).flat_map(str::split_whitespace).any(|word| word == ".");
+        let cleaned = has_root.then(|| config.clone());
         let local = |server: &String| server.parse::<std::net::IpAddr>().is_ok_and(|ip| ip.is_loopback());
         let stub = !config.servers.is_empty() && config.servers.iter().all(local);
         match upstream.map(parse).filter(|upstream| stub && !upstream.servers.is_empty()) {
-            Some(config) => Self { config, told: true },
-            None => Self { config, told: false },
+            Some(config) => Self { config, told: true, cleaned },
+            None => Self { config, told: has_root, cleaned },
         }
     }
 
-    /// This machine's.
+    /// This machine's. If its files cannot be read, logs that and returns one without servers. Blocks.
     pub fn of_this_machine() -> Self {
-        let own = std::fs::read_to_string("/etc/resolv.conf").unwrap_or_default();
-        Self::of(&own, std::fs::read_to_string("/run/systemd/resolve/resolv.conf").ok().as_deref())
+        Self::read()
+            .inspect_err(|error| tracing::warn!(%error, "cannot read resolv.conf; pods get no DNS settings of the node"))
+            .unwrap_or_default()
+    }
+
+    /// This machine's. A file that does not exist counts as empty. Blocks.
+    pub(crate) fn read() -> io::Result<Self> {
+        let text = |path: &str| match std::fs::read(path) {
+            Err(e) if e.kind() == io::ErrorKind::NotFound => Ok(None),
+            bytes => bytes.map(|bytes| Some(String::from_utf8_lossy(&bytes).into_owned())),
+        };
+        Ok(Self::of(&text("/etc/resolv.conf")?.unwrap_or_default(), text("/run/systemd/resolve/resolv.conf")?.as_deref()))
     }
 }
 
@@ -51,7 +67,9 @@ fn parse(file: &str) -> wire::DnsConfig {
         match words.next().as_deref() {
             Some("nameserver") => config.servers.extend(words.next()),
             // The last one counts.
-            Some("search" | "domain") => config.searches = words.collect(),
+            Some("search" | "domain") => {
+                config.searches = words.filter(|word| word != ".").map(|word| word.trim_end_matches('.').to_owned()).collect()
+            }
             Some("options") => config.options.extend(words),
             _ => {}
         }
@@ -87,6 +105,8 @@ fn wanted(pod: &Pod, cluster_dns: &str, node: &Resolver) -> wire::DnsConfig {
     } else if policy != "None" && (spec.dns_config.is_some() || node.told && !on_host) {
         // The runtime gives a pod the node's file only if the pod has nothing to say.
         config = node.config.clone();
+    } else if policy != "None" {
+        config = node.cleaned.clone().unwrap_or_default();
     }
     if let Some(own) = &spec.dns_config {
         config.servers.extend(own.nameservers.iter().flatten().cloned());
@@ -192,5 +212,23 @@ mod tests {
         assert_eq!(config(4, &short), (3, 32, 2));
         // 20 of 100 letters each, and the spaces between them.
         assert_eq!(config(1, &long), (1, 20, 1));
+    }
+
+    #[test]
+    fn root_search_domain_of_the_node_reaches_no_pod() {
+        let stub = Resolver::of("nameserver 127.0.0.53\nsearch .\n", Some("nameserver 192.0.2.1\nsearch . example.com.\n"));
+        let plain = Resolver::of("nameserver 192.0.2.1\nsearch .\n", None);
+        let table = [
+            (&stub, "ClusterFirst", false, "10.96.0.10; n.svc.cluster.local svc.cluster.local cluster.local example.com"),
+            (&stub, "Default", false, "192.0.2.1; example.com"),
+            (&stub, "Default", true, "127.0.0.53; "),
+            (&plain, "Default", false, "192.0.2.1; "),
+        ];
+        for (node, policy, host_network, expected) in table {
+            let spec = serde_json::json!({"containers": [], "dnsPolicy": policy, "hostNetwork": host_network});
+            let pod = serde_json::from_value(serde_json::json!({"metadata": {"namespace": "n"}, "spec": spec})).unwrap();
+            let config = dns(&pod, "10.96.0.10", node).expect("the runtime must not copy the node's file");
+            assert_eq!(format!("{}; {}", config.servers.join(" "), config.searches.join(" ")), expected);
+        }
     }
 }

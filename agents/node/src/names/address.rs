@@ -5,7 +5,7 @@ use std::net::SocketAddr;
 
 use tokio::net::{TcpListener, UdpSocket};
 
-use crate::tool::run;
+use crate::tool::{run, run_if_installed};
 
 /// Makes the address one of this node's own, and lets its pods through to it. Idempotent.
 pub(super) async fn place(address: SocketAddr) -> Result<(), String> {
@@ -14,7 +14,7 @@ pub(super) async fn place(address: SocketAddr) -> Result<(), String> {
     run("ip", &["address", "replace", &all, "dev", "lo"], "").await?;
     let program = if ip.is_ipv4() { "iptables" } else { "ip6tables" };
     // Without the program there is no such firewall.
-    let Ok(rules) = run(program, &["-w", "-S", "INPUT"], "").await else { return Ok(()) };
+    let Some(rules) = run_if_installed(program, &["-w", "-S", "INPUT"], "").await? else { return Ok(()) };
     if !refuses(&rules) {
         return Ok(());
     }

@@ -1,5 +1,6 @@
 //! From a message to its answer.
 
+use std::net::IpAddr;
 use std::sync::Arc;
 
 use hickory_server::proto::op::{Edns, Message, MessageType, Metadata, OpCode, Query, ResponseCode};
@@ -36,7 +37,7 @@ impl Desk {
     }
 
     /// The answer to a message; `None` if it is no question. Does not wait unless another server has to be asked.
-    pub(super) async fn answer(&self, bytes: &[u8], over: Over) -> Option<Vec<u8>> {
+    pub(super) async fn answer(&self, bytes: &[u8], over: Over, client: IpAddr) -> Option<Vec<u8>> {
         // What is an answer itself is never answered: two servers would go on for ever.
         let is_question = bytes.len() >= 12 && bytes[2] & 0x80 == 0;
         if !is_question {
@@ -60,7 +61,7 @@ impl Desk {
             most = most.max(asked.max_payload().min(DATAGRAM));
         }
         match question(&request) {
-            Ok(query) => self.fill(&mut reply, query, signed).await,
+            Ok(query) => self.fill(&mut reply, query, signed, client).await,
             Err(code) => reply.metadata.response_code = code,
         }
         self.count(&reply);
@@ -79,7 +80,7 @@ impl Desk {
     }
 
     /// Answers a question, and goes on where one name is another word for the next: resolvers in pods do not.
-    async fn fill(&self, reply: &mut Message, query: &Query, signed: bool) {
+    async fn fill(&self, reply: &mut Message, query: &Query, signed: bool, client: IpAddr) {
         let mut query = query.clone();
         for turn in 0..=ALIASES {
             let answer = self.book.answer(&query.name.to_ascii(), wire::want(query.query_type));
@@ -92,7 +93,7 @@ impl Desk {
                     reply.add_authorities(wire::start(&zone));
                     return;
                 }
-                Some(Answer::Elsewhere) => return self.ask_others(reply, &query, signed).await,
+                Some(Answer::Elsewhere) => return self.ask_others(reply, &query, signed, client).await,
                 Some(Answer::Found { records, hosts }) => {
                     let next = match records.as_slice() {
                         [Data::Alias(other)] if !matches!(query.query_type, RecordType::CNAME | RecordType::ANY) => wire::name(other),
@@ -118,8 +119,8 @@ impl Desk {
         data.into_iter().filter_map(|data| wire::record(owner, data)).collect()
     }
 
-    async fn ask_others(&self, reply: &mut Message, query: &Query, signed: bool) {
-        match self.forwarder.ask(query, signed, reply.metadata.checking_disabled).await {
+    async fn ask_others(&self, reply: &mut Message, query: &Query, signed: bool, client: IpAddr) {
+        match self.forwarder.ask(client, query, signed, reply.metadata.checking_disabled).await {
             Some(answer) => {
                 reply.metadata.response_code = answer.metadata.response_code;
                 reply.metadata.authentic_data = answer.metadata.authentic_data && reply.answers.is_empty();

@@ -1,7 +1,7 @@
 //! Questions about names outside the cluster: what was answered before is remembered, and what many ask at once is asked once.
 
 use std::collections::BTreeMap;
-use std::net::SocketAddr;
+use std::net::{IpAddr, SocketAddr};
 use std::sync::{Arc, Mutex, PoisonError};
 
 use futures::FutureExt as _;
@@ -15,6 +15,9 @@ use super::cache::{Asked, Cache};
 use super::counts::Counts;
 use super::upstream::Upstream;
 
+/// Maximum number of forwarded queries that one client can have open, so that a pod that floods a dead zone leaves room for the others.
+pub(super) const MAX_OPEN_PER_CLIENT: usize = limits::NAMES_FORWARDED / 4;
+
 /// An answer that is on its way, for everybody who waits for it.
 type Coming = Shared<BoxFuture<'static, Option<Message>>>;
 
@@ -24,9 +27,26 @@ pub(super) struct Forwarder {
     cache: Arc<Mutex<Cache>>,
     /// One for everybody who waits.
     room: Semaphore,
+    /// Number of open queries by client.
+    open: Mutex<BTreeMap<IpAddr, usize>>,
     coming: Mutex<BTreeMap<Asked, Coming>>,
     env: Arc<dyn Env>,
     counts: Arc<Counts>,
+}
+
+/// One open query of a client.
+struct ClientPermit<'a> {
+    open: &'a Mutex<BTreeMap<IpAddr, usize>>,
+    client: IpAddr,
+}
+
+impl Drop for ClientPermit<'_> {
+    fn drop(&mut self) {
+        let mut open = self.open.lock().unwrap_or_else(PoisonError::into_inner);
+        if let Some(count) = open.remove(&self.client).filter(|count| *count > 1) {
+            open.insert(self.client, count - 1);
+        }
+    }
 }
 
 impl Forwarder {
@@ -35,6 +55,7 @@ impl Forwarder {
             upstream: Arc::new(Upstream::new(Arc::clone(&env))),
             cache: Arc::new(Mutex::new(Cache::new(limits::NAMES_CACHED))),
             room: Semaphore::new(limits::NAMES_FORWARDED),
+            open: Mutex::default(),
             coming: Mutex::default(),
             env,
             counts,
@@ -47,17 +68,28 @@ impl Forwarder {
     }
 
     /// The answer of another server, or one that it gave before. `None`: there is no server, none answers, or too many questions are open.
-    pub(super) async fn ask(&self, query: &Query, signed: bool, unchecked: bool) -> Option<Message> {
+    pub(super) async fn ask(&self, client: IpAddr, query: &Query, signed: bool, unchecked: bool) -> Option<Message> {
         let asked = Asked::of(query, signed, unchecked);
         let known = self.cache.lock().unwrap_or_else(PoisonError::into_inner).get(&asked, self.env.now_mono());
         if known.is_some() {
             self.counts.cached.one();
             return known;
         }
+        let _share = self.client_permit(client)?;
         let _place = self.room.try_acquire().ok()?;
         let answer = self.coming(query, &asked)?.await;
         self.coming.lock().unwrap_or_else(PoisonError::into_inner).remove(&asked);
         answer
+    }
+
+    fn client_permit(&self, client: IpAddr) -> Option<ClientPermit<'_>> {
+        let mut open = self.open.lock().unwrap_or_else(PoisonError::into_inner);
+        let count = open.entry(client).or_default();
+        if *count >= MAX_OPEN_PER_CLIENT {
+            return None;
+        }
+        *count += 1;
+        Some(ClientPermit { open: &self.open, client })
     }
 
     fn coming(&self, query: &Query, asked: &Asked) -> Option<Coming> {

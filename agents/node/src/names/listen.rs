@@ -1,5 +1,6 @@
 //! UDP and TCP. The library's own server would take any number of connections, and log every question.
 
+use std::net::IpAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -32,7 +33,7 @@ pub(super) async fn udp(socket: Arc<UdpSocket>, desk: &Arc<Desk>, env: &Arc<dyn 
         };
         let (question, socket, desk) = (buffer[..size].to_vec(), Arc::clone(&socket), Arc::clone(desk));
         let mut work = Box::pin(async move {
-            if let Some(answer) = desk.answer(&question, Over::Udp).await
+            if let Some(answer) = desk.answer(&question, Over::Udp, from.ip()).await
                 && let Err(error) = socket.send_to(&answer, from).await
             {
                 tracing::debug!(%error, %from, "an answer could not be sent");
@@ -51,11 +52,11 @@ pub(super) async fn tcp(listener: TcpListener, desk: &Arc<Desk>, env: &Arc<dyn E
         // The semaphore is never closed.
         let Ok(place) = Arc::clone(&room).acquire_owned().await else { return };
         match listener.accept().await {
-            Ok((stream, _)) => {
+            Ok((stream, from)) => {
                 let (desk, clock) = (Arc::clone(desk), Arc::clone(env));
                 let work = async move {
                     let _place = place;
-                    converse(stream, &desk, &clock).await;
+                    converse(stream, from.ip(), &desk, &clock).await;
                 };
                 env.spawn("names over TCP", Box::pin(work));
             }
@@ -68,14 +69,14 @@ pub(super) async fn tcp(listener: TcpListener, desk: &Arc<Desk>, env: &Arc<dyn E
 }
 
 /// Answers what comes over one connection, one question after the other. A client that goes away in the middle is its own affair.
-async fn converse(mut stream: TcpStream, desk: &Desk, env: &Arc<dyn Env>) {
+async fn converse(mut stream: TcpStream, client: IpAddr, desk: &Desk, env: &Arc<dyn Env>) {
     loop {
         let question = tokio::select! {
             question = read(&mut stream) => question,
             () = env.sleep(IDLE) => return,
         };
         let Ok(question) = question else { return };
-        let Some(answer) = desk.answer(&question, Over::Tcp).await else { return };
+        let Some(answer) = desk.answer(&question, Over::Tcp, client).await else { return };
         let Ok(length) = u16::try_from(answer.len()) else { return };
         let answer = [&length.to_be_bytes(), answer.as_slice()].concat();
         let sent = tokio::select! {

@@ -33,8 +33,8 @@ use std::time::Duration;
 use kontiki_base::env::{Env, Task};
 use kontiki_control::names::Range;
 
-use super::NodeConfig;
 use super::dns::Resolver;
+use super::{NodeConfig, blocking};
 use book::Book;
 pub(super) use counts::Counts;
 use desk::Desk;
@@ -64,9 +64,16 @@ pub(super) fn start(config: &NodeConfig, address: IpAddr, client: &Client, count
     ]
 }
 
+async fn reload_upstreams(desk: &Desk, own: IpAddr) {
+    match blocking::run(Resolver::read).await {
+        Ok(resolver) => desk.forwarder.set_servers(upstream::servers(&resolver, own)),
+        Err(error) => tracing::warn!(%error, "cannot read resolv.conf; cluster DNS keeps its upstream servers"),
+    }
+}
+
 async fn serve(node: String, address: SocketAddr, desk: Arc<Desk>, env: Arc<dyn Env>) {
     loop {
-        desk.forwarder.set_servers(upstream::servers(&Resolver::of_this_machine(), address.ip()));
+        reload_upstreams(&desk, address.ip()).await;
         // Where the address cannot be added it may be there already, and then it can be listened on.
         let placed = address::place(address).await;
         match address::open(address).await {
@@ -75,7 +82,7 @@ async fn serve(node: String, address: SocketAddr, desk: Arc<Desk>, env: Arc<dyn 
                 let looks = async {
                     loop {
                         env.sleep(LOOK).await;
-                        desk.forwarder.set_servers(upstream::servers(&Resolver::of_this_machine(), address.ip()));
+                        reload_upstreams(&desk, address.ip()).await;
                         if let Err(error) = address::place(address).await {
                             tracing::warn!(%node, %error, "the name server's address cannot be looked after");
                         }

@@ -288,7 +288,54 @@ async fn what_is_no_good_question_is_answered_so() {
     // Answers, and what is too short, get none.
     let mut answer = whole;
     answer[2] |= 0x80;
-    assert_eq!(rig.desk.answer(&answer, super::desk::Over::Udp).await, None);
-    assert_eq!(rig.desk.answer(b"short", super::desk::Over::Udp).await, None);
+    assert_eq!(rig.desk.answer(&answer, super::desk::Over::Udp, rig.at.ip()).await, None);
+    assert_eq!(rig.desk.answer(b"short", super::desk::Over::Udp, rig.at.ip()).await, None);
     assert_eq!(rig.count("refused"), 5);
+}
+
+/// An upstream server that answers everything except queries in the zone `dead.example`.
+async fn upstream_with_dead_zone() -> SocketAddr {
+    let socket = UdpSocket::bind("127.0.0.1:0").await.unwrap();
+    let address = socket.local_addr().unwrap();
+    tokio::spawn(async move {
+        let mut buffer = vec![0; 4_096];
+        loop {
+            let (size, from) = socket.recv_from(&mut buffer).await.unwrap();
+            let mut message = Message::from_vec(&buffer[..size]).unwrap().into_response();
+            if !message.queries[0].name.to_ascii().contains("dead.example") {
+                known(&mut message);
+                socket.send_to(&message.to_vec().unwrap(), from).await.unwrap();
+            }
+        }
+    });
+    address
+}
+
+#[tokio::test]
+async fn dead_zone_does_not_fail_other_external_names() {
+    let rig = Rig::new().await;
+    rig.desk.forwarder.set_servers(vec![upstream_with_dead_zone().await]);
+    let names: Vec<String> = (0..20).map(|n| format!("h{n}.dead.example")).collect();
+    let answers = futures::future::join_all(names.iter().map(|name| rig.ask(name, RecordType::A))).await;
+    assert!(answers.iter().all(|answer| answer.metadata.response_code == ResponseCode::ServFail));
+    let both = tokio::join!(rig.ask("a.example.com", RecordType::A), rig.ask("b.example.com", RecordType::A));
+    assert_eq!([addresses(&both.0), addresses(&both.1)], [["192.0.2.53"], ["192.0.2.53"]]);
+}
+
+#[tokio::test]
+async fn client_that_floods_a_dead_zone_leaves_room_for_others() {
+    let rig = Rig::new().await;
+    let forwarder = &rig.desk.forwarder;
+    forwarder.set_servers(vec![upstream_with_dead_zone().await]);
+    let query = |name: &str| Query::query(wire::name(name).unwrap(), RecordType::A);
+    let dead = query("h.dead.example");
+    let mut open = Vec::new();
+    for _ in 0..kontiki_base::limits::NAMES_FORWARDED {
+        let mut asking = Box::pin(forwarder.ask([10, 244, 0, 2].into(), &dead, false, false));
+        if futures::poll!(&mut asking).is_pending() {
+            open.push(asking);
+        }
+    }
+    assert_eq!(open.len(), super::forward::MAX_OPEN_PER_CLIENT);
+    assert!(forwarder.ask([10, 244, 0, 3].into(), &query("www.example.com"), false, false).await.is_some());
 }

@@ -7,6 +7,7 @@ use std::sync::{Arc, Mutex, PoisonError, RwLock};
 use std::time::Duration;
 
 use hickory_server::proto::op::{Edns, Message, MessageType, OpCode, Query, ResponseCode};
+use hickory_server::proto::rr::{Name, RecordType};
 use kontiki_base::env::{Env, Mono};
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::net::{TcpStream, UdpSocket};
@@ -21,9 +22,12 @@ pub(super) const PORT: u16 = 53;
 const WAITS: [Duration; 2] = [Duration::from_secs(1), Duration::from_secs(2)];
 /// After this there is no answer: resolvers in pods wait for five seconds.
 const DEADLINE: Duration = Duration::from_secs(4);
-/// When so many questions in a row got no answer from anybody, only one in each [`REST`] is asked: the others need not wait.
+/// After this many queries during which no server answered anything, the servers count as down. Then only one query in each [`REST`] is
+/// forwarded, and the others fail at once.
 const SILENT: u32 = 8;
 const REST: Duration = Duration::from_secs(1);
+/// A query that is unanswered for this long triggers a health check of the servers. Checks are at least this far apart.
+const HEALTH_CHECK_DELAY: Duration = Duration::from_millis(500);
 
 /// Whom to ask about other names than the cluster's: the node's own servers, but for one that lives on a loopback interface, and for the one
 /// at `own`, which is this one.
@@ -46,6 +50,10 @@ pub(super) struct Upstream {
 struct Silence {
     questions: u32,
     until: Mono,
+    /// Number of responses so far.
+    responses: u64,
+    /// The earliest time for the next health check.
+    next_check: Mono,
 }
 
 impl Upstream {
@@ -86,16 +94,51 @@ impl Upstream {
     /// The first good answer and its size, or else a refusal. `None`: nobody answers.
     pub(super) async fn ask(&self, query: &Query, asked: &Asked) -> Option<(Message, usize)> {
         let servers = self.servers.read().unwrap_or_else(PoisonError::into_inner).clone();
+        let responses_before = self.silence().responses;
+        let deadline = async {
+            tokio::select! {
+                () = self.env.sleep(DEADLINE) => {}
+                () = self.check_health(&servers) => {}
+            }
+        };
         let answer = tokio::select! {
             answer = self.ask_all(&servers, query, asked) => answer,
-            () = self.env.sleep(DEADLINE) => None,
+            () = deadline => None,
         };
-        self.heard(answer.is_some());
+        // If a server answered something else meanwhile, only this query's zone is dead.
+        if answer.is_some() || self.silence().responses == responses_before {
+            self.heard(answer.is_some());
+        }
         answer
+    }
+
+    /// Tells dead servers from a dead zone as CoreDNS does, by asking for the root's NS records. Any response counts. Never returns.
+    async fn check_health(&self, servers: &[SocketAddr]) {
+        self.env.sleep(HEALTH_CHECK_DELAY).await;
+        if self.claim_health_check() && !servers.is_empty() {
+            let query = Query::query(Name::root(), RecordType::NS);
+            let asked = Asked::of(&query, false, false);
+            let checks: Vec<_> = servers.iter().map(|server| Box::pin(self.exchange(*server, &query, &asked))).collect();
+            if futures::future::select_ok(checks).await.is_ok() {
+                self.heard(true);
+            }
+        }
+        std::future::pending().await
+    }
+
+    fn claim_health_check(&self) -> bool {
+        let now = self.env.now_mono();
+        let mut silence = self.silence();
+        let is_due = now >= silence.next_check;
+        if is_due {
+            silence.next_check = now.plus(HEALTH_CHECK_DELAY);
+        }
+        is_due
     }
 
     fn heard(&self, anything: bool) {
         let mut silence = self.silence();
+        silence.responses += u64::from(anything);
         silence.questions = if anything { 0 } else { silence.questions.saturating_add(1) };
     }
 
