@@ -41,9 +41,21 @@ pub(super) async fn set(own: Option<End>, ways: &Ways) -> bool {
         tracing::warn!(%error, "no tunnel to the pods of nodes in other subnets");
         settled = false;
     }
-    let present = run("ip", &["-4", "route", "show", "proto", ROUTE_PROTOCOL], "").await.unwrap_or_default();
+    let listing = run("ip", &["-4", "route", "show", "proto", ROUTE_PROTOCOL], "").await;
+    remove_stale(listing, ways).await && settled
+}
+
+/// Deletes the listed routes that lead to no node. Returns false if the listing or a deletion failed, so that the caller retries.
+async fn remove_stale(listing: Result<String, String>, ways: &Ways) -> bool {
+    let Ok(present) = listing.inspect_err(|error| tracing::warn!(%error, "cannot list routes; stale ones may remain")) else {
+        return false;
+    };
+    let mut settled = true;
     for cidr in present.lines().filter_map(|line| line.split(' ').next()).filter(|c| !ways.values().any(|(cidr, _)| cidr == c)) {
-        settled &= run("ip", &["route", "del", cidr, "proto", ROUTE_PROTOCOL], "").await.is_ok();
+        if let Err(error) = run("ip", &["route", "del", cidr, "proto", ROUTE_PROTOCOL], "").await {
+            tracing::warn!(cidr, %error, "cannot delete the route to a removed node");
+            settled = false;
+        }
     }
     settled
 }
@@ -101,5 +113,11 @@ mod tests {
         let node = json!({"spec": {"podCIDR": "10.244.1.0/24"}, "status": {"addresses": [{"type": "Hostname", "address": "n"}, {"type": "InternalIP", "address": "10.0.0.1"}]}});
         assert_eq!(way(&node), Some(("10.244.1.0/24".into(), "10.0.0.1".into())));
         assert_eq!(way(&json!({"spec": {}, "status": node["status"]})), None);
+    }
+
+    #[tokio::test]
+    async fn failed_route_listing_is_retried() {
+        assert!(remove_stale(Ok(String::new()), &Ways::new()).await);
+        assert!(!remove_stale(Err("ip: out of memory".to_owned()), &Ways::new()).await);
     }
 }

@@ -39,7 +39,10 @@ impl End {
 /// # Errors
 /// In the words of the program that refused.
 pub(super) async fn set(own: End, others: &[End]) -> Result<(), String> {
-    let there = run("ip", &["address", "show", "dev", DEVICE], "").await.ok();
+    let there = match run("ip", &["address", "show", "dev", DEVICE], "").await {
+        Err(error) if error.contains("does not exist") => None,
+        shown => Some(shown?),
+    };
     let fits = there.as_ref().is_some_and(|said| said.contains(&own.hardware()) && said.contains(&format!("inet {}/32", own.inner)));
     if there.is_some() && (others.is_empty() || !fits) {
         run("ip", &["link", "del", DEVICE], "").await?;
