@@ -8,8 +8,8 @@ use k8s_openapi::api::core::v1::{AppArmorProfile, Container, Pod, PodSecurityCon
 use kontiki_proto::cri as wire;
 
 use super::env::ConfigProblem;
-use super::lifecycle::policy::{RESTART, RESTART_ALL};
 use super::lifecycle::ephemeral::{ephemerals, target_of};
+use super::lifecycle::policy::{RESTART, RESTART_ALL};
 use super::lifecycle::seen::PodSeen;
 use super::lifecycle::{containers, init_containers, spec};
 use super::placement::{NodeSide, Placement};

@@ -84,16 +84,19 @@ impl Relief {
             return Ok(Vec::new());
         }
         let (stats, driver, shop) = (self.shop.runtime.list_stats().await?, self.shop.cgroup_driver().await?, Arc::clone(&self.shop));
-        let one = move |pod: Arc<Pod>| {
-            let mut usage = Usage::of(&pod, &stats);
-            match of {
-                Condition::MemoryPressure => {}
-                Condition::DiskPressure => usage.count_files(&pod, &shop.data_dir, &shop.log_dir),
-                Condition::PIDPressure => usage.pids = cgroup::pids(&shop.node.cgroup_parent, driver, &pod),
-            }
-            (pod, usage)
-        };
-        Ok(aside(move || pods.into_iter().map(one).collect()).await)
+        let measured = aside(move || {
+            let one = |pod: Arc<Pod>| {
+                let mut usage = Usage::of(&pod, &stats);
+                match of {
+                    Condition::MemoryPressure => {}
+                    Condition::DiskPressure => usage.count_files(&pod, &shop.data_dir, &shop.log_dir),
+                    Condition::PIDPressure => usage.pids = cgroup::pids(&shop.node.cgroup_parent, driver, &pod),
+                }
+                (pod, usage)
+            };
+            pods.into_iter().map(one).collect()
+        });
+        Ok(measured.await)
     }
 
     async fn watch_levels(&self) {
