@@ -143,7 +143,7 @@ async fn referenced(pod: &Pod, c: &Container, var: &EnvVar, at: &Situation, obje
     if let Some(r) = &source.resource_field_ref {
         let of = r.container_name.as_deref().and_then(|name| super::lifecycle::container(pod, name)).unwrap_or(c);
         let divisor = r.divisor.as_ref().map_or("", |d| d.0.as_str());
-        return resource_value(of, &r.resource, divisor, at)
+        return resource_value(pod, of, &r.resource, divisor, at)
             .map(Some)
             .ok_or_else(|| ConfigProblem(format!("unsupported resource: {}", r.resource)));
     }
@@ -178,8 +178,9 @@ pub fn field_value(pod: &Pod, path: &str, at: &Situation) -> Option<String> {
     Some(text)
 }
 
-/// A container's request or limit in units of `divisor`, rounded up. A limit that is not set is what the node can give away.
-pub fn resource_value(c: &Container, resource: &str, divisor: &str, at: &Situation) -> Option<String> {
+/// A container's request or limit in units of `divisor`, rounded up. A limit that is not set is the pod-level limit, or else
+/// what the node can give away.
+pub fn resource_value(pod: &Pod, c: &Container, resource: &str, divisor: &str, at: &Situation) -> Option<String> {
     use kontiki_control::quantity;
     let (side, name) = resource.split_once('.')?;
     let cpu = name == "cpu";
@@ -188,7 +189,8 @@ pub fn resource_value(c: &Container, resource: &str, divisor: &str, at: &Situati
     }
     let amount = match side {
         "requests" => resources::request(c, name),
-        "limits" => match (resources::limit(c, name), name) {
+        "limits" if name.starts_with("hugepages-") => resources::limit(c, name),
+        "limits" => match (resources::effective_limit(c.resources.as_ref(), spec(pod).resources.as_ref(), name), name) {
             (0, "cpu") => at.allocatable.0,
             (0, "memory") => at.allocatable.1,
             (n, _) => n,
@@ -304,9 +306,9 @@ mod tests {
         let table =
             [("limits.cpu", "", "1"), ("limits.cpu", "1m", "250"), ("requests.memory", "1Mi", "3"), ("limits.memory", "1Mi", "1024")];
         for (resource, divisor, value) in table {
-            assert_eq!(resource_value(c, resource, divisor, &at).as_deref(), Some(value), "{resource} {divisor}");
+            assert_eq!(resource_value(&pod, c, resource, divisor, &at).as_deref(), Some(value), "{resource} {divisor}");
         }
-        assert_eq!(resource_value(c, "limits.gpu", "", &at), None);
+        assert_eq!(resource_value(&pod, c, "limits.gpu", "", &at), None);
     }
 
     #[test]
@@ -321,5 +323,15 @@ mod tests {
         let before = all.len();
         add_service(&headless, &mut all);
         assert_eq!(all.len(), before);
+    }
+
+    #[test]
+    fn downward_api_falls_back_to_the_pod_level_limit() {
+        let container = serde_json::json!({"name": "c", "resources": {"limits": {"cpu": "250m"}}});
+        let spec = serde_json::json!({"resources": {"limits": {"cpu": "2", "memory": "64Mi"}}, "containers": [container]});
+        let pod: Pod = serde_json::from_value(serde_json::json!({"spec": spec})).unwrap();
+        let at = Situation { allocatable: (4_000, 1 << 30), ..Situation::default() };
+        let value = |resource, divisor| resource_value(&pod, &crate::lifecycle::containers(&pod)[0], resource, divisor, &at).unwrap();
+        assert_eq!([value("limits.cpu", "1m"), value("limits.memory", "1Mi")], ["250", "64"]);
     }
 }

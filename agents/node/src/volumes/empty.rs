@@ -10,7 +10,7 @@ use kontiki_control::quantity;
 use nix::mount::MsFlags;
 
 use super::memory;
-use crate::lifecycle::{containers, init_containers, resources};
+use crate::lifecycle::{containers, init_containers, resources, spec};
 
 /// The medium, and the name of resources, of huge pages; the size stands behind it.
 const HUGE_PAGES: (&str, &str) = ("HugePages", "hugepages-");
@@ -43,7 +43,7 @@ impl Empty {
         let medium = match medium {
             "" => Medium::Disk,
             "Memory" => {
-                let limits = [Some(memory_bytes), memory_limit(pod), own_limit];
+                let limits = [Some(memory_bytes), Some(resources::PodLimits::of(pod).memory_bytes), own_limit];
                 Medium::Memory(limits.into_iter().flatten().filter(|bytes| *bytes > 0).min().unwrap_or(0))
             }
             _ => match medium.strip_prefix(HUGE_PAGES.0) {
@@ -94,16 +94,11 @@ impl Empty {
     }
 }
 
-/// The memory that all containers together may use; `None` if one of them has no limit.
-fn memory_limit(pod: &Pod) -> Option<i64> {
-    let limits: Vec<i64> = containers(pod).iter().map(|c| resources::limit(c, "memory")).collect();
-    limits.iter().all(|limit| *limit > 0).then(|| limits.iter().sum())
-}
-
 /// The one size of huge pages that is meant. Requests and limits are the same for these.
 fn page_size(pod: &Pod, medium: &str, wanted: &str) -> Result<String, String> {
     let all = containers(pod).iter().chain(init_containers(pod));
-    let asked = all.flat_map(|c| c.resources.iter()).flat_map(|r| r.requests.iter().chain(&r.limits)).flat_map(|map| map.keys());
+    let all = all.flat_map(|c| c.resources.iter()).chain(&spec(pod).resources);
+    let asked = all.flat_map(|r| r.requests.iter().chain(&r.limits)).flat_map(|map| map.keys());
     let sizes: BTreeSet<&str> = asked.filter_map(|name| name.strip_prefix(HUGE_PAGES.1)).collect();
     let same = |size: &&str| wanted.is_empty() || quantity::units(size) == quantity::units(wanted);
     let mut fitting = sizes.into_iter().filter(same);
@@ -156,5 +151,14 @@ mod tests {
         std::fs::set_permissions(&volume, std::fs::Permissions::from_mode(0o700)).unwrap();
         empty.make(&volume).unwrap();
         assert_eq!(mode(&volume), 0o700);
+    }
+
+    #[test]
+    fn pod_level_resources_size_memory_and_huge_page_volumes() {
+        let mut pod = pod("{}");
+        pod.spec.as_mut().unwrap().resources = serde_json::from_str(r#"{"limits":{"memory":"300","hugepages-2Mi":"4Mi"}}"#).unwrap();
+        let medium = |source: &str| Empty::of(&pod, &serde_json::from_str(source).unwrap(), 1_000, None).unwrap().medium;
+        assert_eq!(medium(r#"{"medium":"Memory"}"#), Medium::Memory(300));
+        assert_eq!(medium(r#"{"medium":"HugePages"}"#), Medium::HugePages("2Mi".to_owned()));
     }
 }

@@ -128,7 +128,8 @@ impl Sources<'_> {
                 let of =
                     r.container_name.as_deref().and_then(|name| container(self.pod, name)).ok_or("resourceFieldRef without a container")?;
                 let divisor = r.divisor.as_ref().map_or("", |d| d.0.as_str());
-                resource_value(of, &r.resource, divisor, self.at).ok_or_else(|| format!("unsupported resource: {}", r.resource))?
+                resource_value(self.pod, of, &r.resource, divisor, self.at)
+                    .ok_or_else(|| format!("unsupported resource: {}", r.resource))?
             } else {
                 continue;
             };
