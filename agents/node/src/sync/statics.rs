@@ -21,8 +21,8 @@ const READ_EVERY: Duration = Duration::from_secs(1);
 /// Reads the files, and tells people what is wrong with them.
 pub(super) async fn read(folder: &Arc<Mutex<Folder>>, shop: &Workshop) -> std::io::Result<Vec<Pod>> {
     let folder = Arc::clone(folder);
-    let read = move || folder.lock().unwrap_or_else(PoisonError::into_inner).read();
-    let (pods, wrong) = blocking::run(shop.runtime.simulated(), read).await?;
+    let read = blocking::run(shop.runtime.simulated(), move || folder.lock().unwrap_or_else(PoisonError::into_inner).read());
+    let (pods, wrong) = read.await?;
     for why in wrong {
         tracing::warn!(why, "a manifest is not used");
         shop.events.warn_node(&shop.node.node_name, "InvalidStaticPod", &why);
