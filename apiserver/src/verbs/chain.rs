@@ -7,7 +7,7 @@
 //! 3. built-in validating plugins, validating policies, validating webhooks;
 //! 4. ResourceQuota, which is charged in the transaction that commits the write (`quota.rs`).
 
-use kontiki_registry::admit::{Request, topology};
+use kontiki_registry::admit::{Request, node, topology};
 use kontiki_registry::delete::DeleteOptions;
 use kontiki_registry::hooks::matching::Operation;
 use kontiki_registry::meta::{self, CreateCtx};
@@ -197,6 +197,8 @@ impl Core {
         object: &mut Value,
         options: &WriteOptions,
     ) -> Result<Admitted> {
+        let request = Request { user, row: &target.row, sub: target.row.subresource(sub), namespace: &target.namespace, suffix: "" };
+        node::restrict(&request, object, None)?;
         let is_binding = sub == "binding" || target.row.kind == "Binding";
         if is_binding && let Some(node) = self.cached_node(topology::node_of_binding(object)).await? {
             topology::copy_labels(object, |key| node.label(key));

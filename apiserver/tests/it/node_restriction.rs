@@ -93,3 +93,16 @@ async fn node_manages_only_its_own_resource_slices() {
     }
     soon("only the other node's slice is left", async || server.get(SLICES).await.1["items"].as_array().unwrap().len() == 1).await;
 }
+
+#[tokio::test]
+async fn node_cannot_bind_a_pod_even_if_rbac_allows_it() {
+    let (server, ..) = start().await;
+    let pods = format!("{NAMESPACE}/pods");
+    server.must(&pods, json!({"metadata": {"name": "pending"}, "spec": {"containers": [{"name": "c", "image": "i"}]}})).await;
+    server.entitle(N1, "create", "", "pods/binding", &[]).await;
+    let binding = json!({"metadata": {"name": "pending"}, "target": {"name": "n1"}});
+    let (code, refusal) = server.by(N1, Method::POST, &format!("{pods}/pending/binding"), binding).await;
+    assert!(code == 403 && refusal["message"].as_str().unwrap().contains("unexpected pod subresource"), "{refusal}");
+    let eviction = json!({"apiVersion": "policy/v1", "kind": "Eviction", "metadata": {"name": "p"}});
+    assert_eq!(server.by(N1, Method::POST, &format!("{pods}/p/eviction"), eviction).await.0, 201, "it may evict its own pod");
+}
