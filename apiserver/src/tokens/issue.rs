@@ -89,6 +89,7 @@ impl Core {
                 return Err(Status::invalid_kind("authentication.k8s.io", "TokenRequest", &account.name, &errors));
             }
         }
+        check_account_uid(&request, &found)?;
         let mut wish = wish(&request, self.issuer.audiences())?;
         if wish.seconds > LONGEST_LIFE {
             warnings.push(format!("requested expiration of {} seconds shortened to {LONGEST_LIFE} seconds", wish.seconds));
@@ -166,6 +167,18 @@ impl Core {
     async fn named_object(&self, plural: &str, namespace: &str, name: &str) -> Result<Value> {
         Ok(self.get(&Target::of(&self.builtin("", "v1", plural), namespace, name), None).await?.value())
     }
+}
+
+/// Refuses a request that names the UID of another service account, such as a deleted one of the same name.
+fn check_account_uid(request: &Value, account: &Value) -> Result<()> {
+    let requested = str_at(request, &["metadata", "uid"]);
+    let Named { name, uid } = named(account);
+    if requested.is_empty() || requested == uid {
+        return Ok(());
+    }
+    let why = format!("the UID in the token request ({requested}) does not match the UID of the service account ({uid})");
+    let message = format!("Operation cannot be fulfilled on TokenRequest.authentication.k8s.io {}: {why}", go_quote(&name));
+    Err(Status::new(Code::Conflict, message).with_details(Details { name, kind: "TokenRequest".into(), ..Details::default() }))
 }
 
 const ANOTHER: &str = "does not match the UID in record. The object might have been deleted and then recreated";

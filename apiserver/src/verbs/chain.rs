@@ -9,6 +9,7 @@
 
 use kontiki_registry::admit::{Request, node, topology};
 use kontiki_registry::delete::DeleteOptions;
+use kontiki_registry::disabled;
 use kontiki_registry::hooks::matching::Operation;
 use kontiki_registry::meta::{self, CreateCtx};
 use kontiki_registry::rbac::User;
@@ -94,6 +95,7 @@ impl Core {
             custom.validate(row, &object, None).await?;
         }
         let context = CreateCtx { uid: self.uid(), now: &now, user, suffix: &suffix, namespace: &target.namespace };
+        options.said.add(&disabled::warnings(row, &object, None));
         meta::prepare_create(row, &mut object, &context)?;
         val::put(&mut object, &["metadata", "managedFields"], managed_fields);
         codec::tidy(&mut object);
@@ -151,6 +153,7 @@ impl Core {
             None => None,
         };
 
+        options.said.add(&disabled::warnings(row, &object, Some(old)));
         meta::prepare_update(row, &mut object, old, sub, &now)?;
         if let Some(custom) = &custom {
             custom.settle(&mut object);

@@ -41,6 +41,21 @@ async fn json_is_written_as_kubernetes_writes_it() {
 }
 
 #[tokio::test]
+async fn disabled_field_is_dropped_with_a_warning() {
+    let s = Server::start().await;
+    let leases = "/apis/coordination.k8s.io/v1/namespaces/default/leases";
+    let lease = json!({"metadata": {"name": "l"}, "spec": {"holderIdentity": "a", "strategy": "OldestEmulationVersion"}});
+    let merge = ("content-type", "application/merge-patch+json");
+    let expected = ["299 - \"spec.strategy: this field was dropped because the feature gate CoordinatedLeaderElection is off\""];
+    for (method, path, content) in [(Method::POST, leases.to_owned(), JSON), (Method::PATCH, format!("{leases}/l"), merge)] {
+        let (_, headers, answer) = s.send(method.clone(), &path, &[content], lease.to_string()).await;
+        let answer: Value = serde_json::from_slice(&answer).unwrap();
+        assert_eq!(answer["spec"], json!({"holderIdentity": "a"}), "{method}: {answer}");
+        assert_eq!(warnings(&headers), expected, "{method}");
+    }
+}
+
+#[tokio::test]
 async fn what_has_no_effect_yet_is_said_with_every_write() {
     let s = Server::start().await;
     let classes = "/apis/resource.k8s.io/v1/deviceclasses";

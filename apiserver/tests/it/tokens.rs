@@ -138,6 +138,17 @@ async fn a_token_is_for_its_audiences() {
 }
 
 #[tokio::test]
+async fn token_request_must_match_the_service_account_uid() {
+    let (server, _) = start().await;
+    let (_, account) = server.post(ACCOUNTS, &json!({"metadata": {"name": "other"}})).await;
+    let path = ROBOT.replace("robot", "other");
+    for (uid, expected) in [(account["metadata"]["uid"].clone(), 201), (json!("another"), 409)] {
+        let (code, answer) = server.post(&path, &json!({"metadata": {"uid": uid}, "spec": {}})).await;
+        assert_eq!(code, expected, "{answer}");
+    }
+}
+
+#[tokio::test]
 async fn wishes_that_cannot_be_met_are_refused() {
     let (server, pod) = start().await;
     server.post(ACCOUNTS, &json!({"metadata": {"name": "other"}})).await;
