@@ -138,7 +138,7 @@ impl<'v> Val<'v> {
             (Self::Text(a), Self::Text(b)) => Some((**a).cmp(&**b)),
             (Self::Bytes(a), Self::Bytes(b)) => Some(a.cmp(b)),
             (Self::Duration(a), Self::Duration(b)) => Some(a.cmp(b)),
-            (Self::Time(a), Self::Time(b)) => Some(a.cmp(b)),
+            (Self::Time(a, _), Self::Time(b, _)) => Some(a.cmp(b)),
             _ => match (self.integer(), other.integer()) {
                 (Some(a), Some(b)) => Some(a.cmp(&b)),
                 _ => self.number()?.partial_cmp(&other.number()?),

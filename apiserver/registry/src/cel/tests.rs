@@ -67,6 +67,7 @@ fn faults_are_named() {
     for (source, why) in [
         ("self.b", "no such key: b"),
         ("[1][5]", "index out of bounds: 5"),
+        ("[1.0, 0.0 / 0.0].min()", "NaN values cannot be ordered"),
         ("1 / 0", "division by zero"),
         ("9223372036854775807 + 1", "integer overflow"),
         ("1 + 'a'", "no such overload: _+_(int, string)"),
@@ -210,7 +211,7 @@ fn string_functions_match_kubernetes() {
         "'abc'.split('', 2) == ['a', 'bc'] && 'a,b,c'.split(',', 0) == []",
         "'%x %X %x %o %b %b'.format(['hi', 255u, -255, 8u, true, 5]) == '6869 FF -ff 10 1 101'",
         r#"'%s %s'.format([['a', 1.5], {'k': b'v'}]) == '["a", 1.500000] {"k":b"v"}'"#,
-        "'%.1f %e'.format([1234.56, 1052.032911275]) == '1,234.6 1.052033\u{202f}×\u{202f}10⁰³'",
+        "'%.1f %e'.format([1234.56, 1052.032911275]) == '1,234.6 1.052033×10⁰³'",
         "string(1e6) == '1e+06' && string(0.5) == '0.5'",
         "!format.dns1123LabelPrefix().validate('a-').hasValue() && format.dns1123Label().validate('a-').hasValue()",
     ]);
@@ -224,6 +225,8 @@ fn time_functions_match_kubernetes() {
         "duration('1.5s').getMilliseconds() == 1500 && duration('2562047h1ns') > duration('2562047h')",
         "type(self.ttl) == google.protobuf.Duration && type(self.expiry) == google.protobuf.Timestamp",
         "self.ttl == google.protobuf.Duration{seconds: 172800} && self.expiry.getFullYear() == 9999",
+        "string(timestamp('2026-01-01T01:00:00.5-01:30') + duration('1h')) == '2026-01-01T02:00:00.5-01:30'",
+        "!optional.ofNonZeroValue(timestamp('0001-01-01T00:00:00Z')).hasValue()",
         "self.timeouts.sum() == duration('0s')",
     ]);
 }
@@ -367,6 +370,12 @@ fn values_and_types_cannot_grow_exponentially_or_nest_without_limit() {
     assert_eq!(cost::estimate(&checked, &schema::MAP_KEY), limits::CEL_DEPTH as u64 - 10);
     let big = json!("a".repeat(1 << 20));
     assert_eq!(Val::list(vec![Val::of(&big, &Value::Null).unwrap(); 100]).to_json(), None);
+}
+
+#[test]
+fn find_all_pays_for_the_text_that_each_match_rescans() {
+    let object = json!({"text": "A".repeat(5_000)});
+    assert_eq!(run("self.text.findAll('.*[^A-Z]|[A-Z]').size()", &object, &Value::Null), Err(Fault::Cost.to_string()));
 }
 
 #[test]

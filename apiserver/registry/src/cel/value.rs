@@ -79,8 +79,8 @@ pub enum Val<'v> {
     /// A list or an object with its schema, which is null where nothing is known.
     Data(&'v Value, &'v Value),
     Duration(SignedDuration),
-    /// A time in UTC. `jiff::Timestamp` ends before CEL's last day, 9999-12-31.
-    Time(DateTime),
+    /// A time in UTC, and the offset in seconds that it is printed with. `jiff::Timestamp` ends before CEL's last day, 9999-12-31.
+    Time(DateTime, i32),
     Optional(Option<Arc<Val<'v>>>),
     Type(&'static str),
     Format(&'static str),
@@ -158,7 +158,7 @@ impl<'v> Val<'v> {
             Self::List(_) | Self::Unordered(..) | Self::Data(Value::Array(_), _) => "list",
             Self::Map(_) | Self::Domains(_) | Self::Data(..) => "map",
             Self::Duration(_) => types::DURATION,
-            Self::Time(_) => types::TIMESTAMP,
+            Self::Time(..) => types::TIMESTAMP,
             Self::Optional(_) => "optional_type",
             Self::Type(_) => "type",
             Self::Format(_) => types::FORMAT,
@@ -301,7 +301,7 @@ impl<'v> Val<'v> {
             Self::Text(text) => Value::String(text.to_string()),
             Self::Bytes(bytes) => Value::String(STANDARD.encode(bytes)),
             Self::Duration(duration) => Value::String(time::duration_text(*duration)),
-            Self::Time(at) => Value::String(time::timestamp_text(*at)),
+            Self::Time(at, offset) => Value::String(time::timestamp_text(*at, *offset)),
             Self::Quantity(quantity) => Value::String(quantity.to_string()),
             Self::Data(value, _) => {
                 pay_for_copy(value, budget)?;
@@ -408,8 +408,8 @@ impl Eq for Key<'_> {}
 fn formatted<'v>(text: &'v str, node: &Value) -> Result<Val<'v>, Fault> {
     let format = node["format"].as_str().filter(|_| node["type"] == "string").unwrap_or_default();
     let parsed = match format {
-        "date-time" => time::timestamp(text).map(Val::Time),
-        "date" => time::timestamp(&format!("{text}T00:00:00Z")).map(Val::Time),
+        "date-time" => time::timestamp(text),
+        "date" => time::timestamp(&format!("{text}T00:00:00Z")),
         "duration" => time::schema_duration(text).map(Val::Duration),
         "byte" => STANDARD.decode(text).ok().map(|bytes| Val::Bytes(bytes.into())),
         _ => return Ok(Val::Text(text.into())),

@@ -19,6 +19,7 @@ mod shape;
 mod validate;
 
 use std::collections::BTreeMap;
+use std::sync::OnceLock;
 
 use kontiki_base::limits;
 use regex::Regex;
@@ -30,24 +31,24 @@ use crate::val::NULL;
 /// Fields that every object has, whatever its schema says.
 const OBJECT_FIELDS: [&str; 3] = ["apiVersion", "kind", "metadata"];
 
+/// The cost of parsing one byte of a rule, in the steps of [`Schema::validate_within`].
+const PARSING_STEPS_PER_BYTE: usize = 50;
+
 /// The schema of one version of a custom resource.
 #[derive(Debug)]
 pub struct Schema {
     hash: u64,
     node: Value,
     patterns: BTreeMap<String, Regex>,
-    programs: rules::Programs,
+    /// The rules are parsed when the first object is validated, because a schema is built whenever any CRD changes.
+    programs: OnceLock<rules::Programs>,
+    /// The total length of the expressions in the rules.
+    expression_bytes: usize,
 }
 
 impl Schema {
     /// From `openAPIV3Schema` of a version. Patterns that are none, which old definitions may have, are passed over.
     pub fn new(openapi: &Value) -> Self {
-        let mut schema = Self::without_rules(openapi);
-        schema.programs = rules::compile(&schema.node);
-        schema
-    }
-
-    fn without_rules(openapi: &Value) -> Self {
         let hash = Self::hash_of(openapi);
         let mut node = openapi.clone();
         if node["properties"].is_object() {
@@ -58,14 +59,16 @@ impl Schema {
             }
         }
         let mut patterns = BTreeMap::new();
+        let mut expression_bytes = 0;
         each(&node, &mut |node| {
+            expression_bytes += rules::expressions(node).map(str::len).sum::<usize>();
             if let Some(text) = node["pattern"].as_str().filter(|text| !patterns.contains_key(*text))
                 && let Ok(compiled) = pattern::compile(text)
             {
                 patterns.insert(text.to_owned(), compiled);
             }
         });
-        Self { hash, node, patterns, programs: rules::Programs::new() }
+        Self { hash, node, patterns, programs: OnceLock::new(), expression_bytes }
     }
 
     /// A number for the text of a schema (FNV-1a).
@@ -97,6 +100,9 @@ impl Schema {
 
     /// The same, if it takes no more than so many steps. `None`: it takes more, and nothing is known yet.
     pub fn validate_within(&self, steps: usize, object: &Value, old: Option<&Value>) -> Option<Errors> {
+        if self.programs.get().is_none() && self.expression_bytes.saturating_mul(PARSING_STEPS_PER_BYTE) > steps {
+            return None;
+        }
         let (errors, done) = self.within((steps, steps), object, old);
         done.then_some(errors)
     }

@@ -24,16 +24,19 @@ pub(super) struct Compiled {
 /// The expressions of a schema, by their text. Those that are none, which old definitions may have, are passed over.
 pub(super) type Programs = BTreeMap<String, Compiled>;
 
+/// The rules and message expressions of one node.
+pub(super) fn expressions(node: &Value) -> impl Iterator<Item = &str> {
+    list_at(node, &[KEYWORD]).iter().flat_map(|rule| [&rule["rule"], &rule["messageExpression"]]).filter_map(Value::as_str)
+}
+
 pub(super) fn compile(schema: &Value) -> Programs {
     let mut all = Programs::new();
     each(schema, &mut |node| {
-        for rule in list_at(node, &[KEYWORD]) {
-            for source in ["rule", "messageExpression"].iter().filter_map(|word| rule[*word].as_str()) {
-                if !all.contains_key(source)
-                    && let Ok(program) = Program::new(source)
-                {
-                    all.insert(source.to_owned(), Compiled { uses_old_self: program.uses("oldSelf"), program });
-                }
+        for source in expressions(node) {
+            if !all.contains_key(source)
+                && let Ok(program) = Program::new(source)
+            {
+                all.insert(source.to_owned(), Compiled { uses_old_self: program.uses("oldSelf"), program });
             }
         }
     });
@@ -42,7 +45,8 @@ pub(super) fn compile(schema: &Value) -> Programs {
 
 /// Checks the rules of an object that is valid otherwise; whether the steps were enough.
 pub(super) fn validate(schema: &Schema, object: &Value, old: Option<&Value>, steps: usize, errors: &mut Errors) -> bool {
-    if schema.programs.is_empty() {
+    let programs = schema.programs.get_or_init(|| compile(&schema.node));
+    if programs.is_empty() {
         return true;
     }
     let blocks =
@@ -54,7 +58,7 @@ pub(super) fn validate(schema: &Schema, object: &Value, old: Option<&Value>, ste
         return true;
     }
     let mut budget = Budget::new(steps as u64);
-    let mut walk = Walk { programs: &schema.programs, budget: &mut budget, errors };
+    let mut walk = Walk { programs, budget: &mut budget, errors };
     let _stopped_with_an_error =
         walk.value(object, Old { value: old, may_ratchet: true }, false, &schema.node, &Location::At(&Path::root()));
     budget.left() > 0
@@ -366,5 +370,13 @@ mod tests {
         let schema = json!({"type": "object", "properties": {"l": {"type": "array", "items": items}}});
         let found = texts(&schema, &json!({"l": vec![900_000; 20]}), None);
         assert!(found.len() == 1 && found[0].starts_with("l[11]: ") && found[0].contains("running out of cost budget"), "{found:?}");
+    }
+
+    #[test]
+    fn long_rules_are_parsed_only_by_a_validation_without_a_step_limit() {
+        let schema = Schema::new(&json!({"type": "object", KEYWORD: [{"rule": "true && ".repeat(100) + "true"}]}));
+        assert_eq!(schema.validate_within(20_000, &json!({}), None), None);
+        schema.validate(&json!({}), None, &mut Errors::default());
+        assert_eq!(schema.validate_within(20_000, &json!({}), None), Some(Errors::default()));
     }
 }

@@ -128,7 +128,7 @@ fn double(verb: char, precision: usize, number: f64) -> Option<String> {
         // cel-go passes the precision as a width, so the mantissa always has six decimals.
         let text = format!("{:.6e}", number.abs());
         let (mantissa, exponent) = text.split_once('e')?;
-        out.extend([mantissa, "\u{202f}×\u{202f}10", if exponent.starts_with('-') { "⁻" } else { "" }]);
+        out.extend([mantissa, "×10", if exponent.starts_with('-') { "⁻" } else { "" }]);
         let digits = format!("{:0>2}", exponent.trim_start_matches('-'));
         out.extend(digits.bytes().map(|digit| SUPERSCRIPTS[usize::from(digit - b'0')]));
         return Some(out);
@@ -174,7 +174,7 @@ fn write_nested(out: &mut String, value: &Val<'_>, budget: &mut Budget) -> Resul
         Val::Double(number) if number.is_finite() => format!("{number:.6}"),
         Val::Double(_) | Val::Text(_) => go_quote(&plain),
         Val::Bytes(_) => format!("b{}", go_quote(&plain)),
-        Val::Time(_) => format!("timestamp(\"{plain}\")"),
+        Val::Time(..) => format!("timestamp(\"{plain}\")"),
         Val::Duration(_) => format!("duration(\"{plain}\")"),
         _ => plain,
     };

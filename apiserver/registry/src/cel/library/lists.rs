@@ -6,7 +6,7 @@ use std::sync::Arc;
 use cel::common::ast::operators as op;
 use jiff::SignedDuration;
 
-use super::{Budget, Outcome, Result, operators};
+use super::{Budget, Outcome, Result, operators, time};
 use crate::cel::overloads::SORT_BY_KEYS;
 use crate::cel::value::Val;
 use crate::cel::{failed, fault};
@@ -33,6 +33,7 @@ fn is_zero(value: &Val<'_>) -> bool {
         Val::Double(d) => *d == 0.0,
         Val::Text(_) | Val::Bytes(_) => value.byte_len() == 0,
         Val::Duration(duration) => duration.is_zero(),
+        Val::Time(at, _) => *at == time::ZERO_TIME,
         other => other.size() == Some(0),
     }
 }
@@ -145,7 +146,7 @@ fn sum<'v>(list: &Val<'v>, budget: &mut Budget) -> Result<Val<'v>> {
 
 fn order<'v>(a: &Val<'v>, b: &Val<'v>, budget: &mut Budget) -> Result<Ordering> {
     budget.spend_scan(a.byte_len().min(b.byte_len()))?;
-    a.order(b).ok_or_else(|| fault(format!("no such overload: cannot compare {} with {}", a.type_name(), b.type_name())))
+    operators::order(a, b)?.ok_or_else(|| fault(format!("no such overload: cannot compare {} with {}", a.type_name(), b.type_name())))
 }
 
 fn extreme<'v>(name: &str, list: &Val<'v>, wanted: Ordering, budget: &mut Budget) -> Result<Val<'v>> {

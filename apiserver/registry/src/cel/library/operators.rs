@@ -1,5 +1,7 @@
 //! Operators, and the functions that take less than linear time in the length of a string.
 
+use std::cmp::Ordering;
+
 use cel::common::ast::operators as op;
 
 use super::{Budget, Outcome, Result, convert, time};
@@ -63,12 +65,17 @@ pub(in crate::cel) fn lookup<'v>(operand: &Val<'v>, key: &Val<'v>, budget: &mut 
     }
 }
 
-fn compare<'v>(name: &str, a: &Val<'v>, b: &Val<'v>, budget: &mut Budget) -> Outcome<'v> {
-    budget.spend_scan(a.byte_len().min(b.byte_len()))?;
+/// The order of two values; `None` if their types have none.
+pub(super) fn order<'v>(a: &Val<'v>, b: &Val<'v>) -> Result<Option<Ordering>> {
     if [a, b].iter().any(|value| matches!(value, Val::Double(d) if d.is_nan())) {
         return failed("NaN values cannot be ordered");
     }
-    Ok(a.order(b).map(|order| {
+    Ok(a.order(b))
+}
+
+fn compare<'v>(name: &str, a: &Val<'v>, b: &Val<'v>, budget: &mut Budget) -> Outcome<'v> {
+    budget.spend_scan(a.byte_len().min(b.byte_len()))?;
+    Ok(order(a, b)?.map(|order| {
         Val::Bool(match name {
             op::LESS => order.is_lt(),
             op::LESS_EQUALS => order.is_le(),

@@ -78,7 +78,7 @@ fn regex<'v>(name: &str, text: &str, pattern: &str, rest: &[Val<'v>], budget: &m
             let mut matches = Vec::new();
             for found in pattern.regex.find_iter(text).take(limit) {
                 // Each search may read the rest of the string before it settles for a short match.
-                budget.spend_ticks(10 + (text.len() - found.end()) / 256 * pattern.ticks_per_byte)?;
+                budget.spend_ticks(10 + (text.len() - found.end()) / 32 * pattern.ticks_per_byte)?;
                 matches.push(Val::text(found.as_str()));
             }
             Val::list(matches)

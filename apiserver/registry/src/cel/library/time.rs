@@ -10,12 +10,14 @@ use crate::cel::value::Val;
 use crate::cel::{fault, types};
 
 const EPOCH: DateTime = datetime(1970, 1, 1, 0, 0, 0, 0);
+/// Go's zero value of a time.
+pub(super) const ZERO_TIME: DateTime = datetime(1, 1, 1, 0, 0, 0, 0);
 const SECOND: i128 = 1_000_000_000;
 /// The cost of loading a time zone by its name.
-const TIME_ZONE_STEPS: usize = 200;
+const TIME_ZONE_STEPS: usize = 500;
 
-/// Parses a time in the format of RFC 3339, and returns it in UTC.
-pub(in crate::cel) fn timestamp(text: &str) -> Option<DateTime> {
+/// Parses a time in the format of RFC 3339.
+pub(in crate::cel) fn timestamp<'v>(text: &str) -> Option<Val<'v>> {
     let (local, offset) = match text.strip_suffix(['Z', 'z']) {
         Some(local) => (local, 0),
         None => {
@@ -30,7 +32,7 @@ pub(in crate::cel) fn timestamp(text: &str) -> Option<DateTime> {
         return None;
     }
     let nanos = if fraction.is_empty() { 0 } else { fraction_nanos(fraction.strip_prefix('.').filter(|d| !d.is_empty())?, SECOND)? };
-    shift(whole.parse().ok()?, nanos - i128::from(offset) * SECOND)
+    shift(whole.parse().ok()?, nanos - i128::from(offset) * SECOND).map(|at| Val::Time(at, offset))
 }
 
 /// `+01:30`, `-08:00` or `02:00`, in seconds.
@@ -126,8 +128,12 @@ pub(in crate::cel) fn duration_text(duration: SignedDuration) -> String {
     format!("{}s", duration.as_secs_f64())
 }
 
-pub(in crate::cel) fn timestamp_text(at: DateTime) -> String {
-    format!("{at}Z")
+pub(in crate::cel) fn timestamp_text(at: DateTime, offset: i32) -> String {
+    let sign = if offset < 0 { '-' } else { '+' };
+    match add_nanos(at, i128::from(offset) * SECOND).filter(|_| offset != 0) {
+        Some(local) => format!("{local}{sign}{:02}:{:02}", offset.abs() / 3_600, offset.abs() / 60 % 60),
+        None => format!("{at}Z"),
+    }
 }
 
 pub(super) fn unix_seconds(at: DateTime) -> i64 {
@@ -138,14 +144,14 @@ fn duration_value<'v>(nanos: i128) -> Result<Val<'v>> {
     from_nanos(nanos).map(Val::Duration).ok_or_else(|| fault("duration overflow"))
 }
 
-fn time_value<'v>(at: DateTime, nanos: i128) -> Result<Val<'v>> {
-    shift(at, nanos).map(Val::Time).ok_or_else(|| fault("timestamp overflow"))
+fn time_value<'v>(at: DateTime, offset: i32, nanos: i128) -> Result<Val<'v>> {
+    shift(at, nanos).map(|at| Val::Time(at, offset)).ok_or_else(|| fault("timestamp overflow"))
 }
 
 /// `google.protobuf.Duration{seconds: 1, nanos: 2}`, or the same for `Timestamp`.
 pub(in crate::cel) fn from_fields<'v>(type_name: &str, seconds: i64, nanos: i64) -> Result<Val<'v>> {
     let nanos = i128::from(seconds) * SECOND + i128::from(nanos);
-    if type_name == types::DURATION { duration_value(nanos) } else { time_value(EPOCH, nanos) }
+    if type_name == types::DURATION { duration_value(nanos) } else { time_value(EPOCH, 0, nanos) }
 }
 
 /// `+` and `-`.
@@ -153,9 +159,11 @@ pub(super) fn arithmetic<'v>(name: &str, a: &Val<'v>, b: &Val<'v>) -> Outcome<'v
     match (name, a, b) {
         (op::ADD, Val::Duration(a), Val::Duration(b)) => duration_value(a.as_nanos() + b.as_nanos()),
         (op::SUBSTRACT, Val::Duration(a), Val::Duration(b)) => duration_value(a.as_nanos() - b.as_nanos()),
-        (op::ADD, Val::Time(at), Val::Duration(by)) | (op::ADD, Val::Duration(by), Val::Time(at)) => time_value(*at, by.as_nanos()),
-        (op::SUBSTRACT, Val::Time(at), Val::Duration(by)) => time_value(*at, -by.as_nanos()),
-        (op::SUBSTRACT, Val::Time(a), Val::Time(b)) => duration_value(a.duration_since(*b).as_nanos()),
+        (op::ADD, Val::Time(at, offset), Val::Duration(by)) | (op::ADD, Val::Duration(by), Val::Time(at, offset)) => {
+            time_value(*at, *offset, by.as_nanos())
+        }
+        (op::SUBSTRACT, Val::Time(at, offset), Val::Duration(by)) => time_value(*at, *offset, -by.as_nanos()),
+        (op::SUBSTRACT, Val::Time(a, _), Val::Time(b, _)) => duration_value(a.duration_since(*b).as_nanos()),
         _ => return Ok(None),
     }
     .map(Some)
@@ -164,17 +172,17 @@ pub(super) fn arithmetic<'v>(name: &str, a: &Val<'v>, b: &Val<'v>) -> Outcome<'v
 pub(super) fn call<'v>(name: &str, args: &[Val<'v>], budget: &mut Budget) -> Outcome<'v> {
     let invalid = |text: &str| fault(format!("invalid {name} {text:?}"));
     Ok(Some(match (name, args) {
-        ("timestamp", [value @ Val::Time(_)]) | ("duration", [value @ Val::Duration(_)]) => value.clone(),
-        ("timestamp", [Val::Int(seconds)]) => time_value(EPOCH, i128::from(*seconds) * SECOND)?,
-        ("timestamp", [Val::Text(text)]) => Val::Time(timestamp(text).ok_or_else(|| invalid(text))?),
+        ("timestamp", [value @ Val::Time(..)]) | ("duration", [value @ Val::Duration(_)]) => value.clone(),
+        ("timestamp", [Val::Int(seconds)]) => time_value(EPOCH, 0, i128::from(*seconds) * SECOND)?,
+        ("timestamp", [Val::Text(text)]) => timestamp(text).ok_or_else(|| invalid(text))?,
         ("duration", [Val::Text(text)]) => Val::Duration(duration(text).ok_or_else(|| invalid(text))?),
         ("int", [Val::Duration(duration)]) => Val::Int(duration.as_nanos() as i64),
         ("getHours", [Val::Duration(duration)]) => Val::Int(duration.as_hours()),
         ("getMinutes", [Val::Duration(duration)]) => Val::Int(duration.as_mins()),
         ("getSeconds", [Val::Duration(duration)]) => Val::Int(duration.as_secs()),
         ("getMilliseconds", [Val::Duration(duration)]) => Val::Int(duration.as_millis() as i64),
-        (_, [Val::Time(at)]) => return Ok(calendar_field(name, *at)),
-        (_, [Val::Time(at), Val::Text(zone)]) => return Ok(calendar_field(name, in_zone(*at, zone, budget)?)),
+        (_, [Val::Time(at, _)]) => return Ok(calendar_field(name, *at)),
+        (_, [Val::Time(at, _), Val::Text(zone)]) => return Ok(calendar_field(name, in_zone(*at, zone, budget)?)),
         _ => return Ok(None),
     }))
 }

@@ -84,7 +84,7 @@ fn patterns(schema: &Value, at: &Path, errors: &mut Errors) {
 
 /// A default has no unknown fields, and is valid itself.
 fn defaults(schema: &Value, at: &Path, errors: &mut Errors) {
-    let compiled = Schema::without_rules(schema);
+    let compiled = Schema::new(schema);
     default_below(&compiled, schema, at, errors);
 }
 
