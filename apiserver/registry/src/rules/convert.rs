@@ -1,7 +1,9 @@
 //! Kinds that are served in two forms and stored in one.
 
+use kontiki_base::object::Gvk;
 use serde_json::{Map, Value, json};
 
+use crate::schema::conform;
 use crate::val::{at, list_at, map_mut, put, take};
 
 /// Names of fields of an Event: `events.k8s.io/v1`, core.
@@ -52,7 +54,7 @@ fn is_cpu_utilization(m: &Value) -> bool {
 /// An `autoscaling/v1` HorizontalPodAutoscaler as one of v2.
 pub fn autoscaler_to_v2(mut v: Value) -> Value {
     put(&mut v, &["apiVersion"], json!("autoscaling/v2"));
-    let mut metrics = annotation(&mut v, METRICS).and_then(|m| m.as_array().cloned()).unwrap_or_default();
+    let mut metrics = annotation(&mut v, METRICS, &["spec", "metrics"]).and_then(|m| m.as_array().cloned()).unwrap_or_default();
     if let Some(percent) = take(&mut v, &["spec", "targetCPUUtilizationPercentage"]) {
         let target = json!({"type": "Utilization", "averageUtilization": percent});
         metrics.insert(0, json!({"type": "Resource", "resource": {"name": "cpu", "target": target}}));
@@ -60,10 +62,11 @@ pub fn autoscaler_to_v2(mut v: Value) -> Value {
     if !metrics.is_empty() {
         put(&mut v, &["spec", "metrics"], json!(metrics));
     }
-    if let Some(behavior) = annotation(&mut v, BEHAVIOR) {
+    if let Some(behavior) = annotation(&mut v, BEHAVIOR, &["spec", "behavior"]) {
         put(&mut v, &["spec", "behavior"], behavior);
     }
-    let mut current = annotation(&mut v, CURRENT_METRICS).and_then(|m| m.as_array().cloned()).unwrap_or_default();
+    let mut current =
+        annotation(&mut v, CURRENT_METRICS, &["status", "currentMetrics"]).and_then(|m| m.as_array().cloned()).unwrap_or_default();
     if let Some(percent) = take(&mut v, &["status", "currentCPUUtilizationPercentage"]) {
         let value = json!({"averageUtilization": percent});
         current.insert(0, json!({"type": "Resource", "resource": {"name": "cpu", "current": value}}));
@@ -71,7 +74,7 @@ pub fn autoscaler_to_v2(mut v: Value) -> Value {
     if !current.is_empty() {
         put(&mut v, &["status", "currentMetrics"], json!(current));
     }
-    if let Some(conditions) = annotation(&mut v, CONDITIONS) {
+    if let Some(conditions) = annotation(&mut v, CONDITIONS, &["status", "conditions"]) {
         put(&mut v, &["status", "conditions"], conditions);
     }
     v
@@ -105,12 +108,17 @@ pub fn autoscaler_from_v2(mut v: Value) -> Value {
     v
 }
 
-fn annotation(v: &mut Value, key: &str) -> Option<Value> {
+/// Takes an annotation that holds the v2 field at `path`. As in Kubernetes, one that cannot be decoded as that field is dropped: stored, it would
+/// make the object unreadable for typed clients.
+fn annotation(v: &mut Value, key: &str, path: &[&str]) -> Option<Value> {
     let text = take(v, &["metadata", "annotations", key])?;
     if v["metadata"]["annotations"].as_object().is_some_and(Map::is_empty) {
         take(v, &["metadata", "annotations"]);
     }
-    serde_json::from_str(text.as_str()?).ok()
+    let mut v2 = json!({});
+    put(&mut v2, path, serde_json::from_str(text.as_str()?).ok()?);
+    conform(&Gvk::from_api_version("autoscaling/v2", "HorizontalPodAutoscaler"), &mut v2).ok()?;
+    take(&mut v2, path)
 }
 
 fn annotate(v: &mut Value, key: &str, value: Value) {
@@ -135,12 +143,19 @@ mod tests {
     }
 
     #[test]
+    fn autoscaler_annotation_of_the_wrong_type_is_dropped() {
+        let annotations = json!({METRICS: "[{\"type\": 7}]", BEHAVIOR: "[]", CONDITIONS: "{}"});
+        let v2 = autoscaler_to_v2(json!({"metadata": {"annotations": annotations}, "spec": {"maxReplicas": 3}}));
+        assert_eq!(v2, json!({"apiVersion": "autoscaling/v2", "metadata": {}, "spec": {"maxReplicas": 3}}));
+    }
+
+    #[test]
     fn autoscalers_go_there_and_back() {
         let cpu = json!({"type": "Resource", "resource": {"name": "cpu", "target": {"type": "Utilization", "averageUtilization": 70}}});
         let memory = json!({"type": "Resource", "resource": {"name": "memory", "target": {"type": "AverageValue", "averageValue": "1Gi"}}});
         let v2 = json!({"apiVersion": "autoscaling/v2", "kind": "HorizontalPodAutoscaler", "metadata": {"name": "h"},
             "spec": {"maxReplicas": 3, "metrics": [cpu, memory], "behavior": {"scaleUp": {"selectPolicy": "Max"}}},
-            "status": {"conditions": [{"type": "AbleToScale"}]}});
+            "status": {"conditions": [{"type": "AbleToScale", "status": "True"}]}});
         let v1 = autoscaler_from_v2(v2.clone());
         assert_eq!(v1["spec"], json!({"maxReplicas": 3, "targetCPUUtilizationPercentage": 70}));
         assert_eq!(v1["metadata"]["annotations"].as_object().unwrap().len(), 3);
