@@ -7,13 +7,15 @@ use k8s_openapi::api::core::v1::{Node, Pod};
 
 use super::affinity::{self, NamespaceLabels};
 use super::filter::unpreferred;
-use super::resources::{Resources, requests_for_scoring};
+use super::resources::{Resources, requests, requests_for_scoring};
 use super::snapshot::{NodeInfo, Snapshot};
 use crate::name;
 use crate::selector;
 
 /// The best score of one plugin.
 const MAX: i64 = 100;
+/// The resources that nodes are scored by.
+const SCORED: [&str; 2] = ["cpu", "memory"];
 
 /// `part * 100 / whole`; 0 if there is no such part.
 fn percent(part: i64, whole: i64) -> i64 {
@@ -62,13 +64,22 @@ pub fn normalize(scores: &mut [i64], reverse: bool) {
     }
 }
 
-fn resource_scores(pod: &Resources, info: &NodeInfo) -> i64 {
-    let total = |name: &str| info.scoring.get(name).saturating_add(pod.get(name));
-    let names = ["cpu", "memory"].map(|name| (info.allocatable.get(name), total(name)));
-    let known: Vec<(i64, i64)> = names.into_iter().filter(|(all, _)| *all > 0).collect();
-    let least = known.iter().map(|(all, taken)| least_allocated(*all, *taken)).sum::<i64>();
-    let least = if known.is_empty() { 0 } else { least / i64::try_from(known.len()).unwrap_or(1) };
-    least + balanced(&known)
+/// `NodeResourcesFit` with the strategy `LeastAllocated`. `pod`: its requests with the defaults for scoring.
+fn least_allocated_score(pod: &Resources, info: &NodeInfo) -> i64 {
+    let known = SCORED.into_iter().filter(|name| info.allocatable.get(name) > 0);
+    let scores: Vec<i64> =
+        known.map(|name| least_allocated(info.allocatable.get(name), info.scoring.get(name).saturating_add(pod.get(name)))).collect();
+    scores.iter().sum::<i64>() / i64::try_from(scores.len().max(1)).unwrap_or(1)
+}
+
+/// `NodeResourcesBalancedAllocation`: 75 if the pod leaves the node as balanced as it is, up to 100 if it improves that. `pod`: its real requests.
+fn balance_score(pod: &Resources, info: &NodeInfo) -> i64 {
+    if SCORED.iter().all(|name| pod.get(name) == 0) {
+        return 0;
+    }
+    let before = balanced(&SCORED.map(|name| (info.allocatable.get(name), info.requested.get(name))));
+    let after = balanced(&SCORED.map(|name| (info.allocatable.get(name), info.requested.get(name).saturating_add(pod.get(name)))));
+    MAX / 2 + (MAX / 2 + after - before) / 2
 }
 
 fn node_affinity(pod: &Pod, node: &Node) -> i64 {
@@ -79,8 +90,10 @@ fn node_affinity(pod: &Pod, node: &Node) -> i64 {
 
 /// Final scores of the feasible nodes, in their order: the sum of all plugins, weighted.
 pub fn scores(pod: &Pod, feasible: &[(&str, &NodeInfo, &Node)], snapshot: &Snapshot, namespaces: &NamespaceLabels) -> Vec<i64> {
-    let request = requests_for_scoring(pod);
-    let mut total: Vec<i64> = feasible.iter().map(|(_, info, _)| resource_scores(&request, info)).collect();
+    let with_defaults = requests_for_scoring(pod);
+    let real = requests(pod);
+    let mut total: Vec<i64> =
+        feasible.iter().map(|(_, info, _)| least_allocated_score(&with_defaults, info) + balance_score(&real, info)).collect();
     let mut add = |weight: i64, part: Vec<i64>| total.iter_mut().zip(part).for_each(|(t, p)| *t += weight * p);
 
     let mut taints: Vec<i64> = feasible.iter().map(|(_, _, node)| unpreferred(pod, node)).collect();
@@ -149,6 +162,21 @@ mod tests {
         assert_eq!(balanced(&[(4000, 1500), (8 * GIB, 3 * GIB)]), 100);
         assert_eq!(balanced(&[(1000, 1000), (1000, 0)]), 50);
         assert_eq!(balanced(&[(1000, 3000), (1000, 1000)]), 100, "a fraction is at most 1");
+    }
+
+    #[test]
+    fn balance_is_scored_by_what_the_pod_changes() {
+        let amounts = |cpu, memory| {
+            let mut resources = Resources::default();
+            resources.set("cpu", cpu);
+            resources.set("memory", memory);
+            resources
+        };
+        let node = NodeInfo { allocatable: amounts(1000, 1000), requested: amounts(500, 0), ..NodeInfo::default() };
+        assert_eq!(balance_score(&amounts(0, 500), &node), 87);
+        assert_eq!(balance_score(&amounts(250, 250), &node), 75);
+        assert_eq!(balance_score(&amounts(500, 0), &node), 62);
+        assert_eq!(balance_score(&amounts(0, 0), &node), 0, "a pod without requests is not scored");
     }
 
     #[test]
