@@ -109,6 +109,7 @@ struct Shared {
     config: SessionConfig,
     relay: Arc<Relay>,
     usage: Arc<usage::Desk>,
+    status_writes: statuses::WriteLimit,
     sessions: AtomicUsize,
 }
 
@@ -126,7 +127,7 @@ pub fn service(config: SessionConfig) -> Result<NodeSessionServer<Sessions>, Con
     let task = Owned::spawn(&config.caches.env, "beat-relay", relay.clone().run());
     let usage = Arc::new(usage::Desk::new(config.caches.clone(), config.leadership.clone(), &config.peers)?);
     let samples = Owned::spawn(&config.caches.env, "sample-relay", usage.clone().run());
-    let shared = Arc::new(Shared { config, relay, usage, sessions: AtomicUsize::new(0) });
+    let shared = Arc::new(Shared { config, relay, usage, status_writes: statuses::WriteLimit::new(), sessions: AtomicUsize::new(0) });
     let sessions = Sessions { shared, _relays: Arc::new([task, samples]) };
     Ok(NodeSessionServer::new(sessions).max_decoding_message_size(MESSAGE_BYTES).max_encoding_message_size(64 << 20))
 }
@@ -317,7 +318,9 @@ impl Session {
         let (caches, node) = (&self.shared.config.caches, &self.hello.node_name);
         match work {
             Work::Statuses(batch) => {
-                let refused = statuses::store(caches, &self.client, node, &batch.statuses).await.map_err(|e| session_error(&e))?;
+                let refused = statuses::store(caches, &self.client, &self.shared.status_writes, node, &batch.statuses)
+                    .await
+                    .map_err(|e| session_error(&e))?;
                 if !refused.is_empty() && !batch.retries {
                     return Err(Status::unavailable(format!("the statuses of {} pods were refused for now", refused.len())));
                 }

@@ -10,12 +10,31 @@ use kontiki_control::plan::PatchType;
 use kontiki_control::{Kind, meta};
 use kontiki_proto::node::PodStatus;
 use serde_json::Value;
+use tokio::sync::Semaphore;
 
 use super::status_patch::ReportedStatus;
 use crate::informer::Caches;
 
 /// How many status updates or deletions of one node are sent concurrently.
 const WRITES_IN_FLIGHT: usize = 32;
+
+/// How many of them all sessions of a server send concurrently. They share a connection and a pool of requests in flight with the controllers.
+const WRITES_IN_FLIGHT_PER_SERVER: usize = 256;
+
+/// Bounds the concurrent writes of all sessions.
+pub(super) struct WriteLimit(Semaphore);
+
+impl WriteLimit {
+    pub(super) fn new() -> Self {
+        Self(Semaphore::new(WRITES_IN_FLIGHT_PER_SERVER))
+    }
+
+    async fn run<T>(&self, write: impl Future<Output = T>) -> T {
+        // The semaphore is never closed, so this is a permit.
+        let _permit = self.0.acquire().await;
+        write.await
+    }
+}
 
 /// A status to be written.
 struct Write {
@@ -26,7 +45,13 @@ struct Write {
 
 /// Stores a batch, and names the pods that were refused for now. On an error the agent sends all of it again; what was stored already is
 /// then found to be so.
-pub(super) async fn store(caches: &Caches, client: &Client, node: &str, statuses: &[PodStatus]) -> Result<Vec<String>, ApiError> {
+pub(super) async fn store(
+    caches: &Caches,
+    client: &Client,
+    limit: &WriteLimit,
+    node: &str,
+    statuses: &[PodStatus],
+) -> Result<Vec<String>, ApiError> {
     caches.metrics.pod_statuses.inc_by(statuses.len() as u64);
     let statuses: Vec<&PodStatus> = statuses.iter().filter(|status| names_a_pod(node, status)).collect();
     let writes: Vec<Write> = statuses.iter().filter_map(|s| write_of(caches, node, s)).collect();
@@ -41,12 +66,13 @@ pub(super) async fn store(caches: &Caches, client: &Client, node: &str, statuses
         other => other,
     };
     for batch in writes.chunks(WRITES_IN_FLIGHT) {
-        let written = join_all(batch.iter().map(|w| client.patch(Kind::Pod, &w.key, "status", PatchType::Strategic, &w.patch))).await;
+        let written =
+            join_all(batch.iter().map(|w| limit.run(client.patch(Kind::Pod, &w.key, "status", PatchType::Strategic, &w.patch)))).await;
         batch.iter().zip(written).try_for_each(|(write, outcome)| note(&write.uid, settle(outcome)))?;
     }
     let finished: Vec<&PodStatus> = statuses.into_iter().filter(|s| s.finished_deleting).collect();
     for batch in finished.chunks(WRITES_IN_FLIGHT) {
-        let removed = join_all(batch.iter().map(|status| remove(client, status))).await;
+        let removed = join_all(batch.iter().map(|status| limit.run(remove(client, status)))).await;
         batch.iter().zip(removed).try_for_each(|(status, outcome)| note(&status.uid, outcome))?;
     }
     Ok(refused)
@@ -107,6 +133,17 @@ async fn remove(client: &Client, status: &PodStatus) -> Result<(), ApiError> {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn write_limit_holds_back_writes_beyond_it() {
+        use futures::FutureExt as _;
+        let limit = WriteLimit::new();
+        let mut slow: Vec<_> = (0..WRITES_IN_FLIGHT_PER_SERVER).map(|_| Box::pin(limit.run(std::future::pending::<()>()))).collect();
+        slow.iter_mut().for_each(|write| assert_eq!(write.now_or_never(), None));
+        assert_eq!(limit.run(async {}).now_or_never(), None);
+        slow.pop();
+        assert_eq!(limit.run(async {}).now_or_never(), Some(()));
+    }
 
     #[test]
     fn only_what_may_pass_ends_the_session() {
