@@ -5,9 +5,10 @@ use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use http::{HeaderMap, header};
 use kontiki_base::{Code, limits};
 use kontiki_registry::status::Status;
-use tokio::sync::Notify;
+use tokio::sync::{Notify, OwnedMutexGuard};
 
 use crate::error::Result;
+use crate::turns::Turns;
 
 /// Bodies up to this size are bounded by the number of requests alone.
 const SMALL_BODY: usize = 16 << 10;
@@ -39,6 +40,8 @@ pub(crate) struct Budget {
     bodies: AtomicUsize,
     freed: Notify,
     full: AtomicBool,
+    /// By user.
+    unauthorized: Turns,
 }
 
 /// Room for a body: given back with this value.
@@ -53,7 +56,13 @@ impl Drop for Room<'_> {
 
 impl Budget {
     pub(crate) fn new() -> Self {
-        Self { most: limits::BODIES_BYTES.into(), bodies: 0.into(), freed: Notify::new(), full: false.into() }
+        Self {
+            most: limits::BODIES_BYTES.into(),
+            bodies: 0.into(),
+            freed: Notify::new(),
+            full: false.into(),
+            unauthorized: Turns::default(),
+        }
     }
 
     pub(crate) fn allow(&self, allowance: Allowance) {
@@ -68,6 +77,12 @@ impl Budget {
     /// Waits until there is room for the body that the headers announce.
     pub(crate) async fn room_for(&self, headers: &HeaderMap) -> Option<Room<'_>> {
         self.room(headers.get(header::CONTENT_LENGTH)?.to_str().ok()?.parse().ok()?).await
+    }
+
+    /// Lets a user reserve room for one large message at a time before it is known whether they may send it. Otherwise a user without any rights
+    /// could hold the whole budget with messages that never arrive.
+    pub(crate) async fn turn_before_authorization(&self, user: &str, length: usize) -> Option<OwnedMutexGuard<()>> {
+        if length > SMALL_BODY { Some(self.unauthorized.take(user).await) } else { None }
     }
 
     /// Waits until there is room for a body of this length; a small one needs none.

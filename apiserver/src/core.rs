@@ -28,8 +28,8 @@ use crate::hooks::keep::Hooks;
 use crate::metrics::Metrics;
 use crate::nodes::Placed;
 use crate::tokens::Issuer;
+use crate::turns::Turns;
 use crate::verbs::expiry::Leases;
-use crate::verbs::quota::Turns;
 
 /// How long a read waits for the caches to become as new as it asks for.
 pub(crate) const FRESHNESS_PATIENCE: Duration = Duration::from_secs(3);

@@ -79,6 +79,7 @@ mod tend;
 mod tls;
 mod token_file;
 mod tokens;
+mod turns;
 mod upkeep;
 mod verbs;
 mod websocket;

@@ -170,7 +170,10 @@ impl Stack {
             return Ok(None);
         }
         self.in_time(async {
-            let Some(room) = self.core.budget.room(deed::announced(request).await).await else { return Ok(None) };
+            let budget = &self.core.budget;
+            let length = deed::announced(request).await;
+            let _turn = if user.in_group("system:masters") { None } else { budget.turn_before_authorization(&user.name, length).await };
+            let Some(room) = budget.room(length).await else { return Ok(None) };
             deed::arrived(request).await.map(|_| Some(room))
         })
         .await

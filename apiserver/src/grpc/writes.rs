@@ -376,10 +376,9 @@ fn require_revision(object: &mut Value, sent: Option<&api::Object>, warnings: &m
 fn only_at(revision: Revision, target: &Target, change: Box<Change<'static>>) -> Box<Change<'static>> {
     let target = target.clone();
     Box::new(move |live| match live {
-        Some(live) if live["metadata"]["resourceVersion"] != revision.to_resource_version() => {
-            Err(Status::modified(&target.row, &target.name))
-        }
-        _ => change(live),
+        None => Err(Status::not_found(&target.row, &target.name)),
+        Some(object) if object["metadata"]["resourceVersion"] == revision.to_resource_version() => change(live),
+        Some(_) => Err(Status::modified(&target.row, &target.name)),
     })
 }
 

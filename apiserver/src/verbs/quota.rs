@@ -5,8 +5,8 @@
 //! quotas costs one look into a cache. That look cannot miss a new quota: whoever makes one writes its namespace along, and every creation
 //! compares the revision of its namespace.
 
-use std::collections::{BTreeMap, BTreeSet};
-use std::sync::{Arc, Mutex, PoisonError, Weak};
+use std::collections::BTreeSet;
+use std::sync::Arc;
 use std::time::Duration;
 
 use kontiki_base::kv::{KeyValue, RangeReq};
@@ -14,7 +14,6 @@ use kontiki_base::{Code, KeyRange, Term};
 use kontiki_registry::admit::quota::{self, Charge};
 use kontiki_registry::row::Row;
 use kontiki_registry::status::Status;
-use tokio::sync::{Mutex as Turn, OwnedMutexGuard};
 
 use super::commit::{Committed, Effect, KeyWrite, Prepared, is_at};
 use super::{Current, Target, stored};
@@ -29,32 +28,6 @@ const TRIES: usize = 64;
 const PATIENCE: Duration = Duration::from_secs(1);
 /// The time between two looks.
 const LOOK: Duration = Duration::from_millis(10);
-
-/// Whose turn it is to write to a namespace with quotas.
-#[derive(Debug, Default)]
-pub(crate) struct Turns(Mutex<BTreeMap<String, Weak<Turn<()>>>>);
-
-impl Turns {
-    /// Waits for the turns of all these namespaces, in their order: who wants several never waits for somebody who waits for him.
-    async fn take(&self, namespaces: &BTreeSet<&str>) -> Vec<OwnedMutexGuard<()>> {
-        let mut taken = Vec::with_capacity(namespaces.len());
-        for namespace in namespaces {
-            taken.push(self.of(namespace).lock_owned().await);
-        }
-        taken
-    }
-
-    fn of(&self, namespace: &str) -> Arc<Turn<()>> {
-        let mut all = self.0.lock().unwrap_or_else(PoisonError::into_inner);
-        if let Some(turn) = all.get(namespace).and_then(Weak::upgrade) {
-            return turn;
-        }
-        all.retain(|_, turn| turn.strong_count() > 0);
-        let turn = Arc::default();
-        all.insert(namespace.to_owned(), Arc::downgrade(&turn));
-        turn
-    }
-}
 
 /// The writes that quotas may count.
 fn counted(writes: &[Prepared]) -> impl Iterator<Item = &Prepared> {
@@ -98,7 +71,7 @@ impl Core {
             return self.commit_with(writes, &announced, fence).await;
         }
         self.wait_for_counts(writes, &namespaces).await?;
-        let _turns = self.turns.take(&namespaces).await;
+        let _turns = self.turns.take_all(&namespaces).await;
         let row = self.builtin("", "v1", "resourcequotas");
         let mut quotas = self.quotas(&namespaces).await?;
         for _ in 0..TRIES {

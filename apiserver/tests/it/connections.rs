@@ -136,6 +136,25 @@ async fn idle_grpc_streams_of_one_caller_do_not_lock_out_others() {
 }
 
 #[tokio::test]
+async fn user_without_rights_cannot_hold_the_budget_for_large_bodies() {
+    const ANNOUNCED: u32 = 3_000_000;
+    let server = Server::start().await;
+    let mut connection = server.connect(Some(server.pki.issue("mallory", &[]))).await;
+    let unfinished_call = |_| {
+        let head = Bytes::from([&[0][..], &ANNOUNCED.to_be_bytes()].concat());
+        let body = futures::stream::iter([Ok::<_, std::io::Error>(head)]).chain(futures::stream::pending());
+        let request = Request::post("https://localhost/kontiki.api.v1.Resources/Create").header("content-type", "application/grpc");
+        connection.send_request(request.body(Body::from_stream(body)).unwrap())
+    };
+    let _calls: Vec<_> = (0..40).map(unfinished_call).collect();
+    // The streams of a connection arrive in order.
+    assert_eq!(get(&mut connection, "/api", None).await, 200);
+    soon("a message has its room", async || server.handle.held().bodies > 0).await;
+    server.must(SECRETS, json!({"metadata": {"name": "large"}, "stringData": {"k": "v".repeat(100_000)}})).await;
+    assert_eq!(server.handle.held().bodies, ANNOUNCED as usize);
+}
+
+#[tokio::test]
 async fn grpc_call_without_a_message_times_out() {
     let (server, clock) = start_with_clock().await;
     let mut connection = server.connect(None).await;

@@ -83,10 +83,12 @@ async fn revision_of_an_object_is_a_precondition() {
 
     assert_eq!(client.update(update(stale)).await.unwrap_err().code(), Code::Aborted);
     assert_eq!(transact(&mut client, vec![Write::Update(update(stale))]).await.unwrap_err().code(), Code::Aborted);
-    assert_eq!(client.apply(apply).await.unwrap_err().code(), Code::Aborted);
+    assert_eq!(client.apply(apply.clone()).await.unwrap_err().code(), Code::Aborted);
     assert_eq!(server.get(&format!("{CONFIG_MAPS}/a")).await.1["data"]["k"], "newer");
     client.update(update(current)).await.unwrap();
     assert_eq!(server.get(&format!("{CONFIG_MAPS}/a")).await.1["data"]["k"], "mine");
+    server.delete(&format!("{CONFIG_MAPS}/a"), &Value::Null).await;
+    assert_eq!(client.apply(apply).await.unwrap_err().code(), Code::NotFound, "it does not bring a deleted object back");
 }
 
 #[tokio::test]

@@ -58,13 +58,18 @@ impl Webhook {
     }
 
     /// Whether a write may pass while the webhook does not answer, although its failure policy is `Fail`. Without such writes, the webhook's own
-    /// pods could never start again: they are the writes of nodes and of controllers (administrators whose write is `fenced` by a term) to Nodes
-    /// and in the namespace of the webhook's Service. Users are refused there too: controllers only carry out what was admitted before.
+    /// pods could never start again: they are the writes of nodes and of controllers (administrators whose write is `fenced` by a term) in the
+    /// namespace of the webhook's Service, and to the objects that make a node and its volumes usable. Users are refused there too: controllers
+    /// only carry out what was admitted before.
     pub fn lets_pass(&self, user: &User, fenced: bool, row: &Row, namespace: &str) -> bool {
         let Ok(Place { service: Some((own, _)), .. }) = &self.place else { return false };
         let is_control_plane = user.node().is_some() || fenced && user.in_group("system:masters");
-        let is_node = row.group.is_empty() && row.kind == "Node";
-        is_control_plane && (is_node || namespace == own)
+        let starts_pods = match (row.group.as_str(), row.kind.as_str()) {
+            ("", "Node") | ("storage.k8s.io", "CSINode" | "VolumeAttachment") => true,
+            ("", "PersistentVolume") => user.node().is_some(),
+            _ => namespace == own,
+        };
+        is_control_plane && starts_pods
     }
 }
 
@@ -80,7 +85,7 @@ mod tests {
         let hook = behind(json!({"service": {"namespace": "policy", "name": "s"}}));
         let user = |name: &str, group: &str| User { name: name.into(), groups: vec![group.into()], ..User::default() };
         let (admin, node, bob) = (user("admin", "system:masters"), user("system:node:a", "system:nodes"), user("bob", "devs"));
-        let row = |plural: &str| crate::table::Registry::builtin().resource("", "v1", plural).unwrap();
+        let row = |plural: &str| crate::table::Registry::builtin().rows().find(|row| row.plural == plural).unwrap().clone();
         for (who, fenced, resource, namespace, passes) in [
             (&admin, true, "pods", "policy", true),
             (&admin, true, "nodes", "", true),
@@ -89,7 +94,9 @@ mod tests {
             (&admin, true, "pods", "other", false),
             (&admin, false, "pods", "policy", false),
             (&node, false, "pods", "policy", true),
-            (&node, false, "persistentvolumes", "", false),
+            (&node, false, "persistentvolumes", "", true),
+            (&admin, true, "volumeattachments", "", true),
+            (&admin, false, "volumeattachments", "", false),
             (&bob, true, "pods", "policy", false),
         ] {
             assert_eq!(hook.lets_pass(who, fenced, &row(resource), namespace), passes, "{} {fenced} {resource} {namespace}", who.name);
