@@ -175,9 +175,7 @@ fn prune(merged: Value, managers: &Managers, last: &Set, writer: &Writer<'_>) ->
     let ty = writer.schema;
     let last = last.with_named_parents(ty);
     let pruned = typed::remove(ty, &merged, &last);
-    let mut owned = Set::default();
-    managers.values().for_each(|entry| owned.extend(&entry.set));
-    let owned = owned.with_named_parents(ty);
+    let owned = managers.values().map(|entry| entry.set.clone()).collect::<Set>().with_named_parents(ty);
     let everything = typed::to_set(ty, &merged).with_named_parents(ty);
     // What others own comes back …
     let left = typed::to_set(ty, &pruned).with_named_parents(ty);

@@ -4,7 +4,6 @@
 //! member, as does an empty object.
 
 use std::cmp::Ordering;
-use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
 
 use serde_json::{Map, Number, Value};
@@ -144,82 +143,100 @@ fn text_of<'a>(path: impl Iterator<Item = &'a Element>) -> String {
 const MAX_DEPTH: u32 = 128;
 
 /// A set of paths.
+///
+/// Most nodes of the trie have one or two children, and an apply holds several sets at once. A sorted vector takes a twentieth of the memory
+/// that a `BTreeMap` takes for such a node. To build a large set, collect [`Node`]s or sets rather than adding to it one by one.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Set {
-    members: BTreeSet<Element>,
-    children: BTreeMap<Element, Set>,
+    /// Sorted by element, without duplicates. Every node is a member or has paths below it.
+    nodes: Vec<Node>,
+}
+
+/// The paths of a set that start with one element.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Node {
+    element: Element,
+    /// Whether the one-step path itself is in the set.
+    is_member: bool,
+    below: Set,
+}
+
+impl Node {
+    /// `None` if the node would hold no path.
+    pub(super) fn new(element: &Element, is_member: bool, below: Set) -> Option<Self> {
+        (is_member || !below.is_empty()).then(|| Self { element: element.clone(), is_member, below })
+    }
+}
+
+impl FromIterator<Node> for Set {
+    /// Nodes may come in any order. Those with the same element are merged.
+    fn from_iter<I: IntoIterator<Item = Node>>(nodes: I) -> Self {
+        let mut nodes: Vec<Node> = nodes.into_iter().collect();
+        nodes.sort_by(|a, b| a.element.cmp(&b.element));
+        for same in nodes.chunk_by_mut(|a, b| a.element == b.element).filter(|same| same.len() > 1) {
+            let below: Vec<Node> = same.iter_mut().flat_map(|node| std::mem::take(&mut node.below.nodes)).collect();
+            same[0].is_member = same.iter().any(|node| node.is_member);
+            same[0].below = below.into_iter().collect();
+        }
+        nodes.dedup_by(|later, first| later.element == first.element);
+        nodes.shrink_to_fit();
+        Self { nodes }
+    }
+}
+
+impl FromIterator<Set> for Set {
+    /// The union of any number of sets.
+    fn from_iter<I: IntoIterator<Item = Set>>(sets: I) -> Self {
+        sets.into_iter().flat_map(|set| set.nodes).collect()
+    }
 }
 
 impl Set {
     /// True if there is no path in it.
     pub fn is_empty(&self) -> bool {
-        self.members.is_empty() && self.children.values().all(Self::is_empty)
-    }
-
-    /// Adds a path. The empty path, the object itself, is never a member.
-    pub fn insert(&mut self, path: &[Element]) {
-        match path {
-            [] => {}
-            [last] => {
-                self.members.insert(last.clone());
-            }
-            [first, rest @ ..] => self.children.entry(first.clone()).or_default().insert(rest),
-        }
-    }
-
-    /// Adds the paths of `below`, each prefixed with `element`, and the one-step path `element` itself if `is_member`.
-    pub(super) fn insert_below(&mut self, element: &Element, is_member: bool, below: Self) {
-        if is_member {
-            self.members.insert(element.clone());
-        }
-        if below.members.is_empty() && below.children.is_empty() {
-            return;
-        }
-        match self.children.get_mut(element) {
-            Some(child) => child.extend(&below),
-            None => _ = self.children.insert(element.clone(), below),
-        }
+        self.nodes.is_empty()
     }
 
     /// The number of paths.
     pub fn len(&self) -> usize {
-        self.members.len() + self.children.values().map(Self::len).sum::<usize>()
+        self.nodes.iter().map(|node| usize::from(node.is_member) + node.below.len()).sum()
+    }
+
+    /// Adds a path. The empty path, the object itself, is never a member.
+    pub fn insert(&mut self, path: &[Element]) {
+        let wrap = |below: Self, element| Node::new(element, below.is_empty(), below).into_iter().collect();
+        let single = path.iter().rev().fold(Self::default(), wrap);
+        *self = [std::mem::take(self), single].into_iter().collect();
+    }
+
+    fn node(&self, element: &Element) -> Option<&Node> {
+        self.nodes.binary_search_by(|node| node.element.cmp(element)).ok().map(|index| &self.nodes[index])
     }
 
     /// True if the one-step path is a member.
     pub fn has(&self, element: &Element) -> bool {
-        self.members.contains(element)
+        self.node(element).is_some_and(|node| node.is_member)
     }
 
     /// The paths below a step.
     pub fn below(&self, element: &Element) -> Option<&Self> {
-        self.children.get(element).filter(|s| !s.is_empty())
+        self.node(element).map(|node| &node.below).filter(|below| !below.is_empty())
     }
 
     /// Paths in either.
     #[must_use]
     pub fn union(&self, other: &Self) -> Self {
-        let mut out = self.clone();
-        out.extend(other);
-        out
-    }
-
-    /// Adds the paths of `other`, in time proportional to the size of `other`.
-    pub fn extend(&mut self, other: &Self) {
-        self.members.extend(other.members.iter().cloned());
-        for (element, set) in &other.children {
-            self.children.entry(element.clone()).or_default().extend(set);
-        }
+        self.nodes.iter().chain(&other.nodes).cloned().collect()
     }
 
     /// Paths in both.
     #[must_use]
     pub fn intersection(&self, other: &Self) -> Self {
-        let both = |e: &Element, s: &Self| other.children.get(e).map(|o| s.intersection(o)).filter(|s| !s.is_empty());
-        Self {
-            members: self.members.intersection(&other.members).cloned().collect(),
-            children: self.children.iter().filter_map(|(e, s)| Some((e.clone(), both(e, s)?))).collect(),
-        }
+        let common = |node: &Node| {
+            let other = other.node(&node.element)?;
+            Node::new(&node.element, node.is_member && other.is_member, node.below.intersection(&other.below))
+        };
+        self.nodes.iter().filter_map(common).collect()
     }
 
     /// Paths here and not there.
@@ -235,35 +252,26 @@ impl Set {
     }
 
     fn without(&self, other: &Self, below_too: bool) -> Self {
-        let child = |e: &Element, s: &Self| {
-            if below_too && other.members.contains(e) {
-                return None;
-            }
-            Some(other.children.get(e).map_or_else(|| s.clone(), |o| s.without(o, below_too))).filter(|s| !s.is_empty())
+        let rest = |node: &Node| match other.node(&node.element) {
+            None => Some(node.clone()),
+            Some(other) if other.is_member && below_too => None,
+            Some(other) => Node::new(&node.element, node.is_member && !other.is_member, node.below.without(&other.below, below_too)),
         };
-        Self {
-            members: self.members.difference(&other.members).cloned().collect(),
-            children: self.children.iter().filter_map(|(e, s)| Some((e.clone(), child(e, s)?))).collect(),
-        }
+        self.nodes.iter().filter_map(rest).collect()
     }
 
     /// Adds declared fields that have paths below them, as members.
     #[must_use]
     pub fn with_named_parents(&self, ty: super::keys::Type<'_>) -> Self {
-        let mut out = Self { members: self.members.clone(), children: BTreeMap::new() };
-        for (element, set) in &self.children {
-            let below = match element {
-                Element::Field(name) => {
-                    if ty.declares(name) {
-                        out.members.insert(element.clone());
-                    }
-                    ty.child(name)
-                }
-                _ => Some(ty.element()),
+        let with_parents = |node: &Node| {
+            let (is_declared, child) = match &node.element {
+                Element::Field(name) => (ty.declares(name), ty.child(name)),
+                _ => (false, Some(ty.element())),
             };
-            out.children.insert(element.clone(), below.map_or_else(|| set.clone(), |below| set.with_named_parents(below)));
-        }
-        out
+            let below = child.map_or_else(|| node.below.clone(), |child| node.below.with_named_parents(child));
+            Node::new(&node.element, node.is_member || is_declared, below)
+        };
+        self.nodes.iter().filter_map(with_parents).collect()
     }
 
     /// Every path, in order.
@@ -283,36 +291,29 @@ impl Set {
     }
 
     fn collect<'a>(&'a self, prefix: &mut Vec<&'a Element>, limit: usize, out: &mut Vec<Vec<&'a Element>>) {
-        let steps: BTreeSet<&Element> = self.members.iter().chain(self.children.keys()).collect();
-        for step in steps {
+        for node in &self.nodes {
             if out.len() >= limit {
                 return;
             }
-            prefix.push(step);
-            if self.members.contains(step) {
+            prefix.push(&node.element);
+            if node.is_member {
                 out.push(prefix.clone());
             }
-            if let Some(child) = self.children.get(step) {
-                child.collect(prefix, limit, out);
-            }
+            node.below.collect(prefix, limit, out);
             prefix.pop();
         }
     }
 
     /// The `fieldsV1` form.
     pub fn to_json(&self) -> Value {
-        let mut out = Map::new();
-        for member in &self.members {
-            out.insert(member.encode(), Value::Object(Map::new()));
-        }
-        for (element, child) in self.children.iter().filter(|(_, s)| !s.is_empty()) {
-            let mut inner = child.to_json();
-            if let (true, Value::Object(inner)) = (self.members.contains(element), &mut inner) {
-                inner.insert(".".into(), Value::Object(Map::new()));
+        let entry = |node: &Node| {
+            let mut inner = node.below.to_json();
+            if node.is_member && !node.below.is_empty() {
+                inner["."] = Value::Object(Map::new());
             }
-            out.insert(element.encode(), inner);
-        }
-        Value::Object(out)
+            (node.element.encode(), inner)
+        };
+        Value::Object(self.nodes.iter().map(entry).collect())
     }
 
     /// Reads the `fieldsV1` form; `None` if it is none.
@@ -329,27 +330,20 @@ impl Set {
         if depth > MAX_DEPTH {
             return None;
         }
-        let mut out = Self::default();
-        for (key, inner) in value.as_object()? {
-            if key == "." {
-                continue;
-            }
-            let element = Element::decode(key, budget)?;
+        let mut nodes = Vec::new();
+        for (key, inner) in value.as_object()?.iter().filter(|(key, _)| *key != ".") {
             let fields = inner.as_object()?;
-            if fields.is_empty() || fields.contains_key(".") {
-                out.members.insert(element.clone());
-            }
-            let child = Self::read(inner, depth + 1, budget)?;
-            if !child.is_empty() {
-                out.children.insert(element, child);
-            }
+            let is_member = fields.is_empty() || fields.contains_key(".");
+            nodes.extend(Node::new(&Element::decode(key, budget)?, is_member, Self::read(inner, depth + 1, budget)?));
         }
-        Some(out)
+        Some(nodes.into_iter().collect())
     }
 }
 
 #[cfg(test)]
 mod tests {
+    use std::collections::BTreeSet;
+
     use proptest::prelude::*;
     use serde_json::json;
 

@@ -248,9 +248,11 @@ pub(super) fn cap(managers: &mut Managers) {
     let mut count = updaters.len();
     updaters.sort_by(|a, b| (&managers[a].time, a).cmp(&(&managers[b].time, b)));
     let mut first: BTreeMap<String, Id> = BTreeMap::new();
+    // The sets of each bucket are merged once, at the end: a request can name thousands of updaters.
+    let mut absorbed: BTreeMap<Id, Vec<Set>> = BTreeMap::new();
     for id in updaters {
         if count <= MAX_UPDATERS {
-            return;
+            break;
         }
         let Some(older) = first.get(&id.api_version).cloned() else {
             first.insert(id.api_version.clone(), id);
@@ -258,12 +260,18 @@ pub(super) fn cap(managers: &mut Managers) {
         };
         let bucket =
             Id { operation: Operation::Update, manager: ANCIENT.into(), api_version: id.api_version.clone(), subresource: String::new() };
+        if id == bucket {
+            continue;
+        }
         let base = managers.remove(&bucket).or_else(|| managers.remove(&older));
-        if let (Some(mut base), Some(entry)) = (base, managers.remove(&id)) {
-            base.set.extend(&entry.set);
-            managers.insert(bucket, Entry { set: base.set, ..entry });
+        if let (Some(base), Some(entry)) = (base, managers.remove(&id)) {
+            absorbed.entry(bucket.clone()).or_default().extend([base.set, entry.set]);
+            managers.insert(bucket, Entry { set: Set::default(), ..entry });
             count -= 1;
         }
+    }
+    for (bucket, sets) in absorbed {
+        managers.entry(bucket).and_modify(|entry| entry.set = sets.into_iter().collect());
     }
 }
 

@@ -40,7 +40,7 @@ pub fn owners_to_parent(scale: &Value, path: &[String], parent: &mut Value) {
     managers.values_mut().for_each(|entry| entry.set = entry.set.difference(&replicas));
     for (id, owner) in owners(scale, &set_of(&SCALE_REPLICAS)) {
         let entry = managers.entry(id).or_insert_with(|| Entry { api_version: api_version.clone(), set: Set::default(), time: None });
-        entry.set.extend(&replicas);
+        entry.set = entry.set.union(&replicas);
         entry.time = owner.time;
     }
     managed::encode(parent, &managers);

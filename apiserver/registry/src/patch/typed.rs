@@ -6,7 +6,7 @@ use std::collections::BTreeMap;
 use kontiki_base::limits;
 use serde_json::{Map, Value};
 
-use super::fields::{Element, Scalar, Set, path_text};
+use super::fields::{Element, Node, Scalar, Set, path_text};
 use super::keys::{Form, ListKind, Type};
 use crate::protobuf::table::Kind;
 
@@ -138,25 +138,23 @@ fn scalar_problem(ty: Type<'_>, value: &Value) -> Option<String> {
 /// Sets are built from the leaves up. Inserting whole paths would copy and compare each key once for every value below it.
 pub(super) fn to_set(ty: Type<'_>, value: &Value) -> Set {
     let is_leaf = |ty: Type<'_>, value: &Value| matches!(form_of(ty, value), Form::Leaf | Form::Dynamic);
-    let mut set = Set::default();
     match form_of(ty, value) {
-        Form::Leaf | Form::Dynamic => {}
+        Form::Leaf | Form::Dynamic => Set::default(),
         Form::Object => {
-            for (name, inner) in entries(value) {
+            let field = |(name, inner): (&String, &Value)| {
                 let child = child_of(ty, name);
                 // Keys of open maps are owned by themselves; so is what has nothing below it.
                 let is_member = is_leaf(child, inner) || is_void(Some(inner)) || !ty.declares(name);
-                set.insert_below(&Element::Field(name.clone()), is_member, to_set(child, inner));
-            }
+                Node::new(&Element::Field(name.clone()), is_member, to_set(child, inner))
+            };
+            entries(value).filter_map(field).collect()
         }
         Form::List(kind) => {
             let element = ty.element();
-            for (i, item) in items(Some(value)).iter().enumerate() {
-                set.insert_below(&step(&kind, element, item, i), true, to_set(element, item));
-            }
+            let item = |(i, item): (usize, &Value)| Node::new(&step(&kind, element, item, i), true, to_set(element, item));
+            items(Some(value)).iter().enumerate().filter_map(item).collect()
         }
     }
-    set
 }
 
 /// What changed from `old` to `new`.
@@ -175,7 +173,7 @@ fn compare_below(ty: Type<'_>, old: Option<&Value>, new: Option<&Value>) -> Opti
     if mismatch || (is_void(old) && is_void(new)) {
         return None;
     }
-    let mut out = Comparison::default();
+    let mut out = ChangedChildren::default();
     match form {
         Form::Leaf | Form::Dynamic => return None,
         Form::Object => {
@@ -194,18 +192,26 @@ fn compare_below(ty: Type<'_>, old: Option<&Value>, new: Option<&Value>) -> Opti
             }
         }
     }
-    Some(out)
+    Some(Comparison { added: Set::from_iter(out.added), modified: Set::from_iter(out.modified), removed: Set::from_iter(out.removed) })
 }
 
-impl Comparison {
+/// A [`Comparison`] that is being built.
+#[derive(Default)]
+struct ChangedChildren {
+    added: Vec<Node>,
+    modified: Vec<Node>,
+    removed: Vec<Node>,
+}
+
+impl ChangedChildren {
     /// Adds what changed at and below one field or list element.
     fn add(&mut self, key: &Element, ty: Type<'_>, old: Option<&Value>, new: Option<&Value>) {
         let below = compare_below(ty, old, new);
         let is_modified = below.is_none() && old.zip(new).is_some_and(|(a, b)| !same(a, b));
         let below = below.unwrap_or_default();
-        self.added.insert_below(key, old.is_none(), below.added);
-        self.modified.insert_below(key, is_modified, below.modified);
-        self.removed.insert_below(key, new.is_none(), below.removed);
+        self.added.extend(Node::new(key, old.is_none(), below.added));
+        self.modified.extend(Node::new(key, is_modified, below.modified));
+        self.removed.extend(Node::new(key, new.is_none(), below.removed));
     }
 }
 

@@ -28,7 +28,7 @@ pub(crate) fn create(row: &Row, object: &mut Value) -> Result<(), Status> {
 
 /// Asserts that `work` allocates about four times as much for four times the size, not sixteen times.
 #[track_caller]
-fn assert_linear(size: usize, work: impl Fn(usize)) {
+pub(crate) fn assert_linear(size: usize, work: impl Fn(usize)) {
     // The first run builds lazily initialized tables.
     work(1);
     let [small, large] = [size, 4 * size].map(|size| allocation_counter::measure(|| work(size)).bytes_total);
@@ -123,6 +123,30 @@ fn apply_does_not_copy_a_value_for_each_level_above_it() {
         let live = apply(None, &config, "a").unwrap();
         apply(Some(&live), &config, "a").unwrap();
     });
+}
+
+#[test]
+fn apply_takes_a_few_times_the_memory_of_its_configuration() {
+    let chain = (0..50).fold(json!(1), |inner, _| Value::from_iter([("a", inner)]));
+    let config = widget(map_of(40, |i| (format!("k{i}"), chain.clone())));
+    apply(None, &config, "a").unwrap();
+    let one_copy = allocation_counter::measure(|| drop(config.clone())).bytes_max;
+    let peak = allocation_counter::measure(|| drop(apply(None, &config, "a"))).bytes_max;
+    assert!(peak < 5 * one_copy, "{peak} bytes for a configuration of {one_copy}");
+}
+
+#[test]
+fn merging_old_updaters_loses_no_field() {
+    let old = widget(map_of(30, |i| (format!("k{i}"), json!(1))));
+    let mut new = old.clone();
+    new["metadata"]["managedFields"] = managers("Update", 30);
+    // The entry that old updaters are merged into is not the oldest one.
+    new["metadata"]["managedFields"][0]["manager"] = json!("a");
+    new["metadata"]["managedFields"][1]["manager"] = json!("ancient-changes");
+    patch::update_managed(Some(&old), &mut new, &Gvk::from_api_version("v1", "Widget"), "a", Operation::Update, "", NOW);
+    let entries = val::list_at(&new, &["metadata", "managedFields"]);
+    let owned: usize = entries.iter().map(|entry| entry["fieldsV1"]["f:spec"].as_object().unwrap().len()).sum();
+    assert_eq!((entries.len(), owned), (10, 30));
 }
 
 #[test]
