@@ -235,7 +235,9 @@ impl Hearing<'_> {
     async fn shown<'v>(&self, object: Option<&'v Value>, version: usize) -> Result<Option<Cow<'v, Value>>> {
         Ok(match object {
             None => None,
-            Some(object) if self.sub == SCALE => Some(Cow::Owned(scale::of(&scale::Paths::of(self.core, &self.target.row), object)?)),
+            Some(object) if self.sub == SCALE => {
+                Some(Cow::Owned(scale::for_admission(&scale::Paths::of(self.core, &self.target.row), object)))
+            }
             Some(object) if version == 0 => Some(Cow::Borrowed(object)),
             Some(object) => Some(Cow::Owned(self.translated(object, 0, version).await?)),
         })

@@ -168,6 +168,11 @@ pub(crate) fn of(paths: &Paths, parent: &Value) -> Result<Value> {
     Ok(scale_of(paths, parent, Some(paths.replicas(parent).ok_or_else(missing)?)))
 }
 
+/// The Scale that admission webhooks and policies see. A custom resource without replicas is shown with none, so that it can be scaled.
+pub(crate) fn for_admission(paths: &Paths, parent: &Value) -> Value {
+    scale_of(paths, parent, paths.replicas(parent))
+}
+
 fn scale_of(paths: &Paths, parent: &Value, replicas: Option<i64>) -> Value {
     let meta = &parent["metadata"];
     let mut shown = Map::new();

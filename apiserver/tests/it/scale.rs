@@ -93,3 +93,18 @@ async fn scale_apply_conflicts_with_the_owner_of_replicas() {
     assert_eq!(owners(&scaled, "selector"), ["ci Apply apps/v1 -"]);
     assert_eq!(s.patch(&format!("{path}?fieldManager=ci"), APPLY, &deployment).await.0, 409);
 }
+
+#[tokio::test]
+async fn admission_sees_the_scale_of_a_custom_resource_without_replicas() {
+    let s = start_with_widgets().await;
+    assert_eq!(s.post(WIDGETS, &widget("a", json!({}))).await.0, 201);
+    let group = "/apis/admissionregistration.k8s.io/v1";
+    let rule = json!({"apiGroups": ["example.com"], "apiVersions": ["*"], "operations": ["UPDATE"], "resources": ["widgets/scale"]});
+    let spec = json!({"matchConstraints": {"resourceRules": [rule]}, "validations": [{"expression": "object.spec.replicas < 5"}]});
+    assert_eq!(s.post(&format!("{group}/validatingadmissionpolicies"), &json!({"metadata": {"name": "p"}, "spec": spec})).await.0, 201);
+    let binding = json!({"metadata": {"name": "b"}, "spec": {"policyName": "p", "validationActions": ["Deny"]}});
+    assert_eq!(s.post(&format!("{group}/validatingadmissionpolicybindings"), &binding).await.0, 201);
+    let resize = async |replicas: i32| s.merge(&format!("{WIDGETS}/a/scale?dryRun=All"), &json!({"spec": {"replicas": replicas}})).await.0;
+    soon("the policy is enforced", async || resize(5).await == 422).await;
+    assert_eq!(resize(4).await, 200);
+}
