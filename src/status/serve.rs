@@ -4,11 +4,12 @@ use std::ops::RangeInclusive;
 use std::path::Path;
 use std::sync::{Arc, Weak};
 
-use axum::http::{StatusCode, header};
+use axum::http::{HeaderMap, StatusCode, header};
 use axum::routing::get;
 use axum::{Json, Router};
 use k8s_openapi::api::core::v1 as core;
 use kontiki_agents::Caches;
+use kontiki_base::metrics::Format;
 use kontiki_control::quantity;
 use kontiki_proto::store as pb;
 use kontiki_store::service::Service;
@@ -29,9 +30,10 @@ pub(crate) fn routes(store: &Arc<Service>, caches: Arc<Caches>) -> Router {
     let (reported, measured) = (Arc::downgrade(store), Arc::downgrade(store));
     let open = |store: &Weak<Service>| store.upgrade().ok_or(StatusCode::SERVICE_UNAVAILABLE);
     let status = move || async move { Ok::<_, StatusCode>(Json(gather(&*open(&reported)?, &caches).await)) };
-    let metrics = move || async move {
-        let media = [(header::CONTENT_TYPE, "application/openmetrics-text; version=1.0.0; charset=utf-8")];
-        open(&measured).map(|store| (media, store.metrics.text(&store.sample())))
+    let metrics = move |headers: HeaderMap| async move {
+        let format = Format::negotiate(headers.get(header::ACCEPT));
+        let media = [(header::CONTENT_TYPE, format.content_type())];
+        open(&measured).map(|store| (media, format.render(store.metrics.text(&store.sample()))))
     };
     page::route().route(report::PATH, get(status)).route("/metrics/store", get(metrics))
 }

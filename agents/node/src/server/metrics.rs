@@ -2,7 +2,8 @@
 
 use std::path::Path;
 
-use http::{Response, StatusCode};
+use http::{HeaderMap, Response, StatusCode, header};
+use kontiki_base::metrics::Format;
 use kontiki_proto::csi::VolumeUsage;
 use kontiki_proto::csi::volume_usage::Unit;
 use prometheus_client::collector::Collector;
@@ -18,7 +19,8 @@ use crate::cgroup::{self, CgroupDriver};
 use crate::lifecycle::{container, resources};
 use crate::{blocking, volumes};
 
-const CONTENT_TYPE: &str = "application/openmetrics-text; version=1.0.0; charset=utf-8";
+/// A page of metrics as OpenMetrics, or the message of a 500 response.
+type Encoded = Result<String, String>;
 
 type Labels = Vec<(&'static str, String)>;
 
@@ -67,13 +69,19 @@ fn put(row: &mut MetricEncoder<'_>, kind: MetricType, value: f64) -> std::fmt::R
     }
 }
 
-fn page(series: Vec<Series>) -> Response<Body> {
+fn page(series: Vec<Series>) -> Encoded {
     let mut registry = Registry::default();
     registry.register_collector(Box::new(Page(series)));
     let mut text = String::new();
-    match encode(&mut text, &registry) {
-        Ok(()) => typed(CONTENT_TYPE, text),
-        Err(e) => plain(StatusCode::INTERNAL_SERVER_ERROR, e.to_string()),
+    encode(&mut text, &registry).map(|()| text).map_err(|e| format!("cannot encode the metrics: {e}"))
+}
+
+/// Answers with a page in the format that the request's headers ask for.
+pub(super) fn respond(headers: &HeaderMap, page: Encoded) -> Response<Body> {
+    let format = Format::negotiate(headers.get(header::ACCEPT));
+    match page {
+        Ok(text) => typed(format.content_type(), format.render(text)),
+        Err(message) => plain(StatusCode::INTERNAL_SERVER_ERROR, message),
     }
 }
 
@@ -109,7 +117,7 @@ fn containers(rows: &[Row], labels: fn(&Row) -> Labels) -> Vec<Series> {
 }
 
 /// `/metrics`: of the agent itself. The usage of containers has always been here as well.
-pub(super) async fn own(shared: &Shared) -> Response<Body> {
+pub(super) async fn own(shared: &Shared) -> Encoded {
     // Without its runtime the agent still has something to say.
     let rows = usage::look(shared).await.inspect_err(|error| tracing::warn!(%error, "cannot read container stats; /metrics omits them"));
     let rows = rows.ok().map(|(rows, _)| rows);
@@ -158,7 +166,7 @@ async fn claims(shared: &Shared) -> Vec<Series> {
 }
 
 /// `/metrics/resource`: what `kubectl top` and the autoscaler's metrics server read.
-pub(super) async fn resource(shared: &Shared) -> Response<Body> {
+pub(super) async fn resource(shared: &Shared) -> Encoded {
     let looked = usage::look(shared).await;
     let failed = if looked.is_err() { 1.0 } else { 0.0 };
     let mut series = Vec::new();
@@ -222,11 +230,8 @@ fn long(row: &Row) -> Labels {
 }
 
 /// `/metrics/cadvisor`: usage, limits, throttling and traffic, with the labels that dashboards choose by.
-pub(super) async fn cadvisor(shared: &Shared) -> Response<Body> {
-    let (rows, _) = match usage::look(shared).await {
-        Ok(found) => found,
-        Err(e) => return plain(StatusCode::INTERNAL_SERVER_ERROR, format!("the runtime does not tell what its containers use: {e}")),
-    };
+pub(super) async fn cadvisor(shared: &Shared) -> Encoded {
+    let (rows, _) = usage::look(shared).await.map_err(|e| format!("cannot read container stats from the runtime: {e}"))?;
     let of = |value: fn(&Row) -> u64| rows.iter().map(move |row| (long(row), float(value(row))));
     let mut series = containers(&rows, long);
     series.extend([

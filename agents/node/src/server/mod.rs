@@ -157,9 +157,9 @@ async fn answer(shared: &Arc<Shared>, caller: &Caller, request: Request<Incoming
             let items: Vec<_> = shared.board.all().iter().map(|pod| json!(**pod)).collect();
             json_body(&json!({"kind": "PodList", "apiVersion": "v1", "metadata": {}, "items": items}))
         }
-        ["metrics"] => metrics::own(shared).await,
-        ["metrics", "resource"] => metrics::resource(shared).await,
-        ["metrics", "cadvisor"] => metrics::cadvisor(shared).await,
+        ["metrics"] => metrics::respond(request.headers(), metrics::own(shared).await),
+        ["metrics", "resource"] => metrics::respond(request.headers(), metrics::resource(shared).await),
+        ["metrics", "cadvisor"] => metrics::respond(request.headers(), metrics::cadvisor(shared).await),
         ["stats", "summary"] => summary::answer(shared).await,
         ["containerLogs", namespace, pod, container] => {
             let query = request.uri().query().unwrap_or_default();

@@ -310,7 +310,7 @@ async fn prometheus_finds_the_usual_series() {
     ];
     for (path, expected) in table {
         let (status, kind, text) = rig.ask(PROMETHEUS, path).await;
-        assert_eq!((status, kind.as_str()), (200, "application/openmetrics-text; version=1.0.0; charset=utf-8"), "{path}");
+        assert_eq!((status, kind.as_str()), (200, "text/plain; version=0.0.4; charset=utf-8"), "{path}");
         for series in expected {
             assert!(text.contains(series), "{path}: {series}: {text}");
         }
