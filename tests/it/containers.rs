@@ -1,7 +1,6 @@
 //! A cluster with real containers, and short words for what tests do with it.
 
-use std::os::unix::fs::MetadataExt as _;
-
+use kontiki_skip::have_root;
 use kontiki_tests::Cluster;
 use kontiki_tests::run::have;
 
@@ -13,8 +12,7 @@ impl Containers {
     /// `None` on a machine that cannot run any.
     pub(crate) fn start(nodes: u8) -> Option<Self> {
         let needs = ["containerd", "runc", "nft", "kubectl"];
-        if !std::fs::metadata("/proc/self").is_ok_and(|me| me.uid() == 0) || !needs.into_iter().all(have) {
-            eprintln!("SKIPPED: real containers need root and {}", needs.join(", "));
+        if !have_root() || !needs.into_iter().all(have) {
             return None;
         }
         let cluster = Cluster::start_with(1, nodes, &["--runtime", "cri"]);

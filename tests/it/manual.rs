@@ -5,7 +5,8 @@ use std::path::{Path, PathBuf};
 use std::process::Command;
 use std::time::Duration;
 
-use kontiki_tests::run::have;
+use kontiki_skip::skip;
+use kontiki_tests::run::{download, have};
 use kontiki_tests::{Cluster, python, run};
 
 const LIMIT: Duration = Duration::from_secs(150);
@@ -105,22 +106,21 @@ fn the_programs_for_grpc_clients_run() {
     go(&cluster);
 }
 
-/// gRPC for JavaScript, installed once and kept outside the tree; `None`, with a message, where that cannot be.
+/// gRPC for JavaScript, installed once and kept outside the tree; `None`, and the test is skipped, where that cannot be.
 fn node_modules() -> Option<PathBuf> {
-    let folder = python::cache()?.join("node");
+    let folder = python::cache().join("node");
     let modules = folder.join("node_modules");
     if !have("node") || !have("npm") {
         return None;
     }
-    if !modules.join("@grpc/proto-loader/package.json").is_file() {
-        std::fs::create_dir_all(&folder).ok()?;
-        let packages = ["@grpc/grpc-js@1.14.0", "@grpc/proto-loader@0.8.0"];
-        let made = run(
-            Command::new("npm").args(["install", "--silent", "--no-audit", "--no-fund", "--prefix"]).arg(&folder).args(packages),
-            LIMIT,
-        );
-        if !made.ok {
-            eprintln!("SKIPPED: npm cannot install gRPC: {}", made.err);
+    // npm writes this file last, so an installation that was killed does not count.
+    if !modules.join(".package-lock.json").is_file() {
+        std::fs::create_dir_all(&folder).expect("the cache is writable");
+        let mut npm = Command::new("npm");
+        npm.args(["install", "--loglevel=error", "--no-audit", "--no-fund", "--fetch-retries=0", "--prefix"]).arg(&folder);
+        npm.args(["@grpc/grpc-js@1.14.0", "@grpc/proto-loader@0.8.0"]);
+        if let Err(why) = download(&mut npm, python::DOWNLOAD_TIMEOUT) {
+            skip(format_args!("npm cannot install gRPC: {why}"));
             return None;
         }
     }
@@ -130,10 +130,11 @@ fn node_modules() -> Option<PathBuf> {
 /// With Debian's packages of Go, protoc and gRPC: its modules lie in a GOPATH of the system's.
 fn go(cluster: &Cluster) {
     const PACKAGES: &str = "/usr/share/gocode";
-    if !["go", "protoc", "protoc-gen-go", "protoc-gen-go-grpc"].iter().all(|tool| have(tool))
-        || !Path::new(PACKAGES).join("src/google.golang.org/grpc").is_dir()
-    {
+    if !["go", "protoc", "protoc-gen-go", "protoc-gen-go-grpc"].into_iter().all(have) {
         return;
+    }
+    if !Path::new(PACKAGES).join("src/google.golang.org/grpc").is_dir() {
+        return skip("golang-google-grpc-dev is not installed");
     }
     let reader = Reader::new(cluster, "go");
     let package = reader.folder.join("src/hello");
@@ -150,10 +151,6 @@ fn go(cluster: &Cluster) {
     std::fs::rename(source, package.join("hello.go")).expect("the program moves into its package");
     let path = format!("{}:{PACKAGES}", reader.folder.display());
     let mut go = Command::new("go");
-    go.args(["run", "hello"])
-        .env("GO111MODULE", "off")
-        .env("GOPATH", path)
-        .env("GOCACHE", python::cache().expect("a home").join("go"))
-        .env("GOFLAGS", "");
+    go.args(["run", "hello"]).env("GO111MODULE", "off").env("GOPATH", path).env("GOCACHE", python::cache().join("go")).env("GOFLAGS", "");
     reader.says_deleted(&mut go);
 }

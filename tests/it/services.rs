@@ -2,7 +2,6 @@
 
 #![allow(clippy::unwrap_used, reason = "a test that cannot go on fails here")]
 
-use std::os::unix::fs::MetadataExt as _;
 use std::process::Command;
 use std::time::Duration;
 
@@ -48,10 +47,6 @@ fn caller(cluster: &Cluster, node: &str) -> String {
     name
 }
 
-fn is_root() -> bool {
-    std::fs::metadata("/proc/self").is_ok_and(|me| me.uid() == 0)
-}
-
 pub(crate) fn leader_pid(cluster: &Cluster) -> String {
     let servers = cluster.state()["servers"].as_array().unwrap().len();
     let leads = |i: &usize| {
@@ -71,8 +66,7 @@ fn kill_the_leader(cluster: &Cluster) {
 #[test]
 fn a_service_answers_by_name_while_pods_and_the_leader_go() {
     let needs = ["containerd", "runc", "nft", "kubectl", "etcdctl"];
-    if !is_root() || !needs.into_iter().all(have) {
-        eprintln!("skipped: real containers need root and {}", needs.join(", "));
+    if !kontiki_skip::have_root() || !needs.into_iter().all(have) {
         return;
     }
     let cluster = Cluster::start_with(3, 2, &["--runtime", "cri"]);

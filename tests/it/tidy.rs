@@ -31,7 +31,8 @@ const MAY_IMPORT: &[(&str, &str, &[&str])] = &[
             "kontiki-apiserver",
         ],
     ),
-    ("kontiki-tests", "tests", &["kontiki-base", "kontiki-proto"]),
+    ("kontiki-skip", "tests/skip", &[]),
+    ("kontiki-tests", "tests", &["kontiki-base", "kontiki-proto", "kontiki-skip"]),
 ];
 
 /// The crates that compute and do nothing else, and what their manifests must not name.
@@ -185,6 +186,14 @@ fn nothing_is_left_for_later_without_saying_so() {
         }
     }
     assert_none("notes to nobody", &found);
+}
+
+/// A test that only prints that it was skipped counts as passed, also in CI.
+#[test]
+fn skipped_tests_are_declared_through_kontiki_skip() {
+    let printed = regex::Regex::new(r#"(?i)println!\(\s*"skip(ped|ping)\b"#).unwrap();
+    let files = all_rust_files().into_iter().filter(|(name, text)| !name.starts_with("tests/skip/") && printed.is_match(text));
+    assert_none("files that print a skip instead of calling kontiki_skip::skip", &files.map(|(name, _)| name).collect::<Vec<_>>());
 }
 
 /// What the API warns about as having no effect must have none: a node that reads a field acts on it.

@@ -72,7 +72,7 @@ END
 
 #[test]
 fn a_webhook_decides_fails_as_its_policy_says_and_does_not_keep_its_own_pod_from_starting() {
-    let Some(c) = (have("openssl") && std::path::Path::new("/usr/bin/python3").exists()).then(|| Containers::start(1)).flatten() else {
+    let Some(c) = (have("openssl") && have("/usr/bin/python3")).then(|| Containers::start(1)).flatten() else {
         return;
     };
     let mut shell = Command::new("sh");

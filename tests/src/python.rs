@@ -4,25 +4,34 @@ use std::path::{Path, PathBuf};
 use std::process::Command;
 use std::time::Duration;
 
-use crate::run::run;
+use kontiki_skip::skip;
+
+use crate::run::{download, run};
 
 const LIMIT: Duration = Duration::from_secs(150);
+
+/// Limit for one package manager. Two of them may run into it within one test, which nextest kills after six minutes.
+pub const DOWNLOAD_TIMEOUT: Duration = Duration::from_secs(100);
 
 /// What a client needs.
 const PACKAGES: &[&str] = &["grpcio==1.76.0", "grpcio-tools==1.76.0", "googleapis-common-protos==1.72.0"];
 
 /// Where things that take long to make are kept between runs.
-pub fn cache() -> Option<PathBuf> {
-    std::env::var_os("KONTIKI_CACHE").map(PathBuf::from).or_else(|| {
+///
+/// # Panics
+/// None of `KONTIKI_CACHE`, `XDG_CACHE_HOME` and `HOME` is set.
+pub fn cache() -> PathBuf {
+    let cache = std::env::var_os("KONTIKI_CACHE").map(PathBuf::from).or_else(|| {
         let home =
             std::env::var_os("XDG_CACHE_HOME").map(PathBuf::from).or_else(|| Some(PathBuf::from(std::env::var_os("HOME")?).join(".cache")));
         home.map(|home| home.join("kontiki"))
-    })
+    });
+    cache.expect("KONTIKI_CACHE, XDG_CACHE_HOME or HOME is set")
 }
 
-/// A Python that can `import grpc`; `None`, with a message, where there is none and none can be made.
+/// A Python that can `import grpc`; `None`, and the test is skipped, where there is none and none can be made.
 pub fn interpreter() -> Option<PathBuf> {
-    let venv = cache()?.join("python");
+    let venv = cache().join("python");
     let python = venv.join("bin/python");
     if python.is_file() && run(Command::new(&python).args(["-c", "import grpc, grpc_tools, google.rpc"]), LIMIT).ok {
         return Some(python);
@@ -32,12 +41,13 @@ pub fn interpreter() -> Option<PathBuf> {
     }
     let made = run(Command::new("python3").args(["-m", "venv", "--clear"]).arg(&venv), LIMIT);
     if !made.ok {
-        eprintln!("SKIPPED: python3 cannot make an environment: {}", made.err);
+        skip(format_args!("python3 cannot make a virtual environment: {}", made.err));
         return None;
     }
-    let installed = run(Command::new(&python).args(["-m", "pip", "install", "--quiet"]).args(PACKAGES), LIMIT);
-    if !installed.ok {
-        eprintln!("SKIPPED: pip cannot install grpcio: {}", installed.err);
+    let mut pip = Command::new(&python);
+    pip.args(["-m", "pip", "install", "--quiet", "--retries", "1"]).args(PACKAGES);
+    if let Err(why) = download(&mut pip, DOWNLOAD_TIMEOUT) {
+        skip(format_args!("pip cannot install grpcio: {why}"));
         return None;
     }
     Some(python)

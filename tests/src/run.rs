@@ -3,6 +3,8 @@
 use std::process::{Command, Stdio};
 use std::time::{Duration, Instant};
 
+pub use kontiki_skip::have;
+
 /// What a program said.
 #[derive(Clone, Debug)]
 pub struct Output {
@@ -31,8 +33,28 @@ impl Output {
 /// # Panics
 /// It cannot be started, or takes too long.
 #[track_caller]
-#[allow(clippy::disallowed_methods, reason = "a limit on a foreign program, not a seam of ours")]
 pub fn run(command: &mut Command, limit: Duration) -> Output {
+    let Some(output) = run_within(command, limit) else { panic!("{command:?} took longer than {limit:?}") };
+    output
+}
+
+/// Runs a package manager. When its registry cannot be reached it may hang as well as fail.
+///
+/// # Errors
+/// What it printed to standard error, or that it was killed after `limit`.
+#[track_caller]
+pub fn download(command: &mut Command, limit: Duration) -> Result<(), String> {
+    match run_within(command, limit) {
+        Some(output) if output.ok => Ok(()),
+        Some(output) => Err(output.err.trim().to_owned()),
+        None => Err(format!("no result within {limit:?}")),
+    }
+}
+
+/// Runs a command to its end; `None` if it was killed after `limit`.
+#[track_caller]
+#[allow(clippy::disallowed_methods, reason = "a limit on a foreign program, not a seam of ours")]
+fn run_within(command: &mut Command, limit: Duration) -> Option<Output> {
     let shown = format!("{command:?}");
     let mut child = command
         .stdin(Stdio::null())
@@ -52,11 +74,13 @@ pub fn run(command: &mut Command, limit: Duration) -> Output {
         if Instant::now() > deadline {
             let _ = child.kill();
             let _ = child.wait();
-            panic!("{shown} took longer than {limit:?}");
+            return None;
         }
         std::thread::sleep(Duration::from_millis(10));
     };
-    Output { ok: status.success(), out: out.join().expect("reading does not panic"), err: err.join().expect("reading does not panic") }
+    let out = out.join().expect("reading does not panic");
+    let err = err.join().expect("reading does not panic");
+    Some(Output { ok: status.success(), out, err })
 }
 
 fn read_all(from: &mut impl std::io::Read) -> String {
@@ -66,11 +90,15 @@ fn read_all(from: &mut impl std::io::Read) -> String {
     String::from_utf8_lossy(&bytes).into_owned()
 }
 
-/// Whether a program is on this machine. Tests that need one that is not say so and do nothing.
-pub fn have(program: &str) -> bool {
-    let found = std::env::var_os("PATH").is_some_and(|path| std::env::split_paths(&path).any(|dir| dir.join(program).is_file()));
-    if !found {
-        eprintln!("SKIPPED: {program} is not installed on this machine");
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn download_that_fails_or_hangs_is_an_error_and_no_panic() {
+        let limit = Duration::from_secs(60);
+        assert_eq!(download(&mut Command::new("true"), limit), Ok(()));
+        assert_eq!(download(Command::new("sh").args(["-c", "echo offline >&2; exit 1"]), limit), Err("offline".into()));
+        assert_eq!(download(Command::new("sleep").arg("600"), Duration::ZERO), Err("no result within 0ns".into()));
     }
-    found
 }

@@ -17,7 +17,7 @@ impl Kubectl {
     async fn start() -> Option<Self> {
         let found = Command::new("kubectl").args(["version", "--client"]).output().await;
         if found.is_err() {
-            eprintln!("no kubectl on this machine: passed over");
+            kontiki_skip::skip("kubectl is not installed");
             return None;
         }
         let server = Server::start().await;

@@ -144,7 +144,8 @@ mod tests {
     /// `None` where FUSE cannot be used.
     fn mounted() -> Option<(tempfile::TempDir, LossyFs)> {
         let dir = tempfile::tempdir().unwrap();
-        let fs = LossyFs::mount(&dir.path().join("mnt")).ok()?;
+        let fs = LossyFs::mount(&dir.path().join("mnt"));
+        let fs = fs.inspect_err(|error| kontiki_skip::skip(format_args!("cannot mount a FUSE file system: {error}"))).ok()?;
         Some((dir, fs))
     }
 

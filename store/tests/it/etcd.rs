@@ -31,7 +31,7 @@ impl Drop for Etcd {
 pub(crate) fn present() -> bool {
     let there = Path::new(ETCD).exists();
     if !there {
-        eprintln!("skipped: {ETCD} is not on this machine");
+        kontiki_skip::skip(format_args!("{ETCD} is not on this machine"));
     }
     there
 }

@@ -13,7 +13,7 @@ const ETCDCTL: &str = "/usr/bin/etcdctl";
 pub(crate) fn present() -> bool {
     let there = std::path::Path::new(ETCDCTL).exists();
     if !there {
-        eprintln!("skipped: {ETCDCTL} is not on this machine");
+        kontiki_skip::skip(format_args!("{ETCDCTL} is not on this machine"));
     }
     there
 }

@@ -27,14 +27,14 @@ impl Disk {
         let alone = unshare(CloneFlags::CLONE_NEWNS)
             .and_then(|()| mount(None::<&str>, "/", None::<&str>, MsFlags::MS_REC | MsFlags::MS_PRIVATE, None::<&str>));
         if let Err(error) = alone {
-            eprintln!("skipped: a file system in memory cannot be mounted here: {error}");
+            kontiki_skip::skip(format_args!("a file system in memory cannot be mounted here: {error}"));
             return None;
         }
         let size = format!("size={mib}m");
         match mount(Some("tmpfs"), dir.path(), Some("tmpfs"), MsFlags::empty(), Some(size.as_str())) {
             Ok(()) => Some(Self { dir }),
             Err(error) => {
-                eprintln!("skipped: a file system in memory cannot be mounted here: {error}");
+                kontiki_skip::skip(format_args!("a file system in memory cannot be mounted here: {error}"));
                 None
             }
         }

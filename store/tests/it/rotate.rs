@@ -166,7 +166,7 @@ async fn members_go_over_to_a_new_authority() {
 async fn etcdctl_comes_with_a_certificate() {
     const ETCDCTL: &str = "/usr/bin/etcdctl";
     if !Path::new(ETCDCTL).exists() {
-        eprintln!("skipped: {ETCDCTL} is not on this machine");
+        kontiki_skip::skip(format_args!("{ETCDCTL} is not on this machine"));
         return;
     }
     let (ours, strangers) = (Authority::new(), Authority::new());

@@ -6,7 +6,8 @@
 //! Nothing builds one package of the workspace alone: cargo compiles a crate anew for each set of features, and a package has others than all
 //! of them together.
 
-use std::path::Path;
+use std::io;
+use std::path::{Path, PathBuf};
 use std::process::{Command, ExitCode};
 use std::time::{Duration, Instant};
 
@@ -80,7 +81,8 @@ const RELEASE: &[(&str, Step)] = &[
     ("dead nodes", Step::Released(&["chaos", "sim", "--plan", "node-death", "--from", "1", "--seeds", "3", "--out", "target"])),
 ];
 
-const TESTS: &[&str] = &["nextest", "run", "--locked", "--workspace", "--no-fail-fast"];
+/// The final status names the tests that are marked `#[ignore]`.
+const TESTS: &[&str] = &["nextest", "run", "--locked", "--workspace", "--no-fail-fast", "--final-status-level", "skip"];
 const TESTS_WITHOUT_NEXTEST: &[&str] = &["test", "--locked", "--workspace", "--no-fail-fast"];
 
 /// Whole clusters: API servers, controllers, scheduler and nodes.
@@ -101,6 +103,24 @@ const FAULTS: &[&str] = &["chaos", "real", "--plan", "families", "--by-flags"];
 const YEARS: &[&str] = &["chaos", "real", "--plan", "years"];
 
 fn main() -> ExitCode {
+    match verify() {
+        Ok(code) => code,
+        Err(error) => {
+            eprintln!("verify: cannot keep the list of skipped tests in {}: {error}", skip_log().display());
+            ExitCode::FAILURE
+        }
+    }
+}
+
+/// Runs the steps, and then names the tests that could not run on this machine.
+fn verify() -> io::Result<ExitCode> {
+    std::fs::write(skip_log(), "")?;
+    let code = run_steps();
+    eprintln!("verify: {}", kontiki_skip::summary(&std::fs::read_to_string(skip_log())?));
+    Ok(code)
+}
+
+fn run_steps() -> ExitCode {
     let has_nextest = cargo(&["nextest", "--version"]).output().is_ok_and(|o| o.status.success());
     let mut times = Vec::new();
     let more = if std::env::args().nth(1).is_some_and(|word| word == "release") { RELEASE } else { &[] };
@@ -123,7 +143,7 @@ fn main() -> ExitCode {
 
 fn cargo(args: &[&str]) -> Command {
     let mut command = Command::new(std::env::var_os("CARGO").unwrap_or_else(|| "cargo".into()));
-    command.args(args);
+    command.args(args).env(kontiki_skip::LOG_VARIABLE, skip_log());
     // What `cargo run` has told this program of its own package: ring's build script would run again for it, and half of the workspace be
     // compiled anew, here and by the next cargo that somebody starts by hand.
     for (name, _) in std::env::vars_os() {
@@ -134,11 +154,20 @@ fn cargo(args: &[&str]) -> Command {
     command
 }
 
-/// The program of a profile. This one lies in the target folder's `debug`.
-fn kontiki(profile: &str, args: &[&str]) -> Command {
+/// Cargo's target directory. This program lies in its `debug`.
+fn target_dir() -> PathBuf {
     let me = std::env::current_exe().unwrap_or_default();
-    let target = me.parent().and_then(Path::parent).unwrap_or(Path::new("target"));
-    let mut command = Command::new(target.join(profile).join("kontiki"));
+    me.parent().and_then(Path::parent).unwrap_or(Path::new("target")).to_owned()
+}
+
+/// The file in which tests record that they were skipped.
+fn skip_log() -> PathBuf {
+    target_dir().join("skipped-tests.tsv")
+}
+
+/// The program of a profile.
+fn kontiki(profile: &str, args: &[&str]) -> Command {
+    let mut command = Command::new(target_dir().join(profile).join("kontiki"));
     command.args(args);
     command
 }

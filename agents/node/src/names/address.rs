@@ -48,7 +48,7 @@ mod tests {
     async fn the_agent_puts_the_address_on_its_node() {
         if nix::sched::unshare(nix::sched::CloneFlags::CLONE_NEWNET).is_err() || run("ip", &["link", "set", "lo", "up"], "").await.is_err()
         {
-            eprintln!("skipped: a network of its own needs root, and the program ip");
+            kontiki_skip::skip("a network of its own needs root, and the program ip");
             return;
         }
         let address = SocketAddr::from(([10, 96, 0, 10], 53));
@@ -60,7 +60,7 @@ mod tests {
         assert_eq!(open(address).await.unwrap_err().kind(), io::ErrorKind::AddrInUse);
         drop(held);
         if run("iptables", &["-w", "-P", "INPUT", "DROP"], "").await.is_err() {
-            eprintln!("skipped: the firewall needs the program iptables");
+            kontiki_skip::skip("the firewall needs the program iptables");
             return;
         }
         for _ in 0..2 {

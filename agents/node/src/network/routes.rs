@@ -80,9 +80,9 @@ mod tests {
         use std::os::fd::AsRawFd as _;
         let network = || unshare(CloneFlags::CLONE_NEWNET).ok().and_then(|()| std::fs::File::open("/proc/thread-self/ns/net").ok());
         let ip = async |commands: &str| run("ip", &["-batch", "-"], commands).await;
-        let [Some(a), Some(b), Some(router)] = [network(), network(), network()] else { return eprintln!("skipped: needs root") };
+        let [Some(a), Some(b), Some(router)] = [network(), network(), network()] else { return kontiki_skip::skip("needs root") };
         if ip("link add probe type vxlan id 1 dstport 1\n").await.is_err() {
-            return eprintln!("skipped: needs the program ip, and a kernel with VXLAN");
+            return kontiki_skip::skip("needs the program ip, and a kernel with VXLAN");
         }
         std::fs::write("/proc/sys/net/ipv4/ip_forward", "1").unwrap();
         let way = |n: u8| (format!("10.244.{n}.0/24"), format!("10.0.{n}.2"));

@@ -106,7 +106,7 @@ mod tests {
         if nix::sched::unshare(nix::sched::CloneFlags::CLONE_NEWNET).is_err()
             || run("iptables", &["-w", "-P", "FORWARD", "DROP"], "").await.is_err()
         {
-            eprintln!("skipped: a network of its own needs root, and the program iptables");
+            kontiki_skip::skip("a network of its own needs root, and the program iptables");
             return;
         }
         run("iptables", &["-w", "-A", "FORWARD", "-i", "lo", "-j", "DROP"], "").await.unwrap();

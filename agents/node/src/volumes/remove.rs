@@ -100,7 +100,7 @@ mod tests {
     #[tokio::test]
     async fn what_is_mounted_in_a_volume_stays_whole() {
         if !nix::unistd::geteuid().is_root() {
-            eprintln!("skipped: only root can mount");
+            kontiki_skip::skip("only root can mount");
             return;
         }
         let dir = tempfile::Builder::new().prefix("with space").tempdir().unwrap();

@@ -134,7 +134,7 @@ async fn changes_reach_a_pod_that_runs() {
 #[tokio::test]
 async fn secrets_are_on_no_disk() {
     if !nix::unistd::geteuid().is_root() {
-        eprintln!("skipped: only root can mount memory");
+        kontiki_skip::skip("only root can mount memory");
         return;
     }
     let rig = Rig::new(json!([

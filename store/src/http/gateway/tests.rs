@@ -150,7 +150,7 @@ fn plain(mut value: Value) -> Value {
 async fn etcds_own_gateway_says_the_same() {
     const ETCD: &str = "/usr/bin/etcd";
     if !std::path::Path::new(ETCD).exists() {
-        eprintln!("skipped: {ETCD} is not on this machine");
+        kontiki_skip::skip(format_args!("{ETCD} is not on this machine"));
         return;
     }
     let free = || std::net::TcpListener::bind("127.0.0.1:0").unwrap().local_addr().unwrap();

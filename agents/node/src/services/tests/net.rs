@@ -83,7 +83,7 @@ pub(super) struct Net {
 
 impl Net {
     pub(super) fn new() -> Option<Self> {
-        let skipped = || eprintln!("skipped: networks of its own need root, and the programs ip and nft");
+        let skipped = || kontiki_skip::skip("networks of its own need root, and the programs ip and nft");
         let nft = Command::new("nft").arg("--version").stdout(Stdio::null()).status().is_ok();
         let (Some(node), Some(one), Some(two), Some(outside), true) = (Space::new(), Space::new(), Space::new(), Space::new(), nft) else {
             skipped();
