@@ -8,7 +8,7 @@ use anyhow::{Context as _, Result, bail, ensure};
 use kontiki_proto::env::SystemEnv;
 use kontiki_proto::etcd::etcdserverpb::StatusRequest;
 use kontiki_proto::etcd::etcdserverpb::maintenance_client::MaintenanceClient;
-use kontiki_proto::machine::JoinRequest;
+use kontiki_proto::machine::{JoinRequest, Machine, Nothing};
 use serde_json::json;
 
 use super::setup::Setup;
@@ -58,6 +58,9 @@ pub(crate) async fn run(install: ServerInstallArgs, given: Settings) -> Result<(
         "the token is of another cluster, or older than the authorities: leave it out or, to leave this cluster, stop the server and delete {}",
         data_dir.display()
     );
+    if has_run && let Some(url) = &setup.join {
+        ensure_member(url, &installed, &store).await?;
+    }
     // A server that runs must not be restarted with files that it cannot use.
     let mut member = crate::store::config(&args.member, &args.tls, Arc::new(SystemEnv::new()))?;
     installed.secure(&mut member);
@@ -69,6 +72,30 @@ pub(crate) async fn run(install: ServerInstallArgs, given: Settings) -> Result<(
         invite(&setup, &installed)?;
     }
     Ok(())
+}
+
+/// Lets a server that has a store repeat its `--join` only if it is a member of the cluster at `url`.
+///
+/// The token cannot decide this: a restored cluster has the API CA of the cluster that the snapshot came from.
+async fn ensure_member(url: &str, installed: &Installed, store: &Path) -> Result<()> {
+    let remedy = format!(
+        "To join that cluster, stop this server, move {} away and repeat the command. To keep the data, leave out --join and --token",
+        store.display()
+    );
+    let mut cluster = Directory::trusting([url.to_owned()], &Leaf::ADMIN.client(&installed.dir)?)?;
+    let listed = cluster.ask(async |mut server| server.list(Nothing {}).await).await;
+    let listed = listed.with_context(|| format!("cannot check whether this server's store belongs to the cluster at {url}. {remedy}"))?;
+    let name = &installed.name;
+    let peer_address = address::authority(&installed.peer_url);
+    ensure!(
+        has_member(&listed.machines, name, peer_address),
+        "cannot join {url}: this server already has a store, and {name} at {peer_address} is not a member of that cluster. {remedy}"
+    );
+    Ok(())
+}
+
+fn has_member(machines: &[Machine], name: &str, peer_address: &str) -> bool {
+    machines.iter().any(|machine| machine.member.is_some() && machine.name == name && machine.address == peer_address)
 }
 
 /// Gives a machine without a store its place in a cluster.
@@ -197,4 +224,22 @@ fn invite(setup: &Setup, installed: &Installed) -> Result<()> {
         println!("{}", lines.join("\n"))
     }
     Ok(())
+}
+
+#[cfg(test)]
+mod tests {
+    use kontiki_proto::machine::Member;
+
+    use super::*;
+
+    #[test]
+    fn membership_needs_the_name_and_the_peer_address_of_a_server() {
+        let server = Machine { name: "c1".into(), address: "10.0.0.1:2380".into(), member: Some(Member::default()), ..Machine::default() };
+        let node = Machine { member: None, ..server.clone() };
+        assert!(!has_member(&[node], "c1", "10.0.0.1:2380"));
+        let machines = [server];
+        assert!(has_member(&machines, "c1", "10.0.0.1:2380"));
+        assert!(!has_member(&machines, "c2", "10.0.0.1:2380"));
+        assert!(!has_member(&machines, "c1", "10.0.0.2:2380"), "the snapshot was restored on another machine of the same name");
+    }
 }

@@ -120,6 +120,26 @@ fn a_cluster_with_a_witness_heals_and_is_restored_elsewhere() {
 }
 
 #[test]
+fn join_is_refused_while_a_server_has_the_store_of_the_cluster_before_the_restore() {
+    let [mut c1, mut c2, mut restored] =
+        [("c1", 1), ("c2", 2), ("restored", 3)].map(|(name, n)| Machine::new(name, &format!("127.25.6.{n}")));
+    let [join_old, _, _] = invitations(&c1.install("kontiki server install --backup-to backups").expect_ok());
+    c2.install(&join_old).expect_ok();
+    // A member may repeat its command.
+    c2.install(&join_old).expect_ok();
+    c1.until("ls backups", ".db\n");
+    let backup = c1.file(&format!("backups/{}", c1.run("ls backups").expect_ok().trim()));
+    c1.kill();
+
+    let [join_new, _, _] = invitations(&restored.install(&format!("kontiki server install --restore {backup}")).expect_ok());
+    refused(c2.install(&join_new), "is not a member of that cluster. To join that cluster, stop this server, move");
+
+    c2.kill();
+    std::fs::rename(c2.file("var/lib/kontiki/server/store"), c2.file("old-store")).unwrap();
+    c2.install(&join_new).expect_ok();
+}
+
+#[test]
 fn the_authorities_are_replaced_while_the_cluster_serves() {
     if !have("kubectl") {
         return;
