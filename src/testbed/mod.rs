@@ -27,6 +27,7 @@ mod tests;
 use std::net::IpAddr;
 use std::path::Path;
 use std::process::Command;
+use std::sync::{Arc, PoisonError, RwLock, RwLockReadGuard};
 
 pub(crate) use exec::TestbedError;
 pub(crate) use plan::{NodePlan, Plan};
@@ -36,6 +37,8 @@ pub(crate) use preflight::preflight;
 #[derive(Clone, Debug)]
 pub(crate) struct Testbed {
     plan: Plan,
+    /// Held shared while nodes are created or removed, and exclusively while containerd is restarted: on a half-made node it looks dead.
+    changes: Arc<RwLock<()>>,
 }
 
 impl Testbed {
@@ -45,7 +48,7 @@ impl Testbed {
     /// # Errors
     /// If there are more nodes than addresses, or the data directory is so deep that a socket in it could not be bound.
     pub(crate) fn plan(data_dir: &Path, nodes: usize) -> Result<Self, TestbedError> {
-        Ok(Self { plan: Plan::new(data_dir, nodes, &network::routes()?)? })
+        Ok(Self { plan: Plan::new(data_dir, nodes, &network::routes()?)?, changes: Arc::default() })
     }
 
     /// The decisions.
@@ -65,6 +68,7 @@ impl Testbed {
     /// # Errors
     /// The first step that failed, with the words of the tool that it used. What was made until then stays, for `down` or the next `up`.
     pub(crate) fn up(&self) -> Result<(), TestbedError> {
+        let _changing = self.begin_change();
         network::ensure_fabric(&self.plan)?;
         for node in &self.plan.nodes {
             node::ensure(&self.plan, node)?;
@@ -73,6 +77,23 @@ impl Testbed {
             tracing::warn!(%error, "pods will reach the cluster and this machine, and nothing beyond");
         }
         self.remove_surplus_nodes()
+    }
+
+    fn begin_change(&self) -> RwLockReadGuard<'_, ()> {
+        self.changes.read().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    /// Restarts containerd on every running node where it has died. Does nothing while nodes are being created or removed.
+    pub(crate) fn restart_dead_runtimes(&self) {
+        let Ok(_exclusive) = self.changes.try_write() else { return };
+        for index in network::node_indices(&self.plan.prefix) {
+            let node = self.plan.node(index);
+            match node::restart_dead_containerd(&node) {
+                Ok(true) => tracing::warn!(node = node.name, "containerd had exited and was restarted"),
+                Ok(false) => {}
+                Err(error) => tracing::error!(node = node.name, %error, "cannot restart containerd; retrying"),
+            }
+        }
     }
 
     /// Nodes of an earlier run that had more of them.
@@ -91,6 +112,7 @@ impl Testbed {
     /// # Errors
     /// The last thing that could not be removed; everything else has been tried.
     pub(crate) fn down(&self) -> Result<(), TestbedError> {
+        let _changing = self.begin_change();
         let mut outcome = Ok(());
         let mut indices = network::node_indices(&self.plan.prefix);
         indices.extend(cgroup::node_indices(&self.plan.prefix));
@@ -107,7 +129,7 @@ impl Testbed {
     /// # Errors
     /// As [`Testbed::down`].
     pub(crate) fn clean(data_dir: &Path) -> Result<(), TestbedError> {
-        Self { plan: Plan::new(data_dir, 0, "")? }.down()
+        Self { plan: Plan::new(data_dir, 0, "")?, changes: Arc::default() }.down()
     }
 
     /// The node with this index, counted from 0.
@@ -134,12 +156,14 @@ impl Testbed {
 
     /// Brings up a node beyond the planned ones, with the images of an archive.
     pub(crate) fn add_node(&self, index: usize, archive: &Path) -> Result<(), TestbedError> {
+        let _changing = self.begin_change();
         node::ensure(&self.plan, &self.place(index))?;
         import(&self.place(index), archive)
     }
 
     /// Removes it again. Its disk stays.
     pub(crate) fn remove_node(&self, index: usize) -> Result<(), TestbedError> {
+        let _changing = self.begin_change();
         node::remove(&self.place(index))
     }
 

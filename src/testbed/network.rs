@@ -1,15 +1,20 @@
 //! The bridge that joins the nodes, and the machine's leg on it.
 
+use std::io::ErrorKind;
+use std::path::Path;
 use std::process::Command;
 
-use super::exec::{TestbedError, ip, output};
+use super::exec::{TestbedError, at, ip, output};
 use super::plan::{NETWORKS, NodePlan, Plan};
 
 /// Where `ip netns` keeps its names.
 const NETNS_DIR: &str = "/run/netns";
 
+/// Exists while the mount on [`NETNS_DIR`] is one that a testbed caused. Like the mount, it does not survive a reboot.
+const NETNS_MOUNT_MARKER: &str = "/run/kontiki-mounted-netns";
+
 pub(super) fn netns_exists(name: &str) -> bool {
-    std::path::Path::new(NETNS_DIR).join(name).exists()
+    Path::new(NETNS_DIR).join(name).exists()
 }
 
 /// Indices of nodes with this prefix that have a network namespace.
@@ -26,6 +31,7 @@ pub(super) fn ensure_fabric(plan: &Plan) -> Result<(), TestbedError> {
     }
     remove_fabric(plan)?;
     refuse_taken_network(plan)?;
+    claim_mount(NETNS_DIR, NETNS_MOUNT_MARKER)?;
     ip(&format!("netns add {fabric}"))?;
     ip(&format!("-n {fabric} link set lo up"))?;
     ip(&format!("-n {fabric} link add br0 type bridge"))?;
@@ -72,22 +78,36 @@ fn refuse_taken_network(plan: &Plan) -> Result<(), TestbedError> {
 
 /// Removes bridge and leg. Fine if they are gone.
 pub(super) fn remove_fabric(plan: &Plan) -> Result<(), TestbedError> {
-    if std::path::Path::new("/sys/class/net").join(&plan.uplink).exists() {
+    if Path::new("/sys/class/net").join(&plan.uplink).exists() {
         ip(&format!("link del {}", plan.uplink))?;
     }
     if netns_exists(&plan.fabric) {
         ip(&format!("netns del {}", plan.fabric))?;
     }
-    forget_netns_mount();
-    Ok(())
+    release_mount(NETNS_DIR, NETNS_MOUNT_MARKER)
 }
 
-/// `ip netns add` mounts its directory onto itself when it is first used on a machine, and never unmounts it. If no name is left in it
-/// the mount has no purpose; if somebody else uses it at this moment the kernel refuses, and that is fine.
-fn forget_netns_mount() {
-    let empty = std::fs::read_dir(NETNS_DIR).is_ok_and(|mut entries| entries.next().is_none());
-    if empty && super::cgroup::is_mount_point(NETNS_DIR) {
-        let _ = output(Command::new("umount").arg(NETNS_DIR));
+/// The first `ip netns add` on a machine mounts its directory onto itself, and nothing unmounts it. Records that this mount will be ours.
+fn claim_mount(dir: &str, marker: &str) -> Result<(), TestbedError> {
+    if super::cgroup::is_mount_point(dir) { Ok(()) } else { at(marker, std::fs::write(marker, "")) }
+}
+
+/// Unmounts `dir` if a testbed caused the mount and no namespace is left in it.
+fn release_mount(dir: &str, marker: &str) -> Result<(), TestbedError> {
+    let is_empty = std::fs::read_dir(dir).is_ok_and(|mut entries| entries.next().is_none());
+    if !is_empty || !Path::new(marker).exists() {
+        return Ok(());
+    }
+    if super::cgroup::is_mount_point(dir)
+        && let Err(error) = output(Command::new("umount").arg(dir))
+    {
+        // Another process has just begun to use it. The marker stays, so the next `down` tries again.
+        tracing::debug!(dir, %error, "the directory of network namespaces stays mounted");
+        return Ok(());
+    }
+    match std::fs::remove_file(marker) {
+        Err(error) if error.kind() == ErrorKind::NotFound => Ok(()),
+        removed => at(marker, removed),
     }
 }
 
@@ -130,4 +150,37 @@ pub(super) fn remove_node(node: &NodePlan) -> Result<(), TestbedError> {
         ip(&format!("netns del {}", node.netns))?;
     }
     Ok(())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::super::cgroup::is_mount_point;
+    use super::*;
+
+    #[test]
+    fn netns_directory_is_unmounted_only_if_a_testbed_mounted_it() {
+        if !kontiki_skip::have_root() {
+            return;
+        }
+        for was_mounted in [false, true] {
+            let temp = tempfile::tempdir().unwrap();
+            let [dir, marker] = ["netns", "marker"].map(|name| temp.path().join(name).display().to_string());
+            std::fs::create_dir(&dir).unwrap();
+            let mount = || output(Command::new("mount").args(["--bind", &dir, &dir])).unwrap();
+            if was_mounted {
+                mount();
+            }
+            claim_mount(&dir, &marker).unwrap();
+            if !was_mounted {
+                mount();
+            }
+            release_mount(&dir, &marker).unwrap();
+            let is_mounted = is_mount_point(&dir);
+            if is_mounted {
+                output(Command::new("umount").arg(&dir)).unwrap();
+            }
+            assert_eq!(is_mounted, was_mounted);
+            assert!(!Path::new(&marker).exists());
+        }
+    }
 }

@@ -88,6 +88,15 @@ fn ensure_containerd(node: &NodePlan) -> Result<(), TestbedError> {
     wait_for(node, "containerd", answers)
 }
 
+/// Starts containerd again if it has died on a node that runs. Returns whether it had.
+pub(super) fn restart_dead_containerd(node: &NodePlan) -> Result<bool, TestbedError> {
+    let is_dead = holder_pid(node).is_some() && living(node, &containerd_file(node)).is_none();
+    if is_dead {
+        start_containerd(node)?;
+    }
+    Ok(is_dead)
+}
+
 fn make_directories(node: &NodePlan) -> Result<(), TestbedError> {
     for dir in
         [node.runtime_dir().join("log"), node.runtime_dir().join("certs.d"), node.pods_dir(), node.pod_logs_dir(), node.cni_conf_dir()]
@@ -174,7 +183,7 @@ pub(super) fn remove(node: &NodePlan) -> Result<(), TestbedError> {
     at(cni::DIR, cni::release())
 }
 
-/// Kills containerd alone, as a crash of it would. `up` starts it again.
+/// Kills containerd alone, as a crash of it would.
 #[cfg(test)]
 pub(super) fn kill_containerd(node: &NodePlan) -> Result<(), TestbedError> {
     let pid = living(node, &containerd_file(node)).ok_or_else(|| TestbedError::NotRunning(node.name.clone()))?;

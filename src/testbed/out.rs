@@ -3,8 +3,11 @@
 //! Nobody comes in by this way. What is addressed to pods, to Services or to one link only never leaves.
 
 use std::collections::BTreeSet;
+use std::io::ErrorKind;
 use std::path::{Path, PathBuf};
 use std::process::Command;
+
+use nix::errno::Errno;
 
 use super::exec::{TestbedError, at, ip, output};
 use super::plan::Plan;
@@ -30,6 +33,14 @@ fn forwards(device: &str) -> bool {
     std::fs::read_to_string(forwarding(device)).is_ok_and(|text| text.trim() == "1")
 }
 
+/// Switches forwarding on or off for a device. Devices of containers and VPNs come and go, so one that has disappeared is not an error.
+fn set_forwarding(device: &str, enabled: bool) -> Result<(), TestbedError> {
+    match std::fs::write(forwarding(device), if enabled { "1" } else { "0" }) {
+        Err(error) if error.kind() == ErrorKind::NotFound || error.raw_os_error() == Some(Errno::ENODEV as i32) => Ok(()),
+        written => at(forwarding(device), written),
+    }
+}
+
 /// Devices by which the machine reaches anything, given its routes.
 fn outside(routes: &str) -> BTreeSet<String> {
     let device = |line: &str| line.split_whitespace().skip_while(|word| *word != "dev").nth(1).map(str::to_owned);
@@ -45,7 +56,7 @@ pub(super) fn open(plan: &Plan) -> Result<(), TestbedError> {
     nft(&rules(plan, &devices, forwards("all")))?;
     // Only these devices, if the machine is no router: the switch for all of them is its owner's.
     for device in devices.iter().chain([&plan.uplink]).filter(|device| !forwards(device)) {
-        at(forwarding(device), std::fs::write(forwarding(device), "1"))?;
+        set_forwarding(device, true)?;
     }
     let refused = firewall().is_some_and(|rules| {
         rules.contains("-P FORWARD DROP") || rules.contains("-A FORWARD -j REJECT") || rules.contains("-A FORWARD -j DROP")
@@ -69,7 +80,7 @@ pub(super) fn close(plan: &Plan) -> Result<(), TestbedError> {
     let others = tables.lines().any(|line| line.starts_with("table ip kt") && line.ends_with(TABLE));
     if !others && !forwards("all") {
         for device in outside(&ip("-4 route show")?) {
-            at(forwarding(&device), std::fs::write(forwarding(&device), "0"))?;
+            set_forwarding(&device, false)?;
         }
     }
     Ok(())
@@ -137,5 +148,10 @@ mod tests {
         for router in [false, true] {
             assert_eq!(rules(&plan, &devices, router).contains(others), !router);
         }
+    }
+
+    #[test]
+    fn forwarding_of_a_device_that_has_disappeared_is_not_an_error() {
+        set_forwarding("kt-no-device", false).unwrap();
     }
 }

@@ -47,7 +47,7 @@ fn an_archive_in_the_current_folder_is_found_from_a_node() {
 /// Runs the body with a planned testbed, and takes it down whatever happens.
 fn with_testbed(nodes: usize, body: impl FnOnce(&Testbed) + std::panic::UnwindSafe) {
     if let Err(missing) = preflight() {
-        eprintln!("skipped: {missing}");
+        kontiki_skip::skip(missing);
         return;
     }
     let dir = tempfile::tempdir().unwrap();
@@ -132,7 +132,7 @@ impl Drop for Beyond {
 fn nodes_reach_what_the_machine_reaches_with_its_address() {
     // In place of the machine's own network, with which it must not be confused. It is gone with the test's thread.
     if nix::sched::unshare(nix::sched::CloneFlags::CLONE_NEWNET).is_err() {
-        eprintln!("skipped: a network of its own needs root");
+        kontiki_skip::skip("a network of its own needs root");
         return;
     }
     exec::ip("link set lo up").unwrap();
@@ -164,6 +164,26 @@ fn a_second_up_adopts_and_a_crash_of_containerd_is_mended() {
         assert_eq!(node::holder_pid(testbed.node(0)), None);
         testbed.up().unwrap();
         assert_ne!(node::holder_pid(testbed.node(0)).unwrap(), before);
+    });
+}
+
+#[test]
+fn containerd_is_restarted_only_when_it_has_died() {
+    with_testbed(1, |testbed| {
+        testbed.up().unwrap();
+        let node = testbed.node(0);
+        let pid = || std::fs::read_to_string(node.runtime_dir().join("containerd.pid")).unwrap();
+        let first = pid();
+        testbed.restart_dead_runtimes();
+        assert_eq!(pid(), first);
+
+        node::kill_containerd(node).unwrap();
+        let is_back = (0..600).any(|_| {
+            std::thread::sleep(std::time::Duration::from_millis(50));
+            testbed.restart_dead_runtimes();
+            pid() != first && std::os::unix::net::UnixStream::connect(&node.cri_socket).is_ok()
+        });
+        assert!(is_back, "no new containerd listens");
     });
 }
 

@@ -39,6 +39,9 @@ use supervise::Book;
 /// Set for the process that `--detach` leaves behind.
 const DETACHED: &str = "KONTIKI_DETACHED";
 
+/// How often the supervisor checks that each node's containerd is alive.
+const RUNTIME_CHECK_INTERVAL: Duration = Duration::from_secs(1);
+
 /// Runs the command. All processes of the cluster send their traces to `otlp_endpoint`, if there is one.
 pub(crate) async fn run(args: &UpArgs, otlp_endpoint: Option<&str>) -> Result<()> {
     args.pool.check(args.nodes)?;
@@ -167,6 +170,7 @@ async fn serve(
             Err(e) => failed = Some(Err(e)),
         },
         () = signals.wait() => {}
+        broken = supervise_runtimes(testbed) => failed = Some(broken),
     }
     say(&format!("stopping {} agents and {} servers", agents.len(), servers.len()));
     let _ = stop.send(true);
@@ -175,6 +179,16 @@ async fn serve(
     join(servers).await;
     pool.close().await;
     failed.unwrap_or(Ok(()))
+}
+
+/// Restarts the containerd of any node on which it dies. Returns only if that panics.
+async fn supervise_runtimes(testbed: Option<&Testbed>) -> Result<()> {
+    let Some(testbed) = testbed else { return std::future::pending().await };
+    loop {
+        tokio::time::sleep(RUNTIME_CHECK_INTERVAL).await;
+        let testbed = testbed.clone();
+        tokio::task::spawn_blocking(move || testbed.restart_dead_runtimes()).await.context("restarting containerd panicked")?;
+    }
 }
 
 /// Says something to a terminal that may be gone.
