@@ -1,5 +1,6 @@
 //! The command line of `kontiki chaos`.
 
+use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 
@@ -7,11 +8,12 @@ use clap::{Args, Subcommand};
 use kontiki_proto::env::terminated;
 
 use crate::Tools;
+use crate::check::demands;
 use crate::fault::table::{self, FAULTS, In};
 use crate::plan::{Plan, builtin};
 use crate::real::args::{BenchArgs, RealArgs};
-use crate::real::verdict::Verdict;
 use crate::sim::cli::SimArgs;
+use crate::verdict::Verdict;
 
 /// `kontiki chaos`.
 #[derive(Debug, Args)]
@@ -32,15 +34,18 @@ pub enum World {
     /// Break simulated clusters: one seed is one cluster, one schedule of faults and one history, the same every time
     ///
     /// Exit code 0: everything held. 1: something was violated; the first line says how to see it again. 2: it could not be run, or was
-    /// interrupted: what had run by then is told.
+    /// interrupted: what had run by then is told. 3: no fault took effect in any run or, with --plan, in one of them.
     Sim(Box<SimArgs>),
     /// Run one seed of `sim` again, or a schedule from a file
+    ///
+    /// Exit code 0: everything held. 1: something was violated. 2: it could not be run. 3: no fault took effect.
     Replay(Box<crate::sim::cli::ReplayArgs>),
     /// One fault again and again: the table of what it costs
     Bench(BenchArgs),
     /// Judge a recorded run again
     ///
-    /// Exit code 0: nothing was violated. 1: something was.
+    /// Exit code 0: the run passed. 1: something was violated, or the run's command failed. 2: a fault did not prove that it took effect. 3: too
+    /// little happened, or the run did not end.
     Check(crate::check::cli::CheckArgs),
     /// Make the report of a recorded run again: a page, JSON, JUnit
     Report(crate::check::cli::ReportArgs),
@@ -51,11 +56,11 @@ pub enum World {
     Score(crate::mutants::score::ScoreArgs),
     /// List faults, plans, checks and planted bugs
     List,
-    /// Everything that is known of a fault: how it is done, how it heals, what proves it, what it needs
+    /// Describe a fault, a built-in plan, a check or a planted bug
     Explain {
-        /// Its name.
-        #[arg(value_name = "FAULT")]
-        fault: String,
+        /// Its name, as `list` prints it.
+        #[arg(value_name = "NAME")]
+        name: String,
     },
     /// Print the JSON schema of plan files
     Schema,
@@ -115,16 +120,16 @@ async fn dispatch(args: &ChaosArgs, tools: &Tools) -> anyhow::Result<u8> {
     let kept = |yes: bool| if yes { Verdict::Pass } else { Verdict::Violation }.code();
     match &args.world {
         World::Real(real) => return crate::real::run(real, tools).await,
-        World::Sim(args) => return Ok(kept(simulate(args)?)),
-        World::Replay(args) => return Ok(kept(tokio::task::block_in_place(|| crate::sim::cli::replay(args, tools.version))?)),
+        World::Sim(args) => return simulate(args).map(Verdict::code),
+        World::Replay(args) => return tokio::task::block_in_place(|| crate::sim::cli::replay(args, tools.version)).map(Verdict::code),
         World::Bench(bench) => return crate::real::bench::run(bench, tools).await.map(Verdict::code),
-        World::Check(args) => return Ok(kept(crate::check::cli::check(args)?)),
+        World::Check(args) => return crate::check::cli::check(args).map(Verdict::code),
         World::Report(args) => {
             crate::check::cli::report(args)?;
         }
         World::Score(args) => return Ok(kept(crate::mutants::arena::run(args, tools.version)?)),
         World::List => list(),
-        World::Explain { fault } => explain(fault)?,
+        World::Explain { name } => explain(name)?.iter().for_each(|line| println!("{line}")),
         World::Schema => println!("{}", serde_json::to_string_pretty(&Plan::schema())?),
         World::Plan { name } => print!("{}", Plan::find(name)?.to_yaml()),
         World::Doctor => return Ok(held(crate::real::doctor::run().await?)),
@@ -143,7 +148,7 @@ async fn dispatch(args: &ChaosArgs, tools: &Tools) -> anyhow::Result<u8> {
 }
 
 /// As [`crate::sim::cli::sim`], until Ctrl-C.
-fn simulate(args: &SimArgs) -> anyhow::Result<bool> {
+fn simulate(args: &SimArgs) -> anyhow::Result<Verdict> {
     let flag = Arc::new(AtomicBool::new(false));
     let told = Arc::clone(&flag);
     tokio::spawn(async move {
@@ -166,26 +171,65 @@ fn list() {
     crate::check::cli::list();
 }
 
-fn explain(fault: &str) -> anyhow::Result<()> {
-    let names: Vec<&str> = FAULTS.iter().map(|row| row.name).collect();
-    let Some(row) = table::row(fault) else { anyhow::bail!("there is no fault {fault:?}; there are: {}", names.join(", ")) };
+/// The lines that describe whatever `list` prints under this name.
+fn explain(name: &str) -> anyhow::Result<Vec<String>> {
+    if let Some(plan) = builtin::plan(name) {
+        let mut lines = vec![format!("{name}: {}", plan.about)];
+        let faults: BTreeSet<&str> = plan.schedule.iter().map(|entry| entry.fault.name()).collect();
+        for row in faults.into_iter().filter_map(table::row) {
+            if row.name != name {
+                lines.push(format!("its fault {}: {}", row.name, row.about));
+            }
+            lines.extend(explain_fault(row));
+        }
+        lines.push("the plan, as a file:".to_owned());
+        lines.extend(plan.to_yaml().lines().map(|line| format!("    {line}")));
+        return Ok(lines);
+    }
+    if let Some(mutant) = crate::mutants::find(name) {
+        return Ok(vec![
+            format!("{name}: {}", mutant.what),
+            format!("  origin     {}", mutant.origin),
+            format!("  site       {}", mutant.site),
+            format!("  caught by  {}", mutant.killers.join(", ")),
+        ]);
+    }
+    let predicate = demands(name);
+    anyhow::ensure!(!predicate.is_empty(), "there is no fault, plan, check or planted bug {name:?}; `kontiki chaos list` names them");
+    Ok(vec![format!("{name}: {predicate}")])
+}
+
+fn explain_fault(row: &table::Row) -> Vec<String> {
     let world = |world: In| match world {
         In::Yes => "yes".to_owned(),
         In::No(why) => format!("no: {why}"),
     };
-    println!("{}: {}", row.name, row.about);
-    println!("  simulated world   {}", world(row.sim));
-    println!("  real world        {}", world(row.real));
-    for (what, text) in [("how it is done", row.how), ("how it heals", row.heals), ("what proves it", row.proof)] {
-        if !text.is_empty() {
-            println!("  {what:<17} {text}");
-        }
-    }
     let needs: Vec<&str> = row.needs.iter().map(|need| need.about()).collect();
-    println!("  what it needs     {}", if needs.is_empty() { "nothing".to_owned() } else { needs.join("; ") });
-    if let Some(plan) = builtin::plan(row.name) {
-        println!("  the plan of its name, as a file:\n");
-        plan.to_yaml().lines().for_each(|line| println!("    {line}"));
+    let facts = [
+        ("simulated world", world(row.sim)),
+        ("real world", world(row.real)),
+        ("how it is done", row.how.to_owned()),
+        ("how it heals", row.heals.to_owned()),
+        ("what proves it", row.proof.to_owned()),
+        ("what it needs", if needs.is_empty() { "nothing".to_owned() } else { needs.join("; ") }),
+    ];
+    facts.into_iter().filter(|(_, text)| !text.is_empty()).map(|(what, text)| format!("  {what:<17} {text}")).collect()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::check::{CHECKS, Violation};
+
+    #[test]
+    fn explain_knows_every_name_that_list_prints() {
+        let checks = CHECKS.iter().map(|check| check.name).chain(Violation::CHECKS.iter().map(|(name, _)| *name));
+        let mutants = crate::mutants::CATALOGUE.iter().map(|mutant| mutant.id);
+        for name in builtin::names().into_iter().chain(checks).chain(mutants) {
+            assert!(explain(name).unwrap()[0].starts_with(&format!("{name}: ")), "{name}");
+        }
+        let leader_kill = explain("leader-kill").unwrap().join("\n");
+        assert!(leader_kill.contains("its fault crash") && leader_kill.contains("what proves it"), "{leader_kill}");
+        assert!(explain("no-such-thing").is_err());
     }
-    Ok(())
 }

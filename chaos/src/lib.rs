@@ -15,6 +15,7 @@
 //! | [`fault`] | the vocabulary of faults, and the table of what is known of each |
 //! | [`measure`], [`recovery`] | what each fault cost: the store, and workloads |
 //! | [`mutants`] | planted bugs, and the score of the harness that must find them |
+//! | [`verdict`] | what a run proved, and the exit code that says so |
 //! | [`report`] | what a run is told as: a page, JSON, JUnit |
 
 pub mod check;
@@ -29,6 +30,7 @@ pub mod real;
 pub mod recovery;
 pub mod report;
 pub mod sim;
+pub mod verdict;
 
 use std::net::SocketAddr;
 use std::path::{Path, PathBuf};

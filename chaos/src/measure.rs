@@ -2,7 +2,6 @@
 //! failed, events that were lost. All of it from the history, so that a recorded run can be measured again.
 
 use std::collections::BTreeMap;
-use std::fmt::Write as _;
 
 use serde::Serialize;
 
@@ -26,6 +25,12 @@ pub struct Row {
     pub at_s: f64,
     /// The longest time without an acknowledged write, from the last one before the fault on.
     pub write_gap_ms: f64,
+    /// When that time began and ended.
+    #[serde(skip)]
+    pub write_gap: (At, At),
+    /// The fault's id in the history; of a fault in several parts, that of the first.
+    #[serde(skip)]
+    pub fault: u32,
     /// Until another leader was seen; `None`: the leader stayed.
     pub leader_ms: Option<f64>,
     /// From the fault's end until every server was seen to follow or lead again, in no older term than another; `None`: not before the run
@@ -90,21 +95,43 @@ fn ms(ns: At) -> f64 {
     ns as f64 / 1e6
 }
 
-/// The longest time without an acknowledgement that touches `from..until`.
-pub fn longest_gap(acks: &[At], from: At, until: At) -> At {
-    let before = acks[..acks.partition_point(|at| *at <= from)].last().copied().unwrap_or(from);
-    let inside = acks[acks.partition_point(|at| *at <= from)..].iter().copied();
-    let mut last = before;
-    let mut longest = 0;
-    for at in inside {
-        longest = longest.max(at - last);
+/// The longest time without an acknowledgement that touches `from..until`: its beginning and its end.
+pub fn longest_gap(acks: &[At], from: At, until: At) -> (At, At) {
+    let (before, after) = acks.split_at(acks.partition_point(|at| *at <= from));
+    let longer = |a: (At, At), b: (At, At)| if b.1 - b.0 > a.1 - a.0 { b } else { a };
+    let mut last = before.last().copied().unwrap_or(from);
+    let mut longest = (last, last);
+    for &at in after {
+        longest = longer(longest, (last, at));
         last = at;
         // A gap that begins in the window counts whole; the first acknowledgement after the window ends it.
         if at >= until {
             return longest;
         }
     }
-    longest.max(until.saturating_sub(last))
+    longer(longest, (last, until.max(last)))
+}
+
+/// How many operations had each outcome.
+pub fn outcomes(history: &History) -> BTreeMap<&'static str, usize> {
+    let mut counts = BTreeMap::new();
+    for op in &history.ops {
+        let outcome = match &op.answer {
+            Answer::Written { .. } => "written",
+            Answer::Read { .. } => "read",
+            Answer::CompareFailed { .. } => "compare false",
+            Answer::NothingDeleted { .. } => "nothing deleted",
+            Answer::Did { .. } => "done",
+            Answer::Txn { .. } => "transaction",
+            Answer::Lease { .. } => "lease",
+            Answer::Compacted { .. } => "compacted",
+            Answer::Unknown { .. } => "unknown",
+            Answer::Refused { .. } if !op.answer.is_failure() => "condition false",
+            Answer::Refused { .. } => "refused",
+        };
+        *counts.entry(outcome).or_default() += 1;
+    }
+    counts
 }
 
 /// The cost of every fault that took effect.
@@ -119,11 +146,14 @@ pub fn rows(history: &History) -> Vec<Row> {
         let next = struck.get(index + 1).map_or(end, |next| next.fault.at);
         let until = next.min(healed.saturating_add(AFTERMATH)).min(end).max(fault.at);
         let within = |at: At| at >= fault.at && at <= until;
+        let write_gap = longest_gap(&acks, fault.at, until);
         rows.push(Row {
             label: label(fault).to_owned(),
             kind: fault.kind.clone(),
             at_s: fault.at as f64 / 1e9,
-            write_gap_ms: ms(longest_gap(&acks, fault.at, until)),
+            write_gap_ms: ms(write_gap.1 - write_gap.0),
+            write_gap,
+            fault: fault.id,
             leader_ms: new_leader(history, fault.at, until).map(|at| ms(at - fault.at)),
             service_ms: all_back(history, healed).map(|at| ms(at - healed)),
             failed: history.ops.iter().filter(|op| within(op.call) && op.answer.is_failure()).count(),
@@ -182,17 +212,36 @@ pub fn summarize(rows: &[Row]) -> Vec<Summary> {
     order.into_iter().map(summary).collect()
 }
 
+/// The table as text: a row of headings, and a row for each kind of fault. The terminal and the report both show these cells.
+pub fn table(summaries: &[Summary]) -> Vec<[String; 7]> {
+    let headings = [
+        "fault",
+        "n",
+        "without a write, ms (p50 / p99 / max)",
+        "new leader, ms",
+        "full service after heal, ms",
+        "failed requests",
+        "events lost",
+    ];
+    let row = |summary: &Summary| {
+        [
+            summary.label.clone(),
+            summary.n.to_string(),
+            summary.write_gap_ms.cell(),
+            summary.leader_ms.cell(),
+            summary.service_ms.cell(),
+            summary.failed.to_string(),
+            summary.lost.to_string(),
+        ]
+    };
+    std::iter::once(headings.map(str::to_owned)).chain(summaries.iter().map(row)).collect()
+}
+
 /// The table, in Markdown.
 pub fn markdown(summaries: &[Summary]) -> String {
-    let mut text = String::from(
-        "| fault | n | without a write, ms (p50 / p99 / max) | new leader, ms | full service after heal, ms | failed requests | events lost |\n\
-         |---|---|---|---|---|---|---|\n",
-    );
-    for s in summaries {
-        let (write, leader, service) = (s.write_gap_ms.cell(), s.leader_ms.cell(), s.service_ms.cell());
-        let _ = writeln!(text, "| {} | {} | {write} | {leader} | {service} | {} | {} |", s.label, s.n, s.failed, s.lost);
-    }
-    text
+    let mut lines: Vec<String> = table(summaries).iter().map(|cells| format!("| {} |\n", cells.join(" | "))).collect();
+    lines.insert(1, "|---|---|---|---|---|---|---|\n".to_owned());
+    lines.concat()
 }
 
 fn is_write(answer: &Answer) -> bool {
@@ -269,10 +318,10 @@ mod tests {
     #[test]
     fn gaps_are_measured_across_the_fault() {
         let acks = [10, 20, 90, 95, 300];
-        assert_eq!(longest_gap(&acks, 25, 100), 205, "the gap that begins in the window counts whole");
-        assert_eq!(longest_gap(&acks, 25, 92), 70, "from the last write before the fault");
-        assert_eq!(longest_gap(&acks, 96, 400), 205);
-        assert_eq!(longest_gap(&[], 5, 9), 4);
+        assert_eq!(longest_gap(&acks, 25, 100), (95, 300), "the gap that begins in the window counts whole");
+        assert_eq!(longest_gap(&acks, 25, 92), (20, 90), "from the last write before the fault");
+        assert_eq!(longest_gap(&acks, 96, 400), (95, 300));
+        assert_eq!(longest_gap(&[], 5, 9), (5, 9));
     }
 
     #[test]

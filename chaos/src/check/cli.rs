@@ -7,7 +7,9 @@ use clap::Args;
 
 use super::{CHECKS, Judge, Outcome, Verdict, judge};
 use crate::history::History;
+use crate::report::data::Data;
 use crate::report::files;
+use crate::verdict::Verdict as RunVerdict;
 
 /// `kontiki chaos check`.
 #[derive(Debug, Args)]
@@ -33,22 +35,30 @@ pub struct ReportArgs {
     pub out: Option<PathBuf>,
 }
 
-/// Runs the command. `true`: everything held.
+/// Runs the command. The verdict is that of the run's report.
 ///
 /// # Errors
 /// There is no history there, or it is damaged.
-pub fn check(args: &CheckArgs) -> Result<bool> {
+pub fn check(args: &CheckArgs) -> Result<RunVerdict> {
     let (history, outcomes) = read(&args.what)?;
     print!("{}", table(&outcomes));
     if let Some(dir) = &args.report {
         write(dir, &history, &outcomes)?;
     }
-    let failed = outcomes.iter().any(|o| !o.violations().is_empty());
-    if history.ended.is_none() {
-        println!("the harness was killed before the run ended: only what it had recorded was judged");
+    let data = Data::new(&history, &outcomes);
+    data.incomplete.iter().for_each(|reason| println!("incomplete: {reason}"));
+    if let Some(first) = &data.first {
+        println!("verdict: VIOLATED ({first})");
+        return Ok(RunVerdict::Violation);
     }
-    println!("verdict: {}", if failed { "VIOLATED" } else { "nothing was violated" });
-    Ok(!failed)
+    if data.incomplete.is_empty() {
+        println!("verdict: nothing was violated{}", if history.header.baseline { " (baseline: no faults were requested)" } else { "" });
+        return Ok(RunVerdict::Pass);
+    }
+    let has_unproved_fault = history.conclusion.is_some_and(|conclusion| !conclusion.unproved.is_empty());
+    let verdict = if has_unproved_fault { RunVerdict::Invalid } else { RunVerdict::Vacuous };
+    println!("verdict: {}", verdict.word());
+    Ok(verdict)
 }
 
 /// Runs the command.
@@ -127,9 +137,13 @@ mod tests {
         let dir = tempfile::tempdir().unwrap();
         let ask = Ask::Put { key: "k".into(), value: "v".into() };
         let op = Op { client: 0, member: 0, call: 1, ret: 2, ask, answer: Answer::Written { revision: 2 } };
-        let good = History { ops: vec![op], changes: vec![Change::put(2, "k", "v")], ended: Some(3), ..History::default() };
+        let get = Ask::Get { key: "k".into() };
+        let read = Op { call: 3, ret: 4, ask: get, answer: Answer::Read { revision: 2, found: Some(("v".into(), 2)) }, ..op.clone() };
+        let no_fault = History { ops: vec![op, read], changes: vec![Change::put(2, "k", "v")], ended: Some(5), ..History::default() };
+        let mut good = no_fault.clone();
+        good.header.baseline = true;
         let bad = History { changes: vec![], ..good.clone() };
-        for (history, holds) in [(good, true), (bad, false)] {
+        for (history, holds) in [(good, RunVerdict::Pass), (no_fault, RunVerdict::Vacuous), (bad, RunVerdict::Violation)] {
             history.write(dir.path()).unwrap();
             let args = CheckArgs { what: dir.path().into(), report: Some(dir.path().join("report")) };
             assert_eq!(check(&args).unwrap(), holds);

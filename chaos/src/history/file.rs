@@ -8,7 +8,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 use super::ops::{Answer, Ask, Op};
-use super::record::{Header, Record};
+use super::record::{Conclusion, Header, Record};
 use super::{At, History};
 
 /// The file in a run's folder.
@@ -105,9 +105,8 @@ fn at(record: &Record) -> Option<At> {
         Record::Heal(h) => Some(h.at),
         Record::Node(n) => Some(n.at),
         Record::Api(a) => Some(a.at),
-        Record::Header(_) | Record::Change(_) | Record::Fenced(_) | Record::Applied { .. } | Record::Final(_) | Record::Alarm { .. } => {
-            None
-        }
+        Record::Header(_) | Record::Change(_) | Record::Fenced(_) | Record::Applied { .. } => None,
+        Record::Final(_) | Record::Alarm { .. } | Record::Conclusion(_) => None,
     }
 }
 
@@ -222,6 +221,7 @@ impl Gather {
             Record::Fenced(write) => history.fenced.push(write),
             Record::Alarm { check, detail } => history.alarms.push((check, detail)),
             Record::End { at } => history.ended = Some(at),
+            Record::Conclusion(conclusion) => history.conclusion = Some(conclusion),
         }
     }
 
@@ -237,6 +237,18 @@ impl Gather {
         history.api.sort_by_key(|a| a.at);
         history.fenced.sort_unstable();
         history
+    }
+}
+
+impl Conclusion {
+    /// Appends it to the finished history in a run's folder.
+    ///
+    /// # Errors
+    /// There is no history there, or it cannot be written.
+    pub fn append(&self, dir: &Path) -> io::Result<()> {
+        let mut line = serde_json::to_vec(&Record::Conclusion(self.clone()))?;
+        line.push(b'\n');
+        File::options().append(true).open(dir.join(FILE))?.write_all(&line)
     }
 }
 
@@ -288,6 +300,7 @@ impl History {
             .chain(finals)
             .chain(nodes)
             .chain(alarms)
+            .chain(self.conclusion.clone().map(Record::Conclusion))
             .for_each(|r| recorder.record(r));
         match self.ended {
             Some(at) => recorder.finish(at).map(drop),

@@ -18,8 +18,8 @@ pub(crate) mod words;
 pub use file::{FileError, Recorder};
 pub use ops::{Answer, Ask, CONFLICT, Change, Compare, CompareOp, CompareTarget, LeaseAsk, Op, RangeAsk, Seen, Step, StepAnswer};
 pub use record::{
-    ApiFrame, ApiWatch, Fault, FaultOutcome, Fenced, Final, Frame, Header, Heal, NodeFact, NodeRecord, Record, Role, Sample, SeenEvent,
-    Watch, WatchAsk,
+    ApiFrame, ApiWatch, Conclusion, Fault, FaultOutcome, Fenced, Final, Frame, Header, Heal, NodeFact, NodeRecord, Record, Role, Sample,
+    SeenEvent, Watch, WatchAsk,
 };
 
 /// Nanoseconds on one monotonic clock since the run began: the same clock for all clients, members and faults.
@@ -62,6 +62,8 @@ pub struct History {
     pub alarms: Vec<(String, String)>,
     /// When the run ended; `None`: the harness was killed before.
     pub ended: Option<At>,
+    /// How the run was judged against its plan; `None` for simulations and for runs that did not end.
+    pub conclusion: Option<Conclusion>,
     /// Follows from [`Self::changes`].
     pub objects: Objects,
 }
@@ -106,6 +108,11 @@ impl History {
     /// When a fault ended; the end of the run if it never did.
     pub fn healed(&self, fault: &Fault) -> At {
         self.heals.iter().filter(|heal| heal.id == fault.id && heal.at >= fault.at).map(|heal| heal.at).min().unwrap_or_else(|| self.end())
+    }
+
+    /// Whether faults were requested and none took effect. Such a run never passes.
+    pub fn lacks_faults(&self) -> bool {
+        !self.header.baseline && !self.faults.iter().any(Fault::installed)
     }
 
     /// When the last fault had ended; 0 without faults.

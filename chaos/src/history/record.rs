@@ -72,6 +72,25 @@ pub enum Record {
         /// When.
         at: At,
     },
+    /// How the run was judged against its plan: the last record.
+    Conclusion(Conclusion),
+}
+
+/// The part of a verdict that needs the plan or the live cluster. It is recorded so that a report, and judging the run again, agree with
+/// what the run itself printed.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+pub struct Conclusion {
+    /// Violations of the plan's bounds, as the name of the check and what was seen.
+    pub violations: Vec<(String, String)>,
+    /// Faults that were tried without a proof that they took effect.
+    pub unproved: Vec<String>,
+    /// What happened less often than the plan requires.
+    pub vacuous: Vec<String>,
+    /// Checks that do not decide: the plan leaves them out, or they failed and the plan allows that.
+    pub excluded: Vec<String>,
+    /// The exit code of the user's command, if one ran.
+    pub command_exit_code: Option<u8>,
 }
 
 /// A write that was made under a term of leadership.
@@ -105,6 +124,8 @@ pub struct Header {
     pub mutant: String,
     /// Whether the observer watched every key, from the empty store on: then its changes have no gap in their revisions.
     pub observes_all: bool,
+    /// Whether no faults were requested. Any other run in which no fault took effect does not pass.
+    pub baseline: bool,
     /// Wall-clock time of the start, in milliseconds since the Unix epoch; 0 in a simulation.
     pub started_ms: i64,
 }

@@ -320,7 +320,7 @@ pub struct Coverage {
     pub writes: u64,
     /// Reads that were answered, at least.
     pub reads: u64,
-    /// Faults that provably took effect, at least; a plan without a schedule needs none.
+    /// Faults that provably took effect, at least. A plan with a schedule always needs one; a plan without one needs none.
     pub faults: u32,
     /// Changes of leader, at least.
     pub elections: u32,

@@ -1,17 +1,18 @@
 //! The flags of the commands of the real world.
 
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 
-use clap::Args;
+use anyhow::Context as _;
+use clap::{Args, ValueEnum as _};
 
-use crate::plan::Span;
+use crate::plan::{Span, builtin};
 
 /// `kontiki chaos real`.
 #[derive(Clone, Debug, Args)]
 pub struct RealArgs {
-    /// What happens: a built-in plan (`kontiki chaos list`), or a file
-    #[arg(long, value_name = "NAME|FILE", default_value = "leader-kill")]
-    pub plan: String,
+    /// What happens: a built-in plan (`kontiki chaos list`), or a file [default: leader-kill]
+    #[arg(long, value_name = "NAME|FILE")]
+    pub plan: Option<String>,
 
     /// How long faults are injected, instead of what the plan says: 60s, 10m
     #[arg(long, value_name = "TIME", value_parser = time)]
@@ -34,11 +35,11 @@ pub struct RealArgs {
     pub out: Option<PathBuf>,
 
     /// Keep the cluster's data folder, for a look at its logs
-    #[arg(long)]
+    #[arg(long, conflicts_with = "target")]
     pub keep: bool,
 
     /// Servers and nodes run this build of kontiki instead of the one that runs the harness
-    #[arg(long, value_name = "FILE")]
+    #[arg(long, value_name = "FILE", conflicts_with = "target")]
     pub program: Option<PathBuf>,
 
     /// Every second start of a server or node runs this earlier build: each restart is a rollback or an upgrade
@@ -49,7 +50,7 @@ pub struct RealArgs {
     #[arg(long, conflicts_with = "target")]
     pub by_flags: bool,
 
-    /// Run against the cluster of this kubeconfig instead of one of our own; faults are those of --allow
+    /// Run against the cluster of this kubeconfig instead of one of our own; faults are those of --allow, not of a plan
     #[arg(long, value_name = "KUBECONFIG")]
     pub target: Option<PathBuf>,
 
@@ -61,6 +62,43 @@ pub struct RealArgs {
     /// is the command's if it fails, else the verdict's
     #[arg(last = true, value_name = "COMMAND", conflicts_with = "target")]
     pub command: Vec<String>,
+}
+
+impl RealArgs {
+    /// The name or file of the plan for a cluster of our own.
+    pub fn plan_name(&self) -> &str {
+        self.plan.as_deref().unwrap_or("leader-kill")
+    }
+
+    /// The shell command that repeats the run with this seed. It leaves out `--out` and `--keep`, which do not change what happens.
+    ///
+    /// # Errors
+    /// A path cannot be made absolute, or a word cannot be quoted.
+    pub fn replay(&self, seed: u64) -> anyhow::Result<String> {
+        let path = |path: &Path| std::path::absolute(path).map(|path| path.display().to_string());
+        let plan = |plan: &String| if builtin::about(plan).is_some() { Ok(plan.clone()) } else { path(plan.as_ref()) };
+        let allowed: Vec<String> =
+            self.allow.iter().filter_map(Allow::to_possible_value).map(|value| value.get_name().to_owned()).collect();
+        let options = [
+            ("--plan", self.plan.as_ref().map(plan).transpose()?),
+            ("--target", self.target.as_deref().map(path).transpose()?),
+            ("--allow", (!allowed.is_empty()).then(|| allowed.join(","))),
+            ("--seed", Some(seed.to_string())),
+            ("--duration", self.duration.map(|span| span.to_string())),
+            ("--every", self.every.map(|span| span.to_string())),
+            ("--clients", self.clients.map(|clients| clients.to_string())),
+            ("--program", self.program.as_deref().map(path).transpose()?),
+            ("--earlier", self.earlier.as_deref().map(path).transpose()?),
+        ];
+        let mut words = vec!["kontiki", "chaos", "real"];
+        for (flag, value) in &options {
+            words.extend(value.iter().flat_map(|value| [*flag, value.as_str()]));
+        }
+        words.extend(self.by_flags.then_some("--by-flags"));
+        words.extend((!self.command.is_empty()).then_some("--"));
+        words.extend(self.command.iter().map(String::as_str));
+        shlex::try_join(words).context("cannot quote the command line")
+    }
 }
 
 /// What an operator allows on a running cluster.
@@ -110,8 +148,35 @@ fn time(text: &str) -> Result<Span, String> {
 }
 
 #[cfg(test)]
-mod tests {
+pub(super) mod tests {
+    use clap::Parser as _;
+
     use super::*;
+
+    #[derive(clap::Parser)]
+    struct Line {
+        #[command(flatten)]
+        args: RealArgs,
+    }
+
+    /// Parses what follows `kontiki chaos`.
+    pub(in super::super) fn parse(line: &str) -> RealArgs {
+        Line::try_parse_from(shlex::split(line).unwrap()).unwrap().args
+    }
+
+    #[test]
+    fn replay_command_parses_to_the_same_run() {
+        for line in [
+            "real --plan '/plans/my plan.yaml' --seed 9 --duration 90s --every 1500ms --clients 3 --program /a --earlier /b --by-flags -- sh -c 'echo \"$HOME\"; exit 1'",
+            "real --target /kubeconfig --allow drain,delete-pods --seed 9",
+        ] {
+            let args = parse(line);
+            let replay = args.replay(9).unwrap();
+            let again = parse(replay.strip_prefix("kontiki chaos ").unwrap());
+            assert_eq!(format!("{again:?}"), format!("{args:?}"), "{replay}");
+        }
+        assert_eq!(parse("real --plan pause --out dir").replay(4).unwrap(), "kontiki chaos real --plan pause --seed 4");
+    }
 
     #[test]
     fn times_are_lengths_or_seconds() {

@@ -4,11 +4,11 @@ use anyhow::{Context as _, Result};
 use serde::Serialize;
 
 use super::args::BenchArgs;
-use super::verdict::Verdict;
 use crate::Tools;
 use crate::fault::Fault;
 use crate::measure::{self, Row, Summary};
 use crate::plan::{Plan, Span, builtin};
+use crate::verdict::Verdict;
 
 /// What is written as JSON.
 #[derive(Serialize)]
@@ -45,7 +45,7 @@ fn plan(args: &BenchArgs) -> Result<Plan> {
 pub async fn run(args: &BenchArgs, tools: &Tools) -> Result<Verdict> {
     let plan = plan(args)?;
     let tools = &Tools { program: args.program.clone(), ..tools.clone() };
-    let outcome = super::execute(&plan, tools, None, false, &[]).await?;
+    let outcome = super::execute(&plan, tools, super::Invocation::default()).await?;
     outcome.findings.print(&plan, &outcome.history, &outcome.rows);
     let verdict = outcome.findings.verdict();
     if let Some(path) = &args.json {

@@ -21,11 +21,10 @@ mod scene;
 mod session;
 mod target;
 mod tool;
-pub mod verdict;
 mod views;
 mod world;
 
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -34,12 +33,13 @@ use kontiki_base::env::Env;
 use kontiki_proto::env::{SystemEnv, terminated};
 
 use crate::Tools;
+use crate::check;
 use crate::fault::Fault;
 use crate::history::History;
 use crate::measure::{self, Row};
 use crate::plan::{Plan, Span};
+use crate::verdict::{Findings, Verdict};
 use args::RealArgs;
-use verdict::{Findings, Verdict};
 
 /// For so long at most a command is beset with faults, unless --duration says otherwise.
 const WITH_GUEST: Span = Span(Duration::from_secs(3_600));
@@ -52,8 +52,19 @@ pub struct Outcome {
     pub rows: Vec<Row>,
     /// What was found.
     pub findings: Findings,
-    /// The exit code of the command that ran meanwhile.
-    pub guest: Option<u8>,
+}
+
+/// How a run was asked for, beside its plan.
+#[derive(Clone, Debug, Default)]
+pub struct Invocation {
+    /// The folder for the history and the report.
+    pub out: Option<PathBuf>,
+    /// Whether the cluster's data is kept.
+    pub keep: bool,
+    /// The user's command, which runs during the faults; empty if there is none.
+    pub command: Vec<String>,
+    /// The shell command that repeats the run.
+    pub replay: String,
 }
 
 /// The plan that the flags mean.
@@ -61,8 +72,10 @@ pub struct Outcome {
 /// # Errors
 /// There is no such plan, or it is not one.
 pub fn plan(args: &RealArgs) -> Result<Plan> {
-    let mut plan = Plan::find(&args.plan)?;
+    let mut plan = Plan::find(args.plan_name())?;
     if let Some(every) = args.every {
+        let repeats = plan.schedule.iter().any(|entry| entry.when.every.is_some());
+        anyhow::ensure!(repeats, "--every has no effect: the plan {} has no fault that repeats", plan.name);
         for when in plan.schedule.iter_mut().map(|e| &mut e.when).filter(|w| w.every.is_some()) {
             when.every = Some(crate::plan::Spread::just(every.0));
             when.first = None;
@@ -94,12 +107,10 @@ pub async fn run(args: &RealArgs, tools: &Tools) -> Result<u8> {
         anyhow::bail!("--earlier: there is no program {}", missing.display());
     }
     let tools = &Tools { program: args.program.clone(), earlier: args.earlier.clone(), by_flags: args.by_flags, ..tools.clone() };
-    let outcome = execute(&plan, tools, args.out.as_deref(), args.keep, &args.command).await?;
+    let invocation = Invocation { out: args.out.clone(), keep: args.keep, command: args.command.clone(), replay: args.replay(plan.seed)? };
+    let outcome = execute(&plan, tools, invocation).await?;
     outcome.findings.print(&plan, &outcome.history, &outcome.rows);
-    if let Some(code) = outcome.guest {
-        println!("the command {}", if code == 0 { "passed".into() } else { format!("FAILED with exit code {code}") });
-    }
-    Ok(outcome.guest.filter(|code| *code != 0).unwrap_or(outcome.findings.verdict().code()))
+    Ok(outcome.findings.exit_code())
 }
 
 /// Removes what dead runs left, and says so. A quiet one, before each run, leaves the folders that were to be kept.
@@ -125,7 +136,7 @@ pub async fn collect_garbage(quiet: bool) -> Result<bool> {
 ///
 /// # Errors
 /// The run could not be carried out.
-pub async fn execute(plan: &Plan, tools: &Tools, out: Option<&Path>, keep: bool, command: &[String]) -> Result<Outcome> {
+pub async fn execute(plan: &Plan, tools: &Tools, invocation: Invocation) -> Result<Outcome> {
     collect_garbage(true).await?;
     anyhow::ensure!(!plan.workload.rush, "only the simulated world has workload.rush; `kontiki demo scale` is its like with real pods");
     let unseen = plan.schedule.iter().filter_map(|e| e.when.event).find(|e| !e.in_real());
@@ -142,7 +153,7 @@ pub async fn execute(plan: &Plan, tools: &Tools, out: Option<&Path>, keep: bool,
         None => None,
     };
     let handle = runtime.as_ref().map_or_else(tokio::runtime::Handle::current, |r| r.handle().clone());
-    let session = session::run(plan.clone(), tools.clone(), env, prepared, out.map(Path::to_path_buf), keep, command.to_vec());
+    let session = session::run(plan.clone(), tools.clone(), env, prepared, invocation.clone());
     let mut session = handle.spawn(session);
     let outcome = tokio::select! {
         ended = &mut session => ended.context("the run panicked").and_then(|outcome| outcome),
@@ -161,7 +172,7 @@ pub async fn execute(plan: &Plan, tools: &Tools, out: Option<&Path>, keep: bool,
         Ok(outcome) => outcome,
         Err(e) => {
             // The session did not end the cluster itself.
-            let removed = tokio::task::spawn_blocking(move || scene.remove(keep)).await.context("cleaning up panicked")?;
+            let removed = tokio::task::spawn_blocking(move || scene.remove(invocation.keep)).await.context("cleaning up panicked")?;
             keeper.done();
             if let Err(left) = removed {
                 eprintln!("this is left on the machine: {left}");
@@ -169,18 +180,25 @@ pub async fn execute(plan: &Plan, tools: &Tools, out: Option<&Path>, keep: bool,
             return Err(e);
         }
     };
-    let rows = measure::rows(&outcome.history);
-    let mut findings = Findings::default();
-    let told = outcome.outcomes.clone();
-    findings.take(plan, outcome.outcomes);
-    findings.judge(plan, &outcome.history, &rows, outcome.elections, outcome.converged);
-    if let Some(out) = out {
+    let mut history = outcome.history;
+    let rows = measure::rows(&history);
+    let mut findings = Findings::after_command(outcome.guest);
+    findings.take(plan, outcome.outcomes.clone());
+    findings.judge(plan, &history, &rows, outcome.elections, &outcome.converged);
+    if let Some(out) = &invocation.out {
         write(out, "plan.yaml", plan.to_yaml().as_bytes())?;
         write(out, "measurements.json", &serde_json::to_vec_pretty(&rows)?)?;
-        crate::report::files::write(out, &outcome.history, &told)
-            .with_context(|| format!("cannot write the report into {}", out.display()))?;
+        write_report(out, &mut history, &outcome.outcomes, &findings)?;
     }
-    Ok(Outcome { history: outcome.history, rows, findings, guest: outcome.guest })
+    Ok(Outcome { history, rows, findings })
+}
+
+/// Adds the verdict to the history in a run's folder, and writes the report there.
+fn write_report(out: &Path, history: &mut History, outcomes: &[check::Outcome], findings: &Findings) -> Result<()> {
+    let appended = history.conclusion.insert(findings.conclusion()).append(out);
+    appended
+        .and_then(|()| crate::report::files::write(out, history, outcomes))
+        .with_context(|| format!("cannot write the report into {}", out.display()))
 }
 
 /// Writes a file into a run's folder.
@@ -209,4 +227,16 @@ pub async fn undo(what: &str, kubeconfig: &Path, name: &str) -> Result<()> {
 pub fn delay(by_ms: u64, jitter_ms: u64, hold_ms: u64, seed: u64) -> std::io::Result<()> {
     let ms = Duration::from_millis;
     delayer::run(ms(by_ms), ms(jitter_ms), ms(hold_ms), seed, || println!("delaying"))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::args::tests::parse;
+    use super::*;
+
+    #[test]
+    fn every_is_refused_for_a_plan_without_a_repeating_fault() {
+        assert!(plan(&parse("real --every 3s")).is_ok());
+        assert!(plan(&parse("real --plan calm --every 3s")).unwrap_err().to_string().contains("no effect"));
+    }
 }

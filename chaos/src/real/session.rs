@@ -1,6 +1,5 @@
 //! One run, from the first process to the last record.
 
-use std::path::PathBuf;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
@@ -19,7 +18,7 @@ use super::net::Net;
 use super::scene::Scene;
 use super::views::{self, Views};
 use super::world::{Lacks, World};
-use super::{guest, progress};
+use super::{Invocation, guest, progress};
 use crate::Tools;
 use crate::check::{self, Outcome};
 use crate::fault::Fault;
@@ -30,6 +29,7 @@ use crate::load::observer::Observer;
 use crate::load::pods::Pods;
 use crate::load::{lease, watch};
 use crate::plan::{Event, Plan};
+use crate::verdict::Convergence;
 
 /// A cluster must serve within this after its start.
 const START: Duration = Duration::from_secs(90);
@@ -58,7 +58,7 @@ pub(crate) struct Seen {
     /// Changes of leader.
     pub(crate) elections: usize,
     /// How long it took until everything was whole again.
-    pub(crate) converged: Option<Duration>,
+    pub(crate) converged: Convergence,
     /// The exit code of the command that ran meanwhile.
     pub(crate) guest: Option<u8>,
 }
@@ -72,9 +72,7 @@ pub(crate) async fn run(
     tools: Tools,
     env: Arc<dyn Env>,
     prepared: (Scene, Keeper, Option<Net>, Lacks),
-    out: Option<PathBuf>,
-    keep: bool,
-    command: Vec<String>,
+    Invocation { out, keep, command, replay }: Invocation,
 ) -> Result<Seen> {
     let (servers, nodes) = (plan.topology.servers, plan.topology.nodes);
     let place = if prepared.2.is_some() { "each in a network namespace" } else { "on loopback" };
@@ -87,7 +85,8 @@ pub(crate) async fn run(
         plan: plan.name.clone(),
         seed: plan.seed,
         commit: tools.version.to_owned(),
-        replay: format!("kontiki chaos real --plan {} --seed {}", plan.name, plan.seed),
+        replay,
+        baseline: plan.schedule.is_empty(),
         members: world.servers.iter().map(|s| s.name.clone()).collect(),
         started_ms: env.now_wall().0,
         // The observer leaves out what overload and guests write.
@@ -274,21 +273,22 @@ async fn tell(stage: Arc<Stage>, run: Arc<Run>, until: Duration, live: bool) {
 }
 
 /// Waits until every server serves and the Deployment is complete.
-async fn converge(stage: &Stage, run: &Run, views: &Views, pods: Option<Pods>) -> Option<Duration> {
+async fn converge(stage: &Stage, run: &Run, views: &Views, pods: Option<Pods>) -> Convergence {
     let start = run.env.now_mono();
-    for member in 0..stage.world.servers.len() {
+    for (member, server) in stage.world.servers.iter().enumerate() {
         if !views::serves(run.env.as_ref(), run, views, member, CONVERGE).await {
-            progress::say(&format!("{} does not serve {} s after the last fault", stage.world.servers[member].name, CONVERGE.as_secs()));
-            return None;
+            let seconds = CONVERGE.as_secs();
+            return Err(format!(
+                "{} does not serve {seconds} s after the last fault; the end of its log:\n{}",
+                server.name,
+                server.host.tail()
+            ));
         }
     }
-    if let Some(mut pods) = pods
-        && let Err(e) = pods.complete(run.env.as_ref(), CONVERGE).await
-    {
-        progress::say(&format!("{e:#}"));
-        return None;
+    if let Some(mut pods) = pods {
+        pods.complete(run.env.as_ref(), CONVERGE).await.map_err(|error| format!("{error:#}"))?;
     }
-    Some(run.env.now_mono().since(start))
+    Ok(run.env.now_mono().since(start))
 }
 
 /// Asks every member for the hash of its state as of one revision.

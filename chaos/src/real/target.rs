@@ -12,7 +12,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
-use anyhow::{Context as _, Result};
+use anyhow::{Context as _, Result, ensure};
 use kontiki_base::env::Env;
 use kontiki_proto::env::{SystemEnv, terminated};
 
@@ -21,12 +21,12 @@ pub(crate) use api::Cluster;
 use super::args::RealArgs;
 use super::keeper::Keeper;
 use super::scene::Scene;
-use super::verdict::{Findings, Verdict};
 use super::{measure, progress};
 use crate::history::{Header, Recorder};
 use crate::load::kv::Run;
 use crate::load::pods::Pods;
 use crate::plan::{KvLoad, Plan, Span};
+use crate::verdict::{Findings, Verdict};
 
 /// A namespace of a run begins with this.
 const NAMESPACE: &str = "kontiki-chaos-";
@@ -48,6 +48,7 @@ const EVERY: Duration = Duration::from_secs(15);
 /// # Errors
 /// The run could not be carried out.
 pub(crate) async fn run(args: &RealArgs, kubeconfig: &Path) -> Result<Verdict> {
+    check_faults(args)?;
     let env: Arc<dyn Env> = Arc::new(SystemEnv::new());
     let cluster = Cluster::open(kubeconfig)?;
     super::collect_garbage(true).await?;
@@ -73,6 +74,19 @@ pub(crate) async fn run(args: &RealArgs, kubeconfig: &Path) -> Result<Verdict> {
     }
     cleaned.with_context(|| format!("cannot delete the namespace {namespace}"))?;
     worked
+}
+
+/// Refuses flags that ask for faults which would not be injected.
+fn check_faults(args: &RealArgs) -> Result<()> {
+    if let Some(plan) = &args.plan {
+        ensure!(
+            plan == "calm" && args.allow.is_empty(),
+            "--plan {plan} cannot be used with --target: a plan's faults need a cluster that the harness started. Leave out --plan, and choose \
+             faults with --allow (delete-pods, drain, stop-agents)"
+        );
+    }
+    ensure!(args.every.is_none() || !args.allow.is_empty(), "--every has no effect with --target unless --allow names faults");
+    Ok(())
 }
 
 /// This program with these words.
@@ -102,6 +116,8 @@ async fn work(
         world: "real".into(),
         plan: plan.name.clone(),
         seed: plan.seed,
+        replay: args.replay(plan.seed)?,
+        baseline: args.allow.is_empty(),
         members: cluster.names(),
         started_ms: env.now_wall().0,
         ..Header::default()
@@ -123,20 +139,21 @@ async fn work(
     }
     let ground = faults::Ground { run: &run, cluster, keeper, kubeconfig, namespace, pods: pods.clone(), nodes };
     ground.inject(&plan, &args.allow, args.every.map_or(EVERY, |e| e.0)).await;
-    let converged = pods.complete(env.as_ref(), CONVERGE).await.ok();
+    let converged = pods.complete(env.as_ref(), CONVERGE).await.map_err(|error| format!("{error:#}"));
     run.stop.store(true, Ordering::Relaxed);
     while let Some(client) = clients.join_next().await {
         client.context("a client panicked")?;
     }
     load::changes(&run, cluster, namespace, begin).await.context("cannot read the changes of our namespace")?;
-    let history = run.recorder.finish(run.now()).context("the history is not complete on disk")?;
+    let mut history = run.recorder.finish(run.now()).context("the history is not complete on disk")?;
     let rows = measure::rows(&history);
-    let (mut findings, told) = (Findings::default(), load::judge(&history));
+    let outcomes = load::judge(&history);
+    let mut findings = Findings::default();
+    findings.take(&plan, outcomes.clone());
+    findings.judge(&plan, &history, &rows, 0, &converged);
     if let Some(out) = &args.out {
-        crate::report::files::write(out, &history, &told).with_context(|| format!("cannot write the report into {}", out.display()))?;
+        super::write_report(out, &mut history, &outcomes, &findings)?;
     }
-    findings.take(&plan, told);
-    findings.judge(&plan, &history, &rows, 0, converged);
     findings.print(&plan, &history, &rows);
     Ok(findings.verdict())
 }
@@ -151,7 +168,6 @@ fn plan(args: &RealArgs) -> Result<Plan> {
     plan.workload.kv.mix.delete = 0;
     // A cluster that is not ours may have a busy day: writes that are slow are measured, and judged only by what the operator asks for.
     plan.budget.mode = crate::plan::Mode::BeyondModel;
-    plan.expect.coverage.faults = u32::from(!args.allow.is_empty());
     plan.validate()?;
     Ok(plan)
 }
@@ -166,5 +182,22 @@ pub(crate) async fn undo(what: &str, kubeconfig: &Path, name: &str) -> Result<()
         "namespace" => cluster.delete_namespace(name, &SystemEnv::new()).await,
         "cordon" => cluster.cordon(name, false).await,
         other => anyhow::bail!("{other:?} cannot be undone"),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::super::args::tests::parse;
+    use super::*;
+
+    #[test]
+    fn target_refuses_faults_that_it_would_not_inject() {
+        let check = |flags: &str| check_faults(&parse(&format!("real --target kubeconfig {flags}")));
+        for flags in ["--plan leader-kill", "--plan leader-kill --allow drain", "--plan calm --allow drain", "--every 5s"] {
+            assert!(check(flags).unwrap_err().to_string().contains("--allow"), "{flags}");
+        }
+        for flags in ["", "--plan calm", "--allow drain --every 5s"] {
+            check(flags).unwrap();
+        }
     }
 }

@@ -6,18 +6,28 @@ use std::fmt;
 use serde::Serialize;
 
 use crate::check::{self, CHECKS, Judge, Outcome, Verdict, Violation};
-use crate::history::{Answer, At, FaultOutcome, Header, History, Op, Role};
+use crate::history::{Answer, At, Conclusion, FaultOutcome, Header, History, Op, Role};
+use crate::measure::{self, Row};
 
 /// More operations than this are thinned out in the drawing; those that failed, have an unknown outcome or are accused stay.
 const DRAWN: usize = 12_000;
+
+/// The check that stands for whether enough happened in a run.
+pub(super) const COVERAGE: &str = "coverage";
 
 /// Everything that a report shows. Times are milliseconds since the run began.
 #[derive(Clone, Debug, Serialize)]
 pub struct Data {
     /// Which run.
     pub header: Header,
-    /// `pass`, `fail` or `incomplete`: no check failed, but one that matters saw nothing, or the harness was killed.
+    /// `pass`; `fail`: a check or the user's command failed; or `incomplete`: nothing failed, but the run proves too little.
     pub verdict: &'static str,
+    /// Why the run proves too little, if it does.
+    pub incomplete: Vec<String>,
+    /// The exit code of the user's command, if one ran.
+    pub command_exit_code: Option<u8>,
+    /// What each kind of fault cost, as the terminal prints it: a row of headings, then a row for each kind.
+    pub costs: Vec<[String; 7]>,
     /// The first violation, in a line.
     pub first: Option<String>,
     /// How long it was.
@@ -121,7 +131,7 @@ pub struct FaultRow {
     pub outcome: &'static str,
     /// Proof, reason, details.
     pub detail: String,
-    /// The longest time without an acknowledged write that touches it, from and to.
+    /// The longest time without an acknowledged write that it caused, from and to; of a fault in several parts, only on the first.
     pub gap: Option<(f64, f64)>,
 }
 
@@ -159,22 +169,6 @@ fn ms(at: At) -> f64 {
     (at as f64 / 100.0).round() / 10_000.0
 }
 
-fn name(answer: &Answer) -> &'static str {
-    match answer {
-        Answer::Written { .. } => "written",
-        Answer::Read { .. } => "read",
-        Answer::CompareFailed { .. } => "compare false",
-        Answer::NothingDeleted { .. } => "nothing deleted",
-        Answer::Did { .. } => "done",
-        Answer::Txn { .. } => "transaction",
-        Answer::Lease { .. } => "lease",
-        Answer::Compacted { .. } => "compacted",
-        Answer::Unknown { .. } => "unknown",
-        Answer::Refused { .. } if !answer.is_failure() => "condition false",
-        Answer::Refused { .. } => "refused",
-    }
-}
-
 fn outcome(op: &Op) -> &'static str {
     match op.answer {
         Answer::Unknown { .. } => "?",
@@ -183,57 +177,92 @@ fn outcome(op: &Op) -> &'static str {
     }
 }
 
-/// The longest time without an acknowledgement that touches `from..until`: from the last one before it, to the first one after it.
-pub fn longest_gap(acks: &[At], from: At, until: At) -> Option<(At, At)> {
-    let begin = acks.partition_point(|at| *at < from);
-    let mut last = if begin > 0 { acks[begin - 1] } else { from };
-    let mut longest: Option<(At, At)> = None;
-    for at in acks[begin..].iter().copied() {
-        if longest.is_none_or(|(a, b)| b - a < at - last) {
-            longest = Some((last, at));
-        }
-        last = at;
-        if at >= until {
-            return longest;
-        }
-    }
-    if until > last && longest.is_none_or(|(a, b)| b - a < until - last) {
-        longest = Some((last, until));
-    }
-    longest
-}
-
 impl Data {
     /// Computes what a report shows.
     pub fn new(history: &History, outcomes: &[Outcome]) -> Self {
-        let checks: Vec<CheckRow> = CHECKS.iter().map(|check| row(check.name, check.predicate, &check.judge, outcomes)).collect();
-        let failed = checks.iter().find_map(|row| row.violations.first());
-        let vacuous = checks.iter().any(|row| row.name == "linearizable" && row.verdict == "vacuous");
-        let verdict = match (failed, vacuous || history.ended.is_none()) {
-            (Some(_), _) => "fail",
-            (None, true) => "incomplete",
-            (None, false) => "pass",
-        };
-        let mut counts: BTreeMap<&'static str, usize> = BTreeMap::new();
-        for op in &history.ops {
-            *counts.entry(name(&op.answer)).or_default() += 1;
+        let mut checks: Vec<CheckRow> = CHECKS.iter().map(|check| row(check.name, check.predicate, &check.judge, outcomes)).collect();
+        if let Some(conclusion) = &history.conclusion {
+            checks.iter_mut().for_each(|row| row.conclude(conclusion));
+            checks.extend(conclusion.command_exit_code.map(command_row));
         }
+        let incomplete = incomplete(history, &checks);
+        if let Some(coverage) = checks.iter_mut().find(|row| row.name == COVERAGE && row.verdict != "fail" && !incomplete.is_empty()) {
+            coverage.verdict = "vacuous";
+            coverage.why = incomplete.join("; ");
+        }
+        let failed = checks.iter().find_map(|row| row.violations.first());
+        let verdict = match failed {
+            Some(_) => "fail",
+            None if incomplete.is_empty() => "pass",
+            None => "incomplete",
+        };
+        let costs = measure::rows(history);
         Self {
             header: history.header.clone(),
             verdict,
+            incomplete,
+            command_exit_code: history.conclusion.as_ref().and_then(|conclusion| conclusion.command_exit_code),
+            costs: measure::table(&measure::summarize(&costs)),
             first: failed.map(ToString::to_string),
             length: ms(history.end()),
             ended: history.ended.is_some(),
             members: lanes(history),
-            faults: faults(history),
+            faults: faults(history, &costs),
             ops: drawn(history, outcomes),
             total: history.ops.len(),
             clients: history.ops.iter().map(|op| op.client).collect::<BTreeSet<_>>().len(),
             rate: rate(history),
-            outcomes: counts,
+            outcomes: measure::outcomes(history),
             checks,
         }
     }
+}
+
+/// Why a run proves too little to pass.
+fn incomplete(history: &History, checks: &[CheckRow]) -> Vec<String> {
+    if let Some(conclusion) = &history.conclusion {
+        let unproved = conclusion.unproved.iter().map(|fault| format!("no proof of effect for {fault}"));
+        return unproved.chain(conclusion.vacuous.iter().cloned()).collect();
+    }
+    let reasons = [
+        (history.ended.is_none(), "the harness was killed before the run ended"),
+        (history.lacks_faults(), "no fault took effect"),
+        (checks.iter().any(|row| row.name == "linearizable" && row.verdict == "vacuous"), "no operation on the store could be judged"),
+    ];
+    reasons.into_iter().filter(|(applies, _)| *applies).map(|(_, reason)| reason.to_owned()).collect()
+}
+
+impl Example {
+    fn plain(rule: &'static str, demands: &'static str, detail: String) -> Self {
+        Self { rule, demands, detail, ops: Vec::new(), revisions: Vec::new(), times: Vec::new(), state: Vec::new() }
+    }
+}
+
+impl CheckRow {
+    /// Applies what the plan says of this check.
+    fn conclude(&mut self, conclusion: &Conclusion) {
+        if conclusion.excluded.iter().any(|name| name == self.name) {
+            self.verdict = "none";
+            self.why = match std::mem::take(&mut self.violations).first() {
+                Some(first) => format!("failed, but does not decide in this plan: {first}"),
+                None => "not judged in this plan".to_owned(),
+            };
+        }
+        for (_, detail) in conclusion.violations.iter().filter(|(name, _)| name == self.name) {
+            self.verdict = "fail";
+            self.why.clear();
+            self.violations.push(Example::plain(self.name, self.predicate, detail.clone()));
+        }
+    }
+}
+
+/// The user's command, as one more check.
+fn command_row(exit_code: u8) -> CheckRow {
+    let name = "command";
+    let predicate = "the command that ran during the faults exits with 0";
+    let failure = (exit_code != 0).then(|| Example::plain(name, predicate, format!("failed with exit code {exit_code}")));
+    let verdict = if failure.is_some() { "fail" } else { "pass" };
+    CheckRow { name, predicate, verdict, why: String::new(), counts: BTreeMap::new(), violations: failure.into_iter().collect() }
 }
 
 fn row(name: &'static str, predicate: &'static str, judge: &Judge, outcomes: &[Outcome]) -> CheckRow {
@@ -284,9 +313,7 @@ fn lanes(history: &History) -> Vec<Lane> {
     lanes
 }
 
-fn faults(history: &History) -> Vec<FaultRow> {
-    let mut acks: Vec<At> = history.ops.iter().filter(|op| crate::check::linear::is_write(&op.answer)).map(|op| op.ret).collect();
-    acks.sort_unstable();
+fn faults(history: &History, costs: &[Row]) -> Vec<FaultRow> {
     history
         .faults
         .iter()
@@ -297,7 +324,7 @@ fn faults(history: &History) -> Vec<FaultRow> {
                 FaultOutcome::Skipped { why } => ("skipped", why),
                 FaultOutcome::Indeterminate { why } => ("indeterminate", why),
             };
-            let gap = longest_gap(&acks, fault.at, healed).filter(|_| outcome == "installed");
+            let gap = costs.iter().find(|row| row.fault == fault.id).map(|row| row.write_gap);
             FaultRow {
                 kind: fault.kind.clone(),
                 from: ms(fault.at),
@@ -342,18 +369,4 @@ fn rate(history: &History) -> Vec<(f64, usize, usize, f64)> {
             (ms(n * slice), latencies.len(), bad, ms(p99))
         })
         .collect()
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn the_gap_of_a_fault_reaches_over_its_ends() {
-        let acks = [10, 20, 90, 95, 300];
-        assert_eq!(longest_gap(&acks, 25, 100), Some((95, 300)), "nobody wrote after 95");
-        assert_eq!(longest_gap(&acks, 25, 80), Some((20, 90)));
-        assert_eq!(longest_gap(&acks, 310, 400), Some((300, 400)));
-        assert_eq!(longest_gap(&[], 5, 9), Some((5, 9)));
-    }
 }

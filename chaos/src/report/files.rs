@@ -4,7 +4,7 @@ use std::fmt::Write as _;
 use std::io;
 use std::path::Path;
 
-use super::data::Data;
+use super::data::{COVERAGE, CheckRow, Data};
 use crate::check::{Outcome, judge};
 use crate::history::History;
 
@@ -68,10 +68,11 @@ fn escape(text: &str) -> String {
     out
 }
 
-/// JUnit: a failed check is a failure, a vacuous one is skipped.
+/// JUnit: a failed check is a failure, a vacuous one is skipped. A run that proves too little fails the test case `coverage`.
 pub fn junit(data: &Data) -> String {
-    let failures = data.checks.iter().filter(|c| c.verdict == "fail").count();
-    let skipped = data.checks.iter().filter(|c| matches!(c.verdict, "vacuous" | "none")).count();
+    let status = |check: &CheckRow| if check.name == COVERAGE && !data.incomplete.is_empty() { "fail" } else { check.verdict };
+    let failures = data.checks.iter().filter(|check| status(check) == "fail").count();
+    let skipped = data.checks.iter().filter(|check| matches!(status(check), "vacuous" | "none")).count();
     let name = format!("chaos {} {} seed {}", data.header.world, data.header.plan, data.header.seed);
     let mut out = String::from("<?xml version=\"1.0\" encoding=\"UTF-8\"?>\n");
     let put = |out: &mut String, line: std::fmt::Arguments<'_>| out.write_fmt(line).expect("a string takes all");
@@ -86,9 +87,9 @@ pub fn junit(data: &Data) -> String {
     );
     for check in &data.checks {
         put(&mut out, format_args!("  <testcase classname=\"chaos\" name=\"{}\">", escape(check.name)));
-        match check.verdict {
+        match status(check) {
             "fail" => {
-                let first = check.violations.first().map(ToString::to_string).unwrap_or_default();
+                let first = check.violations.first().map_or_else(|| check.why.clone(), ToString::to_string);
                 let all: Vec<String> = check.violations.iter().map(ToString::to_string).collect();
                 put(&mut out, format_args!("<failure message=\"{}\">{}</failure>", escape(&first), escape(&all.join("\n"))));
             }
@@ -105,12 +106,15 @@ pub fn junit(data: &Data) -> String {
 mod tests {
     use super::*;
     use crate::check::judge;
-    use crate::history::{Answer, Ask, Change, Header, Op};
+    use crate::history::{Answer, Ask, Change, Fault, FaultOutcome, Header, Heal, Op};
+    use crate::measure;
+    use crate::plan::{Plan, builtin};
+    use crate::verdict::{Findings, Verdict};
 
     fn history() -> History {
         let ask = Ask::Put { key: "k".into(), value: "</script><b>".into() };
         let op = Op { client: 0, member: 0, call: 1_000_000, ret: 2_000_000, ask, answer: Answer::Written { revision: 2 } };
-        let header = Header { plan: "a \"plan\"".into(), ..Header::default() };
+        let header = Header { plan: "a \"plan\"".into(), baseline: true, ..Header::default() };
         History { header, ops: vec![op], changes: vec![Change::put(2, "k", "other\u{1}")], ended: Some(3_000_000), ..History::default() }
     }
 
@@ -126,9 +130,107 @@ mod tests {
         assert!(!page.contains("http://") && !page.contains("https://"), "the page needs nothing else");
         let junit = read(JUNIT);
         assert!(
-            junit.contains("failures=\"1\"") && junit.contains("name=\"linearizable\"") && junit.contains("a &quot;plan&quot;"),
+            junit.contains("failures=\"1\"") && junit.contains("name=\"linearizable\"><failure") && junit.contains("a &quot;plan&quot;"),
             "{junit}"
         );
         assert!(!junit.contains('\u{1}'));
+    }
+
+    const SECOND: u64 = 1_000_000_000;
+
+    /// Correct writes at 1 s, 2.2 s and 6 s, and a crash from 2 s to 2.1 s.
+    fn good_history() -> History {
+        let mut history = History { ended: Some(10 * SECOND), ..History::default() };
+        for (revision, ret) in [(2, SECOND), (3, 2 * SECOND + SECOND / 5), (4, 6 * SECOND)] {
+            let value = format!("v{revision}");
+            history.changes.push(Change::put(revision, "k", value.clone()));
+            let ask = Ask::Put { key: "k".into(), value };
+            history.ops.push(Op { client: 0, member: 0, call: ret - 1, ret, ask, answer: Answer::Written { revision } });
+        }
+        let outcome = FaultOutcome::Installed { proof: "killed".into() };
+        history.faults.push(Fault { id: 1, at: 2 * SECOND, kind: "crash".into(), outcome, ..Fault::default() });
+        history.heals.push(Heal { id: 1, at: 2 * SECOND + SECOND / 10, ..Heal::default() });
+        history
+    }
+
+    /// A plan that asks for nothing but a fault.
+    fn lenient_plan() -> Plan {
+        let mut plan = builtin::plan("crash").unwrap();
+        plan.workload = Default::default();
+        plan.workload.kv.clients = 0;
+        plan
+    }
+
+    /// Judges a run as `chaos real` does. Returns the terminal's verdict, and the report that `chaos report` makes from the folder.
+    fn conclude(history: &History, plan: &Plan, converged: bool, command_exit_code: Option<u8>) -> (Verdict, Data) {
+        let dir = tempfile::tempdir().unwrap();
+        history.write(dir.path()).unwrap();
+        let mut findings = Findings::after_command(command_exit_code);
+        findings.take(plan, judge(history));
+        findings.judge(
+            plan,
+            history,
+            &measure::rows(history),
+            0,
+            &converged.then_some(std::time::Duration::ZERO).ok_or("server-1 is down".to_owned()),
+        );
+        findings.conclusion().append(dir.path()).unwrap();
+        let recorded = History::read(dir.path()).unwrap();
+        (findings.verdict(), Data::new(&recorded, &judge(&recorded)))
+    }
+
+    #[test]
+    fn report_fails_when_the_command_failed() {
+        let (_, passed) = conclude(&good_history(), &lenient_plan(), true, Some(0));
+        assert_eq!(passed.verdict, "pass", "{:?} {:?}", passed.first, passed.incomplete);
+        assert!(junit(&passed).contains("failures=\"0\""));
+        let (_, failed) = conclude(&good_history(), &lenient_plan(), true, Some(7));
+        assert_eq!(failed.verdict, "fail");
+        assert!(junit(&failed).contains("name=\"command\"><failure message=\"command: failed with exit code 7\">"), "{}", junit(&failed));
+    }
+
+    #[test]
+    fn report_fails_when_the_cluster_did_not_converge() {
+        let (verdict, data) = conclude(&good_history(), &lenient_plan(), false, None);
+        assert_eq!((verdict, data.verdict), (Verdict::Violation, "fail"));
+        assert_eq!(data.first.unwrap(), "converge: server-1 is down");
+    }
+
+    #[test]
+    fn report_does_not_pass_when_no_fault_took_effect() {
+        let mut history = good_history();
+        for (outcome, expected) in [
+            (FaultOutcome::Skipped { why: "no leader".into() }, Verdict::Vacuous),
+            (FaultOutcome::Indeterminate { why: "it answers".into() }, Verdict::Invalid),
+        ] {
+            history.faults[0].outcome = outcome;
+            let (verdict, data) = conclude(&history, &lenient_plan(), true, Some(0));
+            assert_eq!((verdict, data.verdict), (expected, "incomplete"));
+            assert!(junit(&data).contains("name=\"coverage\"><failure"), "{}", junit(&data));
+            // A simulation records no conclusion.
+            assert!(Data::new(&history, &[]).incomplete.contains(&"no fault took effect".to_owned()));
+        }
+    }
+
+    #[test]
+    fn report_passes_a_check_that_the_plan_allows_to_fail() {
+        let mut history = good_history();
+        history.changes.pop();
+        let mut plan = lenient_plan();
+        assert_eq!(conclude(&history, &plan, true, None).1.verdict, "fail");
+        plan.expect.may_break = builtin::plan("lying-fsync").unwrap().expect.may_break;
+        let (verdict, data) = conclude(&history, &plan, true, None);
+        assert_eq!((verdict, data.verdict), (Verdict::Pass, "pass"));
+    }
+
+    #[test]
+    fn report_shows_the_figures_of_the_terminal() {
+        let history = good_history();
+        let data = Data::new(&history, &[]);
+        // The longest gap begins after the fault has healed.
+        assert_eq!(data.faults[0].gap, Some((2_200.0, 6_000.0)));
+        assert_eq!(data.costs[1][2], "3800 / 3800 / 3800");
+        let terminal = measure::markdown(&measure::summarize(&measure::rows(&history)));
+        assert!(data.costs.iter().all(|row| terminal.contains(&row.join(" | "))), "{terminal}");
     }
 }

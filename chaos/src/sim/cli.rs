@@ -21,6 +21,7 @@ use crate::measure::{self, Row};
 use crate::plan::{Plan, Span};
 use crate::recovery::{self, Recovery};
 use crate::report::files;
+use crate::verdict::Verdict;
 
 /// `kontiki chaos sim`.
 #[derive(Clone, Debug, Args)]
@@ -136,11 +137,17 @@ struct Total {
     costs: Vec<Row>,
     recoveries: Vec<Recovery>,
     failed: Vec<String>,
+    /// Runs that violated nothing, but in which no fault took effect although some were requested.
+    vacuous: u64,
+    /// Runs for which no faults were requested.
+    baselines: u64,
 }
 
 impl Total {
     fn add(&mut self, outcome: &Outcome) {
         self.runs += 1;
+        self.vacuous += u64::from(outcome.violations.is_empty() && outcome.history.lacks_faults());
+        self.baselines += u64::from(outcome.history.header.baseline);
         self.simulated += outcome.simulated;
         self.events += outcome.events;
         self.elections += outcome.seen.elections;
@@ -186,7 +193,28 @@ impl Total {
             per(wall),
             per(cpu)
         );
-        println!("verdict: {} of {} runs held", self.runs - self.failed.len() as u64, self.runs);
+        if self.vacuous > 0 {
+            println!("VACUOUS            no fault took effect in {} runs; they do not count as held", self.vacuous);
+        }
+        if self.baselines > 0 {
+            println!("baseline           no faults were requested in {} runs", self.baselines);
+        }
+        println!("verdict: {} of {} runs held", self.held(), self.runs);
+    }
+
+    fn held(&self) -> u64 {
+        self.runs - self.failed.len() as u64 - self.vacuous
+    }
+
+    /// A seed may draw no fault by chance, and is then only not counted. A plan promises faults in every run.
+    fn verdict(&self, is_plan: bool) -> Verdict {
+        if !self.failed.is_empty() {
+            Verdict::Violation
+        } else if self.held() == 0 || (is_plan && self.vacuous > 0) {
+            Verdict::Vacuous
+        } else {
+            Verdict::Pass
+        }
     }
 }
 
@@ -204,7 +232,12 @@ fn plan_of(name: &str, time: Option<Duration>) -> anyhow::Result<Plan> {
 /// The command that runs a seed of a plan again.
 fn words_of_plan(seed: u64, plan: &str, time: Option<Duration>) -> String {
     let time = time.map(|time| format!(" --time {}s", time.as_secs())).unwrap_or_default();
-    format!("kontiki chaos replay {seed} --plan {plan}{time}")
+    format!("kontiki chaos replay {seed} --plan {}{time}", quoted(plan))
+}
+
+/// A word as a shell needs it. Only a word with a NUL byte cannot be quoted, and no argument has one.
+fn quoted(word: &str) -> String {
+    shlex::try_quote(word).map_or_else(|_| word.to_owned(), Into::into)
 }
 
 /// The schedule of a seed.
@@ -253,7 +286,9 @@ fn print_failure(again: &str, outcome: &Outcome) {
 
 fn read(file: &Path) -> anyhow::Result<Schedule> {
     let text = std::fs::read_to_string(file).with_context(|| format!("cannot read {}", file.display()))?;
-    serde_json::from_str(&text).with_context(|| format!("{} is not a schedule", file.display()))
+    let schedule: Schedule = serde_json::from_str(&text).with_context(|| format!("{} is not a schedule", file.display()))?;
+    // Shrinking leaves no fault in the schedule of a bug that needs none.
+    Ok(Schedule { baseline: schedule.faults.is_empty(), ..schedule })
 }
 
 fn write(file: &Path, schedule: &Schedule) -> anyhow::Result<()> {
@@ -283,7 +318,7 @@ fn regress(dir: &Path, interrupted: &AtomicBool, total: &mut Total) -> anyhow::R
         let outcome = run(&read(&file)?, false)?;
         total.add(&outcome);
         if !outcome.violations.is_empty() {
-            print_failure(&format!("kontiki chaos replay {}", file.display()), &outcome);
+            print_failure(&format!("kontiki chaos replay {}", quoted(&file.to_string_lossy())), &outcome);
             total.failed.push(format!("{}: {}", file.display(), why(&outcome)));
         }
     }
@@ -390,11 +425,11 @@ fn attend(work: &Arc<Work>, interrupted: &AtomicBool, env: &SystemEnv) -> anyhow
     Ok(true)
 }
 
-/// Runs many seeds. `true`: all held. Once `interrupted`, it tells what the runs until then came to.
+/// Runs many seeds. Once `interrupted`, it tells what the runs until then came to.
 ///
 /// # Errors
 /// The machine does not give what the runs need; or it was interrupted, and all had held.
-pub fn sim(args: &SimArgs, interrupted: &AtomicBool) -> anyhow::Result<bool> {
+pub fn sim(args: &SimArgs, interrupted: &AtomicBool) -> anyhow::Result<Verdict> {
     let env = SystemEnv::new();
     let first = if args.fresh { u64::try_from(env.now_wall().0).unwrap_or(0) } else { args.from };
     let (begun, cpu) = (env.now_mono(), cpu_time());
@@ -414,14 +449,14 @@ pub fn sim(args: &SimArgs, interrupted: &AtomicBool) -> anyhow::Result<bool> {
     if !whole && total.failed.is_empty() {
         bail!("interrupted: {} runs were done, {} seeds were asked for", total.runs, args.seeds);
     }
-    Ok(total.failed.is_empty())
+    Ok(total.verdict(args.plan.is_some()))
 }
 
-/// Runs one schedule again. `true`: it held.
+/// Runs one schedule again.
 ///
 /// # Errors
 /// There is no such schedule, or the machine does not give what the run needs.
-pub fn replay(args: &ReplayArgs, version: &str) -> anyhow::Result<bool> {
+pub fn replay(args: &ReplayArgs, version: &str) -> anyhow::Result<Verdict> {
     let (schedule, again) = match args.what.parse::<u64>() {
         Ok(seed) => match &args.plan {
             Some(plan) => (Schedule::from_plan(&Plan { seed, ..plan_of(plan, args.time)? })?, words_of_plan(seed, plan, args.time)),
@@ -430,7 +465,7 @@ pub fn replay(args: &ReplayArgs, version: &str) -> anyhow::Result<bool> {
                 (schedule_of(seed, time, args.nodes), words(seed, time, args.nodes))
             }
         },
-        Err(_) => (read(Path::new(&args.what))?, format!("kontiki chaos replay {}", args.what)),
+        Err(_) => (read(Path::new(&args.what))?, format!("kontiki chaos replay {}", quoted(&args.what))),
     };
     if args.schedule {
         println!("{}", serde_json::to_string_pretty(&schedule)?);
@@ -450,8 +485,12 @@ pub fn replay(args: &ReplayArgs, version: &str) -> anyhow::Result<bool> {
         println!("report: {}", dir.join(files::HTML).display());
     }
     if outcome.violations.is_empty() {
-        println!("verdict: held");
-        return Ok(true);
+        if outcome.history.lacks_faults() {
+            println!("verdict: VACUOUS (nothing was violated, but no fault took effect)");
+            return Ok(Verdict::Vacuous);
+        }
+        println!("verdict: held{}", if schedule.baseline { " (baseline: no faults were requested)" } else { "" });
+        return Ok(Verdict::Pass);
     }
     if !args.trace {
         println!("the last that happened:");
@@ -463,5 +502,5 @@ pub fn replay(args: &ReplayArgs, version: &str) -> anyhow::Result<bool> {
         write(file, &small)?;
         println!("{} of {} faults are left after {asked} more runs: {}", small.faults.len(), schedule.faults.len(), file.display());
     }
-    Ok(false)
+    Ok(Verdict::Violation)
 }

@@ -205,7 +205,15 @@ impl Schedule {
         faults.sort_by_key(|entry| entry.at_ms);
         let names = plan.schedule.iter().map(|entry| entry.label().to_owned()).collect();
         let beyond_model = plan.budget.mode == Mode::BeyondModel;
-        Ok(Self { seed: plan.seed, knobs: knobs(plan), run_ms: millis(run), beyond_model, faults, names })
+        Ok(Self {
+            seed: plan.seed,
+            knobs: knobs(plan),
+            run_ms: millis(run),
+            beyond_model,
+            faults,
+            baseline: plan.schedule.is_empty(),
+            names,
+        })
     }
 }
 

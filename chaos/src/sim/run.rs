@@ -118,6 +118,7 @@ async fn play(schedule: &Schedule, print: bool, scratch: PathBuf) -> Outcome {
         seed: schedule.seed,
         members: (0..world.hosts.len()).map(|n| format!("m{n}")).collect(),
         observes_all: true,
+        baseline: schedule.baseline,
         ..Header::default()
     };
     let recorder = Recorder::memory(header);

@@ -350,6 +350,9 @@ pub struct Schedule {
     pub beyond_model: bool,
     /// In order of their time.
     pub faults: Vec<Entry>,
+    /// Whether no faults were requested. Any other run in which no fault takes effect does not pass.
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub baseline: bool,
     /// What a plan calls its faults.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub names: Vec<String>,
@@ -390,7 +393,7 @@ impl Schedule {
             faults.push(Entry { at_ms, on, fault, for_ms: random.between(for_ms / 2, for_ms), part_of: None });
             at_ms += random.between(gap / 4, gap * 2);
         }
-        let mut schedule = Self { seed, knobs, run_ms, beyond_model: random.chance(100_000), faults, names: Vec::new() };
+        let mut schedule = Self { seed, knobs, run_ms, beyond_model: random.chance(100_000), faults, baseline: false, names: Vec::new() };
         if Stream::new(seed, "away", 0).chance(250_000) {
             schedule.miss_a_change();
         }

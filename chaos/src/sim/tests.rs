@@ -8,6 +8,7 @@ use super::kube::workloads::Workload;
 use super::run::{Outcome, run};
 use super::schedule::{Entry, Fault, Knobs, Schedule, Shape, Torn, Trigger, Who};
 use crate::check::kube;
+use crate::verdict::Verdict;
 
 const TIME: Duration = Duration::from_secs(3);
 
@@ -143,7 +144,23 @@ fn a_command_line() {
         Line::Sim(args) => super::cli::sim(&args, &AtomicBool::new(false)),
         Line::Replay(args) => super::cli::replay(&args, "test"),
     };
-    assert!(held.unwrap(), "something was violated");
+    assert_eq!(held.unwrap(), Verdict::Pass);
+}
+
+#[test]
+fn simulation_without_faults_passes_only_as_a_baseline() {
+    use clap::Parser as _;
+    let dir = tempfile::tempdir().unwrap();
+    let file = dir.path().join("plan.yaml");
+    let too_late = "[{when: {at: 30s}, fault: crash, for: 100ms}]";
+    for (schedule, expected) in [("[]", Verdict::Pass), (too_late, Verdict::Vacuous)] {
+        let plan =
+            format!("{{name: x, duration: 1s, topology: {{servers: 3}}, workload: {{kv: {{clients: 1, rate: 5}}}}, schedule: {schedule}}}");
+        std::fs::write(&file, plan).unwrap();
+        let line = ["chaos", "sim", "--seeds", "1", "--twice", "0", "--plan", file.to_str().unwrap()];
+        let Line::Sim(args) = Line::parse_from(line) else { unreachable!() };
+        assert_eq!(super::cli::sim(&args, &AtomicBool::new(false)).unwrap(), expected, "{schedule}");
+    }
 }
 
 /// What has run is told, and no other seed begins.
