@@ -17,7 +17,7 @@ use crate::lifecycle::spec;
 /// Threads that this thread starts afterwards share the namespace.
 fn enter_mount_namespace() -> bool {
     if unshare(CloneFlags::CLONE_NEWNS).is_err() {
-        eprintln!("skipped: a mount namespace needs root");
+        kontiki_skip::skip("a mount namespace needs root");
         return false;
     }
     mount(None::<&str>, "/", None::<&str>, MsFlags::MS_PRIVATE | MsFlags::MS_REC, None::<&str>).unwrap();
@@ -44,7 +44,7 @@ async fn hung_mount_stalls_only_the_pod_that_uses_it() {
         return;
     }
     let dir = tempfile::tempdir().unwrap();
-    let Ok(device) = std::fs::OpenOptions::new().read(true).write(true).open("/dev/fuse") else { return eprintln!("skipped: needs FUSE") };
+    let Ok(device) = std::fs::OpenOptions::new().read(true).write(true).open("/dev/fuse") else { return kontiki_skip::skip("needs FUSE") };
     let [hung, healthy] = ["hung", "healthy"].map(|name| dir.path().join(name));
     std::fs::create_dir(&hung).unwrap();
     std::fs::create_dir(&healthy).unwrap();
