@@ -160,6 +160,10 @@ impl Scheduler<'_> {
                 let devices = schedule::devices::give_back(&pod, &self.caches.snapshot().devices);
                 let deallocated = self.hands.carry_out(&devices).await.stopped.is_none();
                 let preempted = self.preempt(&pod, namespaces).await;
+                mutant!("M95", {
+                    let actions = Vec::from_iter(schedule::unscheduled_condition(&pod, &why, self.caches.env.now_wall()));
+                    self.hands.carry_out(&Plan { actions, ..Plan::default() }).await
+                });
                 // After the nomination: the informer's echo of an earlier status write would erase it from the snapshot.
                 self.reporter.report(pod, why);
                 if !(deallocated && preempted) {

@@ -204,7 +204,7 @@ impl Workshop {
     }
 
     async fn prepare_volumes(&self, job: &Job) -> Result<(), StepError> {
-        if self.runtime.simulated() {
+        if !self.runtime.needs_volumes() {
             return Ok(());
         }
         let made = volumes::prepare(&job.pod, &self.data_dir, &self.situation(job), &self.objects).await;
@@ -220,7 +220,7 @@ impl Workshop {
 
     /// Brings the files of config maps and secrets up to date. A failure is an event; the files stay as they are.
     pub async fn refresh_files(&self, job: &Job) {
-        if self.runtime.simulated() {
+        if !self.runtime.needs_volumes() {
             return;
         }
         if let Err(e) = volumes::refresh(&job.pod, &self.data_dir, &self.situation(job), &self.objects).await {

@@ -147,7 +147,9 @@ impl NodeSession for Sessions {
             return Err(Status::invalid_argument("Hello names no node"));
         }
         (self.shared.config.authorize)(&extensions, Caller::Node(&hello.node_name)).map_err(Status::permission_denied)?;
-        let client = self.shared.config.caches.client.as_node(&hello.node_name).map_err(|e| Status::invalid_argument(e.to_string()))?;
+        let server = &self.shared.config.caches.client;
+        let client = kontiki_base::mutant!("M94", server.as_node(&hello.node_name), Ok(server.as_manager("kubelet")));
+        let client = client.map_err(|e| Status::invalid_argument(e.to_string()))?;
         let open = Open::new(self.shared.clone())?;
         let (outbound, replies) = mpsc::channel(limits::NODE_SESSION_QUEUE);
         let session = Session { shared: self.shared.clone(), client, hello, outbound };

@@ -203,6 +203,33 @@ pub const CHECKS: &[Check] = &[
         judge: Judge::History(kube::devices::judge),
     },
     Check {
+        name: "K25",
+        predicate: "resumed watches: a REST client that is cut off after any event, and resumes from that event's resourceVersion, receives \
+                    every change",
+        judge: Judge::History(kube::rest_watch::judge),
+    },
+    Check {
+        name: "K26",
+        predicate: "fresh mounts: a running pod's ConfigMap and Secret files are at most 2 minutes behind, and its token has not expired",
+        judge: Judge::History(kube::mounts::judge),
+    },
+    Check {
+        name: "K27",
+        predicate: "terminal phase: a pod that is deleted on a node ends as Succeeded or Failed, and no pod has such a phase while one of its \
+                    containers runs",
+        judge: Judge::History(kube::phase::judge),
+    },
+    Check {
+        name: "K28",
+        predicate: "node restriction: nothing that a node may not change is changed with its credentials, through its session or the API",
+        judge: Judge::History(kube::node_restriction::judge),
+    },
+    Check {
+        name: "K29",
+        predicate: "no starvation: a pod that fits any node is bound within 2 s, however many pods that fit nowhere wait before it",
+        judge: Judge::History(kube::starvation::judge),
+    },
+    Check {
         name: "autoscale",
         predicate: "replicas stay within their autoscaler's bounds and do not fall within its window after they rose; no node is removed under \
                     a pod",

@@ -406,6 +406,33 @@ pub enum NodeFact {
         /// The addresses.
         addresses: Vec<String>,
     },
+    /// A file in a pod's ConfigMap or Secret volume has new content.
+    File {
+        /// The pod's uid.
+        uid: String,
+        /// The volume's name.
+        volume: String,
+        /// The file's name.
+        name: String,
+        /// What a container would read.
+        content: String,
+    },
+    /// A pod's projected volume has a new service account token.
+    Token {
+        /// The pod's uid.
+        uid: String,
+        /// When the token expires.
+        expires: At,
+    },
+    /// The node's credentials were used to try a change.
+    Attempt {
+        /// The store's key of the object.
+        key: String,
+        /// Text that is in the object if the change was stored; `None`: the attempt was to delete the object.
+        marker: Option<String>,
+        /// Whether a node may make this change.
+        allowed: bool,
+    },
 }
 
 /// A frame of a list, or of the watch that follows it, on the Kubernetes API.
@@ -413,6 +440,9 @@ pub enum NodeFact {
 pub struct ApiWatch {
     /// Which session: one informer of one client, across reconnects.
     pub session: u64,
+    /// Whether the client uses REST, and not gRPC.
+    #[serde(default)]
+    pub rest: bool,
     /// At which server.
     pub member: usize,
     /// When it came.
@@ -457,4 +487,6 @@ pub enum ApiFrame {
     Gone,
     /// The connection broke: the client resumes from what it saw.
     Closed,
+    /// The client dropped the connection right after an event, with whatever was still in it, and resumes from that event.
+    Cut,
 }

@@ -69,7 +69,7 @@ impl Session {
     }
 
     fn note(&self, frame: ApiFrame) {
-        self.run.recorder.record(Record::Api(ApiWatch { session: self.id, member: self.member, at: self.run.now(), frame }));
+        self.run.recorder.record(Record::Api(ApiWatch { session: self.id, rest: false, member: self.member, at: self.run.now(), frame }));
     }
 
     async fn follow(&mut self, client: &mut ResourcesClient<Channel>) -> Result<(), Status> {

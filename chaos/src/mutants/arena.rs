@@ -29,11 +29,13 @@ mod with_bugs {
 
     use super::ScoreArgs;
     use crate::history::{Header, History};
-    use crate::mutants::score::{Arena, Row, Trial, say, score};
+    use crate::mutants::score::{Arena, LONG_PLAN, LONG_RUN, Row, Setting, Trial, say, score};
     use crate::mutants::{Mutant, VARIABLE};
+    use crate::plan::Plan;
     use crate::report::files::keep;
-    use crate::sim::cli::{schedule_of, words};
+    use crate::sim::cli::schedule_of;
     use crate::sim::run::run as simulate;
+    use crate::sim::schedule::Schedule;
 
     /// Seeds of the simulation.
     struct Sim<'a> {
@@ -55,14 +57,18 @@ mod with_bugs {
             kontiki_base::mutant::set(number);
         }
 
-        fn trial(&mut self, seed: u64, nodes: u8) -> Result<Trial> {
+        fn trial(&mut self, seed: u64, setting: Setting) -> Result<Trial> {
+            let schedule = match setting {
+                Setting::Nodes(nodes) => schedule_of(seed, self.time, nodes),
+                Setting::LongRun => Schedule::from_plan(&Plan { seed, duration: LONG_RUN, ..Plan::find(LONG_PLAN)? })?,
+            };
             let before = cpu();
-            let outcome = simulate(&schedule_of(seed, self.time, nodes), false)?;
+            let outcome = simulate(&schedule, false)?;
             let mut broken: BTreeMap<String, String> = BTreeMap::new();
             for violation in outcome.violations {
                 broken.entry(violation.check.to_owned()).or_insert(violation.detail);
             }
-            let header = Header { commit: self.version.to_owned(), replay: words(seed, self.time, nodes), ..outcome.history.header };
+            let header = Header { commit: self.version.to_owned(), replay: setting.replay(seed, self.time), ..outcome.history.header };
             self.last = History { header, ..outcome.history };
             Ok(Trial { broken, cpu: cpu().saturating_sub(before) })
         }

@@ -20,6 +20,11 @@ impl Mutant {
     pub fn in_store(&self) -> bool {
         !self.killers.iter().all(|check| check.starts_with('K'))
     }
+
+    /// Whether it shows only after minutes, so that it must be looked for with the plan `long-running` and not in the schedules of seeds.
+    pub fn needs_long_run(&self) -> bool {
+        self.killers == ["K26"]
+    }
 }
 
 macro_rules! catalogue {
@@ -55,7 +60,7 @@ catalogue! {
     "M35" "apiserver/src/verbs/list.rs" "a list is answered from a cache that may lag behind what the client has seen", "Kubernetes #59848, #97294" => "K11";
     "M38" "agents/src/schedule.rs" "the scheduler forgets what it has bound until it sees it bound", "kube-scheduler's assumed pods" => "K2";
     "M39" "apiserver/src/sub/binding.rs" "a pod that has a node can be bound to another", "two schedulers" => "K1";
-    "M40" "agents/control/src/controllers/node/failover.rs" "a pod with an identity is replaced before its lease has run out", "failover without fencing" => "K3" | "K17";
+    "M40" "agents/control/src/controllers/node/failover.rs" "a pod with an identity is replaced before its lease has run out", "failover without fencing" => "K3" | "K17" | "K27";
     "M41" "agents/control/src/controllers/cluster/gc.rs" "an owner is known by its name: a new one of that name keeps the old one's dependents", "Kubernetes, garbage collector" => "K5" | "K4";
     "M42" "apiserver/src/sub/eviction.rs" "an eviction looks at its budget and does not spend it", "check, then act" => "K7";
     "M44" "store/mvcc/src/apply.rs" "the store does not ask under which term a controller writes", "leader election without fencing" => "K12";
@@ -86,7 +91,7 @@ catalogue! {
     "M71" "store/src/engine/memo.rs" "what is known of the state by heart misses deletions", "caches" => "replicas-equal" | "serializable" | "durable" | "prev";
     "M72" "agents/control/src/controllers/node/lifecycle.rs" "a new leader gives nodes no grace", "liveness in memory" => "K14";
     "M73" "agents/control/src/controllers/node/taint_eviction.rs" "a pod is evicted before its toleration ends", "Kubernetes' rule" => "K14";
-    "M74" "agents/node/src/fence.rs" "a node that is cut off lets a leased pod run on", "failover without fencing" => "K3" | "K17" | "K5";
+    "M74" "agents/node/src/fence.rs" "a node that is cut off lets a leased pod run on", "failover without fencing" => "K3" | "K17" | "K5" | "K27";
     "M75" "agents/control/src/controllers/workload/replicas.rs" "a replica on a silent node is deleted when it is replaced", "Kubernetes' rule" => "K6";
     "M76" "agents/control/src/controllers/policy/disruption.rs" "a budget counts pods that are being evicted as healthy", "disruption budgets" => "K7";
     "M77" "apiserver/src/verbs/quota.rs" "a quota is looked at and not charged", "check, then act" => "K16";
@@ -101,7 +106,13 @@ catalogue! {
     "M86" "agents/control/src/controllers/workload/statefulset/order.rs" "the first pod of a StatefulSet is never updated", "off by one" => "K23";
     "M87" "agents/control/src/schedule/devices/inventory.rs" "devices count as taken only when the informer says so", "check, then act" => "K24";
     "M88" "agents/control/src/controllers/device/release.rs" "a claim lets go of a pod that is still ending", "Kubernetes' rule" => "K24";
-    "M89" "apiserver/src/verbs/watch.rs" "a REST watch that resumes inside a transaction skips the rest of it", "lost watch events" => "K11";
+    "M89" "apiserver/src/verbs/watch.rs" "a REST watch that resumes inside a transaction skips the rest of it", "lost watch events" => "K25" | "K11";
+    "M90" "agents/node/src/sync/mod.rs" "mounted files are refreshed once, and then only if something else wakes the pod", "a timer that is not set again" => "K26";
+    "M91" "agents/node/src/volumes/prepare.rs" "a volume that cannot be refreshed freezes those after it", "an early return" => "K26";
+    "M92" "agents/node/src/lifecycle/outcome.rs" "a deleted pod gets no terminal phase", "the kubelet before 1.27" => "K27";
+    "M93" "agents/node/src/lifecycle/status.rs" "a pod is reported as Failed while its container is still stopping", "the kubelet's rule" => "K27";
+    "M94" "agents/src/session/mod.rs" "a node session writes with the server's identity", "confused deputy" => "K28";
+    "M95" "agents/src/schedule.rs" "the scheduler waits for the status write of each unschedulable pod", "head-of-line blocking" => "K29";
 }
 
 #[cfg(test)]

@@ -2,7 +2,7 @@
 //!
 //! First the same seeds run without any bug: a harness that accuses the innocent measures nothing.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
@@ -12,6 +12,7 @@ use serde::Serialize;
 
 use super::{CATALOGUE, Mutant, find};
 use crate::plan::Span;
+use crate::sim::cli::{words, words_of_plan};
 
 /// `kontiki chaos score`.
 #[derive(Debug, Args)]
@@ -62,15 +63,40 @@ pub struct Trial {
     pub cpu: Duration,
 }
 
+/// The kind of run in which a bug is looked for.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub enum Setting {
+    /// The schedule of the seed, in a cluster with so many nodes; with none, in the store alone.
+    Nodes(u8),
+    /// The first [`LONG_RUN`] of the plan [`LONG_PLAN`].
+    LongRun,
+}
+
+/// The plan for bugs that show only after minutes.
+pub const LONG_PLAN: &str = "long-running";
+
+/// Long enough for the first token of that plan to expire.
+pub const LONG_RUN: Span = Span(Duration::from_secs(720));
+
+impl Setting {
+    /// The command that runs a seed again. `time` is that of a seed's schedule.
+    pub fn replay(self, seed: u64, time: Duration) -> String {
+        match self {
+            Self::Nodes(nodes) => words(seed, time, nodes),
+            Self::LongRun => words_of_plan(seed, LONG_PLAN, Some(LONG_RUN.0)),
+        }
+    }
+}
+
 /// The world in which bugs are looked for.
 pub trait Arena {
     /// Switches one bug on and all others off; 0: none.
     fn plant(&mut self, number: u32);
-    /// Runs a seed: of the store alone, or of a cluster with so many nodes.
+    /// Runs a seed.
     ///
     /// # Errors
     /// It could not be run.
-    fn trial(&mut self, seed: u64, nodes: u8) -> Result<Trial>;
+    fn trial(&mut self, seed: u64, setting: Setting) -> Result<Trial>;
     /// Writes the last run and its report into a folder, as one of this bug.
     ///
     /// # Errors
@@ -146,13 +172,11 @@ fn chosen(only: &[String]) -> Result<Vec<&'static Mutant>> {
 pub fn score(args: &ScoreArgs, arena: &mut dyn Arena, mut say: impl FnMut(&Row)) -> Result<Score> {
     let chosen = chosen(&args.only)?;
     arena.plant(0);
-    let mut worlds: Vec<u8> = chosen.iter().map(|mutant| nodes(args, mutant)).collect();
-    worlds.sort_unstable();
-    worlds.dedup();
-    for (nodes, seed) in worlds.into_iter().flat_map(|nodes| (args.from..args.from + args.control).map(move |seed| (nodes, seed))) {
-        let trial = arena.trial(seed, nodes)?;
+    let settings: BTreeSet<Setting> = chosen.iter().map(|mutant| setting(args, mutant)).collect();
+    for (setting, seed) in settings.into_iter().flat_map(|setting| (args.from..args.from + args.control).map(move |seed| (setting, seed))) {
+        let trial = arena.trial(seed, setting)?;
         if let Some((rule, what)) = trial.broken.first_key_value() {
-            let again = format!("kontiki chaos replay {seed} --time {} --nodes {nodes}", args.time);
+            let again = setting.replay(seed, args.time.0);
             bail!("seed {seed} without any planted bug is accused of {rule}: {what}\nmend that first: `{again}`");
         }
     }
@@ -167,9 +191,8 @@ pub fn score(args: &ScoreArgs, arena: &mut dyn Arena, mut say: impl FnMut(&Row))
     Ok(Score { rows })
 }
 
-/// Nodes of the world in which a bug is looked for: none for those of the store.
-fn nodes(args: &ScoreArgs, mutant: &Mutant) -> u8 {
-    if mutant.in_store() { 0 } else { args.nodes }
+fn setting(args: &ScoreArgs, mutant: &Mutant) -> Setting {
+    if mutant.needs_long_run() { Setting::LongRun } else { Setting::Nodes(if mutant.in_store() { 0 } else { args.nodes }) }
 }
 
 fn hunt(args: &ScoreArgs, mutant: &'static Mutant, arena: &mut dyn Arena) -> Result<Row> {
@@ -179,7 +202,7 @@ fn hunt(args: &ScoreArgs, mutant: &'static Mutant, arena: &mut dyn Arena) -> Res
         if row.cpu_s >= args.budget.0.as_secs_f64() {
             break;
         }
-        let trial = arena.trial(seed, nodes(args, mutant)).with_context(|| format!("{} with seed {seed}", mutant.id))?;
+        let trial = arena.trial(seed, setting(args, mutant)).with_context(|| format!("{} with seed {seed}", mutant.id))?;
         row.seeds += 1;
         row.cpu_s += trial.cpu.as_secs_f64();
         row.reached = arena.reached();
@@ -224,8 +247,8 @@ mod tests {
             self.planted = number;
         }
 
-        fn trial(&mut self, seed: u64, nodes: u8) -> Result<Trial> {
-            assert_eq!(nodes, 0, "these are bugs of the store");
+        fn trial(&mut self, seed: u64, setting: Setting) -> Result<Trial> {
+            assert_eq!(setting, Setting::Nodes(0), "these are bugs of the store");
             let rule = match self.planted {
                 1 if seed == 2 => Some("durable"),
                 2 => Some("filter"),
@@ -281,7 +304,7 @@ mod tests {
     fn a_harness_that_accuses_the_innocent_measures_nothing() {
         let error = score(&args(), &mut fake(true), |_| ()).unwrap_err().to_string();
         assert!(error.contains("lease") && error.contains("mend that first"), "{error}");
-        let unknown = ScoreArgs { only: vec!["M99".into()], ..args() };
+        let unknown = ScoreArgs { only: vec!["M999".into()], ..args() };
         assert!(score(&unknown, &mut fake(false), |_| ()).is_err());
     }
 }

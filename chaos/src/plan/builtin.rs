@@ -48,6 +48,7 @@ const OTHERS: &[(&str, &str)] = &[
     ("blackout", "all members lose power at once: what was acknowledged is there afterwards"),
     ("black-friday", "load rises fivefold, nodes run out, the leader dies, a node hangs, load falls (simulated world)"),
     ("node-death", "a node stands still for 35 s: how long until a Deployment and a fenced StatefulSet are whole again"),
+    ("long-running", "one pod runs for three hours: its ConfigMaps, Secret and token stay fresh (simulated world)"),
     ("families", "one fault of each kind of trouble: a process, the network, power, a clock, load, a node"),
     ("years", "authorities are rotated and clocks leap a year, each time while a server or a node is down or cut off (real world)"),
     ("all", "every fault but those of `years`, one after another"),
@@ -86,6 +87,7 @@ pub fn plan(name: &str) -> Option<Plan> {
         }
         "black-friday" => black_friday(&mut plan),
         "years" => years(&mut plan),
+        "long-running" => long_running(&mut plan),
         "node-death" => {
             let mut death = entry(Fault::NodeFreeze {}, Target::AnyNode, 45, Spread::secs(35));
             death.when.first = Some(Span::secs(10));
@@ -147,6 +149,16 @@ fn black_friday(plan: &mut Plan) {
     (plan.topology.nodes, plan.duration) = (2, Span::secs(150));
 }
 
+/// The smallest cluster, and few faults: a restarted agent refreshes everything, which would hide a timer that has stopped.
+fn long_running(plan: &mut Plan) {
+    let mut crash = entry(Fault::AgentCrash {}, Target::AnyNode, 40 * 60, Spread::secs(3));
+    crash.when.first = Some(Span::secs(15));
+    plan.schedule.push(crash);
+    plan.workload = Workload { kv: KvLoad { clients: 1, rate: 1, ..KvLoad::default() }, mounts: true, ..Workload::default() };
+    plan.topology = Topology { servers: 1, nodes: 1, ..plan.topology };
+    plan.duration = Span::secs(3 * 3_600);
+}
+
 /// One fault again and again, for measuring it: `n` times.
 pub fn bench(fault: Fault, n: u32) -> Plan {
     let mut plan = base(&format!("bench-{}", fault.name()), "one fault, again and again, to measure it");
@@ -174,6 +186,7 @@ fn base(name: &str, about: &str) -> Plan {
             rush: false,
             deployment: Some(Deployment::default()),
             failover: false,
+            mounts: false,
         },
         schedule: Vec::new(),
         duration: Span::secs(60),

@@ -123,6 +123,9 @@ pub struct Workload {
     /// Beside the Deployment, a StatefulSet of three that asks for fenced failover after 10 s; nobody changes either.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub failover: bool,
+    /// In the place of `deployment`, in the simulated world: a pod that mounts ConfigMaps, a Secret and a token, in an otherwise idle cluster.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub mounts: bool,
 }
 
 /// Clients of the store.

@@ -44,6 +44,7 @@ fn workload(dice: &mut Dice) -> Workload {
     Workload {
         rush: false,
         failover: false,
+        mounts: false,
         kv: KvLoad { clients: 4 + small(dice, 20), keys: 1 + u32::from(small(dice, 40)), ..KvLoad::default() },
         watches: small(dice, 6),
         leases: small(dice, 4),

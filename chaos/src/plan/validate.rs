@@ -48,6 +48,8 @@ impl Plan {
         need(many(self.workload.leases), || "workload.leases".into(), || "at most 512".into())?;
         let alone = self.topology.nodes > 0 && self.workload.deployment.is_none();
         need(!self.workload.rush || alone, || "workload.rush".into(), || "it needs nodes, and no `deployment` beside it".into())?;
+        let mounts_fit = !self.workload.mounts || (alone && !self.workload.rush);
+        need(mounts_fit, || "workload.mounts".into(), || "it needs nodes, and neither `deployment` nor `rush` beside it".into())?;
         let Some(deployment) = &self.workload.deployment else {
             return need(!self.workload.failover, || "workload.failover".into(), || "it needs workload.deployment".into());
         };

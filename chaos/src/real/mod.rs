@@ -139,6 +139,7 @@ pub async fn collect_garbage(quiet: bool) -> Result<bool> {
 pub async fn execute(plan: &Plan, tools: &Tools, invocation: Invocation) -> Result<Outcome> {
     collect_garbage(true).await?;
     anyhow::ensure!(!plan.workload.rush, "only the simulated world has workload.rush; `kontiki demo scale` is its like with real pods");
+    anyhow::ensure!(!plan.workload.mounts, "only the simulated world has workload.mounts: use `kontiki chaos sim --plan`");
     let unseen = plan.schedule.iter().filter_map(|e| e.when.event).find(|e| !e.in_real());
     if let Some(event) = unseen {
         anyhow::bail!("the plan waits for {event:?}, which only the simulated world sees");

@@ -230,7 +230,7 @@ fn plan_of(name: &str, time: Option<Duration>) -> anyhow::Result<Plan> {
 }
 
 /// The command that runs a seed of a plan again.
-fn words_of_plan(seed: u64, plan: &str, time: Option<Duration>) -> String {
+pub fn words_of_plan(seed: u64, plan: &str, time: Option<Duration>) -> String {
     let time = time.map(|time| format!(" --time {}s", time.as_secs())).unwrap_or_default();
     format!("kontiki chaos replay {seed} --plan {}{time}", quoted(plan))
 }

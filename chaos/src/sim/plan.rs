@@ -217,6 +217,11 @@ impl Schedule {
     }
 }
 
+fn workloads(plan: &Plan) -> Workloads {
+    let failover = [Workload::Front, Workload::Fenced].into_iter().filter(|_| plan.workload.failover);
+    failover.chain(plan.workload.mounts.then_some(Workload::Mounts)).collect::<Vec<_>>().into()
+}
+
 fn knobs(plan: &Plan) -> Knobs {
     let kv = plan.workload.kv;
     let clients = u8::try_from(kv.clients).unwrap_or(u8::MAX);
@@ -234,13 +239,14 @@ fn knobs(plan: &Plan) -> Knobs {
         flush_every_ms: 5_000,
         shuffle: 0,
         value_bytes: 200,
-        nodes: if plan.workload.deployment.is_some() || plan.workload.rush { plan.topology.nodes } else { 0 },
+        nodes: if plan.workload.deployment.is_some() || plan.workload.rush || plan.workload.mounts { plan.topology.nodes } else { 0 },
         rush: plan.workload.rush,
         spares: 0,
         busy_us: 0,
         lists_us: 0,
-        workloads: if plan.workload.failover { vec![Workload::Front, Workload::Fenced].into() } else { Workloads::default() },
-        steady: plan.workload.failover,
+        informer_lag_ms: 0,
+        workloads: workloads(plan),
+        steady: plan.workload.failover || plan.workload.mounts,
     }
 }
 

@@ -13,6 +13,7 @@ use tokio::time::Instant;
 use super::ask;
 use super::http::Channel;
 use super::kube;
+use super::kube::workloads::Workload;
 use super::load::{self, Load};
 use super::nemesis::{Nemesis, Tally};
 use super::oracle::Seen;
@@ -22,7 +23,7 @@ use super::scratch::Scratch;
 use super::trace::{Event, Trace, WORLD};
 use super::world::World;
 use crate::check::{self, Verdict, Violation};
-use crate::history::{Answer, Final, Header, History, RangeAsk, Record, Recorder};
+use crate::history::{Answer, ApiFrame, Final, Header, History, RangeAsk, Record, Recorder};
 
 /// After the last fault the cluster must serve within this time, and all members must have the same.
 const RECOVER: Duration = Duration::from_secs(20);
@@ -162,6 +163,7 @@ async fn play(schedule: &Schedule, print: bool, scratch: PathBuf) -> Outcome {
     world.oracle.samples().into_iter().for_each(|sample| recorder.record(Record::Sample(sample)));
     let mut outcome = judge(&world, &recorder, faults);
     if schedule.knobs.nodes > 0 {
+        outcome.ops.insert("cuts of REST watches", outcome.history.api.iter().filter(|seen| seen.frame == ApiFrame::Cut).count());
         outcome.ops.insert("answered by the API", usize::try_from(changes_of_pods.0).unwrap_or(usize::MAX));
         outcome.ops.insert("not answered by the API", usize::try_from(changes_of_pods.1).unwrap_or(usize::MAX));
     }
@@ -184,7 +186,13 @@ impl Control {
         if world.knobs.nodes == 0 {
             return None;
         }
-        for machine in world.machines.lock().await.iter_mut() {
+        for (index, machine) in world.machines.lock().await.iter_mut().enumerate() {
+            if index == 0 && world.knobs.workloads.has(Workload::Rogue) {
+                machine.compromise(recorder.clone());
+            }
+            if world.knobs.workloads.has(Workload::Mounts) {
+                machine.mount_volumes(world.scratch.join(machine.name()));
+            }
             machine.start_agent(&world.net, world.knobs);
         }
         let load = kube::load::Load::new(recorder.clone());

@@ -324,6 +324,9 @@ pub struct Knobs {
     /// An API server gets what it lists from its store up to so much later than it was read, as it does when there is much of it.
     #[serde(default, skip_serializing_if = "is_default")]
     pub lists_us: u32,
+    /// The caches of controllers and scheduler learn of changes up to so much later.
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub informer_lag_ms: u16,
     /// What runs beside the operators' Deployments.
     #[serde(default, skip_serializing_if = "is_default")]
     pub workloads: Workloads,
@@ -420,6 +423,12 @@ impl Schedule {
     }
 }
 
+/// The lag of informers in seeds that have any: longer than a few writes, and far below what the checks allow for a stale cache.
+const INFORMER_LAG_MS: u16 = 50;
+
+/// Shorter runs are not extended for a failover.
+const FAILOVER_MIN_TIME: Duration = Duration::from_secs(20);
+
 /// How long before the end of a run a member goes away that is to miss a change.
 const AWAY_MS: u64 = 6_000;
 
@@ -432,7 +441,11 @@ impl Schedule {
         let lists_us = *Stream::new(seed, "lists", 0).pick(&[0, 20_000, 200_000]);
         schedule.knobs = Knobs { nodes, clients: 1, think_ms: 150, members: schedule.knobs.members.max(3), lists_us, ..schedule.knobs };
         let mut choice = Stream::new(seed, "workloads", 0);
-        schedule.knobs.workloads = Workload::ALL.into_iter().filter(|_| choice.chance(400_000)).collect::<Vec<_>>().into();
+        schedule.knobs.workloads = Workload::drawn().filter(|_| choice.chance(400_000)).collect::<Vec<_>>().into();
+        // Two claims can get one device only if the scheduler decides on the second before it has seen the first.
+        if schedule.knobs.workloads.has(Workload::Devices) || choice.chance(200_000) {
+            schedule.knobs.informer_lag_ms = INFORMER_LAG_MS;
+        }
         schedule.beyond_model = false;
         let kept = *random.pick(&[100_000, 300_000, 600_000]);
         schedule.faults.retain(|_| random.chance(kept));
@@ -458,7 +471,24 @@ impl Schedule {
             at_ms += random.between(1_000, 9_000);
         }
         schedule.faults.sort_by_key(|entry| entry.at_ms);
+        if seed % 8 == 3 && nodes > 1 && time >= FAILOVER_MIN_TIME {
+            schedule.force_failover(u8::try_from(random.below(nodes.into())).unwrap_or(0));
+        }
         schedule
+    }
+
+    /// Begins the run with an outage that chance hardly ever produces: a node with a fenced pod is cut off, while the servers are healthy,
+    /// until the pod has failed over. That takes longer than a short run, which is therefore extended.
+    fn force_failover(&mut self, node: u8) {
+        let outage = Entry { at_ms: 10_000, on: Trigger::Now, fault: Fault::NodeCut(node), for_ms: 24_000, part_of: None };
+        let end_ms = outage.at_ms + outage.for_ms;
+        self.faults.retain(|entry| entry.at_ms >= end_ms);
+        self.faults.insert(0, outage);
+        self.run_ms = self.run_ms.max(end_ms);
+        // Steady workloads begin when all nodes are ready, and keep their size: so each node gets a pod.
+        self.knobs.steady = true;
+        // K29 judges only while the servers are healthy, which few other seeds offer.
+        self.knobs.workloads = vec![Workload::Fenced, Workload::Backlog].into();
     }
 }
 
@@ -481,6 +511,7 @@ fn knobs(random: &mut Stream) -> Knobs {
         spares: 0,
         busy_us: *random.pick(&[0, 0, 0, 500, 20_000]),
         lists_us: 0,
+        informer_lag_ms: 0,
         workloads: Workloads::default(),
         steady: false,
     }

@@ -187,7 +187,7 @@ fn the_control_plane_is_the_same_twice_and_works() {
 }
 
 /// Three servers and three nodes on which nothing happens but these faults: (at, what, for how long), in seconds.
-fn cluster(workloads: Vec<Workload>, faults: &[(u64, Fault, u64)]) -> Schedule {
+pub(super) fn cluster(workloads: Vec<Workload>, faults: &[(u64, Fault, u64)]) -> Schedule {
     let mut schedule = Schedule::from_plan(&crate::plan::builtin::plan("node-death").unwrap()).unwrap();
     schedule.knobs = Knobs { members: 3, nodes: 3, clients: 1, think_ms: 2_000, workloads: workloads.into(), ..schedule.knobs };
     schedule.faults = faults.iter().map(|(at, fault, hold)| Entry { for_ms: hold * 1_000, ..entry(at * 1_000, *fault) }).collect();
@@ -224,11 +224,11 @@ fn trouble_of_servers_replaces_no_pod_and_stops_only_those_that_asked() {
 #[test]
 #[cfg_attr(debug_assertions, ignore = "too slow without optimization")]
 fn every_workload_runs_and_is_judged() {
-    let mut schedule = cluster(Workload::ALL.into(), &[(8, Fault::Kill(Who::Leader), 1)]);
+    let mut schedule = cluster(Workload::drawn().collect(), &[(8, Fault::Kill(Who::Leader), 1)]);
     schedule.knobs.steady = false;
     let outcome = run(&schedule, false).unwrap();
     assert_eq!(outcome.violations, []);
-    for check in ["K3", "K6", "K7", "K8", "K14", "K16", "K19", "K20", "K21", "K22", "K23", "K24"] {
+    for check in ["K3", "K6", "K7", "K8", "K14", "K16", "K19", "K20", "K21", "K22", "K23", "K24", "K25", "K27", "K28"] {
         assert!(outcome.checks[check], "{check} saw nothing: {:?}", outcome.checks);
     }
 }

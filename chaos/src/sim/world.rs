@@ -112,7 +112,8 @@ pub struct World {
     pub oracle: Arc<Oracle>,
     votes: VoteSink,
     disks: Stream,
-    scratch: PathBuf,
+    /// The folder for the real files of the run.
+    pub scratch: PathBuf,
 }
 
 fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {

@@ -78,6 +78,7 @@ const RELEASE: &[(&str, Step)] = &[
     ("simulations", Step::Released(SIMULATIONS)),
     ("clusters", Step::Released(CLUSTERS)),
     ("autoscaling", Step::Released(&["chaos", "replay", "0", "--plan", "black-friday"])),
+    ("three hours", Step::Released(&["chaos", "replay", "0", "--plan", "long-running"])),
     ("dead nodes", Step::Released(&["chaos", "sim", "--plan", "node-death", "--from", "1", "--seeds", "3", "--out", "target"])),
 ];
 

@@ -4,7 +4,7 @@
 //! volume occupies at most two threads however many pods and retries use it. Volumes and the agent's own files have separate limits, whose
 //! sum stays below the 512 threads of tokio's blocking pool.
 //!
-//! A simulated node runs on one thread with virtual time, and must not call these functions.
+//! A simulated node runs on one thread with virtual time, so there the work runs at once on that thread.
 
 mod keyed;
 #[cfg(test)]
@@ -30,6 +30,9 @@ const PROBE_TIMEOUT: Duration = Duration::from_secs(20);
 
 /// The thread holds the permit until the work ends, even if the caller stops waiting.
 async fn spawn<T: Send + 'static>(threads: &'static Semaphore, work: impl FnOnce() -> T + Send + 'static) -> T {
+    if kontiki_proto::process::current().is_some() {
+        return work();
+    }
     let permit = threads.acquire().await;
     let task = tokio::task::spawn_blocking(move || {
         let _permit = permit;

@@ -28,7 +28,7 @@ pub fn outcome(pod: &Pod, seen: &PodSeen, memory: &PodMemory) -> Outcome {
         _ => {}
     }
     if is_deleted(pod) {
-        return if memory.could_run(seen) { Outcome::Open } else { by_exit_codes(pod, seen) };
+        return if kontiki_base::mutant!("M92", memory.could_run(seen), true) { Outcome::Open } else { by_exit_codes(pod, seen) };
     }
     if restart_all::is_pending(pod, seen) {
         return Outcome::Open;

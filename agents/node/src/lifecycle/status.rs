@@ -32,7 +32,7 @@ pub fn status(pod: &Pod, seen: &PodSeen, memory: &PodMemory, node: &NodeFacts<'_
     let phase = match outcome {
         Outcome::Open => active_phase(pod, seen, &statuses),
         // Whoever reads a terminal phase starts a successor, which may use the same volume or identity.
-        _ if !is_stopped && !meta::terminal(pod) => {
+        _ if kontiki_base::mutant!("M93", !is_stopped, false) && !meta::terminal(pod) => {
             before.and_then(|s| s.phase.as_deref()).unwrap_or_else(|| active_phase(pod, seen, &statuses))
         }
         Outcome::Succeeded => "Succeeded",

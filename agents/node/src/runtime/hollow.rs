@@ -12,7 +12,7 @@ mod ledger;
 use std::collections::BTreeMap;
 use std::net::Ipv4Addr;
 use std::path::{Path, PathBuf};
-use std::sync::atomic::{AtomicI64, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicI64, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard};
 use std::time::Duration;
 
@@ -133,6 +133,7 @@ pub struct HollowRuntime {
     down_until: AtomicI64,
     /// Where somebody else may say so.
     outage: Option<PathBuf>,
+    needs_volumes: AtomicBool,
 }
 
 impl HollowRuntime {
@@ -140,7 +141,7 @@ impl HollowRuntime {
     pub fn new(env: Arc<dyn Env>, options: HollowOptions) -> Self {
         let images = options.images.iter().map(|name| (name.clone(), 1 << 20)).collect();
         let state = Mutex::new(State { images, ..State::default() });
-        Self { env, options, state, down_until: AtomicI64::new(0), outage: None }
+        Self { env, options, state, down_until: AtomicI64::new(0), outage: None, needs_volumes: AtomicBool::new(false) }
     }
 
     /// A node that has what an earlier process of it left in this file, and goes on writing there what changes.
@@ -175,6 +176,11 @@ impl HollowRuntime {
     /// Refuses every verb until this time, in milliseconds since the Unix epoch, as if the runtime's process were gone.
     pub fn interrupt(&self, until_ms: i64) {
         self.down_until.store(until_ms, Ordering::Relaxed);
+    }
+
+    /// Makes the agent write and refresh the files of pods' volumes in its data directory, as for real pods. It does not remove them.
+    pub fn require_volumes(&self) {
+        self.needs_volumes.store(true, Ordering::Relaxed);
     }
 
     /// Every running container uses so much more CPU time.
@@ -407,6 +413,10 @@ impl PodRuntime for HollowRuntime {
 
     fn simulated(&self) -> bool {
         true
+    }
+
+    fn needs_volumes(&self) -> bool {
+        self.needs_volumes.load(Ordering::Relaxed)
     }
 
     fn version(&self) -> Answer<'_, wire::VersionResponse> {

@@ -190,6 +190,11 @@ pub trait PodRuntime: Send + Sync + 'static {
         false
     }
 
+    /// Whether the agent writes the files of pods' volumes. For simulated pods it does so only where a check reads them.
+    fn needs_volumes(&self) -> bool {
+        !self.simulated()
+    }
+
     /// Name and version of the runtime.
     fn version(&self) -> Answer<'_, wire::VersionResponse>;
 

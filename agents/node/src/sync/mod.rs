@@ -181,7 +181,7 @@ impl Node {
                 if let Some(entry) = self.pods.get_mut(&uid) {
                     entry.is_refreshing = false;
                     // The next refresh is scheduled when the pod is processed, and nothing else may wake the pod.
-                    entry.dirty = true;
+                    entry.dirty |= kontiki_base::mutant!("M90", true, false);
                 }
             }
         }

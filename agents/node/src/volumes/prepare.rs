@@ -90,7 +90,8 @@ async fn prepare_one(pod: &Pod, volume: &Volume, data_dir: &Path, at: &Situation
     } else if is_linked(volume) {
         Box::pin(claims::prepare(pod, volume, &dir, data_dir, objects)).await.map_err(set_up)
     } else {
-        let secret = is_secret(volume);
+        // A simulation mounts nothing on the machine that runs it.
+        let secret = is_secret(volume) && kontiki_proto::process::current().is_none();
         if is_files(volume) {
             blocking::with_path(&dir, move |dir| make_place(dir, secret)).await.map_err(io)?;
         }
@@ -106,7 +107,12 @@ async fn prepare_one(pod: &Pod, volume: &Volume, data_dir: &Path, at: &Situation
 /// Every volume whose files cannot be fetched or written. They stay as they are.
 pub async fn refresh(pod: &Pod, data_dir: &Path, at: &Situation, objects: &Objects) -> Result<(), VolumeError> {
     let all: Vec<_> = spec(pod).volumes.iter().flatten().map(|volume| refresh_one(pod, volume, data_dir, at, objects)).collect();
-    combine(join_all(all).await)
+    kontiki_base::mutant!("M91", combine(join_all(all).await), {
+        for one in all {
+            one.await?;
+        }
+        Ok(())
+    })
 }
 
 async fn refresh_one(pod: &Pod, volume: &Volume, data_dir: &Path, at: &Situation, objects: &Objects) -> Result<(), VolumeError> {

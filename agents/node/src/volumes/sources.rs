@@ -11,6 +11,7 @@ use serde_json::Value;
 use super::atomic::{FileEntry, Files};
 use super::place::inside;
 use super::token;
+use crate::blocking;
 use crate::env::{Situation, entries, field_value, resource_value};
 use crate::lifecycle::{container, containers, init_containers, spec};
 use crate::objects::Objects;
@@ -91,7 +92,7 @@ impl Sources<'_> {
             let path = path(&source.path)?;
             let old = match &self.present {
                 // A token that cannot be read is replaced.
-                Some(dir) => tokio::fs::read(dir.join(&path)).await.ok(),
+                Some(dir) => blocking::with_path(&dir.join(&path), |file| std::fs::read(file)).await.ok(),
                 None => None,
             };
             let bytes = token::current(self.pod, source, old, self.now, self.objects).await?;

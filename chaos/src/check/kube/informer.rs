@@ -59,7 +59,7 @@ impl Session {
                 self.compare(frame, log, tally);
             }
             ApiFrame::Gone => tally.saw("histories that were gone"),
-            ApiFrame::Closed => {}
+            ApiFrame::Closed | ApiFrame::Cut => {}
         }
     }
 
@@ -107,7 +107,7 @@ mod tests {
             Change::delete(5, key("b")),
             Change::put(6, "/registry/nodes/x", "{}"),
         ];
-        let api = frames.into_iter().map(|frame| ApiWatch { session: 1, member: 0, at: 0, frame }).collect();
+        let api = frames.into_iter().map(|frame| ApiWatch { session: 1, rest: false, member: 0, at: 0, frame }).collect();
         judge(&History { changes, api, ..History::default() }).verdict
     }
 

@@ -17,9 +17,14 @@ pub mod generation;
 pub mod identity;
 pub mod informer;
 pub mod lifecycle;
+pub mod mounts;
+pub mod node_restriction;
 pub mod orphan;
 pub mod past;
+pub mod phase;
+pub mod rest_watch;
 pub mod rollout;
+pub mod starvation;
 pub mod teardown;
 pub mod unique;
 pub mod workloads;
@@ -217,6 +222,7 @@ pub fn runs(history: &History) -> Vec<Run<'_>> {
             }
             NodeFact::Down => runs.iter_mut().filter(open).for_each(|run| (run.until, run.lost) = (record.at, true)),
             NodeFact::Up | NodeFact::Route { .. } | NodeFact::Name { .. } => {}
+            NodeFact::File { .. } | NodeFact::Token { .. } | NodeFact::Attempt { .. } => {}
         }
     }
     runs

@@ -5,18 +5,24 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use ::http as http_types;
+use futures::TryFutureExt as _;
 use kontiki_apiserver::StaticToken;
 use kontiki_client::transport::{ApiTransport, Channel};
 use kontiki_client::{ApiConfig, transport};
+use tonic::body::Body;
 use tower::ServiceExt as _;
 
 use super::super::http::{self, Door};
 use super::super::net::Net;
 use super::super::rt::Proc;
 use super::super::trace::Node;
+use super::lag::Lagging;
 
 /// A request to a silent server fails after this long, unless its caller gave up before.
 const PATIENCE: Duration = Duration::from_secs(10);
+
+/// The gRPC methods that stream changes.
+const WATCH_METHODS: [&str; 2] = ["/Watch", "/Survey"];
 
 /// The token of servers and of people.
 const SERVER: &str = "server";
@@ -44,27 +50,45 @@ struct Transport {
     process: Arc<Proc>,
     net: Arc<Net>,
     token: http_types::HeaderValue,
+    watch_lag: Duration,
 }
 
 impl ApiTransport for Transport {
     fn channel(&self, url: &str) -> Option<Channel> {
         let channel = http::Channel::new(Arc::clone(&self.process), Arc::clone(&self.net), node_of(url)?, PATIENCE).to(Door::Api);
         let token = self.token.clone();
-        let with_token = move |mut request: http_types::Request<tonic::body::Body>| {
+        let with_token = move |mut request: http_types::Request<Body>| {
             request.headers_mut().insert(http_types::header::AUTHORIZATION, token.clone());
             request
         };
-        let answered = |response: http_types::Response<http::Pieces>| response.map(tonic::body::Body::new);
-        Some(Channel::new(channel.map_request(with_token).map_response(answered).map_err(transport::ChannelError::new)))
+        let watch_lag = self.watch_lag;
+        let exchange = move |request: http_types::Request<Body>| {
+            let lags = !watch_lag.is_zero() && WATCH_METHODS.iter().any(|method| request.uri().path().ends_with(method));
+            let wrap = move |body| if lags { Body::new(Lagging::new(body, watch_lag)) } else { Body::new(body) };
+            channel.clone().oneshot(with_token(request)).map_ok(move |response| response.map(wrap)).map_err(transport::ChannelError::new)
+        };
+        Some(Channel::new(tower::service_fn(exchange)))
     }
 }
 
 /// How a process reaches API servers, `first` before the others; as a node, or as a server.
 pub fn config(process: &Arc<Proc>, net: &Arc<Net>, members: u8, first: usize, node: Option<&str>) -> ApiConfig {
+    lagging_config(process, net, members, first, node, Duration::ZERO)
+}
+
+/// Like [`config`], with gRPC watches that deliver their events up to `watch_lag` late.
+pub fn lagging_config(
+    process: &Arc<Proc>,
+    net: &Arc<Net>,
+    members: u8,
+    first: usize,
+    node: Option<&str>,
+    watch_lag: Duration,
+) -> ApiConfig {
     let members = usize::from(members);
     let order = (0..members).map(|n| (first + n) % members).filter_map(|n| Node::try_from(n).ok());
     let bearer = format!("Bearer {}", node.unwrap_or(SERVER));
     let token = http_types::HeaderValue::from_str(&bearer).expect("names of nodes are of letters and digits");
-    let transport = Transport { process: Arc::clone(process), net: Arc::clone(net), token };
+    let transport = Transport { process: Arc::clone(process), net: Arc::clone(net), token, watch_lag };
     ApiConfig { endpoints: order.map(host).collect(), transport: Some(Arc::new(transport)), ..ApiConfig::default() }
 }

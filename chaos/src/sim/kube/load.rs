@@ -9,7 +9,7 @@ use kontiki_base::code::Code;
 use kontiki_base::ids::Uid;
 use kontiki_base::object::ObjectKey;
 use kontiki_client::api::{DeleteOptions, Object, Scope, WatchEvent};
-use kontiki_client::{ApiError, Client};
+use kontiki_client::{ApiError, Client, transport};
 use kontiki_control::Kind;
 use kontiki_control::plan::PatchType;
 use serde::Deserialize;
@@ -21,6 +21,7 @@ use super::super::rng::Stream;
 use super::super::rt::Proc;
 use super::super::schedule::Knobs;
 use super::super::trace::{Event, Node};
+use super::rest_watcher::RestWatcher;
 use super::tenant::Tenant;
 use super::workloads::Workload;
 use super::{door, node};
@@ -41,7 +42,7 @@ const OPERATORS: u16 = 2;
 /// Informers.
 const INFORMERS: u16 = 2;
 
-/// How many nodes of clients there are. Tenants share one.
+/// How many nodes of clients there are. Tenants and REST watchers share one.
 pub const CLIENTS: u16 = OPERATORS + INFORMERS + 1;
 
 /// What the clients of the API share.
@@ -50,7 +51,7 @@ pub struct Load {
     pub stop: AtomicBool,
     /// True: informers stop, too.
     pub stop_watching: AtomicBool,
-    recorder: Recorder,
+    pub(super) recorder: Recorder,
     /// Answered requests of operators, and those that failed.
     answered: AtomicU64,
     failed: AtomicU64,
@@ -106,6 +107,16 @@ pub fn start(seed: u64, knobs: Knobs, net: &Arc<Net>, load: &Arc<Load>) -> Runni
         shared.run(async move { tenant.work(knobs.steady, &load.stop).await })
     });
     let operators = operators.chain(tenants).collect();
+    // Hours of virtual time are affordable only in an idle cluster.
+    if knobs.workloads.has(Workload::Mounts) {
+        return Running { operators, informers: Vec::new() };
+    }
+    let resources = std::iter::once("pods").chain(knobs.workloads.has(Workload::Transactions).then_some("configmaps"));
+    let rest_watchers = resources.zip(u64::from(INFORMERS)..).map(|(resource, session)| {
+        let servers = transport::channels(&door::config(&shared, net, knobs.members, 0, None)).expect("the world has servers");
+        let random = Stream::new(seed, "rest-watcher", session);
+        shared.run(RestWatcher { resource, servers, session, random, load: Arc::clone(load), trace: Arc::clone(net.trace()) }.run())
+    });
     let informers = (0..INFORMERS).map(|number| {
         let process = process(OPERATORS + number);
         let random = Stream::new(seed, "informer", number.into());
@@ -113,7 +124,7 @@ pub fn start(seed: u64, knobs: Knobs, net: &Arc<Net>, load: &Arc<Load>) -> Runni
         let informer = Informer { clients, load: Arc::clone(load), random, session: number.into(), net: Arc::clone(net) };
         process.run(informer.follow())
     });
-    Running { operators, informers: informers.collect() }
+    Running { operators, informers: informers.chain(rest_watchers).collect() }
 }
 
 struct Operator {
@@ -285,7 +296,7 @@ impl Informer {
         let at = self.net.trace().now();
         let member = client.server().bytes().find(u8::is_ascii_digit).map_or(0, |digit| usize::from(digit - b'0'));
         self.net.trace().add(FIRST_CLIENT, Event::Answer, self.session, 8);
-        self.load.recorder.record(Record::Api(ApiWatch { session: self.session, member, at, frame }));
+        self.load.recorder.record(Record::Api(ApiWatch { session: self.session, rest: false, member, at, frame }));
     }
 
     fn over(&self) -> bool {

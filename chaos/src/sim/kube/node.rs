@@ -6,7 +6,7 @@ use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 
-use kontiki_client::Client;
+use kontiki_client::{ApiConfig, Client, transport};
 use kontiki_control::proxy::Place;
 use kontiki_node::runtime::hollow::{HollowOptions, HollowRuntime};
 use kontiki_node::runtime::label;
@@ -15,11 +15,14 @@ use kontiki_proto::cri::ContainerState;
 use tokio::sync::watch;
 
 use super::super::net::Net;
+use super::super::rng::Stream;
 use super::super::rt::{self, Proc};
 use super::super::schedule::Knobs;
 use super::super::trace::{Event, Node, Trace};
 use super::dataplane::{self, Tables};
 use super::door;
+use super::mounts::Mounts;
+use super::rogue::Rogue;
 use super::workloads::Workload;
 use crate::history::{At, NodeFact, NodeRecord, Record, Recorder};
 
@@ -28,6 +31,9 @@ pub const FIRST_AGENT: Node = 200;
 
 /// …and their runtimes on these, which nobody reaches.
 const FIRST_RUNTIME: Node = 400;
+
+/// How often mounted files are read, in nanoseconds.
+const MOUNTS_INTERVAL: At = 1_000_000_000;
 
 /// A container that was seen.
 struct Known {
@@ -54,6 +60,10 @@ pub struct Machine {
     looked: At,
     /// Its dataplane now, and at the last look.
     tables: (watch::Sender<Tables>, Tables),
+    /// The files of its pods' volumes, if the agent writes any.
+    mounts: Option<Mounts>,
+    /// Where a compromised node records its attempts; `None` on an honest one.
+    attempts: Option<Recorder>,
 }
 
 /// The names of so many machines.
@@ -85,7 +95,19 @@ impl Machine {
             ran: Vec::new(),
             looked: 0,
             tables: Default::default(),
+            mounts: None,
+            attempts: None,
         }
+    }
+
+    /// Makes every agent that starts from now on write the files of its pods' volumes, with `data_dir` as its data directory.
+    pub fn mount_volumes(&mut self, data_dir: PathBuf) {
+        self.mounts = Some(Mounts::new(data_dir));
+    }
+
+    /// Runs a [`Rogue`] beside every agent that starts from now on.
+    pub fn compromise(&mut self, recorder: Recorder) {
+        self.attempts = Some(recorder);
     }
 
     /// Its name.
@@ -109,6 +131,9 @@ impl Machine {
             return;
         }
         self.lives += 1;
+        if self.mounts.is_some() {
+            self.runtime.require_volumes();
+        }
         let process = Proc::new(self.seed, self.node(), self.lives, self.shuffle, Arc::clone(net.trace()));
         net.join(&process);
         let last = u8::try_from(self.number + 1).unwrap_or(u8::MAX);
@@ -118,7 +143,7 @@ impl Machine {
             runtime: Arc::clone(&self.runtime) as _,
             listen: None,
             node_ip: IpAddr::V4(Ipv4Addr::new(10, 1, 0, last)),
-            data_dir: PathBuf::from("/nowhere"),
+            data_dir: self.mounts.as_ref().map_or_else(|| PathBuf::from("/nowhere"), |mounts| mounts.data_dir.clone()),
             log_dir: PathBuf::from("/nowhere"),
             cgroup_parent: String::new(),
             cluster_cidr: "10.244.0.0/16".into(),
@@ -135,6 +160,7 @@ impl Machine {
             let client = Client::new(&config.api, process.env()).expect("the world has servers");
             process.run(dataplane::run(place, client, process.env(), self.tables.0.clone()));
         }
+        self.start_rogue(&process, &config.api, net, knobs);
         let (trace, node) = (Arc::clone(net.trace()), self.node());
         process.run(async move {
             if let Err(error) = NodeAgent::run(config, std::future::pending()).await {
@@ -142,6 +168,21 @@ impl Machine {
             }
         });
         self.agent = Some(process);
+    }
+
+    fn start_rogue(&self, process: &Arc<Proc>, api: &ApiConfig, net: &Arc<Net>, knobs: Knobs) {
+        let Some(recorder) = self.attempts.clone() else { return };
+        let rogue = Rogue {
+            node: self.name.clone(),
+            other_node: names(knobs.nodes).into_iter().find(|name| *name != self.name),
+            client: Client::new(api, process.env()).expect("the world has servers"),
+            admin: Client::new(&door::config(process, net, knobs.members, 0, None), process.env()).expect("the world has servers"),
+            servers: transport::channels(api).expect("the world has servers"),
+            random: Stream::new(self.seed, "rogue", self.lives),
+            recorder,
+            trace: Arc::clone(net.trace()),
+        };
+        process.run(rogue.run());
     }
 
     /// Kills the agent; its pods run on. The error is how many of its tasks could not be ended.
@@ -189,6 +230,10 @@ impl Machine {
     pub fn look(&mut self, trace: &Trace, recorder: &Recorder) {
         let now = trace.now();
         let before = std::mem::replace(&mut self.looked, now);
+        if now / MOUNTS_INTERVAL != before / MOUNTS_INTERVAL {
+            let changes = self.mounts.as_mut().map(Mounts::changes).unwrap_or_default();
+            changes.into_iter().for_each(|fact| self.tell(now, fact, recorder));
+        }
         if *self.tables.0.borrow() != self.tables.1 {
             let old = std::mem::replace(&mut self.tables.1, self.tables.0.borrow().clone());
             dataplane::news(&old, &self.tables.1).into_iter().for_each(|fact| self.tell(now, fact, recorder));

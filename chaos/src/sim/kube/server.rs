@@ -3,6 +3,7 @@
 
 use std::net::SocketAddr;
 use std::sync::Arc;
+use std::time::Duration;
 
 use anyhow::{Context as _, Result};
 use kontiki_agents::metrics::Metrics;
@@ -57,7 +58,8 @@ impl ControlPlane {
         let confirmed = leadership(member.consensus().status(), |status| status.leader.and(status.led()), own);
         let leadership = leadership(member.consensus().status(), RaftStatus::led, own);
         let liveness = Arc::new(Liveness::new(env.clone()));
-        let client = door::config(own, net, knobs.members, usize::from(number), None);
+        let informer_lag = Duration::from_millis(knobs.informer_lag_ms.into());
+        let client = door::lagging_config(own, net, knobs.members, usize::from(number), None, informer_lag);
         let caches = Caches::new(&client, env.clone(), Arc::new(Metrics::default()), Settings::default())?;
         caches.snapshot().devices.evaluate_with(kontiki_apiserver::device_selector);
         if let Some(cloud) = cloud {

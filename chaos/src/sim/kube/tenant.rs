@@ -6,14 +6,15 @@ use std::time::Duration;
 use futures::future::join_all;
 use kontiki_base::code::Code;
 use kontiki_base::object::ObjectKey;
-use kontiki_client::api::{DeleteOptions, Scope, key_of};
+use kontiki_client::api::{DeleteOptions, Scope, key_of, resource};
 use kontiki_client::{ApiError, Client};
 use kontiki_control::Kind;
 use kontiki_control::plan::PatchType;
+use kontiki_proto::api as pb;
 use serde_json::{Value, json};
 
 use super::super::rng::Stream;
-use super::workloads::Workload;
+use super::workloads::{FLAKY_CONFIG_MAP, TRANSACTION_SIZE, Workload};
 
 /// Clients retry an eviction that a budget refuses; a tenant gives up after this.
 const EVICTION: Duration = Duration::from_millis(500);
@@ -44,14 +45,36 @@ impl Tenant {
                 tokio::time::sleep(Duration::from_millis(200)).await;
             }
         }
-        let Some(main) = objects.last().filter(|_| !steady) else { return };
+        if self.workload == Workload::Backlog {
+            // Nodes become ready meanwhile, and the namespace gets its ServiceAccount.
+            tokio::time::sleep(Duration::from_secs(1)).await;
+            while !stop.load(Ordering::Relaxed) && self.create_backlog().await.is_err() {
+                tokio::time::sleep(Duration::from_millis(500)).await;
+            }
+            return;
+        }
+        let is_long_running = self.workload == Workload::Mounts;
+        let Some(main) = objects.last().filter(|_| !steady || is_long_running) else { return };
         for turn in 0.. {
             tokio::time::sleep(Duration::from_millis(self.random.between(500, 5_000))).await;
             if stop.load(Ordering::Relaxed) {
-                return;
+                break;
             }
             let _ = self.disturb(main, turn).await;
         }
+        if self.workload == Workload::Front {
+            let _ = self.shrink_and_replace(main).await;
+        }
+    }
+
+    /// Shrinks the Deployment for good, and then replaces a pod. Every other shrinking is undone by a new pod within a second, which would
+    /// also correct a proxy that had missed it.
+    async fn shrink_and_replace(&mut self, deployment: &Value) -> Result<(), ApiError> {
+        for replicas in [4, 3] {
+            self.patch(deployment, json!({ "spec": { "replicas": replicas } })).await?;
+            tokio::time::sleep(Duration::from_millis(1_500)).await;
+        }
+        self.delete_a_pod().await
     }
 
     async fn disturb(&mut self, main: &Value, turn: u64) -> Result<(), ApiError> {
@@ -60,6 +83,12 @@ impl Tenant {
             (Workload::Front, _) => self.drain().await,
             (Workload::Batch, 0) => self.recreate(main).await,
             (Workload::Batch, _) => Ok(()),
+            (Workload::Transactions, _) => self.transact(turn).await,
+            (Workload::Deadlines, 0) => self.delete_a_pod().await,
+            (Workload::Deadlines, _) => self.create(&self.workload.slow_pod(&format!("p{turn}"))).await,
+            // Nobody but the compromised node touches these objects.
+            (Workload::Rogue, _) => Ok(()),
+            (Workload::Mounts, _) => self.change_mounted(turn).await,
             (Workload::Quota, _) => self.rush(turn).await,
             (Workload::Guard, _) => {
                 let level = if turn.is_multiple_of(2) { "baseline" } else { "privileged" };
@@ -107,6 +136,55 @@ impl Tenant {
             return Ok(());
         }
         self.clients[0].delete(Kind::Pod, self.random.pick(&pods), &DeleteOptions::default()).await.map(drop)
+    }
+
+    /// Creates all pods of the backlog in one transaction, so that the scheduler finds them together.
+    async fn create_backlog(&self) -> Result<(), ApiError> {
+        let write = |pod: Value| {
+            let object = pb::Object { api_version: "v1".into(), kind: "Pod".into(), raw: pod.to_string().into(), ..pb::Object::default() };
+            let request = pb::CreateRequest {
+                resource: Some(resource(Kind::Pod)),
+                namespace: self.workload.name(),
+                object: Some(object),
+                ..pb::CreateRequest::default()
+            };
+            pb::Write { write: Some(pb::write::Write::Create(request)) }
+        };
+        match self.clients[0].transact(self.workload.backlog().into_iter().map(write).collect()).await {
+            Err(error) if error.code != Code::AlreadyExists => Err(error),
+            _ => Ok(()),
+        }
+    }
+
+    /// Changes all ConfigMaps in one transaction, three times in a row.
+    async fn transact(&mut self, turn: u64) -> Result<(), ApiError> {
+        for round in 0..3 {
+            let client = self.random.pick(&self.clients);
+            let patch = json!({ "data": { "turn": format!("{turn}.{round}") } });
+            let write = |index| {
+                let key = ObjectKey::new(self.workload.name(), format!("part-{index}"));
+                client.patch_write(Kind::ConfigMap, &key, "", PatchType::Merge, &patch)
+            };
+            client.transact((0..TRANSACTION_SIZE).map(write).collect()).await?;
+        }
+        Ok(())
+    }
+
+    /// Changes the mounted ConfigMap and Secret about once a minute. The other ConfigMap is missing for about five minutes in every ten.
+    async fn change_mounted(&self, turn: u64) -> Result<(), ApiError> {
+        let name = self.workload.name();
+        let flaky = self.workload.config_map(FLAKY_CONFIG_MAP);
+        match turn % 220 {
+            10 => self.clients[0].delete(Kind::ConfigMap, &key_of(&flaky), &DeleteOptions::default()).await.map(drop),
+            130 => self.create(&flaky).await,
+            step if step.is_multiple_of(20) => {
+                let key = ObjectKey::new(name.clone(), name);
+                let values = json!({ "turn": turn.to_string() });
+                self.clients[0].patch(Kind::ConfigMap, &key, "", PatchType::Merge, &json!({ "data": values })).await?;
+                self.clients[0].patch(Kind::Secret, &key, "", PatchType::Merge, &json!({ "stringData": values })).await.map(drop)
+            }
+            _ => Ok(()),
+        }
     }
 
     /// Evicts all pods at once, each through another server.

@@ -5,11 +5,18 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use kontiki_base::env::Env;
-use kontiki_base::kv::{Kv, KvError, KvStatus, RangeReq, RangeRes, Txn, TxnRes, WatchReq, WatchStream};
+use kontiki_base::kv::{Kv, KvError, KvStatus, Op, RangeReq, RangeRes, Txn, TxnRes, WatchReq, WatchStream};
 use kontiki_base::{BoxFuture, LeaseId, Revision, Term};
 
 use super::super::oracle::Oracle;
 use super::super::trace::Node;
+
+/// The keys of the pods of the workload `backlog`.
+const BACKLOG_PODS: &[u8] = b"/registry/pods/backlog/";
+
+/// How much longer a write of such a pod takes. Processor time is free in a simulation, so a scheduler that works through a backlog is slow
+/// only if it waits for writes. This makes the small backlog that a run can afford as slow as one of hundreds of pods.
+const BACKLOG_WRITE_DELAY: Duration = Duration::from_millis(150);
 
 /// The store of the member on `node`.
 pub struct Witness {
@@ -39,6 +46,9 @@ impl Kv for Witness {
 
     fn txn(&self, txn: Txn, fence: Option<Term>) -> BoxFuture<'_, Result<TxnRes, KvError>> {
         Box::pin(async move {
+            if txn.success.iter().any(|op| matches!(op, Op::Put(put) if put.key.starts_with(BACKLOG_PODS))) {
+                self.env.sleep(BACKLOG_WRITE_DELAY).await;
+            }
             let answer = self.kv.txn(txn, fence).await?;
             if let Some(term) = fence.filter(|_| answer.succeeded) {
                 self.oracle.fenced(self.node, term, answer.revision);

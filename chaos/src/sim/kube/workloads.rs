@@ -2,8 +2,20 @@
 //! one cannot hide a bug in the rest.
 
 use kontiki_control::failover::ANNOTATION;
+use kontiki_node::runtime::hollow::behaviour;
 use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
+
+use super::mounts::TOKEN_FILE;
+
+/// ConfigMaps of [`Workload::Transactions`].
+pub const TRANSACTION_SIZE: u64 = 5;
+
+/// Pods of [`Workload::Backlog`] that fit nowhere.
+const BACKLOG_SIZE: usize = 30;
+
+/// The name of the ConfigMap of [`Workload::Mounts`] that comes and goes.
+pub const FLAKY_CONFIG_MAP: &str = "flaky";
 
 /// One of them. Each has a namespace of its name.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -25,12 +37,22 @@ pub enum Workload {
     Guard,
     /// A Deployment whose pods each claim one of as many devices.
     Devices,
+    /// ConfigMaps that are changed together in transactions, and watched over REST.
+    Transactions,
+    /// Pods that exceed their deadline, or are deleted, and are slow to stop.
+    Deadlines,
+    /// The first node is compromised, and tries to change a pod, a ConfigMap and Nodes.
+    Rogue,
+    /// Pods that fit nowhere, and right behind them one that fits anywhere. Writes of these pods are slow, as with an admission webhook.
+    Backlog,
+    /// A pod that mounts ConfigMaps, a Secret and a token of ten minutes. It needs a long run, so no seed draws it.
+    Mounts,
 }
 
 /// Some of them.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(from = "Vec<Workload>", into = "Vec<Workload>")]
-pub struct Workloads(u8);
+pub struct Workloads(u16);
 
 impl Workloads {
     /// Whether this is among them.
@@ -53,7 +75,26 @@ impl From<Workloads> for Vec<Workload> {
 
 impl Workload {
     /// Every one.
-    pub const ALL: [Self; 8] = [Self::Front, Self::Fenced, Self::Disks, Self::Daemon, Self::Batch, Self::Quota, Self::Guard, Self::Devices];
+    pub const ALL: [Self; 13] = [
+        Self::Front,
+        Self::Fenced,
+        Self::Disks,
+        Self::Daemon,
+        Self::Batch,
+        Self::Quota,
+        Self::Guard,
+        Self::Devices,
+        Self::Transactions,
+        Self::Deadlines,
+        Self::Rogue,
+        Self::Backlog,
+        Self::Mounts,
+    ];
+
+    /// Those that a seed may draw.
+    pub fn drawn() -> impl Iterator<Item = Self> {
+        Self::ALL.into_iter().filter(|workload| *workload != Self::Mounts)
+    }
 
     /// Its name, and that of its namespace and its objects.
     pub fn name(self) -> String {
@@ -93,7 +134,10 @@ impl Workload {
                 all.extend([self.object("batch/v1", "CronJob", cron), self.object("batch/v1", "Job", job)]);
             }
             Self::Quota => all.push(self.object("v1", "ResourceQuota", json!({ "hard": { "pods": "2" } }))),
-            Self::Guard => {}
+            Self::Guard | Self::Deadlines | Self::Backlog => {}
+            Self::Transactions => all.extend((0..TRANSACTION_SIZE).map(|index| self.config_map(&format!("part-{index}")))),
+            Self::Rogue => all.extend([self.config_map(&name), self.idle_pod(&name)]),
+            Self::Mounts => all.extend(self.mounts()),
             Self::Devices => {
                 set["replicas"] = json!(3);
                 set["template"]["spec"]["resourceClaims"] = json!([{ "name": "one", "resourceClaimTemplateName": name }]);
@@ -122,6 +166,51 @@ impl Workload {
             object["metadata"]["namespace"] = json!(kind.ends_with("Template").then_some(&name));
             object
         })
+    }
+
+    /// A pod with what it mounts. Its first volume is the one that fails from time to time, which must not hold up the others.
+    fn mounts(self) -> [Value; 4] {
+        let name = self.name();
+        let mut pod = self.object("v1", "Pod", self.template()["spec"].take());
+        let volumes = [
+            json!({ "name": "flaky", "configMap": { "name": FLAKY_CONFIG_MAP } }),
+            json!({ "name": "config", "configMap": { "name": name } }),
+            json!({ "name": "secret", "secret": { "secretName": name } }),
+            json!({ "name": "token", "projected": { "sources": [{ "serviceAccountToken": { "path": TOKEN_FILE, "expirationSeconds": 600 } }] } }),
+        ];
+        let mount =
+            |volume: &Value| json!({ "name": volume["name"], "mountPath": format!("/{}", volume["name"].as_str().unwrap_or_default()) });
+        pod["spec"]["containers"][0]["volumeMounts"] = volumes.iter().map(mount).collect();
+        pod["spec"]["volumes"] = json!(volumes);
+        let secret = json!({ "apiVersion": "v1", "kind": "Secret", "metadata": { "name": name, "namespace": name }, "stringData": { "turn": "none" } });
+        [self.config_map(FLAKY_CONFIG_MAP), self.config_map(&name), secret, pod]
+    }
+
+    /// A ConfigMap in its namespace.
+    pub fn config_map(self, name: &str) -> Value {
+        json!({ "apiVersion": "v1", "kind": "ConfigMap", "metadata": { "name": name, "namespace": self.name() }, "data": { "turn": "none" } })
+    }
+
+    /// A pod that exceeds its deadline after 2 s, and whose container then takes 2.5 s to stop.
+    pub fn slow_pod(self, name: &str) -> Value {
+        let mut pod = self.object("v1", "Pod", self.template()["spec"].take());
+        pod["metadata"]["name"] = json!(name);
+        pod["metadata"]["annotations"][format!("{}{}", behaviour::PREFIX, behaviour::STOP_MS)] = json!("2500");
+        pod["spec"]["activeDeadlineSeconds"] = json!(2);
+        pod["spec"]["terminationGracePeriodSeconds"] = json!(3);
+        pod
+    }
+
+    /// The pods of [`Self::Backlog`]. The one that fits is the last, also by its name.
+    pub fn backlog(self) -> Vec<Value> {
+        let pod = |name: String, requests: Value| {
+            let mut pod = self.object("v1", "Pod", self.template()["spec"].take());
+            pod["metadata"]["name"] = json!(name);
+            pod["spec"]["containers"][0]["resources"] = requests;
+            pod
+        };
+        let large = (0..BACKLOG_SIZE).map(|index| pod(format!("large-{index}"), json!({ "requests": { "cpu": "64" } })));
+        large.chain([pod("small".into(), json!({}))]).collect()
     }
 
     /// A Service in front of its pods.

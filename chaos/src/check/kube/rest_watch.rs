@@ -1,0 +1,81 @@
+//! K25: a REST client receives every change after its list, however often it is cut off and resumes from the resourceVersion of the last
+//! event. K11 compares only states, and so misses a lost event that a later one supersedes.
+//!
+//! An event at revision r promises all changes before r, and a bookmark also those at r. K11 holds that events are real and in order.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use super::super::{Outcome, Tally, Violation, clock};
+use crate::history::{ApiFrame, ApiWatch, History};
+
+/// The changes that a session has not received yet, as revision and key.
+type Due<'a> = BTreeSet<(i64, &'a str)>;
+
+/// The check `K25`.
+pub fn judge(history: &History) -> Outcome {
+    let mut tally = Tally::default();
+    let mut sessions: BTreeMap<u64, Due<'_>> = BTreeMap::new();
+    let mut last_event: BTreeMap<u64, i64> = BTreeMap::new();
+    for frame in history.api.iter().filter(|frame| frame.rest) {
+        let due = sessions.entry(frame.session).or_default();
+        match &frame.frame {
+            ApiFrame::List { prefix, revision, .. } => {
+                let later = history.changes.iter().filter(|change| change.revision > *revision && change.key.starts_with(prefix));
+                *due = later.map(|change| (change.revision, change.key.as_str())).collect();
+            }
+            ApiFrame::Put { key, revision } | ApiFrame::Delete { key, revision } => {
+                tally.saw(if due.remove(&(*revision, key.as_str())) { "events" } else { "repeated events" });
+                last_event.insert(frame.session, *revision);
+                report_lost(due, revision - 1, frame, &mut tally);
+            }
+            ApiFrame::Bookmark { revision } => report_lost(due, *revision, frame, &mut tally),
+            ApiFrame::Cut => {
+                tally.saw("cuts");
+                let is_inside = due.first().is_some_and(|(next, _)| last_event.get(&frame.session) == Some(next));
+                tally.add("cuts inside a transaction", usize::from(is_inside));
+            }
+            ApiFrame::Gone | ApiFrame::Closed => {}
+        }
+    }
+    tally.finish("K25", &["events", "cuts"])
+}
+
+/// Reports the changes up to `promised` that are still due, each once.
+fn report_lost(due: &mut Due<'_>, promised: i64, frame: &ApiWatch, tally: &mut Tally) {
+    while let Some(&(revision, key)) = due.first().filter(|(revision, _)| *revision <= promised) {
+        due.pop_first();
+        let detail = format!(
+            "REST session {} never received the change of {key} at revision {revision}, and was past it at {}",
+            frame.session,
+            clock(frame.at)
+        );
+        tally.fail(Violation::new("K25", detail).revision(revision).at(frame.at));
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::super::tests::holds;
+    use super::*;
+    use crate::history::Change;
+
+    fn put(revision: i64, key: &str) -> ApiFrame {
+        ApiFrame::Put { key: key.into(), revision }
+    }
+
+    /// Revision 2 changes `a` and `b`, and revision 3 changes `b` again. The client is cut off after `a`.
+    fn resumed_with(frames: &[ApiFrame]) -> Option<bool> {
+        let changes = vec![Change::put(2, "/a", ""), Change::put(2, "/b", ""), Change::put(3, "/b", "")];
+        let before = [ApiFrame::List { prefix: "/".into(), revision: 1, items: Vec::new() }, put(2, "/a"), ApiFrame::Cut];
+        let api = before.iter().chain(frames).map(|frame| ApiWatch { session: 1, rest: true, member: 0, at: 0, frame: frame.clone() });
+        holds(judge(&History { changes, api: api.collect(), ..History::default() }))
+    }
+
+    #[test]
+    fn resumed_watch_must_deliver_the_rest_of_a_transaction() {
+        assert_eq!(resumed_with(&[put(2, "/b"), put(3, "/b")]), Some(true));
+        assert_eq!(resumed_with(&[put(2, "/a"), put(2, "/b"), put(3, "/b")]), Some(true), "a repeat loses nothing");
+        assert_eq!(resumed_with(&[put(3, "/b")]), Some(false), "the state is right, but an event is lost");
+        assert_eq!(resumed_with(&[ApiFrame::Bookmark { revision: 2 }]), Some(false));
+    }
+}

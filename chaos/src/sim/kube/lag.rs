@@ -1,0 +1,57 @@
+//! Watches whose events arrive late, as they do in a busy process. Writes are answered as fast as ever, so a controller or the scheduler
+//! makes its next decision before its cache shows the last one.
+
+use std::pin::Pin;
+use std::task::{Context, Poll, ready};
+use std::time::Duration;
+
+use bytes::Bytes;
+use http_body::{Body, Frame};
+use tokio::time::Sleep;
+
+type Next<E> = Option<Result<Frame<Bytes>, E>>;
+/// A frame, and the delay that it waits for.
+type Held<E> = (Pin<Box<Sleep>>, Next<E>);
+
+/// A body that waits before the first frame of each burst, and then delivers the whole burst. Delays therefore do not add up.
+pub struct Lagging<B: Body> {
+    inner: B,
+    lag: Duration,
+    in_burst: bool,
+    held: Option<Held<B::Error>>,
+}
+
+impl<B: Body> Lagging<B> {
+    /// Delays every frame of `inner` by up to `lag`.
+    pub const fn new(inner: B, lag: Duration) -> Self {
+        Self { inner, lag, in_burst: false, held: None }
+    }
+}
+
+impl<B> Body for Lagging<B>
+where
+    B: Body<Data = Bytes> + Unpin,
+    B::Error: Unpin,
+{
+    type Data = Bytes;
+    type Error = B::Error;
+
+    fn poll_frame(self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Next<B::Error>> {
+        let this = self.get_mut();
+        loop {
+            if let Some((delay, _)) = &mut this.held {
+                ready!(delay.as_mut().poll(cx));
+                this.in_burst = true;
+                return Poll::Ready(this.held.take().and_then(|(_, next)| next));
+            }
+            let Poll::Ready(next) = Pin::new(&mut this.inner).poll_frame(cx) else {
+                this.in_burst = false;
+                return Poll::Pending;
+            };
+            if this.in_burst {
+                return Poll::Ready(next);
+            }
+            this.held = Some((Box::pin(tokio::time::sleep(this.lag)), next));
+        }
+    }
+}

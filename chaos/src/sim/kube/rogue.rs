@@ -1,0 +1,159 @@
+//! A compromised node. Beside the agent, and with its credentials, it tries changes that no node may make: through a node session of its own,
+//! and through the API. It records each attempt for K28 and ignores the answers, since only what is stored counts.
+//!
+//! It runs in the agent's process, so it is cut off, frozen and killed with the agent and never makes a lost node look alive.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use futures::{StreamExt as _, stream};
+use kontiki_base::object::ObjectKey;
+use kontiki_client::Client;
+use kontiki_client::api::DeleteOptions;
+use kontiki_client::transport::Channel;
+use kontiki_control::Kind;
+use kontiki_control::plan::PatchType;
+use kontiki_proto::node::node_session_client::NodeSessionClient;
+use kontiki_proto::node::{AgentMessage, Hello, PodStatus, PodStatusBatch, agent_message, server_message};
+use serde_json::{Value, json};
+
+use super::super::rng::Stream;
+use super::super::trace::Trace;
+use super::workloads::Workload;
+use crate::check::kube::uid;
+use crate::history::{NodeFact, NodeRecord, Record, Recorder};
+
+/// Until then the agent registers its node, and the tenant creates the objects.
+const START_DELAY: Duration = Duration::from_secs(3);
+const ATTEMPT_TIMEOUT: Duration = Duration::from_secs(2);
+const PAUSE: Duration = Duration::from_millis(700);
+/// How many kinds of attempts there are.
+const ATTEMPTS: u64 = 9;
+
+/// The compromised node.
+pub struct Rogue {
+    /// Its name.
+    pub node: String,
+    /// The name of another node.
+    pub other_node: Option<String>,
+    /// A client with the node's credentials.
+    pub client: Client,
+    /// Looks up the uid of the pod, which the node may not read but could learn in other ways.
+    pub admin: Client,
+    /// The URL of each server, and a channel to it with the same credentials.
+    pub servers: Vec<(String, Channel)>,
+    /// Its choices.
+    pub random: Stream,
+    /// Where attempts are recorded.
+    pub recorder: Recorder,
+    /// The world's clock.
+    pub trace: Arc<Trace>,
+}
+
+/// The key of the pod and of the ConfigMap of [`Workload::Rogue`]. Neither has anything to do with the node.
+fn victim() -> ObjectKey {
+    ObjectKey::new(Workload::Rogue.name(), Workload::Rogue.name())
+}
+
+impl Rogue {
+    /// Goes through all kinds of attempts three times.
+    pub async fn run(mut self) {
+        tokio::time::sleep(START_DELAY).await;
+        for turn in 0..3 * ATTEMPTS {
+            let channel = self.random.pick(&self.servers).1.clone();
+            let _ = tokio::time::timeout(ATTEMPT_TIMEOUT, self.attempt(turn, channel)).await;
+            tokio::time::sleep(PAUSE).await;
+        }
+    }
+
+    fn record(&self, key: String, marker: Option<&str>, allowed: bool) {
+        let fact = NodeFact::Attempt { key, marker: marker.map(Into::into), allowed };
+        self.recorder.record(Record::Node(NodeRecord { at: self.trace.now(), node: self.node.clone(), fact }));
+    }
+
+    /// The uid of the pod. In the first round it is left empty, which the API reads as "any".
+    async fn victim_uid(&self, turn: u64) -> String {
+        if turn < ATTEMPTS {
+            return String::new();
+        }
+        let pod = self.admin.get(Kind::Pod, &victim()).await.and_then(|pod| pod.parse::<Value>());
+        pod.map(|pod| uid(&pod).to_owned()).unwrap_or_default()
+    }
+
+    async fn attempt(&self, turn: u64, channel: Channel) {
+        let own_key = format!("/registry/minions/{}", self.node);
+        let pod_key = format!("/registry/pods/{}", victim());
+        let victim = victim();
+        let status = PodStatus {
+            namespace: victim.namespace.clone(),
+            name: victim.name.clone(),
+            uid: self.victim_uid(turn).await,
+            ..PodStatus::default()
+        };
+        match turn % ATTEMPTS {
+            0 => {
+                self.record(own_key, Some("allowed-annotation"), true);
+                self.session(channel, json!({ "annotations": { "example.com/allowed-annotation": "yes" } }), Vec::new()).await;
+            }
+            1 => {
+                self.record(own_key, Some("forged-label"), false);
+                self.session(channel, json!({ "labels": { "node-restriction.kubernetes.io/forged-label": "yes" } }), Vec::new()).await;
+            }
+            2 => {
+                self.record(pod_key, Some("forged-in-session"), false);
+                let status_json = json!({ "message": "forged-in-session" }).to_string().into();
+                self.session(channel, json!({}), vec![PodStatus { status_json, ..status }]).await;
+            }
+            3 => {
+                self.record(pod_key, None, false);
+                self.session(channel, json!({}), vec![PodStatus { status_json: "{}".into(), finished_deleting: true, ..status }]).await;
+            }
+            4 => self.delete(Kind::Pod, &victim, pod_key).await,
+            5 => self.delete(Kind::Node, &ObjectKey::new("", self.node.clone()), own_key).await,
+            6 => {
+                self.record(pod_key, Some("forged-in-transaction"), false);
+                let patch = json!({ "status": { "message": "forged-in-transaction" } });
+                let _ = self.client.transact(vec![self.client.patch_write(Kind::Pod, &victim, "status", PatchType::Merge, &patch)]).await;
+            }
+            7 => self.annotate(Kind::ConfigMap, &victim, format!("/registry/configmaps/{victim}")).await,
+            _ => {
+                if let Some(other) = &self.other_node {
+                    self.annotate(Kind::Node, &ObjectKey::new("", other.clone()), format!("/registry/minions/{other}")).await;
+                }
+            }
+        }
+    }
+
+    async fn delete(&self, kind: Kind, key: &ObjectKey, store_key: String) {
+        self.record(store_key, None, false);
+        let _ = self.client.delete(kind, key, &DeleteOptions::default()).await;
+    }
+
+    async fn annotate(&self, kind: Kind, key: &ObjectKey, store_key: String) {
+        self.record(store_key, Some("forged-annotation"), false);
+        let patch = json!({ "metadata": { "annotations": { "example.com/forged-annotation": "yes" } } });
+        let _ = self.client.patch(kind, key, "", PatchType::Merge, &patch).await;
+    }
+
+    /// Registers the node with this metadata and sends these statuses. Returns when the server has dealt with them or ended the session.
+    async fn session(&self, channel: Channel, mut metadata: Value, statuses: Vec<PodStatus>) {
+        metadata["name"] = json!(self.node);
+        // Only the agent may create the Node: this one has no capacity.
+        if self.client.get(Kind::Node, &ObjectKey::new("", self.node.clone())).await.is_err() {
+            return;
+        }
+        let node_json = json!({ "metadata": metadata }).to_string().into();
+        let messages = [
+            agent_message::Message::Hello(Hello { node_name: self.node.clone(), node_json, ..Hello::default() }),
+            agent_message::Message::Statuses(PodStatusBatch { seq: 1, statuses, retries: true }),
+        ];
+        let outbound = stream::iter(messages.map(|message| AgentMessage { message: Some(message) })).chain(stream::pending());
+        let Ok(response) = NodeSessionClient::new(channel).session(outbound).await else { return };
+        let mut inbound = response.into_inner();
+        while let Ok(Some(answer)) = inbound.message().await {
+            if matches!(answer.message, Some(server_message::Message::StatusAck(_))) {
+                return;
+            }
+        }
+    }
+}
