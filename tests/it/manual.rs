@@ -136,6 +136,10 @@ fn go(cluster: &Cluster) {
     if !Path::new(PACKAGES).join("src/google.golang.org/grpc").is_dir() {
         return skip("golang-google-grpc-dev is not installed");
     }
+    // Version 1.3, which lacks this file, panics on the generated code.
+    if !Path::new(PACKAGES).join("src/github.com/golang/protobuf/proto/buffer.go").is_file() {
+        return skip("golang-github-golang-protobuf-1-5-dev is not installed");
+    }
     let reader = Reader::new(cluster, "go");
     let package = reader.folder.join("src/hello");
     std::fs::create_dir_all(package.join("api")).expect("a folder for the package");
