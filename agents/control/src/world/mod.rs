@@ -4,6 +4,7 @@
 mod graph;
 mod pods;
 mod seen;
+mod volume_index;
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -29,6 +30,7 @@ use kontiki_base::object::ObjectKey;
 pub use graph::{Graph, GraphRow, ObjectId};
 pub use pods::Pods;
 pub use seen::{Pair, Seen};
+pub use volume_index::{VolumeIndex, pvcs_of_pod};
 
 use crate::failover::Revocations;
 use crate::kind::{Keep, Kind};
@@ -160,6 +162,8 @@ macro_rules! world {
             pub pods: Pods,
             /// A little metadata of every object of every kind, and who owns whom.
             pub graph: Graph,
+            /// Which PVs, attachments, PVCs and pods belong to a volume.
+            pub volume_index: VolumeIndex,
             /// Heartbeats by node name.
             pub liveness: BTreeMap<String, NodeLiveness>,
             /// Leases on pods that the servers have revoked.
@@ -173,14 +177,16 @@ macro_rules! world {
         impl World {
             /// Takes in a change of an object that informers follow. An object that cannot be read changes nothing.
             pub fn apply(&mut self, kind: Kind, change: Change<'_>) -> Result<Applied, BadObject> {
-                match kind {
+                let applied = match kind {
                     $(Kind::$kind => {
                         let (key, pair) = put(kind, &mut self.$field, change)?;
                         Ok(Applied { key, seen: pair.into_iter().flat_map(Pair::apart).map(Seen::$kind).collect() })
                     })*
                     Kind::Pod => self.put_pod(change),
                     _ => Err(BadObject { kind, why: "nobody follows this kind".into() }),
-                }
+                }?;
+                applied.seen.iter().for_each(|seen| self.volume_index.observe(seen));
+                Ok(applied)
             }
 
             /// The names of all objects of a kind that are kept, for a list that replaces them.

@@ -2,7 +2,7 @@
 //! is the order; the driver's attacher carries it out. It is taken back when no pod wants the volume and the node says that it has
 //! let go of it: the object of a pod that is deleted by force goes before its containers.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 use std::time::Duration;
 
 use k8s_openapi::api::core::v1::{CSIPersistentVolumeSource, Node, PersistentVolume, Pod};
@@ -96,8 +96,21 @@ fn same_volume(world: &World, pv: &str, other: &str) -> bool {
 
 /// The PVs that name a volume.
 fn aliases<'a>(world: &'a World, driver: &'a str, handle: &'a str) -> impl Iterator<Item = &'a PersistentVolume> {
-    let all = world.volumes.all().map(AsRef::as_ref);
-    all.filter(move |pv| csi(pv).is_some_and(|source| source.driver == driver && source.volume_handle == handle))
+    world.volume_index.pvs(driver, handle).filter_map(|key| world.volumes.get(key)).map(AsRef::as_ref)
+}
+
+fn attachments_of<'a>(world: &'a World, pv: &'a str) -> impl Iterator<Item = &'a VolumeAttachment> {
+    world.volume_index.attachments(pv).filter_map(|key| world.attachments.get(key)).map(AsRef::as_ref)
+}
+
+/// The attachments of the volume that a PV names, through any of its PVs.
+fn attachments_of_volume<'a>(world: &'a World, pv: &'a str) -> Vec<&'a VolumeAttachment> {
+    let Some(source) = source_of(world, pv) else { return attachments_of(world, pv).collect() };
+    aliases(world, &source.driver, &source.volume_handle).flat_map(|pv| attachments_of(world, meta::name(&pv.metadata))).collect()
+}
+
+fn users_of<'a>(world: &'a World, claim: &'a ObjectKey) -> impl Iterator<Item = &'a Pod> {
+    world.volume_index.pods(claim).filter_map(|key| world.pods.get(key)).map(AsRef::as_ref)
 }
 
 fn wake_volume(world: &World, node: &str, pv: &str, wake: &mut Wake<'_>) {
@@ -116,9 +129,7 @@ fn wake_pod(world: &World, pod: &Pod, wake: &mut Wake<'_>) {
 }
 
 fn wake_users(world: &World, claim: &ObjectKey, wake: &mut Wake<'_>) {
-    let pods =
-        world.pods.such_in(&claim.namespace, |pod| pod.claims).into_iter().filter(|pod| claims::keys(pod).any(|other| other == *claim));
-    pods.for_each(|pod| wake_pod(world, pod, wake));
+    users_of(world, claim).for_each(|pod| wake_pod(world, pod, wake));
 }
 
 fn wake_order(world: &World, order: &VolumeAttachment, wake: &mut Wake<'_>) {
@@ -158,8 +169,7 @@ fn wakes(world: &World, seen: &Seen, wake: &mut Wake<'_>) {
             let Some(claim) = pair.any() else { return };
             let (key, volume) = (meta::key(&claim.metadata), volume_name(claim));
             wake_users(world, &key, wake);
-            let its = |order: &VolumeAttachment| order.spec.source.persistent_volume_name.as_deref() == Some(volume);
-            world.attachments.all().filter(|order| its(order)).for_each(|order| wake_order(world, order, wake));
+            attachments_of(world, volume).for_each(|order| wake_order(world, order, wake));
         }
         _ => {}
     }
@@ -190,17 +200,15 @@ pub fn reconcile(input: &Input<'_>) -> Plan {
 
 /// The nodes that have an attachment of a volume or a pod that uses it, each with a PV through which it does.
 fn nodes_concerned<'a>(world: &'a World, driver: &'a str, handle: &'a str) -> BTreeMap<&'a str, &'a str> {
-    let pvs: BTreeSet<&str> = aliases(world, driver, handle).map(|pv| meta::name(&pv.metadata)).collect();
+    let pvs = || aliases(world, driver, handle).map(|pv| meta::name(&pv.metadata));
     let mut nodes = BTreeMap::new();
-    for order in world.attachments.all() {
-        let pv = order.spec.source.persistent_volume_name.as_deref().filter(|pv| pvs.contains(pv));
-        nodes.extend(pv.map(|pv| (order.spec.node_name.as_str(), pv)));
+    for pv in pvs() {
+        nodes.extend(attachments_of(world, pv).map(|order| (order.spec.node_name.as_str(), pv)));
     }
-    for claim in world.claims.all().filter(|claim| pvs.contains(volume_name(claim))) {
-        let key = meta::key(&claim.metadata);
-        let pods = world.pods.such_in(&key.namespace, |pod| pod.claims).into_iter();
-        let users = pods.filter(|pod| !meta::node_of(pod).is_empty() && claims::keys(pod).any(|used| used == key));
-        nodes.extend(users.map(|pod| (meta::node_of(pod), volume_name(claim))));
+    // A pod's PV takes precedence over an attachment's.
+    for pv in pvs() {
+        let users = world.volume_index.pvcs(pv).flat_map(|claim| users_of(world, claim));
+        nodes.extend(users.map(meta::node_of).filter(|node| !node.is_empty()).map(|node| (node, pv)));
     }
     nodes
 }
@@ -209,7 +217,7 @@ fn nodes_concerned<'a>(world: &'a World, driver: &'a str, handle: &'a str) -> BT
 fn reconcile_on_node(input: &Input<'_>, node: &str, name: &str, plan: &mut Plan) {
     let world = input.world;
     let is_this_volume = |pv: &str| same_volume(world, name, pv);
-    let orders = world.attachments.all().filter(|order| order.spec.source.persistent_volume_name.as_deref().is_some_and(is_this_volume));
+    let orders = attachments_of_volume(world, name).into_iter();
     let (here, elsewhere): (Vec<_>, Vec<_>) = orders.partition(|order| order.spec.node_name == node);
     let reports = world.node(node).is_some_and(|node| meta::annotation(&node.metadata, REPORTS_USE).is_some());
     let wants = |pod: &Pod| !(reports && meta::terminal(pod)) && volumes(world, pod).any(is_this_volume);

@@ -5,16 +5,7 @@ use kontiki_base::Uid;
 use kontiki_base::object::ObjectKey;
 
 use crate::meta;
-
-/// The names of the claims that a pod's volumes lead to; `true`: the claim is made for the pod alone, and goes with it.
-pub fn of_pod(pod: &Pod) -> impl Iterator<Item = (String, bool)> {
-    let volumes = pod.spec.iter().flat_map(|s| s.volumes.iter().flatten());
-    volumes.filter_map(|volume| match (&volume.persistent_volume_claim, &volume.ephemeral) {
-        (Some(source), _) => Some((source.claim_name.clone(), false)),
-        (None, Some(_)) => Some((format!("{}-{}", meta::name(&pod.metadata), volume.name), true)),
-        (None, None) => None,
-    })
-}
+pub use crate::world::pvcs_of_pod as of_pod;
 
 /// The keys of the claims that a pod's volumes lead to.
 pub fn keys(pod: &Pod) -> impl Iterator<Item = ObjectKey> {
