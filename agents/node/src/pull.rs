@@ -61,7 +61,7 @@ impl Workshop {
         }
         self.events.about(&job.pod, Some(name), "Normal", "Pulling", &format!("Pulling image {image:?}"));
         let from = self.env.now_mono();
-        match self.fetch(job, image, present.as_ref()).await {
+        match self.fetch(job, image).await {
             Ok(()) => {
                 let took = self.env.now_mono().since(from);
                 self.events.about(&job.pod, Some(name), "Normal", "Pulled", &format!("Successfully pulled image {image:?} in {took:.1?}"));
@@ -85,11 +85,11 @@ impl Workshop {
     }
 
     /// Pulls an image, and records with which credentials.
-    async fn fetch(&self, job: &Job, image: &str, present: Option<&Image>) -> Result<(), String> {
+    async fn fetch(&self, job: &Job, image: &str) -> Result<(), String> {
         let all = self.pull_secrets(job, image).await;
         let has_secrets = !all.is_empty();
         if has_secrets {
-            self.pull_records.begin(image, present).await?;
+            self.pull_records.begin(self.runtime.as_ref(), image).await?;
         }
         let pulled = self.try_credentials(image, all).await;
         let outcome = pulled.as_ref().unwrap_or(&Outcome::Failed);

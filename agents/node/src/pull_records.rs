@@ -5,7 +5,7 @@
 //! credentials. An image without a record was preloaded, pulled anonymously or pulled by an earlier version, and every pod may use it. An
 //! intent is stored before each pull with secrets, so that a crash of the agent cannot leave a private image without a record.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::path::PathBuf;
 
 use kontiki_proto::cri::{AuthConfig, Image};
@@ -62,8 +62,9 @@ impl Access {
 
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 struct Intent {
-    /// The ID of the unrestricted image that had this name before the pull. It stays unrestricted.
-    preloaded: Option<String>,
+    /// The IDs of the node's unrestricted images, under any name. They stay unrestricted if the pull resolves to one of them.
+    #[serde(default)]
+    unrestricted: BTreeSet<String>,
     /// Number of pulls in progress. An intent that an earlier agent left has none.
     #[serde(skip)]
     active: usize,
@@ -82,8 +83,14 @@ impl State {
     /// Whether pods must prove their access to `image`, which they request as `name`.
     fn is_restricted(&self, name: &str, image: &Image) -> bool {
         let mut names = image.repo_tags.iter().chain(&image.repo_digests).map(String::as_str).chain([name]);
-        let is_being_pulled = |name: &str| self.intents.get(&normalize(name)).is_some_and(|i| i.preloaded.as_ref() != Some(&image.id));
+        let is_being_pulled = |name: &str| self.intents.get(&normalize(name)).is_some_and(|i| !i.unrestricted.contains(&image.id));
         self.images.contains_key(&image.id) || names.any(is_being_pulled)
+    }
+
+    /// Adds the intent to pull `name` with secrets. `present` are all images of the node.
+    fn begin(&mut self, name: &str, present: &[Image]) {
+        let unrestricted = present.iter().filter(|image| !self.is_restricted(name, image)).map(|image| image.id.clone()).collect();
+        self.intents.entry(normalize(name)).or_insert(Intent { unrestricted, active: 0 }).active += 1;
     }
 }
 
@@ -157,12 +164,12 @@ impl PullRecords {
         Ok(true)
     }
 
-    /// Stores the intent to pull an image with secrets. `present` is the image that has this name now.
-    pub(crate) async fn begin(&self, name: &str, present: Option<&Image>) -> Result<(), String> {
+    /// Stores the intent to pull an image with secrets.
+    pub(crate) async fn begin(&self, runtime: &dyn PodRuntime, name: &str) -> Result<(), String> {
         let mut state = self.state().await?;
-        let preloaded = present.filter(|image| !state.is_restricted(name, image)).map(|image| image.id.clone());
+        let present = runtime.list_images().await.map_err(|e| e.to_string())?;
         let mut next = state.clone();
-        next.intents.entry(normalize(name)).or_insert(Intent { preloaded, active: 0 }).active += 1;
+        next.begin(name, &present);
         self.commit(&mut state, next).await
     }
 
@@ -181,6 +188,12 @@ impl PullRecords {
         }
         let mut next = state.clone();
         let present = runtime.image_status(name).await.map_err(|e| e.to_string())?;
+        if let Some(image) = present.as_ref().filter(|image| matches!(outcome, Outcome::Anonymous) && !state.is_restricted(name, image)) {
+            // Pulls with secrets that are in progress may resolve to the same image.
+            for intent in next.intents.values_mut().filter(|intent| intent.active > 0) {
+                intent.unrestricted.insert(image.id.clone());
+            }
+        }
         if let Some(image) = present.filter(|image| state.is_restricted(name, image)) {
             if !next.images.contains_key(&image.id) {
                 let all = runtime.list_images().await.map_err(|e| e.to_string())?;
@@ -234,7 +247,7 @@ mod tests {
 
         async fn pull_with_secret(&self, outcome: Option<Outcome>) {
             let records = self.records();
-            records.begin(NAME, self.runtime.image_status(NAME).await.unwrap().as_ref()).await.unwrap();
+            records.begin(&self.runtime, NAME).await.unwrap();
             self.runtime.pull_image(NAME, None).await.unwrap();
             if let Some(outcome) = outcome {
                 records.finish(&self.runtime, NAME, true, &outcome).await.unwrap();
@@ -287,5 +300,27 @@ mod tests {
         for (name, normalized) in table {
             assert_eq!(normalize(name), normalized);
         }
+    }
+
+    #[test]
+    fn preloaded_image_stays_unrestricted_when_it_is_pulled_with_a_secret_under_another_name() {
+        let mut image = Image { id: "sha256:1".into(), repo_tags: vec!["public:1".into()], ..Image::default() };
+        let mut state = State::default();
+        state.begin(NAME, std::slice::from_ref(&image));
+        image.repo_tags.push(NAME.into());
+        assert!(!state.is_restricted("public:1", &image) && !state.is_restricted(NAME, &image));
+        assert!(state.is_restricted(NAME, &Image { id: "sha256:2".into(), ..image }));
+    }
+
+    #[tokio::test]
+    async fn anonymous_pull_exempts_its_image_from_pulls_in_progress() {
+        let rig = Rig::new();
+        let records = rig.records();
+        records.begin(&rig.runtime, NAME).await.unwrap();
+        rig.runtime.pull_image("public:1", None).await.unwrap();
+        records.finish(&rig.runtime, "public:1", false, &Outcome::Anonymous).await.unwrap();
+        let mut image = rig.runtime.image_status("public:1").await.unwrap().unwrap();
+        image.repo_tags.push(NAME.into());
+        assert!(records.allows("public:1", &image, &[]).await.unwrap());
     }
 }
