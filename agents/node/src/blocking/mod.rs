@@ -1,7 +1,7 @@
 //! Runs file system calls on threads that may block, so that the async workers keep serving heartbeats, probes and DNS.
 //!
 //! A call into a hung network mount never returns and cannot be cancelled. Calls on volumes are therefore queued by path, and a hung
-//! volume occupies at most two threads however many pods and retries use it. Volumes and the agent's own files have separate limits, whose
+//! path occupies at most two threads however many pods and retries use it. Volumes and the agent's own files have separate limits, whose
 //! sum stays below the 512 threads of tokio's blocking pool.
 //!
 //! A simulated node runs on one thread with virtual time, so there the work runs at once on that thread.

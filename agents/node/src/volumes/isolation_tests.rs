@@ -4,6 +4,7 @@ use std::collections::BTreeMap;
 use std::os::fd::AsRawFd as _;
 use std::os::unix::fs::MetadataExt as _;
 use std::path::Path;
+use std::time::Duration;
 
 use k8s_openapi::api::core::v1::Pod;
 use nix::mount::{MsFlags, mount};
@@ -81,4 +82,30 @@ async fn sub_path_of_a_memory_empty_dir_is_sticky() {
     let metadata = std::fs::metadata(&made[0].host_path).unwrap();
     assert_eq!((metadata.mode() & 0o7777, metadata.gid()), (0o3777, 123));
     remove(dir.path(), "u").await.unwrap();
+}
+
+#[tokio::test(start_paused = true)]
+async fn sub_path_in_a_hung_mount_times_out() {
+    if !enter_mount_namespace() {
+        return;
+    }
+    let dir = tempfile::tempdir().unwrap();
+    let Ok(device) = std::fs::OpenOptions::new().read(true).write(true).open("/dev/fuse") else { return kontiki_skip::skip("needs FUSE") };
+    let hung = dir.path().join("hung");
+    std::fs::create_dir(&hung).unwrap();
+    let options = format!("fd={},rootmode=40000,user_id=0,group_id=0", device.as_raw_fd());
+    mount(Some("hung"), &hung, Some("fuse"), MsFlags::empty(), Some(options.as_str())).unwrap();
+
+    let pod = pod("u", &json!({"name": "v", "hostPath": {"path": hung}}), "sub");
+    let variables = BTreeMap::new();
+    let mut waiting = Box::pin(mounts(&pod, &spec(&pod).containers[0], dir.path(), &variables));
+    assert!(futures::poll!(&mut waiting).is_pending());
+    // A paused clock does not advance by itself while a thread is blocked.
+    tokio::time::advance(Duration::from_secs(60)).await;
+    tokio::time::resume();
+    let result = tokio::time::timeout(Duration::from_secs(30), waiting).await;
+    drop(device);
+    nix::mount::umount2(&hung, nix::mount::MntFlags::MNT_DETACH).unwrap();
+    let why = result.expect("the start must not wait for the mount").unwrap_err();
+    assert!(why.contains("does not respond"), "{why}");
 }

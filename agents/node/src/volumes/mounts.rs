@@ -34,13 +34,14 @@ pub async fn mounts(pod: &Pod, c: &Container, data_dir: &Path, known: &BTreeMap<
         let sub = sub_path(mount, known)?;
         if !sub.as_os_str().is_empty() {
             let target = parts_dir(data_dir, pod, &c.name).join(index.to_string());
-            let (part, make) = (sub.clone(), !is_agents(volume));
+            let part = sub.clone();
+            let make = !is_agents(volume);
             // What a container mounts there is to appear in the volume itself. Only privileged ones may ask for this.
-            let through = mount.mount_propagation.as_deref() == Some("Bidirectional");
-            let mounted = blocking::change_volume(&host, move |host| {
-                if through { subpath::find_part(host, &part, make) } else { subpath::mount_part(host, &part, &target, make) }
-            })
-            .await;
+            let mounted = if mount.mount_propagation.as_deref() == Some("Bidirectional") {
+                blocking::probe_volume(&host, move |host| subpath::find_part(host, &part, make)).await
+            } else {
+                bind_sub_path(&host, part, &target, make).await
+            };
             host = mounted.map_err(|e| format!("failed to prepare subPath {sub:?} of volume {:?}: {e}", volume.name))?;
         }
         let propagation = match mount.mount_propagation.as_deref() {
@@ -58,6 +59,13 @@ pub async fn mounts(pod: &Pod, c: &Container, data_dir: &Path, known: &BTreeMap<
         });
     }
     Ok(all)
+}
+
+/// Mounts the part `sub` of a volume at `target`. The lookup in the volume has a timeout, so that a hung mount fails the container's start
+/// and the pod can still terminate.
+async fn bind_sub_path(volume: &Path, sub: PathBuf, target: &Path, make: bool) -> io::Result<PathBuf> {
+    let part = blocking::probe_volume(volume, move |volume| subpath::open_for_mount(volume, &sub, make)).await?;
+    blocking::change_volume(target, move |target| subpath::mount_part(part, target)).await
 }
 
 /// Whether the files of a volume get the pod's SELinux label. Relabelling a volume that is not the pod's to write would lock out its other

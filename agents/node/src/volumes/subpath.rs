@@ -13,29 +13,44 @@ use nix::fcntl::{AT_FDCWD, OFlag, openat};
 use nix::mount::{MntFlags, MsFlags, mount, umount2};
 use nix::sys::stat::{Mode, SFlag, fchmod, fstat, mkdirat};
 
-/// Mounts the part `sub` of a volume at `target`, and gives the path for the runtime. With `make`, directories that are missing are made with
-/// the mode of the volume's own; without, an empty directory stands for what is missing.
+/// An open file or directory in a volume.
+pub(super) struct Part {
+    fd: OwnedFd,
+    is_dir: bool,
+}
+
+/// Opens the part `sub` of a volume for [`mount_part`]. With `make`, missing directories are created with the mode of the volume's root;
+/// without, a missing part gives `None`.
 ///
 /// # Errors
 /// Of the file system, or if a link leads out of the volume.
-pub(super) fn mount_part(volume: &Path, sub: &Path, target: &Path, make: bool) -> io::Result<PathBuf> {
+pub(super) fn open_for_mount(volume: &Path, sub: &Path, make: bool) -> io::Result<Option<Part>> {
+    let fd = match open_part(volume, sub, make) {
+        Err(e) if e.kind() == io::ErrorKind::NotFound && !make => return Ok(None),
+        fd => fd?,
+    };
+    let is_dir = SFlag::from_bits_truncate(fstat(&fd)?.st_mode) & SFlag::S_IFMT == SFlag::S_IFDIR;
+    Ok(Some(Part { fd, is_dir }))
+}
+
+/// Mounts a part at `target`, and returns the path for the runtime. An empty directory stands for a missing part.
+///
+/// # Errors
+/// Of the file system.
+pub(super) fn mount_part(part: Option<Part>, target: &Path) -> io::Result<PathBuf> {
     unmount(target)?;
     let parent = target.parent().unwrap_or(target);
     std::fs::create_dir_all(parent)?;
-    let part = match open_part(volume, sub, make) {
-        Err(e) if e.kind() == io::ErrorKind::NotFound && !make => {
-            super::atomic::make_dir(target)?;
-            return Ok(target.to_owned());
-        }
-        part => part?,
+    let Some(part) = part else {
+        super::atomic::make_dir(target)?;
+        return Ok(target.to_owned());
     };
-    let kind = SFlag::from_bits_truncate(fstat(&part)?.st_mode) & SFlag::S_IFMT;
-    if kind == SFlag::S_IFDIR {
+    if part.is_dir {
         std::fs::create_dir(target)?
     } else {
         std::fs::File::create_new(target).map(drop)?
     }
-    let source = PathBuf::from(format!("/proc/self/fd/{}", part.as_raw_fd()));
+    let source = PathBuf::from(format!("/proc/self/fd/{}", part.fd.as_raw_fd()));
     match mount(Some(&source), target, None::<&str>, MsFlags::MS_BIND | MsFlags::MS_REC, None::<&str>) {
         Ok(()) => seclude(target).map(|()| target.to_owned()),
         // Without privileges nothing can be mounted, and there is nothing either that a link could lead to.
@@ -53,7 +68,7 @@ fn seclude(target: &Path) -> io::Result<()> {
 /// The path of a part, as it is now.
 ///
 /// # Errors
-/// As [`mount_part`].
+/// As [`open_for_mount`].
 pub(super) fn find_part(volume: &Path, sub: &Path, make: bool) -> io::Result<PathBuf> {
     let part = open_part(volume, sub, make)?;
     std::fs::read_link(format!("/proc/self/fd/{}", part.as_raw_fd()))
@@ -155,6 +170,10 @@ mod tests {
     use std::os::unix::fs::{MetadataExt as _, symlink};
 
     use super::*;
+
+    fn mount_part(volume: &Path, sub: &Path, target: &Path, make: bool) -> io::Result<PathBuf> {
+        super::mount_part(open_for_mount(volume, sub, make)?, target)
+    }
 
     struct Rig {
         _dir: tempfile::TempDir,
