@@ -2,9 +2,13 @@
 
 use std::io;
 use std::process::Stdio;
+use std::time::Duration;
 
 use tokio::io::AsyncWriteExt as _;
 use tokio::process::Command;
+
+/// A program that runs longer is killed. `nft` can need minutes to load the rules of a very large cluster.
+const TIMEOUT: Duration = Duration::from_secs(300);
 
 /// Runs a program with these words, and this text on its input; gives what it wrote.
 ///
@@ -16,6 +20,15 @@ pub(crate) async fn run(program: &str, words: &[&str], input: &str) -> Result<St
 
 /// Like [`run`], but returns `None` if the program is not installed.
 pub(crate) async fn run_if_installed(program: &str, words: &[&str], input: &str) -> Result<Option<String>, String> {
+    run_within(TIMEOUT, program, words, input).await
+}
+
+async fn run_within(timeout: Duration, program: &str, words: &[&str], input: &str) -> Result<Option<String>, String> {
+    let finished = tokio::time::timeout(timeout, run_to_exit(program, words, input)).await;
+    finished.map_err(|_| format!("{program} {}: killed because it did not exit within {timeout:?}", words.join(" ")))?
+}
+
+async fn run_to_exit(program: &str, words: &[&str], input: &str) -> Result<Option<String>, String> {
     let mut command = Command::new(program);
     command.args(words).stdin(Stdio::piped()).stdout(Stdio::piped()).stderr(Stdio::piped()).kill_on_drop(true);
     let mut child = match command.spawn() {
@@ -41,5 +54,11 @@ mod tests {
     async fn failing_program_is_not_taken_for_a_missing_one() {
         assert_eq!(run_if_installed("kontiki-no-such-program", &[], "").await, Ok(None));
         assert!(run_if_installed("false", &[], "").await.is_err());
+    }
+
+    #[tokio::test]
+    async fn hung_program_times_out() {
+        let why = run_within(Duration::from_millis(1), "sleep", &["60"], "").await.unwrap_err();
+        assert!(why.contains("did not exit"), "{why}");
     }
 }

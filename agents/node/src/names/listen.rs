@@ -1,5 +1,6 @@
 //! UDP and TCP. The library's own server would take any number of connections, and log every question.
 
+use std::collections::BTreeMap;
 use std::net::IpAddr;
 use std::sync::Arc;
 use std::time::Duration;
@@ -17,6 +18,9 @@ use super::desk::{Desk, Over};
 const IDLE: Duration = Duration::from_secs(10);
 /// Pause after the system refused something: not in a tight circle.
 const PAUSE: Duration = Duration::from_millis(100);
+
+/// Maximum number of TCP connections from one address, so that one pod cannot hold all [`limits::NAME_CONNECTIONS`].
+pub(super) const MAX_CONNECTIONS_PER_CLIENT: usize = 64;
 
 /// Answers datagrams, for ever. What the node knows itself is answered at once, one after the other; how many others are open is bounded by
 /// [`limits::NAMES_FORWARDED`].
@@ -48,14 +52,23 @@ pub(super) async fn udp(socket: Arc<UdpSocket>, desk: &Arc<Desk>, env: &Arc<dyn 
 /// Answers connections, for ever.
 pub(super) async fn tcp(listener: TcpListener, desk: &Arc<Desk>, env: &Arc<dyn Env>) {
     let room = Arc::new(Semaphore::new(limits::NAME_CONNECTIONS));
+    let mut clients: BTreeMap<IpAddr, Arc<Semaphore>> = BTreeMap::new();
     loop {
         // The semaphore is never closed.
         let Ok(place) = Arc::clone(&room).acquire_owned().await else { return };
         match listener.accept().await {
             Ok((stream, from)) => {
+                // Each open connection holds a reference to its client's semaphore.
+                clients.retain(|_, permits| Arc::strong_count(permits) > 1);
+                let permits = clients.entry(from.ip()).or_insert_with(|| Arc::new(Semaphore::new(MAX_CONNECTIONS_PER_CLIENT)));
+                let Ok(client_permit) = Arc::clone(permits).try_acquire_owned() else {
+                    tracing::debug!(%from, "closing a DNS connection: the client has too many open");
+                    continue;
+                };
                 let (desk, clock) = (Arc::clone(desk), Arc::clone(env));
                 let work = async move {
                     let _place = place;
+                    let _client_permit = client_permit;
                     converse(stream, from.ip(), &desk, &clock).await;
                 };
                 env.spawn("names over TCP", Box::pin(work));

@@ -339,3 +339,26 @@ async fn client_that_floods_a_dead_zone_leaves_room_for_others() {
     assert_eq!(open.len(), super::forward::MAX_OPEN_PER_CLIENT);
     assert!(forwarder.ask([10, 244, 0, 3].into(), &query("www.example.com"), false, false).await.is_some());
 }
+
+#[tokio::test]
+async fn one_client_cannot_hold_all_tcp_connections() {
+    let rig = Rig::new().await;
+    let query = question("web.d.svc.cluster.local", RecordType::A);
+    let mut held = Vec::new();
+    for _ in 0..listen::MAX_CONNECTIONS_PER_CLIENT {
+        let mut stream = TcpStream::connect(rig.at).await.unwrap();
+        over_tcp(&mut stream, &query).await;
+        held.push(stream);
+    }
+    let mut excess = TcpStream::connect(rig.at).await.unwrap();
+    let bytes = query.to_vec().unwrap();
+    let exchange = async {
+        excess.write_u16(u16::try_from(bytes.len()).unwrap()).await?;
+        excess.write_all(&bytes).await?;
+        excess.read_u16().await
+    };
+    assert!(exchange.await.is_err());
+    let other = tokio::net::TcpSocket::new_v4().unwrap();
+    other.bind("127.0.0.2:0".parse().unwrap()).unwrap();
+    assert_eq!(addresses(&over_tcp(&mut other.connect(rig.at).await.unwrap(), &query).await).len(), 1);
+}

@@ -1,12 +1,14 @@
 //! Drivers put a socket into the agent's folder of plugins. The node says in its `CSINode` object which ones it has, and in its labels what they say
 //! about where it is.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::os::unix::fs::{FileTypeExt as _, MetadataExt as _};
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
+use futures::stream::{self, FuturesUnordered, StreamExt as _};
 use kontiki_base::Code;
+use kontiki_base::env::Env;
 use kontiki_base::object::ObjectKey;
 use kontiki_client::api::Client;
 use kontiki_client::csi::timed;
@@ -54,42 +56,62 @@ pub(super) struct Home<'a> {
 /// Takes notice of drivers, for ever.
 pub(super) async fn look_after(shop: &Workshop) {
     let home = Home { node: &shop.node.node_name, data_dir: &shop.data_dir, client: shop.objects.client() };
-    let dir = shop.data_dir.join("plugins_registry");
+    watch_sockets(home, shop.env.as_ref()).await;
+}
+
+/// The driver name of each registered socket.
+type Registered = BTreeMap<PathBuf, (Print, String)>;
+
+/// Registers plugins concurrently, so that one that does not answer delays no other. Never returns.
+pub(super) async fn watch_sockets(home: Home<'_>, env: &dyn Env) {
+    let dir = home.data_dir.join("plugins_registry");
     if let Err(error) = tokio::fs::create_dir_all(&dir).await {
         tracing::warn!(dir = %dir.display(), %error, "drivers of volumes have no place where they can make themselves known");
     }
-    let mut known: BTreeMap<PathBuf, (Print, String)> = BTreeMap::new();
+    let mut known = Registered::new();
+    let mut pending: BTreeSet<(PathBuf, Print)> = BTreeSet::new();
+    let mut attempts = FuturesUnordered::new();
     loop {
-        let present = match blocking::with_path(&dir, sockets).await {
-            Ok(present) => present,
+        match blocking::with_path(&dir, sockets).await {
+            Ok(present) => {
+                deregister_missing(home, &mut known, &present).await;
+                for (path, print) in present {
+                    let is_registered = known.get(&path).is_some_and(|(before, _)| *before == print);
+                    if !is_registered && pending.insert((path.clone(), print)) {
+                        attempts.push(async move { (register(home, &path).await, path, print) });
+                    }
+                }
+            }
             Err(error) => {
                 tracing::warn!(dir = %dir.display(), %error, "cannot list the sockets of plugins; registered drivers stay registered");
-                shop.env.sleep(LOOK_EVERY).await;
-                continue;
             }
-        };
-        for (path, print) in &present {
-            if known.get(path).is_some_and(|(before, _)| before == print) {
-                continue;
-            }
-            match register(home, path).await {
+        }
+        let mut finished = attempts.by_ref().chain(stream::pending()).take_until(env.sleep(LOOK_EVERY));
+        while let Some((result, path, print)) = finished.next().await {
+            pending.remove(&(path.clone(), print));
+            match result {
                 Ok(name) => {
                     tracing::info!(driver = name, socket = %path.display(), "a plugin has come");
-                    known.insert(path.clone(), (*print, name));
+                    known.insert(path, (print, name));
                 }
                 // It may not be ready yet.
                 Err(error) => tracing::info!(socket = %path.display(), error, "a plugin does not register"),
             }
         }
-        let gone: Vec<PathBuf> = known.keys().filter(|path| !present.contains_key(*path)).cloned().collect();
-        for path in gone {
-            let Some((_, name)) = known.get(&path) else { continue };
-            match change_drivers(home, name, None).await {
-                Ok(()) => drop(known.remove(&path)),
-                Err(error) => tracing::info!(driver = name, %error, "a driver that has gone is still in the CSINode object"),
-            }
+    }
+}
+
+/// Removes the drivers whose last socket is gone from the `CSINode` object.
+async fn deregister_missing(home: Home<'_>, known: &mut Registered, present: &BTreeMap<PathBuf, Print>) {
+    let gone: Vec<PathBuf> = known.keys().filter(|path| !present.contains_key(*path)).cloned().collect();
+    for path in gone {
+        let Some((_, name)) = known.get(&path) else { continue };
+        let has_other_socket = known.iter().any(|(other, (_, driver))| driver == name && present.contains_key(other));
+        let removed = if has_other_socket { Ok(()) } else { change_drivers(home, name, None).await };
+        match removed {
+            Ok(()) => drop(known.remove(&path)),
+            Err(error) => tracing::info!(driver = name, %error, "a driver that has gone is still in the CSINode object"),
         }
-        shop.env.sleep(LOOK_EVERY).await;
     }
 }
 

@@ -15,7 +15,7 @@ use kontiki_proto::plugin::{InfoRequest, PluginInfo, RegistrationStatus, Registr
 use serde_json::{Value, json};
 use tonic::{Request, Response, Status};
 
-use super::register::{Home, register};
+use super::register::{Home, register, watch_sockets};
 use crate::env::Situation;
 use crate::objects::Objects;
 use crate::testing::FakeServer;
@@ -219,5 +219,30 @@ async fn driver_receives_tokens_and_mount_group_as_it_requests() {
         let Some(wire::volume_capability::AccessType::Mount(mount)) = request.volume_capability.unwrap().access_type else { panic!() };
         assert_eq!(mount.volume_mount_group, "4711");
         assert_ne!(std::fs::metadata(&request.target_path).unwrap().gid(), 4_711, "the agent leaves the group to the driver");
+    }
+}
+
+#[tokio::test]
+async fn hung_plugin_does_not_delay_the_registration_of_another() {
+    let dir = tempfile::tempdir().unwrap();
+    let server = FakeServer::new("");
+    let (url, _) = server.serve("127.0.0.1:0".parse().unwrap()).await;
+    let api = ApiConfig { endpoints: vec![url], ca_pem: Vec::new(), cert_pem: Vec::new(), key_pem: Vec::new(), transport: None };
+    let env = Arc::new(SystemEnv::new());
+    let client = Client::new(&api, env.clone()).unwrap();
+    server.state().objects.extend(objects());
+    let registry = dir.path().join("plugins_registry");
+    std::fs::create_dir(&registry).unwrap();
+    // It is listed first, and nothing ever answers on it.
+    let _hung = tokio::net::UnixListener::bind(registry.join("a.sock")).unwrap();
+    serve(&registry.join("b.sock"), &Driver::default());
+    let registered = async {
+        while !server.state().objects.contains_key("csinodes//n1") {
+            tokio::time::sleep(std::time::Duration::from_millis(10)).await;
+        }
+    };
+    tokio::select! {
+        () = watch_sockets(Home { node: "n1", data_dir: dir.path(), client: &client }, env.as_ref()) => panic!("the watcher returned"),
+        result = tokio::time::timeout(std::time::Duration::from_secs(60), registered) => result.expect("the second plugin registers"),
     }
 }
