@@ -5,6 +5,7 @@ use std::path::Path;
 
 use k8s_openapi::api::core::v1::{Container, EnvVar, Pod};
 use kontiki_base::object::ObjectKey;
+use kontiki_client::error::ApiError;
 use kontiki_control::Kind;
 use serde_json::Value;
 
@@ -41,10 +42,17 @@ pub async fn variables(
     data_dir: &Path,
 ) -> Result<Vec<(String, String)>, ConfigProblem> {
     let namespace = pod.metadata.namespace.as_deref().unwrap_or_default();
-    let mut known = tokio::select! {
-        all = service_variables(pod, namespace, objects) => all,
-        // It may be what the servers need to start.
-        () = objects.patience(), if pod.metadata.uid.as_deref().is_some_and(is_static) => BTreeMap::new(),
+    let mut known = if pod.metadata.uid.as_deref().is_some_and(is_static) {
+        // A static pod may be what the servers need to start, so it does without Services.
+        tokio::select! {
+            all = service_variables(pod, namespace, objects) => all.unwrap_or_else(|error| {
+                tracing::info!(pod = pod.metadata.name, %error, "a static pod starts without Service variables");
+                BTreeMap::new()
+            }),
+            () = objects.patience() => BTreeMap::new(),
+        }
+    } else {
+        service_variables(pod, namespace, objects).await?
     };
     let mut order: Vec<String> = known.keys().cloned().collect();
     let mut set = |known: &mut BTreeMap<String, String>, name: String, value: String| {
@@ -231,19 +239,19 @@ pub fn expand_with(text: &str, mut value: impl FnMut(&str) -> Option<String>) ->
     out
 }
 
-/// `NAME_SERVICE_HOST` and the rest, for the services of the namespace and for the API itself. Services that cannot be listed now are left
-/// out: this must not keep a container from starting.
-async fn service_variables(pod: &Pod, namespace: &str, objects: &Objects) -> BTreeMap<String, String> {
+/// `NAME_SERVICE_HOST` and the rest, for the services of the namespace and for the API itself. While the API is unreachable, the Services
+/// that were last read are used.
+async fn service_variables(pod: &Pod, namespace: &str, objects: &Objects) -> Result<BTreeMap<String, String>, ConfigProblem> {
+    let unreadable = |error: ApiError| ConfigProblem(format!("cannot read Services for the container's environment: {error}"));
     let mut all = BTreeMap::new();
-    if let Ok(Some(service)) = objects.get(Kind::Service, &ObjectKey::new("default", "kubernetes")).await {
+    if let Some(service) = objects.get(Kind::Service, &ObjectKey::new("default", "kubernetes")).await.map_err(unreadable)? {
         add_service(&service, &mut all);
     }
-    if spec(pod).enable_service_links != Some(false)
-        && let Ok(services) = objects.services(namespace).await
-    {
+    if spec(pod).enable_service_links != Some(false) {
+        let services = objects.services(namespace).await.map_err(unreadable)?;
         services.as_array().into_iter().flatten().for_each(|service| add_service(service, &mut all));
     }
-    all
+    Ok(all)
 }
 
 fn add_service(service: &Value, all: &mut BTreeMap<String, String>) {
@@ -333,5 +341,21 @@ mod tests {
         let at = Situation { allocatable: (4_000, 1 << 30), ..Situation::default() };
         let value = |resource, divisor| resource_value(&pod, &crate::lifecycle::containers(&pod)[0], resource, divisor, &at).unwrap();
         assert_eq!([value("limits.cpu", "1m"), value("limits.memory", "1Mi")], ["250", "64"]);
+    }
+
+    #[tokio::test]
+    async fn only_a_static_pod_starts_when_services_cannot_be_listed() {
+        let server = crate::testing::FakeServer::new("");
+        server.state().refuses_lists = true;
+        let (url, _) = server.serve("127.0.0.1:0".parse().unwrap()).await;
+        let endpoints = vec![url];
+        let api = kontiki_client::ApiConfig { endpoints, ca_pem: Vec::new(), cert_pem: Vec::new(), key_pem: Vec::new(), transport: None };
+        let env = std::sync::Arc::new(kontiki_proto::env::SystemEnv::new());
+        let objects = Objects::new(kontiki_client::api::Client::new(&api, env.clone()).unwrap(), env);
+        for (uid, starts) in [("u".to_owned(), false), ("0".repeat(32), true)] {
+            let pod: Pod = serde_json::from_value(serde_json::json!({"metadata": {"namespace": "d", "uid": uid}})).unwrap();
+            let result = variables(&pod, &Container::default(), &Situation::default(), &objects, Path::new("/nonexistent")).await;
+            assert_eq!(result.is_ok(), starts, "{result:?}");
+        }
     }
 }

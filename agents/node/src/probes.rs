@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use std::sync::{Arc, LazyLock};
 use std::time::Duration;
 
-use k8s_openapi::api::core::v1::{Container, HTTPGetAction, LifecycleHandler, Probe};
+use k8s_openapi::api::core::v1::{Container, HTTPGetAction, HTTPHeader, LifecycleHandler, Probe};
 use k8s_openapi::apimachinery::pkg::util::intstr::IntOrString;
 use kontiki_base::env::Env;
 use kontiki_base::with_causes;
@@ -224,6 +224,31 @@ async fn grpc_health(stream: TcpStream, service: &str) -> Result<(), String> {
     }
 }
 
+/// Sends a hook's request. As in the kubelet, an HTTPS request to a plain HTTP server is repeated over HTTP, without its credentials.
+async fn http_hook(
+    runtime: &dyn PodRuntime,
+    env: &Arc<dyn Env>,
+    c: &Container,
+    mut http: HTTPGetAction,
+    at: &Target,
+    timeout: Duration,
+) -> Result<ProbeOutcome, String> {
+    let headers = http.http_headers.get_or_insert_default();
+    if !headers.iter().any(|header| header.name.eq_ignore_ascii_case("User-Agent")) {
+        headers.push(HTTPHeader { name: "User-Agent".to_owned(), value: "kube-lifecycle/1.36".to_owned() });
+    }
+    let outcome = ask(runtime, env, at, &http_target(c, &http, &at.ip, true)?, timeout).await;
+    let not_tls = rustls::Error::InvalidMessage(rustls::InvalidMessage::InvalidContentType).to_string();
+    if !matches!(&outcome, ProbeOutcome::Failure(why) if why.contains(&not_tls)) {
+        return Ok(outcome);
+    }
+    tracing::info!(container = c.name, "an HTTPS lifecycle hook got a response without TLS; retrying with HTTP");
+    http.scheme = None;
+    http.http_headers.get_or_insert_default().retain(|header| !header.name.eq_ignore_ascii_case("Authorization"));
+    let retried = ask(runtime, env, at, &http_target(c, &http, &at.ip, true)?, timeout).await;
+    Ok(if retried == ProbeOutcome::Success { retried } else { outcome })
+}
+
 /// Runs a lifecycle hook to its end.
 ///
 /// # Errors
@@ -241,7 +266,7 @@ pub async fn hook(
         return Ok(());
     }
     let outcome = if let Some(http) = &handler.http_get {
-        ask(runtime, env, at, &http_target(c, http, &at.ip, true)?, timeout).await
+        http_hook(runtime, env, c, http.clone(), at, timeout).await?
     } else if let Some(exec) = &handler.exec {
         exec_probe(runtime, at, exec.command.clone().unwrap_or_default(), timeout).await
     } else {
@@ -418,5 +443,23 @@ mod tests {
         assert_eq!(port_number(&c, &name("81")), Some(81));
         assert_eq!(port_number(&c, &name("no")), None);
         assert_eq!(port_number(&c, &IntOrString::Int(99_999)), None);
+    }
+
+    #[tokio::test]
+    async fn https_hook_falls_back_to_http_without_credentials() {
+        let listener = tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap();
+        let port = listener.local_addr().unwrap().port();
+        let second_request = tokio::spawn(async move {
+            let mut handshake = listener.accept().await.unwrap().0;
+            answer(&mut handshake, "400 Bad Request").await;
+            answer(listener.accept().await.unwrap().0, "200 OK").await
+        });
+        let http_headers = Some(vec![HTTPHeader { name: "Authorization".into(), value: "secret".into() }]);
+        let https = HTTPGetAction { scheme: Some("HTTPS".into()), http_headers, ..get(port, None) };
+        let handler = LifecycleHandler { http_get: Some(https), ..LifecycleHandler::default() };
+        let (runtime, env) = outside();
+        assert_eq!(hook(&runtime, &env, &Container::default(), &handler, &at_home(), Duration::from_secs(10)).await, Ok(()));
+        let request = second_request.await.unwrap();
+        assert!(request.contains("kube-lifecycle/") && !request.contains("kube-probe") && !request.contains("secret"), "{request}");
     }
 }

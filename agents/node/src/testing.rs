@@ -36,6 +36,8 @@ pub(super) struct State {
     pub(super) log: Vec<(&'static str, Value, bool)>,
     /// Watches cannot begin before this revision.
     pub(super) compacted: usize,
+    /// Whether every list is forbidden.
+    pub(super) refuses_lists: bool,
 }
 
 impl State {
@@ -239,6 +241,9 @@ impl Resources for FakeServer {
 
     async fn list(&self, request: Request<api::ListRequest>) -> Result<Response<Self::ListStream>, Status> {
         let state = self.state();
+        if state.refuses_lists {
+            return Err(refusal(tonic::Code::PermissionDenied, "Forbidden", "lists are forbidden".to_owned()));
+        }
         let items = state.present(&request.into_inner().resource.unwrap_or_default().resource).iter().map(wire).collect();
         let revision = i64::try_from(state.log.len()).unwrap();
         Ok(Response::new(Box::pin(tokio_stream::once(Ok(api::ListResponse { revision, items, ..Default::default() })))))
