@@ -127,7 +127,7 @@ pub fn op_of(step: &Step) -> Option<Op> {
         Step::StopContainer { id, .. } => Some(Op::Stop(id.clone())),
         Step::StopSandbox { id } => Some(Op::StopSandbox(id.clone())),
         Step::Prune { .. } => Some(Op::Prune),
-        Step::Release | Step::CleanUp => Some(Op::CleanUp),
+        Step::UnprepareClaims | Step::Release | Step::CleanUp => Some(Op::CleanUp),
         Step::GiveUp(_) => None,
     }
 }
@@ -149,6 +149,7 @@ impl Workshop {
             Step::StopContainer { id, name, grace, why, run_hook, .. } => self.stop(job, &id, &name, seconds(grace), &why, run_hook).await,
             Step::StopSandbox { id } => self.runtime.stop_sandbox(&id).await.map_err(|e| failed("FailedKillPod", e)),
             Step::Prune { containers, sandboxes } => self.prune(containers, sandboxes).await,
+            Step::UnprepareClaims => self.unprepare_claims(job).await,
             Step::Release => self.release(job).await,
             Step::CleanUp => self.clean_up(job).await,
             Step::GiveUp(_) => Ok(()),
@@ -267,7 +268,7 @@ impl Workshop {
     }
 
     async fn new_sandbox(&self, job: &Job, attempt: u32) -> Result<(), String> {
-        crate::services::check_host_ports(&job.pod, self.runtime.simulated()).await?;
+        crate::services::check_host_ports(&job.pod, &self.node_ip, self.runtime.simulated()).await?;
         let at = self.placement(job).await?;
         if spec(&job.pod).host_users == Some(false) {
             let able = self.runtime.features().await.map_err(|e| e.to_string())?.user_namespaces.contains(&at.handler);
@@ -362,14 +363,22 @@ impl Workshop {
         Ok(())
     }
 
-    async fn release(&self, job: &Job) -> Result<(), StepError> {
+    async fn unprepare_claims(&self, job: &Job) -> Result<(), StepError> {
         if self.runtime.simulated() {
             return Ok(());
         }
         Box::pin(devices::claims::release(&self.data_dir, job.uid())).await.map_err(|why| {
             self.events.about(&job.pod, None, "Warning", "FailedUnprepareDynamicResources", &why);
             failed("FailedCleanUp", why)
-        })?;
+        })
+    }
+
+    async fn release(&self, job: &Job) -> Result<(), StepError> {
+        if self.runtime.simulated() {
+            return Ok(());
+        }
+        // A pod that the API no longer has comes without a spec, so only its directory shows that it has claims.
+        self.unprepare_claims(job).await?;
         let released = async {
             devices::release(&volumes::pod_dir(&self.data_dir, job.uid())).await?;
             volumes::image::unmount(self.runtime.as_ref(), &self.data_dir, job.uid()).await?;

@@ -18,7 +18,7 @@ pub struct ClusterPort {
     /// The component that needs it, for messages.
     pub component: &'static str,
     /// Whether it is reserved on every address. A node connects to these ports on machines whose addresses its proxy does not know.
-    every_address: bool,
+    pub every_address: bool,
 }
 
 /// All default ports. They are reserved on every node, since any node can become a server.

@@ -8,7 +8,7 @@ use k8s_openapi::api::core::v1::{Container, Pod};
 use super::backoff::Backoff;
 use super::ending::{Why, prune, replace_sandbox, stop, wind_down};
 use super::ephemeral::ephemerals;
-use super::memory::{Op, PodMemory, Verdict};
+use super::memory::{DEADLINE_EXCEEDED, Op, PodMemory, Verdict};
 use super::outcome::{Outcome, outcome};
 use super::policy::{RestartPolicy, returns};
 use super::probe::{self, ProbeKind};
@@ -34,7 +34,7 @@ pub fn decide(pod: &Pod, seen: &PodSeen, memory: &PodMemory, now_ms: i64) -> Dec
     if let Some(deadline_ms) = deadline(pod, memory) {
         if deadline_ms <= now_ms {
             let message = "Pod was active on the node longer than the specified deadline".to_owned();
-            decision.steps.push(Step::GiveUp(Verdict { reason: "DeadlineExceeded".to_owned(), message }));
+            decision.steps.push(Step::GiveUp(Verdict { reason: DEADLINE_EXCEEDED.to_owned(), message }));
             return decision;
         }
         decision.wait(deadline_ms);

@@ -87,7 +87,9 @@ pub fn wind_down(pod: &Pod, seen: &PodSeen, memory: &PodMemory, now_ms: i64, dec
     if memory.cleaned || seen.sandboxes.iter().any(holds) {
         return;
     }
-    if is_deleted(pod) || memory.purge.is_some() {
+    if memory.has_prepared_claims(pod) {
+        decision.ask(memory, Op::CleanUp, Step::UnprepareClaims);
+    } else if is_deleted(pod) || memory.purge.is_some() {
         decision.ask(memory, Op::CleanUp, Step::CleanUp);
     } else if memory.holds {
         decision.ask(memory, Op::CleanUp, Step::Release);
@@ -103,6 +105,13 @@ pub fn replace_sandbox(pod: &Pod, seen: &PodSeen, memory: &PodMemory, now_ms: i6
         stop(memory, decision, container, grace_seconds(pod), &why, now_ms);
     }
     if old_runs || memory.in_flight.iter().any(|op| matches!(op, Op::Stop(_) | Op::Start(_) | Op::StopSandbox(_))) {
+        return;
+    }
+    // A network plugin that assigned no address is likely to do so again.
+    let retry_ms = memory.sandbox_backoff.ready_at(memory.sandbox_backoff.charged_ms, 0);
+    if seen.live_sandbox().is_some() && retry_ms > now_ms {
+        decision.wait(retry_ms);
+        prune(pod, seen, memory, decision);
         return;
     }
     let attempt = seen.sandbox().map_or(0, |s| s.attempt + 1);

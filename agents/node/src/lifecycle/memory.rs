@@ -63,6 +63,16 @@ pub struct Verdict {
 /// The reason of a pod that its node has ended for want of something.
 pub const EVICTED: &str = "Evicted";
 
+/// The reason of a pod that has run longer than its `activeDeadlineSeconds`.
+pub const DEADLINE_EXCEEDED: &str = "DeadlineExceeded";
+
+impl Verdict {
+    /// Whether the status shows the verdict while the pod is still stopping, so that an agent that restarts meanwhile can restore it.
+    pub fn is_published_early(&self) -> bool {
+        [EVICTED, DEADLINE_EXCEEDED].contains(&self.reason.as_str())
+    }
+}
+
 /// A pod is taken off the node although its object stays.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Purge {
@@ -149,6 +159,10 @@ pub struct PodMemory {
     pub purge: Option<Purge>,
     /// Whether it may have volumes and devices, which it gives back when it has ended.
     pub holds: bool,
+    /// Whether its resource claims have been unprepared.
+    pub claims_unprepared: bool,
+    /// Delays the replacement of sandboxes that come up without an address.
+    pub sandbox_backoff: Backoff,
 }
 
 impl PodMemory {
@@ -160,6 +174,19 @@ impl PodMemory {
     /// Whether a container of the pod runs, may run, or is being started.
     pub fn could_run(&self, seen: &PodSeen) -> bool {
         seen.alive().next().is_some() || self.in_flight.iter().any(|op| matches!(op, Op::Start(_)))
+    }
+
+    /// Whether DRA drivers may still have resource claims prepared for the pod.
+    pub fn has_prepared_claims(&self, pod: &Pod) -> bool {
+        let has_claims = spec(pod).resource_claims.as_ref().is_some_and(|claims| !claims.is_empty());
+        has_claims && self.holds && !self.claims_unprepared
+    }
+
+    /// Notes that a sandbox is being created. If it replaces one that is ready but has no address, the next such replacement waits longer.
+    pub fn charge_sandbox(&mut self, seen: &PodSeen, now_ms: i64) {
+        if seen.live_sandbox().is_some() {
+            self.sandbox_backoff = self.sandbox_backoff.charge(now_ms, 0);
+        }
     }
 
     /// Whether the container is being started and has a postStart hook. It does not count as running until the hook has returned.

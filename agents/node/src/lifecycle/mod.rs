@@ -90,9 +90,9 @@ pub fn reported_condition(pod: &Pod, kind: &str) -> bool {
     pod.status.iter().flat_map(|s| s.conditions.iter().flatten()).any(|c| c.type_ == kind && c.status == "True")
 }
 
-/// The sandbox that containers can start in: it is ready, and has an address unless the pod uses the host's network.
+/// The sandbox that containers can start in: it is ready, and does not lack an address unless the pod uses the host's network.
 pub fn usable_sandbox<'a>(pod: &Pod, seen: &'a PodSeen) -> Option<&'a SandboxSeen> {
-    seen.live_sandbox().filter(|s| !s.ips.is_empty() || spec(pod).host_network == Some(true))
+    seen.live_sandbox().filter(|s| !s.lacks_address || spec(pod).host_network == Some(true))
 }
 
 /// `NAME_NAMESPACE(UID)`: as events and statuses name a pod.

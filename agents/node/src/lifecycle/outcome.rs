@@ -30,7 +30,7 @@ pub fn outcome(pod: &Pod, seen: &PodSeen, memory: &PodMemory) -> Outcome {
     if is_deleted(pod) {
         return if kontiki_base::mutant!("M92", memory.could_run(seen), true) { Outcome::Open } else { by_exit_codes(pod, seen) };
     }
-    if restart_all::is_pending(pod, seen) {
+    if restart_all::overrides_completion(pod, seen) {
         return Outcome::Open;
     }
     let final_code = |c: &Container| seen.latest(&c.name).filter(|s| !returns(pod, c, s, memory)).and_then(ContainerSeen::exit_code);

@@ -4,13 +4,14 @@
 //! agent that restarts meanwhile completes it.
 
 use k8s_openapi::api::core::v1::Pod;
+use kontiki_control::meta;
 
 use super::ending::{Why, stop};
 use super::memory::{Op, PodMemory};
 use super::policy::{RESTART_ALL, RESTARTING_ALL_REASON, matching_action};
 use super::seen::{ContainerSeen, PodSeen, SeenState};
 use super::step::{Decision, Step};
-use super::{container, containers, init_containers, reported_condition};
+use super::{container, containers, init_containers, is_deleted, is_sidecar, reported_condition};
 
 /// The pod condition that is true while containers are being removed for the restart.
 pub const CONDITION: &str = "AllContainersRestarting";
@@ -46,9 +47,16 @@ pub fn is_pending(pod: &Pod, seen: &PodSeen) -> bool {
     is_requested(pod, seen) && remaining(pod, seen).next().is_some()
 }
 
+/// Whether the pod restarts even if it has otherwise finished. The exit of a sidecar is not enough, because the agent itself stops the
+/// sidecars of a finished pod.
+pub fn overrides_completion(pod: &Pod, seen: &PodSeen) -> bool {
+    let is_from_sidecar = |trigger: &ContainerSeen| container(pod, &trigger.name).is_some_and(is_sidecar);
+    is_pending(pod, seen) && (reported_condition(pod, CONDITION) || !triggers(pod, seen).all(is_from_sidecar))
+}
+
 /// Once all containers are removed, gives them the exit reason that restarts them regardless of their restart policy.
 pub fn mark_removed(pod: &Pod, seen: &mut PodSeen) {
-    if !is_requested(pod, seen) || remaining(pod, seen).next().is_some() {
+    if meta::terminal(pod) || is_deleted(pod) || !is_requested(pod, seen) || remaining(pod, seen).next().is_some() {
         return;
     }
     for removed in seen.containers.iter_mut().filter(|c| container(pod, &c.name).is_some()) {

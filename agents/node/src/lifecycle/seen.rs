@@ -15,6 +15,8 @@ pub struct SandboxSeen {
     pub created_ms: i64,
     /// Its addresses, the first one first. Empty on the host's network.
     pub ips: Vec<String>,
+    /// Whether the runtime reports a network without an address. A runtime that reports no network at all leaves this false.
+    pub lacks_address: bool,
 }
 
 /// What a container is doing.

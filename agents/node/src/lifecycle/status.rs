@@ -5,7 +5,7 @@ use kontiki_control::meta;
 
 use super::conditions::{self, Standing};
 use super::container_status::{ContainerStatuses, has_never_run};
-use super::memory::{EVICTED, Op, PodMemory};
+use super::memory::{Op, PodMemory};
 use super::outcome::{Outcome, outcome};
 use super::resources::{Qos, pod_resources};
 use super::seen::PodSeen;
@@ -39,8 +39,7 @@ pub fn status(pod: &Pod, seen: &PodSeen, memory: &PodMemory, node: &NodeFacts<'_
         Outcome::Failed => "Failed",
     };
     let is_terminal = matches!(phase, "Succeeded" | "Failed");
-    // An eviction shows at once: the status is how an agent that restarts learns that it has to complete one.
-    let verdict = memory.verdict.as_ref().filter(|verdict| is_terminal || verdict.reason == EVICTED);
+    let verdict = memory.verdict.as_ref().filter(|verdict| is_terminal || verdict.is_published_early());
     let standing = Standing { outcome, statuses: &statuses };
     let conditions = conditions::conditions(pod, seen, memory, &standing, now_ms + node.wall_offset_ms);
     let start_time = || (is_terminal || !memory.to_admit).then(|| to_time(memory.first_seen_ms + node.wall_offset_ms));
@@ -77,8 +76,7 @@ pub fn status(pod: &Pod, seen: &PodSeen, memory: &PodMemory, node: &NodeFacts<'_
 /// Whether the pod still has what a successor may need: running containers, its address and host ports, or prepared resource claims.
 fn holds_exclusive_resources(pod: &Pod, seen: &PodSeen, memory: &PodMemory) -> bool {
     let has_sandbox = seen.sandboxes.iter().any(|s| s.ready) || memory.busy(&Op::Sandbox);
-    let has_claims = spec(pod).resource_claims.as_ref().is_some_and(|claims| !claims.is_empty());
-    memory.could_run(seen) || has_sandbox || (has_claims && memory.holds && !memory.cleaned)
+    memory.could_run(seen) || has_sandbox || memory.has_prepared_claims(pod)
 }
 
 /// Whether the pod failed without having been admitted. Such a pod has no container statuses and no addresses.

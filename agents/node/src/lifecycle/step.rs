@@ -69,6 +69,8 @@ pub enum Step {
         /// Sandbox ids.
         sandboxes: Vec<String>,
     },
+    /// Unprepare the resource claims of a pod that has ended. The terminal phase waits for this, and not for the volumes.
+    UnprepareClaims,
     /// Give back the volumes and devices of a pod that has ended. Its logs stay.
     Release,
     /// Remove everything of the pod: containers, sandboxes, volumes, cgroup.

@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use k8s_openapi::api::core::v1::{ContainerPort, Pod};
 use kontiki_control::Kind;
-use kontiki_control::proxy::reserved::cluster_port;
+use kontiki_control::proxy::reserved::{PROXY_HEALTH_PORT, cluster_port};
 use kontiki_control::proxy::{Door, Protocol, Proxy, ServiceRef};
 
 use super::book::Book;
@@ -70,10 +70,17 @@ fn host_ports(pod: &Pod) -> Vec<Door> {
     running.flat_map(|c| c.ports.iter().flatten()).filter_map(door).collect()
 }
 
-fn host_port_conflict(wanted: &Door, kontiki: &BTreeSet<Door>) -> Option<String> {
+fn host_port_conflict(wanted: &Door, node_ip: Option<Ipv4Addr>, kontiki: &BTreeSet<Door>) -> Option<String> {
     let address = describe(wanted);
     if let Some(known) = cluster_port(wanted.protocol, wanted.port) {
-        return Some(format!("hostPort {address} is reserved for {}: choose another port", known.component));
+        if known.every_address || wanted.address.is_unspecified() || Some(wanted.address) == node_ip {
+            let remedy = if known.every_address { "choose another port" } else { "choose another port or hostIP" };
+            return Some(format!("hostPort {address} is reserved for {}: {remedy}", known.component));
+        }
+        // The agent listens on every address, but load balancers probe only the node's.
+        if known.port == PROXY_HEALTH_PORT {
+            return None;
+        }
     }
     let overlaps = |ip: Ipv4Addr| ip == wanted.address || ip.is_unspecified() || wanted.address.is_unspecified();
     let taken = kontiki.iter().find(|door| door.protocol == wanted.protocol && door.port == wanted.port && overlaps(door.address))?;
@@ -85,14 +92,14 @@ fn host_port_conflict(wanted: &Door, kontiki: &BTreeSet<Door>) -> Option<String>
 ///
 /// # Errors
 /// The first conflict, or why the host's sockets cannot be read.
-pub(crate) async fn check_host_ports(pod: &Pod, simulated: bool) -> Result<(), String> {
+pub(crate) async fn check_host_ports(pod: &Pod, node_ip: &str, simulated: bool) -> Result<(), String> {
     let wanted = host_ports(pod);
     let mut kontiki = BTreeSet::new();
     if !wanted.is_empty() && !simulated {
         let found = blocking::run(|| sockets::of_kontiki(&sockets::listeners()?, None)).await;
         kontiki = found.map_err(|e| format!("cannot check hostPorts against the host's sockets: {e}"))?;
     }
-    wanted.iter().find_map(|door| host_port_conflict(door, &kontiki)).map_or(Ok(()), Err)
+    wanted.iter().find_map(|door| host_port_conflict(door, node_ip.parse().ok(), &kontiki)).map_or(Ok(()), Err)
 }
 
 #[cfg(test)]
@@ -103,7 +110,7 @@ mod tests {
 
     async fn check(port: Value, host_network: bool) -> Result<(), String> {
         let spec = json!({"hostNetwork": host_network, "containers": [{"name": "c", "ports": [port]}]});
-        check_host_ports(&serde_json::from_value(json!({"spec": spec})).unwrap(), false).await
+        check_host_ports(&serde_json::from_value(json!({"spec": spec})).unwrap(), "192.0.2.9", false).await
     }
 
     #[tokio::test]
@@ -117,5 +124,17 @@ mod tests {
         let why = check(json!({"containerPort": 80, "hostPort": port}), false).await.unwrap_err();
         assert!(why.contains("another port or hostIP"), "{why}");
         assert_eq!(check(json!({"containerPort": 80, "hostPort": port, "hostIP": "192.0.2.1"}), false).await, Ok(()));
+    }
+
+    #[test]
+    fn api_and_health_ports_are_reserved_only_on_node_and_server_addresses() {
+        let door = |ip: &str, port: u16| Door { address: ip.parse().unwrap(), protocol: Protocol::Tcp, port };
+        let listening = BTreeSet::from([door("0.0.0.0", 10_256), door("192.0.2.3", 6_443)]);
+        let is_refused = |ip: &str, port: u16| host_port_conflict(&door(ip, port), Some(Ipv4Addr::new(192, 0, 2, 1)), &listening).is_some();
+        for port in [6_443, 2_379, 10_256] {
+            assert_eq!(["0.0.0.0", "192.0.2.1", "192.0.2.2"].map(|ip| is_refused(ip, port)), [true, true, false], "{port}");
+        }
+        assert!(is_refused("192.0.2.3", 6_443), "a server on this machine listens there");
+        assert!(is_refused("192.0.2.2", 10_250));
     }
 }

@@ -58,8 +58,10 @@ pub(super) fn note(memory: &mut PodMemory, step: Step, result: Result<(), StepEr
         (Step::StopSandbox { id }, Ok(())) => {
             memory.released.insert(id);
         }
+        (Step::UnprepareClaims, Ok(())) => memory.claims_unprepared = true,
         (Step::Release, Ok(())) => (memory.holds, memory.volumes_ready) = (false, false),
         (Step::CleanUp, Ok(())) => (memory.cleaned, memory.cleaned_ms, memory.volumes_ready) = (true, now, false),
+        (Step::UnprepareClaims, Err(_)) => {}
         (Step::Release | Step::CleanUp | Step::StopSandbox { .. } | Step::PreStop { .. } | Step::Prune { .. } | Step::GiveUp(_), _) => {}
     }
 }

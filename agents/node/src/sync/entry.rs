@@ -72,10 +72,11 @@ impl Entry {
         }
         // An earlier agent has taken it, and nobody takes that back.
         let to_admit = in_api && pod.status.as_ref().is_none_or(|s| s.start_time.is_none());
-        // An earlier agent has begun to evict it.
-        let evicted = pod.status.as_ref().filter(|s| s.reason.as_deref() == Some(EVICTED));
-        let verdict = evicted.map(|s| Verdict { reason: EVICTED.into(), message: s.message.clone().unwrap_or_default() });
-        let purge = verdict.as_ref().map(|v| Purge { since_ms: now_ms, grace: 0, disrupted: v.message.starts_with(NODE_PRESSURE) });
+        // An earlier agent has begun to evict it, or to stop it after its deadline.
+        let reported = |s: &PodStatus| Some(Verdict { reason: s.reason.clone()?, message: s.message.clone().unwrap_or_default() });
+        let verdict = pod.status.as_ref().and_then(reported).filter(Verdict::is_published_early);
+        let eviction = verdict.as_ref().filter(|v| v.reason == EVICTED);
+        let purge = eviction.map(|v| Purge { since_ms: now_ms, grace: 0, disrupted: v.message.starts_with(NODE_PRESSURE) });
         let start_time = pod.status.as_ref().and_then(|s| s.start_time.as_ref());
         let first_seen_ms = start_time.map_or(now_ms, |time| (from_time(time) - wall_offset_ms).min(now_ms));
         let pod_actuated = Some(pod.status.as_ref().and_then(|s| s.resources.clone()).unwrap_or_else(|| pod_resources(&pod)));
@@ -185,4 +186,19 @@ fn merge(theirs: &PodStatus, ours: &PodStatus) -> PodStatus {
     let own = ours.conditions.iter().flatten().filter(|c| is_ours(&c.type_));
     let others = theirs.conditions.iter().flatten().filter(|c| !is_ours(&c.type_));
     with_fields_of_others(PodStatus { conditions: Some(own.chain(others).cloned().collect()), ..ours.clone() }, theirs)
+}
+
+#[cfg(test)]
+mod tests {
+    use serde_json::json;
+
+    use super::*;
+
+    #[test]
+    fn restarted_agent_restores_an_exceeded_deadline_and_keeps_the_grace_period() {
+        let status = json!({"phase": "Running", "reason": "DeadlineExceeded", "message": "too long"});
+        let entry = Entry::new(serde_json::from_value(json!({"status": status})).unwrap(), true, 0, 0);
+        assert_eq!(entry.memory.verdict, Some(Verdict { reason: "DeadlineExceeded".into(), message: "too long".into() }));
+        assert_eq!(entry.memory.purge, None);
+    }
 }

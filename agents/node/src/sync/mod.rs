@@ -424,6 +424,7 @@ impl Node {
                 }
                 Step::CreateSandbox { dead, .. } => {
                     entry.memory.pod_actuated = Some(pod_resources(&entry.pod));
+                    entry.memory.charge_sandbox(&entry.seen, now);
                     if !dead.is_empty() {
                         let message = "Pod sandbox changed, it will be killed and re-created.";
                         self.shop.events.about(&entry.pod, None, "Normal", "SandboxChanged", message);
@@ -459,7 +460,12 @@ impl Node {
                 if result.is_err()
                     && matches!(
                         step,
-                        Step::Release | Step::CleanUp | Step::StopSandbox { .. } | Step::Prune { .. } | Step::StopContainer { .. }
+                        Step::UnprepareClaims
+                            | Step::Release
+                            | Step::CleanUp
+                            | Step::StopSandbox { .. }
+                            | Step::Prune { .. }
+                            | Step::StopContainer { .. }
                     )
                 {
                     // These are asked for again as soon as they have ended; not in a tight circle.

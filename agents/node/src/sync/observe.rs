@@ -74,9 +74,11 @@ pub(super) async fn look(runtime: &dyn PodRuntime, uid: &str, before: &Arc<PodSe
     for sandbox in runtime.list_sandboxes(Some(uid)).await? {
         print.push((sandbox.id.clone(), sandbox.state));
         let ready = sandbox.state == i32::from(wire::PodSandboxState::SandboxReady);
-        let ips = if ready { sandbox_ips(runtime, &sandbox.id).await? } else { Vec::new() };
+        let network = if ready { sandbox_network(runtime, &sandbox.id).await? } else { None };
+        let lacks_address = network.as_ref().is_some_and(|network| network.ip.is_empty());
+        let ips = network.map(addresses).unwrap_or_default();
         let attempt = sandbox.metadata.map_or(0, |m| m.attempt);
-        seen.sandboxes.push(SandboxSeen { id: sandbox.id, attempt, ready, created_ms: sandbox.created_at / 1_000_000, ips });
+        seen.sandboxes.push(SandboxSeen { id: sandbox.id, attempt, ready, created_ms: sandbox.created_at / 1_000_000, ips, lacks_address });
     }
     for container in runtime.list_containers(Some(uid)).await? {
         print.push((container.id.clone(), container.state));
@@ -101,16 +103,18 @@ pub(super) async fn look(runtime: &dyn PodRuntime, uid: &str, before: &Arc<PodSe
     Ok((seen, print))
 }
 
-async fn sandbox_ips(runtime: &dyn PodRuntime, id: &str) -> Result<Vec<String>, RuntimeError> {
+async fn sandbox_network(runtime: &dyn PodRuntime, id: &str) -> Result<Option<wire::PodSandboxNetworkStatus>, RuntimeError> {
     match runtime.sandbox_status(id).await {
-        Ok(status) => {
-            let network = status.network.unwrap_or_default();
-            let more = network.additional_ips.into_iter().map(|ip| ip.ip);
-            Ok(std::iter::once(network.ip).chain(more).filter(|ip| !ip.is_empty()).collect())
-        }
-        Err(e) if e.is_not_found() => Ok(Vec::new()),
+        Ok(status) => Ok(status.network),
+        // It was removed after it was listed, and has lost its address.
+        Err(e) if e.is_not_found() => Ok(Some(wire::PodSandboxNetworkStatus::default())),
         Err(e) => Err(e),
     }
+}
+
+fn addresses(network: wire::PodSandboxNetworkStatus) -> Vec<String> {
+    let more = network.additional_ips.into_iter().map(|ip| ip.ip);
+    std::iter::once(network.ip).chain(more).filter(|ip| !ip.is_empty()).collect()
 }
 
 fn container_seen(listed: wire::Container, status: wire::ContainerStatus) -> ContainerSeen {

@@ -45,7 +45,7 @@ fn ready_memory() -> PodMemory {
 }
 
 fn sandbox(attempt: u32, ready: bool) -> SandboxSeen {
-    SandboxSeen { id: format!("s{attempt}"), attempt, ready, created_ms: NOW, ips: vec!["10.0.0.2".into()] }
+    SandboxSeen { id: format!("s{attempt}"), attempt, ready, created_ms: NOW, ips: vec!["10.0.0.2".into()], lacks_address: false }
 }
 
 fn seen_of(pod: &Pod, containers: Shape<'_>) -> PodSeen {
@@ -419,7 +419,7 @@ fn a_deadline_ends_the_pod() {
     let memory = PodMemory { verdict: Some(verdict), ..ready_memory() };
     assert_eq!(stops(&steps(&pod, &seen, &memory)), [("a0", 30)]);
     let shown = show(&pod, &seen, &memory);
-    assert_eq!((shown.phase.as_deref(), shown.reason.as_deref()), (Some("Running"), None), "its container still runs");
+    assert_eq!((shown.phase.as_deref(), shown.reason.as_deref()), (Some("Running"), Some("DeadlineExceeded")), "its container still runs");
     assert_eq!(condition(&shown, "Ready"), ("False".into(), Some("PodFailed".into())));
     let shown = show(&pod, &stopped(seen_of(&pod, &[("a", 0, exited(0))])), &memory);
     assert_eq!((shown.phase.as_deref(), shown.reason.as_deref()), (Some("Failed"), Some("DeadlineExceeded")));

@@ -48,11 +48,20 @@ fn sidecar_pre_stop_hook_runs_at_once_and_only_once() {
 }
 
 #[test]
-fn sandbox_without_an_address_is_replaced() {
+fn sandbox_without_an_address_is_replaced_with_a_back_off() {
     let pod = pod("Always");
     let mut seen = seen_of(&pod, &[]);
+    let mut memory = ready_memory();
     seen.sandboxes[0].ips.clear();
-    assert_eq!(steps(&pod, &seen, &ready_memory()), [Step::CreateSandbox { attempt: 1, dead: vec!["s0".into()] }]);
+    assert_eq!(steps(&pod, &seen, &memory), [start("a", 0)], "the runtime reports no network status");
+    seen.sandboxes[0].lacks_address = true;
+    let replacement = [Step::CreateSandbox { attempt: 1, dead: vec!["s0".into()] }];
+    assert_eq!(steps(&pod, &seen, &memory), replacement);
+    memory.charge_sandbox(&seen, NOW);
+    assert_eq!(steps(&pod, &seen, &memory), []);
+    assert_eq!(decide(&pod, &seen, &memory, NOW).recheck_ms, Some(NOW + FIRST_MS));
+    assert_eq!(decide(&pod, &seen, &memory, NOW + FIRST_MS).steps, replacement);
+    assert_eq!(steps(&pod, &stopped(seen), &memory), replacement, "a sandbox that died is replaced at once");
 }
 
 /// A pod whose container `a` was created for `before`, and an agent that configured the cgroup for it.

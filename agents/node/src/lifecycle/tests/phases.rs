@@ -134,3 +134,34 @@ fn restart_all_rule_removes_every_container_and_starts_over() {
     let seen = restored(&pod, seen_of(&pod, &[("init", 1, exited(0))]));
     assert_eq!(steps(&pod, &seen, &ready_memory()), [start("a", 1), start("b", 1)], "the removal does not trigger the rule again");
 }
+
+#[test]
+fn restart_all_rule_of_a_sidecar_does_not_restart_a_finished_pod() {
+    let rules = json!([{"action": "RestartAllContainers", "exitCodes": {"operator": "NotIn", "values": [0]}}]);
+    let sidecar = json!([{"name": "side", "restartPolicy": "Always", "restartPolicyRules": rules}]);
+    let pod = pod_with(json!({"restartPolicy": "Never", "initContainers": sidecar, "containers": [{"name": "a"}]}));
+    let finished = seen_of(&pod, &[("side", 0, exited(143)), ("a", 0, exited(0))]);
+    assert_eq!(steps(&pod, &finished, &ready_memory()), [Step::StopSandbox { id: "s0".into() }]);
+    let succeeded = reported(&pod, &stopped(finished));
+    assert_eq!(succeeded.status.as_ref().unwrap().phase.as_deref(), Some("Succeeded"));
+    assert_eq!(restored(&succeeded, PodSeen::default()).latest("a").unwrap().exit_code(), Some(0), "after its containers are removed");
+
+    let crashed = seen_of(&pod, &[("side", 0, exited(1)), ("a", 0, running())]);
+    assert_eq!(stops(&steps(&pod, &crashed, &ready_memory())), [("a0", 0)]);
+    let killed = seen_of(&pod, &[("side", 0, exited(1)), ("a", 0, exited(137))]);
+    assert_eq!(outcome(&reported(&pod, &crashed), &killed, &ready_memory()), Outcome::Open, "a restart that has begun is completed");
+}
+
+#[test]
+fn terminal_phase_waits_for_resource_claims_but_not_for_volumes() {
+    let pod = pod_with(json!({"restartPolicy": "Never", "resourceClaims": [{"name": "gpu"}], "containers": [{"name": "a"}]}));
+    let seen = stopped(seen_of(&pod, &[("a", 0, exited(0))]));
+    for (pod, last_step) in [(pod.clone(), Step::Release), (deleted(pod, 30), Step::CleanUp)] {
+        let mut memory = PodMemory { holds: true, released: ["s0".to_owned()].into(), ..ready_memory() };
+        assert_eq!(steps(&pod, &seen, &memory), [Step::UnprepareClaims]);
+        assert_eq!(phase(&pod, &seen, &memory), "Running");
+        memory.claims_unprepared = true;
+        assert_eq!(steps(&pod, &seen, &memory), [last_step]);
+        assert_eq!(phase(&pod, &seen, &memory), "Succeeded");
+    }
+}
