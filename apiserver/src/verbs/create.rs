@@ -75,9 +75,7 @@ impl Core {
         let Target { row, namespace, .. } = &new.target;
         self.budget.has_room()?;
         let mut object = new.body.clone();
-        if let WriteDecision::Refuse(why) = write_rules::decide_write(row, Write::Create, &object, None)? {
-            return Err(write_rules::refusal(row, why, str_of(&new.body, "name"), &object, None));
-        }
+        let decision = write_rules::decide_write(row, Write::Create, &object, None)?;
         if let Some(custom) = self.custom(row) {
             if custom.terminating {
                 return Err(Status::forbidden(row, "", "create not allowed while custom resource definition is terminating"));
@@ -90,6 +88,10 @@ impl Core {
         }
         let attributes = Attributes { user, target: &new.target, sub: None, applied: new.applied, options };
         let AdmittedObject { admitted, object, gathered } = self.admit_create(attributes, object).await?;
+        // In Kubernetes it is the storage that refuses a resourceVersion, so admission answers first.
+        if let WriteDecision::Refuse(why) = decision {
+            return Err(write_rules::refusal(row, why, str_of(&new.body, "name"), &new.body, None));
+        }
         let target = Target::of(row, namespace, str_of(&object, "name"));
         let value = codec::encode(&mut self.to_stored(row, object.clone()).await?);
         let write = KeyWrite { key: target.key(), expect: Revision::ZERO, effect: Effect::Put(value) };

@@ -143,3 +143,12 @@ async fn account_that_enforces_mountable_secrets_refuses_others() {
         assert_eq!(server.post(&format!("{DEFAULT}/pods"), &pod).await.0, code, "{secret}");
     }
 }
+
+#[tokio::test]
+async fn admission_refuses_a_creation_before_its_resource_version_does() {
+    let server = start().await;
+    let copy = json!({"metadata": {"name": "copy", "resourceVersion": "7"}});
+    assert_eq!(server.post(&format!("{DEFAULT}/configmaps"), &copy).await.0, 500);
+    let _webhook = mutate(&server, &[], |_| json!({"allowed": true})).await;
+    assert_eq!(server.post(&format!("{DEFAULT}/configmaps"), &copy).await.0, 403);
+}
