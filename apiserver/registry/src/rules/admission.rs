@@ -132,8 +132,9 @@ fn versions(list: &Part<'_>, e: &mut Errors) {
     if list.list().is_empty() {
         return list.required(e, "must specify one of v1, v1beta1");
     }
-    for (i, v) in list.items().enumerate() {
-        if list.list()[..i].contains(v.v) {
+    let mut seen = BTreeSet::new();
+    for v in list.items() {
+        if !seen.insert(v.text()) {
             v.invalid(e, "duplicate version");
         } else {
             v.must(e, names::dns1035_label);
@@ -355,9 +356,10 @@ fn binding(b: &Value, e: &mut Errors) {
     if actions.list().is_empty() {
         actions.required(e, "");
     }
-    for (i, a) in actions.items().enumerate() {
+    let mut seen = BTreeSet::new();
+    for a in actions.items() {
         a.one_of_if_set(e, &["Audit", "Deny", "Warn"]);
-        if actions.list()[..i].contains(a.v) {
+        if !seen.insert(a.text()) {
             a.duplicate(e);
         }
     }

@@ -1,5 +1,7 @@
 //! Rules of certificate signing requests and of API services.
 
+use std::collections::BTreeSet;
+
 use base64::Engine as _;
 use serde_json::Value;
 
@@ -61,9 +63,10 @@ fn request(c: &Value, e: &mut Errors) {
     if usages.list().is_empty() {
         usages.required(e, "");
     }
-    for (i, usage) in usages.items().enumerate() {
+    let mut seen = BTreeSet::new();
+    for usage in usages.items() {
         usage.one_of_if_set(e, USAGES);
-        if usages.list()[..i].contains(usage.v) {
+        if !seen.insert(usage.text()) {
             usage.duplicate(e);
         }
     }

@@ -269,17 +269,17 @@ fn tolerations(new: &Value, was: &Value, path: &Path, e: &mut Errors) {
     let core = |t: &Value| {
         let mut t = t.clone();
         put(&mut t, &["tolerationSeconds"], Value::Null);
-        t
+        t.to_string()
     };
-    let have: Vec<Value> = list_at(new, &["tolerations"]).iter().map(core).collect();
+    let have: BTreeSet<String> = list_at(new, &["tolerations"]).iter().map(core).collect();
     if list_at(was, &["tolerations"]).iter().any(|t| !have.contains(&core(t))) {
         e.forbidden(&path, "existing toleration can not be modified except its tolerationSeconds");
     }
 }
 
 fn gates(new: &Value, was: &Value, path: &Path, e: &mut Errors) {
-    let had = list_at(was, &["schedulingGates"]);
-    for (i, g) in list_at(new, &["schedulingGates"]).iter().enumerate().filter(|(_, g)| !had.contains(g)) {
+    let had: BTreeSet<&str> = list_at(was, &["schedulingGates"]).iter().map(|g| str_at(g, &["name"])).collect();
+    for (i, g) in list_at(new, &["schedulingGates"]).iter().enumerate().filter(|(_, g)| !had.contains(str_at(g, &["name"]))) {
         let name = str_at(g, &["name"]);
         let why = format!("only deletion is allowed, but found new scheduling gate '{name}'");
         e.forbidden(&path.child("schedulingGates").index(i).child("name"), why);

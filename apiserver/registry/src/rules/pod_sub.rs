@@ -1,5 +1,7 @@
 //! What may be written through the subresources of pods: `ephemeralcontainers` and `resize` (`pkg/apis/core/validation`).
 
+use std::collections::BTreeMap;
+
 use serde_json::Value;
 
 use super::pod::qos_class;
@@ -19,10 +21,11 @@ pub(super) fn ephemeral(new: &Value, old: &Value, e: &mut Errors) {
         return e.forbidden(&Path::new("spec"), "static pods do not support ephemeral containers");
     }
     let path = Path::new("spec.ephemeralContainers");
-    let now = list_at(new, &["spec", "ephemeralContainers"]);
+    let now: BTreeMap<&str, &Value> =
+        list_at(new, &["spec", "ephemeralContainers"]).iter().rev().map(|n| (str_at(n, &["name"]), n)).collect();
     for o in list_at(old, &["spec", "ephemeralContainers"]) {
         let name = str_at(o, &["name"]);
-        match now.iter().find(|n| n["name"] == name) {
+        match now.get(name) {
             None => e.forbidden(&path, format!("existing ephemeral containers \"{name}\" may not be removed\n")),
             Some(n) if !same(n, o) => e.forbidden(&path, format!("existing ephemeral containers \"{name}\" may not be changed\n")),
             Some(_) => {}

@@ -166,8 +166,8 @@ fn scope_fits(scope: &str, unknown: &Part<'_>, unfit: &Part<'_>, spec: &Part<'_>
     let Some((_, limits)) = SCOPES.iter().find(|(s, _)| *s == scope) else {
         return unknown.invalid(e, "unsupported scope");
     };
-    for (name, _) in spec.get("hard").entries().filter(|(name, _)| resources::QUOTA.contains(name)) {
-        if !limits.contains(&name) {
+    for name in resources::QUOTA.iter().filter(|name| spec.v["hard"].get(**name).is_some()) {
+        if !limits.contains(name) {
             unfit.invalid(e, "unsupported scope applied to resource");
         }
     }

@@ -1,6 +1,6 @@
 //! Rules of Services.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 
 use serde_json::{Value, json};
 
@@ -75,13 +75,13 @@ fn prepare_update(svc: &mut Value, old: &Value) {
         }
     }
     join_cluster_ips(svc, Some(old));
-    let old_ports = list_at(old, &["spec", "ports"]);
+    let old_ports: BTreeMap<&str, i64> = list_at(old, &["spec", "ports"]).iter().map(|o| (str_at(o, &["name"]), node_port(o))).collect();
     let both = needs_ports(svc) && needs_ports(old);
     let dropped = !needs_ports(svc) && needs_ports(old);
-    let given: Vec<i64> = list_at(svc, &["spec", "ports"]).iter().map(node_port).collect();
+    let given: BTreeSet<i64> = list_at(svc, &["spec", "ports"]).iter().map(node_port).collect();
     for p in list_mut(svc, &["spec", "ports"]) {
         // A port is known by its name: whatever else of it changes, what stands before the cluster finds it where it was.
-        let before = old_ports.iter().find(|o| str_at(o, &["name"]) == str_at(p, &["name"])).map_or(0, node_port);
+        let before = old_ports.get(str_at(p, &["name"])).copied().unwrap_or(0);
         if both && node_port(p) == 0 && before != 0 && !given.contains(&before) {
             put(p, &["nodePort"], json!(before));
         } else if dropped && node_port(p) == before {
@@ -229,9 +229,10 @@ fn addresses(spec: &Part<'_>, e: &mut Errors) {
         _ => {}
     }
     let families = spec.get("ipFamilies");
-    for (i, family) in families.items().enumerate() {
+    let mut seen = BTreeSet::new();
+    for family in families.items() {
         family.one_of_if_set(e, &["IPv4", "IPv6"]);
-        if families.list()[..i].contains(family.v) {
+        if !seen.insert(family.text()) {
             family.duplicate(e);
         }
     }

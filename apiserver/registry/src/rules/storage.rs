@@ -1,6 +1,6 @@
 //! Rules of claims, volumes, their classes and drivers.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 
 use serde_json::{Map, Value, json};
 
@@ -289,8 +289,10 @@ fn csi_node(n: &Value, e: &mut Errors) {
 /// What a driver has said of a node stays until the driver goes.
 fn csi_node_update(new: &Value, old: &Value, e: &mut Errors) {
     let drivers = Part::of(new, "spec").get("drivers");
-    for d in drivers.items() {
-        let before = crate::val::list_at(old, &["spec", "drivers"]).iter().find(|o| o["name"] == *d.get("name").v);
+    let old_drivers: BTreeMap<&str, &Value> = Part::of(old, "spec").get("drivers").items().map(|o| (o.get("name").text(), o.v)).collect();
+    let mut seen = BTreeSet::new();
+    for d in drivers.items().filter(|d| seen.insert(d.get("name").text())) {
+        let before = old_drivers.get(d.get("name").text());
         let strip = |v: &Value| {
             let mut v = v.clone();
             crate::val::take(&mut v, &["allocatable"]);

@@ -1,13 +1,21 @@
 //! Pod specs, in pods and in templates.
 
+use std::collections::BTreeSet;
+
 use serde_json::Value;
 
 use super::storage::{fraction, fractional, old_source};
 use super::{ipv4_mapped, old_label, old_labels_in_term, repeated};
-use crate::val::{go_quote, map_at};
+use crate::val::{abbreviate, go_quote, map_at};
 use crate::validate::part::Part;
 use crate::validate::pod::security::{APP_ARMOR, SECCOMP_CONTAINER, SECCOMP_POD};
 
+/// Files of a volume and ports of a pod are compared in pairs, so only this many are checked.
+const MAX_COMPARED: usize = 256;
+/// No overlapping paths are reported beyond this many warnings, which is more than a response has room for.
+const MAX_WARNINGS: usize = 100;
+/// Maximum length of the name of a Secret or ConfigMap in a warning.
+const MAX_NAME_BYTES: usize = 253;
 const NO_SELECTOR: &str = "a null labelSelector results in matching no pod";
 /// Annotations that do nothing any more.
 const OLD_ANNOTATIONS: &[(&str, &str)] = &[
@@ -102,10 +110,10 @@ fn annotations(meta: &Value, spec: &Part<'_>, prefix: &str, w: &mut Vec<String>)
 
 /// A variable that is there twice, unless the second value builds on the first.
 fn hidden_variables(c: &Part<'_>, w: &mut Vec<String>) {
-    for name in repeated(c.get("env").items().map(|v| v.get("name"))) {
+    let mut seen = BTreeSet::new();
+    for item in c.get("env").items().filter(|item| !seen.insert(item.get("name").text())) {
+        let name = item.get("name");
         let own = format!("$({})", name.text());
-        let item = c.get("env").items().find(|v| v.path.child("name") == name.path);
-        let Some(item) = item else { continue };
         let value = item.get("value").text();
         if item.get("valueFrom").is_set() || value == own || !value.contains(&own) {
             let why = format!("hides previous definition of {}, which may be dropped when using apply", go_quote(name.text()));
@@ -120,7 +128,11 @@ fn overlapping_files(volume: &Part<'_>, w: &mut Vec<String>) {
     for (kind, field, named) in [("ConfigMap", "configMap", "name"), ("Secret", "secret", "secretName"), ("DownwardAPI", "downwardAPI", "")]
     {
         let source = volume.get(field);
-        let shown = if named.is_empty() { kind.into() } else { format!("{kind} {}", go_quote(source.get(named).text())) };
+        let shown = if named.is_empty() {
+            kind.into()
+        } else {
+            format!("{kind} {}", go_quote(&abbreviate(source.get(named).text(), MAX_NAME_BYTES)))
+        };
         let mut files: Vec<(&str, String)> = Vec::new();
         for item in source.get("items").items() {
             add_file(&format!("volume {name} ({shown})"), &mut files, item.get("path").text(), String::new(), w);
@@ -131,7 +143,11 @@ fn overlapping_files(volume: &Part<'_>, w: &mut Vec<String>) {
     for source in volume.get("projected").get("sources").items() {
         for (kind, field) in [("Secret", "secret"), ("ConfigMap", "configMap"), ("DownwardAPI", "downwardAPI")] {
             let part = source.get(field);
-            let of = if kind == "DownwardAPI" { kind.into() } else { format!("{kind} {}", go_quote(part.get("name").text())) };
+            let of = if kind == "DownwardAPI" {
+                kind.into()
+            } else {
+                format!("{kind} {}", go_quote(&abbreviate(part.get("name").text(), MAX_NAME_BYTES)))
+            };
             for item in part.get("items").items() {
                 add_file(&label, &mut files, item.get("path").text(), format!(" ({of})"), w);
             }
@@ -143,7 +159,7 @@ fn overlapping_files(volume: &Part<'_>, w: &mut Vec<String>) {
 }
 
 fn add_file<'a>(label: &str, files: &mut Vec<(&'a str, String)>, path: &'a str, of: String, w: &mut Vec<String>) {
-    if path.is_empty() {
+    if path.is_empty() || files.len() >= MAX_COMPARED || w.len() >= MAX_WARNINGS {
         return;
     }
     let inside = |a: &str, b: &str| a == b || a.strip_prefix(b).is_some_and(|rest| rest.starts_with('/'));
@@ -157,7 +173,7 @@ fn add_file<'a>(label: &str, files: &mut Vec<(&'a str, String)>, path: &'a str, 
 fn same_ports(spec: &Part<'_>, w: &mut Vec<String>) {
     let sidecars = spec.get("initContainers").items().filter(|c| c.get("restartPolicy").text() == "Always");
     let mut seen: Vec<Part<'_>> = Vec::new();
-    for port in sidecars.chain(spec.get("containers").items()).flat_map(|c| c.get("ports").items()) {
+    for port in sidecars.chain(spec.get("containers").items()).flat_map(|c| c.get("ports").items()).take(MAX_COMPARED) {
         let name = port.get("name").text();
         let same = |other: &&Part<'_>| ["containerPort", "protocol"].iter().all(|f| other.v.get(f) == port.v.get(f));
         let namesake = seen.iter().find(|o| !name.is_empty() && o.get("name").text() == name && container(o) != container(&port));

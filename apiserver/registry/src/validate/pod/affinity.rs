@@ -1,8 +1,6 @@
 //! Where a pod may run: node selectors, affinities, tolerations, topology spread.
 
-use std::collections::BTreeSet;
-
-use serde_json::Value;
+use std::collections::{BTreeMap, BTreeSet};
 
 use crate::field::{Errors, Path};
 use crate::validate::meta::label_selector;
@@ -149,6 +147,8 @@ pub fn tolerations(list: &Part<'_>, e: &mut Errors) {
 
 /// Constraints that spread pods over domains.
 pub fn spread(list: &Part<'_>, e: &mut Errors) {
+    let last: BTreeMap<[&str; 2], usize> =
+        list.items().enumerate().map(|(i, c)| ([c.get("topologyKey").text(), c.get("whenUnsatisfiable").text()], i)).collect();
     for (i, c) in list.items().enumerate() {
         let (skew, key, action) = (c.get("maxSkew"), c.get("topologyKey"), c.get("whenUnsatisfiable"));
         if skew.int().unwrap_or(0) <= 0 {
@@ -160,8 +160,7 @@ pub fn spread(list: &Part<'_>, e: &mut Errors) {
         if !["DoNotSchedule", "ScheduleAnyway"].contains(&action.text()) {
             e.unsupported(&action.path, action.text(), &["DoNotSchedule", "ScheduleAnyway"]);
         }
-        let twin = |o: &Value| o["topologyKey"] == *key.v && o["whenUnsatisfiable"] == *action.v;
-        if list.list()[i + 1..].iter().any(twin) {
+        if last[&[key.text(), action.text()]] > i {
             e.duplicate(&c.path.child("{topologyKey, whenUnsatisfiable}"), format!("{{{}, {}}}", key.text(), action.text()));
         }
         let domains = c.get("minDomains");

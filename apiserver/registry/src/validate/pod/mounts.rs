@@ -12,7 +12,8 @@ use crate::validate::part::Part;
 pub fn all(c: &Part<'_>, volumes: &BTreeMap<&str, &Value>, e: &mut Errors) {
     let (mounts, devices) = (c.get("volumeMounts"), c.get("volumeDevices"));
     let privileged = c.get("securityContext").get("privileged").is_true();
-    let named = |list: &Part<'_>, field: &str, name: &str| list.items().any(|i| i.get(field).text() == name);
+    let device_names = texts(&devices, "name");
+    let device_paths = texts(&devices, "devicePath");
     let mut seen = BTreeSet::new();
     for m in mounts.items() {
         let (name, at) = (m.get("name"), m.get("mountPath"));
@@ -25,16 +26,21 @@ pub fn all(c: &Part<'_>, volumes: &BTreeMap<&str, &Value>, e: &mut Errors) {
         if !seen.insert(at.text()) {
             at.invalid(e, "must be unique");
         }
-        if named(&devices, "name", name.text()) {
+        if device_names.contains(name.text()) {
             name.invalid(e, "must not already exist in volumeDevices");
         }
-        if named(&devices, "devicePath", at.text()) {
+        if device_paths.contains(at.text()) {
             at.invalid(e, "must not already exist as a path in volumeDevices");
         }
         sub_paths(&m, &mounts, e);
         propagation(&m, &mounts, privileged, e);
     }
     block_devices(&devices, &mounts, volumes, e);
+}
+
+/// The values of one field in the items of a list.
+fn texts<'a>(list: &Part<'a>, field: &str) -> BTreeSet<&'a str> {
+    list.list().iter().map(|item| item[field].as_str().unwrap_or_default()).collect()
 }
 
 /// Upstream names the list, and not the mount, where a path leads out of the volume.
@@ -67,6 +73,8 @@ fn propagation(m: &Part<'_>, mounts: &Part<'_>, privileged: bool, e: &mut Errors
 
 fn block_devices(devices: &Part<'_>, mounts: &Part<'_>, volumes: &BTreeMap<&str, &Value>, e: &mut Errors) {
     let (mut names, mut paths) = (BTreeSet::new(), BTreeSet::new());
+    let mount_names = texts(mounts, "name");
+    let mount_paths = texts(mounts, "mountPath");
     for d in devices.items() {
         let (name, path) = (d.get("name"), d.get("devicePath"));
         if name.need(e) && !names.insert(name.text()) {
@@ -87,10 +95,10 @@ fn block_devices(devices: &Part<'_>, mounts: &Part<'_>, volumes: &BTreeMap<&str,
         if !steps.is_empty() {
             path.invalid(e, "can not contain backsteps ('..')");
         }
-        if mounts.items().any(|m| m.get("name").text() == name.text()) {
+        if mount_names.contains(name.text()) {
             name.invalid(e, "must not already exist in volumeMounts");
         }
-        if mounts.items().any(|m| m.get("mountPath").text() == path.text()) {
+        if mount_paths.contains(path.text()) {
             path.invalid(e, "must not already exist as a path in volumeMounts");
         }
     }

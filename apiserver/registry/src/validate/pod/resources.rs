@@ -172,12 +172,13 @@ fn claim_names(list: &Part<'_>, known: &BTreeSet<&str>, e: &mut Errors) {
         }
         request.form(e, names::dns1123_label);
         // A claim as a whole covers each of its requests.
-        let overlaps = seen.iter().any(|(n, r)| *n == name && (r.is_empty() || request.text().is_empty() || *r == request.text()));
+        let first = seen.range((name, "")..).next().filter(|(other, _)| *other == name);
+        let overlaps = first.is_some_and(|(_, r)| r.is_empty() || request.text().is_empty()) || seen.contains(&(name, request.text()));
         if overlaps {
             e.duplicate(&claim.path, name);
         }
         seen.insert((name, request.text()));
-        if !known.contains(name) {
+        if !known.contains(name) && !e.is_full() {
             let names = known.iter().copied().collect::<Vec<_>>().join(", ");
             let end = if names.is_empty() { " which is empty".into() } else { format!(": {names}") };
             let why = format!("must be one of the names in pod.spec.resourceClaims{end}");
