@@ -425,6 +425,11 @@ impl Client {
         pb::Write { write: Some(pb::write::Write::Create(request)) }
     }
 
+    /// The write that patches an object, for [`Client::transact`].
+    pub fn patch_write(&self, kind: Kind, key: &ObjectKey, subresource: &str, patch_type: PatchType, patch: &Value) -> pb::Write {
+        pb::Write { write: Some(pb::write::Write::Patch(self.patch_request(kind, key, subresource, patch_type, patch))) }
+    }
+
     fn resources(&self, channel: Channel) -> ResourcesClient<Traced> {
         let client = ResourcesClient::new(Traced::new(channel, self.headers.clone()));
         client.max_decoding_message_size(MESSAGE_BYTES).max_encoding_message_size(MESSAGE_BYTES)
