@@ -110,11 +110,18 @@ pub fn to_quantity(name: &str, amount: i64) -> Quantity {
 
 /// The requests and limits of a pod as a whole, overhead included: its pod-level resources, or else those of its containers together.
 pub fn pod_resources(pod: &Pod) -> ResourceRequirements {
-    let list = |amounts: Resources| {
-        let list: BTreeMap<String, Quantity> = amounts.iter().map(|(name, amount)| (name.to_owned(), to_quantity(name, amount))).collect();
-        Some(list).filter(|list| !list.is_empty())
+    let list = |totals: Resources, pod_level: Option<&BTreeMap<String, Quantity>>| {
+        // A total is rounded up to whole bytes. Where it is the pod-level amount, that is reported as it was written.
+        let written = |name: &str, total| pod_level?.get(name).filter(|_| amount(pod_level, name) == Some(total)).cloned();
+        let entry = |(name, total): (&str, i64)| (name.to_owned(), written(name, total).unwrap_or_else(|| to_quantity(name, total)));
+        Some(totals.iter().map(entry).collect::<BTreeMap<_, _>>()).filter(|list| !list.is_empty())
     };
-    ResourceRequirements { requests: list(requests(pod)), limits: list(limits(pod)), claims: None }
+    let pod_level = spec(pod).resources.as_ref();
+    ResourceRequirements {
+        requests: list(requests(pod), pod_level.and_then(|r| r.requests.as_ref())),
+        limits: list(limits(pod), pod_level.and_then(|r| r.limits.as_ref())),
+        claims: None,
+    }
 }
 
 /// Each container's share of the pod-level memory request that no container requests itself.
@@ -217,6 +224,14 @@ mod tests {
         for (resources, class) in table {
             assert_eq!(Qos::of(&pod(resources)), class, "{resources}");
         }
+    }
+
+    #[test]
+    fn pod_level_amounts_are_reported_as_written() {
+        let mut pod = pod(r#"{"requests":{"cpu":"250m"}}"#);
+        pod.spec.as_mut().unwrap().resources = serde_json::from_str(r#"{"requests":{"memory":"10m"}}"#).unwrap();
+        let requests = serde_json::to_string(&pod_resources(&pod).requests).unwrap();
+        assert_eq!(requests, r#"{"cpu":"250m","memory":"10m"}"#);
     }
 
     #[test]

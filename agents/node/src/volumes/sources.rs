@@ -98,6 +98,9 @@ impl Sources<'_> {
             let bytes = token::current(self.pod, source, old, self.now, self.objects).await?;
             return Ok(Files::from([(path, credential(self.pod, bytes, mode))]));
         }
+        if *part == VolumeProjection::default() {
+            return Ok(Files::new());
+        }
         Err("this sort of projection is not supported by this node agent".to_owned())
     }
 

@@ -139,7 +139,7 @@ async fn secrets_are_on_no_disk() {
     }
     let rig = Rig::new(json!([
         {"name": "s", "secret": {"secretName": "s"}},
-        {"name": "p", "projected": {"sources": [{"secret": {"name": "s"}}]}},
+        {"name": "p", "projected": {"sources": [{"secret": {"name": "s"}}, {}]}},
         {"name": "d", "downwardAPI": {"items": [{"path": "labels", "fieldRef": {"fieldPath": "metadata.labels"}}]}},
         {"name": "c", "configMap": {"name": "c"}},
         {"name": "e", "emptyDir": {"medium": "Memory"}},
