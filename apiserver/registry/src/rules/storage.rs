@@ -164,9 +164,13 @@ fn claim_update(new: &Value, old: &Value, e: &mut Errors) {
         let path = path.child("resources").child("requests").child("storage");
         e.forbidden(&path, "field can not be less than status.capacity");
     }
-    let (class, had) = (&new["spec"]["volumeAttributesClassName"], &was["volumeAttributesClassName"]);
-    if had.is_string() && class.is_null() {
-        e.forbidden(&path.child("volumeAttributesClassName"), "update from non-nil value to nil is forbidden");
+    // A class can be withdrawn until it has been applied to the volume.
+    let class = &new["spec"]["volumeAttributesClassName"];
+    let is_applied = old["status"]["currentVolumeAttributesClassName"].is_string();
+    if is_applied && *class != was["volumeAttributesClassName"] && class.as_str().is_none_or(str::is_empty) {
+        let to = if class.is_null() { "nil" } else { "empty string" };
+        let why = format!("update to {to} is forbidden when status.currentVolumeAttributesClassName is not nil");
+        e.forbidden(&path.child("volumeAttributesClassName"), why);
     }
 }
 
@@ -260,6 +264,14 @@ fn driver(d: &Value, e: &mut Errors) {
             _ => {}
         }
     }
+    let in_secrets = spec.get("serviceAccountTokenInSecrets");
+    if in_secrets.is_set() && seen.is_empty() {
+        in_secrets.invalid(e, "serviceAccountTokenInSecrets is set but no tokenRequests are specified");
+    }
+    let period = spec.get("nodeAllocatableUpdatePeriodSeconds");
+    if period.int().is_some_and(|seconds| seconds < 10) {
+        period.invalid(e, "must be greater than or equal to 10 seconds");
+    }
     for mode in spec.get("volumeLifecycleModes").items() {
         Part::new(mode.v, spec.path.child("volumeLifecycleModes")).one_of(e, &["Ephemeral", "Persistent"]);
     }
@@ -322,5 +334,22 @@ fn attachment(a: &Value, e: &mut Errors) {
         (true, true) => spec.get("source").forbidden(e, "must specify exactly one of inlineVolumeSpec and persistentVolumeName"),
         (true, false) if name.text().is_empty() => name.required(e, "must specify non empty persistentVolumeName"),
         _ => {}
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn attributes_class_of_a_pvc_can_be_withdrawn_until_it_is_applied() {
+        let errors = |status: Value| {
+            let mut errors = Errors::default();
+            let old = json!({"spec": {"volumeAttributesClassName": "gold"}, "status": status});
+            claim_update(&json!({"spec": {}, "status": status}), &old, &mut errors);
+            errors.0.len()
+        };
+        assert_eq!(errors(json!({"phase": "Bound"})), 0);
+        assert_eq!(errors(json!({"phase": "Bound", "currentVolumeAttributesClassName": "gold"})), 1);
     }
 }

@@ -28,7 +28,9 @@ pub const RULES: Rules = Rules {
     validate_update: |new, old, e| {
         let mut found = Errors::default();
         check(new, &mut found);
-        if !found.is_empty() {
+        // A full list may hide a new error behind the old ones.
+        let is_conclusive = !found.is_full() || new["spec"] == old["spec"];
+        if !found.is_empty() && is_conclusive {
             // What was accepted once stays: a definition of an older release must be open to changes.
             let mut before = Errors::default();
             check(old, &mut before);
@@ -165,9 +167,10 @@ fn stored(d: &Value, e: &mut Errors) {
     if stored.is_empty() {
         return e.invalid(&at, json!([]), "must have at least one stored version");
     }
+    let defined: BTreeSet<&str> = list_at(d, &["spec", "versions"]).iter().filter_map(|version| version["name"].as_str()).collect();
     for (i, version) in stored.iter().enumerate() {
-        if !list_at(d, &["spec", "versions"]).iter().any(|v| v["name"] == *version) {
-            let name = version.as_str().unwrap_or_default();
+        let name = version.as_str().unwrap_or_default();
+        if !defined.contains(name) {
             let why = format!(
                 "missing from spec.versions; {name} was previously a storage version, and must remain in spec.versions until a storage \
                  migration ensures no data remains persisted in {name} and removes {name} from status.storedVersions"
@@ -321,6 +324,22 @@ mod tests {
         let mut established = definition();
         established["status"]["conditions"] = json!([{"type": "Established", "status": "True"}]);
         assert_eq!(update(&other, &established), ["spec.scope: Invalid value: \"Cluster\": field is immutable"]);
+    }
+
+    #[test]
+    fn crd_update_cannot_hide_a_new_error_behind_a_full_list_of_old_ones() {
+        let mut old = definition();
+        old["spec"]["names"]["shortNames"] = (0..200).map(|index| format!("Invalid{index}")).collect();
+        let mut new = old.clone();
+        let is_accepted = |new: &Value| {
+            let mut errors = Errors::default();
+            (RULES.validate_update)(new, &old, &mut errors);
+            errors.is_empty()
+        };
+        new["metadata"]["labels"] = json!({"a": "b"});
+        assert!(is_accepted(&new));
+        vec_mut(&mut new, &["spec", "names", "shortNames"]).push(json!("New"));
+        assert!(!is_accepted(&new));
     }
 
     #[test]
