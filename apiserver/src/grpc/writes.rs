@@ -247,17 +247,21 @@ impl Door {
         let target = named.target.clone();
         self.authorize(user, "patch", &target.row, &named.sub, &target.namespace, &target.name)?;
         let sub = named.sub()?;
-        whole_only(&named.sub, "Apply")?;
         let object = request.object.as_ref().ok_or_else(|| Status::bad_request("object: required"))?;
-        let (change, write) = patch_of(&self.core, &target.row, PatchType::ApplyYaml, &object.raw, &options, request.force, &named.sub)?;
+        let change = if named.sub == SCALE {
+            scale::applying(&self.core, &target, &object.raw, &options, request.force)?
+        } else {
+            whole_only(&named.sub, "Apply")?;
+            patch_of(&self.core, &target.row, PatchType::ApplyYaml, &object.raw, &options, request.force, &named.sub)?.0
+        };
         let change = match convert::revision(object.revision)? {
             Some(revision) => only_at(revision, &target, change),
             None => change,
         };
-        let update = Update { target, sub, write, own: false, change };
+        let update = Update { target, sub, write: Write::Apply, own: false, change };
         let done = self.core.update(user, &update, &options).await?;
         self.warn(&done, subresource_of(request.r#ref.as_ref()), &options, warnings);
-        Ok(convert::from_done(&done))
+        self.shown(request.r#ref.as_ref(), &done)
     }
 
     pub(super) async fn delete_object(
@@ -295,7 +299,7 @@ impl Door {
         convert::check_namespace(&selection.row, &selection.namespace)?;
         self.authorize(user, "deletecollection", &selection.row, "", &selection.namespace, "")?;
         let how = convert::with_policy(request.grace_period_seconds, &request.propagation_policy)?;
-        let (_, deleted) = self.core.delete_collection(user, &list, &how, &options).await?;
+        let deleted = self.core.delete_collection(user, &list, &how, &options).await?.items;
         self.warn_deleted(&Target::of(&selection.row, &selection.namespace, ""), &how, &options, warnings);
         Ok(api::DeleteCollectionResponse { deleted: i64::try_from(deleted.len()).unwrap_or(i64::MAX) })
     }

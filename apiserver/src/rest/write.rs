@@ -10,14 +10,13 @@ use kontiki_registry::schema::decode;
 use kontiki_registry::schema::json::{self, Parsed};
 use kontiki_registry::status::{self, Status};
 use kontiki_registry::write_rules::Write;
-use serde_json::{Value, json};
+use serde_json::Value;
 
 use super::Call;
 use crate::body;
 use crate::core::Core;
 use crate::error::Result;
 use crate::negotiate::{self, Media};
-use crate::verbs::commit::Done;
 use crate::verbs::create::NewObject;
 use crate::verbs::update::{Change, Update};
 use crate::verbs::{Target, check_namespace};
@@ -171,9 +170,8 @@ pub(super) async fn delete_collection(call: &mut Call) -> Result<Response<Body>>
     let how = delete_options(call).await?;
     options.dry_run |= how.dry_run;
     call.warnings.extend(deletion::warning(&call.row, &how).map(String::from));
-    let (revision, deleted) = call.core.delete_collection(&call.user, &request, &how, &options).await?;
-    let items: Vec<Value> = deleted.into_iter().map(|d: Done| d.object).collect();
-    let row = &call.row;
-    let meta = json!({"resourceVersion": revision.to_resource_version()});
-    call.answer_tree(200, &json!({"kind": row.list_kind, "apiVersion": row.api_version(), "metadata": meta, "items": items}))
+    let form = call.form()?;
+    let show = call.show(&call.row)?;
+    let deleted = call.core.delete_collection(&call.user, &request, &how, &options).await?;
+    super::list::answer(call.row.clone(), form, show, deleted).await
 }

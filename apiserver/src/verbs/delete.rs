@@ -9,7 +9,7 @@ use kontiki_registry::status::Status;
 use super::chain::Admitted;
 use super::commit::{Committed, Done, Effect, KeyWrite, Prepared};
 use super::create::contended;
-use super::list::{ListRequest, Token};
+use super::list::{ListRequest, Listed, Token};
 use super::{Current, Target, WRITE_TRIES, WriteOptions, stored};
 use crate::codec;
 use crate::core::Core;
@@ -107,14 +107,15 @@ impl Core {
         })
     }
 
-    /// Deletes what a list shows, one by one, and returns what was deleted. Objects that are gone meanwhile are passed over.
+    /// Deletes what a list shows, one by one. Objects that are gone meanwhile are passed over. As in Kubernetes, returns the deleted objects
+    /// as they were listed; they share their memory with the watch cache.
     pub(crate) async fn delete_collection(
         &self,
         user: &User,
         request: &ListRequest,
         how: &DeleteOptions,
         options: &WriteOptions,
-    ) -> Result<(kontiki_base::Revision, Vec<Done>)> {
+    ) -> Result<Listed> {
         let mut deleted = Vec::new();
         let mut page = request.clone();
         page.limit = if request.limit == 0 { COLLECTION_PAGE } else { request.limit };
@@ -124,13 +125,13 @@ impl Core {
                 let Some(key) = request.selection.row.key_of(&object.key) else { continue };
                 let target = Target::of(&request.selection.row, &key.namespace, &key.name);
                 match self.delete(user, &target, how, options).await {
-                    Ok(done) => deleted.push(done),
+                    Ok(_) => deleted.push(object.clone()),
                     Err(status) if status.code == kontiki_base::Code::NotFound => {}
                     Err(status) => return Err(status),
                 }
             }
             if request.limit > 0 || listed.next.is_none() {
-                return Ok((listed.revision, deleted));
+                return Ok(Listed { revision: listed.revision, items: deleted, next: None, remaining: None });
             }
             // However long it takes: what is deleted was there when this began.
             page.page = listed.next.map(|next| Token { since: None, ..next });

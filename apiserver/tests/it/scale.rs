@@ -108,3 +108,21 @@ async fn admission_sees_the_scale_of_a_custom_resource_without_replicas() {
     soon("the policy is enforced", async || resize(5).await == 422).await;
     assert_eq!(resize(4).await, 200);
 }
+
+#[tokio::test]
+async fn scale_is_applied_over_grpc() {
+    use kontiki_proto::api::{self, resources_client::ResourcesClient};
+    let s = start_with_widgets().await;
+    s.must(WIDGETS, widget("a", json!({"size": 1}))).await;
+    let resource = Some(api::Resource { group: "example.com".into(), version: "v1".into(), resource: "widgets".into() });
+    let request = api::ApplyRequest {
+        r#ref: Some(api::ObjectRef { resource, namespace: "default".into(), name: "a".into(), subresource: "scale".into() }),
+        object: Some(api::Object { raw: scale(json!({"replicas": 3})).to_string().into(), ..Default::default() }),
+        field_manager: "scaler".into(),
+        force: true,
+        options: None,
+    };
+    let applied = ResourcesClient::new(s.channel(s.admin()).await).apply(request).await.unwrap().into_inner();
+    assert_eq!(applied.kind, "Scale");
+    assert_eq!(s.get(&format!("{WIDGETS}/a")).await.1["spec"]["size"], 3);
+}
