@@ -47,6 +47,13 @@ pub(crate) struct Budget {
 /// Room for a body: given back with this value.
 pub(crate) struct Room<'a>(&'a Budget, usize);
 
+impl Room<'_> {
+    /// The length of the body.
+    pub(crate) const fn bytes(&self) -> usize {
+        self.1
+    }
+}
+
 impl Drop for Room<'_> {
     fn drop(&mut self) {
         self.0.bodies.fetch_sub(self.1, Ordering::AcqRel);

@@ -62,6 +62,7 @@ mod inflight;
 mod metrics;
 mod negotiate;
 mod nodes;
+mod offload;
 mod openapi;
 mod path;
 mod query;

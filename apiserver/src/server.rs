@@ -26,6 +26,7 @@ use crate::core::{Core, Parts};
 use crate::encryption::store::Sealed;
 use crate::error::StartError;
 use crate::inflight::InFlight;
+use crate::offload::Offload;
 use crate::rest::respond::failure;
 use crate::stack::{Peer, Stack};
 use crate::tokens::{Issuer, secrets};
@@ -201,6 +202,7 @@ fn compose(config: ApiConfig, advertise: Vec<SocketAddr>) -> Result<(Arc<Stack>,
     let stack = Arc::new(Stack {
         core: core.clone(),
         in_flight: InFlight::new(limits::REQUESTS_IN_FLIGHT),
+        offload: Offload::new(),
         grpc: grpc::router(&core, config.extra_routes),
     });
     let tasks = vec![

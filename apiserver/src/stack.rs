@@ -15,7 +15,7 @@ use std::net::SocketAddr;
 use std::panic::AssertUnwindSafe;
 use std::sync::{Arc, Mutex};
 
-use axum::body::Body;
+use axum::body::{Body, HttpBody as _};
 use futures::FutureExt as _;
 use http::{HeaderMap, HeaderName, HeaderValue, Request, Response, header};
 use kontiki_base::Code;
@@ -35,6 +35,7 @@ use crate::facts::{DEADLINE, Facts};
 use crate::fairness::weigh::{Seated, is_probe};
 use crate::impersonation::Wanted;
 use crate::inflight::InFlight;
+use crate::offload::{LARGE_BODY_BYTES, Offload};
 use crate::path::Path;
 use crate::rest::respond::failure;
 use crate::rest::{self, Call};
@@ -60,6 +61,7 @@ pub(crate) struct Peer {
 pub(crate) struct Stack {
     pub(crate) core: Arc<Core>,
     pub(crate) in_flight: InFlight,
+    pub(crate) offload: Offload,
     /// The gRPC door.
     pub(crate) grpc: axum::Router,
 }
@@ -118,7 +120,7 @@ impl Stack {
             return facts.refusal(&Status::too_many_requests("Too many requests, please try again later.", 1));
         };
         let _inflight = self.core.metrics.inflight(&facts.labels);
-        let _room = match self.room(&caller, &facts, &mut request).await {
+        let room = match self.room(&caller, &facts, &mut request).await {
             Ok(room) => room,
             Err(status) => return facts.refusal(&status),
         };
@@ -129,6 +131,10 @@ impl Stack {
         // Whoever the request is passed on to would take them for a wish of the server's.
         remove_all(request.headers_mut(), "impersonate-");
         match self.turn(&caller, &user, trail, &facts, &mut request).await {
+            Ok(seated) if is_large(&facts, &request, room.as_ref()) => {
+                let answer = Box::pin(self.timed(user, peer, facts, request));
+                seated.answer(&*self.core.env, self.offload.run(answer).await)
+            }
             Ok(seated) => seated.answer(&*self.core.env, self.timed(user, peer, facts, request).await),
             Err(status) => {
                 self.core.metrics.terminated(&facts.labels, status.http.into());
@@ -292,6 +298,15 @@ impl Stack {
             }
         }
     }
+}
+
+/// Whether a request has a large body, or one of unknown length. `room`: what is reserved for a gRPC message.
+fn is_large(facts: &Facts, request: &Request<Body>, room: Option<&Room<'_>>) -> bool {
+    if facts.door == "grpc" {
+        return room.is_some_and(|room| room.bytes() > LARGE_BODY_BYTES);
+    }
+    let length = request.body().size_hint().upper();
+    !request.method().is_safe() && length.is_none_or(|length| length > LARGE_BODY_BYTES as u64)
 }
 
 /// Removes all headers whose names begin like this.
