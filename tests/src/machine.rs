@@ -2,7 +2,7 @@
 
 use std::fs::{self, File};
 use std::os::unix::fs::PermissionsExt as _;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::process::{Child, Command};
 use std::time::Duration;
 
@@ -11,7 +11,12 @@ use crate::ports::free_ports;
 use crate::run::{Output, run};
 
 const LIMIT: Duration = Duration::from_secs(150);
-const SYSTEMCTL: &str = "#!/bin/sh\nif [ \"$2\" = restart ]; then : > \"$HOME/restart\"; fi\n";
+/// Like systemd's, this `restart` returns only after the old process has exited. Otherwise that process could answer the readiness check.
+const SYSTEMCTL: &str = r#"#!/bin/sh
+[ "$2" = restart ] || exit 0
+: > "$HOME/restart"
+while [ -e "$HOME/restart" ]; do /bin/sleep 0.02; done
+"#;
 
 /// One machine, with one service at most.
 #[derive(Debug)]
@@ -80,8 +85,9 @@ impl Machine {
         let installing = std::thread::spawn(move || run(&mut command, LIMIT));
         loop {
             let finished = installing.is_finished();
-            if fs::remove_file(self.file("restart")).is_ok() {
+            if Path::new(&self.file("restart")).exists() {
                 self.start();
+                fs::remove_file(self.file("restart")).expect("the restart request can be removed");
             }
             if finished {
                 return installing.join().expect("the installation ends");
