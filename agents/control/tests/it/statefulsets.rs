@@ -401,3 +401,15 @@ fn negative_revision_history_limit_keeps_all_revisions() {
     }
     assert_eq!(c.world.controller_revisions.len(), 3);
 }
+
+#[test]
+fn ordered_scale_down_does_not_wait_for_failed_pods() {
+    let mut c = Cluster::new(1);
+    c.apply(set(json!({ "replicas": 3 })));
+    c.settle(|_| true, |_| {});
+    fail(&mut c, "db-1");
+    fail(&mut c, "db-2");
+    c.apply(set(json!({ "replicas": 1 })));
+    c.settle(|_| true, |_| {});
+    assert_eq!(names(&c), ["db-0"]);
+}

@@ -80,7 +80,9 @@ fn shrink(view: &View<'_>, plan: &mut Plan) -> bool {
     let broken = surplus.iter().rev().find(|(_, pod)| !view.available(pod)).map(|(ordinal, _)| *ordinal);
     for (ordinal, pod) in surplus.into_iter().take(BURST) {
         let leaving = meta::deleting(&pod.metadata);
-        if view.ordered() && (leaving || (!view.available(pod) && broken != Some(ordinal))) {
+        // A pod in a terminal phase will never become available, so waiting for it would never end.
+        let may_recover = !view.available(pod) && !meta::terminal(pod);
+        if view.ordered() && (leaving || (may_recover && broken != Some(ordinal))) {
             return false;
         }
         if !leaving {
