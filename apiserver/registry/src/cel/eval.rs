@@ -122,8 +122,8 @@ impl Evaluator<'_> {
         match self.eval(optional, scope)? {
             Val::Optional(None) => self.eval(fallback, scope),
             Val::Optional(Some(value)) if name == "orValue" => Ok(Arc::unwrap_or_clone(value)),
-            present @ Val::Optional(_) => Ok(present),
-            other => failed(format!("no such overload: {name}({})", other.type_name())),
+            // cel-go also returns a receiver that is not an optional.
+            present => Ok(present),
         }
     }
 

@@ -81,6 +81,17 @@ fn faults_are_named() {
 }
 
 #[test]
+fn null_and_scalars_have_no_fields() {
+    let object = json!({"none": null, "count": 3});
+    for source in
+        ["!has(self.none.spec)", "self.none.?metadata.?labels.orValue({}) == {}", "!has(self.count.a)", "self.count.orValue(1) == 3"]
+    {
+        assert_eq!(run(source, &object, &Value::Null), Ok("true".into()), "{source}");
+    }
+    assert_eq!(run("self.none.spec", &object, &Value::Null), Err("no such key: spec".into()));
+}
+
+#[test]
 fn work_has_an_end() {
     let list = json!({"l": vec![1; 200]});
     for source in [

@@ -92,6 +92,8 @@ pub enum Val<'v> {
     Version(Arc<[u64; 3]>, Arc<str>),
     Authorizer(Arc<Authorizer<'v>>),
     Decision(bool),
+    /// A variable of a policy whose expression failed, and the error. It exists only as a map entry, and looking it up raises that error.
+    Failed(Arc<str>),
 }
 
 /// A map key. An `int` and a `uint` of the same value are the same key.
@@ -157,6 +159,7 @@ impl<'v> Val<'v> {
             Self::Bytes(_) => "bytes",
             Self::List(_) | Self::Unordered(..) | Self::Data(Value::Array(_), _) => "list",
             Self::Map(_) | Self::Domains(_) | Self::Data(..) => "map",
+            Self::Failed(_) => "error",
             Self::Duration(_) => types::DURATION,
             Self::Time(..) => types::TIMESTAMP,
             Self::Optional(_) => "optional_type",
@@ -238,7 +241,10 @@ impl<'v> Val<'v> {
             (Self::Data(Value::Object(map), node), Self::Text(name)) => {
                 map.get(&**name).map(|value| Self::read(value, child(node, name).unwrap_or(&NULL), budget)).transpose()
             }
-            (Self::Map(map) | Self::Domains(map), key) => Ok(Key::lookup(key).and_then(|key| map.get(&key).cloned())),
+            (Self::Map(map) | Self::Domains(map), key) => match Key::lookup(key).and_then(|key| map.get(&key).cloned()) {
+                Some(Self::Failed(why)) => failed(why.to_string()),
+                found => Ok(found),
+            },
             _ => Ok(None),
         }
     }

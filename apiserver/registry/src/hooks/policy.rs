@@ -1,6 +1,5 @@
 //! Admission policies: rules of the cluster's users, in CEL. What one that refuses has to say, and what one that changes makes of an object.
 
-use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use kontiki_base::object::Gvk;
@@ -103,7 +102,6 @@ pub struct Findings {
 type Names<'v> = Vec<(&'static str, Val<'v>)>;
 
 /// Variables that have no value, and why: it matters to those alone that use them.
-type Faults = BTreeMap<String, Fault>;
 
 impl Policy {
     /// Reads a policy.
@@ -143,7 +141,7 @@ impl Policy {
     pub fn judge(&self, scene: &Scene<'_>) -> Findings {
         let mut findings = Findings::default();
         let mut budget = Budget::new(limits::CEL_STEPS as u64);
-        let (names, faults) = match self.begin(scene, true, &mut budget) {
+        let names = match self.begin(scene, true, &mut budget) {
             Ok(Some(begun)) => begun,
             Ok(None) => return findings,
             Err(why) => {
@@ -155,7 +153,7 @@ impl Policy {
             match check.expression.holds(&names, &mut budget) {
                 Ok(true) => {}
                 Ok(false) => findings.wrong.push(check.broken(&names, &mut budget)),
-                Err(fault) => findings.wrong.extend(self.is_needed.then(|| Finding::fault(failed(&check.expression, fault, &faults)))),
+                Err(fault) => findings.wrong.extend(self.is_needed.then(|| Finding::fault(failed(&check.expression, &fault)))),
             }
         }
         for (key, note) in &self.notes {
@@ -166,7 +164,7 @@ impl Policy {
                     let why = format!("valueExpression '{}' is of type {}: a string or null is needed", note.source, other.type_name());
                     findings.wrong.push(Finding::fault(why));
                 }
-                Err(fault) => findings.wrong.extend(self.is_needed.then(|| Finding::fault(failed(note, fault, &faults)))),
+                Err(fault) => findings.wrong.extend(self.is_needed.then(|| Finding::fault(failed(note, &fault)))),
             }
         }
         findings
@@ -194,9 +192,9 @@ impl Policy {
     fn step(&self, mutation: &Mutation, first: bool, scene: &Scene<'_>, writer: &Writer<'_>) -> Result<Option<Value>, String> {
         let Some(live) = scene.object else { return Ok(None) };
         let mut budget = Budget::new(limits::CEL_STEPS as u64);
-        let Some((names, faults)) = self.begin(scene, first, &mut budget)? else { return Ok(None) };
+        let Some(names) = self.begin(scene, first, &mut budget)? else { return Ok(None) };
         let (Mutation::Apply(expression) | Mutation::Json(expression)) = mutation;
-        let value = expression.eval(&names, &mut budget).map_err(|fault| failed(expression, fault, &faults))?;
+        let value = expression.eval(&names, &mut budget).map_err(|fault| failed(expression, &fault))?;
         let value = value.to_json().ok_or_else(|| format!("expression '{}' makes no object", expression.source))?;
         let changed = match mutation {
             Mutation::Json(_) => patch::json(live, &value).map_err(|e| e.to_string())?,
@@ -205,8 +203,8 @@ impl Policy {
         Ok(Some(changed))
     }
 
-    /// The names of expressions, and the variables that have no value; `None` if the policy does not mean the request, which is found out `first`.
-    fn begin<'v>(&'v self, scene: &Scene<'v>, first: bool, budget: &mut Budget) -> Result<Option<(Names<'v>, Faults)>, String> {
+    /// The names that expressions can use; `None` if the policy does not mean the request, which is found out `first`.
+    fn begin<'v>(&'v self, scene: &Scene<'v>, first: bool, budget: &mut Budget) -> Result<Option<Names<'v>>, String> {
         let mut names = vec![
             ("object", object(scene.object)),
             ("oldObject", object(scene.old)),
@@ -219,31 +217,20 @@ impl Policy {
         if first && !self.conditions.hold(&names)? {
             return Ok(None);
         }
-        let mut faults = Faults::new();
         for (name, expression) in &self.variables {
-            match expression.eval(&names, budget) {
-                Ok(value) => {
-                    if let Some((_, Val::Map(known))) = names.last_mut() {
-                        Arc::make_mut(known).insert(Key::Text(name.as_str().into()), value);
-                    }
-                }
-                Err(fault) => drop(faults.insert(name.clone(), fault)),
+            let value = expression
+                .eval(&names, budget)
+                .unwrap_or_else(|fault| Val::Failed(format!("composited variable {name:?} fails to evaluate: {fault}").into()));
+            if let Some((_, Val::Map(known))) = names.last_mut() {
+                Arc::make_mut(known).insert(Key::Text(name.as_str().into()), value);
             }
         }
-        Ok(Some((names, faults)))
+        Ok(Some(names))
     }
 }
 
-/// Why an expression has no value. If it is for a variable that has none, then what is wrong with that one.
-fn failed(expression: &Expression, fault: Fault, faults: &Faults) -> String {
-    let text = fault.to_string();
-    let variable = text.strip_prefix("no such key: ").and_then(|name| faults.get_key_value(name));
-    match variable {
-        Some((name, why)) => {
-            format!("expression '{}' resulted in error: composited variable {name:?} fails to evaluate: {why}", expression.source)
-        }
-        None => format!("expression '{}' resulted in error: {text}", expression.source),
-    }
+fn failed(expression: &Expression, fault: &Fault) -> String {
+    format!("expression '{}' resulted in error: {fault}", expression.source)
 }
 
 /// The object with what an apply configuration names. Who owns which field stays as it is.
@@ -438,6 +425,15 @@ mod tests {
             let status = denied(&row, "x", &policy, &binding, &Finding { message: "M".into(), reason: reason.into() });
             assert_eq!((status.http, status.reason.as_str()), (http, reason));
             assert_eq!(status.message, "configmaps \"x\" is forbidden: ValidatingAdmissionPolicy 'vp' with binding 'vb' denied request: M");
+        }
+    }
+
+    #[test]
+    fn failed_variable_is_not_mistaken_for_an_absent_one() {
+        let variables = json!([{"name": "x", "expression": "object.nope"}]);
+        for expression in ["variables.?x.orValue(true)", "!has(variables.x)"] {
+            let spec = json!({"failurePolicy": "Fail", "variables": variables, "validations": [{"expression": expression}]});
+            assert!(messages(spec, &json!({})).concat().contains("fails to evaluate"), "{expression}");
         }
     }
 }

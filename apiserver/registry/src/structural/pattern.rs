@@ -53,6 +53,7 @@ fn translate(go: &str) -> String {
                 in_class = false;
                 out.push(']');
             }
+            '{' if !in_class && !starts_with_repetition(rest) => out.push_str("\\{"),
             '&' | '~' if in_class => out.extend(['\\', c]),
             // A range that ends with a dash.
             '-' if in_class && rest.starts_with("--") => {
@@ -64,6 +65,14 @@ fn translate(go: &str) -> String {
         rest = &rest[taken..];
     }
     out
+}
+
+/// Whether the text starts with `{n}`, `{n,}` or `{n,m}`. In Go any other brace is a literal.
+fn starts_with_repetition(text: &str) -> bool {
+    let is_digit = |c: char| c.is_ascii_digit();
+    let after_min = text[1..].trim_start_matches(is_digit);
+    let after_max = after_min.strip_prefix(',').map_or(after_min, |max| max.trim_start_matches(is_digit));
+    text[1..].starts_with(is_digit) && after_max.starts_with('}')
 }
 
 /// Translates what follows a backslash; returns how many bytes of it were taken.
@@ -85,6 +94,10 @@ fn escape(rest: &str, in_class: bool, out: &mut String) -> usize {
             let (text, end) = quoted.find("\\E").map_or((quoted, quoted.len()), |at| (&quoted[..at], at + 2));
             out.push_str(&regex::escape(text));
             return 1 + end;
+        }
+        'p' | 'P' | 'x' if rest[1..].starts_with('{') => {
+            out.extend(['\\', c, '{']);
+            return 2;
         }
         c if c.is_ascii() && !c.is_ascii_alphanumeric() => out.push_str(&format!("\\x{:02x}", c as u32)),
         c => out.extend(['\\', c]),
@@ -115,6 +128,10 @@ mod tests {
             (r"^\Qa.b\E$", "axb", false),
             (r"^\<a\>$", "<a>", true),
             (r"in-tree|out-of-tree", "an in-tree one", true),
+            (r"^{.*}$", "{a}", true),
+            (r"^{{.*}}$", "{{a}}", true),
+            (r"^\${[A-Z_]+}$", "${A}", true),
+            (r"^a{,2}b{1,}c{1,2}\x{41}$", "a{,2}bbccA", true),
             (r"^\p{Greek}$", "β", true),
             (r"^\/a\-b\_$", "/a-b_", true),
         ];

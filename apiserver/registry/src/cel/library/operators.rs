@@ -56,12 +56,12 @@ pub(super) fn call<'v>(name: &str, args: &[Val<'v>], budget: &mut Budget) -> Out
     }))
 }
 
-/// Looks a key up in a value, or in the value of an optional.
+/// Looks a key up in a value, or in the value of an optional. As in cel-go, null and scalars have no fields, and asking for one is no error.
 pub(in crate::cel) fn lookup<'v>(operand: &Val<'v>, key: &Val<'v>, budget: &mut Budget) -> Result<Option<Val<'v>>> {
     match operand {
-        Val::Optional(None) => Ok(None),
-        Val::Optional(Some(value)) => value.get(key, budget),
-        value => value.get(key, budget),
+        Val::Optional(Some(value)) => lookup(value, key, budget),
+        value if value.is_map() || value.is_list() || matches!(value, Val::Authorizer(_)) => value.get(key, budget),
+        _ => Ok(None),
     }
 }
 
