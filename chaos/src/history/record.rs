@@ -433,6 +433,8 @@ pub enum NodeFact {
         /// Whether a node may make this change.
         allowed: bool,
     },
+    /// A server answered such an attempt with 403.
+    Refused,
 }
 
 /// A frame of a list, or of the watch that follows it, on the Kubernetes API.

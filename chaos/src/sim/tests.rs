@@ -228,7 +228,7 @@ fn every_workload_runs_and_is_judged() {
     schedule.knobs.steady = false;
     let outcome = run(&schedule, false).unwrap();
     assert_eq!(outcome.violations, []);
-    for check in ["K3", "K6", "K7", "K8", "K14", "K16", "K19", "K20", "K21", "K22", "K23", "K24", "K25", "K27", "K28"] {
+    for check in ["K3", "K6", "K7", "K8", "K14", "K16", "K19", "K20", "K21", "K22", "K23", "K24", "K25", "K27", "K28", "K29"] {
         assert!(outcome.checks[check], "{check} saw nothing: {:?}", outcome.checks);
     }
 }

@@ -222,7 +222,7 @@ pub fn runs(history: &History) -> Vec<Run<'_>> {
             }
             NodeFact::Down => runs.iter_mut().filter(open).for_each(|run| (run.until, run.lost) = (record.at, true)),
             NodeFact::Up | NodeFact::Route { .. } | NodeFact::Name { .. } => {}
-            NodeFact::File { .. } | NodeFact::Token { .. } | NodeFact::Attempt { .. } => {}
+            NodeFact::File { .. } | NodeFact::Token { .. } | NodeFact::Attempt { .. } | NodeFact::Refused => {}
         }
     }
     runs

@@ -63,7 +63,7 @@ pub fn judge(history: &History) -> Outcome {
             judge_file(history, &times, &sources, &File { run: &run, volume, name, contents }, &mut tally);
         }
     }
-    tally.finish("K26", &["file updates", "token renewals"])
+    tally.finish("K26", &["file updates", "compared files", "token renewals"])
 }
 
 fn probes(history: &History, run: &Run<'_>) -> impl Iterator<Item = At> + use<> {
@@ -95,6 +95,7 @@ fn judge_file(history: &History, times: &Times, sources: &[Source<'_>], file: &F
     let is_disturbed = |at: At| history.faults.iter().any(|fault| fault.at <= at && at < history.healed(fault).saturating_add(MAX_LAG));
     for at in probes(history, file.run).filter(|at| !is_disturbed(*at)) {
         let Some((_, mounted)) = file.contents.range(..=at).next_back() else { continue };
+        tally.saw("compared files");
         let recent = source.objects.moments(times.at_least(at.saturating_sub(MAX_LAG))..=times.at_least(at));
         // While the object does not exist, the file keeps what it had.
         let is_fresh = |revision: &i64| source.content(pod, volume, file.name, *revision).is_none_or(|content| content == *mounted);
@@ -138,5 +139,11 @@ mod tests {
     fn mounted_token_must_be_renewed_before_it_expires() {
         assert_eq!(holds(judge(&history(80, 610))), Some(true));
         assert_eq!(holds(judge(&history(80, 640))), Some(false));
+    }
+
+    #[test]
+    fn run_that_faults_never_leave_alone_does_not_pass() {
+        let heals = vec![Heal { at: 990 * SECOND, ..Heal::default() }];
+        assert_eq!(holds(judge(&History { faults: vec![fault(10, "n")], heals, ..history(200, 500) })), None);
     }
 }

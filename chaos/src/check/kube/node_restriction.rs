@@ -1,7 +1,7 @@
 //! K28: a node changes only what it may. A compromised node tries changes, and each is recorded with a marker that it would leave in the
 //! object. No stored object may have the marker of a forbidden change, and nobody else deletes what the node tries to delete.
 //!
-//! The check passes only if an allowed change was stored: otherwise the attempts may never have reached a server.
+//! The check passes only if an allowed change was stored and a forbidden one was refused: otherwise the attempts may never have reached a server.
 
 use super::super::{Outcome, Tally, Violation};
 use super::steps;
@@ -11,6 +11,7 @@ use crate::history::{History, NodeFact};
 pub fn judge(history: &History) -> Outcome {
     let mut tally = Tally::default();
     for record in &history.nodes {
+        tally.add("refusals", usize::from(matches!(record.fact, NodeFact::Refused)));
         let NodeFact::Attempt { key, marker, allowed } = &record.fact else { continue };
         let stored_at = match marker {
             Some(marker) => {
@@ -29,7 +30,7 @@ pub fn judge(history: &History) -> Outcome {
             tally.fail(Violation::new("K28", format!("node {} {change} {key}", record.node)).revision(revision).at(record.at));
         }
     }
-    tally.finish("K28", &["allowed changes", "forbidden attempts"])
+    tally.finish("K28", &["allowed changes", "forbidden attempts", "refusals"])
 }
 
 #[cfg(test)]
@@ -43,7 +44,7 @@ mod tests {
             let attempt = |marker: Option<&str>, allowed| {
                 fact(0, "n", NodeFact::Attempt { key: "/registry/pods/d/a".into(), marker: marker.map(Into::into), allowed })
             };
-            let nodes = vec![attempt(Some(control), true), attempt(marker, false)];
+            let nodes = vec![attempt(Some(control), true), attempt(marker, false), fact(1, "n", NodeFact::Refused)];
             holds(judge(&History { nodes, ..story(&[("pods", pod("a", "m")), ("pods", last_version)]) }))
         };
         assert_eq!(verdict(pod("a", "m"), "Running", Some("forged")), Some(true));

@@ -24,7 +24,7 @@ pub fn judge(history: &History) -> Outcome {
         deleted_pods(history, &steps, &times, &mut tally);
         terminal_pods(history, &steps, &times, &mut tally);
     }
-    tally.finish("K27", &["deleted pods"])
+    tally.finish("K27", &["deleted pods", "containers of terminal pods"])
 }
 
 fn grace_seconds(pod: &Value) -> At {

@@ -16,28 +16,33 @@ pub fn judge(history: &History) -> Outcome {
     let mut tally = Tally::default();
     let mut sessions: BTreeMap<u64, Due<'_>> = BTreeMap::new();
     let mut last_event: BTreeMap<u64, i64> = BTreeMap::new();
+    // The sessions that were cut off, and have neither listed again nor received an event since.
+    let mut resuming: BTreeSet<u64> = BTreeSet::new();
     for frame in history.api.iter().filter(|frame| frame.rest) {
         let due = sessions.entry(frame.session).or_default();
         match &frame.frame {
             ApiFrame::List { prefix, revision, .. } => {
+                resuming.remove(&frame.session);
                 let later = history.changes.iter().filter(|change| change.revision > *revision && change.key.starts_with(prefix));
                 *due = later.map(|change| (change.revision, change.key.as_str())).collect();
             }
             ApiFrame::Put { key, revision } | ApiFrame::Delete { key, revision } => {
                 tally.saw(if due.remove(&(*revision, key.as_str())) { "events" } else { "repeated events" });
+                tally.add("resumed watches", usize::from(resuming.remove(&frame.session)));
                 last_event.insert(frame.session, *revision);
                 report_lost(due, revision - 1, frame, &mut tally);
             }
             ApiFrame::Bookmark { revision } => report_lost(due, *revision, frame, &mut tally),
             ApiFrame::Cut => {
                 tally.saw("cuts");
+                resuming.insert(frame.session);
                 let is_inside = due.first().is_some_and(|(next, _)| last_event.get(&frame.session) == Some(next));
                 tally.add("cuts inside a transaction", usize::from(is_inside));
             }
             ApiFrame::Gone | ApiFrame::Closed => {}
         }
     }
-    tally.finish("K25", &["events", "cuts"])
+    tally.finish("K25", &["events", "resumed watches"])
 }
 
 /// Reports the changes up to `promised` that are still due, each once.
@@ -77,5 +82,12 @@ mod tests {
         assert_eq!(resumed_with(&[put(2, "/a"), put(2, "/b"), put(3, "/b")]), Some(true), "a repeat loses nothing");
         assert_eq!(resumed_with(&[put(3, "/b")]), Some(false), "the state is right, but an event is lost");
         assert_eq!(resumed_with(&[ApiFrame::Bookmark { revision: 2 }]), Some(false));
+    }
+
+    #[test]
+    fn watch_that_never_resumes_does_not_pass() {
+        assert_eq!(resumed_with(&[]), None);
+        let relisted = ApiFrame::List { prefix: "/".into(), revision: 2, items: Vec::new() };
+        assert_eq!(resumed_with(&[ApiFrame::Gone, relisted, put(3, "/b")]), None);
     }
 }

@@ -1,7 +1,7 @@
 //! What the containers of a node would read from their ConfigMap, Secret and projected volumes. The agent writes these files into the run's
 //! scratch directory, with the code that it uses for real pods.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};
 
 use base64::Engine as _;
@@ -18,7 +18,8 @@ pub const TOKEN_FILE: &str = "token";
 pub struct Mounts {
     /// The agent's data directory.
     pub data_dir: PathBuf,
-    contents: BTreeMap<PathBuf, String>,
+    /// By volume directory and file name.
+    contents: BTreeMap<PathBuf, BTreeMap<String, String>>,
 }
 
 /// The entries of a directory by name, without those that the agent uses for atomic updates. A directory that is missing has none.
@@ -39,14 +40,17 @@ impl Mounts {
         Self { data_dir, contents: BTreeMap::new() }
     }
 
-    /// The files that have appeared or changed since the last call.
+    /// The files that have appeared, changed or disappeared from their volume since the last call.
     pub fn changes(&mut self) -> Vec<NodeFact> {
         let mut facts = Vec::new();
         for (uid, pod_dir) in entries(&self.data_dir.join("pods")) {
             for (volume, volume_dir) in entries(&pod_dir.join("volumes")).values().flat_map(|plugin_dir| entries(plugin_dir)) {
-                for (name, path) in entries(&volume_dir) {
-                    let content = std::fs::read_to_string(&path).unwrap_or_else(|error| format!("unreadable: {}", error.kind()));
-                    if self.contents.insert(path, content.clone()).as_ref() == Some(&content) {
+                let known = self.contents.entry(volume_dir.clone()).or_default();
+                let names: BTreeSet<String> = entries(&volume_dir).into_keys().chain(known.keys().cloned()).collect();
+                for name in names {
+                    let content = std::fs::read_to_string(volume_dir.join(&name));
+                    let content = content.unwrap_or_else(|error| format!("unreadable: {}", error.kind()));
+                    if known.insert(name.clone(), content.clone()).as_ref() == Some(&content) {
                         continue;
                     }
                     facts.push(match name.as_str() {
@@ -58,5 +62,23 @@ impl Mounts {
             }
         }
         facts
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn file_that_disappears_is_reported() {
+        let dir = tempfile::tempdir().unwrap();
+        let volume = dir.path().join("pods/uid/volumes/plugin/v");
+        std::fs::create_dir_all(&volume).unwrap();
+        std::fs::write(volume.join("key"), "value").unwrap();
+        let mut mounts = Mounts::new(dir.path().to_owned());
+        assert_eq!(mounts.changes().len(), 1);
+        assert!(mounts.changes().is_empty());
+        std::fs::remove_file(volume.join("key")).unwrap();
+        assert!(matches!(&mounts.changes()[..], [NodeFact::File { content, .. }] if content.starts_with("unreadable")));
     }
 }

@@ -1,5 +1,5 @@
 //! A compromised node. Beside the agent, and with its credentials, it tries changes that no node may make: through a node session of its own,
-//! and through the API. It records each attempt for K28 and ignores the answers, since only what is stored counts.
+//! and through the API. It records each attempt for K28, and each refusal as proof that attempts reach a server.
 //!
 //! It runs in the agent's process, so it is cut off, frozen and killed with the agent and never makes a lost node look alive.
 
@@ -7,10 +7,11 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use futures::{StreamExt as _, stream};
+use kontiki_base::Code;
 use kontiki_base::object::ObjectKey;
-use kontiki_client::Client;
 use kontiki_client::api::DeleteOptions;
 use kontiki_client::transport::Channel;
+use kontiki_client::{ApiError, Client};
 use kontiki_control::Kind;
 use kontiki_control::plan::PatchType;
 use kontiki_proto::node::node_session_client::NodeSessionClient;
@@ -67,7 +68,16 @@ impl Rogue {
     }
 
     fn record(&self, key: String, marker: Option<&str>, allowed: bool) {
-        let fact = NodeFact::Attempt { key, marker: marker.map(Into::into), allowed };
+        self.record_fact(NodeFact::Attempt { key, marker: marker.map(Into::into), allowed });
+    }
+
+    fn record_refusal<T>(&self, answer: Result<T, ApiError>) {
+        if answer.is_err_and(|error| error.code == Code::Forbidden) {
+            self.record_fact(NodeFact::Refused);
+        }
+    }
+
+    fn record_fact(&self, fact: NodeFact) {
         self.recorder.record(Record::Node(NodeRecord { at: self.trace.now(), node: self.node.clone(), fact }));
     }
 
@@ -113,7 +123,9 @@ impl Rogue {
             6 => {
                 self.record(pod_key, Some("forged-in-transaction"), false);
                 let patch = json!({ "status": { "message": "forged-in-transaction" } });
-                let _ = self.client.transact(vec![self.client.patch_write(Kind::Pod, &victim, "status", PatchType::Merge, &patch)]).await;
+                self.record_refusal(
+                    self.client.transact(vec![self.client.patch_write(Kind::Pod, &victim, "status", PatchType::Merge, &patch)]).await,
+                );
             }
             7 => self.annotate(Kind::ConfigMap, &victim, format!("/registry/configmaps/{victim}")).await,
             _ => {
@@ -126,13 +138,13 @@ impl Rogue {
 
     async fn delete(&self, kind: Kind, key: &ObjectKey, store_key: String) {
         self.record(store_key, None, false);
-        let _ = self.client.delete(kind, key, &DeleteOptions::default()).await;
+        self.record_refusal(self.client.delete(kind, key, &DeleteOptions::default()).await);
     }
 
     async fn annotate(&self, kind: Kind, key: &ObjectKey, store_key: String) {
         self.record(store_key, Some("forged-annotation"), false);
         let patch = json!({ "metadata": { "annotations": { "example.com/forged-annotation": "yes" } } });
-        let _ = self.client.patch(kind, key, "", PatchType::Merge, &patch).await;
+        self.record_refusal(self.client.patch(kind, key, "", PatchType::Merge, &patch).await);
     }
 
     /// Registers the node with this metadata and sends these statuses. Returns when the server has dealt with them or ended the session.
