@@ -223,7 +223,8 @@ fn tokens_and_certificates_open_one_door_each() {
     }
     let kubeconfig = c1.run("cat etc/kontiki/kubeconfig").expect_ok();
     std::fs::write(c1.file("as-node"), kubeconfig.replace(&c1.file(&format!("{SERVER}/admin")), &node)).unwrap();
-    for command in ["token create server", "machine remove c1", "machine list"] {
+    let revoke = format!("token revoke {}", real.rsplit(' ').next().unwrap());
+    for command in ["token create server", &revoke, "machine remove c1", "machine list", "authority rotate"] {
         refused(c1.run(&format!("kontiki {command} --kubeconfig as-node")), "system:masters");
     }
 
