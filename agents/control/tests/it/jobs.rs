@@ -351,3 +351,35 @@ fn deleted_pod_that_was_recorded_as_failed_does_not_also_count_as_succeeded() {
     run(&mut c, |_| 0);
     assert_eq!((count(&c, "failed"), count(&c, "succeeded")), (1, 1), "{}", status(&c));
 }
+
+/// The API server refuses a status that breaks either rule, and the Job would never finish.
+#[test]
+fn finished_job_has_a_start_time_that_is_not_after_its_completion_time() {
+    let mut c = Cluster::new(1);
+    c.apply(job(json!({})));
+    rest(&mut c);
+    let mut started_by_a_fast_clock = c.get(Kind::Job, "j").unwrap().clone();
+    started_by_a_fast_clock["status"]["startTime"] = json!("2100-01-01T00:00:00Z");
+    c.set_status(Kind::Job, started_by_a_fast_clock);
+    run(&mut c, |_| 0);
+    assert_eq!(status(&c)["completionTime"], "2100-01-01T00:00:00Z");
+
+    let mut c = Cluster::new(1);
+    c.apply(job(json!({ "suspend": true, "completions": 0 })));
+    rest(&mut c);
+    assert!(status(&c)["completionTime"].is_string(), "{}", status(&c));
+    assert_eq!(status(&c)["startTime"], status(&c)["completionTime"]);
+}
+
+#[test]
+fn index_that_was_recorded_as_failed_does_not_also_complete() {
+    let mut c = Cluster::new(1);
+    c.apply(job(json!({ "completionMode": "Indexed", "backoffLimitPerIndex": 0 })));
+    let pod = start(&mut c);
+    let mut recorded = c.get(Kind::Job, "j").unwrap().clone();
+    recorded["status"]["failedIndexes"] = json!("0");
+    c.set_status(Kind::Job, recorded);
+    end(&mut c, &pod, 0);
+    rest(&mut c);
+    assert_eq!((&status(&c)["completedIndexes"], &status(&c)["failedIndexes"]), (&Value::Null, &json!("0")));
+}

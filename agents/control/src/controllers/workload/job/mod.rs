@@ -118,10 +118,13 @@ fn describe(view: &View<'_>, target: Option<&Target>, now: WallMs, status: &mut 
     if uncounted || !active.is_empty() || !ending.is_empty() {
         return;
     }
+    // The API requires a start time of every finished Job, also of one that finishes while it is suspended.
+    let start_time = status.start_time.get_or_insert_with(|| meta::time(now)).clone();
     let (type_, event) = if target.type_ == FAILURE {
         ("Failed", (EventType::Warning, failure_reason(&target.reason), target.message.clone()))
     } else {
-        status.completion_time = Some(meta::time(now));
+        // The start time may come from an earlier leader whose clock is ahead of this one.
+        status.completion_time = Some(meta::time(now).max(start_time));
         ("Complete", (EventType::Normal, "Completed", "Job completed".to_owned()))
     };
     set(status, type_, "True", &target.reason, &target.message, now);

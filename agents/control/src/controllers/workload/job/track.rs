@@ -32,16 +32,19 @@ pub(super) fn tally(view: &View<'_>) -> Tally {
         failed: view.status.failed.unwrap_or(0) + count(failed.iter().filter(counts).count() + lost.len()),
         ..Tally::default()
     };
+    // An index keeps its first result: the API refuses one that has both failed and completed.
+    let mut failed_indexes = Indexes::parse(view.status.failed_indexes.as_deref().unwrap_or_default(), view.completions());
     if view.indexed() {
         tally.completed = Indexes::parse(view.status.completed_indexes.as_deref().unwrap_or_default(), view.completions());
-        succeeded.iter().filter_map(|pod| view.index(pod)).for_each(|index| tally.completed.insert(index));
+        let indexes = succeeded.iter().filter_map(|pod| view.index(pod));
+        indexes.filter(|index| !failed_indexes.contains(*index)).for_each(|index| tally.completed.insert(index));
         tally.succeeded = tally.completed.len();
     }
     if view.limits_indexes() {
-        let mut indexes = Indexes::parse(view.status.failed_indexes.as_deref().unwrap_or_default(), view.completions());
         let lost = view.pods.iter().filter(|pod| is_tracked(pod) && view.failed(pod) && fails_index(view, pod));
-        lost.filter_map(|pod| view.index(pod)).for_each(|index| indexes.insert(index));
-        tally.failed_indexes = Some(indexes);
+        let indexes = lost.filter_map(|pod| view.index(pod));
+        indexes.filter(|index| !tally.completed.contains(*index)).for_each(|index| failed_indexes.insert(index));
+        tally.failed_indexes = Some(failed_indexes);
     }
     tally
 }
