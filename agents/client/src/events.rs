@@ -1,7 +1,7 @@
 //! Events for people. The same event again raises a count; many similar ones become one; an object that causes too many is cut off
 //! (Kubernetes `client-go/tools/record`). Writing events never delays or fails anything else.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -20,7 +20,7 @@ use tokio::sync::mpsc;
 use crate::api::Client;
 
 /// Similar events in [`SIMILAR_WINDOW`] beyond which they become one.
-const SIMILAR_MAX: u32 = 10;
+const SIMILAR_MAX: usize = 10;
 const SIMILAR_WINDOW: Duration = Duration::from_secs(600);
 /// An object may cause so many events at once…
 const BURST: u32 = 25;
@@ -104,7 +104,8 @@ struct Row {
 }
 
 struct Similar {
-    seen: u32,
+    /// Hashes of the different messages, at most one more than [`SIMILAR_MAX`].
+    messages: BTreeSet<u64>,
     since: Mono,
 }
 
@@ -118,7 +119,8 @@ struct Budget {
 struct Memory {
     rows: BTreeMap<Key, Row>,
     similar: BTreeMap<Key, Similar>,
-    budgets: BTreeMap<(&'static str, Regarding), Budget>,
+    /// Warnings and normal events have a budget each, so that the events of a recovery are not lost after many warnings.
+    budgets: BTreeMap<(&'static str, Regarding, EventType), Budget>,
 }
 
 /// What to do with an event.
@@ -150,7 +152,8 @@ impl Memory {
 
     fn may_tell(&mut self, told: &Told, now: Mono) -> bool {
         bound(&mut self.budgets, |b| b.filled);
-        let budget = self.budgets.entry((told.source, told.regarding.clone())).or_insert(Budget { tokens: BURST, filled: now });
+        let budget =
+            self.budgets.entry((told.source, told.regarding.clone(), told.event_type)).or_insert(Budget { tokens: BURST, filled: now });
         let earned = now.since(budget.filled).as_secs() / REFILL.as_secs();
         if earned > 0 {
             budget.tokens = budget.tokens.saturating_add(u32::try_from(earned).unwrap_or(BURST)).min(BURST);
@@ -164,12 +167,18 @@ impl Memory {
     fn message(&mut self, told: &Told, now: Mono) -> String {
         bound(&mut self.similar, |s| s.since);
         let key = key(told, "");
-        let similar = self.similar.entry(key).or_insert(Similar { seen: 0, since: now });
+        let similar = self.similar.entry(key).or_insert(Similar { messages: BTreeSet::new(), since: now });
         if now.since(similar.since) > SIMILAR_WINDOW {
-            *similar = Similar { seen: 0, since: now };
+            *similar = Similar { messages: BTreeSet::new(), since: now };
         }
-        similar.seen = similar.seen.saturating_add(1);
-        if similar.seen > SIMILAR_MAX { format!("(combined from similar events): {}", told.message) } else { told.message.clone() }
+        if similar.messages.len() <= SIMILAR_MAX {
+            similar.messages.insert(fnv64(told.message.as_bytes()));
+        }
+        if similar.messages.len() > SIMILAR_MAX {
+            format!("(combined from similar events): {}", told.message)
+        } else {
+            told.message.clone()
+        }
     }
 
     fn first(&self, told: &Told, message: &str) -> WallMs {
@@ -285,8 +294,8 @@ mod tests {
                 Verdict::Drop => dropped += 1,
             }
         }
-        // 25 in all: 2 + 8 by themselves, 15 combined, 17 dropped.
-        assert_eq!((combined, dropped), (15, 17));
+        // 25 in all: 2 + 9 by themselves, 14 combined, 17 dropped.
+        assert_eq!((combined, dropped), (14, 17));
         assert_ne!(memory.judge(&told("p", "late"), Mono(REFILL)), Verdict::Drop, "the budget fills again");
     }
 
@@ -298,5 +307,14 @@ mod tests {
             memory.judge(&told(&format!("p{i}"), "a"), at);
         }
         assert!(memory.rows.len() <= limits::EVENT_ROWS && memory.budgets.len() <= limits::EVENT_ROWS);
+    }
+
+    #[test]
+    fn repeated_warning_stays_one_event_and_leaves_normal_events_their_budget() {
+        let mut memory = Memory::default();
+        let warning = Told { event_type: EventType::Warning, ..told("p", "a") };
+        let verdicts: Vec<Verdict> = (0..2 * BURST).map(|_| memory.judge(&warning, Mono::default())).collect();
+        assert_eq!(verdicts.iter().filter(|verdict| matches!(verdict, Verdict::Create(..))).count(), 1);
+        assert_ne!(memory.judge(&told("p", "started"), Mono::default()), Verdict::Drop);
     }
 }
