@@ -10,22 +10,23 @@ use kontiki_registry::status::Status;
 use kontiki_registry::val::str_at;
 use serde_json::Value;
 
-use super::request::Wish;
+use super::request::{Wish, check_signature};
 use crate::core::Core;
 use crate::error::Result;
 use crate::verbs::{Said, Target};
 
 impl Core {
-    /// Admits a new request. What other people's signers take is for them to judge.
+    /// Admits a new request. For a third-party signer only its signature is checked.
     pub(crate) fn check_signing_request(&self, request: &Request<'_>, target: &Target, new: &Value, said: &Said) -> Result<()> {
-        if !signing::is_ours(new) {
-            return Ok(());
-        }
-        let wish = Wish::of(new).map_err(|why| {
+        let invalid = |why: String| {
             let mut errors = Errors::default();
             errors.invalid(&Path::new("spec.request"), new["spec"]["request"].clone(), why);
             Status::invalid(&target.row, &target.name, &errors)
-        })?;
+        };
+        if !signing::is_ours(new) {
+            return check_signature(new).map_err(invalid);
+        }
+        let wish = Wish::of(new).map_err(invalid)?;
         node::restrict_csr(request, new, &wish.subject.user)?;
         if signing::signer(new) == signing::CLIENT && wish.subject.is_master() {
             return Err(Status::forbidden(&target.row, &target.name, signing::NO_MASTERS));

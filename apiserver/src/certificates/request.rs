@@ -10,7 +10,8 @@ use rcgen::SanType;
 use rustls::pki_types::CertificateSigningRequestDer;
 use rustls::pki_types::pem::PemObject as _;
 use serde_json::Value;
-use x509_parser::prelude::{FromDer as _, GeneralName, ParsedExtension, X509CertificationRequest};
+use x509_parser::prelude::{FromDer as _, GeneralName, ParsedExtension, X509CertificationRequest, X509Error};
+use x509_parser::public_key::PublicKey;
 
 /// What is asked for, by somebody who has shown to hold the key.
 pub(super) struct Wish {
@@ -22,9 +23,8 @@ pub(super) struct Wish {
 
 impl Wish {
     pub(super) fn of(request: &Value) -> Result<Self, String> {
-        let pem = STANDARD.decode(str_at(request, &["spec", "request"])).map_err(|e| e.to_string())?;
-        let der = CertificateSigningRequestDer::from_pem_slice(&pem).map_err(|e| format!("it is no request in PEM: {e}"))?;
-        let (_, parsed) = X509CertificationRequest::from_der(&der).map_err(|e| format!("it is no PKCS #10 request: {e}"))?;
+        let der = decode(request)?;
+        let parsed = parse(&der)?;
         parsed.verify_signature().map_err(|e| format!("{e}: sign it with RSA of 2048 bits or more, P-256, P-384 or Ed25519"))?;
         let mut names = Vec::new();
         for extension in parsed.requested_extensions().into_iter().flatten() {
@@ -46,6 +46,27 @@ impl Wish {
     }
 }
 
+/// Checks that a request for a third-party signer is well formed and signed by its own key. An algorithm that we cannot verify is left to
+/// that signer.
+pub(super) fn check_signature(request: &Value) -> Result<(), String> {
+    let der = decode(request)?;
+    let parsed = parse(&der)?;
+    let is_small_rsa = matches!(parsed.certification_request_info.subject_pki.parsed(), Ok(PublicKey::RSA(key)) if key.key_size() < 2048);
+    match parsed.verify_signature() {
+        Err(X509Error::SignatureVerificationError) if !is_small_rsa => Err("its signature does not match its public key".into()),
+        _ => Ok(()),
+    }
+}
+
+fn decode(request: &Value) -> Result<CertificateSigningRequestDer<'static>, String> {
+    let pem = STANDARD.decode(str_at(request, &["spec", "request"])).map_err(|e| e.to_string())?;
+    CertificateSigningRequestDer::from_pem_slice(&pem).map_err(|e| format!("it is not a certificate request in PEM: {e}"))
+}
+
+fn parse(der: &[u8]) -> Result<X509CertificationRequest<'_>, String> {
+    Ok(X509CertificationRequest::from_der(der).map_err(|e| format!("it is not a PKCS #10 request: {e}"))?.1)
+}
+
 fn name(name: &GeneralName<'_>) -> Option<SanType> {
     match *name {
         GeneralName::DNSName(text) => text.try_into().ok().map(SanType::DnsName),
@@ -56,5 +77,24 @@ fn name(name: &GeneralName<'_>) -> Option<SanType> {
             address.ok().map(SanType::IpAddress)
         }
         _ => None,
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn request_with_a_forged_signature_is_refused() {
+        let key = rcgen::KeyPair::generate().unwrap();
+        let mut der = rcgen::CertificateParams::default().serialize_request(&key).unwrap().der().to_vec();
+        let check = |der: &[u8]| {
+            let text = pem::encode(&pem::Pem::new("CERTIFICATE REQUEST", der));
+            check_signature(&serde_json::json!({"spec": {"request": STANDARD.encode(text)}}))
+        };
+        assert_eq!(check(&der), Ok(()));
+        *der.last_mut().unwrap() ^= 1;
+        assert!(check(&der).unwrap_err().contains("signature"));
+        assert!(check(&[0x30, 0]).unwrap_err().contains("PKCS #10"));
     }
 }

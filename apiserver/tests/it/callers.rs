@@ -30,7 +30,8 @@ async fn an_administrator_acts_as_others() {
 #[tokio::test]
 async fn a_signing_request_names_who_made_it() {
     let s = Server::start().await;
-    let pem = "LS0tLS1CRUdJTiBDRVJUSUZJQ0FURSBSRVFVRVNULS0tLS0KTUFBPQotLS0tLUVORCBDRVJUSUZJQ0FURSBSRVFVRVNULS0tLS0K";
+    let csr = rcgen::CertificateParams::default().serialize_request(&rcgen::KeyPair::generate().unwrap()).unwrap();
+    let pem = base64::Engine::encode(&base64::engine::general_purpose::STANDARD, csr.pem().unwrap());
     let spec = json!({"request": pem, "signerName": "example.com/x", "usages": ["client auth"], "username": "system:admin", "groups": ["system:masters"]});
     let request = json!({"metadata": {"name": "r"}, "spec": spec}).to_string();
     let path = "/apis/certificates.k8s.io/v1/certificatesigningrequests";
