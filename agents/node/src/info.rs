@@ -277,6 +277,7 @@ pub fn node_object(
         "capacity": quantities(&capacity), "allocatable": quantities(&allocatable), "conditions": conditions.list(),
         "runtimeHandlers": handlers.iter().map(handler).collect::<Vec<_>>(),
         "features": {"supplementalGroupsPolicy": features.strict_groups},
+        "declaredFeatures": kontiki_base::node_features::DECLARED,
         "addresses": [
             {"type": "InternalIP", "address": config.node_ip.to_string()},
             {"type": "Hostname", "address": config.name},

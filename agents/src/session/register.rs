@@ -79,13 +79,7 @@ async fn update(caches: &Caches, client: &Client, key: &ObjectKey, present: &Val
     if !metadata.is_empty() {
         client.patch(Kind::Node, key, "", PatchType::Merge, &json!({ "metadata": metadata })).await?;
     }
-    let mut status = Map::new();
-    for part in OWN_STATUS {
-        let value = &wanted["status"][*part];
-        if !value.is_null() && *value != present["status"][*part] {
-            status.insert((*part).into(), value.clone());
-        }
-    }
+    let mut status = own_status_changes(&present["status"], &wanted["status"]);
     let said = wanted["status"]["conditions"].as_array().map(Vec::as_slice).unwrap_or_default();
     let now = kontiki_control::meta::rfc3339(caches.env.now_wall());
     if let Some(conditions) = merged_conditions(&present["status"]["conditions"], said, &now) {
@@ -101,6 +95,14 @@ async fn update(caches: &Caches, client: &Client, key: &ObjectKey, present: &Val
         client.patch(Kind::Node, key, "status", PatchType::Merge, &patch).await?;
     }
     Ok(())
+}
+
+/// The parts of the agent's status that differ from the stored ones, as a merge patch.
+fn own_status_changes(present: &Value, wanted: &Value) -> Map<String, Value> {
+    // An agent that was rolled back declares nothing, and must not keep the features of the later version.
+    let is_reported = |part: &str| !wanted[part].is_null() || part == "declaredFeatures";
+    let changed = OWN_STATUS.iter().filter(|part| is_reported(part) && wanted[**part] != present[**part]);
+    changed.map(|part| ((*part).to_owned(), wanted[*part].clone())).collect()
 }
 
 fn differing(present: &Value, wanted: &Value) -> Map<String, Value> {
@@ -175,5 +177,12 @@ mod tests {
         let flipped = merged_conditions(&present, &[ready("False", "Other")], "now").unwrap();
         assert_eq!(flipped[0]["lastTransitionTime"], json!("now"));
         assert!(parse_conditions(b"[{\"type\":\"Ready\"}]").is_err() && parse_conditions(b"{}").is_err());
+    }
+
+    #[test]
+    fn agent_that_declares_no_features_clears_those_of_its_node() {
+        let present = json!({ "declaredFeatures": ["New"], "images": [{}] });
+        assert_eq!(Value::Object(own_status_changes(&present, &json!({}))), json!({ "declaredFeatures": null }));
+        assert!(own_status_changes(&present, &present).is_empty());
     }
 }

@@ -20,6 +20,7 @@
 //! | [`kv`] | the seam between API server and store: requests, replies, [`kv::Kv`] |
 //! | [`env`] | the seam to time, tasks and randomness |
 //! | [`net`] | the seam to the other members |
+//! | [`node_features`] | the features that nodes declare |
 //! | [`text`] | texts that etcd's clients compare |
 //! | [`trace`] | where work belongs in a distributed trace; the names of all spans |
 
@@ -38,6 +39,7 @@ pub mod limits;
 pub mod metrics;
 pub mod mutant;
 pub mod net;
+pub mod node_features;
 pub mod object;
 pub mod text;
 pub mod trace;

@@ -2,6 +2,7 @@
 //! refuses speaks.
 
 use k8s_openapi::api::core::v1::{Node, Pod, Taint};
+use kontiki_base::node_features::RESTART_ALL_CONTAINERS;
 use kontiki_base::object::ObjectKey;
 
 use super::affinity::{NamespaceLabels, Required, Spread, spreads};
@@ -17,7 +18,7 @@ use crate::taint::{UNSCHEDULABLE, tolerates};
 /// The filter that rejected a node. It determines which cluster events make the scheduler try the pod again.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Filter {
-    /// The node's name, labels, taints or `spec.unschedulable`.
+    /// The node's name, labels, taints, declared features or `spec.unschedulable`.
     Node,
     /// Host ports.
     Ports,
@@ -112,6 +113,7 @@ impl<'a> Prepared<'a> {
             || self.node_name(node).is_some()
             || untolerated(self.pod, node).is_some()
             || !matches_affinity(self.pod, node)
+            || missing_feature(self.pod, node).is_some()
             || self.devices.refuses(node, &snapshot.devices).is_some()
     }
 
@@ -132,7 +134,7 @@ impl<'a> Prepared<'a> {
 
     /// Every filter that refuses the node.
     pub fn all<'b>(&'b self, info: &'b NodeInfo, node: &'b Node, snapshot: &'b Snapshot) -> impl Iterator<Item = Refusal> + 'b {
-        (0..10).filter_map(move |i| match i {
+        (0..11).filter_map(move |i| match i {
             0 => unschedulable(self.pod, node),
             1 => self.node_name(node),
             2 => untolerated(self.pod, node).map(taint_refusal),
@@ -152,7 +154,11 @@ impl<'a> Prepared<'a> {
                 .find_map(|s| s.refuses(node))
                 .map(|(reason, numbers)| Refusal::plain(Filter::TopologySpread, reason, numbers)),
             8 => self.required.refuses(node).map(|(reason, numbers)| Refusal::plain(Filter::PodAffinity, reason, numbers)),
-            _ => self.devices.refuses(node, &snapshot.devices).map(|(reason, numbers)| Refusal::plain(Filter::Devices, reason, numbers)),
+            9 => self.devices.refuses(node, &snapshot.devices).map(|(reason, numbers)| Refusal::plain(Filter::Devices, reason, numbers)),
+            _ => missing_feature(self.pod, node).map(|feature| {
+                let details = format!("the node does not declare {feature}: upgrade its agent");
+                Refusal::plain(Filter::Node, "node(s) didn't match Pod's required features", details)
+            }),
         })
     }
 
@@ -211,6 +217,18 @@ pub(super) fn unschedulable(pod: &Pod, node: &Node) -> Option<Refusal> {
     let taint = Taint { key: UNSCHEDULABLE.into(), effect: "NoSchedule".into(), ..Taint::default() };
     let tolerated = tolerations(pod).iter().any(|t| tolerates(t, &taint));
     (!tolerated).then(|| Refusal::plain(Filter::Node, "node(s) were unschedulable", "the node is cordoned"))
+}
+
+/// A feature that the pod needs and the node does not declare.
+pub(super) fn missing_feature(pod: &Pod, node: &Node) -> Option<&'static str> {
+    let spec = pod.spec.as_ref()?;
+    let containers = spec.containers.iter().chain(spec.init_containers.iter().flatten());
+    let is_needed = containers.flat_map(|c| c.restart_policy_rules.iter().flatten()).any(|rule| rule.action == "RestartAllContainers");
+    (is_needed && !declared_features(node).iter().any(|feature| feature == RESTART_ALL_CONTAINERS)).then_some(RESTART_ALL_CONTAINERS)
+}
+
+pub(super) fn declared_features(node: &Node) -> &[String] {
+    node.status.as_ref().and_then(|status| status.declared_features.as_deref()).unwrap_or_default()
 }
 
 fn tolerations(pod: &Pod) -> &[k8s_openapi::api::core::v1::Toleration] {

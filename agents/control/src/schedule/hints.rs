@@ -75,7 +75,7 @@ impl ClusterEvent {
 fn node_event(pair: &Pair<Node>) -> Option<ClusterEvent> {
     let filtered = |node: &Node| {
         let spec = node.spec.as_ref().map(|spec| (spec.unschedulable, spec.taints.clone()));
-        (node.metadata.labels.clone(), spec, allocatable(node), directory_of(node).is_some())
+        (node.metadata.labels.clone(), spec, allocatable(node), directory_of(node).is_some(), filter::declared_features(node).to_vec())
     };
     let node = pair.any().filter(|_| pair.changed(filtered))?;
     Some(ClusterEvent::Node(meta::name(&node.metadata).to_owned()))

@@ -243,3 +243,17 @@ fn hints_never_leave_a_pod_waiting_that_would_fit() {
     }
     assert!(checked > 1000, "{checked}");
 }
+
+#[test]
+fn pod_that_restarts_all_containers_waits_for_a_node_that_declares_the_feature() {
+    let mut s = Scheduler::default();
+    s.put_node(node("n1", "4", Value::Null));
+    let container = json!({ "name": "c", "restartPolicyRules": [{ "action": "RestartAllContainers" }] });
+    s.put_pod(pod("p", "1", json!({ "spec": { "containers": [container] } })));
+    assert_eq!(s.attempts_after(Duration::ZERO), ["p"]);
+    assert_eq!(meta::node_of(&s.pods["p"]), "");
+
+    s.put_node(node("n1", "4", json!({ "status": { "declaredFeatures": kontiki_base::node_features::DECLARED } })));
+    assert_eq!(s.attempts_after(BACKOFF), ["p"]);
+    assert_eq!(meta::node_of(&s.pods["p"]), "n1");
+}

@@ -1,11 +1,12 @@
-//! The `PodResizeValidator` admission plugin: refuses a resize that the pod's node could never grant.
+//! The admission plugins `PodResizeValidator` and `NodeDeclaredFeatureValidator`: they refuse a resize that the pod's node could never grant.
 
+use kontiki_base::node_features::{INIT_CONTAINER_RESIZE, POD_LEVEL_RESIZE};
 use serde_json::Value;
 
 use crate::quantity::Quantity;
 use crate::row::Row;
 use crate::status::{Cause, Status};
-use crate::val::str_at;
+use crate::val::{list_at, same, str_at};
 use crate::validate::part::Part;
 use crate::validate::pod::resources;
 
@@ -23,11 +24,25 @@ pub(super) fn check(row: &Row, pod: &Value, old: &Value, node: &Value) -> Result
         let name = str_at(node, &["metadata", "name"]);
         return refuse("UnsupportedPlatform", format!("pod resize is only supported on linux nodes, node {name:?} is {os:?}"));
     }
+    let declared = list_at(node, &["status", "declaredFeatures"]);
+    if let Some(feature) = required_features(&pod["spec"], &old["spec"]).find(|feature| !declared.iter().any(|name| name == feature)) {
+        let name = str_at(node, &["metadata", "name"]);
+        let why = format!("pod update requires features {feature} which are not available on node {name:?}: upgrade its agent");
+        return Err(Status::forbidden(row, str_at(pod, &["metadata", "name"]), &why));
+    }
     let exceeded = exceeded(pod, node);
     if exceeded.is_empty() {
         return Ok(());
     }
     refuse("NodeCapacity", format!("node didn't have enough allocatable resources: {}", exceeded.join("; ")))
+}
+
+/// The features that the node must declare for this resize.
+fn required_features(spec: &Value, old: &Value) -> impl Iterator<Item = &'static str> {
+    let is_resized = |new: &Value, old: &Value| !same(&new["resources"], &old["resources"]);
+    let mut init_containers = list_at(spec, &["initContainers"]).iter().zip(list_at(old, &["initContainers"]));
+    let resizes_init_container = init_containers.any(|(new, old)| old["restartPolicy"] != "Always" && is_resized(new, old));
+    is_resized(spec, old).then_some(POD_LEVEL_RESIZE).into_iter().chain(resizes_init_container.then_some(INIT_CONTAINER_RESIZE))
 }
 
 /// A description of each resource of which the pod requests more than the node can allocate.
@@ -61,5 +76,19 @@ mod tests {
         let refused = check(&row, &pod("2001m"), &pod("1"), &node).unwrap_err();
         assert!(refused.message.ends_with("cpu, requested: 2001, allocatable: 2000"), "{refused}");
         assert_eq!(refused.details.unwrap().causes[0].reason, "NodeCapacity");
+    }
+
+    #[test]
+    fn resize_that_needs_a_feature_is_refused_on_a_node_that_does_not_declare_it() {
+        let row = Registry::builtin().resource("", "v1", "pods").unwrap();
+        let pod_level = |cpu: &str| json!({"spec": {"resources": {"requests": {"cpu": cpu}}}});
+        let init_container = |cpu: &str| json!({"spec": {"initContainers": [{"resources": {"requests": {"cpu": cpu}}}]}});
+        let upgraded = json!({"status": {"declaredFeatures": kontiki_base::node_features::DECLARED}});
+        for (new, old, feature) in
+            [(pod_level("2"), pod_level("1"), POD_LEVEL_RESIZE), (init_container("2"), init_container("1"), INIT_CONTAINER_RESIZE)]
+        {
+            assert!(check(&row, &new, &old, &json!({})).unwrap_err().message.contains(feature));
+            assert_eq!(check(&row, &new, &old, &upgraded), Ok(()));
+        }
     }
 }

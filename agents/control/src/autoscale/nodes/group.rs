@@ -125,6 +125,10 @@ impl Members<'_> {
         let passes = |key: &str| key == LEAVING || key.starts_with("node.kubernetes.io/") || key.contains("-taint.cluster-autoscaler.");
         spec.taints.get_or_insert_default().retain(|taint| !passes(&taint.key));
         spec.unschedulable = None;
+        if !meta::node_ready(&node) {
+            // A provider's template does not know the agent's features. Assume that new machines run this version.
+            node.status.get_or_insert_default().declared_features = Some(kontiki_base::node_features::DECLARED.map(String::from).into());
+        }
         Some(node)
     }
 }
