@@ -211,7 +211,7 @@ pub fn container(pod: &Pod, c: &Container, attempt: u32, node: &NodeSide, at: &P
     let expanded = |words: &Option<Vec<String>>| words.iter().flatten().map(|word| expand(word, &known)).collect();
     let mut labels = pod_labels(pod);
     labels.insert(label::CONTAINER_NAME.to_owned(), c.name.clone());
-    let signal = c.lifecycle.as_ref().and_then(|l| wire::Signal::from_str_name(l.stop_signal.as_deref()?));
+    let signal = c.lifecycle.as_ref().and_then(|l| cri_signal(l.stop_signal.as_deref()?));
     wire::ContainerConfig {
         metadata: Some(wire::ContainerMetadata { name: c.name.clone(), attempt }),
         image: Some(wire::ImageSpec { image: text(c.image.as_ref()), ..Default::default() }),
@@ -233,6 +233,11 @@ pub fn container(pod: &Pod, c: &Container, attempt: u32, node: &NodeSide, at: &P
         stop_signal: signal.map_or(0, i32::from),
         ..Default::default()
     }
+}
+
+/// CRI spells `SIGRTMIN+3` as `SIGRTMINPLUS3`.
+fn cri_signal(name: &str) -> Option<wire::Signal> {
+    wire::Signal::from_str_name(&name.replace('+', "PLUS").replace('-', "MINUS"))
 }
 
 #[cfg(test)]
@@ -336,5 +341,12 @@ mod tests {
         let limits = linux_resources(&pod, &spec(&pod).containers[0], &node).hugepage_limits;
         let limits: Vec<_> = limits.iter().map(|l| (l.page_size.as_str(), l.limit)).collect();
         assert_eq!(limits, [("2MB", 4 << 20), ("1GB", 0)]);
+    }
+
+    #[test]
+    fn real_time_stop_signals_reach_the_runtime() {
+        assert_eq!(cri_signal("SIGHUP"), Some(wire::Signal::Sighup));
+        assert_eq!(cri_signal("SIGRTMIN+3"), Some(wire::Signal::Sigrtminplus3));
+        assert_eq!(cri_signal("SIGRTMAX-1"), Some(wire::Signal::Sigrtmaxminus1));
     }
 }

@@ -108,7 +108,8 @@ impl Workshop {
             () = self.ended(id) => return Ok(()),
         };
         let Err(said) = outcome else { return Ok(()) };
-        self.events.about(&job.pod, Some(&c.name), "Warning", "FailedPostStartHook", &format!("PostStartHook failed: {said}"));
+        self.report_failed_hook(job, &c.name, "PostStartHook", &said);
+        self.events.about(&job.pod, Some(&c.name), "Normal", "Killing", "FailedPostStartHook");
         self.runtime.stop_container(id, grace).await.map_err(|e| failed("PostStartHookError", e))?;
         Err(failed("PostStartHookError", said))
     }
@@ -195,6 +196,7 @@ fn writer(job: &Job, container: &str, attempt: u32, id: &str) -> logs::Writer {
 
 fn hosts_file(pod: &Pod, ips: &[String]) -> String {
     let mut text = String::from("# Kubernetes-managed hosts file.\n127.0.0.1\tlocalhost\n::1\tlocalhost ip6-localhost ip6-loopback\n");
+    text.push_str("fe00::0\tip6-localnet\nfe00::0\tip6-mcastprefix\nfe00::1\tip6-allnodes\nfe00::2\tip6-allrouters\n");
     let name = container_config::hostname(pod);
     for ip in ips {
         let full = container_config::full_hostname(pod).map(|full| format!("{full}\t")).unwrap_or_default();
@@ -205,7 +207,11 @@ fn hosts_file(pod: &Pod, ips: &[String]) -> String {
 
 /// A hosts file with the names that the pod adds.
 fn with_aliases(pod: &Pod, mut text: String) -> String {
-    for alias in spec(pod).host_aliases.iter().flatten() {
+    let aliases = spec(pod).host_aliases.as_deref().unwrap_or_default();
+    if !aliases.is_empty() {
+        text.push_str("\n# Entries added by HostAliases.\n");
+    }
+    for alias in aliases {
         text.push_str(&format!("{}\t{}\n", alias.ip, alias.hostnames.clone().unwrap_or_default().join("\t")));
     }
     text
@@ -223,6 +229,6 @@ mod tests {
         .unwrap();
         let text = hosts_file(&pod, &["10.0.0.2".to_owned()]);
         assert!(text.contains("10.0.0.2\tp\n") && text.contains("9.9.9.9\ta\tb\n"), "{text}");
-        assert_eq!(with_aliases(&pod, "1.1.1.1 node\n".into()), "1.1.1.1 node\n9.9.9.9\ta\tb\n");
+        assert_eq!(with_aliases(&pod, "1.1.1.1 node\n".into()), "1.1.1.1 node\n\n# Entries added by HostAliases.\n9.9.9.9\ta\tb\n");
     }
 }

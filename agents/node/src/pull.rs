@@ -39,18 +39,27 @@ impl Workshop {
 
     /// Sees that an image is there for the container of this name.
     async fn ensure(&self, job: &Job, name: &str, image: &str, policy: Option<&str>) -> Result<(), StepError> {
-        if image.is_empty() || image.contains(char::is_whitespace) || image.contains("//") {
-            return Err(failed("InvalidImageName", format!("Failed to apply default image tag {image:?}: couldn't parse image name")));
+        let refuse = |event: &str, reason: &'static str, message: String| {
+            self.events.about(&job.pod, Some(name), "Warning", event, &message);
+            self.events.about(&job.pod, Some(name), "Warning", "Failed", &format!("Error: {reason}"));
+            failed(reason, message)
+        };
+        let cannot_inspect =
+            |why: String| refuse("InspectFailed", "ImageInspectError", format!("Failed to inspect image {image:?}: {why}"));
+        if !is_image_reference(image) {
+            let message = format!("Failed to apply default image tag {image:?}: couldn't parse image name");
+            return Err(refuse("InspectFailed", "InvalidImageName", message));
         }
-        let present = self.runtime.image_status(image).await.map_err(|e| failed("ImageInspectError", e))?;
+        let present = self.runtime.image_status(image).await.map_err(|e| cannot_inspect(e.to_string()))?;
         let policy = policy.unwrap_or(default_policy(image));
         let usable = match present.as_ref().filter(|_| policy != "Always") {
-            Some(present) => self.may_use(job, image, present).await.map_err(|e| failed("ImageInspectError", e))?,
+            Some(present) => self.may_use(job, image, present).await.map_err(cannot_inspect)?,
             None => false,
         };
         match (policy, usable) {
             ("Never", false) => {
-                return Err(failed("ErrImageNeverPull", format!("Container image {image:?} is not present with pull policy of Never")));
+                let message = format!("Container image {image:?} is not present with pull policy of Never");
+                return Err(refuse("ErrImageNeverPull", "ErrImageNeverPull", message));
             }
             ("Never" | "IfNotPresent", true) => {
                 let message = format!("Container image {image:?} already present on machine and can be accessed by the pod");
@@ -148,6 +157,16 @@ fn default_policy(image: &str) -> &'static str {
     if !last.contains('@') && matches!(tag, None | Some("latest")) { "Always" } else { "IfNotPresent" }
 }
 
+/// Whether the text has the form `[registry/]repository[:tag][@digest]`. The runtime judges the registry and the digest.
+fn is_image_reference(image: &str) -> bool {
+    let is_registry = |part: &str| part.contains(['.', ':']) || part.contains(char::is_uppercase);
+    let is_word = |part: &str| !part.is_empty() && part.chars().all(|c| c.is_ascii_alphanumeric() || "._-".contains(c));
+    let name = image.split_once('@').map_or(image, |(name, _digest)| name);
+    let path = name.split_once('/').filter(|(first, _)| is_registry(first)).map_or(name, |(_, path)| path);
+    let (repository, tag) = path.split_once(':').unwrap_or((path, "latest"));
+    !image.contains(char::is_whitespace) && is_word(tag) && repository.split('/').all(is_word) && !repository.contains(char::is_uppercase)
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -164,6 +183,16 @@ mod tests {
         ];
         for (image, policy) in table {
             assert_eq!(default_policy(image), policy, "{image}");
+        }
+    }
+
+    #[test]
+    fn malformed_image_references_are_recognized() {
+        for good in ["nginx", "library/nginx:V1.2_3-a", "Host:5000/a/b@sha256:00", "[::1]:5000/a:1", "localhost/a", "sha256:00"] {
+            assert!(is_image_reference(good), "{good}");
+        }
+        for bad in ["", "Nginx", "a:::x", "a:", "a b", "a//b", "https://example.com/a", "example.com/${IMAGE}"] {
+            assert!(!is_image_reference(bad), "{bad}");
         }
     }
 }

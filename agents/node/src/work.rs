@@ -335,8 +335,14 @@ impl Workshop {
             () = self.env.sleep(grace) => Err("it did not end within the grace period".to_owned()),
         };
         if let Err(said) = outcome {
-            self.events.about(&job.pod, Some(name), "Warning", "FailedPreStopHook", &format!("PreStopHook failed: {said}"));
+            self.report_failed_hook(job, name, "PreStopHook", &said);
         }
+    }
+
+    /// The hook's output goes to the log and not into the event, because it may contain secrets.
+    pub(super) fn report_failed_hook(&self, job: &Job, container: &str, hook: &str, output: &str) {
+        tracing::info!(pod = %kontiki_control::meta::key(&job.pod.metadata), container, hook, output, "a lifecycle hook failed");
+        self.events.about(&job.pod, Some(container), "Warning", &format!("Failed{hook}"), &format!("{hook} failed"));
     }
 
     async fn stop(&self, job: &Job, id: &str, name: &str, whole: Duration, why: &str, run_hook: bool) -> Result<(), StepError> {

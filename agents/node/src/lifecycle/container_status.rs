@@ -182,13 +182,16 @@ impl View<'_> {
             SeenState::Exited { code, reason, .. } => {
                 let is_done = role == Role::Ephemeral || (role == Role::Init && *code == 0);
                 if !is_done && returns(self.pod, c, seen, self.memory) && !is_ending(self.pod, self.seen, self.memory) {
-                    if self.memory.blocked.contains_key(&c.name) {
+                    let is_backing_off = backs_off(self.pod, c, seen, self.memory, self.now_ms);
+                    // A container that fails to start is in a crash loop, too. Its last state has the cause.
+                    let is_crash = |reason: &str| is_backing_off && matches!(reason, "RunContainerError" | "PostStartHookError");
+                    if self.memory.blocked.get(&c.name).is_some_and(|blocked| !is_crash(&blocked.reason)) {
                         return self.waiting(c);
                     }
                     if reason == RESTARTING_ALL_REASON {
                         return waiting(reason, Some(restart_all::REMOVED_MESSAGE.to_owned()));
                     }
-                    if backs_off(self.pod, c, seen, self.memory, self.now_ms) {
+                    if is_backing_off {
                         return self.crash_loop(c, seen);
                     }
                 }

@@ -112,9 +112,11 @@ async fn sandbox_network(runtime: &dyn PodRuntime, id: &str) -> Result<Option<wi
     }
 }
 
+/// The first address of each IP family: a pod's status can hold no more.
 fn addresses(network: wire::PodSandboxNetworkStatus) -> Vec<String> {
     let more = network.additional_ips.into_iter().map(|ip| ip.ip);
-    std::iter::once(network.ip).chain(more).filter(|ip| !ip.is_empty()).collect()
+    let mut families = std::collections::BTreeSet::new();
+    std::iter::once(network.ip).chain(more).filter(|ip| !ip.is_empty() && families.insert(ip.contains(':'))).collect()
 }
 
 fn container_seen(listed: wire::Container, status: wire::ContainerStatus) -> ContainerSeen {
@@ -190,5 +192,11 @@ mod tests {
         let unknown = seen(wire::ContainerState::ContainerUnknown);
         assert!(unknown.is_alive() && !unknown.is_running(), "{unknown:?}");
         assert!(!seen(wire::ContainerState::ContainerCreated).is_alive());
+    }
+
+    #[test]
+    fn pod_reports_one_address_of_each_family() {
+        let additional_ips = ["10.0.1.2", "fd00::2", "fd00::3"].map(|ip| wire::PodIp { ip: ip.into() }).into();
+        assert_eq!(addresses(wire::PodSandboxNetworkStatus { ip: "10.0.0.2".into(), additional_ips }), ["10.0.0.2", "fd00::2"]);
     }
 }

@@ -280,12 +280,23 @@ async fn a_hook_that_still_runs_does_not_hold_up_the_end() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn event_of_a_failed_hook_omits_its_output() {
+    let rig = Rig::new().await;
+    let hook = json!({"postStart": {"tcpSocket": {"port": "secret"}}});
+    rig.add("p", json!({"containers": [{"name": "c", "image": "x:1", "lifecycle": hook}]}), json!({}));
+    let event = |s: &FakeServer| s.state().events.iter().find(|e| e.starts_with("FailedPostStartHook")).cloned();
+    rig.until("the hook fails", |s| event(s).is_some()).await;
+    assert!(event(&rig.server).unwrap().ends_with("PostStartHook failed"), "{:?}", event(&rig.server));
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn an_image_that_cannot_be_fetched_keeps_the_pod_waiting() {
     let rig = Rig::new().await;
     rig.add("never", json!({"containers": [{"name": "c", "image": "x:1", "imagePullPolicy": "Never"}]}), json!({}));
     rig.add("bad", one("invalid.invalid/x:1"), json!({}));
     let waiting = |s: &FakeServer, uid: &str| s.state().pods[uid]["status"]["containerStatuses"][0]["state"]["waiting"]["reason"].clone();
     rig.until("never", |s| waiting(s, "never") == "ErrImageNeverPull").await;
+    rig.until("an event says why", |s| s.state().events.iter().any(|e| e.starts_with("ErrImageNeverPull"))).await;
     rig.until("back off", |s| waiting(s, "bad") == "ImagePullBackOff").await;
     assert_eq!(phase(&rig.server, "bad"), "Pending");
     rig.server.delete("bad", 30);

@@ -559,6 +559,11 @@ fn statuses_tell_the_story() {
     let message = c.state.as_ref().unwrap().waiting.as_ref().unwrap().message.clone().unwrap();
     assert_eq!(message, "back-off 20s restarting failed container=a pod=p_n(u)");
 
+    let reason = "RunContainerError".into();
+    let cannot_start = Blocked { reason, message: String::new(), image: String::new(), until_ms: NOW, backoff: Backoff::default() };
+    memory.blocked.insert("a".into(), cannot_start);
+    assert_eq!(waiting(&show(&pod, &crashed, &memory).container_statuses.unwrap()[0]), Some("CrashLoopBackOff"));
+
     let mut memory = ready_memory();
     let blocked =
         Blocked { reason: "ErrImagePull".into(), message: "no".into(), image: "x".into(), until_ms: NOW + 9, backoff: Backoff::default() };
