@@ -31,6 +31,7 @@ pub(crate) fn parse(media: Media, body: &[u8], must_be: &str) -> Result<Parsed> 
         let shown: String = String::from_utf8_lossy(body).chars().take(256).collect();
         let shown = if shown.is_empty() { "<empty>".into() } else { shown };
         let must = format!("the object provided is unrecognized (must be of type {must_be})");
+        let why = why.replace("recursion limit exceeded", "nested more than 128 levels deep");
         Status::bad_request(format!("{must}: couldn't get version/kind; json parse error: {why} ({shown})"))
     };
     match media {
@@ -116,6 +117,7 @@ mod tests {
         let lead = "the object provided is unrecognized (must be of type ConfigMap): couldn't get version/kind; json parse error: ";
         assert_eq!(message(b""), format!("{lead}unexpected end of JSON input (<empty>)"));
         assert_eq!(message(b"{not json"), format!("{lead}invalid character 'n' looking for beginning of object key string ({{not json)"));
+        assert!(message(r#"{"a":"#.repeat(140).as_bytes()).contains("nested more than 128 levels deep"));
     }
 
     #[test]

@@ -110,12 +110,14 @@ fn write_of(caches: &Caches, node: &str, status: &PodStatus) -> Option<Write> {
 fn settle<T>(result: Result<T, ApiError>) -> Result<(), ApiError> {
     match result {
         Ok(_) => Ok(()),
-        Err(e) if matches!(e.code, Code::NotFound | Code::Conflict | Code::FailedPrecondition | Code::Invalid) => {
+        Err(e) if matches!(e.code, Code::NotFound | Code::Conflict | Code::FailedPrecondition) => {
             tracing::debug!(error = %e, "status is dropped");
             Ok(())
         }
+        // The patch names the pod's UID, which is immutable: the pod has been replaced.
+        Err(e) if e.code == Code::Invalid && e.to_string().contains("metadata.uid") => Ok(()),
         // The agent would come back with it, and be sent away again.
-        Err(e) if matches!(e.code, Code::Forbidden | Code::TooLarge | Code::BadRequest) => {
+        Err(e) if matches!(e.code, Code::Invalid | Code::Forbidden | Code::TooLarge | Code::BadRequest) => {
             tracing::warn!(error = %e, "dropping a pod status or deletion that the API server refused");
             Ok(())
         }

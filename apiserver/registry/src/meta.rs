@@ -162,10 +162,12 @@ pub fn prepare_update(row: &Row, obj: &mut Value, old: &Value, sub: Option<&Sub>
     // Twice, as upstream: once for all kinds and once in the kind's own check. The causes of a 422 show both.
     validate::meta::check_update(row, obj, old, &mut e);
     validate::meta::check_update(row, obj, old, &mut e);
-    if !is_status || row.rules.validates_status {
-        valid_as_before(row, obj, old, &mut e);
+    if is_status {
+        new_errors(obj, old, &mut e, |object, e| (row.rules.validate_status)(object, old, e));
+    } else {
+        new_errors(obj, old, &mut e, row.rules.validate);
         disabled::validate(row, obj, Some(old), &mut e);
-        match sub.filter(|_| !is_status) {
+        match sub {
             None => (row.rules.validate_update)(obj, old, &mut e),
             Some(sub) => (row.rules.validate_sub)(&sub.name, obj, old, &mut e),
         }
@@ -173,15 +175,15 @@ pub fn prepare_update(row: &Row, obj: &mut Value, old: &Value, sub: Option<&Sub>
     refuse(row, obj, &e)
 }
 
-/// What must hold of the object at all times. Mistakes that it had before are let through: an object that was stored when less was
-/// checked can still be changed, and lose its finalizers.
-fn valid_as_before(row: &Row, obj: &Value, old: &Value, e: &mut Errors) {
-    let (mut now, mut before) = (Errors::default(), Errors::default());
-    (row.rules.validate)(obj, &mut now);
+/// Adds the errors that `check` finds in `obj` and not in `old`. An object that was stored when less was checked can still be changed, and
+/// lose its finalizers.
+fn new_errors(obj: &Value, old: &Value, e: &mut Errors, check: impl Fn(&Value, &mut Errors)) {
+    let mut now = Errors::default();
+    check(obj, &mut now);
     // A full list may hide a new error behind the old ones.
-    let is_conclusive = !now.is_full() || differs_only_in_metadata(obj, old);
-    if !now.is_empty() && is_conclusive {
-        (row.rules.validate)(old, &mut before);
+    if !now.is_empty() && (!now.is_full() || differs_only_in_metadata(obj, old)) {
+        let mut before = Errors::default();
+        check(old, &mut before);
         now.0.retain(|error| !before.0.contains(error));
     }
     e.0.append(&mut now.0);

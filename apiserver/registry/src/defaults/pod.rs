@@ -33,11 +33,11 @@ pub fn pod(obj: &mut Value) {
     addresses(obj);
 }
 
-/// `podIP` is the first of `podIPs`; who sets one of them sets both.
+/// `podIP` is the first of `podIPs`; who sets one of them sets both. If they differ, `podIP` wins.
 fn addresses(obj: &mut Value) {
     let ip = str_at(obj, &["status", "podIP"]).to_string();
     let first = str_at(&obj["status"]["podIPs"][0], &["ip"]).to_string();
-    if !ip.is_empty() && first.is_empty() {
+    if !ip.is_empty() && ip != first {
         map_mut(obj, &["status"]).insert("podIPs".into(), json!([{"ip": ip}]));
     } else if ip.is_empty() && !first.is_empty() {
         map_mut(obj, &["status"]).insert("podIP".into(), json!(first));

@@ -8,9 +8,11 @@ use crate::field::Errors;
 use crate::validate::meta::label_selector;
 use crate::validate::names;
 use crate::validate::part::Part;
+use crate::validate::status;
 
 /// `autoscaling/v2`.
-pub const V2: Rules = Rules { defaults: defaults::cluster::autoscaler_v2, validate: autoscaler, ..OPEN };
+pub const V2: Rules =
+    Rules { defaults: defaults::cluster::autoscaler_v2, validate: autoscaler, validate_status: status::workload::autoscaler, ..OPEN };
 
 /// `autoscaling/v1`.
 pub const V1: Rules = Rules {

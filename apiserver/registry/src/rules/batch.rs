@@ -11,7 +11,7 @@ use crate::val::{at, bool_at, int_at, list_at, list_mut, map_mut, same, str_at, 
 use crate::validate::meta::label_selector;
 use crate::validate::part::Part;
 use crate::validate::pod::template;
-use crate::validate::{cron, names};
+use crate::validate::{self, cron, names};
 
 /// The rules of Jobs.
 pub const JOB: Rules = Rules {
@@ -21,6 +21,7 @@ pub const JOB: Rules = Rules {
     prepare_create: own_selector,
     validate: job,
     validate_update: job_update,
+    validate_status: validate::status::job::job,
     default_gc: DefaultGc::Orphan,
     fields: FIELDS,
     ..PLAIN
@@ -290,23 +291,7 @@ fn success_policy(spec: &Part<'_>, e: &mut Errors) {
 
 /// How many indexes a list such as `1,3-5` names.
 fn index_count(text: &str, completions: i64) -> Result<i64, String> {
-    let mut total = 0;
-    let mut last = -1;
-    for part in text.split(',') {
-        let (from, to) = part.split_once('-').unwrap_or((part, part));
-        let number =
-            |s: &str| s.parse::<i64>().ok().filter(|n| *n >= 0).ok_or(format!("cannot convert string to integer for index: {s:?}"));
-        let (from, to) = (number(from)?, number(to)?);
-        if from <= last || to < from {
-            return Err(format!("non-increasing order, previous: {last}, current: {from}"));
-        }
-        if to >= completions {
-            return Err(format!("too large index: {to:?}"));
-        }
-        total += to - from + 1;
-        last = to;
-    }
-    Ok(total)
+    Ok(validate::indexes::parse(text, completions)?.iter().map(|range| range.end() - range.start() + 1).sum())
 }
 
 /// The scheduling directives of the template. They are mutable while the Job is suspended.

@@ -18,7 +18,10 @@ pub const RESOURCE_CLAIM: Rules = Rules {
     prepare_status: drop_deallocated_device_statuses,
     validate: claim::claim,
     validate_update: claim::claim_update,
-    validates_status: true,
+    validate_status: |new, old, e| {
+        claim::claim(new, e);
+        claim::claim_update(new, old, e);
+    },
     ..OBJECT_BACK
 };
 /// ResourceClaimTemplates.

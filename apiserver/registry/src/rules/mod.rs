@@ -102,8 +102,8 @@ pub struct Rules {
     pub validate_update: fn(&Value, &Value, &mut Errors),
     /// As `validate_update`, for a write through a subresource other than `status`, which is named first.
     pub validate_sub: fn(&str, &Value, &Value, &mut Errors),
-    /// Whether `validate` and `validate_update` also check writes of the `status` subresource.
-    pub validates_status: bool,
+    /// As `validate_update`, for a write of `status`, `approval` or `finalize`. `validate` does not run for these.
+    pub validate_status: fn(&Value, &Value, &mut Errors),
     /// How long a deletion takes by default, in seconds, for kinds that are deleted gracefully: object, what the client asked for.
     pub grace: Option<fn(&Value, Option<i64>) -> i64>,
     /// Whether a deletion answers with the object even when it is gone.
@@ -144,7 +144,7 @@ pub const PLAIN: Rules = Rules {
     validate_create: valid,
     validate_update: valid_change,
     validate_sub: valid_sub,
-    validates_status: false,
+    validate_status: valid_change,
     grace: None,
     delete_returns_object: false,
     create_on_update: false,

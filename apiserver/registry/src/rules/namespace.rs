@@ -8,6 +8,7 @@ use crate::field::{Errors, Path};
 use crate::val::{copy, list_at, put, str_at, vec_mut};
 use crate::validate::meta::finalizer_name;
 use crate::validate::names::NameRule;
+use crate::validate::status;
 
 /// The rules of Namespaces.
 pub const RULES: Rules = Rules {
@@ -18,6 +19,10 @@ pub const RULES: Rules = Rules {
     prepare_update,
     prepare_status,
     validate: check,
+    validate_status: |new, old, e| {
+        check(new, e);
+        status::cluster::namespace(new, old, e);
+    },
     delete_returns_object: true,
     fields: FIELDS,
     ..PLAIN

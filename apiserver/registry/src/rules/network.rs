@@ -9,13 +9,14 @@ use crate::val::map_at;
 use crate::validate::meta::label_selector;
 use crate::validate::part::Part;
 use crate::validate::pod::containers::PROTOCOLS;
-use crate::validate::{names, net};
+use crate::validate::{names, net, status};
 
 /// Ingresses.
 pub const INGRESS: Rules = Rules {
     generation: Generation::Spec,
     defaults: defaults::network::ingress,
     validate: ingress,
+    validate_status: status::cluster::ingress,
     validate_create: |i, e| {
         let annotation = map_at(i, &["metadata", "annotations"]).and_then(|a| a.get("kubernetes.io/ingress.class"));
         let class = &i["spec"]["ingressClassName"];

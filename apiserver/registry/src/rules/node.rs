@@ -9,7 +9,7 @@ use crate::defaults;
 use crate::field::{Errors, Path};
 use crate::val::{bool_at, is_empty, list_at, same, str_at};
 use crate::validate::part::Part;
-use crate::validate::{names, net};
+use crate::validate::{names, net, status};
 
 /// The rules of Nodes.
 pub const RULES: Rules = Rules {
@@ -18,6 +18,10 @@ pub const RULES: Rules = Rules {
     defaults: defaults::cluster::node,
     validate: check,
     validate_update: check_update,
+    validate_status: |new, old, e| {
+        check(new, e);
+        status::cluster::node(new, old, e);
+    },
     fields: FIELDS,
     ..PLAIN
 };

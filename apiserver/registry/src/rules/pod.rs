@@ -1,6 +1,6 @@
 //! Rules of Pods.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 
 use serde_json::{Value, json};
 
@@ -20,11 +20,15 @@ pub const RULES: Rules = Rules {
     defaults: defaults::pod::pod,
     prepare_create,
     prepare_update,
-    prepare_status: keep_qos,
+    prepare_status,
     validate: check,
     validate_create: check_create,
     validate_update: check_update,
     validate_sub: check_sub,
+    validate_status: |new, old, e| {
+        annotations_stay(new, old, e);
+        validate::status::pod::pod(new, old, e);
+    },
     grace: Some(grace),
     delete_returns_object: true,
     fields: FIELDS,
@@ -109,6 +113,23 @@ fn prepare_update(pod: &mut Value, old: &Value) {
         defaults::pod::eviction_tolerations(pod);
     }
     keep_qos(pod, old);
+}
+
+/// A client that does not know `observedGeneration` must not erase it.
+fn prepare_status(pod: &mut Value, old: &Value) {
+    keep_qos(pod, old);
+    let keep_generation = |new: &mut Value, old: &Value| {
+        if int_at(new, &["observedGeneration"]).unwrap_or(0) == 0 {
+            copy(new, old, &["observedGeneration"]);
+        }
+    };
+    keep_generation(&mut pod["status"], &old["status"]);
+    let before: BTreeMap<&str, &Value> = list_at(old, &["status", "conditions"]).iter().map(|c| (str_at(c, &["type"]), c)).collect();
+    for condition in list_mut(pod, &["status", "conditions"]) {
+        if let Some(before) = before.get(str_at(condition, &["type"])) {
+            keep_generation(condition, before);
+        }
+    }
 }
 
 fn keep_qos(pod: &mut Value, old: &Value) {

@@ -11,6 +11,7 @@ use crate::quantity::Quantity;
 use crate::validate::names;
 use crate::validate::part::Part;
 use crate::validate::pod::resources;
+use crate::validate::status;
 
 /// LimitRanges.
 pub const LIMIT_RANGE: Rules = Rules { defaults: defaults::cluster::limit_range, validate: limit_range, create_on_update: true, ..PLAIN };
@@ -19,6 +20,7 @@ pub const LIMIT_RANGE: Rules = Rules { defaults: defaults::cluster::limit_range,
 pub const RESOURCE_QUOTA: Rules = Rules {
     defaults: defaults::cluster::resource_quota,
     validate: quota,
+    validate_status: status::cluster::resource_quota,
     validate_update: |new, old, e| {
         let scopes = |v: &Value| Part::of(v, "spec").get("scopes").items().map(|s| s.text().to_string()).collect::<BTreeSet<_>>();
         if scopes(new) != scopes(old) {

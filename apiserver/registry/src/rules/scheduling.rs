@@ -9,9 +9,11 @@ use crate::validate::meta::{label_selector, labels};
 use crate::validate::names;
 use crate::validate::part::Part;
 use crate::validate::pod::{affinity, resources};
+use crate::validate::status;
 
 /// PodDisruptionBudgets.
 pub const DISRUPTION_BUDGET: Rules = Rules {
+    validate_status: status::workload::disruption_budget,
     generation: Generation::Spec,
     unconditional_update: false,
     defaults: defaults::cluster::disruption_budget,

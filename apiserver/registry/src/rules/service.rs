@@ -12,6 +12,7 @@ use crate::validate::names::{self, NameRule};
 use crate::validate::net;
 use crate::validate::part::Part;
 use crate::validate::pod::containers::PROTOCOLS;
+use crate::validate::status;
 
 /// The rules of Services.
 pub const RULES: Rules = Rules {
@@ -22,6 +23,7 @@ pub const RULES: Rules = Rules {
     prepare_update,
     validate: check,
     validate_update: check_update,
+    validate_status: status::cluster::service,
     delete_returns_object: true,
     create_on_update: true,
     fields: FIELDS,

@@ -11,7 +11,7 @@ use crate::val::{copy, is_empty, put, same, str_at};
 use crate::validate::meta::label_selector;
 use crate::validate::part::Part;
 use crate::validate::pod::volumes::{csi_driver, is_source};
-use crate::validate::{names, storage};
+use crate::validate::{names, status, storage};
 
 /// PersistentVolumeClaims.
 pub const CLAIM: Rules = Rules {
@@ -20,6 +20,7 @@ pub const CLAIM: Rules = Rules {
     validate: |c, e| storage::claim_spec(&Part::of(c, "spec"), e),
     prepare_update: |c, _| same_sources(&mut c["spec"]),
     validate_update: claim_update,
+    validate_status: status::cluster::persistent_volume_claim,
     ..OBJECT_BACK
 };
 

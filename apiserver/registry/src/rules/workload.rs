@@ -11,6 +11,7 @@ use crate::validate::meta::label_selector;
 use crate::validate::names::{self, NameRule};
 use crate::validate::part::Part;
 use crate::validate::pod::template;
+use crate::validate::status;
 use crate::validate::storage::claim_spec;
 
 const BASE: Rules = Rules { generation: Generation::Spec, status_meta: StatusMeta::Open, ..PLAIN };
@@ -21,19 +22,26 @@ pub const DEPLOYMENT: Rules = Rules {
     status_meta: StatusMeta::KeepsLabels,
     defaults: defaults::workload::deployment,
     validate: deployment,
+    validate_status: status::workload::deployment,
     validate_update: selector_is_fixed,
     ..BASE
 };
 
 /// The rules of ReplicaSets.
-pub const REPLICA_SET: Rules =
-    Rules { defaults: defaults::workload::replica_set, validate: replica_set, validate_update: selector_is_fixed, ..BASE };
+pub const REPLICA_SET: Rules = Rules {
+    defaults: defaults::workload::replica_set,
+    validate: replica_set,
+    validate_status: status::workload::replica_set,
+    validate_update: selector_is_fixed,
+    ..BASE
+};
 
 /// The rules of StatefulSets.
 pub const STATEFUL_SET: Rules = Rules {
     name: NameRule::Label,
     defaults: defaults::workload::stateful_set,
     validate: stateful_set,
+    validate_status: status::workload::stateful_set,
     validate_update: stateful_set_update,
     fields: NEVER,
     ..BASE
@@ -48,6 +56,7 @@ pub const DAEMON_SET: Rules = Rules {
     prepare_create: |ds| set_template_generation(ds, 1),
     prepare_update: daemon_set_prepare,
     validate: daemon_set,
+    validate_status: status::workload::daemon_set,
     validate_update: selector_is_fixed,
     ..BASE
 };
@@ -56,6 +65,7 @@ pub const DAEMON_SET: Rules = Rules {
 pub const REPLICATION_CONTROLLER: Rules = Rules {
     defaults: defaults::workload::replication_controller,
     validate: replication_controller,
+    validate_status: status::workload::replica_set,
     default_gc: DefaultGc::Orphan,
     fields: RC_FIELDS,
     ..BASE

@@ -2,10 +2,12 @@
 
 pub mod cron;
 pub mod device;
+pub mod indexes;
 pub mod meta;
 pub mod names;
 pub mod net;
 pub mod part;
 pub mod pod;
 pub mod scale;
+pub mod status;
 pub mod storage;

@@ -12,6 +12,8 @@ use kontiki_registry::row::Row;
 use kontiki_registry::select::{FieldSelector, LabelSelector};
 use kontiki_registry::status::Status;
 use kontiki_registry::table::Registry;
+use kontiki_registry::validate::part::Part;
+use kontiki_registry::validate::pod::resources;
 use kontiki_registry::{protobuf, val};
 use serde_json::{Value, json};
 
@@ -198,4 +200,13 @@ fn protobuf_messages_and_embedded_json_share_the_limit_of_objects() {
     let gvk = Gvk::from_api_version("apps/v1", "ControllerRevision");
     let body = protobuf::encode(&gvk, &json!({"data": {"a": vec![json!({}); limits::BODY_OBJECTS]}})).unwrap();
     assert!(protobuf::decode(&body).map(drop).unwrap_err().to_string().contains("more than 100000 objects"));
+}
+
+#[test]
+fn init_containers_after_sidecars_take_linear_work() {
+    assert_linear(100, |count| {
+        let sidecars = (0..count).map(|i| json!({"restartPolicy": "Always", "resources": {"limits": {format!("a.io/r{i}"): "1"}}}));
+        let spec = json!({"spec": {"initContainers": sidecars.chain((0..count).map(|_| json!({}))).collect::<Vec<_>>()}});
+        assert_eq!(resources::of_containers(&Part::of(&spec, "spec"), "limits").len(), count);
+    });
 }

@@ -2,7 +2,7 @@
 //!
 //! A line that begins with `=` gives a kind and an object that is right. Each line below it changes that object, and says after the
 //! arrow what comes of it: `ok`, the code of an answer that names no fields, or each field with what is wrong with it. A line that
-//! begins with `~` changes the object after it was made.
+//! begins with `~` changes the object after it was made. A line that begins with `^` writes its status, several times if ` then ` separates them.
 
 use std::collections::BTreeSet;
 
@@ -77,6 +77,14 @@ pub(crate) fn update(row: &Row, old: &Value, body: Value) -> Result<Value, Statu
     Ok(object)
 }
 
+fn update_status(row: &Row, old: &Value, steps: &str) -> Result<Value, Status> {
+    let mut body = old.clone();
+    steps.split(" ; ").for_each(|step| change(&mut body, step));
+    let mut object = decode(row, body, &[], FieldValidation::Strict)?.object;
+    meta::prepare_update(row, &mut object, old, row.subresource("status"), NOW)?;
+    Ok(object)
+}
+
 /// The outcome as the tables write it.
 fn shown(outcome: &Result<Value, Status>) -> String {
     let status = match outcome {
@@ -108,6 +116,8 @@ fn play(name: &str, table: &str) {
             let mut object = made.clone();
             case.split(" ; ").for_each(|step| change(&mut object, step));
             update(row, &made, object)
+        } else if let Some(case) = case.strip_prefix("^ ") {
+            case.split(" then ").try_fold(made.clone(), |stored, steps| update_status(row, &stored, steps))
         } else {
             let mut object = right.clone();
             case.split(" ; ").for_each(|step| change(&mut object, step));
@@ -139,4 +149,20 @@ fn network() {
 #[test]
 fn cluster() {
     play("cluster", include_str!("../mistakes/cluster.txt"));
+}
+
+#[test]
+fn statuses() {
+    play("statuses", include_str!("../mistakes/statuses.txt"));
+}
+
+#[test]
+fn status_update_keeps_observed_generations_and_tolerates_stored_errors() {
+    let row = Registry::builtin().resource("", "v1", "pods").unwrap();
+    let mut old = create(&row, json!({"metadata": {"name": "p"}, "spec": {"containers": [{"name": "c", "image": "i"}]}})).unwrap();
+    old["status"]["observedGeneration"] = json!(3);
+    old["status"]["conditions"] = json!([{"type": "not a name", "status": "True", "observedGeneration": 2}]);
+    let new = update_status(&row, &old, "/status/observedGeneration= ; /status/conditions/0/observedGeneration=").unwrap();
+    assert_eq!(new["status"]["observedGeneration"], 3);
+    assert_eq!(new["status"]["conditions"][0]["observedGeneration"], 2);
 }

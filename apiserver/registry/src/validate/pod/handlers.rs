@@ -11,6 +11,10 @@ pub fn all(c: &Part<'_>, grace: Option<i64>, e: &mut Errors) {
     for hook in ["postStart", "preStop"].map(|h| c.get("lifecycle").get(h)).iter().filter(|h| h.is_set()) {
         handler(hook, &["exec", "httpGet", "tcpSocket", "sleep"], grace, e);
     }
+    let signal = c.get("lifecycle").get("stopSignal");
+    if signal.is_set() && !is_signal(signal.text()) {
+        signal.invalid(e, "must be the name of a signal, such as SIGTERM, SIGUSR1 or SIGRTMIN+3");
+    }
     for (name, once) in [("livenessProbe", true), ("readinessProbe", false), ("startupProbe", true)] {
         let probe = c.get(name);
         if !probe.is_set() {
@@ -31,6 +35,14 @@ pub fn all(c: &Part<'_>, grace: Option<i64>, e: &mut Errors) {
             own_grace.invalid(e, "must not be set for readinessProbes");
         }
     }
+}
+
+fn is_signal(name: &str) -> bool {
+    const SIGNALS: &str = "ABRT ALRM BUS CHLD CLD CONT FPE HUP ILL INT IO IOT KILL PIPE POLL PROF PWR QUIT SEGV STKFLT STOP SYS TERM TRAP TSTP \
+                           TTIN TTOU URG USR1 USR2 VTALRM WINCH XCPU XFSZ RTMIN RTMAX";
+    let Some(name) = name.strip_prefix("SIG") else { return false };
+    let is_offset = |prefix: &str, max: u8| name.strip_prefix(prefix).is_some_and(|offset| (1..=max).any(|n| n.to_string() == offset));
+    SIGNALS.split(' ').any(|known| known == name) || is_offset("RTMIN+", 15) || is_offset("RTMAX-", 14)
 }
 
 fn handler(of: &Part<'_>, kinds: &[&str], grace: Option<i64>, e: &mut Errors) {

@@ -255,10 +255,11 @@ pub fn of_containers(spec: &Part<'_>, list: &str) -> Amounts {
         if c.get("restartPolicy").text() == "Always" {
             add(&mut total, &now);
             add(&mut sidecars, &now);
-            now = sidecars.clone();
-        } else {
-            add(&mut now, &sidecars);
+            continue;
         }
+        // For a resource that this container does not name, the sidecars alone never exceed the total.
+        let beside: Amounts = now.keys().filter_map(|name| Some((name.clone(), sidecars.get(name)?.clone()))).collect();
+        add(&mut now, &beside);
         for (k, q) in now {
             let most = init.remove(&k).unwrap_or_else(zero).max(q);
             init.insert(k, most);
