@@ -11,6 +11,8 @@ pub(super) struct Used {
     pub(super) memory_bytes: u64,
     /// Without what the kernel could drop at once.
     pub(super) working_set_bytes: u64,
+    /// Anonymous memory.
+    pub(super) rss_bytes: u64,
 }
 
 /// How often a group was held back because its CPU quota was used up.
@@ -74,17 +76,22 @@ impl Groups {
         };
         let (dir, old) = self.find("memory", group)?;
         let stat = text(&dir.join("memory.stat")).unwrap_or_default();
-        let (memory_bytes, cached) = if old {
-            (number(&dir.join("memory.usage_in_bytes"))?, field(&stat, "total_inactive_file"))
+        let (memory_bytes, cached, rss) = if old {
+            (number(&dir.join("memory.usage_in_bytes"))?, field(&stat, "total_inactive_file"), field(&stat, "total_rss"))
         } else if let Some(bytes) = number(&dir.join("memory.current")) {
-            (bytes, field(&stat, "inactive_file"))
+            (bytes, field(&stat, "inactive_file"), field(&stat, "anon"))
         } else {
             // The root of version 2 has no such file: it is the machine.
             let machine = text(Path::new("/proc/meminfo"))?;
             let bytes = |name: &str| field(&machine, name).map(|kib| kib.saturating_mul(1_024));
-            (bytes("MemTotal")?.saturating_sub(bytes("MemFree")?), bytes("Inactive(file)"))
+            (bytes("MemTotal")?.saturating_sub(bytes("MemFree")?), bytes("Inactive(file)"), bytes("AnonPages"))
         };
-        Some(Used { cpu_ns, memory_bytes, working_set_bytes: memory_bytes.saturating_sub(cached.unwrap_or(0)) })
+        Some(Used {
+            cpu_ns,
+            memory_bytes,
+            working_set_bytes: memory_bytes.saturating_sub(cached.unwrap_or(0)),
+            rss_bytes: rss.unwrap_or(0),
+        })
     }
 
     /// The group of a container: the runtime makes it in that of the pod, and its name has the container's id in it.
@@ -150,19 +157,19 @@ mod tests {
             ("cpu/node/cpuacct.usage", "7000\n"),
             ("cpu/node/pod1/c9/cpu.stat", "nr_periods 5\nnr_throttled 2\nthrottled_time 90\n"),
             ("mem/node/memory.usage_in_bytes", "500"),
-            ("mem/node/memory.stat", "inactive_file 1\ntotal_inactive_file 200\n"),
+            ("mem/node/memory.stat", "inactive_file 1\ntotal_inactive_file 200\ntotal_rss 90\n"),
         ];
         let new = [
             ("all/node/cpu.stat", "usage_usec 7\nuser_usec 1\n"),
             ("all/node/pod1/cri-c9.scope/cpu.stat", "usage_usec 1\nnr_periods 5\nnr_throttled 2\nthrottled_usec 90\n"),
             ("all/node/memory.current", "500"),
-            ("all/node/memory.stat", "inactive_file 200\n"),
+            ("all/node/memory.stat", "anon 90\ninactive_file 200\n"),
         ];
         write(dir, &old);
         write(dir, &new);
         let v1 = groups(dir, &[("all", "cgroup2", "rw"), ("cpu", "cgroup", "rw,cpu,cpuacct"), ("mem", "cgroup", "rw,memory")]);
         let v2 = groups(dir, &[("all", "cgroup2", "rw")]);
-        let used = Used { cpu_ns: 7_000, memory_bytes: 500, working_set_bytes: 300 };
+        let used = Used { cpu_ns: 7_000, memory_bytes: 500, working_set_bytes: 300, rss_bytes: 90 };
         for (groups, throttled_ns) in [(&v1, 90), (&v2, 90_000)] {
             assert_eq!(groups.used(Path::new("/node")), Some(used));
             assert_eq!(groups.used(Path::new("/none")), None);

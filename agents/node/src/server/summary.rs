@@ -27,7 +27,7 @@ pub(super) async fn answer(shared: &Shared) -> Response<Body> {
         "node": {
             "nodeName": shared.shop.node.node_name,
             "cpu": {"time": time, "usageCoreNanoSeconds": node.cpu_ns},
-            "memory": {"time": time, "usageBytes": node.memory_bytes, "workingSetBytes": node.working_set_bytes},
+            "memory": {"time": time, "usageBytes": node.memory_bytes, "workingSetBytes": node.working_set_bytes, "rssBytes": node.rss_bytes},
         },
         "pods": pods,
     }))

@@ -217,6 +217,7 @@ async fn the_servers_get_logs_pods_and_usage() {
     assert_eq!(pods["items"][0]["metadata"]["name"], "web");
     let summary: serde_json::Value = serde_json::from_str(&ask("/stats/summary").await.2).unwrap();
     assert_eq!(summary["pods"][0]["podRef"]["uid"], "u");
+    assert!(summary["node"]["memory"]["rssBytes"].is_u64(), "upstream's clients dereference it: {summary}");
     let endpoint = rig.server.state().hellos[0].agent_address.clone();
     assert_eq!(endpoint, format!("127.0.0.1:{}", rig.port));
 }

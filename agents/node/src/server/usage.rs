@@ -113,7 +113,12 @@ pub(super) async fn look(shared: &Shared) -> Result<(Vec<Row>, Used), RuntimeErr
     // Plain values: a panic elsewhere cannot have left them half-changed.
     let cpu_ns = shared.meter.lock().unwrap_or_else(PoisonError::into_inner).take(&mut rows);
     let sum = |of: fn(&Row) -> u64| rows.iter().map(of).sum();
-    let all = Used { cpu_ns, memory_bytes: sum(|r| r.memory_bytes), working_set_bytes: sum(|r| r.working_set_bytes) };
+    let all = Used {
+        cpu_ns,
+        memory_bytes: sum(|r| r.memory_bytes),
+        working_set_bytes: sum(|r| r.working_set_bytes),
+        rss_bytes: sum(|r| r.rss_bytes),
+    };
     Ok((rows, node(shared).await.unwrap_or(all)))
 }
 

@@ -242,7 +242,7 @@ impl<'v> Val<'v> {
                 map.get(&**name).map(|value| Self::read(value, child(node, name).unwrap_or(&NULL), budget)).transpose()
             }
             (Self::Map(map) | Self::Domains(map), key) => match Key::lookup(key).and_then(|key| map.get(&key).cloned()) {
-                Some(Self::Failed(why)) => failed(why.to_string()),
+                Some(Self::Failed(why)) => failed(&*why),
                 found => Ok(found),
             },
             _ => Ok(None),

@@ -101,8 +101,6 @@ pub struct Findings {
 /// The names of an evaluation; the last one is that of the variables.
 type Names<'v> = Vec<(&'static str, Val<'v>)>;
 
-/// Variables that have no value, and why: it matters to those alone that use them.
-
 impl Policy {
     /// Reads a policy.
     pub fn of(policy: &Value) -> Self {
