@@ -4,6 +4,7 @@ use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 use k8s_openapi::api::core::v1::Pod;
+use serde_json::{Value, json};
 
 use super::terminations::{Counts, Terminations};
 use crate::lifecycle::seen::PodSeen;
@@ -54,6 +55,16 @@ impl Board {
 
     pub(super) fn len(&self) -> usize {
         self.lock().len()
+    }
+
+    /// The pods that have a running container, with only those containers and as little else as the kubelet's `/runningpods` gives.
+    pub(super) fn running(&self) -> Vec<Value> {
+        let describe = |(pod, seen): &(Arc<Pod>, Arc<PodSeen>)| {
+            let containers: Vec<Value> = seen.running().map(|c| json!({"name": c.name, "image": c.image})).collect();
+            let metadata = json!({"name": pod.metadata.name, "namespace": pod.metadata.namespace, "uid": pod.metadata.uid});
+            (!containers.is_empty()).then(|| json!({"metadata": metadata, "spec": {"containers": containers}}))
+        };
+        self.lock().values().filter_map(describe).collect()
     }
 
     /// All pods, as JSON.

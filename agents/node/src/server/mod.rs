@@ -157,6 +157,7 @@ async fn answer(shared: &Arc<Shared>, caller: &Caller, request: Request<Incoming
             let items: Vec<_> = shared.board.all().iter().map(|pod| json!(**pod)).collect();
             json_body(&json!({"kind": "PodList", "apiVersion": "v1", "metadata": {}, "items": items}))
         }
+        ["runningpods"] => json_body(&json!({"kind": "PodList", "apiVersion": "v1", "metadata": {}, "items": shared.board.running()})),
         ["metrics"] => metrics::respond(request.headers(), metrics::own(shared).await),
         ["metrics", "resource"] => metrics::respond(request.headers(), metrics::resource(shared).await),
         ["metrics", "cadvisor"] => metrics::respond(request.headers(), metrics::cadvisor(shared).await),

@@ -215,6 +215,8 @@ async fn the_servers_get_logs_pods_and_usage() {
     }
     let pods: serde_json::Value = serde_json::from_str(&ask("/pods").await.2).unwrap();
     assert_eq!(pods["items"][0]["metadata"]["name"], "web");
+    let running: serde_json::Value = serde_json::from_str(&ask("/runningpods").await.2).unwrap();
+    assert_eq!(running["items"][0]["metadata"]["name"], "web");
     let summary: serde_json::Value = serde_json::from_str(&ask("/stats/summary").await.2).unwrap();
     assert_eq!(summary["pods"][0]["podRef"]["uid"], "u");
     assert!(summary["node"]["memory"]["rssBytes"].is_u64(), "upstream's clients dereference it: {summary}");
