@@ -112,11 +112,15 @@ fn log_filter(cli: &Cli) -> anyhow::Result<String> {
         // Simulated members run in this process and would log every injected fault. The report has
         // the results that matter.
         Command::Chaos(_) if cli.log == DEFAULT_LOG_FILTER => {
-            Ok("error,fuser::reply=off,openraft=off,kontiki_store=off,kontiki_apiserver=off,kontiki_agents=off,kontiki_client=off,kontiki_node=off".into())
+            Ok("error,fuser::reply=off,openraft=off,kontiki_store=off,\
+                kontiki_apiserver=off,kontiki_agents=off,kontiki_client=off,kontiki_node=off"
+                .into())
         }
-        Command::Store(args) if cli.log == DEFAULT_LOG_FILTER => {
-            Ok(cli.log.replacen("info", kontiki_store::flags::apply::log_level(&args.serve.flag_values()?)?, 1))
-        }
+        Command::Store(args) if cli.log == DEFAULT_LOG_FILTER => Ok(cli.log.replacen(
+            "info",
+            kontiki_store::flags::apply::log_level(&args.serve.flag_values()?)?,
+            1,
+        )),
         _ => Ok(cli.log.clone()),
     }
 }

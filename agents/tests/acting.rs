@@ -161,19 +161,42 @@ fn start_agent_with_cpu(
             seq += 1;
             tokio::select! {
                 _ = beat.tick() => {
-                    let beat = Heartbeat { seq, conditions_json: bytes::Bytes::new(), usage: None };
-                    if outbound.send(to_message(Up::Heartbeat(beat))).await.is_err() { return }
+                    let beat = Heartbeat {
+                        seq,
+                        conditions_json: bytes::Bytes::new(),
+                        usage: None,
+                    };
+                    if outbound
+                        .send(to_message(Up::Heartbeat(beat)))
+                        .await
+                        .is_err()
+                    {
+                        return
+                    }
                 }
                 message = inbound.message() => {
                     let Ok(Some(message)) = message else { return };
                     let statuses: Vec<PodStatus> = match message.message {
-                        Some(Down::Pods(set)) => set.pods.iter().map(|raw| running_status(raw)).collect(),
-                        Some(Down::StatusAck(ack)) => last_sent.iter().filter(|s| ack.refused.contains(&s.uid)).cloned().collect(),
+                        Some(Down::Pods(set)) => {
+                            set.pods.iter().map(|raw| running_status(raw)).collect()
+                        }
+                        Some(Down::StatusAck(ack)) => last_sent
+                            .iter()
+                            .filter(|s| ack.refused.contains(&s.uid))
+                            .cloned()
+                            .collect(),
                         _ => Vec::new(),
                     };
                     if !statuses.is_empty() {
                         last_sent.clone_from(&statuses);
-                        outbound.send(to_message(Up::Statuses(PodStatusBatch { seq, statuses, retries: true }))).await.unwrap();
+                        outbound
+                            .send(to_message(Up::Statuses(PodStatusBatch {
+                                seq,
+                                statuses,
+                                retries: true,
+                            })))
+                            .await
+                            .unwrap();
                     }
                 }
             }

@@ -115,7 +115,9 @@ impl EtcdKv {
     ) -> Result<T, KvError> {
         let result = tokio::select! {
             biased;
-            result = call => result.map(tonic::Response::into_inner).map_err(|status| kv_error(&status)),
+            result = call => result
+                .map(tonic::Response::into_inner)
+                .map_err(|status| kv_error(&status)),
             () = self.env.sleep(self.timeout) => Err(KvError::Timeout),
         };
         if matches!(result, Err(KvError::NoLeader)) {
@@ -346,7 +348,8 @@ impl RemoteWatch {
                 biased;
                 message = self.inbound.message() => Wakeup::Message(message),
                 () = wait_if_some(&mut self.progress_timer) => Wakeup::ProgressDue,
-                _ = last_status.wait_for(|last_status| last_status.revision > delivered), if self.progress_timer.is_none() => Wakeup::StoreAdvanced,
+                _ = last_status.wait_for(|last_status| last_status.revision > delivered),
+                    if self.progress_timer.is_none() => Wakeup::StoreAdvanced,
             };
             match wakeup {
                 Wakeup::Message(Ok(Some(message))) => {

@@ -55,14 +55,23 @@ impl CaCommand {
         let mut failures = 0;
         let reached = loop {
             match rotate(goal).await {
-                Ok(rotation) if rotation.step >= goal && rotation.members_behind.is_empty() => break rotation,
+                Ok(rotation) if rotation.step >= goal && rotation.members_behind.is_empty() => {
+                    break rotation;
+                }
                 Ok(rotation) => {
                     failures = 0;
-                    if std::mem::replace(&mut last_message, describe_progress(&rotation)) != last_message {
+                    if std::mem::replace(&mut last_message, describe_progress(&rotation))
+                        != last_message
+                    {
                         eprintln!("{last_message}");
                     }
                 }
-                Err(error) if failures >= MAX_POLL_RETRIES => return Err(error.context("cannot check the progress of the CA rotation, which continues on the servers; run this command again to follow it")),
+                Err(error) if failures >= MAX_POLL_RETRIES => {
+                    return Err(error.context(
+                        "cannot check the progress of the CA rotation, which continues on \
+                         the servers; run this command again to follow it",
+                    ));
+                }
                 Err(_) => failures += 1,
             }
             tokio::time::sleep(ROTATION_POLL_INTERVAL).await;

@@ -29,7 +29,9 @@ use super::store::verify::VerifyArgs;
 use super::token::TokenCommand;
 use super::upgrade::UpgradeCommand;
 
-pub(crate) const DEFAULT_LOG_FILTER: &str = "info,openraft=error,openraft::raft::api::management=off,fuser=error,fuser::reply=off,object_store=warn,opentelemetry=warn";
+pub(crate) const DEFAULT_LOG_FILTER: &str = "info,openraft=error,\
+    openraft::raft::api::management=off,fuser=error,fuser::reply=off,\
+    object_store=warn,opentelemetry=warn";
 
 /// Kubernetes in one binary, with a highly available control plane and a built-in Raft store
 #[derive(Debug, Parser)]

@@ -10,15 +10,15 @@ use super::cli::Cli;
 
 const CLI_INTRO: &str = "# CLI reference
 
-This page is generated from the command definitions, and has the same content as `--help`. The flags \
-of `kontiki` itself work with every command.
+This page is generated from the command definitions, and has the same content as `--help`. The \
+flags of `kontiki` itself work with every command.
 ";
 
 const CONFIGURATION_INTRO: &str = "# Configuration reference
 
 These are the keys of `/etc/kontiki/config.yaml`, generated from the command definitions. Each key \
-has the name of a flag. [Installation](../installation.md#configuration-file) explains how the file \
-is used.
+has the name of a flag. [Installation](../installation.md#configuration-file) explains how the \
+file is used.
 ";
 
 fn root_command() -> Command {

@@ -6,12 +6,16 @@ use kontiki_tests::run::have;
 
 use crate::cluster::{eventually, replace_pod};
 
-const STATEFUL_SET: &str = r#"{"apiVersion":"apps/v1","kind":"StatefulSet","metadata":{"name":"db"},"spec":{
+const STATEFUL_SET: &str = r#"{"apiVersion":"apps/v1","kind":"StatefulSet",
+    "metadata":{"name":"db"},"spec":{
     "serviceName":"db","replicas":2,"selector":{"matchLabels":{"app":"db"}},
     "persistentVolumeClaimRetentionPolicy":{"whenDeleted":"Delete","whenScaled":"Retain"},
-    "template":{"metadata":{"labels":{"app":"db"}},"spec":{"containers":[{"name":"c","image":"kontiki.dev/demo:1",
+    "template":{"metadata":{"labels":{"app":"db"}},
+        "spec":{"containers":[{"name":"c","image":"kontiki.dev/demo:1",
         "volumeMounts":[{"name":"data","mountPath":"/data"}]}]}},
-    "volumeClaimTemplates":[{"metadata":{"name":"data"},"spec":{"accessModes":["ReadWriteOnce"],"resources":{"requests":{"storage":"1Gi"}}}}]}}"#;
+    "volumeClaimTemplates":[{"metadata":{"name":"data"},
+        "spec":{"accessModes":["ReadWriteOnce"],
+        "resources":{"requests":{"storage":"1Gi"}}}}]}}"#;
 
 #[test]
 fn statefulset_volumes_are_provisioned_and_deleted_with_it() {

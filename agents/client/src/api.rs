@@ -340,7 +340,9 @@ impl Client {
     ) -> Result<T, tonic::Status> {
         tokio::select! {
             result = future => result,
-            () = self.env.sleep(ATTEMPT_TIMEOUT) => Err(tonic::Status::deadline_exceeded("timed out waiting for the server's next message")),
+            () = self.env.sleep(ATTEMPT_TIMEOUT) => Err(tonic::Status::deadline_exceeded(
+                "timed out waiting for the server's next message",
+            )),
         }
     }
 
@@ -720,7 +722,9 @@ impl Client {
                     Ok(response) => return Ok(response.into_inner()),
                     Err(status) => ApiError::from_status(op, &status),
                 },
-                () = attempt_deadline() => ApiError::new(op, Code::Timeout, format!("request to {url} timed out")),
+                () = attempt_deadline() => {
+                    ApiError::new(op, Code::Timeout, format!("request to {url} timed out"))
+                }
             };
             attempts += 1;
             let retry = error.code.retry();

@@ -69,7 +69,10 @@ pub async fn run(mut args: ServerArgs) -> Result<()> {
     let (_store_runtime, store) = StoreRuntime::start(store_config).await?;
     crate::status::register_vitals_source(store.service(), &args.tls.cert, memory.clone());
     let format_ready = tokio::select! {
-        format_ready = data_format::wait_for_format(store.service(), args.security.required_format()) => format_ready.map(|()| true),
+        format_ready =
+            data_format::wait_for_format(store.service(), args.security.required_format()) => {
+            format_ready.map(|()| true)
+        }
         reason = wait_for_failure(&store) => Err(anyhow::anyhow!("the store stopped: {reason}")),
         () = terminated() => Ok(false),
     };

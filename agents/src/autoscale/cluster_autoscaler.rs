@@ -175,14 +175,17 @@ impl ClusterAutoscaler {
     ) -> Result<T, ProviderError> {
         tokio::select! {
             response = response => response,
-            () = self.caches.env.sleep(PROVIDER_TIMEOUT) => Err(ProviderError::Timeout(PROVIDER_TIMEOUT)),
+            () = self.caches.env.sleep(PROVIDER_TIMEOUT) => {
+                Err(ProviderError::Timeout(PROVIDER_TIMEOUT))
+            }
         }
     }
 
     async fn write_status(&mut self, lines: Vec<String>) -> Result<(), ApiError> {
         let key = ObjectKey::new("kube-system", STATUS_CONFIG_MAP);
         let annotations = json!({
-            "cluster-autoscaler.kubernetes.io/last-updated": meta::rfc3339(self.caches.env.now_wall()),
+            "cluster-autoscaler.kubernetes.io/last-updated":
+                meta::rfc3339(self.caches.env.now_wall()),
         });
         let metadata =
             json!({"namespace": key.namespace, "name": key.name, "annotations": annotations});
@@ -317,7 +320,14 @@ impl ClusterAutoscaler {
         });
         tokio::select! {
             evicted = self.client.create_subresource(Kind::Pod, &key, "eviction", &eviction) => {
-                evicted.map(|_| self.record_event(Kind::Pod, &pod.metadata, "ScaleDown", "evicted because its node is being scaled down"))
+                evicted.map(|_| {
+                    self.record_event(
+                        Kind::Pod,
+                        &pod.metadata,
+                        "ScaleDown",
+                        "evicted because its node is being scaled down",
+                    )
+                })
             }
             // The client would keep retrying an eviction that a PDB blocks. Leave the retry to the
             // next scan.

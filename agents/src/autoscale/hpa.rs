@@ -193,7 +193,13 @@ impl HpaReconciler {
             }
             tokio::select! {
                 () = wake.notified() => {}
-                () = caches.env.sleep(if outcome.is_err_and(|error| error.code == Code::Conflict) { MIN_RECONCILE_INTERVAL } else { MAX_RECONCILE_INTERVAL }) => {}
+                () = caches.env.sleep(
+                    if outcome.is_err_and(|error| error.code == Code::Conflict) {
+                        MIN_RECONCILE_INTERVAL
+                    } else {
+                        MAX_RECONCILE_INTERVAL
+                    },
+                ) => {}
             }
         }
     }

@@ -106,7 +106,9 @@ async fn watch(caches: &Caches, kind: Kind, from: Revision) -> ApiError {
         let watch_error = loop {
             let next = tokio::select! {
                 next = watch.next() => next,
-                () = progress.relist.notified() => return ApiError::new("watch", Code::Compacted, "a relist was requested"),
+                () = progress.relist.notified() => {
+                    return ApiError::new("watch", Code::Compacted, "a relist was requested")
+                }
             };
             match next {
                 Ok(Some(event)) => {

@@ -147,7 +147,9 @@ impl NodeSession for SessionService {
                 let node = session.hello.node_name.clone();
                 let outcome = tokio::select! {
                     outcome = session.run(inbound) => outcome,
-                    () = caches.wait_stopped() => Err(Status::unavailable("the server is shutting down")),
+                    () = caches.wait_stopped() => {
+                        Err(Status::unavailable("the server is shutting down"))
+                    }
                 };
                 if let Err(status) = outcome {
                     tracing::info!(node, %status, "node session closed");
@@ -304,7 +306,9 @@ impl Session {
             tokio::select! {
                 message = inbound.message() => match message? {
                     None => return Ok(()),
-                    Some(AgentMessage { message: Some(Up::Heartbeat(heartbeat)) }) => {
+                    Some(AgentMessage {
+                        message: Some(Up::Heartbeat(heartbeat)),
+                    }) => {
                         self.record_heartbeat(heartbeat.usage)?;
                         let changed = !heartbeat.conditions_json.is_empty();
                         if changed {
@@ -314,22 +318,40 @@ impl Session {
                         // Rewrite the conditions if this live node was marked `Ready=Unknown`. Wait
                         // until the leader has received its heartbeat, or the leader would mark it
                         // again.
-                        let marked_unknown = leader_knows && register::is_ready_unknown(caches, &self.hello.node_name);
-                        let already_queued = pending_writes.iter().any(|w| matches!(w, PendingWrite::Conditions(_)));
+                        let marked_unknown = leader_knows
+                            && register::is_ready_unknown(caches, &self.hello.node_name);
+                        let already_queued = pending_writes
+                            .iter()
+                            .any(|w| matches!(w, PendingWrite::Conditions(_)));
                         if changed || (marked_unknown && !already_queued) {
                             pending_writes.retain(|w| !matches!(w, PendingWrite::Conditions(_)));
                             pending_writes.push_back(PendingWrite::Conditions(conditions.clone()));
                         }
-                        self.send(Down::Ack(HeartbeatAck { seq: heartbeat.seq, leader_knows }))?;
+                        self.send(Down::Ack(HeartbeatAck {
+                            seq: heartbeat.seq,
+                            leader_knows,
+                        }))?;
                     }
-                    Some(AgentMessage { message: Some(Up::Statuses(batch)) }) => {
+                    Some(AgentMessage {
+                        message: Some(Up::Statuses(batch)),
+                    }) => {
                         if pending_writes.len() >= limits::MAX_NODE_SESSION_QUEUE {
-                            return Err(Status::resource_exhausted("too many pod status batches are pending"));
+                            return Err(Status::resource_exhausted(
+                                "too many pod status batches are pending",
+                            ));
                         }
                         pending_writes.push_back(PendingWrite::Statuses(batch));
                     }
-                    Some(AgentMessage { message: Some(Up::Sample(sample)) }) => self.shared.usage.enqueue(&self.hello.node_name, sample),
-                    Some(AgentMessage { message: Some(Up::Hello(_)) }) => return Err(Status::invalid_argument("Hello was sent twice in one session")),
+                    Some(AgentMessage {
+                        message: Some(Up::Sample(sample)),
+                    }) => self.shared.usage.enqueue(&self.hello.node_name, sample),
+                    Some(AgentMessage {
+                        message: Some(Up::Hello(_)),
+                    }) => {
+                        return Err(Status::invalid_argument(
+                            "Hello was sent twice in one session",
+                        ))
+                    }
                     Some(AgentMessage { message: None }) => {}
                 },
                 result = poll_write(&mut current_write) => {
@@ -337,7 +359,12 @@ impl Session {
                     result?;
                 }
                 () = subscription.changed.notified() => {
-                    if let Some(change) = pods::incremental_set(caches, &self.hello.node_name, full_set_revision, subscription.take()) {
+                    if let Some(change) = pods::incremental_set(
+                        caches,
+                        &self.hello.node_name,
+                        full_set_revision,
+                        subscription.take(),
+                    ) {
                         self.send(Down::Pods(change))?;
                     }
                 }

@@ -112,7 +112,9 @@ impl HeartbeatRelay {
             let mut client = NodeSessionClient::new(channel.clone());
             let response = tokio::select! {
                 response = client.relay(request) => response,
-                () = self.env.sleep(PEER_TIMEOUT) => Err(tonic::Status::deadline_exceeded("heartbeat relay timed out")),
+                () = self.env.sleep(PEER_TIMEOUT) => Err(tonic::Status::deadline_exceeded(
+                    "heartbeat relay timed out",
+                )),
             };
             match response {
                 Ok(response) if response.get_ref().leader => {

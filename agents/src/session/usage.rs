@@ -118,10 +118,12 @@ impl UsageRelay {
             let mut peer = NodeSessionClient::new(peers[index].1.clone())
                 .max_decoding_message_size(MAX_RESPONSE_BYTES);
             tokio::select! {
-                response = peer.usage(UsageRequest { forwarded: true, ..request.clone() }) => if let Ok(response) = response {
-                    self.leader_index.store(index, Ordering::Relaxed);
-                    return Ok(response.into_inner());
-                },
+                response = peer.usage(UsageRequest { forwarded: true, ..request.clone() }) => {
+                    if let Ok(response) = response {
+                        self.leader_index.store(index, Ordering::Relaxed);
+                        return Ok(response.into_inner());
+                    }
+                }
                 () = self.env.sleep(PEER_TIMEOUT) => {}
             }
         }

@@ -108,7 +108,10 @@ const NO: Option<bool> = Some(false);
 const X: Option<bool> = None;
 
 macro_rules! rules {
-    ($($writes:expr, $exists:expr, $deleting:expr, $uid:expr, $rv:expr, $upsert:expr, $uncond:expr, $then:expr;)*) => {
+    ($(
+        $writes:expr, $exists:expr, $deleting:expr, $uid:expr, $rv:expr, $upsert:expr,
+        $uncond:expr, $then:expr;
+    )*) => {
         &[$(Rule { writes: &$writes, exists: $exists, deleting: $deleting, uid: $uid, rv: $rv,
                    create_on_update: $upsert, unconditional: $uncond, then: $then },)*]
     };

@@ -106,7 +106,9 @@ impl DynamicAdmission {
     async fn wait_until_loaded(&self, env: &dyn Env) -> Result<Arc<AdmissionConfig>> {
         let mut state = self.0.subscribe();
         let loaded = tokio::select! {
-            loaded = state.wait_for(Option::is_some) => loaded.ok().and_then(|config| config.clone()),
+            loaded = state.wait_for(Option::is_some) => {
+                loaded.ok().and_then(|config| config.clone())
+            }
             () = env.sleep(CACHE_SYNC_TIMEOUT) => None,
         };
         loaded.ok_or_else(|| {

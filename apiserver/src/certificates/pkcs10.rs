@@ -100,7 +100,10 @@ impl ParsedCsr {
 pub(crate) fn check_signature(request: &Value) -> Result<(), CsrError> {
     let der = decode_pem(request)?;
     let parsed = parse_der(&der)?;
-    let is_small_rsa = matches!(parsed.certification_request_info.subject_pki.parsed(), Ok(PublicKey::RSA(key)) if key.key_size() < 2048);
+    let is_small_rsa = matches!(
+        parsed.certification_request_info.subject_pki.parsed(),
+        Ok(PublicKey::RSA(key)) if key.key_size() < 2048
+    );
     match parsed.verify_signature() {
         Err(X509Error::SignatureVerificationError) if !is_small_rsa => {
             Err(CsrError::SignatureMismatch)

@@ -120,9 +120,8 @@ impl BootstrapController {
             Err(status) if status.code == Code::Invalid => {
                 tracing::warn!(
                     %status,
-                    "cannot create the kube-dns Service; if another Service has its cluster IP, give \
-                     \
-                     that Service a different one"
+                    "cannot create the kube-dns Service; if another Service has its cluster IP, \
+                     give that Service a different one"
                 );
                 Ok(())
             }

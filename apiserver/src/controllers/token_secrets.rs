@@ -115,7 +115,9 @@ impl TokenSecretController {
                 _ = secret_changes.changed() => {}
                 _ = account_changes.changed() => {}
                 () = self.ctx.storage.kv.status_changed(self.ctx.storage.kv.status()) => {}
-                () = self.ctx.env.sleep(delay) => token_secrets.values_mut().for_each(|synced| *synced = None),
+                () = self.ctx.env.sleep(delay) => {
+                    token_secrets.values_mut().for_each(|synced| *synced = None)
+                }
             }
         }
     }

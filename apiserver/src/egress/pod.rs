@@ -56,7 +56,11 @@ impl Egress {
             .send(request, Body::empty());
         let response = tokio::select! {
             response = pending => response?,
-            () = self.env.sleep(DIAL_TIMEOUT) => return Err(unavailable(format!("timed out waiting for node {node} to connect to pod {name}"))),
+            () = self.env.sleep(DIAL_TIMEOUT) => {
+                return Err(unavailable(format!(
+                    "timed out waiting for node {node} to connect to pod {name}"
+                )))
+            }
         };
         if response.status() != StatusCode::SWITCHING_PROTOCOLS {
             return Err(unavailable(node_agent::read_error_body(response).await));

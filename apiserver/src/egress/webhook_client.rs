@@ -36,7 +36,11 @@ impl Egress {
     ) -> Result<Value, WebhookCallError> {
         tokio::select! {
             response = self.post_to_webhook(endpoint, timeout_seconds, review) => response,
-            () = self.env.sleep(Duration::from_secs(timeout_seconds)) => Err(webhook_post_error(endpoint, timeout_seconds, ConnectionError::DeadlineExceeded)),
+            () = self.env.sleep(Duration::from_secs(timeout_seconds)) => Err(webhook_post_error(
+                endpoint,
+                timeout_seconds,
+                ConnectionError::DeadlineExceeded,
+            )),
         }
     }
 

@@ -292,7 +292,10 @@ impl<H: Handler> HandlerChain<H> {
         tokio::select! {
             biased;
             result = future => result,
-            () = self.env.sleep(REQUEST_TIMEOUT) => Err(Status::new(Code::Timeout, "Timeout: the request's message did not arrive")),
+            () = self.env.sleep(REQUEST_TIMEOUT) => Err(Status::new(
+                Code::Timeout,
+                "Timeout: the request's message did not arrive",
+            )),
         }
     }
 
@@ -388,8 +391,17 @@ impl<H: Handler> HandlerChain<H> {
                 response = handler => response,
                 () = env.sleep(limit) => {
                     self.metrics.record_termination(&labels, 504);
-                    let details = Details { retry_after_seconds: 1, ..Details::default() };
-                    error_response(&Status::new(Code::Timeout, "Timeout: request did not complete within the allotted timeout").with_details(details))
+                    let details = Details {
+                        retry_after_seconds: 1,
+                        ..Details::default()
+                    };
+                    error_response(
+                        &Status::new(
+                            Code::Timeout,
+                            "Timeout: request did not complete within the allotted timeout",
+                        )
+                        .with_details(details),
+                    )
                 }
             },
         }

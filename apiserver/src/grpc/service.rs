@@ -40,7 +40,10 @@ macro_rules! writes {
     };
 }
 
-writes! { CreateRequest UpdateRequest PatchRequest ApplyRequest DeleteRequest DeleteCollectionRequest TransactRequest }
+writes! {
+    CreateRequest UpdateRequest PatchRequest ApplyRequest DeleteRequest DeleteCollectionRequest
+    TransactRequest
+}
 
 /// Returns the user and the message of a write request. As in the REST front end, the field manager
 /// defaults to the client's user agent.

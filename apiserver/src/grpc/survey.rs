@@ -132,7 +132,9 @@ impl Survey {
                 SurveyPhase::Watching(mut watch) => {
                     let message = tokio::select! {
                         message = watch.next() => message,
-                        () = self.storage.watch_cache.wait_for_quorum_loss() => Some(Err(KvError::NoLeader)),
+                        () = self.storage.watch_cache.wait_for_quorum_loss() => {
+                            Some(Err(KvError::NoLeader))
+                        }
                         () = self.shutdown.wait() => None,
                     };
                     match message.transpose()? {

@@ -77,7 +77,12 @@ impl RequestAttributes {
 
     /// Returns whether the request opens a long-running connection to a pod or node.
     pub(crate) fn is_connection(&self) -> bool {
-        matches!(&self.path, Path::Resource(path) if path.subresource == "log" || CONNECT_SUBRESOURCES.contains(&path.subresource.as_str()))
+        matches!(
+            &self.path,
+            Path::Resource(path)
+                if path.subresource == "log"
+                    || CONNECT_SUBRESOURCES.contains(&path.subresource.as_str())
+        )
     }
 
     fn for_object(verb: &str, object: Option<api::ObjectRef>, payload: Bytes) -> Self {

@@ -72,7 +72,15 @@ macro_rules! ignore_scalars {
 impl<'de> Visitor<'de> for NodeVisitor<'_> {
     type Value = ();
 
-    ignore_scalars! { visit_bool(bool); visit_i64(i64); visit_u64(u64); visit_f64(f64); visit_str(&str); visit_unit(); visit_none(); }
+    ignore_scalars! {
+        visit_bool(bool);
+        visit_i64(i64);
+        visit_u64(u64);
+        visit_f64(f64);
+        visit_str(&str);
+        visit_unit();
+        visit_none();
+    }
 
     fn expecting(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str("YAML")

@@ -231,7 +231,8 @@ mod tests {
                 .map(|f| (f.media, f.view))
                 .map_err(|s| s.http_code)
         };
-        let kubectl = "application/json;as=Table;v=v1;g=meta.k8s.io,application/json;as=Table;v=v1beta1;g=meta.k8s.io,application/json";
+        let kubectl = "application/json;as=Table;v=v1;g=meta.k8s.io,\
+            application/json;as=Table;v=v1beta1;g=meta.k8s.io,application/json";
         assert_eq!(
             negotiated(kubectl),
             Ok((MediaType::Json, View::Table("v1")))
@@ -252,7 +253,9 @@ mod tests {
             negotiated("application/vnd.kubernetes.protobuf"),
             Ok((MediaType::Protobuf, View::Full))
         );
-        let metadata = "application/vnd.kubernetes.protobuf;as=PartialObjectMetadataList;g=meta.k8s.io;v=v1,application/json;as=PartialObjectMetadataList;g=meta.k8s.io;v=v1,application/json";
+        let metadata = "application/vnd.kubernetes.protobuf;\
+            as=PartialObjectMetadataList;g=meta.k8s.io;v=v1,\
+            application/json;as=PartialObjectMetadataList;g=meta.k8s.io;v=v1,application/json";
         assert_eq!(
             negotiated(metadata),
             Ok((MediaType::Protobuf, View::PartialMetadataList("v1")))

@@ -312,7 +312,9 @@ impl Watch {
         let verbs = self.verbs.clone();
         let batch = tokio::select! {
             batch = history.next() => batch,
-            () = verbs.storage.watch_cache.wait_for_quorum_loss() => return Err(quorum::lost_error()),
+            () = verbs.storage.watch_cache.wait_for_quorum_loss() => {
+                return Err(quorum::lost_error())
+            }
             () = verbs.shutdown.wait() => {
                 self.is_finished = true;
                 return Ok(Vec::new());
@@ -340,7 +342,10 @@ impl Watch {
             .filter_map(to_item)
             .collect();
         if let Some(resumed) = self.resumed.take_if(|resumed| through >= *resumed)
-            && matches!(items.first(), Some(WatchItem::Change(_, first)) if first.revision == resumed)
+            && matches!(
+                items.first(),
+                Some(WatchItem::Change(_, first)) if first.revision == resumed
+            )
         {
             items.remove(0);
         }

@@ -301,7 +301,10 @@ mod tests {
     /// Generates a frame whose header is usually valid, and whose length field may be correct,
     /// wrong or huge.
     fn any_frame() -> impl Strategy<Value = Vec<u8>> {
-        let head = prop_oneof![20 => prop::sample::select(&[0x00, 0x01, 0x02, 0x80, 0x81, 0x82, 0x89, 0x8a][..]), 1 => any::<u8>()];
+        let head = prop_oneof![
+            20 => prop::sample::select(&[0x00, 0x01, 0x02, 0x80, 0x81, 0x82, 0x89, 0x8a][..]),
+            1 => any::<u8>()
+        ];
         let claimed = prop::option::weighted(0.1, prop_oneof![0..300_u64, any::<u64>()]);
         (head, 0..3_u8, claimed, vec(any::<u8>(), 4..140)).prop_map(
             |(head, length_form, claimed, masked)| {
@@ -317,7 +320,11 @@ mod tests {
     }
 
     proptest! {
-        #![proptest_config(ProptestConfig { failure_persistence: None, rng_seed: RngSeed::Fixed(1), ..ProptestConfig::default() })]
+        #![proptest_config(ProptestConfig {
+            failure_persistence: None,
+            rng_seed: RngSeed::Fixed(1),
+            ..ProptestConfig::default()
+        })]
 
         #[test]
         fn fuzz_websocket_reader_is_bounded_by_its_input(frames in vec(any_frame(), 0..8)) {

@@ -98,7 +98,14 @@ pub(crate) async fn run_session(
     };
     let (close_status, reader_finished) = tokio::select! {
         close_status = &mut reading => (close_status, true),
-        written = writing => (if written.is_ok() { CLOSE_NORMAL } else { CLOSE_INTERNAL_ERROR }, false),
+        written = writing => (
+            if written.is_ok() {
+                CLOSE_NORMAL
+            } else {
+                CLOSE_INTERNAL_ERROR
+            },
+            false,
+        ),
         () = shutdown.wait() => (CLOSE_GOING_AWAY, false),
     };
     let (code, reason) = close_status;

@@ -25,7 +25,11 @@ fn webhook_spec(name: &str, client_config: Value, overrides: &Value) -> Value {
         "resources": ["configmaps"],
     });
     let mut spec = json!({
-        "name": name, "clientConfig": client_config, "rules": [rule], "sideEffects": "None", "admissionReviewVersions": ["v1"],
+        "name": name,
+        "clientConfig": client_config,
+        "rules": [rule],
+        "sideEffects": "None",
+        "admissionReviewVersions": ["v1"],
         // Exclude the namespace in which the server writes its own objects.
         "matchConditions": [{"name": "mine", "expression": "request.namespace == 'default'"}],
     });

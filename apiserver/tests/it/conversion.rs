@@ -22,7 +22,11 @@ fn convert(request: &Request<Bytes>) -> Response<Bytes> {
         converted["apiVersion"] = desired_version.clone();
         converted["spec"] = if desired_version == "ex.com/v1" {
             json!({
-                "address": format!("{}:{}", spec["host"].as_str().unwrap(), spec["port"].as_str().unwrap()),
+                "address": format!(
+                    "{}:{}",
+                    spec["host"].as_str().unwrap(),
+                    spec["port"].as_str().unwrap()
+                ),
             })
         } else {
             let (host, port) = spec["address"].as_str().unwrap().split_once(':').unwrap();

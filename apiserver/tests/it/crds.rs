@@ -520,7 +520,11 @@ async fn openapi_v2_and_v3_describe_custom_resources() {
         (redirect.0, redirect.1["location"].to_str().unwrap()),
         (301, v3_url(&server.get("/openapi/v3").await.1).as_str())
     );
-    assert!(server.get("/openapi/v2").await.1["definitions"]["com.ex.v1.Foo"]["properties"]["spec"]["properties"]["new"].is_object());
+    assert!(
+        server.get("/openapi/v2").await.1["definitions"]["com.ex.v1.Foo"]["properties"]["spec"]
+            ["properties"]["new"]
+            .is_object()
+    );
 }
 
 #[tokio::test]

@@ -16,7 +16,8 @@ const CONFIG_MAPS: &str = "/api/v1/namespaces/default/configmaps";
 /// Returns the `Accept` header that client-go's metadata client sends.
 fn accept_metadata(kind: &str, version: &str) -> String {
     format!(
-        "{};as={kind};g=meta.k8s.io;v={version},application/json;as={kind};g=meta.k8s.io;v={version}",
+        "{};as={kind};g=meta.k8s.io;v={version},\
+         application/json;as={kind};g=meta.k8s.io;v={version}",
         protobuf::MEDIA_TYPE
     )
 }

@@ -147,7 +147,9 @@ async fn large_messages_wait_for_memory_one_by_one() {
         }
     };
     tokio::select! {
-        results = futures::future::try_join_all((0..12).map(create_large)) => drop(results.unwrap()),
+        results = futures::future::try_join_all((0..12).map(create_large)) => {
+            drop(results.unwrap())
+        }
         () = track_peak => {}
     }
     assert!((BYTES..2 * BYTES).contains(&peak_bytes), "{peak_bytes}");

@@ -51,7 +51,13 @@ async fn start_tunnel_agent(pki: &Pki) -> SocketAddr {
                         .contains("upgrade: tcp\r\n"),
                     "{request_head}"
                 );
-                downstream.write_all(b"HTTP/1.1 101 Switching Protocols\r\nConnection: Upgrade\r\nUpgrade: tcp\r\n\r\n").await.unwrap();
+                downstream
+                    .write_all(
+                        b"HTTP/1.1 101 Switching Protocols\r\n\
+                          Connection: Upgrade\r\nUpgrade: tcp\r\n\r\n",
+                    )
+                    .await
+                    .unwrap();
                 let _ = tokio::io::copy_bidirectional(&mut downstream, &mut upstream).await;
             });
         }
@@ -449,7 +455,13 @@ async fn proxy_forwards_protocol_upgrades() {
     let pod = tokio::spawn(async move {
         let (mut socket, _) = listener.accept().await.unwrap();
         let request_head = read_head(&mut socket).await;
-        socket.write_all(b"HTTP/1.1 101 Switching Protocols\r\nConnection: Upgrade\r\nUpgrade: websocket\r\n\r\nhi ").await.unwrap();
+        socket
+            .write_all(
+                b"HTTP/1.1 101 Switching Protocols\r\n\
+                  Connection: Upgrade\r\nUpgrade: websocket\r\n\r\nhi ",
+            )
+            .await
+            .unwrap();
         let mut input = String::new();
         socket.read_to_string(&mut input).await.unwrap();
         socket

@@ -120,7 +120,8 @@ async fn watch_without_resource_version_sends_initial_events() {
             (&json!("BOOKMARK"), &json!("true"))
         );
     }
-    let query = "sendInitialEvents=true&resourceVersionMatch=NotOlderThan&allowWatchBookmarks=true&timeoutSeconds=1";
+    let query = "sendInitialEvents=true&resourceVersionMatch=NotOlderThan&\
+        allowWatchBookmarks=true&timeoutSeconds=1";
     let mut watch = server
         .watch(&format!("{CONFIG_MAPS}?watch=1&{query}"))
         .await;

@@ -20,7 +20,9 @@ pub enum Retry {
 }
 
 macro_rules! codes {
-    ($($(#[$doc:meta])* $name:ident $grpc:literal $http:literal $reason:literal $retry:ident;)*) => {
+    ($(
+        $(#[$doc:meta])* $name:ident $grpc:literal $http:literal $reason:literal $retry:ident;
+    )*) => {
         /// The error code of a failed request.
         #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
         pub enum Code { $($(#[$doc])* $name,)* }

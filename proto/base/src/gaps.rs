@@ -26,27 +26,43 @@ pub const POD_SPEC: &str = "PodSpec";
 macro_rules! gaps {
     ($($group:literal $kind:literal [$($path:literal)*] $value:literal => $warning:literal;)*) => {
         /// All known gaps.
-        pub const ALL: &[Gap] = &[$(Gap { group: $group, kind: $kind, path: &[$($path),*], value: $value, warning: $warning },)*];
+        pub const ALL: &[Gap] = &[$(Gap {
+            group: $group,
+            kind: $kind,
+            path: &[$($path),*],
+            value: $value,
+            warning: $warning,
+        },)*];
     };
 }
 
 gaps! {
     // Devices
-    "resource.k8s.io" "DeviceClass" ["spec" "extendedResourceName"] "" => "spec.extendedResourceName: pods can request these devices only through ResourceClaims, not as an extended resource";
-    "resource.k8s.io" "ResourceSlice" ["spec" "devices" "*" "allowMultipleAllocations"] "true" => "allowMultipleAllocations: a device is allocated to only one claim at a time";
-    "resource.k8s.io" "ResourceSlice" ["spec" "devices" "*" "bindingConditions"] "" => "devices with binding conditions are not allocated";
-    "resource.k8s.io" "ResourceSlice" ["spec" "devices" "*" "taints" "*" "effect"] "NoExecute" => "a NoExecute device taint prevents new allocations but evicts no pods";
+    "resource.k8s.io" "DeviceClass" ["spec" "extendedResourceName"] "" =>
+        "spec.extendedResourceName: pods can request these devices only through ResourceClaims, \
+        not as an extended resource";
+    "resource.k8s.io" "ResourceSlice" ["spec" "devices" "*" "allowMultipleAllocations"] "true" =>
+        "allowMultipleAllocations: a device is allocated to only one claim at a time";
+    "resource.k8s.io" "ResourceSlice" ["spec" "devices" "*" "bindingConditions"] "" =>
+        "devices with binding conditions are not allocated";
+    "resource.k8s.io" "ResourceSlice" ["spec" "devices" "*" "taints" "*" "effect"] "NoExecute" =>
+        "a NoExecute device taint prevents new allocations but evicts no pods";
     // Networking
     "networking.k8s.io" "ServiceCIDR" [] "" => "Services are assigned addresses only from the \
         first range; additional ServiceCIDRs have no effect";
     "networking.k8s.io" "IPAddress" [] "" => "an IPAddress object does not reserve its address: a \
         Service can still be assigned it";
-    "" "Service" ["metadata" "annotations" "service.kubernetes.io/topology-*"] "" => "topology annotations have no effect on routing; set spec.trafficDistribution instead";
+    "" "Service" ["metadata" "annotations" "service.kubernetes.io/topology-*"] "" =>
+        "topology annotations have no effect on routing; set spec.trafficDistribution instead";
     "" "Service" ["spec" "loadBalancerIP"] "" => "spec.loadBalancerIP: the built-in load balancer \
         ignores this field and uses the addresses of the nodes";
     // Storage
-    "storage.k8s.io" "CSIDriver" ["spec" "nodeAllocatableUpdatePeriodSeconds"] "" => "spec.nodeAllocatableUpdatePeriodSeconds: the node agent reads a driver's volume limit only when the driver registers";
-    "storage.k8s.io" "CSIDriver" ["spec" "seLinuxMount"] "true" => "spec.seLinuxMount: the node agent does not mount volumes with an SELinux context option; the container runtime relabels their files";
+    "storage.k8s.io" "CSIDriver" ["spec" "nodeAllocatableUpdatePeriodSeconds"] "" =>
+        "spec.nodeAllocatableUpdatePeriodSeconds: the node agent reads a driver's volume limit \
+        only when the driver registers";
+    "storage.k8s.io" "CSIDriver" ["spec" "seLinuxMount"] "true" =>
+        "spec.seLinuxMount: the node agent does not mount volumes with an SELinux context option; \
+        the container runtime relabels their files";
     "storage.k8s.io" "VolumeAttributesClass" [] "" => "a VolumeAttributesClass takes effect only \
         through a CSI driver's own sidecars, and it can be deleted while volumes use it";
 }

@@ -23,7 +23,8 @@ macro_rules! invariants {
             }
         }
 
-        static VIOLATIONS: [AtomicU64; Invariant::ALL.len()] = [const { AtomicU64::new(0) }; Invariant::ALL.len()];
+        static VIOLATIONS: [AtomicU64; Invariant::ALL.len()] =
+            [const { AtomicU64::new(0) }; Invariant::ALL.len()];
     };
 }
 

@@ -9,7 +9,8 @@ macro_rules! limits {
         )*
 
         /// The name, value and overflow behaviour of every limit.
-        pub const ALL: &[(&str, u64, &str)] = &[$((stringify!($name), $value as u64, $behaviour),)*];
+        pub const ALL: &[(&str, u64, &str)] =
+            &[$((stringify!($name), $value as u64, $behaviour),)*];
     };
 }
 

@@ -111,7 +111,8 @@ mod tests {
 
     #[test]
     fn format_is_text_unless_open_metrics_is_preferred() {
-        let prometheus = "application/openmetrics-text;version=1.0.0;q=0.5,text/plain;version=0.0.4;q=0.3,*/*;q=0.2";
+        let prometheus = "application/openmetrics-text;version=1.0.0;q=0.5,\
+            text/plain;version=0.0.4;q=0.3,*/*;q=0.2";
         for (accept, format) in [
             (None, Format::Text),
             (Some("application/json, */*"), Format::Text),

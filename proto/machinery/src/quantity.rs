@@ -598,10 +598,15 @@ mod tests {
     }
 
     proptest! {
-        #![proptest_config(ProptestConfig { failure_persistence: None, ..ProptestConfig::default() })]
+        #![proptest_config(ProptestConfig {
+            failure_persistence: None,
+            ..ProptestConfig::default()
+        })]
 
         #[test]
-        fn canonical_text_round_trips(text in "[+-]?[0-9]{1,12}(\\.[0-9]{0,6})?(n|u|m|k|M|G|Ki|Mi|Gi|e[0-9]|E-[0-9])?") {
+        fn canonical_text_round_trips(
+            text in "[+-]?[0-9]{1,12}(\\.[0-9]{0,6})?(n|u|m|k|M|G|Ki|Mi|Gi|e[0-9]|E-[0-9])?"
+        ) {
             let q = Quantity::parse(&text).unwrap();
             let canonical = q.canonical_text();
             let reparsed = Quantity::parse(&canonical).unwrap();
@@ -620,11 +625,22 @@ mod tests {
 
         #[test]
         fn parse_and_arithmetic_never_panic(text in "[-+0-9.eEinumkKMGTP]{0,60}") {
-            let _ = Quantity::parse(&text).map(|q| (q.to_string(), q.value(), q.milli_value(), q.add(&q), q.sub(&q)));
+            let _ = Quantity::parse(&text).map(|q| {
+                (
+                    q.to_string(),
+                    q.value(),
+                    q.milli_value(),
+                    q.add(&q),
+                    q.sub(&q),
+                )
+            });
         }
 
         #[test]
-        fn addition_commutes_and_orders(a in -1_000_000i64..1_000_000, b in -1_000_000i64..1_000_000) {
+        fn addition_commutes_and_orders(
+            a in -1_000_000i64..1_000_000,
+            b in -1_000_000i64..1_000_000
+        ) {
             let x = Quantity::from_milli(a);
             let y = Quantity::from_milli(b);
             prop_assert_eq!(x.add(&y), y.add(&x));

@@ -299,7 +299,11 @@ pub fn kv_status(error: &KvError) -> Status {
     match row_of(error) {
         // A member that cannot read its own state reports its own message. Only the cluster-wide
         // corruption alarm uses etcd's message.
-        None if matches!(error, KvError::Corrupt(message) if message == EtcdError::Corrupt.text()) => {
+        None if matches!(
+            error,
+            KvError::Corrupt(message) if message == EtcdError::Corrupt.text()
+        ) =>
+        {
             EtcdError::Corrupt.status()
         }
         Some(etcd_error) => etcd_error.status(),

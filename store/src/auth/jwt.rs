@@ -290,7 +290,14 @@ mod tests {
             None
         );
         // An unsigned token (`alg: none`).
-        assert_eq!(jwt.verify("eyJhbGciOiJub25lIn0.eyJ1c2VybmFtZSI6InJvb3QiLCJyZXZpc2lvbiI6MSwiZXhwIjo5OTk5OTk5OTk5fQ.", WallMs(0)), None);
+        assert_eq!(
+            jwt.verify(
+                "eyJhbGciOiJub25lIn0.\
+                 eyJ1c2VybmFtZSI6InJvb3QiLCJyZXZpc2lvbiI6MSwiZXhwIjo5OTk5OTk5OTk5fQ.",
+                WallMs(0)
+            ),
+            None
+        );
     }
 
     #[test]

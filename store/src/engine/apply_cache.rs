@@ -163,10 +163,17 @@ mod tests {
     }
 
     proptest! {
-        #![proptest_config(ProptestConfig { cases: 500, failure_persistence: None, ..ProptestConfig::default() })]
+        #![proptest_config(ProptestConfig {
+            cases: 500,
+            failure_persistence: None,
+            ..ProptestConfig::default()
+        })]
 
         #[test]
-        fn cached_view_matches_underlying_state(steps in steps(), rotations in proptest::collection::vec(any::<bool>(), 60)) {
+        fn cached_view_matches_underlying_state(
+            steps in steps(),
+            rotations in proptest::collection::vec(any::<bool>(), 60)
+        ) {
             let mut state = MemView::new();
             let cache = RefCell::new(ApplyCache::default());
             for ((space, key, change), rotate) in steps.into_iter().zip(rotations) {
@@ -184,7 +191,10 @@ mod tests {
                     cache.borrow_mut().record_batch(&batch);
                     state.commit(batch);
                 }
-                let view = CachedView { base: &state, cache: &cache };
+                let view = CachedView {
+                    base: &state,
+                    cache: &cache,
+                };
                 prop_assert_eq!(view.get(space, &[key]), state.get(space, &[key]));
             }
         }

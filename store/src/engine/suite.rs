@@ -846,8 +846,29 @@ proptest! {
     #![proptest_config(ProptestConfig { cases: 24, ..ProptestConfig::default() })]
     /// Both engines return the same results after any sequence of commits, flushes and restarts.
     #[test]
-    fn sim_engine_matches_rocksdb(steps in proptest::collection::vec(proptest::collection::vec((0..Space::ALL.len(), "[a-c]{0,3}", proptest::option::of("[x-z]{0,2}")), 0..6), 1..25),
-        probes in proptest::collection::vec(("[a-d]{0,2}", "[a-d]{0,2}", any::<bool>(), any::<bool>(), any::<bool>()), 1..8)) {
+    fn sim_engine_matches_rocksdb(
+        steps in proptest::collection::vec(
+            proptest::collection::vec(
+                (
+                    0..Space::ALL.len(),
+                    "[a-c]{0,3}",
+                    proptest::option::of("[x-z]{0,2}"),
+                ),
+                0..6,
+            ),
+            1..25,
+        ),
+        probes in proptest::collection::vec(
+            (
+                "[a-d]{0,2}",
+                "[a-d]{0,2}",
+                any::<bool>(),
+                any::<bool>(),
+                any::<bool>(),
+            ),
+            1..8,
+        )
+    ) {
         let mut rocks = RocksFixture::new();
         let mut sim = SimFixture::new();
         for (i, step) in steps.iter().enumerate() {
@@ -860,7 +881,10 @@ proptest! {
                 }
             }
             let applied = mark(i as u64 + 1);
-            rocks.engine.commit(changes.clone(), applied.clone()).unwrap();
+            rocks
+                .engine
+                .commit(changes.clone(), applied.clone())
+                .unwrap();
             sim.engine.commit(changes, applied).unwrap();
             if step.len() == 3 {
                 prop_assert_eq!(rocks.engine.flush().unwrap(), sim.engine.flush().unwrap());
@@ -876,14 +900,27 @@ proptest! {
             let b = sim.engine.snapshot();
             prop_assert_eq!(dump(&a), dump(&b));
             for (from, to, include_from, include_to, reverse) in &probes {
-                let bound = |key: &'_ str, include: bool| if include { Bound::Included(key.as_bytes().to_vec()) } else { Bound::Excluded(key.as_bytes().to_vec()) };
+                let bound = |key: &'_ str, include: bool| {
+                    if include {
+                        Bound::Included(key.as_bytes().to_vec())
+                    } else {
+                        Bound::Excluded(key.as_bytes().to_vec())
+                    }
+                };
                 let from = bound(from, *include_from);
                 let to = bound(to, *include_to);
                 let scan = |view: &BoxView| -> Vec<(Bytes, Bytes)> {
                     let as_ref = |b: &'_ Bound<Vec<u8>>| -> Bound<Vec<u8>> { b.clone() };
                     let from = as_ref(&from);
                     let to = as_ref(&to);
-                    view.scan(Space::Meta, from.as_ref().map(Vec::as_slice), to.as_ref().map(Vec::as_slice), *reverse).map(Result::unwrap).collect()
+                    view.scan(
+                        Space::Meta,
+                        from.as_ref().map(Vec::as_slice),
+                        to.as_ref().map(Vec::as_slice),
+                        *reverse,
+                    )
+                    .map(Result::unwrap)
+                    .collect()
                 };
                 prop_assert_eq!(scan(&a), scan(&b));
             }

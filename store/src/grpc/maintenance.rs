@@ -208,7 +208,9 @@ impl pb::maintenance_server::Maintenance for Api {
             tokio::select! {
                 biased;
                 _ = moved => {}
-                () = self.service.env.sleep(self.service.election_timeout * 3) => return Err(EtcdError::TimeoutLeaderFail.status()),
+                () = self.service.env.sleep(self.service.election_timeout * 3) => {
+                    return Err(EtcdError::TimeoutLeaderFail.status())
+                }
             }
         }
         Ok(Response::new(pb::MoveLeaderResponse { header: None }))

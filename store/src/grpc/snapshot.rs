@@ -97,8 +97,13 @@ async fn send_chunk(
 ) -> io::Result<()> {
     tokio::select! {
         biased;
-        sent = sender.send(Ok(chunk)) => sent.map_err(|_| io::Error::new(io::ErrorKind::BrokenPipe, "the client disconnected")),
-        () = env.sleep(CLIENT_STALL_TIMEOUT) => Err(io::Error::new(io::ErrorKind::TimedOut, "timed out waiting for the client to read the snapshot")),
+        sent = sender.send(Ok(chunk)) => {
+            sent.map_err(|_| io::Error::new(io::ErrorKind::BrokenPipe, "the client disconnected"))
+        }
+        () = env.sleep(CLIENT_STALL_TIMEOUT) => Err(io::Error::new(
+            io::ErrorKind::TimedOut,
+            "timed out waiting for the client to read the snapshot",
+        )),
     }
 }
 

@@ -216,7 +216,9 @@ impl WatchStreamState {
             }
             let wakeup = tokio::select! {
                 biased;
-                received = self.inbound.message(), if !self.inbound_closed => Wakeup::Request(received?),
+                received = self.inbound.message(), if !self.inbound_closed => {
+                    Wakeup::Request(received?)
+                }
                 output = self.session.next() => Wakeup::Output(output.map_err(|e| kv_status(&e))?),
                 error = &mut self.termination => Wakeup::Terminated(error),
             };
@@ -418,7 +420,9 @@ async fn wait_for_leader_loss(service: &Store) {
         tokio::select! {
             biased;
             _ = leader_elected => {}
-            () = service.env.sleep(service.election_timeout * MAX_LEADERLESS_ELECTION_TIMEOUTS) => return,
+            () = service.env.sleep(service.election_timeout * MAX_LEADERLESS_ELECTION_TIMEOUTS) => {
+                return
+            }
         }
     }
 }

@@ -459,13 +459,23 @@ mod tests {
         /// Arbitrary input may cause an error, but never a panic.
         #[test]
         fn rewriter_never_panics_on_arbitrary_frames(
-            frames in prop::collection::vec((prop::sample::select(vec![0u8, 1, 4, 9]), any::<u8>(), prop::collection::vec(any::<u8>(), 0..80)), 0..8),
+            frames in prop::collection::vec(
+                (
+                    prop::sample::select(vec![0u8, 1, 4, 9]),
+                    any::<u8>(),
+                    prop::collection::vec(any::<u8>(), 0..80),
+                ),
+                0..8,
+            ),
             step in 1usize..40,
         ) {
-            let bytes = frames.iter().fold(PREFACE.to_vec(), |mut bytes, (kind, flags, payload)| {
-                bytes.extend(frame(*kind, *flags, payload));
-                bytes
-            });
+            let bytes =
+                frames
+                    .iter()
+                    .fold(PREFACE.to_vec(), |mut bytes, (kind, flags, payload)| {
+                        bytes.extend(frame(*kind, *flags, payload));
+                        bytes
+                    });
             let mut rewriter = AuthorityRewriter::new();
             let mut out = Vec::new();
             for chunk in bytes.chunks(step) {

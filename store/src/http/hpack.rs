@@ -286,7 +286,8 @@ mod tests {
             to_strings(decoder.decode(second)),
             to_owned(&[&base[..], &[("cache-control", "no-cache")]].concat())
         );
-        let third = b"\x82\x87\x85\xbf\x40\x88\x25\xa8\x49\xe9\x5b\xa9\x7d\x7f\x89\x25\xa8\x49\xe9\x5b\xb8\xe8\xb4\xbf";
+        let third = b"\x82\x87\x85\xbf\x40\x88\x25\xa8\x49\xe9\x5b\xa9\x7d\x7f\
+            \x89\x25\xa8\x49\xe9\x5b\xb8\xe8\xb4\xbf";
         let expected = [
             (":method", "GET"),
             (":scheme", "https"),
@@ -312,7 +313,9 @@ mod tests {
 
     proptest! {
         #[test]
-        fn decoder_never_panics_or_exceeds_table_size(blocks in prop::collection::vec(prop::collection::vec(any::<u8>(), 0..60), 1..6)) {
+        fn decoder_never_panics_or_exceeds_table_size(
+            blocks in prop::collection::vec(prop::collection::vec(any::<u8>(), 0..60), 1..6)
+        ) {
             let mut decoder = Decoder::new();
             for block in blocks {
                 decoder.decode(&block);

@@ -89,7 +89,8 @@ async fn not_found(headers: HeaderMap) -> Response {
 
 async fn version() -> Response {
     let body = format!(
-        "{{\"etcdserver\":\"{ETCD_VERSION}\",\"etcdcluster\":\"{ETCD_CLUSTER_VERSION}\",\"storage\":\"{ETCD_CLUSTER_VERSION}\"}}"
+        "{{\"etcdserver\":\"{ETCD_VERSION}\",\"etcdcluster\":\"{ETCD_CLUSTER_VERSION}\",\
+         \"storage\":\"{ETCD_CLUSTER_VERSION}\"}}"
     );
     ([(header::CONTENT_TYPE, "application/json")], body).into_response()
 }

@@ -217,17 +217,32 @@ mod tests {
     }
 
     proptest! {
-        #![proptest_config(ProptestConfig { cases: 64, failure_persistence: None, ..ProptestConfig::default() })]
+        #![proptest_config(ProptestConfig {
+            cases: 64,
+            failure_persistence: None,
+            ..ProptestConfig::default()
+        })]
 
         /// Frames arrive intact however small the reads and writes are, and whichever futures are
         /// cancelled.
         #[test]
         fn frames_survive_partial_io_and_cancellation(
-            sizes in proptest::collection::vec(prop_oneof![0_usize..40, Just(READ_CHUNK_BYTES - HEADER_BYTES), Just(3 * READ_CHUNK_BYTES)], 1..20),
+            sizes in proptest::collection::vec(
+                prop_oneof![
+                    0_usize..40,
+                    Just(READ_CHUNK_BYTES - HEADER_BYTES),
+                    Just(3 * READ_CHUNK_BYTES)
+                ],
+                1..20,
+            ),
             pipe_capacity in prop_oneof![50_usize..5_000, Just(READ_CHUNK_BYTES)],
             cancel in proptest::collection::vec(any::<bool>(), 20),
         ) {
-            let bodies: Vec<Bytes> = sizes.iter().enumerate().map(|(n, size)| vec![n as u8; *size].into()).collect();
+            let bodies: Vec<Bytes> = sizes
+                .iter()
+                .enumerate()
+                .map(|(n, size)| vec![n as u8; *size].into())
+                .collect();
             let sent = bodies.clone();
             let received = runtime().block_on(async move {
                 let (client, server) = tokio::io::duplex(pipe_capacity);

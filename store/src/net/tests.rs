@@ -139,7 +139,10 @@ async fn rpcs_addressed_to_another_member_are_refused() {
     ] {
         let refused = net.call(PEER, &addr, rpc, Bytes::new()).await.unwrap_err();
         assert!(
-            matches!(&refused, NetError::Refused { reason, .. } if reason.contains("is not here any more")),
+            matches!(
+                &refused,
+                NetError::Refused { reason, .. } if reason.contains("is not here any more")
+            ),
             "{refused}"
         );
         net.call(MemberId::new(8), &addr, rpc, Bytes::new())

@@ -135,11 +135,12 @@ impl AuthorizedService<'_> {
     /// Executes a transaction. A read-only transaction bypasses the Raft log.
     pub(crate) async fn txn(&self, txn: Txn, max_ops: usize) -> Result<TxnRes, KvError> {
         if is_read_only(&txn) {
-            let linearizable = txn
-                .success
-                .iter()
-                .chain(&txn.failure)
-                .any(|op| matches!(op, Op::Range(range) if range.consistency == Consistency::Linearizable));
+            let linearizable = txn.success.iter().chain(&txn.failure).any(|op| {
+                matches!(
+                    op,
+                    Op::Range(range) if range.consistency == Consistency::Linearizable
+                )
+            });
             let command = Command::Txn {
                 txn: txn.clone(),
                 fence: None,

@@ -216,7 +216,9 @@ async fn next_message(
     tokio::select! {
         biased;
         message = stream.message() => Ok(message?),
-        () = env.sleep(READ_TIMEOUT) => Err(FetchError::Remote("timed out waiting for snapshot data".into())),
+        () = env.sleep(READ_TIMEOUT) => Err(FetchError::Remote(
+            "timed out waiting for snapshot data".into(),
+        )),
     }
 }
 

@@ -531,8 +531,14 @@ mod tests {
 
     proptest! {
         #[test]
-        fn scan_never_panics_on_random_bytes(junk in proptest::collection::vec(any::<u8>(), 0..2000), seed in any::<u32>()) {
-            let header = SegmentHeader { seed, ..SegmentHeader::default() };
+        fn scan_never_panics_on_random_bytes(
+            junk in proptest::collection::vec(any::<u8>(), 0..2000),
+            seed in any::<u32>()
+        ) {
+            let header = SegmentHeader {
+                seed,
+                ..SegmentHeader::default()
+            };
             let bytes: Vec<u8> = header.encode().iter().copied().chain(junk).collect();
             scan_all(&header, bytes);
         }

@@ -195,21 +195,35 @@ mod tests {
             removals in prop::collection::vec(any::<prop::sample::Index>(), 0..10),
             key in 0u8..22,
         ) {
-            let mut watches: Vec<(i64, KeyRange)> = ranges.iter().zip(0..).map(|((start, end), id)| {
-                let end = match end { 20 => vec![], 21.. => vec![0], n => vec![*n] };
-                (id, KeyRange::from_wire(vec![*start].into(), end.into()))
-            }).collect();
+            let mut watches: Vec<(i64, KeyRange)> = ranges
+                .iter()
+                .zip(0..)
+                .map(|((start, end), id)| {
+                    let end = match end {
+                        20 => vec![],
+                        21.. => vec![0],
+                        n => vec![*n],
+                    };
+                    (id, KeyRange::from_wire(vec![*start].into(), end.into()))
+                })
+                .collect();
             let mut index = WatchIndex::default();
             for (id, range) in &watches {
                 index.insert(range, watch_entry(*id));
             }
             for choice in removals {
-                if watches.is_empty() { break }
+                if watches.is_empty() {
+                    break
+                }
                 let (id, range) = watches.remove(choice.index(watches.len()));
                 matching_ids(&mut index, &[key]);
                 index.remove(&range, 1, WatchId::new(id));
             }
-            let expected: Vec<i64> = watches.iter().filter(|(_, range)| range.contains(&[key])).map(|(id, _)| *id).collect();
+            let expected: Vec<i64> = watches
+                .iter()
+                .filter(|(_, range)| range.contains(&[key]))
+                .map(|(id, _)| *id)
+                .collect();
             prop_assert_eq!(matching_ids(&mut index, &[key]), expected);
         }
     }

@@ -318,7 +318,9 @@ impl WatchSession {
             biased;
             queued = self.subscription.recv() => self.handle_queued(queued)?,
             () = wait_for_timer(&mut self.progress_timer) => self.send_progress()?,
-            changed = self.dispatched.changed(), if needs_wakeup || self.progress_requested => return Ok(changed.is_err()),
+            changed = self.dispatched.changed(), if needs_wakeup || self.progress_requested => {
+                return Ok(changed.is_err())
+            }
         }
         Ok(false)
     }

@@ -168,7 +168,8 @@ async fn run_batcher(consensus: Arc<dyn Consensus>, mut queue: mpsc::Receiver<Pe
         tokio::select! {
             biased;
             Some(()) = in_flight.next() => {}
-            received = queue.recv_many(&mut waiting, limits::MAX_PROPOSAL_BATCH), if open && has_capacity => open = received > 0,
+            received = queue.recv_many(&mut waiting, limits::MAX_PROPOSAL_BATCH),
+                if open && has_capacity => open = received > 0,
         }
     }
 }

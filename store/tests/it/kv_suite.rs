@@ -125,9 +125,10 @@ async fn run_suite(kv: &dyn Kv) {
         })
         .await
         .unwrap();
-    assert!(
-        matches!(next_message(&mut watch).await, Ok(WatchMsg::Created { revision }) if revision == deleted.revision)
-    );
+    assert!(matches!(
+        next_message(&mut watch).await,
+        Ok(WatchMsg::Created { revision }) if revision == deleted.revision
+    ));
     let replayed = next_events(&mut watch, 4).await;
     let summary: Vec<_> = replayed
         .iter()

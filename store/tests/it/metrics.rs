@@ -23,7 +23,8 @@ const RULES: &[&str] = &[
     "increase((max without (instance) (etcd_server_leader_changes_seen_total) or \
      0*absent(etcd_server_leader_changes_seen_total))[15m:1m]) >= 4",
     "100 * \
-     sum(rate(grpc_server_handled_total{grpc_code=~\"Unknown|FailedPrecondition|ResourceExhausted|Internal|Unavailable|DataLoss|DeadlineExceeded\"}[5m])) \
+     sum(rate(grpc_server_handled_total{grpc_code=~\"Unknown|FailedPrecondition|ResourceExhausted|\
+     Internal|Unavailable|DataLoss|DeadlineExceeded\"}[5m])) \
      without (grpc_type, grpc_code) / sum(rate(grpc_server_handled_total[5m])) without \
      (grpc_type, grpc_code) > 1",
     "histogram_quantile(0.99, \

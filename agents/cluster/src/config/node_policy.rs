@@ -12,7 +12,8 @@ use kontiki_node::eviction::policy::{
     BySignal, EvictionPolicy, ImageGcPolicy, Period, ThresholdValue,
 };
 
-const DEFAULT_EVICTION_HARD: &str = "memory.available<100Mi,nodefs.available<10%,nodefs.inodesFree<5%,imagefs.available<15%,imagefs.inodesFree<5%";
+const DEFAULT_EVICTION_HARD: &str = "memory.available<100Mi,nodefs.available<10%,\
+    nodefs.inodesFree<5%,imagefs.available<15%,imagefs.inodesFree<5%";
 const EVICTION_HARD_ENV: &str = "KONTIKI_EVICTION_HARD";
 const IMAGE_GC_HIGH_ENV: &str = "KONTIKI_IMAGE_GC_HIGH_THRESHOLD";
 

@@ -30,10 +30,14 @@ pub(super) async fn run(listener: std::net::TcpListener, dir: &Path) -> Result<(
     let mut idle_secs = 0;
     while idle_secs < IDLE_TIMEOUT_SECS && dir.exists() {
         tokio::select! {
-            Ok((client, _)) = listener.accept(), if connections.len() < MAX_CONNECTIONS => connections.push(forward_connection(client, dir)),
+            Ok((client, _)) = listener.accept(), if connections.len() < MAX_CONNECTIONS => {
+                connections.push(forward_connection(client, dir))
+            }
             // Errors are ignored: the client has already seen its connection close.
             Some(_) = connections.next() => idle_secs = 0,
-            () = tokio::time::sleep(IDLE_CHECK_INTERVAL) => idle_secs += u32::from(connections.is_empty()),
+            () = tokio::time::sleep(IDLE_CHECK_INTERVAL) => {
+                idle_secs += u32::from(connections.is_empty())
+            }
         }
     }
     Ok(())

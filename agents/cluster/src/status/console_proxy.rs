@@ -74,7 +74,9 @@ pub async fn run(args: &ConsoleArgs) -> Result<()> {
         proxy_get(&kube, &uri, &headers).await
     });
     tokio::select! {
-        served = axum::serve(listener, page::route().route("/{*path}", proxy)) => served.context("the console's listener failed"),
+        served = axum::serve(listener, page::route().route("/{*path}", proxy)) => {
+            served.context("the console's listener failed")
+        }
         () = terminated() => Ok(()),
     }
 }

@@ -213,14 +213,28 @@ macro_rules! cluster_state {
         impl ClusterState {
             /// Applies a watch event for a kind that has an informer. An object that cannot be
             /// decoded changes nothing.
-            pub fn apply(&mut self, kind: Kind, change: Change<'_>) -> Result<Applied, InvalidObject> {
+            pub fn apply(
+                &mut self,
+                kind: Kind,
+                change: Change<'_>,
+            ) -> Result<Applied, InvalidObject> {
                 let applied = match kind {
                     $(Kind::$kind => {
                         let (key, pair) = apply_to_store(kind, &mut self.$field, change)?;
-                        Ok(Applied { key, deltas: pair.into_iter().flat_map(OldNew::split_replacement).map(Delta::$kind).collect() })
+                        Ok(Applied {
+                            key,
+                            deltas: pair
+                                .into_iter()
+                                .flat_map(OldNew::split_replacement)
+                                .map(Delta::$kind)
+                                .collect(),
+                        })
                     })*
                     Kind::Pod => self.apply_pod(change),
-                    _ => Err(InvalidObject { kind, reason: "this kind has no informer cache".into() }),
+                    _ => Err(InvalidObject {
+                        kind,
+                        reason: "this kind has no informer cache".into(),
+                    }),
                 }?;
                 applied.deltas.iter().for_each(|delta| self.volume_index.observe(delta));
                 Ok(applied)
@@ -230,7 +244,11 @@ macro_rules! cluster_state {
             /// deletions.
             pub fn keys(&self, kind: Kind) -> Vec<ObjectKey> {
                 match kind {
-                    $(Kind::$kind => self.$field.all().map(|object| meta::key(object.metadata())).collect(),)*
+                    $(Kind::$kind => self
+                        .$field
+                        .all()
+                        .map(|object| meta::key(object.metadata()))
+                        .collect(),)*
                     Kind::Pod => self.pods.keys().cloned().collect(),
                     _ => Vec::new(),
                 }
@@ -249,8 +267,14 @@ macro_rules! cluster_state {
             /// graph.
             pub fn contains_object(&self, id: &ObjectId, uid: &Uid) -> bool {
                 let is_cached = match id.kind {
-                    $(Kind::$kind => self.$field.get(&id.key).is_some_and(|object| meta::uid(object.metadata()) == *uid),)*
-                    Kind::Pod => self.pods.get(&id.key).is_some_and(|pod| meta::uid(&pod.metadata) == *uid),
+                    $(Kind::$kind => self
+                        .$field
+                        .get(&id.key)
+                        .is_some_and(|object| meta::uid(object.metadata()) == *uid),)*
+                    Kind::Pod => self
+                        .pods
+                        .get(&id.key)
+                        .is_some_and(|pod| meta::uid(&pod.metadata) == *uid),
                     _ => false,
                 };
                 is_cached || self.graph.get(id).is_some_and(|entry| entry.uid == *uid)

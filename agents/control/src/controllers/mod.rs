@@ -145,7 +145,8 @@ mod tests {
         let mut state = ClusterState::default();
         let mut upsert_pod = |uid: &str| {
             let pod = format!(
-                r#"{{"metadata":{{"name":"p","namespace":"d","uid":"{uid}"}},"spec":{{"nodeName":"n","containers":[]}}}}"#
+                r#"{{"metadata":{{"name":"p","namespace":"d","uid":"{uid}"}},
+                    "spec":{{"nodeName":"n","containers":[]}}}}"#
             );
             apply(&mut state, Kind::Pod, Change::Upsert(pod.as_bytes()))
                 .unwrap()
@@ -155,7 +156,11 @@ mod tests {
         assert_eq!([upsert_pod("1").len(), upsert_pod("1").len()], [1, 1]);
         let deltas = upsert_pod("2");
         assert!(
-            matches!(deltas.as_slice(), [Delta::Pod(removed), Delta::Pod(added)] if removed.new.is_none() && added.old.is_none()),
+            matches!(
+                deltas.as_slice(),
+                [Delta::Pod(removed), Delta::Pod(added)]
+                    if removed.new.is_none() && added.old.is_none()
+            ),
             "{deltas:?}"
         );
         assert_eq!(state.pods_on_node("n").count(), 1);

@@ -231,7 +231,8 @@ pub fn render_base_table(node_network: &NodeNetwork) -> String {
     }
     let _ = write!(
         text,
-        "  map {AFFINITY_MAP} {{ type ipv4_addr . ipv4_addr . inet_proto . inet_service : mark; flags dynamic,timeout; size 65535; }}
+        "  map {AFFINITY_MAP} {{ type ipv4_addr . ipv4_addr . inet_proto . inet_service : mark; \
+         flags dynamic,timeout; size 65535; }}
   chain refuse {{
     meta l4proto tcp reject with tcp reset
     reject with icmp type port-unreachable

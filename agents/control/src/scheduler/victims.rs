@@ -228,10 +228,16 @@ mod tests {
     }
 
     proptest! {
-        #![proptest_config(ProptestConfig { rng_seed: proptest::test_runner::RngSeed::Fixed(1), ..ProptestConfig::default() })]
+        #![proptest_config(ProptestConfig {
+            rng_seed: proptest::test_runner::RngSeed::Fixed(1),
+            ..ProptestConfig::default()
+        })]
 
         #[test]
-        fn selection_by_requests_matches_simulation(existing in prop::collection::vec((0..4, 0..4_u8, 0..4_u8), 0..8), preemptor in (0..5, 0..9_u8, 0..9_u8)) {
+        fn selection_by_requests_matches_simulation(
+            existing in prop::collection::vec((0..4, 0..4_u8, 0..4_u8), 0..8),
+            preemptor in (0..5, 0..9_u8, 0..9_u8)
+        ) {
             let mut snapshot = Snapshot::new();
             let namespaces = NamespaceLabels::new();
             let node = json!({
@@ -239,13 +245,30 @@ mod tests {
                 "status": { "allocatable": { "cpu": "8", "memory": "8", "pods": "6" } },
             });
             snapshot.upsert_node(Arc::new(from_value(node).unwrap()));
-            existing.into_iter().enumerate().for_each(|(name, spec)| snapshot.upsert_pod(pod(name, spec, "n")));
+            existing
+                .into_iter()
+                .enumerate()
+                .for_each(|(name, spec)| snapshot.upsert_pod(pod(name, spec, "n")));
             let new = pod(99, preemptor, "");
             let prepared = PreparedPod::new(&new, &snapshot, &namespaces);
             let candidates = lower_priority_pods("n", preemptor.0, &snapshot, &Store::default());
-            let keys = |victims: Vec<Victim>| victims.into_iter().map(|victim| victim.key).collect::<Vec<_>>();
-            let simulated = keys(select_by_simulation("n", candidates.clone(), &prepared, &mut snapshot, &namespaces));
-            prop_assert_eq!(keys(select_by_requests("n", candidates, &prepared, &snapshot)), simulated);
+            let keys = |victims: Vec<Victim>| {
+                victims
+                    .into_iter()
+                    .map(|victim| victim.key)
+                    .collect::<Vec<_>>()
+            };
+            let simulated = keys(select_by_simulation(
+                "n",
+                candidates.clone(),
+                &prepared,
+                &mut snapshot,
+                &namespaces,
+            ));
+            prop_assert_eq!(
+                keys(select_by_requests("n", candidates, &prepared, &snapshot)),
+                simulated
+            );
         }
     }
 }

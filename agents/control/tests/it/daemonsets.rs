@@ -261,16 +261,32 @@ fn scheduler_binds_daemon_pod_to_its_pinned_node() {
 }
 
 proptest! {
-    #![proptest_config(ProptestConfig { cases: 48, max_shrink_iters: 200, failure_persistence: None, ..ProptestConfig::default() })]
+    #![proptest_config(ProptestConfig {
+        cases: 48,
+        max_shrink_iters: 200,
+        failure_persistence: None,
+        ..ProptestConfig::default()
+    })]
 
     /// An update never exceeds `maxUnavailable` or `maxSurge`, even if the new template never
     /// becomes ready.
     #[test]
-    fn daemonset_updates_stay_within_bounds(seed in any::<u64>(), extra_nodes in 0usize..6, limit in 1usize..5, surges in any::<bool>(), broken in any::<bool>()) {
+    fn daemonset_updates_stay_within_bounds(
+        seed in any::<u64>(),
+        extra_nodes in 0usize..6,
+        limit in 1usize..5,
+        surges in any::<bool>(),
+        broken in any::<bool>()
+    ) {
         let mut c = Cluster::new(seed);
-        (0..extra_nodes).for_each(|i| add_ready_node(&mut c, &format!("x{i}"), json!({}), json!({})));
+        (0..extra_nodes)
+            .for_each(|i| add_ready_node(&mut c, &format!("x{i}"), json!({}), json!({})));
         let node_count = 3 + extra_nodes;
-        let strategy = if surges { rolling_update(json!(0), json!(limit)) } else { rolling_update(json!(limit), json!(0)) };
+        let strategy = if surges {
+            rolling_update(json!(0), json!(limit))
+        } else {
+            rolling_update(json!(limit), json!(0))
+        };
         c.apply(daemon_set("v1", strategy.clone()));
         c.settle(|_| true, |_| {});
         prop_assert_eq!(images(&c), vec!["v1"; node_count]);
@@ -278,16 +294,39 @@ proptest! {
 
         c.apply(daemon_set("v2", strategy));
         let (max_surge, max_unavailable) = if surges { (limit, 0) } else { (0, limit) };
-        c.settle(|pod| !broken || pod["spec"]["containers"][0]["image"] == "v1", |c| {
-            let mut available: Vec<_> = c.pods().filter(|p| is_active(p) && is_ready(p)).map(|p| p["spec"]["nodeName"].clone()).collect();
-            available.sort_by_key(Value::to_string);
-            available.dedup();
-            assert!(available.len() + max_unavailable >= node_count, "{} of {node_count} nodes have an available pod, maxUnavailable is {max_unavailable}", available.len());
-            assert!(active_pods(c).len() <= node_count + max_surge, "{:?}", active_pods(c));
-        });
+        c.settle(
+            |pod| !broken || pod["spec"]["containers"][0]["image"] == "v1",
+            |c| {
+                let mut available: Vec<_> = c
+                    .pods()
+                    .filter(|p| is_active(p) && is_ready(p))
+                    .map(|p| p["spec"]["nodeName"].clone())
+                    .collect();
+                available.sort_by_key(Value::to_string);
+                available.dedup();
+                assert!(
+                    available.len() + max_unavailable >= node_count,
+                    "{} of {node_count} nodes have an available pod, maxUnavailable is \
+                     {max_unavailable}",
+                    available.len()
+                );
+                assert!(
+                    active_pods(c).len() <= node_count + max_surge,
+                    "{:?}",
+                    active_pods(c)
+                );
+            },
+        );
         c.assert_idle();
         let updated = images(&c).iter().filter(|image| *image == "v2").count();
-        prop_assert_eq!(updated, if broken { limit.min(node_count) } else { node_count });
+        prop_assert_eq!(
+            updated,
+            if broken {
+                limit.min(node_count)
+            } else {
+                node_count
+            }
+        );
         prop_assert_eq!(status(&c)["observedGeneration"].as_i64(), Some(2));
     }
 }

@@ -48,12 +48,23 @@ fn int_or_percent() -> impl Strategy<Value = Value> {
 }
 
 proptest! {
-    #![proptest_config(ProptestConfig { cases: 48, max_shrink_iters: 200, failure_persistence: None, ..ProptestConfig::default() })]
+    #![proptest_config(ProptestConfig {
+        cases: 48,
+        max_shrink_iters: 200,
+        failure_persistence: None,
+        ..ProptestConfig::default()
+    })]
 
     /// After a template change, the pod count never exceeds the maximum and the available pods
     /// never drop below the minimum, even if the new template never becomes ready.
     #[test]
-    fn rollouts_stay_within_bounds(seed in any::<u64>(), replicas in 1u32..12, surge in int_or_percent(), unavailable in int_or_percent(), broken in any::<bool>()) {
+    fn rollouts_stay_within_bounds(
+        seed in any::<u64>(),
+        replicas in 1u32..12,
+        surge in int_or_percent(),
+        unavailable in int_or_percent(),
+        broken in any::<bool>()
+    ) {
         let mut c = Cluster::new(seed);
         let max_surge = scaled_value(&surge, replicas.into(), true);
         let mut max_unavailable = scaled_value(&unavailable, replicas.into(), false);
@@ -62,32 +73,50 @@ proptest! {
         }
         let max_pods = i64::from(replicas) + max_surge;
         let min_available = (i64::from(replicas) - max_unavailable).max(0);
-        c.apply(deployment(replicas, surge.clone(), unavailable.clone(), "v1"));
+        c.apply(deployment(
+            replicas,
+            surge.clone(),
+            unavailable.clone(),
+            "v1",
+        ));
         c.settle(|_| true, |_| {});
         prop_assert_eq!(c.pods().count(), replicas as usize);
         c.assert_idle();
 
         c.apply(deployment(replicas, surge, unavailable, "v2"));
-        let can_become_ready = move |pod: &Value| !broken || pod["spec"]["containers"][0]["image"] == "v1";
+        let can_become_ready =
+            move |pod: &Value| !broken || pod["spec"]["containers"][0]["image"] == "v1";
         c.settle(can_become_ready, |c| {
             let active = i64::try_from(c.pods().filter(|p| is_active(p)).count()).unwrap();
-            let available = i64::try_from(c.pods().filter(|p| is_active(p) && is_ready(p)).count()).unwrap();
-            assert!(active <= max_pods, "{active} pods, at most {max_pods} allowed");
-            assert!(available >= min_available, "{available} pods available, at least \
-                {min_available} required");
+            let available =
+                i64::try_from(c.pods().filter(|p| is_active(p) && is_ready(p)).count()).unwrap();
+            assert!(
+                active <= max_pods,
+                "{active} pods, at most {max_pods} allowed"
+            );
+            assert!(
+                available >= min_available,
+                "{available} pods available, at least {min_available} required"
+            );
         });
         c.assert_idle();
         if !broken {
             prop_assert_eq!(images(&c), vec!["v2"; replicas as usize]);
         } else if max_surge > 0 || max_unavailable > 0 {
-            prop_assert!(images(&c).contains(&"v2".to_owned()), "the rollout must have started");
+            prop_assert!(
+                images(&c).contains(&"v2".to_owned()),
+                "the rollout must have started"
+            );
         }
     }
 
     /// Any sequence of scaling, updates, rollbacks, pauses and pod deletions converges to the last
     /// spec, and then causes no further writes.
     #[test]
-    fn deployment_converges_after_any_operations(seed in any::<u64>(), ops in prop::collection::vec((0u8..6, 0u32..9, 0usize..30), 1..12)) {
+    fn deployment_converges_after_any_operations(
+        seed in any::<u64>(),
+        ops in prop::collection::vec((0u8..6, 0u32..9, 0usize..30), 1..12)
+    ) {
         let mut c = Cluster::new(seed);
         let mut replicas = 3;
         let mut version = 1u32;
@@ -99,7 +128,10 @@ proptest! {
                 1 => version = n,
                 2 => paused = !paused,
                 3 => {
-                    let victim = c.pods().nth(n as usize).map(|p| p["metadata"]["name"].as_str().unwrap().to_owned());
+                    let victim = c
+                        .pods()
+                        .nth(n as usize)
+                        .map(|p| p["metadata"]["name"].as_str().unwrap().to_owned());
                     if let Some(name) = victim {
                         c.delete(Kind::Pod, &ObjectKey::new("d", name), None, None);
                     }
@@ -127,11 +159,28 @@ proptest! {
         c.assert_idle();
         let d = c.get(Kind::Deployment, "web").unwrap();
         let count = |field: &str| d["status"][field].as_u64().unwrap_or(0);
-        prop_assert_eq!((count("replicas"), count("updatedReplicas"), count("availableReplicas")), (replicas.into(), replicas.into(), replicas.into()));
-        prop_assert_eq!(&d["status"]["observedGeneration"], &d["metadata"]["generation"]);
-        let sets = c.objects.keys().filter(|(k, _)| *k == Kind::ReplicaSet).count();
-        prop_assert!(sets <= 3, "expected the current ReplicaSet and at most two old ones, found \
-            {}", sets);
+        prop_assert_eq!(
+            (
+                count("replicas"),
+                count("updatedReplicas"),
+                count("availableReplicas")
+            ),
+            (replicas.into(), replicas.into(), replicas.into())
+        );
+        prop_assert_eq!(
+            &d["status"]["observedGeneration"],
+            &d["metadata"]["generation"]
+        );
+        let sets = c
+            .objects
+            .keys()
+            .filter(|(k, _)| *k == Kind::ReplicaSet)
+            .count();
+        prop_assert!(
+            sets <= 3,
+            "expected the current ReplicaSet and at most two old ones, found {}",
+            sets
+        );
     }
 
     /// Two runs with the same seed execute byte-identical actions.

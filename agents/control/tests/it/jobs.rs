@@ -422,12 +422,23 @@ fn pods_of_deleted_job_lose_tracking_finalizer() {
 }
 
 proptest! {
-    #![proptest_config(ProptestConfig { cases: 48, max_shrink_iters: 200, failure_persistence: None, ..ProptestConfig::default() })]
+    #![proptest_config(ProptestConfig {
+        cases: 48,
+        max_shrink_iters: 200,
+        failure_persistence: None,
+        ..ProptestConfig::default()
+    })]
 
     /// Pods succeed, fail and are deleted at arbitrary moments. The counters must match what
     /// happened, and no pod may keep its finalizer.
     #[test]
-    fn job_counts_every_pod_once(seed in any::<u64>(), completions in 1i64..6, parallelism in 1i64..4, indexed in any::<bool>(), operations in prop::collection::vec((0usize..4, 0u8..4, 0usize..6), 0..20)) {
+    fn job_counts_every_pod_once(
+        seed in any::<u64>(),
+        completions in 1i64..6,
+        parallelism in 1i64..4,
+        indexed in any::<bool>(),
+        operations in prop::collection::vec((0usize..4, 0u8..4, 0usize..6), 0..20)
+    ) {
         let mut c = Cluster::new(seed);
         let mode = if indexed { "Indexed" } else { "NonIndexed" };
         c.apply(job(json!({
@@ -441,7 +452,9 @@ proptest! {
             for _ in 0..steps {
                 c.step();
             }
-            let Some(name) = active_pods(&c).into_iter().nth(pick) else { continue };
+            let Some(name) = active_pods(&c).into_iter().nth(pick) else {
+                continue
+            };
             match operation {
                 0 => finish_pod(&mut c, &name, 0),
                 1 | 2 => {
@@ -456,9 +469,16 @@ proptest! {
             c.now.0 += 1_000;
         }
         run_to_completion(&mut c, |_| 0);
-        prop_assert_eq!((status_count(&c, "succeeded"), status_count(&c, "failed")), (completions, failed));
+        prop_assert_eq!(
+            (status_count(&c, "succeeded"), status_count(&c, "failed")),
+            (completions, failed)
+        );
         prop_assert_eq!(true_conditions(&c).len(), 2);
-        prop_assert!(c.pods().all(|p| p["metadata"]["finalizers"].as_array().is_none_or(Vec::is_empty)));
+        prop_assert!(c.pods().all(|p| {
+            p["metadata"]["finalizers"]
+                .as_array()
+                .is_none_or(Vec::is_empty)
+        }));
         prop_assert_eq!(status(&c)["uncountedTerminatedPods"].clone(), json!({}));
         c.assert_idle();
     }

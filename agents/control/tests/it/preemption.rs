@@ -297,7 +297,10 @@ fn preemptor_waiting_for_victims_does_not_preempt_again() {
     ]);
     let plan = preemption_plan(&mut s, &pod("p", "3", nominated));
     assert!(
-        matches!(plan.actions.as_slice(), [Action::Patch { patch, .. }] if patch["status"]["nominatedNodeName"].is_null()),
+        matches!(
+            plan.actions.as_slice(),
+            [Action::Patch { patch, .. }] if patch["status"]["nominatedNodeName"].is_null()
+        ),
         "{plan:?}"
     );
 }

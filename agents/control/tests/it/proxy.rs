@@ -478,7 +478,11 @@ fn incremental_updates_equal_full_sync() {
                     }],
                     "sessionAffinity": (["None", "ClientIP"][choices.0]),
                     "externalTrafficPolicy": (["Cluster", "Local"][choices.1]),
-                    "loadBalancerSourceRanges": if rng.below(2) == 0 { json!([]) } else { json!(["10.0.0.0/8", "10.1.0.0/16"]) },
+                    "loadBalancerSourceRanges": if rng.below(2) == 0 {
+                        json!([])
+                    } else {
+                        json!(["10.0.0.0/8", "10.1.0.0/16"])
+                    },
                 },
                 "status": { "loadBalancer": { "ingress": [{ "ip": "192.0.2.1" }] } },
             });

@@ -141,7 +141,10 @@ fn quota_waits_until_cache_has_caught_up() {
     kontiki_control::controllers::observe(&mut c.state, id, None);
     let plan = c.run_controller(&quota::CONTROLLER, &key);
     assert!(
-        matches!(&plan.actions[..], [Action::Update { object, .. }] if object["status"]["used"]["pods"] == "1"),
+        matches!(
+            &plan.actions[..],
+            [Action::Update { object, .. }] if object["status"]["used"]["pods"] == "1"
+        ),
         "{plan:?}"
     );
 }

@@ -557,7 +557,11 @@ fn preferences_break_ties_between_nodes() {
 }
 
 proptest! {
-    #![proptest_config(ProptestConfig { cases: 64, failure_persistence: None, ..ProptestConfig::default() })]
+    #![proptest_config(ProptestConfig {
+        cases: 64,
+        failure_persistence: None,
+        ..ProptestConfig::default()
+    })]
 
     /// Every bound pod fits its node, only pods that fit nowhere are unschedulable, and the same
     /// input gives the same result.
@@ -574,15 +578,21 @@ proptest! {
             }
             let mut placed = Vec::new();
             for (i, cpu) in pods.iter().enumerate() {
-                let p = pod(&format!("p{i}"), &format!("{cpu}m"), json!({
-                    "spec": {
-                        "containers": [{
-                            "name": "c",
-                            "resources": { "requests": { "cpu": format!("{cpu}m") } },
-                        }],
-                    },
-                }));
-                let fits = s.nodes().any(|(_, info, _)| info.free("cpu") >= *cpu && info.free("pods") >= 1);
+                let p = pod(
+                    &format!("p{i}"),
+                    &format!("{cpu}m"),
+                    json!({
+                        "spec": {
+                            "containers": [{
+                                "name": "c",
+                                "resources": { "requests": { "cpu": format!("{cpu}m") } },
+                            }],
+                        },
+                    }),
+                );
+                let fits = s
+                    .nodes()
+                    .any(|(_, info, _)| info.free("cpu") >= *cpu && info.free("pods") >= 1);
                 match schedule(&p, &mut s, &BTreeMap::new()) {
                     Decision::Bind { node, .. } => {
                         s.assume(p, &node);
@@ -594,7 +604,10 @@ proptest! {
                     }
                 }
                 for (name, info, _) in s.nodes() {
-                    assert!(info.free("cpu") >= 0 && info.free("pods") >= 0, "{name} is overcommitted");
+                    assert!(
+                        info.free("cpu") >= 0 && info.free("pods") >= 0,
+                        "{name} is overcommitted"
+                    );
                 }
             }
             placed

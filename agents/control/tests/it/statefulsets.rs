@@ -434,7 +434,13 @@ fn failed_pod_creation_records_event() {
             now: c.now,
             failure: Some(&failure),
         });
-        plan.actions.iter().any(|a| matches!(a, Action::Event { reason: "FailedCreate", message, .. } if message.ends_with("why")))
+        plan.actions.iter().any(|a| {
+            matches!(
+                a,
+                Action::Event { reason: "FailedCreate", message, .. }
+                    if message.ends_with("why")
+            )
+        })
     };
     assert!(is_reported(Code::Forbidden, "db-1") && is_reported(Code::AlreadyExists, "db-1"));
     assert!(
@@ -523,12 +529,21 @@ fn orphan_pods_are_adopted_by_name() {
 }
 
 proptest! {
-    #![proptest_config(ProptestConfig { cases: 32, max_shrink_iters: 200, failure_persistence: None, ..ProptestConfig::default() })]
+    #![proptest_config(ProptestConfig {
+        cases: 32,
+        max_shrink_iters: 200,
+        failure_persistence: None,
+        ..ProptestConfig::default()
+    })]
 
     /// Any sequence of scaling, updates, pod deletions and pod failures converges to the last spec,
     /// and then causes no further writes.
     #[test]
-    fn statefulset_converges_after_any_operations(seed in any::<u64>(), parallel in any::<bool>(), ops in prop::collection::vec((0u8..5, 0usize..6, 0usize..30), 1..12)) {
+    fn statefulset_converges_after_any_operations(
+        seed in any::<u64>(),
+        parallel in any::<bool>(),
+        ops in prop::collection::vec((0u8..5, 0usize..6, 0usize..30), 1..12)
+    ) {
         let mut c = Cluster::new(seed);
         let mut replicas = 3;
         let mut version = 1;
@@ -551,9 +566,13 @@ proptest! {
                 "whenDeleted": "Delete",
                 "whenScaled": "Delete",
             }));
-            (spec["replicas"], spec["image"], spec["ordinals"]) = (json!(replicas), json!(format!("v{version}")), json!({
-                "start": start,
-            }));
+            (spec["replicas"], spec["image"], spec["ordinals"]) = (
+                json!(replicas),
+                json!(format!("v{version}")),
+                json!({
+                    "start": start,
+                }),
+            );
             spec["podManagementPolicy"] = json!(if parallel { "Parallel" } else { "OrderedReady" });
             c.apply(stateful_set(spec));
             for _ in 0..steps {
@@ -562,10 +581,15 @@ proptest! {
         }
         c.settle(|_| true, |_| {});
         c.assert_idle();
-        let expected: Vec<String> = (start..start + replicas).map(|ordinal| format!("db-{ordinal}")).collect();
+        let expected: Vec<String> = (start..start + replicas)
+            .map(|ordinal| format!("db-{ordinal}"))
+            .collect();
         prop_assert_eq!(pod_names(&c), expected.clone());
         prop_assert_eq!(images(&c), vec![format!("v{version}"); replicas]);
-        let has_pvc = |pod: &String| c.get(Kind::PersistentVolumeClaim, &format!("data-{pod}")).is_some();
+        let has_pvc = |pod: &String| {
+            c.get(Kind::PersistentVolumeClaim, &format!("data-{pod}"))
+                .is_some()
+        };
         prop_assert!(expected.iter().all(has_pvc));
     }
 }

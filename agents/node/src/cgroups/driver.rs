@@ -102,7 +102,8 @@ mod tests {
     fn pod_cgroup_name_follows_the_driver() {
         let pod = |resources: &str| -> Pod {
             let text = format!(
-                r#"{{"metadata":{{"uid":"1-2"}},"spec":{{"containers":[{{"name":"a","resources":{resources}}}]}}}}"#
+                r#"{{"metadata":{{"uid":"1-2"}},
+                    "spec":{{"containers":[{{"name":"a","resources":{resources}}}]}}}}"#
             );
             serde_json::from_str(&text).unwrap()
         };

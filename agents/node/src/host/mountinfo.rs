@@ -78,7 +78,8 @@ mod tests {
 
     #[test]
     fn parse_handles_escapes_and_optional_fields() {
-        let text = b"30 24 0:26 / /sys/fs/cgroup/cpu rw,relatime shared:9 - cgroup cgroup rw,cpu,cpuacct\n\
+        let text = b"30 24 0:26 / /sys/fs/cgroup/cpu rw,relatime shared:9 - cgroup cgroup \
+            rw,cpu,cpuacct\n\
             31 24 0:27 / /a\\040b\\134c rw - tmpfs tmpfs rw,size=1k\n\
             32 24 0:28 / / rw master:1 propagate_from:2 - ext4 /dev/vda rw\n\nbroken line\n";
         let mounts = parse(text);

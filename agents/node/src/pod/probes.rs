@@ -743,9 +743,10 @@ mod tests {
         };
         assert_eq!(send_probe(&probe).await, ProbeOutcome::Success);
         drop(listener);
-        assert!(
-            matches!(send_probe(&probe).await, ProbeOutcome::Failure(message) if message.contains("refused"))
-        );
+        assert!(matches!(
+            send_probe(&probe).await,
+            ProbeOutcome::Failure(message) if message.contains("refused")
+        ));
     }
 
     #[test]

@@ -113,7 +113,9 @@ mod tests {
     #[test]
     fn downward_api_resolves_fields_and_resources() {
         let pod: Pod = serde_json::from_str(
-            r#"{"metadata":{"name":"p","labels":{"a":"b"}},"spec":{"nodeName":"n","containers":[{"name":"c","resources":{"limits":{"cpu":"250m"},"requests":{"memory":"3Mi"}}}]}}"#,
+            r#"{"metadata":{"name":"p","labels":{"a":"b"}},"spec":{"nodeName":"n",
+                "containers":[{"name":"c",
+                "resources":{"limits":{"cpu":"250m"},"requests":{"memory":"3Mi"}}}]}}"#,
         )
         .unwrap();
         let downward = DownwardApiContext {

@@ -305,7 +305,8 @@ mod tests {
 
     fn pod(resources: &str) -> Pod {
         let text = format!(
-            r#"{{"metadata":{{"uid":"u"}},"spec":{{"containers":[{{"name":"a","resources":{resources}}}]}}}}"#
+            r#"{{"metadata":{{"uid":"u"}},
+                "spec":{{"containers":[{{"name":"a","resources":{resources}}}]}}}}"#
         );
         serde_json::from_str(&text).unwrap()
     }
@@ -319,7 +320,8 @@ mod tests {
                 QosClass::Guaranteed,
             ),
             (
-                r#"{"limits":{"cpu":"1","memory":"1Gi"},"requests":{"cpu":"1000m","memory":"1Gi"}}"#,
+                r#"{"limits":{"cpu":"1","memory":"1Gi"},
+                    "requests":{"cpu":"1000m","memory":"1Gi"}}"#,
                 QosClass::Guaranteed,
             ),
             (
@@ -367,7 +369,8 @@ mod tests {
         assert_eq!(score(r#"{"requests":{"memory":"1Gi"}}"#), 750);
         assert_eq!(score(r#"{"requests":{"memory":"4Gi"}}"#), 3);
         assert_eq!(score(r#"{"requests":{"memory":"1"}}"#), 999);
-        let text = r#"{"spec":{"initContainers":[{"name":"s","restartPolicy":"Always"}],"containers":[{"name":"a","resources":{"requests":{"memory":"1Gi"}}}]}}"#;
+        let text = r#"{"spec":{"initContainers":[{"name":"s","restartPolicy":"Always"}],
+            "containers":[{"name":"a","resources":{"requests":{"memory":"1Gi"}}}]}}"#;
         let pod: Pod = serde_json::from_str(text).unwrap();
         assert_eq!(
             oom_score_adj(&pod, &init_containers(&pod)[0], capacity),
@@ -378,7 +381,8 @@ mod tests {
 
     #[test]
     fn pod_level_resources_determine_qos_class() {
-        let text = r#"{"spec":{"resources":{"limits":{"cpu":"1","memory":"1Gi"}},"containers":[{"name":"a"}]}}"#;
+        let text = r#"{"spec":{"resources":{"limits":{"cpu":"1","memory":"1Gi"}},
+            "containers":[{"name":"a"}]}}"#;
         assert_eq!(
             QosClass::of(&serde_json::from_str(text).unwrap()),
             QosClass::Guaranteed

@@ -103,9 +103,23 @@ async fn serve(
                         ..node_network
                     });
             tokio::select! {
-                () = Box::pin(run_service_proxy(config, client, node_network, sync_errors, &context)) => {}
-                changed = network_updates.changed() => if changed.is_err() { return },
-                changed = reserved_updates.changed() => if changed.is_err() { return },
+                () = Box::pin(run_service_proxy(
+                    config,
+                    client,
+                    node_network,
+                    sync_errors,
+                    &context,
+                )) => {}
+                changed = network_updates.changed() => {
+                    if changed.is_err() {
+                        return
+                    }
+                }
+                changed = reserved_updates.changed() => {
+                    if changed.is_err() {
+                        return
+                    }
+                }
             }
         }
     };

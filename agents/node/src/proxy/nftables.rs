@@ -70,7 +70,9 @@ pub(super) async fn run_sync_loop(
         }
         tokio::select! {
             () = source.changed().notified() => config.env.sleep(DEBOUNCE_DELAY).await,
-            () = config.env.sleep(TABLE_CHECK_INTERVAL) => full_sync = is_table_missing(source).await,
+            () = config.env.sleep(TABLE_CHECK_INTERVAL) => {
+                full_sync = is_table_missing(source).await
+            }
         }
     }
 }

@@ -193,20 +193,49 @@ impl<Input: From<SessionEvent>> Session<Input> {
                 message = inbound.next() => match message {
                     None => return Err(SessionError::Closed),
                     Some(message) => {
-                        let Some(message) = message?.message else { continue };
+                        let Some(message) = message?.message else {
+                            continue
+                        };
                         match message {
                             Down::Ack(ack) => {
                                 unacked_heartbeats = 0;
-                                unrelayed_heartbeats = if ack.leader_knows { 0 } else { unrelayed_heartbeats + 1 };
+                                unrelayed_heartbeats = if ack.leader_knows {
+                                    0
+                                } else {
+                                    unrelayed_heartbeats + 1
+                                };
                                 if unrelayed_heartbeats >= MAX_UNRELAYED_HEARTBEATS {
                                     return Err(SessionError::LeaderUnreachable);
                                 }
                             }
                             Down::StatusAck(ack) => unacked.handle_ack(&ack),
-                            Down::Pods(set) => if self.inputs.send(SessionEvent::Pods(set).into()).await.is_err() { return Ok(()) },
+                            Down::Pods(set) => {
+                                if self
+                                    .inputs
+                                    .send(SessionEvent::Pods(set).into())
+                                    .await
+                                    .is_err()
+                                {
+                                    return Ok(())
+                                }
+                            }
                             // A second `Welcome` means that the pod CIDR has been assigned in the
                             // meantime.
-                            Down::Welcome(w) => if self.inputs.send(SessionEvent::Started { pod_cidr: w.pod_cidr }.into()).await.is_err() { return Ok(()) },
+                            Down::Welcome(w) => {
+                                if self
+                                    .inputs
+                                    .send(
+                                        SessionEvent::Started {
+                                            pod_cidr: w.pod_cidr,
+                                        }
+                                        .into(),
+                                    )
+                                    .await
+                                    .is_err()
+                                {
+                                    return Ok(())
+                                }
+                            }
                         }
                     }
                 },
@@ -216,17 +245,30 @@ impl<Input: From<SessionEvent>> Session<Input> {
                     }
                     let data = self.heartbeat_data.borrow().clone();
                     let has_changed = sent_conditions.as_ref() != Some(&data.conditions);
-                    let conditions_json = if has_changed { data.conditions.clone().into() } else { Default::default() };
+                    let conditions_json = if has_changed {
+                        data.conditions.clone().into()
+                    } else {
+                        Default::default()
+                    };
                     sent_conditions = Some(data.conditions);
                     seq += 1;
                     unacked_heartbeats += 1;
-                    send(outbound, Up::Heartbeat(pb::Heartbeat { seq, conditions_json, usage: Some(data.usage) }))?;
+                    send(
+                        outbound,
+                        Up::Heartbeat(pb::Heartbeat {
+                            seq,
+                            conditions_json,
+                            usage: Some(data.usage),
+                        }),
+                    )?;
                     if !unacked.refused.is_empty() {
                         self.outbox.requeue(std::mem::take(&mut unacked.refused));
                     }
                     timer = Box::pin(self.env.sleep(heartbeat_interval));
                 }
-                Ok(()) = samples.changed() => send(outbound, Up::Sample(samples.borrow_and_update().clone()))?,
+                Ok(()) = samples.changed() => {
+                    send(outbound, Up::Sample(samples.borrow_and_update().clone()))?
+                }
                 () = self.outbox.notify.notified(), if unacked.in_flight.is_none() => {}
             }
             // Only one batch is in flight at a time; the next one accumulates meanwhile.

@@ -443,7 +443,8 @@ pub fn build_node(
             "bootID": machine.boot_id,
             "kernelVersion": machine.kernel,
             "osImage": machine.os_image,
-            "containerRuntimeVersion": format!("{}://{}", version.runtime_name, version.runtime_version),
+            "containerRuntimeVersion":
+                format!("{}://{}", version.runtime_name, version.runtime_version),
             "kubeletVersion": concat!("v1.36.0+kontiki-", env!("CARGO_PKG_VERSION")),
             "kubeProxyVersion": "",
             "operatingSystem": "linux",

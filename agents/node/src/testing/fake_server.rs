@@ -239,22 +239,40 @@ impl NodeSession for FakeServer {
                     _ = disconnect.changed() => return,
                     _ = changed.changed(), if registered => server.pod_set(),
                     message = inbound.next() => match message {
-                        Some(Ok(pb::AgentMessage { message: Some(message) })) => match message {
+                        Some(Ok(pb::AgentMessage {
+                            message: Some(message),
+                        })) => match message {
                             Up::Hello(hello) => {
                                 server.state().hellos.push(hello);
                                 registered = true;
-                                let welcome = pb::Welcome { server: "fake".into(), heartbeat_ms: 100, pod_cidr: server.pod_cidr.clone() };
-                                pb::ServerMessage { message: Some(Down::Welcome(welcome)) }
+                                let welcome = pb::Welcome {
+                                    server: "fake".into(),
+                                    heartbeat_ms: 100,
+                                    pod_cidr: server.pod_cidr.clone(),
+                                };
+                                pb::ServerMessage {
+                                    message: Some(Down::Welcome(welcome)),
+                                }
                             }
                             Up::Heartbeat(heartbeat) => {
                                 server.state().usage = heartbeat.usage;
-                                pb::ServerMessage { message: Some(Down::Ack(pb::HeartbeatAck { seq: heartbeat.seq, leader_knows: true })) }
+                                pb::ServerMessage {
+                                    message: Some(Down::Ack(pb::HeartbeatAck {
+                                        seq: heartbeat.seq,
+                                        leader_knows: true,
+                                    })),
+                                }
                             }
                             Up::Sample(_) => continue,
                             Up::Statuses(batch) => {
                                 let seq = batch.seq;
                                 server.store_statuses(batch);
-                                pb::ServerMessage { message: Some(Down::StatusAck(pb::StatusAck { seq, refused: Vec::new() })) }
+                                pb::ServerMessage {
+                                    message: Some(Down::StatusAck(pb::StatusAck {
+                                        seq,
+                                        refused: Vec::new(),
+                                    })),
+                                }
                             }
                         },
                         _ => return,

@@ -443,7 +443,12 @@ impl Call<'_, '_, '_> {
                 Some(size),
             )
         };
-        let has_string_items = |ty: &Type<'_>| matches!(ty, Type::List(items) if matches!(items.name(), "string" | "bytes"));
+        let has_string_items = |ty: &Type<'_>| {
+            matches!(
+                ty,
+                Type::List(items) if matches!(items.name(), "string" | "bytes")
+            )
+        };
         let is_list = matches!(self.nodes[0].ty, Type::List(_));
         Some(match self.name {
             op::ADD => (1, Some(size.saturating_add(self.size(1)))),

@@ -353,12 +353,20 @@ fn check_expression(source: &str) -> Result<(), TestCaseError> {
 
 proptest! {
     #![proptest_config(ProptestConfig {
-        cases: 300, rng_seed: RngSeed::Fixed(1), max_shrink_iters: 0, failure_persistence: None, ..ProptestConfig::default()
+        cases: 300,
+        rng_seed: RngSeed::Fixed(1),
+        max_shrink_iters: 0,
+        failure_persistence: None,
+        ..ProptestConfig::default()
     })]
 
     #[test]
     fn random_expressions_respect_budget_and_types_without_panicking(seed: u64) {
-        let source = Generator { state: seed, variables: Vec::new() }.source();
+        let source = Generator {
+            state: seed,
+            variables: Vec::new(),
+        }
+        .source();
         let outcome = std::panic::catch_unwind(|| check_expression(&source));
         prop_assert!(outcome.is_ok(), "{source}: panicked");
         outcome.unwrap()?;

@@ -450,27 +450,50 @@ mod tests {
 
     proptest! {
         #[test]
-        fn queued_requests_eventually_run_and_all_seats_are_released(steps in prop::collection::vec((0..5usize, 0..4u64, 1..4u64), 0..120)) {
+        fn queued_requests_eventually_run_and_all_seats_are_released(
+            steps in prop::collection::vec((0..5usize, 0..4u64, 1..4u64), 0..120)
+        ) {
             let mut dispatcher = new_dispatcher(20, false);
             let mut running = VecDeque::new();
             let mut waiting = Vec::new();
             for (action, flow, width) in steps {
-                match [LEVEL, "workload-low", "catch-all"].get(action).map(|level| dispatcher.start_request(level, flow, width)) {
+                match [LEVEL, "workload-low", "catch-all"]
+                    .get(action)
+                    .map(|level| dispatcher.start_request(level, flow, width))
+                {
                     Some(DispatchDecision::Executing(ticket)) => running.push_back(ticket),
                     Some(DispatchDecision::Queued(ticket)) => waiting.push(ticket),
                     Some(_) => {}
                     None => {
-                        let finished = if action == 3 { running.pop_front() } else { waiting.pop() };
-                        running.extend(finished.map(|ticket| dispatcher.finish_request(ticket)).unwrap_or_default());
+                        let finished = if action == 3 {
+                            running.pop_front()
+                        } else {
+                            waiting.pop()
+                        };
+                        running.extend(
+                            finished
+                                .map(|ticket| dispatcher.finish_request(ticket))
+                                .unwrap_or_default(),
+                        );
                         waiting.retain(|ticket| !running.contains(ticket));
                     }
                 }
-                prop_assert!(dispatcher.levels.values().all(|level| level.own_seats <= level.config.nominal));
+                prop_assert!(
+                    dispatcher
+                        .levels
+                        .values()
+                        .all(|level| level.own_seats <= level.config.nominal)
+                );
             }
             while let Some(ticket) = running.pop_front() {
                 running.extend(dispatcher.finish_request(ticket));
             }
-            prop_assert!(dispatcher.requests.is_empty() && dispatcher.level_stats().all(|(_, [_, used, waiting])| used + waiting == 0));
+            prop_assert!(
+                dispatcher.requests.is_empty()
+                    && dispatcher
+                        .level_stats()
+                        .all(|(_, [_, used, waiting])| used + waiting == 0)
+            );
         }
     }
 }

@@ -485,7 +485,10 @@ mod tests {
     }
 
     proptest! {
-        #![proptest_config(ProptestConfig { failure_persistence: None, ..ProptestConfig::default() })]
+        #![proptest_config(ProptestConfig {
+            failure_persistence: None,
+            ..ProptestConfig::default()
+        })]
 
         #[test]
         fn set_operations_match_btree_set(a in arb_field_set(), b in arb_field_set()) {
@@ -493,7 +496,10 @@ mod tests {
             prop_assert_eq!(paths(&a.union(&b)), &paths(&a) | &paths(&b));
             prop_assert_eq!(paths(&a.intersection(&b)), &paths(&a) & &paths(&b));
             prop_assert_eq!(paths(&a.difference(&b)), &paths(&a) - &paths(&b));
-            prop_assert_eq!(FieldSet::from_json(&a.to_json()).map(|s| paths(&s)), Some(paths(&a)));
+            prop_assert_eq!(
+                FieldSet::from_json(&a.to_json()).map(|s| paths(&s)),
+                Some(paths(&a))
+            );
         }
     }
 }

@@ -182,32 +182,65 @@ mod tests {
     }
 
     proptest! {
-        #![proptest_config(ProptestConfig { failure_persistence: None, ..ProptestConfig::default() })]
+        #![proptest_config(ProptestConfig {
+            failure_persistence: None,
+            ..ProptestConfig::default()
+        })]
 
         /// Any patch on any document returns a result or an error.
         #[test]
-        fn patches_never_panic(doc in patch_like_json(), patch in patch_like_json(), manager in "[a-b]") {
+        fn patches_never_panic(
+            doc in patch_like_json(),
+            patch in patch_like_json(),
+            manager in "[a-b]"
+        ) {
             let gvk = Gvk::from_api_version("v1", "Pod");
             let _ = strategic(&doc, &patch, &gvk);
             let _ = json(&doc, &patch);
             let _ = merge(&doc, &patch);
             let mut applied = json!({"apiVersion": "v1", "kind": "Pod", "metadata": {"name": "p"}});
             applied["spec"] = patch.clone();
-            let _ = apply(Some(&doc), &applied, &gvk, &manager, true, "2026-01-01T00:00:00Z");
+            let _ = apply(
+                Some(&doc),
+                &applied,
+                &gvk,
+                &manager,
+                true,
+                "2026-01-01T00:00:00Z",
+            );
             let mut new = patch;
-            update_managed_fields(Some(&doc), &mut new, &gvk, &manager, Operation::Update, "", "2026-01-01T00:00:00Z");
+            update_managed_fields(
+                Some(&doc),
+                &mut new,
+                &gvk,
+                &manager,
+                Operation::Update,
+                "",
+                "2026-01-01T00:00:00Z",
+            );
         }
 
         /// Applying the same configuration twice equals applying it once, and the result contains
         /// the applied fields.
         #[test]
-        fn apply_is_idempotent(names in proptest::collection::btree_set("[a-e]", 0..4), images in proptest::collection::vec("[x-z]", 4), live in proptest::collection::btree_set("[a-e]", 0..4)) {
+        fn apply_is_idempotent(
+            names in proptest::collection::btree_set("[a-e]", 0..4),
+            images in proptest::collection::vec("[x-z]", 4),
+            live in proptest::collection::btree_set("[a-e]", 0..4)
+        ) {
             let gvk = Gvk::from_api_version("v1", "Pod");
-            let pod = |names: &std::collections::BTreeSet<String>, image: &dyn Fn(usize) -> String| {
-                let containers: Vec<_> = names.iter().enumerate().map(|(i, n)| json!({
-                    "name": n,
-                    "image": image(i),
-                })).collect();
+            let pod = |names: &std::collections::BTreeSet<String>,
+                       image: &dyn Fn(usize) -> String| {
+                let containers: Vec<_> = names
+                    .iter()
+                    .enumerate()
+                    .map(|(i, n)| {
+                        json!({
+                            "name": n,
+                            "image": image(i),
+                        })
+                    })
+                    .collect();
                 json!({
                     "apiVersion": "v1",
                     "kind": "Pod",
@@ -215,12 +248,39 @@ mod tests {
                     "spec": { "containers": containers },
                 })
             };
-            let base = apply(None, &pod(&live, &|_| "base".into()), &gvk, "first", false, "2026-01-01T00:00:00Z").unwrap();
+            let base = apply(
+                None,
+                &pod(&live, &|_| "base".into()),
+                &gvk,
+                "first",
+                false,
+                "2026-01-01T00:00:00Z",
+            )
+            .unwrap();
             let config = pod(&names, &|i| images[i].clone());
-            let once = apply(Some(&base), &config, &gvk, "second", true, "2026-01-01T00:00:01Z").unwrap();
-            let twice = apply(Some(&once), &config, &gvk, "second", false, "2026-01-01T00:00:02Z").unwrap();
+            let once = apply(
+                Some(&base),
+                &config,
+                &gvk,
+                "second",
+                true,
+                "2026-01-01T00:00:01Z",
+            )
+            .unwrap();
+            let twice = apply(
+                Some(&once),
+                &config,
+                &gvk,
+                "second",
+                false,
+                "2026-01-01T00:00:02Z",
+            )
+            .unwrap();
             prop_assert_eq!(&twice, &once);
-            let actual = once["spec"]["containers"].as_array().cloned().unwrap_or_default();
+            let actual = once["spec"]["containers"]
+                .as_array()
+                .cloned()
+                .unwrap_or_default();
             prop_assert_eq!(actual.len(), live.union(&names).count());
             for expected in config["spec"]["containers"].as_array().unwrap() {
                 prop_assert!(actual.contains(expected));

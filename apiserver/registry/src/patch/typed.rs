@@ -228,7 +228,11 @@ fn compare_children(
         _ => strategy_for(ty, old?),
     };
     // If the merge strategy of a value changes, the value is modified as a whole.
-    let mismatch = matches!((old, new), (Some(a), Some(b)) if !a.is_null() && !b.is_null() && strategy_for(ty, a) != strategy_for(ty, b));
+    let mismatch = matches!(
+        (old, new),
+        (Some(a), Some(b))
+            if !a.is_null() && !b.is_null() && strategy_for(ty, a) != strategy_for(ty, b)
+    );
     if mismatch || (is_empty_or_null(old) && is_empty_or_null(new)) {
         return None;
     }

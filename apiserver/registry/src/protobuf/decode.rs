@@ -394,8 +394,10 @@ impl Decoder {
             Value::Bool(b) => !b,
             Value::Number(n) => n.as_f64() == Some(0.0),
             Value::Object(map) => {
-                matches!(field.kind, FieldKind::Msg(id) if self.table.message(id).shape == JsonShape::Object)
-                    && map.is_empty()
+                matches!(
+                    field.kind,
+                    FieldKind::Msg(id) if self.table.message(id).shape == JsonShape::Object
+                ) && map.is_empty()
             }
             _ => false,
         }

@@ -62,7 +62,11 @@ pub enum DecodeError {
     #[error("unsupported content in protobuf envelope: {0:?}")]
     UnsupportedContent(String),
     /// There is no message for this kind.
-    #[error("no kind \"{}\" is registered for version \"{}\" in protobuf", .0.kind, .0.api_version())]
+    #[error(
+        "no kind \"{}\" is registered for version \"{}\" in protobuf",
+        .0.kind,
+        .0.api_version()
+    )]
     UnknownKind(Gvk),
     /// Messages are nested more deeply than [`MAX_DEPTH`].
     #[error("protobuf message is nested too deeply")]

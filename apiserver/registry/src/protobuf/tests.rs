@@ -343,23 +343,50 @@ impl MessageGenerator<'_> {
 }
 
 proptest! {
-    #![proptest_config(ProptestConfig { cases: 16, failure_persistence: None, ..ProptestConfig::default() })]
+    #![proptest_config(ProptestConfig {
+        cases: 16,
+        failure_persistence: None,
+        ..ProptestConfig::default()
+    })]
 
     /// decode(encode(x)) == x for every message of the table.
     #[test]
     fn every_message_round_trips(seed in proptest::collection::vec(any::<u64>(), 1..400)) {
         let table = MessageTable::get();
-        let mut random = seed.iter().copied().cycle().enumerate().map(|(i, w)| w.rotate_left(i as u32).wrapping_mul(0x9e37_79b9_7f4a_7c15) >> 7);
-        for (id, message) in table.iter().filter(|(_, m)| m.shape == JsonShape::Object && m.name != "Unknown") {
-            let object = MessageGenerator { random: &mut random, table }.message(id, 0);
+        let mut random = seed
+            .iter()
+            .copied()
+            .cycle()
+            .enumerate()
+            .map(|(i, w)| w.rotate_left(i as u32).wrapping_mul(0x9e37_79b9_7f4a_7c15) >> 7);
+        for (id, message) in table
+            .iter()
+            .filter(|(_, m)| m.shape == JsonShape::Object && m.name != "Unknown")
+        {
+            let object = MessageGenerator {
+                random: &mut random,
+                table,
+            }
+            .message(id, 0);
             let bytes = encode::encode_message(id, &object).unwrap();
-            prop_assert_eq!(decode::decode_message(id, &bytes).unwrap(), object, "{}.{}", message.package, message.name);
+            prop_assert_eq!(
+                decode::decode_message(id, &bytes).unwrap(),
+                object,
+                "{}.{}",
+                message.package,
+                message.name
+            );
         }
     }
 
     /// Decoding never panics on random bytes, or on a valid body with one byte changed.
     #[test]
-    fn decoding_garbage_never_panics(noise in proptest::collection::vec(any::<u8>(), 0..300), at in any::<usize>(), byte in any::<u8>(), pick in any::<usize>()) {
+    fn decoding_garbage_never_panics(
+        noise in proptest::collection::vec(any::<u8>(), 0..300),
+        at in any::<usize>(),
+        byte in any::<u8>(),
+        pick in any::<usize>()
+    ) {
         let kinds = ["Pod", "ConfigMap", "Status", "Event"];
         for kind in kinds {
             let _ = decode_message(&Gvk::from_api_version("v1", kind), &noise);
@@ -368,7 +395,9 @@ proptest! {
         enveloped.extend_from_slice(&noise);
         let _ = decode(&enveloped);
         let all = golden_cases();
-        let mut valid = STANDARD.decode(all[pick % all.len()]["protobuf"].as_str().unwrap()).unwrap();
+        let mut valid = STANDARD
+            .decode(all[pick % all.len()]["protobuf"].as_str().unwrap())
+            .unwrap();
         let at = at % valid.len();
         valid[at] = byte;
         let _ = decode(&valid);

@@ -290,9 +290,10 @@ fn escalation_check_rejects_permissions_not_held() {
     assert_eq!(check_escalation(&policy, &bob, grant, &may_bind), Ok(()));
     let many: Vec<String> = (0..400).map(|n| format!("r{n}")).collect();
     let huge = role(json!([{"apiGroups": many, "resources": many, "verbs": ["get"]}]));
-    assert!(
-        matches!(write(Kind::Role, &huge, None), Err(EscalationError::Forbidden(text)) if text.contains("split the role"))
-    );
+    assert!(matches!(
+        write(Kind::Role, &huge, None),
+        Err(EscalationError::Forbidden(text)) if text.contains("split the role")
+    ));
 }
 
 /// The reference model: scans every binding and evaluates every rule directly.
@@ -347,7 +348,12 @@ fn naive_authorize(
 }
 
 prop_compose! {
-    fn arb_rule()(verb in 0..4usize, group in 0..3usize, resource in 0..3usize, named in prop::bool::weighted(0.2)) -> Value {
+    fn arb_rule()(
+        verb in 0..4usize,
+        group in 0..3usize,
+        resource in 0..3usize,
+        named in prop::bool::weighted(0.2)
+    ) -> Value {
         let names: &[&str] = if named { &["n0"] } else { &[] };
         let verb = ["get", "list", "delete", "*"][verb];
         let group = ["", "apps", "*"][group];
@@ -363,12 +369,41 @@ prop_compose! {
 
 // Each case makes 30 decisions, so `PROPTEST_CASES=33334` makes a million.
 proptest! {
-    #![proptest_config(ProptestConfig { rng_seed: proptest::test_runner::RngSeed::Fixed(7), failure_persistence: None, ..ProptestConfig::default() })]
+    #![proptest_config(ProptestConfig {
+        rng_seed: proptest::test_runner::RngSeed::Fixed(7),
+        failure_persistence: None,
+        ..ProptestConfig::default()
+    })]
     #[test]
     fn decisions_agree_with_a_naive_model(
-        roles in prop::collection::vec((0..3usize, 0..3usize, prop::collection::vec(arb_rule(), 0..3)), 0..8),
-        bindings in prop::collection::vec((0..3usize, 0..3usize, any::<bool>(), prop::collection::vec((any::<bool>(), 0..3usize), 0..3)), 0..8),
-        requests in prop::collection::vec((0..3usize, 0..3usize, 0..3usize, 1..3usize, 0..2usize, 0..2usize), 30),
+        roles in prop::collection::vec(
+            (
+                0..3usize,
+                0..3usize,
+                prop::collection::vec(arb_rule(), 0..3),
+            ),
+            0..8,
+        ),
+        bindings in prop::collection::vec(
+            (
+                0..3usize,
+                0..3usize,
+                any::<bool>(),
+                prop::collection::vec((any::<bool>(), 0..3usize), 0..3),
+            ),
+            0..8,
+        ),
+        requests in prop::collection::vec(
+            (
+                0..3usize,
+                0..3usize,
+                0..3usize,
+                1..3usize,
+                0..2usize,
+                0..2usize,
+            ),
+            30,
+        ),
     ) {
         const NAMESPACES: [&str; 3] = ["", "a", "b"];
         let mut policy = Policy::default();
@@ -377,31 +412,82 @@ proptest! {
             let namespace = NAMESPACES[namespace].to_owned();
             let name = format!("r{name}");
             let object = json!({"name": name, "rules": rules});
-            policy.update(if namespace.is_empty() { Kind::ClusterRole } else { Kind::Role }, &namespace, &name, Some(&object));
+            policy.update(
+                if namespace.is_empty() {
+                    Kind::ClusterRole
+                } else {
+                    Kind::Role
+                },
+                &namespace,
+                &name,
+                Some(&object),
+            );
             known.insert((namespace, name), object);
         }
-        let roles: Vec<_> = known.into_iter().map(|((namespace, _), object)| (namespace, object)).collect();
+        let roles: Vec<_> = known
+            .into_iter()
+            .map(|((namespace, _), object)| (namespace, object))
+            .collect();
         let mut bound: BTreeMap<(String, String), Value> = BTreeMap::new();
         for (namespace, name, is_cluster_role, subjects) in bindings {
             let namespace = NAMESPACES[namespace].to_owned();
-            let subjects: Vec<Value> = subjects.iter().map(|(group, n)| json!({
-                "kind": if *group { "Group" } else { "User" },
-                "name": format!("u{n}"),
-            })).collect();
-            let kind = if is_cluster_role || namespace.is_empty() { "ClusterRole" } else { "Role" };
+            let subjects: Vec<Value> = subjects
+                .iter()
+                .map(|(group, n)| {
+                    json!({
+                        "kind": if *group { "Group" } else { "User" },
+                        "name": format!("u{n}"),
+                    })
+                })
+                .collect();
+            let kind = if is_cluster_role || namespace.is_empty() {
+                "ClusterRole"
+            } else {
+                "Role"
+            };
             let object = binding(kind, &format!("r{name}"), json!(subjects));
             let key = (namespace.clone(), format!("b{}", name % 2));
-            policy.update(if namespace.is_empty() { Kind::ClusterRoleBinding } else { Kind::RoleBinding }, &namespace, &key.1, Some(&object));
+            policy.update(
+                if namespace.is_empty() {
+                    Kind::ClusterRoleBinding
+                } else {
+                    Kind::RoleBinding
+                },
+                &namespace,
+                &key.1,
+                Some(&object),
+            );
             bound.insert(key, object);
         }
-        let bound: Vec<_> = bound.into_iter().map(|((namespace, _), object)| (namespace, object)).collect();
+        let bound: Vec<_> = bound
+            .into_iter()
+            .map(|((namespace, _), object)| (namespace, object))
+            .collect();
         for (name, group, verb, namespace, resource, object) in requests {
             let requester = user(&format!("u{name}"), &[&format!("u{group}")]);
             let verb = ["get", "list", "delete"][verb];
             let resource = ["pods", "secrets"][resource];
             let object = ["n0", "n1"][object];
-            let decision = policy.authorize(&requester, verb, resource_target("", resource, "", NAMESPACES[namespace], object)).0 == Decision::Allow;
-            prop_assert_eq!(decision, naive_authorize(&bound, &roles, &requester, verb, NAMESPACES[namespace], resource, object));
+            let decision = policy
+                .authorize(
+                    &requester,
+                    verb,
+                    resource_target("", resource, "", NAMESPACES[namespace], object),
+                )
+                .0
+                == Decision::Allow;
+            prop_assert_eq!(
+                decision,
+                naive_authorize(
+                    &bound,
+                    &roles,
+                    &requester,
+                    verb,
+                    NAMESPACES[namespace],
+                    resource,
+                    object
+                )
+            );
         }
     }
 }

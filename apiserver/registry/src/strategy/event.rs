@@ -32,7 +32,10 @@ pub const EVENTS_V1: Strategy = Strategy {
 
 macro_rules! object_fields {
     ($of:literal, $($field:literal),*) => {
-        [$((concat!($of, ".", $field), (|e: &Value| str_at(e, &[$of, $field]).into()) as fn(&Value) -> String)),*]
+        [$((
+            concat!($of, ".", $field),
+            (|e: &Value| str_at(e, &[$of, $field]).into()) as fn(&Value) -> String
+        )),*]
     };
 }
 

@@ -1,4 +1,5 @@
-//! [`FieldValue`]: a JSON value paired with its field path, with helpers for common validation checks.
+//! [`FieldValue`]: a JSON value paired with its field path, with helpers for common validation
+//! checks.
 //!
 //! An absent field is represented as `Null`, and its children can still be accessed, so validation
 //! code does not need to check each parent.

@@ -229,19 +229,32 @@ const YAML_FRAGMENTS: &[&str] = &[
 ];
 
 proptest! {
-    #![proptest_config(ProptestConfig { failure_persistence: None, rng_seed: RngSeed::Fixed(1), ..ProptestConfig::default() })]
+    #![proptest_config(ProptestConfig {
+        failure_persistence: None,
+        rng_seed: RngSeed::Fixed(1),
+        ..ProptestConfig::default()
+    })]
 
     #[test]
-    fn fuzz_protobuf(body in any::<Index>(), edits in vec((any::<Index>(), 0..3_usize, vec(any::<u8>(), 1..3)), 1..4)) {
+    fn fuzz_protobuf(
+        body in any::<Index>(),
+        edits in vec((any::<Index>(), 0..3_usize, vec(any::<u8>(), 1..3)), 1..4)
+    ) {
         let mut body = body.get(&PROTOBUF_BODIES).clone();
         for (position, kind, bytes) in edits {
             // Overwriting keeps the enclosing lengths valid, so it is more frequent than inserting.
             let start = position.index(body.len());
-            let end = if kind == 0 { start } else { (start + bytes.len()).min(body.len()) };
+            let end = if kind == 0 {
+                start
+            } else {
+                (start + bytes.len()).min(body.len())
+            };
             body.splice(start..end, bytes);
         }
         if let Ok((gvk, mut object)) = with_bounded_memory(body.len(), || protobuf::decode(&body)) {
-            prop_assert!(json::nesting_depth(&object) <= limits::MAX_PROTOBUF_DEPTH + limits::MAX_BODY_DEPTH);
+            prop_assert!(
+                json::nesting_depth(&object) <= limits::MAX_PROTOBUF_DEPTH + limits::MAX_BODY_DEPTH
+            );
             if schema::normalize_and_prune(&gvk, &mut object).is_ok() {
                 prop_assert!(protobuf::encode(&gvk, &object).is_ok());
             }
@@ -251,7 +264,9 @@ proptest! {
     #[test]
     fn fuzz_json_patch(operations in vec(any_operation(), 0..5)) {
         let patch = Value::from(operations);
-        if let Ok(patched) = with_bounded_memory(patch.to_string().len(), || patch::json(&POD, &patch)) {
+        if let Ok(patched) =
+            with_bounded_memory(patch.to_string().len(), || patch::json(&POD, &patch))
+        {
             prop_assert!(json::nesting_depth(&patched) <= limits::MAX_JSON_PATCH_DEPTH);
         }
     }
@@ -259,21 +274,50 @@ proptest! {
     #[test]
     fn fuzz_merge_patches(patch in mutated(pod_config())) {
         let bytes = patch.to_string().len();
-        let results = with_bounded_memory(bytes, || [patch::strategic(&POD, &patch, &PODS.gvk()), patch::merge(&POD, &patch)]);
+        let results = with_bounded_memory(bytes, || {
+            [
+                patch::strategic(&POD, &patch, &PODS.gvk()),
+                patch::merge(&POD, &patch),
+            ]
+        });
         for patched in results.into_iter().flatten() {
             prop_assert!(patched.to_string().len() <= POD.to_string().len() + bytes);
         }
     }
 
     #[test]
-    fn fuzz_apply_and_managed_fields(live in mutated(POD.clone()), mut config in mutated(pod_config()), built_in: bool, force: bool) {
+    fn fuzz_apply_and_managed_fields(
+        live in mutated(POD.clone()),
+        mut config in mutated(pod_config()),
+        built_in: bool,
+        force: bool
+    ) {
         let gvk = Gvk::from_api_version("v1", if built_in { "Pod" } else { "Widget" });
         config["kind"] = json!(gvk.kind);
         let bytes = live.to_string().len() + config.to_string().len();
-        if let Ok(applied) = with_bounded_memory(bytes, || patch::apply(Some(&live), &config, &gvk, if force { "b" } else { "a" }, force, NOW)) {
+        if let Ok(applied) = with_bounded_memory(bytes, || {
+            patch::apply(
+                Some(&live),
+                &config,
+                &gvk,
+                if force { "b" } else { "a" },
+                force,
+                NOW,
+            )
+        }) {
             prop_assert!(applied.to_string().len() <= 4 * bytes);
         }
-        with_bounded_memory(bytes, || patch::update_managed_fields(Some(&live), &mut config, &gvk, "c", Operation::Update, "", NOW));
+        with_bounded_memory(bytes, || {
+            patch::update_managed_fields(
+                Some(&live),
+                &mut config,
+                &gvk,
+                "c",
+                Operation::Update,
+                "",
+                NOW,
+            )
+        });
     }
 
     #[test]
@@ -289,13 +333,20 @@ proptest! {
     /// The pre-parse scan and the YAML library must agree on whether brackets after arbitrary text
     /// open collections.
     #[test]
-    fn fuzz_yaml_scan(before in text_from_fragments(YAML_FRAGMENTS, 9), quote in select(&["", "", "'", "\""][..])) {
+    fn fuzz_yaml_scan(
+        before in text_from_fragments(YAML_FRAGMENTS, 9),
+        quote in select(&["", "", "'", "\""][..])
+    ) {
         let depth = limits::MAX_BODY_DEPTH + 1;
         let body = format!("{before}{}{}{quote}", "[".repeat(depth), "]".repeat(depth));
         let is_rejected = with_bounded_memory(0, || yaml::check(body.as_bytes())).is_err();
         match yaml_serde::from_str::<yaml_serde::Value>(&body) {
             Ok(_) => prop_assert!(!is_rejected),
-            Err(error) => prop_assert!(is_rejected || !error.to_string().contains("recursion limit") || before.contains('*')),
+            Err(error) => prop_assert!(
+                is_rejected
+                    || !error.to_string().contains("recursion limit")
+                    || before.contains('*')
+            ),
         }
     }
 }

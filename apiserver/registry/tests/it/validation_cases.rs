@@ -21,7 +21,8 @@ use serde_json::{Value, json};
 
 const NOW: &str = "2026-01-01T00:00:00Z";
 /// A base64-encoded PEM certificate request. It replaces the placeholder `"CSR"` in the tables.
-pub(crate) const CSR_PEM_BASE64: &str = "LS0tLS1CRUdJTiBDRVJUSUZJQ0FURSBSRVFVRVNULS0tLS0KTUFBPQotLS0tLUVORCBDRVJUSUZJQ0FURSBSRVFVRVNULS0tLS0K";
+pub(crate) const CSR_PEM_BASE64: &str = "LS0tLS1CRUdJTiBDRVJUSUZJQ0FURSBSRVFVRVNULS0tLS0K\
+    TUFBPQotLS0tLUVORCBDRVJUSUZJQ0FURSBSRVFVRVNULS0tLS0K";
 
 /// Applies `POINTER=JSON` to `object`, creating any missing parents. With an empty value, removes
 /// the field instead.

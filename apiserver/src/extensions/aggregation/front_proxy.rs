@@ -102,7 +102,8 @@ impl FrontProxy {
             "requestheader-username-headers": json!([super::proxy::USER_HEADER]).to_string(),
             "requestheader-uid-headers": json!([super::proxy::UID_HEADER]).to_string(),
             "requestheader-group-headers": json!([super::proxy::GROUP_HEADER]).to_string(),
-            "requestheader-extra-headers-prefix": json!([super::proxy::EXTRA_HEADER_PREFIX]).to_string(),
+            "requestheader-extra-headers-prefix":
+                json!([super::proxy::EXTRA_HEADER_PREFIX]).to_string(),
         })
     }
 }

@@ -151,7 +151,9 @@ impl FlowController {
                 let seat = SeatGuard(self.clone(), ticket);
                 tokio::select! {
                     _ = woken => Ok(Some(seat)),
-                    () = env.sleep(Duration::from_secs(limits::SEAT_WAIT_TIMEOUT_SECS)) => Err("time-out"),
+                    () = env.sleep(Duration::from_secs(limits::SEAT_WAIT_TIMEOUT_SECS)) => {
+                        Err("time-out")
+                    }
                 }
             }
         };

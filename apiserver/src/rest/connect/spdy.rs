@@ -282,7 +282,11 @@ mod tests {
     }
 
     proptest! {
-        #![proptest_config(ProptestConfig { failure_persistence: None, rng_seed: RngSeed::Fixed(1), ..ProptestConfig::default() })]
+        #![proptest_config(ProptestConfig {
+            failure_persistence: None,
+            rng_seed: RngSeed::Fixed(1),
+            ..ProptestConfig::default()
+        })]
 
         #[test]
         fn fuzz_spdy_reader_is_bounded_by_its_input(frames in vec(any_frame(), 0..10)) {
@@ -290,7 +294,11 @@ mod tests {
             let mut reader = SpdyReader::new(&input[..]);
             let mut consumed = 0;
             while let Ok(frame) = reader.next().now_or_never().expect("a slice never blocks") {
-                let bytes = if let Frame::Data(_, bytes) = frame { bytes } else { Vec::new() };
+                let bytes = if let Frame::Data(_, bytes) = frame {
+                    bytes
+                } else {
+                    Vec::new()
+                };
                 consumed += bytes.len().max(1);
                 prop_assert!(bytes.capacity() <= MAX_CHUNK_BYTES && consumed <= input.len());
             }

@@ -658,9 +658,10 @@ mod tests {
             "the whole revision is in one batch"
         );
         assert_eq!(next_revisions(&mut cursor), [shared + 1]);
-        assert!(
-            matches!(cursor.advance(|| Revision::new(99_999)), Step::Idle(r) if r == Revision::new(99_999))
-        );
+        assert!(matches!(
+            cursor.advance(|| Revision::new(99_999)),
+            Step::Idle(r) if r == Revision::new(99_999)
+        ));
     }
 
     #[test]

@@ -30,7 +30,8 @@ fn key(resource_type: &ResourceType, n: usize) -> Bytes {
 fn put(kv: &LocalKv, resource_type: &ResourceType, n: usize, padding: usize) {
     let labels = format!("{{\"app\":\"a{n}\"}}");
     let value = format!(
-        "{{\"apiVersion\":\"{}\",\"kind\":\"{}\",\"metadata\":{{\"name\":\"o{n}\",\"labels\":{labels}}},\"data\":{{\"k\":\"{}\"}}}}",
+        "{{\"apiVersion\":\"{}\",\"kind\":\"{}\",\
+         \"metadata\":{{\"name\":\"o{n}\",\"labels\":{labels}}},\"data\":{{\"k\":\"{}\"}}}}",
         resource_type.api_version(),
         resource_type.kind,
         "x".repeat(padding)

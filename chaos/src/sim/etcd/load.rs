@@ -273,7 +273,10 @@ impl Client {
                 LeaseOp::KeepAlive { id }
             };
             if self.is_stopped()
-                || matches!(self.request(OpRequest::Lease(lease_op)).await, OpResponse::Lease { ttl, .. } if ttl <= 0)
+                || matches!(
+                    self.request(OpRequest::Lease(lease_op)).await,
+                    OpResponse::Lease { ttl, .. } if ttl <= 0
+                )
             {
                 break;
             }

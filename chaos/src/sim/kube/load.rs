@@ -196,8 +196,18 @@ fn deployment(slot: u64, replicas: u64, version: &str, nodes: usize) -> Value {
                     // Evict pods from unreachable nodes quickly, so that a run includes their
                     // replacement.
                     "tolerations": [
-                        { "key": "node.kubernetes.io/unreachable", "operator": "Exists", "effect": "NoExecute", "tolerationSeconds": 2 },
-                        { "key": "node.kubernetes.io/not-ready", "operator": "Exists", "effect": "NoExecute", "tolerationSeconds": 2 },
+                        {
+                            "key": "node.kubernetes.io/unreachable",
+                            "operator": "Exists",
+                            "effect": "NoExecute",
+                            "tolerationSeconds": 2,
+                        },
+                        {
+                            "key": "node.kubernetes.io/not-ready",
+                            "operator": "Exists",
+                            "effect": "NoExecute",
+                            "tolerationSeconds": 2,
+                        },
                     ],
                     "containers": [{
                         "name": "main", "image": "kontiki.dev/demo:1",

@@ -111,8 +111,9 @@ mod tests {
         assert_eq!(mounts.changes().len(), 1);
         assert!(mounts.changes().is_empty());
         std::fs::remove_file(volume.join("key")).unwrap();
-        assert!(
-            matches!(&mounts.changes()[..], [NodeActivity::File { content, .. }] if content.starts_with("unreadable"))
-        );
+        assert!(matches!(
+            &mounts.changes()[..],
+            [NodeActivity::File { content, .. }] if content.starts_with("unreadable")
+        ));
     }
 }

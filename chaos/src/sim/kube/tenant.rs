@@ -87,13 +87,19 @@ impl Tenant {
 
     async fn apply_random_change(&mut self, primary: &Value, turn: u64) -> Result<(), ApiError> {
         match (self.workload, self.rng.below(4)) {
-            (Workload::Front, 0) => self.recreate(&self.workload.service(turn.is_multiple_of(2))).await,
+            (Workload::Front, 0) => {
+                self.recreate(&self.workload.service(turn.is_multiple_of(2)))
+                    .await
+            }
             (Workload::Front, _) => self.drain().await,
             (Workload::Batch, 0) => self.recreate(primary).await,
             (Workload::Batch, _) => Ok(()),
             (Workload::Transactions, _) => self.transact(turn).await,
             (Workload::Deadlines, 0) => self.delete_random_pod().await,
-            (Workload::Deadlines, _) => self.create(&self.workload.slow_pod(&format!("p{turn}"))).await,
+            (Workload::Deadlines, _) => {
+                self.create(&self.workload.slow_pod(&format!("p{turn}")))
+                    .await
+            }
             // Only the compromised node touches these objects.
             (Workload::Rogue, _) => Ok(()),
             (Workload::Mounts, _) => self.update_mounted_objects(turn).await,

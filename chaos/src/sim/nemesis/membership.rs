@@ -236,7 +236,10 @@ impl Nemesis<'_> {
     /// Returns whether a removed member is still running, which means that it has not noticed its
     /// removal.
     fn is_still_running(&self, n: usize) -> bool {
-        matches!(self.cluster.member_state(n), MemberState::Running(member) if member.probe().fatal.is_none())
+        matches!(
+            self.cluster.member_state(n),
+            MemberState::Running(member) if member.probe().fatal.is_none()
+        )
     }
 
     /// Wipes the machine of a removed member, and adds a replacement unless the member was

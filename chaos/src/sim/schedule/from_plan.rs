@@ -115,7 +115,11 @@ impl EntryConverter<'_> {
             }
         };
         if plane != Plane::Peers && direction != Direction::Both {
-            return Err(self.field_error("fault.partition.plane", "the simulation supports one-way partitions only between members; use `plane: peers`"));
+            return Err(self.field_error(
+                "fault.partition.plane",
+                "the simulation supports one-way partitions only between members; \
+                 use `plane: peers`",
+            ));
         }
         Ok(match plane {
             Plane::Peers => vec![Fault::Partition(peers)],

@@ -289,9 +289,16 @@ impl Channel {
         };
         let (head, split) = tokio::select! {
             biased;
-            result = handled => result.map_err(|_| unavailable(DeliveryError::Reset))?.map_err(internal)?,
+            result = handled => result
+                .map_err(|_| unavailable(DeliveryError::Reset))?
+                .map_err(internal)?,
             () = died => {
-                tokio::time::sleep(if net.answers_pings(from, to) { net.transit_time(to, from, 0) } else { DEAD_CONNECTION_TIMEOUT }).await;
+                tokio::time::sleep(if net.answers_pings(from, to) {
+                    net.transit_time(to, from, 0)
+                } else {
+                    DEAD_CONNECTION_TIMEOUT
+                })
+                .await;
                 return Err(unavailable(DeliveryError::Reset));
             }
         };

@@ -182,7 +182,12 @@ impl Call {
             biased;
             reply = handled => reply.map_err(|_| to_net_error(to, DeliveryError::Reset))?,
             () = died => {
-                tokio::time::sleep(if net.answers_pings(local_node, node) { net.transit_time(node, local_node, 0) } else { DEAD_CONNECTION_TIMEOUT }).await;
+                tokio::time::sleep(if net.answers_pings(local_node, node) {
+                    net.transit_time(node, local_node, 0)
+                } else {
+                    DEAD_CONNECTION_TIMEOUT
+                })
+                .await;
                 return Err(to_net_error(to, DeliveryError::Reset));
             }
         };

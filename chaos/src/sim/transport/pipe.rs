@@ -148,7 +148,9 @@ impl<T: Send + 'static> Pump<T> {
             _ = broken.wait_for(|broken| *broken) => false,
             () = watchdog(&net, &connection, from, to) => false,
             () = output.closed() => direction == Direction::Request,
-            finished = forward_all(&net, &connection, (from, to), &mut input, &output) => finished || direction == Direction::Request,
+            finished = forward_all(&net, &connection, (from, to), &mut input, &output) => {
+                finished || direction == Direction::Request
+            }
         };
         if closed_cleanly {
             return;

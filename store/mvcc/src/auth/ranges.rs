@@ -177,15 +177,31 @@ mod tests {
     }
 
     proptest! {
-        #![proptest_config(ProptestConfig { cases: 2_000, failure_persistence: None, ..ProptestConfig::default() })]
+        #![proptest_config(ProptestConfig {
+            cases: 2_000,
+            failure_persistence: None,
+            ..ProptestConfig::default()
+        })]
 
         /// Bounds have up to two bytes and enumerated keys up to four, so there is an enumerated
         /// key between any two different bounds.
         #[test]
-        fn covers_matches_per_key_check(granted in vec(key_ranges(), 0..6), requested in key_ranges()) {
+        fn covers_matches_per_key_check(
+            granted in vec(key_ranges(), 0..6),
+            requested in key_ranges()
+        ) {
             prop_assume!(!requested.is_empty());
-            let naive = all_keys().iter().filter(|key| requested.contains(key)).all(|key| granted.iter().any(|range| range.contains(key)));
-            prop_assert_eq!(granted.iter().collect::<RangeUnion>().covers(&requested), naive, "{:?} {:?}", granted, requested);
+            let naive = all_keys()
+                .iter()
+                .filter(|key| requested.contains(key))
+                .all(|key| granted.iter().any(|range| range.contains(key)));
+            prop_assert_eq!(
+                granted.iter().collect::<RangeUnion>().covers(&requested),
+                naive,
+                "{:?} {:?}",
+                granted,
+                requested
+            );
         }
     }
 }

@@ -234,14 +234,26 @@ mod tests {
             ranges in proptest::collection::vec(("[a-d]{1,3}", "[a-d]{0,3}"), 0..12),
             keys in proptest::collection::vec("[a-d]{1,4}", 20),
         ) {
-            let ranges: Vec<_> = ranges.into_iter().map(|(start, end)| KeyRange::from_wire(start.into(), end.into())).collect();
+            let ranges: Vec<_> = ranges
+                .into_iter()
+                .map(|(start, end)| KeyRange::from_wire(start.into(), end.into()))
+                .collect();
             let mut writes = Writes::default();
             ranges.iter().for_each(|range| writes.add_delete(range));
             for key in keys {
-                prop_assert_eq!(writes.deletes.contains(key.as_bytes()), ranges.iter().any(|range| range.contains(key.as_bytes())), "{}", key);
+                prop_assert_eq!(
+                    writes.deletes.contains(key.as_bytes()),
+                    ranges.iter().any(|range| range.contains(key.as_bytes())),
+                    "{}",
+                    key
+                );
             }
             let merged: Vec<_> = writes.deletes.0.iter().collect();
-            prop_assert!(merged.windows(2).all(|pair| pair[0].1 < pair[1].0), "{:?}", merged);
+            prop_assert!(
+                merged.windows(2).all(|pair| pair[0].1 < pair[1].0),
+                "{:?}",
+                merged
+            );
         }
     }
 }

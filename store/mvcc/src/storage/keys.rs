@@ -527,7 +527,12 @@ mod tests {
 
     proptest! {
         #[test]
-        fn versions_sort_by_key_then_newest_first(a in keys(), b in keys(), s in stamps(), t in stamps()) {
+        fn versions_sort_by_key_then_newest_first(
+            a in keys(),
+            b in keys(),
+            s in stamps(),
+            t in stamps()
+        ) {
             let order = a.cmp(&b).then(t.cmp(&s));
             prop_assert_eq!(version_key(&a, s).cmp(&version_key(&b, t)), order);
             prop_assert_eq!(s.encode().cmp(&t.encode()), s.cmp(&t));
@@ -543,32 +548,67 @@ mod tests {
         }
 
         #[test]
-        fn bounds_enclose_exactly_the_versions_of_the_range(start in keys(), end in keys(), key in keys(), at in stamps(), kind in 0..3) {
+        fn bounds_enclose_exactly_the_versions_of_the_range(
+            start in keys(),
+            end in keys(),
+            key in keys(),
+            at in stamps(),
+            kind in 0..3
+        ) {
             let end = match kind {
                 0 => RangeEnd::Single,
                 1 => RangeEnd::Before(end.into()),
                 _ => RangeEnd::Unbounded,
             };
-            let range = KeyRange { start: start.into(), end };
+            let range = KeyRange {
+                start: start.into(),
+                end,
+            };
             let (from, to) = kv_bounds(&range);
             let within = std::ops::RangeBounds::contains(&(from, to), &version_key(&key, at));
             prop_assert_eq!(within, range.contains(&key));
         }
 
         #[test]
-        fn records_round_trip(key in keys(), value in keys(), at in stamps(), create in any::<i64>(), version in any::<i64>(), lease in any::<i64>()) {
-            let meta = KeyMeta { create_revision: Revision(create), modified: at, version, lease: LeaseId(lease) };
+        fn records_round_trip(
+            key in keys(),
+            value in keys(),
+            at in stamps(),
+            create in any::<i64>(),
+            version in any::<i64>(),
+            lease in any::<i64>()
+        ) {
+            let meta = KeyMeta {
+                create_revision: Revision(create),
+                modified: at,
+                version,
+                lease: LeaseId(lease),
+            };
             let records = put_records(&key, &meta, &value);
             prop_assert_eq!(KeyMeta::decode(&records.meta).unwrap(), meta);
             prop_assert_eq!(&records.kv_key, &version_key(&key, at));
-            let expected = KeyVersion::Put { create_revision: meta.create_revision, version, lease: meta.lease, value: value.into() };
+            let expected = KeyVersion::Put {
+                create_revision: meta.create_revision,
+                version,
+                lease: meta.lease,
+                value: value.into(),
+            };
             prop_assert_eq!(KeyVersion::decode(&records.kv).unwrap(), expected);
             prop_assert!(!KeyVersion::is_tombstone(&records.kv));
-            prop_assert_eq!(RevisionStamp::decode(Space::Rev, &records.rev_key).unwrap(), at);
-            prop_assert_eq!(decode_rev(&records.rev).unwrap(), (false, Bytes::from(key.clone())));
+            prop_assert_eq!(
+                RevisionStamp::decode(Space::Rev, &records.rev_key).unwrap(),
+                at
+            );
+            prop_assert_eq!(
+                decode_rev(&records.rev).unwrap(),
+                (false, Bytes::from(key.clone()))
+            );
             let records = tombstone_records(&key, at);
             prop_assert_eq!(&records.kv_key, &version_key(&key, at));
-            prop_assert_eq!(KeyVersion::decode(&records.kv).unwrap(), KeyVersion::Tombstone);
+            prop_assert_eq!(
+                KeyVersion::decode(&records.kv).unwrap(),
+                KeyVersion::Tombstone
+            );
             prop_assert_eq!(decode_rev(&records.rev).unwrap(), (true, Bytes::from(key)));
         }
 
@@ -579,7 +619,10 @@ mod tests {
             prop_assert_eq!(lease_key(a).cmp(&lease_key(b)), a.cmp(&b));
             prop_assert_eq!(decode_lease_key(&lease_key(a)).unwrap(), a);
             let granted = LogIndex(b.get().cast_unsigned());
-            prop_assert_eq!(decode_lease_record(&lease_record(a.get(), granted)).unwrap(), (a.get(), granted));
+            prop_assert_eq!(
+                decode_lease_record(&lease_record(a.get(), granted)).unwrap(),
+                (a.get(), granted)
+            );
             let within = std::ops::RangeBounds::contains(&attach_bounds(a), &attach_key(b, &key));
             prop_assert_eq!(within, a == b);
         }
@@ -587,10 +630,17 @@ mod tests {
         #[test]
         fn malformed_records_are_errors(bytes in vec(any::<u8>(), 0..40)) {
             let bytes = Bytes::from(bytes);
-            let _ = (KeyVersion::decode(&bytes), user_key(&bytes), decode_rev(&bytes), decode_lease_key(&bytes));
+            let _ = (
+                KeyVersion::decode(&bytes),
+                user_key(&bytes),
+                decode_rev(&bytes),
+                decode_lease_key(&bytes),
+            );
             prop_assert!(KeyMeta::decode(&bytes).is_err() || bytes.len() == META_LEN);
             prop_assert!(decode_lease_record(&bytes).is_err() || [8, 16].contains(&bytes.len()));
-            prop_assert!(RevisionStamp::decode(Space::Rev, &bytes).is_err() || bytes.len() == STAMP_LEN);
+            prop_assert!(
+                RevisionStamp::decode(Space::Rev, &bytes).is_err() || bytes.len() == STAMP_LEN
+            );
         }
     }
 

@@ -281,24 +281,44 @@ mod tests {
     }
 
     proptest! {
-        #![proptest_config(ProptestConfig { cases: 500, failure_persistence: None, ..ProptestConfig::default() })]
+        #![proptest_config(ProptestConfig {
+            cases: 500,
+            failure_persistence: None,
+            ..ProptestConfig::default()
+        })]
 
         #[test]
         fn overlay_reads_like_committed_batch(
-            below in batches(), above in batches(), from in bounds(), to in bounds(), space in 0..SPACES.len(), probe in keys(),
+            below in batches(),
+            above in batches(),
+            from in bounds(),
+            to in bounds(),
+            space in 0..SPACES.len(),
+            probe in keys(),
         ) {
             let space = SPACES[space];
             let mut base = MemView::new();
             base.commit(below);
             let mut committed = base.clone();
             committed.commit(above.clone());
-            let overlay = Overlay { base: &base, batch: &above };
+            let overlay = Overlay {
+                base: &base,
+                batch: &above,
+            };
             prop_assert_eq!(overlay.get(space, &probe), committed.get(space, &probe));
             let forwards = scan_all(&overlay, space, &from, &to, false);
             prop_assert_eq!(&forwards, &scan_all(&committed, space, &from, &to, false));
             // Also compare with a naive filter that does not use `BTreeMap::range`.
-            let within = |key: &Bytes| std::ops::RangeBounds::contains(&(from.clone(), to.clone()), &key.to_vec());
-            let naive: Vec<_> = committed.records.space(space).iter().filter(|(key, _)| within(key)).map(|(key, v)| (key.clone(), v.clone())).collect();
+            let within = |key: &Bytes| {
+                std::ops::RangeBounds::contains(&(from.clone(), to.clone()), &key.to_vec())
+            };
+            let naive: Vec<_> = committed
+                .records
+                .space(space)
+                .iter()
+                .filter(|(key, _)| within(key))
+                .map(|(key, v)| (key.clone(), v.clone()))
+                .collect();
             prop_assert_eq!(&forwards, &naive);
             let mut backwards = scan_all(&overlay, space, &from, &to, true);
             backwards.reverse();

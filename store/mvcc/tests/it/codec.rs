@@ -12,10 +12,17 @@ use crate::generate::Choices;
 use crate::util::{put, txn_of};
 
 proptest! {
-    #![proptest_config(ProptestConfig { cases: 512, failure_persistence: None, ..ProptestConfig::default() })]
+    #![proptest_config(ProptestConfig {
+        cases: 512,
+        failure_persistence: None,
+        ..ProptestConfig::default()
+    })]
 
     #[test]
-    fn commands_round_trip(tape in prop::collection::vec(any::<u32>(), 0..200), revision in any::<i32>()) {
+    fn commands_round_trip(
+        tape in prop::collection::vec(any::<u32>(), 0..200),
+        revision in any::<i32>()
+    ) {
         let mut choices = Choices::Tape(tape.into_iter());
         let mut commands = Vec::new();
         while !choices.is_exhausted() {
@@ -28,10 +35,16 @@ proptest! {
         }
         // Neither a proper prefix of the batch nor the batch with a trailing byte may decode.
         for len in 0..bytes.len() {
-            prop_assert!(Command::decode_batch(bytes.slice(..len)).is_err(), "truncated to {len} bytes");
+            prop_assert!(
+                Command::decode_batch(bytes.slice(..len)).is_err(),
+                "truncated to {len} bytes"
+            );
         }
         let extended = Bytes::from([&bytes[..], &[0]].concat());
-        prop_assert_eq!(Command::decode_batch(extended), Err(DecodeError::TrailingBytes(1)));
+        prop_assert_eq!(
+            Command::decode_batch(extended),
+            Err(DecodeError::TrailingBytes(1))
+        );
     }
 
     #[test]
@@ -48,7 +61,11 @@ proptest! {
     }
 
     #[test]
-    fn bit_flip_is_rejected_or_decodes_to_different_command(tape in prop::collection::vec(any::<u32>(), 0..60), byte_index in any::<prop::sample::Index>(), bit in 0..8) {
+    fn bit_flip_is_rejected_or_decodes_to_different_command(
+        tape in prop::collection::vec(any::<u32>(), 0..60),
+        byte_index in any::<prop::sample::Index>(),
+        bit in 0..8
+    ) {
         let command = Choices::Tape(tape.into_iter()).any_command(Revision(40));
         let mut bytes = command.encode().to_vec();
         let byte_index = byte_index.index(bytes.len());

@@ -341,7 +341,11 @@ fn run_seed(seed: u64, steps: u64) -> u64 {
 }
 
 proptest! {
-    #![proptest_config(ProptestConfig { cases: 256, failure_persistence: None, ..ProptestConfig::default() })]
+    #![proptest_config(ProptestConfig {
+        cases: 256,
+        failure_persistence: None,
+        ..ProptestConfig::default()
+    })]
 
     /// The same comparison, on short runs that proptest can shrink.
     #[test]
@@ -356,7 +360,11 @@ proptest! {
 }
 
 proptest! {
-    #![proptest_config(ProptestConfig { cases: 24, failure_persistence: None, ..ProptestConfig::default() })]
+    #![proptest_config(ProptestConfig {
+        cases: 24,
+        failure_persistence: None,
+        ..ProptestConfig::default()
+    })]
 
     /// Grouping commands into log entries and write batches does not change any byte of the state,
     /// except the log index stored with a lease.
@@ -364,10 +372,12 @@ proptest! {
     fn batching_makes_no_difference(seed in any::<u64>()) {
         let mut choices = Choices::Seed(seed);
         let mut revision = Revision(1);
-        let commands: Vec<Command> = (0..600).map(|_| {
-            revision = Revision(revision.get() + i64::from(choices.below(2)));
-            choices.command(revision)
-        }).collect();
+        let commands: Vec<Command> = (0..600)
+            .map(|_| {
+                revision = Revision(revision.get() + i64::from(choices.below(2)));
+                choices.command(revision)
+            })
+            .collect();
         let one_by_one = apply_in_batches(&commands, 1);
         for size in [7, 512] {
             let batched = apply_in_batches(&commands, size);
@@ -375,7 +385,14 @@ proptest! {
         }
         // An early alarm blocks all later writes. Such a run proves nothing, so it is replaced with
         // another.
-        prop_assume!(one_by_one.1.iter().filter(|outcome| !outcome.events.is_empty()).count() > 20);
+        prop_assume!(
+            one_by_one
+                .1
+                .iter()
+                .filter(|outcome| !outcome.events.is_empty())
+                .count()
+                > 20
+        );
     }
 }
 

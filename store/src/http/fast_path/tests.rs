@@ -484,20 +484,37 @@ proptest! {
     /// Arbitrary input may cause an error, but never a panic.
     #[test]
     fn demux_never_panics_on_arbitrary_frames(
-        client_frames in prop::collection::vec((0_u8..11, any::<u8>(), 0_u32..8, prop::collection::vec(any::<u8>(), 0..60)), 0..12),
+        client_frames in prop::collection::vec(
+            (
+                0_u8..11,
+                any::<u8>(),
+                0_u32..8,
+                prop::collection::vec(any::<u8>(), 0..60),
+            ),
+            0..12,
+        ),
         server_bytes in prop::collection::vec(any::<u8>(), 0..200),
         step in 1_usize..60,
     ) {
-        let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap();
+        let runtime = tokio::runtime::Builder::new_current_thread()
+            .enable_all()
+            .build()
+            .unwrap();
         let _guard = runtime.enter();
         let mut demux = new_demux();
         let mut input = BytesMut::from(PREFACE);
         for (kind, flags, stream, payload) in client_frames {
-            let payload = if kind == HEADERS { header_block("/etcdserverpb.KV/Range", flags & 1 == 0) } else { payload };
+            let payload = if kind == HEADERS {
+                header_block("/etcdserverpb.KV/Range", flags & 1 == 0)
+            } else {
+                payload
+            };
             input.put_slice(&frame(kind, flags, stream, &payload));
         }
         demux.feed(&mut input).ok();
-        server_bytes.chunks(step).for_each(|chunk| demux.feed_from_server(chunk));
+        server_bytes
+            .chunks(step)
+            .for_each(|chunk| demux.feed_from_server(chunk));
         for stream_id in 0..8 {
             demux.send_response(stream_id, &range_response(100));
         }
@@ -567,10 +584,14 @@ fn any_frame() -> impl Strategy<Value = Vec<u8>> {
         4 => stream().prop_map(put_request),
         4 => (prop_oneof![9 => Just(HEADERS), 1 => Just(CONTINUATION)], flags(), stream(), fields)
             .prop_map(|(kind, flags, stream, fields)| frame(kind, flags, stream, &fields)),
-        3 => (flags(), stream(), noise()).prop_map(|(flags, stream, data)| frame(DATA, flags, stream, &data)),
-        3 => (stream(), number()).prop_map(|(stream, increment)| frame(WINDOW_UPDATE, 0, stream, &increment)),
-        2 => (0..7_u8, number()).prop_map(|(id, value)| frame(SETTINGS, 0, 0, &[&[0, id][..], &value].concat())),
-        2 => (0..11_u8, any::<u8>(), stream(), noise()).prop_map(|(kind, flags, stream, payload)| frame(kind, flags, stream, &payload)),
+        3 => (flags(), stream(), noise())
+            .prop_map(|(flags, stream, data)| frame(DATA, flags, stream, &data)),
+        3 => (stream(), number())
+            .prop_map(|(stream, increment)| frame(WINDOW_UPDATE, 0, stream, &increment)),
+        2 => (0..7_u8, number())
+            .prop_map(|(id, value)| frame(SETTINGS, 0, 0, &[&[0, id][..], &value].concat())),
+        2 => (0..11_u8, any::<u8>(), stream(), noise())
+            .prop_map(|(kind, flags, stream, payload)| frame(kind, flags, stream, &payload)),
     ]
 }
 
@@ -578,7 +599,8 @@ fn any_event() -> impl Strategy<Value = Event> {
     prop_oneof![
         6 => any_frame().prop_map(Event::Client),
         1 => any_frame().prop_map(Event::Server),
-        2 => (0..6_u32, prop_oneof![0..100_usize, 0..100_000_usize]).prop_map(|(stream, bytes)| Event::Response { stream, bytes }),
+        2 => (0..6_u32, prop_oneof![0..100_usize, 0..100_000_usize])
+            .prop_map(|(stream, bytes)| Event::Response { stream, bytes }),
     ]
 }
 
@@ -590,8 +612,18 @@ async fn fuzz_demux_writes_complete_frames_of_bounded_size() {
         rng_seed: RngSeed::Fixed(1),
         ..ProptestConfig::default()
     };
-    proptest!(config, |(events in prop::collection::vec(any_event(), 0..24), step in 1_usize..200)| {
-        let mut demux = Demux::new(service.clone(), Peer { addr: ([127, 0, 0, 1], 1).into(), common_name: None }, 2);
+    proptest!(config, |(
+        events in prop::collection::vec(any_event(), 0..24),
+        step in 1_usize..200
+    )| {
+        let mut demux = Demux::new(
+            service.clone(),
+            Peer {
+                addr: ([127, 0, 0, 1], 1).into(),
+                common_name: None,
+            },
+            2,
+        );
         let mut input = BytesMut::from(PREFACE);
         demux.feed(&mut input).unwrap();
         demux.to_server.clear();
@@ -624,6 +656,9 @@ async fn fuzz_demux_writes_complete_frames_of_bounded_size() {
         parse_frames(&demux.to_server);
         // A byte of a header block expands to one field of the table, and every frame of the client
         // can cost a frame header.
-        prop_assert!(demux.to_server.len() <= 64 * received && demux.send_queue.len() <= 2 * (written + received));
+        prop_assert!(
+            demux.to_server.len() <= 64 * received
+                && demux.send_queue.len() <= 2 * (written + received)
+        );
     });
 }

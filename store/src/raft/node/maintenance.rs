@@ -75,7 +75,13 @@ pub(crate) async fn publish_status(inner: Arc<Inner>) {
                 },
                 _ = lost_leader_term.changed() => break,
                 () = wait_for_apply(&mut applied) => indexes_changed = true,
-                () = async { if let Some(pause) = &mut pause { pause.await } else { std::future::pending().await } } => pause = None,
+                () = async {
+                    if let Some(pause) = &mut pause {
+                        pause.await
+                    } else {
+                        std::future::pending().await
+                    }
+                } => pause = None,
             }
         }
     }

@@ -446,7 +446,11 @@ async fn tcp_cluster_survives_leader_loss_and_sends_snapshot() {
 }
 
 fn is_restore_mismatch(error: &StartError) -> bool {
-    matches!(error, StartError::DataDir(message) if message.contains("some were restored from a snapshot, and some were not"))
+    matches!(
+        error,
+        StartError::DataDir(message)
+            if message.contains("some were restored from a snapshot, and some were not")
+    )
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -522,7 +526,11 @@ async fn member_with_missing_engine_state_fails_to_start() {
         .await
         .unwrap_err();
     assert!(
-        matches!(&error, StartError::DataDir(message) if message.contains("entries 1 to 1 are neither in the state nor")),
+        matches!(
+            &error,
+            StartError::DataDir(message)
+                if message.contains("entries 1 to 1 are neither in the state nor")
+        ),
         "{error}"
     );
 }

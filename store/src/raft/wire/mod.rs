@@ -528,7 +528,9 @@ mod tests {
 
     proptest! {
         #[test]
-        fn decoding_random_bytes_does_not_panic(junk in proptest::collection::vec(any::<u8>(), 0..200)) {
+        fn decoding_random_bytes_does_not_panic(
+            junk in proptest::collection::vec(any::<u8>(), 0..200)
+        ) {
             let junk = Bytes::from(junk);
             let _ = decode(junk.clone(), get_append_request);
             let _ = decode(junk.clone(), get_append_result);

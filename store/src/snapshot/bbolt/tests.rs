@@ -218,14 +218,24 @@ proptest! {
     /// The reader need not detect corruption, because the file's hash does. It must never panic,
     /// hang or return more data than the file holds.
     #[test]
-    fn reader_survives_any_corrupt_byte(offset in any::<prop::sample::Index>(), value in any::<u8>(), n in 0..2000_u32) {
+    fn reader_survives_any_corrupt_byte(
+        offset in any::<prop::sample::Index>(),
+        value in any::<u8>(),
+        n in 0..2000_u32
+    ) {
         let records = make_records(n, 30);
         let mut bytes = write_file(&[("key", &records)]);
         let offset = offset.index(bytes.len());
         bytes[offset] = value;
         let (_file, db) = open(&bytes);
         if let Ok(buckets) = db.and_then(|db| read_all(&db)) {
-            prop_assert!(buckets.iter().map(|(_, records)| records.len()).sum::<usize>() <= 70_000);
+            prop_assert!(
+                buckets
+                    .iter()
+                    .map(|(_, records)| records.len())
+                    .sum::<usize>()
+                    <= 70_000
+            );
         }
     }
 }
@@ -294,11 +304,18 @@ fn fuzz_bbolt_reader_returns_no_more_than_the_file_holds() {
     proptest!(config, |(damage in damage)| {
         let mut bytes = intact.clone();
         for (page, index, corrupt_value) in damage {
-            bytes[page * PAGE_BYTES + 4 * index..][..4].copy_from_slice(&corrupt_value.to_le_bytes());
+            bytes[page * PAGE_BYTES + 4 * index..][..4]
+                .copy_from_slice(&corrupt_value.to_le_bytes());
         }
         let (_file, db) = open(&bytes);
         for (_, records) in db.and_then(|db| read_all(&db)).unwrap_or_default() {
-            prop_assert!(records.iter().map(|(key, value)| key.len() + value.len()).sum::<usize>() <= bytes.len());
+            prop_assert!(
+                records
+                    .iter()
+                    .map(|(key, value)| key.len() + value.len())
+                    .sum::<usize>()
+                    <= bytes.len()
+            );
         }
     });
 }

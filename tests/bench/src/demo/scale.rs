@@ -145,7 +145,10 @@ async fn deploy(kube: &KubeClient) -> Result<SocketAddr> {
     let container = json!({
         "name": "web", "image": kontiki_testbed::image::DEMO_IMAGES[0],
         // Exactly three pods fit on a node, whatever the machine's memory.
-        "resources": {"requests": {"cpu": "100m", "memory": (memory * 3 / 10).to_string()}, "limits": {"cpu": "300m"}},
+        "resources": {
+            "requests": {"cpu": "100m", "memory": (memory * 3 / 10).to_string()},
+            "limits": {"cpu": "300m"},
+        },
         "readinessProbe": {"httpGet": {"path": "/readyz", "port": 8080}, "periodSeconds": 1},
         "lifecycle": {"preStop": {"sleep": {"seconds": 2}}},
     });

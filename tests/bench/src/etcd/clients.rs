@@ -132,22 +132,34 @@ pub(crate) async fn drive(
             sent = writer.write_buf(connection.output()), if has_output => drop(sent?),
             read = reader.read_buf(&mut input) => {
                 if read? == 0 {
-                    return Err(io::Error::new(io::ErrorKind::UnexpectedEof, "the server closed the connection"));
+                    return Err(io::Error::new(
+                        io::ErrorKind::UnexpectedEof,
+                        "the server closed the connection",
+                    ));
                 }
                 connection.feed(&mut input, &mut events)?;
                 let now = window.now();
                 for event in events.drain(..) {
                     match event {
-                        Event::Message { client, body } => generator.on_message(&mut connection, window, client, &body, now),
-                        Event::StreamEnded { client, messages } => generator.on_stream_end(&mut connection, window, client, messages, now),
+                        Event::Message { client, body } => {
+                            generator.on_message(&mut connection, window, client, &body, now)
+                        }
+                        Event::StreamEnded { client, messages } => {
+                            generator.on_stream_end(&mut connection, window, client, messages, now)
+                        }
                     }
                 }
                 input.reserve(READ_BUFFER_BYTES);
             }
             () = &mut deadline => {
                 let unanswered = !generator.is_streaming();
-                return if unanswered { Err(io::Error::other("timed out waiting for responses to \
-                    in-flight requests")) } else { Ok(()) };
+                return if unanswered {
+                    Err(io::Error::other(
+                        "timed out waiting for responses to in-flight requests",
+                    ))
+                } else {
+                    Ok(())
+                };
             }
         }
     }

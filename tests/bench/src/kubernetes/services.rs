@@ -82,7 +82,9 @@ pub(crate) async fn run(args: &ServicesArgs) -> Result<()> {
         .await?;
     let outcome = tokio::select! {
         outcome = measure(args, &kube, &namespace, &nodes, backends) => outcome,
-        (result, ..) = futures::future::select_all(listeners.map(|listener| Box::pin(serve_port_number(listener)))) => result,
+        (result, ..) = futures::future::select_all(
+            listeners.map(|listener| Box::pin(serve_port_number(listener))),
+        ) => result,
     };
     outcome.and(
         kube.send(
@@ -196,8 +198,10 @@ async fn wait_until_routed(nodes: &[IpAddr], node_port: u16, backend: SocketAddr
                 .read_u16()
                 .await
         };
-        while !matches!(timeout(CONNECT_TIMEOUT, fetch_port()).await, Ok(Ok(port)) if port == backend.port())
-        {
+        while !matches!(
+            timeout(CONNECT_TIMEOUT, fetch_port()).await,
+            Ok(Ok(port)) if port == backend.port()
+        ) {
             sleep(POLL_INTERVAL).await;
         }
     };

@@ -272,7 +272,8 @@ fn bind(pv: &PersistentVolume, pvc: &PersistentVolumeClaim, now: WallMs, plan: &
             "phase": "Bound",
             "accessModes": pv_spec.and_then(|s| s.access_modes.as_ref()),
             "capacity": pv_spec.and_then(|s| s.capacity.as_ref()),
-            "currentVolumeAttributesClassName": pv_spec.and_then(|s| s.volume_attributes_class_name.as_ref()),
+            "currentVolumeAttributesClassName":
+                pv_spec.and_then(|s| s.volume_attributes_class_name.as_ref()),
         });
         plan.push(pv_helpers::patch_status(
             Kind::PersistentVolumeClaim,

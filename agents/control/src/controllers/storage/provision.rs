@@ -221,7 +221,10 @@ fn build_local_pv(
         "spec": {
             "accessModes": spec.access_modes,
             "capacity": {
-                "storage": spec.resources.as_ref().and_then(|r| r.requests.as_ref()?.get("storage")),
+                "storage": spec
+                    .resources
+                    .as_ref()
+                    .and_then(|r| r.requests.as_ref()?.get("storage")),
             },
             "claimRef": {
                 "apiVersion": "v1",

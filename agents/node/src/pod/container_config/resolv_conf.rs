@@ -183,7 +183,9 @@ mod tests {
         let cluster = Some(
             "10.96.0.10; n.svc.cluster.local svc.cluster.local cluster.local example.com; ndots:5",
         );
-        let custom = r#""dnsConfig":{"nameservers":["10.96.0.10","9.9.9.9"],"searches":["x","cluster.local"],"options":[{"name":"ndots","value":"2"},{"name":"edns0"}]}"#;
+        let custom = r#""dnsConfig":{"nameservers":["10.96.0.10","9.9.9.9"],
+            "searches":["x","cluster.local"],
+            "options":[{"name":"ndots","value":"2"},{"name":"edns0"}]}"#;
         let table = [
             ("", cluster),
             (r#","dnsPolicy":"ClusterFirst""#, cluster),

@@ -240,7 +240,14 @@ impl NodeContext {
         // Kubernetes sets no time limit for the hook, but a hung hook would block the container
         // forever.
         let outcome = tokio::select! {
-            outcome = probes::run_hook(self.runtime.as_ref(), &self.env, container, handler, &target, Duration::from_secs(600)) => outcome,
+            outcome = probes::run_hook(
+                self.runtime.as_ref(),
+                &self.env,
+                container,
+                handler,
+                &target,
+                Duration::from_secs(600),
+            ) => outcome,
             // The hook is pointless once the container has exited, and would delay a restart or the
             // pod's termination.
             () = self.wait_for_exit(id) => return Ok(()),
@@ -476,7 +483,8 @@ mod tests {
     #[test]
     fn hosts_file_contains_pod_and_aliases() {
         let pod: Pod = serde_json::from_str(
-            r#"{"metadata":{"name":"p"},"spec":{"containers":[],"hostAliases":[{"ip":"9.9.9.9","hostnames":["a","b"]}]}}"#,
+            r#"{"metadata":{"name":"p"},"spec":{"containers":[],
+                "hostAliases":[{"ip":"9.9.9.9","hostnames":["a","b"]}]}}"#,
         )
         .unwrap();
         let text = hosts_file(&pod, &["10.0.0.2".to_owned()]);

@@ -436,8 +436,17 @@ impl NodeContext {
             .unwrap_or_default();
         let target = self.probe_target(work, id, &sandbox);
         let outcome = tokio::select! {
-            outcome = probes::run_hook(self.runtime.as_ref(), &self.env, &c, handler, &target, grace) => outcome,
-            () = self.env.sleep(grace) => Err(anyhow!("the hook did not finish within the grace period")),
+            outcome = probes::run_hook(
+                self.runtime.as_ref(),
+                &self.env,
+                &c,
+                handler,
+                &target,
+                grace,
+            ) => outcome,
+            () = self.env.sleep(grace) => {
+                Err(anyhow!("the hook did not finish within the grace period"))
+            }
         };
         if let Err(error) = outcome {
             self.report_failed_hook(work, name, "PreStopHook", &error);

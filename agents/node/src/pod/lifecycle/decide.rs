@@ -120,7 +120,12 @@ fn resize_pod(
     now_ms: i64,
     decision: &mut Decision,
 ) {
-    let is_creating = |op: &Op| matches!(op, Op::Start(name) if !observed.latest(name).is_some_and(ObservedContainer::is_running));
+    let is_creating = |op: &Op| {
+        matches!(
+            op,
+            Op::Start(name) if !observed.latest(name).is_some_and(ObservedContainer::is_running)
+        )
+    };
     if pod_state.resize.retry_ms > now_ms {
         decision.recheck_at(pod_state.resize.retry_ms);
     } else if let Some(plan) = resize::plan_resize(pod, observed, pod_state)

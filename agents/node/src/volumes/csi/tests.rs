@@ -459,7 +459,16 @@ async fn hung_plugin_does_not_delay_the_registration_of_another() {
         }
     };
     tokio::select! {
-        () = watch_sockets(RegistrationContext { node_name: "n1", data_dir: dir.path(), client: &client }, env.as_ref()) => panic!("the watcher returned"),
-        result = tokio::time::timeout(std::time::Duration::from_secs(60), registered) => result.expect("the second plugin registers"),
+        () = watch_sockets(
+            RegistrationContext {
+                node_name: "n1",
+                data_dir: dir.path(),
+                client: &client,
+            },
+            env.as_ref(),
+        ) => panic!("the watcher returned"),
+        result = tokio::time::timeout(std::time::Duration::from_secs(60), registered) => {
+            result.expect("the second plugin registers")
+        }
     }
 }

@@ -84,9 +84,10 @@ pub(super) fn evaluate(pod: &Value, standard: Standard) -> Vec<Violation> {
     let applies = |applies_to: AppliesTo| match standard.level {
         Level::Privileged => false,
         Level::Baseline => applies_to != AppliesTo::Restricted,
-        Level::Restricted => {
-            !matches!(applies_to, AppliesTo::BaselineOverriddenSince(version) if version <= pod.minor_version)
-        }
+        Level::Restricted => !matches!(
+            applies_to,
+            AppliesTo::BaselineOverriddenSince(version) if version <= pod.minor_version
+        ),
     };
     let checks = CHECKS
         .iter()

@@ -121,7 +121,8 @@ mod tests {
             ("authorizer.path('/healthz').check('get').allowed()", true),
             ("authorizer.path('/x').check('get').allowed()", false),
             (
-                "authorizer.group('').resource('pods').subresource('log').namespace('n').check('get').allowed()",
+                "authorizer.group('').resource('pods').subresource('log')\
+                 .namespace('n').check('get').allowed()",
                 true,
             ),
             (
@@ -134,7 +135,8 @@ mod tests {
                 true,
             ),
             (
-                "authorizer.requestResource.fieldSelector('a=b').labelSelector('c').check('get').allowed()",
+                "authorizer.requestResource.fieldSelector('a=b').labelSelector('c')\
+                 .check('get').allowed()",
                 true,
             ),
             (

@@ -232,9 +232,9 @@ fn validate_pod_create(pod: &Value, errors: &mut Errors) {
 }
 
 const IMMUTABLE_SPEC_MSG: &str = "pod updates may not change fields other than \
-    `spec.containers[*].image`,`spec.initContainers[*].image`,`spec.activeDeadlineSeconds`,`spec.tolerations` \
-    (only additions to existing tolerations),`spec.terminationGracePeriodSeconds` (allow it to be \
-    set to 1 if it was previously negative)";
+    `spec.containers[*].image`,`spec.initContainers[*].image`,`spec.activeDeadlineSeconds`,\
+    `spec.tolerations` (only additions to existing tolerations),\
+    `spec.terminationGracePeriodSeconds` (allow it to be set to 1 if it was previously negative)";
 
 fn validate_pod_update(new: &Value, old: &Value, errors: &mut Errors) {
     let path = Path::new("spec");

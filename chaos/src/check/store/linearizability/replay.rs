@@ -405,8 +405,10 @@ fn check_simple_op(op: &Op, log: &ChangeLog<'_>, tally: &mut Tally) -> bool {
         OpResponse::Written { revision } => {
             let requested = op.request.value();
             let stored = log.changes_at(*revision);
-            if !matches!(stored, [change] if change.key == key && change.value.as_deref() == requested)
-            {
+            if !matches!(
+                stored,
+                [change] if change.key == key && change.value.as_deref() == requested
+            ) {
                 let detail = format!(
                     "acknowledged at revision {revision}, but the store has [{}] at that \
                      revision: {}",

@@ -155,12 +155,19 @@ mod tests {
 
     proptest! {
         #[test]
-        fn index_set_behaves_like_btree_set(a in prop::collection::btree_set(0i32..40, 0..30), b in prop::collection::btree_set(0i32..40, 0..30), count in 0usize..50) {
+        fn index_set_behaves_like_btree_set(
+            a in prop::collection::btree_set(0i32..40, 0..30),
+            b in prop::collection::btree_set(0i32..40, 0..30),
+            count in 0usize..50
+        ) {
             let set: IndexSet = a.iter().copied().collect();
             let other: IndexSet = b.iter().copied().collect();
             prop_assert_eq!(IndexSet::parse(&set.to_string(), 40), set.clone());
             prop_assert!((0..41).all(|i| set.contains(i) == a.contains(&i)));
-            prop_assert_eq!(set.intersection_len(&other) as usize, a.intersection(&b).count());
+            prop_assert_eq!(
+                set.intersection_len(&other) as usize,
+                a.intersection(&b).count()
+            );
             let missing: Vec<i32> = (0..35).filter(|i| !a.contains(i)).take(count).collect();
             prop_assert_eq!(set.first_missing(count, 35), missing);
             let mut union = set;
