@@ -1,42 +1,20 @@
 //! Label and field selectors: parsing and matching, with the error messages of apimachinery
 //! `pkg/labels` and `pkg/fields`.
 
-mod parser;
+mod validation;
 
 use std::collections::BTreeSet;
 use std::fmt;
 
 use kontiki_base::limits;
 use kontiki_machinery::selector::Op;
+pub use kontiki_machinery::selector::Requirement;
 use serde_json::Value;
 
 use crate::json::{list_at, map_at, str_at};
 use crate::resource_type::ResourceType;
 use crate::resource_type::strategy::SelectableField;
 use crate::status::Status;
-
-/// One condition on one label.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Requirement {
-    pub key: String,
-    pub op: Op,
-    /// Empty for `Exists` and `DoesNotExist`.
-    pub values: BTreeSet<String>,
-}
-
-impl Requirement {
-    /// Returns whether a set of labels satisfies the requirement. `get_label` returns the value of
-    /// a label key.
-    pub fn matches<'a>(&self, get_label: impl Fn(&str) -> Option<&'a str>) -> bool {
-        self.op.matches(get_label(&self.key), &self.values)
-    }
-}
-
-impl fmt::Display for Requirement {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str(&self.op.format(&self.key, &self.values))
-    }
-}
 
 /// A label selector. An object matches if it satisfies all requirements.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -58,7 +36,7 @@ impl LabelSelector {
     /// are 400 Bad Request.
     pub fn parse(text: &str) -> Result<Self, Status> {
         check_length("label", text)?;
-        let mut requirements = parser::parse(text)?;
+        let mut requirements = validation::parse(text)?;
         check_term_count("label", requirements.len())?;
         requirements.sort_by(|a, b| a.key.cmp(&b.key));
         Ok(Self {
@@ -76,7 +54,7 @@ impl LabelSelector {
         let mut requirements = Vec::new();
         for (key, value) in map_at(selector, &["matchLabels"]).into_iter().flatten() {
             let values = BTreeSet::from([value.as_str().unwrap_or("").to_string()]);
-            requirements.push(parser::new_requirement(key, Op::In, values)?);
+            requirements.push(validation::new_requirement(key, Op::In, values)?);
         }
         for expression in list_at(selector, &["matchExpressions"]) {
             let values: BTreeSet<String> = list_at(expression, &["values"])
@@ -90,7 +68,7 @@ impl LabelSelector {
                     "{operator:?} is not a valid label selector operator"
                 ))
             })?;
-            requirements.push(parser::new_requirement(
+            requirements.push(validation::new_requirement(
                 str_at(expression, &["key"]),
                 op,
                 values,

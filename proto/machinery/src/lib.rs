@@ -9,7 +9,7 @@
 //! - [`hash`]: FNV-1a, for hashes that must never change.
 //! - [`quantity`]: resource quantities, such as `100m` and `1.5Gi`.
 //! - [`quote`]: Go's string quoting, for error messages that must equal upstream's.
-//! - [`selector`]: matching and formatting of label selector requirements.
+//! - [`selector`]: parsing, matching and formatting of label selectors.
 
 pub mod cidr;
 pub mod cron;

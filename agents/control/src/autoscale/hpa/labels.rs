@@ -2,54 +2,54 @@
 //! queries.
 
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::{LabelSelector, LabelSelectorRequirement};
-use kontiki_machinery::selector::Op;
+use kontiki_machinery::selector::{self, LabelSyntaxError, Op, Requirement, Validator};
 
 /// Parses a selector such as `a=b,c in (d,e),!f`. Returns `None` if the text is empty or invalid.
 pub fn parse(text: &str) -> Option<LabelSelector> {
-    let mut in_list = false;
-    let terms = text.split(|c| {
-        in_list = c == '(' || (in_list && c != ')');
-        c == ',' && !in_list
-    });
+    // An invalid value merely matches no label.
+    let validator = Validator {
+        key: check_key,
+        requirement: |_| Ok(()),
+    };
+    let requirements = selector::parse(text, validator)
+        .ok()
+        .filter(|all| !all.is_empty())?;
     Some(LabelSelector {
         match_expressions: Some(
-            terms
-                .map(|term| parse_requirement(term.trim()))
+            requirements
+                .into_iter()
+                .map(to_expression)
                 .collect::<Option<_>>()?,
         ),
         match_labels: None,
     })
 }
 
-fn parse_requirement(term: &str) -> Option<LabelSelectorRequirement> {
-    let (key, operator, values) = if let Some((head, list)) = term.split_once('(') {
-        let (key, keyword) = head.trim().split_once(' ')?;
-        let (_, operator) = [("in", "In"), ("notin", "NotIn")]
-            .into_iter()
-            .find(|(known, _)| *known == keyword.trim())?;
-        (key, operator, Some(list.strip_suffix(')')?))
-    } else if let Some((key, value)) = term.split_once("!=") {
-        (key, "NotIn", Some(value))
-    } else if let Some((key, value)) = term.split_once("==").or_else(|| term.split_once('=')) {
-        (key, "In", Some(value))
+/// Rejects text that is clearly no selector, such as a printed Go map.
+fn check_key(key: &str) -> Result<(), LabelSyntaxError> {
+    if key
+        .chars()
+        .all(|c| c.is_ascii_alphanumeric() || "-_./".contains(c))
+    {
+        Ok(())
     } else {
-        term.strip_prefix('!')
-            .map_or((term, "Exists", None), |key| (key, "DoesNotExist", None))
+        Err(LabelSyntaxError(format!("invalid label key {key:?}")))
+    }
+}
+
+/// Returns `None` for `<` and `>`, which a `LabelSelector` cannot express.
+fn to_expression(Requirement { key, op, values }: Requirement) -> Option<LabelSelectorRequirement> {
+    let operator = match op {
+        Op::In | Op::Equals | Op::DoubleEquals => "In",
+        Op::NotIn | Op::NotEquals => "NotIn",
+        Op::Exists => "Exists",
+        Op::DoesNotExist => "DoesNotExist",
+        Op::GreaterThan | Op::LessThan => return None,
     };
-    let key = key.trim();
-    let values = values.map(|list| {
-        list.split(',')
-            .map(|value| value.trim().to_owned())
-            .collect()
-    });
-    let is_key = !key.is_empty()
-        && key
-            .chars()
-            .all(|c| c.is_ascii_alphanumeric() || "-_./".contains(c));
-    is_key.then(|| LabelSelectorRequirement {
-        key: key.into(),
+    Some(LabelSelectorRequirement {
+        key,
         operator: operator.into(),
-        values,
+        values: (!values.is_empty()).then(|| values.into_iter().collect()),
     })
 }
 

@@ -1,17 +1,30 @@
-//! Matches and formats the requirements of label selectors, like apimachinery `pkg/labels`.
-//!
-//! A selector arrives as a query string, as JSON or as a typed struct. Callers keep their own
-//! representation and pass one requirement at a time, so that matching never allocates.
-//!
-//! ```
-//! use kontiki_machinery::selector::Op;
-//!
-//! let values = ["back".to_owned(), "front".to_owned()];
-//! assert!(Op::In.matches(Some("front"), values.as_slice()));
-//! assert_eq!(Op::In.format("tier", &values), "tier in (back,front)");
-//! ```
+//! Matches and formats one requirement of a label selector.
 
 use std::collections::BTreeSet;
+use std::fmt;
+
+/// One condition on one label.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Requirement {
+    pub key: String,
+    pub op: Op,
+    /// Empty for `Exists` and `DoesNotExist`.
+    pub values: BTreeSet<String>,
+}
+
+impl Requirement {
+    /// Returns whether a set of labels satisfies the requirement. `get_label` returns the value of
+    /// a label key.
+    pub fn matches<'a>(&self, get_label: impl Fn(&str) -> Option<&'a str>) -> bool {
+        self.op.matches(get_label(&self.key), &self.values)
+    }
+}
+
+impl fmt::Display for Requirement {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str(&self.op.format(&self.key, &self.values))
+    }
+}
 
 /// The operator of a requirement.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]

@@ -2,20 +2,18 @@
 
 use std::collections::BTreeSet;
 
-use super::{Op, Requirement};
-use crate::field::{Errors, Path};
-use crate::status::Status;
-use crate::validation::names;
+use super::requirement::{Op, Requirement};
 
 /// An invalid label selector. The message is the same as in Kubernetes.
 #[derive(Debug, thiserror::Error)]
 #[error("{0}")]
-pub(super) struct LabelSyntaxError(String);
+pub struct LabelSyntaxError(pub String);
 
-impl From<LabelSyntaxError> for Status {
-    fn from(error: LabelSyntaxError) -> Self {
-        Self::bad_request(error.0)
-    }
+/// Validates the parts of a selector as they are parsed, so that the first mistake is reported.
+#[derive(Clone, Copy)]
+pub struct Validator {
+    pub key: fn(&str) -> Result<(), LabelSyntaxError>,
+    pub requirement: fn(&Requirement) -> Result<(), LabelSyntaxError>,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -80,13 +78,18 @@ fn tokenize(text: &str) -> Vec<Token<'_>> {
 struct Parser<'a> {
     tokens: Vec<Token<'a>>,
     position: usize,
+    validator: Validator,
 }
 
-/// Parses a whole selector.
-pub(super) fn parse(text: &str) -> Result<Vec<Requirement>, LabelSyntaxError> {
+/// Parses a selector such as `a=b,c in (d,e),!f`.
+///
+/// # Errors
+/// Fails if the syntax is invalid, or `validator` rejects a part.
+pub fn parse(text: &str, validator: Validator) -> Result<Vec<Requirement>, LabelSyntaxError> {
     let mut parser = Parser {
         tokens: tokenize(text),
         position: 0,
+        validator,
     };
     let mut requirements = Vec::new();
     loop {
@@ -158,20 +161,24 @@ impl<'a> Parser<'a> {
             )));
         }
         let key = token.text;
-        validate_key(key)?;
-        if negated {
-            return new_requirement(key, Op::DoesNotExist, BTreeSet::new());
-        }
-        if matches!(self.peek().kind, TokenKind::End | TokenKind::Symbol(",")) {
-            return new_requirement(key, Op::Exists, BTreeSet::new());
-        }
-        let op = self.parse_operator()?;
-        let values = if matches!(op, Op::In | Op::NotIn) {
-            self.parse_value_list()?
-        } else {
-            self.parse_exact_value()?
+        (self.validator.key)(key)?;
+        let op = match self.peek().kind {
+            _ if negated => Op::DoesNotExist,
+            TokenKind::End | TokenKind::Symbol(",") => Op::Exists,
+            _ => self.parse_operator()?,
         };
-        new_requirement(key, op, values)
+        let values = match op {
+            Op::Exists | Op::DoesNotExist => BTreeSet::new(),
+            Op::In | Op::NotIn => self.parse_value_list()?,
+            _ => self.parse_exact_value()?,
+        };
+        let requirement = Requirement {
+            key: key.into(),
+            op,
+            values,
+        };
+        (self.validator.requirement)(&requirement)?;
+        Ok(requirement)
     }
 
     fn parse_operator(&mut self) -> Result<Op, LabelSyntaxError> {
@@ -253,76 +260,4 @@ impl<'a> Parser<'a> {
             }
         }
     }
-}
-
-fn validate_key(key: &str) -> Result<(), LabelSyntaxError> {
-    let mut errors = Errors::default();
-    for message in names::qualified_name(key) {
-        errors.invalid(&Path::root(), key, message);
-    }
-    errors_to_result(&errors)
-}
-
-fn errors_to_result(errors: &Errors) -> Result<(), LabelSyntaxError> {
-    match errors.0.as_slice() {
-        [] => Ok(()),
-        [error] => Err(LabelSyntaxError(error.to_string())),
-        many => Err(LabelSyntaxError(format!(
-            "[{}]",
-            many.iter()
-                .map(ToString::to_string)
-                .collect::<Vec<_>>()
-                .join(", ")
-        ))),
-    }
-}
-
-/// Creates a requirement after validating its key and checking that the values suit the operator.
-pub(super) fn new_requirement(
-    key: &str,
-    op: Op,
-    values: BTreeSet<String>,
-) -> Result<Requirement, LabelSyntaxError> {
-    validate_key(key)?;
-    let mut errors = Errors::default();
-    let path = Path::new("values");
-    match op {
-        Op::In | Op::NotIn if values.is_empty() => errors.invalid(
-            &path,
-            serde_json::json!([]),
-            "for 'in', 'notin' operators, values set can't be empty",
-        ),
-        Op::Exists | Op::DoesNotExist if !values.is_empty() => {
-            errors.invalid(
-                &path,
-                serde_json::json!(values),
-                "values set must be empty for exists and does not exist",
-            );
-        }
-        Op::GreaterThan | Op::LessThan => {
-            for (i, value) in values
-                .iter()
-                .enumerate()
-                .filter(|(_, value)| value.parse::<i64>().is_err())
-            {
-                errors.invalid(
-                    &path.index(i),
-                    value.as_str(),
-                    "for 'Gt', 'Lt' operators, the value must be an integer",
-                );
-            }
-        }
-        _ => {}
-    }
-    for (i, value) in values.iter().enumerate() {
-        for message in names::label_value(value) {
-            errors.invalid(&path.index(i).key(key), value.as_str(), message);
-        }
-    }
-    errors_to_result(&errors)?;
-    Ok(Requirement {
-        key: key.into(),
-        op,
-        values,
-    })
 }
