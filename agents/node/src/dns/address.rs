@@ -3,16 +3,21 @@
 use std::io;
 use std::net::SocketAddr;
 
+use anyhow::Context as _;
 use tokio::net::{TcpListener, UdpSocket};
 
-use crate::host::command::{CommandError, run, run_if_installed};
+use crate::host::command::{run, run_if_installed};
+use crate::host::netlink::{LOOPBACK, Netlink};
 
 /// Adds the address to the loopback interface and allows DNS traffic to it in the iptables `INPUT`
 /// chain. Idempotent.
-pub(super) async fn assign(address: SocketAddr) -> Result<(), CommandError> {
+pub(super) async fn assign(address: SocketAddr) -> anyhow::Result<()> {
     let ip = address.ip();
     let host_cidr = format!("{ip}/{}", if ip.is_ipv4() { 32 } else { 128 });
-    run("ip", &["address", "replace", &host_cidr, "dev", "lo"], "").await?;
+    Netlink::connect()?
+        .ensure_address(LOOPBACK, ip)
+        .await
+        .with_context(|| format!("cannot add {host_cidr} to the loopback interface"))?;
     let iptables = if ip.is_ipv4() {
         "iptables"
     } else {

@@ -123,7 +123,7 @@ async fn serve(node: String, address: SocketAddr, handler: Arc<QueryHandler>, en
                         if let Err(error) = address::assign(address).await {
                             tracing::warn!(
                                 %node,
-                                %error,
+                                error = %format_args!("{error:#}"),
                                 "cannot assign the cluster DNS address to this node or open the \
                                  firewall for it"
                             );
@@ -137,7 +137,7 @@ async fn serve(node: String, address: SocketAddr, handler: Arc<QueryHandler>, en
                 );
             }
             Err(error) => {
-                let address_error = assigned.err().map(|e| e.to_string()).unwrap_or_default();
+                let address_error = assigned.err().map(|e| format!("{e:#}")).unwrap_or_default();
                 tracing::warn!(
                     %node,
                     %address,

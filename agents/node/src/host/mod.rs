@@ -2,7 +2,8 @@
 //!
 //! - `blocking`: runs file system calls outside the async workers
 //! - `checkpoint`: JSON files that survive a restart of the agent
-//! - `command`: runs `ip`, `nft` and `iptables`
+//! - `command`: runs `nft` and `iptables`
+//! - [`netlink`]: network devices, addresses, routes and neighbors
 //! - [`mountinfo`], [`resolv_conf`]: the mount table and the resolver configuration
 //! - [`paths`]: paths in the data directory
 //! - `socket`: gRPC channels over Unix domain sockets
@@ -11,6 +12,7 @@ pub(crate) mod blocking;
 pub(crate) mod checkpoint;
 pub(crate) mod command;
 pub mod mountinfo;
+pub mod netlink;
 pub mod paths;
 pub mod resolv_conf;
 pub(crate) mod socket;

@@ -148,7 +148,7 @@ async fn watch_nodes(config: &NodeConfig, client: &Client, cidr: &str) -> Result
     let update_peer = |peers: &mut PeerRoutes, node: &Value| {
         let name = name_of(node);
         match routes::node_route(node).filter(|_| name != config.name) {
-            Some(route) => peers.insert(name, route.clone()) != Some(route),
+            Some(route) => peers.insert(name, route) != Some(route),
             None => peers.remove(&name).is_some(),
         }
     };
@@ -159,7 +159,9 @@ async fn watch_nodes(config: &NodeConfig, client: &Client, cidr: &str) -> Result
         }
         update_peer(&mut peers, &node);
     }
-    let local_vtep = vxlan::Vtep::new(cidr, &config.node_ip.to_string());
+    let local_vtep = kontiki_machinery::cidr::parse(cidr)
+        .ok()
+        .and_then(|pod_cidr| vxlan::Vtep::new(pod_cidr, config.node_ip));
     // A failed sync, for example because the link was down, is retried sooner.
     let resync_timer = |succeeded| {
         config.env.sleep(if succeeded {

@@ -1,63 +1,65 @@
 //! Routes to the pods of other nodes: directly over a shared network, or else through the VXLAN
 //! tunnel.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
+use std::io;
+use std::net::IpAddr;
 
+use anyhow::Context as _;
+use kontiki_machinery::cidr::{self, IpNet};
 use serde_json::Value;
 
-use super::vxlan::{self, DEVICE, Vtep};
-use crate::host::command::{CommandError, run};
+use super::vxlan::{self, Vtep};
+use crate::host::netlink::{Netlink, Route};
 
 /// The routing protocol ID that marks Kontiki's routes, so that other routes are left alone.
-const ROUTE_PROTOCOL: &str = "76";
+const ROUTE_PROTOCOL: u8 = 76;
 
 /// The pod CIDR and IP address of each other node, by node name.
-pub(super) type PeerRoutes = BTreeMap<String, (String, String)>;
+pub(super) type PeerRoutes = BTreeMap<String, (IpNet, IpAddr)>;
 
 /// Returns a node's pod CIDR and `InternalIP`, if it has both.
-pub(super) fn node_route(node: &Value) -> Option<(String, String)> {
-    let cidr = node["spec"]["podCIDR"].as_str()?;
+pub(super) fn node_route(node: &Value) -> Option<(IpNet, IpAddr)> {
+    let pod_cidr = cidr::parse(node["spec"]["podCIDR"].as_str()?).ok()?;
     let addresses = node["status"]["addresses"].as_array()?;
     let internal = addresses.iter().find(|a| a["type"] == "InternalIP")?;
-    Some((cidr.to_owned(), internal["address"].as_str()?.to_owned()))
+    Some((
+        pod_cidr.trunc(),
+        internal["address"].as_str()?.parse().ok()?,
+    ))
 }
 
 /// Adds missing routes and removes stale ones. Returns false if any change failed.
 pub(super) async fn sync(local_vtep: Option<Vtep>, peers: &PeerRoutes) -> bool {
+    let Ok(netlink) = Netlink::connect()
+        .inspect_err(|error| tracing::warn!(%error, "cannot open a netlink socket for routes"))
+    else {
+        return false;
+    };
     let mut succeeded = true;
     let mut tunneled = Vec::new();
-    for (name, (cidr, address)) in peers {
-        let Err(error) = run(
-            "ip",
-            &[
-                "route",
-                "replace",
-                cidr,
-                "via",
-                address,
-                "proto",
-                ROUTE_PROTOCOL,
-            ],
-            "",
-        )
-        .await
-        else {
+    for (name, &(pod_cidr, node_ip)) in peers {
+        let direct = netlink.replace_route(pod_cidr, node_ip, None, ROUTE_PROTOCOL);
+        let Err(error) = direct.await else {
             continue;
         };
-        let is_behind_router = run("ip", &["route", "get", address], "")
-            .await
-            .is_ok_and(|output| output.contains(" via "));
-        if let Some(vtep) =
-            Vtep::new(cidr, address).filter(|_| is_behind_router && local_vtep.is_some())
+        if let Some(vtep) = local_vtep.and(Vtep::new(pod_cidr, node_ip))
+            && matches!(netlink.is_behind_router(vtep.node_ip).await, Ok(true))
         {
-            tunneled.push((cidr.as_str(), vtep));
+            tunneled.push((pod_cidr, vtep));
         } else {
-            tracing::warn!(node = %name, %error, "cannot add the route to a node's pods");
+            tracing::warn!(
+                node = %name,
+                %pod_cidr,
+                via = %node_ip,
+                %error,
+                "cannot add the route to a node's pods"
+            );
             succeeded = false;
         }
     }
     if let Some(local_vtep) = local_vtep
-        && let Err(error) = sync_vxlan_routes(local_vtep, &tunneled).await
+        && let Err(error) = sync_vxlan_routes(&netlink, local_vtep, &tunneled).await
     {
         tracing::warn!(
             error = %format_args!("{error:#}"),
@@ -65,56 +67,48 @@ pub(super) async fn sync(local_vtep: Option<Vtep>, peers: &PeerRoutes) -> bool {
         );
         succeeded = false;
     }
-    let listing = run("ip", &["-4", "route", "show", "proto", ROUTE_PROTOCOL], "").await;
-    remove_stale(listing, peers).await && succeeded
+    remove_stale(&netlink, netlink.routes().await, peers).await && succeeded
 }
 
-/// Deletes the listed routes that lead to no node. Returns false if the listing or a deletion
+/// Deletes Kontiki's routes that lead to no node. Returns false if the listing or a deletion
 /// failed, so that the caller retries.
-async fn remove_stale(listing: Result<String, CommandError>, peers: &PeerRoutes) -> bool {
+async fn remove_stale(
+    netlink: &Netlink,
+    listing: io::Result<Vec<Route>>,
+    peers: &PeerRoutes,
+) -> bool {
     let Ok(present) = listing
         .inspect_err(|error| tracing::warn!(%error, "cannot list routes; stale ones may remain"))
     else {
         return false;
     };
+    let wanted: BTreeSet<IpNet> = peers.values().map(|(pod_cidr, _)| *pod_cidr).collect();
     let mut succeeded = true;
-    for cidr in present
-        .lines()
-        .filter_map(|line| line.split(' ').next())
-        .filter(|c| !peers.values().any(|(cidr, _)| cidr == c))
-    {
-        if let Err(error) = run("ip", &["route", "del", cidr, "proto", ROUTE_PROTOCOL], "").await {
-            tracing::warn!(cidr, %error, "cannot delete the route to a removed node");
+    for route in present {
+        let cidr = route.destination;
+        if route.protocol == ROUTE_PROTOCOL
+            && !wanted.contains(&cidr.into())
+            && let Err(error) = netlink.delete_route(&route).await
+        {
+            tracing::warn!(%cidr, %error, "cannot delete the route to a removed node");
             succeeded = false;
         }
     }
     succeeded
 }
 
-async fn sync_vxlan_routes(local_vtep: Vtep, tunneled: &[(&str, Vtep)]) -> anyhow::Result<()> {
-    vxlan::sync(
-        local_vtep,
-        &tunneled.iter().map(|(_, vtep)| *vtep).collect::<Vec<_>>(),
-    )
-    .await?;
-    for (cidr, vtep) in tunneled {
-        run(
-            "ip",
-            &[
-                "route",
-                "replace",
-                cidr,
-                "via",
-                &vtep.overlay_ip.to_string(),
-                "dev",
-                DEVICE,
-                "onlink",
-                "proto",
-                ROUTE_PROTOCOL,
-            ],
-            "",
-        )
-        .await?;
+async fn sync_vxlan_routes(
+    netlink: &Netlink,
+    local_vtep: Vtep,
+    tunneled: &[(IpNet, Vtep)],
+) -> anyhow::Result<()> {
+    let remotes: Vec<Vtep> = tunneled.iter().map(|(_, vtep)| *vtep).collect();
+    let device = vxlan::sync(netlink, local_vtep, &remotes).await?;
+    for (pod_cidr, vtep) in tunneled {
+        netlink
+            .replace_route(*pod_cidr, vtep.overlay_ip.into(), device, ROUTE_PROTOCOL)
+            .await
+            .with_context(|| format!("cannot add the route to {pod_cidr}"))?;
     }
     Ok(())
 }
@@ -123,7 +117,56 @@ async fn sync_vxlan_routes(local_vtep: Vtep, tunneled: &[(&str, Vtep)]) -> anyho
 mod tests {
     use serde_json::json;
 
+    use super::vxlan::DEVICE;
     use super::*;
+    use crate::host::command::run;
+
+    /// Returns the pod CIDR and IP address of the node with this number.
+    fn route(n: u8) -> (IpNet, IpAddr) {
+        (
+            format!("10.244.{n}.0/24").parse().unwrap(),
+            [10, 0, n, 2].into(),
+        )
+    }
+
+    fn peers(nodes: &[u8]) -> PeerRoutes {
+        nodes.iter().map(|n| (n.to_string(), route(*n))).collect()
+    }
+
+    /// Runs `program`, and returns the first word of each line that it prints.
+    async fn first_column(program: &str, args: &str) -> Vec<String> {
+        let args: Vec<&str> = args.split(' ').collect();
+        let output = run(program, &args, "").await.unwrap();
+        let words = output.lines().filter_map(|line| line.split(' ').next());
+        words.map(str::to_owned).collect()
+    }
+
+    #[tokio::test]
+    async fn sync_replaces_its_own_routes_and_leaves_others_alone() {
+        if nix::sched::unshare(nix::sched::CloneFlags::CLONE_NEWNET).is_err() {
+            return kontiki_skip::skip("needs root");
+        }
+        let setup = "link add a up type veth peer name b\nlink set b up\n\
+            address add 10.0.0.1/16 dev a\nroute add 10.244.7.0/24 via 10.0.7.2\n";
+        run("ip", &["-batch", "-"], setup).await.unwrap();
+        let pod_routes = async || first_column("ip", "route show root 10.244.0.0/16").await;
+        assert!(sync(None, &peers(&[1, 2])).await);
+        assert_eq!(
+            pod_routes().await,
+            ["10.244.1.0/24", "10.244.2.0/24", "10.244.7.0/24"]
+        );
+
+        let moved = PeerRoutes::from([("2".to_owned(), (route(2).0, route(3).1))]);
+        assert!(sync(None, &moved).await);
+        assert_eq!(pod_routes().await, ["10.244.2.0/24", "10.244.7.0/24"]);
+        assert_eq!(
+            first_column("ip", "route show via 10.0.3.2 proto 76").await,
+            ["10.244.2.0/24"]
+        );
+
+        let unreachable = (route(4).0, [192, 0, 2, 1].into());
+        assert!(!sync(None, &PeerRoutes::from([("4".to_owned(), unreachable)])).await);
+    }
 
     /// Sets up two nodes and a router, each in a network namespace that is destroyed with the test.
     #[tokio::test]
@@ -147,14 +190,7 @@ mod tests {
             return kontiki_skip::skip("needs the ip command and a kernel with VXLAN");
         }
         std::fs::write("/proc/sys/net/ipv4/ip_forward", "1").unwrap();
-        let route = |n: u8| (format!("10.244.{n}.0/24"), format!("10.0.{n}.2"));
-        let peers = |nodes: &[u8]| {
-            nodes
-                .iter()
-                .map(|n| (n.to_string(), route(*n)))
-                .collect::<PeerRoutes>()
-        };
-        let vtep = |n| Vtep::new(&route(n).0, &route(n).1);
+        let vtep = |n| Vtep::new(route(n).0, route(n).1);
         let mut pods = Vec::new();
         for (n, node) in [(1, &a), (2, &b)] {
             setns(&router, CloneFlags::CLONE_NEWNET).unwrap();
@@ -180,15 +216,13 @@ mod tests {
             assert!(
                 sync(vtep(n), &peers(&[3 - n, 9])).await && sync(vtep(n), &peers(&[3 - n])).await
             );
-            assert_eq!(
-                run("bridge", &["fdb", "show", "dev", DEVICE], "")
-                    .await
-                    .unwrap()
-                    .lines()
-                    .count(),
-                1,
-                "node 9 was removed"
-            );
+            // Nothing is left of node 9.
+            let fdb = first_column("bridge", &format!("fdb show dev {DEVICE}")).await;
+            assert_eq!(fdb, [format!("02:4b:0a:00:0{}:02", 3 - n)]);
+            let arp = first_column("ip", &format!("-4 neigh show dev {DEVICE}")).await;
+            assert_eq!(arp, [format!("10.244.{}.0", 3 - n)]);
+            let routes = first_column("ip", "route show proto 76").await;
+            assert_eq!(routes, [route(3 - n).0.to_string()]);
             pods.push(std::net::UdpSocket::bind(format!("10.244.{n}.5:0")).unwrap());
         }
         for (from, to) in [(&pods[0], &pods[1]), (&pods[1], &pods[0])] {
@@ -217,10 +251,7 @@ mod tests {
                 ],
             },
         });
-        assert_eq!(
-            node_route(&node),
-            Some(("10.244.1.0/24".into(), "10.0.0.1".into()))
-        );
+        assert_eq!(node_route(&node), Some((route(1).0, [10, 0, 0, 1].into())));
         assert_eq!(
             node_route(&json!({"spec": {}, "status": node["status"]})),
             None
@@ -229,11 +260,9 @@ mod tests {
 
     #[tokio::test]
     async fn failed_route_listing_is_retried() {
-        assert!(remove_stale(Ok(String::new()), &PeerRoutes::new()).await);
-        let error = CommandError::Failed {
-            command: "ip".to_owned(),
-            stderr: "out of memory".to_owned(),
-        };
-        assert!(!remove_stale(Err(error), &PeerRoutes::new()).await);
+        let netlink = Netlink::connect().unwrap();
+        assert!(remove_stale(&netlink, Ok(Vec::new()), &PeerRoutes::new()).await);
+        let error = io::ErrorKind::OutOfMemory.into();
+        assert!(!remove_stale(&netlink, Err(error), &PeerRoutes::new()).await);
     }
 }

@@ -3,14 +3,13 @@
 //! Nodes do not negotiate or publish anything. A node's tunnel endpoint uses the first address of
 //! its pod CIDR, and a MAC address derived from its node IP.
 
-use std::collections::BTreeSet;
-use std::fmt::Write as _;
-use std::net::Ipv4Addr;
+use std::net::{IpAddr, Ipv4Addr};
 
 use anyhow::Context as _;
-use kontiki_machinery::cidr;
+use kontiki_machinery::cidr::IpNet;
+use rtnetlink::LinkVxlan;
 
-use crate::host::command::{CommandError, run};
+use crate::host::netlink::{MacAddress, Netlink};
 
 /// The VXLAN device. It exists only while at least one node is reached through it.
 pub(super) const DEVICE: &str = "kontiki-vxlan";
@@ -23,119 +22,98 @@ const VNI: u32 = 76;
 pub(super) struct Vtep {
     /// The node's address inside the tunnel.
     pub(super) overlay_ip: Ipv4Addr,
-    node_ip: Ipv4Addr,
+    pub(super) node_ip: Ipv4Addr,
 }
 
 impl Vtep {
     /// Derives the endpoint from a node's pod CIDR and IP address. Returns `None` unless both are
     /// IPv4.
-    pub(super) fn new(cidr: &str, address: &str) -> Option<Self> {
-        Some(Self {
-            overlay_ip: cidr::parse_v4(cidr).ok()?.addr(),
-            node_ip: address.parse().ok()?,
-        })
+    pub(super) fn new(pod_cidr: IpNet, node_ip: IpAddr) -> Option<Self> {
+        match (pod_cidr.addr(), node_ip) {
+            (IpAddr::V4(overlay_ip), IpAddr::V4(node_ip)) => Some(Self {
+                overlay_ip,
+                node_ip,
+            }),
+            _ => None,
+        }
     }
 
-    fn mac_address(self) -> String {
+    fn mac_address(self) -> MacAddress {
         let [a, b, c, d] = self.node_ip.octets();
-        format!("02:4b:{a:02x}:{b:02x}:{c:02x}:{d:02x}")
+        [0x02, 0x4b, a, b, c, d]
     }
 }
 
-/// Configures the tunnel to reach exactly the endpoints in `remotes`.
-///
-/// # Errors
-/// Returns the error of the command that failed.
-pub(super) async fn sync(local: Vtep, remotes: &[Vtep]) -> anyhow::Result<()> {
-    let existing = match run("ip", &["address", "show", "dev", DEVICE], "").await {
-        Err(CommandError::Failed { stderr, .. }) if stderr.contains("does not exist") => None,
-        result => Some(result?),
-    };
-    let is_up_to_date = existing.as_ref().is_some_and(|output| {
-        output.contains(&local.mac_address())
-            && output.contains(&format!("inet {}/32", local.overlay_ip))
-    });
-    if existing.is_some() && (remotes.is_empty() || !is_up_to_date) {
-        run("ip", &["link", "del", DEVICE], "").await?;
+/// Configures the tunnel to reach exactly the endpoints in `remotes`. Returns the index of its
+/// device, or `None` if no tunnel is needed.
+pub(super) async fn sync(
+    netlink: &Netlink,
+    local: Vtep,
+    remotes: &[Vtep],
+) -> anyhow::Result<Option<u32>> {
+    let mut device = None;
+    if let Some(link) = netlink.link(DEVICE).await? {
+        let overlay_devices = netlink
+            .devices_with_address(local.overlay_ip.into())
+            .await?;
+        let is_up_to_date =
+            link.mac == Some(local.mac_address()) && overlay_devices.contains(&link.index);
+        if is_up_to_date && !remotes.is_empty() {
+            device = Some(link.index);
+        } else {
+            let deleted = netlink.delete_link(link.index).await;
+            deleted.with_context(|| format!("cannot delete {DEVICE}"))?;
+        }
     }
     if remotes.is_empty() {
-        return Ok(());
+        return Ok(None);
     }
-    if !is_up_to_date {
-        create_device(local).await?;
-    }
-    let mut neighbor_commands = format!("link set {DEVICE} up\n");
-    let mut fdb_commands = String::new();
-    let wanted: BTreeSet<String> = remotes
-        .iter()
-        .flat_map(|vtep| [vtep.overlay_ip.to_string(), vtep.mac_address()])
-        .collect();
-    let stale_entry = |line: &str| {
-        line.split(' ')
-            .next()
-            .filter(|first| !wanted.contains(*first))
-            .map(str::to_owned)
+    let device = match device {
+        Some(device) => device,
+        None => create_device(netlink, local)
+            .await
+            .with_context(|| format!("cannot create {DEVICE}"))?,
     };
-    // Writing to a String cannot fail.
-    for stale in run(
-        "ip",
-        &["-4", "neigh", "show", "dev", DEVICE, "nud", "permanent"],
-        "",
-    )
-    .await?
-    .lines()
-    .filter_map(stale_entry)
-    {
-        let _ = writeln!(neighbor_commands, "neigh del {stale} dev {DEVICE}");
-    }
-    for stale in run("bridge", &["fdb", "show", "dev", DEVICE], "")
-        .await?
-        .lines()
-        .filter_map(stale_entry)
-    {
-        let _ = writeln!(fdb_commands, "fdb del {stale} dev {DEVICE}");
-    }
-    for vtep in remotes {
-        let _ = writeln!(
-            neighbor_commands,
-            "neigh replace {} lladdr {} dev {DEVICE} nud permanent",
-            vtep.overlay_ip,
-            vtep.mac_address()
-        );
-        let _ = writeln!(
-            fdb_commands,
-            "fdb replace {} dev {DEVICE} dst {}",
-            vtep.mac_address(),
-            vtep.node_ip
-        );
-    }
-    run("ip", &["-batch", "-"], &neighbor_commands).await?;
-    run("bridge", &["-batch", "-"], &fdb_commands).await?;
-    Ok(())
+    configure_device(netlink, device, remotes)
+        .await
+        .with_context(|| format!("cannot configure {DEVICE}"))?;
+    Ok(Some(device))
 }
 
 /// Creates the VXLAN device on the interface that has the node's IP. The kernel derives the
 /// tunnel's MTU from that interface.
-async fn create_device(local: Vtep) -> anyhow::Result<()> {
-    let Vtep {
-        overlay_ip,
-        node_ip,
-    } = local;
-    let address_listing = run(
-        "ip",
-        &["-o", "-4", "address", "show", "to", &node_ip.to_string()],
-        "",
-    )
-    .await?;
-    let parent_device = address_listing.split_whitespace().nth(1).with_context(|| {
-        format!("cannot create the VXLAN device: no interface has the node IP {node_ip}")
-    })?;
-    let commands = format!(
-        "link add {DEVICE} address {} type vxlan id {VNI} local {node_ip} dev {parent_device} \
-         dstport {PORT} nolearning\n\
-         address add {overlay_ip}/32 dev {DEVICE}\n",
-        local.mac_address()
-    );
-    run("ip", &["-batch", "-"], &commands).await?;
-    Ok(())
+async fn create_device(netlink: &Netlink, local: Vtep) -> anyhow::Result<u32> {
+    let parents = netlink.devices_with_address(local.node_ip.into()).await?;
+    let parent = parents
+        .first()
+        .with_context(|| format!("no interface has the node IP {}", local.node_ip))?;
+    let link = LinkVxlan::new(DEVICE, VNI)
+        .address(local.mac_address().to_vec())
+        .local(local.node_ip)
+        .dev(*parent)
+        .port(PORT)
+        .learning(false);
+    netlink.add_link(link.build()).await?;
+    let link = netlink.link(DEVICE).await?;
+    let device = link.context("another process deleted it")?.index;
+    netlink
+        .ensure_address(device, local.overlay_ip.into())
+        .await?;
+    Ok(device)
+}
+
+async fn configure_device(netlink: &Netlink, device: u32, remotes: &[Vtep]) -> std::io::Result<()> {
+    netlink.set_link_up(device).await?;
+    let arp_entries = remotes
+        .iter()
+        .map(|vtep| (vtep.overlay_ip, vtep.mac_address()));
+    netlink
+        .set_arp_entries(device, &arp_entries.collect())
+        .await?;
+    let fdb_entries = remotes
+        .iter()
+        .map(|vtep| (vtep.mac_address(), vtep.node_ip));
+    netlink
+        .set_fdb_entries(device, &fdb_entries.collect())
+        .await
 }

@@ -1,0 +1,289 @@
+//! Reads and changes the host's network devices, addresses, routes and neighbors over rtnetlink.
+
+use std::collections::BTreeMap;
+use std::io;
+use std::net::{IpAddr, Ipv4Addr};
+use std::time::Duration;
+
+use futures::TryStreamExt as _;
+use kontiki_machinery::cidr::{IpNet, Ipv4Net};
+use nix::errno::Errno;
+use rtnetlink::packet_route::AddressFamily;
+use rtnetlink::packet_route::address::AddressAttribute;
+use rtnetlink::packet_route::link::{LinkAttribute, LinkMessage};
+use rtnetlink::packet_route::neighbour::{
+    NeighbourAddress, NeighbourAttribute, NeighbourFlags, NeighbourMessage, NeighbourState,
+};
+use rtnetlink::packet_route::route::{
+    RouteAddress, RouteAttribute, RouteHeader, RouteMessage, RouteScope, RouteType,
+};
+use rtnetlink::{Handle, LinkUnspec, RouteMessageBuilder};
+use tokio::task::AbortHandle;
+
+/// The kernel answers at once, but the library drops a reply that it cannot parse.
+const REQUEST_TIMEOUT: Duration = Duration::from_secs(30);
+
+/// The index of the loopback device in every network namespace.
+pub(crate) const LOOPBACK: u32 = 1;
+
+pub(crate) type MacAddress = [u8; 6];
+
+/// A network device.
+pub(crate) struct Link {
+    pub(crate) index: u32,
+    pub(crate) mac: Option<MacAddress>,
+}
+
+/// An IPv4 route in the main table.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Route {
+    pub destination: Ipv4Net,
+    /// The indices of the outgoing devices. A multipath route has several.
+    pub devices: Vec<u32>,
+    /// The ID of the routing protocol that added the route.
+    pub protocol: u8,
+}
+
+/// A connection to the kernel. It stays in the network namespace in which it was opened.
+pub struct Netlink {
+    handle: Handle,
+    connection: AbortHandle,
+}
+
+impl Drop for Netlink {
+    fn drop(&mut self) {
+        self.connection.abort();
+    }
+}
+
+impl Netlink {
+    /// Opens a connection in the current thread's network namespace.
+    ///
+    /// # Errors
+    /// Fails if the socket cannot be created.
+    pub fn connect() -> io::Result<Self> {
+        let (connection, handle, _) = rtnetlink::new_connection()?;
+        let connection = tokio::spawn(connection).abort_handle();
+        Ok(Self { handle, connection })
+    }
+
+    /// Looks up a device by name.
+    pub(crate) async fn link(&self, name: &str) -> io::Result<Option<Link>> {
+        let mut links = self.handle.link().get().match_name(name).execute();
+        let message = match request(links.try_next()).await {
+            Err(error) if error.raw_os_error() == Some(Errno::ENODEV as i32) => None,
+            result => result?,
+        };
+        Ok(message.map(|message| Link {
+            index: message.header.index,
+            mac: message
+                .attributes
+                .iter()
+                .find_map(|attribute| match attribute {
+                    LinkAttribute::Address(bytes) => bytes.as_slice().try_into().ok(),
+                    _ => None,
+                }),
+        }))
+    }
+
+    pub(crate) async fn add_link(&self, link: LinkMessage) -> io::Result<()> {
+        request(self.handle.link().add(link).execute()).await
+    }
+
+    pub(crate) async fn set_link_up(&self, device: u32) -> io::Result<()> {
+        let link = LinkUnspec::new_with_index(device).up().build();
+        request(self.handle.link().set(link).execute()).await
+    }
+
+    pub(crate) async fn delete_link(&self, device: u32) -> io::Result<()> {
+        request(self.handle.link().del(device).execute()).await
+    }
+
+    /// Returns the indices of the devices that have this address.
+    pub(crate) async fn devices_with_address(&self, address: IpAddr) -> io::Result<Vec<u32>> {
+        let addresses = self.handle.address().get().set_address_filter(address);
+        let devices = addresses.execute().map_ok(|message| message.header.index);
+        request(devices.try_collect()).await
+    }
+
+    /// Adds an address without a subnet to a device, unless the device already has it.
+    pub(crate) async fn ensure_address(&self, device: u32, address: IpAddr) -> io::Result<()> {
+        let prefix_len = IpNet::from(address).prefix_len();
+        let mut add = self.handle.address().add(device, address, prefix_len);
+        // The library would also make the address its own broadcast address.
+        add.message_mut()
+            .attributes
+            .retain(|attribute| !matches!(attribute, AddressAttribute::Broadcast(_)));
+        request(add.replace().execute()).await
+    }
+
+    /// Lists the IPv4 routes of the main table.
+    ///
+    /// # Errors
+    /// Returns the kernel's error.
+    pub async fn routes(&self) -> io::Result<Vec<Route>> {
+        let all = RouteMessageBuilder::<Ipv4Addr>::new().build();
+        let messages = self.handle.route().get(all).execute();
+        request(
+            messages
+                .try_filter_map(async |message| Ok(parse_route(&message)))
+                .try_collect(),
+        )
+        .await
+    }
+
+    /// Returns whether packets to `address` are sent through a router.
+    pub(crate) async fn is_behind_router(&self, address: Ipv4Addr) -> io::Result<bool> {
+        let query = RouteMessageBuilder::<Ipv4Addr>::new().destination_prefix(address, 32);
+        let mut routes = self.handle.route().get(query.build()).execute();
+        let route = request(routes.try_next()).await?;
+        Ok(route
+            .iter()
+            .flat_map(|route| &route.attributes)
+            .any(|attribute| {
+                matches!(
+                    attribute,
+                    RouteAttribute::Gateway(_) | RouteAttribute::Via(_)
+                )
+            }))
+    }
+
+    /// Adds or replaces the route to `destination`. With `onlink_device`, the gateway counts as
+    /// directly attached to that device, whatever its address.
+    pub(crate) async fn replace_route(
+        &self,
+        destination: IpNet,
+        gateway: IpAddr,
+        onlink_device: Option<u32>,
+        protocol: u8,
+    ) -> io::Result<()> {
+        let mut route = RouteMessageBuilder::<IpAddr>::new()
+            .destination_prefix(destination.network(), destination.prefix_len())
+            .and_then(|route| route.gateway(gateway))
+            .map_err(io::Error::other)?
+            .protocol(protocol.into());
+        if let Some(device) = onlink_device {
+            route = route.output_interface(device).onlink();
+        }
+        request(self.handle.route().add(route.build()).replace().execute()).await
+    }
+
+    pub(crate) async fn delete_route(&self, route: &Route) -> io::Result<()> {
+        let message = RouteMessageBuilder::<Ipv4Addr>::new()
+            .destination_prefix(route.destination.addr(), route.destination.prefix_len())
+            .protocol(route.protocol.into())
+            // These two values match a route of any scope and type.
+            .scope(RouteScope::NoWhere)
+            .kind(RouteType::Unspec);
+        request(self.handle.route().del(message.build()).execute()).await
+    }
+
+    /// Makes `entries` the only permanent ARP entries of a device.
+    pub(crate) async fn set_arp_entries(
+        &self,
+        device: u32,
+        entries: &BTreeMap<Ipv4Addr, MacAddress>,
+    ) -> io::Result<()> {
+        let is_wanted = |attribute: &NeighbourAttribute| match attribute {
+            NeighbourAttribute::Destination(NeighbourAddress::Inet(ip)) => entries.contains_key(ip),
+            _ => false,
+        };
+        self.retain_neighbors(device, AddressFamily::Inet, is_wanted)
+            .await?;
+        for (ip, mac) in entries {
+            let entry = self.handle.neighbours().add(device, (*ip).into());
+            request(entry.link_layer_address(mac).replace().execute()).await?;
+        }
+        Ok(())
+    }
+
+    /// Makes `entries` the only permanent entries in the forwarding database (FDB) of a VXLAN
+    /// device. Each maps a MAC address to the remote end of the tunnel.
+    pub(crate) async fn set_fdb_entries(
+        &self,
+        device: u32,
+        entries: &BTreeMap<MacAddress, Ipv4Addr>,
+    ) -> io::Result<()> {
+        let is_wanted = |attribute: &NeighbourAttribute| match attribute {
+            NeighbourAttribute::LinkLayerAddress(mac) => {
+                MacAddress::try_from(mac.as_slice()).is_ok_and(|mac| entries.contains_key(&mac))
+            }
+            _ => false,
+        };
+        self.retain_neighbors(device, AddressFamily::Bridge, is_wanted)
+            .await?;
+        for (mac, remote) in entries {
+            let entry = self.handle.neighbours().add_bridge(device, mac);
+            let entry = entry
+                .destination((*remote).into())
+                .flags(NeighbourFlags::Own);
+            request(entry.replace().execute()).await?;
+        }
+        Ok(())
+    }
+
+    /// Deletes the device's permanent neighbor entries that have no wanted attribute.
+    async fn retain_neighbors(
+        &self,
+        device: u32,
+        family: AddressFamily,
+        is_wanted: impl Fn(&NeighbourAttribute) -> bool,
+    ) -> io::Result<()> {
+        let listing = self.handle.neighbours().get().set_address_family(family);
+        let entries: Vec<NeighbourMessage> = request(listing.execute().try_collect()).await?;
+        let stale = entries.into_iter().filter(|entry| {
+            entry.header.ifindex == device
+                && is_permanent(entry)
+                && !entry.attributes.iter().any(&is_wanted)
+        });
+        for mut entry in stale.collect::<Vec<_>>() {
+            // The other attributes are statistics, which a request must not have.
+            entry.attributes.retain(|attribute| {
+                matches!(
+                    attribute,
+                    NeighbourAttribute::Destination(_) | NeighbourAttribute::LinkLayerAddress(_)
+                )
+            });
+            request(self.handle.neighbours().del(entry).execute()).await?;
+        }
+        Ok(())
+    }
+}
+
+/// Waits for a reply, and converts the kernel's error number.
+async fn request<T>(reply: impl Future<Output = Result<T, rtnetlink::Error>>) -> io::Result<T> {
+    let result = tokio::time::timeout(REQUEST_TIMEOUT, reply).await?;
+    result.map_err(|error| match error {
+        rtnetlink::Error::NetlinkError(message) => message.to_io(),
+        other => io::Error::other(other),
+    })
+}
+
+/// The state is a set of flags, although the library represents it as an enum.
+fn is_permanent(entry: &NeighbourMessage) -> bool {
+    u16::from(entry.header.state) & u16::from(NeighbourState::Permanent) != 0
+}
+
+/// Returns `None` for a route in another table.
+fn parse_route(message: &RouteMessage) -> Option<Route> {
+    if message.header.table != RouteHeader::RT_TABLE_MAIN {
+        return None;
+    }
+    let mut network = Ipv4Addr::UNSPECIFIED;
+    let mut devices = Vec::new();
+    for attribute in &message.attributes {
+        match attribute {
+            RouteAttribute::Destination(RouteAddress::Inet(address)) => network = *address,
+            RouteAttribute::Oif(device) => devices.push(*device),
+            RouteAttribute::MultiPath(hops) => {
+                devices.extend(hops.iter().map(|hop| hop.interface_index));
+            }
+            _ => {}
+        }
+    }
+    Some(Route {
+        destination: Ipv4Net::new(network, message.header.destination_prefix_length).ok()?,
+        devices,
+        protocol: message.header.protocol.into(),
+    })
+}
