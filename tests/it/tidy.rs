@@ -62,6 +62,7 @@ const ALLOWED_DEPENDENCIES: &[(&str, &str, &[&str])] = &[
             "kontiki-agents",
             "kontiki-node",
             "kontiki-apiserver",
+            "kontiki-testbed",
         ],
     ),
     (

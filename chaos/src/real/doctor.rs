@@ -7,13 +7,14 @@ use std::time::Duration;
 use anyhow::{Context as _, Result, anyhow, ensure};
 use kontiki_base::env::Env;
 use kontiki_proto::env::SystemEnv;
+use kontiki_testbed::host::tool;
 
 use super::disk::Disk;
 use super::disk::faulty_fs::FaultyFs;
 use super::net::{self, CLIENTS_NETNS, Net, packet_delay};
+use super::system::native;
 use super::system::native::ClockPage;
 use super::system::run_scope::RunScope;
-use super::system::{native, tool};
 use crate::plan::fault::Unsynced;
 use crate::plan::fault::table::{FAULTS, Prerequisite, Support};
 use crate::plan::{self, PlanRng};

@@ -4,9 +4,9 @@
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
+use kontiki_testbed::host::tool::{self, ToolError};
+
 use crate::load::dial::{ClusterWallClock, TlsCredentials};
-use crate::real::system::tool;
-use crate::real::system::tool::ToolError;
 
 /// A server listener, identified by the base names of its CA and client certificate files.
 #[derive(Clone, Copy)]

@@ -7,6 +7,7 @@ use std::sync::Arc;
 
 use anyhow::{Context as _, Result, ensure};
 use kontiki_base::env::Env;
+use kontiki_testbed::host::tool;
 use tokio::process::Command;
 
 use crate::HarnessConfig;
@@ -85,9 +86,8 @@ impl<'a> HostFactory<'a> {
 
     /// Returns whether every binary under test has the `install` command.
     pub(crate) fn can_install(&self) -> bool {
-        self.binaries().all(|binary| {
-            crate::real::system::tool::run(&[binary, "server", "install", "--help"]).is_ok()
-        })
+        self.binaries()
+            .all(|binary| tool::run(&[binary, "server", "install", "--help"]).is_ok())
     }
 
     /// Gives each host created from now on its own wall clock, by preloading the clock shim.
@@ -99,12 +99,7 @@ impl<'a> HostFactory<'a> {
         for binary in self.binaries() {
             // With this variable, the dynamic loader lists the libraries instead of running the
             // binary. A static binary just runs.
-            let libraries = crate::real::system::tool::run(&[
-                "env",
-                "LD_TRACE_LOADED_OBJECTS=1",
-                binary,
-                "--version",
-            ])?;
+            let libraries = tool::run(&["env", "LD_TRACE_LOADED_OBJECTS=1", binary, "--version"])?;
             ensure!(
                 libraries.contains("libc.so"),
                 "{binary} is statically linked and cannot load the clock shim; use a binary from \

@@ -12,10 +12,10 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use faulty_fs::FaultyFs;
+use kontiki_testbed::host::tool::{self, ToolError};
 
+use super::system::native;
 use super::system::run_scope::RunScope;
-use super::system::tool::ToolError;
-use super::system::{native, tool};
 use crate::plan::fault::Unsynced;
 use crate::plan::{self, PlanRng};
 
@@ -309,7 +309,10 @@ mod tests {
 
     #[test]
     fn ext4_image_keeps_only_synced_data_after_power_loss() {
-        if !tool::is_root() || !tool::is_installed("mkfs.ext4") || !tool::is_installed("cc") {
+        if !kontiki_skip::have_root()
+            || !kontiki_skip::have("mkfs.ext4")
+            || !kontiki_skip::have("cc")
+        {
             return;
         }
         let scope = RunScope::new(u64::from(std::process::id()).wrapping_mul(0x5bd1)).unwrap();

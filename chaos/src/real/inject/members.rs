@@ -8,13 +8,13 @@ use kontiki_proto::etcd::etcdserverpb::cluster_client::ClusterClient;
 use kontiki_proto::etcd::etcdserverpb::{
     Member, MemberAddRequest, MemberListRequest, MemberPromoteRequest, MemberRemoveRequest,
 };
+use kontiki_testbed::host::tool;
 use nix::sys::signal::Signal;
 
 use super::{FaultTargets, InjectError, Injector, Proof, monitor};
 use crate::load::kv::member_channel;
 use crate::plan::PlanRng;
 use crate::real::cluster::operator;
-use crate::real::system::tool;
 
 const EXIT_TIMEOUT: Duration = Duration::from_secs(20);
 

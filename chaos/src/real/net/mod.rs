@@ -14,11 +14,10 @@ use std::fmt::Write as _;
 use std::net::Ipv4Addr;
 use std::time::Duration;
 
-use nix::sched::{CloneFlags, setns};
+use kontiki_testbed::host::netns;
+use kontiki_testbed::host::tool::{self, ToolError};
 
 use super::system::run_scope::RunScope;
-use super::system::tool;
-use super::system::tool::ToolError;
 
 /// The short name of the namespace that contains the bridge.
 const SWITCH_NETNS: &str = "sw";
@@ -55,7 +54,7 @@ const NFT_TABLE: &str = "table bridge chaos {
 /// The virtual network of a run.
 #[derive(Clone, Debug)]
 pub(crate) struct Net {
-    scene: RunScope,
+    scope: RunScope,
 }
 
 /// Returns the IP address of a namespace: a server (`s1`, …), a node (`n1`, …) or the clients.
@@ -76,7 +75,7 @@ impl Net {
     /// Returns a handle to the network that was already created for a run.
     pub(crate) fn existing(scope: &RunScope) -> Self {
         Self {
-            scene: scope.clone(),
+            scope: scope.clone(),
         }
     }
 
@@ -87,41 +86,23 @@ impl Net {
     /// that.
     pub(crate) fn create(scope: &RunScope, names: &[String]) -> Result<Self, ToolError> {
         let net = Self {
-            scene: scope.clone(),
+            scope: scope.clone(),
         };
         let switch = scope.netns(SWITCH_NETNS);
-        tool::run_line(&format!("ip netns add {switch}"))?;
-        // Without the spanning tree protocol, a bridge port forwards immediately.
-        tool::run_line(&format!(
-            "ip -n {switch} link add br0 type bridge forward_delay 0"
-        ))?;
-        tool::run_line(&format!("ip -n {switch} link set br0 up"))?;
+        netns::create_bridge(&switch)?;
         for name in names.iter().map(String::as_str).chain([CLIENTS_NETNS]) {
-            net.add_namespace(name, &switch)?;
+            netns::create(&scope.netns(name))?;
+            netns::connect(&scope.netns(name), address(name).into(), &switch, name)?;
         }
         net.nft_apply(NFT_TABLE)?;
         Ok(net)
-    }
-
-    fn add_namespace(&self, name: &str, switch: &str) -> Result<(), ToolError> {
-        let netns = self.scene.netns(name);
-        let ip = address(name);
-        tool::run_line(&format!("ip netns add {netns}"))?;
-        tool::run_line(&format!("ip -n {netns} link set lo up"))?;
-        tool::run_line(&format!(
-            "ip link add eth0 netns {netns} type veth peer name {name} netns {switch}"
-        ))?;
-        tool::run_line(&format!("ip -n {switch} link set dev {name} master br0 up"))?;
-        tool::run_line(&format!("ip -n {netns} addr add {ip}/24 dev eth0"))?;
-        tool::run_line(&format!("ip -n {netns} link set eth0 up"))?;
-        Ok(())
     }
 
     /// Returns the command prefix that runs a command in a namespace.
     pub(crate) fn nsenter_args(&self, name: &str) -> Vec<String> {
         vec![
             "nsenter".into(),
-            format!("--net={}", self.scene.netns_file(name).display()),
+            format!("--net={}", self.scope.netns_file(name).display()),
             "--".into(),
         ]
     }
@@ -295,14 +276,7 @@ impl Net {
         name: &str,
         work: impl FnOnce() -> std::io::Result<T> + Send + 'static,
     ) -> std::io::Result<T> {
-        let file = std::fs::File::open(self.scene.netns_file(name))?;
-        let thread = std::thread::spawn(move || {
-            setns(file, CloneFlags::CLONE_NEWNET)?;
-            work()
-        });
-        thread
-            .join()
-            .map_err(|_| std::io::Error::other("the thread panicked"))?
+        netns::run_in(&self.scope.netns(name), work)
     }
 
     /// Builds a Tokio runtime whose threads are in the clients' namespace. Its tasks can reach the
@@ -311,14 +285,12 @@ impl Net {
     /// # Errors
     /// Fails if the threads cannot be started or the namespace no longer exists.
     pub(crate) fn client_runtime(&self) -> std::io::Result<tokio::runtime::Runtime> {
-        let path = self.scene.netns_file(CLIENTS_NETNS);
-        drop(std::fs::File::open(&path)?);
+        let name = self.scope.netns(CLIENTS_NETNS);
+        // The runtime's threads cannot return an error, so first check that entering works.
+        netns::run_in(&name, || Ok(()))?;
         let enter = move || {
-            let entered = std::fs::File::open(&path).map_err(|e| e.to_string());
-            if let Err(e) = entered
-                .and_then(|file| setns(file, CloneFlags::CLONE_NEWNET).map_err(|e| e.to_string()))
-            {
-                tracing::error!(error = e, "cannot enter the clients' network namespace");
+            if let Err(error) = netns::enter(&name) {
+                tracing::error!(%error, "cannot enter the clients' network namespace");
             }
         };
         tokio::runtime::Builder::new_multi_thread()
@@ -373,7 +345,7 @@ mod tests {
 
     #[test]
     fn cut_is_directional_expires_and_leaves_no_state() {
-        if !tool::is_root() || !tool::is_installed("nft") || !tool::is_installed("ip") {
+        if !kontiki_skip::have_root() || !kontiki_skip::have("nft") || !kontiki_skip::have("ip") {
             return;
         }
         let scope = RunScope::new(u64::from(std::process::id()).wrapping_mul(0x9e37)).unwrap();

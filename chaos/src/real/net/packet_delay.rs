@@ -13,11 +13,10 @@ use std::time::Duration;
 
 use kontiki_base::env::{Env, MonoTime};
 use kontiki_proto::env::SystemEnv;
+use kontiki_testbed::host::tool::{self, ToolError};
 use nfq::{Message, Queue, Verdict};
 
 use crate::plan::PlanRng;
-use crate::real::system::tool;
-use crate::real::system::tool::ToolError;
 
 /// The NFQUEUE number. Each network namespace has its own queues.
 const QUEUE_NUMBER: u16 = 7;

@@ -1,6 +1,5 @@
 //! What a run needs from the machine that it runs on, and the clean-up afterwards.
 //!
-//! - [`tool`]: runs host commands such as `ip` and `mount`.
 //! - [`native`]: two C helpers, compiled on demand.
 //! - [`supervisor`]: starts, signals and restarts processes.
 //! - [`run_scope`]: finds and removes the resources of a run.
@@ -9,5 +8,4 @@
 pub(crate) mod native;
 pub(crate) mod run_scope;
 pub(crate) mod supervisor;
-pub(crate) mod tool;
 pub(crate) mod watchdog;

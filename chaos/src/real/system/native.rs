@@ -3,7 +3,7 @@
 
 use std::path::{Path, PathBuf};
 
-use super::tool::{self, ToolError};
+use kontiki_testbed::host::tool::{self, ToolError};
 
 const CLOCK_SOURCE: &str = include_str!("native/clock.c");
 const FSDOWN_SOURCE: &str = include_str!("native/fsdown.c");
@@ -113,7 +113,7 @@ mod tests {
 
     #[test]
     fn clock_shim_shifts_the_wall_clock() {
-        if !tool::is_installed("cc") {
+        if !kontiki_skip::have("cc") {
             return;
         }
         let dir = tempfile::tempdir().unwrap();

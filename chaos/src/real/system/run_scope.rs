@@ -10,10 +10,10 @@ use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
+use kontiki_testbed::host::netns;
+use kontiki_testbed::host::tool::{self, ToolError};
 use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
-
-use super::tool::{self, ToolError};
 
 /// The environment variable that holds the run's ID in every process of the run.
 pub(crate) const RUN_ID_ENV_VAR: &str = "KONTIKI_CHAOS_RUN";
@@ -23,8 +23,6 @@ const NETNS_PREFIX: &str = "kc";
 
 /// The file that marks a run directory as kept with `--keep`.
 const KEEP_MARKER_FILE: &str = "kept";
-
-const NETNS_DIR: &str = "/run/netns";
 
 /// Identifies the resources of one run on this machine.
 #[derive(Clone, Debug)]
@@ -96,7 +94,7 @@ impl RunScope {
             .flatten()
             .flatten()
             .filter_map(|e| e.file_name().into_string().ok());
-        let netns_ids = netns_names().into_iter().filter_map(|n| {
+        let netns_ids = netns::list().into_iter().filter_map(|n| {
             n.strip_prefix(NETNS_PREFIX)
                 .and_then(|n| n.get(..6))
                 .map(str::to_owned)
@@ -128,7 +126,7 @@ impl RunScope {
 
     /// Returns the path of one of this run's network namespaces.
     pub(crate) fn netns_file(&self, short: &str) -> PathBuf {
-        Path::new(NETNS_DIR).join(self.netns(short))
+        netns::path(&self.netns(short))
     }
 
     /// Removes the run's processes, mounts, loop devices, network namespaces and, unless `keep` is
@@ -187,15 +185,11 @@ impl RunScope {
 
     /// Removes the run's network namespaces and returns an error message for each one that remains.
     pub(crate) fn remove_netns(&self) -> Vec<String> {
-        let names = netns_names()
+        let names = netns::list()
             .into_iter()
             .filter(|name| name.starts_with(&self.netns("")));
         names
-            .filter_map(|name| {
-                tool::run(&["ip", "netns", "del", &name])
-                    .err()
-                    .map(|e| e.to_string())
-            })
+            .filter_map(|name| netns::delete(&name).err().map(|e| e.to_string()))
             .collect()
     }
 
@@ -242,15 +236,6 @@ impl RunScope {
             .filter(|(_, file)| Path::new(file).starts_with(&self.dir))
             .collect()
     }
-}
-
-fn netns_names() -> Vec<String> {
-    std::fs::read_dir(NETNS_DIR)
-        .into_iter()
-        .flatten()
-        .flatten()
-        .filter_map(|e| e.file_name().into_string().ok())
-        .collect()
 }
 
 /// Removes the leftovers of dead runs and returns each run's ID with the result. Directories kept

@@ -18,9 +18,9 @@ use std::time::Duration;
 
 use kontiki_base::env::{Env, MonoTime};
 use kontiki_proto::env::SystemEnv;
+use kontiki_testbed::host::tool;
 
 use super::run_scope::RunScope;
-use super::tool;
 
 /// Maximum number of lines that were read but not yet handled.
 const MAX_PENDING_LINES: usize = 64;

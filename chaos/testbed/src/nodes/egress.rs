@@ -14,6 +14,7 @@ use nix::errno::Errno;
 
 use super::exec::{TestbedError, ip, output, with_path};
 use super::plan::Plan;
+use crate::host::routes::{self, HostRoute};
 
 const LINK_LOCAL: &str = "169.254.0.0/16";
 /// Name suffix of the host interfaces that lead to testbeds.
@@ -51,17 +52,11 @@ fn set_forwarding(device: &str, enabled: bool) -> Result<(), TestbedError> {
     }
 }
 
-/// Returns the devices in the output of `ip route`, except loopback and testbed uplinks.
-fn external_devices(routes: &str) -> BTreeSet<String> {
-    let device = |line: &str| {
-        line.split_whitespace()
-            .skip_while(|field| *field != "dev")
-            .nth(1)
-            .map(str::to_owned)
-    };
+/// Returns the devices of these routes, except loopback and testbed uplinks.
+fn external_devices(routes: Vec<HostRoute>) -> BTreeSet<String> {
     routes
-        .lines()
-        .filter_map(device)
+        .into_iter()
+        .flat_map(|route| route.devices)
         .filter(|device| device != "lo" && !device.ends_with(UPLINK_SUFFIX))
         .collect()
 }
@@ -74,7 +69,7 @@ pub(super) fn enable(plan: &Plan) -> Result<(), TestbedError> {
             node.netns, plan.host_address
         ))?;
     }
-    let devices = external_devices(&ip("-4 route show")?);
+    let devices = external_devices(routes::list().map_err(TestbedError::Routes)?);
     nft(&render_ruleset(plan, &devices, is_forwarding("all")))?;
     // Enable forwarding only on these devices. The host-wide setting belongs to the host's
     // administrator.
@@ -114,7 +109,7 @@ pub(super) fn disable(plan: &Plan) -> Result<(), TestbedError> {
         .lines()
         .any(|line| line.starts_with("table ip kt") && line.ends_with(TABLE_SUFFIX));
     if !in_use_by_others && !is_forwarding("all") {
-        for device in external_devices(&ip("-4 route show")?) {
+        for device in external_devices(routes::list().map_err(TestbedError::Routes)?) {
             set_forwarding(&device, false)?;
         }
     }
@@ -195,11 +190,14 @@ mod tests {
 
     #[test]
     fn ruleset_does_not_turn_host_into_router() {
-        let routes = "default via 192.0.2.1 dev eth0 proto dhcp\n10.240.7.0/24 dev kt010203-up \
-            scope link\n192.0.2.0/24 dev eth0 scope link\nunreachable 10.0.0.0/8\n";
+        let routes = vec![
+            HostRoute::new("0.0.0.0/0", "eth0"),
+            HostRoute::new("10.240.7.0/24", "kt010203-up"),
+            HostRoute::new("192.0.2.0/24", "eth0"),
+        ];
         let devices = external_devices(routes);
         assert_eq!(devices, BTreeSet::from(["eth0".to_owned()]));
-        let plan = Plan::new(Path::new("/tmp/kontiki-out"), 1, "").unwrap();
+        let plan = Plan::new(Path::new("/tmp/kontiki-out"), 1, &[]).unwrap();
         let transit_rule = "iifname { \"eth0\" } oifname { \"eth0\" } drop";
         for is_router in [false, true] {
             assert_eq!(

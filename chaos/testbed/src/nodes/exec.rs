@@ -1,32 +1,16 @@
-//! Runs host tools such as `ip` and `nft`, and defines the testbed's error type, which includes
-//! their output.
+//! The error type of testbed nodes, and wrappers of [`tool`] that return it.
 
-use std::path::PathBuf;
-use std::process::{Command, Output, Stdio};
+use std::path::{Path, PathBuf};
+use std::process::Command;
+
+use crate::host::tool::{self, ToolError};
 
 #[derive(Debug, thiserror::Error)]
 pub(crate) enum TestbedError {
-    /// A tool could not be started.
-    #[error("cannot run {command}")]
-    Spawn {
-        command: String,
-        #[source]
-        source: std::io::Error,
-    },
-    /// A tool exited with an error.
-    #[error("{command}: {stderr}")]
-    Failed {
-        command: String,
-        /// Its standard error or, if that was empty, its exit status.
-        stderr: String,
-    },
-    /// A file could not be read or written.
-    #[error("{path}")]
-    File {
-        path: PathBuf,
-        #[source]
-        source: std::io::Error,
-    },
+    #[error(transparent)]
+    Tool(#[from] ToolError),
+    #[error("cannot read the host's routes")]
+    Routes(#[source] std::io::Error),
     /// A component did not start in time. Holds its name and its log directory.
     #[error("{0} did not start in time; see the logs in {1}")]
     NotReady(String, PathBuf),
@@ -44,48 +28,15 @@ pub(crate) enum TestbedError {
 
 /// Attaches a path to an I/O error.
 pub(super) fn with_path<T>(
-    path: impl Into<PathBuf>,
+    path: impl AsRef<Path>,
     result: std::io::Result<T>,
 ) -> Result<T, TestbedError> {
-    result.map_err(|source| TestbedError::File {
-        path: path.into(),
-        source,
-    })
+    Ok(tool::with_path(path.as_ref(), result)?)
 }
 
-fn format_command(command: &Command) -> String {
-    let parts = std::iter::once(command.get_program()).chain(command.get_args());
-    parts
-        .map(|p| p.to_string_lossy())
-        .collect::<Vec<_>>()
-        .join(" ")
-}
-
-/// Runs a command to completion and returns its standard output. The error includes its standard
-/// error.
+/// Runs a command to completion and returns its standard output.
 pub(super) fn output(command: &mut Command) -> Result<String, TestbedError> {
-    let result = command.stdin(Stdio::null()).output();
-    let Output {
-        status,
-        stdout,
-        stderr,
-    } = result.map_err(|source| TestbedError::Spawn {
-        command: format_command(command),
-        source,
-    })?;
-    if status.success() {
-        return Ok(String::from_utf8_lossy(&stdout).into_owned());
-    }
-    let message = String::from_utf8_lossy(&stderr).trim().to_owned();
-    let stderr = if message.is_empty() {
-        status.to_string()
-    } else {
-        message
-    };
-    Err(TestbedError::Failed {
-        command: format_command(command),
-        stderr,
-    })
+    Ok(tool::run_command(command, "")?)
 }
 
 /// Runs `ip` with the whitespace-separated arguments in `line`.

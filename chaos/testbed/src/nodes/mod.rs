@@ -21,7 +21,7 @@
 //! - `network`, `egress`: the namespaces, the bridge and outbound NAT.
 //! - `cgroup`: the cgroups of a node.
 //! - `containerd`, `cni`: containerd's configuration, and the cache of its CNI library.
-//! - `exec`: runs host tools, and defines the error type.
+//! - `exec`: the error type.
 
 mod cgroup;
 mod cni;
@@ -43,6 +43,8 @@ use std::sync::{Arc, PoisonError, RwLock, RwLockReadGuard};
 pub(crate) use exec::TestbedError;
 pub(crate) use plan::{NodePlan, Plan};
 pub use preflight::preflight;
+
+use crate::host::tool::ToolError;
 
 /// A running or planned set of nodes.
 #[derive(Clone, Debug)]
@@ -159,7 +161,7 @@ impl Testbed {
     /// As [`Testbed::down`].
     pub(crate) fn clean(data_dir: &Path) -> Result<(), TestbedError> {
         Self {
-            plan: Plan::new(data_dir, 0, "")?,
+            plan: Plan::new(data_dir, 0, &[])?,
             change_lock: Arc::default(),
         }
         .down()
@@ -233,7 +235,14 @@ impl Testbed {
 
 fn import(node: &NodePlan, archive: &Path) -> Result<(), TestbedError> {
     let argv = import_command(node, archive)?;
-    exec::output(Command::new(&argv[0]).args(&argv[1..])).map(|_| ())
+    match exec::output(Command::new(&argv[0]).args(&argv[1..])) {
+        // The full command line is mostly about entering the node.
+        Err(TestbedError::Tool(ToolError::Failed { stderr, .. })) => {
+            let command = format!("ctr images import {}", archive.display());
+            Err(ToolError::Failed { command, stderr }.into())
+        }
+        result => result.map(drop),
+    }
 }
 
 /// Returns the command that imports an archive on a node. The path is made absolute, because the

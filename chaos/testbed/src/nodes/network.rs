@@ -5,28 +5,21 @@ use std::io::ErrorKind;
 use std::path::Path;
 use std::process::Command;
 
+use kontiki_machinery::cidr::Ipv4Net;
+
 use super::exec::{TestbedError, ip, output, with_path};
 use super::plan::{NodePlan, Plan, SUBNET_POOL};
+use crate::host::netns;
+use crate::host::routes::{self, HostRoute};
 
-/// Directory in which `ip netns` keeps named namespaces.
-const NETNS_DIR: &str = "/run/netns";
-
-/// Exists while the mount on [`NETNS_DIR`] is one that a testbed caused. Like the mount, it does
+/// Exists while the mount on [`netns::DIR`] is one that a testbed caused. Like the mount, it does
 /// not survive a reboot.
 const NETNS_MOUNT_MARKER: &str = "/run/kontiki-mounted-netns";
 
-pub(super) fn netns_exists(name: &str) -> bool {
-    Path::new(NETNS_DIR).join(name).exists()
-}
-
 /// Returns the indices of the nodes with this prefix that have a network namespace.
 pub(super) fn node_indices(prefix: &str) -> Vec<usize> {
-    let names = std::fs::read_dir(NETNS_DIR)
-        .into_iter()
-        .flatten()
-        .flatten()
-        .filter_map(|e| e.file_name().into_string().ok());
-    names
+    netns::list()
+        .iter()
         .filter_map(|name| name.strip_prefix(prefix)?.strip_prefix("-n")?.parse().ok())
         .collect()
 }
@@ -40,19 +33,16 @@ pub(super) fn ensure_bridge(plan: &Plan) -> Result<(), TestbedError> {
         host_address,
         ..
     } = plan;
-    if is_bridge_intact(plan) {
+    if is_bridge_intact(plan)? {
         return Ok(());
     }
     remove_bridge(plan)?;
     ensure_subnet_is_free(plan)?;
-    claim_mount(NETNS_DIR, NETNS_MOUNT_MARKER)?;
-    ip(&format!("netns add {bridge_netns}"))?;
-    ip(&format!("-n {bridge_netns} link set lo up"))?;
-    ip(&format!("-n {bridge_netns} link add br0 type bridge"))?;
+    claim_mount(netns::DIR, NETNS_MOUNT_MARKER)?;
+    netns::create_bridge(bridge_netns)?;
     ip(&format!(
         "-n {bridge_netns} addr add {bridge_address}/24 dev br0"
     ))?;
-    ip(&format!("-n {bridge_netns} link set br0 up"))?;
     ip(&format!(
         "link add {uplink} type veth peer name host netns {bridge_netns}"
     ))?;
@@ -63,38 +53,49 @@ pub(super) fn ensure_bridge(plan: &Plan) -> Result<(), TestbedError> {
     ip(&format!("link set {uplink} up"))?;
     for node in &plan.nodes {
         // Reconnect existing nodes, whose links were deleted with the old bridge.
-        if netns_exists(&node.netns) {
+        if netns::exists(&node.netns) {
             connect_to_bridge(plan, node)?;
         }
     }
     Ok(())
 }
 
-fn is_bridge_intact(plan: &Plan) -> bool {
-    netns_exists(&plan.bridge_netns)
-        && ip(&format!("-n {} link show br0", plan.bridge_netns)).is_ok()
-        && ip(&format!("-4 -o addr show dev {}", plan.uplink))
-            .is_ok_and(|text| text.contains(&plan.host_address.to_string()))
+fn is_bridge_intact(plan: &Plan) -> Result<bool, TestbedError> {
+    // The kernel adds this route for the uplink's address.
+    let has_uplink = routes_into(subnet(plan))?
+        .iter()
+        .any(|route| route.devices.contains(&plan.uplink));
+    Ok(has_uplink
+        && netns::exists(&plan.bridge_netns)
+        && ip(&format!("-n {} link show br0", plan.bridge_netns)).is_ok())
+}
+
+fn subnet(plan: &Plan) -> Ipv4Net {
+    Ipv4Net::new_assert(plan.host_address, 24).trunc()
 }
 
 /// Returns the host's routes into the range from which testbeds choose their subnets.
-pub(super) fn routes() -> Result<String, TestbedError> {
-    ip(&format!("-4 route show root {SUBNET_POOL}"))
+pub(super) fn routes() -> Result<Vec<HostRoute>, TestbedError> {
+    routes_into(SUBNET_POOL)
+}
+
+fn routes_into(range: Ipv4Net) -> Result<Vec<HostRoute>, TestbedError> {
+    let mut routes = routes::list().map_err(TestbedError::Routes)?;
+    routes.retain(|route| range.contains(&route.destination));
+    Ok(routes)
 }
 
 /// Fails if the subnet is in use. Another cluster may have taken it since it was chosen.
 fn ensure_subnet_is_free(plan: &Plan) -> Result<(), TestbedError> {
-    let mut octets = plan.host_address.octets();
-    octets[3] = 0;
-    let network = std::net::Ipv4Addr::from(octets);
-    let existing_routes = ip(&format!("-4 route show root {network}/24"))?;
-    if existing_routes.trim().is_empty() {
+    let subnet = subnet(plan);
+    let Some(route) = routes_into(subnet)?.pop() else {
         return Ok(());
-    }
+    };
     Err(TestbedError::Plan(format!(
-        "the subnet {network}/24 is already in use on this host ({}): run the command again to \
-         choose another one",
-        existing_routes.trim()
+        "the subnet {subnet} is already in use on this host ({} is routed to {}): run the command \
+         again to choose another one",
+        route.destination,
+        route.devices.join(", ")
     )))
 }
 
@@ -103,10 +104,8 @@ pub(super) fn remove_bridge(plan: &Plan) -> Result<(), TestbedError> {
     if Path::new("/sys/class/net").join(&plan.uplink).exists() {
         ip(&format!("link del {}", plan.uplink))?;
     }
-    if netns_exists(&plan.bridge_netns) {
-        ip(&format!("netns del {}", plan.bridge_netns))?;
-    }
-    release_mount(NETNS_DIR, NETNS_MOUNT_MARKER)
+    netns::delete(&plan.bridge_netns)?;
+    release_mount(netns::DIR, NETNS_MOUNT_MARKER)
 }
 
 /// Records that a testbed causes the mount on `dir`, if there is none yet. The first `ip netns add`
@@ -145,43 +144,31 @@ fn release_mount(dir: &str, marker: &str) -> Result<(), TestbedError> {
 
 /// Creates the node's network namespace and its link to the bridge.
 pub(super) fn create_node(plan: &Plan, node: &NodePlan) -> Result<(), TestbedError> {
-    ip(&format!("netns add {}", node.netns))?;
-    ip(&format!("-n {} link set lo up", node.netns))?;
-    // Forwarding is off in a new namespace. These sysctls apply to the namespace of the process
-    // that opens them, so write them from inside it.
-    let enable_forwarding = "echo 1 > /proc/sys/net/ipv4/ip_forward; [ ! -e \
-        /proc/sys/net/ipv6/conf/all/forwarding ] || echo 1 > \
-        /proc/sys/net/ipv6/conf/all/forwarding";
-    output(
-        Command::new("nsenter")
-            .arg(format!("--net={NETNS_DIR}/{}", node.netns))
-            .args(["sh", "-c", enable_forwarding]),
+    netns::create(&node.netns)?;
+    with_path(
+        netns::path(&node.netns),
+        netns::run_in(&node.netns, enable_forwarding),
     )?;
     connect_to_bridge(plan, node)
 }
 
-/// Connects a node to the bridge with a veth pair. Both ends are created inside their namespaces,
-/// so they never appear in the root namespace.
+/// Enables IP forwarding in the current thread's namespace. It is off in a new one.
+fn enable_forwarding() -> std::io::Result<()> {
+    std::fs::write("/proc/sys/net/ipv4/ip_forward", "1")?;
+    match std::fs::write("/proc/sys/net/ipv6/conf/all/forwarding", "1") {
+        // The kernel has no IPv6.
+        Err(error) if error.kind() == ErrorKind::NotFound => Ok(()),
+        written => written,
+    }
+}
+
 fn connect_to_bridge(plan: &Plan, node: &NodePlan) -> Result<(), TestbedError> {
-    let NodePlan {
-        netns, ip: address, ..
-    } = node;
-    let port = bridge_port(node);
+    netns::connect(&node.netns, node.ip, &plan.bridge_netns, &bridge_port(node))?;
     ip(&format!(
-        "link add eth0 netns {netns} type veth peer name {port} netns {}",
-        plan.bridge_netns
-    ))?;
-    ip(&format!(
-        "-n {} link set dev {port} master br0 up",
-        plan.bridge_netns
-    ))?;
-    ip(&format!("-n {netns} addr add {address}/24 dev eth0"))?;
-    ip(&format!("-n {netns} link set eth0 up"))?;
-    ip(&format!(
-        "-n {netns} route add default via {}",
-        plan.host_address
-    ))?;
-    Ok(())
+        "-n {} route add default via {}",
+        node.netns, plan.host_address
+    ))
+    .map(drop)
 }
 
 fn bridge_port(node: &NodePlan) -> String {
@@ -202,10 +189,7 @@ pub(super) fn set_link(plan: &Plan, node: &NodePlan, up: bool) -> Result<(), Tes
 
 /// Removes the node's network namespace, which also deletes its veth pair.
 pub(super) fn remove_node(node: &NodePlan) -> Result<(), TestbedError> {
-    if netns_exists(&node.netns) {
-        ip(&format!("netns del {}", node.netns))?;
-    }
-    Ok(())
+    Ok(netns::delete(&node.netns)?)
 }
 
 #[cfg(test)]

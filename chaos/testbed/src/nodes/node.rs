@@ -15,6 +15,8 @@ use super::exec::output;
 use super::exec::{TestbedError, with_path};
 use super::plan::{NodePlan, Plan};
 use super::{cgroup, cni, containerd, network};
+use crate::host::netns;
+use crate::host::tool::ToolError;
 
 /// containerd normally responds within 0.2 s, but can take a hundred times as long on a host that
 /// is busy compiling.
@@ -75,7 +77,7 @@ pub(super) fn holder_pid(node: &NodePlan) -> Option<u32> {
 
 /// Brings the node into the running state, from any state.
 pub(super) fn ensure_running(plan: &Plan, node: &NodePlan) -> Result<(), TestbedError> {
-    if holder_pid(node).is_none() || !network::netns_exists(&node.netns) {
+    if holder_pid(node).is_none() || !netns::exists(&node.netns) {
         remove(node)?;
         create_directories(node)?;
         network::create_node(plan, node)?;
@@ -147,9 +149,9 @@ fn spawn_detached(
         .stdout(file)
         .stderr(stderr_file)
         .spawn();
-    let child = spawned.map_err(|source| TestbedError::Spawn {
+    let child = spawned.map_err(|cause| ToolError::Spawn {
         command: log.to_owned(),
-        source,
+        cause,
     })?;
     let pid = child.id();
     // The child may outlive this process. Until then it must be reaped, or it would become a zombie

@@ -4,10 +4,11 @@
 use std::net::{IpAddr, Ipv4Addr};
 use std::path::{Path, PathBuf};
 
-use kontiki_machinery::cidr;
+use kontiki_machinery::cidr::Ipv4Net;
 use sha2::{Digest, Sha256};
 
 use super::exec::TestbedError;
+use crate::host::routes::HostRoute;
 
 /// Limited by the /24 subnet, in which .1 (bridge), .254 (host) and ten spare addresses are
 /// reserved.
@@ -56,30 +57,23 @@ pub(crate) struct NodePlan {
 }
 
 /// The range from which each testbed takes a /24 subnet.
-pub(super) const SUBNET_POOL: &str = "10.240.0.0/16";
+pub(super) const SUBNET_POOL: Ipv4Net = Ipv4Net::new_assert(Ipv4Addr::new(10, 240, 0, 0), 16);
 
 /// Returns the third octet of a testbed's subnet: that of its existing uplink, otherwise the first
 /// free one starting at `first`.
 ///
-/// `routes` is the output of `ip route` for [`SUBNET_POOL`].
-fn choose_third_octet(first: u8, uplink: &str, routes: &str) -> Option<u8> {
-    let taken = routes.lines().filter_map(|line| {
-        let mut fields = line.split_whitespace();
-        let destination = fields.next()?;
-        // A host route is printed without a prefix length.
-        let network = match destination.parse::<Ipv4Addr>() {
-            Ok(host) => host.into(),
-            Err(_) => cidr::parse_v4(destination).ok()?,
-        };
-        // A shorter prefix belongs to a larger network and does not conflict, because the more
-        // specific route wins.
-        let is_specific = network.prefix_len() >= 24;
-        is_specific.then_some((
-            network.addr().octets()[2],
-            fields.any(|field| field == uplink),
-        ))
-    });
-    let taken: Vec<(u8, bool)> = taken.collect();
+/// `routes` are the host's routes into [`SUBNET_POOL`].
+fn choose_third_octet(first: u8, uplink: &str, routes: &[HostRoute]) -> Option<u8> {
+    // A shorter prefix belongs to a larger network and does not conflict, because the more specific
+    // route wins.
+    let taken: Vec<(u8, bool)> = routes
+        .iter()
+        .filter(|route| route.destination.prefix_len() >= 24)
+        .map(|route| {
+            let is_own = route.devices.iter().any(|device| device == uplink);
+            (route.destination.addr().octets()[2], is_own)
+        })
+        .collect();
     let own = taken.iter().find(|(_, own)| *own).map(|(octet, _)| *octet);
     own.or_else(|| {
         (0..=u8::MAX)
@@ -91,7 +85,11 @@ fn choose_third_octet(first: u8, uplink: &str, routes: &str) -> Option<u8> {
 impl Plan {
     /// `routes` is as for [`choose_third_octet`]. If it is empty, the plan is valid for everything
     /// except creating the network.
-    pub(super) fn new(data_dir: &Path, nodes: usize, routes: &str) -> Result<Self, TestbedError> {
+    pub(super) fn new(
+        data_dir: &Path,
+        nodes: usize,
+        routes: &[HostRoute],
+    ) -> Result<Self, TestbedError> {
         if nodes > MAX_NODES {
             return Err(TestbedError::Plan(format!(
                 "at most {MAX_NODES} nodes are supported, but {nodes} were requested"
@@ -185,9 +183,9 @@ mod tests {
 
     #[test]
     fn plan_is_deterministic_and_unique_per_directory() {
-        let a = Plan::new(Path::new("/var/lib/a"), 3, "").unwrap();
-        assert_eq!(a, Plan::new(Path::new("/var/lib/a"), 3, "").unwrap());
-        let b = Plan::new(Path::new("/var/lib/b"), 3, "").unwrap();
+        let a = Plan::new(Path::new("/var/lib/a"), 3, &[]).unwrap();
+        assert_eq!(a, Plan::new(Path::new("/var/lib/a"), 3, &[]).unwrap());
+        let b = Plan::new(Path::new("/var/lib/b"), 3, &[]).unwrap();
         assert_ne!(a.prefix, b.prefix);
         assert!(
             a.nodes
@@ -200,8 +198,11 @@ mod tests {
 
     #[test]
     fn subnets_in_use_are_skipped() {
-        let routes = "10.240.0.0/16 dev eth0 scope link\n10.240.255.0/24 dev kt1-up proto kernel \
-            scope link src 10.240.255.254\n10.240.0.7 dev tun0\n";
+        let routes = &[
+            HostRoute::new("10.240.0.0/16", "eth0"),
+            HostRoute::new("10.240.255.0/24", "kt1-up"),
+            HostRoute::new("10.240.0.7/32", "tun0"),
+        ];
         assert_eq!(choose_third_octet(254, "kt2-up", routes), Some(254));
         assert_eq!(
             choose_third_octet(255, "kt2-up", routes),
@@ -213,19 +214,19 @@ mod tests {
             Some(255),
             "a testbed keeps its existing subnet"
         );
-        let all_taken: String = (0..=255)
-            .map(|n| format!("10.240.{n}.0/24 dev x\n"))
+        let all_taken: Vec<HostRoute> = (0..=255)
+            .map(|n| HostRoute::new(&format!("10.240.{n}.0/24"), "x"))
             .collect();
         assert_eq!(choose_third_octet(3, "kt1-up", &all_taken), None);
     }
 
     #[test]
     fn plan_rejects_too_many_nodes_and_long_socket_paths() {
-        assert!(Plan::new(Path::new("/a"), MAX_NODES + 1, "").is_err());
+        assert!(Plan::new(Path::new("/a"), MAX_NODES + 1, &[]).is_err());
         let deep = format!("/{}", "d".repeat(120));
-        assert!(Plan::new(Path::new(&deep), 1, "").is_err());
+        assert!(Plan::new(Path::new(&deep), 1, &[]).is_err());
         assert!(
-            Plan::new(Path::new(&deep), 0, "").is_ok(),
+            Plan::new(Path::new(&deep), 0, &[]).is_ok(),
             "without nodes there is no socket"
         );
     }

@@ -25,7 +25,7 @@ struct HostResources {
 fn host_resources(plan: &Plan) -> HostResources {
     HostResources {
         netns: network::node_indices(&plan.prefix).len()
-            + usize::from(network::netns_exists(&plan.bridge_netns)),
+            + usize::from(crate::host::netns::exists(&plan.bridge_netns)),
         cgroups: cgroup::node_indices(&plan.prefix).len(),
         uplink: Path::new("/sys/class/net").join(&plan.uplink).exists(),
         rules: exec::output(Command::new("nft").args(["list", "tables"]))
@@ -48,7 +48,7 @@ fn run_on(node: &NodePlan, command: &[&str]) -> String {
 
 #[test]
 fn import_command_makes_archive_path_absolute() {
-    let plan = Plan::new(Path::new("/tmp/kontiki-line"), 1, "").unwrap();
+    let plan = Plan::new(Path::new("/tmp/kontiki-line"), 1, &[]).unwrap();
     let args = import_command(&plan.nodes[0], Path::new("demo.tar")).unwrap();
     assert_eq!(
         args.last().map(Path::new),

@@ -1,0 +1,9 @@
+//! The host facilities from which clusters on one machine are built.
+//!
+//! - [`tool`]: runs commands such as `ip`, `nft` and `mount`.
+//! - [`netns`]: named network namespaces, and the bridge that connects them.
+//! - `routes`: the host's routing table.
+
+pub mod netns;
+pub(crate) mod routes;
+pub mod tool;
