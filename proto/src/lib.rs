@@ -9,6 +9,7 @@
 
 pub mod client;
 pub mod convert;
+pub mod dial;
 pub mod env;
 pub mod etcd;
 pub mod files;

@@ -12,6 +12,7 @@ mod etcdctl;
 mod failover;
 mod guards;
 mod import_cycles;
+mod kubeconfig;
 mod leader_kills;
 mod lifecycle;
 mod links;

@@ -9,13 +9,14 @@ use std::time::Duration;
 
 use kontiki_base::limits;
 use kontiki_proto::client::ClientTls;
+use kontiki_proto::dial::DialOptions;
 use rustls::pki_types::pem::PemObject as _;
 use rustls::pki_types::{CertificateDer, PrivateKeyDer};
 use rustls::sign::{CertifiedKey, SingleCertAndKey};
 use serde_json::Value;
 
 use super::error::{RemoteError, root_cause};
-use super::tls::external_connector;
+use super::tls::{client_config_builder, server_verifier};
 use crate::error::ConfigError;
 
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(10);
@@ -25,6 +26,7 @@ pub struct RemoteSettings {
     pub url: String,
     /// If this has no CA, the system roots are used.
     pub tls: ClientTls,
+    pub dial: DialOptions,
     /// A bearer token.
     pub token: Option<String>,
 }
@@ -38,7 +40,12 @@ pub(crate) struct RemoteClient {
 
 impl RemoteClient {
     pub(crate) async fn open(
-        RemoteSettings { url, tls, token }: RemoteSettings,
+        RemoteSettings {
+            url,
+            tls,
+            dial,
+            token,
+        }: RemoteSettings,
     ) -> Result<Self, ConfigError> {
         let parsed = reqwest::Url::parse(&url)
             .ok()
@@ -48,11 +55,12 @@ impl RemoteClient {
         })?;
         // Plain HTTP needs no CAs, and the host may have none.
         let is_plain_http = url.scheme() == "http";
-        let mut config = (**external_connector(&tls.ca_pem, is_plain_http, None)
+        let mut config = server_verifier(&tls.ca_pem, is_plain_http)
             .await
+            .and_then(|verifier| client_config_builder(dial.verifier(verifier)))
             .map_err(ConfigError::invalid)?
-            .config())
-        .clone();
+            .with_no_client_auth();
+        config.alpn_protocols = vec![b"http/1.1".to_vec()];
         if let Some((cert, key)) = &tls.identity {
             let chain = CertificateDer::pem_slice_iter(cert)
                 .collect::<Result<_, _>>()
@@ -63,11 +71,15 @@ impl RemoteClient {
                 .map_err(|e| ConfigError::within("client certificate", e))?;
             config.client_auth_cert_resolver = Arc::new(SingleCertAndKey::from(client_cert));
         }
-        let http = reqwest::Client::builder()
+        let mut http = reqwest::Client::builder()
             .tls_backend_preconfigured(config)
             .https_only(!is_plain_http)
             .no_proxy()
             .timeout(REQUEST_TIMEOUT);
+        if let Some(proxy) = &dial.proxy {
+            let proxy = reqwest::Proxy::all(proxy.url());
+            http = http.proxy(proxy.map_err(|e| ConfigError::Invalid(root_cause(&e)))?);
+        }
         let http = http
             .redirect(reqwest::redirect::Policy::none())
             .user_agent("kontiki-apiserver")

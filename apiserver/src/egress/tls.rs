@@ -73,7 +73,7 @@ const SYSTEM_ROOTS: &[&str] = &[
     "/etc/ssl/cert.pem",
 ];
 
-fn client_config_builder(
+pub(super) fn client_config_builder(
     verifier: Arc<dyn ServerCertVerifier>,
 ) -> Result<ConfigBuilder<ClientConfig, WantsClientCert>, StartError> {
     let builder = ClientConfig::builder_with_provider(crypto_provider())
@@ -84,27 +84,33 @@ fn client_config_builder(
         .with_custom_certificate_verifier(verifier))
 }
 
-/// Builds an HTTP/1.1 TLS connector for external servers. Uses the system roots if `ca_pem` is
-/// empty. `identity` is the client certificate to present.
+/// Returns the verifier for an external server. Uses the system roots if `ca_pem` is empty.
+pub(super) async fn server_verifier(
+    ca_pem: &[u8],
+    skip_verify: bool,
+) -> Result<Arc<dyn ServerCertVerifier>, StartError> {
+    if skip_verify {
+        return Ok(Arc::new(NoCertVerifier(crypto_provider())));
+    }
+    let mut ca = ca_pem.to_vec();
+    for path in SYSTEM_ROOTS {
+        if ca.is_empty() {
+            ca = tokio::fs::read(path).await.unwrap_or_default();
+        }
+    }
+    Trusted::from_pem(&ca, crypto_provider())
+        .and_then(|trusted| trusted.servers())
+        .map_err(|e| tls_error("caBundle", e))
+}
+
+/// Builds an HTTP/1.1 TLS connector for external servers. `identity` is the client certificate to
+/// present.
 pub(crate) async fn external_connector(
     ca_pem: &[u8],
     skip_verify: bool,
     identity: Option<&Arc<ReloadableClientCert>>,
 ) -> Result<tokio_rustls::TlsConnector, StartError> {
-    let mut ca = ca_pem.to_vec();
-    for path in SYSTEM_ROOTS {
-        if ca.is_empty() && !skip_verify {
-            ca = tokio::fs::read(path).await.unwrap_or_default();
-        }
-    }
-    let verifier = if skip_verify {
-        Arc::new(NoCertVerifier(crypto_provider()))
-    } else {
-        Trusted::from_pem(&ca, crypto_provider())
-            .and_then(|trusted| trusted.servers())
-            .map_err(|e| tls_error("caBundle", e))?
-    };
-    let builder = client_config_builder(verifier)?;
+    let builder = client_config_builder(server_verifier(ca_pem, skip_verify).await?)?;
     let mut config = match identity {
         None => builder.with_no_client_auth(),
         Some(client_cert) => builder.with_client_cert_resolver(client_cert.clone()),

@@ -336,3 +336,28 @@ async fn token_webhook_results_are_cached() {
         401
     );
 }
+
+#[tokio::test]
+async fn token_webhook_is_verified_for_its_tls_server_name() {
+    let review = json!({"status": {"authenticated": true, "user": {"username": "jane"}}});
+    let webhook = MockServer::start(move |_| json_response(&review), Duration::ZERO).await;
+    for (name, is_accepted) in [("outside.default.svc", true), ("other.invalid", false)] {
+        let mut remote = webhook.remote_settings();
+        remote.dial.server_name = Some(name.try_into().unwrap());
+        let token_webhook = Some(TokenWebhookSettings {
+            remote,
+            version: "v1".into(),
+            ttl: Duration::ZERO,
+        });
+        let settings = SecuritySettings {
+            token_webhook,
+            ..SecuritySettings::default()
+        };
+        let server = Server::start_with_security(&LocalKv::new(), settings).await;
+        assert_eq!(
+            whoami(&server, "t").await["username"] == "jane",
+            is_accepted,
+            "{name}"
+        );
+    }
+}

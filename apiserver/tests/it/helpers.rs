@@ -9,6 +9,7 @@ use kontiki_apiserver::{ApiConfig, RemoteSettings, SecurityConfig, SecuritySetti
 use kontiki_mvcc::LocalKv;
 use kontiki_proto::api;
 use kontiki_proto::client::ClientTls;
+use kontiki_proto::dial::DialOptions;
 use serde_json::{Value, json};
 
 use crate::common::{Pki, Server, config};
@@ -47,6 +48,7 @@ impl MockServer {
         RemoteSettings {
             url: self.client_config("")["url"].as_str().unwrap().into(),
             tls,
+            dial: DialOptions::default(),
             token: None,
         }
     }

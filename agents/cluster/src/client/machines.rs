@@ -8,6 +8,7 @@ use anyhow::{Context as _, Result, anyhow, bail};
 use futures::StreamExt as _;
 use futures::stream::FuturesUnordered;
 use kontiki_proto::client::ClientTls;
+use kontiki_proto::dial::DialOptions;
 use kontiki_proto::machine as pb;
 use kontiki_proto::machine::machines_client::MachinesClient;
 use kontiki_proto::machine::{Description, Nothing};
@@ -41,6 +42,8 @@ pub struct FailoverClient {
     servers: Vec<(String, MachinesClient<Channel>)>,
     tls: ClientTlsConfig,
     verifier: Arc<dyn ServerCertVerifier>,
+    /// Only the proxy applies: the server name is always [`SERVER_NAME`].
+    dial: DialOptions,
 }
 
 /// Returns the URLs of all servers in a `Describe` response.
@@ -90,6 +93,7 @@ impl FailoverClient {
             servers: Vec::new(),
             tls: ClientTlsConfig::new(),
             verifier: Arc::new(pin),
+            dial: DialOptions::default(),
         }
         .with_servers(urls)
     }
@@ -111,6 +115,7 @@ impl FailoverClient {
             servers: Vec::new(),
             tls,
             verifier,
+            dial: DialOptions::default(),
         }
         .with_servers(urls)
     }
@@ -129,8 +134,8 @@ impl FailoverClient {
                     self.tls.clone().domain_name(SERVER_NAME),
                     self.verifier.clone(),
                 )?;
-                let channel = endpoint
-                    .connect_with_connector_lazy(kontiki_proto::socket::connector(CONNECT_TIMEOUT));
+                let channel =
+                    endpoint.connect_with_connector_lazy(self.dial.connector(CONNECT_TIMEOUT));
                 next.servers.push((url, MachinesClient::new(channel)));
             }
         }
@@ -207,7 +212,11 @@ pub async fn connect(kube: &KubeArgs) -> Result<(FailoverClient, Vec<String>)> {
         .clone()
         .map_or_else(default_kubeconfig_paths, |file| vec![file]);
     let context = Kubeconfig::read(&files)?.context(kube.context.as_deref())?;
-    let mut client = FailoverClient::with_ca(context.servers, &context.tls)?;
+    let client = FailoverClient {
+        dial: context.dial,
+        ..FailoverClient::with_ca([], &context.tls)?
+    };
+    let mut client = client.with_servers(context.servers)?;
     let (first, cluster) = client.describe().await?;
     Ok((
         client.with_servers([first].into_iter().chain(server_urls(&cluster)))?,

@@ -8,11 +8,14 @@ use std::time::Duration;
 use anyhow::{Context as _, Result, bail};
 use clap::Args;
 use kontiki_proto::client::ClientTls;
+use kontiki_proto::dial::DialOptions;
 use kontiki_proto::trust::Trusted;
 pub use reqwest::Method;
+use rustls::client::danger::ServerCertVerifier;
 use rustls::pki_types::pem::PemObject as _;
 use rustls::pki_types::{CertificateDer, PrivateKeyDer};
 use serde_json::{Value, json};
+use tonic::transport::{ClientTlsConfig, Identity};
 
 use super::kubeconfig::{Kubeconfig, default_kubeconfig_paths};
 
@@ -53,6 +56,7 @@ pub struct KubeClient {
     pub namespace: String,
     http: reqwest::Client,
     tls: ClientTls,
+    dial: DialOptions,
     token: Option<String>,
     impersonated_user: Option<&'static str>,
     servers: Vec<String>,
@@ -70,9 +74,10 @@ impl KubeArgs {
         let context = Kubeconfig::read(&files)?.context(self.context.as_deref())?;
         Ok(KubeClient {
             namespace: self.namespace.clone().unwrap_or(context.namespace),
-            http: https_client(&context.tls)
+            http: https_client(&context.tls, &context.dial)
                 .context("cannot load the certificates in the kubeconfig")?,
             tls: context.tls,
+            dial: context.dial,
             token: context.token,
             impersonated_user: None,
             servers: context.servers,
@@ -81,15 +86,19 @@ impl KubeArgs {
     }
 }
 
-/// Builds an HTTPS client with this CA bundle and client certificate.
-pub(crate) fn https_client(tls: &ClientTls) -> Result<reqwest::Client> {
+fn server_verifier(tls: &ClientTls, dial: &DialOptions) -> Result<Arc<dyn ServerCertVerifier>> {
     let provider = Arc::new(rustls::crypto::ring::default_provider());
-    let verifier = Trusted::from_pem(&tls.ca_pem, provider.clone())?.servers()?;
+    Ok(dial.verifier(Trusted::from_pem(&tls.ca_pem, provider)?.servers()?))
+}
+
+/// Builds an HTTPS client with this CA bundle and client certificate.
+fn https_client(tls: &ClientTls, dial: &DialOptions) -> Result<reqwest::Client> {
+    let provider = Arc::new(rustls::crypto::ring::default_provider());
     let config = rustls::ClientConfig::builder_with_provider(provider)
         .with_safe_default_protocol_versions()?;
     let config = config
         .dangerous()
-        .with_custom_certificate_verifier(verifier);
+        .with_custom_certificate_verifier(server_verifier(tls, dial)?);
     let config = match &tls.identity {
         Some((cert, key)) => config.with_client_auth_cert(
             CertificateDer::pem_slice_iter(cert).collect::<Result<_, _>>()?,
@@ -97,10 +106,13 @@ pub(crate) fn https_client(tls: &ClientTls) -> Result<reqwest::Client> {
         )?,
         None => config.with_no_client_auth(),
     };
-    let client = reqwest::Client::builder()
+    let mut client = reqwest::Client::builder()
         .use_preconfigured_tls(config)
         .no_proxy()
         .user_agent("kontiki");
+    if let Some(proxy) = &dial.proxy {
+        client = client.proxy(reqwest::Proxy::all(proxy.url())?);
+    }
     Ok(client
         .connect_timeout(CONNECT_TIMEOUT)
         .read_timeout(READ_TIMEOUT)
@@ -110,12 +122,14 @@ pub(crate) fn https_client(tls: &ClientTls) -> Result<reqwest::Client> {
 impl KubeClient {
     /// Creates a client for one server, without a kubeconfig.
     pub fn for_server(server: String, tls: &ClientTls) -> Result<Self> {
-        let http = https_client(tls)?;
+        let dial = DialOptions::default();
+        let http = https_client(tls, &dial)?;
         let tls = tls.clone();
         Ok(Self {
             namespace: "default".into(),
             http,
             tls,
+            dial,
             token: None,
             impersonated_user: None,
             servers: vec![server],
@@ -133,6 +147,7 @@ impl KubeClient {
             namespace,
             http,
             tls: self.tls.clone(),
+            dial: self.dial.clone(),
             token,
             impersonated_user: Some(user),
             servers,
@@ -153,12 +168,15 @@ impl KubeClient {
                 .metadata_mut()
                 .insert("authorization", format!("Bearer {token}").parse()?);
         }
-        Ok((
-            kontiki_proto::client::endpoint(server, Some(&self.tls))?
-                .connect()
-                .await?,
-            request,
-        ))
+        let mut config = ClientTlsConfig::new();
+        if let Some((cert, key)) = &self.tls.identity {
+            config = config.identity(Identity::from_pem(cert, key));
+        }
+        let channel = kontiki_proto::client::endpoint(server, None)?
+            .tls_config_with_verifier(config, server_verifier(&self.tls, &self.dial)?)?
+            .connect_with_connector(self.dial.connector(CONNECT_TIMEOUT))
+            .await?;
+        Ok((channel, request))
     }
 
     /// Gets the JSON at a path such as `/api/v1/nodes`.

@@ -11,6 +11,7 @@ use base64::engine::general_purpose::URL_SAFE_NO_PAD;
 use jsonwebtoken::{Algorithm, DecodingKey, Validation};
 use kontiki_base::env::{Env, MonoTime};
 use kontiki_proto::client::ClientTls;
+use kontiki_proto::dial::DialOptions;
 use kontiki_registry::authz::User;
 use kontiki_registry::json::{list_at, str_at};
 use serde_json::Value;
@@ -169,6 +170,7 @@ impl OidcAuthenticator {
         let remote = RemoteClient::open(RemoteSettings {
             url: settings.issuer.clone(),
             tls,
+            dial: DialOptions::default(),
             token: None,
         })
         .await?;

@@ -1,0 +1,74 @@
+//! Kontiki's commands with a kubeconfig that sets `proxy-url` and `tls-server-name`.
+
+#![allow(clippy::unwrap_used, reason = "tests fail by panicking")]
+
+use std::io::{BufRead as _, BufReader, Write as _};
+use std::net::{SocketAddr, TcpListener, TcpStream};
+use std::process::Command;
+
+use kontiki_tests::Cluster;
+use kontiki_tests::cluster::kontiki_binary;
+use kontiki_tests::run::have;
+
+/// Starts an HTTP proxy that connects every tunnel to the requested port on loopback.
+fn start_proxy() -> SocketAddr {
+    let listener = TcpListener::bind("127.0.0.1:0").unwrap();
+    let address = listener.local_addr().unwrap();
+    std::thread::spawn(move || {
+        for mut client in listener.incoming().flatten() {
+            let lines = BufReader::new(&client).lines().map(Result::unwrap);
+            let head: Vec<String> = lines.take_while(|line| !line.is_empty()).collect();
+            let port = head[0].split([':', ' ']).nth(2).unwrap();
+            let server = TcpStream::connect(format!("127.0.0.1:{port}")).unwrap();
+            client.write_all(b"HTTP/1.1 200 OK\r\n\r\n").unwrap();
+            for (from, to) in [(&client, &server), (&server, &client)] {
+                let [mut from, mut to] = [from, to].map(|stream| stream.try_clone().unwrap());
+                std::thread::spawn(move || std::io::copy(&mut from, &mut to));
+            }
+        }
+    });
+    address
+}
+
+#[test]
+fn commands_use_the_proxy_and_verify_the_server_name() {
+    if !have("kubectl") {
+        return;
+    }
+    let cluster = Cluster::start(1, 1);
+    let original = std::fs::read_to_string(cluster.file("kubeconfig")).unwrap();
+    let proxy = start_proxy();
+    let run_with_name = |server_name: &str, command: &[&str]| {
+        // Only the proxy can reach this host, and no certificate has its name.
+        let server = regex::Regex::new(r"(?m)^( +)server: \S*127.0.0.1:(\d+).*$").unwrap();
+        let replacement = format!(
+            "${{1}}server: https://cluster.invalid:$2\n${{1}}proxy-url: http://{proxy}\n\
+             ${{1}}tls-server-name: {server_name}"
+        );
+        let config = server.replace_all(&original, replacement);
+        assert_ne!(config, original);
+        let path = cluster.file("proxied-kubeconfig");
+        std::fs::write(&path, config.as_bytes()).unwrap();
+        let mut kontiki = Command::new(kontiki_binary());
+        let output = kontiki
+            .args(command)
+            .arg("--kubeconfig")
+            .arg(path)
+            .output()
+            .unwrap();
+        String::from_utf8([output.stdout, output.stderr].concat()).unwrap()
+    };
+    let status = run_with_name("kubernetes", &["status"]);
+    assert!(status.contains("leader"), "{status}");
+    let rejected = run_with_name("other.invalid", &["status"]);
+    assert!(
+        rejected.contains("not valid for name \"other.invalid\""),
+        "{rejected}"
+    );
+    // This command uses gRPC. The server answers that it has no service for machines.
+    let tokens = run_with_name("kubernetes", &["token", "create"]);
+    assert!(
+        tokens.contains("not set up with `kontiki server install`"),
+        "{tokens}"
+    );
+}
