@@ -1,6 +1,5 @@
 //! The API server's Prometheus metrics.
 
-use std::fmt::Write as _;
 use std::sync::atomic::AtomicU64;
 use std::time::Duration;
 
@@ -77,6 +76,7 @@ pub(crate) struct Metrics {
     registry: Registry,
     requests: Family<OutcomeLabels, Counter>,
     latency: Family<RequestLabels, Histogram, fn() -> Histogram>,
+    sli_latency: Family<RequestLabels, Histogram, fn() -> Histogram>,
     terminated: Family<OutcomeLabels, Counter>,
     inflight: Family<InflightLabels, Gauge>,
     cert_expiry: Histogram,
@@ -106,6 +106,7 @@ impl Metrics {
             registry: Registry::default(),
             requests: Family::default(),
             latency: Family::new_with_constructor(latency_histogram),
+            sli_latency: Family::new_with_constructor(latency_histogram),
             terminated: Family::default(),
             inflight: Family::default(),
             cert_expiry: Histogram::new(CERT_EXPIRY_BUCKETS),
@@ -130,12 +131,11 @@ impl Metrics {
             "Time until the start of the response, in seconds",
             self.latency.clone(),
         );
-        // Kubernetes excludes the time spent in webhooks from this metric. Here it is the same
-        // histogram as above.
         registry.register(
             "apiserver_request_sli_duration_seconds",
-            "Time until the start of the response, in seconds, for SLOs",
-            self.latency.clone(),
+            "Time until the start of the response, in seconds, without waits for admission \
+             webhooks and flow control, and without dry runs",
+            self.sli_latency.clone(),
         );
         registry.register(
             "apiserver_request_terminations",
@@ -193,14 +193,20 @@ impl Metrics {
         self
     }
 
-    /// Records a completed request.
+    /// Records a completed request. `waited` is the part of `duration` that the SLI excludes.
     pub(crate) fn record_request(
         &self,
         request: RequestLabels,
         dry_run: bool,
         code: u32,
         duration: Duration,
+        waited: Duration,
     ) {
+        if !dry_run {
+            self.sli_latency
+                .get_or_create(&request)
+                .observe(duration.saturating_sub(waited).as_secs_f64());
+        }
         self.latency
             .get_or_create(&request)
             .observe(duration.as_secs_f64());
@@ -263,30 +269,34 @@ pub(crate) fn write_watch_cache_metrics(
     out: &mut String,
 ) -> std::fmt::Result {
     let (object_bytes, event_bytes) = watch_cache.memory_usage();
-    writeln!(
-        out,
-        "# HELP apiserver_watch_cache_bytes Approximate memory use of the watch cache.\n# TYPE \
-         apiserver_watch_cache_bytes gauge"
-    )?;
-    writeln!(
-        out,
-        "apiserver_watch_cache_bytes{{part=\"objects\"}} {object_bytes}\n\
-         apiserver_watch_cache_bytes{{part=\"changes\"}} {event_bytes}"
-    )
+    let usage = Family::<[(&str, &str); 1], Gauge>::default();
+    for (part, bytes) in [("objects", object_bytes), ("changes", event_bytes)] {
+        usage
+            .get_or_create(&[("part", part)])
+            .set(i64::try_from(bytes).unwrap_or(i64::MAX));
+    }
+    let mut registry = Registry::default();
+    registry.register(
+        "apiserver_watch_cache_bytes",
+        "Approximate memory use of the watch cache",
+        usage,
+    );
+    encode_registry(out, &registry)
 }
 
 /// Writes the number of violations of each invariant. In a healthy process all are zero.
 pub(crate) fn write_invariant_metrics(out: &mut String) -> std::fmt::Result {
-    writeln!(
-        out,
-        "# HELP kontiki_invariants_broken Number of violations of each invariant.\n# TYPE \
-         kontiki_invariants_broken counter"
-    )?;
-    invariant::violation_counts().try_for_each(|(inv, count)| {
-        writeln!(
-            out,
-            "kontiki_invariants_broken_total{{invariant=\"{}\"}} {count}",
-            inv.id()
-        )
-    })
+    let violations = Family::<[(&str, &str); 1], Counter>::default();
+    for (invariant, count) in invariant::violation_counts() {
+        violations
+            .get_or_create(&[("invariant", invariant.id())])
+            .inc_by(count);
+    }
+    let mut registry = Registry::default();
+    registry.register(
+        "kontiki_invariants_broken",
+        "Number of violations of each invariant",
+        violations,
+    );
+    encode_registry(out, &registry)
 }

@@ -6,6 +6,7 @@ use super::dispatcher::VersionedRequest;
 use super::error::PluginError;
 use crate::audit::context;
 use crate::error::Result;
+use crate::request::waits::Wait;
 use crate::util::env::EnvExt as _;
 use kontiki_registry::dynamic_admission::expression;
 use kontiki_registry::dynamic_admission::review;
@@ -200,6 +201,7 @@ impl AdmissionDispatcher<'_> {
             request.object.as_deref(),
             request.old.as_deref(),
         );
+        let _wait = Wait::begin(&*self.chain.env);
         let body = self
             .chain
             .egress

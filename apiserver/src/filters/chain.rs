@@ -39,6 +39,7 @@ use crate::request::attributes::{self, RequestAttributes};
 use crate::request::memory_budget::{BodyReservation, MemoryBudget};
 use crate::request::request_info::{REQUEST_TIMEOUT, RequestInfo};
 use crate::request::user::Caller;
+use crate::request::waits::{self, Wait};
 use crate::response::basic::error_response;
 use crate::response::compress;
 use crate::response::grpc_status::to_tonic;
@@ -120,15 +121,17 @@ impl<H: Handler> HandlerChain<H> {
             &request,
         );
         let accepts_gzip = compress::accepts_gzip(request.headers());
-        let response = audit_context
-            .with_context(self.with_filters(&peer, &audit_context, info, request))
+        let response = self.with_filters(&peer, &audit_context, info, request);
+        let (response, waited) = audit_context
+            .with_context(waits::measure(response))
             .instrument(span.clone())
             .await;
         let mut response = compress::gzip(audit_context.record_response(response), accepts_gzip);
         let code = response_code(front_end, &response);
         span.record("code", code);
+        let duration = self.env.now_mono().since(start);
         self.metrics
-            .record_request(labels, dry_run, code, self.env.now_mono().since(start));
+            .record_request(labels, dry_run, code, duration, waited);
         let headers = response.headers_mut();
         if let Some(request_id) = request_id {
             headers.insert("audit-id", request_id);
@@ -352,6 +355,7 @@ impl<H: Handler> HandlerChain<H> {
         }
         let actions = self.request_attributes(info, request).await?;
         audit_context.record_request(user, &actions, request);
+        let _wait = Wait::begin(&*self.env);
         self.flow_control
             .acquire_seats(flow_user, info, &actions)
             .await

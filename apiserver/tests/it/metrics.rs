@@ -1,11 +1,16 @@
 //! `/metrics`: the names, labels and exposition formats that dashboards, alerts and Prometheus
 //! expect.
 
+use std::time::Duration;
+
 use http::Method;
 use kontiki_apiserver::StaticToken;
 use kontiki_mvcc::LocalKv;
+use serde_json::json;
 
 use crate::common::{Pki, Server, config};
+use crate::helpers::eventually;
+use crate::mock_server::{MockServer, json_response};
 
 async fn scrape(server: &Server) -> String {
     let (code, _, text) = server
@@ -44,7 +49,7 @@ async fn request_metrics_use_kubernetes_names_and_labels() {
         .patch(
             "/api/v1/namespaces/default/pods/nope/status",
             "application/merge-patch+json",
-            &serde_json::json!({}),
+            &json!({}),
         )
         .await;
     let text = scrape(&server).await;
@@ -147,4 +152,73 @@ async fn metrics_are_prometheus_text_unless_open_metrics_is_requested() {
         );
         assert!(body.ends_with(b"# EOF\n"));
     }
+}
+
+#[tokio::test]
+async fn latency_sli_excludes_webhooks_and_dry_runs() {
+    const CONFIG_MAPS: &str = "/api/v1/namespaces/default/configmaps";
+    const DELAY: Duration = Duration::from_millis(100);
+    let server = start().await;
+    // The empty response fails the call, so the request fails once the webhook is active.
+    let webhook = MockServer::start(|_| json_response(&json!({})), DELAY).await;
+    let hook = |name| {
+        json!({
+            "name": name,
+            "clientConfig": webhook.client_config("/"),
+            "rules": [{
+                "operations": ["CREATE"],
+                "apiGroups": [""],
+                "apiVersions": ["v1"],
+                "resources": ["configmaps"],
+            }],
+            "sideEffects": "None",
+            "admissionReviewVersions": ["v1"],
+        })
+    };
+    let path = "/apis/admissionregistration.k8s.io/v1/validatingwebhookconfigurations";
+    let hooks = [hook("a.test.io"), hook("b.test.io")];
+    server
+        .must_create(
+            path,
+            json!({"metadata": {"name": "slow"}, "webhooks": hooks}),
+        )
+        .await;
+    let object = json!({"metadata": {"name": "x"}});
+    eventually("the webhooks are called", async || {
+        server
+            .post(&format!("{CONFIG_MAPS}?dryRun=All"), &object)
+            .await
+            .0
+            == 500
+    })
+    .await;
+    let sample = async |name: &str| {
+        let text = scrape(&server).await;
+        let mut lines = text.lines().filter(|line| {
+            line.starts_with(name) && line.contains("\"POST\"") && line.contains("\"configmaps\"")
+        });
+        lines
+            .next()
+            .map(|line| line.rsplit(' ').next().unwrap().parse::<f64>().unwrap())
+    };
+    assert_eq!(
+        sample("apiserver_request_sli_duration_seconds_count").await,
+        None
+    );
+    let before = sample("apiserver_request_duration_seconds_sum")
+        .await
+        .unwrap();
+    assert_eq!(server.post(CONFIG_MAPS, &object).await.0, 500);
+    let total = sample("apiserver_request_duration_seconds_sum")
+        .await
+        .unwrap()
+        - before;
+    let sli = sample("apiserver_request_sli_duration_seconds_sum")
+        .await
+        .unwrap();
+    // It would be zero if the two concurrent calls were both subtracted.
+    assert!(
+        sli > 0.0 && total - sli >= DELAY.as_secs_f64(),
+        "{sli} of {total}"
+    );
 }

@@ -8,15 +8,16 @@
 pub mod meter;
 pub mod process;
 
-use std::fmt::Write as _;
-
-use prometheus_client::encoding::text::encode;
+use kontiki_base::invariant::violation_counts;
+use prometheus_client::encoding::text::{encode_eof, encode_registry};
 use prometheus_client::encoding::{EncodeLabel as _, EncodeLabelSet, LabelSetEncoder};
 use prometheus_client::metrics::counter::Counter;
 use prometheus_client::metrics::family::Family;
 use prometheus_client::metrics::gauge::Gauge;
 use prometheus_client::metrics::histogram::{Histogram, exponential_buckets};
 use prometheus_client::registry::Registry;
+
+use crate::version::{ETCD_CLUSTER_VERSION, ETCD_VERSION};
 
 /// Labels that identify a gRPC method, as in go-grpc-prometheus.
 #[derive(Clone, Debug, PartialEq, Eq, Hash, EncodeLabelSet)]
@@ -118,7 +119,10 @@ pub struct MetricsSample {
 // Each field takes exactly one line of doc comment, which is also the metric's HELP text. An
 // `alias` is a deprecated name under which the metric is exported too.
 macro_rules! metrics {
-    ($(#[doc = $doc:literal] $field:ident: $kind:ident = $name:literal $(, alias $alias:literal)?;)*) => {
+    ($(
+        #[doc = $doc:literal]
+        $field:ident: $kind:ident = $name:literal $(, alias $alias:literal)?;
+    )*) => {
         /// Counters and gauges of one member.
         #[derive(Debug)]
         pub struct Metrics {
@@ -157,50 +161,28 @@ macro_rules! metrics {
                 $(
                     let $field = $kind::default();
                     registry.register($name, help($doc), $field.clone());
-                    $(registry.register($alias, concat!("Deprecated alias of ", $name), $field.clone());)?
+                    $(
+                        let alias_help = concat!("Deprecated alias of ", $name);
+                        registry.register($alias, alias_help, $field.clone());
+                    )?
                 )*
-                let started = Family::<RpcLabels, Counter>::default();
-                let handled = Family::<HandledLabels, Counter>::default();
-                registry.register("grpc_server_started", "RPCs started on the server", started.clone());
-                registry.register("grpc_server_handled", "RPCs completed on the server", handled.clone());
-                let received = Family::<RpcLabels, Counter>::default();
-                let sent = Family::<RpcLabels, Counter>::default();
-                registry.register("grpc_server_msg_received", "RPC stream messages received on the server", received.clone());
-                registry.register("grpc_server_msg_sent", "gRPC stream messages sent by the server", sent.clone());
-                let handling = extensive.then(|| Histograms::<RpcLabels>::new_with_constructor(rpc_histogram));
-                if let Some(handling) = &handling {
-                    registry.register("grpc_server_handling_seconds", "Latency of gRPC calls handled by the server", handling.clone());
-                }
-                let client_requests = Family::<ClientLabels, Counter>::default();
-                registry.register("etcd_server_client_requests", "Client requests per client version", client_requests.clone());
-                let fsync = disk_histogram();
-                let commit = disk_histogram();
-                registry.register("etcd_disk_wal_fsync_duration_seconds", "Latency of WAL fsync calls", fsync.clone());
-                registry.register("etcd_disk_backend_commit_duration_seconds", "Latency of storage engine commits", commit.clone());
-                let round_trip = Histograms::<ToPeer>::new_with_constructor(round_trip_histogram);
-                registry.register("etcd_network_peer_round_trip_time_seconds", "Round-trip time between peers", round_trip.clone());
-                let peer_sent = Family::<ToPeer, Counter>::default();
-                let peer_failures = Family::<ToPeer, Counter>::default();
-                let peer_received = Family::<FromPeer, Counter>::default();
-                registry.register("etcd_network_peer_sent_bytes", "Bytes sent to peers", peer_sent.clone());
-                registry.register("etcd_network_peer_received_bytes", "Bytes received from peers", peer_received.clone());
-                registry.register("etcd_network_peer_sent_failures", "Failed sends to peers", peer_failures.clone());
                 Self {
-                    registry,
                     $($field,)*
-                    started,
-                    handled,
-                    received,
-                    sent,
-                    handling,
-                    client_requests,
-                    fsync,
-                    commit,
-                    round_trip,
-                    peer_sent,
-                    peer_received,
-                    peer_failures,
+                    started: Family::default(),
+                    handled: Family::default(),
+                    received: Family::default(),
+                    sent: Family::default(),
+                    handling: extensive.then(|| Histograms::new_with_constructor(rpc_histogram)),
+                    client_requests: Family::default(),
+                    fsync: disk_histogram(),
+                    commit: disk_histogram(),
+                    round_trip: Histograms::new_with_constructor(round_trip_histogram),
+                    peer_sent: Family::default(),
+                    peer_received: Family::default(),
+                    peer_failures: Family::default(),
+                    registry,
                 }
+                .register_families()
             }
         }
     };
@@ -293,6 +275,74 @@ metrics! {
 }
 
 impl Metrics {
+    /// Registers the histograms and the metrics that have labels.
+    fn register_families(mut self) -> Self {
+        let registry = &mut self.registry;
+        registry.register(
+            "grpc_server_started",
+            "RPCs started on the server",
+            self.started.clone(),
+        );
+        registry.register(
+            "grpc_server_handled",
+            "RPCs completed on the server",
+            self.handled.clone(),
+        );
+        registry.register(
+            "grpc_server_msg_received",
+            "RPC stream messages received on the server",
+            self.received.clone(),
+        );
+        registry.register(
+            "grpc_server_msg_sent",
+            "gRPC stream messages sent by the server",
+            self.sent.clone(),
+        );
+        if let Some(handling) = &self.handling {
+            registry.register(
+                "grpc_server_handling_seconds",
+                "Latency of gRPC calls handled by the server",
+                handling.clone(),
+            );
+        }
+        registry.register(
+            "etcd_server_client_requests",
+            "Client requests per client version",
+            self.client_requests.clone(),
+        );
+        registry.register(
+            "etcd_disk_wal_fsync_duration_seconds",
+            "Latency of WAL fsync calls",
+            self.fsync.clone(),
+        );
+        registry.register(
+            "etcd_disk_backend_commit_duration_seconds",
+            "Latency of storage engine commits",
+            self.commit.clone(),
+        );
+        registry.register(
+            "etcd_network_peer_round_trip_time_seconds",
+            "Round-trip time between peers",
+            self.round_trip.clone(),
+        );
+        registry.register(
+            "etcd_network_peer_sent_bytes",
+            "Bytes sent to peers",
+            self.peer_sent.clone(),
+        );
+        registry.register(
+            "etcd_network_peer_received_bytes",
+            "Bytes received from peers",
+            self.peer_received.clone(),
+        );
+        registry.register(
+            "etcd_network_peer_sent_failures",
+            "Failed sends to peers",
+            self.peer_failures.clone(),
+        );
+        self
+    }
+
     /// Initializes a method's counters to zero, so that rate queries work before the first call.
     pub fn init_rpc_counters(&self, rpc: &RpcLabels, codes: impl Iterator<Item = &'static str>) {
         for family in [&self.started, &self.received, &self.sent] {
@@ -329,57 +379,52 @@ impl Metrics {
         self.swept.set(sample.gc_revision);
         let mut text = String::new();
         // Writing to a string does not fail.
-        let _ = encode(&mut text, &self.registry);
-        let end = text
-            .trim_end()
-            .strip_suffix("# EOF")
-            .map_or(text.len(), str::len);
-        text.truncate(end);
-        let _ = writeln!(
-            text,
-            "# HELP etcd_server_id Server or member ID in hexadecimal format.\n# TYPE \
-             etcd_server_id gauge"
-        );
-        let _ = writeln!(
-            text,
-            "etcd_server_id{{server_id=\"{:x}\"}} 1",
-            sample.member_id
-        );
-        let _ = writeln!(
-            text,
-            "# HELP etcd_server_version Which version is running.\n# TYPE etcd_server_version \
-             gauge"
-        );
-        let _ = writeln!(
-            text,
-            "etcd_server_version{{server_version=\"{}\"}} 1",
-            crate::version::ETCD_VERSION
-        );
-        let _ = writeln!(
-            text,
-            "# HELP etcd_cluster_version Which version is running.\n# TYPE etcd_cluster_version \
-             gauge"
-        );
-        let cluster = crate::version::ETCD_CLUSTER_VERSION
-            .rsplit_once('.')
-            .map_or("", |(minor, _)| minor);
-        let _ = writeln!(
-            text,
-            "etcd_cluster_version{{cluster_version=\"{cluster}\"}} 1"
-        );
-        crate::metrics::process::write_metrics(&mut text);
-        for (invariant, count) in
-            kontiki_base::invariant::violation_counts().filter(|(_, count)| *count > 0)
-        {
-            let _ = writeln!(
-                text,
-                "kontiki_invariant_broken{{invariant=\"{}\"}} {count}",
-                invariant.id()
-            );
-        }
-        text.push_str("# EOF\n");
+        let _ = encode_registry(&mut text, &self.registry);
+        let _ = encode_registry(&mut text, &labeled_gauges(sample.member_id));
+        process::write_metrics(&mut text);
+        let _ = encode_eof(&mut text);
         text
     }
+}
+
+/// Returns the gauges that carry their information in a label.
+fn labeled_gauges(member_id: u64) -> Registry {
+    type Gauges = Family<[(&'static str, String); 1], Gauge>;
+    let with_label = |label, value: &str| {
+        let family = Gauges::default();
+        family.get_or_create(&[(label, value.to_owned())]).set(1);
+        family
+    };
+    let cluster_version = ETCD_CLUSTER_VERSION
+        .rsplit_once('.')
+        .map_or("", |(minor, _)| minor);
+    let mut registry = Registry::default();
+    registry.register(
+        "etcd_server_id",
+        "Server or member ID in hexadecimal format",
+        with_label("server_id", &format!("{member_id:x}")),
+    );
+    registry.register(
+        "etcd_server_version",
+        "Which version is running",
+        with_label("server_version", ETCD_VERSION),
+    );
+    registry.register(
+        "etcd_cluster_version",
+        "Which version is running",
+        with_label("cluster_version", cluster_version),
+    );
+    let violations = Gauges::default();
+    for (invariant, count) in violation_counts().filter(|(_, count)| *count > 0) {
+        let labels = [("invariant", invariant.id().to_owned())];
+        violations.get_or_create(&labels).set(count.cast_signed());
+    }
+    registry.register(
+        "kontiki_invariant_broken",
+        "Number of violations of each invariant that was violated",
+        violations,
+    );
+    registry
 }
 
 #[cfg(test)]

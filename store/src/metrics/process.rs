@@ -1,87 +1,87 @@
 //! The standard Prometheus `process_*` metrics, read from `/proc`.
 
-use std::fmt::Write as _;
+use prometheus_client::encoding::text::encode_registry;
+use prometheus_client::metrics::counter::ConstCounter;
+use prometheus_client::metrics::gauge::ConstGauge;
+use prometheus_client::registry::Registry;
 
 /// Clock ticks per second in `/proc` (Linux's `USER_HZ`).
 const TICKS_PER_SECOND: f64 = 100.0;
 
 /// Appends the process metrics to `out`, omitting any that cannot be read.
 pub fn write_metrics(out: &mut String) {
-    let mut gauge = |name: &str, help: &str, value: Option<f64>| {
-        if let Some(value) = value {
-            // Writing to a string does not fail.
-            let _ = writeln!(
-                out,
-                "# HELP {name} {help}\n# TYPE {name} gauge\n{name} {value}"
-            );
-        }
-    };
     let status = read_or_empty("/proc/self/status");
-    gauge(
-        "process_resident_memory_bytes",
-        "Resident memory size in bytes.",
-        parse_status_bytes(&status, "VmRSS:"),
-    );
-    gauge(
-        "process_virtual_memory_bytes",
-        "Virtual memory size in bytes.",
-        parse_status_bytes(&status, "VmSize:"),
-    );
+    let resident = parse_status_bytes(&status, "VmRSS:");
+    let mapped = parse_status_bytes(&status, "VmSize:");
     let open_fds = std::fs::read_dir("/proc/self/fd")
         .ok()
-        .map(|fds| fds.count())
-        .and_then(|count| u32::try_from(count).ok())
-        .map(f64::from);
+        .map(|fds| fds.count() as u64);
     let max_fds = parse_max_fds(&read_or_empty("/proc/self/limits"));
-    gauge(
-        "process_open_fds",
-        "Number of open file descriptors.",
-        open_fds,
-    );
-    gauge(
-        "process_max_fds",
-        "Maximum number of open file descriptors.",
-        max_fds,
-    );
-    gauge(
-        "os_fd_used",
-        "The number of used file descriptors.",
-        open_fds,
-    );
-    gauge("os_fd_limit", "The file descriptor limit.", max_fds);
-    let times = parse_process_times(&read_or_empty("/proc/self/stat"));
-    let start_time = parse_boot_time(&read_or_empty("/proc/stat"))
-        .zip(times)
-        .map(|(boot, (_, start))| boot + start);
-    gauge(
-        "process_start_time_seconds",
-        "Start time of the process since unix epoch in seconds.",
-        start_time,
-    );
-    if let Some((cpu, _)) = times {
-        let name = "process_cpu_seconds";
-        let _ = writeln!(
-            out,
-            "# HELP {name} Total user and system CPU time spent in seconds.\n# TYPE {name} \
-             counter\n{name}_total {cpu}"
+    let mut registry = Registry::default();
+    for (name, help, value) in [
+        (
+            "process_resident_memory_bytes",
+            "Resident memory size in bytes",
+            resident,
+        ),
+        (
+            "process_virtual_memory_bytes",
+            "Virtual memory size in bytes",
+            mapped,
+        ),
+        (
+            "process_open_fds",
+            "Number of open file descriptors",
+            open_fds,
+        ),
+        (
+            "process_max_fds",
+            "Maximum number of open file descriptors",
+            max_fds,
+        ),
+        (
+            "os_fd_used",
+            "The number of used file descriptors",
+            open_fds,
+        ),
+        ("os_fd_limit", "The file descriptor limit", max_fds),
+    ] {
+        if let Some(value) = value {
+            registry.register(name, help, ConstGauge::new(value));
+        }
+    }
+    if let Some((cpu, start)) = parse_process_times(&read_or_empty("/proc/self/stat")) {
+        if let Some(boot) = parse_boot_time(&read_or_empty("/proc/stat")) {
+            registry.register(
+                "process_start_time_seconds",
+                "Start time of the process since unix epoch in seconds",
+                ConstGauge::new(boot + start),
+            );
+        }
+        registry.register(
+            "process_cpu_seconds",
+            "Total user and system CPU time spent in seconds",
+            ConstCounter::new(cpu),
         );
     }
+    // Writing to a string does not fail.
+    let _ = encode_registry(out, &registry);
 }
 
 fn read_or_empty(path: &str) -> String {
     std::fs::read_to_string(path).unwrap_or_default()
 }
 
-fn parse_status_bytes(status: &str, field: &str) -> Option<f64> {
+fn parse_status_bytes(status: &str, field: &str) -> Option<u64> {
     let rest = status.lines().find_map(|line| line.strip_prefix(field))?;
     rest.split_whitespace()
         .next()?
-        .parse::<f64>()
+        .parse::<u64>()
         .ok()
-        .map(|kb| kb * 1024.0)
+        .map(|kb| kb * 1024)
 }
 
-fn parse_max_fds(limits: &str) -> Option<f64> {
+fn parse_max_fds(limits: &str) -> Option<u64> {
     let rest = limits
         .lines()
         .find_map(|line| line.strip_prefix("Max open files"))?;
@@ -115,13 +115,13 @@ mod tests {
     fn proc_files_are_parsed() {
         assert_eq!(
             parse_status_bytes("Name:\tx\nVmRSS:\t  12 kB\n", "VmRSS:"),
-            Some(12_288.0)
+            Some(12_288)
         );
         assert_eq!(
             parse_max_fds(
                 "Max open files            1024                 4096                 files\n"
             ),
-            Some(1024.0)
+            Some(1024)
         );
         let stat = "7 (a b) c) S 1 7 7 0 -1 4194560 1 0 0 0 150 50 0 0 20 0 1 0 900 1 1";
         assert_eq!(parse_process_times(stat), Some((2.0, 9.0)));

@@ -1,6 +1,5 @@
 //! Enforces a server's memory budget, and reports the usage of each consumer.
 
-use std::fmt::Write as _;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -8,6 +7,10 @@ use kontiki_agents::Caches;
 use kontiki_apiserver::ApiHandle;
 use kontiki_store::config::buffers::BufferSizes;
 use kontiki_store::server::StoreHandle;
+use prometheus_client::encoding::text::encode_registry;
+use prometheus_client::metrics::family::Family;
+use prometheus_client::metrics::gauge::{ConstGauge, Gauge};
+use prometheus_client::registry::Registry;
 use tokio::sync::watch;
 use tokio::time::{Instant, sleep};
 
@@ -64,21 +67,25 @@ impl MemoryManager {
 
     /// Appends the memory metrics in the Prometheus text format.
     pub(crate) fn write_metrics(&self, out: &mut String) {
-        // Writing to a string does not fail.
-        let name = "kontiki_memory_budget_bytes";
-        let _ = writeln!(
-            out,
-            "# HELP {name} Memory budget of the server in bytes.\n# TYPE {name} gauge\n{name} {}",
-            self.budget()
-        );
-        let name = "kontiki_memory_bytes";
-        let _ = writeln!(
-            out,
-            "# HELP {name} Memory used by the server in bytes, by consumer.\n# TYPE {name} gauge"
-        );
+        let usage = Family::<[(&str, &str); 1], Gauge>::default();
         for (consumer, bytes) in self.usage() {
-            let _ = writeln!(out, "{name}{{holder=\"{consumer}\"}} {bytes}");
+            usage
+                .get_or_create(&[("holder", consumer)])
+                .set(bytes.cast_signed());
         }
+        let mut registry = Registry::default();
+        registry.register(
+            "kontiki_memory_budget_bytes",
+            "Memory budget of the server in bytes",
+            ConstGauge::new(self.budget()),
+        );
+        registry.register(
+            "kontiki_memory_bytes",
+            "Memory used by the server in bytes, by consumer",
+            usage,
+        );
+        // Writing to a string does not fail.
+        let _ = encode_registry(out, &registry);
     }
 
     /// Runs the background tasks forever.
