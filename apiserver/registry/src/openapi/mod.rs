@@ -199,6 +199,28 @@ mod tests {
     }
 
     #[test]
+    fn required_fields_match_upstream() {
+        let registry = Registry::builtin();
+        for (group, name, required) in [
+            (
+                "authentication.k8s.io",
+                "authentication.v1.TokenReview",
+                json!(["spec"]),
+            ),
+            ("", "core.v1.Pod", Value::Null),
+            ("", "core.v1.SecretKeySelector", json!(["key"])),
+            ("", "core.v1.Container", json!(["name"])),
+            ("", "core.v1.Event", json!(["involvedObject", "metadata"])),
+            ("events.k8s.io", "events.v1.Event", json!(["eventTime"])),
+        ] {
+            let doc = document(&registry, group, "v1").unwrap();
+            let schema = &doc["components"]["schemas"][format!("io.k8s.api.{name}")];
+            assert!(schema.is_object(), "{name}");
+            assert_eq!(schema["required"], required, "{name}");
+        }
+    }
+
+    #[test]
     fn hash_changes_only_with_its_resource_types() {
         let mut registry = Registry::builtin();
         let before = (hash(&registry, "apps", "v1"), hash(&registry, "", "v1"));

@@ -19,6 +19,17 @@ const LIST_META: &str = "io.k8s.apimachinery.pkg.apis.meta.v1.ListMeta";
 const OBJECT_META: &str = "io.k8s.apimachinery.pkg.apis.meta.v1.ObjectMeta";
 const DELETE_OPTIONS: &str = "io.k8s.apimachinery.pkg.apis.meta.v1.DeleteOptions";
 const STATUS: &str = "io.k8s.apimachinery.pkg.apis.meta.v1.Status";
+/// The core types that embed `LocalObjectReference`, whose `name` is optional.
+const LOCAL_REFERENCES: [&str; 8] = [
+    "ConfigMapEnvSource",
+    "ConfigMapKeySelector",
+    "ConfigMapProjection",
+    "ConfigMapVolumeSource",
+    "LocalObjectReference",
+    "SecretEnvSource",
+    "SecretKeySelector",
+    "SecretProjection",
+];
 
 type Extensions = BTreeMap<(&'static str, &'static str), Vec<(&'static str, Value)>>;
 
@@ -161,6 +172,7 @@ fn published_schema(name: &str, raw: &Value) -> Value {
         }
         _ => {}
     }
+    correct_required_fields(name, &mut node);
     wrap_references(&mut node);
     for (key, value) in extensions().get(&(name, ".")).into_iter().flatten() {
         node[*key] = value.clone();
@@ -184,6 +196,26 @@ fn published_schema(name: &str, raw: &Value) -> Value {
         }
     }
     node
+}
+
+/// Makes `required` equal upstream's. The schemas of `k8s-openapi` list every field that is not an
+/// `Option` in Rust, and kubectl would reject a manifest that omits one.
+fn correct_required_fields(name: &str, node: &mut Value) {
+    let Some(required) = node.get_mut("required").and_then(Value::as_array_mut) else {
+        return;
+    };
+    let core_type = name.strip_prefix("io.k8s.api.core.v1.").unwrap_or_default();
+    required.retain(|field| match field.as_str() {
+        Some("metadata") => core_type == "Event",
+        Some("name") => !LOCAL_REFERENCES.contains(&core_type),
+        _ => true,
+    });
+    if name == "io.k8s.api.events.v1.Event" {
+        required.push("eventTime".into());
+    }
+    if required.is_empty() {
+        remove_key(node, "required");
+    }
 }
 
 fn remove_key(node: &mut Value, key: &str) {
