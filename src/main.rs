@@ -54,6 +54,12 @@ fn main() -> ExitCode {
         eprintln!("error: {e}");
         return ExitCode::FAILURE;
     }
+    #[cfg(not(feature = "mutants"))]
+    if std::env::var_os("KONTIKI_MUTANT").is_some_and(|id| !id.is_empty()) {
+        eprintln!(
+            "warning: KONTIKI_MUTANT has no effect without a build with `--features mutants`"
+        );
+    }
     restrict_umask(&cli.command);
     raise_open_file_limit(&cli.command);
     if matches!(cli.command, Command::Server(_)) {
@@ -86,7 +92,7 @@ fn main() -> ExitCode {
     match outcome {
         Ok(code) => ExitCode::from(code),
         Err(e) => {
-            eprintln!("error: {e:#}");
+            eprintln!("error: {}", kontiki_base::format_error_chain(&*e));
             ExitCode::FAILURE
         }
     }
@@ -148,8 +154,8 @@ fn restrict_umask(command: &Command) {
 /// Raises the soft limit on open files for services, which need a file descriptor for each client.
 ///
 /// `up` and `chaos` keep the limit that they were given, and pass it on to the processes that they
-/// start. The tools that an agent runs (`ip`, `nft`) inherit the raised limit, but open only a few
-/// files.
+/// start. The tools that an agent runs (`nft`, `iptables`) inherit the raised limit, but open only
+/// a few files.
 fn raise_open_file_limit(command: &Command) {
     if is_daemon(command)
         && let Err(error) = kontiki_proto::files::raise_limit()

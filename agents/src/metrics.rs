@@ -90,7 +90,7 @@ impl Metrics {
         let sub_registry = registry.sub_registry_with_prefix("kontiki_agents");
         sub_registry.register(
             "reconciles",
-            "Reconciles by controller and outcome",
+            "Reconciles by controller and outcome: quiet (nothing to write), done, retry or fenced",
             self.reconciles.clone(),
         );
         sub_registry.register(

@@ -98,6 +98,10 @@ fn select_cluster(args: &StatusArgs) -> Result<(KubeArgs, Option<State>)> {
         .zip(state)
         .filter(|(_, state)| is_explicit || state.supervisor != 0)
     {
+        Some((_, state)) if state.supervisor == 0 => bail!(
+            "the cluster in {} is stopped: start it with `kontiki up`",
+            args.data_dir.display()
+        ),
         Some((layout, state)) => Ok((
             KubeArgs {
                 kubeconfig: Some(layout.kubeconfig()),

@@ -253,7 +253,11 @@ fn hpa_scales_pods_and_pending_pods_scale_nodes() {
             .any(|line| line.split_whitespace().eq(["changes", "1", "0"])),
         "{stdout}"
     );
-    assert!(replay("behaviour: {}").stderr.contains("spec.behaviour"));
+    let error = replay("behaviour: {}").stderr;
+    assert!(
+        error.contains("spec.behaviour") && !error.contains("apiVersion"),
+        "{error}"
+    );
     check_vpa_recommendations(&cluster);
     kubectl(&cluster, "scale deploy/web --replicas=0").expect_ok();
     wait_for(&cluster, "delete node/node-2");

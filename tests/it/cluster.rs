@@ -283,10 +283,18 @@ fn down_leaves_no_processes() {
             "process {pid} is still running"
         );
     }
-    assert!(
-        !cluster.kontiki(&["status"]).success,
-        "`status` must fail once the cluster is down"
-    );
+    for (args, remedy) in [
+        (&["status"][..], "start it with `kontiki up`"),
+        (&["up", "--detach", "--servers", "3"], "use --servers 1,"),
+        (&["image", "demo"], "--output FILE"),
+    ] {
+        let output = cluster.kontiki(args);
+        assert!(
+            !output.success && output.stderr.contains(remedy),
+            "{args:?}: {}",
+            output.stderr
+        );
+    }
 }
 
 #[test]

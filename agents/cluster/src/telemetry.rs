@@ -136,9 +136,25 @@ pub fn init(
     Ok(Telemetry(provider))
 }
 
+/// Returns the directives of a log filter that are a single word, but neither a level nor one of
+/// Kontiki's modules. They are valid, and would silently turn logging off.
+fn mistyped_levels(filter: &str) -> impl Iterator<Item = &str> {
+    filter.split(',').map(str::trim).filter(|word| {
+        word.chars().all(char::is_alphabetic)
+            && word.parse::<LevelFilter>().is_err()
+            && *word != "kontiki"
+    })
+}
+
 fn log_layer<S: Subscriber + for<'a> LookupSpan<'a>>(
     filter: &str,
 ) -> Result<impl Layer<S> + use<S>> {
+    for word in mistyped_levels(filter) {
+        eprintln!(
+            "warning: {word:?} in --log is not a level (error, warn, info, debug or trace), so it \
+             only enables the messages of a module with that name"
+        );
+    }
     let filter = EnvFilter::try_new(filter).with_context(|| {
         format!("invalid --log filter {filter:?}; try `info` or `kontiki_store=debug`")
     })?;
@@ -382,6 +398,15 @@ mod tests {
                 &|name| (name == "OTEL_EXPORTER_OTLP_CERTIFICATE").then(|| "/nowhere".into())
             )
             .is_err()
+        );
+    }
+
+    #[test]
+    fn mistyped_log_level_is_detected() {
+        let filter = "degub,INFO,,off,kontiki,kontiki_store,h2=warn,warning";
+        assert_eq!(
+            mistyped_levels(filter).collect::<Vec<_>>(),
+            ["degub", "warning"]
         );
     }
 }

@@ -13,6 +13,30 @@ use crate::client::rest::{ApiError, KubeArgs, KubeClient, Method};
 const AGGREGATED_DISCOVERY: &str =
     "application/json;g=apidiscovery.k8s.io;v=v2;as=APIGroupDiscoveryList";
 
+/// The eight verbs of resources, the special verbs of authorization, and the HTTP methods.
+const KNOWN_VERBS: [&str; 20] = [
+    "get",
+    "list",
+    "watch",
+    "create",
+    "update",
+    "patch",
+    "delete",
+    "deletecollection",
+    "approve",
+    "attest",
+    "bind",
+    "escalate",
+    "proxy",
+    "sign",
+    "use",
+    "*",
+    "head",
+    "options",
+    "post",
+    "put",
+];
+
 #[derive(Debug, Args)]
 pub(super) struct ForbiddenArgs {
     /// Verb of the request, such as get, list, watch, create, update, patch or delete
@@ -47,6 +71,13 @@ pub(super) struct ForbiddenArgs {
 pub(super) async fn run(args: &ForbiddenArgs) -> Result<()> {
     let kube = args.kube.connect()?;
     let verb = args.verb.as_str();
+    if !KNOWN_VERBS.contains(&verb) && !verb.starts_with("impersonate") {
+        eprintln!(
+            "warning: {verb:?} is not a known verb, so only roles with the verb \"*\" are likely to \
+             allow it; the usual verbs are {}",
+            KNOWN_VERBS[..8].join(", ")
+        );
+    }
     let user = resolve_user(&kube, args).await?;
     let (type_name, name) = args.what.split_once('/').unwrap_or((&args.what, ""));
     let resolved = if type_name.is_empty() {

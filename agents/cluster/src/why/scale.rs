@@ -130,7 +130,8 @@ async fn dry_run_patch(kube: &KubeClient, path: &str, spec: &Value, file: &Path)
             &format!("{path}?dryRun=All&fieldValidation=Strict"),
             &json!({"spec": patch}),
         )
-        .await?["spec"]
+        .await
+        .map_err(without_quoted_object)?["spec"]
         .take();
     let recorded = [
         "/metrics",
@@ -255,6 +256,14 @@ fn format_comparison(actual: &ReplicaHistory, replayed: &ReplicaHistory, end: i6
             .sum::<i64>()
             / 1_000
     })
+}
+
+/// Shortens an error about unknown fields, in which the server quotes the whole patched object.
+fn without_quoted_object(error: anyhow::Error) -> anyhow::Error {
+    match error.to_string().rsplit_once("strict decoding error: ") {
+        Some((_, unknown_fields)) => anyhow::anyhow!("{unknown_fields}"),
+        None => error,
+    }
 }
 
 #[cfg(test)]

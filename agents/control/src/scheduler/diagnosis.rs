@@ -91,6 +91,12 @@ pub fn diagnose(
             )]
             .into_iter()
             .chain(waiting_containers(pod))
+            .chain((meta::phase(pod) == "Pending").then(|| {
+                format!(
+                    "Its events say what the node is waiting for: kubectl -n {} describe pod {}",
+                    key.namespace, key.name
+                )
+            }))
             .collect(),
         );
     }

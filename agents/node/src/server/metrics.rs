@@ -198,7 +198,7 @@ pub(super) async fn agent_metrics(server: &ServerState) -> EncodeResult {
                     to_f64(count),
                 )
             });
-    let pods = u64::try_from(server.pod_registry.len()).unwrap_or(u64::MAX);
+    let pods = u64::try_from(server.pod_registry.running_count()).unwrap_or(u64::MAX);
     families.extend([
         gauge(
             "kubelet_node_name",
@@ -207,7 +207,7 @@ pub(super) async fn agent_metrics(server: &ServerState) -> EncodeResult {
         ),
         gauge(
             "kubelet_running_pods",
-            "Number of pods on the node",
+            "Number of pods that have a running sandbox",
             [(Labels::new(), to_f64(pods))],
         ),
         gauge(
@@ -239,7 +239,8 @@ fn dns_metrics(dns: &DnsMetrics) -> Vec<MetricFamily> {
     vec![
         counter(
             "kontiki_dns_queries",
-            "Number of DNS queries by outcome",
+            "Number of DNS queries by outcome: found, nothing (NODATA), unknown (NXDOMAIN), failed \
+             or refused",
             outcomes.clone(),
         ),
         counter(

@@ -64,8 +64,13 @@ impl PodRegistry {
         self.lock().get(uid).cloned()
     }
 
-    pub(super) fn len(&self) -> usize {
-        self.lock().len()
+    /// Returns the number of pods that have a running sandbox.
+    pub(super) fn running_count(&self) -> usize {
+        let pods = self.lock();
+        let observed = pods.values().map(|(_, observed)| observed);
+        observed
+            .filter(|pod| pod.sandboxes.iter().any(|sandbox| sandbox.ready))
+            .count()
     }
 
     /// Returns the pods that have a running container, reduced to those containers and to the

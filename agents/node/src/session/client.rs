@@ -2,6 +2,7 @@
 //!
 //! When the stream breaks, the agent registers with the next server; pods keep running meanwhile.
 
+use std::error::Error as _;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -75,7 +76,7 @@ pub struct Session<Input> {
 /// The reason why a session ended.
 #[derive(Debug, thiserror::Error)]
 enum SessionError {
-    #[error("{0}")]
+    #[error("{}", describe_status(.0))]
     Status(#[from] tonic::Status),
     #[error("the server closed the session")]
     Closed,
@@ -87,6 +88,15 @@ enum SessionError {
     LeaderUnreachable,
     #[error("cannot send: the server is not reading from the stream")]
     SendQueueFull,
+}
+
+/// Formats a gRPC error for the log. Its own `Display` prints transport errors as Rust values.
+fn describe_status(status: &tonic::Status) -> String {
+    let root_cause = std::iter::successors(status.source(), |error| (*error).source()).last();
+    match root_cause {
+        Some(cause) => format!("{}: {cause}", status.message()),
+        None => format!("{} ({:?})", status.message(), status.code()),
+    }
 }
 
 impl<Input: From<SessionEvent>> Session<Input> {

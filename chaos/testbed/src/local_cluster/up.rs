@@ -1,7 +1,9 @@
 //! `kontiki up`: runs a complete development cluster on this machine.
 
 use std::io::Write as _;
+use std::io::{Seek as _, SeekFrom};
 use std::net::{Ipv4Addr, SocketAddr};
+use std::path::Path;
 use std::process::Stdio;
 use std::time::Duration;
 
@@ -70,7 +72,7 @@ async fn prepare(args: &UpArgs, layout: &Layout) -> Result<State> {
             }
         }
         Some(existing) => bail!(
-            "{} contains a cluster with {} servers, not {}: use --servers {0}, or delete the \
+            "{0} contains a cluster with {1} servers, not {2}: use --servers {1}, or delete the \
              cluster with `kontiki down --purge`",
             layout.dir.display(),
             existing.servers.len(),
@@ -287,6 +289,14 @@ async fn join_supervisors(tasks: Vec<tokio::task::JoinHandle<()>>) {
     }
 }
 
+/// Returns the error with which the supervisor exited, if it is in its log after the offset `start`.
+fn last_error(log_path: &Path, start: u64) -> Option<String> {
+    let mut log = std::fs::File::open(log_path).ok()?;
+    log.seek(SeekFrom::Start(start)).ok()?;
+    let text = format!("\n{}", std::io::read_to_string(log).ok()?);
+    Some(text.rsplit_once("\nerror: ")?.1.trim_end().to_owned())
+}
+
 /// Runs the same command line as a background process, and waits until the cluster is ready.
 async fn detach(args: &UpArgs, layout: &Layout) -> Result<()> {
     layout
@@ -300,6 +310,7 @@ async fn detach(args: &UpArgs, layout: &Layout) -> Result<()> {
         .append(true)
         .open(&log_path);
     let log = log.with_context(|| format!("cannot write {}", log_path.display()))?;
+    let log_start = log.metadata().map_or(0, |metadata| metadata.len());
     let mut child = tokio::process::Command::new(
         std::env::current_exe().context("cannot determine the path of the kontiki binary")?,
     )
@@ -333,7 +344,11 @@ async fn detach(args: &UpArgs, layout: &Layout) -> Result<()> {
     let outcome = tokio::select! {
         ready = ready => ready,
         () = kontiki_proto::env::terminated() => Err(anyhow!("interrupted before the cluster was ready")),
-        status = child.wait() => bail!("the supervisor exited ({}); see {}", status?, log_path.display()),
+        status = child.wait() => {
+            let status = status?;
+            let reason = last_error(&log_path, log_start).unwrap_or_else(|| status.to_string());
+            bail!("{reason}\nThe cluster did not start; its log is {}", log_path.display())
+        }
     };
     match outcome {
         Ok((report, state)) => report.print(layout, &state),
