@@ -59,12 +59,10 @@ impl Verbs {
         } = json::parse(bytes)
             .map_err(|e| Status::bad_request(format!("error decoding patch: {e}")))?;
         check_patch_json_type(patch_type, &patch)?;
-        let (resource_type, gvk, validation, warning_recorder) = (
-            resource_type.clone(),
-            resource_type.gvk(),
-            options.validation,
-            options.warnings.clone(),
-        );
+        let resource_type = resource_type.clone();
+        let gvk = resource_type.gvk();
+        let validation = options.validation;
+        let warning_recorder = options.warnings.clone();
         let prefix = if patch_type == PatchType::Json {
             "json patch duplicate"
         } else {

@@ -172,10 +172,8 @@ pub(crate) fn is_rpc_tracing_enabled() -> bool {
 fn inspect_request(request: &Request) -> (Option<RpcLabels>, tracing::Span, bool) {
     let path = request.uri().path();
     let peer = request.extensions().get::<Peer>();
-    let (peer, common_name) = (
-        peer.map(|peer| tracing::field::display(peer.addr)),
-        peer.and_then(|peer| peer.common_name.as_deref()),
-    );
+    let common_name = peer.and_then(|peer| peer.common_name.as_deref());
+    let peer = peer.map(|peer| tracing::field::display(peer.addr));
     let header_value = |name| {
         request
             .headers()

@@ -11,7 +11,7 @@ use futures::StreamExt as _;
 use futures::stream::FuturesUnordered;
 use kontiki_base::ids::MemberId;
 use kontiki_base::net::{
-    NetError, PeerHandler, PeerReceiver, PeerSender, PeerStream, PeerStreamHalves,
+    NetError, PeerHandler, PeerReceiver, PeerSender, PeerStream, PeerStreamHalves, Refusal,
 };
 use kontiki_base::{BoxFuture, limits};
 use tokio::io::{ReadHalf, WriteHalf};
@@ -224,7 +224,7 @@ impl ConnectionHandler {
             .await
         {
             Ok(()) => writer.lock().await.send(frame::END, 0, b"").await?,
-            Err(reason) => {
+            Err(Refusal(reason)) => {
                 writer
                     .lock()
                     .await
@@ -247,23 +247,23 @@ impl ConnectionHandler {
         preface: Preface,
         mut sender: Sender,
         receiver: Receiver,
-    ) -> Result<(), String> {
+    ) -> Result<(), Refusal> {
         let rpc = rpc_from_id(preface.stream_rpc)
-            .ok_or_else(|| format!("unknown streaming RPC kind {}", preface.stream_rpc))?;
+            .ok_or_else(|| Refusal(format!("unknown streaming RPC kind {}", preface.stream_rpc)))?;
         if !self.handler.is_member(preface.to) {
-            return Err(wrong_member_message(preface.to));
+            return Err(Refusal(wrong_member_message(preface.to)));
         }
         // The client waits for this empty message, which accepts the stream.
         sender
             .send(Bytes::new())
             .await
-            .map_err(|error| error.to_string())?;
+            .map_err(|error| Refusal(error.to_string()))?;
         let stream: Box<dyn PeerStream> = Box::new(PeerStreamHalves { sender, receiver });
         let stream = match &self.meter {
             Some(meter) => meter.wrap_stream(preface.from, stream),
             None => stream,
         };
-        self.handler.serve(rpc, stream).await.map_err(|e| e.0)
+        self.handler.serve(rpc, stream).await
     }
 }
 

@@ -474,11 +474,10 @@ proptest! {
             (completions, failed)
         );
         prop_assert_eq!(true_conditions(&c).len(), 2);
-        prop_assert!(c.pods().all(|p| {
-            p["metadata"]["finalizers"]
-                .as_array()
-                .is_none_or(Vec::is_empty)
-        }));
+        let is_released = |p: &Value| {
+            p["metadata"]["finalizers"].as_array().is_none_or(Vec::is_empty)
+        };
+        prop_assert!(c.pods().all(is_released));
         prop_assert_eq!(status(&c)["uncountedTerminatedPods"].clone(), json!({}));
         c.assert_idle();
     }

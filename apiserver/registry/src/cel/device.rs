@@ -27,18 +27,22 @@ static DEVICE_SCHEMA: LazyLock<Value> = LazyLock::new(|| {
     json!({"type": "object", "properties": properties})
 });
 
+/// A selector that cannot be compiled or evaluated. Users see the message in a claim or an event.
+#[derive(Debug, thiserror::Error)]
+#[error("{0}")]
+pub struct SelectorError(String);
+
 /// A compiled selector. It takes a driver name and a device from a ResourceSlice, and returns
 /// whether the device matches.
-pub type DeviceSelector = Box<dyn Fn(&str, &Value) -> Result<bool, String> + Send + Sync>;
+pub type DeviceSelector = Box<dyn Fn(&str, &Value) -> Result<bool, SelectorError> + Send + Sync>;
 
-/// Parses and type-checks a selector expression. Errors are plain text, because the scheduler takes
-/// this function as a pointer and does not depend on this crate.
-pub fn compile(expression: &str) -> Result<DeviceSelector, String> {
-    let program = Program::new(expression).map_err(|error| error.to_string())?;
+/// Parses and type-checks a selector expression.
+pub fn compile(expression: &str) -> Result<DeviceSelector, SelectorError> {
+    let program = Program::new(expression).map_err(|error| SelectorError(error.to_string()))?;
     let errors =
         check::check_lenient_returning(&program, &[("device", Some(&DEVICE_SCHEMA))], &["bool"]);
     if !errors.is_empty() {
-        return Err(errors.join("\n"));
+        return Err(SelectorError(errors.join("\n")));
     }
     Ok(Box::new(move |driver, device| {
         match device_value(driver, device).and_then(|device| {
@@ -48,11 +52,11 @@ pub fn compile(expression: &str) -> Result<DeviceSelector, String> {
             )
         }) {
             Ok(Val::Bool(selected)) => Ok(selected),
-            Ok(other) => Err(format!(
+            Ok(other) => Err(SelectorError(format!(
                 "the selector evaluated to {}, not bool",
                 other.type_name()
-            )),
-            Err(error) => Err(error.to_string()),
+            ))),
+            Err(error) => Err(SelectorError(error.to_string())),
         }
     }))
 }
@@ -170,7 +174,7 @@ mod tests {
         ] {
             let result = compile(expression)
                 .and_then(|selector| selector("gpu.io", &device))
-                .map_or_else(|error| error, |selected| selected.to_string());
+                .map_or_else(|error| error.to_string(), |selected| selected.to_string());
             assert!(result.contains(expected), "{expression}: {result}");
         }
     }

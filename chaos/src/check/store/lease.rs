@@ -342,7 +342,8 @@ mod tests {
     use crate::history::{Change, FaultRecord};
 
     fn op(call: u64, lease_op: LeaseOp, ttl: i64, revision: i64) -> Op {
-        let (call, ret) = (call * SECOND, call * SECOND + 1_000);
+        let call = call * SECOND;
+        let ret = call + 1_000;
         Op {
             client: 0,
             member: 0,

@@ -239,12 +239,10 @@ impl Node {
         let mut fields = &self.bytes[element..element + ELEMENT_BYTES];
         let flags = fields.get_u32_le();
         let position = fields.get_u32_le();
-        let key = fields.get_u32_le();
-        let value = fields.get_u32_le();
-        let (key, value) = (
-            self.slice(element, position, 0, key)?,
-            self.slice(element, position, key, value)?,
-        );
+        let key_len = fields.get_u32_le();
+        let value_len = fields.get_u32_le();
+        let key = self.slice(element, position, 0, key_len)?;
+        let value = self.slice(element, position, key_len, value_len)?;
         Ok((flags, key, value, self.offset + element as u64))
     }
 
