@@ -61,12 +61,15 @@ impl Proxy {
     /// # Errors
     /// Fails if the URL is invalid or has another scheme.
     pub fn parse(url: &str) -> Result<Self, InvalidProxy> {
-        let url = match url.split_once("://") {
-            Some(("http", _)) => url.to_owned(),
+        let (scheme, rest) = match url.split_once("://") {
+            Some(("http", rest)) => ("http", rest),
             // Go leaves name resolution to the proxy with both schemes.
-            Some(("socks5" | "socks5h", rest)) => format!("socks5h://{rest}"),
+            Some(("socks5" | "socks5h", rest)) => ("socks5h", rest),
             _ => return Err(InvalidProxy),
         };
+        // Every `@` but the last is part of the credentials.
+        let in_credentials = rest.matches('@').count().saturating_sub(1);
+        let url = format!("{scheme}://{}", rest.replacen('@', "%40", in_credentials));
         let any_server = Uri::from_static("https://server");
         let parts = Matcher::builder().all(&url).build().intercept(&any_server);
         let proxy = Self {
@@ -182,7 +185,7 @@ mod tests {
     /// message. Returns what the proxy received.
     async fn handshake(scheme: &str, replies: &[&[u8]]) -> String {
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
-        let url = format!("{scheme}://jane:p%40ss@{}", listener.local_addr().unwrap());
+        let url = format!("{scheme}://jane:p@ss@{}", listener.local_addr().unwrap());
         let options = DialOptions {
             proxy: Some(Proxy::parse(&url).unwrap()),
             server_name: None,

@@ -8,7 +8,7 @@ use std::process::Command;
 
 use kontiki_tests::Cluster;
 use kontiki_tests::cluster::kontiki_binary;
-use kontiki_tests::run::have;
+use serde_json::Value;
 
 /// Starts an HTTP proxy that connects every tunnel to the requested port on loopback.
 fn start_proxy() -> SocketAddr {
@@ -32,23 +32,21 @@ fn start_proxy() -> SocketAddr {
 
 #[test]
 fn commands_use_the_proxy_and_verify_the_server_name() {
-    if !have("kubectl") {
-        return;
-    }
     let cluster = Cluster::start(1, 1);
     let original = std::fs::read_to_string(cluster.file("kubeconfig")).unwrap();
     let proxy = start_proxy();
     let run_with_name = |server_name: &str, command: &[&str]| {
         // Only the proxy can reach this host, and no certificate has its name.
-        let server = regex::Regex::new(r"(?m)^( +)server: \S*127.0.0.1:(\d+).*$").unwrap();
-        let replacement = format!(
-            "${{1}}server: https://cluster.invalid:$2\n${{1}}proxy-url: http://{proxy}\n\
-             ${{1}}tls-server-name: {server_name}"
-        );
-        let config = server.replace_all(&original, replacement);
-        assert_ne!(config, original);
+        let mut config: Value = serde_json::from_str(&original).unwrap();
+        for entry in config["clusters"].as_array_mut().unwrap() {
+            let fields = &mut entry["cluster"];
+            let url = fields["server"].as_str().unwrap();
+            fields["server"] = url.replace("127.0.0.1", "cluster.invalid").into();
+            fields["proxy-url"] = format!("http://{proxy}").into();
+            fields["tls-server-name"] = server_name.into();
+        }
         let path = cluster.file("proxied-kubeconfig");
-        std::fs::write(&path, config.as_bytes()).unwrap();
+        std::fs::write(&path, config.to_string()).unwrap();
         let mut kontiki = Command::new(kontiki_binary());
         let output = kontiki
             .args(command)
