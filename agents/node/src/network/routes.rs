@@ -146,8 +146,8 @@ mod tests {
         if nix::sched::unshare(nix::sched::CloneFlags::CLONE_NEWNET).is_err() {
             return kontiki_skip::skip("needs root");
         }
-        let setup = "link add a up type veth peer name b\nlink set b up\n\
-            address add 10.0.0.1/16 dev a\nroute add 10.244.7.0/24 via 10.0.7.2\n";
+        let setup = "link add v0 up type veth peer name v1\nlink set v1 up\n\
+            address add 10.0.0.1/16 dev v0\nroute add 10.244.7.0/24 via 10.0.7.2\n";
         run("ip", &["-batch", "-"], setup).await.unwrap();
         let pod_routes = async || first_column("ip", "route show root 10.244.0.0/16").await;
         assert!(sync(None, &peers(&[1, 2])).await);

@@ -5,11 +5,12 @@
 
 use std::net::{IpAddr, Ipv4Addr};
 
-use anyhow::Context as _;
+use anyhow::{Context as _, bail};
 use kontiki_machinery::cidr::IpNet;
+use nix::errno::Errno;
 use rtnetlink::LinkVxlan;
 
-use crate::host::netlink::{MacAddress, Netlink};
+use crate::host::netlink::{Link, MacAddress, Netlink};
 
 /// The VXLAN device. It exists only while at least one node is reached through it.
 pub(super) const DEVICE: &str = "kontiki-vxlan";
@@ -52,7 +53,7 @@ pub(super) async fn sync(
     remotes: &[Vtep],
 ) -> anyhow::Result<Option<u32>> {
     let mut device = None;
-    if let Some(link) = netlink.link(DEVICE).await? {
+    if let Some(link) = Link::find(DEVICE)? {
         let overlay_devices = netlink
             .devices_with_address(local.overlay_ip.into())
             .await?;
@@ -93,8 +94,13 @@ async fn create_device(netlink: &Netlink, local: Vtep) -> anyhow::Result<u32> {
         .dev(*parent)
         .port(PORT)
         .learning(false);
-    netlink.add_link(link.build()).await?;
-    let link = netlink.link(DEVICE).await?;
+    match netlink.add_link(link.build()).await {
+        Err(error) if error.raw_os_error() == Some(Errno::EOPNOTSUPP as i32) => {
+            bail!("the kernel does not support VXLAN; load the vxlan module")
+        }
+        added => added?,
+    }
+    let link = Link::find(DEVICE)?;
     let device = link.context("another process deleted it")?.index;
     netlink
         .ensure_address(device, local.overlay_ip.into())
