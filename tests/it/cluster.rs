@@ -286,7 +286,6 @@ fn down_leaves_no_processes() {
     for (args, remedy) in [
         (&["status"][..], "start it with `kontiki up`"),
         (&["up", "--detach", "--servers", "3"], "use --servers 1,"),
-        (&["image", "demo"], "--output FILE"),
     ] {
         let output = cluster.kontiki(args);
         assert!(

@@ -418,3 +418,21 @@ impl Drop for KillOnDrop {
         let _ = self.0.wait();
     }
 }
+
+#[test]
+fn error_prints_its_cause_once() {
+    let (_, output) = exit_code_and_output(&["snapshot", "status", "/no/such/file.db"]);
+    assert_eq!(output.matches("No such file").count(), 1, "{output}");
+}
+
+#[test]
+fn mutant_variable_warns_in_a_build_without_mutants() {
+    let mut command = Command::new(kontiki_binary());
+    command.args(["chaos", "list"]).env("KONTIKI_MUTANT", "M08");
+    let output = run(&mut command, COMMAND_TIMEOUT);
+    assert!(
+        output.stderr.contains("KONTIKI_MUTANT has no effect"),
+        "{}",
+        output.stderr
+    );
+}

@@ -165,6 +165,7 @@ kubectl --user jane get deployments || echo "refused at first"
 tail -n 2 advice | sh -e
 until kubectl --user jane get deployments; do sleep 0.1; done
 "$KONTIKI" why forbidden delete deploy/web --as jane
+"$KONTIKI" why forbidden lst pods --as jane 2>&1
 "#;
 
 #[test]
@@ -189,6 +190,7 @@ fn new_user_gets_certificate_and_suggested_role() {
         "the store would not trust it",
         "[devs ops qa system:authenticated]",
         "refused at first",
+        "\"lst\" is not a known verb",
         "The smallest role that allows it is ClusterRole view",
         "grants Role default/list-deployments, which allows only list",
     ] {

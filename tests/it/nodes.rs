@@ -153,7 +153,9 @@ fn check_image_import(cluster: &CriCluster) {
     std::fs::write(&file, "no archive").unwrap();
     let import = cluster.0.kontiki(&["image", "import", &path]);
     assert!(
-        !import.success && import.stderr.contains("docker save"),
+        !import.success
+            && import.stderr.contains("docker save")
+            && !import.stderr.contains("nsenter"),
         "{}",
         import.stderr
     );

@@ -6,7 +6,7 @@ use super::dispatcher::VersionedRequest;
 use super::error::PluginError;
 use crate::audit::context;
 use crate::error::Result;
-use crate::request::waits::Wait;
+use crate::request::latency_tracker::Wait;
 use crate::util::env::EnvExt as _;
 use kontiki_registry::dynamic_admission::expression;
 use kontiki_registry::dynamic_admission::review;

@@ -36,10 +36,10 @@ use crate::authz::Authorizer;
 use crate::error::Result;
 use crate::metrics::Metrics;
 use crate::request::attributes::{self, RequestAttributes};
+use crate::request::latency_tracker::{self, Wait};
 use crate::request::memory_budget::{BodyReservation, MemoryBudget};
 use crate::request::request_info::{REQUEST_TIMEOUT, RequestInfo};
 use crate::request::user::Caller;
-use crate::request::waits::{self, Wait};
 use crate::response::basic::error_response;
 use crate::response::compress;
 use crate::response::grpc_status::to_tonic;
@@ -123,7 +123,7 @@ impl<H: Handler> HandlerChain<H> {
         let accepts_gzip = compress::accepts_gzip(request.headers());
         let response = self.with_filters(&peer, &audit_context, info, request);
         let (response, waited) = audit_context
-            .with_context(waits::measure(response))
+            .with_context(latency_tracker::measure(response))
             .instrument(span.clone())
             .await;
         let mut response = compress::gzip(audit_context.record_response(response), accepts_gzip);

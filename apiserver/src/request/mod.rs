@@ -6,12 +6,13 @@
 //! - `attributes`: the verb and target, which a gRPC call carries in its message.
 //! - `options`, `user`: the options of a write or a watch, and the identity behind it.
 //! - `memory_budget`: backpressure on requests that would exceed the server's memory.
-//! - `waits`: the time that a request spends waiting for webhooks and flow control.
+//! - `latency_tracker`: the time that a request spends waiting for webhooks and flow control.
 
 pub(crate) mod attributes;
 pub(crate) mod body;
 mod duplicate_keys;
 pub(crate) mod labels;
+pub(crate) mod latency_tracker;
 pub(crate) mod memory_budget;
 pub(crate) mod negotiate;
 pub(crate) mod options;
@@ -19,4 +20,3 @@ pub(crate) mod path;
 pub(crate) mod query;
 pub(crate) mod request_info;
 pub(crate) mod user;
-pub(crate) mod waits;

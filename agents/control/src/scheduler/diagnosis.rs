@@ -252,4 +252,22 @@ mod tests {
             assert!(summary.contains(expected), "{summary}");
         }
     }
+
+    #[test]
+    fn pod_that_its_node_has_not_started_points_to_its_events() {
+        let mut state = ClusterState::default();
+        let node = crate::cluster_state::Change::Upsert(br#"{"metadata": {"name": "n"}}"#);
+        state.apply(Kind::Node, node).unwrap();
+        let pod = json!({
+            "metadata": { "namespace": "shop", "name": "web" },
+            "spec": { "containers": [], "nodeName": "n" },
+            "status": { "phase": "Pending" },
+        });
+        let pod = serde_json::from_value(pod).unwrap();
+        let summary = diagnose(&pod, &state, no_selectors, WallMs(0)).summary;
+        assert!(
+            summary[1].ends_with("kubectl -n shop describe pod web"),
+            "{summary:?}"
+        );
+    }
 }

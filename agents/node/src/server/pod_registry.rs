@@ -99,3 +99,15 @@ impl PodRegistry {
             .collect()
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn pod_without_a_sandbox_is_not_counted_as_running() {
+        let registry = PodRegistry::default();
+        registry.upsert("uid", &Arc::default(), &Arc::default());
+        assert_eq!((registry.list().len(), registry.running_count()), (1, 0));
+    }
+}

@@ -321,3 +321,16 @@ fn send(outbound: &mpsc::Sender<pb::AgentMessage>, message: Up) -> Result<(), Se
         })
         .map_err(|_| SessionError::SendQueueFull)
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn transport_error_is_logged_as_text() {
+        let mut status = tonic::Status::unavailable("tcp connect error");
+        status.set_source(Arc::new(std::io::Error::other("connection refused")));
+        let text = SessionError::from(status).to_string();
+        assert_eq!(text, "tcp connect error: connection refused");
+    }
+}

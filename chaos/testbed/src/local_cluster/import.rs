@@ -31,12 +31,10 @@ fn import_demo(output: Option<&Path>, data_dir: &Path) -> Result<()> {
         );
     }
     let Some(nodes) = RunningNodes::running_in(data_dir)? else {
-        let reason = no_nodes_message(data_dir);
-        anyhow::ensure!(
-            output.is_some(),
-            "{reason}\nTo use the images on other nodes, write an OCI archive with --output FILE"
-        );
-        println!("not imported: {reason}");
+        println!("not imported: {}", no_nodes_message(data_dir));
+        if output.is_none() {
+            println!("to use the images on other nodes, write an OCI archive with --output FILE");
+        }
         return Ok(());
     };
     nodes.import(write_demo_file)?;

@@ -347,7 +347,7 @@ async fn detach(args: &UpArgs, layout: &Layout) -> Result<()> {
         status = child.wait() => {
             let status = status?;
             let reason = last_error(&log_path, log_start).unwrap_or_else(|| status.to_string());
-            bail!("{reason}\nThe cluster did not start; its log is {}", log_path.display())
+            bail!("the cluster did not start: {reason}\nIts log is {}", log_path.display())
         }
     };
     match outcome {

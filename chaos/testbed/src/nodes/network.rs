@@ -92,10 +92,9 @@ fn ensure_subnet_is_free(plan: &Plan) -> Result<(), TestbedError> {
         return Ok(());
     };
     Err(TestbedError::Plan(format!(
-        "the subnet {subnet} is already in use on this host ({} is routed to {}): run the command \
+        "the subnet {subnet} is already in use on this host (it has a route to {}): run the command \
          again to choose another one",
-        route.destination,
-        route.devices.join(", ")
+        route.destination
     )))
 }
 
