@@ -64,7 +64,7 @@ fn commands_use_the_proxy_and_verify_the_server_name() {
         "{rejected}"
     );
     // This command uses gRPC. The server answers that it has no service for machines.
-    let tokens = run_with_name("kubernetes", &["token", "create"]);
+    let tokens = run_with_name("kubernetes", &["token", "create", "agent"]);
     assert!(
         tokens.contains("not set up with `kontiki server install`"),
         "{tokens}"
