@@ -62,7 +62,9 @@ pub use filters::flow_control::controller::FlowControlSettings;
 pub use kontiki_registry::cel::device::compile as device_selector;
 pub use request::memory_budget::{MemoryAllowance, MemoryUsage};
 pub use request::user::Caller;
-pub use server::config::{ApiConfig, ExtraCheck, ExtraMetrics, InvalidServiceCidr, ServiceCidr};
+pub use server::config::{
+    ApiConfig, CheckFailure, ExtraCheck, ExtraMetrics, InvalidServiceCidr, ServiceCidr,
+};
 pub use server::handle::{ApiHandle, ApiServer, InProcessApiServer};
 pub use server::security::{SecurityConfig, SecuritySettings};
 pub use server::tls::TlsConfig;

@@ -15,8 +15,8 @@ use kontiki_agents::metrics::Metrics;
 use kontiki_agents::session::{self, Caller as SessionCaller, Liveness, SessionConfig};
 use kontiki_agents::{Caches, Controllers, ControllersConfig};
 use kontiki_apiserver::{
-    ApiConfig, ApiHandle, ApiServer, Caller, ClientIdentity, ExtraCheck, ExtraMetrics,
-    SecurityConfig, ServiceCidr, StaticToken, TlsConfig,
+    ApiConfig, ApiHandle, ApiServer, Caller, CheckFailure, ClientIdentity, ExtraCheck,
+    ExtraMetrics, SecurityConfig, ServiceCidr, StaticToken, TlsConfig,
 };
 use kontiki_base::Term;
 use kontiki_base::env::Env;
@@ -140,12 +140,7 @@ async fn serve(
         .into_axum_router()
         .reset_fallback();
     let sessions = sessions.merge(crate::status::routes(store.service(), caches.clone()));
-    let checked_caches = caches.clone();
-    let informers = informers_check(
-        move || checked_caches.check_ready().map_err(|e| e.to_string()),
-        args,
-        lifecycle.client_config(),
-    );
+    let informers = informers_check(caches.clone(), args, lifecycle.client_config());
     let api = api_config(args, store.kv(), env.clone(), sessions)?;
     let api = ApiConfig {
         extra_metrics: Some(extra_metrics),
@@ -243,17 +238,14 @@ pub fn validate_args(args: &ServerArgs) -> Result<()> {
 /// Returns the readiness check that the controllers' caches have synced. If they have not, it
 /// reports a problem with the server's certificate first, since a manually issued certificate is
 /// the usual cause.
-fn informers_check(
-    check_caches: impl Fn() -> Result<(), String> + Send + Sync + 'static,
-    args: &ServerArgs,
-    client: ClientConfig,
-) -> ExtraCheck {
+fn informers_check(caches: Arc<Caches>, args: &ServerArgs, client: ClientConfig) -> ExtraCheck {
     let cert = args.tls.cert.clone();
     let cert_problem = move || diagnosis::certificate_problem(&cert, client.endpoints.first()?);
-    (
-        "informers",
-        Arc::new(move || check_caches().map_err(|missing| cert_problem().unwrap_or(missing))),
-    )
+    let check = move || {
+        let explain = |missing| cert_problem().unwrap_or_else(|| format!("{missing}"));
+        caches.check_ready().map_err(explain).map_err(CheckFailure)
+    };
+    ("informers", Arc::new(check))
 }
 
 /// Reads the file of `--token-auth-file`.

@@ -63,11 +63,15 @@ impl fmt::Debug for ApiConfig {
 /// from those of the API server's own metrics.
 pub type ExtraMetrics = Arc<dyn Fn(&mut String) + Send + Sync>;
 
-/// A `/readyz` check: its name, and a function that returns the reason for a failure. Anonymous
-/// users can read that reason.
+/// The reason why a health check failed. Anonymous users can read it.
+#[derive(Clone, Debug, thiserror::Error)]
+#[error("{0}")]
+pub struct CheckFailure(pub String);
+
+/// A `/readyz` check: its name, and the function that runs it.
 pub type ExtraCheck = (
     &'static str,
-    Arc<dyn Fn() -> Result<(), String> + Send + Sync>,
+    Arc<dyn Fn() -> Result<(), CheckFailure> + Send + Sync>,
 );
 
 /// The IPv4 range of Service cluster IPs, such as `10.96.0.0/16`.

@@ -995,7 +995,7 @@ async fn health_follows_readiness() {
     let check_failing = failing.clone();
     let check = move || {
         if check_failing.load(std::sync::atomic::Ordering::Relaxed) {
-            Err("something".to_owned())
+            Err(kontiki_apiserver::CheckFailure("something".into()))
         } else {
             Ok(())
         }

@@ -91,7 +91,7 @@ async fn slis_count_the_results_of_health_checks() {
         "extra",
         Arc::new(move || {
             if is_broken.load(Ordering::Relaxed) {
-                Err("broken".into())
+                Err(kontiki_apiserver::CheckFailure("broken".into()))
             } else {
                 Ok(())
             }

@@ -733,7 +733,9 @@ async fn metrics_health_and_version_endpoints_respond() {
         "{verbose}"
     );
     assert!(server.handle.is_ready());
-    *check_result.lock().unwrap() = Err("not listed yet: secrets".to_owned());
+    *check_result.lock().unwrap() = Err(kontiki_apiserver::CheckFailure(
+        "not listed yet: secrets".to_owned(),
+    ));
     let (code, text) = server.get("/readyz").await;
     assert!(
         code == 500

@@ -8,7 +8,7 @@ use std::time::Duration;
 
 use anyhow::Result;
 use futures::future::join_all;
-use kontiki_apiserver::{ApiConfig, ApiHandle, SigningSettings, TlsConfig};
+use kontiki_apiserver::{ApiConfig, ApiHandle, CheckFailure, SigningSettings, TlsConfig};
 use kontiki_client::ApiConfig as ClientConfig;
 use kontiki_proto::client::ClientTls;
 use kontiki_store::config::Pem;
@@ -116,7 +116,7 @@ impl<'a> ServerLifecycle<'a> {
         let shutting_down = self.shutting_down.clone();
         let check_not_stopping = move || {
             if shutting_down.load(Ordering::Relaxed) {
-                Err("this server is shutting down".into())
+                Err(CheckFailure("this server is shutting down".into()))
             } else {
                 Ok(())
             }

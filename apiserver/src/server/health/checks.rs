@@ -14,7 +14,7 @@ use super::slis::Slis;
 use super::startup::{self, Startup};
 use crate::request::query::Query;
 use crate::response::basic::respond;
-use crate::server::config::ExtraCheck;
+use crate::server::config::{CheckFailure, ExtraCheck};
 use crate::storage::Storage;
 use crate::util::shutdown::Shutdown;
 
@@ -211,8 +211,7 @@ struct Check<'a> {
     /// An alternative name, accepted in `exclude` and in the path of a single check.
     alias: Option<&'static str>,
     endpoints: &'static [&'static str],
-    /// Fails with a reason that anonymous users may read.
-    run: Box<dyn Fn() -> Result<(), String> + 'a>,
+    run: Box<dyn Fn() -> Result<(), CheckFailure> + 'a>,
 }
 
 impl<'a> Check<'a> {
@@ -229,7 +228,7 @@ impl<'a> Check<'a> {
                 if passes() {
                     Ok(())
                 } else {
-                    Err("reason withheld".into())
+                    Err(CheckFailure("reason withheld".into()))
                 }
             }),
         }
