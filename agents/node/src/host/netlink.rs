@@ -7,8 +7,9 @@ use std::time::Duration;
 
 use futures::TryStreamExt as _;
 use kontiki_machinery::cidr::{IpNet, Ipv4Net};
+use nix::errno::Errno;
 use rtnetlink::packet_route::AddressFamily;
-use rtnetlink::packet_route::link::LinkMessage;
+use rtnetlink::packet_route::link::{LinkAttribute, LinkMessage};
 use rtnetlink::packet_route::neighbour::{
     NeighbourAddress, NeighbourAttribute, NeighbourFlags, NeighbourMessage, NeighbourState,
 };
@@ -30,21 +31,6 @@ pub(crate) type MacAddress = [u8; 6];
 pub(crate) struct Link {
     pub(crate) index: u32,
     pub(crate) mac: Option<MacAddress>,
-}
-
-impl Link {
-    /// Looks up a device in the current thread's network namespace. The C library does this,
-    /// because the netlink library cannot parse the link attributes of every kernel.
-    pub(crate) fn find(name: &str) -> io::Result<Option<Self>> {
-        let mut entries = nix::ifaddrs::getifaddrs()?.filter(|entry| entry.interface_name == name);
-        let address = entries.find_map(|entry| entry.address?.as_link_addr().copied());
-        Ok(address.and_then(|address| {
-            Some(Self {
-                index: address.ifindex().try_into().ok()?,
-                mac: address.addr(),
-            })
-        }))
-    }
 }
 
 /// An IPv4 route in the main table.
@@ -78,6 +64,25 @@ impl Netlink {
         let (connection, handle, _) = rtnetlink::new_connection()?;
         let connection = tokio::spawn(connection).abort_handle();
         Ok(Self { handle, connection })
+    }
+
+    /// Looks up a device by name.
+    pub(crate) async fn link(&self, name: &str) -> io::Result<Option<Link>> {
+        let mut links = self.handle.link().get().match_name(name).execute();
+        let message = match request(links.try_next()).await {
+            Err(error) if error.raw_os_error() == Some(Errno::ENODEV as i32) => None,
+            result => result?,
+        };
+        Ok(message.map(|message| Link {
+            index: message.header.index,
+            mac: message
+                .attributes
+                .iter()
+                .find_map(|attribute| match attribute {
+                    LinkAttribute::Address(bytes) => bytes.as_slice().try_into().ok(),
+                    _ => None,
+                }),
+        }))
     }
 
     pub(crate) async fn add_link(&self, link: LinkMessage) -> io::Result<()> {

@@ -10,7 +10,7 @@ use kontiki_machinery::cidr::IpNet;
 use nix::errno::Errno;
 use rtnetlink::LinkVxlan;
 
-use crate::host::netlink::{Link, MacAddress, Netlink};
+use crate::host::netlink::{MacAddress, Netlink};
 
 /// The VXLAN device. It exists only while at least one node is reached through it.
 pub(super) const DEVICE: &str = "kontiki-vxlan";
@@ -53,7 +53,7 @@ pub(super) async fn sync(
     remotes: &[Vtep],
 ) -> anyhow::Result<Option<u32>> {
     let mut device = None;
-    if let Some(link) = Link::find(DEVICE)? {
+    if let Some(link) = netlink.link(DEVICE).await? {
         let overlay_devices = netlink
             .devices_with_address(local.overlay_ip.into())
             .await?;
@@ -100,7 +100,7 @@ async fn create_device(netlink: &Netlink, local: Vtep) -> anyhow::Result<u32> {
         }
         added => added?,
     }
-    let link = Link::find(DEVICE)?;
+    let link = netlink.link(DEVICE).await?;
     let device = link.context("another process deleted it")?.index;
     netlink
         .ensure_address(device, local.overlay_ip.into())
