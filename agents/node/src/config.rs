@@ -2,14 +2,18 @@
 
 use std::collections::BTreeMap;
 use std::net::{IpAddr, SocketAddr};
+use std::num::NonZeroU16;
 use std::path::PathBuf;
 use std::sync::Arc;
 
+use k8s_openapi::api::core::v1::Taint;
 use kontiki_base::env::Env;
 use kontiki_client::ApiConfig;
 
 use crate::cgroups::CgroupDriver;
 use crate::eviction::policy::{EvictionPolicy, ImageGcPolicy};
+use crate::host::paths::RootDir;
+use crate::logs::LogRotation;
 use crate::runtime::PodRuntime;
 
 /// Configuration of a node agent.
@@ -26,7 +30,7 @@ pub struct NodeConfig {
     /// `None` disables the listener.
     pub listen: Option<SocketAddr>,
     pub node_ip: IpAddr,
-    /// Directory for volumes and the agent's other files.
+    /// Directory for the agent's own files and for the volumes that it provisions.
     pub data_dir: PathBuf,
     /// Directory in which the runtime writes container logs. Log collectors find symlinks to them
     /// in the sibling directory `containers`.
@@ -47,6 +51,12 @@ pub struct NodeConfig {
     pub capacity: Option<Capacity>,
     pub policy: NodePolicy,
     pub env: Arc<dyn Env>,
+}
+
+impl NodeConfig {
+    pub(crate) fn root_dir(&self) -> RootDir {
+        RootDir::new(self.policy.root_dir.as_deref(), &self.data_dir)
+    }
 }
 
 impl std::fmt::Debug for NodeConfig {
@@ -76,6 +86,25 @@ pub struct NodePolicy {
     pub system_reserved: kontiki_control::scheduler::resources::Resources,
     /// Location of the static pod manifests.
     pub static_pod_path: Option<PathBuf>,
+    /// Directory for pods and plugin sockets, with the kubelet's layout. With `None`, they are in
+    /// the data directory.
+    pub root_dir: Option<PathBuf>,
+    pub registration: Registration,
+    /// Maximum number of pods. `None` uses the default.
+    pub max_pods: Option<u32>,
+    pub log_rotation: LogRotation,
+    /// Maximum number of concurrent image pulls. `None` is unlimited.
+    pub max_parallel_image_pulls: Option<NonZeroU16>,
+}
+
+/// What the administrator adds to the Node object.
+#[derive(Clone, Debug, Default)]
+pub struct Registration {
+    /// These take precedence over the well-known labels.
+    pub labels: BTreeMap<String, String>,
+    /// Applied only when the Node is created.
+    pub taints: Vec<Taint>,
+    pub provider_id: Option<String>,
 }
 
 /// Node capacity that overrides the values detected on the host.

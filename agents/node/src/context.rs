@@ -16,7 +16,9 @@ use crate::config::NodePolicy;
 use crate::devices::DeviceInventory;
 use crate::dns::DnsMetrics;
 use crate::eviction::policy::PressureCondition;
+use crate::host::paths::RootDir;
 use crate::host::resolv_conf::HostResolvConf;
+use crate::images::pull::PullLimiter;
 use crate::images::pull_records::PullRecords;
 use crate::pod_spec::resources::PodLimits;
 use crate::proxy::RuleSyncErrors;
@@ -29,8 +31,10 @@ pub struct NodeContext {
     /// Cache of the API objects that pods reference.
     pub objects: ObjectCache,
     pub events: NodeEventRecorder,
-    /// Directory for volumes and the agent's other files.
+    /// Directory for the agent's own files.
     pub data_dir: PathBuf,
+    /// Directory for pods and plugin sockets.
+    pub root_dir: RootDir,
     /// Directory in which the runtime writes container logs.
     pub log_dir: PathBuf,
     /// Node settings for sandbox and container configurations.
@@ -49,6 +53,7 @@ pub struct NodeContext {
     pub(crate) devices: Arc<DeviceInventory>,
     /// Records which pods may use the images on the node.
     pub(crate) pull_records: PullRecords,
+    pub(crate) pull_limiter: PullLimiter,
     /// The cgroup driver, resolved on first use.
     pub cgroup_driver: OnceCell<CgroupDriver>,
     /// Query counters of the node's DNS server, if it runs one.

@@ -56,5 +56,5 @@ pub mod time;
 pub mod volumes;
 
 pub use agent::{NodeAgent, NodeError};
-pub use config::{Capacity, NodeConfig, NodePolicy};
+pub use config::{Capacity, NodeConfig, NodePolicy, Registration};
 pub use session::node_status::PACKET_RULES_REFUSED;

@@ -116,8 +116,8 @@ pub(super) async fn register_node(
     ))
 }
 
-/// Patches the labels, annotations and status of an existing Node where they differ from the
-/// agent's.
+/// Patches the labels, annotations, provider ID and status of an existing Node where they differ
+/// from the agent's.
 async fn update_node(
     caches: &Caches,
     client: &Client,
@@ -132,15 +132,17 @@ async fn update_node(
             metadata.insert(field.into(), Value::Object(changes));
         }
     }
-    if !metadata.is_empty() {
+    let mut changes = json!({ "metadata": metadata });
+    // The provider ID cannot be changed once it is set.
+    let provider_id = &desired["spec"]["providerID"];
+    let sets_provider_id = provider_id.is_string() && stored["spec"]["providerID"].is_null();
+    if sets_provider_id {
+        changes["spec"] = json!({ "providerID": provider_id });
+    }
+    let has_changes = !metadata.is_empty() || sets_provider_id;
+    if has_changes {
         client
-            .patch(
-                Kind::Node,
-                key,
-                "",
-                PatchType::Merge,
-                &json!({ "metadata": metadata }),
-            )
+            .patch(Kind::Node, key, "", PatchType::Merge, &changes)
             .await?;
     }
     let mut status = agent_status_changes(&stored["status"], &desired["status"]);
@@ -155,10 +157,10 @@ async fn update_node(
     if !status.is_empty() {
         // Require the `resourceVersion` that was read, unless the metadata patch above has just
         // changed it.
-        let resource_version = if metadata.is_empty() {
-            stored["metadata"]["resourceVersion"].clone()
-        } else {
+        let resource_version = if has_changes {
             Value::Null
+        } else {
+            stored["metadata"]["resourceVersion"].clone()
         };
         let mut patch =
             json!({ "metadata": { "uid": stored["metadata"]["uid"] }, "status": status });

@@ -7,11 +7,13 @@
 //! - `node_groups`: the cluster autoscaler.
 //! - `agent`: the agent's flags, which include `node_policy`.
 //! - `node_policy`: static pods, reserved resources, eviction and image garbage collection.
+//! - `kubelet`: the agent's other flags that the kubelet also has; part of `node_policy`.
 //! - `tls`: the certificate flags that both have.
 //! - `file`: reads and writes `config.yaml`.
 
 pub mod agent;
 pub mod file;
+mod kubelet;
 pub mod machine;
 pub mod node_groups;
 pub mod node_policy;

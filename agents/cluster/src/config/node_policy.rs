@@ -12,6 +12,8 @@ use kontiki_node::eviction::policy::{
     BySignal, EvictionPolicy, ImageGcPolicy, Period, ThresholdValue,
 };
 
+use super::kubelet::KubeletArgs;
+
 const DEFAULT_EVICTION_HARD: &str = "memory.available<100Mi,nodefs.available<10%,\
     nodefs.inodesFree<5%,imagefs.available<15%,imagefs.inodesFree<5%";
 const EVICTION_HARD_ENV: &str = "KONTIKI_EVICTION_HARD";
@@ -36,6 +38,9 @@ pub fn development_flags() -> impl Iterator<Item = (&'static str, &'static str)>
 
 #[derive(Debug, Args)]
 pub(crate) struct NodePolicyArgs {
+    #[command(flatten)]
+    kubelet: KubeletArgs,
+
     /// Directory or file with static pod manifests [default: `manifests` in the data directory]
     #[arg(long, value_name = "PATH")]
     pod_manifest_path: Option<PathBuf>,
@@ -181,7 +186,7 @@ impl NodePolicyArgs {
             image_gc,
             system_reserved: reserved,
             static_pod_path,
-            ..NodePolicy::default()
+            ..self.kubelet.into_policy()?
         })
     }
 }

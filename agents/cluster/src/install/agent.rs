@@ -35,6 +35,7 @@ pub async fn run(
     parser: SettingsParser<AgentArgs>,
 ) -> Result<()> {
     let mut installer = Installer::new("agent", install.common, overrides, parser)?;
+    choose_root_dir(&mut installer)?;
     if let Some(url) = installer.join.clone() {
         installer.set("servers", vec![url]);
     }
@@ -45,6 +46,10 @@ pub async fn run(
     installer.set_default("pod-logs-dir", installer.under_prefix("var/log/pods"));
     let args = installer.service_args()?;
     address::validate_name(&args.name)?;
+    installer
+        .service_args()?
+        .policy
+        .into_policy(&args.data_dir)?;
     match &args.cri_socket {
         Some(_) if install.simulate_pods => bail!(
             "cannot use --simulate-pods: {} sets cri-socket",
@@ -67,6 +72,36 @@ pub async fn run(
     installer
         .start_service(async || check_node_ready(&client, &args.name).await)
         .await
+}
+
+/// Gives a new node the kubelet's directory. An existing node keeps its directory, because the
+/// volumes of its pods are there.
+fn choose_root_dir(installer: &mut Installer<AgentArgs>) -> Result<()> {
+    const KEY: &str = "root-dir";
+    if installer.is_reinstall {
+        let saved = installer
+            .file
+            .section("agent")
+            .and_then(|saved| saved.get(KEY));
+        ensure!(
+            installer.settings.get(KEY) == saved,
+            "cannot change the root-dir of an installed agent, because the volumes of its pods \
+             are there. Drain the node, run `kontiki uninstall` and install it again"
+        );
+        return Ok(());
+    }
+    // An agent that was run by hand before has its pods in the data directory.
+    let data_dir = installer
+        .settings
+        .get("data-dir")
+        .and_then(|dir| dir.as_str());
+    let has_pods = data_dir
+        .and_then(|dir| Path::new(dir).join("pods").read_dir().ok())
+        .is_some_and(|mut pods| pods.next().is_some());
+    if !has_pods {
+        installer.set_default(KEY, installer.under_prefix("var/lib/kubelet"));
+    }
+    Ok(())
 }
 
 async fn check_runtime(socket: &Path) -> Result<()> {

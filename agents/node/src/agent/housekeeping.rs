@@ -15,6 +15,7 @@ use kontiki_control::Kind;
 
 use crate::context::NodeContext;
 use crate::host::blocking;
+use crate::host::paths::RootDir;
 use crate::pod_spec::is_static_pod_uid;
 use crate::runtime::{PodRuntime, label};
 use crate::{devices, logs, volumes};
@@ -32,7 +33,8 @@ pub(super) async fn run(ctx: Arc<NodeContext>) {
                 ctx.runtime.as_ref(),
                 ctx.objects.client(),
                 &ctx.node.node_name,
-                [&ctx.data_dir, &ctx.log_dir],
+                &ctx.root_dir,
+                &ctx.log_dir,
             )
             .await;
             if let Err(error) = &result {
@@ -52,7 +54,7 @@ pub(super) async fn run(ctx: Arc<NodeContext>) {
     };
     let devices = devices::run_device_manager(
         &ctx.devices,
-        &ctx.data_dir,
+        &ctx.root_dir,
         &ctx.node.node_name,
         ctx.objects.client(),
         &ctx.env,
@@ -62,10 +64,11 @@ pub(super) async fn run(ctx: Arc<NodeContext>) {
         env: ctx.env.as_ref(),
         log_dir: &ctx.log_dir,
         data_dir: &ctx.data_dir,
+        rotation: ctx.policy.log_rotation,
     };
     let volume_context = volumes::VolumeContext {
         node_name: &ctx.node.node_name,
-        data_dir: &ctx.data_dir,
+        root_dir: &ctx.root_dir,
         client: ctx.objects.client(),
         env: &ctx.env,
         events: &ctx.events,
@@ -84,9 +87,10 @@ async fn clean_up_orphaned_pods(
     runtime: &dyn PodRuntime,
     client: &Client,
     node: &str,
-    [data_dir, log_dir]: [&Path; 2],
+    root_dir: &RootDir,
+    log_dir: &Path,
 ) -> anyhow::Result<()> {
-    let on_disk = blocking::with_path(&data_dir.join("pods"), dir_entry_names).await?;
+    let on_disk = blocking::with_path(&root_dir.join("pods"), dir_entry_names).await?;
     if on_disk.is_empty() {
         return Ok(());
     }
@@ -112,8 +116,8 @@ async fn clean_up_orphaned_pods(
         tracing::info!(%uid, "removing the files of an orphaned pod");
         let pod_uid = uid.clone();
         blocking::with_path(log_dir, move |log_dir| remove_pod_logs(log_dir, &pod_uid)).await?;
-        volumes::image::unmount(runtime, data_dir, uid).await?;
-        volumes::remove(data_dir, uid).await?;
+        volumes::image::unmount(runtime, root_dir, uid).await?;
+        volumes::remove(root_dir, uid).await?;
     }
     Ok(())
 }
@@ -189,9 +193,15 @@ mod tests {
         let data_dir = dir.path().join("data");
         let log_dir = dir.path().join("logs");
         let clean_up = async || {
-            clean_up_orphaned_pods(&runtime, &client, "n1", [&data_dir, &log_dir])
-                .await
-                .unwrap()
+            clean_up_orphaned_pods(
+                &runtime,
+                &client,
+                "n1",
+                &RootDir::new(None, &data_dir),
+                &log_dir,
+            )
+            .await
+            .unwrap()
         };
         clean_up().await;
         for uid in ["runs", "gone"] {

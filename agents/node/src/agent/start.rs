@@ -18,7 +18,9 @@ use crate::api::object_cache::ObjectCache;
 use crate::config::NodeConfig;
 use crate::context::{NodeContext, NodeSettings};
 use crate::host::blocking;
+use crate::host::paths::PLUGIN_DIRS;
 use crate::host::resolv_conf::HostResolvConf;
+use crate::images::pull::PullLimiter;
 use crate::images::pull_records::PullRecords;
 use crate::pod::container_config::security::thermal_throttle_paths;
 use crate::pod::static_pods::file_source::FileSource;
@@ -116,18 +118,23 @@ pub(super) async fn start(
     Ok((sync_loop, rx, tasks))
 }
 
-/// Creates the pods directory and detects the host's properties.
+/// Creates the agent's directories and detects the host's properties.
 async fn prepare_host(
     config: &NodeConfig,
     client: &Client,
 ) -> Result<(MachineInfo, Arc<NodeContext>), NodeError> {
     let simulated = config.runtime.is_simulated();
-    let pods_dir = config.data_dir.join("pods");
-    let context = format!("cannot create directory {}", pods_dir.display());
+    let root_dir = config.root_dir();
+    let pods_dir = root_dir.join("pods");
+    let context = format!("cannot create the directories in {}", root_dir.display());
     let config = config.clone();
     let client = client.clone();
     let prepare = move || {
         if !simulated {
+            std::fs::create_dir_all(&config.data_dir)?;
+            for name in PLUGIN_DIRS {
+                std::fs::create_dir_all(root_dir.join(name))?;
+            }
             std::fs::create_dir_all(&pods_dir)?;
             // The directory holds Secrets, so other users of the host must have no access.
             std::fs::set_permissions(&pods_dir, Permissions::from_mode(0o700))?;
@@ -209,6 +216,7 @@ fn build_context(config: &NodeConfig, client: &Client, machine: &MachineInfo) ->
         objects: ObjectCache::new(client.clone(), Arc::clone(&config.env)),
         events: NodeEventRecorder::start(client.clone(), &config.env, &config.name),
         data_dir: config.data_dir.clone(),
+        root_dir: config.root_dir(),
         log_dir: config.log_dir.clone(),
         node: NodeSettings {
             cgroup_parent: config.cgroup_parent.clone(),
@@ -219,7 +227,7 @@ fn build_context(config: &NodeConfig, client: &Client, machine: &MachineInfo) ->
             resolv_conf: HostResolvConf::read_or_default(),
             node_name: config.name.clone(),
             memory_bytes: machine.memory_bytes,
-            seccomp_dir: config.data_dir.join("seccomp"),
+            seccomp_dir: config.root_dir().join("seccomp"),
             masked_paths: if config.runtime.is_simulated() {
                 Vec::new()
             } else {
@@ -240,6 +248,7 @@ fn build_context(config: &NodeConfig, client: &Client, machine: &MachineInfo) ->
         rule_errors: watch::Sender::default(),
         devices: Arc::default(),
         pull_records: PullRecords::new(config),
+        pull_limiter: PullLimiter::new(config.policy.max_parallel_image_pulls),
         cgroup_driver: tokio::sync::OnceCell::new(),
         // Simulated pods send no DNS queries.
         dns_metrics: config

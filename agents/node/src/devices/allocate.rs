@@ -17,7 +17,7 @@ use prost::Message as _;
 use serde::{Deserialize, Serialize};
 
 use super::inventory::{DeviceInventory, PluginResource};
-use crate::host::paths::pod_dir;
+use crate::host::paths::{RootDir, pod_dir};
 use crate::host::{blocking, checkpoint};
 use crate::pod_spec::{init_containers, is_sidecar, resources};
 
@@ -54,7 +54,7 @@ async fn load_allocations(pod_dir: &Path) -> io::Result<Vec<DeviceAllocation>> {
 /// Fails if the devices cannot be allocated now.
 pub(crate) async fn allocate(
     inventory: &DeviceInventory,
-    data_dir: &Path,
+    root_dir: &RootDir,
     pod: &Pod,
     c: &Container,
     sandbox: &str,
@@ -84,7 +84,7 @@ pub(crate) async fn allocate(
             ..DeviceAllocation::default()
         };
         responses.push(
-            allocate_resource(allocation, count, &plugin_resource, data_dir, pod)
+            allocate_resource(allocation, count, &plugin_resource, root_dir, pod)
                 .await
                 .with_context(|| format!("cannot allocate {count} of {resource}"))?,
         );
@@ -96,10 +96,10 @@ async fn allocate_resource(
     mut allocation: DeviceAllocation,
     count: usize,
     plugin_resource: &PluginResource,
-    data_dir: &Path,
+    root_dir: &RootDir,
     pod: &Pod,
 ) -> anyhow::Result<ContainerAllocateResponse> {
-    let dir = pod_dir(data_dir, &meta::uid(&pod.metadata).0);
+    let dir = pod_dir(root_dir, &meta::uid(&pod.metadata).0);
     let mut pod_allocations = load_allocations(&dir).await?;
     pod_allocations.retain(|existing| existing.sandbox == allocation.sandbox);
     if let Some(index) = pod_allocations.iter().position(|existing| {
@@ -110,7 +110,7 @@ async fn allocate_resource(
         let (mut client, _) = plugin_resource.plugin.clone().context(PLUGIN_UNAVAILABLE)?;
         let mut in_use = BTreeSet::new();
         let mut other_pod_dirs =
-            blocking::with_path(&data_dir.join("pods"), checkpoint::list).await?;
+            blocking::with_path(&root_dir.join("pods"), checkpoint::list).await?;
         other_pod_dirs.retain(|other| *other != dir);
         for other in &other_pod_dirs {
             let other_allocations = load_allocations(other).await?;

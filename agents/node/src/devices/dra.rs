@@ -23,7 +23,7 @@ use serde::{Deserialize, Serialize};
 use tokio::sync::RwLock;
 use tonic::transport::Channel;
 
-use crate::host::paths::pod_dir;
+use crate::host::paths::{RootDir, pod_dir};
 use crate::host::{blocking, checkpoint, socket};
 
 /// The plugin type that a DRA driver reports at registration. `SERVICE` is the gRPC service that it
@@ -72,19 +72,24 @@ async fn load_claims(pod_dir: &Path) -> io::Result<Vec<PreparedClaim>> {
         .map(Option::unwrap_or_default)
 }
 
-fn driver_file(data_dir: &Path, name: &str) -> anyhow::Result<PathBuf> {
+fn driver_file(root_dir: &RootDir, name: &str) -> anyhow::Result<PathBuf> {
     let is_valid = !name.is_empty()
         && name
             .chars()
             .all(|c| c.is_ascii_alphanumeric() || c == '.' || c == '-');
     is_valid
-        .then(|| data_dir.join("device-drivers").join(format!("{name}.json")))
+        .then(|| {
+            root_dir
+                .data_dir()
+                .join("device-drivers")
+                .join(format!("{name}.json"))
+        })
         .with_context(|| format!("invalid DRA driver name {name:?}"))
 }
 
 /// Records the endpoint of a DRA driver that has registered at `socket`.
 pub(crate) async fn register(
-    data_dir: &Path,
+    root_dir: &RootDir,
     info: &PluginInfo,
     socket: &Path,
 ) -> anyhow::Result<()> {
@@ -98,7 +103,7 @@ pub(crate) async fn register(
             info.supported_versions.join(", ")
         );
     }
-    let file = driver_file(data_dir, &info.name)?;
+    let file = driver_file(root_dir, &info.name)?;
     let endpoint = if info.endpoint.is_empty() {
         socket
     } else {
@@ -107,8 +112,8 @@ pub(crate) async fn register(
     Ok(checkpoint::save(&file, &endpoint).await?)
 }
 
-async fn driver_client(data_dir: &Path, name: &str) -> anyhow::Result<DraPluginClient<Channel>> {
-    let file = driver_file(data_dir, name)?;
+async fn driver_client(root_dir: &RootDir, name: &str) -> anyhow::Result<DraPluginClient<Channel>> {
+    let file = driver_file(root_dir, name)?;
     let endpoint: Option<PathBuf> = checkpoint::load(&file).await?;
     Ok(DraPluginClient::new(socket::channel(
         &endpoint.with_context(|| format!("DRA driver {name} is not registered on this node"))?,
@@ -154,11 +159,11 @@ async fn fetch_claims(pod: &Pod, client: &Client) -> anyhow::Result<Vec<Prepared
 
 /// Prepares all ResourceClaims of a pod. The drivers are called every time, because a host reboot
 /// undoes their work. The claims are fetched from the API only the first time.
-pub(crate) async fn prepare(pod: &Pod, data_dir: &Path, client: &Client) -> anyhow::Result<()> {
+pub(crate) async fn prepare(pod: &Pod, root_dir: &RootDir, client: &Client) -> anyhow::Result<()> {
     if resource_claim::pod_claims(pod).is_empty() {
         return Ok(());
     }
-    let dir = pod_dir(data_dir, &meta::uid(&pod.metadata).0);
+    let dir = pod_dir(root_dir, &meta::uid(&pod.metadata).0);
     let checkpointed = load_claims(&dir).await?;
     let mut prepared = if checkpointed.is_empty() {
         fetch_claims(pod, client).await?
@@ -172,7 +177,7 @@ pub(crate) async fn prepare(pod: &Pod, data_dir: &Path, client: &Client) -> anyh
         .flat_map(|claim| claim.drivers.keys().cloned())
         .collect();
     for name in &names {
-        driver_client(data_dir, name).await?;
+        driver_client(root_dir, name).await?;
     }
     let _guard = PREPARE_LOCK.read().await;
     checkpoint::save(&dir.join(CHECKPOINT_FILE), &prepared).await?;
@@ -185,7 +190,7 @@ pub(crate) async fn prepare(pod: &Pod, data_dir: &Path, client: &Client) -> anyh
                     claim.name
                 )
             };
-            let mut plugin = driver_client(data_dir, name).await?;
+            let mut plugin = driver_client(root_dir, name).await?;
             let response = plugin
                 .node_prepare_resources(with_rpc_timeout(wire::NodePrepareResourcesRequest {
                     claims: claims.clone(),
@@ -217,7 +222,7 @@ pub(crate) async fn prepare(pod: &Pod, data_dir: &Path, client: &Client) -> anyh
 pub(crate) async fn container_cdi_devices(
     pod: &Pod,
     c: &Container,
-    data_dir: &Path,
+    root_dir: &RootDir,
 ) -> anyhow::Result<Vec<String>> {
     let mut names = Vec::new();
     let container_claims = c
@@ -228,7 +233,7 @@ pub(crate) async fn container_cdi_devices(
     let prepared = if container_claims.is_empty() {
         Vec::new()
     } else {
-        load_claims(&pod_dir(data_dir, &meta::uid(&pod.metadata).0)).await?
+        load_claims(&pod_dir(root_dir, &meta::uid(&pod.metadata).0)).await?
     };
     for pod_claim in container_claims {
         let claim = prepared
@@ -252,14 +257,14 @@ pub(crate) async fn container_cdi_devices(
 }
 
 /// Unprepares the claims of a terminated pod, except those that another pod on this node uses.
-pub(crate) async fn unprepare(data_dir: &Path, uid: &str) -> anyhow::Result<()> {
-    let dir = pod_dir(data_dir, uid);
+pub(crate) async fn unprepare(root_dir: &RootDir, uid: &str) -> anyhow::Result<()> {
+    let dir = pod_dir(root_dir, uid);
     let mut prepared = load_claims(&dir).await?;
     if prepared.is_empty() {
         return Ok(());
     }
     let _guard = PREPARE_LOCK.write().await;
-    let mut other_pod_dirs = blocking::with_path(&data_dir.join("pods"), checkpoint::list).await?;
+    let mut other_pod_dirs = blocking::with_path(&root_dir.join("pods"), checkpoint::list).await?;
     other_pod_dirs.retain(|other| *other != dir);
     for other in &other_pod_dirs {
         let other_claims = load_claims(other).await?;
@@ -277,7 +282,7 @@ pub(crate) async fn unprepare(data_dir: &Path, uid: &str) -> anyhow::Result<()> 
                     claim.name
                 )
             };
-            let mut plugin = driver_client(data_dir, name).await?;
+            let mut plugin = driver_client(root_dir, name).await?;
             let response = plugin
                 .node_unprepare_resources(with_rpc_timeout(wire::NodeUnprepareResourcesRequest {
                     claims: claim.to_wire(),

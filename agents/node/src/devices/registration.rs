@@ -25,9 +25,10 @@ use tokio_stream::wrappers::UnixListenerStream;
 use tonic::{Request, Response, Status};
 
 use super::inventory::{DeviceInventory, PluginResource, RESOURCES_CHECKPOINT_FILE};
+use crate::host::paths::RootDir;
 use crate::host::{blocking, checkpoint, socket};
 
-/// The directory of the plugin sockets, inside the agent's data directory.
+/// The directory of the plugin sockets, inside the agent's root directory.
 const SOCKET_DIR: &str = "device-plugins";
 const API_VERSION: &str = "v1beta1";
 /// Delay before a failed request to a plugin or to the API server is retried.
@@ -38,7 +39,7 @@ const STATUS_RESYNC_INTERVAL: Duration = Duration::from_secs(60);
 
 struct RegistrationHandler {
     inventory: Arc<DeviceInventory>,
-    data_dir: PathBuf,
+    root_dir: RootDir,
     env: Arc<dyn Env>,
     /// The task that watches each resource's plugin. A new registration replaces the previous task.
     watchers: Mutex<BTreeMap<String, AbortOnDrop>>,
@@ -105,7 +106,7 @@ impl Registration for RegistrationHandler {
             )));
         }
         checkpoint::save(
-            &self.data_dir.join(RESOURCES_CHECKPOINT_FILE),
+            &self.root_dir.data_dir().join(RESOURCES_CHECKPOINT_FILE),
             &resource_names,
         )
         .await
@@ -117,7 +118,7 @@ impl Registration for RegistrationHandler {
         let task = watch_plugin(
             Arc::clone(&self.inventory),
             name.clone(),
-            self.data_dir.join(SOCKET_DIR).join(endpoint),
+            self.root_dir.join(SOCKET_DIR).join(endpoint),
             Arc::clone(&self.env),
         );
         watchers.insert(name, AbortOnDrop::spawn(&self.env, "device plugin", task));
@@ -198,7 +199,7 @@ fn bind_kubelet_socket(dir: &Path) -> io::Result<tokio::net::UnixListener> {
 
 async fn serve(handler: RegistrationHandler) -> io::Result<()> {
     let incoming = UnixListenerStream::new(
-        blocking::with_path(&handler.data_dir.join(SOCKET_DIR), bind_kubelet_socket).await?,
+        blocking::with_path(&handler.root_dir.join(SOCKET_DIR), bind_kubelet_socket).await?,
     );
     tonic::transport::Server::builder()
         .serve_with_incoming(RegistrationServer::new(handler), incoming)
@@ -227,21 +228,21 @@ fn node_status_patch(resources: &BTreeMap<String, PluginResource>) -> Option<Val
 /// Never returns.
 pub(crate) async fn run_device_manager(
     inventory: &Arc<DeviceInventory>,
-    data_dir: &Path,
+    root_dir: &RootDir,
     node_name: &str,
     client: &Client,
     env: &Arc<dyn Env>,
 ) {
     let handler = RegistrationHandler {
         inventory: Arc::clone(inventory),
-        data_dir: data_dir.to_owned(),
+        root_dir: root_dir.clone(),
         env: Arc::clone(env),
         watchers: Mutex::default(),
     };
     let server = async {
         if let Err(error) = serve(handler).await {
             tracing::warn!(
-                dir = %data_dir.join(SOCKET_DIR).display(),
+                dir = %root_dir.join(SOCKET_DIR).display(),
                 %error,
                 "cannot serve the device plugin registration socket; device plugins cannot \
                  register"

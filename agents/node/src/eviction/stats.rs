@@ -9,6 +9,7 @@ use k8s_openapi::api::core::v1::Pod;
 use kontiki_control::meta;
 
 use super::policy::Signal;
+use crate::host::paths::RootDir;
 use crate::logs::log_directory;
 use crate::pod_spec::spec;
 use crate::runtime::{label, wire};
@@ -84,7 +85,7 @@ fn observe_pids() -> Option<SignalObservation> {
 /// Observes all signals. `pods_memory_available` is the memory left under the shared limit of all
 /// pods, if there is one.
 pub(crate) fn observe_signals(
-    data_dir: &Path,
+    root_dir: &Path,
     image_dir: Option<&Path>,
     pods_memory_available: Option<i64>,
 ) -> SignalObservations {
@@ -104,7 +105,7 @@ pub(crate) fn observe_signals(
     observations.extend(observe_pids().map(|observation| (Signal::PidAvailable, observation)));
     for (dir, bytes, inodes) in [
         (
-            Some(data_dir),
+            Some(root_dir),
             Signal::NodeFsAvailable,
             Signal::NodeFsInodesFree,
         ),
@@ -207,7 +208,12 @@ impl PodUsage {
     }
 
     /// Adds the disk usage of the pod's logs and emptyDir volumes.
-    pub(crate) fn measure_logs_and_volumes(&mut self, pod: &Pod, data_dir: &Path, log_dir: &Path) {
+    pub(crate) fn measure_logs_and_volumes(
+        &mut self,
+        pod: &Pod,
+        root_dir: &RootDir,
+        log_dir: &Path,
+    ) {
         for container in log_directory(log_dir, pod)
             .read_dir()
             .into_iter()
@@ -227,7 +233,7 @@ impl PodUsage {
             {
                 self.volumes.insert(
                     volume.name.clone(),
-                    disk_usage(&volume_dir(data_dir, pod, volume)),
+                    disk_usage(&volume_dir(root_dir, pod, volume)),
                 );
             }
         }

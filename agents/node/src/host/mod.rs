@@ -5,7 +5,7 @@
 //! - `command`: runs `nft` and `iptables`
 //! - [`netlink`]: network devices, addresses, routes and neighbors
 //! - [`mountinfo`], [`resolv_conf`]: the mount table and the resolver configuration
-//! - [`paths`]: paths in the data directory
+//! - [`paths`]: the root directory and the data directory
 //! - `socket`: gRPC channels over Unix domain sockets
 
 pub(crate) mod blocking;

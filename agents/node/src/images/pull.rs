@@ -1,10 +1,13 @@
 //! Pulls an image for a pod according to the pull policy (the kubelet's image manager).
 
+use std::num::NonZeroU16;
+
 use k8s_openapi::api::core::v1::Pod;
 use kontiki_base::env::Env;
 use kontiki_base::object::ObjectKey;
 use kontiki_control::Kind;
 use kontiki_proto::cri::{AuthConfig, Image};
+use tokio::sync::{Semaphore, SemaphorePermit};
 
 use super::pull_records::{PullOutcome, PullRecords, SecretFingerprint};
 use super::reference;
@@ -28,6 +31,20 @@ pub(crate) struct ImageError {
     pub(crate) failed_pull: Option<String>,
 }
 
+/// Limits the number of concurrent pulls. Waiting pulls start in the order of their arrival.
+pub(crate) struct PullLimiter(Option<Semaphore>);
+
+impl PullLimiter {
+    pub(crate) fn new(limit: Option<NonZeroU16>) -> Self {
+        Self(limit.map(|limit| Semaphore::new(limit.get().into())))
+    }
+
+    async fn acquire(&self) -> Option<SemaphorePermit<'_>> {
+        // The semaphore is never closed.
+        self.0.as_ref()?.acquire().await.ok()
+    }
+}
+
 /// Pulls images, and records its progress as events of the pod.
 pub(crate) struct ImagePuller<'a> {
     pub(crate) runtime: &'a dyn PodRuntime,
@@ -35,6 +52,7 @@ pub(crate) struct ImagePuller<'a> {
     pub(crate) objects: &'a ObjectCache,
     pub(crate) events: &'a NodeEventRecorder,
     pub(crate) pull_records: &'a PullRecords,
+    pub(crate) limiter: &'a PullLimiter,
 }
 
 impl ImagePuller<'_> {
@@ -160,6 +178,8 @@ impl ImagePuller<'_> {
 
     /// Pulls an image and records which credentials were used.
     async fn pull_and_record(&self, pod: &Pod, image: &str) -> anyhow::Result<()> {
+        // Wait first, so that short-lived credentials do not expire in the queue.
+        let _permit = self.limiter.acquire().await;
         let credentials = self.pull_credentials(pod, image).await;
         let has_secrets = !credentials.is_empty();
         if has_secrets {

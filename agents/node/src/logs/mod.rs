@@ -19,7 +19,8 @@ pub use options::{InvalidLogOption, LogOptions};
 pub use paths::{ContainerLog, log_directory};
 pub use read::tail_text;
 pub(super) use read::{open, stream};
+pub use rotation::LogRotation;
 pub(super) use rotation::{LogContext, link_started_container, run_log_manager};
 
-/// A log is rotated once it reaches this size.
+/// By default, a log is rotated once it reaches this size.
 pub const MAX_LOG_BYTES: u64 = 10 << 20;

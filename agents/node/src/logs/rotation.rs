@@ -12,9 +12,25 @@ use super::paths::{self, ContainerLog};
 use crate::host::blocking;
 use crate::runtime::{PodRuntime, wire};
 
-const MAX_ROTATED_FILES: usize = 4;
 /// Interval between checks of the logs and their symlinks.
 const ROTATION_CHECK_INTERVAL: Duration = Duration::from_secs(10);
+
+/// When container logs are rotated, and how many files are kept.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct LogRotation {
+    pub max_bytes: u64,
+    /// Number of files of one container, including the current one. At least 2.
+    pub max_files: usize,
+}
+
+impl Default for LogRotation {
+    fn default() -> Self {
+        Self {
+            max_bytes: MAX_LOG_BYTES,
+            max_files: 5,
+        }
+    }
+}
 
 /// The parts of the node that the log manager uses.
 pub(crate) struct LogContext<'a> {
@@ -22,6 +38,7 @@ pub(crate) struct LogContext<'a> {
     pub(crate) env: &'a dyn Env,
     pub(crate) log_dir: &'a Path,
     pub(crate) data_dir: &'a Path,
+    pub(crate) rotation: LogRotation,
 }
 
 /// Periodically rotates the logs of all running containers and reconciles the symlinks. Never
@@ -77,7 +94,9 @@ async fn rotate_if_needed(ctx: &LogContext<'_>, log: &ContainerLog) -> io::Resul
     for log_dir in [ctx.log_dir.to_owned(), ctx.data_dir.join("logs")] {
         let path = log.path(&log_dir);
         match tokio::fs::metadata(&path).await {
-            Ok(meta) if meta.len() >= MAX_LOG_BYTES => return rotate(ctx, &log.id, &path).await,
+            Ok(meta) if meta.len() >= ctx.rotation.max_bytes => {
+                return rotate(ctx, &log.id, &path).await;
+            }
             Ok(_) => return Ok(()),
             // An agent that was killed after the rename has left the runtime writing to the rotated
             // file.
@@ -104,7 +123,7 @@ async fn rotate(ctx: &LogContext<'_>, id: &str, path: &Path) -> io::Result<()> {
         return Err(io::Error::other(e));
     }
     let files = rotated_files(path).await?;
-    let surplus = files.len().saturating_sub(MAX_ROTATED_FILES);
+    let surplus = (files.len() + 1).saturating_sub(ctx.rotation.max_files.max(2));
     for file in &files[..surplus] {
         tokio::fs::remove_file(file).await?;
     }
@@ -144,7 +163,37 @@ async fn rotated_files(path: &Path) -> io::Result<Vec<PathBuf>> {
 
 #[cfg(test)]
 mod tests {
+    use std::sync::Arc;
+
+    use kontiki_proto::env::SystemEnv;
+
     use super::*;
+    use crate::runtime::hollow::{HollowOptions, HollowRuntime};
+
+    #[tokio::test]
+    async fn rotation_follows_the_configured_size_and_file_count() {
+        let env = Arc::new(SystemEnv::new());
+        let runtime = HollowRuntime::new(env.clone(), HollowOptions::default());
+        let dir = tempfile::tempdir().unwrap();
+        let ctx = LogContext {
+            runtime: &runtime,
+            env: env.as_ref(),
+            log_dir: dir.path(),
+            data_dir: dir.path(),
+            rotation: LogRotation {
+                max_bytes: 4,
+                max_files: 3,
+            },
+        };
+        let log = ContainerLog::of(&wire::Container::default());
+        let path = log.path(dir.path());
+        std::fs::create_dir_all(path.parent().unwrap()).unwrap();
+        for (text, rotated) in [("123", 0), ("1234", 1), ("1234", 2), ("1234", 2)] {
+            std::fs::write(&path, text).unwrap();
+            rotate_if_needed(&ctx, &log).await.unwrap();
+            assert_eq!(rotated_files(&path).await.unwrap().len(), rotated);
+        }
+    }
 
     #[test]
     fn rotated_logs_stay_in_order_when_the_clock_is_set_back() {

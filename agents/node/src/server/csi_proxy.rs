@@ -59,7 +59,7 @@ async fn forward_call(
         .get(DRIVER_HEADER)
         .and_then(|name| name.to_str().ok())
         .unwrap_or_default();
-    let driver = Driver::find(&server.ctx.data_dir, name)
+    let driver = Driver::find(&server.ctx.root_dir, name)
         .await
         .map_err(|e| Status::unavailable(format!("{e:#}")))?;
     let response = driver.channel().oneshot(request.map(Body::new)).await;

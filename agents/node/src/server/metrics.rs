@@ -266,7 +266,7 @@ async fn volume_metrics(server: &ServerState) -> Vec<MetricFamily> {
     let pods = server.pod_registry.list();
     let pvcs = volumes::pvc_usage(
         pods.iter().map(AsRef::as_ref),
-        &server.ctx.data_dir,
+        &server.ctx.root_dir,
         server.ctx.env.as_ref(),
     )
     .await;

@@ -5,6 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
+use k8s_openapi::api::core::v1::NodeSpec;
 use kontiki_base::env::{MonoTime, WallMs};
 use kontiki_base::local_storage;
 use kontiki_control::controllers::storage::attach_detach;
@@ -65,7 +66,7 @@ impl MachineInfo {
             return Self {
                 cpu_milli,
                 memory_bytes,
-                pods,
+                pods: config.policy.max_pods.unwrap_or(pods),
                 disk_bytes: HOLLOW_DISK_BYTES,
                 kernel,
                 os_image,
@@ -75,7 +76,7 @@ impl MachineInfo {
         }
         let mut machine = Self {
             pods: DEFAULT_MAX_PODS,
-            disk_bytes: disk_capacity(&config.data_dir),
+            disk_bytes: disk_capacity(&config.root_dir()),
             huge_pages: read_huge_pages(Path::new("/sys/kernel/mm/hugepages")),
             kernel: read_file("/proc/sys/kernel/osrelease"),
             os_image: parse_os_image(&read_file("/etc/os-release")),
@@ -92,6 +93,7 @@ impl MachineInfo {
             machine.memory_bytes =
                 parse_memory_total(&read_file("/proc/meminfo")).unwrap_or(1 << 30);
         }
+        machine.pods = config.policy.max_pods.unwrap_or(machine.pods);
         // Reserve the hard eviction thresholds, so that pods within their requests cannot trigger
         // eviction.
         for (signal, total) in [
@@ -399,6 +401,8 @@ pub fn build_node(
     labels.insert("kubernetes.io/hostname".into(), config.name.clone());
     labels.insert("kubernetes.io/os".into(), "linux".into());
     labels.insert("kubernetes.io/arch".into(), architecture().into());
+    let registration = &config.policy.registration;
+    labels.extend(registration.labels.clone());
     // A simulated node stores no volumes, and reports the same path everywhere.
     let volumes = if config.runtime.is_simulated() {
         PathBuf::from("/hollow/volumes")
@@ -455,7 +459,18 @@ pub fn build_node(
         status["daemonEndpoints"] = json!({"kubeletEndpoint": {"Port": port}});
     }
     let metadata = json!({"name": config.name, "labels": labels, "annotations": annotations});
-    json!({"apiVersion": "v1", "kind": "Node", "metadata": metadata, "spec": {}, "status": status})
+    let spec = NodeSpec {
+        taints: Some(registration.taints.clone()).filter(|taints| !taints.is_empty()),
+        provider_id: registration.provider_id.clone(),
+        ..NodeSpec::default()
+    };
+    json!({
+        "apiVersion": "v1",
+        "kind": "Node",
+        "metadata": metadata,
+        "spec": spec,
+        "status": status,
+    })
 }
 
 /// Sums container stats. Returns the cumulative CPU time in nanoseconds, and the remaining usage

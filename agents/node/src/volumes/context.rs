@@ -1,17 +1,17 @@
 //! The parts of the node that the background tasks for volumes use.
 
-use std::path::Path;
 use std::sync::Arc;
 
 use kontiki_base::env::Env;
 use kontiki_client::api::Client;
 
 use crate::api::events::NodeEventRecorder;
+use crate::host::paths::RootDir;
 
 /// The node on which the background tasks run.
 pub struct VolumeContext<'a> {
     pub node_name: &'a str,
-    pub data_dir: &'a Path,
+    pub root_dir: &'a RootDir,
     pub client: &'a Client,
     pub env: &'a Arc<dyn Env>,
     pub events: &'a NodeEventRecorder,

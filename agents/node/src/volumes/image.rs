@@ -12,7 +12,7 @@ use tokio::sync::Mutex;
 use super::paths::{IMAGE_VOLUMES_DIR, volume_dir};
 use super::remove::unmount_below;
 use super::tmpfs;
-use crate::host::paths::pod_dir;
+use crate::host::paths::{RootDir, pod_dir};
 use crate::host::{blocking, checkpoint};
 use crate::runtime::PodRuntime;
 
@@ -32,8 +32,8 @@ fn snapshot_key(uid: &str, dir: &Path) -> String {
 
 /// Returns whether the volume is mounted. A mounted volume keeps its content even if the image's
 /// tag changes.
-pub(crate) async fn is_mounted(data_dir: &Path, pod: &Pod, volume: &Volume) -> io::Result<bool> {
-    blocking::with_path(&volume_dir(data_dir, pod, volume), |dir| {
+pub(crate) async fn is_mounted(root_dir: &RootDir, pod: &Pod, volume: &Volume) -> io::Result<bool> {
+    blocking::with_path(&volume_dir(root_dir, pod, volume), |dir| {
         tmpfs::is_mounted(&dir.canonicalize()?)
     })
     .await
@@ -42,7 +42,7 @@ pub(crate) async fn is_mounted(data_dir: &Path, pod: &Pod, volume: &Volume) -> i
 /// Mounts an image that has already been pulled.
 pub(crate) async fn mount(
     runtime: &dyn PodRuntime,
-    data_dir: &Path,
+    root_dir: &RootDir,
     pod: &Pod,
     volume: &Volume,
     image: &str,
@@ -50,10 +50,10 @@ pub(crate) async fn mount(
     let _guard = MOUNT_LOCK.lock().await;
     // Cleanup finds the view through its directory. This call fails if the pod has terminated in
     // the meantime and the directory is gone.
-    if is_mounted(data_dir, pod, volume).await? {
+    if is_mounted(root_dir, pod, volume).await? {
         return Ok(());
     }
-    let dir = volume_dir(data_dir, pod, volume);
+    let dir = volume_dir(root_dir, pod, volume);
     let key = snapshot_key(&meta::uid(&pod.metadata).0, &dir);
     runtime
         .remove_image_view(&key)
@@ -103,10 +103,10 @@ fn mount_layers(layers: &Mount, dir: &Path) -> io::Result<()> {
 /// Unmounts all image volumes of a pod and removes their snapshot views.
 pub(crate) async fn unmount(
     runtime: &dyn PodRuntime,
-    data_dir: &Path,
+    root_dir: &RootDir,
     uid: &str,
 ) -> io::Result<()> {
-    let images_dir = pod_dir(data_dir, uid)
+    let images_dir = pod_dir(root_dir, uid)
         .join("volumes")
         .join(IMAGE_VOLUMES_DIR);
     if !tokio::fs::try_exists(&images_dir).await? {

@@ -13,6 +13,7 @@ use serde_json::{Value, json};
 
 use super::empty_dir::EmptyDir;
 use super::{build_mounts, remove, volume_dir};
+use crate::host::paths::RootDir;
 use crate::pod_spec::spec;
 
 /// Moves this thread to a new mount namespace, which the threads that it starts afterwards share.
@@ -45,13 +46,13 @@ fn pod(uid: &str, volume: &Value, sub_path: &str) -> Pod {
 }
 
 /// Returns a pod whose PVC has been set up at `target`.
-fn pod_with_claim(data_dir: &Path, uid: &str, target: &Path) -> Pod {
+fn pod_with_claim(root_dir: &RootDir, uid: &str, target: &Path) -> Pod {
     let pod = pod(
         uid,
         &json!({"name": "v", "persistentVolumeClaim": {"claimName": uid}}),
         "",
     );
-    let link = volume_dir(data_dir, &pod, &spec(&pod).volumes.as_ref().unwrap()[0]);
+    let link = volume_dir(root_dir, &pod, &spec(&pod).volumes.as_ref().unwrap()[0]);
     std::fs::create_dir_all(link.parent().unwrap()).unwrap();
     std::os::unix::fs::symlink(target, link).unwrap();
     pod
@@ -63,6 +64,7 @@ async fn hung_mount_stalls_only_the_pod_that_uses_it() {
         return;
     }
     let dir = tempfile::tempdir().unwrap();
+    let root_dir = RootDir::new(None, dir.path());
     let Ok(device) = std::fs::OpenOptions::new()
         .read(true)
         .write(true)
@@ -73,8 +75,8 @@ async fn hung_mount_stalls_only_the_pod_that_uses_it() {
     let [hung, healthy] = ["hung", "healthy"].map(|name| dir.path().join(name));
     std::fs::create_dir(&hung).unwrap();
     std::fs::create_dir(&healthy).unwrap();
-    let stalled = pod_with_claim(dir.path(), "stalled", &hung);
-    let other = pod_with_claim(dir.path(), "other", &healthy);
+    let stalled = pod_with_claim(&root_dir, "stalled", &hung);
+    let other = pod_with_claim(&root_dir, "other", &healthy);
     // No FUSE daemon serves this file system, so every call into it blocks until the device is
     // closed.
     let options = format!(
@@ -94,21 +96,21 @@ async fn hung_mount_stalls_only_the_pod_that_uses_it() {
     let mut waiting = Box::pin(build_mounts(
         &stalled,
         &spec(&stalled).containers[0],
-        dir.path(),
+        &root_dir,
         &variables,
     ));
     // The runtime has one worker: a blocking call on it would hang the test.
     for _ in 0..50 {
         assert!(futures::poll!(&mut waiting).is_pending());
         assert_eq!(
-            build_mounts(&other, &spec(&other).containers[0], dir.path(), &variables)
+            build_mounts(&other, &spec(&other).containers[0], &root_dir, &variables)
                 .await
                 .unwrap()
                 .len(),
             1
         );
     }
-    remove(dir.path(), "other").await.unwrap();
+    remove(&root_dir, "other").await.unwrap();
     drop(device);
     assert!(waiting.await.is_err());
     nix::mount::umount2(&hung, nix::mount::MntFlags::MNT_DETACH).unwrap();
@@ -120,6 +122,7 @@ async fn sub_path_of_a_memory_empty_dir_is_sticky() {
         return;
     }
     let dir = tempfile::tempdir().unwrap();
+    let root_dir = RootDir::new(None, dir.path());
     let pod = pod(
         "u",
         &json!({"name": "v", "emptyDir": {"medium": "Memory"}}),
@@ -129,19 +132,15 @@ async fn sub_path_of_a_memory_empty_dir_is_sticky() {
     let empty_dir =
         EmptyDir::of(&pod, volume.empty_dir.as_ref().unwrap(), 1 << 20, Some(123)).unwrap();
     empty_dir
-        .set_up(&volume_dir(dir.path(), &pod, volume))
+        .set_up(&volume_dir(&root_dir, &pod, volume))
         .unwrap();
-    let container_mounts = build_mounts(
-        &pod,
-        &spec(&pod).containers[0],
-        dir.path(),
-        &BTreeMap::new(),
-    )
-    .await
-    .unwrap();
+    let container_mounts =
+        build_mounts(&pod, &spec(&pod).containers[0], &root_dir, &BTreeMap::new())
+            .await
+            .unwrap();
     let metadata = std::fs::metadata(&container_mounts[0].host_path).unwrap();
     assert_eq!((metadata.mode() & 0o7777, metadata.gid()), (0o3777, 123));
-    remove(dir.path(), "u").await.unwrap();
+    remove(&root_dir, "u").await.unwrap();
 }
 
 #[tokio::test(start_paused = true)]
@@ -150,6 +149,7 @@ async fn sub_path_in_a_hung_mount_times_out() {
         return;
     }
     let dir = tempfile::tempdir().unwrap();
+    let root_dir = RootDir::new(None, dir.path());
     let Ok(device) = std::fs::OpenOptions::new()
         .read(true)
         .write(true)
@@ -181,7 +181,7 @@ async fn sub_path_in_a_hung_mount_times_out() {
     let mut waiting = Box::pin(build_mounts(
         &pod,
         &spec(&pod).containers[0],
-        dir.path(),
+        &root_dir,
         &variables,
     ));
     assert!(futures::poll!(&mut waiting).is_pending());

@@ -7,7 +7,8 @@ use std::path::{Path, PathBuf};
 use anyhow::Context as _;
 use serde::{Deserialize, Serialize};
 
-use super::paths::LINKED_VOLUMES_DIR;
+use super::paths::links_dir;
+use crate::host::paths::RootDir;
 use crate::host::{blocking, checkpoint};
 
 /// Volume names contain no dots, so no link has this extension.
@@ -23,6 +24,8 @@ pub(super) struct LinkInfo {
     /// Namespace and name of the PVC, if this is a `local` volume that an administrator can
     /// enlarge.
     pub(super) local_claim: Option<(String, String)>,
+    /// Name of the PV, if it is also bind-mounted in the pod's directory.
+    pub(super) mounted_pv: Option<String>,
 }
 
 /// Writes the info file and then the symlink, whose existence means that the volume is ready.
@@ -45,10 +48,10 @@ pub(super) async fn load_info(link: &Path) -> io::Result<Option<LinkInfo>> {
 }
 
 /// Reads the info files of all pods. Blocks on file I/O.
-pub(super) fn load_all_infos(data_dir: &Path) -> io::Result<Vec<LinkInfo>> {
+pub(super) fn load_all_infos(root_dir: &RootDir) -> io::Result<Vec<LinkInfo>> {
     let mut infos = Vec::new();
-    for pod in checkpoint::list(&data_dir.join("pods"))? {
-        for path in checkpoint::list(&pod.join("volumes").join(LINKED_VOLUMES_DIR))? {
+    for pod in checkpoint::list(&root_dir.join("pods"))? {
+        for path in checkpoint::list(&pod.join(links_dir(root_dir)))? {
             if path
                 .extension()
                 .is_some_and(|extension| extension == INFO_EXTENSION)

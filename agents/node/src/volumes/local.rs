@@ -18,10 +18,11 @@ use kontiki_control::plan::PatchType;
 use kontiki_control::{Kind, meta};
 use serde_json::{Value, json};
 
-use super::paths::{LINKED_VOLUMES_DIR, clean_relative_path};
+use super::paths::{clean_relative_path, links_dir};
 use super::remove::unmount_below;
 use crate::api::object_cache::ObjectCache;
 use crate::host::blocking;
+use crate::host::paths::RootDir;
 
 /// Maximum attempts of an update that conflicts with other writers.
 const MAX_UPDATE_ATTEMPTS: usize = 5;
@@ -33,11 +34,11 @@ pub fn local_volumes_dir(data_dir: &Path) -> PathBuf {
         .join("volumes")
 }
 
-fn pv_dir(volume: &PersistentVolume, data_dir: &Path) -> anyhow::Result<PathBuf> {
+fn pv_dir(volume: &PersistentVolume, root_dir: &RootDir) -> anyhow::Result<PathBuf> {
     let name = meta::name(&volume.metadata);
     let clean = clean_relative_path(name)?;
     if clean.components().count() == 1 {
-        Ok(local_volumes_dir(data_dir).join(clean))
+        Ok(local_volumes_dir(root_dir.data_dir()).join(clean))
     } else {
         Err(anyhow!("PV name {name:?} is not a valid directory name"))
     }
@@ -50,10 +51,10 @@ fn pv_dir(volume: &PersistentVolume, data_dir: &Path) -> anyhow::Result<PathBuf>
 /// Fails if the directory cannot be created, or if it existed earlier and is now missing.
 pub(super) async fn provision(
     volume: &PersistentVolume,
-    data_dir: &Path,
+    root_dir: &RootDir,
     objects: &ObjectCache,
 ) -> anyhow::Result<PathBuf> {
-    let dir = pv_dir(volume, data_dir)?;
+    let dir = pv_dir(volume, root_dir)?;
     let has_data = finalizers::contains(&volume.metadata, local_storage::DATA_FINALIZER);
     let exists = blocking::probe_volume(&dir, move |dir| {
         if has_data {
@@ -161,18 +162,18 @@ async fn set_data_finalizer(client: &Client, name: &str, is_set: bool) -> Result
 /// Returns file system and API errors.
 pub(super) async fn reclaim_pv(
     volume: &PersistentVolume,
-    data_dir: &Path,
+    root_dir: &RootDir,
     client: &Client,
 ) -> anyhow::Result<bool> {
-    let dir = pv_dir(volume, data_dir)?;
+    let dir = pv_dir(volume, root_dir)?;
     let policy = volume
         .spec
         .as_ref()
         .and_then(|s| s.persistent_volume_reclaim_policy.as_deref());
     let should_delete = policy == Some("Delete");
-    let data_dir = data_dir.to_owned();
+    let root_dir = root_dir.clone();
     let is_unused = blocking::change_volume(&dir, move |dir| {
-        remove_if_unused(&data_dir, dir, should_delete)
+        remove_if_unused(&root_dir, dir, should_delete)
     })
     .await?;
     if is_unused {
@@ -182,8 +183,8 @@ pub(super) async fn reclaim_pv(
 }
 
 /// Returns false if a pod still uses the directory. Otherwise removes it if `should_delete` is set.
-fn remove_if_unused(data_dir: &Path, dir: &Path, should_delete: bool) -> io::Result<bool> {
-    if is_in_use(data_dir, dir)? {
+fn remove_if_unused(root_dir: &RootDir, dir: &Path, should_delete: bool) -> io::Result<bool> {
+    if is_in_use(root_dir, dir)? {
         return Ok(false);
     }
     if should_delete {
@@ -200,15 +201,15 @@ fn remove_if_unused(data_dir: &Path, dir: &Path, should_delete: bool) -> io::Res
 
 /// Returns whether any pod on this node, including one that is not cleaned up yet, links to `dir`
 /// as a volume.
-fn is_in_use(data_dir: &Path, dir: &Path) -> io::Result<bool> {
+fn is_in_use(root_dir: &RootDir, dir: &Path) -> io::Result<bool> {
     let entries = |dir: PathBuf| match std::fs::read_dir(dir) {
         Err(e) if e.kind() == io::ErrorKind::NotFound => Ok(Vec::new()),
         entries => entries?
             .map(|entry| Ok(entry?.path()))
             .collect::<io::Result<Vec<_>>>(),
     };
-    for pod in entries(data_dir.join("pods"))? {
-        for link in entries(pod.join("volumes").join(LINKED_VOLUMES_DIR))? {
+    for pod in entries(root_dir.join("pods"))? {
+        for link in entries(pod.join(links_dir(root_dir)))? {
             if std::fs::read_link(&link).is_ok_and(|target| target == dir) {
                 return Ok(true);
             }

@@ -7,7 +7,8 @@
 //!   mounts, and `remove` tears everything down.
 //! - `sources` and `token` produce the files of configMap, secret, downwardAPI and projected
 //!   volumes, and `atomic_writer` writes them.
-//! - `pvc` resolves PVCs, and `link` records where each such volume is.
+//! - `pvc` resolves PVCs, `link` records where each such volume is, and `pv_mount` exposes `local`
+//!   PVs to backup tools.
 //! - `local` and `reclaim` provision and delete the volumes of the built-in local provisioner.
 //! - `csi` handles the volumes of CSI drivers that run on this node.
 //! - `empty_dir`, `host_path` and `image` set up the volumes of those types.
@@ -31,6 +32,7 @@ mod local;
 mod mounts;
 mod paths;
 mod prepare;
+mod pv_mount;
 mod pvc;
 mod reclaim;
 mod remove;

@@ -12,6 +12,7 @@ use kontiki_proto::cri as wire;
 use super::paths::{clean_relative_path, is_linked, sub_paths_dir, volume_dir};
 use super::{link, pvc, subpath};
 use crate::host::blocking;
+use crate::host::paths::RootDir;
 use crate::pod_spec::expansion::expand_with;
 use crate::pod_spec::spec;
 
@@ -25,7 +26,7 @@ use crate::pod_spec::spec;
 pub async fn build_mounts(
     pod: &Pod,
     c: &Container,
-    data_dir: &Path,
+    root_dir: &RootDir,
     env_vars: &BTreeMap<String, String>,
 ) -> anyhow::Result<Vec<wire::Mount>> {
     let mut cri_mounts = Vec::new();
@@ -38,13 +39,13 @@ pub async fn build_mounts(
 
         let mut host = match &volume.host_path {
             Some(host) => PathBuf::from(&host.path),
-            None if is_linked(volume) => linked_path(pod, volume, data_dir, false).await?,
-            None => volume_dir(data_dir, pod, volume),
+            None if is_linked(volume) => linked_path(pod, volume, root_dir, false).await?,
+            None => volume_dir(root_dir, pod, volume),
         };
-        let selinux_relabel = needs_selinux_relabel(pod, volume, &host, data_dir).await?;
+        let selinux_relabel = needs_selinux_relabel(pod, volume, &host, root_dir).await?;
         let sub = resolve_sub_path(mount, env_vars)?;
         if !sub.as_os_str().is_empty() {
-            let target = sub_paths_dir(data_dir, pod, &c.name).join(index.to_string());
+            let target = sub_paths_dir(root_dir, pod, &c.name).join(index.to_string());
             let relative_path = sub.clone();
             let create_missing = !is_agent_managed(volume);
             // Mounts that the container makes there must appear in the volume itself, so use the
@@ -109,14 +110,14 @@ async fn needs_selinux_relabel(
     pod: &Pod,
     volume: &Volume,
     path: &Path,
-    data_dir: &Path,
+    root_dir: &RootDir,
 ) -> anyhow::Result<bool> {
     if !is_linked(volume) {
         return Ok(volume.host_path.is_none() && volume.image.is_none());
     }
-    let info = link::load_info(&volume_dir(data_dir, pod, volume)).await?;
+    let info = link::load_info(&volume_dir(root_dir, pod, volume)).await?;
     Ok(info.map_or_else(
-        || path.starts_with(data_dir) && !pvc::is_read_only(volume),
+        || path.starts_with(root_dir.data_dir()) && !pvc::is_read_only(volume),
         |info| info.relabel,
     ))
 }
@@ -126,11 +127,11 @@ async fn needs_selinux_relabel(
 async fn linked_path(
     pod: &Pod,
     volume: &Volume,
-    data_dir: &Path,
+    root_dir: &RootDir,
     as_device: bool,
 ) -> anyhow::Result<PathBuf> {
     let name = &volume.name;
-    let path = link::target(&volume_dir(data_dir, pod, volume))
+    let path = link::target(&volume_dir(root_dir, pod, volume))
         .await?
         .with_context(|| format!("volume {name:?} is not set up"))?;
     let is_device = blocking::probe_volume(&path, |path| {
@@ -159,7 +160,7 @@ async fn linked_path(
 pub async fn build_devices(
     pod: &Pod,
     c: &Container,
-    data_dir: &Path,
+    root_dir: &RootDir,
 ) -> anyhow::Result<Vec<wire::Device>> {
     let mut cri_devices = Vec::new();
     for device in c.volume_devices.iter().flatten() {
@@ -172,7 +173,7 @@ pub async fn build_devices(
             .with_context(|| format!("volume {:?} is not defined in the pod", device.name))?;
         cri_devices.push(wire::Device {
             container_path: device.device_path.clone(),
-            host_path: linked_path(pod, volume, data_dir, true)
+            host_path: linked_path(pod, volume, root_dir, true)
                 .await?
                 .to_string_lossy()
                 .into_owned(),
@@ -224,9 +225,9 @@ fn resolve_sub_path(
 
 /// Unmounts the subPath bind mounts that the agent made for a container. Call this after the start
 /// has succeeded or failed; a started container has its own copies of the mounts.
-pub async fn release_sub_path_mounts(pod: &Pod, container: &str, data_dir: &Path) {
+pub async fn release_sub_path_mounts(pod: &Pod, container: &str, root_dir: &RootDir) {
     if let Err(error) =
-        blocking::change_volume(&sub_paths_dir(data_dir, pod, container), unmount_sub_paths).await
+        blocking::change_volume(&sub_paths_dir(root_dir, pod, container), unmount_sub_paths).await
     {
         // The next start or the pod's teardown retries this.
         tracing::info!(

@@ -4,14 +4,13 @@ use std::path::{Component, Path, PathBuf};
 
 use k8s_openapi::api::core::v1::{Pod, Volume};
 
-use crate::host::paths::pod_dir;
+use crate::host::paths::{RootDir, pod_dir};
 
-fn dir_of_pod(data_dir: &Path, pod: &Pod) -> PathBuf {
-    pod_dir(data_dir, pod.metadata.uid.as_deref().unwrap_or_default())
+fn dir_of_pod(root_dir: &RootDir, pod: &Pod) -> PathBuf {
+    pod_dir(root_dir, pod.metadata.uid.as_deref().unwrap_or_default())
 }
 
-/// The directory of the symlinks to PVC and CSI volumes.
-pub(super) const LINKED_VOLUMES_DIR: &str = "kubernetes.io~local-volume";
+pub(super) const LOCAL_VOLUMES_DIR: &str = "kubernetes.io~local-volume";
 
 pub(super) const IMAGE_VOLUMES_DIR: &str = "kubernetes.io~image";
 
@@ -21,26 +20,48 @@ pub(super) fn is_linked(volume: &Volume) -> bool {
     volume.persistent_volume_claim.is_some() || volume.ephemeral.is_some() || volume.csi.is_some()
 }
 
+/// Returns the directory of the symlinks to PVC and CSI volumes, relative to the pod's directory.
+/// The kubelet has no such links, so in its layout they stay out of `volumes`.
+pub(super) fn links_dir(root_dir: &RootDir) -> PathBuf {
+    if root_dir.has_kubelet_layout() {
+        "volume-links".into()
+    } else {
+        Path::new("volumes").join(LOCAL_VOLUMES_DIR)
+    }
+}
+
+/// Returns the directory of a pod's volumes of one type.
+pub(super) fn plugin_dir(root_dir: &RootDir, pod: &Pod, plugin: &str) -> PathBuf {
+    dir_of_pod(root_dir, pod).join("volumes").join(plugin)
+}
+
 /// Returns the directory of a volume, or the symlink for a linked volume.
-pub(crate) fn volume_dir(data_dir: &Path, pod: &Pod, volume: &Volume) -> PathBuf {
+pub(crate) fn volume_dir(root_dir: &RootDir, pod: &Pod, volume: &Volume) -> PathBuf {
     let plugin = if volume.empty_dir.is_some() {
         "kubernetes.io~empty-dir"
     } else if volume.image.is_some() {
         IMAGE_VOLUMES_DIR
     } else if is_linked(volume) {
-        LINKED_VOLUMES_DIR
-    } else {
+        return dir_of_pod(root_dir, pod)
+            .join(links_dir(root_dir))
+            .join(&volume.name);
+    } else if !root_dir.has_kubelet_layout() {
         "kubernetes.io~files"
+    } else if volume.config_map.is_some() {
+        "kubernetes.io~configmap"
+    } else if volume.secret.is_some() {
+        "kubernetes.io~secret"
+    } else if volume.downward_api.is_some() {
+        "kubernetes.io~downward-api"
+    } else {
+        "kubernetes.io~projected"
     };
-    dir_of_pod(data_dir, pod)
-        .join("volumes")
-        .join(plugin)
-        .join(&volume.name)
+    plugin_dir(root_dir, pod, plugin).join(&volume.name)
 }
 
 /// Returns the directory where subPaths are bind-mounted while a container starts.
-pub(super) fn sub_paths_dir(data_dir: &Path, pod: &Pod, container: &str) -> PathBuf {
-    dir_of_pod(data_dir, pod)
+pub(super) fn sub_paths_dir(root_dir: &RootDir, pod: &Pod, container: &str) -> PathBuf {
+    dir_of_pod(root_dir, pod)
         .join(SUB_PATHS_DIR)
         .join(container)
 }

@@ -16,6 +16,7 @@ use super::sources::{PayloadBuilder, is_secret};
 use super::{atomic_writer, host_path, pvc, tmpfs};
 use crate::api::object_cache::ObjectCache;
 use crate::host::blocking;
+use crate::host::paths::RootDir;
 use crate::pod_spec::downward_api::DownwardApiContext;
 use crate::pod_spec::spec;
 
@@ -76,7 +77,7 @@ pub fn has_refreshable_volumes(pod: &Pod) -> bool {
 /// Returns the errors of all volumes that could not be set up.
 pub async fn prepare(
     pod: &Pod,
-    data_dir: &Path,
+    root_dir: &RootDir,
     downward_api: &DownwardApiContext,
     objects: &ObjectCache,
 ) -> Result<(), VolumeError> {
@@ -84,7 +85,7 @@ pub async fn prepare(
         .volumes
         .iter()
         .flatten()
-        .map(|volume| prepare_one(pod, volume, data_dir, downward_api, objects))
+        .map(|volume| prepare_one(pod, volume, root_dir, downward_api, objects))
         .collect();
     combine_results(join_all(tasks).await)
 }
@@ -92,11 +93,11 @@ pub async fn prepare(
 async fn prepare_one(
     pod: &Pod,
     volume: &Volume,
-    data_dir: &Path,
+    root_dir: &RootDir,
     downward_api: &DownwardApiContext,
     objects: &ObjectCache,
 ) -> Result<(), VolumeError> {
-    let dir = volume_dir(data_dir, pod, volume);
+    let dir = volume_dir(root_dir, pod, volume);
     let set_up_error = |cause| VolumeError::SetUp {
         volume: volume.name.clone(),
         cause,
@@ -118,7 +119,7 @@ async fn prepare_one(
         // The image is mounted later, when a container's images are pulled.
         tokio::fs::create_dir_all(&dir).await.map_err(io_error)
     } else if is_linked(volume) {
-        Box::pin(pvc::prepare(pod, volume, &dir, data_dir, objects))
+        Box::pin(pvc::prepare(pod, volume, &dir, root_dir, objects))
             .await
             .map_err(set_up_error)
     } else {
@@ -153,7 +154,7 @@ async fn prepare_one(
 /// keep their contents.
 pub async fn refresh(
     pod: &Pod,
-    data_dir: &Path,
+    root_dir: &RootDir,
     downward_api: &DownwardApiContext,
     objects: &ObjectCache,
 ) -> Result<(), VolumeError> {
@@ -161,7 +162,7 @@ pub async fn refresh(
         .volumes
         .iter()
         .flatten()
-        .map(|volume| refresh_one(pod, volume, data_dir, downward_api, objects))
+        .map(|volume| refresh_one(pod, volume, root_dir, downward_api, objects))
         .collect();
     // Mutant M91: a volume that cannot be refreshed freezes the volumes after it.
     kontiki_base::mutant!("M91", combine_results(join_all(tasks).await), {
@@ -175,15 +176,15 @@ pub async fn refresh(
 async fn refresh_one(
     pod: &Pod,
     volume: &Volume,
-    data_dir: &Path,
+    root_dir: &RootDir,
     downward_api: &DownwardApiContext,
     objects: &ObjectCache,
 ) -> Result<(), VolumeError> {
-    let dir = volume_dir(data_dir, pod, volume);
+    let dir = volume_dir(root_dir, pod, volume);
     if is_linked(volume) {
         let refreshed = tokio::time::timeout(
             REPUBLISH_TIMEOUT,
-            Box::pin(pvc::refresh(pod, volume, &dir, data_dir, objects)),
+            Box::pin(pvc::refresh(pod, volume, &dir, root_dir, objects)),
         )
         .await;
         let refreshed = refreshed.unwrap_or_else(|_| {

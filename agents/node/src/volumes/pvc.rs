@@ -17,9 +17,10 @@ use kontiki_control::{Kind, meta};
 use serde::de::DeserializeOwned;
 
 use super::link::{self, LinkInfo};
-use super::{csi, fs_group, host_path, local, tmpfs};
+use super::{csi, fs_group, host_path, local, pv_mount, tmpfs};
 use crate::api::object_cache::ObjectCache;
 use crate::host::blocking;
+use crate::host::paths::RootDir;
 
 /// Returns the name of a volume's PVC, and whether the PVC was created for this pod (a generic
 /// ephemeral volume).
@@ -55,19 +56,30 @@ pub(super) async fn prepare(
     pod: &Pod,
     volume: &Volume,
     link: &Path,
-    data_dir: &Path,
+    root_dir: &RootDir,
     objects: &ObjectCache,
 ) -> anyhow::Result<()> {
     if let Some(current_target) = link::target(link).await? {
         // A running pod keeps its volume, even while no API server responds.
         if !needs_remount(&current_target).await? {
+            // The link survives a reboot, and the bind mount does not.
+            if let Some(name) = link::load_info(link)
+                .await?
+                .and_then(|info| info.mounted_pv)
+            {
+                pv_mount::ensure(root_dir, pod, &name, &current_target).await?;
+            }
             return Ok(());
         }
         tokio::fs::remove_file(link)
             .await
             .with_context(|| link.display().to_string())?;
     }
-    let pv = resolve_pv(pod, volume, objects).await?;
+    let mut pv = resolve_pv(pod, volume, objects).await?;
+    if volume.csi.is_some() && root_dir.has_kubelet_layout() {
+        // The PV's name becomes the directory's, and the kubelet uses the volume's name for it.
+        pv.metadata.name = Some(volume.name.clone());
+    }
     let read_only = is_read_only(volume);
     let writable_files = !read_only && !pv_helpers::is_block(&pv);
     let mut link_info = LinkInfo::default();
@@ -79,7 +91,7 @@ pub(super) async fn prepare(
                 pod,
                 read_only,
             },
-            data_dir,
+            root_dir,
             objects,
         )
         .await?;
@@ -96,12 +108,19 @@ pub(super) async fn prepare(
             .filter(|_| is_local && !is_provisioned_here(&pv));
         link_info.relabel = writable_files && is_local;
         link_info.local_claim = pvc.map(|key| (key.namespace, key.name));
-        (prepare_node_path(&pv, data_dir, objects).await?, is_local)
+        link_info.mounted_pv =
+            pv.metadata.name.clone().filter(|_| {
+                is_local && root_dir.has_kubelet_layout() && !pv_helpers::is_block(&pv)
+            });
+        (prepare_node_path(&pv, root_dir, objects).await?, is_local)
     };
     if let Some(group) = fs_group::for_pod(pod).filter(|_| applies_fs_group && writable_files) {
         blocking::change_volume(&path, move |path| group.apply_to(path))
             .await
             .with_context(|| path.display().to_string())?;
+    }
+    if let Some(name) = &link_info.mounted_pv {
+        pv_mount::ensure(root_dir, pod, name, &path).await?;
     }
     link::create(link, path, &link_info).await
 }
@@ -141,7 +160,7 @@ pub(super) async fn refresh(
     pod: &Pod,
     volume: &Volume,
     link: &Path,
-    data_dir: &Path,
+    root_dir: &RootDir,
     objects: &ObjectCache,
 ) -> anyhow::Result<()> {
     let Some(target) = link::target(link).await? else {
@@ -162,7 +181,7 @@ pub(super) async fn refresh(
             read_only: is_read_only(volume),
         },
         &target,
-        data_dir,
+        root_dir,
         objects,
     )
     .await
@@ -239,7 +258,7 @@ async fn get_object<T: DeserializeOwned>(
 /// Returns the path of a `local` or `hostPath` PV on this node, after checking or creating it.
 async fn prepare_node_path(
     volume: &PersistentVolume,
-    data_dir: &Path,
+    root_dir: &RootDir,
     objects: &ObjectCache,
 ) -> anyhow::Result<PathBuf> {
     let Some(source) = &volume.spec else {
@@ -253,7 +272,7 @@ async fn prepare_node_path(
         bail!("mountOptions are not supported for local and hostPath PVs");
     }
     if is_provisioned_here(volume) {
-        return local::provision(volume, data_dir, objects).await;
+        return local::provision(volume, root_dir, objects).await;
     }
     if let Some(local) = &source.local {
         let is_block = pv_helpers::is_block(volume);

@@ -87,7 +87,7 @@ pub(super) async fn run_reclaimer(ctx: &VolumeContext<'_>) {
             let pending: Vec<PersistentVolume> = queue.lock().values().cloned().collect();
             for volume in &pending {
                 let name = meta::name(&volume.metadata);
-                match local::reclaim_pv(volume, ctx.data_dir, ctx.client).await {
+                match local::reclaim_pv(volume, ctx.root_dir, ctx.client).await {
                     Ok(true) => {
                         tracing::info!(volume = name, "reclaimed local volume");
                         queue.lock().remove(name);

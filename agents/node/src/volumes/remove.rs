@@ -8,7 +8,8 @@ use nix::errno::Errno;
 use nix::mount::{MntFlags, MsFlags, mount, umount2};
 
 use super::csi;
-use crate::host::paths::pod_dir;
+use super::paths::links_dir;
+use crate::host::paths::{RootDir, pod_dir};
 use crate::host::{blocking, mountinfo};
 
 /// Removes a pod's directory with all its volumes. Succeeds if it does not exist.
@@ -16,31 +17,33 @@ use crate::host::{blocking, mountinfo};
 /// # Errors
 /// Returns file system errors, and fails if a mount remains. Data behind a mount does not belong to
 /// the pod and is never deleted with it.
-pub async fn remove(data_dir: &Path, uid: &str) -> io::Result<()> {
-    tear_down(data_dir, uid, "").await
+pub async fn remove(root_dir: &RootDir, uid: &str) -> io::Result<()> {
+    tear_down(root_dir, uid, vec![PathBuf::new()]).await
 }
 
 /// Removes only the pod's volumes.
 ///
 /// # Errors
 /// Same as [`remove`].
-pub async fn release(data_dir: &Path, uid: &str) -> io::Result<()> {
-    tear_down(data_dir, uid, "volumes").await
+pub async fn release(root_dir: &RootDir, uid: &str) -> io::Result<()> {
+    tear_down(root_dir, uid, vec!["volumes".into(), links_dir(root_dir)]).await
 }
 
-async fn tear_down(data_dir: &Path, uid: &str, subdir: &'static str) -> io::Result<()> {
+async fn tear_down(root_dir: &RootDir, uid: &str, subdirs: Vec<PathBuf>) -> io::Result<()> {
     if uid.is_empty() {
         // An empty UID would select the directory of all pods.
         return Ok(());
     }
-    let dir = pod_dir(data_dir, uid);
-    csi::unpublish(data_dir, &dir).await?;
+    let dir = pod_dir(root_dir, uid);
+    csi::unpublish(root_dir, &dir).await?;
     blocking::change_volume(&dir, move |dir| {
         unmount_below(dir)?;
-        match std::fs::remove_dir_all(dir.join(subdir)) {
-            Err(e) if e.kind() != io::ErrorKind::NotFound => Err(e),
-            _ => Ok(()),
-        }
+        subdirs
+            .iter()
+            .try_for_each(|subdir| match std::fs::remove_dir_all(dir.join(subdir)) {
+                Err(e) if e.kind() != io::ErrorKind::NotFound => Err(e),
+                _ => Ok(()),
+            })
     })
     .await
 }
@@ -162,14 +165,15 @@ mod tests {
             )
             .unwrap();
         }
-        remove(dir.path(), "").await.unwrap();
+        let root_dir = RootDir::new(None, dir.path());
+        remove(&root_dir, "").await.unwrap();
         assert!(volume.join("disk/data").exists());
-        remove(dir.path(), "u").await.unwrap();
+        remove(&root_dir, "u").await.unwrap();
         assert!(!dir.path().join("pods/u").exists());
         assert!(
             host_tree.join("disk/data").exists(),
             "the host's mount stays mounted"
         );
-        remove(dir.path(), "u").await.unwrap();
+        remove(&root_dir, "u").await.unwrap();
     }
 }

@@ -3,7 +3,6 @@
 //! to resize, and only reports the new capacity in the PVC.
 
 use std::collections::BTreeSet;
-use std::path::Path;
 use std::time::Duration;
 
 use k8s_openapi::api::core::v1::{PersistentVolume, PersistentVolumeClaim};
@@ -18,6 +17,7 @@ use serde_json::{Value, json};
 use super::context::VolumeContext;
 use super::link;
 use crate::host::blocking;
+use crate::host::paths::RootDir;
 
 /// How often the PVCs of mounted `local` volumes are checked.
 const CHECK_INTERVAL: Duration = Duration::from_secs(10);
@@ -26,7 +26,7 @@ const CHECK_INTERVAL: Duration = Duration::from_secs(10);
 pub(super) async fn run(ctx: &VolumeContext<'_>) {
     loop {
         ctx.env.sleep(CHECK_INTERVAL).await;
-        for key in local_volume_pvcs(ctx.data_dir).await {
+        for key in local_volume_pvcs(ctx.root_dir).await {
             if let Err(error) = Box::pin(finish_expansion(&key, ctx.client)).await {
                 tracing::info!(
                     claim = %key,
@@ -39,8 +39,9 @@ pub(super) async fn run(ctx: &VolumeContext<'_>) {
 }
 
 /// Returns the PVCs of all `local` volumes that pods on this node use.
-pub(super) async fn local_volume_pvcs(data_dir: &Path) -> BTreeSet<ObjectKey> {
-    match blocking::with_path(data_dir, link::load_all_infos).await {
+pub(super) async fn local_volume_pvcs(root_dir: &RootDir) -> BTreeSet<ObjectKey> {
+    let root_dir = root_dir.clone();
+    match blocking::run(move || link::load_all_infos(&root_dir)).await {
         Ok(infos) => infos
             .into_iter()
             .filter_map(|info| info.local_claim)

@@ -17,6 +17,7 @@ use super::paths::volume_dir;
 use super::pvc::pvc_name;
 use super::{csi, link};
 use crate::host::blocking;
+use crate::host::paths::RootDir;
 use crate::pod_spec::spec;
 
 /// No usage is reported for a volume that cannot be measured within this time.
@@ -25,7 +26,7 @@ const MEASURE_TIMEOUT: Duration = Duration::from_secs(2);
 /// Returns the byte and inode usage of each PVC that these pods have mounted.
 pub async fn pvc_usage(
     pods: impl Iterator<Item = &Pod>,
-    data_dir: &Path,
+    root_dir: &RootDir,
     env: &dyn Env,
 ) -> Vec<(ObjectKey, Vec<VolumeUsage>)> {
     let mut paths = BTreeMap::new();
@@ -34,7 +35,7 @@ pub async fn pvc_usage(
             let Some((pvc, _)) = pvc_name(pod, volume) else {
                 continue;
             };
-            match link::target(&volume_dir(data_dir, pod, volume)).await {
+            match link::target(&volume_dir(root_dir, pod, volume)).await {
                 Ok(path) => paths.extend(
                     path.map(|path| (ObjectKey::new(meta::namespace(&pod.metadata), pvc), path)),
                 ),
@@ -49,15 +50,15 @@ pub async fn pvc_usage(
     }
     let measure = |(pvc, path): (ObjectKey, PathBuf)| async move {
         tokio::select! {
-            usage = volume_usage(path, data_dir) => (pvc, usage),
+            usage = volume_usage(path, root_dir) => (pvc, usage),
             () = env.sleep(MEASURE_TIMEOUT) => (pvc, Vec::new()),
         }
     };
     join_all(paths.into_iter().map(measure)).await
 }
 
-async fn volume_usage(volume_path: PathBuf, data_dir: &Path) -> Vec<VolumeUsage> {
-    if let Some(driver_usage) = csi::volume_stats(&volume_path, data_dir).await {
+async fn volume_usage(volume_path: PathBuf, root_dir: &RootDir) -> Vec<VolumeUsage> {
+    if let Some(driver_usage) = csi::volume_stats(&volume_path, root_dir).await {
         return driver_usage;
     }
     blocking::probe_volume(&volume_path, file_system_usage)

@@ -17,6 +17,7 @@ use serde_json::{Value, json};
 use super::{build_mounts, local, prepare, refresh, release_sub_path_mounts, remove};
 use crate::api::object_cache::ObjectCache;
 use crate::host::mountinfo;
+use crate::host::paths::RootDir;
 use crate::pod_spec::downward_api::DownwardApiContext;
 use crate::testing::FakeServer;
 
@@ -57,6 +58,7 @@ struct Fixture {
     objects: ObjectCache,
     pod: Pod,
     dir: tempfile::TempDir,
+    kubelet_dir: Option<PathBuf>,
 }
 
 impl Fixture {
@@ -91,7 +93,12 @@ impl Fixture {
             objects,
             pod: serde_json::from_value(pod).unwrap(),
             dir: tempfile::tempdir().unwrap(),
+            kubelet_dir: None,
         }
+    }
+
+    fn root_dir(&self) -> RootDir {
+        RootDir::new(self.kubelet_dir.as_deref(), self.dir.path())
     }
 
     fn put_object(&self, key: &str, object: Value) {
@@ -101,7 +108,7 @@ impl Fixture {
     async fn prepare(&self) {
         prepare(
             &self.pod,
-            self.dir.path(),
+            &self.root_dir(),
             &DownwardApiContext::default(),
             &self.objects,
         )
@@ -113,7 +120,7 @@ impl Fixture {
         self.env.seconds.fetch_add(seconds, Ordering::Relaxed);
         refresh(
             &self.pod,
-            self.dir.path(),
+            &self.root_dir(),
             &DownwardApiContext::default(),
             &self.objects,
         )
@@ -133,7 +140,7 @@ impl Fixture {
     }
 
     async fn remove(&self) {
-        remove(self.dir.path(), "u").await.unwrap();
+        remove(&self.root_dir(), "u").await.unwrap();
     }
 }
 
@@ -274,7 +281,7 @@ async fn container_mounts_support_sub_paths() {
     let cri_mounts = build_mounts(
         &fixture.pod,
         &container,
-        fixture.dir.path(),
+        &fixture.root_dir(),
         &Default::default(),
     )
     .await
@@ -291,7 +298,7 @@ async fn container_mounts_support_sub_paths() {
         [("/c", true), ("/e", false)]
     );
     std::fs::write(PathBuf::from(&cri_mounts[1].host_path).join("file"), "2").unwrap();
-    release_sub_path_mounts(&fixture.pod, "c", fixture.dir.path()).await;
+    release_sub_path_mounts(&fixture.pod, "c", &fixture.root_dir()).await;
     assert!(!PathBuf::from(&cri_mounts[1].host_path).exists());
     let kept = fixture
         .dir
@@ -348,7 +355,7 @@ impl Fixture {
         self.env.seconds.fetch_add(60, Ordering::Relaxed);
         prepare(
             &self.pod,
-            self.dir.path(),
+            &self.root_dir(),
             &DownwardApiContext::default(),
             &self.objects,
         )
@@ -358,7 +365,7 @@ impl Fixture {
 
     async fn container_mounts(&self) -> Vec<(String, bool)> {
         let container = self.pod.spec.as_ref().unwrap().containers[0].clone();
-        let cri_mounts = build_mounts(&self.pod, &container, self.dir.path(), &Default::default())
+        let cri_mounts = build_mounts(&self.pod, &container, &self.root_dir(), &Default::default())
             .await
             .unwrap();
         cri_mounts
@@ -389,7 +396,7 @@ async fn local_provisioner_volume_is_created_in_the_data_dir_and_reclaimed() {
     let reclaim = async || {
         local::reclaim_pv(
             &fixture.stored_pv(),
-            fixture.dir.path(),
+            &fixture.root_dir(),
             fixture.objects.client(),
         )
         .await
@@ -495,7 +502,7 @@ async fn failing_volume_does_not_freeze_the_others() {
     fixture.env.seconds.fetch_add(60, Ordering::Relaxed);
     let error = refresh(
         &fixture.pod,
-        fixture.dir.path(),
+        &fixture.root_dir(),
         &DownwardApiContext::default(),
         &fixture.objects,
     )
@@ -556,7 +563,7 @@ async fn selinux_relabels_only_volumes_that_belong_to_the_pod() {
         let cri_mounts = build_mounts(
             &fixture.pod,
             container,
-            fixture.dir.path(),
+            &fixture.root_dir(),
             &Default::default(),
         )
         .await
@@ -564,7 +571,7 @@ async fn selinux_relabels_only_volumes_that_belong_to_the_pod() {
         assert_eq!(cri_mounts[0].selinux_relabel, relabel, "{volume} {source}");
         let is_expandable = provisioner.is_empty() && source.get("local").is_some();
         assert_eq!(
-            super::resize::local_volume_pvcs(fixture.dir.path())
+            super::resize::local_volume_pvcs(&fixture.root_dir())
                 .await
                 .len(),
             usize::from(is_expandable),
@@ -608,7 +615,7 @@ async fn file_key_ref_reads_only_regular_files_inside_the_volume() {
                 &container,
                 &DownwardApiContext::default(),
                 &fixture.objects,
-                fixture.dir.path(),
+                &fixture.root_dir(),
             )
             .await,
             expected,
@@ -622,4 +629,49 @@ async fn file_key_ref_reads_only_regular_files_inside_the_volume() {
             (result, _) => panic!("{path} {key}: {result:?}"),
         }
     }
+}
+
+#[tokio::test]
+async fn root_dir_has_the_layout_of_the_kubelet() {
+    if !nix::unistd::geteuid().is_root() {
+        kontiki_skip::skip("only root can mount");
+        return;
+    }
+    let mut fixture = Fixture::new(json!([
+        {"name": "v", "persistentVolumeClaim": {"claimName": "c"}},
+        {"name": "s", "secret": {"secretName": "s"}},
+        {"name": "c", "configMap": {"name": "c"}},
+        {"name": "p", "projected": {"sources": [{"configMap": {"name": "c"}}]}},
+    ]))
+    .await;
+    fixture.kubelet_dir = Some(fixture.dir.path().join("kubelet"));
+    fixture.put_object("secrets/d/s", secret("1"));
+    fixture.put_object("configmaps/d/c", json!({"data": {"key": "1"}}));
+    fixture.bind_pvc("kontiki.dev/local", json!({"local": {"path": "/ignored"}}));
+    fixture.prepare().await;
+    let data = fixture.dir.path().join("volumes/pvc-1/key");
+    std::fs::write(&data, "1").unwrap();
+    let volumes = fixture.dir.path().join("kubelet/pods/u/volumes");
+    // A reboot removes the bind mount.
+    nix::mount::umount(&volumes.join("kubernetes.io~local-volume/pvc-1")).unwrap();
+    fixture.prepare().await;
+    let contents = [
+        "local-volume/pvc-1",
+        "secret/s",
+        "configmap/c",
+        "projected/p",
+    ]
+    .map(|dir| std::fs::read_to_string(volumes.join(format!("kubernetes.io~{dir}/key"))).ok());
+    let root_dir = fixture.root_dir();
+    let reclaim = async || {
+        local::reclaim_pv(&fixture.stored_pv(), &root_dir, fixture.objects.client())
+            .await
+            .unwrap()
+    };
+    let is_reclaimed_while_in_use = reclaim().await;
+    super::release(&root_dir, "u").await.unwrap();
+    assert_eq!(contents.each_ref().map(Option::as_deref), [Some("1"); 4]);
+    assert!(!is_reclaimed_while_in_use);
+    assert!(data.exists() && !volumes.exists());
+    assert!(reclaim().await && !data.exists());
 }

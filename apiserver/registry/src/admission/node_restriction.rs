@@ -443,7 +443,7 @@ fn check_node(node: &str, object: &Value, old: Option<&Value>) -> CheckResult {
 
 /// Returns whether a label key is under `kubernetes.io` or `k8s.io` and is not one that a node may
 /// set.
-fn is_reserved_label(key: &str) -> bool {
+pub fn is_reserved_label(key: &str) -> bool {
     let Some((prefix, _)) = key.split_once('/') else {
         return false;
     };

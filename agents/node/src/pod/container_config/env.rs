@@ -2,7 +2,6 @@
 //! downward API and the Services in its namespace.
 
 use std::collections::BTreeMap;
-use std::path::Path;
 
 use k8s_openapi::api::core::v1::{Container, EnvVar, Pod};
 use kontiki_base::object::ObjectKey;
@@ -14,6 +13,7 @@ use super::env_file;
 use super::error::ContainerConfigError;
 use crate::api::object_cache::ObjectCache;
 use crate::api::object_data::decode_data;
+use crate::host::paths::RootDir;
 use crate::pod_spec::downward_api::{DownwardApiContext, field_value, resource_value};
 use crate::pod_spec::expansion::expand;
 use crate::pod_spec::{is_static_pod_uid, spec};
@@ -28,7 +28,7 @@ pub async fn build_env_vars(
     container: &Container,
     downward: &DownwardApiContext,
     objects: &ObjectCache,
-    data_dir: &Path,
+    root_dir: &RootDir,
 ) -> Result<Vec<(String, String)>, ContainerConfigError> {
     let namespace = pod.metadata.namespace.as_deref().unwrap_or_default();
     let mut vars = if pod.metadata.uid.as_deref().is_some_and(is_static_pod_uid) {
@@ -72,7 +72,7 @@ pub async fn build_env_vars(
         let value = match (&var.value, &var.value_from) {
             (Some(text), from) if !text.is_empty() || from.is_none() => Some(expand(text, &vars)),
             (_, Some(source)) => match &source.file_key_ref {
-                Some(selector) => env_file::resolve(pod, selector, data_dir).await?,
+                Some(selector) => env_file::resolve(pod, selector, root_dir).await?,
                 None => resolve_value_from(pod, container, var, downward, objects).await?,
             },
             (_, None) => Some(String::new()),
@@ -317,7 +317,7 @@ mod tests {
                 &Container::default(),
                 &DownwardApiContext::default(),
                 &objects,
-                Path::new("/nonexistent"),
+                &RootDir::new(None, "/nonexistent".as_ref()),
             )
             .await;
             assert_eq!(result.is_ok(), starts, "{result:?}");

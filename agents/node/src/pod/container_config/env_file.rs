@@ -8,6 +8,7 @@ use anyhow::{Context as _, anyhow};
 use k8s_openapi::api::core::v1::{FileKeySelector, Pod};
 
 use crate::host::blocking;
+use crate::host::paths::RootDir;
 use crate::pod_spec::spec;
 use crate::volumes;
 
@@ -24,7 +25,7 @@ const BLANKS: [char; 2] = [' ', '\t'];
 pub(crate) async fn resolve(
     pod: &Pod,
     selector: &FileKeySelector,
-    data_dir: &Path,
+    root_dir: &RootDir,
 ) -> anyhow::Result<Option<String>> {
     let FileKeySelector {
         key,
@@ -43,7 +44,7 @@ pub(crate) async fn resolve(
     })?;
     let file = volumes::clean_relative_path(path)?;
     let text =
-        match blocking::probe_volume(&volumes::volume_dir(data_dir, pod, volume), move |dir| {
+        match blocking::probe_volume(&volumes::volume_dir(root_dir, pod, volume), move |dir| {
             read_file(dir, &file)
         })
         .await

@@ -40,7 +40,7 @@ impl NodeContext {
             .create_and_start(work, &container, attempt, sandbox)
             .await;
         if !self.runtime.is_simulated() {
-            volumes::release_sub_path_mounts(&work.pod, name, &self.data_dir).await;
+            volumes::release_sub_path_mounts(&work.pod, name, &self.root_dir).await;
             if let Ok(id) = &started {
                 let log = container_log_identity(work, name, attempt, id);
                 logs::link_started_container(&self.log_dir, log).await;
@@ -89,7 +89,7 @@ impl NodeContext {
             &work.pod, container, attempt, &self.node, &settings, options,
         );
         if !self.runtime.is_simulated() {
-            config.devices = volumes::build_devices(&work.pod, container, &self.data_dir)
+            config.devices = volumes::build_devices(&work.pod, container, &self.root_dir)
                 .await
                 .map_err(|e| config_failed(&e))?;
             Box::pin(self.add_devices(work, container, sandbox, &mut config))
@@ -164,12 +164,12 @@ impl NodeContext {
         config: &mut wire::ContainerConfig,
     ) -> anyhow::Result<()> {
         for allocation in
-            devices::allocate(&self.devices, &self.data_dir, &work.pod, container, sandbox).await?
+            devices::allocate(&self.devices, &self.root_dir, &work.pod, container, sandbox).await?
         {
             devices::apply_allocation(allocation, config);
         }
         let claimed =
-            devices::dra::container_cdi_devices(&work.pod, container, &self.data_dir).await?;
+            devices::dra::container_cdi_devices(&work.pod, container, &self.root_dir).await?;
         config
             .cdi_devices
             .extend(claimed.into_iter().map(|name| wire::CdiDevice { name }));
@@ -322,11 +322,11 @@ impl NodeContext {
             container,
             &self.downward_api_context(work),
             &self.objects,
-            &self.data_dir,
+            &self.root_dir,
         )
         .await?;
         let vars: BTreeMap<String, String> = env.iter().cloned().collect();
-        let mut mounts = volumes::build_mounts(&work.pod, container, &self.data_dir, &vars).await?;
+        let mut mounts = volumes::build_mounts(&work.pod, container, &self.root_dir, &vars).await?;
         let message_file = self
             .mount_managed_files(work, container, attempt, &mut mounts)
             .await
@@ -353,7 +353,7 @@ impl NodeContext {
         attempt: u32,
         mounts: &mut Vec<wire::Mount>,
     ) -> std::io::Result<PathBuf> {
-        let dir = pod_dir(&self.data_dir, work.uid());
+        let dir = pod_dir(&self.root_dir, work.uid());
         let message = dir
             .join("containers")
             .join(&container.name)

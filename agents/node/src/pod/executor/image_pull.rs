@@ -23,7 +23,7 @@ impl NodeContext {
             .collect();
         for (volume, source) in image_volumes {
             if self.runtime.is_simulated()
-                || image::is_mounted(&self.data_dir, &work.pod, volume)
+                || image::is_mounted(&self.root_dir, &work.pod, volume)
                     .await
                     .map_err(|e| step_error("ImageVolumeMountFailed", e))?
             {
@@ -35,7 +35,7 @@ impl NodeContext {
                 .await?;
             if let Err(e) = image::mount(
                 self.runtime.as_ref(),
-                &self.data_dir,
+                &self.root_dir,
                 &work.pod,
                 volume,
                 reference,
@@ -74,6 +74,7 @@ impl NodeContext {
             objects: &self.objects,
             events: &self.events,
             pull_records: &self.pull_records,
+            limiter: &self.pull_limiter,
         }
     }
 }

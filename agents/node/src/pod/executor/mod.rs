@@ -204,7 +204,7 @@ impl NodeContext {
         }
         let result = volumes::prepare(
             &work.pod,
-            &self.data_dir,
+            &self.root_dir,
             &self.downward_api_context(work),
             &self.objects,
         )
@@ -216,7 +216,7 @@ impl NodeContext {
         })?;
         Box::pin(devices::dra::prepare(
             &work.pod,
-            &self.data_dir,
+            &self.root_dir,
             self.objects.client(),
         ))
         .await
@@ -240,7 +240,7 @@ impl NodeContext {
         }
         if let Err(e) = volumes::refresh(
             &work.pod,
-            &self.data_dir,
+            &self.root_dir,
             &self.downward_api_context(work),
             &self.objects,
         )
@@ -537,7 +537,7 @@ impl NodeContext {
         if self.runtime.is_simulated() {
             return Ok(());
         }
-        Box::pin(devices::dra::unprepare(&self.data_dir, work.uid()))
+        Box::pin(devices::dra::unprepare(&self.root_dir, work.uid()))
             .await
             .map_err(|error| {
                 self.events.record_pod_event(
@@ -559,9 +559,9 @@ impl NodeContext {
         // it has ResourceClaims.
         self.unprepare_claims(work).await?;
         let released = async {
-            devices::release(&pod_dir(&self.data_dir, work.uid())).await?;
-            volumes::image::unmount(self.runtime.as_ref(), &self.data_dir, work.uid()).await?;
-            volumes::release(&self.data_dir, work.uid()).await
+            devices::release(&pod_dir(&self.root_dir, work.uid())).await?;
+            volumes::image::unmount(self.runtime.as_ref(), &self.root_dir, work.uid()).await?;
+            volumes::release(&self.root_dir, work.uid()).await
         };
         released.await.map_err(|e| {
             self.events.record_pod_event(
@@ -597,7 +597,7 @@ impl NodeContext {
             return Ok(());
         }
         self.release_resources(work).await?;
-        volumes::remove(&self.data_dir, work.uid())
+        volumes::remove(&self.root_dir, work.uid())
             .await
             .map_err(|e| cleanup_error(&e))?;
         // Earlier versions of the agent kept logs in the second directory.

@@ -87,7 +87,7 @@ impl EvictionManager {
     }
 
     async fn observe(&self) -> SignalObservations {
-        let data_dir = self.ctx.data_dir.clone();
+        let root_dir = self.ctx.root_dir.clone();
         let image_dir = self.image_store.dir.clone();
         let root = self.ctx.node.cgroup_parent.clone();
         let limit = self.ctx.root_cgroup_limits.memory_bytes;
@@ -100,7 +100,7 @@ impl EvictionManager {
             let pods_memory_available = driver
                 .and_then(|driver| cgroups::working_set(&root, driver))
                 .map(|used| limit - used);
-            stats::observe_signals(&data_dir, image_dir.as_deref(), pods_memory_available)
+            stats::observe_signals(&root_dir, image_dir.as_deref(), pods_memory_available)
         })
         .await
     }
@@ -124,7 +124,7 @@ impl EvictionManager {
                 match condition {
                     PressureCondition::MemoryPressure => {}
                     PressureCondition::DiskPressure => {
-                        usage.measure_logs_and_volumes(&pod, &ctx.data_dir, &ctx.log_dir)
+                        usage.measure_logs_and_volumes(&pod, &ctx.root_dir, &ctx.log_dir)
                     }
                     PressureCondition::PIDPressure => {
                         usage.pids = cgroups::pod_pid_count(&ctx.node.cgroup_parent, driver, &pod)
@@ -179,9 +179,9 @@ impl EvictionManager {
             return Ok(());
         }
         let image_dir = self.image_store.dir.clone();
-        let data_dir = self.ctx.data_dir.clone();
+        let root_dir = self.ctx.root_dir.clone();
         let dedicated_image_fs = run_blocking(move || {
-            image_dir.is_some_and(|dir| stats::are_on_different_devices(&dir, &data_dir))
+            image_dir.is_some_and(|dir| stats::are_on_different_devices(&dir, &root_dir))
         })
         .await;
         for met in met_thresholds {

@@ -16,7 +16,7 @@ pub(in crate::volumes) async fn run_csi_tasks(ctx: &VolumeContext<'_>) {
         loop {
             ctx.env.sleep(IN_USE_REPORT_INTERVAL).await;
             if let Err(error) =
-                in_use::report_volumes_in_use(ctx.data_dir, ctx.node_name, ctx.client).await
+                in_use::report_volumes_in_use(ctx.root_dir, ctx.node_name, ctx.client).await
             {
                 tracing::debug!(
                     error = format!("{error:#}"),

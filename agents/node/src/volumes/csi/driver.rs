@@ -9,6 +9,7 @@ use kontiki_proto::csi::node_client::NodeClient;
 use serde::{Deserialize, Serialize};
 use tonic::transport::Channel;
 
+use crate::host::paths::RootDir;
 use crate::host::{checkpoint, socket};
 use crate::volumes::paths::clean_relative_path;
 
@@ -36,11 +37,16 @@ pub(crate) struct Driver {
     pub(super) endpoint: PathBuf,
 }
 
-fn checkpoint_path(data_dir: &Path, name: &str) -> anyhow::Result<PathBuf> {
+fn checkpoint_path(root_dir: &RootDir, name: &str) -> anyhow::Result<PathBuf> {
     let clean = clean_relative_path(name)?;
     let is_single_component = clean.components().count() == 1;
     is_single_component
-        .then(|| data_dir.join("drivers").join(format!("{name}.json")))
+        .then(|| {
+            root_dir
+                .data_dir()
+                .join("drivers")
+                .join(format!("{name}.json"))
+        })
         .with_context(|| format!("invalid CSI driver name {name:?}"))
 }
 
@@ -49,8 +55,8 @@ impl Driver {
     ///
     /// # Errors
     /// Fails if the driver has never registered.
-    pub(crate) async fn find(data_dir: &Path, name: &str) -> anyhow::Result<Self> {
-        let path = checkpoint_path(data_dir, name)?;
+    pub(crate) async fn find(root_dir: &RootDir, name: &str) -> anyhow::Result<Self> {
+        let path = checkpoint_path(root_dir, name)?;
         let driver = checkpoint::load(&path)
             .await
             .with_context(|| format!("cannot read the registration of CSI driver {name}"))?;
@@ -63,8 +69,8 @@ impl Driver {
     ///
     /// # Errors
     /// Returns file system errors.
-    pub(super) async fn save(&self, data_dir: &Path) -> anyhow::Result<()> {
-        let path = checkpoint_path(data_dir, &self.name)?;
+    pub(super) async fn save(&self, root_dir: &RootDir) -> anyhow::Result<()> {
+        let path = checkpoint_path(root_dir, &self.name)?;
         Ok(checkpoint::save(&path, self).await?)
     }
 

@@ -8,6 +8,7 @@ use super::in_use;
 use super::in_use::RECORD_FILE;
 use super::in_use::TARGET_DIR;
 use super::in_use::VolumeRecord;
+use crate::host::paths::RootDir;
 use crate::volumes::context::VolumeContext;
 use k8s_openapi::api::core::v1::PersistentVolume;
 use k8s_openapi::api::core::v1::PersistentVolumeClaim;
@@ -29,7 +30,7 @@ use std::path::Path;
 /// Expands each mounted, expandable volume whose PVC has a pending node resize.
 pub(super) async fn expand_pending_volumes(ctx: &VolumeContext<'_>) {
     let client = ctx.client;
-    let volumes = match in_use::all_records(ctx.data_dir).await {
+    let volumes = match in_use::all_records(ctx.root_dir).await {
         Ok(volumes) => volumes,
         Err(error) => {
             return tracing::warn!(%error, "cannot list the node's CSI volumes; none is expanded");
@@ -52,7 +53,7 @@ pub(super) async fn expand_pending_volumes(ctx: &VolumeContext<'_>) {
         else {
             continue;
         };
-        if let Err(cause) = expand_volume(&pvc, &volume_dir, &record, ctx.data_dir, client).await {
+        if let Err(cause) = expand_volume(&pvc, &volume_dir, &record, ctx.root_dir, client).await {
             let message = format!(
                 "driver {} on node {}: {cause:#}",
                 record.driver, ctx.node_name
@@ -72,7 +73,7 @@ async fn expand_volume(
     pvc: &PersistentVolumeClaim,
     volume_dir: &Path,
     record: &VolumeRecord,
-    data_dir: &Path,
+    root_dir: &RootDir,
     client: &Client,
 ) -> anyhow::Result<()> {
     let object = client
@@ -94,7 +95,7 @@ async fn expand_volume(
     {
         return Ok(());
     }
-    let driver = Driver::find(data_dir, &record.driver).await?;
+    let driver = Driver::find(root_dir, &record.driver).await?;
     let request = wire::NodeExpandVolumeRequest {
         volume_id: record.volume.clone(),
         volume_path: absolute_path_string(&volume_dir.join(TARGET_DIR)),

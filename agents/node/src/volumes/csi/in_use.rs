@@ -19,6 +19,7 @@ use serde_json::json;
 use tokio::sync::{Mutex, OwnedMutexGuard};
 
 use crate::host::blocking::KeyedLocks;
+use crate::host::paths::RootDir;
 use crate::host::{blocking, checkpoint};
 
 /// The directory of CSI volumes, relative to the pod's directory.
@@ -88,8 +89,8 @@ pub(super) fn pod_records(pod_dir: &Path) -> io::Result<Vec<(PathBuf, VolumeReco
 }
 
 /// Returns the CSI volumes of all pods, each with its directory.
-pub(super) async fn all_records(data_dir: &Path) -> io::Result<Vec<(PathBuf, VolumeRecord)>> {
-    let pods: io::Result<Vec<_>> = blocking::with_path(&data_dir.join("pods"), |dir| {
+pub(super) async fn all_records(root_dir: &RootDir) -> io::Result<Vec<(PathBuf, VolumeRecord)>> {
+    let pods: io::Result<Vec<_>> = blocking::with_path(&root_dir.join("pods"), |dir| {
         checkpoint::list(dir)?
             .iter()
             .map(|pod| pod_records(pod))
@@ -101,12 +102,12 @@ pub(super) async fn all_records(data_dir: &Path) -> io::Result<Vec<(PathBuf, Vol
 
 /// Updates the Node's `status.volumesInUse` to match the records.
 pub(super) async fn report_volumes_in_use(
-    data_dir: &Path,
+    root_dir: &RootDir,
     node_name: &str,
     client: &Client,
 ) -> anyhow::Result<()> {
     let mut reported = REPORTED_IN_USE.lock().await;
-    let records = all_records(data_dir).await?;
+    let records = all_records(root_dir).await?;
     let names: BTreeSet<String> = records
         .iter()
         .filter(|(_, record)| !record.inline)

@@ -13,7 +13,7 @@ use super::in_use::VolumeRecord;
 use crate::api::object_cache::ObjectCache;
 use crate::host::blocking;
 use crate::host::checkpoint;
-use crate::host::paths::pod_dir;
+use crate::host::paths::{RootDir, pod_dir};
 use crate::time::to_time;
 use crate::volumes::tmpfs;
 use crate::volumes::token;
@@ -45,6 +45,7 @@ use kontiki_proto::csi::volume_capability::AccessType;
 use serde::Deserialize as _;
 use serde_json::Value;
 use serde_json::json;
+use sha2::{Digest as _, Sha256};
 use std::collections::HashMap;
 use std::io;
 use std::path::Path;
@@ -185,7 +186,7 @@ pub(in crate::volumes) async fn requires_republish(target: &Path) -> io::Result<
 pub(in crate::volumes) async fn republish(
     params: PublishParams<'_>,
     target: &Path,
-    data_dir: &Path,
+    root_dir: &RootDir,
     objects: &ObjectCache,
 ) -> anyhow::Result<()> {
     let _guard = in_use::lock_volume(&params.source.volume_handle).await;
@@ -193,7 +194,7 @@ pub(in crate::volumes) async fn republish(
     else {
         return Ok(());
     };
-    let driver = Driver::find(data_dir, &record.driver).await?;
+    let driver = Driver::find(root_dir, &record.driver).await?;
     let driver_spec = csi_driver_spec(&record.driver, record.inline, objects).await?;
     let capabilities = driver.node_capabilities().await?;
     let request = params
@@ -214,7 +215,7 @@ pub(in crate::volumes) async fn republish(
 /// Returns the error of the driver or the API.
 pub(in crate::volumes) async fn publish(
     params: PublishParams<'_>,
-    data_dir: &Path,
+    root_dir: &RootDir,
     objects: &ObjectCache,
 ) -> anyhow::Result<(PathBuf, bool)> {
     let PublishParams {
@@ -226,15 +227,15 @@ pub(in crate::volumes) async fn publish(
     let client = objects.client();
     let node_name = meta::node_name(pod);
     let claim = pv_helpers::claim_ref(volume).map(pv_helpers::claim_ref_key);
-    let driver = Driver::find(data_dir, &source.driver).await?;
+    let driver = Driver::find(root_dir, &source.driver).await?;
     let inline = claim.is_none();
     let driver_spec = csi_driver_spec(&source.driver, inline, objects).await?;
     let capabilities = driver.node_capabilities().await?;
-    let volume_dir = pod_dir(data_dir, &meta::uid(&pod.metadata).0)
+    let volume_dir = pod_dir(root_dir, &meta::uid(&pod.metadata).0)
         .join(CSI_VOLUMES_DIR)
         .join(meta::name(&volume.metadata));
     let staging = (!inline && capabilities.contains(&NodeCapability::StageUnstageVolume))
-        .then(|| staging_dir(data_dir, source));
+        .then(|| staging_dir(root_dir, source));
     let name = source.driver.clone();
     let is_republished = driver_spec.requires_republish == Some(true);
     let mut record = VolumeRecord {
@@ -255,7 +256,7 @@ pub(in crate::volumes) async fn publish(
     }
     // Report the volume as in use before checking its attachment: a volume that is attached after
     // that point stays attached.
-    in_use::report_volumes_in_use(data_dir, node_name, client).await?;
+    in_use::report_volumes_in_use(root_dir, node_name, client).await?;
     let request = params
         .build_request(&volume_dir, &record, &driver_spec, &capabilities, objects)
         .await?;
@@ -361,14 +362,17 @@ async fn stage(
 }
 
 /// Returns the staging path, where a volume is mounted once per node.
-fn staging_dir(data_dir: &Path, source: &CSIPersistentVolumeSource) -> PathBuf {
-    let plugins = std::path::absolute(data_dir)
-        .unwrap_or_else(|_| data_dir.to_owned())
+fn staging_dir(root_dir: &RootDir, source: &CSIPersistentVolumeSource) -> PathBuf {
+    let plugins = std::path::absolute(&**root_dir)
+        .unwrap_or_else(|_| root_dir.to_path_buf())
         .join("plugins/kubernetes.io/csi");
-    plugins
-        .join(&source.driver)
-        .join(attachment_name(&source.volume_handle, &source.driver, ""))
-        .join("globalmount")
+    let name = if root_dir.has_kubelet_layout() {
+        let digest = Sha256::digest(&source.volume_handle);
+        digest.iter().map(|byte| format!("{byte:02x}")).collect()
+    } else {
+        attachment_name(&source.volume_handle, &source.driver, "")
+    };
+    plugins.join(&source.driver).join(name).join("globalmount")
 }
 
 /// Returns the attachment metadata from the volume's VolumeAttachment for this node. Bypasses the
@@ -469,11 +473,11 @@ async fn service_account_tokens(
 ///
 /// # Errors
 /// Fails if a driver call fails. The pod's files are kept until it succeeds.
-pub(in crate::volumes) async fn unpublish(data_dir: &Path, pod_path: &Path) -> io::Result<()> {
+pub(in crate::volumes) async fn unpublish(root_dir: &RootDir, pod_path: &Path) -> io::Result<()> {
     for (volume_dir, record) in blocking::with_path(pod_path, in_use::pod_records).await? {
         let _guard = in_use::lock_volume(&record.volume).await;
         if !record.waiting {
-            unpublish_and_unstage(data_dir, &volume_dir, &record).await?;
+            unpublish_and_unstage(root_dir, &volume_dir, &record).await?;
         }
         // Remove the record last, so that an interrupted teardown starts over.
         tokio::fs::remove_file(volume_dir.join(RECORD_FILE)).await?;
@@ -482,11 +486,11 @@ pub(in crate::volumes) async fn unpublish(data_dir: &Path, pod_path: &Path) -> i
 }
 
 async fn unpublish_and_unstage(
-    data_dir: &Path,
+    root_dir: &RootDir,
     volume_dir: &Path,
     record: &VolumeRecord,
 ) -> io::Result<()> {
-    let driver = Driver::find(data_dir, &record.driver)
+    let driver = Driver::find(root_dir, &record.driver)
         .await
         .map_err(|e| io::Error::other(format!("{e:#}")))?;
     // An inline volume is gone after the first call, whose response may have been lost.
@@ -511,7 +515,7 @@ async fn unpublish_and_unstage(
     let Some(staging) = &record.staging else {
         return Ok(());
     };
-    if !in_use::all_records(data_dir)
+    if !in_use::all_records(root_dir)
         .await?
         .iter()
         .any(|(other_dir, other)| {

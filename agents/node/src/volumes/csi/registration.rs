@@ -26,6 +26,7 @@ use serde_json::{Value, json};
 
 use super::driver::{Driver, driver_error};
 use crate::devices::dra;
+use crate::host::paths::RootDir;
 use crate::host::{blocking, checkpoint, socket};
 use crate::volumes::context::VolumeContext;
 
@@ -58,7 +59,7 @@ fn list_sockets(dir: &Path) -> std::io::Result<BTreeMap<PathBuf, SocketId>> {
 #[derive(Clone, Copy)]
 pub(super) struct RegistrationContext<'a> {
     pub(super) node_name: &'a str,
-    pub(super) data_dir: &'a Path,
+    pub(super) root_dir: &'a RootDir,
     pub(super) client: &'a Client,
 }
 
@@ -66,7 +67,7 @@ pub(super) struct RegistrationContext<'a> {
 pub(super) async fn run_plugin_watcher(ctx: &VolumeContext<'_>) {
     let registration = RegistrationContext {
         node_name: ctx.node_name,
-        data_dir: ctx.data_dir,
+        root_dir: ctx.root_dir,
         client: ctx.client,
     };
     watch_sockets(registration, ctx.env.as_ref()).await;
@@ -78,7 +79,7 @@ type RegisteredSockets = BTreeMap<PathBuf, (SocketId, String)>;
 /// Registers plugins concurrently, so that an unresponsive plugin does not delay the others. Never
 /// returns.
 pub(super) async fn watch_sockets(registration: RegistrationContext<'_>, env: &dyn Env) {
-    let dir = registration.data_dir.join("plugins_registry");
+    let dir = registration.root_dir.join("plugins_registry");
     if let Err(error) = tokio::fs::create_dir_all(&dir).await {
         tracing::warn!(
             dir = %dir.display(),
@@ -210,7 +211,7 @@ pub(super) async fn register(
         )
         .await
     } else if info.r#type == dra::PLUGIN_TYPE {
-        dra::register(registration.data_dir, &info, path).await
+        dra::register(registration.root_dir, &info, path).await
     } else {
         Err(anyhow!(
             "plugin type {:?} is not supported by this node agent",
@@ -246,7 +247,7 @@ async fn register_csi_driver(
         .await
         .map_err(driver_error)?
         .into_inner();
-    driver.save(registration.data_dir).await?;
+    driver.save(registration.root_dir).await?;
     let topology = info.accessible_topology.unwrap_or_default().segments;
     if !topology.is_empty() {
         let labels: Value = topology

@@ -19,6 +19,7 @@ use tonic::{Request, Response, Status};
 
 use super::registration::{RegistrationContext, register, watch_sockets};
 use crate::api::object_cache::ObjectCache;
+use crate::host::paths::RootDir;
 use crate::pod_spec::downward_api::DownwardApiContext;
 use crate::testing::FakeServer;
 use crate::volumes::{build_mounts, prepare, pvc_usage, refresh, remove};
@@ -250,7 +251,7 @@ async fn registered_driver_stages_and_publishes_volumes_until_the_last_pod_is_re
     let dir = tempfile::tempdir().unwrap();
     let server = FakeServer::new("");
     let driver = FakeDriver::default();
-    let data = dir.path();
+    let data = &RootDir::new(Some(dir.path()), &dir.path().join("data"));
     let (url, _) = server.serve("127.0.0.1:0".parse().unwrap()).await;
     let (ca_pem, cert_pem, key_pem) = Default::default();
     let api = ApiConfig {
@@ -283,7 +284,7 @@ async fn registered_driver_stages_and_publishes_volumes_until_the_last_pod_is_re
         register(
             RegistrationContext {
                 node_name: "n1",
-                data_dir: data,
+                root_dir: data,
                 client: &client
             },
             &socket
@@ -366,6 +367,7 @@ async fn driver_receives_tokens_and_mount_group_as_it_requests() {
     const TOKENS: &str = "csi.storage.k8s.io/serviceAccount.tokens";
     for in_secrets in [false, true] {
         let dir = tempfile::tempdir().unwrap();
+        let root_dir = RootDir::new(None, dir.path());
         let server = FakeServer::new("");
         let (url, _) = server.serve("127.0.0.1:0".parse().unwrap()).await;
         let env = Arc::new(SystemEnv::new());
@@ -392,7 +394,7 @@ async fn driver_receives_tokens_and_mount_group_as_it_requests() {
         register(
             RegistrationContext {
                 node_name: "n1",
-                data_dir: dir.path(),
+                root_dir: &root_dir,
                 client: &client,
             },
             &socket,
@@ -404,7 +406,7 @@ async fn driver_receives_tokens_and_mount_group_as_it_requests() {
             serde_json::from_value(json!({"fsGroup": 4_711})).unwrap();
         prepare(
             &pod,
-            dir.path(),
+            &root_dir,
             &DownwardApiContext::default(),
             &ObjectCache::new(client, env),
         )
@@ -436,6 +438,7 @@ async fn driver_receives_tokens_and_mount_group_as_it_requests() {
 #[tokio::test]
 async fn hung_plugin_does_not_delay_the_registration_of_another() {
     let dir = tempfile::tempdir().unwrap();
+    let root_dir = RootDir::new(None, dir.path());
     let server = FakeServer::new("");
     let (url, _) = server.serve("127.0.0.1:0".parse().unwrap()).await;
     let api = ApiConfig {
@@ -462,7 +465,7 @@ async fn hung_plugin_does_not_delay_the_registration_of_another() {
         () = watch_sockets(
             RegistrationContext {
                 node_name: "n1",
-                data_dir: dir.path(),
+                root_dir: &root_dir,
                 client: &client,
             },
             env.as_ref(),

@@ -8,12 +8,13 @@ use kontiki_proto::csi::node_service_capability::rpc::Type as NodeCapability;
 
 use super::driver::{Driver, absolute_path_string};
 use super::in_use;
+use crate::host::paths::RootDir;
 
 /// Returns the usage of the volume mounted at `target`, or `None` if it is not a CSI volume. The
 /// list is empty if the driver reports no stats.
 pub(in crate::volumes) async fn volume_stats(
     target: &Path,
-    data_dir: &Path,
+    root_dir: &RootDir,
 ) -> Option<Vec<wire::VolumeUsage>> {
     let record = match in_use::load_record(target).await {
         Ok(record) => record?,
@@ -26,7 +27,7 @@ pub(in crate::volumes) async fn volume_stats(
         }
     };
     let query = async {
-        let driver = Driver::find(data_dir, &record.driver).await.ok()?;
+        let driver = Driver::find(root_dir, &record.driver).await.ok()?;
         driver
             .node_capabilities()
             .await

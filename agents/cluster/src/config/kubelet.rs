@@ -1,0 +1,244 @@
+//! The flags of `kontiki agent` for its root directory, node registration, log rotation and image
+//! pulls. They have the kubelet's names and are validated as the kubelet does.
+
+use std::collections::BTreeSet;
+use std::num::NonZeroU16;
+use std::path::PathBuf;
+
+use anyhow::{Context as _, Result, ensure};
+use clap::{ArgAction, Args};
+use k8s_openapi::api::core::v1::Taint;
+use kontiki_control::quantity;
+use kontiki_node::logs::LogRotation;
+use kontiki_node::{NodePolicy, Registration};
+use kontiki_registry::admission::node_restriction::is_reserved_label;
+use kontiki_registry::validation::names;
+
+const DEFAULT_PARALLEL_IMAGE_PULLS: NonZeroU16 = NonZeroU16::new(5).unwrap();
+
+#[derive(Debug, Args)]
+pub(super) struct KubeletArgs {
+    /// Directory for pod volumes and plugin sockets, with the kubelet's layout [default:
+    /// /var/lib/kubelet for a newly installed node, otherwise the data directory]
+    #[arg(long, value_name = "DIR")]
+    root_dir: Option<PathBuf>,
+
+    /// Labels of the node, such as topology.kubernetes.io/zone=a,disk=ssd
+    #[arg(long, value_name = "LIST", value_delimiter = ',', value_parser = parse_label)]
+    node_labels: Vec<(String, String)>,
+
+    /// Taints that the node gets when it first registers, such as gpu=true:NoSchedule
+    #[arg(long, value_name = "LIST", value_delimiter = ',', value_parser = parse_taint)]
+    register_with_taints: Vec<Taint>,
+
+    /// ID of this machine at its cloud provider, for the node's spec.providerID
+    #[arg(long, value_name = "ID")]
+    provider_id: Option<String>,
+
+    /// Maximum number of pods on this node
+    #[arg(
+        long,
+        value_name = "N",
+        default_value_t = 110,
+        value_parser = clap::value_parser!(u32).range(..=i64::from(i32::MAX))
+    )]
+    max_pods: u32,
+
+    /// Size at which a container's log file is rotated
+    #[arg(long, value_name = "SIZE", default_value = "10Mi", value_parser = parse_log_size)]
+    container_log_max_size: u64,
+
+    /// Number of log files to keep for each container, including the current one
+    #[arg(
+        long,
+        value_name = "N",
+        default_value_t = 5,
+        value_parser = clap::value_parser!(u16).range(2..)
+    )]
+    container_log_max_files: u16,
+
+    /// Pull one image at a time
+    #[arg(
+        long,
+        value_name = "BOOL",
+        action = ArgAction::Set,
+        num_args = 0..=1,
+        require_equals = true,
+        default_value_t = false,
+        default_missing_value = "true"
+    )]
+    serialize_image_pulls: bool,
+
+    /// Maximum number of images to pull at the same time [default: 5]
+    #[arg(long, value_name = "N")]
+    max_parallel_image_pulls: Option<NonZeroU16>,
+}
+
+fn check_label(key: &str, value: &str) -> Result<()> {
+    let errors = names::qualified_name(key);
+    ensure!(
+        errors.is_empty(),
+        "invalid key {key:?}: {}",
+        errors.join("; ")
+    );
+    let errors = names::label_value(value);
+    ensure!(
+        errors.is_empty(),
+        "invalid value {value:?}: {}",
+        errors.join("; ")
+    );
+    Ok(())
+}
+
+fn parse_label(text: &str) -> Result<(String, String)> {
+    let (key, value) = text.split_once('=').context("expected KEY=VALUE")?;
+    let key = key.trim();
+    let value = value.trim();
+    check_label(key, value)?;
+    ensure!(
+        !is_reserved_label(key),
+        "a node may not give itself the label {key}: under kubernetes.io and k8s.io it may set only \
+         the well-known labels and those in kubelet.kubernetes.io and node.kubernetes.io. Set this \
+         one with `kubectl label node`"
+    );
+    Ok((key.to_owned(), value.to_owned()))
+}
+
+fn parse_taint(text: &str) -> Result<Taint> {
+    let (label, effect) = text
+        .trim()
+        .split_once(':')
+        .context("expected KEY=VALUE:EFFECT or KEY:EFFECT")?;
+    let (key, value) = label.split_once('=').unwrap_or((label, ""));
+    check_label(key, value)?;
+    ensure!(
+        ["NoSchedule", "PreferNoSchedule", "NoExecute"].contains(&effect),
+        "invalid effect {effect:?}: expected NoSchedule, PreferNoSchedule or NoExecute"
+    );
+    Ok(Taint {
+        key: key.to_owned(),
+        value: (!value.is_empty()).then(|| value.to_owned()),
+        effect: effect.to_owned(),
+        time_added: None,
+    })
+}
+
+fn parse_log_size(text: &str) -> Result<u64> {
+    quantity::parse_units(text)
+        .and_then(|bytes| u64::try_from(bytes).ok())
+        .filter(|bytes| *bytes > 0)
+        .context("expected a positive size such as 10Mi")
+}
+
+impl KubeletArgs {
+    /// Converts the flags to a policy whose other settings have their defaults. Fails if the flags
+    /// contradict each other.
+    pub(super) fn into_policy(self) -> Result<NodePolicy> {
+        let mut seen = BTreeSet::new();
+        for Taint { key, effect, .. } in &self.register_with_taints {
+            ensure!(
+                seen.insert((key, effect)),
+                "--register-with-taints has the taint {key}:{effect} twice"
+            );
+        }
+        let parallel_pulls = match (self.serialize_image_pulls, self.max_parallel_image_pulls) {
+            (false, limit) => limit.unwrap_or(DEFAULT_PARALLEL_IMAGE_PULLS),
+            (true, limit) => {
+                ensure!(
+                    limit.is_none_or(|limit| limit.get() == 1),
+                    "--max-parallel-image-pulls cannot be larger than 1 with \
+                     --serialize-image-pulls"
+                );
+                NonZeroU16::MIN
+            }
+        };
+        // The runtime and CSI drivers get paths in it, and have other working directories.
+        let root_dir = self.root_dir.map(std::path::absolute).transpose();
+        Ok(NodePolicy {
+            root_dir: root_dir.context("invalid --root-dir")?,
+            registration: Registration {
+                labels: self.node_labels.into_iter().collect(),
+                taints: self.register_with_taints,
+                provider_id: self.provider_id.filter(|id| !id.is_empty()),
+            },
+            max_pods: Some(self.max_pods),
+            log_rotation: LogRotation {
+                max_bytes: self.container_log_max_size,
+                max_files: self.container_log_max_files.into(),
+            },
+            max_parallel_image_pulls: Some(parallel_pulls),
+            ..NodePolicy::default()
+        })
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use clap::Parser;
+
+    use super::*;
+
+    #[derive(Parser)]
+    struct Cli {
+        #[command(flatten)]
+        args: KubeletArgs,
+    }
+
+    fn policy(flags: &str) -> Result<NodePolicy> {
+        let args = ["agent"].into_iter().chain(flags.split_whitespace());
+        Cli::try_parse_from(args)?.args.into_policy()
+    }
+
+    #[test]
+    fn kubelet_flags_are_parsed() {
+        let parsed = policy(
+            "--node-labels topology.kubernetes.io/zone=a,empty= --max-pods 250 \
+             --register-with-taints gpu=true:NoSchedule,gpu:NoExecute --serialize-image-pulls \
+             --container-log-max-size 1Mi --container-log-max-files 2",
+        )
+        .unwrap();
+        assert_eq!(
+            serde_json::json!([parsed.registration.labels, parsed.registration.taints]),
+            serde_json::json!([
+                {"topology.kubernetes.io/zone": "a", "empty": ""},
+                [
+                    {"key": "gpu", "value": "true", "effect": "NoSchedule"},
+                    {"key": "gpu", "effect": "NoExecute"},
+                ],
+            ])
+        );
+        assert_eq!(parsed.max_pods, Some(250));
+        assert_eq!(parsed.max_parallel_image_pulls, NonZeroU16::new(1));
+        assert_eq!(parsed.log_rotation.max_bytes, 1 << 20);
+        assert_eq!(policy("").unwrap().log_rotation, LogRotation::default());
+    }
+
+    #[test]
+    fn invalid_kubelet_flags_are_rejected() {
+        for (flags, message) in [
+            ("--node-labels a", "expected KEY=VALUE"),
+            ("--node-labels a=b/c", "invalid value"),
+            (
+                "--node-labels node-role.kubernetes.io/worker=",
+                "kubectl label",
+            ),
+            ("--register-with-taints a=b", "expected KEY=VALUE:EFFECT"),
+            ("--register-with-taints a:Never", "invalid effect"),
+            (
+                "--register-with-taints a=1:NoSchedule,a=2:NoSchedule",
+                "twice",
+            ),
+            ("--max-pods=-1", "--max-pods"),
+            ("--container-log-max-size 10MB", "positive size"),
+            ("--container-log-max-files 1", "--container-log-max-files"),
+            ("--max-parallel-image-pulls 0", "--max-parallel-image-pulls"),
+            (
+                "--serialize-image-pulls=true --max-parallel-image-pulls 2",
+                "larger than 1",
+            ),
+        ] {
+            let error = format!("{:#}", policy(flags).unwrap_err());
+            assert!(error.contains(message), "{flags}: {error}");
+        }
+    }
+}
