@@ -3,7 +3,8 @@
 //!
 //! The crate also holds runtime support that all servers share: the real environment
 //! ([`env::SystemEnv`]), [`trace`] context propagation, TCP options ([`socket`]), open file limits
-//! ([`files`]), TLS certificate verification ([`trust`]) and token signatures ([`jwt`]).
+//! ([`files`]), TLS certificate verification ([`trust`]) and [`revocation`], token signatures
+//! ([`jwt`]), and the reader of configuration files ([`settings_file`]).
 
 #![warn(missing_docs)]
 
@@ -15,6 +16,8 @@ pub mod etcd;
 pub mod files;
 pub mod jwt;
 pub mod process;
+pub mod revocation;
+pub mod settings_file;
 pub mod socket;
 pub mod trace;
 pub mod trust;

@@ -39,6 +39,7 @@ impl TokenCommand {
                 let request = &pb::CreateTokenRequest {
                     role: role.to_string(),
                     seconds: ttl,
+                    ..Default::default()
                 };
                 let token: JoinToken = client
                     .call(async |mut server| server.create_token(request.clone()).await)

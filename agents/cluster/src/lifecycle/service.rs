@@ -187,6 +187,7 @@ impl MachinesService {
                         .unwrap_or_default(),
                 }),
                 name: member.name,
+                groups: Vec::new(),
             }
         });
         let mut entries: Vec<_> = members.collect();
@@ -211,6 +212,7 @@ impl MachinesService {
                 address,
                 expires: stored.value.expires,
                 member: None,
+                groups: Vec::new(),
             });
         }
         Ok(entries)
@@ -234,6 +236,7 @@ impl Machines for MachinesService {
             now: unix_now(),
             lifetime: self.installed.lifetime,
             authority: ca_bundle,
+            revoked_keys: Vec::new(),
         }))
     }
 

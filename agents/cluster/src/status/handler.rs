@@ -73,6 +73,7 @@ fn local_vitals(store: &Service, certificate: &Path, memory: &MemoryManager) -> 
         now_ms: store.env.now_wall().0,
         certificate_begins,
         certificate_ends,
+        backup: None,
         memory_budget: memory.budget(),
         memory: memory
             .usage()
