@@ -85,9 +85,15 @@ pub(crate) struct AuthnConfig {
 
 impl AuthnConfig {
     async fn parse(text: &str) -> Result<Self, ConfigError> {
+        let document: Option<serde_json::Value> =
+            kontiki_proto::settings_file::parse_yaml(text).map_err(ConfigError::invalid)?;
         let version = API_VERSIONS
             .iter()
-            .rfind(|version| text.contains(*version))
+            .find(|version| {
+                document
+                    .as_ref()
+                    .is_some_and(|fields| fields["apiVersion"] == **version)
+            })
             .unwrap_or(&API_VERSIONS[0]);
         let AuthenticationConfiguration { jwt, anonymous } =
             config_file::parse(text, version, "AuthenticationConfiguration")?;

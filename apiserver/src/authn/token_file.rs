@@ -15,18 +15,18 @@ pub struct TokenFileError {
 }
 
 impl StaticToken {
-    /// Parses the contents of a token file. The UID and groups are optional.
+    /// Parses the contents of a token file. The UID and groups are optional. Comments that start
+    /// with `#`, empty rows and a header are skipped, and so is the space around a field.
     ///
     /// # Errors
     /// Fails at the first invalid line, because its user would not be able to authenticate.
     pub fn parse_file(text: &str) -> Result<Vec<Self>, TokenFileError> {
         let mut seen_tokens = BTreeSet::new();
         let mut tokens = Vec::new();
-        for (index, line) in text
-            .lines()
-            .enumerate()
-            .filter(|(_, line)| !line.trim().is_empty())
-        {
+        for (index, line) in text.lines().enumerate().filter(|(_, line)| {
+            !line.trim_start().starts_with('#')
+                && line.contains(|c: char| c != ',' && !c.is_whitespace())
+        }) {
             let invalid = |reason| TokenFileError {
                 line: index + 1,
                 reason,
@@ -39,6 +39,9 @@ impl StaticToken {
             let user = next();
             let uid = next();
             let groups = next();
+            if token.eq_ignore_ascii_case("token") && user.eq_ignore_ascii_case("user") {
+                continue;
+            }
             if token.is_empty() || user.is_empty() {
                 return Err(invalid("token or user is missing"));
             }
@@ -69,7 +72,7 @@ fn parse_csv_line(line: &str) -> Option<Vec<String>> {
     let mut rest = line;
     loop {
         let mut field = String::new();
-        if let Some(mut quoted) = rest.strip_prefix('"') {
+        if let Some(mut quoted) = rest.trim_start().strip_prefix('"') {
             loop {
                 let (text, after) = quoted.split_once('"')?;
                 field.push_str(text);
@@ -79,14 +82,14 @@ fn parse_csv_line(line: &str) -> Option<Vec<String>> {
                         quoted = remainder;
                     }
                     None => {
-                        rest = after;
+                        rest = after.trim_start();
                         break;
                     }
                 }
             }
         } else {
             let end = rest.find(',').unwrap_or(rest.len());
-            field.push_str(&rest[..end]);
+            field.push_str(rest[..end].trim());
             rest = &rest[end..];
             if field.contains('"') {
                 return None;
@@ -130,6 +133,16 @@ mod tests {
             actual,
             expected.map(|(token, user, uid, groups)| (token, user, uid, groups.to_owned()))
         );
+    }
+
+    #[test]
+    fn comments_and_header_are_not_tokens() {
+        let text = "Token,User,UID,Groups\n# Jane left\n#t0,jane,1\n,,,\n t1, bob, 2, \"a, b\" \n";
+        let [token] = &StaticToken::parse_file(text).unwrap()[..] else {
+            panic!("expected one token");
+        };
+        assert_eq!([&token.token, &token.user, &token.uid], ["t1", "bob", "2"]);
+        assert_eq!(token.groups, ["a", "b"]);
     }
 
     #[test]

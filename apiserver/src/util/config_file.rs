@@ -1,17 +1,30 @@
 //! Reads Kubernetes-style configuration files: YAML or JSON with `apiVersion` and `kind`.
 
 use crate::error::ConfigError;
+use kontiki_proto::settings_file;
 use serde::de::DeserializeOwned;
 use serde_json::Value;
 use std::path::Path;
 
-/// Reads a file as text, and strips any byte order mark.
+/// Reads a file as text, in any encoding that editors use.
 pub(crate) fn read(path: &Path) -> Result<String, ConfigError> {
-    let text = std::fs::read_to_string(path).map_err(|e| ConfigError::Unreadable {
+    settings_file::read(path).map_err(|e| ConfigError::Unreadable {
         path: path.to_owned(),
         reason: e.to_string(),
-    })?;
-    Ok(text.trim_start_matches('\u{feff}').to_owned())
+    })
+}
+
+/// Removes the fields that have no value, such as `omitStages:`. Go reads them as if they were
+/// absent.
+fn remove_empty_fields(value: &mut Value) {
+    match value {
+        Value::Object(fields) => {
+            fields.retain(|_, value| !value.is_null());
+            fields.values_mut().for_each(remove_empty_fields);
+        }
+        Value::Array(items) => items.iter_mut().for_each(remove_empty_fields),
+        _ => {}
+    }
 }
 
 /// Checks a document's `apiVersion` and `kind`, and deserializes its other fields except
@@ -21,7 +34,10 @@ pub(crate) fn parse<T: DeserializeOwned>(
     api_version: &str,
     kind: &str,
 ) -> Result<T, ConfigError> {
-    let mut document: Value = yaml_serde::from_str(text).map_err(ConfigError::invalid)?;
+    let mut document: Value = settings_file::parse_yaml(text)
+        .map_err(ConfigError::invalid)?
+        .unwrap_or_default();
+    remove_empty_fields(&mut document);
     if document["apiVersion"] != api_version || document["kind"] != kind {
         return Err(ConfigError::Invalid(format!(
             "expected `apiVersion: {api_version}` and `kind: {kind}`"
@@ -31,4 +47,19 @@ pub(crate) fn parse<T: DeserializeOwned>(
         fields.retain(|name, _| !["apiVersion", "kind", "metadata"].contains(&name.as_str()));
     }
     serde_path_to_error::deserialize(document).map_err(ConfigError::invalid)
+}
+
+#[cfg(test)]
+mod tests {
+    use kontiki_registry::audit::Policy;
+
+    use super::*;
+
+    #[test]
+    fn empty_values_and_final_separator_are_ignored() {
+        let text = "apiVersion: audit.k8s.io/v1\nkind: Policy\nomitStages:\nrules:\n\
+                    - level: Metadata\n  verbs:\n  # - get\n---\n";
+        let policy: Policy = parse(text, "audit.k8s.io/v1", "Policy").unwrap();
+        assert!(policy.validate().is_ok());
+    }
 }

@@ -458,8 +458,9 @@ impl Plan {
     /// # Errors
     /// Fails if the text is not YAML or a field is invalid. The error names the field.
     pub fn parse(text: &str) -> Result<Self, PlanError> {
-        let mut value: serde_json::Value =
-            yaml_serde::from_str(text).map_err(|e| PlanError::Yaml(e.to_string()))?;
+        let mut value: serde_json::Value = kontiki_proto::settings_file::parse_yaml(text)
+            .map_err(|e| PlanError::Yaml(e.to_string()))?
+            .unwrap_or_default();
         // Expand a bare fault name into the fault with its default parameters.
         for entry in value
             .get_mut("schedule")
@@ -489,7 +490,7 @@ impl Plan {
     /// # Errors
     /// Fails if the file cannot be read, or as [`Plan::parse`] does.
     pub fn load(path: &Path) -> Result<Self, PlanError> {
-        let text = std::fs::read_to_string(path).map_err(|source| PlanError::File {
+        let text = kontiki_proto::settings_file::read(path).map_err(|source| PlanError::File {
             path: path.display().to_string(),
             source,
         })?;

@@ -24,7 +24,7 @@ impl StoreArgs {
         let environment = std::env::vars_os().filter_map(|(name, value)| {
             Some((name.into_string().ok()?, value.into_string().ok()?))
         });
-        let read = |path: &str| std::fs::read_to_string(path);
+        let read = |path: &str| kontiki_proto::settings_file::read(path);
         Ok(FlagValues::collect(self.flags.clone(), environment, read)?)
     }
 }

@@ -94,7 +94,8 @@ fn parse_jwt_options(options: &str) -> Result<TokenProvider, StoreError> {
 }
 
 fn read_key_file(path: &str) -> Result<Vec<u8>, StoreError> {
-    std::fs::read(path).or_else(|error| token_option_error(format!("cannot read {path}: {error}")))
+    kontiki_proto::settings_file::read_pem(path)
+        .or_else(|error| token_option_error(format!("cannot read {path}: {error}")))
 }
 
 #[cfg(test)]

@@ -94,8 +94,9 @@ impl FlagValues {
             path: path.to_owned(),
             reason,
         };
-        let parsed: Value = yaml_serde::from_str(text).map_err(|e| file_error(e.to_string()))?;
-        let Value::Mapping(mapping) = parsed else {
+        let parsed = kontiki_proto::settings_file::parse_yaml(text)
+            .map_err(|e| file_error(e.to_string()))?;
+        let Some(Value::Mapping(mapping)) = parsed else {
             return Err(file_error(
                 "expected a YAML mapping of `flag: value` lines".into(),
             ));

@@ -45,7 +45,7 @@ impl Pem {
     fn read(&self, label: &str) -> Result<Vec<u8>, StoreError> {
         match self {
             Self::Inline(pem) => Ok(pem.clone()),
-            Self::File(path) => std::fs::read(path)
+            Self::File(path) => kontiki_proto::settings_file::read_pem(path)
                 .map_err(|e| StoreError::Tls(format!("{label}: {}: {e}", path.display()))),
         }
     }

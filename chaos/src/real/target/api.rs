@@ -89,9 +89,10 @@ impl ExternalCluster {
     /// # Errors
     /// Fails if the file cannot be read or is not a kubeconfig with client certificates.
     pub(crate) fn from_kubeconfig(path: &Path) -> Result<Self> {
-        let text = std::fs::read_to_string(path)
+        let text = kontiki_proto::settings_file::read(path)
             .with_context(|| format!("cannot read {}", path.display()))?;
-        let config: Value = yaml_serde::from_str(&text)
+        let config: Value = kontiki_proto::settings_file::parse_yaml(&text)
+            .map(Option::unwrap_or_default)
             .with_context(|| format!("{} is not YAML", path.display()))?;
         let dir = path.parent().unwrap_or(Path::new("."));
         let current = &find_entry(&config, "contexts", &config["current-context"])?["context"];
