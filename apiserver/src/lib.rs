@@ -54,7 +54,7 @@ pub use authn::credentials::StaticToken;
 pub use authn::oidc::provider::OidcSettings;
 pub use authn::token_file::TokenFileError;
 pub use authn::webhook::TokenWebhookSettings;
-pub use certificates::signer::SigningSettings;
+pub use certificates::signer::{SigningSettings, certificate_with_groups};
 pub use egress::remote::RemoteSettings;
 pub use egress::tls::ClientIdentity;
 pub use error::StartError;

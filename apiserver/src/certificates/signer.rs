@@ -144,41 +144,84 @@ impl CsrSigner {
             &SubjectPublicKeyInfo::from_der(&parsed.key_der)?,
             &self.issuer,
         )?;
-        Ok(certificate_to_pem(
-            &self.replace_names(draft.der(), parsed.subject_der)?,
-        ))
+        Ok(certificate_to_pem(&replace_names(
+            draft.der(),
+            Some(&self.subject_der),
+            parsed.subject_der,
+            self.issuer.key(),
+        )?))
     }
+}
 
-    /// Replaces the issuer and the subject with their original DER, and signs the certificate
-    /// again. rcgen's name type holds only one organization, but a user can have several groups.
-    fn replace_names(&self, draft: &[u8], subject: Vec<u8>) -> Result<Vec<u8>, Box<dyn Error>> {
-        let split = |der: &[u8]| {
-            yasna::parse_der(der, |sequence| {
-                sequence.collect_sequence_of(|element| element.read_der())
+/// Returns the certificate `draft` in PEM, with the subject `user` and one organization for each
+/// of `groups`, signed again with its issuer's `key`.
+///
+/// # Errors
+/// Fails if `draft` is not a DER certificate.
+pub fn certificate_with_groups(
+    draft: &[u8],
+    user: &str,
+    groups: &[String],
+    key: &KeyPair,
+) -> Result<String, Box<dyn Error>> {
+    const ORGANIZATION: [u64; 4] = [2, 5, 4, 10];
+    const COMMON_NAME: [u64; 4] = [2, 5, 4, 3];
+    let attributes = groups.iter().map(|group| (ORGANIZATION, group.as_str()));
+    let subject = yasna::construct_der(|name| {
+        name.write_sequence(|name| {
+            for (oid, value) in attributes.chain([(COMMON_NAME, user)]) {
+                name.next().write_set(|set| {
+                    set.next().write_sequence(|pair| {
+                        pair.next()
+                            .write_oid(&yasna::models::ObjectIdentifier::from_slice(&oid));
+                        pair.next().write_utf8_string(value);
+                    })
+                });
+            }
+        })
+    });
+    Ok(certificate_to_pem(&replace_names(
+        draft, None, subject, key,
+    )?))
+}
+
+/// Replaces the subject and optionally the issuer with the given DER, and signs the certificate
+/// again. rcgen's name type holds only one organization, but a user can have several groups.
+fn replace_names(
+    draft: &[u8],
+    issuer: Option<&[u8]>,
+    subject: Vec<u8>,
+    key: &KeyPair,
+) -> Result<Vec<u8>, Box<dyn Error>> {
+    let split = |der: &[u8]| {
+        yasna::parse_der(der, |sequence| {
+            sequence.collect_sequence_of(|element| element.read_der())
+        })
+        .map_err(|e| e.to_string())
+    };
+    let join = |parts: &[Vec<u8>]| {
+        yasna::construct_der(|sequence| {
+            sequence.write_sequence(|sequence| {
+                parts
+                    .iter()
+                    .for_each(|element| sequence.next().write_der(element))
             })
-            .map_err(|e| e.to_string())
-        };
-        let join = |parts: &[Vec<u8>]| {
-            yasna::construct_der(|sequence| {
-                sequence.write_sequence(|sequence| {
-                    parts
-                        .iter()
-                        .for_each(|element| sequence.next().write_der(element))
-                })
-            })
-        };
-        let [tbs_certificate, algorithm, _] = <[_; 3]>::try_from(split(draft)?)
-            .map_err(|_| "the certificate is not a DER sequence of three elements")?;
-        let mut fields = split(&tbs_certificate)?;
-        (fields[ISSUER_INDEX], fields[SUBJECT_INDEX]) = (self.subject_der.clone(), subject);
-        let tbs_certificate = join(&fields);
-        let signature = self.issuer.key().sign(&tbs_certificate)?;
-        Ok(join(&[
-            tbs_certificate,
-            algorithm,
-            yasna::construct_der(|bits| bits.write_bitvec_bytes(&signature, signature.len() * 8)),
-        ]))
+        })
+    };
+    let [tbs_certificate, algorithm, _] = <[_; 3]>::try_from(split(draft)?)
+        .map_err(|_| "the certificate is not a DER sequence of three elements")?;
+    let mut fields = split(&tbs_certificate)?;
+    fields[SUBJECT_INDEX] = subject;
+    if let Some(issuer) = issuer {
+        fields[ISSUER_INDEX] = issuer.to_vec();
     }
+    let tbs_certificate = join(&fields);
+    let signature = key.sign(&tbs_certificate)?;
+    Ok(join(&[
+        tbs_certificate,
+        algorithm,
+        yasna::construct_der(|bits| bits.write_bitvec_bytes(&signature, signature.len() * 8)),
+    ]))
 }
 
 /// Encodes a DER certificate as PEM.

@@ -55,6 +55,8 @@ pub(crate) struct Peer {
     pub(crate) user: Option<User>,
     /// Expiry of the client certificate, in seconds since the epoch.
     pub(crate) expires: Option<i64>,
+    /// Whether the client certificate was already revoked when the connection was opened.
+    pub(crate) is_revoked: bool,
 }
 
 /// The filters and handlers that all connections share.
@@ -210,14 +212,14 @@ impl<H: Handler> HandlerChain<H> {
     }
 
     /// Authenticates the request. TLS verified the client certificate when the connection was
-    /// opened, but it may have expired since. In that case only a token can authenticate the
-    /// request.
+    /// opened, but it may have expired since. In that case, or if it is revoked, only a token can
+    /// authenticate the request.
     async fn authenticate(&self, peer: &Peer, headers: &HeaderMap, path: &str) -> Result<User> {
         let seconds_left = peer.expires.map(|expiry| expiry - self.env.now_seconds());
         if let Some(seconds) = seconds_left {
             self.metrics.record_cert_expiry(seconds);
         }
-        let expired = seconds_left.is_some_and(|seconds| seconds < 0);
+        let expired = peer.is_revoked || seconds_left.is_some_and(|seconds| seconds < 0);
         let user = self
             .authenticator
             .authenticate_request(peer.user.as_ref().filter(|_| !expired), headers, path)

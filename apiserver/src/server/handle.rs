@@ -182,6 +182,7 @@ impl InProcessApiServer {
             addr,
             user: None,
             expires: None,
+            is_revoked: false,
         });
         axum::Router::new().fallback(move |request: axum::extract::Request| {
             Arc::clone(&chain).serve(Arc::clone(&peer), request)
@@ -223,6 +224,7 @@ impl ApiServer {
         let (state, state_receiver) = watch::channel(ListenerState {
             tls: tls::serving_config(&config.security.serving_tls(&config.tls))?,
             no_quorum_reason: None,
+            revoked_keys: config.security.revoked_keys.clone(),
         });
         if let Some(node_client) = &mut config.node_client {
             node_client.ca_pem = config.security.with_signer_ca(&node_client.ca_pem);

@@ -11,6 +11,7 @@ use hyper_util::server::conn::auto;
 use hyper_util::server::graceful::GracefulShutdown;
 use kontiki_base::env::Env;
 use kontiki_base::{Code, limits};
+use kontiki_proto::revocation::{RevokedKeys, client_key_id};
 use kontiki_registry::status::Status;
 use rustls::pki_types::CertificateDer;
 use tokio::net::{TcpListener, TcpStream};
@@ -51,6 +52,7 @@ pub(super) struct ListenerState {
     pub(super) tls: tls::ServingTls,
     /// Set while the store has had no leader for longer than an election takes. Explains why.
     pub(super) no_quorum_reason: Option<String>,
+    pub(super) revoked_keys: RevokedKeys,
 }
 
 pub(super) async fn accept_loop(
@@ -163,10 +165,15 @@ async fn serve_connection(
         .and_then(<[_]>::first);
     let user = certificate.and_then(|der| credentials::user_from_certificate(der));
     let expires = certificate.and_then(|der| credentials::certificate_expiry(der));
+    // A revocation closes open connections. A new one is served, so that the client gets a 401.
+    let revoked_keys = state.borrow().revoked_keys.clone();
+    let key_id = client_key_id(stream.get_ref().1.peer_certificates());
+    let is_revoked = key_id.as_ref().is_some_and(|id| revoked_keys.contains(id));
     let peer = Arc::new(Peer {
         addr,
         user,
         expires,
+        is_revoked,
     });
     let untrusted = wait_until_untrusted(
         stream
@@ -178,6 +185,7 @@ async fn serve_connection(
         state.clone(),
         env,
     );
+    let stream = revoked_keys.guard(key_id.filter(|_| !is_revoked), stream);
     let service = service_fn(move |request: hyper::Request<hyper::body::Incoming>| {
         let chain = chain.clone();
         let peer = peer.clone();

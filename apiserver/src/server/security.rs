@@ -49,6 +49,8 @@ pub struct SecurityConfig {
     pub(super) flow_controller: Arc<FlowController>,
     pub(super) audit: Option<Arc<AuditBackend>>,
     pub(super) keyring: Arc<Keyring>,
+    /// The keys whose client certificates are refused.
+    pub revoked_keys: kontiki_proto::revocation::RevokedKeys,
 }
 
 impl SecurityConfig {

@@ -104,6 +104,8 @@ pub struct StoreConfig {
     pub extensive_metrics: bool,
     /// Mutual TLS between members; `None` means plaintext.
     pub peer_tls: Option<PeerTls>,
+    /// The keys whose certificates the client and peer ports refuse.
+    pub revoked_keys: kontiki_proto::revocation::RevokedKeys,
     pub timings: Timings,
     /// Interval between progress notifications on idle watches that request them. etcd's default is
     /// ten minutes; kubeadm sets five seconds.
@@ -156,6 +158,7 @@ impl StoreConfig {
             http_access: HttpAccess::default(),
             extensive_metrics: false,
             peer_tls: None,
+            revoked_keys: Default::default(),
             timings: Timings::default(),
             progress_notify_interval: Duration::from_secs(600),
             quota_backend_bytes: 0,

@@ -9,6 +9,7 @@ use hyper_util::rt::{TokioExecutor, TokioIo, TokioTimer};
 use hyper_util::server::conn::auto;
 use hyper_util::service::TowerToHyperService;
 use kontiki_base::env::{Env, Task};
+use kontiki_proto::revocation::{RevokedKeys, client_key_id};
 use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::net::{TcpListener, TcpStream};
 use tokio::sync::{Semaphore, watch};
@@ -66,6 +67,7 @@ pub(crate) fn load_client_port_tls(options: &TlsOptions) -> Result<Arc<ServerTls
 pub(crate) struct BoundListener {
     listener: TcpListener,
     tls: Option<Arc<ServerTls>>,
+    revoked: RevokedKeys,
     /// The local address, with the actual port number.
     pub(crate) addr: SocketAddr,
 }
@@ -98,8 +100,14 @@ impl BoundListener {
         Ok(Self {
             listener,
             tls,
+            revoked: RevokedKeys::default(),
             addr,
         })
+    }
+
+    /// Makes the port close the connections of clients whose key is, or becomes, revoked.
+    pub(crate) fn refusing(self, revoked: RevokedKeys) -> Self {
+        Self { revoked, ..self }
     }
 
     pub(crate) const fn is_tls(&self) -> bool {
@@ -125,6 +133,7 @@ impl BoundListener {
         let Self {
             listener,
             tls,
+            revoked,
             addr,
         } = self;
         let (shutdown_tx, shutdown_rx) = watch::channel(false);
@@ -133,6 +142,7 @@ impl BoundListener {
         let accept_loop = AcceptLoop {
             listener,
             tls,
+            revoked,
             handlers,
             env: Arc::clone(env),
             options,
@@ -178,6 +188,7 @@ impl ListenerHandle {
 struct AcceptLoop {
     listener: TcpListener,
     tls: Option<Arc<ServerTls>>,
+    revoked: RevokedKeys,
     handlers: PortHandlers,
     env: Arc<dyn Env>,
     options: ConnectionOptions,
@@ -205,7 +216,7 @@ impl AcceptLoop {
             let acceptor = self
                 .tls
                 .as_ref()
-                .map(|tls| TlsAcceptor::from(tls.current()));
+                .map(|tls| (TlsAcceptor::from(tls.current()), self.revoked.clone()));
             let handlers = self.handlers.clone();
             let env = Arc::clone(&self.env);
             let options = self.options;
@@ -229,7 +240,7 @@ type ConnectionResult = Result<(), Box<dyn std::error::Error + Send + Sync>>;
 async fn handle_connection(
     stream: TcpStream,
     addr: SocketAddr,
-    acceptor: Option<TlsAcceptor>,
+    acceptor: Option<(TlsAcceptor, RevokedKeys)>,
     handlers: PortHandlers,
     env: &Arc<dyn Env>,
     options: ConnectionOptions,
@@ -240,7 +251,7 @@ async fn handle_connection(
         addr,
         common_name: None,
     };
-    let Some(acceptor) = acceptor else {
+    let Some((acceptor, revoked)) = acceptor else {
         return serve_with_fast_path(stream, peer, handlers, env, options, shutdown_rx).await;
     };
     let tls_stream = tokio::select! {
@@ -248,16 +259,14 @@ async fn handle_connection(
         tls_stream = acceptor.accept(stream) => tls_stream?,
         () = env.sleep(TLS_HANDSHAKE_TIMEOUT) => return Err("TLS handshake timed out".into()),
     };
-    let client_cert = tls_stream
-        .get_ref()
-        .1
-        .peer_certificates()
-        .and_then(<[_]>::first);
-    let common_name = client_cert
+    let chain = tls_stream.get_ref().1.peer_certificates();
+    let key_id = client_key_id(chain);
+    let common_name = chain
+        .and_then(<[_]>::first)
         .and_then(|cert| tls::common_name(cert))
         .map(Into::into);
     serve_with_fast_path(
-        tls_stream,
+        revoked.guard(key_id, tls_stream),
         Peer { addr, common_name },
         handlers,
         env,

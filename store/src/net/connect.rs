@@ -105,6 +105,16 @@ pub(super) fn configure_keepalive(tcp: &TcpStream, lane: Lane) -> Result<()> {
 }
 
 impl Stream {
+    /// Returns the ID of the key in the other side's certificate.
+    pub(super) fn peer_key_id(&self) -> Option<String> {
+        match self {
+            Self::Plain(_) => None,
+            Self::Tls(tls) => {
+                kontiki_proto::revocation::client_key_id(tls.get_ref().1.peer_certificates())
+            }
+        }
+    }
+
     /// Returns the underlying TCP stream.
     pub(super) fn tcp(&self) -> &TcpStream {
         match self {

@@ -34,7 +34,7 @@ use std::time::Duration;
 pub use client::TcpPeerNet;
 use kontiki_base::net::PeerRpc;
 pub use server::PeerServerHandle;
-pub(crate) use server::serve;
+pub(crate) use server::{Revocation, serve};
 
 pub use crate::net::tls::PeerTls;
 

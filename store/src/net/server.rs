@@ -11,9 +11,10 @@ use futures::StreamExt as _;
 use futures::stream::FuturesUnordered;
 use kontiki_base::ids::MemberId;
 use kontiki_base::net::{
-    NetError, PeerHandler, PeerReceiver, PeerSender, PeerStream, PeerStreamHalves, Refusal,
+    NetError, PeerHandler, PeerReceiver, PeerRpc, PeerSender, PeerStream, PeerStreamHalves, Refusal,
 };
 use kontiki_base::{BoxFuture, limits};
+use kontiki_proto::revocation::{RevocableStream, RevokedKeys};
 use tokio::io::{ReadHalf, WriteHalf};
 use tokio::net::{TcpListener, TcpStream};
 use tokio::sync::{Mutex, OwnedSemaphorePermit, Semaphore, oneshot};
@@ -28,6 +29,25 @@ use crate::metrics::meter::Meter;
 
 /// Maximum time for a client to complete the TLS handshake and send the preface.
 const HANDSHAKE_TIMEOUT: Duration = CONNECT_TIMEOUT.saturating_mul(5);
+
+const REVOKED_MESSAGE: &str = "the caller's certificate is revoked: its member was removed";
+
+/// The keys that the listener refuses.
+#[derive(Clone)]
+pub(crate) struct Revocation {
+    pub(crate) keys: RevokedKeys,
+    /// Selects the calls that are served even to a revoked key.
+    pub(crate) is_exempt: fn(PeerRpc, &Bytes) -> bool,
+}
+
+impl Default for Revocation {
+    fn default() -> Self {
+        Self {
+            keys: RevokedKeys::default(),
+            is_exempt: |_, _| false,
+        }
+    }
+}
 
 /// A running peer listener. Dropping the handle closes the listener and all of its connections.
 #[derive(Debug)]
@@ -61,6 +81,7 @@ pub(crate) async fn serve(
     tls: Option<Arc<ServerTls>>,
     handler: Arc<dyn PeerHandler>,
     meter: Option<Meter>,
+    revocation: Revocation,
 ) -> Result<PeerServerHandle, TransportError> {
     let listener = TcpListener::bind(listen)
         .await
@@ -77,7 +98,11 @@ pub(crate) async fn serve(
     let task = tokio::spawn(accept_loop(
         listener,
         tls,
-        ConnectionHandler { handler, meter },
+        ConnectionHandler {
+            handler,
+            meter,
+            revocation,
+        },
     ));
     Ok(PeerServerHandle { addr, task })
 }
@@ -120,6 +145,7 @@ async fn accept_loop(
 struct ConnectionHandler {
     handler: Arc<dyn PeerHandler>,
     meter: Option<Meter>,
+    revocation: Revocation,
 }
 
 impl ConnectionHandler {
@@ -166,6 +192,7 @@ impl ConnectionHandler {
 
     /// Handles unary calls concurrently, and sends each response as soon as it is ready.
     async fn serve_calls(&self, stream: Stream, preface: Preface) -> std::io::Result<()> {
+        let key_id = stream.peer_key_id();
         let (read_half, write_half) = tokio::io::split(stream);
         let mut reader = FrameReader::new(read_half);
         let mut writer = FrameWriter::new(write_half);
@@ -177,7 +204,7 @@ impl ConnectionHandler {
                     writer.send(kind, call_id, &body).await?;
                 }
                 frame = reader.next(), if in_flight.len() < limits::MAX_PEER_CALLS => match frame? {
-                    Some(frame) => in_flight.push(self.handle_call(preface, frame)),
+                    Some(frame) => in_flight.push(self.handle_call(preface, key_id.as_deref(), frame)),
                     None => return Ok(()),
                 },
             }
@@ -185,12 +212,23 @@ impl ConnectionHandler {
     }
 
     /// Handles one call. Returns the call ID, frame kind and payload of the response.
-    async fn handle_call(&self, preface: Preface, frame: Frame) -> (u64, u32, Bytes) {
+    async fn handle_call(
+        &self,
+        preface: Preface,
+        key_id: Option<&str>,
+        frame: Frame,
+    ) -> (u64, u32, Bytes) {
         if let Some(meter) = &self.meter {
             meter.record_received(preface.from, frame.body.len());
         }
         let result = match rpc_from_id(frame.kind) {
             None => Err(format!("unknown RPC kind {}", frame.kind)),
+            Some(rpc)
+                if key_id.is_some_and(|id| self.revocation.keys.contains(id))
+                    && !(self.revocation.is_exempt)(rpc, &frame.body) =>
+            {
+                Err(REVOKED_MESSAGE.into())
+            }
             Some(rpc)
                 if super::requires_target_member(rpc) && !self.handler.is_member(preface.to) =>
             {
@@ -206,6 +244,7 @@ impl ConnectionHandler {
 
     /// Serves a streaming RPC. The last frame reports to the client how the stream ended.
     async fn serve_stream(&self, stream: Stream, preface: Preface) -> std::io::Result<()> {
+        let stream = self.revocation.keys.guard(stream.peer_key_id(), stream);
         let (read_half, write_half) = tokio::io::split(stream);
         let (return_tx, return_rx) = oneshot::channel();
         let writer = Arc::new(Mutex::new(FrameWriter::new(write_half)));
@@ -272,14 +311,14 @@ fn wrong_member_message(member: MemberId) -> String {
 }
 
 struct Sender {
-    writer: Arc<Mutex<FrameWriter<WriteHalf<Stream>>>>,
+    writer: Arc<Mutex<FrameWriter<WriteHalf<RevocableStream<Stream>>>>>,
 }
 
 struct Receiver {
     /// `None` only during drop.
-    reader: Option<FrameReader<ReadHalf<Stream>>>,
+    reader: Option<FrameReader<ReadHalf<RevocableStream<Stream>>>>,
     /// Returns the reader to `serve_stream` on drop, so that it can drain the connection.
-    return_tx: Option<oneshot::Sender<FrameReader<ReadHalf<Stream>>>>,
+    return_tx: Option<oneshot::Sender<FrameReader<ReadHalf<RevocableStream<Stream>>>>>,
 }
 
 impl Drop for Receiver {

@@ -8,7 +8,7 @@ use kontiki_base::BoxFuture;
 use kontiki_base::ids::MemberId;
 use kontiki_base::net::{NetError, PeerHandler, PeerNet as _, PeerRpc, PeerStream, Refusal};
 
-use super::{RPC_TABLE, TcpPeerNet, rpc_from_id, rpc_spec, serve};
+use super::{RPC_TABLE, Revocation, TcpPeerNet, rpc_from_id, rpc_spec, serve};
 
 struct EchoHandler;
 
@@ -76,6 +76,7 @@ async fn call_returns_response_or_refusal() {
         None,
         Arc::new(EchoHandler),
         None,
+        Revocation::default(),
     )
     .await
     .unwrap();
@@ -126,6 +127,7 @@ async fn rpcs_addressed_to_another_member_are_refused() {
         None,
         Arc::new(ReplacementMember),
         None,
+        Revocation::default(),
     )
     .await
     .unwrap();
@@ -171,6 +173,7 @@ async fn stream_is_bidirectional_until_refused() {
         None,
         Arc::new(EchoHandler),
         None,
+        Revocation::default(),
     )
     .await
     .unwrap();
@@ -202,6 +205,7 @@ async fn client_reconnects_to_restarted_peer() {
         None,
         Arc::new(EchoHandler),
         None,
+        Revocation::default(),
     )
     .await
     .unwrap();
@@ -221,7 +225,15 @@ async fn client_reconnects_to_restarted_peer() {
     };
     assert_eq!(error, NetError::Closed { to: PEER });
     let server = loop {
-        match serve(listen, None, Arc::new(EchoHandler), None).await {
+        match serve(
+            listen,
+            None,
+            Arc::new(EchoHandler),
+            None,
+            Revocation::default(),
+        )
+        .await
+        {
             Ok(server) => break server,
             Err(_) => tokio::time::sleep(std::time::Duration::from_millis(10)).await,
         }
@@ -269,6 +281,7 @@ async fn cancelled_calls_do_not_close_connection() {
         None,
         Arc::new(SlowHandler),
         None,
+        Revocation::default(),
     )
     .await
     .unwrap();

@@ -50,4 +50,6 @@ pub use config::{InitialMember, RaftConfig, StartError, Storage, Timings};
 pub use consensus::{AppliedBatch, ApplySink, Consensus, LeaderHandler, Member, RaftStatus, Role};
 pub use election_history::VitalsSource;
 pub use membership::identity::{cluster_id, member_id};
+pub(crate) use membership::removal::is_removal_check;
 pub use node::RaftNode;
+pub(crate) use storage::salvage::read_stopped_member;

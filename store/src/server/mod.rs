@@ -190,6 +190,10 @@ async fn serve(
             certificates.peer_server.clone(),
             node.handler(),
             Some(meter.clone()),
+            crate::net::Revocation {
+                keys: config.revoked_keys.clone(),
+                is_exempt: crate::raft::is_removal_check,
+            },
         )
         .await;
         peer_servers.push(served.map_err(|error| StoreError::Listen {
@@ -223,7 +227,7 @@ async fn serve(
     let (clients, metrics_limit) =
         connections_per_port(clients, ports.clients.len(), ports.metrics.len());
     let open = |bound: BoundListener, served: PortHandlers, clients: usize| {
-        bound.start(
+        bound.refusing(config.revoked_keys.clone()).start(
             served,
             &config.env,
             ConnectionOptions {

@@ -8,6 +8,7 @@
 //! - [`generate`](mod@generate): creates a data directory with synthetic keys, for benchmarks of
 //!   large stores.
 //! - [`location`]: where snapshots are stored, in local files or S3 objects.
+//! - [`offline`]: saves a snapshot from the data directory of a stopped member.
 //! - [`restore`]: creates the data directory of a new cluster's member from a file.
 
 mod auth_buckets;
@@ -17,6 +18,7 @@ pub mod fetch;
 pub mod file;
 pub mod generate;
 pub mod location;
+pub mod offline;
 pub mod restore;
 pub mod schema;
 

@@ -95,6 +95,19 @@ impl View for Overlay<'_> {
         to: Bound<&[u8]>,
         reverse: bool,
     ) -> Scan<'a> {
+        self.into_scan(space, from, to, reverse)
+    }
+}
+
+impl<'a> Overlay<'a> {
+    /// Like [`View::scan`], but the result borrows only the base and the batch.
+    pub fn into_scan(
+        self,
+        space: Space,
+        from: Bound<&[u8]>,
+        to: Bound<&[u8]>,
+        reverse: bool,
+    ) -> Scan<'a> {
         let above = self.batch.writes.range(space, from, to);
         let below = self.base.scan(space, from, to, reverse);
         if above.clone().next().is_none() {

@@ -64,6 +64,12 @@ pub(crate) async fn stop_when_removed(inner: Arc<Inner>) {
     drop(inner.raft.shutdown().await);
 }
 
+/// Returns whether a request is one of those with which a member learns that it was removed.
+pub(crate) fn is_removal_check(rpc: PeerRpc, body: &Bytes) -> bool {
+    rpc == PeerRpc::LastVoteTerm
+        || rpc == PeerRpc::Admin && *body == AdminRequest::GetMembership.encode()
+}
+
 /// A peer's ID, the number of entries that it knows to be committed, and its membership.
 type MembershipView = (MemberId, (u64, StoredMembership));
 

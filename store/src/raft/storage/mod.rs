@@ -8,6 +8,7 @@
 //! - `prefetch`: parallel lookup of the keys that a chunk of entries will read.
 //! - `compaction_sweep`: finds deleted keys in compacted history, off the apply thread.
 //! - `removed`: the record of removed members.
+//! - `salvage`: reads a stopped member's state together with the rest of its WAL.
 
 pub(crate) mod applier;
 pub(crate) mod apply_handle;
@@ -16,4 +17,5 @@ pub(crate) mod log_store;
 pub(crate) mod pending;
 pub(crate) mod prefetch;
 pub(crate) mod removed;
+pub(crate) mod salvage;
 pub(crate) mod state_machine;

@@ -259,9 +259,15 @@ pub(super) struct TcpHost {
 impl TcpHost {
     pub(super) async fn new() -> Self {
         let handler = Arc::new(DeferredHandler::default());
-        let server = serve("127.0.0.1:0".parse().unwrap(), None, handler.clone(), None)
-            .await
-            .unwrap();
+        let server = serve(
+            "127.0.0.1:0".parse().unwrap(),
+            None,
+            handler.clone(),
+            None,
+            Default::default(),
+        )
+        .await
+        .unwrap();
         let addr = server.addr;
         Self {
             dir: tempfile::tempdir().unwrap(),
@@ -286,9 +292,15 @@ impl TcpHost {
     ) -> Result<(), StartError> {
         if self.server.is_none() {
             self.server = Some(
-                serve(self.addr, None, self.handler.clone(), None)
-                    .await
-                    .unwrap(),
+                serve(
+                    self.addr,
+                    None,
+                    self.handler.clone(),
+                    None,
+                    Default::default(),
+                )
+                .await
+                .unwrap(),
             );
         }
         let config = member_config(

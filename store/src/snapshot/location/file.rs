@@ -16,7 +16,7 @@ pub(in crate::snapshot) struct PartialFile {
 }
 
 impl PartialFile {
-    pub(super) fn create(final_path: &Path) -> Result<Self, SnapshotError> {
+    pub(in crate::snapshot) fn create(final_path: &Path) -> Result<Self, SnapshotError> {
         let mut temp_name = final_path.file_name().unwrap_or_default().to_owned();
         temp_name.push(".part");
         let temp_path = final_path.with_file_name(temp_name);
@@ -42,13 +42,13 @@ impl PartialFile {
         })
     }
 
-    pub(super) fn write(&mut self, bytes: &[u8]) -> Result<(), SnapshotError> {
+    pub(in crate::snapshot) fn write(&mut self, bytes: &[u8]) -> Result<(), SnapshotError> {
         self.out
             .write_all(bytes)
             .map_err(io_error("write", &self.temp_path))
     }
 
-    pub(super) fn commit(mut self) -> Result<(), SnapshotError> {
+    pub(in crate::snapshot) fn commit(mut self) -> Result<(), SnapshotError> {
         self.out
             .flush()
             .map_err(io_error("write", &self.temp_path))?;

@@ -1,7 +1,7 @@
 //! Snapshot locations: local files, or objects in an S3-compatible bucket. Both have the same
 //! interface, so that saving and pruning are implemented once.
 
-mod file;
+pub(super) mod file;
 pub mod s3;
 mod s3_error;
 
@@ -93,6 +93,21 @@ impl SnapshotLocation {
             Self::Local(file) => std::fs::remove_file(file).map_err(io_error("remove", file)),
             Self::S3(object) => object.remove().await,
         }
+    }
+
+    /// Writes a small file at this location in the way that a snapshot is written, and deletes it.
+    ///
+    /// # Errors
+    /// Fails if either step fails.
+    pub async fn probe(&self) -> Result<(), SnapshotError> {
+        let contents = Bytes::from_static(b"Kontiki checks that it can save snapshots here.\n");
+        let mut pending = self.begin_write(contents.len() as u64).await?;
+        if let Err(error) = pending.write(contents).await {
+            pending.abort().await;
+            return Err(error);
+        }
+        pending.commit().await?;
+        self.remove().await
     }
 
     /// Starts writing a snapshot of approximately `bytes` bytes.
