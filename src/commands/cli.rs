@@ -169,6 +169,10 @@ pub(crate) enum ConfigCommand {
         /// Also show the settings that the file leaves at their defaults
         #[arg(long)]
         all: bool,
+        /// Also load the files that the server's settings name and try its backup location, as
+        /// `install` does. This creates the audit log if it is missing
+        #[arg(long)]
+        files: bool,
     },
 }
 

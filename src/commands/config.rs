@@ -1,6 +1,7 @@
 //! `kontiki config check`: validates a configuration file and explains its settings.
 
 use anyhow::{Context as _, Result, ensure};
+use kontiki_cluster::config::check::check_server_files;
 use kontiki_cluster::config::file::{ConfigFile, SECTIONS, Settings};
 
 use super::cli::{Command, ConfigCommand};
@@ -8,8 +9,12 @@ use super::run_or_install::RunOrInstall;
 use super::{parse, settings};
 
 /// Runs the command. The output is itself a valid configuration file.
-pub(crate) fn run(command: &ConfigCommand) -> Result<()> {
-    let ConfigCommand::Check { file: path, all } = command;
+pub(crate) async fn run(command: &ConfigCommand) -> Result<()> {
+    let ConfigCommand::Check {
+        file: path,
+        all,
+        files,
+    } = command;
     let file = ConfigFile::read(path)?;
     let mut lines = Vec::new();
     for section in SECTIONS {
@@ -32,8 +37,13 @@ pub(crate) fn run(command: &ConfigCommand) -> Result<()> {
         if let Command::Server(RunOrInstall::Run(args)) =
             parse::from_settings(section, &completed, &file.path)?
         {
-            kontiki_cluster::server::validate_args(&args)
-                .with_context(|| format!("{}: {section}", path.display()))?;
+            let location = || format!("{}: {section}", path.display());
+            kontiki_cluster::server::validate_args(&args).with_context(location)?;
+            if *files {
+                check_server_files(&args, &file.path)
+                    .await
+                    .with_context(location)?;
+            }
         }
         lines.push(format!("{section}:"));
         lines.extend(explain_section(section, settings, *all)?);
@@ -43,8 +53,13 @@ pub(crate) fn run(command: &ConfigCommand) -> Result<()> {
         "{} has no settings: add them under `server:` or `agent:`",
         path.display()
     );
+    let scope = if *files {
+        "So are the files that the server's settings name"
+    } else {
+        "The files that it refers to were not checked: add --files"
+    };
     println!(
-        "# {} is valid. The files that it refers to were not checked.\n{}",
+        "# {} is valid. {scope}.\n{}",
         path.display(),
         lines.join("\n")
     );

@@ -32,7 +32,7 @@ pub(crate) async fn run(command: Command, otlp_endpoint: Option<&str>) -> Result
         Command::Ca(command) => command.run().await?,
         Command::Upgrade(command) => command.run().await?,
         Command::Manifest(manifest) => print!("{}", manifest.text()),
-        Command::Config(command) => config::run(&command)?,
+        Command::Config(command) => config::run(&command).await?,
         Command::Store(store_args) => match store_args.command {
             Some(StoreCommand::Verify(args)) => return Ok(u8::from(!store::verify::run(&args)?)),
             None => store::run(&store_args.serve).await?,

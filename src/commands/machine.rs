@@ -17,8 +17,8 @@ pub(crate) enum MachineCommand {
     List(KubeArgs),
     /// Remove a server, node or login from the cluster
     ///
-    /// A removed server stops. A removed node's Node object is deleted. The certificate of a node
-    /// or login is no longer renewed, but stays valid until it expires.
+    /// A removed server stops. A removed node's Node object is deleted. Its certificates are
+    /// refused from now on, and its open connections are closed.
     Remove {
         /// Name of the machine or login, as shown by `kontiki machine list`
         name: String,
@@ -27,7 +27,7 @@ pub(crate) enum MachineCommand {
     },
 }
 
-fn machine_row(machine: pb::Machine) -> [String; 5] {
+fn machine_row(machine: pb::Machine) -> [String; 6] {
     let state = match &machine.member {
         None => format!("certificate expires {}", format_time(machine.expires)),
         Some(member) if !member.answers => "unreachable".into(),
@@ -41,6 +41,7 @@ fn machine_row(machine: pb::Machine) -> [String; 5] {
         machine.address,
         machine.member.unwrap_or_default().version,
         state,
+        machine.groups.join(","),
     ]
 }
 
@@ -51,7 +52,7 @@ impl MachineCommand {
                 print!(
                     "{}",
                     format_table(
-                        ["NAME", "ROLE", "ADDRESS", "VERSION", "STATE"],
+                        ["NAME", "ROLE", "ADDRESS", "VERSION", "STATE", "GROUPS"],
                         list_machines(&kube)
                             .await?
                             .machines
@@ -78,10 +79,13 @@ async fn remove_machine(name: &str, kube: &KubeArgs) -> Result<()> {
                 "removed {} {name}. Wipe its disk, which still holds the cluster's CA keys",
                 removed.role
             ),
+            None if Role::from_name(&removed.role) == Some(Role::User) => {
+                println!("removed user {name}, and revoked its key and its token")
+            }
             None => println!(
-                "removed {} {name}. Its certificate stays valid until {}",
-                removed.role,
-                format_time(removed.expires)
+                "removed {} {name}, and revoked its key. If its join token has not expired, \
+                 revoke that with `kontiki token revoke`",
+                removed.role
             ),
         }
         if Role::from_name(&removed.role) == Some(Role::Agent)

@@ -187,6 +187,25 @@ mod tests {
     }
 
     #[test]
+    fn backup_settings_follow_defaults_home_directory_and_switch() {
+        let backups = |yaml: &str| {
+            let cli = parse_server(&format!("  name: a\n{yaml}"), &[]).unwrap();
+            let Command::Server(RunOrInstall::Run(args)) = cli.command else {
+                panic!("expected the server command")
+            };
+            args.backups()
+        };
+        let default = backups("  backup-to:").unwrap();
+        assert!(default.is_default && default.location.ends_with("d/backups"));
+        assert_eq!(
+            backups("  backup-to: ~/backups").unwrap().location,
+            std::env::home_dir().unwrap().join("backups")
+        );
+        assert_eq!(backups("  backups: no\n  backup-to: b"), None);
+        assert_eq!(backups("  witness: yes"), None);
+    }
+
+    #[test]
     fn invalid_settings_are_reported_with_the_file_name() {
         let cases = [
             ("  listen_api: x", "did you mean listen-api?"),

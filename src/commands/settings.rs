@@ -46,16 +46,28 @@ pub(crate) fn find_flag<'a>(command: &'a Command, name: &Value) -> Result<(&'a s
         })
 }
 
-/// Resolves the value of a path flag against `dir`, so that it does not depend on the working
-/// directory. Returns other values, `-` and URLs unchanged.
+/// Resolves the value of a path flag against `dir` or, after `~`, the home directory, so that it
+/// does not depend on the working directory.
+/// Returns other values, `-` and URLs unchanged.
 fn resolve_path(flag: &Arg, value: &str, dir: &Path) -> String {
     let is_path = flag.get_value_hint() == ValueHint::AnyPath
         && !["", "-"].contains(&value)
         && !value.contains("://");
     if is_path {
-        dir.join(value).display().to_string()
+        dir.join(kontiki_proto::settings_file::expand_home(value))
+            .display()
+            .to_string()
     } else {
         value.to_owned()
+    }
+}
+
+/// Reads a boolean, also in the forms of YAML 1.1, which Kubernetes' own files use.
+fn as_bool(value: &Value) -> Option<bool> {
+    match value.as_str().map(str::to_ascii_lowercase).as_deref() {
+        Some("true" | "yes" | "on") => Some(true),
+        Some("false" | "no" | "off") => Some(false),
+        _ => value.as_bool(),
     }
 }
 
@@ -67,10 +79,13 @@ pub(crate) fn setting_to_args(
     dir: &Path,
 ) -> Result<Vec<String>> {
     if !flag.get_action().takes_values() {
-        let enabled = value
-            .as_bool()
-            .with_context(|| format!("{name} must be true or false"))?;
+        let enabled = as_bool(value).with_context(|| format!("{name} must be true or false"))?;
         return Ok(enabled.then(|| format!("--{name}")).into_iter().collect());
+    }
+    if flag.get_value_parser().type_id() == std::any::TypeId::of::<bool>()
+        && let Some(enabled) = as_bool(value)
+    {
+        return Ok(vec![format!("--{name}={enabled}")]);
     }
     let to_arg = |value: &Value| match value {
         Value::String(text) => Ok(format!("--{name}={}", resolve_path(flag, text, dir))),

@@ -136,6 +136,18 @@ fn print_report(report: &StatusReport, pids: &BTreeMap<String, String>) {
         report.members.iter().filter_map(memory_row),
         &BTreeMap::new(),
     );
+    let backups: Vec<_> = report
+        .members
+        .iter()
+        .filter_map(|member| backup_row(member, report.now))
+        .collect();
+    if !backups.is_empty() {
+        print_table(
+            "BACKUP NEWEST LOCATION LAST-FAILURE",
+            backups.into_iter(),
+            &BTreeMap::new(),
+        );
+    }
     print_table(
         "NODE READY ADDRESS CPU MEMORY VERSION",
         report.nodes.iter().map(node_row),
@@ -188,6 +200,24 @@ fn memory_row(member: &Member) -> Option<Vec<String>> {
         .chain(usage)
         .map(|bytes| format!("{}Mi", bytes >> 20));
     Some(std::iter::once(member.name.clone()).chain(cells).collect())
+}
+
+fn backup_row(member: &Member, now: i64) -> Option<Vec<String>> {
+    let backup = member.vitals.as_ref()?.backup.as_ref()?;
+    let age = |time| report::format_age(time, now);
+    let failure = |time| {
+        format!(
+            "{}: {}",
+            age(time),
+            backup.last_error.replace(char::is_control, " ")
+        )
+    };
+    Some(vec![
+        member.name.clone(),
+        backup.newest.map_or("none".into(), age),
+        backup.location.clone(),
+        backup.last_failure.map_or("none".into(), failure),
+    ])
 }
 
 fn node_row(node: &Node) -> Vec<String> {

@@ -1,6 +1,6 @@
 //! `kontiki token`: creates and revokes join tokens.
 
-use anyhow::Result;
+use anyhow::{Result, ensure};
 use clap::Subcommand;
 use kontiki_cluster::client::machines::connect;
 use kontiki_cluster::client::rest::KubeArgs;
@@ -19,6 +19,12 @@ pub(crate) enum TokenCommand {
         /// Time until the token expires
         #[arg(long, value_name = "INTERVAL", default_value = "1d", value_parser = parse_lifetime)]
         ttl: i64,
+        /// User name that a token of the role user grants
+        #[arg(long, required_if_eq("role", "user"))]
+        name: Option<String>,
+        /// Comma-separated groups that a token of the role user grants
+        #[arg(long, value_name = "LIST", value_delimiter = ',', requires = "name")]
+        group: Vec<String>,
         #[command(flatten)]
         kube: KubeArgs,
     },
@@ -34,12 +40,24 @@ pub(crate) enum TokenCommand {
 impl TokenCommand {
     pub(crate) async fn run(self) -> Result<()> {
         match self {
-            Self::Create { role, ttl, kube } => {
+            Self::Create {
+                role,
+                ttl,
+                name,
+                group,
+                kube,
+            } => {
+                // A server of an earlier version would ignore the name, and grant the whole role.
+                ensure!(
+                    name.is_none() || role == Role::User,
+                    "a token of the role {role} has no --name or --group: use the role user"
+                );
                 let (mut client, servers) = connect(&kube).await?;
                 let request = &pb::CreateTokenRequest {
                     role: role.to_string(),
                     seconds: ttl,
-                    ..Default::default()
+                    user: name.unwrap_or_default(),
+                    groups: group,
                 };
                 let token: JoinToken = client
                     .call(async |mut server| server.create_token(request.clone()).await)

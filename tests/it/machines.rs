@@ -5,12 +5,12 @@ use kontiki_tests::Output;
 use kontiki_tests::machine::Machine;
 use kontiki_tests::run::have;
 
-const SERVER_PKI: &str = "var/lib/kontiki/server/pki";
+pub(crate) const SERVER_PKI: &str = "var/lib/kontiki/server/pki";
 const AGENT_PKI: &str = "var/lib/kontiki/agent/pki";
 
 /// Extracts the printed commands that join a server, join an agent, and log in a user. The agent
 /// command gets `--simulate-pods`.
-fn join_commands(printed: &str) -> [String; 3] {
+pub(crate) fn join_commands(printed: &str) -> [String; 3] {
     let line = |prefix| {
         printed
             .lines()
@@ -27,7 +27,7 @@ fn join_commands(printed: &str) -> [String; 3] {
 }
 
 #[track_caller]
-fn assert_fails_with(output: Output, expected: &str) {
+pub(crate) fn assert_fails_with(output: Output, expected: &str) {
     assert!(
         !output.success && output.stderr.contains(expected),
         "expected a failure with {expected:?}: {output:?}"
@@ -36,7 +36,7 @@ fn assert_fails_with(output: Output, expected: &str) {
 
 /// Checks that the controllers, the scheduler and the nodes work, and that a server can reach a
 /// node's kubelet port.
-fn check_deployment(machine: &Machine, name: &str) {
+pub(crate) fn check_deployment(machine: &Machine, name: &str) {
     machine.wait_for_output(
         &format!("kubectl create deployment {name} --image=web --replicas=2"),
         "already exists",

@@ -23,6 +23,7 @@ mod metrics_reference;
 mod nodes;
 #[path = "../src/ports.rs"]
 mod ports;
+mod recovery;
 mod services;
 mod sessions;
 mod status;

@@ -11,7 +11,7 @@ use kontiki_tests::cluster::kontiki_binary;
 use kontiki_tests::run::have;
 use kontiki_tests::{Cluster, run};
 
-const ALERTS: &str = include_str!("../../agents/cluster/src/status/alerts.yaml");
+pub(crate) const ALERTS: &str = include_str!("../../agents/cluster/src/status/alerts.yaml");
 const DASHBOARD: &str = include_str!("../../agents/cluster/src/status/dashboard.json");
 
 fn check_alert_and_dashboard_metrics_exist(cluster: &Cluster) {
@@ -37,6 +37,8 @@ fn check_alert_and_dashboard_metrics_exist(cluster: &Cluster) {
     for (_, [name, job]) in series
         .captures_iter(&files)
         .map(|captures| captures.extract())
+        // These servers take no backups. `recovery.rs` checks those metrics.
+        .filter(|(_, [name, _])| !name.starts_with("kontiki_backup_"))
     {
         let text = if job == "kontiki" {
             &api_metrics

@@ -15,9 +15,9 @@ const COMMAND_TIMEOUT: Duration = Duration::from_secs(150);
 /// Like systemd's, this `restart` returns only after the old process has exited. Otherwise that
 /// process could answer the readiness check.
 const FAKE_SYSTEMCTL: &str = r#"#!/bin/sh
-[ "$2" = restart ] || exit 0
-: > "$HOME/restart"
-while [ -e "$HOME/restart" ]; do /bin/sleep 0.02; done
+[ "$2" = restart ] || [ "$2" = stop ] || exit 0
+: > "$HOME/$2"
+while [ -e "$HOME/$2" ]; do /bin/sleep 0.02; done
 "#;
 
 /// A machine that runs at most one service.
@@ -120,6 +120,10 @@ impl Machine {
                 self.start();
                 fs::remove_file(self.file("restart")).expect("the restart request can be removed");
             }
+            if Path::new(&self.file("stop")).exists() {
+                self.kill();
+                fs::remove_file(self.file("stop")).expect("the stop request can be removed");
+            }
             if finished {
                 return installer
                     .join()
@@ -158,6 +162,12 @@ impl Machine {
                 .spawn()
                 .expect("the unit's command starts"),
         );
+    }
+
+    /// Returns whether the service's process is running.
+    pub fn is_running(&mut self) -> bool {
+        let service = self.service.as_mut();
+        service.is_some_and(|service| matches!(service.try_wait(), Ok(None)))
     }
 
     /// Sends SIGTERM to the service without waiting for it to exit.

@@ -5,7 +5,6 @@
 //! only on the Raft leader. There is no separate leader election: the store reports the term in
 //! which this member leads.
 
-use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -16,7 +15,7 @@ use kontiki_agents::session::{self, Caller as SessionCaller, Liveness, SessionCo
 use kontiki_agents::{Caches, Controllers, ControllersConfig};
 use kontiki_apiserver::{
     ApiConfig, ApiHandle, ApiServer, Caller, CheckFailure, ClientIdentity, ExtraCheck,
-    ExtraMetrics, SecurityConfig, ServiceCidr, StaticToken, TlsConfig,
+    ExtraMetrics, SecurityConfig, ServiceCidr, TlsConfig,
 };
 use kontiki_base::Term;
 use kontiki_base::env::Env;
@@ -27,6 +26,8 @@ use kontiki_store::raft::RaftStatus;
 use kontiki_store::server::StoreHandle;
 use tokio::sync::watch;
 
+use crate::backup::server::ServerBackups;
+use crate::config::check::load_static_tokens;
 use crate::config::server::ServerArgs;
 use crate::config::tls::TlsArgs;
 use crate::host::files::read_file;
@@ -66,8 +67,18 @@ pub async fn run(mut args: ServerArgs) -> Result<()> {
         .for_each(|installed| installed.configure_store_tls(&mut store_config));
     let security = args.security.load(&args.tls.ca, &store_config).await?;
     let store_cas = crate::config::security::store_cas(&store_config);
+    let backups = args
+        .backups()
+        .map(ServerBackups::new)
+        .transpose()?
+        .map(Arc::new);
     let (_store_runtime, store) = StoreRuntime::start(store_config).await?;
-    crate::status::register_vitals_source(store.service(), &args.tls.cert, memory.clone());
+    crate::status::register_vitals_source(
+        store.service(),
+        &args.tls.cert,
+        memory.clone(),
+        backups.clone(),
+    );
     let format_ready = tokio::select! {
         format_ready =
             data_format::wait_for_format(store.service(), args.security.required_format()) => {
@@ -80,7 +91,7 @@ pub async fn run(mut args: ServerArgs) -> Result<()> {
         store.shutdown().await;
         return format_ready.map(drop);
     }
-    let lifecycle = ServerLifecycle::new(&args, installed, &store, store_cas)?;
+    let lifecycle = ServerLifecycle::new(&args, installed, &store, store_cas, backups)?;
     if args.machine.witness {
         witness::run(lifecycle, store).await
     } else {
@@ -115,9 +126,13 @@ async fn serve(
     let metrics = Arc::new(Metrics::default());
     let write_controller_metrics = metrics.text_encoder();
     let memory_manager = memory.clone();
+    let backups = lifecycle.backups.clone();
     let extra_metrics: ExtraMetrics = Arc::new(move |text: &mut String| {
         write_controller_metrics(text);
         memory_manager.write_metrics(text);
+        backups
+            .iter()
+            .for_each(|backups| backups.write_metrics(text));
         kontiki_store::metrics::process::write_metrics(text);
     });
     let caches = Caches::new(&client, env.clone(), metrics, settings)?;
@@ -246,14 +261,6 @@ fn informers_check(caches: Arc<Caches>, args: &ServerArgs, client: ClientConfig)
         caches.check_ready().map_err(explain).map_err(CheckFailure)
     };
     ("informers", Arc::new(check))
-}
-
-/// Reads the file of `--token-auth-file`.
-fn load_static_tokens(path: &Path) -> Result<Vec<StaticToken>> {
-    let text = String::from_utf8(read_file(path)?)
-        .with_context(|| format!("{} is not valid UTF-8", path.display()))?;
-    StaticToken::parse_file(&text)
-        .with_context(|| format!("{} is not a valid token file", path.display()))
 }
 
 fn api_config(

@@ -205,7 +205,7 @@ fn tls_config(lookup: EnvLookup<'_>) -> Result<ClientTlsConfig> {
         let Some(path) = otlp_env_var(suffix, lookup) else {
             return Ok(None);
         };
-        std::fs::read(&path)
+        kontiki_proto::settings_file::read_pem(&path)
             .map(Some)
             .with_context(|| format!("OTEL_EXPORTER_OTLP_{suffix}: cannot read {path}"))
     };

@@ -4,6 +4,8 @@
 //! - `progress`: the progress bar.
 //! - `save`: saves one snapshot.
 //! - `schedule`: saves snapshots periodically, and deletes old ones.
+//! - `target`: a server's backup settings, and the check of their location.
+//! - `server`: a server's scheduled backups, and their state.
 //! - `restore`: restores a snapshot into a data directory.
 
 pub mod progress;
@@ -11,3 +13,5 @@ pub mod restore;
 pub mod s3;
 pub mod save;
 pub mod schedule;
+pub(crate) mod server;
+pub mod target;

@@ -1,5 +1,6 @@
 //! The flags for S3-compatible buckets, and the snapshot locations that they resolve.
 
+use std::collections::BTreeMap;
 use std::path::Path;
 
 use clap::Args;
@@ -27,11 +28,21 @@ impl S3Args {
     /// Resolves a file, a directory or an `s3://` URL, using these flags and the `AWS_*`
     /// environment variables.
     pub fn location(&self, name: &Path) -> Result<SnapshotLocation, SnapshotError> {
+        self.location_with(name, BTreeMap::new())
+    }
+
+    /// Like [`Self::location`], with `overrides` in place of environment variables.
+    pub(super) fn location_with(
+        &self,
+        name: &Path,
+        overrides: BTreeMap<String, String>,
+    ) -> Result<SnapshotLocation, SnapshotError> {
         // Skip variables that are not UTF-8, which could not be sent to S3.
         let env_vars = std::env::vars_os().filter_map(|(name, value)| {
             Some((name.into_string().ok()?, value.into_string().ok()?))
         });
-        let env_vars = env_vars
+        let env_vars = BTreeMap::from_iter(env_vars.chain(overrides))
+            .into_iter()
             .filter(|(name, _)| name.starts_with("AWS_"))
             .collect();
         SnapshotLocation::new(

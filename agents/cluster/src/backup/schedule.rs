@@ -4,7 +4,6 @@ use std::time::Duration;
 
 use anyhow::{Context as _, Result};
 use kontiki_base::env::{Env, MonoTime, WallMs};
-use kontiki_proto::env::SystemEnv;
 use kontiki_store::snapshot::SnapshotError;
 use kontiki_store::snapshot::fetch::{RemoteStore, StopSignal};
 use kontiki_store::snapshot::location::SnapshotLocation;
@@ -13,11 +12,9 @@ use super::save::save_once;
 
 const PREFIX: &str = "snapshot-";
 const SUFFIX: &str = ".db";
+const TIMESTAMP_FORMAT: &str = "%Y%m%dT%H%M%SZ";
 /// The timestamp between the prefix and the suffix. `0` stands for any digit.
 const TIMESTAMP_PATTERN: &str = "00000000T000000Z";
-
-/// How often a server checks whether a backup is due.
-const BACKUP_CHECK_INTERVAL: Duration = Duration::from_secs(60);
 
 /// Runs `snapshot save --every`: saves a snapshot immediately and then at every interval, until
 /// `stop` completes.
@@ -58,50 +55,9 @@ pub async fn run(
     }
 }
 
-/// Runs a server's `--backup-to` backups forever.
-///
-/// The existing snapshots determine when the next one is due. Restarts therefore do not push out
-/// older snapshots, and several servers can share a bucket.
-pub(crate) async fn run_server_backups(
-    remote: impl Fn() -> Result<RemoteStore>,
-    dir: &SnapshotLocation,
-    interval: Duration,
-    keep: u32,
-) {
-    let env = SystemEnv::new();
-    let attempt = async || {
-        dir.create_dir()?;
-        let names = dir.list(is_snapshot_name).await?;
-        let now = env.now_wall();
-        if is_due(&names, now, interval)? {
-            let name = snapshot_name(now)?;
-            let summary = save_once(
-                &remote()?,
-                &dir.join(&name),
-                &env,
-                std::pin::pin!(std::future::pending()),
-            )
-            .await?;
-            tracing::info!("{summary}");
-            prune(dir, &name, keep as usize).await?;
-        }
-        anyhow::Ok(())
-    };
-    loop {
-        if let Err(error) = attempt().await {
-            tracing::error!("the backup to {dir} failed: {error:#}");
-        }
-        env.sleep(kontiki_client::api::jittered(
-            BACKUP_CHECK_INTERVAL.min(interval / 4),
-            env.random_u64(),
-        ))
-        .await;
-    }
-}
-
 /// Returns whether no snapshot is within one interval of `now`. One from further in the future was
 /// saved with a wrong clock, and is ignored.
-fn is_due(names: &[String], now: WallMs, interval: Duration) -> Result<bool> {
+pub(super) fn is_due(names: &[String], now: WallMs, interval: Duration) -> Result<bool> {
     let interval = i64::try_from(interval.as_millis())
         .unwrap_or(i64::MAX)
         .min(now.0);
@@ -117,16 +73,23 @@ fn next_due(last: MonoTime, interval: Duration, now: MonoTime) -> MonoTime {
 }
 
 /// Returns the file name for a snapshot taken at `now`. The names sort by time.
-fn snapshot_name(now: WallMs) -> Result<String> {
+pub(super) fn snapshot_name(now: WallMs) -> Result<String> {
     let time = jiff::Timestamp::from_millisecond(now.0).context("the clock is out of range")?;
     Ok(format!(
         "{PREFIX}{}{SUFFIX}",
-        time.strftime("%Y%m%dT%H%M%SZ")
+        time.strftime(TIMESTAMP_FORMAT)
     ))
 }
 
+/// Returns the time in a snapshot's name, in seconds since the epoch.
+pub(super) fn snapshot_time(name: &str) -> Option<i64> {
+    let text = name.strip_prefix(PREFIX)?.strip_suffix(SUFFIX)?;
+    let time = jiff::civil::DateTime::strptime(TIMESTAMP_FORMAT, text).ok()?;
+    Some(jiff::tz::Offset::UTC.to_timestamp(time).ok()?.as_second())
+}
+
 /// Returns whether `name` has the form that [`snapshot_name`] produces.
-fn is_snapshot_name(name: &str) -> bool {
+pub(super) fn is_snapshot_name(name: &str) -> bool {
     let time = name
         .strip_prefix(PREFIX)
         .and_then(|rest| rest.strip_suffix(SUFFIX));
@@ -148,7 +111,7 @@ fn is_snapshot_name(name: &str) -> bool {
 
 /// Deletes all but the `keep` newest snapshots in `dir`, and never any other file. `newest` is
 /// always kept regardless of its timestamp, because the clock may have been set back.
-async fn prune(dir: &SnapshotLocation, newest: &str, keep: usize) -> Result<()> {
+pub(super) async fn prune(dir: &SnapshotLocation, newest: &str, keep: usize) -> Result<()> {
     let mut names = dir.list(is_snapshot_name).await?;
     names.retain(|name| name != newest);
     names.truncate((names.len() + 1).saturating_sub(keep));

@@ -7,6 +7,7 @@
 use std::net::IpAddr;
 use std::path::PathBuf;
 use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use anyhow::{Context as _, Result};
@@ -115,18 +116,31 @@ impl CertManager {
         token: Option<&JoinToken>,
     ) -> Result<()> {
         let files = LeafCert::API.files(&self.dir);
-        let request = &CertifyRequest {
-            role: self.role.to_string(),
-            request: SigningRequest::encode(
-                &self.name,
-                self.address,
-                &load_or_generate_key(&files.key)?,
-            )?,
-            token: token.map(JoinToken::to_string).unwrap_or_default(),
+        let is_key_revoked = AtomicBool::new(false);
+        let certify = async |client: &mut FailoverClient| {
+            let key = load_or_generate_key(&files.key)?;
+            let request = &CertifyRequest {
+                role: self.role.to_string(),
+                request: SigningRequest::encode(&self.name, self.address, &key)?,
+                token: token.map(JoinToken::to_string).unwrap_or_default(),
+            };
+            client
+                .call(async |mut server| {
+                    server.certify(request.clone()).await.inspect_err(|status| {
+                        let is_revoked = status.code() == tonic::Code::FailedPrecondition;
+                        is_key_revoked.store(is_revoked, Ordering::Relaxed);
+                    })
+                })
+                .await
         };
-        let signed = client
-            .call(async |mut server| server.certify(request.clone()).await)
-            .await?;
+        let signed = match certify(client).await {
+            // The token is valid, so this machine was removed and now joins again.
+            Err(_) if is_key_revoked.load(Ordering::Relaxed) => {
+                LeafCert::API.discard_key(&self.dir)?;
+                certify(client).await?
+            }
+            signed => signed?,
+        };
         // Write the CA bundle last. If that fails, the old bundle makes the next refresh request a
         // certificate again.
         write_private(&files.cert, &signed.certificate)?;

@@ -12,6 +12,7 @@ use base64::engine::general_purpose::STANDARD;
 use kontiki_apiserver::RemoteSettings;
 use kontiki_proto::client::ClientTls;
 use kontiki_proto::dial::{DialOptions, Proxy};
+use kontiki_proto::settings_file::{self, expand_home};
 use rustls::pki_types::ServerName;
 use serde_json::{Value, json};
 
@@ -31,6 +32,7 @@ const UNSUPPORTED_FIELDS: [&str; 4] = [
 pub(crate) fn default_kubeconfig_paths() -> Vec<PathBuf> {
     if let Some(list) = std::env::var_os("KUBECONFIG").filter(|list| !list.is_empty()) {
         return std::env::split_paths(&list)
+            .map(expand_home)
             .filter(|path| path.exists())
             .collect();
     }
@@ -76,9 +78,10 @@ impl Kubeconfig {
              with `kontiki up`"
         );
         let read = |path: &PathBuf| {
-            let text = std::fs::read_to_string(path)
+            let path = expand_home(path);
+            let text = settings_file::read(&path)
                 .with_context(|| format!("cannot read the kubeconfig {}", path.display()))?;
-            let config = yaml_serde::from_str(text.trim_start_matches('\u{feff}'));
+            let config = settings_file::parse_yaml(&text).map(Option::unwrap_or_default);
             Ok((
                 path.with_file_name(""),
                 config.with_context(|| format!("{} is not a valid kubeconfig", path.display()))?,
@@ -234,7 +237,7 @@ impl<'a> Entry<'a> {
 
     fn read_file_field(&self, field: &str) -> Result<Option<Vec<u8>>> {
         let read = |path: PathBuf| {
-            std::fs::read(&path).with_context(|| {
+            settings_file::read_pem(&path).with_context(|| {
                 format!(
                     "cannot read {}, the {field} of {:?}",
                     path.display(),
@@ -243,7 +246,7 @@ impl<'a> Entry<'a> {
             })
         };
         self.str_field(field)
-            .map(|path| read(self.dir.join(path)))
+            .map(|path| read(self.dir.join(expand_home(path))))
             .transpose()
     }
 
@@ -302,7 +305,7 @@ fn run_exec_plugin(exec: &Value, dir: &Path) -> Result<Value> {
         "spec": { "interactive": false },
     });
     let output = Command::new(if command.contains('/') {
-        dir.join(command)
+        dir.join(expand_home(command))
     } else {
         command.into()
     })
@@ -346,6 +349,28 @@ users:
 - {name: b, user: {exec: {command: echo, args: ['{"status": {"token": "made"}}']}}}
 - {name: c, user: {token: t, as: somebody}}
 "#;
+
+    #[test]
+    fn utf16_kubeconfig_and_token_file_are_read() {
+        let dir = tempfile::tempdir().unwrap();
+        let users = "contexts: [{name: a, context: {cluster: k, user: a}}]\r\n\
+                     users: [{name: a, user: {tokenFile: token}}]\r\n---\r\n";
+        let config = [CLUSTERS, users].concat();
+        for (name, text) in [
+            ("config", &*config),
+            ("token", "\u{feff}t\r\n"),
+            ("ca.pem", "\u{feff}CA"),
+        ] {
+            let bytes: Vec<u8> = text.encode_utf16().flat_map(u16::to_le_bytes).collect();
+            std::fs::write(dir.path().join(name), bytes).unwrap();
+        }
+        let context = Kubeconfig::read(&[dir.path().join("config")])
+            .unwrap()
+            .context(None)
+            .unwrap();
+        assert_eq!(context.token.as_deref(), Some("t"));
+        assert_eq!(context.tls.ca_pem, b"CA");
+    }
 
     #[test]
     fn merged_files_resolve_contexts_with_all_servers() {

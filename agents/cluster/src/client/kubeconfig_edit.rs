@@ -1,14 +1,14 @@
 //! Edits one kubeconfig file as JSON, so that entries and fields that others wrote are preserved.
 
-use std::fs;
 use std::path::Path;
 
 use anyhow::{Context as _, Result, ensure};
+use kontiki_proto::settings_file;
 use serde_json::{Value, json};
 
 /// Parses a kubeconfig. Returns null if the file does not exist.
 pub fn read(path: &Path) -> Result<Value> {
-    let text = match fs::read_to_string(path) {
+    let text = match settings_file::read(path) {
         Err(error) if error.kind() == std::io::ErrorKind::NotFound => String::new(),
         read => read.with_context(|| format!("cannot read {}", path.display()))?,
     };
@@ -18,8 +18,9 @@ pub fn read(path: &Path) -> Result<Value> {
             path.display()
         )
     };
-    let config: Value =
-        yaml_serde::from_str(text.trim_start_matches('\u{feff}')).with_context(invalid)?;
+    let config: Value = settings_file::parse_yaml(&text)
+        .with_context(invalid)?
+        .unwrap_or_default();
     let lists = ["clusters", "contexts", "users"].map(|list| &config[list]);
     ensure!(
         (config.is_null() || config.is_object())

@@ -5,7 +5,7 @@ use std::path::{Path, PathBuf};
 use anyhow::{Context as _, Result, bail};
 use yaml_serde::{Mapping, Value};
 
-use crate::host::files::write_private;
+use crate::host::files::{read_text, write_private};
 
 /// The commands that have a section.
 pub const SECTIONS: [&str; 2] = ["server", "agent"];
@@ -27,8 +27,12 @@ pub struct ConfigFile {
 }
 
 fn parse_sections(text: &str) -> Result<Mapping> {
-    let sections: Option<Mapping> = yaml_serde::from_str(text.trim_start_matches('\u{feff}'))?;
-    for (name, section) in sections.iter().flatten() {
+    let mut sections: Mapping = kontiki_proto::settings_file::parse_yaml(text)?.unwrap_or_default();
+    for (name, section) in &mut sections {
+        // A setting without a value, such as a list whose items are commented out, is not set.
+        if let Some(settings) = section.as_mapping_mut() {
+            settings.retain(|_, value| !value.is_null());
+        }
         let name = name.as_str().unwrap_or_default();
         if !SECTIONS.contains(&name) || !(section.is_mapping() || section.is_null()) {
             bail!(
@@ -36,13 +40,13 @@ fn parse_sections(text: &str) -> Result<Mapping> {
             );
         }
     }
-    Ok(sections.unwrap_or_default())
+    Ok(sections)
 }
 
 impl ConfigFile {
     pub fn read(path: &Path) -> Result<Self> {
-        let text = std::fs::read_to_string(path)
-            .with_context(|| format!("cannot read {}", path.display()))?;
+        let path = &kontiki_proto::settings_file::expand_home(path);
+        let text = read_text(path)?;
         Ok(Self {
             path: std::path::absolute(path)?,
             sections: parse_sections(&text).with_context(|| path.display().to_string())?,
@@ -108,6 +112,30 @@ impl ConfigFile {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn file_from_powershell_with_empty_values_is_read_and_extended() {
+        let dir = tempfile::tempdir().unwrap();
+        let path = dir.path().join("config.yaml");
+        let text = "\u{feff}---\r\nserver:\r\n  name: a\r\n  tls-san:\r\n  # - b\r\n---\r\n";
+        std::fs::write(
+            &path,
+            Vec::from_iter(text.encode_utf16().flat_map(u16::to_le_bytes)),
+        )
+        .unwrap();
+        let settings = Settings::from_iter([("name".into(), "a".into())]);
+
+        ConfigFile::read(&path)
+            .unwrap()
+            .write("agent", &settings)
+            .unwrap();
+
+        let file = ConfigFile::read(&path).unwrap();
+        assert_eq!(
+            SECTIONS.map(|name| file.section(name)),
+            [Some(&settings); 2]
+        );
+    }
 
     #[test]
     fn write_preserves_user_comments() {

@@ -1,13 +1,18 @@
 //! Flags of `kontiki server` for installed clusters, graceful shutdown and scheduled backups.
 
 use std::net::IpAddr;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use anyhow::anyhow;
 use clap::Args;
 
 use kontiki_machinery::duration_flags::parse_interval;
+
+use crate::backup::target::BackupSettings;
+
+/// The default directory for backups, in the data directory.
+const BACKUP_DIR: &str = "backups";
 
 /// Flags of `kontiki server`.
 #[derive(Debug, Args)]
@@ -37,30 +42,47 @@ pub struct MachineArgs {
     #[arg(long, value_name = "SECONDS")]
     pub(crate) shutdown_delay: Option<u16>,
 
-    /// Save snapshots periodically to this directory or to s3://BUCKET/PREFIX. S3 access is
-    /// configured with the AWS_* environment variables
+    /// Save snapshots periodically [default: true for an installed server that is not a witness,
+    /// and with --backup-to]
+    #[arg(long, value_name = "BOOL")]
+    pub(crate) backups: Option<bool>,
+
+    /// Directory or s3://BUCKET/PREFIX for the snapshots. S3 access is configured with the AWS_*
+    /// environment variables [default: `backups` in the data directory]
     #[arg(long, value_name = "DIR")]
     pub(crate) backup_to: Option<PathBuf>,
 
-    /// Save a snapshot when the newest one in --backup-to is older than this
-    #[arg(
-        long,
-        value_name = "INTERVAL",
-        default_value = "1h",
-        value_parser = parse_interval,
-        requires = "backup_to"
-    )]
-    pub(crate) backup_every: Duration,
+    /// Save a snapshot when the newest one in --backup-to is older than this [default: 1h]
+    #[arg(long, value_name = "INTERVAL", value_parser = parse_interval)]
+    pub(crate) backup_every: Option<Duration>,
 
-    /// Number of snapshots to keep in --backup-to. Older ones are deleted
-    #[arg(
-        long,
-        value_name = "N",
-        default_value_t = 48,
-        value_parser = clap::value_parser!(u32).range(1..),
-        requires = "backup_to"
-    )]
-    pub(crate) backup_keep: u32,
+    /// Number of snapshots to keep. Older ones are deleted [default: 48 with --backup-to, otherwise
+    /// 8]
+    #[arg(long, value_name = "N", value_parser = clap::value_parser!(u32).range(1..))]
+    pub(crate) backup_keep: Option<u32>,
+}
+
+impl MachineArgs {
+    /// Returns the settings of the scheduled backups, or `None` if they are off.
+    pub(super) fn backup_settings(
+        &self,
+        data_dir: &Path,
+        is_installed: bool,
+    ) -> Option<BackupSettings> {
+        let is_default = self.backup_to.is_none();
+        let is_on = self
+            .backups
+            .unwrap_or(!is_default || is_installed && !self.witness);
+        is_on.then(|| BackupSettings {
+            location: self
+                .backup_to
+                .clone()
+                .unwrap_or_else(|| data_dir.join(BACKUP_DIR)),
+            is_default,
+            interval: self.backup_every.unwrap_or(Duration::from_secs(3_600)),
+            keep: self.backup_keep.unwrap_or(if is_default { 8 } else { 48 }),
+        })
+    }
 }
 
 /// Maximum lifetime of a certificate or a join token.

@@ -10,8 +10,10 @@
 //! - `kubelet`: the agent's other flags that the kubelet also has; part of `node_policy`.
 //! - `tls`: the certificate flags that both have.
 //! - `file`: reads and writes `config.yaml`.
+//! - `check`: checks the files that a server's flags name.
 
 pub mod agent;
+pub mod check;
 pub mod file;
 mod kubelet;
 pub mod machine;

@@ -15,6 +15,7 @@ use kontiki_machinery::duration_flags::parse_duration;
 use kontiki_store::config::{Pem, StoreConfig};
 
 use crate::client::kubeconfig::Kubeconfig;
+use crate::host::files::read_file;
 
 const AUTHN_HEADING: &str = "Authentication";
 const CSR_HEADING: &str = "Certificate signing requests";
@@ -265,12 +266,6 @@ fn parse_required_claim(text: &str) -> Result<(String, String)> {
         .context("expected CLAIM=VALUE")
 }
 
-fn read_pem(path: &Path) -> Result<Vec<u8>> {
-    let text =
-        std::fs::read_to_string(path).with_context(|| format!("cannot read {}", path.display()))?;
-    Ok(text.trim_start_matches('\u{feff}').into())
-}
-
 fn load_webhook_config(kubeconfig: &Path) -> Result<RemoteSettings> {
     Kubeconfig::read(&[kubeconfig.to_owned()])?
         .webhook()
@@ -296,6 +291,26 @@ impl SecurityArgs {
     /// Reads and validates all files that the flags refer to. The CSR signer must be neither `ca`
     /// nor a CA that the store trusts.
     pub(crate) async fn load(&self, ca: &Path, store: &StoreConfig) -> Result<SecurityConfig> {
+        self.load_with(self.signing_settings(ca, &store_cas(store))?)
+            .await
+    }
+
+    /// Validates the files that the flags refer to, except a CSR signer in `pki_dir`, which the
+    /// installation writes itself.
+    pub(super) async fn check_files(&self, pki_dir: &Path) -> Result<()> {
+        let is_generated = self
+            .cluster_signing_cert_file
+            .as_ref()
+            .is_some_and(|cert| cert.starts_with(pki_dir));
+        let signing = if is_generated {
+            None
+        } else {
+            self.read_signer(&[])?
+        };
+        self.load_with(signing).await.map(drop)
+    }
+
+    async fn load_with(&self, signing: Option<SigningSettings>) -> Result<SecurityConfig> {
         let token_webhook = self
             .token_webhook
             .as_deref()
@@ -313,7 +328,7 @@ impl SecurityArgs {
             oidc: self.oidc_settings()?,
             authentication: self.authentication_config.clone(),
             token_webhook,
-            signing: self.signing_settings(ca, &store_cas(store))?,
+            signing,
             flow_control: FlowControlSettings {
                 enabled: self.enable_priority_and_fairness,
                 seats,
@@ -347,7 +362,7 @@ impl SecurityArgs {
             ca_pem: self
                 .oidc_ca_file
                 .as_deref()
-                .map(read_pem)
+                .map(read_file)
                 .transpose()?
                 .unwrap_or_default(),
             username_claim: self.oidc_username_claim.clone(),
@@ -365,23 +380,28 @@ impl SecurityArgs {
         ca: &Path,
         store: &[Pem],
     ) -> Result<Option<SigningSettings>> {
+        self.read_signer(&[&[Pem::File(ca.into())], store].concat())
+    }
+
+    /// Reads the files of the CSR signer, which must be none of `forbidden_cas`.
+    fn read_signer(&self, forbidden_cas: &[Pem]) -> Result<Option<SigningSettings>> {
         let (Some(cert), Some(key)) = (
             &self.cluster_signing_cert_file,
             &self.cluster_signing_key_file,
         ) else {
             return Ok(None);
         };
-        let mut trusted = vec![read_pem(ca)?];
-        for store_ca in store {
+        let mut trusted = Vec::new();
+        for store_ca in forbidden_cas {
             trusted.push(match store_ca {
-                Pem::File(path) => read_pem(path)?,
+                Pem::File(path) => read_file(path)?,
                 Pem::Inline(text) => text.clone(),
             });
         }
         let duration = self.cluster_signing_duration;
         Ok(Some(SigningSettings {
-            cert_pem: read_pem(cert)?,
-            key_pem: read_pem(key)?,
+            cert_pem: read_file(cert)?,
+            key_pem: read_file(key)?,
             duration,
             store_ca_pem: trusted.join(&b'\n'),
         }))

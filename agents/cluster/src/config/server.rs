@@ -9,6 +9,7 @@ use super::machine::MachineArgs;
 use super::node_groups::NodeGroupArgs;
 use super::security::SecurityArgs;
 use super::tls::TlsArgs;
+use crate::backup::target::BackupSettings;
 use crate::memory::Budget;
 
 /// Whether a member that has no data creates a cluster or joins one.
@@ -135,4 +136,12 @@ pub struct ServerArgs {
         default_value = "https://kubernetes.default.svc.cluster.local"
     )]
     pub(crate) service_account_issuers: Vec<String>,
+}
+
+impl ServerArgs {
+    /// Returns the settings of the scheduled backups, or `None` if they are off.
+    pub fn backups(&self) -> Option<BackupSettings> {
+        self.machine
+            .backup_settings(&self.member.data_dir, self.tls.installed)
+    }
 }

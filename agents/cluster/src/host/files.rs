@@ -6,14 +6,16 @@ use std::os::unix::fs::{OpenOptionsExt as _, PermissionsExt as _};
 use std::path::{Path, PathBuf};
 
 use anyhow::{Context as _, Result};
+use kontiki_proto::settings_file;
 
-/// Reads a file, with its path in the error.
+/// Reads a PEM file, with its path in the error.
 pub fn read_file(path: &std::path::Path) -> Result<Vec<u8>> {
-    std::fs::read(path).with_context(|| format!("cannot read {}", path.display()))
+    settings_file::read_pem(path).with_context(|| format!("cannot read {}", path.display()))
 }
 
+/// Reads a text file in any encoding that editors use, with its path in the error.
 pub(crate) fn read_text(path: &Path) -> Result<String> {
-    std::fs::read_to_string(path).with_context(|| format!("cannot read {}", path.display()))
+    settings_file::read(path).with_context(|| format!("cannot read {}", path.display()))
 }
 
 /// Creates a directory that only its owner can access.

@@ -61,6 +61,11 @@ pub struct ServerInstallArgs {
     /// s3://BUCKET/NAME)
     #[arg(long, value_name = "FILE", conflicts_with = "join")]
     pub(crate) restore: Option<PathBuf>,
+
+    /// Make this server the only server of its cluster, with all the data that it has. Use it when
+    /// the other servers are permanently lost
+    #[arg(long, conflicts_with_all = ["join", "restore"])]
+    pub(crate) recover: bool,
 }
 
 /// Arguments of `kontiki agent install`.

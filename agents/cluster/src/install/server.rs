@@ -16,6 +16,7 @@ use super::installer::{Installer, SettingsParser, check_port};
 use crate::backup::restore::RestoreSource;
 use crate::backup::s3::S3Args;
 use crate::client::machines::FailoverClient;
+use crate::config::check::check_server_files;
 use crate::config::file::Settings;
 use crate::config::server::{InitialClusterState, ServerArgs};
 use crate::host::address;
@@ -41,12 +42,20 @@ fn server_args(installer: &Installer<ServerArgs>) -> Result<Box<ServerArgs>> {
 }
 
 pub async fn run(
-    install: ServerInstallArgs,
+    mut install: ServerInstallArgs,
     overrides: Settings,
     parser: SettingsParser<ServerArgs>,
 ) -> Result<()> {
     let mut installer = Installer::new("server", install.common, overrides, parser)?;
-    let data_dir = server_args(&installer)?.member.data_dir;
+    // Check the files first: a join changes the cluster, and a restart would fail in a loop.
+    let args = server_args(&installer)?;
+    check_server_files(&args, &installer.file.path).await?;
+    let mut recovery = None;
+    if install.recover {
+        let prepared = recovery.insert(Box::pin(super::recover::prepare(&mut installer)).await?);
+        install.restore = Some(prepared.snapshot.clone());
+    }
+    let data_dir = args.member.data_dir;
     let store = data_dir.join(STORE_DIR);
     ensure!(
         installer.token.is_none() || installer.join.is_some() || installer.is_reinstall,
@@ -203,6 +212,10 @@ async fn bootstrap(
         None => create_cluster(installer, &args, peer, restore).await?,
     }
     .write(&dir)?;
+    // The keys of an earlier member on this machine may be revoked.
+    LeafCert::ALL
+        .iter()
+        .try_for_each(|leaf| leaf.discard_key(&dir))?;
     installer.file.write("server", &installer.settings)?;
     // Remove the marker last. Until now, it stops a running service from treating the missing store
     // as a new one.

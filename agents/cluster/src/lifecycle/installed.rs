@@ -7,6 +7,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use anyhow::{Context as _, Result, ensure};
+use kontiki_proto::revocation::RevokedKeys;
 use kontiki_store::config::{PeerTls, Pem, StoreConfig, TlsOptions};
 use tokio::sync::watch;
 
@@ -41,6 +42,12 @@ pub(crate) struct InstalledServer {
     pub(crate) peer_url: String,
     client_url: String,
     sans: Vec<String>,
+    /// The IDs of this server's keys.
+    pub(super) key_ids: Vec<String>,
+    /// The keys that this server's listeners refuse.
+    pub(super) revoked_keys: RevokedKeys,
+    /// Those of them that nodes must refuse too.
+    pub(super) revoked_keys_for_nodes: watch::Sender<Vec<String>>,
 }
 
 /// Rejects flags that would have no effect, depending on whether the server is installed.
@@ -52,6 +59,19 @@ pub(crate) fn validate_args(args: &ServerArgs) -> Result<()> {
         witness,
         ..
     } = &args.machine;
+    let MachineArgs {
+        backups,
+        backup_every,
+        backup_keep,
+        ..
+    } = args.machine;
+    ensure!(
+        backup_every.is_none() && backup_keep.is_none()
+            || backups.is_some()
+            || args.backups().is_some(),
+        "backup-every and backup-keep have no effect, because this server takes no backups: set \
+         backup-to"
+    );
     if args.tls.installed {
         let has_no_server_lists = args.api_servers.is_empty() && args.api_endpoints.is_empty();
         ensure!(
@@ -126,6 +146,12 @@ impl InstalledServer {
         sans.dedup();
         let url = |listen: SocketAddr| format!("https://{}", SocketAddr::new(ip, listen.port()));
         let installed = Self {
+            key_ids: LeafCert::ALL
+                .iter()
+                .map(|leaf| leaf.key_id(&dir))
+                .collect::<Result<_>>()?,
+            revoked_keys: RevokedKeys::default(),
+            revoked_keys_for_nodes: watch::Sender::default(),
             dir,
             active_step: watch::Sender::new(cas.step),
             cas: watch::Sender::new(Arc::new(cas)),
@@ -178,16 +204,12 @@ impl InstalledServer {
         let PeerTls { ca, cert, key } = tls_for(LeafCert::STORE);
         config.client_tls = Some(TlsOptions::new(cert, key).with_client_ca(ca));
         config.peer_tls = Some(tls_for(LeafCert::PEER));
+        config.revoked_keys = self.revoked_keys.clone();
     }
 
     fn renew_certificates(&self) -> Result<()> {
         let cas = self.cas();
-        for leaf in [
-            LeafCert::API,
-            LeafCert::PEER,
-            LeafCert::STORE,
-            LeafCert::ADMIN,
-        ] {
+        for leaf in LeafCert::ALL {
             let (user, sans) = if leaf == LeafCert::ADMIN {
                 ("kontiki-admin", &[][..])
             } else {

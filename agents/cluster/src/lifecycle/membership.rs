@@ -13,6 +13,7 @@ use tonic::Status;
 
 use super::installed::InstalledServer;
 use super::records::{CAS_KEY, Records, SERVERS_PREFIX, ServerRecord, server_key};
+use super::revocation::retire_removed_servers;
 use crate::client::machines::FailoverClient;
 use crate::pki::ca::CaSet;
 use crate::pki::leaf::LeafCert;
@@ -75,6 +76,7 @@ pub(super) async fn add_learner(
     }
     for existing in &conflicts {
         remove_member(records, existing).await?;
+        retire_removed_servers(records).await.map_err(unavailable)?;
     }
     let learner = Member {
         id: MemberId::ZERO,
@@ -184,6 +186,8 @@ pub(super) async fn publish_record(
         version: env!("CARGO_PKG_VERSION").into(),
         stopped,
         step: *installed.active_step.borrow(),
+        name: installed.name.clone(),
+        keys: installed.key_ids.clone(),
     };
     records
         .put_if_changed(&server_key(records.0.raft_status().id), &record)
@@ -273,17 +277,8 @@ async fn register_installed(records: &Records, installed: &InstalledServer) -> R
             .await?;
     }
     publish_record(records, installed, false).await?;
-    // Read the records before the members. A record's owner was a member before it wrote the
-    // record, so it is missing from the later list only if it was removed.
-    let server_records = records.list::<ServerRecord>(SERVERS_PREFIX).await?;
+    retire_removed_servers(records).await?;
     let current_members = linearizable_members(&records.0).await?;
-    for stale in server_records.into_iter().filter(|record| {
-        current_members
-            .iter()
-            .all(|member| server_key(member.id) != record.key)
-    }) {
-        records.delete(stale.key).await?;
-    }
     if current_members
         .iter()
         .any(|member| member.id == raft.id && member.learner)

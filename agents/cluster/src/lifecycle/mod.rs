@@ -3,6 +3,7 @@
 //!
 //! - `installed`: an installed server's files and its own certificates.
 //! - `records`: the machine records in the store.
+//! - `revocation`: revokes the keys of removed machines and logins.
 //! - `membership`: adds, promotes, moves and removes Raft members.
 //! - `ca_rotation`: replaces the CAs step by step.
 //! - `data_format`: enables a new data format once every member can read it.
@@ -18,6 +19,7 @@ pub(crate) mod diagnosis;
 pub(crate) mod installed;
 mod membership;
 pub(crate) mod records;
+mod revocation;
 mod service;
 pub(crate) mod tasks;
 pub mod upgrade;

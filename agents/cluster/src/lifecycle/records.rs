@@ -1,5 +1,5 @@
 //! The records of an installed cluster in the store: CAs, servers, node and login identities, and
-//! revoked tokens.
+//! revoked tokens and keys.
 //!
 //! They are JSON values outside `/registry/`, so no RBAC role can reach them through the API, and
 //! every snapshot includes them.
@@ -28,6 +28,8 @@ pub(super) const IDENTITIES_PREFIX: &str = "/kontiki/holders/";
 pub(super) const NODES_PREFIX: &str = "/kontiki/holders/agent/";
 /// Followed by a token ID. Each value is the time of revocation, in seconds since the epoch.
 pub(super) const REVOKED_PREFIX: &str = "/kontiki/revoked/";
+/// Followed by a key ID. Each value is a [`RevokedKey`].
+pub(super) const REVOKED_KEYS_PREFIX: &str = "/kontiki/revoked-keys/";
 
 /// The state that a member publishes about itself.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -39,6 +41,23 @@ pub(super) struct ServerRecord {
     pub(super) stopped: bool,
     /// The CA rotation step that all of its listeners have applied.
     pub(super) step: RotationStep,
+    /// Empty, like `keys`, in a record of an earlier version.
+    #[serde(default)]
+    pub(super) name: String,
+    /// The IDs of the keys of its certificates.
+    #[serde(default)]
+    pub(super) keys: Vec<String>,
+}
+
+/// The revocation of a removed machine's or login's key.
+#[derive(Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "camelCase")]
+pub(super) struct RevokedKey {
+    /// The name of the machine or login.
+    pub(super) name: String,
+    pub(super) is_node: bool,
+    /// When its last certificate expires, in seconds since the epoch.
+    pub(super) until: i64,
 }
 
 /// A node or a login whose certificate the cluster renews.
@@ -51,6 +70,12 @@ pub(super) struct IdentityRecord {
     pub(super) expires: i64,
     /// The CA rotation step at which that certificate was issued.
     pub(super) step: RotationStep,
+    /// The groups of a login with the role `user`.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub(super) groups: Vec<String>,
+    /// The ID of the token that created a login with the role `user`.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub(super) token: Option<u64>,
 }
 
 pub(super) fn server_key(member: MemberId) -> String {

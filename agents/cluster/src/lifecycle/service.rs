@@ -11,23 +11,24 @@ use kontiki_base::Revision;
 use kontiki_base::ids::MemberId;
 use kontiki_proto::machine::machines_server::{Machines, MachinesServer};
 use kontiki_proto::machine::{self as pb, Nothing};
+use kontiki_proto::revocation::key_id;
 use rcgen::PublicKeyData as _;
 use tonic::{Request, Response, Status};
 
-use super::ca_rotation;
 use super::installed::InstalledServer;
 use super::membership::{self, unavailable};
 use super::records::{
-    IDENTITIES_PREFIX, IdentityRecord, REVOKED_PREFIX, Records, SERVERS_PREFIX, ServerRecord,
-    server_key,
+    IDENTITIES_PREFIX, IdentityRecord, REVOKED_PREFIX, Records, RevokedKey, SERVERS_PREFIX,
+    ServerRecord, server_key,
 };
+use super::{ca_rotation, revocation};
 use crate::config::machine::MAX_LIFETIME_SECS;
 use crate::host::address::{host_port, validate_name};
 use crate::pki::ca::CaKind;
 use crate::pki::certificate::{SigningRequest, unix_now};
 use crate::pki::profile::{MASTERS_GROUP, Subject};
 use crate::pki::rotation_step::RotationStep;
-use crate::pki::token::{JoinToken, Role};
+use crate::pki::token::{Grant, JoinToken, Role};
 
 /// Unauthenticated clients can call this service, and no valid request is larger than this.
 const MAX_REQUEST_BYTES: usize = 16 << 10;
@@ -58,8 +59,17 @@ fn require_admin<T>(request: Request<T>) -> Result<T, Status> {
         Some(Caller(user)) if user.in_group(MASTERS_GROUP) => Ok(request.into_inner()),
         _ => Err(Status::permission_denied(format!(
             "permission denied: this requires a certificate in the group {MASTERS_GROUP}, such as \
-             one from `kontiki login`"
+             one from `kontiki login` with an admin token"
         ))),
+    }
+}
+
+/// Returns the groups of a login whose record has the groups `granted`.
+fn login_groups(role: Role, granted: Vec<String>) -> Vec<String> {
+    if role == Role::Admin {
+        vec![MASTERS_GROUP.into()]
+    } else {
+        granted
     }
 }
 
@@ -83,7 +93,7 @@ fn signer_and_subject(role: Role, csr: &SigningRequest) -> Result<(CaKind, Subje
             ))
         }
         // Names with a colon are reserved for system users.
-        Role::Admin
+        Role::Admin | Role::User
             if (1..=128).contains(&name.len())
                 && !name.contains(|c: char| c == ':' || c.is_control()) =>
         {
@@ -91,12 +101,12 @@ fn signer_and_subject(role: Role, csr: &SigningRequest) -> Result<(CaKind, Subje
                 CaKind::Api,
                 Subject {
                     user: name.clone(),
-                    groups: vec![MASTERS_GROUP.into()],
+                    groups: login_groups(role, Vec::new()),
                     names: Vec::new(),
                 },
             ))
         }
-        Role::Admin => Err(invalid(format!(
+        Role::Admin | Role::User => Err(invalid(format!(
             "invalid user name {name:?}: --name must have 1 to 128 characters and no colon"
         ))),
         Role::Server => Err(invalid("servers sign their own certificates")),
@@ -112,7 +122,7 @@ impl MachinesService {
         .reset_fallback()
     }
 
-    async fn authorize_token(&self, token: &str, role: Role) -> Result<(), Status> {
+    async fn authorize_token(&self, token: &str, role: Role) -> Result<JoinToken, Status> {
         let denied = |reason: &str| {
             Status::permission_denied(format!(
                 "{reason}; create a token with `kontiki token create {role}`"
@@ -135,8 +145,86 @@ impl MachinesService {
             .map_err(unavailable)?
         {
             Some(_) => Err(denied("the token was revoked")),
-            None => Ok(()),
+            None => Ok(token),
         }
+    }
+
+    /// Decides whether the key in `csr` gets a certificate. Returns the groups and the token ID
+    /// for its record, which only the role `user` has.
+    async fn authorize_key(
+        &self,
+        role: Role,
+        csr: &SigningRequest,
+        token: &str,
+        existing: Option<&IdentityRecord>,
+    ) -> Result<(Vec<String>, Option<u64>), Status> {
+        let name = &csr.name;
+        let key = csr.key.subject_public_key_info();
+        let is_revoked = revocation::is_revoked(&self.records, &key_id(&key))
+            .await
+            .map_err(unavailable)?;
+        let registered = existing.filter(|record| record.key == STANDARD.encode(&key));
+        // A user's token is always checked, because it may grant other groups than the record.
+        if let Some(record) =
+            registered.filter(|_| !is_revoked && (role != Role::User || token.is_empty()))
+        {
+            return Ok((record.groups.clone(), record.token));
+        }
+        let token = self.authorize_token(token, role).await?;
+        if is_revoked {
+            return Err(Status::failed_precondition(
+                "this key was revoked when it was removed from the cluster: delete tls.key, and \
+                 repeat the command",
+            ));
+        }
+        let grant = token.grant();
+        if let Some(Grant { user, .. }) = grant.as_ref().filter(|grant| grant.user != *name) {
+            return Err(Status::permission_denied(format!(
+                "the token is for the user {user}, not {name}"
+            )));
+        }
+        let token_id = grant.as_ref().map(|_| token.id);
+        let groups = grant.map(|grant| grant.groups).unwrap_or_default();
+        if existing.is_some() && registered.is_none_or(|record| record.groups != groups) {
+            return Err(Status::already_exists(format!(
+                "another {role} is already named {name}: choose another --name or, if that one no \
+                 longer exists, run `kontiki machine remove {name}`"
+            )));
+        }
+        Ok((groups, token_id))
+    }
+
+    /// Revokes the key of a node or a login, and deletes its record.
+    async fn remove_identity(&self, role: &str, name: &str) -> Result<(), Status> {
+        let record_key = format!("{IDENTITIES_PREFIX}{role}/{name}");
+        let record = self.records.get::<IdentityRecord>(&record_key).await;
+        let Some(record) = record.map_err(unavailable)?.map(|stored| stored.value) else {
+            return Ok(());
+        };
+        // A user could otherwise log in again with the same token.
+        if let Some(token) = record.token {
+            self.revoke_token_id(token).await?;
+        }
+        let key = STANDARD
+            .decode(&record.key)
+            .map_err(|error| internal(error.into()))?;
+        let revoked = RevokedKey {
+            name: name.into(),
+            is_node: Role::from_name(role) == Some(Role::Agent),
+            // A renewal on a full disk is not recorded.
+            until: record.expires.max(unix_now() + self.installed.lifetime),
+        };
+        revocation::revoke(&self.records, &key_id(&key), &revoked)
+            .await
+            .map_err(unavailable)?;
+        self.records.delete(record_key).await.map_err(unavailable)
+    }
+
+    async fn revoke_token_id(&self, id: u64) -> Result<(), Status> {
+        self.records
+            .put_if_changed(&format!("{REVOKED_PREFIX}{id}"), &unix_now())
+            .await
+            .map_err(unavailable)
     }
 
     async fn list_response(&self, machines: Vec<pb::Machine>) -> RpcResult<pb::ListResponse> {
@@ -212,7 +300,10 @@ impl MachinesService {
                 address,
                 expires: stored.value.expires,
                 member: None,
-                groups: Vec::new(),
+                groups: match Role::from_name(role) {
+                    Some(role) => login_groups(role, stored.value.groups),
+                    None => Vec::new(),
+                },
             });
         }
         Ok(entries)
@@ -236,7 +327,7 @@ impl Machines for MachinesService {
             now: unix_now(),
             lifetime: self.installed.lifetime,
             authority: ca_bundle,
-            revoked_keys: Vec::new(),
+            revoked_keys: self.installed.revoked_keys_for_nodes.borrow().clone(),
         }))
     }
 
@@ -278,7 +369,7 @@ impl Machines for MachinesService {
         let request = request.into_inner();
         let role = parse_role(&request.role)?;
         let csr = SigningRequest::parse(&request.request).map_err(invalid)?;
-        let (ca, subject) = signer_and_subject(role, &csr)?;
+        let (ca, mut subject) = signer_and_subject(role, &csr)?;
         let name = &csr.name;
         let key = STANDARD.encode(csr.key.subject_public_key_info());
         let record_key = format!("{IDENTITIES_PREFIX}{role}/{name}");
@@ -287,21 +378,11 @@ impl Machines for MachinesService {
             .get::<IdentityRecord>(&record_key)
             .await
             .map_err(unavailable)?;
-        if existing
-            .as_ref()
-            .is_none_or(|existing| existing.value.key != key)
-        {
-            self.authorize_token(&request.token, role).await?;
-            if existing.is_some() {
-                let remedy = format!(
-                    "choose another --name or, if that one no longer exists, run `kontiki machine \
-                     remove {name}`"
-                );
-                return Err(Status::already_exists(format!(
-                    "another {role} is already named {name}: {remedy}"
-                )));
-            }
-        }
+        let record = existing.as_ref().map(|stored| &stored.value);
+        let (groups, token) = self
+            .authorize_key(role, &csr, &request.token, record)
+            .await?;
+        subject.groups.extend(groups.clone());
         let now = unix_now();
         let lifetime = self.installed.lifetime;
         let cas = self.installed.cas();
@@ -310,6 +391,8 @@ impl Machines for MachinesService {
             address: csr.address,
             expires: now + lifetime,
             step: cas.step,
+            groups,
+            token,
         };
         let mut certificate = cas
             .sign(ca, &subject, &csr.key, now, lifetime)
@@ -357,6 +440,10 @@ impl Machines for MachinesService {
     }
 
     async fn remove(&self, request: Request<pb::RemoveRequest>) -> RpcResult<pb::ListResponse> {
+        let caller = request
+            .extensions()
+            .get::<Caller>()
+            .map(|Caller(user)| user.name.clone());
         let name = require_admin(request)?.name;
         let members = membership::linearizable_members(&self.records.0)
             .await
@@ -376,14 +463,18 @@ impl Machines for MachinesService {
                 ));
             }
             membership::remove_member(&self.records, member).await?;
+            if let Err(error) = revocation::retire_removed_servers(&self.records).await {
+                tracing::warn!(name, %error, "cannot revoke the keys yet; the leader will do it");
+            }
         }
         for identity in machines.iter().filter(|machine| machine.member.is_none()) {
-            self.records
-                .delete(format!("{IDENTITIES_PREFIX}{}/{name}", identity.role))
-                .await
-                .map_err(unavailable)?;
+            self.remove_identity(&identity.role, &name).await?;
         }
         tracing::info!(name, "removed a machine");
+        // The revocation closes the connection of a caller who removes their own login.
+        if caller.is_none_or(|caller| caller != name) {
+            tokio::time::sleep(revocation::PROPAGATION_DELAY).await;
+        }
         self.list_response(machines).await
     }
 
@@ -394,11 +485,26 @@ impl Machines for MachinesService {
                 "a token's TTL must be between 1 and {MAX_LIFETIME_SECS} seconds"
             )));
         }
-        let token = JoinToken::new(
-            &self.installed.cas(),
-            parse_role(&request.role)?,
-            unix_now() + request.seconds,
-        )
+        let cas = self.installed.cas();
+        let expires = unix_now() + request.seconds;
+        let grant = Grant {
+            user: request.user,
+            groups: request.groups,
+        };
+        let token = match parse_role(&request.role)? {
+            Role::User => {
+                grant.validate().map_err(invalid)?;
+                JoinToken::for_user(&cas, &grant, expires)
+            }
+            role if grant.user.is_empty() && grant.groups.is_empty() => {
+                JoinToken::new(&cas, role, expires)
+            }
+            role => {
+                return Err(invalid(format!(
+                    "a token of the role {role} has no --name or --group: use the role user"
+                )));
+            }
+        }
         .map_err(internal)?;
         Ok(Response::new(pb::Token {
             text: token.to_string(),
@@ -408,10 +514,7 @@ impl Machines for MachinesService {
     async fn revoke_token(&self, request: Request<pb::Token>) -> RpcResult<Nothing> {
         let token: JoinToken = require_admin(request)?.text.parse().map_err(invalid)?;
         token.verify(&self.installed.cas()).map_err(invalid)?;
-        self.records
-            .put_if_changed(&format!("{REVOKED_PREFIX}{}", token.id), &unix_now())
-            .await
-            .map_err(unavailable)?;
+        self.revoke_token_id(token.id).await?;
         Ok(Response::new(Nothing {}))
     }
 

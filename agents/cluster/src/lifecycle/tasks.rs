@@ -1,5 +1,5 @@
 //! Background tasks and graceful shutdown of a server: registration as a member, certificate
-//! reloading, server discovery, CA rotation and scheduled backups.
+//! reloading, server discovery, revocation, CA rotation and scheduled backups.
 
 use std::net::SocketAddr;
 use std::sync::Arc;
@@ -14,18 +14,15 @@ use kontiki_proto::client::ClientTls;
 use kontiki_store::config::Pem;
 use kontiki_store::server::StoreHandle;
 use kontiki_store::snapshot::fetch::RemoteStore;
-use kontiki_store::snapshot::location::SnapshotLocation;
 use tokio::sync::watch;
 use tokio::time::{sleep, timeout};
 
 use super::installed::InstalledServer;
 use super::records::{Records, ServerRecord};
 use super::service::MachinesService;
-use super::{ca_rotation, diagnosis, membership};
-use crate::backup::s3::S3Args;
-use crate::backup::schedule;
+use super::{ca_rotation, diagnosis, membership, revocation};
+use crate::backup::server::ServerBackups;
 use crate::client::cert_manager::{publish_config, same_credentials};
-use crate::config::machine::MachineArgs;
 use crate::config::server::ServerArgs;
 use crate::config::tls::load_client_config;
 use crate::host::address::{local_url, sort_local_first};
@@ -43,7 +40,7 @@ pub(crate) struct ServerLifecycle<'a> {
     args: &'a ServerArgs,
     installed: Option<Arc<InstalledServer>>,
     records: Records,
-    backup_location: Option<SnapshotLocation>,
+    pub(crate) backups: Option<Arc<ServerBackups>>,
     clients: watch::Sender<Arc<ClientConfig>>,
     /// The node CA bundle. Empty unless the server is installed.
     node_ca: watch::Sender<Vec<u8>>,
@@ -67,6 +64,7 @@ impl<'a> ServerLifecycle<'a> {
         installed: Option<InstalledServer>,
         store: &StoreHandle,
         store_cas: Vec<Pem>,
+        backups: Option<Arc<ServerBackups>>,
     ) -> Result<Self> {
         let mut endpoints = sort_local_first(args.api_servers.clone(), args.listen_api);
         if endpoints.is_empty() {
@@ -83,12 +81,7 @@ impl<'a> ServerLifecycle<'a> {
             store_cas,
             installed: installed.map(Arc::new),
             records: Records(store.service().clone()),
-            backup_location: args
-                .machine
-                .backup_to
-                .as_deref()
-                .map(|path| S3Args::default().location(path))
-                .transpose()?,
+            backups,
             clients: watch::Sender::new(Arc::new(load_client_config(&args.tls, endpoints)?)),
             registered: AtomicBool::new(false),
             ready: Arc::default(),
@@ -126,6 +119,8 @@ impl<'a> ServerLifecycle<'a> {
         let Some(installed) = &self.installed else {
             return api;
         };
+        revocation::apply(&self.records, installed).await;
+        api.security.revoked_keys = installed.revoked_keys.clone();
         api.tls.client_ca_pem.extend(self.node_ca.borrow().iter());
         api.node_client
             .iter_mut()
@@ -163,26 +158,19 @@ impl<'a> ServerLifecycle<'a> {
             )
             .await;
             self.registered.store(true, Ordering::Relaxed);
-            let MachineArgs {
-                backup_every,
-                backup_keep,
-                ..
-            } = self.args.machine;
             tokio::join!(
-                join_all(self.backup_location.iter().map(|location| {
-                    schedule::run_server_backups(
-                        || self.local_store(),
-                        location,
-                        backup_every,
-                        backup_keep,
-                    )
-                })),
+                join_all(
+                    self.backups
+                        .iter()
+                        .map(|backups| backups.run(|| self.local_store()))
+                ),
                 join_all(installed.map(|installed| ca_rotation::run(&self.records, installed))),
             );
         };
         tokio::join!(
             Box::pin(register_then_run),
             join_all(installed.map(InstalledServer::run_renewal)),
+            join_all(installed.map(|installed| revocation::run(&self.records, installed))),
             join_all(api.map(|api| self.sync_api_server(api))),
             diagnosis::monitor_quorum(&self.records.0, |reason| api
                 .iter()

@@ -27,7 +27,7 @@ pub struct LoginArgs {
     /// Any server of the cluster: HOST or HOST:PORT
     server: String,
 
-    /// Admin token, as printed by the first server's `install` or by `kontiki token create admin`
+    /// Admin or user token, as printed by the first server's `install` or by `kontiki token create`
     #[arg(
         long,
         value_name = "TOKEN",
@@ -36,7 +36,7 @@ pub struct LoginArgs {
     )]
     token: String,
 
-    /// Your user name in the cluster [default: USER@HOST]
+    /// Your user name in the cluster [default: the name in a user token, otherwise USER@HOST]
     #[arg(long)]
     name: Option<String>,
 
@@ -67,6 +67,7 @@ pub async fn run(args: LoginArgs) -> Result<()> {
     let path = args
         .kubeconfig
         .or_else(first_from_env)
+        .map(kontiki_proto::settings_file::expand_home)
         .unwrap_or_else(|| home_dir().join(".kube/config"));
     // Resolve symlinks, so that the target is replaced and the link is kept.
     let path = path
@@ -74,7 +75,13 @@ pub async fn run(args: LoginArgs) -> Result<()> {
         .or_else(|_| std::path::absolute(&path))?;
     let mut config = read(&path)?;
     let [a, b, c, ..] = token.pin.0;
-    let context = format!("kontiki.{a:02x}{b:02x}{c:02x}");
+    let mut context = format!("kontiki.{a:02x}{b:02x}{c:02x}");
+    let grant = token.grant();
+    // Each user has a key and a context of their own, next to those of an administrator.
+    if let Some(grant) = &grant {
+        grant.validate()?;
+        context = format!("{context}.{}", grant.user);
+    }
     let dir = std::path::absolute(home_dir().join(".kube").join(&context))?;
     let (name, listen) = match Profile::read(&dir) {
         Ok(previous) => (previous.name, previous.listen),
@@ -88,7 +95,8 @@ pub async fn run(args: LoginArgs) -> Result<()> {
         ),
     };
     let profile = Profile {
-        name: args.name.unwrap_or(name),
+        is_user: grant.is_some(),
+        name: args.name.or(grant.map(|grant| grant.user)).unwrap_or(name),
         server,
         listen,
     };

@@ -20,6 +20,9 @@ pub(super) struct Profile {
     pub(super) server: String,
     /// Address of the local proxy.
     pub(super) listen: SocketAddr,
+    /// Whether the login has the role `user` rather than `admin`.
+    #[serde(default)]
+    pub(super) is_user: bool,
 }
 
 impl Profile {
@@ -38,7 +41,11 @@ impl Profile {
     pub(super) fn cert_manager(&self, dir: &Path) -> CertManager {
         CertManager {
             dir: dir.into(),
-            role: Role::Admin,
+            role: if self.is_user {
+                Role::User
+            } else {
+                Role::Admin
+            },
             name: self.name.clone(),
             address: None,
             seed_servers: vec![self.server.clone()],

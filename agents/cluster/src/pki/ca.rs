@@ -280,7 +280,13 @@ impl CaSet {
             (timestamp(now - lifetime), timestamp(now + lifetime));
         // By default the serial number is derived from the key, which does not change on renewal.
         params.serial_number = Some(random_bytes::<16>()?.to_vec().into());
-        Ok(params.signed_by(key, &self.issuer(ca)?)?.pem())
+        let certificate = params.signed_by(key, &self.issuer(ca)?)?;
+        if subject.groups.len() <= 1 {
+            return Ok(certificate.pem());
+        }
+        let Subject { user, groups, .. } = subject;
+        kontiki_apiserver::certificate_with_groups(certificate.der(), user, groups, &self.key(ca)?)
+            .map_err(|error| anyhow::anyhow!("cannot sign a certificate for {user}: {error}"))
     }
 }
 

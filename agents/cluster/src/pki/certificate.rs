@@ -17,7 +17,7 @@ use rcgen::{
 use ring::rand::{SecureRandom as _, SystemRandom};
 use x509_parser::extensions::GeneralName;
 
-use crate::host::files::{read_text, write_private};
+use crate::host::files::{read_file, read_text, write_private};
 
 /// Returns the wall-clock time in seconds since the epoch.
 pub(crate) fn unix_now() -> i64 {
@@ -101,7 +101,7 @@ pub(crate) struct Certificate {
 impl Certificate {
     /// Reads the first certificate in a file. Returns `None` if the file is missing or invalid.
     pub(crate) fn read(path: &Path) -> Option<Self> {
-        let (_, pem) = x509_parser::pem::parse_x509_pem(&std::fs::read(path).ok()?).ok()?;
+        let (_, pem) = x509_parser::pem::parse_x509_pem(&read_file(path).ok()?).ok()?;
         let parsed = pem.parse_x509().ok()?;
         let name = |name: &GeneralName<'_>| match *name {
             GeneralName::DNSName(name) => Some(name.to_owned()),

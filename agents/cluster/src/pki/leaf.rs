@@ -2,10 +2,12 @@
 
 use std::path::{Path, PathBuf};
 
-use anyhow::Result;
+use anyhow::{Context as _, Result};
 use kontiki_proto::client::ClientTls;
+use rcgen::PublicKeyData as _;
 
 use super::ca::CaKind;
+use super::certificate::load_or_generate_key;
 use crate::host::files::read_file;
 
 /// The paths of a PEM certificate and its private key.
@@ -26,6 +28,31 @@ impl LeafCert {
     pub(crate) const ADMIN: Self = Self("admin", CaKind::Api);
     pub(crate) const STORE: Self = Self("store", CaKind::Store);
     pub(crate) const PEER: Self = Self("peer", CaKind::Peer);
+
+    /// The certificates of a server.
+    pub(crate) const ALL: [Self; 4] = [Self::API, Self::PEER, Self::STORE, Self::ADMIN];
+
+    /// Returns the ID of the key in `dir`. If there is no key, this generates one and deletes the
+    /// certificate of the lost key.
+    pub(crate) fn key_id(self, dir: &Path) -> Result<String> {
+        if !self.files(dir).key.exists() {
+            self.discard_key(dir)?;
+        }
+        let key = load_or_generate_key(&self.files(dir).key)?;
+        Ok(kontiki_proto::revocation::key_id(
+            &key.subject_public_key_info(),
+        ))
+    }
+
+    /// Deletes the certificate and its key in `dir`, so that the next certificate gets a new key.
+    pub(crate) fn discard_key(self, dir: &Path) -> Result<()> {
+        let CertFiles { cert, key } = self.files(dir);
+        for file in [cert, key].iter().filter(|file| file.exists()) {
+            std::fs::remove_file(file)
+                .with_context(|| format!("cannot remove {}", file.display()))?;
+        }
+        Ok(())
+    }
 
     /// Returns the CA that signs this certificate.
     pub(crate) fn issuer(self) -> CaKind {

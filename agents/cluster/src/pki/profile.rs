@@ -60,7 +60,7 @@ pub(crate) fn leaf_params(subject: &Subject) -> Result<CertificateParams> {
     params
         .distinguished_name
         .push(DnType::CommonName, subject.user.as_str());
-    // rcgen keeps only one organization per certificate. None of our identities needs more.
+    // rcgen keeps only one organization per certificate. `CaSet::sign` adds the others.
     for group in &subject.groups {
         params
             .distinguished_name

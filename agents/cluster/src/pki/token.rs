@@ -1,5 +1,6 @@
 //! Join tokens. The format is `ROLE.` followed, in base64, by the hash of the API CA, the expiry
-//! time, an ID, and a MAC over these and the role.
+//! time, an ID, and a MAC over these and the role. A token of the role `user` ends with its
+//! [`Grant`] as JSON, which the MAC covers too.
 //!
 //! The MAC key is derived from the API CA's key, so tokens can be created before the cluster runs,
 //! and only revoked tokens are stored.
@@ -12,21 +13,65 @@ use base64::Engine as _;
 use base64::engine::general_purpose::URL_SAFE_NO_PAD;
 use clap::ValueEnum;
 use ring::{hkdf, hmac};
+use serde::{Deserialize, Serialize};
 
 use super::ca::{CaKind, CaSet};
 use super::ca_pin::CaPin;
 use super::certificate::{format_time, random_bytes};
+use super::profile::MASTERS_GROUP;
 
 /// The role that a join token grants.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
 pub enum Role {
-    /// Join as a server or witness, which receives the cluster's CA keys. Also valid for the other
-    /// roles
+    /// Join as a server or witness, which receives the cluster's CA keys. Also valid for the roles
+    /// agent and admin
     Server,
     /// Join as a node
     Agent,
     /// Log in as a cluster administrator with `kontiki login`
     Admin,
+    /// Log in with `kontiki login` as the user in --name, who has only the permissions that RBAC
+    /// gives to that name and to the groups in --group
+    User,
+}
+
+/// The identity that a token of the role `user` grants.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct Grant {
+    pub(crate) user: String,
+    pub(crate) groups: Vec<String>,
+}
+
+impl Grant {
+    /// Keeps a token within the size of a request.
+    const MAX_GROUPS: usize = 32;
+
+    /// Fails if a name is invalid, or if a group would bypass RBAC.
+    pub(crate) fn validate(&self) -> Result<()> {
+        let Self { user, groups } = self;
+        // The name becomes part of a directory's name and a kubeconfig context's.
+        let is_allowed = |c: char| c.is_alphanumeric() || "@.-_+".contains(c);
+        ensure!(
+            (1..=128).contains(&user.len()) && user.chars().all(is_allowed),
+            "invalid user name {user:?}: --name must have 1 to 128 letters, digits or any of @.-_+"
+        );
+        ensure!(
+            groups.len() <= Self::MAX_GROUPS,
+            "a login can have at most {} groups",
+            Self::MAX_GROUPS
+        );
+        for group in groups {
+            ensure!(
+                (1..=128).contains(&group.len()) && !group.contains(char::is_control),
+                "invalid group {group:?}: --group must have 1 to 128 printable characters"
+            );
+            ensure!(
+                group != MASTERS_GROUP,
+                "{MASTERS_GROUP} may do everything: create a token of the role admin for that"
+            );
+        }
+        Ok(())
+    }
 }
 
 impl Role {
@@ -50,6 +95,8 @@ pub struct JoinToken {
     expires: i64,
     pub id: u64,
     mac: [u8; 32],
+    /// The encoded [`Grant`]. Empty unless the role is `user`.
+    grant: Vec<u8>,
 }
 
 fn mac_key(cas: &CaSet) -> Result<hmac::Key> {
@@ -63,12 +110,27 @@ fn mac_key(cas: &CaSet) -> Result<hmac::Key> {
 
 impl JoinToken {
     pub(crate) fn new(cas: &CaSet, role: Role, expires: i64) -> Result<Self> {
+        Self::sign(cas, role, Vec::new(), expires)
+    }
+
+    /// Creates a token of the role `user`.
+    pub(crate) fn for_user(cas: &CaSet, grant: &Grant, expires: i64) -> Result<Self> {
+        Self::sign(cas, Role::User, serde_json::to_vec(grant)?, expires)
+    }
+
+    /// Returns the identity that the token grants, if its role is `user`.
+    pub(crate) fn grant(&self) -> Option<Grant> {
+        serde_json::from_slice(&self.grant).ok()
+    }
+
+    fn sign(cas: &CaSet, role: Role, grant: Vec<u8>, expires: i64) -> Result<Self> {
         let token = Self {
             role,
             pin: CaPin::from_pem(cas.cert(CaKind::Api))?,
             expires,
             id: u64::from_be_bytes(random_bytes()?),
             mac: [0; 32],
+            grant,
         };
         Ok(Self {
             mac: hmac::sign(&mac_key(cas)?, &token.mac_input())
@@ -88,7 +150,12 @@ impl JoinToken {
     }
 
     fn mac_input(&self) -> Vec<u8> {
-        [self.claims(), self.role.to_string().into_bytes()].concat()
+        [
+            self.claims(),
+            self.role.to_string().into_bytes(),
+            self.grant.clone(),
+        ]
+        .concat()
     }
 
     /// Fails unless this cluster issued the token.
@@ -104,7 +171,7 @@ impl JoinToken {
     pub(crate) fn authorize(&self, cas: &CaSet, role: Role, now: i64) -> Result<()> {
         self.verify(cas)?;
         ensure!(
-            self.role == role || self.role == Role::Server,
+            self.role == role || self.role == Role::Server && role != Role::User,
             "the token is for the role {}, not {role}",
             self.role
         );
@@ -123,7 +190,7 @@ impl JoinToken {
                 "kontiki {} install --join {server} --token {self}",
                 self.role
             ),
-            Role::Admin => format!("kontiki login {server} --token {self}"),
+            Role::Admin | Role::User => format!("kontiki login {server} --token {self}"),
         }
     }
 }
@@ -134,7 +201,7 @@ impl fmt::Display for JoinToken {
             f,
             "{}.{}",
             self.role,
-            URL_SAFE_NO_PAD.encode([&self.claims()[..], &self.mac].concat())
+            URL_SAFE_NO_PAD.encode([&self.claims()[..], &self.mac, &self.grant].concat())
         )
     }
 }
@@ -148,16 +215,23 @@ impl FromStr for JoinToken {
             let bytes = URL_SAFE_NO_PAD.decode(rest).ok()?;
             let (pin, rest) = bytes.split_first_chunk()?;
             let (expires, rest) = rest.split_first_chunk()?;
-            let (id, mac) = rest.split_first_chunk()?;
+            let (id, rest) = rest.split_first_chunk()?;
+            let (mac, grant) = rest.split_first_chunk()?;
             let expires = i64::from_be_bytes(*expires);
             let id = u64::from_be_bytes(*id);
-            Some(Self {
+            let token = Self {
                 role: Role::from_name(role)?,
                 pin: CaPin(*pin),
                 expires,
                 id,
-                mac: mac.try_into().ok()?,
-            })
+                mac: *mac,
+                grant: grant.to_vec(),
+            };
+            let is_complete = match token.role {
+                Role::User => token.grant().is_some(),
+                _ => grant.is_empty(),
+            };
+            is_complete.then_some(token)
         };
         decode().ok_or_else(|| {
             anyhow::anyhow!(
@@ -171,6 +245,30 @@ impl FromStr for JoinToken {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn user_token_is_bound_to_its_grant() {
+        let cas = CaSet::generate().unwrap();
+        let grant = |group: &str| Grant {
+            user: "jane".into(),
+            groups: vec![group.into()],
+        };
+        let text = JoinToken::for_user(&cas, &grant("devs"), 100)
+            .unwrap()
+            .to_string();
+        let token: JoinToken = text.parse().unwrap();
+        token.authorize(&cas, Role::User, 0).unwrap();
+        assert_eq!(token.grant(), Some(grant("devs")));
+        assert!(token.authorize(&cas, Role::Admin, 0).is_err());
+        assert!(text[..text.len() - 4].parse::<JoinToken>().is_err());
+
+        let edited = JoinToken {
+            grant: serde_json::to_vec(&grant("ops")).unwrap(),
+            ..token
+        };
+        assert!(edited.verify(&cas).is_err());
+        assert!(grant(MASTERS_GROUP).validate().is_err());
+    }
 
     #[test]
     fn token_is_bound_to_cluster_role_and_expiry() {

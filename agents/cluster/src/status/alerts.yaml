@@ -86,3 +86,17 @@ groups:
     annotations:
       summary: '{{ $labels.instance }} will soon have no memory for new objects'
       action: kontiki status
+  - alert: KontikiBackupFails
+    expr: kontiki_backup_failing{job="kontiki"} == 1
+    for: 10m
+    labels: {severity: warning}
+    annotations:
+      summary: '{{ $labels.instance }} cannot save backups'
+      action: kontiki status
+  - alert: KontikiBackupOld
+    expr: time() - kontiki_backup_last_success_timestamp_seconds{job="kontiki"} > 2 * kontiki_backup_interval_seconds{job="kontiki"}
+    for: 15m
+    labels: {severity: critical}
+    annotations:
+      summary: '{{ $labels.instance }} has no backup from the last two intervals'
+      action: kontiki status

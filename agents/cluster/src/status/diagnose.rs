@@ -1,7 +1,7 @@
 //! Derives a cluster's problems from its status report, most serious first, each with a suggested
 //! remedy.
 
-use super::report::{Member, Problem, Role, StatusReport};
+use super::report::{Backup, Member, Problem, Role, StatusReport, format_age};
 
 /// A member that is further behind is reported.
 const MAX_LAG_ENTRIES: u64 = 1_000;
@@ -11,6 +11,8 @@ const SLOW_FSYNC_MICROS: i64 = 350_000;
 const MAX_CLOCK_SKEW_MS: i64 = 5_000;
 /// At this share of its budget, a server's caches have already shrunk to their minimum.
 const MEMORY_WARNING_PERCENT: u64 = 85;
+/// A backup is overdue once it is late by its interval, but at least by this much.
+const MIN_BACKUP_GRACE_SECS: i64 = 600;
 
 fn problem(description: String, remedy: impl Into<String>) -> Problem {
     Problem {
@@ -52,13 +54,42 @@ fn quorum_problem(report: &StatusReport) -> Option<Problem> {
         );
         return Some(problem(
             description,
-            "start the servers that are down; if they are permanently lost, run: kontiki server \
-             install --restore SNAPSHOT",
+            "start the servers that are down; if they are permanently lost, run on the last \
+             server: kontiki server install --recover",
         ));
     }
     voters()
         .all(|member| member.role != Role::Leader)
         .then(|| problem("the cluster has no leader".into(), "kontiki why leader"))
+}
+
+fn backup_problem(name: &str, backup: &Backup, now: i64) -> Option<Problem> {
+    let newest = backup.newest.map_or("there is no snapshot".into(), |time| {
+        format!("the newest snapshot was taken {}", format_age(time, now))
+    });
+    let location = &backup.location;
+    if backup.failing {
+        return Some(problem(
+            format!(
+                "{name} cannot back up to {location}, and {newest}: {}",
+                backup.last_error
+            ),
+            "fix the location, or choose another with --backup-to; the server retries every minute",
+        ));
+    }
+    // A backup that hangs reports no failure. One that was missed while the server was down is
+    // made up for soon after its start.
+    let due = backup
+        .newest
+        .unwrap_or(0)
+        .saturating_add(backup.interval_seconds)
+        .max(backup.started);
+    (now.saturating_sub(due) > backup.interval_seconds.max(MIN_BACKUP_GRACE_SECS)).then(|| {
+        problem(
+            format!("the backup of {name} to {location} is overdue: {newest}"),
+            "check its log",
+        )
+    })
 }
 
 fn member_problems(member: &Member, report: &StatusReport) -> Vec<Problem> {
@@ -120,6 +151,12 @@ fn member_problems(member: &Member, report: &StatusReport) -> Vec<Problem> {
             remedy,
         ));
     }
+    member_issues.extend(
+        vitals
+            .backup
+            .as_ref()
+            .and_then(|backup| backup_problem(name, backup, report.now)),
+    );
     // Use a share of the lifetime, because certificates can be valid for days or for years.
     if let Some((_, not_after)) = vitals
         .certificate
@@ -190,6 +227,32 @@ mod tests {
             problems_after(|members| (members[1].role, members[2].role) = (Role::Down, Role::Down))
                 [0]
             .starts_with("a reaches 1 of 3 voters and needs 2")
+        );
+    }
+
+    #[test]
+    fn failing_or_overdue_backup_is_a_problem() {
+        let problem = |started, newest, failing| {
+            let backup = Backup {
+                location: "/b".into(),
+                interval_seconds: 3_600,
+                started,
+                newest,
+                failing,
+                last_failure: Some(5),
+                last_error: "read-only".into(),
+            };
+            backup_problem("a", &backup, 100_000).map(|problem| problem.what)
+        };
+        assert_eq!(problem(0, Some(96_000), false), None);
+        assert_eq!(problem(99_990, Some(1), false), None, "it has just started");
+        assert_eq!(
+            problem(0, Some(89_000), false).unwrap(),
+            "the backup of a to /b is overdue: the newest snapshot was taken 3 h ago"
+        );
+        assert_eq!(
+            problem(99_990, None, true).unwrap(),
+            "a cannot back up to /b, and there is no snapshot: read-only"
         );
     }
 

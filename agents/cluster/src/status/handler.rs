@@ -17,6 +17,7 @@ use kontiki_store::service::Service;
 
 use super::report::{self, Member, Node, Role, StatusReport, Vitals};
 use super::{diagnose, page};
+use crate::backup::server::ServerBackups;
 use crate::memory::MemoryManager;
 
 /// Registers the function through which this member reports its vitals to its peers.
@@ -24,13 +25,14 @@ pub(crate) fn register_vitals_source(
     store: &Arc<Service>,
     certificate: &Path,
     memory: Arc<MemoryManager>,
+    backups: Option<Arc<ServerBackups>>,
 ) {
     let weak_store = Arc::downgrade(store);
     let certificate = certificate.to_owned();
     store.membership.set_vitals_source(Box::new(move || {
         weak_store
             .upgrade()
-            .map(|store| local_vitals(&store, &certificate, &memory))
+            .map(|store| local_vitals(&store, &certificate, &memory, backups.as_deref()))
     }));
 }
 
@@ -59,7 +61,12 @@ pub(crate) fn routes(store: &Arc<Service>, caches: Arc<Caches>) -> Router {
         .route("/metrics/store", get(metrics))
 }
 
-fn local_vitals(store: &Service, certificate: &Path, memory: &MemoryManager) -> pb::Vitals {
+fn local_vitals(
+    store: &Service,
+    certificate: &Path,
+    memory: &MemoryManager,
+    backups: Option<&ServerBackups>,
+) -> pb::Vitals {
     let raft = store.raft_status();
     let (certificate_begins, certificate_ends) =
         certificate_validity(certificate).unwrap_or_default();
@@ -73,7 +80,7 @@ fn local_vitals(store: &Service, certificate: &Path, memory: &MemoryManager) -> 
         now_ms: store.env.now_wall().0,
         certificate_begins,
         certificate_ends,
-        backup: None,
+        backup: backups.map(ServerBackups::state),
         memory_budget: memory.budget(),
         memory: memory
             .usage()
@@ -175,6 +182,15 @@ fn convert_vitals(
         certificate: (reported.certificate_ends != 0)
             .then_some((reported.certificate_begins, reported.certificate_ends)),
         troubles: reported.troubles.clone(),
+        backup: reported.backup.clone().map(|backup| report::Backup {
+            location: backup.location,
+            interval_seconds: backup.interval_seconds,
+            started: backup.started,
+            newest: (backup.newest != 0).then_some(backup.newest),
+            failing: backup.failing,
+            last_failure: (backup.last_failure != 0).then_some(backup.last_failure),
+            last_error: backup.last_error,
+        }),
         memory_budget: reported.memory_budget,
         memory: reported.memory.clone().into_iter().collect(),
     }

@@ -65,6 +65,36 @@ pub struct Vitals {
     pub memory: BTreeMap<String, u64>,
     /// Its fatal error, if any, and the active store alarms.
     pub(crate) troubles: Vec<String>,
+    /// `None` if it takes no scheduled backups.
+    pub backup: Option<Backup>,
+}
+
+/// The state of a server's scheduled backups. Times are seconds since the epoch.
+#[derive(Clone, Debug, Default, Serialize, Deserialize)]
+#[serde(default, rename_all = "camelCase")]
+pub struct Backup {
+    /// A directory or an `s3://` URL.
+    pub location: String,
+    pub interval_seconds: i64,
+    /// When the server started.
+    pub(crate) started: i64,
+    /// When the newest snapshot at the location was taken.
+    pub newest: Option<i64>,
+    /// Whether the latest attempt failed.
+    pub failing: bool,
+    /// The latest failure since the server started, even if a later attempt succeeded.
+    pub last_failure: Option<i64>,
+    pub last_error: String,
+}
+
+/// Formats the time between `then` and `now`, such as `5 min ago`.
+pub fn format_age(then: i64, now: i64) -> String {
+    match (now - then).max(0) {
+        seconds @ ..120 => format!("{seconds} s ago"),
+        seconds @ ..7_200 => format!("{} min ago", seconds / 60),
+        seconds @ ..172_800 => format!("{} h ago", seconds / 3_600),
+        seconds => format!("{} days ago", seconds / 86_400),
+    }
 }
 
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]

@@ -116,7 +116,8 @@ fn find_hpa(list: &Value, query: &str, namespace: &str) -> Result<Value> {
 /// and default it without storing it.
 async fn dry_run_patch(kube: &KubeClient, path: &str, spec: &Value, file: &Path) -> Result<Value> {
     let patch: Value =
-        yaml_serde::from_str(std::fs::read_to_string(file)?.trim_start_matches('\u{feff}'))?;
+        kontiki_proto::settings_file::parse_yaml(&kontiki_proto::settings_file::read(file)?)?
+            .unwrap_or_default();
     let patch = patch.get("spec").unwrap_or(&patch);
     if !patch.is_object() {
         bail!(

@@ -1,0 +1,108 @@
+//! Where and how often a server saves its backups, and a check that it can.
+
+use std::collections::BTreeMap;
+use std::path::{Path, PathBuf};
+use std::time::Duration;
+
+use anyhow::{Context as _, Result};
+use kontiki_base::env::Env as _;
+use kontiki_proto::env::SystemEnv;
+use kontiki_proto::settings_file;
+use kontiki_store::snapshot::location::SnapshotLocation;
+
+use super::s3::S3Args;
+
+/// The settings of a server's scheduled backups.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct BackupSettings {
+    /// A directory or an `s3://` URL.
+    pub location: PathBuf,
+    /// Whether the location is the default directory, which shares its disk with the store.
+    pub is_default: bool,
+    pub interval: Duration,
+    /// Maximum number of snapshots at the location.
+    pub keep: u32,
+}
+
+/// Checks that a server could save backups: lists the location, and writes and deletes a small
+/// file there. Leaves nothing behind.
+///
+/// `env_file` is the service's `server.env`, whose `AWS_*` variables override this process's.
+pub async fn check_target(settings: &BackupSettings, env_file: &Path) -> Result<()> {
+    let check = async {
+        let variables = match settings_file::read(env_file) {
+            Err(error) if error.kind() == std::io::ErrorKind::NotFound => String::new(),
+            read => read.with_context(|| format!("cannot read {}", env_file.display()))?,
+        };
+        let dir =
+            S3Args::default().location_with(&settings.location, parse_env_file(&variables))?;
+        let new_dirs: Vec<&Path> = match &dir {
+            SnapshotLocation::Local(path) => {
+                path.ancestors().take_while(|dir| !dir.exists()).collect()
+            }
+            SnapshotLocation::S3(_) => Vec::new(),
+        };
+        let probed = probe(&dir).await;
+        for dir in new_dirs {
+            // This fails, as intended, if the directory was never created or is now in use.
+            let _ = std::fs::remove_dir(dir);
+        }
+        probed
+    };
+    check.await.with_context(|| {
+        format!(
+            "cannot save backups to {} (fix it, choose another --backup-to, or turn backups off \
+             with --backups=false)",
+            settings.location.display()
+        )
+    })
+}
+
+async fn probe(dir: &SnapshotLocation) -> Result<()> {
+    dir.create_dir()?;
+    dir.list(|_| false).await?;
+    let name = format!("write-test-{:016x}", SystemEnv::new().random_u64());
+    Ok(dir.join(&name).probe().await?)
+}
+
+/// Parses the `NAME=VALUE` lines of a systemd environment file.
+fn parse_env_file(text: &str) -> BTreeMap<String, String> {
+    let variable = |line: &str| {
+        let (name, value) = line.split_once('=')?;
+        let value = value.trim().trim_matches(['"', '\'']);
+        Some((name.trim().to_owned(), value.to_owned()))
+    };
+    text.lines().filter_map(variable).collect()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[tokio::test]
+    async fn check_target_leaves_nothing_and_names_unusable_directory() {
+        let dir = tempfile::tempdir().unwrap();
+        let check = async |location: &str| {
+            let settings = BackupSettings {
+                location: dir.path().join(location),
+                is_default: false,
+                interval: Duration::from_secs(1),
+                keep: 1,
+            };
+            check_target(&settings, &dir.path().join("server.env")).await
+        };
+        check("new/backups").await.unwrap();
+        check(".").await.unwrap();
+        assert_eq!(std::fs::read_dir(dir.path()).unwrap().count(), 0);
+
+        std::fs::write(dir.path().join("file"), "").unwrap();
+        let message = format!("{:#}", check("file/backups").await.unwrap_err());
+        assert!(message.contains("file/backups (fix it"), "{message}");
+    }
+
+    #[test]
+    fn env_file_values_lose_their_quotes() {
+        let variables = parse_env_file("# keys\nAWS_A = \"x=y\"\n\nAWS_B=z\n");
+        assert_eq!([&variables["AWS_A"], &variables["AWS_B"]], ["x=y", "z"]);
+    }
+}

@@ -1,0 +1,246 @@
+//! Tests what an operator of an installed cluster relies on when something goes wrong: checked
+//! settings, backups, recovery from the last server, and the removal of machines and logins.
+
+use std::fs;
+
+use kontiki_tests::machine::Machine;
+use kontiki_tests::run::have;
+
+use crate::machines::{SERVER_PKI, assert_fails_with, check_deployment, join_commands};
+
+const BACKUP_DIR: &str = "var/lib/kontiki/server/backups";
+
+#[test]
+fn install_checks_every_file_before_it_saves_anything() {
+    let mut c1 = Machine::new("c1", "127.25.7.1");
+    fs::write(c1.file("bad"), "nonsense\n").unwrap();
+    for (flags, expected) in [
+        ("--token-auth-file bad", "not a valid token file"),
+        ("--audit-policy-file bad --audit-log-path -", "kind: Policy"),
+        (
+            "--authentication-config bad",
+            "kind: AuthenticationConfiguration",
+        ),
+        (
+            "--encryption-provider-config bad",
+            "kind: EncryptionConfiguration",
+        ),
+        (
+            "--authentication-token-webhook-config-file bad",
+            "not a valid webhook kubeconfig",
+        ),
+        (
+            "--cluster-signing-cert-file bad --cluster-signing-key-file bad",
+            "not valid PEM",
+        ),
+        (
+            "--node-provider https://127.0.0.1:1 --node-provider-certs absent",
+            "absent/tls.crt",
+        ),
+        ("--backup-to bad/backups", "cannot save backups to"),
+    ] {
+        assert_fails_with(
+            c1.install(&format!("kontiki server install {flags}")),
+            expected,
+        );
+        assert_eq!(c1.run("ls").expect_ok(), "bad\nsystemctl\n", "{flags}");
+    }
+}
+
+#[test]
+fn backups_are_on_by_default_and_their_failure_is_a_problem() {
+    if !have("kubectl") {
+        return;
+    }
+    let mut c1 = Machine::new("c1", "127.25.8.1");
+    c1.install("kontiki server install").expect_ok();
+    c1.wait_for_output("kontiki status", " s ago");
+    assert!(
+        c1.run(&format!("ls {BACKUP_DIR}"))
+            .expect_ok()
+            .ends_with(".db\n")
+    );
+    c1.run("kontiki status").expect_ok();
+
+    c1.install("kontiki server install --backup-every 2s --backup-to ~/other")
+        .expect_ok();
+    c1.wait_for_output("ls other", ".db\n");
+    // Replace the directory in one step, because the server would create it again.
+    c1.run("ln -s other link").expect_ok();
+    c1.install("kontiki server install --backup-to link")
+        .expect_ok();
+    c1.run("ln -sfT systemctl link").expect_ok();
+    c1.wait_for_output("kontiki status", "PROBLEM  c1 cannot back up to");
+    assert!(!c1.run("kontiki status").success);
+    c1.wait_for_output("kubectl get --raw /metrics", "\nkontiki_backup_failing 1\n");
+
+    let metrics = c1.run("kubectl get --raw /metrics").expect_ok();
+    let in_alerts = regex::Regex::new(r"kontiki_backup_\w+").unwrap();
+    for name in in_alerts.find_iter(crate::status::ALERTS) {
+        assert!(
+            metrics.contains(&format!("\n{} ", name.as_str())),
+            "{name:?}"
+        );
+    }
+
+    c1.run("ln -sfT other link").expect_ok();
+    c1.wait_for_output("kontiki status", "no problems found");
+    assert!(c1.run("kontiki status").stdout.contains("s ago: cannot"));
+
+    c1.install("kontiki server install --backups=false")
+        .expect_ok();
+    assert!(!c1.run("kontiki status").expect_ok().contains("BACKUP"));
+}
+
+#[test]
+fn lone_survivor_recovers_cluster_with_every_acknowledged_write() {
+    if !have("kubectl") {
+        return;
+    }
+    let [mut c1, mut c2, mut c3, mut w1, mut c4] =
+        [("c1", 1), ("c2", 2), ("c3", 3), ("w1", 4), ("c4", 5)]
+            .map(|(name, n)| Machine::new(name, &format!("127.25.9.{n}")));
+    let [server, agent, _] = join_commands(&c1.install("kontiki server install").expect_ok());
+    c2.install(&server).expect_ok();
+    c3.install(&server).expect_ok();
+    w1.install(&agent).expect_ok();
+    let recover = "kontiki server install --recover";
+    assert_fails_with(c2.install(recover), "while other servers are running");
+    assert!(
+        c2.is_running(),
+        "a refused recovery must not stop the server"
+    );
+
+    // With c3 down, c2 is part of the quorum for this write, which is in no backup.
+    c3.kill();
+    c1.wait_for_output("kubectl create namespace last", "already exists");
+    c2.kill();
+    c1.kill();
+    c2.start();
+    c2.wait_for_output("kontiki status", recover);
+
+    let printed = c2.install(recover).expect_ok();
+
+    c2.run("kubectl get namespace last").expect_ok();
+    w1.install("kontiki agent install").expect_ok();
+    check_deployment(&c2, "recovered");
+    c4.install(&join_commands(&printed)[0]).expect_ok();
+    // A server that was believed lost cannot disturb the cluster.
+    c1.start();
+    check_deployment(&c4, "later");
+    assert!(!c4.run("kontiki machine list").expect_ok().contains("c1"));
+}
+
+#[test]
+fn user_login_has_only_its_rbac_permissions_until_it_is_removed() {
+    if !have("kubectl") {
+        return;
+    }
+    let [mut c1, mut c2, laptop] = [("c1", 1), ("c2", 2), ("laptop", 3)]
+        .map(|(name, n)| Machine::new(name, &format!("127.25.10.{n}")));
+    let [server, _, _] = join_commands(&c1.install("kontiki server install").expect_ok());
+    c2.install(&server).expect_ok();
+    let create_token = "kontiki token create user --name jane --group devs,ops";
+    let login = c1.run(create_token).expect_ok();
+    assert_fails_with(
+        laptop.run(&format!("{login} --name root")),
+        "for the user jane",
+    );
+    laptop.run(&login).expect_ok();
+    let has_identity = || {
+        let whoami = laptop.run("kubectl auth whoami").expect_ok();
+        assert!(
+            whoami.contains("jane") && whoami.contains("[devs ops system:authenticated]"),
+            "{whoami}"
+        );
+    };
+    has_identity();
+    assert_fails_with(laptop.run("kubectl get configmaps"), "Forbidden");
+    assert_fails_with(laptop.run("kontiki token create admin"), "system:masters");
+    assert!(
+        c1.run("kontiki machine list")
+            .expect_ok()
+            .contains("devs,ops")
+    );
+    // A renewal keeps the groups.
+    laptop.run("find .kube -name tls.crt -delete").expect_ok();
+    has_identity();
+
+    c1.run("kubectl create clusterrolebinding ops --clusterrole view --group ops")
+        .expect_ok();
+    let on_c2 = format!("kubectl --server https://{}", c2.api_addr());
+    laptop.wait_for_output(&format!("{on_c2} get configmaps"), "kube-root-ca.crt");
+    std::thread::scope(|scope| {
+        let path = "/api/v1/namespaces/default/configmaps?watch=1&timeoutSeconds=3600";
+        let script = format!("{on_c2} get --raw '{path}' > watched");
+        fs::write(laptop.file("watch.sh"), script).unwrap();
+        let watch = scope.spawn(|| laptop.run("timeout 100 sh watch.sh"));
+        laptop.wait_for_output("cat watched", "ADDED");
+        c1.run("kontiki machine remove jane").expect_ok();
+        let ended = watch.join().unwrap();
+        assert!(ended.stderr.contains("error"), "{ended:?}");
+    });
+    assert_fails_with(
+        laptop.run(&format!("{on_c2} get configmaps")),
+        "You must be logged in",
+    );
+    assert_fails_with(laptop.run(&login), "the token was revoked");
+
+    // Logging in again does not make the old certificate valid.
+    let dir = laptop.run("find .kube -type d -name *.jane").expect_ok();
+    laptop.run(&format!("cp -r {dir} old")).expect_ok();
+    laptop.run(&c1.run(create_token).expect_ok()).expect_ok();
+    has_identity();
+    let old = "--client-certificate old/tls.crt --client-key old/tls.key";
+    let with_old =
+        format!("{on_c2} --kubeconfig /dev/null --certificate-authority old/ca.crt {old}");
+    assert_fails_with(
+        laptop.run(&format!("{with_old} get --raw /api")),
+        "You must be logged in",
+    );
+}
+
+#[test]
+fn removed_server_and_node_are_refused_and_can_join_again() {
+    if !have("kubectl") {
+        return;
+    }
+    let [mut c1, mut c2, mut c3, mut w1] = [("c1", 1), ("c2", 2), ("c3", 3), ("w1", 4)]
+        .map(|(name, n)| Machine::new(name, &format!("127.25.11.{n}")));
+    let [server, agent, _] = join_commands(&c1.install("kontiki server install").expect_ok());
+    c2.install(&server).expect_ok();
+    c3.install(&server).expect_ok();
+    w1.install(&agent).expect_ok();
+    let api = format!("kubectl --server https://{} get --raw /api", c2.api_addr());
+    let store = format!(
+        "kontiki member list --endpoints {} --cacert {SERVER_PKI}/store-ca.crt --cert \
+         {SERVER_PKI}/store.crt --key {SERVER_PKI}/store.key",
+        c2.store_addr()
+    );
+    let pki = "var/lib/kontiki/agent/pki";
+    let as_node = format!(
+        "{api} --certificate-authority {pki}/ca.crt --client-certificate {pki}/tls.crt \
+         --client-key {pki}/tls.key"
+    );
+    c3.run(&api).expect_ok();
+    c3.run(&store).expect_ok();
+    w1.run(&as_node).expect_ok();
+
+    c3.kill();
+    c1.run("kontiki machine remove c3").expect_ok();
+    assert_fails_with(c3.run(&api), "You must be logged in");
+    assert!(!c3.run(&store).success);
+    // The peer port still tells the server why it is refused.
+    c3.start();
+    c3.wait_for_output("cat log", "this member has been removed from the cluster");
+
+    c1.run("kontiki machine remove w1").expect_ok();
+    assert_fails_with(w1.run(&as_node), "You must be logged in");
+    assert_fails_with(c1.run("kubectl get node w1"), "NotFound");
+
+    w1.install(&agent).expect_ok();
+    c3.kill();
+    fs::remove_dir_all(c3.file("var/lib/kontiki/server/store")).unwrap();
+    c3.install(&server).expect_ok();
+    check_deployment(&c3, "web");
+}
