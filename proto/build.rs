@@ -13,6 +13,7 @@ const PROTO_FILES: &[&str] = &[
     "csi/registration.proto",
     "device/dra.proto",
     "device/plugin.proto",
+    "device/pod_resources.proto",
     "kms/api.proto",
     "etcd/auth.proto",
     "etcd/election.proto",

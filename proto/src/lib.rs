@@ -64,6 +64,12 @@ pub mod device {
     tonic::include_proto!("v1beta1");
 }
 
+/// Generated: the kubelet's pod resources API.
+#[allow(missing_docs, clippy::all, clippy::too_many_lines, unreachable_pub)]
+pub mod pod_resources {
+    tonic::include_proto!("v1");
+}
+
 /// Generated: the kubelet API of dynamic resource allocation (DRA) drivers.
 #[allow(missing_docs, clippy::all, clippy::too_many_lines, unreachable_pub)]
 pub mod dra {

@@ -435,6 +435,32 @@ impl Client {
         .map(Object::from)
     }
 
+    /// Has the API server evaluate a `v1` review, such as a TokenReview, which it does not store.
+    pub async fn create_review(
+        &self,
+        group: &str,
+        kind: &str,
+        spec: Value,
+    ) -> Result<Object, ApiError> {
+        let review =
+            serde_json::json!({"apiVersion": format!("{group}/v1"), "kind": kind, "spec": spec});
+        let request = pb::CreateRequest {
+            resource: Some(pb::Resource {
+                group: group.into(),
+                version: "v1".into(),
+                resource: format!("{}s", kind.to_lowercase()),
+            }),
+            object: Some(to_wire_object(&review)),
+            ..Default::default()
+        };
+        self.call(&format!("create {kind}"), |mut client| {
+            let request = request.clone();
+            async move { client.create(request).await }
+        })
+        .await
+        .map(Object::from)
+    }
+
     /// Creates a subresource of an object, such as `binding`, `eviction` or `token`.
     pub async fn create_subresource(
         &self,

@@ -5,6 +5,7 @@ use std::net::{IpAddr, SocketAddr};
 use std::num::NonZeroU16;
 use std::path::PathBuf;
 use std::sync::Arc;
+use std::time::Duration;
 
 use k8s_openapi::api::core::v1::Taint;
 use kontiki_base::env::Env;
@@ -13,6 +14,8 @@ use kontiki_client::ApiConfig;
 use crate::cgroups::CgroupDriver;
 use crate::eviction::policy::{EvictionPolicy, ImageGcPolicy};
 use crate::host::paths::RootDir;
+use crate::images::credential_provider::CredentialProviderConfig;
+use crate::images::registries::Registries;
 use crate::logs::LogRotation;
 use crate::runtime::PodRuntime;
 
@@ -95,6 +98,19 @@ pub struct NodePolicy {
     pub log_rotation: LogRotation,
     /// Maximum number of concurrent image pulls. `None` is unlimited.
     pub max_parallel_image_pulls: Option<NonZeroU16>,
+    pub registries: Registries,
+    pub credential_providers: Vec<CredentialProviderConfig>,
+    /// `None` disables graceful node shutdown.
+    pub shutdown: Option<ShutdownPolicy>,
+}
+
+/// How long the node delays a shutdown of its host.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct ShutdownPolicy {
+    /// The time for all pods.
+    pub grace_period: Duration,
+    /// The part at the end of `grace_period` that is reserved for critical pods.
+    pub critical_pods_grace_period: Duration,
 }
 
 /// What the administrator adds to the Node object.

@@ -18,6 +18,7 @@ use crate::dns::DnsMetrics;
 use crate::eviction::policy::PressureCondition;
 use crate::host::paths::RootDir;
 use crate::host::resolv_conf::HostResolvConf;
+use crate::images::node_credentials::NodeCredentials;
 use crate::images::pull::PullLimiter;
 use crate::images::pull_records::PullRecords;
 use crate::pod_spec::resources::PodLimits;
@@ -54,6 +55,9 @@ pub struct NodeContext {
     /// Records which pods may use the images on the node.
     pub(crate) pull_records: PullRecords,
     pub(crate) pull_limiter: PullLimiter,
+    pub(crate) node_credentials: NodeCredentials,
+    /// Whether the host is shutting down. The node then admits no pods.
+    pub(crate) is_shutting_down: watch::Sender<bool>,
     /// The cgroup driver, resolved on first use.
     pub cgroup_driver: OnceCell<CgroupDriver>,
     /// Query counters of the node's DNS server, if it runs one.

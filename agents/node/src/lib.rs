@@ -30,6 +30,7 @@
 //! - [`api`]: cached API objects, reflectors and events
 //! - [`pod_spec`]: pure functions that read a pod's spec
 //! - [`host`]: blocking calls, commands, the mount table and checkpoints
+//! - `metrics`: counters and histograms of the agent's own work
 //! - [`time`]: timestamp conversions
 
 mod agent;
@@ -43,6 +44,7 @@ pub mod eviction;
 pub mod host;
 mod images;
 pub mod logs;
+mod metrics;
 pub mod network;
 pub mod pod;
 pub mod pod_spec;
@@ -56,5 +58,7 @@ pub mod time;
 pub mod volumes;
 
 pub use agent::{NodeAgent, NodeError};
-pub use config::{Capacity, NodeConfig, NodePolicy, Registration};
+pub use config::{Capacity, NodeConfig, NodePolicy, Registration, ShutdownPolicy};
+pub use images::credential_provider::CredentialProviderConfig;
+pub use images::registries::Registries;
 pub use session::node_status::PACKET_RULES_REFUSED;

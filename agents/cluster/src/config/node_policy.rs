@@ -13,6 +13,7 @@ use kontiki_node::eviction::policy::{
 };
 
 use super::kubelet::KubeletArgs;
+pub use super::kubelet::images::load_registries;
 
 const DEFAULT_EVICTION_HARD: &str = "memory.available<100Mi,nodefs.available<10%,\
     nodefs.inodesFree<5%,imagefs.available<15%,imagefs.inodesFree<5%";

@@ -46,7 +46,7 @@ pub async fn run(
     installer.set_default("pod-logs-dir", installer.under_prefix("var/log/pods"));
     let args = installer.service_args()?;
     address::validate_name(&args.name)?;
-    installer
+    let policy = installer
         .service_args()?
         .policy
         .into_policy(&args.data_dir)?;
@@ -60,6 +60,11 @@ pub async fn run(
             eprintln!("pods are simulated: no containers will be started")
         }
         None => installer.set("cri-socket", find_runtime(&installer).await?),
+    }
+    if let Some(socket) = installer.service_args()?.cri_socket {
+        let dir = CriRuntime::new(socket).registry_config_dir().await;
+        let dir = dir.context("cannot read the container runtime's configuration")?;
+        policy.registries.check_hosts_dir(dir.as_deref())?;
     }
     if !installer.is_reinstall {
         check_port("listen", args.listen)?;

@@ -1,4 +1,4 @@
-//! Periodic node maintenance: log rotation and clean-up after deleted pods.
+//! Periodic node maintenance: log rotation, registry settings and clean-up after deleted pods.
 //!
 //! A pod's files are normally removed when it terminates. If it is deleted while no agent runs, or
 //! the agent is killed during the removal, its directory is orphaned and may still contain Secrets.
@@ -24,6 +24,7 @@ use crate::{devices, logs, volumes};
 const CLEANUP_INTERVAL: Duration = Duration::from_secs(3_600);
 /// Delay after a failed clean-up. The servers or the runtime may not be up yet.
 const CLEANUP_RETRY_DELAY: Duration = Duration::from_secs(30);
+const REGISTRY_RETRY_DELAY: Duration = Duration::from_secs(2);
 
 /// Runs the periodic tasks for logs, volumes, devices and orphaned pods forever.
 pub(super) async fn run(ctx: Arc<NodeContext>) {
@@ -77,8 +78,33 @@ pub(super) async fn run(ctx: Arc<NodeContext>) {
         logs::run_log_manager(log_context),
         Box::pin(volumes::run_background_tasks(&volume_context)),
         Box::pin(devices),
-        cleanup
+        cleanup,
+        configure_registries(&ctx),
     );
+}
+
+/// Applies the registry settings to the runtime. Retries until that succeeds.
+async fn configure_registries(ctx: &NodeContext) {
+    let mut last_error = String::new();
+    loop {
+        // The node's readiness reports a runtime that does not respond.
+        if let Ok(dir) = ctx.runtime.registry_config_dir().await {
+            let registries = ctx.policy.registries.clone();
+            let result = blocking::run(move || {
+                registries.check_hosts_dir(dir.as_deref())?;
+                dir.map_or(Ok(()), |dir| registries.write_hosts(&dir))
+            });
+            let Err(error) = result.await else { return };
+            let error = format!("cannot configure the registries: {error:#}");
+            if error != last_error {
+                tracing::warn!("{error}");
+                ctx.events
+                    .warn_node(&ctx.node.node_name, "InvalidRegistryConfig", &error);
+                last_error = error;
+            }
+        }
+        ctx.env.sleep(REGISTRY_RETRY_DELAY).await;
+    }
 }
 
 /// Removes the files of pods that exist neither in the API nor in the runtime. The directories are

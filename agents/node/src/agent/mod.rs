@@ -6,7 +6,7 @@
 
 mod error;
 mod housekeeping;
-mod start;
+pub(crate) mod start;
 
 use std::future::Future;
 

@@ -20,14 +20,16 @@ use crate::context::{NodeContext, NodeSettings};
 use crate::host::blocking;
 use crate::host::paths::PLUGIN_DIRS;
 use crate::host::resolv_conf::HostResolvConf;
+use crate::images::node_credentials::NodeCredentials;
 use crate::images::pull::PullLimiter;
 use crate::images::pull_records::PullRecords;
 use crate::pod::container_config::security::thermal_throttle_paths;
 use crate::pod::static_pods::file_source::FileSource;
 use crate::pod::static_pods::mirror;
 use crate::pod::static_pods::mirror::StaticPodState;
-use crate::pod::sync::{SyncInput, SyncLoop, eviction_manager, static_pods};
+use crate::pod::sync::{SyncInput, SyncLoop, eviction_manager, shutdown_manager, static_pods};
 use crate::server::PodRegistry;
+use crate::server::pod_resources::PodResourcesService;
 use crate::session::node_status::MachineInfo;
 use crate::session::usage::UsageMeter;
 use crate::session::{HeartbeatData, Session, StatusOutbox, node_status};
@@ -40,7 +42,7 @@ const FAST_STATUS_INTERVAL: Duration = Duration::from_millis(300);
 const MAX_FAST_STATUS_UPDATES: u64 = 30;
 
 /// Builds all components and spawns their tasks, which run until they are aborted.
-pub(super) async fn start(
+pub(crate) async fn start(
     config: NodeConfig,
 ) -> Result<(SyncLoop, mpsc::Receiver<SyncInput>, Vec<Task>), NodeError> {
     let io_error = |context: String| move |source| NodeError::Io { context, source };
@@ -113,6 +115,14 @@ pub(super) async fn start(
         "node services",
         Box::pin(proxy::run(config.clone(), client, ctx.rule_errors.clone())),
     ));
+    if !ctx.runtime.is_simulated() {
+        let service = PodResourcesService {
+            root_dir: ctx.root_dir.clone(),
+            inventory: Arc::clone(&ctx.devices),
+            pod_registry: Arc::clone(&pod_registry),
+        };
+        tasks.push(env.spawn("pod resources", Box::pin(service.serve())));
+    }
     let static_pods = spawn_host_tasks(&ctx, &inputs, &mut tasks).await?;
     let sync_loop = SyncLoop::new(ctx, inputs, outbox, pod_cidr, static_pods, pod_registry);
     Ok((sync_loop, rx, tasks))
@@ -148,7 +158,7 @@ async fn prepare_host(
         .map_err(|source| NodeError::Io { context, source })
 }
 
-/// Spawns the tasks for housekeeping, eviction and static pods.
+/// Spawns the tasks for housekeeping, eviction, graceful shutdown and static pods.
 async fn spawn_host_tasks(
     ctx: &Arc<NodeContext>,
     inputs: &mpsc::Sender<SyncInput>,
@@ -172,6 +182,16 @@ async fn spawn_host_tasks(
         tasks.push(env.spawn(
             "node eviction",
             Box::pin(eviction_manager::run(Arc::clone(ctx), inputs.clone())),
+        ));
+    }
+    if let Some(policy) = ctx.policy.shutdown {
+        tasks.push(env.spawn(
+            "node shutdown",
+            Box::pin(shutdown_manager::run(
+                Arc::clone(ctx),
+                policy,
+                inputs.clone(),
+            )),
         ));
     }
     let Some(path) = &ctx.policy.static_pod_path else {
@@ -249,6 +269,11 @@ fn build_context(config: &NodeConfig, client: &Client, machine: &MachineInfo) ->
         devices: Arc::default(),
         pull_records: PullRecords::new(config),
         pull_limiter: PullLimiter::new(config.policy.max_parallel_image_pulls),
+        node_credentials: NodeCredentials::new(
+            &config.policy.credential_providers,
+            &config.policy.registries,
+        ),
+        is_shutting_down: watch::Sender::default(),
         cgroup_driver: tokio::sync::OnceCell::new(),
         // Simulated pods send no DNS queries.
         dns_metrics: config
@@ -283,9 +308,11 @@ async fn update_node_status(
     let mut meter = UsageMeter::default();
     let mut conditions = node_status::NodeConditions::default();
     let mut pressure = ctx.pressure.subscribe();
+    let mut is_shutting_down = ctx.is_shutting_down.subscribe();
     let mut not_ready_count = 0_u64;
     loop {
         let readiness = ctx.runtime.readiness().await;
+        conditions.is_shutting_down = *is_shutting_down.borrow_and_update();
         conditions.update(&readiness, ctx.env.now_wall(), ctx.env.now_mono());
         conditions
             .pressure
@@ -329,6 +356,7 @@ async fn update_node_status(
             biased;
             () = ctx.env.sleep(interval) => {}
             _ = pressure.changed() => {}
+            _ = is_shutting_down.changed() => {}
         }
     }
 }

@@ -47,6 +47,10 @@ impl ObjectCache {
         &self.client
     }
 
+    pub(crate) fn env(&self) -> &dyn Env {
+        self.env.as_ref()
+    }
+
     /// Returns the current wall-clock time.
     pub fn now(&self) -> WallMs {
         self.env.now_wall()

@@ -3,6 +3,7 @@
 //!
 //! The kernel's counters cover all processes of a cgroup, including those that have exited.
 
+use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 
 use crate::host::mountinfo;
@@ -34,6 +35,15 @@ pub(crate) struct InterfaceStats {
     /// Bytes, packets, errors and dropped packets. `sent` has the same order.
     pub(crate) received: [u64; 4],
     pub(crate) sent: [u64; 4],
+}
+
+/// The I/O of a cgroup on one block device.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub(crate) struct DiskIo {
+    pub(crate) reads: u64,
+    pub(crate) writes: u64,
+    pub(crate) read_bytes: u64,
+    pub(crate) written_bytes: u64,
 }
 
 /// The mounted cgroup hierarchies.
@@ -134,9 +144,11 @@ impl CgroupMounts {
     ) -> Option<(PathBuf, bool)> {
         let (dir, is_v1) = self.cgroup_dir(controller, pod_cgroup)?;
         let entries = std::fs::read_dir(dir).ok()?.flatten();
-        let found = entries
-            .into_iter()
-            .find(|entry| entry.file_name().to_string_lossy().contains(id))?;
+        let found = entries.into_iter().find(|entry| {
+            let name = entry.file_name();
+            // CRI-O's monitor process has a cgroup with the same ID.
+            name.to_string_lossy().contains(id) && !name.to_string_lossy().contains("conmon")
+        })?;
         Some((found.path(), is_v1))
     }
 
@@ -154,6 +166,39 @@ impl CgroupMounts {
             throttled_periods: parse_field(&stat, "nr_throttled")?,
             throttled_ns,
         })
+    }
+
+    /// Returns the size of a container's page cache.
+    pub(crate) fn cache_bytes(&self, pod_cgroup: &Path, id: &str) -> Option<u64> {
+        let (dir, is_v1) = self.container_cgroup_dir("memory", pod_cgroup, id)?;
+        let stat = read_text(&dir.join("memory.stat"))?;
+        parse_field(&stat, if is_v1 { "total_cache" } else { "file" })
+    }
+
+    /// Returns a container's I/O by device, such as `/dev/sda`.
+    pub(crate) fn disk_io(&self, pod_cgroup: &Path, id: &str) -> Vec<(String, DiskIo)> {
+        let Some((dir, is_v1)) = self.container_cgroup_dir("blkio", pod_cgroup, id) else {
+            return Vec::new();
+        };
+        let read = |file: &str| read_text(&dir.join(file)).unwrap_or_default();
+        let by_number = if is_v1 {
+            parse_blkio(
+                &read("blkio.throttle.io_serviced"),
+                &read("blkio.throttle.io_service_bytes"),
+            )
+        } else {
+            parse_io_stat(&read("io.stat"))
+        };
+        let device_name = |number: &str| {
+            let uevent = read_text(&Path::new("/sys/dev/block").join(number).join("uevent"))?;
+            let name = uevent
+                .lines()
+                .find_map(|line| line.strip_prefix("DEVNAME="))?;
+            Some(format!("/dev/{name}"))
+        };
+        let with_name =
+            |(number, io): (String, DiskIo)| (device_name(&number).unwrap_or(number), io);
+        by_number.into_iter().map(with_name).collect()
     }
 
     /// Returns the traffic counters of a container's network namespace.
@@ -174,6 +219,43 @@ impl CgroupMounts {
             )
         }
     }
+}
+
+/// Parses cgroup v2's `io.stat`, whose lines are `MAJOR:MINOR rbytes=1 wbytes=2 rios=3 wios=4 ...`.
+fn parse_io_stat(text: &str) -> BTreeMap<String, DiskIo> {
+    let parse_line = |line: &str| {
+        let (device, fields) = line.split_once(' ')?;
+        let field = |name: &str| {
+            let mut fields = fields.split(' ');
+            fields.find_map(|field| field.strip_prefix(name)?.parse().ok())
+        };
+        let io = DiskIo {
+            reads: field("rios=")?,
+            writes: field("wios=")?,
+            read_bytes: field("rbytes=")?,
+            written_bytes: field("wbytes=")?,
+        };
+        Some((device.to_owned(), io))
+    };
+    text.lines().filter_map(parse_line).collect()
+}
+
+/// Parses cgroup v1's counts of operations and of bytes, whose lines are `MAJOR:MINOR Read 1`.
+fn parse_blkio(operations: &str, bytes: &str) -> BTreeMap<String, DiskIo> {
+    let devices = operations
+        .lines()
+        .filter_map(|line| line.split_once(" Read "));
+    let parse_device = |(device, _): (&str, &str)| {
+        let field = |text, name| parse_field(text, &format!("{device} {name}"));
+        let io = DiskIo {
+            reads: field(operations, "Read")?,
+            writes: field(operations, "Write")?,
+            read_bytes: field(bytes, "Read")?,
+            written_bytes: field(bytes, "Write")?,
+        };
+        Some((device.to_owned(), io))
+    };
+    devices.filter_map(parse_device).collect()
 }
 
 /// Parses `/proc/net/dev`, omitting `lo`. After two header lines, each line has `DEVICE:` and eight
@@ -278,6 +360,28 @@ mod tests {
             );
         }
         assert!(fake_mounts(dir, &[]).usage(Path::new("/node")).is_none());
+    }
+
+    #[test]
+    fn disk_io_is_parsed_for_cgroup_v1_and_v2() {
+        let io = DiskIo {
+            reads: 3,
+            writes: 4,
+            read_bytes: 100,
+            written_bytes: 200,
+        };
+        let expected = BTreeMap::from([("8:0".to_owned(), io)]);
+        assert_eq!(
+            parse_io_stat("7:0 \n8:0 rbytes=100 wbytes=200 rios=3 wios=4 dbytes=0\n"),
+            expected
+        );
+        assert_eq!(
+            parse_blkio(
+                "8:0 Read 3\n8:0 Write 4\nTotal 7\n",
+                "8:0 Read 100\n8:0 Write 200\n"
+            ),
+            expected
+        );
     }
 
     #[test]

@@ -13,6 +13,7 @@ use kontiki_client::csi::with_rpc_timeout;
 use kontiki_control::meta;
 use kontiki_proto::cri;
 use kontiki_proto::device::{self as wire, ContainerAllocateResponse};
+use kontiki_proto::pod_resources::ContainerDevices;
 use prost::Message as _;
 use serde::{Deserialize, Serialize};
 
@@ -45,6 +46,21 @@ async fn load_allocations(pod_dir: &Path) -> io::Result<Vec<DeviceAllocation>> {
     checkpoint::load(&pod_dir.join(CHECKPOINT_FILE))
         .await
         .map(Option::unwrap_or_default)
+}
+
+/// Returns the devices that are allocated to a container.
+pub(crate) async fn allocated_devices(
+    root_dir: &RootDir,
+    pod: &Pod,
+    c: &Container,
+) -> io::Result<Vec<ContainerDevices>> {
+    let mut allocations = load_allocations(&pod_dir(root_dir, &meta::uid(&pod.metadata).0)).await?;
+    allocations.retain(|allocation| allocation.container == c.name);
+    let to_wire = |allocation: DeviceAllocation| ContainerDevices {
+        resource_name: allocation.resource,
+        device_ids: allocation.ids,
+    };
+    Ok(allocations.into_iter().map(to_wire).collect())
 }
 
 /// Allocates the devices in a container's limits and returns the plugins' responses. Extended

@@ -19,6 +19,7 @@ use kontiki_control::{Kind, meta};
 use kontiki_proto::dra as wire;
 use kontiki_proto::dra::dra_plugin_client::DraPluginClient;
 use kontiki_proto::plugin::PluginInfo;
+use kontiki_proto::pod_resources::{CdiDevice, ClaimResource, DynamicResource};
 use serde::{Deserialize, Serialize};
 use tokio::sync::RwLock;
 use tonic::transport::Channel;
@@ -54,6 +55,11 @@ struct PreparedDevice {
     requests: Vec<String>,
     /// The CDI device IDs for the runtime.
     names: Vec<String>,
+    /// Earlier versions of the agent did not record the names of the pool and the device.
+    #[serde(default)]
+    pool: String,
+    #[serde(default)]
+    device: String,
 }
 
 impl PreparedClaim {
@@ -211,11 +217,49 @@ pub(crate) async fn prepare(pod: &Pod, root_dir: &RootDir, client: &Client) -> a
                 .map(|device| PreparedDevice {
                     requests: device.request_names,
                     names: device.cdi_device_ids,
+                    pool: device.pool_name,
+                    device: device.device_name,
                 })
                 .collect();
         }
     }
     Ok(checkpoint::save(&dir.join(CHECKPOINT_FILE), &prepared).await?)
+}
+
+/// Returns the prepared devices of the ResourceClaims that a container names.
+pub(crate) async fn claimed_devices(
+    root_dir: &RootDir,
+    pod: &Pod,
+    c: &Container,
+) -> io::Result<Vec<DynamicResource>> {
+    let mut claims = load_claims(&pod_dir(root_dir, &meta::uid(&pod.metadata).0)).await?;
+    claims.retain(|claim| {
+        let mut named = c.resources.iter().flat_map(|r| r.claims.iter().flatten());
+        named.any(|pod_claim| pod_claim.name == claim.wish)
+    });
+    let to_wire = |claim: PreparedClaim| {
+        let mut claim_resources = Vec::new();
+        for (driver, devices) in claim.drivers {
+            claim_resources.extend(devices.into_iter().map(|device| {
+                ClaimResource {
+                    cdi_devices: device
+                        .names
+                        .into_iter()
+                        .map(|name| CdiDevice { name })
+                        .collect(),
+                    driver_name: driver.clone(),
+                    pool_name: device.pool,
+                    device_name: device.device,
+                }
+            }));
+        }
+        DynamicResource {
+            claim_name: claim.name,
+            claim_namespace: claim.namespace,
+            claim_resources,
+        }
+    };
+    Ok(claims.into_iter().map(to_wire).collect())
 }
 
 /// Returns the CDI device IDs of the devices that a container claims.

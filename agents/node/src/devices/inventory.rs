@@ -5,6 +5,7 @@ use std::path::Path;
 
 use kontiki_proto::device::DevicePluginOptions;
 use kontiki_proto::device::device_plugin_client::DevicePluginClient;
+use kontiki_proto::pod_resources::ContainerDevices;
 use tokio::sync::{Mutex, watch};
 use tonic::transport::Channel;
 
@@ -43,6 +44,15 @@ pub(crate) struct DeviceInventory {
 }
 
 impl DeviceInventory {
+    /// Returns the healthy devices of each resource, including those that containers use.
+    pub(crate) fn allocatable_devices(&self) -> Vec<ContainerDevices> {
+        let to_wire = |(name, resource): (&String, &PluginResource)| ContainerDevices {
+            resource_name: name.clone(),
+            device_ids: resource.healthy_ids().cloned().collect(),
+        };
+        self.resources.borrow().iter().map(to_wire).collect()
+    }
+
     /// Restores the resource names that an earlier agent knew, so that a container waits for its
     /// plugin to reconnect instead of starting without its devices.
     pub(crate) fn restore_from_checkpoint(&self, data_dir: &Path) -> std::io::Result<()> {

@@ -15,6 +15,6 @@ pub(crate) mod dra;
 mod inventory;
 mod registration;
 
-pub(crate) use allocate::{allocate, apply_allocation, release};
+pub(crate) use allocate::{allocate, allocated_devices, apply_allocation, release};
 pub(crate) use inventory::DeviceInventory;
 pub(crate) use registration::run_device_manager;

@@ -3,16 +3,20 @@
 //! - `blocking`: runs file system calls outside the async workers
 //! - `checkpoint`: JSON files that survive a restart of the agent
 //! - `command`: runs `nft` and `iptables`
+//! - `logind`: inhibitor locks and the shutdown signal
 //! - [`netlink`]: network devices, addresses, routes and neighbors
 //! - [`mountinfo`], [`resolv_conf`]: the mount table and the resolver configuration
 //! - [`paths`]: the root directory and the data directory
 //! - `socket`: gRPC channels over Unix domain sockets
+//! - `ttl_cache`: a bounded cache whose entries expire
 
 pub(crate) mod blocking;
 pub(crate) mod checkpoint;
 pub(crate) mod command;
+pub(crate) mod logind;
 pub mod mountinfo;
 pub mod netlink;
 pub mod paths;
 pub mod resolv_conf;
 pub(crate) mod socket;
+pub(crate) mod ttl_cache;

@@ -9,6 +9,7 @@ use kontiki_control::Kind;
 use kontiki_proto::cri::{AuthConfig, Image};
 use tokio::sync::{Semaphore, SemaphorePermit};
 
+use super::node_credentials::NodeCredentials;
 use super::pull_records::{PullOutcome, PullRecords, SecretFingerprint};
 use super::reference;
 use super::registry_auth::{matching_credentials, parse_docker_config};
@@ -53,6 +54,7 @@ pub(crate) struct ImagePuller<'a> {
     pub(crate) events: &'a NodeEventRecorder,
     pub(crate) pull_records: &'a PullRecords,
     pub(crate) limiter: &'a PullLimiter,
+    pub(crate) node_credentials: &'a NodeCredentials,
 }
 
 impl ImagePuller<'_> {
@@ -185,7 +187,23 @@ impl ImagePuller<'_> {
         if has_secrets {
             self.pull_records.begin(self.runtime, image).await?;
         }
-        let pulled = self.try_credentials(image, credentials).await;
+        let with_secret = |(auth, proof)| (auth, PullOutcome::WithSecret(proof));
+        let mut candidates = Vec::from_iter(credentials.into_iter().map(with_secret));
+        let (node_credentials, errors) = self.node_credentials.lookup(image, self.env).await;
+        for error in errors {
+            // The image may be public, so the pull goes ahead.
+            let message = format!("Unable to get credentials for image {image:?}: {error:#}");
+            let reason = "FailedToRetrieveImageCredentials";
+            self.events
+                .record_pod_event(pod, None, "Warning", reason, &message);
+        }
+        // Every pod has the node's credentials, so the image is as accessible as a public one.
+        candidates.extend(
+            node_credentials
+                .into_iter()
+                .map(|auth| (auth, PullOutcome::Anonymous)),
+        );
+        let pulled = self.try_credentials(image, candidates).await;
         let outcome = pulled.as_ref().unwrap_or(&PullOutcome::Failed);
         let recorded = self
             .pull_records
@@ -199,12 +217,12 @@ impl ImagePuller<'_> {
     async fn try_credentials(
         &self,
         image: &str,
-        candidates: Vec<Credentials>,
+        candidates: Vec<(AuthConfig, PullOutcome)>,
     ) -> Result<PullOutcome, RuntimeError> {
         let mut first_error = None;
-        for (auth, proof) in candidates {
+        for (auth, outcome) in candidates {
             match self.runtime.pull_image(image, Some(auth)).await {
-                Ok(_) => return Ok(PullOutcome::WithSecret(proof)),
+                Ok(_) => return Ok(outcome),
                 // Other credentials cannot help while the runtime is down.
                 Err(e @ RuntimeError::Unreachable(_)) => return Err(e),
                 // Keep the first error: it belongs to the best-matching credentials.

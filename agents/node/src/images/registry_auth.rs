@@ -52,7 +52,7 @@ pub(super) fn matching_credentials(secrets: &[Value], image: &str) -> Vec<AuthCo
 
 /// Returns whether a registry name, with an optional path, matches an image. A `*` in the host
 /// matches within one DNS label.
-fn matches_image(registry: &str, image: &str) -> bool {
+pub(super) fn matches_image(registry: &str, image: &str) -> bool {
     let split = |text: &str| {
         text.split_once('/')
             .map_or((text.to_owned(), String::new()), |(host, path)| {

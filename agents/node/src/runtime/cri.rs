@@ -1,6 +1,7 @@
 //! The CRI client: a [`PodRuntime`] for containerd and CRI-O.
 
 use std::path::{Path, PathBuf};
+use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use kontiki_proto::cri as wire;
@@ -10,6 +11,7 @@ use kontiki_proto::snapshots::snapshots_client::SnapshotsClient;
 use kontiki_proto::snapshots::{self};
 use tonic::transport::Channel;
 
+use super::metered::MeteredChannel;
 use super::{
     ExecOutput, ImageStore, LogSource, PodRuntime, Readiness, RuntimeError, RuntimeFeatures,
     RuntimeFuture, label,
@@ -26,12 +28,17 @@ const PULL_TIMEOUT: Duration = Duration::from_secs(1_800);
 /// A list of a few thousand containers with labels exceeds gRPC's default limit of 4 MiB.
 const MAX_MESSAGE_BYTES: usize = 16 << 20;
 
+const DEFAULT_CNI_DIR: &str = "/etc/cni/net.d";
+const DEFAULT_HOSTS_DIR: &str = "/etc/containerd/certs.d";
+
 /// A CRI v1 runtime behind a Unix socket. Cheap to clone. Connects lazily and reconnects after a
 /// failure.
 #[derive(Clone, Debug)]
 pub struct CriRuntime {
     channel: Channel,
     socket: PathBuf,
+    /// The name that the runtime reports, such as `containerd` or `cri-o`.
+    name: Arc<OnceLock<String>>,
 }
 
 impl CriRuntime {
@@ -41,6 +48,7 @@ impl CriRuntime {
         Self {
             channel: socket::channel(&socket),
             socket,
+            name: Arc::default(),
         }
     }
 
@@ -48,8 +56,17 @@ impl CriRuntime {
         &self.socket
     }
 
-    fn runtime_client(&self) -> RuntimeServiceClient<Channel> {
-        RuntimeServiceClient::new(self.channel.clone()).max_decoding_message_size(MAX_MESSAGE_BYTES)
+    fn runtime_client(&self) -> RuntimeServiceClient<MeteredChannel> {
+        RuntimeServiceClient::new(MeteredChannel(self.channel.clone()))
+            .max_decoding_message_size(MAX_MESSAGE_BYTES)
+    }
+
+    async fn resolve_name(&self) -> Result<&str, RuntimeError> {
+        if let Some(name) = self.name.get() {
+            return Ok(name);
+        }
+        let name = self.version().await?.runtime_name;
+        Ok(self.name.get_or_init(|| name))
     }
 
     async fn verbose_status(&self) -> Result<wire::StatusResponse, RuntimeError> {
@@ -72,8 +89,9 @@ impl CriRuntime {
             .map(|(_, name)| name.to_owned()))
     }
 
-    fn image_client(&self) -> ImageServiceClient<Channel> {
-        ImageServiceClient::new(self.channel.clone()).max_decoding_message_size(MAX_MESSAGE_BYTES)
+    fn image_client(&self) -> ImageServiceClient<MeteredChannel> {
+        ImageServiceClient::new(MeteredChannel(self.channel.clone()))
+            .max_decoding_message_size(MAX_MESSAGE_BYTES)
     }
 }
 
@@ -179,8 +197,8 @@ fn missing_field(field: &str) -> RuntimeError {
 }
 
 impl PodRuntime for CriRuntime {
-    fn name(&self) -> &'static str {
-        "containerd"
+    fn name(&self) -> &str {
+        self.name.get().map_or("", String::as_str)
     }
 
     fn version(&self) -> RuntimeFuture<'_, wire::VersionResponse> {
@@ -249,11 +267,27 @@ impl PodRuntime for CriRuntime {
 
     fn network_config_dir(&self) -> RuntimeFuture<'_, Option<PathBuf>> {
         Box::pin(async move {
-            Ok(
-                runtime_config_json(&self.verbose_status().await?)["cni"]["confDir"]
-                    .as_str()
-                    .map(PathBuf::from),
-            )
+            let config = runtime_config_json(&self.verbose_status().await?);
+            // Only containerd reports the directory.
+            let dir = config["cni"]["confDir"].as_str().unwrap_or(DEFAULT_CNI_DIR);
+            Ok(Some(dir.into()))
+        })
+    }
+
+    fn registry_config_dir(&self) -> RuntimeFuture<'_, Option<PathBuf>> {
+        Box::pin(async move {
+            if self.resolve_name().await? != "containerd" {
+                return Ok(None);
+            }
+            let config = runtime_config_json(&self.verbose_status().await?);
+            // containerd 1.x has no default, and containerd 2 does not report the setting.
+            let dirs = config["registry"]["configPath"]
+                .as_str()
+                .unwrap_or(DEFAULT_HOSTS_DIR);
+            Ok(dirs
+                .split(':')
+                .find(|dir| !dir.is_empty())
+                .map(PathBuf::from))
         })
     }
 
@@ -305,6 +339,7 @@ impl PodRuntime for CriRuntime {
         pod_uid: Option<&'a str>,
     ) -> RuntimeFuture<'a, Vec<wire::PodSandbox>> {
         Box::pin(async move {
+            self.resolve_name().await?;
             let filter = wire::PodSandboxFilter {
                 label_selector: pod_selector(pod_uid),
                 ..Default::default()

@@ -8,6 +8,7 @@
 
 pub mod cri;
 pub mod hollow;
+mod metered;
 pub mod observed;
 #[cfg(any(test, feature = "suite"))]
 pub mod suite;
@@ -180,7 +181,7 @@ pub enum NetProbe {
 /// thread.
 pub trait PodRuntime: Send + Sync + 'static {
     /// Returns the scheme of container IDs in a pod's status, such as `containerd` in
-    /// `containerd://ID`.
+    /// `containerd://ID`. It is valid once [`PodRuntime::list_sandboxes`] has succeeded.
     fn name(&self) -> &str;
 
     /// Returns whether pods are simulated. The agent then creates no volumes, cgroups or files.
@@ -209,6 +210,11 @@ pub trait PodRuntime: Send + Sync + 'static {
     /// Returns the runtime's CNI configuration directory, or `None` if the agent should not write a
     /// configuration.
     fn network_config_dir(&self) -> RuntimeFuture<'_, Option<PathBuf>> {
+        Box::pin(std::future::ready(Ok(None)))
+    }
+
+    /// Returns the directory from which the runtime reads `hosts.toml` files, if it has one.
+    fn registry_config_dir(&self) -> RuntimeFuture<'_, Option<PathBuf>> {
         Box::pin(std::future::ready(Ok(None)))
     }
 

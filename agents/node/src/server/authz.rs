@@ -1,48 +1,104 @@
 //! Authentication and authorization of requests to the agent's kubelet API.
 //!
-//! Any certificate signed by the cluster CA can connect, and most belong to nodes and users that
-//! must not access other users' containers. A path is therefore restricted to the servers, unless
-//! [`READ_RULES`] lets a group read it. The servers are in `system:masters` and have already
-//! authorized their own caller.
+//! A caller has a client certificate or a bearer token. As in the kubelet, a request is an access
+//! to a subresource of this Node, and the API server decides on it. Certificates from the servers'
+//! CA need no review for what the built-in rules allow, so they work while no server responds.
 
-use http::Method;
+use std::sync::Arc;
+
+use http::{HeaderMap, Method, StatusCode, header};
+use kontiki_client::ApiError;
 use x509_parser::prelude::{FromDer as _, X509Certificate};
 
-/// The group with unrestricted access.
+use super::reviews::{Reviewer, User};
+
+/// The group of the servers, which have already authorized their own caller.
 const GROUP_MASTERS: &str = "system:masters";
 /// The group of every caller with a valid certificate.
 const GROUP_AUTHENTICATED: &str = "system:authenticated";
 /// The Kubernetes group that may read metrics.
 const GROUP_MONITORING: &str = "system:monitoring";
 
-/// Each rule holds the first segment of a path, the corresponding `nodes` subresource in
-/// Kubernetes, and the group that may read the path and everything below it.
-const READ_RULES: &[(&str, &str, &str)] = &[
-    ("healthz", "healthz", GROUP_AUTHENTICATED),
-    ("metrics", "metrics", GROUP_MONITORING),
-    ("stats", "stats", GROUP_MONITORING),
+/// The built-in rules: a subresource, and the group that may read it.
+const READ_RULES: &[(&str, &str)] = &[
+    ("healthz", GROUP_AUTHENTICATED),
+    ("metrics", GROUP_MONITORING),
+    ("stats", GROUP_MONITORING),
 ];
 
-/// A denied request. The text is the kubelet's.
+/// The first segments of the paths that open a connection into a pod.
+pub(super) const STREAMING_PATHS: [&str; 4] = ["exec", "attach", "portForward", "connect"];
+
+/// Why a request is not served. The texts of the first two are the kubelet's.
 #[derive(Debug, thiserror::Error)]
-#[error("Forbidden (user={user}, verb={verb}, resource=nodes, subresource(s)=[{subresource}])")]
-pub(super) struct Forbidden {
-    user: String,
-    verb: &'static str,
-    subresource: &'static str,
+pub(super) enum Denied {
+    #[error("Unauthorized")]
+    Unauthenticated,
+    #[error(
+        "Forbidden (user={user}, verb={verb}, resource=nodes, subresource(s)=[{subresources}])"
+    )]
+    Forbidden {
+        user: String,
+        verb: &'static str,
+        subresources: String,
+    },
+    /// The cause is only logged, because the caller may not be authenticated.
+    #[error("cannot ask the API server whether this request is allowed; try again later")]
+    ReviewFailed(#[from] ApiError),
 }
 
-/// The authenticated user of a connection.
-#[derive(Clone, Debug, Default, PartialEq, Eq)]
+impl Denied {
+    pub(super) fn status(&self) -> StatusCode {
+        match self {
+            Self::Unauthenticated => StatusCode::UNAUTHORIZED,
+            Self::Forbidden { .. } => StatusCode::FORBIDDEN,
+            Self::ReviewFailed(_) => StatusCode::SERVICE_UNAVAILABLE,
+        }
+    }
+}
+
+/// Returns the verb of a request, and the subresources of the Node of which any one grants it.
+fn request_attributes(method: &Method, path: &str) -> (&'static str, &'static [&'static str]) {
+    let first_segment = path.trim_start_matches('/').split('/').next();
+    let first_segment = first_segment.unwrap_or_default();
+    let verb = match *method {
+        // A WebSocket starts with GET, but read access must not allow running commands.
+        _ if STREAMING_PATHS.contains(&first_segment) => "create",
+        Method::GET | Method::HEAD => "get",
+        Method::PUT => "update",
+        Method::PATCH => "patch",
+        Method::DELETE => "delete",
+        _ => "create",
+    };
+    let subresources: &[&str] = match first_segment {
+        "metrics" => &["metrics"],
+        "stats" => &["stats"],
+        "logs" => &["log"],
+        "pods" | "runningpods" => &["pods", "proxy"],
+        "healthz" => &["healthz", "proxy"],
+        "configz" => &["configz", "proxy"],
+        _ => &["proxy"],
+    };
+    (verb, subresources)
+}
+
+fn bearer_token(headers: &HeaderMap) -> Option<&str> {
+    let value = headers.get(header::AUTHORIZATION)?.to_str().ok()?;
+    let (scheme, token) = value.trim().split_once(' ')?;
+    scheme.eq_ignore_ascii_case("bearer").then(|| token.trim())
+}
+
+/// The client of a connection, as its certificate identifies it.
+#[derive(Clone, Debug, Default)]
 pub(super) struct Caller {
-    name: String,
-    groups: Vec<String>,
+    user: Option<Arc<User>>,
+    is_from_server_ca: bool,
 }
 
 impl Caller {
     /// Reads the user from the certificate's common name, and the groups from its organizations. A
-    /// certificate without a common name is anonymous and has no groups.
-    pub(super) fn from_certificate(certificate: &[u8]) -> Self {
+    /// certificate without a common name identifies nobody.
+    pub(super) fn from_certificate(certificate: &[u8], is_from_server_ca: bool) -> Self {
         let Ok((_, certificate)) = X509Certificate::from_der(certificate) else {
             return Self::default();
         };
@@ -51,63 +107,69 @@ impl Caller {
             .iter_common_name()
             .next()
             .and_then(|name| name.as_str().ok())
-            .unwrap_or_default();
-        if name.is_empty() {
-            return Self::default();
-        }
+            .filter(|name| !name.is_empty());
         let groups = subject
             .iter_organization()
-            .filter_map(|group| group.as_str().ok());
-        Self {
+            .filter_map(|group| group.as_str().ok())
+            .chain([GROUP_AUTHENTICATED]);
+        let user = name.map(|name| User {
             name: name.to_owned(),
-            groups: groups
-                .chain([GROUP_AUTHENTICATED])
-                .map(str::to_owned)
-                .collect(),
+            groups: groups.map(str::to_owned).collect(),
+            ..User::default()
+        });
+        Self {
+            user: user.map(Arc::new),
+            is_from_server_ca,
         }
     }
 
-    fn is_in_group(&self, group: &str) -> bool {
-        self.groups.iter().any(|member_of| member_of == group)
+    fn has_built_in_group(&self, group: &str) -> bool {
+        let mut groups = self.user.iter().flat_map(|user| &user.groups);
+        self.is_from_server_ca && groups.any(|member_of| member_of == group)
     }
 
-    /// Checks that the caller may send this request.
-    ///
-    /// # Errors
-    /// Fails if none of the caller's groups may send it.
-    pub(super) fn authorize(&self, method: &Method, path: &str) -> Result<(), Forbidden> {
-        let first_segment = path
-            .trim_start_matches('/')
-            .split('/')
-            .next()
-            .unwrap_or_default();
-        let rule = READ_RULES
-            .iter()
-            .find(|(prefix, ..)| *prefix == first_segment);
-        let is_read = matches!(*method, Method::GET | Method::HEAD);
-        if self.is_in_group(GROUP_MASTERS)
-            || rule.is_some_and(|(_, _, group)| is_read && self.is_in_group(group))
-        {
+    /// Returns whether the caller may send any request without a review.
+    pub(super) fn is_server(&self) -> bool {
+        self.has_built_in_group(GROUP_MASTERS)
+    }
+
+    fn is_allowed_without_review(&self, method: &Method, path: &str) -> bool {
+        let (verb, subresources) = request_attributes(method, path);
+        self.is_server()
+            || READ_RULES.iter().any(|(subresource, group)| {
+                verb == "get"
+                    && subresources.contains(subresource)
+                    && self.has_built_in_group(group)
+            })
+    }
+
+    /// Checks that the caller may send this request. A certificate takes precedence over a token.
+    pub(super) async fn authorize(
+        &self,
+        reviewer: &Reviewer,
+        method: &Method,
+        path: &str,
+        headers: &HeaderMap,
+    ) -> Result<(), Denied> {
+        if self.is_allowed_without_review(method, path) {
             return Ok(());
         }
-        let subresource = rule.map_or(
-            if first_segment == "logs" {
-                "log"
-            } else {
-                "proxy"
-            },
-            |(_, subresource, _)| subresource,
-        );
-        let user = if self.name.is_empty() {
-            "system:anonymous"
-        } else {
-            &self.name
+        let user = match (&self.user, bearer_token(headers)) {
+            (Some(user), _) => Some(Arc::clone(user)),
+            (None, Some(token)) => reviewer.authenticate(token).await?,
+            (None, None) => None,
         };
-        let verb = if is_read { "get" } else { "create" };
-        Err(Forbidden {
-            user: user.to_owned(),
+        let user = user.ok_or(Denied::Unauthenticated)?;
+        let (verb, subresources) = request_attributes(method, path);
+        for subresource in subresources {
+            if reviewer.is_allowed(&user, verb, subresource).await? {
+                return Ok(());
+            }
+        }
+        Err(Denied::Forbidden {
+            user: user.name.clone(),
             verb,
-            subresource,
+            subresources: subresources.join(" "),
         })
     }
 }
@@ -134,6 +196,7 @@ mod tests {
                 .self_signed(&rcgen::KeyPair::generate().unwrap())
                 .unwrap()
                 .der(),
+            true,
         )
     }
 
@@ -143,6 +206,11 @@ mod tests {
         let node = caller("system:node:n1", &["system:nodes"]);
         let prometheus = caller("prometheus", &[GROUP_MONITORING]);
         let nameless = caller("", &[GROUP_MASTERS]);
+        let junk = Caller::from_certificate(b"junk", true);
+        let from_csr = Caller {
+            is_from_server_ca: false,
+            ..server.clone()
+        };
         // The path, whether a node may read it, and whether Prometheus may read it.
         let table = [
             ("/healthz", true, true),
@@ -161,36 +229,13 @@ mod tests {
             ("/", false, false),
         ];
         for (path, for_node, for_prometheus) in table {
-            assert!(server.authorize(&Method::GET, path).is_ok(), "{path}");
+            let allows = |caller: &Caller| caller.is_allowed_without_review(&Method::GET, path);
             assert_eq!(
-                node.authorize(&Method::GET, path).is_ok(),
-                for_node,
-                "{path}"
-            );
-            assert_eq!(
-                prometheus.authorize(&Method::GET, path).is_ok(),
-                for_prometheus,
-                "{path}"
-            );
-            assert!(
-                nameless.authorize(&Method::GET, path).is_err()
-                    && Caller::from_certificate(b"junk")
-                        .authorize(&Method::GET, path)
-                        .is_err(),
+                [&server, &node, &prometheus, &nameless, &junk, &from_csr].map(allows),
+                [true, for_node, for_prometheus, false, false, false],
                 "{path}"
             );
         }
-        assert!(
-            server.authorize(&Method::POST, "/exec/d/web/c").is_ok()
-                && prometheus.authorize(&Method::POST, "/metrics").is_err()
-        );
-        let message = node
-            .authorize(&Method::GET, "/pods")
-            .unwrap_err()
-            .to_string();
-        assert_eq!(
-            message,
-            "Forbidden (user=system:node:n1, verb=get, resource=nodes, subresource(s)=[proxy])"
-        );
+        assert!(!prometheus.is_allowed_without_review(&Method::POST, "/metrics"));
     }
 }

@@ -46,9 +46,11 @@ async fn forward_call(
     caller: &Caller,
     request: Request<Incoming>,
 ) -> Result<Response<Body>, Status> {
-    caller
-        .authorize(request.method(), request.uri().path())
-        .map_err(|e| Status::permission_denied(e.to_string()))?;
+    if !caller.is_server() {
+        return Err(Status::permission_denied(
+            "Forbidden: only servers may use HTTP/2",
+        ));
+    }
     if !request.uri().path().starts_with("/csi.v1.Controller/") {
         return Err(Status::unimplemented(
             "only csi.v1.Controller is served over HTTP/2",

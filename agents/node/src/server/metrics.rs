@@ -1,11 +1,14 @@
 //! The node's Prometheus metrics. They use the kubelet's paths, names and labels, which dashboards
 //! and alerts depend on.
 
+use std::collections::BTreeMap;
 use std::path::Path;
+use std::sync::atomic::Ordering;
 
 use anyhow::Context as _;
 use http::{HeaderMap, Response, StatusCode, header};
 use kontiki_base::metrics::Format;
+use kontiki_control::meta;
 use kontiki_proto::csi::VolumeUsage;
 use kontiki_proto::csi::volume_usage::Unit;
 use prometheus_client::collector::Collector;
@@ -18,10 +21,12 @@ use super::container_usage::ContainerUsage;
 use super::shared::{Body, ServerState, ok_response, text_response};
 use super::usage;
 use crate::cgroups::CgroupDriver;
-use crate::cgroups::stats::{CgroupMounts, CpuThrottling};
+use crate::cgroups::stats::{CgroupMounts, CpuThrottling, DiskIo};
 use crate::dns::DnsMetrics;
 use crate::host::blocking;
-use crate::pod_spec::{find_container, resources};
+use crate::metrics::METRICS;
+use crate::pod_spec::{find_container, resources, spec};
+use crate::session::node_status::KUBELET_VERSION;
 use crate::{cgroups, volumes};
 
 /// Metrics in the OpenMetrics text format, or the error of a 500 response.
@@ -98,7 +103,10 @@ fn encode_sample(
 }
 
 fn encode_families(families: Vec<MetricFamily>) -> EncodeResult {
-    let mut registry = Registry::default();
+    encode_with(Registry::default(), families)
+}
+
+fn encode_with(mut registry: Registry, families: Vec<MetricFamily>) -> EncodeResult {
     registry.register_collector(Box::new(FamilyCollector(families)));
     let mut text = String::new();
     encode(&mut text, &registry)
@@ -225,7 +233,115 @@ pub(super) async fn agent_metrics(server: &ServerState) -> EncodeResult {
     if let Some(dns) = &server.ctx.dns_metrics {
         families.extend(dns_metrics(dns));
     }
-    encode_families(families)
+    families.extend([volume_counts(server).await, build_info()]);
+    families.extend(blocking::run(process_metrics).await.unwrap_or_default());
+    let mut registry = Registry::default();
+    METRICS.register(&mut registry);
+    encode_with(registry, families)
+}
+
+/// `/metrics/probes`: the results of container probes.
+pub(super) fn probe_metrics(server: &ServerState) -> EncodeResult {
+    encode_with(server.pod_registry.probes.registry(), Vec::new())
+}
+
+/// `/metrics/slis`: the results of `/healthz`, whose only check is that the agent responds.
+pub(super) fn sli_metrics(server: &ServerState) -> EncodeResult {
+    let labels = vec![("name", "ping".to_owned()), ("type", "healthz".to_owned())];
+    let successes = [labels.clone(), vec![("status", "success".to_owned())]].concat();
+    let count = to_f64(server.health_checks.load(Ordering::Relaxed));
+    encode_families(vec![
+        gauge(
+            "kubernetes_healthcheck",
+            "Result of a health check: 1 if it passes",
+            [(labels, 1.0)],
+        ),
+        counter(
+            "kubernetes_healthchecks",
+            "Cumulative number of health checks by result",
+            [(successes, count)],
+        ),
+    ])
+}
+
+fn build_info() -> MetricFamily {
+    let mut numbers = KUBELET_VERSION.trim_start_matches('v').split('.');
+    let labels = [
+        ("git_version", KUBELET_VERSION),
+        ("major", numbers.next().unwrap_or_default()),
+        ("minor", numbers.next().unwrap_or_default()),
+    ];
+    gauge(
+        "kubernetes_build_info",
+        "The Kubernetes version that the agent implements",
+        [(
+            labels
+                .map(|(name, value)| (name, value.to_owned()))
+                .to_vec(),
+            1.0,
+        )],
+    )
+}
+
+/// Returns the CPU time and memory of the agent's process, or `None` without `/proc`.
+fn process_metrics() -> Option<Vec<MetricFamily>> {
+    /// `USER_HZ`, which is the same on all architectures that Kontiki supports.
+    const TICKS_PER_SECOND: f64 = 100.0;
+    let stat = std::fs::read_to_string("/proc/self/stat").ok()?;
+    // `utime` and `stime` are the 12th and 13th fields after the command name.
+    let times = stat.rsplit_once(") ")?.1.split(' ').skip(11).take(2);
+    let ticks = times
+        .map(|ticks| ticks.parse::<u64>().ok())
+        .sum::<Option<u64>>()?;
+    let status = std::fs::read_to_string("/proc/self/status").ok()?;
+    let rss = status
+        .lines()
+        .find_map(|line| line.strip_prefix("VmRSS:"))?;
+    let rss_kib: u64 = rss.split_whitespace().next()?.parse().ok()?;
+    Some(vec![
+        counter(
+            "process_cpu_seconds",
+            "User and system CPU time of the agent in seconds",
+            [(Labels::new(), to_f64(ticks) / TICKS_PER_SECOND)],
+        ),
+        gauge(
+            "process_resident_memory_bytes",
+            "Resident memory of the agent in bytes",
+            [(Labels::new(), to_f64(rss_kib << 10))],
+        ),
+    ])
+}
+
+/// Counts the volumes that the node's pods need, and those that are set up.
+async fn volume_counts(server: &ServerState) -> MetricFamily {
+    let mut counts = BTreeMap::new();
+    for pod in server.pod_registry.list() {
+        for volume in spec(&pod).volumes.iter().flatten() {
+            let (plugin, is_set_up) =
+                volumes::volume_state(&server.ctx.root_dir, &pod, volume).await;
+            if !meta::is_terminal(&pod) {
+                *counts
+                    .entry((plugin, "desired_state_of_world"))
+                    .or_default() += 1.0;
+                *counts.entry((plugin, "actual_state_of_world")).or_default() +=
+                    f64::from(u8::from(is_set_up));
+            }
+        }
+    }
+    let samples = counts.into_iter().map(|((plugin, state), count)| {
+        (
+            vec![
+                ("plugin_name", plugin.to_owned()),
+                ("state", state.to_owned()),
+            ],
+            count,
+        )
+    });
+    gauge(
+        "volume_manager_total_volumes",
+        "Number of volumes that pods need (desired) and that are set up (actual)",
+        samples,
+    )
 }
 
 /// Returns the query counters of the cluster DNS server.
@@ -466,6 +582,7 @@ pub(super) async fn cadvisor_metrics(server: &ServerState) -> EncodeResult {
         ),
     ]);
     families.extend(spec_metrics(&usages));
+    families.extend(read_cgroup_metrics(server, usages.clone(), cache_and_disk_metrics).await);
     families.extend(read_cgroup_metrics(server, usages, throttling_and_network_metrics).await);
     encode_families(families)
 }
@@ -503,6 +620,62 @@ fn spec_metrics(usages: &[ContainerUsage]) -> Vec<MetricFamily> {
             nonzero(samples_of(|c| {
                 resources::cpu_quota(resources::limit(c, "cpu"))
             })),
+        ),
+    ]
+}
+
+/// Returns the page cache and the disk I/O of containers.
+fn cache_and_disk_metrics(
+    parent: &str,
+    driver: CgroupDriver,
+    usages: &[ContainerUsage],
+) -> Vec<MetricFamily> {
+    let cgroups = CgroupMounts::discover();
+    let mut cache = Vec::new();
+    let mut disks = Vec::new();
+    for container in usages {
+        let Some(pod_cgroup) = pod_cgroup_of(parent, driver, container) else {
+            continue;
+        };
+        let pod_cgroup = Path::new(&pod_cgroup);
+        let bytes = cgroups.cache_bytes(pod_cgroup, &container.id);
+        cache.extend(bytes.map(|bytes| (cadvisor_labels(container), to_f64(bytes))));
+        for (device, io) in cgroups.disk_io(pod_cgroup, &container.id) {
+            let mut labels = cadvisor_labels(container);
+            labels.push(("device", device));
+            disks.push((labels, io));
+        }
+    }
+    let samples_of = |value: fn(&DiskIo) -> u64| {
+        disks
+            .iter()
+            .map(move |(labels, io)| (labels.clone(), to_f64(value(io))))
+    };
+    vec![
+        gauge(
+            "container_memory_cache",
+            "Page cache of the container in bytes",
+            cache,
+        ),
+        counter(
+            "container_fs_reads",
+            "Cumulative number of reads by the container from a block device",
+            samples_of(|io| io.reads),
+        ),
+        counter(
+            "container_fs_writes",
+            "Cumulative number of writes by the container to a block device",
+            samples_of(|io| io.writes),
+        ),
+        counter(
+            "container_fs_reads_bytes",
+            "Cumulative number of bytes that the container read from a block device",
+            samples_of(|io| io.read_bytes),
+        ),
+        counter(
+            "container_fs_writes_bytes",
+            "Cumulative number of bytes that the container wrote to a block device",
+            samples_of(|io| io.written_bytes),
         ),
     ]
 }

@@ -1,17 +1,20 @@
 //! The agent's TLS server, equivalent to the kubelet API. It serves logs, `exec`, `attach` and port
 //! forwarding to the API server, as well as health, pod lists, stats and metrics.
 //!
-//! Every client needs a certificate signed by the cluster CA, and `authz` decides which paths it
-//! may request. HTTP/2 connections only carry gRPC calls to CSI drivers. `sampler` reports usage
-//! over the node's session, for `kubectl top` and the autoscaler.
+//! HTTP/2 connections only carry gRPC calls to CSI drivers. `sampler` reports usage over the node's
+//! session, for `kubectl top` and the autoscaler.
 //!
+//! - `tls`, `authz`, `reviews`: identify a client by its certificate or token, and authorize it
 //! - `container_logs`, `node_logs`: the logs of containers and of the node
 //! - `streaming`, `connect`, `csi_proxy`: connections to containers, pods and CSI drivers
-//! - `metrics`, `summary`, `terminations`: Prometheus metrics and the Summary API
+//! - `metrics`, `probe_metrics`, `terminations`, `summary`: Prometheus metrics and the Summary API
+//! - `pod_resources`: the devices of containers, on a Unix socket
+//! - `configz`: the agent's settings
 //! - `usage`, `container_usage`: resource usage, for those and for `sampler`
 //! - `pod_registry`, `shared`: the node's pods, and the state that the handlers share
 
 mod authz;
+mod configz;
 mod connect;
 mod container_logs;
 mod container_usage;
@@ -19,6 +22,9 @@ mod csi_proxy;
 mod metrics;
 mod node_logs;
 mod pod_registry;
+pub(crate) mod pod_resources;
+mod probe_metrics;
+mod reviews;
 pub(crate) mod sampler;
 mod shared;
 mod streaming;
@@ -26,63 +32,35 @@ mod summary;
 mod terminations;
 #[cfg(test)]
 mod tests;
+mod tls;
 mod usage;
 
 use std::convert::Infallible;
 use std::future::Future;
 use std::sync::Arc;
+use std::sync::atomic::Ordering;
 use std::time::Duration;
 
-use authz::Caller;
+use authz::{Caller, Denied, STREAMING_PATHS};
 use http::{Method, Request, Response, StatusCode};
 use hyper::body::Incoming;
-use hyper_util::rt::TokioIo;
+use hyper_util::rt::{TokioIo, TokioTimer};
 use kontiki_base::limits;
 use kontiki_client::ApiConfig;
 use kontiki_client::error::ConfigError;
 pub use pod_registry::PodRegistry;
-use rustls::pki_types::pem::PemObject as _;
-use rustls::pki_types::{CertificateDer, PrivateKeyDer};
 use serde_json::json;
 use shared::{Body, ServerState, json_response, text_response};
+use tls::Acceptor;
 use tokio::net::{TcpListener, TcpStream};
 use tokio::sync::Semaphore;
-use tokio_rustls::TlsAcceptor;
 use tokio_rustls::server::TlsStream;
 
 use crate::context::NodeContext;
 
 const TLS_HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(10);
-
-fn build_tls_acceptor(api: &ApiConfig) -> Result<TlsAcceptor, ConfigError> {
-    let bad_credentials = |e: &dyn std::fmt::Display| ConfigError::BadCredentials(e.to_string());
-    let mut roots = rustls::RootCertStore::empty();
-    for cert in CertificateDer::pem_slice_iter(&api.ca_pem) {
-        roots
-            .add(cert.map_err(|e| bad_credentials(&e))?)
-            .map_err(|e| bad_credentials(&e))?;
-    }
-    let chain: Vec<CertificateDer<'static>> = CertificateDer::pem_slice_iter(&api.cert_pem)
-        .collect::<Result<_, _>>()
-        .map_err(|e| bad_credentials(&e))?;
-    let key = PrivateKeyDer::from_pem_slice(&api.key_pem).map_err(|e| bad_credentials(&e))?;
-    let provider = Arc::new(rustls::crypto::ring::default_provider());
-    let verifier = rustls::server::WebPkiClientVerifier::builder_with_provider(
-        Arc::new(roots),
-        Arc::clone(&provider),
-    )
-    .build()
-    .map_err(|e| bad_credentials(&e))?;
-    let builder = rustls::ServerConfig::builder_with_provider(provider)
-        .with_safe_default_protocol_versions()
-        .map_err(|e| bad_credentials(&e))?;
-    let mut config = builder
-        .with_client_cert_verifier(verifier)
-        .with_single_cert(chain, key)
-        .map_err(|e| bad_credentials(&e))?;
-    config.alpn_protocols = vec![b"http/1.1".to_vec(), b"h2".to_vec()];
-    Ok(TlsAcceptor::from(Arc::new(config)))
-}
+/// A connection of a client that is not a server is closed if it sends no request for this long.
+const CLIENT_IDLE_TIMEOUT: Duration = Duration::from_secs(45);
 
 /// Returns a future that serves connections until it is dropped.
 ///
@@ -94,7 +72,7 @@ pub(super) fn serve(
     ctx: Arc<NodeContext>,
     pod_registry: Arc<PodRegistry>,
 ) -> Result<impl Future<Output = ()> + Send + use<>, ConfigError> {
-    let initial_acceptor = build_tls_acceptor(api)?;
+    let initial_acceptor = Acceptor::new(api)?;
     let api = api.clone();
     let env = Arc::clone(&ctx.env);
     let server = Arc::new(ServerState::new(ctx, pod_registry));
@@ -117,9 +95,7 @@ pub(super) fn serve(
             if let Err(error) = kontiki_proto::socket::tune(&stream) {
                 tracing::debug!(%error, "cannot set the socket options that detect a dead peer");
             }
-            let renewed = api
-                .latest()
-                .and_then(|latest| build_tls_acceptor(&latest).ok());
+            let renewed = api.latest().and_then(|latest| Acceptor::new(&latest).ok());
             let acceptor = renewed.unwrap_or_else(|| initial_acceptor.clone());
             let server = Arc::clone(&server);
             env.spawn(
@@ -130,8 +106,8 @@ pub(super) fn serve(
                         tls = acceptor.accept(stream) => tls,
                         () = server.ctx.env.sleep(TLS_HANDSHAKE_TIMEOUT) => return,
                     };
-                    if let Ok(tls) = tls {
-                        serve_connection(server, tls).await;
+                    if let Ok((tls, caller)) = tls {
+                        serve_connection(server, Arc::new(caller), tls).await;
                     }
                 }),
             );
@@ -140,23 +116,34 @@ pub(super) fn serve(
 }
 
 /// Serves one connection: CSI calls over HTTP/2, and everything else over HTTP/1.1.
-async fn serve_connection(server: Arc<ServerState>, tls: TlsStream<TcpStream>) {
-    let certificate = tls.get_ref().1.peer_certificates().and_then(<[_]>::first);
-    let caller = Arc::new(
-        certificate
-            .map(|c| Caller::from_certificate(c))
-            .unwrap_or_default(),
-    );
+async fn serve_connection(
+    server: Arc<ServerState>,
+    caller: Arc<Caller>,
+    tls: TlsStream<TcpStream>,
+) {
+    let idle_timeout = (!caller.is_server()).then_some(CLIENT_IDLE_TIMEOUT);
+    let Ok(_permit) = idle_timeout
+        .map(|_| server.client_permits.try_acquire())
+        .transpose()
+    else {
+        tracing::debug!("too many clients on the agent's port; closing a new connection");
+        return;
+    };
     if tls.get_ref().1.alpn_protocol() == Some(b"h2") {
-        return csi_proxy::serve_connection(server, caller, tls).await;
+        return tokio::select! {
+            () = csi_proxy::serve_connection(Arc::clone(&server), caller, tls) => {}
+            () = server.ctx.env.sleep(CLIENT_IDLE_TIMEOUT), if idle_timeout.is_some() => {}
+        };
     }
-    let service = hyper::service::service_fn(move |request| {
+    let service = hyper::service::service_fn(|request| {
         let server = Arc::clone(&server);
         let caller = Arc::clone(&caller);
         async move { Ok::<_, Infallible>(route_request(&server, &caller, request).await) }
     });
     // A client that disconnects midway is not an error.
     let _ = hyper::server::conn::http1::Builder::new()
+        .timer(TokioTimer::new())
+        .header_read_timeout(idle_timeout)
         .serve_connection(TokioIo::new(tls), service)
         .with_upgrades()
         .await;
@@ -168,19 +155,26 @@ async fn route_request(
     request: Request<Incoming>,
 ) -> Response<Body> {
     let path = request.uri().path().to_owned();
-    if let Err(error) = caller.authorize(request.method(), &path) {
-        return text_response(StatusCode::FORBIDDEN, error.to_string());
+    let authorized = caller.authorize(&server.reviewer, request.method(), &path, request.headers());
+    if let Err(denied) = authorized.await {
+        if let Denied::ReviewFailed(error) = &denied {
+            tracing::warn!(%error, path, "cannot review a request to the agent's port");
+        }
+        return text_response(denied.status(), denied.to_string());
     }
     let segments: Vec<&str> = path.trim_matches('/').split('/').collect();
-    let is_streaming = matches!(
-        segments.as_slice(),
-        ["exec" | "attach" | "portForward" | "connect", ..]
-    );
+    let is_streaming = segments
+        .first()
+        .is_some_and(|first| STREAMING_PATHS.contains(first));
     if !is_streaming && !matches!(*request.method(), Method::GET | Method::HEAD) {
         return text_response(StatusCode::METHOD_NOT_ALLOWED, "405: Method Not Allowed");
     }
     match segments.as_slice() {
-        ["healthz"] => text_response(StatusCode::OK, "ok"),
+        ["healthz"] => {
+            server.health_checks.fetch_add(1, Ordering::Relaxed);
+            text_response(StatusCode::OK, "ok")
+        }
+        ["configz"] => json_response(&configz::kubelet_config(&server.ctx)),
         ["pods"] => {
             let items: Vec<_> = server
                 .pod_registry
@@ -205,6 +199,10 @@ async fn route_request(
         ["metrics", "cadvisor"] => {
             metrics::respond(request.headers(), metrics::cadvisor_metrics(server).await)
         }
+        ["metrics", "probes"] => {
+            metrics::respond(request.headers(), metrics::probe_metrics(server))
+        }
+        ["metrics", "slis"] => metrics::respond(request.headers(), metrics::sli_metrics(server)),
         ["stats", "summary"] => summary::handle(server).await,
         ["containerLogs", namespace, pod, container] => {
             let query = request.uri().query().unwrap_or_default();

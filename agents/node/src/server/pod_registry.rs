@@ -2,10 +2,12 @@
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::time::Duration;
 
 use k8s_openapi::api::core::v1::Pod;
 use serde_json::{Value, json};
 
+use super::probe_metrics::ProbeMetrics;
 use super::terminations::{TerminationCounts, Terminations};
 use crate::runtime::observed::ObservedPod;
 
@@ -17,6 +19,7 @@ type PodsByUid = BTreeMap<String, (Arc<Pod>, Arc<ObservedPod>)>;
 pub struct PodRegistry {
     pods: Mutex<PodsByUid>,
     terminations: Terminations,
+    pub(super) probes: ProbeMetrics,
 }
 
 impl PodRegistry {
@@ -35,6 +38,22 @@ impl PodRegistry {
     pub(crate) fn remove(&self, uid: &str) {
         self.terminations.remove_pod(uid);
         self.lock().remove(uid);
+        self.probes.remove_pod(uid);
+    }
+
+    /// Counts a probe, unless its pod has been removed.
+    pub(crate) fn record_probe(
+        &self,
+        uid: &str,
+        container: &str,
+        probe_type: &str,
+        result: &str,
+        elapsed: Duration,
+    ) {
+        if let Some((pod, _)) = self.lock().get(uid) {
+            self.probes
+                .record(pod, container, probe_type, result, elapsed);
+        }
     }
 
     /// Returns how many containers have terminated since the agent started.

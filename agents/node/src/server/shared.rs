@@ -1,6 +1,7 @@
 //! State and response helpers shared by the handlers of the kubelet API.
 
 use std::io;
+use std::sync::atomic::AtomicU64;
 use std::sync::{Arc, Mutex};
 
 use bytes::Bytes;
@@ -13,6 +14,7 @@ use tokio::sync::Semaphore;
 
 use super::container_usage::CpuMeter;
 use super::pod_registry::PodRegistry;
+use super::reviews::Reviewer;
 use crate::context::NodeContext;
 
 /// A response body. An error closes the connection, so that the client cannot mistake a partial
@@ -27,13 +29,26 @@ pub(super) struct ServerState {
     pub(super) log_permits: Arc<Semaphore>,
     /// One permit for each open `exec`, `attach`, `portForward` or `connect` stream.
     pub(super) stream_permits: Arc<Semaphore>,
+    /// One permit for each connection of a client that is not a server. These clients cannot use up
+    /// the connections that the servers need.
+    pub(super) client_permits: Semaphore,
     pub(super) cpu_meter: Mutex<CpuMeter>,
+    pub(super) reviewer: Reviewer,
+    /// The number of requests for `/healthz`.
+    pub(super) health_checks: AtomicU64,
 }
 
 impl ServerState {
     pub(super) fn new(ctx: Arc<NodeContext>, pod_registry: Arc<PodRegistry>) -> Self {
         let semaphore = |limit| Arc::new(Semaphore::new(limit));
         Self {
+            reviewer: Reviewer::new(
+                ctx.objects.client().clone(),
+                Arc::clone(&ctx.env),
+                ctx.node.node_name.clone(),
+            ),
+            client_permits: Semaphore::new(limits::MAX_NODE_CONNECTIONS / 2),
+            health_checks: AtomicU64::default(),
             ctx,
             pod_registry,
             log_permits: semaphore(limits::MAX_LOG_STREAMS),

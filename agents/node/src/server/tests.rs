@@ -101,12 +101,16 @@ async fn get(
     trusted_ca: &TestCa,
     client_auth: Option<(&TestCa, Identity)>,
 ) -> Result<Reply, BoxError> {
-    let tls = connect(port, trusted_ca, client_auth).await?;
+    send_get(connect(port, trusted_ca, client_auth).await?, path, "").await
+}
+
+async fn send_get(tls: Stream, path: &str, token: &str) -> Result<Reply, BoxError> {
     let (mut sender, connection) =
         hyper::client::conn::http1::handshake(hyper_util::rt::TokioIo::new(tls)).await?;
     tokio::spawn(connection);
     let request = http::Request::get(path)
         .header("Host", "node")
+        .header("Authorization", format!("Bearer {token}"))
         .body(Empty::<Bytes>::new())?;
     let response = sender.send_request(request).await?;
     let status = response.status().as_u16();
@@ -169,6 +173,10 @@ struct Fixture {
 
 impl Fixture {
     async fn new() -> Self {
+        Self::with_config(|_| {}).await
+    }
+
+    async fn with_config(configure: impl FnOnce(&mut NodeConfig)) -> Self {
         let env: Arc<dyn Env> = Arc::new(SystemEnv::new());
         let runtime = Arc::new(HollowRuntime::new(
             Arc::clone(&env),
@@ -183,7 +191,8 @@ impl Fixture {
             .local_addr()
             .unwrap()
             .port();
-        let agent = node_config(url, Arc::clone(&runtime), port, &ca, dir.path(), env);
+        let mut agent = node_config(url, Arc::clone(&runtime), port, &ca, dir.path(), env);
+        configure(&mut agent);
         let agent =
             tokio::spawn(
                 async move { NodeAgent::run(agent, std::future::pending()).await.unwrap() },
@@ -336,12 +345,8 @@ async fn other_cluster_certificates_cannot_access_containers() {
         ),
         (403, 200)
     );
-    assert!(
-        get(fixture.port, "/healthz", &fixture.ca, None)
-            .await
-            .is_err(),
-        "a client without a certificate is rejected"
-    );
+    let anonymous = get(fixture.port, "/healthz", &fixture.ca, None).await;
+    assert_eq!(anonymous.unwrap().0, 401);
     let foreign_ca = TestCa::new();
     assert!(
         get(
@@ -549,4 +554,144 @@ async fn pod_with_the_raft_port_as_host_port_waits_and_gets_an_event() {
                     .any(|event| event.contains("FailedCreatePodSandBox"))
         })
         .await;
+}
+
+#[tokio::test]
+async fn bearer_tokens_are_authorized_by_node_subresource() {
+    let fixture = Fixture::new().await;
+    fixture.server.update_state(|state| {
+        state.tokens = vec!["scraper", "reader"];
+        state.grants = vec![
+            "scraper get nodes/metrics n1",
+            "scraper get nodes/pods n1",
+            "reader get nodes/proxy n1",
+        ];
+    });
+    let table = [
+        ("scraper", "/metrics/cadvisor", 200),
+        ("scraper", "/pods", 200),
+        ("scraper", "/stats/summary", 403),
+        ("scraper", "/configz", 403),
+        ("scraper", "/containerLogs/d/web/c", 403),
+        ("reader", "/configz", 200),
+        ("reader", "/containerLogs/d/web/c", 200),
+        ("reader", "/metrics", 403),
+        ("reader", "/logs/", 403),
+        ("reader", "/exec/d/web/c?command=sh", 403),
+        ("expired", "/healthz", 401),
+    ];
+    let mut reviews = Vec::new();
+    for _ in 0..2 {
+        for (token, path, status) in table {
+            let tls = connect(fixture.port, &fixture.ca, None).await.unwrap();
+            let reply = send_get(tls, path, token).await.unwrap();
+            assert_eq!(reply.0, status, "{token} {path}: {}", reply.2);
+        }
+        reviews.push(fixture.server.state().reviews);
+    }
+    assert_eq!(fixture.get_as(SERVER, "/stats/summary").await.0, 200);
+    assert_eq!(
+        reviews,
+        [fixture.server.state().reviews; 2],
+        "results are cached, and servers need no review"
+    );
+}
+
+#[tokio::test]
+async fn certificate_from_the_node_ca_is_always_reviewed() {
+    let node_ca = TestCa::new();
+    let fixture = Fixture::with_config(|config| {
+        let (cert, key) = node_ca.issue(NODE);
+        config.api.cert_pem = (cert + &node_ca.cert.pem()).into();
+        config.api.key_pem = key.into();
+    })
+    .await;
+    fixture.server.state().grants = vec!["jane get nodes/stats n1"];
+    for (issuer, identity, status) in [
+        (&node_ca, ("jane", "devs"), 200),
+        (&node_ca, SERVER, 403),
+        (&fixture.ca, SERVER, 200),
+    ] {
+        let reply = get(
+            fixture.port,
+            "/stats/summary",
+            &node_ca,
+            Some((issuer, identity)),
+        )
+        .await;
+        assert_eq!(reply.unwrap().0, status, "{identity:?}");
+    }
+}
+
+#[tokio::test]
+async fn settings_reach_the_node_object_and_configz() {
+    let taint = json!({"key": "gpu", "effect": "NoSchedule"});
+    let fixture = Fixture::with_config(|config| {
+        config.policy.max_pods = Some(7);
+        config.policy.eviction.hard = "nodefs.available<10%".parse().unwrap();
+        config.policy.registration = crate::Registration {
+            labels: [("disk".to_owned(), "ssd".to_owned())].into(),
+            taints: vec![serde_json::from_value(taint.clone()).unwrap()],
+            provider_id: Some("cloud://1".into()),
+        };
+    })
+    .await;
+    let node: serde_json::Value =
+        serde_json::from_slice(&fixture.server.state().hellos[0].node_json).unwrap();
+    assert_eq!(node["metadata"]["labels"]["disk"], "ssd");
+    assert_eq!(
+        node["spec"],
+        json!({"providerID": "cloud://1", "taints": [taint]})
+    );
+    assert_eq!(node["status"]["allocatable"]["pods"], "7");
+    let configz: serde_json::Value =
+        serde_json::from_str(&fixture.get_as(SERVER, "/configz").await.2).unwrap();
+    assert_eq!(configz["kubeletconfig"]["maxPods"], 7);
+    assert_eq!(
+        configz["kubeletconfig"]["evictionHard"],
+        json!({"nodefs.available": "10%"})
+    );
+}
+
+#[tokio::test]
+async fn probes_are_counted_until_their_pod_is_removed() {
+    let fixture = Fixture::new().await;
+    let probe = json!({"exec": {"command": ["true"]}, "periodSeconds": 1});
+    let pod = json!({
+        "metadata": {"name": "probed", "namespace": "d", "uid": "p"},
+        "spec": {"containers": [{"name": "c", "image": "x:1", "readinessProbe": probe}]},
+    });
+    fixture.run_pod("p", pod).await;
+    let series =
+        r#"prober_probe_total{container="c",namespace="d",pod="probed",probe_type="Readiness""#;
+    for is_present in [true, false] {
+        for attempt in 0.. {
+            if fixture
+                .get_as(SERVER, "/metrics/probes")
+                .await
+                .2
+                .contains(series)
+                == is_present
+            {
+                break;
+            }
+            assert!(attempt < 500, "the series should be present: {is_present}");
+            tokio::time::sleep(Duration::from_millis(20)).await;
+        }
+        fixture
+            .server
+            .update_state(|state| drop(state.pods.remove("p")));
+    }
+    let text = fixture.get_as(SERVER, "/metrics").await.2;
+    for name in [
+        "kubelet_pod_start_duration_seconds_count",
+        "kubelet_pleg_relist_duration_seconds_count",
+        "kubelet_pod_worker_duration_seconds_count{operation_type=\"create\"}",
+        "process_resident_memory_bytes",
+    ] {
+        let value = text
+            .lines()
+            .find_map(|line| line.strip_prefix(name)?.trim().parse::<f64>().ok());
+        assert!(value.is_some_and(|value| value > 0.0), "{name}\n{text}");
+    }
 }

@@ -20,6 +20,7 @@ use crate::runtime::{Readiness, RuntimeError, RuntimeFeatures, wire};
 use crate::time::to_time;
 use crate::volumes::local_volumes_dir;
 
+pub(crate) const KUBELET_VERSION: &str = concat!("v1.36.0+kontiki-", env!("CARGO_PKG_VERSION"));
 /// Default pod capacity of a node.
 const DEFAULT_MAX_PODS: u32 = 110;
 /// Default capacity of a simulated node.
@@ -264,6 +265,8 @@ pub struct NodeConditions {
     pub pressure: BTreeSet<PressureCondition>,
     /// Errors from applying nftables rules, keyed by the purpose of the rules.
     pub rule_errors: BTreeMap<&'static str, String>,
+    /// Whether the host is shutting down, which makes the node not ready.
+    pub is_shutting_down: bool,
 }
 
 impl NodeConditions {
@@ -288,6 +291,9 @@ impl NodeConditions {
             return;
         }
         let (is_ready, reason, message) = match readiness {
+            _ if self.is_shutting_down => {
+                (false, "KubeletNotReady", "node is shutting down".to_owned())
+            }
             Ok(r) if r.runtime && r.network => (
                 true,
                 "KubeletReady",
@@ -449,7 +455,7 @@ pub fn build_node(
             "osImage": machine.os_image,
             "containerRuntimeVersion":
                 format!("{}://{}", version.runtime_name, version.runtime_version),
-            "kubeletVersion": concat!("v1.36.0+kontiki-", env!("CARGO_PKG_VERSION")),
+            "kubeletVersion": KUBELET_VERSION,
             "kubeProxyVersion": "",
             "operatingSystem": "linux",
             "architecture": architecture(),

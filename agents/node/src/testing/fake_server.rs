@@ -41,6 +41,12 @@ pub(crate) struct State {
     pub(crate) compacted: usize,
     /// Whether every list is forbidden.
     pub(crate) refuses_lists: bool,
+    /// The valid bearer tokens. Each is also the name of its user.
+    pub(crate) tokens: Vec<&'static str>,
+    /// What SubjectAccessReviews allow, as "USER VERB RESOURCE/SUBRESOURCE NAME".
+    pub(crate) grants: Vec<&'static str>,
+    /// The number of TokenReviews and SubjectAccessReviews.
+    pub(crate) reviews: usize,
 }
 
 impl State {
@@ -179,6 +185,24 @@ impl FakeServer {
             "kind": "TokenRequest",
             "status": { "token": format!("head.{claims}.signature") },
         })
+    }
+
+    fn review(&self, spec: &Value) -> Value {
+        let mut state = self.state();
+        state.reviews += 1;
+        let user = spec["user"].as_str().unwrap_or_default();
+        let [verb, resource, subresource, name] =
+            ["verb", "resource", "subresource", "name"].map(|field| {
+                spec["resourceAttributes"][field]
+                    .as_str()
+                    .unwrap_or_default()
+            });
+        let request = format!("{user} {verb} {resource}/{subresource} {name}");
+        serde_json::json!({"status": {
+            "authenticated": state.tokens.iter().any(|token| spec["token"] == *token),
+            "user": {"username": spec["token"].as_str().unwrap_or_default()},
+            "allowed": state.grants.contains(&request.as_str()),
+        }})
     }
 
     fn store_statuses(&self, batch: pb::PodStatusBatch) {
@@ -424,6 +448,9 @@ impl Resources for FakeServer {
                 raw: self.issue_token(&value).to_string().into_bytes().into(),
                 ..object
             }));
+        }
+        if value["kind"] == "TokenReview" || value["kind"] == "SubjectAccessReview" {
+            return Ok(Response::new(to_api_object(&self.review(&value["spec"]))));
         }
         if value["kind"] == "CSINode" {
             let key = format!(

@@ -54,4 +54,5 @@ pub(crate) use paths::{clean_relative_path, volume_dir};
 pub use prepare::{VolumeError, has_refreshable_volumes, prepare, refresh};
 pub use remove::{release, remove};
 pub use stats::pvc_usage;
+pub(crate) use stats::volume_state;
 pub(crate) use subpath::open_beneath;

@@ -13,10 +13,12 @@ use nix::mount::MsFlags;
 use super::empty_dir::EmptyDir;
 use super::paths::{is_linked, volume_dir};
 use super::sources::{PayloadBuilder, is_secret};
+use super::stats::volume_state;
 use super::{atomic_writer, host_path, pvc, tmpfs};
 use crate::api::object_cache::ObjectCache;
 use crate::host::blocking;
 use crate::host::paths::RootDir;
+use crate::metrics::{METRICS, timed};
 use crate::pod_spec::downward_api::DownwardApiContext;
 use crate::pod_spec::spec;
 
@@ -85,7 +87,13 @@ pub async fn prepare(
         .volumes
         .iter()
         .flatten()
-        .map(|volume| prepare_one(pod, volume, root_dir, downward_api, objects))
+        .map(|volume| async move {
+            let set_up = prepare_one(pod, volume, root_dir, downward_api, objects);
+            let (result, elapsed) = timed(objects.env(), set_up).await;
+            let (plugin, _) = volume_state(root_dir, pod, volume).await;
+            METRICS.record_volume_mount(plugin, elapsed, result.is_ok());
+            result
+        })
         .collect();
     combine_results(join_all(tasks).await)
 }

@@ -1,4 +1,4 @@
-//! Measures the capacity and usage of PVC volumes, for volume metrics.
+//! Measures the capacity and usage of PVC volumes, and finds the state of volumes, for metrics.
 
 use std::collections::BTreeMap;
 use std::io;
@@ -6,14 +6,14 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use futures::future::join_all;
-use k8s_openapi::api::core::v1::Pod;
+use k8s_openapi::api::core::v1::{Pod, Volume};
 use kontiki_base::env::Env;
 use kontiki_base::object::ObjectKey;
 use kontiki_control::meta;
 use kontiki_proto::csi::VolumeUsage;
 use kontiki_proto::csi::volume_usage::Unit;
 
-use super::paths::volume_dir;
+use super::paths::{is_linked, volume_dir};
 use super::pvc::pvc_name;
 use super::{csi, link};
 use crate::host::blocking;
@@ -22,6 +22,40 @@ use crate::pod_spec::spec;
 
 /// No usage is reported for a volume that cannot be measured within this time.
 const MEASURE_TIMEOUT: Duration = Duration::from_secs(2);
+
+/// Returns the name of the kubelet's plugin for a volume, and whether the volume is set up. The
+/// plugin of a PVC is known only then.
+pub(crate) async fn volume_state(
+    root_dir: &RootDir,
+    pod: &Pod,
+    volume: &Volume,
+) -> (&'static str, bool) {
+    let dir = volume_dir(root_dir, pod, volume);
+    if is_linked(volume) {
+        // The setup of the volume reports an unreadable link.
+        let target = link::target(&dir).await.unwrap_or_default();
+        let plugin = match &target {
+            Some(target) if csi::is_target_path(target) => "kubernetes.io/csi",
+            Some(_) => "kubernetes.io/local-volume",
+            None if volume.csi.is_some() => "kubernetes.io/csi",
+            None => "unknown",
+        };
+        return (plugin, target.is_some());
+    }
+    let plugins = [
+        (volume.empty_dir.is_some(), "kubernetes.io/empty-dir"),
+        (volume.host_path.is_some(), "kubernetes.io/host-path"),
+        (volume.config_map.is_some(), "kubernetes.io/configmap"),
+        (volume.secret.is_some(), "kubernetes.io/secret"),
+        (volume.projected.is_some(), "kubernetes.io/projected"),
+        (volume.downward_api.is_some(), "kubernetes.io/downward-api"),
+        (volume.image.is_some(), "kubernetes.io/image"),
+    ];
+    let plugin = plugins.into_iter().find(|(matches, _)| *matches);
+    let is_set_up =
+        volume.host_path.is_some() || blocking::with_path(&dir, |dir| dir.exists()).await;
+    (plugin.map_or("unknown", |(_, name)| name), is_set_up)
+}
 
 /// Returns the byte and inode usage of each PVC that these pods have mounted.
 pub async fn pvc_usage(

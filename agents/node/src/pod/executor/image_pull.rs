@@ -75,6 +75,7 @@ impl NodeContext {
             events: &self.events,
             pull_records: &self.pull_records,
             limiter: &self.pull_limiter,
+            node_credentials: &self.node_credentials,
         }
     }
 }

@@ -34,6 +34,7 @@ use super::lifecycle::step::Step;
 use super::probes::{self, ProbeTarget};
 use crate::context::NodeContext;
 use crate::host::paths::pod_dir;
+use crate::metrics::{METRICS, timed};
 use crate::pod_spec::downward_api::DownwardApiContext;
 use crate::pod_spec::ephemeral::find_any_container;
 use crate::pod_spec::{resources, spec};
@@ -388,10 +389,17 @@ impl NodeContext {
         if !self.runtime.is_simulated() {
             let root = &self.node.cgroup_parent;
             let driver = self.cgroup_driver().await?;
-            if let Err(error) = cgroups::set_pod_limits(root, driver, pod)
-                .await
-                .and(cgroups::set_root_limits(root, driver, self.root_cgroup_limits).await)
-            {
+            let env = self.env.as_ref();
+            let (pod_result, elapsed) =
+                timed(env, cgroups::set_pod_limits(root, driver, pod)).await;
+            METRICS.record_cgroup_change("create", elapsed);
+            let (root_result, elapsed) = timed(
+                env,
+                cgroups::set_root_limits(root, driver, self.root_cgroup_limits),
+            )
+            .await;
+            METRICS.record_cgroup_change("update", elapsed);
+            if let Err(error) = pod_result.and(root_result) {
                 tracing::info!(
                     %error,
                     pod = ?pod.metadata.name,
@@ -610,7 +618,10 @@ impl NodeContext {
             }
         }
         let driver = self.cgroup_driver().await.map_err(|e| cleanup_error(&e))?;
-        cgroups::remove_pod_cgroup(&self.node.cgroup_parent, driver, work.uid(), &self.env).await;
+        let removal =
+            cgroups::remove_pod_cgroup(&self.node.cgroup_parent, driver, work.uid(), &self.env);
+        let ((), elapsed) = timed(self.env.as_ref(), removal).await;
+        METRICS.record_cgroup_change("destroy", elapsed);
         Ok(())
     }
 }

@@ -159,6 +159,10 @@ pub struct PodState {
     pub cleaned_up_ms: i64,
     /// Set once the pod is to be removed from the node although it is not deleted.
     pub purge: Option<Purge>,
+    /// Upper limit of the grace period in seconds, once the host is shutting down.
+    pub shutdown_grace: Option<i64>,
+    /// Whether `failure` is that of a shutdown of the host.
+    pub is_shutdown_victim: bool,
     /// Whether the pod may hold volumes and devices, which must be released when it has terminated.
     pub holds_resources: bool,
     /// Whether the pod's resource claims have been unprepared.

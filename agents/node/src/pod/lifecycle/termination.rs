@@ -58,7 +58,14 @@ pub fn request_stop(
 
 /// Returns the grace period in seconds that all containers of the pod share.
 fn effective_grace_period(pod: &Pod, pod_state: &PodState) -> i64 {
-    grace_period_seconds(pod).min(pod_state.purge.map_or(i64::MAX, |purge| purge.grace))
+    let limits = [
+        pod_state.purge.map(|purge| purge.grace),
+        pod_state.shutdown_grace,
+    ];
+    limits
+        .into_iter()
+        .flatten()
+        .fold(grace_period_seconds(pod), i64::min)
 }
 
 /// Stops the regular containers first, then the sidecars in reverse order. All preStop hooks start

@@ -4,8 +4,8 @@
 use std::cmp::Reverse;
 use std::sync::Arc;
 
-use super::SyncLoop;
 use super::entry::PodEntry;
+use super::{SyncLoop, shutdown};
 use crate::eviction::rank::check_pressure_admission;
 use crate::pod::lifecycle::admission;
 use crate::pod::lifecycle::admission::NodeAllocation;
@@ -92,7 +92,10 @@ impl SyncLoop {
         let Some(entry) = self.pods.get_mut(uid) else {
             return;
         };
-        let rejection = admission::check_os(&entry.pod)
+        let is_shutting_down = *self.ctx.is_shutting_down.borrow();
+        let rejection = is_shutting_down
+            .then(shutdown::admission_failure)
+            .or_else(|| admission::check_os(&entry.pod))
             .or_else(|| admission::check_sysctls(&entry.pod, &self.ctx.policy.unsafe_sysctls))
             .or_else(|| {
                 let message = check_pressure_admission(&entry.pod, &self.ctx.pressure.borrow())?;

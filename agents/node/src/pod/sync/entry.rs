@@ -58,6 +58,8 @@ pub(super) struct PodEntry {
     pub(super) refresh_due_ms: i64,
     /// Whether a volume refresh is in flight.
     pub(super) is_refreshing: bool,
+    /// When the node first saw a new pod. `None` once the pod has been running.
+    pub(super) pending_since_ms: Option<i64>,
 }
 
 impl PodEntry {
@@ -127,6 +129,7 @@ impl PodEntry {
             in_source,
             refresh_due_ms: now_ms + super::VOLUME_REFRESH_INTERVAL_MS,
             is_refreshing: false,
+            pending_since_ms: needs_admission.then_some(now_ms),
         }
     }
 

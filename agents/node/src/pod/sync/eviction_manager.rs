@@ -25,6 +25,7 @@ use crate::eviction::rank;
 use crate::eviction::stats::{self, PodUsage, SignalObservations};
 use crate::eviction::thresholds::{MetThreshold, ThresholdTracker};
 use crate::images::gc::ImageRecords;
+use crate::metrics::METRICS;
 use crate::pod::lifecycle::grace_period_seconds;
 use crate::pod_spec::{containers, init_containers, spec};
 use crate::runtime::{ImageStore, RuntimeError};
@@ -217,6 +218,7 @@ impl EvictionManager {
             } else {
                 max_grace
             };
+            METRICS.record_eviction(met.signal.name());
             self.send_request(EvictionRequest::Evict {
                 uid: meta::uid(&pod.metadata).0,
                 message,
@@ -241,6 +243,7 @@ impl EvictionManager {
                 .unwrap_or_default()
             {
                 if let Some(message) = rank::check_storage_limits(&pod, &usage) {
+                    METRICS.record_eviction("ephemeralpodfs.limit");
                     self.send_request(EvictionRequest::Evict {
                         uid: meta::uid(&pod.metadata).0,
                         message,

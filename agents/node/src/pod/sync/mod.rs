@@ -9,6 +9,7 @@
 //! - `allocation`: admits pods and grants resizes
 //! - `report`: reports pod statuses
 //! - `eviction_manager`, `evict`: the task that requests evictions, and the loop's side of them
+//! - `shutdown_manager`, `shutdown`: the same for graceful node shutdown
 //! - `static_pods`: static pods and their mirror pods
 
 mod allocation;
@@ -19,6 +20,8 @@ mod evict;
 pub(crate) mod eviction_manager;
 mod observe;
 mod report;
+mod shutdown;
+pub(crate) mod shutdown_manager;
 
 pub(crate) mod static_pods;
 mod step_result;
@@ -33,6 +36,7 @@ use std::time::Duration;
 use clock::Clock;
 use entry::PodEntry;
 use k8s_openapi::api::core::v1::Pod;
+use kontiki_base::env::MonoTime;
 use kontiki_proto::node as pb;
 use observe::{Fingerprint, RuntimePod};
 use tokio::sync::{mpsc, watch};
@@ -45,6 +49,7 @@ use super::lifecycle::{decide, removed};
 use super::probes::{self, ProbeOutcome, ProbeTarget};
 use super::static_pods::mirror::{MirrorPod, StaticPodState};
 use crate::context::NodeContext;
+use crate::metrics::{METRICS, timed};
 use crate::pod_spec::resources::pod_resources;
 use crate::pod_spec::{find_container, is_static_pod_uid, spec};
 use crate::runtime::observed::ObservedPod;
@@ -65,6 +70,8 @@ pub enum SyncInput {
     StaticPods(Vec<Pod>),
     /// A request from the eviction manager.
     Eviction(evict::EvictionRequest),
+    /// A request from the shutdown manager.
+    Shutdown(shutdown::ShutdownRequest),
     /// The result of querying the runtime for one pod.
     PodObserved(PodObservation),
     StepFinished {
@@ -117,9 +124,10 @@ pub(crate) struct SyncLoop {
     has_all_api_pods: bool,
     relist_in_flight: bool,
     next_relist_ms: i64,
+    /// When the previous relist started.
+    last_relist_at: Option<MonoTime>,
     relist_interval_ms: i64,
     pod_cidr: watch::Sender<String>,
-    runtime_name: String,
     /// The UID ranges of pods that have their own user namespace.
     userns_allocator: UsernsAllocator,
     static_pods: watch::Sender<StaticPodState>,
@@ -152,7 +160,7 @@ impl SyncLoop {
                 RELIST_INTERVAL_MS.0
             },
             pod_cidr,
-            runtime_name: ctx.runtime.name().to_owned(),
+            last_relist_at: None,
             userns_allocator: UsernsAllocator::default(),
             static_pods,
             pod_registry,
@@ -221,6 +229,7 @@ impl SyncLoop {
                 .static_pods
                 .send_modify(|static_pods| static_pods.pods = pods),
             SyncInput::Eviction(request) => self.handle_eviction_request(request),
+            SyncInput::Shutdown(request) => self.handle_shutdown_request(request),
             SyncInput::PodObserved(observation) => self.handle_observation(observation),
             SyncInput::StepFinished { uid, step, result } => {
                 self.handle_step_result(&uid, step, result)
@@ -524,12 +533,20 @@ impl SyncLoop {
 
     fn spawn_relist(&mut self) {
         self.relist_in_flight = true;
+        let now = self.ctx.env.now_mono();
+        if let Some(previous) = self.last_relist_at.replace(now) {
+            METRICS
+                .relist_interval
+                .observe(now.since(previous).as_secs_f64());
+        }
         let ctx = Arc::clone(&self.ctx);
         let inputs = self.inputs.clone();
         self.ctx.env.spawn(
             "node list",
             Box::pin(async move {
-                let result = observe::relist(ctx.runtime.as_ref()).await;
+                let (result, elapsed) =
+                    timed(ctx.env.as_ref(), observe::relist(ctx.runtime.as_ref())).await;
+                METRICS.relist_duration.observe(elapsed.as_secs_f64());
                 let result = result
                     .inspect_err(
                         |error| tracing::warn!(%error, "cannot list pods in the container runtime"),
@@ -671,7 +688,20 @@ impl SyncLoop {
         self.ctx.env.spawn(
             "pod step",
             Box::pin(async move {
+                let started_at = ctx.env.now_mono();
                 let result = ctx.execute_step(&work, step.clone()).await;
+                let operation = match step {
+                    Step::CreateSandbox { .. } => Some("create"),
+                    Step::Resize(_) => Some("update"),
+                    // These wait for a registry or for the application, not for the node.
+                    Step::PullImage { .. } | Step::PreStop { .. } | Step::StopContainer { .. } => {
+                        None
+                    }
+                    _ => Some("sync"),
+                };
+                if let Some(operation) = operation {
+                    METRICS.record_pod_step(operation, ctx.env.now_mono().since(started_at));
+                }
                 if result.is_err()
                     && matches!(
                         step,
@@ -718,6 +748,7 @@ impl SyncLoop {
         let ctx = Arc::clone(&self.ctx);
         let inputs = self.inputs.clone();
         let uid = uid.to_owned();
+        let pod_registry = Arc::clone(&self.pod_registry);
         self.ctx.env.spawn(
             "probe",
             Box::pin(async move {
@@ -729,8 +760,14 @@ impl SyncLoop {
                     sandbox_id,
                     ip,
                 };
-                let outcome =
-                    probes::run(ctx.runtime.as_ref(), &ctx.env, &c, &probe, &target, timeout).await;
+                let run = probes::run(ctx.runtime.as_ref(), &ctx.env, &c, &probe, &target, timeout);
+                let (outcome, elapsed) = timed(ctx.env.as_ref(), run).await;
+                let result = match outcome {
+                    ProbeOutcome::Success | ProbeOutcome::Warning(_) => "successful",
+                    ProbeOutcome::Failure(_) => "failed",
+                    ProbeOutcome::Error(_) => "unknown",
+                };
+                pod_registry.record_probe(&uid, &name, kind.as_str(), result, elapsed);
                 let _ = inputs
                     .send(SyncInput::ProbeFinished {
                         uid,

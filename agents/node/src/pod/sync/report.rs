@@ -2,6 +2,7 @@
 //! events.
 
 use std::sync::Arc;
+use std::time::Duration;
 
 use kontiki_base::mutant;
 use kontiki_proto::node as pb;
@@ -9,6 +10,7 @@ use kontiki_proto::node as pb;
 use super::SyncLoop;
 use super::entry::PodEntry;
 use crate::api::events::NodeEventRecorder;
+use crate::metrics::METRICS;
 use crate::pod::lifecycle::conditions::RESIZE_IN_PROGRESS;
 use crate::pod::lifecycle::decide::{is_in_backoff, should_terminate};
 use crate::pod::lifecycle::status::{
@@ -34,7 +36,7 @@ impl SyncLoop {
         };
         let node_inputs = NodeStatusInputs {
             ip: &self.ctx.node_ip,
-            runtime: &self.runtime_name,
+            runtime: self.ctx.runtime.name(),
             wall_offset_ms: self.clock.wall_offset_ms(),
         };
         let new_status =
@@ -72,6 +74,12 @@ impl SyncLoop {
         let json = serde_json::to_vec(&kubelet_owned_status(&new_status)).unwrap_or_default();
         let mut pod = (*entry.pod).clone();
         let previous = pod.status.take().unwrap_or_default();
+        if new_status.phase.as_deref() == Some("Running")
+            && let Some(first_seen_ms) = entry.pending_since_ms.take()
+        {
+            let elapsed = Duration::from_millis((now - first_seen_ms).unsigned_abs());
+            METRICS.pod_start_duration.observe(elapsed.as_secs_f64());
+        }
         pod.status = Some(with_control_plane_fields(new_status.clone(), &previous));
         let has_resized = is_condition_true(&entry.pod, RESIZE_IN_PROGRESS)
             && !is_condition_true(&pod, RESIZE_IN_PROGRESS);

@@ -70,7 +70,7 @@ impl SyncLoop {
     /// Terminates static pods whose manifest is gone, and adds new ones. A changed pod starts after
     /// its old version has terminated.
     pub(super) fn sync_static_pods(&mut self, now: i64) {
-        if !self.has_relisted {
+        if !self.has_relisted || *self.ctx.is_shutting_down.borrow() {
             return;
         }
         let state = self.static_pods.borrow();

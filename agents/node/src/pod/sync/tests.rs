@@ -95,8 +95,8 @@ impl Fixture {
         fixture
     }
 
-    fn start(&mut self) {
-        let config = NodeConfig {
+    fn config(&self) -> NodeConfig {
+        NodeConfig {
             name: "n1".into(),
             api: ApiConfig {
                 endpoints: vec![self.url.clone()],
@@ -118,7 +118,14 @@ impl Fixture {
             capacity: None,
             policy: Default::default(),
             env: Arc::clone(&self.env) as Arc<dyn Env>,
-        };
+        }
+    }
+
+    fn start(&mut self) {
+        self.start_with(self.config());
+    }
+
+    fn start_with(&mut self, config: NodeConfig) {
         let (stop, stopped) = tokio::sync::oneshot::channel::<()>();
         let task = tokio::spawn(async move {
             NodeAgent::run(config, async { _ = stopped.await })
@@ -1014,4 +1021,89 @@ fn corrected_image_does_not_wait_for_the_back_off_of_the_old_one() {
     assert_eq!(entry.state.blocked.len(), 1);
     entry.update(pod("x:1"), 2);
     assert!(entry.state.blocked.is_empty());
+}
+
+#[tokio::test]
+async fn image_pulls_wait_for_the_limit() {
+    let mut fixture = Fixture::new().await;
+    fixture.stop().await;
+    let pull_delay = Duration::from_millis(400);
+    let options = HollowOptions {
+        pull_delay,
+        sandbox_delay: Duration::ZERO,
+        start_delay: Duration::ZERO,
+        ..HollowOptions::default()
+    };
+    fixture.runtime = Arc::new(HollowRuntime::new(fixture.env.clone(), options));
+    let mut config = fixture.config();
+    config.policy.max_parallel_image_pulls = std::num::NonZeroU16::new(1);
+    let started_at = fixture.env.now_mono();
+    fixture.start_with(config);
+    let names = ["a", "b", "c", "d"];
+    for name in names {
+        fixture.add_pod(name, single_container_spec(&format!("{name}:1")), json!({}));
+    }
+    fixture
+        .wait_until("all pods run", |s| {
+            names.iter().all(|name| phase(s, name) == "Running")
+        })
+        .await;
+    assert!(fixture.env.now_mono().since(started_at) >= 4 * pull_delay);
+}
+
+#[tokio::test]
+async fn node_shutdown_terminates_regular_pods_before_critical_ones() {
+    let mut fixture = Fixture::new().await;
+    fixture.stop().await;
+    let (mut sync_loop, mut inputs, _tasks) =
+        crate::agent::start::start(fixture.config()).await.unwrap();
+    let ctx = Arc::clone(&sync_loop.ctx);
+    let sender = sync_loop.inputs.clone();
+    let scenario = async {
+        // This pod ignores SIGTERM, and its own grace period is longer than the node's.
+        let slow = json!({"hollow.kontiki.dev/stop-ms": "600000"});
+        fixture.add_pod("web", single_container_spec("x:1"), slow);
+        let mut critical = single_container_spec("x:1");
+        critical["priority"] = json!(2_000_001_000);
+        fixture.add_pod("csi", critical, json!({}));
+        fixture
+            .wait_until("both pods run", |s| {
+                phase(s, "web") == "Running" && phase(s, "csi") == "Running"
+            })
+            .await;
+        ctx.is_shutting_down.send_replace(true);
+        let policy = crate::ShutdownPolicy {
+            grace_period: Duration::from_secs(11),
+            critical_pods_grace_period: Duration::from_secs(10),
+        };
+        let started_at = fixture.env.now_mono();
+        let critical_stopped_at = async {
+            fixture
+                .wait_until("the critical pod has failed", |s| {
+                    phase(s, "csi") == "Failed"
+                })
+                .await;
+            fixture.env.now_mono()
+        };
+        let ((), critical_stopped_at) = tokio::join!(
+            super::shutdown_manager::terminate_pods(policy, &sender, fixture.env.as_ref()),
+            critical_stopped_at
+        );
+        assert!(critical_stopped_at.since(started_at) >= Duration::from_secs(1));
+        assert_eq!(fixture.running_containers().await, Vec::<String>::new());
+        fixture.add_pod("late", single_container_spec("x:1"), json!({}));
+        fixture
+            .wait_until("all pods have failed", |s| {
+                phase(s, "web") == "Failed" && phase(s, "late") == "Failed"
+            })
+            .await;
+    };
+    sync_loop.run(&mut inputs, scenario).await;
+    let state = fixture.server.state();
+    let reasons = ["web", "csi", "late"].map(|name| &state.pods[name]["status"]["reason"]);
+    assert_eq!(reasons, ["Terminated", "Terminated", "NodeShutdown"]);
+    let conditions = state.pods["web"]["status"]["conditions"]
+        .as_array()
+        .unwrap();
+    assert!(conditions.iter().any(|c| c["type"] == "DisruptionTarget"));
 }

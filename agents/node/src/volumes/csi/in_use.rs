@@ -69,7 +69,7 @@ pub(super) async fn load_record(target: &Path) -> io::Result<Option<VolumeRecord
 
 /// Returns whether a path has the form of a CSI target path. Only the form is checked, because the
 /// parent directory of any other volume may be on a hung mount.
-pub(super) fn is_target_path(path: &Path) -> bool {
+pub(in crate::volumes) fn is_target_path(path: &Path) -> bool {
     path.ends_with(TARGET_DIR)
         && path
             .ancestors()

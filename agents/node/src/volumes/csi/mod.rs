@@ -22,6 +22,7 @@ mod usage;
 
 pub(super) use background::run_csi_tasks;
 pub(crate) use driver::Driver;
+pub(super) use in_use::is_target_path;
 pub(super) use publish::{
     PublishParams, inline_pv, is_unmounted, publish, republish, requires_republish, unpublish,
 };

@@ -1,18 +1,24 @@
-//! The flags of `kontiki agent` for its root directory, node registration, log rotation and image
-//! pulls. They have the kubelet's names and are validated as the kubelet does.
+//! The flags of `kontiki agent` for its root directory, node registration, log rotation, image
+//! pulls and graceful shutdown. They have the kubelet's names, and are validated in the same way.
+
+pub(super) mod images;
 
 use std::collections::BTreeSet;
 use std::num::NonZeroU16;
 use std::path::PathBuf;
+use std::time::Duration;
 
-use anyhow::{Context as _, Result, ensure};
+use anyhow::{Context as _, Result, bail, ensure};
 use clap::{ArgAction, Args};
 use k8s_openapi::api::core::v1::Taint;
 use kontiki_control::quantity;
+use kontiki_node::eviction::policy::Period;
 use kontiki_node::logs::LogRotation;
-use kontiki_node::{NodePolicy, Registration};
+use kontiki_node::{NodePolicy, Registration, ShutdownPolicy};
 use kontiki_registry::admission::node_restriction::is_reserved_label;
 use kontiki_registry::validation::names;
+
+use self::images::{load_credential_providers, load_registries};
 
 const DEFAULT_PARALLEL_IMAGE_PULLS: NonZeroU16 = NonZeroU16::new(5).unwrap();
 
@@ -72,6 +78,27 @@ pub(super) struct KubeletArgs {
     /// Maximum number of images to pull at the same time [default: 5]
     #[arg(long, value_name = "N")]
     max_parallel_image_pulls: Option<NonZeroU16>,
+
+    /// Mirrors, CAs and credentials of image registries, in the format of k3s' registries.yaml
+    #[arg(long, visible_alias = "private-registry", value_name = "FILE")]
+    registries: Option<PathBuf>,
+
+    /// CredentialProviderConfig file, or a directory of such files
+    #[arg(long, value_name = "PATH")]
+    image_credential_provider_config: Option<PathBuf>,
+
+    /// Directory with the programs that --image-credential-provider-config names
+    #[arg(long, value_name = "DIR")]
+    image_credential_provider_bin_dir: Option<PathBuf>,
+
+    /// Time by which a shutdown of the host is delayed to terminate pods. Needs systemd-logind. 0
+    /// disables graceful node shutdown
+    #[arg(long, value_name = "TIME", default_value = "0s", value_parser = parse_grace_period)]
+    shutdown_grace_period: Duration,
+
+    /// Part of --shutdown-grace-period that is reserved for critical pods, which terminate last
+    #[arg(long, value_name = "TIME", default_value = "0s", value_parser = parse_grace_period)]
+    shutdown_grace_period_critical_pods: Duration,
 }
 
 fn check_label(key: &str, value: &str) -> Result<()> {
@@ -130,6 +157,15 @@ fn parse_log_size(text: &str) -> Result<u64> {
         .context("expected a positive size such as 10Mi")
 }
 
+fn parse_grace_period(text: &str) -> Result<Duration> {
+    let Period(period) = text.parse()?;
+    ensure!(
+        period.is_zero() || period.as_secs() > 0,
+        "expected 0s, or at least 1s"
+    );
+    Ok(period)
+}
+
 impl KubeletArgs {
     /// Converts the flags to a policy whose other settings have their defaults. Fails if the flags
     /// contradict each other.
@@ -152,6 +188,27 @@ impl KubeletArgs {
                 NonZeroU16::MIN
             }
         };
+        let shutdown = ShutdownPolicy {
+            grace_period: self.shutdown_grace_period,
+            critical_pods_grace_period: self.shutdown_grace_period_critical_pods,
+        };
+        ensure!(
+            shutdown.critical_pods_grace_period <= shutdown.grace_period,
+            "--shutdown-grace-period-critical-pods must not be longer than --shutdown-grace-period"
+        );
+        let credential_providers = match (
+            &self.image_credential_provider_config,
+            &self.image_credential_provider_bin_dir,
+        ) {
+            (Some(config), Some(bin_dir)) => load_credential_providers(config, bin_dir)
+                .context("invalid --image-credential-provider-config")?,
+            (None, None) => Vec::new(),
+            _ => bail!(
+                "--image-credential-provider-config and --image-credential-provider-bin-dir must \
+                 be set together"
+            ),
+        };
+        let registries = self.registries.as_deref().map(load_registries).transpose();
         // The runtime and CSI drivers get paths in it, and have other working directories.
         let root_dir = self.root_dir.map(std::path::absolute).transpose();
         Ok(NodePolicy {
@@ -167,6 +224,11 @@ impl KubeletArgs {
                 max_files: self.container_log_max_files.into(),
             },
             max_parallel_image_pulls: Some(parallel_pulls),
+            registries: registries
+                .context("invalid --registries")?
+                .unwrap_or_default(),
+            credential_providers,
+            shutdown: (!shutdown.grace_period.is_zero()).then_some(shutdown),
             ..NodePolicy::default()
         })
     }
@@ -227,6 +289,19 @@ mod tests {
             (
                 "--register-with-taints a=1:NoSchedule,a=2:NoSchedule",
                 "twice",
+            ),
+            ("--shutdown-grace-period 500ms", "at least 1s"),
+            (
+                "--shutdown-grace-period-critical-pods 10s",
+                "must not be longer",
+            ),
+            (
+                "--image-credential-provider-bin-dir /bin",
+                "must be set together",
+            ),
+            (
+                "--registries /nonexistent.yaml",
+                "invalid --registries: cannot read",
             ),
             ("--max-pods=-1", "--max-pods"),
             ("--container-log-max-size 10MB", "positive size"),

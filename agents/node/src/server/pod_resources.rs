@@ -1,0 +1,209 @@
+//! The pod resources socket, on which GPU exporters and network plugins learn which container has
+//! which device.
+
+use std::io;
+use std::os::unix::fs::PermissionsExt as _;
+use std::path::Path;
+use std::sync::Arc;
+
+use k8s_openapi::api::core::v1::Pod;
+use kontiki_control::meta;
+use kontiki_proto::pod_resources as wire;
+use kontiki_proto::pod_resources::pod_resources_lister_server::{
+    PodResourcesLister, PodResourcesListerServer,
+};
+use tokio::net::UnixListener;
+use tokio_stream::wrappers::UnixListenerStream;
+use tonic::{Request, Response, Status};
+
+use super::pod_registry::PodRegistry;
+use crate::devices::{self, DeviceInventory};
+use crate::host::blocking;
+use crate::host::paths::RootDir;
+use crate::pod_spec::{containers, init_containers, is_sidecar};
+
+const SOCKET: &str = "pod-resources/kubelet.sock";
+
+pub(crate) struct PodResourcesService {
+    pub(crate) root_dir: RootDir,
+    pub(crate) inventory: Arc<DeviceInventory>,
+    pub(crate) pod_registry: Arc<PodRegistry>,
+}
+
+fn bind(socket: &Path) -> io::Result<UnixListener> {
+    let dir = socket.with_file_name("");
+    std::fs::create_dir_all(&dir)?;
+    std::fs::set_permissions(&dir, std::fs::Permissions::from_mode(0o750))?;
+    match std::fs::remove_file(socket) {
+        Err(e) if e.kind() != io::ErrorKind::NotFound => Err(e),
+        _ => UnixListener::bind(socket),
+    }
+}
+
+impl PodResourcesService {
+    /// Serves the socket. Returns only after logging a failure.
+    pub(crate) async fn serve(self) {
+        let socket = self.root_dir.join(SOCKET);
+        let serve = async {
+            let listener = blocking::with_path(&socket, bind).await?;
+            tonic::transport::Server::builder()
+                .serve_with_incoming(
+                    PodResourcesListerServer::new(self),
+                    UnixListenerStream::new(listener),
+                )
+                .await
+                .map_err(io::Error::other)
+        };
+        if let Err(error) = serve.await {
+            tracing::warn!(socket = %socket.display(), %error, "cannot serve the pod resources API");
+        }
+    }
+
+    /// Returns the pods that have not finished. A finished pod has released its devices.
+    fn active_pods(&self) -> Vec<Arc<Pod>> {
+        let mut pods = self.pod_registry.list();
+        pods.retain(|pod| !meta::is_terminal(pod));
+        pods
+    }
+
+    /// Regular init containers are omitted, because later containers reuse their devices.
+    async fn describe(&self, pod: &Pod) -> io::Result<wire::PodResources> {
+        let sidecars = init_containers(pod).iter().filter(|c| is_sidecar(c));
+        let mut described = Vec::new();
+        for container in Vec::from_iter(sidecars.chain(containers(pod))) {
+            described.push(wire::ContainerResources {
+                name: container.name.clone(),
+                devices: devices::allocated_devices(&self.root_dir, pod, container).await?,
+                dynamic_resources: devices::dra::claimed_devices(&self.root_dir, pod, container)
+                    .await?,
+            });
+        }
+        Ok(wire::PodResources {
+            name: meta::name(&pod.metadata).to_owned(),
+            namespace: meta::namespace(&pod.metadata).to_owned(),
+            containers: described,
+        })
+    }
+}
+
+#[tonic::async_trait]
+impl PodResourcesLister for PodResourcesService {
+    async fn list(
+        &self,
+        _: Request<wire::ListPodResourcesRequest>,
+    ) -> Result<Response<wire::ListPodResourcesResponse>, Status> {
+        let mut pod_resources = Vec::new();
+        for pod in self.active_pods() {
+            pod_resources.push(self.describe(&pod).await?);
+        }
+        Ok(Response::new(wire::ListPodResourcesResponse {
+            pod_resources,
+        }))
+    }
+
+    async fn get_allocatable_resources(
+        &self,
+        _: Request<wire::AllocatableResourcesRequest>,
+    ) -> Result<Response<wire::AllocatableResourcesResponse>, Status> {
+        let devices = self.inventory.allocatable_devices();
+        Ok(Response::new(wire::AllocatableResourcesResponse {
+            devices,
+        }))
+    }
+
+    async fn get(
+        &self,
+        request: Request<wire::GetPodResourcesRequest>,
+    ) -> Result<Response<wire::GetPodResourcesResponse>, Status> {
+        let wire::GetPodResourcesRequest {
+            pod_name,
+            pod_namespace,
+        } = request.into_inner();
+        let found = self.pod_registry.get_by_name(&pod_namespace, &pod_name);
+        let (pod, _) = found
+            .filter(|(pod, _)| !meta::is_terminal(pod))
+            .ok_or_else(|| {
+                Status::not_found(format!(
+                    "pod {pod_name} in namespace {pod_namespace} not found"
+                ))
+            })?;
+        let pod_resources = Some(self.describe(&pod).await?);
+        Ok(Response::new(wire::GetPodResourcesResponse {
+            pod_resources,
+        }))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use kontiki_proto::pod_resources::pod_resources_lister_client::PodResourcesListerClient;
+    use serde_json::json;
+
+    use super::*;
+    use crate::host::{checkpoint, socket};
+
+    #[tokio::test]
+    async fn devices_of_active_pods_are_listed() {
+        let dir = tempfile::tempdir().unwrap();
+        let service = PodResourcesService {
+            root_dir: RootDir::new(None, dir.path()),
+            inventory: Arc::default(),
+            pod_registry: Arc::default(),
+        };
+        for (name, phase) in [("train", "Running"), ("done", "Succeeded")] {
+            let pod = json!({
+                "metadata": {"name": name, "namespace": "d", "uid": name},
+                "spec": {
+                    "initContainers": [{"name": "init"}],
+                    "containers": [{"name": "c", "resources": {"claims": [{"name": "nic"}]}}, {"name": "plain"}],
+                },
+                "status": {"phase": phase},
+            });
+            let pod = Arc::new(serde_json::from_value(pod).unwrap());
+            service.pod_registry.upsert(name, &pod, &Arc::default());
+        }
+        let allocation = json!([
+            {"container": "c", "resource": "a.io/gpu", "ids": ["1"], "sandbox": "", "needs": []},
+        ]);
+        let device = json!({"requests": [], "names": ["a.io/nic=0"], "pool": "p", "device": "0"});
+        let claims = json!([
+            {"wish": "nic", "namespace": "d", "name": "n", "uid": "", "drivers": {"a.io": [device]}},
+        ]);
+        checkpoint::write(&dir.path().join("pods/train/devices.json"), &allocation).unwrap();
+        checkpoint::write(&dir.path().join("pods/train/claims.json"), &claims).unwrap();
+        let server = tokio::spawn(service.serve());
+        while !dir.path().join(SOCKET).exists() {
+            assert!(!server.is_finished());
+            tokio::time::sleep(std::time::Duration::from_millis(10)).await;
+        }
+        let mut client = PodResourcesListerClient::new(socket::channel(&dir.path().join(SOCKET)));
+
+        let list = client.list(wire::ListPodResourcesRequest {}).await.unwrap();
+        let [pod] = &list.get_ref().pod_resources[..] else {
+            panic!("{list:?}");
+        };
+        let [c, plain] = &pod.containers[..] else {
+            panic!("{pod:?}");
+        };
+        assert_eq!(c.devices[0].device_ids, ["1"]);
+        let claimed = &c.dynamic_resources[0].claim_resources[0];
+        assert_eq!(
+            [
+                &claimed.driver_name,
+                &claimed.pool_name,
+                &claimed.cdi_devices[0].name
+            ],
+            ["a.io", "p", "a.io/nic=0"]
+        );
+        assert!(plain.devices.is_empty() && plain.dynamic_resources.is_empty());
+        let request = |name: &str| wire::GetPodResourcesRequest {
+            pod_name: name.into(),
+            pod_namespace: "d".into(),
+        };
+        let got = client.get(request("train")).await.unwrap().into_inner();
+        assert_eq!(got.pod_resources.as_ref(), Some(pod));
+        let error = client.get(request("done")).await.unwrap_err();
+        assert_eq!(error.code(), tonic::Code::NotFound);
+        server.abort();
+    }
+}
