@@ -7,6 +7,7 @@
 //! - `conditions`: updates `status.conditions`.
 //! - `config_file`: reads Kubernetes-style configuration files.
 //! - `go_json`: JSON errors in the words of Go's decoder.
+//! - `secret`: compares secrets.
 //! - `tls`: PEM parsing.
 
 pub(crate) mod body_tap;
@@ -15,5 +16,6 @@ pub(crate) mod config_file;
 pub(crate) mod env;
 pub(crate) mod go_json;
 pub(crate) mod keyed_mutex;
+pub(crate) mod secret;
 pub(crate) mod shutdown;
 pub(crate) mod tls;

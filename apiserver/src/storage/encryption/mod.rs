@@ -1,7 +1,7 @@
 //! Encryption at rest, between the API server and the store. The store, its WAL, its peers and its
 //! snapshots see only ciphertext.
 //!
-//! - `gcm`: the AES-GCM cipher.
+//! - `gcm`, `cbc`, `secretbox`: the ciphers.
 //! - `kms`: envelope encryption with a KMS v2 plugin.
 //! - `providers`: parses the `EncryptionConfiguration`, which assigns providers to storage keys.
 //! - `keyring`: holds the current providers and reloads the file.
@@ -9,10 +9,12 @@
 //! - `rotation`: polls the file and rewrites values that are encrypted with an old key.
 //! - `error`: why encryption or decryption failed.
 
+mod cbc;
 mod error;
 mod gcm;
 pub(crate) mod keyring;
 mod kms;
 mod providers;
 pub(crate) mod rotation;
+mod secretbox;
 pub(crate) mod store;

@@ -4,9 +4,10 @@
 //! the file can decrypt. As in kube-apiserver, an encrypted value starts with the type and name of
 //! its provider.
 
+use super::cbc::CbcKey;
 use super::error::EncryptionError;
-use super::gcm;
 use super::kms::KmsProvider;
+use super::{gcm, secretbox};
 use crate::error::ConfigError;
 use crate::storage::keys::SIGNING_KEYS_PREFIX;
 use crate::util::config_file;
@@ -20,7 +21,6 @@ use ring::aead::AES_256_GCM;
 use ring::aead::LessSafeKey;
 use ring::aead::UnboundKey;
 use serde::Deserialize;
-use serde::de::IgnoredAny;
 use std::collections::BTreeSet;
 
 /// The prefix of every encrypted value.
@@ -58,8 +58,12 @@ enum ProviderConfiguration {
         endpoint: String,
         timeout: Option<String>,
     },
-    Aescbc(IgnoredAny),
-    Secretbox(IgnoredAny),
+    Aescbc {
+        keys: Vec<KeyConfiguration>,
+    },
+    Secretbox {
+        keys: Vec<KeyConfiguration>,
+    },
 }
 
 #[derive(Deserialize)]
@@ -70,8 +74,33 @@ struct KeyConfiguration {
 }
 
 enum Cipher {
-    AesGcm(Box<LessSafeKey>),
+    Local(LocalKey),
     Kms(Box<KmsProvider>),
+}
+
+/// A key that the configuration file contains.
+enum LocalKey {
+    AesGcm(Box<LessSafeKey>),
+    AesCbc(CbcKey),
+    Secretbox([u8; secretbox::KEY_BYTES]),
+}
+
+impl LocalKey {
+    fn encrypt(&self, storage_key: &[u8], plaintext: &[u8]) -> Result<Vec<u8>, EncryptionError> {
+        match self {
+            Self::AesGcm(secret) => gcm::encrypt(secret, storage_key, plaintext),
+            Self::AesCbc(secret) => secret.encrypt(plaintext),
+            Self::Secretbox(secret) => secretbox::encrypt(secret, plaintext),
+        }
+    }
+
+    fn decrypt(&self, storage_key: &[u8], ciphertext: &[u8]) -> Result<Vec<u8>, EncryptionError> {
+        match self {
+            Self::AesGcm(secret) => gcm::decrypt(secret, storage_key, ciphertext),
+            Self::AesCbc(secret) => secret.decrypt(ciphertext),
+            Self::Secretbox(secret) => secretbox::decrypt(secret, ciphertext),
+        }
+    }
 }
 
 struct Provider {
@@ -167,7 +196,7 @@ impl Providers {
             return Ok(plaintext.clone());
         };
         let ciphertext = match cipher {
-            Cipher::AesGcm(secret) => gcm::encrypt(secret, key, plaintext)?,
+            Cipher::Local(secret) => secret.encrypt(key, plaintext)?,
             Cipher::Kms(kms) => Box::pin(kms.encrypt(key, plaintext)).await?,
         };
         Ok([value_prefix.as_bytes(), &ciphertext].concat().into())
@@ -184,9 +213,7 @@ impl Providers {
             for provider in group.providers.iter().flatten() {
                 let decrypted = match (provider.strip_value_prefix(value), &provider.cipher) {
                     (None, _) => continue,
-                    (Some(ciphertext), Cipher::AesGcm(secret)) => {
-                        gcm::decrypt(secret, key, &ciphertext)
-                    }
+                    (Some(ciphertext), Cipher::Local(secret)) => secret.decrypt(key, &ciphertext),
                     (Some(ciphertext), Cipher::Kms(kms)) => {
                         Box::pin(kms.decrypt_value(key, ciphertext)).await
                     }
@@ -218,7 +245,7 @@ impl Providers {
             .strip_value_prefix(value)
             .is_some_and(|ciphertext| match &writer.cipher {
                 // The prefix is not enough: two entries may have different keys with the same name.
-                Cipher::AesGcm(secret) => gcm::decrypt(secret, key, &ciphertext).is_ok(),
+                Cipher::Local(secret) => secret.decrypt(key, &ciphertext).is_ok(),
                 Cipher::Kms(kms) => kms.is_current(ciphertext),
             })
     }
@@ -238,17 +265,22 @@ fn build_group(
     for config in &entry.providers {
         match config {
             ProviderConfiguration::Identity {} => providers.push(None),
-            ProviderConfiguration::Aesgcm { keys } if keys.is_empty() => {
-                return Err(ConfigError::invalid("aesgcm needs at least one key"));
-            }
             ProviderConfiguration::Aesgcm { keys } => {
-                for key in keys {
-                    providers.push(Some(build_provider(
-                        "aesgcm:v1",
-                        &key.name,
-                        parse_aes_key(key)?,
-                    )?));
-                }
+                providers.extend(local_providers("aesgcm", "32 or 16", keys, |secret| {
+                    let key = UnboundKey::new(&AES_256_GCM, secret)
+                        .or_else(|_| UnboundKey::new(&AES_128_GCM, secret));
+                    Some(LocalKey::AesGcm(Box::new(LessSafeKey::new(key.ok()?))))
+                })?);
+            }
+            ProviderConfiguration::Aescbc { keys } => {
+                providers.extend(local_providers("aescbc", "32, 24 or 16", keys, |secret| {
+                    CbcKey::new(secret).map(LocalKey::AesCbc)
+                })?);
+            }
+            ProviderConfiguration::Secretbox { keys } => {
+                providers.extend(local_providers("secretbox", "32", keys, |secret| {
+                    secret.try_into().ok().map(LocalKey::Secretbox)
+                })?);
             }
             ProviderConfiguration::Kms { api_version, .. } if api_version != "v2" => {
                 return Err(ConfigError::invalid("kms needs `apiVersion: v2`"));
@@ -273,12 +305,6 @@ fn build_group(
                     Cipher::Kms(Box::new(KmsProvider::new(endpoint, timeout)?)),
                 )?));
             }
-            ProviderConfiguration::Aescbc(_) | ProviderConfiguration::Secretbox(_) => {
-                return Err(ConfigError::invalid(
-                    "aescbc and secretbox are not supported: use aesgcm, which accepts the \
-                            same keys",
-                ));
-            }
         }
     }
     let value_prefixes: BTreeSet<_> = providers
@@ -297,9 +323,10 @@ fn build_group(
 }
 
 fn build_provider(kind: &str, name: &str, cipher: Cipher) -> Result<Provider, ConfigError> {
-    if name.is_empty() || name.contains(':') {
+    // k3s names its keys by a timestamp, which has colons.
+    if name.is_empty() || name.contains(':') && matches!(cipher, Cipher::Kms(_)) {
         return Err(ConfigError::Invalid(format!(
-            "the name {name:?} must not be empty or contain a colon"
+            "the name {name:?} must not be empty or, for kms, contain a colon"
         )));
     }
     Ok(Provider {
@@ -308,19 +335,28 @@ fn build_provider(kind: &str, name: &str, cipher: Cipher) -> Result<Provider, Co
     })
 }
 
-fn parse_aes_key(
-    KeyConfiguration { name, secret }: &KeyConfiguration,
-) -> Result<Cipher, ConfigError> {
-    let bytes = STANDARD.decode(secret.trim()).unwrap_or_default();
-    let key =
-        UnboundKey::new(&AES_256_GCM, &bytes).or_else(|_| UnboundKey::new(&AES_128_GCM, &bytes));
-    let key = key.map_err(|_| {
-        ConfigError::Invalid(format!(
-            "the secret of {name:?} must be 32 or 16 bytes in base64: \
-        `head -c 32 /dev/urandom | base64`"
-        ))
-    })?;
-    Ok(Cipher::AesGcm(Box::new(LessSafeKey::new(key))))
+/// Returns one provider for each key. `parse` accepts secrets of `sizes` bytes.
+fn local_providers(
+    kind: &str,
+    sizes: &str,
+    keys: &[KeyConfiguration],
+    parse: fn(&[u8]) -> Option<LocalKey>,
+) -> Result<Vec<Option<Provider>>, ConfigError> {
+    if keys.is_empty() {
+        return Err(ConfigError::Invalid(format!(
+            "{kind} needs at least one key"
+        )));
+    }
+    let provider = |KeyConfiguration { name, secret }: &KeyConfiguration| {
+        let key = parse(&STANDARD.decode(secret.trim()).unwrap_or_default()).ok_or_else(|| {
+            ConfigError::Invalid(format!(
+                "the secret of {name:?} must be {sizes} bytes in base64: \
+                 `head -c 32 /dev/urandom | base64`"
+            ))
+        })?;
+        build_provider(&format!("{kind}:v1"), name, Cipher::Local(key)).map(Some)
+    };
+    keys.iter().map(provider).collect()
 }
 
 /// Returns the storage key prefixes for a resource pattern such as `secrets`,
@@ -415,7 +451,12 @@ mod tests {
                 "{aesgcm: {keys: [{name: k, secret: c2hvcnQ=}]}}",
                 "32 or 16 bytes",
             ),
-            ("secrets", "{aescbc: {keys: []}}", "use aesgcm"),
+            ("secrets", "{aescbc: {keys: []}}", "at least one key"),
+            (
+                "secrets",
+                "{secretbox: {keys: [{name: k, secret: c2hvcnQ=}]}}",
+                "must be 32 bytes",
+            ),
             ("secrets", "{aesgmc: {}}", "resources[0].providers[0]"),
             (
                 "secrets",
@@ -430,6 +471,21 @@ mod tests {
         ] {
             let error = parse(&[(name, provider)]).err().unwrap().to_string();
             assert!(error.contains(expected), "{error}");
+        }
+    }
+
+    #[tokio::test]
+    async fn aescbc_and_secretbox_values_have_upstream_prefixes() {
+        let key = b"/registry/secrets/a/b";
+        let plaintext = Bytes::from("{}");
+        let secret = STANDARD.encode([7; 32]);
+        for kind in ["aescbc", "secretbox"] {
+            let provider = format!("{{{kind}: {{keys: [{{name: 'k-12:00', secret: {secret}}}]}}}}");
+            let providers = parse(&[("secrets", &provider)]).unwrap();
+            let value = providers.encrypt(key, &plaintext).await.unwrap();
+            assert!(value.starts_with(format!("k8s:enc:{kind}:v1:k-12:00:").as_bytes()));
+            assert!(providers.is_current(key, &value));
+            assert_eq!(providers.decrypt(key, &value).await.unwrap(), plaintext);
         }
     }
 
