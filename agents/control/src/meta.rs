@@ -208,6 +208,22 @@ pub fn node_condition_status<'a>(node: &'a Node, type_: &str) -> &'a str {
         .map_or("", |c| c.status.as_str())
 }
 
+fn kubelet_version(node: &Node) -> &str {
+    let info = node.status.as_ref().and_then(|s| s.node_info.as_ref());
+    info.map_or("", |info| &info.kubelet_version)
+}
+
+/// Returns whether Kontiki's agent last reported the node's status.
+pub fn runs_agent(node: &Node) -> bool {
+    kubelet_version(node).contains("+kontiki")
+}
+
+/// Returns whether upstream's kubelet, or a program that imitates it, last reported the node's
+/// status.
+pub fn runs_kubelet(node: &Node) -> bool {
+    !kubelet_version(node).is_empty() && !runs_agent(node)
+}
+
 /// Returns whether the node's `Ready` condition is True.
 pub fn is_node_ready(node: &Node) -> bool {
     node_condition_status(node, "Ready") == "True"

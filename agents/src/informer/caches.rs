@@ -67,6 +67,8 @@ pub struct Caches {
     pub(super) stopped: watch::Sender<bool>,
     /// Whether the metadata informer has completed its initial list.
     pub(super) metadata_synced: AtomicBool,
+    /// Why the API server cannot read the stored objects for the metadata informer.
+    pub(super) metadata_error: watch::Sender<Option<String>>,
     pub(crate) unreadable: UnreadableObjects,
 }
 
@@ -107,6 +109,7 @@ impl Caches {
             subscriptions: PodSubscriptions::default(),
             stopped: watch::Sender::new(false),
             metadata_synced: AtomicBool::new(false),
+            metadata_error: watch::Sender::new(None),
             unreadable: UnreadableObjects::default(),
         }))
     }
@@ -168,6 +171,11 @@ impl Caches {
     /// Returns whether every kind has completed its initial list.
     pub fn has_synced(&self) -> bool {
         self.metadata_synced.load(Ordering::Acquire) && self.unlisted_kinds().is_empty()
+    }
+
+    /// Returns why the stored objects cannot be read, for example for lack of an encryption key.
+    pub fn metadata_error(&self) -> Option<String> {
+        self.metadata_error.borrow().clone()
     }
 
     /// Returns whether a kind has completed its initial list.

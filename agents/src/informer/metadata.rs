@@ -35,6 +35,9 @@ pub(super) async fn run(caches: Arc<Caches>) {
             _ => {}
         }
         if let Some(error) = error {
+            if error.code == Code::Internal {
+                caches.metadata_error.send_replace(Some(error.to_string()));
+            }
             tracing::debug!(%error, %synced_revision, "resuming metadata watch");
         }
         backoff = if synced_revision > previous_revision {
@@ -152,6 +155,7 @@ fn apply_metadata(
     caches.enqueue_all(dirty);
     if revision > Revision::ZERO {
         caches.metadata_synced.store(true, Ordering::Release);
+        caches.metadata_error.send_replace(None);
     }
     caches.progressed.notify_waiters();
 }

@@ -17,6 +17,7 @@ use kontiki_control::{Kind, controllers};
 use tokio::sync::{mpsc, watch};
 
 use super::config::ControllersConfig;
+use super::kubelet_leases;
 use crate::controller::runner::Runner;
 use crate::controller::term_guard::TermGuard;
 use crate::informer::Caches;
@@ -192,6 +193,11 @@ async fn run_term(config: ControllersConfig, term: Term, term_guard: TermGuard) 
         "scheduler",
         scheduler::run(caches.clone(), term, recorder.clone(), term_guard.clone()),
     );
+    let _kubelet_leases = AbortOnDrop::spawn(
+        &caches.env,
+        "kubelet-leases",
+        kubelet_leases::run(caches.clone(), liveness.clone()),
+    );
     let mut last_pruned = term_start;
     loop {
         caches.env.sleep(TICK_INTERVAL).await;
@@ -219,6 +225,7 @@ fn node_liveness(
 ) -> BTreeMap<String, NodeLiveness> {
     let ms = |d: Duration| u64::try_from(d.as_millis()).unwrap_or(u64::MAX);
     let since_leader_ms = ms(caches.env.now_mono().since(term_start));
+    kubelet_leases::record_new_nodes(caches, liveness);
     let heartbeat_ages = liveness.ages();
     let state = caches.state();
     let names = state.nodes.all().filter_map(|n| n.metadata.name.clone());

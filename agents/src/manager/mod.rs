@@ -1,10 +1,12 @@
 //! The controller manager: starts and stops the controllers, the scheduler and the autoscalers.
 //!
 //! - `config`: [`ControllersConfig`].
+//! - `kubelet_leases`: the heartbeats of nodes that have no session.
 //! - `leader`: [`Controllers`] runs only while the local member is the Raft leader, fenced by its
 //!   term.
 
 mod config;
+mod kubelet_leases;
 mod leader;
 
 pub use config::ControllersConfig;

@@ -1,5 +1,5 @@
-//! [`Authenticator`]: tries a client certificate, then static tokens, service account tokens, OIDC
-//! providers and the token webhook.
+//! [`Authenticator`]: tries a client certificate, then static tokens, service account tokens,
+//! bootstrap tokens, OIDC providers and the token webhook.
 
 use std::sync::Arc;
 
@@ -8,16 +8,20 @@ use kontiki_base::env::Env;
 use kontiki_registry::authz::User;
 use kontiki_registry::status::Status;
 
+use super::bootstrap_token;
 use super::config::Authenticators;
 use super::credentials::{self, Credentials, StaticTokens};
 use super::error::TokenError;
 use super::service_account::issuer::TokenIssuer;
 use super::webhook::TokenWebhook;
 use crate::error::Result;
+use crate::storage::Storage;
+use crate::util::env::EnvExt as _;
 
 /// Determines the user of a request.
 pub(crate) struct Authenticator {
     pub(crate) env: Arc<dyn Env>,
+    pub(crate) storage: Arc<Storage>,
     pub(crate) static_tokens: StaticTokens,
     pub(crate) issuer: Arc<TokenIssuer>,
     /// The OIDC providers, and the paths that allow anonymous access.
@@ -60,6 +64,12 @@ impl Authenticator {
         audiences: &[String],
     ) -> std::result::Result<(User, Vec<String>), TokenError> {
         let mut result = self.issuer.authenticate(token, audiences).await;
+        if matches!(result, Err(TokenError::Unrecognized)) {
+            let now = self.env.now_seconds();
+            result = Box::pin(bootstrap_token::authenticate(&self.storage, token, now))
+                .await
+                .map(|user| (user, Vec::new()));
+        }
         for provider in &self.authenticators.current().providers {
             if matches!(result, Err(TokenError::Unrecognized)) {
                 result = Box::pin(provider.authenticate(&*self.env, token))

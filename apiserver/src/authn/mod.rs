@@ -3,12 +3,14 @@
 //! - `authenticator`: tries each method in turn.
 //! - `credentials`, `token_file`: client certificates and static tokens.
 //! - `service_account`: the tokens that the cluster issues.
+//! - `bootstrap_token`: the tokens with which kubelets join.
 //! - `oidc`, `webhook`: tokens from external issuers.
 //! - `config`: the `AuthenticationConfiguration` file.
 //! - `cache`: caches verified tokens.
 //! - `error`: why a token is rejected.
 
 mod authenticator;
+pub(crate) mod bootstrap_token;
 mod cache;
 pub(crate) mod config;
 pub(crate) mod credentials;

@@ -7,6 +7,7 @@
 //! - `ip_addresses`: an IPAddress for each cluster IP.
 //! - `rbac`: the authorizer's index, aggregated ClusterRoles and the default roles.
 //! - `csr`: approves, signs and deletes CertificateSigningRequests.
+//! - `bootstrap_tokens`: signs `cluster-info`, and deletes expired bootstrap tokens.
 //! - `token_secrets`: service account tokens in Secrets.
 //! - `flow_control`: loads FlowSchemas and priority levels, and creates the default ones.
 //! - `admission_config`, `policy_status`: load admission webhooks and policies, and type-check
@@ -18,6 +19,7 @@
 pub(crate) mod admission_config;
 pub(crate) mod api_services;
 pub(crate) mod bootstrap;
+pub(crate) mod bootstrap_tokens;
 pub(crate) mod cleanup;
 mod context;
 pub(crate) mod crd;

@@ -3,7 +3,7 @@
 //!
 //! It serves clients that must know all objects and their owner references but cannot hold the full
 //! objects in memory. It reads directly from the store, so it does not populate the watch caches,
-//! which hold full objects.
+//! which hold full objects. An object that cannot be decoded is sent without a UID.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -285,7 +285,7 @@ impl Survey {
             return;
         };
         let Ok(stored) = serde_json::from_slice::<PartialObject>(&kv.value) else {
-            return;
+            return response.objects.push(metadata);
         };
         if kv.key.starts_with(CRD_PREFIX.as_bytes()) {
             response.kinds.extend(

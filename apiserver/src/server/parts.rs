@@ -88,6 +88,7 @@ impl Parts {
         ));
         let authenticator = Arc::new(Authenticator {
             env: env.clone(),
+            storage: storage.clone(),
             static_tokens: StaticTokens::new(config.tokens),
             issuer: issuer.clone(),
             authenticators: security.authenticators.clone(),

@@ -14,8 +14,8 @@ use crate::controllers::bootstrap::BootstrapController;
 use crate::controllers::csr::CsrController;
 use crate::controllers::token_secrets::TokenSecretController;
 use crate::controllers::{
-    ControllerContext, admission_config, cleanup, crd, flow_control, front_proxy, ip_addresses,
-    policy_status, rbac,
+    ControllerContext, admission_config, bootstrap_tokens, cleanup, crd, flow_control, front_proxy,
+    ip_addresses, policy_status, rbac,
 };
 use crate::storage::encryption::rotation;
 
@@ -108,6 +108,7 @@ pub(super) fn spawn_all(parts: &Parts) -> Vec<Task> {
             "cleanup",
             cleanup::run(ctx(), parts.authorizer.clone()).boxed(),
         ),
+        ("bootstrap-tokens", bootstrap_tokens::run(ctx()).boxed()),
     ];
     tasks
         .into_iter()

@@ -35,10 +35,10 @@ impl Storage {
         namespace: Option<&str>,
     ) -> Result<Vec<Arc<CachedObject>>> {
         let cache = self.ready_cache(group, plural).await?;
-        let (_, objects) = cache.snapshot(
-            cache.resource_type.storage_prefix(namespace).as_bytes(),
-            || self.watch_cache.applied_revision(),
-        );
+        let prefix = cache.resource_type.storage_prefix(namespace);
+        cache.check_decodable(prefix.as_bytes())?;
+        let (_, objects) =
+            cache.snapshot(prefix.as_bytes(), || self.watch_cache.applied_revision());
         Ok(objects)
     }
 

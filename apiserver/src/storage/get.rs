@@ -91,7 +91,9 @@ impl Storage {
         }
         if let Some(revision) = revision {
             self.wait_until_fresh(revision).await?;
-            if let Some(cache) = self.watch_cache.get_ready(&target.resource_type) {
+            if let Some(cache) = self.watch_cache.get_ready(&target.resource_type)
+                && !cache.is_undecodable(&target.key())
+            {
                 return cache
                     .get(&target.key())
                     .ok_or_else(|| Status::not_found(&target.resource_type, &target.name));

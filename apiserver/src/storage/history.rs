@@ -92,18 +92,19 @@ impl HistoryReader {
 
 /// Converts a store event to a change. An object's previous state is compacted one revision before
 /// the event itself. A deletion cannot be reported without that state, so the history then counts
-/// as compacted.
+/// as compacted. So does the write of an undecodable value, which only a list can report.
 fn event_to_change(event: &Event) -> Result<Arc<Change>, KvError> {
     let is_create =
         event.kind == EventKind::Put && event.kv.create_revision == event.kv.mod_revision;
+    let must_relist = || KvError::Compacted {
+        compact: event.kv.mod_revision,
+    };
     if event.prev.is_none() && !is_create {
-        return Err(KvError::Compacted {
-            compact: event.kv.mod_revision,
-        });
+        return Err(must_relist());
     }
     let decode = |kv: &KeyValue| decode_kv(kv, EventType::Added).map(Arc::new);
     let new = if event.kind == EventKind::Put {
-        decode(&event.kv)
+        Some(decode(&event.kv).ok_or_else(must_relist)?)
     } else {
         None
     };

@@ -15,9 +15,10 @@ use kontiki_registry::status::Status;
 use serde_json::{Value, json};
 
 use super::cache::change::{CachedObject, EventType};
-use super::cache::resource::decode_kv;
+use super::cache::resource::{ResourceCache, decode_kv};
 use super::cache::{FIRST_PAGE_OBJECTS, MAX_PAGE_OBJECTS, key_after, next_page_limit};
 use super::store::{CACHE_SYNC_TIMEOUT, Storage};
+use super::undecodable::list_error;
 use super::versions::{is_served_as_stored, to_served_version};
 use crate::error::Result;
 use crate::util::env::EnvExt as _;
@@ -68,6 +69,15 @@ impl Selection {
         let name = self.fields.exact_name()?;
         let has_namespace = !self.resource_type.namespaced || !self.namespace.is_empty();
         has_namespace.then(|| self.resource_type.storage_key(&self.namespace, name).into())
+    }
+
+    /// Fails if an object that may match cannot be decoded.
+    pub(crate) fn check_decodable(&self, cache: &ResourceCache) -> Result<()> {
+        match self.single_key() {
+            Some(key) if cache.is_undecodable(&key) => Err(list_error(&self.resource_type, &[key])),
+            Some(_) => Ok(()),
+            None => cache.check_decodable(&self.key_prefix()),
+        }
     }
 
     /// Returns whether every object under the key prefix matches.
@@ -267,6 +277,7 @@ impl Storage {
                     .await
                     && let Some(cache) = self.ensure_cache(&selection.resource_type).await
                 {
+                    selection.check_decodable(&cache)?;
                     let (revision, objects) = self.select_from_cache(&cache, selection);
                     return Ok(paginate(revision, objects, limit, selection));
                 }
@@ -276,6 +287,7 @@ impl Storage {
             // As in kube-apiserver, a list at resourceVersion 0 ignores the limit.
             ListSource::Any => match self.ensure_cache(&selection.resource_type).await {
                 Some(cache) => {
+                    selection.check_decodable(&cache)?;
                     let (revision, objects) = self.select_from_cache(&cache, selection);
                     Ok(paginate(revision, objects, 0, selection))
                 }
@@ -338,7 +350,7 @@ impl Storage {
 
     fn select_from_cache(
         &self,
-        cache: &super::cache::resource::ResourceCache,
+        cache: &ResourceCache,
         selection: &Selection,
     ) -> (Revision, Vec<Arc<CachedObject>>) {
         if let Some(key) = selection.single_key() {
@@ -419,6 +431,9 @@ impl Storage {
                     .and_then(|cache| cache.get(&kv.key))
                     .filter(|cached| cached.revision == kv.mod_revision);
                 let object = cached.or_else(|| decode_kv(&kv, EventType::Added).map(Arc::new));
+                if object.is_none() && selection.single_key().is_none_or(|key| key == kv.key) {
+                    return Err(list_error(&selection.resource_type, &[kv.key]));
+                }
                 items.extend(object.filter(|o| selection.matches(o)));
             }
             remaining = count.saturating_sub(read_count);

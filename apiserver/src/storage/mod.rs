@@ -4,6 +4,7 @@
 //! - `store`: [`Storage`], which holds the store, the watch cache and the served resource types.
 //! - `target`, `keys`, `key_write`: the object of a request, special keys, and the write of a key.
 //! - `get`, `list`, `cached`, `history`: read objects and past changes.
+//! - `undecodable`: the error for stored values that are not objects.
 //! - `cache`: the watch cache.
 //! - `codec`, `encryption`: the stored bytes, and encryption at rest.
 //! - `resources`: the resource types that are served.
@@ -26,6 +27,7 @@ pub(crate) mod resources;
 pub(crate) mod scale;
 pub(crate) mod store;
 mod target;
+mod undecodable;
 pub(crate) mod versions;
 
 pub(crate) use store::Storage;

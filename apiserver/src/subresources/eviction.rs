@@ -114,6 +114,7 @@ impl Subresources {
                 )
             })?;
         let prefix = resource_type.storage_prefix(Some(&target.namespace));
+        cache.check_decodable(prefix.as_bytes())?;
         let (_, pdbs) = cache.snapshot(prefix.as_bytes(), || {
             self.storage.watch_cache.applied_revision()
         });

@@ -142,6 +142,7 @@ impl Verbs {
         };
         let (delivered_revision, source) = match request.start {
             WatchStart::InitialEvents(_) => {
+                selection.check_decodable(&cache)?;
                 let (revision, objects, cursor) =
                     cache.snapshot_with_cursor(&selection.key_prefix(), applied);
                 initial_objects.extend(

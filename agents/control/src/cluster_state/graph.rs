@@ -76,6 +76,8 @@ pub struct OwnerGraph {
     /// The number of objects for each UID hash. It lets a search for an unknown UID return without
     /// a scan.
     uid_hashes: BTreeMap<u64, u32>,
+    /// The objects that the API server cannot decode. It sends them without a UID.
+    undecodable: BTreeSet<ObjectId>,
     /// The graph contains every change up to this revision.
     revision: Revision,
 }
@@ -113,6 +115,9 @@ impl OwnerGraph {
             .uid_hashes
             .entry(fnv64(entry.uid.0.as_bytes()))
             .or_default() += 1;
+        if entry.uid.0.is_empty() {
+            self.undecodable.insert(id.clone());
+        }
         self.entries.insert(id, entry);
         old
     }
@@ -120,6 +125,7 @@ impl OwnerGraph {
     /// Removes an entry and returns it.
     pub fn remove(&mut self, id: &ObjectId) -> Option<GraphEntry> {
         let old = self.entries.remove(id)?;
+        self.undecodable.remove(id);
         for owner in &old.owners {
             let uid = Uid(owner.uid.clone());
             if let Some(ids) = self.dependents.get_mut(&uid) {
@@ -137,6 +143,11 @@ impl OwnerGraph {
         }
         decrement(&mut self.uid_hashes, &fnv64(old.uid.0.as_bytes()));
         Some(old)
+    }
+
+    /// Returns the objects that the API server cannot decode. Their UIDs and owners are unknown.
+    pub fn undecodable(&self) -> impl Iterator<Item = &ObjectId> {
+        self.undecodable.iter()
     }
 
     /// Records that the graph contains every change up to `revision`.

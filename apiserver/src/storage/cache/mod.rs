@@ -20,7 +20,7 @@ mod selectable;
 #[cfg(test)]
 mod tests;
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, Mutex, PoisonError, RwLock};
 use std::time::Duration;
 
@@ -328,6 +328,7 @@ impl WatchCache {
             ..RangeReq::new(KeyRange::prefix(prefix.clone()))
         };
         let mut objects = Vec::new();
+        let mut undecodable = BTreeSet::new();
         let mut written_at_revision = 0;
         let mut created_earlier = 0;
         loop {
@@ -346,11 +347,12 @@ impl WatchCache {
                 .iter()
                 .filter(|kv| kv.create_revision < request.at)
                 .count();
-            objects.extend(
-                page.kvs
-                    .iter()
-                    .filter_map(|kv| resource::decode_kv(kv, EventType::Added)),
-            );
+            for kv in &page.kvs {
+                match resource::decode_kv(kv, EventType::Added) {
+                    Some(object) => objects.push(object),
+                    None => undecodable.extend([Bytes::copy_from_slice(&kv.key)]),
+                }
+            }
             match page.kvs.last() {
                 Some(last) if page.more => request.range.start = key_after(&last.key),
                 _ => break,
@@ -364,6 +366,7 @@ impl WatchCache {
         Ok(InitialList {
             revision: request.at,
             objects,
+            undecodable,
             is_shared,
         })
     }

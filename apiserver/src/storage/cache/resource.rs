@@ -5,7 +5,7 @@
 //! from the store's history until it has caught up. Slow watchers therefore never delay the stream
 //! from the store.
 
-use std::collections::{BTreeMap, VecDeque};
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::ops::Bound;
 use std::sync::{Arc, PoisonError, RwLock, RwLockReadGuard, RwLockWriteGuard};
 
@@ -13,9 +13,11 @@ use bytes::Bytes;
 use kontiki_base::kv::{Event, EventKind, KeyValue};
 use kontiki_base::{Revision, limits, mutant};
 use kontiki_registry::resource_type::ResourceType;
+use kontiki_registry::status::Status;
 use tokio::sync::watch;
 
 use super::change::{CachedObject, Change, EventType};
+use crate::storage::undecodable::{MAX_REPORTED_KEYS, list_error};
 
 /// The lifecycle phase of a [`ResourceCache`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -49,6 +51,8 @@ pub(crate) struct AppliedBatch {
 pub(crate) struct InitialList {
     pub(crate) revision: Revision,
     pub(crate) objects: Vec<CachedObject>,
+    /// The keys whose values are not valid objects.
+    pub(crate) undecodable: BTreeSet<Bytes>,
     /// Whether `revision` may have changed several objects of this resource.
     pub(crate) is_shared: bool,
 }
@@ -79,6 +83,11 @@ pub(crate) struct ResourceCache {
 #[derive(Debug, Default)]
 struct State {
     objects: BTreeMap<Bytes, Arc<CachedObject>>,
+    /// The keys of the initial list whose values are not valid objects, until they are written.
+    undecodable: BTreeSet<Bytes>,
+    /// An undecodable value was written after the initial list. No event can describe that, so the
+    /// cache stops applying events and is terminated.
+    is_broken: bool,
     /// Sum of [`CachedObject::memory_bytes`] over all objects.
     object_bytes: usize,
     window: VecDeque<Arc<Change>>,
@@ -136,6 +145,7 @@ impl ResourceCache {
         InitialList {
             revision,
             objects,
+            undecodable,
             is_shared,
         }: InitialList,
     ) -> AppliedBatch {
@@ -143,6 +153,7 @@ impl ResourceCache {
         for object in objects {
             state.insert(Arc::new(object));
         }
+        state.undecodable = undecodable;
         state.floor = revision;
         state.floor_is_shared = is_shared;
         state.last_shared = if is_shared { revision } else { Revision::ZERO };
@@ -151,6 +162,9 @@ impl ResourceCache {
         let pending = state.pending.take().unwrap_or_default().events;
         // Mutant M70: changes that arrive while the cache is loading are lost.
         let batch = state.apply(mutant!("M70", pending.as_slice(), &[]));
+        if state.is_broken {
+            self.terminate();
+        }
         let count = state.next_index();
         drop(state);
         // A cache that was terminated in the meantime stays terminated, because it may have missed
@@ -193,6 +207,9 @@ impl ResourceCache {
             return AppliedBatch::default();
         }
         let batch = state.apply(events);
+        if state.is_broken {
+            self.terminate();
+        }
         let count = state.next_index();
         drop(state);
         self.notifier.send_modify(|t| t.0 = count);
@@ -219,6 +236,26 @@ impl ResourceCache {
 
     pub(crate) fn get(&self, key: &[u8]) -> Option<Arc<CachedObject>> {
         self.read().objects.get(key).cloned()
+    }
+
+    /// Fails if a key that starts with `prefix` has a value that is not a valid object.
+    pub(crate) fn check_decodable(&self, prefix: &[u8]) -> Result<(), Status> {
+        let state = self.read();
+        let matching = state
+            .undecodable
+            .iter()
+            .filter(|key| key.starts_with(prefix));
+        let keys: Vec<Bytes> = matching.take(MAX_REPORTED_KEYS).cloned().collect();
+        if keys.is_empty() {
+            Ok(())
+        } else {
+            Err(list_error(&self.resource_type, &keys))
+        }
+    }
+
+    /// Returns whether the value of `key` is not a valid object.
+    pub(crate) fn is_undecodable(&self, key: &[u8]) -> bool {
+        self.read().undecodable.contains(key)
     }
 
     /// Returns the number of objects and their approximate memory use.
@@ -353,6 +390,11 @@ impl State {
                 EventKind::Put => decode_kv(&event.kv, event_type).map(Arc::new),
                 EventKind::Delete => None,
             };
+            self.is_broken |= event.kind == EventKind::Put && new.is_none();
+            if self.is_broken {
+                break;
+            }
+            self.undecodable.remove(&event.kv.key);
             let old = match &new {
                 Some(new) => self.insert(new.clone()),
                 None => self.remove(&event.kv.key),
@@ -383,7 +425,7 @@ pub(crate) fn decode_kv(kv: &KeyValue, event_type: EventType) -> Option<CachedOb
         tracing::error!(
             key = %String::from_utf8_lossy(&kv.key),
             revision = %kv.mod_revision,
-            "cannot decode a stored object; omitting it from lists"
+            "cannot decode a stored object; lists that contain it fail"
         );
     }
     object
@@ -425,10 +467,11 @@ impl Cursor {
     /// Returns the next batch of changes, limited by [`watch_batch_len`]. The changes of one
     /// revision are never split.
     pub(crate) fn advance(&mut self, applied: impl FnOnce() -> Revision) -> Step {
+        // Lock first, so that no bookmark can pass the event that terminates the cache.
+        let state = self.cache.read();
         if self.cache.phase() == Phase::Terminated {
             return Step::Terminated;
         }
-        let state = self.cache.read();
         let Some(skip) = self
             .next_index
             .checked_sub(state.first_index)
@@ -501,6 +544,7 @@ mod tests {
         cache.fill(InitialList {
             revision: Revision::new(revision),
             objects,
+            undecodable: BTreeSet::new(),
             is_shared: false,
         })
     }
@@ -697,16 +741,22 @@ mod tests {
     }
 
     #[test]
-    fn undecodable_objects_and_unknown_deletes_are_skipped() {
+    fn unknown_deletes_are_skipped_and_undecodable_objects_terminate_cache() {
         let cache = cache();
         fill(&cache, 1, &[]);
-        let mut broken = put("a", 2);
-        broken.kv.value = Bytes::from_static(b"k8s\0junk");
-        cache.apply(&[broken, delete("never", 3), put("b", 4)]);
+        cache.apply(&[delete("never", 3), put("b", 4)]);
         assert_eq!(names(&cache), ["b"]);
         let mut cursor = cache.cursor_after(Revision::new(1)).unwrap();
         assert_eq!(next_revisions(&mut cursor), [4]);
         let (revision, _) = cache.snapshot(b"/registry/configmaps/", || Revision::ZERO);
         assert_eq!(revision, Revision::new(4));
+        let mut broken = put("b", 5);
+        broken.kv.value = Bytes::from_static(b"k8s\0junk");
+        cache.apply(&[broken]);
+        assert_eq!(names(&cache), ["b"], "the object must not appear deleted");
+        assert!(matches!(
+            cursor.advance(|| Revision::ZERO),
+            Step::Terminated
+        ));
     }
 }

@@ -5,7 +5,8 @@
 //!
 //! A deletion is planned from the informer cache, but executed only after the API server has
 //! confirmed for each missing owner that no object with its UID exists. A stale cache alone never
-//! causes a deletion.
+//! causes a deletion. Neither does an object that cannot be decoded: it may be anyone's owner or
+//! dependent.
 
 use std::time::Duration;
 
@@ -24,6 +25,9 @@ use crate::plan::{Action, EventType, PatchType, Plan, Precondition, Propagation,
 pub const FOREGROUND_FINALIZER: &str = "foregroundDeletion";
 /// The finalizer of an owner whose dependents must be orphaned.
 pub const ORPHAN_FINALIZER: &str = "orphan";
+
+/// How often an owner's deletion is retried while a possible dependent cannot be decoded.
+const UNDECODABLE_RETRY_DELAY: Duration = Duration::from_secs(10);
 
 /// The state of the owner that an owner reference points to (upstream's `classifyReferences`).
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -74,6 +78,12 @@ fn enqueue_affected(
                 .for_each(|(dependent, _)| enqueue.key(dependent.to_key()));
         }
     }
+    // An owner that could not be decoded had no UID, by which its dependents could be found.
+    if old.is_some_and(|old| old.uid.0.is_empty()) {
+        let names_it = |entry: &GraphEntry| entry.owners.iter().any(|o| o.name == id.key.name);
+        let dependents = graph.all().filter(|(_, entry)| names_it(entry));
+        dependents.for_each(|(dependent, _)| enqueue.key(dependent.to_key()));
+    }
     if let Some(old) = old.filter(|old| new.is_none_or(|new| new.uid != old.uid)) {
         graph
             .dependents(&old.uid)
@@ -115,7 +125,11 @@ pub fn reconcile(input: &Input<'_>) -> Plan {
         return plan;
     };
     if entry.deleting {
-        if entry.has_finalizer(ORPHAN_FINALIZER) {
+        let may_be_dependent =
+            |other: &ObjectId| !id.kind.namespaced() || other.key.namespace == id.key.namespace;
+        if graph.undecodable().any(may_be_dependent) {
+            plan.requeue_after(UNDECODABLE_RETRY_DELAY);
+        } else if entry.has_finalizer(ORPHAN_FINALIZER) {
             orphan_dependents(graph, &id, entry, &mut plan);
         } else if entry.has_finalizer(FOREGROUND_FINALIZER)
             && !has_blocking_dependents(graph, entry)
@@ -285,6 +299,12 @@ fn classify_owner(graph: &OwnerGraph, id: &ObjectId, owner: &OwnerReference) -> 
         return OwnerState::InvalidScope;
     }
     let owner_object = owner_id(id, kind, owner);
+    if graph
+        .get(&owner_object)
+        .is_some_and(|entry| entry.uid.0.is_empty())
+    {
+        return OwnerState::Solid;
+    }
     // Mutant M41: matches owners by name only, so a new owner with the same name keeps the old
     // one's dependents.
     match graph

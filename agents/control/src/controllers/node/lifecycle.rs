@@ -44,6 +44,9 @@ const EVICTION_PERIOD: Duration = Duration::from_secs(10);
 const SECONDARY_EVICTION_PERIOD: Duration = Duration::from_secs(100);
 /// A zone with at most this many nodes stops evictions while it is partially disrupted.
 const LARGE_ZONE_THRESHOLD: usize = 50;
+/// The grace period of a kubelet, which renews its Lease only every ten seconds. This is the default
+/// of upstream's `--node-monitor-grace-period`.
+const KUBELET_GRACE_PERIOD: Duration = Duration::from_secs(50);
 const MAX_ACTIONS_PER_PLAN: usize = 200;
 
 /// The health of a zone, which determines its eviction rate.
@@ -76,6 +79,14 @@ struct Zone {
     eviction_times_ms: Vec<i64>,
 }
 
+fn grace_period(state: &ClusterState, node: &Node) -> Duration {
+    if meta::runs_kubelet(node) {
+        KUBELET_GRACE_PERIOD
+    } else {
+        state.settings.node_grace_period
+    }
+}
+
 /// Returns whether the node has sent no heartbeat for longer than its grace period.
 fn is_unresponsive(state: &ClusterState, node: &Node) -> bool {
     let Some(liveness) = state.liveness.get(meta::name(&node.metadata)) else {
@@ -86,7 +97,7 @@ fn is_unresponsive(state: &ClusterState, node: &Node) -> bool {
     let grace = if never_reported {
         state.settings.node_startup_grace_period
     } else {
-        state.settings.node_grace_period
+        grace_period(state, node)
     };
     // Mutant M72: a new leader gives nodes no grace period.
     u128::from(mutant!(
@@ -221,7 +232,7 @@ fn eviction_hold(state: &ClusterState, node: &Node) -> EvictionHold {
         .liveness
         .get(meta::name(&node.metadata))
         .and_then(|liveness| liveness.heartbeat_age_ms);
-    if age.is_some_and(|age| u128::from(age) <= state.settings.node_grace_period.as_millis()) {
+    if age.is_some_and(|age| u128::from(age) <= grace_period(state, node).as_millis()) {
         EvictionHold::All
     } else {
         EvictionHold::New

@@ -14,6 +14,7 @@ use k8s_openapi::api::storage::v1::VolumeAttachment;
 use kontiki_base::object::ObjectKey;
 use kontiki_machinery::hash::fnv64;
 use serde_json::json;
+use sha2::{Digest as _, Sha256};
 
 use super::pod_pvcs;
 use super::pv_helpers::{
@@ -92,11 +93,21 @@ pub fn attachment_name(volume_handle: &str, driver: &str, node: &str) -> String 
     format!("csi-{:016x}{:016x}", hash("a"), hash("b"))
 }
 
-/// Returns whether this controller created the attachment, judging by its name. Other attachments
-/// are left to their creators.
+/// Returns the name under which upstream's kubelet looks for a VolumeAttachment.
+fn kubelet_attachment_name(volume_handle: &str, driver: &str, node: &str) -> String {
+    format!(
+        "csi-{:x}",
+        Sha256::digest([volume_handle, driver, node].concat())
+    )
+}
+
+/// Returns whether this controller or upstream's created the attachment, judging by its name. Other
+/// attachments are left to their creators.
 fn is_managed_attachment(attachment: &VolumeAttachment) -> bool {
     let suffix = meta::name(&attachment.metadata).strip_prefix("csi-");
-    suffix.is_some_and(|suffix| suffix.len() == 32 && suffix.bytes().all(|b| b.is_ascii_hexdigit()))
+    suffix.is_some_and(|suffix| {
+        [32, 64].contains(&suffix.len()) && suffix.bytes().all(|b| b.is_ascii_hexdigit())
+    })
 }
 
 /// Returns the names of the CSI PVs that are bound to the pod's PVCs.
@@ -413,10 +424,18 @@ fn reconcile_on_node(input: &Input<'_>, node: &str, pv_name: &str, plan: &mut Pl
         ));
         return plan.requeue_after(MULTI_ATTACH_RETRY_DELAY);
     }
+    let name = if state
+        .node(node)
+        .is_some_and(|node| meta::runs_kubelet(node))
+    {
+        kubelet_attachment_name(&source.volume_handle, &source.driver, node)
+    } else {
+        attachment_name(&source.volume_handle, &source.driver, node)
+    };
     let object = json!({
         "apiVersion": "storage.k8s.io/v1",
         "kind": "VolumeAttachment",
-        "metadata": { "name": attachment_name(&source.volume_handle, &source.driver, node) },
+        "metadata": { "name": name },
         "spec": {
             "attacher": source.driver,
             "nodeName": node,

@@ -5,6 +5,7 @@
 //! - [`provision`]: dynamic provisioning.
 //! - [`reclaim`]: PV phases and reclaim policies.
 //! - [`attach_detach`]: attaches CSI volumes to the nodes of their pods.
+//! - [`volumes_attached`]: tells kubelets which volumes are attached.
 //! - [`sidecars`]: provisions, attaches, expands and deletes the volumes of CSI drivers that run
 //!   without sidecars.
 //! - [`expansion`]: volume expansion.
@@ -24,11 +25,13 @@ pub mod pv_protection;
 pub mod pvc_protection;
 pub mod reclaim;
 pub mod sidecars;
+pub mod volumes_attached;
 
 use super::controller::Controller;
 
 pub const CONTROLLERS: &[&Controller] = &[
     &attach_detach::CONTROLLER,
+    &volumes_attached::CONTROLLER,
     &binder::CONTROLLER,
     &pvc_protection::CONTROLLER,
     &ephemeral::CONTROLLER,
