@@ -2,6 +2,7 @@
 //!
 //! - [`bbolt`]: the file format.
 //! - [`schema`]: etcd's buckets and records.
+//! - [`entries`]: reads the live keys of a file, so that they can be converted.
 //! - [`export`]: writes the store's state as the file that `Maintenance.Snapshot` streams.
 //! - [`file`](mod@file): verifies and inspects a file on disk.
 //! - [`fetch`]: downloads and saves the snapshot of a running member.
@@ -13,6 +14,7 @@
 
 mod auth_buckets;
 pub mod bbolt;
+pub mod entries;
 pub mod export;
 pub mod fetch;
 pub mod file;

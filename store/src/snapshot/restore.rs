@@ -24,6 +24,7 @@ use prost::Message as _;
 
 use super::auth_buckets::AuthData;
 use super::bbolt::{Bucket, Db};
+use super::entries::{Entries, Entry};
 use super::file::SnapshotFile;
 use super::schema::{self, bucket, meta};
 use super::{OnProgress, Progress, SnapshotError, io_error};
@@ -91,6 +92,21 @@ pub async fn restore(
     random: u64,
     progress: OnProgress<'_>,
 ) -> Result<RestoreSummary, SnapshotError> {
+    restore_converted(file, None, plan, random, progress).await
+}
+
+/// Like [`restore`], but with `converted`, the store gets exactly those keys and values instead of
+/// the file's, and no history. A key keeps its revisions and its lease.
+///
+/// # Errors
+/// As for [`restore`].
+pub async fn restore_converted(
+    file: SnapshotFile,
+    converted: Option<&Entries>,
+    plan: RestorePlan,
+    random: u64,
+    progress: OnProgress<'_>,
+) -> Result<RestoreSummary, SnapshotError> {
     let bootstrap = SnapshotBootstrap::new(&plan.name, &plan.initial_cluster, &plan.cluster_token)?;
     if plan.bump_revision > 0 && !plan.mark_compacted || i64::try_from(plan.bump_revision).is_err()
     {
@@ -106,7 +122,7 @@ pub async fn restore(
     }
     let staging = StagingDir::new(&plan.dir)?;
     let restored = tokio::task::block_in_place(|| {
-        load_and_verify(&file, &plan, &bootstrap, &staging.0, progress)
+        load_and_verify(&file, converted, &plan, &bootstrap, &staging.0, progress)
     })?;
     bootstrap.write(&staging.0, random).await?;
     staging.commit(&plan.dir)?;
@@ -160,6 +176,7 @@ impl Drop for StagingDir {
 /// Loads the state, and verifies the file's hash on a second thread.
 fn load_and_verify(
     file: &SnapshotFile,
+    converted: Option<&Entries>,
     plan: &RestorePlan,
     bootstrap: &SnapshotBootstrap,
     dir: &Path,
@@ -167,7 +184,7 @@ fn load_and_verify(
 ) -> Result<RestoreSummary, SnapshotError> {
     std::thread::scope(|scope| {
         let hash_check = (!plan.skip_hash_check).then(|| scope.spawn(|| file.verify_hash(&|_| ())));
-        let loaded = load_snapshot(file, plan, bootstrap, dir, progress);
+        let loaded = load_snapshot(file, converted, plan, bootstrap, dir, progress);
         let verified = hash_check.map_or(Ok(()), |hash_check| {
             hash_check.join().unwrap_or_else(|_| {
                 Err(SnapshotError::Refused(
@@ -206,6 +223,7 @@ fn find_bucket<'b>(buckets: &'b [Bucket], name: &str) -> Option<&'b Bucket> {
 
 fn load_snapshot(
     file: &SnapshotFile,
+    converted: Option<&Entries>,
     plan: &RestorePlan,
     bootstrap: &SnapshotBootstrap,
     dir: &Path,
@@ -219,11 +237,16 @@ fn load_snapshot(
     })?;
     let leases = read_leases(&db, &buckets)?;
     let mut loader = BulkLoad::create(&dir.join("engine"), RocksOptions::default())?;
-    let (snapshot_revision, changes) = load_versions(&db, keys, &mut loader, plan, progress)?;
+    let (snapshot_revision, changes) =
+        load_versions(&db, keys, converted, &mut loader, plan, progress)?;
     let compacted = read_compact_revision(&db, &buckets)?;
     // As in etcd: the last write may have been a deletion that compaction has removed since.
     let snapshot_revision = snapshot_revision.max(compacted);
-    let (revision, compact) = bump_revision(snapshot_revision, compacted, plan)?;
+    let last_revision = match converted {
+        Some(entries) => load_added(entries, snapshot_revision.next(), &mut loader)?,
+        None => snapshot_revision,
+    };
+    let (revision, compact) = bump_revision(last_revision, compacted, plan)?;
     loader.put_all(Space::Lease, leases.records.iter().cloned())?;
     let auth = read_auth(&db, &buckets)?;
     loader.put_all(Space::Auth, auth.iter().flat_map(AuthData::records))?;
@@ -308,6 +331,7 @@ fn read_leases(db: &Db, buckets: &[Bucket]) -> Result<LeaseTable, SnapshotError>
 fn load_versions(
     db: &Db,
     bucket: &Bucket,
+    converted: Option<&Entries>,
     loader: &mut BulkLoad,
     plan: &RestorePlan,
     progress: OnProgress<'_>,
@@ -353,6 +377,11 @@ fn load_versions(
         if kv.key.is_empty() {
             continue;
         }
+        let value = match converted.map(|entries| entries.get(&kv.key)) {
+            None => &kv.value,
+            Some(Some(entry)) if entry.stamp == Some(stamp) => &entry.value,
+            Some(_) => continue,
+        };
         changes += 1;
         if deleted {
             loader.delete(keys::tombstone_records(&kv.key, stamp))?;
@@ -373,9 +402,31 @@ fn load_versions(
             version: kv.version,
             lease: LeaseId::new(kv.lease),
         };
-        loader.put(keys::put_records(&kv.key, &key_meta, &kv.value))?;
+        loader.put(keys::put_records(&kv.key, &key_meta, value))?;
     }
     Ok((revision, changes))
+}
+
+/// Loads the entries that the snapshot does not have, as one write at `revision`, and returns it.
+fn load_added(
+    entries: &Entries,
+    revision: Revision,
+    loader: &mut BulkLoad,
+) -> Result<Revision, SnapshotError> {
+    let added = entries.iter().filter(|(_, entry)| entry.stamp.is_none());
+    for (sub, (key, Entry { value, .. })) in (0..).zip(added) {
+        let key_meta = KeyMeta {
+            create_revision: revision,
+            modified: RevisionStamp {
+                main: revision,
+                sub,
+            },
+            version: 1,
+            lease: LeaseId::ZERO,
+        };
+        loader.put(keys::put_records(key, &key_meta, value))?;
+    }
+    Ok(revision)
 }
 
 /// Returns the snapshot's compact revision, or [`NEVER_COMPACTED`].
