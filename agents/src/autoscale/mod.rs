@@ -8,12 +8,14 @@
 //! - `adapters`: clients for the custom and external metrics APIs.
 //! - `target`: resolves the objects that autoscalers refer to.
 //! - `usage`: the latest resource usage sample of each node.
+//! - `kubelet_usage`: reads those samples from kubelets.
 //! - `state`: the in-memory state that the autoscalers share.
 
 mod adapters;
 pub(crate) mod cluster_autoscaler;
 mod external_grpc;
 pub(crate) mod hpa;
+pub(crate) mod kubelet_usage;
 mod provider;
 mod state;
 mod target;

@@ -198,6 +198,11 @@ async fn run_term(config: ControllersConfig, term: Term, term_guard: TermGuard) 
         "kubelet-leases",
         kubelet_leases::run(caches.clone(), liveness.clone()),
     );
+    let _kubelet_usage = AbortOnDrop::spawn(
+        &caches.env,
+        "kubelet-usage",
+        autoscale::kubelet_usage::run(caches.clone(), autoscaling.clone()),
+    );
     let mut last_pruned = term_start;
     loop {
         caches.env.sleep(TICK_INTERVAL).await;
