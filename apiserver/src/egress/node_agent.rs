@@ -8,9 +8,11 @@ use http::{Response, request};
 use http_body_util::BodyExt as _;
 use hyper::body::Incoming;
 use kontiki_base::Code;
+use kontiki_registry::json::str_at;
 use kontiki_registry::status::Status;
 use rustls::pki_types::ServerName;
 use tokio::net::TcpStream;
+use tokio_rustls::TlsConnector;
 
 use super::error::ConnectionError;
 use super::http_connection::HttpConnection;
@@ -33,7 +35,7 @@ pub(crate) struct AgentConnection {
 impl AgentConnection {
     pub(crate) async fn connect(egress: &Egress, node: &str) -> Result<Self> {
         let (host, port) = egress.agent_address(node).await?;
-        let Some(connector) = egress.node_tls.borrow().clone() else {
+        let Some(connector) = egress.node_connector(node).await? else {
             return Err(Status::unimplemented(
                 "requests to nodes from a server without a client certificate",
             ));
@@ -126,6 +128,18 @@ pub(crate) async fn agent_error_status(response: Response<Incoming>) -> Status {
 }
 
 impl Egress {
+    async fn node_connector(&self, node: &str) -> Result<Option<TlsConnector>> {
+        if self.kubelet_tls.is_some() {
+            let target = Target::new(&self.storage.builtin_type("", "v1", "nodes"), "", node);
+            let object = self.storage.get_last_known(&target).await?.value();
+            // Kontiki's agents always have a certificate that can be verified.
+            if !str_at(&object, &["status", "nodeInfo", "kubeletVersion"]).contains("+kontiki") {
+                return Ok(self.kubelet_tls.clone());
+            }
+        }
+        Ok(self.node_tls.borrow().clone())
+    }
+
     /// Returns the host and port of a node's agent.
     pub(super) async fn agent_address(&self, node: &str) -> Result<(String, u16)> {
         let target = Target::new(&self.storage.builtin_type("", "v1", "nodes"), "", node);

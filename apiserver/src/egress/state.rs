@@ -19,6 +19,8 @@ pub(crate) struct Egress {
     pub(super) storage: Arc<Storage>,
     /// TLS connector for node agents, with the server's client certificate.
     pub(super) node_tls: watch::Sender<Option<TlsConnector>>,
+    /// Replaces `node_tls` for nodes that upstream's kubelet runs.
+    pub(super) kubelet_tls: Option<TlsConnector>,
     /// The certificate that this server presents to aggregated API servers.
     pub(super) front_proxy_cert: Option<Arc<ReloadableClientCert>>,
     /// Connections to webhooks and aggregated API servers.
@@ -32,12 +34,14 @@ impl Egress {
         env: Arc<dyn Env>,
         storage: Arc<Storage>,
         node_tls: Option<TlsConnector>,
+        kubelet_tls: Option<TlsConnector>,
         front_proxy_cert: Option<Arc<ReloadableClientCert>>,
     ) -> Self {
         Self {
             env,
             storage,
             node_tls: watch::Sender::new(node_tls),
+            kubelet_tls,
             front_proxy_cert,
             external_clients: ExternalClients::default(),
             agent_permits: Arc::new(Semaphore::new(limits::MAX_AGENT_CONNECTIONS)),

@@ -119,6 +119,16 @@ pub(crate) async fn external_connector(
     Ok(tokio_rustls::TlsConnector::from(Arc::new(config)))
 }
 
+/// Like [`node_connector`], but accepts every serving certificate.
+pub(crate) fn insecure_node_connector(
+    client_cert: &Arc<ReloadableClientCert>,
+) -> Result<tokio_rustls::TlsConnector, StartError> {
+    let mut config = client_config_builder(Arc::new(NoCertVerifier(crypto_provider())))?
+        .with_client_cert_resolver(client_cert.clone());
+    config.alpn_protocols = vec![b"http/1.1".to_vec()];
+    Ok(tokio_rustls::TlsConnector::from(Arc::new(config)))
+}
+
 /// Builds an HTTP/1.1 TLS connector for node agents, which presents this server's client
 /// certificate.
 pub(crate) fn node_connector(

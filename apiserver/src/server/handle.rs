@@ -15,7 +15,7 @@ use super::router::Router;
 use super::tls::TlsConfig;
 use super::{tasks, tls};
 use crate::certificates::signer::SigningSettings;
-use crate::egress::tls::node_connector;
+use crate::egress::tls::{ClientIdentity, node_connector};
 use crate::error::StartError;
 use crate::filters::chain::{HandlerChain, Peer};
 use crate::request::memory_budget::{MemoryAllowance, MemoryUsage};
@@ -74,14 +74,22 @@ impl ApiHandle {
         if let Some(front_proxy) = &self.parts.front_proxy {
             let node_ca_pem = security.with_signer_ca(node_ca_pem);
             let connector = node_connector(&node_ca_pem, &front_proxy.client_cert)?;
-            front_proxy
-                .client_cert
-                .reload(&certificates.cert_pem, &certificates.key_pem)?;
-            front_proxy.set_cas(&certificates.client_ca_pem, &node_ca_pem);
+            let own = ClientIdentity {
+                cert_pem: certificates.cert_pem.clone(),
+                key_pem: certificates.key_pem.clone(),
+                ca_pem: node_ca_pem,
+            };
+            let dedicated = security.front_proxy.borrow();
+            front_proxy.reload(&own, dedicated.as_ref(), &certificates.client_ca_pem)?;
             self.parts.egress.set_node_connector(connector);
         }
         self.listener_state.send_modify(|state| state.tls = tls);
         Ok(())
+    }
+
+    /// Like [`SecurityConfig::set_front_proxy`](super::security::SecurityConfig::set_front_proxy).
+    pub fn set_front_proxy(&self, identity: Option<ClientIdentity>) {
+        self.parts.security.set_front_proxy(identity);
     }
 
     /// Sets the addresses of the servers behind the `kubernetes` Service.

@@ -20,7 +20,7 @@ use crate::authn::{Authenticator, TokenIssuer};
 use crate::authz::Authorizer;
 use crate::controllers::kubernetes_endpoints::ServerAddresses;
 use crate::egress::Egress;
-use crate::egress::tls::{ReloadableClientCert, node_connector};
+use crate::egress::tls::{ReloadableClientCert, insecure_node_connector, node_connector};
 use crate::error::StartError;
 use crate::extensions::aggregation::aggregator::AggregatedApis;
 use crate::extensions::aggregation::front_proxy::FrontProxy;
@@ -74,11 +74,17 @@ impl Parts {
             keyring: security.keyring.clone(),
         });
         let storage = Arc::new(Storage::new(encrypted_store.clone(), env.clone()));
-        let front_proxy_cert = front_proxy.as_ref().map(|proxy| proxy.client_cert.clone());
+        let front_proxy_cert = front_proxy.as_ref().map(|proxy| proxy.proxy_cert.clone());
+        let kubelet_tls = front_proxy
+            .as_ref()
+            .filter(|_| security.kubelet_insecure_tls)
+            .map(|proxy| insecure_node_connector(&proxy.client_cert))
+            .transpose()?;
         let egress = Arc::new(Egress::new(
             env.clone(),
             storage.clone(),
             node_tls,
+            kubelet_tls,
             front_proxy_cert,
         ));
         let issuer = Arc::new(TokenIssuer::new(
@@ -241,8 +247,8 @@ impl Parts {
     }
 }
 
-/// Returns the connector for node agents and the identity for aggregated API servers. Both use the
-/// server's client certificate, if it has one.
+/// Returns the connector for node agents and the identity for aggregated API servers. Both need the
+/// server's client certificate.
 fn client_credentials(
     config: &ApiConfig,
 ) -> Result<(Option<TlsConnector>, Option<FrontProxy>), StartError> {
@@ -251,6 +257,8 @@ fn client_credentials(
     };
     let client_cert = ReloadableClientCert::new(identity)?;
     let node_tls = node_connector(&identity.ca_pem, &client_cert)?;
-    let front_proxy = FrontProxy::new(identity, &client_cert, &config.tls.client_ca_pem);
+    let dedicated = config.security.front_proxy.borrow();
+    let client_cas = &config.tls.client_ca_pem;
+    let front_proxy = FrontProxy::new(identity, dedicated.as_ref(), &client_cert, client_cas)?;
     Ok((Some(node_tls), front_proxy))
 }

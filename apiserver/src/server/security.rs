@@ -4,12 +4,15 @@
 use std::path::PathBuf;
 use std::sync::Arc;
 
+use tokio::sync::watch;
+
 use super::tls::TlsConfig;
 use crate::audit::backend::{AuditBackend, AuditSettings};
 use crate::authn::config::Authenticators;
 use crate::authn::oidc::provider::OidcSettings;
 use crate::authn::webhook::{TokenWebhook, TokenWebhookSettings};
 use crate::certificates::signer::{CsrSigner, ReloadableSigner, SigningSettings};
+use crate::egress::tls::ClientIdentity;
 use crate::error::ConfigError;
 use crate::error::StartError;
 use crate::filters::flow_control::controller::{FlowControlSettings, FlowController};
@@ -34,6 +37,8 @@ pub struct SecuritySettings {
     pub audit: Option<AuditSettings>,
     /// Path of an `EncryptionConfiguration` file.
     pub encryption: Option<PathBuf>,
+    /// Does not verify the serving certificates of nodes that upstream's kubelet runs.
+    pub kubelet_insecure_tls: bool,
 }
 
 /// The security components of one server, built from [`SecuritySettings`] after their files were
@@ -49,6 +54,8 @@ pub struct SecurityConfig {
     pub(super) flow_controller: Arc<FlowController>,
     pub(super) audit: Option<Arc<AuditBackend>>,
     pub(super) keyring: Arc<Keyring>,
+    pub(super) kubelet_insecure_tls: bool,
+    pub(super) front_proxy: watch::Sender<Option<ClientIdentity>>,
     /// The keys whose client certificates are refused.
     pub revoked_keys: kontiki_proto::revocation::RevokedKeys,
 }
@@ -61,6 +68,7 @@ impl SecurityConfig {
     pub async fn open(settings: SecuritySettings) -> Result<Self, StartError> {
         let mut config = Self {
             reject_anonymous: settings.reject_anonymous,
+            kubelet_insecure_tls: settings.kubelet_insecure_tls,
             flow_controller: Arc::new(FlowController::new(settings.flow_control)),
             keyring: Arc::new(
                 Keyring::open(settings.encryption).map_err(setting_error("encryption at rest"))?,
@@ -105,6 +113,12 @@ impl SecurityConfig {
     /// handlers must check credentials of their own.
     pub fn exempt_from_authn(&mut self, prefix: &'static str) {
         self.exempt_prefix = Some(prefix);
+    }
+
+    /// Sets the certificate for aggregated API servers, with the CA that issued it. Without one,
+    /// the server presents its own. It takes effect when certificates are next loaded.
+    pub fn set_front_proxy(&self, identity: Option<ClientIdentity>) {
+        self.front_proxy.send_replace(identity);
     }
 
     pub(super) fn set_signer(&self, settings: SigningSettings) -> Result<(), StartError> {

@@ -423,7 +423,7 @@ mod tests {
         let env: Arc<dyn Env> = Arc::new(SystemEnv::new());
         let storage = Arc::new(Storage::new(Arc::new(kv.clone()), env.clone()));
         env.spawn("watch-cache", Box::pin(storage.watch_cache.clone().run()));
-        let egress = Arc::new(Egress::new(env.clone(), storage.clone(), None, None));
+        let egress = Arc::new(Egress::new(env.clone(), storage.clone(), None, None, None));
         let authorizer = Arc::new(Authorizer::new(storage.clone()));
         let converter = Arc::new(Converter {
             env: env.clone(),

@@ -1,4 +1,4 @@
-//! `nodes/proxy`: which request headers are forwarded to the node agent.
+//! `nodes/proxy`: which request headers are forwarded, and which nodes' certificates are verified.
 
 use std::net::SocketAddr;
 
@@ -7,9 +7,12 @@ use http::{Method, Response};
 use http_body_util::Full;
 use hyper::service::service_fn;
 use hyper_util::rt::TokioIo;
+use kontiki_apiserver::{ClientIdentity, SecurityConfig, SecuritySettings};
+use kontiki_mvcc::LocalKv;
+use serde_json::json;
 use tokio::net::TcpListener;
 
-use crate::common::Pki;
+use crate::common::{Pki, Server, config};
 use crate::logs::{agent_tls_acceptor, start_with_agent};
 
 /// Starts a mock agent that responds with the names of the request headers.
@@ -70,4 +73,39 @@ async fn impersonation_and_authorization_headers_are_not_forwarded() {
             && !names.contains("authorization"),
         "{code} {names}"
     );
+}
+
+#[tokio::test]
+async fn only_a_kubelet_may_have_an_unverifiable_certificate_and_only_with_the_setting() {
+    for (kubelet_insecure_tls, expected) in [(false, [503, 503]), (true, [200, 503])] {
+        let pki = Pki::new();
+        let port = start_header_echo_agent(&pki).await.port();
+        let kv = LocalKv::new();
+        let (cert, key) = pki.issue("kontiki-apiserver", &["system:masters"]);
+        let mut config = config(&pki, &kv);
+        config.node_client = Some(ClientIdentity {
+            cert_pem: cert.into(),
+            key_pem: key.into(),
+            ca_pem: Pki::new().ca_pem().into(),
+        });
+        let settings = SecuritySettings {
+            kubelet_insecure_tls,
+            ..SecuritySettings::default()
+        };
+        config.security = SecurityConfig::open(settings).await.unwrap();
+        let server = Server::start_with(pki, kv, config).await;
+        let mut codes = Vec::new();
+        for (name, version) in [("kubelet", "v1.34.3"), ("agent", "v1.36.0+kontiki-0.3.0")] {
+            let status = json!({
+                "addresses": [{"type": "InternalIP", "address": "127.0.0.1"}],
+                "daemonEndpoints": {"kubeletEndpoint": {"Port": port}},
+                "nodeInfo": {"kubeletVersion": version},
+            });
+            let node = json!({"metadata": {"name": name}, "status": status});
+            server.must_create("/api/v1/nodes", node).await;
+            let path = format!("/api/v1/nodes/{name}/proxy/pods");
+            codes.push(server.send(Method::GET, &path, &[], "").await.0);
+        }
+        assert_eq!(codes, expected);
+    }
 }

@@ -134,6 +134,17 @@ pub(crate) struct SecurityArgs {
     )]
     authentication_token_webhook_cache_ttl: Duration,
 
+    /// Do not verify the serving certificates of nodes that run upstream's kubelet, which are often
+    /// self-signed. Those of Kontiki's agents are always verified
+    #[arg(
+        long,
+        help_heading = AUTHN_HEADING,
+        value_name = "BOOL",
+        default_value_t = false,
+        action = ArgAction::Set
+    )]
+    kubelet_insecure_tls: bool,
+
     /// CA certificate that signs approved CertificateSigningRequests. It must be the same on all
     /// servers, and must not be a CA that the store trusts
     #[arg(
@@ -257,7 +268,7 @@ pub(crate) struct SecurityArgs {
     /// EncryptionConfiguration file that selects the resources to encrypt and their keys. Changes
     /// take effect without a restart
     #[arg(long, help_heading = ENCRYPTION_HEADING, value_name = "FILE")]
-    encryption_provider_config: Option<PathBuf>,
+    pub(crate) encryption_provider_config: Option<PathBuf>,
 }
 
 fn parse_required_claim(text: &str) -> Result<(String, String)> {
@@ -334,6 +345,7 @@ impl SecurityArgs {
                 seats,
             },
             audit: self.audit_settings()?,
+            kubelet_insecure_tls: self.kubelet_insecure_tls,
             encryption: self.encryption_provider_config.clone(),
         };
         Ok(SecurityConfig::open(settings).await?)

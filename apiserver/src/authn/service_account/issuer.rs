@@ -139,9 +139,9 @@ impl TokenIssuer {
         let (message, signature) = token.rsplit_once('.').ok_or(TokenError::Unrecognized)?;
         let header = jsonwebtoken::decode_header(token)
             .ok()
-            .filter(|header| header.alg == ALGORITHM);
+            .filter(|header| header.alg == ALGORITHM || ring.may_have_imported_keys());
         let key_id = header
-            .and_then(|header| header.kid)
+            .map(|header| header.kid.unwrap_or_default())
             .ok_or(TokenError::Unrecognized)?;
         let claims = message
             .split_once('.')

@@ -3,8 +3,10 @@
 //!
 //! - `claims`: the JWT claims.
 //! - `signing_keys`: the signing keys, which all servers share.
+//! - `imported_keys`: the public keys of a migrated cluster's kube-apiserver.
 //! - `issuer`: verifies a token and checks that it is still valid.
 
 pub(crate) mod claims;
+pub(crate) mod imported_keys;
 pub(crate) mod issuer;
 pub(crate) mod signing_keys;

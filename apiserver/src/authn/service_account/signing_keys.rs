@@ -5,6 +5,7 @@
 //! oldest is removed once all of its tokens have expired. Tokens in Secrets never expire, so the
 //! public half of a removed key is kept. It verifies only those tokens.
 
+use super::imported_keys::ImportedKey;
 use crate::storage::keys::SIGNING_KEYS_PREFIX;
 use base64::Engine as _;
 use base64::engine::general_purpose::URL_SAFE_NO_PAD;
@@ -63,7 +64,7 @@ const _: () = assert!(
 );
 /// Cached keys are reloaded after this long, because a key may have been added or removed.
 const KEY_CACHE_TTL: Duration = Duration::from_secs(10);
-/// The only supported signing algorithm.
+/// The algorithm with which tokens are signed.
 pub(crate) const ALGORITHM: Algorithm = Algorithm::ES256;
 
 pub(crate) struct SigningKey {
@@ -154,18 +155,24 @@ impl RetiredKey {
 
 /// A public key that verifies tokens.
 #[derive(Clone, Copy)]
-pub(crate) struct PublicKey<'a>(&'a [u8]);
+pub(crate) enum PublicKey<'a> {
+    /// The point of one of this cluster's keys.
+    Own(&'a [u8]),
+    /// Any one of these keys.
+    Imported(&'a [ImportedKey]),
+}
 
 impl PublicKey<'_> {
     /// Returns whether `signature` is this key's signature of `message`.
     pub(crate) fn verify(self, message: &str, signature: &str) -> bool {
-        kontiki_proto::jwt::verify(
-            signature,
-            message.as_bytes(),
-            &DecodingKey::from_ec_der(self.0),
-            ALGORITHM,
-        )
-        .unwrap_or(false)
+        match self {
+            Self::Own(point) => {
+                let key = DecodingKey::from_ec_der(point);
+                kontiki_proto::jwt::verify(signature, message.as_bytes(), &key, ALGORITHM)
+                    .unwrap_or(false)
+            }
+            Self::Imported(keys) => keys.iter().any(|key| key.verify(message, signature)),
+        }
     }
 }
 
@@ -174,6 +181,7 @@ impl PublicKey<'_> {
 pub(crate) struct KeySet {
     keys: Vec<SigningKey>,
     retired: Vec<RetiredKey>,
+    imported: Vec<ImportedKey>,
     revision: Revision,
 }
 
@@ -183,7 +191,21 @@ impl KeySet {
         self.keys
             .iter()
             .find(|key| key.id == id)
-            .map(|key| PublicKey(&key.point))
+            .map(|key| PublicKey::Own(&key.point))
+            .or_else(|| {
+                // Tokens from before Kubernetes 1.16 name no key.
+                let is_imported = self
+                    .imported
+                    .iter()
+                    .any(|key| id.is_empty() || key.id == id);
+                is_imported.then_some(PublicKey::Imported(&self.imported))
+            })
+    }
+
+    /// Returns whether tokens may have other algorithms than [`ALGORITHM`]. That is assumed until
+    /// the keys are loaded.
+    pub(crate) fn may_have_imported_keys(&self) -> bool {
+        !self.imported.is_empty() || self.revision == Revision::ZERO
     }
 
     /// Finds a key for a token that is stored in a Secret. The key may be retired.
@@ -192,7 +214,7 @@ impl KeySet {
             self.retired
                 .iter()
                 .find(|key| key.id == id)
-                .map(|key| PublicKey(&key.point))
+                .map(|key| PublicKey::Own(&key.point))
         })
     }
 
@@ -216,7 +238,12 @@ impl KeySet {
 
     /// Returns the public keys as JSON Web Keys.
     pub(crate) fn to_jwks(&self) -> Vec<Value> {
-        self.keys.iter().map(SigningKey::to_jwk).collect()
+        let imported = self.imported.iter().map(|key| key.jwk.clone());
+        self.keys
+            .iter()
+            .map(SigningKey::to_jwk)
+            .chain(imported)
+            .collect()
     }
 
     fn needs_rotation(&self, now: i64) -> bool {
@@ -327,6 +354,11 @@ impl KeyCache {
         let key_set = Arc::new(KeySet {
             keys: keys.collect(),
             retired,
+            imported: response
+                .kvs
+                .iter()
+                .filter_map(ImportedKey::from_entry)
+                .collect(),
             revision: response.revision,
         });
         *self.cached.write().unwrap_or_else(PoisonError::into_inner) =

@@ -79,7 +79,7 @@ impl Keyring {
         Ok(())
     }
 
-    pub(super) async fn encrypt(&self, put: &mut PutReq) -> Result<(), KvError> {
+    pub(crate) async fn encrypt(&self, put: &mut PutReq) -> Result<(), KvError> {
         if self.is_enabled() && !put.ignore_value {
             let encrypted = self.providers().encrypt(&put.key, &put.value).await;
             put.value = encrypted.map_err(|error| {
@@ -92,7 +92,7 @@ impl Keyring {
         Ok(())
     }
 
-    pub(super) async fn decrypt(&self, kv: &mut KeyValue) -> Result<(), KvError> {
+    pub(crate) async fn decrypt(&self, kv: &mut KeyValue) -> Result<(), KvError> {
         if !is_encrypted(&kv.key, &kv.value) {
             return Ok(());
         }
