@@ -224,12 +224,20 @@ fn removed_server_and_node_are_refused_and_can_join_again() {
     );
     c3.run(&api).expect_ok();
     c3.run(&store).expect_ok();
+    let kubelet = format!(
+        "kubectl --server https://{} --certificate-authority {SERVER_PKI}/node-ca.crt get --raw /pods",
+        w1.api_addr()
+    );
+    c3.run(&kubelet).expect_ok();
     w1.run(&as_node).expect_ok();
 
     c3.kill();
     c1.run("kontiki machine remove c3").expect_ok();
     assert_fails_with(c3.run(&api), "You must be logged in");
     assert!(!c3.run(&store).success);
+    w1.wait_for_output("ls var/lib/kontiki/agent/pki", "revoked-keys");
+    assert!(!c3.run(&kubelet).success);
+    c1.run(&kubelet).expect_ok();
     // The peer port still tells the server why it is refused.
     c3.start();
     c3.wait_for_output("cat log", "this member has been removed from the cluster");

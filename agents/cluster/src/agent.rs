@@ -13,6 +13,7 @@ use kontiki_node::runtime::cri::CriRuntime;
 use kontiki_node::runtime::hollow::{HollowOptions, HollowRuntime, JOURNAL_FILE};
 use kontiki_node::{NodeAgent, NodeConfig, NodePolicy};
 use kontiki_proto::env::{SystemEnv, terminated};
+use kontiki_proto::revocation::RevokedKeys;
 
 use crate::client::cert_manager::CertManager;
 use crate::config::agent::AgentArgs;
@@ -75,7 +76,7 @@ pub async fn run(args: AgentArgs) -> Result<()> {
     if !args.tls.installed {
         let api = load_client_config(&args.tls, args.servers.clone())?;
         let node_ip = choose_node_ip(&args, &args.servers)?;
-        return serve(args, api, node_ip).await;
+        return serve(args, api, node_ip, RevokedKeys::default()).await;
     }
     let manager = cert_manager(&args)?;
     let node_ip = choose_node_ip(&args, &manager.candidate_servers())?;
@@ -84,13 +85,20 @@ pub async fn run(args: AgentArgs) -> Result<()> {
             .api_config()
             .context("cannot load the node's credentials; run `kontiki agent install` again")?,
     ));
+    let revoked_keys = RevokedKeys::default();
+    revoked_keys.set(manager.revoked_keys());
     tokio::select! {
-        result = serve(args, ApiConfig::reloadable(config_rx, None), node_ip) => result,
-        refresh_result = manager.run(&config_tx) => refresh_result,
+        result = serve(args, ApiConfig::reloadable(config_rx, None), node_ip, revoked_keys.clone()) => result,
+        refresh_result = manager.run(&config_tx, &revoked_keys) => refresh_result,
     }
 }
 
-async fn serve(args: AgentArgs, api: ApiConfig, node_ip: IpAddr) -> Result<()> {
+async fn serve(
+    args: AgentArgs,
+    api: ApiConfig,
+    node_ip: IpAddr,
+    revoked_keys: RevokedKeys,
+) -> Result<()> {
     let env: Arc<dyn Env> = Arc::new(SystemEnv::new());
     let runtime: Arc<dyn PodRuntime> = match &args.cri_socket {
         Some(socket) => Arc::new(CriRuntime::new(socket)),
@@ -116,6 +124,7 @@ async fn serve(args: AgentArgs, api: ApiConfig, node_ip: IpAddr) -> Result<()> {
             unsafe_sysctls: args.allowed_unsafe_sysctls,
             external_dns: args.other_dns,
             external_proxy: args.other_proxy,
+            revoked_keys,
             ..policy
         },
         env,

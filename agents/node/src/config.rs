@@ -102,6 +102,8 @@ pub struct NodePolicy {
     pub credential_providers: Vec<CredentialProviderConfig>,
     /// `None` disables graceful node shutdown.
     pub shutdown: Option<ShutdownPolicy>,
+    /// The keys whose client certificates the kubelet API refuses.
+    pub revoked_keys: kontiki_proto::revocation::RevokedKeys,
 }
 
 /// How long the node delays a shutdown of its host.

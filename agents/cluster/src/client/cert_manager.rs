@@ -4,6 +4,7 @@
 //! The state is a directory with a private key, a certificate, the CA bundle and the last known
 //! server URLs.
 
+use std::collections::BTreeSet;
 use std::net::IpAddr;
 use std::path::PathBuf;
 use std::sync::Arc;
@@ -14,6 +15,7 @@ use anyhow::{Context as _, Result};
 use kontiki_client::ApiConfig;
 use kontiki_proto::client::ClientTls;
 use kontiki_proto::machine::CertifyRequest;
+use kontiki_proto::revocation::RevokedKeys;
 use tokio::sync::watch;
 
 use super::machines::{FailoverClient, server_urls};
@@ -25,6 +27,8 @@ use crate::pki::token::{JoinToken, Role};
 
 /// File with the servers' URLs, one per line.
 const SERVERS_FILE: &str = "servers";
+/// File with the IDs of the revoked keys, one per line.
+const REVOKED_KEYS_FILE: &str = "revoked-keys";
 /// How often an agent refreshes the server list. The call does not go through Raft.
 const REFRESH_INTERVAL: Duration = Duration::from_secs(5);
 
@@ -58,6 +62,12 @@ impl CertManager {
     /// Returns the last known servers, followed by the seed servers.
     pub(crate) fn candidate_servers(&self) -> Vec<String> {
         [self.servers(), self.seed_servers.clone()].concat()
+    }
+
+    /// Returns the last known revoked keys. There is no file until a key has been revoked.
+    pub(crate) fn revoked_keys(&self) -> BTreeSet<String> {
+        let saved = read_text(&self.dir.join(REVOKED_KEYS_FILE)).unwrap_or_default();
+        saved.lines().map(str::to_owned).collect()
     }
 
     /// Reads the saved CA bundle.
@@ -161,6 +171,15 @@ impl CertManager {
             )?;
             *client = client.with_servers(self.candidate_servers())?;
         }
+        if self.role == Role::Agent
+            && cluster.ready
+            && !self.revoked_keys().iter().eq(&cluster.revoked_keys)
+        {
+            write_private(
+                &self.dir.join(REVOKED_KEYS_FILE),
+                &cluster.revoked_keys.join("\n"),
+            )?;
+        }
         let is_valid = |cert: Certificate| {
             !cert.needs_renewal(cluster.now, cluster.lifetime)
                 && self
@@ -190,9 +209,13 @@ impl CertManager {
         })
     }
 
-    /// Refreshes periodically, and publishes changes to the API clients of this process. Returns
-    /// only if it cannot start.
-    pub(crate) async fn run(&self, clients: &watch::Sender<Arc<ApiConfig>>) -> Result<()> {
+    /// Refreshes periodically, and publishes changes to the API clients of this process and to
+    /// `revoked_keys`. Returns only if it cannot start.
+    pub(crate) async fn run(
+        &self,
+        clients: &watch::Sender<Arc<ApiConfig>>,
+        revoked_keys: &RevokedKeys,
+    ) -> Result<()> {
         let mut client = self.client()?;
         let mut last_error = None;
         loop {
@@ -208,6 +231,7 @@ impl CertManager {
                 tracing::warn!("{error_message}");
             }
             last_error = error_message;
+            revoked_keys.set(self.revoked_keys());
             if let Ok(config) = self.api_config() {
                 publish_config(clients, config);
             }

@@ -82,7 +82,8 @@ async fn sync(records: &Records, installed: &InstalledServer) -> Result<(), KvEr
     installed
         .revoked_keys
         .set(revoked.iter().map(key_id).collect::<BTreeSet<_>>());
-    // Nodes do not trust each other's certificates, so they need not learn of removed nodes.
+    // Every node fetches this list often, and an autoscaler removes many nodes. They are left out,
+    // because a node has no permissions on other nodes.
     let for_nodes = revoked.iter().filter(|stored| !stored.value.is_node);
     installed
         .revoked_keys_for_nodes

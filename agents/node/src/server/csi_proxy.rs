@@ -22,7 +22,7 @@ use crate::volumes::Driver;
 pub(super) async fn serve_connection(
     server: Arc<ServerState>,
     caller: Arc<Caller>,
-    tls: TlsStream<TcpStream>,
+    tls: kontiki_proto::revocation::RevocableStream<TlsStream<TcpStream>>,
 ) {
     let service = hyper::service::service_fn(move |request| {
         let server = Arc::clone(&server);

@@ -129,7 +129,10 @@ async fn serve_connection(
         tracing::debug!("too many clients on the agent's port; closing a new connection");
         return;
     };
-    if tls.get_ref().1.alpn_protocol() == Some(b"h2") {
+    let is_http2 = tls.get_ref().1.alpn_protocol() == Some(b"h2");
+    let key_id = kontiki_proto::revocation::client_key_id(tls.get_ref().1.peer_certificates());
+    let tls = server.ctx.policy.revoked_keys.guard(key_id, tls);
+    if is_http2 {
         return tokio::select! {
             () = csi_proxy::serve_connection(Arc::clone(&server), caller, tls) => {}
             () = server.ctx.env.sleep(CLIENT_IDLE_TIMEOUT), if idle_timeout.is_some() => {}
