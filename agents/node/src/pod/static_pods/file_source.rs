@@ -53,14 +53,14 @@ pub(crate) struct FileSource {
 }
 
 fn read_manifest(file: &Path) -> io::Result<String> {
-    let mut text = String::new();
+    let mut bytes = Vec::new();
     let size = std::fs::File::open(file)?
         .take(MAX_MANIFEST_BYTES + 1)
-        .read_to_string(&mut text)?;
+        .read_to_end(&mut bytes)?;
     if size as u64 > MAX_MANIFEST_BYTES {
         Err(io::ErrorKind::FileTooLarge.into())
     } else {
-        Ok(text)
+        kontiki_proto::settings_file::decode(&bytes)
     }
 }
 

@@ -146,7 +146,7 @@ fn validate_and_default(spec: &mut PodSpec, node_name: &str) -> anyhow::Result<(
 /// Parses a YAML or JSON manifest. The UID depends only on the pod and the node, not on the file's
 /// formatting.
 pub(super) fn parse(text: &str, node_name: &str) -> anyhow::Result<Pod> {
-    let mut raw: Value = yaml_serde::from_str(text.trim_start_matches('\u{feff}'))?;
+    let mut raw: Value = kontiki_proto::settings_file::parse_yaml(text)?.unwrap_or_default();
     quote_quantities(&mut raw, false);
     let mut pod: Pod = serde_json::from_value(raw.clone())?;
     let parsed = meta::to_json(&pod);
