@@ -11,7 +11,7 @@
 //!   sidecars.
 //! - [`session`]: the server side of the node session.
 //! - [`manager`]: [`Controllers`] runs all loops while the local member is the Raft leader.
-//! - [`metrics`]: Prometheus metrics.
+//! - [`metrics`]: Prometheus metrics. [`component_metrics`] has those with Kubernetes' names.
 //!
 //! A server starts the caches, the controllers and the session service, which it mounts on the API
 //! server's TLS port. They share the caches, the liveness table and the autoscalers' state:
@@ -24,6 +24,7 @@
 //! ```
 
 pub mod autoscale;
+pub mod component_metrics;
 pub mod controller;
 pub mod informer;
 pub mod manager;

@@ -8,6 +8,8 @@ use prometheus_client::metrics::gauge::Gauge;
 use prometheus_client::metrics::histogram::{Histogram, exponential_buckets};
 use prometheus_client::registry::{Registry, Unit};
 
+use crate::component_metrics::{QueueMetrics, SchedulerMetrics};
+
 #[derive(Clone, Debug, PartialEq, Eq, Hash, EncodeLabelSet)]
 pub struct ReconcileLabels {
     pub controller: &'static str,
@@ -63,6 +65,10 @@ pub struct Metrics {
     pub heartbeats: Counter,
     /// Pod statuses received from node agents.
     pub pod_statuses: Counter,
+    /// The metrics under kube-controller-manager's names, which [`Self::register`] leaves out.
+    pub queues: QueueMetrics,
+    /// The metrics under kube-scheduler's names, which it leaves out too.
+    pub scheduler: SchedulerMetrics,
 }
 
 impl Default for Metrics {
@@ -80,6 +86,8 @@ impl Default for Metrics {
             sessions: Gauge::default(),
             heartbeats: Counter::default(),
             pod_statuses: Counter::default(),
+            queues: QueueMetrics::default(),
+            scheduler: SchedulerMetrics::default(),
         }
     }
 }

@@ -13,6 +13,8 @@ use kontiki_base::invariant::Invariant;
 use kontiki_base::limits;
 use tokio::sync::Notify;
 
+use crate::component_metrics::{QueueMetrics, QueueSeries};
+
 /// The delay after the first failure of a key.
 const INITIAL_BACKOFF: Duration = Duration::from_millis(5);
 const MAX_BACKOFF: Duration = Duration::from_secs(1000);
@@ -23,6 +25,24 @@ struct KeyState {
     processing: bool,
     /// The key was added while it was being processed.
     dirty: bool,
+    /// When the key was queued or, while it is being processed, taken.
+    since: MonoTime,
+}
+
+/// The metrics of a queue, by the name under which each key is reported.
+struct Observer<K> {
+    metrics: QueueMetrics,
+    name_of: fn(&K) -> &'static str,
+    series: BTreeMap<&'static str, QueueSeries>,
+}
+
+impl<K> Observer<K> {
+    fn series(&mut self, key: &K) -> &QueueSeries {
+        let name = (self.name_of)(key);
+        self.series
+            .entry(name)
+            .or_insert_with(|| self.metrics.series(name))
+    }
 }
 
 struct Inner<K> {
@@ -31,6 +51,7 @@ struct Inner<K> {
     delayed: BTreeSet<(MonoTime, K)>,
     deadlines: BTreeMap<K, MonoTime>,
     failures: BTreeMap<K, u32>,
+    observer: Option<Observer<K>>,
 }
 
 impl<K> Default for Inner<K> {
@@ -41,6 +62,7 @@ impl<K> Default for Inner<K> {
             delayed: BTreeSet::new(),
             deadlines: BTreeMap::new(),
             failures: BTreeMap::new(),
+            observer: None,
         }
     }
 }
@@ -64,6 +86,17 @@ impl<K: Ord + Clone + std::fmt::Debug> WorkQueue<K> {
         }
     }
 
+    /// Makes the queue report each key in `metrics`, under the name that `name_of` returns.
+    #[must_use]
+    pub fn with_metrics(self, metrics: QueueMetrics, name_of: fn(&K) -> &'static str) -> Self {
+        self.lock().observer = Some(Observer {
+            metrics,
+            name_of,
+            series: BTreeMap::new(),
+        });
+        self
+    }
+
     fn lock(&self) -> MutexGuard<'_, Inner<K>> {
         // Poisoning can be ignored: every update completes before any code that could panic.
         self.inner.lock().unwrap_or_else(PoisonError::into_inner)
@@ -72,7 +105,7 @@ impl<K: Ord + Clone + std::fmt::Debug> WorkQueue<K> {
     /// Queues a key for processing.
     pub fn add(&self, key: K) {
         let mut inner = self.lock();
-        inner.add(key);
+        inner.add(key, self.env.now_mono());
         drop(inner);
         self.wakeup.notify_one();
     }
@@ -102,6 +135,9 @@ impl<K: Ord + Clone + std::fmt::Debug> WorkQueue<K> {
     pub fn add_rate_limited(&self, key: K) -> Duration {
         let count = {
             let mut inner = self.lock();
+            if let Some(observer) = &mut inner.observer {
+                observer.series(&key).retries.inc();
+            }
             let count = inner.failures.entry(key.clone()).or_default();
             *count = count.saturating_add(1);
             *count
@@ -124,8 +160,9 @@ impl<K: Ord + Clone + std::fmt::Debug> WorkQueue<K> {
             let notified = self.wakeup.notified();
             let wait = {
                 let mut inner = self.lock();
-                inner.promote_due(self.env.now_mono());
-                if let Some(key) = inner.take() {
+                let now = self.env.now_mono();
+                inner.promote_due(now);
+                if let Some(key) = inner.take(now) {
                     let has_more = !inner.ready.is_empty();
                     drop(inner);
                     if has_more {
@@ -150,7 +187,7 @@ impl<K: Ord + Clone + std::fmt::Debug> WorkQueue<K> {
 
     /// Marks a key as processed, and requeues it if it was added in the meantime.
     pub fn done(&self, key: &K) {
-        let requeued = self.lock().done(key);
+        let requeued = self.lock().done(key, self.env.now_mono());
         if requeued {
             self.wakeup.notify_one();
         }
@@ -172,6 +209,13 @@ impl<K: Ord + Clone + std::fmt::Debug> WorkQueue<K> {
     pub fn clear(&self) {
         let mut inner = self.lock();
         inner.ready.clear();
+        for series in inner
+            .observer
+            .iter()
+            .flat_map(|observer| observer.series.values())
+        {
+            series.depth.set(0);
+        }
         inner.delayed.clear();
         inner.deadlines.clear();
         inner.failures.clear();
@@ -203,14 +247,23 @@ impl<K: Ord + Clone + std::fmt::Debug> WorkQueue<K> {
 }
 
 impl<K: Ord + Clone + std::fmt::Debug> Inner<K> {
-    fn add(&mut self, key: K) {
+    fn add(&mut self, key: K, now: MonoTime) {
         let state = self.states.entry(key.clone()).or_default();
         if state.processing {
             state.dirty = true;
         } else if !state.queued {
-            state.queued = true;
-            self.ready.push_back(key);
+            (state.queued, state.since) = (true, now);
+            self.push(key);
         }
+    }
+
+    fn push(&mut self, key: K) {
+        if let Some(observer) = &mut self.observer {
+            let series = observer.series(&key);
+            series.adds.inc();
+            series.depth.inc();
+        }
+        self.ready.push_back(key);
     }
 
     /// Moves the delayed keys whose deadline has passed to the ready queue.
@@ -220,12 +273,12 @@ impl<K: Ord + Clone + std::fmt::Debug> Inner<K> {
         {
             if let Some((_, key)) = self.delayed.pop_first() {
                 self.deadlines.remove(&key);
-                self.add(key);
+                self.add(key, now);
             }
         }
     }
 
-    fn take(&mut self) -> Option<K> {
+    fn take(&mut self, now: MonoTime) -> Option<K> {
         let key = self.ready.pop_front()?;
         let state = self.states.entry(key.clone()).or_default();
         kontiki_base::check!(
@@ -234,17 +287,29 @@ impl<K: Ord + Clone + std::fmt::Debug> Inner<K> {
             "key {key:?} was handed to two workers"
         );
         (state.queued, state.processing) = (false, true);
+        let waited = now.since(std::mem::replace(&mut state.since, now));
+        if let Some(observer) = &mut self.observer {
+            let series = observer.series(&key);
+            series.depth.dec();
+            series.queue_duration.observe(waited.as_secs_f64());
+        }
         Some(key)
     }
 
-    fn done(&mut self, key: &K) -> bool {
+    fn done(&mut self, key: &K, now: MonoTime) -> bool {
         let Some(state) = self.states.get_mut(key) else {
             return false;
         };
         state.processing = false;
+        if let Some(observer) = &mut self.observer {
+            observer
+                .series(key)
+                .work_duration
+                .observe(now.since(state.since).as_secs_f64());
+        }
         if std::mem::take(&mut state.dirty) {
-            state.queued = true;
-            self.ready.push_back(key.clone());
+            (state.queued, state.since) = (true, now);
+            self.push(key.clone());
             return true;
         }
         if !state.queued {
@@ -268,6 +333,29 @@ mod tests {
         tokio::time::timeout(Duration::from_millis(20), queue.next())
             .await
             .is_err()
+    }
+
+    #[tokio::test]
+    async fn metrics_count_keys_under_their_names() {
+        let metrics = QueueMetrics::default();
+        let q =
+            new_queue().with_metrics(
+                metrics.clone(),
+                |key| if key % 2 == 0 { "even" } else { "odd" },
+            );
+        let counts = |name| {
+            let series = metrics.series(name);
+            (series.adds.get(), series.depth.get())
+        };
+        [1, 1, 2, 3].into_iter().for_each(|key| q.add(key));
+        assert_eq!([counts("odd"), counts("even")], [(2, 2), (1, 1)]);
+        let key = q.next().await;
+        q.add(key);
+        assert_eq!(counts("odd"), (2, 1));
+        q.done(&key);
+        assert_eq!(counts("odd"), (3, 2));
+        q.clear();
+        assert_eq!([counts("odd"), counts("even")], [(3, 0), (1, 0)]);
     }
 
     #[tokio::test]

@@ -60,6 +60,7 @@ pub use egress::tls::ClientIdentity;
 pub use error::StartError;
 pub use filters::flow_control::controller::FlowControlSettings;
 pub use kontiki_registry::cel::device::compile as device_selector;
+pub use metrics::register_build_info;
 pub use request::memory_budget::{MemoryAllowance, MemoryUsage};
 pub use request::user::Caller;
 pub use server::config::{

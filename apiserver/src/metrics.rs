@@ -154,17 +154,7 @@ impl Metrics {
             cert_expiry_help,
             self.cert_expiry.clone(),
         );
-        let build = [
-            ("git_version", GIT_VERSION),
-            ("major", "1"),
-            ("minor", "36"),
-            ("platform", PLATFORM),
-        ];
-        registry.register(
-            "kubernetes_build",
-            "The Kubernetes version that is served",
-            Info::new(build.to_vec()),
-        );
+        register_build_info(registry);
         registry.register(
             "apiserver_storage_objects",
             "Objects in the watch cache",
@@ -261,6 +251,21 @@ impl Metrics {
         self.revision.set(watch_cache.applied_revision().get());
         encode_registry(out, &self.registry)
     }
+}
+
+/// Registers `kubernetes_build_info`.
+pub fn register_build_info(registry: &mut Registry) {
+    let build = [
+        ("git_version", GIT_VERSION),
+        ("major", "1"),
+        ("minor", "36"),
+        ("platform", PLATFORM),
+    ];
+    registry.register(
+        "kubernetes_build",
+        "The Kubernetes version that is served",
+        Info::new(build.to_vec()),
+    );
 }
 
 /// Writes the approximate memory use of the watch cache.

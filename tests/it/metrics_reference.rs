@@ -17,10 +17,15 @@ only after its first sample. [Monitoring](../monitoring.md) explains how to scra
 ";
 
 /// The heading of each section, and the API path that serves its metrics.
-const ENDPOINTS: [(&str, &str); 6] = [
+const ENDPOINTS: [(&str, &str); 8] = [
     ("Server: `/metrics`", "/metrics"),
     ("Server: `/metrics/slis`", "/metrics/slis"),
     ("Server: `/metrics/store`", "/metrics/store"),
+    ("Server: `/metrics/scheduler`", "/metrics/scheduler"),
+    (
+        "Server: `/metrics/controller-manager`",
+        "/metrics/controller-manager",
+    ),
     ("Node: `/metrics`", "/api/v1/nodes/node-1/proxy/metrics"),
     (
         "Node: `/metrics/resource`",
@@ -79,7 +84,7 @@ fn exported_metrics_are_documented() {
     cluster.kubectl("set resources deployment web --limits=cpu=1,memory=64Mi");
     cluster.kubectl("rollout status deployment web --timeout=120s");
     cluster.wait_for_output(
-        &format!("get --raw {}", ENDPOINTS[4].1),
+        "get --raw /api/v1/nodes/node-1/proxy/metrics/resource",
         "pod_cpu_usage_seconds_total{",
     );
 

@@ -53,6 +53,53 @@ fn check_alert_and_dashboard_metrics_exist(cluster: &Cluster) {
     }
 }
 
+fn check_upstream_dashboards_have_data(cluster: &Cluster) {
+    for (path, samples) in [
+        (
+            "/metrics",
+            &[
+                r#"workqueue_adds_total{name="certificate"}"#,
+                "go_goroutines",
+            ][..],
+        ),
+        (
+            "/metrics/scheduler",
+            &[
+                r#"scheduler_schedule_attempts_total{profile="default-scheduler",result="scheduled"}"#,
+                "scheduler_scheduling_algorithm_duration_seconds_count",
+                "scheduler_pod_scheduling_sli_duration_seconds_count{attempts=",
+                r#"rest_client_requests_total{code="201""#,
+                "process_resident_memory_bytes",
+            ],
+        ),
+        (
+            "/metrics/controller-manager",
+            &[
+                "workqueue_adds_total{name=",
+                "workqueue_queue_duration_seconds_count{name=",
+                "rest_client_request_duration_seconds_count{",
+            ],
+        ),
+    ] {
+        // Only the leader schedules and reconciles.
+        let scrape = |n| {
+            cluster
+                .kubectl(&[
+                    &format!("--context=kontiki-server-{n}"),
+                    "get",
+                    "--raw",
+                    path,
+                ])
+                .expect_ok()
+        };
+        let text: String = (1..=3).map(scrape).collect();
+        for sample in samples {
+            let has_value = |line: &str| line.starts_with(sample) && !line.ends_with(" 0");
+            assert!(text.lines().any(has_value), "{path} has no {sample}");
+        }
+    }
+}
+
 fn check_console_is_read_only_and_needs_token(cluster: &Cluster) {
     let mut console = Command::new(kontiki_binary());
     let mut console = console
@@ -105,6 +152,7 @@ fn status_reports_problems_with_one_of_three_servers_up() {
         .kubectl(&["wait", "--for=condition=Ready", "pod/web", "--timeout=60s"])
         .expect_ok();
     check_alert_and_dashboard_metrics_exist(&cluster);
+    check_upstream_dashboards_have_data(&cluster);
     check_console_is_read_only_and_needs_token(&cluster);
     assert!(
         cluster

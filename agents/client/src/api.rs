@@ -25,6 +25,7 @@ use tonic::service::Interceptor;
 use tonic::service::interceptor::InterceptedService;
 
 use crate::error::{ApiError, ConfigError};
+use crate::metrics::RequestMetrics;
 use crate::transport::{ApiConfig, Channel, ServerPool};
 
 /// Timeout of one attempt against one server.
@@ -145,6 +146,7 @@ pub struct Client {
     fence_term: Option<Term>,
     field_manager: &'static str,
     headers: RequestHeaders,
+    metrics: Arc<RequestMetrics>,
 }
 
 impl std::fmt::Debug for Client {
@@ -218,7 +220,17 @@ impl Client {
             fence_term: None,
             field_manager: "kontiki",
             headers,
+            metrics: RequestMetrics::of_process().clone(),
         })
+    }
+
+    /// Returns a clone that records its requests in `metrics`.
+    #[must_use]
+    pub fn with_metrics(&self, metrics: Arc<RequestMetrics>) -> Self {
+        Self {
+            metrics,
+            ..self.clone()
+        }
     }
 
     /// Returns a clone that uses this `fieldManager` for its writes.
@@ -743,14 +755,21 @@ impl Client {
         loop {
             let index = self.current_server.load(Ordering::Relaxed);
             let (url, channel) = self.servers.nth(index);
-            let error = tokio::select! {
-                response = send(self.grpc_client(channel)) => match response {
-                    Ok(response) => return Ok(response.into_inner()),
-                    Err(status) => ApiError::from_status(op, &status),
-                },
-                () = attempt_deadline() => {
-                    ApiError::new(op, Code::Timeout, format!("request to {url} timed out"))
+            let sent = self.env.now_mono();
+            let result = tokio::select! {
+                response = send(self.grpc_client(channel)) => {
+                    response.map_err(|status| ApiError::from_status(op, &status))
                 }
+                () = attempt_deadline() => {
+                    Err(ApiError::new(op, Code::Timeout, format!("request to {url} timed out")))
+                }
+            };
+            let code = result.as_ref().err().map(|error| error.code);
+            self.metrics
+                .record(op, &url, code, self.env.now_mono().since(sent));
+            let error = match result {
+                Ok(response) => return Ok(response.into_inner()),
+                Err(error) => error,
             };
             attempts += 1;
             let retry = error.code.retry();

@@ -6,12 +6,14 @@
 //! - [`events`]: the Kubernetes event recorder, which aggregates events and writes them in the
 //!   background.
 //! - [`csi`]: CSI request helpers that servers and nodes share.
+//! - [`metrics`]: client-go's request metrics.
 //! - [`error`]: request and configuration errors.
 
 pub mod api;
 pub mod csi;
 pub mod error;
 pub mod events;
+pub mod metrics;
 mod rest;
 mod task;
 pub mod transport;

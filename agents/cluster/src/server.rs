@@ -133,7 +133,7 @@ async fn serve(
         backups
             .iter()
             .for_each(|backups| backups.write_metrics(text));
-        kontiki_store::metrics::process::write_metrics(text);
+        crate::status::write_process_metrics(text);
     });
     let caches = Caches::new(&client, env.clone(), metrics, settings)?;
     caches

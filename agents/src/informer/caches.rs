@@ -93,7 +93,10 @@ impl Caches {
         Ok(Arc::new(Self {
             client,
             api: api.clone(),
-            queue: WorkQueue::new(env.clone()),
+            queue: WorkQueue::new(env.clone())
+                .with_metrics(metrics.queues.clone(), |key: &ReconcileRequest| {
+                    key.controller.name
+                }),
             env,
             metrics,
             state: RwLock::new(state),

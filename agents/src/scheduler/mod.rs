@@ -52,6 +52,17 @@ struct AssumedPod {
     uid: Uid,
     node: String,
     first_seen: MonoTime,
+    attempt_started: MonoTime,
+}
+
+impl Drop for Scheduler<'_> {
+    /// Only the leader has pending pods, so that their sum over all servers is right.
+    fn drop(&mut self) {
+        self.caches
+            .metrics
+            .scheduler
+            .set_pending_pods(SchedulingQueue::default().lengths());
+    }
 }
 
 /// Schedules pods, with writes fenced by `term`, until the future is dropped.
@@ -64,6 +75,7 @@ pub(crate) async fn run(
     let client = caches
         .client
         .fenced_by(term)
+        .with_metrics(caches.metrics.scheduler.requests.clone())
         .with_field_manager(scheduler::SCHEDULER_NAME);
     forget_assumed(&caches);
     let executor = PlanExecutor {
@@ -115,6 +127,10 @@ impl Scheduler<'_> {
             for event in &changes.events {
                 self.queue.handle(event, &self.caches.snapshot());
             }
+            self.caches
+                .metrics
+                .scheduler
+                .set_pending_pods(self.queue.lengths());
             match self.queue.pop(self.caches.env.now_mono()) {
                 Some(first) => self.schedule_batch(first).await,
                 None => self.wait_for_work().await,
@@ -182,6 +198,7 @@ impl Scheduler<'_> {
             self.queue.remove(&key);
             return None;
         };
+        let attempt_started = self.caches.env.now_mono();
         let (decision, claims) = {
             let mut snapshot = self.caches.snapshot();
             let decision = scheduler::schedule(&pod, &mut snapshot, namespaces);
@@ -209,6 +226,12 @@ impl Scheduler<'_> {
             }
             (decision, claims)
         };
+        let algorithm_time = self.caches.env.now_mono().since(attempt_started);
+        self.caches
+            .metrics
+            .scheduler
+            .algorithm_duration
+            .observe(algorithm_time.as_secs_f64());
         match decision {
             Decision::Bind { node, .. } => {
                 self.reporter.withdraw(&key);
@@ -222,6 +245,7 @@ impl Scheduler<'_> {
                     uid: meta::uid(&pod.metadata),
                     node,
                     first_seen,
+                    attempt_started,
                 })
             }
             Decision::Unschedulable(diagnosis) => {
@@ -234,6 +258,7 @@ impl Scheduler<'_> {
                     scheduler::devices::release_claims(&pod, &self.caches.snapshot().devices);
                 let deallocated = self.executor.execute(&deallocation).await.stopped.is_none();
                 let preempted = self.preempt(&pod, namespaces).await;
+                self.record_attempt("unschedulable", attempt_started);
                 // Mutant M95: the loop waits for the status write of each unschedulable pod.
                 mutant!("M95", {
                     let actions = Vec::from_iter(scheduler::unscheduled_condition(
@@ -263,6 +288,14 @@ impl Scheduler<'_> {
                 None
             }
         }
+    }
+
+    fn record_attempt(&self, result: &'static str, started: MonoTime) {
+        let duration = self.caches.env.now_mono().since(started);
+        self.caches
+            .metrics
+            .scheduler
+            .record_attempt(result, duration);
     }
 
     fn namespace_labels(&self) -> NamespaceLabels {
@@ -391,6 +424,7 @@ impl Scheduler<'_> {
                         %error,
                         "binding failed"
                     );
+                    self.record_attempt("error", assumed.attempt_started);
                     self.unassume(&assumed);
                     self.queue
                         .retry_with_backoff(&assumed.key, self.caches.env.now_mono());
@@ -442,16 +476,14 @@ impl Scheduler<'_> {
 
     /// Dequeues a bound pod, updates the metrics and records the `Scheduled` event.
     fn record_bound(&mut self, assumed: &AssumedPod) {
+        let attempt = self.queue.attempt(&assumed.key);
         self.queue.remove(&assumed.key);
+        self.record_attempt("scheduled", assumed.attempt_started);
         let metrics = &self.caches.metrics;
+        let waited = self.caches.env.now_mono().since(assumed.first_seen);
         metrics.binds.inc();
-        metrics.bind_seconds.observe(
-            self.caches
-                .env
-                .now_mono()
-                .since(assumed.first_seen)
-                .as_secs_f64(),
-        );
+        metrics.bind_seconds.observe(waited.as_secs_f64());
+        metrics.scheduler.record_bound_pod(attempt, waited);
         let regarding = Regarding {
             kind: Kind::Pod,
             key: assumed.key.clone(),

@@ -87,6 +87,14 @@ impl ApiServiceController {
                     .map(|object| self.probe(object, find_previous(object))),
             )
             .await;
+            let probed = api_services
+                .iter()
+                .zip(&results)
+                .map(|(object, (_, availability))| {
+                    let reason = availability.as_ref().err().map(|(reason, _)| *reason);
+                    (str_at(object, &["metadata", "name"]), reason)
+                });
+            self.aggregator.apis.availability.record(probed);
             let mut interval = if api_services.is_empty() {
                 Duration::from_secs(3_600)
             } else {

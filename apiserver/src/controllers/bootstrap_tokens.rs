@@ -26,7 +26,8 @@ const SIGNATURE_PREFIX: &str = "jws-kubeconfig-";
 /// Runs the controller until the server stops.
 pub(crate) async fn run(ctx: ControllerContext) {
     let watched = [("", "secrets"), ("", "configmaps")];
-    reconcile_loop::run_controller(&ctx, &watched, || reconcile(&ctx)).await;
+    reconcile_loop::run_controller(&ctx, "bootstrap_signer_queue", &watched, || reconcile(&ctx))
+        .await;
 }
 
 async fn reconcile(ctx: &ControllerContext) -> Result<()> {

@@ -40,6 +40,7 @@ impl CsrController {
     pub(crate) async fn run(self) {
         reconcile_loop::run_controller(
             &self.ctx,
+            "certificate",
             &[(GROUP, CSR_RESOURCE), (rbac::GROUP, "clusterrolebindings")],
             || self.reconcile(),
         )

@@ -37,7 +37,13 @@ pub(crate) async fn run_config_sync(ctx: ControllerContext, controller: Arc<Flow
         Ok(())
     };
     if controller.settings.enabled {
-        reconcile_loop::run_controller(&ctx, WATCHED_RESOURCES, configure).await;
+        reconcile_loop::run_controller(
+            &ctx,
+            "priority_and_fairness_config_queue",
+            WATCHED_RESOURCES,
+            configure,
+        )
+        .await;
     }
 }
 
@@ -47,7 +53,13 @@ pub(crate) async fn run_ensurer(ctx: ControllerContext) {
         reconcile_loop::defer_to_leader(&ctx).await;
         ensure_defaults_and_status(&ctx).await
     };
-    reconcile_loop::run_controller(&ctx, WATCHED_RESOURCES, reconcile).await;
+    reconcile_loop::run_controller(
+        &ctx,
+        "priority_and_fairness_config_producer",
+        WATCHED_RESOURCES,
+        reconcile,
+    )
+    .await;
 }
 
 /// Creates missing default objects and updates outdated FlowSchema statuses. Default objects that a

@@ -1,5 +1,6 @@
 //! The control loops that run inside the API server.
 //!
+//! - `queue_metrics`: their work queue metrics.
 //! - `context`, `reconcile_loop`: what every controller is given, and the loop that most of them
 //!   run.
 //! - `bootstrap`: the objects that every cluster has.
@@ -29,6 +30,7 @@ pub(crate) mod front_proxy;
 pub(crate) mod ip_addresses;
 pub(crate) mod kubernetes_endpoints;
 pub(crate) mod policy_status;
+pub(crate) mod queue_metrics;
 pub(crate) mod rbac;
 mod reconcile_loop;
 pub(crate) mod token_secrets;

@@ -18,7 +18,13 @@ const POLICIES: &str = "validatingadmissionpolicies";
 
 /// Runs the controller until the server stops.
 pub(crate) async fn run(ctx: ControllerContext) {
-    reconcile_loop::run_controller(&ctx, &[(GROUP, POLICIES)], || reconcile(&ctx)).await;
+    reconcile_loop::run_controller(
+        &ctx,
+        "validatingadmissionpolicy-status",
+        &[(GROUP, POLICIES)],
+        || reconcile(&ctx),
+    )
+    .await;
 }
 
 async fn reconcile(ctx: &ControllerContext) -> Result<()> {

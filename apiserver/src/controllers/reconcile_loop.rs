@@ -4,6 +4,7 @@
 use std::time::Duration;
 
 use super::context::ControllerContext;
+use super::queue_metrics::QUEUE_METRICS;
 use crate::error::Result;
 
 const RETRY_DELAY: Duration = Duration::from_secs(1);
@@ -14,13 +15,19 @@ const FOLLOWER_DELAY: Duration = Duration::from_secs(3);
 /// Some work becomes due without any change.
 const RESYNC_INTERVAL: Duration = Duration::from_secs(300);
 
-/// Calls `reconcile` until the server stops. `kinds` lists the group and plural name of each
-/// resource to watch.
+/// Calls `reconcile` until the server stops. `name` is the controller's queue in metrics. `kinds`
+/// lists the group and plural name of each resource to watch.
 pub(crate) async fn run_controller<F: Future<Output = Result<()>>>(
     ctx: &ControllerContext,
+    name: &'static str,
     kinds: &[(&str, &str)],
     reconcile: impl Fn() -> F,
 ) {
+    let enqueue = || {
+        QUEUE_METRICS.record_queued(name);
+        ctx.env.now_mono()
+    };
+    let mut queued = enqueue();
     loop {
         let mut changes = Vec::new();
         for (group, plural) in kinds {
@@ -31,10 +38,12 @@ pub(crate) async fn run_controller<F: Future<Output = Result<()>>>(
                     .map(|cache| cache.subscribe()),
             );
         }
+        QUEUE_METRICS.record_started(name, ctx.env.now_mono().since(queued));
         let log_failure =
             |status: &_| tracing::debug!(%status, ?kinds, "reconcile failed; retrying");
         if changes.len() < kinds.len() || reconcile().await.inspect_err(log_failure).is_err() {
             ctx.env.sleep(RETRY_DELAY).await;
+            queued = enqueue();
             continue;
         }
         let changed: Vec<_> = changes
@@ -42,8 +51,11 @@ pub(crate) async fn run_controller<F: Future<Output = Result<()>>>(
             .map(|changes| Box::pin(changes.changed()))
             .collect();
         tokio::select! {
-            _ = futures::future::select_all(changed) => ctx.env.sleep(DEBOUNCE_DELAY).await,
-            () = ctx.env.sleep(RESYNC_INTERVAL) => {}
+            _ = futures::future::select_all(changed) => {
+                queued = enqueue();
+                ctx.env.sleep(DEBOUNCE_DELAY).await;
+            }
+            () = ctx.env.sleep(RESYNC_INTERVAL) => queued = enqueue(),
         }
     }
 }

@@ -15,6 +15,7 @@ use super::health::checks::Health;
 use super::security::SecurityConfig;
 use crate::authn::TokenIssuer;
 use crate::controllers::kubernetes_endpoints::ServerAddresses;
+use crate::controllers::queue_metrics::QUEUE_METRICS;
 use crate::discovery::version::version_info;
 use crate::discovery::{documents, issuer, openapi};
 use crate::error::Result;
@@ -79,6 +80,8 @@ impl Endpoints {
         // Writing to a String cannot fail.
         let _ = self.metrics.encode(watch_cache, &mut out);
         let _ = metrics::write_invariant_metrics(&mut out);
+        let _ = QUEUE_METRICS.encode(&mut out);
+        let _ = self.aggregator.apis.availability.encode(&mut out);
         let _ = self.security.encode_metrics(&mut out);
         let _ = metrics::write_watch_cache_metrics(watch_cache, &mut out);
         if let Some(extra) = &self.extra_metrics {

@@ -20,7 +20,13 @@ use crate::rest::RestApi;
 use crate::storage::Storage;
 
 /// Paths that the enclosing process serves through its extra routes.
-const EXTRA_ROUTE_PATHS: [&str; 3] = ["/console", "/console/status", "/metrics/store"];
+const EXTRA_ROUTE_PATHS: [&str; 5] = [
+    "/console",
+    "/console/status",
+    "/metrics/controller-manager",
+    "/metrics/scheduler",
+    "/metrics/store",
+];
 
 /// The handlers behind the filters.
 pub(super) struct Router {

@@ -16,7 +16,7 @@ use kontiki_proto::store as pb;
 use kontiki_store::service::Service;
 
 use super::report::{self, Member, Node, Role, StatusReport, Vitals};
-use super::{diagnose, page};
+use super::{component_metrics, diagnose, page};
 use crate::backup::server::ServerBackups;
 use crate::memory::MemoryManager;
 
@@ -36,13 +36,14 @@ pub(crate) fn register_vitals_source(
     }));
 }
 
-/// Returns the status, console and store metrics routes for the API port. The API server authorizes
+/// Returns the status, console and metrics routes for the API port. The API server authorizes
 /// their callers.
 pub(crate) fn routes(store: &Arc<Service>, caches: Arc<Caches>) -> Router {
     // Use weak references, because a strong one would keep the store's files open.
     let status_store = Arc::downgrade(store);
     let metrics_store = Arc::downgrade(store);
     let upgrade = |store: &Weak<Service>| store.upgrade().ok_or(StatusCode::SERVICE_UNAVAILABLE);
+    let component_metrics = component_metrics::routes(&caches.metrics);
     let status = move || async move {
         Ok::<_, StatusCode>(Json(build_report(&*upgrade(&status_store)?, &caches).await))
     };
@@ -57,6 +58,7 @@ pub(crate) fn routes(store: &Arc<Service>, caches: Arc<Caches>) -> Router {
         })
     };
     page::route()
+        .merge(component_metrics)
         .route(report::STATUS_PATH, get(status))
         .route("/metrics/store", get(metrics))
 }

@@ -3,15 +3,18 @@
 //! - `report`: the JSON status report on members and nodes.
 //! - `diagnose`: derives problems and remedies from the report.
 //! - `handler`: the server side, which gathers the report with or without a leader.
+//! - `component_metrics`: the metrics pages of the scheduler and the controllers.
 //! - `page` and `page.html`: the console.
 //! - `console_proxy`: `kontiki console`.
 //! - `alerts.yaml` and `dashboard.json`: Prometheus alerting rules and a Grafana dashboard.
 
+mod component_metrics;
 mod console_proxy;
 mod diagnose;
 mod handler;
 mod page;
 pub mod report;
 
+pub(crate) use component_metrics::write_process_metrics;
 pub use console_proxy::{ConsoleArgs, run as console};
 pub(crate) use handler::{register_vitals_source, routes};

@@ -87,6 +87,7 @@ pub struct SchedulingQueue {
     /// The unschedulable pods, under each filter that rejected them.
     rejected: BTreeMap<Filter, BTreeSet<ObjectKey>>,
     last_sequence: u64,
+    unschedulable_count: usize,
 }
 
 impl SchedulingQueue {
@@ -124,6 +125,22 @@ impl SchedulingQueue {
     /// When the pod was added.
     pub fn first_seen(&self, key: &ObjectKey) -> Option<MonoTime> {
         self.entries.get(key).map(|entry| entry.first_seen)
+    }
+
+    /// Returns the number of the pod's current attempt, which is 1 until an attempt has failed.
+    pub fn attempt(&self, key: &ObjectKey) -> u32 {
+        self.entries
+            .get(key)
+            .map_or(1, |entry| entry.failures.saturating_add(1))
+    }
+
+    /// Returns the number of waiting pods in each of kube-scheduler's queues.
+    pub fn lengths(&self) -> [(&'static str, usize); 3] {
+        [
+            ("active", self.active.len()),
+            ("backoff", self.deadlines.len() - self.unschedulable_count),
+            ("unschedulable", self.unschedulable_count),
+        ]
     }
 
     /// Returns the next pod to schedule. The caller must then remove the pod or report a failure.
@@ -227,6 +244,7 @@ impl SchedulingQueue {
     fn take(&mut self, key: &ObjectKey) -> Option<Entry> {
         let entry = self.entries.remove(key)?;
         self.active.remove(&entry.rank());
+        self.unschedulable_count -= usize::from(matches!(entry.state, State::Unschedulable { .. }));
         if let Some(deadline) = entry.deadline() {
             self.deadlines.remove(&(deadline, key.clone()));
         }
@@ -246,6 +264,7 @@ impl SchedulingQueue {
         for filter in entry.rejected_by() {
             self.rejected.entry(filter).or_default().insert(key.clone());
         }
+        self.unschedulable_count += usize::from(matches!(entry.state, State::Unschedulable { .. }));
         self.entries.insert(key, entry);
     }
 }

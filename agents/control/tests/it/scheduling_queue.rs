@@ -116,6 +116,28 @@ fn tainted() -> Value {
 }
 
 #[test]
+fn queue_counts_pods_by_state_and_their_attempts() {
+    let mut scheduler = Scheduler::default();
+    let lengths = |scheduler: &Scheduler| scheduler.queue.lengths().map(|(_, length)| length);
+    let key = ObjectKey::new("d", "huge");
+    scheduler.upsert_node(node("n1", "4", Value::Null));
+    scheduler.upsert_pod(pod("huge", "64", Value::Null));
+    assert_eq!(
+        (lengths(&scheduler), scheduler.queue.attempt(&key)),
+        ([1, 0, 0], 1)
+    );
+    scheduler.attempts_after(Duration::ZERO);
+    assert_eq!(
+        (lengths(&scheduler), scheduler.queue.attempt(&key)),
+        ([0, 0, 1], 2)
+    );
+    scheduler.queue.retry_with_backoff(&key, scheduler.now);
+    assert_eq!(lengths(&scheduler), [0, 1, 0]);
+    scheduler.remove_pod("huge");
+    assert_eq!(lengths(&scheduler), [0, 0, 0]);
+}
+
+#[test]
 fn queue_retries_only_the_pods_that_an_event_can_help() {
     let mut scheduler = Scheduler::default();
     scheduler.upsert_node(node("n1", "4", Value::Null));

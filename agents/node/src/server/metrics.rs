@@ -237,6 +237,8 @@ pub(super) async fn agent_metrics(server: &ServerState) -> EncodeResult {
     families.extend(blocking::run(process_metrics).await.unwrap_or_default());
     let mut registry = Registry::default();
     METRICS.register(&mut registry);
+    kontiki_client::metrics::RequestMetrics::of_process().register(&mut registry);
+    kontiki_client::metrics::register_task_count(&mut registry);
     encode_with(registry, families)
 }
 

@@ -6,6 +6,7 @@ use kontiki_base::env::Env;
 use kontiki_registry::aggregation::{self, RemoteApi};
 use kontiki_registry::dynamic_admission::client_config::ClientConfig;
 
+use super::availability::AvailabilityMetrics;
 use crate::egress::Egress;
 use crate::request::path::Path;
 use crate::storage::Storage;
@@ -36,18 +37,21 @@ pub(crate) struct Aggregator {
 
 /// The current list of aggregated APIs. Readers take a snapshot.
 #[derive(Default)]
-pub(crate) struct AggregatedApis(RwLock<Arc<Vec<AggregatedApi>>>);
+pub(crate) struct AggregatedApis {
+    list: RwLock<Arc<Vec<AggregatedApi>>>,
+    pub(crate) availability: AvailabilityMetrics,
+}
 
 impl AggregatedApis {
     pub(crate) fn snapshot(&self) -> Arc<Vec<AggregatedApi>> {
-        self.0
+        self.list
             .read()
             .unwrap_or_else(PoisonError::into_inner)
             .clone()
     }
 
     pub(crate) fn set(&self, apis: Vec<AggregatedApi>) {
-        *self.0.write().unwrap_or_else(PoisonError::into_inner) = Arc::new(apis);
+        *self.list.write().unwrap_or_else(PoisonError::into_inner) = Arc::new(apis);
     }
 }
 
