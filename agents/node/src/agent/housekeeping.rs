@@ -24,7 +24,7 @@ use crate::{devices, logs, volumes};
 const CLEANUP_INTERVAL: Duration = Duration::from_secs(3_600);
 /// Delay after a failed clean-up. The servers or the runtime may not be up yet.
 const CLEANUP_RETRY_DELAY: Duration = Duration::from_secs(30);
-const REGISTRY_RETRY_DELAY: Duration = Duration::from_secs(2);
+const REGISTRY_RETRY_DELAY: Duration = Duration::from_secs(5);
 
 /// Runs the periodic tasks for logs, volumes, devices and orphaned pods forever.
 pub(super) async fn run(ctx: Arc<NodeContext>) {

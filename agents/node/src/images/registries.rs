@@ -292,9 +292,10 @@ impl Registries {
     pub fn check_hosts_dir(&self, dir: Option<&Path>) -> Result<()> {
         ensure!(
             dir.is_some() || self.configured_registries().is_empty(),
-            "the mirrors and TLS settings of --registries need containerd with a registry \
+            "the mirrors and TLS settings of --registries need containerd with one registry \
              configuration directory. Add these lines to /etc/containerd/config.toml and restart \
-             containerd:\n  [plugins.\"io.containerd.grpc.v1.cri\".registry]\n    \
+             containerd. With `version = 3` in that file, the plugin is \
+             io.containerd.cri.v1.images.\n  [plugins.\"io.containerd.grpc.v1.cri\".registry]\n    \
              config_path = \"/etc/containerd/certs.d\""
         );
         Ok(())

@@ -11,6 +11,7 @@ use kontiki_proto::snapshots::snapshots_client::SnapshotsClient;
 use kontiki_proto::snapshots::{self};
 use tonic::transport::Channel;
 
+use super::containerd_config;
 use super::metered::MeteredChannel;
 use super::{
     ExecOutput, ImageStore, LogSource, PodRuntime, Readiness, RuntimeError, RuntimeFeatures,
@@ -29,7 +30,6 @@ const PULL_TIMEOUT: Duration = Duration::from_secs(1_800);
 const MAX_MESSAGE_BYTES: usize = 16 << 20;
 
 const DEFAULT_CNI_DIR: &str = "/etc/cni/net.d";
-const DEFAULT_HOSTS_DIR: &str = "/etc/containerd/certs.d";
 
 /// A CRI v1 runtime behind a Unix socket. Cheap to clone. Connects lazily and reconnects after a
 /// failure.
@@ -280,14 +280,18 @@ impl PodRuntime for CriRuntime {
                 return Ok(None);
             }
             let config = runtime_config_json(&self.verbose_status().await?);
-            // containerd 1.x has no default, and containerd 2 does not report the setting.
-            let dirs = config["registry"]["configPath"]
-                .as_str()
-                .unwrap_or(DEFAULT_HOSTS_DIR);
-            Ok(dirs
-                .split(':')
-                .find(|dir| !dir.is_empty())
-                .map(PathBuf::from))
+            if let Some(dirs) = config["registry"]["configPath"].as_str() {
+                return Ok(dirs
+                    .split(':')
+                    .find(|dir| !dir.is_empty())
+                    .map(PathBuf::from));
+            }
+            let dir = containerd_config::registry_config_dir(&self.socket).await;
+            // Only a node with mirrors or TLS settings needs the directory, and it reports `None`.
+            Ok(dir.unwrap_or_else(|error| {
+                tracing::warn!("cannot find containerd's registry configuration: {error:#}");
+                None
+            }))
         })
     }
 

@@ -6,6 +6,7 @@
 //! - `suite`: the contract tests that both must pass, behind the feature of that name
 //! - [`observed`]: a pod's sandboxes and containers, as last read from the runtime
 
+mod containerd_config;
 pub mod cri;
 pub mod hollow;
 mod metered;
