@@ -469,10 +469,13 @@ async fn sandbox_stop(fixture: ContractFixture) {
             pod.clone(),
         )
         .await;
-    assert!(
-        late.is_err(),
-        "creating a container in a stopped sandbox must fail"
-    );
+    // containerd 2 creates the container, and refuses only to start it.
+    if let Ok(late) = late {
+        assert!(
+            fixture.runtime.start_container(&late).await.is_err(),
+            "no container may start in a stopped sandbox"
+        );
+    }
     fixture
         .runtime
         .remove_sandbox(&sandbox)
