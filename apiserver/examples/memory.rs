@@ -6,7 +6,7 @@
 
 use std::sync::Arc;
 
-use kontiki_apiserver::{ApiConfig, ApiServer, ServiceCidr, StaticToken, TlsConfig};
+use kontiki_apiserver::{ApiConfig, ApiServer, ServiceNetwork, StaticToken, TlsConfig};
 use kontiki_mvcc::LocalKv;
 use kontiki_proto::env::SystemEnv;
 use rcgen::{BasicConstraints, CertificateParams, CertifiedIssuer, DnType, IsCa, KeyPair};
@@ -51,7 +51,7 @@ async fn main() -> Result<(), Error> {
             client_ca_pem: ca.pem().into(),
         },
         node_client: None,
-        service_cidr: ServiceCidr::default(),
+        service_network: ServiceNetwork::default().known(),
         advertise: Vec::new(),
         tokens: vec![
             static_token("admintoken", "admin", "system:masters"),

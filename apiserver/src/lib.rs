@@ -47,6 +47,7 @@ mod util;
 mod verbs;
 mod websocket;
 
+pub use admission::inputs::SERVICE_ALLOCATION_KEY;
 pub use audit::backend::AuditSettings;
 pub use audit::log_file::AuditLogSettings;
 pub use audit::webhook::AuditWebhookSettings;
@@ -55,6 +56,7 @@ pub use authn::oidc::provider::OidcSettings;
 pub use authn::token_file::TokenFileError;
 pub use authn::webhook::TokenWebhookSettings;
 pub use certificates::signer::{SigningSettings, certificate_with_groups};
+pub use controllers::bootstrap::ServiceNetwork;
 pub use egress::remote::RemoteSettings;
 pub use egress::tls::ClientIdentity;
 pub use error::StartError;
@@ -63,9 +65,7 @@ pub use kontiki_registry::cel::device::compile as device_selector;
 pub use metrics::register_build_info;
 pub use request::memory_budget::{MemoryAllowance, MemoryUsage};
 pub use request::user::Caller;
-pub use server::config::{
-    ApiConfig, CheckFailure, ExtraCheck, ExtraMetrics, InvalidServiceCidr, ServiceCidr,
-};
+pub use server::config::{ApiConfig, CheckFailure, ExtraCheck, ExtraMetrics};
 pub use server::handle::{ApiHandle, ApiServer, InProcessApiServer};
 pub use server::security::{SecurityConfig, SecuritySettings};
 pub use server::tls::TlsConfig;

@@ -8,6 +8,7 @@ use kontiki_bench::demo::DemoArgs;
 use kontiki_chaos::cli::ChaosArgs;
 use kontiki_cluster::config::agent::AgentArgs;
 use kontiki_cluster::config::server::ServerArgs;
+use kontiki_cluster::doctor::command::DoctorArgs;
 use kontiki_cluster::host::paths::default_config_path;
 use kontiki_cluster::install::args::{AgentInstallArgs, ServerInstallArgs};
 use kontiki_cluster::login::command::LoginArgs;
@@ -77,6 +78,11 @@ pub(crate) enum Command {
     /// Uses the cluster of `kontiki up` if one is running, otherwise the kubeconfig's. Needs only
     /// one running server. Exits with 1 if there is a problem.
     Status(StatusArgs),
+    /// Check this machine's kernel, runtime, network, firewall, clock and backup target
+    ///
+    /// Prints the remedy for each problem, and exits with 1 if there is one. `install` runs the
+    /// same checks.
+    Doctor(DoctorArgs),
     /// Serve the web console on a local port, using the kubeconfig's credentials
     Console(ConsoleArgs),
     /// Run or install a server: store, API server, controllers and scheduler

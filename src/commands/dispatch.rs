@@ -16,6 +16,7 @@ pub(crate) async fn run(command: Command, otlp_endpoint: Option<&str>) -> Result
         Command::Up(args) => up::run(&args, otlp_endpoint).await?,
         Command::Down(args) => down::run(&args).await?,
         Command::Status(args) => status::run(&args).await?,
+        Command::Doctor(args) => return Ok(u8::from(!Box::pin(super::doctor::run(&args)).await?)),
         Command::Console(args) => kontiki_cluster::status::console(&args).await?,
         Command::Server(Run(args)) => Box::pin(server::run(*args)).await?,
         Command::Server(Install(args, settings)) => {

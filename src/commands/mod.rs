@@ -6,8 +6,8 @@
 //! - `settings`: converts between the file's settings and flags.
 //! - `run_or_install`: the `--config` flag and the `install` subcommand of the services.
 //! - `dispatch`: runs the parsed command.
-//! - `ca`, `chaos`, `config`, `machine`, `manifest`, `member`, `snapshot`, `status`, `store`,
-//!   `token`, `upgrade`: the commands of those names.
+//! - `ca`, `chaos`, `config`, `doctor`, `machine`, `manifest`, `member`, `snapshot`, `status`,
+//!   `store`, `token`, `upgrade`: the commands of those names.
 //! - `start_command`, `table`: output that several commands share.
 
 mod ca;
@@ -17,6 +17,7 @@ mod config;
 pub(crate) mod dispatch;
 #[cfg(test)]
 mod docs_tests;
+mod doctor;
 mod machine;
 mod manifest;
 mod member;

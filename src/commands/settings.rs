@@ -24,7 +24,12 @@ pub(crate) fn setting_flags(command: &Command) -> impl Iterator<Item = (&str, &A
 pub(crate) fn find_flag<'a>(command: &'a Command, name: &Value) -> Result<(&'a str, &'a Arg)> {
     let name = name.as_str().context("setting names must be strings")?;
     setting_flags(command)
-        .find(|(flag_name, _)| *flag_name == name)
+        .find(|(flag_name, flag)| {
+            *flag_name == name
+                || flag
+                    .get_visible_aliases()
+                    .is_some_and(|aliases| aliases.contains(&name))
+        })
         .with_context(|| {
             let error = command
                 .clone()

@@ -12,11 +12,16 @@ impl CriCluster {
     /// Starts one server and `nodes` nodes. Records a skipped test and returns `None` if this host
     /// cannot run containers.
     pub(crate) fn start(nodes: u8) -> Option<Self> {
+        Self::start_with(nodes, &[])
+    }
+
+    /// Like [`Self::start`], with more flags for `kontiki up`.
+    pub(crate) fn start_with(nodes: u8, flags: &[&str]) -> Option<Self> {
         let required = ["containerd", "runc", "nft", "kubectl"];
         if !have_root() || !required.into_iter().all(have) {
             return None;
         }
-        let cluster = Cluster::start_with(1, nodes, &["--runtime", "cri"]);
+        let cluster = Cluster::start_with(1, nodes, &[&["--runtime", "cri"], flags].concat());
         cluster.kontiki(&["image", "demo"]).expect_ok();
         Some(Self(cluster))
     }

@@ -88,8 +88,8 @@ impl Drop for BackingStore {
 
 /// Returns the manifest of the driver's pod on `node`. The pod uses the host's libraries and
 /// `mount` binary.
-pub(crate) fn csi_driver_pod(cluster: &CriCluster, node: &str, store: &Path) -> String {
-    let node_dir = cluster.0.file(node);
+pub(crate) fn csi_driver_pod(node: &str, store: &Path) -> String {
+    let node_dir = Path::new("/var/lib/kubelet");
     let binary = env!("CARGO_BIN_EXE_csi-driver");
     let shared = ["pods", "plugins"].map(|dir| (node_dir.join(dir), "Bidirectional", false));
     let private =
@@ -139,8 +139,8 @@ fn csi_driver_crashes_lose_and_leak_no_volumes() {
     let manifests = [
         CSI_MANIFESTS.into(),
         PVCS.into(),
-        csi_driver_pod(&cluster, "node-1", dir),
-        csi_driver_pod(&cluster, "node-2", dir),
+        csi_driver_pod("node-1", dir),
+        csi_driver_pod("node-2", dir),
         CONSUMER_POD.replace("NODE", "node-1"),
     ];
     cluster.apply(&manifests.join("\n---\n"));
@@ -167,7 +167,7 @@ fn csi_driver_crashes_lose_and_leak_no_volumes() {
     cluster.apply(&CONSUMER_POD.replace("NODE", "node-2"));
     cluster.wait_for_output("get events", "FailedUnmount");
     cluster.wait_for_output("get events", "Multi-Attach error");
-    cluster.apply(&csi_driver_pod(&cluster, "node-1", dir));
+    cluster.apply(&csi_driver_pod("node-1", dir));
     cluster.wait_for_output("get pod on-node-2", "Running");
     assert_eq!(
         cluster.kubectl("exec on-node-2 -- /demo cat /data/f"),

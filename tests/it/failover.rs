@@ -42,7 +42,7 @@ fn stateful_pod_is_fenced_before_replacement_and_keeps_its_data() {
         return;
     };
     let drivers = ["node-1", "node-2", "node-3"]
-        .map(|node| csi_driver_pod(&cri_cluster, node, store.path()))
+        .map(|node| csi_driver_pod(node, store.path()))
         .join("\n---\n");
     cri_cluster.apply(&[CSI_MANIFESTS, &drivers].join("\n---\n"));
     eventually("every node has the driver", || {

@@ -7,6 +7,7 @@ mod commands;
 mod containers;
 mod crash;
 mod devices;
+mod doctor;
 mod drivers;
 mod etcdctl;
 mod failover;
@@ -20,6 +21,7 @@ mod machines;
 mod manual;
 mod memory;
 mod metrics_reference;
+mod networks;
 mod nodes;
 #[path = "../src/ports.rs"]
 mod ports;

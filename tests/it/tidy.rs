@@ -83,7 +83,12 @@ const ALLOWED_DEPENDENCIES: &[(&str, &str, &[&str])] = &[
     (
         "kontiki-testbed",
         "chaos/testbed",
-        &["kontiki-proto", "kontiki-node", "kontiki-cluster"],
+        &[
+            "kontiki-proto",
+            "kontiki-control",
+            "kontiki-node",
+            "kontiki-cluster",
+        ],
     ),
     (
         "kontiki-bench",

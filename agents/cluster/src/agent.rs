@@ -4,28 +4,33 @@ use std::collections::BTreeMap;
 use std::net::IpAddr;
 use std::path::Path;
 use std::sync::Arc;
+use std::time::Duration;
 
-use anyhow::{Context as _, Result};
+use anyhow::{Context as _, Result, bail, ensure};
 use kontiki_base::env::Env;
 use kontiki_client::ApiConfig;
+use kontiki_control::cluster_network::ClusterNetwork;
+use kontiki_machinery::cidr::IpFamily;
 use kontiki_node::runtime::PodRuntime;
 use kontiki_node::runtime::cri::CriRuntime;
 use kontiki_node::runtime::hollow::{HollowOptions, HollowRuntime, JOURNAL_FILE};
-use kontiki_node::{NodeAgent, NodeConfig, NodePolicy};
+use kontiki_node::{NetworkConfig, NodeAgent, NodeConfig, NodePolicy};
 use kontiki_proto::env::{SystemEnv, terminated};
 use kontiki_proto::revocation::RevokedKeys;
 
 use crate::client::cert_manager::CertManager;
+use crate::client::network;
 use crate::config::agent::AgentArgs;
 use crate::config::tls::load_client_config;
 use crate::host::address;
 use crate::host::paths::PKI_DIR;
 use crate::pki::token::Role;
 
-/// The CIDR of all pod addresses.
-pub const CLUSTER_CIDR: &str = "10.244.0.0/16";
-/// The CIDR of Service addresses, which is the API server's default.
-pub const SERVICE_CIDR: &str = "10.96.0.0/16";
+/// Interval between requests for the network settings. It grows up to the second value.
+const NETWORK_RETRY_DELAYS: (Duration, Duration) =
+    (Duration::from_millis(25), Duration::from_secs(2));
+/// How long an agent that has pods to look after waits for the network settings.
+const NETWORK_TIMEOUT: Duration = Duration::from_secs(3);
 
 fn open_hollow_runtime(data_dir: &Path, env: Arc<dyn Env>) -> Result<HollowRuntime> {
     tracing::warn!(
@@ -40,7 +45,7 @@ fn open_hollow_runtime(data_dir: &Path, env: Arc<dyn Env>) -> Result<HollowRunti
         .with_context(|| format!("cannot open {}", journal.display()))
 }
 
-/// Returns `--node-ip`, or else the local address of the route to a server.
+/// Returns the first `--node-ip`, or else the local address of the route to a server.
 fn choose_node_ip(args: &AgentArgs, servers: &[String]) -> Result<IpAddr> {
     let route_source = || {
         servers
@@ -48,12 +53,106 @@ fn choose_node_ip(args: &AgentArgs, servers: &[String]) -> Result<IpAddr> {
             .filter_map(|url| address::resolve(url))
             .find_map(address::source_ip_for)
     };
-    args.node_ip.or_else(route_source).with_context(|| {
-        format!(
-            "cannot determine the node's IP address: no route to {}. Specify it with --node-ip",
-            args.servers.join(",")
-        )
-    })
+    args.node_ip
+        .first()
+        .copied()
+        .or_else(route_source)
+        .with_context(|| {
+            format!(
+                "cannot determine the node's IP address: no route to {}. Specify it with --node-ip",
+                args.servers.join(",")
+            )
+        })
+}
+
+/// Returns the node's network configuration in a cluster with these settings. Fails if the node's
+/// addresses do not fit the cluster's IP families.
+pub(crate) fn network_config(
+    args: &AgentArgs,
+    cluster: ClusterNetwork,
+    node_ip: IpAddr,
+) -> Result<NetworkConfig> {
+    let families = cluster.families();
+    let given: Vec<IpFamily> = args.node_ip.iter().copied().map(IpFamily::of).collect();
+    ensure!(
+        given.len() < 2 || given == families,
+        "--node-ip must have one address for each of the cluster's IP families, in this order: {}",
+        crate::config::network::join_list(&families)
+    );
+    // Pods that are simulated, or on loopback, have no routes that depend on the addresses.
+    if args.cri_socket.is_none() || node_ip.is_loopback() {
+        return args
+            .network
+            .to_config(cluster, args.node_ip.get(1).copied());
+    }
+    let primary = cluster.primary_family();
+    ensure!(
+        IpFamily::of(node_ip) == primary,
+        "the node's address {node_ip} is not in the cluster's primary IP family: specify an \
+         {primary} address with --node-ip"
+    );
+    let secondary_ip = families.get(1).map(|family| {
+        let given = args.node_ip.get(1).copied();
+        given
+            .or_else(|| address::sibling_ip(node_ip))
+            .with_context(|| {
+                format!(
+                    "the cluster is dual-stack, but the interface of {node_ip} has no {family} \
+                 address: specify both addresses with --node-ip"
+                )
+            })
+    });
+    args.network.to_config(cluster, secondary_ip.transpose()?)
+}
+
+/// Requests the network settings until a server responds.
+async fn wait_for_network(api: &ApiConfig) -> ClusterNetwork {
+    let (mut delay, max_delay) = NETWORK_RETRY_DELAYS;
+    loop {
+        match network::fetch(api).await {
+            Ok(network) => return network,
+            Err(error) if delay == max_delay => {
+                tracing::warn!("cannot get the cluster's network settings; retrying: {error:#}")
+            }
+            // The servers may be starting too.
+            Err(error) => tracing::debug!("cannot get the cluster's network settings: {error:#}"),
+        }
+        tokio::time::sleep(delay).await;
+        delay = (delay * 3 / 2).min(max_delay);
+    }
+}
+
+/// Returns the network settings with which the agent starts: the saved ones, or else the servers'.
+async fn initial_network(args: &AgentArgs, api: &ApiConfig) -> Result<ClusterNetwork> {
+    if let Some(saved) = network::load_saved(&args.data_dir)? {
+        return Ok(saved);
+    }
+    // Static pods must start without a server. So must the pods of an earlier version, which saved
+    // no settings and had only the defaults.
+    let has_pods = args.policy.has_static_pods(&args.data_dir)
+        || args.data_dir.join(JOURNAL_FILE).exists()
+        || args
+            .data_dir
+            .join("pods")
+            .read_dir()
+            .is_ok_and(|mut pods| pods.next().is_some());
+    tokio::select! {
+        fetched = wait_for_network(api) => Ok(fetched),
+        () = tokio::time::sleep(NETWORK_TIMEOUT), if has_pods => Ok(ClusterNetwork::default()),
+    }
+}
+
+/// Saves the servers' network settings. Fails if they are not the ones that the agent runs with.
+async fn confirm_network(api: &ApiConfig, data_dir: &Path, in_use: &ClusterNetwork) -> Result<()> {
+    let current = wait_for_network(api).await;
+    let saved = network::save(data_dir, &current);
+    if current != *in_use {
+        saved?;
+        bail!("the cluster has other network settings than the agent started with; start it again");
+    }
+    // The agent must keep running on a full disk, so that it can free space.
+    saved.unwrap_or_else(|error| tracing::warn!("cannot save the network settings: {error:#}"));
+    Ok(())
 }
 
 /// Returns the certificate manager of an installed agent.
@@ -99,6 +198,17 @@ async fn serve(
     node_ip: IpAddr,
     revoked_keys: RevokedKeys,
 ) -> Result<()> {
+    let cluster = tokio::select! {
+        cluster = initial_network(&args, &api) => cluster?,
+        () = terminated() => return Ok(()),
+    };
+    let network = network_config(&args, cluster.clone(), node_ip)?;
+    let cluster_dns = args.cluster_dns.map_or(Some(cluster.dns_ip), |dns| dns.0);
+    let mut listen = args.listen;
+    // The IPv6 wildcard accepts both families.
+    if listen.ip().is_unspecified() && cluster.families().contains(&IpFamily::V6) {
+        listen.set_ip(IpFamily::V6.unspecified());
+    }
     let env: Arc<dyn Env> = Arc::new(SystemEnv::new());
     let runtime: Arc<dyn PodRuntime> = match &args.cri_socket {
         Some(socket) => Arc::new(CriRuntime::new(socket)),
@@ -109,14 +219,13 @@ async fn serve(
         name: args.name,
         api,
         runtime,
-        listen: Some(args.listen),
+        listen: Some(listen),
         node_ip,
         data_dir: args.data_dir,
         log_dir: args.pod_logs_dir,
         cgroup_parent: args.cgroup_parent,
-        cluster_cidr: CLUSTER_CIDR.into(),
-        service_cidr: SERVICE_CIDR.into(),
-        cluster_dns: args.cluster_dns.0,
+        network,
+        cluster_dns,
         labels: BTreeMap::new(),
         capacity: None,
         policy: NodePolicy {
@@ -129,7 +238,10 @@ async fn serve(
         },
         env,
     };
-    NodeAgent::run(config, terminated())
-        .await
-        .context("cannot start the agent")
+    let api = config.api.clone();
+    let data_dir = config.data_dir.clone();
+    tokio::select! {
+        result = NodeAgent::run(config, terminated()) => result.context("cannot start the agent"),
+        Err(error) = confirm_network(&api, &data_dir, &cluster) => Err(error),
+    }
 }

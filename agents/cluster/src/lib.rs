@@ -13,6 +13,7 @@
 //! - `lifecycle`: membership, certificate renewal, CA rotation and upgrades of a running cluster.
 //! - `status`: the status report and the web console.
 //! - `server`, `agent`: assemble a server and a node agent from their flags.
+//! - `doctor`: checks that this machine can be a server or a node.
 //! - `install`: creates or joins a cluster, and starts the systemd service.
 //! - `login`: writes a kubeconfig that fails over between servers.
 //! - `why`: explains the cluster's decisions.
@@ -22,6 +23,7 @@ pub mod agent;
 pub mod backup;
 pub mod client;
 pub mod config;
+pub mod doctor;
 pub mod host;
 pub mod install;
 pub mod lifecycle;

@@ -15,11 +15,12 @@ use kontiki_agents::session::{self, Caller as SessionCaller, Liveness, SessionCo
 use kontiki_agents::{Caches, Controllers, ControllersConfig};
 use kontiki_apiserver::{
     ApiConfig, ApiHandle, ApiServer, Caller, CheckFailure, ClientIdentity, ExtraCheck,
-    ExtraMetrics, SecurityConfig, ServiceCidr, TlsConfig,
+    ExtraMetrics, SecurityConfig, ServiceNetwork, TlsConfig,
 };
 use kontiki_base::Term;
 use kontiki_base::env::Env;
 use kontiki_client::ApiConfig as ClientConfig;
+use kontiki_control::cluster_network::ClusterNetwork;
 use kontiki_control::cluster_state::Settings;
 use kontiki_proto::env::{SystemEnv, terminated};
 use kontiki_store::raft::RaftStatus;
@@ -33,7 +34,7 @@ use crate::config::tls::TlsArgs;
 use crate::host::files::read_file;
 use crate::lifecycle::installed::InstalledServer;
 use crate::lifecycle::tasks::ServerLifecycle;
-use crate::lifecycle::{data_format, diagnosis, installed, witness};
+use crate::lifecycle::{data_format, diagnosis, installed, network, witness};
 use crate::memory::MemoryManager;
 use crate::store::config::member_config;
 use crate::store::runtime::{StoreRuntime, reload_on_hangup, wait_for_failure};
@@ -91,11 +92,24 @@ pub async fn run(mut args: ServerArgs) -> Result<()> {
         store.shutdown().await;
         return format_ready.map(drop);
     }
+    let known_network = installed
+        .as_ref()
+        .map(|server| server.network.clone())
+        .unwrap_or_default();
     let lifecycle = ServerLifecycle::new(&args, installed, &store, store_cas, backups)?;
     if args.machine.witness {
         witness::run(lifecycle, store).await
     } else {
-        Box::pin(serve(&args, env, store, lifecycle, security, memory)).await
+        Box::pin(serve(
+            &args,
+            env,
+            store,
+            lifecycle,
+            security,
+            memory,
+            known_network,
+        ))
+        .await
     }
 }
 
@@ -108,6 +122,7 @@ async fn serve(
     lifecycle: ServerLifecycle<'_>,
     security: SecurityConfig,
     memory: Arc<MemoryManager>,
+    known_network: watch::Sender<Option<ClusterNetwork>>,
 ) -> Result<()> {
     // Node sessions need confirmed leadership: a leader that has lost its quorum must redirect
     // nodes to its successor.
@@ -155,8 +170,16 @@ async fn serve(
         .into_axum_router()
         .reset_fallback();
     let sessions = sessions.merge(crate::status::routes(store.service(), caches.clone()));
+    let sessions = sessions.merge(network::routes(known_network.subscribe()));
+    let service_network = watch::Sender::default();
     let informers = informers_check(caches.clone(), args, lifecycle.client_config());
-    let api = api_config(args, store.kv(), env.clone(), sessions)?;
+    let api = api_config(
+        args,
+        store.kv(),
+        env.clone(),
+        sessions,
+        service_network.subscribe(),
+    )?;
     let api = ApiConfig {
         extra_metrics: Some(extra_metrics),
         extra_checks: vec![informers],
@@ -176,9 +199,14 @@ async fn serve(
         autoscaling,
         workers: CONTROLLER_WORKERS,
     };
-    let mut controllers = tokio::spawn(Controllers::run(controllers, wait_for_stop(stopped)));
+    let mut controllers = tokio::spawn(run_controllers(
+        controllers,
+        known_network.subscribe(),
+        stopped,
+    ));
     let outcome = tokio::select! {
         () = terminated() => Ok(()),
+        Err(reason) = publish_network(args, &store, (&known_network, &service_network)) => Err(reason),
         () = reload_on_hangup(&store) => Ok(()),
         () = lifecycle.run(Some(&api)) => Ok(()),
         () = publish_root_ca(lifecycle.subscribe_client_config(), &caches) => Ok(()),
@@ -202,6 +230,39 @@ async fn serve(
     api.shutdown().await;
     store.shutdown().await;
     outcome
+}
+
+/// Waits for the cluster's network settings, and passes them to the parts of the server.
+async fn publish_network(
+    args: &ServerArgs,
+    store: &StoreHandle,
+    (known, services): (
+        &watch::Sender<Option<ClusterNetwork>>,
+        &watch::Sender<Option<ServiceNetwork>>,
+    ),
+) -> Result<()> {
+    let network = network::establish(store.service(), &args.network).await?;
+    // The copy is needed for the next start's certificates. A full disk must not stop the server.
+    if let Err(error) = crate::client::network::save(&args.member.data_dir, &network) {
+        tracing::warn!("cannot save the network settings: {error:#}");
+    }
+    services.send_replace(Some(network::service_network(&network)));
+    known.send_replace(Some(network));
+    Ok(())
+}
+
+/// Runs the controllers once the network settings are known.
+async fn run_controllers(
+    config: ControllersConfig,
+    mut network: watch::Receiver<Option<ClusterNetwork>>,
+    stopped: watch::Receiver<bool>,
+) -> Result<()> {
+    let known = async { network.wait_for(Option::is_some).await.ok()?.clone() };
+    tokio::select! {
+        Some(network) = known => config.caches.set_network(network),
+        () = wait_for_stop(stopped.clone()) => return Ok(()),
+    }
+    Ok(Controllers::run(config, wait_for_stop(stopped)).await?)
 }
 
 /// Publishes changes of this server's CA bundle to pods, through `kube-root-ca.crt`.
@@ -247,6 +308,8 @@ fn watch_leadership(
 /// Rejects flags that contradict each other. Has no side effects.
 pub fn validate_args(args: &ServerArgs) -> Result<()> {
     installed::validate_args(args)?;
+    args.network
+        .resolve(crate::client::network::load_saved(&args.member.data_dir)?)?;
     Ok(member_config(&args.member, &args.tls, Arc::new(SystemEnv::new()))?.validate()?)
 }
 
@@ -268,6 +331,7 @@ fn api_config(
     kv: Arc<dyn kontiki_base::kv::Kv>,
     env: Arc<dyn Env>,
     sessions: axum::Router,
+    service_network: watch::Receiver<Option<ServiceNetwork>>,
 ) -> Result<ApiConfig> {
     let TlsArgs { ca, cert, key, .. } = &args.tls;
     let ca_pem = read_file(ca)?;
@@ -287,7 +351,7 @@ fn api_config(
             key_pem,
             ca_pem,
         }),
-        service_cidr: ServiceCidr::default(),
+        service_network,
         advertise: args.api_endpoints.clone(),
         tokens: args
             .token_auth_file

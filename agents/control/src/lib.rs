@@ -18,9 +18,11 @@
 //! - [`failover`]: the lease on a pod that must never run twice.
 //! - [`proxy`]: a node's nftables rules for Services and NetworkPolicies.
 //! - [`scheduler`]: the scheduler's snapshot, filters, scores and diagnosis.
+//! - [`cluster_network`]: the cluster's CIDRs and DNS settings.
 //! - [`dns`]: answers to cluster DNS queries.
 
 pub mod autoscale;
+pub mod cluster_network;
 pub mod cluster_state;
 pub mod conditions;
 pub mod controllers;

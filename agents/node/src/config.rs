@@ -10,6 +10,8 @@ use std::time::Duration;
 use k8s_openapi::api::core::v1::Taint;
 use kontiki_base::env::Env;
 use kontiki_client::ApiConfig;
+use kontiki_control::cluster_network::{Backend, ClusterNetwork};
+use kontiki_machinery::cidr::IpFamily;
 
 use crate::cgroups::CgroupDriver;
 use crate::eviction::policy::{EvictionPolicy, ImageGcPolicy};
@@ -40,11 +42,7 @@ pub struct NodeConfig {
     pub log_dir: PathBuf,
     /// Parent cgroup of all pods, such as `/kubepods`.
     pub cgroup_parent: String,
-    /// CIDR of all pods in the cluster. Traffic that leaves it is masqueraded to the node's IP.
-    pub cluster_cidr: String,
-    /// The API server's Service CIDR, such as `10.96.0.0/16`. Traffic to an address in it that
-    /// belongs to no Service is rejected.
-    pub service_cidr: String,
+    pub network: NetworkConfig,
     /// Cluster DNS address that pods are configured with; the agent itself serves it. With `None`,
     /// pods use the node's resolver.
     pub cluster_dns: Option<IpAddr>,
@@ -59,6 +57,39 @@ pub struct NodeConfig {
 impl NodeConfig {
     pub(crate) fn root_dir(&self) -> RootDir {
         RootDir::new(self.policy.root_dir.as_deref(), &self.data_dir)
+    }
+
+    /// Returns the node's addresses: one per IP family, the primary one first.
+    pub(crate) fn node_ips(&self) -> impl Iterator<Item = IpAddr> {
+        std::iter::once(self.node_ip).chain(self.network.secondary_ip)
+    }
+
+    pub(crate) fn node_ip_of(&self, family: IpFamily) -> Option<IpAddr> {
+        self.node_ips().find(|ip| IpFamily::of(*ip) == family)
+    }
+}
+
+/// The cluster's network settings, and those that the node's administrator chooses.
+#[derive(Clone, Debug, Default)]
+pub struct NetworkConfig {
+    pub cluster: ClusterNetwork,
+    /// On a dual-stack node, the address of the other IP family.
+    pub secondary_ip: Option<IpAddr>,
+    /// Overrides the cluster's backend. Without it, the agent also yields to another CNI plugin
+    /// whose configuration it finds.
+    pub backend: Option<Backend>,
+    /// Overrides the MTU of pods, which is otherwise derived from the node's interface.
+    pub mtu: Option<u32>,
+    /// The DNS servers of particular domains, in the order in which they are tried.
+    pub stub_domains: BTreeMap<String, Vec<SocketAddr>>,
+    /// Where the Service proxy serves its metrics, instead of kube-proxy's port on loopback.
+    pub proxy_metrics_address: Option<SocketAddr>,
+}
+
+impl NetworkConfig {
+    /// Returns the backend that this node uses.
+    pub fn effective_backend(&self) -> Backend {
+        self.backend.unwrap_or(self.cluster.backend)
     }
 }
 

@@ -21,6 +21,7 @@ use crate::host::resolv_conf::HostResolvConf;
 use crate::images::node_credentials::NodeCredentials;
 use crate::images::pull::PullLimiter;
 use crate::images::pull_records::PullRecords;
+use crate::network::NetworkProblems;
 use crate::pod_spec::resources::PodLimits;
 use crate::proxy::RuleSyncErrors;
 use crate::runtime::{PodRuntime, RuntimeError};
@@ -41,6 +42,8 @@ pub struct NodeContext {
     /// Node settings for sandbox and container configurations.
     pub node: NodeSettings,
     pub node_ip: String,
+    /// The node's addresses: `node_ip` and, on a dual-stack node, one of the other IP family.
+    pub host_ips: Vec<String>,
     /// The node's allocatable resources.
     pub allocatable: Resources,
     /// Limits for the parent cgroup of all pods.
@@ -50,6 +53,7 @@ pub struct NodeContext {
     pub(crate) pressure: watch::Sender<BTreeSet<PressureCondition>>,
     /// Errors from applying nftables rules.
     pub(crate) rule_errors: RuleSyncErrors,
+    pub(crate) network_problems: Arc<NetworkProblems>,
     /// Devices that the node's device plugins advertise.
     pub(crate) devices: Arc<DeviceInventory>,
     /// Records which pods may use the images on the node.
@@ -90,6 +94,7 @@ pub struct NodeSettings {
     pub cgroup_parent: String,
     /// Cluster DNS address. If empty, pods use the node's resolver.
     pub cluster_dns: String,
+    pub cluster_domain: String,
     pub resolv_conf: HostResolvConf,
     pub node_name: String,
     /// The node's memory capacity, used to compute `oom_score_adj`.

@@ -22,7 +22,7 @@
 //! - [`logs`]: container logs
 //!
 //! Networking:
-//! - [`network`]: CNI configuration and routes to other nodes
+//! - [`network`]: CNI configuration, routes to other nodes, and probes of the pod network
 //! - `proxy`: nftables rules for Services and NetworkPolicies
 //! - `dns`: cluster DNS for the node's pods
 //!
@@ -58,7 +58,8 @@ pub mod time;
 pub mod volumes;
 
 pub use agent::{NodeAgent, NodeError};
-pub use config::{Capacity, NodeConfig, NodePolicy, Registration, ShutdownPolicy};
+pub use config::{Capacity, NetworkConfig, NodeConfig, NodePolicy, Registration, ShutdownPolicy};
+pub use dns::listen_address as dns_listen_address;
 pub use images::credential_provider::CredentialProviderConfig;
 pub use images::registries::Registries;
-pub use session::node_status::PACKET_RULES_REFUSED;
+pub use session::node_status::{PACKET_RULES_REFUSED, POD_NETWORK_PROBLEM};

@@ -151,6 +151,11 @@ impl Caches {
         self.enqueue_all(dirty);
     }
 
+    /// Sets the cluster's network settings. Call this before the controllers start.
+    pub fn set_network(&self, network: kontiki_control::cluster_network::ClusterNetwork) {
+        self.state_mut().settings.network = network;
+    }
+
     /// Packs the pods that have not been accessed since the last call.
     pub fn pack_idle_pods(&self) {
         self.state_mut().pods.pack_idle();

@@ -6,8 +6,11 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use kontiki_base::kv::RangeReq;
-use kontiki_base::{KeyRange, Revision};
+use kontiki_base::{Code, KeyRange, Revision};
+use kontiki_registry::admission::cluster_ip::DEFAULT_SERVICE_CIDR;
+use kontiki_registry::admission::service::Allocations;
 use kontiki_registry::admission::{self, RelatedObjects, Request, RequiredObjects};
+use kontiki_registry::status::Status;
 use serde_json::Value;
 
 use super::state::AdmissionChain;
@@ -20,7 +23,7 @@ use crate::storage::key_write::{KeyOp, KeyWrite};
 
 /// Every write that allocates Service IPs or ports also writes this key, so two concurrent
 /// allocations conflict.
-const SERVICE_ALLOCATION_KEY: &[u8] = b"/registry/ranges/services";
+pub const SERVICE_ALLOCATION_KEY: &[u8] = b"/registry/ranges/services";
 /// How many times a missing `default` ServiceAccount is looked up, and the delay between lookups.
 /// kube-apiserver retries in the same way.
 const SERVICE_ACCOUNT_ATTEMPTS: usize = 10;
@@ -40,6 +43,8 @@ pub(crate) struct AdmissionInputs {
     limit_ranges: Vec<Value>,
     pods: Vec<Value>,
     services: Vec<Arc<CachedObject>>,
+    service_cidrs: Vec<Value>,
+    ip_addresses: Vec<Arc<CachedObject>>,
     /// Keys that must still be at these revisions.
     pub(crate) preconditions: Vec<(Bytes, Revision)>,
     /// Additional writes for the same transaction.
@@ -48,18 +53,25 @@ pub(crate) struct AdmissionInputs {
 
 impl AdmissionInputs {
     fn with_related_objects<T>(&self, decide: impl FnOnce(&RelatedObjects<'_>) -> T) -> T {
-        let [priority_classes, services] =
-            [&self.priority_classes, &self.services].map(|objects| {
+        let [priority_classes, services, ip_addresses] =
+            [&self.priority_classes, &self.services, &self.ip_addresses].map(|objects| {
                 objects
                     .iter()
                     .map(|object| object.summary())
                     .collect::<Vec<_>>()
             });
-        let [storage_classes, ingress_classes, limit_ranges, pods] = [
+        let [
+            storage_classes,
+            ingress_classes,
+            limit_ranges,
+            pods,
+            service_cidrs,
+        ] = [
             &self.storage_classes,
             &self.ingress_classes,
             &self.limit_ranges,
             &self.pods,
+            &self.service_cidrs,
         ]
         .map(|objects| objects.iter().collect::<Vec<_>>());
         decide(&RelatedObjects {
@@ -72,7 +84,11 @@ impl AdmissionInputs {
             ingress_classes: &ingress_classes,
             limit_ranges: &limit_ranges,
             pods: &pods,
-            services: &services,
+            allocations: Allocations {
+                services: &services,
+                service_cidrs: &service_cidrs,
+                ip_addresses: &ip_addresses,
+            },
         })
     }
 
@@ -222,32 +238,57 @@ impl AdmissionChain {
                 .await?;
         }
         if required.services {
-            let lock = self
-                .storage
-                .kv
-                .range(RangeReq::new(KeyRange::single(Bytes::from_static(
-                    SERVICE_ALLOCATION_KEY,
-                ))))
-                .await?;
-            let expected_revision = lock
-                .kvs
-                .first()
-                .map_or(Revision::ZERO, |kv| kv.mod_revision);
-            // After this wait, the cache has every Service that was allocated up to the key's
-            // current revision.
-            self.storage.wait_until_fresh(expected_revision).await?;
-            inputs.services = self
-                .storage
-                .list_cached_objects("", "services", None)
-                .await?;
-            let value = format!("{{\"serialized\":\"{}\"}}", request.name_suffix);
-            inputs.extra_writes.push(KeyWrite {
-                key: Bytes::from_static(SERVICE_ALLOCATION_KEY),
-                expected_revision,
-                op: KeyOp::Put(value.into()),
-            });
+            self.read_allocations(request, &mut inputs).await?;
         }
         Ok(inputs)
+    }
+
+    /// Reads what is allocated to Services, and adds the write that makes concurrent allocations
+    /// conflict.
+    async fn read_allocations(
+        &self,
+        request: &Request<'_>,
+        inputs: &mut AdmissionInputs,
+    ) -> Result<()> {
+        let key = Bytes::from_static(SERVICE_ALLOCATION_KEY);
+        let lock = self
+            .storage
+            .kv
+            .range(RangeReq::new(KeyRange::single(key.clone())))
+            .await?;
+        let expected_revision = lock
+            .kvs
+            .first()
+            .map_or(Revision::ZERO, |kv| kv.mod_revision);
+        // After this wait, the cache has every Service, ServiceCIDR and IPAddress that was written
+        // before this request.
+        self.storage.wait_until_fresh(lock.revision).await?;
+        inputs.services = self
+            .storage
+            .list_cached_objects("", "services", None)
+            .await?;
+        inputs.service_cidrs = self
+            .storage
+            .list_cached("networking.k8s.io", "servicecidrs", None)
+            .await?;
+        inputs.ip_addresses = self
+            .storage
+            .list_cached_objects("networking.k8s.io", "ipaddresses", None)
+            .await?;
+        let is_default = |object: &Value| object["metadata"]["name"] == DEFAULT_SERVICE_CIDR;
+        if !inputs.service_cidrs.iter().any(is_default) {
+            return Err(Status::new(
+                Code::Unavailable,
+                "cannot allocate a cluster IP before the servers have created the default ServiceCIDR; try again",
+            ));
+        }
+        let value = format!("{{\"serialized\":\"{}\"}}", request.name_suffix);
+        inputs.extra_writes.push(KeyWrite {
+            key,
+            expected_revision,
+            op: KeyOp::Put(value.into()),
+        });
+        Ok(())
     }
 
     /// Reads a ServiceAccount. With `wait_for_creation`, retries for a short time: a pod can be

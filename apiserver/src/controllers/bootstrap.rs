@@ -2,18 +2,21 @@
 //! PriorityClasses, the default StorageClass, the ServiceCIDR, and the Services `kubernetes` and
 //! `kube-dns`.
 
-use std::net::{Ipv4Addr, SocketAddr};
+use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 use std::sync::Arc;
 use std::time::Duration;
 
 use kontiki_base::{Code, local_storage};
+use kontiki_machinery::cidr::{IpFamily, IpNet};
+use kontiki_registry::admission::cluster_ip::DEFAULT_SERVICE_CIDR;
 use kontiki_registry::delete::DeleteOptions;
 use kontiki_registry::json;
 use kontiki_registry::write_preconditions::WriteVerb;
 use serde_json::{Value, json};
+use tokio::sync::watch;
 
 use super::context::ControllerContext;
-use super::kubernetes_endpoints::{self, ServerAddresses, ServerProber};
+use super::kubernetes_endpoints::{self, EndpointsObject, ServerAddresses, ServerProber};
 use super::{flow_control, rbac};
 use crate::error::Result;
 use crate::request::options::server_write_options;
@@ -41,21 +44,66 @@ const SYSTEM_PRIORITY_CLASSES: &[(&str, i64, &str)] = &[
 /// because it reads from the watch cache.
 const RESYNC_INTERVAL: Duration = Duration::from_secs(1);
 
-/// Keeps the objects in place that every cluster has.
-pub(crate) struct BootstrapController {
-    pub(crate) ctx: ControllerContext,
-    pub(crate) advertise: Arc<ServerAddresses>,
-    pub(crate) service_cidr: String,
+/// The Service addresses with which a cluster is created.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct ServiceNetwork {
+    /// The CIDRs of the default ServiceCIDR: one per IP family, the primary family first.
+    pub cidrs: Vec<IpNet>,
     /// The cluster IP of the `kubernetes` Service.
-    pub(crate) kubernetes_ip: Ipv4Addr,
+    pub kubernetes_ip: IpAddr,
     /// The cluster IP of the `kube-dns` Service.
-    pub(crate) dns_ip: Ipv4Addr,
+    pub dns_ip: IpAddr,
+}
+
+impl Default for ServiceNetwork {
+    fn default() -> Self {
+        let address = |last| IpAddr::V4(Ipv4Addr::new(10, 96, 0, last));
+        Self {
+            cidrs: vec![IpNet::new_assert(address(0), 16)],
+            kubernetes_ip: address(1),
+            dns_ip: address(10),
+        }
+    }
+}
+
+impl ServiceNetwork {
+    /// Returns the value for [`crate::ApiConfig::service_network`] of a server that knows the
+    /// addresses from its start.
+    pub fn known(self) -> watch::Receiver<Option<Self>> {
+        watch::channel(Some(self)).1
+    }
+}
+
+/// Runs the controller once the cluster's Service addresses are known.
+pub(crate) async fn run(
+    ctx: ControllerContext,
+    advertise: Arc<ServerAddresses>,
+    mut network: watch::Receiver<Option<ServiceNetwork>>,
+) {
+    let known = network.wait_for(Option::is_some).await.map(|n| n.clone());
+    // The sender is dropped without a value only when the server stops.
+    if let Ok(Some(network)) = known {
+        BootstrapController {
+            ctx,
+            advertise,
+            network,
+        }
+        .run()
+        .await;
+    }
+}
+
+/// Keeps the objects in place that every cluster has.
+struct BootstrapController {
+    ctx: ControllerContext,
+    advertise: Arc<ServerAddresses>,
+    network: ServiceNetwork,
 }
 
 impl BootstrapController {
     /// Creates the bootstrap objects as soon as the store has a leader, and recreates any that are
     /// deleted. Every server runs this; objects that already exist are skipped.
-    pub(crate) async fn run(self) {
+    async fn run(self) {
         let mut published = self.advertise.get();
         self.bootstrap_until_done().await;
         let mut prober = ServerProber::default();
@@ -108,6 +156,7 @@ impl BootstrapController {
     }
 
     async fn try_bootstrap(&self) -> Result<()> {
+        self.ensure_service_cidr().await?;
         self.ensure_namespaces().await?;
         rbac::ensure_default_roles(&self.ctx).await?;
         flow_control::ensure_defaults_and_status(&self.ctx).await?;
@@ -167,7 +216,7 @@ impl BootstrapController {
 
     /// Sets the endpoints of the `kubernetes` Service to the `reachable` servers.
     async fn reconcile_endpoints(&self, reachable: &[SocketAddr]) -> Result<()> {
-        for desired in kubernetes_endpoints::endpoints_objects(&self.advertise.get(), reachable) {
+        for desired in self.endpoints_objects(reachable) {
             let target = self
                 .ensure_object(desired.resource, "default", desired.object.clone())
                 .await?;
@@ -175,6 +224,17 @@ impl BootstrapController {
                 .await?;
         }
         Ok(())
+    }
+
+    fn endpoints_objects(&self, reachable: &[SocketAddr]) -> Vec<EndpointsObject> {
+        let family = IpFamily::of(self.network.kubernetes_ip);
+        kubernetes_endpoints::endpoints_objects(&self.advertise.get(), reachable, family)
+    }
+
+    async fn ensure_service_cidr(&self) -> Result<()> {
+        let resource = ("networking.k8s.io", "servicecidrs");
+        let object = self.default_service_cidr();
+        self.ensure_object(resource, "", object).await.map(drop)
     }
 
     async fn ensure_namespaces(&self) -> Result<()> {
@@ -207,17 +267,10 @@ impl BootstrapController {
             default_storage_class(),
         )
         .await?;
-        self.ensure_object(
-            ("networking.k8s.io", "servicecidrs"),
-            "",
-            self.default_service_cidr(),
-        )
-        .await?;
+        self.ensure_service_cidr().await?;
         self.ensure_object(("", "services"), "default", self.kubernetes_service())
             .await?;
-        for desired in
-            kubernetes_endpoints::endpoints_objects(&self.advertise.get(), &self.advertise.get())
-        {
+        for desired in self.endpoints_objects(&self.advertise.get()) {
             self.ensure_object(desired.resource, "default", desired.object)
                 .await?;
         }
@@ -321,6 +374,7 @@ impl BootstrapController {
 
     /// Returns the ServiceCIDR from which cluster IPs are allocated.
     fn default_service_cidr(&self) -> Value {
+        let cidrs: Vec<String> = self.network.cidrs.iter().map(IpNet::to_string).collect();
         let ready = json!({
             "type": "Ready",
             "status": "True",
@@ -331,14 +385,14 @@ impl BootstrapController {
         json!({
             "apiVersion": "networking.k8s.io/v1",
             "kind": "ServiceCIDR",
-            "metadata": {"name": "kubernetes"},
-            "spec": {"cidrs": [self.service_cidr]},
+            "metadata": {"name": DEFAULT_SERVICE_CIDR},
+            "spec": {"cidrs": cidrs},
             "status": {"conditions": [ready]},
         })
     }
 
     fn kubernetes_service(&self) -> Value {
-        let address = self.kubernetes_ip.to_string();
+        let address = self.network.kubernetes_ip;
         json!({
             "apiVersion": "v1",
             "kind": "Service",
@@ -350,7 +404,7 @@ impl BootstrapController {
             "spec": {
                 "clusterIP": address,
                 "clusterIPs": [address],
-                "ipFamilies": ["IPv4"],
+                "ipFamilies": [IpFamily::of(address).name()],
                 "ipFamilyPolicy": "SingleStack",
                 "type": "ClusterIP",
                 "sessionAffinity": "None",
@@ -366,7 +420,7 @@ impl BootstrapController {
 
     /// Returns the `kube-dns` Service. It has no selector, so the endpoint controllers ignore it.
     fn dns_service(&self) -> Value {
-        let address = self.dns_ip.to_string();
+        let address = self.network.dns_ip;
         json!({
             "apiVersion": "v1",
             "kind": "Service",
@@ -378,7 +432,7 @@ impl BootstrapController {
             "spec": {
                 "clusterIP": address,
                 "clusterIPs": [address],
-                "ipFamilies": ["IPv4"],
+                "ipFamilies": [IpFamily::of(address).name()],
                 "ipFamilyPolicy": "SingleStack",
                 "type": "ClusterIP",
                 "sessionAffinity": "None",

@@ -6,10 +6,13 @@
 //! deletion.
 
 use std::collections::BTreeMap;
+use std::net::IpAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
 use kontiki_base::Code;
+use kontiki_machinery::cidr::IpFamily;
+use kontiki_registry::admission::cluster_ip::{self, MANAGED_BY_ALLOCATOR, MANAGED_BY_LABEL};
 use kontiki_registry::delete::DeleteOptions;
 use kontiki_registry::resource_type::ResourceType;
 use serde_json::{Value, json};
@@ -27,10 +30,6 @@ use crate::verbs::create::NewObject;
 const LEADER_DEBOUNCE_DELAY: Duration = Duration::from_millis(50);
 const FOLLOWER_DEBOUNCE_DELAY: Duration = Duration::from_secs(3);
 const RETRY_DELAY: Duration = Duration::from_secs(1);
-
-/// Label that distinguishes this controller's objects from those that users create.
-const MANAGED_BY_LABEL: &str = "ipaddress.kubernetes.io/managed-by";
-const MANAGED_BY_VALUE: &str = "ipallocator.k8s.io";
 
 /// Keeps the `IPAddress` objects in sync with the Services until the server stops.
 pub(crate) async fn run(ctx: ControllerContext) {
@@ -89,12 +88,11 @@ async fn reconcile(
             })
             .1
     };
-    let mut desired: BTreeMap<String, ServiceRef> = BTreeMap::new();
+    let mut desired: BTreeMap<IpAddr, ServiceRef> = BTreeMap::new();
     for service in list_all(services, &services.resource_type) {
         let service = service.summary();
-        let address = string_or_empty(&service["spec"]["clusterIP"]);
         let meta = &service["metadata"];
-        if !matches!(address.as_str(), "" | "None") {
+        for address in cluster_ip::of_service(service) {
             desired.insert(
                 address,
                 (
@@ -113,9 +111,11 @@ async fn reconcile(
             string_or_empty(&parent["namespace"]),
             string_or_empty(&parent["name"]),
         );
-        let is_stale = match desired.get(&name) {
+        // Validation guarantees that the name is an address.
+        let Ok(ip) = name.parse() else { continue };
+        let is_stale = match desired.get(&ip) {
             Some(service) => parent["resource"] != "services" || *service != owner,
-            None => meta["labels"][MANAGED_BY_LABEL] == MANAGED_BY_VALUE,
+            None => meta["labels"][MANAGED_BY_LABEL] == MANAGED_BY_ALLOCATOR,
         };
         if is_stale {
             let delete_options = DeleteOptions {
@@ -134,7 +134,7 @@ async fn reconcile(
                     .map(|_| ()),
             )?;
         } else {
-            desired.remove(&name);
+            desired.remove(&ip);
         }
     }
     for (address, (namespace, name)) in desired {
@@ -144,8 +144,8 @@ async fn reconcile(
             "metadata": {
                 "name": address,
                 "labels": {
-                    "ipaddress.kubernetes.io/ip-family": "IPv4",
-                    MANAGED_BY_LABEL: MANAGED_BY_VALUE,
+                    "ipaddress.kubernetes.io/ip-family": IpFamily::of(address).name(),
+                    MANAGED_BY_LABEL: MANAGED_BY_ALLOCATOR,
                 },
             },
             "spec": {

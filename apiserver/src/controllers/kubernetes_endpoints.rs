@@ -7,6 +7,7 @@ use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 
 use kontiki_base::env::Env;
+use kontiki_machinery::cidr::IpFamily;
 use serde_json::{Value, json};
 use tokio::net::TcpStream;
 
@@ -91,12 +92,16 @@ pub(crate) fn unused_slice_names(servers: &[SocketAddr]) -> impl Iterator<Item =
     (group_by_port(servers, &[]).len()..MAX_SLICES).map(slice_name)
 }
 
-/// Builds the Endpoints object and the EndpointSlices that list the `reachable` servers.
+/// Builds the Endpoints object and the EndpointSlices that list the `reachable` servers with an
+/// address in the Service's `family`.
 pub(crate) fn endpoints_objects(
     servers: &[SocketAddr],
     reachable: &[SocketAddr],
+    family: IpFamily,
 ) -> Vec<EndpointsObject> {
-    let groups = group_by_port(servers, reachable);
+    let mut reachable = reachable.to_vec();
+    reachable.retain(|server| IpFamily::of(server.ip()) == family);
+    let groups = group_by_port(servers, &reachable);
     let ports = |port: u16| json!([{"name": "https", "port": port, "protocol": "TCP"}]);
     let subsets = groups
         .iter()
@@ -133,7 +138,7 @@ pub(crate) fn endpoints_objects(
                 "namespace": "default",
                 "labels": { "kubernetes.io/service-name": "kubernetes" },
             },
-            "addressType": "IPv4",
+            "addressType": family.name(),
             "endpoints": endpoints,
             "ports": ports(*port),
         });
@@ -200,7 +205,7 @@ mod tests {
 
     /// Summarizes the Endpoints subsets and the EndpointSlices as `port:address count`.
     fn summarize(servers: &[SocketAddr], reachable: &[SocketAddr]) -> Vec<String> {
-        let objects = endpoints_objects(servers, reachable);
+        let objects = endpoints_objects(servers, reachable, IpFamily::V4);
         let describe =
             |part: &Value, port: &Value| format!("{port}:{}", part.as_array().map_or(0, Vec::len));
         let subsets = objects[0].object["subsets"]

@@ -6,6 +6,7 @@
 //! - `bootstrap`: the objects that every cluster has.
 //! - `kubernetes_endpoints`: the endpoints of the `kubernetes` Service.
 //! - `ip_addresses`: an IPAddress for each cluster IP.
+//! - `service_cidrs`: the status of ServiceCIDRs, and their deletion.
 //! - `rbac`: the authorizer's index, aggregated ClusterRoles and the default roles.
 //! - `csr`: approves, signs and deletes CertificateSigningRequests.
 //! - `bootstrap_tokens`: signs `cluster-info`, and deletes expired bootstrap tokens.
@@ -33,6 +34,7 @@ pub(crate) mod policy_status;
 pub(crate) mod queue_metrics;
 pub(crate) mod rbac;
 mod reconcile_loop;
+pub(crate) mod service_cidrs;
 pub(crate) mod token_secrets;
 
 pub(crate) use context::ControllerContext;

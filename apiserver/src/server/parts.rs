@@ -8,7 +8,7 @@ use kontiki_base::env::Env;
 use kontiki_base::limits;
 use tokio_rustls::TlsConnector;
 
-use super::config::{ApiConfig, ExtraMetrics, ServiceCidr};
+use super::config::{ApiConfig, ExtraMetrics};
 use super::endpoints::Endpoints;
 use super::health::checks::Health;
 use super::health::grpc::report_health;
@@ -18,6 +18,7 @@ use crate::admission::AdmissionChain;
 use crate::authn::credentials::StaticTokens;
 use crate::authn::{Authenticator, TokenIssuer};
 use crate::authz::Authorizer;
+use crate::controllers::bootstrap::ServiceNetwork;
 use crate::controllers::kubernetes_endpoints::ServerAddresses;
 use crate::egress::Egress;
 use crate::egress::tls::{ReloadableClientCert, insecure_node_connector, node_connector};
@@ -47,7 +48,7 @@ pub(super) struct Parts {
     pub(super) shutdown: Shutdown,
     pub(super) security: Arc<SecurityConfig>,
     pub(super) advertise: Arc<ServerAddresses>,
-    pub(super) service_cidr: ServiceCidr,
+    pub(super) service_network: tokio::sync::watch::Receiver<Option<ServiceNetwork>>,
     pub(super) front_proxy: Option<Arc<FrontProxy>>,
     pub(super) encrypted_store: Arc<EncryptedStore>,
     pub(super) storage: Arc<Storage>,
@@ -148,7 +149,7 @@ impl Parts {
             shutdown,
             security,
             advertise: Arc::new(advertise.into()),
-            service_cidr: config.service_cidr,
+            service_network: config.service_network,
             front_proxy: front_proxy.map(Arc::new),
             encrypted_store,
             storage,

@@ -10,12 +10,11 @@ use super::health::checks::Health;
 use super::parts::Parts;
 use crate::audit;
 use crate::controllers::api_services::ApiServiceController;
-use crate::controllers::bootstrap::BootstrapController;
 use crate::controllers::csr::CsrController;
 use crate::controllers::token_secrets::TokenSecretController;
 use crate::controllers::{
-    ControllerContext, admission_config, bootstrap_tokens, cleanup, crd, flow_control, front_proxy,
-    ip_addresses, policy_status, rbac,
+    ControllerContext, admission_config, bootstrap, bootstrap_tokens, cleanup, crd, flow_control,
+    front_proxy, ip_addresses, policy_status, rbac, service_cidrs,
 };
 use crate::storage::encryption::rotation;
 
@@ -43,13 +42,11 @@ pub(super) fn spawn_all(parts: &Parts) -> Vec<Task> {
         aggregator: parts.aggregator.clone(),
         egress: parts.egress.clone(),
     };
-    let bootstrap = BootstrapController {
-        ctx: ctx(),
-        advertise: parts.advertise.clone(),
-        service_cidr: parts.service_cidr.to_string(),
-        kubernetes_ip: parts.service_cidr.nth(0),
-        dns_ip: parts.service_cidr.nth(9),
-    };
+    let bootstrap = bootstrap::run(
+        ctx(),
+        parts.advertise.clone(),
+        parts.service_network.clone(),
+    );
     let token_secrets = TokenSecretController {
         ctx: ctx(),
         issuer: parts.issuer.clone(),
@@ -101,7 +98,7 @@ pub(super) fn spawn_all(parts: &Parts) -> Vec<Task> {
             "identity",
             front_proxy::run(ctx(), parts.front_proxy.clone()).boxed(),
         ),
-        ("bootstrap", bootstrap.run().boxed()),
+        ("bootstrap", bootstrap.boxed()),
         ("service-addresses", ip_addresses::run(ctx()).boxed()),
         ("token-secrets", token_secrets.run().boxed()),
         (
@@ -109,6 +106,7 @@ pub(super) fn spawn_all(parts: &Parts) -> Vec<Task> {
             cleanup::run(ctx(), parts.authorizer.clone()).boxed(),
         ),
         ("bootstrap-tokens", bootstrap_tokens::run(ctx()).boxed()),
+        ("service-cidrs", service_cidrs::run(ctx()).boxed()),
     ];
     tasks
         .into_iter()

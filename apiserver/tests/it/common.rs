@@ -362,7 +362,7 @@ pub(crate) fn config(pki: &Pki, kv: &LocalKv) -> ApiConfig {
             client_ca_pem: pki.ca_pem().into_bytes(),
         },
         node_client: None,
-        service_cidr: Default::default(),
+        service_network: kontiki_apiserver::ServiceNetwork::default().known(),
         advertise: Vec::new(),
         tokens: vec![
             token(ADMIN_TOKEN, "admin", "system:masters"),

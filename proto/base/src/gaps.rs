@@ -48,14 +48,8 @@ gaps! {
     "resource.k8s.io" "ResourceSlice" ["spec" "devices" "*" "taints" "*" "effect"] "NoExecute" =>
         "a NoExecute device taint prevents new allocations but evicts no pods";
     // Networking
-    "networking.k8s.io" "ServiceCIDR" [] "" => "Services are assigned addresses only from the \
-        first range; additional ServiceCIDRs have no effect";
-    "networking.k8s.io" "IPAddress" [] "" => "an IPAddress object does not reserve its address: a \
-        Service can still be assigned it";
     "" "Service" ["metadata" "annotations" "service.kubernetes.io/topology-*"] "" =>
         "topology annotations have no effect on routing; set spec.trafficDistribution instead";
-    "" "Service" ["spec" "loadBalancerIP"] "" => "spec.loadBalancerIP: the built-in load balancer \
-        ignores this field and uses the addresses of the nodes";
     // Storage
     "storage.k8s.io" "CSIDriver" ["spec" "nodeAllocatableUpdatePeriodSeconds"] "" =>
         "spec.nodeAllocatableUpdatePeriodSeconds: the node agent reads a driver's volume limit \

@@ -12,9 +12,67 @@
 //! # Ok::<(), cidr::CidrError>(())
 //! ```
 
-use std::net::IpAddr;
+use std::fmt;
+use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 
 pub use ipnet::{IpNet, Ipv4Net};
+
+/// An IP version. It displays as its name in the Kubernetes API.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
+pub enum IpFamily {
+    V4,
+    V6,
+}
+
+impl IpFamily {
+    pub const ALL: [Self; 2] = [Self::V4, Self::V6];
+
+    pub const fn of(address: IpAddr) -> Self {
+        if address.is_ipv4() {
+            Self::V4
+        } else {
+            Self::V6
+        }
+    }
+
+    pub fn of_cidr(network: IpNet) -> Self {
+        Self::of(network.addr())
+    }
+
+    /// Parses `IPv4` or `IPv6`.
+    pub fn parse(name: &str) -> Option<Self> {
+        Self::ALL.into_iter().find(|family| family.name() == name)
+    }
+
+    pub const fn name(self) -> &'static str {
+        match self {
+            Self::V4 => "IPv4",
+            Self::V6 => "IPv6",
+        }
+    }
+
+    #[must_use]
+    pub const fn other(self) -> Self {
+        match self {
+            Self::V4 => Self::V6,
+            Self::V6 => Self::V4,
+        }
+    }
+
+    /// Returns the wildcard address: `0.0.0.0` or `::`.
+    pub const fn unspecified(self) -> IpAddr {
+        match self {
+            Self::V4 => IpAddr::V4(Ipv4Addr::UNSPECIFIED),
+            Self::V6 => IpAddr::V6(Ipv6Addr::UNSPECIFIED),
+        }
+    }
+}
+
+impl fmt::Display for IpFamily {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str(self.name())
+    }
+}
 
 /// The reason why a string is not an acceptable CIDR.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
@@ -63,6 +121,37 @@ fn from_parts(address: &str, prefix_len: &str) -> Result<IpNet, CidrError> {
     let address: IpAddr = address.parse().map_err(|_| CidrError::Address)?;
     let prefix_len = prefix_len.parse().map_err(|_| CidrError::PrefixLength)?;
     IpNet::new(address, prefix_len).map_err(|_| CidrError::PrefixLength)
+}
+
+/// Returns an address as a number.
+pub fn to_number(address: IpAddr) -> u128 {
+    match address {
+        IpAddr::V4(address) => address.to_bits().into(),
+        IpAddr::V6(address) => address.to_bits(),
+    }
+}
+
+/// Returns the offset of a network's last address from its first.
+pub fn last_offset(network: IpNet) -> u128 {
+    to_number(network.hostmask())
+}
+
+/// Returns the address at `offset` from the network address, or `None` if that is outside the
+/// network.
+pub fn nth(network: IpNet, offset: u128) -> Option<IpAddr> {
+    if offset > last_offset(network) {
+        return None;
+    }
+    let number = to_number(network.network()) + offset;
+    Some(match network {
+        IpNet::V4(_) => Ipv4Addr::from_bits(u32::try_from(number).ok()?).into(),
+        IpNet::V6(_) => Ipv6Addr::from_bits(number).into(),
+    })
+}
+
+/// Returns whether two networks have an address in common.
+pub fn overlaps(a: IpNet, b: IpNet) -> bool {
+    a.contains(&b) || b.contains(&a)
 }
 
 /// Returns whether `inner` is a subnet of `outer` and smaller than it.
@@ -132,5 +221,14 @@ mod tests {
             let found = strictly_contains(parse(outer).unwrap(), parse(inner).unwrap());
             assert_eq!(found, expected, "{outer} {inner}");
         }
+    }
+
+    #[test]
+    fn nth_stays_inside_the_network() {
+        let nth_of = |network, offset| nth(parse(network).unwrap(), offset).map(|a| a.to_string());
+        assert_eq!(nth_of("10.96.7.0/16", 258).unwrap(), "10.96.1.2");
+        assert_eq!(nth_of("255.255.255.0/24", 255).unwrap(), "255.255.255.255");
+        assert_eq!(nth_of("10.96.0.0/24", 256), None);
+        assert_eq!(nth_of("fd00::/48", 1 << 64).unwrap(), "fd00:0:0:1::");
     }
 }

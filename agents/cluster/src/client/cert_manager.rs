@@ -91,8 +91,8 @@ impl CertManager {
         self.client_for(self.candidate_servers())
     }
 
-    /// Obtains a certificate. Without a token, the key must already be registered with the cluster.
-    pub(crate) async fn enroll(&self, token: Option<&JoinToken>) -> Result<()> {
+    /// Connects to the cluster that the token, or else the saved CA, belongs to.
+    pub(crate) async fn connect(&self, token: Option<&JoinToken>) -> Result<FailoverClient> {
         let saved_pin = self.ca_bundle().and_then(|pem| CaPin::from_pem(&pem)).ok();
         let urls = [self.seed_servers.clone(), self.servers()].concat();
         let pin = token
@@ -115,6 +115,12 @@ impl CertManager {
             }
             described => described?,
         };
+        Ok(client)
+    }
+
+    /// Obtains a certificate. Without a token, the key must already be registered with the cluster.
+    pub(crate) async fn enroll(&self, token: Option<&JoinToken>) -> Result<()> {
+        let mut client = self.connect(token).await?;
         create_private_dir(&self.dir)?;
         self.request_certificate(&mut client, token).await?;
         self.refresh(&mut client).await

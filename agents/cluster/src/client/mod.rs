@@ -6,6 +6,7 @@
 //! - `etcd`: the endpoint and credential flags for a store.
 //! - `members`: the store's membership API.
 //! - `elections`: the election history of the store's members.
+//! - `network`: the cluster's network settings.
 //! - `machines`: the gRPC service `kontiki.machine.v1.Machines`.
 //! - `cert_manager`: certificate renewal and server discovery for nodes and logins.
 
@@ -16,4 +17,5 @@ pub(crate) mod kubeconfig;
 pub mod kubeconfig_edit;
 pub mod machines;
 pub mod members;
+pub mod network;
 pub mod rest;

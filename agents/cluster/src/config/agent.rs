@@ -36,9 +36,10 @@ pub struct AgentArgs {
     #[arg(long, value_name = "ADDR", default_value = "0.0.0.0:10250")]
     pub(crate) listen: SocketAddr,
 
-    /// IP address of this node [default: the local address of the route to the servers]
-    #[arg(long, value_name = "IP")]
-    pub(crate) node_ip: Option<std::net::IpAddr>,
+    /// IP address of this node. For dual stack, one address of each IP family [default: the local
+    /// address of the route to the servers, and another one of the same interface]
+    #[arg(long, value_name = "LIST", value_delimiter = ',')]
+    pub(crate) node_ip: Vec<std::net::IpAddr>,
 
     /// Socket of a CRI v1 container runtime. Without it, `kontiki agent` simulates pods and
     /// `kontiki agent install` looks for a runtime
@@ -54,9 +55,12 @@ pub struct AgentArgs {
     pub(crate) cgroup_driver: Option<CgroupDriver>,
 
     /// IP address of cluster DNS, which is given to pods and which the agent serves on its own
-    /// node. With `none`, pods use the node's name servers
-    #[arg(long, value_name = "IP", default_value = "10.96.0.10")]
-    pub(crate) cluster_dns: ClusterDns,
+    /// node. With `none`, pods use the node's name servers [default: the cluster's]
+    #[arg(long, value_name = "IP")]
+    pub(crate) cluster_dns: Option<ClusterDns>,
+
+    #[command(flatten)]
+    pub(crate) network: super::network::NodeNetworkArgs,
 
     /// Do not serve DNS on the --cluster-dns address. Use this with another DNS server, such as one
     /// that runs in pods behind a Service

@@ -8,6 +8,7 @@
 //! - `agent`: the agent's flags, which include `node_policy`.
 //! - `node_policy`: static pods, reserved resources, eviction and image garbage collection.
 //! - `kubelet`: the agent's other flags that the kubelet also has; part of `node_policy`.
+//! - `network`: the cluster's CIDRs and domain, and a node's pod network and DNS.
 //! - `tls`: the certificate flags that both have.
 //! - `file`: reads and writes `config.yaml`.
 //! - `check`: checks the files that a server's flags name.
@@ -17,6 +18,7 @@ pub mod check;
 pub mod file;
 mod kubelet;
 pub mod machine;
+pub mod network;
 pub mod node_groups;
 pub mod node_policy;
 pub(crate) mod security;

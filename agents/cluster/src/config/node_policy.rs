@@ -145,6 +145,11 @@ fn parse_reserved(text: &str) -> Result<Resources> {
 }
 
 impl NodePolicyArgs {
+    /// Returns whether the node may have static pods.
+    pub(crate) fn has_static_pods(&self, data_dir: &Path) -> bool {
+        self.pod_manifest_path.is_some() || data_dir.join("manifests").exists()
+    }
+
     /// Converts the flags to a policy. Fails if they contradict each other.
     pub(crate) fn into_policy(self, data_dir: &Path) -> Result<NodePolicy> {
         let eviction = EvictionPolicy {

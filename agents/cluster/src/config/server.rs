@@ -6,6 +6,7 @@ use std::path::PathBuf;
 use clap::{Args, ValueEnum};
 
 use super::machine::MachineArgs;
+use super::network::NetworkArgs;
 use super::node_groups::NodeGroupArgs;
 use super::security::SecurityArgs;
 use super::tls::TlsArgs;
@@ -136,6 +137,9 @@ pub struct ServerArgs {
         default_value = "https://kubernetes.default.svc.cluster.local"
     )]
     pub(crate) service_account_issuers: Vec<String>,
+
+    #[command(flatten)]
+    pub(crate) network: NetworkArgs,
 }
 
 impl ServerArgs {

@@ -3,6 +3,9 @@
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr, ToSocketAddrs as _, UdpSocket};
 
 use anyhow::{Context as _, Result, ensure};
+use kontiki_control::proxy::cidr::is_special;
+use kontiki_machinery::cidr::{IpFamily, IpNet};
+use nix::sys::socket::SockaddrStorage;
 use tonic::transport::Uri;
 
 const DEFAULT_API_PORT: u16 = 6443;
@@ -85,47 +88,102 @@ pub fn source_ip_for(destination: SocketAddr) -> Option<IpAddr> {
     Some(socket.local_addr().ok()?.ip())
 }
 
-/// Returns the host's IP addresses with their interface names.
-fn interfaces() -> impl Iterator<Item = (String, IpAddr)> {
+/// Returns the host's IP addresses, each with the name of its interface and its prefix length.
+pub(crate) fn interfaces() -> impl Iterator<Item = (String, IpNet)> {
+    let to_ip = |address: SockaddrStorage| -> Option<IpAddr> {
+        let ipv4 = address.as_sockaddr_in().map(|v4| v4.ip().into());
+        ipv4.or_else(|| Some(address.as_sockaddr_in6()?.ip().into()))
+    };
     nix::ifaddrs::getifaddrs()
         .into_iter()
         .flatten()
-        .filter_map(|interface| {
-            let address = interface.address?;
-            let ip = address
-                .as_sockaddr_in()
-                .map(|v4| v4.ip().into())
-                .or_else(|| address.as_sockaddr_in6().map(|v6| v6.ip().into()))?;
-            Some((interface.interface_name, ip))
+        .filter_map(move |interface| {
+            let network =
+                IpNet::with_netmask(to_ip(interface.address?)?, to_ip(interface.netmask?)?);
+            Some((interface.interface_name, network.ok()?))
         })
 }
 
-pub(crate) fn is_local(ip: IpAddr) -> bool {
-    ip.is_loopback() || interfaces().any(|(_, local_ip)| local_ip == ip)
+/// Returns the addresses at which other machines may reach this one, with their interfaces.
+pub(crate) fn routable_addresses() -> Vec<(String, IpAddr)> {
+    let addresses = interfaces().map(|(name, network)| (name, network.addr()));
+    addresses
+        .filter(|(name, ip)| name != "lo" && !is_special(*ip))
+        .collect()
 }
 
-/// Returns the IPv4 address of the default route's interface, or the host's only address. Used when
-/// no other machine is known.
-pub(crate) fn primary_ip() -> Result<IpAddr> {
-    let addresses: Vec<_> = interfaces()
-        .filter(|(_, ip)| ip.is_ipv4() && !ip.is_loopback())
-        .collect();
-    let routes = std::fs::read_to_string("/proc/net/route").unwrap_or_default();
-    let device = routes
+/// Returns an address of the other IP family on the interface that has `ip`.
+pub(crate) fn sibling_ip(ip: IpAddr) -> Option<IpAddr> {
+    let addresses = routable_addresses();
+    let (device, _) = addresses.iter().find(|(_, own)| *own == ip)?;
+    let siblings = addresses
+        .iter()
+        .filter(|(name, other)| name == device && other.is_ipv4() != ip.is_ipv4());
+    let temporary = temporary_ipv6_addresses();
+    siblings
+        .map(|(_, other)| *other)
+        .find(|other| !temporary.contains(other))
+}
+
+/// Returns the IPv6 addresses that the kernel will soon replace (privacy extensions).
+fn temporary_ipv6_addresses() -> Vec<IpAddr> {
+    const IFA_F_TEMPORARY: u32 = 0x01;
+    // Without this file, the host has no IPv6.
+    let table = std::fs::read_to_string("/proc/thread-self/net/if_inet6").unwrap_or_default();
+    let parse = |line: &str| {
+        let mut columns = line.split_whitespace();
+        let address = Ipv6Addr::from_bits(u128::from_str_radix(columns.next()?, 16).ok()?);
+        let flags = u32::from_str_radix(columns.nth(3)?, 16).ok()?;
+        (flags & IFA_F_TEMPORARY != 0).then_some(address.into())
+    };
+    table.lines().filter_map(parse).collect()
+}
+
+pub(crate) fn is_local(ip: IpAddr) -> bool {
+    ip.is_loopback() || interfaces().any(|(_, local_ip)| local_ip.addr() == ip)
+}
+
+/// Returns the interface of the default route.
+fn default_device(family: IpFamily) -> Option<String> {
+    let (file, device_column) = match family {
+        IpFamily::V4 => ("/proc/thread-self/net/route", 0),
+        IpFamily::V6 => ("/proc/thread-self/net/ipv6_route", 9),
+    };
+    let table = std::fs::read_to_string(file).ok()?;
+    // The second column is the destination in IPv4, and the prefix length in IPv6.
+    let rows = table
         .lines()
-        .filter_map(|line| line.split_once('\t'))
-        .find(|(_, rest)| rest.starts_with("00000000\t"));
+        .map(|line| line.split_whitespace().collect::<Vec<_>>());
+    rows.filter(|columns| matches!(columns.get(1), Some(&("00000000" | "00"))))
+        .filter_map(|columns| Some(columns.get(device_column)?.to_string()))
+        .find(|device| device != "lo")
+}
+
+/// Returns the address of the default route's interface, or the host's only address, in the
+/// preferred IP family if the host has it. Used when no other machine is known.
+pub(crate) fn primary_ip(preferred: IpFamily) -> Result<IpAddr> {
+    let mut addresses = routable_addresses();
+    let temporary = temporary_ipv6_addresses();
+    let has_preferred = addresses
+        .iter()
+        .any(|(_, ip)| IpFamily::of(*ip) == preferred);
+    let family = if has_preferred {
+        preferred
+    } else {
+        preferred.other()
+    };
+    addresses.retain(|(_, ip)| IpFamily::of(*ip) == family && !temporary.contains(ip));
+    let device = default_device(family);
     let found = addresses
         .iter()
-        .find(|(name, _)| addresses.len() == 1 || device.is_some_and(|(device, _)| device == name));
-    let ambiguous = || {
+        .find(|(name, _)| addresses.len() == 1 || device.as_ref() == Some(name));
+    found.map(|(_, ip)| *ip).with_context(|| {
         format!(
             "this machine has no default route and {} addresses: choose one with \
              --advertise-address",
             addresses.len()
         )
-    };
-    found.map(|(_, ip)| *ip).with_context(ambiguous)
+    })
 }
 
 /// Returns the URL at which a process can reach its own listener.

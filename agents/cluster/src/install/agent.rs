@@ -3,31 +3,26 @@
 
 use std::path::Path;
 use std::sync::Arc;
-use std::time::Duration;
 
 use anyhow::{Context as _, Result, bail, ensure};
 use kontiki_base::object::ObjectKey;
 use kontiki_client::Client;
 use kontiki_control::Kind;
+use kontiki_control::cluster_network::{Backend, ClusterNetwork};
 use kontiki_node::runtime::PodRuntime as _;
 use kontiki_node::runtime::cri::CriRuntime;
 use kontiki_proto::env::SystemEnv;
 use serde_json::Value;
 
 use super::args::AgentInstallArgs;
-use super::installer::{Installer, SettingsParser, check_port};
+use super::installer::{Installer, SettingsParser};
+use super::preflight;
+use crate::client::cert_manager::CertManager;
 use crate::config::agent::AgentArgs;
 use crate::config::file::Settings;
+use crate::doctor::machine::Machine;
+use crate::doctor::runtime::{cni_files, describe_runtime, find_runtime};
 use crate::host::address;
-
-/// Well-known CRI sockets, relative to the installation prefix, in the order in which they are
-/// tried.
-const CRI_SOCKETS: [&str; 3] = [
-    "run/containerd/containerd.sock",
-    "run/crio/crio.sock",
-    "run/cri-dockerd.sock",
-];
-const CRI_TIMEOUT: Duration = Duration::from_secs(10);
 
 pub async fn run(
     install: AgentInstallArgs,
@@ -55,23 +50,32 @@ pub async fn run(
             "cannot use --simulate-pods: {} sets cri-socket",
             installer.file.path.display()
         ),
-        Some(socket) => check_runtime(socket).await?,
+        Some(socket) => eprintln!(
+            "using container runtime {}",
+            describe_runtime(socket).await?
+        ),
         None if install.simulate_pods || installer.is_reinstall => {
             eprintln!("pods are simulated: no containers will be started")
         }
-        None => installer.set("cri-socket", find_runtime(&installer).await?),
+        None => {
+            let socket = find_runtime(&installer.prefix).await?;
+            eprintln!(
+                "using container runtime {}",
+                describe_runtime(&socket).await?
+            );
+            installer.set("cri-socket", socket.display().to_string());
+        }
     }
     if let Some(socket) = installer.service_args()?.cri_socket {
         let dir = CriRuntime::new(socket).registry_config_dir().await;
         let dir = dir.context("cannot read the container runtime's configuration")?;
         policy.registries.check_hosts_dir(dir.as_deref())?;
     }
-    if !installer.is_reinstall {
-        check_port("listen", args.listen)?;
-    }
     let cert_manager = crate::agent::cert_manager(&args)?;
     eprintln!("joining {} as {}", args.servers.join(","), args.name);
+    let network = Box::pin(check_host(&mut installer, &cert_manager)).await?;
     cert_manager.enroll(installer.token.as_ref()).await?;
+    crate::client::network::save(&args.data_dir, &network)?;
     installer.save()?;
     let client = Client::new(&cert_manager.api_config()?, Arc::new(SystemEnv::new()))?;
     installer
@@ -109,43 +113,46 @@ fn choose_root_dir(installer: &mut Installer<AgentArgs>) -> Result<()> {
     Ok(())
 }
 
-async fn check_runtime(socket: &Path) -> Result<()> {
-    let no_response = || {
-        format!(
-            "no CRI v1 runtime responds at {}; start the runtime, and for containerd remove \
-             \"cri\" from disabled_plugins",
-            socket.display()
-        )
+/// Checks this machine against the cluster that it joins, and returns the cluster's network.
+async fn check_host(
+    installer: &mut Installer<AgentArgs>,
+    cert_manager: &CertManager,
+) -> Result<ClusterNetwork> {
+    let args = installer.service_args()?;
+    let connected = cert_manager.connect(installer.token.as_ref()).await;
+    let mut client = connected.map_err(preflight::with_advertise_hint)?;
+    let (cluster, network) = preflight::describe_cluster(&mut client).await?;
+    if let Some(ip) = cert_manager.address {
+        crate::agent::network_config(&args, network.clone(), ip)?;
+    }
+    let machine = Machine {
+        network: &network,
+        is_new_cluster: false,
+        cluster: Some(&cluster),
+        ip: cert_manager.address,
+        ports: Vec::from_iter((!installer.is_reinstall).then_some(("listen", args.listen))),
     };
-    let version = tokio::time::timeout(CRI_TIMEOUT, CriRuntime::new(socket).version())
-        .await
-        .with_context(no_response)?
-        .with_context(no_response)?;
-    eprintln!(
-        "using container runtime {} {} at {}",
-        version.runtime_name,
-        version.runtime_version,
-        socket.display()
-    );
-    Ok(())
-}
-
-async fn find_runtime(installer: &Installer<AgentArgs>) -> Result<String> {
-    let mut failures = Vec::new();
-    for socket in CRI_SOCKETS.map(|socket| installer.under_prefix(socket)) {
-        if !Path::new(&socket).exists() {
-            failures.push(format!("{socket} does not exist"));
-        } else if let Err(error) = check_runtime(socket.as_ref()).await {
-            failures.push(format!("{error:#}"));
-        } else {
-            return Ok(socket);
+    let chosen = args.network.pod_network_backend;
+    let backend = chosen.unwrap_or(network.backend);
+    let mut findings = machine.check_common(backend).await;
+    if let Some(socket) = &args.cri_socket {
+        // Without the setting, the agent yields to any CNI file, as existing nodes expect. A new
+        // node uses another plugin only if it is told to.
+        let yields = installer.is_reinstall && chosen.is_none() && backend != Backend::None;
+        findings.extend(
+            machine
+                .check_node(Ok(socket), (!yields).then_some(backend))
+                .await,
+        );
+        let has_foreign_file = cni_files(socket)
+            .await
+            .is_ok_and(|files| files.foreign.is_some());
+        if !installer.is_reinstall && chosen.is_none() && has_foreign_file {
+            installer.set("pod-network-backend", backend.name());
         }
     }
-    bail!(
-        "no container runtime found: install containerd, or specify a runtime with \
-         --cri-socket\n  {}",
-        failures.join("\n  ")
-    )
+    preflight::conclude(installer, &findings)?;
+    Ok(network)
 }
 
 async fn check_node_ready(client: &Client, name: &str) -> Result<()> {

@@ -42,6 +42,10 @@ pub(crate) struct InstallArgs {
     #[arg(long, value_name = "DIR")]
     pub(crate) prefix: Option<PathBuf>,
 
+    /// Checks of `kontiki doctor` whose problems do not stop the installation
+    #[arg(long, value_name = "LIST", value_enum, value_delimiter = ',')]
+    pub(crate) ignore_preflight_errors: Vec<crate::doctor::report::Check>,
+
     /// Maximum time to wait for the service to become ready
     #[arg(long, value_name = "SECONDS", default_value_t = 120)]
     pub(crate) wait: u32,

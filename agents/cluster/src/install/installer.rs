@@ -1,6 +1,5 @@
 //! Steps shared by `kontiki server install` and `kontiki agent install`.
 
-use std::net::{SocketAddr, TcpListener};
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
@@ -192,14 +191,4 @@ impl<A> Installer<A> {
         eprintln!("the {section} is ready");
         Ok(())
     }
-}
-
-/// Fails if the service could not bind `addr`. Call this before registering with the cluster.
-pub(super) fn check_port(flag: &str, addr: SocketAddr) -> Result<()> {
-    TcpListener::bind(addr).map(drop).with_context(|| {
-        format!(
-            "cannot listen on {addr}; stop the process that uses this address, or choose another \
-             --{flag}"
-        )
-    })
 }

@@ -2,16 +2,18 @@
 //! after an interruption.
 //!
 //! - `args`: their flags.
-//! - `installer`: the shared steps, such as merging settings, checking ports and waiting for
-//!   readiness.
+//! - `installer`: the shared steps, such as merging settings and waiting for readiness.
+//! - `preflight`: the checks of the host.
 //! - `systemd`: the systemd unit.
 //! - `recover`: prepares the last surviving server to become a cluster of its own.
-//! - `server`: creates, joins or restores a cluster.
+//! - `server`, `server_host`: creates, joins or restores a cluster.
 //! - `agent`: finds a container runtime and obtains the node's certificate.
 
 pub mod agent;
 pub mod args;
 mod installer;
+mod preflight;
 mod recover;
 pub mod server;
+mod server_host;
 mod systemd;

@@ -5,6 +5,7 @@ use std::path::Path;
 use std::sync::Arc;
 
 use anyhow::{Context as _, Result, ensure};
+use kontiki_control::cluster_network::ClusterNetwork;
 use kontiki_proto::env::SystemEnv;
 use kontiki_proto::etcd::etcdserverpb::StatusRequest;
 use kontiki_proto::etcd::etcdserverpb::maintenance_client::MaintenanceClient;
@@ -12,7 +13,8 @@ use kontiki_proto::machine::{JoinRequest, Machine, Nothing};
 use serde_json::json;
 
 use super::args::ServerInstallArgs;
-use super::installer::{Installer, SettingsParser, check_port};
+use super::installer::{Installer, SettingsParser};
+use super::server_host;
 use crate::backup::restore::RestoreSource;
 use crate::backup::s3::S3Args;
 use crate::client::machines::FailoverClient;
@@ -24,7 +26,7 @@ use crate::host::address::local_url;
 use crate::host::files::{create_private_dir, write_private};
 use crate::host::paths::{PKI_DIR, STARTED_MARKER, STORE_DIR};
 use crate::lifecycle::installed::InstalledServer;
-use crate::lifecycle::records::CAS_KEY;
+use crate::lifecycle::records::{CAS_KEY, NETWORK_KEY};
 use crate::pki::ca::{CaKind, CaSet};
 use crate::pki::ca_pin::CaPin;
 use crate::pki::certificate::{random_bytes, unix_now};
@@ -163,38 +165,22 @@ async fn bootstrap(
 ) -> Result<()> {
     let args = server_args(installer)?;
     address::validate_name(&args.member.name)?;
-    let ip = match (args.machine.advertise_address, &installer.join) {
-        (Some(ip), _) => ip,
-        (None, Some(url)) => address::resolve(url)
-            .and_then(address::source_ip_for)
-            .with_context(|| format!("cannot resolve {url} or find a route to it"))?,
-        (None, None) => address::primary_ip()?,
+    let source = match restore {
+        Some(snapshot) => {
+            create_private_dir(&args.member.data_dir)?;
+            let location = S3Args::default().location(snapshot)?;
+            Some(RestoreSource::fetch(&location, &args.member.data_dir).await?)
+        }
+        None => None,
     };
-    ensure!(
-        !ip.is_unspecified() && !ip.is_multicast(),
-        "other machines cannot reach this one at {ip}: choose another --advertise-address"
-    );
-    // Listen on all addresses, because the host's address may change. A loopback address is kept,
-    // so that several servers can run on one host.
-    let host = if ip.is_loopback() {
-        ip
-    } else {
-        address::unspecified_ip(ip)
-    };
-    let ports = |args: &ServerArgs| {
-        [
-            ("listen-api", args.listen_api),
-            ("listen-client", args.member.listen_client),
-            ("listen-peer", peer_listen_address(&args.member)),
-        ]
-    };
-    for (flag, default_addr) in ports(&args) {
-        installer.set_default(flag, SocketAddr::new(host, default_addr.port()).to_string());
-    }
+    let restored = source
+        .as_ref()
+        .map(network_in_snapshot)
+        .transpose()?
+        .flatten();
+    let ip = server_host::choose_addresses(installer, restored.as_ref())?;
+    let network = Box::pin(server_host::check(installer, ip, restored)).await?;
     let args = server_args(installer)?;
-    ports(&args)
-        .into_iter()
-        .try_for_each(|(flag, addr)| check_port(flag, addr))?;
     let peer = SocketAddr::new(ip, peer_listen_address(&args.member).port());
     let dir = args.member.data_dir.join(PKI_DIR);
     // Sign CSRs with the node CA. The API server trusts those certificates, but they cannot be used
@@ -209,13 +195,14 @@ async fn bootstrap(
     );
     match installer.join.clone() {
         Some(url) => join_cluster(installer, &args, url, peer, replace).await?,
-        None => create_cluster(installer, &args, peer, restore).await?,
+        None => create_cluster(installer, &args, peer, source).await?,
     }
     .write(&dir)?;
     // The keys of an earlier member on this machine may be revoked.
     LeafCert::ALL
         .iter()
         .try_for_each(|leaf| leaf.discard_key(&dir))?;
+    crate::client::network::save(&args.member.data_dir, &network)?;
     installer.file.write("server", &installer.settings)?;
     // Remove the marker last. Until now, it stops a running service from treating the missing store
     // as a new one.
@@ -225,6 +212,14 @@ async fn bootstrap(
             .with_context(|| format!("cannot remove {}", started.display()))?;
     }
     Ok(())
+}
+
+/// Returns the network settings of a snapshot's cluster, if Kontiki wrote the snapshot.
+fn network_in_snapshot(source: &RestoreSource) -> Result<Option<ClusterNetwork>> {
+    let has_services = source
+        .value(str::from_utf8(kontiki_apiserver::SERVICE_ALLOCATION_KEY)?)?
+        .is_some();
+    crate::lifecycle::network::from_stored(source.value(NETWORK_KEY)?.as_deref(), has_services)
 }
 
 async fn join_cluster(
@@ -259,7 +254,7 @@ async fn create_cluster(
     installer: &mut Installer<ServerArgs>,
     args: &ServerArgs,
     peer: SocketAddr,
-    restore: Option<&Path>,
+    source: Option<RestoreSource>,
 ) -> Result<CaSet> {
     ensure!(
         !args.machine.witness,
@@ -274,10 +269,9 @@ async fn create_cluster(
     installer.set("initial-cluster-token", cluster_token.as_str());
     installer.set("initial-cluster-state", "new");
     create_private_dir(data_dir)?;
-    let Some(snapshot) = restore else {
+    let Some(source) = source else {
         return CaSet::generate();
     };
-    let source = RestoreSource::fetch(&S3Args::default().location(snapshot)?, data_dir).await?;
     let cas = if let Some(json) = source.value(CAS_KEY)? {
         // Replace the peer CA, so that members of the old cluster that come back are rejected.
         CaSet::from_json(&json)

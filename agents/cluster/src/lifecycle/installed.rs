@@ -7,10 +7,12 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use anyhow::{Context as _, Result, ensure};
+use kontiki_control::cluster_network::ClusterNetwork;
 use kontiki_proto::revocation::RevokedKeys;
 use kontiki_store::config::{PeerTls, Pem, StoreConfig, TlsOptions};
 use tokio::sync::watch;
 
+use crate::client::network::load_saved;
 use crate::config::machine::MachineArgs;
 use crate::config::server::ServerArgs;
 use crate::host::address;
@@ -19,7 +21,7 @@ use crate::host::paths::{PKI_DIR, STARTED_MARKER, STORE_DIR};
 use crate::pki::ca::CaSet;
 use crate::pki::certificate::{Certificate, format_time, load_or_generate_key, unix_now};
 use crate::pki::leaf::{CertFiles, LeafCert};
-use crate::pki::profile::{MASTERS_GROUP, SERVER_NAMES, Subject};
+use crate::pki::profile::{MASTERS_GROUP, Subject, server_names};
 use crate::pki::rotation_step::RotationStep;
 use crate::store::config::{initial_peer_address, peer_listen_address};
 
@@ -41,13 +43,18 @@ pub(crate) struct InstalledServer {
     pub(crate) api: Option<SocketAddr>,
     pub(crate) peer_url: String,
     client_url: String,
-    sans: Vec<String>,
     /// The IDs of this server's keys.
     pub(super) key_ids: Vec<String>,
     /// The keys that this server's listeners refuse.
     pub(super) revoked_keys: RevokedKeys,
     /// Those of them that nodes must refuse too.
     pub(super) revoked_keys_for_nodes: watch::Sender<Vec<String>>,
+    /// The subject alternative names that are particular to this server.
+    own_names: Vec<String>,
+    /// The cluster's network settings, once the server has read them from the store.
+    pub(crate) network: watch::Sender<Option<ClusterNetwork>>,
+    /// The settings that the certificates are issued for until then.
+    presumed_network: ClusterNetwork,
 }
 
 /// Rejects flags that would have no effect, depending on whether the server is installed.
@@ -94,7 +101,7 @@ pub(crate) fn validate_args(args: &ServerArgs) -> Result<()> {
 
 /// Returns the first available of: `--advertise-address`; the address at installation, if the host
 /// still has it; the local address of the route to an initial member; the host's primary address.
-fn advertise_ip(args: &ServerArgs) -> Result<IpAddr> {
+fn advertise_ip(args: &ServerArgs, family: kontiki_machinery::cidr::IpFamily) -> Result<IpAddr> {
     let original = initial_peer_address(&args.member)
         .map(|peer| peer.ip())
         .filter(|ip| address::is_local(*ip));
@@ -109,7 +116,7 @@ fn advertise_ip(args: &ServerArgs) -> Result<IpAddr> {
         .advertise_address
         .or(original)
         .or_else(route_source)
-        .map_or_else(address::primary_ip, Ok)
+        .map_or_else(|| address::primary_ip(family), Ok)
 }
 
 impl InstalledServer {
@@ -130,20 +137,16 @@ impl InstalledServer {
             args.member.data_dir.join(STORE_DIR).exists() || !dir.join(STARTED_MARKER).exists(),
             "the store's data is missing: {remedy}"
         );
-        let ip = advertise_ip(args)?;
+        let presumed_network = args.network.resolve(load_saved(&args.member.data_dir)?)?;
+        let ip = advertise_ip(args, presumed_network.primary_family())?;
         let listening = [args.listen_api.ip(), args.member.listen_client.ip(), ip]
             .into_iter()
             .filter(|ip| !ip.is_unspecified());
-        let sans = SERVER_NAMES
-            .iter()
-            .map(|name| (*name).to_owned())
-            .chain(listening.map(|ip| ip.to_string()));
-        let mut sans: Vec<String> = sans
+        let own_names = listening
+            .map(|ip| ip.to_string())
             .chain([args.member.name.clone()])
             .chain(args.machine.tls_san.clone())
             .collect();
-        sans.sort();
-        sans.dedup();
         let url = |listen: SocketAddr| format!("https://{}", SocketAddr::new(ip, listen.port()));
         let installed = Self {
             key_ids: LeafCert::ALL
@@ -164,7 +167,9 @@ impl InstalledServer {
             api: (!args.machine.witness).then(|| SocketAddr::new(ip, args.listen_api.port())),
             peer_url: url(peer_listen_address(&args.member)),
             client_url: url(args.member.listen_client),
-            sans,
+            own_names,
+            network: watch::Sender::default(),
+            presumed_network,
         };
         installed.cas().write(&installed.dir)?;
         installed.renew_certificates()?;
@@ -207,13 +212,24 @@ impl InstalledServer {
         config.revoked_keys = self.revoked_keys.clone();
     }
 
+    /// Returns the subject alternative names of this server's certificates, sorted.
+    fn sans(&self) -> Vec<String> {
+        let network = self.network.borrow();
+        let names = server_names(network.as_ref().unwrap_or(&self.presumed_network));
+        let mut sans: Vec<String> = names.chain(self.own_names.clone()).collect();
+        sans.sort();
+        sans.dedup();
+        sans
+    }
+
     fn renew_certificates(&self) -> Result<()> {
         let cas = self.cas();
+        let sans = self.sans();
         for leaf in LeafCert::ALL {
             let (user, sans) = if leaf == LeafCert::ADMIN {
                 ("kontiki-admin", &[][..])
             } else {
-                ("kontiki", &self.sans[..])
+                ("kontiki", &sans[..])
             };
             let files = leaf.files(&self.dir);
             let chain = cas.chain(leaf.issuer());

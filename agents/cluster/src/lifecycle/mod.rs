@@ -7,6 +7,7 @@
 //! - `membership`: adds, promotes, moves and removes Raft members.
 //! - `ca_rotation`: replaces the CAs step by step.
 //! - `data_format`: enables a new data format once every member can read it.
+//! - `network`: stores the cluster's network settings, and serves them to agents.
 //! - `service`: the gRPC service `kontiki.machine.v1.Machines`.
 //! - `diagnosis`: explains why a server cannot serve.
 //! - `tasks`: a server's background tasks and graceful shutdown.
@@ -18,6 +19,7 @@ pub(crate) mod data_format;
 pub(crate) mod diagnosis;
 pub(crate) mod installed;
 mod membership;
+pub(crate) mod network;
 pub(crate) mod records;
 mod revocation;
 mod service;

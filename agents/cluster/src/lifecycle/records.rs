@@ -18,6 +18,8 @@ use crate::pki::rotation_step::RotationStep;
 
 /// Key of the cluster's CAs, including their private keys.
 pub(crate) const CAS_KEY: &str = "/kontiki/authorities";
+/// Key of the cluster's network settings. Clusters that were started with flags have it too.
+pub(crate) const NETWORK_KEY: &str = "/kontiki/network";
 /// Key of the step that the CA rotation should reach.
 pub(super) const ROTATION_GOAL_KEY: &str = "/kontiki/rotation";
 /// Followed by a member ID. Each value is a [`ServerRecord`].

@@ -328,6 +328,12 @@ impl Machines for MachinesService {
             lifetime: self.installed.lifetime,
             authority: ca_bundle,
             revoked_keys: self.installed.revoked_keys_for_nodes.borrow().clone(),
+            network: self
+                .installed
+                .network
+                .borrow()
+                .as_ref()
+                .map(|network| crate::client::network::NetworkRecord::from(network).into()),
         }))
     }
 

@@ -6,6 +6,7 @@
 use std::net::IpAddr;
 
 use anyhow::{Context as _, Result};
+use kontiki_control::cluster_network::ClusterNetwork;
 use rcgen::{
     BasicConstraints, CertificateParams, DnType, ExtendedKeyUsagePurpose, IsCa, KeyUsagePurpose,
     SanType,
@@ -14,18 +15,22 @@ use rcgen::{
 /// The group that bypasses authorization.
 pub const MASTERS_GROUP: &str = "system:masters";
 
-/// The subject alternative names of every API server: loopback, and the names and address of the
-/// `kubernetes` Service.
-pub const SERVER_NAMES: &[&str] = &[
-    "localhost",
-    "127.0.0.1",
-    "::1",
-    "10.96.0.1",
-    "kubernetes",
-    "kubernetes.default",
-    "kubernetes.default.svc",
-    "kubernetes.default.svc.cluster.local",
-];
+/// Returns the subject alternative names of every API server: loopback, and the names and address
+/// of the `kubernetes` Service.
+pub fn server_names(network: &ClusterNetwork) -> impl Iterator<Item = String> + use<> {
+    let fixed = [
+        "localhost",
+        "127.0.0.1",
+        "::1",
+        "kubernetes",
+        "kubernetes.default",
+        "kubernetes.default.svc",
+    ];
+    fixed.map(String::from).into_iter().chain([
+        network.kubernetes_ip().to_string(),
+        format!("kubernetes.default.svc.{}", network.domain),
+    ])
+}
 
 /// The identity in a certificate.
 #[derive(Clone, Debug)]

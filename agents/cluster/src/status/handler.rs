@@ -224,7 +224,12 @@ fn node_status(node: &core::Node) -> Node {
     };
     let is_abnormal = |kind: &str| {
         kind.ends_with("Pressure")
-            || ["NetworkUnavailable", kontiki_node::PACKET_RULES_REFUSED].contains(&kind)
+            || [
+                "NetworkUnavailable",
+                kontiki_node::PACKET_RULES_REFUSED,
+                kontiki_node::POD_NETWORK_PROBLEM,
+            ]
+            .contains(&kind)
     };
     let abnormal = conditions()
         .filter(|condition| condition.status == "True" && is_abnormal(&condition.type_));

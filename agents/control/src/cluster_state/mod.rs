@@ -76,10 +76,7 @@ pub struct Settings {
     pub missing_node_quarantine: Duration,
     /// Terminal pods beyond this number are deleted, oldest first.
     pub terminated_pod_gc_threshold: usize,
-    /// The network of all pod IPs, as address and prefix length.
-    pub cluster_cidr: (std::net::Ipv4Addr, u8),
-    /// Prefix length of each node's pod CIDR.
-    pub node_cidr_mask_size: u8,
+    pub network: crate::cluster_network::ClusterNetwork,
 }
 
 impl Default for Settings {
@@ -90,8 +87,7 @@ impl Default for Settings {
             node_startup_grace_period: Duration::from_secs(20),
             missing_node_quarantine: Duration::from_secs(40),
             terminated_pod_gc_threshold: 12_500,
-            cluster_cidr: (std::net::Ipv4Addr::new(10, 244, 0, 0), 16),
-            node_cidr_mask_size: 24,
+            network: Default::default(),
         }
     }
 }

@@ -2,9 +2,6 @@
 
 use std::net::IpAddr;
 
-/// The cluster domain, which is the suffix of every cluster DNS name.
-pub const CLUSTER_DOMAIN: &str = "cluster.local";
-
 /// The record type that a query requests.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[allow(

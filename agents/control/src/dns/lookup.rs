@@ -3,14 +3,40 @@
 use std::net::IpAddr;
 
 use kontiki_base::object::ObjectKey;
+use kontiki_machinery::cidr::IpNet;
 
-use super::answer::{Answer, CLUSTER_DOMAIN, QueryType, RecordData};
+use super::answer::{Answer, QueryType, RecordData};
 use super::endpoint::{Port, ServiceInfo};
 use super::index::{DnsIndex, ServiceEntry};
-use super::reverse::{self, ReverseCidr};
+use super::reverse;
+use crate::cluster_network::ClusterNetwork;
 
 /// The version of the DNS specification, served as `dns-version.cluster.local`.
 const SCHEMA_VERSION: &str = "1.1.0";
+
+/// The zones for which cluster DNS is authoritative.
+#[derive(Clone, Debug)]
+pub struct Zones {
+    /// The cluster domain.
+    pub domain: String,
+    /// The CIDRs whose reverse lookups are never forwarded.
+    pub cidrs: Vec<IpNet>,
+}
+
+impl From<&ClusterNetwork> for Zones {
+    fn from(network: &ClusterNetwork) -> Self {
+        Self {
+            domain: network.domain.clone(),
+            cidrs: network.all_cidrs().collect(),
+        }
+    }
+}
+
+impl Default for Zones {
+    fn default() -> Self {
+        Self::from(&ClusterNetwork::default())
+    }
+}
 
 /// The records of a name, and the addresses of the hosts that they refer to.
 #[derive(Default)]
@@ -29,26 +55,28 @@ impl From<Vec<RecordData>> for RecordSet {
 }
 
 impl DnsIndex {
-    /// Answers a query. `ranges` are the CIDRs for whose reverse zones the cluster is
-    /// authoritative.
-    pub fn lookup(&self, ranges: &[ReverseCidr], name: &str, query_type: QueryType) -> Answer {
+    /// Answers a query.
+    pub fn lookup(&self, zones: &Zones, name: &str, query_type: QueryType) -> Answer {
+        let domain = zones.domain.as_str();
         let name = name.trim_end_matches('.').to_ascii_lowercase();
         let (zone, found) = if let Some(prefix) = name
-            .strip_suffix(CLUSTER_DOMAIN)
+            .strip_suffix(domain)
             .filter(|prefix| prefix.is_empty() || prefix.ends_with('.'))
         {
             let labels: Vec<&str> = prefix.split_terminator('.').rev().collect();
             (
-                CLUSTER_DOMAIN.to_owned(),
-                self.lookup_in_cluster_zone(&labels),
+                domain.to_owned(),
+                self.lookup_in_cluster_zone(domain, &labels),
             )
         } else if let Some(address) = reverse::parse_reverse_name(&name) {
-            let range = ranges.iter().find(|range| range.contains(address));
-            match (self.ptr_records(address), range) {
+            let range = zones.cidrs.iter().find(|range| range.contains(&address));
+            match (self.ptr_records(domain, address), range) {
                 (pointers, None) if pointers.is_empty() => return Answer::NotAuthoritative,
-                (pointers, Some(range)) if pointers.is_empty() => (range.zone(address), None),
+                (pointers, Some(range)) if pointers.is_empty() => {
+                    (reverse::zone(*range, address), None)
+                }
                 (pointers, range) => (
-                    range.map_or(name, |range| range.zone(address)),
+                    range.map_or(name, |range| reverse::zone(*range, address)),
                     Some(RecordSet::from(pointers)),
                 ),
             }
@@ -82,7 +110,7 @@ impl DnsIndex {
 
     /// Returns the records of a name in the cluster domain, or `None` if the name does not exist.
     /// `labels` are in right-to-left order.
-    fn lookup_in_cluster_zone(&self, labels: &[&str]) -> Option<RecordSet> {
+    fn lookup_in_cluster_zone(&self, domain: &str, labels: &[&str]) -> Option<RecordSet> {
         let records = match labels {
             [] => vec![RecordData::Soa, RecordData::Ns],
             ["dns-version"] => vec![RecordData::Txt(SCHEMA_VERSION)],
@@ -95,7 +123,12 @@ impl DnsIndex {
             ["svc", namespace, service, sub_labels @ ..] => {
                 let key = ObjectKey::new(*namespace, *service);
                 let entry = self.entry(&key)?;
-                return lookup_service(&key, entry, entry.service.as_ref()?, sub_labels);
+                return lookup_service(
+                    &service_fqdn(&key, domain),
+                    entry,
+                    entry.service.as_ref()?,
+                    sub_labels,
+                );
             }
             _ => return None,
         };
@@ -103,7 +136,7 @@ impl DnsIndex {
     }
 
     /// Returns the PTR records of an address.
-    fn ptr_records(&self, address: IpAddr) -> Vec<RecordData> {
+    fn ptr_records(&self, domain: &str, address: IpAddr) -> Vec<RecordData> {
         let mut records = Vec::new();
         for (key, slice) in self.address_owners(address) {
             let Some((entry, service)) = self
@@ -113,7 +146,7 @@ impl DnsIndex {
                 continue;
             };
             if slice.is_empty() {
-                records.push(RecordData::Ptr(service_fqdn(key)));
+                records.push(RecordData::Ptr(service_fqdn(key, domain)));
             } else if service.headless {
                 let endpoints = entry
                     .slices
@@ -123,7 +156,7 @@ impl DnsIndex {
                 let named =
                     endpoints.filter(|endpoint| endpoint.named && endpoint.address == address);
                 records.extend(named.map(|endpoint| {
-                    RecordData::Ptr(format!("{}.{}", endpoint.host, service_fqdn(key)))
+                    RecordData::Ptr(format!("{}.{}", endpoint.host, service_fqdn(key, domain)))
                 }));
             }
         }
@@ -131,16 +164,13 @@ impl DnsIndex {
     }
 }
 
-fn service_fqdn(service: &ObjectKey) -> String {
-    format!(
-        "{}.{}.svc.{CLUSTER_DOMAIN}",
-        service.name, service.namespace
-    )
+fn service_fqdn(service: &ObjectKey, domain: &str) -> String {
+    format!("{}.{}.svc.{domain}", service.name, service.namespace)
 }
 
 /// Returns the records of a Service's name, or of a subdomain of it.
 fn lookup_service(
-    key: &ObjectKey,
+    name: &str,
     entry: &ServiceEntry,
     service: &ServiceInfo,
     sub_labels: &[&str],
@@ -182,7 +212,7 @@ fn lookup_service(
         [protocol, port] => {
             let protocol = protocol.strip_prefix('_')?;
             let port = port.strip_prefix('_')?;
-            let ips = srv_records(key, entry, service, |ips| {
+            let ips = srv_records(name, entry, service, |ips| {
                 ips.protocol == protocol && ips.name == port
             });
             (!ips.records.is_empty()).then_some(ips)
@@ -207,13 +237,12 @@ fn srv_ports<'a>(
 
 /// Returns the SRV records of the matching ports, with the addresses of their targets.
 fn srv_records(
-    key: &ObjectKey,
+    name: &str,
     entry: &ServiceEntry,
     service: &ServiceInfo,
     is_match: impl Fn(&Port) -> bool,
 ) -> RecordSet {
     let mut found = RecordSet::default();
-    let name = service_fqdn(key);
     if !service.headless {
         found.records.extend(
             service
@@ -222,14 +251,14 @@ fn srv_records(
                 .filter(|port| is_match(port))
                 .map(|port| RecordData::Srv {
                     port: port.number,
-                    host: name.clone(),
+                    host: name.to_owned(),
                 }),
         );
         found.additional.extend(
             service
                 .addresses
                 .iter()
-                .map(|address| (name.clone(), *address)),
+                .map(|address| (name.to_owned(), *address)),
         );
         return found;
     }

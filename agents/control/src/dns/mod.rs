@@ -13,6 +13,6 @@ mod reverse;
 #[cfg(test)]
 mod tests;
 
-pub use answer::{Answer, CLUSTER_DOMAIN, QueryType, RecordData};
+pub use answer::{Answer, QueryType, RecordData};
 pub use index::DnsIndex;
-pub use reverse::ReverseCidr;
+pub use lookup::Zones;

@@ -2,37 +2,27 @@
 
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 
-use kontiki_machinery::cidr::{self, Ipv4Net};
+use kontiki_machinery::cidr::IpNet;
 
-/// An IPv4 CIDR for whose reverse lookups only the cluster is authoritative.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct ReverseCidr(Ipv4Net);
-
-impl ReverseCidr {
-    /// Parses a CIDR such as `10.96.0.0/16`. Returns `None` unless it is IPv4 with a prefix length
-    /// of 8 to 32.
-    pub fn parse(text: &str) -> Option<Self> {
-        let network = cidr::parse_v4(text).ok()?;
-        (network.prefix_len() >= 8).then(|| Self(network.trunc()))
-    }
-
-    pub(super) fn contains(self, address: IpAddr) -> bool {
-        matches!(address, IpAddr::V4(ip) if self.0.contains(&ip))
-    }
-
-    /// Returns the reverse zone of an address in the CIDR. Zones end on octet boundaries, even if
-    /// the CIDR's prefix does not.
-    pub(super) fn zone(self, address: IpAddr) -> String {
-        let IpAddr::V4(ip) = address else {
-            return String::new();
-        };
-        let bytes = ip
-            .octets()
-            .into_iter()
-            .take(usize::from(self.0.prefix_len().div_ceil(8)).min(3));
-        bytes.fold("in-addr.arpa".to_owned(), |zone, byte| {
-            format!("{byte}.{zone}")
-        })
+/// Returns the reverse zone of an address in `network`. Zones end on label boundaries, even if the
+/// prefix does not.
+pub(super) fn zone(network: IpNet, address: IpAddr) -> String {
+    let prefix_len = usize::from(network.prefix_len());
+    match address {
+        IpAddr::V4(ip) => {
+            let bytes = ip.octets().into_iter().take(prefix_len.div_ceil(8).min(3));
+            bytes.fold("in-addr.arpa".to_owned(), |zone, byte| {
+                format!("{byte}.{zone}")
+            })
+        }
+        IpAddr::V6(ip) => {
+            let nibbles = ip.octets().into_iter().flat_map(|b| [b >> 4, b & 0xf]);
+            nibbles
+                .take(prefix_len.div_ceil(4).min(31))
+                .fold("ip6.arpa".to_owned(), |zone, nibble| {
+                    format!("{nibble:x}.{zone}")
+                })
+        }
     }
 }
 

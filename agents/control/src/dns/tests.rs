@@ -6,7 +6,7 @@ use std::net::IpAddr;
 use kontiki_base::object::ObjectKey;
 use serde_json::{Value, json};
 
-use super::{Answer, DnsIndex, QueryType, RecordData, ReverseCidr};
+use super::{Answer, DnsIndex, QueryType, RecordData, Zones};
 
 fn upsert_service(index: &mut DnsIndex, key: &str, spec: Value) {
     let (namespace, name) = key.split_once('/').unwrap();
@@ -161,10 +161,11 @@ fn format_answer(answer: Answer) -> String {
 }
 
 fn lookup(index: &DnsIndex, query: &str) -> String {
-    let ranges = [
-        ReverseCidr::parse("10.3.0.0/16").unwrap(),
-        ReverseCidr::parse("10.96.0.0/12").unwrap(),
-    ];
+    let cidrs = ["10.3.0.0/16", "10.96.0.0/12", "fd00:43::/112"].map(|c| c.parse().unwrap());
+    let zones = Zones {
+        cidrs: cidrs.into(),
+        ..Zones::default()
+    };
     let (name, query_type) = query.split_once(' ').unwrap();
     let query_type = match query_type {
         "A" => QueryType::A,
@@ -178,7 +179,7 @@ fn lookup(index: &DnsIndex, query: &str) -> String {
         "ANY" => QueryType::Any,
         _ => QueryType::Other,
     };
-    format_answer(index.lookup(&ranges, name, query_type))
+    format_answer(index.lookup(&zones, name, query_type))
 }
 
 /// Runs each query and compares the result with the expected answer.
@@ -333,14 +334,22 @@ fn lookup_is_not_authoritative_outside_cluster_zones() {
             ),
         ],
     );
+    let zone = format!("{}3.4.0.0.0.0.d.f.ip6.arpa", "0.".repeat(20));
     assert_eq!(
-        [
-            ReverseCidr::parse("10.0.0.0"),
-            ReverseCidr::parse("10.0.0.0/33"),
-            ReverseCidr::parse("fd00::/64")
-        ],
-        [None; 3]
+        lookup(&sample_index(), &format!("7.0.0.0.{zone}. PTR")),
+        format!("NXDOMAIN from {zone}")
     );
+}
+
+#[test]
+fn only_the_configured_domain_is_answered() {
+    let zones = Zones {
+        domain: "k8s.example".into(),
+        ..Zones::default()
+    };
+    let ask = |name| format_answer(DnsIndex::default().lookup(&zones, name, QueryType::A));
+    assert_eq!(ask("a.b.svc.k8s.example."), "NXDOMAIN from k8s.example");
+    assert_eq!(ask("a.b.svc.cluster.local."), ask("example.com."));
 }
 
 #[test]

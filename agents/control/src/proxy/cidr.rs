@@ -1,25 +1,25 @@
-//! IPv4 CIDR ranges.
+//! CIDR ranges, and the addresses that must never be the target of a Service.
 
 use std::fmt;
-use std::net::Ipv4Addr;
+use std::net::IpAddr;
 use std::str::FromStr;
 
-use kontiki_machinery::cidr::{self, Ipv4Net};
+use kontiki_machinery::cidr::{self, IpFamily, IpNet};
 
-/// An IPv4 network such as `10.244.1.0/24`.
+/// A network such as `10.244.1.0/24`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
-pub struct Cidr(Ipv4Net);
+pub struct Cidr(IpNet);
 
-/// The error for a string that is not an IPv4 CIDR.
+/// The error for a string that is not a CIDR.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
-#[error("invalid range {0:?}: expected an IPv4 CIDR such as 10.244.0.0/16")]
+#[error("invalid range {0:?}: expected a CIDR such as 10.244.0.0/16")]
 pub struct InvalidCidr(pub String);
 
 impl FromStr for Cidr {
     type Err = InvalidCidr;
 
     fn from_str(text: &str) -> Result<Self, InvalidCidr> {
-        let network = cidr::parse_v4(text.trim()).map_err(|_| InvalidCidr(text.to_owned()))?;
+        let network = cidr::parse(text.trim()).map_err(|_| InvalidCidr(text.to_owned()))?;
         Ok(Self(network.trunc()))
     }
 }
@@ -30,8 +30,18 @@ impl fmt::Display for Cidr {
     }
 }
 
+impl From<IpNet> for Cidr {
+    fn from(network: IpNet) -> Self {
+        Self(network.trunc())
+    }
+}
+
 impl Cidr {
-    pub fn contains(self, address: Ipv4Addr) -> bool {
+    pub fn family(self) -> IpFamily {
+        IpFamily::of_cidr(self.0)
+    }
+
+    pub fn contains(self, address: IpAddr) -> bool {
         self.0.contains(&address)
     }
 
@@ -44,12 +54,16 @@ impl Cidr {
 /// Returns whether an address is loopback, unspecified, multicast, link-local or broadcast. Such an
 /// address does not identify one host across the network, so traffic must never be redirected to
 /// it.
-pub fn is_special(address: Ipv4Addr) -> bool {
+pub fn is_special(address: IpAddr) -> bool {
     address.is_loopback()
         || address.is_unspecified()
         || address.is_multicast()
-        || address.is_link_local()
-        || address.is_broadcast()
+        || match address {
+            IpAddr::V4(address) => address.is_link_local() || address.is_broadcast(),
+            IpAddr::V6(address) => {
+                address.is_unicast_link_local() || address.to_ipv4_mapped().is_some()
+            }
+        }
 }
 
 /// Removes every CIDR that is covered by another one, and sorts the rest.
@@ -72,8 +86,8 @@ mod tests {
     fn cidrs_are_parsed_and_compared() {
         let range = |text: &str| text.parse::<Cidr>().unwrap();
         assert_eq!(range("10.244.1.7/24").to_string(), "10.244.1.0/24");
-        assert!(range("0.0.0.0/0").contains(Ipv4Addr::new(255, 0, 0, 1)));
-        assert!(!range("10.0.0.1/32").contains(Ipv4Addr::new(10, 0, 0, 2)));
+        assert!(range("0.0.0.0/0").contains(IpAddr::from([255, 0, 0, 1])));
+        assert!(!range("10.0.0.1/32").contains(IpAddr::from([10, 0, 0, 2])));
         for invalid in [
             "",
             "10.0.0.0",

@@ -38,7 +38,7 @@ impl<M: Ord + Display> Diff<M> {
         }
     }
 
-    /// Returns the `nft` commands that apply the changes to `table`.
+    /// Returns the `nft` commands that apply the changes to `table`, which is a family and a name.
     pub fn to_commands(&self, table: &str) -> String {
         let mut text = String::new();
         let changed = || self.changes.iter().filter(|(_, (old, new))| old != new);
@@ -70,7 +70,7 @@ fn write_commands<'a, M: PartialEq + Display + 'a>(
             text.push_str(",\n  ");
         } else {
             text.push_str(if open_map.is_some() { " }\n" } else { "" });
-            let _ = write!(text, "{verb} element ip {table} {map} {{ ");
+            let _ = write!(text, "{verb} element {table} {map} {{ ");
             open_map = Some(map);
         }
         text.push_str(key);

@@ -13,7 +13,9 @@
 //! - [`policies`]: tracks NetworkPolicies and pods, and computes incremental updates.
 //! - `policy`: translates one NetworkPolicy into rules.
 //! - [`elements`]: incremental changes to nftables maps and sets.
-//! - [`service_addr`], [`cidr`]: shared types.
+//! - [`service_addr`], [`cidr`], [`syntax`]: shared types.
+//!
+//! A dual-stack node has separate state and separate tables for each IP family.
 
 pub mod cidr;
 pub mod elements;
@@ -25,6 +27,7 @@ pub mod rules;
 pub mod service_addr;
 mod service_info;
 pub mod state;
+pub mod syntax;
 
 pub use cidr::Cidr;
 pub use policies::Policies;

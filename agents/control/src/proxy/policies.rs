@@ -14,10 +14,12 @@ use std::fmt::{self, Write as _};
 use k8s_openapi::api::core::v1::{Namespace, Pod as WirePod};
 use k8s_openapi::api::networking::v1::NetworkPolicy;
 use kontiki_base::object::ObjectKey;
+use kontiki_machinery::cidr::IpFamily;
 
 use super::elements::{Diff, Elements};
 use super::policy::{self, Direction, Pod, Policy};
 use super::service_addr::Protocol;
+use super::syntax::{self, Syntax};
 use crate::meta::Labels;
 use crate::selector;
 
@@ -93,10 +95,11 @@ impl TableState {
     }
 }
 
-/// The NetworkPolicy state of one node.
+/// The NetworkPolicy state of one node, for one IP family.
 #[derive(Debug)]
 pub struct Policies {
     node: String,
+    family: IpFamily,
     policies: BTreeMap<ObjectKey, Policy>,
     namespaces: BTreeMap<String, Labels>,
     pods: BTreeMap<ObjectKey, Pod>,
@@ -109,9 +112,10 @@ pub struct Policies {
 
 impl Policies {
     /// Creates an empty state for a node.
-    pub fn new(node: &str) -> Self {
+    pub fn new(node: &str, family: IpFamily) -> Self {
         Self {
             node: node.to_owned(),
+            family,
             policies: BTreeMap::new(),
             namespaces: BTreeMap::new(),
             pods: BTreeMap::new(),
@@ -172,7 +176,7 @@ impl Policies {
 
     /// Adds or updates a pod, or removes it if `pod` is `None`.
     pub fn update_pod(&mut self, key: &ObjectKey, pod: Option<&WirePod>) {
-        let info = pod.and_then(|pod| Pod::from_pod(pod, &self.node));
+        let info = pod.and_then(|pod| Pod::from_pod(pod, &self.node, self.family));
         if self.pods.get(key) != info.as_ref() {
             match info {
                 Some(info) => drop(self.pods.insert(key.clone(), info)),
@@ -212,14 +216,14 @@ impl Policies {
             table.set_pod_elements(key, elements, &mut diff);
         }
         self.table = Some(table);
-        text + &diff.to_commands(TABLE)
+        text + &diff.to_commands(&syntax::table(self.family, TABLE))
     }
 
     /// Returns the `nft` commands that replace the whole table.
     fn sync_full(&mut self) -> String {
         self.changed.clear();
         let mut table = TableState::default();
-        let mut text = format!("table ip {TABLE}\ndelete table ip {TABLE}\n");
+        let mut text = syntax::delete_table(self.family, TABLE);
         if !self.policies.is_empty() {
             text.push_str(&self.render_base_table(&mut table));
             let mut diff = Diff::default();
@@ -230,7 +234,7 @@ impl Policies {
                     .unwrap_or_default();
                 table.set_pod_elements(key.clone(), elements, &mut diff);
             }
-            text.push_str(&diff.to_commands(TABLE));
+            text.push_str(&diff.to_commands(&syntax::table(self.family, TABLE)));
         }
         self.max_chains = 2 * table.dispatch_chains.len() + MAX_UNUSED_CHAINS;
         self.table = Some(table);
@@ -248,6 +252,12 @@ impl Policies {
                 pod.is_local && selector::matches(&policy.pod_selector, Some(&pod.labels))
             })
         };
+        let Syntax {
+            ip,
+            addr_type,
+            icmp,
+            ..
+        } = Syntax::of(self.family);
         let mut sets = String::new();
         let mut chains = String::new();
         for (n, (key, policy)) in self
@@ -264,7 +274,7 @@ impl Policies {
                 for rule in 0..rules.len() {
                     let _ = writeln!(
                         sets,
-                        "  set {} {{ type ipv4_addr; }}",
+                        "  set {} {{ type {addr_type}; }}",
                         Set::Peers(direction, n, rule)
                     );
                 }
@@ -280,6 +290,7 @@ impl Policies {
                 };
                 let peer_set = |rule| Set::Peers(direction, n, rule).to_string();
                 chains.push_str(&policy::render_chain(
+                    self.family,
                     &format!("{direction}-{n}"),
                     (direction, rules),
                     peer_set,
@@ -290,7 +301,7 @@ impl Policies {
         for n in table.named_ports.values() {
             let _ = writeln!(
                 sets,
-                "  set {} {{ type ipv4_addr . inet_proto . inet_service; }}",
+                "  set {} {{ type {addr_type} . inet_proto . inet_service; }}",
                 Set::NamedPort(*n)
             );
         }
@@ -302,24 +313,24 @@ impl Policies {
                 "  chain {name} {{
     type filter hook forward priority filter + {priority}; policy accept;
     ct state established,related accept
-    ip saddr . ip daddr @{hairpin} accept
+    {ip} saddr . {ip} daddr @{hairpin} accept
     {rule}
   }}
 "
             )
         };
         format!(
-            "table ip {TABLE} {{
-  map {isolated_in} {{ type ipv4_addr : verdict; }}
-  map {isolated_out} {{ type ipv4_addr : verdict; }}
-  set {hairpin} {{ type ipv4_addr . ipv4_addr; }}
+            "table {ip} {TABLE} {{
+  map {isolated_in} {{ type {addr_type} : verdict; }}
+  map {isolated_out} {{ type {addr_type} : verdict; }}
+  set {hairpin} {{ type {addr_type} . {addr_type}; }}
 {sets}  chain refuse {{
-    reject with icmp type admin-prohibited
+    reject with {icmp} type admin-prohibited
   }}
 {chains}{}{}}}
 ",
-            hook("leaving", 10, format!("ip saddr vmap @{isolated_out}")),
-            hook("coming", 20, format!("ip daddr vmap @{isolated_in}")),
+            hook("leaving", 10, format!("{ip} saddr vmap @{isolated_out}")),
+            hook("coming", 20, format!("{ip} daddr vmap @{isolated_in}")),
         )
     }
 
@@ -333,6 +344,7 @@ impl Policies {
         text: &mut String,
     ) -> Option<Elements<Set>> {
         let mut result = Elements::new();
+        let ip = Syntax::of(self.family).ip;
         let address = pod.address.to_string();
         let namespace_labels = self.namespaces.get(&key.namespace);
         let mut applied_policies: BTreeMap<Direction, Vec<usize>> = BTreeMap::new();
@@ -400,7 +412,7 @@ impl Policies {
                         .collect();
                     let _ = write!(
                         text,
-                        "table ip {TABLE} {{\n  chain ask-{next} {{\n{jumps}    goto \
+                        "table {ip} {TABLE} {{\n  chain ask-{next} {{\n{jumps}    goto \
                     refuse\n  }}\n}}\n"
                     );
                     next

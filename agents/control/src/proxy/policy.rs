@@ -1,15 +1,17 @@
 //! Translates a NetworkPolicy into nftables rules.
 
 use std::fmt::{self, Write as _};
-use std::net::Ipv4Addr;
+use std::net::IpAddr;
 
 use k8s_openapi::api::core::v1::Pod as WirePod;
 use k8s_openapi::api::networking::v1::{NetworkPolicy, NetworkPolicyPeer, NetworkPolicyPort};
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::LabelSelector;
 use k8s_openapi::apimachinery::pkg::util::intstr::IntOrString;
+use kontiki_machinery::cidr::IpFamily;
 
 use super::cidr::Cidr;
 use super::service_addr::Protocol;
+use super::syntax::Syntax;
 use crate::meta::{self, Labels};
 use crate::selector;
 
@@ -153,7 +155,7 @@ fn parse_port(api_port: NetworkPolicyPort) -> Option<Ports> {
 /// The fields of a pod that NetworkPolicies depend on.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) struct Pod {
-    pub(super) address: Ipv4Addr,
+    pub(super) address: IpAddr,
     pub(super) labels: Labels,
     /// Whether the pod runs on this node.
     pub(super) is_local: bool,
@@ -161,8 +163,8 @@ pub(super) struct Pod {
 }
 
 impl Pod {
-    /// Returns `None` if the pod has no IPv4 address of its own or has terminated.
-    pub(super) fn from_pod(pod: &WirePod, node: &str) -> Option<Self> {
+    /// Returns `None` if the pod has no address of its own in `family`, or has terminated.
+    pub(super) fn from_pod(pod: &WirePod, node: &str, family: IpFamily) -> Option<Self> {
         let spec = pod.spec.as_ref()?;
         let status = pod.status.as_ref()?;
         if spec.host_network == Some(true) || meta::is_terminal(pod) {
@@ -171,7 +173,8 @@ impl Pod {
         let listed = status.pod_ips.iter().flatten().map(|ip| ip.ip.as_str());
         let address = listed
             .chain(status.pod_ip.as_deref())
-            .find_map(|ip| ip.parse().ok())?;
+            .filter_map(|ip| ip.parse().ok())
+            .find(|ip| IpFamily::of(*ip) == family)?;
         // Sidecars, which are init containers, can have ports too.
         let containers = spec
             .containers
@@ -216,15 +219,16 @@ impl Peer {
 /// Renders a policy's chain, which accepts allowed traffic and returns for the rest. `peer_set` and
 /// `named_port_set` return the names of the sets of peer pods and of named ports.
 pub(super) fn render_chain(
+    family: IpFamily,
     name: &str,
     (direction, rules): (Direction, &[Rule]),
     peer_set: impl Fn(usize) -> String,
     mut named_port_set: impl FnMut(&Protocol, &str) -> String,
 ) -> String {
-    let peer_address = if direction == Direction::Ingress {
-        "ip saddr"
-    } else {
-        "ip daddr"
+    let ip = Syntax::of(family).ip;
+    let peer_address = match direction {
+        Direction::Ingress => format!("{ip} saddr"),
+        Direction::Egress => format!("{ip} daddr"),
     };
     let mut text = format!("  chain {name} {{\n");
     for (n, rule) in rules.iter().enumerate() {
@@ -236,7 +240,9 @@ pub(super) fn render_chain(
                     peer_matches.push(format!("{peer_address} @{} ", peer_set(n)));
                 }
                 for peer in list {
-                    if let Peer::IpBlock(range, except) = peer {
+                    if let Peer::IpBlock(range, except) = peer
+                        && range.family() == family
+                    {
                         let except = except
                             .iter()
                             .map(|range| format!("{peer_address} != {range} "));
@@ -258,7 +264,7 @@ pub(super) fn render_chain(
                         format!("{} dport {first}-{last} ", protocol.nft_name())
                     }
                     Ports::Named(protocol, name) => format!(
-                        "ip daddr . meta l4proto . th dport @{} ",
+                        "{ip} daddr . meta l4proto . th dport @{} ",
                         named_port_set(protocol, name)
                     ),
                 })

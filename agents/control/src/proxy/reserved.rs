@@ -3,7 +3,9 @@
 //! A Service or `hostPort` that took one would cut servers and agents off from each other, and
 //! without a quorum the object could not be deleted again.
 
-use std::net::{Ipv4Addr, SocketAddrV4};
+use std::net::SocketAddr;
+
+use kontiki_machinery::cidr::IpFamily;
 
 use super::service_addr::{NodeNetwork, Protocol, ServiceAddr};
 
@@ -73,11 +75,13 @@ pub fn cluster_port(protocol: Protocol, port: u16) -> Option<ClusterPort> {
 
 /// The component that needs this address and port, or `None` if a Service may use it.
 pub fn needed_by(addr: &ServiceAddr, node_network: &NodeNetwork) -> Option<&'static str> {
-    let is_listed = [addr.address, Ipv4Addr::UNSPECIFIED].iter().any(|ip| {
-        node_network
-            .reserved
-            .contains(&SocketAddrV4::new(*ip, addr.port))
-    });
+    let is_listed = [addr.address, IpFamily::of(addr.address).unspecified()]
+        .iter()
+        .any(|ip| {
+            node_network
+                .reserved
+                .contains(&SocketAddr::new(*ip, addr.port))
+        });
     match cluster_port(addr.protocol, addr.port) {
         Some(known) => {
             (is_listed || known.every_address || node_network.addresses.contains(&addr.address))

@@ -2,7 +2,7 @@
 //! readiness and topology hints.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::net::{Ipv4Addr, SocketAddrV4};
+use std::net::{IpAddr, SocketAddr};
 
 use super::cidr::is_special;
 use super::service_addr::{Backends, NodeNetwork, ServiceAddr};
@@ -35,7 +35,7 @@ pub(super) fn backends_by_addr<'a>(
             affinity_seconds: service.affinity_seconds,
             source_ranges: None,
         };
-        let mut insert = |address: Ipv4Addr, number: u16, backends: &Backends| {
+        let mut insert = |address: IpAddr, number: u16, backends: &Backends| {
             let addr = ServiceAddr {
                 address,
                 protocol: port.protocol,
@@ -47,7 +47,7 @@ pub(super) fn backends_by_addr<'a>(
             .cluster_ips
             .iter()
             .for_each(|address| insert(*address, port.port, &internal));
-        let mut insert = |address: Ipv4Addr, number: u16, backends: &Backends| {
+        let mut insert = |address: IpAddr, number: u16, backends: &Backends| {
             if is_allowed_external_ip(address, node_network) {
                 insert(address, number, backends);
             }
@@ -78,11 +78,11 @@ pub(super) fn backends_by_addr<'a>(
 
 /// Returns whether a Service may use an address that its owner chose. It must not take over special
 /// addresses or cluster IPs.
-fn is_allowed_external_ip(address: Ipv4Addr, node_network: &NodeNetwork) -> bool {
+fn is_allowed_external_ip(address: IpAddr, node_network: &NodeNetwork) -> bool {
     !is_special(address) && !node_network.service_cidr.contains(address)
 }
 
-type EndpointsByAddr<'a> = BTreeMap<SocketAddrV4, &'a Endpoint>;
+type EndpointsByAddr<'a> = BTreeMap<SocketAddr, &'a Endpoint>;
 
 /// Returns the endpoints of a port without duplicates. While slices are being rewritten, an
 /// endpoint can be in two of them. The ready copy wins, then the serving one.
@@ -99,7 +99,7 @@ fn port_endpoints<'a>(
         for (_, _, number) in numbers {
             for endpoint in &slice.endpoints {
                 let best = by_addr
-                    .entry(SocketAddrV4::new(endpoint.address, *number))
+                    .entry(SocketAddr::new(endpoint.address, *number))
                     .or_insert(endpoint);
                 if (endpoint.ready, endpoint.serving_terminating)
                     > (best.ready, best.serving_terminating)
@@ -115,8 +115,8 @@ fn port_endpoints<'a>(
 /// Returns the ready endpoints or, if there are none, the terminating endpoints that are still
 /// serving.
 fn usable_endpoints<'a>(
-    endpoints: impl Iterator<Item = (&'a SocketAddrV4, &'a &'a Endpoint)> + Clone,
-) -> Vec<SocketAddrV4> {
+    endpoints: impl Iterator<Item = (&'a SocketAddr, &'a &'a Endpoint)> + Clone,
+) -> Vec<SocketAddr> {
     let pick = |predicate: fn(&Endpoint) -> bool| {
         endpoints
             .clone()
@@ -134,7 +134,7 @@ fn usable_endpoints<'a>(
 
 /// Returns the endpoints hinted for this node, else those hinted for its zone, else all usable
 /// ones. Hints apply only if every ready endpoint has one.
-fn topology_endpoints(endpoints: &EndpointsByAddr<'_>) -> Vec<SocketAddrV4> {
+fn topology_endpoints(endpoints: &EndpointsByAddr<'_>) -> Vec<SocketAddr> {
     let by_hint = |hint: fn(&Endpoint) -> Option<bool>| {
         let ready = endpoints.iter().filter(|(_, e)| e.ready);
         let hints: Option<BTreeMap<_, _>> = ready

@@ -10,11 +10,16 @@
 //! and not by slot. If that address is no longer an endpoint of the Service address, a new one is
 //! picked.
 
+use std::collections::BTreeSet;
 use std::fmt::{self, Write as _};
-use std::net::Ipv4Addr;
+use std::net::{IpAddr, SocketAddr};
+
+use kontiki_machinery::cidr::IpFamily;
+use kontiki_machinery::hash::fnv32;
 
 use super::elements::Elements;
 use super::service_addr::{Backends, NodeNetwork, ServiceAddr};
+use super::syntax::{self, Syntax};
 
 /// The name of the nftables table for Services.
 pub const TABLE: &str = "kontiki-services";
@@ -27,13 +32,45 @@ pub const AFFINITY_MAP: &str = "remembered";
 const FIRST_SLOT: u32 = 0x4b54_0000;
 /// The conntrack mark of connections that must be masqueraded.
 const MASQUERADE_MARK: &str = "0x4000";
-/// The expression that extracts a packet's destination Service address.
-const SERVICE_KEY: &str = "ip daddr . meta l4proto . th dport";
-/// The same expression for interval sets. In those, nft 1.0.6 byte-swaps the one-byte
-/// `meta l4proto`, which newer kernels reject.
-const SERVICE_INTERVAL_KEY: &str = "ip daddr . ip protocol . th dport";
 /// Matches the protocols that have ports. `nft` rejects a port translation without this match.
 const HAS_PORTS: &str = "meta l4proto { tcp, udp, sctp }";
+
+/// Returns the expression that extracts a packet's destination Service address.
+fn service_key(family: IpFamily) -> String {
+    format!("{} daddr . meta l4proto . th dport", Syntax::of(family).ip)
+}
+
+/// How the affinity map identifies a client of a Service address.
+struct AffinityKey {
+    key_type: &'static str,
+    /// The expression that yields the key.
+    client: &'static str,
+    /// The statements that make the expression valid, and that undo this.
+    load: &'static str,
+    clear: &'static str,
+}
+
+impl AffinityKey {
+    const fn of(family: IpFamily) -> Self {
+        match family {
+            IpFamily::V4 => Self {
+                key_type: "ipv4_addr . ipv4_addr . inet_proto . inet_service",
+                client: "ip saddr . ip daddr . meta l4proto . th dport",
+                load: "",
+                clear: "",
+            },
+            // nft 1.0.6 cannot update a map whose key has more than 16 bytes. The key is therefore
+            // a hash, which is kept in the priority of the connection's first packet.
+            IpFamily::V6 => Self {
+                key_type: "classid",
+                client: "meta priority",
+                load: "meta priority set jhash ip6 saddr . ip6 daddr . meta l4proto . th dport \
+                    mod 4294967295 seed 0x1 ",
+                clear: "meta priority set none ",
+            },
+        }
+    }
+}
 
 /// A map or a set whose elements come from Services.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
@@ -75,26 +112,34 @@ impl Map {
         Map::Hairpin,
     ];
 
-    /// Returns the map's name and its type declaration in `nft` syntax.
-    const fn name_and_type(self) -> (&'static str, &'static str) {
-        const VERDICTS: &str = "type ipv4_addr . inet_proto . inet_service : verdict";
-        const ENDPOINTS: &str =
-            "type ipv4_addr . inet_proto . inet_service . mark : ipv4_addr . inet_service";
-        const SLOTS: &str = "type ipv4_addr . inet_proto . inet_service . mark : mark";
+    const fn name(self) -> &'static str {
         match self {
-            Map::Services => ("services", VERDICTS),
-            Map::InternalClients => ("inside", VERDICTS),
-            Map::AllowedClients => ("behind", VERDICTS),
-            Map::NoEndpoints => ("refused", VERDICTS),
-            Map::SourceRanges => (
-                "sources",
-                "type ipv4_addr . inet_proto . inet_service . ipv4_addr; flags interval",
-            ),
-            Map::Endpoints => ("endpoints", ENDPOINTS),
-            Map::LocalEndpoints => ("near-endpoints", ENDPOINTS),
-            Map::Slots => ("slots", SLOTS),
-            Map::LocalSlots => ("near-slots", SLOTS),
-            Map::Hairpin => ("loops", "type ipv4_addr . ipv4_addr"),
+            Map::Services => "services",
+            Map::InternalClients => "inside",
+            Map::AllowedClients => "behind",
+            Map::NoEndpoints => "refused",
+            Map::SourceRanges => "sources",
+            Map::Endpoints => "endpoints",
+            Map::LocalEndpoints => "near-endpoints",
+            Map::Slots => "slots",
+            Map::LocalSlots => "near-slots",
+            Map::Hairpin => "loops",
+        }
+    }
+
+    /// Returns the map's type declaration in `nft` syntax. `addr` is the type of an address.
+    fn declaration(self, addr: &str) -> String {
+        let service = format!("type {addr} . inet_proto . inet_service");
+        match self {
+            Map::Services | Map::InternalClients | Map::AllowedClients | Map::NoEndpoints => {
+                format!("{service} : verdict")
+            }
+            Map::SourceRanges => format!("{service} . {addr}; flags interval"),
+            Map::Endpoints | Map::LocalEndpoints => {
+                format!("{service} . mark : {addr} . inet_service")
+            }
+            Map::Slots | Map::LocalSlots => format!("{service} . mark : mark"),
+            Map::Hairpin => format!("type {addr} . {addr}"),
         }
     }
 
@@ -105,7 +150,7 @@ impl Map {
 
 impl fmt::Display for Map {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str(self.name_and_type().0)
+        f.write_str(self.name())
     }
 }
 
@@ -193,10 +238,11 @@ pub fn service_elements(addr: &ServiceAddr, backends: &Backends) -> Elements<Map
         (backends.cluster.as_slice(), Map::Endpoints, Map::Slots),
         (local, Map::LocalEndpoints, Map::LocalSlots),
     ] {
+        let mut affinity_ids = BTreeSet::new();
         for (slot, endpoint) in (FIRST_SLOT..).zip(list) {
             let target = format!("{} . {}", endpoint.ip(), endpoint.port());
             if backends.affinity_seconds.is_some() {
-                let address = u32::from(*endpoint.ip());
+                let address = affinity_id(*endpoint, &mut affinity_ids);
                 put(
                     slots,
                     format!("{addr} . {slot:#010x}"),
@@ -211,8 +257,21 @@ pub fn service_elements(addr: &ServiceAddr, backends: &Backends) -> Elements<Map
     result
 }
 
+/// Returns the number by which the affinity map refers to an endpoint. It must fit into a packet
+/// mark, so it is the address in IPv4, and in IPv6 a hash that is neither zero nor `taken`.
+fn affinity_id(endpoint: SocketAddr, taken: &mut BTreeSet<u32>) -> u32 {
+    let mut id = match endpoint.ip() {
+        IpAddr::V4(address) => return address.to_bits(),
+        IpAddr::V6(address) => fnv32(&address.octets()),
+    };
+    while id == 0 || !taken.insert(id) {
+        id = id.wrapping_add(1);
+    }
+    id
+}
+
 /// Returns the element that lets a pod reach itself through a Service.
-pub fn hairpin_element(address: Ipv4Addr) -> (Map, String) {
+pub fn hairpin_element(address: IpAddr) -> (Map, String) {
     (Map::Hairpin, format!("{address} . {address}"))
 }
 
@@ -220,31 +279,43 @@ pub fn hairpin_element(address: Ipv4Addr) -> (Map, String) {
 /// table.
 pub fn render_base_table(node_network: &NodeNetwork) -> String {
     let service_cidr = node_network.service_cidr;
-    let mut text = format!("table ip {TABLE}\ndelete table ip {TABLE}\ntable ip {TABLE} {{\n");
+    let family = node_network.family();
+    let Syntax {
+        ip,
+        addr_type,
+        icmp,
+        protocol_field,
+    } = Syntax::of(family);
+    let key = service_key(family);
+    // In interval sets, nft 1.0.6 byte-swaps the one-byte `meta l4proto`, which newer kernels
+    // reject.
+    let interval_key = format!("{ip} daddr . {ip} {protocol_field} . th dport");
+    let affinity_type = AffinityKey::of(family).key_type;
+    let mut text = syntax::delete_table(family, TABLE);
+    let _ = writeln!(text, "table {ip} {TABLE} {{");
     for map in Map::ALL {
-        let (name, declaration) = map.name_and_type();
+        let declaration = map.declaration(addr_type);
         let _ = writeln!(
             text,
-            "  {} {name} {{ {declaration}; }}",
+            "  {} {map} {{ {declaration}; }}",
             if map.is_set() { "set" } else { "map" }
         );
     }
     let _ = write!(
         text,
-        "  map {AFFINITY_MAP} {{ type ipv4_addr . ipv4_addr . inet_proto . inet_service : mark; \
-         flags dynamic,timeout; size 65535; }}
+        "  map {AFFINITY_MAP} {{ type {affinity_type} : mark; flags dynamic,timeout; size 65535; }}
   chain refuse {{
     meta l4proto tcp reject with tcp reset
-    reject with icmp type port-unreachable
+    reject with {icmp} type port-unreachable
   }}
   chain fence {{
-    fib saddr type local {SERVICE_KEY} vmap @behind
-    {SERVICE_INTERVAL_KEY} . ip saddr @sources {SERVICE_KEY} vmap @behind
+    fib saddr type local {key} vmap @behind
+    {interval_key} . {ip} saddr @sources {key} vmap @behind
     drop
   }}
   chain dispatch {{
-    ip daddr {service_cidr} fib daddr type local accept
-    {SERVICE_KEY} vmap @services
+    {ip} daddr {service_cidr} fib daddr type local accept
+    {key} vmap @services
   }}
   chain prerouting {{
     type nat hook prerouting priority dstnat; policy accept;
@@ -256,14 +327,14 @@ pub fn render_base_table(node_network: &NodeNetwork) -> String {
   }}
   chain postrouting {{
     type nat hook postrouting priority srcnat; policy accept;
-    ct status dnat ip saddr . ip daddr @loops masquerade fully-random
+    ct status dnat {ip} saddr . {ip} daddr @loops masquerade fully-random
     ct mark and {MASQUERADE_MARK} == {MASQUERADE_MARK} masquerade fully-random
   }}
   chain lost {{
     ct status dnat return
-    ip daddr {service_cidr} fib daddr type local return
-    {SERVICE_KEY} vmap @refused
-    ip daddr {service_cidr} goto refuse
+    {ip} daddr {service_cidr} fib daddr type local return
+    {key} vmap @refused
+    {ip} daddr {service_cidr} goto refuse
   }}
 "
     );
@@ -271,11 +342,13 @@ pub fn render_base_table(node_network: &NodeNetwork) -> String {
         let first_rule = match hook {
             // To serve host ports on loopback, the node accepts packets from its pods to loopback
             // addresses. Only replies may arrive that way.
-            "input" => "    iifname != \"lo\" ip daddr 127.0.0.0/8 ct state new drop\n".to_owned(),
+            "input" if family == IpFamily::V4 => {
+                "    iifname != \"lo\" ip daddr 127.0.0.0/8 ct state new drop\n".to_owned()
+            }
             // A reply that conntrack considers invalid would keep the pod's own source address. The
             // client does not know that address and would reset the connection.
             "forward" => format!(
-                "    ip saddr {} ct state invalid drop\n",
+                "    {ip} saddr {} ct state invalid drop\n",
                 node_network.pod_cidr
             ),
             _ => String::new(),
@@ -293,21 +366,23 @@ pub fn render_base_table(node_network: &NodeNetwork) -> String {
 /// Renders one of the chains that [`required_chains`] returns.
 pub fn render_chain(chain: Chain, node_network: &NodeNetwork) -> String {
     let pod_cidr = node_network.pod_cidr;
+    let ip = Syntax::of(node_network.family()).ip;
+    let key = service_key(node_network.family());
     let Chain {
         is_local,
         endpoint_count,
         affinity_seconds,
     } = chain;
-    let mut text = format!("table ip {TABLE} {{\n  chain {chain} {{\n");
+    let mut text = format!("table {ip} {TABLE} {{\n  chain {chain} {{\n");
     let mut rule = |statement: &str| {
         let _ = writeln!(text, "    {statement}");
     };
     if is_local {
-        rule(&format!("ip saddr {pod_cidr} {SERVICE_KEY} vmap @inside"));
-        rule(&format!("fib saddr type local {SERVICE_KEY} vmap @inside"));
+        rule(&format!("{ip} saddr {pod_cidr} {key} vmap @inside"));
+        rule(&format!("fib saddr type local {key} vmap @inside"));
     } else {
         rule(&format!(
-            "ip saddr != {pod_cidr} ct mark set ct mark or {MASQUERADE_MARK}"
+            "{ip} saddr != {pod_cidr} ct mark set ct mark or {MASQUERADE_MARK}"
         ));
     }
     if endpoint_count == 0 {
@@ -319,27 +394,31 @@ pub fn render_chain(chain: Chain, node_network: &NodeNetwork) -> String {
         } else {
             (Map::Endpoints, Map::Slots)
         };
-        let dnat = format!("{HAS_PORTS} dnat ip to {SERVICE_KEY} . meta mark map @{endpoints}");
+        let dnat = format!("{HAS_PORTS} dnat {ip} to {key} . meta mark map @{endpoints}");
         let pick_slot =
             format!("meta mark set numgen random mod {endpoint_count} offset {FIRST_SLOT:#010x}");
         if let Some(seconds) = affinity_seconds {
-            let client = format!("ip saddr . {SERVICE_KEY}");
+            let AffinityKey {
+                client,
+                load,
+                clear,
+                ..
+            } = AffinityKey::of(node_network.family());
             let update_affinity =
                 format!("update @{AFFINITY_MAP} {{ {client} timeout {seconds}s : meta mark }}");
-            rule("meta mark set 0");
+            rule(&format!("{load}meta mark set 0"));
             rule(&format!("meta mark set {client} map @{AFFINITY_MAP}"));
             rule(&format!("meta mark != 0 {update_affinity}"));
-            rule(&dnat);
-            rule(&format!("delete @{AFFINITY_MAP} {{ {client} : 0 }}"));
+            rule(&format!("{clear}{dnat}"));
+            rule(&format!("{load}delete @{AFFINITY_MAP} {{ {client} : 0 }}"));
             rule(&pick_slot);
-            rule(&format!(
-                "meta mark set {SERVICE_KEY} . meta mark map @{slots}"
-            ));
+            rule(&format!("meta mark set {key} . meta mark map @{slots}"));
             rule(&update_affinity);
+            rule(&format!("{clear}{dnat}"));
         } else {
             rule(&pick_slot);
+            rule(&dnat);
         }
-        rule(&dnat);
     }
     text.push_str("  }\n}\n");
     text

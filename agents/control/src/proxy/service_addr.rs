@@ -2,7 +2,9 @@
 
 use std::collections::BTreeSet;
 use std::fmt;
-use std::net::{Ipv4Addr, SocketAddrV4};
+use std::net::{IpAddr, SocketAddr};
+
+use kontiki_machinery::cidr::IpFamily;
 
 use super::cidr::Cidr;
 
@@ -38,7 +40,7 @@ impl Protocol {
 /// An IP address, protocol and port at which a Service is reachable.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct ServiceAddr {
-    pub address: Ipv4Addr,
+    pub address: IpAddr,
     pub protocol: Protocol,
     pub port: u16,
 }
@@ -60,10 +62,10 @@ impl fmt::Display for ServiceAddr {
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Backends {
     /// The endpoints among which connections are balanced. An endpoint's index is its slot.
-    pub cluster: Vec<SocketAddrV4>,
+    pub cluster: Vec<SocketAddr>,
     /// With `externalTrafficPolicy: Local`, the endpoints on this node. External connections go
     /// only to them and keep their source address.
-    pub local: Option<Vec<SocketAddrV4>>,
+    pub local: Option<Vec<SocketAddr>>,
     /// With session affinity, how long after its last connection a client still reaches the same
     /// endpoint.
     pub affinity_seconds: Option<u32>,
@@ -73,7 +75,7 @@ pub struct Backends {
 
 impl Backends {
     /// Returns the cluster-wide endpoints followed by the local ones.
-    pub fn endpoints(&self) -> impl Iterator<Item = SocketAddrV4> {
+    pub fn endpoints(&self) -> impl Iterator<Item = SocketAddr> {
         self.cluster
             .iter()
             .chain(self.local.iter().flatten())
@@ -95,7 +97,7 @@ impl Backends {
     }
 }
 
-fn assign_slots(previous: &[SocketAddrV4], current: Vec<SocketAddrV4>) -> Vec<SocketAddrV4> {
+fn assign_slots(previous: &[SocketAddr], current: Vec<SocketAddr>) -> Vec<SocketAddr> {
     let known: BTreeSet<_> = previous.iter().copied().collect();
     let retained: BTreeSet<_> = current
         .iter()
@@ -133,14 +135,22 @@ pub struct NodeNetwork {
     /// The node's topology zone, if it has one.
     pub zone: Option<String>,
     /// The node's addresses, on which node ports and load balancers are served.
-    pub addresses: Vec<Ipv4Addr>,
-    /// The node's pod CIDR.
+    pub addresses: Vec<IpAddr>,
+    /// The sources that count as pods of this node: its pod CIDR, or the cluster CIDR if another
+    /// CNI plugin assigns the addresses.
     pub pod_cidr: Cidr,
     /// The CIDR of cluster IPs.
     pub service_cidr: Cidr,
     /// Addresses of servers and agents that no Service may take over, in addition to the default
-    /// ports. `0.0.0.0` matches every address.
-    pub reserved: BTreeSet<SocketAddrV4>,
+    /// ports. An unspecified address matches every address of its family.
+    pub reserved: BTreeSet<SocketAddr>,
+}
+
+impl NodeNetwork {
+    /// Returns the IP family that the rules are for.
+    pub fn family(&self) -> IpFamily {
+        self.service_cidr.family()
+    }
 }
 
 #[cfg(test)]
@@ -151,7 +161,7 @@ mod tests {
     fn endpoints_keep_their_slots() {
         let list = |text: &str| {
             text.bytes()
-                .map(|b| SocketAddrV4::new(Ipv4Addr::new(10, 0, 0, b), 80))
+                .map(|b| SocketAddr::new(IpAddr::from([10, 0, 0, b]), 80))
                 .collect::<Vec<_>>()
         };
         for (previous, current, expected) in [

@@ -2,12 +2,13 @@
 //!
 //! Nothing else is stored, because every node holds this data for the whole cluster.
 
-use std::net::Ipv4Addr;
+use std::net::IpAddr;
 
 use k8s_openapi::api::core::v1::Service;
 use k8s_openapi::api::discovery::v1::{Endpoint as WireEndpoint, EndpointSlice};
 use kontiki_base::Uid;
 use kontiki_base::object::ObjectKey;
+use kontiki_machinery::cidr::IpFamily;
 
 use super::cidr::{Cidr, is_special, remove_nested};
 use super::service_addr::{NodeNetwork, Protocol};
@@ -36,11 +37,11 @@ pub(super) struct Port {
 pub(super) struct ServiceInfo {
     pub(super) uid: Uid,
     pub(super) ports: Vec<Port>,
-    pub(super) cluster_ips: Vec<Ipv4Addr>,
-    pub(super) external_ips: Vec<Ipv4Addr>,
+    pub(super) cluster_ips: Vec<IpAddr>,
+    pub(super) external_ips: Vec<IpAddr>,
     /// Load balancer IPs, each with whether packets still have it as their destination when they
     /// reach a node (`ipMode` is not `Proxy`).
-    pub(super) load_balancer_ips: Vec<(Ipv4Addr, bool)>,
+    pub(super) load_balancer_ips: Vec<(IpAddr, bool)>,
     pub(super) source_ranges: Option<Vec<Cidr>>,
     pub(super) affinity_seconds: Option<u32>,
     /// `internalTrafficPolicy: Local`: clients in the cluster reach only endpoints on their own
@@ -57,16 +58,20 @@ fn valid_port(number: i32) -> Option<u16> {
     u16::try_from(number).ok().filter(|n| *n > 0)
 }
 
-fn parse_addresses<'a>(texts: impl IntoIterator<Item = &'a String>) -> Vec<Ipv4Addr> {
+fn parse_address(text: &str, family: IpFamily) -> Option<IpAddr> {
+    text.parse().ok().filter(|ip| IpFamily::of(*ip) == family)
+}
+
+fn parse_addresses(texts: &[String], family: IpFamily) -> Vec<IpAddr> {
     texts
-        .into_iter()
-        .filter_map(|text| text.parse().ok())
+        .iter()
+        .filter_map(|text| parse_address(text, family))
         .collect()
 }
 
 impl ServiceInfo {
-    /// Returns `None` if the Service has no IPv4 cluster IP or is handled by another proxy.
-    pub(super) fn from_service(service: &Service) -> Option<Self> {
+    /// Returns `None` if the Service has no cluster IP in `family` or is handled by another proxy.
+    pub(super) fn from_service(service: &Service, family: IpFamily) -> Option<Self> {
         let spec = service.spec.as_ref()?;
         if spec.type_.as_deref() == Some("ExternalName")
             || meta::label(&service.metadata, SERVICE_PROXY_NAME_LABEL).is_some()
@@ -74,7 +79,8 @@ impl ServiceInfo {
             return None;
         }
         let listed = spec.cluster_ips.as_deref().filter(|ips| !ips.is_empty());
-        let cluster_ips = parse_addresses(listed.map_or(spec.cluster_ip.as_slice(), |ips| ips));
+        let cluster_ips =
+            parse_addresses(listed.map_or(spec.cluster_ip.as_slice(), |ips| ips), family);
         if cluster_ips.is_empty() {
             return None;
         }
@@ -107,17 +113,19 @@ impl ServiceInfo {
             uid: meta::uid(&service.metadata),
             ports: spec.ports.iter().flatten().filter_map(parse_port).collect(),
             cluster_ips,
-            external_ips: parse_addresses(spec.external_ips.iter().flatten()),
+            external_ips: parse_addresses(spec.external_ips.as_deref().unwrap_or_default(), family),
             load_balancer_ips: load_balancer_ips
                 .filter_map(|b| {
                     Some((
-                        b.ip.as_ref()?.parse().ok()?,
+                        parse_address(b.ip.as_ref()?, family)?,
                         b.ip_mode.as_deref() != Some("Proxy"),
                     ))
                 })
                 .collect(),
             source_ranges: source_ranges.map(|texts| {
-                remove_nested(texts.iter().filter_map(|text| text.parse().ok()).collect())
+                // Ranges of only the other family admit nobody here, where kube-proxy admits all.
+                let ranges = texts.iter().filter_map(|text| text.parse::<Cidr>().ok());
+                remove_nested(ranges.filter(|range| range.family() == family).collect())
             }),
             affinity_seconds: (spec.session_affinity.as_deref() == Some("ClientIP")).then(|| {
                 timeout()
@@ -138,7 +146,7 @@ impl ServiceInfo {
 /// The proxy-relevant fields of an endpoint.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) struct Endpoint {
-    pub(super) address: Ipv4Addr,
+    pub(super) address: IpAddr,
     pub(super) ready: bool,
     /// Whether the endpoint is terminating but still serving.
     pub(super) serving_terminating: bool,
@@ -159,8 +167,8 @@ pub(super) struct SliceInfo {
 }
 
 impl SliceInfo {
-    /// Returns the key of the slice's Service and the parsed slice, or `None` if the slice is not
-    /// IPv4, is labelled as headless, or belongs to no Service.
+    /// Returns the key of the slice's Service and the parsed slice, or `None` if the slice is of
+    /// another IP family, is labelled as headless, or belongs to no Service.
     pub(super) fn from_slice(
         slice: &EndpointSlice,
         node_network: &NodeNetwork,
@@ -169,7 +177,7 @@ impl SliceInfo {
             return None;
         }
         let service = meta::label(&slice.metadata, SERVICE_NAME_LABEL)
-            .filter(|_| slice.address_type == "IPv4")?;
+            .filter(|_| slice.address_type == node_network.family().name())?;
         let key = ObjectKey::new(meta::namespace(&slice.metadata), service);
         let ports = slice.ports.iter().flatten();
         let ports = ports.filter_map(|p| {
@@ -196,11 +204,7 @@ impl SliceInfo {
 
 fn parse_endpoint(api_endpoint: &WireEndpoint, node_network: &NodeNetwork) -> Option<Endpoint> {
     // All addresses of an endpoint are equivalent, so use the first.
-    let address = api_endpoint
-        .addresses
-        .first()?
-        .parse()
-        .ok()
+    let address = parse_address(api_endpoint.addresses.first()?, node_network.family())
         .filter(|address| !is_special(*address))?;
     let conditions = api_endpoint.conditions.clone().unwrap_or_default();
     let ready = conditions.ready.unwrap_or(true);

@@ -2,7 +2,7 @@
 //! updates, like kube-proxy.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::net::{Ipv4Addr, SocketAddrV4};
+use std::net::{IpAddr, SocketAddr};
 
 use k8s_openapi::api::core::v1::Service;
 use k8s_openapi::api::discovery::v1::EndpointSlice;
@@ -27,7 +27,7 @@ pub struct Update {
     /// The input for `nft -f -`, applied as one transaction. Empty if nothing changed.
     pub text: String,
     /// The UDP Service addresses that changed, with their current endpoints.
-    udp_endpoints: BTreeMap<ServiceAddr, BTreeSet<SocketAddrV4>>,
+    udp_endpoints: BTreeMap<ServiceAddr, BTreeSet<SocketAddr>>,
     /// After a full sync, the Service CIDR. `udp_endpoints` then lists every address, so an
     /// unlisted address in this CIDR no longer exists.
     full_sync_cidr: Option<Cidr>,
@@ -51,8 +51,8 @@ impl Update {
     /// Returns whether the conntrack entry of a UDP flow to `addr` that is answered by `endpoint`
     /// must be deleted. Otherwise the kernel keeps using that endpoint for as long as the client
     /// keeps sending.
-    pub fn is_stale_flow(&self, addr: &ServiceAddr, endpoint: SocketAddrV4) -> bool {
-        let is_untranslated = endpoint == SocketAddrV4::new(addr.address, addr.port);
+    pub fn is_stale_flow(&self, addr: &ServiceAddr, endpoint: SocketAddr) -> bool {
+        let is_untranslated = endpoint == SocketAddr::new(addr.address, addr.port);
         match self.udp_endpoints.get(addr) {
             // If the address has no endpoints, an untranslated flow is answered by the destination
             // itself and stays valid.
@@ -106,7 +106,7 @@ pub struct Proxy {
     /// Services whose rules must be recomputed.
     changed: BTreeSet<ObjectKey>,
     /// How often each pod on this node occurs as an endpoint of a Service address.
-    hairpin_counts: BTreeMap<Ipv4Addr, usize>,
+    hairpin_counts: BTreeMap<IpAddr, usize>,
     /// The chains that exist in the table.
     chains: BTreeSet<Chain>,
     /// The number of chains above which the table is rewritten.
@@ -135,6 +135,10 @@ impl Proxy {
         }
     }
 
+    fn table(&self) -> String {
+        super::syntax::table(self.node_network.family(), rules::TABLE)
+    }
+
     pub fn node_network(&self) -> &NodeNetwork {
         &self.node_network
     }
@@ -151,7 +155,8 @@ impl Proxy {
 
     /// Adds or updates a Service, or removes it if `service` is `None`.
     pub fn update_service(&mut self, key: &ObjectKey, service: Option<&Service>) {
-        let info = service.and_then(ServiceInfo::from_service);
+        let info = service
+            .and_then(|service| ServiceInfo::from_service(service, self.node_network.family()));
         if self.services.get(key) == info.as_ref() {
             return;
         }
@@ -335,7 +340,7 @@ impl Proxy {
         }
         diff.remove(old_hairpins);
         diff.add(hairpin_elements(self));
-        text.push_str(&diff.to_commands(rules::TABLE));
+        text.push_str(&diff.to_commands(&self.table()));
         Update {
             text,
             udp_endpoints,
@@ -366,7 +371,7 @@ impl Proxy {
                 .map(|a| (rules::hairpin_element(*a), String::new()))
                 .collect(),
         );
-        text.push_str(&diff.to_commands(rules::TABLE));
+        text.push_str(&diff.to_commands(&self.table()));
         let udp = self
             .programmed
             .iter()
@@ -429,11 +434,11 @@ impl Proxy {
     fn update_hairpin_counts(&mut self, changes: &[BackendChange]) {
         for (_, previous, current) in changes {
             let pod_cidr = &self.node_network.pod_cidr;
-            let local_pod_ips = |backends: &Option<Backends>| -> Vec<Ipv4Addr> {
+            let local_pod_ips = |backends: &Option<Backends>| -> Vec<IpAddr> {
                 backends
                     .iter()
                     .flat_map(Backends::endpoints)
-                    .map(|e| *e.ip())
+                    .map(|e| e.ip())
                     .filter(|pod| pod_cidr.contains(*pod))
                     .collect()
             };

@@ -82,3 +82,41 @@ fn load_balancer_replaces_own_address_that_no_node_has() {
         json!([{ "ip": "192.0.2.20", "ipMode": "Proxy" }])
     );
 }
+
+#[test]
+fn load_balancer_publishes_the_families_and_the_address_that_a_service_requests() {
+    let mut c = cluster_with_service(80, None);
+    let mut node = c.get(Kind::Node, "n0").unwrap().clone();
+    node["status"]["addresses"] = json!(
+        ["192.0.2.10", "2001:db8::10"].map(|ip| json!({"type": "InternalIP", "address": ip}))
+    );
+    c.set_status(Kind::Node, node);
+    for (families, requested, expected) in [
+        (json!(["IPv4"]), "", json!(["192.0.2.10"])),
+        (
+            json!(["IPv6", "IPv4"]),
+            "",
+            json!(["2001:db8::10", "192.0.2.10"]),
+        ),
+        (json!(["IPv6", "IPv4"]), "192.0.2.10", json!(["192.0.2.10"])),
+        (json!(["IPv6"]), "2001:db8::99", json!(["2001:db8::10"])),
+    ] {
+        let mut service = c.get(Kind::Service, "web").unwrap().clone();
+        service["spec"]["ipFamilies"] = families;
+        service["spec"]["loadBalancerIP"] = json!(requested);
+        c.apply(service);
+        run_controllers(&mut c);
+        let ingress = status(&c)["loadBalancer"]["ingress"].clone();
+        let ips = ingress
+            .as_array()
+            .unwrap()
+            .iter()
+            .map(|entry| entry["ip"].clone());
+        assert_eq!(ips.collect::<Value>(), expected);
+    }
+    assert!(
+        c.events
+            .iter()
+            .any(|e| e.contains("loadBalancerIP 2001:db8::99 is not"))
+    );
+}

@@ -2,7 +2,7 @@
 //! conntrack entries, and incremental nftables updates.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::net::{Ipv4Addr, SocketAddrV4};
+use std::net::{IpAddr, SocketAddr};
 
 use k8s_openapi::api::core::v1::Service;
 use k8s_openapi::api::discovery::v1::EndpointSlice;
@@ -16,7 +16,7 @@ fn node_config() -> NodeNetwork {
     NodeNetwork {
         node: "n1".into(),
         zone: Some("z1".into()),
-        addresses: vec![Ipv4Addr::new(192, 0, 2, 1)],
+        addresses: vec![IpAddr::from([192, 0, 2, 1])],
         pod_cidr: "10.244.1.0/24".parse().unwrap(),
         service_cidr: "10.96.0.0/16".parse().unwrap(),
         reserved: BTreeSet::from(["192.0.2.1:10250".parse().unwrap()]),
@@ -85,9 +85,9 @@ fn endpoints_of(proxy: &Proxy, service_addr: &str) -> String {
     let Some(backends) = proxy.backends(&service_addr) else {
         return "closed".into();
     };
-    let list = |list: &[SocketAddrV4]| {
+    let list = |list: &[SocketAddr]| {
         list.iter()
-            .map(|e| e.ip().octets()[3].to_string())
+            .map(|e| e.ip().to_string().rsplit('.').take(1).collect::<String>())
             .collect::<Vec<_>>()
             .join(" ")
     };
@@ -318,7 +318,7 @@ fn target_ports_are_matched_by_name_and_protocol() {
     let endpoints_at = |protocol, port| {
         let backends = proxy
             .backends(&ServiceAddr {
-                address: Ipv4Addr::new(10, 96, 0, 5),
+                address: IpAddr::from([10, 96, 0, 5]),
                 protocol,
                 port,
             })
@@ -392,11 +392,11 @@ fn conntrack_entries_of_removed_endpoints_are_stale() {
         Some(&slice(&port, &["10.244.1.2 n1", "10.244.1.3 n1"])),
     );
     let service_addr = |last_octet| ServiceAddr {
-        address: Ipv4Addr::new(10, 96, 0, last_octet),
+        address: IpAddr::from([10, 96, 0, last_octet]),
         protocol: Protocol::Udp,
         port: 53,
     };
-    let socket_addr = |text: &str| text.parse::<SocketAddrV4>().unwrap();
+    let socket_addr = |text: &str| text.parse::<SocketAddr>().unwrap();
     let full_sync = proxy.sync_full();
     assert!(
         full_sync.is_stale_flow(&service_addr(9), socket_addr("10.244.1.2:53")),
@@ -577,7 +577,7 @@ fn services_cannot_take_cluster_ports_by_any_field() {
             None,
         ),
     ];
-    let reserved: BTreeSet<SocketAddrV4> = ["192.0.2.1:31000", "0.0.0.0:7250"]
+    let reserved: BTreeSet<SocketAddr> = ["192.0.2.1:31000", "0.0.0.0:7250"]
         .map(|text| text.parse().unwrap())
         .into();
     for (overrides, address, component) in cases {

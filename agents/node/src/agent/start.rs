@@ -64,7 +64,7 @@ pub(crate) async fn start(
             .local_addr()
             .map_err(io_error(format!("cannot listen on {listen}")))?
             .port();
-        address = format!("{}:{port}", config.node_ip);
+        address = std::net::SocketAddr::new(config.node_ip, port).to_string();
         let serve = server::serve(
             listener,
             &config.api,
@@ -107,9 +107,16 @@ pub(crate) async fn start(
     if let (Some(address), Some(dns_metrics)) = (config.cluster_dns, &ctx.dns_metrics) {
         tasks.extend(dns::start(&config, address, &client, dns_metrics));
     }
+    let pods = Arc::clone(&pod_registry);
     tasks.push(env.spawn(
         "node network",
-        Box::pin(network::run(config.clone(), client.clone(), pod_cidr_rx)),
+        Box::pin(network::run(
+            config.clone(),
+            client.clone(),
+            pod_cidr_rx,
+            Arc::clone(&ctx.network_problems),
+            Box::new(move || pods.list()),
+        )),
     ));
     tasks.push(env.spawn(
         "node services",
@@ -244,6 +251,7 @@ fn build_context(config: &NodeConfig, client: &Client, machine: &MachineInfo) ->
                 .cluster_dns
                 .map(|ip| ip.to_string())
                 .unwrap_or_default(),
+            cluster_domain: config.network.cluster.domain.clone(),
             resolv_conf: HostResolvConf::read_or_default(),
             node_name: config.name.clone(),
             memory_bytes: machine.memory_bytes,
@@ -261,11 +269,13 @@ fn build_context(config: &NodeConfig, client: &Client, machine: &MachineInfo) ->
             },
         },
         node_ip: config.node_ip.to_string(),
+        host_ips: config.node_ips().map(|ip| ip.to_string()).collect(),
         allocatable: machine.allocatable(),
         root_cgroup_limits: machine.root_cgroup_limits(&config.policy.system_reserved),
         policy: config.policy.clone(),
         pressure: watch::Sender::default(),
         rule_errors: watch::Sender::default(),
+        network_problems: Arc::default(),
         devices: Arc::default(),
         pull_records: PullRecords::new(config),
         pull_limiter: PullLimiter::new(config.policy.max_parallel_image_pulls),
@@ -318,6 +328,7 @@ async fn update_node_status(
             .pressure
             .clone_from(&pressure.borrow_and_update());
         conditions.rule_errors.clone_from(&ctx.rule_errors.borrow());
+        conditions.network_problem = ctx.network_problems.message();
         let is_node_missing = node_json.borrow().is_empty();
         if is_node_missing
             && let (Ok(version), Ok(features)) =

@@ -1,28 +1,79 @@
-//! Assigns the cluster DNS address to this node, opens the host firewall for it, and binds it.
+//! Makes the cluster DNS address lead to this node's DNS server.
+//!
+//! The server listens on a private address and port, to which an nftables rule redirects queries.
+//! The host's port 53 stays free for other programs, and another Service proxy never sees a query
+//! for the `kube-dns` Service, which has no endpoints.
 
 use std::io;
-use std::net::SocketAddr;
+use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
 
 use anyhow::Context as _;
+use kontiki_control::proxy::syntax::{self, Syntax};
+use kontiki_machinery::cidr::{IpFamily, IpNet};
 use tokio::net::{TcpListener, UdpSocket};
 
-use crate::host::command::{run, run_if_installed};
+use crate::host::command::{iptables, run, run_if_installed};
+use crate::host::netfilter::Canary;
 use crate::host::netlink::{LOOPBACK, Netlink};
 
-/// Adds the address to the loopback interface and allows DNS traffic to it in the iptables `INPUT`
-/// chain. Idempotent.
-pub(super) async fn assign(address: SocketAddr) -> anyhow::Result<()> {
-    let ip = address.ip();
-    let host_cidr = format!("{ip}/{}", if ip.is_ipv4() { 32 } else { 128 });
-    Netlink::connect()?
-        .ensure_address(LOOPBACK, ip)
-        .await
-        .with_context(|| format!("cannot add {host_cidr} to the loopback interface"))?;
-    let iptables = if ip.is_ipv4() {
-        "iptables"
-    } else {
-        "ip6tables"
+const TABLE: &str = "kontiki-dns";
+const LISTEN_PORT: u16 = 10_053;
+
+/// Returns the address on which the DNS server listens.
+pub fn listen_address(family: IpFamily) -> SocketAddr {
+    let ip: IpAddr = match family {
+        IpFamily::V4 => Ipv4Addr::new(169, 254, 20, 53).into(),
+        // A unique local address, because a link-local one is not reachable from other links.
+        IpFamily::V6 => Ipv6Addr::new(0xfd4b, 0x6f6e, 0x7469, 0, 0, 0, 0, 0x53).into(),
     };
+    SocketAddr::new(ip, LISTEN_PORT)
+}
+
+/// Returns the chain that shows whether the redirection is still in place.
+pub(super) fn canary(family: IpFamily) -> Canary {
+    Canary {
+        family,
+        table: TABLE,
+        chain: "prerouting",
+    }
+}
+
+/// The chains run before those of Service proxies and host ports, whose priority is -100.
+fn redirect_ruleset(dns_ip: IpAddr) -> String {
+    let family = IpFamily::of(dns_ip);
+    let ip = Syntax::of(family).ip;
+    let target = listen_address(family);
+    let chains = ["prerouting", "output"].map(|hook| {
+        format!(
+            "  chain {hook} {{
+    type nat hook {hook} priority -105; policy accept;
+    {ip} daddr {dns_ip} meta l4proto {{ tcp, udp }} th dport 53 dnat to {target}
+  }}
+"
+        )
+    });
+    let delete = syntax::delete_table(family, TABLE);
+    format!("{delete}table {ip} {TABLE} {{\n{}}}\n", chains.concat())
+}
+
+/// Adds both addresses to the loopback interface, redirects queries, and lets them through the
+/// iptables `INPUT` chain. Idempotent.
+pub(super) async fn assign(dns_ip: IpAddr) -> anyhow::Result<()> {
+    let listen = listen_address(IpFamily::of(dns_ip));
+    // With the cluster DNS address on the node, its own processes need no route to reach it.
+    for ip in [dns_ip, listen.ip()] {
+        Netlink::connect()?
+            .ensure_address(LOOPBACK, ip)
+            .await
+            .with_context(|| format!("cannot add {ip} to the loopback interface"))?;
+    }
+    run("nft", &["-f", "-"], &redirect_ruleset(dns_ip)).await?;
+    open_firewall(listen).await
+}
+
+async fn open_firewall(address: SocketAddr) -> anyhow::Result<()> {
+    let host_cidr = IpNet::from(address.ip()).to_string();
+    let iptables = iptables(IpFamily::of(address.ip()));
     // If iptables is not installed, there is no iptables firewall to open.
     let Some(rules) = run_if_installed(iptables, &["-w", "-S", "INPUT"], "").await? else {
         return Ok(());
@@ -71,20 +122,25 @@ mod tests {
             kontiki_skip::skip("creating a network namespace requires root and the ip command");
             return;
         }
-        let address = SocketAddr::from(([10, 96, 0, 10], 53));
+        let address = listen_address(IpFamily::V4);
+        let dns_ip = IpAddr::from([10, 96, 0, 10]);
         assert_eq!(
             bind(address).await.unwrap_err().kind(),
             io::ErrorKind::AddrNotAvailable
         );
         for _ in 0..2 {
-            assign(address).await.unwrap();
+            assign(dns_ip).await.unwrap();
         }
         let sockets = bind(address).await.unwrap();
         assert_eq!(
             bind(address).await.unwrap_err().kind(),
             io::ErrorKind::AddrInUse
         );
-        drop(sockets);
+        // Another program can still have port 53, and does not get the queries of pods.
+        let _dnsmasq = bind(([0, 0, 0, 0], 53).into()).await.unwrap();
+        let client = UdpSocket::bind("0.0.0.0:0").await.unwrap();
+        client.send_to(b"query", (dns_ip, 53)).await.unwrap();
+        assert_eq!(sockets.0.recv(&mut [0; 16]).await.unwrap(), 5);
         if run("iptables", &["-w", "-P", "INPUT", "DROP"], "")
             .await
             .is_err()
@@ -93,7 +149,7 @@ mod tests {
             return;
         }
         for _ in 0..2 {
-            assign(address).await.unwrap();
+            assign(dns_ip).await.unwrap();
             let rules = run("iptables", &["-w", "-S", "INPUT"], "").await.unwrap();
             let rules: Vec<&str> = rules
                 .lines()
@@ -101,7 +157,7 @@ mod tests {
                 .collect();
             let rule = |protocol: &str| {
                 format!(
-                    "-A INPUT -d 10.96.0.10/32 -p {protocol} -m {protocol} --dport 53 -j ACCEPT"
+                    "-A INPUT -d 169.254.20.53/32 -p {protocol} -m {protocol} --dport 10053 -j ACCEPT"
                 )
             };
             assert_eq!(rules, [rule("tcp"), rule("udp")]);

@@ -208,7 +208,7 @@ mod tests {
             cache.get(&key("a."), at(0)).is_none(),
             "a negative response without an SOA record is not cached"
         );
-        negative.add_authorities(wire::soa_record("example"));
+        negative.add_authorities(wire::soa_record("example", "example"));
         cache.insert(key("a."), &negative, 100, at(0));
         assert!(cache.get(&key("a."), at(4)).is_some() && cache.get(&key("a."), at(5)).is_none());
         negative.metadata.response_code = ResponseCode::ServFail;

@@ -8,6 +8,7 @@ use std::sync::{Arc, Mutex, PoisonError};
 use futures::FutureExt as _;
 use futures::future::{BoxFuture, Shared};
 use hickory_server::proto::op::{Message, Query};
+use hickory_server::proto::rr::Name;
 use kontiki_base::env::Env;
 use kontiki_base::limits;
 use tokio::sync::Semaphore;
@@ -15,6 +16,7 @@ use tokio::sync::Semaphore;
 use super::cache::{QueryKey, ResponseCache};
 use super::metrics::DnsMetrics;
 use super::upstream::Upstream;
+use super::wire;
 
 /// Maximum number of forwarded queries that one client can have open, so that a pod that floods a
 /// dead zone cannot starve other pods.
@@ -25,6 +27,8 @@ type PendingResponse = Shared<BoxFuture<'static, Option<Message>>>;
 
 pub(super) struct Forwarder {
     upstream: Arc<Upstream>,
+    /// The servers of stub domains, longest domain first.
+    stubs: Vec<(Name, Arc<Upstream>)>,
     cache: Arc<Mutex<ResponseCache>>,
     /// One permit for each query that waits for an upstream response.
     permits: Semaphore,
@@ -57,6 +61,7 @@ impl Forwarder {
     pub(super) fn new(env: Arc<dyn Env>, metrics: Arc<DnsMetrics>) -> Self {
         Self {
             upstream: Arc::new(Upstream::new(Arc::clone(&env))),
+            stubs: Vec::new(),
             cache: Arc::new(Mutex::new(ResponseCache::new(
                 limits::MAX_DNS_CACHE_ENTRIES,
             ))),
@@ -66,6 +71,24 @@ impl Forwarder {
             env,
             metrics,
         }
+    }
+
+    /// Sends the queries for these domains, and their subdomains, to their own servers.
+    pub(super) fn with_stub_domains(mut self, domains: &BTreeMap<String, Vec<SocketAddr>>) -> Self {
+        for (domain, servers) in domains {
+            let upstream = Upstream::new(Arc::clone(&self.env));
+            upstream.set_servers(servers.clone());
+            self.stubs
+                .extend(wire::parse_name(domain).map(|name| (name, Arc::new(upstream))));
+        }
+        self.stubs
+            .sort_by_key(|(name, _)| std::cmp::Reverse(name.num_labels()));
+        self
+    }
+
+    fn upstream_for(&self, name: &Name) -> &Arc<Upstream> {
+        let stub = self.stubs.iter().find(|(domain, _)| domain.zone_of(name));
+        stub.map_or(&self.upstream, |(_, upstream)| upstream)
     }
 
     /// Replaces the upstream servers.
@@ -126,11 +149,11 @@ impl Forwarder {
         if let Some(pending) = in_flight.get(key) {
             return Some(pending.clone());
         }
-        if !self.upstream.admit_query() {
+        let upstream = Arc::clone(self.upstream_for(&query.name));
+        if !upstream.admit_query() {
             return None;
         }
         self.metrics.forwarded.inc();
-        let upstream = Arc::clone(&self.upstream);
         let cache = Arc::clone(&self.cache);
         let env = Arc::clone(&self.env);
         let query = query.clone();
@@ -148,5 +171,30 @@ impl Forwarder {
         let pending = pending.boxed().shared();
         in_flight.insert(key.clone(), pending.clone());
         Some(pending)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use kontiki_proto::env::SystemEnv;
+
+    use super::*;
+
+    #[test]
+    fn the_longest_stub_domain_gets_the_query() {
+        let domains = ["corp.example", "lab.corp.example"].map(|d| (d.to_owned(), Vec::new()));
+        let forwarder = Forwarder::new(Arc::new(SystemEnv::new()), Arc::default())
+            .with_stub_domains(&domains.into());
+        let stub_of = |name| {
+            let upstream = forwarder.upstream_for(&wire::parse_name(name).unwrap());
+            let stub = forwarder
+                .stubs
+                .iter()
+                .find(|(_, stub)| Arc::ptr_eq(stub, upstream));
+            stub.map(|(domain, _)| domain.to_string())
+        };
+        assert_eq!(stub_of("db.LAB.corp.example").unwrap(), "lab.corp.example.");
+        assert_eq!(stub_of("corp.example").unwrap(), "corp.example.");
+        assert_eq!(stub_of("notcorp.example"), None);
     }
 }

@@ -103,6 +103,10 @@ impl QueryHandler {
         Some(wire::encode(reply, max_size))
     }
 
+    fn domain(&self) -> &str {
+        &self.service_cache.zones.domain
+    }
+
     fn record_outcome(&self, reply: &Message) {
         let counter = match reply.metadata.response_code {
             ResponseCode::NoError if reply.answers.is_empty() => &self.metrics.no_data,
@@ -135,7 +139,7 @@ impl QueryHandler {
                     } else {
                         ResponseCode::NXDomain
                     };
-                    reply.add_authorities(wire::soa_record(&zone));
+                    reply.add_authorities(wire::soa_record(&zone, self.domain()));
                     return;
                 }
                 Some(Answer::NotAuthoritative) => {
@@ -155,7 +159,11 @@ impl QueryHandler {
                     };
                     reply.add_answers(self.rotated_records(&query.name, records));
                     let hosts = hosts.into_iter().filter_map(|(host, ip)| {
-                        wire::build_record(&wire::parse_name(&host)?, RecordData::Address(ip))
+                        wire::build_record(
+                            &wire::parse_name(&host)?,
+                            RecordData::Address(ip),
+                            self.domain(),
+                        )
                     });
                     reply.add_additionals(hosts);
                     let Some(next) = next else { return };
@@ -174,7 +182,7 @@ impl QueryHandler {
             data.rotate_left(usize::try_from(first).unwrap_or(0));
         }
         data.into_iter()
-            .filter_map(|data| wire::build_record(owner, data))
+            .filter_map(|data| wire::build_record(owner, data, self.domain()))
             .collect()
     }
 

@@ -27,20 +27,23 @@ mod tests;
 mod upstream;
 mod wire;
 
-use std::net::{IpAddr, SocketAddr};
+use std::net::IpAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
+pub use address::listen_address;
 use forward::Forwarder;
 use handler::QueryHandler;
 use kontiki_base::env::{Env, Task};
 use kontiki_client::api::Client;
-use kontiki_control::dns::ReverseCidr;
+use kontiki_control::dns::Zones;
+use kontiki_machinery::cidr::IpFamily;
 pub(super) use metrics::DnsMetrics;
 use service_cache::ServiceCache;
 
 use crate::config::NodeConfig;
 use crate::host::blocking;
+use crate::host::netfilter::wait_for_flush;
 use crate::host::resolv_conf::HostResolvConf;
 
 /// Delay before retrying after the DNS address could not be bound.
@@ -58,13 +61,9 @@ pub(super) fn start(
     metrics: &Arc<DnsMetrics>,
 ) -> Vec<Task> {
     let env = Arc::clone(&config.env);
-    let address = SocketAddr::new(address, upstream::DNS_PORT);
-    let reverse_cidrs = [&config.cluster_cidr, &config.service_cidr]
-        .into_iter()
-        .filter_map(|cidr| ReverseCidr::parse(cidr))
-        .collect();
-    let service_cache = Arc::new(ServiceCache::new(reverse_cidrs));
-    let forwarder = Forwarder::new(Arc::clone(&env), Arc::clone(metrics));
+    let service_cache = Arc::new(ServiceCache::new(Zones::from(&config.network.cluster)));
+    let forwarder = Forwarder::new(Arc::clone(&env), Arc::clone(metrics))
+        .with_stub_domains(&config.network.stub_domains);
     let handler = Arc::new(QueryHandler::new(
         Arc::clone(&service_cache),
         forwarder,
@@ -108,46 +107,50 @@ async fn reload_upstreams(handler: &QueryHandler, own_ip: IpAddr) {
     }
 }
 
-async fn serve(node: String, address: SocketAddr, handler: Arc<QueryHandler>, env: Arc<dyn Env>) {
+async fn serve(node: String, dns_ip: IpAddr, handler: Arc<QueryHandler>, env: Arc<dyn Env>) {
+    let address = listen_address(IpFamily::of(dns_ip));
     loop {
-        reload_upstreams(&handler, address.ip()).await;
-        // Try to bind even if the address cannot be added: it may already exist.
-        let assigned = address::assign(address).await;
+        let is_assigned = resync(dns_ip, &handler).await;
+        // Try to bind even if a step has failed: the address may exist.
         match address::bind(address).await {
             Ok((udp, tcp)) => {
-                tracing::info!(%node, %address, "serving cluster DNS");
-                let resync = async {
-                    loop {
-                        env.sleep(RESYNC_INTERVAL).await;
-                        reload_upstreams(&handler, address.ip()).await;
-                        if let Err(error) = address::assign(address).await {
-                            tracing::warn!(
-                                %node,
-                                error = %format_args!("{error:#}"),
-                                "cannot assign the cluster DNS address to this node or open the \
-                                 firewall for it"
-                            );
-                        }
-                    }
-                };
+                tracing::info!(%node, address = %dns_ip, "serving cluster DNS");
                 tokio::join!(
                     listen::serve_udp(Arc::new(udp), &handler, &env),
                     listen::serve_tcp(tcp, &handler, &env),
-                    resync
+                    keep_in_sync(dns_ip, is_assigned, &handler, env.as_ref())
                 );
             }
             Err(error) => {
-                let address_error = assigned.err().map(|e| format!("{e:#}")).unwrap_or_default();
-                tracing::warn!(
-                    %node,
-                    %address,
-                    %error,
-                    address_error,
-                    "cluster DNS is unavailable on this node: cannot bind its address; port 53 \
-                     must be free on that address"
-                );
+                tracing::warn!(%node, %error, "cluster DNS is unavailable: cannot bind {address}")
             }
         }
         env.sleep(RETRY_DELAY).await;
+    }
+}
+
+/// Reloads the upstream servers and assigns the DNS address. Returns whether it is assigned.
+async fn resync(dns_ip: IpAddr, handler: &QueryHandler) -> bool {
+    reload_upstreams(handler, dns_ip).await;
+    let assigned = address::assign(dns_ip).await;
+    assigned
+        .inspect_err(|error| tracing::warn!("cannot set up the cluster DNS address: {error:#}"))
+        .is_ok()
+}
+
+/// Never returns.
+async fn keep_in_sync(
+    dns_ip: IpAddr,
+    mut is_assigned: bool,
+    handler: &QueryHandler,
+    env: &dyn Env,
+) {
+    let canary = [address::canary(IpFamily::of(dns_ip))];
+    loop {
+        tokio::select! {
+            () = env.sleep(if is_assigned { RESYNC_INTERVAL } else { RETRY_DELAY }) => {}
+            () = wait_for_flush(env, &canary), if is_assigned => {}
+        }
+        is_assigned = resync(dns_ip, handler).await;
     }
 }

@@ -9,7 +9,7 @@ use kontiki_base::env::Env;
 use kontiki_base::object::ObjectKey;
 use kontiki_client::api::{Client, Object, Scope, key_of};
 use kontiki_control::Kind;
-use kontiki_control::dns::{Answer, DnsIndex, QueryType, ReverseCidr};
+use kontiki_control::dns::{Answer, DnsIndex, QueryType, Zones};
 use serde::de::DeserializeOwned;
 use serde_json::Value;
 
@@ -18,7 +18,7 @@ use crate::api::reflector::{ReflectorEvent, run_reflector};
 /// The data from which cluster DNS names are answered.
 pub(super) struct ServiceCache {
     state: RwLock<State>,
-    reverse_cidrs: Vec<ReverseCidr>,
+    pub(super) zones: Zones,
 }
 
 #[derive(Default)]
@@ -56,19 +56,17 @@ const SLICES: IndexOps<EndpointSlice> = IndexOps {
 };
 
 impl ServiceCache {
-    /// Creates an empty cache. The cluster is authoritative for reverse lookups of addresses in
-    /// `reverse_cidrs`.
-    pub(super) fn new(reverse_cidrs: Vec<ReverseCidr>) -> Self {
+    pub(super) fn new(zones: Zones) -> Self {
         Self {
             state: RwLock::default(),
-            reverse_cidrs,
+            zones,
         }
     }
 
     /// Looks up a name. Returns `None` instead of a negative answer until the cache has synced.
     pub(super) fn lookup(&self, name: &str, query_type: QueryType) -> Option<Answer> {
         let state = self.state.read().unwrap_or_else(PoisonError::into_inner);
-        let answer = state.index.lookup(&self.reverse_cidrs, name, query_type);
+        let answer = state.index.lookup(&self.zones, name, query_type);
         let is_reliable = !matches!(answer, Answer::Negative { .. }) || state.synced == [true; 2];
         is_reliable.then_some(answer)
     }

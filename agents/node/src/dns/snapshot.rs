@@ -80,7 +80,7 @@ mod tests {
     async fn restarted_agent_uses_snapshot_until_services_are_listed() {
         let dir = tempfile::tempdir().unwrap();
         let file = dir.path().join("names.json");
-        let old = ServiceCache::new(Vec::new());
+        let old = ServiceCache::new(Default::default());
         old.apply_service_event(service_list("old"));
         assert!(
             old.take_snapshot().is_none(),
@@ -92,7 +92,7 @@ mod tests {
             .unwrap();
         assert!(old.take_snapshot().is_none(), "nothing has changed");
         let snapshot = std::fs::read(&file).unwrap();
-        let new = ServiceCache::new(Vec::new());
+        let new = ServiceCache::new(Default::default());
         assert!(!new.restore(b"nonsense") && resolves(&new, "old").is_none());
         assert!(new.restore(&snapshot));
         assert_eq!(

@@ -11,7 +11,6 @@ use hickory_server::proto::rr::{RData, Record, RecordType};
 use kontiki_base::Revision;
 use kontiki_base::env::Env;
 use kontiki_client::api::Object;
-use kontiki_control::dns::ReverseCidr;
 use kontiki_proto::env::SystemEnv;
 use serde_json::{Value, json};
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
@@ -50,9 +49,7 @@ impl Fixture {
     async fn unsynced() -> Self {
         let env: Arc<dyn Env> = Arc::new(SystemEnv::new());
         let metrics: Arc<DnsMetrics> = Arc::default();
-        let service_cache = Arc::new(ServiceCache::new(vec![
-            ReverseCidr::parse("10.96.0.0/16").unwrap(),
-        ]));
+        let service_cache = Arc::new(ServiceCache::new(Default::default()));
         let forwarder = Forwarder::new(Arc::clone(&env), Arc::clone(&metrics));
         let handler = Arc::new(QueryHandler::new(
             Arc::clone(&service_cache),

@@ -7,7 +7,7 @@ use hickory_server::proto::op::{Message, ResponseCode};
 use hickory_server::proto::rr::rdata::{CNAME, NS, PTR, SOA, SRV, TXT};
 use hickory_server::proto::rr::{Name, RData, Record, RecordType};
 use hickory_server::proto::serialize::binary::{BinEncodable as _, BinEncoder};
-use kontiki_control::dns::{CLUSTER_DOMAIN, QueryType, RecordData};
+use kontiki_control::dns::{QueryType, RecordData};
 
 /// The largest UDP payload that crosses any network without fragmentation.
 pub(super) const MAX_UDP_PAYLOAD: u16 = 1_232;
@@ -37,7 +37,7 @@ pub(super) fn parse_name(text: &str) -> Option<Name> {
 }
 
 /// Returns `None` if `data` cannot be encoded, for example because it contains an invalid name.
-pub(super) fn build_record(owner: &Name, data: RecordData) -> Option<Record> {
+pub(super) fn build_record(owner: &Name, data: RecordData, domain: &str) -> Option<Record> {
     let data = match data {
         RecordData::Address(IpAddr::V4(ip)) => RData::A(ip.into()),
         RecordData::Address(IpAddr::V6(ip)) => RData::AAAA(ip.into()),
@@ -46,17 +46,17 @@ pub(super) fn build_record(owner: &Name, data: RecordData) -> Option<Record> {
         // All targets have the same priority and weight.
         RecordData::Srv { port, host } => RData::SRV(SRV::new(0, 100, port, parse_name(&host)?)),
         RecordData::Txt(text) => RData::TXT(TXT::try_new([text.as_bytes()].into_iter()).ok()?),
-        RecordData::Ns => RData::NS(NS(parse_name(&format!("{NAMESERVER}.{CLUSTER_DOMAIN}"))?)),
-        RecordData::Soa => return soa_record(CLUSTER_DOMAIN),
+        RecordData::Ns => RData::NS(NS(parse_name(&format!("{NAMESERVER}.{domain}"))?)),
+        RecordData::Soa => return soa_record(domain, domain),
     };
     Some(Record::from_rdata(owner.clone(), TTL_SECS, data))
 }
 
 /// Builds the zone's SOA record, which accompanies negative responses and sets how long they may be
 /// cached.
-pub(super) fn soa_record(zone: &str) -> Option<Record> {
-    let server = parse_name(&format!("{NAMESERVER}.{CLUSTER_DOMAIN}"))?;
-    let mailbox = parse_name(&format!("hostmaster.{CLUSTER_DOMAIN}"))?;
+pub(super) fn soa_record(zone: &str, domain: &str) -> Option<Record> {
+    let server = parse_name(&format!("{NAMESERVER}.{domain}"))?;
+    let mailbox = parse_name(&format!("hostmaster.{domain}"))?;
     // The zone is never transferred, so its serial number and timers are arbitrary.
     Some(Record::from_rdata(
         parse_name(zone)?,

@@ -4,6 +4,7 @@ use std::io;
 use std::process::Stdio;
 use std::time::Duration;
 
+use kontiki_machinery::cidr::IpFamily;
 use tokio::io::AsyncWriteExt as _;
 use tokio::process::Command;
 
@@ -23,6 +24,14 @@ pub(crate) enum CommandError {
     /// The command exited with a failure status.
     #[error("{command}: {stderr}")]
     Failed { command: String, stderr: String },
+}
+
+/// Returns the name of the iptables command for an IP family.
+pub(crate) fn iptables(family: IpFamily) -> &'static str {
+    match family {
+        IpFamily::V4 => "iptables",
+        IpFamily::V6 => "ip6tables",
+    }
 }
 
 /// Runs `program` with `args`, writes `input` to its stdin, and returns its stdout.

@@ -5,6 +5,8 @@
 //! - `command`: runs `nft` and `iptables`
 //! - `logind`: inhibitor locks and the shutdown signal
 //! - [`netlink`]: network devices, addresses, routes and neighbors
+//! - `netfilter`: requests to conntrack and nftables over netlink
+//! - `sysctl`: IP forwarding
 //! - [`mountinfo`], [`resolv_conf`]: the mount table and the resolver configuration
 //! - [`paths`]: the root directory and the data directory
 //! - `socket`: gRPC channels over Unix domain sockets
@@ -15,8 +17,10 @@ pub(crate) mod checkpoint;
 pub(crate) mod command;
 pub(crate) mod logind;
 pub mod mountinfo;
+pub(crate) mod netfilter;
 pub mod netlink;
 pub mod paths;
 pub mod resolv_conf;
 pub(crate) mod socket;
+pub(crate) mod sysctl;
 pub(crate) mod ttl_cache;

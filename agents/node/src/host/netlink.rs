@@ -2,13 +2,15 @@
 
 use std::collections::BTreeMap;
 use std::io;
-use std::net::{IpAddr, Ipv4Addr};
+use std::net::IpAddr;
+use std::os::fd::{AsRawFd as _, BorrowedFd};
 use std::time::Duration;
 
 use futures::TryStreamExt as _;
-use kontiki_machinery::cidr::{IpNet, Ipv4Net};
+use kontiki_machinery::cidr::{IpFamily, IpNet};
 use nix::errno::Errno;
 use rtnetlink::packet_route::AddressFamily;
+use rtnetlink::packet_route::address::AddressHeaderFlags;
 use rtnetlink::packet_route::link::{LinkAttribute, LinkMessage};
 use rtnetlink::packet_route::neighbour::{
     NeighbourAddress, NeighbourAttribute, NeighbourFlags, NeighbourMessage, NeighbourState,
@@ -31,16 +33,28 @@ pub(crate) type MacAddress = [u8; 6];
 pub(crate) struct Link {
     pub(crate) index: u32,
     pub(crate) mac: Option<MacAddress>,
+    pub(crate) mtu: u32,
 }
 
-/// An IPv4 route in the main table.
+/// A route in the main table.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Route {
-    pub destination: Ipv4Net,
+    pub destination: IpNet,
     /// The indices of the outgoing devices. A multipath route has several.
     pub devices: Vec<u32>,
     /// The ID of the routing protocol that added the route.
     pub protocol: u8,
+}
+
+/// Where a route sends packets.
+#[derive(Clone, Copy, Debug)]
+pub(crate) enum NextHop {
+    /// A gateway in one of the host's subnets.
+    Gateway(IpAddr),
+    /// A gateway that counts as attached to the device, whatever its address.
+    OnLink { gateway: IpAddr, device: u32 },
+    /// The destination itself is attached to the device.
+    Device(u32),
 }
 
 /// A connection to the kernel. It stays in the network namespace in which it was opened.
@@ -73,16 +87,34 @@ impl Netlink {
             Err(error) if error.raw_os_error() == Some(Errno::ENODEV as i32) => None,
             result => result?,
         };
-        Ok(message.map(|message| Link {
-            index: message.header.index,
-            mac: message
-                .attributes
-                .iter()
-                .find_map(|attribute| match attribute {
-                    LinkAttribute::Address(bytes) => bytes.as_slice().try_into().ok(),
-                    _ => None,
-                }),
-        }))
+        Ok(message.as_ref().map(parse_link))
+    }
+
+    /// Looks up the device that has this address.
+    pub(crate) async fn link_with_address(&self, address: IpAddr) -> io::Result<Option<Link>> {
+        let Some(&device) = self.devices_with_address(address).await?.first() else {
+            return Ok(None);
+        };
+        let mut links = self.handle.link().get().match_index(device).execute();
+        Ok(request(links.try_next()).await?.as_ref().map(parse_link))
+    }
+
+    pub(crate) async fn move_link(&self, device: u32, netns: BorrowedFd<'_>) -> io::Result<()> {
+        let link = LinkUnspec::new_with_index(device).setns_by_fd(netns.as_raw_fd());
+        request(self.handle.link().set(link.build()).execute()).await
+    }
+
+    /// Sets the MAC address and MTU of a device, and brings it up.
+    pub(crate) async fn configure_link(
+        &self,
+        device: u32,
+        mac: MacAddress,
+        mtu: u32,
+    ) -> io::Result<()> {
+        let link = LinkUnspec::new_with_index(device)
+            .address(mac.to_vec())
+            .mtu(mtu);
+        request(self.handle.link().set(link.up().build()).execute()).await
     }
 
     pub(crate) async fn add_link(&self, link: LinkMessage) -> io::Result<()> {
@@ -108,16 +140,20 @@ impl Netlink {
     /// Adds an address without a subnet to a device, unless the device already has it.
     pub(crate) async fn ensure_address(&self, device: u32, address: IpAddr) -> io::Result<()> {
         let prefix_len = IpNet::from(address).prefix_len();
-        let add = self.handle.address().add(device, address, prefix_len);
+        let mut add = self.handle.address().add(device, address, prefix_len);
+        if address.is_ipv6() {
+            // Duplicate address detection would make the address unusable for a second.
+            add.message_mut().header.flags |= AddressHeaderFlags::Nodad;
+        }
         request(add.replace().execute()).await
     }
 
-    /// Lists the IPv4 routes of the main table.
+    /// Lists the routes of the main table.
     ///
     /// # Errors
     /// Returns the kernel's error.
     pub async fn routes(&self) -> io::Result<Vec<Route>> {
-        let all = RouteMessageBuilder::<Ipv4Addr>::new().build();
+        let all = RouteMessage::default();
         let messages = self.handle.route().get(all).execute();
         request(
             messages
@@ -128,8 +164,8 @@ impl Netlink {
     }
 
     /// Returns whether packets to `address` are sent through a router.
-    pub(crate) async fn is_behind_router(&self, address: Ipv4Addr) -> io::Result<bool> {
-        let query = RouteMessageBuilder::<Ipv4Addr>::new().destination_prefix(address, 32);
+    pub(crate) async fn is_behind_router(&self, address: IpAddr) -> io::Result<bool> {
+        let query = route_to(address.into())?;
         let mut routes = self.handle.route().get(query.build()).execute();
         let route = request(routes.try_next()).await?;
         Ok(route
@@ -143,29 +179,31 @@ impl Netlink {
             }))
     }
 
-    /// Adds or replaces the route to `destination`. With `onlink_device`, the gateway counts as
-    /// directly attached to that device, whatever its address.
+    /// Adds or replaces the route to `destination`.
     pub(crate) async fn replace_route(
         &self,
         destination: IpNet,
-        gateway: IpAddr,
-        onlink_device: Option<u32>,
+        next_hop: NextHop,
         protocol: u8,
     ) -> io::Result<()> {
-        let mut route = RouteMessageBuilder::<IpAddr>::new()
-            .destination_prefix(destination.network(), destination.prefix_len())
-            .and_then(|route| route.gateway(gateway))
-            .map_err(io::Error::other)?
-            .protocol(protocol.into());
-        if let Some(device) = onlink_device {
-            route = route.output_interface(device).onlink();
-        }
-        request(self.handle.route().add(route.build()).replace().execute()).await
+        let route = route_to(destination)?.protocol(protocol.into());
+        let route = match next_hop {
+            NextHop::Gateway(gateway) => route.gateway(gateway),
+            // An IPv6 gateway is link-local, and so always attached to its device.
+            NextHop::OnLink { gateway, device } if gateway.is_ipv6() => {
+                route.output_interface(device).gateway(gateway)
+            }
+            NextHop::OnLink { gateway, device } => {
+                route.output_interface(device).onlink().gateway(gateway)
+            }
+            NextHop::Device(device) => Ok(route.output_interface(device).scope(RouteScope::Link)),
+        };
+        let route = route.map_err(io::Error::other)?.build();
+        request(self.handle.route().add(route).replace().execute()).await
     }
 
     pub(crate) async fn delete_route(&self, route: &Route) -> io::Result<()> {
-        let message = RouteMessageBuilder::<Ipv4Addr>::new()
-            .destination_prefix(route.destination.addr(), route.destination.prefix_len())
+        let message = route_to(route.destination)?
             .protocol(route.protocol.into())
             // These two values match a route of any scope and type.
             .scope(RouteScope::NoWhere)
@@ -173,20 +211,25 @@ impl Netlink {
         request(self.handle.route().del(message.build()).execute()).await
     }
 
-    /// Makes `entries` the only permanent ARP entries of a device.
-    pub(crate) async fn set_arp_entries(
+    /// Makes `entries` the only permanent ARP and IPv6 neighbor entries of a device.
+    pub(crate) async fn set_neighbors(
         &self,
         device: u32,
-        entries: &BTreeMap<Ipv4Addr, MacAddress>,
+        entries: &BTreeMap<IpAddr, MacAddress>,
     ) -> io::Result<()> {
         let is_wanted = |attribute: &NeighbourAttribute| match attribute {
-            NeighbourAttribute::Destination(NeighbourAddress::Inet(ip)) => entries.contains_key(ip),
+            NeighbourAttribute::Destination(NeighbourAddress::Inet(ip)) => {
+                entries.contains_key(&IpAddr::V4(*ip))
+            }
+            NeighbourAttribute::Destination(NeighbourAddress::Inet6(ip)) => {
+                entries.contains_key(&IpAddr::V6(*ip))
+            }
             _ => false,
         };
-        self.retain_neighbors(device, AddressFamily::Inet, is_wanted)
+        self.retain_neighbors(device, AddressFamily::Unspec, is_wanted)
             .await?;
         for (ip, mac) in entries {
-            let entry = self.handle.neighbours().add(device, (*ip).into());
+            let entry = self.handle.neighbours().add(device, *ip);
             request(entry.link_layer_address(mac).replace().execute()).await?;
         }
         Ok(())
@@ -197,7 +240,7 @@ impl Netlink {
     pub(crate) async fn set_fdb_entries(
         &self,
         device: u32,
-        entries: &BTreeMap<MacAddress, Ipv4Addr>,
+        entries: &BTreeMap<MacAddress, IpAddr>,
     ) -> io::Result<()> {
         let is_wanted = |attribute: &NeighbourAttribute| match attribute {
             NeighbourAttribute::LinkLayerAddress(mac) => {
@@ -209,9 +252,7 @@ impl Netlink {
             .await?;
         for (mac, remote) in entries {
             let entry = self.handle.neighbours().add_bridge(device, mac);
-            let entry = entry
-                .destination((*remote).into())
-                .flags(NeighbourFlags::Own);
+            let entry = entry.destination(*remote).flags(NeighbourFlags::Own);
             request(entry.replace().execute()).await?;
         }
         Ok(())
@@ -259,16 +300,45 @@ fn is_permanent(entry: &NeighbourMessage) -> bool {
     u16::from(entry.header.state) & u16::from(NeighbourState::Permanent) != 0
 }
 
-/// Returns `None` for a route in another table.
+fn route_to(destination: IpNet) -> io::Result<RouteMessageBuilder<IpAddr>> {
+    RouteMessageBuilder::<IpAddr>::new()
+        .destination_prefix(destination.network(), destination.prefix_len())
+        .map_err(io::Error::other)
+}
+
+fn parse_link(message: &LinkMessage) -> Link {
+    let mut link = Link {
+        index: message.header.index,
+        mac: None,
+        mtu: 0,
+    };
+    for attribute in &message.attributes {
+        match attribute {
+            LinkAttribute::Address(bytes) => link.mac = bytes.as_slice().try_into().ok(),
+            LinkAttribute::Mtu(mtu) => link.mtu = *mtu,
+            _ => {}
+        }
+    }
+    link
+}
+
+/// Returns `None` for a route in another table, or of a protocol other than IP.
 fn parse_route(message: &RouteMessage) -> Option<Route> {
     if message.header.table != RouteHeader::RT_TABLE_MAIN {
         return None;
     }
-    let mut network = Ipv4Addr::UNSPECIFIED;
+    let mut network = match message.header.address_family {
+        AddressFamily::Inet => IpFamily::V4.unspecified(),
+        AddressFamily::Inet6 => IpFamily::V6.unspecified(),
+        _ => return None,
+    };
     let mut devices = Vec::new();
     for attribute in &message.attributes {
         match attribute {
-            RouteAttribute::Destination(RouteAddress::Inet(address)) => network = *address,
+            RouteAttribute::Destination(RouteAddress::Inet(address)) => network = (*address).into(),
+            RouteAttribute::Destination(RouteAddress::Inet6(address)) => {
+                network = (*address).into()
+            }
             RouteAttribute::Oif(device) => devices.push(*device),
             RouteAttribute::MultiPath(hops) => {
                 devices.extend(hops.iter().map(|hop| hop.interface_index));
@@ -277,7 +347,7 @@ fn parse_route(message: &RouteMessage) -> Option<Route> {
         }
     }
     Some(Route {
-        destination: Ipv4Net::new(network, message.header.destination_prefix_length).ok()?,
+        destination: IpNet::new(network, message.header.destination_prefix_length).ok()?,
         devices,
         protocol: message.header.protocol.into(),
     })

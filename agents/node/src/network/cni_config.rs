@@ -1,18 +1,78 @@
 //! Writes the CNI network configuration (conflist) for the container runtime.
 
 use std::io;
-use std::path::Path;
+use std::path::{Path, PathBuf};
 
+use kontiki_machinery::cidr::{IpFamily, IpNet};
 use serde_json::{Value, json};
 
-/// The file that the runtime reads. It uses the first file in lexical order.
-const CONFLIST_FILE: &str = "10-kontiki.conflist";
+/// Kontiki's file. The runtime uses the first file in lexical order.
+pub const CONFLIST_FILE: &str = "10-kontiki.conflist";
 /// File extensions of CNI configurations.
 const CONFIG_EXTENSIONS: [&str; 3] = ["conflist", "conf", "json"];
+/// The CNI plugins that the configuration uses.
+pub const REQUIRED_PLUGINS: [&str; 4] = ["ptp", "host-local", "bandwidth", "portmap"];
+
+/// The configurations in a CNI directory.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct CniFiles {
+    /// Whether Kontiki's file exists.
+    pub has_own: bool,
+    /// The first of the other files.
+    pub foreign: Option<PathBuf>,
+}
+
+impl CniFiles {
+    /// Lists a directory, which need not exist.
+    ///
+    /// # Errors
+    /// Returns file system errors.
+    pub fn read(dir: &Path) -> io::Result<Self> {
+        let own = dir.join(CONFLIST_FILE);
+        let is_config = |path: &PathBuf| {
+            path.extension()
+                .is_some_and(|extension| CONFIG_EXTENSIONS.iter().any(|known| extension == *known))
+        };
+        let files = crate::host::checkpoint::list(dir)?.into_iter();
+        Ok(Self {
+            has_own: own.exists(),
+            foreign: files.filter(|path| *path != own && is_config(path)).min(),
+        })
+    }
+
+    /// Returns the foreign file that the runtime would prefer to Kontiki's.
+    pub fn overriding(&self) -> Option<&Path> {
+        let comes_first = |path: &&Path| path.file_name() < Some(CONFLIST_FILE.as_ref());
+        self.foreign.as_deref().filter(comes_first)
+    }
+
+    /// Returns the foreign file that the runtime uses now.
+    pub fn active_foreign(&self) -> Option<&Path> {
+        if self.has_own {
+            self.overriding()
+        } else {
+            self.foreign.as_deref()
+        }
+    }
+}
+
+/// Returns the range of addresses for pods. The last address is the probe's. In IPv4 it is also the
+/// broadcast address, which `host-local` leaves out anyway.
+fn ipam_range(cidr: IpNet) -> Value {
+    let mut range = json!({ "subnet": cidr.to_string() });
+    if let IpNet::V6(cidr) = cidr {
+        range["rangeEnd"] = json!(std::net::Ipv6Addr::from_bits(
+            cidr.broadcast().to_bits() - 1
+        ));
+    }
+    json!([range])
+}
 
 /// Attaches pods with the CNI `ptp` plugin. IP allocations are stored in a per-node directory,
 /// because several nodes may share a host.
-fn build_conflist(ipam_dir: &Path, cidr: &str) -> Value {
+fn build_conflist(ipam_dir: &Path, cidrs: &[IpNet], mtu: u32) -> Value {
+    let default_route =
+        |cidr: &IpNet| json!({ "dst": format!("{}/0", IpFamily::of_cidr(*cidr).unspecified()) });
     json!({
         "cniVersion": "1.0.0",
         "name": "kontiki",
@@ -20,11 +80,11 @@ fn build_conflist(ipam_dir: &Path, cidr: &str) -> Value {
             {
                 "type": "ptp",
                 "ipMasq": false,
-                "mtu": 1500,
+                "mtu": mtu,
                 "ipam": {
                     "type": "host-local",
-                    "ranges": [[{ "subnet": cidr }]],
-                    "routes": [{ "dst": "0.0.0.0/0" }],
+                    "ranges": cidrs.iter().copied().map(ipam_range).collect::<Value>(),
+                    "routes": cidrs.iter().map(default_route).collect::<Value>(),
                     "dataDir": ipam_dir,
                 },
             },
@@ -34,25 +94,14 @@ fn build_conflist(ipam_dir: &Path, cidr: &str) -> Value {
     })
 }
 
-/// Writes the conflist atomically, so that the runtime never reads a partial file. Does not create
-/// it if another CNI configuration exists.
+/// Writes the conflist atomically, so that the runtime never reads a partial file.
 ///
 /// # Errors
 /// Returns file system errors.
-pub(super) fn write(dir: &Path, data_dir: &Path, cidr: &str) -> io::Result<()> {
+pub(super) fn write(dir: &Path, data_dir: &Path, cidrs: &[IpNet], mtu: u32) -> io::Result<()> {
     std::fs::create_dir_all(dir)?;
     let target = dir.join(CONFLIST_FILE);
-    let is_cni_config = |path: &Path| {
-        path.extension()
-            .is_some_and(|extension| CONFIG_EXTENSIONS.iter().any(|known| extension == *known))
-    };
-    let has_other_config = crate::host::checkpoint::list(dir)?
-        .iter()
-        .any(|path| *path != target && is_cni_config(path));
-    if has_other_config && !target.exists() {
-        return Ok(());
-    }
-    let text = build_conflist(&data_dir.join("addresses"), cidr).to_string();
+    let text = build_conflist(&data_dir.join("addresses"), cidrs, mtu).to_string();
     if std::fs::read_to_string(&target).is_ok_and(|old| old == text) {
         return Ok(());
     }
@@ -66,30 +115,39 @@ mod tests {
     use super::*;
 
     #[test]
-    fn conflist_is_not_created_if_another_cni_config_exists() {
-        let dir = tempfile::tempdir().unwrap();
-        let dir = dir.path();
-        let subnet = |cidr: &str| {
-            write(dir, Path::new("/d"), cidr).unwrap();
-            let text = std::fs::read_to_string(dir.join(CONFLIST_FILE)).ok()?;
-            let value: Value = serde_json::from_str(&text).unwrap();
-            value["plugins"][0]["ipam"]["ranges"][0][0]["subnet"]
-                .as_str()
-                .map(str::to_owned)
-        };
-        std::fs::write(dir.join("README"), "").unwrap();
-        assert_eq!(subnet("10.244.1.0/24").as_deref(), Some("10.244.1.0/24"));
-        for other_file in ["05-other.conflist", "05-other.conf", "05-other.json"] {
-            std::fs::write(dir.join(other_file), "{}").unwrap();
-            assert_eq!(
-                subnet("10.244.2.0/24").as_deref(),
-                Some("10.244.2.0/24"),
-                "{other_file}: an existing Kontiki conflist is still updated"
-            );
-            std::fs::remove_file(dir.join(CONFLIST_FILE)).unwrap();
-            assert_eq!(subnet("10.244.2.0/24"), None, "{other_file}");
-            std::fs::remove_file(dir.join(other_file)).unwrap();
-            subnet("10.244.1.0/24");
+    fn foreign_file_is_active_if_it_comes_first_or_is_alone() {
+        for (name, overrides) in [("10-flannel.conflist", true), ("87-podman.conf", false)] {
+            let dir = tempfile::tempdir().unwrap();
+            let is_active = || {
+                CniFiles::read(dir.path())
+                    .unwrap()
+                    .active_foreign()
+                    .is_some()
+            };
+            std::fs::write(dir.path().join("README"), "").unwrap();
+            assert!(!is_active());
+            std::fs::write(dir.path().join(name), "{}").unwrap();
+            assert!(is_active(), "{name}");
+            write(dir.path(), Path::new("/d"), &[], 1_450).unwrap();
+            assert_eq!(is_active(), overrides, "{name}");
         }
+    }
+
+    #[test]
+    fn conflist_has_a_range_and_a_route_per_family() {
+        let cidrs = ["fd00:1::/120", "10.244.1.0/24"].map(|cidr| cidr.parse().unwrap());
+        let plugin = &build_conflist(Path::new("/d"), &cidrs, 1_350)["plugins"][0];
+        assert_eq!(plugin["mtu"], 1_350);
+        assert_eq!(
+            plugin["ipam"]["ranges"],
+            json!([
+                [{ "subnet": "fd00:1::/120", "rangeEnd": "fd00:1::fe" }],
+                [{ "subnet": "10.244.1.0/24" }],
+            ])
+        );
+        assert_eq!(
+            plugin["ipam"]["routes"],
+            json!([{"dst": "::/0"}, {"dst": "0.0.0.0/0"}])
+        );
     }
 }

@@ -7,35 +7,67 @@
 //! The accept rules are therefore added to that same chain, after the administrator's more specific
 //! rules.
 
-use crate::host::command::{CommandError, run, run_if_installed};
+use kontiki_control::cluster_network::cidr_of_family;
+use kontiki_control::proxy::syntax::{self, Syntax};
+use kontiki_machinery::cidr::{IpFamily, IpNet};
+
+use crate::host::command::{CommandError, iptables, run, run_if_installed};
+use crate::host::netfilter::Canary;
 
 /// Kontiki's nftables table for masquerading.
 const TABLE: &str = "kontiki-node";
 /// Kontiki's iptables chain that accepts pod traffic.
 const CHAIN: &str = "KONTIKI-FORWARD";
 
-/// Applies all rules. Idempotent.
+/// Applies all rules, and returns the chains that show whether they are still in place. Idempotent.
 ///
 /// # Errors
 /// Returns the error of the command that failed.
-pub(super) async fn apply(cidr: &str, cluster_cidr: &str) -> Result<(), CommandError> {
-    run("nft", &["-f", "-"], &masquerade_ruleset(cidr, cluster_cidr)).await?;
-    allow_forwarding(cluster_cidr).await
+pub(super) async fn apply(
+    pod_cidrs: &[IpNet],
+    cluster_cidrs: &[IpNet],
+) -> Result<Vec<Canary>, CommandError> {
+    let mut canaries = Vec::new();
+    for &pod_cidr in pod_cidrs {
+        let family = IpFamily::of_cidr(pod_cidr);
+        let cluster_cidr = cidr_of_family(cluster_cidrs, family).unwrap_or(pod_cidr);
+        run(
+            "nft",
+            &["-f", "-"],
+            &masquerade_ruleset(pod_cidr, cluster_cidr),
+        )
+        .await?;
+        allow_forwarding(cluster_cidr).await?;
+        canaries.push(Canary {
+            family,
+            table: TABLE,
+            chain: "post",
+        });
+    }
+    Ok(canaries)
 }
 
 /// Returns the nftables ruleset that masquerades traffic leaving the cluster CIDR, because outside
 /// hosts have no route to pods.
-fn masquerade_ruleset(cidr: &str, cluster_cidr: &str) -> String {
+fn masquerade_ruleset(cidr: IpNet, cluster_cidr: IpNet) -> String {
+    let family = IpFamily::of_cidr(cidr);
+    let ip = Syntax::of(family).ip;
+    let delete = syntax::delete_table(family, TABLE);
     format!(
-        "table ip {TABLE}\ndelete table ip {TABLE}\ntable ip {TABLE} {{\n  chain post {{\n    \
-         type nat hook postrouting priority srcnat; policy accept;\n    ip saddr {cidr} ip daddr \
-         != {cluster_cidr} masquerade\n  }}\n}}\n"
+        "{delete}table {ip} {TABLE} {{
+  chain post {{
+    type nat hook postrouting priority srcnat; policy accept;
+    {ip} saddr {cidr} {ip} daddr != {cluster_cidr} masquerade
+  }}
+}}
+"
     )
 }
 
 /// Accepts pod traffic in the `FORWARD` chain, if the chain would otherwise drop it.
-async fn allow_forwarding(cluster_cidr: &str) -> Result<(), CommandError> {
-    let rules = match run_if_installed("iptables", &["-w", "-S", "FORWARD"], "").await {
+async fn allow_forwarding(cluster_cidr: IpNet) -> Result<(), CommandError> {
+    let iptables = iptables(IpFamily::of_cidr(cluster_cidr));
+    let rules = match run_if_installed(iptables, &["-w", "-S", "FORWARD"], "").await {
         Ok(Some(rules)) => rules,
         // If iptables is not installed, there is no iptables firewall to open.
         Ok(None) => return Ok(()),
@@ -56,15 +88,15 @@ async fn allow_forwarding(cluster_cidr: &str) -> Result<(), CommandError> {
         "*filter\n:{CHAIN} - [0:0]\n-A {CHAIN} -s {cluster_cidr} -j ACCEPT\n-A {CHAIN} -d \
          {cluster_cidr} -j ACCEPT\nCOMMIT\n"
     );
-    run("iptables-restore", &["-w", "--noflush"], &chain).await?;
-    if run("iptables", &["-w", "-C", "FORWARD", "-j", CHAIN], "")
+    run(&format!("{iptables}-restore"), &["-w", "--noflush"], &chain).await?;
+    if run(iptables, &["-w", "-C", "FORWARD", "-j", CHAIN], "")
         .await
         .is_ok()
     {
-        run("iptables", &["-w", "-D", "FORWARD", "-j", CHAIN], "").await?;
+        run(iptables, &["-w", "-D", "FORWARD", "-j", CHAIN], "").await?;
     }
     run(
-        "iptables",
+        iptables,
         &["-w", "-I", "FORWARD", &position.to_string(), "-j", CHAIN],
         "",
     )
@@ -101,14 +133,6 @@ fn jump_position(rules: &str) -> Option<usize> {
         .then_some(count);
     let wanted = first_deny.or(policy)?;
     (jump_index.is_none_or(|index| index > wanted)).then_some(wanted + 1)
-}
-
-/// Returns whether firewalld is active. It has its own nftables table, in which only firewalld's
-/// commands can allow traffic.
-pub(super) async fn is_firewalld_active() -> bool {
-    run("nft", &["list", "table", "inet", "firewalld"], "")
-        .await
-        .is_ok()
 }
 
 #[cfg(test)]
@@ -175,7 +199,12 @@ mod tests {
         .await
         .unwrap();
         for _ in 0..2 {
-            apply("10.244.1.0/24", "10.244.0.0/16").await.unwrap();
+            apply(
+                &["10.244.1.0/24".parse().unwrap()],
+                &["10.244.0.0/16".parse().unwrap()],
+            )
+            .await
+            .unwrap();
             let rules = run("iptables", &["-w", "-S"], "").await.unwrap();
             let forward: Vec<&str> = rules
                 .lines()
@@ -196,7 +225,6 @@ mod tests {
                 .await
                 .unwrap()
                 .contains("masquerade")
-                && !is_firewalld_active().await
         );
     }
 }

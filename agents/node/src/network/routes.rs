@@ -1,136 +1,175 @@
 //! Routes to the pods of other nodes: directly over a shared network, or else through the VXLAN
 //! tunnel.
 
-use std::collections::{BTreeMap, BTreeSet};
-use std::io;
+use std::collections::BTreeSet;
 use std::net::IpAddr;
 
-use anyhow::Context as _;
-use kontiki_machinery::cidr::{self, IpNet};
-use serde_json::Value;
+use anyhow::{Context as _, Result, bail};
+use kontiki_control::cluster_network::Backend;
+use kontiki_machinery::cidr::{IpFamily, IpNet};
 
+use super::peers::{Peer, Peers};
 use super::vxlan::{self, Vtep};
-use crate::host::netlink::{Netlink, Route};
+use crate::host::netlink::{Netlink, NextHop, Route};
 
 /// The routing protocol ID that marks Kontiki's routes, so that other routes are left alone.
-const ROUTE_PROTOCOL: u8 = 76;
+pub const ROUTE_PROTOCOL: u8 = 76;
 
-/// The pod CIDR and IP address of each other node, by node name.
-pub(super) type PeerRoutes = BTreeMap<String, (IpNet, IpAddr)>;
-
-/// Returns a node's pod CIDR and `InternalIP`, if it has both.
-pub(super) fn node_route(node: &Value) -> Option<(IpNet, IpAddr)> {
-    let pod_cidr = cidr::parse(node["spec"]["podCIDR"].as_str()?).ok()?;
-    let addresses = node["status"]["addresses"].as_array()?;
-    let internal = addresses.iter().find(|a| a["type"] == "InternalIP")?;
-    Some((
-        pod_cidr.trunc(),
-        internal["address"].as_str()?.parse().ok()?,
-    ))
+/// Adds the routes to the `peers`, which do not include this node, and removes stale ones.
+///
+/// # Errors
+/// Returns the last failure. All other changes have still been made.
+pub(super) async fn sync(local: Vtep<'_>, backend: Backend, peers: &Peers) -> Result<()> {
+    let netlink = Netlink::connect().context("cannot open a netlink socket")?;
+    let present = netlink.routes().await.context("cannot list the routes")?;
+    let foreign = present
+        .iter()
+        .filter(|route| route.protocol != ROUTE_PROTOCOL);
+    let foreign: BTreeSet<IpNet> = foreign.map(|route| route.destination).collect();
+    let mut outcome = Ok(());
+    let mut tunneled = Vec::new();
+    for (name, peer) in peers.iter().filter(|(_, peer)| !peer.ips.is_empty()) {
+        let routed = match peer.pod_cidrs.iter().find(|cidr| foreign.contains(cidr)) {
+            Some(cidr) => Err(anyhow::anyhow!(
+                "this machine already has another route to {cidr}; remove it, or use --cni none if \
+                 it belongs to another CNI plugin"
+            )),
+            None => route_directly(&netlink, local, backend, peer).await,
+        };
+        match routed.with_context(|| format!("cannot add the route to the pods of {name}")) {
+            Ok(vtep) => tunneled.extend(vtep),
+            Err(error) => outcome = Err(error),
+        }
+    }
+    let tunnel = route_through_tunnel(&netlink, local, &tunneled).await;
+    outcome = tunnel
+        .context("cannot set up the VXLAN tunnel")
+        .and(outcome);
+    remove_stale(&netlink, &present, peers).await.and(outcome)
 }
 
-/// Adds missing routes and removes stale ones. Returns false if any change failed.
-pub(super) async fn sync(local_vtep: Option<Vtep>, peers: &PeerRoutes) -> bool {
-    let Ok(netlink) = Netlink::connect()
-        .inspect_err(|error| tracing::warn!(%error, "cannot open a netlink socket for routes"))
-    else {
-        return false;
+/// Adds plain routes to a node's pods if the backends and the network allow it. Otherwise returns
+/// the node's tunnel endpoint. Both nodes come to the same decision.
+async fn route_directly<'a>(
+    netlink: &Netlink,
+    local: Vtep<'_>,
+    backend: Backend,
+    peer: &'a Peer,
+) -> Result<Option<Vtep<'a>>> {
+    let family = IpFamily::of(local.node_ip);
+    let Some(node_ip) = peer.ip(family) else {
+        bail!("that node has no {family} address; set its --node-ip");
     };
-    let mut succeeded = true;
-    let mut tunneled = Vec::new();
-    for (name, &(pod_cidr, node_ip)) in peers {
-        let direct = netlink.replace_route(pod_cidr, node_ip, None, ROUTE_PROTOCOL);
-        let Err(error) = direct.await else {
+    let vtep = Vtep {
+        pod_cidrs: &peer.pod_cidrs,
+        node_ip,
+    };
+    if backend == Backend::Vxlan || peer.requires_vxlan() {
+        return Ok(Some(vtep));
+    }
+    for &pod_cidr in &peer.pod_cidrs {
+        let family = IpFamily::of_cidr(pod_cidr);
+        let Some(gateway) = peer.ip(family) else {
+            bail!("that node has no {family} address; set its --node-ip");
+        };
+        let Err(error) = add_direct_route(netlink, pod_cidr, gateway).await else {
             continue;
         };
-        if let Some(vtep) = local_vtep.and(Vtep::new(pod_cidr, node_ip))
-            && matches!(netlink.is_behind_router(vtep.node_ip).await, Ok(true))
-        {
-            tunneled.push((pod_cidr, vtep));
-        } else {
-            tracing::warn!(
-                node = %name,
-                %pod_cidr,
-                via = %node_ip,
-                %error,
-                "cannot add the route to a node's pods"
-            );
-            succeeded = false;
+        if !matches!(netlink.is_behind_router(gateway).await, Ok(true)) {
+            return Err(error).with_context(|| format!("via {gateway}"));
         }
+        if backend == Backend::HostGw {
+            bail!("{gateway} is behind a router, which host-gw cannot cross; use --cni vxlan");
+        }
+        return Ok(Some(vtep));
     }
-    if let Some(local_vtep) = local_vtep
-        && let Err(error) = sync_vxlan_routes(&netlink, local_vtep, &tunneled).await
-    {
-        tracing::warn!(
-            error = %format_args!("{error:#}"),
-            "cannot set up the VXLAN tunnel to nodes in other subnets"
-        );
-        succeeded = false;
-    }
-    remove_stale(&netlink, netlink.routes().await, peers).await && succeeded
+    Ok(None)
 }
 
-/// Deletes Kontiki's routes that lead to no node. Returns false if the listing or a deletion
-/// failed, so that the caller retries.
-async fn remove_stale(
+async fn add_direct_route(netlink: &Netlink, cidr: IpNet, gateway: IpAddr) -> std::io::Result<()> {
+    netlink
+        .replace_route(cidr, NextHop::Gateway(gateway), ROUTE_PROTOCOL)
+        .await
+}
+
+async fn route_through_tunnel(
     netlink: &Netlink,
-    listing: io::Result<Vec<Route>>,
-    peers: &PeerRoutes,
-) -> bool {
-    let Ok(present) = listing
-        .inspect_err(|error| tracing::warn!(%error, "cannot list routes; stale ones may remain"))
-    else {
-        return false;
+    local: Vtep<'_>,
+    remotes: &[Vtep<'_>],
+) -> Result<()> {
+    let Some(device) = vxlan::sync(netlink, local, remotes).await? else {
+        return Ok(());
     };
-    let wanted: BTreeSet<IpNet> = peers.values().map(|(pod_cidr, _)| *pod_cidr).collect();
-    let mut succeeded = true;
-    for route in present {
-        let cidr = route.destination;
-        if route.protocol == ROUTE_PROTOCOL
-            && !wanted.contains(&cidr.into())
-            && let Err(error) = netlink.delete_route(&route).await
-        {
-            tracing::warn!(%cidr, %error, "cannot delete the route to a removed node");
-            succeeded = false;
+    for vtep in remotes {
+        for &pod_cidr in vtep.pod_cidrs {
+            let gateway = vtep.gateway(pod_cidr);
+            netlink
+                .replace_route(
+                    pod_cidr,
+                    NextHop::OnLink { gateway, device },
+                    ROUTE_PROTOCOL,
+                )
+                .await
+                .with_context(|| format!("cannot add the route to {pod_cidr}"))?;
         }
-    }
-    succeeded
-}
-
-async fn sync_vxlan_routes(
-    netlink: &Netlink,
-    local_vtep: Vtep,
-    tunneled: &[(IpNet, Vtep)],
-) -> anyhow::Result<()> {
-    let remotes: Vec<Vtep> = tunneled.iter().map(|(_, vtep)| *vtep).collect();
-    let device = vxlan::sync(netlink, local_vtep, &remotes).await?;
-    for (pod_cidr, vtep) in tunneled {
-        netlink
-            .replace_route(*pod_cidr, vtep.overlay_ip.into(), device, ROUTE_PROTOCOL)
-            .await
-            .with_context(|| format!("cannot add the route to {pod_cidr}"))?;
     }
     Ok(())
 }
 
+/// Deletes Kontiki's routes that lead to no node.
+async fn remove_stale(netlink: &Netlink, present: &[Route], peers: &Peers) -> Result<()> {
+    let wanted: BTreeSet<&IpNet> = peers.values().flat_map(|peer| &peer.pod_cidrs).collect();
+    let mut outcome = Ok(());
+    for route in present
+        .iter()
+        .filter(|route| route.protocol == ROUTE_PROTOCOL)
+    {
+        let cidr = route.destination;
+        // The route to a single address leads to this node's probe.
+        if wanted.contains(&cidr) || cidr.prefix_len() == cidr.max_prefix_len() {
+            continue;
+        }
+        match netlink.delete_route(route).await {
+            // The route has gone with the tunnel's device.
+            Err(error) if error.raw_os_error() == Some(nix::libc::ESRCH) => {}
+            Err(error) => {
+                outcome = Err(error).context(format!("cannot delete the route to {cidr}"))
+            }
+            Ok(()) => {}
+        }
+    }
+    outcome
+}
+
 #[cfg(test)]
 mod tests {
-    use serde_json::json;
-
     use super::vxlan::DEVICE;
     use super::*;
     use crate::host::command::run;
 
-    /// Returns the pod CIDR and IP address of the node with this number.
-    fn route(n: u8) -> (IpNet, IpAddr) {
-        (
-            format!("10.244.{n}.0/24").parse().unwrap(),
-            [10, 0, n, 2].into(),
-        )
+    /// Returns the node with this number.
+    fn peer(n: u8) -> Peer {
+        Peer {
+            pod_cidrs: vec![format!("10.244.{n}.0/24").parse().unwrap()],
+            ips: vec![[10, 0, n, 2].into()],
+            ..Peer::default()
+        }
     }
 
-    fn peers(nodes: &[u8]) -> PeerRoutes {
-        nodes.iter().map(|n| (n.to_string(), route(*n))).collect()
+    fn peers(nodes: &[u8]) -> Peers {
+        nodes.iter().map(|n| (n.to_string(), peer(*n))).collect()
+    }
+
+    /// Syncs the routes of the node with this number.
+    async fn sync_as(n: u8, backend: Backend, peers: &Peers) -> Result<(), String> {
+        let Peer { pod_cidrs, ips, .. } = &peer(n);
+        let local = Vtep {
+            pod_cidrs,
+            node_ip: ips[0],
+        };
+        sync(local, backend, peers)
+            .await
+            .map_err(|error| format!("{error:#}"))
     }
 
     /// Runs `program`, and returns the first word of each line that it prints.
@@ -147,25 +186,37 @@ mod tests {
             return kontiki_skip::skip("needs root");
         }
         let setup = "link add v0 up type veth peer name v1\nlink set v1 up\n\
-            address add 10.0.0.1/16 dev v0\nroute add 10.244.7.0/24 via 10.0.7.2\n";
+            address add 10.0.0.2/16 dev v0\nroute add 10.244.7.0/24 via 10.0.7.2\n";
         run("ip", &["-batch", "-"], setup).await.unwrap();
         let pod_routes = async || first_column("ip", "route show root 10.244.0.0/16").await;
-        assert!(sync(None, &peers(&[1, 2])).await);
+        sync_as(0, Backend::Auto, &peers(&[1, 2])).await.unwrap();
         assert_eq!(
             pod_routes().await,
             ["10.244.1.0/24", "10.244.2.0/24", "10.244.7.0/24"]
         );
 
-        let moved = PeerRoutes::from([("2".to_owned(), (route(2).0, route(3).1))]);
-        assert!(sync(None, &moved).await);
+        let moved = Peers::from([(
+            "2".to_owned(),
+            Peer {
+                ips: peer(3).ips,
+                ..peer(2)
+            },
+        )]);
+        sync_as(0, Backend::Auto, &moved).await.unwrap();
         assert_eq!(pod_routes().await, ["10.244.2.0/24", "10.244.7.0/24"]);
         assert_eq!(
             first_column("ip", "route show via 10.0.3.2 proto 76").await,
             ["10.244.2.0/24"]
         );
 
-        let unreachable = (route(4).0, [192, 0, 2, 1].into());
-        assert!(!sync(None, &PeerRoutes::from([("4".to_owned(), unreachable)])).await);
+        let ips = vec![[192, 0, 2, 1].into()];
+        let unreachable = Peers::from([("4".to_owned(), Peer { ips, ..peer(4) })]);
+        let error = sync_as(0, Backend::Auto, &unreachable).await.unwrap_err();
+        assert!(error.contains("the pods of 4: via 192.0.2.1"), "{error}");
+
+        let error = sync_as(0, Backend::Auto, &peers(&[7])).await.unwrap_err();
+        assert!(error.contains("another route to 10.244.7.0/24"), "{error}");
+        assert!(first_column("ip", "route show proto 76").await.is_empty());
     }
 
     /// Sets up two nodes and a router, each in a network namespace that is destroyed with the test.
@@ -190,7 +241,6 @@ mod tests {
             return kontiki_skip::skip("needs the ip command and a kernel with VXLAN");
         }
         std::fs::write("/proc/sys/net/ipv4/ip_forward", "1").unwrap();
-        let vtep = |n| Vtep::new(route(n).0, route(n).1);
         let mut pods = Vec::new();
         for (n, node) in [(1, &a), (2, &b)] {
             setns(&router, CloneFlags::CLONE_NEWNET).unwrap();
@@ -213,16 +263,19 @@ mod tests {
             ))
             .await
             .unwrap();
-            assert!(
-                sync(vtep(n), &peers(&[3 - n, 9])).await && sync(vtep(n), &peers(&[3 - n])).await
-            );
+            let error = sync_as(n, Backend::HostGw, &peers(&[9])).await.unwrap_err();
+            assert!(error.contains("is behind a router"), "{error}");
+            sync_as(n, Backend::Auto, &peers(&[3 - n, 9]))
+                .await
+                .unwrap();
+            sync_as(n, Backend::Auto, &peers(&[3 - n])).await.unwrap();
             // Nothing is left of node 9.
             let fdb = first_column("bridge", &format!("fdb show dev {DEVICE}")).await;
             assert_eq!(fdb, [format!("02:4b:0a:00:0{}:02", 3 - n)]);
             let arp = first_column("ip", &format!("-4 neigh show dev {DEVICE}")).await;
             assert_eq!(arp, [format!("10.244.{}.0", 3 - n)]);
             let routes = first_column("ip", "route show proto 76").await;
-            assert_eq!(routes, [route(3 - n).0.to_string()]);
+            assert_eq!(routes, [peer(3 - n).pod_cidrs[0].to_string()]);
             pods.push(std::net::UdpSocket::bind(format!("10.244.{n}.5:0")).unwrap());
         }
         for (from, to) in [(&pods[0], &pods[1]), (&pods[1], &pods[0])] {
@@ -234,35 +287,7 @@ mod tests {
                 (3_000, from.local_addr().unwrap())
             );
         }
-        assert!(
-            sync(vtep(2), &PeerRoutes::new()).await
-                && ip(&format!("link show {DEVICE}\n")).await.is_err()
-        );
-    }
-
-    #[test]
-    fn node_route_requires_pod_cidr_and_internal_ip() {
-        let node = json!({
-            "spec": { "podCIDR": "10.244.1.0/24" },
-            "status": {
-                "addresses": [
-                    { "type": "Hostname", "address": "n" },
-                    { "type": "InternalIP", "address": "10.0.0.1" },
-                ],
-            },
-        });
-        assert_eq!(node_route(&node), Some((route(1).0, [10, 0, 0, 1].into())));
-        assert_eq!(
-            node_route(&json!({"spec": {}, "status": node["status"]})),
-            None
-        );
-    }
-
-    #[tokio::test]
-    async fn failed_route_listing_is_retried() {
-        let netlink = Netlink::connect().unwrap();
-        assert!(remove_stale(&netlink, Ok(Vec::new()), &PeerRoutes::new()).await);
-        let error = io::ErrorKind::OutOfMemory.into();
-        assert!(!remove_stale(&netlink, Err(error), &PeerRoutes::new()).await);
+        sync_as(2, Backend::Auto, &Peers::new()).await.unwrap();
+        assert!(ip(&format!("link show {DEVICE}\n")).await.is_err());
     }
 }

@@ -1,12 +1,13 @@
-//! VXLAN tunnel to nodes behind a router, which has no routes to pod addresses.
+//! The VXLAN tunnel, for networks that do not carry packets with pod addresses.
 //!
-//! Nodes do not negotiate or publish anything. A node's tunnel endpoint uses the first address of
-//! its pod CIDR, and a MAC address derived from its node IP.
+//! Nodes do not negotiate anything. A node's tunnel endpoint uses the first address of each of its
+//! pod CIDRs, and a MAC address derived from its node IP. One tunnel carries both IP families.
 
-use std::net::{IpAddr, Ipv4Addr};
+use std::net::{IpAddr, Ipv6Addr};
 
 use anyhow::{Context as _, bail};
-use kontiki_machinery::cidr::IpNet;
+use kontiki_machinery::cidr::{IpFamily, IpNet};
+use kontiki_machinery::hash::fnv32;
 use nix::errno::Errno;
 use rtnetlink::LinkVxlan;
 
@@ -15,33 +16,45 @@ use crate::host::netlink::{MacAddress, Netlink};
 /// The VXLAN device. It exists only while at least one node is reached through it.
 pub(super) const DEVICE: &str = "kontiki-vxlan";
 /// The default VXLAN port of Linux.
-const PORT: u16 = 8472;
+pub const PORT: u16 = 8472;
 const VNI: u32 = 76;
+
+/// Returns the size of the headers that the tunnel adds to a packet between nodes of this family.
+pub(super) fn overhead(family: IpFamily) -> u32 {
+    match family {
+        IpFamily::V4 => 50,
+        IpFamily::V6 => 70,
+    }
+}
 
 /// A node's VXLAN tunnel endpoint (VTEP).
 #[derive(Clone, Copy, Debug)]
-pub(super) struct Vtep {
-    /// The node's address inside the tunnel.
-    pub(super) overlay_ip: Ipv4Addr,
-    pub(super) node_ip: Ipv4Addr,
+pub(super) struct Vtep<'a> {
+    pub(super) pod_cidrs: &'a [IpNet],
+    pub(super) node_ip: IpAddr,
 }
 
-impl Vtep {
-    /// Derives the endpoint from a node's pod CIDR and IP address. Returns `None` unless both are
-    /// IPv4.
-    pub(super) fn new(pod_cidr: IpNet, node_ip: IpAddr) -> Option<Self> {
-        match (pod_cidr.addr(), node_ip) {
-            (IpAddr::V4(overlay_ip), IpAddr::V4(node_ip)) => Some(Self {
-                overlay_ip,
-                node_ip,
-            }),
-            _ => None,
+impl Vtep<'_> {
+    fn id(self) -> u32 {
+        match self.node_ip {
+            IpAddr::V4(ip) => ip.to_bits(),
+            IpAddr::V6(ip) => fnv32(&ip.octets()),
         }
     }
 
     fn mac_address(self) -> MacAddress {
-        let [a, b, c, d] = self.node_ip.octets();
+        let [a, b, c, d] = self.id().to_be_bytes();
         [0x02, 0x4b, a, b, c, d]
+    }
+
+    /// Returns the gateway of the route to one of the endpoint's pod CIDRs. It exists only as a
+    /// neighbor entry. IPv6 requires a link-local address.
+    pub(super) fn gateway(self, pod_cidr: IpNet) -> IpAddr {
+        let link_local = Ipv6Addr::new(0xfe80, 0, 0, 0, 0, 0x4b, 0, 0).to_bits();
+        match pod_cidr {
+            IpNet::V4(cidr) => cidr.network().into(),
+            IpNet::V6(_) => Ipv6Addr::from_bits(link_local | u128::from(self.id())).into(),
+        }
     }
 }
 
@@ -49,16 +62,16 @@ impl Vtep {
 /// device, or `None` if no tunnel is needed.
 pub(super) async fn sync(
     netlink: &Netlink,
-    local: Vtep,
-    remotes: &[Vtep],
+    local: Vtep<'_>,
+    remotes: &[Vtep<'_>],
 ) -> anyhow::Result<Option<u32>> {
     let mut device = None;
     if let Some(link) = netlink.link(DEVICE).await? {
-        let overlay_devices = netlink
-            .devices_with_address(local.overlay_ip.into())
-            .await?;
-        let is_up_to_date =
-            link.mac == Some(local.mac_address()) && overlay_devices.contains(&link.index);
+        let mut is_up_to_date = link.mac == Some(local.mac_address());
+        for pod_cidr in local.pod_cidrs {
+            let devices = netlink.devices_with_address(pod_cidr.network()).await?;
+            is_up_to_date &= devices.contains(&link.index);
+        }
         if is_up_to_date && !remotes.is_empty() {
             device = Some(link.index);
         } else {
@@ -83,17 +96,20 @@ pub(super) async fn sync(
 
 /// Creates the VXLAN device on the interface that has the node's IP. The kernel derives the
 /// tunnel's MTU from that interface.
-async fn create_device(netlink: &Netlink, local: Vtep) -> anyhow::Result<u32> {
-    let parents = netlink.devices_with_address(local.node_ip.into()).await?;
+async fn create_device(netlink: &Netlink, local: Vtep<'_>) -> anyhow::Result<u32> {
+    let parents = netlink.devices_with_address(local.node_ip).await?;
     let parent = parents
         .first()
         .with_context(|| format!("no interface has the node IP {}", local.node_ip))?;
     let link = LinkVxlan::new(DEVICE, VNI)
         .address(local.mac_address().to_vec())
-        .local(local.node_ip)
         .dev(*parent)
         .port(PORT)
         .learning(false);
+    let link = match local.node_ip {
+        IpAddr::V4(ip) => link.local(ip),
+        IpAddr::V6(ip) => link.local6(ip),
+    };
     match netlink.add_link(link.build()).await {
         Err(error) if error.raw_os_error() == Some(Errno::EOPNOTSUPP as i32) => {
             bail!("the kernel does not support VXLAN; load the vxlan module")
@@ -102,20 +118,23 @@ async fn create_device(netlink: &Netlink, local: Vtep) -> anyhow::Result<u32> {
     }
     let link = netlink.link(DEVICE).await?;
     let device = link.context("another process deleted it")?.index;
-    netlink
-        .ensure_address(device, local.overlay_ip.into())
-        .await?;
+    for pod_cidr in local.pod_cidrs {
+        netlink.ensure_address(device, pod_cidr.network()).await?;
+    }
     Ok(device)
 }
 
-async fn configure_device(netlink: &Netlink, device: u32, remotes: &[Vtep]) -> std::io::Result<()> {
+async fn configure_device(
+    netlink: &Netlink,
+    device: u32,
+    remotes: &[Vtep<'_>],
+) -> std::io::Result<()> {
     netlink.set_link_up(device).await?;
-    let arp_entries = remotes
-        .iter()
-        .map(|vtep| (vtep.overlay_ip, vtep.mac_address()));
-    netlink
-        .set_arp_entries(device, &arp_entries.collect())
-        .await?;
+    let neighbors = remotes.iter().flat_map(|vtep| {
+        let cidrs = vtep.pod_cidrs.iter();
+        cidrs.map(|cidr| (vtep.gateway(*cidr), vtep.mac_address()))
+    });
+    netlink.set_neighbors(device, &neighbors.collect()).await?;
     let fdb_entries = remotes
         .iter()
         .map(|vtep| (vtep.mac_address(), vtep.node_ip));

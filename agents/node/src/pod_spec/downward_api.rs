@@ -11,7 +11,7 @@ use super::resources;
 /// Downward API values that are known only at run time.
 #[derive(Clone, Debug, Default)]
 pub struct DownwardApiContext {
-    pub host_ip: String,
+    pub host_ips: Vec<String>,
     pub pod_ips: Vec<String>,
     /// The node's allocatable CPU in millicores and memory in bytes.
     pub allocatable: (i64, i64),
@@ -49,7 +49,8 @@ pub fn field_value(pod: &Pod, path: &str, downward: &DownwardApiContext) -> Opti
         "metadata.annotations" => format_map(&meta.annotations),
         "spec.nodeName" => spec.node_name.clone().unwrap_or_default(),
         "spec.serviceAccountName" => spec.service_account_name.clone().unwrap_or_default(),
-        "status.hostIP" | "status.hostIPs" => downward.host_ip.clone(),
+        "status.hostIP" => downward.host_ips.first().cloned().unwrap_or_default(),
+        "status.hostIPs" => downward.host_ips.join(","),
         "status.podIP" => downward.pod_ips.first().cloned().unwrap_or_default(),
         "status.podIPs" => downward.pod_ips.join(","),
         _ => {
@@ -119,7 +120,7 @@ mod tests {
         )
         .unwrap();
         let downward = DownwardApiContext {
-            host_ip: "1.1.1.1".into(),
+            host_ips: vec!["1.1.1.1".into()],
             pod_ips: vec!["2.2.2.2".into()],
             allocatable: (4_000, 1 << 30),
         };

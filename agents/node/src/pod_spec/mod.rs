@@ -4,10 +4,12 @@
 //! - `accessors`: the spec, and its init and regular containers
 //! - [`ephemeral`]: ephemeral containers
 //! - [`resources`]: requests, limits and the QoS class
+//! - [`addresses`]: the pod's IP addresses
 //! - [`downward_api`]: the values of `fieldRef` and `resourceFieldRef`
 //! - [`expansion`]: `$(NAME)` references
 
 mod accessors;
+pub mod addresses;
 pub mod downward_api;
 pub mod ephemeral;
 pub mod expansion;

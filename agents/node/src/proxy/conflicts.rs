@@ -2,7 +2,7 @@
 //! `hostPort`s are rejected.
 
 use std::collections::BTreeSet;
-use std::net::Ipv4Addr;
+use std::net::{IpAddr, SocketAddr};
 use std::time::Duration;
 
 use anyhow::{Context as _, anyhow};
@@ -10,6 +10,7 @@ use k8s_openapi::api::core::v1::{ContainerPort, Pod};
 use kontiki_control::Kind;
 use kontiki_control::proxy::reserved::{PROXY_HEALTH_PORT, cluster_port};
 use kontiki_control::proxy::{Protocol, Proxy, ServiceAddr, ServiceRef};
+use kontiki_machinery::cidr::IpFamily;
 
 use super::host::HostScanner;
 use super::service_cache::ServiceCache;
@@ -27,9 +28,8 @@ type Warning = (ServiceRef, &'static str, String);
 
 fn format_address(addr: &ServiceAddr) -> String {
     format!(
-        "{}:{}/{}",
-        addr.address,
-        addr.port,
+        "{}/{}",
+        SocketAddr::new(addr.address, addr.port),
         addr.protocol.nft_name().to_uppercase()
     )
 }
@@ -93,7 +93,7 @@ fn host_ports(pod: &Pod) -> Vec<ServiceAddr> {
     }
     let to_service_addr = |port: &ContainerPort| {
         let address = match port.host_ip.as_deref() {
-            None | Some("") => Ipv4Addr::UNSPECIFIED,
+            None | Some("") => IpFamily::V4.unspecified(),
             Some(ip) => ip.parse().ok()?,
         };
         let number = u16::try_from(port.host_port?)
@@ -117,12 +117,14 @@ fn host_ports(pod: &Pod) -> Vec<ServiceAddr> {
 
 fn host_port_conflict(
     wanted: &ServiceAddr,
-    node_ip: Option<Ipv4Addr>,
+    node_ips: &[IpAddr],
     kontiki_listeners: &BTreeSet<ServiceAddr>,
 ) -> Option<String> {
     let address = format_address(wanted);
     if let Some(known) = cluster_port(wanted.protocol, wanted.port) {
-        if known.every_address || wanted.address.is_unspecified() || Some(wanted.address) == node_ip
+        if known.every_address
+            || wanted.address.is_unspecified()
+            || node_ips.contains(&wanted.address)
         {
             let remedy = if known.every_address {
                 "choose another port"
@@ -139,9 +141,8 @@ fn host_port_conflict(
             return None;
         }
     }
-    let overlaps = |ip: Ipv4Addr| {
-        ip == wanted.address || ip.is_unspecified() || wanted.address.is_unspecified()
-    };
+    let overlaps =
+        |ip: IpAddr| sockets::covers(ip, wanted.address) || wanted.address.is_unspecified();
     let taken = kontiki_listeners.iter().find(|addr| {
         addr.protocol == wanted.protocol && addr.port == wanted.port && overlaps(addr.address)
     })?;
@@ -163,10 +164,11 @@ fn host_port_conflict(
 /// Returns the first conflict, or the reason why the host's sockets cannot be read.
 pub(crate) async fn check_host_ports(
     pod: &Pod,
-    node_ip: &str,
+    node_ips: &[String],
     simulated: bool,
 ) -> anyhow::Result<()> {
     let wanted = host_ports(pod);
+    let node_ips: Vec<IpAddr> = node_ips.iter().filter_map(|ip| ip.parse().ok()).collect();
     let mut kontiki_listeners = BTreeSet::new();
     if !wanted.is_empty() && !simulated {
         let found =
@@ -175,7 +177,7 @@ pub(crate) async fn check_host_ports(
     }
     wanted
         .iter()
-        .find_map(|addr| host_port_conflict(addr, node_ip.parse().ok(), &kontiki_listeners))
+        .find_map(|addr| host_port_conflict(addr, &node_ips, &kontiki_listeners))
         .map_or(Ok(()), |conflict| Err(anyhow!(conflict)))
 }
 
@@ -190,7 +192,7 @@ mod tests {
             json!({"hostNetwork": host_network, "containers": [{"name": "c", "ports": [port]}]});
         check_host_ports(
             &serde_json::from_value(json!({"spec": spec})).unwrap(),
-            "192.0.2.9",
+            &["192.0.2.9".into()],
             false,
         )
         .await
@@ -234,12 +236,7 @@ mod tests {
         };
         let listening = BTreeSet::from([addr("0.0.0.0", 10_256), addr("192.0.2.3", 6_443)]);
         let is_refused = |ip: &str, port: u16| {
-            host_port_conflict(
-                &addr(ip, port),
-                Some(Ipv4Addr::new(192, 0, 2, 1)),
-                &listening,
-            )
-            .is_some()
+            host_port_conflict(&addr(ip, port), &[[192, 0, 2, 1].into()], &listening).is_some()
         };
         for port in [6_443, 2_379, 10_256] {
             assert_eq!(

@@ -1,6 +1,7 @@
 //! The health of the Service proxy, on kube-proxy's endpoints: `/healthz` and `/livez` on port
-//! 10256, `/proxyMode` on 10249.
+//! 10256, `/proxyMode` and `/metrics` on 10249.
 
+use std::collections::BTreeMap;
 use std::net::{Ipv4Addr, SocketAddr};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
@@ -8,9 +9,12 @@ use std::time::Duration;
 use http::StatusCode;
 use kontiki_base::env::{Env, MonoTime, WallMs};
 use kontiki_control::proxy::reserved::PROXY_HEALTH_PORT;
+use kontiki_machinery::cidr::IpFamily;
 use serde_json::{Value, json};
 
 use super::http_server::{Reply, json_reply, listen, text_reply};
+use super::metrics::ProxyMetrics;
+use crate::config::NodeConfig;
 use crate::time::to_time;
 
 /// The loopback port on which tools query kube-proxy's mode.
@@ -20,10 +24,16 @@ const UPDATE_TIMEOUT: Duration = Duration::from_secs(60);
 /// Autoscalers put this taint on a node that they are about to delete.
 const TO_BE_DELETED_TAINT: &str = "ToBeDeletedByClusterAutoscaler";
 
-#[derive(Default)]
-struct State {
+/// The updates of one IP family's rules.
+#[derive(Clone, Copy, Default)]
+struct Updates {
     pending_since: Option<MonoTime>,
     last_updated: WallMs,
+}
+
+#[derive(Default)]
+struct State {
+    families: BTreeMap<IpFamily, Updates>,
     /// False until the Node object says otherwise: an agent that restarts while the servers are
     /// down still has working rules.
     is_node_deleting: bool,
@@ -34,6 +44,7 @@ struct State {
 pub(super) struct ProxyHealth {
     env: Arc<dyn Env>,
     state: Mutex<State>,
+    metrics: ProxyMetrics,
 }
 
 impl ProxyHealth {
@@ -41,6 +52,7 @@ impl ProxyHealth {
         Self {
             env,
             state: Mutex::default(),
+            metrics: ProxyMetrics::new(),
         }
     }
 
@@ -49,17 +61,22 @@ impl ProxyHealth {
     }
 
     /// Records that the kernel is about to receive an update.
-    pub(super) fn update_started(&self) {
-        self.state()
-            .pending_since
-            .get_or_insert(self.env.now_mono());
+    pub(super) fn update_started(&self, family: IpFamily) {
+        let mut state = self.state();
+        let updates = state.families.entry(family).or_default();
+        updates.pending_since.get_or_insert(self.env.now_mono());
     }
 
     /// Records that the kernel has accepted the update.
-    pub(super) fn update_finished(&self) {
+    pub(super) fn update_finished(&self, family: IpFamily) {
         let mut state = self.state();
-        state.pending_since = None;
-        state.last_updated = self.env.now_wall();
+        let updates = state.families.entry(family).or_default();
+        updates.last_updated = self.env.now_wall();
+        if let Some(started) = updates.pending_since.take() {
+            let duration = self.env.now_mono().since(started);
+            self.metrics
+                .record_sync(family, duration, updates.last_updated);
+        }
     }
 
     /// Records whether the node is being deleted. `None` means that its Node object is gone.
@@ -71,10 +88,17 @@ impl ProxyHealth {
         });
     }
 
-    pub(super) fn is_healthy(&self) -> bool {
-        self.state()
+    fn is_current(&self, updates: &Updates) -> bool {
+        updates
             .pending_since
             .is_none_or(|since| self.env.now_mono().since(since) < UPDATE_TIMEOUT)
+    }
+
+    pub(super) fn is_healthy(&self) -> bool {
+        self.state()
+            .families
+            .values()
+            .all(|updates| self.is_current(updates))
     }
 
     fn reply(&self, path: &str) -> Reply {
@@ -86,13 +110,25 @@ impl ProxyHealth {
         let healthy = self.is_healthy();
         let passes = healthy && node_eligible != Some(false);
         let now = to_time(self.env.now_wall().0);
-        let updated = to_time(self.state().last_updated.0);
+        let families = self.state().families.clone();
+        let updated = families
+            .values()
+            .map(|updates| updates.last_updated.0)
+            .max();
+        let updated = to_time(updated.unwrap_or_default());
+        let status = families.iter().map(|(family, updates)| {
+            let updated = to_time(updates.last_updated.0);
+            (
+                family.name(),
+                json!({"lastUpdated": updated, "healthy": self.is_current(updates)}),
+            )
+        });
         let mut body = json!({
             // kube-proxy reports the current time while it is healthy.
             "lastUpdated": if passes { &now } else { &updated },
             "currentTime": now,
             "healthy": healthy,
-            "status": {"IPv4": {"lastUpdated": updated, "healthy": healthy}},
+            "status": Value::from_iter(status),
         });
         if let Some(eligible) = node_eligible {
             body["nodeEligible"] = eligible.into();
@@ -102,20 +138,29 @@ impl ProxyHealth {
 }
 
 /// Serves both ports. Never returns.
-pub(super) async fn serve(health: &Arc<ProxyHealth>) {
+pub(super) async fn serve(config: &NodeConfig, health: &Arc<ProxyHealth>) {
     let probed = Arc::clone(health);
-    let mode = |path: &str| match path {
+    let scraped = Arc::clone(health);
+    // The IPv6 wildcard accepts both families.
+    let family = config
+        .node_ips()
+        .map(IpFamily::of)
+        .max()
+        .unwrap_or(IpFamily::V4);
+    let loopback = SocketAddr::from((Ipv4Addr::LOCALHOST, STATUS_PORT));
+    let mode = move |path: &str| match path {
+        "/metrics" => scraped.metrics.reply(),
         "/proxyMode" => text_reply(StatusCode::OK, "nftables"),
         _ => text_reply(StatusCode::NOT_FOUND, "404 page not found"),
     };
     tokio::join!(
         listen(
-            SocketAddr::from((Ipv4Addr::UNSPECIFIED, PROXY_HEALTH_PORT)),
+            SocketAddr::new(family.unspecified(), PROXY_HEALTH_PORT),
             Arc::clone(&health.env),
             Arc::new(move |path| probed.reply(path))
         ),
         listen(
-            SocketAddr::from((Ipv4Addr::LOCALHOST, STATUS_PORT)),
+            config.network.proxy_metrics_address.unwrap_or(loopback),
             Arc::clone(&health.env),
             Arc::new(mode)
         ),
@@ -132,12 +177,12 @@ mod tests {
         let clock = Arc::new(TestClock::default());
         let health = ProxyHealth::new(clock.clone());
         let codes = || ["/healthz", "/livez"].map(|path| health.reply(path).status().as_u16());
-        health.update_started();
+        health.update_started(IpFamily::V4);
         assert_eq!(codes(), [200, 200]);
         clock.advance(UPDATE_TIMEOUT);
-        health.update_started();
+        health.update_started(IpFamily::V4);
         assert_eq!(codes(), [503, 503], "a retry does not restart the timeout");
-        health.update_finished();
+        health.update_finished(IpFamily::V4);
         assert_eq!(codes(), [200, 200]);
         health.observe_node(Some(
             &json!({"spec": {"taints": [{"key": TO_BE_DELETED_TAINT}]}}),

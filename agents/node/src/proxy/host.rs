@@ -6,17 +6,19 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
-use std::net::{IpAddr, Ipv4Addr, SocketAddr, SocketAddrV4};
+use std::net::{IpAddr, SocketAddr};
 use std::time::Duration;
 
 use kontiki_base::env::MonoTime;
 use kontiki_control::proxy::reserved::CLUSTER_PORTS;
-use kontiki_control::proxy::{Cidr, Protocol, ServiceAddr};
+use kontiki_control::proxy::{Protocol, ServiceAddr};
+use kontiki_machinery::cidr::IpFamily;
 use tokio::sync::watch;
 
 use super::sockets::{self, Listeners};
 use crate::config::NodeConfig;
 use crate::host::blocking;
+use kontiki_control::proxy::cidr::is_special;
 
 /// How often the host's sockets and addresses are read.
 const SCAN_INTERVAL: Duration = Duration::from_secs(5);
@@ -28,7 +30,7 @@ const RESOLVE_TTL: Duration = Duration::from_secs(600);
 pub(super) struct HostScanner {
     /// The addresses that no Service may take: the value for `NodeNetwork::reserved`. `None` until
     /// the first scan.
-    pub(super) reserved: watch::Sender<Option<BTreeSet<SocketAddrV4>>>,
+    pub(super) reserved: watch::Sender<Option<BTreeSet<SocketAddr>>>,
     /// The addresses on which processes of the host listen, with wildcards expanded.
     pub(super) listening: watch::Sender<BTreeSet<ServiceAddr>>,
 }
@@ -36,7 +38,7 @@ pub(super) struct HostScanner {
 #[derive(Clone, Default)]
 struct Scan {
     listeners: Listeners,
-    addresses: BTreeSet<Ipv4Addr>,
+    addresses: BTreeSet<IpAddr>,
     /// TCP ports of the servers on this machine. They stay reserved while a server restarts.
     server_ports: BTreeSet<u16>,
 }
@@ -61,7 +63,7 @@ fn scan(previous: Scan) -> io::Result<Scan> {
 }
 
 /// The API addresses of the servers by URL, with the time of the lookup.
-type ResolvedServers = BTreeMap<String, (MonoTime, Vec<SocketAddrV4>)>;
+type ResolvedServers = BTreeMap<String, (MonoTime, Vec<SocketAddr>)>;
 
 async fn resolve_servers(config: &NodeConfig, servers: &mut ResolvedServers) {
     let urls = config
@@ -85,14 +87,7 @@ async fn resolve_servers(config: &NodeConfig, servers: &mut ResolvedServers) {
         };
         match tokio::net::lookup_host((host, port)).await {
             Ok(found) => {
-                let ipv4 = found.filter_map(|address| {
-                    if let SocketAddr::V4(address) = address {
-                        Some(address)
-                    } else {
-                        None
-                    }
-                });
-                servers.insert(url, (now, ipv4.collect()));
+                servers.insert(url, (now, found.collect()));
             }
             Err(error) => {
                 tracing::debug!(url, %error, "cannot resolve a server's address; retrying")
@@ -112,9 +107,9 @@ fn host_and_port(url: &str) -> Option<(String, u16)> {
 /// Returns the addresses that no Service may take. `machines` are the IPs of the servers and of
 /// this node.
 fn reserved_addresses(
-    machines: &BTreeSet<Ipv4Addr>,
+    machines: &BTreeSet<IpAddr>,
     server_ports: &BTreeSet<u16>,
-) -> BTreeSet<SocketAddrV4> {
+) -> BTreeSet<SocketAddr> {
     let defaults = CLUSTER_PORTS
         .iter()
         .filter(|known| known.protocol == Protocol::Tcp)
@@ -123,13 +118,13 @@ fn reserved_addresses(
     // others as well.
     let ports = defaults.chain(server_ports.iter().copied());
     ports
-        .flat_map(|port| machines.iter().map(move |ip| SocketAddrV4::new(*ip, port)))
+        .flat_map(|port| machines.iter().map(move |ip| SocketAddr::new(*ip, port)))
         .collect()
 }
 
 impl HostScanner {
     /// Scans the host periodically. Never returns.
-    pub(super) async fn run(&self, config: &NodeConfig, node_ip: Ipv4Addr) {
+    pub(super) async fn run(&self, config: &NodeConfig) {
         let mut latest = Scan::default();
         let mut servers = ResolvedServers::new();
         loop {
@@ -145,38 +140,25 @@ impl HostScanner {
                 }
             }
             resolve_servers(config, &mut servers).await;
-            self.publish(config, node_ip, &latest, &servers);
+            self.publish(config, &latest, &servers);
             config.env.sleep(SCAN_INTERVAL).await;
         }
     }
 
-    fn publish(
-        &self,
-        config: &NodeConfig,
-        node_ip: Ipv4Addr,
-        scan: &Scan,
-        servers: &ResolvedServers,
-    ) {
-        let cluster_cidrs: Vec<Cidr> = [&config.cluster_cidr, &config.service_cidr]
-            .iter()
-            .filter_map(|cidr| cidr.parse().ok())
-            .collect();
-        let is_external = |ip: &Ipv4Addr| {
-            !ip.is_loopback()
-                && !cluster_cidrs
-                    .iter()
-                    .any(|cluster_cidr| cluster_cidr.contains(*ip))
-        };
-        let local_ips: Vec<Ipv4Addr> = scan.addresses.iter().copied().filter(is_external).collect();
-        let endpoints: Vec<SocketAddrV4> = servers
+    fn publish(&self, config: &NodeConfig, scan: &Scan, servers: &ResolvedServers) {
+        let cluster = &config.network.cluster;
+        let is_external =
+            |ip: &IpAddr| !is_special(*ip) && !cluster.all_cidrs().any(|cidr| cidr.contains(ip));
+        let local_ips: Vec<IpAddr> = scan.addresses.iter().copied().filter(is_external).collect();
+        let endpoints: Vec<SocketAddr> = servers
             .values()
             .flat_map(|(_, addresses)| addresses.iter().copied())
             .collect();
 
-        let mut machines: BTreeSet<Ipv4Addr> = endpoints
+        let mut machines: BTreeSet<IpAddr> = endpoints
             .iter()
-            .map(|endpoint| *endpoint.ip())
-            .chain([node_ip])
+            .map(|endpoint| endpoint.ip())
+            .chain(config.node_ips())
             .collect();
         if !scan.server_ports.is_empty() {
             // A local server may be reachable at an address of the machine other than the node IP.
@@ -184,13 +166,13 @@ impl HostScanner {
         }
         let mut reserved_addrs = reserved_addresses(&machines, &scan.server_ports);
         reserved_addrs.extend(endpoints);
-        reserved_addrs.extend(
-            config
-                .listen
-                .map(|listen| SocketAddrV4::new(Ipv4Addr::UNSPECIFIED, listen.port())),
-        );
-        if let Some(IpAddr::V4(dns)) = config.cluster_dns.filter(|_| !config.policy.external_dns) {
-            reserved_addrs.insert(SocketAddrV4::new(dns, 53));
+        if let Some(listen) = config.listen {
+            reserved_addrs.extend(
+                IpFamily::ALL.map(|family| SocketAddr::new(family.unspecified(), listen.port())),
+            );
+        }
+        if let Some(dns) = config.cluster_dns.filter(|_| !config.policy.external_dns) {
+            reserved_addrs.insert(SocketAddr::new(dns, 53));
         }
         self.reserved.send_if_modified(|known| {
             known.replace(reserved_addrs.clone()).as_ref() != Some(&reserved_addrs)
@@ -199,7 +181,7 @@ impl HostScanner {
         let expanded = scan.listeners.values().flat_map(|addr| {
             let covered = local_ips
                 .iter()
-                .filter(|ip| addr.address.is_unspecified() || addr.address == **ip);
+                .filter(|ip| sockets::covers(addr.address, **ip));
             covered.map(|ip| ServiceAddr {
                 address: *ip,
                 ..*addr
@@ -215,7 +197,7 @@ mod tests {
 
     #[test]
     fn ports_of_a_local_server_are_reserved_on_all_servers() {
-        let machines = BTreeSet::from([Ipv4Addr::new(192, 0, 2, 1), Ipv4Addr::new(192, 0, 2, 2)]);
+        let machines = BTreeSet::from([IpAddr::from([192, 0, 2, 1]), IpAddr::from([192, 0, 2, 2])]);
         let reserved_addrs = reserved_addresses(&machines, &BTreeSet::from([7_380]));
         for address in ["192.0.2.1:7380", "192.0.2.2:7380", "192.0.2.2:2379"] {
             assert!(

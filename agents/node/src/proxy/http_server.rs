@@ -27,7 +27,7 @@ pub(super) type Reply = http::Response<Full<Bytes>>;
 /// Builds the response for a request path.
 pub(super) type Handler = Arc<dyn Fn(&str) -> Reply + Send + Sync>;
 
-fn reply(status: StatusCode, content_type: &'static str, body: String) -> Reply {
+pub(super) fn reply(status: StatusCode, content_type: &'static str, body: String) -> Reply {
     let mut response = http::Response::new(Full::new(Bytes::from(body)));
     *response.status_mut() = status;
     response

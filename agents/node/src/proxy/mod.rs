@@ -7,7 +7,7 @@
 //!
 //! - `service_cache`, `node_network`, `network_policy`: the inputs of the rules
 //! - `nftables`, `conntrack`: apply the rules, and delete the entries that they made stale
-//! - `healthz`, `service_health`, `http_server`: health checks
+//! - `healthz`, `service_health`, `metrics`, `http_server`: health checks and metrics
 //! - `conflicts`, `host`, `sockets`: port conflicts
 
 mod conflicts;
@@ -15,6 +15,7 @@ mod conntrack;
 mod healthz;
 mod host;
 mod http_server;
+mod metrics;
 mod network_policy;
 mod nftables;
 mod node_network;
@@ -24,15 +25,16 @@ mod sockets;
 #[cfg(test)]
 mod tests;
 
-use std::net::{IpAddr, Ipv4Addr};
 use std::sync::Arc;
 
 pub(crate) use conflicts::check_host_ports;
+use futures::future::join_all;
 use healthz::ProxyHealth;
 use host::HostScanner;
 use kontiki_client::api::{Client, Scope};
 use kontiki_control::Kind;
 use kontiki_control::proxy::NodeNetwork;
+use nftables::RuleSource as _;
 pub(crate) use nftables::RuleSyncErrors;
 use service_cache::{ServiceCache, WatchedKind};
 use tokio::sync::watch;
@@ -51,16 +53,7 @@ pub(super) async fn run(config: NodeConfig, client: Client, sync_errors: RuleSyn
     if config.policy.external_proxy {
         return nftables::delete_tables(&config).await;
     }
-    let IpAddr::V4(address) = config.node_ip else {
-        tracing::warn!(
-            node = %config.name,
-            address = %config.node_ip,
-            "the Service proxy is disabled: it supports only IPv4, and the node IP is not an IPv4 \
-             address"
-        );
-        return;
-    };
-    serve(&config, &client, address, &sync_errors).await;
+    serve(&config, &client, &sync_errors).await;
 }
 
 /// State that is kept when the [`NodeNetwork`] changes.
@@ -70,43 +63,36 @@ struct ProxyContext {
     events: NodeEventRecorder,
 }
 
-/// Runs all parts of the proxy on a node with this address. Never returns.
-async fn serve(
-    config: &NodeConfig,
-    client: &Client,
-    address: Ipv4Addr,
-    sync_errors: &RuleSyncErrors,
-) {
+/// Runs all parts of the proxy. Never returns.
+async fn serve(config: &NodeConfig, client: &Client, sync_errors: &RuleSyncErrors) {
     let context = ProxyContext {
         health: Arc::new(ProxyHealth::new(Arc::clone(&config.env))),
         host: HostScanner::default(),
         events: NodeEventRecorder::start(client.clone(), &config.env, &config.name),
     };
-    let (network_sender, mut network_updates) = watch::channel(None);
+    let (network_sender, mut network_updates) = watch::channel(Vec::new());
     let own_node = Scope {
         field_selector: format!("metadata.name={}", config.name),
         ..Scope::default()
     };
     let node_reflector = run_reflector(client, &config.env, Kind::Node, &own_node, |event| {
-        node_network::apply_node_event(config, address, event, &network_sender, &context.health)
+        node_network::apply_node_event(config, event, &network_sender, &context.health)
     });
     let service_proxy = async {
         let mut reserved_updates = context.host.reserved.subscribe();
         loop {
-            let node_network = network_updates.borrow_and_update().clone();
-            let reserved = reserved_updates.borrow_and_update().clone();
-            let node_network =
-                node_network
-                    .zip(reserved)
-                    .map(|(node_network, reserved)| NodeNetwork {
-                        reserved,
-                        ..node_network
-                    });
+            let mut networks = network_updates.borrow_and_update().clone();
+            match &*reserved_updates.borrow_and_update() {
+                Some(reserved) => networks
+                    .iter_mut()
+                    .for_each(|n| n.reserved.clone_from(reserved)),
+                None => networks.clear(),
+            }
             tokio::select! {
                 () = Box::pin(run_service_proxy(
                     config,
                     client,
-                    node_network,
+                    networks,
                     sync_errors,
                     &context,
                 )) => {}
@@ -128,42 +114,61 @@ async fn serve(
         node_reflector,
         service_proxy,
         policies,
-        context.host.run(config, address),
-        healthz::serve(&context.health)
+        context.host.run(config),
+        healthz::serve(config, &context.health)
     );
 }
 
-/// Runs the Service proxy for one [`NodeNetwork`], or idles if there is none yet because the node
-/// has no pod CIDR. Never returns.
+/// Runs the Service proxy with one [`NodeNetwork`] per IP family, or idles if there are none yet
+/// because the node has no pod CIDR. Never returns.
 async fn run_service_proxy(
     config: &NodeConfig,
     client: &Client,
-    node_network: Option<NodeNetwork>,
+    networks: Vec<NodeNetwork>,
     sync_errors: &RuleSyncErrors,
     context: &ProxyContext,
 ) {
-    let Some(node_network) = node_network else {
+    if networks.is_empty() {
         return std::future::pending().await;
-    };
-    let cache = ServiceCache::new(node_network, Arc::clone(&context.health));
+    }
+    let new_cache = |network| ServiceCache::new(network, Arc::clone(&context.health));
+    let caches: &Vec<_> = &networks.into_iter().map(new_cache).collect();
     let all_namespaces = Scope::default();
+    let watch = |kind, watched| {
+        run_reflector(client, &config.env, kind, &all_namespaces, move |event| {
+            caches
+                .iter()
+                .for_each(|cache| cache.apply_event(watched, &event))
+        })
+    };
+    let families = caches
+        .iter()
+        .map(|cache| serve_family(config, cache, sync_errors, context));
     tokio::join!(
-        run_reflector(
-            client,
-            &config.env,
-            Kind::Service,
-            &all_namespaces,
-            |event| cache.apply_event(WatchedKind::Services, event)
-        ),
-        run_reflector(
-            client,
-            &config.env,
-            Kind::EndpointSlice,
-            &all_namespaces,
-            |event| cache.apply_event(WatchedKind::EndpointSlices, event)
-        ),
-        nftables::run_sync_loop(config, &cache, "Services", sync_errors),
-        service_health::run(config, cache.health_checks.subscribe(), &context.health),
-        conflicts::report_conflicts(config, &cache, &context.host, &context.events),
+        watch(Kind::Service, WatchedKind::Services),
+        watch(Kind::EndpointSlice, WatchedKind::EndpointSlices),
+        join_all(families),
+    );
+}
+
+/// Applies the rules of one IP family, and serves its health checks. Never returns.
+async fn serve_family(
+    config: &NodeConfig,
+    cache: &ServiceCache,
+    sync_errors: &RuleSyncErrors,
+    context: &ProxyContext,
+) {
+    let health_checks = config.node_ip_of(cache.family()).map(|node_ip| {
+        service_health::run(
+            config,
+            node_ip,
+            cache.health_checks.subscribe(),
+            &context.health,
+        )
+    });
+    tokio::join!(
+        nftables::run_sync_loop(config, cache, "Services", sync_errors),
+        join_all(health_checks),
+        conflicts::report_conflicts(config, cache, &context.host, &context.events),
     );
 }

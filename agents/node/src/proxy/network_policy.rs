@@ -12,6 +12,7 @@ use kontiki_client::error::ApiError;
 use kontiki_control::Kind;
 use kontiki_control::proxy::policies::TABLE;
 use kontiki_control::proxy::{Policies, Update};
+use kontiki_machinery::cidr::IpFamily;
 use tokio::sync::{Notify, watch};
 
 use super::nftables::{self, RuleSource};
@@ -33,13 +34,16 @@ struct State {
 }
 
 struct PolicyCache {
+    family: IpFamily,
     state: Mutex<State>,
     changed: Notify,
-    /// Whether at least one NetworkPolicy exists.
-    has_policies: watch::Sender<bool>,
 }
 
 impl RuleSource for PolicyCache {
+    fn family(&self) -> IpFamily {
+        self.family
+    }
+
     fn changed(&self) -> &Notify {
         &self.changed
     }
@@ -69,20 +73,24 @@ pub(super) async fn run(
     client: &Client,
     sync_errors: &nftables::RuleSyncErrors,
 ) {
-    let state = State {
-        policies: Policies::new(&config.name),
-        listed: BTreeSet::new(),
-    };
-    let cache = PolicyCache {
-        state: Mutex::new(state),
-        changed: Notify::new(),
-        has_policies: watch::Sender::new(false),
-    };
+    let families = config.network.cluster.families().into_iter();
+    let caches: Vec<_> = families
+        .map(|family| PolicyCache::new(&config.name, family))
+        .collect();
+    let has_policies = watch::Sender::new(false);
     let all_namespaces = Scope::default();
-    let cache_ref = &cache;
-    let handler_for = |kind| move |event| cache_ref.apply_event(kind, event);
+    let apply_event = &|kind, event: ReflectorEvent| {
+        caches
+            .iter()
+            .for_each(|cache| cache.apply_event(kind, &event));
+        let exists = caches
+            .iter()
+            .any(|cache| !cache.state().policies.is_empty());
+        has_policies.send_if_modified(|published| std::mem::replace(published, exists) != exists);
+    };
+    let handler_for = |kind| move |event| apply_event(kind, event);
     let watch_selected = async {
-        let mut has_policies = cache.has_policies.subscribe();
+        let mut has_policies = has_policies.subscribe();
         loop {
             if *has_policies.borrow_and_update() {
                 let pods = run_reflector(
@@ -103,15 +111,20 @@ pub(super) async fn run(
                     ((), ()) = async { tokio::join!(pods, namespaces) } => {}
                     _ = has_policies.changed() => {}
                 }
-                cache
-                    .state()
-                    .listed
-                    .retain(|kind| *kind == WatchedKind::Policies);
+                for cache in &caches {
+                    cache
+                        .state()
+                        .listed
+                        .retain(|kind| *kind == WatchedKind::Policies);
+                }
             } else if has_policies.changed().await.is_err() {
                 return;
             }
         }
     };
+    let sync_loops = caches
+        .iter()
+        .map(|cache| nftables::run_sync_loop(config, cache, "network policies", sync_errors));
     tokio::join!(
         run_reflector(
             client,
@@ -121,16 +134,28 @@ pub(super) async fn run(
             handler_for(WatchedKind::Policies)
         ),
         watch_selected,
-        nftables::run_sync_loop(config, &cache, "network policies", sync_errors)
+        futures::future::join_all(sync_loops)
     );
 }
 
 impl PolicyCache {
+    fn new(node: &str, family: IpFamily) -> Self {
+        let state = State {
+            policies: Policies::new(node, family),
+            listed: BTreeSet::new(),
+        };
+        Self {
+            family,
+            state: Mutex::new(state),
+            changed: Notify::new(),
+        }
+    }
+
     fn state(&self) -> MutexGuard<'_, State> {
         self.state.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    fn apply_event(&self, kind: WatchedKind, event: ReflectorEvent) {
+    fn apply_event(&self, kind: WatchedKind, event: &ReflectorEvent) {
         let mut state = self.state();
         let policies = &mut state.policies;
         match event {
@@ -140,7 +165,7 @@ impl PolicyCache {
                     WatchedKind::Namespaces => policies.namespace_keys(),
                     WatchedKind::Pods => policies.pod_keys(),
                 };
-                for object in &objects {
+                for object in objects {
                     if let Some(key) = upsert(policies, kind, object) {
                         stale.remove(&key);
                     }
@@ -148,14 +173,10 @@ impl PolicyCache {
                 stale.iter().for_each(|key| remove(policies, kind, key));
                 state.listed.insert(kind);
             }
-            ReflectorEvent::Upsert(object) => drop(upsert(policies, kind, &object)),
-            ReflectorEvent::Delete(key) => remove(policies, kind, &key),
+            ReflectorEvent::Upsert(object) => drop(upsert(policies, kind, object)),
+            ReflectorEvent::Delete(key) => remove(policies, kind, key),
         }
-        let has_policies = !state.policies.is_empty();
         drop(state);
-        self.has_policies.send_if_modified(|published| {
-            std::mem::replace(published, has_policies) != has_policies
-        });
         self.changed.notify_one();
     }
 }

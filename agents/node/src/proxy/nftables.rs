@@ -3,26 +3,29 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use kontiki_control::proxy::{Update, policies, rules};
+use kontiki_control::proxy::{Update, policies, rules, syntax};
+use kontiki_machinery::cidr::IpFamily;
 use tokio::sync::{Notify, watch};
 
 use super::conntrack;
 use crate::config::NodeConfig;
+use crate::dns;
 use crate::host::command::{CommandError, run};
+use crate::host::netfilter::{Canary, wait_for_flush};
 
 /// Delay after a change, to batch updates: one write often changes several objects.
 const DEBOUNCE_DELAY: Duration = Duration::from_millis(5);
 /// Delay before retrying after `nft` failed.
 const RETRY_DELAY: Duration = Duration::from_secs(5);
-/// How often the table is checked for existence, because restarting a firewall flushes it.
-const TABLE_CHECK_INTERVAL: Duration = Duration::from_secs(60);
 
 /// The latest error of each table that is out of date, keyed by the table's purpose, such as
-/// `Services`.
-pub(crate) type RuleSyncErrors = watch::Sender<BTreeMap<&'static str, String>>;
+/// `IPv4 Services`.
+pub(crate) type RuleSyncErrors = watch::Sender<BTreeMap<String, String>>;
 
 /// Generates the desired contents of an nftables table.
 pub(super) trait RuleSource {
+    fn family(&self) -> IpFamily;
+
     /// Returns the [`Notify`] that is signalled on every change.
     fn changed(&self) -> &Notify;
 
@@ -46,10 +49,14 @@ pub(super) async fn run_sync_loop(
     purpose: &'static str,
     sync_errors: &RuleSyncErrors,
 ) {
+    let family = source.family();
+    let purpose = format!("{family} {purpose}");
     let mut full_sync = true;
+    let mut canary = None;
     loop {
         if let Some(update) = source.next_update(full_sync) {
-            if let Err(error) = apply(&update).await {
+            let chain = source.canary_chain();
+            if let Err(error) = apply(family, &update).await {
                 tracing::warn!(
                     node = %config.name,
                     %error,
@@ -58,20 +65,27 @@ pub(super) async fn run_sync_loop(
                 // The lines after the first quote the rule, which may be long.
                 let message = error.to_string();
                 let first_line = message.lines().next().unwrap_or_default();
-                sync_errors
-                    .send_modify(|errors| drop(errors.insert(purpose, first_line.to_owned())));
+                sync_errors.send_modify(|errors| {
+                    drop(errors.insert(purpose.clone(), first_line.to_owned()))
+                });
                 full_sync = true;
                 config.env.sleep(RETRY_DELAY).await;
                 continue;
             }
             full_sync = false;
-            sync_errors.send_if_modified(|errors| errors.remove(purpose).is_some());
+            sync_errors.send_if_modified(|errors| errors.remove(&purpose).is_some());
             source.on_applied();
+            canary = chain.map(|(table, chain)| Canary {
+                family,
+                table,
+                chain,
+            });
         }
         tokio::select! {
             () = source.changed().notified() => config.env.sleep(DEBOUNCE_DELAY).await,
-            () = config.env.sleep(TABLE_CHECK_INTERVAL) => {
-                full_sync = is_table_missing(source).await
+            () = wait_for_flush(config.env.as_ref(), canary.as_slice()) => {
+                full_sync = true;
+                canary = None;
             }
         }
     }
@@ -79,9 +93,15 @@ pub(super) async fn run_sync_loop(
 
 /// Deletes the tables left by a previous agent, which would interfere with an external proxy.
 pub(super) async fn delete_tables(config: &NodeConfig) {
-    let script: String = [rules::TABLE, policies::TABLE]
-        .map(|table| format!("table ip {table}\ndelete table ip {table}\n"))
-        .concat();
+    let delete_both =
+        |family| [rules::TABLE, policies::TABLE].map(|table| syntax::delete_table(family, table));
+    let script: String = config
+        .network
+        .cluster
+        .families()
+        .into_iter()
+        .flat_map(delete_both)
+        .collect();
     while let Err(error) = run("nft", &["-f", "-"], &script).await {
         tracing::warn!(
             node = %config.name,
@@ -93,13 +113,13 @@ pub(super) async fn delete_tables(config: &NodeConfig) {
 }
 
 /// Runs an update's `nft` commands, then deletes the conntrack entries that it made stale.
-pub(super) async fn apply(update: &Update) -> Result<(), CommandError> {
+pub(super) async fn apply(family: IpFamily, update: &Update) -> Result<(), CommandError> {
     if !update.text.is_empty() {
         run("nft", &["-f", "-"], &update.text).await?;
     }
     if update.needs_conntrack_cleanup()
-        && let Err(error) = conntrack::delete_udp_entries(|service_addr, endpoint| {
-            update.is_stale_flow(service_addr, endpoint)
+        && let Err(error) = conntrack::delete_udp_entries(family, |service_addr, endpoint| {
+            endpoint != dns::listen_address(family) && update.is_stale_flow(service_addr, endpoint)
         })
         .await
     {
@@ -107,13 +127,4 @@ pub(super) async fn apply(update: &Update) -> Result<(), CommandError> {
         tracing::warn!(%error, "cannot delete the UDP conntrack entries of removed endpoints");
     }
     Ok(())
-}
-
-async fn is_table_missing(source: &impl RuleSource) -> bool {
-    match source.canary_chain() {
-        Some((table, chain)) => run("nft", &["--terse", "list", "chain", "ip", table, chain], "")
-            .await
-            .is_err(),
-        None => false,
-    }
 }

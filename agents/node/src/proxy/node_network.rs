@@ -2,10 +2,10 @@
 //! Node object.
 
 use std::collections::BTreeSet;
-use std::net::Ipv4Addr;
 
+use kontiki_control::cluster_network::{Backend, cidr_of_family};
 use kontiki_control::proxy::NodeNetwork;
-use kontiki_control::proxy::cidr::InvalidCidr;
+use kontiki_machinery::cidr::{self, IpFamily, IpNet};
 use serde_json::Value;
 use tokio::sync::watch;
 
@@ -13,13 +13,12 @@ use super::healthz::ProxyHealth;
 use crate::api::reflector::ReflectorEvent;
 use crate::config::NodeConfig;
 
-/// Applies an event for this node's Node object. Publishes the [`NodeNetwork`] when it first
-/// becomes known and whenever it changes.
+/// Applies an event for this node's Node object. Publishes the [`NodeNetwork`] of each IP family
+/// when they first become known and whenever they change.
 pub(super) fn apply_node_event(
     config: &NodeConfig,
-    address: Ipv4Addr,
     event: ReflectorEvent,
-    sender: &watch::Sender<Option<NodeNetwork>>,
+    sender: &watch::Sender<Vec<NodeNetwork>>,
     health: &ProxyHealth,
 ) {
     let objects = match event {
@@ -29,52 +28,50 @@ pub(super) fn apply_node_event(
         ReflectorEvent::Delete(_) => return health.observe_node(None),
     };
     for object in objects {
-        let node = object
-            .parse::<Value>()
-            .inspect(|node| health.observe_node(Some(node)));
-        match node
-            .map_err(|e| e.to_string())
-            .and_then(|node| from_node(config, address, &node).map_err(|e| e.to_string()))
-        {
-            Ok(Some(node_network)) => {
-                sender.send_if_modified(|current| {
-                    current.replace(node_network.clone()).as_ref() != Some(&node_network)
-                });
+        match object.parse::<Value>() {
+            Ok(node) => {
+                health.observe_node(Some(&node));
+                let families = config.network.cluster.families().into_iter();
+                let networks: Vec<_> = families
+                    .filter_map(|family| from_node(config, family, &node))
+                    .collect();
+                if !networks.is_empty() && *sender.borrow() != networks {
+                    sender.send_replace(networks);
+                }
             }
-            Ok(None) => {}
             Err(error) => {
-                tracing::warn!(
-                    node = %config.name,
-                    %error,
-                    "cannot configure the Service proxy from the Node object"
-                )
+                tracing::warn!(%error, "cannot configure the Service proxy from the Node object")
             }
         }
     }
 }
 
+fn pod_cidrs(node: &Value) -> Vec<IpNet> {
+    let listed = node["spec"]["podCIDRs"].as_array().into_iter().flatten();
+    let texts = listed.chain([&node["spec"]["podCIDR"]]);
+    texts
+        .filter_map(|text| cidr::parse(text.as_str()?).ok())
+        .collect()
+}
+
 /// Builds the [`NodeNetwork`] from a Node object and the agent's settings. Returns `None` while the
-/// node has no pod CIDR.
-fn from_node(
-    config: &NodeConfig,
-    address: Ipv4Addr,
-    node: &Value,
-) -> Result<Option<NodeNetwork>, InvalidCidr> {
-    let Some(pod_cidr) = node["spec"]["podCIDR"]
-        .as_str()
-        .filter(|cidr| !cidr.is_empty())
-    else {
-        return Ok(None);
+/// node has no pod CIDR in this family.
+fn from_node(config: &NodeConfig, family: IpFamily, node: &Value) -> Option<NodeNetwork> {
+    let cluster = &config.network.cluster;
+    // Another CNI plugin need not keep to the node's pod CIDR.
+    let pod_cidr = match config.network.effective_backend() {
+        Backend::None => cidr_of_family(&cluster.cluster_cidrs, family),
+        _ => cidr_of_family(&pod_cidrs(node), family),
     };
-    Ok(Some(NodeNetwork {
+    Some(NodeNetwork {
         node: config.name.clone(),
         zone: node["metadata"]["labels"]["topology.kubernetes.io/zone"]
             .as_str()
             .map(str::to_owned),
-        addresses: vec![address],
-        pod_cidr: pod_cidr.parse()?,
-        service_cidr: config.service_cidr.parse()?,
+        addresses: config.node_ip_of(family).into_iter().collect(),
+        pod_cidr: pod_cidr?.into(),
+        service_cidr: cidr_of_family(&cluster.service_cidrs, family)?.into(),
         // Filled in from the scan of the host.
         reserved: BTreeSet::new(),
-    }))
+    })
 }

@@ -10,6 +10,7 @@ use kontiki_client::api::{Object, key_of};
 use kontiki_client::error::ApiError;
 use kontiki_control::proxy::rules::TABLE;
 use kontiki_control::proxy::{NodeNetwork, Proxy, Update};
+use kontiki_machinery::cidr::IpFamily;
 use serde_json::Value;
 use tokio::sync::{Notify, watch};
 
@@ -32,6 +33,7 @@ struct State {
 }
 
 pub(super) struct ServiceCache {
+    family: IpFamily,
     state: Mutex<State>,
     changed: Notify,
     health: Arc<ProxyHealth>,
@@ -40,6 +42,10 @@ pub(super) struct ServiceCache {
 }
 
 impl RuleSource for ServiceCache {
+    fn family(&self) -> IpFamily {
+        self.family
+    }
+
     fn changed(&self) -> &Notify {
         &self.changed
     }
@@ -51,7 +57,7 @@ impl RuleSource for ServiceCache {
         if state.listed != (true, true) {
             return None;
         }
-        self.health.update_started();
+        self.health.update_started(self.family);
         Some(if full_sync {
             state.proxy.sync_full()
         } else {
@@ -60,7 +66,7 @@ impl RuleSource for ServiceCache {
     }
 
     fn on_applied(&self) {
-        self.health.update_finished();
+        self.health.update_finished(self.family);
         let latest = self.state().proxy.health_checks();
         self.health_checks.send_if_modified(|published| {
             let changed = *published != latest;
@@ -75,9 +81,9 @@ impl RuleSource for ServiceCache {
 }
 
 impl ServiceCache {
-    /// An empty one.
     pub(super) fn new(node_network: NodeNetwork, health: Arc<ProxyHealth>) -> Self {
         Self {
+            family: node_network.family(),
             state: Mutex::new(State {
                 proxy: Proxy::new(node_network),
                 listed: (false, false),
@@ -98,12 +104,12 @@ impl ServiceCache {
     }
 
     /// Applies a reflector event and wakes the sync loop.
-    pub(super) fn apply_event(&self, kind: WatchedKind, event: ReflectorEvent) {
+    pub(super) fn apply_event(&self, kind: WatchedKind, event: &ReflectorEvent) {
         let mut state = self.state();
         match event {
             ReflectorEvent::Replace(objects) => {
                 let mut stale = state.proxy.known_keys(kind == WatchedKind::EndpointSlices);
-                for object in &objects {
+                for object in objects {
                     if let Some(key) = upsert(&mut state.proxy, kind, object) {
                         stale.remove(&key);
                     }
@@ -116,8 +122,8 @@ impl ServiceCache {
                     WatchedKind::EndpointSlices => state.listed.1 = true,
                 }
             }
-            ReflectorEvent::Upsert(object) => drop(upsert(&mut state.proxy, kind, &object)),
-            ReflectorEvent::Delete(key) => remove(&mut state.proxy, kind, &key),
+            ReflectorEvent::Upsert(object) => drop(upsert(&mut state.proxy, kind, object)),
+            ReflectorEvent::Delete(key) => remove(&mut state.proxy, kind, key),
         }
         drop(state);
         self.changed.notify_one();

@@ -2,7 +2,7 @@
 //! endpoints of a Service.
 
 use std::collections::BTreeMap;
-use std::net::SocketAddr;
+use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
 
 use kontiki_client::AbortOnDrop;
@@ -20,6 +20,7 @@ pub(super) type HealthChecks = BTreeMap<u16, HealthCheck>;
 /// change.
 pub(super) async fn run(
     config: &NodeConfig,
+    node_ip: IpAddr,
     mut checks: watch::Receiver<HealthChecks>,
     health: &Arc<ProxyHealth>,
 ) {
@@ -34,7 +35,7 @@ pub(super) async fn run(
                     &config.env,
                     "service health",
                     listen(
-                        SocketAddr::new(config.node_ip, port),
+                        SocketAddr::new(node_ip, port),
                         Arc::clone(&config.env),
                         handler,
                     ),

@@ -3,7 +3,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io::{self, BufRead as _, BufReader};
-use std::net::{Ipv4Addr, Ipv6Addr};
+use std::net::IpAddr;
 use std::path::Path;
 
 use kontiki_control::proxy::{Protocol, ServiceAddr};
@@ -14,10 +14,16 @@ const UDP_UNCONNECTED: &str = "07";
 /// Servers and agents are recognised by this prefix of their process name.
 const PROCESS_NAME: &str = "kontiki";
 
-/// Listening sockets by inode. The address `0.0.0.0` means all addresses.
+/// Listening sockets by inode. The address `0.0.0.0` means all IPv4 addresses, and `::` those of
+/// both families.
 pub(super) type Listeners = BTreeMap<u64, ServiceAddr>;
 
-/// Returns all listening sockets in this network namespace that accept IPv4 traffic.
+/// Returns whether a socket that is bound to `bound` receives packets to `ip`.
+pub(super) fn covers(bound: IpAddr, ip: IpAddr) -> bool {
+    bound == ip || bound.is_unspecified() && (bound.is_ipv6() || ip.is_ipv4())
+}
+
+/// Returns all listening sockets in this network namespace.
 pub(super) fn list_listeners() -> io::Result<Listeners> {
     let mut sockets = Listeners::new();
     for (table, protocol) in [
@@ -59,10 +65,9 @@ fn parse_socket_row(columns: &[&str], protocol: Protocol) -> Option<(u64, Servic
                 .to_ne_bytes(),
         );
     }
-    let address = match <[u8; 16]>::try_from(bytes.as_slice()).map(Ipv6Addr::from) {
-        Ok(Ipv6Addr::UNSPECIFIED) => Ipv4Addr::UNSPECIFIED,
-        Ok(v6) => v6.to_ipv4_mapped()?,
-        Err(_) => Ipv4Addr::from(<[u8; 4]>::try_from(bytes.as_slice()).ok()?),
+    let address = match <[u8; 16]>::try_from(bytes.as_slice()) {
+        Ok(octets) => IpAddr::from(octets).to_canonical(),
+        Err(_) => IpAddr::from(<[u8; 4]>::try_from(bytes.as_slice()).ok()?),
     };
     Some((
         columns.get(9)?.parse().ok()?,
@@ -115,10 +120,14 @@ pub(super) fn kontiki_listeners(
     Ok(found)
 }
 
-/// Returns the IPv4 addresses of all interfaces.
-pub(super) fn local_addresses() -> io::Result<BTreeSet<Ipv4Addr>> {
+/// Returns the addresses of all interfaces.
+pub(super) fn local_addresses() -> io::Result<BTreeSet<IpAddr>> {
     Ok(nix::ifaddrs::getifaddrs()?
-        .filter_map(|interface| Some(interface.address?.as_sockaddr_in()?.ip()))
+        .filter_map(|interface| {
+            let address = interface.address?;
+            let ipv4 = address.as_sockaddr_in().map(|a| a.ip().into());
+            ipv4.or_else(|| Some(address.as_sockaddr_in6()?.ip().into()))
+        })
         .collect())
 }
 
@@ -131,7 +140,7 @@ mod tests {
         let tcp = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
         let udp = std::net::UdpSocket::bind("127.0.0.1:0").unwrap();
         let loopback = |protocol, address: std::net::SocketAddr| ServiceAddr {
-            address: Ipv4Addr::LOCALHOST,
+            address: address.ip(),
             protocol,
             port: address.port(),
         };
@@ -153,13 +162,15 @@ mod tests {
     #[test]
     fn dual_stack_listener_covers_every_ipv4_address() {
         let row = format!("0: {}:094C {0}:0000 0A 0:0 0:0 0 0 0 4711", "0".repeat(32));
+        let wildcard = IpAddr::from([0_u8; 16]);
+        assert!(covers(wildcard, [192, 0, 2, 1].into()));
         let parsed = parse_socket_row(&row.split(' ').collect::<Vec<_>>(), Protocol::Tcp);
         assert_eq!(
             parsed,
             Some((
                 4_711,
                 ServiceAddr {
-                    address: Ipv4Addr::UNSPECIFIED,
+                    address: wildcard,
                     protocol: Protocol::Tcp,
                     port: 2_380
                 }

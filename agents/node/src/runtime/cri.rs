@@ -196,6 +196,24 @@ fn missing_field(field: &str) -> RuntimeError {
     RuntimeError::Other(format!("the runtime's response has no {field}"))
 }
 
+impl CriRuntime {
+    /// Returns the directories in which the runtime looks for CNI plugins, if it reports them.
+    ///
+    /// # Errors
+    /// Fails if the runtime does not respond.
+    pub async fn cni_plugin_dirs(&self) -> Result<Vec<PathBuf>, RuntimeError> {
+        let config = runtime_config_json(&self.verbose_status().await?);
+        let listed = config["cni"]["binDirs"].as_array().into_iter().flatten();
+        let dirs = listed
+            .chain([&config["cni"]["binDir"]])
+            .filter_map(|dir| dir.as_str());
+        Ok(dirs
+            .filter(|dir| !dir.is_empty())
+            .map(PathBuf::from)
+            .collect())
+    }
+}
+
 impl PodRuntime for CriRuntime {
     fn name(&self) -> &str {
         self.name.get().map_or("", String::as_str)

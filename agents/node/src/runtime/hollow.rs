@@ -13,7 +13,7 @@
 mod journal;
 
 use std::collections::BTreeMap;
-use std::net::Ipv4Addr;
+use std::net::IpAddr;
 use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicBool, AtomicI64, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard};
@@ -100,7 +100,7 @@ struct Sandbox {
     config: wire::PodSandboxConfig,
     created_ms: i64,
     ready: bool,
-    ip: Option<Ipv4Addr>,
+    ip: Option<IpAddr>,
     handler: String,
 }
 
@@ -124,9 +124,9 @@ struct State {
     sandboxes: BTreeMap<String, Sandbox>,
     containers: BTreeMap<String, Container>,
     images: BTreeMap<String, u64>,
-    cidr: Option<(Ipv4Addr, u32)>,
+    cidr: Option<cidr::IpNet>,
     /// The most recently allocated IP.
-    last_ip: Option<Ipv4Addr>,
+    last_ip: Option<IpAddr>,
     last_id: u64,
     /// Persists the state across agent restarts, if set.
     journal: Option<Journal>,
@@ -468,18 +468,17 @@ impl State {
     /// the network and gateway addresses. Allocation is round-robin, as in the `host-local` CNI
     /// plugin: the IP of a pod that has just terminated is not reused immediately, because the API
     /// may still show it.
-    fn allocate_ip(&mut self) -> Result<Ipv4Addr, RuntimeError> {
-        let (base, bits) = self
+    fn allocate_ip(&mut self) -> Result<IpAddr, RuntimeError> {
+        let network = self
             .cidr
             .ok_or_else(|| RuntimeError::Other("network is not ready: no pod CIDR".into()))?;
-        let used: std::collections::BTreeSet<Ipv4Addr> =
+        let used: std::collections::BTreeSet<IpAddr> =
             self.sandboxes.values().filter_map(|s| s.ip).collect();
-        let size = 1_u32.checked_shl(32 - bits).unwrap_or(u32::MAX);
-        let nth_ip = |n: u32| Ipv4Addr::from(u32::from(base).wrapping_add(n));
-        let end = size.saturating_sub(1);
+        let end = cidr::last_offset(network);
+        let base = cidr::to_number(network.network());
         let last = self
             .last_ip
-            .map_or(0, |ip| u32::from(ip).wrapping_sub(u32::from(base)));
+            .map_or(0, |ip| cidr::to_number(ip).wrapping_sub(base));
         let next = if (2..end).contains(&last) {
             last + 1
         } else {
@@ -487,11 +486,11 @@ impl State {
         };
         let free = (next..end)
             .chain(2..next)
-            .map(nth_ip)
+            .filter_map(|offset| cidr::nth(network, offset))
             .find(|ip| !used.contains(ip));
         self.last_ip = free.or(self.last_ip);
         free.ok_or_else(|| {
-            RuntimeError::Other(format!("no IP addresses available in range {base}/{bits}"))
+            RuntimeError::Other(format!("no IP addresses available in range {network}"))
         })
     }
 
@@ -510,12 +509,6 @@ impl State {
 
 fn matches_pod(labels: &std::collections::HashMap<String, String>, uid: Option<&str>) -> bool {
     uid.is_none_or(|uid| labels.get(label::POD_UID).is_some_and(|l| l == uid))
-}
-
-fn parse_cidr(text: &str) -> Option<(Ipv4Addr, u32)> {
-    let network = cidr::parse_v4(text).ok()?;
-    let bits = u32::from(network.prefix_len());
-    (1..=30).contains(&bits).then_some((network.addr(), bits))
 }
 
 fn streaming_unsupported<'a, T: Send + 'a>(operation: &'static str) -> RuntimeFuture<'a, T> {
@@ -580,8 +573,8 @@ impl PodRuntime for HollowRuntime {
     fn set_pod_cidr<'a>(&'a self, cidr: &'a str) -> RuntimeFuture<'a, ()> {
         self.respond_now(|state, _| {
             state.cidr = Some(
-                parse_cidr(cidr)
-                    .ok_or_else(|| RuntimeError::Invalid(format!("pod CIDR {cidr:?}")))?,
+                cidr::parse(cidr)
+                    .map_err(|_| RuntimeError::Invalid(format!("pod CIDR {cidr:?}")))?,
             );
             Ok(())
         })

@@ -111,7 +111,7 @@ impl PodRegistry {
         self.lock().values().filter_map(describe).collect()
     }
 
-    pub(super) fn list(&self) -> Vec<Arc<Pod>> {
+    pub(crate) fn list(&self) -> Vec<Arc<Pod>> {
         self.lock()
             .values()
             .map(|(pod, _)| Arc::clone(pod))

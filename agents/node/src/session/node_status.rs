@@ -218,6 +218,9 @@ const RUNTIME_GRACE_PERIOD: Duration = Duration::from_secs(30);
 /// applied.
 pub const PACKET_RULES_REFUSED: &str = "PacketRulesRefused";
 
+/// Node condition that is true while the pod network cannot be set up, or fails its probes.
+pub const POD_NETWORK_PROBLEM: &str = "PodNetworkProblem";
+
 /// Reason and message of each pressure condition, when it is false and when it is true.
 const PRESSURE_CONDITIONS: [(PressureCondition, [(&str, &str); 2]); 3] = [
     (
@@ -264,9 +267,10 @@ pub struct NodeConditions {
     /// The pressure conditions that are true.
     pub pressure: BTreeSet<PressureCondition>,
     /// Errors from applying nftables rules, keyed by the purpose of the rules.
-    pub rule_errors: BTreeMap<&'static str, String>,
     /// Whether the host is shutting down, which makes the node not ready.
     pub is_shutting_down: bool,
+    pub rule_errors: BTreeMap<String, String>,
+    pub network_problem: Option<String>,
 }
 
 impl NodeConditions {
@@ -360,9 +364,18 @@ impl NodeConditions {
         } else {
             condition(PACKET_RULES_REFUSED, true, "NftFailed", &errors.join("; "))
         };
+        let network = match &self.network_problem {
+            Some(problem) => condition(POD_NETWORK_PROBLEM, true, "CheckFailed", problem),
+            None => condition(
+                POD_NETWORK_PROBLEM,
+                false,
+                "NoProblemFound",
+                "no problem was found in the pod network",
+            ),
+        };
         // `Ready` comes last, because scripts rely on that position.
         pressure
-            .chain([rules, condition("Ready", ready, &reason, &message)])
+            .chain([rules, network, condition("Ready", ready, &reason, &message)])
             .collect()
     }
 
@@ -370,6 +383,15 @@ impl NodeConditions {
     pub fn to_json(&self) -> Vec<u8> {
         self.to_value().to_string().into_bytes()
     }
+}
+
+fn addresses(config: &NodeConfig) -> Value {
+    let internal = config
+        .node_ips()
+        .map(|ip| json!({ "type": "InternalIP", "address": ip }));
+    internal
+        .chain([json!({ "type": "Hostname", "address": config.name })])
+        .collect()
 }
 
 fn architecture() -> &'static str {
@@ -443,10 +465,7 @@ pub fn build_node(
         "runtimeHandlers": handlers.iter().map(handler).collect::<Vec<_>>(),
         "features": { "supplementalGroupsPolicy": features.strict_groups },
         "declaredFeatures": kontiki_base::node_features::DECLARED,
-        "addresses": [
-            { "type": "InternalIP", "address": config.node_ip.to_string() },
-            { "type": "Hostname", "address": config.name },
-        ],
+        "addresses": addresses(config),
         "nodeInfo": {
             "machineID": machine.machine_id,
             "systemUUID": machine.machine_id,
@@ -588,7 +607,7 @@ mod tests {
                 .take()
         };
         assert_eq!(rules([].into())["status"], "False");
-        let refused = rules([("Services", "nft: not found".into())].into());
+        let refused = rules([("Services".into(), "nft: not found".into())].into());
         assert_eq!(
             [&refused["status"], &refused["message"]],
             [

@@ -15,12 +15,14 @@
 //! - [`default_class`]: the default StorageClass and IngressClass.
 //! - [`storage_protection`]: the finalizers of PVs and PVCs.
 //! - `dra_admin_access`: admin access to devices.
-//! - [`service`]: allocation of cluster IPs and node ports.
+//! - [`service`], [`cluster_ip`], `ip_families`: allocation of cluster IPs and node ports.
 //! - `denial`: the error of the checks that end in a 403.
 
+pub mod cluster_ip;
 pub mod default_class;
 mod denial;
 mod dra_admin_access;
+mod ip_families;
 pub mod limit_ranger;
 mod mountable_secrets;
 pub mod namespace_lifecycle;
@@ -64,9 +66,9 @@ pub struct RequiredObjects {
     pub limit_ranges: bool,
     /// All pods in the named namespace.
     pub pods_in_namespace: Option<String>,
-    /// All Services in all namespaces, to find free cluster IPs and node ports. The write must be
-    /// serialized with other Service writes, or have a precondition on a key that each of those
-    /// writes modifies.
+    /// All Services, ServiceCIDRs and IPAddresses, to find free cluster IPs and node ports. The
+    /// write must be serialized with other Service writes, or have a precondition on a key that
+    /// each of those writes modifies.
     pub services: bool,
 }
 
@@ -83,7 +85,7 @@ pub struct RelatedObjects<'a> {
     pub ingress_classes: &'a [&'a Value],
     pub limit_ranges: &'a [&'a Value],
     pub pods: &'a [&'a Value],
-    pub services: &'a [&'a Value],
+    pub allocations: service::Allocations<'a>,
 }
 
 /// The attributes of a request that admission plugins use (upstream's `admission.Attributes`).
@@ -103,6 +105,10 @@ impl Request<'_> {
         self.subresource.map_or("", |subresource| &subresource.name)
     }
 }
+
+const NO_INGRESS_CLASS_WARNING: &str = "the cluster has no IngressClass, so there may be no \
+    controller that serves this Ingress; to install one, run: kontiki manifest ingress | kubectl \
+    apply -f -";
 
 /// The warnings and audit messages for an object that passed validating admission.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -203,7 +209,7 @@ pub fn allocate_service(
         && req.resource_type.group.is_empty()
         && req.resource_type.kind == "Service";
     if is_service {
-        service::allocate(req.resource_type, obj, None, related.services)
+        service::allocate(req.resource_type, obj, None, related.allocations)
     } else {
         Ok(())
     }
@@ -223,7 +229,7 @@ pub fn admit_update(
         && req.resource_type.group.is_empty()
         && req.resource_type.kind == "Service"
     {
-        service::allocate(req.resource_type, obj, Some(old), related.services)?;
+        service::allocate(req.resource_type, obj, Some(old), related.allocations)?;
     }
     Ok(())
 }
@@ -285,6 +291,12 @@ pub fn validate(
                 .unwrap_or_default();
             return Ok(ValidationOutcome {
                 warnings,
+                ..ValidationOutcome::default()
+            });
+        }
+        ("networking.k8s.io", "Ingress", "") if related.ingress_classes.is_empty() => {
+            return Ok(ValidationOutcome {
+                warnings: vec![NO_INGRESS_CLASS_WARNING.to_owned()],
                 ..ValidationOutcome::default()
             });
         }

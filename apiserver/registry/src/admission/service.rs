@@ -1,50 +1,28 @@
 //! Allocates the cluster IPs and node ports of Services.
 
 use std::collections::BTreeSet;
-use std::net::Ipv4Addr;
+use std::net::IpAddr;
 
 use kontiki_machinery::hash::Fnv64;
 use serde_json::{Value, json};
 
-use crate::field::{Errors, Path};
-use crate::json::{list_at, list_mut, map_at, set_at, str_at};
+use super::cluster_ip::{self, Allocator};
+use super::ip_families;
+use crate::field::{Errors, Path, Reason};
+use crate::json::{list_at, list_mut, set_at, str_at};
 use crate::resource_type::ResourceType;
 use crate::status::Status;
 
-/// The network address of the Service CIDR, 10.96.0.0/16.
-pub const SERVICE_NET: Ipv4Addr = Ipv4Addr::new(10, 96, 0, 0);
-/// The prefix length of the Service CIDR.
-pub const SERVICE_PREFIX_LEN: u32 = 16;
-/// The number of addresses at the start of the CIDR that are preferably kept for explicit requests
-/// (`min(max(16, size/16), 256)`).
-const STATIC_IP_BAND: u32 = 256;
 pub const NODE_PORT_RANGE: std::ops::RangeInclusive<u16> = 30000..=32767;
 /// The number of ports at the start of the range that are preferably kept for explicit requests.
 const STATIC_PORT_BAND: u16 = 86;
 
-/// Returns the cluster IP of the `kubernetes` Service: the first address of the Service CIDR.
-pub fn kubernetes_service_ip() -> Ipv4Addr {
-    Ipv4Addr::from_bits(SERVICE_NET.to_bits() + 1)
-}
-
-fn is_in_service_cidr(ip: Ipv4Addr) -> bool {
-    let size = 1u32 << (32 - SERVICE_PREFIX_LEN);
-    let offset = ip.to_bits().wrapping_sub(SERVICE_NET.to_bits());
-    offset > 0 && offset < size - 1
-}
-
-/// Returns a free cluster IP from the dynamic (upper) band, or from the static band if that is
-/// full. `seed` selects where the search starts.
-pub fn find_free_ip(used: &BTreeSet<Ipv4Addr>, seed: u64) -> Option<Ipv4Addr> {
-    let last = (1u32 << (32 - SERVICE_PREFIX_LEN)) - 2;
-    let pick = |from: u32, to: u32| {
-        let n = u64::from(to - from + 1);
-        let start = seed % n;
-        (0..n)
-            .map(|i| Ipv4Addr::from_bits(SERVICE_NET.to_bits() + from + ((start + i) % n) as u32))
-            .find(|ip| !used.contains(ip))
-    };
-    pick(STATIC_IP_BAND + 1, last).or_else(|| pick(1, STATIC_IP_BAND))
+/// The objects that determine which cluster IPs and node ports are free. Each list is complete.
+#[derive(Clone, Copy, Debug, Default)]
+pub struct Allocations<'a> {
+    pub services: &'a [&'a Value],
+    pub service_cidrs: &'a [&'a Value],
+    pub ip_addresses: &'a [&'a Value],
 }
 
 /// Returns a free node port from the dynamic (upper) band, or from the static band if that is full.
@@ -74,14 +52,18 @@ fn allocation_seed(svc: &Value) -> u64 {
     text.iter().fold(Fnv64::new(), Fnv64::chain).finish()
 }
 
-/// Allocates the cluster IP and node ports of a Service, or fails if those that it requests are
-/// unavailable. `services` must hold every Service in the cluster.
+/// Allocates the cluster IPs and node ports of a Service, or fails if those that it requests are
+/// unavailable.
 pub fn allocate(
     resource_type: &ResourceType,
     svc: &mut Value,
     old: Option<&Value>,
-    services: &[&Value],
+    allocations: Allocations<'_>,
 ) -> Result<(), Status> {
+    let mut errors = Errors::default();
+    if let Some(old) = old {
+        ip_families::apply_downgrade(svc, old, &mut errors);
+    }
     if old.is_none() {
         (resource_type.strategy.prepare_create)(svc);
     }
@@ -93,18 +75,23 @@ pub fn allocate(
         return Ok(());
     }
     let uid = str_at(svc, &["metadata", "uid"]).to_string();
-    let others: Vec<&Value> = services
+    let others: Vec<&Value> = allocations
+        .services
         .iter()
         .filter(|s| str_at(s, &["metadata", "uid"]) != uid)
         .copied()
         .collect();
-    let mut errors = Errors::default();
     if str_at(svc, &["spec", "type"]) == "ExternalName" {
         for field in ["clusterIP", "clusterIPs", "ipFamilies", "ipFamilyPolicy"] {
             set_at(svc, &["spec", field], Value::Null);
         }
     } else {
-        allocate_cluster_ip(svc, old, &others, &mut errors);
+        let allocator =
+            Allocator::new(allocations.service_cidrs, &others, allocations.ip_addresses);
+        ip_families::choose(svc, &allocator.families(), &mut errors);
+        if errors.is_empty() && str_at(svc, &["spec", "clusterIP"]) != "None" {
+            allocate_cluster_ips(svc, old, allocator, &mut errors);
+        }
     }
     allocate_node_ports(svc, old, &others, &mut errors);
     if errors.is_empty() {
@@ -118,144 +105,39 @@ pub fn allocate(
     }
 }
 
-fn allocate_cluster_ip(
+/// Gives a Service one cluster IP for each of its families.
+fn allocate_cluster_ips(
     svc: &mut Value,
     old: Option<&Value>,
-    others: &[&Value],
+    mut allocator: Allocator,
     errors: &mut Errors,
 ) {
-    validate_ip_families(svc, errors);
-    if !errors.is_empty() {
-        return;
-    }
-    let requested = str_at(svc, &["spec", "clusterIP"]).to_string();
-    let old_ip = old.map_or("", |o| str_at(o, &["spec", "clusterIP"]));
-    if requested == "None" {
-        set_at(svc, &["spec", "clusterIPs"], json!(["None"]));
-        default_ip_families(svc);
-        return;
-    }
-    let used: BTreeSet<Ipv4Addr> = others
-        .iter()
-        .filter_map(|s| str_at(s, &["spec", "clusterIP"]).parse().ok())
-        .chain([kubernetes_service_ip()])
-        .collect();
     let is_kubernetes_service = str_at(svc, &["metadata", "namespace"]) == "default"
         && str_at(svc, &["metadata", "name"]) == "kubernetes";
-    let ip = if requested.is_empty() {
-        match find_free_ip(&used, allocation_seed(svc)) {
-            Some(ip) => ip.to_string(),
-            None => {
-                errors.push(
-                    crate::field::Reason::Internal,
-                    &Path::new("spec.clusterIPs"),
-                    Value::Null,
-                    "failed to allocate IP: range is full",
-                );
-                return;
-            }
-        }
-    } else {
-        if requested != old_ip
-            && let Some(reason) = ip_unavailable_reason(&requested, &used, is_kubernetes_service)
+    if !is_kubernetes_service {
+        allocator.reserve_kubernetes_ip();
+    }
+    let path = Path::new("spec.clusterIPs");
+    let held: Vec<IpAddr> = old.into_iter().flat_map(cluster_ip::of_service).collect();
+    let mut ips = list_at(svc, &["spec", "clusterIPs"]).to_vec();
+    for ip in ips.iter().filter_map(|ip| ip.as_str()?.parse().ok()) {
+        if !held.contains(&ip)
+            && let Some(reason) = allocator.unavailable_reason(ip)
         {
-            let detail = format!("failed to allocate IP {requested}: {reason}");
-            errors.invalid(&Path::new("spec.clusterIPs"), json!([requested]), detail);
-            return;
+            let detail = format!("failed to allocate IP {ip}: {reason}");
+            return errors.invalid(&path, json!(ips), detail);
         }
-        requested
-    };
-    set_at(svc, &["spec", "clusterIP"], json!(ip));
-    set_at(svc, &["spec", "clusterIPs"], json!([ip]));
-    default_ip_families(svc);
-}
-
-/// Returns whether a Service is headless and has no selector. Its endpoints are managed externally
-/// and may be of either IP family.
-fn is_headless_without_selector(svc: &Value) -> bool {
-    let has_selector = map_at(svc, &["spec", "selector"]).is_some_and(|s| !s.is_empty());
-    str_at(svc, &["spec", "clusterIP"]) == "None" && !has_selector
-}
-
-/// Rejects IPv6 and dual-stack requirements, because the cluster supports only IPv4.
-fn validate_ip_families(svc: &Value, errors: &mut Errors) {
-    if is_headless_without_selector(svc) {
-        return;
     }
-    let path = Path::new("spec");
-    let policy = str_at(svc, &["spec", "ipFamilyPolicy"]);
-    let requested = list_at(svc, &["spec", "ipFamilies"]);
-    if policy == "RequireDualStack" {
-        errors.invalid(
-            &path.child("ipFamilyPolicy"),
-            policy,
-            "this cluster is not configured for dual-stack services",
-        );
-    } else if requested.len() > 1 && policy != "PreferDualStack" {
-        let reason = "must be 'RequireDualStack' or 'PreferDualStack' when multiple IP families \
-            are specified";
-        return errors.invalid(&path.child("ipFamilyPolicy"), "SingleStack", reason);
+    for family in ip_families::of(svc).into_iter().skip(ips.len()) {
+        let Some(ip) = allocator.find_free(family, allocation_seed(svc)) else {
+            let detail = "failed to allocate IP: range is full; add a ServiceCIDR";
+            return errors.push(Reason::Internal, &path, Value::Null, detail);
+        };
+        ips.push(json!(ip));
     }
-    for (i, family) in requested.iter().enumerate().filter(|(_, f)| *f == "IPv6") {
-        errors.invalid(
-            &path.child("ipFamilies").index(i),
-            family.clone(),
-            "not configured on this cluster",
-        );
-    }
-    for (i, ip) in list_at(svc, &["spec", "clusterIPs"])
-        .iter()
-        .enumerate()
-        .filter(|(_, ip)| ip.as_str().is_some_and(|t| t.contains(':')))
-    {
-        errors.invalid(
-            &path.child("clusterIPs").index(i),
-            json!([ip]),
-            "IPv6 is not configured on this cluster",
-        );
-    }
-}
-
-fn ip_unavailable_reason(
-    ip: &str,
-    used: &BTreeSet<Ipv4Addr>,
-    is_kubernetes_service: bool,
-) -> Option<&'static str> {
-    match ip.parse::<Ipv4Addr>() {
-        Ok(ip) if !is_in_service_cidr(ip) => {
-            Some("the provided network does not match the current range")
-        }
-        Ok(ip) if is_kubernetes_service && ip == kubernetes_service_ip() => None,
-        Ok(ip) if used.contains(&ip) => Some("provided IP is already allocated"),
-        Ok(_) => None,
-        Err(_) => Some("the provided network does not match the current range"),
-    }
-}
-
-fn default_ip_families(svc: &mut Value) {
-    let is_dual_stack = is_headless_without_selector(svc);
-    if list_at(svc, &["spec", "ipFamilies"]).is_empty() {
-        set_at(
-            svc,
-            &["spec", "ipFamilies"],
-            if is_dual_stack {
-                json!(["IPv4", "IPv6"])
-            } else {
-                json!(["IPv4"])
-            },
-        );
-    }
-    if str_at(svc, &["spec", "ipFamilyPolicy"]).is_empty() {
-        set_at(
-            svc,
-            &["spec", "ipFamilyPolicy"],
-            json!(if is_dual_stack {
-                "RequireDualStack"
-            } else {
-                "SingleStack"
-            }),
-        );
-    }
+    let primary = ips.first().cloned().unwrap_or_default();
+    set_at(svc, &["spec", "clusterIP"], primary);
+    set_at(svc, &["spec", "clusterIPs"], json!(ips));
 }
 
 /// Validates the requested node ports and allocates the missing ones. As upstream, all protocols
@@ -323,7 +205,7 @@ fn allocate_node_ports(
                     .map(|(_, port, _)| *port);
                 let Some(port) = shared.or_else(|| find_free_node_port(&used, seed)) else {
                     errors.push(
-                        crate::field::Reason::Internal,
+                        Reason::Internal,
                         &Path::new("spec.ports"),
                         Value::Null,
                         "failed to allocate a nodePort: range is full",
@@ -346,7 +228,7 @@ fn allocate_node_ports(
         match find_free_node_port(&used, seed) {
             Some(port) => set_at(svc, &["spec", "healthCheckNodePort"], json!(port)),
             None => errors.push(
-                crate::field::Reason::Internal,
+                Reason::Internal,
                 &Path::new("spec.healthCheckNodePort"),
                 Value::Null,
                 "range is full",
@@ -360,13 +242,154 @@ mod tests {
     use super::*;
     use crate::resource_table::Registry;
 
+    const DUAL_STACK: [&str; 2] = ["10.96.0.0/16", "fd00:96::/112"];
+
     fn allocated(svc: Value, old: Option<&Value>, services: &[Value]) -> Result<Value, String> {
+        allocated_in(&DUAL_STACK[..1], svc, old, services)
+    }
+
+    /// Runs the steps of a write that concern a Service's addresses.
+    fn allocated_in(
+        cidrs: &[&str],
+        mut svc: Value,
+        old: Option<&Value>,
+        services: &[Value],
+    ) -> Result<Value, String> {
         let resource_type = Registry::builtin().resource("", "v1", "services").unwrap();
-        let mut svc = svc;
         crate::defaults::network::default_service(&mut svc);
-        let services: Vec<&Value> = services.iter().collect();
-        allocate(&resource_type, &mut svc, old, &services).map_err(|s| s.message)?;
-        Ok(svc)
+        if let Some(old) = old {
+            (resource_type.strategy.prepare_update)(&mut svc, old);
+        }
+        let allocations = Allocations {
+            services: &services.iter().collect::<Vec<_>>(),
+            service_cidrs: &[
+                &json!({"metadata": {"name": "kubernetes"}, "spec": {"cidrs": cidrs}}),
+            ],
+            ip_addresses: &[],
+        };
+        allocate(&resource_type, &mut svc, old, allocations).map_err(|s| s.message)?;
+        let mut errors = Errors::default();
+        (resource_type.strategy.validate)(&svc, &mut errors);
+        if let Some(old) = old {
+            (resource_type.strategy.validate_update)(&svc, old, &mut errors);
+        }
+        if errors.is_empty() {
+            Ok(svc)
+        } else {
+            Err(Status::invalid(&resource_type, "", &errors).message)
+        }
+    }
+
+    /// Describes the outcome as the policy, the families and the number of cluster IPs.
+    fn outcome(result: Result<Value, String>) -> String {
+        result.map_or_else(
+            |message| message,
+            |svc| {
+                let spec = &svc["spec"];
+                let count = list_at(spec, &["clusterIPs"]).len();
+                format!("{} {} {count}", spec["ipFamilyPolicy"], spec["ipFamilies"])
+                    .replace('"', "")
+            },
+        )
+    }
+
+    #[test]
+    fn families_follow_the_policy_and_the_cluster() {
+        let [v4, v6] = DUAL_STACK;
+        let prefer = json!({"ipFamilyPolicy": "PreferDualStack"});
+        let table: [(&[&str], Value, &str); 10] = [
+            (&[v4, v6], json!({}), "SingleStack [IPv4] 1"),
+            (&[v6, v4], json!({}), "SingleStack [IPv6] 1"),
+            (&[v4, v6], prefer.clone(), "PreferDualStack [IPv4,IPv6] 2"),
+            (&[v6], prefer, "PreferDualStack [IPv6] 1"),
+            (
+                &[v4, v6],
+                json!({"ipFamilyPolicy": "RequireDualStack", "clusterIP": "fd00:96::5"}),
+                "RequireDualStack [IPv6,IPv4] 2",
+            ),
+            (
+                &[v6],
+                json!({"clusterIP": "None"}),
+                "RequireDualStack [IPv6,IPv4] 1",
+            ),
+            (
+                &[v6],
+                json!({"ipFamilyPolicy": "RequireDualStack"}),
+                "for dual-stack services",
+            ),
+            (
+                &[v6],
+                json!({"ipFamilies": ["IPv4"]}),
+                "not configured on this cluster",
+            ),
+            (
+                &[v4],
+                json!({"clusterIP": "fd00:96::5"}),
+                "IPv6 is not configured on this cluster",
+            ),
+            (
+                &[v4, v6],
+                json!({"ipFamilies": ["IPv4", "IPv6"]}),
+                "IP families are specified",
+            ),
+        ];
+        for (cidrs, mut spec, expected) in table {
+            spec["ports"] = json!([{"port": 80}]);
+            let outcome = outcome(allocated_in(cidrs, svc("a", spec), None, &[]));
+            assert!(
+                outcome.ends_with(expected),
+                "{outcome}; expected {expected}"
+            );
+        }
+    }
+
+    #[test]
+    fn secondary_family_is_added_and_released_through_the_policy() {
+        let update = |old: &Value, field: &str, value: Value| {
+            let mut new = old.clone();
+            new["spec"][field] = value;
+            allocated_in(&DUAL_STACK, new, Some(old), std::slice::from_ref(old))
+        };
+        let new = svc("a", json!({"ports": [{"port": 80}]}));
+        let single = allocated_in(&DUAL_STACK, new, None, &[]).unwrap();
+        let dual = update(&single, "ipFamilyPolicy", json!("RequireDualStack")).unwrap();
+        assert_eq!(outcome(Ok(dual.clone())), "RequireDualStack [IPv4,IPv6] 2");
+        assert_eq!(
+            update(&dual, "ipFamilyPolicy", json!("SingleStack")),
+            Ok(single.clone())
+        );
+
+        let primary = &single["spec"]["clusterIP"];
+        for (field, value, expected) in [
+            (
+                "clusterIPs",
+                json!([primary]),
+                "to release the secondary cluster IP",
+            ),
+            (
+                "clusterIPs",
+                json!([primary, "fd00:96::7"]),
+                "may not change once set",
+            ),
+            (
+                "ipFamilies",
+                json!(["IPv4"]),
+                "to release the secondary IP family",
+            ),
+        ] {
+            let outcome = outcome(update(&dual, field, value));
+            assert!(
+                outcome.ends_with(expected),
+                "{outcome}; expected {expected}"
+            );
+        }
+        let taken = svc(
+            "b",
+            json!({"clusterIP": dual["spec"]["clusterIPs"][1], "ports": [{"port": 80}]}),
+        );
+        assert!(
+            outcome(allocated_in(&DUAL_STACK, taken, None, &[dual])).ends_with("already allocated")
+        );
     }
 
     fn svc(name: &str, spec: Value) -> Value {
@@ -374,21 +397,7 @@ mod tests {
     }
 
     #[test]
-    fn allocator_returns_each_ip_and_port_once_until_full() {
-        let base = SERVICE_NET.to_bits();
-        let free: [u32; 5] = [300, 40_000, 65_534, 1, STATIC_IP_BAND];
-        let all = (1..(1u32 << 16) - 1).filter(|n| !free.contains(n));
-        let mut used: BTreeSet<Ipv4Addr> = all.map(|n| Ipv4Addr::from_bits(base + n)).collect();
-        let mut offsets = Vec::new();
-        while let Some(ip) = find_free_ip(&used, 7) {
-            assert!(is_in_service_cidr(ip) && used.insert(ip));
-            offsets.push(ip.to_bits() - base);
-        }
-        assert_eq!(
-            offsets,
-            [300, 40_000, 65_534, STATIC_IP_BAND, 1],
-            "the static band is used last, and the seed sets the start in each band"
-        );
+    fn allocator_returns_each_port_once_until_full() {
         let mut ports = BTreeSet::new();
         while let Some(p) = find_free_node_port(&ports, 3) {
             assert!(NODE_PORT_RANGE.contains(&p) && ports.insert(p));
@@ -401,7 +410,7 @@ mod tests {
         let a = allocated(svc("a", json!({"ports": [{"port": 80}]})), None, &[]).unwrap();
         let ip = str_at(&a, &["spec", "clusterIP"]).to_string();
         assert!(
-            is_in_service_cidr(ip.parse().unwrap())
+            ip.starts_with("10.96.")
                 && a["spec"]["clusterIPs"] == json!([ip])
                 && a["spec"]["ipFamilyPolicy"] == "SingleStack"
         );

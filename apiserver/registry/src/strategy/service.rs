@@ -87,10 +87,11 @@ fn needs_node_ports(service: &Value) -> bool {
 fn prepare_update(service: &mut Value, old: &Value) {
     if needs_cluster_ip(service) && needs_cluster_ip(old) {
         let omits_ip = is_empty_string(&service["spec"]["clusterIP"]);
-        let omits_list = is_semantically_empty(&service["spec"]["clusterIPs"]);
-        if omits_ip && omits_list {
-            copy_at(service, old, &["spec", "clusterIP"]);
+        if is_semantically_empty(&service["spec"]["clusterIPs"]) {
             copy_at(service, old, &["spec", "clusterIPs"]);
+            if omits_ip {
+                copy_at(service, old, &["spec", "clusterIP"]);
+            }
         }
         for field in ["ipFamilies", "ipFamilyPolicy"] {
             if is_semantically_empty(&service["spec"][field])
@@ -428,26 +429,42 @@ fn validate_traffic_policies(spec: &FieldValue<'_>, service_type: &str, errors: 
         .check_one_of_if_set(errors, &["PreferClose", "PreferSameNode", "PreferSameZone"]);
 }
 
+/// Checks that an update only adds or removes the secondary cluster IP or IP family.
+fn validate_kept_entries(new: &FieldValue<'_>, old: &FieldValue<'_>, errors: &mut Errors) {
+    let kept = old.list().iter().take(new.list().len().max(1));
+    for (i, entry) in kept.enumerate() {
+        if new.list().get(i) != Some(entry) {
+            errors.invalid(
+                &new.path.index(i),
+                new.value.clone(),
+                "may not change once set",
+            );
+        }
+    }
+}
+
 fn validate_service_update(new: &Value, old: &Value, errors: &mut Errors) {
     let new_spec = FieldValue::from_field(new, "spec");
     let old_spec = FieldValue::from_field(old, "spec");
-    let new_ips = new_spec.get("clusterIPs");
-    let old_ips = old_spec.get("clusterIPs");
     let both_have_type = |service_type: &str| {
         [&new_spec, &old_spec]
             .iter()
             .all(|s| s.get("type").text() == service_type)
     };
-    if needs_cluster_ip(new)
-        && needs_cluster_ip(old)
-        && !old_ips.list().is_empty()
-        && old_ips.list().first() != new_ips.list().first()
-    {
-        errors.invalid(
-            &new_ips.path.index(0),
-            new_ips.value.clone(),
-            "may not change once set",
+    if needs_cluster_ip(new) && needs_cluster_ip(old) {
+        validate_kept_entries(
+            &new_spec.get("clusterIPs"),
+            &old_spec.get("clusterIPs"),
+            errors,
         );
+        // A headless Service has no addresses, so its families can change freely.
+        if !is_headless(&new_spec) && !is_headless(&old_spec) {
+            validate_kept_entries(
+                &new_spec.get("ipFamilies"),
+                &old_spec.get("ipFamilies"),
+                errors,
+            );
+        }
     }
     if both_have_type("LoadBalancer") {
         if !semantic_eq(

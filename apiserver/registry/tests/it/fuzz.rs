@@ -152,7 +152,14 @@ fn run_lifecycle(resource_type: &ResourceType, obj: Value, other: Value) -> bool
     let related = RelatedObjects {
         namespace: Some(&account),
         service_account: Some(&account),
-        services: &[&other],
+        allocations: admission::service::Allocations {
+            services: &[&other],
+            service_cidrs: &[
+                &other,
+                &json!({"metadata": {"name": "kubernetes"}, "spec": {"cidrs": ["10.96.0.0/16", "fd00::/112"]}}),
+            ],
+            ip_addresses: &[&other],
+        },
         limit_ranges: &[&other],
         pods: &[&other],
         ..RelatedObjects::default()

@@ -105,7 +105,13 @@ impl Server {
                 .get(&format!("/registry/namespaces/{}", route.namespace)),
             service_account: account,
             priority_classes: &[&class],
-            services: &services,
+            allocations: admission::service::Allocations {
+                services: &services,
+                service_cidrs: &[
+                    &json!({"metadata": {"name": "kubernetes"}, "spec": {"cidrs": ["10.96.0.0/16"]}}),
+                ],
+                ip_addresses: &[],
+            },
             ..RelatedObjects::default()
         };
         match old {

@@ -92,7 +92,7 @@ impl Net {
         netns::create_bridge(&switch)?;
         for name in names.iter().map(String::as_str).chain([CLIENTS_NETNS]) {
             netns::create(&scope.netns(name))?;
-            netns::connect(&scope.netns(name), address(name).into(), &switch, name)?;
+            netns::connect(&scope.netns(name), &[address(name).into()], &switch, name)?;
         }
         net.nft_apply(NFT_TABLE)?;
         Ok(net)

@@ -12,7 +12,7 @@ use kontiki_base::object::ObjectKey;
 use kontiki_client::Client;
 use kontiki_client::api::{Object, Scope, key_of};
 use kontiki_control::Kind;
-use kontiki_control::dns::{Answer, CLUSTER_DOMAIN, DnsIndex, QueryType, RecordData};
+use kontiki_control::dns::{Answer, DnsIndex, QueryType, RecordData, Zones};
 use kontiki_control::proxy::{NodeNetwork, Protocol, Proxy, ServiceAddr};
 use kontiki_node::api::reflector::{ReflectorEvent, run_reflector};
 use serde_json::Value;
@@ -145,8 +145,8 @@ impl Dataplane {
                 .filter_map(|addr| self.proxy.backends(addr))
                 .flat_map(|backends| &backends.cluster);
             let records = match self.dns.lookup(
-                &[],
-                &format!("{}.{}.svc.{CLUSTER_DOMAIN}", key.name, key.namespace),
+                &Zones::default(),
+                &format!("{}.{}.svc.cluster.local", key.name, key.namespace),
                 QueryType::A,
             ) {
                 Answer::Found { records, .. } => records,

@@ -178,8 +178,7 @@ impl Machine {
             ),
             log_dir: PathBuf::from("/nowhere"),
             cgroup_parent: String::new(),
-            cluster_cidr: "10.244.0.0/16".into(),
-            service_cidr: "10.96.0.0/16".into(),
+            network: Default::default(),
             cluster_dns: None,
             labels: BTreeMap::new(),
             capacity: Some(Capacity {
@@ -191,8 +190,11 @@ impl Machine {
             env: process.env(),
         };
         if knobs.workloads.contains(Workload::Front) {
-            let [pod_cidr, service_cidr] = [&config.cluster_cidr, &config.service_cidr]
-                .map(|range| range.parse().expect("the CIDRs are valid"));
+            let cluster = &config.network.cluster;
+            let [pod_cidr, service_cidr] = [
+                cluster.cluster_cidrs[0].into(),
+                cluster.service_cidrs[0].into(),
+            ];
             let node_network = NodeNetwork {
                 node: self.name.clone(),
                 zone: None,

@@ -10,7 +10,9 @@ use kontiki_agents::autoscale::AutoscalerState;
 use kontiki_agents::metrics::Metrics;
 use kontiki_agents::session::{self, Caller as SessionCaller, Liveness, SessionConfig};
 use kontiki_agents::{Caches, Controllers, ControllersConfig};
-use kontiki_apiserver::{ApiConfig, ApiServer, Caller, InProcessApiServer, ServiceCidr, TlsConfig};
+use kontiki_apiserver::{
+    ApiConfig, ApiServer, Caller, InProcessApiServer, ServiceNetwork, TlsConfig,
+};
 use kontiki_base::Term;
 use kontiki_control::cluster_state::Settings;
 use kontiki_store::raft::RaftStatus;
@@ -116,7 +118,7 @@ impl ControlPlane {
             listen: address,
             tls: TlsConfig::default(),
             node_client: None,
-            service_cidr: ServiceCidr::default(),
+            service_network: ServiceNetwork::default().known(),
             advertise: vec![address],
             tokens: api_client::static_tokens(&nodes),
             issuers: Vec::new(),

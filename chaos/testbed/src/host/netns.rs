@@ -62,18 +62,37 @@ pub fn create_bridge(name: &str) -> Result<(), ToolError> {
     ))
 }
 
-/// Gives the namespace `name` an `eth0` with `address`/24, which leads to `port` on the bridge in
-/// the namespace `bridge`. Neither end of the link ever appears in the host's namespace.
+/// Gives the namespace `name` an `eth0` with these addresses, which leads to `port` on the bridge
+/// in the namespace `bridge`. Neither end of the link ever appears in the host's namespace.
 ///
 /// # Errors
 /// Fails if a namespace does not exist, or an interface name is taken.
-pub fn connect(name: &str, address: IpAddr, bridge: &str, port: &str) -> Result<(), ToolError> {
+pub fn connect(
+    name: &str,
+    addresses: &[IpAddr],
+    bridge: &str,
+    port: &str,
+) -> Result<(), ToolError> {
     ip(&format!(
         "link add eth0 netns {name} type veth peer name {port} netns {bridge}"
     ))?;
     ip(&format!("-n {bridge} link set dev {port} master br0 up"))?;
-    ip(&format!("-n {name} addr add {address}/24 dev eth0"))?;
+    for address in addresses {
+        ip(&format!(
+            "-n {name} addr add {} dev eth0",
+            with_subnet(*address)
+        ))?;
+    }
     ip(&format!("-n {name} link set eth0 up"))
+}
+
+/// Returns the arguments of `ip address add` for an address in a /24 or /64 subnet.
+pub(crate) fn with_subnet(address: IpAddr) -> String {
+    match address {
+        IpAddr::V4(_) => format!("{address}/24"),
+        // Duplicate address detection would make the address unusable for a second.
+        IpAddr::V6(_) => format!("{address}/64 nodad"),
+    }
 }
 
 /// Moves the current thread into a namespace.

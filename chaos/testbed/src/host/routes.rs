@@ -2,7 +2,7 @@
 
 use std::io;
 
-use kontiki_machinery::cidr::Ipv4Net;
+use kontiki_machinery::cidr::{IpNet, Ipv4Net};
 use kontiki_node::host::netlink::{Netlink, Route};
 use nix::net::if_::if_nameindex;
 
@@ -36,13 +36,18 @@ pub(crate) fn list() -> io::Result<Vec<HostRoute>> {
     let routes = std::thread::scope(|scope| scope.spawn(read_routes).join())
         .map_err(|_| io::Error::other("the thread panicked"))??;
     let interfaces = if_nameindex()?;
-    let to_host_route = |route: Route| HostRoute {
-        destination: route.destination,
-        devices: interfaces
+    let to_host_route = |route: Route| {
+        let IpNet::V4(destination) = route.destination else {
+            return None;
+        };
+        let devices = interfaces
             .iter()
             .filter(|interface| route.devices.contains(&interface.index()))
-            .map(|interface| interface.name().to_string_lossy().into_owned())
-            .collect(),
+            .map(|interface| interface.name().to_string_lossy().into_owned());
+        Some(HostRoute {
+            destination,
+            devices: devices.collect(),
+        })
     };
-    Ok(routes.into_iter().map(to_host_route).collect())
+    Ok(routes.into_iter().filter_map(to_host_route).collect())
 }

@@ -4,10 +4,12 @@ use std::path::PathBuf;
 use std::time::Duration;
 
 use clap::{Args, ValueEnum};
+use kontiki_cluster::config::network::NetworkArgs;
 use kontiki_cluster::host::paths::default_data_dir;
 use kontiki_machinery::duration_flags::parse_seconds;
 
 use super::node_pool::NodePoolArgs;
+use super::publish::PublishedPort;
 
 /// The container runtime of the nodes of `kontiki up`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
@@ -41,6 +43,18 @@ pub struct UpArgs {
     /// Directory for the cluster's data, certificates, logs and kubeconfig
     #[arg(long, value_name = "DIR", default_value = default_data_dir(), env = "KONTIKI_DATA_DIR")]
     pub data_dir: PathBuf,
+
+    /// Forward a local TCP port to a port of the nodes, such as 8080:80 or 0.0.0.0:8443:443. The
+    /// default address is 127.0.0.1. Can be repeated
+    #[arg(long, short, value_name = "[IP:]PORT:NODE_PORT")]
+    pub(crate) publish: Vec<PublishedPort>,
+
+    /// File with the mirrors, CAs and credentials of image registries, as for `kontiki agent`
+    #[arg(long, value_name = "FILE")]
+    pub(crate) registries: Option<PathBuf>,
+
+    #[command(flatten)]
+    pub(crate) network: NetworkArgs,
 
     /// Run the cluster in the background, and return when it is ready
     #[arg(long)]

@@ -9,6 +9,7 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use anyhow::{Context as _, Result, bail};
+use kontiki_control::cluster_network::ClusterNetwork;
 use nix::fcntl::{Flock, FlockArg};
 use serde::{Deserialize, Serialize};
 
@@ -94,7 +95,7 @@ impl Layout {
                 .collect::<std::io::Result<Vec<_>>>()
         });
         let names = names.with_context(|| format!("cannot read {}", dir.display()))?;
-        let initial_files = ["pki", "log", "up.lock", "up.json.new"];
+        let initial_files = ["pki", "log", "up.lock", "up.json.new", "network.json"];
         Ok(names.iter().any(|name| name == "up.json")
             || names.iter().all(|name| {
                 initial_files
@@ -142,6 +143,11 @@ impl Layout {
     /// Returns the data directory of the process `name`.
     pub(crate) fn process_dir(&self, name: &str) -> PathBuf {
         self.dir.join(name)
+    }
+
+    /// Returns the cluster's network settings. Earlier versions had only the defaults.
+    pub(crate) fn network(&self) -> Result<ClusterNetwork> {
+        Ok(kontiki_cluster::client::network::load_saved(&self.dir)?.unwrap_or_default())
     }
 
     fn state_file(&self) -> PathBuf {

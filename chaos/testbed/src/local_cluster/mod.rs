@@ -9,6 +9,7 @@
 //! - `supervisor`: keeps the processes running.
 //! - `signals`: the events that stop the cluster.
 //! - `node_pool`: adds and removes nodes for the cluster autoscaler.
+//! - `publish`: forwards local ports to the nodes.
 //! - `load_balancer`: one local address for all servers.
 //! - `kubeconfig`: writes the kubeconfig.
 //! - `readiness`: waits until the cluster is ready, and shows progress.
@@ -21,6 +22,7 @@ pub mod layout;
 pub mod load_balancer;
 mod node_pool;
 mod plan;
+mod publish;
 pub mod readiness;
 mod signals;
 mod supervisor;

@@ -1,18 +1,20 @@
 //! Builds the command line of each process of the cluster, and issues the certificates that it
 //! needs.
 
-use std::net::{IpAddr, Ipv4Addr};
+use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 use std::path::Path;
 
 use anyhow::{Context as _, Result};
+use kontiki_cluster::config::network::{join_list, to_flags};
 use kontiki_cluster::pki::leaf::CertFiles;
 use kontiki_cluster::pki::local_ca::LocalCa;
-use kontiki_cluster::pki::profile::{SERVER_NAMES, Subject};
+use kontiki_cluster::pki::profile::{Subject, server_names};
+use kontiki_machinery::cidr::IpFamily;
 
 use super::layout::{Layout, Node, Server, State};
 use super::node_pool::SpareNode;
 use super::supervisor::ProcessSpec;
-use crate::nodes::Testbed;
+use crate::nodes::{KUBELET_DIR, Testbed};
 
 /// The cluster's CA and admin credentials.
 pub(crate) struct Identities {
@@ -133,10 +135,8 @@ fn server_spec(
     prefix: &[String],
     host: IpAddr,
 ) -> Result<ProcessSpec> {
-    let names = SERVER_NAMES
-        .iter()
-        .map(|name| (*name).to_owned())
-        .chain([server.name.clone(), host.to_string()]);
+    let network = layout.network()?;
+    let names = server_names(&network).chain([server.name.clone(), host.to_string()]);
     let subject = Subject {
         user: format!("kontiki:{}", server.name),
         groups: vec!["system:masters".into()],
@@ -151,7 +151,7 @@ fn server_spec(
     let listen = if host.is_loopback() {
         IpAddr::V4(Ipv4Addr::LOCALHOST)
     } else {
-        IpAddr::V4(Ipv4Addr::UNSPECIFIED)
+        IpFamily::of(host).unspecified()
     };
     let mut command = prefix.to_vec();
     command.push("server".into());
@@ -169,7 +169,13 @@ fn server_spec(
                 .map(|s| format!("{}=https://127.0.0.1:{}", s.name, s.peer)),
         ),
     );
-    flag("listen-api", format!("{listen}:{}", server.api));
+    flag(
+        "listen-api",
+        SocketAddr::new(listen, server.api).to_string(),
+    );
+    for (name, value) in to_flags(&network) {
+        flag(name, value);
+    }
     flag(
         "api-servers",
         comma_separated(
@@ -181,7 +187,12 @@ fn server_spec(
     );
     flag(
         "api-endpoints",
-        comma_separated(state.servers.iter().map(|s| format!("{host}:{}", s.api))),
+        comma_separated(
+            state
+                .servers
+                .iter()
+                .map(|s| SocketAddr::new(host, s.api).to_string()),
+        ),
     );
     // Sign CSRs with a separate CA, whose certificates are valid for the API but not for the store.
     let signer = LocalCa::open(&layout.pki_dir().join("signer"))?.ca_cert();
@@ -231,16 +242,18 @@ fn node_spec(
             state
                 .servers
                 .iter()
-                .map(|s| format!("https://{host}:{}", s.api)),
+                .map(|s| format!("https://{}", SocketAddr::new(host, s.api))),
         ),
     );
-    flag("listen", format!("{ip}:{}", node.port));
-    flag("node-ip", ip.to_string());
+    flag("listen", SocketAddr::new(ip, node.port).to_string());
+    let ips = testbed.map_or_else(|| vec![ip], |(t, index)| t.node_plan(index).ips);
+    flag("node-ip", join_list(ips));
     flag("ca", path_arg(&identities.ca.ca_cert()));
     flag("cert", path_arg(&files.cert));
     flag("key", path_arg(&files.key));
     if let Some((testbed, index)) = testbed {
         let node = testbed.node_plan(index);
+        flag("root-dir", KUBELET_DIR.into());
         flag("cri-socket", path_arg(&node.cri_socket));
         flag("cgroup-parent", node.cgroup_parent.clone());
         kontiki_cluster::config::node_policy::development_flags()

@@ -5,6 +5,7 @@ use std::time::Duration;
 
 use anyhow::{Context as _, Result, bail};
 use indicatif::{ProgressBar, ProgressStyle};
+use kontiki_control::cluster_network::Backend;
 use kontiki_proto::api::resources_client::ResourcesClient;
 use kontiki_proto::api::{ListRequest, Resource};
 use tokio::time::{Instant, sleep, timeout};
@@ -154,10 +155,12 @@ pub(crate) async fn admin_channel(layout: &Layout, port: u16) -> Result<Channel>
 }
 
 async fn count_ready_nodes(layout: &Layout, port: u16) -> Result<usize> {
+    // Without a backend, nodes become Ready only after the user has installed a CNI plugin.
+    let awaits_plugin = layout.network()?.backend == Backend::None;
     Ok(list_nodes(layout, port)
         .await?
         .iter()
-        .filter(|node| is_ready(node))
+        .filter(|node| awaits_plugin || is_ready(node))
         .count())
 }
 

@@ -16,7 +16,9 @@ use super::layout::{Layout, StartupLock, State};
 use super::plan::Identities;
 use super::signals::Signals;
 use super::supervisor::StateFile;
-use super::{down, kubeconfig, layout, load_balancer, node_pool, plan, readiness, supervisor};
+use super::{
+    down, kubeconfig, layout, load_balancer, node_pool, plan, publish, readiness, supervisor,
+};
 use crate::nodes;
 use crate::nodes::Testbed;
 
@@ -30,6 +32,9 @@ const RUNTIME_CHECK_INTERVAL: Duration = Duration::from_secs(1);
 /// one.
 pub async fn run(args: &UpArgs, otlp_endpoint: Option<&str>) -> Result<()> {
     args.pool.validate(args.nodes)?;
+    if let Some(file) = &args.registries {
+        kontiki_cluster::config::node_policy::load_registries(file)?;
+    }
     let layout = Layout::open(&args.data_dir)?;
     if args.detach && std::env::var_os(DETACHED_ENV).is_none() {
         return detach(args, &layout).await;
@@ -49,6 +54,16 @@ async fn prepare(args: &UpArgs, layout: &Layout) -> Result<State> {
         down::stop_children(layout, previous).await?;
     }
     let runtime = choose_runtime(args.runtime)?;
+    publish::check(&args.publish, runtime == "cri" && args.nodes > 0)?;
+    let existing_network = previous.as_ref().map(|_| layout.network()).transpose()?;
+    let network = args.network.resolve(existing_network)?;
+    if let Some(range) = network
+        .all_cidrs()
+        .find(|range| nodes::overlaps_node_network(*range))
+    {
+        bail!("{range} overlaps the addresses of the nodes of `kontiki up`: choose another range");
+    }
+    kontiki_cluster::client::network::save(&layout.dir, &network)?;
     if runtime != "cri" && previous.as_ref().is_some_and(|p| p.runtime == "cri") {
         // If the previous supervisor was killed, its real nodes would keep running next to the
         // simulated ones.
@@ -115,7 +130,9 @@ async fn supervise_all(
     // Install the signal handlers first: from here on, the process must clean up before it exits.
     let mut signals = Signals::new(args.while_process)?;
     let testbed = match state.runtime.as_str() {
-        "cri" => Some(Testbed::plan(&layout.dir, state.nodes.len())?),
+        "cri" => {
+            Some(Testbed::plan(&layout.dir, state.nodes.len())?.with_network(layout.network()?))
+        }
         _ => None,
     };
     let created = match &testbed {
@@ -162,9 +179,9 @@ async fn serve(
 ) -> Result<()> {
     let identities = Identities::issue(layout, &state)?;
     kubeconfig::write(layout, &state, &identities.ca, &identities.admin)?;
-    let specs = plan::process_specs(layout, &state, &identities, testbed, otlp)?;
+    let mut specs = plan::process_specs(layout, &state, &identities, testbed, otlp)?;
     let state_file = StateFile::new(layout.clone(), state.clone());
-    let spares = plan::spare_nodes(
+    let mut spares = plan::spare_nodes(
         layout,
         &state,
         &identities,
@@ -172,6 +189,14 @@ async fn serve(
         otlp,
         args.pool.max_nodes.map_or(0, usize::from),
     )?;
+    if let Some(file) = &args.registries {
+        // Agents run in another working directory.
+        let flag = format!("--registries={}", std::path::absolute(file)?.display());
+        let agents = specs.iter_mut().skip(state.servers.len());
+        for agent in agents.chain(spares.iter_mut().map(|spare| &mut spare.agent)) {
+            agent.command.push(flag.clone());
+        }
+    }
     let pool = node_pool::NodePool::open(layout, &state_file, testbed, spares)?;
     let (stop, stopped) = watch::channel(false);
     let (agents, mut servers): (Vec<_>, Vec<_>) = specs
@@ -216,6 +241,7 @@ async fn serve(
                 report.print(layout, &state);
                 tokio::select! {
                     () = signals.wait() => {}
+                    result = publish::run(&args.publish, testbed, state.nodes.len()) => failed = Some(result),
                     result = pool.serve(&state) => failed = Some(result),
                     result = load_balancer => failed = Some(result.context("the load balancer panicked").and_then(|r| r)),
                 }

@@ -3,27 +3,23 @@
 use std::path::Path;
 
 use super::exec::{TestbedError, with_path};
+use super::mount_points::{CNI_BIN_DIR, CNI_CONF_DIR};
 use super::plan::NodePlan;
-use super::preflight::{find_binary, find_cni_plugins};
+use super::preflight::find_binary;
 
 /// The sandbox (pause) image. It is imported, never pulled.
 pub(super) const PAUSE_IMAGE: &str = "kontiki.dev/pause:1";
 
 /// Writes `config.toml` and returns its path.
 pub(super) fn write_config(node: &NodePlan) -> Result<std::path::PathBuf, TestbedError> {
-    let plugins = find_cni_plugins()
-        .ok_or_else(|| TestbedError::Plan("the CNI plugins are not installed".into()))?;
     let runc =
         find_binary("runc").ok_or_else(|| TestbedError::Plan("runc is not installed".into()))?;
     let path = node.runtime_dir().join("config.toml");
-    with_path(
-        &path,
-        std::fs::write(&path, render_config(node, plugins, &runc)),
-    )?;
+    with_path(&path, std::fs::write(&path, render_config(node, &runc)))?;
     Ok(path)
 }
 
-fn render_config(node: &NodePlan, plugins: &Path, runc: &Path) -> String {
+fn render_config(node: &NodePlan, runc: &Path) -> String {
     let dir = node.runtime_dir();
     let dir = dir.display();
     format!(
@@ -53,15 +49,13 @@ disabled_plugins = ["io.containerd.snapshotter.v1.aufs", "io.containerd.snapshot
         SystemdCgroup = false
         BinaryName = "{runc}"
   [plugins."io.containerd.grpc.v1.cri".cni]
-    bin_dir = "{plugins}"
-    conf_dir = "{cni}"
+    bin_dir = "{CNI_BIN_DIR}"
+    conf_dir = "{CNI_CONF_DIR}"
   [plugins."io.containerd.grpc.v1.cri".registry]
     config_path = "{dir}/certs.d"
 "#,
         socket = node.cri_socket.display(),
         address = node.ip,
         runc = runc.display(),
-        plugins = plugins.display(),
-        cni = node.cni_conf_dir().display(),
     )
 }

@@ -2,17 +2,17 @@
 //! and pods.
 //!
 //! Inbound connections are dropped. Packets to pod, Service or link-local addresses never leave the
-//! host.
+//! host. IPv6 is not forwarded, because that can be enabled only for the whole host.
 
 use std::collections::BTreeSet;
 use std::io::ErrorKind;
 use std::path::{Path, PathBuf};
 use std::process::Command;
 
-use kontiki_cluster::agent::{CLUSTER_CIDR, SERVICE_CIDR};
+use kontiki_machinery::cidr::IpFamily;
 use nix::errno::Errno;
 
-use super::exec::{TestbedError, ip, output, with_path};
+use super::exec::{TestbedError, output, with_path};
 use super::plan::Plan;
 use crate::host::routes::{self, HostRoute};
 
@@ -64,10 +64,7 @@ fn external_devices(routes: Vec<HostRoute>) -> BTreeSet<String> {
 /// Enables outbound NAT, replacing any earlier rules of this testbed.
 pub(super) fn enable(plan: &Plan) -> Result<(), TestbedError> {
     for node in &plan.nodes {
-        ip(&format!(
-            "-n {} route replace default via {}",
-            node.netns, plan.host_address
-        ))?;
+        super::network::set_default_routes(plan, node)?;
     }
     let devices = external_devices(routes::list().map_err(TestbedError::Routes)?);
     nft(&render_ruleset(plan, &devices, is_forwarding("all")))?;
@@ -120,6 +117,12 @@ fn render_ruleset(plan: &Plan, devices: &BTreeSet<String>, is_router: bool) -> S
     let table = table_name(plan);
     let uplink = &plan.uplink;
     let network = plan.host_address;
+    let cluster_ranges: String = plan
+        .network
+        .all_cidrs()
+        .filter(|cidr| IpFamily::of_cidr(*cidr) == IpFamily::V4)
+        .map(|cidr| format!("{cidr}, "))
+        .collect();
     let names: Vec<String> = devices
         .iter()
         .map(|device| format!("\"{device}\""))
@@ -137,7 +140,7 @@ delete table ip {table}
 table ip {table} {{
   chain forward {{
     type filter hook forward priority filter; policy accept;
-    iifname \"{uplink}\" ip daddr {{ {CLUSTER_CIDR}, {SERVICE_CIDR}, {LINK_LOCAL} }} reject with icmp type admin-prohibited
+    iifname \"{uplink}\" ip daddr {{ {cluster_ranges}{LINK_LOCAL} }} reject with icmp type admin-prohibited
     iifname != \"{uplink}\" oifname \"{uplink}\" ct state new drop
 {transit_rule}  }}
   chain postrouting {{

@@ -20,14 +20,15 @@
 //! - `node`: starts and removes one node.
 //! - `network`, `egress`: the namespaces, the bridge and outbound NAT.
 //! - `cgroup`: the cgroups of a node.
-//! - `containerd`, `cni`: containerd's configuration, and the cache of its CNI library.
+//! - `containerd`: containerd's configuration.
+//! - `mount_points`: the host's directories over which each node mounts its own.
 //! - `exec`: the error type.
 
 mod cgroup;
-mod cni;
 mod containerd;
 mod egress;
 mod exec;
+mod mount_points;
 mod network;
 mod node;
 mod plan;
@@ -41,7 +42,9 @@ use std::process::Command;
 use std::sync::{Arc, PoisonError, RwLock, RwLockReadGuard};
 
 pub(crate) use exec::TestbedError;
-pub(crate) use plan::{NodePlan, Plan};
+use kontiki_control::cluster_network::ClusterNetwork;
+pub(crate) use mount_points::KUBELET_DIR;
+pub(crate) use plan::{NodePlan, Plan, overlaps_node_network};
 pub use preflight::preflight;
 
 use crate::host::tool::ToolError;
@@ -69,6 +72,14 @@ impl Testbed {
         })
     }
 
+    /// Plans the nodes for a cluster with other network settings than the defaults.
+    pub(crate) fn with_network(self, network: ClusterNetwork) -> Self {
+        Self {
+            plan: self.plan.with_network(network),
+            ..self
+        }
+    }
+
     #[cfg(test)]
     pub(crate) fn layout(&self) -> &Plan {
         &self.plan
@@ -77,7 +88,7 @@ impl Testbed {
     /// Returns the host's address on the nodes' network. Nodes use it to reach the servers, which
     /// run in the root namespace.
     pub(crate) fn host_ip(&self) -> IpAddr {
-        IpAddr::V4(self.plan.host_address)
+        self.plan.host_ip(self.plan.network.primary_family())
     }
 
     /// Starts all nodes. Running nodes and their pods are left alone; broken or partly created ones

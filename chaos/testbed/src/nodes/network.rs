@@ -5,7 +5,7 @@ use std::io::ErrorKind;
 use std::path::Path;
 use std::process::Command;
 
-use kontiki_machinery::cidr::Ipv4Net;
+use kontiki_machinery::cidr::{IpFamily, Ipv4Net};
 
 use super::exec::{TestbedError, ip, output, with_path};
 use super::plan::{NodePlan, Plan, SUBNET_POOL};
@@ -50,6 +50,10 @@ pub(super) fn ensure_bridge(plan: &Plan) -> Result<(), TestbedError> {
         "-n {bridge_netns} link set dev host master br0 up"
     ))?;
     ip(&format!("addr add {host_address}/24 dev {uplink}"))?;
+    if plan.network.families().contains(&IpFamily::V6) {
+        let address = netns::with_subnet(plan.host_ip(IpFamily::V6));
+        ip(&format!("addr add {address} dev {uplink}"))?;
+    }
     ip(&format!("link set {uplink} up"))?;
     for node in &plan.nodes {
         // Reconnect existing nodes, whose links were deleted with the old bridge.
@@ -144,30 +148,29 @@ fn release_mount(dir: &str, marker: &str) -> Result<(), TestbedError> {
 /// Creates the node's network namespace and its link to the bridge.
 pub(super) fn create_node(plan: &Plan, node: &NodePlan) -> Result<(), TestbedError> {
     netns::create(&node.netns)?;
-    with_path(
-        netns::path(&node.netns),
-        netns::run_in(&node.netns, enable_forwarding),
-    )?;
     connect_to_bridge(plan, node)
 }
 
-/// Enables IP forwarding in the current thread's namespace. It is off in a new one.
-fn enable_forwarding() -> std::io::Result<()> {
-    std::fs::write("/proc/sys/net/ipv4/ip_forward", "1")?;
-    match std::fs::write("/proc/sys/net/ipv6/conf/all/forwarding", "1") {
-        // The kernel has no IPv6.
-        Err(error) if error.kind() == ErrorKind::NotFound => Ok(()),
-        written => written,
-    }
+fn connect_to_bridge(plan: &Plan, node: &NodePlan) -> Result<(), TestbedError> {
+    netns::connect(
+        &node.netns,
+        &node.ips,
+        &plan.bridge_netns,
+        &bridge_port(node),
+    )?;
+    set_default_routes(plan, node)
 }
 
-fn connect_to_bridge(plan: &Plan, node: &NodePlan) -> Result<(), TestbedError> {
-    netns::connect(&node.netns, node.ip, &plan.bridge_netns, &bridge_port(node))?;
-    ip(&format!(
-        "-n {} route add default via {}",
-        node.netns, plan.host_address
-    ))
-    .map(drop)
+/// Makes the host the node's default gateway.
+pub(super) fn set_default_routes(plan: &Plan, node: &NodePlan) -> Result<(), TestbedError> {
+    for family in plan.network.families() {
+        let gateway = plan.host_ip(family);
+        ip(&format!(
+            "-n {} route replace default via {gateway}",
+            node.netns
+        ))?;
+    }
+    Ok(())
 }
 
 fn bridge_port(node: &NodePlan) -> String {

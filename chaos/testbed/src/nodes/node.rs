@@ -14,7 +14,8 @@ use std::time::Duration;
 use super::exec::output;
 use super::exec::{TestbedError, with_path};
 use super::plan::{NodePlan, Plan};
-use super::{cgroup, cni, containerd, network};
+use super::preflight::find_cni_plugins;
+use super::{cgroup, containerd, mount_points, network};
 use crate::host::netns;
 use crate::host::tool::ToolError;
 
@@ -30,13 +31,18 @@ const READY_POLL_INTERVAL: Duration = Duration::from_millis(50);
 /// - `$1`: the node's `cgroup.procs`.
 /// - `$2`: the network namespace file.
 /// - `$3`: the host name.
-/// - `$4`: the agent's pods directory. It becomes a shared mount, so that volumes mounted later
-///   propagate into containers.
+/// - `$4`: the node's directory. It is mounted on `/var/lib/kubelet`.
 /// - `$5`: the node's log directory. It is mounted on `/var/log`, where log collectors look.
 /// - `$6`: a file that is created when the setup is complete.
+/// - `$7`: the directory that is mounted on `/etc/cni/net.d`.
+/// - `$8`, `$9`: the host's CNI plugins, and the directory for the node's changes to them. Both are
+///   overlaid on `/opt/cni/bin`.
+///
+/// All mounts become shared, as under systemd, so that later ones propagate into containers. None
+/// propagates to the host.
 ///
 /// Standard input stays open for the life of the process, and carries the lock from
-/// [`cni::acquire`].
+/// [`mount_points::acquire`].
 const HOLDER_SCRIPT: &str = r#"
 echo $$ > "$1"
 exec nsenter --net="$2" unshare --mount --propagation private --uts setsid sh -c '
@@ -45,10 +51,13 @@ exec nsenter --net="$2" unshare --mount --propagation private --uts setsid sh -c
   mount -t tmpfs -o mode=755 tmpfs /run
   mkdir -p /run/netns /run/containerd /run/lock
   mount -t tmpfs tmpfs /var/lib/cni
-  for dir in "$2" "${2%/*}/plugins"; do mkdir -p "$dir" && mount --bind "$dir" "$dir" && mount --make-rshared "$dir"; done
+  mount --bind "$2" /var/lib/kubelet
+  mount --bind "$5" /etc/cni/net.d
+  (cd "$7" && mount -t overlay -o "lowerdir=$6,upperdir=upper,workdir=work" overlay /opt/cni/bin)
   [ ! -d /var/log ] || mount --bind "$3" /var/log
-  : > "$4"
-  exec sleep infinity' holder "$3" "$4" "$5" "$6"
+  mount --make-rshared /
+  echo mounted > "$4"
+  exec sleep infinity' holder "$3" "$4" "$5" "$6" "$7" "$8" "$9"
 "#;
 
 /// Executes a command in the node's cgroup and namespaces, keeping the PID. `$1` is `cgroup.procs`,
@@ -58,6 +67,16 @@ const ENTER_SCRIPT: &str =
 
 fn holder_pid_file(node: &NodePlan) -> PathBuf {
     node.runtime_dir().join("holder.pid")
+}
+
+fn holder_ready_file(node: &NodePlan) -> PathBuf {
+    node.runtime_dir().join("holder.ready")
+}
+
+/// Returns whether the node has finished its mounts. The holder of an earlier version, which lacks
+/// some of them, left the file empty.
+fn has_mounts(node: &NodePlan) -> bool {
+    std::fs::metadata(holder_ready_file(node)).is_ok_and(|file| file.len() > 0)
 }
 
 fn containerd_pid_file(node: &NodePlan) -> PathBuf {
@@ -77,7 +96,7 @@ pub(super) fn holder_pid(node: &NodePlan) -> Option<u32> {
 
 /// Brings the node into the running state, from any state.
 pub(super) fn ensure_running(plan: &Plan, node: &NodePlan) -> Result<(), TestbedError> {
-    if holder_pid(node).is_none() || !netns::exists(&node.netns) {
+    if holder_pid(node).is_none() || !has_mounts(node) || !netns::exists(&node.netns) {
         remove(node)?;
         create_directories(node)?;
         network::create_node(plan, node)?;
@@ -121,6 +140,8 @@ fn create_directories(node: &NodePlan) -> Result<(), TestbedError> {
         node.pods_dir(),
         node.pod_logs_dir(),
         node.cni_conf_dir(),
+        node.cni_bin_dir().join("upper"),
+        node.cni_bin_dir().join("work"),
     ] {
         with_path(&dir, std::fs::create_dir_all(&dir))?;
     }
@@ -164,8 +185,10 @@ fn spawn_detached(
 }
 
 fn start_holder(node: &NodePlan) -> Result<(), TestbedError> {
+    let plugins = find_cni_plugins()
+        .ok_or_else(|| TestbedError::Plan("the CNI plugins are not installed".into()))?;
     let procs = cgroup::create(node)?;
-    let ready_file = node.runtime_dir().join("holder.ready");
+    let ready_file = holder_ready_file(node);
     let _ = std::fs::remove_file(&ready_file);
     let netns = Path::new("/run/netns").join(&node.netns);
     let mut command = Command::new("sh");
@@ -174,10 +197,13 @@ fn start_holder(node: &NodePlan) -> Result<(), TestbedError> {
         .arg(procs)
         .arg(netns)
         .arg(&node.name)
-        .arg(node.pods_dir())
+        .arg(&node.dir)
         .arg(node.logs_dir())
-        .arg(&ready_file);
-    let cni_lock = with_path(cni::CACHE_DIR, cni::acquire())?;
+        .arg(&ready_file)
+        .arg(node.cni_conf_dir())
+        .arg(plugins)
+        .arg(node.cni_bin_dir());
+    let cni_lock = with_path(mount_points::CACHE_DIR, mount_points::acquire())?;
     spawn_detached(
         node,
         &mut command,
@@ -186,7 +212,7 @@ fn start_holder(node: &NodePlan) -> Result<(), TestbedError> {
         &holder_pid_file(node),
     )?;
     wait_for(node, "holder", || {
-        Ok(ready_file.exists() && holder_pid(node).is_some())
+        Ok(has_mounts(node) && holder_pid(node).is_some())
     })
 }
 
@@ -276,7 +302,7 @@ pub(super) fn remove(node: &NodePlan) -> Result<(), TestbedError> {
             _ => {}
         }
     }
-    with_path(cni::CACHE_DIR, cni::release())
+    with_path(mount_points::CACHE_DIR, mount_points::release())
 }
 
 /// Kills only containerd, to simulate a crash.

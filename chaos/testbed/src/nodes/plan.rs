@@ -1,10 +1,11 @@
 //! Names, addresses and directories of a testbed, as a pure function of the data directory, the
 //! number of nodes and the host's routes.
 
-use std::net::{IpAddr, Ipv4Addr};
+use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 use std::path::{Path, PathBuf};
 
-use kontiki_machinery::cidr::Ipv4Net;
+use kontiki_control::cluster_network::ClusterNetwork;
+use kontiki_machinery::cidr::{self, IpFamily, IpNet, Ipv4Net};
 use sha2::{Digest, Sha256};
 
 use super::exec::TestbedError;
@@ -32,6 +33,7 @@ pub(crate) struct Plan {
     pub(crate) bridge_address: Ipv4Addr,
     /// The planned nodes, in the order of their index.
     pub(crate) nodes: Vec<NodePlan>,
+    pub(crate) network: ClusterNetwork,
     third_octet: u8,
 }
 
@@ -44,9 +46,12 @@ pub(crate) struct NodePlan {
     pub(crate) name: String,
     /// Name of the network namespace, as shown by `ip netns`.
     pub(crate) netns: String,
-    /// Address on the bridge.
+    /// The primary address on the bridge.
     pub(crate) ip: IpAddr,
-    /// The node's directory, which is also the agent's data directory.
+    /// All addresses on the bridge: one for each IP family of the cluster.
+    pub(crate) ips: Vec<IpAddr>,
+    /// The node's directory, which is the agent's data directory. The node also sees it as
+    /// `/var/lib/kubelet`.
     pub(crate) dir: PathBuf,
     /// containerd's socket, which is also reachable from the host.
     pub(crate) cri_socket: PathBuf,
@@ -58,6 +63,15 @@ pub(crate) struct NodePlan {
 
 /// The range from which each testbed takes a /24 subnet.
 pub(super) const SUBNET_POOL: Ipv4Net = Ipv4Net::new_assert(Ipv4Addr::new(10, 240, 0, 0), 16);
+
+/// The range from which each testbed with IPv6 takes a /64 subnet.
+const IPV6_POOL: Ipv6Addr = Ipv6Addr::new(0xfd00, 0x10, 0x240, 0, 0, 0, 0, 0);
+
+/// Returns whether a range has addresses that testbeds give to their nodes.
+pub(crate) fn overlaps_node_network(range: IpNet) -> bool {
+    let pools = [SUBNET_POOL.into(), IpNet::new_assert(IPV6_POOL.into(), 56)];
+    pools.into_iter().any(|pool| cidr::overlaps(pool, range))
+}
 
 /// Returns the third octet of a testbed's subnet: that of its existing uplink, otherwise the first
 /// free one starting at `first`.
@@ -113,6 +127,7 @@ impl Plan {
             nodes: Vec::new(),
             prefix,
             data_dir,
+            network: ClusterNetwork::default(),
             third_octet,
         };
         plan.nodes = (1..=nodes).map(|index| plan.node(index)).collect();
@@ -131,6 +146,32 @@ impl Plan {
         Ok(plan)
     }
 
+    /// Gives the nodes addresses in the IP families of this network.
+    pub(super) fn with_network(mut self, network: ClusterNetwork) -> Self {
+        self.network = network;
+        self.nodes = (1..=self.nodes.len())
+            .map(|index| self.node(index))
+            .collect();
+        self
+    }
+
+    /// Returns the address with this host number on the bridge.
+    fn address(&self, family: IpFamily, host: u8) -> IpAddr {
+        let subnet = self.third_octet;
+        match family {
+            IpFamily::V4 => Ipv4Addr::new(10, 240, subnet, host).into(),
+            IpFamily::V6 => Ipv6Addr::from_bits(
+                IPV6_POOL.to_bits() | u128::from(subnet) << 64 | u128::from(host),
+            )
+            .into(),
+        }
+    }
+
+    /// Returns the host's address on the bridge. It has one in IPv4 even if the nodes do not.
+    pub(super) fn host_ip(&self, family: IpFamily) -> IpAddr {
+        self.address(family, self.host_address.octets()[3])
+    }
+
     /// Returns the plan of the node with this one-based index, whether or not it is in `nodes`.
     pub(super) fn node(&self, index: usize) -> NodePlan {
         let last_octet = u8::try_from(10 + index).unwrap_or(u8::MAX - 2);
@@ -140,7 +181,13 @@ impl Plan {
         NodePlan {
             index,
             netns: cgroup.clone(),
-            ip: Ipv4Addr::new(10, 240, self.third_octet, last_octet).into(),
+            ip: self.address(self.network.primary_family(), last_octet),
+            ips: self
+                .network
+                .families()
+                .into_iter()
+                .map(|family| self.address(family, last_octet))
+                .collect(),
             cri_socket: dir.join("containerd/cri.sock"),
             cgroup_parent: format!("/{cgroup}/kubepods"),
             name,
@@ -171,7 +218,12 @@ impl NodePlan {
         self.logs_dir().join("pods")
     }
 
-    /// Returns the directory in which the agent writes the CNI configuration for containerd.
+    /// Returns the directory that holds the node's changes to `/opt/cni/bin`.
+    pub(super) fn cni_bin_dir(&self) -> PathBuf {
+        self.runtime_dir().join("cni-bin")
+    }
+
+    /// Returns the directory that is mounted on the node's `/etc/cni/net.d`.
     pub(super) fn cni_conf_dir(&self) -> PathBuf {
         self.runtime_dir().join("cni.d")
     }

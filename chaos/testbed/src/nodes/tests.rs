@@ -70,11 +70,11 @@ fn with_testbed(nodes: usize, body: impl FnOnce(&Testbed) + std::panic::UnwindSa
     assert_eq!(host_resources(testbed.layout()), NO_RESOURCES);
     // If the directory is left empty, another cluster must hold its lock, so releasing it now must
     // not remove it.
-    let is_empty =
-        std::fs::read_dir(cni::CACHE_DIR).is_ok_and(|mut entries| entries.next().is_none());
-    cni::release().unwrap();
+    let is_empty = std::fs::read_dir(mount_points::CACHE_DIR)
+        .is_ok_and(|mut entries| entries.next().is_none());
+    mount_points::release().unwrap();
     assert!(
-        !is_empty || Path::new(cni::CACHE_DIR).exists(),
+        !is_empty || Path::new(mount_points::CACHE_DIR).exists(),
         "an unused CNI cache directory was left behind"
     );
     if let Err(panic) = outcome {

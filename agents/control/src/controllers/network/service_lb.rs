@@ -9,7 +9,7 @@
 //! them after their nodes are deleted.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::net::Ipv4Addr;
+use std::net::IpAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -18,6 +18,7 @@ use k8s_openapi::api::discovery::v1::EndpointSlice;
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::Condition;
 use kontiki_base::env::WallMs;
 use kontiki_base::object::ObjectKey;
+use kontiki_machinery::cidr::IpFamily;
 use serde_json::json;
 
 use super::slices::SERVICE_NAME_LABEL;
@@ -37,8 +38,8 @@ const EXCLUDE_LABEL: &str = "node.kubernetes.io/exclude-from-external-load-balan
 const IP_MODE: &str = "Proxy";
 /// Type of the Service condition whose message lists the addresses that this controller wrote.
 const CONDITION: &str = "kontiki.dev/NodeLoadBalancer";
-/// Maximum number of node addresses per Service. The object must stay small, and clients try only a
-/// few.
+/// Maximum number of node addresses per Service and IP family. The object must stay small, and
+/// clients try only a few.
 const MAX_ADDRESSES: usize = 100;
 
 /// Uses one key for the whole cluster, so that no port is assigned twice.
@@ -63,7 +64,7 @@ fn on_change(state: &ClusterState, delta: &Delta, enqueue: &mut Enqueue<'_>) {
                 })
         }
         Delta::Node(pair) => {
-            pair.changed(node_address)
+            pair.changed(node_addresses)
                 && state
                     .services
                     .all()
@@ -166,9 +167,9 @@ fn is_managed(service: &Service, node_ips: &BTreeSet<&str>) -> bool {
     may_be_managed(service) && ips.any(|ip| node_ips.contains(ip) || is_recorded(ip))
 }
 
-/// Returns the address on which a node serves load balancer traffic, or `None` if the node is not
-/// eligible.
-fn node_address(node: &Node) -> Option<Ipv4Addr> {
+/// Returns the addresses on which a node serves load balancer traffic, one per IP family, or `None`
+/// if the node is not eligible.
+fn node_addresses(node: &Node) -> Option<Vec<IpAddr>> {
     if !meta::is_node_ready(node)
         || meta::is_deleting(&node.metadata)
         || meta::label(&node.metadata, EXCLUDE_LABEL).is_some()
@@ -176,29 +177,32 @@ fn node_address(node: &Node) -> Option<Ipv4Addr> {
         return None;
     }
     let addresses = node.status.as_ref()?.addresses.as_deref()?;
-    let internal = addresses
-        .iter()
-        .filter(|a| a.type_ == "InternalIP")
-        .find_map(|a| a.address.parse::<Ipv4Addr>().ok());
+    let first_internal = |family: IpFamily| {
+        let internal = addresses.iter().filter(|a| a.type_ == "InternalIP");
+        internal
+            .filter_map(|a| a.address.parse::<IpAddr>().ok())
+            .find(|ip| IpFamily::of(*ip) == family)
+    };
+    let ips = IpFamily::ALL.into_iter().filter_map(first_internal);
     // Nodes on loopback share one address and have no nftables rules.
-    internal.filter(|ip| !ip.is_loopback())
+    Some(ips.filter(|ip| !ip.is_loopback()).collect())
 }
 
 /// Reconciles all load balancer Services.
 pub fn reconcile(input: &Input<'_>) -> Plan {
     let state = input.state;
     let mut plan = Plan::empty();
-    let nodes: BTreeMap<&str, Ipv4Addr> = state
+    let nodes: BTreeMap<&str, Vec<IpAddr>> = state
         .nodes
         .all()
-        .filter_map(|node| Some((meta::name(&node.metadata), node_address(node)?)))
+        .filter_map(|node| Some((meta::name(&node.metadata), node_addresses(node)?)))
         .collect();
-    let node_addresses = state
+    let all_addresses = state
         .nodes
         .all()
         .filter_map(|node| node.status.as_ref()?.addresses.as_ref())
         .flatten();
-    let node_ips: BTreeSet<&str> = node_addresses.map(|entry| entry.address.as_str()).collect();
+    let node_ips: BTreeSet<&str> = all_addresses.map(|entry| entry.address.as_str()).collect();
     let mut services: Vec<_> = state
         .services
         .all()
@@ -236,7 +240,11 @@ pub fn reconcile(input: &Input<'_>) -> Plan {
                     .into_iter()
                     .map(|port| (port, meta::key(&service.metadata))),
             );
-            serving_addresses(state, service, &nodes)
+            select_addresses(
+                service,
+                serving_addresses(state, service, &nodes),
+                &mut plan,
+            )
         };
         let is_current = current
             .iter()
@@ -276,7 +284,7 @@ fn port_conflict(
     }
 }
 
-fn condition_message(addresses: &[Ipv4Addr]) -> Option<String> {
+fn condition_message(addresses: &[IpAddr]) -> Option<String> {
     let list: Vec<String> = addresses.iter().map(ToString::to_string).collect();
     (!list.is_empty()).then(|| format!("Served by the nodes at {}", list.join(" ")))
 }
@@ -296,8 +304,8 @@ fn service_ports(service: &Service) -> Vec<(String, i32)> {
 fn serving_addresses(
     state: &ClusterState,
     service: &Service,
-    nodes: &BTreeMap<&str, Ipv4Addr>,
-) -> Vec<Ipv4Addr> {
+    nodes: &BTreeMap<&str, Vec<IpAddr>>,
+) -> Vec<IpAddr> {
     let endpoint_nodes = has_local_traffic_policy(service).then(|| {
         let slices = state
             .endpoint_slices
@@ -317,11 +325,49 @@ fn serving_addresses(
             .as_ref()
             .is_none_or(|endpoint_nodes| endpoint_nodes.contains(*name))
     });
-    let mut addresses: Vec<Ipv4Addr> = serving.map(|(_, address)| *address).collect();
+    let mut addresses: Vec<IpAddr> = serving.flat_map(|(_, ips)| ips).copied().collect();
     addresses.sort();
     addresses.dedup();
-    addresses.truncate(MAX_ADDRESSES);
     addresses
+}
+
+/// Returns the addresses to publish: the one that `loadBalancerIP` requests if a serving node has
+/// it, or else those of the Service's IP families, the primary family first.
+fn select_addresses(service: &Service, serving: Vec<IpAddr>, plan: &mut Plan) -> Vec<IpAddr> {
+    let spec = service.spec.as_ref();
+    let families = spec.and_then(|spec| spec.ip_families.as_deref());
+    let families: Vec<IpFamily> = families.map_or_else(
+        || vec![IpFamily::V4],
+        |names| {
+            names
+                .iter()
+                .filter_map(|name| IpFamily::parse(name))
+                .collect()
+        },
+    );
+    let in_family = |family: &IpFamily| {
+        let family = *family;
+        serving
+            .iter()
+            .copied()
+            .filter(move |ip| IpFamily::of(*ip) == family)
+    };
+    let requested = spec.and_then(|spec| spec.load_balancer_ip.as_deref());
+    if let Some(requested) = requested.filter(|ip| !ip.is_empty()) {
+        let mut candidates = families.iter().flat_map(in_family);
+        if let Some(ip) = candidates.find(|ip| requested.parse() == Ok(*ip)) {
+            return vec![ip];
+        }
+        let message = format!(
+            "loadBalancerIP {requested} is not the address of a node that can serve this Service, \
+             so the nodes' own addresses are used; for another address, use externalIPs"
+        );
+        plan.push(sync_failed_event(service, &message));
+    }
+    families
+        .iter()
+        .flat_map(|family| in_family(family).take(MAX_ADDRESSES))
+        .collect()
 }
 
 fn sync_failed_event(service: &Service, message: &str) -> Action {
@@ -340,7 +386,7 @@ fn sync_failed_event(service: &Service, message: &str) -> Action {
 
 /// Writes the addresses and the condition. With `None` the addresses belong to another load
 /// balancer, and only the condition is removed.
-fn update_status(service: &Service, addresses: Option<&[Ipv4Addr]>, now: WallMs) -> Action {
+fn update_status(service: &Service, addresses: Option<&[IpAddr]>, now: WallMs) -> Action {
     let mut object = meta::to_json(service);
     if let Some(addresses) = addresses {
         let ingress: Vec<_> = addresses

@@ -1,17 +1,17 @@
-//! The node IPAM controller: assigns each node its own pod CIDR, once (the range allocator in
-//! Kubernetes `pkg/controller/nodeipam`).
+//! The node IPAM controller: assigns each node its own pod CIDR for each IP family, once (the range
+//! allocator in Kubernetes `pkg/controller/nodeipam`).
 //!
 //! It uses one key for the whole cluster, so that concurrent reconciles cannot assign the same CIDR
 //! twice.
 
-use std::net::Ipv4Addr;
 use std::ops::Range;
 use std::time::Duration;
 
-use kontiki_machinery::cidr;
+use k8s_openapi::api::core::v1::Node;
+use kontiki_machinery::cidr::{self, IpFamily, IpNet};
 use serde_json::json;
 
-use crate::cluster_state::{ClusterState, Delta, Settings};
+use crate::cluster_state::{ClusterState, Delta};
 use crate::controllers::controller::{Controller, Enqueue};
 use crate::controllers::input::Input;
 use crate::kind::Kind;
@@ -42,101 +42,123 @@ fn enqueue_all(state: &ClusterState, enqueue: &mut Enqueue<'_>) {
     }
 }
 
+/// Returns a node's pod CIDRs, the primary family first.
+pub fn pod_cidrs(node: &Node) -> Vec<IpNet> {
+    let Some(spec) = &node.spec else {
+        return Vec::new();
+    };
+    let listed = spec.pod_cidrs.as_deref().filter(|list| !list.is_empty());
+    let texts = listed.unwrap_or(spec.pod_cidr.as_slice()).iter();
+    texts
+        .filter_map(|text| Some(cidr::parse(text).ok()?.trunc()))
+        .collect()
+}
+
 /// Reconciles all nodes.
 pub fn reconcile(input: &Input<'_>) -> Plan {
-    let mut plan = Plan {
-        independent: true,
-        ..Plan::default()
-    };
     let nodes = &input.state.nodes;
-    let cidr = |n: &k8s_openapi::api::core::v1::Node| {
-        n.spec
-            .as_ref()
-            .and_then(|s| s.pod_cidr.clone())
-            .filter(|c| !c.is_empty())
-    };
+    let network = &input.state.settings.network;
     let unassigned: Vec<_> = nodes
         .all()
-        .filter(|n| cidr(n).is_none() && !meta::is_deleting(&n.metadata))
+        .filter(|node| pod_cidrs(node).is_empty() && !meta::is_deleting(&node.metadata))
         .collect();
     if unassigned.is_empty() {
         return Plan::empty();
     }
-    let occupied = nodes
-        .all()
-        .filter_map(|n| occupied_blocks(&cidr(n)?, &input.state.settings))
+    let assigned: Vec<IpNet> = nodes.all().flat_map(|node| pod_cidrs(node)).collect();
+    let mut free: Vec<_> = network
+        .cluster_cidrs
+        .iter()
+        .map(|&cidr| {
+            let mask = network.node_mask(IpFamily::of_cidr(cidr));
+            Blocks { cidr, mask }.free(&assigned)
+        })
         .collect();
-    let mut free = free_blocks(occupied, block_count(&input.state.settings));
+    let mut plan = Plan {
+        independent: true,
+        ..Plan::default()
+    };
     for node in unassigned.into_iter().take(MAX_NODES_PER_PLAN) {
-        let Some(block) = free.next() else {
-            let regarding = Regarding {
-                kind: Kind::Node,
-                key: meta::key(&node.metadata),
-                uid: meta::uid(&node.metadata),
-            };
-            let message = format!(
-                "Node {} status is now: CIDRNotAvailable",
-                meta::name(&node.metadata)
-            );
-            plan.push(Action::Event {
-                regarding,
-                event_type: EventType::Normal,
-                reason: "CIDRNotAvailable",
-                message,
-            });
-            continue;
-        };
-        let cidr = format!(
-            "{}/{}",
-            block_address(block, &input.state.settings),
-            input.state.settings.node_cidr_mask_size
-        );
-        plan.push(Action::Patch {
-            kind: Kind::Node,
-            key: meta::key(&node.metadata),
-            patch_type: PatchType::Merge,
-            patch: json!({
-                "metadata": { "uid": node.metadata.uid },
-                "spec": { "podCIDR": cidr, "podCIDRs": [cidr] },
-            }),
-            subresource: "",
-            preconditions: Vec::new(),
-        });
+        let cidrs: Option<Vec<String>> = free
+            .iter_mut()
+            .map(|blocks| Some(blocks.next()?.to_string()))
+            .collect();
+        plan.push(cidrs.map_or_else(|| not_available(node), |cidrs| assign(node, &cidrs)));
     }
     plan
 }
 
-/// Returns how many node CIDRs fit into the cluster CIDR.
-fn block_count(settings: &Settings) -> u32 {
-    let bits = settings
-        .node_cidr_mask_size
-        .saturating_sub(settings.cluster_cidr.1);
-    1u32.checked_shl(u32::from(bits)).unwrap_or(0)
+fn assign(node: &Node, cidrs: &[String]) -> Action {
+    Action::Patch {
+        kind: Kind::Node,
+        key: meta::key(&node.metadata),
+        patch_type: PatchType::Merge,
+        patch: json!({
+            "metadata": { "uid": node.metadata.uid },
+            "spec": { "podCIDR": cidrs.first(), "podCIDRs": cidrs },
+        }),
+        subresource: "",
+        preconditions: Vec::new(),
+    }
 }
 
-fn host_bits(settings: &Settings) -> u32 {
-    32 - u32::from(settings.node_cidr_mask_size.min(32))
+fn not_available(node: &Node) -> Action {
+    Action::Event {
+        regarding: Regarding {
+            kind: Kind::Node,
+            key: meta::key(&node.metadata),
+            uid: meta::uid(&node.metadata),
+        },
+        event_type: EventType::Normal,
+        reason: "CIDRNotAvailable",
+        message: format!(
+            "Node {} status is now: CIDRNotAvailable. Every pod CIDR in the cluster CIDR belongs \
+             to another node; delete the Nodes that no longer exist",
+            meta::name(&node.metadata)
+        ),
+    }
 }
 
-fn block_address(block: u32, settings: &Settings) -> Ipv4Addr {
-    let offset = block.checked_shl(host_bits(settings)).unwrap_or(0);
-    Ipv4Addr::from(u32::from(settings.cluster_cidr.0).wrapping_add(offset))
+/// A cluster CIDR, divided into blocks with the prefix length `mask`.
+#[derive(Clone, Copy)]
+struct Blocks {
+    cidr: IpNet,
+    mask: u8,
 }
 
-/// Returns the indexes of all blocks that a node's pod CIDR overlaps, or `None` if it is outside
-/// the cluster CIDR. A preset pod CIDR can be larger than a block.
-fn occupied_blocks(pod_cidr: &str, settings: &Settings) -> Option<Range<u32>> {
-    let network = cidr::parse_v4(pod_cidr).ok()?;
-    let base = settings.cluster_cidr.0.to_bits();
-    let block_at = |offset: u32| offset.checked_shr(host_bits(settings)).unwrap_or(0);
-    let first = block_at(network.network().to_bits().saturating_sub(base));
-    let last = block_at(network.broadcast().to_bits().checked_sub(base)?);
-    let end = last.saturating_add(1).min(block_count(settings));
-    (first < end).then_some(first..end)
+impl Blocks {
+    fn host_bits(self) -> u8 {
+        self.cidr.max_prefix_len() - self.mask
+    }
+
+    fn count(self) -> u128 {
+        1 << (self.mask - self.cidr.prefix_len())
+    }
+
+    /// Returns the indexes of all blocks that a node's pod CIDR overlaps, or `None` if it is
+    /// outside the cluster CIDR. A preset pod CIDR can be larger than a block.
+    fn occupied_by(self, pod_cidr: IpNet) -> Option<Range<u128>> {
+        if pod_cidr.contains(&self.cidr) {
+            return Some(0..self.count());
+        }
+        let base = cidr::to_number(self.cidr.network());
+        let index = |address| (cidr::to_number(address) - base) >> self.host_bits();
+        self.cidr
+            .contains(&pod_cidr)
+            .then(|| index(pod_cidr.network())..index(pod_cidr.broadcast()) + 1)
+    }
+
+    /// Returns the blocks that overlap none of the `assigned` CIDRs, in ascending order.
+    fn free(self, assigned: &[IpNet]) -> impl Iterator<Item = IpNet> + use<> {
+        let occupied = assigned.iter().filter_map(|net| self.occupied_by(*net));
+        free_blocks(occupied.collect(), self.count()).filter_map(move |index| {
+            IpNet::new(cidr::nth(self.cidr, index << self.host_bits())?, self.mask).ok()
+        })
+    }
 }
 
 /// Returns the indexes below `count` that are in none of the `occupied` ranges, in ascending order.
-fn free_blocks(mut occupied: Vec<Range<u32>>, count: u32) -> impl Iterator<Item = u32> {
+fn free_blocks(mut occupied: Vec<Range<u128>>, count: u128) -> impl Iterator<Item = u128> {
     occupied.sort_unstable_by_key(|range| range.start);
     occupied.push(count..count);
     let mut next = 0;
@@ -181,7 +203,9 @@ mod tests {
                 Action::Patch { key, patch, .. } => format!(
                     "{} {}",
                     key.name,
-                    patch["spec"]["podCIDR"].as_str().unwrap()
+                    patch["spec"]["podCIDRs"]
+                        .to_string()
+                        .replace(['[', '"', ']'], "")
                 ),
                 Action::Event { reason, .. } => (*reason).to_owned(),
                 other => panic!("{other:?}"),
@@ -200,7 +224,7 @@ mod tests {
             planned_allocations(&state),
             ["b 10.244.0.0/24", "c 10.244.2.0/24"]
         );
-        state.settings.cluster_cidr.1 = 23;
+        state.settings.network.cluster_cidrs = vec!["10.244.0.0/23".parse().unwrap()];
         assert_eq!(
             planned_allocations(&state),
             ["b 10.244.0.0/24", "CIDRNotAvailable"]
@@ -223,5 +247,26 @@ mod tests {
             add_node(&mut state, "c", None);
             assert_eq!(planned_allocations(&state), [expected], "{preset}");
         }
+    }
+
+    #[test]
+    fn ipam_assigns_one_cidr_per_family_beyond_256_nodes() {
+        let mut state = ClusterState::default();
+        let network = &mut state.settings.network;
+        network.cluster_cidrs = ["fd00:42::/48", "10.40.0.0/14"]
+            .map(|c| c.parse().unwrap())
+            .into();
+        network.node_mask_ipv4 = 25;
+        add_node(&mut state, "a", Some("10.40.0.0/16"));
+        add_node(&mut state, "b", Some("fd00:42::/56"));
+        add_node(&mut state, "c", None);
+        add_node(&mut state, "d", None);
+        assert_eq!(
+            planned_allocations(&state),
+            [
+                "c fd00:42:0:100::/64,10.41.0.0/25",
+                "d fd00:42:0:101::/64,10.41.0.128/25"
+            ]
+        );
     }
 }

@@ -29,7 +29,6 @@ use crate::runtime::label;
 use error::ContainerConfigError;
 use k8s_openapi::api::core::v1::Container;
 use k8s_openapi::api::core::v1::Pod;
-use kontiki_control::dns::CLUSTER_DOMAIN;
 use kontiki_control::quantity;
 use kontiki_proto::cri as wire;
 use resolv_conf::pod_dns_config;
@@ -108,21 +107,22 @@ pub fn hostname(pod: &Pod) -> String {
 }
 
 /// Returns the pod's fully qualified name in cluster DNS, if it has a subdomain.
-pub fn pod_fqdn(pod: &Pod) -> Option<String> {
+pub fn pod_fqdn(pod: &Pod, cluster_domain: &str) -> Option<String> {
     let subdomain = spec(pod)
         .subdomain
         .as_deref()
         .filter(|sub| !sub.is_empty() && spec(pod).hostname_override.is_none())?;
     Some(format!(
-        "{}.{subdomain}.{}.svc.{CLUSTER_DOMAIN}",
+        "{}.{subdomain}.{}.svc.{cluster_domain}",
         hostname(pod),
         string_or_empty(pod.metadata.namespace.as_ref())
     ))
 }
 
 /// Returns the hostname to set in the pod's UTS namespace.
-fn kernel_hostname(pod: &Pod) -> Result<String, ContainerConfigError> {
-    let fqdn = pod_fqdn(pod).filter(|_| spec(pod).set_hostname_as_fqdn == Some(true));
+fn kernel_hostname(pod: &Pod, cluster_domain: &str) -> Result<String, ContainerConfigError> {
+    let fqdn =
+        pod_fqdn(pod, cluster_domain).filter(|_| spec(pod).set_hostname_as_fqdn == Some(true));
     let name = fqdn.unwrap_or_else(|| hostname(pod));
     if name.len() > MAX_HOSTNAME_LEN {
         let length = name.len();
@@ -189,10 +189,14 @@ pub fn build_sandbox_config(
         hostname: if spec.host_network == Some(true) {
             String::new()
         } else {
-            kernel_hostname(pod)?
+            kernel_hostname(pod, &node.cluster_domain)?
         },
         log_directory: log_directory(log_dir, pod).to_string_lossy().into_owned(),
-        dns_config: pod_dns_config(pod, &node.cluster_dns, &node.resolv_conf),
+        dns_config: pod_dns_config(
+            pod,
+            (&node.cluster_dns, &node.cluster_domain),
+            &node.resolv_conf,
+        ),
         port_mappings: port_mappings(pod),
         labels: pod_labels(pod),
         annotations,
@@ -552,7 +556,10 @@ mod tests {
                 &pod,
                 0,
                 Path::new("/d"),
-                &NodeSettings::default(),
+                &NodeSettings {
+                    cluster_domain: "cluster.local".into(),
+                    ..NodeSettings::default()
+                },
                 &PodSettings::default(),
             )
             .map(|config| config.hostname)

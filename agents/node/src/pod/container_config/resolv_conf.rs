@@ -4,7 +4,6 @@
 use std::collections::BTreeSet;
 
 use k8s_openapi::api::core::v1::Pod;
-use kontiki_control::dns::CLUSTER_DOMAIN;
 use kontiki_proto::cri as wire;
 
 use crate::host::resolv_conf::HostResolvConf;
@@ -17,10 +16,11 @@ const MAX_SEARCH_DOMAINS: usize = 32;
 const MAX_SEARCH_LIST_BYTES: usize = 2_048;
 
 /// Returns a pod's DNS configuration, or `None` if the runtime should copy the host's
-/// `resolv.conf`. `cluster_dns` is the cluster DNS address, or empty if there is none.
+/// `resolv.conf`. `cluster_dns` is the cluster DNS address, or empty if there is none, and the
+/// cluster domain.
 pub fn pod_dns_config(
     pod: &Pod,
-    cluster_dns: &str,
+    cluster_dns: (&str, &str),
     host: &HostResolvConf,
 ) -> Option<wire::DnsConfig> {
     let mut config = merged_dns_config(pod, cluster_dns, host);
@@ -29,11 +29,15 @@ pub fn pod_dns_config(
 }
 
 /// Returns a warning for each resolver limit that the pod's DNS configuration exceeds.
-pub fn limit_warnings(pod: &Pod, cluster_dns: &str, host: &HostResolvConf) -> Vec<String> {
+pub fn limit_warnings(pod: &Pod, cluster_dns: (&str, &str), host: &HostResolvConf) -> Vec<String> {
     truncate_to_limits(&mut merged_dns_config(pod, cluster_dns, host))
 }
 
-fn merged_dns_config(pod: &Pod, cluster_dns: &str, host: &HostResolvConf) -> wire::DnsConfig {
+fn merged_dns_config(
+    pod: &Pod,
+    (cluster_dns, domain): (&str, &str),
+    host: &HostResolvConf,
+) -> wire::DnsConfig {
     let spec = spec(pod);
     let namespace = pod.metadata.namespace.as_deref().unwrap_or_default();
     let policy = spec.dns_policy.as_deref().unwrap_or("ClusterFirst");
@@ -44,9 +48,9 @@ fn merged_dns_config(pod: &Pod, cluster_dns: &str, host: &HostResolvConf) -> wir
     if uses_cluster_dns && !cluster_dns.is_empty() {
         config.servers.push(cluster_dns.to_owned());
         config.searches = vec![
-            format!("{namespace}.svc.{CLUSTER_DOMAIN}"),
-            format!("svc.{CLUSTER_DOMAIN}"),
-            CLUSTER_DOMAIN.into(),
+            format!("{namespace}.svc.{domain}"),
+            format!("svc.{domain}"),
+            domain.into(),
         ];
         // The host's search domains are appended, so that its short names resolve too.
         config.searches.extend(host.config.searches.iter().cloned());
@@ -141,7 +145,7 @@ mod tests {
                 .unwrap()
         };
         let servers = |spec: &str, host: &HostResolvConf| {
-            pod_dns_config(&pod(spec), "", host).map(|c| c.servers)
+            pod_dns_config(&pod(spec), ("", "cluster.local"), host).map(|c| c.servers)
         };
         assert_eq!(servers("", &stub), Some(vec!["192.0.2.1".to_owned()]));
         assert_eq!(
@@ -170,7 +174,7 @@ mod tests {
             .unwrap()
         };
         let lines = |spec: &str| {
-            let config = pod_dns_config(&pod(spec), "10.96.0.10", &host);
+            let config = pod_dns_config(&pod(spec), ("10.96.0.10", "cluster.local"), &host);
             config.map(|c| {
                 [
                     c.servers.join(" "),
@@ -227,11 +231,12 @@ mod tests {
                 "dnsConfig": { "nameservers": servers, "searches": searches },
             });
             let pod: Pod = serde_json::from_value(serde_json::json!({"spec": spec})).unwrap();
-            let result = pod_dns_config(&pod, "", &HostResolvConf::default()).unwrap();
+            let result =
+                pod_dns_config(&pod, ("", "cluster.local"), &HostResolvConf::default()).unwrap();
             (
                 result.servers.len(),
                 result.searches.len(),
-                limit_warnings(&pod, "", &HostResolvConf::default()).len(),
+                limit_warnings(&pod, ("", "cluster.local"), &HostResolvConf::default()).len(),
             )
         };
         let short: Vec<String> = (0..40).map(|i| i.to_string()).collect();
@@ -269,7 +274,7 @@ mod tests {
                 serde_json::json!({"metadata": {"namespace": "n"}, "spec": spec}),
             )
             .unwrap();
-            let config = pod_dns_config(&pod, "10.96.0.10", host)
+            let config = pod_dns_config(&pod, ("10.96.0.10", "cluster.local"), host)
                 .expect("the runtime must not copy the node's file");
             assert_eq!(
                 format!(

@@ -403,7 +403,11 @@ impl NodeContext {
                     format!("# Kubernetes-managed hosts file (host network).\n{node}\n"),
                 )
             } else {
-                hosts_file(&work.pod, &self.downward_api_context(work).pod_ips)
+                hosts_file(
+                    &work.pod,
+                    &self.downward_api_context(work).pod_ips,
+                    &self.node.cluster_domain,
+                )
             };
             blocking::with_path(&hosts, move |path| write_file(path, &text, 0o644)).await?;
             add_mount(&hosts, "/etc/hosts");
@@ -441,7 +445,7 @@ fn container_log_identity(
     }
 }
 
-fn hosts_file(pod: &Pod, ips: &[String]) -> String {
+fn hosts_file(pod: &Pod, ips: &[String], cluster_domain: &str) -> String {
     let mut text = String::from(
         "# Kubernetes-managed hosts file.\n127.0.0.1\tlocalhost\n::1\tlocalhost ip6-localhost \
          ip6-loopback\n",
@@ -452,7 +456,7 @@ fn hosts_file(pod: &Pod, ips: &[String]) -> String {
     );
     let name = container_config::hostname(pod);
     for ip in ips {
-        let fqdn = container_config::pod_fqdn(pod)
+        let fqdn = container_config::pod_fqdn(pod, cluster_domain)
             .map(|fqdn| format!("{fqdn}\t"))
             .unwrap_or_default();
         text.push_str(&format!("{ip}\t{fqdn}{name}\n"));
@@ -487,7 +491,7 @@ mod tests {
                 "hostAliases":[{"ip":"9.9.9.9","hostnames":["a","b"]}]}}"#,
         )
         .unwrap();
-        let text = hosts_file(&pod, &["10.0.0.2".to_owned()]);
+        let text = hosts_file(&pod, &["10.0.0.2".to_owned()], "cluster.local");
         assert!(
             text.contains("10.0.0.2\tp\n") && text.contains("9.9.9.9\ta\tb\n"),
             "{text}"

@@ -112,15 +112,8 @@ impl NodeContext {
     }
 
     pub(crate) fn downward_api_context(&self, work: &PodWork) -> DownwardApiContext {
-        let host_network = spec(&work.pod).host_network == Some(true);
-        let pod_ips = if host_network {
-            vec![self.node_ip.clone()]
-        } else {
-            work.observed
-                .latest_sandbox()
-                .map(|s| s.ips.clone())
-                .unwrap_or_default()
-        };
+        let sandbox_ips = work.observed.latest_sandbox().map_or(&[][..], |s| &s.ips);
+        let pod_ips = crate::pod_spec::addresses::pod_ips(&work.pod, sandbox_ips, &self.host_ips);
         // For a container without a limit, the downward API reports the pod-level limit, or else
         // the node's allocatable amount.
         let available =
@@ -130,7 +123,7 @@ impl NodeContext {
             };
         let allocatable = (available("cpu"), available("memory"));
         DownwardApiContext {
-            host_ip: self.node_ip.clone(),
+            host_ips: self.host_ips.clone(),
             pod_ips,
             allocatable,
         }
@@ -309,7 +302,7 @@ impl NodeContext {
     }
 
     async fn configure_and_run_sandbox(&self, work: &PodWork, attempt: u32) -> anyhow::Result<()> {
-        crate::proxy::check_host_ports(&work.pod, &self.node_ip, self.runtime.is_simulated())
+        crate::proxy::check_host_ports(&work.pod, &self.host_ips, self.runtime.is_simulated())
             .await?;
         let settings = self.pod_settings(work).await?;
         if spec(&work.pod).host_users == Some(false) {
@@ -347,7 +340,7 @@ impl NodeContext {
             }
             for message in resolv_conf::limit_warnings(
                 &work.pod,
-                &self.node.cluster_dns,
+                (&self.node.cluster_dns, &self.node.cluster_domain),
                 &self.node.resolv_conf,
             ) {
                 self.events.record_pod_event(

@@ -9,14 +9,14 @@ use super::outcome::{Outcome, pod_outcome};
 use super::pod_state::{Op, PodState};
 use super::reported_container_statuses;
 use crate::pod_spec::resources::{QosClass, pod_resources};
-use crate::pod_spec::{containers, init_containers, is_sidecar, spec};
+use crate::pod_spec::{containers, init_containers, is_sidecar};
 use crate::runtime::observed::ObservedPod;
 use crate::time::to_time;
 
 /// The node's contribution to the status of its pods.
 #[derive(Clone, Debug)]
 pub struct NodeStatusInputs<'a> {
-    pub ip: &'a str,
+    pub ips: &'a [String],
     /// The prefix of container IDs.
     pub runtime: &'a str,
     /// The wall clock minus the agent's monotonic clock. Timestamps in a status are wall-clock
@@ -95,10 +95,13 @@ pub fn generate_pod_status(
     }
     let ips = pod_ips(pod, observed, node);
     let allocated = pod_resources(pod);
-    status.host_ip = Some(node.ip.to_owned());
-    status.host_ips = Some(vec![HostIP {
-        ip: node.ip.to_owned(),
-    }]);
+    status.host_ip = node.ips.first().cloned();
+    status.host_ips = Some(
+        node.ips
+            .iter()
+            .map(|ip| HostIP { ip: ip.clone() })
+            .collect(),
+    );
     status.pod_ip = ips.first().cloned();
     status.pod_ips = (!ips.is_empty()).then(|| ips.into_iter().map(|ip| PodIP { ip }).collect());
     status.init_container_statuses = Some(statuses.init).filter(|list| !list.is_empty());
@@ -159,19 +162,14 @@ fn active_phase(pod: &Pod, observed: &ObservedPod, statuses: &ContainerStatuses)
 }
 
 fn pod_ips(pod: &Pod, observed: &ObservedPod, node: &NodeStatusInputs<'_>) -> Vec<String> {
-    if spec(pod).host_network == Some(true) {
-        return vec![node.ip.to_owned()];
+    let sandbox_ips = observed.latest_sandbox().map_or(&[][..], |s| &s.ips);
+    let ips = crate::pod_spec::addresses::pod_ips(pod, sandbox_ips, node.ips);
+    if !ips.is_empty() {
+        return ips;
     }
-    match observed.latest_sandbox() {
-        Some(sandbox) if !sandbox.ips.is_empty() => sandbox.ips.clone(),
-        // A terminated pod has released its IPs, but its status keeps showing them.
-        _ => pod
-            .status
-            .iter()
-            .flat_map(|s| s.pod_ips.iter().flatten())
-            .map(|p| p.ip.clone())
-            .collect(),
-    }
+    // A terminated pod has released its IPs, but its status keeps showing them.
+    let reported = pod.status.iter().flat_map(|s| s.pod_ips.iter().flatten());
+    reported.map(|p| p.ip.clone()).collect()
 }
 
 /// Returns the part of a status that the agent owns. The agent sends only this part, because its

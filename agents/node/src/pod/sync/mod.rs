@@ -731,15 +731,8 @@ impl SyncLoop {
         let Some(probe) = kind.of(&c).cloned() else {
             return;
         };
-        let host_network = spec(&work.pod).host_network == Some(true);
-        let ip = if host_network {
-            self.ctx.node_ip.clone()
-        } else {
-            work.observed
-                .latest_sandbox()
-                .and_then(|s| s.ips.first().cloned())
-                .unwrap_or_default()
-        };
+        let pod_ips = self.ctx.downward_api_context(work).pod_ips;
+        let ip = pod_ips.into_iter().next().unwrap_or_default();
         let sandbox_id = work
             .observed
             .latest_sandbox()

@@ -35,8 +35,8 @@ impl SyncLoop {
             return;
         };
         let node_inputs = NodeStatusInputs {
-            ip: &self.ctx.node_ip,
             runtime: self.ctx.runtime.name(),
+            ips: &self.ctx.host_ips,
             wall_offset_ms: self.clock.wall_offset_ms(),
         };
         let new_status =

@@ -8,6 +8,7 @@ use std::sync::mpsc::{Receiver, SyncSender, sync_channel};
 use std::time::Duration;
 
 use kontiki_control::proxy::Update;
+use kontiki_machinery::cidr::IpFamily;
 use nix::sched::{CloneFlags, unshare};
 
 type Job = Box<dyn FnOnce() + Send>;
@@ -160,7 +161,7 @@ impl TestNetwork {
                 .build()
                 .unwrap();
             runtime
-                .block_on(crate::proxy::nftables::apply(&update))
+                .block_on(crate::proxy::nftables::apply(IpFamily::V4, &update))
                 .unwrap();
         });
     }

@@ -5,6 +5,7 @@ use std::time::Duration;
 
 use kontiki_base::object::ObjectKey;
 use kontiki_control::proxy::Policies;
+use kontiki_machinery::cidr::IpFamily;
 use serde_json::{Value, json};
 
 use super::net::{Netns, TestNetwork, responses};
@@ -53,7 +54,7 @@ fn policies_control_ingress_and_egress() {
     let Some(net) = TestNetwork::new() else {
         return;
     };
-    let mut policies = Policies::new("n1");
+    let mut policies = Policies::new("n1", IpFamily::V4);
     add_pods(&mut policies);
     let [one, two] = &net.pods;
     assert!(net.outside.sh("ip route add 10.244.1.0/24 via 10.240.0.11"));
@@ -178,7 +179,7 @@ fn policy_rules_follow_added_and_removed_pods() {
     let Some(net) = TestNetwork::new() else {
         return;
     };
-    let mut policies = Policies::new("n1");
+    let mut policies = Policies::new("n1", IpFamily::V4);
     set_policy(
         &mut policies,
         &json!({

@@ -12,6 +12,7 @@ use kontiki_base::object::ObjectKey;
 use kontiki_client::ApiConfig;
 use kontiki_client::api::Client;
 use kontiki_control::proxy::{NodeNetwork, Proxy};
+use kontiki_machinery::cidr::IpFamily;
 use kontiki_proto::env::SystemEnv;
 use serde_json::{Value, json};
 use tokio::sync::watch;
@@ -26,7 +27,7 @@ fn node_network() -> NodeNetwork {
     NodeNetwork {
         node: "n1".into(),
         zone: None,
-        addresses: vec![Ipv4Addr::new(10, 240, 0, 11)],
+        addresses: vec![Ipv4Addr::new(10, 240, 0, 11).into()],
         pod_cidr: "10.244.1.0/24".parse().unwrap(),
         service_cidr: "10.96.0.0/16".parse().unwrap(),
         reserved: BTreeSet::new(),
@@ -314,9 +315,10 @@ fn active_udp_flow_moves_off_a_removed_endpoint() {
             .build()
             .unwrap();
         runtime
-            .block_on(conntrack::delete_udp_entries(|_, endpoint| {
-                endpoint.port() == 5353
-            }))
+            .block_on(conntrack::delete_udp_entries(
+                IpFamily::V4,
+                |_, endpoint| endpoint.port() == 5353,
+            ))
             .unwrap()
     });
     assert_eq!(deleted, 1, "only the flow to the new endpoint remained");
@@ -383,8 +385,7 @@ async fn run_proxy(server_sender: SyncSender<FakeServer>, mut stop: watch::Recei
         data_dir: "/nowhere".into(),
         log_dir: "/nowhere".into(),
         cgroup_parent: String::new(),
-        cluster_cidr: "10.244.0.0/16".into(),
-        service_cidr: "10.96.0.0/16".into(),
+        network: Default::default(),
         cluster_dns: None,
         labels: BTreeMap::new(),
         capacity: None,
@@ -396,7 +397,7 @@ async fn run_proxy(server_sender: SyncSender<FakeServer>, mut stop: watch::Recei
     server_sender.send(server).unwrap();
     let sync_errors = crate::proxy::RuleSyncErrors::default();
     tokio::select! {
-        () = Box::pin(serve(&config, &client, Ipv4Addr::new(10, 240, 0, 11), &sync_errors)) => {}
+        () = Box::pin(serve(&config, &client, &sync_errors)) => {}
         _ = stop.wait_for(|stop| *stop) => {}
     }
 }

@@ -9,7 +9,7 @@
 use std::collections::BTreeMap;
 use std::fs::File;
 use std::io::{self, Write as _};
-use std::net::Ipv4Addr;
+use std::net::IpAddr;
 use std::path::Path;
 
 use base64::Engine as _;
@@ -44,7 +44,7 @@ pub(super) enum JournalRecord {
         config: String,
         handler: String,
         created_ms: i64,
-        ip: Option<Ipv4Addr>,
+        ip: Option<IpAddr>,
     },
     /// A sandbox and its containers were stopped.
     Stopped { id: String, at_ms: i64 },

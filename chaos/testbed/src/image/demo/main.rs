@@ -5,7 +5,7 @@
 //! into one static file.
 
 use std::io::{BufRead, BufReader, Read, Write};
-use std::net::{TcpListener, TcpStream, UdpSocket};
+use std::net::{Ipv4Addr, Ipv6Addr, SocketAddr, TcpListener, TcpStream, UdpSocket};
 use std::process::ExitCode;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
@@ -120,8 +120,14 @@ fn environment() -> String {
     lines.join("\n")
 }
 
+/// Returns the addresses to try: the one that accepts both IP families, and then the one for a
+/// kernel without IPv6.
+fn wildcards(port: u16) -> [SocketAddr; 2] {
+    [(Ipv6Addr::UNSPECIFIED, port).into(), (Ipv4Addr::UNSPECIFIED, port).into()]
+}
+
 fn udp_echo(port: u16) -> Outcome {
-    let socket = UdpSocket::bind(("0.0.0.0", port))?;
+    let socket = UdpSocket::bind(&wildcards(port)[..])?;
     let mut buffer = [0; 2_048];
     loop {
         let (n, from) = socket.recv_from(&mut buffer)?;
@@ -131,7 +137,7 @@ fn udp_echo(port: u16) -> Outcome {
 }
 
 fn udp_send(to: &str, text: &str) -> Outcome {
-    let socket = UdpSocket::bind("0.0.0.0:0")?;
+    let socket = UdpSocket::bind(&wildcards(0)[..])?;
     socket.set_read_timeout(Some(Duration::from_secs(3)))?;
     socket.send_to(text.as_bytes(), to)?;
     let mut buffer = [0; 2_048];
@@ -201,7 +207,7 @@ struct Server {
 }
 
 fn serve(port: u16) -> Outcome {
-    let listener = TcpListener::bind(("0.0.0.0", port))?;
+    let listener = TcpListener::bind(&wildcards(port)[..])?;
     print_line(&format!("serving on port {port} as {}", hostname()))?;
     let server = Arc::new(Server::default());
     for stream in listener.incoming() {

@@ -190,7 +190,7 @@ fn pod_status(pod: &Pod, observed: &ObservedPod, pod_state: &PodState) -> PodSta
         observed,
         pod_state,
         &NodeStatusInputs {
-            ip: "10.9.9.9",
+            ips: &["10.9.9.9".into()],
             runtime: "containerd",
             wall_offset_ms: 0,
         },

@@ -1,0 +1,14 @@
+//! Checks that a machine can be a server or a node, and names the remedy for each problem. Both
+//! `kontiki doctor` and `install` run these checks.
+//!
+//! - `report`: the findings.
+//! - `kernel`, `runtime`, `network`: the checks.
+//! - `machine`: which checks apply to which role.
+//! - `command`: `kontiki doctor`.
+
+pub mod command;
+mod kernel;
+pub(crate) mod machine;
+pub(crate) mod network;
+pub mod report;
+pub(crate) mod runtime;

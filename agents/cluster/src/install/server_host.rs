@@ -1,0 +1,105 @@
+//! Prepares the host of a new server: chooses its addresses, and checks it against the cluster's
+//! network.
+
+use std::net::{IpAddr, SocketAddr};
+
+use anyhow::{Context as _, Result, ensure};
+use kontiki_control::cluster_network::ClusterNetwork;
+
+use super::installer::Installer;
+use super::preflight;
+use crate::client::machines::FailoverClient;
+use crate::config::server::ServerArgs;
+use crate::doctor::machine::Machine;
+use crate::host::address;
+use crate::store::config::peer_listen_address;
+
+/// The ranges of a cluster that is created without flags on a machine that has only IPv6.
+const IPV6_DEFAULTS: [(&str, &str); 2] = [
+    ("cluster-cidr", "fd00:10:244::/48"),
+    ("service-cluster-ip-range", "fd00:10:96::/112"),
+];
+
+fn ports(args: &ServerArgs) -> [(&'static str, SocketAddr); 3] {
+    [
+        ("listen-api", args.listen_api),
+        ("listen-client", args.member.listen_client),
+        ("listen-peer", peer_listen_address(&args.member)),
+    ]
+}
+
+/// Returns the address that the server advertises, and sets those on which it listens. `restored`
+/// is the network of the cluster whose snapshot is being restored.
+pub(super) fn choose_addresses(
+    installer: &mut Installer<ServerArgs>,
+    restored: Option<&ClusterNetwork>,
+) -> Result<IpAddr> {
+    let args = installer.service_args()?;
+    let ip = match (args.machine.advertise_address, &installer.join) {
+        (Some(ip), _) => ip,
+        (None, Some(url)) => address::resolve(url)
+            .and_then(address::source_ip_for)
+            .with_context(|| format!("cannot resolve {url} or find a route to it"))?,
+        (None, None) => {
+            address::primary_ip(args.network.resolve(restored.cloned())?.primary_family())?
+        }
+    };
+    ensure!(
+        !ip.is_unspecified() && !ip.is_multicast(),
+        "other machines cannot reach this one at {ip}: choose another --advertise-address"
+    );
+    let has_ranges =
+        !args.network.cluster_cidr.is_empty() || !args.network.service_cluster_ip_range.is_empty();
+    if ip.is_ipv6() && installer.join.is_none() && restored.is_none() && !has_ranges {
+        for (flag, range) in IPV6_DEFAULTS {
+            installer.set(flag, range);
+        }
+    }
+    // Listen on all addresses, because the host's address may change. A loopback address is kept,
+    // so that several servers can run on one host.
+    let host = if ip.is_loopback() {
+        ip
+    } else {
+        address::unspecified_ip(ip)
+    };
+    for (flag, default_addr) in ports(&args) {
+        installer.set_default(flag, SocketAddr::new(host, default_addr.port()).to_string());
+    }
+    Ok(ip)
+}
+
+/// Checks the host, and returns the network of the cluster that the server creates, restores or
+/// joins.
+pub(super) async fn check(
+    installer: &Installer<ServerArgs>,
+    ip: IpAddr,
+    restored: Option<ClusterNetwork>,
+) -> Result<ClusterNetwork> {
+    let args = installer.service_args()?;
+    let mut cluster = None;
+    let mut existing = restored;
+    if let Some(url) = &installer.join {
+        let token = installer
+            .token
+            .as_ref()
+            .context("--token is required: create one with `kontiki token create server`")?;
+        let mut client = FailoverClient::with_pin([url.clone()], token.pin)?;
+        let (description, network) = preflight::describe_cluster(&mut client).await?;
+        cluster = Some(description);
+        existing = Some(network);
+    }
+    let is_new_cluster = existing.is_none();
+    let network = args.network.resolve(existing)?;
+    let machine = Machine {
+        network: &network,
+        is_new_cluster,
+        cluster: cluster.as_ref(),
+        ip: Some(ip),
+        ports: ports(&args).into(),
+    };
+    let mut findings = machine.check_common(network.backend).await;
+    let was_guessed = args.machine.advertise_address.is_none() && installer.join.is_none();
+    findings.extend(machine.check_advertised(was_guessed));
+    preflight::conclude(installer, &findings)?;
+    Ok(network)
+}

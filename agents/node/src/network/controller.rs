@@ -1,0 +1,314 @@
+//! Keeps the pod network of a real node in the desired state, and reports what is wrong with it.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use anyhow::Result;
+use k8s_openapi::api::core::v1::Pod;
+use kontiki_client::api::{Client, Scope};
+use kontiki_control::cluster_network::Backend;
+use kontiki_control::{Kind, meta};
+use kontiki_machinery::cidr::IpNet;
+use tokio::sync::watch;
+
+use super::peers::{self, Peers};
+use super::problems::{NetworkProblems, Source};
+use super::setup::{self, Provider};
+use super::vxlan::Vtep;
+use super::{firewall, probe, routes};
+use crate::api::reflector::run_reflector;
+use crate::config::NodeConfig;
+use crate::host::netfilter::{Canary, wait_for_flush};
+use crate::host::{blocking, sysctl};
+
+pub(super) const RETRY_DELAY: Duration = Duration::from_secs(2);
+/// How often everything is applied again, to repair changes that cause no event.
+const RESYNC_INTERVAL: Duration = Duration::from_secs(60);
+const FORWARDING_CHECK_INTERVAL: Duration = Duration::from_secs(1);
+const POD_CHECK_INTERVAL: Duration = Duration::from_secs(5);
+
+/// Returns the node's pods.
+pub(crate) type PodLister = Box<dyn Fn() -> Vec<Arc<Pod>> + Send + Sync>;
+
+/// The result of the latest pass over the node's own configuration.
+#[derive(Clone, Debug, PartialEq, Eq)]
+struct Applied {
+    pod_cidrs: Vec<IpNet>,
+    provider: Provider,
+}
+
+pub(super) struct Controller<'a> {
+    config: &'a NodeConfig,
+    client: &'a Client,
+    problems: &'a NetworkProblems,
+    nodes: watch::Sender<Peers>,
+    applied: watch::Sender<Option<Applied>>,
+}
+
+impl<'a> Controller<'a> {
+    pub(super) fn new(
+        config: &'a NodeConfig,
+        client: &'a Client,
+        problems: &'a NetworkProblems,
+    ) -> Self {
+        Self {
+            config,
+            client,
+            problems,
+            nodes: watch::Sender::default(),
+            applied: watch::Sender::default(),
+        }
+    }
+
+    /// Never returns.
+    pub(super) async fn run(&self, pods: PodLister) {
+        let config = self.config;
+        let mut scope = Scope::default();
+        if !self.has_own_network() || config.network.effective_backend() == Backend::None {
+            scope.field_selector = format!("metadata.name={}", config.name);
+        }
+        let watch_nodes = run_reflector(self.client, &config.env, Kind::Node, &scope, |event| {
+            self.nodes
+                .send_if_modified(|nodes| peers::apply_event(nodes, event));
+        });
+        tokio::join!(
+            watch_nodes,
+            self.keep_configured(),
+            self.keep_forwarding(),
+            self.keep_probing(),
+            self.check_pod_addresses(&pods),
+        );
+    }
+
+    /// A node on loopback shares the host's network, where its pods are reachable without routes.
+    fn has_own_network(&self) -> bool {
+        !self.config.node_ip.is_loopback()
+    }
+
+    async fn keep_configured(&self) {
+        let env = &self.config.env;
+        let mut nodes = self.nodes.subscribe();
+        let mut canaries = Vec::new();
+        let mut resync = env.sleep(RESYNC_INTERVAL);
+        let mut is_resync = true;
+        loop {
+            let snapshot = nodes.borrow_and_update().clone();
+            let result = self.reconcile(snapshot, is_resync, &mut canaries).await;
+            if is_resync || result.is_err() {
+                resync = env.sleep(if result.is_ok() {
+                    RESYNC_INTERVAL
+                } else {
+                    RETRY_DELAY
+                });
+            }
+            self.problems.set(
+                Source::Setup,
+                result.err().map(|error| format!("{error:#}")),
+            );
+            is_resync = tokio::select! {
+                _ = nodes.changed() => false,
+                () = &mut resync => true,
+                () = wait_for_flush(env.as_ref(), &canaries) => true,
+            };
+        }
+    }
+
+    /// Syncs the routes. Applies the node's own configuration too if `is_resync` is set or the pod
+    /// CIDRs have changed, as they can when a deleted node registers again.
+    async fn reconcile(
+        &self,
+        mut nodes: Peers,
+        is_resync: bool,
+        canaries: &mut Vec<Canary>,
+    ) -> Result<()> {
+        let config = self.config;
+        let own = nodes
+            .remove(&config.name)
+            .filter(|own| !own.pod_cidrs.is_empty());
+        let mut applied = self.applied.borrow().clone();
+        // Pods keep running while their Node does not exist.
+        let previous_cidrs = applied.as_ref().map(|applied| applied.pod_cidrs.clone());
+        let Some(pod_cidrs) = own
+            .as_ref()
+            .map(|own| own.pod_cidrs.clone())
+            .or(previous_cidrs)
+        else {
+            canaries.clear();
+            return Ok(());
+        };
+        applied.take_if(|applied| is_resync || applied.pod_cidrs != pod_cidrs);
+        let applied = match applied {
+            Some(applied) => applied,
+            None => self.configure(pod_cidrs, canaries).await?,
+        };
+        if !self.has_own_network() {
+            return Ok(());
+        }
+        let mut outcome = Ok(());
+        if matches!(applied.provider, Provider::Kontiki { .. }) {
+            let local = Vtep {
+                pod_cidrs: &applied.pod_cidrs,
+                node_ip: config.node_ip,
+            };
+            outcome = routes::sync(local, config.network.effective_backend(), &nodes).await;
+        }
+        if let Some(own) = own {
+            let advertised = own.advertised.as_ref();
+            outcome = outcome
+                .and(setup::advertise(config, self.client, &applied.provider, advertised).await);
+        }
+        outcome
+    }
+
+    async fn configure(
+        &self,
+        pod_cidrs: Vec<IpNet>,
+        canaries: &mut Vec<Canary>,
+    ) -> Result<Applied> {
+        canaries.clear();
+        // The rules come first, so that they are restored even while the runtime is down.
+        if self.has_own_network() && self.config.network.effective_backend() != Backend::None {
+            *canaries =
+                firewall::apply(&pod_cidrs, &self.config.network.cluster.cluster_cidrs).await?;
+        }
+        let provider = setup::configure_runtime(self.config, &pod_cidrs, self.problems).await?;
+        let applied = Applied {
+            pod_cidrs,
+            provider,
+        };
+        self.applied.send_if_modified(|current| {
+            current.replace(applied.clone()).as_ref() != Some(&applied)
+        });
+        Ok(applied)
+    }
+
+    async fn keep_forwarding(&self) {
+        let config = self.config;
+        let is_all_external =
+            config.network.effective_backend() == Backend::None && config.policy.external_proxy;
+        if !self.has_own_network() || is_all_external {
+            return;
+        }
+        loop {
+            let mut problem = None;
+            for family in config.network.cluster.families() {
+                match blocking::run(move || sysctl::enable_forwarding(family)).await {
+                    Ok(true) => tracing::info!(%family, "enabled IP forwarding"),
+                    Ok(false) => {}
+                    Err(error) => {
+                        problem = Some(format!("cannot enable {family} forwarding: {error}"))
+                    }
+                }
+            }
+            self.problems.set(Source::Forwarding, problem);
+            config.env.sleep(FORWARDING_CHECK_INTERVAL).await;
+        }
+    }
+
+    async fn keep_probing(&self) {
+        let mut applied = self.applied.subscribe();
+        while self.has_own_network() {
+            let current = applied.borrow_and_update().clone();
+            tokio::select! {
+                () = self.probe(current) => self.config.env.sleep(RETRY_DELAY).await,
+                _ = applied.changed() => self.problems.set(Source::Probe, None),
+            }
+        }
+    }
+
+    /// Returns only if the probe fails. Another CNI plugin's network is not probed.
+    async fn probe(&self, applied: Option<Applied>) {
+        let Some(Applied {
+            pod_cidrs,
+            provider: Provider::Kontiki { mtu },
+        }) = applied
+        else {
+            return std::future::pending().await;
+        };
+        let report = |problem| self.problems.set(Source::Probe, problem);
+        let Err(error) = probe::run(
+            self.config,
+            (&pod_cidrs, mtu),
+            &self.nodes.subscribe(),
+            report,
+        )
+        .await;
+        report(Some(format!(
+            "the probe of the pod network failed: {error:#}"
+        )));
+    }
+
+    async fn check_pod_addresses(&self, pods: &PodLister) {
+        loop {
+            self.config.env.sleep(POD_CHECK_INTERVAL).await;
+            let applied = self.applied.borrow().clone();
+            let problem = applied.and_then(|applied| stray_pod(&applied, &pods()));
+            self.problems.set(Source::PodAddresses, problem);
+        }
+    }
+}
+
+/// Describes a running pod whose address is outside the node's pod CIDRs, to which no other node
+/// has a route.
+fn stray_pod(applied: &Applied, pods: &[Arc<Pod>]) -> Option<String> {
+    let remedy = match &applied.provider {
+        Provider::External => return None,
+        Provider::Kontiki { .. } => "delete the pod, so that it gets a new address".to_owned(),
+        Provider::Found(file) => format!(
+            "the runtime uses {}. If that plugin provides the cluster's network, set --cni none; \
+             otherwise delete the file and the pod",
+            file.display()
+        ),
+    };
+    let is_attached = |pod: &&Arc<Pod>| {
+        !meta::is_terminal(pod)
+            && pod
+                .spec
+                .as_ref()
+                .is_some_and(|spec| spec.host_network != Some(true))
+    };
+    pods.iter().filter(is_attached).find_map(|pod| {
+        let ip: std::net::IpAddr = pod.status.as_ref()?.pod_ip.as_ref()?.parse().ok()?;
+        let is_outside = !applied.pod_cidrs.iter().any(|cidr| cidr.contains(&ip));
+        let name = meta::key(&pod.metadata);
+        is_outside.then(|| {
+            format!("pod {name} has the address {ip}, outside the node's pod CIDR: {remedy}")
+        })
+    })
+}
+
+#[cfg(test)]
+mod tests {
+    use serde_json::json;
+
+    use super::*;
+
+    #[test]
+    fn pod_outside_the_pod_cidr_is_reported_unless_the_backend_is_none() {
+        let pod = |ip: &str, host_network: bool| {
+            let pod = json!({
+                "metadata": { "namespace": "a", "name": "b" },
+                "spec": { "containers": [], "hostNetwork": host_network },
+                "status": { "podIP": ip, "phase": "Running" },
+            });
+            Arc::new(serde_json::from_value(pod).unwrap())
+        };
+        let applied = |provider| Applied {
+            pod_cidrs: vec!["10.244.1.0/24".parse().unwrap()],
+            provider,
+        };
+        let found = applied(Provider::Found("87-podman.conflist".into()));
+        let pods = [
+            pod("10.244.1.5", false),
+            pod("192.0.2.1", true),
+            pod("10.88.0.2", false),
+        ];
+        assert_eq!(stray_pod(&found, &pods[..2]), None);
+        let problem = stray_pod(&found, &pods).unwrap();
+        assert!(
+            problem.contains("10.88.0.2") && problem.contains("87-podman.conflist"),
+            "{problem}"
+        );
+        assert_eq!(stray_pod(&applied(Provider::External), &pods), None);
+    }
+}

@@ -1,0 +1,43 @@
+//! The problems of the node's pod network, which become its `PodNetworkProblem` condition.
+
+use std::collections::BTreeMap;
+use std::sync::{Mutex, MutexGuard, PoisonError};
+
+/// The part of the agent that found a problem. Each has at most one.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub(super) enum Source {
+    Setup,
+    Forwarding,
+    CniFiles,
+    PodAddresses,
+    Probe,
+}
+
+#[derive(Debug, Default)]
+pub struct NetworkProblems(Mutex<BTreeMap<Source, String>>);
+
+impl NetworkProblems {
+    fn lock(&self) -> MutexGuard<'_, BTreeMap<Source, String>> {
+        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    /// Sets or clears the problem of `source`, and logs the change.
+    pub(super) fn set(&self, source: Source, problem: Option<String>) {
+        let mut problems = self.lock();
+        if problems.get(&source) == problem.as_ref() {
+            return;
+        }
+        if let Some(problem) = problem {
+            tracing::warn!("pod network: {problem}");
+            problems.insert(source, problem);
+        } else if let Some(problem) = problems.remove(&source) {
+            tracing::info!(problem, "a problem of the pod network is resolved");
+        }
+    }
+
+    /// Returns all problems as one message, or `None` if there are none.
+    pub(crate) fn message(&self) -> Option<String> {
+        let problems = Vec::from_iter(self.lock().values().cloned());
+        (!problems.is_empty()).then(|| problems.join(". "))
+    }
+}

@@ -1,0 +1,136 @@
+//! Decides who provides the node's pod network, and configures the container runtime for it.
+
+use std::path::PathBuf;
+
+use anyhow::{Context as _, Result};
+use kontiki_base::object::ObjectKey;
+use kontiki_client::api::Client;
+use kontiki_control::Kind;
+use kontiki_control::cluster_network::Backend;
+use kontiki_control::plan::PatchType;
+use kontiki_machinery::cidr::{IpFamily, IpNet};
+use serde_json::json;
+
+use super::cni_config::{self, CONFLIST_FILE, CniFiles};
+use super::peers::{ANNOTATION, Advertised};
+use super::problems::{NetworkProblems, Source};
+use super::vxlan;
+use crate::config::NodeConfig;
+use crate::host::blocking;
+use crate::host::netlink::Netlink;
+
+/// The MTU of a node whose address is on no interface, as behind one-to-one NAT, or on loopback.
+const DEFAULT_MTU: u32 = 1_500;
+
+/// Who attaches the node's pods.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(super) enum Provider {
+    Kontiki {
+        mtu: u32,
+    },
+    /// The runtime uses this file of another CNI plugin, and no setting says whether it should.
+    Found(PathBuf),
+    /// The backend is `none`.
+    External,
+}
+
+/// Returns the MTU of pods: that of the node's interface, less the tunnel's headers if the backend
+/// may use the tunnel.
+async fn pod_mtu(config: &NodeConfig) -> Result<u32> {
+    if let Some(mtu) = config.network.mtu {
+        return Ok(mtu);
+    }
+    if config.node_ip.is_loopback() {
+        return Ok(DEFAULT_MTU);
+    }
+    let uplink = Netlink::connect()?
+        .link_with_address(config.node_ip)
+        .await?;
+    let mtu = uplink.map_or(DEFAULT_MTU, |link| link.mtu.min(u16::MAX.into()));
+    Ok(match config.network.effective_backend() {
+        Backend::HostGw => mtu,
+        _ => mtu.saturating_sub(vxlan::overhead(IpFamily::of(config.node_ip))),
+    })
+}
+
+fn conflict(backend: Backend, files: &CniFiles) -> Option<String> {
+    if backend == Backend::None {
+        let is_own_active = files.has_own && files.overriding().is_none();
+        return is_own_active.then(|| {
+            format!(
+                "the backend is none, but the runtime still uses {CONFLIST_FILE}: delete that file"
+            )
+        });
+    }
+    let file = files.overriding()?.display();
+    Some(format!(
+        "the runtime uses {file} instead of {CONFLIST_FILE}: delete it, or use --cni none"
+    ))
+}
+
+/// Writes the CNI configuration unless another plugin provides the network, and tells the runtime
+/// the pod CIDRs.
+pub(super) async fn configure_runtime(
+    config: &NodeConfig,
+    pod_cidrs: &[IpNet],
+    problems: &NetworkProblems,
+) -> Result<Provider> {
+    let backend = config.network.effective_backend();
+    let dir = config.runtime.network_config_dir().await?;
+    let files = match &dir {
+        Some(dir) => blocking::with_path(dir, CniFiles::read)
+            .await
+            .with_context(|| dir.display().to_string())?,
+        None => CniFiles::default(),
+    };
+    let provider = match files.active_foreign() {
+        _ if backend == Backend::None => Provider::External,
+        Some(file) if config.network.backend.is_none() => Provider::Found(file.to_owned()),
+        _ => Provider::Kontiki {
+            mtu: pod_mtu(config).await.context("cannot determine the MTU")?,
+        },
+    };
+    let is_chosen = !matches!(provider, Provider::Found(_));
+    problems.set(
+        Source::CniFiles,
+        conflict(backend, &files).filter(|_| is_chosen),
+    );
+    if let (Some(dir), &Provider::Kontiki { mtu }) = (&dir, &provider) {
+        let data_dir = config.data_dir.clone();
+        let cidrs = pod_cidrs.to_vec();
+        blocking::with_path(dir, move |dir| {
+            cni_config::write(dir, &data_dir, &cidrs, mtu)
+        })
+        .await
+        .with_context(|| dir.display().to_string())?;
+    }
+    let cidrs: Vec<String> = pod_cidrs.iter().map(IpNet::to_string).collect();
+    config.runtime.set_pod_cidr(&cidrs.join(",")).await?;
+    Ok(provider)
+}
+
+/// Publishes the node's backend and MTU to the other nodes, unless they are already `current`.
+pub(super) async fn advertise(
+    config: &NodeConfig,
+    client: &Client,
+    provider: &Provider,
+    current: Option<&Advertised>,
+) -> Result<()> {
+    let wanted = match *provider {
+        Provider::Kontiki { mtu } => {
+            let backend = config.network.effective_backend().to_string();
+            Some(Advertised { backend, mtu })
+        }
+        Provider::Found(_) | Provider::External => None,
+    };
+    if wanted.as_ref() == current {
+        return Ok(());
+    }
+    let value = wanted.as_ref().map(serde_json::to_string).transpose()?;
+    let patch = json!({ "metadata": { "annotations": { ANNOTATION: value } } });
+    let key = ObjectKey::new("", config.name.as_str());
+    client
+        .patch(Kind::Node, &key, "", PatchType::Merge, &patch)
+        .await?;
+    Ok(())
+}

@@ -1,0 +1,33 @@
+//! `kontiki doctor`: prints the findings of the host checks.
+
+use anyhow::Result;
+use kontiki_cluster::config::file::ConfigFile;
+use kontiki_cluster::doctor::command::{self, DoctorArgs};
+use kontiki_cluster::doctor::report::Severity;
+use kontiki_cluster::host::paths::default_config_path;
+
+use super::parse;
+
+/// Runs the command. Returns whether the machine has no problem.
+pub(crate) async fn run(args: &DoctorArgs) -> Result<bool> {
+    let is_new_machine = args.config == default_config_path() && !args.config.exists();
+    let file = (!is_new_machine)
+        .then(|| ConfigFile::read(&args.config))
+        .transpose()?;
+    let section = |name| Some((file.as_ref()?.section(name)?, &file.as_ref()?.path));
+    let server = section("server")
+        .map(|(settings, path)| parse::server_args(settings, path))
+        .transpose()?;
+    let agent = section("agent")
+        .map(|(settings, path)| parse::agent_args(settings, path))
+        .transpose()?;
+    let findings = command::run(args, server.as_deref(), agent.as_deref()).await?;
+    if args.json {
+        println!("{}", serde_json::to_string_pretty(&findings)?);
+    } else {
+        findings.iter().for_each(|finding| println!("{finding}"));
+    }
+    Ok(findings
+        .iter()
+        .all(|finding| finding.severity != Severity::Problem))
+}
