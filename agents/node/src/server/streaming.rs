@@ -160,7 +160,7 @@ async fn splice(
         .ok_or("the runtime's URL has no host")?
         .clone();
     let address = (
-        authority.host().to_owned(),
+        authority.host().trim_matches(['[', ']']).to_owned(),
         authority.port_u16().unwrap_or(80),
     );
     let stream = tokio::net::TcpStream::connect(address).await?;

@@ -170,7 +170,7 @@ fn fetch(url: &str, seconds: u64) -> Result<String, Box<dyn std::error::Error>> 
         .map_or((rest, String::from("/")), |(host, path)| {
             (host, format!("/{path}"))
         });
-    let address = if host.contains(':') {
+    let address = if host.contains(':') && !host.ends_with(']') {
         host.to_owned()
     } else {
         format!("{host}:80")
