@@ -11,6 +11,7 @@ use kontiki_cluster::config::server::ServerArgs;
 use kontiki_cluster::doctor::command::DoctorArgs;
 use kontiki_cluster::host::paths::default_config_path;
 use kontiki_cluster::install::args::{AgentInstallArgs, ServerInstallArgs};
+use kontiki_cluster::lifecycle::uninstall::UninstallArgs;
 use kontiki_cluster::login::command::LoginArgs;
 use kontiki_cluster::login::credential::CredentialArgs;
 use kontiki_cluster::status::ConsoleArgs;
@@ -89,6 +90,9 @@ pub(crate) enum Command {
     Server(RunOrInstall<ServerArgs, ServerInstallArgs>),
     /// Run or install a node agent, which runs pods and reports their status
     Agent(RunOrInstall<AgentArgs, AgentInstallArgs>),
+    /// Stop this machine's server, agent and pods, and remove them with their files and their
+    /// network configuration
+    Uninstall(UninstallArgs),
     /// Log in to an installed cluster, and write a kubeconfig that fails over between its servers
     Login(LoginArgs),
     /// Exec credential plugin for the kubeconfig that `kontiki login` writes

@@ -26,6 +26,9 @@ pub(crate) async fn run(command: Command, otlp_endpoint: Option<&str>) -> Result
         Command::Agent(Install(args, settings)) => {
             Box::pin(install::agent::run(args, settings, parse::agent_args)).await?
         }
+        Command::Uninstall(args) => {
+            Box::pin(kontiki_cluster::lifecycle::uninstall::run(args)).await?
+        }
         Command::Login(args) => login::command::run(args).await?,
         Command::Credential(args) => login::credential::run(&args).await?,
         Command::Token(command) => command.run().await?,

@@ -11,6 +11,7 @@
 //! - [`pod`]: the sync loop, the pod lifecycle, container configuration and probes
 //! - [`session`]: the gRPC stream to a server, which carries pods, statuses and heartbeats
 //! - [`server`]: the kubelet API
+//! - [`uninstall`]: removes what a stopped agent has left on its host
 //! - [`context`], `config`: the state that these share, and the agent's configuration
 //!
 //! What pods use on the node:
@@ -55,6 +56,7 @@ pub mod session;
 #[cfg(test)]
 mod testing;
 pub mod time;
+pub mod uninstall;
 pub mod volumes;
 
 pub use agent::{NodeAgent, NodeError};

@@ -3,7 +3,9 @@
 //! - `address`: its name and IP address, and the server addresses that users specify.
 //! - `files`: reads files, and writes them atomically.
 //! - `paths`: the default locations of Kontiki's files.
+//! - `systemctl`: runs that command.
 
 pub mod address;
 pub mod files;
 pub mod paths;
+pub(crate) mod systemctl;

@@ -1,9 +1,8 @@
-//! Generates the systemd unit of a server or an agent, and runs `systemctl`.
+//! Generates the systemd unit of a server or an agent.
 
 use std::path::Path;
-use std::process::Command;
 
-use anyhow::{Context as _, Result, ensure};
+pub(super) use crate::host::systemctl::systemctl;
 
 /// Escapes `%` in a path, which systemd would read as the start of a specifier.
 fn escape_specifiers(path: &Path) -> String {
@@ -51,21 +50,6 @@ OOMScoreAdjust=-999
 WantedBy=multi-user.target
 "
     )
-}
-
-pub(super) fn systemctl(args: &[&str]) -> Result<()> {
-    let output = Command::new("systemctl")
-        .arg("--no-ask-password")
-        .args(args)
-        .output()
-        .context("cannot run systemctl")?;
-    ensure!(
-        output.status.success(),
-        "systemctl {}: {}",
-        args.join(" "),
-        String::from_utf8_lossy(&output.stderr).trim()
-    );
-    Ok(())
 }
 
 #[cfg(test)]

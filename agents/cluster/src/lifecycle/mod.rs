@@ -13,6 +13,7 @@
 //! - `tasks`: a server's background tasks and graceful shutdown.
 //! - `witness`: runs a member that has no API server.
 //! - `upgrade`: plans a rolling upgrade.
+//! - `uninstall`: `kontiki uninstall`, which removes a server and an agent from their machine.
 
 mod ca_rotation;
 pub(crate) mod data_format;
@@ -24,5 +25,6 @@ pub(crate) mod records;
 mod revocation;
 mod service;
 pub(crate) mod tasks;
+pub mod uninstall;
 pub mod upgrade;
 pub(crate) mod witness;

@@ -61,7 +61,7 @@ pub(super) fn pod_cgroup_by_uid(
 }
 
 /// Converts a slash-separated cgroup path to the form that `driver` uses.
-pub(super) fn driver_path(cgroupfs_path: &str, driver: CgroupDriver) -> String {
+pub(crate) fn driver_path(cgroupfs_path: &str, driver: CgroupDriver) -> String {
     let parts = cgroupfs_path.split('/').filter(|part| !part.is_empty());
     match driver {
         CgroupDriver::Cgroupfs => parts.map(|part| format!("/{part}")).collect(),

@@ -356,7 +356,7 @@ pub(crate) fn pod_pid_count(root: &str, driver: CgroupDriver, pod: &Pod) -> i64 
 }
 
 /// Directory in which systemd stores properties set by `systemctl set-property --runtime`.
-const SYSTEMD_DROP_IN_DIR: &str = "/run/systemd/system.control";
+pub(crate) const SYSTEMD_DROP_IN_DIR: &str = "/run/systemd/system.control";
 
 /// Time that systemd may take to stop an empty slice.
 const SLICE_STOP_TIMEOUT: Duration = Duration::from_secs(10);

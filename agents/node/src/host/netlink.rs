@@ -130,6 +130,17 @@ impl Netlink {
         request(self.handle.link().del(device).execute()).await
     }
 
+    /// Removes an address from a device, if the device has it.
+    pub(crate) async fn delete_address(&self, device: u32, address: IpAddr) -> io::Result<()> {
+        let query = self.handle.address().get().set_link_index_filter(device);
+        let found: Vec<_> =
+            request(query.set_address_filter(address).execute().try_collect()).await?;
+        for message in found {
+            request(self.handle.address().del(message).execute()).await?;
+        }
+        Ok(())
+    }
+
     /// Returns the indices of the devices that have this address.
     pub(crate) async fn devices_with_address(&self, address: IpAddr) -> io::Result<Vec<u32>> {
         let addresses = self.handle.address().get().set_address_filter(address);

@@ -17,6 +17,7 @@ mod rotation;
 
 pub use options::{InvalidLogOption, LogOptions};
 pub use paths::{ContainerLog, log_directory};
+pub(crate) use paths::{remove_dangling_symlinks, symlink_dir};
 pub use read::tail_text;
 pub(super) use read::{open, stream};
 pub use rotation::LogRotation;

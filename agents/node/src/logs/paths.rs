@@ -78,7 +78,7 @@ pub fn log_directory(log_dir: &Path, pod: &Pod) -> PathBuf {
     log_dir.join(pod_log_dir_name(namespace, name, uid))
 }
 
-fn symlink_dir(log_dir: &Path) -> PathBuf {
+pub(crate) fn symlink_dir(log_dir: &Path) -> PathBuf {
     log_dir.with_file_name(SYMLINK_DIR)
 }
 
@@ -113,7 +113,7 @@ fn symlink_target_dir(log_dir: &Path) -> PathBuf {
 ///
 /// # Errors
 /// Returns file system errors.
-pub(super) fn remove_dangling_symlinks(log_dir: &Path) -> io::Result<()> {
+pub(crate) fn remove_dangling_symlinks(log_dir: &Path) -> io::Result<()> {
     let entries = match std::fs::read_dir(symlink_dir(log_dir)) {
         Err(e) if e.kind() == io::ErrorKind::NotFound => return Ok(()),
         entries => entries?,

@@ -22,7 +22,7 @@ use crate::host::blocking;
 use crate::host::paths::RootDir;
 use crate::pod_spec::{containers, init_containers, is_sidecar};
 
-const SOCKET: &str = "pod-resources/kubelet.sock";
+pub(crate) const SOCKET: &str = "pod-resources/kubelet.sock";
 
 pub(crate) struct PodResourcesService {
     pub(crate) root_dir: RootDir,

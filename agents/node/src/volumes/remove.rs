@@ -50,7 +50,7 @@ async fn tear_down(root_dir: &RootDir, uid: &str, subdirs: Vec<PathBuf>) -> io::
 
 /// Unmounts everything below a directory, innermost first. These mounts may be bind mounts of host
 /// directories with submounts, and the originals must stay mounted.
-pub(super) fn unmount_below(dir: &Path) -> io::Result<()> {
+pub(crate) fn unmount_below(dir: &Path) -> io::Result<()> {
     // The mount table contains only canonical paths.
     let dir = match dir.canonicalize() {
         Err(e) if e.kind() == io::ErrorKind::NotFound => return Ok(()),
