@@ -116,6 +116,16 @@ impl Metrics {
             rejected: Counter::default(),
             panics: Counter::default(),
         };
+        // kube-prometheus adds the rate of errors to that of slow requests. Without a series for
+        // errors, the sum is empty, and a server that is slow but never fails raises no alert.
+        for method in [http::Method::GET, http::Method::POST] {
+            let labels = OutcomeLabels {
+                request: RequestLabels::for_non_resource(&method),
+                dry_run: "",
+                code: 500,
+            };
+            metrics.requests.get_or_create(&labels).inc_by(0);
+        }
         metrics.register_all()
     }
 
