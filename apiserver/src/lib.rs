@@ -4,6 +4,7 @@
 //! The modules are layers. Each uses only those that follow it in this list:
 //!
 //! - `server`: the configuration, the listener and the health checks. It builds all other parts.
+//! - `import`: converts what kube-apiserver stored, to migrate a cluster.
 //! - `controllers`: the server's own loops, such as bootstrap objects, CRDs and CSR signing.
 //! - `filters`: the handler chain that every request passes, from authentication to authorization.
 //! - `metrics`: the Prometheus metrics.
@@ -36,6 +37,7 @@ mod error;
 mod extensions;
 mod filters;
 mod grpc;
+mod import;
 mod metrics;
 mod request;
 mod response;
@@ -61,6 +63,7 @@ pub use egress::remote::RemoteSettings;
 pub use egress::tls::ClientIdentity;
 pub use error::StartError;
 pub use filters::flow_control::controller::FlowControlSettings;
+pub use import::{ImportError, Imported, ObjectImporter};
 pub use kontiki_registry::cel::device::compile as device_selector;
 pub use metrics::register_build_info;
 pub use request::memory_budget::{MemoryAllowance, MemoryUsage};

@@ -21,6 +21,7 @@ mod machines;
 mod manual;
 mod memory;
 mod metrics_reference;
+mod migration;
 mod networks;
 mod nodes;
 #[path = "../src/ports.rs"]

@@ -49,6 +49,12 @@ impl Machine {
         }
     }
 
+    /// Gives this machine the address and ports of one that is down.
+    pub fn take_address_of(&mut self, other: &Self) {
+        self.ip.clone_from(&other.ip);
+        self.ports.clone_from(&other.ports);
+    }
+
     /// Resolves `path` against the machine's root directory.
     pub fn file(&self, path: &str) -> String {
         self.dir.path().join(path).display().to_string()

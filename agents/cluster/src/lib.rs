@@ -14,6 +14,7 @@
 //! - `status`: the status report and the web console.
 //! - `server`, `agent`: assemble a server and a node agent from their flags.
 //! - `doctor`: checks that this machine can be a server or a node.
+//! - `migrate`: converts the snapshot of a kubeadm or k3s cluster.
 //! - `install`: creates or joins a cluster, and starts the systemd service.
 //! - `login`: writes a kubeconfig that fails over between servers.
 //! - `why`: explains the cluster's decisions.
@@ -29,6 +30,7 @@ pub mod install;
 pub mod lifecycle;
 pub mod login;
 pub mod memory;
+mod migrate;
 pub mod pki;
 pub mod server;
 pub mod status;

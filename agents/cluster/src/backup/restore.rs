@@ -7,6 +7,7 @@ use anyhow::{Result, bail};
 use kontiki_base::env::Env;
 use kontiki_proto::env::SystemEnv;
 use kontiki_store::raft::node::InitialMember;
+use kontiki_store::snapshot::entries::{self, Entries};
 use kontiki_store::snapshot::file::SnapshotFile;
 use kontiki_store::snapshot::location::{LocalSnapshot, SnapshotLocation};
 use kontiki_store::snapshot::restore::{RestorePlan, RestoreSummary};
@@ -16,7 +17,7 @@ use super::progress::ProgressDisplay;
 use crate::host::paths::STORE_DIR;
 
 /// Name of the temporary copy of a remote snapshot in the data directory.
-const DOWNLOAD_FILE: &str = "restoring.db";
+pub(crate) const DOWNLOAD_FILE: &str = "restoring.db";
 
 /// Guard for the member's data directory. On drop, it removes the directory if this command created
 /// it and it is still empty.
@@ -61,12 +62,11 @@ pub(crate) struct RestoreSource {
 }
 
 impl RestoreSource {
-    pub(crate) async fn fetch(location: &SnapshotLocation, data_dir: &Path) -> Result<Self> {
+    /// A remote snapshot is downloaded to the file `download`.
+    pub(crate) async fn fetch(location: &SnapshotLocation, download: PathBuf) -> Result<Self> {
         let bar = ProgressDisplay::new();
         let local_file = location
-            .fetch_local(data_dir.join(DOWNLOAD_FILE), &|progress| {
-                bar.update(progress)
-            })
+            .fetch_local(download, &|progress| bar.update(progress))
             .await?;
         SnapshotFile::open(local_file.path())?.verify_hash(&|progress| bar.update(progress))?;
         Ok(Self { local_file })
@@ -79,13 +79,18 @@ impl RestoreSource {
         )?)
     }
 
-    /// Restores the snapshot as the store of a single-member cluster.
+    pub(crate) fn entries(&self) -> Result<Entries> {
+        Ok(entries::read(&SnapshotFile::open(self.local_file.path())?)?)
+    }
+
+    /// Restores the snapshot as the store of a single-member cluster. `converted` replaces its keys.
     pub(crate) async fn restore(
         &self,
         data_dir: &Path,
         name: &str,
         peer_url: String,
         cluster_token: String,
+        converted: Option<&Entries>,
     ) -> Result<RestoreSummary> {
         let plan = RestorePlan {
             dir: data_dir.join(STORE_DIR),
@@ -104,11 +109,13 @@ impl RestoreSource {
         };
         let file = SnapshotFile::open(self.local_file.path())?;
         let bar = ProgressDisplay::new();
-        Ok(
-            restore::restore(file, plan, SystemEnv::new().random_u64(), &|progress| {
-                bar.update(progress)
-            })
-            .await?,
+        Ok(restore::restore_converted(
+            file,
+            converted,
+            plan,
+            SystemEnv::new().random_u64(),
+            &|progress| bar.update(progress),
         )
+        .await?)
     }
 }

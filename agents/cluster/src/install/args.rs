@@ -61,15 +61,31 @@ pub struct ServerInstallArgs {
     #[arg(long, requires = "join")]
     pub(crate) replace: bool,
 
-    /// Create the cluster from a snapshot, including its objects and CAs (a file or
-    /// s3://BUCKET/NAME)
+    /// Create the cluster from a snapshot of Kontiki, or from the etcd snapshot of a kubeadm or k3s
+    /// cluster (a file or s3://BUCKET/NAME)
     #[arg(long, value_name = "FILE", conflicts_with = "join")]
     pub(crate) restore: Option<PathBuf>,
+
+    #[command(flatten)]
+    pub(crate) restore_flags: RestoreArgs,
 
     /// Make this server the only server of its cluster, with all the data that it has. Use it when
     /// the other servers are permanently lost
     #[arg(long, conflicts_with_all = ["join", "restore"])]
     pub(crate) recover: bool,
+}
+
+/// The flags that accompany `--restore`.
+#[derive(Debug, Args)]
+pub(crate) struct RestoreArgs {
+    /// PKI directory of the kubeadm or k3s cluster whose snapshot is restored [default:
+    /// /etc/kubernetes/pki or /var/lib/rancher/k3s/server/tls]
+    #[arg(long, value_name = "DIR", requires = "restore")]
+    pub(crate) restore_pki: Option<PathBuf>,
+
+    /// Report what --restore would and would not carry over, and write nothing
+    #[arg(long, requires = "restore")]
+    pub(crate) dry_run: bool,
 }
 
 /// Arguments of `kontiki agent install`.

@@ -5,6 +5,7 @@
 //! - `installer`: the shared steps, such as merging settings and waiting for readiness.
 //! - `preflight`: the checks of the host.
 //! - `systemd`: the systemd unit.
+//! - `restore`: reads a snapshot of Kontiki, kubeadm or k3s.
 //! - `recover`: prepares the last surviving server to become a cluster of its own.
 //! - `server`, `server_host`: creates, joins or restores a cluster.
 //! - `agent`: finds a container runtime and obtains the node's certificate.
@@ -14,6 +15,7 @@ pub mod args;
 mod installer;
 mod preflight;
 mod recover;
+mod restore;
 pub mod server;
 mod server_host;
 mod systemd;

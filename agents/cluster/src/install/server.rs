@@ -5,18 +5,17 @@ use std::path::Path;
 use std::sync::Arc;
 
 use anyhow::{Context as _, Result, ensure};
-use kontiki_control::cluster_network::ClusterNetwork;
 use kontiki_proto::env::SystemEnv;
 use kontiki_proto::etcd::etcdserverpb::StatusRequest;
 use kontiki_proto::etcd::etcdserverpb::maintenance_client::MaintenanceClient;
 use kontiki_proto::machine::{JoinRequest, Machine, Nothing};
 use serde_json::json;
 
-use super::args::ServerInstallArgs;
+use super::args::{RestoreArgs, ServerInstallArgs};
 use super::installer::{Installer, SettingsParser};
+use super::restore::{self, Restore, Rollback};
 use super::server_host;
-use crate::backup::restore::RestoreSource;
-use crate::backup::s3::S3Args;
+use crate::backup::restore::DOWNLOAD_FILE;
 use crate::client::machines::FailoverClient;
 use crate::config::check::check_server_files;
 use crate::config::file::Settings;
@@ -26,7 +25,6 @@ use crate::host::address::local_url;
 use crate::host::files::{create_private_dir, write_private};
 use crate::host::paths::{PKI_DIR, STARTED_MARKER, STORE_DIR};
 use crate::lifecycle::installed::InstalledServer;
-use crate::lifecycle::records::{CAS_KEY, NETWORK_KEY};
 use crate::pki::ca::{CaKind, CaSet};
 use crate::pki::ca_pin::CaPin;
 use crate::pki::certificate::{random_bytes, unix_now};
@@ -48,7 +46,20 @@ pub async fn run(
     overrides: Settings,
     parser: SettingsParser<ServerArgs>,
 ) -> Result<()> {
+    install.common.no_service |= install.restore_flags.dry_run;
     let mut installer = Installer::new("server", install.common, overrides, parser)?;
+    if let Some(snapshot) = install
+        .restore
+        .as_ref()
+        .filter(|_| install.restore_flags.dry_run)
+    {
+        return Box::pin(restore::dry_run(
+            &mut installer,
+            snapshot,
+            &install.restore_flags,
+        ))
+        .await;
+    }
     // Check the files first: a join changes the cluster, and a restart would fail in a loop.
     let args = server_args(&installer)?;
     check_server_files(&args, &installer.file.path).await?;
@@ -78,6 +89,7 @@ pub async fn run(
             &mut installer,
             install.replace,
             install.restore.as_deref(),
+            &install.restore_flags,
         ))
         .await?;
     }
@@ -161,23 +173,21 @@ fn has_member(machines: &[Machine], name: &str, peer_address: &str) -> bool {
 async fn bootstrap(
     installer: &mut Installer<ServerArgs>,
     replace: bool,
-    restore: Option<&Path>,
+    snapshot: Option<&Path>,
+    restore_flags: &RestoreArgs,
 ) -> Result<()> {
     let args = server_args(installer)?;
     address::validate_name(&args.member.name)?;
-    let source = match restore {
-        Some(snapshot) => {
-            create_private_dir(&args.member.data_dir)?;
-            let location = S3Args::default().location(snapshot)?;
-            Some(RestoreSource::fetch(&location, &args.member.data_dir).await?)
-        }
-        None => None,
-    };
-    let restored = source
-        .as_ref()
-        .map(network_in_snapshot)
-        .transpose()?
-        .flatten();
+    let data_dir = &args.member.data_dir;
+    let rollback = snapshot.map(|_| Rollback::new(data_dir));
+    let mut source = None;
+    if let Some(snapshot) = snapshot {
+        create_private_dir(data_dir)?;
+        let download = data_dir.join(DOWNLOAD_FILE);
+        let prepared = Restore::prepare(installer, snapshot, restore_flags, download);
+        source = Some(Box::pin(prepared).await?);
+    }
+    let restored = source.as_ref().map(Restore::network).transpose()?.flatten();
     let ip = server_host::choose_addresses(installer, restored.as_ref())?;
     let network = Box::pin(server_host::check(installer, ip, restored)).await?;
     let args = server_args(installer)?;
@@ -193,17 +203,21 @@ async fn bootstrap(
         "cluster-signing-key-file",
         dir.join(CaKind::Node.key_file()).display().to_string(),
     );
-    match installer.join.clone() {
+    let cas = match installer.join.clone() {
         Some(url) => join_cluster(installer, &args, url, peer, replace).await?,
         None => create_cluster(installer, &args, peer, source).await?,
+    };
+    cas.write(&dir)?;
+    if let Some(predecessor) = &cas.predecessor {
+        restore::inherit_settings(installer, predecessor)?;
     }
-    .write(&dir)?;
     // The keys of an earlier member on this machine may be revoked.
     LeafCert::ALL
         .iter()
         .try_for_each(|leaf| leaf.discard_key(&dir))?;
     crate::client::network::save(&args.member.data_dir, &network)?;
     installer.file.write("server", &installer.settings)?;
+    rollback.into_iter().for_each(Rollback::commit);
     // Remove the marker last. Until now, it stops a running service from treating the missing store
     // as a new one.
     let started = dir.join(STARTED_MARKER);
@@ -212,14 +226,6 @@ async fn bootstrap(
             .with_context(|| format!("cannot remove {}", started.display()))?;
     }
     Ok(())
-}
-
-/// Returns the network settings of a snapshot's cluster, if Kontiki wrote the snapshot.
-fn network_in_snapshot(source: &RestoreSource) -> Result<Option<ClusterNetwork>> {
-    let has_services = source
-        .value(str::from_utf8(kontiki_apiserver::SERVICE_ALLOCATION_KEY)?)?
-        .is_some();
-    crate::lifecycle::network::from_stored(source.value(NETWORK_KEY)?.as_deref(), has_services)
 }
 
 async fn join_cluster(
@@ -254,7 +260,7 @@ async fn create_cluster(
     installer: &mut Installer<ServerArgs>,
     args: &ServerArgs,
     peer: SocketAddr,
-    source: Option<RestoreSource>,
+    source: Option<Restore>,
 ) -> Result<CaSet> {
     ensure!(
         !args.machine.witness,
@@ -269,29 +275,10 @@ async fn create_cluster(
     installer.set("initial-cluster-token", cluster_token.as_str());
     installer.set("initial-cluster-state", "new");
     create_private_dir(data_dir)?;
-    let Some(source) = source else {
-        return CaSet::generate();
-    };
-    let cas = if let Some(json) = source.value(CAS_KEY)? {
-        // Replace the peer CA, so that members of the old cluster that come back are rejected.
-        CaSet::from_json(&json)
-            .context("cannot load the CAs from the snapshot")?
-            .with_regenerated(CaKind::Peer)?
-    } else {
-        eprintln!(
-            "the snapshot is not from an installed cluster: creating new CAs. Nodes and users \
-             must join with new tokens"
-        );
-        CaSet::generate()?
-    };
-    eprintln!(
-        "restored {} keys",
-        source
-            .restore(data_dir, name, peer_url, cluster_token)
-            .await?
-            .keys
-    );
-    Ok(cas)
+    match source {
+        Some(source) => source.write(args, peer_url, cluster_token).await,
+        None => CaSet::generate(),
+    }
 }
 
 /// Writes `etcdctl.sh` and `kubeconfig` for the host's administrator. Both refer to certificates by

@@ -4,6 +4,7 @@
 //! They are JSON values outside `/registry/`, so no RBAC role can reach them through the API, and
 //! every snapshot includes them.
 
+use std::collections::BTreeSet;
 use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
 
@@ -11,7 +12,7 @@ use kontiki_base::ids::MemberId;
 use kontiki_base::kv::{Compare, Consistency, DeleteReq, KvError, Op, PutReq, RangeReq, Txn};
 use kontiki_base::{KeyRange, Revision, limits};
 use kontiki_store::service::Service;
-use serde::de::DeserializeOwned;
+use serde::de::{DeserializeOwned, IgnoredAny};
 use serde::{Deserialize, Serialize};
 
 use crate::pki::rotation_step::RotationStep;
@@ -78,6 +79,24 @@ pub(super) struct IdentityRecord {
     /// The ID of the token that created a login with the role `user`.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub(super) token: Option<u64>,
+}
+
+/// Returns the names of the nodes whose certificates the cluster renews, or `None` if the cluster is
+/// not installed. Works without a leader.
+pub(crate) async fn enrolled_nodes(
+    store: &Arc<Service>,
+) -> Result<Option<BTreeSet<String>>, KvError> {
+    let records = Records(store.clone());
+    if records.list::<IgnoredAny>(CAS_KEY).await?.is_empty() {
+        return Ok(None);
+    }
+    let nodes = records.list::<IgnoredAny>(NODES_PREFIX).await?;
+    Ok(Some(
+        nodes
+            .iter()
+            .map(|node| node.key[NODES_PREFIX.len()..].into())
+            .collect(),
+    ))
 }
 
 pub(super) fn server_key(member: MemberId) -> String {

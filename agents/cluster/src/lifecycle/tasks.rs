@@ -121,6 +121,10 @@ impl<'a> ServerLifecycle<'a> {
         };
         revocation::apply(&self.records, installed).await;
         api.security.revoked_keys = installed.revoked_keys.clone();
+        match installed.cas().front_proxy_identity() {
+            Ok(identity) => api.security.set_front_proxy(identity),
+            Err(error) => tracing::error!("cannot issue the front proxy certificate: {error:#}"),
+        }
         api.tls.client_ca_pem.extend(self.node_ca.borrow().iter());
         api.node_client
             .iter_mut()
@@ -230,6 +234,9 @@ impl<'a> ServerLifecycle<'a> {
             key_pem: config.key_pem.clone(),
             client_ca_pem: [&*config.ca_pem, &node_ca].concat(),
         };
+        if let Some(cas) = &cas {
+            api.set_front_proxy(cas.front_proxy_identity()?);
+        }
         api.reload_certificates(
             &tls,
             if node_ca.is_empty() {

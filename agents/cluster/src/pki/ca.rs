@@ -6,7 +6,8 @@
 use std::path::Path;
 use std::time::Duration;
 
-use anyhow::{Context as _, Result};
+use anyhow::{Context as _, Result, ensure};
+use kontiki_apiserver::ClientIdentity;
 use rcgen::{CertificateParams, DnType, Issuer, KeyPair, PublicKeyData};
 use serde::{Deserialize, Serialize};
 
@@ -70,9 +71,31 @@ struct CaState {
 }
 
 #[derive(Clone, PartialEq, Eq, Serialize, Deserialize)]
-struct CaKeyPair {
-    cert: String,
-    key: String,
+pub(crate) struct CaKeyPair {
+    pub(crate) cert: String,
+    /// In PKCS #8.
+    pub(crate) key: String,
+}
+
+/// What every server of a migrated cluster needs to know about the old control plane.
+#[derive(Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "camelCase")]
+pub(crate) struct Predecessor {
+    /// The issuers of service account tokens.
+    pub(crate) issuers: Vec<String>,
+    /// The names and addresses by which clients know the API server.
+    pub(crate) server_names: Vec<String>,
+    /// Whether its nodes ran kubelets that can stay.
+    pub(crate) has_kubelets: bool,
+    /// `None` once the CAs have been rotated.
+    pub(crate) front_proxy: Option<FrontProxyCa>,
+}
+
+/// The CA by which aggregated API servers recognize the API server, and the name that they expect.
+#[derive(Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct FrontProxyCa {
+    pub(crate) ca: CaKeyPair,
+    pub(crate) user: String,
 }
 
 /// Returns the CA certificate parameters. Each generation has its own common name, because
@@ -87,6 +110,36 @@ fn generation_params(ca: CaKind, generation: u64) -> Result<CertificateParams> {
 }
 
 impl CaKeyPair {
+    /// Issues a client certificate for a new key.
+    fn issue_client(&self, user: &str) -> Result<ClientIdentity> {
+        let key = KeyPair::generate()?;
+        let params = leaf_params(&Subject {
+            user: user.into(),
+            groups: Vec::new(),
+            names: Vec::new(),
+        })?;
+        let issuer = Issuer::from_ca_cert_pem(&self.cert, KeyPair::from_pem(&self.key)?)?;
+        Ok(ClientIdentity {
+            cert_pem: params.signed_by(&key, &issuer)?.pem().into(),
+            key_pem: key.serialize_pem().into(),
+            ca_pem: self.cert.clone().into(),
+        })
+    }
+
+    /// Fails unless the certificates that this CA issues name it as their issuer. rcgen cannot
+    /// reproduce every subject.
+    pub(crate) fn check_signing(&self) -> Result<()> {
+        let issued = pem::parse(self.issue_client("probe")?.cert_pem)?;
+        let own = pem::parse(&self.cert)?;
+        let (_, issued) = x509_parser::parse_x509_certificate(issued.contents())?;
+        let (_, own) = x509_parser::parse_x509_certificate(own.contents())?;
+        ensure!(
+            issued.issuer().as_raw() == own.subject().as_raw(),
+            "its subject has an attribute more than once"
+        );
+        Ok(())
+    }
+
     fn generate(ca: CaKind, generation: u64) -> Result<Self> {
         let key = KeyPair::generate()?;
         Ok(Self {
@@ -108,6 +161,9 @@ pub(crate) struct CaSet {
     /// Servers present them, so a client that trusts only an earlier CA can still verify the
     /// servers. Examples are a node that was offline, and a pod that read `ca.crt` only once.
     bridges: Vec<String>,
+    /// Set in a cluster that was migrated from kubeadm or k3s.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub(crate) predecessor: Option<Predecessor>,
 }
 
 impl CaSet {
@@ -130,7 +186,36 @@ impl CaSet {
                 new(CaKind::Store)?,
             ],
             bridges: Vec::new(),
+            predecessor: None,
         })
+    }
+
+    /// Returns the CAs of a migrated cluster. `client_ca` is the old CA of clients, if that is not
+    /// `server_ca`. It becomes the node CA, which the API server also trusts for clients.
+    pub(crate) fn inherit(
+        server_ca: CaKeyPair,
+        client_ca: Option<CaKeyPair>,
+        predecessor: Predecessor,
+    ) -> Result<Self> {
+        let mut cas = Self::generate()?;
+        cas.each[CaKind::Api as usize].signer = server_ca;
+        if let Some(client_ca) = client_ca {
+            cas.each[CaKind::Node as usize].signer = client_ca;
+        }
+        cas.predecessor = Some(predecessor);
+        Ok(cas)
+    }
+
+    /// Issues a certificate from the old cluster's front proxy CA, if that is still in use. Its key
+    /// exists only in this process's memory.
+    pub(crate) fn front_proxy_identity(&self) -> Result<Option<ClientIdentity>> {
+        let front_proxy = self
+            .predecessor
+            .iter()
+            .find_map(|old| old.front_proxy.as_ref());
+        front_proxy
+            .map(|FrontProxyCa { ca, user }| ca.issue_client(user))
+            .transpose()
     }
 
     /// Replaces one CA with a new one that has no link to its predecessor.
@@ -171,6 +256,11 @@ impl CaSet {
                 }
                 RotationPhase::Settled => (state.going, state.bridge) = (None, None),
             }
+        }
+        if next.step.phase() == RotationPhase::Signing
+            && let Some(predecessor) = &mut next.predecessor
+        {
+            predecessor.front_proxy = None;
         }
         if let Some(cross_cert) = next.each[CaKind::Api as usize].bridge.take() {
             next.bridges.insert(0, cross_cert);
@@ -396,6 +486,25 @@ mod tests {
             accepts(&history[2], &before.next_step().unwrap(), CaKind::Peer),
             [false; 2]
         );
+    }
+
+    #[test]
+    fn rotation_retires_the_inherited_front_proxy_ca() {
+        let old_ca = || CaKeyPair::generate(CaKind::Api, 7).unwrap();
+        let predecessor = Predecessor {
+            issuers: Vec::new(),
+            server_names: Vec::new(),
+            has_kubelets: true,
+            front_proxy: Some(FrontProxyCa {
+                ca: old_ca(),
+                user: "proxy".into(),
+            }),
+        };
+        let history = rotation_steps(CaSet::inherit(old_ca(), None, predecessor).unwrap(), 3);
+        let in_use = history
+            .iter()
+            .map(|cas| cas.front_proxy_identity().unwrap().is_some());
+        assert!(in_use.eq([true, true, false, false]));
     }
 
     #[test]

@@ -16,7 +16,7 @@ use kontiki_proto::store as pb;
 use kontiki_store::service::Service;
 
 use super::report::{self, Member, Node, Role, StatusReport, Vitals};
-use super::{component_metrics, diagnose, page};
+use super::{component_metrics, diagnose, page, stored_state};
 use crate::backup::server::ServerBackups;
 use crate::memory::MemoryManager;
 
@@ -45,7 +45,7 @@ pub(crate) fn routes(store: &Arc<Service>, caches: Arc<Caches>) -> Router {
     let upgrade = |store: &Weak<Service>| store.upgrade().ok_or(StatusCode::SERVICE_UNAVAILABLE);
     let component_metrics = component_metrics::routes(&caches.metrics);
     let status = move || async move {
-        Ok::<_, StatusCode>(Json(build_report(&*upgrade(&status_store)?, &caches).await))
+        Ok::<_, StatusCode>(Json(build_report(&upgrade(&status_store)?, &caches).await))
     };
     let metrics = move |headers: HeaderMap| async move {
         let format = Format::negotiate(headers.get(header::ACCEPT));
@@ -106,7 +106,7 @@ fn certificate_validity(certificate: &Path) -> Option<(i64, i64)> {
     ))
 }
 
-async fn build_report(store: &Service, caches: &Caches) -> StatusReport {
+async fn build_report(store: &Arc<Service>, caches: &Caches) -> StatusReport {
     let started = store.env.now_wall().0;
     let (observed, _) = store.membership.observations(true).await;
     let query_window = started..=store.env.now_wall().0.max(started);
@@ -160,6 +160,9 @@ async fn build_report(store: &Service, caches: &Caches) -> StatusReport {
     };
     report.members.sort_by(|a, b| a.name.cmp(&b.name));
     report.problems = diagnose::problems(&report);
+    report
+        .problems
+        .extend(stored_state::problems(store, caches).await);
     report
 }
 

@@ -2,6 +2,7 @@
 //!
 //! - `report`: the JSON status report on members and nodes.
 //! - `diagnose`: derives problems and remedies from the report.
+//! - `stored_state`: the problems of stored objects and node records.
 //! - `handler`: the server side, which gathers the report with or without a leader.
 //! - `component_metrics`: the metrics pages of the scheduler and the controllers.
 //! - `page` and `page.html`: the console.
@@ -14,6 +15,7 @@ mod diagnose;
 mod handler;
 mod page;
 pub mod report;
+mod stored_state;
 
 pub(crate) use component_metrics::write_process_metrics;
 pub use console_proxy::{ConsoleArgs, run as console};

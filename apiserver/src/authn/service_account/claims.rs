@@ -21,6 +21,8 @@ pub(crate) struct Claims {
     /// The issuer.
     pub(crate) iss: String,
     /// The token's unique ID.
+    /// Empty in a token that kube-apiserver issued before 1.30.
+    #[serde(default)]
     pub(crate) jti: String,
     /// Kubernetes' private claims.
     #[serde(rename = "kubernetes.io")]
@@ -176,7 +178,9 @@ impl Claims {
                 );
             }
         };
-        add("credential-id", &format!("JTI={}", self.jti));
+        if !self.jti.is_empty() {
+            add("credential-id", &format!("JTI={}", self.jti));
+        }
         for (object, name, uid) in [
             (node, "node-name", "node-uid"),
             (pod, "pod-name", "pod-uid"),
@@ -231,6 +235,22 @@ mod tests {
             nbf: 1_000,
             sub,
         }
+    }
+
+    #[test]
+    fn token_of_an_older_kubernetes_needs_no_id() {
+        let kubernetes = json!({"namespace": "ns", "serviceaccount": {"name": "robot"}});
+        let claims = json!({
+            "aud": [], "exp": 2, "iat": 1, "iss": "i", "nbf": 1, "sub": "s",
+            "kubernetes.io": kubernetes,
+        });
+        assert!(
+            Claims::deserialize(&claims)
+                .unwrap()
+                .user()
+                .extra
+                .is_empty()
+        );
     }
 
     #[test]

@@ -66,6 +66,16 @@ impl ImportedKey {
         })
     }
 
+    /// Returns the store key and value for a `SubjectPublicKeyInfo`, or `None` if the key's type is
+    /// not supported.
+    pub(crate) fn to_entry(der: &[u8]) -> Option<(String, String)> {
+        let id = Self::from_der(der)?.id;
+        Some((
+            format!("{SIGNING_KEYS_PREFIX}{IMPORTED_MARKER}{id}"),
+            URL_SAFE_NO_PAD.encode(der),
+        ))
+    }
+
     /// Returns `None` if the entry does not hold an imported key.
     pub(super) fn from_entry(entry: &KeyValue) -> Option<Self> {
         let name = std::str::from_utf8(&entry.key).ok()?;

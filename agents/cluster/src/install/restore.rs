@@ -1,0 +1,196 @@
+//! `kontiki server install --restore`: reads a snapshot of Kontiki, kubeadm or k3s, and creates the
+//! first server's store from it.
+
+use std::path::{Path, PathBuf};
+
+use anyhow::{Context as _, Result};
+use kontiki_apiserver::SERVICE_ALLOCATION_KEY;
+use kontiki_control::cluster_network::ClusterNetwork;
+use kontiki_store::snapshot::entries::Entries;
+
+use super::args::RestoreArgs;
+use super::installer::Installer;
+use crate::backup::restore::RestoreSource;
+use crate::backup::s3::S3Args;
+use crate::config::server::ServerArgs;
+use crate::host::paths::{PKI_DIR, STORE_DIR};
+use crate::lifecycle::records::{CAS_KEY, NETWORK_KEY};
+use crate::migrate::{Migration, is_upstream_snapshot};
+use crate::pki::ca::{CaKind, CaSet, Predecessor};
+use crate::pki::certificate::random_bytes;
+
+/// A snapshot that has been read and checked. Nothing has been written yet.
+pub(super) struct Restore {
+    source: RestoreSource,
+    cas: CaSet,
+    /// The converted contents, if kube-apiserver wrote the snapshot.
+    converted: Option<Entries>,
+}
+
+impl Restore {
+    /// Reads the snapshot, reports on it, and adds the old cluster's settings to the installer's. A
+    /// remote snapshot is downloaded to the file `download`.
+    pub(super) async fn prepare(
+        installer: &mut Installer<ServerArgs>,
+        snapshot: &Path,
+        flags: &RestoreArgs,
+        download: PathBuf,
+    ) -> Result<Self> {
+        // With `--no-service`, stdout must contain only the unit.
+        let report = |text: &str| {
+            if flags.dry_run {
+                println!("{text}")
+            } else {
+                eprintln!("{text}")
+            }
+        };
+        let source = RestoreSource::fetch(&S3Args::default().location(snapshot)?, download).await?;
+        let stored_cas = source.value(CAS_KEY)?;
+        if stored_cas.is_none() && is_upstream_snapshot(&source)? {
+            let migration = Migration::prepare(
+                source.entries()?,
+                flags.restore_pki.as_deref(),
+                &installer.prefix,
+                &*installer.service_args()?,
+                installer.settings.clone(),
+            )
+            .await?;
+            report(&migration.report());
+            migration.check()?;
+            for (flag, value) in migration.settings() {
+                installer.set_default(flag, value);
+            }
+            let args = installer
+                .service_args()
+                .and_then(|args| args.network.for_new_cluster().map(|_| args))
+                .context("cannot use the old cluster's settings; override them with flags")?;
+            let (cas, entries) = migration.finish(&args)?;
+            return Ok(Self {
+                source,
+                cas,
+                converted: Some(entries),
+            });
+        }
+        anyhow::ensure!(
+            flags.restore_pki.is_none(),
+            "--restore-pki is only for a snapshot of kubeadm or k3s, and Kontiki wrote this one"
+        );
+        let cas = if let Some(json) = stored_cas {
+            report("the snapshot is from an installed cluster: its objects and CAs are kept");
+            // Replace the peer CA, so that members of the old cluster that come back are rejected.
+            CaSet::from_json(&json)
+                .context("cannot load the CAs from the snapshot")?
+                .with_regenerated(CaKind::Peer)?
+        } else {
+            report(
+                "the snapshot is not from an installed cluster: creating new CAs. Nodes and users \
+                 must join with new tokens",
+            );
+            CaSet::generate()?
+        };
+        Ok(Self {
+            source,
+            cas,
+            converted: None,
+        })
+    }
+
+    /// Returns the network settings of the snapshot's cluster, if Kontiki wrote the snapshot.
+    pub(super) fn network(&self) -> Result<Option<ClusterNetwork>> {
+        let has_services = self
+            .source
+            .value(str::from_utf8(SERVICE_ALLOCATION_KEY)?)?
+            .is_some();
+        let stored = self.source.value(NETWORK_KEY)?;
+        crate::lifecycle::network::from_stored(stored.as_deref(), has_services)
+    }
+
+    /// Creates the store of a single-member cluster, and returns the cluster's CAs.
+    pub(super) async fn write(
+        self,
+        args: &ServerArgs,
+        peer_url: String,
+        cluster_token: String,
+    ) -> Result<CaSet> {
+        let member = &args.member;
+        let converted = self.converted.as_ref();
+        let summary = self
+            .source
+            .restore(
+                &member.data_dir,
+                &member.name,
+                peer_url,
+                cluster_token,
+                converted,
+            )
+            .await?;
+        eprintln!("restored {} keys", summary.keys);
+        Ok(self.cas)
+    }
+}
+
+/// `--dry-run`: reports what a restore would do. It works while the old cluster is running.
+pub(super) async fn dry_run(
+    installer: &mut Installer<ServerArgs>,
+    snapshot: &Path,
+    flags: &RestoreArgs,
+) -> Result<()> {
+    let name = format!("kontiki-{:016x}.db", u64::from_be_bytes(random_bytes()?));
+    Restore::prepare(installer, snapshot, flags, std::env::temp_dir().join(name)).await?;
+    println!("Nothing was written. To restore, repeat the command without --dry-run.");
+    Ok(())
+}
+
+/// Gives a server of a migrated cluster the settings that the old cluster's clients depend on.
+pub(super) fn inherit_settings(
+    installer: &mut Installer<ServerArgs>,
+    old: &Predecessor,
+) -> Result<()> {
+    let mut names = installer.service_args()?.machine.tls_san;
+    names.extend(old.server_names.iter().cloned());
+    names.sort();
+    names.dedup();
+    installer.set("tls-san", names);
+    installer.set_default("service-account-issuer", old.issuers.clone());
+    if old.has_kubelets {
+        installer.set_default("kubelet-insecure-tls", "true");
+    }
+    Ok(())
+}
+
+/// Removes what an unfinished restore has created in the data directory, so that the command can be
+/// repeated.
+pub(super) struct Rollback {
+    created: Vec<PathBuf>,
+}
+
+impl Rollback {
+    /// Call this before anything is written.
+    pub(super) fn new(data_dir: &Path) -> Self {
+        let mut created = vec![
+            data_dir.join(STORE_DIR),
+            data_dir.join(PKI_DIR),
+            data_dir.into(),
+        ];
+        created.retain(|path| !path.exists());
+        Self { created }
+    }
+
+    /// Keeps what has been written.
+    pub(super) fn commit(mut self) {
+        self.created.clear();
+    }
+}
+
+impl Drop for Rollback {
+    fn drop(&mut self) {
+        for dir in self.created.iter().filter(|dir| dir.exists()) {
+            if let Err(error) = std::fs::remove_dir_all(dir) {
+                eprintln!(
+                    "cannot remove {} after the failed restore: {error}",
+                    dir.display()
+                );
+            }
+        }
+    }
+}
