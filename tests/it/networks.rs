@@ -182,7 +182,7 @@ fn ipv6_cluster_reports_a_firewall_that_drops_pod_traffic() {
     wait_until_reachable(&cluster, "web", true);
     assert!(cluster.kubectl("logs web").contains("8080"));
     cluster.wait_for_output("get endpointslice kubernetes", "IPv6");
-    wait_for_status(&cluster, &["all is well"]);
+    wait_for_status(&cluster, &["no problems found"]);
 
     let firewall = "nft add table inet host; nft 'add chain inet host pass { type filter hook forward priority 0; policy drop; }'";
     on_node(&cluster, 1, firewall).expect_ok();
@@ -191,7 +191,7 @@ fn ipv6_cluster_reports_a_firewall_that_drops_pod_traffic() {
         .join("; ");
     wait_for_status(&cluster, &["pods cannot reach the pods of node-2", &remedy]);
     on_node(&cluster, 1, &remedy).expect_ok();
-    wait_for_status(&cluster, &["all is well"]);
+    wait_for_status(&cluster, &["no problems found"]);
     wait_until_reachable(&cluster, "web", true);
 }
 

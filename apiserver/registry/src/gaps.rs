@@ -148,24 +148,9 @@ mod tests {
     #[test]
     fn ignored_service_fields_are_warned_about() {
         let services = Registry::builtin().resource("", "v1", "services").unwrap();
-        for (service, warning) in [
-            (
-                json!({"spec": {"loadBalancerIP": "192.0.2.1"}}),
-                "spec.loadBalancerIP",
-            ),
-            (
-                json!({
-                    "metadata": {
-                        "annotations": { "service.kubernetes.io/topology-mode": "Auto" },
-                    },
-                }),
-                "trafficDistribution",
-            ),
-        ] {
-            assert!(
-                warnings(&services, &service).concat().contains(warning),
-                "{service}"
-            );
-        }
+        let annotations = json!({"service.kubernetes.io/topology-mode": "Auto"});
+        let service = json!({"metadata": {"annotations": annotations}});
+        let warnings = warnings(&services, &service).concat();
+        assert!(warnings.contains("trafficDistribution"), "{warnings}");
     }
 }

@@ -277,7 +277,9 @@ fn build_context(config: &NodeConfig, client: &Client, machine: &MachineInfo) ->
         rule_errors: watch::Sender::default(),
         network_problems: Arc::default(),
         devices: Arc::default(),
-        pull_records: PullRecords::new(config),
+        pull_records: PullRecords::new(
+            (!config.runtime.is_simulated()).then_some(&config.data_dir),
+        ),
         pull_limiter: PullLimiter::new(config.policy.max_parallel_image_pulls),
         node_credentials: NodeCredentials::new(
             &config.policy.credential_providers,

@@ -8,7 +8,7 @@
 //! without a record.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 
 use anyhow::Context as _;
 use kontiki_proto::cri::{AuthConfig, Image};
@@ -134,10 +134,10 @@ pub(crate) struct PullRecords {
 }
 
 impl PullRecords {
-    pub(crate) fn new(config: &crate::config::NodeConfig) -> Self {
+    /// Without a data directory, the records are kept in memory.
+    pub(crate) fn new(data_dir: Option<&Path>) -> Self {
         Self {
-            file: (!config.runtime.is_simulated())
-                .then(|| config.data_dir.join("image-pulls.json")),
+            file: data_dir.map(|dir| dir.join("image-pulls.json")),
             state: Mutex::default(),
         }
     }

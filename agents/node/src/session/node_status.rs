@@ -635,7 +635,7 @@ mod tests {
         assert_eq!(
             (
                 conditions.last_transition,
-                &conditions.to_value()[4]["status"]
+                &conditions.to_value()[5]["status"]
             ),
             (WallMs(1_000), &json!("True")),
             "the runtime may only be restarting"
@@ -643,7 +643,7 @@ mod tests {
         conditions.update(&down, WallMs(39_000), at(39));
         assert_eq!(conditions.last_transition, WallMs(39_000));
         let list = conditions.to_value();
-        assert_eq!(list[4]["status"], "False");
-        assert!(list[4]["message"].as_str().unwrap().contains("down"));
+        assert_eq!(list[5]["status"], "False");
+        assert!(list[5]["message"].as_str().unwrap().contains("down"));
     }
 }

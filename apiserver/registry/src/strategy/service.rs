@@ -94,9 +94,7 @@ fn prepare_update(service: &mut Value, old: &Value) {
             }
         }
         for field in ["ipFamilies", "ipFamilyPolicy"] {
-            if is_semantically_empty(&service["spec"][field])
-                || is_empty_string(&service["spec"][field])
-            {
+            if is_semantically_empty(&service["spec"][field]) || service["spec"][field] == "" {
                 copy_at(service, old, &["spec", field]);
             }
         }

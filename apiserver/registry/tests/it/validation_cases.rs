@@ -72,7 +72,12 @@ fn with_request<T>(
     };
     let namespace = json!({"metadata": {"name": "default"}, "status": {"phase": "Active"}});
     let account = json!({"metadata": {"name": "default"}});
+    let range = json!({"metadata": {"name": "kubernetes"}, "spec": {"cidrs": ["10.96.0.0/12"]}});
     let related = RelatedObjects {
+        allocations: admission::service::Allocations {
+            service_cidrs: &[&range],
+            ..Default::default()
+        },
         namespace: Some(&namespace),
         service_account: Some(&account),
         ..RelatedObjects::default()
