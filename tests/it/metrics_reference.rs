@@ -17,7 +17,7 @@ only after its first sample. [Monitoring](../monitoring.md) explains how to scra
 ";
 
 /// The heading of each section, and the API path that serves its metrics.
-const ENDPOINTS: [(&str, &str); 8] = [
+const ENDPOINTS: [(&str, &str); 10] = [
     ("Server: `/metrics`", "/metrics"),
     ("Server: `/metrics/slis`", "/metrics/slis"),
     ("Server: `/metrics/store`", "/metrics/store"),
@@ -35,7 +35,32 @@ const ENDPOINTS: [(&str, &str); 8] = [
         "Node: `/metrics/cadvisor`",
         "/api/v1/nodes/node-1/proxy/metrics/cadvisor",
     ),
+    (
+        "Node: `/metrics/probes`",
+        "/api/v1/nodes/node-1/proxy/metrics/probes",
+    ),
+    (
+        "Node: `/metrics/slis`",
+        "/api/v1/nodes/node-1/proxy/metrics/slis",
+    ),
 ];
+
+/// Has limits and a probe, because some metrics exist only for such containers.
+const WORKLOAD: &str = "
+apiVersion: apps/v1
+kind: Deployment
+metadata: {name: web}
+spec:
+  selector: {matchLabels: {app: web}}
+  template:
+    metadata: {labels: {app: web}}
+    spec:
+      containers:
+      - name: c
+        image: kontiki.dev/demo:1
+        resources: {limits: {cpu: 1, memory: 64Mi}}
+        readinessProbe: {tcpSocket: {port: 8080}, periodSeconds: 1}
+";
 
 /// Table rows by metric name.
 type Rows = BTreeMap<String, String>;
@@ -80,8 +105,7 @@ fn exported_metrics_are_documented() {
     let Some(cluster) = CriCluster::start(1) else {
         return;
     };
-    cluster.kubectl("create deployment web --image=kontiki.dev/demo:1");
-    cluster.kubectl("set resources deployment web --limits=cpu=1,memory=64Mi");
+    cluster.apply(WORKLOAD);
     cluster.kubectl("rollout status deployment web --timeout=120s");
     cluster.wait_for_output(
         "get --raw /api/v1/nodes/node-1/proxy/metrics/resource",

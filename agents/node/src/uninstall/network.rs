@@ -107,16 +107,16 @@ mod tests {
 
     const OTHERS: &str = "
         ip link set lo up
-        ip link add a type veth peer name b
-        ip link set a up
-        ip address add 192.0.2.1/24 dev a
+        ip link add eth0 type veth peer name eth1
+        ip link set eth0 up
+        ip address add 192.0.2.1/24 dev eth0
         ip address add 192.0.2.53/32 dev lo
         ip route add 10.1.0.0/24 via 192.0.2.2
         nft add table inet mine
         iptables -A FORWARD -j DROP
         iptables -A INPUT -d 192.0.2.53 -p udp --dport 53 -j ACCEPT";
     const KONTIKI: &str = "
-        ip link add kontiki-vxlan type veth peer name c
+        ip link add kontiki-vxlan type veth peer name eth2
         ip address add 10.96.0.10/32 dev lo
         ip address add 169.254.20.53/32 dev lo
         ip route add 10.244.1.0/24 via 192.0.2.2 proto 76
@@ -126,20 +126,29 @@ mod tests {
         iptables -A KONTIKI-FORWARD -j ACCEPT
         iptables -I FORWARD -j KONTIKI-FORWARD
         iptables -I INPUT -d 10.96.0.10 -p udp --dport 53 -j ACCEPT";
-    const SHOW: &str = "ip -br link; ip -4 -br address; ip route; nft list tables; iptables -S";
+    /// Leaves out the state of the links, which the kernel updates with a delay.
+    const SHOW: &str = "
+        ip -br link | cut -d' ' -f1
+        ip -4 -oneline address
+        ip route | cut -d' ' -f1-3
+        nft list tables
+        iptables -S";
 
     /// Runs in a new network namespace, which is destroyed with the test's thread.
     #[tokio::test]
     async fn only_the_changes_of_the_agent_are_removed() {
         let shell = async |script| run("sh", &["-ec", script], "").await;
         if nix::sched::unshare(nix::sched::CloneFlags::CLONE_NEWNET).is_err()
-            || shell(OTHERS).await.is_err()
+            || shell("ip link; nft list tables; iptables -S")
+                .await
+                .is_err()
         {
             kontiki_skip::skip(
                 "a network namespace with a firewall requires root, nft and iptables",
             );
             return;
         }
+        shell(OTHERS).await.unwrap();
         let before = shell(SHOW).await.unwrap();
         shell(KONTIKI).await.unwrap();
         for _ in 0..2 {

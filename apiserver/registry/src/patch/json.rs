@@ -1,6 +1,7 @@
 //! JSON patch (RFC 6902), with kube-apiserver's limits.
 
-use json_patch::PatchOperation;
+use json_patch::jsonptr::Pointer;
+use json_patch::{AddOperation, PatchOperation};
 use kontiki_base::limits;
 use serde_json::Value;
 
@@ -41,7 +42,9 @@ pub fn json(doc: &Value, patch: &Value) -> Result<Value, PatchError> {
     for item in list {
         let op = serde_json::from_value::<PatchOperation>(item.clone())
             .map_err(|e| PatchError::Malformed(format!("error decoding patch: {e}")))?;
-        let op = resolve_negative_index(&out, op);
+        let Some(op) = resolve_missing_key(&out, resolve_negative_index(&out, op)) else {
+            continue;
+        };
         if let PatchOperation::Copy(copy) = &op {
             let source = out.pointer(copy.from.as_str());
             copied_bytes += source.map_or(0, |v| v.to_string().len());
@@ -118,10 +121,28 @@ fn depth_after(doc: &Value, op: &PatchOperation) -> usize {
     path.count() + value.map_or(0, nesting_depth)
 }
 
+/// Rewrites an operation that reads a missing key of an existing object. Unlike RFC 6902,
+/// Kubernetes reads such a key as null, and clients such as the CSI snapshotter depend on that.
+/// Returns `None` for a `test` that succeeds for this reason.
+fn resolve_missing_key(doc: &Value, op: PatchOperation) -> Option<PatchOperation> {
+    let is_missing = |path: &Pointer| {
+        let parent = path.parent().and_then(|path| doc.pointer(path.as_str()));
+        parent.is_some_and(Value::is_object) && doc.pointer(path.as_str()).is_none()
+    };
+    let (path, value) = match op {
+        PatchOperation::Test(o) if o.value.is_null() && is_missing(&o.path) => return None,
+        PatchOperation::Replace(o) if is_missing(&o.path) => (o.path, o.value),
+        PatchOperation::Copy(o) if is_missing(&o.from) => (o.path, Value::Null),
+        other => return Some(other),
+    };
+    Some(PatchOperation::Add(AddOperation { path, value }))
+}
+
 /// Rewrites a negative list index in the last token of an operation's path. Kubernetes accepts such
 /// indices and counts them from the end of the list.
 fn resolve_negative_index(doc: &Value, op: PatchOperation) -> PatchOperation {
     let path = match &op {
+        PatchOperation::Add(o) => o.path.as_str(),
         PatchOperation::Remove(o) => o.path.as_str(),
         PatchOperation::Replace(o) => o.path.as_str(),
         PatchOperation::Test(o) => o.path.as_str(),
@@ -134,13 +155,19 @@ fn resolve_negative_index(doc: &Value, op: PatchOperation) -> PatchOperation {
     let (Some(from_end), Some(Value::Array(list))) = (from_end, doc.pointer(parent)) else {
         return op;
     };
-    let Some(index) = list.len().checked_sub(from_end).filter(|_| from_end > 0) else {
+    // An insertion counts from the end of the resulting list.
+    let length = list.len() + usize::from(matches!(op, PatchOperation::Add(_)));
+    let Some(index) = length.checked_sub(from_end).filter(|_| from_end > 0) else {
         return op;
     };
     let Ok(path) = json_patch::jsonptr::PointerBuf::parse(format!("{parent}/{index}")) else {
         return op;
     };
     match op {
+        PatchOperation::Add(mut o) => {
+            o.path = path;
+            PatchOperation::Add(o)
+        }
         PatchOperation::Remove(mut o) => {
             o.path = path;
             PatchOperation::Remove(o)
@@ -182,13 +209,30 @@ mod tests {
     }
 
     #[test]
+    fn json_patch_departs_from_the_rfc_as_kubernetes_does() {
+        let doc = json!({"metadata": {}, "list": [1, 2]});
+        let patch = json!([
+            {"op": "test", "path": "/metadata/annotations", "value": null},
+            {"op": "replace", "path": "/metadata/annotations", "value": {"a": "b"}},
+            {"op": "copy", "from": "/metadata/labels", "path": "/copy"},
+            {"op": "add", "path": "/list/-1", "value": 3},
+        ]);
+        assert_eq!(
+            json(&doc, &patch),
+            Ok(json!({"metadata": {"annotations": {"a": "b"}}, "copy": null, "list": [1, 2, 3]}))
+        );
+    }
+
+    #[test]
     fn json_patch_distinguishes_malformed_from_inapplicable() {
         let doc = json!({"data": {"k": "v"}});
         for patch in [
             json!([{"op": "test", "path": "/data/k", "value": "z"}]),
             json!([{"op": "remove", "path": "/data/zz"}]),
             json!([{"op": "add", "path": "/no/such", "value": 1}]),
-            json!([{"op": "replace", "path": "/data/zz", "value": 1}]),
+            json!([{"op": "replace", "path": "/no/such", "value": 1}]),
+            json!([{"op": "test", "path": "/no/such", "value": null}]),
+            json!([{"op": "test", "path": "/data/zz", "value": 1}]),
         ] {
             assert!(
                 matches!(json(&doc, &patch), Err(PatchError::DoesNotApply(_))),
