@@ -80,6 +80,22 @@ impl Injector {
         Ok(tokio::task::spawn_blocking(move || credentials.copy_from(&from)).await??)
     }
 
+    /// Gives the clients the working credentials of one of `servers`. They must not keep those of a
+    /// server that is being replaced, because its keys are revoked.
+    pub(super) async fn use_credentials_of(&self, servers: &[&Server]) -> Result<()> {
+        retry(|attempt| async move {
+            let server = servers[attempt % servers.len()];
+            self.copy_credentials(server).await?;
+            let credentials = |listener| self.cluster.credentials.for_listener(listener);
+            probe_listeners(server, credentials)
+                .await?
+                .into_iter()
+                .collect::<Result<(), _>>()
+                .with_context(|| format!("{} rejects its own certificates", server.name))
+        })
+        .await
+    }
+
     /// Waits until some server accepts the client certificates copied from it and rejects
     /// `old_credentials`. Returns that server's name.
     async fn wait_for_new_certificates(&self, old_credentials: &ClientCredentials) -> Result<&str> {

@@ -147,8 +147,11 @@ impl Injector {
             .servers
             .iter()
             .filter(|other| other.name != server.name)
-            .map(|other| &other.host)
             .collect();
+        if !others.is_empty() {
+            self.use_credentials_of(&others).await?;
+        }
+        let others: Vec<_> = others.iter().map(|other| &other.host).collect();
         operator::install(
             &server.host,
             "server",
