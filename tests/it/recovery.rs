@@ -125,7 +125,7 @@ fn lone_survivor_recovers_cluster_with_every_acknowledged_write() {
     w1.install("kontiki agent install").expect_ok();
     check_deployment(&c2, "recovered");
     c4.install(&join_commands(&printed)[0]).expect_ok();
-    // A server that was believed lost cannot disturb the cluster.
+    // A lost server that starts again cannot disturb the cluster.
     c1.start();
     check_deployment(&c4, "later");
     assert!(!c4.run("kontiki machine list").expect_ok().contains("c1"));
