@@ -29,6 +29,7 @@
 pub mod check;
 pub mod cli;
 pub mod history;
+mod kubeconfig;
 pub mod load;
 mod manifests;
 pub mod measure;

@@ -461,3 +461,50 @@ fn experiment_needs_rights_and_stays_in_its_namespace() {
     .expect_ok();
     assert_eq!(outside(), before);
 }
+
+#[test]
+fn drain_respects_disruption_budgets_and_spares_pods_without_a_controller() {
+    let Some(cluster) = have("kubectl").then(|| Cluster::start(1, 1)) else {
+        return;
+    };
+    wait_for_api(&cluster);
+    let drain = |name: &str| {
+        let target = json!({"pods": {"selector": "run=bare"}});
+        let entry = json!({"fault": "node-drain", "where": target, "for": "1s"});
+        let mut object = experiment(name, json!({ "schedule": [entry] }));
+        object["kind"] = json!("ClusterExperiment");
+        kubectl_with(&cluster, "create", &object).expect_ok();
+        let object = format!("clusterexperiment/{name}");
+        kubectl(&cluster, &format!("wait {object} --for=condition=Finished")).expect_ok();
+        let message = format!("get {object} -o jsonpath={{.status.injections[0].message}}");
+        kubectl(&cluster, &message).expect_ok()
+    };
+    eventually("a pod can be created", || {
+        kubectl(&cluster, "run bare --image=web:1").success
+    });
+    kubectl(&cluster, "wait pod/bare --for=condition=Ready").expect_ok();
+    let message = drain("nothing");
+    assert!(message.contains("without a controller"), "{message}");
+
+    for line in [
+        "create deployment guarded --image=web:1",
+        "create deployment plain --image=web:1",
+        "create poddisruptionbudget guarded --selector=app=guarded --min-available=1",
+        "wait deployment --all --for=condition=Available",
+    ] {
+        kubectl(&cluster, line).expect_ok();
+    }
+    let pods = |selector: &str| kubectl(&cluster, &format!("get pods -l {selector} -o name"));
+    let [spared, evicted] = ["app!=plain", "app=plain"].map(|selector| pods(selector).expect_ok());
+    let message = drain("some");
+    assert!(
+        message.starts_with("pods evicted: 1") && message.contains("disruption budget"),
+        "{message}"
+    );
+    assert_eq!(pods("app!=plain").expect_ok(), spared);
+    eventually("the evicted pod is gone", || {
+        !pods("app=plain").expect_ok().contains(evicted.trim())
+    });
+    let cordons = kubectl(&cluster, "get nodes -o jsonpath={..unschedulable}");
+    assert_eq!(cordons.expect_ok(), "");
+}

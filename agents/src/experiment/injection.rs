@@ -164,7 +164,13 @@ impl Injector<'_> {
         let mut rng = PlanRng::new(self.ctx.state().seed, &format!("pods/{}", self.index));
         let chosen = rng.choose(&running, count);
         if self.entry.fault == (Fault::NodeDrain {}) {
-            return Ok(drain::pods_to_evict(self.client, &chosen).await?);
+            let evicted = drain::pods_to_evict(self.client, &chosen).await?;
+            if evicted.is_empty() {
+                let reason = "no pod on the node can be evicted; a drain spares the pods of \
+                              DaemonSets and those without a controller";
+                return Err(InjectError::Unavailable(reason.into()));
+            }
+            return Ok(evicted);
         }
         Ok(chosen)
     }

@@ -1,7 +1,7 @@
 //! Validates chaos experiments, with the rules that the controller applies when it runs them.
 
 use kontiki_experiment::validate::{self, Scope};
-use kontiki_registry::field::{Errors, Path};
+use kontiki_registry::field::{Errors, Path, Reason};
 use kontiki_registry::status::Status;
 use serde_json::Value;
 
@@ -34,7 +34,8 @@ pub(super) fn validate(
             };
             if let Err(error) = validate::parse(new["spec"].clone(), &scope) {
                 let error = error.within("spec");
-                errors.forbidden(&Path::new(&error.field), error.reason);
+                let path = Path::new(&error.field);
+                errors.push(Reason::InvalidOmitValue, &path, Value::Null, error.reason);
             }
         }
     }

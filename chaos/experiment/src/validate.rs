@@ -5,10 +5,10 @@ use std::time::Duration;
 
 use kontiki_machinery::{cidr, cron, quantity, selector};
 use serde::de::DeserializeOwned;
-use serde_json::{Value, json};
+use serde_json::{Map, Value, json};
 
 use crate::duration::HumanDuration;
-use crate::fault::{Fault, Injector, Peer, VERBS};
+use crate::fault::{self, Fault, Injector, Peer, VERBS};
 use crate::probe::{Check, Probe, Tolerance};
 use crate::spec::{Entry, Spec, When};
 use crate::target::{ClientTarget, Count, PodTarget, Target};
@@ -97,13 +97,33 @@ pub fn expand_fault_name(entry: &mut Value) {
     }
 }
 
+/// Checks that a schedule entry names a fault on pods or clients.
+///
+/// # Errors
+/// Fails for any other name, such as that of a fault on machines.
+pub fn check_fault_name(entry: &Value) -> Result {
+    let mut names = entry["fault"].as_object().into_iter().flat_map(Map::keys);
+    let Some(name) = names.find(|name| fault::find(name).is_none()) else {
+        return Ok(());
+    };
+    let known: Vec<_> = fault::FAULTS.iter().map(|info| info.name).collect();
+    let reason = format!(
+        "{name:?} is not a fault on pods or clients; those are {}",
+        known.join(", ")
+    );
+    require(false, "fault", reason)
+}
+
 /// Parses and validates a spec.
 ///
 /// # Errors
 /// Returns the first invalid field.
 pub fn parse(mut value: Value, scope: &Scope) -> Result<Spec> {
     let entries = value.get_mut("schedule").and_then(Value::as_array_mut);
-    entries.into_iter().flatten().for_each(expand_fault_name);
+    for (index, entry) in entries.into_iter().flatten().enumerate() {
+        expand_fault_name(entry);
+        check_fault_name(entry).map_err(|error| error.within(&format!("schedule[{index}]")))?;
+    }
     let spec = deserialize(value)?;
     validate(&spec, scope)?;
     Ok(spec)
@@ -525,7 +545,7 @@ mod tests {
             (json!({}), "schedule: must have at least one fault"),
             (
                 with_fault(json!("pod-kill"), pods()),
-                "schedule[0].fault: unknown variant",
+                "schedule[0].fault: \"pod-kill\" is not a fault on pods or clients",
             ),
             (
                 with_fault(json!("watch-cut"), pods()),

@@ -22,6 +22,7 @@ use tokio::process::{Child, Command};
 
 use super::scenario::{Scenario, ServiceAccount};
 use crate::check::kube::str_at;
+use crate::kubeconfig;
 use crate::manifests;
 
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(30);
@@ -307,14 +308,5 @@ fn render_kubeconfig(cluster: &EphemeralCluster, account: &ServiceAccount, token
     let ca = base64::engine::general_purpose::STANDARD.encode(&cluster.ca_pem);
     let server =
         json!({"server": format!("https://{}", cluster.api), "certificate-authority-data": ca});
-    let context = json!({"cluster": "chaos", "user": "operator", "namespace": account.namespace});
-    let config = json!({
-        "apiVersion": "v1",
-        "kind": "Config",
-        "current-context": "chaos",
-        "clusters": [{"name": "chaos", "cluster": server}],
-        "users": [{"name": "operator", "user": {"token": token}}],
-        "contexts": [{"name": "chaos", "context": context}],
-    });
-    format!("{config:#}\n")
+    kubeconfig::render(&server, &json!({"token": token}), &account.namespace)
 }

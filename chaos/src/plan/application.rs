@@ -109,6 +109,8 @@ impl Application {
             for (position, mut entry) in std::mem::take(schedule).into_iter().enumerate() {
                 validate::expand_fault_name(&mut entry);
                 if is_application_entry(&entry) {
+                    validate::check_fault_name(&entry)
+                        .map_err(|error| error.within(&format!("schedule[{position}]")))?;
                     positions.application.push(position);
                     own_entries.push(entry);
                 } else {
@@ -250,6 +252,11 @@ schedule:
                 "percent: 10",
                 "share: 10",
                 "schedule[2].fault.pod-loss.share: ",
+            ),
+            (
+                "any-node",
+                "{pods: {}}",
+                "schedule[1].fault: \"power-loss\" is not a fault on pods",
             ),
             ("at: 5s", "at: 5", "schedule[1].when.at: "),
             ("any-node", "{node: 9}", "schedule[1].where: "),

@@ -15,8 +15,8 @@ use super::cluster::credentials::Listener;
 use super::cluster::{LocalCluster, free_port};
 use super::progress;
 use super::system::run_scope::RUN_ID_ENV_VAR;
-use crate::HarnessConfig;
 use crate::load::dial::TlsCredentials;
+use crate::{HarnessConfig, kubeconfig};
 
 /// What a command needs to reach the cluster.
 ///
@@ -106,19 +106,8 @@ fn etcdctl_env(cluster: &LocalCluster) -> Vec<(&'static str, OsString)> {
 fn render_kubeconfig(load_balancer: SocketAddr, admin: &TlsCredentials) -> String {
     let [ca, cert, key] =
         [&admin.ca, &admin.cert, &admin.key].map(|file| file.display().to_string());
-    let config = json!({
-        "apiVersion": "v1",
-        "kind": "Config",
-        "current-context": "chaos",
-        "clusters": [{
-            "name": "chaos",
-            "cluster": {
-                "server": format!("https://{load_balancer}"),
-                "certificate-authority": ca,
-            },
-        }],
-        "users": [{ "name": "admin", "user": { "client-certificate": cert, "client-key": key } }],
-        "contexts": [{ "name": "chaos", "context": { "cluster": "chaos", "user": "admin" } }],
-    });
-    format!("{config:#}\n")
+    let cluster =
+        json!({"server": format!("https://{load_balancer}"), "certificate-authority": ca});
+    let user = json!({"client-certificate": cert, "client-key": key});
+    kubeconfig::render(&cluster, &user, "default")
 }
