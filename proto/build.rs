@@ -6,7 +6,11 @@ use prost::Message as _;
 
 /// The files to compile. These paths and the files' imports are relative to the crate root.
 const PROTO_FILES: &[&str] = &[
+    "api/discovery.proto",
     "api/resources.proto",
+    "api/streams.proto",
+    "api/typed.proto",
+    "api/watches.proto",
     "cri/api.proto",
     "cri/snapshots.proto",
     "csi/csi.proto",

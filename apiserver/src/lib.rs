@@ -8,7 +8,7 @@
 //! - `controllers`: the server's own loops, such as bootstrap objects, CRDs and CSR signing.
 //! - `filters`: the handler chain that every request passes, from authentication to authorization.
 //! - `metrics`: the Prometheus metrics.
-//! - `rest`, `grpc`: the front ends, which decode a request, call a verb and encode the result.
+//! - `grpc`, `rest`: the front ends, which decode a request, call a verb and encode the result.
 //! - `discovery`: the discovery, OpenAPI, version and token issuer documents.
 //! - `subresources`: binding, eviction, scale, tokens and reviews.
 //! - `verbs`: get, list, watch, create, update, patch, delete and transact.
@@ -65,6 +65,7 @@ pub use egress::remote::RemoteSettings;
 pub use egress::tls::ClientIdentity;
 pub use error::StartError;
 pub use filters::flow_control::controller::FlowControlSettings;
+pub use grpc::proto_files::{ProtoFile, proto_files};
 pub use import::{ImportError, Imported, ObjectImporter};
 pub use kontiki_registry::cel::device::compile as device_selector;
 pub use metrics::register_build_info;

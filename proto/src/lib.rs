@@ -28,6 +28,38 @@ pub mod api {
     tonic::include_proto!("kontiki.api.v1");
 }
 
+/// Generated: `kontiki.typed.v1`, the requests that all typed services share.
+pub use self::packages::typed::v1 as typed;
+
+/// The module tree through which the generated code of one package refers to another.
+#[allow(missing_docs, clippy::all, clippy::too_many_lines, unreachable_pub)]
+mod packages {
+    mod api {
+        pub use crate::api as v1;
+    }
+
+    pub mod typed {
+        pub mod v1 {
+            tonic::include_proto!("kontiki.typed.v1");
+        }
+    }
+}
+
+/// The name and source of each `.proto` file of the public API.
+pub const API_FILES: [(&str, &str); 5] = [
+    (
+        "api/discovery.proto",
+        include_str!("../api/discovery.proto"),
+    ),
+    (
+        "api/resources.proto",
+        include_str!("../api/resources.proto"),
+    ),
+    ("api/streams.proto", include_str!("../api/streams.proto")),
+    ("api/typed.proto", include_str!("../api/typed.proto")),
+    ("api/watches.proto", include_str!("../api/watches.proto")),
+];
+
 /// Generated: `kontiki.machine.v1`, the API through which machines join an installed cluster.
 #[allow(missing_docs, clippy::all, clippy::too_many_lines, unreachable_pub)]
 pub mod machine {

@@ -12,6 +12,11 @@ const ALLOWED_DEPENDENCIES: &[(&str, &str, &[&str])] = &[
     ("kontiki-experiment", "chaos/experiment", &[]),
     ("kontiki-mvcc", "store/mvcc", &["kontiki-base"]),
     ("kontiki-registry", "apiserver/registry", &["kontiki-base"]),
+    (
+        "kontiki-typed",
+        "apiserver/typed",
+        &["kontiki-base", "kontiki-registry"],
+    ),
     ("kontiki-control", "agents/control", &["kontiki-base"]),
     ("kontiki-proto", "proto", &["kontiki-base"]),
     (
@@ -26,6 +31,7 @@ const ALLOWED_DEPENDENCIES: &[(&str, &str, &[&str])] = &[
             "kontiki-base",
             "kontiki-experiment",
             "kontiki-registry",
+            "kontiki-typed",
             "kontiki-proto",
         ],
     ),
@@ -131,6 +137,7 @@ const PURE_CRATES: &[&str] = &[
     "proto/machinery",
     "store/mvcc",
     "apiserver/registry",
+    "apiserver/typed",
     "agents/control",
     "chaos/experiment",
 ];

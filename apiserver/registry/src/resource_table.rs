@@ -71,12 +71,10 @@ impl Registry {
     /// Creates a registry of the built-in resource types.
     pub fn builtin() -> Self {
         let mut registry = Self::default();
-        for line in RESOURCES_TSV.lines().skip(1).filter(|l| !l.is_empty()) {
-            if let Some(resource_type) = parse_line(line) {
-                registry
-                    .add(resource_type)
-                    .expect("resources.tsv contains no duplicate resource types");
-            }
+        for resource_type in parse_table(&["GA", "GA,virtual"]) {
+            registry
+                .add(resource_type)
+                .expect("resources.tsv contains no duplicate resource types");
         }
         registry
     }
@@ -208,9 +206,19 @@ pub fn version_rank(version: &str) -> (u8, u32, u32) {
     parse().unwrap_or((0, 0, 0))
 }
 
-/// Parses a line of `resources.tsv`. Returns `None` for resources that are not served: beta and
-/// alpha versions, and APIs of other servers.
-fn parse_line(line: &str) -> Option<ResourceType> {
+/// Returns the resource types of `metrics.k8s.io`. They are in no registry, because the aggregation
+/// layer serves them.
+pub fn metrics_resource_types() -> Vec<ResourceType> {
+    parse_table(&["aggregated"]).collect()
+}
+
+/// Parses the lines of `resources.tsv` that have one of these stages.
+fn parse_table(stages: &'static [&str]) -> impl Iterator<Item = ResourceType> {
+    let lines = RESOURCES_TSV.lines().skip(1).filter(|l| !l.is_empty());
+    lines.filter_map(move |line| parse_line(line, stages))
+}
+
+fn parse_line(line: &str, stages: &[&str]) -> Option<ResourceType> {
     let cells: Vec<&str> = line.split('\t').collect();
     let [
         group,
@@ -231,9 +239,9 @@ fn parse_line(line: &str) -> Option<ResourceType> {
         panic!("each line of resources.tsv must have 13 columns: {line}");
     };
     let stage = match stage {
+        _ if !stages.contains(&stage) => return None,
         "GA" => Persistence::Stored,
-        "GA,virtual" => Persistence::Virtual,
-        _ => return None,
+        _ => Persistence::Virtual,
     };
     let split_list = |s: &str| {
         s.split(',')

@@ -25,6 +25,7 @@ use super::object_checks::{check_depth, check_identity};
 use super::state::AdmissionChain;
 use crate::error::Result;
 use crate::request::options::WriteOptions;
+use crate::request::pending::PendingObjects;
 use crate::storage::{Target, codec};
 use crate::util::env::EnvExt as _;
 
@@ -120,15 +121,22 @@ impl AdmissionChain {
         let managed_fields = object["metadata"]["managedFields"].clone();
 
         let mut inputs = self
-            .gather_admission_inputs(&request, &object, None)
+            .gather_admission_inputs(&request, &object, None, &options.pending)
             .await?;
         inputs.mutate_create(&request, &mut object)?;
         let dispatcher = self
             .admission_dispatcher(user, target, "", Operation::Create, options)
             .await?;
         if let Some(dispatcher) = &dispatcher {
-            Box::pin(self.run_create_mutation(dispatcher, &request, &mut object, &mut inputs))
-                .await?;
+            let pending = &options.pending;
+            Box::pin(self.run_create_mutation(
+                dispatcher,
+                &request,
+                &mut object,
+                &mut inputs,
+                pending,
+            ))
+            .await?;
         }
 
         inputs.allocate_service(&request, &mut object)?;
@@ -159,7 +167,7 @@ impl AdmissionChain {
             json::str_at(&object, &["metadata", "name"]),
         );
         crate::audit::context::record_created_name(&target.name);
-        self.admit_security_write(&request, &target, &mut object, None, &options.warnings)?;
+        self.admit_security_write(&request, &target, &mut object, None, options)?;
         check_depth(&object)?;
         if let Some(dispatcher) = &dispatcher {
             Box::pin(dispatcher.validate(Some(&object), None)).await?;
@@ -180,6 +188,7 @@ impl AdmissionChain {
         request: &Request<'_>,
         object: &mut Value,
         inputs: &mut AdmissionInputs,
+        pending: &PendingObjects,
     ) -> Result<()> {
         let mut mutation = dispatcher.start_mutation();
         if !mutation.run_round(object, None).await? {
@@ -187,14 +196,18 @@ impl AdmissionChain {
         }
         (request.resource_type.strategy.defaults)(object);
         let before = object.clone();
-        *inputs = self.gather_admission_inputs(request, object, None).await?;
+        *inputs = self
+            .gather_admission_inputs(request, object, None, pending)
+            .await?;
         inputs.mutate_create(request, object)?;
         if *object != before {
             mutation.record_change();
         }
         if mutation.run_round(object, None).await? {
             (request.resource_type.strategy.defaults)(object);
-            *inputs = self.gather_admission_inputs(request, object, None).await?;
+            *inputs = self
+                .gather_admission_inputs(request, object, None, pending)
+                .await?;
         }
         Ok(())
     }
@@ -249,7 +262,7 @@ impl AdmissionChain {
             custom.validate(resource_type, &object, Some(old)).await?;
         }
         let inputs = self
-            .gather_admission_inputs(&request, &object, Some(old))
+            .gather_admission_inputs(&request, &object, Some(old), &options.pending)
             .await?;
         inputs.mutate_update(&request, &mut object, old)?;
         codec::prune_empty_metadata(&mut object);
@@ -274,7 +287,7 @@ impl AdmissionChain {
         }
 
         inputs.validate(&request, &object, Some(old), &options.warnings)?;
-        self.admit_security_write(&request, target, &mut object, Some(old), &options.warnings)?;
+        self.admit_security_write(&request, target, &mut object, Some(old), options)?;
         check_depth(&object)?;
         if let Some(dispatcher) = &dispatcher {
             Box::pin(dispatcher.validate(Some(&object), Some(old))).await?;

@@ -144,14 +144,12 @@ impl AdmissionChain {
                 "",
                 &target.namespace,
             );
+            let namespace = match options.pending.get(&target) {
+                Some(namespace) => namespace,
+                None => self.storage.read_for_write(&target).await?.value,
+            };
             // A namespace that no longer exists is treated as having no labels.
-            Some(
-                self.storage
-                    .read_for_write(&target)
-                    .await?
-                    .value
-                    .unwrap_or_default(),
-            )
+            Some(namespace.unwrap_or_default())
         } else {
             None
         };

@@ -12,11 +12,12 @@ use kontiki_registry::admission::node_port::NodePortRange;
 use kontiki_registry::admission::service::Allocations;
 use kontiki_registry::admission::{self, RelatedObjects, Request, RequiredObjects};
 use kontiki_registry::status::Status;
-use serde_json::Value;
+use serde_json::{Value, json};
 
 use super::state::AdmissionChain;
 use crate::error::Result;
 use crate::request::options::WarningRecorder;
+use crate::request::pending::PendingObjects;
 use crate::storage::Target;
 use crate::storage::cache::change::CachedObject;
 use crate::storage::get::LiveObject;
@@ -144,6 +145,10 @@ impl AdmissionInputs {
     }
 }
 
+fn parse_all(objects: Vec<Arc<CachedObject>>) -> Vec<Value> {
+    objects.iter().map(|object| object.value()).collect()
+}
+
 fn is_namespace_active(namespace: &Value) -> bool {
     namespace["metadata"]["deletionTimestamp"].is_null()
         && namespace["status"]["phase"] != "Terminating"
@@ -157,6 +162,7 @@ impl AdmissionChain {
         request: &Request<'_>,
         object: &Value,
         old: Option<&Value>,
+        pending: &PendingObjects,
     ) -> Result<AdmissionInputs> {
         let creating = old.is_none();
         let required: RequiredObjects = admission::required_objects(request, object, old);
@@ -164,41 +170,44 @@ impl AdmissionChain {
             node_ports: self.node_ports,
             ..AdmissionInputs::default()
         };
+        let mut is_namespace_pending = false;
         if required.namespace && !request.namespace.is_empty() {
-            let target = Target::new(
-                &self.storage.builtin_type("", "v1", "namespaces"),
-                "",
-                request.namespace,
-            );
-            let namespace = self.read_namespace_for_admission(&target).await?;
-            if creating && namespace.value.is_some() {
-                inputs
-                    .preconditions
-                    .push((target.key(), namespace.revision));
+            let target = self.builtin_target("", "namespaces", "", request.namespace);
+            if let Some(namespace) = pending.get(&target) {
+                // The write of the namespace compares its revision.
+                is_namespace_pending = true;
+                inputs.namespace = namespace;
+            } else {
+                let namespace = self.read_namespace_for_admission(&target).await?;
+                if creating && namespace.value.is_some() {
+                    inputs
+                        .preconditions
+                        .push((target.key(), namespace.revision));
+                }
+                inputs.namespace = namespace.value;
             }
-            inputs.namespace = namespace.value;
         }
         if let Some(name) = &required.service_account {
-            let wait_for_creation = creating
+            let target = self.builtin_target("", "serviceaccounts", request.namespace, name);
+            let will_be_created = creating
                 && name == "default"
                 && inputs.namespace.as_ref().is_some_and(is_namespace_active);
-            inputs.service_account = self
-                .read_service_account(request.namespace, name, wait_for_creation)
-                .await?;
+            inputs.service_account = match pending.get(&target) {
+                Some(account) => account,
+                // The controller can create the account only after this transaction.
+                None if will_be_created && is_namespace_pending => {
+                    let stored = self.read_service_account(&target, false).await?;
+                    stored.or_else(|| Some(json!({"metadata": {"name": name}})))
+                }
+                None => self.read_service_account(&target, will_be_created).await?,
+            };
         }
         if let Some(name) = &required.runtime_class {
-            let target = Target::new(
-                &self
-                    .storage
-                    .builtin_type("node.k8s.io", "v1", "runtimeclasses"),
-                "",
-                name,
-            );
-            let mut class = self.storage.read_for_write(&target).await?;
-            if class.value.is_none() && !class.is_fresh {
-                class = self.storage.read_fresh(&target).await?;
-            }
-            inputs.runtime_class = class.value;
+            let target = self.builtin_target("node.k8s.io", "runtimeclasses", "", name);
+            inputs.runtime_class = match pending.get(&target) {
+                Some(class) => class,
+                None => self.read_runtime_class(&target).await?,
+            };
         }
         if let Some(name) = &required.node {
             inputs.node = self
@@ -222,20 +231,20 @@ impl AdmissionChain {
             ),
         ] {
             if is_required {
-                *destination = self.storage.list_cached(group, plural, None).await?;
+                *destination = parse_all(self.list_inputs(group, plural, None, pending).await?);
             }
         }
         if required.priority_classes {
             inputs.priority_classes = self
-                .storage
-                .list_cached_objects("scheduling.k8s.io", "priorityclasses", None)
+                .list_inputs("scheduling.k8s.io", "priorityclasses", None, pending)
                 .await?;
         }
         if required.limit_ranges {
-            inputs.limit_ranges = self
-                .storage
-                .list_cached("", "limitranges", Some(request.namespace))
-                .await?;
+            let namespace = Some(request.namespace);
+            inputs.limit_ranges = parse_all(
+                self.list_inputs("", "limitranges", namespace, pending)
+                    .await?,
+            );
         }
         if let Some(namespace) = &required.pods_in_namespace {
             inputs.pods = self
@@ -244,9 +253,44 @@ impl AdmissionChain {
                 .await?;
         }
         if required.services {
-            self.read_allocations(request, &mut inputs).await?;
+            self.read_allocations(request, &mut inputs, pending).await?;
         }
         Ok(inputs)
+    }
+
+    fn builtin_target(&self, group: &str, plural: &str, namespace: &str, name: &str) -> Target {
+        Target::new(
+            &self.storage.builtin_type(group, "v1", plural),
+            namespace,
+            name,
+        )
+    }
+
+    /// Lists a built-in resource from the watch cache, as the pending writes leave it.
+    async fn list_inputs(
+        &self,
+        group: &str,
+        plural: &str,
+        namespace: Option<&str>,
+        pending: &PendingObjects,
+    ) -> Result<Vec<Arc<CachedObject>>> {
+        let storage = &self.storage;
+        let mut objects = storage
+            .list_cached_objects(group, plural, namespace)
+            .await?;
+        let prefix = storage
+            .builtin_type(group, "v1", plural)
+            .storage_prefix(namespace);
+        pending.apply_to(&prefix, &mut objects);
+        Ok(objects)
+    }
+
+    async fn read_runtime_class(&self, target: &Target) -> Result<Option<Value>> {
+        let class = self.storage.read_for_write(target).await?;
+        if class.value.is_none() && !class.is_fresh {
+            return Ok(self.storage.read_fresh(target).await?.value);
+        }
+        Ok(class.value)
     }
 
     /// Reads what is allocated to Services, and adds the write that makes concurrent allocations
@@ -255,6 +299,7 @@ impl AdmissionChain {
         &self,
         request: &Request<'_>,
         inputs: &mut AdmissionInputs,
+        pending: &PendingObjects,
     ) -> Result<()> {
         let key = Bytes::from_static(SERVICE_ALLOCATION_KEY);
         let lock = self
@@ -269,18 +314,10 @@ impl AdmissionChain {
         // After this wait, the cache has every Service, ServiceCIDR and IPAddress that was written
         // before this request.
         self.storage.wait_until_fresh(lock.revision).await?;
-        inputs.services = self
-            .storage
-            .list_cached_objects("", "services", None)
-            .await?;
-        inputs.service_cidrs = self
-            .storage
-            .list_cached("networking.k8s.io", "servicecidrs", None)
-            .await?;
-        inputs.ip_addresses = self
-            .storage
-            .list_cached_objects("networking.k8s.io", "ipaddresses", None)
-            .await?;
+        let list = |group, plural| self.list_inputs(group, plural, None, pending);
+        inputs.services = list("", "services").await?;
+        inputs.service_cidrs = parse_all(list("networking.k8s.io", "servicecidrs").await?);
+        inputs.ip_addresses = list("networking.k8s.io", "ipaddresses").await?;
         let is_default = |object: &Value| object["metadata"]["name"] == DEFAULT_SERVICE_CIDR;
         if !inputs.service_cidrs.iter().any(is_default) {
             return Err(Status::new(
@@ -301,16 +338,10 @@ impl AdmissionChain {
     /// created right after its namespace, before the `default` ServiceAccount exists.
     async fn read_service_account(
         &self,
-        namespace: &str,
-        name: &str,
+        target: &Target,
         wait_for_creation: bool,
     ) -> Result<Option<Value>> {
-        let target = Target::new(
-            &self.storage.builtin_type("", "v1", "serviceaccounts"),
-            namespace,
-            name,
-        );
-        let live = self.storage.read_for_write(&target).await?;
+        let live = self.storage.read_for_write(target).await?;
         if live.value.is_some() {
             return Ok(live.value);
         }
@@ -319,12 +350,12 @@ impl AdmissionChain {
         } else {
             0
         } {
-            if let Some(account) = self.storage.read_fresh(&target).await?.value {
+            if let Some(account) = self.storage.read_fresh(target).await?.value {
                 return Ok(Some(account));
             }
             self.env.sleep(SERVICE_ACCOUNT_RETRY_DELAY).await;
         }
-        Ok(self.storage.read_fresh(&target).await?.value)
+        Ok(self.storage.read_fresh(target).await?.value)
     }
 
     /// Reads a namespace from the cache if it is active there. A missing or terminating namespace

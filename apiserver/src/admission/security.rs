@@ -12,7 +12,7 @@ use serde_json::Value;
 
 use super::state::AdmissionChain;
 use crate::error::Result;
-use crate::request::options::WarningRecorder;
+use crate::request::options::WriteOptions;
 use crate::storage::Target;
 
 impl AdmissionChain {
@@ -24,8 +24,9 @@ impl AdmissionChain {
         target: &Target,
         new: &mut Value,
         old: Option<&Value>,
-        warnings: &WarningRecorder,
+        options: &WriteOptions,
     ) -> Result<()> {
+        let warnings = &options.warnings;
         match (
             target.resource_type.group.as_str(),
             target.resource_type.plural.as_str(),
@@ -61,9 +62,11 @@ impl AdmissionChain {
                     .into()]);
                 Ok(())
             }
-            _ => self
-                .authorizer
-                .check_escalation(request.user, target, new, old),
+            _ => {
+                let pending = &options.pending;
+                self.authorizer
+                    .check_escalation(request.user, target, new, old, pending)
+            }
         }
     }
 

@@ -4,8 +4,9 @@ use std::sync::Arc;
 
 use kontiki_base::Code;
 use kontiki_registry::authz::{self, Decision, Target as AuthzTarget, User};
+use kontiki_registry::json::str_at;
 use kontiki_registry::rbac::node_access::NodeResource;
-use kontiki_registry::rbac::{self, EscalationError, Grant, PolicyRule};
+use kontiki_registry::rbac::{self, EscalationError, Grant, Kind, Policy, PolicyRule};
 use kontiki_registry::status::Status;
 use serde_json::Value;
 
@@ -13,6 +14,7 @@ use super::node_authorizer::NodeAuthorizer;
 use super::rbac::{RbacIndex, rbac_kind};
 use crate::audit::context;
 use crate::error::Result;
+use crate::request::pending::PendingObjects;
 use crate::storage::{Storage, Target};
 
 /// Audit annotation that records the authorization decision.
@@ -22,13 +24,15 @@ const DECISION_ANNOTATION: &str = "authorization.k8s.io/decision";
 pub(crate) struct Authorizer {
     pub(crate) rbac: RbacIndex,
     pub(crate) nodes: NodeAuthorizer,
+    storage: Arc<Storage>,
 }
 
 impl Authorizer {
     pub(crate) fn new(storage: Arc<Storage>) -> Self {
         Self {
             rbac: RbacIndex::default(),
-            nodes: NodeAuthorizer::new(storage),
+            nodes: NodeAuthorizer::new(storage.clone()),
+            storage,
         }
     }
 
@@ -131,6 +135,7 @@ impl Authorizer {
         target: &Target,
         new: &Value,
         old: Option<&Value>,
+        pending: &PendingObjects,
     ) -> Result<()> {
         let Some((kind, _)) = (target.resource_type.group == rbac::GROUP)
             .then(|| rbac_kind(&target.resource_type))
@@ -147,13 +152,33 @@ impl Authorizer {
         };
         let authorizer =
             |verb: &str, authz_target: AuthzTarget<'_>| self.authorize(user, verb, authz_target).0;
-        rbac::check_escalation(&self.rbac.policy(), user, grant, &authorizer).map_err(|denial| {
-            match denial {
-                EscalationError::Forbidden(message) => {
-                    Status::forbidden(&target.resource_type, &target.name, &message)
-                }
-                EscalationError::RoleNotFound(not_found) => Status::new(Code::NotFound, not_found),
+        let policy = self.policy_with_pending_role(&target.namespace, &new["roleRef"], pending);
+        rbac::check_escalation(&policy, user, grant, &authorizer).map_err(|denial| match denial {
+            EscalationError::Forbidden(message) => {
+                Status::forbidden(&target.resource_type, &target.name, &message)
             }
+            EscalationError::RoleNotFound(not_found) => Status::new(Code::NotFound, not_found),
         })
+    }
+
+    /// Returns the RBAC policy with the role that a binding refers to as its transaction leaves it.
+    fn policy_with_pending_role(
+        &self,
+        namespace: &str,
+        role_ref: &Value,
+        pending: &PendingObjects,
+    ) -> Arc<Policy> {
+        let mut policy = self.rbac.policy();
+        let (kind, plural) = match role_ref["kind"].as_str() {
+            Some("Role") => (Kind::Role, "roles"),
+            Some("ClusterRole") => (Kind::ClusterRole, "clusterroles"),
+            _ => return policy,
+        };
+        let role_type = self.storage.builtin_type(rbac::GROUP, "v1", plural);
+        let role = Target::new(&role_type, namespace, str_at(role_ref, &["name"]));
+        if let Some(object) = pending.get(&role) {
+            Arc::make_mut(&mut policy).update(kind, &role.namespace, &role.name, object.as_ref());
+        }
+        policy
     }
 }

@@ -14,14 +14,18 @@ use kontiki_base::limits;
 use kontiki_registry::audit::{Level, RequestAuditConfig, Stage};
 use kontiki_registry::authz::User;
 use kontiki_registry::{json, protobuf, schema, time};
+use kontiki_typed::service::Verb;
 use serde_json::{Value, json};
 
 use crate::audit::backend::AuditBackend;
 use crate::audit::context::{AUDIT_CONTEXT, AuditContext};
 use crate::request::attributes::{self, RequestAttributes};
 use crate::request::body;
+use crate::request::grpc_call::TypedMethod;
+use crate::request::grpc_frames::split_messages;
 use crate::request::path::Path;
 use crate::request::request_info::RequestInfo;
+use crate::response::typed::objects_in;
 use crate::util::body_tap::tap;
 
 /// Header values are truncated to this length.
@@ -37,6 +41,8 @@ struct RequestRecord {
     base_event: Value,
     /// The gRPC method; `None` for a REST request.
     grpc_method: Option<String>,
+    /// Converts the objects of a call to a typed service.
+    typed: Option<TypedMethod>,
     /// The default user until authentication has succeeded.
     user: User,
     attributes: Vec<RequestAttributes>,
@@ -117,6 +123,7 @@ impl AuditRecorder {
             env,
             base_event,
             grpc_method,
+            typed: info.typed.clone(),
             user,
             attributes,
             context,
@@ -283,10 +290,11 @@ impl RequestRecord {
             if let Path::Resource(path) = &attrs.path {
                 let name = match (path.name.as_str(), attrs.verb.as_str(), created_name) {
                     ("", "create", Some(name)) => name.to_owned(),
-                    ("", "create", None) => {
-                        json::str_at(&parse_body(body).unwrap_or_default(), &["metadata", "name"])
-                            .to_owned()
-                    }
+                    ("", "create", None) => json::str_at(
+                        &self.parse_request(body).unwrap_or_default(),
+                        &["metadata", "name"],
+                    )
+                    .to_owned(),
                     (name, ..) => name.to_owned(),
                 };
                 let fields = [
@@ -316,7 +324,8 @@ impl RequestRecord {
                     json!(context.annotations),
                 );
                 if config.level >= Level::Request {
-                    attach_body(&mut event, "requestObject", body, parse_body(body), &config);
+                    let object = self.parse_request(body);
+                    attach_body(&mut event, "requestObject", body, object, &config);
                 }
                 if config.level == Level::RequestResponse {
                     attach_body(
@@ -332,16 +341,30 @@ impl RequestRecord {
         }
     }
 
+    /// Parses the object or the patch of a request.
+    fn parse_request(&self, body: &[u8]) -> Option<Value> {
+        match &self.typed {
+            Some(typed) if typed.method().verb != Verb::Patch => parse_typed(typed, body),
+            _ => parse_body(body),
+        }
+    }
+
     /// Returns the response object of each operation of the request.
     fn response_objects(&self) -> Vec<Option<Value>> {
         let Some(grpc_method) = &self.grpc_method else {
             return vec![parse_body(&self.response_body)];
         };
-        let objects: Vec<_> =
-            attributes::response_objects(grpc_method, Bytes::copy_from_slice(&self.response_body))
+        let body = Bytes::copy_from_slice(&self.response_body);
+        let objects: Vec<_> = match &self.typed {
+            Some(typed) => split_messages(body)
+                .flat_map(|message| objects_in(typed.method(), message))
+                .map(|object| parse_typed(typed, &object))
+                .collect(),
+            None => attributes::response_objects(grpc_method, body)
                 .iter()
                 .map(|raw| parse_body(raw))
-                .collect();
+                .collect(),
+        };
         if grpc_method == "List" {
             vec![Some(
                 json!({"kind": "List", "apiVersion": "v1", "items": objects}),
@@ -400,6 +423,13 @@ fn parse_body(bytes: &[u8]) -> Option<Value> {
         .ok()
         .or_else(|| body::parse_yaml(bytes).ok())
         .map(|parsed| parsed.value)
+}
+
+fn parse_typed(method: &TypedMethod, message: &[u8]) -> Option<Value> {
+    if message.is_empty() || message.len() > limits::MAX_AUDIT_BODY_BYTES {
+        return None;
+    }
+    method.object_to_json(Bytes::copy_from_slice(message)).ok()
 }
 
 /// Adds `object` to the event as `field`, or marks the event as truncated if `body` is too large.

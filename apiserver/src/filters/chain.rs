@@ -3,7 +3,7 @@
 //! 1. panic recovery, which returns 500 and keeps the connection open;
 //! 2. tracing, metrics and audit;
 //! 3. authentication;
-//! 4. the limit on requests in flight, and the memory reservation for a large gRPC message;
+//! 4. the limit on requests in flight, and decompression and memory reservation for a gRPC message;
 //! 5. impersonation;
 //! 6. the faults of chaos experiments, if they are enabled;
 //! 7. flow control (API Priority and Fairness);
@@ -29,6 +29,7 @@ use tracing::Instrument as _;
 use super::audit::AuditRecorder;
 use super::faults::{self, Injection};
 use super::flow_control::work_estimator::{FlowControlFilter, FlowPermit, is_health_probe};
+use super::grpc_gzip;
 use super::handler::Handler;
 use super::impersonation::ImpersonationRequest;
 use super::max_in_flight::InFlightLimiter;
@@ -40,10 +41,11 @@ use crate::error::Result;
 use crate::faults::leases::FaultLeases;
 use crate::metrics::Metrics;
 use crate::request::attributes::{self, RequestAttributes};
+use crate::request::grpc_frames;
 use crate::request::latency_tracker::{self, Wait};
 use crate::request::memory_budget::{BodyReservation, MemoryBudget};
 use crate::request::request_info::{REQUEST_TIMEOUT, RequestInfo};
-use crate::request::user::Caller;
+use crate::request::user::{Caller, PeerAddr};
 use crate::response::basic::error_response;
 use crate::response::compress;
 use crate::response::grpc_status::to_tonic;
@@ -122,7 +124,7 @@ impl<H: Handler> HandlerChain<H> {
         request: Request<Body>,
     ) -> Response<Body> {
         let start = self.env.now_mono();
-        let info = RequestInfo::from_request(&request, &self.storage.registry());
+        let info = RequestInfo::from_request(&request, &self.storage.kinds());
         let span = info.span(peer.addr);
         trace::adopt_headers(&span, request.headers());
         let request_id = audit_id(&*self.env, request.headers());
@@ -138,12 +140,16 @@ impl<H: Handler> HandlerChain<H> {
             &request,
         );
         let accepts_gzip = compress::accepts_gzip(request.headers());
+        let uses_grpc_gzip = front_end == "grpc" && grpc_gzip::is_used(request.headers());
         let response = self.with_filters(&peer, &audit_context, info, request);
         let (response, waited) = audit_context
             .with_context(latency_tracker::measure(response))
             .instrument(span.clone())
             .await;
         let mut response = compress::gzip(audit_context.record_response(response), accepts_gzip);
+        if uses_grpc_gzip {
+            response = grpc_gzip::compress(response);
+        }
         let code = response_code(front_end, &response);
         span.record("code", code);
         let duration = self.env.now_mono().since(start);
@@ -191,6 +197,9 @@ impl<H: Handler> HandlerChain<H> {
             );
         };
         let _inflight = self.metrics.track_inflight(&info.labels);
+        if info.front_end == "grpc" && grpc_gzip::is_used(request.headers()) {
+            grpc_gzip::decompress(&mut request, &caller);
+        }
         let reservation = match self.reserve_memory(&caller, &info, &mut request).await {
             Ok(reservation) => reservation,
             Err(status) => return reject(&info, &status),
@@ -374,7 +383,7 @@ impl<H: Handler> HandlerChain<H> {
         }
         self.with_read_timeout(async {
             let budget = &self.budget;
-            let length = attributes::peek_message_length(request).await;
+            let length = grpc_frames::peek_message_length(request).await;
             let _user_lock = if user.in_group("system:masters") {
                 None
             } else {
@@ -383,7 +392,7 @@ impl<H: Handler> HandlerChain<H> {
             let Some(reservation) = budget.reserve(length).await else {
                 return Ok(None);
             };
-            attributes::buffer_body(request)
+            grpc_frames::buffer_body(request)
                 .await
                 .map(|_| Some(reservation))
         })
@@ -412,7 +421,7 @@ impl<H: Handler> HandlerChain<H> {
             actions = self
                 .with_read_timeout(attributes::read_attributes(
                     &self.storage.registry(),
-                    info.verb(),
+                    info,
                     request,
                 ))
                 .await?;
@@ -447,7 +456,7 @@ impl<H: Handler> HandlerChain<H> {
         {
             if !is_admin && attributes::has_attributes_in_body(info) {
                 // The handler would wait for the message without a timeout.
-                self.with_read_timeout(attributes::buffer_body(request))
+                self.with_read_timeout(attributes::buffer_request(info, request))
                     .await?;
             }
             return Ok(FlowPermit::default());
@@ -472,7 +481,12 @@ impl<H: Handler> HandlerChain<H> {
             // caller.
             let needs_deadline =
                 !attributes::has_attributes_in_body(&info) && !user.in_group("system:masters");
-            request.extensions_mut().insert(Caller(user));
+            let extensions = request.extensions_mut();
+            extensions.insert(Caller(user));
+            extensions.insert(PeerAddr(peer.addr));
+            if let Some(method) = &info.typed {
+                extensions.insert(method.clone());
+            }
             let call = async { Ok(self.handler.serve_grpc(request).await) };
             let response = if needs_deadline {
                 self.with_read_timeout(call).await

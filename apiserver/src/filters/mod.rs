@@ -6,6 +6,7 @@
 //! - `impersonation`: the `Impersonate-*` headers.
 //! - `faults`: the API faults of chaos experiments.
 //! - `flow_control`: API Priority and Fairness.
+//! - `grpc_gzip`: compression of gRPC messages.
 //! - `offload`: moves requests with a large body off the async workers.
 //! - `handler`: the trait of whatever serves a request that has passed.
 
@@ -13,6 +14,7 @@ mod audit;
 pub(crate) mod chain;
 mod faults;
 pub(crate) mod flow_control;
+mod grpc_gzip;
 pub(crate) mod handler;
 mod impersonation;
 pub(crate) mod max_in_flight;

@@ -7,14 +7,17 @@ use kontiki_base::{Revision, Term};
 use kontiki_proto::api;
 use kontiki_registry::decode::FieldValidation;
 use kontiki_registry::delete::DeleteOptions;
+use kontiki_registry::json;
+use kontiki_registry::patch::PatchType;
 use kontiki_registry::resource_table::version_rank;
 use kontiki_registry::resource_type::{ResourceType, Subresource};
 use kontiki_registry::selector::{FieldSelector, LabelSelector};
 use kontiki_registry::status::Status;
-use serde_json::{Value, json};
+use serde_json::Value;
 
 use crate::error::Result;
 use crate::request::body;
+use crate::request::labels::CONNECT_SUBRESOURCES;
 use crate::request::negotiate::MediaType;
 use crate::request::options::WriteOptions;
 use crate::storage::cache::change::CachedObject;
@@ -25,6 +28,10 @@ use crate::verbs::commit::WriteResult;
 
 /// Maximum length of a field manager's name, as in the REST front end.
 const MAX_FIELD_MANAGER_BYTES: usize = 128;
+
+/// The object itself, and the subresources whose requests and responses are the full object.
+pub(super) const FULL_OBJECT_SUBRESOURCES: &[&str] =
+    &["", "status", "ephemeralcontainers", "resize", "approval"];
 
 /// An `ObjectRef` whose resource type has been resolved.
 #[derive(Clone, Debug)]
@@ -219,6 +226,56 @@ pub(super) fn decode_object(
     )
 }
 
+/// Makes `Object.revision` the precondition of an update whose JSON has no `resourceVersion`.
+pub(super) fn require_revision(
+    object: &mut Value,
+    sent: Option<&api::Object>,
+    warnings: &mut Vec<String>,
+) -> Result<()> {
+    let Some(revision) = parse_revision(sent.map_or(0, |sent| sent.revision))? else {
+        return Ok(());
+    };
+    let revision = revision.to_resource_version();
+    match json::str_at(object, &["metadata", "resourceVersion"]) {
+        "" | "0" => json::set_at(
+            object,
+            &["metadata", "resourceVersion"],
+            Value::String(revision),
+        ),
+        given if given == revision => {}
+        given => warnings.push(format!(
+            "object.revision ({revision}) is ignored: it differs from \
+            metadata.resourceVersion ({given})"
+        )),
+    }
+    Ok(())
+}
+
+pub(super) fn patch_type(request: &api::PatchRequest) -> Result<PatchType> {
+    match request.r#type() {
+        api::PatchType::JsonPatch => Ok(PatchType::Json),
+        api::PatchType::MergePatch => Ok(PatchType::Merge),
+        api::PatchType::StrategicMergePatch => Ok(PatchType::Strategic),
+        api::PatchType::Unspecified => Err(Status::bad_request("type: required")),
+    }
+}
+
+/// Returns the field manager of an apply, which has no default.
+pub(super) fn apply_manager(request: &api::ApplyRequest) -> Result<String> {
+    if request.field_manager.is_empty() {
+        return Err(Status::bad_request("field_manager: required"));
+    }
+    Ok(request.field_manager.clone())
+}
+
+pub(super) fn unsupported_subresource(verb: &str, subresource: &str) -> Status {
+    let mut status = Status::unimplemented(&format!("{verb} of subresource {subresource}"));
+    if subresource == "log" || CONNECT_SUBRESOURCES.contains(&subresource) {
+        status.message += "; use kontiki.api.v1.Streams";
+    }
+    status
+}
+
 pub(super) fn media_type(object: &api::Object) -> MediaType {
     match object.encoding() {
         api::Encoding::Json => MediaType::Json,
@@ -240,12 +297,12 @@ pub(super) fn base_delete_options(
     grace_period_seconds: Option<i64>,
     policy: &str,
 ) -> Result<DeleteOptions> {
-    let mut body = json!({});
+    let mut body = serde_json::json!({});
     if let Some(seconds) = grace_period_seconds {
-        body["gracePeriodSeconds"] = json!(seconds);
+        body["gracePeriodSeconds"] = serde_json::json!(seconds);
     }
     if !policy.is_empty() {
-        body["propagationPolicy"] = json!(policy);
+        body["propagationPolicy"] = serde_json::json!(policy);
     }
     DeleteOptions::from_body(&body)
 }

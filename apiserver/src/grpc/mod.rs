@@ -1,15 +1,36 @@
-//! The gRPC front end: the `kontiki.api.v1.Resources` service, health checking and server
-//! reflection.
+//! The gRPC front end. Each module uses only those that follow it in this list:
 //!
 //! - `router`: combines the services.
-//! - `service`, `writes`, `survey`: the methods of `Resources`.
-//! - `convert`, `streams`: convert between messages and the types of the verbs.
+//! - `resources`, `typed`: `kontiki.api.v1.Resources`, and the typed service of each resource.
+//! - `watches`, `pod_streams`, `discovery`: the other services of `kontiki.api.v1`.
+//! - `reflection`, `proto_files`: describe all of them, to clients and as `.proto` files.
+//! - `reads`, `transact`, `writes`, `survey`: the verbs that these services share.
+//! - `aggregated`: the same verbs for aggregated APIs.
+//! - `state`: [`GrpcApi`], which holds what they call, and authorizes requests.
+//! - `rest_bridge`: calls the REST handlers for what is HTTP by nature.
+//! - `encoder`, `encoding_cache`: apply a field mask and an encoding to the objects of a response.
+//! - `context`: the caller, the metadata and the warnings of one call.
+//! - `streams`, `convert`: convert between messages and the types of the verbs.
 
+mod aggregated;
+mod context;
 mod convert;
+mod discovery;
+mod encoder;
+mod encoding_cache;
+mod pod_streams;
+pub(crate) mod proto_files;
+mod reads;
+mod reflection;
+mod resources;
+pub(crate) mod rest_bridge;
 pub(crate) mod router;
-mod service;
+mod state;
 mod streams;
 mod survey;
+mod transact;
+mod typed;
+mod watches;
 mod writes;
 
-pub(crate) use service::ResourcesService;
+pub(crate) use state::GrpcApi;

@@ -1,43 +1,70 @@
 //! Combines the gRPC services of the API port into one router.
 
+use std::sync::Arc;
+
 use axum::body::Body;
+use futures::FutureExt as _;
 use kontiki_base::limits;
-use kontiki_proto::api::resources_server::{ResourcesServer, SERVICE_NAME};
+use kontiki_proto::api::discovery_server::DiscoveryServer;
+use kontiki_proto::api::resources_server::ResourcesServer;
+use kontiki_proto::api::streams_server::StreamsServer;
+use kontiki_proto::api::watches_server::WatchesServer;
 use kontiki_registry::status::Status;
 use tonic_health::pb::health_server::{Health, HealthServer};
+use tower::ServiceExt as _;
 
-use super::service::ResourcesService;
+use super::state::GrpcApi;
+use super::{reflection, typed};
+use crate::request::grpc_call::TypedMethod;
 use crate::response::grpc_status::to_tonic;
 
-/// Builds the router for all gRPC services.
-pub(crate) fn router(
-    resources: ResourcesService,
-    health: HealthServer<impl Health>,
-    extra: Option<axum::Router>,
-) -> axum::Router {
-    let service = ResourcesServer::new(resources)
-        .max_decoding_message_size(limits::MAX_BODY_BYTES)
-        .max_encoding_message_size(usize::MAX);
+pub(crate) struct GrpcRouter {
+    api: Arc<GrpcApi>,
+    /// The services with fixed names, and the extra routes of the enclosing process.
+    routes: axum::Router,
+}
 
-    let mut routes = tonic::service::Routes::new(service).add_service(health);
-    // Reflection describes only the public services of this port, not Kontiki's other protocols.
-    let reflection = || {
-        tonic_reflection::server::Builder::configure()
-            .register_file_descriptor_set(kontiki_proto::descriptors_of(&[SERVICE_NAME]))
-            .register_encoded_file_descriptor_set(tonic_health::pb::FILE_DESCRIPTOR_SET)
-    };
-    match (reflection().build_v1(), reflection().build_v1alpha()) {
-        (Ok(v1), Ok(v1alpha)) => routes = routes.add_service(v1).add_service(v1alpha),
-        (Err(error), _) | (_, Err(error)) => {
-            tracing::error!(%error, "cannot build the gRPC reflection service")
+impl GrpcRouter {
+    pub(crate) fn new(
+        api: GrpcApi,
+        health: HealthServer<impl Health>,
+        extra: Option<axum::Router>,
+    ) -> Self {
+        let api = Arc::new(api);
+        let resources = ResourcesServer::from_arc(api.clone())
+            .max_decoding_message_size(limits::MAX_BODY_BYTES);
+        let streams =
+            StreamsServer::from_arc(api.clone()).max_decoding_message_size(limits::MAX_BODY_BYTES);
+        let mut routes = tonic::service::Routes::new(resources)
+            .add_service(streams)
+            .add_service(WatchesServer::from_arc(api.clone()))
+            .add_service(DiscoveryServer::from_arc(api.clone()))
+            .add_service(health)
+            .into_axum_router();
+        for path in reflection::PATHS {
+            let api = api.clone();
+            let handler = move |request: http::Request<Body>| reflection::serve(api, request);
+            routes = routes.route(path, axum::routing::post(handler));
+        }
+        let routes = routes.layer(axum::middleware::map_response(map_oversized_request));
+        Self {
+            api,
+            routes: match extra {
+                Some(extra) => routes.merge(extra),
+                None => routes,
+            },
         }
     }
-    let router = routes
-        .into_axum_router()
-        .layer(axum::middleware::map_response(map_oversized_request));
-    match extra {
-        Some(extra) => router.merge(extra),
-        None => router,
+
+    pub(crate) async fn serve(&self, mut request: http::Request<Body>) -> http::Response<Body> {
+        if let Some(method) = request.extensions_mut().remove::<TypedMethod>() {
+            let response = typed::serve(self.api.clone(), method, request)
+                .boxed()
+                .await;
+            return map_oversized_request(response).await;
+        }
+        let Ok(response) = self.routes.clone().oneshot(request).await;
+        response
     }
 }
 

@@ -1,10 +1,9 @@
 //! Response streams of the gRPC `List` and `Watch` methods.
 
-use std::collections::VecDeque;
 use std::pin::Pin;
 use std::sync::Arc;
 
-use futures::{Stream, stream};
+use futures::{Stream, StreamExt as _, stream};
 use kontiki_base::{Revision, limits};
 use kontiki_proto::api;
 use kontiki_registry::resource_type::ResourceType;
@@ -12,9 +11,11 @@ use kontiki_registry::status::Status;
 
 use super::convert::{from_cached, from_json};
 use crate::response::grpc_status::to_tonic;
-use crate::storage::cache::change::{CachedObject, Change, EventType};
+use crate::storage::Storage;
+use crate::storage::cache::change::{Change, EventType};
+use crate::storage::cache::quorum;
 use crate::storage::list::{ContinueToken, ListPage};
-use crate::storage::versions::{is_served_as_stored, to_served_version};
+use crate::storage::versions::{is_object_served_as_stored, to_served_version};
 use crate::verbs::watch::{Watch, WatchItem, parse_event_object};
 
 pub(super) type ResponseStream<T> = Pin<Box<dyn Stream<Item = Result<T, tonic::Status>> + Send>>;
@@ -38,38 +39,76 @@ pub(super) fn list_stream(
             .unwrap_or_default(),
         remaining: page.remaining.and_then(|count| i64::try_from(count).ok()),
     };
-    let first = stream::iter([Ok(head.clone())]);
-    let mut remaining = VecDeque::from(page.items);
-    let body = std::iter::from_fn(move || {
-        let batch = next_batch(&mut remaining);
-        (!batch.is_empty()).then(|| {
-            Ok(api::ListResponse {
-                items: batch
-                    .iter()
-                    .map(|o| from_cached(&resource_type, o))
-                    .collect(),
-                ..head.clone()
-            })
-        })
-    });
-    Box::pin(futures::StreamExt::chain(first, stream::iter(body)))
+    let items = page.items.into_iter();
+    batched(
+        head,
+        items.map(move |object| from_cached(&resource_type, &object)),
+    )
 }
 
-/// Removes and returns the objects for the next message. Most gRPC clients accept at most 4 MiB by
-/// default.
-fn next_batch(remaining: &mut VecDeque<Arc<CachedObject>>) -> Vec<Arc<CachedObject>> {
-    let mut bytes = 0;
-    let fits = |object: &&Arc<CachedObject>| {
-        bytes += object.bytes.len();
-        bytes <= limits::MAX_GRPC_MESSAGE_BYTES
-    };
-    let count = remaining
-        .iter()
-        .take(MAX_LIST_BATCH_OBJECTS)
-        .take_while(fits)
-        .count()
-        .max(1);
-    remaining.drain(..count.min(remaining.len())).collect()
+/// Streams `head`, and then copies of it with the objects. Most gRPC clients accept at most 4 MiB
+/// in one message by default.
+pub(super) fn batched(
+    head: api::ListResponse,
+    items: impl Iterator<Item = api::Object> + Send + 'static,
+) -> ResponseStream<api::ListResponse> {
+    let first = std::iter::once(head.clone());
+    let mut items = items.peekable();
+    let batches = std::iter::from_fn(move || {
+        let mut batch = vec![items.next()?];
+        let mut bytes = batch[0].raw.len();
+        while batch.len() < MAX_LIST_BATCH_OBJECTS
+            && let Some(next) =
+                items.next_if(|next| bytes + next.raw.len() <= limits::MAX_GRPC_MESSAGE_BYTES)
+        {
+            bytes += next.raw.len();
+            batch.push(next);
+        }
+        Some(api::ListResponse {
+            items: batch,
+            ..head.clone()
+        })
+    });
+    Box::pin(stream::iter(first.chain(batches).map(Ok)))
+}
+
+/// Ends a stream with an error if `interruption` completes first.
+pub(super) fn interruptible<T: Send + 'static>(
+    messages: ResponseStream<T>,
+    interruption: impl Future<Output = Status> + Send + 'static,
+) -> ResponseStream<T> {
+    let messages = messages.map(Some).chain(stream::iter([None]));
+    let error = stream::once(interruption).map(|status| Some(Err(to_tonic(&status))));
+    Box::pin(stream::select(messages, error).scan((), |(), next| std::future::ready(next)))
+}
+
+/// Ends a watch soon after this server has lost the store's leader, so that its client moves to
+/// another server. Fails if that has already happened.
+pub(super) fn with_failover<T: Send + 'static>(
+    storage: &Storage,
+    watch: ResponseStream<T>,
+) -> Result<ResponseStream<T>, Status> {
+    let mut should_fail_over = storage.watch_cache.should_fail_over();
+    if *should_fail_over.borrow() {
+        return Err(quorum::lost_error());
+    }
+    Ok(interruptible(watch, async move {
+        // The wait fails only if the server has stopped, which also ends the watch.
+        drop(should_fail_over.wait_for(|lost| *lost).await);
+        quorum::lost_error()
+    }))
+}
+
+pub(super) fn event(
+    kind: api::EventType,
+    object: Option<api::Object>,
+    revision: i64,
+) -> api::WatchResponse {
+    api::WatchResponse {
+        r#type: kind.into(),
+        object,
+        revision,
+    }
 }
 
 /// Streams a watch. An event that is not the last of its revision carries the previous revision, so
@@ -92,55 +131,42 @@ pub(super) fn watch_stream(
             Some((stream::iter(results), (watch, resource_type)))
         },
     );
-    Box::pin(futures::StreamExt::flatten(batches))
+    Box::pin(batches.flatten())
 }
 
 fn to_watch_responses(
     resource_type: &ResourceType,
     items: &[WatchItem],
 ) -> Result<Vec<api::WatchResponse>, Status> {
-    let same_revision = |item: &WatchItem, next: &WatchItem| match (item, next) {
-        (WatchItem::Change(_, a), WatchItem::Change(_, b)) => a.revision == b.revision,
-        _ => false,
-    };
-    let mut messages = items
-        .iter()
-        .map(|item| to_watch_response(resource_type, item))
-        .collect::<Result<Vec<_>, _>>()?;
-    for (message, pair) in messages.iter_mut().zip(items.windows(2)) {
-        if same_revision(&pair[0], &pair[1]) {
-            message.revision -= 1;
-        }
-    }
-    Ok(messages)
+    let next_items = items.iter().skip(1).map(Some).chain([None]);
+    let pairs = items.iter().zip(next_items);
+    pairs
+        .map(|(item, next)| to_watch_response(resource_type, item, next))
+        .collect()
 }
 
-fn to_watch_response(
+/// Converts an event. `next` is the following event of the same batch.
+pub(super) fn to_watch_response(
     resource_type: &ResourceType,
     item: &WatchItem,
+    next: Option<&WatchItem>,
 ) -> Result<api::WatchResponse, Status> {
-    let build_response =
-        |kind: api::EventType, object: Option<api::Object>, revision: i64| api::WatchResponse {
-            r#type: kind.into(),
-            object,
-            revision,
-        };
+    let continues =
+        |revision| matches!(next, Some(WatchItem::Change(_, c)) if c.revision == revision);
     Ok(match item {
         // Resuming from an object of the initial state would skip the others: only the bookmark
         // that ends them has a revision.
-        WatchItem::Initial(object) => build_response(
+        WatchItem::Initial(object) => event(
             api::EventType::Added,
             Some(from_cached(resource_type, object)),
             0,
         ),
-        WatchItem::Change(kind, change) => build_response(
+        WatchItem::Change(kind, change) => event(
             event_type(*kind),
             Some(event_object(resource_type, *kind, change)?),
-            change.revision.get(),
+            change.revision.get() - i64::from(continues(change.revision)),
         ),
-        WatchItem::Bookmark(revision, _) => {
-            build_response(api::EventType::Bookmark, None, revision.get())
-        }
+        WatchItem::Bookmark(revision, _) => event(api::EventType::Bookmark, None, revision.get()),
     })
 }
 
@@ -158,7 +184,8 @@ fn event_object(
     change: &Change,
 ) -> Result<api::Object, Status> {
     let bytes = change.object_bytes(kind);
-    if !is_served_as_stored(resource_type) {
+    let object = change.event_object(kind);
+    if !object.is_some_and(|object| is_object_served_as_stored(resource_type, object)) {
         return Ok(from_json(&to_served_version(
             resource_type,
             parse_event_object(resource_type, &bytes)?,

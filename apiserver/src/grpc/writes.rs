@@ -1,8 +1,8 @@
-//! The write methods of the gRPC front end: create, update, patch, apply, delete and transact.
+//! The gRPC front end's writes of one object or one collection.
 
 use std::sync::Arc;
 
-use kontiki_base::{Revision, limits};
+use kontiki_base::Revision;
 use kontiki_proto::api;
 use kontiki_registry::authz::User;
 use kontiki_registry::delete::{self, DeleteOptions};
@@ -13,8 +13,9 @@ use kontiki_registry::write_preconditions::WriteVerb;
 use kontiki_registry::{gaps, json, warnings};
 use serde_json::Value;
 
-use super::convert;
-use super::service::ResourcesService;
+use super::context::{CallContext, trace_object_ref, trace_target};
+use super::convert::{self, FULL_OBJECT_SUBRESOURCES};
+use super::state::GrpcApi;
 use crate::admission::object_checks::check_namespace;
 use crate::error::Result;
 use crate::request::body;
@@ -25,34 +26,32 @@ use crate::storage::scale::{self, ScalePaths};
 use crate::subresources::finalize::finalize_update;
 use crate::verbs::commit::WriteResult;
 use crate::verbs::create::NewObject;
-use crate::verbs::transact::{WriteOp, check_transaction_size};
+use crate::verbs::transact::WriteOp;
 use crate::verbs::update::{Update, UpdateFn};
 
 /// Name of the `scale` subresource.
 const SCALE: &str = "scale";
 
-/// Subresources whose request body is the full object.
-const FULL_OBJECT_SUBRESOURCES: &[&str] =
-    &["", "status", "ephemeralcontainers", "resize", "approval"];
-
 fn require_full_object(subresource: &str, verb: &str) -> Result<()> {
     if FULL_OBJECT_SUBRESOURCES.contains(&subresource) {
         Ok(())
     } else {
-        Err(Status::unimplemented(&format!(
-            "{verb} of subresource {subresource}"
-        )))
+        Err(convert::unsupported_subresource(verb, subresource))
     }
 }
 
-impl ResourcesService {
+impl GrpcApi {
     pub(super) async fn create_object(
         &self,
-        user: &User,
+        context: &mut CallContext,
         request: &api::CreateRequest,
-        warnings: &mut Vec<String>,
     ) -> Result<api::Object> {
-        let options = convert::write_options(request.options.as_ref())?;
+        trace_target(request.resource.as_ref(), &request.namespace, &request.name);
+        if let Some(remote) = self.remote(request.resource.as_ref()) {
+            return Box::pin(remote.create(context, request)).await;
+        }
+        let options = context.write_options("Create", request, request.options.as_ref())?;
+        let CallContext { user, warnings, .. } = context;
         match request.subresource.as_str() {
             "eviction" => return self.evict(user, request, &options, warnings).await,
             "token" => return self.issue_token(user, request, &options, warnings).await,
@@ -67,20 +66,22 @@ impl ResourcesService {
             }
             _ => {}
         }
-        let result = match self
+        let write = self
             .decode_create(user, request, &options, warnings)
-            .await?
-        {
-            WriteOp::Create(new) => self.verbs.create(user, &new, &options).await?,
-            WriteOp::Derived(binding) => {
-                self.verbs.update_derived(user, &binding, &options).await?
-            }
+            .await?;
+        let outcome = match &write {
+            WriteOp::Create(new) => self.verbs.create(user, new, &options).await,
+            WriteOp::Derived(binding) => self.verbs.update_derived(user, binding, &options).await,
             WriteOp::Update(_) | WriteOp::Delete(..) => {
                 return Err(Status::internal(
                     "a create request was decoded as an update or a delete",
                 ));
             }
         };
+        let result = self
+            .verbs
+            .or_first_result(outcome, write.target(), &options)
+            .await?;
         self.add_object_warnings(&result, &request.subresource, &options, warnings);
         Ok(convert::from_write_result(&result))
     }
@@ -109,25 +110,21 @@ impl ResourcesService {
             "name",
             &request.name,
         );
-        self.subresources
-            .evict(
-                user,
-                &Target::new(&resource_type, &request.namespace, &request.name),
-                body,
-                options,
-            )
-            .await?;
+        let pod = Target::new(&resource_type, &request.namespace, &request.name);
+        if let Err(error) = self.subresources.evict(user, &pod, body, options).await {
+            self.verbs.replay(error, &[], options).await?;
+        }
         warnings.extend(options.warnings.take());
         Ok(convert::from_json(&success_status()))
     }
 
-    /// Handles a create of a review resource, such as SubjectAccessReview, which is evaluated and
-    /// not stored.
+    /// Handles a create of a resource that is not stored: a Binding, or a review such as
+    /// SubjectAccessReview.
     async fn create_review(
         &self,
         user: &User,
         request: &api::CreateRequest,
-        resource_type: &ResourceType,
+        resource_type: &Arc<ResourceType>,
         options: &WriteOptions,
         warnings: &mut Vec<String>,
     ) -> Result<api::Object> {
@@ -146,6 +143,19 @@ impl ResourcesService {
             options,
             warnings,
         )?;
+        if resource_type.kind == "Binding" {
+            convert::check_namespace(resource_type, &request.namespace)?;
+            let name = json::str_at(&object, &["metadata", "name"]);
+            let target = Target::new(resource_type, &request.namespace, name);
+            let binding = self
+                .subresources
+                .admit_binding(user, &target, "", object, options)
+                .await?;
+            if let Err(error) = self.verbs.update_derived(user, &binding, options).await {
+                self.verbs.replay(error, &[], options).await?;
+            }
+            return Ok(convert::from_json(&success_status()));
+        }
         object["status"] = self
             .subresources
             .review(user, &request.namespace, resource_type, &object)
@@ -182,7 +192,7 @@ impl ResourcesService {
 
     /// Authorizes and decodes a `CreateRequest` into a new object or the binding of an existing
     /// pod.
-    async fn decode_create<'a>(
+    pub(super) async fn decode_create<'a>(
         &self,
         user: &User,
         request: &api::CreateRequest,
@@ -231,22 +241,24 @@ impl ResourcesService {
                 ))
             }
             "" => Err(Status::unimplemented(&format!(
-                "Create of {} over gRPC",
+                "Create of {} in a transaction",
                 resource_type.kind
             ))),
-            other => Err(Status::unimplemented(&format!(
-                "Create of subresource {other}"
-            ))),
+            other => Err(convert::unsupported_subresource("Create", other)),
         }
     }
 
     pub(super) async fn update_object(
         &self,
-        user: &User,
+        context: &mut CallContext,
         request: &api::UpdateRequest,
-        warnings: &mut Vec<String>,
     ) -> Result<api::Object> {
-        let options = convert::write_options(request.options.as_ref())?;
+        trace_object_ref(request.r#ref.as_ref());
+        if let Some((remote, target)) = self.remote_object(request.r#ref.as_ref()) {
+            return Box::pin(remote.update(context, target, request)).await;
+        }
+        let options = context.write_options("Update", request, request.options.as_ref())?;
+        let CallContext { user, warnings, .. } = context;
         let update = self.decode_update(user, request, &options, warnings)?;
         // The namespace controller finalizes over gRPC, and only this path deletes the namespace's
         // remaining custom resources. A user who finalizes manually over REST wants the namespace
@@ -255,25 +267,31 @@ impl ResourcesService {
         let is_finalize = subresource_name(request.r#ref.as_ref()) == "finalize";
         if is_finalize && !options.dry_run && user.in_group("system:masters") {
             self.subresources
-                .delete_custom_resources_in_namespace(&update.target, &options)
+                .delete_custom_resources_in_namespace(
+                    &update.target,
+                    &options.without_idempotency(),
+                )
                 .await?;
         }
-        let result = self.verbs.update(user, &update, &options).await?;
-        self.add_object_warnings(
-            &result,
-            subresource_name(request.r#ref.as_ref()),
-            &options,
-            warnings,
-        );
-        self.response_object(request.r#ref.as_ref(), &result)
+        self.run_update(user, &update, request.r#ref.as_ref(), &options, warnings)
+            .await
     }
 
-    /// Returns the response to a write: the object, or its Scale for the `scale` subresource.
-    fn response_object(
+    /// Commits an update, and returns the object, or its Scale for the `scale` subresource.
+    async fn run_update(
         &self,
+        user: &User,
+        update: &Update<'_>,
         object: Option<&api::ObjectRef>,
-        result: &WriteResult,
+        options: &WriteOptions,
+        warnings: &mut Vec<String>,
     ) -> Result<api::Object> {
+        let outcome = self.verbs.update(user, update, options).await;
+        let result = &self
+            .verbs
+            .or_first_result(outcome, &update.target, options)
+            .await?;
+        self.add_object_warnings(result, subresource_name(object), options, warnings);
         if subresource_name(object) == SCALE {
             let paths = ScalePaths::for_resource(&self.storage, &result.target.resource_type);
             return Ok(convert::from_json(&scale::from_parent(
@@ -284,7 +302,7 @@ impl ResourcesService {
         Ok(convert::from_write_result(result))
     }
 
-    fn decode_update<'a>(
+    pub(super) fn decode_update<'a>(
         &self,
         user: &User,
         request: &api::UpdateRequest,
@@ -308,7 +326,7 @@ impl ResourcesService {
         {
             let mut body =
                 decode_subresource_body(subresource, request.object.as_ref(), options, warnings)?;
-            require_revision(&mut body, request.object.as_ref(), warnings)?;
+            convert::require_revision(&mut body, request.object.as_ref(), warnings)?;
             let change = self.subresources.scale_replace_fn(&target, body);
             return Ok(Update {
                 target,
@@ -328,7 +346,7 @@ impl ResourcesService {
             options,
             warnings,
         )?;
-        require_revision(&mut object, request.object.as_ref(), warnings)?;
+        convert::require_revision(&mut object, request.object.as_ref(), warnings)?;
         if let Some(subresource) = subresource
             .as_ref()
             .filter(|subresource| subresource.name == "finalize")
@@ -347,20 +365,18 @@ impl ResourcesService {
 
     pub(super) async fn patch_object(
         &self,
-        user: &User,
+        context: &mut CallContext,
         request: &api::PatchRequest,
-        warnings: &mut Vec<String>,
     ) -> Result<api::Object> {
-        let options = convert::write_options(request.options.as_ref())?;
+        trace_object_ref(request.r#ref.as_ref());
+        if let Some((remote, target)) = self.remote_object(request.r#ref.as_ref()) {
+            return Box::pin(remote.patch(context, target, request)).await;
+        }
+        let options = context.write_options("Patch", request, request.options.as_ref())?;
+        let CallContext { user, warnings, .. } = context;
         let update = self.decode_patch(user, request, &options)?;
-        let result = self.verbs.update(user, &update, &options).await?;
-        self.add_object_warnings(
-            &result,
-            subresource_name(request.r#ref.as_ref()),
-            &options,
-            warnings,
-        );
-        self.response_object(request.r#ref.as_ref(), &result)
+        self.run_update(user, &update, request.r#ref.as_ref(), &options, warnings)
+            .await
     }
 
     /// Adds the warnings for a completed write: those collected during the write, and those about
@@ -368,7 +384,7 @@ impl ResourcesService {
     ///
     /// Controllers, whose writes are fenced, get no warnings about the object. As in the REST front
     /// end, neither do writes through a subresource.
-    fn add_object_warnings(
+    pub(super) fn add_object_warnings(
         &self,
         result: &WriteResult,
         subresource: &str,
@@ -408,7 +424,7 @@ impl ResourcesService {
         warnings.extend(options.warnings.take());
     }
 
-    fn add_delete_warnings(
+    pub(super) fn add_delete_warnings(
         &self,
         target: &Target,
         delete_options: &DeleteOptions,
@@ -423,18 +439,13 @@ impl ResourcesService {
         );
     }
 
-    fn decode_patch<'a>(
+    pub(super) fn decode_patch<'a>(
         &self,
         user: &User,
         request: &api::PatchRequest,
         options: &WriteOptions,
     ) -> Result<Update<'a>> {
-        let patch_type = match request.r#type() {
-            api::PatchType::JsonPatch => PatchType::Json,
-            api::PatchType::MergePatch => PatchType::Merge,
-            api::PatchType::StrategicMergePatch => PatchType::Strategic,
-            api::PatchType::Unspecified => return Err(Status::bad_request("type: required")),
-        };
+        let patch_type = convert::patch_type(request)?;
         let object_ref = convert::resolve_ref(&self.storage, request.r#ref.as_ref())?;
         let target = object_ref.target.clone();
         self.authorize(
@@ -478,15 +489,27 @@ impl ResourcesService {
 
     pub(super) async fn apply_object(
         &self,
+        context: &mut CallContext,
+        request: &api::ApplyRequest,
+    ) -> Result<api::Object> {
+        trace_object_ref(request.r#ref.as_ref());
+        if let Some((remote, target)) = self.remote_object(request.r#ref.as_ref()) {
+            return Box::pin(remote.apply(context, target, request)).await;
+        }
+        let mut options = context.write_options("Apply", request, request.options.as_ref())?;
+        let CallContext { user, warnings, .. } = context;
+        options.manager = convert::apply_manager(request)?;
+        let update = self.decode_apply(user, request, &options)?;
+        self.run_update(user, &update, request.r#ref.as_ref(), &options, warnings)
+            .await
+    }
+
+    pub(super) fn decode_apply<'a>(
+        &self,
         user: &User,
         request: &api::ApplyRequest,
-        warnings: &mut Vec<String>,
-    ) -> Result<api::Object> {
-        let mut options = convert::write_options(request.options.as_ref())?;
-        if request.field_manager.is_empty() {
-            return Err(Status::bad_request("field_manager: required"));
-        }
-        options.manager.clone_from(&request.field_manager);
+        options: &WriteOptions,
+    ) -> Result<Update<'a>> {
         let object_ref = convert::resolve_ref(&self.storage, request.r#ref.as_ref())?;
         let target = object_ref.target.clone();
         self.authorize(
@@ -502,9 +525,13 @@ impl ResourcesService {
             .object
             .as_ref()
             .ok_or_else(|| Status::bad_request("object: required"))?;
+        if object.encoding() != api::Encoding::Json {
+            let message = "object.encoding: an apply must be JSON; or use the kind's typed service";
+            return Err(Status::bad_request(message));
+        }
         let change = if object_ref.subresource == SCALE {
             self.subresources
-                .scale_apply_fn(&target, &object.raw, &options, request.force)?
+                .scale_apply_fn(&target, &object.raw, options, request.force)?
         } else {
             require_full_object(&object_ref.subresource, "Apply")?;
             self.verbs
@@ -512,7 +539,7 @@ impl ResourcesService {
                     &target.resource_type,
                     PatchType::ApplyYaml,
                     &object.raw,
-                    &options,
+                    options,
                     request.force,
                     &object_ref.subresource,
                 )?
@@ -522,34 +549,34 @@ impl ResourcesService {
             Some(revision) => with_revision_precondition(revision, &target, change),
             None => change,
         };
-        let update = Update {
+        Ok(Update {
             target,
             subresource,
             verb: WriteVerb::Apply,
             is_internal: false,
             update_fn: change,
-        };
-        let result = self.verbs.update(user, &update, &options).await?;
-        self.add_object_warnings(
-            &result,
-            subresource_name(request.r#ref.as_ref()),
-            &options,
-            warnings,
-        );
-        self.response_object(request.r#ref.as_ref(), &result)
+        })
     }
 
     pub(super) async fn delete_object(
         &self,
-        user: &User,
+        context: &mut CallContext,
         request: &api::DeleteRequest,
-        warnings: &mut Vec<String>,
     ) -> Result<api::DeleteResponse> {
-        let options = convert::write_options(request.options.as_ref())?;
+        trace_object_ref(request.r#ref.as_ref());
+        if let Some((remote, target)) = self.remote_object(request.r#ref.as_ref()) {
+            return Box::pin(remote.delete(context, target, request)).await;
+        }
+        let options = context.write_options("Delete", request, request.options.as_ref())?;
+        let CallContext { user, warnings, .. } = context;
         let (target, delete_options) = self.decode_delete(user, request)?;
-        let result = self
+        let outcome = self
             .verbs
             .delete(user, &target, &delete_options, &options)
+            .await;
+        let result = self
+            .verbs
+            .or_first_result(outcome, &target, &options)
             .await?;
         self.add_delete_warnings(&target, &delete_options, &options, warnings);
         Ok(api::DeleteResponse {
@@ -558,7 +585,7 @@ impl ResourcesService {
         })
     }
 
-    fn decode_delete(
+    pub(super) fn decode_delete(
         &self,
         user: &User,
         request: &api::DeleteRequest,
@@ -581,18 +608,19 @@ impl ResourcesService {
 
     pub(super) async fn delete_objects(
         &self,
-        user: &User,
+        context: &mut CallContext,
         request: &api::DeleteCollectionRequest,
-        warnings: &mut Vec<String>,
     ) -> Result<api::DeleteCollectionResponse> {
-        let options = convert::write_options(request.options.as_ref())?;
-        let list = convert::list_request(
-            &self.storage,
-            request
-                .list
-                .as_ref()
-                .ok_or_else(|| Status::bad_request("list: required"))?,
-        )?;
+        let list = request.list.as_ref();
+        let list = list.ok_or_else(|| Status::bad_request("list: required"))?;
+        trace_target(list.resource.as_ref(), &list.namespace, "");
+        if let Some(remote) = self.remote(list.resource.as_ref()) {
+            return Box::pin(remote.delete_collection(context, list, request)).await;
+        }
+        let options =
+            context.write_options("DeleteCollection", request, request.options.as_ref())?;
+        let CallContext { user, warnings, .. } = context;
+        let list = convert::list_request(&self.storage, list)?;
         let selection = &list.selection;
         convert::check_namespace(&selection.resource_type, &selection.namespace)?;
         self.authorize(
@@ -622,121 +650,6 @@ impl ResourcesService {
             deleted: i64::try_from(deleted.len()).unwrap_or(i64::MAX),
         })
     }
-
-    pub(super) async fn transact_objects(
-        &self,
-        user: &User,
-        request: &api::TransactRequest,
-        warnings: &mut Vec<String>,
-    ) -> Result<api::TransactResponse> {
-        check_transaction_size(request.writes.len())?;
-        let common = request.options.clone().unwrap_or_default();
-        let mut writes = Vec::with_capacity(request.writes.len());
-        for (index, write) in request.writes.iter().enumerate() {
-            let write = write.write.as_ref().ok_or_else(|| {
-                Status::bad_request(format!(
-                    "writes[{index}]: one of create, update, patch or delete is required"
-                ))
-            })?;
-            writes.push(
-                self.decode_transaction_write(user, write, &common, warnings)
-                    .await?,
-            );
-        }
-        let with_options: Vec<_> = writes
-            .iter()
-            .map(|decoded| (&decoded.write, &decoded.options))
-            .collect();
-        let (revision, results) = self.verbs.transact_each(user, &with_options).await?;
-        for (
-            TransactionWrite {
-                write,
-                subresource,
-                options,
-            },
-            results,
-        ) in writes.iter().zip(&results)
-        {
-            match write {
-                WriteOp::Delete(target, delete_options) => {
-                    self.add_delete_warnings(target, delete_options, options, warnings)
-                }
-                WriteOp::Create(_) | WriteOp::Update(_) | WriteOp::Derived(_) => {
-                    self.add_object_warnings(results, subresource, options, warnings)
-                }
-            }
-        }
-        Ok(api::TransactResponse {
-            revision: revision.get(),
-            objects: transact_response_objects(revision, &results),
-        })
-    }
-
-    /// Authorizes and decodes one write of a transaction whose own options are `common`.
-    async fn decode_transaction_write<'a>(
-        &self,
-        user: &User,
-        write: &'a api::write::Write,
-        common: &api::WriteOptions,
-        warnings: &mut Vec<String>,
-    ) -> Result<TransactionWrite<'a>> {
-        use api::write::Write as One;
-        let (own_options, subresource) = match write {
-            One::Create(create) => (&create.options, create.subresource.as_str()),
-            One::Update(update) => (&update.options, subresource_name(update.r#ref.as_ref())),
-            One::Patch(patch) => (&patch.options, subresource_name(patch.r#ref.as_ref())),
-            One::Delete(delete) => (&delete.options, ""),
-        };
-        let options = convert::write_options_within(common, own_options.as_ref())?;
-        let write = match write {
-            One::Create(create) => self.decode_create(user, create, &options, warnings).await?,
-            One::Update(update) => {
-                WriteOp::Update(self.decode_update(user, update, &options, warnings)?)
-            }
-            One::Patch(patch) => WriteOp::Update(self.decode_patch(user, patch, &options)?),
-            One::Delete(delete) => {
-                let (target, delete_options) = self.decode_delete(user, delete)?;
-                WriteOp::Delete(target, delete_options)
-            }
-        };
-        Ok(TransactionWrite {
-            write,
-            subresource,
-            options,
-        })
-    }
-}
-
-/// One write of a `Transact`, authorized and decoded.
-struct TransactionWrite<'a> {
-    write: WriteOp<'a>,
-    subresource: &'a str,
-    options: WriteOptions,
-}
-
-/// Makes `Object.revision` the precondition of an update whose JSON has no `resourceVersion`.
-fn require_revision(
-    object: &mut Value,
-    sent: Option<&api::Object>,
-    warnings: &mut Vec<String>,
-) -> Result<()> {
-    let Some(revision) = convert::parse_revision(sent.map_or(0, |sent| sent.revision))? else {
-        return Ok(());
-    };
-    let revision = revision.to_resource_version();
-    match json::str_at(object, &["metadata", "resourceVersion"]) {
-        "" | "0" => json::set_at(
-            object,
-            &["metadata", "resourceVersion"],
-            Value::String(revision),
-        ),
-        given if given == revision => {}
-        given => warnings.push(format!(
-            "object.revision ({revision}) is ignored: it differs from \
-            metadata.resourceVersion ({given})"
-        )),
-    }
-    Ok(())
 }
 
 /// Wraps `change` so that it fails with a conflict unless the object is at `revision`.
@@ -755,36 +668,8 @@ fn with_revision_precondition(
     })
 }
 
-/// Returns the objects for a `TransactResponse`.
-///
-/// The written objects always fit in one response, because the store accepted them in one request.
-/// Deleted and unchanged objects can be much larger in total, so those beyond the size limit are
-/// returned without their bytes.
-fn transact_response_objects(revision: Revision, results: &[WriteResult]) -> Vec<api::Object> {
-    let was_written = |result: &WriteResult| !result.deleted && result.revision == revision;
-    let mut objects: Vec<api::Object> = results.iter().map(convert::from_write_result).collect();
-    let written_bytes: usize = objects
-        .iter()
-        .zip(results)
-        .filter(|(_, result)| was_written(result))
-        .map(|(object, _)| object.raw.len())
-        .sum();
-    let mut budget = limits::MAX_TRANSACT_RESPONSE_BYTES.saturating_sub(written_bytes);
-    for (object, _) in objects
-        .iter_mut()
-        .zip(results)
-        .filter(|(_, result)| !was_written(result))
-    {
-        match budget.checked_sub(object.raw.len()) {
-            Some(remaining) => budget = remaining,
-            None => object.raw.clear(),
-        }
-    }
-    objects
-}
-
 /// Returns the subresource of a reference, or an empty string for the object itself.
-fn subresource_name(object: Option<&api::ObjectRef>) -> &str {
+pub(super) fn subresource_name(object: Option<&api::ObjectRef>) -> &str {
     object.map_or("", |object| &object.subresource)
 }
 

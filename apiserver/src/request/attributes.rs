@@ -2,27 +2,22 @@
 //! control classifies requests by them, and the audit log records them.
 
 use axum::body::Body;
-use bytes::{Buf as _, Bytes};
-use futures::StreamExt as _;
+use bytes::Bytes;
 use http::Request;
-use http_body_util::{BodyExt as _, LengthLimitError, Limited};
 use kontiki_base::limits;
-use kontiki_proto::api;
-use kontiki_proto::api::resources_server::SERVICE_NAME;
 use kontiki_proto::api::write::Write;
+use kontiki_proto::api::{self, resources_server, streams_server, watches_server};
 use kontiki_registry::authz::Target;
 use kontiki_registry::resource_table::Registry;
-use kontiki_registry::status::Status;
 use prost::Message as _;
 
+use super::grpc_call::Call;
+use super::grpc_frames::{buffer_body, buffer_first_message, split_messages};
 use super::labels::CONNECT_SUBRESOURCES;
-use super::path::{Path, ResourcePath};
+use super::path::{self, Path, ResourcePath};
 use super::query::exact_name_match;
 use super::request_info::RequestInfo;
 use crate::error::Result;
-
-/// Every gRPC message is prefixed with a compression flag and a 4-byte length.
-const GRPC_FRAME_HEADER_BYTES: usize = 5;
 
 /// One verb on one target. A transaction has one of these for each write.
 #[derive(Clone, Debug)]
@@ -114,61 +109,105 @@ impl RequestAttributes {
         }
     }
 
-    fn for_collection(
-        verb: &str,
-        api::ListRequest {
-            resource,
-            namespace,
-            field_selector,
-            limit,
-            ..
-        }: api::ListRequest,
-    ) -> Self {
+    fn for_collection(verb: &str, list: api::ListRequest) -> Self {
         let collection = api::ObjectRef {
-            resource,
-            namespace,
-            name: exact_name_match(&field_selector).into(),
+            resource: list.resource,
+            namespace: list.namespace,
+            name: exact_name_match(&list.field_selector).into(),
             subresource: String::new(),
         };
         Self {
-            limit: usize::try_from(limit).unwrap_or(0),
+            limit: usize::try_from(list.limit).unwrap_or(0),
             ..Self::for_object(verb, Some(collection), Bytes::new())
         }
     }
 
-    fn for_write(write: Write) -> Self {
-        match write {
-            Write::Create(api::CreateRequest {
-                resource,
-                namespace,
-                object,
-                subresource,
-                name,
-                ..
-            }) => {
-                // A new object's name is in the object itself.
-                let name = if subresource.is_empty() {
-                    String::new()
-                } else {
-                    name
-                };
-                Self::for_object(
-                    "create",
-                    Some(api::ObjectRef {
-                        resource,
-                        namespace,
-                        name,
-                        subresource,
-                    }),
-                    raw_bytes(object),
-                )
+    fn for_watch(resource: Option<api::Resource>, namespace: String, selector: String) -> Self {
+        let list = api::ListRequest {
+            resource,
+            namespace,
+            field_selector: selector,
+            ..api::ListRequest::default()
+        };
+        Self::for_collection("watch", list)
+    }
+
+    fn for_pod(verb: &str, subresource: &str, namespace: String, name: String) -> Self {
+        let pod = api::ObjectRef {
+            resource: Some(api::Resource {
+                group: String::new(),
+                version: "v1".into(),
+                resource: "pods".into(),
+            }),
+            namespace,
+            name,
+            subresource: subresource.to_ascii_lowercase(),
+        };
+        Self::for_object(verb, Some(pod), Bytes::new())
+    }
+
+    fn for_proxy(request: api::ProxyRequest) -> Option<Self> {
+        let target = api::ObjectRef {
+            subresource: "proxy".into(),
+            ..request.r#ref?
+        };
+        let mut attributes = Self::for_object("", Some(target), Bytes::new());
+        if let Path::Resource(path) = &attributes.path {
+            attributes.verb = path::verb(&proxy_method(&request.method)?, path, false).into();
+        }
+        Some(attributes)
+    }
+
+    fn for_call(call: Call) -> Self {
+        match call {
+            Call::Get(get) => Self::for_object("get", get.r#ref, Bytes::new()),
+            Call::List(list) => Self::for_collection("list", list),
+            Call::Watch(watch) => {
+                Self::for_watch(watch.resource, watch.namespace, watch.field_selector)
             }
-            Write::Update(update) => {
+            Call::Create(create) => {
+                let object = api::ObjectRef {
+                    resource: create.resource,
+                    namespace: create.namespace,
+                    // A new object's name is in the object itself.
+                    name: if create.subresource.is_empty() {
+                        String::new()
+                    } else {
+                        create.name
+                    },
+                    subresource: create.subresource,
+                };
+                Self::for_object("create", Some(object), raw_bytes(create.object))
+            }
+            Call::Update(update) => {
                 Self::for_object("update", update.r#ref, raw_bytes(update.object))
             }
-            Write::Patch(patch) => Self::for_object("patch", patch.r#ref, patch.patch),
-            Write::Delete(delete) => Self::for_object("delete", delete.r#ref, Bytes::new()),
+            Call::Patch(patch) => Self::for_object("patch", patch.r#ref, patch.patch),
+            Call::Apply(apply) => Self::for_object("patch", apply.r#ref, raw_bytes(apply.object)),
+            Call::Delete(delete) => Self::for_object("delete", delete.r#ref, Bytes::new()),
+            Call::DeleteCollection(delete) => {
+                Self::for_collection("deletecollection", delete.list.unwrap_or_default())
+            }
         }
+    }
+
+    fn for_write(write: Write) -> Self {
+        Self::for_call(match write {
+            Write::Create(create) => Call::Create(create),
+            Write::Update(update) => Call::Update(update),
+            Write::Patch(patch) => Call::Patch(patch),
+            Write::Apply(apply) => Call::Apply(apply),
+            Write::Delete(delete) => Call::Delete(delete),
+            Write::Check(check) => return Self::for_object("get", check.r#ref, Bytes::new()),
+        })
+    }
+}
+
+/// Parses the HTTP method of a `Streams.Proxy` call.
+pub(crate) fn proxy_method(name: &str) -> Option<http::Method> {
+    match name {
+        "" => Some(http::Method::GET),
+        name => name.parse().ok(),
     }
 }
 
@@ -176,73 +215,49 @@ fn raw_bytes(object: Option<api::Object>) -> Bytes {
     object.unwrap_or_default().raw
 }
 
-/// Returns whether the request calls the gRPC `Resources` service, whose verb and target are in the
-/// message.
+/// Returns whether the request is a gRPC call whose verb and target are in the message.
 pub(crate) fn has_attributes_in_body(info: &RequestInfo) -> bool {
-    info.front_end == "grpc"
-        && matches!(&info.path, Path::NonResource(service) if service == SERVICE_NAME)
+    info.typed.is_some()
+        || matches!(
+            info.grpc_service(),
+            Some(
+                resources_server::SERVICE_NAME
+                    | streams_server::SERVICE_NAME
+                    | watches_server::SERVICE_NAME
+            )
+        )
 }
 
 /// Returns whether the request is a gRPC write whose message can contain objects.
 pub(crate) fn may_carry_objects(info: &RequestInfo) -> bool {
     has_attributes_in_body(info)
-        && matches!(
-            info.verb(),
-            "Create" | "Update" | "Patch" | "Apply" | "Transact"
-        )
+        && ["Create", "Update", "Patch", "Apply", "Transact"]
+            .iter()
+            .any(|verb| info.verb().starts_with(verb))
 }
 
-/// Returns the message length from the gRPC frame header. Reads only as much of the body as
-/// necessary, and puts it back for the handler.
-pub(crate) async fn peek_message_length(request: &mut Request<Body>) -> usize {
-    let mut rest = std::mem::take(request.body_mut()).into_data_stream();
-    let mut header = Vec::new();
-    let mut chunks = Vec::new();
-    while header.len() < GRPC_FRAME_HEADER_BYTES
-        && chunks.len() < GRPC_FRAME_HEADER_BYTES
-        && let Some(chunk) = rest.next().await
-    {
-        header.extend(chunk.iter().flatten().take(GRPC_FRAME_HEADER_BYTES));
-        chunks.push(chunk);
+/// Reads as much of a gRPC request as its handler needs before it can authorize the caller.
+pub(crate) async fn buffer_request(
+    info: &RequestInfo,
+    request: &mut Request<Body>,
+) -> Result<Bytes> {
+    if matches!(info.verb(), "Exec" | "Attach" | "PortForward") {
+        buffer_first_message(request).await
+    } else {
+        buffer_body(request).await
     }
-    *request.body_mut() = Body::from_stream(futures::stream::iter(chunks).chain(rest));
-    // If the frame header is still incomplete, assume the maximum size.
-    header
-        .get(1..GRPC_FRAME_HEADER_BYTES)
-        .and_then(|mut length| usize::try_from(length.get_u32()).ok())
-        .unwrap_or(limits::MAX_BODY_BYTES)
-}
-
-/// Reads the whole gRPC body, and puts it back for the handler.
-pub(crate) async fn buffer_body(request: &mut Request<Body>) -> Result<Bytes> {
-    let body = Limited::new(
-        std::mem::take(request.body_mut()),
-        limits::MAX_BODY_BYTES + GRPC_FRAME_HEADER_BYTES,
-    )
-    .collect()
-    .await;
-    let body = body.map_err(|e| {
-        if e.is::<LengthLimitError>() {
-            Status::too_large(limits::MAX_BODY_BYTES)
-        } else {
-            Status::bad_request(e.to_string())
-        }
-    });
-    let body = body?.to_bytes();
-    *request.body_mut() = body.clone().into();
-    Ok(body)
 }
 
 /// Reads the attributes from a gRPC message. Returns none if the message is malformed; the handler
 /// reports that error.
 pub(crate) async fn read_attributes(
     registry: &Registry,
-    method: &str,
+    info: &RequestInfo,
     request: &mut Request<Body>,
 ) -> Result<Vec<RequestAttributes>> {
-    let mut actions = split_messages(buffer_body(request).await?)
+    let mut actions = split_messages(buffer_request(info, request).await?)
         .next()
-        .and_then(|message| decode_attributes(method, message))
+        .and_then(|message| decode_attributes(info, message))
         .unwrap_or_default();
     for attributes in &mut actions {
         // The handler ignores the namespace of a cluster-scoped resource, so that namespace must
@@ -264,73 +279,55 @@ pub(crate) async fn read_attributes(
     Ok(actions)
 }
 
-fn split_messages(mut body: Bytes) -> impl Iterator<Item = Bytes> {
-    std::iter::from_fn(move || {
-        body.try_get_u8().ok()?;
-        let length = usize::try_from(body.try_get_u32().ok()?).ok()?;
-        (length <= body.len()).then(|| body.split_to(length))
-    })
+fn decode_attributes(info: &RequestInfo, message: Bytes) -> Option<Vec<RequestAttributes>> {
+    if let Some(typed) = &info.typed {
+        let (call, _) = typed.decode(message).ok()?;
+        return Some(vec![RequestAttributes::for_call(call)]);
+    }
+    // The handlers reject a request with more writes or selections than are read here.
+    match (info.grpc_service()?, info.verb()) {
+        (resources_server::SERVICE_NAME, "Transact") => {
+            let writes = api::TransactRequest::decode(message).ok()?.writes;
+            let writes = writes.into_iter().take(limits::MAX_TRANSACT_OBJECTS);
+            writes
+                .map(|write| write.write.map(RequestAttributes::for_write))
+                .collect()
+        }
+        (resources_server::SERVICE_NAME, method) => {
+            Call::decode(method, message).map(|call| vec![RequestAttributes::for_call(call)])
+        }
+        (watches_server::SERVICE_NAME, _) => {
+            let selections = api::WatchSelectionsRequest::decode(message)
+                .ok()?
+                .selections;
+            let selections = selections.into_iter().take(limits::MAX_WATCH_SELECTIONS);
+            let to_attributes = |s: api::Selection| {
+                RequestAttributes::for_watch(s.resource, s.namespace, s.field_selector)
+            };
+            Some(selections.map(to_attributes).collect())
+        }
+        (_, method) => decode_stream_attributes(method, message).map(|only| vec![only]),
+    }
 }
 
-fn decode_attributes(method: &str, message: Bytes) -> Option<Vec<RequestAttributes>> {
-    let decoded = match method {
-        "Get" => api::GetRequest::decode(message)
-            .map(|get| RequestAttributes::for_object("get", get.r#ref, Bytes::new())),
-        "List" => api::ListRequest::decode(message)
-            .map(|list| RequestAttributes::for_collection("list", list)),
-        "Watch" => api::WatchRequest::decode(message).map(
-            |api::WatchRequest {
-                 resource,
-                 namespace,
-                 field_selector,
-                 ..
-             }| {
-                RequestAttributes::for_collection(
-                    "watch",
-                    api::ListRequest {
-                        resource,
-                        namespace,
-                        field_selector,
-                        ..Default::default()
-                    },
-                )
-            },
-        ),
-        "Create" => api::CreateRequest::decode(message)
-            .map(Write::Create)
-            .map(RequestAttributes::for_write),
-        "Update" => api::UpdateRequest::decode(message)
-            .map(Write::Update)
-            .map(RequestAttributes::for_write),
-        "Patch" => api::PatchRequest::decode(message)
-            .map(Write::Patch)
-            .map(RequestAttributes::for_write),
-        "Delete" => api::DeleteRequest::decode(message)
-            .map(Write::Delete)
-            .map(RequestAttributes::for_write),
-        "Apply" => api::ApplyRequest::decode(message).map(|apply| {
-            RequestAttributes::for_object("patch", apply.r#ref, raw_bytes(apply.object))
-        }),
-        "DeleteCollection" => api::DeleteCollectionRequest::decode(message).map(|collection| {
-            RequestAttributes::for_collection(
-                "deletecollection",
-                collection.list.unwrap_or_default(),
-            )
-        }),
-        "Transact" => {
-            // A transaction with more writes is rejected as a whole.
-            let writes = api::TransactRequest::decode(message)
-                .ok()?
-                .writes
-                .into_iter()
-                .take(limits::MAX_TRANSACT_OBJECTS);
-            return writes
-                .map(|decoded| decoded.write.map(RequestAttributes::for_write))
-                .collect();
+fn decode_stream_attributes(method: &str, message: Bytes) -> Option<RequestAttributes> {
+    let (verb, namespace, pod) = match method {
+        "Log" => {
+            let log = api::LogRequest::decode(message).ok()?;
+            ("get", log.namespace, log.pod)
         }
+        "Exec" | "Attach" => {
+            let start = api::CommandRequest::decode(message).ok()?.start?;
+            ("create", start.namespace, start.pod)
+        }
+        "PortForward" => {
+            let start = api::PortForwardRequest::decode(message).ok()?.start?;
+            ("create", start.namespace, start.pod)
+        }
+        "Proxy" => return RequestAttributes::for_proxy(api::ProxyRequest::decode(message).ok()?),
         _ => return None,
     };
-    decoded.ok().map(|decoded| vec![decoded])
+    Some(RequestAttributes::for_pod(verb, method, namespace, pod))
 }
 
 /// Returns the objects in a gRPC response: the items of a list, or otherwise one object per action.

@@ -49,14 +49,15 @@ pub(crate) struct RequestLabels {
 }
 
 impl RequestLabels {
-    pub(crate) fn for_grpc(service: &str, method: &str) -> Self {
+    pub(crate) fn for_grpc(service: &str, method: &str, is_typed: bool) -> Self {
         let served = || {
             kontiki_proto::pool()
                 .get_service_by_name(service)?
                 .methods()
                 .find(|m| m.name() == method)
         };
-        let is_known = LIBRARY_METHODS.contains(&(service, method)) || served().is_some();
+        let is_known =
+            is_typed || LIBRARY_METHODS.contains(&(service, method)) || served().is_some();
         let (verb, resource) = if is_known {
             (method, service)
         } else {
@@ -122,10 +123,9 @@ impl RequestLabels {
 
     /// Returns the `request_kind` label of `apiserver_current_inflight_requests`.
     pub(crate) fn request_kind(&self) -> &'static str {
-        let is_read = matches!(
-            self.verb.as_str(),
-            "GET" | "LIST" | "WATCH" | "Get" | "List" | "Watch"
-        );
+        let is_read = ["GET", "LIST", "WATCH", "Get", "List", "Watch", "Log"]
+            .iter()
+            .any(|verb| self.verb.starts_with(verb));
         if is_read { "readOnly" } else { "mutating" }
     }
 }
@@ -280,7 +280,7 @@ mod tests {
             labels_for("GET", "/api/v1/namespaces/a/pods/p/x84", "").subresource,
             ""
         );
-        let is_known = RequestLabels::for_grpc("kontiki.api.v1.Resources", "List");
+        let is_known = RequestLabels::for_grpc("kontiki.api.v1.Resources", "List", false);
         assert_eq!(
             (&*is_known.verb, &*is_known.resource),
             ("List", "kontiki.api.v1.Resources")
@@ -291,8 +291,8 @@ mod tests {
             ("", ""),
         ] {
             assert_eq!(
-                RequestLabels::for_grpc(service, method),
-                RequestLabels::for_grpc("x87", "X88"),
+                RequestLabels::for_grpc(service, method, false),
+                RequestLabels::for_grpc("x87", "X88", false),
                 "{service}/{method}"
             );
         }

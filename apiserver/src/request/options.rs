@@ -6,6 +6,8 @@ use std::time::Duration;
 use kontiki_base::{Revision, Term, limits};
 use kontiki_registry::decode::FieldValidation;
 
+use super::idempotency::IdempotencyKey;
+use super::pending::PendingObjects;
 use crate::storage::list::Selection;
 
 /// Collects the warnings of a write in three groups: from decoding, from built-in admission, and
@@ -70,6 +72,26 @@ pub(crate) struct WriteOptions {
     pub(crate) warnings: WarningRecorder,
     /// The server itself makes the write, so webhooks and admission policies are skipped.
     pub(crate) is_internal: bool,
+    /// The commit records this key, and fails if it is already recorded.
+    pub(crate) idempotency: Option<IdempotencyKey>,
+    /// The earlier writes of the same transaction.
+    pub(crate) pending: PendingObjects,
+}
+
+impl WriteOptions {
+    /// Returns whether a write that changes nothing can skip the commit. With an idempotency key it
+    /// cannot: a delayed duplicate of the request could change something later.
+    pub(crate) fn can_skip_noop(&self) -> bool {
+        self.idempotency.is_none()
+    }
+
+    /// Returns the options for the further commits of a request that makes several.
+    pub(crate) fn without_idempotency(&self) -> Self {
+        Self {
+            idempotency: None,
+            ..self.clone()
+        }
+    }
 }
 
 /// Returns the options for the API server's own writes.

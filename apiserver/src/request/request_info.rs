@@ -10,13 +10,14 @@ use http::{HeaderValue, Request, header};
 use kontiki_proto::api::resources_server::SERVICE_NAME;
 use kontiki_proto::trace::names;
 use kontiki_registry::authz;
-use kontiki_registry::resource_table::Registry;
 use kontiki_registry::resource_type::ResourceType;
 
+use super::grpc_call::TypedMethod;
 use super::labels::RequestLabels;
 use super::path::{self, Path, ResourcePath};
 use super::query::{Query, exact_name_match};
 use crate::error::Result;
+use crate::storage::resources::served::ServedResources;
 
 /// Default and maximum timeout of a request that is not long-running.
 pub(crate) const REQUEST_TIMEOUT: Duration = Duration::from_secs(60);
@@ -29,14 +30,16 @@ pub(crate) struct RequestInfo {
     pub(crate) query: Query,
     /// The resource type that the path refers to, if it is served.
     pub(crate) resource_type: Option<Arc<ResourceType>>,
+    /// The method, if the request is for a typed gRPC service.
+    pub(crate) typed: Option<TypedMethod>,
     /// The request's metric labels.
     pub(crate) labels: RequestLabels,
     verb: String,
 }
 
 impl RequestInfo {
-    /// Parses a request, and resolves its resource type in `registry`.
-    pub(crate) fn from_request(request: &Request<Body>, registry: &Registry) -> Self {
+    /// Parses a request, and resolves its resource type in `served`.
+    pub(crate) fn from_request(request: &Request<Body>, served: &ServedResources) -> Self {
         let content_type = request
             .headers()
             .get(header::CONTENT_TYPE)
@@ -46,12 +49,14 @@ impl RequestInfo {
         if content_type.starts_with(b"application/grpc")
             && let Some((service, method)) = grpc_method(request)
         {
-            let labels = RequestLabels::for_grpc(service, method);
+            let typed = TypedMethod::find(served.typed_services(), service, method);
+            let labels = RequestLabels::for_grpc(service, method, typed.is_some());
             return Self {
                 front_end: "grpc",
                 path: Path::NonResource(service.into()),
                 query,
                 resource_type: None,
+                typed,
                 labels,
                 verb: method.to_owned(),
             };
@@ -65,12 +70,13 @@ impl RequestInfo {
                 path,
                 query,
                 resource_type: None,
+                typed: None,
                 labels,
                 verb: method.as_str().to_ascii_lowercase(),
             };
         };
         let verb = path::verb(method, resource_path, query.flag("watch")).to_owned();
-        let resource_type = registry.resource(
+        let resource_type = served.registry.resource(
             &resource_path.group,
             &resource_path.version,
             &resource_path.plural,
@@ -87,6 +93,7 @@ impl RequestInfo {
             path,
             query,
             resource_type,
+            typed: None,
             labels,
             verb,
         }
@@ -96,6 +103,14 @@ impl RequestInfo {
         match &self.path {
             Path::Resource(path) => Some(path),
             Path::NonResource(_) => None,
+        }
+    }
+
+    /// Returns the name of the service, if the request is a gRPC call.
+    pub(crate) fn grpc_service(&self) -> Option<&str> {
+        match &self.path {
+            Path::NonResource(service) if self.front_end == "grpc" => Some(service),
+            _ => None,
         }
     }
 
@@ -127,7 +142,7 @@ impl RequestInfo {
         span.record("verb", self.verb.to_ascii_lowercase());
         match &self.path {
             Path::Resource(path) => record_target(&span, &path.plural, &path.namespace, &path.name),
-            Path::NonResource(service) if service == SERVICE_NAME => {}
+            Path::NonResource(service) if service == SERVICE_NAME || self.typed.is_some() => {}
             Path::NonResource(path) => record_target(&span, path, "", ""),
         }
         span

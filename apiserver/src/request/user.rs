@@ -1,10 +1,16 @@
 //! The identity that a request carries.
 
+use std::net::SocketAddr;
+
 use kontiki_registry::authz::User;
 
 /// The user who made a request. Stored in the extensions of every REST and gRPC request.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Caller(pub User);
+
+/// The address that a gRPC call came from. Stored in the call's extensions.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct PeerAddr(pub(crate) SocketAddr);
 
 /// Returns the identity under which the API server makes its own requests.
 pub(crate) fn server_user() -> User {

@@ -22,3 +22,4 @@ mod watch_websocket;
 pub(crate) mod write;
 
 pub(crate) use api::RestApi;
+pub(crate) use connect::remote_command::{CommandInput, CommandOutput, channel};

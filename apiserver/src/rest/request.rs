@@ -5,7 +5,7 @@ use std::sync::{Arc, Mutex, PoisonError};
 
 use axum::body::Body;
 use bytes::Bytes;
-use http::{HeaderMap, Method, Response};
+use http::{HeaderMap, Method, Request, Response};
 use kontiki_base::Term;
 use kontiki_registry::authz::User;
 use kontiki_registry::resource_type::ResourceType;
@@ -60,6 +60,33 @@ impl std::fmt::Debug for RestRequest {
 }
 
 impl RestRequest {
+    pub(super) fn new(
+        api: Arc<RestApi>,
+        user: User,
+        peer: SocketAddr,
+        resource_type: Arc<ResourceType>,
+        path: ResourcePath,
+        query: Query,
+        request: Request<Body>,
+    ) -> Self {
+        let (mut parts, body) = request.into_parts();
+        Self {
+            api,
+            user,
+            peer,
+            resource_type,
+            path,
+            method: parts.method,
+            query,
+            headers: parts.headers,
+            body: Mutex::new(body),
+            uri: parts.uri,
+            upgrade: parts.extensions.remove(),
+            warnings: Vec::new(),
+            warning_recorder: WarningRecorder::default(),
+        }
+    }
+
     /// Takes the body and leaves an empty one.
     pub(crate) fn take_body(&mut self) -> Body {
         std::mem::take(self.body.get_mut().unwrap_or_else(PoisonError::into_inner))

@@ -1,7 +1,7 @@
 //! Routes a resource request to its handler by method, path and query.
 
 use std::net::SocketAddr;
-use std::sync::{Arc, Mutex};
+use std::sync::Arc;
 
 use axum::body::Body;
 use http::{Request, Response};
@@ -11,15 +11,18 @@ use kontiki_registry::status::Status;
 use kontiki_registry::warnings;
 
 use super::api::RestApi;
+use super::connect::admission::admit_connect;
+use super::connect::remote_command::{CommandInput, CommandOutput};
+use super::connect::streaming;
 use super::read::{get, serve_watch};
 use super::request::RestRequest;
 use super::warnings::add_warnings;
 use super::{list, subresources, write};
 use crate::error::Result;
 use crate::request::labels::CONNECT_SUBRESOURCES;
-use crate::request::options::WarningRecorder;
-use crate::request::path::ResourcePath;
+use crate::request::path::{Path, ResourcePath};
 use crate::request::query::Query;
+use crate::request::request_info::RequestInfo;
 use crate::response::basic::error_response;
 
 impl RestApi {
@@ -38,28 +41,33 @@ impl RestApi {
         if !resource_type.namespaced && !path.namespace.is_empty() && !is_namespace_object {
             return error_response(&Status::no_such_resource());
         }
-        let (mut parts, body) = request.into_parts();
-        let mut request = RestRequest {
-            api: self,
-            user,
-            peer,
-            resource_type,
-            path,
-            method: parts.method,
-            query,
-            headers: parts.headers,
-            body: Mutex::new(body),
-            uri: parts.uri,
-            upgrade: parts.extensions.remove(),
-            warnings: Vec::new(),
-            warning_recorder: WarningRecorder::default(),
-        };
+        let mut request = RestRequest::new(self, user, peer, resource_type, path, query, request);
         let mut response = route(&mut request)
             .await
             .unwrap_or_else(|status| error_response(&status));
         request.warnings.extend(request.warning_recorder.take());
         add_warnings(&mut response, &request.warnings);
         response
+    }
+
+    /// Admits an authorized exec, attach or port-forward, and opens its channels for a caller in
+    /// this process. Also returns the warnings of admission.
+    pub(crate) async fn open_channels(
+        self: Arc<Self>,
+        user: User,
+        peer: SocketAddr,
+        info: RequestInfo,
+        request: Request<Body>,
+    ) -> Result<(CommandInput, CommandOutput, Vec<String>)> {
+        let (Path::Resource(path), Some(pods)) = (info.path, info.resource_type) else {
+            return Err(Status::no_such_resource());
+        };
+        let subresource = pods.subresource(&path.subresource).cloned();
+        let subresource = subresource.ok_or_else(Status::no_such_resource)?;
+        let request = RestRequest::new(self, user, peer, pods, path, info.query, request);
+        admit_connect(&request, &subresource).await?;
+        let (input, output) = streaming::open_channels(&request).await?;
+        Ok((input, output, request.warning_recorder.take()))
     }
 }
 

@@ -12,7 +12,7 @@ use super::config::{ApiConfig, ExtraMetrics};
 use super::endpoints::Endpoints;
 use super::health::checks::Health;
 use super::health::grpc::report_health;
-use super::router::Router;
+use super::router::{RestRouter, Router};
 use super::security::SecurityConfig;
 use crate::admission::AdmissionChain;
 use crate::authn::credentials::StaticTokens;
@@ -31,8 +31,9 @@ use crate::filters::chain::HandlerChain;
 use crate::filters::flow_control::work_estimator::FlowControlFilter;
 use crate::filters::max_in_flight::InFlightLimiter;
 use crate::filters::offload::Offload;
-use crate::grpc::ResourcesService;
-use crate::grpc::router::router;
+use crate::grpc::GrpcApi;
+use crate::grpc::rest_bridge::RestBridge;
+use crate::grpc::router::GrpcRouter;
 use crate::metrics::Metrics;
 use crate::request::memory_budget::MemoryBudget;
 use crate::rest::RestApi;
@@ -203,12 +204,15 @@ impl Parts {
             admission: self.verbs.admission.clone(),
             verbs: self.verbs.clone(),
         });
-        Router {
+        let rest = Arc::new(RestRouter {
             storage: self.storage.clone(),
             aggregator: self.aggregator.clone(),
             endpoints: self.endpoints(),
             rest: Arc::new(self.rest(subresources.clone())),
-            grpc: self.grpc(subresources, extra_routes),
+        });
+        Router {
+            grpc: self.grpc(subresources, &rest, extra_routes),
+            rest,
         }
     }
 
@@ -240,18 +244,31 @@ impl Parts {
     }
 
     /// Builds the gRPC services, and spawns the task that feeds the health service.
-    fn grpc(&self, subresources: Arc<Subresources>, extra: Option<axum::Router>) -> axum::Router {
+    fn grpc(
+        &self,
+        subresources: Arc<Subresources>,
+        rest: &Arc<RestRouter>,
+        extra: Option<axum::Router>,
+    ) -> GrpcRouter {
         let (reporter, health_service) = tonic_health::server::health_reporter();
         let report = report_health(self.health.clone(), self.env.clone(), reporter);
         self.env.spawn("grpc-health", Box::pin(report));
-        let resources = ResourcesService {
+        let api = GrpcApi {
             shutdown: self.shutdown.clone(),
             storage: self.storage.clone(),
             authorizer: self.authorizer.clone(),
             verbs: self.verbs.clone(),
             subresources,
+            aggregator: self.aggregator.clone(),
+            bridge: RestBridge {
+                storage: self.storage.clone(),
+                authorizer: self.authorizer.clone(),
+                handler: rest.clone(),
+                rest: rest.rest.clone(),
+            },
+            encodings: Arc::default(),
         };
-        router(resources, health_service, extra)
+        GrpcRouter::new(api, health_service, extra)
     }
 }
 

@@ -6,13 +6,15 @@ use std::sync::Arc;
 
 use axum::body::Body;
 use http::{Request, Response};
+use kontiki_base::BoxFuture;
 use kontiki_registry::authz::User;
 use kontiki_registry::status::Status;
-use tower::ServiceExt as _;
 
 use super::endpoints::Endpoints;
 use crate::extensions::Aggregator;
 use crate::filters::handler::Handler;
+use crate::grpc::rest_bridge::RestHandler;
+use crate::grpc::router::GrpcRouter;
 use crate::request::path::Path;
 use crate::request::request_info::RequestInfo;
 use crate::response::basic::{error_response, page_not_found};
@@ -30,24 +32,54 @@ const EXTRA_ROUTE_PATHS: [&str; 5] = [
 
 /// The handlers behind the filters.
 pub(super) struct Router {
-    pub(super) storage: Arc<Storage>,
-    pub(super) aggregator: Arc<Aggregator>,
-    pub(super) endpoints: Endpoints,
-    pub(super) rest: Arc<RestApi>,
+    pub(super) rest: Arc<RestRouter>,
     /// The gRPC services and the extra routes.
-    pub(super) grpc: axum::Router,
+    pub(super) grpc: GrpcRouter,
 }
 
 impl Handler for Router {
     async fn serve_grpc(&self, request: Request<Body>) -> Response<Body> {
-        self.grpc
-            .clone()
-            .oneshot(request)
-            .await
-            .unwrap_or_else(|never| match never {})
+        self.grpc.serve(request).await
     }
 
     async fn serve_rest(
+        &self,
+        user: User,
+        peer: SocketAddr,
+        info: RequestInfo,
+        request: Request<Body>,
+    ) -> Response<Body> {
+        match &info.path {
+            Path::NonResource(path) if EXTRA_ROUTE_PATHS.contains(&path.as_str()) => {
+                self.grpc.serve(request).await
+            }
+            _ => self.rest.serve(user, peer, info, request).await,
+        }
+    }
+}
+
+/// The handlers of REST requests.
+pub(super) struct RestRouter {
+    pub(super) storage: Arc<Storage>,
+    pub(super) aggregator: Arc<Aggregator>,
+    pub(super) endpoints: Endpoints,
+    pub(super) rest: Arc<RestApi>,
+}
+
+impl RestHandler for RestRouter {
+    fn serve(
+        &self,
+        user: User,
+        peer: SocketAddr,
+        info: RequestInfo,
+        request: Request<Body>,
+    ) -> BoxFuture<'_, Response<Body>> {
+        Box::pin(self.route(user, peer, info, request))
+    }
+}
+
+impl RestRouter {
+    async fn route(
         &self,
         user: User,
         peer: SocketAddr,
@@ -74,9 +106,6 @@ impl Handler for Router {
             return result.unwrap_or_else(|status| error_response(&status));
         }
         match (path, resource_type) {
-            (Path::NonResource(path), _) if EXTRA_ROUTE_PATHS.contains(&path.as_str()) => {
-                self.serve_grpc(Request::from_parts(parts, body)).await
-            }
             (Path::NonResource(path), _) => self
                 .endpoints
                 .serve(&parts.method, &path, &query, &parts.headers)

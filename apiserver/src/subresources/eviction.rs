@@ -76,11 +76,11 @@ impl Subresources {
             )?);
             if options.dry_run
                 || delete_options.dry_run
-                || writes.iter().all(PreparedWrite::is_noop)
+                || (writes.iter().all(PreparedWrite::is_noop) && options.can_skip_noop())
             {
                 return Ok(());
             }
-            if let CommitOutcome::Committed(_) = self.verbs.commit(&writes, options.fence).await? {
+            if let CommitOutcome::Committed(_) = self.verbs.commit(&writes, options).await? {
                 return Ok(());
             }
         }

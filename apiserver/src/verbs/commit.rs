@@ -1,16 +1,20 @@
 //! Prepared writes, and the store transaction that commits them with optimistic concurrency
 //! control.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use bytes::Bytes;
 use kontiki_base::kv::{Compare, DeleteReq, KeyValue, KvError, Op, OpRes, PutReq, RangeReq, Txn};
-use kontiki_base::{KeyRange, LeaseId, Revision, Term, mutant};
+use kontiki_base::{Code, KeyRange, LeaseId, Revision, mutant};
+use kontiki_registry::status::Status;
 use serde_json::Value;
 
+use super::idempotency::{Effect, RECORD_TTL_SECONDS, Record};
 use super::state::Verbs;
 use crate::admission::Admitted;
 use crate::error::Result;
+use crate::request::idempotency::IdempotencyKey;
+use crate::request::options::WriteOptions;
 use crate::storage::key_write::{KeyOp, KeyWrite};
 use crate::storage::{Target, codec};
 
@@ -98,6 +102,15 @@ impl PreparedWrite {
         self.write.op == KeyOp::NoOp && self.extra_writes.iter().all(|w| w.op == KeyOp::NoOp)
     }
 
+    fn effect(&self) -> Effect {
+        match self.write.op {
+            KeyOp::Put(_) if self.created => Effect::Created,
+            KeyOp::Put(_) => Effect::Updated,
+            KeyOp::Delete => Effect::Deleted,
+            KeyOp::NoOp => Effect::Unchanged,
+        }
+    }
+
     /// Returns a copy that writes nothing, but still makes the transaction fail if the object has
     /// changed.
     pub(super) fn to_precondition(&self) -> Self {
@@ -132,14 +145,85 @@ impl PreparedWrite {
     }
 }
 
+/// Collects the conditions and operations of a store transaction.
+#[derive(Default)]
+struct TxnBuilder<'a> {
+    /// Writes that read one key at different revisions cannot be committed together, so a key can
+    /// have several entries.
+    expected: BTreeSet<(&'a Bytes, Revision)>,
+    written: BTreeSet<&'a Bytes>,
+    operations: Vec<Op>,
+}
+
+impl<'a> TxnBuilder<'a> {
+    fn add(&mut self, write: &'a KeyWrite, lease: LeaseId) {
+        self.expected.insert((&write.key, write.expected_revision));
+        // All Services of a transaction write the allocation key, but the store accepts only one
+        // operation on a key.
+        match &write.op {
+            KeyOp::NoOp => {}
+            _ if !self.written.insert(&write.key) => {}
+            KeyOp::Put(value) => self.operations.push(Op::Put(PutReq {
+                key: write.key.clone(),
+                value: value.clone(),
+                lease,
+                ..PutReq::default()
+            })),
+            KeyOp::Delete => self.operations.push(Op::Delete(DeleteReq {
+                range: KeyRange::single(write.key.clone()),
+                prev_kv: false,
+            })),
+        }
+    }
+
+    /// Returns the transaction, and the keys that it reads if it fails.
+    fn build(self) -> (Txn, Vec<Bytes>) {
+        let keys: Vec<Bytes> = self
+            .expected
+            .iter()
+            .map(|(key, _)| (*key).clone())
+            .collect();
+        let compare =
+            |(key, revision): &(&Bytes, _)| Compare::mod_equals((*key).clone(), *revision);
+        let read = |key: &Bytes| Op::Range(RangeReq::new(KeyRange::single(key.clone())));
+        let txn = Txn {
+            // Mutant M68: the transaction compares no revisions, so concurrent updates are lost.
+            compare: mutant!(
+                "M68",
+                self.expected.iter().map(compare).collect(),
+                Vec::new()
+            ),
+            success: self.operations,
+            failure: keys.iter().map(read).collect(),
+        };
+        (txn, keys)
+    }
+}
+
+/// Returns the write that records an idempotency key.
+fn record_write(key: &IdempotencyKey, writes: &[PreparedWrite]) -> KeyWrite {
+    let effects = writes.iter().map(|w| (w.target.name.clone(), w.effect()));
+    let record = Record {
+        request: key.request_hash.clone(),
+        writes: effects.collect(),
+    };
+    KeyWrite {
+        key: key.store_key.clone(),
+        expected_revision: Revision::ZERO,
+        // Mutant M96: an idempotency key is not recorded, so a retry is executed again.
+        op: mutant!("M96", KeyOp::Put(record.to_bytes()), KeyOp::NoOp),
+    }
+}
+
 impl Verbs {
-    /// Commits prepared writes atomically at one revision.
+    /// Commits prepared writes atomically at one revision, with the fencing term and the
+    /// idempotency key of `options`.
     pub(crate) async fn commit(
         &self,
         writes: &[PreparedWrite],
-        fence: Option<Term>,
+        options: &WriteOptions,
     ) -> Result<CommitOutcome> {
-        self.commit_with(writes, &[], fence).await
+        self.commit_with(writes, &[], options).await
     }
 
     /// Like `commit`, with additional key writes in the same transaction.
@@ -147,92 +231,69 @@ impl Verbs {
         &self,
         writes: &[PreparedWrite],
         extra_writes: &[KeyWrite],
-        fence: Option<Term>,
+        options: &WriteOptions,
     ) -> Result<CommitOutcome> {
-        let outcome = match self.try_commit(writes, extra_writes, fence).await {
+        let outcome = match self.try_commit(writes, extra_writes, options).await {
             // The cached lease has expired, for example because this process was suspended for an
             // hour.
             Err(KvError::LeaseNotFound) => {
                 self.storage.leases.clear().await;
-                self.try_commit(writes, extra_writes, fence).await
+                self.try_commit(writes, extra_writes, options).await
             }
             outcome => outcome,
-        };
-        Ok(outcome?)
+        }?;
+        if let (CommitOutcome::Conflict(states), Some(key)) = (&outcome, &options.idempotency)
+            && !is_at_revision(states, &key.store_key, Revision::ZERO)
+        {
+            let message = "a write with this idempotency key has already been committed";
+            return Err(Status::new(Code::AlreadyExists, message));
+        }
+        Ok(outcome)
     }
 
-    /// Returns the lease for the object's key if the resource has a TTL. Every write restarts the
-    /// TTL.
-    async fn lease_for(&self, prepared: &PreparedWrite) -> std::result::Result<LeaseId, KvError> {
-        match (
-            prepared.target.resource_type.strategy.ttl_seconds,
-            &prepared.write.op,
-        ) {
-            (Some(seconds), KeyOp::Put(_)) => {
-                self.storage
-                    .leases
-                    .get_or_grant(&*self.storage.kv, &*self.env, seconds, 1)
-                    .await
-            }
-            _ => Ok(LeaseId::ZERO),
-        }
+    /// Returns the lease for a key that must live for this many seconds.
+    async fn lease_for(&self, ttl: Option<u32>) -> std::result::Result<LeaseId, KvError> {
+        let Some(seconds) = ttl else {
+            return Ok(LeaseId::ZERO);
+        };
+        let leases = &self.storage.leases;
+        leases
+            .get_or_grant(&*self.storage.kv, &*self.env, seconds, 1)
+            .await
     }
 
     async fn try_commit(
         &self,
         writes: &[PreparedWrite],
         extra_writes: &[KeyWrite],
-        fence: Option<Term>,
+        options: &WriteOptions,
     ) -> std::result::Result<CommitOutcome, KvError> {
-        let mut expected: BTreeMap<&Bytes, Revision> = BTreeMap::new();
-        let mut txn = Txn::default();
-        let mut key_writes: Vec<(&KeyWrite, LeaseId)> =
-            Vec::with_capacity(writes.len() + extra_writes.len());
+        let record = options
+            .idempotency
+            .as_ref()
+            .map(|key| record_write(key, writes));
+        let mut builder = TxnBuilder::default();
         for prepared in writes {
-            key_writes.push((&prepared.write, self.lease_for(prepared).await?));
-            key_writes.extend(
-                prepared
-                    .extra_writes
-                    .iter()
-                    .map(|write| (write, LeaseId::ZERO)),
-            );
-        }
-        key_writes.extend(extra_writes.iter().map(|write| (write, LeaseId::ZERO)));
-        for (write, lease) in key_writes {
-            expected.insert(&write.key, write.expected_revision);
-            match &write.op {
-                KeyOp::Put(value) => {
-                    txn.success.push(Op::Put(PutReq {
-                        key: write.key.clone(),
-                        value: value.clone(),
-                        lease,
-                        ..PutReq::default()
-                    }));
-                }
-                KeyOp::Delete => {
-                    txn.success.push(Op::Delete(DeleteReq {
-                        range: KeyRange::single(write.key.clone()),
-                        prev_kv: false,
-                    }));
-                }
-                KeyOp::NoOp => {}
+            // Every write of an object with a TTL restarts the TTL.
+            let ttl = prepared.target.resource_type.strategy.ttl_seconds;
+            let ttl = ttl.filter(|_| matches!(prepared.write.op, KeyOp::Put(_)));
+            builder.add(&prepared.write, self.lease_for(ttl).await?);
+            for write in &prepared.extra_writes {
+                builder.add(write, LeaseId::ZERO);
             }
+            let preconditions = prepared.preconditions.iter();
+            builder
+                .expected
+                .extend(preconditions.map(|(key, revision)| (key, *revision)));
         }
-        for (key, revision) in writes.iter().flat_map(|p| &p.preconditions) {
-            expected.entry(key).or_insert(*revision);
+        for write in extra_writes {
+            builder.add(write, LeaseId::ZERO);
         }
-        txn.compare = expected
-            .iter()
-            .map(|(key, revision)| Compare::mod_equals((*key).clone(), *revision))
-            .collect();
-        // Mutant M68: the transaction compares no revisions, so concurrent updates are lost.
-        mutant!("M68", txn.compare.clear());
-        txn.failure = expected
-            .keys()
-            .map(|key| Op::Range(RangeReq::new(KeyRange::single((*key).clone()))))
-            .collect();
-        let keys: Vec<Bytes> = expected.into_keys().cloned().collect();
-        let response = self.storage.kv.txn(txn, fence).await?;
+        if let Some(record) = &record {
+            builder.add(record, self.lease_for(Some(RECORD_TTL_SECONDS)).await?);
+        }
+        let (txn, keys) = builder.build();
+        let response = self.storage.kv.txn(txn, options.fence).await?;
         if response.succeeded {
             return Ok(CommitOutcome::Committed(response.revision));
         }

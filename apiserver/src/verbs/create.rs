@@ -54,7 +54,7 @@ impl Verbs {
                 Some(live)
             } else {
                 match self
-                    .commit_with_quota(slice::from_ref(&prepared), options.fence)
+                    .commit_with_quota(slice::from_ref(&prepared), options)
                     .await?
                 {
                     CommitOutcome::Committed(revision) => {

@@ -3,12 +3,14 @@
 use std::slice;
 use std::sync::Arc;
 
+use kontiki_base::{Code, Revision};
 use kontiki_registry::authz::User;
 use kontiki_registry::delete::{self, DeleteDecision, DeleteOptions};
 use kontiki_registry::resource_type::ResourceType;
 use kontiki_registry::status::Status;
 
 use super::commit::{CommitOutcome, PreparedWrite, WriteResult};
+use super::create::metadata_str;
 use super::retry::{MAX_WRITE_ATTEMPTS, contention_error};
 use super::state::Verbs;
 use crate::admission::Admitted;
@@ -17,7 +19,9 @@ use crate::request::options::WriteOptions;
 use crate::request::user::server_user;
 use crate::storage::get::LiveObject;
 use crate::storage::key_write::{KeyOp, KeyWrite};
-use crate::storage::list::{ContinueToken, ListPage, ListRequest, list_all_request};
+use crate::storage::list::{
+    ContinueToken, ListPage, ListRequest, ResourceVersionMatch, list_all_request,
+};
 use crate::storage::versions::to_storage_version;
 use crate::storage::{Target, codec};
 use crate::util::env::EnvExt as _;
@@ -75,17 +79,14 @@ impl Verbs {
                 }
                 other => other?,
             };
-            if prepared.is_noop() || dry_run {
+            if (prepared.is_noop() && options.can_skip_noop()) || dry_run {
                 if !current.is_fresh {
                     current = self.read_fresh(target).await?;
                     continue;
                 }
                 return Ok(prepared.into_result(None));
             }
-            match self
-                .commit(slice::from_ref(&prepared), options.fence)
-                .await?
-            {
+            match self.commit(slice::from_ref(&prepared), options).await? {
                 CommitOutcome::Committed(revision) => {
                     return Ok(prepared.into_result(Some(revision)));
                 }
@@ -169,6 +170,9 @@ impl Verbs {
     /// Deletes the objects of a list one by one, and skips those that no longer exist. As in
     /// Kubernetes, returns the deleted objects as they were listed. They share their memory with
     /// the watch cache.
+    ///
+    /// With an idempotency key, every attempt deletes and returns the objects that existed when the
+    /// key was recorded.
     pub(crate) async fn delete_collection(
         &self,
         user: &User,
@@ -183,6 +187,15 @@ impl Verbs {
         } else {
             request.limit
         };
+        let is_repeatable = options.idempotency.is_some() && !options.dry_run;
+        if is_repeatable {
+            let recorded = self.record_key(options).await?;
+            if request.revision.is_none() && request.continue_token.is_none() {
+                page_request.revision = Some(recorded);
+                page_request.version_match = Some(ResourceVersionMatch::Exact);
+            }
+        }
+        let options = &options.without_idempotency();
         loop {
             let list = self.list(&page_request).await?;
             for object in &list.items {
@@ -195,9 +208,18 @@ impl Verbs {
                 };
                 let target =
                     Target::new(&request.selection.resource_type, &key.namespace, &key.name);
-                match self.delete(user, &target, delete_options, options).await {
-                    Ok(_) => deleted.push(object.clone()),
-                    Err(status) if status.code == kontiki_base::Code::NotFound => {}
+                let outcome = if is_repeatable {
+                    let uid = metadata_str(&object.value(), "uid").to_owned();
+                    self.ensure_deleted(user, &target, uid, delete_options, options)
+                        .await
+                } else {
+                    self.delete(user, &target, delete_options, options)
+                        .await
+                        .map(drop)
+                };
+                match outcome {
+                    Ok(()) => deleted.push(object.clone()),
+                    Err(status) if status.code == Code::NotFound => {}
                     Err(status) => return Err(status),
                 }
             }
@@ -215,6 +237,39 @@ impl Verbs {
                 listed_at: None,
                 ..next
             });
+        }
+    }
+
+    /// Records the idempotency key unless an earlier attempt has, and returns the record's
+    /// revision.
+    async fn record_key(&self, options: &WriteOptions) -> Result<Revision> {
+        match self.commit(&[], options).await {
+            Ok(CommitOutcome::Committed(revision)) => Ok(revision),
+            Ok(CommitOutcome::Conflict(_)) => Err(Status::internal("an empty write conflicted")),
+            Err(error) => Ok(self.replay(error, &[], options).await?.0),
+        }
+    }
+
+    /// Deletes the object with this UID. Succeeds if it is already gone, and spares a newer object
+    /// with the same name.
+    async fn ensure_deleted(
+        &self,
+        user: &User,
+        target: &Target,
+        uid: String,
+        delete_options: &DeleteOptions,
+        options: &WriteOptions,
+    ) -> Result<()> {
+        let delete_options = DeleteOptions {
+            uid: Some(uid.clone()),
+            ..delete_options.clone()
+        };
+        let Err(error) = self.delete(user, target, &delete_options, options).await else {
+            return Ok(());
+        };
+        match self.storage.read_fresh(target).await?.value {
+            Some(live) if metadata_str(&live, "uid") == uid => Err(error),
+            _ => Ok(()),
         }
     }
 

@@ -9,17 +9,23 @@
 //! - `state`: [`Verbs`] and the parts that it uses.
 //! - `read`: get and list.
 //! - `watch`, `resume`: watch, and the revisions from which a watch can resume.
+//! - `merged_watch`: one watch of several resources.
 //! - `create`, `update`, `patch`, `delete`, `transact`: prepare writes and retry them.
 //! - `commit`: the store transaction. It accepts only admitted writes.
 //! - `quota`: charges ResourceQuotas in that transaction.
+//! - `idempotency`, `replay`: record a write's idempotency key in that transaction, and answer its
+//!   retries.
 //! - `retry`: the limit on attempts.
 
 pub(crate) mod commit;
 pub(crate) mod create;
 mod delete;
+mod idempotency;
+pub(crate) mod merged_watch;
 mod patch;
 mod quota;
 mod read;
+mod replay;
 mod resume;
 pub(crate) mod retry;
 pub(crate) mod state;

@@ -12,7 +12,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use kontiki_base::kv::{KeyValue, RangeReq};
-use kontiki_base::{Code, KeyRange, Term};
+use kontiki_base::{Code, KeyRange};
 use kontiki_registry::admission::quota::{self, Charge};
 use kontiki_registry::resource_type::ResourceType;
 use kontiki_registry::status::Status;
@@ -20,6 +20,7 @@ use kontiki_registry::status::Status;
 use super::commit::{CommitOutcome, PreparedWrite, is_at_revision};
 use super::state::Verbs;
 use crate::error::Result;
+use crate::request::options::WriteOptions;
 use crate::storage::cache::change::CachedObject;
 use crate::storage::get::LiveObject;
 use crate::storage::key_write::{KeyOp, KeyWrite};
@@ -43,6 +44,12 @@ fn chargeable_writes(writes: &[PreparedWrite]) -> impl Iterator<Item = &Prepared
         quota::applies_to(&write.target.resource_type)
             && (write.created || !charge_for(write).is_free())
     })
+}
+
+/// Returns whether one of the writes changes the object at `key`.
+fn is_written(writes: &[PreparedWrite], key: &[u8]) -> bool {
+    let mut writes = writes.iter().map(|prepared| &prepared.write);
+    writes.any(|write| write.key == key && write.op != KeyOp::NoOp)
 }
 
 fn charge_for(write: &PreparedWrite) -> Charge<'_> {
@@ -90,7 +97,7 @@ fn charge_quotas(
         if kontiki_base::mutant!("M77", !touched, true) {
             continue;
         }
-        if writes.iter().any(|write| write.write.key == key) {
+        if is_written(writes, &key) {
             return Err(Status::new(
                 Code::BadRequest,
                 "a transaction cannot both change a ResourceQuota and write objects that count \
@@ -112,12 +119,12 @@ impl Verbs {
     pub(crate) async fn commit_with_quota(
         &self,
         writes: &[PreparedWrite],
-        fence: Option<Term>,
+        options: &WriteOptions,
     ) -> Result<CommitOutcome> {
         let touches = self.namespace_touch_writes(writes).await?;
         let namespaces = self.namespaces_with_quotas(writes).await?;
         if namespaces.is_empty() {
-            return self.commit_with(writes, &touches, fence).await;
+            return self.commit_with(writes, &touches, options).await;
         }
         self.wait_for_quota_status(writes, &namespaces).await?;
         let _quota_locks = self.locks.quotas.lock_all(&namespaces).await;
@@ -126,7 +133,7 @@ impl Verbs {
         for _ in 0..MAX_QUOTA_ATTEMPTS {
             let mut extra_writes = charge_quotas(&resource_type, quotas, writes)?;
             extra_writes.extend(touches.iter().cloned());
-            match self.commit_with(writes, &extra_writes, fence).await? {
+            match self.commit_with(writes, &extra_writes, options).await? {
                 // Only the quotas have changed. Retry with their current state.
                 CommitOutcome::Conflict(states)
                     if writes.iter().all(|write| write.preconditions_hold(&states))
@@ -277,9 +284,7 @@ impl Verbs {
                 &write.target.namespace,
             )
             .key();
-            if touches.iter().any(|touch| touch.key == key)
-                || writes.iter().any(|write| write.write.key == key)
-            {
+            if touches.iter().any(|touch| touch.key == key) || is_written(writes, &key) {
                 continue;
             }
             let namespace = self

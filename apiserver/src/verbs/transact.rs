@@ -7,16 +7,16 @@ use kontiki_base::kv::KeyValue;
 use kontiki_base::{Code, Revision, Term, limits};
 use kontiki_registry::authz::User;
 use kontiki_registry::delete::DeleteOptions;
-use kontiki_registry::resource_type::ResourceType;
 use kontiki_registry::status::Status;
 
 use super::commit::{CommitOutcome, PreparedWrite, WriteResult};
-use super::create::NewObject;
+use super::create::{NewObject, metadata_str};
 use super::retry::MAX_WRITE_ATTEMPTS;
 use super::state::Verbs;
 use super::update::{DerivedUpdate, Update};
 use crate::error::Result;
 use crate::request::options::WriteOptions;
+use crate::request::pending::PendingObjects;
 use crate::storage::Target;
 use crate::storage::get::LiveObject;
 
@@ -31,12 +31,51 @@ pub(crate) enum WriteOp<'a> {
 }
 
 impl WriteOp<'_> {
-    fn resource_type(&self) -> &ResourceType {
+    pub(crate) fn target(&self) -> &Target {
         match self {
-            Self::Create(new) => &new.target.resource_type,
-            Self::Update(update) => &update.target.resource_type,
-            Self::Derived(derived) => &derived.update.target.resource_type,
-            Self::Delete(target, _) => &target.resource_type,
+            Self::Create(new) => &new.target,
+            Self::Update(update) => &update.target,
+            Self::Derived(derived) => &derived.update.target,
+            Self::Delete(target, _) => target,
+        }
+    }
+}
+
+/// A condition of a transaction on an object that it does not write.
+#[derive(Debug)]
+pub(crate) struct Check {
+    pub(crate) target: Target,
+    pub(crate) expected: Expected,
+}
+
+#[derive(Debug)]
+pub(crate) enum Expected {
+    Absent,
+    /// The object exists, with this UID and this revision if they are given.
+    Present(Option<String>, Option<Revision>),
+}
+
+impl Check {
+    fn evaluate(&self, live: &LiveObject) -> Result<()> {
+        let Target {
+            resource_type,
+            name,
+            ..
+        } = &self.target;
+        match (&self.expected, &live.value) {
+            (Expected::Absent, None) => Ok(()),
+            (Expected::Absent, Some(_)) => Err(Status::already_exists(resource_type, name, false)),
+            (Expected::Present(..), None) => Err(Status::not_found(resource_type, name)),
+            (Expected::Present(Some(uid), _), Some(object))
+                if metadata_str(object, "uid") != uid =>
+            {
+                let cause = format!("the object no longer has the UID {uid}");
+                Err(Status::conflict(resource_type, name, &cause))
+            }
+            (Expected::Present(_, Some(revision)), _) if *revision != live.revision => {
+                Err(Status::modified(resource_type, name))
+            }
+            (Expected::Present(..), Some(_)) => Ok(()),
         }
     }
 }
@@ -61,37 +100,49 @@ impl Verbs {
         options: &WriteOptions,
     ) -> Result<(Revision, Vec<WriteResult>)> {
         let writes: Vec<_> = writes.iter().map(|write| (write, options)).collect();
-        self.transact_each(user, &writes).await
+        self.transact_each(user, &writes, &[]).await
     }
 
     /// Commits writes at one revision, each with its own options.
     ///
-    /// Every write is prepared against the state before the transaction, so no write sees another,
-    /// and two writes of the same object are rejected. A dry-run write is checked like the others
-    /// but not stored. The fencing term of any write applies to all.
+    /// The admission of a write sees the writes before it, but two writes of the same object are
+    /// rejected. A dry-run write is checked like the others but not stored. The fencing term and
+    /// the idempotency key of any write apply to all. `checks` must hold just before the commit.
     pub(crate) async fn transact_each(
         &self,
         user: &User,
         writes: &[(&WriteOp<'_>, &WriteOptions)],
+        checks: &[Check],
     ) -> Result<(Revision, Vec<WriteResult>)> {
         check_transaction_size(writes.len())?;
-        let fence = common_fence(writes)?;
+        let commit_options = WriteOptions {
+            fence: common_fence(writes)?,
+            idempotency: writes.iter().find_map(|(_, o)| o.idempotency.clone()),
+            ..WriteOptions::default()
+        };
         let dry_runs: Vec<bool> = writes.iter().map(|(_, options)| options.dry_run).collect();
         // The first attempt may read from the caches. If they are stale, the commit fails and the
         // next attempt reads from the store.
         let mut from_store = dry_runs.contains(&true)
-            || writes
-                .iter()
-                .any(|(write, _)| self.admission.dynamic.may_apply_to(write.resource_type()));
+            || writes.iter().any(|(write, _)| {
+                self.admission
+                    .dynamic
+                    .may_apply_to(&write.target().resource_type)
+            });
         for _ in 0..MAX_WRITE_ATTEMPTS {
-            let prepared = match self.prepare_all(user, writes, from_store).await {
+            let conditions = self.evaluate_checks(checks).await?;
+            let mut prepared = match self.prepare_all(user, writes, from_store).await {
                 Err(_) if !from_store => {
                     from_store = true;
                     continue;
                 }
                 other => other?,
             };
-            match self.commit_unless_dry(&prepared, &dry_runs, fence).await? {
+            prepared[0].preconditions.extend(conditions);
+            match self
+                .commit_unless_dry(&prepared, &dry_runs, &commit_options)
+                .await?
+            {
                 CommitOutcome::Committed(revision) => {
                     let results = prepared
                         .into_iter()
@@ -99,7 +150,9 @@ impl Verbs {
                         .map(|(write, dry_run)| write.into_result((!dry_run).then_some(revision)));
                     return Ok((revision, results.collect()));
                 }
-                CommitOutcome::Conflict(states) => check_name_conflicts(&prepared, &states)?,
+                CommitOutcome::Conflict(states) => {
+                    check_name_conflicts(writes, &prepared, &states)?
+                }
             }
             self.storage.sync_caches().await?;
             from_store = true;
@@ -111,6 +164,17 @@ impl Verbs {
         ))
     }
 
+    /// Fails unless all checks hold, and returns the revisions at which they do.
+    async fn evaluate_checks(&self, checks: &[Check]) -> Result<Vec<(Bytes, Revision)>> {
+        let mut revisions = Vec::with_capacity(checks.len());
+        for check in checks {
+            let live = self.storage.read_fresh(&check.target).await?;
+            check.evaluate(&live)?;
+            revisions.push((check.target.key(), live.revision));
+        }
+        Ok(revisions)
+    }
+
     async fn prepare_all(
         &self,
         user: &User,
@@ -118,28 +182,57 @@ impl Verbs {
         from_store: bool,
     ) -> Result<Vec<PreparedWrite>> {
         let mut prepared = Vec::with_capacity(writes.len());
+        // A write that is stored must not depend on a dry run.
+        let mut stored = PendingObjects::default();
+        let mut with_dry_runs = PendingObjects::default();
         for (write, options) in writes {
-            prepared.push(match write {
-                WriteOp::Create(new) => self.prepare_create(user, new, options).await?,
-                WriteOp::Update(update) => {
-                    let current = self.read_live(&update.target, from_store).await?;
-                    self.prepare_update(user, update, &current, options).await?
-                }
-                WriteOp::Derived(derived) => {
-                    let current = self.read_live(&derived.update.target, from_store).await?;
-                    self.prepare_derived(user, derived, &current, options)
-                        .await?
-                }
-                WriteOp::Delete(target, delete_options) => {
-                    let target = &self.converter.storage_target(target);
-                    let current = self.read_live(target, from_store).await?;
-                    self.prepare_delete(user, target, &current, delete_options, options)
-                        .await?
-                }
-            });
+            let pending = if options.dry_run {
+                &with_dry_runs
+            } else {
+                &stored
+            };
+            let with_pending = WriteOptions {
+                pending: pending.clone(),
+                ..WriteOptions::clone(options)
+            };
+            let next = self
+                .prepare_one(user, write, with_pending, from_store)
+                .await?;
+            with_dry_runs.add(&next.target, &next.write.op);
+            if !options.dry_run {
+                stored.add(&next.target, &next.write.op);
+            }
+            prepared.push(next);
         }
         check_distinct_keys(&prepared)?;
         Ok(prepared)
+    }
+
+    async fn prepare_one(
+        &self,
+        user: &User,
+        write: &WriteOp<'_>,
+        options: WriteOptions,
+        from_store: bool,
+    ) -> Result<PreparedWrite> {
+        match write {
+            WriteOp::Create(new) => self.prepare_create(user, new, &options).await,
+            WriteOp::Update(update) => {
+                let current = self.read_live(&update.target, from_store).await?;
+                self.prepare_update(user, update, &current, &options).await
+            }
+            WriteOp::Derived(derived) => {
+                let current = self.read_live(&derived.update.target, from_store).await?;
+                self.prepare_derived(user, derived, &current, &options)
+                    .await
+            }
+            WriteOp::Delete(target, delete_options) => {
+                let target = &self.converter.storage_target(target);
+                let current = self.read_live(target, from_store).await?;
+                self.prepare_delete(user, target, &current, delete_options, &options)
+                    .await
+            }
+        }
     }
 
     /// Commits the writes that are not dry runs, on the condition that the objects of the dry runs
@@ -148,10 +241,10 @@ impl Verbs {
         &self,
         prepared: &[PreparedWrite],
         dry_runs: &[bool],
-        fence: Option<Term>,
+        options: &WriteOptions,
     ) -> Result<CommitOutcome> {
         if !dry_runs.contains(&true) {
-            return self.commit_with_quota(prepared, fence).await;
+            return self.commit_with_quota(prepared, options).await;
         }
         self.check_names_available(prepared).await?;
         self.check_quotas(prepared).await?;
@@ -167,7 +260,7 @@ impl Verbs {
                 write.clone()
             }
         });
-        self.commit_with_quota(&writes.collect::<Vec<_>>(), fence)
+        self.commit_with_quota(&writes.collect::<Vec<_>>(), options)
             .await
     }
 
@@ -211,13 +304,15 @@ fn common_fence(writes: &[(&WriteOp<'_>, &WriteOptions)]) -> Result<Option<Term>
 }
 
 /// Returns `AlreadyExists` if the name of a new object was taken between prepare and commit. Other
-/// conflicts are retried.
+/// conflicts are retried. That includes an apply, which then updates the object.
 fn check_name_conflicts(
+    writes: &[(&WriteOp<'_>, &WriteOptions)],
     prepared: &[PreparedWrite],
     states: &BTreeMap<Bytes, Option<KeyValue>>,
 ) -> Result<()> {
-    for new in prepared.iter().filter(|p| p.created) {
-        if states.get(&new.write.key).is_some_and(Option::is_some) {
+    for ((write, _), new) in writes.iter().zip(prepared) {
+        let exists = states.get(&new.write.key).is_some_and(Option::is_some);
+        if exists && matches!(write, WriteOp::Create(_)) {
             return Err(Status::already_exists(
                 &new.target.resource_type,
                 &new.target.name,
@@ -228,33 +323,15 @@ fn check_name_conflicts(
     Ok(())
 }
 
-/// Rejects two writes of the same object, which would have no order within one revision. Also
-/// rejects two Service allocations, because each would pick from the addresses that were free
-/// before the transaction.
+/// Rejects two writes of the same object, which would have no order within one revision.
 fn check_distinct_keys(prepared: &[PreparedWrite]) -> Result<()> {
     let mut keys = BTreeSet::new();
-    for write in prepared {
-        let object_name = format!(
-            "{} {:?}",
-            write.target.resource_type.group_resource(),
-            write.target.name
-        );
-        if !keys.insert(&write.write.key) {
-            return Err(Status::new(
-                Code::BadRequest,
-                format!("two writes of {object_name} in one transaction"),
-            ));
-        }
-        if write
-            .extra_writes
-            .iter()
-            .any(|extra| !keys.insert(&extra.key))
-        {
-            let message = format!(
-                "{object_name}: one transaction can allocate addresses for one Service only"
-            );
-            return Err(Status::new(Code::BadRequest, message));
-        }
+    match prepared.iter().find(|write| !keys.insert(&write.write.key)) {
+        None => Ok(()),
+        Some(PreparedWrite { target, .. }) => Err(Status::bad_request(format!(
+            "two writes of {} {:?} in one transaction",
+            target.resource_type.group_resource(),
+            target.name
+        ))),
     }
-    Ok(())
 }

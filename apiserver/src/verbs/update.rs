@@ -132,7 +132,7 @@ impl Verbs {
                 }
                 other => other?,
             };
-            if prepared.is_noop() || options.dry_run {
+            if (prepared.is_noop() && options.can_skip_noop()) || options.dry_run {
                 if !current.is_fresh {
                     current = self.read_fresh(&update.target).await?;
                     continue;
@@ -141,7 +141,7 @@ impl Verbs {
                 return Ok(prepared.into_result(None));
             }
             match self
-                .commit_with_quota(slice::from_ref(&prepared), options.fence)
+                .commit_with_quota(slice::from_ref(&prepared), options)
                 .await?
             {
                 CommitOutcome::Committed(revision) => {

@@ -24,7 +24,7 @@ use crate::storage::history::HistoryReader;
 use crate::storage::list::Selection;
 
 /// How often an idle watch gets a bookmark.
-const BOOKMARK_INTERVAL: Duration = Duration::from_secs(60);
+pub(super) const BOOKMARK_INTERVAL: Duration = Duration::from_secs(60);
 /// A watch gets a final bookmark this long before it times out.
 const FINAL_BOOKMARK_MARGIN: Duration = Duration::from_secs(2);
 /// How long a watch waits for the first batch of the store's history.
@@ -49,6 +49,14 @@ enum EventSource {
     Window(Cursor),
     /// The store's history, for a watch that is behind the window.
     History(Box<HistoryReader>),
+}
+
+/// What a watch can deliver without waiting for a new change.
+pub(super) enum Progress {
+    /// The next events. There may be more, even if this is empty.
+    Items(Vec<WatchItem>),
+    /// There are no further events up to this revision.
+    Idle(Revision),
 }
 
 /// A running watch. Drop it to stop it.
@@ -250,15 +258,9 @@ impl Watch {
 
     async fn next_batch(&mut self) -> Option<Result<Vec<WatchItem>>> {
         loop {
-            if !self.initial_objects.is_empty() {
-                let batch = watch_batch_len(self.initial_objects.iter());
-                return Some(Ok(self
-                    .initial_objects
-                    .drain(..batch)
-                    .map(WatchItem::Initial)
-                    .collect()));
+            if let Some(items) = self.take_initial_batch() {
+                return Some(Ok(items));
             }
-            self.initial_objects.shrink_to_fit();
             if let Some(revision) = self.initial_events_end.take() {
                 return Some(Ok(vec![WatchItem::Bookmark(revision, true)]));
             }
@@ -281,13 +283,51 @@ impl Watch {
         }
     }
 
+    /// Returns the next of the objects that existed when the watch started.
+    pub(super) fn take_initial_batch(&mut self) -> Option<Vec<WatchItem>> {
+        if self.initial_objects.is_empty() {
+            self.initial_objects.shrink_to_fit();
+            return None;
+        }
+        let batch = watch_batch_len(self.initial_objects.iter());
+        Some(
+            self.initial_objects
+                .drain(..batch)
+                .map(WatchItem::Initial)
+                .collect(),
+        )
+    }
+
+    /// Returns the revision up to which all changes have been delivered or filtered out.
+    pub(super) fn delivered_revision(&self) -> Revision {
+        self.delivered_revision
+    }
+
+    pub(super) fn faults(&self) -> Option<Arc<WatchFaults>> {
+        self.faults.clone()
+    }
+
+    /// Completes when the watch may have progress since the last [`Watch::advance`].
+    pub(super) async fn changed(&mut self) {
+        // The sender lives as long as `self.cache`, so the wait cannot fail.
+        let _ = self.notifications.changed().await;
+    }
+
     /// Processes the next changes or waits for one. The result is empty if there is nothing for
     /// this watch.
     async fn step(&mut self) -> Result<Vec<WatchItem>> {
+        match self.advance().await? {
+            Progress::Items(items) => Ok(items),
+            Progress::Idle(revision) => Ok(Vec::from_iter(self.wait_for_event(revision).await)),
+        }
+    }
+
+    /// Processes the next changes that this server already has.
+    pub(super) async fn advance(&mut self) -> Result<Progress> {
         self.notifications.mark_unchanged();
         let cursor = match &mut self.source {
             EventSource::Window(cursor) => cursor,
-            EventSource::History(_) => return self.read_history().await,
+            EventSource::History(_) => return self.read_history().await.map(Progress::Items),
         };
         match cursor.advance(|| self.verbs.storage.watch_cache.applied_revision()) {
             Step::Changes(changes) => {
@@ -299,12 +339,12 @@ impl Watch {
                 let through = changes
                     .last()
                     .map_or(self.delivered_revision, |last| last.revision);
-                Ok(self.filter_changes(&changes, through))
+                Ok(Progress::Items(self.filter_changes(&changes, through)))
             }
             Step::Idle(_) if self.verbs.storage.watch_cache.is_quorum_lost() => {
                 Err(quorum::lost_error())
             }
-            Step::Idle(revision) => Ok(self.wait_for_event(revision).await.into_iter().collect()),
+            Step::Idle(revision) => Ok(Progress::Idle(revision)),
             Step::Expired => {
                 self.source = self
                     .verbs
@@ -315,7 +355,7 @@ impl Watch {
                         Revision::ZERO,
                     )
                     .await?;
-                Ok(Vec::new())
+                Ok(Progress::Items(Vec::new()))
             }
             Step::Terminated => {
                 let message = format!(

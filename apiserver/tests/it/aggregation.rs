@@ -130,6 +130,27 @@ async fn requests_are_proxied_with_the_callers_identity() {
         "all checks passed"
     );
 
+    let client = crate::typed_client::TypedClient::admin(&server).await;
+    let create = json!({
+        "resource": {"group": "metrics.test.io", "resource": "pods"},
+        "object": {"raw": "e30="},
+        "options": {"dryRun": true, "fieldManager": "a b"},
+    });
+    let created = client
+        .call("api.v1.Resources/Create", create)
+        .await
+        .unwrap();
+    let raw = base64::Engine::decode(
+        &base64::engine::general_purpose::STANDARD,
+        created["raw"].as_str().unwrap(),
+    );
+    let echoed: Value = serde_json::from_slice(&raw.unwrap()).unwrap();
+    assert_eq!(echoed["uri"], format!("{PODS}?dryRun=All&fieldManager=a+b"));
+    assert_eq!(
+        [&echoed["user"], &echoed["body"]],
+        [&json!(["admin"]), &json!("{}")]
+    );
+
     let headers = [
         ("authorization", format!("Bearer {ADMIN_TOKEN}")),
         ("x-remote-user", "root".into()),

@@ -1063,12 +1063,26 @@ async fn health_and_reflection_services_are_enabled() {
         .map(|found| found.name.as_str())
         .collect();
     names.sort_unstable();
+    assert!(names.contains(&"kontiki.apps.v1.Deployments"));
+    // These packages have no typed service, apart from `kontiki.node.v1.RuntimeClasses`.
+    let fixed = [
+        "grpc.",
+        "kontiki.api.",
+        "kontiki.machine.",
+        "kontiki.node.",
+        "kontiki.store.",
+    ];
+    names.retain(|name| fixed.iter().any(|prefix| name.starts_with(prefix)));
     assert_eq!(
         names,
         [
             "grpc.health.v1.Health",
             "grpc.reflection.v1.ServerReflection",
-            "kontiki.api.v1.Resources"
+            "kontiki.api.v1.Discovery",
+            "kontiki.api.v1.Resources",
+            "kontiki.api.v1.Streams",
+            "kontiki.api.v1.Watches",
+            "kontiki.node.v1.RuntimeClasses",
         ],
         "reflection lists exactly the services that are served"
     );

@@ -263,3 +263,122 @@ async fn survey_is_open_to_a_role_that_may_watch_everything() {
         .into_inner();
     assert!(!survey.message().await.unwrap().unwrap().kinds.is_empty());
 }
+
+fn apply_write(group: &str, plural: &str, object: &Value) -> Write {
+    let text = |key: &str| {
+        object["metadata"][key]
+            .as_str()
+            .unwrap_or_default()
+            .to_owned()
+    };
+    Write::Apply(api::ApplyRequest {
+        r#ref: Some(api::ObjectRef {
+            resource: Some(api::Resource {
+                group: group.into(),
+                version: "v1".into(),
+                resource: plural.into(),
+            }),
+            namespace: text("namespace"),
+            name: text("name"),
+            subresource: String::new(),
+        }),
+        object: Some(api::Object {
+            raw: object.to_string().into(),
+            ..Default::default()
+        }),
+        field_manager: "test".into(),
+        ..Default::default()
+    })
+}
+
+/// Returns the applies of a namespace with a ServiceAccount, a privileged pod and two Services.
+fn application(security_level: &str) -> Vec<Write> {
+    let object = |kind: &str, name: &str, spec: Option<Value>| {
+        let metadata = json!({"name": name, "namespace": "shop"});
+        let mut object = json!({"apiVersion": "v1", "kind": kind, "metadata": metadata});
+        object
+            .as_object_mut()
+            .unwrap()
+            .extend(spec.map(|spec| ("spec".into(), spec)));
+        apply_write("", &format!("{}s", kind.to_lowercase()), &object)
+    };
+    let labels = json!({"pod-security.kubernetes.io/enforce": security_level});
+    let namespace = json!({"apiVersion": "v1", "kind": "Namespace", "metadata": {"name": "shop", "labels": labels}});
+    let pod = json!({"serviceAccountName": "app", "hostPID": true, "containers": [{"name": "a", "image": "a"}]});
+    let service = json!({"type": "NodePort", "ports": [{"port": 80}]});
+    vec![
+        apply_write("", "namespaces", &namespace),
+        object("ServiceAccount", "app", None),
+        object("Pod", "app", Some(pod)),
+        object("Service", "a", Some(service.clone())),
+        object("Service", "b", Some(service)),
+    ]
+}
+
+#[tokio::test]
+async fn admission_of_a_write_sees_the_writes_before_it() {
+    let (server, mut client) = start().await;
+    let error = transact(&mut client, application("baseline"))
+        .await
+        .unwrap_err();
+    assert!(error.message().contains("PodSecurity"), "{error}");
+    let mut with_dry_namespace = application("privileged");
+    if let Write::Apply(namespace) = &mut with_dry_namespace[0] {
+        namespace.options.get_or_insert_default().dry_run = true;
+    }
+    let error = transact(&mut client, with_dry_namespace).await.unwrap_err();
+    assert_eq!(error.code(), Code::NotFound);
+    assert_eq!(server.get("/api/v1/namespaces/shop").await.0, 404);
+
+    let response = transact(&mut client, application("privileged"))
+        .await
+        .unwrap();
+    assert!(
+        response
+            .objects
+            .iter()
+            .all(|object| object.revision == response.revision)
+    );
+    let services = server.get("/api/v1/namespaces/shop/services").await.1;
+    for pointer in ["/spec/clusterIP", "/spec/ports/0/nodePort"] {
+        assert_ne!(
+            services["items"][0].pointer(pointer),
+            services["items"][1].pointer(pointer)
+        );
+    }
+    let again = transact(&mut client, application("privileged"))
+        .await
+        .unwrap();
+    assert_eq!(again.objects, response.objects);
+}
+
+#[tokio::test]
+async fn checks_decide_whether_a_transaction_commits() {
+    let (server, mut client) = start().await;
+    let revision = rv(&server.must_create(CONFIG_MAPS, config_map("guard")).await);
+    let check = |name: &str, revision: Option<i64>| {
+        Write::Check(api::Check {
+            r#ref: object_ref(name),
+            preconditions: revision.map(|revision| api::Preconditions {
+                revision,
+                ..Default::default()
+            }),
+            absent: revision.is_none(),
+        })
+    };
+    for (check, expected) in [
+        (check("guard", Some(revision - 1)), Some(Code::Aborted)),
+        (check("guard", None), Some(Code::AlreadyExists)),
+        (check("other", Some(0)), Some(Code::NotFound)),
+        (check("guard", Some(revision)), None),
+    ] {
+        let create = create_write(&config_map("new"), api::WriteOptions::default());
+        let outcome = transact(&mut client, vec![check, create]).await;
+        assert_eq!(outcome.as_ref().err().map(Status::code), expected);
+        let exists = server.get(&format!("{CONFIG_MAPS}/new")).await.0 == 200;
+        assert_eq!(
+            exists,
+            outcome.is_ok_and(|response| response.objects.len() == 2)
+        );
+    }
+}

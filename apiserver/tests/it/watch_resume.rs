@@ -292,9 +292,9 @@ async fn grpc_watch_shows_a_transaction_at_one_revision() {
 }
 
 /// A store that can lose its leader.
-struct PartitionableKv {
-    kv: LocalKv,
-    has_leader: watch::Sender<bool>,
+pub(crate) struct PartitionableKv {
+    pub(crate) kv: LocalKv,
+    pub(crate) has_leader: watch::Sender<bool>,
 }
 
 impl Kv for PartitionableKv {

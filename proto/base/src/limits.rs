@@ -113,6 +113,15 @@ limits! {
         larger object is sent in a message of its own";
     MAX_TRANSACT_RESPONSE_BYTES: usize = 3 << 20 => "the response omits the contents of objects \
         that the transaction deleted or left unchanged";
+    MAX_WATCH_SELECTIONS: usize = 64 => "a gRPC watch with more selections is rejected with \
+        BadRequest";
+    MAX_FIELD_MASK_BYTES: usize = 4_096 => "a longer field mask is rejected with BadRequest";
+    MAX_IDEMPOTENCY_KEY_BYTES: usize = 128 => "a write with a longer idempotency key is rejected \
+        with BadRequest";
+    MAX_ENCODING_CACHE_BYTES: usize = 16 << 20 => "the least recently used objects are encoded \
+        again for the next gRPC client that reads them";
+    MAX_AGGREGATED_RESPONSE_BYTES: usize = 64 << 20 => "a gRPC call fails if an aggregated API \
+        answers it with more; the client must list in pages";
     MAX_LIST_PAGE_SIZE: usize = 10_000 => "a longer page is truncated and a continue token is \
         returned";
     MAX_YAML_BYTES: usize = 3 << 20 => "a YAML body that is larger after alias expansion is \

@@ -95,9 +95,21 @@ impl<'a> Reader<'a> {
     }
 }
 
+/// What the presence of a field in a message means.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Presence {
+    /// As in Go's types: an absent field and a zero value are the same, unless the field is a
+    /// pointer.
+    Go,
+    /// The object has exactly the fields that the message has, as server-side apply needs.
+    Explicit,
+}
+
 /// Decodes one body, and tracks how much of the size limits is left.
 struct Decoder {
     table: &'static MessageTable,
+    presence: Presence,
+    keeps_unknown_fields: bool,
     remaining_values: u32,
     /// Charged for messages, and for embedded JSON.
     budget: Budget,
@@ -109,6 +121,15 @@ pub(super) fn decode_envelope(body: &[u8]) -> Result<(Gvk, Value)> {
 
 pub(super) fn decode_message(id: MessageId, bytes: &[u8]) -> Result<Value> {
     Decoder::new().message(id, bytes, 0)
+}
+
+pub(super) fn decode_typed(id: MessageId, bytes: &[u8], presence: Presence) -> Result<Value> {
+    let mut decoder = Decoder {
+        presence,
+        keeps_unknown_fields: true,
+        ..Decoder::new()
+    };
+    decoder.message(id, bytes, 0)
 }
 
 /// Reads `runtime.Unknown`: 1 typeMeta {1 apiVersion, 2 kind}, 2 raw, 3 contentEncoding, 4
@@ -170,6 +191,8 @@ impl Decoder {
     fn new() -> Self {
         Self {
             table: MessageTable::get(),
+            presence: Presence::Go,
+            keeps_unknown_fields: false,
             remaining_values: MAX_VALUES,
             budget: Budget::default(),
         }
@@ -226,6 +249,10 @@ impl Decoder {
         let mut reader = Reader(bytes);
         while let Some((number, wire)) = reader.next_field()? {
             let Some(field) = message.field(number) else {
+                if self.keeps_unknown_fields {
+                    self.charge_value()?;
+                    out.insert(format!("#{number}"), true.into());
+                }
                 continue;
             };
             self.charge_value()?;
@@ -249,7 +276,10 @@ impl Decoder {
                 }
             }
         }
-        self.apply_zero_value_rules(message, depth, out)
+        match self.presence {
+            Presence::Go => self.apply_zero_value_rules(message, depth, out),
+            Presence::Explicit => Ok(()),
+        }
     }
 
     /// Decodes a singular field. If a message field occurs again, it is merged into the first
@@ -486,7 +516,8 @@ impl Decoder {
             JsonShape::Quantity if text.is_empty() => "0".into(),
             JsonShape::Quantity => text.into(),
             JsonShape::Duration => duration::format(ints[1]).into(),
-            JsonShape::IntOrString if ints[1] == 0 => (ints[2] as i32).into(),
+            // A client with generated types may set the string and leave out the type.
+            JsonShape::IntOrString if ints[1] == 0 && text.is_empty() => (ints[2] as i32).into(),
             JsonShape::IntOrString => text.into(),
             _ => Value::Array(list),
         })

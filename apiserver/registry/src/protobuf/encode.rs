@@ -32,7 +32,8 @@ pub fn envelope_around(gvk: &Gvk, length: usize) -> (Vec<u8>, Vec<u8>) {
     (head, tail)
 }
 
-pub(super) fn encode_message(id: MessageId, value: &Value) -> Result<Vec<u8>> {
+/// Encodes a value as the message `id`.
+pub fn encode_message(id: MessageId, value: &Value) -> Result<Vec<u8>> {
     Encoder {
         table: MessageTable::get(),
     }

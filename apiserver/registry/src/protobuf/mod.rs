@@ -9,7 +9,8 @@ mod decode;
 mod encode;
 pub mod table;
 
-pub use encode::envelope_around;
+pub use decode::Presence;
+pub use encode::{encode_message as encode_as, envelope_around};
 pub(crate) use encode::{put_bytes, put_int};
 use kontiki_base::object::Gvk;
 use kontiki_base::{Code, limits};
@@ -132,6 +133,18 @@ pub fn decode_message(gvk: &Gvk, bytes: &[u8]) -> Result<Value, DecodeError> {
         .find_kind(gvk)
         .ok_or_else(|| DecodeError::UnknownKind(gvk.clone()))?;
     decode::decode_message(id, bytes)
+}
+
+/// Decodes a message from a client whose types were generated from `.proto` files.
+///
+/// Unlike Go's decoder, this keeps a field that the table lacks, under the key `#NUMBER`. Field
+/// validation then reports it like any other unknown field.
+pub fn decode_typed(
+    id: table::MessageId,
+    bytes: &[u8],
+    presence: Presence,
+) -> Result<Value, DecodeError> {
+    decode::decode_typed(id, bytes, presence)
 }
 
 /// Encodes an object with its envelope. Unknown fields are dropped, as in Go.

@@ -21,7 +21,7 @@ use crate::storage::resources::served::ServedResources;
 
 /// Builds a resource type for each served version. `names` are the accepted names, and `previous`
 /// looks up a version's earlier data for reuse.
-pub(super) fn served_types(
+pub(crate) fn served_types(
     crd: &Value,
     names: &Value,
     previous: impl Fn(&Gvk) -> Option<Arc<CustomResourceInfo>>,

@@ -16,7 +16,7 @@ mod link_rewrite;
 pub(crate) mod log;
 mod portforward_tunnel;
 pub(crate) mod proxy;
-mod remote_command;
+pub(crate) mod remote_command;
 mod shutdown_body;
 mod spdy;
 mod splice;

@@ -1,4 +1,4 @@
-//! A minimal SPDY/3.1 client for the exec and attach streams of a container runtime.
+//! A minimal SPDY/3.1 client for the exec, attach and port-forward streams of a container runtime.
 //!
 //! Kontiki has its own implementation because runtimes do not support the `v5.channel.k8s.io`
 //! WebSocket protocol, so the API server must speak SPDY to them, and it needs only a small part of
@@ -38,6 +38,8 @@ pub(crate) enum Frame {
     Reply(u32),
     /// A chunk of data on a stream.
     Data(u32, Vec<u8>),
+    /// The peer has sent all data of the stream.
+    End(u32),
     /// RST_STREAM: the peer aborted the stream.
     Reset(u32),
     /// PING, whose ID must be echoed.
@@ -50,6 +52,8 @@ pub(crate) struct SpdyReader<R> {
     stream: BufReader<R>,
     /// The stream ID of the current data frame, and how many of its bytes remain.
     pending_data: (u32, usize),
+    /// Whether the current data frame is the last of its stream.
+    is_last_frame: bool,
 }
 
 impl<R: AsyncRead + Unpin> SpdyReader<R> {
@@ -57,6 +61,7 @@ impl<R: AsyncRead + Unpin> SpdyReader<R> {
         Self {
             stream: BufReader::new(stream),
             pending_data: (0, 0),
+            is_last_frame: false,
         }
     }
 
@@ -73,6 +78,9 @@ impl<R: AsyncRead + Unpin> SpdyReader<R> {
                 self.pending_data.1 -= read;
                 return Ok(Frame::Data(self.pending_data.0, bytes));
             }
+            if std::mem::take(&mut self.is_last_frame) {
+                return Ok(Frame::End(self.pending_data.0));
+            }
             let mut header = [0; 8];
             self.stream.read_exact(&mut header).await?;
             let length =
@@ -82,6 +90,7 @@ impl<R: AsyncRead + Unpin> SpdyReader<R> {
                     u32::from_be_bytes([header[0], header[1], header[2], header[3]]),
                     length,
                 );
+                self.is_last_frame = header[4] & FLAG_FIN != 0;
                 continue;
             }
             if header[..2] != CONTROL_PREFIX || length > MAX_CONTROL_FRAME_BYTES {
@@ -232,7 +241,7 @@ mod tests {
     #[tokio::test]
     async fn reader_skips_irrelevant_control_frames() {
         let settings = control_frame(4, &[0; 4]);
-        let data = [0, 0, 0, 5, 0, 0, 0, 2, b'h', b'i'];
+        let data = [0, 0, 0, 5, FLAG_FIN, 0, 0, 2, b'h', b'i'];
         let frames = [
             &control_frame(2, &[0, 0, 0, 5, 9, 9])[..],
             &settings,
@@ -245,6 +254,7 @@ mod tests {
         for frame in [
             Frame::Reply(5),
             Frame::Data(5, b"hi".to_vec()),
+            Frame::End(5),
             Frame::Ping(2),
             Frame::GoAway,
         ] {

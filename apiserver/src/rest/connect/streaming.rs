@@ -9,12 +9,14 @@ use std::time::Duration;
 
 use axum::body::Body;
 use http::{Request, Response, StatusCode, header};
+use hyper::body::Incoming;
 use hyper::upgrade::OnUpgrade;
 use kontiki_base::Code;
 use kontiki_registry::authz::{self, Decision};
 use kontiki_registry::status::Status;
 use serde_json::Value;
 
+use super::remote_command::{CommandInput, CommandOutput};
 use super::splice::splice;
 use super::{kubelet, portforward_tunnel, remote_command};
 use crate::egress::{AgentConnection, agent_error_status};
@@ -53,21 +55,7 @@ const STREAM_CREATION_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// Handles a GET (WebSocket) or a POST (SPDY) of exec, attach or portforward.
 pub(crate) async fn serve(request: &mut RestRequest) -> Result<Response<Body>> {
-    authorize_create(request)?;
-    let pod = request
-        .api
-        .verbs
-        .get(&request.target(), None)
-        .await?
-        .value();
-    let uri = agent_uri(request, &pod)?;
-    let node = pod["spec"]["nodeName"].as_str().unwrap_or_default();
-    if node.is_empty() {
-        return Err(Status::bad_request(format!(
-            "pod {} does not have a host assigned",
-            request.path.name
-        )));
-    }
+    let (node, uri) = locate(request).await?;
     let Some(upgrade) = request.upgrade.take() else {
         return Err(Status::bad_request("Upgrade request required"));
     };
@@ -82,7 +70,7 @@ pub(crate) async fn serve(request: &mut RestRequest) -> Result<Response<Body>> {
         None
     };
     if let Some(newest) = chosen.filter(|chosen| *chosen == supported[0]) {
-        return serve_translated(request, node, uri, upgrade, newest).await;
+        return serve_translated(request, &node, uri, upgrade, newest).await;
     }
     let mut agent_request = Request::builder().method(request.method.clone()).uri(uri);
     if let Some(chosen) = chosen {
@@ -93,14 +81,86 @@ pub(crate) async fn serve(request: &mut RestRequest) -> Result<Response<Body>> {
             agent_request = agent_request.header(*name, value);
         }
     }
-    let agent_response = AgentConnection::connect(&request.api.egress, node)
-        .await?
-        .send(agent_request, Body::empty())
-        .await?;
-    if agent_response.status() != StatusCode::SWITCHING_PROTOCOLS {
-        return Err(agent_error_status(agent_response).await);
-    }
+    let agent_response = upgrade_at_agent(request, &node, agent_request).await?;
     Ok(splice(&request.api, upgrade, agent_response))
+}
+
+/// Opens the channels of an exec, an attach or one forwarded connection, for a caller in this
+/// process.
+pub(crate) async fn open_channels(request: &RestRequest) -> Result<(CommandInput, CommandOutput)> {
+    let (node, uri) = locate(request).await?;
+    if request.path.subresource != "portforward" {
+        return open_command(request, &node, uri).await;
+    }
+    let agent_request = spdy_request(uri, portforward_tunnel::SPDY_PROTOCOL);
+    let agent_response = upgrade_at_agent(request, &node, agent_request).await?;
+    let port = request.query.get("ports");
+    with_creation_timeout(request, remote_command::open_port(agent_response, port)).await
+}
+
+/// Authorizes the request, and returns the pod's node and the URI of the request to its agent.
+async fn locate(request: &RestRequest) -> Result<(String, String)> {
+    authorize_create(request)?;
+    let pod = request
+        .api
+        .verbs
+        .get(&request.target(), None)
+        .await?
+        .value();
+    let uri = agent_uri(request, &pod)?;
+    match pod["spec"]["nodeName"].as_str().unwrap_or_default() {
+        "" => Err(Status::bad_request(format!(
+            "pod {} does not have a host assigned",
+            request.path.name
+        ))),
+        node => Ok((node.to_owned(), uri)),
+    }
+}
+
+fn spdy_request(uri: String, protocol: &str) -> http::request::Builder {
+    Request::post(uri)
+        .header(header::CONNECTION, "Upgrade")
+        .header(header::UPGRADE, "SPDY/3.1")
+        .header("x-stream-protocol-version", protocol)
+}
+
+/// Sends an upgrade request to a node's agent, and returns its 101 response.
+async fn upgrade_at_agent(
+    request: &RestRequest,
+    node: &str,
+    agent_request: http::request::Builder,
+) -> Result<Response<Incoming>> {
+    let connection = AgentConnection::connect(&request.api.egress, node).await?;
+    let response = connection.send(agent_request, Body::empty()).await?;
+    if response.status() != StatusCode::SWITCHING_PROTOCOLS {
+        return Err(agent_error_status(response).await);
+    }
+    Ok(response)
+}
+
+async fn open_command(
+    request: &RestRequest,
+    node: &str,
+    uri: String,
+) -> Result<(CommandInput, CommandOutput)> {
+    let query = Query::parse(uri.split_once('?').unwrap_or_default().1);
+    let agent_request = spdy_request(uri, remote_command::SPDY_PROTOCOL);
+    let agent_response = upgrade_at_agent(request, node, agent_request).await?;
+    let opening = remote_command::open(agent_response, |param| query.has(param));
+    with_creation_timeout(request, opening).await
+}
+
+async fn with_creation_timeout<T>(
+    request: &RestRequest,
+    opening: impl Future<Output = Result<T>>,
+) -> Result<T> {
+    tokio::select! {
+        streams = opening => streams,
+        () = request.api.env.sleep(STREAM_CREATION_TIMEOUT) => Err(Status::new(
+            Code::Unavailable,
+            "timed out waiting for the container runtime to open the streams",
+        )),
+    }
 }
 
 /// Terminates the client's WebSocket on this server and uses SPDY to the runtime.
@@ -112,36 +172,9 @@ async fn serve_translated(
     protocol: &'static str,
 ) -> Result<Response<Body>> {
     let response = websocket::accept(&request.headers, Some(protocol))?;
-    let is_command = protocol == remote_command::PROTOCOL;
-    let spdy_protocol = if is_command {
-        remote_command::SPDY_PROTOCOL
-    } else {
-        portforward_tunnel::SPDY_PROTOCOL
-    };
-    let query = Query::parse(uri.split_once('?').unwrap_or_default().1);
-    let agent_request = Request::post(uri)
-        .header(header::CONNECTION, "Upgrade")
-        .header(header::UPGRADE, "SPDY/3.1");
-    let agent_request = agent_request.header("x-stream-protocol-version", spdy_protocol);
-    let agent_response = AgentConnection::connect(&request.api.egress, node)
-        .await?
-        .send(agent_request, Body::empty())
-        .await?;
-    if agent_response.status() != StatusCode::SWITCHING_PROTOCOLS {
-        return Err(agent_error_status(agent_response).await);
-    }
-    let timed_out = || {
-        Status::new(
-            Code::Unavailable,
-            "timed out waiting for the container runtime to open the streams",
-        )
-    };
     let api = &request.api;
-    if is_command {
-        let (input, output) = tokio::select! {
-            streams = remote_command::open(agent_response, |param| query.has(param)) => streams?,
-            () = api.env.sleep(STREAM_CREATION_TIMEOUT) => return Err(timed_out()),
-        };
+    if protocol == remote_command::PROTOCOL {
+        let (input, output) = open_command(request, node, uri).await?;
         api.env.spawn(
             "command",
             Box::pin(run_session(
@@ -154,6 +187,8 @@ async fn serve_translated(
             )),
         );
     } else {
+        let agent_request = spdy_request(uri, portforward_tunnel::SPDY_PROTOCOL);
+        let agent_response = upgrade_at_agent(request, node, agent_request).await?;
         let (input_half, output_half) = portforward_tunnel::open(agent_response).await?;
         api.env.spawn(
             "port-forward",

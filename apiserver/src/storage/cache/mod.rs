@@ -53,6 +53,8 @@ pub(crate) struct WatchCache {
     applied_revision: watch::Sender<Revision>,
     /// Whether the store has been without a leader for too long to keep watches open.
     quorum_lost: watch::Sender<bool>,
+    /// Whether it has been without a leader for so long that clients should try another server.
+    should_fail_over: watch::Sender<bool>,
 }
 
 impl std::fmt::Debug for WatchCache {
@@ -73,6 +75,7 @@ impl WatchCache {
             retention: Mutex::default(),
             applied_revision: watch::Sender::new(Revision::ZERO),
             quorum_lost: watch::Sender::new(false),
+            should_fail_over: watch::Sender::new(false),
         })
     }
 
@@ -83,11 +86,20 @@ impl WatchCache {
 
     /// Feeds the caches until the store shuts down.
     pub(crate) async fn run(self: Arc<Self>) {
+        let set_lost = |lost| self.set_quorum_lost(lost);
+        let set_fail_over = |lost| _ = self.should_fail_over.send_replace(lost);
         tokio::select! {
             biased;
             () = self.watch_with_retry() => {}
-            () = quorum::monitor(&*self.kv, &*self.env, |lost| self.set_quorum_lost(lost)) => {}
+            () = quorum::monitor(&*self.kv, &*self.env, quorum::NO_LEADER_TIMEOUT, set_lost) => {}
+            () = quorum::monitor(&*self.kv, &*self.env, quorum::FAILOVER_TIMEOUT, set_fail_over) => {}
         }
+    }
+
+    /// Returns a receiver of whether clients that can fail over should do so. That becomes true
+    /// much earlier than [`WatchCache::is_quorum_lost`].
+    pub(crate) fn should_fail_over(&self) -> watch::Receiver<bool> {
+        self.should_fail_over.subscribe()
     }
 
     /// Returns whether watches must be closed and rejected, because this server receives no
@@ -103,6 +115,12 @@ impl WatchCache {
     }
 
     fn set_quorum_lost(&self, lost: bool) {
+        if lost {
+            tracing::warn!(
+                timeout = ?quorum::NO_LEADER_TIMEOUT,
+                "the store has no leader; closing all watches"
+            );
+        }
         self.quorum_lost.send_replace(lost);
         let caches = self.caches.read().unwrap_or_else(PoisonError::into_inner);
         caches.values().for_each(|cache| cache.wake_watchers());

@@ -11,7 +11,9 @@ use kontiki_base::kv::Kv;
 use kontiki_registry::status::Status;
 
 /// How long watches stay open while the store has no leader. A normal election is much shorter.
-const NO_LEADER_TIMEOUT: Duration = Duration::from_secs(5);
+pub(super) const NO_LEADER_TIMEOUT: Duration = Duration::from_secs(5);
+/// The same for watches whose clients fail over. Ending one too early costs only a reconnect.
+pub(super) const FAILOVER_TIMEOUT: Duration = Duration::from_millis(500);
 
 /// Returns the error with which watches are closed or rejected while the quorum is lost.
 pub(crate) fn lost_error() -> Status {
@@ -22,19 +24,16 @@ pub(crate) fn lost_error() -> Status {
     )
 }
 
-/// Calls `report(true)` when the quorum is lost and `report(false)` when it is back. Never returns.
-pub(super) async fn monitor(kv: &dyn Kv, env: &dyn Env, report: impl Fn(bool)) {
+/// Calls `report(true)` when the store has had no leader for `timeout`, and `report(false)` when it
+/// has one again. Never returns.
+pub(super) async fn monitor(kv: &dyn Kv, env: &dyn Env, timeout: Duration, report: impl Fn(bool)) {
     loop {
         wait_for_leader_state(false, kv).await;
         tokio::select! {
             biased;
             () = wait_for_leader_state(true, kv) => continue,
-            () = env.sleep(NO_LEADER_TIMEOUT) => {}
+            () = env.sleep(timeout) => {}
         }
-        tracing::warn!(
-            timeout = ?NO_LEADER_TIMEOUT,
-            "the store has no leader; closing all watches"
-        );
         report(true);
         wait_for_leader_state(true, kv).await;
         report(false);

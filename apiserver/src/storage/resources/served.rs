@@ -1,11 +1,12 @@
 //! [`ServedResources`]: an immutable snapshot of the resource types that are served.
 
 use std::collections::BTreeMap;
-use std::sync::Arc;
+use std::sync::{Arc, OnceLock};
 
 use kontiki_base::object::Gvk;
 use kontiki_registry::resource_table::Registry;
 use kontiki_registry::resource_type::ResourceType;
+use kontiki_typed::service::Services;
 
 use super::custom::CustomResourceInfo;
 use super::openapi_cache::OpenApiCache;
@@ -16,6 +17,7 @@ pub(crate) struct ServedResources {
     pub(crate) registry: Arc<Registry>,
     pub(crate) openapi: OpenApiCache,
     pub(crate) custom_resources: BTreeMap<Gvk, Arc<CustomResourceInfo>>,
+    typed_services: OnceLock<Services>,
 }
 
 impl ServedResources {
@@ -32,7 +34,14 @@ impl ServedResources {
             registry: Arc::new(registry),
             openapi: OpenApiCache::default(),
             custom_resources,
+            typed_services: OnceLock::new(),
         }
+    }
+
+    /// Returns the typed gRPC service of each resource type.
+    pub(crate) fn typed_services(&self) -> &Services {
+        self.typed_services
+            .get_or_init(|| Services::new(&self.registry))
     }
 
     /// Returns the custom resource data of a resource type, or `None` for a built-in one.

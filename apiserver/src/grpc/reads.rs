@@ -1,0 +1,149 @@
+//! The read verbs of the gRPC front end: get, list and watch.
+
+use kontiki_proto::api;
+use kontiki_registry::resource_type::ResourceType;
+use kontiki_registry::warnings;
+
+use super::context::{CallContext, trace_object_ref, trace_target};
+use super::convert::{self, FULL_OBJECT_SUBRESOURCES};
+use super::state::{GrpcApi, authz_target, check_verb_supported};
+use super::streams::{self, ResponseStream};
+use crate::error::Result;
+use crate::request::options::{WatchRequest, WatchStart};
+use crate::storage::scale::{self, ScalePaths};
+use crate::storage::versions::to_served_version;
+
+impl GrpcApi {
+    pub(super) fn deprecation_warnings(&self, resource_type: &ResourceType) -> Vec<String> {
+        let custom = self.storage.custom_resource(resource_type);
+        let custom = custom.and_then(|custom| custom.deprecation_warning.clone());
+        let built_in = warnings::for_resource_type(resource_type).map(str::to_owned);
+        custom.into_iter().chain(built_in).collect()
+    }
+
+    pub(super) async fn get_object(
+        &self,
+        context: &mut CallContext,
+        request: &api::GetRequest,
+    ) -> Result<api::Object> {
+        trace_object_ref(request.r#ref.as_ref());
+        if let Some((remote, object)) = self.remote_object(request.r#ref.as_ref()) {
+            return Box::pin(remote.get(context, object, request.revision)).await;
+        }
+        let user = &context.user;
+        let object_ref = convert::resolve_ref(&self.storage, request.r#ref.as_ref())?;
+        let target = &object_ref.target;
+        self.authorizer
+            .check_access_with_recheck(
+                user,
+                "get",
+                authz_target(
+                    &target.resource_type,
+                    &object_ref.subresource,
+                    &target.namespace,
+                    &target.name,
+                ),
+                "",
+            )
+            .await?;
+        check_verb_supported("get", &target.resource_type, &object_ref.subresource)?;
+        object_ref.resolve_subresource()?;
+        context
+            .warnings
+            .extend(self.deprecation_warnings(&target.resource_type));
+        let object = match convert::parse_revision(request.revision)? {
+            None => self.verbs.get(target, None).await?,
+            Some(revision) => self.verbs.get_at(target, revision).await?,
+        };
+        match object_ref.subresource.as_str() {
+            name if FULL_OBJECT_SUBRESOURCES.contains(&name) => {
+                Ok(convert::from_cached(&target.resource_type, &object))
+            }
+            "scale" => {
+                let paths = ScalePaths::for_resource(&self.storage, &target.resource_type);
+                Ok(convert::from_json(&scale::from_parent(
+                    &paths,
+                    &to_served_version(&target.resource_type, object.value()),
+                )?))
+            }
+            other => Err(convert::unsupported_subresource("Get", other)),
+        }
+    }
+
+    pub(super) async fn list_objects(
+        &self,
+        context: &mut CallContext,
+        request: &api::ListRequest,
+    ) -> Result<ResponseStream<api::ListResponse>> {
+        trace_target(request.resource.as_ref(), &request.namespace, "");
+        if let Some(remote) = self.remote(request.resource.as_ref()) {
+            return Box::pin(remote.list(context, request)).await;
+        }
+        let user = &context.user;
+        let list = convert::list_request(&self.storage, request)?;
+        let resource_type = list.selection.resource_type.clone();
+        self.authorize_collection(
+            user,
+            "list",
+            &resource_type,
+            &list.selection.namespace,
+            &request.label_selector,
+            &request.field_selector,
+        )
+        .await?;
+        context
+            .warnings
+            .extend(self.deprecation_warnings(&resource_type));
+        Ok(streams::list_stream(
+            resource_type,
+            self.verbs.list(&list).await?,
+        ))
+    }
+
+    pub(super) async fn watch_objects(
+        &self,
+        context: &mut CallContext,
+        request: &api::WatchRequest,
+    ) -> Result<ResponseStream<api::WatchResponse>> {
+        trace_target(request.resource.as_ref(), &request.namespace, "");
+        if let Some(remote) = self.remote(request.resource.as_ref()) {
+            return Box::pin(remote.watch(context, request)).await;
+        }
+        let user = &context.user;
+        let resource_type = convert::resolve_resource(&self.storage, request.resource.as_ref())?;
+        self.authorize_collection(
+            user,
+            "watch",
+            &resource_type,
+            &request.namespace,
+            &request.label_selector,
+            &request.field_selector,
+        )
+        .await?;
+        context
+            .warnings
+            .extend(self.deprecation_warnings(&resource_type));
+        let selection = convert::parse_selection(
+            &resource_type,
+            &request.namespace,
+            &request.label_selector,
+            &request.field_selector,
+        )?;
+        let start = convert::parse_revision(request.after_revision)?
+            .map_or(WatchStart::InitialEvents(None), WatchStart::After);
+        // A gRPC watch stays open as long as its client wants. HTTP/2 pings detect dead
+        // connections.
+        let timeout = Some(std::time::Duration::from_secs(365 * 86_400));
+        let watch = WatchRequest {
+            selection,
+            start,
+            allow_bookmarks: request.bookmarks,
+            send_initial_events_end: true,
+            timeout,
+        };
+        Ok(streams::watch_stream(
+            resource_type,
+            self.verbs.watch(watch).await?,
+        ))
+    }
+}

@@ -1,0 +1,242 @@
+//! [`RestBridge`]: serves gRPC calls with the REST handlers, where the other side speaks HTTP:
+//! aggregated APIs, logs, proxies, and discovery, which merges them.
+//!
+//! The call has already passed the filters, so the bridge only authorizes it.
+
+use std::net::SocketAddr;
+use std::sync::Arc;
+
+use axum::body::Body;
+use bytes::Bytes;
+use http::{Method, Request, Response};
+use http_body_util::{BodyExt as _, Limited};
+use kontiki_base::{BoxFuture, Code, limits};
+use kontiki_proto::api;
+use kontiki_registry::authz::User;
+use kontiki_registry::json::{list_at, str_at};
+use kontiki_registry::status::{Cause, Details, Status};
+use percent_encoding::{AsciiSet, NON_ALPHANUMERIC, utf8_percent_encode};
+use serde_json::Value;
+
+use super::context::CallContext;
+use crate::authz::Authorizer;
+use crate::error::Result;
+use crate::request::request_info::RequestInfo;
+use crate::rest::{CommandInput, CommandOutput, RestApi};
+use crate::storage::Storage;
+
+/// The audit annotation with the REST URI that a call stands for. It shows the command of an exec.
+const URI_ANNOTATION: &str = "kontiki.dev/request-uri";
+const ESCAPED_IN_PATH: &AsciiSet = &NON_ALPHANUMERIC.remove(b'-').remove(b'.').remove(b':');
+
+/// Serves any authorized REST request.
+pub(crate) trait RestHandler: Send + Sync {
+    fn serve(
+        &self,
+        user: User,
+        peer: SocketAddr,
+        info: RequestInfo,
+        request: Request<Body>,
+    ) -> BoxFuture<'_, Response<Body>>;
+}
+
+pub(crate) struct RestBridge {
+    pub(crate) storage: Arc<Storage>,
+    pub(crate) authorizer: Arc<Authorizer>,
+    pub(crate) handler: Arc<dyn RestHandler>,
+    pub(crate) rest: Arc<RestApi>,
+}
+
+/// Returns the REST path of an object, or of a collection if the name is empty.
+pub(super) fn resource_path(object: &api::ObjectRef) -> Result<String> {
+    let resource = object.resource.as_ref();
+    let resource = resource.ok_or_else(|| Status::bad_request("resource: required"))?;
+    if object.name.is_empty() && !object.subresource.is_empty() {
+        return Err(Status::bad_request("name: required"));
+    }
+    let root = if resource.group.is_empty() {
+        "api"
+    } else {
+        "apis"
+    };
+    let scope = if object.namespace.is_empty() {
+        ""
+    } else {
+        "namespaces"
+    };
+    let segments = [
+        root,
+        &resource.group,
+        &resource.version,
+        scope,
+        &object.namespace,
+        &resource.resource,
+        &object.name,
+        &object.subresource,
+    ];
+    let mut path = String::new();
+    for segment in segments.into_iter().filter(|segment| !segment.is_empty()) {
+        if matches!(segment, "." | "..") || segment.contains('/') {
+            return Err(Status::bad_request(format!(
+                "{segment:?} is not a valid name"
+            )));
+        }
+        path.push('/');
+        path.extend(utf8_percent_encode(segment, ESCAPED_IN_PATH));
+    }
+    Ok(path)
+}
+
+/// Builds a request. Query parameters with an empty value are left out.
+pub(super) fn build_request(
+    method: Method,
+    path: &str,
+    query: &[(&str, String)],
+) -> Result<Request<Body>> {
+    // An argument of a command can be empty.
+    let pairs = query
+        .iter()
+        .filter(|(key, value)| !value.is_empty() || *key == "command");
+    let query = form_urlencoded::Serializer::new(String::new())
+        .extend_pairs(pairs)
+        .finish();
+    let separator = if query.is_empty() { "" } else { "?" };
+    let request = Request::builder()
+        .method(method)
+        .uri(format!("{path}{separator}{query}"));
+    request
+        .body(Body::empty())
+        .map_err(|error| Status::bad_request(format!("cannot build the request's URL: {error}")))
+}
+
+/// Returns the value of a boolean query parameter.
+pub(super) fn flag(is_set: bool) -> String {
+    if is_set { "true" } else { "" }.to_owned()
+}
+
+/// Returns the value of an optional query parameter.
+pub(super) fn optional(value: Option<impl ToString>) -> String {
+    value.map(|value| value.to_string()).unwrap_or_default()
+}
+
+impl RestBridge {
+    fn authorize(&self, user: &User, request: &Request<Body>) -> Result<RequestInfo> {
+        let info = RequestInfo::from_request(request, &self.storage.kinds());
+        crate::audit::context::annotate(URI_ANNOTATION, &request.uri().to_string());
+        self.authorizer
+            .check_access(user, info.verb(), info.target())?;
+        Ok(info)
+    }
+
+    /// Serves a request, and returns the response whatever its status.
+    pub(super) async fn send(
+        &self,
+        context: &CallContext,
+        request: Request<Body>,
+    ) -> Result<Response<Body>> {
+        let info = self.authorize(&context.user, &request)?;
+        let user = context.user.clone();
+        Ok(self.handler.serve(user, context.peer, info, request).await)
+    }
+
+    /// Serves a request, and returns the body of a successful response.
+    pub(super) async fn open(
+        &self,
+        context: &mut CallContext,
+        request: Request<Body>,
+    ) -> Result<Body> {
+        let (parts, body) = self.send(context, request).await?.into_parts();
+        let warnings = parts.headers.get_all(http::header::WARNING).iter();
+        context.warnings.extend(warnings.filter_map(parse_warning));
+        if parts.status.is_success() {
+            return Ok(body);
+        }
+        let body = read(body).await?;
+        let text = || serde_json::json!({"message": String::from_utf8_lossy(&body).trim()});
+        let status = serde_json::from_slice(&body).unwrap_or_else(|_| text());
+        Err(parse_status(parts.status.as_u16(), &status))
+    }
+
+    /// Serves a request, and parses its JSON response.
+    pub(super) async fn json(
+        &self,
+        context: &mut CallContext,
+        request: Request<Body>,
+    ) -> Result<Value> {
+        parse_json(&read(self.open(context, request).await?).await?)
+    }
+
+    /// Opens the channels of an exec, an attach or a port-forward.
+    pub(super) async fn open_channels(
+        &self,
+        context: &mut CallContext,
+        request: Request<Body>,
+    ) -> Result<(CommandInput, CommandOutput)> {
+        let info = self.authorize(&context.user, &request)?;
+        let rest = self.rest.clone();
+        let opening = rest.open_channels(context.user.clone(), context.peer, info, request);
+        let (input, output, warnings) = Box::pin(opening).await?;
+        context.warnings.extend(warnings);
+        Ok((input, output))
+    }
+}
+
+pub(super) async fn read(body: Body) -> Result<Bytes> {
+    let limit = limits::MAX_AGGREGATED_RESPONSE_BYTES;
+    match Limited::new(body, limit).collect().await {
+        Ok(body) => Ok(body.to_bytes()),
+        Err(error) if error.is::<http_body_util::LengthLimitError>() => Err(Status::bad_request(
+            format!("the response has more than {limit} bytes; list in pages"),
+        )),
+        Err(error) => Err(read_error(&error)),
+    }
+}
+
+pub(super) fn read_error(error: &dyn std::fmt::Display) -> Status {
+    Status::new(
+        Code::Unavailable,
+        format!("the connection to the backend failed: {error}"),
+    )
+}
+
+pub(super) fn parse_json<'a, T: serde::Deserialize<'a>>(json: &'a [u8]) -> Result<T> {
+    serde_json::from_slice(json)
+        .map_err(|error| Status::internal(&format!("the backend's response is invalid: {error}")))
+}
+
+/// Extracts the text from a header such as `299 - "text"`.
+fn parse_warning(header: &http::HeaderValue) -> Option<String> {
+    let header = String::from_utf8_lossy(header.as_bytes());
+    serde_json::from_str(&header[header.find('"')?..]).ok()
+}
+
+/// Converts a Kubernetes `Status` object.
+pub(super) fn parse_status(http_code: u16, status: &Value) -> Status {
+    let text = |value: &Value, key| str_at(value, &[key]).to_owned();
+    let reason = text(status, "reason");
+    let candidates = || Code::ALL.iter().copied().filter(|c| c.http() == http_code);
+    // A 504 is a timeout, whatever other code has that status.
+    let known = candidates()
+        .filter(|code| *code != Code::FutureRevision)
+        .min_by_key(|code| (code.reason() != reason, *code == Code::DataLoss));
+    let code = known.unwrap_or(Code::Internal);
+    let details = &status["details"];
+    let to_cause = |cause: &Value| Cause {
+        reason: text(cause, "reason"),
+        message: text(cause, "message"),
+        field: text(cause, "field"),
+    };
+    let retry_after = details["retryAfterSeconds"].as_u64().unwrap_or(0);
+    let details = Details {
+        name: text(details, "name"),
+        group: text(details, "group"),
+        kind: text(details, "kind"),
+        uid: text(details, "uid"),
+        causes: list_at(details, &["causes"]).iter().map(to_cause).collect(),
+        retry_after_seconds: u32::try_from(retry_after).unwrap_or(0),
+    };
+    Status {
+        http_code,
+        ..Status::new(code, text(status, "message")).with_details(details)
+    }
+}

@@ -1,0 +1,143 @@
+//! The `kontiki.api.v1.Watches` service: one stream with the changes of several resource types.
+
+use std::sync::Arc;
+
+use futures::{StreamExt as _, TryStreamExt as _, stream};
+use kontiki_base::limits;
+use kontiki_proto::api;
+use kontiki_proto::api::watches_server::Watches;
+use kontiki_registry::resource_type::ResourceType;
+use kontiki_registry::status::Status;
+use tonic::Request;
+
+use super::context::{CallContext, TonicResult};
+use super::convert;
+use super::encoder::{Format, ObjectEncoder};
+use super::state::GrpcApi;
+use super::streams::{self, ResponseStream};
+use crate::error::Result;
+use crate::response::grpc_status::to_tonic;
+use crate::verbs::merged_watch::{MergedItem, MergedWatch};
+use crate::verbs::watch::WatchItem;
+
+#[tonic::async_trait]
+impl Watches for GrpcApi {
+    type WatchStream = ResponseStream<api::WatchSelectionsResponse>;
+
+    async fn watch(
+        &self,
+        request: Request<api::WatchSelectionsRequest>,
+    ) -> TonicResult<Self::WatchStream> {
+        let (mut context, request) = CallContext::split(request);
+        let result = self.watch_selections(&mut context, &request).await;
+        context.respond(result)
+    }
+}
+
+impl GrpcApi {
+    async fn watch_selections(
+        &self,
+        context: &mut CallContext,
+        request: &api::WatchSelectionsRequest,
+    ) -> Result<ResponseStream<api::WatchSelectionsResponse>> {
+        if !(1..=limits::MAX_WATCH_SELECTIONS).contains(&request.selections.len()) {
+            return Err(Status::bad_request(format!(
+                "selections: must have 1 to {} entries",
+                limits::MAX_WATCH_SELECTIONS
+            )));
+        }
+        let mut selections = Vec::new();
+        let mut encoders = Vec::new();
+        for selection in &request.selections {
+            let api::Selection {
+                resource,
+                namespace,
+                label_selector: labels,
+                field_selector: fields,
+                fields: mask,
+            } = selection;
+            if self.remote(resource.as_ref()).is_some() {
+                return Err(Status::bad_request(
+                    "an aggregated API has its own revisions; watch it with kontiki.api.v1.Resources",
+                ));
+            }
+            let resource_type = convert::resolve_resource(&self.storage, resource.as_ref())?;
+            self.authorize_collection(
+                &context.user,
+                "watch",
+                &resource_type,
+                namespace,
+                labels,
+                fields,
+            )
+            .await?;
+            context
+                .warnings
+                .extend(self.deprecation_warnings(&resource_type));
+            selections.push(convert::parse_selection(
+                &resource_type,
+                namespace,
+                labels,
+                fields,
+            )?);
+            let format = Format::of(request.encoding(), &self.storage);
+            let encoder =
+                ObjectEncoder::new(&self.encodings, format, mask, Some(&resource_type), "")?;
+            encoders.push((resource_type, encoder));
+        }
+        let after = convert::parse_revision(request.after_revision)?;
+        let responder = Responder {
+            watch: self.verbs.watch_merged(selections, after).await?,
+            encoders,
+            can_resume: after.is_some(),
+        };
+        let batches = stream::try_unfold(responder, Responder::next_batch);
+        let events = batches
+            .map_ok(|batch| stream::iter(batch).map(Ok))
+            .try_flatten();
+        streams::with_failover(
+            &self.storage,
+            events.map_err(|e: Status| to_tonic(&e)).boxed(),
+        )
+    }
+}
+
+struct Responder {
+    watch: MergedWatch,
+    /// One for each selection.
+    encoders: Vec<(Arc<ResourceType>, ObjectEncoder)>,
+    /// Whether the client has the complete state of all selections.
+    can_resume: bool,
+}
+
+impl Responder {
+    async fn next_batch(mut self) -> Result<Option<(Vec<api::WatchSelectionsResponse>, Self)>> {
+        let Some(items) = self.watch.next().await.transpose()? else {
+            return Ok(None);
+        };
+        let next_items = items
+            .iter()
+            .skip(1)
+            .map(|(_, item)| Some(item))
+            .chain([None]);
+        let pairs = items.iter().zip(next_items);
+        let responses = pairs.map(|(item, next)| self.convert(item, next));
+        Ok(Some((responses.collect::<Result<_>>()?, self)))
+    }
+
+    fn convert(
+        &mut self,
+        (index, item): &MergedItem,
+        next: Option<&WatchItem>,
+    ) -> Result<api::WatchSelectionsResponse> {
+        self.can_resume |= matches!(item, WatchItem::Bookmark(..));
+        let (resource_type, encoder) = &self.encoders[*index];
+        let event = encoder.encode_event(streams::to_watch_response(resource_type, item, next)?)?;
+        Ok(api::WatchSelectionsResponse {
+            r#type: event.r#type,
+            object: event.object,
+            revision: if self.can_resume { event.revision } else { 0 },
+            selection: *index as u32,
+        })
+    }
+}

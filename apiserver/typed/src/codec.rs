@@ -1,0 +1,132 @@
+//! [`Codec`]: converts between the JSON of an object and its typed message.
+
+use std::sync::Arc;
+
+use kontiki_base::object::Gvk;
+pub use kontiki_registry::protobuf::Presence;
+use kontiki_registry::protobuf::table::{MessageId, MessageTable};
+use kontiki_registry::protobuf::{self};
+use kontiki_registry::status::Status;
+use prost::Message as _;
+use prost::bytes::Bytes;
+use serde_json::{Map, Value};
+
+use crate::builtin::encode::{encode, put_message};
+use crate::custom::codec::CustomCodec;
+use crate::custom::schema::METADATA_NUMBER;
+
+/// The codec of one kind.
+#[derive(Clone, Debug)]
+pub enum Codec {
+    BuiltIn(MessageId),
+    Custom(Arc<CustomCodec>),
+}
+
+/// The message of any kind, reduced to its metadata.
+#[derive(prost::Message)]
+struct WithMetadata {
+    /// A message can occur in several parts.
+    #[prost(bytes = "bytes", repeated, tag = "1")]
+    parts: Vec<Bytes>,
+}
+
+/// The message of any kind, reduced to its name and namespace.
+#[derive(prost::Message)]
+struct WithIdentity {
+    #[prost(message, optional, tag = "1")]
+    metadata: Option<Identity>,
+}
+
+/// The fields of `ObjectMeta` that identify an object.
+#[derive(Clone, PartialEq, Eq, prost::Message)]
+pub struct Identity {
+    #[prost(string, tag = "1")]
+    pub name: String,
+    #[prost(string, tag = "3")]
+    pub namespace: String,
+}
+
+impl Identity {
+    /// Reads the identity from the message of any kind, and skips the rest.
+    ///
+    /// # Errors
+    /// Fails if the message is malformed.
+    pub fn of(message: &[u8]) -> Result<Self, prost::DecodeError> {
+        Ok(WithIdentity::decode(message)?.metadata.unwrap_or_default())
+    }
+}
+
+pub(crate) fn object_meta() -> MessageId {
+    MessageTable::get()
+        .find_kind(&Gvk::from_api_version("meta.k8s.io/v1", "ObjectMeta"))
+        .expect("the message table has ObjectMeta")
+}
+
+impl Codec {
+    /// Returns the codec of a built-in kind, or `None` for any other.
+    pub fn built_in(kind: &Gvk) -> Option<Self> {
+        // The table finds a message by the first label of the group, which a CRD can also have.
+        let is_reserved_group = !kind.group.contains('.') || kind.group.ends_with(".k8s.io");
+        let id = MessageTable::get().find_kind(kind);
+        id.filter(|_| is_reserved_group).map(Self::BuiltIn)
+    }
+
+    /// Converts the JSON text of an object to its message.
+    ///
+    /// # Errors
+    /// Fails if a field has another type than in the message, which happens if a CRD changes the
+    /// type of a field that stored objects have.
+    pub fn encode(&self, json: &[u8]) -> Result<Vec<u8>, Status> {
+        let mut out = Vec::with_capacity(json.len());
+        let encoded = match self {
+            Self::BuiltIn(id) => encode(*id, json, &mut out).map_err(Into::into),
+            Self::Custom(codec) => encode_custom(codec, json, &mut out),
+        };
+        encoded.map(|()| out).map_err(|error| {
+            Status::internal(&format!(
+                "cannot convert an object to its typed message: {error}; read it as JSON with \
+                 kontiki.api.v1.Resources"
+            ))
+        })
+    }
+
+    /// Converts a message to the JSON of an object, without `apiVersion` and `kind`. A field that
+    /// the kind does not have gets the key `#NUMBER`, so that field validation reports it.
+    ///
+    /// # Errors
+    /// Fails if the message is malformed or too large.
+    pub fn decode(&self, message: Bytes, presence: Presence) -> Result<Value, Status> {
+        let decode_built_in = |id, bytes: &[u8]| {
+            protobuf::decode_typed(id, bytes, presence)
+                .map_err(|error| Status::new(error.code(), format!("object: {error}")))
+        };
+        match self {
+            Self::BuiltIn(id) => decode_built_in(*id, &message),
+            Self::Custom(codec) => {
+                let mut object = codec.decode(&message, presence).map_err(malformed)?;
+                let metadata = WithMetadata::decode(message).map_err(malformed)?.parts;
+                object["metadata"] = decode_built_in(object_meta(), &metadata.concat())?;
+                Ok(object)
+            }
+        }
+    }
+}
+
+fn malformed(error: impl std::fmt::Display) -> Status {
+    Status::bad_request(format!("object: {error}"))
+}
+
+fn encode_custom(
+    codec: &CustomCodec,
+    json: &[u8],
+    out: &mut Vec<u8>,
+) -> Result<(), crate::custom::codec::Error> {
+    let object: Map<String, Value> = serde_json::from_slice(json)?;
+    if let Some(metadata) = object.get("metadata") {
+        let metadata = serde_json::to_vec(metadata)?;
+        put_message(out, METADATA_NUMBER, |out| {
+            encode(object_meta(), &metadata, out)
+        })?;
+    }
+    codec.encode(object, out)
+}
