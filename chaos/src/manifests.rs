@@ -1,4 +1,4 @@
-//! Reads the user's manifests, applies them to a cluster, and waits for their workloads.
+//! Applies the user's manifests to a cluster, and waits for their workloads.
 
 use std::path::{Path, PathBuf};
 use std::time::Duration;
@@ -6,8 +6,8 @@ use std::time::Duration;
 use anyhow::{Context as _, Result, anyhow, bail, ensure};
 use kontiki_client::Client;
 use kontiki_client::rest::{Method, Request, Response};
+pub(crate) use kontiki_cluster::client::manifests::read;
 use kontiki_proto::settings_file;
-use serde::Deserialize as _;
 use serde_json::Value;
 use tokio::time::{Instant, sleep};
 
@@ -27,56 +27,6 @@ pub(crate) fn resolve(file: &Path, path: &Path) -> Result<PathBuf> {
     joined
         .canonicalize()
         .with_context(|| format!("cannot read {}", joined.display()))
-}
-
-/// Returns the objects in these files, and in the YAML and JSON files of these directories.
-pub(crate) fn read(paths: &[PathBuf]) -> Result<Vec<Value>> {
-    let mut objects = Vec::new();
-    for path in paths {
-        let mut files = vec![path.clone()];
-        if path.is_dir() {
-            files = std::fs::read_dir(path)?
-                .map(|entry| Ok(entry?.path()))
-                .collect::<Result<_>>()?;
-            files.retain(|file| {
-                file.extension()
-                    .is_some_and(|e| e == "yaml" || e == "yml" || e == "json")
-            });
-            files.sort();
-        }
-        for file in files {
-            objects.extend(
-                read_file(&file).with_context(|| format!("cannot read {}", file.display()))?,
-            );
-        }
-    }
-    Ok(objects)
-}
-
-fn read_file(file: &Path) -> Result<Vec<Value>> {
-    let text = settings_file::read(file)?;
-    let mut objects = Vec::new();
-    for document in yaml_serde::Deserializer::from_str(&text) {
-        let mut document = yaml_serde::Value::deserialize(document)?;
-        document.apply_merge()?;
-        match serde_json::to_value(document)? {
-            Value::Null => {}
-            Value::Object(mut list) if list.get("kind").is_some_and(|kind| kind == "List") => {
-                objects.extend(Vec::deserialize(list.remove("items").unwrap_or_default())?);
-            }
-            object => objects.push(object),
-        }
-    }
-    for object in &objects {
-        for field in ["/apiVersion", "/kind", "/metadata/name"] {
-            ensure!(
-                !str_at(object, field).is_empty(),
-                "an object has no {}",
-                field[1..].replace('/', ".")
-            );
-        }
-    }
-    Ok(objects)
 }
 
 fn describe(object: &Value) -> String {
@@ -251,43 +201,4 @@ pub(crate) async fn wait_until_ready(
         }
     }
     Ok(())
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn files_are_read_as_people_save_them() {
-        let dir = tempfile::tempdir().unwrap();
-        let object =
-            |name| format!("apiVersion: v1\r\nkind: Pod\r\nmetadata: {{name: {name}}}\r\n");
-        let text = format!(
-            "\u{feff}# a comment\r\n---\r\n{}---\r\n{}---\r\n",
-            object("a"),
-            object("b")
-        );
-        let list = r#"{"kind": "List", "items": [
-            {"apiVersion": "v1", "kind": "Pod", "metadata": {"name": "c"}}]}"#;
-        for (name, content) in [
-            ("1.yaml", text.as_str()),
-            ("2.json", list),
-            ("README.md", "# no"),
-        ] {
-            std::fs::write(dir.path().join(name), content).unwrap();
-        }
-        let objects = read(&[dir.path().to_owned()]).unwrap();
-        let names: Vec<_> = objects
-            .iter()
-            .map(|o| str_at(o, "/metadata/name"))
-            .collect();
-        assert_eq!(names, ["a", "b", "c"]);
-
-        std::fs::write(dir.path().join("3.yaml"), "apiVersion: v1\nkind: Pod").unwrap();
-        let error = format!("{:#}", read(&[dir.path().to_owned()]).unwrap_err());
-        assert!(
-            error.ends_with("3.yaml: an object has no metadata.name"),
-            "{error}"
-        );
-    }
 }

@@ -6,6 +6,7 @@ use clap::{Args, Parser, Subcommand};
 use kontiki_bench::command::BenchArgs;
 use kontiki_bench::demo::DemoArgs;
 use kontiki_chaos::cli::ChaosArgs;
+use kontiki_cluster::apply::ApplyArgs;
 use kontiki_cluster::config::agent::AgentArgs;
 use kontiki_cluster::config::server::ServerArgs;
 use kontiki_cluster::doctor::command::DoctorArgs;
@@ -14,6 +15,7 @@ use kontiki_cluster::install::args::{AgentInstallArgs, ServerInstallArgs};
 use kontiki_cluster::lifecycle::uninstall::UninstallArgs;
 use kontiki_cluster::login::command::LoginArgs;
 use kontiki_cluster::login::credential::CredentialArgs;
+use kontiki_cluster::proto_export::ProtoCommand;
 use kontiki_cluster::status::ConsoleArgs;
 use kontiki_cluster::why::WhyArgs;
 use kontiki_testbed::local_cluster::args::{DownArgs, UpArgs};
@@ -113,6 +115,11 @@ pub(crate) enum Command {
     /// Print optional manifests for `kubectl apply -f -`
     #[command(subcommand)]
     Manifest(Manifest),
+    /// Apply manifests in one transaction: entirely or not at all
+    Apply(ApplyArgs),
+    /// Export the .proto files of the gRPC API
+    #[command(subcommand)]
+    Proto(ProtoCommand),
     /// Validate and explain a configuration file
     #[command(subcommand)]
     Config(ConfigCommand),

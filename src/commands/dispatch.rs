@@ -36,6 +36,8 @@ pub(crate) async fn run(command: Command, otlp_endpoint: Option<&str>) -> Result
         Command::Ca(command) => command.run().await?,
         Command::Upgrade(command) => command.run().await?,
         Command::Manifest(manifest) => print!("{}", manifest.text()),
+        Command::Apply(args) => Box::pin(kontiki_cluster::apply::run(&args)).await?,
+        Command::Proto(command) => command.run()?,
         Command::Config(command) => config::run(&command).await?,
         Command::Store(store_args) => match store_args.command {
             Some(StoreCommand::Verify(args)) => return Ok(u8::from(!store::verify::run(&args)?)),

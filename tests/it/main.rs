@@ -13,6 +13,7 @@ mod drivers;
 mod etcdctl;
 mod experiments;
 mod failover;
+mod grpc;
 mod guards;
 mod import_cycles;
 mod kubeconfig;

@@ -18,9 +18,11 @@
 //! - `install`: creates or joins a cluster, and starts the systemd service.
 //! - `login`: writes a kubeconfig that fails over between servers.
 //! - `why`: explains the cluster's decisions.
+//! - `apply`, `proto_export`: `kontiki apply` and `kontiki proto export`.
 //! - `telemetry`: logging and trace export.
 
 pub mod agent;
+pub mod apply;
 pub mod backup;
 pub mod client;
 pub mod config;
@@ -32,6 +34,7 @@ pub mod login;
 pub mod memory;
 mod migrate;
 pub mod pki;
+pub mod proto_export;
 pub mod server;
 pub mod status;
 pub mod store;

@@ -3,6 +3,7 @@
 //! - `kubeconfig`: finds and merges kubeconfig files, and resolves a context.
 //! - `kubeconfig_edit`: adds entries to a kubeconfig file.
 //! - `rest`: a minimal Kubernetes REST client.
+//! - `manifests`: reads objects from files.
 //! - `etcd`: the endpoint and credential flags for a store.
 //! - `members`: the store's membership API.
 //! - `elections`: the election history of the store's members.
@@ -16,6 +17,7 @@ pub mod etcd;
 pub(crate) mod kubeconfig;
 pub mod kubeconfig_edit;
 pub mod machines;
+pub mod manifests;
 pub mod members;
 pub mod network;
 pub mod rest;

@@ -1,0 +1,216 @@
+//! `kontiki apply --atomic`: applies manifests in one transaction.
+
+use std::path::PathBuf;
+use std::time::Duration;
+
+use anyhow::{Context as _, Result, bail, ensure};
+use clap::Args;
+use kontiki_base::env::Env as _;
+use kontiki_base::object::Gvk;
+use kontiki_proto::api;
+use kontiki_proto::api::discovery_client::DiscoveryClient;
+use kontiki_proto::api::resources_client::ResourcesClient;
+use kontiki_proto::env::SystemEnv;
+use kontiki_registry::json::str_at;
+use serde_json::Value;
+use tonic::Code;
+
+use crate::client::manifests;
+use crate::client::rest::{KubeArgs, KubeClient};
+
+/// Admission reads these kinds, so they are applied first, in this order.
+const FIRST_KINDS: [&str; 10] = [
+    "Namespace",
+    "ServiceCIDR",
+    "PriorityClass",
+    "RuntimeClass",
+    "StorageClass",
+    "IngressClass",
+    "LimitRange",
+    "ServiceAccount",
+    "ClusterRole",
+    "Role",
+];
+const ATTEMPTS: u32 = 5;
+const ATTEMPT_TIMEOUT: Duration = Duration::from_secs(60);
+const RETRY_DELAY: Duration = Duration::from_secs(1);
+
+/// Arguments of `kontiki apply`.
+#[derive(Debug, Args)]
+pub struct ApplyArgs {
+    /// Apply all objects or none. Required; `kubectl apply` applies objects one by one
+    #[arg(long, required = true)]
+    atomic: bool,
+
+    /// YAML or JSON file, or a directory of them. Can be repeated
+    #[arg(short, long, value_name = "PATH", required = true)]
+    filename: Vec<PathBuf>,
+
+    /// Field manager of the server-side apply
+    #[arg(long, value_name = "NAME", default_value = "kontiki")]
+    field_manager: String,
+
+    /// Take over fields that another field manager owns
+    #[arg(long)]
+    force_conflicts: bool,
+
+    /// Check everything, but store nothing
+    #[arg(long)]
+    dry_run: bool,
+
+    #[command(flatten)]
+    kube: KubeArgs,
+}
+
+pub async fn run(args: &ApplyArgs) -> Result<()> {
+    let mut objects = manifests::read(&args.filename)?;
+    ensure!(!objects.is_empty(), "the files have no objects");
+    let rank = |object: &Value| FIRST_KINDS.iter().position(|kind| object["kind"] == *kind);
+    objects.sort_by_key(|object| rank(object).unwrap_or(FIRST_KINDS.len()));
+    let kube = args.kube.connect()?;
+    let types = resource_types(&kube).await?;
+    let writes = objects.iter().map(|object| {
+        to_write(args, &kube.namespace, &types, object)
+            .with_context(|| format!("nothing was applied: {}", describe(object)))
+    });
+    let request = api::TransactRequest {
+        writes: writes.collect::<Result<_>>()?,
+        options: Some(api::WriteOptions {
+            dry_run: args.dry_run,
+            field_validation: "Strict".into(),
+            ..api::WriteOptions::default()
+        }),
+    };
+    let (metadata, response, _) = commit(&kube, &request).await?.into_parts();
+    for warning in metadata.get_all("warning") {
+        eprintln!("warning: {}", String::from_utf8_lossy(warning.as_bytes()));
+    }
+    for (object, result) in objects.iter().zip(&response.objects) {
+        let outcome = match result.revision == response.revision {
+            _ if args.dry_run => "valid (dry run)",
+            true => "applied",
+            false => "unchanged",
+        };
+        println!("{} {outcome}", describe(object));
+    }
+    Ok(())
+}
+
+fn describe(object: &Value) -> String {
+    format!(
+        "{} {}",
+        str_at(object, &["kind"]),
+        str_at(object, &["metadata", "name"])
+    )
+}
+
+async fn resource_types(kube: &KubeClient) -> Result<Vec<api::ResourceType>> {
+    // This request finds a server that responds.
+    kube.get("/version").await?;
+    let (channel, request) = kube.grpc(api::ListResourceTypesRequest {}).await?;
+    match DiscoveryClient::new(channel)
+        .list_resource_types(request)
+        .await
+    {
+        Ok(response) => Ok(response.into_inner().types),
+        Err(error) if error.code() == Code::Unimplemented => {
+            bail!("this server cannot apply objects atomically; upgrade it, or use `kubectl apply`")
+        }
+        Err(error) => bail!("cannot list the resource types: {}", error.message()),
+    }
+}
+
+fn to_write(
+    args: &ApplyArgs,
+    default_namespace: &str,
+    types: &[api::ResourceType],
+    object: &Value,
+) -> Result<api::Write> {
+    let kind = Gvk::from_api_version(str_at(object, &["apiVersion"]), str_at(object, &["kind"]));
+    let serves_kind = |served: &&api::ResourceType| {
+        let resource = served.resource.as_ref();
+        served.kind == kind.kind
+            && resource.is_some_and(|r| r.group == kind.group && r.version == kind.version)
+    };
+    let served = types.iter().find(serves_kind).with_context(|| {
+        format!(
+            "the cluster does not serve this kind in {}; if it is a custom resource, apply its CRD \
+             separately first",
+            kind.api_version()
+        )
+    })?;
+    ensure!(
+        !served.service.is_empty(),
+        "an aggregated API cannot be part of a transaction"
+    );
+    let namespace = match (
+        str_at(object, &["metadata", "namespace"]),
+        &args.kube.namespace,
+    ) {
+        _ if !served.namespaced => "",
+        ("", _) => default_namespace,
+        (own, Some(flag)) if own != flag => bail!("it is in namespace {own}, not in {flag}"),
+        (own, _) => own,
+    };
+    let apply = api::ApplyRequest {
+        r#ref: Some(api::ObjectRef {
+            resource: served.resource.clone(),
+            namespace: namespace.to_owned(),
+            name: str_at(object, &["metadata", "name"]).to_owned(),
+            subresource: String::new(),
+        }),
+        object: Some(api::Object {
+            raw: object.to_string().into(),
+            ..api::Object::default()
+        }),
+        field_manager: args.field_manager.clone(),
+        force: args.force_conflicts,
+        options: None,
+    };
+    Ok(api::Write {
+        write: Some(api::write::Write::Apply(apply)),
+    })
+}
+
+/// Commits the transaction. Its idempotency key makes it safe to retry through a failover.
+async fn commit(
+    kube: &KubeClient,
+    transaction: &api::TransactRequest,
+) -> Result<tonic::Response<api::TransactResponse>> {
+    let env = SystemEnv::new();
+    let key = format!("{:016x}{:016x}", env.random_u64(), env.random_u64());
+    let attempt = async || {
+        kube.get("/version").await?;
+        let (channel, mut request) = kube.grpc(transaction.clone()).await?;
+        request
+            .metadata_mut()
+            .insert("idempotency-key", key.parse()?);
+        request.set_timeout(ATTEMPT_TIMEOUT);
+        anyhow::Ok(ResourcesClient::new(channel).transact(request).await)
+    };
+    let may_be_applied = |code| {
+        matches!(
+            code,
+            Code::Unavailable | Code::Unknown | Code::Cancelled | Code::DeadlineExceeded
+        )
+    };
+    for earlier_attempts in 0..ATTEMPTS {
+        let failure = match attempt().await {
+            Ok(Ok(response)) => return Ok(response),
+            Ok(Err(error)) if may_be_applied(error.code()) => error.message().to_owned(),
+            Ok(Err(error)) if earlier_attempts == 0 => {
+                bail!("nothing was applied: {}", error.message())
+            }
+            Ok(Err(error)) => bail!(
+                "a retry failed, and an earlier attempt may have been applied: {}",
+                error.message()
+            ),
+            Err(error) => format!("{error:#}"),
+        };
+        eprintln!("warning: {failure}");
+        tokio::time::sleep(RETRY_DELAY).await;
+    }
+    bail!(
+        "no server confirmed the transaction; either all objects or none were applied, so run the command again"
+    )
+}

@@ -1,0 +1,69 @@
+//! `kontiki proto export`: writes the `.proto` files of the gRPC API.
+
+use std::path::PathBuf;
+
+use anyhow::{Context as _, Result, ensure};
+use clap::Subcommand;
+use kontiki_apiserver::{ProtoFile, proto_files};
+use kontiki_proto::settings_file::expand_home;
+
+use crate::client::manifests;
+
+/// Subcommands of `kontiki proto`.
+#[derive(Debug, Subcommand)]
+pub enum ProtoCommand {
+    /// Write the .proto files of all gRPC services, for a code generator. Needs no cluster
+    Export {
+        /// Directory to write to. Files from an earlier export are overwritten
+        dir: PathBuf,
+        /// Also export the services of the CRDs in this file or directory. Can be repeated
+        #[arg(long, value_name = "PATH")]
+        crds: Vec<PathBuf>,
+        /// Go import path of the directory for the generated code, such as example.com/app/gen
+        #[arg(long, value_name = "PATH")]
+        go_module: Option<String>,
+    },
+}
+
+impl ProtoCommand {
+    pub fn run(&self) -> Result<()> {
+        let Self::Export {
+            dir,
+            crds,
+            go_module,
+        } = self;
+        let is_import_path = |c: char| c.is_ascii_alphanumeric() || "./-_~".contains(c);
+        ensure!(
+            go_module
+                .iter()
+                .all(|path| path.chars().all(is_import_path)),
+            "--go-module is not a Go import path"
+        );
+        let mut objects = manifests::read(crds)?;
+        objects.retain(|object| object["kind"] == "CustomResourceDefinition");
+        ensure!(
+            crds.is_empty() || !objects.is_empty(),
+            "the files of --crds have no CustomResourceDefinition"
+        );
+        let files = proto_files(&objects)?;
+        for file in &files {
+            let path = expand_home(dir).join(&file.path);
+            let option = go_module.as_ref().map(|module| go_option(module, file));
+            std::fs::create_dir_all(path.with_file_name(""))
+                .and_then(|()| {
+                    std::fs::write(&path, file.text.clone() + &option.unwrap_or_default())
+                })
+                .with_context(|| format!("cannot write {}", path.display()))?;
+        }
+        println!("wrote {} files to {}", files.len(), dir.display());
+        Ok(())
+    }
+}
+
+/// Puts `kontiki.apps.v1` into the Go package `appsv1`.
+fn go_option(module: &str, file: &ProtoFile) -> String {
+    let name: String = file.package.split('.').skip(1).collect();
+    let directory = file.package.replace('.', "/");
+    let module = module.trim_end_matches('/');
+    format!("\noption go_package = \"{module}/{directory};{name}\";\n")
+}
