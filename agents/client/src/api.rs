@@ -531,6 +531,35 @@ impl Client {
         .map(Object::from)
     }
 
+    /// Like [`Client::create`], but all calls and retries with the same idempotency key create one
+    /// object.
+    pub async fn create_once(
+        &self,
+        kind: Kind,
+        object: &Value,
+        idempotency_key: &str,
+    ) -> Result<Object, ApiError> {
+        let key = key_of(object);
+        let op = format!("create {kind} {key}");
+        let message = self.create_request(kind, &key.namespace, object, "", "");
+        let value: tonic::metadata::AsciiMetadataValue = idempotency_key.parse().map_err(|_| {
+            ApiError::new(
+                &op,
+                Code::BadRequest,
+                "the idempotency key is not printable ASCII",
+            )
+        })?;
+        self.call(&op, |mut client| {
+            let mut request = tonic::Request::new(message.clone());
+            request
+                .metadata_mut()
+                .insert("idempotency-key", value.clone());
+            async move { client.create(request).await }
+        })
+        .await
+        .map(Object::from)
+    }
+
     /// Has the API server evaluate a `v1` review, such as a TokenReview, which it does not store.
     pub async fn create_review(
         &self,

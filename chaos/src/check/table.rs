@@ -277,6 +277,12 @@ pub const CHECKS: &[Check] = &[
         evaluator: Evaluator::History(kube::experiments::check),
     },
     Check {
+        name: "K31",
+        predicate: "idempotency keys: all attempts of a create with one key, on any servers, create \
+                    at most one object",
+        evaluator: Evaluator::History(kube::idempotency::check),
+    },
+    Check {
         name: "autoscale",
         predicate: "replicas stay within the HPA's bounds and do not decrease within the \
                     stabilization window after a scale-up; no node is removed while it has active \

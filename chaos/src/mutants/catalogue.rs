@@ -130,6 +130,7 @@ catalogue! {
     "M93" "agents/node/src/pod/lifecycle/status.rs" "a pod is reported as Failed while its container is still stopping", "kubelet semantics" => "K27";
     "M94" "agents/src/session/mod.rs" "a node session writes with the server's identity", "confused deputy" => "K28";
     "M95" "agents/src/scheduler/mod.rs" "the scheduler waits for the status write of each unschedulable pod", "head-of-line blocking" => "K29";
+    "M96" "apiserver/src/verbs/commit.rs" "an idempotency key is not recorded, so a retry is executed again", "at-least-once delivery" => "K31";
 }
 
 #[cfg(test)]

@@ -252,8 +252,8 @@ enum CommandLine {
 /// Runs a `kontiki chaos` command without building the whole binary, which takes longer:
 ///
 /// ```text
-/// KONTIKI_CHAOS="sim --seeds 5" cargo test -p kontiki-chaos -- --ignored --nocapture run_command_from_env
-/// ```
+/// KONTIKI_CHAOS="sim --seeds 5" cargo test -p kontiki-chaos -- --ignored --nocapture
+/// run_command_from_env ```
 #[test]
 #[ignore = "takes as long as the command"]
 fn run_command_from_env() {
@@ -462,7 +462,7 @@ fn every_workload_runs_and_exercises_its_checks() {
     assert_eq!(outcome.violations, []);
     for check in [
         "K3", "K6", "K7", "K8", "K14", "K16", "K19", "K20", "K21", "K22", "K23", "K24", "K25",
-        "K27", "K28", "K29",
+        "K27", "K28", "K29", "K31",
     ] {
         assert!(
             outcome.checks[check],

@@ -1,4 +1,4 @@
-//! Checks of Kubernetes control plane invariants (K1 to K30 and `autoscale`).
+//! Checks of Kubernetes control plane invariants (K1 to K31 and `autoscale`).
 //!
 //! Each check walks the store's changes in revision order and compares them with what the nodes
 //! actually ran. Objects are read from the `/registry/` keys as plain JSON, so the checks use none
@@ -15,6 +15,7 @@ pub mod endpoints;
 pub mod experiments;
 pub mod fencing;
 pub mod generation;
+pub mod idempotency;
 pub mod informer;
 pub mod lost_update;
 pub mod mounts;

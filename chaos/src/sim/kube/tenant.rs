@@ -18,6 +18,7 @@ use kontiki_proto::api as pb;
 use serde_json::{Value, json};
 
 use super::workloads::{FLAKY_CONFIG_MAP, TRANSACTION_SIZE};
+use crate::check::kube::idempotency::KEY_LABEL;
 use crate::sim::runtime::rng::RngStream;
 use crate::sim::schedule::workload::Workload;
 
@@ -95,7 +96,10 @@ impl Tenant {
             (Workload::Front, _) => self.drain().await,
             (Workload::Batch, 0) => self.recreate(primary).await,
             (Workload::Batch, _) => Ok(()),
-            (Workload::Transactions, _) => self.transact(turn).await,
+            (Workload::Transactions, _) => {
+                self.create_once_everywhere(turn).await;
+                self.transact(turn).await
+            }
             (Workload::Deadlines, 0) => self.delete_random_pod().await,
             (Workload::Deadlines, _) => {
                 self.create(&self.workload.slow_pod(&format!("p{turn}")))
@@ -229,6 +233,23 @@ impl Tenant {
             Err(error) if error.code != Code::AlreadyExists => Err(error),
             _ => Ok(()),
         }
+    }
+
+    /// Sends one create with a generated name to all servers at once, with one idempotency key.
+    async fn create_once_everywhere(&self, turn: u64) {
+        let key = format!("turn-{turn}");
+        let metadata = json!({
+            "generateName": "once-",
+            "namespace": self.workload.name(),
+            "labels": { KEY_LABEL: key },
+        });
+        let secret = json!({ "apiVersion": "v1", "kind": "Secret", "metadata": metadata });
+        join_all(
+            self.clients
+                .iter()
+                .map(|client| client.create_once(Kind::Secret, &secret, &key)),
+        )
+        .await;
     }
 
     /// Changes all ConfigMaps in one transaction, three times in a row.

@@ -25,7 +25,8 @@ pub enum Workload {
     Guard,
     /// A Deployment whose pods each claim one device, with exactly enough devices.
     Devices,
-    /// ConfigMaps that are changed together in transactions, and watched over REST.
+    /// ConfigMaps that are changed together in transactions, and watched over REST; and Secrets
+    /// that are created with idempotency keys.
     Transactions,
     /// Pods that exceed their deadline, or are deleted, and are slow to stop.
     Deadlines,
