@@ -68,8 +68,9 @@ pub(crate) struct CommandOutput {
     streams: Vec<(u8, u32)>,
     /// Messages to send before any further output from the runtime.
     initial_messages: VecDeque<Vec<u8>>,
-    /// The stream whose end is the end of the output. Without one, that is the connection's end.
-    last_stream: Option<u32>,
+    /// Whether the output ends when the runtime has closed all streams, and not only with the
+    /// connection.
+    ends_with_streams: bool,
 }
 
 /// Opens a SPDY stream for each channel whose query parameter `is_requested`. `response` must have
@@ -104,7 +105,8 @@ pub(crate) async fn open_port(
     let channels = [(channel::ERROR, "error"), (channel::STDIN, "data")];
     let headers = [("port", port), ("requestid", "0")];
     let (input, mut output) = open_streams(response, &channels, &headers).await?;
-    output.last_stream = output.streams.last().map(|(_, id)| *id);
+    // containerd closes the data stream before it reports an error, so both streams must end.
+    output.ends_with_streams = true;
     Ok((input, output))
 }
 
@@ -138,7 +140,7 @@ async fn open_streams(
         writer: Arc::clone(&writer),
         streams: streams.clone(),
         initial_messages: VecDeque::new(),
-        last_stream: None,
+        ends_with_streams: false,
     };
     // Wait for all replies, because data that is sent before a stream is acknowledged is lost.
     let mut acknowledged = 0;
@@ -150,7 +152,7 @@ async fn open_streams(
                 let message = output.to_message(stream, &bytes);
                 output.initial_messages.extend(message);
             }
-            Frame::End(_) => {}
+            Frame::End(ended) => output.streams.retain(|(_, id)| *id != ended),
             _ => return Err(open_error(&"the runtime rejected a stream")),
         }
     }
@@ -217,8 +219,11 @@ impl MessageSource for CommandOutput {
                         return Ok(Some(message));
                     }
                 }
-                Ok(Frame::End(id) | Frame::Reset(id)) if self.last_stream == Some(id) => {
-                    return Ok(None);
+                Ok(Frame::End(ended) | Frame::Reset(ended)) if self.ends_with_streams => {
+                    self.streams.retain(|(_, id)| *id != ended);
+                    if self.streams.is_empty() {
+                        return Ok(None);
+                    }
                 }
                 Ok(Frame::Ping(id)) => self.writer.pong(id).await?,
                 Ok(Frame::GoAway) => return Ok(None),
