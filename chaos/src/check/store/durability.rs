@@ -10,7 +10,7 @@ use std::collections::BTreeMap;
 use super::change_log::ChangeLog;
 use super::linearizability::{format_op, is_write};
 use crate::check::{Outcome, Tally, Violation};
-use crate::history::{FinalState, History, ObservedKv};
+use crate::history::{FinalState, History, INTERNAL_PREFIX, ObservedKv};
 
 /// Runs the check `durable`.
 pub fn check(history: &History) -> Outcome {
@@ -54,9 +54,11 @@ pub fn check(history: &History) -> Outcome {
 }
 
 fn check_final_state(final_state: &FinalState, log: &ChangeLog<'_>, tally: &mut Tally) {
+    // The log has only the clients' writes, and not the servers' records of idempotency keys.
     let actual: BTreeMap<&str, &ObservedKv> = final_state
         .kvs
         .iter()
+        .filter(|kv| !kv.key.starts_with(INTERNAL_PREFIX))
         .map(|kv| (kv.key.as_str(), kv))
         .collect();
     let expected: BTreeMap<&str, ObservedKv> = log
