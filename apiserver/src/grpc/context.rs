@@ -19,6 +19,9 @@ use crate::request::user::{Caller, PeerAddr};
 use crate::response::grpc_status::{limit_warnings, to_tonic};
 
 const IDEMPOTENCY_KEY: &str = "idempotency-key";
+/// The metadata keys with which a call to `Resources` selects an encoding and a field mask.
+pub(super) const ENCODING_KEY: &str = "kontiki-encoding";
+pub(super) const FIELDS_KEY: &str = "kontiki-fields";
 
 pub(super) type TonicResult<T> = std::result::Result<Response<T>, tonic::Status>;
 

@@ -6,15 +6,12 @@ use kontiki_registry::authz;
 use kontiki_registry::status::Status;
 use tonic::Request;
 
-use super::context::{CallContext, TonicResult};
+use super::context::{CallContext, ENCODING_KEY, FIELDS_KEY, TonicResult};
 use super::encoder::{Format, ObjectEncoder};
 use super::state::GrpcApi;
 use super::streams::ResponseStream;
 use super::{convert, survey};
 use crate::error::Result;
-
-const ENCODING_KEY: &str = "kontiki-encoding";
-const FIELDS_KEY: &str = "kontiki-fields";
 
 impl GrpcApi {
     /// Returns the encoder that a call's metadata asks for.

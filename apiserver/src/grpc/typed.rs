@@ -11,7 +11,7 @@ use kontiki_registry::status::Status;
 use prost::Message as _;
 use tonic::codec::{DecodeBuf, EncodeBuf};
 
-use super::context::CallContext;
+use super::context::{CallContext, ENCODING_KEY, FIELDS_KEY};
 use super::encoder::{Format, ObjectEncoder};
 use super::state::GrpcApi;
 use super::streams::{self, ResponseStream};
@@ -47,6 +47,13 @@ impl GrpcApi {
         method: &TypedMethod,
         message: Bytes,
     ) -> Result<ResponseStream<Reply>> {
+        for key in [ENCODING_KEY, FIELDS_KEY] {
+            if context.metadata(key)?.is_some() {
+                return Err(Status::bad_request(format!(
+                    "{key}: applies only to kontiki.api.v1.Resources; a typed request has `fields`"
+                )));
+            }
+        }
         let (mut call, fields) = method
             .decode(message)
             .map_err(|error| Status::bad_request(error.to_string()))?;

@@ -132,6 +132,9 @@ async fn deployment_is_readable_and_apply_owns_only_what_it_sets() {
         json!({"fields": ["spec.replica"]}),
     );
     assert_eq!(misspelled.await.unwrap_err().code(), Code::InvalidArgument);
+    let client = client.with("kontiki-fields", "spec");
+    let misplaced = client.call("apps.v1.Deployments/List", json!({})).await;
+    assert_eq!(misplaced.unwrap_err().code(), Code::InvalidArgument);
 }
 
 #[tokio::test]
