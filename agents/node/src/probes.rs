@@ -741,6 +741,7 @@ mod tests {
             let grpc = GRPCAction {
                 port,
                 service: service.map(str::to_owned),
+                mode: None,
             };
             let probe = Probe {
                 grpc: Some(grpc),

@@ -124,12 +124,10 @@ fn check_interchangeable(pod: &Pod, state: &ClusterState) -> Result<(), NotRepla
             .filter(|set_owner| set_owner.kind == Kind::Deployment.name());
         let deployment =
             set_owner.and_then(|set_owner| state.deployments.get(&key(&set_owner.name)));
-        if deployment.and_then(|d| d.spec.as_ref()?.strategy.as_ref()?.type_.as_deref())
-            == Some("Recreate")
-        {
+        if deployment.and_then(|d| d.spec.strategy.as_ref()?.type_.as_deref()) == Some("Recreate") {
             return Err(NotReplaceable::RecreateStrategy);
         }
-        set.spec.as_ref().and_then(|s| s.template.as_ref())
+        set.spec.template.as_ref()
     } else if owner.kind == Kind::ReplicationController.name() {
         state
             .replication_controllers

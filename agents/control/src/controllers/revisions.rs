@@ -59,13 +59,7 @@ impl<'a> History<'a> {
 
 /// Returns the pod template stored in a revision, or `None` if it is missing or cannot be decoded.
 pub fn template_of(revision: &ControllerRevision) -> Option<PodTemplateSpec> {
-    let mut template = revision
-        .data
-        .as_ref()?
-        .0
-        .get("spec")?
-        .get("template")?
-        .clone();
+    let mut template = revision.data.0.get("spec")?.get("template")?.clone();
     template.as_object_mut()?.remove("$patch");
     crate::decode::from_value(&template).ok()
 }
@@ -125,15 +119,15 @@ pub fn sync_history<'a>(
     let matches_template = |revision: &ControllerRevision| {
         revision
             .data
-            .as_ref()
-            .and_then(|data| data.0.get("spec")?.get("template"))
+            .0
+            .pointer("/spec/template")
             .is_some_and(|t| normalize_template(t.clone()) == desired)
     };
     let (mut duplicates, old): (Vec<_>, Vec<_>) = owned
         .into_iter()
         .partition(|revision| matches_template(revision));
     let current = duplicates.pop();
-    let next_revision = old.last().map_or(0, |newest| newest.revision) + 1;
+    let next_revision = old.last().and_then(|newest| newest.revision).unwrap_or(0) + 1;
     let mut history = History {
         current,
         duplicates,
@@ -143,7 +137,7 @@ pub fn sync_history<'a>(
     match current {
         // A revision that is being adopted is renumbered only after the adoption has been observed.
         Some(current)
-            if current.revision < next_revision
+            if current.revision.unwrap_or(0) < next_revision
                 && meta::controller_of(&current.metadata).is_some() =>
         {
             let patch = json!({

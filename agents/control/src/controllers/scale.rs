@@ -53,7 +53,7 @@ pub fn of_pod(state: &ClusterState, pod: &Pod) -> Result<Option<Scale>, ScaleErr
                 .filter(|set| meta::uid(&set.metadata) == uid);
             set.map(|set| Scale {
                 owner: uid,
-                replicas: desired_replicas(set.spec.as_ref().and_then(|s| s.replicas)),
+                replicas: desired_replicas(set.spec.replicas),
             })
         }
         _ => {
@@ -78,13 +78,13 @@ fn of_replica_set(state: &ClusterState, key: &ObjectKey, uid: &Uid) -> Option<Sc
     match meta::controller_of(&set.metadata).filter(|owner| owner.kind == Kind::Deployment.name()) {
         None => Some(Scale {
             owner: uid.clone(),
-            replicas: desired_replicas(set.spec.as_ref().and_then(|s| s.replicas)),
+            replicas: desired_replicas(set.spec.replicas),
         }),
         Some(owner) => {
             let deployment = state
                 .deployments
                 .get(&ObjectKey::new(key.namespace.clone(), owner.name.clone()))?;
-            let replicas = desired_replicas(deployment.spec.as_ref().and_then(|s| s.replicas));
+            let replicas = desired_replicas(deployment.spec.replicas);
             (deployment.metadata.uid.as_ref() == Some(&owner.uid)).then(|| Scale {
                 owner: Uid(owner.uid.clone()),
                 replicas,

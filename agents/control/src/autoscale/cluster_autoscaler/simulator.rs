@@ -85,7 +85,7 @@ impl ClusterSimulator {
             )
         });
         let daemon_set_pods = state.daemon_sets.all().filter_map(|daemon_set| {
-            let template = daemon_set.spec.as_ref()?.template.clone();
+            let template = daemon_set.spec.template.clone();
             let mut metadata = template.metadata.unwrap_or_default();
             metadata
                 .namespace

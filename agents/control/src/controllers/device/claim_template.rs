@@ -153,7 +153,8 @@ pub fn reconcile(input: &Input<'_>) -> Plan {
                 }
             }
             (None, Some((_, Some(template)))) => {
-                let template_meta = template.spec.metadata.clone().unwrap_or_default();
+                let template = template.spec.clone().unwrap_or_default();
+                let template_meta = template.metadata.unwrap_or_default();
                 let mut annotations = template_meta.annotations.unwrap_or_default();
                 annotations.insert(
                     resource_claim::POD_CLAIM_NAME_ANNOTATION.into(),
@@ -170,7 +171,7 @@ pub fn reconcile(input: &Input<'_>) -> Plan {
                     "apiVersion": Kind::ResourceClaim.api_version(),
                     "kind": "ResourceClaim",
                     "metadata": metadata,
-                    "spec": template.spec.spec,
+                    "spec": template.spec.unwrap_or_default(),
                 });
                 let pod_alive = Precondition::Alive {
                     kind: Kind::Pod,

@@ -59,34 +59,25 @@ fn on_change(state: &ClusterState, delta: &Delta, enqueue: &mut Enqueue<'_>) {
                 enqueue_matching(meta::namespace(&pod.metadata), pod.metadata.labels.as_ref())
             });
         }
-        Delta::Deployment(pair) if pair.changed(|d| d.spec.as_ref().and_then(|s| s.replicas)) => {
+        Delta::Deployment(pair) if pair.changed(|d| d.spec.replicas) => {
             let Some(deployment) = &pair.new else { return };
-            let template = deployment
-                .spec
-                .as_ref()
-                .and_then(|s| s.template.metadata.as_ref());
+            let template = deployment.spec.template.metadata.as_ref();
             enqueue_matching(
                 meta::namespace(&deployment.metadata),
                 template.and_then(|m| m.labels.as_ref()),
             );
         }
-        Delta::ReplicaSet(pair) if pair.changed(|rs| rs.spec.as_ref().and_then(|s| s.replicas)) => {
+        Delta::ReplicaSet(pair) if pair.changed(|rs| rs.spec.replicas) => {
             let Some(set) = &pair.new else { return };
-            let template = set
-                .spec
-                .as_ref()
-                .and_then(|s| s.template.as_ref())
-                .and_then(|t| t.metadata.as_ref());
+            let template = set.spec.template.as_ref().and_then(|t| t.metadata.as_ref());
             enqueue_matching(
                 meta::namespace(&set.metadata),
                 template.and_then(|m| m.labels.as_ref()),
             );
         }
-        Delta::StatefulSet(pair)
-            if pair.changed(|set| set.spec.as_ref().and_then(|s| s.replicas)) =>
-        {
+        Delta::StatefulSet(pair) if pair.changed(|set| set.spec.replicas) => {
             let Some(set) = &pair.new else { return };
-            let template = set.spec.as_ref().and_then(|s| s.template.metadata.as_ref());
+            let template = set.spec.template.metadata.as_ref();
             enqueue_matching(
                 meta::namespace(&set.metadata),
                 template.and_then(|m| m.labels.as_ref()),

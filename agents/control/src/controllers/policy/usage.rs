@@ -182,8 +182,8 @@ pub fn of_resource_claim(claim: &ResourceClaim) -> Resources {
     let mut used = Resources::default();
     for request in claim
         .spec
-        .devices
         .iter()
+        .flat_map(|spec| &spec.devices)
         .flat_map(|devices| devices.requests.iter().flatten())
     {
         let exact = request

@@ -44,7 +44,7 @@ pub(super) fn reconcile(
 ) -> Plan {
     let mut plan = Plan::empty();
     let rs = owner.replica_set;
-    let Some(spec) = &rs.spec else { return plan };
+    let spec = &rs.spec;
     let claimant = Claimant {
         kind: owner.kind,
         owner: &rs.metadata,
@@ -103,11 +103,7 @@ pub(super) fn reconcile(
 
 /// Returns `spec.replicas`, which the API server defaults to 1.
 pub fn desired_replicas(rs: &ReplicaSet) -> i32 {
-    rs.spec
-        .as_ref()
-        .and_then(|s| s.replicas)
-        .unwrap_or(1)
-        .max(0)
+    rs.spec.replicas.unwrap_or(1).max(0)
 }
 
 /// Enqueues the owners of this kind that have pods on a node whose [`Reachability`] has changed.
@@ -216,7 +212,7 @@ fn manage_replicas(
 
 fn create_pods(owner: ReplicaOwner<'_>, count: usize, state: &ClusterState) -> Vec<Action> {
     let rs = owner.replica_set;
-    let Some(template) = rs.spec.as_ref().and_then(|s| s.template.as_ref()) else {
+    let Some(template) = rs.spec.template.as_ref() else {
         return Vec::new();
     };
     if count == 0 || !state.is_namespace_active(meta::namespace(&rs.metadata)) {
@@ -311,11 +307,13 @@ fn calculate_status(
     now: WallMs,
     plan: &mut Plan,
 ) -> ReplicaSetStatus {
-    let spec = rs.spec.as_ref();
+    let spec = &rs.spec;
     let template_labels = spec
-        .and_then(|s| s.template.as_ref()?.metadata.as_ref()?.labels.clone())
+        .template
+        .as_ref()
+        .and_then(|template| template.metadata.as_ref()?.labels.clone())
         .unwrap_or_default();
-    let min_ready = spec.and_then(|s| s.min_ready_seconds).unwrap_or(0);
+    let min_ready = spec.min_ready_seconds.unwrap_or(0);
     let mut labeled = 0;
     let mut ready = 0;
     let mut available = 0;
@@ -372,7 +370,7 @@ fn update_failure_condition(
     lacks_replicas: bool,
     now: WallMs,
 ) -> Option<Vec<ReplicaSetCondition>> {
-    let is_failure = |c: &ReplicaSetCondition| c.type_ == "ReplicaFailure";
+    let is_failure = |c: &ReplicaSetCondition| c.type_.as_deref() == Some("ReplicaFailure");
     match failure {
         Some(failure) => {
             let mut list = old.unwrap_or_default();
@@ -382,8 +380,8 @@ fn update_failure_condition(
             {
                 list.retain(|c| !is_failure(c));
                 list.push(ReplicaSetCondition {
-                    type_: "ReplicaFailure".into(),
-                    status: "True".into(),
+                    type_: Some("ReplicaFailure".into()),
+                    status: Some("True".into()),
                     reason: Some("FailedCreate".into()),
                     message: Some(failure.message.clone()),
                     last_transition_time: Some(meta::time(now)),

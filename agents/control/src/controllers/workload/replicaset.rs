@@ -31,9 +31,7 @@ fn on_change(state: &ClusterState, delta: &Delta, enqueue: &mut Enqueue<'_>) {
         Delta::ReplicaSet(pair) => pair.new.iter().for_each(|rs| enqueue.object(&rs.metadata)),
         Delta::Pod(pair) => {
             let selects = |rs: &ReplicaSet, labels: Option<&Labels>| {
-                rs.spec
-                    .as_ref()
-                    .is_some_and(|s| selector::matches(&s.selector, labels))
+                selector::matches(&rs.spec.selector, labels)
             };
             controller_ref::enqueue_owners(
                 Kind::ReplicaSet,

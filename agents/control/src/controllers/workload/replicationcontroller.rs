@@ -91,11 +91,7 @@ pub fn reconcile(input: &Input<'_>) -> Plan {
     let replica_set = as_replica_set(rc);
     // The API server defaults the selector from the template's labels. If both are empty, the
     // selector would match every pod.
-    if replica_set
-        .spec
-        .as_ref()
-        .is_none_or(|s| selector::is_everything(&s.selector))
-    {
+    if selector::is_everything(&replica_set.spec.selector) {
         return Plan::empty();
     }
     replicas::reconcile(
@@ -124,7 +120,7 @@ fn as_replica_set(rc: &ReplicationController) -> ReplicaSet {
     });
     ReplicaSet {
         metadata: rc.metadata.clone(),
-        spec,
+        spec: spec.unwrap_or_default(),
         status: rc.status.as_ref().map(as_replica_set_status),
     }
 }
@@ -134,8 +130,8 @@ fn as_replica_set_status(status: &ReplicationControllerStatus) -> ReplicaSetStat
         last_transition_time: c.last_transition_time.clone(),
         message: c.message.clone(),
         reason: c.reason.clone(),
-        status: c.status.clone(),
-        type_: c.type_.clone(),
+        status: Some(c.status.clone()),
+        type_: Some(c.type_.clone()),
     };
     ReplicaSetStatus {
         available_replicas: status.available_replicas,

@@ -52,9 +52,8 @@ fn device_configs(claim: &ResourceClaim, picks: &[&Pick<'_>]) -> Vec<Config> {
         for opaque in candidates
             .class
             .spec
-            .config
             .iter()
-            .flatten()
+            .flat_map(|spec| spec.config.iter().flatten())
             .map(|config| &config.opaque)
         {
             let name = candidates.alternative.name.clone();
@@ -73,8 +72,8 @@ fn device_configs(claim: &ResourceClaim, picks: &[&Pick<'_>]) -> Vec<Config> {
     }
     let from_claim = claim
         .spec
-        .devices
         .iter()
+        .flat_map(|spec| &spec.devices)
         .flat_map(|devices| devices.config.iter().flatten());
     let from_claim = from_claim.filter(|config| {
         picks.iter().any(|pick| {

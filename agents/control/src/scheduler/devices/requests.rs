@@ -60,9 +60,8 @@ pub(super) struct NodeRequest<'a> {
 pub(super) fn claim_requests(claim: &ResourceClaim) -> &[DeviceRequest] {
     claim
         .spec
-        .devices
         .as_ref()
-        .and_then(|devices| devices.requests.as_deref())
+        .and_then(|spec| spec.devices.as_ref()?.requests.as_deref())
         .unwrap_or_default()
 }
 
@@ -134,9 +133,8 @@ impl Alternative<'_> {
     ) -> Result<bool, RequestError> {
         for cel in class
             .spec
-            .selectors
             .iter()
-            .flatten()
+            .flat_map(|spec| spec.selectors.iter().flatten())
             .chain(self.selectors)
             .filter_map(|selector| selector.cel.as_ref())
         {

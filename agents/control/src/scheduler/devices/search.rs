@@ -137,8 +137,8 @@ impl<'a> Search<'a> {
         let mut constraints = new
             .claim
             .spec
-            .devices
             .iter()
+            .flat_map(|spec| &spec.devices)
             .flat_map(|devices| devices.constraints.iter().flatten());
         !self.picks.iter().any(conflicts)
             && constraints.all(|constraint| self.satisfies_constraint(constraint, new))

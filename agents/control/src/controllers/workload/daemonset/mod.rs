@@ -42,9 +42,7 @@ fn on_change(state: &ClusterState, delta: &Delta, enqueue: &mut Enqueue<'_>) {
         }
         Delta::Pod(pair) => {
             let selects = |set: &DaemonSet, labels: Option<&Labels>| {
-                set.spec
-                    .as_ref()
-                    .is_some_and(|s| selector::matches(&s.selector, labels))
+                selector::matches(&set.spec.selector, labels)
             };
             controller_ref::enqueue_owners(
                 Kind::DaemonSet,
@@ -106,7 +104,7 @@ pub fn reconcile(input: &Input<'_>) -> Plan {
     else {
         return plan;
     };
-    let Some(spec) = &set.spec else { return plan };
+    let spec = &set.spec;
     if selector::is_everything(&spec.selector) {
         let message =
             "This daemon set is selecting all pods. A non-empty selector is required.".to_owned();

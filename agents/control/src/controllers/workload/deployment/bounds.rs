@@ -21,9 +21,9 @@ impl RolloutBounds {
     /// percentage rounds down. If both are zero, one pod may be unavailable, because otherwise the
     /// rollout could not progress.
     pub fn from_deployment(deployment: &Deployment) -> RolloutBounds {
-        let spec = deployment.spec.as_ref();
-        let replicas = spec.and_then(|s| s.replicas).unwrap_or(1).max(0);
-        let strategy = spec.and_then(|s| s.strategy.as_ref());
+        let spec = &deployment.spec;
+        let replicas = spec.replicas.unwrap_or(1).max(0);
+        let strategy = spec.strategy.as_ref();
         if strategy.is_some_and(|s| s.type_.as_deref() == Some("Recreate")) {
             return RolloutBounds {
                 replicas,

@@ -83,11 +83,7 @@ fn enqueue_owner(state: &ClusterState, rs: &ReplicaSet, enqueue: &mut Enqueue<'_
         return;
     }
     for deployment in state.deployments.in_namespace(namespace) {
-        if deployment
-            .spec
-            .as_ref()
-            .is_some_and(|s| selector::matches(&s.selector, rs.metadata.labels.as_ref()))
-        {
+        if selector::matches(&deployment.spec.selector, rs.metadata.labels.as_ref()) {
             enqueue.object(&deployment.metadata);
         }
     }
@@ -106,9 +102,7 @@ pub fn reconcile(input: &Input<'_>) -> Plan {
     let Some(deployment) = input.state.deployments.get(input.key) else {
         return plan;
     };
-    let Some(spec) = &deployment.spec else {
-        return plan;
-    };
+    let spec = &deployment.spec;
     let ctx = build_context(deployment, input, &mut plan);
     if selector::is_everything(&spec.selector) {
         let message =
@@ -150,33 +144,32 @@ fn build_context<'a>(
     plan: &mut Plan,
 ) -> DeploymentContext<'a> {
     let mut replica_sets = Vec::new();
-    if let Some(spec) = &deployment.spec {
-        for rs in input
-            .state
-            .replica_sets
-            .in_namespace(meta::namespace(&deployment.metadata))
-        {
-            let selected = selector::matches(&spec.selector, rs.metadata.labels.as_ref());
-            match controller_ref::classify(&deployment.metadata, &rs.metadata, selected) {
-                Ownership::Owned => replica_sets.push(rs),
-                Ownership::Adopt if !selector::is_everything(&spec.selector) => {
-                    // The ReplicaSet counts from the next reconcile on, once its owner reference is
-                    // written.
-                    plan.push(controller_ref::adopt(
-                        Kind::Deployment,
-                        &deployment.metadata,
-                        Kind::ReplicaSet,
-                        &rs.metadata,
-                        None,
-                    ));
-                }
-                Ownership::Release => plan.push(controller_ref::release(
+    let spec = &deployment.spec;
+    for rs in input
+        .state
+        .replica_sets
+        .in_namespace(meta::namespace(&deployment.metadata))
+    {
+        let selected = selector::matches(&spec.selector, rs.metadata.labels.as_ref());
+        match controller_ref::classify(&deployment.metadata, &rs.metadata, selected) {
+            Ownership::Owned => replica_sets.push(rs),
+            Ownership::Adopt if !selector::is_everything(&spec.selector) => {
+                // The ReplicaSet counts from the next reconcile on, once its owner reference is
+                // written.
+                plan.push(controller_ref::adopt(
+                    Kind::Deployment,
                     &deployment.metadata,
                     Kind::ReplicaSet,
                     &rs.metadata,
-                )),
-                Ownership::Adopt | Ownership::Foreign => {}
+                    None,
+                ));
             }
+            Ownership::Release => plan.push(controller_ref::release(
+                &deployment.metadata,
+                Kind::ReplicaSet,
+                &rs.metadata,
+            )),
+            Ownership::Adopt | Ownership::Foreign => {}
         }
     }
     replica_sets.sort_by_key(|rs| {
@@ -208,8 +201,8 @@ fn has_hash_collision(ctx: &DeploymentContext<'_>, input: &Input<'_>) -> bool {
 fn is_recreate(ctx: &DeploymentContext<'_>) -> bool {
     ctx.deployment
         .spec
+        .strategy
         .as_ref()
-        .and_then(|s| s.strategy.as_ref())
         .is_some_and(|s| s.type_.as_deref() == Some("Recreate"))
 }
 
@@ -319,12 +312,7 @@ fn has_old_pods_running(ctx: &DeploymentContext<'_>, input: &Input<'_>) -> bool 
 
 /// Deletes the oldest ReplicaSets beyond the history limit.
 fn clean_up_history(ctx: &DeploymentContext<'_>, plan: &mut Plan) {
-    let limit = ctx
-        .deployment
-        .spec
-        .as_ref()
-        .and_then(|s| s.revision_history_limit)
-        .unwrap_or(10);
+    let limit = ctx.deployment.spec.revision_history_limit.unwrap_or(10);
     let Ok(limit) = usize::try_from(limit) else {
         return;
     };

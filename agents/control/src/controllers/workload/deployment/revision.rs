@@ -52,11 +52,7 @@ fn normalize_template(template: &PodTemplateSpec) -> Value {
 }
 
 fn template_of(deployment: &Deployment) -> PodTemplateSpec {
-    deployment
-        .spec
-        .as_ref()
-        .map(|s| s.template.clone())
-        .unwrap_or_default()
+    deployment.spec.template.clone()
 }
 
 /// Returns the oldest ReplicaSet that has the Deployment's template. `replica_sets` must be sorted
@@ -68,8 +64,8 @@ pub(crate) fn find_new_replica_set<'a>(
     let desired = normalize_template(&template_of(deployment));
     replica_sets.iter().copied().find(|rs| {
         rs.spec
+            .template
             .as_ref()
-            .and_then(|s| s.template.as_ref())
             .is_some_and(|t| normalize_template(t) == desired)
     })
 }
@@ -122,7 +118,7 @@ pub(crate) fn create_new_replica_set(
     plan: &mut Plan,
 ) {
     let deployment = ctx.deployment;
-    let Some(spec) = &deployment.spec else { return };
+    let spec = &deployment.spec;
     let hash = template_hash(deployment);
     let rs_name = new_replica_set_name(deployment);
     let mut template = spec.template.clone();
@@ -185,17 +181,8 @@ pub(crate) fn sync_new_replica_set(
         return false;
     };
     outcome.found_name = Some(meta::name(&new_rs.metadata).to_owned());
-    let min_ready = ctx
-        .deployment
-        .spec
-        .as_ref()
-        .and_then(|s| s.min_ready_seconds)
-        .unwrap_or(0);
-    let current_min_ready = new_rs
-        .spec
-        .as_ref()
-        .and_then(|s| s.min_ready_seconds)
-        .unwrap_or(0);
+    let min_ready = ctx.deployment.spec.min_ready_seconds.unwrap_or(0);
+    let current_min_ready = new_rs.spec.min_ready_seconds.unwrap_or(0);
     let current = revision_number(&new_rs.metadata);
     let expected = next_revision(ctx);
     let mut annotations = copied_annotations(ctx.deployment);

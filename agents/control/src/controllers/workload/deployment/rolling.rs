@@ -133,8 +133,8 @@ pub(crate) fn proportional_sizes<'a>(
     let is_rolling = ctx
         .deployment
         .spec
+        .strategy
         .as_ref()
-        .and_then(|s| s.strategy.as_ref())
         .is_none_or(|s| s.type_.as_deref() != Some("Recreate"));
     if !is_rolling {
         return Vec::new();

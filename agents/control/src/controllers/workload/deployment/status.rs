@@ -168,11 +168,7 @@ pub(crate) fn write_if_changed(
 }
 
 fn progress_deadline_ms(ctx: &DeploymentContext<'_>) -> Option<i64> {
-    let seconds = ctx
-        .deployment
-        .spec
-        .as_ref()
-        .and_then(|s| s.progress_deadline_seconds)?;
+    let seconds = ctx.deployment.spec.progress_deadline_seconds?;
     (seconds != i32::MAX).then_some(i64::from(seconds) * 1000)
 }
 
@@ -188,11 +184,7 @@ fn sync_progressing(
         conditions.remove("Progressing");
         return;
     };
-    let paused = ctx
-        .deployment
-        .spec
-        .as_ref()
-        .is_some_and(|s| s.paused == Some(true));
+    let paused = ctx.deployment.spec.paused == Some(true);
     let reason = conditions.reason("Progressing").to_owned();
     if paused {
         if reason != PAUSED_REASON && reason != TIMED_OUT_REASON {
@@ -308,7 +300,9 @@ fn has_progressed(old: &DeploymentStatus, new: &DeploymentStatus) -> bool {
 fn sync_replica_failure(ctx: &DeploymentContext<'_>, conditions: &mut Conditions) {
     let find_failure = |rs: &ReplicaSet| {
         let list = rs.status.as_ref()?.conditions.as_ref()?;
-        list.iter().find(|c| c.type_ == "ReplicaFailure").cloned()
+        list.iter()
+            .find(|c| c.type_.as_deref() == Some("ReplicaFailure"))
+            .cloned()
     };
     let found = ctx
         .new_rs
@@ -318,7 +312,12 @@ fn sync_replica_failure(ctx: &DeploymentContext<'_>, conditions: &mut Conditions
         Some(c) => {
             let reason = c.reason.unwrap_or_default();
             let message = c.message.unwrap_or_default();
-            conditions.set_owned("ReplicaFailure", c.status, reason, message);
+            conditions.set_owned(
+                "ReplicaFailure",
+                c.status.unwrap_or_default(),
+                reason,
+                message,
+            );
         }
         None => conditions.remove("ReplicaFailure"),
     }
@@ -333,7 +332,7 @@ struct Conditions {
 
 impl Conditions {
     fn get(&self, type_: &str) -> Option<&DeploymentCondition> {
-        self.list.iter().find(|c| c.type_ == type_)
+        self.list.iter().find(|c| c.type_.as_deref() == Some(type_))
     }
 
     fn reason(&self, type_: &str) -> &str {
@@ -343,7 +342,7 @@ impl Conditions {
     }
 
     fn remove(&mut self, type_: &str) {
-        self.list.retain(|c| c.type_ != type_);
+        self.list.retain(|c| c.type_.as_deref() != Some(type_));
     }
 
     /// Sets a condition unless it already has this status and reason.
@@ -352,9 +351,9 @@ impl Conditions {
     }
 
     fn set_owned(&mut self, type_: &str, status: String, reason: String, message: String) {
-        let is_unchanged = self
-            .get(type_)
-            .is_some_and(|c| c.status == status && c.reason.as_deref() == Some(&reason));
+        let is_unchanged = self.get(type_).is_some_and(|c| {
+            c.status.as_ref() == Some(&status) && c.reason.as_deref() == Some(&reason)
+        });
         if !is_unchanged {
             self.replace(type_, status, reason, message);
         }
@@ -370,12 +369,12 @@ impl Conditions {
         let time = meta::time(self.now);
         let transition_time = self
             .get(type_)
-            .filter(|c| c.status == status)
+            .filter(|c| c.status.as_ref() == Some(&status))
             .and_then(|c| c.last_transition_time.clone());
         self.remove(type_);
         self.list.push(DeploymentCondition {
-            type_: type_.to_owned(),
-            status,
+            type_: Some(type_.to_owned()),
+            status: Some(status),
             reason: Some(reason),
             message: Some(message),
             last_update_time: Some(time.clone()),

@@ -37,11 +37,7 @@ impl SetRevisions {
         let update_name = meta::name(&history.current?.metadata);
         let update_template = || RevisionTemplate {
             name: update_name.to_owned(),
-            template: set
-                .spec
-                .as_ref()
-                .map(|s| s.template.clone())
-                .unwrap_or_default(),
+            template: set.spec.template.clone(),
         };
         let current_name = set
             .status

@@ -43,9 +43,7 @@ fn on_change(state: &ClusterState, delta: &Delta, enqueue: &mut Enqueue<'_>) {
             .for_each(|set| enqueue.object(&set.metadata)),
         Delta::Pod(pair) => {
             let selects = |set: &StatefulSet, labels: Option<&Labels>| {
-                set.spec
-                    .as_ref()
-                    .is_some_and(|s| selector::matches(&s.selector, labels))
+                selector::matches(&set.spec.selector, labels)
             };
             controller_ref::enqueue_owners(
                 Kind::StatefulSet,
@@ -89,8 +87,7 @@ fn on_change(state: &ClusterState, delta: &Delta, enqueue: &mut Enqueue<'_>) {
                 .into_iter()
                 .flat_map(|namespace| state.stateful_sets.in_namespace(namespace));
             let lacks_replicas = |set: &&Arc<StatefulSet>| {
-                set.status.as_ref().map_or(0, |s| s.replicas)
-                    < set.spec.as_ref().and_then(|s| s.replicas).unwrap_or(1)
+                set.status.as_ref().map_or(0, |s| s.replicas) < set.spec.replicas.unwrap_or(1)
             };
             sets.filter(lacks_replicas)
                 .for_each(|set| enqueue.object(&set.metadata));
@@ -112,13 +109,10 @@ pub fn reconcile(input: &Input<'_>) -> Plan {
     let Some(set) = input.state.stateful_sets.get(input.key) else {
         return plan;
     };
-    let Some(spec) = set
-        .spec
-        .as_ref()
-        .filter(|spec| !selector::is_everything(&spec.selector))
-    else {
+    let spec = &set.spec;
+    if selector::is_everything(&spec.selector) {
         return plan;
-    };
+    }
     let claimant = Claimant {
         kind: Kind::StatefulSet,
         owner: &set.metadata,

@@ -19,10 +19,7 @@ use crate::plan::{Action, EventType, PatchType, Plan};
 
 /// Returns whether the PVC name has the form that the StatefulSet generates.
 pub(super) fn is_pvc_of_set(set: &StatefulSet, pvc_name: &str) -> bool {
-    let templates = set
-        .spec
-        .iter()
-        .flat_map(|s| s.volume_claim_templates.iter().flatten());
+    let templates = set.spec.volume_claim_templates.iter().flatten();
     let pod_name_of = |template: &PersistentVolumeClaim| {
         pvc_name
             .strip_prefix(meta::name(&template.metadata))?
