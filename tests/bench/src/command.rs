@@ -38,6 +38,9 @@ enum BenchCommand {
     /// Creates pods that no scheduler picks up, in a dedicated namespace. Gets, patches, lists and
     /// watches them, alternating between the servers, and then deletes them. CPU time and memory
     /// are read from the server's /metrics, so connect to a single server, not to a load balancer.
+    ///
+    /// Further tables compare the protocols: REST with JSON, REST with protobuf, and typed gRPC.
+    /// Their clients decode every pod, and their CPU time counts too.
     Kube(Box<kubernetes::KubeBenchArgs>),
     /// Benchmark many puts to few keys while auto-compaction removes old revisions
     ///

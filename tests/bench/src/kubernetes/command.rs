@@ -1,22 +1,21 @@
 //! `kontiki bench kube`: runs each workload alternately on the compared API servers, and prints the
 //! result table.
 
-use std::collections::BTreeSet;
 use std::net::SocketAddr;
 use std::path::PathBuf;
 
 use anyhow::{Context as _, Result};
 use clap::{Args, ValueEnum as _};
 use indicatif::ProgressBar;
-use kontiki_cluster::client::rest;
-use kontiki_cluster::client::rest::{ApiError, KubeArgs, KubeClient, Method};
+use kontiki_cluster::client::rest::{KubeArgs, KubeClient, Method};
 use kontiki_machinery::duration_flags::parse_seconds;
-use serde_json::{Value, json};
+use serde_json::Value;
 
-use super::load::{FLOOD_USERS, LoadArgs, PodLoad, Workload};
+use super::load::{LoadArgs, Workload};
+use super::protocols;
 use super::servers::{Servers, StartArgs};
+use super::target::TargetServer;
 use crate::process::procfs;
-use crate::process::procfs::ProcessUsage;
 use crate::stats::Summary;
 
 /// Arguments of `kontiki bench kube`.
@@ -48,6 +47,15 @@ pub(crate) struct KubeBenchArgs {
     #[command(flatten)]
     size: LoadArgs,
 
+    /// Field mask of the `list-size` workload
+    #[arg(
+        long,
+        value_name = "LIST",
+        value_delimiter = ',',
+        default_value = "metadata.labels,spec.nodeName,status.phase"
+    )]
+    fields: Vec<String>,
+
     /// After the workloads, replace 100 pods per second for this many seconds, and report memory
     /// again
     #[arg(long, value_name = "SECONDS", value_parser = parse_seconds)]
@@ -60,14 +68,6 @@ pub(crate) struct KubeBenchArgs {
     /// Do not delete the pods afterwards
     #[arg(long, conflicts_with = "start")]
     keep: bool,
-}
-
-/// A measured API server, with the namespace that the benchmark created on it.
-struct TargetServer {
-    kube: KubeClient,
-    namespace: String,
-    /// Processes whose resource usage is added to the server's.
-    etcd_pids: BTreeSet<u32>,
 }
 
 pub(crate) async fn run(args: &KubeBenchArgs) -> Result<()> {
@@ -133,11 +133,11 @@ async fn measure(args: &KubeBenchArgs, targets: &[TargetServer]) -> Result<()> {
     };
     let is_selected =
         |workload: &&Workload| runs_by_default(**workload) || args.run.contains(workload);
-    for &workload in Workload::value_variants().iter().filter(is_selected) {
-        let name = workload
-            .to_possible_value()
-            .map(|value| value.get_name().to_owned())
-            .unwrap_or_default();
+    let selected = Workload::value_variants().iter().filter(is_selected);
+    let (protocol_workloads, workloads): (Vec<Workload>, Vec<_>) =
+        selected.partition(|workload| workload.compares_protocols());
+    for workload in workloads {
+        let name = workload.name();
         let progress = ProgressBar::new(u64::from(args.size.repeat) * targets.len() as u64);
         let mut rounds = vec![Vec::new(); targets.len()];
         for round in 0..args.size.repeat {
@@ -190,7 +190,7 @@ async fn measure(args: &KubeBenchArgs, targets: &[TargetServer]) -> Result<()> {
     memory
         .iter()
         .for_each(|(label, megabytes)| println!("memory {label}, MB: {}", format_cell(megabytes)));
-    Ok(())
+    protocols::compare(targets, args.size, &protocol_workloads, &args.fields).await
 }
 
 async fn resident_megabytes(targets: &[TargetServer]) -> Result<Vec<f64>> {
@@ -213,104 +213,5 @@ fn format_cell(values: &[f64]) -> String {
         format!("{joined} ({:.2})", measured / baseline)
     } else {
         joined
-    }
-}
-
-impl TargetServer {
-    async fn set_up(kube: KubeClient, name: Option<&str>, etcd_pid: Option<u32>) -> Result<Self> {
-        let namespace = kube.create_namespace(name).await?;
-        let target = Self {
-            kube,
-            namespace,
-            etcd_pids: etcd_pid.into_iter().collect(),
-        };
-        let rbac = format!(
-            "/apis/rbac.authorization.k8s.io/v1/namespaces/{}",
-            target.namespace
-        );
-        let role = json!({
-            "metadata": { "name": "bench" },
-            "rules": [{ "apiGroups": [""], "resources": ["pods"], "verbs": ["list", "patch"] }],
-        });
-        target
-            .kube
-            .send(Method::POST, &format!("{rbac}/roles"), &role)
-            .await?;
-        let subjects = FLOOD_USERS.map(|name| json!({"kind": "User", "name": name}));
-        let binding = json!({
-            "metadata": { "name": "bench" },
-            "roleRef": { "kind": "Role", "name": "bench" },
-            "subjects": subjects,
-        });
-        target
-            .kube
-            .send(Method::POST, &format!("{rbac}/rolebindings"), &binding)
-            .await?;
-        // A server without controllers does not create the default ServiceAccount, and admits no
-        // pod without it.
-        match target
-            .kube
-            .send(
-                Method::POST,
-                &target.path("/serviceaccounts"),
-                &json!({"metadata": {"name": "default"}}),
-            )
-            .await
-        {
-            Err(error) if !matches!(error.downcast_ref(), Some(ApiError { code: 409, .. })) => {
-                Err(error)
-            }
-            _ => Ok(target),
-        }
-    }
-
-    fn path(&self, suffix: &str) -> String {
-        format!("/api/v1/namespaces/{}{suffix}", self.namespace)
-    }
-
-    fn pods(&self, size: LoadArgs) -> PodLoad<'_> {
-        PodLoad {
-            kube: &self.kube,
-            namespace: &self.namespace,
-            size,
-        }
-    }
-
-    /// Returns the CPU time so far in microseconds, and the resident memory in bytes.
-    async fn usage(&self) -> Result<(f64, f64)> {
-        let text = rest::error_for_status(
-            self.kube
-                .request(Method::GET, "/metrics", "text/plain", &Value::Null)
-                .await?,
-        )
-        .await?
-        .text()
-        .await?;
-        let value = |name: &str| {
-            let value = text
-                .lines()
-                .find_map(|line| line.strip_prefix(name)?.trim().parse::<f64>().ok());
-            value.with_context(|| format!("the server's /metrics has no {name}"))
-        };
-        let etcd_usage = ProcessUsage::read(&self.etcd_pids);
-        Ok((
-            value("process_cpu_seconds_total")? * 1e6 + etcd_usage.cpu_us as f64,
-            value("process_resident_memory_bytes")? + etcd_usage.resident_bytes as f64,
-        ))
-    }
-
-    /// Runs one round of a workload. Returns the table columns: operations per second, p50 and p99
-    /// in ms, and CPU µs per operation.
-    async fn run_round(&self, workload: Workload, size: LoadArgs, round: u32) -> Result<[f64; 4]> {
-        let before = self.usage().await?.0;
-        let result = self.pods(size).run_round(workload, round).await?;
-        let count = f64::from(result.count);
-        let millis = |fraction| result.latency.quantile(fraction) as f64 / 1e6;
-        Ok([
-            count / result.elapsed.as_secs_f64(),
-            millis(0.5),
-            millis(0.99),
-            (self.usage().await?.0 - before) / count,
-        ])
     }
 }

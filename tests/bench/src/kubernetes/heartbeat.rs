@@ -11,6 +11,8 @@ use kontiki_proto::node::server_message::Message as Down;
 use kontiki_proto::node::{AgentMessage, Heartbeat, Hello, ServerMessage};
 use serde_json::{Value, json};
 
+use super::servers::is_kontiki;
+
 pub(super) struct HeartbeatNode<'a> {
     kube: &'a KubeClient,
     /// The API path of the Node or the Lease.
@@ -33,10 +35,7 @@ impl<'a> HeartbeatNode<'a> {
             session: None,
             sequence: 0,
         };
-        if kube.get("/version").await?["gitVersion"]
-            .as_str()
-            .is_some_and(|version| version.contains("kontiki"))
-        {
+        if is_kontiki(kube).await? {
             // The node has no capacity and is tainted, so no pod is scheduled onto it.
             let object = json!({
                 "metadata": { "name": name },

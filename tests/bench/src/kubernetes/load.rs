@@ -14,12 +14,12 @@ use tokio::time::Instant;
 use super::heartbeat::HeartbeatNode;
 use crate::stats::Histogram;
 
-const ACCEPT_JSON: &str = "application/json";
+pub(super) const ACCEPT_JSON: &str = "application/json";
 const ACCEPT_TABLE: &str = "application/json;as=Table;v=v1;g=meta.k8s.io";
 /// Number of times that all pods are listed in one round.
 const LISTS_PER_ROUND: u32 = 2;
 /// Number of events that each watcher receives in one round.
-const WATCH_CHANGES_PER_ROUND: u32 = 500;
+pub(super) const WATCH_CHANGES_PER_ROUND: u32 = 500;
 /// The length of one `flood` round, and the pause between its timed requests.
 const FLOOD_DURATION: Duration = Duration::from_secs(10);
 const FLOOD_PROBE_INTERVAL: Duration = Duration::from_millis(20);
@@ -56,12 +56,29 @@ pub(super) enum Workload {
     Beat,
     /// Like flood, but times the heartbeats of one node
     FloodBeat,
+    /// Get pods over each protocol, and decode them into typed structs
+    TypedGet,
+    /// Like watch, over each protocol, and decode each event into typed structs
+    TypedWatch,
+    /// Bytes of a list of all pods over each protocol, and over gRPC with a field mask
+    ListSize,
 }
 
 impl Workload {
     /// Returns whether the workload runs when `--run` is not given.
     pub(super) fn is_default(self) -> bool {
         !matches!(self, Self::Flood | Self::FloodBeat)
+    }
+
+    /// Returns whether the workload has a row for each protocol, in a table of its own.
+    pub(super) fn compares_protocols(self) -> bool {
+        matches!(self, Self::TypedGet | Self::TypedWatch | Self::ListSize)
+    }
+
+    pub(super) fn name(self) -> String {
+        clap::ValueEnum::to_possible_value(&self)
+            .map(|value| value.get_name().to_owned())
+            .unwrap_or_default()
     }
 }
 
@@ -93,16 +110,16 @@ pub(super) struct LoadArgs {
         default_value_t = 64,
         value_parser = clap::value_parser!(u16).range(1..)
     )]
-    clients: u16,
+    pub(super) clients: u16,
 
-    /// Number of watches on all pods in the `watch` workload
+    /// Number of watches on all pods in the `watch` and `typed-watch` workloads
     #[arg(
         long,
         value_name = "N",
         default_value_t = 100,
         value_parser = clap::value_parser!(u32).range(1..=10_000)
     )]
-    watchers: u32,
+    pub(super) watchers: u32,
 
     /// Number of rounds of each workload on each server. The pods are divided among the rounds
     #[arg(
@@ -131,6 +148,7 @@ impl RoundResult {
 }
 
 /// Generates load on the pods of one namespace.
+#[derive(Clone, Copy)]
 pub(super) struct PodLoad<'a> {
     pub(super) kube: &'a KubeClient,
     pub(super) namespace: &'a str,
@@ -251,7 +269,7 @@ impl PodLoad<'_> {
         Ok(())
     }
 
-    fn path(&self) -> String {
+    pub(super) fn path(&self) -> String {
         format!("/api/v1/namespaces/{}/pods", self.namespace)
     }
 
@@ -286,9 +304,7 @@ impl PodLoad<'_> {
                 (Method::PATCH, format!("/{name}?fieldManager=bench"), config)
             }
             Workload::List | Workload::Table => (Method::GET, String::new(), Value::Null),
-            Workload::Beat | Workload::FloodBeat => {
-                bail!("heartbeat workloads do not send pod requests")
-            }
+            _ => bail!("{} sends its own requests", workload.name()),
         };
         let start = Instant::now();
         let mut response = self
@@ -309,7 +325,7 @@ impl PodLoad<'_> {
 
     /// Sends a request without parsing the response, which would take CPU time away from the
     /// server.
-    async fn send_request(
+    pub(super) async fn send_request(
         &self,
         method: Method,
         suffix: &str,
@@ -363,18 +379,19 @@ impl PodLoad<'_> {
         }
     }
 
+    /// Returns the `resourceVersion` from which a watch sees only new changes.
+    pub(super) async fn revision(&self) -> Result<String> {
+        let list = self.kube.get(&format!("{}?limit=1", self.path())).await?;
+        let revision = list["metadata"]["resourceVersion"].as_str();
+        Ok(revision.context("a list has no resourceVersion")?.into())
+    }
+
     async fn run_watch(
         &self,
         numbers: impl ExactSizeIterator<Item = u32>,
         size: LoadArgs,
     ) -> Result<RoundResult> {
-        let list = self.kube.get(&format!("{}?limit=1", self.path())).await?;
-        let query = format!(
-            "?watch=true&resourceVersion={}",
-            list["metadata"]["resourceVersion"]
-                .as_str()
-                .unwrap_or_default()
-        );
+        let query = format!("?watch=true&resourceVersion={}", self.revision().await?);
         let opening = stream::iter(0..size.watchers)
             .map(|_| self.send_request(Method::GET, &query, ACCEPT_JSON, &Value::Null));
         let watches: Vec<_> = opening

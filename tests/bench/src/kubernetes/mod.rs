@@ -2,6 +2,9 @@
 //!
 //! - `command`: `kontiki bench kube`, which runs the same load alternately on each server and
 //!   prints the results.
+//! - `protocols`: its comparison of gRPC with REST.
+//! - `target`: a server under test, and its resource usage.
+//! - `pod_clients`: the typed client of each protocol.
 //! - `load`: its workloads.
 //! - `heartbeat`: simulated node heartbeats.
 //! - `servers`: the API servers that it starts.
@@ -10,7 +13,10 @@
 mod command;
 mod heartbeat;
 mod load;
+mod pod_clients;
+mod protocols;
 mod servers;
 pub(crate) mod services;
+mod target;
 
 pub(crate) use command::{KubeBenchArgs, run};

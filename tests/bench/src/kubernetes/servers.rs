@@ -62,6 +62,12 @@ pub(super) struct Servers {
     dir: tempfile::TempDir,
 }
 
+pub(super) async fn is_kontiki(kube: &KubeClient) -> Result<bool> {
+    let version = kube.get("/version").await?;
+    let version = version["gitVersion"].as_str();
+    Ok(version.is_some_and(|version| version.contains("kontiki")))
+}
+
 /// Re-executes this command in an isolated network namespace, because a kube-apiserver dials
 /// addresses of its cluster on its own.
 async fn enter_network_namespace() -> Result<()> {

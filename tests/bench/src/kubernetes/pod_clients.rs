@@ -1,0 +1,280 @@
+//! [`PodClient`]: reads pods over one protocol, and decodes each into typed structs as an
+//! application would.
+
+use anyhow::{Context as _, Result, ensure};
+use bytes::{Buf as _, Bytes, BytesMut};
+use k8s_openapi::api::core::v1 as json;
+use kontiki_base::object::Gvk;
+use kontiki_cluster::client::rest::Method;
+use kontiki_registry::protobuf;
+use prost::Message as _;
+use serde_json::Value;
+use tonic::metadata::MetadataMap;
+use tonic::transport::Channel;
+
+use self::generated::pods_client::PodsClient;
+use super::load::{ACCEPT_JSON, PodLoad};
+
+#[allow(clippy::all, dead_code, unreachable_pub)]
+mod generated {
+    tonic::include_proto!("kontiki.core.v1");
+}
+
+/// The size of the prefix of each gRPC message.
+const GRPC_PREFIX_BYTES: usize = 5;
+/// The size of the prefix of each event in a REST watch with protobuf.
+const EVENT_PREFIX_BYTES: usize = 4;
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Protocol {
+    RestJson,
+    RestProtobuf,
+    Grpc,
+}
+
+impl Protocol {
+    pub(super) fn name(self) -> &'static str {
+        match self {
+            Self::RestJson => "REST, JSON",
+            Self::RestProtobuf => "REST, protobuf",
+            Self::Grpc => "gRPC",
+        }
+    }
+}
+
+/// The `runtime.Unknown` around each object of a REST response in protobuf.
+#[derive(prost::Message)]
+struct Envelope {
+    #[prost(bytes = "bytes", tag = "2")]
+    raw: Bytes,
+}
+
+#[derive(prost::Message)]
+struct ProtobufEvent {
+    #[prost(string, tag = "1")]
+    event_type: String,
+    #[prost(message, optional, tag = "2")]
+    object: Option<RawExtension>,
+}
+
+#[derive(prost::Message)]
+struct RawExtension {
+    #[prost(bytes = "bytes", tag = "1")]
+    raw: Bytes,
+}
+
+/// The `WatchEvent` of `k8s-openapi` parses each object twice, which would be unfair to JSON.
+#[derive(serde::Deserialize)]
+struct JsonEvent {
+    #[serde(rename = "type")]
+    event_type: String,
+    object: json::Pod,
+}
+
+/// A gRPC connection, with the credentials that each call needs.
+pub(super) struct GrpcClient {
+    channel: Channel,
+    credentials: MetadataMap,
+}
+
+impl GrpcClient {
+    fn call<T>(&self, message: T) -> (PodsClient<Channel>, tonic::Request<T>) {
+        let request =
+            tonic::Request::from_parts(self.credentials.clone(), Default::default(), message);
+        (PodsClient::new(self.channel.clone()), request)
+    }
+}
+
+pub(super) struct PodClient<'a> {
+    pods: PodLoad<'a>,
+    protocol: Protocol,
+    /// `None` for REST.
+    grpc: Option<GrpcClient>,
+}
+
+impl<'a> PodClient<'a> {
+    /// A gRPC client gets a connection of its own. REST clients share a pool.
+    pub(super) async fn connect(pods: PodLoad<'a>, protocol: Protocol) -> Result<Self> {
+        let mut grpc = None;
+        if protocol == Protocol::Grpc {
+            let (channel, request) = pods.kube.grpc(()).await?;
+            grpc = Some(GrpcClient {
+                channel,
+                credentials: request.into_parts().0,
+            });
+        }
+        Ok(Self {
+            pods,
+            protocol,
+            grpc,
+        })
+    }
+
+    async fn rest(&self, suffix: &str) -> Result<reqwest::Response> {
+        let accept = match self.protocol {
+            Protocol::RestProtobuf => protobuf::MEDIA_TYPE,
+            _ => ACCEPT_JSON,
+        };
+        self.pods
+            .send_request(Method::GET, suffix, accept, &Value::Null)
+            .await
+    }
+
+    pub(super) async fn get(&self, name: &str) -> Result<()> {
+        let received = if self.protocol == Protocol::RestJson {
+            let body = self.rest(&format!("/{name}")).await?.bytes().await?;
+            serde_json::from_slice::<json::Pod>(&body)?.metadata.name
+        } else {
+            self.get_message(name).await?.metadata.and_then(|m| m.name)
+        };
+        ensure!(
+            received.as_deref() == Some(name),
+            "a get of pod {name} returned {received:?}"
+        );
+        Ok(())
+    }
+
+    async fn get_message(&self, name: &str) -> Result<generated::Pod> {
+        let Some(grpc) = &self.grpc else {
+            return decode_enveloped(self.rest(&format!("/{name}")).await?.bytes().await?);
+        };
+        let (mut client, request) = grpc.call(generated::GetRequest {
+            namespace: Some(self.pods.namespace.into()),
+            name: Some(name.into()),
+        });
+        Ok(client.get(request).await?.into_inner())
+    }
+
+    /// Fails if the generated structs lose a field of a pod, and so do less work than the JSON
+    /// client.
+    pub(super) async fn check_decodes_all_fields(&self, name: &str) -> Result<()> {
+        if self.protocol == Protocol::RestJson {
+            return Ok(());
+        }
+        let kind = Gvk::from_api_version("v1", "Pod");
+        let normalize = |message: &[u8]| {
+            let object = protobuf::decode_message(&kind, message)?;
+            anyhow::Ok(protobuf::encode_message(&kind, &object)?)
+        };
+        let path = format!("{}/{name}", self.pods.path());
+        let expected = protobuf::encode_message(&kind, &self.pods.kube.get(&path).await?)?;
+        let received = self.get_message(name).await?.encode_to_vec();
+        ensure!(
+            normalize(&received)? == normalize(&expected)?,
+            "pod {name} differs between JSON and {}: update tests/bench/pods.proto",
+            self.protocol.name()
+        );
+        Ok(())
+    }
+
+    /// Returns the size of the response body of a list of all pods. Only gRPC has a field mask.
+    pub(super) async fn list_bytes(&self, fields: &[String]) -> Result<usize> {
+        let mut bytes = 0;
+        let Some(grpc) = &self.grpc else {
+            let mut response = self.rest("").await?;
+            while let Some(chunk) = response.chunk().await? {
+                bytes += chunk.len();
+            }
+            return Ok(bytes);
+        };
+        let (mut client, request) = grpc.call(generated::ListRequest {
+            namespace: Some(self.pods.namespace.into()),
+            fields: fields.to_vec(),
+        });
+        let mut list = client.list(request).await?.into_inner();
+        let mut count = 0;
+        while let Some(message) = list.message().await? {
+            bytes += GRPC_PREFIX_BYTES + message.encoded_len();
+            count += message.items.len();
+        }
+        let pods = self.pods.size.pods as usize;
+        ensure!(count == pods, "a list has {count} of {pods} pods");
+        Ok(bytes)
+    }
+
+    pub(super) async fn watch(&self, revision: &str) -> Result<PodWatch> {
+        let Some(grpc) = &self.grpc else {
+            let query = format!("?watch=true&resourceVersion={revision}");
+            return Ok(PodWatch::Rest {
+                protocol: self.protocol,
+                response: self.rest(&query).await?,
+                buffer: BytesMut::new(),
+            });
+        };
+        let (mut client, request) = grpc.call(generated::WatchRequest {
+            namespace: Some(self.pods.namespace.into()),
+            after_revision: Some(revision.parse()?),
+        });
+        let events = client.watch(request).await?.into_inner();
+        Ok(PodWatch::Grpc(Box::new(events)))
+    }
+}
+
+pub(super) enum PodWatch {
+    Rest {
+        protocol: Protocol,
+        response: reqwest::Response,
+        buffer: BytesMut,
+    },
+    Grpc(Box<tonic::Streaming<generated::WatchPodResponse>>),
+}
+
+impl PodWatch {
+    /// Receives and decodes one event, which must be the modification of a pod.
+    pub(super) async fn next_event(&mut self) -> Result<()> {
+        const CLOSED: &str = "the server closed a watch: try fewer --watchers";
+        let is_modified_pod = match self {
+            Self::Grpc(events) => {
+                let event = events.message().await?.context(CLOSED)?;
+                event.r#type() == kontiki_proto::api::EventType::Modified as i32
+                    && event.object.is_some_and(|pod| pod.spec.is_some())
+            }
+            Self::Rest {
+                protocol,
+                response,
+                buffer,
+            } => loop {
+                if let Some(is_modified_pod) = decode_rest_event(*protocol, buffer)? {
+                    break is_modified_pod;
+                }
+                buffer.extend_from_slice(&response.chunk().await?.context(CLOSED)?);
+            },
+        };
+        ensure!(is_modified_pod, "a watch sent an unexpected event");
+        Ok(())
+    }
+}
+
+/// Removes the first event from `buffer` if it is complete, and returns whether it is the
+/// modification of a pod.
+fn decode_rest_event(protocol: Protocol, buffer: &mut BytesMut) -> Result<Option<bool>> {
+    if protocol == Protocol::RestJson {
+        let Some(end) = memchr::memchr(b'\n', buffer) else {
+            return Ok(None);
+        };
+        let event: JsonEvent = serde_json::from_slice(&buffer.split_to(end + 1))?;
+        return Ok(Some(
+            event.event_type == "MODIFIED" && event.object.spec.is_some(),
+        ));
+    }
+    let Some(prefix) = buffer.first_chunk::<EVENT_PREFIX_BYTES>() else {
+        return Ok(None);
+    };
+    let length = u32::from_be_bytes(*prefix) as usize;
+    if buffer.len() < EVENT_PREFIX_BYTES + length {
+        return Ok(None);
+    }
+    buffer.advance(EVENT_PREFIX_BYTES);
+    let event = ProtobufEvent::decode(buffer.split_to(length).freeze())?;
+    let pod = decode_enveloped(event.object.unwrap_or_default().raw)?;
+    Ok(Some(event.event_type == "MODIFIED" && pod.spec.is_some()))
+}
+
+fn decode_enveloped(body: Bytes) -> Result<generated::Pod> {
+    ensure!(
+        protobuf::is_enveloped(&body),
+        "the server did not respond in protobuf"
+    );
+    let envelope = Envelope::decode(body.slice(protobuf::MAGIC.len()..))?;
+    Ok(generated::Pod::decode(envelope.raw)?)
+}
