@@ -147,8 +147,20 @@ fn release_mount(dir: &str, marker: &str) -> Result<(), TestbedError> {
 
 /// Creates the node's network namespace and its link to the bridge.
 pub(super) fn create_node(plan: &Plan, node: &NodePlan) -> Result<(), TestbedError> {
+    remove_stale_port(plan, node)?;
     netns::create(&node.netns)?;
     connect_to_bridge(plan, node)
+}
+
+/// Removes the bridge port of an earlier node with the same index. The kernel removes it with that
+/// node's namespace, but only some time after the last process has left.
+fn remove_stale_port(plan: &Plan, node: &NodePlan) -> Result<(), TestbedError> {
+    let bridge = &plan.bridge_netns;
+    let port = bridge_port(node);
+    match ip(&format!("-n {bridge} link del dev {port}")) {
+        Err(error) if ip(&format!("-n {bridge} link show dev {port}")).is_ok() => Err(error),
+        _ => Ok(()),
+    }
 }
 
 fn connect_to_bridge(plan: &Plan, node: &NodePlan) -> Result<(), TestbedError> {

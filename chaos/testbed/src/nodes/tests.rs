@@ -229,6 +229,9 @@ fn second_up_adopts_nodes_and_recovers_from_crashes() {
             Some(before),
             "only containerd was started again"
         );
+        // An open descriptor keeps the old namespace and its link alive, as a slow kernel does.
+        let _old_netns =
+            std::fs::File::open(crate::host::netns::path(&testbed.node(0).netns)).unwrap();
         testbed.crash_node(0).unwrap();
         assert_eq!(node::holder_pid(testbed.node(0)), None);
         testbed.up().unwrap();
