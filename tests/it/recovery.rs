@@ -59,12 +59,13 @@ fn backups_are_on_by_default_and_their_failure_is_a_problem() {
     let mut c1 = Machine::new("c1", "127.25.8.1");
     c1.install("kontiki server install").expect_ok();
     c1.wait_for_output("kontiki status", " s ago");
+    // The status says why a backup failed, for example that this host's disk is nearly full.
+    c1.run("kontiki status").expect_ok();
     assert!(
         c1.run(&format!("ls {BACKUP_DIR}"))
             .expect_ok()
             .ends_with(".db\n")
     );
-    c1.run("kontiki status").expect_ok();
 
     c1.install("kontiki server install --backup-every 2s --backup-to ~/other")
         .expect_ok();
