@@ -268,7 +268,7 @@ pub fn register_build_info(registry: &mut Registry) {
     let build = [
         ("git_version", GIT_VERSION),
         ("major", "1"),
-        ("minor", "36"),
+        ("minor", "37"),
         ("platform", PLATFORM),
     ];
     registry.register(

@@ -190,6 +190,8 @@ kinds! {
     ResourceClaim              "resource.k8s.io"            "v1"    "resourceclaims"           Ns      Full;
     ResourceClaimTemplate      "resource.k8s.io"            "v1"    "resourceclaimtemplates"   Ns      Full;
     RuntimeClass               "node.k8s.io"                "v1"    "runtimeclasses"           Cluster Uncached;
+    ClusterTrustBundle         "certificates.k8s.io"        "v1"    "clustertrustbundles"      Cluster Uncached;
+    PodCertificateRequest      "certificates.k8s.io"        "v1"    "podcertificaterequests"   Ns      Uncached;
     Lease                      "coordination.k8s.io"        "v1"    "leases"                   Ns      Uncached;
 }
 

@@ -98,6 +98,17 @@ const NODE_RULES: &[(&[&str], &str, &[&str])] = &[
         "certificates.k8s.io",
         &["certificatesigningrequests"],
     ),
+    (
+        &["get", "list", "watch"],
+        "certificates.k8s.io",
+        &["clustertrustbundles"],
+    ),
+    // NodeRestriction checks that the request is for a pod of this node.
+    (
+        &["create"],
+        "certificates.k8s.io",
+        &["podcertificaterequests"],
+    ),
     (&["create"], "authentication.k8s.io", &["tokenreviews"]),
     (
         &["create"],

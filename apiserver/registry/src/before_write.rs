@@ -83,6 +83,7 @@ pub fn prepare_create(
     }
     disabled_fields::drop_fields(resource_type, obj, None);
     (resource_type.strategy.defaults)(obj);
+    set_time_defaults(resource_type, obj, &Value::Null, ctx.now);
     check_size(obj, None)?;
     (resource_type.strategy.prepare_create)(obj);
     if resource_type.has_status() && obj.get("status").is_none() {
@@ -92,7 +93,6 @@ pub fn prepare_create(
     validation::meta::validate_object_meta(resource_type.meta_rules(), obj, &mut errors);
     (resource_type.strategy.validate)(obj, &mut errors);
     (resource_type.strategy.validate_create)(obj, &mut errors);
-    disabled_fields::validate(resource_type, obj, None, &mut errors);
     reject_if_invalid(resource_type, obj, &errors)
 }
 
@@ -107,6 +107,13 @@ fn set_csr_requester(resource_type: &ResourceType, obj: &mut Value, user: &User)
     let user_info = user.to_json();
     for field in ["username", "uid", "groups", "extra"] {
         set_at(obj, &["spec", field], user_info[field].clone());
+    }
+}
+
+/// Applies the defaults that depend on the current time. `old` is null for a create.
+fn set_time_defaults(resource_type: &ResourceType, obj: &mut Value, old: &Value, now: &str) {
+    if resource_type.group == "resource.k8s.io" {
+        crate::strategy::device::set_taint_times(&resource_type.kind, obj, old, now);
     }
 }
 
@@ -169,7 +176,7 @@ pub fn prepare_update(
     obj: &mut Value,
     old: &Value,
     sub: Option<&Subresource>,
-    _now: &str,
+    now: &str,
 ) -> Result<(), Status> {
     let metadata = ensure_map(obj, &["metadata"]);
     metadata.remove("selfLink");
@@ -195,6 +202,9 @@ pub fn prepare_update(
     let is_status = restrict_to_endpoint(resource_type, obj, old, sub);
     disabled_fields::drop_fields(resource_type, obj, Some(old));
     (resource_type.strategy.defaults)(obj);
+    if !is_status {
+        set_time_defaults(resource_type, obj, old, now);
+    }
     check_size(obj, Some(old))?;
     if is_status {
         (resource_type.strategy.prepare_status)(obj, old);
@@ -233,7 +243,6 @@ pub fn prepare_update(
         });
     } else {
         add_ratcheted_errors(obj, old, &mut errors, resource_type.strategy.validate);
-        disabled_fields::validate(resource_type, obj, Some(old), &mut errors);
         match sub {
             None => (resource_type.strategy.validate_update)(obj, old, &mut errors),
             Some(sub) => {

@@ -5,7 +5,6 @@
 
 use serde_json::Value;
 
-use crate::field::{Errors, Path};
 use crate::gaps::pod_spec_path;
 use crate::json::{at, at_mut, bool_at, list_at, str_at};
 use crate::resource_type::ResourceType;
@@ -24,7 +23,7 @@ struct DisabledField {
     gate: &'static str,
     scope: Scope,
     /// Field names separated by dots. `*` stands for every element of a list or every value of a
-    /// map.
+    /// map, and `a|b` for either field.
     path: &'static str,
     /// Whether the object that holds the field is dropped with it, because the rest of it would
     /// mean something else or nothing.
@@ -53,11 +52,36 @@ const POD: Scope = Scope::Kind("", "Pod");
 const LEASE: Scope = Scope::Kind("coordination.k8s.io", "Lease");
 const RESOURCE_SLICE: Scope = Scope::Kind("resource.k8s.io", "ResourceSlice");
 
+const CLAIM_TEMPLATE: Scope = Scope::Kind("resource.k8s.io", "ResourceClaimTemplate");
+const RESOURCE_CLAIM: Scope = Scope::Kind("resource.k8s.io", "ResourceClaim");
+
+/// Prefixes a path with that of every container of a pod spec.
+macro_rules! in_containers {
+    ($path:literal) => {
+        concat!("containers|initContainers|ephemeralContainers.*.", $path)
+    };
+}
+
 const FIELDS: &[DisabledField] = &[
-    with_parent(
-        "ClusterTrustBundleProjection",
+    field(
+        "AtomicWriteVolumeUserFields",
         Scope::PodSpec,
-        "volumes.*.projected.sources.*.clusterTrustBundle",
+        "volumes.*.configMap|secret|downwardAPI|projected.defaultUser",
+    ),
+    field(
+        "AtomicWriteVolumeUserFields",
+        Scope::PodSpec,
+        "volumes.*.configMap|secret|downwardAPI.items.*.user",
+    ),
+    field(
+        "AtomicWriteVolumeUserFields",
+        Scope::PodSpec,
+        "volumes.*.projected.sources.*.configMap|secret|downwardAPI.items.*.user",
+    ),
+    field(
+        "AtomicWriteVolumeUserFields",
+        Scope::PodSpec,
+        "volumes.*.projected.sources.*.serviceAccountToken|clusterTrustBundle|podCertificate.user",
     ),
     field("CoordinatedLeaderElection", LEASE, "spec.strategy"),
     field("CoordinatedLeaderElection", LEASE, "spec.preferredHolder"),
@@ -66,30 +90,51 @@ const FIELDS: &[DisabledField] = &[
         Scope::Kind("", "PersistentVolumeClaim"),
         "spec.dataSourceRef.namespace",
     ),
+    field("CSIVolumeHealth", POD, "status.volumeHealth"),
     field(
-        "DRAListTypeAttributes",
+        "CSIVolumeHealth",
+        Scope::Kind("", "PersistentVolumeClaim"),
+        "status.healthStatus",
+    ),
+    field(
+        "CSIVolumeHealth",
+        Scope::Kind("storage.k8s.io", "CSINode"),
+        "status.storageHealth",
+    ),
+    field(
+        "DRADerivedAttributes",
+        RESOURCE_CLAIM,
+        "spec.devices.requests.*.exactly.derivedAttributes",
+    ),
+    field(
+        "DRADerivedAttributes",
+        RESOURCE_CLAIM,
+        "spec.devices.requests.*.firstAvailable.*.derivedAttributes",
+    ),
+    field(
+        "DRADerivedAttributes",
+        CLAIM_TEMPLATE,
+        "spec.spec.devices.requests.*.exactly.derivedAttributes",
+    ),
+    field(
+        "DRADerivedAttributes",
+        CLAIM_TEMPLATE,
+        "spec.spec.devices.requests.*.firstAvailable.*.derivedAttributes",
+    ),
+    field(
+        "DRADeviceCompatibilityGroups",
         RESOURCE_SLICE,
-        "spec.devices.*.attributes.*.bools",
+        "spec.devices.*.consumesCounters.*.compatibilityGroups",
     ),
     field(
         "DRAListTypeAttributes",
         RESOURCE_SLICE,
-        "spec.devices.*.attributes.*.ints",
-    ),
-    field(
-        "DRAListTypeAttributes",
-        RESOURCE_SLICE,
-        "spec.devices.*.attributes.*.strings",
-    ),
-    field(
-        "DRAListTypeAttributes",
-        RESOURCE_SLICE,
-        "spec.devices.*.attributes.*.versions",
+        "spec.devices.*.attributes.*.bools|ints|strings|versions",
     ),
     field(
         "DRANodeAllocatableResources",
         RESOURCE_SLICE,
-        "spec.devices.*.nodeAllocatableResourceMappings",
+        "spec.devices.*.nodeAllocatableResources",
     ),
     field(
         "DRANodeAllocatableResources",
@@ -97,35 +142,72 @@ const FIELDS: &[DisabledField] = &[
         "status.nodeAllocatableResourceClaimStatuses",
     ),
     field(
+        "DRAOptionalNodeOperations",
+        RESOURCE_SLICE,
+        "spec.skipNodeOperations",
+    ),
+    field(
+        "DRAOptionalNodeOperations",
+        RESOURCE_CLAIM,
+        "status.allocation.devices.results.*.skipNodeOperations",
+    ),
+    field(
+        "DRAPartitionableDevicesType",
+        RESOURCE_SLICE,
+        "spec.partitionTypeAttribute",
+    ),
+    field(
         "DynamicKubeletConfig",
         Scope::Kind("", "Node"),
         "spec.configSource",
     ),
+    field(
+        "EmptyDirVolumeMode",
+        Scope::PodSpec,
+        "volumes.*.emptyDir.mode",
+    ),
+    field("EvictionRequestAPI", Scope::PodSpec, "evictionResponders"),
     field("GenericWorkload", Scope::PodSpec, "schedulingGroup"),
     field(
-        "ImageVolumeWithDigest",
-        POD,
-        "status.containerStatuses.*.volumeMounts.*.volumeStatus",
-    ),
-    field(
-        "ImageVolumeWithDigest",
-        POD,
-        "status.initContainerStatuses.*.volumeMounts.*.volumeStatus",
-    ),
-    field(
-        "ImageVolumeWithDigest",
-        POD,
-        "status.ephemeralContainerStatuses.*.volumeMounts.*.volumeStatus",
-    ),
-    with_parent(
-        "PodCertificateRequest",
+        "GRPCContainerProbeTLS",
         Scope::PodSpec,
-        "volumes.*.projected.sources.*.podCertificate",
+        in_containers!("livenessProbe|readinessProbe|startupProbe.grpc.mode"),
     ),
     field(
-        "VolumeLimitScaling",
-        Scope::Kind("storage.k8s.io", "CSIDriver"),
-        "spec.preventPodSchedulingIfMissing",
+        "H2CContainerProbe",
+        Scope::PodSpec,
+        in_containers!("livenessProbe|readinessProbe|startupProbe.httpGet.protocol"),
+    ),
+    field(
+        "H2CContainerProbe",
+        Scope::PodSpec,
+        in_containers!("lifecycle.postStart|preStop.httpGet.protocol"),
+    ),
+    field(
+        "ImageVolumeWithDigest",
+        POD,
+        "status.containerStatuses|initContainerStatuses|ephemeralContainerStatuses.*.volumeMounts.*.\
+         volumeStatus",
+    ),
+    field(
+        "InPlacePodVerticalScalingSchedulerPreemption",
+        Scope::Kind("", "Node"),
+        "spec.podPreemptionPolicy",
+    ),
+    field(
+        "VolumeBindMountOptions",
+        Scope::PodSpec,
+        in_containers!("volumeMounts.*.bindMountOptions"),
+    ),
+    field(
+        "WorkloadWithJob",
+        Scope::Kind("batch", "Job"),
+        "spec.scheduling",
+    ),
+    field(
+        "WorkloadWithJob",
+        Scope::Kind("batch", "CronJob"),
+        "spec.jobTemplate.spec.scheduling",
     ),
 ];
 
@@ -163,26 +245,6 @@ pub fn drop_fields(resource_type: &ResourceType, object: &mut Value, old: Option
     }
 }
 
-/// Rejects `seLinuxChangePolicy: MountOption`, which needs the `SELinuxMount` gate, unless the
-/// stored object already has it.
-pub fn validate(
-    resource_type: &ResourceType,
-    object: &Value,
-    old: Option<&Value>,
-    errors: &mut Errors,
-) {
-    const POLICY: &[&str] = &["securityContext", "seLinuxChangePolicy"];
-    let uses_mount_option =
-        |object: &Value| str_at(at(object, pod_spec_path(resource_type)), POLICY) == "MountOption";
-    if uses_mount_option(object)
-        && !old.is_some_and(uses_mount_option)
-        && !is_from_stored_template(object)
-    {
-        let path = Path::new(&[pod_spec_path(resource_type), POLICY].concat().join("."));
-        errors.unsupported(&path, "MountOption", &["Recursive"]);
-    }
-}
-
 /// Returns the disabled fields that this write newly sets, each with its path from the root of the
 /// object.
 fn fields_to_drop(
@@ -192,7 +254,8 @@ fn fields_to_drop(
 ) -> Vec<(&'static DisabledField, Vec<&'static str>)> {
     let checks_pod_spec =
         at(object, pod_spec_path(resource_type)).is_object() && !is_from_stored_template(object);
-    let mut found = Vec::new();
+    let mut found: Vec<(_, Vec<&str>)> = Vec::new();
+    let mut trail = Vec::new();
     for field in FIELDS {
         let prefix: &[&str] = match field.scope {
             Scope::PodSpec if checks_pod_spec => pod_spec_path(resource_type),
@@ -203,16 +266,45 @@ fn fields_to_drop(
             }
             _ => continue,
         };
-        let path: Vec<&str> = prefix
-            .iter()
-            .copied()
-            .chain(field.path.split('.'))
-            .collect();
-        if is_set(object, &path) && !old.is_some_and(|old| is_set(old, &path)) {
-            found.push((field, path));
-        }
+        let mut on_match = |suffix: &[&'static str]| {
+            let path = [prefix, suffix].concat();
+            if !found.iter().any(|(_, known)| *known == path)
+                && !old.is_some_and(|old| is_set(old, &path))
+            {
+                found.push((field, path));
+            }
+        };
+        trail.clear();
+        visit(at(object, prefix), field.path, &mut trail, &mut on_match);
     }
     found
+}
+
+/// Calls `on_match` with the path of each field that matches `pattern` and is set. `trail` is the
+/// path to `value`.
+fn visit(
+    value: &Value,
+    pattern: &'static str,
+    trail: &mut Vec<&'static str>,
+    on_match: &mut impl FnMut(&[&'static str]),
+) {
+    if pattern.is_empty() {
+        if is_set(value, &[]) {
+            on_match(trail);
+        }
+        return;
+    }
+    let (segment, rest) = pattern.split_once('.').unwrap_or((pattern, ""));
+    for name in segment.split('|') {
+        trail.push(name);
+        let mut descend = |child| visit(child, rest, trail, on_match);
+        match (name, value) {
+            ("*", Value::Array(list)) => list.iter().for_each(descend),
+            ("*", Value::Object(map)) => map.values().for_each(descend),
+            _ => value.get(name).into_iter().for_each(&mut descend),
+        }
+        trail.pop();
+    }
 }
 
 /// Whether a built-in workload controls the object, and so supplied its pod spec from a stored
@@ -244,16 +336,6 @@ fn is_set(value: &Value, path: &[&str]) -> bool {
 /// Removes each value at `path` in which the path `condition` is set.
 fn remove(value: &mut Value, path: &[&str], condition: &[&str]) {
     match (path, value) {
-        ([name, "*"], Value::Object(map)) => {
-            let Some(Value::Array(list)) = map.get_mut(*name) else {
-                return;
-            };
-            list.retain(|element| !is_set(element, condition));
-            // Decoding omits empty lists, and stored objects must have the decoded form.
-            if list.is_empty() {
-                map.remove(*name);
-            }
-        }
         ([name], Value::Object(map)) => {
             map.retain(|key, member| key != name || !is_set(member, condition))
         }
@@ -297,29 +379,37 @@ mod tests {
                 .resource_types()
                 .find(|resource_type| resource_type.group == group && resource_type.kind == kind)
                 .unwrap();
-            let path =
+            let pattern =
                 format!("{prefix}{}", field.path).replace("attributes.*", "attributes.model");
-            let wrap = |inner: Value, name: &str| {
-                if name == "*" {
-                    json!([inner])
-                } else {
-                    json!({ name: inner })
-                }
-            };
-            let object = path.rsplit('.').fold(json!({}), wrap);
-            assert!(
-                crate::decode::unknown_fields(resource_type, &object).is_empty(),
-                "{path}"
-            );
-            assert_eq!(warnings(resource_type, &object, None).len(), 1, "{path}");
-            let name = path.rsplit('.').next().unwrap();
-            assert!(
-                !after_drop(resource_type, &object, None)
-                    .to_string()
-                    .contains(name),
-                "{path}"
-            );
+            for path in expand(&pattern) {
+                let wrap = |inner: Value, name: &&str| match *name {
+                    "*" => json!([inner]),
+                    name => json!({ name: inner }),
+                };
+                let object = path.iter().rev().fold(json!({}), wrap);
+                let unknown = crate::decode::unknown_fields(resource_type, &object);
+                assert!(unknown.is_empty(), "{path:?}");
+                assert_eq!(warnings(resource_type, &object, None).len(), 1, "{path:?}");
+                assert!(is_set(&object, &path), "{path:?}");
+                assert!(
+                    !is_set(&after_drop(resource_type, &object, None), &path),
+                    "{path:?}"
+                );
+            }
         }
+    }
+
+    /// Returns every path that a pattern with alternatives stands for.
+    fn expand(pattern: &str) -> Vec<Vec<&str>> {
+        let mut paths = vec![Vec::new()];
+        for segment in pattern.split('.') {
+            let mut longer = Vec::new();
+            for name in segment.split('|') {
+                longer.extend(paths.iter().map(|path| [&path[..], &[name]].concat()));
+            }
+            paths = longer;
+        }
+        paths
     }
 
     #[test]
@@ -328,7 +418,6 @@ mod tests {
         let pod = json!({
             "spec": {
                 "schedulingGroup": { "podGroupName": "g" },
-                "securityContext": { "seLinuxChangePolicy": "MountOption" },
             },
         });
         assert_eq!(after_drop(&pods, &pod, Some(&pod)), pod);
@@ -337,9 +426,6 @@ mod tests {
             after_drop(&pods, &pod, Some(&json!({"spec": {}})))["spec"]["schedulingGroup"]
                 .is_null()
         );
-        let mut errors = Errors::default();
-        validate(&pods, &pod, Some(&pod), &mut errors);
-        assert!(errors.is_empty());
     }
 
     #[test]
@@ -349,7 +435,6 @@ mod tests {
             .unwrap();
         let spec = json!({
             "schedulingGroup": { "podGroupName": "g" },
-            "securityContext": { "seLinuxChangePolicy": "MountOption" },
         });
         for (api_version, is_kept) in [("apps/v1", true), ("example.com/v1", false)] {
             let owner =
@@ -363,28 +448,7 @@ mod tests {
                 is_kept,
                 "{api_version}"
             );
-            let mut errors = Errors::default();
-            validate(&replica_sets, &replica_set, None, &mut errors);
-            assert_eq!(errors.is_empty(), is_kept, "{api_version}");
         }
-    }
-
-    #[test]
-    fn projected_volume_keeps_its_other_sources() {
-        let pods = Registry::builtin().resource("", "v1", "pods").unwrap();
-        let pod = |sources: Value| {
-            json!({
-                "spec": { "volumes": [{ "name": "v", "projected": { "sources": sources } }] },
-            })
-        };
-        let secret = json!({"secret": {"name": "s"}});
-        let sent = pod(json!([{"clusterTrustBundle": {"name": "b", "path": "ca"}}, secret]));
-        assert_eq!(after_drop(&pods, &sent, None), pod(json!([secret])));
-        let sent = pod(json!([{"clusterTrustBundle": {"name": "b", "path": "ca"}}]));
-        assert_eq!(
-            after_drop(&pods, &sent, None)["spec"]["volumes"][0]["projected"],
-            json!({})
-        );
     }
 
     #[test]

@@ -10,7 +10,7 @@ use crate::resource_type::{Persistence, ResourceType, Subresource, VerbSet};
 use crate::strategy;
 
 /// One line per resource with its names, scope, verbs, subresources and storage key, as served by
-/// kube-apiserver 1.36.
+/// kube-apiserver 1.37.
 const RESOURCES_TSV: &str = include_str!("../data/resources.tsv");
 
 /// The order of groups in discovery (kube-aggregator priorities). Other groups follow, sorted by
@@ -37,6 +37,7 @@ pub const GROUP_ORDER: &[&str] = &[
     "discovery.k8s.io",
     "resource.k8s.io",
     "flowcontrol.apiserver.k8s.io",
+    "storagemigration.k8s.io",
 ];
 
 /// An API group and its served versions.

@@ -168,6 +168,8 @@ impl AdmissionChain {
         );
         crate::audit::context::record_created_name(&target.name);
         self.admit_security_write(&request, &target, &mut object, None, options)?;
+        self.restrict_pod_certificate_request(user, &target, &object)
+            .await?;
         check_depth(&object)?;
         if let Some(dispatcher) = &dispatcher {
             Box::pin(dispatcher.validate(Some(&object), None)).await?;

@@ -4,8 +4,8 @@
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
 use kontiki_registry::admission::{Request, node_restriction};
-use kontiki_registry::authz::{Decision, Target as AuthzTarget, User};
-use kontiki_registry::csr::{self, GROUP};
+use kontiki_registry::authz::User;
+use kontiki_registry::csr;
 use kontiki_registry::field::{Errors, Path};
 use kontiki_registry::json::str_at;
 use kontiki_registry::status::Status;
@@ -76,22 +76,7 @@ impl AdmissionChain {
             return Ok(());
         };
         let signer = csr::signer_name(old);
-        let is_allowed = |name: &str| {
-            let signers = AuthzTarget::Resource {
-                group: GROUP,
-                resource: "signers",
-                subresource: "",
-                namespace: "",
-                name,
-            };
-            self.authorizer.authorize(user, verb, signers).0 == Decision::Allow
-        };
-        if !is_allowed(signer)
-            && !is_allowed(&format!(
-                "{}/*",
-                signer.split('/').next().unwrap_or_default()
-            ))
-        {
+        if !self.authorizer.allows_signer(user, verb, signer) {
             let reason =
                 format!("user not permitted to {verb} requests with signerName {signer:?}");
             return Err(Status::forbidden(

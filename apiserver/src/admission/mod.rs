@@ -5,7 +5,7 @@
 //! - `chain`: runs the plugins in order, and is the only source of [`Admitted`].
 //! - `inputs`: reads the objects that the built-in plugins need.
 //! - `object_checks`, `field_manager`: the checks and the field ownership of every object.
-//! - `security`, `csr`: the plugins that guard privileges.
+//! - `security`, `csr`, `pod_certificates`: the plugins that guard privileges.
 //! - `experiments`: validates chaos experiments.
 //! - `config`: the configured webhooks, policies and bindings.
 //! - `dispatcher`: runs the policies and webhooks for one request, with reinvocation.
@@ -21,6 +21,7 @@ mod experiments;
 pub(crate) mod field_manager;
 pub(crate) mod inputs;
 pub(crate) mod object_checks;
+mod pod_certificates;
 mod policies;
 pub(crate) mod security;
 mod state;

@@ -1,5 +1,5 @@
-//! The admission plugins that guard privileges: RBAC escalation, CSRs, flow control objects and the
-//! parts of NodeRestriction that read other objects.
+//! The admission plugins that guard privileges: RBAC escalation, certificates, flow control objects
+//! and the parts of NodeRestriction that read other objects.
 
 use kontiki_base::Code;
 use kontiki_registry::admission::{Request, node_restriction as restriction};
@@ -8,6 +8,7 @@ use kontiki_registry::csr;
 use kontiki_registry::flow_control::defaults as flow;
 use kontiki_registry::json::str_at;
 use kontiki_registry::status::Status;
+use kontiki_registry::strategy::{pod_certificate, trust_bundle};
 use serde_json::Value;
 
 use super::state::AdmissionChain;
@@ -16,8 +17,8 @@ use crate::request::options::WriteOptions;
 use crate::storage::Target;
 
 impl AdmissionChain {
-    /// Runs admission for the resources that configure access control: CSRs, mirror pods, flow
-    /// control objects and RBAC objects.
+    /// Runs admission for the resources that configure access control: certificates, mirror pods,
+    /// flow control objects and RBAC objects.
     pub(crate) fn admit_security_write(
         &self,
         request: &Request<'_>,
@@ -34,6 +35,12 @@ impl AdmissionChain {
         ) {
             (csr::GROUP, csr::CSR_RESOURCE, None) => {
                 self.admit_csr_create(request, target, new, warnings)
+            }
+            (csr::GROUP, trust_bundle::RESOURCE, _) => {
+                self.admit_trust_bundle(request.user, target, new, old)
+            }
+            (csr::GROUP, pod_certificate::RESOURCE, _) => {
+                self.admit_pod_certificate_request(request.user, target, new, old)
             }
             (kontiki_experiment::crd::GROUP, _, _) => {
                 super::experiments::validate(self.experiments_enabled, target, new, old)

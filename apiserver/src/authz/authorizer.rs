@@ -10,7 +10,7 @@ use kontiki_registry::rbac::{self, EscalationError, Grant, Kind, Policy, PolicyR
 use kontiki_registry::status::Status;
 use serde_json::Value;
 
-use super::node_authorizer::NodeAuthorizer;
+use super::node_authorizer::{NodeAuthorizer, Selectors};
 use super::rbac::{RbacIndex, rbac_kind};
 use crate::audit::context;
 use crate::error::Result;
@@ -103,13 +103,13 @@ impl Authorizer {
         user: &User,
         verb: &str,
         target: AuthzTarget<'_>,
-        label_selector: &str,
+        selectors: Selectors<'_>,
     ) -> Result<()> {
         let allowed = self.check_access(user, verb, target);
         if allowed.is_err()
             && Box::pin(
                 self.nodes
-                    .recheck_node_access(user, verb, target, label_selector),
+                    .recheck_node_access(user, verb, target, selectors),
             )
             .await?
         {
@@ -117,6 +117,22 @@ impl Authorizer {
             return Ok(());
         }
         allowed
+    }
+
+    /// Returns whether the user may `approve`, `sign` or `attest` for a signer. A rule can name the
+    /// signer, or all signers of its domain as `example.com/*`.
+    pub(crate) fn allows_signer(&self, user: &User, verb: &str, signer: &str) -> bool {
+        let wildcard = format!("{}/*", signer.split('/').next().unwrap_or_default());
+        [signer, &wildcard].into_iter().any(|name| {
+            let signers = AuthzTarget::Resource {
+                group: kontiki_registry::csr::GROUP,
+                resource: "signers",
+                subresource: "",
+                namespace: "",
+                name,
+            };
+            self.authorize(user, verb, signers).0 == Decision::Allow
+        })
     }
 
     /// Returns the user's RBAC rules in a namespace, and the errors that may have left the list

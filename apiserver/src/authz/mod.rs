@@ -9,3 +9,4 @@ mod node_authorizer;
 mod rbac;
 
 pub(crate) use authorizer::Authorizer;
+pub(crate) use node_authorizer::Selectors;

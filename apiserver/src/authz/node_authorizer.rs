@@ -14,6 +14,7 @@ use kontiki_registry::authz::{Target as AuthzTarget, User};
 use kontiki_registry::json::str_at;
 use kontiki_registry::rbac::node_access::{self, NodeResource};
 use kontiki_registry::resource_type::ResourceType;
+use kontiki_registry::selector::FieldSelector;
 use kontiki_registry::status::Status;
 use serde_json::Value;
 
@@ -120,6 +121,13 @@ impl PodsByNode {
     }
 }
 
+/// The selectors of a list or watch, as the client sent them.
+#[derive(Clone, Copy, Debug, Default)]
+pub(crate) struct Selectors<'a> {
+    pub(crate) labels: &'a str,
+    pub(crate) fields: &'a str,
+}
+
 /// Decides which objects are related to a node.
 pub(crate) struct NodeAuthorizer {
     storage: Arc<Storage>,
@@ -193,8 +201,10 @@ impl NodeAuthorizer {
             })
         };
         match kind {
-            NodeResource::VolumeAttachment | NodeResource::ResourceSlice => self
-                .cached_related_object(kind, "", name)
+            NodeResource::VolumeAttachment
+            | NodeResource::ResourceSlice
+            | NodeResource::PodCertificateRequest => self
+                .cached_related_object(kind, namespace, name)
                 .is_some_and(|object| object["spec"]["nodeName"] == node),
             NodeResource::Pv => self
                 .cached_related_object(kind, "", name)
@@ -212,6 +222,27 @@ impl NodeAuthorizer {
         }
     }
 
+    /// Returns whether a list or watch can return only objects of this node: the PVs on its local
+    /// disk, or its PodCertificateRequests.
+    fn selects_own_objects(
+        &self,
+        node: &str,
+        kind: NodeResource,
+        selectors: Selectors<'_>,
+    ) -> bool {
+        match kind {
+            NodeResource::Pv => {
+                let value = local_storage::node_label_value(node);
+                selectors.labels == format!("{}={value}", local_storage::NODE_LABEL)
+            }
+            NodeResource::PodCertificateRequest => {
+                FieldSelector::parse(&self.related_type(kind), selectors.fields)
+                    .is_ok_and(|fields| fields.exact_match("spec.nodeName") == Some(node))
+            }
+            _ => false,
+        }
+    }
+
     /// Rechecks a node's denied request after the caches have caught up with the store.
     ///
     /// Fails if that cannot be decided now. The node then continues with the data that it already
@@ -221,23 +252,16 @@ impl NodeAuthorizer {
         user: &User,
         verb: &str,
         target: AuthzTarget<'_>,
-        label_selector: &str,
+        selectors: Selectors<'_>,
     ) -> Result<bool> {
-        let Some((node, requested @ (kind, _, name))) = user
+        let Some((node, requested @ (kind, namespace, name))) = user
             .node_name()
             .zip(NodeResource::from_request(verb, target))
         else {
             return Ok(false);
         };
         if name.is_empty() {
-            // A node may list and watch the PVs on its local disk.
-            return Ok(kind == NodeResource::Pv
-                && label_selector
-                    == format!(
-                        "{}={}",
-                        local_storage::NODE_LABEL,
-                        local_storage::node_label_value(node)
-                    ));
+            return Ok(self.selects_own_objects(node, kind, selectors));
         }
         let not_synced = || {
             Status::new(
@@ -267,8 +291,13 @@ impl NodeAuthorizer {
         // These objects name their node themselves, so a missing one has no relationship to any
         // node. A node must still be able to learn that it does not exist.
         if verb == "get"
-            && matches!(kind, NodeResource::Pv | NodeResource::VolumeAttachment)
-            && self.cached_related_object(kind, "", name).is_none()
+            && matches!(
+                kind,
+                NodeResource::Pv
+                    | NodeResource::VolumeAttachment
+                    | NodeResource::PodCertificateRequest
+            )
+            && self.cached_related_object(kind, namespace, name).is_none()
         {
             return Err(Status::not_found(&self.related_type(kind), name));
         }

@@ -9,12 +9,15 @@
 //! - `service_cidrs`: the status of ServiceCIDRs, and their deletion.
 //! - `rbac`: the authorizer's index, aggregated ClusterRoles and the default roles.
 //! - `csr`: approves, signs and deletes CertificateSigningRequests.
+//! - `pod_certificates`: deletes old PodCertificateRequests.
+//! - `trust_bundle`: publishes the CAs of the API servers as a ClusterTrustBundle.
 //! - `bootstrap_tokens`: signs `cluster-info`, and deletes expired bootstrap tokens.
 //! - `token_secrets`: service account tokens in Secrets.
 //! - `flow_control`: loads FlowSchemas and priority levels, and creates the default ones.
 //! - `admission_config`, `policy_status`: load admission webhooks and policies, and type-check
 //!   policies.
 //! - `crd`: establishes CRDs and deletes their objects.
+//! - `storage_migration`: carries out StorageVersionMigrations.
 //! - `api_services`, `front_proxy`: probe aggregated APIs, and tell them how to verify this server.
 //! - `cleanup`: trims caches and attaches missing leases.
 
@@ -30,11 +33,14 @@ pub(crate) mod flow_control;
 pub(crate) mod front_proxy;
 pub(crate) mod ip_addresses;
 pub(crate) mod kubernetes_endpoints;
+pub(crate) mod pod_certificates;
 pub(crate) mod policy_status;
 pub(crate) mod queue_metrics;
 pub(crate) mod rbac;
 mod reconcile_loop;
 pub(crate) mod service_cidrs;
+pub(crate) mod storage_migration;
 pub(crate) mod token_secrets;
+pub(crate) mod trust_bundle;
 
 pub(crate) use context::ControllerContext;

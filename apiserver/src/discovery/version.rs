@@ -4,7 +4,7 @@ use serde_json::{Value, json};
 
 /// The Kubernetes version that clients and dashboards compare, with Kontiki's version as build
 /// metadata.
-pub(crate) const GIT_VERSION: &str = concat!("v1.36.2+kontiki-", env!("CARGO_PKG_VERSION"));
+pub(crate) const GIT_VERSION: &str = concat!("v1.37.0+kontiki-", env!("CARGO_PKG_VERSION"));
 
 /// The platform, in Go's `GOOS/GOARCH` notation.
 pub(crate) const PLATFORM: &str = if cfg!(target_arch = "x86_64") {
@@ -17,11 +17,11 @@ pub(crate) const PLATFORM: &str = if cfg!(target_arch = "x86_64") {
 pub(crate) fn version_info() -> Value {
     json!({
         "major": "1",
-        "minor": "36",
+        "minor": "37",
         "emulationMajor": "1",
-        "emulationMinor": "36",
+        "emulationMinor": "37",
         "minCompatibilityMajor": "1",
-        "minCompatibilityMinor": "35",
+        "minCompatibilityMinor": "36",
         "gitVersion": GIT_VERSION,
         "gitCommit": "",
         "gitTreeState": "clean",

@@ -537,7 +537,10 @@ impl<H: Handler> HandlerChain<H> {
                 &user,
                 info.verb(),
                 info.target(),
-                info.query.get("labelSelector"),
+                crate::authz::Selectors {
+                    labels: info.query.get("labelSelector"),
+                    fields: info.query.get("fieldSelector"),
+                },
             )
             .await
         {

@@ -43,7 +43,7 @@ impl GrpcApi {
                     &target.namespace,
                     &target.name,
                 ),
-                "",
+                crate::authz::Selectors::default(),
             )
             .await?;
         check_verb_supported("get", &target.resource_type, &object_ref.subresource)?;

@@ -71,7 +71,7 @@ impl GrpcApi {
                 user,
                 verb,
                 authz_target(resource_type, "", namespace, exact_name_match(fields)),
-                labels,
+                crate::authz::Selectors { labels, fields },
             )
             .await?;
         check_verb_supported(verb, resource_type, "")

@@ -31,6 +31,7 @@ const OLDER_VERSIONS: &[&str] = &[
     "resource.k8s.io/v1beta2",
     "scheduling.k8s.io/v1beta1",
     "storage.k8s.io/v1beta1",
+    "storagemigration.k8s.io/v1beta1",
 ];
 
 /// An object is stored in a version that cannot be converted.

@@ -14,7 +14,8 @@ use crate::controllers::csr::CsrController;
 use crate::controllers::token_secrets::TokenSecretController;
 use crate::controllers::{
     ControllerContext, admission_config, bootstrap, bootstrap_tokens, cleanup, crd, flow_control,
-    front_proxy, ip_addresses, policy_status, rbac, service_cidrs,
+    front_proxy, ip_addresses, pod_certificates, policy_status, rbac, service_cidrs,
+    storage_migration, trust_bundle,
 };
 use crate::storage::encryption::rotation;
 
@@ -107,6 +108,9 @@ pub(super) fn spawn_all(parts: &Parts) -> Vec<Task> {
         ),
         ("bootstrap-tokens", bootstrap_tokens::run(ctx()).boxed()),
         ("service-cidrs", service_cidrs::run(ctx()).boxed()),
+        ("pod-certificates", pod_certificates::run(ctx()).boxed()),
+        ("trust-bundle", trust_bundle::run(ctx()).boxed()),
+        ("storage-migration", storage_migration::run(ctx()).boxed()),
     ];
     tasks
         .into_iter()

@@ -72,6 +72,13 @@ fn parse_spec(request: &Value, default_audiences: &[String]) -> Result<TokenSpec
             "may not specify a duration larger than 2^32 seconds",
         );
     }
+    if spec["attestations"]
+        .as_object()
+        .is_some_and(|map| !map.is_empty())
+    {
+        let detail = "the feature gate APIServerWebhookAuthenticationToken is off";
+        errors.forbidden(&Path::new("spec.attestations"), detail);
+    }
     if !errors.is_empty() {
         return Err(Status::invalid_kind(
             "authentication.k8s.io",

@@ -11,6 +11,7 @@
 //! - `watch`, `resume`: watch, and the revisions from which a watch can resume.
 //! - `merged_watch`: one watch of several resources.
 //! - `create`, `update`, `patch`, `delete`, `transact`: prepare writes and retry them.
+//! - `rewrite`: stores an object again without changing it, for storage migration.
 //! - `commit`: the store transaction. It accepts only admitted writes.
 //! - `quota`: charges ResourceQuotas in that transaction.
 //! - `idempotency`, `replay`: record a write's idempotency key in that transaction, and answer its
@@ -28,6 +29,7 @@ mod read;
 mod replay;
 mod resume;
 pub(crate) mod retry;
+mod rewrite;
 pub(crate) mod state;
 pub(crate) mod transact;
 pub(crate) mod update;

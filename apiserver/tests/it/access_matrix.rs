@@ -75,6 +75,7 @@ impl Caller {
         ];
         let node_reads = [
             "certificatesigningrequests.certificates.k8s.io",
+            "clustertrustbundles.certificates.k8s.io",
             "csidrivers.storage.k8s.io",
             "endpoints",
             "endpointslices.discovery.k8s.io",
@@ -178,6 +179,9 @@ fn target_spec(resource_type: &ResourceType) -> Option<Value> {
                 "nodeName": TARGET,
                 "pool": { "name": "p", "generation": 1, "resourceSliceCount": 1 },
             })
+        }
+        "podcertificaterequests.certificates.k8s.io" => {
+            crate::pod_certificates::request_spec(&rcgen::KeyPair::generate().unwrap(), TARGET)
         }
         "certificatesigningrequests.certificates.k8s.io" => {
             let mut params = rcgen::CertificateParams::default();
@@ -663,7 +667,8 @@ async fn non_resource_paths(server: &Server) -> Vec<String> {
 }
 
 /// Resources that are served from the node sessions and have no entry in the resource table.
-const VIRTUAL_RESOURCE_PATHS: [&str; 3] = [
+const VIRTUAL_RESOURCE_PATHS: [&str; 4] = [
+    "/apis/metrics.k8s.io/v1/nodes",
     "/apis/metrics.k8s.io/v1beta1/nodes",
     "/apis/metrics.k8s.io/v1beta1/namespaces/default/pods",
     "/apis/autoscaling/v2/namespaces/default/horizontalpodautoscalers/target/decisions",

@@ -13,7 +13,7 @@ const GROUP: &str = "/apis/ex.com";
 
 /// Conversion webhook handler. `v1` has a single `address` field; `v2` splits it into `host` and
 /// `port`.
-fn convert(request: &Request<Bytes>) -> Response<Bytes> {
+pub(crate) fn convert(request: &Request<Bytes>) -> Response<Bytes> {
     let review: Value = serde_json::from_slice(request.body()).unwrap();
     let desired_version = &review["request"]["desiredAPIVersion"];
     let convert_object = |object: &Value| {
@@ -57,7 +57,7 @@ fn convert(request: &Request<Bytes>) -> Response<Bytes> {
     }))
 }
 
-fn crd(backend: &MockServer, storage_version: &str) -> Value {
+pub(crate) fn crd(backend: &MockServer, storage_version: &str) -> Value {
     let version = |name: &str, fields: &[&str]| {
         let properties: serde_json::Map<String, Value> = fields
             .iter()
@@ -100,7 +100,7 @@ fn crd(backend: &MockServer, storage_version: &str) -> Value {
 }
 
 impl Server {
-    async fn install_crd(&self, manifest: &Value) {
+    pub(crate) async fn install_crd(&self, manifest: &Value) {
         let (code, response) = self
             .post(
                 "/apis/apiextensions.k8s.io/v1/customresourcedefinitions",
@@ -118,7 +118,7 @@ impl Server {
     }
 }
 
-fn hosts_path(version: &str) -> String {
+pub(crate) fn hosts_path(version: &str) -> String {
     format!("{GROUP}/{version}/namespaces/default/hosts")
 }
 

@@ -264,18 +264,8 @@ async fn node_renews_its_own_certificate_and_old_csrs_are_deleted() {
         "kind": "CertificateSigningRequest",
         "metadata": { "name": "old", "creationTimestamp": "2020-01-01T00:00:00Z" },
     });
-    let put = kontiki_base::kv::PutReq {
-        key: "/registry/certificatesigningrequests/old".into(),
-        value: old.to_string().into(),
-        ..Default::default()
-    };
     let before = server.kv.revisions().revision;
-    server
-        .kv
-        .apply(&kontiki_mvcc::Command::Put(put))
-        .unwrap()
-        .reply
-        .unwrap();
+    server.put_in_store("/registry/certificatesigningrequests/old", &old);
     let mut watch = server
         .watch(&format!("{CSRS}?watch=1&resourceVersion={before}"))
         .await;

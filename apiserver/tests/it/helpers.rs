@@ -71,6 +71,20 @@ impl Server {
         created
     }
 
+    /// Writes an object directly to the store, for a state that the API cannot produce.
+    pub(crate) fn put_in_store(&self, key: &str, object: &Value) {
+        let put = kontiki_base::kv::PutReq {
+            key: key.to_owned().into(),
+            value: object.to_string().into(),
+            ..Default::default()
+        };
+        self.kv
+            .apply(&kontiki_mvcc::Command::Put(put))
+            .unwrap()
+            .reply
+            .unwrap();
+    }
+
     /// Sends a request that impersonates `user`. A user named `system:node:*` is also put in the
     /// group `system:nodes`. PATCH uses a merge patch.
     pub(crate) async fn send_as(
@@ -177,4 +191,14 @@ impl Server {
         })
         .await;
     }
+}
+
+/// Asserts that a response has this code, and a message that contains `text`.
+#[track_caller]
+pub(crate) fn assert_rejected((code, status): (u16, Value), expected_code: u16, text: &str) {
+    let message = status["message"].as_str().unwrap_or_default();
+    assert!(
+        code == expected_code && message.contains(text),
+        "expected {expected_code} with {text:?}, got {status}"
+    );
 }

@@ -70,7 +70,7 @@ async fn request_metrics_use_kubernetes_names_and_labels() {
         r#"apiserver_request_duration_seconds_count{door="rest",verb="LIST","#,
         r#"apiserver_current_inflight_requests{request_kind="readOnly"} 1"#,
         r#"apiserver_request_total{door="rest",verb="POST",group="",version="",resource="",subresource="",scope="",component="apiserver",dry_run="",code="500"} 0"#,
-        r#"kubernetes_build_info{git_version="v1.36."#,
+        r#"kubernetes_build_info{git_version="v1.37."#,
         "apiserver_client_certificate_expiration_seconds_count",
     ];
     for name in expected_series {

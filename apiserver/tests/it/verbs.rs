@@ -758,7 +758,7 @@ async fn metrics_health_and_version_endpoints_respond() {
             && version["gitVersion"]
                 .as_str()
                 .unwrap()
-                .starts_with("v1.36.")
+                .starts_with("v1.37.")
     );
     assert_eq!(
         server.get("/apis/nope.io/v1/x").await,

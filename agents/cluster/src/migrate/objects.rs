@@ -90,7 +90,9 @@ impl Objects {
         {
             self.root_ca = Some(str_at(object, &["data", "ca.crt"]).into());
         }
-        if resource.starts_with("apiservices.") && meta("name") == "v1beta1.metrics.k8s.io" {
+        if resource.starts_with("apiservices.")
+            && matches!(meta("name"), "v1.metrics.k8s.io" | "v1beta1.metrics.k8s.io")
+        {
             *self.warnings.entry(METRICS_SERVER_WARNING).or_default() += 1;
         }
         for warning in warnings {

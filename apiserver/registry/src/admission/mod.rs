@@ -7,7 +7,7 @@
 //! separately, immediately before the write is committed.
 //!
 //! - [`namespace_lifecycle`]: no new objects in a missing or terminating namespace.
-//! - [`node_restriction`]: the objects that a node may write.
+//! - [`node_restriction`], [`pod_certificate`]: the objects that a node may write.
 //! - [`pod`], `mountable_secrets`, [`priority`], [`topology`]: the plugins for new pods.
 //! - `pod_resize`, [`pvc_resize`]: checks of resizes.
 //! - [`pod_security`]: the Pod Security Standards.
@@ -29,6 +29,7 @@ pub mod namespace_lifecycle;
 pub mod node_port;
 pub mod node_restriction;
 pub mod pod;
+pub mod pod_certificate;
 mod pod_resize;
 pub mod pod_security;
 pub mod priority;

@@ -223,6 +223,12 @@ fn check_ownership(
         ("storage.k8s.io", "csinodes") => require(name == node, || {
             "can only access CSINode with the same name as the requesting node".into()
         }),
+        (csr::GROUP, "podcertificaterequests") => require(is_on_node, || {
+            format!(
+                "PodCertificateRequest.Spec.NodeName={}, which is not the requesting node \"{node}\"",
+                go_quote(str_at(object, &["spec", "nodeName"]))
+            )
+        }),
         ("resource.k8s.io", "resourceslices") => require(is_on_node, || {
             "can only access ResourceSlice with the same NodeName as the requesting node".into()
         }),

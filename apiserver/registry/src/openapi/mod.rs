@@ -18,7 +18,7 @@ use crate::resource_table::Registry;
 use crate::resource_type::ResourceType;
 
 /// The Kubernetes version in the `info` section of the documents.
-pub const KUBERNETES_VERSION: &str = "v1.36.2";
+pub const KUBERNETES_VERSION: &str = "v1.37.0";
 
 /// Returns the path of a group version below `/openapi/v3/`, which is also its key in the index.
 pub fn group_version_path(group: &str, version: &str) -> String {

@@ -213,7 +213,7 @@ fn shape_of(package: &str, name: &str) -> JsonShape {
         ("meta", "MicroTime") => JsonShape::MicroTime,
         ("meta", "Duration") => JsonShape::Duration,
         ("meta", "FieldsV1") | ("apiextensions", "JSON") => JsonShape::RawJson,
-        ("meta", "Verbs") | (_, "ExtraValue") => JsonShape::List,
+        ("meta", "Verbs") | (_, "ExtraValue" | "AttestationValue") => JsonShape::List,
         ("api", "Quantity" | "QuantityValue") => JsonShape::Quantity,
         ("util", "IntOrString") => JsonShape::IntOrString,
         ("pkg", "RawExtension") => JsonShape::RawJson,

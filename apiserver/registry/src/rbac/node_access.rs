@@ -23,9 +23,10 @@ pub enum NodeResource {
     VolumeAttachment,
     ResourceClaim,
     ResourceSlice,
+    PodCertificateRequest,
 }
 
-const RESOURCES: [(NodeResource, &str, &str); 8] = [
+const RESOURCES: [(NodeResource, &str, &str); 9] = [
     (NodeResource::Secret, "", "secrets"),
     (NodeResource::ConfigMap, "", "configmaps"),
     (NodeResource::ServiceAccount, "", "serviceaccounts"),
@@ -45,6 +46,11 @@ const RESOURCES: [(NodeResource, &str, &str); 8] = [
         NodeResource::ResourceSlice,
         "resource.k8s.io",
         "resourceslices",
+    ),
+    (
+        NodeResource::PodCertificateRequest,
+        "certificates.k8s.io",
+        "podcertificaterequests",
     ),
 ];
 

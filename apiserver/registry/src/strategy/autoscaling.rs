@@ -2,7 +2,7 @@
 
 use serde_json::Value;
 
-use super::{STATUS_WRITES_METADATA, Strategy, conversion};
+use super::{GenerationPolicy, STATUS_WRITES_METADATA, Strategy, conversion};
 use crate::defaults;
 use crate::field::Errors;
 use crate::validation::field_value::FieldValue;
@@ -11,6 +11,7 @@ use crate::validation::{names, status};
 
 /// The strategy for `autoscaling/v2`, the storage version.
 pub const V2: Strategy = Strategy {
+    generation: GenerationPolicy::Spec,
     defaults: defaults::cluster::default_hpa_v2,
     validate: validate_hpa,
     validate_status: status::workload::validate_hpa_status,

@@ -9,7 +9,7 @@ use super::{STATUS_WRITES_METADATA, SelectableField, Strategy};
 use crate::field::{Errors, Path};
 use crate::json::{copy_at, str_at};
 use crate::validation::field_value::FieldValue;
-use crate::validation::names;
+use crate::validation::signer::validate_signer_name;
 
 pub const CSR: Strategy = Strategy {
     validate: validate_csr,
@@ -124,30 +124,5 @@ fn check_csr_pem(text: &str) -> Result<(), PemError> {
         Ok(())
     } else {
         Err(PemError::NotDer)
-    }
-}
-
-/// Validates a signer name of the form `example.com/name`.
-fn validate_signer_name(signer: &FieldValue<'_>, errors: &mut Errors) {
-    if !signer.check_required(errors) {
-        return;
-    }
-    let parts: Vec<&str> = signer.text().split('/').collect();
-    let [domain, path] = parts[..] else {
-        return signer.invalid(
-            errors,
-            "must be a fully qualified domain and path of the form 'example.com/signer-name'",
-        );
-    };
-    if names::dns1123_subdomain(domain).is_empty() && !domain.contains('.') {
-        signer.invalid(
-            errors,
-            "should be a domain with at least two segments separated by dots",
-        );
-    }
-    for part in [domain, path] {
-        names::dns1123_subdomain(part)
-            .into_iter()
-            .for_each(|detail| signer.invalid(errors, format!("validating {part:?}: {detail}")));
     }
 }

@@ -9,8 +9,10 @@
 //! - Workloads: [`pod`], [`workload`], [`batch`], [`autoscaling`], [`scheduling`].
 //! - Networking: [`service`], [`endpoints`], [`network`], [`ip_address`].
 //! - Configuration, storage and devices: [`config`], [`storage`], [`device`].
-//! - The cluster: [`namespace`], [`node`], [`lease`], [`event`], [`quota`].
-//! - Access control: [`rbac`], [`certificates`], [`admission`], [`flow_control`].
+//! - The cluster: [`namespace`], [`node`], [`lease`], [`event`], [`quota`],
+//!   [`storage_migration`].
+//! - Access control: [`rbac`], [`admission`], [`flow_control`].
+//! - Certificates: [`certificates`], [`pod_certificate`], [`trust_bundle`].
 //! - API extensions: [`crd`], [`api_service`].
 
 pub mod admission;
@@ -31,12 +33,15 @@ pub mod namespace;
 pub mod network;
 pub mod node;
 pub mod pod;
+pub mod pod_certificate;
 pub mod quota;
 pub mod rbac;
 pub mod scheduling;
 pub mod service;
 pub mod storage;
+pub mod storage_migration;
 pub mod table;
+pub mod trust_bundle;
 pub mod workload;
 
 use serde_json::Value;

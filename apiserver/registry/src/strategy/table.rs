@@ -5,10 +5,12 @@ use kontiki_base::object::Gvk;
 use super::{
     FALLBACK_STRATEGY, Strategy, admission, api_service, autoscaling, batch, certificates, config,
     crd, device, endpoints, event, flow_control, ip_address, lease, namespace, network, node, pod,
-    quota, rbac, scheduling, service, storage, workload,
+    pod_certificate, quota, rbac, scheduling, service, storage, storage_migration, trust_bundle,
+    workload,
 };
 
 const ADMISSION: &str = "admissionregistration.k8s.io";
+const CERTIFICATES: &str = "certificates.k8s.io";
 const NETWORKING: &str = "networking.k8s.io";
 const RBAC: &str = "rbac.authorization.k8s.io";
 const RESOURCE: &str = "resource.k8s.io";
@@ -74,10 +76,10 @@ static STRATEGIES: &[(&str, &str, &str, Strategy)] = &[
     ("batch", "", "CronJob", batch::CRON_JOB),
     ("batch", "", "Job", batch::JOB),
     (
-        "certificates.k8s.io",
+        "storagemigration.k8s.io",
         "",
-        "CertificateSigningRequest",
-        certificates::CSR,
+        "StorageVersionMigration",
+        storage_migration::STRATEGY,
     ),
     ("coordination.k8s.io", "", "Lease", lease::STRATEGY),
     (
@@ -143,6 +145,24 @@ static STRATEGIES: &[(&str, &str, &str, Strategy)] = &[
         "ValidatingWebhookConfiguration",
         admission::VALIDATING_WEBHOOKS,
     ),
+    (
+        CERTIFICATES,
+        "",
+        "CertificateSigningRequest",
+        certificates::CSR,
+    ),
+    (
+        CERTIFICATES,
+        "",
+        "ClusterTrustBundle",
+        trust_bundle::STRATEGY,
+    ),
+    (
+        CERTIFICATES,
+        "",
+        "PodCertificateRequest",
+        pod_certificate::STRATEGY,
+    ),
     (NETWORKING, "", "IPAddress", ip_address::IP_ADDRESS),
     (NETWORKING, "", "Ingress", network::INGRESS),
     (NETWORKING, "", "IngressClass", network::INGRESS_CLASS),
@@ -153,6 +173,7 @@ static STRATEGIES: &[(&str, &str, &str, Strategy)] = &[
     (RBAC, "", "Role", rbac::ROLE),
     (RBAC, "", "RoleBinding", rbac::ROLE_BINDING),
     (RESOURCE, "", "DeviceClass", device::DEVICE_CLASS),
+    (RESOURCE, "", "DeviceTaintRule", device::DEVICE_TAINT_RULE),
     (RESOURCE, "", "ResourceClaim", device::RESOURCE_CLAIM),
     (
         RESOURCE,

@@ -5,6 +5,7 @@
 //! - [`names`], [`meta`]: names, labels and `ObjectMeta`.
 //! - [`net`], [`indexes`]: IP addresses, and the index lists of Jobs.
 //! - [`pod`], [`pvc`], [`pv`]: the specs of pods, PVCs and PersistentVolumes.
+//! - [`signer`]: signer names, and the other fields that pods share with certificate kinds.
 //! - [`status`], [`scale`]: writes to subresources.
 
 pub mod field_value;
@@ -16,4 +17,5 @@ pub mod pod;
 pub mod pv;
 pub mod pvc;
 pub mod scale;
+pub mod signer;
 pub mod status;

@@ -17,9 +17,9 @@ const FEATURE_GATES_PAGE: &str = include_str!("../../../../docs/feature-gates.md
 const LIMITS_PAGE: &str = include_str!("../../../../docs/limits.md");
 const EVIDENCE: &str = include_str!("../feature_gates.txt");
 
-/// The number of gates that are on by default in Kubernetes 1.36, according to its
-/// `versioned_feature_list.yaml`.
-const DEFAULT_ON_GATES: usize = 162;
+/// The number of gates that are on by default in Kubernetes 1.36 or 1.37, according to their
+/// `kube_features.go`.
+const DEFAULT_ON_GATES: usize = 191;
 
 /// One gate of the evidence file.
 struct Gate {

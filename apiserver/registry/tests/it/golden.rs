@@ -83,8 +83,11 @@ fn discovery_matches_upstream() {
     let registry = Registry::builtin();
     let sorted_groups = |v: &Value| -> Vec<Value> {
         // Skip the groups that Kontiki does not serve: the recorded cluster's custom resources, and
-        // alpha or beta groups.
-        let is_served = |g: &&Value| registry.has_group(g["name"].as_str().unwrap());
+        // alpha or beta groups. Storage migration became stable after the recording.
+        let is_served = |g: &&Value| {
+            registry.has_group(g["name"].as_str().unwrap())
+                && g["name"] != "storagemigration.k8s.io"
+        };
         v["groups"]
             .as_array()
             .unwrap()

@@ -162,6 +162,18 @@ fn minimal_object(resource_type: &ResourceType) -> Value {
                 },
             })
         }
+        "DeviceTaintRule" => json!({"spec": {"taint": {"key": "k", "effect": "None"}}}),
+        "StorageVersionMigration" => json!({"spec": {"resource": {"resource": "secrets"}}}),
+        "PodCertificateRequest" => json!({"spec": {
+            "signerName": "example.com/s",
+            "podName": "p",
+            "podUID": "1",
+            "serviceAccountName": "a",
+            "serviceAccountUID": "2",
+            "nodeName": "n",
+            "nodeUID": "3",
+            "stubPKCS10Request": "AAAA",
+        }}),
         "VolumeAttributesClass" => json!({"driverName": "d", "parameters": {"a": "b"}}),
         "VolumeAttachment" => {
             json!({

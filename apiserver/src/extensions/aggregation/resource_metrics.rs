@@ -29,8 +29,8 @@ use crate::storage::Target;
 use crate::storage::list::ListRequest;
 
 const GROUP: &str = "metrics.k8s.io";
-const VERSION: &str = "v1beta1";
-const API_VERSION: &str = "metrics.k8s.io/v1beta1";
+/// The served versions, which have the same fields.
+const VERSIONS: [&str; 2] = ["v1", "v1beta1"];
 /// The plural, the kind, and whether the resource is namespaced.
 const KINDS: [(&str, &str, bool); 2] = [
     ("nodes", "NodeMetrics", false),
@@ -55,20 +55,26 @@ impl Aggregator {
     /// unless an `APIService` replaces it.
     pub(crate) fn discovery_with_metrics(&self) -> Vec<RemoteApi> {
         let mut apis = self.aggregated_discovery();
-        if self.node_sessions.is_some()
-            && !apis
-                .iter()
-                .any(|api| api.group == GROUP && api.version == VERSION)
-        {
-            apis.push(RemoteApi {
+        if self.serves_metrics() {
+            apis.extend(VERSIONS.map(|version| RemoteApi {
                 group: GROUP.into(),
-                version: VERSION.into(),
+                version: version.into(),
                 is_available: true,
                 resources: api_resources(),
                 ..RemoteApi::default()
-            });
+            }));
         }
         apis
+    }
+
+    /// Returns whether the built-in metrics API is in use. An `APIService` for any version replaces
+    /// all of it: otherwise, a client's figures would depend on the version that it prefers.
+    fn serves_metrics(&self) -> bool {
+        self.node_sessions.is_some()
+            && !self
+                .aggregated_discovery()
+                .iter()
+                .any(|api| api.group == GROUP)
     }
 
     /// Serves an authorized request. Returns `None` if it is not for the metrics API or the
@@ -80,19 +86,22 @@ impl Aggregator {
         parts: &Parts,
     ) -> Option<Result<Response<Body>>> {
         let sessions = self.node_sessions.as_ref()?;
+        let is_served = |version: &str| VERSIONS.contains(&version) && self.serves_metrics();
         let path = match path {
-            Path::NonResource(path)
-                if path.trim_end_matches('/').strip_prefix("/apis/") == Some(API_VERSION) =>
-            {
+            Path::NonResource(path) => {
+                let api_version = path.trim_end_matches('/').strip_prefix("/apis/")?;
+                api_version
+                    .split_once('/')
+                    .filter(|(group, version)| *group == GROUP && is_served(version))?;
                 let list = json!({
                     "kind": "APIResourceList",
                     "apiVersion": "v1",
-                    "groupVersion": API_VERSION,
+                    "groupVersion": api_version,
                     "resources": api_resources(),
                 });
                 return Some(Ok(respond(200, "application/json", list.to_string())));
             }
-            Path::Resource(path) if path.group == GROUP && path.version == VERSION => path,
+            Path::Resource(path) if path.group == GROUP && is_served(&path.version) => path,
             Path::Resource(path)
                 if path.group == "autoscaling"
                     && path.plural == "horizontalpodautoscalers"
@@ -182,18 +191,22 @@ impl Aggregator {
             );
             return Err(Status::new(Code::NotFound, message));
         }
+        let api_version = format!("{GROUP}/{}", path.version);
         let response = match response_format.view {
             View::Table(version) => to_table(&measured, version),
             _ if path.name.is_empty() => {
-                let items: Vec<Value> = measured.iter().map(|item| item.to_json(kind)).collect();
+                let items: Vec<Value> = measured
+                    .iter()
+                    .map(|item| item.to_json(&api_version, kind))
+                    .collect();
                 json!({
                     "kind": format!("{kind}List"),
-                    "apiVersion": API_VERSION,
+                    "apiVersion": api_version,
                     "metadata": {},
                     "items": items,
                 })
             }
-            _ => measured[0].to_json(kind),
+            _ => measured[0].to_json(&api_version, kind),
         };
         value_response(200, response_format, &response)
     }
@@ -270,13 +283,13 @@ impl<'a> ObjectMetrics<'a> {
         usage_json(sum(|c| c.cpu_nano_cores), sum(|c| c.memory_bytes))
     }
 
-    fn to_json(&self, kind: &str) -> Value {
+    fn to_json(&self, api_version: &str, kind: &str) -> Value {
         let timestamp = jiff::Timestamp::from_second(self.node.at_ms / 1_000)
             .unwrap_or_default()
             .to_string();
         let mut object = json!({
             "kind": kind,
-            "apiVersion": API_VERSION,
+            "apiVersion": api_version,
             "metadata": self.metadata,
             "timestamp": timestamp,
             "window": self.window(),

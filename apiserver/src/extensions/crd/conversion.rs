@@ -172,6 +172,25 @@ impl Converter {
         Ok(converted.into_iter().next().unwrap_or_default())
     }
 
+    /// Converts an object from the version in which it was stored to the current storage version.
+    pub(crate) async fn migrate(
+        &self,
+        resource_type: &ResourceType,
+        mut object: Value,
+    ) -> Result<Value> {
+        let api_version = resource_type.storage_gvk.api_version();
+        if !resource_type.has_conversion_webhook || object["apiVersion"] == api_version {
+            object["apiVersion"] = api_version.into();
+            return Ok(object);
+        }
+        let conversion = self.conversion_webhook(resource_type)?;
+        let converted = self
+            .call_conversion_webhook(&conversion, &api_version, &[object])
+            .await?;
+        let missing = || Status::internal("the conversion webhook returned no object");
+        converted.into_iter().next().ok_or_else(missing)
+    }
+
     /// Returns the target in its storage version, so that a delete does not need the conversion
     /// webhook.
     pub(crate) fn storage_target(&self, target: &Target) -> Target {

@@ -84,17 +84,17 @@ impl ClusterSimulator {
                 ns.metadata.labels.clone().unwrap_or_default(),
             )
         });
-        let daemon_set_pods = state.daemon_sets.all().filter_map(|daemon_set| {
+        let daemon_set_pods = state.daemon_sets.all().map(|daemon_set| {
             let template = daemon_set.spec.template.clone();
             let mut metadata = template.metadata.unwrap_or_default();
             metadata
                 .namespace
                 .clone_from(&daemon_set.metadata.namespace);
-            Some(Pod {
+            Pod {
                 metadata,
                 spec: template.spec,
                 status: None,
-            })
+            }
         });
         Self {
             snapshot,

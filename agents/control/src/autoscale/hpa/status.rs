@@ -60,6 +60,7 @@ pub fn compute_status(
     let has_zero_condition = conditions.iter().any(|c| c.type_ == SCALED_TO_ZERO);
     let mut update = |type_: &str, is_true: bool, reason: &str, message: &str| {
         set_condition(&mut conditions, type_, is_true, (reason, message), now)
+            .observed_generation = observed_generation;
     };
     if let Some(failure) = scale_failure {
         update("AbleToScale", false, &failure.reason, &failure.message);
@@ -170,13 +171,13 @@ pub fn compute_status(
     }
 }
 
-fn set_condition(
-    conditions: &mut Vec<Condition>,
+fn set_condition<'a>(
+    conditions: &'a mut Vec<Condition>,
     type_: &str,
     is_true: bool,
     (reason, message): (&str, &str),
     now: WallMs,
-) {
+) -> &'a mut Condition {
     let index = conditions
         .iter()
         .position(|c| c.type_ == type_)
@@ -193,4 +194,5 @@ fn set_condition(
         (condition.status, condition.last_transition_time) = (status.into(), Some(meta::time(now)));
     }
     (condition.reason, condition.message) = (Some(reason.into()), Some(message.into()));
+    condition
 }

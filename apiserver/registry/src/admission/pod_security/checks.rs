@@ -388,6 +388,8 @@ const SAFE_SYSCTLS: &[(u32, &str)] = &[
     (29, "net.ipv4.tcp_keepalive_time"),
     (32, "net.ipv4.tcp_rmem"),
     (32, "net.ipv4.tcp_wmem"),
+    (37, "net.ipv4.tcp_notsent_lowat"),
+    (37, "net.ipv4.tcp_slow_start_after_idle"),
 ];
 
 fn check_sysctls(pod: &VersionedPod<'_>) -> Option<Violation> {

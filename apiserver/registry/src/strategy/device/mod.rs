@@ -1,20 +1,25 @@
 //! Strategies for Dynamic Resource Allocation (DRA): DeviceClasses, ResourceClaims,
-//! ResourceClaimTemplates and ResourceSlices.
+//! ResourceClaimTemplates, ResourceSlices and DeviceTaintRules.
 //!
 //! - `slice`: validation of ResourceSlices.
 //! - `claim`: validation of ResourceClaims and their status, ResourceClaimTemplates and
 //!   DeviceClasses.
-//! - `common`: name formats and list checks that both use.
+//! - `taint`: device taints and DeviceTaintRules.
+//! - `common`: name formats and list checks that the others use.
 
 mod claim;
 mod common;
 mod slice;
+mod taint;
 
 use std::collections::BTreeSet;
 
 use serde_json::Value;
 
-use super::{GenerationPolicy, RETURNS_DELETED_OBJECT, SelectableField, Strategy};
+pub use self::taint::set_taint_times;
+use super::{
+    GenerationPolicy, RETURNS_DELETED_OBJECT, SelectableField, Strategy, WITH_SPEC_GENERATION,
+};
 use crate::defaults;
 use crate::json::{at_mut, list_at, remove_at, str_at};
 use crate::validation::field_value::FieldValue;
@@ -23,6 +28,12 @@ pub const DEVICE_CLASS: Strategy = Strategy {
     generation: GenerationPolicy::Spec,
     validate: claim::validate_device_class,
     ..RETURNS_DELETED_OBJECT
+};
+pub const DEVICE_TAINT_RULE: Strategy = Strategy {
+    validate: taint::validate_rule,
+    validate_status: taint::validate_rule_status,
+    return_deleted_object: true,
+    ..WITH_SPEC_GENERATION
 };
 pub const RESOURCE_CLAIM: Strategy = Strategy {
     defaults: defaults::cluster::default_resource_claim,
@@ -54,6 +65,9 @@ pub const RESOURCE_SLICE: Strategy = Strategy {
 const SLICE_SELECTABLE_FIELDS: &[SelectableField] = &[
     ("spec.nodeName", |s| str_at(s, &["spec", "nodeName"]).into()),
     ("spec.driver", |s| str_at(s, &["spec", "driver"]).into()),
+    ("spec.pool.name", |s| {
+        str_at(s, &["spec", "pool", "name"]).into()
+    }),
 ];
 
 /// Removes the driver-reported statuses of the devices that this write deallocates, so that a

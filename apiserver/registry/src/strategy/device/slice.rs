@@ -138,15 +138,7 @@ fn validate_device(device: &FieldValue<'_>, per_device_selection: bool, errors: 
     }
     device.get("taints").check_max_items(errors, 16);
     for taint in device.get("taints").items() {
-        taint
-            .get("key")
-            .check_required_format(errors, names::qualified_name);
-        taint
-            .get("value")
-            .check_format_if_set(errors, names::label_value);
-        taint
-            .get("effect")
-            .check_one_of(errors, &["NoExecute", "NoSchedule", "None"]);
+        super::taint::validate_taint(&taint, errors);
     }
     validate_named_list(&device.get("consumesCounters"), "counterSet", 2, errors);
     device

@@ -1,6 +1,7 @@
 //! Validation of pod specs, in Pods and in pod templates (`pkg/apis/core/validation`).
 //!
 //! - `volumes`: volume names and sources.
+//! - `certificates`: the sources of projected volumes that hold certificates.
 //! - `containers`: regular, init and ephemeral containers, with their ports and images.
 //! - `env`: environment variables and the objects that they reference.
 //! - `mounts`: volume mounts and volume devices.
@@ -11,6 +12,7 @@
 //! - `security`: security contexts, sysctls and OS-specific restrictions.
 
 pub mod affinity;
+mod certificates;
 pub mod containers;
 pub mod env;
 pub mod handlers;

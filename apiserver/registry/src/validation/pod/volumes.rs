@@ -6,6 +6,9 @@ use std::collections::{BTreeMap, BTreeSet};
 use serde_json::Value;
 
 use super::SpecOwner;
+use super::certificates::{
+    CERTIFICATE_PATH_FIELDS, validate_pod_certificate_projection, validate_trust_bundle_projection,
+};
 use crate::field::Errors;
 use crate::validation::field_value::FieldValue;
 use crate::validation::names;
@@ -469,7 +472,14 @@ fn validate_projected(source: &FieldValue<'_>, _: bool, errors: &mut Errors) {
             );
         }
         validate_token_projection(&projection.get("serviceAccountToken"), source, errors);
-        validate_trust_bundle_projection(&projection.get("clusterTrustBundle"), errors);
+        let bundle = projection.get("clusterTrustBundle");
+        let certificate = projection.get("podCertificate");
+        validate_trust_bundle_projection(&bundle, errors);
+        validate_pod_certificate_projection(&certificate, errors);
+        let certificate_paths = CERTIFICATE_PATH_FIELDS.map(|field| certificate.get(field));
+        for path in certificate_paths.iter().chain([&bundle.get("path")]) {
+            validate_unique_path(source, path.text(), path.text(), &mut paths, errors);
+        }
         if source_count > 1 {
             projection.forbidden(errors, "may not specify more than 1 volume type per source");
         }
@@ -511,25 +521,4 @@ fn validate_token_projection(
     if path.check_required(errors) {
         validate_local_non_reserved_path(&path, errors);
     }
-}
-
-fn validate_trust_bundle_projection(bundle: &FieldValue<'_>, errors: &mut Errors) {
-    if !bundle.is_set() {
-        return;
-    }
-    match (
-        bundle.get("name").is_set(),
-        bundle.get("signerName").is_set(),
-    ) {
-        (true, true) => bundle.invalid(errors, "only one of name and signerName may be used"),
-        (false, false) => bundle.required(errors, "either name or signerName must be specified"),
-        (true, false) if bundle.get("labelSelector").is_set() => {
-            bundle
-                .get("labelSelector")
-                .invalid(errors, "labelSelector must be unset if name is specified");
-        }
-        _ => {}
-    }
-    bundle.get("path").check_required(errors);
-    validate_local_non_reserved_path(&bundle.get("path"), errors);
 }

@@ -134,7 +134,7 @@ pub fn validate_pvc_status(new: &Value, _old: &Value, errors: &mut Errors) {
 }
 
 /// Validates a list of `metav1.Condition`.
-pub(super) fn validate_conditions(conditions: &FieldValue<'_>, errors: &mut Errors) {
+pub(crate) fn validate_conditions(conditions: &FieldValue<'_>, errors: &mut Errors) {
     let mut seen = BTreeSet::new();
     for condition in conditions.items() {
         let condition_type = condition.get("type");

@@ -143,7 +143,8 @@ fn should_restart(container: &Value, spec: &Value, exit_code: i64) -> bool {
 
 fn validate_linux_user(linux: &FieldValue<'_>, errors: &mut Errors) {
     if linux.is_set() {
-        let ids = [linux.get("uid"), linux.get("gid")]
+        linux.get("uid").check_range(errors, 0, u32::MAX.into());
+        let ids = [linux.get("gid")]
             .into_iter()
             .chain(linux.get("supplementalGroups").items());
         ids.for_each(|id| id.check_range(errors, 0, i32::MAX.into()));
