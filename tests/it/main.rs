@@ -28,6 +28,7 @@ mod metrics_reference;
 mod migration;
 mod networks;
 mod nodes;
+mod pod_certificates;
 #[path = "../src/ports.rs"]
 mod ports;
 mod recovery;

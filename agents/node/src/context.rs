@@ -33,6 +33,7 @@ pub struct NodeContext {
     pub env: Arc<dyn Env>,
     /// Cache of the API objects that pods reference.
     pub objects: ObjectCache,
+    pub certificates: crate::volumes::PodCertificates,
     pub events: NodeEventRecorder,
     /// Directory for the agent's own files.
     pub data_dir: PathBuf,

@@ -275,7 +275,7 @@ static HTTP_CLIENT: LazyLock<reqwest::Result<reqwest::Client>> = LazyLock::new(|
         }
     });
     let builder = reqwest::Client::builder()
-        .user_agent("kube-probe/1.36")
+        .user_agent("kube-probe/1.37")
         .tls_danger_accept_invalid_certs(true);
     // Every probe opens a new connection, as a new client of the pod would.
     let builder = builder
@@ -356,7 +356,7 @@ async fn http_get(
 async fn check_grpc_health(stream: TcpStream, service: &str) -> anyhow::Result<()> {
     let peer = stream.peer_addr()?;
     let endpoint = Endpoint::from_shared(format!("http://{peer}"))
-        .and_then(|e| e.user_agent("kube-probe/1.36"));
+        .and_then(|e| e.user_agent("kube-probe/1.37"));
     // Use the existing connection and never reconnect: a probe is a single attempt.
     let mut stream = Some(hyper_util::rt::TokioIo::new(stream));
     let connector = tower::service_fn(move |_: http::Uri| {
@@ -411,7 +411,7 @@ async fn run_http_hook(
     {
         headers.push(HTTPHeader {
             name: "User-Agent".to_owned(),
-            value: "kube-lifecycle/1.36".to_owned(),
+            value: "kube-lifecycle/1.37".to_owned(),
         });
     }
     let outcome = run_net_probe(

@@ -254,6 +254,7 @@ fn build_context(config: &NodeConfig, client: &Client, machine: &MachineInfo) ->
         runtime: Arc::clone(&config.runtime),
         env: Arc::clone(&config.env),
         objects: ObjectCache::new(client.clone(), Arc::clone(&config.env)),
+        certificates: crate::volumes::PodCertificates::default(),
         events: NodeEventRecorder::start(client.clone(), &config.env, &config.name),
         data_dir: config.data_dir.clone(),
         root_dir: config.root_dir(),

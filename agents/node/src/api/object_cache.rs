@@ -130,6 +130,32 @@ impl ObjectCache {
     /// As for [`ObjectCache::get`].
     pub async fn services(&self, namespace: &str) -> Result<Arc<Value>, ApiError> {
         let cache_key = ("services of", ObjectKey::new(namespace, ""));
+        let scope = Scope {
+            namespace: namespace.to_owned(),
+            ..Scope::default()
+        };
+        self.list(cache_key, Kind::Service, &scope).await
+    }
+
+    /// Returns all ClusterTrustBundles of a signer as a JSON array.
+    ///
+    /// # Errors
+    /// As for [`ObjectCache::get`].
+    pub async fn trust_bundles(&self, signer: &str) -> Result<Arc<Value>, ApiError> {
+        let cache_key = ("trust bundles of", ObjectKey::new("", signer));
+        let scope = Scope {
+            field_selector: format!("spec.signerName={signer}"),
+            ..Scope::default()
+        };
+        self.list(cache_key, Kind::ClusterTrustBundle, &scope).await
+    }
+
+    async fn list(
+        &self,
+        cache_key: CacheKey,
+        kind: Kind,
+        scope: &Scope,
+    ) -> Result<Arc<Value>, ApiError> {
         let cached = self.lookup(&cache_key);
         if let Some(fresh) = cached
             .as_ref()
@@ -137,11 +163,7 @@ impl ObjectCache {
         {
             return Ok(Arc::clone(&fresh.value));
         }
-        let scope = Scope {
-            namespace: namespace.to_owned(),
-            ..Scope::default()
-        };
-        match self.client.list(Kind::Service, &scope).await {
+        match self.client.list(kind, scope).await {
             Ok((_, items)) => {
                 let items: Result<Vec<Value>, ApiError> = items
                     .iter()

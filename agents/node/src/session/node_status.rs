@@ -20,7 +20,7 @@ use crate::runtime::{Readiness, RuntimeError, RuntimeFeatures, wire};
 use crate::time::to_time;
 use crate::volumes::local_volumes_dir;
 
-pub(crate) const KUBELET_VERSION: &str = concat!("v1.36.0+kontiki-", env!("CARGO_PKG_VERSION"));
+pub(crate) const KUBELET_VERSION: &str = concat!("v1.37.0+kontiki-", env!("CARGO_PKG_VERSION"));
 /// Default pod capacity of a node.
 const DEFAULT_MAX_PODS: u32 = 110;
 /// Default capacity of a simulated node.

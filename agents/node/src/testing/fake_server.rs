@@ -32,6 +32,10 @@ pub(crate) struct State {
     /// Recorded events, as "reason: message".
     pub(crate) events: Vec<String>,
     pub(crate) tokens_issued: i64,
+    /// The number of PodCertificateRequests that were created.
+    pub(crate) certificate_requests: usize,
+    /// The status that a new PodCertificateRequest gets at once.
+    pub(crate) certificate_status: Value,
     /// Node usage from the latest heartbeat.
     pub(crate) usage: Option<pb::NodeUsage>,
     /// Write history for lists and watches: resource, object, and whether the write is a deletion.
@@ -451,6 +455,21 @@ impl Resources for FakeServer {
         }
         if value["kind"] == "TokenReview" || value["kind"] == "SubjectAccessReview" {
             return Ok(Response::new(to_api_object(&self.review(&value["spec"]))));
+        }
+        if value["kind"] == "PodCertificateRequest" {
+            let mut state = self.state();
+            let mut request = value;
+            state.certificate_requests += 1;
+            let name = format!("req-{}", state.certificate_requests);
+            let namespace = request["metadata"]["namespace"]
+                .as_str()
+                .unwrap_or_default();
+            let key = format!("podcertificaterequests/{namespace}/{name}");
+            request["metadata"]["name"] = name.into();
+            request["status"] = state.certificate_status.clone();
+            let response = to_api_object(&request);
+            state.objects.insert(key, request);
+            return Ok(Response::new(response));
         }
         if value["kind"] == "CSINode" {
             let key = format!(

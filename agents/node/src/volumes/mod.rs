@@ -5,8 +5,8 @@
 //!
 //! - `prepare` sets up a pod's volumes and refreshes their contents, `mounts` builds a container's
 //!   mounts, and `remove` tears everything down.
-//! - `sources` and `token` produce the files of configMap, secret, downwardAPI and projected
-//!   volumes, and `atomic_writer` writes them.
+//! - `sources` produces the files of configMap, secret, downwardAPI and projected volumes, with
+//!   `token`, `trust_bundle` and `pod_certificate`. `atomic_writer` writes them.
 //! - `pvc` resolves PVCs, `link` records where each such volume is, and `pv_mount` exposes `local`
 //!   PVs to backup tools.
 //! - `local` and `reclaim` provision and delete the volumes of the built-in local provisioner.
@@ -31,6 +31,7 @@ mod link;
 mod local;
 mod mounts;
 mod paths;
+mod pod_certificate;
 mod prepare;
 mod pv_mount;
 mod pvc;
@@ -44,6 +45,7 @@ mod subpath;
 mod tests;
 mod tmpfs;
 mod token;
+mod trust_bundle;
 
 pub use background::run_background_tasks;
 pub use context::VolumeContext;
@@ -51,6 +53,7 @@ pub(crate) use csi::Driver;
 pub use local::local_volumes_dir;
 pub use mounts::{build_devices, build_mounts, release_sub_path_mounts};
 pub(crate) use paths::{clean_relative_path, volume_dir};
+pub use pod_certificate::PodCertificates;
 pub use prepare::{VolumeError, has_refreshable_volumes, prepare, refresh};
 pub(crate) use remove::unmount_below;
 pub use remove::{release, remove};

@@ -12,6 +12,7 @@ use nix::mount::MsFlags;
 
 use super::empty_dir::EmptyDir;
 use super::paths::{is_linked, volume_dir};
+use super::pod_certificate::PodCertificates;
 use super::sources::{PayloadBuilder, is_secret};
 use super::stats::volume_state;
 use super::{atomic_writer, host_path, pvc, tmpfs};
@@ -82,13 +83,14 @@ pub async fn prepare(
     root_dir: &RootDir,
     downward_api: &DownwardApiContext,
     objects: &ObjectCache,
+    certificates: &PodCertificates,
 ) -> Result<(), VolumeError> {
     let tasks: Vec<_> = spec(pod)
         .volumes
         .iter()
         .flatten()
         .map(|volume| async move {
-            let set_up = prepare_one(pod, volume, root_dir, downward_api, objects);
+            let set_up = prepare_one(pod, volume, root_dir, downward_api, objects, certificates);
             let (result, elapsed) = timed(objects.env(), set_up).await;
             let (plugin, _) = volume_state(root_dir, pod, volume).await;
             METRICS.record_volume_mount(plugin, elapsed, result.is_ok());
@@ -104,6 +106,7 @@ async fn prepare_one(
     root_dir: &RootDir,
     downward_api: &DownwardApiContext,
     objects: &ObjectCache,
+    certificates: &PodCertificates,
 ) -> Result<(), VolumeError> {
     let dir = volume_dir(root_dir, pod, volume);
     let set_up_error = |cause| VolumeError::SetUp {
@@ -146,6 +149,7 @@ async fn prepare_one(
                 pod,
                 downward_api,
                 objects,
+                certificates,
                 current_dir,
                 now: objects.now().0 / 1_000,
             },
@@ -165,12 +169,13 @@ pub async fn refresh(
     root_dir: &RootDir,
     downward_api: &DownwardApiContext,
     objects: &ObjectCache,
+    certificates: &PodCertificates,
 ) -> Result<(), VolumeError> {
     let tasks: Vec<_> = spec(pod)
         .volumes
         .iter()
         .flatten()
-        .map(|volume| refresh_one(pod, volume, root_dir, downward_api, objects))
+        .map(|volume| refresh_one(pod, volume, root_dir, downward_api, objects, certificates))
         .collect();
     // Mutant M91: a volume that cannot be refreshed freezes the volumes after it.
     kontiki_base::mutant!("M91", combine_results(join_all(tasks).await), {
@@ -187,6 +192,7 @@ async fn refresh_one(
     root_dir: &RootDir,
     downward_api: &DownwardApiContext,
     objects: &ObjectCache,
+    certificates: &PodCertificates,
 ) -> Result<(), VolumeError> {
     let dir = volume_dir(root_dir, pod, volume);
     if is_linked(volume) {
@@ -215,6 +221,7 @@ async fn refresh_one(
                 pod,
                 downward_api,
                 objects,
+                certificates,
                 current_dir: Some(current_dir),
                 now: objects.now().0 / 1_000,
             },

@@ -1,17 +1,20 @@
 //! Builds the file contents of configMap, secret, downwardAPI and projected volumes.
 
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use anyhow::{Context as _, anyhow, bail};
-use k8s_openapi::api::core::v1::{DownwardAPIVolumeFile, KeyToPath, Pod, Volume, VolumeProjection};
+use k8s_openapi::api::core::v1::{
+    DownwardAPIVolumeFile, KeyToPath, Pod, PodCertificateProjection, Volume, VolumeProjection,
+};
 use kontiki_base::object::ObjectKey;
 use kontiki_control::Kind;
 use serde_json::Value;
 
 use super::atomic_writer::{FileEntry, Files};
 use super::paths::clean_relative_path;
-use super::token;
+use super::pod_certificate::{PodCertificates, SourceId};
+use super::{token, trust_bundle};
 use crate::api::object_cache::ObjectCache;
 use crate::api::object_data::decode_data;
 use crate::host::blocking;
@@ -23,6 +26,7 @@ pub(super) struct PayloadBuilder<'a> {
     pub(super) pod: &'a Pod,
     pub(super) downward_api: &'a DownwardApiContext,
     pub(super) objects: &'a ObjectCache,
+    pub(super) certificates: &'a PodCertificates,
     /// The directory with the volume's current files, if it has any.
     pub(super) current_dir: Option<PathBuf>,
     /// Seconds since the epoch.
@@ -91,12 +95,17 @@ impl PayloadBuilder<'_> {
             );
         }
         if let Some(source) = &volume.projected {
+            let mode = file_mode(source.default_mode, 0o644);
+            // Concurrently, so that a source that waits for its signer does not delay the others.
+            let sources = source.sources.iter().flatten().enumerate();
+            let tasks: Vec<_> = sources
+                .map(|(index, source)| {
+                    self.projection_files((volume.name.clone(), index), source, mode)
+                })
+                .collect();
             let mut files = Files::new();
-            for source_projection in source.sources.iter().flatten() {
-                files.extend(
-                    self.projection_files(source_projection, file_mode(source.default_mode, 0o644))
-                        .await?,
-                );
+            for source_files in futures::future::join_all(tasks).await {
+                files.extend(source_files?);
             }
             return Ok(files);
         }
@@ -107,6 +116,7 @@ impl PayloadBuilder<'_> {
 
     async fn projection_files(
         &self,
+        id: SourceId,
         projection: &VolumeProjection,
         mode: u32,
     ) -> anyhow::Result<Files> {
@@ -131,17 +141,25 @@ impl PayloadBuilder<'_> {
         }
         if let Some(source) = &projection.service_account_token {
             let path = validate_file_path(&source.path)?;
-            let current_token = match &self.current_dir {
-                // A token that cannot be read is replaced.
-                Some(dir) => blocking::with_path(&dir.join(&path), |file| std::fs::read(file))
-                    .await
-                    .ok(),
-                None => None,
-            };
+            let current_token = self.read_current(&path).await;
             let bytes =
                 token::get_or_renew(self.pod, source, current_token, self.now, self.objects)
                     .await?;
-            return Ok(Files::from([(path, token_file(self.pod, bytes, mode))]));
+            return Ok(Files::from([(
+                path,
+                credential_file(self.pod, bytes, mode),
+            )]));
+        }
+        if let Some(source) = &projection.cluster_trust_bundle {
+            let path = validate_file_path(&source.path)?;
+            let bytes = trust_bundle::trust_anchors(source, self.objects).await?;
+            return Ok(Files::from([(
+                path,
+                credential_file(self.pod, bytes, mode),
+            )]));
+        }
+        if let Some(source) = &projection.pod_certificate {
+            return Box::pin(self.certificate_files(id, source, mode)).await;
         }
         if *projection == VolumeProjection::default() {
             return Ok(Files::new());
@@ -149,6 +167,53 @@ impl PayloadBuilder<'_> {
         Err(anyhow!(
             "this projected volume source is not supported by this node agent"
         ))
+    }
+
+    /// Returns the content of a file that the volume has now. One that cannot be read is replaced.
+    async fn read_current(&self, path: &Path) -> Option<Vec<u8>> {
+        let file = self.current_dir.as_ref()?.join(path);
+        blocking::with_path(&file, |file| std::fs::read(file))
+            .await
+            .ok()
+    }
+
+    /// Returns the files of a `podCertificate` source. After a restart of the agent, the volume
+    /// keeps its files until a new certificate is issued, so that its other sources are refreshed
+    /// and its containers can restart.
+    async fn certificate_files(
+        &self,
+        id: SourceId,
+        source: &PodCertificateProjection,
+        mode: u32,
+    ) -> anyhow::Result<Files> {
+        let credential = self
+            .certificates
+            .get_or_renew(self.pod, id, source, self.objects)
+            .await;
+        let mut files = Files::new();
+        for (path, has_key, has_chain) in [
+            (&source.credential_bundle_path, true, true),
+            (&source.key_path, true, false),
+            (&source.certificate_chain_path, false, true),
+        ] {
+            let Some(path) = path.as_deref().filter(|path| !path.is_empty()) else {
+                continue;
+            };
+            let path = validate_file_path(path)?;
+            let bytes = match &credential {
+                Ok(credential) => {
+                    let parts = [(has_key, &credential.key), (has_chain, &credential.chain)];
+                    let included = parts.into_iter().filter(|(is_included, _)| *is_included);
+                    included.flat_map(|(_, pem)| pem).copied().collect()
+                }
+                Err(error) => {
+                    let current = self.read_current(&path).await;
+                    current.ok_or_else(|| anyhow!("{error:#}"))?
+                }
+            };
+            files.insert(path, credential_file(self.pod, bytes, mode));
+        }
+        Ok(files)
     }
 
     /// Returns a ConfigMap or Secret. An immutable object is not fetched again for a refresh, so a
@@ -265,9 +330,9 @@ fn select_keys(
     Ok(files)
 }
 
-/// Returns the file for a pod's token. If the pod sets an `fsGroup`, or one user for all
-/// containers, the file is private to them.
-fn token_file(pod: &Pod, bytes: Vec<u8>, mode: u32) -> FileEntry {
+/// Returns the file for a pod's token, certificate or trust bundle. If the pod sets an `fsGroup`, or
+/// one user for all containers, the file is private to them.
+fn credential_file(pod: &Pod, bytes: Vec<u8>, mode: u32) -> FileEntry {
     let security = spec(pod).security_context.as_ref();
     let user = |container_uid: Option<i64>| {
         container_uid
@@ -373,7 +438,7 @@ mod tests {
             (json!({"fsGroup": 9}), json!([{"name": "c"}]), None, 0o600),
         ];
         for (security, containers, owner, mode) in table {
-            let file = token_file(
+            let file = credential_file(
                 &pod(security.clone(), containers.clone()),
                 Vec::new(),
                 0o644,

@@ -201,8 +201,10 @@ impl NodeContext {
             &self.root_dir,
             &self.downward_api_context(work),
             &self.objects,
+            &self.certificates,
         )
         .await;
+        self.report_certificate_warnings(work);
         result.map_err(|e| {
             self.events
                 .record_pod_event(&work.pod, None, "Warning", "FailedMount", &e.to_string());
@@ -237,11 +239,20 @@ impl NodeContext {
             &self.root_dir,
             &self.downward_api_context(work),
             &self.objects,
+            &self.certificates,
         )
         .await
         {
             self.events
                 .record_pod_event(&work.pod, None, "Warning", "FailedMount", &e.to_string());
+        }
+        self.report_certificate_warnings(work);
+    }
+
+    fn report_certificate_warnings(&self, work: &PodWork) {
+        for (reason, message) in self.certificates.take_warnings(work.uid()) {
+            self.events
+                .record_pod_event(&work.pod, None, "Warning", &reason, &message);
         }
     }
 
@@ -556,6 +567,7 @@ impl NodeContext {
         if self.runtime.is_simulated() {
             return Ok(());
         }
+        self.certificates.remove_pod(work.uid());
         // A pod that was deleted from the API has no spec here, so only its directory shows whether
         // it has ResourceClaims.
         self.unprepare_claims(work).await?;

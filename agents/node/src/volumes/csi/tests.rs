@@ -22,7 +22,7 @@ use crate::api::object_cache::ObjectCache;
 use crate::host::paths::RootDir;
 use crate::pod_spec::downward_api::DownwardApiContext;
 use crate::testing::FakeServer;
-use crate::volumes::{build_mounts, prepare, pvc_usage, refresh, remove};
+use crate::volumes::{PodCertificates, build_mounts, prepare, pvc_usage, refresh, remove};
 
 /// Creates directories instead of mounts, and records its calls and the last publish request.
 #[derive(Clone, Default)]
@@ -266,9 +266,15 @@ async fn registered_driver_stages_and_publishes_volumes_until_the_last_pod_is_re
     server.state().objects.extend(objects());
     let cache = ObjectCache::new(client.clone(), env.clone());
     let prepare_pod = async |uid: &str| {
-        prepare(&pod(uid), data, &DownwardApiContext::default(), &cache)
-            .await
-            .map_err(|e| e.to_string())
+        prepare(
+            &pod(uid),
+            data,
+            &DownwardApiContext::default(),
+            &cache,
+            &PodCertificates::default(),
+        )
+        .await
+        .map_err(|e| e.to_string())
     };
 
     let error = prepare_pod("p1").await.unwrap_err();
@@ -324,9 +330,15 @@ async fn registered_driver_stages_and_publishes_volumes_until_the_last_pod_is_re
     // This driver mounts nothing, which is how every volume looks after a host reboot.
     prepare_pod("p1").await.unwrap();
     assert_eq!(driver.take_calls(), [staged, "publish vol-1 for p1"]);
-    refresh(&pod("p2"), data, &DownwardApiContext::default(), &cache)
-        .await
-        .unwrap();
+    refresh(
+        &pod("p2"),
+        data,
+        &DownwardApiContext::default(),
+        &cache,
+        &PodCertificates::default(),
+    )
+    .await
+    .unwrap();
     assert_eq!(driver.take_calls(), ["publish vol-1 for p2"]);
     assert_eq!(
         pvc_usage([pod("p1"), pod("p2")].iter(), data, env.as_ref()).await,
@@ -336,10 +348,16 @@ async fn registered_driver_stages_and_publishes_volumes_until_the_last_pod_is_re
     inline.spec.as_mut().unwrap().volumes =
         serde_json::from_value(json!([{"name": "v", "csi": {"driver": "disks.example.com"}}]))
             .unwrap();
-    let error = prepare(&inline, data, &DownwardApiContext::default(), &cache)
-        .await
-        .unwrap_err()
-        .to_string();
+    let error = prepare(
+        &inline,
+        data,
+        &DownwardApiContext::default(),
+        &cache,
+        &PodCertificates::default(),
+    )
+    .await
+    .unwrap_err()
+    .to_string();
     assert!(error.contains("does not list Ephemeral"), "{error}");
     let container = pod("p1").spec.unwrap().containers[0].clone();
     let cri_mounts = build_mounts(&pod("p1"), &container, data, &Default::default())
@@ -409,6 +427,7 @@ async fn driver_receives_tokens_and_mount_group_as_it_requests() {
             &root_dir,
             &DownwardApiContext::default(),
             &ObjectCache::new(client, env),
+            &PodCertificates::default(),
         )
         .await
         .unwrap();

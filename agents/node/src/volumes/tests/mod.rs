@@ -14,12 +14,16 @@ use kontiki_client::api::Client;
 use kontiki_proto::env::SystemEnv;
 use serde_json::{Value, json};
 
-use super::{build_mounts, local, prepare, refresh, release_sub_path_mounts, remove};
+use super::{
+    PodCertificates, build_mounts, local, prepare, refresh, release_sub_path_mounts, remove,
+};
 use crate::api::object_cache::ObjectCache;
 use crate::host::mountinfo;
 use crate::host::paths::RootDir;
 use crate::pod_spec::downward_api::DownwardApiContext;
 use crate::testing::FakeServer;
+
+mod certificates;
 
 /// The system environment, with clocks that a test can advance.
 #[derive(Default)]
@@ -56,6 +60,7 @@ struct Fixture {
     server: FakeServer,
     env: Arc<SkewedEnv>,
     objects: ObjectCache,
+    certificates: PodCertificates,
     pod: Pod,
     dir: tempfile::TempDir,
     kubelet_dir: Option<PathBuf>,
@@ -91,6 +96,7 @@ impl Fixture {
             server,
             env,
             objects,
+            certificates: PodCertificates::default(),
             pod: serde_json::from_value(pod).unwrap(),
             dir: tempfile::tempdir().unwrap(),
             kubelet_dir: None,
@@ -111,6 +117,7 @@ impl Fixture {
             &self.root_dir(),
             &DownwardApiContext::default(),
             &self.objects,
+            &self.certificates,
         )
         .await
         .unwrap();
@@ -123,6 +130,7 @@ impl Fixture {
             &self.root_dir(),
             &DownwardApiContext::default(),
             &self.objects,
+            &self.certificates,
         )
         .await
         .unwrap();
@@ -358,6 +366,7 @@ impl Fixture {
             &self.root_dir(),
             &DownwardApiContext::default(),
             &self.objects,
+            &self.certificates,
         )
         .await
         .map_err(|e| e.to_string())
@@ -505,6 +514,7 @@ async fn failing_volume_does_not_freeze_the_others() {
         &fixture.root_dir(),
         &DownwardApiContext::default(),
         &fixture.objects,
+        &fixture.certificates,
     )
     .await
     .unwrap_err()
