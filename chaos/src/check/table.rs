@@ -283,6 +283,12 @@ pub const CHECKS: &[Check] = &[
         evaluator: Evaluator::History(kube::idempotency::check),
     },
     Check {
+        name: "K33",
+        predicate: "storage migration: a StorageVersionMigration succeeds, and only after every \
+                    object has been written since it started",
+        evaluator: Evaluator::History(kube::storage_migration::check),
+    },
+    Check {
         name: "autoscale",
         predicate: "replicas stay within the HPA's bounds and do not decrease within the \
                     stabilization window after a scale-up; no node is removed while it has active \

@@ -252,8 +252,8 @@ enum CommandLine {
 /// Runs a `kontiki chaos` command without building the whole binary, which takes longer:
 ///
 /// ```text
-/// KONTIKI_CHAOS="sim --seeds 5" cargo test -p kontiki-chaos -- --ignored --nocapture
-/// run_command_from_env ```
+/// KONTIKI_CHAOS="sim --seeds 5" cargo test -p kontiki-chaos -- --ignored --nocapture from_env
+/// ```
 #[test]
 #[ignore = "takes as long as the command"]
 fn run_command_from_env() {

@@ -8,17 +8,14 @@ use std::collections::BTreeSet;
 use serde_json::Value;
 
 use super::super::{Outcome, Tally, Violation};
+use super::unfinished::check_end;
 use super::{
-    PODS_PREFIX, SECOND, array_at, int_at, is_condition_true, namespaced_name, object_changes,
-    str_at, uid,
+    PODS_PREFIX, array_at, int_at, is_condition_true, namespaced_name, object_changes, str_at, uid,
 };
-use crate::check::store::revision_times::RevisionTimes;
-use crate::history::{History, Nanos};
+use crate::history::History;
 
 const EXPERIMENTS_PREFIX: &str = "/registry/chaos.kontiki.dev/";
 const CORDON_ANNOTATION: &str = "chaos.kontiki.dev/cordoned-until";
-/// How long an unfinished experiment or a cordon may stay unchanged in a healthy cluster.
-const MAX_IDLE: Nanos = 10 * SECOND;
 
 /// Runs the check `K30`.
 pub fn check(history: &History) -> Outcome {
@@ -27,6 +24,7 @@ pub fn check(history: &History) -> Outcome {
     check_end(
         history,
         &mut tally,
+        "K30",
         EXPERIMENTS_PREFIX,
         "is not finished",
         |experiment| !is_condition_true(experiment, "Finished"),
@@ -34,6 +32,7 @@ pub fn check(history: &History) -> Outcome {
     check_end(
         history,
         &mut tally,
+        "K30",
         "/registry/minions/",
         "is still cordoned",
         |node| node["metadata"]["annotations"][CORDON_ANNOTATION].is_string(),
@@ -81,38 +80,6 @@ fn check_injections(history: &History, tally: &mut Tally) {
         }
         for problem in problems {
             let detail = format!("experiment {} {problem}", namespaced_name(after));
-            tally.fail(Violation::new("K30", detail).revision(change.revision));
-        }
-    }
-}
-
-/// Fails for each object that has been `is_pending` for too long when the run ends.
-fn check_end(
-    history: &History,
-    tally: &mut Tally,
-    prefix: &str,
-    problem: &str,
-    is_pending: fn(&Value) -> bool,
-) {
-    let times = RevisionTimes::new(history);
-    let mut seen = BTreeSet::new();
-    for change in object_changes(history, prefix).iter().rev() {
-        let is_last = seen.insert(change.key);
-        let Some(object) = change
-            .after
-            .as_deref()
-            .filter(|object| is_last && is_pending(object))
-        else {
-            continue;
-        };
-        let since = times
-            .existed_by(change.revision)
-            .map(|at| at.max(history.last_heal_time()));
-        if since
-            .zip(history.ended_at)
-            .is_some_and(|(since, end)| end.saturating_sub(since) > MAX_IDLE)
-        {
-            let detail = format!("{} {problem}", namespaced_name(object));
             tally.fail(Violation::new("K30", detail).revision(change.revision));
         }
     }

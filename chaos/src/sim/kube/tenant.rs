@@ -98,6 +98,9 @@ impl Tenant {
             (Workload::Batch, _) => Ok(()),
             (Workload::Transactions, _) => {
                 self.create_once_everywhere(turn).await;
+                if turn.is_multiple_of(4) {
+ self.migrate_secrets(turn).await?;
+}
                 self.transact(turn).await
             }
             (Workload::Deadlines, 0) => self.delete_random_pod().await,
@@ -250,6 +253,20 @@ impl Tenant {
                 .map(|client| client.create_once(Kind::Secret, &secret, &key)),
         )
         .await;
+    }
+
+    /// Starts a storage migration of all Secrets.
+    async fn migrate_secrets(&self, turn: u64) -> Result<(), ApiError> {
+        let collection = "/apis/storagemigration.k8s.io/v1/storageversionmigrations";
+        let migration = json!({
+            "metadata": { "name": format!("secrets-{turn}") },
+            "spec": { "resource": { "resource": "secrets" } },
+        });
+        let request = Request::new(Method::POST, collection, migration);
+        self.clients[0]
+            .send(&request, ATTEMPT_TIMEOUT)
+            .await
+            .map(drop)
     }
 
     /// Changes all ConfigMaps in one transaction, three times in a row.

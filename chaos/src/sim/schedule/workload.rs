@@ -26,7 +26,7 @@ pub enum Workload {
     /// A Deployment whose pods each claim one device, with exactly enough devices.
     Devices,
     /// ConfigMaps that are changed together in transactions, and watched over REST; and Secrets
-    /// that are created with idempotency keys.
+    /// that are created with idempotency keys, and migrated in storage.
     Transactions,
     /// Pods that exceed their deadline, or are deleted, and are slow to stop.
     Deadlines,
