@@ -9,6 +9,7 @@
 //! - `state`: [`GrpcApi`], which holds what they call, and authorizes requests.
 //! - `rest_bridge`: calls the REST handlers for what is HTTP by nature.
 //! - `encoder`, `encoding_cache`: apply a field mask and an encoding to the objects of a response.
+//! - `failover`: ends a call early at a server without a quorum, if its client asks for that.
 //! - `context`: the caller, the metadata and the warnings of one call.
 //! - `streams`, `convert`: convert between messages and the types of the verbs.
 
@@ -18,6 +19,7 @@ mod convert;
 mod discovery;
 mod encoder;
 mod encoding_cache;
+mod failover;
 mod pod_streams;
 pub(crate) mod proto_files;
 mod reads;

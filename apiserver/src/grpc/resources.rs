@@ -10,7 +10,7 @@ use super::context::{CallContext, ENCODING_KEY, FIELDS_KEY, TonicResult};
 use super::encoder::{Format, ObjectEncoder};
 use super::state::GrpcApi;
 use super::streams::ResponseStream;
-use super::{convert, survey};
+use super::{convert, failover, survey};
 use crate::error::Result;
 
 impl GrpcApi {
@@ -80,6 +80,7 @@ impl Resources for GrpcApi {
     async fn watch(&self, request: Request<api::WatchRequest>) -> TonicResult<Self::WatchStream> {
         let (mut context, request) = CallContext::split(request);
         let watch = self.watch_objects(&mut context, &request).await;
+        let watch = watch.and_then(|watch| failover::stream(&self.storage, &context, watch));
         let encoder = || self.encoder(&context, request.resource.as_ref(), "");
         context.respond(watch.and_then(|watch| Ok(encoder()?.encode_watch(watch))))
     }
@@ -101,7 +102,8 @@ impl Resources for GrpcApi {
             .check_access(&context.user, "watch", everything);
         let start =
             |()| survey::survey_stream(self.storage.clone(), self.shutdown.clone(), request);
-        context.respond(allowed.map(start))
+        let fail_over = |survey| failover::stream(&self.storage, &context, survey);
+        context.respond(allowed.map(start).and_then(fail_over))
     }
 
     async fn create(&self, request: Request<api::CreateRequest>) -> TonicResult<api::Object> {

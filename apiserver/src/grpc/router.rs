@@ -14,7 +14,7 @@ use tonic_health::pb::health_server::{Health, HealthServer};
 use tower::ServiceExt as _;
 
 use super::state::GrpcApi;
-use super::{reflection, typed};
+use super::{failover, reflection, typed};
 use crate::request::grpc_call::TypedMethod;
 use crate::response::grpc_status::to_tonic;
 
@@ -56,7 +56,19 @@ impl GrpcRouter {
         }
     }
 
-    pub(crate) async fn serve(&self, mut request: http::Request<Body>) -> http::Response<Body> {
+    pub(crate) async fn serve(&self, request: http::Request<Body>) -> http::Response<Body> {
+        // A health check must be able to report that there is no leader.
+        let is_health_check = request.uri().path().starts_with("/grpc.health.");
+        let wants_failover = failover::is_requested(request.headers());
+        let response = self.route(request).boxed();
+        match wants_failover {
+            Ok(true) if !is_health_check => failover::call(&self.api.storage, response).await,
+            Ok(_) => response.await,
+            Err(status) => to_tonic(&status).into_http(),
+        }
+    }
+
+    async fn route(&self, mut request: http::Request<Body>) -> http::Response<Body> {
         if let Some(method) = request.extensions_mut().remove::<TypedMethod>() {
             let response = typed::serve(self.api.clone(), method, request)
                 .boxed()

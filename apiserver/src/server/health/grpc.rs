@@ -11,6 +11,9 @@ use super::checks::Health;
 
 /// How often readiness is polled while the server is not ready, and while it is ready. Polling is
 /// needed because not every input to readiness has a notification.
+///
+/// Each poll sends the status to all health watches, also if it is unchanged. Clients that cannot
+/// send frequent pings rely on that to notice a frozen server: see docs/grpc.md.
 const HEALTH_POLL_INTERVALS: [Duration; 2] = [Duration::from_millis(100), Duration::from_secs(1)];
 
 /// Publishes the server's readiness through the gRPC health service, both under the service's name
