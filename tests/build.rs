@@ -1,21 +1,24 @@
-//! Extracts the Rust example from docs/grpc.md, so that the tests run exactly the code that the
-//! page shows.
+//! Extracts the Rust examples from the manual, so that the tests run exactly the code that its
+//! pages show.
 
 use std::path::Path;
 
-const GRPC_DOC: &str = "../docs/grpc.md";
+/// Each example's page, and the file name in its first line.
+const EXAMPLES: [(&str, &str); 2] = [
+    ("../docs/grpc.md", "hello.rs"),
+    ("../docs/grpc-clients.md", "controller.rs"),
+];
 
 fn main() -> Result<(), Box<dyn std::error::Error>> {
-    println!("cargo:rerun-if-changed={GRPC_DOC}");
-    let text = std::fs::read_to_string(GRPC_DOC)?;
-    let example = text
-        .split("```rust\n")
-        .nth(1)
-        .and_then(|rest| rest.split("```").next())
-        .ok_or("docs/grpc.md has no Rust code block")?;
-    std::fs::write(
-        Path::new(&std::env::var("OUT_DIR")?).join("hello.rs"),
-        example,
-    )?;
+    for (page, file) in EXAMPLES {
+        println!("cargo:rerun-if-changed={page}");
+        let text = std::fs::read_to_string(page)?;
+        let example = text
+            .split(&format!("```rust\n// {file}\n"))
+            .nth(1)
+            .and_then(|rest| rest.split("```").next())
+            .ok_or_else(|| format!("{page} has no Rust code block named {file}"))?;
+        std::fs::write(Path::new(&std::env::var("OUT_DIR")?).join(file), example)?;
+    }
     Ok(())
 }

@@ -1,4 +1,5 @@
-//! The gRPC API of a running cluster: streams to real containers, and `kontiki apply`.
+//! The gRPC API of a running cluster: streams to real containers, `kontiki apply`, and a server
+//! without a quorum.
 
 #![allow(clippy::unwrap_used, reason = "tests fail by panicking")]
 
@@ -17,6 +18,7 @@ use tonic::transport::{Certificate, Channel, ClientTlsConfig, Endpoint, Identity
 use tonic::{Code, Status, Streaming};
 
 use crate::containers::CriCluster;
+use crate::sdk::process::Frozen;
 
 const POD: &str = "
 apiVersion: v1
@@ -195,4 +197,54 @@ fn atomic_apply_installs_everything_or_nothing() {
         .expect_ok();
     let output = apply(&cluster, &application).expect_ok();
     assert_eq!(output, "Namespace shop unchanged\nPod web unchanged\n");
+}
+
+fn with_failover<T>(message: T, value: &str) -> tonic::Request<T> {
+    let mut request = tonic::Request::new(message);
+    let value = value.parse().unwrap();
+    request.metadata_mut().insert("kontiki-failover", value);
+    request
+}
+
+#[test]
+fn server_without_quorum_ends_only_the_calls_that_can_fail_over() {
+    let cluster = Cluster::start(3, 0);
+    let resource = Some(api::Resource {
+        resource: "namespaces".into(),
+        ..Default::default()
+    });
+    let watch = api::WatchRequest {
+        resource: resource.clone(),
+        ..Default::default()
+    };
+    let create = |name: &str| api::CreateRequest {
+        resource: resource.clone(),
+        object: Some(api::Object {
+            raw: format!(r#"{{"metadata": {{"name": "{name}"}}}}"#).into(),
+            ..Default::default()
+        }),
+        ..Default::default()
+    };
+    tokio::runtime::Runtime::new().unwrap().block_on(async {
+        let mut resources = ResourcesClient::new(channel(&cluster));
+        let invalid = resources.create(with_failover(create("a"), "yes")).await;
+        assert_eq!(invalid.unwrap_err().code(), Code::InvalidArgument);
+        let mut patient = resources.watch(watch.clone()).await.unwrap().into_inner();
+        let impatient = resources.watch(with_failover(watch, "true")).await.unwrap();
+
+        let frozen = [1, 2].map(|index| Frozen::new(&cluster, index));
+        let error = resources.create(with_failover(create("a"), "true")).await;
+        let error = error.unwrap_err();
+        assert_eq!(error.code(), Code::Unavailable);
+        assert!(error.message().contains("cannot reach a quorum"), "{error}");
+        let error = collect(Ok(impatient)).await.unwrap_err();
+        assert_eq!(error.code(), Code::Unavailable);
+
+        // A watch without the metadata stays open for several more seconds.
+        let still_open = async { while patient.message().await.unwrap().is_some() {} };
+        tokio::time::timeout(Duration::from_millis(100), still_open)
+            .await
+            .unwrap_err();
+        drop(frozen);
+    });
 }

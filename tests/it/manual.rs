@@ -16,16 +16,16 @@ fn read(path: &Path) -> String {
     std::fs::read_to_string(path).unwrap_or_else(|e| panic!("{}: {e}", path.display()))
 }
 
-/// Returns the code block of docs/grpc.md whose first line names `file`.
-fn example_source(file: &str) -> String {
-    let text = read(&repo_root().join("docs/grpc.md"));
+/// Returns the code block of a page whose first line names `file`.
+pub(crate) fn example_source(page: &str, file: &str) -> String {
+    let text = read(&repo_root().join(page));
     let block = text.split("```").skip(1).step_by(2).find(|block| {
         block
             .lines()
             .nth(1)
             .is_some_and(|line| line.ends_with(&format!(" {file}")))
     });
-    let block = block.unwrap_or_else(|| panic!("docs/grpc.md has no example named {file}"));
+    let block = block.unwrap_or_else(|| panic!("{page} has no example named {file}"));
     block
         .split_once('\n')
         .expect("a code block should have several lines")
@@ -35,13 +35,13 @@ fn example_source(file: &str) -> String {
 
 /// A directory with the files that docs/grpc.md has its readers create: certificates, generated
 /// code and the example.
-struct ExampleDir {
-    dir: PathBuf,
+pub(crate) struct ExampleDir {
+    pub(crate) dir: PathBuf,
     address: String,
 }
 
 impl ExampleDir {
-    fn new(cluster: &Cluster, language: &str) -> Self {
+    pub(crate) fn new(cluster: &Cluster, language: &str) -> Self {
         let dir = cluster.file(language);
         std::fs::create_dir(&dir).expect("the example directory should be creatable");
         for file in ["ca.crt", "admin.crt", "admin.key"] {
@@ -56,7 +56,8 @@ impl ExampleDir {
 
     fn write_example(&self, file: &str) -> PathBuf {
         let path = self.dir.join(file);
-        std::fs::write(&path, example_source(file)).expect("the example should be writable");
+        std::fs::write(&path, example_source("docs/grpc.md", file))
+            .expect("the example should be writable");
         path
     }
 
@@ -102,12 +103,15 @@ fn grpc_client_examples_run() {
                 .env("NODE_PATH", modules),
         );
     }
-    run_go_example(&cluster);
+    let example = ExampleDir::new(&cluster, "go");
+    if let Some(binary) = build_go(&example.dir, &example.write_example("hello.go")) {
+        example.run_example(&mut Command::new(binary));
+    }
 }
 
 /// Installs the gRPC packages for Node.js once, in a cache outside the source tree. Records a
 /// skipped test and returns `None` if that is impossible.
-fn node_modules() -> Option<PathBuf> {
+pub(crate) fn node_modules() -> Option<PathBuf> {
     let dir = python::cache_dir().join("node");
     let modules = dir.join("node_modules");
     if !have("node") || !have("npm") {
@@ -135,31 +139,32 @@ fn node_modules() -> Option<PathBuf> {
     Some(modules)
 }
 
-/// Runs the Go example with Debian's Go, protoc and gRPC packages, which install their sources in a
-/// system GOPATH.
-fn run_go_example(cluster: &Cluster) {
+/// Builds a Go example in `dir` with Debian's Go, protoc and gRPC packages, which install their
+/// sources in a system GOPATH. Records a skipped test and returns `None` if they are missing.
+pub(crate) fn build_go(dir: &Path, source: &Path) -> Option<PathBuf> {
     const SYSTEM_GOPATH: &str = "/usr/share/gocode";
     if !["go", "protoc", "protoc-gen-go", "protoc-gen-go-grpc"]
         .into_iter()
         .all(have)
     {
-        return;
+        return None;
     }
     if !Path::new(SYSTEM_GOPATH)
         .join("src/google.golang.org/grpc")
         .is_dir()
     {
-        return skip("golang-google-grpc-dev is not installed");
+        skip("golang-google-grpc-dev is not installed");
+        return None;
     }
     // Version 1.3, which lacks this file, panics on the generated code.
     if !Path::new(SYSTEM_GOPATH)
         .join("src/github.com/golang/protobuf/proto/buffer.go")
         .is_file()
     {
-        return skip("golang-github-golang-protobuf-1-5-dev is not installed");
+        skip("golang-github-golang-protobuf-1-5-dev is not installed");
+        return None;
     }
-    let example = ExampleDir::new(cluster, "go");
-    let package = example.dir.join("src/hello");
+    let package = dir.join("src/hello");
     std::fs::create_dir_all(package.join("api"))
         .expect("the package directory should be creatable");
     // Debian's generators predate proto3 optional fields and setting the Go package on the command
@@ -180,15 +185,16 @@ fn run_go_example(cluster: &Cluster) {
         "--go-grpc_opt=paths=source_relative",
     ]);
     run(protoc.arg("resources.proto"), COMMAND_TIMEOUT).expect_ok();
-    let source = example.write_example("hello.go");
-    std::fs::rename(source, package.join("hello.go"))
-        .expect("the example should move into its package");
-    let gopath = format!("{}:{SYSTEM_GOPATH}", example.dir.display());
+    std::fs::copy(source, package.join("hello.go"))
+        .expect("the example should be copied into its package");
+    let gopath = format!("{}:{SYSTEM_GOPATH}", dir.display());
     let mut go = Command::new("go");
-    go.args(["run", "hello"])
+    go.args(["build", "-o", "hello", "hello"])
+        .current_dir(dir)
         .env("GO111MODULE", "off")
         .env("GOPATH", gopath)
         .env("GOCACHE", python::cache_dir().join("go"))
         .env("GOFLAGS", "");
-    example.run_example(&mut go);
+    run(&mut go, COMMAND_TIMEOUT).expect_ok();
+    Some(dir.join("hello"))
 }

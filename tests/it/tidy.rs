@@ -19,6 +19,7 @@ const ALLOWED_DEPENDENCIES: &[(&str, &str, &[&str])] = &[
     ),
     ("kontiki-control", "agents/control", &["kontiki-base"]),
     ("kontiki-proto", "proto", &["kontiki-base"]),
+    ("kontiki-sdk", "proto/clients/rust", &[]),
     (
         "kontiki-store",
         "store",
@@ -123,12 +124,20 @@ const ALLOWED_DEPENDENCIES: &[(&str, &str, &[&str])] = &[
     (
         "kontiki-tests",
         "tests",
-        &["kontiki-base", "kontiki-proto", "kontiki-skip"],
+        &[
+            "kontiki-base",
+            "kontiki-proto",
+            "kontiki-sdk",
+            "kontiki-skip",
+        ],
     ),
 ];
 
 /// The crate below all others.
 const SHARED_CRATE: &str = "kontiki-machinery";
+
+/// The crate that is packaged on its own, so it may not even depend on [`SHARED_CRATE`].
+const STANDALONE_CRATE: &str = "kontiki-sdk";
 
 /// The crates that do no I/O, followed by the dependencies and source patterns that they must not
 /// use.
@@ -225,7 +234,8 @@ fn crates_import_only_what_the_table_allows() {
     for (name, dir, allowed) in ALLOWED_DEPENDENCIES {
         let manifest = fs::read_to_string(repo_root().join(dir).join("Cargo.toml")).unwrap();
         for import in section_keys(&manifest, "dependencies") {
-            let is_allowed = import == SHARED_CRATE || allowed.contains(&import.as_str());
+            let is_shared = import == SHARED_CRATE && *name != STANDALONE_CRATE;
+            let is_allowed = is_shared || allowed.contains(&import.as_str());
             if import.starts_with("kontiki") && !is_allowed {
                 violations.push(format!("{name} imports {import}"));
             }

@@ -17,8 +17,10 @@ pub const DOWNLOAD_TIMEOUT: Duration = Duration::from_secs(100);
 /// The packages that a gRPC client needs.
 const PACKAGES: &[&str] = &[
     "grpcio==1.76.0",
+    "grpcio-reflection==1.76.0",
     "grpcio-tools==1.76.0",
     "googleapis-common-protos==1.72.0",
+    "PyYAML==6.0.3",
 ];
 
 /// Returns the directory that caches slow-to-build dependencies between test runs.
@@ -44,7 +46,8 @@ pub fn interpreter() -> Option<PathBuf> {
     let python = venv.join("bin/python");
     if python.is_file()
         && run(
-            Command::new(&python).args(["-c", "import grpc, grpc_tools, google.rpc"]),
+            Command::new(&python)
+                .args(["-c", "import grpc_reflection, grpc_tools, google.rpc, yaml"]),
             COMMAND_TIMEOUT,
         )
         .success

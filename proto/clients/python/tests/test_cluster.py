@@ -1,0 +1,101 @@
+"""Tests against a cluster. tests/it/sdk.rs runs them, and prepares the contexts of $KUBECONFIG."""
+
+import os
+import queue
+import unittest
+from pathlib import Path
+
+import grpc
+
+from kontiki_sdk import ApiError, Client, Controller, EventType, Informer, Key
+
+
+class ClusterTest(unittest.TestCase):
+    def connect(self, context, **options):
+        return self.enterContext(Client.from_kubeconfig(context=context, **options))
+
+    def assert_fails(self, call, *args, **options):
+        with self.assertRaises(ApiError) as caught:
+            call(*args, **options)
+        return caught.exception
+
+    def test_verbs_errors_and_warnings(self):
+        warnings = []
+        client = self.connect("kontiki", on_warning=warnings.append)
+        client.api("v1", "endpoints").list()
+        self.assertIn("deprecated", warnings[0])
+        api = client.api("v1", "configmaps")
+        api.create({"metadata": {"name": "py"}}, dry_run=True)
+        error = self.assert_fails(api.get, "py")
+        self.assertEqual((error.reason, error.http_status), ("NotFound", 404))
+
+        created = api.create(api.message(metadata={"name": "py"}))
+        created.data["a"] = "1"
+        api.update(created)
+        self.assertEqual(self.assert_fails(api.update, created).reason, "Conflict")
+        self.assertEqual(api.patch("py", {"data": {"b": "2"}}).data, {"a": "1", "b": "2"})
+        [masked] = api.list(field_selector="metadata.name=py", fields=["data.b"]).items
+        self.assertEqual(masked.data, {"b": "2"})
+        error = self.assert_fails(api.create, {"metadata": {"name": "Not Valid"}})
+        self.assertEqual((error.reason, error.causes[0][0]), ("Invalid", "metadata.name"))
+
+        resource = {"version": "v1", "resource": "configmaps"}
+        delete = {"ref": {"resource": resource, "namespace": "default", "name": "py"}}
+        client.call("kontiki.api.v1.Resources/Transact", {"writes": [{"delete": delete}]})
+        self.assertEqual(self.assert_fails(api.delete, "py").code, grpc.StatusCode.NOT_FOUND)
+
+    def test_write_whose_response_is_lost_is_not_repeated(self):
+        api = self.connect("lossy").api("v1", "configmaps")
+        for _ in range(2):
+            api.create({"metadata": {"generateName": "py-", "labels": {"once": "py"}}})
+        self.assertEqual(len(api.list(label_selector="once=py").items), 2)
+
+    def test_informer_resumes_and_lists_again(self):
+        direct = self.connect("kontiki").api("v1", "configmaps")
+        lossy = self.connect("lossy").api("v1", "configmaps")
+
+        def create(name):
+            direct.create({"metadata": {"name": f"py-{name}", "labels": {"watched": "py"}}})
+
+        def on_change(old, new):
+            changes.put((Key.of(new or old).name, new is not None))
+
+        changes = queue.Queue()
+        create("unseen")
+        events = iter(lossy.watch(label_selector="watched=py"))
+        start = [EventType.RESET, EventType.ADDED, EventType.SYNCED]
+        self.assertEqual([next(events).type for _ in start], start)
+        for name in ("break", "last"):
+            create(name)
+            self.assertEqual(next(events).object.metadata.name, f"py-{name}")
+        events.close()
+
+        informer = Informer(lossy.watch(label_selector="watched=py"), on_change)
+        self.assertEqual(len({changes.get(timeout=60) for _ in range(3)}), 3)
+        direct.delete("py-unseen")
+        self.assertEqual(changes.get(timeout=60), ("py-unseen", False))
+        self.assertIsNone(informer.get(Key("default", "py-unseen")))
+        self.assertEqual(len(informer.list()), 2)
+
+    def test_rejected_token_is_reported_and_reloaded(self):
+        directory = Path(os.environ["TOKEN_DIR"])
+        (directory / "token").write_text("wrong")
+        client = self.connect("token")
+        error = self.assert_fails(client.api, "v1", "secrets")
+        self.assertEqual(error.code, grpc.StatusCode.UNAUTHENTICATED)
+
+        (directory / "token").write_text((directory / "valid-token").read_text())
+        controller = Controller()
+        controller.watch(client.api("v1", "secrets").watch())
+        error = self.assert_fails(controller.run, print)
+        self.assertEqual(error.reason, "Forbidden")
+        self.assertIn("system:serviceaccount:default:nobody", error.message)
+
+    def test_plugin_supplies_a_client_certificate(self):
+        namespaces = self.connect("plugin").api("v1", "namespaces")
+        self.assertEqual(namespaces.get("default").status.phase, "Active")
+
+    def test_deadline_names_the_connection_error(self):
+        error = self.assert_fails(self.connect("misnamed", timeout=3).api, "v1", "pods")
+        self.assertEqual(error.code, grpc.StatusCode.DEADLINE_EXCEEDED)
+        self.assertRegex(error.message, "wrong.example|(?i:verification)")

@@ -1,0 +1,96 @@
+"""Tests that need no cluster: `python3 -m unittest tests/test_offline.py`."""
+
+import json
+import os
+import tempfile
+import unittest
+from pathlib import Path
+from unittest import mock
+
+from kontiki_sdk import Config, ConfigError, Controller, Key, WorkQueue
+
+SECOND = """
+current-context: other
+contexts: [{name: other, context: {cluster: c-1, user: u, namespace: shop}}]
+clusters:
+- {name: c, cluster: {server: 'https://shadowed', certificate-authority: ca.crt}}
+- {name: c-1, cluster: {server: 'https://one:7443/', certificate-authority: ca.crt}}
+- {name: c-2, cluster: {server: 'https://foreign', certificate-authority-data: b3RoZXI=}}
+- {name: c-3, cluster: {server: 'https://named', certificate-authority: ca.crt, tls-server-name: a}}
+- {name: d, cluster: {server: 'https://unrelated', certificate-authority: ca.crt}}
+"""
+
+
+class KubeconfigTest(unittest.TestCase):
+    def setUp(self):
+        self.dir = Path(self.enterContext(tempfile.TemporaryDirectory()))
+
+    def load(self, cluster, user):
+        cluster = {"server": "https://first", "certificate-authority-data": "Y2E=", **cluster}
+        config = {
+            "current-context": "c",
+            "contexts": [{"name": "c", "context": {"cluster": "c", "user": "u"}}],
+            "clusters": [{"name": "c", "cluster": cluster}],
+            "users": [{"name": "u", "user": user}],
+        }
+        (self.dir / "config").write_text(json.dumps(config))
+        return Config(self.dir / "config")
+
+    def test_servers_are_the_entries_with_the_clusters_prefix_and_ca(self):
+        self.load({}, {})
+        (self.dir / "second").write_text(SECOND)
+        (self.dir / "ca.crt").write_text("ca")
+        paths = os.pathsep.join(str(self.dir / name) for name in ("config", "missing", "second"))
+        with mock.patch.dict(os.environ, KUBECONFIG=paths):
+            config = Config()
+            self.assertEqual(config.servers, [("first", 443), ("one", 7443)])
+            self.assertEqual(config.namespace, "default")
+            config = Config(context="other")
+            self.assertEqual((config.servers, config.namespace), ([("one", 7443)], "shop"))
+
+    def test_token_file_wins_over_token_and_plugin(self):
+        (self.dir / "token").write_text("from-file\n")
+        user = {"token": "inline", "tokenFile": "token", "exec": {"command": "false"}}
+        credentials = self.load({}, user).credentials()
+        self.assertEqual(credentials.token, "from-file")
+        self.assertNotIn("from-file", repr(credentials))
+
+    def test_plugin_gets_its_arguments_and_sets_the_expiry(self):
+        output = {"status": {"token": "t", "expirationTimestamp": "1970-01-01T00:01:00Z"}}
+        env = [{"name": "OUT", "value": json.dumps(output)}]
+        plugin = {"command": "sh", "args": ["-c", 'echo "$OUT"'], "env": env}
+        credentials = self.load({}, {"exec": plugin}).credentials()
+        self.assertEqual((credentials.token, credentials.expires), ("t", 60))
+
+    def test_unusable_settings_are_refused_by_name(self):
+        for cluster, user, expected in [
+            ({"server": "http://a"}, {}, "https://HOST:PORT"),
+            ({"server": "https://a/prefix"}, {}, "https://HOST:PORT"),
+            ({"proxy-url": "socks5://a"}, {}, "`proxy-url`"),
+            ({"insecure-skip-tls-verify": True}, {}, "`insecure-skip"),
+            ({}, {"as-groups": ["a"]}, "`as-groups`"),
+            ({}, {"client-key-data": "Y2E="}, "both a client certificate"),
+            ({}, {"tokenFile": "missing"}, "the tokenFile of user"),
+            ({}, {"exec": {"command": "false"}}, "exit status 1"),
+            ({}, {"exec": {"command": "echo", "args": ['{"status": {}}']}}, "neither"),
+            ({}, {"exec": {"interactiveMode": "Always"}}, "not supported"),
+        ]:
+            with self.subTest(expected), self.assertRaisesRegex(ConfigError, expected):
+                self.load(cluster, user).credentials()
+
+
+class ControllerTest(unittest.TestCase):
+    def test_each_key_is_delivered_once_at_its_earliest_time(self):
+        queue = WorkQueue()
+        for name, delay in [("never", 3600), ("b", 3600), ("a", 0), ("b", 0), ("a", 0), ("a", 3600)]:
+            queue.add(Key("", name), delay)
+        queue.add(Key("", "c"), 0.01)
+        self.assertEqual([next(queue).name for _ in range(3)], ["a", "b", "c"])
+
+    def test_key_is_reconciled_again_after_an_error_or_a_delay(self):
+        controller = Controller()
+        controller.queue.add(Key("", "a"))
+        steps = [controller.stop, lambda: 0, lambda: 1 / 0]
+        with self.assertLogs("kontiki_sdk", "ERROR"):
+            controller.run(lambda key: steps.pop()())
+        self.assertEqual(steps, [])

@@ -1,0 +1,252 @@
+//! The verbs of one resource type.
+
+use std::marker::PhantomData;
+use std::time::Duration;
+
+use serde::Serialize;
+use serde::de::DeserializeOwned;
+use tonic::metadata::MetadataMap;
+use tonic::{Code, Response};
+
+use crate::error::{Error, Result};
+use crate::object::{self, Key, Selection};
+use crate::proto;
+use crate::session::{self, Session};
+use crate::watch::Watch;
+
+/// All matching objects at one revision.
+#[derive(Clone, Debug)]
+pub struct ObjectList<T> {
+    pub items: Vec<T>,
+    pub revision: i64,
+}
+
+/// A resource type whose objects are decoded as `T`. [`Client::api`](crate::Client::api) returns
+/// one.
+///
+/// A write takes anything that serializes to the object's JSON, and finds its target by that
+/// object's `metadata`. Each method retries until its timeout, and fails with [`Error::Api`].
+pub struct Api<T> {
+    session: Session,
+    resource: proto::Resource,
+    subresource: String,
+    options: Option<proto::WriteOptions>,
+    object_type: PhantomData<fn() -> T>,
+}
+
+impl<T> Clone for Api<T> {
+    fn clone(&self) -> Self {
+        Self {
+            session: self.session.clone(),
+            resource: self.resource.clone(),
+            subresource: self.subresource.clone(),
+            options: self.options.clone(),
+            object_type: PhantomData,
+        }
+    }
+}
+
+impl<T: DeserializeOwned> Api<T> {
+    pub(crate) fn new(session: Session, resource: proto::Resource) -> Self {
+        Self {
+            session,
+            resource,
+            subresource: String::new(),
+            options: None,
+            object_type: PhantomData,
+        }
+    }
+
+    /// Returns a copy whose calls go to a subresource, such as `status`.
+    #[must_use]
+    pub fn subresource(&self, name: &str) -> Self {
+        let mut api = self.clone();
+        api.subresource = name.to_owned();
+        api
+    }
+
+    /// Returns a copy whose writes have these options.
+    #[must_use]
+    pub fn with_options(&self, options: proto::WriteOptions) -> Self {
+        let mut api = self.clone();
+        api.options = Some(options);
+        api
+    }
+
+    /// Returns a copy with another deadline for each call, including its retries.
+    #[must_use]
+    pub fn with_timeout(&self, timeout: Duration) -> Self {
+        let mut api = self.clone();
+        api.session.timeout = timeout;
+        api
+    }
+
+    pub async fn get(&self, key: &Key) -> Result<T> {
+        let request = proto::GetRequest {
+            r#ref: self.reference(key),
+            revision: 0,
+        };
+        let call = self.session.call(
+            request,
+            MetadataMap::new(),
+            |mut stub, request| async move { stub.get(request).await },
+        );
+        object::decode(&call.await?)
+    }
+
+    pub async fn list(&self, selection: &Selection) -> Result<ObjectList<T>> {
+        let request = proto::ListRequest {
+            resource: self.collection()?,
+            namespace: selection.namespace.clone(),
+            label_selector: selection.label_selector.clone(),
+            field_selector: selection.field_selector.clone(),
+            ..Default::default()
+        };
+        let metadata = session::metadata("kontiki-fields", &selection.fields.join(","))?;
+        // An attempt reads the whole stream, so that a list that breaks off starts again.
+        let call = self
+            .session
+            .call(request, metadata, |mut stub, request| async move {
+                let (metadata, mut stream, extensions) = stub.list(request).await?.into_parts();
+                let mut list = proto::ListResponse::default();
+                while let Some(page) = stream.message().await? {
+                    list.revision = page.revision;
+                    list.items.extend(page.items);
+                }
+                Ok(Response::from_parts(metadata, list, extensions))
+            });
+        let list = call.await?;
+        Ok(ObjectList {
+            items: list
+                .items
+                .iter()
+                .map(object::decode)
+                .collect::<Result<_>>()?,
+            revision: list.revision,
+        })
+    }
+
+    /// Returns a watch that starts with all existing objects. It connects when it is first read.
+    ///
+    /// # Errors
+    /// Fails for a subresource.
+    pub fn watch(&self, selection: &Selection) -> Result<Watch<T>> {
+        let request = proto::WatchRequest {
+            resource: self.collection()?,
+            namespace: selection.namespace.clone(),
+            label_selector: selection.label_selector.clone(),
+            field_selector: selection.field_selector.clone(),
+            after_revision: 0,
+            bookmarks: true,
+        };
+        let fields = selection.fields.join(",");
+        Ok(Watch::new(self.session.clone(), request, fields))
+    }
+
+    pub async fn create(&self, object: &impl Serialize) -> Result<T> {
+        let (key, object) = encode(object)?;
+        let request = proto::CreateRequest {
+            resource: Some(self.resource.clone()),
+            namespace: key.namespace,
+            name: key.name,
+            subresource: self.subresource.clone(),
+            object,
+            options: self.options.clone(),
+        };
+        let call = self.session.write(request, |mut stub, request| async move {
+            stub.create(request).await
+        });
+        object::decode(&call.await?)
+    }
+
+    /// Fails with [`Code::Aborted`] if the object has changed since its `resourceVersion`.
+    pub async fn update(&self, object: &impl Serialize) -> Result<T> {
+        let (key, object) = encode(object)?;
+        let request = proto::UpdateRequest {
+            r#ref: self.reference(&key),
+            object,
+            options: self.options.clone(),
+        };
+        let call = self.session.write(request, |mut stub, request| async move {
+            stub.update(request).await
+        });
+        object::decode(&call.await?)
+    }
+
+    /// Performs a server-side apply. With `force`, it takes over the fields of other managers.
+    pub async fn apply(
+        &self,
+        object: &impl Serialize,
+        field_manager: &str,
+        force: bool,
+    ) -> Result<T> {
+        let (key, object) = encode(object)?;
+        let request = proto::ApplyRequest {
+            r#ref: self.reference(&key),
+            object,
+            field_manager: field_manager.to_owned(),
+            force,
+            options: self.options.clone(),
+        };
+        let call = self.session.write(request, |mut stub, request| async move {
+            stub.apply(request).await
+        });
+        object::decode(&call.await?)
+    }
+
+    pub async fn patch(
+        &self,
+        key: &Key,
+        patch_type: proto::PatchType,
+        patch: &impl Serialize,
+    ) -> Result<T> {
+        let request = proto::PatchRequest {
+            r#ref: self.reference(key),
+            r#type: patch_type.into(),
+            patch: object::to_json(patch)?.into(),
+            options: self.options.clone(),
+        };
+        let call = self.session.write(request, |mut stub, request| async move {
+            stub.patch(request).await
+        });
+        object::decode(&call.await?)
+    }
+
+    /// Returns whether the object is gone. Otherwise it waits for finalizers or a grace period.
+    pub async fn delete(&self, key: &Key) -> Result<bool> {
+        let request = proto::DeleteRequest {
+            r#ref: self.reference(key),
+            options: self.options.clone(),
+            ..Default::default()
+        };
+        let call = self.session.write(request, |mut stub, request| async move {
+            stub.delete(request).await
+        });
+        Ok(call.await?.gone)
+    }
+
+    fn reference(&self, key: &Key) -> Option<proto::ObjectRef> {
+        Some(proto::ObjectRef {
+            resource: Some(self.resource.clone()),
+            namespace: key.namespace.clone(),
+            name: key.name.clone(),
+            subresource: self.subresource.clone(),
+        })
+    }
+
+    fn collection(&self) -> Result<Option<proto::Resource>> {
+        if !self.subresource.is_empty() {
+            let message = format!("cannot list or watch the subresource {}", self.subresource);
+            return Err(Error::local(Code::InvalidArgument, message));
+        }
+        Ok(Some(self.resource.clone()))
+    }
+}
+
+fn encode(object: &impl Serialize) -> Result<(Key, Option<proto::Object>)> {
+    let object = proto::Object {
+        raw: object::to_json(object)?.into(),
+        ..Default::default()
+    };
+    Ok((Key::of(&object)?, Some(object)))
+}

@@ -1,0 +1,49 @@
+//! A thin client for Kontiki's gRPC API. It uses all servers of a kubeconfig, retries writes with
+//! idempotency keys, resumes watches, and has the cache and the work queue that a controller needs.
+//!
+//! Objects are any type that serde maps to Kubernetes JSON: your own structs, those of
+//! `k8s-openapi`, or `serde_json::Value`. `docs/grpc-clients.md` in Kontiki's repository is the
+//! manual.
+//!
+//! ```no_run
+//! # async fn example() -> kontiki_sdk::Result<()> {
+//! use kontiki_sdk::{Client, Selection};
+//!
+//! let client = Client::from_kubeconfig().await?;
+//! let pods = client.api::<serde_json::Value>("v1", "pods");
+//! for pod in pods.list(&Selection::default()).await?.items {
+//!     println!("{}", pod["metadata"]["name"]);
+//! }
+//! # Ok(())
+//! # }
+//! ```
+
+mod api;
+mod client;
+mod controller;
+mod credentials;
+mod error;
+mod informer;
+mod kubeconfig;
+mod object;
+mod pool;
+mod session;
+mod watch;
+mod work_queue;
+
+pub use api::{Api, ObjectList};
+pub use client::Client;
+pub use controller::Controller;
+pub use error::{Error, Result, Status};
+pub use informer::Informer;
+pub use kubeconfig::Config;
+pub use object::{Key, Selection};
+pub use tonic::Code;
+pub use watch::{Event, Watch};
+pub use work_queue::WorkQueue;
+
+/// The messages of `kontiki.api.v1.Resources`.
+#[allow(clippy::all, reason = "generated code")]
+pub mod proto {
+    tonic::include_proto!("kontiki.api.v1");
+}
