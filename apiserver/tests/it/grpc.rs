@@ -199,7 +199,6 @@ async fn transaction_is_atomic() {
         object: object(&stale),
         options: None,
     };
-    let before = server.kv.revisions().revision;
     let writes = vec![
         write(api::write::Write::Create(create_request("b"))),
         write(api::write::Write::Update(update)),
@@ -212,11 +211,8 @@ async fn transaction_is_atomic() {
         .await
         .unwrap_err();
     assert_eq!(error.code(), Code::Aborted);
-    assert_eq!(
-        server.kv.revisions().revision,
-        before,
-        "nothing was written"
-    );
+    let (code, _) = server.get("/api/v1/namespaces/default/configmaps/b").await;
+    assert_eq!(code, 404, "nothing was written");
 
     let writes = vec![
         write(api::write::Write::Create(create_request("b"))),

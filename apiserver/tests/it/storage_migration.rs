@@ -87,6 +87,10 @@ async fn old_version_can_be_removed_only_after_every_object_is_converted() {
         !has_condition(&definition, "StorageMigrating"),
         "{definition}"
     );
+    let as_table = [("accept", "application/json;as=Table;v=v1;g=meta.k8s.io")];
+    let (_, _, table) = server.send(http::Method::GET, CRD, &as_table, "").await;
+    let table: Value = serde_json::from_slice(&table).unwrap();
+    assert_eq!(table["rows"][0]["cells"][2], "v1,v2(storage)");
     let only_v2 = json!({"spec": {"versions": [spec["versions"][1]]}});
     assert_eq!(server.merge_patch(CRD, &only_v2).await.0, 200);
 }

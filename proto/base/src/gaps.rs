@@ -54,8 +54,6 @@ gaps! {
     "storage.k8s.io" "CSIDriver" ["spec" "nodeAllocatableUpdatePeriodSeconds"] "" =>
         "spec.nodeAllocatableUpdatePeriodSeconds: the node agent reads a driver's volume limit \
         only when the driver registers";
-    "storage.k8s.io" "CSIDriver" ["spec" "preventPodSchedulingIfMissing"] "true" =>
-        "spec.preventPodSchedulingIfMissing: pods are also scheduled to nodes that lack the driver";
     "" "PodSpec" ["securityContext" "seLinuxChangePolicy"] "MountOption" =>
         "seLinuxChangePolicy: the node agent does not mount volumes with an SELinux context \
         option; the container runtime relabels their files";

@@ -1,5 +1,5 @@
-//! Enforces a CSI driver's limit on attached volumes per node (kube-scheduler's NodeVolumeLimits
-//! plugin).
+//! Enforces a CSI driver's limit on attached volumes per node, and keeps pods off nodes that lack a
+//! driver that asks for this (kube-scheduler's NodeVolumeLimits plugin).
 
 use std::collections::BTreeSet;
 
@@ -31,12 +31,33 @@ fn pvcs_of_driver<'a>(
     })
 }
 
+/// Returns a driver of the pod's volumes that has `preventPodSchedulingIfMissing`, and has not
+/// registered on the node.
+fn missing_driver<'a>(pod: &Pod, node: &str, storage: &'a StorageCache) -> Option<&'a str> {
+    let is_registered = |driver: &str| {
+        let csi_node = storage.csi_nodes.get(&ObjectKey::new("", node));
+        csi_node.is_some_and(|csi_node| csi_node.spec.drivers.iter().any(|d| d.name == driver))
+    };
+    storage
+        .drivers
+        .all()
+        .filter(|driver| driver.spec.prevent_pod_scheduling_if_missing == Some(true))
+        .map(|driver| meta::name(&driver.metadata))
+        .find(|driver| {
+            !is_registered(driver) && pvcs_of_driver(pod, driver, storage).next().is_some()
+        })
+}
+
 /// Returns why the node cannot attach the pod's volumes in addition to its current ones, or `None`
 /// if it can.
 pub(super) fn check(pod: &Pod, node: &Node, snapshot: &Snapshot) -> Option<FailureReason> {
     pod_pvcs::of_pod(pod).next()?;
     let storage = &snapshot.storage;
     let name = meta::name(&node.metadata);
+    if let Some(driver) = missing_driver(pod, name, storage) {
+        let detail = format!("{driver} CSI driver is not installed on the node");
+        return Some(("node(s) lack a required CSI driver", detail));
+    }
     storage
         .csi_nodes
         .get(&ObjectKey::new("", name))?

@@ -422,6 +422,43 @@ fn invalid_provisioning_request_records_event_without_driver_call() {
     }
 }
 
+/// Returns why the scheduler would not put a pod on the node `n0`.
+fn reasons_against_n0(fixture: &Fixture, pod: &str) -> String {
+    let pod = fixture
+        .cluster
+        .state
+        .pods
+        .get(&ObjectKey::new("d", pod))
+        .unwrap();
+    let explanation = explain(pod, &snapshot(&fixture.cluster), &BTreeMap::new());
+    let result = explanation.nodes.iter().find(|result| result.node == "n0");
+    result.unwrap().reasons.concat()
+}
+
+#[test]
+fn driver_can_keep_pods_off_nodes_that_lack_it() {
+    let mut fixture = Fixture::new(1);
+    fixture.cluster.apply(new_pvc("one", json!({})));
+    fixture.create_pod("p", "one", None);
+    fixture.settle();
+    let missing = "d.example.com CSI driver is not installed on the node";
+    for (prevents, drivers, expected) in [
+        (true, json!([{ "name": DRIVER, "nodeID": "n0" }]), ""),
+        (false, json!([]), ""),
+        (true, json!([]), missing),
+    ] {
+        let spec = json!({ "preventPodSchedulingIfMissing": prevents });
+        fixture.patch(Kind::CSIDriver, DRIVER, json!({ "spec": spec }));
+        fixture.patch(
+            Kind::CSINode,
+            "n0",
+            json!({ "spec": { "drivers": drivers } }),
+        );
+        fixture.settle();
+        assert_eq!(reasons_against_n0(&fixture, "p"), expected);
+    }
+}
+
 #[test]
 fn scheduler_respects_csi_volume_limit() {
     let mut fixture = Fixture::new(1);
@@ -431,24 +468,9 @@ fn scheduler_respects_csi_volume_limit() {
     }
     fixture.create_pod("sharing", "one", None);
     fixture.settle();
-    let on_n0 = |pod: &str| {
-        let pod = fixture
-            .cluster
-            .state
-            .pods
-            .get(&ObjectKey::new("d", pod))
-            .unwrap();
-        explain(pod, &snapshot(&fixture.cluster), &BTreeMap::new())
-            .nodes
-            .iter()
-            .find(|result| result.node == "n0")
-            .unwrap()
-            .reasons
-            .concat()
-    };
     assert_eq!(
-        on_n0("other"),
+        reasons_against_n0(&fixture, "other"),
         "volumes of driver d.example.com: 1 more requested, 1 of 1 in use"
     );
-    assert_eq!(on_n0("sharing"), "");
+    assert_eq!(reasons_against_n0(&fixture, "sharing"), "");
 }

@@ -1,14 +1,16 @@
 //! Table printers for RBAC, certificates, scheduling, RuntimeClasses, admission, flow control,
-//! APIServices, storage versions and resource metrics.
+//! CRDs, APIServices, storage versions and resource metrics.
 
 use serde_json::Value;
 
 use super::format::{
-    NONE, UNKNOWN, UNSET, age, find_condition, format_labels, format_quantity, format_scalar_or,
-    format_selector, is_condition_true, join_with_more_or_unset, name, text_or,
+    NONE, UNKNOWN, UNSET, age, creation_timestamp, find_condition, format_labels, format_quantity,
+    format_scalar_or, format_selector, is_condition_true, join_with_more_or_unset, name, text_or,
 };
 use super::workload::format_subjects;
-use super::{AGE, Column, NAME, NAME_AGE, Printer, flag, int as integer, row, text, wide};
+use super::{
+    AGE, CREATED, Column, NAME, NAME_AGE, Printer, column, flag, int as integer, row, text, wide,
+};
 use crate::duration;
 use crate::json::{at, bool_at, list_at, map_at, str_at};
 use crate::quantity::Quantity;
@@ -35,6 +37,7 @@ pub(super) fn printer(group: &str, kind: &str) -> Option<Printer> {
         ) => POLICY_BINDING,
         ("flowcontrol", "FlowSchema") => FLOW_SCHEMA,
         ("flowcontrol", "PriorityLevelConfiguration") => PRIORITY_LEVEL,
+        ("apiextensions", "CustomResourceDefinition") => CRD,
         ("apiregistration", "APIService") => API_SERVICE,
         ("internal", "StorageVersion") => STORAGE_VERSION,
         ("storagemigration", "StorageVersionMigration") => STORAGE_VERSION_MIGRATION,
@@ -108,6 +111,51 @@ fn csr_status(obj: &Value) -> String {
         state.push_str(",Issued");
     }
     state
+}
+
+const CRD: Printer = Printer {
+    columns: &[
+        NAME,
+        text("Scope"),
+        text("Versions"),
+        CREATED,
+        wide("Group"),
+        wide("Kind"),
+        wide("ShortNames"),
+        column("Established", "boolean", 1),
+    ],
+    cells: |obj, _| {
+        let short_names = list_at(obj, &["spec", "names", "shortNames"]);
+        let short_names: Vec<&str> = short_names.iter().filter_map(Value::as_str).collect();
+        row![
+            name(obj),
+            str_at(obj, &["spec", "scope"]),
+            served_versions(obj),
+            creation_timestamp(obj),
+            str_at(obj, &["spec", "group"]),
+            str_at(obj, &["spec", "names", "kind"]),
+            short_names.join(","),
+            crate::strategy::crd::is_established(obj),
+        ]
+    },
+};
+
+fn served_versions(crd: &Value) -> String {
+    let label = |version: &Value| {
+        let suffix = if version["storage"] == true {
+            "(storage)"
+        } else {
+            ""
+        };
+        format!("{}{suffix}", str_at(version, &["name"]))
+    };
+    let versions = list_at(crd, &["spec", "versions"]).iter();
+    let mut labels: Vec<String> = versions
+        .filter(|v| v["served"] == true)
+        .map(label)
+        .collect();
+    labels.sort();
+    labels.join(",")
 }
 
 const TRUST_BUNDLE: Printer = Printer {
