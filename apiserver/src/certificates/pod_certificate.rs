@@ -7,9 +7,13 @@ use kontiki_registry::field::{Errors, Path};
 use kontiki_registry::json::{int_at, str_at};
 use kontiki_registry::time;
 use kontiki_registry::validation::signer::MIN_CERTIFICATE_SECONDS;
-use p521::ecdsa::signature::Verifier as _;
+use p521::ecdsa::signature::hazmat::PrehashVerifier as _;
+use ring::digest;
 use serde_json::Value;
-use x509_parser::oid_registry::{OID_EC_P256, OID_NIST_EC_P384, OID_NIST_EC_P521, OID_SIG_ED25519};
+use x509_parser::oid_registry::{
+    OID_EC_P256, OID_NIST_EC_P384, OID_NIST_EC_P521, OID_SIG_ECDSA_WITH_SHA256,
+    OID_SIG_ECDSA_WITH_SHA384, OID_SIG_ECDSA_WITH_SHA512, OID_SIG_ED25519,
+};
 use x509_parser::parse_x509_certificate;
 use x509_parser::prelude::{
     FromDer as _, GeneralName, SubjectPublicKeyInfo, X509Certificate, X509CertificationRequest,
@@ -56,6 +60,9 @@ fn check_stub(der: &[u8]) -> Result<(), &'static str> {
         Ok(PublicKey::EC(_)) if curve != Some(OID_EC_P256) && curve != Some(OID_NIST_EC_P384) => {
             return Err("elliptic public keys must use curve P256, P384, or P521");
         }
+        Ok(PublicKey::EC(_)) if stub.signature_algorithm.algorithm == OID_SIG_ECDSA_WITH_SHA512 => {
+            return Err("a P256 or P384 key must sign with SHA-256 or SHA-384");
+        }
         Ok(PublicKey::RSA(rsa)) if ![3072, 4096].contains(&rsa.key_size()) => {
             return Err("RSA keys must have modulus size 3072 or 4096");
         }
@@ -70,12 +77,27 @@ fn check_stub(der: &[u8]) -> Result<(), &'static str> {
     }
 }
 
-/// Verifies an ECDSA signature with SHA-512. ring, which x509-parser uses, lacks the curve P-521.
+/// Verifies an ECDSA signature on the curve P-521, which ring, and so x509-parser, lacks.
 fn is_signed_with_p521(stub: &X509CertificationRequest<'_>) -> bool {
+    let algorithms = [
+        (OID_SIG_ECDSA_WITH_SHA256, &digest::SHA256),
+        (OID_SIG_ECDSA_WITH_SHA384, &digest::SHA384),
+        (OID_SIG_ECDSA_WITH_SHA512, &digest::SHA512),
+    ];
+    let signed_with = &stub.signature_algorithm.algorithm;
+    let Some((_, algorithm)) = algorithms.iter().find(|(oid, _)| oid == signed_with) else {
+        return false;
+    };
     let info = &stub.certification_request_info;
+    // The library refuses a short hash. Leading zeros do not change its value.
+    let mut hash = vec![0; digest::SHA512_OUTPUT_LEN - algorithm.output_len()];
+    hash.extend(digest::digest(algorithm, info.raw).as_ref());
     let key = p521::ecdsa::VerifyingKey::from_sec1_bytes(&info.subject_pki.subject_public_key.data);
     let signature = p521::ecdsa::Signature::from_der(&stub.signature_value.data);
-    matches!((key, signature), (Ok(key), Ok(signature)) if key.verify(info.raw, &signature).is_ok())
+    let (Ok(key), Ok(signature)) = (key, signature) else {
+        return false;
+    };
+    key.verify_prehash(&hash, &signature).is_ok()
 }
 
 /// The field of `status` that is invalid, and why.
@@ -218,5 +240,26 @@ fn check_times(request: &Value, leaf: &X509Certificate<'_>, now: i64) -> Result<
     match rules.into_iter().find(|(holds, ..)| !holds) {
         Some((_, field, detail)) => Err((field, detail.into())),
         None => Ok(()),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// From `openssl req -new -newkey ec -pkeyopt ec_paramgen_curve:P-521 -sha256`.
+    const P521_WITH_SHA256: &str = "\
+        MIIBQjCBpQIBADAAMIGbMBAGByqGSM49AgEGBSuBBAAjA4GGAAQBmT80C65/UNRFbN3WHLkZNClwLYfAKN9QT6gO\
+        lLchr9Z/BzvkVeOaJRIrg4pLsSSFKNj+z4FrPOsbVAC2A4jlwWkBx7k8DB+H+lSo6Mr3G8X21HgoqyKCWLmgv4ol\
+        G1mC3uZncxHfyadebzu1t9AD0MHmZWX91F6fKWGd0Aq9JQ19gVWgADAKBggqhkjOPQQDAgOBiwAwgYcCQgFRwa+u\
+        pwpG3SAscr3JD8uR+tS/NytJzixx7cXSc0JiEMP6ubPYgEoVTUNlVU7+lCOzpbVXGgF/ZNP79yVq0sNt+QJBOHfB\
+        RF8+Hhb3rKCyWP/5ihsmdY3u6ROrhGL7J6VTTbZQDRurOP+1cUh7MQnUIxqKjBh9soXNcyrhXcblRsQi5Wg=";
+
+    #[test]
+    fn p521_signature_is_verified_with_the_digest_that_it_names() {
+        let mut der = STANDARD.decode(P521_WITH_SHA256).unwrap();
+        assert_eq!(check_stub(&der), Ok(()));
+        *der.last_mut().unwrap() ^= 1;
+        assert_eq!(check_stub(&der), Err("invalid signature"));
     }
 }

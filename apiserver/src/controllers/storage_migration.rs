@@ -5,9 +5,13 @@
 //! store that finds no object from before that revision, and none in another version. All progress
 //! is therefore in the store: any server can continue a migration, and several can work on one.
 
+use std::collections::BTreeSet;
 use std::sync::Arc;
+use std::time::Duration;
 
-use kontiki_base::kv::RangeReq;
+use futures::{StreamExt as _, stream};
+use kontiki_base::kv::{KeyValue, RangeReq};
+use kontiki_base::object::ObjectKey;
 use kontiki_base::{Code, KeyRange, Revision};
 use kontiki_registry::json::{list_at, set_at, str_at};
 use kontiki_registry::resource_type::ResourceType;
@@ -16,6 +20,8 @@ use kontiki_registry::strategy::crd::storage_version;
 use kontiki_registry::strategy::storage_migration::{GROUP, RESOURCE, has_condition};
 use kontiki_registry::time;
 use serde_json::{Value, json};
+use tokio::sync::{Mutex, mpsc};
+use tokio_stream::wrappers::ReceiverStream;
 
 use super::context::ControllerContext;
 use super::reconcile_loop;
@@ -29,35 +35,51 @@ use crate::util::env::EnvExt as _;
 /// How long a migration waits for its resource to be served. The CRD may have been applied with it.
 const RESOURCE_TIMEOUT_SECONDS: i64 = 60;
 /// The number of objects that are read at once, and between two reports of progress.
-const PAGE_OBJECTS: usize = 200;
+const PAGE_OBJECTS: usize = 100;
+/// The number of objects that one migration converts and writes at the same time.
+const CONCURRENT_WRITES: usize = 16;
+/// Further migrations wait until one of these has finished or has been deleted.
+const CONCURRENT_MIGRATIONS: usize = 32;
+/// A pass ends early after this many failures, because the cause is then not in single objects.
+const MAX_FAILURES: usize = 100;
+const MIN_RETRY_DELAY: Duration = Duration::from_secs(1);
+const MAX_RETRY_DELAY: Duration = Duration::from_secs(8);
 /// The condition of a CRD whose objects are being migrated.
 const CRD_CONDITION: &str = "StorageMigrating";
 
 /// Runs the controller until the server stops.
 pub(crate) async fn run(ctx: ControllerContext) {
-    let name = "storage-version-migrator-controller";
-    reconcile_loop::run_controller(&ctx, name, &[(GROUP, RESOURCE)], || reconcile(&ctx)).await;
+    let (queue, queued) = mpsc::channel(CONCURRENT_MIGRATIONS);
+    let started = Mutex::new(BTreeSet::new());
+    let dispatch = reconcile_loop::run_controller(
+        &ctx,
+        "storage-version-migrator-controller",
+        &[(GROUP, RESOURCE)],
+        || enqueue_new(&ctx, &started, &queue),
+    );
+    let work = ReceiverStream::new(queued).for_each_concurrent(CONCURRENT_MIGRATIONS, |object| {
+        Migration::new(&ctx, object).run()
+    });
+    tokio::join!(dispatch, work);
 }
 
-async fn reconcile(ctx: &ControllerContext) -> Result<()> {
-    reconcile_loop::defer_to_leader(ctx).await;
-    let resource_type = ctx.storage.builtin_type(GROUP, "v1", RESOURCE);
-    let mut outcome = Ok(());
-    for object in ctx.storage.list_cached(GROUP, RESOURCE, None).await? {
-        if !is_finished(&object) {
-            let target = Target::new(&resource_type, "", str_at(&object, &["metadata", "name"]));
-            outcome = outcome.and(
-                Migration {
-                    ctx,
-                    target,
-                    object,
-                }
-                .run()
-                .await,
-            );
+/// Queues the unfinished migrations whose UIDs are not in `started`.
+async fn enqueue_new(
+    ctx: &ControllerContext,
+    started: &Mutex<BTreeSet<String>>,
+    queue: &mpsc::Sender<Value>,
+) -> Result<()> {
+    let uid = |migration: &Value| str_at(migration, &["metadata", "uid"]).to_owned();
+    let mut migrations = ctx.storage.list_cached(GROUP, RESOURCE, None).await?;
+    migrations.retain(|migration| !is_finished(migration));
+    let unfinished = migrations.iter().map(uid).collect();
+    let known = std::mem::replace(&mut *started.lock().await, unfinished);
+    for migration in migrations {
+        if !known.contains(&uid(&migration)) && queue.send(migration).await.is_err() {
+            return Err(Status::internal("the migration workers have stopped"));
         }
     }
-    outcome
+    Ok(())
 }
 
 fn is_finished(migration: &Value) -> bool {
@@ -76,8 +98,31 @@ struct Migration<'a> {
     object: Value,
 }
 
-impl Migration<'_> {
-    async fn run(&self) -> Result<()> {
+impl<'a> Migration<'a> {
+    fn new(ctx: &'a ControllerContext, object: Value) -> Self {
+        let resource_type = ctx.storage.builtin_type(GROUP, "v1", RESOURCE);
+        let target = Target::new(&resource_type, "", str_at(&object, &["metadata", "name"]));
+        Self {
+            ctx,
+            target,
+            object,
+        }
+    }
+
+    /// Works on the migration until it has finished or has been deleted.
+    async fn run(self) {
+        let mut delay = MIN_RETRY_DELAY;
+        while let Err(status) = self.attempt().await {
+            tracing::debug!(name = self.target.name, %status, "storage migration failed; retrying");
+            self.ctx.env.sleep(delay).await;
+            delay = (delay * 2).min(MAX_RETRY_DELAY);
+        }
+    }
+
+    async fn attempt(&self) -> Result<()> {
+        if !self.wait_for_turn().await? {
+            return self.release_crd().await;
+        }
         let Some(resource_type) = self.resource_type() else {
             return self.wait_or_fail().await;
         };
@@ -89,6 +134,28 @@ impl Migration<'_> {
             .await?;
         }
         result
+    }
+
+    /// Waits while this server is a follower and another one reports progress. Returns `false` if
+    /// the migration has finished or has been deleted.
+    async fn wait_for_turn(&self) -> Result<bool> {
+        let mut last_revision = None;
+        loop {
+            let live = self.ctx.storage.read_fresh(&self.target).await?;
+            if !live.value.is_some_and(|live| self.is_active(&live)) {
+                return Ok(false);
+            }
+            if self.ctx.storage.kv.status().is_leader || last_revision == Some(live.revision) {
+                return Ok(true);
+            }
+            last_revision = Some(live.revision);
+            reconcile_loop::defer_to_leader(self.ctx).await;
+        }
+    }
+
+    /// Returns whether `live` is this migration, and has not finished.
+    fn is_active(&self, live: &Value) -> bool {
+        live["metadata"]["uid"] == self.object["metadata"]["uid"] && !is_finished(live)
     }
 
     /// Returns the group and the plural name of the resource to migrate.
@@ -107,7 +174,8 @@ impl Migration<'_> {
 
     async fn wait_or_fail(&self) -> Result<()> {
         let (group, plural) = self.resource();
-        let message = format!("the server stores no resource {plural:?} in the group {group:?}");
+        let message =
+            format!("the group {group:?} has no resource {plural:?} that is served and stored");
         let created = time::parse(str_at(&self.object, &["metadata", "creationTimestamp"]));
         let deadline = created.unwrap_or(0) + RESOURCE_TIMEOUT_SECONDS;
         // A server that has just started may not have loaded an existing CRD yet.
@@ -129,7 +197,7 @@ impl Migration<'_> {
 
     async fn migrate(&self, resource_type: &Arc<ResourceType>) -> Result<()> {
         let Some(start) = self.start().await? else {
-            return Ok(());
+            return self.release_crd().await;
         };
         let version = &resource_type.storage_gvk.version;
         let crd = self.read_crd().await?;
@@ -138,7 +206,7 @@ impl Migration<'_> {
                 let message = "this server has not loaded the CRD's storage version yet";
                 return Err(Status::new(Code::Unavailable, message));
             }
-            let message = format!("Migration {} is running", self.target.name);
+            let message = self.crd_message();
             self.update_crd(
                 crd,
                 condition(CRD_CONDITION, true, "MigrationRunning", &message),
@@ -150,11 +218,7 @@ impl Migration<'_> {
             match self.rewrite_outdated(resource_type, start).await? {
                 Pass::FoundNothing => break,
                 Pass::Rewrote => {}
-                Pass::Cancelled => {
-                    let Some(crd) = &crd else { return Ok(()) };
-                    // Another server may have completed this migration, or the user deleted it.
-                    return self.release_crd(crd).await;
-                }
+                Pass::Cancelled => return self.release_crd().await,
             }
         }
         if let Some(crd) = &crd {
@@ -201,13 +265,13 @@ impl Migration<'_> {
         resource_type: &Arc<ResourceType>,
         start: Revision,
     ) -> Result<Pass> {
-        let api_version = resource_type.storage_gvk.api_version();
         let mut request = RangeReq {
             limit: PAGE_OBJECTS,
             ..RangeReq::new(KeyRange::prefix(resource_type.storage_prefix(None)))
         };
         let mut pass = Pass::FoundNothing;
         let mut processed = 0;
+        let mut failures = Vec::new();
         loop {
             let page = self.ctx.storage.kv.range(request.clone()).await?;
             let next_key = page
@@ -216,20 +280,13 @@ impl Migration<'_> {
                 .filter(|_| page.more)
                 .map(|kv| key_after(&kv.key));
             processed += page.kvs.len();
-            let mut has_rewritten = false;
-            for kv in page.kvs {
-                let live = LiveObject::from_stored(Some(kv))?;
-                let Some(object) = live.value else { continue };
-                if live.revision <= start || object["apiVersion"] != api_version {
-                    let meta = |field| str_at(&object, &["metadata", field]);
-                    let target = Target::new(resource_type, meta("namespace"), meta("name"));
-                    self.ctx
-                        .verbs
-                        .rewrite(target, object, live.revision)
-                        .await?;
-                    has_rewritten = true;
-                }
-            }
+            let results: Vec<Result<bool>> = stream::iter(page.kvs)
+                .map(|kv| self.rewrite_if_outdated(resource_type, kv, start))
+                .buffered(CONCURRENT_WRITES)
+                .collect()
+                .await;
+            let has_rewritten = results.iter().any(|result| matches!(result, Ok(true)));
+            failures.extend(results.into_iter().filter_map(Result::err));
             if has_rewritten {
                 pass = Pass::Rewrote;
                 let progress = format!("The migration has processed {processed} objects");
@@ -238,9 +295,35 @@ impl Migration<'_> {
                 }
             }
             match next_key {
-                Some(key) => request.range.start = key,
-                None => return Ok(pass),
+                Some(key) if failures.len() < MAX_FAILURES => request.range.start = key,
+                _ => return failures.into_iter().next().map_or(Ok(pass), Err),
             }
+        }
+    }
+
+    /// Returns whether the stored object was outdated. An error names the object.
+    async fn rewrite_if_outdated(
+        &self,
+        resource_type: &Arc<ResourceType>,
+        stored: KeyValue,
+        start: Revision,
+    ) -> Result<bool> {
+        let live = LiveObject::from_stored(Some(stored))?;
+        let api_version = resource_type.storage_gvk.api_version();
+        let is_outdated =
+            |object: &Value| live.revision <= start || object["apiVersion"] != api_version;
+        let Some(object) = live.value.filter(is_outdated) else {
+            return Ok(false);
+        };
+        let meta = |field| str_at(&object, &["metadata", field]);
+        let name = ObjectKey::new(meta("namespace"), meta("name"));
+        let target = Target::new(resource_type, &name.namespace, &name.name);
+        match self.ctx.verbs.rewrite(target, object, live.revision).await {
+            Ok(()) => Ok(true),
+            Err(status) => Err(Status::new(
+                status.code,
+                format!("cannot migrate {name}: {status}"),
+            )),
         }
     }
 
@@ -270,9 +353,7 @@ impl Migration<'_> {
 
     /// Changes the migration and returns it. Returns `None` if it has finished or has been deleted.
     async fn update(&self, change: impl Fn(&mut Value) + Send + Sync) -> Result<Option<Value>> {
-        let is_active = |live: &Value| {
-            live["metadata"]["uid"] == self.object["metadata"]["uid"] && !is_finished(live)
-        };
+        let is_active = |live: &Value| self.is_active(live);
         let change_if_active = |live: &mut Value| {
             if is_active(live) {
                 change(live);
@@ -325,19 +406,28 @@ impl Migration<'_> {
         }
     }
 
-    /// Clears the CRD's condition after a cancelled migration, if it is still set.
-    async fn release_crd(&self, crd: &Value) -> Result<()> {
-        let live = self.read_crd().await?;
-        if !live.is_some_and(|live| has_condition(&live, CRD_CONDITION)) {
+    /// Clears the CRD's condition if it still says that this migration is running.
+    async fn release_crd(&self) -> Result<()> {
+        let is_marked = |crd: &Value| {
+            let conditions = list_at(crd, &["status", "conditions"]);
+            conditions
+                .iter()
+                .any(|condition| condition["message"] == self.crd_message())
+        };
+        let Some(crd) = self.read_crd().await?.filter(is_marked) else {
             return Ok(());
-        }
+        };
         let stopped = condition(
             CRD_CONDITION,
             false,
-            "MigrationFailed",
-            "The migration was deleted",
+            "MigrationStopped",
+            "The migration has stopped",
         );
-        self.update_crd(crd, stopped, None).await
+        self.update_crd(&crd, stopped, None).await
+    }
+
+    fn crd_message(&self) -> String {
+        format!("Migration {} is running", self.target.name)
     }
 }
 

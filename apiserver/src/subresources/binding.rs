@@ -5,6 +5,8 @@ use kontiki_registry::authz::User;
 use kontiki_registry::field::{Errors, Path};
 use kontiki_registry::json;
 use kontiki_registry::status::{Details, Status};
+use kontiki_registry::validation::field_value::FieldValue;
+use kontiki_registry::validation::names;
 use serde_json::{Value, json};
 
 use super::state::Subresources;
@@ -56,13 +58,8 @@ fn validate(pod: &str, binding: &Value) -> Result<()> {
     if !matches!(kind, "" | "Node") {
         errors.unsupported(&Path::new("target.kind"), kind, &["Node", "<empty>"]);
     }
-    if binding["target"]["name"]
-        .as_str()
-        .unwrap_or_default()
-        .is_empty()
-    {
-        errors.required(&Path::new("target.name"), "");
-    }
+    let node = FieldValue::from_field(binding, "target").get("name");
+    node.check_required_format(&mut errors, names::dns1123_subdomain);
     if errors.is_empty() {
         Ok(())
     } else {

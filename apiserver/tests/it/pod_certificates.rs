@@ -200,6 +200,26 @@ async fn only_the_signer_answers_once_with_a_matching_certificate() {
     );
 }
 
+#[tokio::test]
+async fn pod_is_rejected_if_its_certificate_lifetime_is_out_of_range() {
+    let server = Server::start().await;
+    for (seconds, bound) in [(3_599, ">= 3600"), (7_862_401, "<= 7862400")] {
+        let source = json!({"signerName": SIGNER, "keyType": "ED25519", "keyPath": "key", "maxExpirationSeconds": seconds});
+        let template = json!({"metadata": {"name": "t"}, "template": {"spec": {
+            "containers": [{"name": "c", "image": "i"}],
+            "volumes": [{"name": "v", "projected": {"sources": [{"podCertificate": source}]}}],
+        }}});
+        let response = server
+            .post("/api/v1/namespaces/default/podtemplates", &template)
+            .await;
+        assert_rejected(
+            response,
+            422,
+            &format!("if provided, maxExpirationSeconds must be {bound}"),
+        );
+    }
+}
+
 /// Creates the node `n1` and a pod on it, and returns a request spec that names them.
 async fn create_pod_on_node(server: &Server) -> Value {
     let named = |name: &str| json!({"metadata": {"name": name}});

@@ -37,8 +37,8 @@ async fn stored_hosts(server: &Server) -> Vec<Value> {
         .collect()
 }
 
-#[tokio::test]
-async fn old_version_can_be_removed_only_after_every_object_is_converted() {
+/// Starts a migration to `v2` in which the webhook cannot convert the second of three objects.
+async fn start_stuck_migration() -> (Server, MockServer) {
     let server = Server::start().await;
     let webhook = MockServer::start(convert, Duration::ZERO).await;
     server.install_crd(&crd(&webhook, "v1")).await;
@@ -56,6 +56,42 @@ async fn old_version_can_be_removed_only_after_every_object_is_converted() {
         has_condition(m, "Running") && m["status"].to_string().contains("it is broken")
     })
     .await;
+    (server, webhook)
+}
+
+#[tokio::test]
+async fn stuck_migration_names_the_object_converts_the_others_and_can_be_deleted() {
+    let (server, _webhook) = start_stuck_migration().await;
+    let (_, stuck) = server.get(&format!("{MIGRATIONS}/m")).await;
+    assert!(
+        stuck["status"]
+            .to_string()
+            .contains("cannot migrate default/b"),
+        "{stuck}"
+    );
+    assert_eq!(stored_hosts(&server).await[2]["apiVersion"], "ex.com/v2");
+
+    assert_eq!(
+        server
+            .delete(&format!("{MIGRATIONS}/m"), &json!({}))
+            .await
+            .0,
+        200
+    );
+    eventually("the CRD is no longer marked as migrating", async || {
+        !has_condition(&server.get(CRD).await.1, "StorageMigrating")
+    })
+    .await;
+    assert_eq!(
+        server.get(CRD).await.1["status"]["storedVersions"],
+        json!(["v1", "v2"])
+    );
+}
+
+#[tokio::test]
+async fn old_version_can_be_removed_only_after_every_object_is_converted() {
+    let (server, webhook) = start_stuck_migration().await;
+    let spec = crd(&webhook, "v2")["spec"].take();
     let (_, definition) = server.get(CRD).await;
     assert_eq!(definition["status"]["storedVersions"], json!(["v1", "v2"]));
     assert!(
@@ -166,7 +202,7 @@ async fn migration_of_an_unknown_resource_fails_after_a_minute() {
     old["metadata"] = json!({"name": "m", "uid": "u", "creationTimestamp": "2020-01-01T00:00:00Z"});
     server.put_in_store("/registry/storageversionmigrations/m", &old);
     wait_for(&server, "the migration fails", |m| {
-        has_condition(m, "Failed") && m["status"].to_string().contains("stores no resource")
+        has_condition(m, "Failed") && m["status"].to_string().contains("has no resource")
     })
     .await;
 }

@@ -292,6 +292,11 @@ async fn pod_is_bound_and_deleted_gracefully() {
         "metadata": { "name": "p" },
         "target": { "kind": "Node", "name": "n1" },
     });
+    let invalid = json!({"metadata": {"name": "p"}, "target": {"name": "BAD_name"}});
+    assert_eq!(
+        server.post(&format!("{pods}/p/binding"), &invalid).await.0,
+        422
+    );
     assert_eq!(
         server.post(&format!("{pods}/p/binding"), &binding).await.0,
         201
@@ -1169,4 +1174,17 @@ async fn access_and_token_reviews_are_evaluated() {
         server.post(reviews, &token("nope")).await.1["status"]["error"],
         "invalid bearer token"
     );
+}
+
+#[tokio::test]
+async fn object_that_outlived_its_namespace_can_be_updated() {
+    let server = Server::start().await;
+    let metadata = json!({"name": "c", "namespace": "gone", "uid": "u", "finalizers": ["a.b/c"]});
+    let orphan = json!({"apiVersion": "v1", "kind": "ConfigMap", "metadata": metadata});
+    server.put_in_store("/registry/configmaps/gone/c", &orphan);
+    let patch = json!({"metadata": {"finalizers": null}});
+    let (code, body) = server
+        .merge_patch("/api/v1/namespaces/gone/configmaps/c", &patch)
+        .await;
+    assert_eq!(code, 200, "{body}");
 }

@@ -272,6 +272,15 @@ fn on_delete_strategy_replaces_only_deleted_pods() {
         (images(&c), counts(&c)),
         (vec!["v1", "v2", "v1"], [3, 3, 3, 2, 1])
     );
+    for pod in ["db-0", "db-2"] {
+        delete(&mut c, Kind::Pod, pod);
+        c.settle(|_| true, |_| {});
+    }
+    assert_eq!(
+        counts(&c),
+        [3; 5],
+        "the new revision becomes the current one"
+    );
 }
 
 #[test]

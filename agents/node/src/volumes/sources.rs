@@ -186,11 +186,8 @@ impl PayloadBuilder<'_> {
         source: &PodCertificateProjection,
         mode: u32,
     ) -> anyhow::Result<Files> {
-        let credential = self
-            .certificates
-            .get_or_renew(self.pod, id, source, self.objects)
-            .await;
-        let mut files = Files::new();
+        let mut mounted = Files::new();
+        let mut layout = Vec::new();
         for (path, has_key, has_chain) in [
             (&source.credential_bundle_path, true, true),
             (&source.key_path, true, false),
@@ -200,20 +197,29 @@ impl PayloadBuilder<'_> {
                 continue;
             };
             let path = validate_file_path(path)?;
-            let bytes = match &credential {
-                Ok(credential) => {
-                    let parts = [(has_key, &credential.key), (has_chain, &credential.chain)];
-                    let included = parts.into_iter().filter(|(is_included, _)| *is_included);
-                    included.flat_map(|(_, pem)| pem).copied().collect()
-                }
-                Err(error) => {
-                    let current = self.read_current(&path).await;
-                    current.ok_or_else(|| anyhow!("{error:#}"))?
-                }
-            };
-            files.insert(path, credential_file(self.pod, bytes, mode));
+            if let Some(bytes) = self.read_current(&path).await {
+                mounted.insert(path.clone(), credential_file(self.pod, bytes, mode));
+            }
+            layout.push((path, has_key, has_chain));
         }
-        Ok(files)
+        let pem: Vec<u8> = mounted
+            .values()
+            .flat_map(|file| &file.bytes)
+            .copied()
+            .collect();
+        let renewal = self
+            .certificates
+            .get_or_renew(self.pod, id, source, &pem, self.objects);
+        let credential = match renewal.await {
+            Err(_) if mounted.len() == layout.len() => return Ok(mounted),
+            result => result?,
+        };
+        let to_file = |(path, has_key, has_chain)| {
+            let key: &[u8] = if has_key { &credential.key } else { &[] };
+            let chain: &[u8] = if has_chain { &credential.chain } else { &[] };
+            (path, credential_file(self.pod, [key, chain].concat(), mode))
+        };
+        Ok(layout.into_iter().map(to_file).collect())
     }
 
     /// Returns a ConfigMap or Secret. An immutable object is not fetched again for a refresh, so a

@@ -225,7 +225,6 @@ pub fn admit_update(
     old: &Value,
     related: &RelatedObjects<'_>,
 ) -> Result<(), Status> {
-    namespace_lifecycle::check_update(req, related.namespace)?;
     node_restriction::restrict_write(req, obj, Some(old))?;
     if req.subresource.is_none()
         && req.resource_type.group.is_empty()

@@ -1,5 +1,6 @@
 //! The `NamespaceLifecycle` admission plugin: objects can be created only in a namespace that
-//! exists and is not terminating.
+//! exists and is not terminating. Updates are always allowed, so that the finalizers of an object
+//! that has outlived its namespace can be removed.
 
 use serde_json::Value;
 
@@ -19,7 +20,9 @@ pub fn check_create(
     obj: &Value,
     namespace: Option<&Value>,
 ) -> Result<(), Status> {
-    check_update(req, namespace)?;
+    if namespace.is_none() && !is_exempt(req) {
+        return Err(Status::no_such_namespace(req.namespace));
+    }
     let is_terminating = namespace.is_some_and(|n| {
         n["metadata"]["deletionTimestamp"].is_string() || n["status"]["phase"] == "Terminating"
     });
@@ -41,13 +44,4 @@ pub fn check_create(
         }];
     }
     Err(status)
-}
-
-/// Checks that the request's namespace exists.
-pub fn check_update(req: &Request<'_>, namespace: Option<&Value>) -> Result<(), Status> {
-    if is_exempt(req) || namespace.is_some() {
-        Ok(())
-    } else {
-        Err(Status::no_such_namespace(req.namespace))
-    }
 }

@@ -160,7 +160,7 @@ fn served_versions(crd: &Value) -> String {
 
 const TRUST_BUNDLE: Printer = Printer {
     columns: &[NAME, text("SignerName")],
-    cells: |obj, _| row![name(obj), str_at(obj, &["spec", "signerName"])],
+    cells: |obj, _| row![name(obj), text_or(obj, &["spec", "signerName"], NONE)],
 };
 
 const POD_CERTIFICATE: Printer = Printer {

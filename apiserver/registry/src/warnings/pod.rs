@@ -279,14 +279,25 @@ fn warn_overlapping_paths(volume: &FieldValue<'_>, warnings: &mut Vec<String>) {
                 );
             }
         }
-        for (kind, field) in [
-            ("ServiceAccountToken", "serviceAccountToken"),
-            ("ClusterTrustBundle", "clusterTrustBundle"),
+        for (kind, field, path) in [
+            ("ServiceAccountToken", "serviceAccountToken", "path"),
+            ("ClusterTrustBundle", "clusterTrustBundle", "path"),
+            (
+                "PodCertificate chain",
+                "podCertificate",
+                "certificateChainPath",
+            ),
+            ("PodCertificate key", "podCertificate", "keyPath"),
+            (
+                "PodCertificate credential bundle",
+                "podCertificate",
+                "credentialBundlePath",
+            ),
         ] {
             add_path_and_warn_overlaps(
                 &label,
                 &mut files,
-                source.get(field).get("path").text(),
+                source.get(field).get(path).text(),
                 format!(" ({kind})"),
                 warnings,
             );

@@ -88,11 +88,16 @@ pub fn generate_conditions(
             failure.message.clone(),
         ));
     }
+    let sandbox_problem = match usable_sandbox(pod, observed) {
+        Some(_) => "",
+        None if observed.sandboxes.is_empty() => "no pod sandbox exists",
+        None => "pod sandbox is not ready",
+    };
     pod_conditions.push(builder.condition(
         "PodReadyToStartContainers",
-        usable_sandbox(pod, observed).is_some(),
+        sandbox_problem.is_empty(),
         "",
-        String::new(),
+        sandbox_problem.to_owned(),
     ));
     pod_conditions.push(builder.initialized(inputs));
     let unready = builder.unready_containers(inputs);

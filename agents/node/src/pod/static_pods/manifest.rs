@@ -20,6 +20,8 @@ const API_REFERENCE_FIELDS: &[&str] = &[
     "serviceAccountName",
     "serviceAccount",
     "serviceAccountToken",
+    "clusterTrustBundle",
+    "podCertificate",
     "imagePullSecrets",
     "secret",
     "secretRef",
@@ -210,6 +212,11 @@ mod tests {
         assert_ne!(parse(WEB, "n2").unwrap().metadata.uid, pod.metadata.uid);
         for (from, to, expected) in [
             ("image", "imag", ".spec.containers[0].imag: unknown field"),
+            (
+                "spec:",
+                "spec:\n  volumes: [{name: v, projected: {sources: [{podCertificate: {}}]}}]",
+                "podCertificate: a static pod cannot",
+            ),
             (
                 "image: x",
                 "envFrom: [{secretRef: {name: s}}]",

@@ -15,10 +15,10 @@ use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
-use anyhow::bail;
+use anyhow::{anyhow, bail};
 use k8s_openapi::api::core::v1::{Pod, PodCertificateProjection};
 
-use self::request::{Answer, Credential, Issued, PendingRequest};
+use self::request::{Answer, Credential, Deadlines, PendingRequest};
 use crate::api::object_cache::ObjectCache;
 
 /// The delays before each read of a new request. Most signers answer within them, so the pod starts
@@ -55,7 +55,8 @@ impl PodCertificates {
             .unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Returns the newest credential of a source, after requesting one if that is due.
+    /// Returns the newest credential of a source, after requesting one if that is due. `mounted` is
+    /// the PEM in the source's files, which may be from before the agent started.
     ///
     /// # Errors
     /// Fails if no certificate has been issued for the source since the agent started.
@@ -64,6 +65,7 @@ impl PodCertificates {
         pod: &Pod,
         id: SourceId,
         source: &PodCertificateProjection,
+        mounted: &[u8],
         objects: &ObjectCache,
     ) -> anyhow::Result<Credential> {
         let uid = pod.metadata.uid.clone().unwrap_or_default();
@@ -76,25 +78,27 @@ impl PodCertificates {
                 .or_default(),
         );
         let mut state = state.lock().await;
+        if state.deadlines.is_none() && !mounted.is_empty() {
+            state.deadlines = Some(Deadlines::of_mounted(mounted, objects.now().0));
+        }
         let result = state.advance(pod, source, objects).await;
         if let Some(warning) = state.new_warning(objects.now().0)
             && let Some(pod_state) = self.lock().get_mut(&uid)
         {
             pod_state.warnings.push(warning);
         }
-        match (&state.current, result) {
-            (Some(current), result) => {
-                if let Err(error) = result {
-                    tracing::info!(
-                        pod = pod.metadata.name,
-                        error = %format_args!("{error:#}"),
-                        "cannot refresh the pod's certificate yet; keeping the current one"
-                    );
-                }
-                Ok(current.credential.clone())
-            }
-            (None, Err(error)) => Err(error),
-            (None, Ok(())) => bail!("credential bundle is not issued yet"),
+        if let (Err(error), Some(_)) = (&result, state.deadlines) {
+            tracing::info!(
+                pod = pod.metadata.name,
+                error = %format_args!("{error:#}"),
+                "cannot refresh the pod's certificate yet; keeping the current one"
+            );
+        }
+        match &state.credential {
+            Some(credential) => Ok(credential.clone()),
+            None => Err(result
+                .err()
+                .unwrap_or_else(|| anyhow!("no certificate is issued yet"))),
         }
     }
 
@@ -114,7 +118,9 @@ impl PodCertificates {
 
 #[derive(Default)]
 struct SourceState {
-    current: Option<Issued>,
+    credential: Option<Credential>,
+    /// Those of the certificate in the volume, even if an earlier agent process wrote it.
+    deadlines: Option<Deadlines>,
     pending: Option<PendingRequest>,
     /// The signer's refusal. It is final: no further request is made.
     refusal: Option<Warning>,
@@ -136,7 +142,11 @@ impl SourceState {
         let now = objects.now().0;
         let (pending, delays) = match &mut self.pending {
             Some(pending) => (pending, &[0][..]),
-            None if self.current.as_ref().is_some_and(|c| now < c.refresh_at_ms) => return Ok(()),
+            None if self.credential.is_some()
+                && self.deadlines.is_some_and(|d| now < d.refresh_at_ms) =>
+            {
+                return Ok(());
+            }
             slot @ None => {
                 let created = PendingRequest::create(pod, source, objects).await?;
                 (slot.insert(created), &FIRST_POLL_DELAYS_MS[..])
@@ -153,10 +163,11 @@ impl SourceState {
             }
         }
         match answer {
-            Answer::Issued(mut issued) => {
+            Answer::Issued(credential, mut deadlines) => {
                 let jitter = objects.env().random_u64() % MAX_REFRESH_JITTER_MS;
-                issued.refresh_at_ms += jitter.cast_signed();
-                self.current = Some(issued);
+                deadlines.refresh_at_ms += jitter.cast_signed();
+                self.credential = Some(credential);
+                self.deadlines = Some(deadlines);
                 self.reported = None;
                 Ok(())
             }
@@ -175,7 +186,7 @@ impl SourceState {
     /// Returns the most serious problem of the source, unless it has been returned before.
     fn new_warning(&mut self, now: i64) -> Option<Warning> {
         let warning = |reason: &str, message: &str| (reason.to_owned(), message.to_owned());
-        let (reason, message) = match (&self.current, &self.refusal) {
+        let (reason, message) = match (self.deadlines, &self.refusal) {
             (Some(current), _) if now > current.expires_at_ms => {
                 warning("CertificateExpired", "PodCertificate expired")
             }

@@ -23,17 +23,32 @@ pub(crate) struct Credential {
     pub(crate) chain: Vec<u8>,
 }
 
-/// An issued certificate. Times are in milliseconds since the epoch.
-pub(super) struct Issued {
-    pub(super) credential: Credential,
+/// When a certificate should be refreshed and when it expires, in milliseconds since the epoch.
+#[derive(Clone, Copy)]
+pub(super) struct Deadlines {
     pub(super) refresh_at_ms: i64,
     pub(super) expires_at_ms: i64,
+}
+
+impl Deadlines {
+    /// Returns the deadlines for files from before the agent started, which are refreshed at once.
+    /// If they hold only a key, the expiry is unknown.
+    pub(super) fn of_mounted(text: &[u8], now_ms: i64) -> Self {
+        let not_after = pem::parse_many(text).iter().flatten().find_map(|block| {
+            let (_, leaf) = x509_parser::parse_x509_certificate(block.contents()).ok()?;
+            Some(leaf.validity().not_after.timestamp())
+        });
+        Self {
+            refresh_at_ms: now_ms,
+            expires_at_ms: not_after.map_or(i64::MAX, |seconds| seconds * 1_000),
+        }
+    }
 }
 
 /// The state of a request.
 pub(super) enum Answer {
     Pending,
-    Issued(Issued),
+    Issued(Credential, Deadlines),
     /// The signer's final refusal. `condition` is `Denied` or `Failed`.
     Refused {
         condition: String,
@@ -122,7 +137,7 @@ impl PendingRequest {
             return Ok(Answer::Pending);
         };
         if condition.type_ == "Issued" {
-            return self.issued(&status).map(Answer::Issued);
+            return self.issued(&status);
         }
         let outcome = if condition.type_ == "Denied" {
             "was denied"
@@ -138,7 +153,7 @@ impl PendingRequest {
         })
     }
 
-    fn issued(&self, status: &PodCertificateRequestStatus) -> anyhow::Result<Issued> {
+    fn issued(&self, status: &PodCertificateRequestStatus) -> anyhow::Result<Answer> {
         let blocks = pem::parse_many(status.certificate_chain.as_deref().unwrap_or_default())
             .context("the issued certificate chain is not PEM")?;
         let times = status
@@ -146,17 +161,18 @@ impl PendingRequest {
             .as_ref()
             .zip(status.not_after.as_ref());
         let (refresh_at, expires_at) = times.context("the issued certificate has no times")?;
-        Ok(Issued {
-            credential: Credential {
-                key: self.key_pem.clone(),
-                chain: encode_pem(
-                    "CERTIFICATE",
-                    blocks.into_iter().map(pem::Pem::into_contents),
-                ),
-            },
+        let credential = Credential {
+            key: self.key_pem.clone(),
+            chain: encode_pem(
+                "CERTIFICATE",
+                blocks.into_iter().map(pem::Pem::into_contents),
+            ),
+        };
+        let deadlines = Deadlines {
             refresh_at_ms: meta::millis(refresh_at),
             expires_at_ms: meta::millis(expires_at),
-        })
+        };
+        Ok(Answer::Issued(credential, deadlines))
     }
 }
 

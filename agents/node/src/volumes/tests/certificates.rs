@@ -37,6 +37,7 @@ impl Fixture {
         let source = json!({
             "signerName": "example.com/s",
             "keyType": "ED25519",
+            "maxExpirationSeconds": 2 * HOUR,
             "credentialBundlePath": "bundle",
             "keyPath": "key",
             "certificateChainPath": "chain",
@@ -71,6 +72,8 @@ impl Fixture {
 async fn certificate_is_refreshed_with_a_new_key_when_the_signer_says() {
     let fixture = Fixture::with_pod_certificate(issued("first", 0)).await;
     fixture.prepare().await;
+    let request = fixture.server.state().objects["podcertificaterequests/d/req-1"].clone();
+    assert_eq!(request["spec"]["maxExpirationSeconds"], 2 * HOUR);
     let first_key = fixture.read("v/key");
     assert_eq!(fixture.read("v/chain"), certificate("first"));
     assert_eq!(
@@ -134,11 +137,50 @@ async fn restarted_agent_keeps_the_files_until_a_new_certificate_is_issued() {
     fixture.answer_with(json!({}));
     fixture.prepare().await;
     assert_eq!(fixture.read("v/bundle"), bundle);
+    fixture.refresh_after(700).await;
+    assert_eq!(fixture.warning_reasons(), ["CertificateOverdueForRefresh"]);
 
     let key = "podcertificaterequests/d/req-2";
     fixture.server.state().objects.get_mut(key).unwrap()["status"] = issued("second", 0);
     fixture.refresh_after(60).await;
     assert_eq!(fixture.read("v/chain"), certificate("second"));
+    fixture.remove().await;
+}
+
+#[tokio::test]
+async fn restarted_agent_reports_the_expiry_of_a_mounted_certificate() {
+    let mut params = rcgen::CertificateParams::default();
+    params.not_after = rcgen::date_time_ymd(1970, 1, 2);
+    let leaf = params
+        .self_signed(&rcgen::KeyPair::generate().unwrap())
+        .unwrap();
+    let mut status = issued("", 0);
+    status["certificateChain"] = json!(leaf.pem());
+    let mut fixture = Fixture::with_pod_certificate(status).await;
+    fixture.prepare().await;
+    fixture.certificates = PodCertificates::default();
+    fixture.answer_with(json!({}));
+    fixture.refresh_after(86_401).await;
+    assert_eq!(fixture.warning_reasons(), ["CertificateExpired"]);
+    fixture.remove().await;
+}
+
+#[tokio::test]
+async fn pod_can_mount_more_than_a_hundred_trust_bundles() {
+    let volume = |index: usize| {
+        let source = json!({"clusterTrustBundle": {"name": format!("b{index}"), "path": "ca"}});
+        json!({"name": format!("v{index}"), "projected": {"sources": [source]}})
+    };
+    let fixture = Fixture::new((0..110).map(volume).collect()).await;
+    let content = |index: usize| certificate(&index.to_string());
+    for index in 0..110 {
+        let bundle = json!({"spec": {"trustBundle": content(index)}});
+        fixture.put_object(&format!("clustertrustbundles//b{index}"), bundle);
+    }
+    fixture.prepare().await;
+    for index in 0..110 {
+        assert_eq!(fixture.read(&format!("v{index}/ca")), content(index));
+    }
     fixture.remove().await;
 }
 

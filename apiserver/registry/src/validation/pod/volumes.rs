@@ -154,10 +154,7 @@ pub fn validate_volumes<'a>(
         if valid.contains_key(name.text()) {
             name.duplicate(errors);
         }
-        if owner.is_pod
-            && volume.get("image").is_set()
-            && volume.get("image").get("reference").text().is_empty()
-        {
+        if volume.get("image").is_set() && volume.get("image").get("reference").text().is_empty() {
             volume.get("image").get("reference").required(errors, "");
         }
         if errors.0.len() == errors_before {

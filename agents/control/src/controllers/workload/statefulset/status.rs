@@ -70,11 +70,8 @@ fn calculate(
     }
     let replicas = i32::try_from(ctx.pods.len()).unwrap_or(i32::MAX);
     let desired = ctx.replicas();
-    if ctx.revisions.is_some()
-        && !ctx.updates_on_delete()
-        && [replicas, ready, updated_replicas] == [desired; 3]
-    {
-        // The rolling update is complete.
+    if ctx.revisions.is_some() && [replicas, ready, updated_replicas] == [desired; 3] {
+        // The update is complete.
         (current, current_replicas) = (update.clone(), updated_replicas);
     }
     let non_zero = |n: i32| (n != 0).then_some(n);
