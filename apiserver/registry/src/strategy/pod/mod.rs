@@ -169,10 +169,15 @@ fn prepare_update(pod: &mut Value, old: &Value) {
     preserve_qos_class(pod, old);
 }
 
-/// Preserves `qosClass` and `observedGeneration`, so that a client that is unaware of them does not
-/// erase them.
+/// Preserves `qosClass`, `observedGeneration` and the names of generated ResourceClaims, so that a
+/// client that is unaware of them does not erase them.
 fn prepare_status(pod: &mut Value, old: &Value) {
     preserve_qos_class(pod, old);
+    for field in ["resourceClaimStatuses", "extendedResourceClaimStatus"] {
+        if pod["status"][field].is_null() {
+            copy_at(pod, old, &["status", field]);
+        }
+    }
     let preserve_generation = |new: &mut Value, old: &Value| {
         if int_at(new, &["observedGeneration"]).unwrap_or(0) == 0 {
             copy_at(new, old, &["observedGeneration"]);
@@ -514,6 +519,23 @@ mod tests {
             ),
             (0, 0)
         );
+    }
+
+    #[test]
+    fn status_update_keeps_claim_names_that_it_omits() {
+        let old = json!({
+            "status": {
+                "qosClass": "BestEffort",
+                "resourceClaimStatuses": [{ "name": "a", "resourceClaimName": "p-a" }],
+                "extendedResourceClaimStatus": { "resourceClaimName": "p-extended" },
+            },
+        });
+        let mut omitted = json!({"status": {}});
+        prepare_status(&mut omitted, &old);
+        assert_eq!(omitted, old);
+        let mut cleared = json!({"status": {"resourceClaimStatuses": []}});
+        prepare_status(&mut cleared, &old);
+        assert_eq!(cleared["status"]["resourceClaimStatuses"], json!([]));
     }
 
     #[test]
