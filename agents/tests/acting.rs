@@ -456,6 +456,20 @@ async fn unlistable_kind_fails_readiness_but_does_not_block_node_sessions() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn unserved_kind_blocks_neither_controllers_nor_scheduler() {
+    let fake = FakeApiServer::new();
+    let api = fake.serve().await;
+    create_namespace(&fake);
+    fake.with_state(|s| s.unserved = Some(Kind::DeviceTaintRule));
+    let server = start_server(&api, &[], Some(1)).await;
+    let agent = start_agent(server.url.clone(), "n1");
+    fake.create(deployment(2));
+    eventually("two pods are available", || has_converged(&fake, 2)).await;
+    assert_eq!(server.caches.check_ready(), Ok(()));
+    agent.abort();
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn lagging_watches_do_not_cause_duplicate_creates() {
     let fake = FakeApiServer::new();
     let api = fake.serve().await;

@@ -1,5 +1,5 @@
 //! Tests dynamic resource allocation (DRA) with real containers: a driver publishes devices, pods
-//! claim them, and a released device goes to the next pod.
+//! claim them, a released device goes to the next pod, and a taint evicts a pod.
 
 #![allow(clippy::unwrap_used, reason = "tests fail by panicking")]
 
@@ -35,7 +35,7 @@ spec:
 apiVersion: resource.k8s.io/v1
 kind: DeviceClass
 metadata: {name: gpu}
-spec: {selectors: [{cel: {expression: device.driver == 'gpu.example.com'}}]}
+spec: {extendedResourceName: example.com/gpu, selectors: [{cel: {expression: device.driver == 'gpu.example.com'}}]}
 ---
 apiVersion: resource.k8s.io/v1
 kind: ResourceClaimTemplate
@@ -60,6 +60,38 @@ spec:
   containers:
   - {name: with, image: 'kontiki.dev/demo:1', args: [sleep], resources: {claims: [{name: gpu}]}}
   - {name: without, image: 'kontiki.dev/demo:1', args: [sleep]}
+";
+
+const QUOTA: &str = r"
+apiVersion: v1
+kind: ResourceQuota
+metadata: {name: gpus}
+spec:
+  hard:
+    requests.example.com/gpu: 2
+    requests.deviceclass.resource.kubernetes.io/gpu: 2
+    gpu.deviceclass.resource.k8s.io/devices: 1
+";
+
+const EXTENDED_RESOURCE_POD: &str = r"
+apiVersion: v1
+kind: Pod
+metadata: {name: train}
+spec:
+  terminationGracePeriodSeconds: 1
+  containers:
+  - {name: explicit, image: 'kontiki.dev/demo:1', args: [sleep], resources: {limits: {example.com/gpu: 1}}}
+  - {name: implicit, image: 'kontiki.dev/demo:1', args: [sleep], resources: {limits: {deviceclass.resource.kubernetes.io/gpu: 1}}}
+  - {name: without, image: 'kontiki.dev/demo:1', args: [sleep]}
+";
+
+const TAINT_RULE: &str = r"
+apiVersion: resource.k8s.io/v1
+kind: DeviceTaintRule
+metadata: {name: repair}
+spec:
+  deviceSelector: {driver: gpu.example.com, device: large}
+  taint: {key: example.com/repair, effect: EFFECT}
 ";
 
 /// A DRA driver that writes a CDI spec for each claim that it prepares, and tracks the prepared
@@ -101,24 +133,43 @@ impl DraPlugin for DraDriver {
         request: Request<NodePrepareResourcesRequest>,
     ) -> RpcResult<NodePrepareResourcesResponse> {
         let Claim { uid, name, .. } = request.into_inner().claims.remove(0);
-        let edits = json!({
+        let card = json!({
             "env": [format!("CARD={name}")],
             "deviceNodes": [{ "path": "/dev/card", "hostPath": "/dev/null" }],
         });
+        // A real driver reads the requests from the claim.
+        let edits = if name.contains("-extended-resources-") {
+            [0, 1]
+                .map(|n| {
+                    (
+                        Some(format!("container-{n}-request-0")),
+                        json!({ "env": [format!("CARD{n}=yes")] }),
+                    )
+                })
+                .into()
+        } else {
+            vec![(None, card)]
+        };
+        let mut cdi_devices = Vec::new();
+        let mut devices = Vec::new();
+        for (index, (request, edits)) in edits.into_iter().enumerate() {
+            cdi_devices.push(json!({ "name": format!("{uid}-{index}"), "containerEdits": edits }));
+            devices.push(Device {
+                request_names: Vec::from_iter(request),
+                cdi_device_ids: vec![format!("gpu.example.com/card={uid}-{index}")],
+                ..Device::default()
+            });
+        }
         let spec = json!({
             "cdiVersion": "0.6.0",
             "kind": "gpu.example.com/card",
-            "devices": [{ "name": uid, "containerEdits": edits }],
+            "devices": cdi_devices,
         });
         std::fs::write(
             self.node_dir.join(format!("cdi/{uid}.json")),
             spec.to_string(),
         )
         .unwrap();
-        let devices = vec![Device {
-            cdi_device_ids: vec![format!("gpu.example.com/card={uid}")],
-            ..Device::default()
-        }];
         self.prepared.lock().unwrap().push(name);
         Ok(Response::new(NodePrepareResourcesResponse {
             claims: [(
@@ -223,4 +274,64 @@ fn released_device_is_allocated_to_next_pod() {
         cluster.kubectl("get resourceclaims -o name").is_empty()
             && driver.prepared.lock().unwrap().is_empty()
     });
+}
+
+#[test]
+fn containers_get_extended_resources_until_a_taint_evicts_their_pod() {
+    let Some(cluster) = CriCluster::start(1) else {
+        return;
+    };
+    let driver = DraDriver {
+        node_dir: cluster.0.file("node-1"),
+        prepared: Arc::default(),
+    };
+    let _runtime = start_driver(&driver);
+    cluster.apply(DRA_MANIFESTS);
+    let usage = "get quota gpus -o jsonpath={.status.used.*}";
+    cluster.apply(QUOTA);
+    cluster.wait_for_output(usage, "0 0 0");
+    cluster.apply(EXTENDED_RESOURCE_POD);
+    cluster.wait_for_output("get events", "exceeded quota: gpus");
+    cluster.kubectl(
+        r#"patch quota gpus -p {"spec":{"hard":{"gpu.deviceclass.resource.k8s.io/devices":2}}}"#,
+    );
+    for (container, expected) in [
+        ("explicit", "CARD0=yes"),
+        ("implicit", "CARD1=yes"),
+        ("without", ""),
+    ] {
+        let command = format!("exec train -c {container} -- /demo env");
+        cluster.wait_for_output(&command, "HOSTNAME=train");
+        let env = cluster.kubectl(&command);
+        let cards: String = env
+            .lines()
+            .filter(|line| line.starts_with("CARD"))
+            .collect();
+        assert_eq!(cards, expected, "{container}");
+    }
+    assert_eq!(cluster.kubectl(usage), "2 2 2");
+    let claim_name =
+        "get pod train -o jsonpath={.status.extendedResourceClaimStatus.resourceClaimName}";
+    cluster.kubectl(r#"patch pod train --subresource=status --type=merge -p {"status":{"extendedResourceClaimStatus":null}}"#);
+    let claim_name = cluster.kubectl(claim_name);
+    assert!(driver.prepared.lock().unwrap().contains(&claim_name));
+
+    let condition = "get devicetaintrule repair -o jsonpath={.status.conditions[0].message}";
+    cluster.apply(&TAINT_RULE.replace("EFFECT", "None"));
+    cluster.wait_for_output(condition, "1 pod would be evicted in 1 namespace");
+    cluster.apply(&TAINT_RULE.replace("EFFECT", "NoExecute"));
+    cluster.wait_for_output("get events", "DeviceTaintManagerEviction");
+    eventually("the pod and its claim are deleted and unprepared", || {
+        cluster
+            .kubectl("get pods,resourceclaims -o name")
+            .is_empty()
+            && driver.prepared.lock().unwrap().is_empty()
+    });
+    cluster.wait_for_output(usage, "0 0 0");
+
+    cluster.apply(&POD_TEMPLATE.replace("NAME", "next"));
+    cluster.wait_for_output("get events", "1 with an untolerated taint");
+    cluster.wait_for_output(condition, "1 pod evicted since starting the controller.");
+    cluster.kubectl("delete devicetaintrule repair");
+    cluster.wait_for_output("exec next -c with -- /demo env", "CARD=next-gpu-");
 }

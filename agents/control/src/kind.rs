@@ -186,6 +186,7 @@ kinds! {
     CSINode                    "storage.k8s.io"             "v1"    "csinodes"                 Cluster Full;
     CSIStorageCapacity         "storage.k8s.io"             "v1"    "csistoragecapacities"     Ns      Full;
     DeviceClass                "resource.k8s.io"            "v1"    "deviceclasses"            Cluster Full;
+    DeviceTaintRule            "resource.k8s.io"            "v1"    "devicetaintrules"         Cluster Full;
     ResourceSlice              "resource.k8s.io"            "v1"    "resourceslices"           Cluster Full;
     ResourceClaim              "resource.k8s.io"            "v1"    "resourceclaims"           Ns      Full;
     ResourceClaimTemplate      "resource.k8s.io"            "v1"    "resourceclaimtemplates"   Ns      Full;

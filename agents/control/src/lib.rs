@@ -13,6 +13,7 @@
 //!   for API types.
 //! - [`resources`], [`node_affinity`], `pending`: what a pod requests, where it may run, and
 //!   whether it waits for the scheduler. Caches, controllers and the scheduler share them.
+//! - [`dra`]: the rules of dynamic resource allocation that they and the node agent share.
 //! - [`controllers`]: one file per controller, grouped by subject, and the list of all controllers.
 //! - [`autoscale`]: pod and node autoscaling.
 //! - [`failover`]: the lease on a pod that must never run twice.
@@ -28,6 +29,7 @@ pub mod conditions;
 pub mod controllers;
 pub mod decode;
 pub mod dns;
+pub mod dra;
 pub mod failover;
 pub mod intstr;
 pub mod kind;

@@ -128,7 +128,7 @@ fn dispatch_change(caches: &Caches, kind: Kind, applied: &Applied, dirty: Vec<Re
                 }
             }
         }
-        Kind::DeviceClass | Kind::ResourceSlice | Kind::ResourceClaim => {
+        Kind::DeviceClass | Kind::DeviceTaintRule | Kind::ResourceSlice | Kind::ResourceClaim => {
             for seen in &applied.deltas {
                 if caches.snapshot().devices.apply(seen) {
                     caches.scheduler_inbox.push_event(ClusterEvent::Devices);

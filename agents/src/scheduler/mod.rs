@@ -152,7 +152,17 @@ impl Scheduler<'_> {
             None => {
                 self.queue.remove(key);
                 self.reporter.withdraw(key);
+                self.release_held_devices(key);
             }
+        }
+    }
+
+    /// Offers the devices that are held for a pod's extended resources to other pods.
+    fn release_held_devices(&self, key: &ObjectKey) {
+        if self.caches.snapshot().devices.release_held(key) {
+            self.caches
+                .scheduler_inbox
+                .push_event(ClusterEvent::Devices);
         }
     }
 
@@ -201,6 +211,7 @@ impl Scheduler<'_> {
         let attempt_started = self.caches.env.now_mono();
         let (decision, claims) = {
             let mut snapshot = self.caches.snapshot();
+            let had_devices = snapshot.devices.release_held(&key);
             let decision = scheduler::schedule(&pod, &mut snapshot, namespaces);
             // Checked under the snapshot's lock: capacity that is reserved for a pod that is
             // already gone would never be released.
@@ -210,15 +221,21 @@ impl Scheduler<'_> {
                 .pods
                 .get(&key)
                 .is_some_and(|cached| cached.metadata.uid == pod.metadata.uid);
+            let claims = match &decision {
+                Decision::Bind { node, .. } if exists => {
+                    scheduler::plan_prebind(&pod, node, &mut snapshot)
+                }
+                _ => None,
+            };
+            if had_devices && claims.is_none() {
+                self.caches
+                    .scheduler_inbox
+                    .push_event(ClusterEvent::Devices);
+            }
             if !exists {
                 self.queue.remove(&key);
                 return None;
             }
-            let claims = if let Decision::Bind { node, .. } = &decision {
-                scheduler::plan_prebind(&pod, node, &mut snapshot)
-            } else {
-                None
-            };
             if let (Decision::Bind { node, .. }, None) = (&decision, &claims) {
                 // Mutant M38: the pod is not assumed, so its resources look free until the binding
                 // is observed.
@@ -236,7 +253,7 @@ impl Scheduler<'_> {
             Decision::Bind { node, .. } => {
                 self.reporter.withdraw(&key);
                 if let Some(plan) = claims {
-                    self.wait_for_claims(&key, &plan).await;
+                    self.wait_for_claims(&pod, &plan).await;
                     return None;
                 }
                 let first_seen = self.queue.first_seen(&key)?;
@@ -311,7 +328,8 @@ impl Scheduler<'_> {
 
     /// Writes the selected node to the pod's PVCs and ResourceClaims. The pod is retried when they
     /// have their volumes and devices.
-    async fn wait_for_claims(&mut self, key: &ObjectKey, plan: &Plan) {
+    async fn wait_for_claims(&mut self, pod: &Pod, plan: &Plan) {
+        let key = &meta::key(&pod.metadata);
         let stopped = self.executor.execute(plan).await.stopped;
         let now = self.caches.env.now_mono();
         match stopped {
@@ -325,7 +343,20 @@ impl Scheduler<'_> {
                 ) =>
             {
                 tracing::warn!(pod = %key, %error, "cannot reserve a claim for the pod; retrying");
+                let regarding = Regarding {
+                    kind: Kind::Pod,
+                    key: key.clone(),
+                    uid: meta::uid(&pod.metadata),
+                };
+                self.executor.recorder.record(
+                    scheduler::SCHEDULER_NAME,
+                    regarding,
+                    EventType::Warning,
+                    "FailedScheduling",
+                    format!("cannot reserve claim {}: {}", object.name, error.message),
+                );
                 self.caches.snapshot().devices.forget(&object);
+                self.release_held_devices(key);
                 self.caches
                     .scheduler_inbox
                     .push_event(ClusterEvent::Devices);

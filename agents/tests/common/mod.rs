@@ -43,6 +43,8 @@ pub struct State {
     pub largest_transaction: usize,
     /// Lists of this kind fail as if the response exceeded the client's message size limit.
     pub unlistable: Option<Kind>,
+    /// Lists of this kind fail with `NotFound`, as on a server of an earlier version.
+    pub unserved: Option<Kind>,
     /// Delay before watches deliver changes.
     pub lag: Duration,
 }
@@ -601,6 +603,12 @@ impl Resources for ResourcesService {
         let kind = kind_of(request.get_ref().resource.as_ref());
         let (revision, items) = self.0.with_state(|s| {
             s.take_injected_error("list")?;
+            if s.unserved == Some(kind) {
+                return Err(api_status(
+                    Code::NotFound,
+                    "the server does not serve this resource",
+                ));
+            }
             if s.unlistable == Some(kind) {
                 return Err(Status::out_of_range(
                     "Error, decoded message length too large: found 70000000 bytes, the limit is: \

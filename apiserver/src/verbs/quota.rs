@@ -7,15 +7,17 @@
 //! A namespace without quotas costs one cache lookup. That lookup cannot miss a new quota: creating
 //! a quota also rewrites its namespace, and every create compares the revision of its namespace.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
+use bytes::Bytes;
 use kontiki_base::kv::{KeyValue, RangeReq};
 use kontiki_base::{Code, KeyRange};
-use kontiki_registry::admission::quota::{self, Charge};
+use kontiki_registry::admission::quota::{self, Charge, ClaimContext};
 use kontiki_registry::resource_type::ResourceType;
 use kontiki_registry::status::Status;
+use serde_json::Value;
 
 use super::commit::{CommitOutcome, PreparedWrite, is_at_revision};
 use super::state::Verbs;
@@ -34,6 +36,9 @@ const MAX_QUOTA_ATTEMPTS: usize = 64;
 /// the old status applies.
 const QUOTA_STATUS_TIMEOUT: Duration = Duration::from_secs(1);
 const QUOTA_STATUS_POLL_INTERVAL: Duration = Duration::from_millis(10);
+
+/// The context of each ResourceClaim that a transaction creates, by storage key.
+type ClaimContexts = BTreeMap<Bytes, ClaimContext>;
 
 /// Returns the writes that can consume quota.
 fn chargeable_writes(writes: &[PreparedWrite]) -> impl Iterator<Item = &PreparedWrite> {
@@ -60,12 +65,22 @@ fn charge_for(write: &PreparedWrite) -> Charge<'_> {
     )
 }
 
+/// Like [`charge_for`], but includes the amounts that depend on other objects.
+fn full_charge_for<'a>(write: &'a PreparedWrite, claims: &ClaimContexts) -> Charge<'a> {
+    let mut charge = charge_for(write);
+    if let Some(context) = claims.get(&write.write.key) {
+        charge.add_extended_resources(context);
+    }
+    charge
+}
+
 /// Charges `writes` to `quotas`, and returns a write for each quota that changed, for the same
 /// transaction. Fails if a quota would be exceeded.
 fn charge_quotas(
     resource_type: &ResourceType,
     quotas: Vec<KeyValue>,
     writes: &[PreparedWrite],
+    claims: &ClaimContexts,
 ) -> Result<Vec<KeyWrite>> {
     let mut charges = Vec::new();
     for kv in quotas {
@@ -84,7 +99,7 @@ fn charge_quotas(
         };
         let mut touched = false;
         for write in chargeable_writes(writes).filter(|write| write.target.namespace == namespace) {
-            let result = charge_for(write).apply_to(&mut quota);
+            let result = full_charge_for(write, claims).apply_to(&mut quota);
             touched |= result.map_err(|reason| {
                 Status::forbidden(
                     &write.target.resource_type,
@@ -126,12 +141,14 @@ impl Verbs {
         if namespaces.is_empty() {
             return self.commit_with(writes, &touches, options).await;
         }
-        self.wait_for_quota_status(writes, &namespaces).await?;
+        let claims = self.claim_contexts(writes).await?;
+        self.wait_for_quota_status(writes, &namespaces, &claims)
+            .await?;
         let _quota_locks = self.locks.quotas.lock_all(&namespaces).await;
         let resource_type = self.storage.builtin_type("", "v1", "resourcequotas");
         let mut quotas = self.read_quotas(&namespaces).await?;
         for _ in 0..MAX_QUOTA_ATTEMPTS {
-            let mut extra_writes = charge_quotas(&resource_type, quotas, writes)?;
+            let mut extra_writes = charge_quotas(&resource_type, quotas, writes, &claims)?;
             extra_writes.extend(touches.iter().cloned());
             match self.commit_with(writes, &extra_writes, options).await? {
                 // Only the quotas have changed. Retry with their current state.
@@ -170,8 +187,66 @@ impl Verbs {
             &self.storage.builtin_type("", "v1", "resourcequotas"),
             self.read_quotas(&namespaces).await?,
             writes,
+            &self.claim_contexts(writes).await?,
         )
         .map(drop)
+    }
+
+    /// Reads the DeviceClasses and the owner of each ResourceClaim that the writes create.
+    async fn claim_contexts(&self, writes: &[PreparedWrite]) -> Result<ClaimContexts> {
+        let mut contexts = ClaimContexts::new();
+        let mut owners = BTreeSet::new();
+        let creates_claim = |write: &&PreparedWrite| {
+            let resource_type = &write.target.resource_type;
+            write.created
+                && resource_type.group == "resource.k8s.io"
+                && resource_type.kind == "ResourceClaim"
+        };
+        for write in chargeable_writes(writes).filter(creates_claim) {
+            let class_type = self
+                .storage
+                .builtin_type("resource.k8s.io", "v1", "deviceclasses");
+            let mut context = ClaimContext::default();
+            for name in quota::device_classes(&write.object) {
+                let target = Target::new(&class_type, "", &name);
+                let class = self.storage.read_for_write(&target).await?;
+                context.classes.extend(class.value);
+            }
+            // A pod pays for one claim, even if a transaction creates several.
+            if let Some(owner) = quota::extended_claim_owner(&write.object)
+                && owners.insert(owner)
+            {
+                context.owner = self.paying_pod(&write.target, owner).await?;
+            }
+            contexts.insert(write.write.key.clone(), context);
+        }
+        Ok(contexts)
+    }
+
+    /// Returns the pod with this name and UID if the new claim is the one for its extended
+    /// resources: its status names the claim, or it has no other.
+    async fn paying_pod(&self, claim: &Target, owner: (&str, &str)) -> Result<Option<Value>> {
+        let (name, uid) = owner;
+        let pod_type = self.storage.builtin_type("", "v1", "pods");
+        let target = Target::new(&pod_type, &claim.namespace, name);
+        let pod = self.storage.read_fresh(&target).await?.value;
+        let Some(pod) = pod.filter(|pod| pod["metadata"]["uid"] == uid) else {
+            return Ok(None);
+        };
+        let recorded = &pod["status"]["extendedResourceClaimStatus"]["resourceClaimName"];
+        let is_its_claim = match recorded.as_str() {
+            Some(recorded) => recorded == claim.name,
+            None => {
+                let others = self.cached(&claim.resource_type, &claim.namespace).await?;
+                // The search for the UID avoids decoding every claim of the namespace.
+                !others.iter().any(|other| {
+                    other.key != claim.key()
+                        && String::from_utf8_lossy(&other.bytes).contains(uid)
+                        && quota::extended_claim_owner(&other.value()) == Some(owner)
+                })
+            }
+        };
+        Ok(is_its_claim.then_some(pod))
     }
 
     /// Returns those namespaces of the writes that have a quota.
@@ -197,14 +272,22 @@ impl Verbs {
 
     async fn cached_quotas(&self, namespace: &str) -> Result<Vec<Arc<CachedObject>>> {
         let resource_type = self.storage.builtin_type("", "v1", "resourcequotas");
+        self.cached(&resource_type, namespace).await
+    }
+
+    async fn cached(
+        &self,
+        resource_type: &Arc<ResourceType>,
+        namespace: &str,
+    ) -> Result<Vec<Arc<CachedObject>>> {
         let cache = self
             .storage
-            .ensure_cache(&resource_type)
+            .ensure_cache(resource_type)
             .await
             .ok_or_else(|| {
                 Status::new(
                     Code::Unavailable,
-                    "the cache of resourcequotas is not ready",
+                    format!("the cache of {} is not ready", resource_type.plural),
                 )
             })?;
         Ok(cache
@@ -221,6 +304,7 @@ impl Verbs {
         &self,
         writes: &[PreparedWrite],
         namespaces: &BTreeSet<&str>,
+        claims: &ClaimContexts,
     ) -> Result<()> {
         let start = self.env.now_mono();
         while self.env.now_mono().since(start) < QUOTA_STATUS_TIMEOUT {
@@ -228,7 +312,7 @@ impl Verbs {
             for write in chargeable_writes(writes)
                 .filter(|write| namespaces.contains(write.target.namespace.as_str()))
             {
-                let charge = charge_for(write);
+                let charge = full_charge_for(write, claims);
                 is_pending |= self
                     .cached_quotas(&write.target.namespace)
                     .await?

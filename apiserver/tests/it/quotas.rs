@@ -12,6 +12,7 @@ use kontiki_proto::api::{self};
 use serde_json::{Value, json};
 
 use crate::common::{Pki, Server, config, rv};
+use crate::helpers::{assert_rejected, eventually};
 
 const NAMESPACE: &str = "/api/v1/namespaces/default";
 
@@ -301,4 +302,46 @@ async fn transaction_is_charged_atomically() {
         )
         .await;
     assert_eq!(code, 201);
+}
+
+#[tokio::test]
+async fn pod_pays_for_the_extended_resources_of_only_one_claim() {
+    let server = Server::start().await;
+    let class = json!({"metadata": {"name": "gpu"}, "spec": {"extendedResourceName": "x.io/gpu"}});
+    server
+        .must_create("/apis/resource.k8s.io/v1/deviceclasses", class)
+        .await;
+    let account = json!({"metadata": {"name": "default"}});
+    server
+        .must_create(&format!("{NAMESPACE}/serviceaccounts"), account)
+        .await;
+    create_quota(&server, json!({"requests.x.io/gpu": "1"})).await;
+    let container = json!({"name": "c", "image": "i", "resources": {"limits": {"x.io/gpu": "1"}}});
+    let pod = json!({"metadata": {"name": "p"}, "spec": {"containers": [container]}});
+    let pod = server.must_create(&format!("{NAMESPACE}/pods"), pod).await;
+    let claim = |name: &str, uid: &Value| {
+        let owner =
+            json!({"apiVersion": "v1", "kind": "Pod", "name": "p", "uid": uid, "controller": true});
+        json!({
+            "metadata": {
+                "name": name,
+                "annotations": { "resource.kubernetes.io/extended-resource-claim": "true" },
+                "ownerReferences": [owner],
+            },
+            "spec": { "devices": { "requests": [{ "name": "r", "exactly": { "deviceClassName": "gpu" } }] } },
+        })
+    };
+    let claims = "/apis/resource.k8s.io/v1/namespaces/default/resourceclaims";
+    let foreign = server
+        .post(claims, &claim("foreign", &json!("other")))
+        .await;
+    assert_rejected(foreign, 403, "exceeded quota");
+    let uid = &pod["metadata"]["uid"];
+    server.must_create(claims, claim("first", uid)).await;
+    assert_eq!(quota_usage(&server).await["requests.x.io/gpu"], "1");
+    let dry_run = format!("{claims}?dryRun=All");
+    eventually("a second claim exceeds the quota", async || {
+        server.post(&dry_run, &claim("second", uid)).await.0 == 403
+    })
+    .await;
 }

@@ -103,26 +103,26 @@ async fn disabled_field_is_dropped_with_a_warning() {
 #[tokio::test]
 async fn unimplemented_field_causes_a_warning_on_every_write() {
     let server = Server::start().await;
-    let classes = "/apis/resource.k8s.io/v1/deviceclasses";
-    let spec = json!({"extendedResourceName": "example.com/gpu"});
+    let drivers = "/apis/storage.k8s.io/v1/csidrivers";
+    let spec = json!({"seLinuxMount": true});
     let object = json!({
-        "apiVersion": "resource.k8s.io/v1",
-        "kind": "DeviceClass",
+        "apiVersion": "storage.k8s.io/v1",
+        "kind": "CSIDriver",
         "metadata": { "name": "w" },
         "spec": spec,
     });
     let expected = [
-        "299 - \"spec.extendedResourceName: pods can request these devices only through \
-         ResourceClaims, not as an extended resource\"",
+        "299 - \"spec.seLinuxMount: the node agent does not mount volumes with an SELinux context \
+         option; the container runtime relabels their files\"",
     ];
-    let object_path = format!("{classes}/w");
+    let object_path = format!("{drivers}/w");
     let apply = format!("{object_path}?fieldManager=m");
     let merge = ("content-type", "application/merge-patch+json");
-    let (_, live) = server.post(classes, &object).await;
+    let (_, live) = server.post(drivers, &object).await;
     let writes = [
         (
             Method::POST,
-            format!("{classes}?dryRun=All"),
+            format!("{drivers}?dryRun=All"),
             JSON,
             json!({"metadata": {"generateName": "w-"}, "spec": spec}),
         ),

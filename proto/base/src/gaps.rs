@@ -38,15 +38,10 @@ macro_rules! gaps {
 
 gaps! {
     // Devices
-    "resource.k8s.io" "DeviceClass" ["spec" "extendedResourceName"] "" =>
-        "spec.extendedResourceName: pods can request these devices only through ResourceClaims, \
-        not as an extended resource";
     "resource.k8s.io" "ResourceSlice" ["spec" "devices" "*" "allowMultipleAllocations"] "true" =>
         "allowMultipleAllocations: a device is allocated to only one claim at a time";
     "resource.k8s.io" "ResourceSlice" ["spec" "devices" "*" "bindingConditions"] "" =>
         "devices with binding conditions are not allocated";
-    "resource.k8s.io" "ResourceSlice" ["spec" "devices" "*" "taints" "*" "effect"] "NoExecute" =>
-        "a NoExecute device taint prevents new allocations but evicts no pods";
     // Networking
     "" "Service" ["metadata" "annotations" "service.kubernetes.io/topology-*"] "" =>
         "topology annotations have no effect on routing; set spec.trafficDistribution instead";

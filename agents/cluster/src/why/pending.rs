@@ -15,7 +15,7 @@ use kontiki_control::{ClusterState, Kind};
 use kontiki_proto::env::SystemEnv;
 use serde_json::json;
 
-use crate::client::rest::{KubeArgs, KubeClient};
+use crate::client::rest::{ApiError, KubeArgs, KubeClient};
 
 /// Number of nodes that are shown without `--all`.
 const DEFAULT_MAX_NODES: usize = 20;
@@ -125,7 +125,16 @@ async fn load_cluster_state(kube: &KubeClient) -> Result<ClusterState> {
     let mut state = ClusterState::default();
     for kind in REQUIRED_KINDS {
         progress.set_message(format!("reading {}", kind.plural()));
-        let list = kube.get(&list_path(kind)).await.with_context(|| {
+        let list = kube.get(&list_path(kind)).await;
+        let error = list
+            .as_ref()
+            .err()
+            .and_then(|e| e.downcast_ref::<ApiError>());
+        // A server of an earlier version does not serve this kind.
+        if kind == Kind::DeviceTaintRule && error.is_some_and(|error| error.code == 404) {
+            continue;
+        }
+        let list = list.with_context(|| {
             format!(
                 "cannot list {} in the whole cluster, which this command requires",
                 kind.plural()

@@ -1,6 +1,7 @@
 //! Deltas: the old and new state of a changed object, from which controllers decide which keys to
 //! enqueue.
 
+use std::collections::BTreeSet;
 use std::sync::Arc;
 
 use k8s_openapi::Metadata;
@@ -16,12 +17,13 @@ use k8s_openapi::api::core::v1::{
 use k8s_openapi::api::discovery::v1::EndpointSlice;
 use k8s_openapi::api::policy::v1::PodDisruptionBudget;
 use k8s_openapi::api::resource::v1::{
-    DeviceClass, ResourceClaim, ResourceClaimTemplate, ResourceSlice,
+    DeviceClass, DeviceTaintRule, ResourceClaim, ResourceClaimTemplate, ResourceSlice,
 };
 use k8s_openapi::api::storage::v1::{
     CSIDriver, CSINode, CSIStorageCapacity, StorageClass, VolumeAttachment,
 };
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
+use kontiki_base::object::ObjectKey;
 
 use super::graph::{GraphEntry, ObjectId};
 use crate::meta;
@@ -122,6 +124,7 @@ pub enum Delta {
     CSINode(OldNew<CSINode>),
     CSIStorageCapacity(OldNew<CSIStorageCapacity>),
     DeviceClass(OldNew<DeviceClass>),
+    DeviceTaintRule(OldNew<DeviceTaintRule>),
     ResourceSlice(OldNew<ResourceSlice>),
     ResourceClaim(OldNew<ResourceClaim>),
     ResourceClaimTemplate(OldNew<ResourceClaimTemplate>),
@@ -134,6 +137,14 @@ pub enum Delta {
         old: Option<GraphEntry>,
         /// `None` if the object was deleted.
         new: Option<GraphEntry>,
+    },
+    /// Whether, when or why device taints evict the pods of a ResourceClaim has changed.
+    ClaimEviction {
+        claim: ObjectKey,
+        /// The pods no longer need to be evicted because of this claim.
+        is_cancelled: bool,
+        /// The DeviceTaintRules that were or are among the causes.
+        rules: BTreeSet<String>,
     },
     /// A periodic tick.
     Tick {

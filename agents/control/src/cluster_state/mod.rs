@@ -4,6 +4,7 @@
 //! [`ClusterState::apply`] applies a watch event and returns the resulting [`Delta`]s.
 
 mod delta;
+mod device_taints;
 mod graph;
 mod pods;
 mod volume_index;
@@ -13,6 +14,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 pub use delta::{Delta, OldNew};
+pub use device_taints::{ClaimEviction, DeviceTaintIndex};
 pub use graph::{GraphEntry, ObjectId, OwnerGraph};
 use k8s_openapi::Metadata;
 use k8s_openapi::api::apps::v1::{
@@ -27,7 +29,7 @@ use k8s_openapi::api::core::v1::{
 use k8s_openapi::api::discovery::v1::EndpointSlice;
 use k8s_openapi::api::policy::v1::PodDisruptionBudget;
 use k8s_openapi::api::resource::v1::{
-    DeviceClass, ResourceClaim, ResourceClaimTemplate, ResourceSlice,
+    DeviceClass, DeviceTaintRule, ResourceClaim, ResourceClaimTemplate, ResourceSlice,
 };
 use k8s_openapi::api::storage::v1::{
     CSIDriver, CSINode, CSIStorageCapacity, StorageClass, VolumeAttachment,
@@ -106,7 +108,7 @@ pub enum Change<'a> {
 pub struct Applied {
     pub key: ObjectKey,
     /// Empty if the object is not cached. Two deltas, a deletion and an addition, if it replaced
-    /// another object with the same name.
+    /// another object with the same name. Any [`Delta::ClaimEviction`] follows those.
     pub deltas: Vec<Delta>,
 }
 
@@ -194,6 +196,8 @@ macro_rules! cluster_state {
             pub graph: OwnerGraph,
             /// Indexes from a volume to its PVs, attachments, PVCs and pods.
             pub volume_index: VolumeIndex,
+            /// The ResourceClaims whose pods a device taint evicts.
+            pub device_taints: DeviceTaintIndex,
             /// Heartbeats by node name.
             pub liveness: BTreeMap<String, NodeLiveness>,
             /// Failover leases that the servers have revoked.
@@ -214,7 +218,7 @@ macro_rules! cluster_state {
                 kind: Kind,
                 change: Change<'_>,
             ) -> Result<Applied, InvalidObject> {
-                let applied = match kind {
+                let mut applied = match kind {
                     $(Kind::$kind => {
                         let (key, pair) = apply_to_store(kind, &mut self.$field, change)?;
                         Ok(Applied {
@@ -233,6 +237,7 @@ macro_rules! cluster_state {
                     }),
                 }?;
                 applied.deltas.iter().for_each(|delta| self.volume_index.observe(delta));
+                self.update_device_taints(&mut applied.deltas);
                 Ok(applied)
             }
 
@@ -305,6 +310,7 @@ cluster_state! {
     CSINode csi_nodes;
     CSIStorageCapacity storage_capacities;
     DeviceClass device_classes;
+    DeviceTaintRule device_taint_rules;
     ResourceSlice resource_slices;
     ResourceClaim resource_claims;
     ResourceClaimTemplate resource_claim_templates;
@@ -344,6 +350,16 @@ impl ClusterState {
             }
             (old, new) => vec![Delta::Object { id, old, new }],
         }
+    }
+
+    /// Applies `deltas` to the index of device taints, and appends the deltas that result.
+    fn update_device_taints(&mut self, deltas: &mut Vec<Delta>) {
+        let observe = |delta| {
+            self.device_taints
+                .observe(delta, &self.resource_claims, &self.device_taint_rules)
+        };
+        let evictions: Vec<Delta> = deltas.iter().flat_map(observe).collect();
+        deltas.extend(evictions);
     }
 
     fn apply_pod(&mut self, change: Change<'_>) -> Result<Applied, InvalidObject> {
@@ -423,6 +439,7 @@ impl ClusterState {
             self.revocations.tick(node_liveness.since_leader_ms);
         }
         self.liveness = liveness;
+        self.device_taints.tick(now);
         let nodes = &self.nodes;
         let exists = |node: &str| nodes.get(&ObjectKey::new("", node)).is_some();
         self.missing_nodes

@@ -3,7 +3,7 @@
 //!
 //! - [`cluster`]: namespace deletion, garbage collection, and the default objects of every
 //!   namespace.
-//! - [`device`]: ResourceClaims (dynamic resource allocation).
+//! - [`device`]: ResourceClaims and device taints (dynamic resource allocation).
 //! - [`network`]: Services and their endpoints.
 //! - [`node`]: nodes, and the pods on lost nodes.
 //! - [`policy`]: PDBs and ResourceQuotas.

@@ -17,7 +17,7 @@ use crate::meta;
 use crate::pending::SCHEDULER_NAME;
 
 /// The kinds that the [`ClusterState`] must contain for a diagnosis.
-pub const REQUIRED_KINDS: [Kind; 15] = [
+pub const REQUIRED_KINDS: [Kind; 16] = [
     Kind::Namespace,
     Kind::Node,
     Kind::Pod,
@@ -28,6 +28,7 @@ pub const REQUIRED_KINDS: [Kind; 15] = [
     Kind::CSINode,
     Kind::CSIStorageCapacity,
     Kind::DeviceClass,
+    Kind::DeviceTaintRule,
     Kind::ResourceSlice,
     Kind::ResourceClaim,
     Kind::ReplicaSet,

@@ -138,22 +138,28 @@ impl<'a> PreparedPod<'a> {
             || untolerated_taint(self.pod, node).is_some()
             || !matches_node_affinity(self.pod, node)
             || missing_feature(self.pod, node).is_some()
-            || self.devices.failure(node, &snapshot.devices).is_some()
+            || self
+                .devices
+                .failure(self.pod, node, &snapshot.devices)
+                .is_some()
     }
 
     /// Returns the pod's non-zero requests, including one of the `pods` resource. A resource that
-    /// is not requested always fits.
-    pub(super) fn effective_requests(&self) -> impl Iterator<Item = (&str, i64)> {
-        [("pods", 1)].into_iter().chain(
-            self.requests
-                .iter()
-                .filter(|(name, requested)| *requested > 0 && *name != "pods"),
-        )
+    /// is not requested always fits. One that the node does not advertise and a DeviceClass
+    /// provides is left to the device filter.
+    pub(super) fn effective_requests(&self, info: &NodeInfo) -> impl Iterator<Item = (&str, i64)> {
+        let is_delegated = |name| self.devices.can_provide(name) && info.allocatable.get(name) == 0;
+        let is_counted = move |(name, requested): &(_, i64)| {
+            *requested > 0 && *name != "pods" && !is_delegated(*name)
+        };
+        [("pods", 1)]
+            .into_iter()
+            .chain(self.requests.iter().filter(is_counted))
     }
 
     /// Returns whether the node passes every filter.
     pub fn fits(&self, info: &NodeInfo, node: &Node, snapshot: &Snapshot) -> bool {
-        self.effective_requests()
+        self.effective_requests(info)
             .all(|(name, requested)| requested <= info.free(name))
             && self.first_failure(info, node, snapshot).is_none()
     }
@@ -200,7 +206,7 @@ impl<'a> PreparedPod<'a> {
                 .map(|(reason, detail)| FilterFailure::new(Filter::PodAffinity, reason, detail)),
             9 => self
                 .devices
-                .failure(node, &snapshot.devices)
+                .failure(self.pod, node, &snapshot.devices)
                 .map(|(reason, detail)| FilterFailure::new(Filter::Devices, reason, detail)),
             _ => missing_feature(self.pod, node).map(|feature| {
                 let details = format!("the node does not declare {feature}: upgrade its agent");
@@ -278,7 +284,7 @@ impl<'a> PreparedPod<'a> {
             is_unresolvable: false,
         };
         for (name, requested) in self
-            .effective_requests()
+            .effective_requests(info)
             .filter(|(name, requested)| *requested > info.free(name))
         {
             let free = info.free(name);

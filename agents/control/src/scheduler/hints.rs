@@ -17,6 +17,7 @@ use super::snapshot::{NodeInfo, Snapshot};
 use crate::cluster_state::{Delta, OldNew};
 use crate::controllers::storage::pod_pvcs;
 use crate::controllers::storage::provision::local_storage_dir;
+use crate::dra::extended_resources::explicit_name;
 use crate::node_affinity::matches_node_affinity;
 use crate::pending::priority;
 use crate::resources::{Resources, allocatable, requests, reserved_requests};
@@ -41,8 +42,10 @@ pub enum ClusterEvent {
     Pvc(ObjectKey),
     /// A PV, StorageClass, CSINode, CSIDriver or CSIStorageCapacity has changed.
     Storage,
-    /// A DeviceClass, ResourceSlice or ResourceClaim has changed.
+    /// A DeviceClass, DeviceTaintRule, ResourceSlice or ResourceClaim has changed.
     Devices,
+    /// A DeviceClass has started to provide an extended resource.
+    ExtendedResource,
     /// The labels of a namespace have changed.
     NamespaceLabels,
     /// Events were dropped, so anything may have changed.
@@ -50,8 +53,8 @@ pub enum ClusterEvent {
 }
 
 impl ClusterEvent {
-    /// Returns the events caused by an update of a node, pod or namespace. Most updates, such as
-    /// status reports, cause none.
+    /// Returns the events caused by an update of a node, pod, namespace or DeviceClass. Most
+    /// updates, such as status reports, cause none.
     pub fn from_delta(delta: &Delta) -> Vec<Self> {
         match delta {
             Delta::Node(pair) => node_event(pair).into_iter().collect(),
@@ -60,6 +63,12 @@ impl ClusterEvent {
                 if pair.new.is_some() && pair.changed(|ns| ns.metadata.labels.clone()) =>
             {
                 vec![Self::NamespaceLabels]
+            }
+            Delta::DeviceClass(pair)
+                if pair.new.is_some()
+                    && pair.changed(|class| explicit_name(class).map(str::to_owned)) =>
+            {
+                vec![Self::ExtendedResource]
             }
             _ => Vec::new(),
         }
@@ -77,6 +86,7 @@ impl ClusterEvent {
             Self::Topology(_) => Some(&[Filter::PodAffinity, Filter::TopologySpread]),
             Self::Pvc(_) | Self::Storage => Some(&[Filter::Volumes]),
             Self::Devices => Some(&[Filter::Devices]),
+            Self::ExtendedResource => Some(&[Filter::Resources]),
             Self::NamespaceLabels => Some(&[Filter::PodAffinity]),
         }
     }
@@ -183,7 +193,7 @@ impl Rejection {
                 let may_fit = |info: &NodeInfo| {
                     admits(info, pod)
                         && (rejected_by(Filter::Node)
-                            || self.fits(|name| info.allocatable.get(name)))
+                            || self.fits(snapshot, |name| info.allocatable.get(name)))
                 };
                 self.filters.is_empty()
                     || rejected_by(Filter::PodAffinity)
@@ -198,7 +208,7 @@ impl Rejection {
                     let may_preempt = snapshot
                         .lowest_priority()
                         .is_some_and(|lowest| lowest < priority(pod));
-                    self.fits(|name| {
+                    self.fits(snapshot, |name| {
                         if may_preempt {
                             info.allocatable.get(name)
                         } else {
@@ -217,6 +227,10 @@ impl Rejection {
                     || (rejected_by(Filter::TopologySpread) && spread_counts(pod, other))
             }
             ClusterEvent::Pvc(key) => pod_pvcs::keys(pod).any(|used| used == *key),
+            ClusterEvent::ExtendedResource => {
+                let mut requests = self.requests.iter();
+                requests.any(|(name, _)| snapshot.devices.provides(name))
+            }
             ClusterEvent::Storage
             | ClusterEvent::Devices
             | ClusterEvent::NamespaceLabels
@@ -224,12 +238,12 @@ impl Rejection {
         }
     }
 
-    fn fits(&self, available: impl Fn(&str) -> i64) -> bool {
+    /// A resource that a DeviceClass provides is assumed to fit.
+    fn fits(&self, snapshot: &Snapshot, available: impl Fn(&str) -> i64) -> bool {
         available("pods") >= 1
-            && self
-                .requests
-                .iter()
-                .all(|(name, requested)| requested <= 0 || requested <= available(name))
+            && self.requests.iter().all(|(name, requested)| {
+                requested <= 0 || requested <= available(name) || snapshot.devices.provides(name)
+            })
     }
 }
 

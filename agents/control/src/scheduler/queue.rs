@@ -25,6 +25,7 @@ use super::filter::Filter;
 use super::hints::{ClusterEvent, Rejection};
 use super::snapshot::Snapshot;
 use crate::controllers::device;
+use crate::dra::extended_resources::request_mappings;
 use crate::meta;
 use crate::pending::priority;
 
@@ -270,9 +271,10 @@ impl SchedulingQueue {
 }
 
 /// Returns whether an update can change the result of scheduling. Status updates, including the
-/// scheduler's own, cannot, except for the names of generated ResourceClaims.
+/// scheduler's own, cannot, except for the records of generated ResourceClaims.
 fn affects_scheduling(old: &Pod, new: &Pod) -> bool {
     old.spec != new.spec
         || old.metadata.labels != new.metadata.labels
         || !device::resource_claim::claim_keys(old).eq(device::resource_claim::claim_keys(new))
+        || request_mappings(old) != request_mappings(new)
 }

@@ -139,7 +139,7 @@ fn select_by_requests(
             .fold(info.free(name), i64::saturating_add)
     };
     let mut spare: Vec<(&str, i64)> = prepared
-        .effective_requests()
+        .effective_requests(info)
         .map(|(name, requested)| {
             (
                 name,

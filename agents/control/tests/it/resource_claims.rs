@@ -31,7 +31,7 @@ fn prefix_selector(expression: &str) -> Result<Predicate, Infallible> {
     }))
 }
 
-fn apply(c: &mut Cluster, kind: Kind, name: &str, spec: Value) {
+pub(crate) fn apply(c: &mut Cluster, kind: Kind, name: &str, spec: Value) {
     c.apply(json!({
         "apiVersion": kind.api_version(),
         "kind": kind.name(),
@@ -40,7 +40,7 @@ fn apply(c: &mut Cluster, kind: Kind, name: &str, spec: Value) {
     }));
 }
 
-fn apply_slice(c: &mut Cluster, name: &str, overrides: &Value) {
+pub(crate) fn apply_slice(c: &mut Cluster, name: &str, overrides: &Value) {
     let mut spec = json!({
         "driver": "x.io",
         "nodeName": "n1",
@@ -51,7 +51,7 @@ fn apply_slice(c: &mut Cluster, name: &str, overrides: &Value) {
 }
 
 /// Returns a cluster whose node n1 has three devices: a0 on bus 0, and a1 and b0 on bus 1.
-fn cluster_with_devices() -> Cluster {
+pub(crate) fn cluster_with_devices() -> Cluster {
     let mut c = volumes::cluster_with_storage(1);
     let devices = [("a0", 0), ("a1", 1), ("b0", 1)]
         .map(|(name, bus)| json!({"name": name, "attributes": {"bus": {"int": bus}}}));
@@ -72,11 +72,11 @@ fn device_request(prefix: &str, overrides: Value) -> Value {
     request
 }
 
-fn exact_request(name: &str, prefix: &str, overrides: Value) -> Value {
+pub(crate) fn exact_request(name: &str, prefix: &str, overrides: Value) -> Value {
     json!({"name": name, "exactly": device_request(prefix, overrides)})
 }
 
-fn create_pod(c: &mut Cluster, name: &str, pod_claim: Value) {
+pub(crate) fn create_pod(c: &mut Cluster, name: &str, pod_claim: Value) {
     apply(
         c,
         Kind::Pod,
@@ -86,7 +86,7 @@ fn create_pod(c: &mut Cluster, name: &str, pod_claim: Value) {
     while c.step() {}
 }
 
-fn pod_and_snapshot(c: &Cluster, name: &str) -> (Arc<Pod>, Snapshot) {
+pub(crate) fn pod_and_snapshot(c: &Cluster, name: &str) -> (Arc<Pod>, Snapshot) {
     let mut snapshot = volumes::snapshot(c);
     snapshot.devices = DeviceInventory::from_state(&c.state, prefix_selector);
     (
@@ -101,7 +101,7 @@ fn pod_and_snapshot(c: &Cluster, name: &str) -> (Arc<Pod>, Snapshot) {
 
 /// Runs the scheduler for a pod until it is bound. Returns the node, or the reason why the pod is
 /// unschedulable.
-fn schedule_pod(c: &mut Cluster, name: &str) -> Result<String, String> {
+pub(crate) fn schedule_pod(c: &mut Cluster, name: &str) -> Result<String, String> {
     loop {
         let (pod, mut snapshot) = pod_and_snapshot(c, name);
         let node = match schedule(&pod, &mut snapshot, &BTreeMap::new()) {
@@ -125,7 +125,7 @@ fn schedule_pod(c: &mut Cluster, name: &str) -> Result<String, String> {
 
 /// Creates a ResourceClaim and a pod with this name, and schedules the pod. Returns the allocation
 /// as `request=device …`, or the reason why the pod is unschedulable.
-fn allocate(c: &mut Cluster, name: &str, devices: Value) -> String {
+pub(crate) fn allocate(c: &mut Cluster, name: &str, devices: Value) -> String {
     apply(c, Kind::ResourceClaim, name, json!({"devices": devices}));
     create_pod(c, name, json!({"name": "w", "resourceClaimName": name}));
     if let Err(reason) = schedule_pod(c, name) {

@@ -10,6 +10,7 @@ use std::path::Path;
 use anyhow::{Context as _, anyhow, bail};
 use k8s_openapi::api::core::v1::{Container, Pod};
 use kontiki_client::csi::with_rpc_timeout;
+use kontiki_control::dra::extended_resources::request_mappings;
 use kontiki_control::meta;
 use kontiki_proto::cri;
 use kontiki_proto::device::{self as wire, ContainerAllocateResponse};
@@ -64,7 +65,8 @@ pub(crate) async fn allocated_devices(
 }
 
 /// Allocates the devices in a container's limits and returns the plugins' responses. Extended
-/// resources that no plugin has ever advertised are skipped, because they are only counted.
+/// resources that no plugin has ever advertised are skipped, because they are only counted. So
+/// are those that the scheduler has allocated through DRA.
 ///
 /// # Errors
 /// Fails if the devices cannot be allocated now.
@@ -82,12 +84,15 @@ pub(crate) async fn allocate(
         .flat_map(|r| r.limits.iter().flatten())
         .map(|(name, _)| name)
     {
+        let is_from_dra = request_mappings(pod)
+            .iter()
+            .any(|mapping| mapping.container_name == c.name && mapping.resource_name == *resource);
         let count = usize::try_from(resources::limit(c, resource)).unwrap_or(0);
         let Some(plugin_resource) = inventory
             .resources
             .borrow()
             .get(resource)
-            .filter(|_| count > 0)
+            .filter(|_| count > 0 && !is_from_dra)
             .cloned()
         else {
             continue;

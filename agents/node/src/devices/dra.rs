@@ -12,9 +12,11 @@ use std::path::{Path, PathBuf};
 use anyhow::{Context as _, anyhow, bail};
 use k8s_openapi::api::core::v1::{Container, Pod};
 use k8s_openapi::api::resource::v1::ResourceClaim;
+use kontiki_base::object::ObjectKey;
 use kontiki_client::api::Client;
 use kontiki_client::csi::with_rpc_timeout;
 use kontiki_control::controllers::device::resource_claim;
+use kontiki_control::dra::extended_resources;
 use kontiki_control::{Kind, meta};
 use kontiki_proto::dra as wire;
 use kontiki_proto::dra::dra_plugin_client::DraPluginClient;
@@ -32,6 +34,9 @@ use crate::host::{blocking, checkpoint, socket};
 pub(crate) const PLUGIN_TYPE: &str = "DRAPlugin";
 const SERVICE: &str = "v1.DRAPlugin";
 const CHECKPOINT_FILE: &str = "claims.json";
+/// Stands in for the name in `spec.resourceClaims` that the claim for a pod's extended resources
+/// does not have. It is not a valid name there.
+const EXTENDED_CLAIM: &str = "<extended-resources>";
 
 /// Pods prepare concurrently under the read lock. Unpreparing takes the write lock, so that a claim
 /// is not unprepared for one pod while it is being prepared for another.
@@ -40,7 +45,7 @@ static PREPARE_LOCK: RwLock<()> = RwLock::const_new(());
 /// The checkpoint of one ResourceClaim of a pod.
 #[derive(Debug, Serialize, Deserialize)]
 struct PreparedClaim {
-    /// The claim's name in the pod's `spec.resourceClaims`.
+    /// The claim's name in the pod's `spec.resourceClaims`, or [`EXTENDED_CLAIM`].
     wish: String,
     namespace: String,
     name: String,
@@ -127,7 +132,7 @@ async fn driver_client(root_dir: &RootDir, name: &str) -> anyhow::Result<DraPlug
 }
 
 async fn fetch_claims(pod: &Pod, client: &Client) -> anyhow::Result<Vec<PreparedClaim>> {
-    let mut claims = Vec::new();
+    let mut keys = Vec::new();
     for pod_claim in resource_claim::pod_claims(pod) {
         let key = resource_claim::claim_key(pod, pod_claim).with_context(|| {
             format!(
@@ -135,6 +140,14 @@ async fn fetch_claims(pod: &Pod, client: &Client) -> anyhow::Result<Vec<Prepared
                 pod_claim.name
             )
         })?;
+        keys.push((pod_claim.name.as_str(), key));
+    }
+    if let Some(status) = extended_resources::claim_status(pod) {
+        let key = ObjectKey::new(meta::namespace(&pod.metadata), &status.resource_claim_name);
+        keys.push((EXTENDED_CLAIM, key));
+    }
+    let mut claims = Vec::new();
+    for (name_in_pod, key) in keys {
         let claim: ResourceClaim = client
             .get(Kind::ResourceClaim, &key)
             .await
@@ -153,7 +166,7 @@ async fn fetch_claims(pod: &Pod, client: &Client) -> anyhow::Result<Vec<Prepared
             .flat_map(|claims| claims.results.iter().flatten())
             .map(|result| (result.driver.clone(), Vec::new()));
         claims.push(PreparedClaim {
-            wish: pod_claim.name.clone(),
+            wish: name_in_pod.to_owned(),
             uid: meta::uid(&claim.metadata).0,
             namespace: key.namespace,
             name: key.name,
@@ -166,7 +179,8 @@ async fn fetch_claims(pod: &Pod, client: &Client) -> anyhow::Result<Vec<Prepared
 /// Prepares all ResourceClaims of a pod. The drivers are called every time, because a host reboot
 /// undoes their work. The claims are fetched from the API only the first time.
 pub(crate) async fn prepare(pod: &Pod, root_dir: &RootDir, client: &Client) -> anyhow::Result<()> {
-    if resource_claim::pod_claims(pod).is_empty() {
+    if resource_claim::pod_claims(pod).is_empty() && extended_resources::claim_status(pod).is_none()
+    {
         return Ok(());
     }
     let dir = pod_dir(root_dir, &meta::uid(&pod.metadata).0);
@@ -226,17 +240,27 @@ pub(crate) async fn prepare(pod: &Pod, root_dir: &RootDir, client: &Client) -> a
     Ok(checkpoint::save(&dir.join(CHECKPOINT_FILE), &prepared).await?)
 }
 
-/// Returns the prepared devices of the ResourceClaims that a container names.
+/// Returns the claims that a container uses, by their name in the pod, each with the request that
+/// the container is limited to.
+fn used_claims<'a>(pod: &'a Pod, c: &'a Container) -> Vec<(&'a str, Option<&'a str>)> {
+    let named = c.resources.iter().flat_map(|r| r.claims.iter().flatten());
+    let named = named.map(|claim| (claim.name.as_str(), claim.request.as_deref()));
+    let extended = extended_resources::request_mappings(pod)
+        .iter()
+        .filter(|mapping| mapping.container_name == c.name)
+        .map(|mapping| (EXTENDED_CLAIM, Some(mapping.request_name.as_str())));
+    named.chain(extended).collect()
+}
+
+/// Returns the prepared devices of the ResourceClaims that a container uses.
 pub(crate) async fn claimed_devices(
     root_dir: &RootDir,
     pod: &Pod,
     c: &Container,
 ) -> io::Result<Vec<DynamicResource>> {
     let mut claims = load_claims(&pod_dir(root_dir, &meta::uid(&pod.metadata).0)).await?;
-    claims.retain(|claim| {
-        let mut named = c.resources.iter().flat_map(|r| r.claims.iter().flatten());
-        named.any(|pod_claim| pod_claim.name == claim.wish)
-    });
+    let used = used_claims(pod, c);
+    claims.retain(|claim| used.iter().any(|(name, _)| *name == claim.wish));
     let to_wire = |claim: PreparedClaim| {
         let mut claim_resources = Vec::new();
         for (driver, devices) in claim.drivers {
@@ -269,33 +293,31 @@ pub(crate) async fn container_cdi_devices(
     root_dir: &RootDir,
 ) -> anyhow::Result<Vec<String>> {
     let mut names = Vec::new();
-    let container_claims = c
-        .resources
-        .as_ref()
-        .and_then(|r| r.claims.as_deref())
-        .unwrap_or_default();
+    let container_claims = used_claims(pod, c);
     let prepared = if container_claims.is_empty() {
         Vec::new()
     } else {
         load_claims(&pod_dir(root_dir, &meta::uid(&pod.metadata).0)).await?
     };
-    for pod_claim in container_claims {
+    for (name_in_pod, only_request) in container_claims {
         let claim = prepared
             .iter()
-            .find(|claim| claim.wish == pod_claim.name)
-            .with_context(|| format!("pod claim {} is not prepared", pod_claim.name))?;
+            .find(|claim| claim.wish == name_in_pod)
+            .with_context(|| format!("pod claim {name_in_pod} is not prepared"))?;
         // A driver may report a subrequest (`request/subrequest`), whereas a container names only
         // the request.
         let is_requested = |request: &String| {
-            pod_claim
-                .request
-                .as_deref()
+            only_request
                 .is_none_or(|name| name.is_empty() || request.split('/').next() == Some(name))
         };
         let devices = claim.drivers.values().flatten().filter(|device| {
             device.requests.is_empty() || device.requests.iter().any(is_requested)
         });
-        names.extend(devices.flat_map(|device| device.names.clone()));
+        for name in devices.flat_map(|device| &device.names) {
+            if !names.contains(name) {
+                names.push(name.clone());
+            }
+        }
     }
     Ok(names)
 }

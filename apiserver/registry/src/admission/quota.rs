@@ -36,6 +36,10 @@ pub enum QuotaError {
 const STORAGE_CLASS_INFIX: &str = ".storageclass.storage.k8s.io/";
 /// Follows the DeviceClass name in the quota resource name for its devices.
 const DEVICE_CLASS_SUFFIX: &str = ".deviceclass.resource.k8s.io/devices";
+/// Precedes the DeviceClass name in the extended resource that every class provides.
+const IMPLICIT_RESOURCE_PREFIX: &str = "deviceclass.resource.kubernetes.io/";
+/// Marks the ResourceClaim that the scheduler generates for a pod's extended resources.
+const EXTENDED_CLAIM_ANNOTATION: &str = "resource.kubernetes.io/extended-resource-claim";
 /// A request for all devices is charged as the maximum that one ResourceClaim can be allocated.
 const MAX_DEVICES_PER_CLAIM: i64 = 32;
 /// If a quota limits one of these resources, every container must specify it.
@@ -63,7 +67,7 @@ const LEGACY_COUNT_RESOURCES: [&str; 6] = [
 pub fn is_tracked_resource(name: &str) -> bool {
     let is_extended = name
         .strip_prefix("requests.")
-        .is_some_and(resources::is_extended);
+        .is_some_and(is_extended_resource);
     let is_storage_class = name
         .split_once(STORAGE_CLASS_INFIX)
         .is_some_and(|(_, resource)| {
@@ -79,6 +83,71 @@ pub fn is_tracked_resource(name: &str) -> bool {
         || is_extended
         || is_storage_class
         || is_huge_pages
+}
+
+fn is_extended_resource(name: &str) -> bool {
+    resources::is_extended(name) || name.starts_with(IMPLICIT_RESOURCE_PREFIX)
+}
+
+/// The other objects that determine what a new ResourceClaim is charged under extended resource
+/// names.
+#[derive(Debug, Default)]
+pub struct ClaimContext {
+    /// The DeviceClasses that the claim requests, as far as they exist.
+    pub classes: Vec<Value>,
+    /// The pod for whose extended resources the claim was generated, and which has already been
+    /// charged for them.
+    pub owner: Option<Value>,
+}
+
+/// Returns the names of the DeviceClasses that a ResourceClaim requests.
+pub fn device_classes(claim: &Value) -> Vec<String> {
+    devices_by_class(claim).map(|(class, _)| class).collect()
+}
+
+fn devices_by_class(claim: &Value) -> impl Iterator<Item = (String, Quantity)> {
+    let mut used = ResourceList::new();
+    add_device_usage(claim, &mut used);
+    used.into_iter()
+        .map(|(name, count)| (name.trim_end_matches(DEVICE_CLASS_SUFFIX).to_owned(), count))
+}
+
+/// Returns the name and the UID of the pod for whose extended resources a ResourceClaim says that
+/// it was generated.
+pub fn extended_claim_owner(claim: &Value) -> Option<(&str, &str)> {
+    let is_generated = claim["metadata"]["annotations"][EXTENDED_CLAIM_ANNOTATION] == "true";
+    list_at(claim, &["metadata", "ownerReferences"])
+        .iter()
+        .find(|owner| owner["controller"] == true)
+        .filter(|owner| is_generated && owner["apiVersion"] == "v1" && owner["kind"] == "Pod")
+        .map(|owner| (str_at(owner, &["name"]), str_at(owner, &["uid"])))
+}
+
+/// Returns a ResourceClaim's usage under the extended resource names of its DeviceClasses, less
+/// what its owner has been charged.
+pub fn extended_resource_usage(claim: &Value, context: &ClaimContext) -> ResourceList {
+    let mut used = ResourceList::new();
+    for (name, count) in devices_by_class(claim) {
+        let mut classes = context.classes.iter();
+        let explicit = classes
+            .find(|class| class["metadata"]["name"] == name.as_str())
+            .and_then(|class| class["spec"]["extendedResourceName"].as_str());
+        let implicit = format!("{IMPLICIT_RESOURCE_PREFIX}{name}");
+        let of_class = explicit.into_iter().chain([implicit.as_str()]);
+        let of_class = of_class.map(|resource| (format!("requests.{resource}"), count.clone()));
+        resources::add_resource_list(&mut used, &of_class.collect());
+    }
+    let mut charged = ResourceList::new();
+    if let Some(pod) = &context.owner {
+        add_pod_usage(pod, &mut charged);
+    }
+    used.retain(|name, count| {
+        if let Some(charged) = charged.get(name) {
+            *count = count.sub(charged);
+        }
+        count.nanos() > 0
+    });
+    used
 }
 
 /// Returns whether quotas apply to objects of a resource type. Events are exempt, because they are
@@ -140,6 +209,13 @@ impl<'a> Charge<'a> {
             usage: total,
             delta,
         }
+    }
+
+    /// Adds what a new ResourceClaim is charged under extended resource names.
+    pub fn add_extended_resources(&mut self, context: &ClaimContext) {
+        let amounts = extended_resource_usage(self.object, context);
+        self.usage.extend(amounts.clone());
+        self.delta.extend(amounts);
     }
 
     /// Returns whether the write is an update that no quota can be charged for, regardless of its
@@ -435,7 +511,7 @@ fn add_pod_usage(pod: &Value, used: &mut ResourceList) {
     for (name, amount) in requests {
         let is_standard = ["cpu", "memory", "ephemeral-storage"].contains(&name.as_str())
             || name.starts_with(HUGE_PAGES_PREFIX);
-        if is_standard || resources::is_extended(&name) {
+        if is_standard || is_extended_resource(&name) {
             used.insert(format!("requests.{name}"), amount.clone());
         }
         if is_standard {

@@ -19,7 +19,7 @@ const EVIDENCE: &str = include_str!("../feature_gates.txt");
 
 /// The number of gates that are on by default in Kubernetes 1.36 or 1.37, according to their
 /// `kube_features.go`.
-const DEFAULT_ON_GATES: usize = 191;
+const DEFAULT_ON_GATES: usize = 192;
 
 /// One gate of the evidence file.
 struct Gate {

@@ -5,12 +5,15 @@ use std::collections::BTreeMap;
 
 use kontiki_control::controllers::policy::usage;
 use kontiki_control::scheduler::resources::Resources;
-use kontiki_registry::admission::quota::{self, Charge};
+use kontiki_control::store::Store;
+use kontiki_registry::admission::quota::{self, Charge, ClaimContext};
 use kontiki_registry::quantity::Quantity;
 use kontiki_registry::resource_table::Registry;
 use kontiki_registry::strategy::pod::qos_class;
 use serde::de::DeserializeOwned;
 use serde_json::{Value, json};
+
+const IMPLICIT_GOLD: &str = "deviceclass.resource.kubernetes.io/gold";
 
 fn to_typed<T: DeserializeOwned>(object: &Value) -> T {
     serde_json::from_value(object.clone()).unwrap()
@@ -39,7 +42,7 @@ fn controller_usage(used: &Resources) -> BTreeMap<String, Quantity> {
 
 fn sample_pods() -> Vec<Value> {
     let sized = json!({
-        "requests": { "cpu": "250m", "memory": "64Mi", "x.io/gpu": "1" },
+        "requests": { "cpu": "250m", "memory": "64Mi", "x.io/gpu": "1", IMPLICIT_GOLD: "2" },
         "limits": { "cpu": "1", "x.io/gpu": "1", "hugepages-2Mi": "4Mi" },
     });
     let with_huge_pages = json!({
@@ -225,4 +228,41 @@ fn admission_and_controller_count_the_same_devices() {
             .is_some()
     );
     assert_eq!(charged, expected);
+}
+
+#[test]
+fn admission_and_controller_count_the_same_extended_resources() {
+    let requests = json!([
+        { "exactly": { "deviceClassName": "gold", "count": 3 } },
+        { "exactly": { "deviceClassName": "missing", "count": 1 } },
+    ]);
+    let claim = json!({"metadata": {}, "spec": {"devices": {"requests": requests}}});
+    let class = json!({"metadata": {"name": "gold"}, "spec": {"extendedResourceName": "x.io/gpu"}});
+    let mut classes = Store::default();
+    classes.upsert(std::sync::Arc::new(to_typed(&class)));
+    let resources = json!({"requests": {"x.io/gpu": "2", IMPLICIT_GOLD: "5"}});
+    let pod =
+        json!({"metadata": {}, "spec": {"containers": [{"name": "c", "resources": resources}]}});
+    let missing = ("deviceclass.resource.kubernetes.io/missing", 1);
+    for (owner, expected) in [
+        (None, vec![("x.io/gpu", 3), (IMPLICIT_GOLD, 3), missing]),
+        (Some(pod), vec![("x.io/gpu", 1), missing]),
+    ] {
+        let expected: BTreeMap<String, Quantity> = expected
+            .into_iter()
+            .map(|(name, count)| (format!("requests.{name}"), Quantity::from_value(count)))
+            .collect();
+        let owner_usage = owner
+            .as_ref()
+            .map(|pod| usage::of_pod(&to_typed(pod), true));
+        let counted = usage::of_claim_as_extended_resources(
+            &to_typed(&claim),
+            &classes,
+            &owner_usage.unwrap_or_default(),
+        );
+        assert_eq!(controller_usage(&counted), expected);
+        let classes = vec![class.clone()];
+        let charged = quota::extended_resource_usage(&claim, &ClaimContext { classes, owner });
+        assert_eq!(charged, expected);
+    }
 }

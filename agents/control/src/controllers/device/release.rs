@@ -13,9 +13,10 @@ use crate::cluster_state::{ClusterState, Delta, OldNew};
 use crate::controllers::controller::{Controller, Enqueue};
 use crate::controllers::finalizers;
 use crate::controllers::input::Input;
+use crate::dra::extended_resources;
 use crate::kind::Kind;
 use crate::meta;
-use crate::plan::{Action, Plan, Precondition};
+use crate::plan::{Plan, Precondition};
 
 pub const CONTROLLER: Controller = Controller {
     name: "resource-claim-release-controller",
@@ -95,6 +96,7 @@ pub fn reconcile(input: &Input<'_>) -> Plan {
         && resource_claim::allocation(claim).is_some();
     let owner_pod = meta::controller_of(claim_meta).filter(|_| {
         meta::annotation(claim_meta, resource_claim::POD_CLAIM_NAME_ANNOTATION).is_some()
+            || extended_resources::is_generated(claim)
     });
     if remaining.len() < resource_claim::consumers(claim).len() || should_deallocate {
         plan.push(resource_claim::retain_consumers(
@@ -120,17 +122,7 @@ pub fn reconcile(input: &Input<'_>) -> Plan {
             .and_then(|owner| pod(&owner.name, &owner.uid))
             .is_some_and(|pod| meta::is_terminal(pod))
     {
-        let key = input.key.clone();
-        let uid = meta::uid(claim_meta);
-        plan.push(Action::Delete {
-            kind: Kind::ResourceClaim,
-            key,
-            uid,
-            expected_revision: None,
-            grace_period_seconds: None,
-            propagation: None,
-            preconditions: Vec::new(),
-        });
+        plan.push(resource_claim::delete(claim));
     }
     plan
 }

@@ -1,14 +1,15 @@
-//! Helpers for the references between pods and ResourceClaims: claim names, allocation and
-//! reservation.
+//! The writes that reserve, release and delete ResourceClaims.
 
-use k8s_openapi::api::core::v1::{Pod, PodResourceClaim};
+use k8s_openapi::api::core::v1::Pod;
 use k8s_openapi::api::resource::v1::{
     AllocationResult, ResourceClaim, ResourceClaimConsumerReference as Consumer,
 };
-use kontiki_base::object::ObjectKey;
 use serde_json::{Value, json};
 
 use crate::controllers::finalizers;
+pub use crate::dra::claims::{
+    allocation, claim_key, claim_keys, consumers, is_reserved_for, pod_claims,
+};
 use crate::kind::Kind;
 use crate::meta;
 use crate::plan::{Action, PatchType, Precondition};
@@ -20,64 +21,9 @@ pub const POD_CLAIM_NAME_ANNOTATION: &str = "resource.kubernetes.io/pod-claim-na
 /// Maximum number of pods that can share a claim (`status.reservedFor`).
 pub const MAX_CONSUMERS: usize = 256;
 
-/// Returns the pod's `spec.resourceClaims`.
-pub fn pod_claims(pod: &Pod) -> &[PodResourceClaim] {
-    pod.spec
-        .as_ref()
-        .and_then(|spec| spec.resource_claims.as_deref())
-        .unwrap_or_default()
-}
-
-/// Returns the key of the ResourceClaim that `pod_claim` refers to, or `None` if it has not been
-/// created from its template yet.
-pub fn claim_key(pod: &Pod, pod_claim: &PodResourceClaim) -> Option<ObjectKey> {
-    let generated = || {
-        pod.status
-            .as_ref()?
-            .resource_claim_statuses
-            .as_ref()?
-            .iter()
-            .find(|generated| generated.name == pod_claim.name)?
-            .resource_claim_name
-            .as_ref()
-    };
-    Some(ObjectKey::new(
-        meta::namespace(&pod.metadata),
-        pod_claim.resource_claim_name.as_ref().or_else(generated)?,
-    ))
-}
-
-/// Returns the keys of all the pod's claims whose names are known.
-pub fn claim_keys(pod: &Pod) -> impl Iterator<Item = ObjectKey> {
-    pod_claims(pod)
-        .iter()
-        .filter_map(|pod_claim| claim_key(pod, pod_claim))
-}
-
 /// Returns whether no container of the pod is running or will ever run.
 pub fn is_pod_done(pod: &Pod) -> bool {
     meta::is_terminal(pod) || meta::is_deleting(&pod.metadata) && meta::node_name(pod).is_empty()
-}
-
-/// Returns the claim's `status.allocation`.
-pub fn allocation(claim: &ResourceClaim) -> Option<&AllocationResult> {
-    claim.status.as_ref()?.allocation.as_ref()
-}
-
-/// Returns the claim's `status.reservedFor`.
-pub fn consumers(claim: &ResourceClaim) -> &[Consumer] {
-    claim
-        .status
-        .as_ref()
-        .and_then(|status| status.reserved_for.as_deref())
-        .unwrap_or_default()
-}
-
-/// Returns whether the pod is one of the claim's consumers.
-pub fn is_reserved_for(claim: &ResourceClaim, pod: &Pod) -> bool {
-    consumers(claim)
-        .iter()
-        .any(|consumer| Some(&consumer.uid) == pod.metadata.uid.as_ref())
 }
 
 fn patch_claim_status(
@@ -141,4 +87,17 @@ pub fn retain_consumers(
         _ => json!({"reservedFor": remaining}),
     };
     patch_claim_status(claim, json!({"status": status}), preconditions)
+}
+
+/// Deletes a claim, provided that it has not changed since it was read.
+pub fn delete(claim: &ResourceClaim) -> Action {
+    Action::Delete {
+        kind: Kind::ResourceClaim,
+        key: meta::key(&claim.metadata),
+        uid: meta::uid(&claim.metadata),
+        expected_revision: Some(meta::revision(&claim.metadata)),
+        grace_period_seconds: None,
+        propagation: None,
+        preconditions: Vec::new(),
+    }
 }

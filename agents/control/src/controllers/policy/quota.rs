@@ -14,14 +14,17 @@ use std::time::Duration;
 
 use k8s_openapi::Metadata;
 use k8s_openapi::api::core::v1::{Pod, ResourceQuota, ResourceQuotaStatus};
+use k8s_openapi::api::resource::v1::ResourceClaim;
 use k8s_openapi::apimachinery::pkg::api::resource::Quantity;
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
 use kontiki_base::env::WallMs;
+use kontiki_base::object::ObjectKey;
 
 use super::usage;
 use crate::cluster_state::{ClusterState, Delta};
 use crate::controllers::controller::{Controller, Enqueue};
 use crate::controllers::input::Input;
+use crate::dra::extended_resources;
 use crate::kind::Kind;
 use crate::meta;
 use crate::plan::{Action, Plan};
@@ -95,6 +98,13 @@ fn on_change(state: &ClusterState, delta: &Delta, enqueue: &mut Enqueue<'_>) {
             .old
             .iter()
             .for_each(|old| enqueue_quotas(meta::namespace(&old.metadata))),
+        // Claims count under the extended resource name of their class.
+        Delta::DeviceClass(pair)
+            if pair
+                .changed(|class| extended_resources::explicit_name(class).map(str::to_owned)) =>
+        {
+            enqueue_all(state, enqueue)
+        }
         Delta::Object { id, new: None, .. } => enqueue_quotas(&id.key.namespace),
         _ => {}
     }
@@ -239,10 +249,14 @@ fn calculate_usage(
             .services
             .in_namespace(namespace)
             .for_each(|service| used.add(&usage::of_service(service)));
-        state
-            .resource_claims
-            .in_namespace(namespace)
-            .for_each(|claim| used.add(&usage::of_resource_claim(claim)));
+        for claim in state.resource_claims.in_namespace(namespace) {
+            used.add(&usage::of_resource_claim(claim));
+            used.add(&usage::of_claim_as_extended_resources(
+                claim,
+                &state.device_classes,
+                &owner_usage(claim, state, now),
+            ));
+        }
         let other_kinds = state.graph.counts_by_kind(namespace);
         let other_kinds = other_kinds.filter(|(kind, _)| {
             ![Kind::Pod, Kind::PersistentVolumeClaim, Kind::Service].contains(kind)
@@ -251,4 +265,26 @@ fn calculate_usage(
             .for_each(|(kind, object_count)| used.add(&usage::of_objects(kind, object_count)));
     }
     used
+}
+
+/// Returns the usage of the pod for whose extended resources the claim was generated. It is empty
+/// for any other claim, and for a second claim of one pod.
+fn owner_usage(claim: &ResourceClaim, state: &ClusterState, now: WallMs) -> Resources {
+    let owner = meta::controller_of(&claim.metadata)
+        .filter(|_| extended_resources::is_generated(claim))
+        .map(|owner| ObjectKey::new(meta::namespace(&claim.metadata), &owner.name))
+        .and_then(|key| state.pods.get(&key));
+    let is_its_claim = |pod: &&Arc<Pod>| {
+        let name = meta::name(&claim.metadata);
+        extended_resources::claim_status(pod)
+            .is_none_or(|status| status.resource_claim_name == name)
+            && extended_resources::claim_of(&state.resource_claims, pod)
+                .is_some_and(|first| meta::name(&first.metadata) == name)
+    };
+    owner
+        .filter(is_its_claim)
+        .map_or_else(Resources::default, |pod| {
+            let is_charged = usage::remaining_charge_time(pod, now) != Some(Duration::ZERO);
+            usage::of_pod(pod, is_charged)
+        })
 }

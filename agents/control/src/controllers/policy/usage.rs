@@ -9,13 +9,16 @@ use std::time::Duration;
 use k8s_openapi::api::core::v1::{
     Affinity, PersistentVolumeClaim, Pod, PodAffinityTerm, ResourceQuota, Service,
 };
-use k8s_openapi::api::resource::v1::ResourceClaim;
+use k8s_openapi::api::resource::v1::{DeviceClass, ResourceClaim};
 use k8s_openapi::apimachinery::pkg::api::resource::Quantity;
 use kontiki_base::env::WallMs;
+use kontiki_base::object::ObjectKey;
 
 use crate::cluster_state::OldNew;
+use crate::dra::extended_resources::{IMPLICIT_PREFIX, explicit_name};
 use crate::kind::Kind;
 use crate::resources::{self, Resources};
+use crate::store::Store;
 use crate::{meta, quantity};
 
 /// The standard compute resources of a pod.
@@ -30,6 +33,8 @@ const LEGACY_COUNT_RESOURCES: [&str; 6] = [
     "services",
 ];
 
+/// Follows the DeviceClass name in the quota resource name for its devices.
+const DEVICE_CLASS_SUFFIX: &str = ".deviceclass.resource.k8s.io/devices";
 /// A request for all devices counts as the most that one ResourceClaim can be allocated.
 const MAX_DEVICES_PER_CLAIM: i64 = 32;
 
@@ -95,7 +100,8 @@ pub fn of_pod(pod: &Pod, is_charged: bool) -> Resources {
     used.set("pods", 1);
     for (name, amount) in resources::requests(pod).iter() {
         let is_compute = COMPUTE_RESOURCES.contains(&name) || name.starts_with("hugepages-");
-        let is_extended = name.contains('/') && !name.contains("kubernetes.io/");
+        let is_extended = name.contains('/') && !name.contains("kubernetes.io/")
+            || name.starts_with(IMPLICIT_PREFIX);
         if is_compute || is_extended {
             used.set(&format!("requests.{name}"), amount);
         }
@@ -197,7 +203,7 @@ pub fn of_resource_claim(claim: &ResourceClaim) -> Resources {
             .map(|r| (&r.device_class_name, &r.allocation_mode, r.count));
         let mut max_usage = Resources::default();
         for (class, mode, count) in exact.chain(alternatives) {
-            let name = format!("{class}.deviceclass.resource.k8s.io/devices");
+            let name = format!("{class}{DEVICE_CLASS_SUFFIX}");
             let count = if mode.as_deref() == Some("All") {
                 MAX_DEVICES_PER_CLAIM
             } else {
@@ -208,6 +214,35 @@ pub fn of_resource_claim(claim: &ResourceClaim) -> Resources {
         used.add(&max_usage);
     }
     used
+}
+
+/// Returns a ResourceClaim's usage under the extended resource names of its DeviceClasses.
+/// `owner_usage` is the usage of the pod for whose extended resources the claim was generated, which
+/// is not counted again.
+pub fn of_claim_as_extended_resources(
+    claim: &ResourceClaim,
+    classes: &Store<DeviceClass>,
+    owner_usage: &Resources,
+) -> Resources {
+    let mut used = Resources::default();
+    for (name, count) in of_resource_claim(claim).iter() {
+        let class = name.trim_end_matches(DEVICE_CLASS_SUFFIX);
+        let explicit = classes
+            .get(&ObjectKey::new("", class))
+            .and_then(|class| explicit_name(class).map(str::to_owned));
+        for resource in explicit
+            .into_iter()
+            .chain([format!("{IMPLICIT_PREFIX}{class}")])
+        {
+            let name = format!("requests.{resource}");
+            used.set(&name, used.get(&name).saturating_add(count));
+        }
+    }
+    let mut remaining = Resources::default();
+    for (name, count) in used.iter() {
+        remaining.set(name, count.saturating_sub(owner_usage.get(name)).max(0));
+    }
+    remaining
 }
 
 /// Returns the quota's namespace if the change has increased its headroom or removed a limit.

@@ -6,7 +6,8 @@ use std::sync::Arc;
 
 use k8s_openapi::api::core::v1::{Node, NodeSelector};
 use k8s_openapi::api::resource::v1::{
-    AllocationResult, Device, DeviceClass, ResourceClaim, ResourceSlice,
+    AllocationResult, Device, DeviceClass, DeviceTaint, DeviceTaintRule, ResourceClaim,
+    ResourceSlice,
 };
 use kontiki_base::object::ObjectKey;
 use kontiki_base::{Revision, mutant};
@@ -14,6 +15,8 @@ use kontiki_base::{Revision, mutant};
 use super::selectors::{CachedSlice, CompileSelector, SelectorCache};
 use crate::cluster_state::{ClusterState, Delta, OldNew};
 use crate::controllers::device::resource_claim::{allocation, consumers};
+use crate::dra::extended_resources;
+use crate::dra::taints::{self, DeviceId};
 use crate::store::Store;
 use crate::{meta, quantity, selector};
 
@@ -156,11 +159,13 @@ impl<'a> DeviceRef<'a> {
     }
 }
 
-/// DeviceClasses, ResourceSlices and ResourceClaims, as last observed by the informers.
+/// DeviceClasses, DeviceTaintRules, ResourceSlices and ResourceClaims, as last observed by the
+/// informers.
 #[derive(Clone, Debug, Default)]
 pub struct DeviceInventory {
     pub(super) claims: Store<ResourceClaim>,
     pub(super) classes: Store<DeviceClass>,
+    rules: Store<DeviceTaintRule>,
     pub(super) selectors: Arc<SelectorCache>,
     pools: BTreeMap<PoolId, Pool>,
     /// The pool of each slice, by node name. Slices that are not local to one node are under the
@@ -169,6 +174,9 @@ pub struct DeviceInventory {
     /// Allocations that are being written to a claim, with the claim's revision before the write.
     /// Their devices count as allocated until a later revision shows the outcome.
     assumed: BTreeMap<ObjectKey, (Revision, Arc<AllocationResult>)>,
+    /// The devices that were chosen for a pod's extended resources, by pod. They count as allocated
+    /// while the pod's claim is being created, so that other pods do not create claims for them.
+    held: BTreeMap<ObjectKey, Arc<AllocationResult>>,
 }
 
 impl DeviceInventory {
@@ -176,6 +184,7 @@ impl DeviceInventory {
     pub fn from_state(state: &ClusterState, compile: impl CompileSelector) -> Self {
         let mut inventory = Self {
             classes: state.device_classes.clone(),
+            rules: state.device_taint_rules.clone(),
             ..Self::default()
         };
         inventory.set_selector_compiler(compile);
@@ -202,6 +211,10 @@ impl DeviceInventory {
     pub fn apply(&mut self, delta: &Delta) -> bool {
         match delta {
             Delta::DeviceClass(pair) => pair.apply_to(&mut self.classes),
+            Delta::DeviceTaintRule(pair) => {
+                pair.apply_to(&mut self.rules);
+                return pair.old.is_some() && pair.changed(|rule| rule.spec.clone());
+            }
             Delta::ResourceSlice(pair) => {
                 pair.old.iter().for_each(|old| self.remove_slice(old));
                 pair.new.iter().for_each(|new| self.insert_slice(new));
@@ -323,6 +336,46 @@ impl DeviceInventory {
             .collect::<Vec<_>>()
             .iter()
             .for_each(|claim| self.forget(claim));
+        for devices in std::mem::take(&mut self.held).into_values() {
+            self.count_allocation(&devices, false);
+        }
+    }
+
+    /// Counts the devices as allocated until [`Self::release_held`] is called for the pod.
+    pub(super) fn hold(&mut self, pod: ObjectKey, devices: AllocationResult) {
+        self.release_held(&pod);
+        self.count_allocation(&devices, true);
+        self.held.insert(pod, Arc::new(devices));
+    }
+
+    /// Frees the devices that are held for a pod's extended resources, and returns whether there
+    /// were any. Call this before the pod's next scheduling attempt, or if there will be none.
+    pub fn release_held(&mut self, pod: &ObjectKey) -> bool {
+        let held = self.held.remove(pod);
+        held.inspect(|devices| self.count_allocation(devices, false))
+            .is_some()
+    }
+
+    /// Returns whether a DeviceClass provides an extended resource.
+    pub(in crate::scheduler) fn provides(&self, resource: &str) -> bool {
+        extended_resources::class_for(&self.classes, resource).is_some()
+    }
+
+    /// Returns a device's taints: those that its driver publishes, and those of DeviceTaintRules.
+    pub(super) fn taints_of<'a>(
+        &'a self,
+        device_ref: DeviceRef<'a>,
+    ) -> impl Iterator<Item = &'a DeviceTaint> {
+        let spec = &device_ref.slice.object.spec;
+        let id = DeviceId {
+            driver: &spec.driver,
+            pool: &spec.pool.name,
+            device: &device_ref.device().name,
+        };
+        let rules = self.rules.all();
+        let rules = rules.filter(move |rule| taints::selects(rule, id));
+        let published = device_ref.device().taints.iter().flatten();
+        published.chain(rules.map(|rule| &rule.spec.taint))
     }
 
     /// Returns a claim's actual or assumed allocation.

@@ -7,9 +7,11 @@
 //! - `requests`: the requests of claims, each with its candidate devices.
 //! - `search`: finds a set of devices that satisfies all constraints.
 //! - `allocation`: converts that set to a claim's `status.allocation`.
+//! - `extended_claim`: the claim that is generated for a pod's extended resources.
 //! - `pod_claims`: the filter for one pod, and the writes that precede its binding.
 
 mod allocation;
+mod extended_claim;
 mod inventory;
 mod pod_claims;
 mod requests;

@@ -1,18 +1,24 @@
 //! The ResourceClaims of one pod: the device filter, and the writes between choosing a node and
 //! binding the pod.
 
+use std::collections::BTreeSet;
 use std::sync::Arc;
 
 use k8s_openapi::api::core::v1::{Node, Pod, PodResourceClaim};
 use k8s_openapi::api::resource::v1::{AllocationResult, ResourceClaim};
 use kontiki_base::object::ObjectKey;
+use serde_json::json;
 
 use super::allocation;
+use super::extended_claim::{ExtendedClaim, ExtendedResources};
 use super::inventory::DeviceInventory;
 use super::requests::{NodeRequest, claim_requests, request_alternatives};
 use super::search::{AllocationError, find_devices};
 use crate::controllers::device::resource_claim::{self, MAX_CONSUMERS};
-use crate::plan::{Action, Plan};
+use crate::controllers::storage::pv_helpers::patch_status;
+use crate::dra::extended_resources;
+use crate::kind::Kind;
+use crate::plan::{Action, Plan, Precondition};
 use crate::{meta, selector};
 
 /// The resolved ResourceClaims of a pod.
@@ -21,6 +27,7 @@ pub struct PodClaims {
     /// A reason that rules out every node, regardless of the nodes' state.
     pub prefilter_error: Option<String>,
     claims: Vec<Arc<ResourceClaim>>,
+    extended: ExtendedResources,
 }
 
 /// Why a ResourceClaim keeps its pod off every node.
@@ -83,40 +90,67 @@ fn resolve_claim<'a>(
 impl PodClaims {
     /// Resolves the ResourceClaims of a pod.
     pub fn new(pod: &Pod, inventory: &DeviceInventory) -> Self {
-        match resource_claim::pod_claims(pod)
-            .iter()
-            .map(|pod_claim| resolve_claim(pod, pod_claim, inventory).cloned())
-            .collect::<Result<Vec<_>, _>>()
-        {
-            Ok(mut claims) => {
-                claims.sort_by(|a, b| a.metadata.name.cmp(&b.metadata.name));
-                claims.dedup_by(|a, b| Arc::ptr_eq(a, b));
-                Self {
-                    prefilter_error: None,
-                    claims,
-                }
+        let extended = ExtendedResources::new(pod, inventory);
+        let claims: Result<Vec<_>, _> = match &extended.existing {
+            Some(claim) if meta::is_deleting(&claim.metadata) => {
+                Err(ClaimError::Deleting(meta::name(&claim.metadata).to_owned()))
             }
-            Err(error) => Self {
-                prefilter_error: Some(error.to_string()),
-                claims: Vec::new(),
-            },
+            _ => resource_claim::pod_claims(pod)
+                .iter()
+                .map(|pod_claim| resolve_claim(pod, pod_claim, inventory).cloned())
+                .collect(),
+        };
+        let prefilter_error = claims.as_ref().err().map(ToString::to_string);
+        let mut claims = claims.unwrap_or_default();
+        claims.sort_by(|a, b| a.metadata.name.cmp(&b.metadata.name));
+        claims.dedup_by(|a, b| Arc::ptr_eq(a, b));
+        Self {
+            prefilter_error,
+            claims,
+            extended,
         }
+    }
+
+    /// Returns whether a DeviceClass provides one of the pod's resources on the nodes that do not
+    /// advertise it.
+    pub(in crate::scheduler) fn can_provide(&self, resource: &str) -> bool {
+        self.extended.contains(resource)
+    }
+
+    /// Returns the pod's own claims, followed by the one for its extended resources.
+    fn with_extended<'a>(&'a self, extended: Option<&'a ExtendedClaim>) -> Vec<&'a ResourceClaim> {
+        let extended = extended.map(|extended| &extended.claim);
+        let is_named_by_pod =
+            |claim: &Arc<ResourceClaim>| self.claims.iter().any(|own| Arc::ptr_eq(own, claim));
+        self.claims
+            .iter()
+            .chain(extended.filter(|claim| !is_named_by_pod(claim)))
+            .map(Arc::as_ref)
+            .collect()
     }
 
     /// Returns why the pod cannot get its devices on a node, as kube-scheduler's reason and a
     /// detailed explanation.
     pub(in crate::scheduler) fn failure(
         &self,
+        pod: &Pod,
         node: &Node,
         inventory: &DeviceInventory,
     ) -> Option<(&'static str, String)> {
-        let is_inaccessible = |claim: &&Arc<ResourceClaim>| {
+        let extended = match self.extended.claim_on(pod, node) {
+            Ok(extended) => extended,
+            Err(stale) => {
+                return Some(("cannot schedule extended resource claim", stale.to_string()));
+            }
+        };
+        let claims = self.with_extended(extended.as_ref());
+        let is_inaccessible = |claim: &&&ResourceClaim| {
             inventory
                 .allocation_of(claim)
                 .and_then(|allocated| allocated.node_selector.as_ref())
                 .is_some_and(|nodes| !selector::matches_node_selector(nodes, node))
         };
-        match self.claims.iter().find(is_inaccessible) {
+        match claims.iter().find(is_inaccessible) {
             Some(claim) => Some((
                 "resourceclaim not available on the node",
                 format!(
@@ -124,89 +158,125 @@ impl PodClaims {
                     meta::name(&claim.metadata)
                 ),
             )),
-            None => self
-                .allocate(node, inventory)
+            None => allocate(&claims, node, inventory)
                 .err()
                 .map(|error| ("cannot allocate all claims", error.to_string())),
         }
-    }
-
-    /// Chooses devices on a node for the claims that are not allocated yet.
-    fn allocate(
-        &self,
-        node: &Node,
-        inventory: &DeviceInventory,
-    ) -> Result<Vec<(&ResourceClaim, AllocationResult)>, AllocationError> {
-        let unallocated: Vec<&ResourceClaim> = self
-            .claims
-            .iter()
-            .map(Arc::as_ref)
-            .filter(|claim| inventory.allocation_of(claim).is_none())
-            .collect();
-        if unallocated.is_empty() {
-            return Ok(Vec::new());
-        }
-        let devices = inventory.accessible_devices(node);
-        let per_request = unallocated.iter().flat_map(|claim| {
-            claim_requests(claim)
-                .iter()
-                .map(|request| NodeRequest::new(claim, request, &devices, inventory))
-        });
-        let node_requests = per_request.collect::<Result<Vec<_>, _>>()?;
-        let picks = find_devices(&node_requests)?;
-        Ok(unallocated
-            .iter()
-            .map(|claim| {
-                (
-                    *claim,
-                    allocation::build(claim, &picks, meta::name(&node.metadata)),
-                )
-            })
-            .collect())
     }
 
     /// Returns the writes that allocate and reserve the pod's claims on a node that passed the
     /// filter.
     ///
     /// The devices count as allocated from now on. Until the claims reflect the writes, repeated
-    /// calls return the same writes, of which only one can succeed.
+    /// calls return the same writes, of which only one can succeed. The claim for extended
+    /// resources is created in one attempt, and allocated like any other in the next.
     pub(in crate::scheduler) fn reserve(
         &self,
         pod: &Pod,
         node: &Node,
         inventory: &mut DeviceInventory,
     ) -> Vec<Action> {
-        for (claim, devices) in self.allocate(node, inventory).unwrap_or_default() {
-            inventory.assume(claim, devices);
+        let extended = self.extended.claim_on(pod, node).unwrap_or_default();
+        let claims = self.with_extended(extended.as_ref());
+        let uncreated = extended.as_ref().filter(|extended| !extended.exists);
+        let is_uncreated = |claim: &ResourceClaim| {
+            uncreated.is_some_and(|uncreated| std::ptr::eq(claim, uncreated.claim.as_ref()))
+        };
+        for (claim, devices) in allocate(&claims, node, inventory).unwrap_or_default() {
+            if is_uncreated(claim) {
+                inventory.hold(meta::key(&pod.metadata), devices);
+            } else {
+                inventory.assume(claim, devices);
+            }
         }
-        let unreserved = self
-            .claims
+        let mut actions: Vec<Action> = claims
             .iter()
-            .filter(|claim| !resource_claim::is_reserved_for(claim, pod));
-        unreserved
+            .filter(|claim| !is_uncreated(claim) && !resource_claim::is_reserved_for(claim, pod))
             .map(|claim| {
-                resource_claim::reserve(
-                    claim,
-                    pod,
-                    inventory
-                        .allocation_of(claim)
-                        .filter(|_| resource_claim::allocation(claim).is_none()),
-                )
+                let assumed = inventory
+                    .allocation_of(claim)
+                    .filter(|_| resource_claim::allocation(claim).is_none());
+                resource_claim::reserve(claim, pod, assumed)
             })
-            .collect()
+            .collect();
+        // This write comes last: a quota may refuse it, and the allocations that were assumed above
+        // must still be written.
+        actions.extend(extended.iter().filter_map(|claim| publish(claim, pod)));
+        actions
     }
+}
+
+/// Returns the write that creates the claim for extended resources or, once it exists, records it
+/// in the pod's status.
+fn publish(extended: &ExtendedClaim, pod: &Pod) -> Option<Action> {
+    if !extended.exists {
+        return Some(Action::Create {
+            kind: Kind::ResourceClaim,
+            object: meta::to_json(extended.claim.as_ref()),
+            preconditions: vec![Precondition::Alive {
+                kind: Kind::Pod,
+                key: meta::key(&pod.metadata),
+                uid: meta::uid(&pod.metadata),
+            }],
+        });
+    }
+    (extended_resources::claim_status(pod) != Some(&extended.pod_status)).then(|| {
+        let status = json!({ "extendedResourceClaimStatus": extended.pod_status });
+        patch_status(Kind::Pod, &pod.metadata, status, Vec::new())
+    })
+}
+
+/// Chooses devices on a node for the claims that are not allocated yet.
+fn allocate<'a>(
+    claims: &[&'a ResourceClaim],
+    node: &Node,
+    inventory: &DeviceInventory,
+) -> Result<Vec<(&'a ResourceClaim, AllocationResult)>, AllocationError> {
+    let mut unallocated = claims.to_vec();
+    unallocated.retain(|claim| inventory.allocation_of(claim).is_none());
+    if unallocated.is_empty() {
+        return Ok(Vec::new());
+    }
+    let devices = inventory.accessible_devices(node);
+    let per_request = unallocated.iter().flat_map(|claim| {
+        claim_requests(claim)
+            .iter()
+            .map(|request| NodeRequest::new(claim, request, &devices, inventory))
+    });
+    let node_requests = per_request.collect::<Result<Vec<_>, _>>()?;
+    let picks = find_devices(&node_requests)?;
+    Ok(unallocated
+        .iter()
+        .map(|claim| {
+            (
+                *claim,
+                allocation::build(claim, &picks, meta::name(&node.metadata)),
+            )
+        })
+        .collect())
 }
 
 /// Releases the claims that are reserved only for an unschedulable pod. Their devices tie the pod
 /// to one node, and other pods may need them.
+///
+/// The claim for the pod's extended resources is deleted once it is released, because another node
+/// may need different requests.
 pub fn release_claims(pod: &Pod, inventory: &DeviceInventory) -> Plan {
-    let claims = resource_claim::claim_keys(pod).filter_map(|key| inventory.claims.get(&key));
+    let extended = extended_resources::claim_of(&inventory.claims, pod);
+    let keys: BTreeSet<ObjectKey> = resource_claim::claim_keys(pod)
+        .chain(extended.map(|claim| meta::key(&claim.metadata)))
+        .collect();
+    let claims = keys.iter().filter_map(|key| inventory.claims.get(key));
     let exclusive = claims.filter(|claim| {
         resource_claim::consumers(claim).len() == 1 && resource_claim::is_reserved_for(claim, pod)
+    });
+    let unused = extended.filter(|claim| {
+        resource_claim::consumers(claim).is_empty() && !meta::is_deleting(&claim.metadata)
     });
     Plan {
         actions: exclusive
             .map(|claim| resource_claim::retain_consumers(claim, &[], Vec::new()))
+            .chain(unused.map(|claim| resource_claim::delete(claim)))
             .collect(),
         independent: true,
         ..Plan::default()

@@ -8,6 +8,7 @@ use kontiki_base::object::ObjectKey;
 
 use super::inventory::{DeviceInventory, DeviceRef};
 use super::selectors::SelectorError;
+use crate::dra::taints::{self, NO_EXECUTE, NO_SCHEDULE};
 use crate::{meta, quantity};
 
 /// Why the candidate devices of a request cannot be determined.
@@ -48,6 +49,8 @@ pub(super) struct Candidates<'a> {
     pub(super) free: Vec<DeviceRef<'a>>,
     /// The number of matching devices, whether free or not.
     matching: usize,
+    /// The number of matching devices with a taint that the request does not tolerate.
+    tainted: usize,
 }
 
 /// A device request, evaluated for one node.
@@ -109,18 +112,9 @@ impl Alternative<'_> {
     }
 
     fn tolerates(&self, taint: &DeviceTaint) -> bool {
-        let matches_field = |given: &Option<String>, actual: &str| {
-            given
-                .as_deref()
-                .is_none_or(|given| given.is_empty() || given == actual)
-        };
-        let covers = |t: &DeviceToleration| {
-            let value = t.operator.as_deref() == Some("Exists")
-                || t.value.as_deref().unwrap_or("") == taint.value.as_deref().unwrap_or("");
-            value && matches_field(&t.key, &taint.key) && matches_field(&t.effect, &taint.effect)
-        };
-        !["NoSchedule", "NoExecute"].contains(&taint.effect.as_str())
-            || self.tolerations.unwrap_or_default().iter().any(covers)
+        let mut tolerations = self.tolerations.unwrap_or_default().iter();
+        ![NO_SCHEDULE, NO_EXECUTE].contains(&taint.effect.as_str())
+            || tolerations.any(|toleration| taints::tolerates(toleration, taint))
     }
 
     /// Returns whether a device matches the selectors and capacity requests. The class's selectors
@@ -168,13 +162,7 @@ impl Alternative<'_> {
     fn can_allocate(&self, device_ref: DeviceRef<'_>) -> bool {
         let device = device_ref.device();
         let binds_immediately = device.binding_conditions.as_ref().is_none_or(Vec::is_empty);
-        binds_immediately
-            && (self.admin_access || !device_ref.is_allocated())
-            && device
-                .taints
-                .iter()
-                .flatten()
-                .all(|taint| self.tolerates(taint))
+        binds_immediately && (self.admin_access || !device_ref.is_allocated())
     }
 }
 
@@ -201,6 +189,11 @@ impl<'a> NodeRequest<'a> {
                 );
             }
             let matching = free.len();
+            free.retain(|device_ref| {
+                let mut taints = inventory.taints_of(*device_ref);
+                taints.all(|taint| alternative.tolerates(taint))
+            });
+            let tainted = matching - free.len();
             free.retain(|device_ref| alternative.can_allocate(*device_ref));
             Ok(Candidates {
                 count: alternative.count.unwrap_or(matching).max(1),
@@ -208,6 +201,7 @@ impl<'a> NodeRequest<'a> {
                 class,
                 free,
                 matching,
+                tainted,
             })
         };
         Ok(Self {
@@ -226,11 +220,16 @@ impl<'a> NodeRequest<'a> {
                             count,
                             free,
                             matching,
+                            tainted,
                             ..
                         }: &Candidates<'_>| {
             (free.len() < *count).then(|| {
+                let taints = match tainted {
+                    0 => String::new(),
+                    _ => format!(", {tainted} with an untolerated taint"),
+                };
                 format!(
-                    "request {} wants {count} of class {}: {matching} match, {} free",
+                    "request {} wants {count} of class {}: {matching} match, {} free{taints}",
                     alternative.name,
                     alternative.class,
                     free.len()

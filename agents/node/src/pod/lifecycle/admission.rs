@@ -7,6 +7,7 @@
 use std::sync::Arc;
 
 use k8s_openapi::api::core::v1::{Node, Pod};
+use kontiki_control::dra::extended_resources::request_mappings;
 use kontiki_control::scheduler::filter::{matches_node_affinity, untolerated_taint};
 use kontiki_control::scheduler::resources::{Resources, requests};
 use kontiki_control::scheduler::snapshot::HostPort;
@@ -61,6 +62,13 @@ fn insufficient_resource(pod: &Pod, allocation: &NodeAllocation) -> Option<(Stri
     // Node object.
     let known = requested.iter().filter(|(name, amount)| {
         *amount > 0 && *name != "pods" && allocation.allocatable.iter().any(|(n, _)| n == *name)
+    });
+    // A device plugin that was replaced by a DRA driver leaves its resource behind with capacity 0.
+    let mappings = request_mappings(pod);
+    let known = known.filter(|(name, _)| {
+        mappings
+            .iter()
+            .all(|from_dra| from_dra.resource_name != *name)
     });
     let demands = std::iter::once(("pods", 1, pod_count))
         .chain(known.map(|(name, amount)| (name, amount, used.get(name))));
@@ -279,6 +287,20 @@ mod tests {
             "Pod was rejected: Node didn't have enough resource: cpu, requested: 1500, used: \
              1000, capacity: 2000"
         );
+    }
+
+    #[test]
+    fn extended_resource_from_dra_needs_no_capacity() {
+        let mut allocation = allocation_with(Vec::new());
+        allocation.allocatable.set("example.com/x", 0);
+        let mut pod = Pod::clone(&pod_requesting("1", None));
+        let reason = |pod: &Pod| check_fit(pod, &allocation).map(|failure| failure.reason);
+        assert_eq!(reason(&pod).as_deref(), Some("OutOfexample.com/x"));
+        let mapping =
+            json!({"containerName": "c", "resourceName": "example.com/x", "requestName": "r"});
+        let claim = json!({"resourceClaimName": "claim", "requestMappings": [mapping]});
+        pod.status = serde_json::from_value(json!({"extendedResourceClaimStatus": claim})).unwrap();
+        assert_eq!(reason(&pod), None);
     }
 
     #[test]
