@@ -283,6 +283,13 @@ pub const CHECKS: &[Check] = &[
         evaluator: Evaluator::History(kube::idempotency::check),
     },
     Check {
+        name: "K32",
+        predicate: "device taints: a device with an untolerated taint is not allocated; a pod is \
+                    evicted if, and only if, its device has an untolerated NoExecute taint; at the \
+                    end of the run, every DeviceTaintRule reports that eviction is over",
+        evaluator: Evaluator::History(kube::device_taints::check),
+    },
+    Check {
         name: "K33",
         predicate: "storage migration: a StorageVersionMigration succeeds, and only after every \
                     object has been written since it started",

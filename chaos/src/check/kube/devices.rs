@@ -1,7 +1,8 @@
 //! K24, dynamic resource allocation (DRA).
 //!
 //! - No device is allocated to two ResourceClaims at once.
-//! - A pod is bound only when all its claims are allocated and reserved for it.
+//! - A pod is bound only when all its claims are allocated and reserved for it. That includes the
+//!   claim for its extended resources, which its status must name.
 //! - No claim drops its reservation for a pod that is bound and not terminal.
 
 use std::collections::BTreeSet;
@@ -14,6 +15,8 @@ use super::{PODS_PREFIX, array_at, is_terminal, namespaced_name, object_changes,
 use crate::history::History;
 
 const CLAIMS_PREFIX: &str = "/registry/resourceclaims/";
+/// A resource that only a DeviceClass provides.
+pub const EXTENDED_RESOURCE: &str = "sim.kontiki.dev/device";
 
 fn allocated_devices(claim: &Value) -> impl Iterator<Item = [&str; 3]> {
     let results = array_at(claim, "/status/allocation/devices/results")
@@ -30,6 +33,19 @@ fn is_reserved_for(claim: &Value, pod: &Value) -> bool {
 
 fn is_bound(pod: &Value) -> bool {
     !str_at(pod, "/spec/nodeName").is_empty()
+}
+
+fn check_recorded_claim(pod: &Value, claims: &ObjectHistory<'_>, revision: i64, tally: &mut Tally) {
+    let recorded = str_at(pod, "/status/extendedResourceClaimStatus/resourceClaimName");
+    let is_recorded = |claim| str_at(claim, "/metadata/name") == recorded;
+    if !claims
+        .at(revision)
+        .any(|claim| is_recorded(claim) && is_reserved_for(claim, pod))
+    {
+        let name = namespaced_name(pod);
+        let detail = format!("pod {name} was bound before its status named its generated claim");
+        tally.fail(Violation::new("K24", detail).revision(revision));
+    }
 }
 
 /// Runs the check `K24`.
@@ -87,7 +103,15 @@ pub fn check(history: &History) -> Outcome {
         else {
             continue;
         };
-        let claim_count = array_at(pod, "/spec/resourceClaims").len();
+        let has_extended_claim = array_at(pod, "/spec/containers")
+            .iter()
+            .any(|container| container["resources"]["requests"][EXTENDED_RESOURCE].is_string());
+        if has_extended_claim {
+            tally.count("pods with extended resources");
+            check_recorded_claim(pod, &claims, change.revision, &mut tally);
+        }
+        let claim_count =
+            array_at(pod, "/spec/resourceClaims").len() + usize::from(has_extended_claim);
         if claim_count > 0 {
             tally.count("pods with claims");
             if claims

@@ -182,6 +182,26 @@ fn endpoint_is_replaced_in_a_slice_that_has_shrunk() {
     );
 }
 
+#[test]
+fn pods_leave_tainted_devices_across_a_change_of_leader() {
+    let kill = (5, Fault::Kill(MemberSelector::Leader), 1);
+    let mut schedule = cluster_schedule(vec![Workload::Devices], &[kill]);
+    schedule.knobs.nodes = 2;
+    schedule.knobs.steady = false;
+    schedule.knobs.informer_lag_ms = 50;
+    let history = run_passing(&schedule);
+    assert_exercised(
+        &kube::device_taints::check(&history),
+        "evictions for device taints",
+        1,
+    );
+    assert_exercised(
+        &kube::devices::check(&history),
+        "pods with extended resources",
+        2,
+    );
+}
+
 /// Two allocations must fall within the informer's lag. Only then does the scheduler depend on its
 /// cache of assumed devices, which mutant M87 breaks.
 #[test]

@@ -17,7 +17,7 @@ use kontiki_control::plan::PatchType;
 use kontiki_proto::api as pb;
 use serde_json::{Value, json};
 
-use super::workloads::{FLAKY_CONFIG_MAP, TRANSACTION_SIZE};
+use super::workloads::{FLAKY_CONFIG_MAP, TOLERATED_TAINT, TRANSACTION_SIZE};
 use crate::check::kube::idempotency::KEY_LABEL;
 use crate::sim::runtime::rng::RngStream;
 use crate::sim::schedule::workload::Workload;
@@ -124,7 +124,8 @@ impl Tenant {
                 })).await?;
                 self.create_pods_concurrently(turn).await
             }
-            // A rolling update would wait forever for a fourth device.
+            (Workload::Devices, _) if turn.is_multiple_of(2) => self.taint_device(turn / 2).await,
+            // A rolling update would wait forever for another device.
             (Workload::Devices, 0 | 1) => self.patch(primary, json!({
                 "spec": { "replicas": 1 + turn % 3 },
             })).await,
@@ -201,6 +202,36 @@ impl Tenant {
             .delete(Kind::Pod, self.rng.pick(&pods), &DeleteOptions::default())
             .await
             .map(drop)
+    }
+
+    /// Moves the DeviceTaintRule to a device that is in use, and varies its taint.
+    async fn taint_device(&mut self, round: u64) -> Result<(), ApiError> {
+        let (_, claims) = self.clients[0]
+            .list(Kind::ResourceClaim, &Scope::default())
+            .await?;
+        let mut devices = Vec::new();
+        for claim in &claims {
+            let claim: Value = claim.parse()?;
+            devices.extend(
+                claim
+                    .pointer("/status/allocation/devices/results/0/device")
+                    .cloned(),
+            );
+        }
+        if devices.is_empty() {
+            return Ok(());
+        }
+        let (key, effect) = match round % 4 {
+            2 => (TOLERATED_TAINT, "NoExecute"),
+            3 => ("broken", "NoSchedule"),
+            _ => ("broken", "NoExecute"),
+        };
+        let spec = json!({
+            "deviceSelector": { "device": self.rng.pick(&devices) },
+            "taint": { "key": key, "effect": effect },
+        });
+        self.patch(&self.workload.device_taint_rule(), json!({ "spec": spec }))
+            .await
     }
 
     /// Creates all pods of the backlog in one transaction, so that the scheduler finds them

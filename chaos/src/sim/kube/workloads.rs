@@ -6,6 +6,7 @@ use kontiki_node::runtime::hollow::behaviour;
 use serde_json::{Value, json};
 
 use super::mounts::TOKEN_FILE;
+use crate::check::kube::devices::EXTENDED_RESOURCE;
 use crate::sim::schedule::workload::Workload;
 
 /// The number of ConfigMaps in [`Workload::Transactions`].
@@ -16,6 +17,9 @@ const BACKLOG_SIZE: usize = 30;
 
 /// The name of the ConfigMap of [`Workload::Mounts`] that is periodically deleted and recreated.
 pub const FLAKY_CONFIG_MAP: &str = "flaky";
+
+/// The key of the `NoExecute` device taint that the claims of [`Workload::Devices`] tolerate.
+pub const TOLERATED_TAINT: &str = "tolerated";
 
 impl Workload {
     /// Returns the initial objects in creation order. The tenant changes the last one.
@@ -91,27 +95,53 @@ impl Workload {
                 spec["replicas"] = json!(3);
                 spec["template"]["spec"]["resourceClaims"] =
                     json!([{ "name": "one", "resourceClaimTemplateName": name }]);
-                initial.extend(self.device_objects().into_iter().chain([self.object(
-                    "apps/v1",
-                    "Deployment",
-                    spec,
-                )]));
+                initial.extend(self.device_objects());
+                initial.extend([
+                    self.device_taint_rule(),
+                    self.extended_resource_deployment(),
+                    self.object("apps/v1", "Deployment", spec),
+                ]);
             }
         }
         initial
     }
 
-    /// Returns four devices that every node can access, a DeviceClass that excludes one of them,
+    /// Returns the DeviceTaintRule of [`Self::Devices`] in its initial state, a dry run.
+    pub fn device_taint_rule(self) -> Value {
+        let spec = json!({ "deviceSelector": {}, "taint": { "key": "broken", "effect": "None" } });
+        let mut rule = self.object("resource.k8s.io/v1", "DeviceTaintRule", spec);
+        rule["metadata"] = json!({ "name": self.name() });
+        rule
+    }
+
+    /// Returns a Deployment of two pods that each request one device as an extended resource.
+    fn extended_resource_deployment(self) -> Value {
+        let labels = json!({ "app": "extended" });
+        let mut template = self.template();
+        template["metadata"]["labels"] = labels.clone();
+        template["spec"]["containers"][0]["resources"] =
+            json!({ "limits": { EXTENDED_RESOURCE: "1" } });
+        let spec =
+            json!({ "replicas": 2, "selector": { "matchLabels": labels }, "template": template });
+        let mut deployment = self.object("apps/v1", "Deployment", spec);
+        deployment["metadata"]["name"] = json!("extended");
+        deployment
+    }
+
+    /// Returns seven devices that every node can access, a DeviceClass that excludes one of them,
     /// and a template that claims one.
     fn device_objects(self) -> [Value; 3] {
         let name = self.name();
         let driver = "sim.kontiki.dev";
-        let devices = [0, 1, 2, 3].map(
+        let devices = [0, 1, 2, 3, 4, 5, 6].map(
             |n| json!({ "name": format!("d{n}"), "attributes": { "works": { "bool": n > 0 } } }),
         );
         let pool = json!({ "name": name, "generation": 1, "resourceSliceCount": 1 });
         let selectors =
             json!([{ "cel": { "expression": format!("device.attributes['{driver}'].works") } }]);
+        let toleration =
+            json!({ "key": TOLERATED_TAINT, "operator": "Exists", "effect": "NoExecute" });
+        let request = json!({ "deviceClassName": name, "tolerations": [toleration] });
         [
             (
                 "ResourceSlice",
@@ -122,13 +152,16 @@ impl Workload {
                     "devices": devices,
                 }),
             ),
-            ("DeviceClass", json!({ "selectors": selectors })),
+            (
+                "DeviceClass",
+                json!({ "selectors": selectors, "extendedResourceName": EXTENDED_RESOURCE }),
+            ),
             (
                 "ResourceClaimTemplate",
                 json!({
                     "spec": {
                         "devices": {
-                            "requests": [{ "name": "one", "exactly": { "deviceClassName": name } }],
+                            "requests": [{ "name": "one", "exactly": request }],
                         },
                     },
                 }),

@@ -23,7 +23,8 @@ pub enum Workload {
     Quota,
     /// A Pod Security level that is switched on and off while clients try to create forbidden pods.
     Guard,
-    /// A Deployment whose pods each claim one device, with exactly enough devices.
+    /// Two Deployments whose pods each use one device, through a claim or an extended resource, and
+    /// a DeviceTaintRule that moves between the devices. There are exactly enough other devices.
     Devices,
     /// ConfigMaps that are changed together in transactions, and watched over REST; and Secrets
     /// that are created with idempotency keys, and migrated in storage.
