@@ -1,5 +1,7 @@
 //! Pod certificates and trust bundles in real containers, with OpenSSL as the signer.
 
+#![allow(clippy::unwrap_used, reason = "a failed unwrap fails the test")]
+
 use std::process::Command;
 use std::time::Duration;
 

@@ -9,7 +9,7 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
 
-use futures::{StreamExt as _, stream};
+use futures::{FutureExt as _, StreamExt as _, stream};
 use kontiki_base::kv::{KeyValue, RangeReq};
 use kontiki_base::object::ObjectKey;
 use kontiki_base::{Code, KeyRange, Revision};
@@ -55,12 +55,12 @@ pub(crate) async fn run(ctx: ControllerContext) {
         &ctx,
         "storage-version-migrator-controller",
         &[(GROUP, RESOURCE)],
-        || enqueue_new(&ctx, &started, &queue),
+        || enqueue_new(&ctx, &started, &queue).boxed(),
     );
     let work = ReceiverStream::new(queued).for_each_concurrent(CONCURRENT_MIGRATIONS, |object| {
         Migration::new(&ctx, object).run()
     });
-    tokio::join!(dispatch, work);
+    tokio::join!(dispatch.boxed(), work.boxed());
 }
 
 /// Queues the unfinished migrations whose UIDs are not in `started`.

@@ -214,6 +214,7 @@ async fn transaction_is_atomic() {
     let (code, _) = server.get("/api/v1/namespaces/default/configmaps/b").await;
     assert_eq!(code, 404, "nothing was written");
 
+    let before = server.kv.revisions().revision;
     let writes = vec![
         write(api::write::Write::Create(create_request("b"))),
         write(api::write::Write::Delete(delete.clone())),
