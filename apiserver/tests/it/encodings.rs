@@ -182,3 +182,20 @@ async fn discovery_has_the_storage_version_hash_of_a_custom_resource() {
         "gIwvi5rymmg="
     );
 }
+
+#[tokio::test]
+async fn go_client_can_update_a_stateful_set_without_a_service_name() {
+    const STATEFUL_SETS: &str = "/apis/apps/v1/namespaces/default/statefulsets";
+    let server = Server::start().await;
+    let labels = json!({"app": "a"});
+    let pod = json!({"containers": [{"name": "a", "image": "a"}]});
+    let template = json!({"metadata": {"labels": labels}, "spec": pod});
+    let spec = json!({"selector": {"matchLabels": labels}, "template": template});
+    let object = json!({"metadata": {"name": "a"}, "spec": spec});
+    let mut object = server.must_create(STATEFUL_SETS, object).await;
+    for (name, expected) in [("other", 422), ("", 200)] {
+        object["spec"]["serviceName"] = json!(name);
+        let (code, response) = server.put(&format!("{STATEFUL_SETS}/a"), &object).await;
+        assert_eq!(code, expected, "{response}");
+    }
+}

@@ -109,7 +109,9 @@ pub enum Presence {
 struct Decoder {
     table: &'static MessageTable,
     presence: Presence,
-    keeps_unknown_fields: bool,
+    /// The message is from a generated client, which says which fields it has set. Unknown fields
+    /// are kept, and absent ones get no zero value, so the object is what it would be as JSON.
+    is_typed: bool,
     remaining_values: u32,
     /// Charged for messages, and for embedded JSON.
     budget: Budget,
@@ -126,7 +128,7 @@ pub(super) fn decode_message(id: MessageId, bytes: &[u8]) -> Result<Value> {
 pub(super) fn decode_typed(id: MessageId, bytes: &[u8], presence: Presence) -> Result<Value> {
     let mut decoder = Decoder {
         presence,
-        keeps_unknown_fields: true,
+        is_typed: true,
         ..Decoder::new()
     };
     decoder.message(id, bytes, 0)
@@ -192,7 +194,7 @@ impl Decoder {
         Self {
             table: MessageTable::get(),
             presence: Presence::Go,
-            keeps_unknown_fields: false,
+            is_typed: false,
             remaining_values: MAX_VALUES,
             budget: Budget::default(),
         }
@@ -249,7 +251,7 @@ impl Decoder {
         let mut reader = Reader(bytes);
         while let Some((number, wire)) = reader.next_field()? {
             let Some(field) = message.field(number) else {
-                if self.keeps_unknown_fields {
+                if self.is_typed {
                     self.charge_value()?;
                     out.insert(format!("#{number}"), true.into());
                 }
@@ -397,6 +399,7 @@ impl Decoder {
                 {
                     out.remove(field.json_name);
                 }
+                (None, _) if self.is_typed => {}
                 (None, FieldKind::Msg(id))
                     if !field.is_pointer
                         && depth < MAX_DEPTH
@@ -561,6 +564,15 @@ fn bytes_of<'a>(field: &Field, wire: &WireValue<'a>) -> Result<&'a [u8]> {
     }
 }
 
+/// Converts a finite double. A whole number becomes an integer, which is what Go prints for it.
+fn double_to_json(number: f64) -> Option<Number> {
+    const MAX_EXACT_INTEGER: f64 = (1_u64 << 53) as f64;
+    if number.fract() == 0.0 && number.abs() <= MAX_EXACT_INTEGER {
+        return Some((number as i64).into());
+    }
+    Number::from_f64(number)
+}
+
 fn decode_scalar(field: &Field, wire: &WireValue<'_>) -> Result<Value> {
     Ok(match (field.kind, wire) {
         (FieldKind::Str, WireValue::Bytes(b)) => utf8(b, field.json_name)?.into(),
@@ -568,7 +580,7 @@ fn decode_scalar(field: &Field, wire: &WireValue<'_>) -> Result<Value> {
         (FieldKind::Bool, WireValue::Varint(n)) => (*n != 0).into(),
         (FieldKind::I32, WireValue::Varint(n)) => (*n as i32).into(),
         (FieldKind::I64, WireValue::Varint(n)) => (*n as i64).into(),
-        (FieldKind::F64, WireValue::Fixed64(n)) => Number::from_f64(f64::from_bits(*n))
+        (FieldKind::F64, WireValue::Fixed64(n)) => double_to_json(f64::from_bits(*n))
             .map(Value::Number)
             .ok_or(DecodeError::OutOfRange(field.json_name))?,
         (_, wire) => {

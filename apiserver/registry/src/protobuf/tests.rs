@@ -328,7 +328,9 @@ impl MessageGenerator<'_> {
             FieldKind::Bool => json!(n != 0),
             FieldKind::I32 => json!(-(n as i32)),
             FieldKind::I64 => json!(-(n as i64) << 40),
-            FieldKind::F64 => json!(n as f64 * 0.5),
+            // A whole number is decoded as an integer.
+            FieldKind::F64 if n == 0 => json!(0),
+            FieldKind::F64 => json!(n as f64 + 0.5),
             FieldKind::Bytes => json!(STANDARD.encode([0, 255, 7].repeat(n as usize + 1))),
             FieldKind::Msg(id) => {
                 let value = self.message(id, depth + 1);

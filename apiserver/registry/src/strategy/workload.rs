@@ -337,6 +337,10 @@ fn validate_stateful_set_update(new: &Value, old: &Value, errors: &mut Errors) {
     ] {
         copy_at(&mut masked_spec, &old["spec"], &[field]);
     }
+    // Go clients send an absent service name as an empty string.
+    if str_at(&masked_spec, &["serviceName"]) == str_at(old, &["spec", "serviceName"]) {
+        copy_at(&mut masked_spec, &old["spec"], &["serviceName"]);
+    }
     if !semantic_eq(&masked_spec, &old["spec"]) {
         errors.forbidden(&Path::new("spec"), IMMUTABLE_STATEFUL_SET_SPEC_MSG);
     }
