@@ -70,7 +70,8 @@ pub async fn run(args: &ApplyArgs) -> Result<()> {
     let kube = args.kube.connect()?;
     let types = resource_types(&kube).await?;
     let writes = objects.iter().map(|object| {
-        to_write(args, &kube.namespace, &types, object)
+        find_type(&types, &objects, object)
+            .and_then(|served| to_write(args, &kube.namespace, served, object))
             .with_context(|| format!("nothing was applied: {}", describe(object)))
     });
     let request = api::TransactRequest {
@@ -120,29 +121,50 @@ async fn resource_types(kube: &KubeClient) -> Result<Vec<api::ResourceType>> {
     }
 }
 
-fn to_write(
-    args: &ApplyArgs,
-    default_namespace: &str,
-    types: &[api::ResourceType],
+/// Returns the resource type of one of the `objects`.
+fn find_type<'a>(
+    types: &'a [api::ResourceType],
+    objects: &[Value],
     object: &Value,
-) -> Result<api::Write> {
+) -> Result<&'a api::ResourceType> {
     let kind = Gvk::from_api_version(str_at(object, &["apiVersion"]), str_at(object, &["kind"]));
     let serves_kind = |served: &&api::ResourceType| {
         let resource = served.resource.as_ref();
         served.kind == kind.kind
             && resource.is_some_and(|r| r.group == kind.group && r.version == kind.version)
     };
-    let served = types.iter().find(serves_kind).with_context(|| {
-        format!(
+    if let Some(served) = types.iter().find(serves_kind) {
+        ensure!(
+            !served.service.is_empty(),
+            "an aggregated API cannot be part of a transaction"
+        );
+        return Ok(served);
+    }
+    let defines_kind = |crd: &&Value| {
+        crd["kind"] == "CustomResourceDefinition"
+            && crd["spec"]["group"] == kind.group
+            && crd["spec"]["names"]["kind"] == kind.kind
+    };
+    match objects.iter().find(defines_kind) {
+        Some(crd) => bail!(
+            "its CRD {} is in the same files, but takes effect only after the transaction; apply \
+             the CRD alone first, and then run this command again",
+            str_at(crd, &["metadata", "name"])
+        ),
+        None => bail!(
             "the cluster does not serve this kind in {}; if it is a custom resource, apply its CRD \
              separately first",
             kind.api_version()
-        )
-    })?;
-    ensure!(
-        !served.service.is_empty(),
-        "an aggregated API cannot be part of a transaction"
-    );
+        ),
+    }
+}
+
+fn to_write(
+    args: &ApplyArgs,
+    default_namespace: &str,
+    served: &api::ResourceType,
+    object: &Value,
+) -> Result<api::Write> {
     let namespace = match (
         str_at(object, &["metadata", "namespace"]),
         &args.kube.namespace,
@@ -213,4 +235,24 @@ async fn commit(
     bail!(
         "no server confirmed the transaction; either all objects or none were applied, so run the command again"
     )
+}
+
+#[cfg(test)]
+mod tests {
+    use serde_json::json;
+
+    use super::*;
+
+    #[test]
+    fn error_names_a_crd_that_is_in_the_same_files() {
+        let widget = json!({"apiVersion": "example.com/v1", "kind": "Widget"});
+        let crd = json!({
+            "kind": "CustomResourceDefinition",
+            "metadata": {"name": "widgets.example.com"},
+            "spec": {"group": "example.com", "names": {"kind": "Widget"}},
+        });
+        let error = |objects: &[Value]| find_type(&[], objects, &widget).unwrap_err().to_string();
+        assert!(error(&[]).contains("does not serve this kind"));
+        assert!(error(&[crd]).contains("its CRD widgets.example.com is in the same files"));
+    }
 }

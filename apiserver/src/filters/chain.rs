@@ -378,13 +378,15 @@ impl<H: Handler> HandlerChain<H> {
         info: &RequestInfo,
         request: &mut Request<Body>,
     ) -> Result<Option<BodyReservation<'_>>> {
-        if !attributes::may_carry_objects(info) || !user.in_group("system:authenticated") {
+        let is_admin = user.in_group("system:masters");
+        if !attributes::needs_reservation(info, is_admin) || !user.in_group("system:authenticated")
+        {
             return Ok(None);
         }
         self.with_read_timeout(async {
             let budget = &self.budget;
             let length = grpc_frames::peek_message_length(request).await;
-            let _user_lock = if user.in_group("system:masters") {
+            let _user_lock = if is_admin {
                 None
             } else {
                 budget.lock_before_authz(&user.name, length).await

@@ -9,6 +9,7 @@ use kontiki_proto::api;
 use kontiki_registry::json::{self, list_at, str_at};
 use kontiki_registry::patch::PatchType;
 use kontiki_registry::status::Status;
+use serde_json::value::RawValue;
 use serde_json::{Value, json};
 use tokio_util::codec::{FramedRead, LinesCodec};
 use tokio_util::io::StreamReader;
@@ -58,6 +59,18 @@ impl GrpcApi {
     ) -> Option<(Remote<'_>, &'a api::ObjectRef)> {
         self.remote(object?.resource.as_ref()).zip(object)
     }
+}
+
+/// A list from an aggregated API. Its items are parsed one at a time, because a JSON tree takes
+/// many times the memory of its text.
+#[derive(Default, serde::Deserialize)]
+#[serde(default, rename_all = "camelCase")]
+struct RemoteList<'a> {
+    api_version: String,
+    kind: String,
+    metadata: Value,
+    #[serde(borrow)]
+    items: Option<Vec<&'a RawValue>>,
 }
 
 /// A write to an aggregated API.
@@ -128,26 +141,25 @@ impl Remote<'_> {
     ) -> Result<(api::ListResponse, Vec<api::Object>)> {
         let path = self.path(&request.namespace, "", "")?;
         let request = build_request(Method::GET, &path, &list_query(request)?)?;
-        let mut list = self.bridge.json(context, request).await?;
+        let body = self.bridge.fetch(context, request).await?;
+        let list: RemoteList<'_> = rest_bridge::parse_json(&body)?;
         let head = api::ListResponse {
-            revision: from_json(&json!({"metadata": list["metadata"]})).revision,
+            revision: from_json(&json!({"metadata": list.metadata})).revision,
             items: Vec::new(),
-            continue_token: str_at(&list, &["metadata", "continue"]).to_owned(),
-            remaining: json::int_at(&list, &["metadata", "remainingItemCount"]),
+            continue_token: str_at(&list.metadata, &["continue"]).to_owned(),
+            remaining: json::int_at(&list.metadata, &["remainingItemCount"]),
         };
-        let api_version = str_at(&list, &["apiVersion"]).to_owned();
-        let kind = str_at(&list, &["kind"]).trim_end_matches("List").to_owned();
-        let to_object = |item: &mut Value| {
+        let kind = list.kind.strip_suffix("List").unwrap_or(&list.kind);
+        let to_object = |item: &&RawValue| {
+            let mut item: Value = rest_bridge::parse_json(item.get().as_bytes())?;
             // The items of a list can omit their type.
-            let fields = json::ensure_map(item, &[]);
-            json::set_default_str(fields, "apiVersion", &api_version);
-            json::set_default_str(fields, "kind", &kind);
-            from_json(&item.take())
+            let fields = json::ensure_map(&mut item, &[]);
+            json::set_default_str(fields, "apiVersion", &list.api_version);
+            json::set_default_str(fields, "kind", kind);
+            Ok(from_json(&item))
         };
-        let items = json::list_mut(&mut list, &["items"])
-            .iter_mut()
-            .map(to_object);
-        Ok((head, items.collect()))
+        let items = list.items.iter().flatten().map(to_object);
+        Ok((head, items.collect::<Result<_>>()?))
     }
 
     pub(super) async fn list(

@@ -20,18 +20,48 @@ struct Entry {
     encoded: Bytes,
 }
 
-/// Approximates an LRU cache: when `recent` reaches half of the limit, it replaces `older`.
 #[derive(Default)]
-struct Generations {
-    recent: HashMap<Key, Entry>,
-    recent_bytes: usize,
-    older: HashMap<Key, Entry>,
+struct Generation {
+    entries: HashMap<Key, Entry>,
+    bytes: usize,
 }
 
-#[derive(Default)]
+/// Approximates an LRU cache: when `recent` reaches half of the limit, it replaces `older`.
+struct Generations {
+    recent: Generation,
+    older: Generation,
+    max_bytes: usize,
+}
+
 pub(crate) struct EncodingCache(Mutex<Generations>);
 
+impl Default for EncodingCache {
+    fn default() -> Self {
+        Self(Mutex::new(Generations {
+            recent: Generation::default(),
+            older: Generation::default(),
+            max_bytes: limits::MAX_ENCODING_CACHE_BYTES,
+        }))
+    }
+}
+
 impl EncodingCache {
+    /// Sets the cache's share of the memory budget, and evicts what exceeds it.
+    pub(crate) fn set_limit(&self, bytes: usize) {
+        let cache = &mut *self.lock();
+        cache.max_bytes = bytes.min(limits::MAX_ENCODING_CACHE_BYTES);
+        for generation in [&mut cache.recent, &mut cache.older] {
+            if generation.bytes > cache.max_bytes / 2 {
+                *generation = Generation::default();
+            }
+        }
+    }
+
+    pub(crate) fn bytes(&self) -> usize {
+        let cache = self.lock();
+        cache.recent.bytes + cache.older.bytes
+    }
+
     /// Returns the cached form of an object, or calls `encode` and caches its result.
     pub(super) fn get_or_encode<E>(
         &self,
@@ -42,23 +72,27 @@ impl EncodingCache {
         let key = (json.as_ptr().addr(), json.len(), encoding.clone());
         let older = {
             let cache = self.lock();
-            if let Some(entry) = cache.recent.get(&key) {
+            if let Some(entry) = cache.recent.entries.get(&key) {
                 return Ok(entry.encoded.clone());
             }
-            cache.older.get(&key).map(|entry| entry.encoded.clone())
+            cache.older.entries.get(&key).map(|e| e.encoded.clone())
         };
         let encoded = older.map_or_else(encode, Ok)?;
+        let bytes = ENTRY_OVERHEAD_BYTES + json.len() + encoded.len() + encoding.len();
         let mut cache = self.lock();
-        if cache.recent_bytes > limits::MAX_ENCODING_CACHE_BYTES / 2 {
-            cache.older = std::mem::take(&mut cache.recent);
-            cache.recent_bytes = 0;
+        let max_generation_bytes = cache.max_bytes / 2;
+        if bytes > max_generation_bytes {
+            return Ok(encoded);
         }
-        cache.recent_bytes += ENTRY_OVERHEAD_BYTES + json.len() + encoded.len() + encoding.len();
+        if cache.recent.bytes + bytes > max_generation_bytes {
+            cache.older = std::mem::take(&mut cache.recent);
+        }
+        cache.recent.bytes += bytes;
         let entry = Entry {
             _json: json.clone(),
             encoded: encoded.clone(),
         };
-        cache.recent.insert(key, entry);
+        cache.recent.entries.insert(key, entry);
         Ok(encoded)
     }
 

@@ -18,7 +18,7 @@ mod context;
 mod convert;
 mod discovery;
 mod encoder;
-mod encoding_cache;
+pub(crate) mod encoding_cache;
 mod failover;
 mod pod_streams;
 pub(crate) mod proto_files;

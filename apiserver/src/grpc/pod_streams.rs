@@ -44,18 +44,14 @@ impl Streams for GrpcApi {
         &self,
         request: Request<Streaming<api::CommandRequest>>,
     ) -> TonicResult<Self::ExecStream> {
-        let (mut context, requests) = CallContext::split(request);
-        let result = self.open_command(&mut context, "exec", requests).await;
-        context.respond(result)
+        self.command("exec", request).await
     }
 
     async fn attach(
         &self,
         request: Request<Streaming<api::CommandRequest>>,
     ) -> TonicResult<Self::AttachStream> {
-        let (mut context, requests) = CallContext::split(request);
-        let result = self.open_command(&mut context, "attach", requests).await;
-        context.respond(result)
+        self.command("attach", request).await
     }
 
     async fn port_forward(
@@ -98,18 +94,24 @@ impl GrpcApi {
         Ok(self.until_shutdown(chunks(body).map_ok(|data| api::LogResponse { data })))
     }
 
+    /// Serves an exec or an attach.
+    async fn command(
+        &self,
+        subresource: &str,
+        request: Request<Streaming<api::CommandRequest>>,
+    ) -> TonicResult<ResponseStream<api::CommandResponse>> {
+        let (mut context, requests) = CallContext::split(request);
+        let result = self.open_command(&mut context, subresource, requests).await;
+        context.respond(result)
+    }
+
     async fn open_command(
         &self,
         context: &mut CallContext,
         subresource: &str,
-        mut requests: Streaming<api::CommandRequest>,
+        requests: Streaming<api::CommandRequest>,
     ) -> Result<ResponseStream<api::CommandResponse>> {
-        let mut first = requests
-            .message()
-            .await
-            .map_err(client_error)?
-            .unwrap_or_default();
-        let start = first.start.take().ok_or_else(missing_start)?;
+        let (start, requests) = split_start(requests, |request| request.start.take()).await?;
         if subresource == "attach" && !start.command.is_empty() {
             return Err(Status::bad_request("start.command: not allowed for Attach"));
         }
@@ -124,9 +126,6 @@ impl GrpcApi {
         query.extend(start.command.into_iter().map(|word| ("command", word)));
         let request = build_request(Method::POST, &path, &query)?;
         let (input, output) = self.bridge.open_channels(context, request).await?;
-        let requests = stream::iter([Ok(first)])
-            .chain(requests)
-            .map_err(client_error);
         let to_writes = move |request: Result<_>| command_input(request?, start.stdin, start.tty);
         let events = relay(requests.map(to_writes), input, output).map(|output| {
             let event = match output? {
@@ -142,24 +141,13 @@ impl GrpcApi {
     async fn open_port(
         &self,
         context: &mut CallContext,
-        mut requests: Streaming<api::PortForwardRequest>,
+        requests: Streaming<api::PortForwardRequest>,
     ) -> Result<ResponseStream<api::PortForwardResponse>> {
-        let mut first = requests
-            .message()
-            .await
-            .map_err(client_error)?
-            .unwrap_or_default();
-        let start = first.start.take().ok_or_else(missing_start)?;
+        let (start, requests) = split_start(requests, |request| request.start.take()).await?;
         let path = pod_path(start.namespace, start.pod, "portforward")?;
         let request = build_request(Method::POST, &path, &[("ports", start.port.to_string())])?;
         let (input, output) = self.bridge.open_channels(context, request).await?;
-        let requests = stream::iter([Ok(first)]).chain(requests).map(|request| {
-            let request: api::PortForwardRequest = request.map_err(client_error)?;
-            match request.start {
-                Some(_) => Err(repeated_start()),
-                None => Ok(vec![(channel::STDIN, request.data)]),
-            }
-        });
+        let requests = requests.map_ok(|request| vec![(channel::STDIN, request.data)]);
         let data = relay(requests, input, output).try_filter_map(async |output| match output {
             Output::Data(_, data) => Ok(Some(api::PortForwardResponse { data })),
             Output::End(report) if report.is_empty() => Ok(None),
@@ -212,16 +200,26 @@ impl GrpcApi {
     }
 }
 
-fn missing_start() -> Status {
-    Status::bad_request("start: required in the first message")
-}
-
-fn repeated_start() -> Status {
-    Status::bad_request("start: allowed only in the first message")
-}
-
-fn client_error(error: tonic::Status) -> Status {
-    Status::bad_request(format!("cannot read the request: {}", error.message()))
+/// Removes `start` from a client's first message. Returns it, and all messages without it.
+async fn split_start<T: Default + Send + 'static, S>(
+    requests: Streaming<T>,
+    take_start: fn(&mut T) -> Option<S>,
+) -> Result<(S, impl Stream<Item = Result<T>>)> {
+    let mut requests = requests
+        .map_err(|e| Status::bad_request(format!("cannot read the request: {}", e.message())));
+    let mut first = requests.try_next().await?.unwrap_or_default();
+    let start = take_start(&mut first)
+        .ok_or_else(|| Status::bad_request("start: required in the first message"))?;
+    let rest = requests.map(move |request| {
+        let mut request = request?;
+        match take_start(&mut request) {
+            Some(_) => Err(Status::bad_request(
+                "start: allowed only in the first message",
+            )),
+            None => Ok(request),
+        }
+    });
+    Ok((start, stream::iter([Ok(first)]).chain(rest)))
 }
 
 fn pod_path(namespace: String, name: String, subresource: &str) -> Result<String> {
@@ -283,12 +281,16 @@ fn chunks(body: Body) -> impl Stream<Item = Result<Bytes>> {
 type Writes = Vec<(u8, Bytes)>;
 
 fn command_input(request: api::CommandRequest, has_stdin: bool, has_tty: bool) -> Result<Writes> {
-    if request.start.is_some() {
-        return Err(repeated_start());
-    }
     if (!request.stdin.is_empty() && !has_stdin) || (request.resize.is_some() && !has_tty) {
         return Err(Status::bad_request(
             "stdin requires start.stdin, and resize requires start.tty",
+        ));
+    }
+    // A runtime that cannot decode one size ignores all later ones.
+    let is_too_large = |size: &api::TerminalSize| size.width.max(size.height) > u16::MAX.into();
+    if request.resize.as_ref().is_some_and(is_too_large) {
+        return Err(Status::bad_request(
+            "resize: width and height may not be more than 65535",
         ));
     }
     let resize = request.resize.map(|size| {

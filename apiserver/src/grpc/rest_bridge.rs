@@ -21,7 +21,8 @@ use serde_json::Value;
 use super::context::CallContext;
 use crate::authz::Authorizer;
 use crate::error::Result;
-use crate::request::request_info::RequestInfo;
+use crate::request::path::{self, Path};
+use crate::request::request_info::{REQUEST_TIMEOUT, RequestInfo};
 use crate::rest::{CommandInput, CommandOutput, RestApi};
 use crate::storage::Storage;
 
@@ -84,7 +85,19 @@ pub(super) fn resource_path(object: &api::ObjectRef) -> Result<String> {
         path.push('/');
         path.extend(utf8_percent_encode(segment, ESCAPED_IN_PATH));
     }
-    Ok(path)
+    // Audit, flow control and impersonation have seen `object`, so the path must not mean anything
+    // else. It would for a resource that is empty or is named `watch`, for example.
+    match path::parse(&path) {
+        Path::Resource(parsed)
+            if !parsed.legacy_watch
+                && parsed.plural == resource.resource
+                && parsed.name == object.name
+                && parsed.subresource == object.subresource =>
+        {
+            Ok(path)
+        }
+        _ => Err(Status::no_such_resource()),
+    }
 }
 
 /// Builds a request. Query parameters with an empty value are left out.
@@ -157,13 +170,30 @@ impl RestBridge {
         Err(parse_status(parts.status.as_u16(), &status))
     }
 
+    /// Serves a request that is not long-running, and returns its successful response. As in REST,
+    /// a backend that hangs holds the request's flow control seat only until the timeout.
+    pub(super) async fn fetch(
+        &self,
+        context: &mut CallContext,
+        request: Request<Body>,
+    ) -> Result<Bytes> {
+        tokio::select! {
+            biased;
+            body = async { read(self.open(context, request).await?).await } => body,
+            () = self.rest.env.sleep(REQUEST_TIMEOUT) => Err(Status::new(
+                Code::Timeout,
+                "Timeout: request did not complete within the allotted timeout",
+            )),
+        }
+    }
+
     /// Serves a request, and parses its JSON response.
     pub(super) async fn json(
         &self,
         context: &mut CallContext,
         request: Request<Body>,
     ) -> Result<Value> {
-        parse_json(&read(self.open(context, request).await?).await?)
+        parse_json(&self.fetch(context, request).await?)
     }
 
     /// Opens the channels of an exec, an attach or a port-forward.
@@ -181,7 +211,7 @@ impl RestBridge {
     }
 }
 
-pub(super) async fn read(body: Body) -> Result<Bytes> {
+async fn read(body: Body) -> Result<Bytes> {
     let limit = limits::MAX_AGGREGATED_RESPONSE_BYTES;
     match Limited::new(body, limit).collect().await {
         Ok(body) => Ok(body.to_bytes()),

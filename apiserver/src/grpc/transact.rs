@@ -14,7 +14,9 @@ use super::writes::subresource_name;
 use crate::error::Result;
 use crate::request::options::WriteOptions;
 use crate::verbs::commit::WriteResult;
-use crate::verbs::transact::{Check, Expected, WriteOp, check_transaction_size};
+use crate::verbs::transact::{Check, Expected, WriteOp, check_transaction_size, with_object_name};
+
+const CRD_RESOURCE: &str = "customresourcedefinitions.apiextensions.k8s.io";
 
 /// One write of a `Transact`, authorized and decoded.
 struct TransactionWrite<'a> {
@@ -48,7 +50,12 @@ impl GrpcApi {
                      required"
                 ))
             })?;
-            match self.decode_entry(user, write, &common, warnings).await? {
+            let entry = self.decode_entry(user, write, &common, warnings).await;
+            let entry = entry.map_err(|error| match request.writes.len() {
+                1 => error,
+                _ => explain(error, write, &writes),
+            });
+            match entry? {
                 Entry::Write(write) => writes.push(*write),
                 Entry::Check(check) => {
                     checks.push(check);
@@ -182,6 +189,51 @@ impl GrpcApi {
         };
         Ok(Check { target, expected })
     }
+}
+
+/// Adds the entry's object to the error from decoding it. `earlier` are the writes before it.
+fn explain(mut error: Status, entry: &Write, earlier: &[TransactionWrite<'_>]) -> Status {
+    let (resource, name) = match entry {
+        Write::Create(create) => (create.resource.as_ref(), created_name(create)),
+        Write::Update(api::UpdateRequest { r#ref, .. })
+        | Write::Patch(api::PatchRequest { r#ref, .. })
+        | Write::Apply(api::ApplyRequest { r#ref, .. })
+        | Write::Delete(api::DeleteRequest { r#ref, .. })
+        | Write::Check(api::Check { r#ref, .. }) => match r#ref {
+            Some(object) => (object.resource.as_ref(), object.name.clone()),
+            None => return error,
+        },
+    };
+    let Some(resource) = resource else {
+        return error;
+    };
+    let is_crd = |earlier: &TransactionWrite<'_>| {
+        earlier.write.target().resource_type.group_resource() == CRD_RESOURCE
+    };
+    if error == Status::no_such_resource() && earlier.iter().any(is_crd) {
+        error.message += "; a CRD takes effect only after its transaction, so write its objects \
+            in a later one";
+    }
+    let resource = format!("{}.{}", resource.resource, resource.group);
+    with_object_name(error, resource.trim_end_matches('.'), &name)
+}
+
+/// Returns the name of the object that a create concerns, or an empty string if it is not known.
+fn created_name(create: &api::CreateRequest) -> String {
+    #[derive(serde::Deserialize)]
+    struct Named {
+        name: String,
+    }
+    #[derive(serde::Deserialize)]
+    struct Object {
+        metadata: Named,
+    }
+    let object = create
+        .object
+        .as_ref()
+        .filter(|_| create.subresource.is_empty());
+    let object = object.and_then(|object| serde_json::from_slice::<Object>(&object.raw).ok());
+    object.map_or_else(|| create.name.clone(), |object| object.metadata.name)
 }
 
 /// Returns the objects for a `TransactResponse`.

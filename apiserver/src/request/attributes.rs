@@ -6,13 +6,15 @@ use bytes::Bytes;
 use http::Request;
 use kontiki_base::limits;
 use kontiki_proto::api::write::Write;
-use kontiki_proto::api::{self, resources_server, streams_server, watches_server};
+use kontiki_proto::api::{
+    self, discovery_server, resources_server, streams_server, watches_server,
+};
 use kontiki_registry::authz::Target;
 use kontiki_registry::resource_table::Registry;
 use prost::Message as _;
 
 use super::grpc_call::Call;
-use super::grpc_frames::{buffer_body, buffer_first_message, split_messages};
+use super::grpc_frames::{buffer_body, buffer_first_message, check_field_count, split_messages};
 use super::labels::CONNECT_SUBRESOURCES;
 use super::path::{self, Path, ResourcePath};
 use super::query::exact_name_match;
@@ -215,7 +217,8 @@ fn raw_bytes(object: Option<api::Object>) -> Bytes {
     object.unwrap_or_default().raw
 }
 
-/// Returns whether the request is a gRPC call whose verb and target are in the message.
+/// Returns whether the request is a gRPC call of the Kubernetes API, whose verb and target follow
+/// from its method and message.
 pub(crate) fn has_attributes_in_body(info: &RequestInfo) -> bool {
     info.typed.is_some()
         || matches!(
@@ -224,16 +227,25 @@ pub(crate) fn has_attributes_in_body(info: &RequestInfo) -> bool {
                 resources_server::SERVICE_NAME
                     | streams_server::SERVICE_NAME
                     | watches_server::SERVICE_NAME
+                    | discovery_server::SERVICE_NAME
             )
         )
 }
 
-/// Returns whether the request is a gRPC write whose message can contain objects.
-pub(crate) fn may_carry_objects(info: &RequestInfo) -> bool {
-    has_attributes_in_body(info)
-        && ["Create", "Update", "Patch", "Apply", "Transact"]
+/// Returns whether a large message of this gRPC call must reserve memory.
+///
+/// Any call can be large and wait in a flow control queue, but an administrator's reads are trusted
+/// to be small. A call of `Streams` is never queued, and would hold its reservation for as long as
+/// a pod takes to respond.
+pub(crate) fn needs_reservation(info: &RequestInfo, is_admin: bool) -> bool {
+    let carries_objects = || {
+        ["Create", "Update", "Patch", "Apply", "Transact"]
             .iter()
             .any(|verb| info.verb().starts_with(verb))
+    };
+    has_attributes_in_body(info)
+        && info.grpc_service() != Some(streams_server::SERVICE_NAME)
+        && (!is_admin || carries_objects())
 }
 
 /// Reads as much of a gRPC request as its handler needs before it can authorize the caller.
@@ -242,10 +254,11 @@ pub(crate) async fn buffer_request(
     request: &mut Request<Body>,
 ) -> Result<Bytes> {
     if matches!(info.verb(), "Exec" | "Attach" | "PortForward") {
-        buffer_first_message(request).await
-    } else {
-        buffer_body(request).await
+        return buffer_first_message(request).await;
     }
+    let body = buffer_body(request).await?;
+    check_field_count(&body)?;
+    Ok(body)
 }
 
 /// Reads the attributes from a gRPC message. Returns none if the message is malformed; the handler
@@ -305,6 +318,19 @@ fn decode_attributes(info: &RequestInfo, message: Bytes) -> Option<Vec<RequestAt
                 RequestAttributes::for_watch(s.resource, s.namespace, s.field_selector)
             };
             Some(selections.map(to_attributes).collect())
+        }
+        (discovery_server::SERVICE_NAME, method) => {
+            let path = if method == "GetVersion" {
+                "/version"
+            } else {
+                "/apis"
+            };
+            Some(vec![RequestAttributes {
+                verb: "get".into(),
+                path: Path::NonResource(path.into()),
+                limit: 0,
+                payload: Bytes::new(),
+            }])
         }
         (_, method) => decode_stream_attributes(method, message).map(|only| vec![only]),
     }

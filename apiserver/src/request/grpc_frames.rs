@@ -8,6 +8,7 @@ use http::Request;
 use http_body_util::{BodyExt as _, LengthLimitError, Limited};
 use kontiki_base::limits;
 use kontiki_registry::status::Status;
+use prost::encoding::{DecodeContext, decode_key, skip_field};
 
 use crate::error::Result;
 
@@ -83,6 +84,31 @@ fn read_error(error: &(dyn std::error::Error + 'static)) -> Status {
     let mut causes = std::iter::successors(Some(error), |error| error.source());
     let from_filter = causes.find_map(|cause| cause.downcast_ref::<tonic::Status>());
     Status::bad_request(from_filter.map_or_else(|| error.to_string(), |e| e.message().to_owned()))
+}
+
+/// No valid request has more top-level fields: a transaction has fewer writes, and a field mask
+/// fewer paths.
+const MAX_REQUEST_FIELDS: usize = 10_000;
+
+/// Rejects a body with very many top-level fields before it is decoded. Two bytes for an empty
+/// entry of a transaction would become hundreds in memory, before the caller is authorized.
+pub(crate) fn check_field_count(body: &Bytes) -> Result<()> {
+    if body.len() <= MAX_REQUEST_FIELDS {
+        return Ok(());
+    }
+    let fields = split_messages(body.clone()).flat_map(|mut message| {
+        // The handler's decoder reports a malformed field, and reads no further either.
+        std::iter::from_fn(move || {
+            let (number, wire_type) = decode_key(&mut message).ok()?;
+            skip_field(wire_type, number, &mut message, DecodeContext::default()).ok()
+        })
+    });
+    if fields.count() > MAX_REQUEST_FIELDS {
+        return Err(Status::bad_request(format!(
+            "the request has more than {MAX_REQUEST_FIELDS} entries; split it into several"
+        )));
+    }
+    Ok(())
 }
 
 /// Returns the complete messages in a body.

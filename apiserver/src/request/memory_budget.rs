@@ -16,8 +16,8 @@ const MAX_SMALL_BODY_BYTES: usize = 16 << 10;
 /// An API server's share of the memory of its process.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct MemoryAllowance {
-    /// Limit for recent watch events in the cache. Watches that start before the oldest cached
-    /// event read from the store's history.
+    /// Limit for recent watch events in the cache, and for objects that were recently encoded for
+    /// gRPC. Watches that start before the oldest cached event read from the store's history.
     pub event_bytes: usize,
     /// Limit for the large bodies of writes in flight. Further requests wait, but one is always
     /// admitted.
@@ -31,7 +31,7 @@ pub struct MemoryAllowance {
 pub struct MemoryUsage {
     /// Cached objects of all resource types that have been listed or watched.
     pub object_bytes: usize,
-    /// Recent watch events in the cache.
+    /// Recent watch events in the cache, and objects that were recently encoded for gRPC.
     pub event_bytes: usize,
     /// Large bodies of writes in flight.
     pub body_bytes: usize,

@@ -107,10 +107,13 @@ impl ApiHandle {
 
     /// Sets the server's share of the process's memory.
     pub fn set_memory_allowance(&self, allowance: MemoryAllowance) {
+        // The encoded objects get up to a quarter, and the events whatever those leave.
+        let encodings = &self.parts.encodings;
+        encodings.set_limit(allowance.event_bytes / 4);
         self.parts
             .storage
             .watch_cache
-            .set_event_limit(allowance.event_bytes);
+            .set_event_limit(allowance.event_bytes.saturating_sub(encodings.bytes()));
         self.parts.verbs.budget.set_allowance(allowance);
     }
 
@@ -118,7 +121,7 @@ impl ApiHandle {
         let (object_bytes, event_bytes) = self.parts.storage.watch_cache.memory_usage();
         MemoryUsage {
             object_bytes,
-            event_bytes,
+            event_bytes: event_bytes + self.parts.encodings.bytes(),
             body_bytes: self.parts.verbs.budget.body_bytes(),
         }
     }

@@ -207,6 +207,9 @@ async fn serve_connection(
         .http2()
         .timer(TokioTimer::new())
         .max_concurrent_streams(MAX_CONCURRENT_STREAMS)
+        // When a busy server misses their deadline, a client cancels all of its calls at once. The
+        // default of 20 would take that for a flood of resets, and close the connection.
+        .max_pending_accept_reset_streams(MAX_CONCURRENT_STREAMS as usize)
         .initial_stream_window_size(STREAM_WINDOW_BYTES)
         // Bodies that wait for memory must not exhaust the connection window: the body that holds
         // the memory needs it to finish.

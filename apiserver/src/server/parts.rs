@@ -32,6 +32,7 @@ use crate::filters::flow_control::work_estimator::FlowControlFilter;
 use crate::filters::max_in_flight::InFlightLimiter;
 use crate::filters::offload::Offload;
 use crate::grpc::GrpcApi;
+use crate::grpc::encoding_cache::EncodingCache;
 use crate::grpc::rest_bridge::RestBridge;
 use crate::grpc::router::GrpcRouter;
 use crate::metrics::Metrics;
@@ -60,6 +61,7 @@ pub(super) struct Parts {
     pub(super) aggregator: Arc<Aggregator>,
     pub(super) verbs: Arc<Verbs>,
     pub(super) health: Arc<Health>,
+    pub(super) encodings: Arc<EncodingCache>,
     metrics: Arc<Metrics>,
     authenticator: Arc<Authenticator>,
     extra_metrics: Option<ExtraMetrics>,
@@ -163,6 +165,7 @@ impl Parts {
             aggregator,
             verbs,
             health,
+            encodings: Arc::default(),
             metrics,
             authenticator,
             extra_metrics: config.extra_metrics,
@@ -266,7 +269,7 @@ impl Parts {
                 handler: rest.clone(),
                 rest: rest.rest.clone(),
             },
-            encodings: Arc::default(),
+            encodings: self.encodings.clone(),
         };
         GrpcRouter::new(api, health_service, extra)
     }

@@ -11,10 +11,14 @@ use serde_json::json;
 use super::commit::WriteResult;
 use super::idempotency::{Effect, Record};
 use super::state::Verbs;
+use crate::audit::context as audit;
 use crate::error::Result;
 use crate::request::options::WriteOptions;
 use crate::storage::versions::to_served_version;
 use crate::storage::{Target, codec};
+
+/// The audit annotation of a retry that changed nothing, with the revision of its first attempt.
+const REPLAY_ANNOTATION: &str = "kontiki.dev/replayed-revision";
 
 impl Verbs {
     /// Returns the outcome of a write of one object or, if that is an error and an earlier attempt
@@ -60,6 +64,11 @@ impl Verbs {
                  write",
             ));
         }
+        // This attempt has generated a name of its own, which no object has.
+        if let [(name, Effect::Created)] = record.writes.as_slice() {
+            audit::record_created_name(name);
+        }
+        audit::annotate(REPLAY_ANNOTATION, &stored.mod_revision.to_string());
         let mut results = Vec::with_capacity(targets.len());
         for (target, (name, effect)) in targets.iter().zip(record.writes) {
             let target = Target {

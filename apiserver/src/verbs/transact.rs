@@ -39,6 +39,26 @@ impl WriteOp<'_> {
             Self::Delete(target, _) => target,
         }
     }
+
+    fn attribute(&self, error: Status) -> Status {
+        let target = self.target();
+        let name = match self {
+            Self::Create(new) => metadata_str(&new.body, "name"),
+            _ => &target.name,
+        };
+        with_object_name(error, &target.resource_type.group_resource(), name)
+    }
+}
+
+/// Makes the error of one write say which object of the transaction it concerns. Those of webhooks
+/// and of apply conflicts, for example, do not.
+pub(crate) fn with_object_name(mut error: Status, resource: &str, name: &str) -> Status {
+    let is_named = error.details.as_ref().is_some_and(|d| d.name == name)
+        && error.message.contains(&format!("{name:?}"));
+    if !is_named && !name.is_empty() {
+        error.message = format!("{resource} {name:?}: {}", error.message);
+    }
+    error
 }
 
 /// A condition of a transaction on an object that it does not write.
@@ -197,7 +217,11 @@ impl Verbs {
             };
             let next = self
                 .prepare_one(user, write, with_pending, from_store)
-                .await?;
+                .await
+                .map_err(|error| match writes.len() {
+                    1 => error,
+                    _ => write.attribute(error),
+                })?;
             with_dry_runs.add(&next.target, &next.write.op);
             if !options.dry_run {
                 stored.add(&next.target, &next.write.op);

@@ -3,8 +3,10 @@
 
 use std::collections::BTreeSet;
 
+use kontiki_base::limits;
 use kontiki_registry::protobuf::Presence;
 use prost::Message as _;
+use prost::encoding::{DecodeContext, WireType, decode_key, decode_varint, skip_field};
 use prost_reflect::{
     DescriptorPool, DeserializeOptions, DynamicMessage, MessageDescriptor, ReflectMessage as _,
 };
@@ -27,6 +29,13 @@ pub(crate) enum Error {
     Malformed(#[from] prost::DecodeError),
     #[error("JSON has no number {0}")]
     NotFinite(f64),
+    #[error(
+        "the message has more than {} nested messages and untyped values, or more than {} levels \
+         of them",
+        limits::MAX_BODY_OBJECTS,
+        limits::MAX_PROTOBUF_DEPTH
+    )]
+    TooComplex,
 }
 
 #[derive(Debug)]
@@ -79,6 +88,13 @@ impl CustomCodec {
     /// Decodes all fields of an object except its metadata. A field that the schema lacks gets the
     /// key `#NUMBER`.
     pub(crate) fn decode(&self, bytes: &[u8], presence: Presence) -> Result<Value, Error> {
+        let mut allowed = limits::MAX_BODY_OBJECTS;
+        check_size(
+            &self.message,
+            bytes,
+            limits::MAX_PROTOBUF_DEPTH,
+            &mut allowed,
+        )?;
         let message = DynamicMessage::decode(self.message.clone(), bytes)?;
         let mut object = self.fields_to_json(&message, presence)?;
         object.remove(&format!("#{METADATA_NUMBER}"));
@@ -140,6 +156,36 @@ impl CustomCodec {
     }
 }
 
+/// Fails if a message contains more than `allowed` messages and unknown fields. Each can have two
+/// bytes on the wire, and hundreds in memory.
+fn check_size(
+    message: &MessageDescriptor,
+    mut bytes: &[u8],
+    depth: usize,
+    allowed: &mut usize,
+) -> Result<(), Error> {
+    let depth = depth.checked_sub(1).ok_or(Error::TooComplex)?;
+    while !bytes.is_empty() {
+        let (number, wire_type) = decode_key(&mut bytes)?;
+        let start = bytes;
+        skip_field(wire_type, number, &mut bytes, DecodeContext::default())?;
+        let mut value = &start[..start.len() - bytes.len()];
+        let cost = match message.get_field(number).map(|field| field.kind()) {
+            Some(prost_reflect::Kind::Message(inner)) if wire_type == WireType::LengthDelimited => {
+                decode_varint(&mut value)?;
+                check_size(&inner, value, depth, allowed)?;
+                usize::from(!inner.is_map_entry())
+            }
+            Some(_) => 0,
+            // An unknown group is decoded with all of its fields.
+            None if wire_type == WireType::StartGroup => value.len(),
+            None => 1,
+        };
+        *allowed = allowed.checked_sub(cost).ok_or(Error::TooComplex)?;
+    }
+    Ok(())
+}
+
 fn untyped_to_json(value: prost_types::Value) -> Result<Value, Error> {
     Ok(match value.kind {
         None | Some(Kind::NullValue(_)) => Value::Null,
@@ -166,5 +212,24 @@ fn number_to_json(number: f64) -> Result<Value, Error> {
         Ok(json!(number as i64))
     } else {
         Ok(json!(number))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn message_with_too_many_nested_messages_is_rejected() {
+        let item = json!({"type": "object", "properties": {"a": {"type": "string"}}});
+        let schema = json!({"properties": {"list": {"type": "array", "items": item}}});
+        let codec = CustomCodec::new("kontiki.example.com.v1", "Widget", &schema).unwrap();
+        let mut one_item = Vec::new();
+        let object = Map::from_iter([("list".to_owned(), json!([{}]))]);
+        codec.encode(object, &mut one_item).unwrap();
+        let decode = |items| codec.decode(&one_item.repeat(items), Presence::Go);
+        assert_eq!(decode(2).unwrap(), json!({"list": [{}, {}]}));
+        let too_many = decode(limits::MAX_BODY_OBJECTS + 1).err();
+        assert!(matches!(too_many, Some(Error::TooComplex)), "{too_many:?}");
     }
 }
