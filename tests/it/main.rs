@@ -33,6 +33,7 @@ mod pod_certificates;
 mod ports;
 mod recovery;
 mod registries;
+mod retried_creates;
 mod sdk;
 mod services;
 mod sessions;

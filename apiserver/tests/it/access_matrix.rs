@@ -23,11 +23,14 @@ use kontiki_proto::api::write::Write;
 use kontiki_proto::api::{self};
 use kontiki_registry::resource_table::Registry;
 use kontiki_registry::resource_type::{ResourceType, Verb};
+use kontiki_typed::service::{Service, Services};
 use prost::Message as _;
 use serde_json::{Value, json};
 
 use crate::common::{Pki, Server, config};
-use crate::helpers::eventually;
+use crate::grpc_operation::{EncodedCall, Operation, api_verb, stream_call};
+use crate::helpers::{core_resource, eventually};
+use crate::typed_client::TypedClient;
 
 /// The name of every requested object, and of the node that owns those objects.
 const TARGET: &str = "target";
@@ -42,6 +45,9 @@ const METHODS: [Method; 7] = [
     Method::DELETE,
     Method::OPTIONS,
 ];
+const CUSTOM_SERVICE: &str = "kontiki.example.com.v1.Widgets";
+/// The only gRPC method of the API that anyone may call.
+const PUBLIC_METHOD: &str = "/kontiki.api.v1.Discovery/GetVersion";
 const GRPC_CONTENT_TYPE: &str = "application/grpc";
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -395,17 +401,17 @@ impl Attempts {
     }
 
     async fn try_grpc(&mut self, method: &str, description: &str, message: Vec<u8>) {
-        self.grpc_methods.insert(method.to_owned());
+        let call = (format!("/{SERVICE_NAME}/{method}"), message);
+        self.try_call(description, call).await;
+    }
+
+    async fn try_call(&mut self, description: &str, (method, message): EncodedCall) {
+        self.grpc_methods.insert(method.clone());
         let mut frame = vec![0];
         frame.put_u32(message.len().try_into().unwrap());
         frame.extend(message);
         let response = self
-            .send(
-                &Method::POST,
-                &format!("/{SERVICE_NAME}/{method}"),
-                GRPC_CONTENT_TYPE,
-                frame.into(),
-            )
+            .send(&Method::POST, &method, GRPC_CONTENT_TYPE, frame.into())
             .await;
         let code = response
             .headers
@@ -415,7 +421,7 @@ impl Attempts {
             });
         // A node may evict pods and request tokens, but not inside a transaction.
         let is_unsupported = self.caller == Caller::ForeignNode
-            && method == "Transact"
+            && method.ends_with("/Transact")
             && code == tonic::Code::Unimplemented;
         if code != tonic::Code::PermissionDenied && !is_unsupported {
             self.bypasses.push(format!(
@@ -507,6 +513,58 @@ impl Attempts {
         }
     }
 
+    /// Tries the methods of a typed service. `resource_type` is its own, or a custom one with the
+    /// same methods.
+    async fn try_typed_service(&mut self, service: &Service, resource_type: &ResourceType) {
+        for method in &service.methods {
+            let sub = &method.subresource;
+            let verb = api_verb(method);
+            let operation = Operation {
+                service,
+                method,
+                namespace: namespace_of(resource_type),
+                name: TARGET,
+                body: serde_json::from_slice(&tampered_body(resource_type, sub)).unwrap(),
+                manager: "m",
+                revision: 0,
+            };
+            let (mut path, message) = operation.typed();
+            if resource_type.kind != service.resource_type.kind {
+                path = format!("/{CUSTOM_SERVICE}/{}", method.name);
+            }
+            if !self.caller.is_allowed(&verb, resource_type, sub) {
+                self.try_call("", (path, message)).await;
+            }
+        }
+    }
+
+    /// Tries `Watches` and `Streams`.
+    async fn try_stream_routes(&mut self, resource_type: &ResourceType) {
+        let description = resource_type.group_resource();
+        let target = object_ref(resource_type, "");
+        if !self.caller.is_allowed("watch", resource_type, "") {
+            // A node may watch the first selection, which must not allow the second.
+            let resources = [core_resource("services"), target.resource];
+            let request = api::WatchSelectionsRequest {
+                selections: Vec::from(resources.map(|resource| api::Selection {
+                    resource,
+                    ..Default::default()
+                })),
+                ..Default::default()
+            };
+            let call = (
+                "/kontiki.api.v1.Watches/Watch".into(),
+                request.encode_to_vec(),
+            );
+            self.try_call(&description, call).await;
+        }
+        for sub in &resource_type.subresources {
+            if let Some(call) = stream_call(object_ref(resource_type, &sub.name)) {
+                self.try_call(&description, call).await;
+            }
+        }
+    }
+
     async fn try_non_resource_routes(&mut self, paths: &[String]) {
         for path in paths {
             for method in &METHODS {
@@ -519,6 +577,10 @@ impl Attempts {
         }
         self.try_grpc("Survey", "", api::SurveyRequest::default().encode_to_vec())
             .await;
+        if !self.caller.can_read_path("/apis") {
+            let method = "/kontiki.api.v1.Discovery/ListResourceTypes";
+            self.try_call("", (method.into(), Vec::new())).await;
+        }
     }
 }
 
@@ -535,23 +597,27 @@ fn verb_of(method: &Method, is_named: bool) -> &'static str {
     }
 }
 
-/// Returns every gRPC call on a resource or subresource as (method, verb, encoded request).
+fn object_ref(resource_type: &ResourceType, sub: &str) -> api::ObjectRef {
+    api::ObjectRef {
+        resource: Some(api::Resource {
+            group: resource_type.group.clone(),
+            version: resource_type.version.clone(),
+            resource: resource_type.plural.clone(),
+        }),
+        namespace: namespace_of(resource_type).into(),
+        name: TARGET.into(),
+        subresource: sub.into(),
+    }
+}
+
+/// Returns every call of `Resources` on a resource or subresource as (method, verb, encoded request).
 fn grpc_calls(
     resource_type: &ResourceType,
     sub: &str,
 ) -> Vec<(&'static str, &'static str, Vec<u8>)> {
-    let resource = Some(api::Resource {
-        group: resource_type.group.clone(),
-        version: resource_type.version.clone(),
-        resource: resource_type.plural.clone(),
-    });
-    let namespace = namespace_of(resource_type).to_owned();
-    let target = api::ObjectRef {
-        resource: resource.clone(),
-        namespace: namespace.clone(),
-        name: TARGET.into(),
-        subresource: sub.into(),
-    };
+    let target = object_ref(resource_type, sub);
+    let resource = target.resource.clone();
+    let namespace = target.namespace.clone();
     let body = tampered_body(resource_type, sub);
     let object = Some(api::Object {
         raw: body.clone(),
@@ -587,6 +653,10 @@ fn grpc_calls(
         r#ref: Some(target.clone()),
         ..Default::default()
     };
+    let check = api::Check {
+        r#ref: Some(target.clone()),
+        ..Default::default()
+    };
     let transact = |write| {
         api::TransactRequest {
             writes: vec![api::Write { write: Some(write) }],
@@ -612,6 +682,7 @@ fn grpc_calls(
         ("Transact", "create", transact(Write::Create(create))),
         ("Transact", "update", transact(Write::Update(update))),
         ("Transact", "patch", transact(Write::Patch(patch))),
+        ("Transact", "patch", transact(Write::Apply(apply))),
         ("Transact", "delete", transact(Write::Delete(delete))),
     ];
     if sub.is_empty() {
@@ -621,6 +692,7 @@ fn grpc_calls(
             ..Default::default()
         };
         calls.extend([
+            ("Transact", "get", transact(Write::Check(check))),
             ("List", "list", list.encode_to_vec()),
             (
                 "Watch",
@@ -678,13 +750,13 @@ const VIRTUAL_RESOURCE_PATHS: [&str; 4] = [
 async fn every_route_denies_unauthorized_callers() {
     let server = start().await;
     let paths = non_resource_paths(&server).await;
-    let service = kontiki_proto::pool()
-        .get_service_by_name(SERVICE_NAME)
-        .unwrap();
-    let grpc_methods: BTreeSet<String> = service
-        .methods()
-        .map(|method| method.name().to_owned())
-        .collect();
+    let services = Services::new(&Registry::builtin());
+    let mut grpc_methods = BTreeSet::new();
+    for service in TypedClient::admin(&server).await.pool.services() {
+        let name = service.full_name();
+        let methods = service.methods().map(|m| format!("/{name}/{}", m.name()));
+        grpc_methods.extend(methods.filter(|m| m.starts_with("/kontiki.") && m != PUBLIC_METHOD));
+    }
     let before = store_contents(&server).await;
     let mut request_count = 0;
     let mut bypasses = Vec::new();
@@ -714,11 +786,23 @@ async fn every_route_denies_unauthorized_callers() {
             attempts.connection = server.connect(identity.clone()).await;
             attempts.try_rest_routes(&resource_type).await;
             attempts.try_grpc_routes(&resource_type).await;
+            attempts.try_stream_routes(&resource_type).await;
+            if resource_type.kind == "Widget" {
+                let deployments = services.get("kontiki.apps.v1.Deployments").unwrap();
+                attempts
+                    .try_typed_service(deployments, &resource_type)
+                    .await;
+            }
         }
-        assert_eq!(
-            attempts.grpc_methods, grpc_methods,
-            "a gRPC method was not tried"
-        );
+        for service in services.iter() {
+            attempts
+                .try_typed_service(service, &service.resource_type)
+                .await;
+        }
+        if caller == Caller::Anonymous {
+            let untried = Vec::from_iter(grpc_methods.difference(&attempts.grpc_methods));
+            assert!(untried.is_empty(), "gRPC methods not tried: {untried:?}");
+        }
         request_count += attempts.request_count;
         bypasses.append(&mut attempts.bypasses);
     }

@@ -12,7 +12,7 @@ use crate::common::{self, ADMIN_TOKEN, BOB_TOKEN, Pki, Server};
 use crate::helpers::eventually;
 use crate::mock_server::{MockServer, json_response};
 
-const API_SERVICES: &str = "/apis/apiregistration.k8s.io/v1/apiservices";
+pub(crate) const API_SERVICES: &str = "/apis/apiregistration.k8s.io/v1/apiservices";
 const PODS: &str = "/apis/metrics.test.io/v1beta1/pods";
 const MOVED: &str = "/apis/metrics.test.io/v1beta1/moved";
 
@@ -67,7 +67,7 @@ fn handle_request(request: &Request<Bytes>) -> Response<Bytes> {
     }
 }
 
-fn api_service(backend: &MockServer, service: &str) -> Value {
+pub(crate) fn api_service(backend: &MockServer, service: &str) -> Value {
     json!({
         "apiVersion": "apiregistration.k8s.io/v1",
         "kind": "APIService",
@@ -85,7 +85,7 @@ fn api_service(backend: &MockServer, service: &str) -> Value {
 
 impl Server {
     /// Waits until the APIService's condition has this reason, and returns the condition's message.
-    async fn wait_for_api_service_reason(&self, reason: &str) -> String {
+    pub(crate) async fn wait_for_api_service_reason(&self, reason: &str) -> String {
         let mut condition = Value::Null;
         for _ in 0..300 {
             condition = self

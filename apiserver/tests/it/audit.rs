@@ -17,6 +17,7 @@ use serde_json::{Value, json};
 use crate::common::Server;
 use crate::helpers::{SECRETS, core_resource, eventually};
 use crate::mock_server::MockServer;
+use crate::typed_client::TypedClient;
 
 const RULES: &str = "
 - {level: Metadata, resources: [{resources: [secrets]}], omitStages: [RequestReceived]}
@@ -216,6 +217,98 @@ async fn rest_and_grpc_requests_are_audited_at_the_policy_level() {
             "{event}"
         );
     }
+}
+
+#[tokio::test]
+async fn typed_calls_and_streams_are_audited_like_their_rest_requests() {
+    let rules = "
+- {level: Metadata, resources: [{resources: [secrets, pods/exec]}], omitStages: [RequestReceived, ResponseStarted]}
+- {level: RequestResponse, resources: [{resources: [configmaps]}], omitStages: [RequestReceived]}
+";
+    let dir = tempfile::tempdir().unwrap();
+    let server =
+        Server::start_with_security(&LocalKv::new(), audit_settings(dir.path(), rules, None)).await;
+    let client = TypedClient::admin(&server).await;
+    let metadata = json!({"namespace": "default", "generateName": "g-"});
+    let secret = json!({"object": {"metadata": metadata, "stringData": {"k": "hush"}}});
+    let with_key = client.with("idempotency-key", "k");
+    let create_secret = async || {
+        with_key
+            .call("core.v1.Secrets/Create", secret.clone())
+            .await
+    };
+    let created = create_secret().await.unwrap();
+    create_secret().await.unwrap();
+    let name = json!({"namespace": "default", "name": "m"});
+    let config_map = json!({"object": {"metadata": name, "data": {"k": "open"}}});
+    let exec = json!({"start": {"namespace": "default", "pod": "p", "command": ["ls"]}});
+    let selections = ["secrets", "nodes"].map(|plural| json!({"resource": {"resource": plural}}));
+    let bob = client.with("impersonate-user", "bob");
+    for (client, method, request) in [
+        (&client, "core.v1.ConfigMaps/Create", config_map),
+        (
+            &client,
+            "core.v1.ConfigMaps/List",
+            json!({"namespace": "default", "fieldSelector": "metadata.name=m"}),
+        ),
+        (&client, "core.v1.ConfigMaps/Delete", name.clone()),
+        (&bob, "core.v1.Secrets/Get", name),
+        (
+            &bob,
+            "api.v1.Watches/Watch",
+            json!({"selections": selections}),
+        ),
+        (&client, "api.v1.Streams/Exec", exec),
+    ] {
+        // The audit log has the outcome.
+        client.call(method, request).await.ok();
+    }
+    eventually("all calls are logged", async || {
+        read_events(dir.path()).len() == 8
+    })
+    .await;
+
+    let logged = read_events(dir.path());
+    let fields = [
+        "/verb",
+        "/objectRef/resource",
+        "/objectRef/name",
+        "/responseStatus/code",
+    ];
+    let summary = logged
+        .iter()
+        .map(|event| fields.map(|field| event.pointer(field)));
+    let generated = &created["metadata"]["name"];
+    let expected = json!([
+        ["create", "secrets", generated, 201],
+        ["create", "secrets", generated, 201],
+        ["create", "configmaps", "m", 201],
+        ["list", "configmaps", "m", 200],
+        ["delete", "configmaps", "m", 200],
+        ["get", "secrets", "m", 403],
+        ["watch", "secrets", null, 403],
+        ["create", "pods", "p", 404],
+    ]);
+    assert_eq!(json!(summary.collect::<Vec<_>>()), expected);
+    let replayed = |event: &Value| event["annotations"]["kontiki.dev/replayed-revision"].clone();
+    assert_eq!(
+        [replayed(&logged[0]), replayed(&logged[1])],
+        [Value::Null, created["metadata"]["resourceVersion"].clone()]
+    );
+    assert!(logged[0]["requestObject"].is_null() && logged[0]["responseObject"].is_null());
+    for object in [
+        &logged[2]["requestObject"],
+        &logged[2]["responseObject"],
+        &logged[3]["responseObject"]["items"][0],
+        &logged[4]["responseObject"],
+    ] {
+        assert_eq!(
+            [&object["kind"], &object["data"]["k"]],
+            ["ConfigMap", "open"]
+        );
+    }
+    let uri = logged[7]["annotations"]["kontiki.dev/request-uri"].as_str();
+    assert!(uri.unwrap().ends_with("command=ls"), "{uri:?}");
 }
 
 #[tokio::test]

@@ -266,12 +266,7 @@ impl Server {
             .header("authorization", format!("Bearer {ADMIN_TOKEN}"))
             .body(Full::default())
             .unwrap();
-        let response = self.send_streaming(request, None).await;
-        WatchReader {
-            code: response.status().as_u16(),
-            body: response.into_body(),
-            buffer: Vec::new(),
-        }
+        WatchReader::new(self.send_streaming(request, None).await)
     }
 
     pub(crate) async fn grpc_channel(
@@ -306,6 +301,14 @@ pub(crate) struct WatchReader {
 }
 
 impl WatchReader {
+    pub(crate) fn new(response: http::Response<hyper::body::Incoming>) -> Self {
+        Self {
+            code: response.status().as_u16(),
+            body: response.into_body(),
+            buffer: Vec::new(),
+        }
+    }
+
     /// Returns the next event, or `None` at the end of the stream.
     pub(crate) async fn next(&mut self) -> Option<Value> {
         loop {

@@ -47,10 +47,10 @@ impl Server {
 
 /// An [`Env`] based on the system's, with a wall clock that the test can advance. The test can also
 /// fire timers of 60 seconds or more early.
-struct TestClock {
+pub(crate) struct TestClock {
     system: SystemEnv,
     offset_seconds: AtomicI64,
-    long_timers: Arc<Notify>,
+    pub(crate) long_timers: Arc<Notify>,
 }
 
 impl Env for TestClock {
@@ -85,7 +85,7 @@ impl Env for TestClock {
     }
 }
 
-async fn start_with_clock() -> (Server, Arc<TestClock>) {
+pub(crate) async fn start_with_clock() -> (Server, Arc<TestClock>) {
     let clock = Arc::new(TestClock {
         system: SystemEnv::new(),
         offset_seconds: AtomicI64::new(0),

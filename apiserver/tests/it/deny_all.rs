@@ -3,6 +3,8 @@
 
 use std::sync::Arc;
 
+use bytes::Bytes;
+use futures::TryStreamExt as _;
 use http::Method;
 use kontiki_base::kv::PutReq;
 use kontiki_mvcc::Command;
@@ -11,11 +13,14 @@ use kontiki_proto::api::write::Write;
 use kontiki_proto::api::{self};
 use kontiki_registry::resource_table::Registry;
 use kontiki_registry::resource_type::{ResourceType, Subresource, Verb};
+use kontiki_typed::service::{self, Services};
+use prost::Message as _;
 use serde_json::{Value, json};
 use tonic::transport::Channel;
 
 use crate::common::Server;
-use crate::helpers::eventually;
+use crate::grpc_operation::{self, Operation, api_verb, stream_call};
+use crate::helpers::{core_resource, eventually};
 use crate::mock_server::MockServer;
 
 const ADMISSION: &str = "/apis/admissionregistration.k8s.io/v1";
@@ -317,6 +322,61 @@ impl Route {
             })
             .collect()
     }
+
+    /// Like [`Self::send_over_rest`], but over the resource's typed service, or over `Streams`.
+    async fn send_over_typed_grpc(
+        &self,
+        channel: &Channel,
+        services: &Services,
+        body: &Value,
+    ) -> Vec<(String, Option<String>)> {
+        let is_own = |s: &&Arc<service::Service>| s.resource_type.gvk() == self.resource_type.gvk();
+        let service = services.iter().find(is_own).unwrap();
+        let methods = service.methods.iter().filter(|method| {
+            let verb = api_verb(method);
+            verb == self.verb.as_str() && method.subresource == self.subresource_name()
+        });
+        let to_call = |method: &service::Method| {
+            let is_patch = method.verb == service::Verb::Patch;
+            let operation = Operation {
+                service,
+                method,
+                namespace: self.namespace(),
+                name: body["metadata"]["name"].as_str().unwrap(),
+                body: if is_patch { json!({}) } else { body.clone() },
+                manager: "kubelet",
+                revision: 0,
+            };
+            operation.typed()
+        };
+        let stream = stream_call(api::ObjectRef {
+            resource: core_resource(&self.resource_type.plural),
+            namespace: self.namespace().into(),
+            name: EXISTING.into(),
+            subresource: self.subresource_name().into(),
+        });
+        let calls: Vec<_> = methods.map(to_call).chain(stream).collect();
+        assert!(!calls.is_empty(), "no method for {}", self.describe());
+        let mut outcomes = Vec::new();
+        for call in calls {
+            let method = call.0.clone();
+            let error = match grpc_operation::send(channel, call).await {
+                Err(status) => Some(status.message().to_owned()),
+                // A proxied request's refusal is an HTTP response.
+                Ok(messages) if method.ends_with("/Proxy") => proxy_error(messages).await,
+                Ok(_) => None,
+            };
+            outcomes.push((format!("gRPC {method}"), error));
+        }
+        outcomes
+    }
+}
+
+async fn proxy_error(messages: tonic::Streaming<Bytes>) -> Option<String> {
+    let decode = |message| api::ProxyResponse::decode(message).unwrap();
+    let parts: Vec<_> = messages.map_ok(decode).try_collect().await.unwrap();
+    let body = parts.iter().flat_map(|part| part.data.clone()).collect();
+    (parts[0].status >= 400).then(|| String::from_utf8(body).unwrap())
 }
 
 /// Writes one object of every resource directly to the store, so the objects need not be valid.
@@ -373,7 +433,9 @@ async fn try_all_routes(server: &Server) -> Vec<(String, Option<String>)> {
             >= 400
     })
     .await;
-    let mut client = ResourcesClient::new(server.grpc_channel(server.admin_identity()).await);
+    let channel = server.grpc_channel(server.admin_identity()).await;
+    let mut client = ResourcesClient::new(channel.clone());
+    let services = Services::new(&Registry::builtin());
     let mut outcomes = Vec::new();
     for route in Route::all() {
         let (_, existing) = server
@@ -386,6 +448,7 @@ async fn try_all_routes(server: &Server) -> Vec<(String, Option<String>)> {
         );
         outcomes.extend(route.send_over_rest(server, &body).await);
         outcomes.extend(route.send_over_grpc(&mut client, &body).await);
+        outcomes.extend(route.send_over_typed_grpc(&channel, &services, &body).await);
     }
     outcomes
 }
@@ -489,6 +552,9 @@ async fn no_write_route_passes_a_policy_that_denies_everything() {
         "REST create bindings/",
         "gRPC Create create serviceaccounts/token",
         "REST update namespaces/finalize",
+        "gRPC /kontiki.core.v1.ConfigMaps/Apply",
+        "gRPC /kontiki.api.v1.Streams/Exec",
+        "gRPC /kontiki.api.v1.Streams/Proxy",
     ] {
         assert!(
             denied

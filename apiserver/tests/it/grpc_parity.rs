@@ -1,4 +1,5 @@
-//! Walks the resource table, and compares the typed gRPC services with REST.
+//! Walks the resource table, and compares the errors and the messages of the typed gRPC services
+//! with REST. `grpc_parity_results` compares the results of valid requests.
 
 use std::collections::BTreeSet;
 
@@ -13,7 +14,7 @@ use tonic_types::StatusExt as _;
 use crate::common::Server;
 use crate::typed_client::TypedClient;
 
-fn collection_path(resource_type: &ResourceType) -> String {
+pub(crate) fn collection_path(resource_type: &ResourceType) -> String {
     let root = if resource_type.group.is_empty() {
         "api"
     } else {

@@ -1,5 +1,7 @@
 //! Idempotency keys: a retry returns the first result, and has no further effect.
 
+use base64::Engine as _;
+use base64::engine::general_purpose::STANDARD;
 use futures::future::join_all;
 use serde_json::{Value, json};
 use tonic::Code;
@@ -96,4 +98,92 @@ async fn late_retry_of_any_write_returns_the_first_result_and_changes_nothing() 
     let successor = server.must_create(CONFIG_MAPS, config_map("a")).await;
     assert_eq!(run_all().await, first_results);
     assert_eq!(server.get(&format!("{CONFIG_MAPS}/a")).await.1, successor);
+}
+
+#[tokio::test]
+async fn retry_of_a_transaction_returns_the_first_result_although_its_check_now_fails() {
+    let server = Server::start().await;
+    let client = TypedClient::admin(&server).await;
+    for name in ["patched", "deleted"] {
+        server.must_create(CONFIG_MAPS, config_map(name)).await;
+    }
+    let resource = json!({"resource": "configmaps"});
+    let object = |name: &str| json!({"resource": resource, "namespace": "default", "name": name});
+    let generated = json!({"metadata": {"generateName": "once-", "labels": {"test": "1"}}});
+    let append = r#"[{"op": "add", "path": "/data", "value": {"k": "v"}}]"#;
+    let request = json!({"writes": [
+        {"check": {"ref": object("guard"), "absent": true}},
+        {"create": {"resource": resource, "namespace": "default", "object": {"raw": STANDARD.encode(generated.to_string())}}},
+        {"patch": {"ref": object("patched"), "type": "JSON_PATCH", "patch": STANDARD.encode(append)}},
+        {"delete": {"ref": object("deleted")}},
+    ]});
+    let transact = async |key| {
+        let client = client.with(KEY, key);
+        client
+            .call("api.v1.Resources/Transact", request.clone())
+            .await
+    };
+    let first = transact("k").await.unwrap();
+    // This retry could be executed again, because the deleted object has a successor.
+    server.must_create(CONFIG_MAPS, config_map("deleted")).await;
+    assert_eq!(transact("k").await.unwrap(), first);
+    server.must_create(CONFIG_MAPS, config_map("guard")).await;
+    assert_eq!(transact("k").await.unwrap(), first);
+    assert_eq!(count(&server).await, 4);
+    assert_eq!(
+        transact("new").await.unwrap_err().code(),
+        Code::AlreadyExists
+    );
+}
+
+#[tokio::test]
+async fn retry_of_an_eviction_spares_the_next_pod_and_the_disruption_budget() {
+    const NAMESPACE: &str = "/api/v1/namespaces/default";
+    const PDBS: &str = "/apis/policy/v1/namespaces/default/poddisruptionbudgets";
+    let server = Server::start().await;
+    let client = TypedClient::admin(&server).await;
+    let account = json!({"metadata": {"name": "default"}});
+    server
+        .must_create(&format!("{NAMESPACE}/serviceaccounts"), account)
+        .await;
+    let pdb = json!({"metadata": {"name": "b"}, "spec": {"selector": {}, "minAvailable": 1}});
+    server.must_create(PDBS, pdb).await;
+    let allow = async |count: u32| {
+        let status = json!({"status": {"observedGeneration": 1, "disruptionsAllowed": count}});
+        let path = format!("{PDBS}/b/status");
+        assert_eq!(server.merge_patch(&path, &status).await.0, 200);
+    };
+    let pod_path = format!("{NAMESPACE}/pods/p");
+    let start_pod = async || {
+        let pod = json!({"metadata": {"name": "p"}, "spec": {"containers": [{"name": "a", "image": "a"}]}});
+        server.must_create(&format!("{NAMESPACE}/pods"), pod).await;
+        let conditions = json!([{"type": "Ready", "status": "True"}]);
+        let status = json!({"status": {"phase": "Running", "conditions": conditions}});
+        server
+            .merge_patch(&format!("{pod_path}/status"), &status)
+            .await
+            .1
+    };
+    let evict = async |key| {
+        let request = json!({"object": {"metadata": {"namespace": "default", "name": "p"}}});
+        let client = client.with(KEY, key);
+        client.call("core.v1.Pods/CreateEviction", request).await
+    };
+    allow(2).await;
+    start_pod().await;
+    evict("k").await.unwrap();
+    assert_eq!(server.get(&pod_path).await.0, 404);
+    evict("k").await.unwrap();
+
+    let successor = start_pod().await;
+    evict("k").await.unwrap();
+    let pdb = server.get(&format!("{PDBS}/b")).await.1;
+    assert_eq!(pdb["status"]["disruptionsAllowed"], 1);
+    allow(0).await;
+    evict("k").await.unwrap();
+    assert_eq!(
+        evict("new").await.unwrap_err().code(),
+        Code::ResourceExhausted
+    );
+    assert_eq!(server.get(&pod_path).await.1, successor);
 }

@@ -24,6 +24,10 @@ use crate::common::Server;
 /// Computes the response to a request.
 type Handler = dyn Fn(&Request<Bytes>) -> Response<Bytes> + Send + Sync;
 
+/// A response with this extension is never sent.
+#[derive(Clone)]
+pub(crate) struct Hang;
+
 /// A mock HTTPS server. It runs until the test ends.
 pub(crate) struct MockServer {
     addr: SocketAddr,
@@ -86,7 +90,11 @@ impl MockServer {
                                 .unwrap()
                                 .push(serde_json::from_slice(request.body()).unwrap_or_default());
                             tokio::time::sleep(delay).await;
-                            Ok::<_, hyper::Error>(handler(&request).map(Full::new))
+                            let response = handler(&request);
+                            if response.extensions().get::<Hang>().is_some() {
+                                std::future::pending::<()>().await;
+                            }
+                            Ok::<_, hyper::Error>(response.map(Full::new))
                         }
                     });
                     let _ = hyper::server::conn::http1::Builder::new()

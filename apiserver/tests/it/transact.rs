@@ -1,6 +1,11 @@
 //! Options and preconditions of gRPC writes, alone and inside `Transact`.
 
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
+
 use kontiki_base::Term;
+use kontiki_base::kv::PutReq;
+use kontiki_mvcc::Command;
 use kontiki_proto::api::resources_client::ResourcesClient;
 use kontiki_proto::api::write::Write;
 use kontiki_proto::api::{self};
@@ -9,7 +14,8 @@ use tonic::transport::Channel;
 use tonic::{Code, Status};
 
 use crate::common::{Server, rv};
-use crate::helpers::core_resource;
+use crate::helpers::{core_resource, eventually};
+use crate::mock_server::MockServer;
 
 const CONFIG_MAPS: &str = "/api/v1/namespaces/default/configmaps";
 
@@ -379,6 +385,175 @@ async fn checks_decide_whether_a_transaction_commits() {
         assert_eq!(
             exists,
             outcome.is_ok_and(|response| response.objects.len() == 2)
+        );
+    }
+}
+
+#[tokio::test]
+async fn transaction_fails_if_a_checked_object_changes_before_the_commit() {
+    let (server, mut client) = start().await;
+    let guard = server.must_create(CONFIG_MAPS, config_map("guard")).await;
+    // A webhook is called after the checks and before the commit.
+    let is_armed = Arc::new(AtomicBool::new(false));
+    let rewrite = Command::Put(PutReq {
+        key: "/registry/configmaps/default/guard".into(),
+        value: guard.to_string().into(),
+        ..PutReq::default()
+    });
+    let webhook = MockServer::start_webhook({
+        let is_armed = is_armed.clone();
+        let kv = server.kv.clone();
+        move |_| {
+            if is_armed.swap(false, Ordering::SeqCst) {
+                kv.apply(&rewrite).unwrap().reply.unwrap();
+            }
+            json!({"allowed": true})
+        }
+    })
+    .await;
+    let configuration = json!({"metadata": {"name": "w"}, "webhooks": [{
+        "name": "w.test.io",
+        "clientConfig": webhook.client_config("/"),
+        "rules": [{"operations": ["CREATE"], "apiGroups": [""], "apiVersions": ["v1"], "resources": ["configmaps"]}],
+        "sideEffects": "None",
+        "admissionReviewVersions": ["v1"],
+    }]});
+    let webhooks = "/apis/admissionregistration.k8s.io/v1/validatingwebhookconfigurations";
+    server.must_create(webhooks, configuration).await;
+    eventually("the webhook is called", async || {
+        let dry_run = format!("{CONFIG_MAPS}?dryRun=All");
+        server.post(&dry_run, &config_map("probe")).await;
+        !webhook.take_requests().is_empty()
+    })
+    .await;
+
+    // A check of the revision fails. One of the UID still holds when it is evaluated again.
+    let uid = guard["metadata"]["uid"].as_str().unwrap();
+    for (revision, expected, calls) in [(rv(&guard), Some(Code::Aborted), 1), (0, None, 2)] {
+        is_armed.store(true, Ordering::SeqCst);
+        let check = Write::Check(api::Check {
+            r#ref: object_ref("guard"),
+            preconditions: Some(api::Preconditions {
+                uid: uid.into(),
+                revision,
+            }),
+            absent: false,
+        });
+        let create = create_write(&config_map("new"), api::WriteOptions::default());
+        let outcome = transact(&mut client, vec![check, create]).await;
+        assert_eq!(outcome.err().map(|error| error.code()), expected);
+        assert_eq!(webhook.take_requests().len(), calls);
+        let exists = server.get(&format!("{CONFIG_MAPS}/new")).await.0 == 200;
+        assert_eq!(exists, expected.is_none());
+    }
+}
+
+#[tokio::test]
+async fn role_and_its_binding_share_a_transaction_without_escalation() {
+    const RBAC: &str = "rbac.authorization.k8s.io";
+    let server = Server::start().await;
+    for plural in ["roles", "rolebindings"] {
+        for verb in ["create", "patch"] {
+            server
+                .grant_permission("bob", verb, RBAC, plural, &[])
+                .await;
+        }
+    }
+    server.grant_permission("bob", "get", "", "pods", &[]).await;
+    let mut bob = ResourcesClient::new(
+        server
+            .grpc_channel(Some(server.pki.issue("bob", &[])))
+            .await,
+    );
+    let write = |kind: &str, name: &str, mut object: Value| {
+        object["apiVersion"] = json!(format!("{RBAC}/v1"));
+        object["kind"] = json!(kind);
+        object["metadata"] = json!({"namespace": "default", "name": name});
+        apply_write(RBAC, &format!("{}s", kind.to_lowercase()), &object)
+    };
+    let role = |name, resource: &str| {
+        let rule = json!({"apiGroups": [""], "resources": [resource], "verbs": ["get"]});
+        write("Role", name, json!({"rules": [rule]}))
+    };
+    let binding = |name, role: &str| {
+        let role_ref = json!({"apiGroup": RBAC, "kind": "Role", "name": role});
+        let subjects = json!([{"kind": "User", "name": "bob"}]);
+        write(
+            "RoleBinding",
+            name,
+            json!({"roleRef": role_ref, "subjects": subjects}),
+        )
+    };
+    let mut refusal = async |writes| transact(&mut bob, writes).await.err().map(|e| e.code());
+    let denied = Some(Code::PermissionDenied);
+    assert_eq!(
+        refusal(vec![binding("a", "a"), role("a", "pods")]).await,
+        Some(Code::NotFound)
+    );
+    assert_eq!(
+        refusal(vec![role("a", "secrets"), binding("a", "a")]).await,
+        denied
+    );
+    assert_eq!(
+        refusal(vec![role("a", "pods"), binding("a", "a")]).await,
+        None
+    );
+
+    // Bob may now write any Role, but still not bind one that allows more than he has.
+    server
+        .grant_permission("bob", "escalate", RBAC, "roles", &[])
+        .await;
+    assert_eq!(
+        refusal(vec![role("b", "secrets"), binding("b", "b")]).await,
+        denied
+    );
+    assert_eq!(refusal(vec![role("b", "secrets")]).await, None);
+}
+
+#[tokio::test]
+async fn error_of_one_write_names_its_object() {
+    let (server, mut client) = start().await;
+    server.must_create(CONFIG_MAPS, config_map("owned")).await;
+    let apply = |name: &str| {
+        let metadata = json!({"namespace": "default", "name": name});
+        let object = json!({"apiVersion": "v1", "kind": "ConfigMap", "metadata": metadata, "data": {"k": "other"}});
+        apply_write("", "configmaps", &object)
+    };
+    let malformed = json!({"metadata": {"name": "malformed"}, "data": 1});
+    let malformed = create_write(&malformed, api::WriteOptions::default());
+    let crd = json!({
+        "apiVersion": "apiextensions.k8s.io/v1",
+        "kind": "CustomResourceDefinition",
+        "metadata": {"name": "widgets.example.com"},
+    });
+    let crd = apply_write("apiextensions.k8s.io", "customresourcedefinitions", &crd);
+    let widget = apply_write(
+        "example.com",
+        "widgets",
+        &json!({"metadata": {"name": "w"}}),
+    );
+    for (writes, start, cause) in [
+        (
+            [apply("new"), apply("owned")],
+            r#"configmaps "owned": "#,
+            "conflict",
+        ),
+        (
+            [apply("new"), malformed],
+            r#"configmaps "malformed": "#,
+            "data",
+        ),
+        (
+            [crd, widget],
+            r#"widgets.example.com "w": "#,
+            "a CRD takes effect only after",
+        ),
+    ] {
+        let error = transact(&mut client, writes.into()).await.unwrap_err();
+        let message = error.message();
+        assert!(
+            message.starts_with(start) && message.contains(cause),
+            "{message}"
         );
     }
 }

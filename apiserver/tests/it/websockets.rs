@@ -96,8 +96,9 @@ async fn read_spdy_frame(stream: &mut (impl AsyncRead + Unpin)) -> Option<([u8; 
 }
 
 /// Starts a mock agent that runs `cat` for every exec, over SPDY like a real runtime. When stdin
-/// closes, it writes to stderr, reports success on the error stream, and sends GOAWAY.
-async fn start_spdy_cat_agent(pki: &Pki) -> SocketAddr {
+/// closes, it writes to stderr, reports success on the error stream, and sends GOAWAY. An attach
+/// gets a terminal, which also prints its size.
+pub(crate) async fn start_spdy_cat_agent(pki: &Pki) -> SocketAddr {
     let acceptor = agent_tls_acceptor(pki);
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let addr = listener.local_addr().unwrap();
@@ -109,9 +110,13 @@ async fn start_spdy_cat_agent(pki: &Pki) -> SocketAddr {
                     return;
                 };
                 let request_head = read_head(&mut stream).await;
+                let expected = [
+                    "POST /exec/default/p/c?command=cat&input=1&output=1&error=1 ",
+                    "POST /attach/default/p/c?input=1&output=1&tty=1 ",
+                ];
+                let has_tty = request_head.starts_with(expected[1]);
                 assert!(
-                    request_head
-                        .starts_with("POST /exec/default/p/c?command=cat&input=1&output=1&error=1"),
+                    has_tty || request_head.starts_with(expected[0]),
                     "{request_head}"
                 );
                 assert!(
@@ -153,6 +158,11 @@ async fn start_spdy_cat_agent(pki: &Pki) -> SocketAddr {
                     }
                     let id =
                         |name: &str| streams.iter().find(|(known, _)| *known == name).unwrap().1;
+                    if has_tty && head[3] == id("resize") {
+                        let text = format!("resize {}", String::from_utf8_lossy(&body));
+                        stream.write_all(&data(id("stdout"), &text)).await.unwrap();
+                        continue;
+                    }
                     assert_eq!(head[3], id("stdin"));
                     if !body.is_empty() {
                         stream
@@ -161,12 +171,11 @@ async fn start_spdy_cat_agent(pki: &Pki) -> SocketAddr {
                             .unwrap();
                     }
                     if head[4] == 1 {
-                        let final_frames = [
-                            data(id("stderr"), "bye"),
-                            data(id("error"), "{\"status\":\"Success\"}"),
-                        ]
-                        .concat();
-                        stream.write_all(&final_frames).await.unwrap();
+                        if !has_tty {
+                            stream.write_all(&data(id("stderr"), "bye")).await.unwrap();
+                        }
+                        let report = data(id("error"), "{\"status\":\"Success\"}");
+                        stream.write_all(&report).await.unwrap();
                         stream
                             .write_all(&[0x80, 3, 0, 7, 0, 0, 0, 8, 0, 0, 0, 0, 0, 0, 0, 0])
                             .await
