@@ -462,7 +462,7 @@ fn every_workload_runs_and_exercises_its_checks() {
     assert_eq!(outcome.violations, []);
     for check in [
         "K3", "K6", "K7", "K8", "K14", "K16", "K19", "K20", "K21", "K22", "K23", "K24", "K25",
-        "K27", "K28", "K29", "K31", "K32",
+        "K27", "K28", "K29", "K31", "K32", "K33",
     ] {
         assert!(
             outcome.checks[check],

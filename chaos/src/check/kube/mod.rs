@@ -1,4 +1,4 @@
-//! Checks of Kubernetes control plane invariants (K1 to K32 and `autoscale`).
+//! Checks of Kubernetes control plane invariants (K1 to K33 and `autoscale`).
 //!
 //! Each check walks the store's changes in revision order and compares them with what the nodes
 //! actually ran. Objects are read from the `/registry/` keys as plain JSON, so the checks use none
