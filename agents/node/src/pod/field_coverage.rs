@@ -38,6 +38,7 @@ const POLICY: HandledBy = File("agents/node/src/pod/lifecycle/restart_policy.rs"
 const RESOURCES: HandledBy = File("agents/node/src/pod_spec/resources.rs");
 const SCHEDULE: HandledBy = File("agents/control/src/pending.rs");
 const FILTER: HandledBy = File("agents/control/src/scheduler/filter.rs");
+const DROPPED: HandledBy = File("apiserver/registry/src/disabled_fields.rs");
 const ADMIT: HandledBy = File("apiserver/registry/src/admission/pod.rs");
 
 #[rustfmt::skip]
@@ -50,6 +51,7 @@ const POD_SPEC: &[(&str, HandledBy)] = &[
     ("dnsPolicy", DNS),
     ("enableServiceLinks", ENV),
     ("ephemeralContainers", File("agents/node/src/pod_spec/ephemeral.rs")),
+    ("evictionResponders", DROPPED),
     ("hostAliases", LAUNCH),
     ("hostIPC", SECURITY),
     ("hostNetwork", SECURITY),
@@ -163,6 +165,7 @@ const POD_SECURITY_CONTEXT: &[(&str, HandledBy)] = &[
 
 #[rustfmt::skip]
 const VOLUME_MOUNT: &[(&str, HandledBy)] = &[
+    ("bindMountOptions", DROPPED),
     ("mountPath", MOUNTS),
     ("mountPropagation", MOUNTS),
     ("name", MOUNTS),

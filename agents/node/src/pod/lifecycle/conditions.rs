@@ -88,9 +88,11 @@ pub fn generate_conditions(
             failure.message.clone(),
         ));
     }
+    // Removing the sandbox of a finished pod must not change its status.
+    let is_active = inputs.outcome == Outcome::Active;
     let sandbox_problem = match usable_sandbox(pod, observed) {
         Some(_) => "",
-        None if observed.sandboxes.is_empty() => "no pod sandbox exists",
+        None if is_active && observed.sandboxes.is_empty() => "no pod sandbox exists",
         None => "pod sandbox is not ready",
     };
     pod_conditions.push(builder.condition(
