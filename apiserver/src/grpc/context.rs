@@ -16,7 +16,7 @@ use crate::request::options::WriteOptions;
 use crate::request::query::default_field_manager;
 use crate::request::request_info;
 use crate::request::user::{Caller, PeerAddr};
-use crate::response::grpc_status::{limit_warnings, to_tonic};
+use crate::response::grpc_status::with_warnings;
 
 const IDEMPOTENCY_KEY: &str = "idempotency-key";
 /// The metadata keys with which a call to `Resources` selects an encoding and a field mask.
@@ -114,15 +114,9 @@ impl CallContext {
         })
     }
 
-    /// Builds the response, with the warnings as metadata.
+    /// Builds the response or the error, with the warnings as metadata.
     pub(super) fn respond<T>(&self, result: Result<T>) -> TonicResult<T> {
-        let mut response = Response::new(result.map_err(|status| to_tonic(&status))?);
-        for warning in limit_warnings(&self.warnings) {
-            if let Ok(value) = warning.parse() {
-                response.metadata_mut().append("warning", value);
-            }
-        }
-        Ok(response)
+        with_warnings(result, &self.warnings)
     }
 }
 

@@ -12,7 +12,7 @@ use tonic_types::{ErrorDetails, StatusExt as _};
 const DOMAIN: &str = "kontiki.dev";
 
 /// Size limits for an error's message, all of its field violations, a single value, and all
-/// warnings of a response.
+/// warnings of a response or an error.
 ///
 /// A gRPC error is sent entirely in headers, where its message appears three times. Some clients
 /// accept at most 8 KiB of headers, and others reduce a longer error to a generic failure.
@@ -20,6 +20,7 @@ const MAX_MESSAGE_BYTES: usize = 1_024;
 const MAX_VIOLATIONS_BYTES: usize = 1_024;
 const MAX_VALUE_BYTES: usize = 256;
 const MAX_WARNINGS_BYTES: usize = 4_096;
+const MAX_ERROR_WARNINGS_BYTES: usize = 512;
 
 /// Truncates `text` to `max_bytes` and appends the number of omitted bytes.
 fn truncate(text: &str, max_bytes: usize) -> String {
@@ -30,17 +31,50 @@ fn truncate(text: &str, max_bytes: usize) -> String {
     format!("{prefix}… ({} more bytes)", text.len() - prefix.len())
 }
 
-/// Returns the distinct warnings that fit in a response. If some do not fit, a final warning gives
-/// their number.
-pub(crate) fn limit_warnings(warnings: &[String]) -> Vec<String> {
-    let mut budget = MAX_WARNINGS_BYTES;
+/// Converts a call's result, and adds its warnings as `warning` metadata.
+pub(crate) fn with_warnings<T>(
+    result: Result<T, Status>,
+    warnings: &[String],
+) -> Result<tonic::Response<T>, tonic::Status> {
+    let mut result = result
+        .map(tonic::Response::new)
+        .map_err(|status| to_tonic(&status));
+    let (metadata, budget) = match &mut result {
+        Ok(response) => (response.metadata_mut(), MAX_WARNINGS_BYTES),
+        Err(error) => (error.metadata_mut(), MAX_ERROR_WARNINGS_BYTES),
+    };
+    for warning in limit_warnings(warnings, budget) {
+        // Printable ASCII always parses.
+        if let Ok(value) = warning.parse() {
+            metadata.append("warning", value);
+        }
+    }
+    result
+}
+
+/// Escapes what is not printable ASCII, which is all that gRPC allows in text metadata.
+fn escape_for_metadata(text: &str) -> String {
+    let mut escaped = String::new();
+    for character in text.chars() {
+        match character {
+            ' '..='~' => escaped.push(character),
+            '…' => escaped.push_str("..."),
+            _ => escaped.extend(character.escape_default()),
+        }
+    }
+    escaped
+}
+
+/// Returns the distinct warnings that fit in `budget` bytes, as printable ASCII. If some do not
+/// fit, a final warning gives their number.
+fn limit_warnings(warnings: &[String], mut budget: usize) -> Vec<String> {
     let mut limited: Vec<String> = Vec::new();
     for (i, warning) in warnings
         .iter()
         .enumerate()
         .filter(|(i, warning)| !warnings[..*i].contains(warning))
     {
-        let warning = truncate(warning, MAX_VALUE_BYTES);
+        let warning = escape_for_metadata(&truncate(warning, MAX_VALUE_BYTES));
         let Some(remaining) = budget.checked_sub(warning.len()) else {
             limited.push(format!("{} more warnings", warnings.len() - i));
             break;
@@ -185,16 +219,26 @@ mod tests {
         let warnings: Vec<String> = (0..200)
             .map(|i| format!("unknown field \"spec.{i}{}\"", "x".repeat(80)))
             .collect();
-        let limited = limit_warnings(&warnings);
+        let limited = limit_warnings(&warnings, MAX_WARNINGS_BYTES);
         assert!(limited.iter().map(String::len).sum::<usize>() < MAX_WARNINGS_BYTES + 100);
         assert_eq!(
             limited.last().unwrap(),
             &format!("{} more warnings", 200 - (limited.len() - 1))
         );
         assert_eq!(
-            limit_warnings(&["a".to_owned(), "a".to_owned(), "b".to_owned()]),
+            limit_warnings(&["a".to_owned(), "a".to_owned(), "b".to_owned()], 10),
             ["a", "b"]
         );
+    }
+
+    #[test]
+    fn warnings_are_printable_ascii() {
+        let warnings = ["größe\n".to_owned(), "x".repeat(MAX_VALUE_BYTES + 1)];
+        let response = with_warnings(Ok(()), &warnings).unwrap();
+        let sent = response.metadata().get_all("warning").iter();
+        let sent: Vec<_> = sent.map(|value| value.to_str().unwrap()).collect();
+        assert_eq!(sent[0], r"gr\u{f6}\u{df}e\n");
+        assert!(sent[1].ends_with("x... (1 more bytes)"), "{}", sent[1]);
     }
 
     #[test]

@@ -81,8 +81,10 @@ async fn verbs_errors_and_warnings(fixture: &Fixture) {
     selection.fields.push("data.b".into());
     let list = api.list(&selection).await.unwrap();
     assert_eq!(list.items[0]["data"], patch["data"]);
-    let error = status(api.create(&config_map(json!({"name": "Not Valid"}))).await);
+    let invalid = config_map(json!({"name": "Not Valid", "anotations": {}}));
+    let error = status(api.create(&invalid).await);
     assert_eq!(error.causes[0].0, "metadata.name");
+    assert!(warnings.lock().unwrap().contains("anotations"));
 
     let mistyped = client.api::<Vec<u8>>("v1", "configmaps");
     let informer = Informer::start(mistyped.watch(&selection).unwrap(), |_, _, _| {});

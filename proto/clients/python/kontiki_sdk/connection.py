@@ -120,12 +120,16 @@ class Connection:
         try:
             yield call
         except grpc.RpcError as failed:
+            self._report(failed.trailing_metadata())
             raise self._explain(ApiError.from_rpc(failed), used) from None
         finally:
             call.cancel()
 
     def report_warnings(self, call):
-        for key, value in call.initial_metadata() or ():
+        self._report(call.initial_metadata())
+
+    def _report(self, metadata):
+        for key, value in metadata or ():
             if key == "warning":
                 self._on_warning(value)
 

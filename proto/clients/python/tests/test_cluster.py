@@ -36,6 +36,9 @@ class ClusterTest(unittest.TestCase):
         self.assertEqual(api.patch("py", {"data": {"b": "2"}}).data, {"a": "1", "b": "2"})
         [masked] = api.list(field_selector="metadata.name=py", fields=["data.b"]).items
         self.assertEqual(masked.data, {"b": "2"})
+        warnings.clear()
+        self.assert_fails(client.api("v1", "endpoints").get, "missing")
+        self.assertEqual(len(warnings), 1)
         error = self.assert_fails(api.create, {"metadata": {"name": "Not Valid"}})
         self.assertEqual((error.reason, error.causes[0][0]), ("Invalid", "metadata.name"))
 

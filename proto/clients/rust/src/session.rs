@@ -137,18 +137,25 @@ impl Session {
         let request = Request::from_parts(metadata, tonic::Extensions::new(), message);
         let error = match send(stub, request).await {
             Ok(response) => {
-                for warning in response.metadata().get_all("warning") {
-                    (self.on_warning)(&String::from_utf8_lossy(warning.as_encoded_bytes()));
-                }
+                self.report_warnings(response.metadata());
                 return Ok(response.into_inner());
             }
-            Err(status) => Error::from(status),
+            Err(status) => {
+                self.report_warnings(status.metadata());
+                Error::from(status)
+            }
         };
         if error.code() == Some(Code::Unauthenticated) && self.replace(&pool).await? {
             let message = format!("{error}; the credentials have changed since");
             return Err(Error::local(Code::Unavailable, message));
         }
         Err(error)
+    }
+
+    fn report_warnings(&self, metadata: &MetadataMap) {
+        for warning in metadata.get_all("warning") {
+            (self.on_warning)(&String::from_utf8_lossy(warning.as_encoded_bytes()));
+        }
     }
 
     async fn pool(&self) -> Result<Arc<Pool>> {
