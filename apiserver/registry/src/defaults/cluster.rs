@@ -257,16 +257,26 @@ pub fn default_flow_schema(obj: &mut Value) {
 
 pub fn default_resource_claim(obj: &mut Value) {
     default_device_requests(obj, &["spec", "devices", "requests"]);
+    for result in list_mut(obj, &["status", "allocation", "devices", "results"]) {
+        default_device_tolerations(result);
+    }
 }
 
 pub fn default_resource_claim_template(obj: &mut Value) {
     default_device_requests(obj, &["spec", "spec", "devices", "requests"]);
 }
 
+fn default_device_tolerations(parent: &mut Value) {
+    for toleration in list_mut(parent, &["tolerations"]) {
+        set_default_str(ensure_map(toleration, &[]), "operator", "Equal");
+    }
+}
+
 /// Defaults the device requests at `path`. A request without an allocation mode or count is for
 /// exactly one device.
 fn default_device_requests(obj: &mut Value, path: &[&str]) {
-    let default_count = |target: &mut Value| {
+    let set_defaults = |target: &mut Value| {
+        default_device_tolerations(target);
         let fields = ensure_map(target, &[]);
         set_default_str(fields, "allocationMode", "ExactCount");
         if fields.get("allocationMode") == Some(&json!("ExactCount")) {
@@ -275,10 +285,10 @@ fn default_device_requests(obj: &mut Value, path: &[&str]) {
     };
     for request in list_mut(obj, path) {
         if let Some(exact) = at_mut(request, &["exactly"]) {
-            default_count(exact);
+            set_defaults(exact);
         }
         for subrequest in list_mut(request, &["firstAvailable"]) {
-            default_count(subrequest);
+            set_defaults(subrequest);
         }
     }
 }

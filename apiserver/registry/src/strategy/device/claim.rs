@@ -6,12 +6,14 @@ use serde_json::Value;
 
 use super::common::{self, validate_exactly_one_of, validate_named_list};
 use crate::cel::device::compile;
+use crate::defaults::cluster::{default_resource_claim, default_resource_claim_template};
 use crate::field::Errors;
 use crate::json::semantic_eq;
 use crate::validation::field_value::FieldValue;
 use crate::validation::meta::{validate_annotations, validate_labels};
 use crate::validation::names;
 use crate::validation::pod::affinity::validate_node_selector;
+use crate::validation::pod::resources::is_extended;
 
 /// Maximum number of requests, selectors, constraints, configurations or allocation results.
 const MAX_LIST_ITEMS: usize = 32;
@@ -20,6 +22,10 @@ const MAX_VALUE_BYTES: usize = 10 << 10;
 
 pub(super) fn validate_device_class(class: &Value, errors: &mut Errors) {
     let spec = FieldValue::from_field(class, "spec");
+    let resource_name = spec.get("extendedResourceName");
+    if resource_name.is_set() && !is_extended(resource_name.text()) {
+        resource_name.invalid(errors, "must be a valid extended resource name");
+    }
     validate_selectors(&spec.get("selectors"), errors);
     validate_configs(
         &spec.get("config"),
@@ -104,9 +110,23 @@ fn device_id(device: &Value) -> [&str; 3] {
     ["driver", "pool", "device"].map(|field| device[field].as_str().unwrap_or_default())
 }
 
+/// Returns a copy with today's defaults. An object that an earlier version stored may lack some,
+/// and adding them does not change an immutable field.
+fn defaulted(object: &Value, set_defaults: fn(&mut Value)) -> Value {
+    let mut object = object.clone();
+    set_defaults(&mut object);
+    object
+}
+
+pub(super) fn validate_claim_template_update(new: &Value, old: &Value, errors: &mut Errors) {
+    let [new, old] = &[new, old].map(|object| defaulted(object, default_resource_claim_template));
+    FieldValue::from_field(new, "spec").check_immutable(errors, &old["spec"]);
+}
+
 /// Validates an update of a ResourceClaim. The allocation is immutable, because nodes rely on the
 /// devices staying the same while pods use the claim.
 pub(super) fn validate_claim_update(new: &Value, old: &Value, errors: &mut Errors) {
+    let [new, old] = &[new, old].map(|claim| defaulted(claim, default_resource_claim));
     FieldValue::from_field(new, "spec").check_immutable(errors, &old["spec"]);
     let status = FieldValue::from_field(new, "status");
     let old_status = &old["status"];

@@ -22,7 +22,6 @@ use super::{
 };
 use crate::defaults;
 use crate::json::{at_mut, list_at, remove_at, str_at};
-use crate::validation::field_value::FieldValue;
 
 pub const DEVICE_CLASS: Strategy = Strategy {
     generation: GenerationPolicy::Spec,
@@ -49,9 +48,7 @@ pub const RESOURCE_CLAIM: Strategy = Strategy {
 pub const RESOURCE_CLAIM_TEMPLATE: Strategy = Strategy {
     defaults: defaults::cluster::default_resource_claim_template,
     validate: claim::validate_claim_template,
-    validate_update: |new, old, errors| {
-        FieldValue::from_field(new, "spec").check_immutable(errors, &old["spec"])
-    },
+    validate_update: claim::validate_claim_template_update,
     ..RETURNS_DELETED_OBJECT
 };
 pub const RESOURCE_SLICE: Strategy = Strategy {
@@ -122,6 +119,37 @@ mod tests {
             .map(|error| error.path.to_string())
             .collect::<Vec<_>>()
             .join(" ")
+    }
+
+    #[test]
+    fn a_device_class_needs_a_valid_extended_resource_name() {
+        let errors = |name: &str| {
+            let spec = json!({"spec": {"extendedResourceName": name}});
+            error_paths(&DEVICE_CLASS, &json!({}), &spec)
+        };
+        assert_eq!(errors("example.com/gpu"), "");
+        for name in ["", "gpu", "cpu", "kubernetes.io/gpu"] {
+            assert_eq!(errors(name), "spec.extendedResourceName", "{name}");
+        }
+    }
+
+    #[test]
+    fn defaulting_the_operator_of_a_stored_toleration_is_not_a_change() {
+        let request = json!({
+            "name": "a",
+            "exactly": {"deviceClassName": "gpu", "tolerations": [{"key": "k"}]},
+        });
+        let claim = json!({"spec": {"devices": {"requests": [request]}}});
+        let template = json!({"spec": claim});
+        for (strategy, stored) in [(RESOURCE_CLAIM, claim), (RESOURCE_CLAIM_TEMPLATE, template)] {
+            let mut new = stored.clone();
+            (strategy.defaults)(&mut new);
+            assert!(new.to_string().contains(r#""operator":"Equal""#), "{new}");
+            let mut errors = Errors::default();
+            (strategy.validate_update)(&new, &stored, &mut errors);
+            (strategy.validate_update)(&stored, &stored, &mut errors);
+            assert_eq!(errors, Errors::default());
+        }
     }
 
     #[test]
