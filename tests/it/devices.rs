@@ -292,6 +292,8 @@ fn containers_get_extended_resources_until_a_taint_evicts_their_pod() {
     cluster.wait_for_output(usage, "0 0 0");
     cluster.apply(EXTENDED_RESOURCE_POD);
     cluster.wait_for_output("get events", "exceeded quota: gpus");
+    let reason = "get pod train -o jsonpath={.status.conditions[*].reason}";
+    cluster.wait_for_output(reason, "SchedulerError");
     cluster.kubectl(
         r#"patch quota gpus -p {"spec":{"hard":{"gpu.deviceclass.resource.k8s.io/devices":2}}}"#,
     );

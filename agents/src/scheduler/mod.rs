@@ -343,18 +343,8 @@ impl Scheduler<'_> {
                 ) =>
             {
                 tracing::warn!(pod = %key, %error, "cannot reserve a claim for the pod; retrying");
-                let regarding = Regarding {
-                    kind: Kind::Pod,
-                    key: key.clone(),
-                    uid: meta::uid(&pod.metadata),
-                };
-                self.executor.recorder.record(
-                    scheduler::SCHEDULER_NAME,
-                    regarding,
-                    EventType::Warning,
-                    "FailedScheduling",
-                    format!("cannot reserve claim {}: {}", object.name, error.message),
-                );
+                let message = format!("cannot reserve claim {}: {}", object.name, error.message);
+                self.report_error(pod, message).await;
                 self.caches.snapshot().devices.forget(&object);
                 self.release_held_devices(key);
                 self.caches
@@ -366,6 +356,29 @@ impl Scheduler<'_> {
             // assumed.
             Some(_) => self.queue.retry_at(key, now.plus(CLAIM_CONFLICT_DELAY)),
         }
+    }
+
+    /// Reports a failed attempt in an event and in the pod's `PodScheduled` condition. If that
+    /// write fails, the next attempt repeats it.
+    async fn report_error(&self, pod: &Pod, message: String) {
+        let condition = scheduler::error_condition(pod, &message, self.caches.env.now_wall());
+        let regarding = Regarding {
+            kind: Kind::Pod,
+            key: meta::key(&pod.metadata),
+            uid: meta::uid(&pod.metadata),
+        };
+        self.executor.recorder.record(
+            scheduler::SCHEDULER_NAME,
+            regarding,
+            EventType::Warning,
+            "FailedScheduling",
+            message,
+        );
+        let plan = Plan {
+            actions: Vec::from_iter(condition),
+            ..Plan::default()
+        };
+        self.executor.execute(&plan).await;
     }
 
     /// Deletes pods of lower priority if that lets the pod fit. Returns false if a write failed.

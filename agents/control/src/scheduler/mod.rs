@@ -317,7 +317,19 @@ pub fn unscheduled_condition(
     if current.is_some_and(is_current) {
         return None;
     }
-    let since = current
+    let message = unschedulable.message();
+    Some(not_scheduled_patch(pod, "Unschedulable", &message, now))
+}
+
+/// Returns the patch that reports an error of the scheduler in the `PodScheduled` condition, or
+/// `None` if the condition already does.
+pub fn error_condition(pod: &Pod, message: &str, now: WallMs) -> Option<Action> {
+    let current = meta::pod_condition(pod, "PodScheduled").and_then(|c| c.message.as_deref());
+    (current != Some(message)).then(|| not_scheduled_patch(pod, "SchedulerError", message, now))
+}
+
+fn not_scheduled_patch(pod: &Pod, reason: &str, message: &str, now: WallMs) -> Action {
+    let since = meta::pod_condition(pod, "PodScheduled")
         .filter(|c| c.status == "False")
         .and_then(|c| c.last_transition_time.as_ref())
         .map(|t| t.0.to_string());
@@ -331,12 +343,12 @@ pub fn unscheduled_condition(
     conditions.push(json!({
         "type": "PodScheduled",
         "status": "False",
-        "reason": "Unschedulable",
-        "message": unschedulable.message(),
+        "reason": reason,
+        "message": message,
         "observedGeneration": pod.metadata.generation,
         "lastTransitionTime": since.unwrap_or_else(|| meta::rfc3339(now)),
     }));
-    Some(Action::Patch {
+    Action::Patch {
         kind: Kind::Pod,
         key: meta::key(&pod.metadata),
         patch_type: PatchType::Merge,
@@ -346,5 +358,5 @@ pub fn unscheduled_condition(
         }),
         subresource: "status",
         preconditions: Vec::new(),
-    })
+    }
 }
