@@ -13,6 +13,7 @@ use kontiki_experiment::status::Run;
 use kontiki_proto::etcd::etcdserverpb::kv_client::KvClient;
 use kontiki_proto::etcd::etcdserverpb::maintenance_client::MaintenanceClient;
 use kontiki_proto::etcd::etcdserverpb::{HashKvRequest, RangeRequest, StatusRequest};
+use kontiki_testbed::local_cluster::readiness;
 use tokio::task::JoinSet;
 
 use super::application::{Application, save_diagnostics};
@@ -188,6 +189,9 @@ async fn run_plan(
     (command, config): (&[String], &HarnessConfig),
 ) -> Result<SessionOutcome> {
     wait_for_servers(&cluster, run, monitor).await?;
+    if plan.has_real_containers() || !command.is_empty() {
+        wait_for_api_servers(&cluster).await?;
+    }
     let pods = create_workloads(plan, &cluster, run).await?;
     let user_env = Arc::new(UserEnv::start(&cluster, config).await?);
     let mut application = None;
@@ -334,6 +338,26 @@ async fn wait_for_servers(
                 STARTUP_TIMEOUT.as_secs(),
                 server.host.log_tail()
             );
+        }
+    }
+    Ok(())
+}
+
+/// Waits until every API server is ready. The user's manifests and command expect the default
+/// namespaces and RBAC roles to exist.
+async fn wait_for_api_servers(cluster: &LocalCluster) -> Result<()> {
+    let deadline = tokio::time::Instant::now() + STARTUP_TIMEOUT;
+    for (server, channel) in cluster.servers.iter().zip(cluster.api_channels()?) {
+        while let Err(error) = readiness::check_server(channel.clone()).await {
+            if tokio::time::Instant::now() > deadline {
+                bail!(
+                    "{} is not ready after {} s: {error:#}; last lines of its log:\n{}",
+                    server.name,
+                    STARTUP_TIMEOUT.as_secs(),
+                    server.host.log_tail()
+                );
+            }
+            cluster.env.sleep(Duration::from_millis(100)).await;
         }
     }
     Ok(())

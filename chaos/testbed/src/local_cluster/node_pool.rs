@@ -136,7 +136,11 @@ impl NodePool {
             return std::future::pending().await;
         };
         let nodes = loop {
-            match readiness::list_nodes(&self.layout, state.forward.port()).await {
+            let list = async {
+                let channel = readiness::admin_channel(&self.layout, state.forward.port()).await?;
+                readiness::list_nodes(channel).await
+            };
+            match list.await {
                 Ok(nodes) => break nodes,
                 Err(_) => tokio::time::sleep(readiness::POLL_INTERVAL).await,
             }

@@ -7,9 +7,13 @@ use anyhow::{Context as _, Result, bail};
 use indicatif::{ProgressBar, ProgressStyle};
 use kontiki_control::cluster_network::Backend;
 use kontiki_proto::api::resources_client::ResourcesClient;
+use kontiki_proto::api::resources_server::SERVICE_NAME;
 use kontiki_proto::api::{ListRequest, Resource};
 use tokio::time::{Instant, sleep, timeout};
 use tonic::transport::{Certificate, Channel, ClientTlsConfig, Endpoint, Identity};
+use tonic_health::pb::HealthCheckRequest;
+use tonic_health::pb::health_check_response::ServingStatus;
+use tonic_health::pb::health_client::HealthClient;
 
 use super::kubeconfig::{self, DEFAULT_CONTEXT};
 use super::layout::{Layout, State};
@@ -68,7 +72,8 @@ struct Observation {
     last_error: String,
 }
 
-/// Completes when every server answers a linearizable read and every node is Ready.
+/// Completes when every server passes `/readyz` and answers a linearizable read, and every node is
+/// Ready.
 pub(crate) async fn wait(layout: &Layout, state: &State, limit: Duration) -> Result<ReadyReport> {
     let started = Instant::now();
     let progress = progress_spinner();
@@ -125,10 +130,17 @@ fn progress_spinner() -> ProgressBar {
 }
 
 async fn observe(layout: &Layout, state: &State) -> Result<Observation> {
+    // Without a backend, nodes become Ready only after the user has installed a CNI plugin.
+    let awaits_plugin = layout.network()?.backend == Backend::None;
     let mut observed = Observation::default();
     for server in &state.servers {
-        match timeout(REQUEST_TIMEOUT, count_ready_nodes(layout, server.api)).await {
-            Ok(Ok(ready)) => {
+        let poll = async { nodes_of_ready_server(admin_channel(layout, server.api).await?).await };
+        match timeout(REQUEST_TIMEOUT, poll).await {
+            Ok(Ok(nodes)) => {
+                let ready = nodes
+                    .iter()
+                    .filter(|node| awaits_plugin || is_ready(node))
+                    .count();
                 observed.serving += 1;
                 observed.ready_nodes = observed.ready_nodes.max(ready);
             }
@@ -154,19 +166,30 @@ pub(crate) async fn admin_channel(layout: &Layout, port: u16) -> Result<Channel>
     Ok(endpoint.tls_config(tls)?.connect().await?)
 }
 
-async fn count_ready_nodes(layout: &Layout, port: u16) -> Result<usize> {
-    // Without a backend, nodes become Ready only after the user has installed a CNI plugin.
-    let awaits_plugin = layout.network()?.backend == Backend::None;
-    Ok(list_nodes(layout, port)
-        .await?
-        .iter()
-        .filter(|node| awaits_plugin || is_ready(node))
-        .count())
+/// Checks that a server passes `/readyz`. A successful read does not show that, because a server
+/// answers reads before the default namespaces and RBAC roles exist.
+///
+/// # Errors
+/// Fails if the server is unreachable or not ready.
+pub async fn check_server(channel: Channel) -> Result<()> {
+    let request = HealthCheckRequest {
+        service: SERVICE_NAME.into(),
+    };
+    let health = HealthClient::new(channel).check(request).await?;
+    if health.into_inner().status() != ServingStatus::Serving {
+        bail!("a readiness check fails (`kubectl get --raw '/readyz?verbose'` shows which)");
+    }
+    Ok(())
+}
+
+async fn nodes_of_ready_server(channel: Channel) -> Result<Vec<serde_json::Value>> {
+    check_server(channel.clone()).await?;
+    list_nodes(channel).await
 }
 
 /// Lists all Node objects with a linearizable read through one server.
-pub(crate) async fn list_nodes(layout: &Layout, port: u16) -> Result<Vec<serde_json::Value>> {
-    let mut client = ResourcesClient::new(admin_channel(layout, port).await?);
+pub(crate) async fn list_nodes(channel: Channel) -> Result<Vec<serde_json::Value>> {
+    let mut client = ResourcesClient::new(channel);
     let resource = Resource {
         group: String::new(),
         version: "v1".into(),
@@ -198,4 +221,39 @@ pub fn is_ready(node: &serde_json::Value) -> bool {
             .iter()
             .any(|c| c["type"] == "Ready" && c["status"] == "True")
     })
+}
+
+#[cfg(test)]
+mod tests {
+    use tonic::transport::Server;
+    use tonic::transport::server::TcpIncoming;
+
+    use super::*;
+
+    #[tokio::test]
+    async fn server_is_not_queried_until_its_health_check_passes() {
+        let (reporter, health) = tonic_health::server::health_reporter();
+        let incoming = TcpIncoming::bind(([127, 0, 0, 1], 0).into()).unwrap();
+        let url = format!("http://{}", incoming.local_addr().unwrap());
+        tokio::spawn(
+            Server::builder()
+                .add_service(health)
+                .serve_with_incoming(incoming),
+        );
+        let channel = Endpoint::from_shared(url).unwrap().connect_lazy();
+
+        reporter
+            .set_service_status(SERVICE_NAME, tonic_health::ServingStatus::NotServing)
+            .await;
+        let error = nodes_of_ready_server(channel.clone()).await.unwrap_err();
+        assert!(error.to_string().contains("/readyz"), "{error:#}");
+
+        // The mock has no Resources service, so this error comes from the list of nodes.
+        reporter
+            .set_service_status(SERVICE_NAME, tonic_health::ServingStatus::Serving)
+            .await;
+        let error = nodes_of_ready_server(channel).await.unwrap_err();
+        let status = error.downcast::<tonic::Status>().unwrap();
+        assert_eq!(status.code(), tonic::Code::Unimplemented);
+    }
 }
