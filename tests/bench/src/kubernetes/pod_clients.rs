@@ -24,6 +24,7 @@ mod generated {
 const GRPC_PREFIX_BYTES: usize = 5;
 /// The size of the prefix of each event in a REST watch with protobuf.
 const EVENT_PREFIX_BYTES: usize = 4;
+const MAX_RESUMES_PER_EVENT: u32 = 5;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Protocol {
@@ -220,54 +221,90 @@ pub(super) enum PodWatch {
 }
 
 impl PodWatch {
-    /// Receives and decodes one event, which must be the modification of a pod.
-    pub(super) async fn next_event(&mut self) -> Result<()> {
-        const CLOSED: &str = "the server closed a watch: try fewer --watchers";
-        let is_modified_pod = match self {
+    /// Receives `count` events after `revision`. kube-apiserver closes a watch whose client falls
+    /// behind, so a closed watch is resumed, as an informer would do.
+    pub(super) async fn receive(
+        &mut self,
+        client: &PodClient<'_>,
+        mut revision: String,
+        count: u32,
+    ) -> Result<()> {
+        for _ in 0..count {
+            let mut resumes = 0;
+            revision = loop {
+                if let Some(version) = self.next_event().await? {
+                    break version;
+                }
+                resumes += 1;
+                ensure!(
+                    resumes <= MAX_RESUMES_PER_EVENT,
+                    "the server keeps closing a watch: try fewer --watchers"
+                );
+                *self = client.watch(&revision).await?;
+            };
+        }
+        Ok(())
+    }
+
+    /// Receives and decodes one event, which must be the modification of a pod. Returns the pod's
+    /// resource version, or `None` if the server has closed the watch.
+    async fn next_event(&mut self) -> Result<Option<String>> {
+        let modified = match self {
             Self::Grpc(events) => {
-                let event = events.message().await?.context(CLOSED)?;
-                event.r#type() == kontiki_proto::api::EventType::Modified as i32
-                    && event.object.is_some_and(|pod| pod.spec.is_some())
+                let Some(event) = events.message().await? else {
+                    return Ok(None);
+                };
+                let is_modified = event.r#type() == kontiki_proto::api::EventType::Modified as i32;
+                event.object.filter(|_| is_modified).and_then(version_of)
             }
             Self::Rest {
                 protocol,
                 response,
                 buffer,
             } => loop {
-                if let Some(is_modified_pod) = decode_rest_event(*protocol, buffer)? {
-                    break is_modified_pod;
+                if let Some(event) = split_rest_event(*protocol, buffer) {
+                    break decode_rest_event(*protocol, event)?;
                 }
-                buffer.extend_from_slice(&response.chunk().await?.context(CLOSED)?);
+                let Some(chunk) = response.chunk().await? else {
+                    return Ok(None);
+                };
+                buffer.extend_from_slice(&chunk);
             },
         };
-        ensure!(is_modified_pod, "a watch sent an unexpected event");
-        Ok(())
+        let version = modified.context("a watch sent an unexpected event")?;
+        Ok(Some(version))
     }
 }
 
-/// Removes the first event from `buffer` if it is complete, and returns whether it is the
-/// modification of a pod.
-fn decode_rest_event(protocol: Protocol, buffer: &mut BytesMut) -> Result<Option<bool>> {
+/// Removes the first event from `buffer` if it is complete.
+fn split_rest_event(protocol: Protocol, buffer: &mut BytesMut) -> Option<Bytes> {
     if protocol == Protocol::RestJson {
-        let Some(end) = memchr::memchr(b'\n', buffer) else {
-            return Ok(None);
-        };
-        let event: JsonEvent = serde_json::from_slice(&buffer.split_to(end + 1))?;
-        return Ok(Some(
-            event.event_type == "MODIFIED" && event.object.spec.is_some(),
-        ));
+        let end = memchr::memchr(b'\n', buffer)?;
+        return Some(buffer.split_to(end + 1).freeze());
     }
-    let Some(prefix) = buffer.first_chunk::<EVENT_PREFIX_BYTES>() else {
-        return Ok(None);
-    };
-    let length = u32::from_be_bytes(*prefix) as usize;
+    let length = u32::from_be_bytes(*buffer.first_chunk::<EVENT_PREFIX_BYTES>()?) as usize;
     if buffer.len() < EVENT_PREFIX_BYTES + length {
-        return Ok(None);
+        return None;
     }
     buffer.advance(EVENT_PREFIX_BYTES);
-    let event = ProtobufEvent::decode(buffer.split_to(length).freeze())?;
+    Some(buffer.split_to(length).freeze())
+}
+
+/// Returns the pod's resource version if the event is the modification of a pod.
+fn decode_rest_event(protocol: Protocol, event: Bytes) -> Result<Option<String>> {
+    if protocol == Protocol::RestJson {
+        let JsonEvent { event_type, object } = serde_json::from_slice(&event)?;
+        let is_modified_pod = event_type == "MODIFIED" && object.spec.is_some();
+        return Ok(object.metadata.resource_version.filter(|_| is_modified_pod));
+    }
+    let event = ProtobufEvent::decode(event)?;
     let pod = decode_enveloped(event.object.unwrap_or_default().raw)?;
-    Ok(Some(event.event_type == "MODIFIED" && pod.spec.is_some()))
+    Ok(version_of(pod).filter(|_| event.event_type == "MODIFIED"))
+}
+
+/// Returns the resource version of a pod that has a spec.
+fn version_of(pod: generated::Pod) -> Option<String> {
+    pod.spec.and(pod.metadata)?.resource_version
 }
 
 fn decode_enveloped(body: Bytes) -> Result<generated::Pod> {

@@ -205,8 +205,12 @@ impl Candidate<'_> {
         let connections = (0..size.watchers.div_ceil(WATCHES_PER_CONNECTION))
             .map(|_| PodClient::connect(pods, self.protocol));
         let clients = try_join_all(connections).await?;
-        let mut watches: Vec<PodWatch> = stream::iter(0..size.watchers)
-            .map(|number| clients[(number / WATCHES_PER_CONNECTION) as usize].watch(&revision))
+        let open = async |number: u32| {
+            let client = &clients[(number / WATCHES_PER_CONNECTION) as usize];
+            anyhow::Ok((client, client.watch(&revision).await?))
+        };
+        let mut watches: Vec<(&PodClient<'_>, PodWatch)> = stream::iter(0..size.watchers)
+            .map(&open)
             .buffer_unordered(size.clients.into())
             .try_collect()
             .await?;
@@ -221,17 +225,14 @@ impl Candidate<'_> {
             response.await?.bytes().await?;
             anyhow::Ok(())
         };
-        let receive = async |watch: &mut PodWatch| {
-            for _ in 0..changes {
-                watch.next_event().await?;
-            }
-            anyhow::Ok(())
-        };
+        let receiving = watches
+            .iter_mut()
+            .map(|(client, watch)| watch.receive(client, revision.clone(), changes));
         self.measure(async {
             let patching = stream::iter(0..changes)
                 .map(Ok)
                 .try_for_each_concurrent(usize::from(size.clients), &send_patch);
-            tokio::try_join!(patching, try_join_all(watches.iter_mut().map(receive)))?;
+            tokio::try_join!(patching, try_join_all(receiving))?;
             Ok(changes * size.watchers)
         })
         .await
