@@ -451,6 +451,12 @@ pub enum NodeActivity {
         /// When the token expires.
         expires: Nanos,
     },
+    /// A pod's projected volume has a new certificate.
+    Certificate {
+        uid: String,
+        /// When the certificate expires. Zero if it does not belong to the mounted key.
+        expires: Nanos,
+    },
     /// The node's credentials were used to attempt a change.
     Attempt {
         /// The object's store key.

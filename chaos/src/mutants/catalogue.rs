@@ -131,6 +131,8 @@ catalogue! {
     "M94" "agents/src/session/mod.rs" "a node session writes with the server's identity", "confused deputy" => "K28";
     "M95" "agents/src/scheduler/mod.rs" "the scheduler waits for the status write of each unschedulable pod", "head-of-line blocking" => "K29";
     "M96" "apiserver/src/verbs/commit.rs" "an idempotency key is not recorded, so a retry is executed again", "at-least-once delivery" => "K31";
+    "M97" "agents/control/src/dra/taints.rs" "a DeviceTaintRule taints devices that it does not select", "an ignored selector" => "K32";
+    "M98" "agents/node/src/volumes/pod_certificate/mod.rs" "a pod's certificate is never renewed", "a timer that is not rearmed" => "K26";
 }
 
 #[cfg(test)]

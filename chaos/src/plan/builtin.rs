@@ -77,8 +77,8 @@ const SCENARIOS: &[(&str, &str)] = &[
     ),
     (
         "long-running",
-        "run one pod for three hours; its mounted ConfigMaps, Secret and token must stay current \
-         (simulation only)",
+        "run two pods for three hours; their mounted ConfigMaps, Secret, token and certificate \
+         must stay current (simulation only)",
     ),
     (
         "families",

@@ -3,6 +3,7 @@
 use k8s_openapi::api::resource::v1::{
     DeviceRequestAllocationResult, DeviceTaint, DeviceTaintRule, DeviceToleration,
 };
+use kontiki_base::mutant;
 
 /// The effect that prevents new allocations of a device.
 pub const NO_SCHEDULE: &str = "NoSchedule";
@@ -33,13 +34,15 @@ impl<'a> From<&'a DeviceRequestAllocationResult> for DeviceId<'a> {
 /// without a selector selects none.
 pub fn selects(rule: &DeviceTaintRule, id: DeviceId<'_>) -> bool {
     rule.spec.device_selector.as_ref().is_some_and(|selector| {
-        [
+        let is_selected = [
             (&selector.driver, id.driver),
             (&selector.pool, id.pool),
             (&selector.device, id.device),
         ]
         .into_iter()
-        .all(|(wanted, actual)| wanted.as_deref().is_none_or(|wanted| wanted == actual))
+        .all(|(wanted, actual)| wanted.as_deref().is_none_or(|wanted| wanted == actual));
+        // Mutant M97: a DeviceTaintRule taints devices that it does not select.
+        mutant!("M97", is_selected, true)
     })
 }
 

@@ -299,6 +299,7 @@ pub fn container_runs(history: &History) -> Vec<ContainerRun<'_>> {
             NodeActivity::Up | NodeActivity::Route { .. } | NodeActivity::DnsRecord { .. } => {}
             NodeActivity::File { .. }
             | NodeActivity::Token { .. }
+            | NodeActivity::Certificate { .. }
             | NodeActivity::Attempt { .. }
             | NodeActivity::Refused => {}
         }

@@ -1,6 +1,6 @@
 //! K26, fresh mounts: while a pod's container runs, each file in its ConfigMap and Secret volumes
-//! has a value that the object had within the last two minutes, and its service account token has
-//! not expired. Both are sampled every 10 s.
+//! has a value that the object had within the last two minutes, and its service account token and
+//! its certificate have not expired. All are sampled every 10 s.
 //!
 //! After a fault, the files have two minutes to catch up. A token is renewed that long before it
 //! expires, so a short fault does not excuse an expired token.
@@ -66,6 +66,7 @@ pub fn check(history: &History) -> Outcome {
     for run in container_runs(history) {
         let mut files: BTreeMap<(&str, &str), BTreeMap<Nanos, &str>> = BTreeMap::new();
         let mut tokens: BTreeMap<Nanos, Nanos> = BTreeMap::new();
+        let mut certificates: BTreeMap<Nanos, Nanos> = BTreeMap::new();
         for record in &history.node_records {
             match &record.activity {
                 NodeActivity::File {
@@ -82,10 +83,16 @@ pub fn check(history: &History) -> Outcome {
                 NodeActivity::Token { uid, expires } if uid == run.uid => {
                     _ = tokens.insert(record.at, *expires)
                 }
+                NodeActivity::Certificate { uid, expires } if uid == run.uid => {
+                    certificates.insert(record.at, *expires);
+                }
                 _ => {}
             }
         }
-        check_token(history, &run, &tokens, &mut tally);
+        tally.add("token renewals", tokens.len().saturating_sub(1));
+        tally.add("certificate renewals", certificates.len().saturating_sub(1));
+        check_expiry(history, &run, "service account token", &tokens, &mut tally);
+        check_expiry(history, &run, "certificate", &certificates, &mut tally);
         for ((volume, name), contents) in files {
             check_file(
                 history,
@@ -112,32 +119,25 @@ fn probe_times(history: &History, run: &ContainerRun<'_>) -> impl Iterator<Item 
         .step_by(PROBE_INTERVAL as usize)
 }
 
-/// Reports an expired token. `tokens` maps the time at which each token was mounted to its expiry.
-fn check_token(
+/// Reports an expired credential. `expiries` maps the time at which each credential was mounted to
+/// its expiry.
+fn check_expiry(
     history: &History,
     run: &ContainerRun<'_>,
-    tokens: &BTreeMap<Nanos, Nanos>,
+    credential: &str,
+    expiries: &BTreeMap<Nanos, Nanos>,
     tally: &mut Tally,
 ) {
-    tally.add("token renewals", tokens.len().saturating_sub(1));
     let is_expired = |at: &Nanos| {
-        tokens
+        expiries
             .range(..=at)
             .next_back()
             .is_some_and(|(_, expires)| expires <= at)
     };
     if let Some(at) = probe_times(history, run).find(is_expired) {
-        tally.fail(
-            Violation::new(
-                "K26",
-                format!(
-                    "at {}, the service account token in pod {} has expired",
-                    format_time(at),
-                    run.pod
-                ),
-            )
-            .at(at),
-        );
+        let time = format_time(at);
+        let detail = format!("at {time}, the {credential} in pod {} has expired", run.pod);
+        tally.fail(Violation::new("K26", detail).at(at));
     }
 }
 
@@ -311,5 +311,20 @@ mod tests {
             })),
             None
         );
+    }
+
+    #[test]
+    fn mounted_certificate_must_not_expire() {
+        let verdict = |expiry_second: Nanos| {
+            let certificate = NodeActivity::Certificate {
+                uid: "a".into(),
+                expires: expiry_second * SECOND,
+            };
+            let mut history = history(80, 500);
+            let record = node_record(600 * SECOND, "n", certificate);
+            history.node_records.push(record);
+            passed(check(&history))
+        };
+        assert_eq!([verdict(1_100), verdict(900)], [Some(true), Some(false)]);
     }
 }

@@ -11,6 +11,7 @@
 //! - [`rest_watcher`]: clients that watch over REST and disconnect after arbitrary events.
 //! - [`rogue`]: a compromised node that attempts forbidden changes.
 //! - [`mounts`]: the files that containers would read from their volumes.
+//! - [`signer`]: issues the certificates that pods request.
 //! - [`lag`]: watches whose events arrive late.
 //! - [`load_spike`], [`cloud`]: rising and falling load, and a faulty cloud provider.
 //! - [`workloads`], [`tenant`]: StatefulSets, Jobs, PDBs, quotas and other workloads, and the
@@ -35,5 +36,6 @@ pub mod rogue;
 #[cfg(test)]
 mod scenario_tests;
 pub mod server;
+pub mod signer;
 pub mod tenant;
 pub mod workloads;

@@ -17,6 +17,9 @@ use crate::sim::runtime::rt;
 /// The file name under which workloads mount their service account token.
 pub const TOKEN_FILE: &str = "token";
 
+/// The file name under which workloads mount their private key and certificate.
+pub const CREDENTIAL_FILE: &str = "credential.pem";
+
 /// The mounted files of one node, as they were last seen.
 pub struct Mounts {
     /// The agent's data directory.
@@ -46,6 +49,17 @@ fn expiry(token: &str) -> Option<Nanos> {
     Some(rt::wall_to_sim_time(
         claims["exp"].as_i64()?.checked_mul(1_000_000_000)?,
     ))
+}
+
+/// Returns when the certificate of a credential bundle expires, or `None` if the bundle is not a
+/// private key and a certificate for that key.
+fn certificate_expiry(bundle: &str) -> Option<Nanos> {
+    let blocks = pem::parse_many(bundle).ok()?;
+    let key = rcgen::KeyPair::try_from(blocks.first()?.contents()).ok()?;
+    let (_, leaf) = x509_parser::parse_x509_certificate(blocks.get(1)?.contents()).ok()?;
+    let seconds = leaf.validity().not_after.timestamp();
+    (leaf.public_key().subject_public_key.data == key.public_key_raw())
+        .then_some(rt::wall_to_sim_time(seconds.checked_mul(1_000_000_000)?))
 }
 
 impl Mounts {
@@ -78,10 +92,14 @@ impl Mounts {
                         continue;
                     }
                     activities.push(match name.as_str() {
-                        // An unreadable token counts as expired.
+                        // An unreadable token or certificate counts as expired.
                         TOKEN_FILE => NodeActivity::Token {
                             uid: uid.clone(),
                             expires: expiry(&content).unwrap_or(0),
+                        },
+                        CREDENTIAL_FILE => NodeActivity::Certificate {
+                            uid: uid.clone(),
+                            expires: certificate_expiry(&content).unwrap_or(0),
                         },
                         _ => NodeActivity::File {
                             uid: uid.clone(),

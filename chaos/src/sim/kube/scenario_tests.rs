@@ -98,14 +98,15 @@ fn experiments_continue_under_a_new_leader() {
     assert_exercised(&outcome, "pods deleted by experiments", 1);
 }
 
-/// Runs only 12 minutes of the plan, which is long enough for one volume to fail and the first
-/// token to expire. `cargo verify release` runs the whole plan.
+/// Runs only 17 minutes of the plan, which is long enough for one volume to fail, the first token
+/// to expire and a certificate to be renewed. `cargo verify release` runs the whole plan.
 #[test]
-fn mounted_files_and_tokens_stay_fresh() {
+fn mounted_files_tokens_and_certificates_stay_fresh() {
     let mut plan = builtin::plan("long-running").unwrap();
-    plan.duration = HumanDuration::secs(12 * 60);
-    let history = run_passing(&Schedule::from_plan(&plan).unwrap());
-    assert_exercised(&kube::mounts::check(&history), "file updates", 10);
+    plan.duration = HumanDuration::secs(17 * 60);
+    let outcome = kube::mounts::check(&run_passing(&Schedule::from_plan(&plan).unwrap()));
+    assert_exercised(&outcome, "file updates", 10);
+    assert_exercised(&outcome, "certificate renewals", 1);
 }
 
 /// The seed must both stop the fenced pod and replace it. Otherwise no check could detect a control

@@ -17,6 +17,7 @@ use kontiki_control::plan::PatchType;
 use kontiki_proto::api as pb;
 use serde_json::{Value, json};
 
+use super::signer;
 use super::workloads::{FLAKY_CONFIG_MAP, TOLERATED_TAINT, TRANSACTION_SIZE};
 use crate::check::kube::idempotency::KEY_LABEL;
 use crate::sim::runtime::rng::RngStream;
@@ -99,8 +100,8 @@ impl Tenant {
             (Workload::Transactions, _) => {
                 self.create_once_everywhere(turn).await;
                 if turn.is_multiple_of(4) {
- self.migrate_secrets(turn).await?;
-}
+                    self.migrate_secrets(turn).await?;
+                }
                 self.transact(turn).await
             }
             (Workload::Deadlines, 0) => self.delete_random_pod().await,
@@ -327,6 +328,7 @@ impl Tenant {
                 .await
                 .map(drop),
             130 => self.create(&flaky).await,
+            step if step % 10 == 1 => signer::sign_pending(&self.clients[0]).await,
             step if step.is_multiple_of(20) => {
                 let key = ObjectKey::new(name.clone(), name);
                 let values = json!({ "turn": turn.to_string() });

@@ -5,7 +5,8 @@ use kontiki_experiment::crd;
 use kontiki_node::runtime::hollow::behaviour;
 use serde_json::{Value, json};
 
-use super::mounts::TOKEN_FILE;
+use super::mounts::{CREDENTIAL_FILE, TOKEN_FILE};
+use super::signer::SIGNER_NAME;
 use crate::check::kube::devices::EXTENDED_RESOURCE;
 use crate::sim::schedule::workload::Workload;
 
@@ -176,7 +177,7 @@ impl Workload {
 
     /// Returns a pod and the objects that it mounts. Its first volume fails periodically, which
     /// must not block updates of the others.
-    fn mount_objects(self) -> [Value; 4] {
+    fn mount_objects(self) -> [Value; 5] {
         let name = self.name();
         let mut pod = self.object("v1", "Pod", self.template()["spec"].take());
         let volumes = [
@@ -210,8 +211,24 @@ impl Workload {
             self.config_map(FLAKY_CONFIG_MAP),
             self.config_map(&name),
             secret,
+            self.pod_with_certificate(),
             pod,
         ]
+    }
+
+    fn pod_with_certificate(self) -> Value {
+        let mut pod = self.object("v1", "Pod", self.template()["spec"].take());
+        let source = json!({
+            "signerName": SIGNER_NAME,
+            "keyType": "ED25519",
+            "credentialBundlePath": CREDENTIAL_FILE,
+        });
+        pod["metadata"]["name"] = json!("with-certificate");
+        pod["spec"]["volumes"] =
+            json!([{ "name": "tls", "projected": { "sources": [{ "podCertificate": source }] } }]);
+        pod["spec"]["containers"][0]["volumeMounts"] =
+            json!([{ "name": "tls", "mountPath": "/tls" }]);
+        pod
     }
 
     /// Returns a ConfigMap in the workload's namespace.

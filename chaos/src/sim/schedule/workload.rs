@@ -36,7 +36,7 @@ pub enum Workload {
     /// Unschedulable pods, immediately followed by one that fits any node. Writes of these pods are
     /// slow, as with an admission webhook.
     Backlog,
-    /// A pod that mounts ConfigMaps, a Secret and a ten-minute token. It needs a long run, so seeds
+    /// Pods that mount ConfigMaps, a Secret, a token and a certificate. It needs a long run, so seeds
     /// never select it.
     Mounts,
     /// A StatefulSet, and chaos experiments that delete its pods and drain its nodes.

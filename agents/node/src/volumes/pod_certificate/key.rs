@@ -31,11 +31,20 @@ pub(super) fn generate(key_type: &str) -> anyhow::Result<NewKey> {
         "ECDSAP256" => KeyPair::generate_for(&rcgen::PKCS_ECDSA_P256_SHA256)?.serialize_der(),
         "ECDSAP384" => KeyPair::generate_for(&rcgen::PKCS_ECDSA_P384_SHA384)?.serialize_der(),
         "ECDSAP521" => return generate_p521(),
-        "ED25519" => generate_ed25519()?,
+        "ED25519" => return generate_ed25519(),
         "RSA3072" => generate_rsa(3072)?,
         "RSA4096" => generate_rsa(4096)?,
         _ => bail!("this node agent does not support the key type {key_type:?}"),
     };
+    with_stub_request(pkcs8)
+}
+
+/// Returns the Ed25519 key for a seed. A simulation uses this, because it must be reproducible.
+pub(super) fn ed25519_from_seed(seed: [u8; 32]) -> anyhow::Result<NewKey> {
+    with_stub_request([&ED25519_PKCS8_PREFIX[..], &seed].concat())
+}
+
+fn with_stub_request(pkcs8: Vec<u8>) -> anyhow::Result<NewKey> {
     let mut params = CertificateParams::default();
     params.distinguished_name = DistinguishedName::new();
     let request = params.serialize_request(&KeyPair::try_from(pkcs8.as_slice())?)?;
@@ -45,11 +54,11 @@ pub(super) fn generate(key_type: &str) -> anyhow::Result<NewKey> {
     })
 }
 
-fn generate_ed25519() -> anyhow::Result<Vec<u8>> {
+fn generate_ed25519() -> anyhow::Result<NewKey> {
     let seed: [u8; 32] = ring::rand::generate(&SystemRandom::new())
         .map_err(|_| anyhow!("the system's random number generator failed"))?
         .expose();
-    Ok([&ED25519_PKCS8_PREFIX[..], &seed].concat())
+    ed25519_from_seed(seed)
 }
 
 /// Only generates the key. ring signs with it, in constant time.

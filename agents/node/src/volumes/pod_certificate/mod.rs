@@ -17,6 +17,7 @@ use std::time::Duration;
 
 use anyhow::{anyhow, bail};
 use k8s_openapi::api::core::v1::{Pod, PodCertificateProjection};
+use kontiki_base::mutant;
 
 use self::request::{Answer, Credential, Deadlines, PendingRequest};
 use crate::api::object_cache::ObjectCache;
@@ -140,13 +141,15 @@ impl SourceState {
             bail!("{message}");
         }
         let now = objects.now().0;
+        // Mutant M98: a pod's certificate is never renewed.
+        let is_current = mutant!(
+            "M98",
+            self.deadlines.is_some_and(|d| now < d.refresh_at_ms),
+            true
+        );
         let (pending, delays) = match &mut self.pending {
             Some(pending) => (pending, &[0][..]),
-            None if self.credential.is_some()
-                && self.deadlines.is_some_and(|d| now < d.refresh_at_ms) =>
-            {
-                return Ok(());
-            }
+            None if self.credential.is_some() && is_current => return Ok(()),
             slot @ None => {
                 let created = PendingRequest::create(pod, source, objects).await?;
                 (slot.insert(created), &FIRST_POLL_DELAYS_MS[..])

@@ -80,10 +80,7 @@ impl PendingRequest {
         let node_uid = uid_of(Kind::Node, ObjectKey::new("", node), objects).await?;
         let account_key = ObjectKey::new(namespace, account);
         let account_uid = uid_of(Kind::ServiceAccount, account_key, objects).await?;
-        let key_type = source.key_type.clone();
-        let generate = move || Ok(key::generate(&key_type));
-        let is_simulated = kontiki_proto::process::current().is_some();
-        let key = blocking::run_unless_simulated(is_simulated, generate).await??;
+        let key = generate_key(source.key_type.clone(), objects).await?;
         let request = json!({
             "apiVersion": Kind::PodCertificateRequest.api_version(),
             "kind": Kind::PodCertificateRequest.name(),
@@ -174,6 +171,15 @@ impl PendingRequest {
         };
         Ok(Answer::Issued(credential, deadlines))
     }
+}
+
+async fn generate_key(key_type: String, objects: &ObjectCache) -> anyhow::Result<key::NewKey> {
+    let is_simulated = kontiki_proto::process::current().is_some();
+    if is_simulated && key_type == "ED25519" {
+        let seed = std::array::from_fn(|_| objects.env().random_u64() as u8);
+        return key::ed25519_from_seed(seed);
+    }
+    blocking::run_unless_simulated(is_simulated, move || Ok(key::generate(&key_type))).await?
 }
 
 async fn uid_of(kind: Kind, key: ObjectKey, objects: &ObjectCache) -> anyhow::Result<Value> {
