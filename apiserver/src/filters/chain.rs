@@ -394,6 +394,13 @@ impl<H: Handler> HandlerChain<H> {
             let Some(reservation) = budget.reserve(length).await else {
                 return Ok(None);
             };
+            if attributes::is_grpc_stream(info) {
+                // Such a call is never queued. It gives up its reservation once the message has
+                // arrived, because a pod can take any time to respond.
+                return attributes::buffer_request(info, request)
+                    .await
+                    .map(|_| None);
+            }
             grpc_frames::buffer_body(request)
                 .await
                 .map(|_| Some(reservation))

@@ -235,17 +235,19 @@ pub(crate) fn has_attributes_in_body(info: &RequestInfo) -> bool {
 /// Returns whether a large message of this gRPC call must reserve memory.
 ///
 /// Any call can be large and wait in a flow control queue, but an administrator's reads are trusted
-/// to be small. A call of `Streams` is never queued, and would hold its reservation for as long as
-/// a pod takes to respond.
+/// to be small.
 pub(crate) fn needs_reservation(info: &RequestInfo, is_admin: bool) -> bool {
     let carries_objects = || {
         ["Create", "Update", "Patch", "Apply", "Transact"]
             .iter()
             .any(|verb| info.verb().starts_with(verb))
     };
-    has_attributes_in_body(info)
-        && info.grpc_service() != Some(streams_server::SERVICE_NAME)
-        && (!is_admin || carries_objects())
+    has_attributes_in_body(info) && (!is_admin || carries_objects())
+}
+
+/// Returns whether the request is a gRPC call that connects to a pod, a Service or a node.
+pub(crate) fn is_grpc_stream(info: &RequestInfo) -> bool {
+    info.grpc_service() == Some(streams_server::SERVICE_NAME)
 }
 
 /// Reads as much of a gRPC request as its handler needs before it can authorize the caller.

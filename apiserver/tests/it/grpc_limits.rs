@@ -46,21 +46,28 @@ async fn encoded_objects_count_toward_the_memory_budget() {
 }
 
 #[tokio::test]
-async fn large_message_of_a_read_reserves_memory() {
+async fn large_message_of_a_read_or_a_stream_reserves_memory() {
     const BYTES: usize = 1 << 20;
     let server = Server::start().await;
     let mut connection = server.connect(Some(server.pki.issue("bob", &[]))).await;
-    let mut header = vec![0];
-    header.put_u32(BYTES as u32);
-    let body = stream::iter([std::io::Result::Ok(Bytes::from(header))]).chain(stream::pending());
-    let request = Request::post("https://localhost/kontiki.core.v1.Pods/List")
-        .header("content-type", "application/grpc")
-        .body(Body::from_stream(body));
-    let call = tokio::spawn(connection.send_request(request.unwrap()));
     let reserved = || server.handle.memory_usage().body_bytes;
-    eventually("memory is reserved", async || reserved() == BYTES).await;
-    call.abort();
-    eventually("memory is released", async || reserved() == 0).await;
+    for method in [
+        "core.v1.Pods/List",
+        "api.v1.Streams/Proxy",
+        "api.v1.Streams/Exec",
+    ] {
+        let mut header = vec![0];
+        header.put_u32(BYTES as u32);
+        let header = std::io::Result::Ok(Bytes::from(header));
+        let body = stream::iter([header]).chain(stream::pending());
+        let request = Request::post(format!("https://localhost/kontiki.{method}"))
+            .header("content-type", "application/grpc")
+            .body(Body::from_stream(body));
+        let call = tokio::spawn(connection.send_request(request.unwrap()));
+        eventually("memory is reserved", async || reserved() == BYTES).await;
+        call.abort();
+        eventually("memory is released", async || reserved() == 0).await;
+    }
 }
 
 #[tokio::test]
