@@ -69,6 +69,7 @@ pub fn default_csi_driver(obj: &mut Value) {
         "storageCapacity",
         "requiresRepublish",
         "seLinuxMount",
+        "preventPodSchedulingIfMissing",
     ] {
         set_default(spec, field, false);
     }

@@ -416,8 +416,8 @@ const STORAGE_VERSION: Printer = Printer {
 };
 
 const STORAGE_VERSION_MIGRATION: Printer = Printer {
-    columns: &[NAME, text("Resource"), text("Status"), AGE],
-    cells: |obj, now| {
+    columns: &[NAME, text("Resource"), text("Status")],
+    cells: |obj, _| {
         let resource = at(obj, &["spec", "resource"]);
         let parts = [
             str_at(resource, &["resource"]),
@@ -427,12 +427,7 @@ const STORAGE_VERSION_MIGRATION: Printer = Printer {
         let status = ["Succeeded", "Failed", "Running"]
             .into_iter()
             .find(|kind| is_condition_true(obj, kind));
-        row![
-            name(obj),
-            resource,
-            status.unwrap_or("Unknown"),
-            age(obj, now)
-        ]
+        row![name(obj), resource, status.unwrap_or("Unknown")]
     },
 };
 

@@ -54,7 +54,11 @@ fn defaults_match_upstream() {
     let mut checked = 0;
     for case in parse_jsonl(include_str!("../golden/kinds.jsonl")) {
         let input = &case["in"];
-        let expected = &case["defaulted"];
+        let mut expected = case["defaulted"].clone();
+        if input["kind"] == "CSIDriver" {
+            // The file was recorded with Kubernetes 1.36, and this default is new in 1.37.
+            expected["spec"]["preventPodSchedulingIfMissing"] = false.into();
+        }
         let gvk = Gvk::from_api_version(
             input["apiVersion"].as_str().unwrap(),
             input["kind"].as_str().unwrap(),
@@ -67,7 +71,7 @@ fn defaults_match_upstream() {
             .object;
         (resource_type.strategy.defaults)(&mut obj);
         assert!(
-            is_equivalent(&obj, expected),
+            is_equivalent(&obj, &expected),
             "{gvk}\n input    {input}\n actual   {obj}\n expected {expected}"
         );
         let defaulted_once = obj.clone();
