@@ -42,9 +42,13 @@ pub struct ApplyArgs {
     #[arg(long, required = true)]
     atomic: bool,
 
-    /// YAML or JSON file, or a directory of them. Can be repeated
+    /// YAML or JSON file, a directory of them, or - for standard input. Can be repeated
     #[arg(short, long, value_name = "PATH", required = true)]
     filename: Vec<PathBuf>,
+
+    /// Also read the subdirectories of each directory
+    #[arg(short = 'R', long)]
+    recursive: bool,
 
     /// Field manager of the server-side apply
     #[arg(long, value_name = "NAME", default_value = "kontiki")]
@@ -63,7 +67,7 @@ pub struct ApplyArgs {
 }
 
 pub async fn run(args: &ApplyArgs) -> Result<()> {
-    let mut objects = manifests::read(&args.filename)?;
+    let mut objects = read_objects(args)?;
     ensure!(!objects.is_empty(), "the files have no objects");
     let rank = |object: &Value| FIRST_KINDS.iter().position(|kind| object["kind"] == *kind);
     objects.sort_by_key(|object| rank(object).unwrap_or(FIRST_KINDS.len()));
@@ -82,7 +86,12 @@ pub async fn run(args: &ApplyArgs) -> Result<()> {
             ..api::WriteOptions::default()
         }),
     };
-    let (metadata, response, _) = commit(&kube, &request).await?.into_parts();
+    let mut committed = commit(&kube, &request).await;
+    if let [object] = &objects[..] {
+        // The server names the object only if the transaction has several.
+        committed = committed.with_context(|| describe(object));
+    }
+    let (metadata, response, _) = committed?.into_parts();
     for warning in metadata.get_all("warning") {
         eprintln!("warning: {}", String::from_utf8_lossy(warning.as_bytes()));
     }
@@ -95,6 +104,18 @@ pub async fn run(args: &ApplyArgs) -> Result<()> {
         println!("{} {outcome}", describe(object));
     }
     Ok(())
+}
+
+fn read_objects(args: &ApplyArgs) -> Result<Vec<Value>> {
+    let mut paths = args.filename.clone();
+    let subdirectories = manifests::subdirectories(&paths)?;
+    if args.recursive {
+        paths.extend(subdirectories);
+    } else if let Some(skipped) = subdirectories.first() {
+        let skipped = skipped.display();
+        eprintln!("warning: subdirectories such as {skipped} are not read; add -R to include them");
+    }
+    manifests::read(&paths)
 }
 
 fn describe(object: &Value) -> String {

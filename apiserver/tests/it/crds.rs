@@ -579,7 +579,7 @@ async fn unknown_and_duplicate_fields_are_reported_for_every_content_type() {
             .unwrap()
             .contains("duplicate field")
     );
-    let yaml = "apiVersion: ex.com/v1\nkind: Foo\nmetadata: {name: y}\nspec:\n  replicas: 1\n  \
+    let yaml = "apiVersion: ex.com/v1\nkind: Foo\nmetadata: {name: g}\nspec:\n  replicas: 1\n  \
                 nope: 1\n  replicas: 2\n";
     let yaml_headers = [("content-type", "application/yaml")];
     let (code, _, body) = server

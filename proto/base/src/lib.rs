@@ -26,7 +26,7 @@
 //! - [`node_features`]: the features that nodes declare.
 //! - [`etcd_messages`]: error messages that etcd clients match on.
 //! - [`trace`]: the distributed tracing context and the names of all spans.
-//! - [`yaml`]: the YAML writer.
+//! - [`yaml`]: limits, YAML 1.1 scalars and a writer for YAML.
 
 pub mod auth;
 pub mod code;

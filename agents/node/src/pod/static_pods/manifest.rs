@@ -148,6 +148,12 @@ fn validate_and_default(spec: &mut PodSpec, node_name: &str) -> anyhow::Result<(
 /// Parses a YAML or JSON manifest. The UID depends only on the pod and the node, not on the file's
 /// formatting.
 pub(super) fn parse(text: &str, node_name: &str) -> anyhow::Result<Pod> {
+    // Kontiki 0.2 read `value: yes` as a string. A pod that relies on that must survive an upgrade.
+    parse_yaml_1_2(&kontiki_base::yaml::resolve_yaml_1_1(text), node_name)
+        .or_else(|error| parse_yaml_1_2(text, node_name).map_err(|_| error))
+}
+
+fn parse_yaml_1_2(text: &str, node_name: &str) -> anyhow::Result<Pod> {
     let mut raw: Value = kontiki_proto::settings_file::parse_yaml(text)?.unwrap_or_default();
     quote_quantities(&mut raw, false);
     let mut pod: Pod = serde_json::from_value(raw.clone())?;
@@ -229,5 +235,19 @@ mod tests {
             let error = parse(&WEB.replace(from, to), "n1").unwrap_err().to_string();
             assert!(error.contains(expected), "{error}");
         }
+    }
+
+    #[test]
+    fn manifest_can_have_octal_numbers_and_yaml_1_1_booleans() {
+        let spec = |extra: &str| {
+            let pod = parse(&format!("{WEB}  {extra}\n"), "n1").unwrap();
+            meta::to_json(&pod)["spec"].take()
+        };
+        assert_eq!(spec("hostNetwork: yes")["hostNetwork"], true);
+        assert_eq!(
+            spec("terminationGracePeriodSeconds: 010")["terminationGracePeriodSeconds"],
+            8
+        );
+        assert_eq!(spec("hostname: no")["hostname"], "no");
     }
 }

@@ -4,9 +4,8 @@
 //! grows with the nesting depth. A linear scan therefore checks the document first, and a
 //! [`Budget`] bounds what aliases expand to.
 
-mod scan;
-
-pub use scan::ScanError;
+use kontiki_base::yaml::{ScanError, resolve_yaml_1_1, scan};
+use serde_json::Value;
 
 use super::budget::Budget;
 use super::json::{self, Parsed};
@@ -24,10 +23,10 @@ pub enum Error {
 
 /// Checks that the YAML library can parse `body` in bounded time and memory.
 pub fn check(body: &[u8]) -> Result<(), ScanError> {
-    scan::scan(body).map(drop)
+    scan(body).map(drop)
 }
 
-/// Parses one YAML document.
+/// Parses one YAML document as Kubernetes does, with the scalars and merge keys of YAML 1.1.
 pub fn parse(body: &[u8]) -> Result<Parsed, Error> {
     // Most clients send JSON as the body of an apply, and the JSON parser is several times faster.
     if body.starts_with(b"{")
@@ -35,16 +34,46 @@ pub fn parse(body: &[u8]) -> Result<Parsed, Error> {
     {
         return Ok(parsed);
     }
-    let summary = scan::scan(body)?;
+    let summary = scan(body)?;
     let budget = if summary.has_aliases {
         Budget::with_aliases(summary.longest_number)
     } else {
         Budget::default()
     };
-    Ok(json::deserialize_with_budget(
-        yaml_serde::Deserializer::from_slice(body),
-        &budget,
-    )?)
+    // The parser reports text that is not UTF-8.
+    let resolved = std::str::from_utf8(body).ok().map(resolve_yaml_1_1);
+    let body = resolved.as_deref().map_or(body, str::as_bytes);
+    let deserializer = yaml_serde::Deserializer::from_slice(body);
+    let mut parsed = json::deserialize_with_budget(deserializer, &budget)?;
+    if summary.has_merge_keys {
+        apply_merge_keys(&mut parsed.value);
+    }
+    Ok(parsed)
+}
+
+/// Replaces each key `<<` with the entries of its mappings. Explicit keys take precedence, and then
+/// those of earlier mappings.
+fn apply_merge_keys(value: &mut Value) {
+    match value {
+        Value::Array(items) => items.iter_mut().for_each(apply_merge_keys),
+        Value::Object(entries) => {
+            entries.values_mut().for_each(apply_merge_keys);
+            let sources = match entries.remove("<<") {
+                Some(Value::Array(list)) if list.iter().all(Value::is_object) => list,
+                Some(mapping @ Value::Object(_)) => vec![mapping],
+                other => return entries.extend(other.map(|value| ("<<".to_owned(), value))),
+            };
+            for source in sources {
+                let Value::Object(source) = source else {
+                    continue;
+                };
+                for (key, value) in source {
+                    entries.entry(key).or_insert(value);
+                }
+            }
+        }
+        _ => {}
+    }
 }
 
 #[cfg(test)]
@@ -164,7 +193,7 @@ mod tests {
             format!("!!float \"0.{zeros}\""),
             format!("!!float &b |-\n  0.{zeros}"),
         ] {
-            let summary = scan::scan(format!("a: {literal}\n").as_bytes()).unwrap();
+            let summary = scan(format!("a: {literal}\n").as_bytes()).unwrap();
             let budget = Budget::with_aliases(summary.longest_number);
             assert!(
                 (0..1_000).any(|_| budget.charge_number().is_err()),
@@ -172,5 +201,17 @@ mod tests {
                 &literal[..12]
             );
         }
+    }
+
+    #[test]
+    fn yaml_has_the_scalars_and_merge_keys_of_version_1_1() {
+        let body = "a: &a {mode: 0400, b: no}\nc: {<<: [*a, {b: 1, d: 2}], mode: '0400'}";
+        assert_eq!(
+            parse(body.as_bytes()).unwrap().value,
+            serde_json::json!({
+                "a": {"mode": 256, "b": false},
+                "c": {"mode": "0400", "b": false, "d": 2},
+            })
+        );
     }
 }

@@ -6,7 +6,9 @@
 //! report syntax errors: the parser stops at the first one, so it does not matter how the scanner
 //! interprets the rest.
 
-use kontiki_base::limits;
+use std::ops::Range;
+
+use crate::limits;
 
 /// An implicit key must be followed by its colon within this many bytes.
 const MAX_IMPLICIT_KEY_BYTES: usize = 1_024;
@@ -27,8 +29,11 @@ pub enum ScanError {
 
 /// The results of a scan that determine the decoding budget.
 #[derive(Clone, Copy, Debug, Default)]
-pub(super) struct Summary {
+pub struct Summary {
+    /// Whether a node refers to an anchor.
     pub has_aliases: bool,
+    /// Whether the merge key `<<` occurs.
+    pub has_merge_keys: bool,
     /// Length of the longest scalar that may be read as a number.
     pub longest_number: usize,
 }
@@ -54,26 +59,36 @@ struct Scanner<'a> {
     key: Option<Mark>,
     /// Whether the next node has a tag, which can turn any scalar into a number.
     tagged: bool,
+    /// The last token, if it is a plain scalar without a tag or white space.
+    plain_word: Option<Range<usize>>,
+    has_tag_directive: bool,
     summary: Summary,
 }
 
-pub(super) fn scan(text: &[u8]) -> Result<Summary, ScanError> {
-    let mut scanner = Scanner {
-        text,
-        key_allowed: true,
-        ..Scanner::default()
-    };
+/// Checks that the parser can read `text` in bounded time and memory.
+///
+/// # Errors
+/// Fails if the stream exceeds a limit of request bodies.
+pub fn scan(text: &[u8]) -> Result<Summary, ScanError> {
+    let mut scanner = Scanner::new(text);
     for _ in 0..=limits::MAX_BODY_VALUES {
-        scanner.skip_to_token();
-        if scanner.rest().is_empty() {
+        if !scanner.next_token() {
             return Ok(scanner.summary);
         }
-        scanner.scan_token()?;
+        if scanner.has_tag_directive {
+            return Err(ScanError::TagDirective);
+        }
         if scanner.flow_depth + scanner.indents.len() > limits::MAX_BODY_DEPTH {
             return Err(ScanError::TooDeep);
         }
     }
     Err(ScanError::TooManyTokens)
+}
+
+/// Returns the positions of the plain scalars that have no tag and no white space.
+pub(super) fn plain_words(text: &[u8]) -> impl Iterator<Item = Range<usize>> {
+    let mut scanner = Scanner::new(text);
+    std::iter::from_fn(move || scanner.next_token().then(|| scanner.plain_word.take())).flatten()
 }
 
 /// Returns the length of the line break that `text` starts with, or 0 if there is none.
@@ -92,6 +107,25 @@ fn is_separator(text: &[u8]) -> bool {
 }
 
 impl<'a> Scanner<'a> {
+    fn new(text: &'a [u8]) -> Self {
+        Self {
+            text,
+            key_allowed: true,
+            ..Self::default()
+        }
+    }
+
+    /// Moves past the next token. Returns `false` at the end of the text.
+    fn next_token(&mut self) -> bool {
+        self.plain_word = None;
+        self.skip_to_token();
+        let has_token = !self.rest().is_empty();
+        if has_token {
+            self.scan_token();
+        }
+        has_token
+    }
+
     fn rest(&self) -> &'a [u8] {
         &self.text[self.position.offset..]
     }
@@ -159,7 +193,7 @@ impl<'a> Scanner<'a> {
     }
 
     /// Moves past one token, which is at least one byte long.
-    fn scan_token(&mut self) -> Result<(), ScanError> {
+    fn scan_token(&mut self) {
         let rest = self.rest();
         let column = self.position.column;
         let in_flow = self.flow_depth > 0;
@@ -169,10 +203,10 @@ impl<'a> Scanner<'a> {
             self.indents.pop();
         }
         match rest[0] {
-            b'%' if column == 0 && rest.starts_with(b"%TAG") => {
-                return Err(ScanError::TagDirective);
+            b'%' if column == 0 => {
+                self.has_tag_directive |= rest.starts_with(b"%TAG");
+                self.advance_to_line_end();
             }
-            b'%' if column == 0 => self.advance_to_line_end(),
             _ if self.at_document_marker() => self.scan_document_marker(),
             b'[' | b'{' => {
                 self.start_node();
@@ -199,7 +233,6 @@ impl<'a> Scanner<'a> {
             b'!' => self.scan_tag(),
             _ => self.scan_scalar(tagged),
         }
-        Ok(())
     }
 
     /// Records the start of a node or of its properties.
@@ -260,7 +293,14 @@ impl<'a> Scanner<'a> {
         match first {
             b'|' | b'>' if self.flow_depth == 0 => self.scan_block_scalar(),
             b'\'' | b'"' => self.scan_quoted_scalar(first),
-            _ => self.scan_plain_scalar(),
+            _ => {
+                let word = start..self.scan_plain_scalar();
+                let text = &self.text[word.clone()];
+                self.summary.has_merge_keys |= text == b"<<";
+                if !tagged && !text.iter().any(u8::is_ascii_whitespace) {
+                    self.plain_word = Some(word);
+                }
+            }
         }
         if tagged || first.is_ascii_digit() || matches!(first, b'+' | b'-' | b'.') {
             self.summary.longest_number = self
@@ -284,7 +324,8 @@ impl<'a> Scanner<'a> {
         }
     }
 
-    fn scan_plain_scalar(&mut self) {
+    /// Moves past a plain scalar and the white space after it. Returns where the scalar ends.
+    fn scan_plain_scalar(&mut self) -> usize {
         self.start_node();
         let in_flow = self.flow_depth > 0;
         let ends_scalar = |rest: &[u8]| match rest {
@@ -295,7 +336,7 @@ impl<'a> Scanner<'a> {
         loop {
             self.advance();
             self.advance_while(|rest| !is_separator(rest) && !ends_scalar(rest));
-            let line = self.position.line;
+            let end = self.position;
             self.advance_while(is_separator);
             let dedented = !in_flow && self.position.column < self.content_indent();
             if dedented
@@ -303,8 +344,8 @@ impl<'a> Scanner<'a> {
                 || self.rest().starts_with(b"#")
                 || self.at_document_marker()
             {
-                self.key_allowed = self.position.line > line;
-                return;
+                self.key_allowed = self.position.line > end.line;
+                return end.offset;
             }
         }
     }
