@@ -8,6 +8,7 @@ use kontiki_machinery::hash::fnv64;
 
 use super::affinity;
 use super::affinity::NamespaceLabels;
+use super::devices::PodClaims;
 use super::filter::count_untolerated_soft_taints;
 use super::snapshot::{NodeInfo, Snapshot};
 use crate::resources::{Resources, requests, requests_for_scoring};
@@ -201,7 +202,24 @@ pub fn score_nodes(
     if !soft.is_empty() {
         add(2, spread_scores(&soft, feasible));
     }
+    if let Some(scores) = device_scores(pod, feasible, snapshot) {
+        add(2, scores);
+    }
     total
+}
+
+/// Scores nodes like `DynamicResources`, or returns `None` if the pod has no preference.
+fn device_scores(
+    pod: &Pod,
+    feasible: &[(&str, &NodeInfo, &Node)],
+    snapshot: &Snapshot,
+) -> Option<Vec<i64>> {
+    pod.spec.as_ref()?.resource_claims.as_ref()?;
+    let nodes = feasible.iter().map(|(_, _, node)| *node);
+    let claims = PodClaims::new(pod, &snapshot.devices);
+    let mut scores = claims.preference_scores(nodes, &snapshot.devices)?;
+    normalize(&mut scores, false);
+    Some(scores)
 }
 
 /// Maps scores linearly so that the lowest becomes 0 and the highest 100.

@@ -408,3 +408,100 @@ fn assumed_devices_count_as_allocated_and_unschedulable_pod_releases_them() {
     );
     assert_eq!(schedule_pod(&mut c, "q").as_deref(), Ok("n1"));
 }
+
+#[test]
+fn request_for_all_devices_waits_for_an_incomplete_pool() {
+    let mut c = cluster_with_devices();
+    let pool = json!({"name": "other", "resourceSliceCount": 2});
+    apply_slice(
+        &mut c,
+        "t",
+        &json!({"pool": pool, "devices": [{"name": "a2"}]}),
+    );
+    let all = json!({"requests": [exact_request("r", "a", json!({"allocationMode": "All"}))]});
+    let outcome = allocate(&mut c, "early", all.clone());
+    assert!(
+        outcome.contains("x.io/other is currently being updated"),
+        "{outcome}"
+    );
+    apply_slice(
+        &mut c,
+        "u",
+        &json!({"pool": pool, "devices": [{"name": "a3"}]}),
+    );
+    assert_eq!(allocate(&mut c, "late", all), "r=a2 r=a3 r=a0 r=a1");
+}
+
+#[test]
+fn invalid_pool_has_no_devices() {
+    let counters = json!({"memory": {"value": "1"}});
+    let card = json!([{"name": "card", "counters": counters}]);
+    let consumer = json!([{
+        "name": "c1",
+        "consumesCounters": [{"counterSet": "missing", "counters": counters}],
+    }]);
+    for (second_slice, expected) in [
+        (json!({"devices": [{"name": "c0"}]}), "two devices named c0"),
+        (
+            json!({"sharedCounters": card}),
+            "two counter sets named card",
+        ),
+        (json!({"devices": consumer}), "c1 consumes a counter"),
+    ] {
+        let mut c = cluster_with_devices();
+        let slices = [
+            json!({"devices": [{"name": "c0"}]}),
+            json!({"sharedCounters": card}),
+            second_slice,
+        ];
+        for (number, mut slice) in slices.into_iter().enumerate() {
+            slice["pool"] = json!({"name": "other", "resourceSliceCount": 3});
+            apply_slice(&mut c, &format!("t{number}"), &slice);
+        }
+        let outcome = allocate(
+            &mut c,
+            "p",
+            json!({"requests": [exact_request("r", "c", json!({}))]}),
+        );
+        assert!(outcome.contains(expected), "{outcome}");
+    }
+}
+
+#[test]
+fn node_with_the_first_alternative_is_preferred() {
+    for (first, second, expected) in [("a", "c", "r/first=a0"), ("c", "a", "r/first=c0")] {
+        let mut c = cluster_with_devices();
+        let slice = json!({"nodeName": "n2", "pool": {"name": "n2"}, "devices": [{"name": "c0"}]});
+        apply_slice(&mut c, "t", &slice);
+        let alternatives = [
+            device_request(first, json!({"name": "first"})),
+            device_request(second, json!({"name": "second"})),
+        ];
+        let devices = json!({"requests": [{"name": "r", "firstAvailable": alternatives}]});
+        assert_eq!(allocate(&mut c, "p", devices), expected);
+    }
+}
+
+#[test]
+fn unschedulable_pod_releases_a_claim_that_is_allocated_but_unused() {
+    let mut c = cluster_with_devices();
+    let devices = json!({"requests": [exact_request("r", "b", json!({}))]});
+    apply(
+        &mut c,
+        Kind::ResourceClaim,
+        "p",
+        json!({"devices": devices}),
+    );
+    let on_missing_node = json!({"key": "metadata.name", "operator": "In", "values": ["gone"]});
+    let mut claim = c.get(Kind::ResourceClaim, "p").unwrap().clone();
+    claim["status"] = json!({"allocation": {
+        "nodeSelector": {"nodeSelectorTerms": [{"matchFields": [on_missing_node]}]},
+    }});
+    c.set_status(Kind::ResourceClaim, claim);
+    create_pod(&mut c, "p", json!({"name": "w", "resourceClaimName": "p"}));
+    assert!(schedule_pod(&mut c, "p").is_err());
+    let (pod, snapshot) = pod_and_snapshot(&c, "p");
+    let plan = release_claims(&pod, &snapshot.devices);
+    assert!(plan.actions.iter().all(|action| c.execute(action)));
+    assert_eq!(schedule_pod(&mut c, "p").as_deref(), Ok("n1"));
+}

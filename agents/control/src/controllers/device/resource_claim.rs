@@ -89,6 +89,12 @@ pub fn retain_consumers(
     patch_claim_status(claim, json!({"status": status}), preconditions)
 }
 
+/// Removes the allocation of a claim that has no consumers.
+pub fn deallocate(claim: &ResourceClaim) -> Action {
+    let patch = json!({"status": {"allocation": null, "devices": null}});
+    patch_claim_status(claim, patch, Vec::new())
+}
+
 /// Deletes a claim, provided that it has not changed since it was read.
 pub fn delete(claim: &ResourceClaim) -> Action {
     Action::Delete {

@@ -12,6 +12,7 @@ use k8s_openapi::api::resource::v1::{
 use kontiki_base::object::ObjectKey;
 use kontiki_base::{Revision, mutant};
 
+use super::pool_validation::{self, PoolProblem};
 use super::selectors::{CachedSlice, CompileSelector, SelectorCache};
 use crate::cluster_state::{ClusterState, Delta, OldNew};
 use crate::controllers::device::resource_claim::{allocation, consumers};
@@ -31,30 +32,31 @@ pub(super) struct Pool {
     /// The number of claims that each device is allocated to. It exceeds one only if another
     /// allocator assigned the device twice.
     allocated: BTreeMap<String, usize>,
+    /// Why no device of the pool can be allocated.
+    problem: Option<PoolProblem>,
 }
 
 impl Pool {
-    /// Returns the slices of the latest pool generation, or none while the driver is still
-    /// publishing them.
+    fn latest_slices(&self) -> impl Iterator<Item = &CachedSlice> {
+        let generation = |slice: &CachedSlice| slice.object.spec.pool.generation;
+        let slices = self.slices.values().map(Arc::as_ref);
+        let latest = slices.clone().map(generation).max();
+        slices.filter(move |slice| Some(generation(slice)) == latest)
+    }
+
+    /// Returns the slices of the latest pool generation, or none if it is incomplete or invalid.
     fn current_slices(&self) -> Vec<&CachedSlice> {
-        let latest = self
-            .slices
-            .values()
-            .map(|slice| slice.object.spec.pool.generation)
-            .max();
-        let slices: Vec<&CachedSlice> = self
-            .slices
-            .values()
-            .map(Arc::as_ref)
-            .filter(|slice| Some(slice.object.spec.pool.generation) == latest)
+        let slices = self.latest_slices();
+        slices.filter(|_| self.problem.is_none()).collect()
+    }
+
+    fn change_slices(&mut self, change: impl FnOnce(&mut BTreeMap<String, Arc<CachedSlice>>)) {
+        change(&mut self.slices);
+        let specs: Vec<_> = self
+            .latest_slices()
+            .map(|slice| &slice.object.spec)
             .collect();
-        if slices.iter().all(|slice| {
-            usize::try_from(slice.object.spec.pool.resource_slice_count) == Ok(slices.len())
-        }) {
-            slices
-        } else {
-            Vec::new()
-        }
+        self.problem = pool_validation::validate(&specs).err();
     }
 
     /// Returns the amount of a shared counter that allocated devices leave unused, in milli-units.
@@ -106,6 +108,24 @@ pub(super) enum NodeAccess<'a> {
     All,
 }
 
+impl<'a> NodeAccess<'a> {
+    fn new(name: Option<&'a String>, selector: Option<&'a NodeSelector>) -> Self {
+        match (name, selector) {
+            (Some(name), _) => Self::Node(name),
+            (None, Some(selector)) => Self::Selected(selector),
+            (None, None) => Self::All,
+        }
+    }
+
+    fn includes(&self, node: &Node) -> bool {
+        match self {
+            Self::Node(name) => *name == meta::name(&node.metadata),
+            Self::Selected(selector) => selector::matches_node_selector(selector, node),
+            Self::All => true,
+        }
+    }
+}
+
 /// A reference to one device in a slice.
 #[derive(Clone, Copy)]
 pub(super) struct DeviceRef<'a> {
@@ -123,7 +143,7 @@ impl<'a> DeviceRef<'a> {
         self.pool.allocated.contains_key(&self.device().name)
     }
 
-    /// Returns whether both refer to the same device, which a driver may have listed in two slices.
+    /// Returns whether both refer to the same device.
     pub(super) fn is_same_device(self, other: Self) -> bool {
         std::ptr::eq(self.pool, other.pool) && self.device().name == other.device().name
     }
@@ -131,16 +151,12 @@ impl<'a> DeviceRef<'a> {
     pub(super) fn node_access(self) -> NodeAccess<'a> {
         let spec = &self.slice.object.spec;
         let device = self.device();
-        match (
+        NodeAccess::new(
             spec.node_name.as_ref().or(device.node_name.as_ref()),
             spec.node_selector
                 .as_ref()
                 .or(device.node_selector.as_ref()),
-        ) {
-            (Some(name), _) => NodeAccess::Node(name),
-            (None, Some(selector)) => NodeAccess::Selected(selector),
-            (None, None) => NodeAccess::All,
-        }
+        )
     }
 
     /// Looks up one of the device's attributes or capacities. A name without a domain is in the
@@ -257,10 +273,9 @@ impl DeviceInventory {
             .entry(slice.spec.node_name.clone().unwrap_or_default())
             .or_default()
             .insert(name.clone(), pool.clone());
+        let cached = Arc::new(CachedSlice::new(slice.clone()));
         self.update_pool(pool, |pool| {
-            _ = pool
-                .slices
-                .insert(name, Arc::new(CachedSlice::new(slice.clone())))
+            pool.change_slices(|slices| _ = slices.insert(name, cached))
         });
     }
 
@@ -276,7 +291,7 @@ impl DeviceInventory {
         }
         self.update_pool(
             (slice.spec.driver.clone(), slice.spec.pool.name.clone()),
-            |pool| _ = pool.slices.remove(name),
+            |pool| pool.change_slices(|slices| _ = slices.remove(name)),
         );
     }
 
@@ -386,32 +401,42 @@ impl DeviceInventory {
         allocation(claim).or_else(|| Some(&self.assumed.get(&meta::key(&claim.metadata))?.1))
     }
 
-    /// Returns the devices that a node can access, whether allocated or not.
-    pub(super) fn accessible_devices(&self, node: &Node) -> Vec<DeviceRef<'_>> {
-        let name = meta::name(&node.metadata);
-        let pools: BTreeSet<&PoolId> = [name, ""]
+    /// Returns the pools with a slice that is local to the node, or not local to any node.
+    fn pools_near(&self, node: &Node) -> impl Iterator<Item = (&PoolId, &Pool)> {
+        let ids: BTreeSet<&PoolId> = [meta::name(&node.metadata), ""]
             .into_iter()
             .filter_map(|name| self.by_node.get(name))
             .flat_map(BTreeMap::values)
             .collect();
-        let slices = pools
-            .into_iter()
-            .filter_map(|id| self.pools.get(id))
-            .flat_map(|pool| {
-                pool.current_slices()
-                    .into_iter()
-                    .map(move |slice| (pool, slice))
-            });
-        let is_accessible = |device: &DeviceRef<'_>| match device.node_access() {
-            NodeAccess::Node(node_name) => node_name == name,
-            NodeAccess::Selected(selector) => selector::matches_node_selector(selector, node),
-            NodeAccess::All => true,
-        };
+        ids.into_iter()
+            .filter_map(|id| self.pools.get_key_value(id))
+    }
+
+    /// Returns the devices that a node can access, whether allocated or not.
+    pub(super) fn accessible_devices(&self, node: &Node) -> Vec<DeviceRef<'_>> {
+        let slices = self.pools_near(node).flat_map(|(_, pool)| {
+            let slices = pool.current_slices().into_iter();
+            slices.map(move |slice| (pool, slice))
+        });
         slices
             .flat_map(|(pool, slice)| {
                 (0..slice.devices().len()).map(move |index| DeviceRef { pool, slice, index })
             })
-            .filter(is_accessible)
+            .filter(|device| device.node_access().includes(node))
             .collect()
+    }
+
+    /// Describes a pool that may have devices for the node, but is incomplete or invalid.
+    pub(super) fn unusable_pool(&self, node: &Node) -> Option<String> {
+        self.pools_near(node).find_map(|((driver, name), pool)| {
+            let problem = pool.problem.as_ref()?;
+            let mut specs = pool.latest_slices().map(|slice| &slice.object.spec);
+            specs
+                .any(|spec| {
+                    NodeAccess::new(spec.node_name.as_ref(), spec.node_selector.as_ref())
+                        .includes(node)
+                })
+                .then(|| format!("resource pool {driver}/{name} {problem}"))
+        })
     }
 }

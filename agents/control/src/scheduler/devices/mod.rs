@@ -4,6 +4,7 @@
 //! - `selectors`: CEL device selectors, with cached results for each ResourceSlice.
 //! - `inventory`: DeviceClasses, ResourceSlices and ResourceClaims, and which devices are
 //!   accessible and allocated.
+//! - `pool_validation`: whether the slices of a pool are complete and consistent.
 //! - `requests`: the requests of claims, each with its candidate devices.
 //! - `search`: finds a set of devices that satisfies all constraints.
 //! - `allocation`: converts that set to a claim's `status.allocation`.
@@ -14,6 +15,7 @@ mod allocation;
 mod extended_claim;
 mod inventory;
 mod pod_claims;
+mod pool_validation;
 mod requests;
 mod search;
 mod selectors;

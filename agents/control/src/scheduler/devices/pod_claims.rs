@@ -21,6 +21,9 @@ use crate::kind::Kind;
 use crate::plan::{Action, Plan, Precondition};
 use crate::{meta, selector};
 
+/// The maximum length of a `firstAvailable` list.
+const MAX_ALTERNATIVES: i64 = 8;
+
 /// The resolved ResourceClaims of a pod.
 #[derive(Debug, Default)]
 pub struct PodClaims {
@@ -164,6 +167,30 @@ impl PodClaims {
         }
     }
 
+    /// Scores each node by how early the `firstAvailable` alternatives that it satisfies are in their
+    /// lists. Returns `None` if the pod has no such request.
+    pub(in crate::scheduler) fn preference_scores<'a>(
+        &self,
+        nodes: impl Iterator<Item = &'a Node>,
+        inventory: &DeviceInventory,
+    ) -> Option<Vec<i64>> {
+        let claims = self.with_extended(None);
+        let mut requests = claims.iter().flat_map(|claim| claim_requests(claim));
+        requests.find(|request| request.first_available.is_some())?;
+        let already_allocated: i64 = claims
+            .iter()
+            .filter_map(|claim| Some(preference_score(claim, inventory.allocation_of(claim)?)))
+            .sum();
+        let score = |node| {
+            let allocations = allocate(&claims, node, inventory).unwrap_or_default();
+            let scores = allocations
+                .iter()
+                .map(|(claim, devices)| preference_score(claim, devices));
+            already_allocated + scores.sum::<i64>()
+        };
+        Some(nodes.map(score).collect())
+    }
+
     /// Returns the writes that allocate and reserve the pod's claims on a node that passed the
     /// filter.
     ///
@@ -206,6 +233,23 @@ impl PodClaims {
     }
 }
 
+/// Gives a request [`MAX_ALTERNATIVES`] points for its first alternative, and one less for each
+/// later one.
+fn preference_score(claim: &ResourceClaim, allocation: &AllocationResult) -> i64 {
+    let results = allocation
+        .devices
+        .iter()
+        .flat_map(|devices| devices.results.iter().flatten());
+    let satisfied: BTreeSet<&str> = results.map(|result| result.request.as_str()).collect();
+    claim_requests(claim)
+        .iter()
+        .filter(|request| request.first_available.is_some())
+        .flat_map(|request| request_alternatives(request).zip(0..))
+        .filter(|(alternative, _)| satisfied.contains(alternative.name.as_str()))
+        .map(|(_, index)| MAX_ALTERNATIVES - index)
+        .sum()
+}
+
 /// Returns the write that creates the claim for extended resources or, once it exists, records it
 /// in the pod's status.
 fn publish(extended: &ExtendedClaim, pod: &Pod) -> Option<Action> {
@@ -237,6 +281,14 @@ fn allocate<'a>(
     if unallocated.is_empty() {
         return Ok(Vec::new());
     }
+    let unusable_pool = inventory.unusable_pool(node);
+    let mut requests = unallocated.iter().flat_map(|claim| claim_requests(claim));
+    if let Some(pool) = &unusable_pool
+        && let Some(request) = requests.find(|r| request_alternatives(r).any(|a| a.wants_all()))
+    {
+        let message = format!("request {} asks for all devices, but {pool}", request.name);
+        return Err(AllocationError::UnusablePool(message));
+    }
     let devices = inventory.accessible_devices(node);
     let per_request = unallocated.iter().flat_map(|claim| {
         claim_requests(claim)
@@ -244,7 +296,10 @@ fn allocate<'a>(
             .map(|request| NodeRequest::new(claim, request, &devices, inventory))
     });
     let node_requests = per_request.collect::<Result<Vec<_>, _>>()?;
-    let picks = find_devices(&node_requests)?;
+    let picks = find_devices(&node_requests).map_err(|error| match unusable_pool {
+        Some(pool) => AllocationError::UnusablePool(format!("{error}; {pool}")),
+        None => error,
+    })?;
     Ok(unallocated
         .iter()
         .map(|claim| {
@@ -256,8 +311,8 @@ fn allocate<'a>(
         .collect())
 }
 
-/// Releases the claims that are reserved only for an unschedulable pod. Their devices tie the pod
-/// to one node, and other pods may need them.
+/// Releases the claims of an unschedulable pod that no other pod uses. Their devices tie the pod to
+/// one node, and other pods may need them.
 ///
 /// The claim for the pod's extended resources is deleted once it is released, because another node
 /// may need different requests.
@@ -267,6 +322,12 @@ pub fn release_claims(pod: &Pod, inventory: &DeviceInventory) -> Plan {
         .chain(extended.map(|claim| meta::key(&claim.metadata)))
         .collect();
     let claims = keys.iter().filter_map(|key| inventory.claims.get(key));
+    let idle = claims.clone().filter(|claim| {
+        let is_tied_to_nodes = resource_claim::allocation(claim)
+            .is_some_and(|allocation| allocation.node_selector.is_some());
+        let is_extended = extended.is_some_and(|extended| Arc::ptr_eq(extended, claim));
+        is_tied_to_nodes && !is_extended && resource_claim::consumers(claim).is_empty()
+    });
     let exclusive = claims.filter(|claim| {
         resource_claim::consumers(claim).len() == 1 && resource_claim::is_reserved_for(claim, pod)
     });
@@ -276,6 +337,7 @@ pub fn release_claims(pod: &Pod, inventory: &DeviceInventory) -> Plan {
     Plan {
         actions: exclusive
             .map(|claim| resource_claim::retain_consumers(claim, &[], Vec::new()))
+            .chain(idle.map(|claim| resource_claim::deallocate(claim)))
             .chain(unused.map(|claim| resource_claim::delete(claim)))
             .collect(),
         independent: true,

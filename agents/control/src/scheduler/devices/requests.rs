@@ -111,6 +111,11 @@ impl Alternative<'_> {
                 .any(|name| *name == self.name || Some(name.as_str()) == parent)
     }
 
+    /// Returns whether the allocation mode is `All`.
+    pub(super) const fn wants_all(&self) -> bool {
+        self.count.is_none()
+    }
+
     fn tolerates(&self, taint: &DeviceTaint) -> bool {
         let mut tolerations = self.tolerations.unwrap_or_default().iter();
         ![NO_SCHEDULE, NO_EXECUTE].contains(&taint.effect.as_str())

@@ -20,6 +20,9 @@ pub(super) enum AllocationError {
     /// A request has too few free devices. See [`NodeRequest::shortage`].
     #[error("{0}")]
     Shortage(String),
+    /// A pool is incomplete or invalid, and the request needs it or may need it.
+    #[error("{0}")]
+    UnusablePool(String),
     #[error(
         "no compatible set of devices was found in {MAX_ATTEMPTS} attempts: narrow the selectors"
     )]
