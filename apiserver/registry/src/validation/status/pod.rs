@@ -191,18 +191,28 @@ fn validate_extended_resource_claim_status(
             .iter()
             .chain(list_at(spec, &["initContainers"])),
     );
+    let mut seen = BTreeSet::new();
     for mapping in mappings.items() {
-        let container = mapping.get("containerName");
-        if !containers.contains_key(container.text()) {
-            container.invalid(
+        let fields = ["containerName", "resourceName", "requestName"].map(|name| mapping.get(name));
+        let [container, resource, request] = &fields;
+        match containers.get(container.text()) {
+            None => container.invalid(
                 errors,
                 "must match the name of an entry in \
                 spec.initContainers.name or spec.containers.name",
-            );
+            ),
+            Some(spec) if spec["resources"]["requests"][resource.text()].is_null() => resource
+                .invalid(
+                    errors,
+                    "must match the extended resource name of an entry in \
+                spec.initContainers.resources.requests or spec.containers.resources.requests",
+                ),
+            Some(_) => {}
         }
-        mapping
-            .get("requestName")
-            .check_format(errors, names::dns1123_label);
+        request.check_format(errors, names::dns1123_label);
+        if !seen.insert(fields.each_ref().map(|field| field.text().to_owned())) {
+            fields.iter().for_each(|field| field.duplicate(errors));
+        }
     }
 }
 
