@@ -66,11 +66,17 @@ impl GrpcApi {
         labels: &str,
         fields: &str,
     ) -> Result<()> {
+        // Unlike a get, a list of one Namespace is not authorized in that namespace.
+        let namespace = if resource_type.namespaced {
+            namespace
+        } else {
+            ""
+        };
         self.authorizer
             .check_access_with_recheck(
                 user,
                 verb,
-                authz_target(resource_type, "", namespace, exact_name_match(fields)),
+                authz::Target::for_resource(resource_type, "", namespace, exact_name_match(fields)),
                 crate::authz::Selectors { labels, fields },
             )
             .await?;

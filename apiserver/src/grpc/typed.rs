@@ -142,6 +142,13 @@ impl GrpcApi {
             ),
             Call::Update(r) => ("update", identity(&r.r#ref), &mut r.object),
             Call::Apply(r) => ("patch", identity(&r.r#ref), &mut r.object),
+            Call::Get(api::GetRequest { r#ref, .. })
+            | Call::Patch(api::PatchRequest { r#ref, .. })
+            | Call::Delete(api::DeleteRequest { r#ref, .. })
+                if r#ref.as_ref().is_none_or(|target| target.name.is_empty()) =>
+            {
+                return Err(Status::bad_request("name: required"));
+            }
             _ => return Ok(()),
         };
         let resource_type = &method.service.resource_type;

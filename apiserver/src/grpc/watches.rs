@@ -61,7 +61,12 @@ impl GrpcApi {
                     "an aggregated API has its own revisions; watch it with kontiki.api.v1.Resources",
                 ));
             }
-            let resource_type = convert::resolve_resource(&self.storage, resource.as_ref())?;
+            let with_index = |mut error: Status| {
+                error.message = format!("selections[{}]: {}", selections.len(), error.message);
+                error
+            };
+            let resource_type =
+                convert::resolve_resource(&self.storage, resource.as_ref()).map_err(with_index)?;
             self.authorize_collection(
                 &context.user,
                 "watch",

@@ -135,7 +135,14 @@ pub(crate) fn to_tonic(status: &Status) -> tonic::Status {
         Code::FailedPrecondition => Some("PRECONDITION"),
         _ => None,
     };
-    if let Some(kind) = precondition {
+    let mut causes = status.details.iter().flat_map(|details| &details.causes);
+    if let Some(conflict) = causes.find(|cause| cause.reason == "FieldManagerConflict") {
+        details.add_precondition_failure_violation(
+            "FIELD_MANAGER",
+            truncate(&conflict.field, MAX_VALUE_BYTES),
+            truncate(&conflict.message, MAX_VALUE_BYTES),
+        );
+    } else if let Some(kind) = precondition {
         let subject = status
             .details
             .as_ref()

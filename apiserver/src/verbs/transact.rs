@@ -105,8 +105,13 @@ pub(crate) fn check_transaction_size(writes: usize) -> Result<()> {
     if (1..=limits::MAX_TRANSACT_OBJECTS).contains(&writes) {
         return Ok(());
     }
+    let hint = if writes == 0 {
+        "; a check is not a write"
+    } else {
+        ""
+    };
     Err(Status::bad_request(format!(
-        "a transaction must have 1 to {} writes, but has {writes}",
+        "a transaction must have 1 to {} writes, but has {writes}{hint}",
         limits::MAX_TRANSACT_OBJECTS
     )))
 }

@@ -239,6 +239,57 @@ async fn typed_calls_and_custom_schemas_need_authorization() {
 }
 
 #[tokio::test]
+async fn role_binding_allows_a_get_of_its_namespace_but_no_list() {
+    let server = Server::start().await;
+    let binding = json!({
+        "metadata": {"name": "bob"},
+        "roleRef": {"apiGroup": "rbac.authorization.k8s.io", "kind": "ClusterRole", "name": "cluster-admin"},
+        "subjects": [{"kind": "User", "name": "bob"}],
+    });
+    let bindings = "/apis/rbac.authorization.k8s.io/v1/namespaces/default/rolebindings";
+    server.must_create(bindings, binding).await;
+    let anonymous = TypedClient::connect(server.grpc_channel(None).await).await;
+    let bob = anonymous.with("authorization", &format!("Bearer {BOB_TOKEN}"));
+    let get = async || {
+        bob.call("core.v1.Namespaces/Get", json!({"name": "default"}))
+            .await
+    };
+    crate::helpers::eventually("the binding is in effect", async || get().await.is_ok()).await;
+    for method in ["core.v1.Namespaces/List", "core.v1.Namespaces/Watch"] {
+        let request = json!({"fieldSelector": "metadata.name=default"});
+        let error = bob.call(method, request).await.unwrap_err();
+        assert_eq!(error.code(), Code::PermissionDenied, "{method}: {error}");
+    }
+}
+
+#[tokio::test]
+async fn errors_name_what_the_caller_must_change() {
+    let server = Server::start().await;
+    let client = TypedClient::admin(&server).await;
+    let error = async |method, request| client.call(method, request).await.unwrap_err();
+    let no_name = error("core.v1.Pods/Get", json!({"namespace": "default"})).await;
+    assert_eq!(no_name.message(), "name: required");
+    let selections = ["pods", "replicasets"].map(|name| json!({"resource": {"resource": name}}));
+    let unknown = error("api.v1.Watches/Watch", json!({"selections": selections})).await;
+    assert!(
+        unknown.message().starts_with("selections[1]: "),
+        "{unknown}"
+    );
+
+    let object =
+        |value| json!({"metadata": {"namespace": "default", "name": "a"}, "data": {"k": value}});
+    server.must_create(CONFIG_MAPS, object("1")).await;
+    let apply = json!({"object": object("2"), "options": {"fieldManager": "other"}});
+    let conflict = error("core.v1.ConfigMaps/Apply", apply).await;
+    let failure = tonic_types::StatusExt::get_details_precondition_failure(&conflict).unwrap();
+    let violation = &failure.violations[0];
+    assert_eq!(
+        [&violation.r#type, &violation.subject],
+        ["FIELD_MANAGER", ".data.k"]
+    );
+}
+
+#[tokio::test]
 async fn exported_files_compile_to_the_descriptors_that_reflection_serves() {
     let server = start_with_widgets().await;
     let served = TypedClient::admin(&server).await.pool;

@@ -38,7 +38,7 @@ class Api:
         return self._client._method(self.service, "Get").response
 
     def get(self, name, namespace=None, *, subresource="", fields=(), timeout=None) -> Message:
-        request = {**self._target(name, namespace), "fields": list(fields)}
+        request = {**self._target(name, namespace), "fields": _paths(fields)}
         return self._call("Get", subresource, request, timeout)
 
     def list(
@@ -112,10 +112,14 @@ def _method_name(verb, subresource):
     return verb + subresource[:1].upper() + subresource[1:]
 
 
+def _paths(fields):
+    return [fields] if isinstance(fields, str) else list(fields)
+
+
 def _selection(namespace, label_selector, field_selector, fields):
     return {
         "namespace": namespace,
         "label_selector": label_selector,
         "field_selector": field_selector,
-        "fields": list(fields),
+        "fields": _paths(fields),
     }

@@ -36,6 +36,7 @@ class ClusterTest(unittest.TestCase):
         self.assertEqual(api.patch("py", {"data": {"b": "2"}}).data, {"a": "1", "b": "2"})
         [masked] = api.list(field_selector="metadata.name=py", fields=["data.b"]).items
         self.assertEqual(masked.data, {"b": "2"})
+        self.assertEqual(api.get("py", fields="data.a").data, {"a": "1"})
         warnings.clear()
         self.assert_fails(client.api("v1", "endpoints").get, "missing")
         self.assertEqual(len(warnings), 1)
