@@ -601,7 +601,7 @@ async fn unknown_and_duplicate_fields_are_reported_for_every_content_type() {
     let (code, _, body) = server
         .send(
             Method::PATCH,
-            &format!("{FOOS}/y?fieldManager=m&fieldValidation=Strict"),
+            &format!("{FOOS}/g?fieldManager=m&fieldValidation=Strict"),
             &apply,
             yaml,
         )
