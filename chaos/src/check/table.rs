@@ -249,7 +249,7 @@ pub const CHECKS: &[Check] = &[
     Check {
         name: "K26",
         predicate: "fresh mounts: a running pod's ConfigMap and Secret files are at most 2 \
-                    minutes old, and its service account token and certificate have not expired",
+                    minutes old, and its service account token and certificate are renewed on time",
         evaluator: Evaluator::History(kube::mounts::check),
     },
     Check {

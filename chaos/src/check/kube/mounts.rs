@@ -1,6 +1,6 @@
 //! K26, fresh mounts: while a pod's container runs, each file in its ConfigMap and Secret volumes
-//! has a value that the object had within the last two minutes, and its service account token and
-//! its certificate have not expired. All are sampled every 10 s.
+//! has a value that the object had within the last two minutes, its service account token has not
+//! expired, and its certificate is renewed on time. All are sampled every 10 s.
 //!
 //! After a fault, the files have two minutes to catch up. A token is renewed that long before it
 //! expires, so a short fault does not excuse an expired token.
@@ -21,6 +21,9 @@ use crate::history::{History, Nanos, NodeActivity};
 /// that.
 const MAX_LAG: Nanos = 120 * SECOND;
 const PROBE_INTERVAL: Nanos = 10 * SECOND;
+/// A certificate lasts an hour and is due for renewal after 10 to 15 minutes. Checking only its
+/// expiry would not detect a broken timer, because every restart of the agent renews it too.
+const MIN_CERTIFICATE_VALIDITY: Nanos = 40 * 60 * SECOND;
 
 /// A kind of object that is mounted as files.
 struct VolumeSource<'a> {
@@ -84,15 +87,16 @@ pub fn check(history: &History) -> Outcome {
                     _ = tokens.insert(record.at, *expires)
                 }
                 NodeActivity::Certificate { uid, expires } if uid == run.uid => {
-                    certificates.insert(record.at, *expires);
+                    let deadline = expires.saturating_sub(MIN_CERTIFICATE_VALIDITY);
+                    certificates.insert(record.at, deadline);
                 }
                 _ => {}
             }
         }
         tally.add("token renewals", tokens.len().saturating_sub(1));
         tally.add("certificate renewals", certificates.len().saturating_sub(1));
-        check_expiry(history, &run, "service account token", &tokens, &mut tally);
-        check_expiry(history, &run, "certificate", &certificates, &mut tally);
+        check_renewal(history, &run, "service account token", &tokens, &mut tally);
+        check_renewal(history, &run, "certificate", &certificates, &mut tally);
         for ((volume, name), contents) in files {
             check_file(
                 history,
@@ -119,24 +123,27 @@ fn probe_times(history: &History, run: &ContainerRun<'_>) -> impl Iterator<Item 
         .step_by(PROBE_INTERVAL as usize)
 }
 
-/// Reports an expired credential. `expiries` maps the time at which each credential was mounted to
-/// its expiry.
-fn check_expiry(
+/// Reports a credential that was not renewed in time. `deadlines` maps the time at which each
+/// credential was mounted to the time by which it must be replaced.
+fn check_renewal(
     history: &History,
     run: &ContainerRun<'_>,
     credential: &str,
-    expiries: &BTreeMap<Nanos, Nanos>,
+    deadlines: &BTreeMap<Nanos, Nanos>,
     tally: &mut Tally,
 ) {
-    let is_expired = |at: &Nanos| {
-        expiries
+    let is_overdue = |at: &Nanos| {
+        deadlines
             .range(..=at)
             .next_back()
-            .is_some_and(|(_, expires)| expires <= at)
+            .is_some_and(|(_, deadline)| deadline <= at)
     };
-    if let Some(at) = probe_times(history, run).find(is_expired) {
+    if let Some(at) = probe_times(history, run).find(is_overdue) {
         let time = format_time(at);
-        let detail = format!("at {time}, the {credential} in pod {} has expired", run.pod);
+        let detail = format!(
+            "at {time}, the {credential} in pod {} is overdue for renewal",
+            run.pod
+        );
         tally.fail(Violation::new("K26", detail).at(at));
     }
 }
@@ -314,7 +321,7 @@ mod tests {
     }
 
     #[test]
-    fn mounted_certificate_must_not_expire() {
+    fn mounted_certificate_must_be_renewed_on_time() {
         let verdict = |expiry_second: Nanos| {
             let certificate = NodeActivity::Certificate {
                 uid: "a".into(),
@@ -325,6 +332,6 @@ mod tests {
             history.node_records.push(record);
             passed(check(&history))
         };
-        assert_eq!([verdict(1_100), verdict(900)], [Some(true), Some(false)]);
+        assert_eq!([verdict(3_500), verdict(3_300)], [Some(true), Some(false)]);
     }
 }
