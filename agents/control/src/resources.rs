@@ -16,8 +16,8 @@ pub const DEFAULT_CPU_MILLI: i64 = 100;
 pub const DEFAULT_MEMORY: i64 = 200 * 1024 * 1024;
 
 /// Amounts by resource name, where a missing resource is zero. This is a sorted list and not a map,
-/// because it has few entries and every pod has two such lists.
-#[derive(Clone, Debug, Default, PartialEq, Eq)]
+/// because it has few entries.
+#[derive(Clone, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Resources(Vec<(String, i64)>);
 
 impl Resources {

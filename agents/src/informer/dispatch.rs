@@ -156,7 +156,7 @@ fn update_scheduled_pod(caches: &Caches, applied: &Applied) {
     let assumed_on = snapshot
         .assigned_pod(key)
         .filter(|placed| placed.assumed)
-        .map(|placed| placed.node.clone());
+        .map(|placed| snapshot.node_of(placed).to_owned());
     match applied.new_pod().cloned().zip(packed) {
         Some((pod, packed)) => snapshot.upsert_packed(pod, packed),
         None => snapshot.remove_pod(key),
@@ -166,7 +166,7 @@ fn update_scheduled_pod(caches: &Caches, applied: &Applied) {
     if let Some(node) = assumed_on.filter(|node| {
         snapshot
             .assigned_pod(key)
-            .is_none_or(|placed| placed.node != *node)
+            .is_none_or(|placed| snapshot.node_of(placed) != node)
     }) {
         caches.scheduler_inbox.push_event(ClusterEvent::Node(node));
     }

@@ -44,6 +44,8 @@ struct Scheduler<'a> {
     executor: &'a PlanExecutor<'a>,
     reporter: &'a Reporter,
     queue: SchedulingQueue,
+    /// Built when a batch needs it, and dropped when the labels of a namespace may have changed.
+    namespaces: Option<Arc<NamespaceLabels>>,
 }
 
 /// A pod that has been assigned a node in the snapshot, but is not bound yet.
@@ -91,6 +93,7 @@ pub(crate) async fn run(
         executor: &executor,
         reporter: &reporter,
         queue: SchedulingQueue::default(),
+        namespaces: None,
     };
     futures::future::join(scheduler.run(), reporter.run(&executor)).await;
 }
@@ -101,7 +104,7 @@ fn forget_assumed(caches: &Caches) {
     let mut snapshot = caches.snapshot();
     let assumed: Vec<_> = snapshot
         .assumed()
-        .map(|(key, placed)| (key.clone(), meta::uid(&placed.pod.metadata)))
+        .map(|placed| (placed.key(), meta::uid(&placed.pod.metadata)))
         .collect();
     assumed
         .iter()
@@ -125,6 +128,12 @@ impl Scheduler<'_> {
             let changes = self.caches.scheduler_inbox.take();
             changes.pods.iter().for_each(|key| self.refresh_pod(key));
             for event in &changes.events {
+                if matches!(
+                    event,
+                    ClusterEvent::NamespaceLabels | ClusterEvent::Overflow
+                ) {
+                    self.namespaces = None;
+                }
                 self.queue.handle(event, &self.caches.snapshot());
             }
             self.caches
@@ -146,7 +155,7 @@ impl Scheduler<'_> {
             .pods
             .packed(key)
             .filter(|pod| pod.summary.pending)
-            .map(|pod| pod.unpack().clone());
+            .cloned();
         match pod.filter(|_| !self.caches.snapshot().is_assumed(key)) {
             Some(pod) => self.queue.upsert(pod, self.caches.env.now_mono()),
             None => {
@@ -181,15 +190,15 @@ impl Scheduler<'_> {
     }
 
     /// Attempts `first` and the active pods behind it, up to one batch, and binds those that fit.
-    async fn schedule_batch(&mut self, first: Arc<Pod>) {
+    async fn schedule_batch(&mut self, first: (ObjectKey, Uid)) {
         let namespaces = self.namespace_labels();
         let started = self.caches.env.now_mono();
-        let mut assumed_pods = Vec::from_iter(self.schedule_one(&first, &namespaces).await);
+        let mut assumed_pods = Vec::from_iter(self.schedule_one(first, &namespaces).await);
         for _ in 1..limits::MAX_BIND_BATCH {
             let Some(pod) = self.queue.pop(started) else {
                 break;
             };
-            assumed_pods.extend(self.schedule_one(&pod, &namespaces).await);
+            assumed_pods.extend(self.schedule_one(pod, &namespaces).await);
         }
         self.bind(assumed_pods).await;
     }
@@ -197,13 +206,12 @@ impl Scheduler<'_> {
     /// Runs one scheduling cycle. Returns the pod to bind, if it fits and its claims are ready.
     async fn schedule_one(
         &mut self,
-        queued: &Pod,
+        (key, uid): (ObjectKey, Uid),
         namespaces: &NamespaceLabels,
     ) -> Option<AssumedPod> {
-        let key = meta::key(&queued.metadata);
         let pod = self.caches.state().pods.get(&key).cloned();
         let Some(pod) =
-            pod.filter(|pod| pod.metadata.uid == queued.metadata.uid && scheduler::is_pending(pod))
+            pod.filter(|pod| meta::uid(&pod.metadata) == uid && scheduler::is_pending(pod))
         else {
             self.queue.remove(&key);
             return None;
@@ -259,7 +267,7 @@ impl Scheduler<'_> {
                 let first_seen = self.queue.first_seen(&key)?;
                 Some(AssumedPod {
                     key,
-                    uid: meta::uid(&pod.metadata),
+                    uid,
                     node,
                     first_seen,
                     attempt_started,
@@ -315,15 +323,15 @@ impl Scheduler<'_> {
             .record_attempt(result, duration);
     }
 
-    fn namespace_labels(&self) -> NamespaceLabels {
-        let state = self.caches.state();
+    fn namespace_labels(&mut self) -> Arc<NamespaceLabels> {
         let labels = |ns: &Arc<k8s_openapi::api::core::v1::Namespace>| {
             (
                 meta::name(&ns.metadata).to_owned(),
                 ns.metadata.labels.clone().unwrap_or_default(),
             )
         };
-        state.namespaces.all().map(labels).collect()
+        let build = || Arc::new(self.caches.state().namespaces.all().map(labels).collect());
+        self.namespaces.get_or_insert_with(build).clone()
     }
 
     /// Writes the selected node to the pod's PVCs and ResourceClaims. The pod is retried when they

@@ -3,7 +3,7 @@
 
 use k8s_openapi::api::core::v1::Pod;
 
-use super::affinity::NamespaceLabels;
+use super::affinity_class::NamespaceLabels;
 use super::filter::{FilterFailure, PreparedPod};
 use super::preempt::with_nominated_pods;
 use super::remedy::{self, Change, Remedy};

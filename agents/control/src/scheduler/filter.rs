@@ -5,11 +5,15 @@
 
 use k8s_openapi::api::core::v1::{Node, Pod, Taint};
 use kontiki_base::node_features::RESTART_ALL_CONTAINERS;
-use kontiki_base::object::ObjectKey;
 
-use super::affinity::{AffinityState, NamespaceLabels, SpreadConstraint, spread_constraints};
+use super::affinity::AffinityState;
+use super::affinity_class::{AffinityClass, NamespaceLabels};
 use super::devices;
-use super::snapshot::{HostPort, NodeInfo, Snapshot};
+use super::node_match::NodeMatcher;
+use super::snapshot::{
+    AssignedPod, CPU_MEMORY, CpuMemory, HostPort, NodeInfo, Snapshot, cpu_memory,
+};
+use super::spread::SpreadConstraint;
 use super::volumes::PodVolumes;
 use crate::controllers::storage::pod_pvcs;
 use crate::meta;
@@ -66,37 +70,108 @@ impl FilterFailure {
     }
 }
 
+/// One step of the filters. The variants are in the order in which they run.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub(super) enum Check {
+    Cordon,
+    NodeName,
+    Taints,
+    NodeAffinity,
+    Ports,
+    Resources,
+    Volumes,
+    TopologySpread,
+    PodAffinity,
+    Devices,
+    Features,
+}
+
+/// Identifies the reasons of a [`FilterFailure`] without formatting them. Nodes that fail the same
+/// [`Check`] with the same cause have the same reasons.
+#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub(super) enum Cause<'a> {
+    /// The check has only one reason.
+    Only,
+    Reason(&'a str),
+    /// The key and value of an untolerated taint.
+    Taint(&'a str, Option<&'a str>),
+    /// Whether pods, CPU and memory are insufficient, and the other insufficient resources.
+    Resources([bool; 3], Vec<&'a str>),
+}
+
 /// A pod with the node-independent state that its filters need (kube-scheduler's PreFilter state).
+/// It must not be used after a node of the snapshot has changed.
 #[derive(Debug)]
 pub struct PreparedPod<'a> {
     pub(super) pod: &'a Pod,
-    pub(super) requests: Resources,
+    pub(super) class: AffinityClass,
+    pub(super) matcher: NodeMatcher<'a>,
+    requests: Resources,
+    pub(super) cpu_memory: CpuMemory,
+    /// Whether the pod requests anything but CPU and memory.
+    has_other_requests: bool,
     ports: Vec<HostPort>,
     pub(super) affinity: AffinityState,
     pub(super) spread_constraints: Vec<SpreadConstraint>,
     pub(super) volumes: PodVolumes,
     devices: devices::PodClaims,
-    /// Whether resource failures omit their details. Most nodes of a full cluster fail that way,
-    /// and formatting the details is most of the work.
-    pub(super) omit_details: bool,
+    /// The checks that can fail for this pod, in order.
+    checks: Vec<Check>,
 }
 
 impl<'a> PreparedPod<'a> {
     /// Precomputes the filter state for a pod.
     pub fn new(pod: &'a Pod, snapshot: &Snapshot, namespaces: &NamespaceLabels) -> Self {
-        let affinity = AffinityState::new(pod, snapshot, namespaces);
-        let constraints = spread_constraints(pod, snapshot, true);
-        let volumes = PodVolumes::new(pod, snapshot);
-        Self {
+        Self::with_matcher(NodeMatcher::uncached(pod), snapshot, namespaces)
+    }
+
+    /// Precomputes the filter state for the matcher's pod.
+    pub(super) fn with_matcher(
+        matcher: NodeMatcher<'a>,
+        snapshot: &Snapshot,
+        namespaces: &NamespaceLabels,
+    ) -> Self {
+        let pod = matcher.pod;
+        let class = AffinityClass::of(pod);
+        let requests = requests(pod);
+        let has_other_requests = requests.iter().any(|(name, _)| !CPU_MEMORY.contains(&name));
+        let mut prepared = Self {
             pod,
-            requests: requests(pod),
+            matcher,
+            cpu_memory: cpu_memory(&requests),
+            has_other_requests,
+            requests,
             ports: HostPort::from_pod(pod),
-            affinity,
-            spread_constraints: constraints,
-            volumes,
+            affinity: AffinityState::new(&class, snapshot, namespaces),
+            spread_constraints: SpreadConstraint::all_of(matcher, &class, snapshot),
+            class,
+            volumes: PodVolumes::new(pod, snapshot),
             devices: devices::PodClaims::new(pod, &snapshot.devices),
-            omit_details: false,
-        }
+            checks: Vec::new(),
+        };
+        prepared.checks = prepared.applicable_checks();
+        prepared
+    }
+
+    fn applicable_checks(&self) -> Vec<Check> {
+        let has_pvcs = pod_pvcs::of_pod(self.pod).next().is_some();
+        let checks = [
+            (Check::Cordon, !tolerates_cordon(self.pod)),
+            (Check::NodeName, !meta::node_name(self.pod).is_empty()),
+            (Check::Taints, true),
+            (Check::NodeAffinity, true),
+            (Check::Ports, !self.ports.is_empty()),
+            (Check::Resources, true),
+            (Check::Volumes, has_pvcs || self.prefilter_error().is_some()),
+            (Check::TopologySpread, !self.spread_constraints.is_empty()),
+            (Check::PodAffinity, !self.affinity.is_empty()),
+            (Check::Devices, self.devices.restricts_nodes(self.pod)),
+            (Check::Features, required_feature(self.pod).is_some()),
+        ];
+        checks
+            .into_iter()
+            .filter_map(|(check, applies)| applies.then_some(check))
+            .collect()
     }
 
     /// Returns whether the presence of other pods can make a node feasible. In that case only pods
@@ -131,17 +206,16 @@ impl<'a> PreparedPod<'a> {
     }
 
     /// Returns whether the node rejects the pod regardless of which pods run on it.
-    pub(super) fn is_rejected_by_node_itself(&self, node: &Node, snapshot: &Snapshot) -> bool {
+    pub(super) fn is_rejected_by_node_itself(&self, info: &NodeInfo, snapshot: &Snapshot) -> bool {
+        use Check::{Cordon, Devices, Features, NodeAffinity, NodeName, Taints};
+        let concerns_node = |check: &Check| {
+            [Cordon, NodeName, Taints, NodeAffinity, Devices, Features].contains(check)
+        };
+        let mut checks = self.checks.iter().copied().filter(concerns_node);
         self.prefilter_error().is_some()
-            || check_cordon(self.pod, node).is_some()
-            || self.check_node_name(node).is_some()
-            || untolerated_taint(self.pod, node).is_some()
-            || !matches_node_affinity(self.pod, node)
-            || missing_feature(self.pod, node).is_some()
-            || self
-                .devices
-                .failure(self.pod, node, &snapshot.devices)
-                .is_some()
+            || info.node.as_deref().is_none_or(|node| {
+                checks.any(|check| self.cause(check, info, node, snapshot).is_some())
+            })
     }
 
     /// Returns the pod's non-zero requests, including one of the `pods` resource. A resource that
@@ -157,21 +231,88 @@ impl<'a> PreparedPod<'a> {
             .chain(self.requests.iter().filter(is_counted))
     }
 
-    /// Returns whether the node passes every filter.
-    pub fn fits(&self, info: &NodeInfo, node: &Node, snapshot: &Snapshot) -> bool {
-        self.effective_requests(info)
-            .all(|(name, requested)| requested <= info.free(name))
-            && self.first_failure(info, node, snapshot).is_none()
+    /// Returns whether the node lacks capacity for another pod, for the CPU, and for the memory.
+    fn lacks_pods_cpu_memory(&self, info: &NodeInfo) -> [bool; 3] {
+        let lacks = |resource: usize| {
+            let node = &info.utilization;
+            let free = node.allocatable[resource].saturating_sub(node.requested[resource]);
+            self.cpu_memory[resource] > free.max(0)
+        };
+        [info.has_max_pods(), lacks(0), lacks(1)]
     }
 
-    /// Returns the failure of the first filter that rejects the node.
-    pub fn first_failure(
-        &self,
-        info: &NodeInfo,
-        node: &Node,
-        snapshot: &Snapshot,
-    ) -> Option<FilterFailure> {
-        self.failures(info, node, snapshot).next()
+    fn resources_cause(&self, info: &NodeInfo) -> Option<Cause<'_>> {
+        let lacks = self.lacks_pods_cpu_memory(info);
+        let mut others = Vec::new();
+        if self.has_other_requests {
+            others.extend(
+                self.effective_requests(info)
+                    .filter(|(name, _)| *name != "pods" && !CPU_MEMORY.contains(name))
+                    .filter_map(|(name, requested)| (requested > info.free(name)).then_some(name)),
+            );
+        }
+        (lacks != [false; 3] || !others.is_empty()).then_some(Cause::Resources(lacks, others))
+    }
+
+    /// Returns whether the node exists and passes every filter.
+    pub fn fits(&self, info: &NodeInfo, snapshot: &Snapshot) -> bool {
+        // Most nodes of a full cluster fail this first test.
+        self.lacks_pods_cpu_memory(info) == [false; 3]
+            && info
+                .node
+                .as_deref()
+                .is_some_and(|node| self.first_cause(info, node, snapshot).is_none())
+    }
+
+    /// Returns the first check that rejects the node, and why.
+    #[inline]
+    pub(super) fn first_cause<'b>(
+        &'b self,
+        info: &'b NodeInfo,
+        node: &'b Node,
+        snapshot: &'b Snapshot,
+    ) -> Option<(Check, Cause<'b>)> {
+        let mut checks = self.checks.iter();
+        checks.find_map(|check| Some((*check, self.cause(*check, info, node, snapshot)?)))
+    }
+
+    /// Runs one of the applicable checks. Returns `None` if the node passes.
+    #[inline]
+    fn cause<'b>(
+        &'b self,
+        check: Check,
+        info: &'b NodeInfo,
+        node: &'b Node,
+        snapshot: &'b Snapshot,
+    ) -> Option<Cause<'b>> {
+        let fails_if = |fails: bool| fails.then_some(Cause::Only);
+        match check {
+            Check::Cordon => fails_if(info.is_cordoned),
+            Check::NodeName => fails_if(meta::node_name(self.pod) != &*info.name),
+            Check::Taints if self.matcher.get(info).tolerates_taints => None,
+            Check::Taints => untolerated_taint(self.pod, node)
+                .map(|taint| Cause::Taint(&taint.key, taint.value.as_deref())),
+            Check::NodeAffinity => fails_if(!self.matcher.get(info).matches_affinity),
+            Check::Ports => fails_if(self.port_conflict(info, snapshot).is_some()),
+            Check::Resources => self.resources_cause(info),
+            Check::Volumes => self
+                .check_volumes(node, snapshot)
+                .map(|(reason, _)| Cause::Reason(reason)),
+            Check::TopologySpread => self
+                .spread_constraints
+                .iter()
+                .find_map(|spread| spread.violation(info))
+                .map(Cause::Reason),
+            Check::PodAffinity => self
+                .affinity
+                .violation(info)
+                .map(|violation| Cause::Reason(violation.reason())),
+            Check::Devices => self
+                .devices
+                .failure(self.pod, node, &snapshot.devices)
+                .map(|(reason, _)| Cause::Reason(reason)),
+            Check::Features => fails_if(missing_feature(self.pod, node).is_some()),
+        }
     }
 
     /// Returns the failure of every filter that rejects the node.
@@ -181,34 +322,52 @@ impl<'a> PreparedPod<'a> {
         node: &'b Node,
         snapshot: &'b Snapshot,
     ) -> impl Iterator<Item = FilterFailure> + 'b {
-        (0..11).filter_map(move |i| match i {
-            0 => check_cordon(self.pod, node),
-            1 => self.check_node_name(node),
-            2 => untolerated_taint(self.pod, node).map(taint_failure),
-            3 => (!matches_node_affinity(self.pod, node)).then(|| {
+        let checks = self.checks.iter();
+        checks.filter_map(move |check| self.failure(*check, info, node, snapshot))
+    }
+
+    /// Like [`Self::cause`], but with messages.
+    pub(super) fn failure(
+        &self,
+        check: Check,
+        info: &NodeInfo,
+        node: &Node,
+        snapshot: &Snapshot,
+    ) -> Option<FilterFailure> {
+        match check {
+            Check::Cordon => check_cordon(self.pod, node),
+            Check::NodeName => self.check_node_name(node),
+            Check::Taints => untolerated_taint(self.pod, node).map(taint_failure),
+            Check::NodeAffinity => (!matches_node_affinity(self.pod, node)).then(|| {
                 FilterFailure::new(
                     Filter::Node,
                     "node(s) didn't match Pod's node affinity/selector",
                     "labels do not match the pod's node affinity/selector",
                 )
             }),
-            4 => self.check_ports(info, snapshot),
-            5 => self.check_resources(info),
-            6 => self.check_volumes(node, snapshot),
-            7 => self
-                .spread_constraints
-                .iter()
-                .find_map(|s| s.failure(node))
-                .map(|(reason, detail)| FilterFailure::new(Filter::TopologySpread, reason, detail)),
-            8 => self
-                .affinity
-                .failure(node)
-                .map(|(reason, detail)| FilterFailure::new(Filter::PodAffinity, reason, detail)),
-            9 => self
+            Check::Ports => self.check_ports(info, snapshot),
+            Check::Resources => self.check_resources(info),
+            Check::Volumes => {
+                let filter = self
+                    .prefilter_error()
+                    .map_or(Filter::Volumes, |_| self.prefilter_error_source());
+                let (reason, detail) = self.check_volumes(node, snapshot)?;
+                Some(FilterFailure::new(filter, reason, detail))
+            }
+            Check::TopologySpread => self.spread_constraints.iter().find_map(|spread| {
+                let reason = spread.violation(info)?;
+                let detail = spread.detail(info);
+                Some(FilterFailure::new(Filter::TopologySpread, reason, detail))
+            }),
+            Check::PodAffinity => self.affinity.violation(info).map(|violation| {
+                let detail = violation.detail(node);
+                FilterFailure::new(Filter::PodAffinity, violation.reason(), detail)
+            }),
+            Check::Devices => self
                 .devices
                 .failure(self.pod, node, &snapshot.devices)
                 .map(|(reason, detail)| FilterFailure::new(Filter::Devices, reason, detail)),
-            _ => missing_feature(self.pod, node).map(|feature| {
+            Check::Features => missing_feature(self.pod, node).map(|feature| {
                 let details = format!("the node does not declare {feature}: upgrade its agent");
                 FilterFailure::new(
                     Filter::Node,
@@ -216,22 +375,17 @@ impl<'a> PreparedPod<'a> {
                     details,
                 )
             }),
-        })
+        }
     }
 
-    fn check_volumes(&self, node: &Node, snapshot: &Snapshot) -> Option<FilterFailure> {
+    /// Returns kube-scheduler's reason and a detailed explanation.
+    fn check_volumes(&self, node: &Node, snapshot: &Snapshot) -> Option<(&str, String)> {
         if let Some(error) = self.prefilter_error() {
-            return Some(FilterFailure::new(
-                self.prefilter_error_source(),
-                error,
-                error,
-            ));
+            return Some((error, error.to_owned()));
         }
-        let error = self
-            .volumes
+        self.volumes
             .failure(node, &snapshot.storage)
-            .or_else(|| super::volume_limits::check(self.pod, node, snapshot));
-        error.map(|(reason, detail)| FilterFailure::new(Filter::Volumes, reason, detail))
+            .or_else(|| super::volume_limits::check(self.pod, node, snapshot))
     }
 
     fn check_node_name(&self, node: &Node) -> Option<FilterFailure> {
@@ -250,20 +404,20 @@ impl<'a> PreparedPod<'a> {
     pub(super) fn port_conflict<'b>(
         &'b self,
         info: &'b NodeInfo,
-        snapshot: &Snapshot,
-    ) -> Option<(&'b ObjectKey, &'b HostPort)> {
+        snapshot: &'b Snapshot,
+    ) -> Option<(&'b AssignedPod, &'b HostPort)> {
         self.ports.iter().find_map(|port| {
-            let uses_port = |key: &&ObjectKey| {
-                snapshot.assigned_pod(key).is_some_and(|assigned| {
-                    assigned.ports.iter().any(|used| used.conflicts_with(port))
-                })
+            let uses_port = |other: &&AssignedPod| {
+                let mut used = other.footprint.ports.iter();
+                used.any(|used| used.conflicts_with(port))
             };
-            Some((info.pods.iter().find(uses_port)?, port))
+            Some((snapshot.pods_with_ports_on(info).find(uses_port)?, port))
         })
     }
 
     fn check_ports(&self, info: &NodeInfo, snapshot: &Snapshot) -> Option<FilterFailure> {
-        let (key, port) = self.port_conflict(info, snapshot)?;
+        let (other, port) = self.port_conflict(info, snapshot)?;
+        let key = other.key();
         let detail = format!(
             "host port {}/{} is taken by pod {key}",
             port.port, port.protocol
@@ -295,36 +449,35 @@ impl<'a> PreparedPod<'a> {
                 ["Insufficient ", name].concat()
             });
             failure.is_unresolvable |= requested > allocatable;
-            if !self.omit_details {
-                failure
-                    .shortfalls
-                    .push((name.to_owned(), requested.saturating_sub(free)));
-                failure.details.push(match name {
-                    "pods" => format!("pods: {} of {allocatable} taken", info.used(name)),
-                    _ => format!(
-                        "{name} requested {}, free {} of {}",
-                        format_amount(name, requested),
-                        format_amount(name, free),
-                        format_amount(name, allocatable)
-                    ),
-                });
-            }
+            failure
+                .shortfalls
+                .push((name.to_owned(), requested.saturating_sub(free)));
+            failure.details.push(match name {
+                "pods" => format!("pods: {} of {allocatable} taken", info.used(name)),
+                _ => format!(
+                    "{name} requested {}, free {} of {}",
+                    format_amount(name, requested),
+                    format_amount(name, free),
+                    format_amount(name, allocatable)
+                ),
+            });
         }
         (!failure.reasons.is_empty()).then_some(failure)
     }
 }
 
-pub(super) fn check_cordon(pod: &Pod, node: &Node) -> Option<FilterFailure> {
-    if node.spec.as_ref().and_then(|s| s.unschedulable) != Some(true) {
-        return None;
-    }
+fn tolerates_cordon(pod: &Pod) -> bool {
     let taint = Taint {
         key: UNSCHEDULABLE.into(),
         effect: "NoSchedule".into(),
         ..Taint::default()
     };
-    let tolerated = tolerations(pod).iter().any(|t| tolerates(t, &taint));
-    (!tolerated).then(|| {
+    tolerations(pod).iter().any(|t| tolerates(t, &taint))
+}
+
+pub(super) fn check_cordon(pod: &Pod, node: &Node) -> Option<FilterFailure> {
+    let is_cordoned = node.spec.as_ref().and_then(|s| s.unschedulable) == Some(true);
+    (is_cordoned && !tolerates_cordon(pod)).then(|| {
         FilterFailure::new(
             Filter::Node,
             "node(s) were unschedulable",
@@ -334,7 +487,11 @@ pub(super) fn check_cordon(pod: &Pod, node: &Node) -> Option<FilterFailure> {
 }
 
 /// Returns a feature that the pod needs and the node does not declare.
-pub(super) fn missing_feature(pod: &Pod, node: &Node) -> Option<&'static str> {
+fn missing_feature(pod: &Pod, node: &Node) -> Option<&'static str> {
+    required_feature(pod).filter(|required| !declared_features(node).iter().any(|f| f == required))
+}
+
+fn required_feature(pod: &Pod) -> Option<&'static str> {
     let spec = pod.spec.as_ref()?;
     let containers = spec
         .containers
@@ -343,11 +500,7 @@ pub(super) fn missing_feature(pod: &Pod, node: &Node) -> Option<&'static str> {
     let is_needed = containers
         .flat_map(|c| c.restart_policy_rules.iter().flatten())
         .any(|rule| rule.action == "RestartAllContainers");
-    (is_needed
-        && !declared_features(node)
-            .iter()
-            .any(|feature| feature == RESTART_ALL_CONTAINERS))
-    .then_some(RESTART_ALL_CONTAINERS)
+    is_needed.then_some(RESTART_ALL_CONTAINERS)
 }
 
 pub(super) fn declared_features(node: &Node) -> &[String] {
@@ -355,21 +508,6 @@ pub(super) fn declared_features(node: &Node) -> &[String] {
         .as_ref()
         .and_then(|status| status.declared_features.as_deref())
         .unwrap_or_default()
-}
-
-/// Returns the number of `PreferNoSchedule` taints that the pod does not tolerate.
-pub(super) fn count_untolerated_soft_taints(pod: &Pod, node: &Node) -> i64 {
-    let taints = node
-        .spec
-        .as_ref()
-        .and_then(|s| s.taints.as_deref())
-        .unwrap_or_default();
-    let soft = taints.iter().filter(|t| t.effect == "PreferNoSchedule");
-    i64::try_from(
-        soft.filter(|taint| !tolerations(pod).iter().any(|t| tolerates(t, taint)))
-            .count(),
-    )
-    .unwrap_or(i64::MAX)
 }
 
 fn taint_failure(taint: &Taint) -> FilterFailure {

@@ -6,11 +6,11 @@
 use std::collections::BTreeSet;
 use std::sync::Arc;
 
-use k8s_openapi::api::core::v1::{Node, Pod, PodAffinityTerm};
-use k8s_openapi::apimachinery::pkg::apis::meta::v1::LabelSelector;
+use k8s_openapi::api::core::v1::{Node, Pod, PodAffinityTerm, PodSpec, PodStatus};
+use k8s_openapi::apimachinery::pkg::apis::meta::v1::{LabelSelector, ObjectMeta};
 use kontiki_base::object::ObjectKey;
 
-use super::affinity::{required_affinity, required_anti_affinity};
+use super::affinity_class::{required_affinity, required_anti_affinity};
 use super::filter::{self, Filter};
 use super::preempt::nominated_node;
 use super::snapshot::{NodeInfo, Snapshot};
@@ -161,28 +161,57 @@ fn same_topology(old: &Pod, new: &Pod) -> bool {
 }
 
 /// The result of a pod's last scheduling attempt, as far as the hints need it.
-#[derive(Clone, Debug)]
+#[derive(Debug)]
 pub(super) struct Rejection {
     /// The filters that rejected a node. Empty if the cluster had no nodes.
-    pub(super) filters: BTreeSet<Filter>,
+    filters: BTreeSet<Filter>,
     requests: Resources,
+    /// A copy of the pod with only the fields that the hints read.
+    pod: Pod,
 }
 
 impl Rejection {
     pub(super) fn new(pod: &Pod, filters: BTreeSet<Filter>) -> Self {
+        let labels = pod.metadata.labels.as_ref();
+        let metadata = ObjectMeta {
+            namespace: pod.metadata.namespace.clone(),
+            labels: labels
+                .filter(|_| filters.contains(&Filter::PodAffinity))
+                .cloned(),
+            ..ObjectMeta::default()
+        };
+        let spec = pod.spec.as_ref().map(|spec| PodSpec {
+            affinity: spec.affinity.clone(),
+            node_selector: spec.node_selector.clone(),
+            priority: spec.priority,
+            tolerations: spec.tolerations.clone(),
+            topology_spread_constraints: spec.topology_spread_constraints.clone(),
+            ..PodSpec::default()
+        });
+        let status = nominated_node(pod).map(|node| PodStatus {
+            nominated_node_name: Some(node.to_owned()),
+            ..PodStatus::default()
+        });
         Self {
             filters,
             requests: requests(pod),
+            pod: Pod {
+                metadata,
+                spec,
+                status,
+            },
         }
     }
 
-    /// Whether `pod` should be tried again after `event`. The snapshot already contains the event.
-    pub(super) fn may_be_resolved_by(
-        &self,
-        event: &ClusterEvent,
-        pod: &Pod,
-        snapshot: &Snapshot,
-    ) -> bool {
+    /// Returns a string that is equal for rejections that the same events resolve.
+    pub(super) fn signature(&self) -> String {
+        let pod = meta::to_json(&self.pod);
+        format!("{:?} {:?} {pod}", self.filters, self.requests)
+    }
+
+    /// Whether the pod should be tried again after `event`. The snapshot already contains the event.
+    pub(super) fn may_be_resolved_by(&self, event: &ClusterEvent, snapshot: &Snapshot) -> bool {
+        let pod = &self.pod;
         let rejected_by = |filter| self.filters.contains(&filter);
         match event {
             // Any node can add or remove a topology domain. A nominated pod must give up a node
@@ -226,12 +255,13 @@ impl Rejection {
                 (rejected_by(Filter::PodAffinity) && affinity_relates(pod, other))
                     || (rejected_by(Filter::TopologySpread) && spread_counts(pod, other))
             }
-            ClusterEvent::Pvc(key) => pod_pvcs::keys(pod).any(|used| used == *key),
             ClusterEvent::ExtendedResource => {
                 let mut requests = self.requests.iter();
                 requests.any(|(name, _)| snapshot.devices.provides(name))
             }
-            ClusterEvent::Storage
+            // The caller selects the pods that use the PVC.
+            ClusterEvent::Pvc(_)
+            | ClusterEvent::Storage
             | ClusterEvent::Devices
             | ClusterEvent::NamespaceLabels
             | ClusterEvent::Overflow => true,

@@ -1,11 +1,13 @@
 //! The scheduler (the job of kube-scheduler): chooses a node for a pod from a [`Snapshot`], or
 //! reports why no node fits.
 //!
-//! - [`queue`], `hints`: the scheduling queue, and the cluster events after which an unschedulable
-//!   pod is retried.
+//! - [`queue`], `unschedulable`, `hints`: the scheduling queue, and the cluster events after which
+//!   an unschedulable pod is retried.
 //! - [`snapshot`]: the scheduler cache, updated incrementally.
 //! - [`filter`]: the filter plugins, with kube-scheduler's order and messages.
-//! - [`affinity`]: inter-pod affinity, anti-affinity and topology spread.
+//! - `node_match`: tolerations and node affinity, with results that similar pods share.
+//! - `affinity`, `spread`: inter-pod affinity and topology spread. They count the classes of
+//!   `affinity_class` in `domain_sums`, and never visit individual pods.
 //! - [`storage`], [`volumes`], `volume_limits`, `capacity`: the volume filters.
 //! - [`devices`]: dynamic resource allocation (DRA).
 //! - `prebind`: binds PVCs and allocates devices once a node is chosen.
@@ -16,32 +18,39 @@
 //! - [`remedy`]: the changes that would make a pod fit one node.
 //! - [`diagnosis`]: the complete answer of `kontiki why pending`.
 
-pub mod affinity;
+mod affinity;
+mod affinity_class;
+#[cfg(test)]
+mod cache_tests;
 mod capacity;
 pub mod devices;
 pub mod diagnosis;
+mod domain_sums;
 pub mod explain;
 pub mod filter;
 mod hints;
 mod image_locality;
+mod node_match;
 mod prebind;
 pub mod preempt;
 pub mod queue;
 pub mod remedy;
 pub mod score;
 pub mod snapshot;
+mod spread;
 pub mod storage;
+mod unschedulable;
 mod victims;
 mod volume_limits;
 pub mod volumes;
 
 use std::collections::{BTreeMap, BTreeSet};
 
-pub use affinity::NamespaceLabels;
+pub use affinity_class::NamespaceLabels;
 pub use explain::{Explanation, explain};
-use filter::{Filter, FilterFailure, PreparedPod};
+use filter::{Filter, PreparedPod};
 pub use hints::ClusterEvent;
-use k8s_openapi::api::core::v1::{Node, Pod};
+use k8s_openapi::api::core::v1::Pod;
 use kontiki_base::env::WallMs;
 pub use prebind::plan_prebind;
 use serde_json::{Value, json};
@@ -145,51 +154,31 @@ pub fn num_feasible_nodes_to_find(nodes: usize) -> usize {
 /// Chooses a node for a pod. The search starts where the previous one ended, so that every node of
 /// a large cluster is considered in turn.
 pub fn schedule(pod: &Pod, snapshot: &mut Snapshot, namespaces: &NamespaceLabels) -> Decision {
-    let start = snapshot.next_start;
-    let rejected = failures_without_nominated(pod, snapshot, namespaces);
+    let mut cache = std::mem::take(&mut snapshot.node_matches);
+    let matcher = cache.matcher(pod, snapshot.node_id_bound());
+    // A nominated pod is not on its node yet, so it must not satisfy another pod's affinity or
+    // topology spread. A node must pass the filters both with and without nominated pods.
+    let has_nominated_pods = snapshot.nominated_pods().next().is_some();
+    let without_nominated = has_nominated_pods
+        .then(|| PreparedPod::with_matcher(matcher, snapshot, namespaces))
+        .filter(PreparedPod::depends_on_other_pods);
     let (decision, evaluated) = preempt::with_nominated_pods(pod, snapshot, |snapshot| {
-        find_node(pod, snapshot, namespaces, start, &rejected)
+        let prepared = PreparedPod::with_matcher(matcher, snapshot, namespaces);
+        find_node(&prepared, without_nominated.as_ref(), snapshot, namespaces)
     });
-    let count = snapshot.node_count();
-    snapshot.next_start = (start + evaluated) % count.max(1);
+    snapshot.node_matches = cache;
+    snapshot.next_start = (snapshot.next_start + evaluated) % snapshot.node_count().max(1);
     decision
 }
 
-/// Returns the nodes that reject the pod when nominated pods are not counted.
-///
-/// A nominated pod is not on its node yet, so it must not satisfy another pod's affinity or
-/// topology spread.
-fn failures_without_nominated(
-    pod: &Pod,
-    snapshot: &Snapshot,
-    namespaces: &NamespaceLabels,
-) -> BTreeMap<String, FilterFailure> {
-    if snapshot.nominated_pods().next().is_none() {
-        return BTreeMap::new();
-    }
-    let prepared = PreparedPod::new(pod, snapshot, namespaces);
-    if !prepared.depends_on_other_pods() {
-        return BTreeMap::new();
-    }
-    snapshot
-        .nodes()
-        .filter_map(|(name, info, node)| {
-            Some((
-                name.to_owned(),
-                prepared.first_failure(info, node, snapshot)?,
-            ))
-        })
-        .collect()
-}
-
+/// Returns the decision, and the number of nodes by which the start of the next search advances.
 fn find_node(
-    pod: &Pod,
+    prepared: &PreparedPod<'_>,
+    without_nominated: Option<&PreparedPod<'_>>,
     snapshot: &Snapshot,
     namespaces: &NamespaceLabels,
-    start: usize,
-    rejected: &BTreeMap<String, FilterFailure>,
 ) -> (Decision, usize) {
-    let prepared = PreparedPod::new(pod, snapshot, namespaces);
+    let pod = prepared.pod;
     if let Some(error) = prepared.prefilter_error() {
         let filters = [prepared.prefilter_error_source()].into();
         let error = Unschedulable {
@@ -200,93 +189,83 @@ fn find_node(
         };
         return (Decision::Unschedulable(error), 0);
     }
-    let fits = |(name, info, node): &(&str, &NodeInfo, &Node)| {
-        !rejected.contains_key(*name) && prepared.fits(info, node, snapshot)
+    let fits = |info: &&NodeInfo| {
+        prepared.fits(info, snapshot) && without_nominated.is_none_or(|p| p.fits(info, snapshot))
     };
     // Try the nominated node first: pods were preempted there for this pod, or its volumes were
     // provisioned there.
-    let nominated_candidate = preempt::nominated_node(pod).and_then(|name| {
-        Some((
-            name,
-            snapshot.node(name)?,
-            snapshot.node(name)?.node.as_deref()?,
-        ))
-    });
-    if let Some((node, ..)) = nominated_candidate.filter(fits) {
-        return (
-            Decision::Bind {
-                node: node.to_owned(),
-                score: 0,
-                feasible: 1,
-            },
-            0,
-        );
-    }
-    let count = snapshot.node_count();
+    let nominated = preempt::nominated_node(pod).and_then(|name| snapshot.node(name));
     let mut evaluated = 0;
-    let rotated = snapshot
-        .nodes()
-        .skip(start)
-        .chain(snapshot.nodes().take(start))
-        .map(|(name, info, node)| (name, info, &**node));
-    let feasible: Vec<_> = rotated
-        .inspect(|_| evaluated += 1)
-        .filter(fits)
-        .take(num_feasible_nodes_to_find(count))
-        .collect();
-    let decision = match feasible.as_slice() {
-        [] => Decision::Unschedulable(collect_failures(prepared, snapshot, rejected)),
-        [(only, _, _)] => Decision::Bind {
-            node: (*only).to_owned(),
-            score: 0,
-            feasible: 1,
-        },
+    let feasible: Vec<&NodeInfo> = if let Some(info) = nominated.filter(fits) {
+        vec![info]
+    } else if let Some(names) = node_match::named_nodes(pod) {
+        let named = names.into_iter().filter_map(|name| snapshot.node(name));
+        named.filter(fits).collect()
+    } else {
+        snapshot
+            .nodes_from(snapshot.next_start)
+            .inspect(|_| evaluated += 1)
+            .filter(fits)
+            .take(num_feasible_nodes_to_find(snapshot.node_count()))
+            .collect()
+    };
+    let selected = match feasible.as_slice() {
+        [] => None,
+        [only] => Some((&*only.name, 0)),
         several => {
-            let scores = score::score_nodes(pod, several, snapshot, namespaces);
+            let scores = score::score_nodes(prepared, several, snapshot, namespaces);
             let uid = pod.metadata.uid.as_deref().unwrap_or_default();
-            match score::select_node(uid, several, &scores) {
-                Some((node, score)) => Decision::Bind {
-                    node: node.to_owned(),
-                    score,
-                    feasible: several.len(),
-                },
-                None => Decision::Unschedulable(collect_failures(prepared, snapshot, rejected)),
-            }
+            score::select_node(uid, several, &scores)
         }
+    };
+    let decision = match selected {
+        Some((node, score)) => Decision::Bind {
+            node: node.to_owned(),
+            score,
+            feasible: feasible.len(),
+        },
+        None => Decision::Unschedulable(collect_failures(prepared, without_nominated, snapshot)),
     };
     (decision, evaluated)
 }
 
 /// Collects the failure of every node. Details are taken from the first nodes by name, so that the
-/// same failure always produces the same message.
+/// same failure always produces the same message. For the other nodes, messages are formatted once
+/// per cause.
 fn collect_failures(
-    mut prepared: PreparedPod<'_>,
+    prepared: &PreparedPod<'_>,
+    without_nominated: Option<&PreparedPod<'_>>,
     snapshot: &Snapshot,
-    rejected: &BTreeMap<String, FilterFailure>,
 ) -> Unschedulable {
     let mut unschedulable = Unschedulable {
         nodes: snapshot.node_count(),
         ..Unschedulable::default()
     };
+    let mut by_cause = BTreeMap::new();
     for (name, info, node) in snapshot.nodes() {
-        let Some(failure) = rejected
-            .get(name)
-            .cloned()
-            .or_else(|| prepared.first_failure(info, node, snapshot))
+        let mut states = [prepared].into_iter().chain(without_nominated);
+        let Some((state, (check, cause))) =
+            states.find_map(|state| Some((state, state.first_cause(info, node, snapshot)?)))
         else {
             continue;
         };
+        let describe = || state.failure(check, info, node, snapshot);
+        let (count, _) = by_cause
+            .entry((check, cause))
+            .or_insert_with(|| (0, describe()));
+        *count += 1;
+        if unschedulable.node_details.len() >= MAX_NODES_IN_MESSAGE {
+            unschedulable.omitted_nodes += 1;
+        } else if let Some(failure) = describe() {
+            let details = failure.details.join(", ");
+            unschedulable.node_details.push((name.to_owned(), details));
+        }
+    }
+    for (count, failure) in by_cause.into_values() {
+        let Some(failure) = failure else { continue };
         unschedulable.filters.insert(failure.filter);
         for reason in failure.reasons {
-            *unschedulable.reasons.entry(reason).or_default() += 1;
-        }
-        if prepared.omit_details {
-            unschedulable.omitted_nodes += 1;
-        } else {
-            unschedulable
-                .node_details
-                .push((name.to_owned(), failure.details.join(", ")));
-            prepared.omit_details = unschedulable.node_details.len() >= MAX_NODES_IN_MESSAGE;
+            *unschedulable.reasons.entry(reason).or_default() += count;
         }
     }
     unschedulable

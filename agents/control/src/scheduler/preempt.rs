@@ -12,7 +12,7 @@ use k8s_openapi::api::policy::v1::PodDisruptionBudget;
 use kontiki_base::env::WallMs;
 use serde_json::{Value, json};
 
-use super::affinity::NamespaceLabels;
+use super::affinity_class::NamespaceLabels;
 use super::filter::PreparedPod;
 use super::snapshot::{AssignedPod, Snapshot};
 use super::victims::{self, Victim};
@@ -100,14 +100,13 @@ pub(super) fn with_nominated_pods<T>(
 /// Returns whether the pod may preempt now. It may not while lower-priority victims are still
 /// terminating on its nominated node.
 fn is_eligible_to_preempt(pod: &Pod, snapshot: &Snapshot) -> bool {
+    let is_preempted = |victim: &Pod| {
+        meta::pod_condition(victim, "DisruptionTarget")
+            .is_some_and(|c| c.status == "True" && c.reason.as_deref() == Some(PREEMPTION_REASON))
+    };
     let is_terminating_victim = |assigned: &AssignedPod| {
-        let disruption =
-            meta::pod_condition(&assigned.pod, "DisruptionTarget").filter(|c| c.status == "True");
-        let is_preempted =
-            disruption.is_some_and(|c| c.reason.as_deref() == Some(PREEMPTION_REASON));
-        is_preempted
-            && meta::is_deleting(&assigned.pod.metadata)
-            && priority(&assigned.pod) < priority(pod)
+        let summary = &assigned.pod.summary;
+        summary.deleting && summary.priority < priority(pod) && is_preempted(&assigned.pod)
     };
     let never = pod
         .spec
@@ -115,23 +114,17 @@ fn is_eligible_to_preempt(pod: &Pod, snapshot: &Snapshot) -> bool {
         .and_then(|s| s.preemption_policy.as_deref())
         == Some("Never");
     let info = nominated_node(pod).and_then(|node| snapshot.node(node));
-    !never
-        && !info.is_some_and(|info| {
-            info.pods
-                .iter()
-                .filter_map(|key| snapshot.assigned_pod(key))
-                .any(is_terminating_victim)
-        })
+    !never && !info.is_some_and(|info| snapshot.pods_on(info).any(is_terminating_victim))
 }
 
 /// The search for the node with the lowest preemption cost. It runs in steps of a few nodes, so
 /// that other tasks can use the snapshot in between.
 #[derive(Debug)]
 pub struct CandidateSearch {
-    nodes: std::vec::IntoIter<String>,
+    nodes: std::vec::IntoIter<Arc<str>>,
     /// The search stops at this many candidates.
     candidate_limit: usize,
-    candidates: Vec<(Cost, String)>,
+    candidates: Vec<(Cost, Arc<str>)>,
 }
 
 impl CandidateSearch {
@@ -143,13 +136,12 @@ impl CandidateSearch {
         let has_lower_priority_pods = snapshot
             .lowest_priority()
             .is_some_and(|lowest| lowest < priority(pod));
-        let mut nodes: Vec<String> = snapshot
-            .nodes()
-            .filter(|_| has_lower_priority_pods)
-            .map(|(name, _, _)| name.to_owned())
+        let count = snapshot.node_count();
+        let nodes: Vec<Arc<str>> = snapshot
+            .nodes_from(snapshot.next_start % count.max(1))
+            .take(if has_lower_priority_pods { count } else { 0 })
+            .map(|info| info.name.clone())
             .collect();
-        let count = nodes.len().max(1);
-        nodes.rotate_left(snapshot.next_start % count);
         Some(Self {
             nodes: nodes.into_iter(),
             candidate_limit: MIN_CANDIDATE_NODES.max(count / 10),
@@ -166,6 +158,9 @@ impl CandidateSearch {
         namespaces: &NamespaceLabels,
         pdbs: &Store<PodDisruptionBudget>,
     ) -> bool {
+        if self.nodes.len() == 0 {
+            return false;
+        }
         with_nominated_pods(pod, snapshot, |snapshot| {
             let prepared = PreparedPod::new(pod, snapshot, namespaces);
             for node in self
@@ -215,7 +210,7 @@ impl CandidateSearch {
                     })
                     .collect();
                 Some(Candidate {
-                    node,
+                    node: node.to_string(),
                     victims,
                     pdb_violations,
                 })

@@ -14,20 +14,21 @@
 
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
-use std::sync::Arc;
 use std::time::Duration;
 
 use k8s_openapi::api::core::v1::Pod;
+use kontiki_base::Uid;
 use kontiki_base::env::MonoTime;
 use kontiki_base::object::ObjectKey;
 
 use super::filter::Filter;
-use super::hints::{ClusterEvent, Rejection};
+use super::hints::ClusterEvent;
 use super::snapshot::Snapshot;
+use super::unschedulable::UnschedulablePods;
 use crate::controllers::device;
 use crate::dra::extended_resources::request_mappings;
 use crate::meta;
-use crate::pending::priority;
+use crate::packed::PackedPod;
 
 /// An unschedulable pod is tried again after this time, even if no event concerned it.
 pub const FLUSH_INTERVAL: Duration = Duration::from_secs(300);
@@ -39,14 +40,16 @@ enum State {
     InFlight,
     Backoff,
     Unschedulable {
-        rejection: Rejection,
+        filters: BTreeSet<Filter>,
         flush_at: MonoTime,
     },
 }
 
 #[derive(Debug)]
 struct Entry {
-    pod: Arc<Pod>,
+    /// Stays packed, because a long queue of decoded pods would take five times the memory.
+    pod: PackedPod,
+    uid: Uid,
     state: State,
     /// Orders pods of equal priority. It is renewed after every failed attempt.
     sequence: u64,
@@ -57,7 +60,7 @@ struct Entry {
 
 impl Entry {
     fn rank(&self) -> (Reverse<i32>, u64) {
-        (Reverse(priority(&self.pod)), self.sequence)
+        (Reverse(self.pod.summary.priority), self.sequence)
     }
 
     /// When the pod becomes active without an event.
@@ -68,15 +71,6 @@ impl Entry {
             State::Unschedulable { flush_at, .. } => Some(flush_at),
         }
     }
-
-    fn rejected_by(&self) -> impl Iterator<Item = Filter> {
-        let filters = if let State::Unschedulable { rejection, .. } = &self.state {
-            Some(&rejection.filters)
-        } else {
-            None
-        };
-        filters.into_iter().flatten().copied()
-    }
 }
 
 /// The pods that wait for a node.
@@ -85,21 +79,18 @@ pub struct SchedulingQueue {
     entries: BTreeMap<ObjectKey, Entry>,
     active: BTreeMap<(Reverse<i32>, u64), ObjectKey>,
     deadlines: BTreeSet<(MonoTime, ObjectKey)>,
-    /// The unschedulable pods, under each filter that rejected them.
-    rejected: BTreeMap<Filter, BTreeSet<ObjectKey>>,
+    unschedulable: UnschedulablePods,
     last_sequence: u64,
-    unschedulable_count: usize,
 }
 
 impl SchedulingQueue {
     /// Adds a pending pod, or records its new state. An update that can change the result of
     /// scheduling activates the pod at once.
-    pub fn upsert(&mut self, pod: Arc<Pod>, now: MonoTime) {
+    pub fn upsert(&mut self, pod: impl Into<PackedPod>, now: MonoTime) {
+        let pod: PackedPod = pod.into();
+        let uid = meta::uid(&pod.metadata);
         let key = meta::key(&pod.metadata);
-        let entry = match self
-            .take(&key)
-            .filter(|entry| entry.pod.metadata.uid == pod.metadata.uid)
-        {
+        let entry = match self.take(&key).filter(|entry| entry.uid == uid) {
             Some(entry) if affects_scheduling(&entry.pod, &pod) => Entry {
                 pod,
                 state: State::Active,
@@ -108,6 +99,7 @@ impl SchedulingQueue {
             Some(entry) => Entry { pod, ..entry },
             None => Entry {
                 pod,
+                uid,
                 state: State::Active,
                 sequence: self.next_sequence(),
                 failures: 0,
@@ -139,13 +131,14 @@ impl SchedulingQueue {
     pub fn lengths(&self) -> [(&'static str, usize); 3] {
         [
             ("active", self.active.len()),
-            ("backoff", self.deadlines.len() - self.unschedulable_count),
-            ("unschedulable", self.unschedulable_count),
+            ("backoff", self.deadlines.len() - self.unschedulable.len()),
+            ("unschedulable", self.unschedulable.len()),
         ]
     }
 
-    /// Returns the next pod to schedule. The caller must then remove the pod or report a failure.
-    pub fn pop(&mut self, now: MonoTime) -> Option<Arc<Pod>> {
+    /// Returns the key and UID of the next pod to schedule. The caller must then remove the pod or
+    /// report a failure.
+    pub fn pop(&mut self, now: MonoTime) -> Option<(ObjectKey, Uid)> {
         while let Some((_, key)) = self
             .deadlines
             .first()
@@ -156,7 +149,8 @@ impl SchedulingQueue {
         }
         let key = self.active.first_key_value()?.1.clone();
         self.update(&key, |entry| entry.state = State::InFlight);
-        self.entries.get(&key).map(|entry| entry.pod.clone())
+        let uid = self.entries.get(&key)?.uid.clone();
+        Some((key, uid))
     }
 
     /// The next time at which a back-off ends or a pod is flushed.
@@ -197,7 +191,7 @@ impl SchedulingQueue {
     pub fn wait_for_event(&mut self, key: &ObjectKey, filters: BTreeSet<Filter>, now: MonoTime) {
         self.update(key, |entry| {
             entry.state = State::Unschedulable {
-                rejection: Rejection::new(&entry.pod, filters),
+                filters,
                 flush_at: now.plus(FLUSH_INTERVAL),
             };
         });
@@ -206,25 +200,7 @@ impl SchedulingQueue {
     /// Requeues the unschedulable pods that `event` can help. The snapshot must already contain the
     /// event.
     pub fn handle(&mut self, event: &ClusterEvent, snapshot: &Snapshot) {
-        let helps = |key: &&ObjectKey| match self.entries.get(*key) {
-            Some(Entry {
-                pod,
-                state: State::Unschedulable { rejection, .. },
-                ..
-            }) => rejection.may_be_resolved_by(event, pod, snapshot),
-            _ => false,
-        };
-        let helped: BTreeSet<ObjectKey> = match event.filters() {
-            Some(filters) => filters
-                .iter()
-                .filter_map(|filter| self.rejected.get(filter))
-                .flatten()
-                .filter(helps)
-                .cloned()
-                .collect(),
-            None => self.entries.keys().filter(helps).cloned().collect(),
-        };
-        for key in helped {
+        for key in self.unschedulable.helped_by(event, snapshot) {
             self.update(&key, |entry| entry.state = State::Backoff);
         }
     }
@@ -245,27 +221,26 @@ impl SchedulingQueue {
     fn take(&mut self, key: &ObjectKey) -> Option<Entry> {
         let entry = self.entries.remove(key)?;
         self.active.remove(&entry.rank());
-        self.unschedulable_count -= usize::from(matches!(entry.state, State::Unschedulable { .. }));
+        self.unschedulable.remove(key);
         if let Some(deadline) = entry.deadline() {
             self.deadlines.remove(&(deadline, key.clone()));
-        }
-        for filter in entry.rejected_by() {
-            self.rejected.entry(filter).or_default().remove(key);
         }
         Some(entry)
     }
 
-    fn put(&mut self, key: ObjectKey, entry: Entry) {
+    fn put(&mut self, key: ObjectKey, mut entry: Entry) {
         if matches!(entry.state, State::Active) {
             self.active.insert(entry.rank(), key.clone());
         }
         if let Some(deadline) = entry.deadline() {
             self.deadlines.insert((deadline, key.clone()));
         }
-        for filter in entry.rejected_by() {
-            self.rejected.entry(filter).or_default().insert(key.clone());
+        if let State::Unschedulable { filters, .. } = &entry.state {
+            self.unschedulable.insert(&key, &entry.pod, filters);
         }
-        self.unschedulable_count += usize::from(matches!(entry.state, State::Unschedulable { .. }));
+        // A copy has never been accessed, so it is packed at once.
+        entry.pod = entry.pod.clone();
+        entry.pod.pack_if_idle();
         self.entries.insert(key, entry);
     }
 }

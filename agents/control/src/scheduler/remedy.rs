@@ -11,7 +11,8 @@ use k8s_openapi::api::core::v1::{Node, Pod, Taint, Toleration};
 use k8s_openapi::apimachinery::pkg::api::resource::Quantity;
 use kontiki_base::object::ObjectKey;
 
-use super::affinity::{NamespaceLabels, conflicting_pod};
+use super::affinity::{AffinityViolation, conflicting_pod};
+use super::affinity_class::NamespaceLabels;
 use super::filter::{PreparedPod, check_cordon};
 use super::snapshot::{NodeInfo, Snapshot};
 use crate::meta;
@@ -139,7 +140,7 @@ pub(super) fn find_for_node(
         let info = snapshot.node(name)?;
         let node = info.node.clone()?;
         let prepared = PreparedPod::new(&pod, &snapshot, namespaces);
-        if prepared.first_failure(info, &node, &snapshot).is_none() {
+        if prepared.fits(info, &snapshot) {
             return Some(Remedy {
                 node: name.to_owned(),
                 changes,
@@ -149,7 +150,7 @@ pub(super) fn find_for_node(
         let change = remove_conflicting_pod(&prepared, info, &snapshot, namespaces)
             .or_else(|| fix_node_constraints(&pod, &node))
             .or_else(|| fix_resources(&prepared, info))
-            .or_else(|| fix_topology(&prepared, &node))?;
+            .or_else(|| fix_topology(&prepared, info))?;
         apply_to_pod(&change, &mut pod);
         apply_to_cluster(&change, &node, &mut snapshot);
         changes.push(change);
@@ -164,11 +165,11 @@ fn remove_conflicting_pod(
     namespaces: &NamespaceLabels,
 ) -> Option<Change> {
     if let Some((other, _)) = prepared.port_conflict(info, snapshot) {
-        return Some(Change::RemovePod(other.clone(), "has the same host port"));
+        return Some(Change::RemovePod(other.key(), "has the same host port"));
     }
-    let other = conflicting_pod(prepared.pod, info.node.as_ref()?, snapshot, namespaces)?;
+    let other = conflicting_pod(&prepared.class, info, snapshot, namespaces)?;
     Some(Change::RemovePod(
-        meta::key(&other.metadata),
+        other.key(),
         "excludes this pod through its anti-affinity",
     ))
 }
@@ -211,27 +212,26 @@ fn fix_resources(prepared: &PreparedPod<'_>, info: &NodeInfo) -> Option<Change> 
     })
 }
 
-fn fix_topology(prepared: &PreparedPod<'_>, node: &Node) -> Option<Change> {
-    if prepared.affinity.unsatisfied_affinity_key(node).is_some() {
-        return Some(Change::DropPodAffinity);
-    }
-    if prepared.affinity.anti_affinity_conflict(node).is_some() {
-        return Some(Change::DropAntiAffinity);
+fn fix_topology(prepared: &PreparedPod<'_>, info: &NodeInfo) -> Option<Change> {
+    match prepared.affinity.violation(info) {
+        Some(AffinityViolation::Affinity(_)) => return Some(Change::DropPodAffinity),
+        Some(AffinityViolation::AntiAffinity(..)) => return Some(Change::DropAntiAffinity),
+        Some(AffinityViolation::ExistingAntiAffinity(..)) | None => {}
     }
     // Drop unsatisfiable constraints first, because that makes more nodes eligible for the other
     // constraints.
     if let Some(spread) = prepared
         .spread_constraints
         .iter()
-        .find(|spread| spread.skew(node).is_none())
+        .find(|spread| spread.skew(info).is_none())
     {
-        return Some(Change::DropSpread(spread.key.clone()));
+        return Some(Change::DropSpread(spread.key().to_owned()));
     }
     let spread = prepared
         .spread_constraints
         .iter()
-        .find(|spread| spread.failure(node).is_some())?;
-    Some(Change::MaxSkew(spread.key.clone(), spread.skew(node)?))
+        .find(|spread| spread.violation(info).is_some())?;
+    Some(Change::MaxSkew(spread.key().to_owned(), spread.skew(info)?))
 }
 
 fn apply_to_pod(change: &Change, pod: &mut Pod) {

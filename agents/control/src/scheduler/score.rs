@@ -1,27 +1,26 @@
 //! Scores feasible nodes with kube-scheduler's formulas and weights. As upstream, scores are
 //! combined and compared as integers.
 
-use std::collections::BTreeMap;
+use k8s_openapi::api::core::v1::Pod;
+use kontiki_machinery::hash::Fnv64;
 
-use k8s_openapi::api::core::v1::{Node, Pod};
-use kontiki_machinery::hash::fnv64;
-
-use super::affinity;
-use super::affinity::NamespaceLabels;
+use super::affinity_class::NamespaceLabels;
 use super::devices::PodClaims;
-use super::filter::count_untolerated_soft_taints;
-use super::snapshot::{NodeInfo, Snapshot};
-use crate::resources::{Resources, requests, requests_for_scoring};
-use crate::selector;
+use super::filter::PreparedPod;
+use super::node_match::NodeMatch;
+use super::snapshot::{CpuMemory, NodeInfo, Snapshot, Utilization, cpu_memory};
+use super::{affinity, image_locality, spread};
+use crate::resources::requests_for_scoring;
 
 /// The maximum score of one plugin.
 const MAX_NODE_SCORE: i64 = 100;
-const SCORED_RESOURCES: [&str; 2] = ["cpu", "memory"];
 
 /// Returns `part * 100 / whole`, or 0 if `whole` is not positive or `part` exceeds it.
 fn percent(part: i64, whole: i64) -> i64 {
     if whole <= 0 || part > whole {
         0
+    } else if let Some(scaled) = part.checked_mul(MAX_NODE_SCORE) {
+        scaled / whole
     } else {
         i64::try_from(i128::from(part) * i128::from(MAX_NODE_SCORE) / i128::from(whole))
             .unwrap_or(0)
@@ -43,28 +42,20 @@ pub fn most_allocated(allocatable: i64, requested: i64) -> i64 {
     percent(requested, allocatable)
 }
 
-/// Scores how evenly resources are used: 100 minus the standard deviation of their requested
+/// Scores how evenly two resources are used: 100 minus the standard deviation of their requested
 /// fractions, in percent. Each pair is `(allocatable, requested)`.
 #[allow(
     clippy::cast_precision_loss,
     clippy::cast_possible_truncation,
     reason = "fractions between 0 and 1, as kube-scheduler computes them"
 )]
-pub fn balanced_allocation(fractions: &[(i64, i64)]) -> i64 {
-    let ratios: Vec<f64> = fractions
-        .iter()
-        .filter(|(allocatable, _)| *allocatable > 0)
-        .map(|(allocatable, requested)| (*requested as f64 / *allocatable as f64).min(1.0))
-        .collect();
-    let std = match ratios.as_slice() {
-        [] | [_] => 0.0,
-        [a, b] => (a - b).abs() / 2.0,
-        values => {
-            let mean = values.iter().sum::<f64>() / values.len() as f64;
-            (values.iter().map(|x| (x - mean) * (x - mean)).sum::<f64>() / values.len() as f64)
-                .sqrt()
-        }
-    };
+pub fn balanced_allocation(fractions: &[(i64, i64); 2]) -> i64 {
+    if fractions.iter().any(|(allocatable, _)| *allocatable <= 0) {
+        return MAX_NODE_SCORE;
+    }
+    let ratio =
+        |(allocatable, requested): (i64, i64)| (requested as f64 / allocatable as f64).min(1.0);
+    let std = (ratio(fractions[0]) - ratio(fractions[1])).abs() / 2.0;
     ((1.0 - std) * MAX_NODE_SCORE as f64) as i64
 }
 
@@ -84,73 +75,47 @@ pub fn normalize(scores: &mut [i64], reverse: bool) {
 
 /// Scores a node like `NodeResourcesFit` with the `LeastAllocated` strategy. `pod` holds the pod's
 /// requests with the scoring defaults.
-fn least_allocated_score(pod: &Resources, info: &NodeInfo) -> i64 {
-    let resources = SCORED_RESOURCES
-        .into_iter()
-        .filter(|name| info.allocatable.get(name) > 0);
-    let scores: Vec<i64> = resources
-        .map(|name| {
-            least_allocated(
-                info.allocatable.get(name),
-                info.scoring_requests
-                    .get(name)
-                    .saturating_add(pod.get(name)),
-            )
-        })
-        .collect();
-    scores.iter().sum::<i64>() / i64::try_from(scores.len().max(1)).unwrap_or(1)
+fn least_allocated_score(pod: CpuMemory, node: &Utilization) -> i64 {
+    let score = |resource: usize| {
+        let requested = node.scoring_requests[resource].saturating_add(pod[resource]);
+        least_allocated(node.allocatable[resource], requested)
+    };
+    // A resource that the node lacks scores 0, and does not count for the mean.
+    let sum = score(0) + score(1);
+    let has_both = node.allocatable.iter().all(|amount| *amount > 0);
+    if has_both { sum / 2 } else { sum }
 }
 
 /// Scores a node like `NodeResourcesBalancedAllocation`: 75 if the pod does not change the node's
 /// balance, and up to 100 if it improves it. `pod` holds the pod's actual requests.
-fn balance_score(pod: &Resources, info: &NodeInfo) -> i64 {
-    if SCORED_RESOURCES.iter().all(|name| pod.get(name) == 0) {
+fn balance_score(pod: CpuMemory, node: &Utilization) -> i64 {
+    if pod == [0, 0] {
         return 0;
     }
-    let before = balanced_allocation(
-        &SCORED_RESOURCES.map(|name| (info.allocatable.get(name), info.requested.get(name))),
-    );
-    let after = balanced_allocation(&SCORED_RESOURCES.map(|name| {
-        (
-            info.allocatable.get(name),
-            info.requested.get(name).saturating_add(pod.get(name)),
-        )
-    }));
-    MAX_NODE_SCORE / 2 + (MAX_NODE_SCORE / 2 + after - before) / 2
-}
-
-fn node_affinity_score(pod: &Pod, node: &Node) -> i64 {
-    let affinity = pod
-        .spec
-        .as_ref()
-        .and_then(|s| s.affinity.as_ref())
-        .and_then(|a| a.node_affinity.as_ref());
-    let terms = affinity
-        .and_then(|a| {
-            a.preferred_during_scheduling_ignored_during_execution
-                .as_deref()
-        })
-        .unwrap_or_default();
-    terms
-        .iter()
-        .filter(|t| selector::matches_node_term(&t.preference, node))
-        .map(|t| i64::from(t.weight))
-        .sum()
+    let balance_with = |added: CpuMemory| {
+        let fraction = |resource: usize| {
+            let requested = node.requested[resource].saturating_add(added[resource]);
+            (node.allocatable[resource], requested)
+        };
+        balanced_allocation(&[fraction(0), fraction(1)])
+    };
+    MAX_NODE_SCORE / 2 + (MAX_NODE_SCORE / 2 + balance_with(pod) - balance_with([0, 0])) / 2
 }
 
 /// Returns the weighted sum of all plugin scores for each feasible node, in the same order.
-pub fn score_nodes(
-    pod: &Pod,
-    feasible: &[(&str, &NodeInfo, &Node)],
+pub(super) fn score_nodes(
+    prepared: &PreparedPod<'_>,
+    feasible: &[&NodeInfo],
     snapshot: &Snapshot,
     namespaces: &NamespaceLabels,
 ) -> Vec<i64> {
-    let with_defaults = requests_for_scoring(pod);
-    let actual = requests(pod);
+    let pod = prepared.pod;
+    let with_defaults = cpu_memory(&requests_for_scoring(pod));
     let mut total: Vec<i64> = feasible
         .iter()
-        .map(|(_, info, _)| {
-            least_allocated_score(&with_defaults, info) + balance_score(&actual, info)
+        .map(|info| {
+            least_allocated_score(with_defaults, &info.utilization)
+                + balance_score(prepared.cpu_memory, &info.utilization)
         })
         .collect();
     let mut add = |weight: i64, part: Vec<i64>| {
@@ -160,48 +125,25 @@ pub fn score_nodes(
             .for_each(|(t, p)| *t += weight * p)
     };
 
-    let mut taints: Vec<i64> = feasible
-        .iter()
-        .map(|(_, _, node)| count_untolerated_soft_taints(pod, node))
-        .collect();
+    let matches: Vec<NodeMatch> = feasible.iter().map(|n| prepared.matcher.get(n)).collect();
+    let mut taints: Vec<i64> = matches.iter().map(|m| m.soft_taints.into()).collect();
     normalize(&mut taints, true);
     add(3, taints);
 
-    let mut affinity: Vec<i64> = feasible
-        .iter()
-        .map(|(_, _, node)| node_affinity_score(pod, node))
-        .collect();
+    let mut affinity: Vec<i64> = matches.iter().map(|m| m.affinity_weight.into()).collect();
     normalize(&mut affinity, false);
     add(2, affinity);
 
-    add(
-        1,
-        snapshot.images.scores(
-            pod,
-            feasible.iter().map(|(name, _, _)| *name),
-            snapshot.node_count(),
-        ),
-    );
-
-    let weights = affinity::preferred_weights(pod, snapshot, namespaces);
+    if let Some(scores) = image_locality::scores(pod, feasible, snapshot) {
+        add(1, scores);
+    }
+    let weights = affinity::preferred_weights(&prepared.class, snapshot, namespaces);
     if !weights.is_empty() {
-        add(
-            2,
-            normalize_min_max(
-                &feasible
-                    .iter()
-                    .map(|(_, _, node)| affinity::preferred_score(&weights, node))
-                    .collect::<Vec<_>>(),
-            ),
-        );
+        let sums: Vec<i64> = feasible.iter().map(|info| weights.total(info)).collect();
+        add(2, normalize_min_max(&sums));
     }
-    let mut soft = affinity::spread_constraints(pod, snapshot, false);
-    soft.extend(affinity::default_spread_constraints(
-        pod, snapshot, feasible,
-    ));
-    if !soft.is_empty() {
-        add(2, spread_scores(&soft, feasible));
-    }
+    let costs = spread::costs(prepared.matcher, &prepared.class, feasible, snapshot);
+    add(2, normalize_spread_costs(&costs));
     if let Some(scores) = device_scores(pod, feasible, snapshot) {
         add(2, scores);
     }
@@ -209,13 +151,9 @@ pub fn score_nodes(
 }
 
 /// Scores nodes like `DynamicResources`, or returns `None` if the pod has no preference.
-fn device_scores(
-    pod: &Pod,
-    feasible: &[(&str, &NodeInfo, &Node)],
-    snapshot: &Snapshot,
-) -> Option<Vec<i64>> {
+fn device_scores(pod: &Pod, feasible: &[&NodeInfo], snapshot: &Snapshot) -> Option<Vec<i64>> {
     pod.spec.as_ref()?.resource_claims.as_ref()?;
-    let nodes = feasible.iter().map(|(_, _, node)| *node);
+    let nodes = feasible.iter().filter_map(|info| info.node.as_deref());
     let claims = PodClaims::new(pod, &snapshot.devices);
     let mut scores = claims.preference_scores(nodes, &snapshot.devices)?;
     normalize(&mut scores, false);
@@ -238,25 +176,11 @@ fn normalize_min_max(scores: &[i64]) -> Vec<i64> {
         .collect()
 }
 
-fn spread_scores(
-    constraints: &[affinity::SpreadConstraint],
-    feasible: &[(&str, &NodeInfo, &Node)],
-) -> Vec<i64> {
-    let raw_score = |node: &Node| {
-        let per_constraint: Vec<f64> = constraints
-            .iter()
-            .filter_map(|c| c.raw_score(node))
-            .collect();
-        #[allow(clippy::cast_possible_truncation, reason = "a sum of pod counts")]
-        (!per_constraint.is_empty()).then(|| per_constraint.iter().sum::<f64>().round() as i64)
-    };
-    let raw_scores: Vec<Option<i64>> = feasible
-        .iter()
-        .map(|(_, _, node)| raw_score(node))
-        .collect();
-    let min = raw_scores.iter().flatten().copied().min().unwrap_or(0);
-    let max = raw_scores.iter().flatten().copied().max().unwrap_or(0);
-    raw_scores
+/// Gives the lowest cost 100, and a node without a cost 0.
+fn normalize_spread_costs(costs: &[Option<i64>]) -> Vec<i64> {
+    let min = costs.iter().flatten().copied().min().unwrap_or(0);
+    let max = costs.iter().flatten().copied().max().unwrap_or(0);
+    costs
         .iter()
         .map(|r| {
             r.map_or(0, |r| {
@@ -272,29 +196,16 @@ fn spread_scores(
 
 /// Returns the node with the highest score. Ties are broken by a hash of the pod's UID and the
 /// node's name, which is deterministic but does not always favour the first node.
-pub fn select_node<'a>(
+pub(super) fn select_node<'a>(
     pod_uid: &str,
-    feasible: &[(&'a str, &NodeInfo, &Node)],
+    feasible: &[&'a NodeInfo],
     scores: &[i64],
 ) -> Option<(&'a str, i64)> {
-    let hash = |node: &str| fnv64(format!("{pod_uid}/{node}").as_bytes());
-    let ranked = feasible
-        .iter()
-        .zip(scores)
-        .map(|((name, _, _), score)| (*score, hash(name), *name));
-    ranked.max().map(|(score, _, name)| (name, score))
-}
-
-/// Returns the scores by node name, for explanations.
-pub fn scores_by_node(
-    feasible: &[(&str, &NodeInfo, &Node)],
-    scores: &[i64],
-) -> BTreeMap<String, i64> {
-    feasible
-        .iter()
-        .zip(scores)
-        .map(|((name, _, _), score)| ((*name).to_owned(), *score))
-        .collect()
+    let highest = scores.iter().copied().max()?;
+    let prefix = Fnv64::new().chain(pod_uid).chain("/");
+    let best = feasible.iter().zip(scores).filter(|(_, s)| **s == highest);
+    let ranked = best.map(|(info, _)| (prefix.chain(&*info.name).finish(), &*info.name));
+    ranked.max().map(|(_, name)| (name, highest))
 }
 
 #[cfg(test)]
@@ -323,22 +234,16 @@ mod tests {
 
     #[test]
     fn balance_score_reflects_change_in_balance() {
-        let amounts = |cpu, memory| {
-            let mut resources = Resources::default();
-            resources.set("cpu", cpu);
-            resources.set("memory", memory);
-            resources
+        let node = Utilization {
+            allocatable: [1000, 1000],
+            requested: [500, 0],
+            ..Utilization::default()
         };
-        let node = NodeInfo {
-            allocatable: amounts(1000, 1000),
-            requested: amounts(500, 0),
-            ..NodeInfo::default()
-        };
-        assert_eq!(balance_score(&amounts(0, 500), &node), 87);
-        assert_eq!(balance_score(&amounts(250, 250), &node), 75);
-        assert_eq!(balance_score(&amounts(500, 0), &node), 62);
+        assert_eq!(balance_score([0, 500], &node), 87);
+        assert_eq!(balance_score([250, 250], &node), 75);
+        assert_eq!(balance_score([500, 0], &node), 62);
         assert_eq!(
-            balance_score(&amounts(0, 0), &node),
+            balance_score([0, 0], &node),
             0,
             "a pod without requests is not scored"
         );

@@ -10,9 +10,9 @@ use std::sync::Arc;
 use k8s_openapi::api::policy::v1::PodDisruptionBudget;
 use kontiki_base::object::ObjectKey;
 
-use super::affinity::NamespaceLabels;
+use super::affinity_class::NamespaceLabels;
 use super::filter::PreparedPod;
-use super::snapshot::{NodeInfo, Snapshot};
+use super::snapshot::{AssignedPod, Footprint, NodeInfo, Snapshot};
 use crate::packed::PodSummary;
 use crate::pending::priority;
 use crate::store::Store;
@@ -23,6 +23,7 @@ use crate::{meta, selector};
 pub(super) struct Victim {
     pub(super) key: ObjectKey,
     pub(super) summary: Arc<PodSummary>,
+    footprint: Arc<Footprint>,
     /// Whether deleting the pod would violate a PDB.
     pub(super) violates_pdb: bool,
 }
@@ -45,8 +46,7 @@ pub(super) fn select_on_node(
 ) -> Vec<Victim> {
     if snapshot
         .node(node)
-        .and_then(|info| info.node.as_ref())
-        .is_none_or(|node| prepared.is_rejected_by_node_itself(node, snapshot))
+        .is_none_or(|info| prepared.is_rejected_by_node_itself(info, snapshot))
     {
         return Vec::new();
     }
@@ -68,21 +68,18 @@ fn lower_priority_pods(
     snapshot: &Snapshot,
     pdbs: &Store<PodDisruptionBudget>,
 ) -> Vec<Victim> {
-    let victim = |key: &ObjectKey| {
-        let assigned = snapshot
-            .assigned_pod(key)
-            .filter(|assigned| assigned.pod.summary.priority < threshold)?;
-        Some(Victim {
-            key: key.clone(),
-            summary: assigned.pod.summary.clone(),
-            violates_pdb: false,
-        })
+    let victim = |assigned: &AssignedPod| Victim {
+        key: assigned.key(),
+        summary: assigned.pod.summary.clone(),
+        footprint: assigned.footprint.clone(),
+        violates_pdb: false,
     };
     let mut candidates: Vec<Victim> = snapshot
         .node(node)
         .into_iter()
-        .flat_map(|info| &info.pods)
-        .filter_map(victim)
+        .flat_map(|info| snapshot.pods_on(info))
+        .filter(|assigned| assigned.pod.summary.priority < threshold)
+        .map(victim)
         .collect();
     candidates.sort_by_key(Victim::rank);
     let mut remaining: BTreeMap<ObjectKey, i32> = BTreeMap::new();
@@ -90,6 +87,7 @@ fn lower_priority_pods(
         key,
         summary,
         violates_pdb,
+        ..
     } in &mut candidates
     {
         for pdb in pdbs.in_namespace(&key.namespace) {
@@ -128,9 +126,7 @@ fn select_by_requests(
     };
     let request_of = |victim: &Victim, name: &str| match name {
         "pods" => 1,
-        _ => snapshot
-            .assigned_pod(&victim.key)
-            .map_or(0, |assigned| assigned.requests.get(name)),
+        _ => victim.footprint.requests.get(name),
     };
     let free_without_candidates = |name| {
         candidates
@@ -173,14 +169,9 @@ fn select_by_simulation(
     namespaces: &NamespaceLabels,
 ) -> Vec<Victim> {
     let fits = |snapshot: &Snapshot| {
-        let passes_filters = |info: &NodeInfo| {
-            Some(PreparedPod::new(prepared.pod, snapshot, namespaces).fits(
-                info,
-                info.node.as_ref()?,
-                snapshot,
-            ))
-        };
-        snapshot.node(node).and_then(passes_filters) == Some(true)
+        let prepared = PreparedPod::with_matcher(prepared.matcher, snapshot, namespaces);
+        let passes_filters = |info: &NodeInfo| prepared.fits(info, snapshot);
+        snapshot.node(node).is_some_and(passes_filters)
     };
     let removed: Vec<_> = candidates
         .into_iter()
@@ -192,15 +183,15 @@ fn select_by_simulation(
     let fits_without_all = fits(snapshot);
     let mut victims = Vec::new();
     for (assigned, victim) in removed {
-        snapshot.insert_assigned(victim.key.clone(), assigned.clone());
+        snapshot.assign(assigned.clone(), node);
         if fits_without_all && !fits(snapshot) {
             snapshot.remove_pod(&victim.key);
             victims.push((assigned, victim));
         }
     }
-    victims.iter().for_each(|(assigned, victim)| {
-        snapshot.insert_assigned(victim.key.clone(), assigned.clone())
-    });
+    victims
+        .iter()
+        .for_each(|(assigned, _)| snapshot.assign(assigned.clone(), node));
     victims.into_iter().map(|(_, victim)| victim).collect()
 }
 

@@ -68,10 +68,7 @@ pub(super) fn check(pod: &Pod, node: &Node, snapshot: &Snapshot) -> Option<Failu
             let driver = &node_driver.name;
             let limit = usize::try_from(node_driver.allocatable.as_ref()?.count?).ok()?;
             let others = snapshot
-                .node(name)?
-                .pods
-                .iter()
-                .filter_map(|key| snapshot.assigned_pod(key))
+                .pods_on(snapshot.node(name)?)
                 .filter(|assigned| assigned.pod.summary.has_pvcs);
             let attached: BTreeSet<ObjectKey> = others
                 .flat_map(|assigned| pvcs_of_driver(&assigned.pod, driver, storage))

@@ -178,10 +178,9 @@ impl PodVolumes {
                     && pod_pvcs::keys(other).any(|other_key| other_key == key)
             };
             let other_pod = snapshot
-                .assigned_pods()
+                .pods_in(&key.namespace)
                 .find(|assigned| assigned.pod.summary.has_pvcs && uses(&assigned.pod));
-            self.rwop_conflict =
-                other_pod.map(|assigned| (name.to_owned(), meta::key(&assigned.pod.metadata)));
+            self.rwop_conflict = other_pod.map(|assigned| (name.to_owned(), assigned.key()));
         }
         if is_bound(pvc) {
             let pv = storage.pvs.get(&ObjectKey::new("", volume_name(pvc)));

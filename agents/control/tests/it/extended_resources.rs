@@ -246,7 +246,7 @@ fn new_class_and_new_node_requeue_the_pods_that_they_can_help() {
             queue.wait_for_event(&ObjectKey::new("d", name), [Filter::Resources].into(), now);
         }
         queue.handle(&event, &pod_and_snapshot(&c, "p").1);
-        assert_eq!(queue.pop(now).unwrap().metadata.name.as_deref(), Some("p"));
+        assert_eq!(queue.pop(now).unwrap().0.name, "p");
         assert!(queue.pop(now).is_none());
     }
 }

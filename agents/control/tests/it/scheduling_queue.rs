@@ -81,7 +81,8 @@ impl Scheduler {
     fn attempts_after(&mut self, elapsed: Duration) -> Vec<String> {
         self.now = self.now.plus(elapsed);
         let mut attempted = Vec::new();
-        while let Some(pod) = self.queue.pop(self.now) {
+        while let Some((key, _)) = self.queue.pop(self.now) {
+            let pod = self.pods[&key.name].clone();
             attempted.push(meta::name(&pod.metadata).to_owned());
             match schedule(&pod, &mut self.snapshot, &BTreeMap::new()) {
                 Decision::Bind { node, .. } => self.upsert_pod(bound_to(pod, &node)),

@@ -114,12 +114,10 @@ impl ClusterSimulator {
     }
 
     pub(super) fn pods_on(&self, node: &str) -> Vec<Arc<Pod>> {
-        let keys = self
-            .snapshot
+        self.snapshot
             .node(node)
             .into_iter()
-            .flat_map(|info| &info.pods);
-        keys.filter_map(|key| self.snapshot.assigned_pod(key))
+            .flat_map(|info| self.snapshot.pods_on(info))
             .map(|placed| placed.pod.unpack().clone())
             .collect()
     }
@@ -158,11 +156,9 @@ impl ClusterSimulator {
     pub(super) fn schedule_pod(&mut self, pod: &Arc<Pod>, nodes: &[String]) -> Option<usize> {
         let prepared = PreparedPod::new(pod, &self.snapshot, &self.namespaces);
         let fits = |name: &String| {
-            self.snapshot.node(name).is_some_and(|info| {
-                info.node
-                    .as_ref()
-                    .is_some_and(|node| prepared.fits(info, node, &self.snapshot))
-            })
+            self.snapshot
+                .node(name)
+                .is_some_and(|info| prepared.fits(info, &self.snapshot))
         };
         let index = nodes.iter().position(fits)?;
         self.snapshot.assume(pod.clone(), &nodes[index]);

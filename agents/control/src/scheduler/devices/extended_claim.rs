@@ -75,6 +75,10 @@ impl ExtendedResources {
         }
     }
 
+    pub(super) fn is_empty(&self) -> bool {
+        self.demands.is_empty() && self.existing.is_none()
+    }
+
     pub(super) fn contains(&self, resource: &str) -> bool {
         self.demands.contains_key(resource)
     }

@@ -120,6 +120,13 @@ impl PodClaims {
         self.extended.contains(resource)
     }
 
+    /// Returns false if [`Self::failure`] accepts every node.
+    pub(in crate::scheduler) fn restricts_nodes(&self, pod: &Pod) -> bool {
+        !self.claims.is_empty()
+            || !self.extended.is_empty()
+            || extended_resources::claim_status(pod).is_some()
+    }
+
     /// Returns the pod's own claims, followed by the one for its extended resources.
     fn with_extended<'a>(&'a self, extended: Option<&'a ExtendedClaim>) -> Vec<&'a ResourceClaim> {
         let extended = extended.map(|extended| &extended.claim);
