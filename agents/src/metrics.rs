@@ -65,6 +65,8 @@ pub struct Metrics {
     pub heartbeats: Counter,
     /// Pod statuses received from node agents.
     pub pod_statuses: Counter,
+    /// Bytes of node feed updates, after compression.
+    pub feed_bytes: Counter,
     /// The metrics under kube-controller-manager's names, which [`Self::register`] leaves out.
     pub queues: QueueMetrics,
     /// The metrics under kube-scheduler's names, which it leaves out too.
@@ -86,6 +88,7 @@ impl Default for Metrics {
             sessions: Gauge::default(),
             heartbeats: Counter::default(),
             pod_statuses: Counter::default(),
+            feed_bytes: Counter::default(),
             queues: QueueMetrics::default(),
             scheduler: SchedulerMetrics::default(),
         }
@@ -153,6 +156,11 @@ impl Metrics {
             "pod_statuses",
             "Pod statuses received from node agents",
             self.pod_statuses.clone(),
+        );
+        sub_registry.register(
+            "node_feed_bytes",
+            "Compressed size of the Services, endpoints, nodes and policies sent to node agents",
+            self.feed_bytes.clone(),
         );
     }
     /// Returns a function that appends all metrics in the OpenMetrics text format. It omits the

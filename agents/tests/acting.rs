@@ -22,13 +22,17 @@ use kontiki_base::object::ObjectKey;
 use kontiki_base::{Code, Revision, Term};
 use kontiki_client::Client;
 use kontiki_client::api::Scope;
+use kontiki_client::feed::{self, Decoder};
 use kontiki_control::Kind;
 use kontiki_control::cluster_state::Settings;
+use kontiki_control::feed::Replica;
 use kontiki_proto::env::SystemEnv;
 use kontiki_proto::node::agent_message::Message as Up;
 use kontiki_proto::node::node_session_client::NodeSessionClient;
 use kontiki_proto::node::server_message::Message as Down;
-use kontiki_proto::node::{AgentMessage, Heartbeat, Hello, PodStatus, PodStatusBatch};
+use kontiki_proto::node::{
+    AgentMessage, FeedUpdate, Heartbeat, Hello, PodSet, PodStatus, PodStatusBatch,
+};
 use serde_json::{Value, json};
 use tokio::sync::{Notify, mpsc, watch};
 
@@ -145,6 +149,7 @@ fn start_agent_with_cpu(
             boot: 1,
             node_json: node.to_string().into_bytes().into(),
             agent_address: String::new(),
+            pods_checksum: 0,
         };
         let to_message = |message| AgentMessage {
             message: Some(message),
@@ -864,4 +869,113 @@ async fn client_fails_over_to_the_next_server() {
     assert_eq!(fenced.unwrap_err().code, Code::Fenced);
     assert!(Client::new(&api_config(&[]), Arc::new(SystemEnv::new())).is_err());
     assert!(Client::new(&api_config(&["ftp://x"]), Arc::new(SystemEnv::new())).is_err());
+}
+
+/// One `Feed` stream of the node `n1`.
+struct FeedStream(tonic::Streaming<FeedUpdate>, Decoder);
+
+impl FeedStream {
+    async fn open(server: &TestServer, replica: &Replica) -> Self {
+        let mut client = NodeSessionClient::connect(server.url.clone())
+            .await
+            .unwrap();
+        let stream = client.feed(feed::request("n1", replica)).await.unwrap();
+        Self(stream.into_inner(), Decoder::default())
+    }
+
+    /// Applies the next update and returns the keys of its records, or `None` if the stream ends.
+    async fn next(&mut self, replica: &mut Replica) -> Option<Vec<String>> {
+        loop {
+            let message = tokio::time::timeout(Duration::from_secs(20), self.0.message()).await;
+            if let Some(changes) = self.1.push(message.unwrap().unwrap()?).unwrap() {
+                changes
+                    .iter()
+                    .for_each(|change| replica.apply(change, |_| {}));
+                let records = changes.into_iter().flat_map(|change| change.records);
+                return Some(records.map(|(key, _)| key).collect());
+            }
+        }
+    }
+}
+
+fn create_object(fake: &FakeApiServer, kind: &str, name: &str, spec: &Value) {
+    let metadata = json!({ "name": name, "namespace": "d" });
+    fake.create(json!({ "apiVersion": "v1", "kind": kind, "metadata": metadata, "spec": spec }));
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn feed_sends_changes_and_resumes_at_another_server_without_resending() {
+    let fake = FakeApiServer::new();
+    let api = fake.serve().await;
+    create_namespace(&fake);
+    let volumes = json!([{ "name": "v", "secret": { "secretName": "mounted" } }]);
+    let spec = json!({ "containers": [{ "name": "c" }], "nodeName": "n1", "volumes": volumes });
+    create_object(&fake, "Pod", "p", &spec);
+    create_object(&fake, "Service", "a", &json!({}));
+    let first = start_server(&api, &[], None).await;
+    let mut replica = Replica::default();
+    let mut stream = FeedStream::open(&first, &replica).await;
+    assert_eq!(stream.next(&mut replica).await.unwrap(), ["d/a"]);
+    create_object(&fake, "Service", "b", &json!({}));
+    assert_eq!(stream.next(&mut replica).await.unwrap(), ["d/b"]);
+    create_object(&fake, "Secret", "other", &Value::Null);
+    create_object(&fake, "Secret", "mounted", &Value::Null);
+    assert_eq!(
+        stream.next(&mut replica).await.unwrap(),
+        ["secrets/d/mounted"]
+    );
+    first.stop.notify_one();
+    assert_eq!(stream.next(&mut replica).await, None);
+
+    let second = start_server(&api, &[], None).await;
+    let mut stream = FeedStream::open(&second, &replica).await;
+    assert_eq!(stream.next(&mut replica).await, Some(Vec::new()));
+    create_object(&fake, "Service", "c", &json!({}));
+    let mut newer_stream = FeedStream::open(&second, &replica).await;
+    let keys = newer_stream.next(&mut replica).await.unwrap();
+    assert!(keys.contains(&"d/c".into()), "the first update is current");
+    while stream.next(&mut Replica::default()).await.is_some() {}
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn session_does_not_resend_unchanged_pods() {
+    let fake = FakeApiServer::new();
+    let api = fake.serve().await;
+    create_namespace(&fake);
+    let server = start_server(&api, &[], None).await;
+    let open = async |pods_checksum| {
+        let hello = Hello {
+            node_name: "n1".into(),
+            node_json: json!({ "metadata": { "name": "n1" } }).to_string().into(),
+            pods_checksum,
+            ..Hello::default()
+        };
+        let message = Some(Up::Hello(hello));
+        let messages = futures::stream::iter([AgentMessage { message }]);
+        let messages = futures::StreamExt::chain(messages, futures::stream::pending());
+        let mut client = NodeSessionClient::connect(server.url.clone())
+            .await
+            .unwrap();
+        client.session(messages).await.unwrap().into_inner()
+    };
+    async fn next_set(
+        session: &mut tonic::Streaming<kontiki_proto::node::ServerMessage>,
+    ) -> PodSet {
+        loop {
+            if let Some(Down::Pods(set)) = session.message().await.unwrap().unwrap().message {
+                return set;
+            }
+        }
+    }
+    let mut session = open(0).await;
+    let without_pods = next_set(&mut session).await;
+    assert!(without_pods.full);
+    let spec = json!({ "containers": [{ "name": "c" }], "nodeName": "n1" });
+    create_object(&fake, "Pod", "p", &spec);
+    let with_pod = next_set(&mut session).await;
+
+    let resumed = next_set(&mut open(with_pod.checksum).await).await;
+    assert!(!resumed.full && resumed.pods.is_empty());
+    let outdated = next_set(&mut open(without_pods.checksum).await).await;
+    assert!(outdated.full && outdated.pods.len() == 1);
 }

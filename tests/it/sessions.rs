@@ -7,8 +7,8 @@ use kontiki_proto::node::agent_message::Message as Up;
 use kontiki_proto::node::node_session_client::NodeSessionClient;
 use kontiki_proto::node::server_message::Message as Down;
 use kontiki_proto::node::{
-    AgentMessage, Hello, LivenessRequest, PodStatus, PodStatusBatch, RelayRequest, ServerMessage,
-    UsageRequest,
+    AgentMessage, FeedRequest, Hello, LivenessRequest, PodStatus, PodStatusBatch, RelayRequest,
+    ServerMessage, UsageRequest,
 };
 use kontiki_tests::Cluster;
 use kontiki_tests::run::have;
@@ -45,6 +45,7 @@ fn hello(node: &str, labels: &Value) -> Up {
         boot: 1,
         node_json: object.to_string().into(),
         agent_address: String::new(),
+        pods_checksum: 0,
     })
 }
 
@@ -139,6 +140,16 @@ async fn session_service_rejects_callers_other_than_node_and_servers() {
                     user,
                     LivenessRequest {
                         node_name: "other".into(),
+                    },
+                ))
+                .await
+                .err(),
+            client
+                .feed(impersonating(
+                    user,
+                    FeedRequest {
+                        node_name: "other".into(),
+                        topics: Vec::new(),
                     },
                 ))
                 .await

@@ -5,6 +5,7 @@
 //! - [`transport`]: connections to the servers, over TLS or a simulated network.
 //! - [`events`]: the Kubernetes event recorder, which aggregates events and writes them in the
 //!   background.
+//! - [`feed`]: the wire format of the node feed.
 //! - [`csi`]: CSI request helpers that servers and nodes share.
 //! - [`metrics`]: client-go's request metrics.
 //! - [`error`]: request and configuration errors.
@@ -13,6 +14,7 @@ pub mod api;
 pub mod csi;
 pub mod error;
 pub mod events;
+pub mod feed;
 pub mod metrics;
 pub mod rest;
 mod task;

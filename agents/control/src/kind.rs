@@ -175,7 +175,7 @@ kinds! {
     PodDisruptionBudget        "policy"                     "v1"    "poddisruptionbudgets"     Ns      Full;
     EndpointSlice              "discovery.k8s.io"           "v1"    "endpointslices"           Ns      Full;
     Ingress                    "networking.k8s.io"          "v1"    "ingresses"                Ns      Uncached;
-    NetworkPolicy              "networking.k8s.io"          "v1"    "networkpolicies"          Ns      Uncached;
+    NetworkPolicy              "networking.k8s.io"          "v1"    "networkpolicies"          Ns      Full;
     Role                       "rbac.authorization.k8s.io"  "v1"    "roles"                    Ns      Uncached;
     RoleBinding                "rbac.authorization.k8s.io"  "v1"    "rolebindings"             Ns      Uncached;
     ClusterRole                "rbac.authorization.k8s.io"  "v1"    "clusterroles"             Cluster Uncached;

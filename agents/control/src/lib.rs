@@ -17,6 +17,7 @@
 //! - [`controllers`]: one file per controller, grouped by subject, and the list of all controllers.
 //! - [`autoscale`]: pod and node autoscaling.
 //! - [`failover`]: the lease on a pod that must never run twice.
+//! - [`feed`]: what each node needs to know besides its own pods.
 //! - [`proxy`]: a node's nftables rules for Services and NetworkPolicies.
 //! - [`scheduler`]: the scheduler's snapshot, filters, scores and diagnosis.
 //! - [`cluster_network`]: the cluster's CIDRs and DNS settings.
@@ -31,6 +32,7 @@ pub mod decode;
 pub mod dns;
 pub mod dra;
 pub mod failover;
+pub mod feed;
 pub mod intstr;
 pub mod kind;
 pub mod meta;

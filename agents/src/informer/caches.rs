@@ -19,6 +19,7 @@ use kontiki_control::kind::CachePolicy;
 use kontiki_control::scheduler::Snapshot;
 use tokio::sync::{Notify, watch};
 
+use super::feed_source::FeedSource;
 use super::scheduler_inbox::Inbox;
 use super::subscription::PodSubscriptions;
 use super::unreadable::UnreadableObjects;
@@ -40,6 +41,8 @@ pub struct NotSynced {
 #[derive(Default)]
 pub(super) struct InformerProgress {
     pub(super) revision: AtomicI64,
+    /// The revision of the last change that the metadata informer has seen for this kind.
+    pub(super) last_change: AtomicI64,
     pub(super) synced: AtomicBool,
     pub(super) relist: Notify,
 }
@@ -64,6 +67,7 @@ pub struct Caches {
     /// Pending pods, and cluster events that may make a pending pod schedulable.
     pub(crate) scheduler_inbox: Inbox,
     pub(crate) subscriptions: PodSubscriptions,
+    pub(crate) feed: FeedSource,
     pub(super) stopped: watch::Sender<bool>,
     /// Whether the metadata informer has completed its initial list.
     pub(super) metadata_synced: AtomicBool,
@@ -110,6 +114,7 @@ impl Caches {
             enqueueing: AtomicBool::new(false),
             scheduler_inbox: Inbox::default(),
             subscriptions: PodSubscriptions::default(),
+            feed: FeedSource::default(),
             stopped: watch::Sender::new(false),
             metadata_synced: AtomicBool::new(false),
             metadata_error: watch::Sender::new(None),
@@ -263,6 +268,37 @@ impl Caches {
         }
         self.wait_until(|caches| behind(caches).is_empty()).await;
         Ok(target)
+    }
+
+    /// Waits until `kinds` contain every change that was committed before the call. Unlike
+    /// [`Self::catch_up`], this never relists: the metadata informer tells which changes to expect.
+    /// While that informer is failing, it waits only for the changes that are known.
+    pub(crate) async fn wait_until_current(&self, kinds: &[Kind]) -> Result<(), ApiError> {
+        let target = self.client.current_revision(Kind::Namespace).await?;
+        self.wait_until(|caches| {
+            caches.state().graph.revision() >= target || caches.metadata_error.borrow().is_some()
+        })
+        .await;
+        for kind in kinds.iter().copied() {
+            let last_change = self.progress[kind.index()]
+                .last_change
+                .load(Ordering::Acquire);
+            self.wait_until(|caches| {
+                caches.has_listed(kind) && caches.synced_revision(kind).get() >= last_change
+            })
+            .await;
+        }
+        Ok(())
+    }
+
+    /// Returns the `resourceVersion` of an object of any kind, unless it does not exist or the
+    /// metadata informer is failing.
+    pub(crate) fn version(&self, kind: Kind, key: &ObjectKey) -> Option<Revision> {
+        if self.metadata_error.borrow().is_some() {
+            return None;
+        }
+        let key = key.clone();
+        Some(self.state().graph.get(&ObjectId { kind, key })?.revision)
     }
 
     /// Adds keys to the work queue, if enqueueing is on.

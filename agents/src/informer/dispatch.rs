@@ -1,5 +1,5 @@
 //! Applies one object's change to the cluster state, and passes it on to the scheduler, the node
-//! sessions and the work queue.
+//! sessions, the node feed and the work queue.
 
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
@@ -11,7 +11,7 @@ use kontiki_client::api::Object;
 use kontiki_control::cluster_state::{Applied, Change};
 use kontiki_control::controllers::{self, ReconcileRequest};
 use kontiki_control::scheduler::{ClusterEvent, is_pending};
-use kontiki_control::{Kind, meta};
+use kontiki_control::{Kind, feed, meta};
 
 use super::caches::Caches;
 use crate::metrics::KindLabel;
@@ -90,7 +90,8 @@ pub(super) fn remove(caches: &Caches, kind: Kind, key: &ObjectKey) {
     }
 }
 
-/// Passes an applied change on to the scheduler, the node sessions and the work queue.
+/// Passes an applied change on to the scheduler, the node sessions, the node feed and the work
+/// queue.
 fn dispatch_change(caches: &Caches, kind: Kind, applied: &Applied, dirty: Vec<ReconcileRequest>) {
     let key = &applied.key;
     let node_and_uid = |p: &Arc<Pod>| (meta::node_name(p).to_owned(), meta::uid(&p.metadata));
@@ -136,6 +137,12 @@ fn dispatch_change(caches: &Caches, kind: Kind, applied: &Applied, dirty: Vec<Re
             }
         }
         _ => {}
+    }
+    if feed::OBSERVED_KINDS.contains(&kind) {
+        let deltas = applied.deltas.iter();
+        caches
+            .feed
+            .with(|feed| deltas.for_each(|delta| feed.observe(key, delta)));
     }
     if caches.enqueueing.load(Ordering::Acquire) {
         applied

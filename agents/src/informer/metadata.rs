@@ -36,7 +36,8 @@ pub(super) async fn run(caches: Arc<Caches>) {
         }
         if let Some(error) = error {
             if error.code == Code::Internal {
-                caches.metadata_error.send_replace(Some(error.to_string()));
+                set_error(&caches, Some(error.to_string()));
+                caches.progressed.notify_waiters();
             }
             tracing::debug!(%error, %synced_revision, "resuming metadata watch");
         }
@@ -49,6 +50,15 @@ pub(super) async fn run(caches: Arc<Caches>) {
             .env
             .sleep(jittered(backoff, caches.env.random_u64()))
             .await;
+    }
+}
+
+/// Records why the informer is failing, or that it works. The node feed has no versions while it
+/// fails, so that nodes poll their mounted objects.
+fn set_error(caches: &Caches, error: Option<String>) {
+    let is_failing = error.is_some();
+    if caches.metadata_error.send_replace(error).is_some() != is_failing {
+        caches.feed.with(|feed| feed.invalidate_all_versions());
     }
 }
 
@@ -92,7 +102,7 @@ async fn consume_stream(caches: &Caches, synced_revision: &mut Revision) -> Resu
         let mut entries: Vec<(ObjectId, Option<GraphEntry>)> = message
             .objects
             .into_iter()
-            .filter_map(to_graph_entry)
+            .filter_map(|object| to_graph_entry(caches, object))
             .collect();
         for (id, _) in &entries {
             stale_ids.remove(id);
@@ -113,9 +123,17 @@ async fn consume_stream(caches: &Caches, synced_revision: &mut Revision) -> Resu
 }
 
 /// Converts object metadata to a graph entry, whose row is `None` for a deleted object. Returns
-/// `None` if the kind is unknown.
-fn to_graph_entry(object: pb::ObjectMetadata) -> Option<(ObjectId, Option<GraphEntry>)> {
+/// `None` if the kind is unknown. Also records the revision as the kind's last change.
+fn to_graph_entry(
+    caches: &Caches,
+    object: pb::ObjectMetadata,
+) -> Option<(ObjectId, Option<GraphEntry>)> {
     let kind = Kind::from_resource(&object.group, &object.resource)?;
+    if let Some(progress) = caches.progress.get(kind.index()) {
+        progress
+            .last_change
+            .fetch_max(object.revision, Ordering::AcqRel);
+    }
     let id = ObjectId {
         kind,
         key: ObjectKey::new(object.namespace, object.name),
@@ -145,6 +163,9 @@ fn apply_metadata(
     entries: Vec<(ObjectId, Option<GraphEntry>)>,
     revision: Revision,
 ) {
+    let ids = entries.iter().map(|(id, _)| id);
+    let mountable = ids.filter(|id| matches!(id.kind, Kind::ConfigMap | Kind::Secret));
+    let mountable: Vec<ObjectId> = mountable.cloned().collect();
     let mut state = caches.state_mut();
     let dirty: Vec<_> = entries
         .into_iter()
@@ -152,10 +173,15 @@ fn apply_metadata(
         .collect();
     state.graph.advance_revision(revision);
     drop(state);
+    for id in mountable {
+        caches
+            .feed
+            .with(|feed| feed.invalidate_version(id.kind, &id.key));
+    }
     caches.enqueue_all(dirty);
     if revision > Revision::ZERO {
         caches.metadata_synced.store(true, Ordering::Release);
-        caches.metadata_error.send_replace(None);
+        set_error(caches, None);
     }
     caches.progressed.notify_waiters();
 }

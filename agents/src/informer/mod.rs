@@ -7,10 +7,12 @@
 //! - `metadata`: watches the metadata of all objects on a single stream.
 //! - `dispatch`: applies a change to the caches and passes it on.
 //! - `scheduler_inbox`, `subscription`: changes that wait for the scheduler and for node sessions.
+//! - `feed_source`: the publisher of the node feed.
 //! - `unreadable`: Warning events for objects that cannot be decoded.
 
 mod caches;
 mod dispatch;
+mod feed_source;
 mod metadata;
 mod reflector;
 mod scheduler_inbox;

@@ -34,27 +34,36 @@ impl PodSubscription {
 
 /// The subscriptions of all sessions, by node name.
 #[derive(Debug, Default)]
-pub(crate) struct PodSubscriptions(Mutex<BTreeMap<String, Vec<Weak<PodSubscription>>>>);
+pub(crate) struct PodSubscriptions(Mutex<Registry>);
+
+#[derive(Debug, Default)]
+struct Registry {
+    by_node: BTreeMap<String, Vec<Weak<PodSubscription>>>,
+    /// The number of new subscriptions after which the dropped ones are removed.
+    until_pruning: usize,
+}
 
 impl PodSubscriptions {
-    fn lock(&self) -> MutexGuard<'_, BTreeMap<String, Vec<Weak<PodSubscription>>>> {
+    fn lock(&self) -> MutexGuard<'_, Registry> {
         self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
     /// Subscribes to changes of a node's pods. Dropping the result ends the subscription.
     pub(crate) fn subscribe(&self, node: &str) -> Arc<PodSubscription> {
         let subscription = Arc::new(PodSubscription::default());
-        let mut subscriptions = self.lock();
-        // Prune dropped subscriptions of all nodes, because a node that was removed never
-        // subscribes again.
-        subscriptions.retain(|_, list| {
-            list.retain(|f| f.strong_count() > 0);
-            !list.is_empty()
-        });
-        subscriptions
-            .entry(node.to_owned())
-            .or_default()
-            .push(Arc::downgrade(&subscription));
+        let mut registry = self.lock();
+        // A node that was removed never subscribes again, so all nodes are pruned. Doing that once
+        // per as many subscriptions as there are nodes keeps the average cost constant.
+        if registry.until_pruning == 0 {
+            registry.by_node.retain(|_, list| {
+                list.retain(|other| other.strong_count() > 0);
+                !list.is_empty()
+            });
+            registry.until_pruning = registry.by_node.len() + 1;
+        }
+        registry.until_pruning -= 1;
+        let list = registry.by_node.entry(node.to_owned()).or_default();
+        list.push(Arc::downgrade(&subscription));
         subscription
     }
 
@@ -65,7 +74,7 @@ impl PodSubscriptions {
         old: Option<(String, Uid)>,
         new: Option<(String, Uid)>,
     ) {
-        let subscriptions = self.lock();
+        let subscriptions = &self.lock().by_node;
         for (node, uid) in old.into_iter().chain(new) {
             for subscription in subscriptions
                 .get(&node)

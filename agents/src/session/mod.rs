@@ -11,6 +11,7 @@
 //! - `liveness`: the time of each node's last heartbeat.
 //! - `register`: registers the Node from `Hello`, and updates its conditions.
 //! - `pods`: builds the pod sets that are sent to the agent.
+//! - `feed`: serves the node feed, a second stream with Services, nodes and NetworkPolicies.
 //! - `statuses`: writes the pod statuses that the agent reports.
 //! - `status_patch`: the parts of a pod's status that a node owns, and the patch that replaces
 //!   them.
@@ -19,6 +20,7 @@
 
 mod auth;
 mod config;
+mod feed;
 mod liveness;
 mod pods;
 mod register;
@@ -35,15 +37,16 @@ use std::time::Duration;
 
 pub use auth::{Authorize, Caller, Denied};
 pub use config::SessionConfig;
-use kontiki_base::{BoxFuture, Code, Revision, limits};
+use kontiki_base::{BoxFuture, Code, limits};
 use kontiki_client::{AbortOnDrop, ApiError, Client, ConfigError};
 use kontiki_control::Kind;
 use kontiki_proto::node::agent_message::Message as Up;
 use kontiki_proto::node::node_session_server::{NodeSession, NodeSessionServer};
 use kontiki_proto::node::server_message::Message as Down;
 use kontiki_proto::node::{
-    AgentMessage, HeartbeatAck, Hello, LivenessRequest, LivenessResponse, PodStatusBatch,
-    RelayRequest, RelayResponse, ServerMessage, StatusAck, UsageRequest, UsageResponse, Welcome,
+    AgentMessage, FeedRequest, FeedUpdate, HeartbeatAck, Hello, LivenessRequest, LivenessResponse,
+    PodStatusBatch, RelayRequest, RelayResponse, ServerMessage, StatusAck, UsageRequest,
+    UsageResponse, Welcome,
 };
 pub use liveness::{HEARTBEAT_INTERVAL, LastHeartbeat, Liveness};
 use relay::HeartbeatRelay;
@@ -58,6 +61,7 @@ struct Shared {
     config: SessionConfig,
     relay: Arc<HeartbeatRelay>,
     usage: Arc<usage::UsageRelay>,
+    feed: feed::FeedService,
     status_writes: statuses::WriteLimit,
     sessions: AtomicUsize,
 }
@@ -79,6 +83,7 @@ pub fn service(config: SessionConfig) -> Result<NodeSessionServer<SessionService
     let usage = Arc::new(usage::UsageRelay::new(&config)?);
     let usage_task = AbortOnDrop::spawn(&config.caches.env, "sample-relay", usage.clone().run());
     let shared = Arc::new(Shared {
+        feed: feed::FeedService::start(config.caches.clone()),
         config,
         relay,
         usage,
@@ -94,11 +99,13 @@ pub fn service(config: SessionConfig) -> Result<NodeSessionServer<SessionService
         .max_encoding_message_size(64 << 20))
 }
 
-type ReplyStream = Pin<Box<dyn futures::Stream<Item = Result<ServerMessage, Status>> + Send>>;
+type ReplyStream<T = ServerMessage> =
+    Pin<Box<dyn futures::Stream<Item = Result<T, Status>> + Send>>;
 
 #[tonic::async_trait]
 impl NodeSession for SessionService {
     type SessionStream = ReplyStream;
+    type FeedStream = ReplyStream<FeedUpdate>;
 
     async fn session(
         &self,
@@ -160,6 +167,18 @@ impl NodeSession for SessionService {
             }),
         );
         Ok(Response::new(Box::pin(ReceiverStream::new(replies))))
+    }
+
+    async fn feed(
+        &self,
+        request: Request<FeedRequest>,
+    ) -> Result<Response<Self::FeedStream>, Status> {
+        let (_, extensions, request) = request.into_parts();
+        (self.shared.config.authorize)(&extensions, Caller::Node(&request.node_name))?;
+        if request.node_name.is_empty() {
+            return Err(Status::invalid_argument("FeedRequest has no node name"));
+        }
+        Ok(Response::new(Box::pin(self.shared.feed.open(request)?)))
     }
 
     async fn liveness(
@@ -283,11 +302,10 @@ impl Session {
         caches
             .wait_until(|caches| caches.has_listed(Kind::Pod) && caches.has_listed(Kind::Node))
             .await;
-        let full_set = pods::full_set(&self.client, &self.hello.node_name)
+        let (mut sent_pods, first_set) = pods::SentPods::list(&self.client, &self.hello)
             .await
             .map_err(|e| session_error(&e))?;
-        let full_set_revision = Revision::new(full_set.revision);
-        self.send(Down::Pods(full_set))?;
+        self.send(Down::Pods(first_set))?;
         tracing::info!(
             node = self.hello.node_name,
             boot = self.hello.boot,
@@ -359,12 +377,9 @@ impl Session {
                     result?;
                 }
                 () = subscription.changed.notified() => {
-                    if let Some(change) = pods::incremental_set(
-                        caches,
-                        &self.hello.node_name,
-                        full_set_revision,
-                        subscription.take(),
-                    ) {
+                    let node = &self.hello.node_name;
+                    let dirty = subscription.take();
+                    if let Some(change) = sent_pods.incremental_set(caches, node, dirty) {
                         self.send(Down::Pods(change))?;
                     }
                 }

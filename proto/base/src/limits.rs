@@ -208,6 +208,10 @@ limits! {
         capacity";
     MAX_NODE_SESSION_QUEUE: usize = 1_024 => "the session is closed, and the agent reconnects and \
         sends its full state";
+    MAX_NODE_FEED_QUEUE: usize = 256 => "the node's feed is closed, and the agent reconnects and \
+        receives the topics that have changed";
+    MAX_NODE_FEED_UPDATE_BYTES: usize = 1 << 30 => "the node agent rejects the update, keeps its \
+        current Services and NetworkPolicies, and reconnects";
     MAX_STATUS_BATCH: usize = 256 => "the remaining status updates are sent in the next batch";
     MAX_NODE_CACHED_OBJECTS: usize = 4_096 => "the object that the node fetched longest ago is \
         evicted and fetched again when needed";

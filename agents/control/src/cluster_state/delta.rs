@@ -15,6 +15,7 @@ use k8s_openapi::api::core::v1::{
     ReplicationController, ResourceQuota, Service, ServiceAccount,
 };
 use k8s_openapi::api::discovery::v1::EndpointSlice;
+use k8s_openapi::api::networking::v1::NetworkPolicy;
 use k8s_openapi::api::policy::v1::PodDisruptionBudget;
 use k8s_openapi::api::resource::v1::{
     DeviceClass, DeviceTaintRule, ResourceClaim, ResourceClaimTemplate, ResourceSlice,
@@ -130,6 +131,7 @@ pub enum Delta {
     ResourceClaimTemplate(OldNew<ResourceClaimTemplate>),
     PodDisruptionBudget(OldNew<PodDisruptionBudget>),
     ResourceQuota(OldNew<ResourceQuota>),
+    NetworkPolicy(OldNew<NetworkPolicy>),
     /// A change to the owner graph entry of an object of any kind.
     Object {
         id: ObjectId,

@@ -27,6 +27,7 @@ use k8s_openapi::api::core::v1::{
     ReplicationController, ResourceQuota, Service, ServiceAccount, Taint,
 };
 use k8s_openapi::api::discovery::v1::EndpointSlice;
+use k8s_openapi::api::networking::v1::NetworkPolicy;
 use k8s_openapi::api::policy::v1::PodDisruptionBudget;
 use k8s_openapi::api::resource::v1::{
     DeviceClass, DeviceTaintRule, ResourceClaim, ResourceClaimTemplate, ResourceSlice,
@@ -316,6 +317,7 @@ cluster_state! {
     ResourceClaimTemplate resource_claim_templates;
     PodDisruptionBudget pdbs;
     ResourceQuota quotas;
+    NetworkPolicy network_policies;
 }
 
 impl ClusterState {

@@ -11,6 +11,7 @@
 //! - [`reserved`]: ports that the cluster needs and that no Service may take.
 //! - [`rules`]: the Service table, its chains and its elements in `nft` syntax.
 //! - [`policies`]: tracks NetworkPolicies and pods, and computes incremental updates.
+//! - [`resolved`]: NetworkPolicies with address sets in place of selectors.
 //! - `policy`: translates one NetworkPolicy into rules.
 //! - [`elements`]: incremental changes to nftables maps and sets.
 //! - [`service_addr`], [`cidr`], [`syntax`]: shared types.
@@ -22,6 +23,7 @@ pub mod elements;
 pub mod policies;
 mod policy;
 pub mod reserved;
+pub mod resolved;
 mod routing;
 pub mod rules;
 pub mod service_addr;

@@ -106,13 +106,14 @@ impl<Input: From<SessionEvent>> Session<Input> {
     /// failure.
     pub async fn run(self) {
         let mut backoff = Duration::from_millis(100);
+        let mut pods_checksum = 0;
         let mut index =
             usize::try_from(self.env.random_u64() % self.servers.current().len() as u64)
                 .unwrap_or(0);
         while !self.inputs.is_closed() {
             let (url, channel) = &self.servers.nth(index);
             let started = self.env.now_mono();
-            let result = self.run_once(channel.clone()).await;
+            let result = self.run_once(channel.clone(), &mut pods_checksum).await;
             if let Err(error) = result {
                 tracing::info!(node = %self.node_name, server = %url, %error, "session ended");
             }
@@ -127,8 +128,13 @@ impl<Input: From<SessionEvent>> Session<Input> {
         }
     }
 
-    /// Runs one session until it ends.
-    async fn run_once(&self, channel: Channel) -> Result<(), SessionError> {
+    /// Runs one session until it ends. `pods_checksum` is that of the last pod set that any session
+    /// has passed to the sync loop.
+    async fn run_once(
+        &self,
+        channel: Channel,
+        pods_checksum: &mut u64,
+    ) -> Result<(), SessionError> {
         let (outbound, rx) = mpsc::channel(limits::MAX_NODE_SESSION_QUEUE);
         let hello = pb::Hello {
             node_name: self.node_name.clone(),
@@ -139,6 +145,7 @@ impl<Input: From<SessionEvent>> Session<Input> {
             )
             .into(),
             agent_address: self.address.clone(),
+            pods_checksum: *pods_checksum,
         };
         send(&outbound, Up::Hello(hello))?;
         let mut client =
@@ -180,7 +187,13 @@ impl<Input: From<SessionEvent>> Session<Input> {
         }
         let mut unacked = UnackedStatuses::default();
         let outcome = self
-            .exchange_messages(&outbound, inbound, heartbeat_interval, &mut unacked)
+            .exchange_messages(
+                &outbound,
+                inbound,
+                heartbeat_interval,
+                &mut unacked,
+                pods_checksum,
+            )
             .await;
         self.outbox
             .requeue([unacked.in_flight.unwrap_or_default().1, unacked.refused].concat());
@@ -193,6 +206,7 @@ impl<Input: From<SessionEvent>> Session<Input> {
         mut inbound: tonic::Streaming<pb::ServerMessage>,
         heartbeat_interval: Duration,
         unacked: &mut UnackedStatuses,
+        pods_checksum: &mut u64,
     ) -> Result<(), SessionError> {
         let mut seq = 0_u64;
         let mut batch_seq = 0_u64;
@@ -223,6 +237,7 @@ impl<Input: From<SessionEvent>> Session<Input> {
                             }
                             Down::StatusAck(ack) => unacked.handle_ack(&ack),
                             Down::Pods(set) => {
+                                *pods_checksum = set.checksum;
                                 if self
                                     .inputs
                                     .send(SessionEvent::Pods(set).into())

@@ -239,6 +239,7 @@ impl FakeServer {
                 full: true,
                 pods,
                 removed: Vec::new(),
+                checksum: 0,
             })),
         }
     }
@@ -249,6 +250,15 @@ type BoxStream<T> = Pin<Box<dyn Stream<Item = Result<T, Status>> + Send>>;
 #[tonic::async_trait]
 impl NodeSession for FakeServer {
     type SessionStream = BoxStream<pb::ServerMessage>;
+    type FeedStream = BoxStream<pb::FeedUpdate>;
+
+    /// Answers like a server of an earlier release.
+    async fn feed(
+        &self,
+        _: Request<pb::FeedRequest>,
+    ) -> Result<Response<Self::FeedStream>, Status> {
+        Err(Status::unimplemented("this server has no feed"))
+    }
 
     async fn session(
         &self,

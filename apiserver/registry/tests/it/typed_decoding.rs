@@ -3,7 +3,6 @@
 //! Kubernetes version adds is covered without a change here.
 
 use k8s_openapi::api::core::v1::{ConfigMap, Secret};
-use k8s_openapi::api::networking::v1::NetworkPolicy;
 use k8s_openapi::api::node::v1::RuntimeClass;
 use kontiki_base::object::Gvk;
 use kontiki_control::cluster_state::Change;
@@ -101,7 +100,6 @@ fn node_agents_can_read_the_kinds_that_no_controller_watches() {
                 .unwrap_or_else(|error| panic!("{kind}, {scalars:?}: {error}"));
         }
     }
-    check::<NetworkPolicy>(Kind::NetworkPolicy);
     check::<Secret>(Kind::Secret);
     check::<ConfigMap>(Kind::ConfigMap);
     check::<RuntimeClass>(Kind::RuntimeClass);

@@ -46,6 +46,7 @@ impl<'a> HeartbeatNode<'a> {
                 boot: 1,
                 node_json: object.to_string().into(),
                 agent_address: String::new(),
+                pods_checksum: 0,
             };
             let (mut sender, messages) = mpsc::channel(1);
             sender
