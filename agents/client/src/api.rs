@@ -663,12 +663,18 @@ impl Client {
         })
     }
 
-    /// Deletes all objects of a kind in a namespace, and returns how many there were.
-    pub async fn delete_collection(&self, kind: Kind, namespace: &str) -> Result<i64, ApiError> {
+    /// Deletes up to `limit` objects of a kind in a namespace, and returns how many there were.
+    pub async fn delete_collection(
+        &self,
+        kind: Kind,
+        namespace: &str,
+        limit: u32,
+    ) -> Result<i64, ApiError> {
         let op = format!("deletecollection {kind} {namespace}");
         let list = pb::ListRequest {
             resource: Some(to_wire_resource(kind)),
             namespace: namespace.to_owned(),
+            limit: limit.into(),
             ..Default::default()
         };
         let request = pb::DeleteCollectionRequest {

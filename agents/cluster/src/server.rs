@@ -190,7 +190,10 @@ async fn serve(
     let api: ApiHandle = ApiServer::start(lifecycle.extend_api_config(api).await)
         .await
         .context("cannot start the API server")?;
-    caches.share_pod_json(Box::new(api.pod_bytes_lookup()));
+    let cached_json = api.cached_json_lookup();
+    caches.share_json(Box::new(move |kind, key| {
+        cached_json(kind.group(), kind.plural(), key)
+    }));
     let (stop, stopped) = watch::channel(false);
     let reflectors = tokio::spawn(caches.clone().run(wait_for_stop(stopped.clone())));
     let controllers = ControllersConfig {

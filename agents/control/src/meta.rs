@@ -69,12 +69,31 @@ pub fn label<'a>(meta: &'a ObjectMeta, name: &str) -> Option<&'a str> {
     meta.labels.as_ref()?.get(name).map(String::as_str)
 }
 
+/// Cuts `metadata.managedFields` out of an object as the API server encodes it, which is much faster
+/// than parsing them. Returns `None` if they are not found there.
+fn without_managed_fields(json: &[u8]) -> Option<Vec<u8>> {
+    // Quotes in a string are escaped, so these patterns match only the names of fields.
+    const FIELD: &[u8] = b",\"managedFields\":";
+    let start = json.windows(FIELD.len()).position(|found| found == FIELD)?;
+    let before = &json[..start];
+    let value = &json[start + FIELD.len()..];
+    // A label has a string value, and the metadata of a template comes after the start of the spec.
+    if !value.starts_with(b"[") || before.windows(7).any(|found| found == b"\"spec\":") {
+        return None;
+    }
+    let mut values =
+        serde_json::Deserializer::from_slice(value).into_iter::<serde::de::IgnoredAny>();
+    values.next()?.ok()?;
+    Some([before, &value[values.byte_offset()..]].concat())
+}
+
 /// Decodes an object for long-term caching, minimizing its memory use.
 pub(crate) fn decode_for_cache<T>(json: &[u8]) -> serde_json::Result<std::sync::Arc<T>>
 where
     T: k8s_openapi::Metadata<Ty = ObjectMeta> + serde::de::DeserializeOwned + Clone,
 {
-    let mut object: T = crate::decode::from_slice(json)?;
+    let stripped = without_managed_fields(json);
+    let mut object: T = crate::decode::from_slice(stripped.as_deref().unwrap_or(json))?;
     // Parsed `managedFields` take more memory than the rest of the object. No controller reads
     // them, and an update that omits them leaves them unchanged.
     object.metadata_mut().managed_fields = None;
@@ -287,6 +306,25 @@ mod tests {
         assert_eq!(
             normalize(template),
             json!({ "c": [{}], "e": 0, "namespaceSelector": {} })
+        );
+    }
+
+    #[test]
+    fn only_the_objects_own_managed_fields_are_cut() {
+        let cut = |json: &str| {
+            without_managed_fields(json.as_bytes()).map(|json| String::from_utf8(json).unwrap())
+        };
+        assert_eq!(
+            cut(r#"{"metadata":{"name":"a","managedFields":[{"b":"]"}]},"spec":{}}"#).as_deref(),
+            Some(r#"{"metadata":{"name":"a"},"spec":{}}"#)
+        );
+        assert_eq!(
+            cut(r#"{"metadata":{"labels":{"a":"b","managedFields":"c"}}}"#),
+            None
+        );
+        assert_eq!(
+            cut(r#"{"spec":{"template":{"metadata":{"name":"a","managedFields":[]}}}}"#),
+            None
         );
     }
 }

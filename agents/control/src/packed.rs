@@ -1,18 +1,15 @@
 //! Compact storage for cached pods: the raw JSON, plus a summary of the fields that scans over all
-//! pods need.
-//!
-//! A decoded `Pod` takes five times as much memory, so a pod is decoded (unpacked) on access and
-//! the struct is dropped again (packed) after a period without access.
+//! pods need. The summaries of a workload's pods share one [`PodClass`].
 
 use std::ops::Deref;
-use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Arc, OnceLock};
+use std::sync::Arc;
 
 use bytes::Bytes;
 use k8s_openapi::api::core::v1::Pod;
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::LabelSelector;
 use kontiki_base::{Revision, Uid};
 
+use crate::lazy::LazyObject;
 use crate::pending::{is_pending, priority};
 use crate::{meta, selector};
 
@@ -25,13 +22,48 @@ const STANDARD_CONDITIONS: [&str; 5] = [
     "Ready",
 ];
 
-/// The fields of a pod that are available without unpacking it.
-#[derive(Debug)]
-pub struct PodSummary {
+/// The fields by which selectors and owners find a pod.
+#[derive(Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub struct PodClass {
     pub namespace: Box<str>,
-    labels: Box<[(Box<str>, Box<str>)]>,
     /// UID of the controlling owner.
     pub controller_uid: Option<Uid>,
+    labels: Box<[(Box<str>, Box<str>)]>,
+}
+
+impl PodClass {
+    pub fn from_pod(pod: &Pod) -> Self {
+        let labels = pod.metadata.labels.iter().flatten();
+        let labels: Vec<_> = labels
+            .map(|(key, value)| (key[..].into(), value[..].into()))
+            .collect();
+        Self {
+            namespace: meta::namespace(&pod.metadata).into(),
+            controller_uid: meta::controller_uid(&pod.metadata),
+            labels: labels.into(),
+        }
+    }
+
+    pub fn labels(&self) -> impl Iterator<Item = (&str, &str)> {
+        self.labels.iter().map(|(key, value)| (&**key, &**value))
+    }
+
+    pub fn label(&self, key: &str) -> Option<&str> {
+        self.labels()
+            .find(|(name, _)| *name == key)
+            .map(|(_, value)| value)
+    }
+
+    /// Returns whether the pod's labels match the selector.
+    pub fn matches(&self, selector: &LabelSelector) -> bool {
+        selector::matches_with(selector, |key| self.label(key))
+    }
+}
+
+/// The fields of a pod that are available without unpacking it. Dereferences to its class.
+#[derive(Debug)]
+pub struct PodSummary {
+    pub class: Arc<PodClass>,
     /// The revision of the last write to the pod.
     pub revision: Revision,
     pub priority: i32,
@@ -54,6 +86,10 @@ pub struct PodSummary {
 
 impl PodSummary {
     pub fn from_pod(pod: &Pod) -> Self {
+        Self::with_class(pod, PodClass::from_pod(pod).into())
+    }
+
+    fn with_class(pod: &Pod, class: Arc<PodClass>) -> Self {
         let mut volumes = pod
             .spec
             .iter()
@@ -62,15 +98,8 @@ impl PodSummary {
             .status
             .iter()
             .flat_map(|status| status.conditions.iter().flatten());
-        let labels = pod.metadata.labels.as_ref().map(|map| {
-            map.iter()
-                .map(|(key, value)| (key[..].into(), value[..].into()))
-                .collect()
-        });
         Self {
-            namespace: meta::namespace(&pod.metadata).into(),
-            labels: labels.unwrap_or_default(),
-            controller_uid: meta::controller_uid(&pod.metadata),
+            class,
             revision: meta::revision(&pod.metadata),
             priority: priority(pod),
             start_time_ms: pod
@@ -94,104 +123,79 @@ impl PodSummary {
                     .any(|condition| !STANDARD_CONDITIONS.contains(&condition.type_.as_str())),
         }
     }
+}
 
-    pub fn label(&self, key: &str) -> Option<&str> {
-        self.labels
-            .iter()
-            .find(|(name, _)| **name == *key)
-            .map(|(_, value)| &**value)
-    }
+impl Deref for PodSummary {
+    type Target = PodClass;
 
-    /// Returns whether the pod's labels match the selector.
-    pub fn matches(&self, selector: &LabelSelector) -> bool {
-        selector::matches_with(selector, |key| self.label(key))
+    fn deref(&self) -> &PodClass {
+        &self.class
     }
 }
 
 /// A pod stored as JSON. Dereferencing it to a `Pod` unpacks it.
+#[derive(Clone)]
 pub struct PackedPod {
     /// Readable without unpacking the pod.
     pub summary: Arc<PodSummary>,
-    /// Empty if the pod was not created from JSON. Such a pod is never packed.
-    json: Bytes,
-    unpacked: OnceLock<Arc<Pod>>,
-    accessed: AtomicBool,
+    object: LazyObject<Pod>,
 }
 
 impl PackedPod {
-    /// Creates a packed pod. `pod` must be the decoded form of `json`.
-    pub(crate) fn new(pod: &Pod, json: Bytes) -> Self {
+    /// Creates a pod that is unpacked at first. `pod` must be the decoded form of `json`, and have
+    /// this class.
+    pub(crate) fn new(pod: Arc<Pod>, class: Arc<PodClass>, json: Bytes) -> Self {
         Self {
-            summary: Arc::new(PodSummary::from_pod(pod)),
-            json,
-            unpacked: OnceLock::new(),
-            accessed: false.into(),
+            summary: Arc::new(PodSummary::with_class(&pod, class)),
+            object: LazyObject::new(pod, json),
         }
     }
 
-    /// Attaches the already decoded pod, which saves decoding it again.
-    pub(crate) fn with_unpacked(self, pod: Arc<Pod>) -> Self {
-        Self {
-            unpacked: pod.into(),
-            ..self
-        }
+    /// Returns a copy that does not keep the decoded struct in memory.
+    #[must_use]
+    pub fn to_packed(&self) -> Self {
+        let mut copy = self.clone();
+        copy.pack_if_idle();
+        copy
     }
 
     /// Returns the full pod, decoding it if necessary.
     pub fn unpack(&self) -> &Arc<Pod> {
-        self.accessed.store(true, Ordering::Relaxed);
-        self.unpacked.get_or_init(|| {
-            meta::decode_for_cache(&self.json)
-                .expect("the JSON was decoded successfully before the pod was packed")
-        })
+        self.object.unpack()
     }
 
     /// Returns the JSON as the API server sent it.
     pub fn json(&self) -> &Bytes {
-        &self.json
+        self.object.json()
     }
 
     /// Returns whether the decoded struct is currently in memory.
     pub fn is_unpacked(&self) -> bool {
-        self.unpacked.get().is_some()
+        self.object.is_unpacked()
     }
 
-    /// Replaces the pod's buffer with `json` if their contents are equal, so that only one copy
-    /// stays in memory.
     pub(crate) fn share_json(&mut self, json: Bytes) {
-        if json == self.json {
-            self.json = json;
-        }
+        self.object.share_json(json);
     }
 
     /// Drops the decoded struct, unless the pod was accessed since the last call.
     pub(crate) fn pack_if_idle(&mut self) {
-        if !std::mem::take(self.accessed.get_mut()) && !self.json.is_empty() {
-            self.unpacked.take();
-        }
+        self.object.pack_if_idle();
     }
 }
 
 impl From<Arc<Pod>> for PackedPod {
     fn from(pod: Arc<Pod>) -> Self {
-        Self::new(&pod, Bytes::new()).with_unpacked(pod)
-    }
-}
-
-impl Clone for PackedPod {
-    fn clone(&self) -> Self {
         Self {
-            summary: self.summary.clone(),
-            json: self.json.clone(),
-            unpacked: self.unpacked.clone(),
-            accessed: false.into(),
+            summary: Arc::new(PodSummary::from_pod(&pod)),
+            object: LazyObject::pinned(pod),
         }
     }
 }
 
 impl std::fmt::Debug for PackedPod {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        self.unpack().fmt(f)
+        self.object.fmt(f)
     }
 }
 

@@ -1,82 +1,127 @@
 //! The informer cache for one kind: objects by key, with an index by controlling owner.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::ops::Bound;
 use std::sync::Arc;
 
+use bytes::Bytes;
 use k8s_openapi::Metadata;
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
 use kontiki_base::Uid;
 use kontiki_base::object::ObjectKey;
 
+use crate::index::Index;
+use crate::lazy::{LazyObject, UnpackCounter};
 use crate::meta;
 
-/// All objects of one kind, as the informer last observed them.
+/// All objects of one kind, as the informer last observed them. Returning an object unpacks it.
 #[derive(Clone, Debug)]
 pub struct Store<T> {
-    objects: BTreeMap<ObjectKey, Arc<T>>,
-    by_owner: BTreeMap<Uid, BTreeSet<ObjectKey>>,
+    objects: BTreeMap<Arc<ObjectKey>, LazyObject<T>>,
+    by_owner: Index<Uid, Arc<ObjectKey>>,
+    /// The objects without a controlling owner.
+    orphans: BTreeSet<Arc<ObjectKey>>,
+    unpacks: UnpackCounter,
 }
 
 impl<T> Default for Store<T> {
     fn default() -> Self {
         Self {
             objects: BTreeMap::new(),
-            by_owner: BTreeMap::new(),
+            by_owner: Index::default(),
+            orphans: BTreeSet::new(),
+            unpacks: UnpackCounter::default(),
         }
     }
 }
 
 impl<T: Metadata<Ty = ObjectMeta>> Store<T> {
+    fn unpack<'a>(&self, object: &'a LazyObject<T>) -> &'a Arc<T> {
+        if !object.is_unpacked() {
+            self.unpacks.increment();
+        }
+        object.unpack()
+    }
+
     pub fn get(&self, key: &ObjectKey) -> Option<&Arc<T>> {
-        self.objects.get(key)
+        self.objects.get(key).map(|object| self.unpack(object))
+    }
+
+    /// Returns the keys of all objects, without unpacking them.
+    pub fn keys(&self) -> impl Iterator<Item = &ObjectKey> {
+        self.objects.keys().map(|key| &**key)
     }
 
     /// Returns the objects in a namespace, ordered by name.
     pub fn in_namespace<'a>(&'a self, namespace: &str) -> impl Iterator<Item = &'a Arc<T>> {
-        let start = ObjectKey::new(namespace, "");
         self.objects
-            .range((Bound::Included(start), Bound::Unbounded))
+            .range(ObjectKey::new(namespace, "")..)
             .take_while(move |(key, _)| key.namespace == namespace)
-            .map(|(_, object)| object)
+            .map(|(_, object)| self.unpack(object))
     }
 
     /// Returns all objects, ordered by namespace and name.
     pub fn all(&self) -> impl Iterator<Item = &Arc<T>> {
-        self.objects.values()
+        self.objects.values().map(|object| self.unpack(object))
     }
 
     /// Returns the objects whose controlling owner has this UID.
     pub fn owned_by(&self, uid: &Uid) -> impl Iterator<Item = &Arc<T>> {
-        self.by_owner
-            .get(uid)
-            .into_iter()
-            .flatten()
-            .filter_map(|key| self.objects.get(key))
+        self.by_owner.get(uid).filter_map(|key| self.get(key))
     }
 
-    /// Inserts an object and returns the one that it replaces.
+    /// Returns the objects that `owner` controls or could adopt: those in its namespace that have
+    /// no other controller. They are ordered by name.
+    pub fn claimable_by<'a>(
+        &'a self,
+        owner: &ObjectMeta,
+    ) -> impl Iterator<Item = &'a Arc<T>> + use<'a, T> {
+        let namespace = meta::namespace(owner);
+        let in_namespace = |key: &&Arc<ObjectKey>| key.namespace == namespace;
+        let orphans = self
+            .orphans
+            .range(ObjectKey::new(namespace, "")..)
+            .take_while(in_namespace);
+        let owned = self.by_owner.get(&meta::uid(owner)).filter(in_namespace);
+        let mut keys: Vec<_> = owned.chain(orphans).collect();
+        keys.sort();
+        keys.into_iter().filter_map(|key| self.get(key))
+    }
+
+    /// Inserts an object that is never packed, and returns the one that it replaces.
     pub fn upsert(&mut self, object: Arc<T>) -> Option<Arc<T>> {
-        let key = meta::key(object.metadata());
+        self.insert(&object, LazyObject::pinned(object.clone()))
+    }
+
+    /// Inserts an object that was decoded from `json`, and returns the one that it replaces.
+    pub(crate) fn upsert_packable(&mut self, object: &Arc<T>, json: &[u8]) -> Option<Arc<T>>
+    where
+        T: serde::de::DeserializeOwned + Clone,
+    {
+        self.unpacks.increment();
+        self.insert(
+            object,
+            LazyObject::new(object.clone(), Bytes::copy_from_slice(json)),
+        )
+    }
+
+    fn insert(&mut self, object: &T, entry: LazyObject<T>) -> Option<Arc<T>> {
+        let key = Arc::new(meta::key(object.metadata()));
         let old = self.remove(&key);
-        if let Some(owner) = meta::controller_uid(object.metadata()) {
-            self.by_owner.entry(owner).or_default().insert(key.clone());
+        match meta::controller_uid(object.metadata()) {
+            Some(owner) => self.by_owner.insert(owner, key.clone()),
+            None => _ = self.orphans.insert(key.clone()),
         }
-        self.objects.insert(key, object);
+        self.objects.insert(key, entry);
         old
     }
 
     /// Removes an object and returns it.
     pub fn remove(&mut self, key: &ObjectKey) -> Option<Arc<T>> {
-        let old = self.objects.remove(key)?;
-        if let Some(owner) = meta::controller_uid(old.metadata())
-            && let Some(keys) = self.by_owner.get_mut(&owner)
-        {
-            keys.remove(key);
-            if keys.is_empty() {
-                self.by_owner.remove(&owner);
-            }
-        }
+        let old = self.objects.remove(key)?.unpack().clone();
+        match meta::controller_uid(old.metadata()) {
+            Some(owner) => self.by_owner.remove(&owner, key),
+            None => self.orphans.remove(key),
+        };
         Some(old)
     }
 
@@ -86,5 +131,22 @@ impl<T: Metadata<Ty = ObjectMeta>> Store<T> {
 
     pub fn is_empty(&self) -> bool {
         self.objects.is_empty()
+    }
+
+    pub(crate) fn share_json(&mut self, key: &ObjectKey, json: Bytes) {
+        if let Some(object) = self.objects.get_mut(key) {
+            object.share_json(json);
+        }
+    }
+
+    /// Packs the objects that have not been accessed since the last call.
+    pub(crate) fn pack_idle(&mut self) {
+        self.unpacks.reset();
+        self.objects.values_mut().for_each(LazyObject::pack_if_idle);
+    }
+
+    /// Returns whether so many objects were unpacked that [`Self::pack_idle`] should run now.
+    pub(crate) fn needs_packing(&self) -> bool {
+        self.unpacks.is_due(self.objects.len())
     }
 }

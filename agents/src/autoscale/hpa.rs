@@ -372,7 +372,9 @@ impl HpaReconciler {
             .caches
             .state()
             .pods
-            .matching_in(namespace, |pod| pod.matches(&own_selector))
+            .with_labels(namespace, own_selector.match_labels.as_ref(), |pod| {
+                pod.matches(&own_selector)
+            })
             .into_iter()
             .cloned()
             .collect();

@@ -120,7 +120,9 @@ impl Recommender {
             let pods: Vec<_> = caches
                 .state()
                 .pods
-                .matching_in(&key.namespace, |pod| !pod.terminal && pod.matches(selector))
+                .with_labels(&key.namespace, selector.match_labels.as_ref(), |pod| {
+                    !pod.terminal && pod.matches(selector)
+                })
                 .into_iter()
                 .cloned()
                 .collect();

@@ -22,6 +22,9 @@ use crate::metrics::{Metrics, WriteLabels};
 
 /// Maximum number of actions in flight at once.
 const MAX_BATCH_SIZE: usize = 64;
+/// Maximum number of objects per collection delete. The server deletes them one after another, and
+/// must finish within the request timeout.
+const MAX_COLLECTION_DELETE: u32 = 100;
 
 /// The reason why a plan did not complete.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -244,7 +247,11 @@ impl PlanExecutor<'_> {
                     .map_err(to_stop_reason(key))
             }
             Action::DeleteCollection { kind, namespace } => {
-                match self.client.delete_collection(*kind, namespace).await {
+                match self
+                    .client
+                    .delete_collection(*kind, namespace, MAX_COLLECTION_DELETE)
+                    .await
+                {
                     Ok(0) => Ok(None),
                     Ok(_) => Err(StopReason::Requeue),
                     // A kind that the server does not serve has no objects.

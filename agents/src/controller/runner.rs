@@ -123,6 +123,7 @@ impl Runner {
             let key = self.caches.queue.next().await;
             let outcome = self.process_key(&key).await;
             self.caches.queue.done(&key);
+            self.caches.pack_where_needed();
             let metrics = &self.caches.metrics;
             let controller = key.controller.name;
             metrics

@@ -26,9 +26,9 @@ use super::unreadable::UnreadableObjects;
 use crate::metrics::Metrics;
 use crate::workqueue::WorkQueue;
 
-/// Looks up the JSON of a pod in another component of this process, so that both can share one
+/// Looks up the JSON of an object in another component of this process, so that both can share one
 /// buffer.
-pub type PodJsonLookup = Box<dyn Fn(&ObjectKey) -> Option<bytes::Bytes> + Send + Sync>;
+pub type JsonLookup = Box<dyn Fn(Kind, &ObjectKey) -> Option<bytes::Bytes> + Send + Sync>;
 
 /// Some informers have not completed their initial list.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
@@ -59,7 +59,7 @@ pub struct Caches {
     pub queue: WorkQueue<ReconcileRequest>,
     state: RwLock<ClusterState>,
     snapshot: Mutex<Snapshot>,
-    pub(super) pod_json_lookup: OnceLock<PodJsonLookup>,
+    pub(super) json_lookup: OnceLock<JsonLookup>,
     pub(super) progress: Vec<InformerProgress>,
     /// Notified whenever an informer makes progress.
     pub(super) progressed: Notify,
@@ -105,7 +105,7 @@ impl Caches {
             metrics,
             state: RwLock::new(state),
             snapshot: Mutex::new(Snapshot::new()),
-            pod_json_lookup: OnceLock::new(),
+            json_lookup: OnceLock::new(),
             progress: Kind::ALL
                 .iter()
                 .map(|_| InformerProgress::default())
@@ -144,10 +144,10 @@ impl Caches {
         self.snapshot.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Registers another component of this process that caches pods, so that their JSON is held in
+    /// Registers another component of this process that caches objects, so that their JSON is held in
     /// memory only once. Only the first call has an effect.
-    pub fn share_pod_json(&self, lookup: PodJsonLookup) {
-        self.pod_json_lookup.get_or_init(|| lookup);
+    pub fn share_json(&self, lookup: JsonLookup) {
+        self.json_lookup.get_or_init(|| lookup);
     }
 
     /// Sets the root CA bundle that is published to pods.
@@ -161,10 +161,18 @@ impl Caches {
         self.state_mut().settings.network = network;
     }
 
-    /// Packs the pods that have not been accessed since the last call.
-    pub fn pack_idle_pods(&self) {
-        self.state_mut().pods.pack_idle();
+    /// Packs the objects that have not been accessed since the last call.
+    pub fn pack_idle(&self) {
+        self.state_mut().pack_idle();
         self.snapshot().pack_idle_pods();
+    }
+
+    /// Packs idle objects ahead of time if many were unpacked recently.
+    pub(crate) fn pack_where_needed(&self) {
+        let is_needed = self.state().needs_packing();
+        if is_needed {
+            self.state_mut().pack_where_needed();
+        }
     }
 
     /// Stores the ages of node heartbeats in the cluster state, and returns the keys to reconcile.

@@ -8,8 +8,9 @@ use k8s_openapi::api::core::v1::Pod;
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
 use kontiki_base::object::ObjectKey;
 use kontiki_client::api::Object;
-use kontiki_control::cluster_state::{Applied, Change};
+use kontiki_control::cluster_state::{Applied, Change, is_packed};
 use kontiki_control::controllers::{self, ReconcileRequest};
+use kontiki_control::packed::PackedPod;
 use kontiki_control::scheduler::{ClusterEvent, is_pending};
 use kontiki_control::{Kind, feed, meta};
 
@@ -27,13 +28,11 @@ pub(super) fn apply(caches: &Caches, kind: Kind, object: &Object) -> Option<Obje
     let applied = controllers::apply(&mut caches.state_mut(), kind, Change::Upsert(&object.raw));
     match applied {
         Ok((applied, dirty)) => {
-            if kind == Kind::Pod
-                && let Some(json) = caches
-                    .pod_json_lookup
-                    .get()
-                    .and_then(|lookup| lookup(&applied.key))
+            if is_packed(kind)
+                && let Some(lookup) = caches.json_lookup.get()
+                && let Some(json) = lookup(kind, &applied.key)
             {
-                caches.state_mut().pods.share_json(&applied.key, json);
+                caches.state_mut().share_json(kind, &applied.key, json);
             }
             let key = applied.key.clone();
             caches.unreadable.remove(kind, &key);
@@ -158,7 +157,7 @@ fn dispatch_change(caches: &Caches, kind: Kind, applied: &Applied, dirty: Vec<Re
 /// pod is or was pending.
 fn update_scheduled_pod(caches: &Caches, applied: &Applied) {
     let key = &applied.key;
-    let packed = caches.state().pods.packed(key).cloned();
+    let packed = caches.state().pods.packed(key).map(PackedPod::to_packed);
     let mut snapshot = caches.snapshot();
     let assumed_on = snapshot
         .assigned_pod(key)

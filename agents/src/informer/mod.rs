@@ -22,14 +22,14 @@ mod unreadable;
 use std::sync::Arc;
 use std::time::Duration;
 
-pub use caches::{Caches, ExpectedWrite, NotSynced, PodJsonLookup};
+pub use caches::{Caches, ExpectedWrite, JsonLookup, NotSynced};
 use kontiki_client::AbortOnDrop;
 use kontiki_control::Kind;
 pub use subscription::PodSubscription;
 
-/// A pod that has not been accessed for one to two of these intervals is packed, which drops its
+/// An object that has not been accessed for one to two of these intervals is packed, which drops its
 /// decoded form.
-const POD_PACK_INTERVAL: Duration = Duration::from_secs(5);
+const PACK_INTERVAL: Duration = Duration::from_secs(5);
 
 impl Caches {
     /// Runs the informers of all kinds until `shutdown` completes.
@@ -41,14 +41,14 @@ impl Caches {
             .collect();
         let metadata_task = AbortOnDrop::spawn(&self.env, "survey", metadata::run(self.clone()));
         let caches = self.clone();
-        let pod_packer = AbortOnDrop::spawn(&self.env, "rest", async move {
+        let packer = AbortOnDrop::spawn(&self.env, "rest", async move {
             loop {
-                caches.env.sleep(POD_PACK_INTERVAL).await;
-                caches.pack_idle_pods();
+                caches.env.sleep(PACK_INTERVAL).await;
+                caches.pack_idle();
             }
         });
         shutdown.await;
-        drop((tasks, metadata_task, pod_packer));
+        drop((tasks, metadata_task, packer));
         self.stopped.send_replace(true);
     }
 }

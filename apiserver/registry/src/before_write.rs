@@ -8,7 +8,7 @@ use serde_json::{Value, json};
 
 use crate::authz::User;
 use crate::field::Errors;
-use crate::json::{Size, at, copy_at, ensure_map, int_at, remove_at, semantic_eq, set_at, str_at};
+use crate::json::{Size, copy_at, ensure_map, int_at, remove_at, semantic_eq, set_at, str_at};
 use crate::resource_type::{ResourceType, Subresource};
 use crate::status::Status;
 use crate::strategy::{GenerationPolicy, StatusMetadataPolicy};
@@ -309,9 +309,16 @@ fn restrict_to_endpoint(
         // For `binding` and `scale`, the caller has already built the complete object.
         _ => return false,
     };
-    let value = at(obj, owned).clone();
     let metadata = subresource_metadata(resource_type, sub, obj, old);
-    *obj = old.clone();
+    let value = remove_at(obj, owned).unwrap_or_default();
+    let mut sent = std::mem::take(obj);
+    for (name, stored) in old.as_object().into_iter().flatten() {
+        if name != "metadata" && owned != [name.as_str()] {
+            // Comparing is much cheaper than cloning, and clients rarely change the other fields.
+            let unchanged = remove_at(&mut sent, &[name]).filter(|field| field == stored);
+            obj[name] = unchanged.unwrap_or_else(|| stored.clone());
+        }
+    }
     set_at(obj, &["metadata"], metadata);
     set_at(obj, owned, value);
     sub.name == "status" || sub.name == "approval" || sub.name == "finalize"

@@ -166,10 +166,12 @@ fn normalize_resource(
 }
 
 /// Decodes the result of a JSON, merge or strategic merge patch. Errors are a 422 on the field
-/// `patch`. `duplicates` is as for [`decode`], but refers to the patch.
+/// `patch`. `duplicates` is as for [`decode`], but refers to the patch. Errors quote the JSON
+/// of `patched` as it was before decoding, which `original` must return.
 pub fn decode_patched(
     resource_type: &ResourceType,
     mut patched: Value,
+    original: impl Fn() -> String,
     duplicates: &[String],
     mode: FieldValidation,
 ) -> Result<Decoded, Status> {
@@ -178,16 +180,15 @@ pub fn decode_patched(
         e.invalid(&Path::new("patch"), patched_json, message);
         Status::invalid_kind("", "", "", &e)
     };
-    let text = patched.to_string();
     let unknown = normalize_resource(resource_type, &mut patched)
-        .map_err(|e| invalid_patch(text.clone(), e.to_string()))?;
+        .map_err(|e| invalid_patch(original(), e.to_string()))?;
     let unknown = unknown
         .iter()
         .map(|unknown_field| format!("unknown field {}", go_quote(unknown_field)));
     let problems: Vec<String> = duplicates.iter().cloned().chain(unknown).collect();
     match mode {
         FieldValidation::Strict if !problems.is_empty() => Err(invalid_patch(
-            text,
+            original(),
             format!("strict decoding error: {}", problems.join(", ")),
         )),
         FieldValidation::Warn => Ok(Decoded {

@@ -260,15 +260,37 @@ pub fn completes_deletion(new: &Value, old: &Value) -> bool {
 /// The resource version and the timestamps in `managedFields` are ignored. Any other change to
 /// `managedFields` counts.
 pub fn is_no_op(new: &Value, old: &Value) -> bool {
-    let normalize = |v: &Value| {
-        let mut v = v.clone();
-        crate::json::remove_at(&mut v, &["metadata", "resourceVersion"]);
-        for entry in crate::json::list_mut(&mut v, &["metadata", "managedFields"]) {
-            crate::json::remove_at(entry, &["time"]);
+    let is_same_entry = |a: &Value, b: &Value| fields_match(a, b, "time", |_, a, b| a == b);
+    let is_same_metadata = |name: &str, a: &Value, b: &Value| match (name, a, b) {
+        ("managedFields", Value::Array(a), Value::Array(b)) => {
+            a.len() == b.len() && a.iter().zip(b).all(|(a, b)| is_same_entry(a, b))
         }
-        v
+        _ => a == b,
     };
-    normalize(new) == normalize(old)
+    fields_match(new, old, "metadata", |_, a, b| a == b)
+        && fields_match(
+            &new["metadata"],
+            &old["metadata"],
+            "resourceVersion",
+            is_same_metadata,
+        )
+}
+
+/// Returns whether two objects have the same fields apart from `ignored`, with matching values.
+fn fields_match(
+    a: &Value,
+    b: &Value,
+    ignored: &str,
+    matches: impl Fn(&str, &Value, &Value) -> bool,
+) -> bool {
+    let (Value::Object(a), Value::Object(b)) = (a, b) else {
+        return a == b;
+    };
+    let is_compared = |name: &str| name != ignored;
+    b.keys()
+        .all(|name| !is_compared(name) || a.contains_key(name))
+        && a.iter()
+            .all(|(name, a)| !is_compared(name) || b.get(name).is_some_and(|b| matches(name, a, b)))
 }
 
 #[cfg(test)]

@@ -443,7 +443,14 @@ impl AdmissionDispatcher<'_> {
             return scale::set_replicas(&paths, Some(object), &mutated, &self.target.name)
                 .map_err(PluginError::from);
         }
-        let decoded = decode::decode_patched(resource_type, mutated, &[], FieldValidation::Ignore)?;
+        let text = mutated.to_string();
+        let decoded = decode::decode_patched(
+            resource_type,
+            mutated,
+            || text.clone(),
+            &[],
+            FieldValidation::Ignore,
+        )?;
         if version == 0 {
             Ok(decoded.object)
         } else {

@@ -7,6 +7,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use kontiki_base::kv::RangeReq;
 use kontiki_base::{Code, KeyRange, Revision};
+use kontiki_registry::admission::allocation::Taken;
 use kontiki_registry::admission::cluster_ip::DEFAULT_SERVICE_CIDR;
 use kontiki_registry::admission::node_port::NodePortRange;
 use kontiki_registry::admission::service::Allocations;
@@ -15,6 +16,7 @@ use kontiki_registry::status::Status;
 use serde_json::{Value, json};
 
 use super::state::AdmissionChain;
+use super::taken::CachedAllocations;
 use crate::error::Result;
 use crate::request::options::WarningRecorder;
 use crate::request::pending::PendingObjects;
@@ -44,9 +46,8 @@ pub(crate) struct AdmissionInputs {
     ingress_classes: Vec<Value>,
     limit_ranges: Vec<Value>,
     pods: Vec<Value>,
-    services: Vec<Arc<CachedObject>>,
+    taken: Option<CachedAllocations>,
     service_cidrs: Vec<Value>,
-    ip_addresses: Vec<Arc<CachedObject>>,
     node_ports: NodePortRange,
     /// Keys that must still be at these revisions.
     pub(crate) preconditions: Vec<(Bytes, Revision)>,
@@ -56,13 +57,11 @@ pub(crate) struct AdmissionInputs {
 
 impl AdmissionInputs {
     fn with_related_objects<T>(&self, decide: impl FnOnce(&RelatedObjects<'_>) -> T) -> T {
-        let [priority_classes, services, ip_addresses] =
-            [&self.priority_classes, &self.services, &self.ip_addresses].map(|objects| {
-                objects
-                    .iter()
-                    .map(|object| object.summary())
-                    .collect::<Vec<_>>()
-            });
+        let priority_classes: Vec<_> = self
+            .priority_classes
+            .iter()
+            .map(|class| class.summary())
+            .collect();
         let [
             storage_classes,
             ingress_classes,
@@ -88,9 +87,11 @@ impl AdmissionInputs {
             limit_ranges: &limit_ranges,
             pods: &pods,
             allocations: Allocations {
-                services: &services,
+                taken: self
+                    .taken
+                    .as_ref()
+                    .map_or_else(Default::default, |taken| taken as &dyn Taken),
                 service_cidrs: &service_cidrs,
-                ip_addresses: &ip_addresses,
                 node_ports: self.node_ports,
             },
         })
@@ -314,10 +315,9 @@ impl AdmissionChain {
         // After this wait, the cache has every Service, ServiceCIDR and IPAddress that was written
         // before this request.
         self.storage.wait_until_fresh(lock.revision).await?;
-        let list = |group, plural| self.list_inputs(group, plural, None, pending);
-        inputs.services = list("", "services").await?;
-        inputs.service_cidrs = parse_all(list("networking.k8s.io", "servicecidrs").await?);
-        inputs.ip_addresses = list("networking.k8s.io", "ipaddresses").await?;
+        inputs.taken = Some(CachedAllocations::new(&self.storage, pending).await?);
+        let service_cidrs = self.list_inputs("networking.k8s.io", "servicecidrs", None, pending);
+        inputs.service_cidrs = parse_all(service_cidrs.await?);
         let is_default = |object: &Value| object["metadata"]["name"] == DEFAULT_SERVICE_CIDR;
         if !inputs.service_cidrs.iter().any(is_default) {
             return Err(Status::new(

@@ -25,6 +25,7 @@ mod pod_certificates;
 mod policies;
 pub(crate) mod security;
 mod state;
+mod taken;
 mod webhooks;
 
 pub(crate) use chain::Admitted;

@@ -72,10 +72,10 @@ async fn allocated_addresses(ctx: &ControllerContext) -> Result<Vec<IpAddr>> {
         .storage
         .list_cached_objects(GROUP, "ipaddresses", None)
         .await?;
-    let metadata = objects.iter().map(|object| &object.summary()["metadata"]);
-    Ok(metadata
-        .filter(|metadata| metadata["labels"][MANAGED_BY_LABEL] == MANAGED_BY_ALLOCATOR)
-        .filter_map(|metadata| str_at(metadata, &["name"]).parse().ok())
+    Ok(objects
+        .iter()
+        .filter(|object| object.label(MANAGED_BY_LABEL) == Some(MANAGED_BY_ALLOCATOR))
+        .filter_map(|object| object.name_and_parent().0.parse().ok())
         .collect())
 }
 

@@ -126,27 +126,23 @@ impl ApiHandle {
         }
     }
 
-    /// Returns a function that looks up a pod's serialized bytes in the watch cache, so that other
-    /// caches in this process can share them.
-    pub fn pod_bytes_lookup(
+    /// Returns a function that looks up the JSON of a built-in object in the watch cache, so that
+    /// other caches in this process can share it. It takes the group, the resource and the key.
+    pub fn cached_json_lookup(
         &self,
-    ) -> impl Fn(&ObjectKey) -> Option<bytes::Bytes> + Send + Sync + use<> {
-        // A weak reference, because a strong one to the watch cache would keep the store alive.
-        let watch_cache = Arc::downgrade(&self.parts.storage.watch_cache);
-        let resource_type = self.parts.storage.builtin_type("", "v1", "pods");
-        move |key| {
-            Some(
-                watch_cache
-                    .upgrade()?
-                    .get_ready(&resource_type)?
-                    .get(
-                        resource_type
-                            .storage_key(&key.namespace, &key.name)
-                            .as_bytes(),
-                    )?
-                    .bytes
-                    .clone(),
-            )
+    ) -> impl Fn(&str, &str, &ObjectKey) -> Option<bytes::Bytes> + Send + Sync + use<> {
+        // A weak reference, because a strong one would keep the store alive.
+        let storage = Arc::downgrade(&self.parts.storage);
+        move |group, resource, key| {
+            let storage = storage.upgrade()?;
+            let resource_type = storage.builtin_type(group, "v1", resource);
+            let cache = storage.watch_cache.get_ready(&resource_type)?;
+            let object = cache.get(
+                resource_type
+                    .storage_key(&key.namespace, &key.name)
+                    .as_bytes(),
+            )?;
+            Some(object.bytes.clone())
         }
     }
 

@@ -48,7 +48,12 @@ impl Storage {
         Ok(cache.get(cache.resource_type.storage_key("", name).as_bytes()))
     }
 
-    async fn ready_cache(&self, group: &str, plural: &str) -> Result<Arc<ResourceCache>> {
+    /// Returns the cache of a built-in `v1` resource, and loads it if necessary.
+    pub(crate) async fn ready_cache(
+        &self,
+        group: &str,
+        plural: &str,
+    ) -> Result<Arc<ResourceCache>> {
         let cache = self
             .ensure_cache(&self.builtin_type(group, "v1", plural))
             .await;

@@ -15,6 +15,8 @@ use kontiki_registry::status::Status;
 use serde_json::{Value, json};
 
 use super::cache::change::{CachedObject, EventType};
+use super::cache::index::IndexValue;
+use super::cache::resource::Scope;
 use super::cache::resource::{ResourceCache, decode_kv};
 use super::cache::{FIRST_PAGE_OBJECTS, MAX_PAGE_OBJECTS, key_after, next_page_limit};
 use super::store::{CACHE_SYNC_TIMEOUT, Storage};
@@ -62,6 +64,16 @@ impl Selection {
         self.resource_type
             .storage_prefix(Some(&self.namespace))
             .into()
+    }
+
+    /// Returns the part of the cache that can match. `prefix` is [`Selection::key_prefix`].
+    pub(crate) fn scope<'a>(&self, prefix: &'a [u8]) -> Scope<'a> {
+        let is_pod = self.resource_type.group.is_empty() && self.resource_type.kind == "Pod";
+        let node = self.fields.exact_match("spec.nodeName").filter(|_| is_pod);
+        Scope {
+            prefix,
+            value: node.map(IndexValue::node),
+        }
     }
 
     /// Returns the only key that can match, if the selection determines the name and namespace.
@@ -367,9 +379,10 @@ impl Storage {
                 .map_or(applied, |o| o.revision.max(applied));
             return (revision, matching);
         }
-        let (revision, mut objects) = cache.snapshot(&selection.key_prefix(), || {
-            self.watch_cache.applied_revision()
-        });
+        let (revision, mut objects) = cache
+            .snapshot(selection.scope(&selection.key_prefix()), || {
+                self.watch_cache.applied_revision()
+            });
         if !selection.is_unfiltered() {
             objects.retain(|o| selection.matches(o));
         }

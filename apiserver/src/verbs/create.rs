@@ -16,9 +16,9 @@ use crate::admission::chain::{AdmittedObject, Attributes};
 use crate::admission::inputs::AdmissionInputs;
 use crate::error::Result;
 use crate::request::options::WriteOptions;
+use crate::storage::Target;
 use crate::storage::get::LiveObject;
 use crate::storage::key_write::{KeyOp, KeyWrite};
-use crate::storage::{Target, codec};
 
 /// An object to create.
 #[derive(Clone, Debug)]
@@ -134,7 +134,7 @@ impl Verbs {
         };
         let AdmittedObject {
             admitted,
-            object,
+            mut object,
             inputs,
         } = self.admission.admit_create(attributes, object).await?;
         // In Kubernetes it is the storage that refuses a resourceVersion, so admission answers
@@ -149,12 +149,10 @@ impl Verbs {
             ));
         }
         let target = Target::new(resource_type, namespace, metadata_str(&object, "name"));
-        let value = codec::encode(
-            &mut self
-                .converter
-                .convert_to_storage(resource_type, object.clone())
-                .await?,
-        );
+        let value = self
+            .converter
+            .encode_for_storage(resource_type, &mut object)
+            .await?;
         let write = KeyWrite {
             key: target.key(),
             expected_revision: Revision::ZERO,

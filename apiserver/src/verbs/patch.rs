@@ -74,13 +74,16 @@ impl Verbs {
             .collect();
         let change = move |live: Option<&Value>| {
             let live = live.ok_or_else(|| Status::not_found(&resource_type, ""))?;
-            let patched = match patch_type {
+            let apply = || match patch_type {
                 PatchType::Json => patch::json(live, &patch),
                 PatchType::Strategic => patch::strategic(live, &patch, &gvk),
                 PatchType::Merge | PatchType::ApplyYaml => patch::merge(live, &patch),
             };
-            let object = patched.map_err(|e| patch_error_status(&e))?;
-            let decoded = decode::decode_patched(&resource_type, object, &duplicates, validation)?;
+            let object = apply().map_err(|e| patch_error_status(&e))?;
+            // Only an error quotes the patched object, so the patch is applied again for that.
+            let original = || apply().unwrap_or_default().to_string();
+            let decoded =
+                decode::decode_patched(&resource_type, object, original, &duplicates, validation)?;
             warning_recorder.set_decode_warnings(decoded.warnings);
             Ok(decoded.object)
         };

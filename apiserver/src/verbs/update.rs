@@ -20,9 +20,9 @@ use crate::admission::inputs::AdmissionInputs;
 use crate::admission::object_checks::check_identity;
 use crate::error::Result;
 use crate::request::options::WriteOptions;
+use crate::storage::Target;
 use crate::storage::get::LiveObject;
 use crate::storage::key_write::{KeyOp, KeyWrite};
-use crate::storage::{Target, codec};
 
 /// Computes the new object from the live one. It is called again after each conflict.
 pub(crate) type UpdateFn<'a> = dyn Fn(Option<&Value>) -> Result<Value> + Send + Sync + 'a;
@@ -278,7 +278,7 @@ impl Verbs {
     ) -> Result<PreparedWrite> {
         let AdmittedObject {
             admitted,
-            object,
+            mut object,
             inputs,
         } = new;
         let deleted = write_preconditions::completes_deletion(&object, old);
@@ -287,12 +287,10 @@ impl Verbs {
             (true, _) => (object, KeyOp::Delete, inputs.extra_writes),
             (_, true) => (old.clone(), KeyOp::NoOp, Vec::new()),
             _ => {
-                let value = codec::encode(
-                    &mut self
-                        .converter
-                        .convert_to_storage(&target.resource_type, object.clone())
-                        .await?,
-                );
+                let value = self
+                    .converter
+                    .encode_for_storage(&target.resource_type, &mut object)
+                    .await?;
                 (object, KeyOp::Put(value), inputs.extra_writes)
             }
         };

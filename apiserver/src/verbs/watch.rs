@@ -154,7 +154,7 @@ impl Verbs {
             WatchStart::InitialEvents(_) => {
                 selection.check_decodable(&cache)?;
                 let (revision, objects, cursor) =
-                    cache.snapshot_with_cursor(&selection.key_prefix(), applied);
+                    cache.snapshot_with_cursor(selection.scope(&selection.key_prefix()), applied);
                 initial_objects.extend(
                     self.converter
                         .convert_objects(&selection.resource_type, objects)

@@ -117,7 +117,7 @@ impl MemoryManager {
                 .zip(counted.into_iter().chain([other]))
                 .collect();
             if pressure > previous_pressure {
-                caches.pack_idle_pods();
+                caches.pack_idle();
                 if last_warning.is_none_or(|warned_at| warned_at.elapsed() > RELEASE_INTERVAL) {
                     last_warning = Some(Instant::now());
                     tracing::warn!(

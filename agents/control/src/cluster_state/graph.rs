@@ -2,13 +2,14 @@
 //! from an owner's UID to its dependents.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::ops::Bound;
+use std::sync::Arc;
 
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::{ObjectMeta, OwnerReference};
 use kontiki_base::object::ObjectKey;
 use kontiki_base::{Revision, Uid};
 use kontiki_machinery::hash::fnv64;
 
+use crate::index::Index;
 use crate::kind::Kind;
 use crate::meta;
 
@@ -46,7 +47,8 @@ impl ObjectId {
 pub struct GraphEntry {
     pub uid: Uid,
     pub revision: Revision,
-    pub owners: Vec<OwnerReference>,
+    /// The dependents of one owner share this list.
+    pub owners: Arc<[OwnerReference]>,
     pub finalizers: Vec<String>,
     /// The object has a `deletionTimestamp`.
     pub deleting: bool,
@@ -57,7 +59,7 @@ impl GraphEntry {
         Self {
             uid: meta::uid(meta),
             revision: meta::revision(meta),
-            owners: meta.owner_references.clone().unwrap_or_default(),
+            owners: meta.owner_references.as_deref().unwrap_or_default().into(),
             finalizers: meta.finalizers.clone().unwrap_or_default(),
             deleting: meta::is_deleting(meta),
         }
@@ -70,8 +72,8 @@ impl GraphEntry {
 
 #[derive(Clone, Debug, Default)]
 pub struct OwnerGraph {
-    entries: BTreeMap<ObjectId, GraphEntry>,
-    dependents: BTreeMap<Uid, BTreeSet<ObjectId>>,
+    entries: BTreeMap<Arc<ObjectId>, GraphEntry>,
+    dependents: Index<Uid, Arc<ObjectId>>,
     counts_by_namespace: BTreeMap<String, BTreeMap<Kind, u64>>,
     /// The number of objects for each UID hash. It lets a search for an unknown UID return without
     /// a scan.
@@ -97,13 +99,20 @@ fn decrement<K: Ord, N: Copy + PartialOrd + std::ops::SubAssign + From<u8>>(
 
 impl OwnerGraph {
     /// Inserts an entry and returns the one that it replaces.
-    pub fn upsert(&mut self, id: ObjectId, entry: GraphEntry) -> Option<GraphEntry> {
+    pub fn upsert(&mut self, id: ObjectId, mut entry: GraphEntry) -> Option<GraphEntry> {
+        // Most updates change neither the identity nor the owners, and so no index.
+        if let Some(old) = self.entries.get_mut(&id)
+            && old.uid == entry.uid
+            && old.owners == entry.owners
+        {
+            entry.owners = old.owners.clone();
+            return Some(std::mem::replace(old, entry));
+        }
         let old = self.remove(&id);
-        for owner in &entry.owners {
-            self.dependents
-                .entry(Uid(owner.uid.clone()))
-                .or_default()
-                .insert(id.clone());
+        entry.owners = self.shared_owners(entry.owners);
+        let id = Arc::new(id);
+        for owner in entry.owners.iter() {
+            self.dependents.insert(Uid(owner.uid.clone()), id.clone());
         }
         *self
             .counts_by_namespace
@@ -116,24 +125,30 @@ impl OwnerGraph {
             .entry(fnv64(entry.uid.0.as_bytes()))
             .or_default() += 1;
         if entry.uid.0.is_empty() {
-            self.undecodable.insert(id.clone());
+            self.undecodable.insert((*id).clone());
         }
         self.entries.insert(id, entry);
         old
+    }
+
+    /// Returns an equal list that another dependent already has, or else `owners`.
+    fn shared_owners(&self, owners: Arc<[OwnerReference]>) -> Arc<[OwnerReference]> {
+        let Some(first) = owners.first() else {
+            return Arc::default();
+        };
+        let uid = Uid(first.uid.clone());
+        match self.dependents(&uid).next() {
+            Some((_, sibling)) if sibling.owners == owners => sibling.owners.clone(),
+            _ => owners,
+        }
     }
 
     /// Removes an entry and returns it.
     pub fn remove(&mut self, id: &ObjectId) -> Option<GraphEntry> {
         let old = self.entries.remove(id)?;
         self.undecodable.remove(id);
-        for owner in &old.owners {
-            let uid = Uid(owner.uid.clone());
-            if let Some(ids) = self.dependents.get_mut(&uid) {
-                ids.remove(id);
-                if ids.is_empty() {
-                    self.dependents.remove(&uid);
-                }
-            }
+        for owner in old.owners.iter() {
+            self.dependents.remove(&Uid(owner.uid.clone()), id);
         }
         if let Some(kinds) = self.counts_by_namespace.get_mut(&id.key.namespace) {
             decrement(kinds, &id.kind);
@@ -180,9 +195,7 @@ impl OwnerGraph {
     pub fn dependents(&self, uid: &Uid) -> impl Iterator<Item = (&ObjectId, &GraphEntry)> {
         self.dependents
             .get(uid)
-            .into_iter()
-            .flatten()
-            .filter_map(|id| self.entries.get_key_value(id))
+            .filter_map(|id| Some((&**id, self.entries.get(id)?)))
     }
 
     /// Returns all objects of a kind.
@@ -212,12 +225,13 @@ impl OwnerGraph {
             key: ObjectKey::new(namespace, ""),
         };
         self.entries
-            .range((Bound::Included(start), Bound::Unbounded))
+            .range(start..)
+            .map(|(id, entry)| (&**id, entry))
             .take_while(move |(id, _)| id.kind == kind)
     }
 
     pub fn all(&self) -> impl Iterator<Item = (&ObjectId, &GraphEntry)> {
-        self.entries.iter()
+        self.entries.iter().map(|(id, entry)| (&**id, entry))
     }
 
     /// Returns the number of objects of each kind in a namespace.
@@ -244,10 +258,11 @@ mod tests {
         let entry_owned_by = |uid: &str, owner: &str| GraphEntry {
             uid: Uid(uid.into()),
             revision: Revision::ZERO,
-            owners: vec![OwnerReference {
+            owners: [OwnerReference {
                 uid: owner.into(),
                 ..Default::default()
-            }],
+            }]
+            .into(),
             finalizers: vec![],
             deleting: false,
         };
@@ -277,7 +292,7 @@ mod tests {
         graph.remove(&id("b"));
         assert_eq!(
             (
-                graph.dependents.len(),
+                graph.dependents.keys().count(),
                 graph.counts_by_namespace.len(),
                 graph.entries.len(),
                 graph.uid_hashes.len()

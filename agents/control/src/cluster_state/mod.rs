@@ -7,6 +7,7 @@ mod delta;
 mod device_taints;
 mod graph;
 mod pods;
+mod service_index;
 mod volume_index;
 
 use std::collections::BTreeMap;
@@ -40,6 +41,7 @@ use kontiki_base::Uid;
 use kontiki_base::env::WallMs;
 use kontiki_base::object::ObjectKey;
 pub use pods::Pods;
+pub use service_index::{SERVICE_NAME_LABEL, ServiceIndex};
 pub use volume_index::{VolumeIndex, pvcs_of_pod};
 
 use crate::failover::Revocations;
@@ -150,6 +152,19 @@ impl InvalidObject {
     }
 }
 
+/// Returns whether idle objects of a kind are kept as JSON. These are the kinds that are numerous
+/// and large, and that no controller scans as a whole.
+pub fn is_packed(kind: Kind) -> bool {
+    [
+        Kind::Pod,
+        Kind::Deployment,
+        Kind::ReplicaSet,
+        Kind::Endpoints,
+        Kind::EndpointSlice,
+    ]
+    .contains(&kind)
+}
+
 /// Applies a change to the store of its kind. The old and new states are `None` if the kind's cache
 /// policy excludes the object.
 fn apply_to_store<T>(
@@ -170,7 +185,11 @@ where
             Ok((
                 key,
                 Some(OldNew {
-                    old: store.upsert(new.clone()),
+                    old: if is_packed(kind) {
+                        store.upsert_packable(&new, json)
+                    } else {
+                        store.upsert(new.clone())
+                    },
                     new: Some(new),
                 }),
             ))
@@ -197,6 +216,9 @@ macro_rules! cluster_state {
             pub graph: OwnerGraph,
             /// Indexes from a volume to its PVs, attachments, PVCs and pods.
             pub volume_index: VolumeIndex,
+            /// Indexes from a pod's labels to its Services, and from a Service to its
+            /// EndpointSlices.
+            pub service_index: ServiceIndex,
             /// The ResourceClaims whose pods a device taint evicts.
             pub device_taints: DeviceTaintIndex,
             /// Heartbeats by node name.
@@ -237,7 +259,11 @@ macro_rules! cluster_state {
                         reason: "this kind has no informer cache".into(),
                     }),
                 }?;
-                applied.deltas.iter().for_each(|delta| self.volume_index.observe(delta));
+                for delta in &applied.deltas {
+                    self.volume_index.observe(delta);
+                    self.service_index.observe(delta);
+                }
+                self.pack_where_needed();
                 self.update_device_taints(&mut applied.deltas);
                 Ok(applied)
             }
@@ -246,13 +272,42 @@ macro_rules! cluster_state {
             /// deletions.
             pub fn keys(&self, kind: Kind) -> Vec<ObjectKey> {
                 match kind {
-                    $(Kind::$kind => self
-                        .$field
-                        .all()
-                        .map(|object| meta::key(object.metadata()))
-                        .collect(),)*
+                    $(Kind::$kind => self.$field.keys().cloned().collect(),)*
                     Kind::Pod => self.pods.keys().cloned().collect(),
                     _ => Vec::new(),
+                }
+            }
+
+            /// Replaces an object's JSON buffer with `json` if their contents are equal, so that
+            /// only one copy stays in memory.
+            pub fn share_json(&mut self, kind: Kind, key: &ObjectKey, json: bytes::Bytes) {
+                match kind {
+                    $(Kind::$kind => self.$field.share_json(key, json),)*
+                    Kind::Pod => self.pods.share_json(key, json),
+                    _ => {}
+                }
+            }
+
+            /// Packs the objects that have not been accessed since the last call.
+            pub fn pack_idle(&mut self) {
+                $(if is_packed(Kind::$kind) {
+                    self.$field.pack_idle();
+                })*
+                self.pods.pack_idle();
+            }
+
+            /// Returns whether [`Self::pack_where_needed`] has work to do.
+            pub fn needs_packing(&self) -> bool {
+                $(self.$field.needs_packing() ||)* self.pods.needs_packing()
+            }
+
+            /// Packs the idle objects of the kinds of which many were unpacked recently.
+            pub fn pack_where_needed(&mut self) {
+                $(if self.$field.needs_packing() {
+                    self.$field.pack_idle();
+                })*
+                if self.pods.needs_packing() {
+                    self.pods.pack_idle();
                 }
             }
 

@@ -1,41 +1,57 @@
-//! The pod informer cache, indexed by key, controlling owner and node.
+//! The pod informer cache, indexed by key, controlling owner, label and node.
 //!
-//! Returning a pod unpacks it, so scans filter on the [`PodSummary`] first.
+//! Returning a pod unpacks it, so scans filter on the [`PodSummary`] first. The indexes by owner
+//! and label hold classes of pods, so they grow with the number of workloads, not of pods.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use bytes::Bytes;
 use k8s_openapi::api::core::v1::Pod;
 use kontiki_base::Uid;
 use kontiki_base::object::ObjectKey;
+use kontiki_machinery::hash::Fnv64;
 
-use crate::meta;
-use crate::packed::{PackedPod, PodSummary};
-
-type Index<K> = BTreeMap<K, BTreeSet<Arc<ObjectKey>>>;
+use crate::index::Index;
+use crate::lazy::UnpackCounter;
+use crate::meta::{self, Labels};
+use crate::packed::{PackedPod, PodClass, PodSummary};
 
 /// All pods, as the informer last observed them.
 #[derive(Clone, Debug, Default)]
 pub struct Pods {
     pods: BTreeMap<Arc<ObjectKey>, PackedPod>,
-    by_owner: Index<Uid>,
-    by_node: Index<String>,
+    by_class: Index<Arc<PodClass>, Arc<ObjectKey>>,
+    classes_by_owner: Index<Uid, Arc<PodClass>>,
+    /// By [`label_hash`]. A collision only adds candidates.
+    classes_by_label: Index<u64, Arc<PodClass>>,
+    by_node: Index<String, Arc<ObjectKey>>,
+    terminated_count: usize,
+    unpacks: UnpackCounter,
 }
 
-fn remove_from_index<K: Ord>(index: &mut Index<K>, index_key: &K, key: &ObjectKey) {
-    if index
-        .get_mut(index_key)
-        .is_some_and(|keys| keys.remove(key) && keys.is_empty())
-    {
-        index.remove(index_key);
-    }
+fn label_hash(namespace: &str, key: &str, value: &str) -> u64 {
+    [namespace, "/", key, "=", value]
+        .iter()
+        .fold(Fnv64::new(), Fnv64::chain)
+        .finish()
+}
+
+fn is_terminated(pod: &PodSummary) -> bool {
+    pod.terminal && !pod.deleting
 }
 
 impl Pods {
+    fn unpack<'a>(&self, pod: &'a PackedPod) -> &'a Arc<Pod> {
+        if !pod.is_unpacked() {
+            self.unpacks.increment();
+        }
+        pod.unpack()
+    }
+
     /// Returns a pod, unpacking it if necessary.
     pub fn get(&self, key: &ObjectKey) -> Option<&Arc<Pod>> {
-        self.packed(key).map(PackedPod::unpack)
+        self.packed(key).map(|pod| self.unpack(pod))
     }
 
     /// Returns a pod without unpacking it.
@@ -61,7 +77,7 @@ impl Pods {
         self.pods
             .values()
             .filter(move |pod| predicate(&pod.summary))
-            .map(PackedPod::unpack)
+            .map(|pod| self.unpack(pod))
     }
 
     /// Returns the pods in a namespace whose summary satisfies `predicate`, ordered by name.
@@ -77,26 +93,67 @@ impl Pods {
             .take_while(|pod| *pod.summary.namespace == *namespace);
         in_namespace
             .filter(|pod| predicate(&pod.summary))
-            .map(PackedPod::unpack)
+            .map(|pod| self.unpack(pod))
             .collect()
     }
 
-    /// Returns the pods whose controlling owner has this UID.
-    pub fn owned_by(&self, uid: &Uid) -> impl Iterator<Item = &Arc<Pod>> {
-        self.by_owner
-            .get(uid)
+    /// Like [`Self::matching_in`], for pods that also have all of `labels`. Unless `labels` is
+    /// empty, the cost does not depend on the size of the namespace.
+    pub fn with_labels(
+        &self,
+        namespace: &str,
+        labels: Option<&Labels>,
+        predicate: impl Fn(&PodSummary) -> bool,
+    ) -> Vec<&Arc<Pod>> {
+        let required = || labels.into_iter().flatten();
+        let hashes = required().map(|(key, value)| label_hash(namespace, key, value));
+        let Some(rarest) = hashes.min_by_key(|hash| self.classes_by_label.count(hash)) else {
+            return self.matching_in(namespace, predicate);
+        };
+        let classes = self.classes_by_label.get(&rarest).filter(|class| {
+            *class.namespace == *namespace
+                && required().all(|(key, value)| class.label(key) == Some(value))
+        });
+        self.in_classes(classes, predicate)
+    }
+
+    /// Returns the pods whose controlling owner has this UID, ordered by namespace and name.
+    pub fn owned_by<'a>(&'a self, uid: &Uid) -> impl Iterator<Item = &'a Arc<Pod>> + use<'a> {
+        self.in_classes(self.classes_by_owner.get(uid), |_| true)
+            .into_iter()
+    }
+
+    fn in_classes<'a>(
+        &'a self,
+        classes: impl Iterator<Item = &'a Arc<PodClass>>,
+        predicate: impl Fn(&PodSummary) -> bool,
+    ) -> Vec<&'a Arc<Pod>> {
+        let mut keys: Vec<_> = classes.flat_map(|class| self.by_class.get(class)).collect();
+        keys.sort();
+        keys.into_iter()
+            .filter_map(|key| self.pods.get(key))
+            .filter(|pod| predicate(&pod.summary))
+            .map(|pod| self.unpack(pod))
+            .collect()
+    }
+
+    /// Returns whether a namespace may have pods without a controller that have all of `labels`.
+    pub fn may_have_orphans(&self, namespace: &str, labels: Option<&Labels>) -> bool {
+        let hashes = labels
             .into_iter()
             .flatten()
-            .filter_map(|key| self.get(key))
+            .map(|(key, value)| label_hash(namespace, key, value));
+        let rarest = hashes.min_by_key(|hash| self.classes_by_label.count(hash));
+        rarest.is_none_or(|hash| {
+            self.classes_by_label
+                .get(&hash)
+                .any(|class| class.controller_uid.is_none())
+        })
     }
 
     /// Returns the keys of the pods that are bound to a node.
     pub fn keys_on_node<'a>(&'a self, node: &str) -> impl Iterator<Item = &'a ObjectKey> + use<'a> {
-        self.by_node
-            .get(node)
-            .into_iter()
-            .flatten()
-            .map(|key| &**key)
+        self.by_node.get(node).map(|key| &**key)
     }
 
     /// Returns the names of the nodes that have pods bound to them.
@@ -113,44 +170,60 @@ impl Pods {
         self.pods.values().filter(|pod| pod.is_unpacked()).count()
     }
 
+    /// Returns the number of pods that have succeeded or failed, and are not being deleted.
+    pub fn terminated_count(&self) -> usize {
+        self.terminated_count
+    }
+
     /// Inserts a pod that was decoded from `json`, and returns the one that it replaces.
     pub(super) fn upsert(&mut self, pod: &Arc<Pod>, json: &[u8]) -> Option<Arc<Pod>> {
         let key = Arc::new(meta::key(&pod.metadata));
-        // If the previous version was accessed, this one is likely to be accessed too.
-        let was_unpacked = self.packed(&key).is_some_and(PackedPod::is_unpacked);
         let old = self.remove(&key);
-        let packed = PackedPod::new(pod, Bytes::copy_from_slice(json));
-        if let Some(owner) = &packed.summary.controller_uid {
-            self.by_owner
-                .entry(owner.clone())
-                .or_default()
-                .insert(key.clone());
-        }
+        let class = self.intern(PodClass::from_pod(pod));
+        self.by_class.insert(class.clone(), key.clone());
         if !meta::node_name(pod).is_empty() {
             self.by_node
-                .entry(meta::node_name(pod).to_owned())
-                .or_default()
-                .insert(key.clone());
+                .insert(meta::node_name(pod).to_owned(), key.clone());
         }
-        self.pods.insert(
-            key,
-            if was_unpacked {
-                packed.with_unpacked(pod.clone())
-            } else {
-                packed
-            },
-        );
+        // The pod stays unpacked for now, because controllers are about to read it.
+        let packed = PackedPod::new(pod.clone(), class, Bytes::copy_from_slice(json));
+        self.unpacks.increment();
+        self.terminated_count += usize::from(is_terminated(&packed.summary));
+        self.pods.insert(key, packed);
         old
+    }
+
+    /// Returns the shared copy of a class. A new class is added to the indexes.
+    fn intern(&mut self, class: PodClass) -> Arc<PodClass> {
+        if let Some(shared) = self.by_class.stored_key(&class) {
+            return shared.clone();
+        }
+        let class = Arc::new(class);
+        if let Some(owner) = &class.controller_uid {
+            self.classes_by_owner.insert(owner.clone(), class.clone());
+        }
+        for (key, value) in class.labels() {
+            self.classes_by_label
+                .insert(label_hash(&class.namespace, key, value), class.clone());
+        }
+        class
     }
 
     /// Removes a pod and returns it.
     pub(super) fn remove(&mut self, key: &ObjectKey) -> Option<Arc<Pod>> {
         let old = self.pods.remove(key)?;
-        old.summary
-            .controller_uid
-            .iter()
-            .for_each(|owner| remove_from_index(&mut self.by_owner, owner, key));
-        remove_from_index(&mut self.by_node, &meta::node_name(&old).to_owned(), key);
+        let class = &old.summary.class;
+        if self.by_class.remove(class, key) {
+            if let Some(owner) = &class.controller_uid {
+                self.classes_by_owner.remove(owner, class);
+            }
+            for (key, value) in class.labels() {
+                self.classes_by_label
+                    .remove(&label_hash(&class.namespace, key, value), class);
+            }
+        }
+        self.by_node.remove(meta::node_name(&old), key);
+        self.terminated_count -= usize::from(is_terminated(&old.summary));
         Some(old.unpack().clone())
     }
 
@@ -164,6 +237,72 @@ impl Pods {
 
     /// Packs the pods that have not been accessed since the last call.
     pub fn pack_idle(&mut self) {
+        self.unpacks.reset();
         self.pods.values_mut().for_each(PackedPod::pack_if_idle);
+    }
+
+    /// Returns whether so many pods were unpacked that [`Self::pack_idle`] should run now.
+    pub(super) fn needs_packing(&self) -> bool {
+        self.unpacks.is_due(self.pods.len())
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use proptest::prelude::*;
+    use serde_json::json;
+
+    use super::*;
+    use crate::selector;
+
+    fn labels(bits: u8) -> Labels {
+        let present = ["a", "b", "c"]
+            .into_iter()
+            .enumerate()
+            .filter(|(bit, _)| bits >> bit & 1 == 1);
+        present
+            .map(|(_, key)| (key.to_owned(), (bits >> 3).to_string()))
+            .collect()
+    }
+
+    proptest! {
+        #[test]
+        fn indexes_find_the_same_pods_as_a_scan(
+            changes in prop::collection::vec((0..2u8, 0..6u8, 0..16u8, 0..3u8, 0..4u8), 0..40),
+            wanted in 0..16u8,
+        ) {
+            let mut pods = Pods::default();
+            for (namespace, name, bits, owner, action) in changes {
+                let key = ObjectKey::new(format!("ns{namespace}"), format!("p{name}"));
+                if action == 0 {
+                    pods.remove(&key);
+                    continue;
+                }
+                let owners = [json!({"apiVersion": "v1", "kind": "K", "name": "o", "uid": owner.to_string(), "controller": owner > 0})];
+                let json = json!({
+                    "metadata": {"namespace": key.namespace, "name": key.name, "labels": labels(bits), "ownerReferences": owners},
+                    "status": {"phase": if action == 1 { "Failed" } else { "Running" }},
+                })
+                .to_string();
+                pods.upsert(&meta::decode_for_cache(json.as_bytes()).unwrap(), json.as_bytes());
+                pods.pack_idle();
+            }
+            let wanted = labels(wanted);
+            let mut scanned = pods.matching_in("ns0", |_| true);
+            scanned.retain(|pod| selector::contains_all(pod.metadata.labels.as_ref(), &wanted));
+            prop_assert_eq!(&pods.with_labels("ns0", Some(&wanted), |_| true), &scanned);
+            if scanned.iter().any(|pod| meta::controller_of(&pod.metadata).is_none()) {
+                prop_assert!(pods.may_have_orphans("ns0", Some(&wanted)));
+            }
+            let owner = Uid("1".into());
+            let owned = pods.matching(|pod| pod.controller_uid.as_ref() == Some(&owner));
+            prop_assert!(pods.owned_by(&owner).eq(owned));
+            prop_assert_eq!(pods.terminated_count(), pods.matching(is_terminated).count());
+
+            for key in pods.keys().cloned().collect::<Vec<_>>() {
+                pods.remove(&key);
+            }
+            prop_assert!(pods.classes_by_label.is_empty() && pods.classes_by_owner.is_empty());
+        }
     }
 }

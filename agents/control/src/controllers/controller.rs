@@ -84,6 +84,10 @@ impl<'a> Enqueue<'a> {
         });
     }
 
+    pub fn keys<'k>(&mut self, keys: impl Iterator<Item = &'k ObjectKey>) {
+        keys.for_each(|key| self.key(key.clone()));
+    }
+
     /// Enqueues the key of an object.
     pub fn object(&mut self, meta: &ObjectMeta) {
         self.key(meta::key(meta));

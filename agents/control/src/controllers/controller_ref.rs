@@ -15,6 +15,7 @@ use super::finalizers;
 use crate::cluster_state::{ClusterState, OldNew};
 use crate::kind::Kind;
 use crate::meta::{self, Labels};
+use crate::packed::PodSummary;
 use crate::plan::{Action, PatchType, Plan, Precondition};
 use crate::selector;
 use crate::store::Store;
@@ -72,13 +73,19 @@ pub fn candidate_pods<'a>(
     selector: &LabelSelector,
     state: &'a ClusterState,
 ) -> Vec<&'a Arc<Pod>> {
+    let namespace = meta::namespace(owner);
     let uid = meta::uid(owner);
-    state.pods.matching_in(meta::namespace(owner), |pod| {
-        pod.controller_uid.as_ref().map_or_else(
-            || pod.matches(selector),
-            |controller_uid| *controller_uid == uid,
-        )
-    })
+    let owned = state.pods.owned_by(&uid);
+    let mut pods: Vec<_> = owned
+        .filter(|pod| meta::namespace(&pod.metadata) == namespace)
+        .collect();
+    let labels = selector.match_labels.as_ref();
+    if state.pods.may_have_orphans(namespace, labels) {
+        let is_orphan = |pod: &PodSummary| pod.controller_uid.is_none() && pod.matches(selector);
+        pods.extend(state.pods.with_labels(namespace, labels, is_orphan));
+        pods.sort_by_key(|pod| meta::name(&pod.metadata));
+    }
+    pods
 }
 
 /// Plans adoptions and releases, and returns the claimant's pods as they will be afterwards

@@ -30,7 +30,7 @@ fn observe(c: &mut Cluster, name: &str, is_deleted: bool) {
     let entry = (!is_deleted).then(|| GraphEntry {
         uid: Uid(String::new()),
         revision: Revision::new(1_000),
-        owners: Vec::new(),
+        owners: [].into(),
         finalizers: Vec::new(),
         deleting: false,
     });

@@ -1,12 +1,12 @@
 //! Allocates cluster IPs from the cluster's ServiceCIDRs.
 
-use std::collections::BTreeSet;
 use std::net::IpAddr;
 use std::ops::RangeInclusive;
 
 use kontiki_machinery::cidr::{self, IpFamily, IpNet};
 use serde_json::Value;
 
+use super::allocation::{Allocation, Unavailable};
 use crate::json::{list_at, str_at};
 
 /// The ServiceCIDR that the cluster was created with. It determines the cluster's IP families.
@@ -20,13 +20,6 @@ pub fn cidrs_of(service_cidr: &Value) -> impl Iterator<Item = IpNet> {
     list_at(service_cidr, &["spec", "cidrs"])
         .iter()
         .filter_map(|text| cidr::parse(text.as_str()?).ok())
-}
-
-/// Returns the cluster IPs of a Service. The first may occur twice.
-pub fn of_service(svc: &Value) -> impl Iterator<Item = IpAddr> {
-    std::iter::once(&svc["spec"]["clusterIP"])
-        .chain(list_at(svc, &["spec", "clusterIPs"]))
-        .filter_map(|ip| ip.as_str()?.parse().ok())
 }
 
 /// Returns the offsets that can be allocated: all but the network address and, in IPv4, the
@@ -55,37 +48,26 @@ fn static_band(network: IpNet) -> u128 {
 }
 
 /// The CIDRs from which cluster IPs are allocated, and the addresses that are taken.
-pub(super) struct Allocator {
+pub(super) struct Allocator<'a> {
     /// The CIDRs of [`DEFAULT_SERVICE_CIDR`].
     default_cidrs: Vec<IpNet>,
     /// The CIDRs of all ServiceCIDRs that are not being deleted.
     cidrs: Vec<IpNet>,
-    used: BTreeSet<IpAddr>,
+    used: Unavailable<'a>,
 }
 
-impl Allocator {
-    /// `services` must not include the Service that is being written.
-    pub(super) fn new(
-        service_cidrs: &[&Value],
-        services: &[&Value],
-        ip_addresses: &[&Value],
-    ) -> Self {
+impl<'a> Allocator<'a> {
+    pub(super) fn new(service_cidrs: &[&Value], used: Unavailable<'a>) -> Self {
         let default = service_cidrs
             .iter()
             .filter(|object| str_at(object, &["metadata", "name"]) == DEFAULT_SERVICE_CIDR);
         let active = service_cidrs
             .iter()
             .filter(|object| object["metadata"]["deletionTimestamp"].is_null());
-        // The IPAddress of a Service outlives the Service for a moment, so it does not count.
-        let reserved = ip_addresses
-            .iter()
-            .filter(|object| object["metadata"]["labels"][MANAGED_BY_LABEL] != MANAGED_BY_ALLOCATOR)
-            .filter_map(|object| str_at(object, &["metadata", "name"]).parse::<IpAddr>().ok());
-        let allocated = services.iter().flat_map(|svc| of_service(svc));
         Self {
             default_cidrs: default.flat_map(|object| cidrs_of(object)).collect(),
             cidrs: active.flat_map(|object| cidrs_of(object)).collect(),
-            used: allocated.chain(reserved).collect(),
+            used,
         }
     }
 
@@ -98,7 +80,9 @@ impl Allocator {
     /// Keeps the first address of the primary CIDR free for the `kubernetes` Service.
     pub(super) fn reserve_kubernetes_ip(&mut self) {
         let primary = self.default_cidrs.first();
-        self.used.extend(primary.and_then(|net| cidr::nth(*net, 1)));
+        if let Some(ip) = primary.and_then(|net| cidr::nth(*net, 1)) {
+            self.used.reserve(Allocation::ClusterIp(ip));
+        }
     }
 
     /// Returns why an address cannot be requested, or `None` if it can.
@@ -107,7 +91,7 @@ impl Allocator {
             return Some("the provided network does not match the current range");
         }
         self.used
-            .contains(&ip)
+            .contains(Allocation::ClusterIp(ip))
             .then_some("provided IP is already allocated")
     }
 
@@ -125,7 +109,7 @@ impl Allocator {
             (start..=last)
                 .chain(first..start)
                 .filter_map(|offset| cidr::nth(network, offset))
-                .find(|ip| !self.used.contains(ip))
+                .find(|ip| !self.used.contains(Allocation::ClusterIp(*ip)))
         };
         cidrs()
             .find_map(|(network, band, last)| pick(network, band + 1, last))
@@ -144,11 +128,11 @@ mod tests {
     }
 
     /// Allocates until nothing is free, and returns the last byte of each address.
-    fn exhaust(mut allocator: Allocator, family: IpFamily) -> Vec<u128> {
+    fn exhaust(mut allocator: Allocator<'_>, family: IpFamily) -> Vec<u128> {
         std::iter::from_fn(|| {
             let ip = allocator.find_free(family, 7)?;
             assert_eq!(allocator.unavailable_reason(ip), None);
-            assert!(allocator.used.insert(ip));
+            allocator.used.reserve(Allocation::ClusterIp(ip));
             Some(cidr::to_number(ip) % 256)
         })
         .collect()
@@ -160,24 +144,25 @@ mod tests {
             ("10.96.0.0/27", IpFamily::V4, 30),
             ("fd00::/123", IpFamily::V6, 31),
         ] {
-            let allocator = Allocator::new(&[&service_cidr("kubernetes", cidr)], &[], &[]);
+            let allocator =
+                Allocator::new(&[&service_cidr("kubernetes", cidr)], Unavailable::default());
             let expected = (24..=last).chain(17..24).chain(8..=16).chain(1..8);
             assert_eq!(exhaust(allocator, family), expected.collect::<Vec<_>>());
         }
     }
 
     #[test]
-    fn added_cidrs_are_used_until_they_are_deleted_and_ip_addresses_reserve() {
+    fn added_cidrs_are_used_until_they_are_deleted() {
         let default = service_cidr("kubernetes", "10.96.0.0/30");
         let added = service_cidr("more", "10.96.0.8/30");
         let mut deleted = service_cidr("old", "10.96.0.16/30");
         deleted["metadata"]["deletionTimestamp"] = json!("2026-01-01T00:00:00Z");
-        let reserved = json!({"metadata": {"name": "10.96.0.9"}});
-        let released = json!({
-            "metadata": {"name": "10.96.0.10", "labels": {MANAGED_BY_LABEL: MANAGED_BY_ALLOCATOR}},
-        });
-        let mut allocator =
-            Allocator::new(&[&default, &added, &deleted], &[], &[&reserved, &released]);
+        let taken =
+            std::collections::BTreeSet::from([Allocation::ClusterIp([10, 96, 0, 9].into())]);
+        let mut allocator = Allocator::new(
+            &[&default, &added, &deleted],
+            Unavailable::new(&taken, None),
+        );
         allocator.reserve_kubernetes_ip();
         assert_eq!(exhaust(allocator, IpFamily::V4), [2, 10]);
     }

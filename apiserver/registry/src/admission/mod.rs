@@ -18,6 +18,7 @@
 //! - [`service`], [`cluster_ip`], `ip_families`: allocation of cluster IPs and node ports.
 //! - `denial`: the error of the checks that end in a 403.
 
+pub mod allocation;
 pub mod cluster_ip;
 pub mod default_class;
 mod denial;

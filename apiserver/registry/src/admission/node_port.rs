@@ -1,6 +1,5 @@
 //! The range of node ports, and the choice of a free one (upstream's `portallocator`).
 
-use std::collections::BTreeSet;
 use std::fmt;
 use std::str::FromStr;
 
@@ -56,7 +55,7 @@ impl NodePortRange {
 
     /// Returns a free port. The first ports of the range are kept for explicit requests until all
     /// others are in use.
-    pub(super) fn find_free(self, used: &BTreeSet<u16>, seed: u64) -> Option<u16> {
+    pub(super) fn find_free(self, is_used: impl Fn(u16) -> bool, seed: u64) -> Option<u16> {
         let size = self.last - self.first + 1;
         let kept = if size <= 16 {
             0
@@ -67,7 +66,7 @@ impl NodePortRange {
             let count = u64::from(count);
             (0..count)
                 .map(|i| from + ((seed % count + i) % count) as u16)
-                .find(|port| !used.contains(port))
+                .find(|port| !is_used(*port))
         };
         pick(self.first + kept, size - kept).or_else(|| pick(self.first, kept))
     }
@@ -75,6 +74,8 @@ impl NodePortRange {
 
 #[cfg(test)]
 mod tests {
+    use std::collections::BTreeSet;
+
     use super::*;
 
     #[test]
@@ -86,7 +87,7 @@ mod tests {
         ] {
             let range: NodePortRange = text.parse().unwrap();
             let mut used = BTreeSet::new();
-            while let Some(port) = range.find_free(&used, u64::MAX) {
+            while let Some(port) = range.find_free(|port| used.contains(&port), u64::MAX) {
                 assert_eq!(
                     port < range.first + kept,
                     used.len() >= size - usize::from(kept)

@@ -1,12 +1,12 @@
 //! Allocates the cluster IPs and node ports of Services.
 
-use std::collections::BTreeSet;
 use std::net::IpAddr;
 
 use kontiki_machinery::hash::Fnv64;
 use serde_json::{Value, json};
 
-use super::cluster_ip::{self, Allocator};
+use super::allocation::{self, Allocation, Taken, Unavailable};
+use super::cluster_ip::Allocator;
 use super::ip_families;
 use super::node_port::NodePortRange;
 use crate::field::{Errors, Path, Reason};
@@ -14,12 +14,12 @@ use crate::json::{list_at, list_mut, set_at, str_at};
 use crate::resource_type::ResourceType;
 use crate::status::Status;
 
-/// The objects that determine which cluster IPs and node ports are free. Each list is complete.
+/// What determines which cluster IPs and node ports are free.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct Allocations<'a> {
-    pub services: &'a [&'a Value],
+    pub taken: &'a dyn Taken,
+    /// All ServiceCIDRs.
     pub service_cidrs: &'a [&'a Value],
-    pub ip_addresses: &'a [&'a Value],
     pub node_ports: NodePortRange,
 }
 
@@ -59,26 +59,19 @@ pub fn allocate(
         // errors and not allocation errors.
         return Ok(());
     }
-    let uid = str_at(svc, &["metadata", "uid"]).to_string();
-    let others: Vec<&Value> = allocations
-        .services
-        .iter()
-        .filter(|s| str_at(s, &["metadata", "uid"]) != uid)
-        .copied()
-        .collect();
+    let unavailable = || Unavailable::new(allocations.taken, old);
     if str_at(svc, &["spec", "type"]) == "ExternalName" {
         for field in ["clusterIP", "clusterIPs", "ipFamilies", "ipFamilyPolicy"] {
             set_at(svc, &["spec", field], Value::Null);
         }
     } else {
-        let allocator =
-            Allocator::new(allocations.service_cidrs, &others, allocations.ip_addresses);
+        let allocator = Allocator::new(allocations.service_cidrs, unavailable());
         ip_families::choose(svc, &allocator.families(), &mut errors);
         if errors.is_empty() && str_at(svc, &["spec", "clusterIP"]) != "None" {
             allocate_cluster_ips(svc, old, allocator, &mut errors);
         }
     }
-    allocate_node_ports(svc, old, &others, allocations.node_ports, &mut errors);
+    allocate_node_ports(svc, old, unavailable(), allocations.node_ports, &mut errors);
     if errors.is_empty() {
         Ok(())
     } else {
@@ -94,7 +87,7 @@ pub fn allocate(
 fn allocate_cluster_ips(
     svc: &mut Value,
     old: Option<&Value>,
-    mut allocator: Allocator,
+    mut allocator: Allocator<'_>,
     errors: &mut Errors,
 ) {
     let is_kubernetes_service = str_at(svc, &["metadata", "namespace"]) == "default"
@@ -103,7 +96,7 @@ fn allocate_cluster_ips(
         allocator.reserve_kubernetes_ip();
     }
     let path = Path::new("spec.clusterIPs");
-    let held: Vec<IpAddr> = old.into_iter().flat_map(cluster_ip::of_service).collect();
+    let held: Vec<IpAddr> = old.into_iter().flat_map(allocation::cluster_ips).collect();
     let mut ips = list_at(svc, &["spec", "clusterIPs"]).to_vec();
     for ip in ips.iter().filter_map(|ip| ip.as_str()?.parse().ok()) {
         if !held.contains(&ip)
@@ -148,7 +141,7 @@ fn requested_node_ports(svc: &Value) -> impl Iterator<Item = (Path, i64)> {
 fn allocate_node_ports(
     svc: &mut Value,
     old: Option<&Value>,
-    others: &[&Value],
+    mut used: Unavailable<'_>,
     range: NodePortRange,
     errors: &mut Errors,
 ) {
@@ -156,26 +149,14 @@ fn allocate_node_ports(
     let needs_node_ports = service_type == "NodePort"
         || (service_type == "LoadBalancer"
             && svc["spec"]["allocateLoadBalancerNodePorts"] != json!(false));
-    let ports_of = |s: &Value| -> Vec<u16> {
-        let health = s["spec"]["healthCheckNodePort"].as_u64();
-        let ports = list_at(s, &["spec", "ports"])
-            .iter()
-            .filter_map(|p| p["nodePort"].as_u64());
-        ports
-            .chain(health)
-            .filter_map(|n| u16::try_from(n).ok())
-            .filter(|n| *n > 0)
-            .collect()
-    };
-    let mut used: BTreeSet<u16> = others.iter().flat_map(|s| ports_of(s)).collect();
-    let old_ports = old.map(ports_of).unwrap_or_default();
+    let old_ports: Vec<u16> = old.into_iter().flat_map(allocation::node_ports).collect();
     let mut seed = allocation_seed(svc);
     // Reserve the requested ports first, so that dynamic allocation cannot pick one of them.
     for (path, n) in requested_node_ports(svc) {
         match u16::try_from(n).ok() {
             // A Service keeps its ports if the range changes.
             Some(n) if old_ports.contains(&n) => {}
-            Some(n) if range.contains(n) && used.contains(&n) => {
+            Some(n) if range.contains(n) && used.contains(Allocation::NodePort(n)) => {
                 errors.invalid(&path, n, "provided port is already allocated")
             }
             Some(n) if range.contains(n) => {}
@@ -188,7 +169,10 @@ fn allocate_node_ports(
             ),
         }
     }
-    used.extend(ports_of(svc));
+    allocation::node_ports(svc).for_each(|port| used.reserve(Allocation::NodePort(port)));
+    let find_free = |used: &Unavailable<'_>, seed| {
+        range.find_free(|port| used.contains(Allocation::NodePort(port)), seed)
+    };
     if !needs_node_ports || !errors.is_empty() {
         return;
     }
@@ -203,7 +187,7 @@ fn allocate_node_ports(
                     .iter()
                     .find(|(n, _, proto)| *n == number && *proto != protocol)
                     .map(|(_, port, _)| *port);
-                let Some(port) = shared.or_else(|| range.find_free(&used, seed)) else {
+                let Some(port) = shared.or_else(|| find_free(&used, seed)) else {
                     errors.push(
                         Reason::Internal,
                         &Path::new("spec.ports"),
@@ -217,7 +201,7 @@ fn allocate_node_ports(
             }
         };
         seed = seed.wrapping_add(1);
-        used.insert(port);
+        used.reserve(Allocation::NodePort(port));
         by_number.push((number, port, protocol));
     }
     let is_local_policy = str_at(svc, &["spec", "externalTrafficPolicy"]) == "Local";
@@ -225,7 +209,7 @@ fn allocate_node_ports(
         && is_local_policy
         && svc["spec"]["healthCheckNodePort"].as_u64().unwrap_or(0) == 0
     {
-        match range.find_free(&used, seed) {
+        match find_free(&used, seed) {
             Some(port) => set_at(svc, &["spec", "healthCheckNodePort"], json!(port)),
             None => errors.push(
                 Reason::Internal,
@@ -261,7 +245,10 @@ mod tests {
             (resource_type.strategy.prepare_update)(&mut svc, old);
         }
         let allocations = Allocations {
-            services: &services.iter().collect::<Vec<_>>(),
+            taken: &services
+                .iter()
+                .flat_map(allocation::held_by)
+                .collect::<std::collections::BTreeSet<_>>(),
             service_cidrs: &[
                 &json!({"metadata": {"name": "kubernetes"}, "spec": {"cidrs": cidrs}}),
             ],
@@ -532,6 +519,27 @@ mod tests {
         assert_eq!(
             both["spec"]["ports"][0]["nodePort"],
             both["spec"]["ports"][1]["nodePort"]
+        );
+    }
+
+    #[test]
+    fn new_service_cannot_take_an_address_by_naming_its_holders_uid() {
+        let service = |name: &str| {
+            json!({
+                "metadata": {"name": name, "namespace": "default", "uid": "same"},
+                "spec": {"clusterIP": "10.96.0.20", "ports": [{"port": 80}]},
+            })
+        };
+        let result = allocated_in(
+            &["10.96.0.0/16"],
+            service("second"),
+            None,
+            &[service("first")],
+        );
+        assert!(
+            result
+                .unwrap_err()
+                .contains("provided IP is already allocated")
         );
     }
 }

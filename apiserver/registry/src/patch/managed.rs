@@ -10,6 +10,7 @@ use serde_json::{Map, Value, json};
 use super::field_set::{FieldSet, PathElement};
 use super::merge_schema::{self, TypeRef};
 use super::typed::{self, Comparison};
+use crate::json::{at_mut, list_at, remove_at, str_at};
 use crate::schema::budget::Budget;
 
 /// The `operation` of a `managedFields` entry.
@@ -137,15 +138,19 @@ const ANCIENT_CHANGES_MANAGER: &str = "ancient-changes";
 
 /// Decodes `metadata.managedFields`. Returns `None` if any entry is malformed.
 pub(super) fn decode(object: &Value) -> Option<Managers> {
-    let mut managers = Managers::new();
     let Some(list) = object
         .pointer("/metadata/managedFields")
         .filter(|v| !v.is_null())
     else {
-        return Some(managers);
+        return Some(Managers::new());
     };
+    decode_entries(list.as_array()?)
+}
+
+fn decode_entries<'a>(entries: impl IntoIterator<Item = &'a Value>) -> Option<Managers> {
+    let mut managers = Managers::new();
     let budget = Budget::default();
-    for entry in list.as_array()? {
+    for entry in entries {
         let text = |field: &str| {
             entry
                 .get(field)
@@ -440,6 +445,102 @@ pub fn update_managed_fields(
 
 /// Like [`update_managed_fields`], but takes a [`FieldWriter`].
 pub fn update(old: Option<&Value>, new: &mut Value, writer: &FieldWriter<'_>) {
+    if old
+        .and_then(|old| update_affected(old, new, writer))
+        .is_none()
+    {
+        update_all(old, new, writer);
+    }
+}
+
+/// Updates only the entries that the write can affect, and leaves the others encoded. Most writes
+/// change a small part of an object, such as its status. Returns `None`, and changes nothing, if the
+/// write needs [`update_all`].
+fn update_affected(old: &Value, new: &mut Value, writer: &FieldWriter<'_>) -> Option<()> {
+    const PATH: &[&str] = &["metadata", "managedFields"];
+    let stored = list_at(old, PATH);
+    if !(1..MAX_UPDATE_MANAGERS).contains(&stored.len()) || stored != list_at(new, PATH) {
+        return None;
+    }
+    let (before, after) = strip_equal_fields(old, new);
+    let is_affected = |entry: &&Value| {
+        let fields = &entry["fieldsV1"];
+        entry["manager"] == writer.manager || may_own(fields, &before) || may_own(fields, &after)
+    };
+    if !stored.iter().all(is_well_formed) {
+        return None;
+    }
+    let mut managers = decode_entries(stored.iter().filter(is_affected))?;
+    let keep: Vec<bool> = stored.iter().map(|entry| !is_affected(&entry)).collect();
+    record_update(
+        &mut managers,
+        &writer.schema.normalized(&before),
+        &writer.schema.normalized(&after),
+        writer,
+    );
+    let entries = at_mut(new, PATH)?.as_array_mut()?;
+    let mut keep = keep.into_iter();
+    entries.retain(|_| keep.next() == Some(true));
+    let owning = managers
+        .iter()
+        .filter(|(_, entry)| !entry.fields.is_empty());
+    entries.extend(owning.map(|(id, entry)| entry_json(id, entry)));
+    entries.sort_by(|a, b| sort_key(a).cmp(&sort_key(b)));
+    if entries.is_empty() {
+        remove_at(new, PATH);
+    }
+    Some(())
+}
+
+fn is_well_formed(entry: &Value) -> bool {
+    matches!(entry["operation"].as_str(), Some("Apply" | "Update"))
+        && entry["fieldsType"] == "FieldsV1"
+        && !str_at(entry, &["apiVersion"]).is_empty()
+        && entry["fieldsV1"]
+            .as_object()
+            .is_some_and(|fields| !fields.is_empty())
+}
+
+/// Orders encoded entries as [`encode`] does.
+fn sort_key(entry: &Value) -> [&str; 5] {
+    let field = |name| str_at(entry, &[name]);
+    let version = if field("operation") == "Apply" {
+        ""
+    } else {
+        field("apiVersion")
+    };
+    [
+        field("operation"),
+        field("time"),
+        field("manager"),
+        version,
+        field("subresource"),
+    ]
+}
+
+/// Returns false if the `fieldsV1` trie certainly holds none of the paths in `changed`. Only the two
+/// top levels are compared, and `metadata`, `spec` and `status` themselves must not be members.
+fn may_own(fields: &Value, changed: &Value) -> bool {
+    let Value::Object(changed) = changed else {
+        return true;
+    };
+    changed.iter().any(
+        |(name, changed)| match (&fields[format!("f:{name}")], changed) {
+            (Value::Null, _) => false,
+            (Value::Object(owned), Value::Object(changed))
+                if !owned.is_empty() && !owned.contains_key(".") =>
+            {
+                changed
+                    .keys()
+                    .any(|name| owned.contains_key(&format!("f:{name}")))
+            }
+            _ => true,
+        },
+    )
+}
+
+/// Decodes, updates and encodes all entries.
+fn update_all(old: Option<&Value>, new: &mut Value, writer: &FieldWriter<'_>) {
     let requested = new
         .pointer("/metadata/managedFields")
         .and_then(Value::as_array);
@@ -469,4 +570,45 @@ pub fn update(old: Option<&Value>, new: &mut Value, writer: &FieldWriter<'_>) {
     );
     cap_update_managers(&mut managers);
     encode(new, &managers);
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    proptest::proptest! {
+        #[test]
+        fn updating_affected_entries_equals_updating_all(
+            writes in proptest::collection::vec((0..4usize, 0..8usize, 0..4u8, 0..3u8), 1..12),
+        ) {
+            const PATHS: [&[&str]; 8] = [
+                &["metadata", "labels", "a"],
+                &["metadata", "labels"],
+                &["metadata", "annotations", "a"],
+                &["spec", "nodeName"],
+                &["spec", "nodeSelector", "a"],
+                &["spec"],
+                &["status", "phase"],
+                &["status"],
+            ];
+            let gvk = Gvk::from_api_version("v1", "Pod");
+            let mut live = json!({"metadata": {"labels": {"a": "0"}}, "spec": {"nodeName": "0"}});
+            update_all(None, &mut live, &FieldWriter::new(&gvk, "creator", "", "t0"));
+            for (manager, path, value, second) in writes {
+                let path = PATHS[path];
+                let is_leaf = matches!(path.last(), Some(&("a" | "nodeName" | "phase")));
+                let value = if is_leaf && value > 0 { json!(value.to_string()) } else { Value::Null };
+                let mut new = live.clone();
+                crate::json::set_at(&mut new, path, value);
+                let subresource = if path[0] == "status" { "status" } else { "" };
+                let now = format!("t{second}");
+                let writer = FieldWriter::new(&gvk, ["creator", "a", "b", "c"][manager], subresource, &now);
+                let mut expected = new.clone();
+                update_all(Some(&live), &mut expected, &writer);
+                update(Some(&live), &mut new, &writer);
+                proptest::prop_assert_eq!(&new, &expected);
+                live = new;
+            }
+        }
+    }
 }

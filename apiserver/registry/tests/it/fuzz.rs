@@ -153,12 +153,11 @@ fn run_lifecycle(resource_type: &ResourceType, obj: Value, other: Value) -> bool
         namespace: Some(&account),
         service_account: Some(&account),
         allocations: admission::service::Allocations {
-            services: &[&other],
+            taken: &admission::allocation::held_by(&other),
             service_cidrs: &[
                 &other,
                 &json!({"metadata": {"name": "kubernetes"}, "spec": {"cidrs": ["10.96.0.0/16", "fd00::/112"]}}),
             ],
-            ip_addresses: &[&other],
             ..Default::default()
         },
         limit_ranges: &[&other],

@@ -90,7 +90,10 @@ impl Server {
         };
         let required = admission::required_objects(&request, obj, old);
         let services = self.services();
-        let services: Vec<&Value> = services.iter().collect();
+        let taken: std::collections::BTreeSet<_> = services
+            .iter()
+            .flat_map(admission::allocation::held_by)
+            .collect();
         // The PriorityClass that the recorded cluster had.
         let class = json!({"metadata": {"name": "hi"}, "value": 100, "globalDefault": true});
         let account = required.service_account.as_ref().and_then(|n| {
@@ -106,7 +109,7 @@ impl Server {
             service_account: account,
             priority_classes: &[&class],
             allocations: admission::service::Allocations {
-                services: &services,
+                taken: &taken,
                 service_cidrs: &[
                     &json!({"metadata": {"name": "kubernetes"}, "spec": {"cidrs": ["10.96.0.0/16"]}}),
                 ],
@@ -231,7 +234,15 @@ impl Server {
             PatchError::Unmergeable(reason) => Status::bare_error(reason.clone()),
             other => Status::new(e.code(), other.to_string()),
         })?;
-        let obj = decode_patched(resource_type, patched, &[], FieldValidation::Warn)?.object;
+        let text = patched.to_string();
+        let obj = decode_patched(
+            resource_type,
+            patched,
+            || text.clone(),
+            &[],
+            FieldValidation::Warn,
+        )?
+        .object;
         self.update(route, WriteVerb::Patch, obj)
     }
 

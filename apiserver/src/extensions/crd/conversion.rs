@@ -172,6 +172,23 @@ impl Converter {
         Ok(converted.into_iter().next().unwrap_or_default())
     }
 
+    /// Encodes an object for the store. It may lose its `resourceVersion`.
+    pub(crate) async fn encode_for_storage(
+        &self,
+        resource_type: &ResourceType,
+        object: &mut Value,
+    ) -> Result<bytes::Bytes> {
+        let is_storage_version = resource_type.strategy.to_stored.is_none()
+            && resource_type.version == resource_type.storage_gvk.version;
+        if is_storage_version {
+            return Ok(codec::encode(object));
+        }
+        let mut converted = self
+            .convert_to_storage(resource_type, object.clone())
+            .await?;
+        Ok(codec::encode(&mut converted))
+    }
+
     /// Converts an object from the version in which it was stored to the current storage version.
     pub(crate) async fn migrate(
         &self,

@@ -8,6 +8,7 @@ use bytes::{BufMut as _, Bytes, BytesMut};
 use kontiki_base::Revision;
 use serde_json::Value;
 
+use super::index::IndexValue;
 use super::selectable::SelectableAttrs;
 use crate::storage::codec::{self, VersionSpan};
 
@@ -30,6 +31,7 @@ pub(crate) struct CachedObject {
     /// The event type that `event_line` is encoded with.
     event_type: EventType,
     selectable: SelectableAttrs,
+    pub(crate) index_values: Box<[IndexValue]>,
     version_span: VersionSpan,
     /// Hash of the schema that the object was last checked against. The lowest bit holds the
     /// result.
@@ -52,7 +54,7 @@ impl CachedObject {
         revision: Revision,
         event_type: EventType,
     ) -> Option<Self> {
-        let value: Value = serde_json::from_slice(stored).ok()?;
+        let value = super::outline::parse(stored)?;
         let mut line = BytesMut::with_capacity(
             event_type.event_prefix().len()
                 + codec::max_spliced_len(stored, revision)
@@ -70,6 +72,7 @@ impl CachedObject {
             event_line: line,
             event_type,
             selectable: SelectableAttrs::from_object(&value),
+            index_values: IndexValue::of_object(&value),
             version_span,
             schema_check: AtomicU64::new(0),
             summary: OnceLock::new(),
@@ -151,6 +154,7 @@ impl CachedObject {
             + self.key.len()
             + self.event_line.len()
             + self.selectable.memory_bytes()
+            + self.index_values.len() * ENTRY_OVERHEAD_BYTES
     }
 }
 

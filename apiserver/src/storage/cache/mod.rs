@@ -8,11 +8,15 @@
 //! same process.)
 //!
 //! - `change`, `selectable`: a cached object, and a change to one.
+//! - `outline`: parses only the fields of an object that the cache needs.
 //! - `resource`: the objects of one resource type, and a window of its recent changes.
+//! - `index`: finds objects by node, cluster IP or node port.
 //! - `retention`: the size and age limits that all windows share.
 //! - `quorum`: detects that the store has been without a leader for too long.
 
 pub(crate) mod change;
+pub(crate) mod index;
+mod outline;
 pub(crate) mod quorum;
 pub(crate) mod resource;
 mod retention;

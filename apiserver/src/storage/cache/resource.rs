@@ -17,6 +17,7 @@ use kontiki_registry::status::Status;
 use tokio::sync::watch;
 
 use super::change::{CachedObject, Change, EventType};
+use super::index::{Index, IndexValue};
 use crate::storage::undecodable::{MAX_REPORTED_KEYS, list_error};
 
 /// The lifecycle phase of a [`ResourceCache`].
@@ -44,6 +45,22 @@ pub(crate) struct TooOld {
 pub(crate) struct AppliedBatch {
     pub(crate) last_revision: Revision,
     pub(crate) bytes: usize,
+}
+
+/// The objects whose keys start with `prefix` and that have the index value, if one is given.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct Scope<'a> {
+    pub(crate) prefix: &'a [u8],
+    pub(crate) value: Option<IndexValue>,
+}
+
+impl<'a, P: AsRef<[u8]> + ?Sized> From<&'a P> for Scope<'a> {
+    fn from(prefix: &'a P) -> Self {
+        Self {
+            prefix: prefix.as_ref(),
+            value: None,
+        }
+    }
 }
 
 /// The list with which a cache is initialized.
@@ -83,6 +100,7 @@ pub(crate) struct ResourceCache {
 #[derive(Debug, Default)]
 struct State {
     objects: BTreeMap<Bytes, Arc<CachedObject>>,
+    index: Index,
     /// The keys of the initial list whose values are not valid objects, until they are written.
     undecodable: BTreeSet<Bytes>,
     /// An undecodable value was written after the initial list. No event can describe that, so the
@@ -264,15 +282,23 @@ impl ResourceCache {
         (state.objects.len(), state.object_bytes)
     }
 
-    /// Returns the objects whose keys start with `prefix`, as of the returned revision. `applied`
+    /// Returns the objects in `scope`, in key order, as of the returned revision. `applied`
     /// is called under the lock, and must return a revision that has been applied to every cache.
-    pub(crate) fn snapshot(
+    pub(crate) fn snapshot<'a>(
         &self,
-        prefix: &[u8],
+        scope: impl Into<Scope<'a>>,
         applied: impl FnOnce() -> Revision,
     ) -> (Revision, Vec<Arc<CachedObject>>) {
         let state = self.read();
-        (state.last.max(applied()), state.objects_with_prefix(prefix))
+        (state.last.max(applied()), state.select(scope.into()))
+    }
+
+    /// Returns the objects that have an index value.
+    pub(crate) fn find(&self, value: IndexValue) -> Vec<Arc<CachedObject>> {
+        self.read().select(Scope {
+            prefix: b"",
+            value: Some(value),
+        })
     }
 
     /// Returns the current revision, and a cursor that delivers all later changes.
@@ -291,9 +317,9 @@ impl ResourceCache {
     }
 
     /// Returns a snapshot, and a cursor that delivers all changes after it.
-    pub(crate) fn snapshot_with_cursor(
+    pub(crate) fn snapshot_with_cursor<'a>(
         self: &Arc<Self>,
-        prefix: &[u8],
+        scope: impl Into<Scope<'a>>,
         applied: impl FnOnce() -> Revision,
     ) -> (Revision, Vec<Arc<CachedObject>>, Cursor) {
         let state = self.read();
@@ -303,7 +329,7 @@ impl ResourceCache {
         };
         (
             state.last.max(applied()),
-            state.objects_with_prefix(prefix),
+            state.select(scope.into()),
             cursor,
         )
     }
@@ -349,27 +375,34 @@ impl State {
         self.first_index + self.window.len() as u64
     }
 
-    fn objects_with_prefix(&self, prefix: &[u8]) -> Vec<Arc<CachedObject>> {
-        let from = (
-            Bound::Included(Bytes::copy_from_slice(prefix)),
-            Bound::Unbounded,
-        );
+    fn select(&self, Scope { prefix, value }: Scope<'_>) -> Vec<Arc<CachedObject>> {
+        if let Some(value) = value {
+            let keys = self.index.keys(value).filter(|key| key.starts_with(prefix));
+            return keys
+                .filter_map(|key| self.objects.get(key).cloned())
+                .collect();
+        }
+        let from = (Bound::Included(prefix), Bound::Unbounded);
         self.objects
-            .range(from)
-            .take_while(|(k, _)| k.starts_with(prefix))
-            .map(|(_, v)| v.clone())
+            .range::<[u8], _>(from)
+            .take_while(|(key, _)| key.starts_with(prefix))
+            .map(|(_, object)| object.clone())
             .collect()
     }
 
     fn insert(&mut self, object: Arc<CachedObject>) -> Option<Arc<CachedObject>> {
         self.object_bytes += object.memory_bytes();
-        let old = self.objects.insert(object.key.clone(), object);
+        let old = self.objects.insert(object.key.clone(), object.clone());
+        let old_values = old.as_ref().map_or(&[][..], |old| &old.index_values);
+        self.index
+            .update(&object.key, old_values, &object.index_values);
         self.object_bytes -= old.as_ref().map_or(0, |old| old.memory_bytes());
         old
     }
 
     fn remove(&mut self, key: &Bytes) -> Option<Arc<CachedObject>> {
         let old = self.objects.remove(key)?;
+        self.index.update(key, &old.index_values, &[]);
         self.object_bytes -= old.memory_bytes();
         Some(old)
     }
@@ -758,5 +791,35 @@ mod tests {
             cursor.advance(|| Revision::ZERO),
             Step::Terminated
         ));
+    }
+
+    #[test]
+    fn index_follows_pods_to_their_nodes() {
+        let pod = |name: &str, node: &str, revision| {
+            let mut event = put(name, revision);
+            let pod = serde_json::json!({"apiVersion": "v1", "kind": "Pod", "metadata": {}, "spec": {"nodeName": node}});
+            event.kv.value = pod.to_string().into();
+            event
+        };
+        let mut state = State::default();
+        state.apply(&[
+            pod("c", "n1", 1),
+            pod("a", "", 2),
+            pod("b", "n1", 3),
+            pod("d", "n2", 4),
+        ]);
+        state.apply(&[pod("a", "n1", 5), delete("b", 6)]);
+        let names_on = |node: &str, prefix: &[u8]| -> Vec<String> {
+            let pods = state.select(Scope {
+                prefix,
+                value: Some(IndexValue::node(node)),
+            });
+            pods.iter()
+                .map(|pod| pod.name_and_parent().0.to_owned())
+                .collect()
+        };
+        assert_eq!(names_on("n1", b""), ["a", "c"]);
+        assert_eq!(names_on("", b""), [""; 0]);
+        assert_eq!(names_on("n1", b"/registry/configmaps/other/"), [""; 0]);
     }
 }

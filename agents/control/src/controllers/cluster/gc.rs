@@ -93,7 +93,7 @@ fn enqueue_affected(
     for owner in old
         .filter(|old| new.is_none_or(|new| new.owners != old.owners))
         .into_iter()
-        .flat_map(|old| &old.owners)
+        .flat_map(|old| old.owners.iter())
     {
         let Some(kind) = Kind::from_gvk(&owner.api_version, &owner.kind) else {
             continue;

@@ -9,12 +9,12 @@ use kontiki_base::env::WallMs;
 use kontiki_base::object::ObjectKey;
 use serde_json::json;
 
-use crate::cluster_state::{ClusterState, Delta, OwnerGraph};
+use crate::cluster_state::{ClusterState, Delta, GraphEntry, OwnerGraph};
 use crate::controllers::controller::{Controller, Enqueue};
 use crate::controllers::input::Input;
 use crate::kind::Kind;
 use crate::meta;
-use crate::plan::{Action, Plan};
+use crate::plan::{Action, Plan, Propagation};
 
 /// The entry in `spec.finalizers` that keeps a namespace until it is empty.
 const FINALIZER: &str = "kubernetes";
@@ -25,6 +25,12 @@ const RESYNC_INTERVAL: Duration = Duration::from_secs(300);
 
 /// Requeue delay while the owner graph has not caught up with the namespace's revision.
 const CACHE_SYNC_RETRY_DELAY: Duration = Duration::from_millis(200);
+/// Up to this many objects of a kind are deleted with one request.
+const MAX_COLLECTION_SIZE: usize = 50;
+/// Maximum number of single deletes per kind and reconcile.
+const MAX_DELETES_PER_KIND: usize = 500;
+/// Pods are only marked for deletion, which triggers no reconcile.
+const NEXT_PIECE_DELAY: Duration = Duration::from_millis(200);
 
 pub const CONTROLLER: Controller = Controller {
     name: "namespace-controller",
@@ -92,20 +98,40 @@ pub fn reconcile(input: &Input<'_>) -> Plan {
     // Delete pods first: they may need the other objects while they terminate.
     let has_pods = content.contains_key(&Kind::Pod);
     for kind in content.into_keys().filter(|k| !has_pods || *k == Kind::Pod) {
-        if has_undeleted_objects(&input.state.graph, kind, namespace) {
-            plan.push(Action::DeleteCollection {
-                kind,
-                namespace: namespace.clone(),
-            });
-        }
+        delete_objects(&input.state.graph, kind, namespace, &mut plan);
     }
     plan
 }
 
-fn has_undeleted_objects(graph: &OwnerGraph, kind: Kind, namespace: &str) -> bool {
-    graph
-        .in_namespace(kind, namespace)
-        .any(|(_, entry)| !entry.deleting)
+/// Deletes the objects of a kind that are not being deleted yet. One request for very many objects
+/// would time out, so those are deleted one by one, a piece per reconcile.
+fn delete_objects(graph: &OwnerGraph, kind: Kind, namespace: &str, plan: &mut Plan) {
+    let objects = || graph.in_namespace(kind, namespace);
+    // An object that cannot be decoded has no UID, and only a collection delete reports it.
+    let is_deletable = |entry: &GraphEntry| !entry.deleting && !entry.uid.0.is_empty();
+    let is_large = objects().nth(MAX_COLLECTION_SIZE).is_some();
+    if is_large && objects().any(|(_, entry)| is_deletable(entry)) {
+        let piece = objects().filter(|(_, entry)| is_deletable(entry));
+        plan.actions.extend(
+            piece
+                .take(MAX_DELETES_PER_KIND)
+                .map(|(key, entry)| Action::Delete {
+                    kind,
+                    key: key.clone(),
+                    uid: entry.uid.clone(),
+                    expected_revision: None,
+                    grace_period_seconds: None,
+                    propagation: Some(Propagation::Background),
+                    preconditions: Vec::new(),
+                }),
+        );
+        plan.requeue_after(NEXT_PIECE_DELAY);
+    } else if objects().any(|(_, entry)| !entry.deleting) {
+        plan.push(Action::DeleteCollection {
+            kind,
+            namespace: namespace.to_owned(),
+        });
+    }
 }
 
 /// Deletes the Events, which the owner graph does not track, and then removes the `kubernetes`
@@ -252,4 +278,50 @@ fn count_finalizers(
         }
     }
     counts
+}
+
+#[cfg(test)]
+mod tests {
+    use kontiki_base::{Revision, Uid};
+
+    use super::*;
+    use crate::cluster_state::ObjectId;
+
+    /// Returns the names that one reconcile deletes singly, and whether it deletes the collection.
+    fn deletions(total: usize, already_deleting: usize) -> (Vec<String>, bool) {
+        let mut graph = OwnerGraph::default();
+        for number in 0..total {
+            let key = ObjectKey::new("ns", format!("{number:04}"));
+            let entry = GraphEntry {
+                uid: Uid(key.name.clone()),
+                revision: Revision::ZERO,
+                owners: [].into(),
+                finalizers: Vec::new(),
+                deleting: number < already_deleting,
+            };
+            graph.upsert(
+                ObjectId {
+                    kind: Kind::Pod,
+                    key,
+                },
+                entry,
+            );
+        }
+        let mut plan = Plan::empty();
+        delete_objects(&graph, Kind::Pod, "ns", &mut plan);
+        let names = plan.actions.iter().filter_map(|action| match action {
+            Action::Delete { key, .. } => Some(key.name.clone()),
+            _ => None,
+        });
+        let is_collection = |action: &Action| matches!(action, Action::DeleteCollection { .. });
+        (names.collect(), plan.actions.iter().any(is_collection))
+    }
+
+    #[test]
+    fn large_collections_are_deleted_in_pieces() {
+        assert_eq!(deletions(MAX_COLLECTION_SIZE, 0), (Vec::new(), true));
+        let next_piece = (1_000..1_000 + MAX_DELETES_PER_KIND).map(|number| number.to_string());
+        assert_eq!(deletions(3_000, 1_000), (next_piece.collect(), false));
+        assert_eq!(deletions(3_000, 3_000), (Vec::new(), false));
+    }
 }

@@ -8,8 +8,9 @@ use k8s_openapi::api::core::v1::{ObjectReference, Pod, Service, ServicePort};
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
 use k8s_openapi::apimachinery::pkg::util::intstr::IntOrString;
 
-use crate::cluster_state::ClusterState;
-use crate::{meta, selector};
+use crate::cluster_state::{ClusterState, OldNew};
+use crate::controllers::controller::Enqueue;
+use crate::meta;
 
 /// The label on the Endpoints and EndpointSlices of a headless Service.
 pub(crate) const HEADLESS_LABEL: &str = "service.kubernetes.io/headless";
@@ -42,19 +43,23 @@ pub(crate) fn selected_pods<'a>(
         .filter(|s| s.type_.as_deref() != Some("ExternalName"))?;
     let match_labels = spec.selector.as_ref().filter(|s| !s.is_empty())?;
     let namespace = service.metadata.namespace.as_deref().unwrap_or_default();
-    let has_address = |pod: &&Arc<Pod>| {
-        pod.status
-            .as_ref()
-            .and_then(|s| s.pod_ip.as_deref())
-            .is_some_and(|ip| !ip.is_empty())
-    };
-    let selected = state.pods.matching_in(namespace, |pod| {
-        !pod.terminal
-            && match_labels
-                .iter()
-                .all(|(key, value)| pod.label(key) == Some(value))
-    });
-    Some(selected.into_iter().filter(has_address).collect())
+    let selected = state
+        .pods
+        .with_labels(namespace, Some(match_labels), |pod| !pod.terminal);
+    Some(
+        selected
+            .into_iter()
+            .filter(|pod| has_address(pod))
+            .collect(),
+    )
+}
+
+fn has_address(pod: &Pod) -> bool {
+    let address = pod
+        .status
+        .as_ref()
+        .and_then(|status| status.pod_ip.as_deref());
+    address.is_some_and(|address| !address.is_empty())
 }
 
 /// Returns the pod's IP address of the given family.
@@ -115,7 +120,7 @@ pub(crate) fn hostname(pod: &Pod, service: &Service) -> Option<String> {
 }
 
 /// Returns the pod fields that affect its endpoints, for change detection.
-pub(crate) fn endpoint_fields(pod: &Pod) -> impl PartialEq + use<> {
+fn endpoint_fields(pod: &Pod) -> impl PartialEq + use<> {
     let status = pod.status.as_ref();
     (
         pod.metadata.labels.clone(),
@@ -133,24 +138,24 @@ pub(crate) fn endpoint_fields(pod: &Pod) -> impl PartialEq + use<> {
     )
 }
 
-/// Returns the Services that select the pod.
-pub(crate) fn services_of<'a>(
-    state: &'a ClusterState,
-    pod: &'a Pod,
-) -> impl Iterator<Item = &'a Arc<Service>> {
-    state
-        .services
-        .in_namespace(meta::namespace(&pod.metadata))
-        .filter(|service| {
-            let match_labels = service
-                .spec
-                .as_ref()
-                .and_then(|s| s.selector.as_ref())
-                .filter(|s| !s.is_empty());
-            match_labels.is_some_and(|match_labels| {
-                selector::contains_all(pod.metadata.labels.as_ref(), match_labels)
-            })
-        })
+/// Enqueues the Services that select the pod.
+pub(crate) fn enqueue_services_of(state: &ClusterState, pod: &Pod, enqueue: &mut Enqueue<'_>) {
+    let namespace = meta::namespace(&pod.metadata);
+    for service in state
+        .service_index
+        .selecting(namespace, pod.metadata.labels.as_ref())
+    {
+        enqueue.key(service);
+    }
+}
+
+/// Enqueues the Services whose endpoints the change of a pod affects. A pod without an address has
+/// no endpoint.
+pub(crate) fn enqueue_for_pod(state: &ClusterState, pair: &OldNew<Pod>, enqueue: &mut Enqueue<'_>) {
+    if pair.both().any(|pod| has_address(pod)) && pair.changed(endpoint_fields) {
+        pair.both()
+            .for_each(|pod| enqueue_services_of(state, pod, enqueue));
+    }
 }
 
 /// Returns whether the Endpoints object is a leader election lock and not a list of backends.

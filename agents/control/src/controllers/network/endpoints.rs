@@ -13,8 +13,8 @@ use kontiki_base::object::ObjectKey;
 use serde_json::json;
 
 use super::backends::{
-    HEADLESS_LABEL, address, endpoint_fields, hostname, is_headless, is_leader_election,
-    publishes_not_ready, selected_pods, services_of, target_port, target_ref,
+    HEADLESS_LABEL, address, enqueue_for_pod, hostname, is_headless, is_leader_election,
+    publishes_not_ready, selected_pods, target_port, target_ref,
 };
 use crate::cluster_state::{ClusterState, Delta, OldNew};
 use crate::controllers::controller::{Controller, Enqueue};
@@ -53,11 +53,7 @@ fn on_change(state: &ClusterState, delta: &Delta, enqueue: &mut Enqueue<'_>) {
             .latest()
             .into_iter()
             .for_each(|endpoints| enqueue.object(&endpoints.metadata)),
-        Delta::Pod(pair) if pair.changed(endpoint_fields) => {
-            pair.both()
-                .flat_map(|pod| services_of(state, pod))
-                .for_each(|service| enqueue.object(&service.metadata));
-        }
+        Delta::Pod(pair) => enqueue_for_pod(state, pair, enqueue),
         // The namespace's Services may have been observed before the namespace itself, and were
         // skipped then.
         Delta::Namespace(OldNew {
@@ -79,13 +75,12 @@ fn enqueue_all(state: &ClusterState, enqueue: &mut Enqueue<'_>) {
         .all()
         .for_each(|service| enqueue.object(&service.metadata));
     // Clean up after Services that were deleted while there was no leader.
-    let is_leftover = |e: &&Arc<Endpoints>| {
-        state.services.get(&meta::key(&e.metadata)).is_none() && !is_leader_election(&e.metadata)
-    };
     state
         .endpoints
-        .all()
-        .filter(is_leftover)
+        .keys()
+        .filter(|key| state.services.get(key).is_none())
+        .filter_map(|key| state.endpoints.get(key))
+        .filter(|endpoints| !is_leader_election(&endpoints.metadata))
         .for_each(|endpoints| enqueue.key(deleted_service_key(&endpoints.metadata)));
 }
 

@@ -15,8 +15,8 @@ use kontiki_base::env::WallMs;
 use serde_json::json;
 
 use super::backends::{
-    HEADLESS_LABEL, address, endpoint_fields, hostname, is_headless, publishes_not_ready,
-    selected_pods, services_of, target_port, target_ref,
+    HEADLESS_LABEL, address, enqueue_for_pod, enqueue_services_of, hostname, is_headless,
+    publishes_not_ready, selected_pods, target_port, target_ref,
 };
 use super::slices::{
     MANAGED_BY_LABEL, Ports, SERVICE_NAME_LABEL, SliceNameGenerator, delete, enqueue_service,
@@ -54,14 +54,9 @@ fn on_change(state: &ClusterState, delta: &Delta, enqueue: &mut Enqueue<'_>) {
         Delta::Node(pair) if pair.changed(|node| zone(node).map(str::to_owned)) => {
             let Some(node) = pair.latest() else { return };
             let pods = state.pods_on_node(meta::name(&node.metadata));
-            pods.flat_map(|pod| services_of(state, pod))
-                .for_each(|service| enqueue.object(&service.metadata));
+            pods.for_each(|pod| enqueue_services_of(state, pod, enqueue));
         }
-        Delta::Pod(pair) if pair.changed(endpoint_fields) => {
-            pair.both()
-                .flat_map(|pod| services_of(state, pod))
-                .for_each(|service| enqueue.object(&service.metadata));
-        }
+        Delta::Pod(pair) => enqueue_for_pod(state, pair, enqueue),
         // The namespace's Services may have been observed before the namespace itself, and were
         // skipped then.
         Delta::Namespace(OldNew {
@@ -86,10 +81,7 @@ fn enqueue_all(state: &ClusterState, enqueue: &mut Enqueue<'_>) {
         .services
         .all()
         .for_each(|service| enqueue.object(&service.metadata));
-    state
-        .endpoint_slices
-        .all()
-        .for_each(|slice| enqueue_service(slice, enqueue));
+    enqueue.keys(state.service_index.services_with_slices());
 }
 
 pub fn reconcile(input: &Input<'_>) -> Plan {

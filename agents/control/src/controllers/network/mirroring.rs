@@ -60,15 +60,8 @@ fn on_change(_: &ClusterState, delta: &Delta, enqueue: &mut Enqueue<'_>) {
 }
 
 fn enqueue_all(state: &ClusterState, enqueue: &mut Enqueue<'_>) {
-    state
-        .endpoints
-        .all()
-        .for_each(|endpoints| enqueue.object(&endpoints.metadata));
-    state
-        .endpoint_slices
-        .all()
-        .filter(|slice| is_mirror(slice))
-        .for_each(|slice| enqueue_service(slice, enqueue));
+    enqueue.keys(state.endpoints.keys());
+    enqueue.keys(state.service_index.services_with_slices());
 }
 
 fn is_mirror(slice: &EndpointSlice) -> bool {

@@ -308,13 +308,9 @@ fn serving_addresses(
     service: &Service,
     nodes: &BTreeMap<&str, Vec<IpAddr>>,
 ) -> Vec<IpAddr> {
+    let key = meta::key(&service.metadata);
     let endpoint_nodes = has_local_traffic_policy(service).then(|| {
-        let slices = state
-            .endpoint_slices
-            .in_namespace(meta::namespace(&service.metadata));
-        let slices = slices.filter(|slice| {
-            meta::label(&slice.metadata, SERVICE_NAME_LABEL) == Some(meta::name(&service.metadata))
-        });
+        let slices = super::slices::slices_of(state, &key);
         let endpoints = slices.flat_map(|slice| slice.endpoints.iter().flatten());
         let ready =
             endpoints.filter(|e| e.conditions.as_ref().and_then(|c| c.ready).unwrap_or(true));

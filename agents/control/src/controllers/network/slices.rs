@@ -8,13 +8,12 @@ use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
 use kontiki_base::object::ObjectKey;
 
 use crate::cluster_state::ClusterState;
+pub(super) use crate::cluster_state::SERVICE_NAME_LABEL;
 use crate::controllers::controller::Enqueue;
 use crate::kind::Kind;
 use crate::plan::Action;
 use crate::{meta, name};
 
-/// The label that names a slice's service.
-pub(super) const SERVICE_NAME_LABEL: &str = "kubernetes.io/service-name";
 /// The label that names the controller that manages a slice.
 pub(super) const MANAGED_BY_LABEL: &str = "endpointslice.kubernetes.io/managed-by";
 
@@ -28,14 +27,19 @@ pub(super) fn managed_slices<'a>(
     service: &'a ObjectKey,
     manager: &'static str,
 ) -> impl Iterator<Item = &'a Arc<EndpointSlice>> {
-    state
-        .endpoint_slices
-        .in_namespace(&service.namespace)
-        .filter(move |s| {
-            meta::label(&s.metadata, SERVICE_NAME_LABEL) == Some(&service.name)
-                && meta::label(&s.metadata, MANAGED_BY_LABEL) == Some(manager)
-                && !meta::is_deleting(&s.metadata)
-        })
+    slices_of(state, service).filter(move |slice| {
+        meta::label(&slice.metadata, MANAGED_BY_LABEL) == Some(manager)
+            && !meta::is_deleting(&slice.metadata)
+    })
+}
+
+/// Returns all slices that are labeled with the Service's name.
+pub(super) fn slices_of<'a>(
+    state: &'a ClusterState,
+    service: &'a ObjectKey,
+) -> impl Iterator<Item = &'a Arc<EndpointSlice>> {
+    let keys = state.service_index.slices_of(service);
+    keys.filter_map(|key| state.endpoint_slices.get(&key))
 }
 
 /// Enqueues the Service that the slice belongs to.

@@ -37,7 +37,7 @@ fn on_change(state: &ClusterState, delta: &Delta, enqueue: &mut Enqueue<'_>) {
                 enqueue.object(&pod.metadata);
             }
             if meta::is_terminal(pod)
-                && state.pods.count() > state.settings.terminated_pod_gc_threshold
+                && state.pods.terminated_count() > state.settings.terminated_pod_gc_threshold
             {
                 enqueue.singleton();
             }
@@ -176,7 +176,7 @@ fn mark_failed(pod: &Pod, message: &str, input: &Input<'_>, plan: &mut Plan) {
 fn gc_terminated(input: &Input<'_>, plan: &mut Plan) {
     plan.independent = true;
     let threshold = input.state.settings.terminated_pod_gc_threshold;
-    if input.state.pods.count() <= threshold {
+    if input.state.pods.terminated_count() <= threshold {
         plan.independent = false;
         return;
     }

@@ -140,8 +140,12 @@ pub fn reconcile(input: &Input<'_>) -> Plan {
         return plan;
     };
     let selector = pdb.spec.as_ref().and_then(|spec| spec.selector.as_ref());
-    let pods = input.state.pods.matching_in(&input.key.namespace, |pod| {
-        selector.is_some_and(|selector| pod.matches(selector))
+    let pods = selector.map_or_else(Vec::new, |selector| {
+        let labels = selector.match_labels.as_ref();
+        input
+            .state
+            .pods
+            .with_labels(&input.key.namespace, labels, |pod| pod.matches(selector))
     });
     let old = pdb.status.clone().unwrap_or_default();
     let mut events = Vec::new();

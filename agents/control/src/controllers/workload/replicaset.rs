@@ -70,10 +70,7 @@ fn on_change(state: &ClusterState, delta: &Delta, enqueue: &mut Enqueue<'_>) {
 }
 
 fn enqueue_all(state: &ClusterState, enqueue: &mut Enqueue<'_>) {
-    state
-        .replica_sets
-        .all()
-        .for_each(|rs| enqueue.object(&rs.metadata));
+    enqueue.keys(state.replica_sets.keys());
 }
 
 /// Reconciles one ReplicaSet.

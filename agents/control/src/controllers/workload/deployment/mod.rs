@@ -90,10 +90,7 @@ fn enqueue_owner(state: &ClusterState, rs: &ReplicaSet, enqueue: &mut Enqueue<'_
 }
 
 fn enqueue_all(state: &ClusterState, enqueue: &mut Enqueue<'_>) {
-    state
-        .deployments
-        .all()
-        .for_each(|deployment| enqueue.object(&deployment.metadata));
+    enqueue.keys(state.deployments.keys());
 }
 
 /// Reconciles one Deployment.
@@ -145,11 +142,7 @@ fn build_context<'a>(
 ) -> DeploymentContext<'a> {
     let mut replica_sets = Vec::new();
     let spec = &deployment.spec;
-    for rs in input
-        .state
-        .replica_sets
-        .in_namespace(meta::namespace(&deployment.metadata))
-    {
+    for rs in input.state.replica_sets.claimable_by(&deployment.metadata) {
         let selected = selector::matches(&spec.selector, rs.metadata.labels.as_ref());
         match controller_ref::classify(&deployment.metadata, &rs.metadata, selected) {
             Ownership::Owned => replica_sets.push(rs),
