@@ -142,6 +142,11 @@ const FAILING_COMMANDS: &[(&[&str], i32, &[&str])] = &[
         2,
         &["nonsense"],
     ),
+    (
+        &["bench", "cluster", "--start", "--run", "failover"],
+        1,
+        &["--servers 3"],
+    ),
     (&["bench", "history", "--puts", "0"], 2, &["--puts"]),
     (
         &["bench", "large", "--large", "900000000"],
@@ -434,5 +439,34 @@ fn mutant_variable_warns_in_a_build_without_mutants() {
         output.stderr.contains("KONTIKI_MUTANT has no effect"),
         "{}",
         output.stderr
+    );
+}
+
+#[test]
+fn cluster_benchmark_runs_every_phase_of_the_load() {
+    let dir = tempfile::tempdir().unwrap();
+    let chart = dir.path().join("chart.svg");
+    let flags = "bench cluster --start --nodes 3 --pods-per-node 20 --probes 2 --network-policies --json --chart";
+    let mut command = Command::new(kontiki_binary());
+    command.args(flags.split(' ')).arg(&chart);
+    let output = run(&mut command, 4 * COMMAND_TIMEOUT);
+    assert!(output.success, "{}", output.stderr);
+    let reports: serde_json::Value = serde_json::from_str(&output.stdout).unwrap();
+    let phases = reports[0]["phases"].as_array().unwrap();
+    let names: Vec<_> = phases
+        .iter()
+        .map(|phase| phase["name"].as_str().unwrap())
+        .collect();
+    assert_eq!(
+        names,
+        ["register", "create", "latency", "scale", "roll", "delete"]
+    );
+    assert!(phases[2]["network_programming_p99_ms"].is_number());
+    let samples = reports[0]["samples"].as_array().unwrap();
+    assert!(samples.iter().any(|sample| sample["running_pods"] == 60));
+    assert!(
+        std::fs::read_to_string(chart)
+            .unwrap()
+            .contains("running pods")
     );
 }

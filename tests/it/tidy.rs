@@ -116,6 +116,7 @@ const ALLOWED_DEPENDENCIES: &[(&str, &str, &[&str])] = &[
             "kontiki-store",
             "kontiki-registry",
             "kontiki-control",
+            "kontiki-client",
             "kontiki-cluster",
             "kontiki-testbed",
         ],

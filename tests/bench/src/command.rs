@@ -42,6 +42,17 @@ enum BenchCommand {
     /// Further tables compare the protocols: REST with JSON, REST with protobuf, and typed gRPC.
     /// Their clients decode every pod, and their CPU time counts too.
     Kube(Box<kubernetes::KubeBenchArgs>),
+    /// Benchmark a whole control plane with thousands of simulated nodes
+    ///
+    /// The load has the shape of upstream's clusterloader2 load test: Deployments with Services,
+    /// Secrets and ConfigMaps are created, scaled, rolled and deleted. The nodes run in this
+    /// process and report their pods as running without starting containers. They are tainted, but
+    /// real nodes add routes to them: do not run this against a cluster that is in use.
+    ///
+    /// Start with `kontiki bench cluster --start --nodes 100`. With --kube-apiserver, the
+    /// kube-controller-manager and kube-scheduler in the same directory are started too, and the
+    /// same load runs on them afterwards.
+    Cluster(Box<kubernetes::cluster::ClusterArgs>),
     /// Benchmark many puts to few keys while auto-compaction removes old revisions
     ///
     /// Starts a `kontiki store` cluster in a temporary directory and sends the given number of
@@ -90,6 +101,7 @@ pub async fn run(args: BenchArgs) -> Result<()> {
             match args.bench {
                 BenchCommand::Etcd(args) => run_etcd(&args).await,
                 BenchCommand::Kube(args) => Box::pin(kubernetes::run(&args)).await,
+                BenchCommand::Cluster(args) => Box::pin(kubernetes::cluster::run(&args)).await,
                 BenchCommand::Services(args) => kubernetes::services::run(&args).await,
                 BenchCommand::Decide => decide::run(build_profile()),
                 BenchCommand::History(args) => history::run(&args).await,

@@ -8,8 +8,10 @@
 //! - `demo`: the autoscaling demonstration.
 //! - `process`: starts, limits and measures the processes under test.
 //! - `stats`: latency histograms, and medians over repeated runs.
+//! - `chart`: draws time series as SVG.
 //! - `progress`, `profile`: the progress bar, and the build profile that reports name.
 
+mod chart;
 pub mod command;
 mod decide;
 pub mod demo;

@@ -50,6 +50,14 @@ impl Histogram {
         self.count += 1;
     }
 
+    pub(crate) fn record_duration(&mut self, duration: std::time::Duration) {
+        self.record(u64::try_from(duration.as_nanos()).unwrap_or(u64::MAX));
+    }
+
+    pub(crate) fn is_empty(&self) -> bool {
+        self.count == 0
+    }
+
     /// Adds all values of another histogram.
     pub(crate) fn merge(&mut self, other: &Self) {
         self.buckets

@@ -5,7 +5,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
 
-use anyhow::{Context as _, Result, bail};
+use anyhow::{Context as _, Result, bail, ensure};
 use clap::Args;
 use kontiki_proto::client::ClientTls;
 use kontiki_proto::dial::DialOptions;
@@ -64,6 +64,21 @@ pub struct KubeClient {
     current: AtomicUsize,
 }
 
+impl Clone for KubeClient {
+    fn clone(&self) -> Self {
+        Self {
+            namespace: self.namespace.clone(),
+            http: self.http.clone(),
+            tls: self.tls.clone(),
+            dial: self.dial.clone(),
+            token: self.token.clone(),
+            impersonated_user: self.impersonated_user,
+            servers: self.servers.clone(),
+            current: self.current.load(Ordering::Relaxed).into(),
+        }
+    }
+}
+
 impl KubeArgs {
     /// Reads the kubeconfig and creates a client, which connects lazily.
     pub fn connect(&self) -> Result<KubeClient> {
@@ -74,7 +89,7 @@ impl KubeArgs {
         let context = Kubeconfig::read(&files)?.context(self.context.as_deref())?;
         Ok(KubeClient {
             namespace: self.namespace.clone().unwrap_or(context.namespace),
-            http: https_client(&context.tls, &context.dial)
+            http: https_client(&context.tls, &context.dial, Some(READ_TIMEOUT))
                 .context("cannot load the certificates in the kubeconfig")?,
             tls: context.tls,
             dial: context.dial,
@@ -92,7 +107,11 @@ fn server_verifier(tls: &ClientTls, dial: &DialOptions) -> Result<Arc<dyn Server
 }
 
 /// Builds an HTTPS client with this CA bundle and client certificate.
-fn https_client(tls: &ClientTls, dial: &DialOptions) -> Result<reqwest::Client> {
+fn https_client(
+    tls: &ClientTls,
+    dial: &DialOptions,
+    read_timeout: Option<Duration>,
+) -> Result<reqwest::Client> {
     let provider = Arc::new(rustls::crypto::ring::default_provider());
     let config = rustls::ClientConfig::builder_with_provider(provider)
         .with_safe_default_protocol_versions()?;
@@ -113,17 +132,23 @@ fn https_client(tls: &ClientTls, dial: &DialOptions) -> Result<reqwest::Client> 
     if let Some(proxy) = &dial.proxy {
         client = client.proxy(reqwest::Proxy::all(proxy.url())?);
     }
-    Ok(client
-        .connect_timeout(CONNECT_TIMEOUT)
-        .read_timeout(READ_TIMEOUT)
-        .build()?)
+    if let Some(timeout) = read_timeout {
+        client = client.read_timeout(timeout);
+    }
+    Ok(client.connect_timeout(CONNECT_TIMEOUT).build()?)
 }
 
 impl KubeClient {
     /// Creates a client for one server, without a kubeconfig.
     pub fn for_server(server: String, tls: &ClientTls) -> Result<Self> {
+        Self::for_servers(vec![server], tls)
+    }
+
+    /// Creates a client for the servers of one cluster, without a kubeconfig.
+    pub fn for_servers(servers: Vec<String>, tls: &ClientTls) -> Result<Self> {
+        ensure!(!servers.is_empty(), "a client needs at least one server");
         let dial = DialOptions::default();
-        let http = https_client(tls, &dial)?;
+        let http = https_client(tls, &dial, Some(READ_TIMEOUT))?;
         let tls = tls.clone();
         Ok(Self {
             namespace: "default".into(),
@@ -132,27 +157,33 @@ impl KubeClient {
             dial,
             token: None,
             impersonated_user: None,
-            servers: vec![server],
+            servers,
             current: 0.into(),
         })
     }
 
     /// Returns a client for the same cluster that impersonates `user`.
     pub fn as_user(&self, user: &'static str) -> Self {
-        let namespace = self.namespace.clone();
-        let http = self.http.clone();
-        let token = self.token.clone();
-        let servers = self.servers.clone();
         Self {
-            namespace,
-            http,
-            tls: self.tls.clone(),
-            dial: self.dial.clone(),
-            token,
             impersonated_user: Some(user),
-            servers,
-            current: self.current.load(Ordering::Relaxed).into(),
+            ..self.clone()
         }
+    }
+
+    /// Returns a client that tries the server with this index first, modulo the number of servers.
+    pub fn preferring(&self, server: usize) -> Self {
+        Self {
+            current: (server % self.servers.len()).into(),
+            ..self.clone()
+        }
+    }
+
+    /// Returns a client whose requests never time out, as watches of quiet resources need.
+    pub fn without_read_timeout(&self) -> Result<Self> {
+        Ok(Self {
+            http: https_client(&self.tls, &self.dial, None)?,
+            ..self.clone()
+        })
     }
 
     /// Opens a new gRPC channel to the server that responded last, and wraps `message` in a request

@@ -2,9 +2,7 @@
 //!
 //! - `scale`: a Deployment under load scales up and down.
 //! - `traffic`: the load generator.
-//! - `chart`: draws time series as SVG.
 
-mod chart;
 mod scale;
 mod traffic;
 

@@ -21,8 +21,8 @@ use nix::unistd::Pid;
 use serde_json::{Value, json};
 use tokio::time::{Instant, sleep, timeout};
 
-use super::chart;
 use super::traffic::{self, LoadGenerator};
+use crate::chart;
 
 /// Requests per second.
 const BASE_RATE: u32 = 5;

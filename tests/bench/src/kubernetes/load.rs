@@ -141,8 +141,7 @@ pub(super) struct RoundResult {
 
 impl RoundResult {
     fn record(&mut self, elapsed: Duration) {
-        self.latency
-            .record(u64::try_from(elapsed.as_nanos()).unwrap_or(u64::MAX));
+        self.latency.record_duration(elapsed);
         self.count += 1;
     }
 }

@@ -8,8 +8,10 @@
 //! - `load`: its workloads.
 //! - `heartbeat`: simulated node heartbeats.
 //! - `servers`: the API servers that it starts.
+//! - `cluster`: `kontiki bench cluster`.
 //! - `services`: `kontiki bench services`.
 
+pub(crate) mod cluster;
 mod command;
 mod heartbeat;
 mod load;

@@ -1,6 +1,8 @@
-//! The API servers that the benchmark starts itself: a Kontiki server, and a kube-apiserver with
-//! its etcd. All of them stop when the benchmark exits.
+//! The control planes that a benchmark starts itself: Kontiki servers, and a kube-apiserver with
+//! its etcd, controller manager and scheduler. All of them stop when the benchmark exits.
 
+use std::collections::{BTreeMap, BTreeSet};
+use std::ffi::OsString;
 use std::fs::File;
 use std::os::unix::process::CommandExt as _;
 use std::path::{Path, PathBuf};
@@ -14,29 +16,36 @@ use kontiki_cluster::pki::leaf::CertFiles;
 use kontiki_cluster::pki::local_ca::LocalCa;
 use kontiki_cluster::pki::profile::{MASTERS_GROUP, Subject};
 use kontiki_proto::client::ClientTls;
-use serde_json::Value;
+use serde_json::{Value, json};
 use tokio::process::{Child, Command};
 use tokio::time::{Instant, sleep};
 
+use super::target::read_metrics;
 use crate::process::cgroup::MemoryCgroup;
 use crate::process::store_cluster;
 use crate::process::store_cluster::{StoreKind, Target};
 
 /// Set in the environment of the process that was re-executed in its own network namespace.
 const IN_NETNS_ENV: &str = "KONTIKI_BENCH_APART";
-const READY_TIMEOUT: Duration = Duration::from_secs(90);
+const READY_TIMEOUT: Duration = Duration::from_secs(300);
+const SERVICE_CIDR: &str = "10.96.0.0/16";
+/// The client-side rate limit of upstream's components. It is high enough never to apply.
+const UPSTREAM_QPS: u32 = 10_000;
+
+/// The binaries of upstream's control plane besides kube-apiserver and etcd.
+pub(super) const UPSTREAM_COMPONENTS: [&str; 2] = ["kube-controller-manager", "kube-scheduler"];
 
 /// Selects the servers to start.
 #[derive(Debug, clap::Args)]
 pub(super) struct StartArgs {
-    /// Start one Kontiki server in a temporary directory, and measure it
+    /// Start Kontiki in a temporary directory, and measure it
     #[arg(long = "start", id = "start", conflicts_with_all = ["kubeconfig", "context", "vs"])]
     pub(super) wanted: bool,
 
     /// With --start: also start this kube-apiserver binary, and compare with it. Everything then
     /// runs in a network namespace that has only a loopback interface
     #[arg(long, value_name = "FILE", requires = "start")]
-    kube_apiserver: Option<PathBuf>,
+    pub(super) kube_apiserver: Option<PathBuf>,
 
     /// The etcd binary for that kube-apiserver [default: etcd in PATH]
     #[arg(long, value_name = "FILE", requires = "kube_apiserver")]
@@ -54,12 +63,21 @@ pub(super) struct StartArgs {
 
 /// The started processes and their files.
 pub(super) struct Servers {
-    children: Vec<Child>,
+    /// The running processes by name.
+    children: BTreeMap<String, Child>,
+    members: Vec<Member>,
     etcd: Option<Target>,
     cgroup: Option<MemoryCgroup>,
     ca: PathBuf,
     files: CertFiles,
     dir: tempfile::TempDir,
+}
+
+/// A Kontiki server, which can be started again with the same arguments.
+struct Member {
+    name: String,
+    api_url: String,
+    args: Vec<OsString>,
 }
 
 pub(super) async fn is_kontiki(kube: &KubeClient) -> Result<bool> {
@@ -96,6 +114,12 @@ async fn enter_network_namespace() -> Result<()> {
     Ok(())
 }
 
+fn path_flag(name: &str, path: &Path) -> OsString {
+    let mut flag = OsString::from(format!("--{name}="));
+    flag.push(path);
+    flag
+}
+
 impl Servers {
     /// Creates the directory, certificates and cgroup, without starting any server.
     pub(super) async fn prepare(start: &StartArgs) -> Result<Self> {
@@ -121,7 +145,8 @@ impl Servers {
             .map(|mebibytes| MemoryCgroup::new(u64::from(mebibytes) << 20))
             .transpose()?;
         Ok(Self {
-            children: Vec::new(),
+            children: BTreeMap::new(),
+            members: Vec::new(),
             etcd: None,
             cgroup,
             ca: local_ca.ca_cert(),
@@ -136,141 +161,254 @@ impl Servers {
         &mut self,
         start: &StartArgs,
     ) -> Result<Vec<(KubeClient, Option<u32>)>> {
-        let mut clients = vec![(self.start_kontiki(&start.flags).await?, None)];
+        let mut clients = vec![(self.start_kontiki(start, 1, &[]).await?, None)];
         if let Some(binary) = &start.kube_apiserver {
-            let etcd = Target::start(
-                StoreKind::Etcd,
-                store_cluster::find_etcd(start.etcd.as_deref())?,
-                1,
-                self.dir.path(),
-            )
-            .await?;
-            clients.push((
-                self.start_kube_apiserver(binary, &etcd).await?,
-                etcd.pids().first().copied(),
-            ));
-            self.etcd = Some(etcd);
+            let url = self.start_kube_apiserver(start, binary).await?;
+            let etcd_pid = self.etcd.as_ref().and_then(|etcd| etcd.pids().pop_first());
+            clients.push((self.client(vec![url])?, etcd_pid));
         }
         Ok(clients)
     }
 
-    async fn start_kontiki(&mut self, flags: &[String]) -> Result<KubeClient> {
-        let ports = store_cluster::free_ports(3)?;
-        let mut command = store_cluster::command_killed_with_parent(
-            &std::env::current_exe()?,
-            self.cgroup.as_ref(),
-        )
-        .await;
-        command
-            .args(["server", "--name=bench", "--data-dir=data"])
-            .arg(format!(
-                "--initial-cluster=bench=https://127.0.0.1:{}",
-                ports[2]
-            ));
-        command.args(
-            ["api", "client", "peer"]
-                .iter()
-                .zip(&ports)
-                .map(|(listener, port)| format!("--listen-{listener}=127.0.0.1:{port}")),
-        );
-        command
-            .arg("--ca")
-            .arg(&self.ca)
-            .arg("--cert")
-            .arg(&self.files.cert)
-            .arg("--key")
-            .arg(&self.files.key)
-            .args(flags);
-        command.current_dir(self.dir.path());
-        self.spawn_and_wait_ready("kontiki", command, ports[0])
-            .await
+    /// Starts a Kontiki cluster of `count` servers. The user's flags follow `default_flags`.
+    pub(super) async fn start_kontiki(
+        &mut self,
+        start: &StartArgs,
+        count: usize,
+        default_flags: &[String],
+    ) -> Result<KubeClient> {
+        let ports = store_cluster::free_ports(3 * count)?;
+        let (ports, _) = ports.as_chunks::<3>();
+        let url = |port: u16| format!("https://127.0.0.1:{port}");
+        let name = |index: usize| format!("kontiki-{index}");
+        let peers: Vec<String> = (0..count)
+            .map(|index| format!("{}={}", name(index), url(ports[index][2])))
+            .collect();
+        let api_urls: Vec<String> = ports.iter().map(|[api, ..]| url(*api)).collect();
+        for (index, [api, client, peer]) in ports.iter().enumerate() {
+            let name = name(index);
+            let flags = [
+                "server".to_owned(),
+                format!("--name={name}"),
+                format!("--data-dir={name}"),
+                format!("--initial-cluster={}", peers.join(",")),
+                format!("--api-servers={}", api_urls.join(",")),
+                format!("--listen-api=127.0.0.1:{api}"),
+                format!("--listen-client=127.0.0.1:{client}"),
+                format!("--listen-peer=127.0.0.1:{peer}"),
+            ];
+            let mut args: Vec<OsString> = flags.map(OsString::from).into();
+            args.extend([
+                path_flag("ca", &self.ca),
+                path_flag("cert", &self.files.cert),
+                path_flag("key", &self.files.key),
+            ]);
+            args.extend(default_flags.iter().chain(&start.flags).map(OsString::from));
+            self.members.push(Member {
+                name,
+                api_url: url(*api),
+                args,
+            });
+        }
+        self.start_stopped_members().await?;
+        for member in 0..count {
+            let Member { name, api_url, .. } = &self.members[member];
+            self.wait_ready(&name.clone(), api_url.clone()).await?;
+        }
+        self.client(api_urls)
     }
 
-    async fn start_kube_apiserver(&mut self, binary: &Path, etcd: &Target) -> Result<KubeClient> {
+    /// Starts the Kontiki servers that are not running, and does not wait until they are ready.
+    pub(super) async fn start_stopped_members(&mut self) -> Result<()> {
+        let binary = std::env::current_exe()?;
+        for member in &self.members {
+            if !self.children.contains_key(&member.name) {
+                let mut command =
+                    store_cluster::command_killed_with_parent(&binary, self.cgroup.as_ref()).await;
+                command.args(&member.args).current_dir(self.dir.path());
+                let child = self.spawn(&member.name, command)?;
+                self.children.insert(member.name.clone(), child);
+            }
+        }
+        Ok(())
+    }
+
+    /// Kills the Kontiki server that is the Raft leader, with SIGKILL.
+    pub(super) async fn kill_leader(&mut self) -> Result<()> {
+        for member in &self.members {
+            let kube = self.client(vec![member.api_url.clone()])?;
+            let [is_leader] = read_metrics(&kube, ["etcd_server_is_leader"]).await?;
+            if is_leader > 0.0
+                && let Some(mut child) = self.children.remove(&member.name)
+            {
+                return Ok(child.kill().await?);
+            }
+        }
+        bail!("no server reports itself as the leader")
+    }
+
+    /// Kills all started processes except etcd, with SIGKILL.
+    pub(super) async fn kill_all(&mut self) -> Result<()> {
+        for (name, mut child) in std::mem::take(&mut self.children) {
+            match child.try_wait()? {
+                Some(status) => eprintln!(
+                    "{name} exited unexpectedly ({status}):\n{}",
+                    self.log_tail(&name)
+                ),
+                None => child.kill().await?,
+            }
+        }
+        Ok(())
+    }
+
+    /// Returns the IDs of all running processes.
+    pub(super) fn pids(&self) -> BTreeSet<u32> {
+        let etcd = self.etcd.iter().flat_map(Target::pids);
+        self.children
+            .values()
+            .filter_map(Child::id)
+            .chain(etcd)
+            .collect()
+    }
+
+    /// Starts etcd and a kube-apiserver, and returns its URL.
+    async fn start_kube_apiserver(&mut self, start: &StartArgs, binary: &Path) -> Result<String> {
+        let etcd_binary = store_cluster::find_etcd(start.etcd.as_deref())?;
+        let etcd = Target::start(StoreKind::Etcd, etcd_binary, 1, self.dir.path()).await?;
         let port = store_cluster::free_ports(1)?[0];
         let mut command = store_cluster::command_killed_with_parent(binary, None).await;
         command.args([
             format!("--etcd-servers=http://{}", etcd.endpoints[0]),
             format!("--secure-port={port}"),
+            format!("--service-cluster-ip-range={SERVICE_CIDR}"),
         ]);
         command.args([
             "--bind-address=127.0.0.1",
             "--advertise-address=127.0.0.1",
             "--endpoint-reconciler-type=none",
-        ]);
-        command.args([
             "--authorization-mode=RBAC",
-            "--service-cluster-ip-range=10.96.0.0/16",
             "--service-account-issuer=https://localhost",
         ]);
-        command
-            .arg("--client-ca-file")
-            .arg(&self.ca)
-            .arg("--service-account-signing-key-file")
-            .arg(&self.files.key);
-        command
-            .arg("--tls-cert-file")
-            .arg(&self.files.cert)
-            .arg("--tls-private-key-file")
-            .arg(&self.files.key);
-        command
-            .arg("--service-account-key-file")
-            .arg(&self.files.cert);
-        self.spawn_and_wait_ready("kube-apiserver", command, port)
-            .await
+        command.args([
+            path_flag("client-ca-file", &self.ca),
+            path_flag("tls-cert-file", &self.files.cert),
+            path_flag("tls-private-key-file", &self.files.key),
+            path_flag("service-account-key-file", &self.files.cert),
+            path_flag("service-account-signing-key-file", &self.files.key),
+        ]);
+        self.etcd = Some(etcd);
+        let name = "kube-apiserver";
+        self.children
+            .insert(name.into(), self.spawn(name, command)?);
+        let url = format!("https://127.0.0.1:{port}");
+        self.wait_ready(name, url.clone()).await?;
+        Ok(url)
     }
 
-    async fn spawn_and_wait_ready(
+    /// Starts upstream's whole control plane. The controller manager and the scheduler are taken
+    /// from the directory of `apiserver`.
+    pub(super) async fn start_upstream(
         &mut self,
-        name: &str,
-        mut command: Command,
-        port: u16,
+        start: &StartArgs,
+        apiserver: &Path,
+        cluster_cidr: &str,
     ) -> Result<KubeClient> {
+        let url = self.start_kube_apiserver(start, apiserver).await?;
+        let kubeconfig = self.write_kubeconfig(&url)?;
+        let controller_flags = vec![
+            path_flag("root-ca-file", &self.ca),
+            "--allocate-node-cidrs".into(),
+            format!("--cluster-cidr={cluster_cidr}").into(),
+        ];
+        for (name, flags) in UPSTREAM_COMPONENTS
+            .into_iter()
+            .zip([controller_flags, Vec::new()])
+        {
+            let binary = apiserver.with_file_name(name);
+            let mut command = store_cluster::command_killed_with_parent(&binary, None).await;
+            command
+                .arg(path_flag("kubeconfig", &kubeconfig))
+                .args(["--leader-elect=false", "--secure-port=0"])
+                .arg(format!("--kube-api-qps={UPSTREAM_QPS}"))
+                .arg(format!("--kube-api-burst={UPSTREAM_QPS}"))
+                .args(flags);
+            self.children
+                .insert(name.into(), self.spawn(name, command)?);
+        }
+        self.client(vec![url])
+    }
+
+    fn write_kubeconfig(&self, url: &str) -> Result<PathBuf> {
+        let user = json!({"client-certificate": self.files.cert, "client-key": self.files.key});
+        let kubeconfig = json!({
+            "apiVersion": "v1",
+            "kind": "Config",
+            "clusters": [{"name": "bench", "cluster": {"server": url, "certificate-authority": self.ca}}],
+            "users": [{"name": "bench", "user": user}],
+            "contexts": [{"name": "bench", "context": {"cluster": "bench", "user": "bench"}}],
+            "current-context": "bench",
+        });
+        let path = self.dir.path().join("kubeconfig");
+        std::fs::write(&path, kubeconfig.to_string()).context("cannot write the kubeconfig")?;
+        Ok(path)
+    }
+
+    fn client(&self, urls: Vec<String>) -> Result<KubeClient> {
+        let tls = ClientTls {
+            ca_pem: read_file(&self.ca)?,
+            identity: Some((read_file(&self.files.cert)?, read_file(&self.files.key)?)),
+        };
+        KubeClient::for_servers(urls, &tls)
+    }
+
+    fn log_path(&self, name: &str) -> PathBuf {
+        self.dir.path().join(format!("{name}.log"))
+    }
+
+    fn log_tail(&self, name: &str) -> String {
+        let log = std::fs::read_to_string(self.log_path(name)).unwrap_or_default();
+        let lines: Vec<&str> = log.lines().collect();
+        lines[lines.len().saturating_sub(6)..].join("\n")
+    }
+
+    fn spawn(&self, name: &str, mut command: Command) -> Result<Child> {
         eprintln!("starting {name}");
-        let path = self.dir.path().join(format!("{name}.log"));
-        let log = File::create(&path).context("cannot create the server's log file")?;
+        let log = File::create(self.log_path(name)).context("cannot create a log file")?;
         command
             .stdin(Stdio::null())
             .stdout(log.try_clone()?)
             .stderr(log)
             .kill_on_drop(true)
-            .process_group(0);
-        let mut child = command
+            .process_group(0)
             .spawn()
-            .with_context(|| format!("cannot start {name}"))?;
-        let tls = ClientTls {
-            ca_pem: read_file(&self.ca)?,
-            identity: Some((read_file(&self.files.cert)?, read_file(&self.files.key)?)),
-        };
-        let kube = KubeClient::for_server(format!("https://127.0.0.1:{port}"), &tls)?;
+            .with_context(|| format!("cannot start {name}"))
+    }
+
+    async fn wait_ready(&mut self, name: &str, url: String) -> Result<()> {
+        let kube = self.client(vec![url])?;
         let started_at = Instant::now();
         while !kube
             .request(Method::GET, "/readyz", "*/*", &Value::Null)
             .await
             .is_ok_and(|response| response.status().is_success())
         {
-            if child.try_wait()?.is_some() || started_at.elapsed() > READY_TIMEOUT {
-                let log = std::fs::read_to_string(&path).unwrap_or_default();
-                let lines: Vec<&str> = log.lines().collect();
-                bail!(
-                    "{name} did not become ready. The last lines of its log:\n{}",
-                    lines[lines.len().saturating_sub(6)..].join("\n")
-                );
-            }
+            let child = self
+                .children
+                .get_mut(name)
+                .context("the server was not started")?;
+            ensure!(
+                child.try_wait()?.is_none() && started_at.elapsed() < READY_TIMEOUT,
+                "{name} did not become ready. The last lines of its log:\n{}",
+                self.log_tail(name)
+            );
             sleep(Duration::from_millis(200)).await;
         }
-        self.children.push(child);
-        Ok(kube)
+        Ok(())
     }
 
     /// Stops the servers, so that their directory and cgroup can be removed.
     pub(super) async fn stop(mut self) -> Result<()> {
-        for child in &mut self.children {
-            match child.try_wait()? {
-                Some(exit_status) => eprintln!("a server exited unexpectedly: {exit_status}"),
-                None => child.kill().await?,
-            }
-        }
+        self.kill_all().await?;
         if let Some(etcd) = self.etcd.take() {
             etcd.stop().await?;
         }

@@ -18,6 +18,37 @@ pub(super) struct TargetServer {
     etcd_pids: BTreeSet<u32>,
 }
 
+/// Reads the values of metrics without labels from a server's `/metrics`.
+pub(super) async fn read_metrics<const N: usize>(
+    kube: &KubeClient,
+    names: [&str; N],
+) -> Result<[f64; N]> {
+    let response = kube.request(Method::GET, "/metrics", "text/plain", &Value::Null);
+    let text = rest::error_for_status(response.await?)
+        .await?
+        .text()
+        .await?;
+    let mut values = [0.0; N];
+    for (value, name) in values.iter_mut().zip(names) {
+        *value = text
+            .lines()
+            .find_map(|line| line.strip_prefix(name)?.trim().parse().ok())
+            .with_context(|| format!("the server's /metrics has no {name}"))?;
+    }
+    Ok(values)
+}
+
+/// Returns the CPU time and resident memory that a server reports for itself.
+pub(super) async fn server_usage(kube: &KubeClient) -> Result<ProcessUsage> {
+    let names = ["process_cpu_seconds_total", "process_resident_memory_bytes"];
+    let [cpu_seconds, resident_bytes] = read_metrics(kube, names).await?;
+    Ok(ProcessUsage {
+        cpu_us: (cpu_seconds * 1e6) as u64,
+        resident_bytes: resident_bytes as u64,
+        ..ProcessUsage::default()
+    })
+}
+
 impl TargetServer {
     pub(super) async fn set_up(
         kube: KubeClient,
@@ -84,24 +115,11 @@ impl TargetServer {
 
     /// Returns the CPU time so far in microseconds, and the resident memory in bytes.
     pub(super) async fn usage(&self) -> Result<(f64, f64)> {
-        let text = rest::error_for_status(
-            self.kube
-                .request(Method::GET, "/metrics", "text/plain", &Value::Null)
-                .await?,
-        )
-        .await?
-        .text()
-        .await?;
-        let value = |name: &str| {
-            let value = text
-                .lines()
-                .find_map(|line| line.strip_prefix(name)?.trim().parse::<f64>().ok());
-            value.with_context(|| format!("the server's /metrics has no {name}"))
-        };
-        let etcd_usage = ProcessUsage::read(&self.etcd_pids);
+        let server = server_usage(&self.kube).await?;
+        let etcd = ProcessUsage::read(&self.etcd_pids);
         Ok((
-            value("process_cpu_seconds_total")? * 1e6 + etcd_usage.cpu_us as f64,
-            value("process_resident_memory_bytes")? + etcd_usage.resident_bytes as f64,
+            (server.cpu_us + etcd.cpu_us) as f64,
+            (server.resident_bytes + etcd.resident_bytes) as f64,
         ))
     }
 

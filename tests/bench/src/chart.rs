@@ -8,11 +8,11 @@ const PANEL_GAP: f64 = 40.0;
 const COLORS: [&str; 2] = ["#1f6feb", "#d9730d"];
 
 /// A name and `(second, value)` points. Each value holds until the next point.
-pub(super) type Series = (&'static str, Vec<(f64, f64)>);
+pub(crate) type Series = (&'static str, Vec<(f64, f64)>);
 
 /// Returns the SVG. `marks` are labeled events on the time axis, and `seconds` is the axis's
 /// length.
-pub(super) fn draw(
+pub(crate) fn draw(
     title: &str,
     panels: &[Vec<Series>],
     marks: &[(f64, &str)],
