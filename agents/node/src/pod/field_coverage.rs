@@ -84,7 +84,7 @@ const POD_SPEC: &[(&str, HandledBy)] = &[
     ("subdomain", CONFIG),
     ("terminationGracePeriodSeconds", File("agents/node/src/pod/lifecycle/mod.rs")),
     ("tolerations", FILTER),
-    ("topologySpreadConstraints", File("agents/control/src/scheduler/affinity.rs")),
+    ("topologySpreadConstraints", File("agents/control/src/scheduler/spread.rs")),
     ("volumes", VOLUMES),
 ];
 
