@@ -9,7 +9,7 @@ use kontiki_base::node_features::RESTART_ALL_CONTAINERS;
 use super::affinity::AffinityState;
 use super::affinity_class::{AffinityClass, NamespaceLabels};
 use super::devices;
-use super::node_match::NodeMatcher;
+use super::snapshot::node_match::NodeMatcher;
 use super::snapshot::{
     AssignedPod, CPU_MEMORY, CpuMemory, HostPort, NodeInfo, Snapshot, cpu_memory,
 };

@@ -5,7 +5,6 @@
 //!   an unschedulable pod is retried.
 //! - [`snapshot`]: the scheduler cache, updated incrementally.
 //! - [`filter`]: the filter plugins, with kube-scheduler's order and messages.
-//! - `node_match`: tolerations and node affinity, with results that similar pods share.
 //! - `affinity`, `spread`: inter-pod affinity and topology spread. They count the classes of
 //!   `affinity_class` in `domain_sums`, and never visit individual pods.
 //! - [`storage`], [`volumes`], `volume_limits`, `capacity`: the volume filters.
@@ -30,7 +29,6 @@ pub mod explain;
 pub mod filter;
 mod hints;
 mod image_locality;
-mod node_match;
 mod prebind;
 pub mod preempt;
 pub mod queue;
@@ -198,7 +196,7 @@ fn find_node(
     let mut evaluated = 0;
     let feasible: Vec<&NodeInfo> = if let Some(info) = nominated.filter(fits) {
         vec![info]
-    } else if let Some(names) = node_match::named_nodes(pod) {
+    } else if let Some(names) = snapshot::node_match::named_nodes(pod) {
         let named = names.into_iter().filter_map(|name| snapshot.node(name));
         named.filter(fits).collect()
     } else {

@@ -7,7 +7,7 @@ use kontiki_machinery::hash::Fnv64;
 use super::affinity_class::NamespaceLabels;
 use super::devices::PodClaims;
 use super::filter::PreparedPod;
-use super::node_match::NodeMatch;
+use super::snapshot::node_match::NodeMatch;
 use super::snapshot::{CpuMemory, NodeInfo, Snapshot, Utilization, cpu_memory};
 use super::{affinity, image_locality, spread};
 use crate::resources::requests_for_scoring;

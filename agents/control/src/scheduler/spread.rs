@@ -6,7 +6,7 @@ use k8s_openapi::api::core::v1::{Pod, TopologySpreadConstraint};
 
 use super::affinity_class::{AffinityClass, NamespaceLabels, PodSelector};
 use super::domain_sums::DomainSums;
-use super::node_match::NodeMatcher;
+use super::snapshot::node_match::NodeMatcher;
 use super::snapshot::{NodeInfo, Snapshot, TopologyKey};
 
 const HOSTNAME_LABEL: &str = "kubernetes.io/hostname";

@@ -4,6 +4,7 @@
 //!   prints the results.
 //! - `protocols`: its comparison of gRPC with REST.
 //! - `target`: a server under test, and its resource usage.
+//! - `metrics`: reads a server's metrics.
 //! - `pod_clients`: the typed client of each protocol.
 //! - `load`: its workloads.
 //! - `heartbeat`: simulated node heartbeats.
@@ -15,6 +16,7 @@ pub(crate) mod cluster;
 mod command;
 mod heartbeat;
 mod load;
+mod metrics;
 mod pod_clients;
 mod protocols;
 mod servers;

@@ -20,7 +20,7 @@ use serde_json::{Value, json};
 use tokio::process::{Child, Command};
 use tokio::time::{Instant, sleep};
 
-use super::target::read_metrics;
+use super::metrics::read_metrics;
 use crate::process::cgroup::MemoryCgroup;
 use crate::process::store_cluster;
 use crate::process::store_cluster::{StoreKind, Target};

@@ -8,11 +8,15 @@
 //! - `nodes`, `topology`, `images`: the nodes, with indexes of their labels and images.
 //! - `pods`, `host_port`: the assigned pods, and what they use on their nodes.
 //! - `classes`: the number of pods with the same labels on each node, for affinity and spreading.
+//! - `node_match`: tolerations and node affinity, with results that similar pods share.
+//! - `cpu_memory`: amounts of CPU and memory.
 //! - `slab`: the containers of these tables.
 
 mod classes;
+mod cpu_memory;
 mod host_port;
 mod images;
+pub(super) mod node_match;
 mod nodes;
 mod pods;
 mod slab;
@@ -22,13 +26,14 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 pub(super) use classes::{ClassIndex, ClassPods};
+pub(super) use cpu_memory::{CPU_MEMORY, CpuMemory, cpu_memory};
 pub use host_port::HostPort;
 use k8s_openapi::api::core::v1::{Node, Pod};
 use kontiki_base::Uid;
 use kontiki_base::object::ObjectKey;
 pub use nodes::NodeInfo;
 use nodes::NodeTable;
-pub(super) use nodes::{CPU_MEMORY, CpuMemory, Utilization, cpu_memory};
+pub(super) use nodes::Utilization;
 pub use pods::AssignedPod;
 pub(super) use pods::Footprint;
 use pods::PodTable;
@@ -36,10 +41,10 @@ pub(super) use slab::Id;
 pub(super) use topology::TopologyKey;
 
 use super::devices::DeviceInventory;
-use super::node_match::NodeMatchCache;
 use super::storage::StorageCache;
 use crate::meta;
 use crate::packed::PackedPod;
+use node_match::NodeMatchCache;
 
 /// The scheduler's view of the cluster.
 #[derive(Clone, Debug, Default)]

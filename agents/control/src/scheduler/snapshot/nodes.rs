@@ -6,22 +6,13 @@ use std::sync::Arc;
 
 use k8s_openapi::api::core::v1::{ContainerImage, Node, Taint};
 
+use super::cpu_memory::{CpuMemory, cpu_memory};
 use super::images::ImageIndex;
 use super::pods::Footprint;
 use super::slab::{Id, Slab};
 use super::topology::{NodeDomains, TopologyIndex, TopologyKey};
 use crate::meta;
 use crate::resources::{Resources, allocatable};
-
-/// Amounts of CPU and memory, in that order. The scheduler reads these for every node that it
-/// considers, so it holds them without a lookup by name.
-pub(in crate::scheduler) type CpuMemory = [i64; 2];
-
-pub(in crate::scheduler) const CPU_MEMORY: [&str; 2] = ["cpu", "memory"];
-
-pub(in crate::scheduler) fn cpu_memory(resources: &Resources) -> CpuMemory {
-    CPU_MEMORY.map(|name| resources.get(name))
-}
 
 /// A node's CPU and memory, and how much of them its pods request.
 #[derive(Clone, Copy, Debug, Default)]

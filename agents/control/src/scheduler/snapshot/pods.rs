@@ -10,8 +10,8 @@ use std::sync::Arc;
 use k8s_openapi::api::core::v1::Pod;
 use kontiki_base::object::ObjectKey;
 
+use super::cpu_memory::{CpuMemory, cpu_memory};
 use super::host_port::HostPort;
-use super::nodes::{CpuMemory, cpu_memory};
 use super::slab::{Id, Interner, Slab};
 use crate::meta;
 use crate::packed::PackedPod;

@@ -13,7 +13,7 @@ use serde::Serialize;
 use tokio::time::Instant;
 
 use super::tracker::Tracker;
-use crate::kubernetes::target::server_usage;
+use crate::kubernetes::metrics::server_usage;
 use crate::process::procfs::ProcessUsage;
 
 const SAMPLE_INTERVAL: Duration = Duration::from_secs(1);

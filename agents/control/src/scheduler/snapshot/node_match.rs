@@ -9,7 +9,7 @@ use std::collections::BTreeSet;
 
 use k8s_openapi::api::core::v1::{Node, NodeAffinity, NodeSelectorTerm, Pod, Toleration};
 
-use super::snapshot::NodeInfo;
+use super::nodes::NodeInfo;
 use crate::meta::Labels;
 use crate::node_affinity::matches_node_affinity;
 use crate::selector;
@@ -20,17 +20,17 @@ const MAX_SIGNATURES: usize = 32;
 
 /// How a pod matches the labels and taints of one node.
 #[derive(Clone, Copy, Debug, Default)]
-pub(super) struct NodeMatch {
+pub(in crate::scheduler) struct NodeMatch {
     /// The generation of the node that was evaluated, or 0 if none was.
     generation: u64,
     /// Whether the pod tolerates all `NoSchedule` and `NoExecute` taints.
-    pub(super) tolerates_taints: bool,
+    pub(in crate::scheduler) tolerates_taints: bool,
     /// Whether the node satisfies the node selector and the required node affinity.
-    pub(super) matches_affinity: bool,
+    pub(in crate::scheduler) matches_affinity: bool,
     /// The number of `PreferNoSchedule` taints that the pod does not tolerate.
-    pub(super) soft_taints: u16,
+    pub(in crate::scheduler) soft_taints: u16,
     /// The sum of the weights of the preferred node affinity terms that the node satisfies.
-    pub(super) affinity_weight: i32,
+    pub(in crate::scheduler) affinity_weight: i32,
 }
 
 impl NodeMatch {
@@ -69,7 +69,7 @@ fn node_affinity(pod: &Pod) -> Option<&NodeAffinity> {
 
 /// Returns the names of the only nodes that can match, if every required term names its nodes. The
 /// pods of DaemonSets have such a term.
-pub(super) fn named_nodes(pod: &Pod) -> Option<BTreeSet<&str>> {
+pub(in crate::scheduler) fn named_nodes(pod: &Pod) -> Option<BTreeSet<&str>> {
     fn names(term: &NodeSelectorTerm) -> Option<&[String]> {
         let mut fields = term.match_fields.iter().flatten();
         let field = fields.find(|r| r.key == "metadata.name" && r.operator == "In")?;
@@ -111,7 +111,7 @@ impl Signature {
 
 /// The results by node ID for the most recently used signatures, the most recent one first.
 #[derive(Debug, Default)]
-pub(super) struct NodeMatchCache(Vec<(Signature, Vec<NodeMatch>)>);
+pub(in crate::scheduler) struct NodeMatchCache(Vec<(Signature, Vec<NodeMatch>)>);
 
 impl Clone for NodeMatchCache {
     /// Returns an empty cache. Copies of the snapshot serve simulations, which do not use it.
@@ -122,7 +122,11 @@ impl Clone for NodeMatchCache {
 
 impl NodeMatchCache {
     /// Returns a matcher that reads and fills the cache, for node IDs below `node_id_bound`.
-    pub(super) fn matcher<'a>(&'a mut self, pod: &'a Pod, node_id_bound: usize) -> NodeMatcher<'a> {
+    pub(in crate::scheduler) fn matcher<'a>(
+        &'a mut self,
+        pod: &'a Pod,
+        node_id_bound: usize,
+    ) -> NodeMatcher<'a> {
         // Each pod of a DaemonSet has a signature of its own, and would evict the useful ones.
         if named_nodes(pod).is_some() {
             return NodeMatcher::uncached(pod);
@@ -145,20 +149,20 @@ impl NodeMatchCache {
 
 /// Matches one pod against nodes.
 #[derive(Clone, Copy, Debug)]
-pub(super) struct NodeMatcher<'a> {
-    pub(super) pod: &'a Pod,
+pub(in crate::scheduler) struct NodeMatcher<'a> {
+    pub(in crate::scheduler) pod: &'a Pod,
     /// By node ID. Empty if results are not cached.
     cached: &'a [Cell<NodeMatch>],
 }
 
 impl<'a> NodeMatcher<'a> {
-    pub(super) fn uncached(pod: &'a Pod) -> Self {
+    pub(in crate::scheduler) fn uncached(pod: &'a Pod) -> Self {
         Self { pod, cached: &[] }
     }
 
     /// A node that does not exist matches no pod.
     #[inline]
-    pub(super) fn get(&self, info: &NodeInfo) -> NodeMatch {
+    pub(in crate::scheduler) fn get(&self, info: &NodeInfo) -> NodeMatch {
         let Some(node) = &info.node else {
             return NodeMatch::default();
         };
