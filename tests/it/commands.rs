@@ -470,3 +470,18 @@ fn cluster_benchmark_runs_every_phase_of_the_load() {
             .contains("running pods")
     );
 }
+
+#[test]
+fn cluster_benchmark_kills_the_leader_and_restarts_the_servers() {
+    let flags =
+        "bench cluster --start --servers 3 --nodes 2 --pods-per-node 2 --run failover,restart";
+    let output = run(
+        Command::new(kontiki_binary()).args(flags.split(' ')),
+        3 * COMMAND_TIMEOUT,
+    );
+    assert!(output.success, "{}", output.stderr);
+    for phase in ["failover", "restart"] {
+        let row = format!("| {phase} | seconds until a new pod runs |");
+        assert!(output.stdout.contains(&row), "{}", output.stdout);
+    }
+}

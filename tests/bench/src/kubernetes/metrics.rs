@@ -7,10 +7,7 @@ use serde_json::Value;
 use crate::process::procfs::ProcessUsage;
 
 /// Reads the values of metrics without labels from a server's `/metrics`.
-pub(super) async fn read_metrics<const N: usize>(
-    kube: &KubeClient,
-    names: [&str; N],
-) -> Result<[f64; N]> {
+async fn read_metrics<const N: usize>(kube: &KubeClient, names: [&str; N]) -> Result<[f64; N]> {
     let response = kube.request(Method::GET, "/metrics", "text/plain", &Value::Null);
     let text = rest::error_for_status(response.await?)
         .await?

@@ -4,6 +4,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::ffi::OsString;
 use std::fs::File;
+use std::net::{Ipv4Addr, SocketAddr};
 use std::os::unix::process::CommandExt as _;
 use std::path::{Path, PathBuf};
 use std::process::Stdio;
@@ -20,7 +21,6 @@ use serde_json::{Value, json};
 use tokio::process::{Child, Command};
 use tokio::time::{Instant, sleep};
 
-use super::metrics::read_metrics;
 use crate::process::cgroup::MemoryCgroup;
 use crate::process::store_cluster;
 use crate::process::store_cluster::{StoreKind, Target};
@@ -77,6 +77,7 @@ pub(super) struct Servers {
 struct Member {
     name: String,
     api_url: String,
+    etcd_address: SocketAddr,
     args: Vec<OsString>,
 }
 
@@ -207,6 +208,7 @@ impl Servers {
             self.members.push(Member {
                 name,
                 api_url: url(*api),
+                etcd_address: (Ipv4Addr::LOCALHOST, *client).into(),
                 args,
             });
         }
@@ -236,9 +238,10 @@ impl Servers {
     /// Kills the Kontiki server that is the Raft leader, with SIGKILL.
     pub(super) async fn kill_leader(&mut self) -> Result<()> {
         for member in &self.members {
-            let kube = self.client(vec![member.api_url.clone()])?;
-            let [is_leader] = read_metrics(&kube, ["etcd_server_is_leader"]).await?;
-            if is_leader > 0.0
+            let status = store_cluster::member_status(member.etcd_address).await?;
+            if status
+                .header
+                .is_some_and(|header| header.member_id == status.leader)
                 && let Some(mut child) = self.children.remove(&member.name)
             {
                 return Ok(child.kill().await?);
