@@ -275,7 +275,7 @@ impl Run<'_> {
                 .set_source(UsageSource::Processes(servers.pids()));
             Ok(())
         };
-        let recovery = probes::measure_recovery(&self.load, name, disruption);
+        let recovery = probes::measure_recovery(&self.load, name, Box::pin(disruption));
         let (phase, recovery) = measure(self, name, false, recovery).await?;
         self.report.phases.push(phase.with_recovery(&recovery));
         Ok(())
