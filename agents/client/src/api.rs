@@ -18,6 +18,8 @@ use kontiki_control::Kind;
 use kontiki_control::plan::PatchType;
 use kontiki_proto::api::resources_client::ResourcesClient;
 use kontiki_proto::api::{self as pb};
+use kontiki_proto::node::node_session_client::NodeSessionClient;
+use kontiki_proto::node::{FeedRequest, FeedUpdate};
 use kontiki_proto::trace;
 use serde_json::Value;
 use tonic::metadata::AsciiMetadataValue;
@@ -510,6 +512,19 @@ impl Client {
             async move { client.survey(request).await }
         })
         .await
+    }
+
+    /// Opens a node's feed at the server with this index. It does not fail over or retry.
+    pub async fn feed(
+        &self,
+        server: usize,
+        request: FeedRequest,
+    ) -> Result<tonic::Streaming<FeedUpdate>, ApiError> {
+        let mut client = NodeSessionClient::new(self.servers.nth(server).1);
+        let response = self.with_attempt_timeout(client.feed(request)).await;
+        response
+            .map(tonic::Response::into_inner)
+            .map_err(|status| ApiError::from_status("feed", &status))
     }
 
     /// Makes the next server the one that is tried first.

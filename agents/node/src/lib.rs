@@ -30,7 +30,7 @@
 //! - `dns`: cluster DNS for the node's pods
 //!
 //! Foundations:
-//! - [`api`]: cached API objects, reflectors and events
+//! - [`api`]: the node feed, cached API objects, reflectors and events
 //! - [`pod_spec`]: pure functions that read a pod's spec
 //! - [`host`]: blocking calls, commands, the mount table and checkpoints
 //! - `metrics`: counters and histograms of the agent's own work

@@ -9,6 +9,7 @@
 //! - [`Replica`]: a node's copy of its topics.
 //! - `trim`: reduces Services, EndpointSlices and Nodes to the fields that agents use.
 //! - `policy`: replaces the selectors of a NetworkPolicy by the names of address sets.
+//! - `policy_records`: passes the result to a node's nftables rules.
 //! - `pod`, `pod_index`: the pods' labels, addresses and mounted objects, and lookups by them.
 //! - `bucket`, `address_sets`: the topics that several nodes share.
 
@@ -17,6 +18,7 @@ mod bucket;
 mod pod;
 mod pod_index;
 mod policy;
+mod policy_records;
 mod publisher;
 mod replica;
 #[cfg(test)]
@@ -25,6 +27,7 @@ pub mod topic;
 mod trim;
 
 pub use pod::{PodInfo, mounted_objects};
+pub use policy_records::{InvalidRecord, apply_policy_record, is_policy_topic};
 pub use publisher::{Checksums, OBSERVED_KINDS, Publisher, VersionLookup};
 pub use replica::Replica;
 pub use topic::{Chunk, TopicChange};

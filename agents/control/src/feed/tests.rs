@@ -1,17 +1,19 @@
 //! Tests of the publisher and the replica together.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use k8s_openapi::api::core::v1::Pod;
 use kontiki_base::Revision;
 use kontiki_base::object::ObjectKey;
+use kontiki_machinery::cidr::IpFamily;
 use proptest::prelude::*;
 use serde_json::{Value, json};
 
-use super::{Publisher, Replica, TopicChange, topic};
+use super::{Publisher, Replica, TopicChange, apply_policy_record, is_policy_topic, topic};
 use crate::cluster_state::Change;
-use crate::{ClusterState, Kind};
+use crate::proxy::{Cidr, Policies};
+use crate::{ClusterState, Kind, meta, selector};
 
 type Chunk = Arc<[TopicChange]>;
 
@@ -25,6 +27,7 @@ struct Cluster {
     versions: BTreeMap<ObjectKey, Revision>,
     publisher: Publisher<Chunk>,
     replicas: BTreeMap<Arc<str>, Replica>,
+    firewalls: BTreeMap<Arc<str>, (Policies, Table)>,
 }
 
 impl Cluster {
@@ -50,9 +53,19 @@ impl Cluster {
 
     /// Returns the number of records in the update.
     fn deliver(&mut self, node: Arc<str>, update: &[Chunk]) -> usize {
-        let replica = self.replicas.entry(node).or_default();
+        let replica = self.replicas.entry(node.clone()).or_default();
+        let firewall = self.firewalls.entry(node);
+        let (policies, table) = firewall.or_insert((Policies::new(IpFamily::V4), Table::default()));
         let changes = || update.iter().flat_map(|chunk| chunk.iter());
-        changes().for_each(|change| replica.apply(change, |_| {}));
+        for change in changes() {
+            let mut keys = Vec::new();
+            replica.apply(change, |key| keys.push(key.to_owned()));
+            for key in keys.iter().filter(|_| is_policy_topic(&change.topic)) {
+                let value = replica.get(&change.topic, key).map(|value| &value[..]);
+                apply_policy_record(policies, &change.topic, key, value).unwrap();
+            }
+        }
+        table.run(&policies.sync_incremental());
         changes().map(|change| change.records.len()).sum()
     }
 
@@ -214,6 +227,149 @@ fn run(steps: Vec<Step>) -> Cluster {
     cluster
 }
 
+fn ip(pod: &Pod) -> &str {
+    pod.status.as_ref().unwrap().pod_ip.as_ref().unwrap()
+}
+
+fn in_cidr(cidr: &str, address: &str) -> bool {
+    cidr.parse::<Cidr>()
+        .unwrap()
+        .contains(address.parse().unwrap())
+}
+
+/// Evaluates the generated policies directly on the API objects.
+fn policies_allow(
+    state: &ClusterState,
+    is_ingress: bool,
+    own: &Pod,
+    peer: &Pod,
+    port: i32,
+) -> bool {
+    let selects = |selector: &Value, labels: &Option<meta::Labels>| {
+        let selector: Option<_> = serde_json::from_value(selector.clone()).unwrap();
+        selector::matches(&selector.unwrap_or_default(), labels.as_ref())
+    };
+    let namespace = state
+        .namespaces
+        .get(&ObjectKey::new("", meta::namespace(&peer.metadata)));
+    let peer_matches = |entry: &Value| {
+        if let Some(cidr) = entry["ipBlock"]["cidr"].as_str() {
+            let except = entry["ipBlock"]["except"][0].as_str().unwrap();
+            return in_cidr(cidr, ip(peer)) && !in_cidr(except, ip(peer));
+        }
+        let namespace_matches = match &entry["namespaceSelector"] {
+            Value::Null => own.metadata.namespace == peer.metadata.namespace,
+            selector => namespace.is_some_and(|n| selects(selector, &n.metadata.labels)),
+        };
+        namespace_matches && selects(&entry["podSelector"], &peer.metadata.labels)
+    };
+    let destination = meta::to_json(if is_ingress { own } else { peer });
+    let port_matches = |entry: &Value| match &entry["port"] {
+        Value::String(_) => {
+            destination["spec"]["containers"][0]["ports"][0]["containerPort"] == port
+        }
+        number => *number == port,
+    };
+    let any_or_empty = |list: &Value, matches: &dyn Fn(&Value) -> bool| {
+        list.as_array()
+            .is_none_or(|list| list.is_empty() || list.iter().any(matches))
+    };
+    let (field, peers) = if is_ingress {
+        ("ingress", "from")
+    } else {
+        ("egress", "to")
+    };
+    let policies = state
+        .network_policies
+        .in_namespace(meta::namespace(&own.metadata));
+    let rules: Vec<Value> = policies
+        .map(|policy| meta::to_json(&policy.spec))
+        .filter(|spec| selects(&spec["podSelector"], &own.metadata.labels))
+        .filter_map(|spec| spec[field].get(0).cloned())
+        .collect();
+    rules.is_empty()
+        || rules.iter().any(|rule| {
+            any_or_empty(&rule[peers], &peer_matches) && any_or_empty(&rule["ports"], &port_matches)
+        })
+}
+
+/// Interprets the `nft` commands of [`Policies`].
+#[derive(Default)]
+struct Table {
+    chains: BTreeMap<String, Vec<String>>,
+    /// Each as the name of its set, a space, and the element.
+    elements: BTreeSet<String>,
+}
+
+impl Table {
+    fn run(&mut self, commands: &str) {
+        let mut chain = None;
+        for line in commands.replace(",\n  ", ",").lines().map(str::trim) {
+            let words: Vec<&str> = line.splitn(7, ' ').collect();
+            match words[..] {
+                ["delete", "table", ..] => *self = Self::default(),
+                ["add", "element", _, _, set, "{", list] => {
+                    let list = list.trim_end_matches(" }").split(',');
+                    list.for_each(|entry| assert!(self.elements.insert(format!("{set} {entry}"))));
+                }
+                ["delete", "element", _, _, set, "{", list] => {
+                    for key in list.trim_end_matches(" }").split(',') {
+                        let element = self.find(set, key).map(str::to_owned);
+                        self.elements.remove(&element.expect("the element exists"));
+                    }
+                }
+                ["chain", name, "{"] => chain = Some(name),
+                ["}"] => chain = None,
+                _ => {
+                    if let Some(name) = chain {
+                        self.chains
+                            .entry(name.into())
+                            .or_default()
+                            .push(line.into());
+                    }
+                }
+            }
+        }
+    }
+
+    fn find(&self, set: &str, key: &str) -> Option<&str> {
+        let wanted = format!("{set} {key}");
+        let mut elements = self.elements.iter().map(String::as_str);
+        elements.find(|element| element.split(" : ").next() == Some(&wanted))
+    }
+
+    fn allows(&self, is_ingress: bool, own: &str, peer: &str, port: i32) -> bool {
+        let (map, destination) = if is_ingress {
+            ("held-in", own)
+        } else {
+            ("held-out", peer)
+        };
+        let Some((_, dispatch)) = self.find(map, own).and_then(|e| e.rsplit_once(' ')) else {
+            return true;
+        };
+        let chains = self.chains[dispatch]
+            .iter()
+            .filter_map(|rule| rule.strip_prefix("jump "));
+        let mut rules = chains.filter_map(|chain| self.chains.get(chain)).flatten();
+        rules.any(|rule| {
+            let words: Vec<&str> = rule.split(' ').collect();
+            words
+                .windows(2)
+                .all(|pair| match (pair[0], pair[1].strip_prefix('@')) {
+                    ("dport", Some(set)) => self
+                        .find(set, &format!("{destination} . tcp . {port}"))
+                        .is_some(),
+                    ("dport", None) => pair[1] == format!("{port}-{port}"),
+                    (_, Some(set)) => self.find(set, peer).is_some(),
+                    (before, None) if pair[1].contains('/') => {
+                        in_cidr(pair[1], peer) != (before == "!=")
+                    }
+                    _ => true,
+                })
+        })
+    }
+}
+
 proptest! {
     #![proptest_config(ProptestConfig {
         rng_seed: proptest::test_runner::RngSeed::Fixed(1),
@@ -241,6 +397,27 @@ proptest! {
         cluster.flush();
         prop_assert!(cluster.publisher.has_no_pods_or_sets());
         prop_assert!(cluster.replicas.values().all(|replica| *replica == Replica::default()));
+    }
+
+    #[test]
+    fn rules_from_address_sets_equal_policies_evaluated_on_all_pods(
+        steps in prop::collection::vec(any_step(), 0..80),
+    ) {
+        let cluster = run(steps);
+        let pods: Vec<&Pod> = cluster.state.pods.all().map(|pod| &**pod).collect();
+        // The rules cannot tell two pods with the same address apart.
+        let is_unique = |pod: &&Pod| pods.iter().filter(|p| ip(p) == ip(pod)).count() == 1;
+        let pods: Vec<&Pod> = pods.iter().copied().filter(is_unique).collect();
+        for (own, peer) in pods.iter().flat_map(|own| pods.iter().map(move |peer| (own, peer))) {
+            let (_, table) = &cluster.firewalls[meta::node_name(own)];
+            for (is_ingress, port) in [(true, 80), (true, 81), (false, 80), (false, 81)] {
+                prop_assert_eq!(
+                    table.allows(is_ingress, ip(own), ip(peer), port),
+                    policies_allow(&cluster.state, is_ingress, own, peer, port),
+                    "ingress: {}, pod {}, peer {}, port {}", is_ingress, ip(own), ip(peer), port
+                );
+            }
+        }
     }
 }
 

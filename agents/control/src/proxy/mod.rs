@@ -10,7 +10,7 @@
 //!   topology hints.
 //! - [`reserved`]: ports that the cluster needs and that no Service may take.
 //! - [`rules`]: the Service table, its chains and its elements in `nft` syntax.
-//! - [`policies`]: tracks NetworkPolicies and pods, and computes incremental updates.
+//! - [`policies`]: tracks NetworkPolicies and address sets, and computes incremental updates.
 //! - [`resolved`]: NetworkPolicies with address sets in place of selectors.
 //! - `policy`: translates one NetworkPolicy into rules.
 //! - [`elements`]: incremental changes to nftables maps and sets.

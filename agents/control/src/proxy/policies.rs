@@ -5,23 +5,20 @@
 //! pods can always reach each other, and replies are always allowed.
 //!
 //! Each policy is a chain. Pods that are selected by the same policies share a dispatch chain,
-//! which jumps to each policy's chain in turn. The peer pods of a rule are stored in sets, so
-//! adding or removing a pod changes only a few elements.
+//! which jumps to each policy's chain in turn. Each address set is an nftables set, so adding or
+//! removing a pod changes only a few elements.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt::{self, Write as _};
+use std::net::{IpAddr, SocketAddr};
 
-use k8s_openapi::api::core::v1::{Namespace, Pod as WirePod};
-use k8s_openapi::api::networking::v1::NetworkPolicy;
-use kontiki_base::object::ObjectKey;
 use kontiki_machinery::cidr::IpFamily;
 
 use super::elements::{Diff, Elements};
-use super::policy::{self, Direction, Pod, Policy};
+use super::policy::{self, Direction};
+use super::resolved::{IsolatedPod, NamedPort, Policy};
 use super::service_addr::Protocol;
 use super::syntax::{self, Syntax};
-use crate::meta::Labels;
-use crate::selector;
 
 /// The name of the nftables table for NetworkPolicies.
 pub const TABLE: &str = "kontiki-policies";
@@ -39,8 +36,8 @@ pub enum Set {
     Isolated(Direction),
     /// Address pairs that allow an isolated pod to reach itself through a Service.
     Hairpin,
-    /// The peer pods of one rule, identified by direction, policy number and rule index.
-    Peers(Direction, usize, usize),
+    /// The members of an address set.
+    Peers(usize),
     /// The address, protocol and port number of each pod that has a given named port.
     NamedPort(usize),
 }
@@ -50,7 +47,7 @@ impl fmt::Display for Set {
         match self {
             Set::Isolated(direction) => write!(f, "held-{direction}"),
             Set::Hairpin => f.write_str("own"),
-            Set::Peers(direction, policy, rule) => write!(f, "peers-{direction}-{policy}-{rule}"),
+            Set::Peers(n) => write!(f, "peers-{n}"),
             Set::NamedPort(n) => write!(f, "named-{n}"),
         }
     }
@@ -60,66 +57,74 @@ impl fmt::Display for Set {
 /// within it.
 #[derive(Debug, Default)]
 struct TableState {
-    /// The number of each policy that selects a pod on this node.
-    policies: BTreeMap<ObjectKey, usize>,
+    policies: BTreeMap<String, usize>,
+    address_sets: BTreeMap<String, usize>,
     named_ports: BTreeMap<(Protocol, String), usize>,
     /// The dispatch chain number for each direction and combination of policies.
     dispatch_chains: BTreeMap<(Direction, Vec<usize>), usize>,
-    by_pod: BTreeMap<ObjectKey, Elements<Set>>,
-    /// How many pods have each element. A reused IP address can briefly belong to two pods.
-    ref_counts: BTreeMap<(Set, String), usize>,
+    /// The elements of the isolated pods.
+    pod_elements: Elements<Set>,
+    /// The changes to the other elements since the last sync.
+    diff: Diff<Set>,
+}
+
+/// Returns the number of `key`, and assigns the next one if it has none.
+fn number_of<K: Ord>(numbers: &mut BTreeMap<K, usize>, key: K) -> usize {
+    let next = numbers.len();
+    *numbers.entry(key).or_insert(next)
 }
 
 impl TableState {
-    /// Replaces a pod's elements and records the changes in `diff`.
-    fn set_pod_elements(&mut self, pod: ObjectKey, elements: Elements<Set>, diff: &mut Diff<Set>) {
-        for (element, value) in self.by_pod.remove(&pod).unwrap_or_default() {
-            if let Some(count) = self.ref_counts.get_mut(&element) {
-                *count -= 1;
-                if *count == 0 {
-                    self.ref_counts.remove(&element);
-                    diff.remove(Elements::from([(element, value)]));
-                }
-            }
+    fn set_element(&mut self, set: Set, element: String, is_present: bool) {
+        let elements = Elements::from([((set, element), String::new())]);
+        if is_present {
+            self.diff.add(elements);
+        } else {
+            self.diff.remove(elements);
         }
-        for (element, value) in &elements {
-            let count = self.ref_counts.entry(element.clone()).or_default();
-            *count += 1;
-            if *count == 1 {
-                diff.add(Elements::from([(element.clone(), value.clone())]));
-            }
+    }
+
+    fn set_member(&mut self, set: &str, address: IpAddr, is_present: bool) {
+        if let Some(&n) = self.address_sets.get(set) {
+            self.set_element(Set::Peers(n), address.to_string(), is_present);
         }
-        if !elements.is_empty() {
-            self.by_pod.insert(pod, elements);
+    }
+
+    fn set_port(&mut self, (address, port): &(IpAddr, NamedPort), is_present: bool) {
+        if let Some(&n) = self.named_ports.get(&(port.protocol, port.name.clone())) {
+            let element = format!("{address} . {} . {}", port.protocol.nft_name(), port.number);
+            self.set_element(Set::NamedPort(n), element, is_present);
         }
     }
 }
 
-/// The NetworkPolicy state of one node, for one IP family.
+/// The NetworkPolicy state of one node, for one IP family. Addresses of the other family are
+/// ignored. In the `update_` methods, `None` removes the entry.
 #[derive(Debug)]
 pub struct Policies {
-    node: String,
     family: IpFamily,
-    policies: BTreeMap<ObjectKey, Policy>,
-    namespaces: BTreeMap<String, Labels>,
-    pods: BTreeMap<ObjectKey, Pod>,
-    /// Pods whose elements must be recomputed.
-    changed: BTreeSet<ObjectKey>,
+    /// The policies that select pods on this node, by `namespace/name`.
+    policies: BTreeMap<String, Policy>,
+    pods: BTreeMap<IpAddr, IsolatedPod>,
+    address_sets: BTreeMap<String, BTreeSet<IpAddr>>,
+    /// The members of the address sets that consist of named ports.
+    peer_ports: BTreeMap<(String, SocketAddr), NamedPort>,
+    /// How often each port occurs in `pods` and `peer_ports`.
+    port_counts: BTreeMap<(IpAddr, NamedPort), usize>,
     /// The table's contents, or `None` if a full sync is needed.
     table: Option<TableState>,
     max_chains: usize,
 }
 
 impl Policies {
-    /// Creates an empty state for a node.
-    pub fn new(node: &str, family: IpFamily) -> Self {
+    pub fn new(family: IpFamily) -> Self {
         Self {
-            node: node.to_owned(),
             family,
             policies: BTreeMap::new(),
-            namespaces: BTreeMap::new(),
             pods: BTreeMap::new(),
-            changed: BTreeSet::new(),
+            address_sets: BTreeMap::new(),
+            peer_ports: BTreeMap::new(),
+            port_counts: BTreeMap::new(),
             table: None,
             max_chains: MAX_UNUSED_CHAINS,
         }
@@ -130,59 +135,84 @@ impl Policies {
         self.policies.is_empty()
     }
 
-    pub fn policy_keys(&self) -> BTreeSet<ObjectKey> {
-        self.policies.keys().cloned().collect()
-    }
-
-    pub fn pod_keys(&self) -> BTreeSet<ObjectKey> {
-        self.pods.keys().cloned().collect()
-    }
-
-    pub fn namespace_keys(&self) -> BTreeSet<ObjectKey> {
-        self.namespaces
-            .keys()
-            .map(|name| ObjectKey::new("", name.as_str()))
-            .collect()
-    }
-
-    /// Adds or updates a policy, or removes it if `policy` is `None`.
-    pub fn update_policy(&mut self, key: &ObjectKey, policy: Option<&NetworkPolicy>) {
-        let info = policy.map(Policy::from_network_policy);
-        if self.policies.get(key) != info.as_ref() {
-            match info {
-                Some(info) => drop(self.policies.insert(key.clone(), info)),
+    pub fn update_policy(&mut self, key: &str, policy: Option<Policy>) {
+        if self.policies.get(key) != policy.as_ref() {
+            match policy {
+                Some(policy) => drop(self.policies.insert(key.to_owned(), policy)),
                 None => drop(self.policies.remove(key)),
             }
             self.table = None;
         }
     }
 
-    /// Adds or updates a namespace, or removes it if `namespace` is `None`.
-    pub fn update_namespace(&mut self, name: &str, namespace: Option<&Namespace>) {
-        let labels = namespace.map(|n| n.metadata.labels.clone().unwrap_or_default());
-        if self.namespaces.get(name) != labels.as_ref() {
-            match labels {
-                Some(labels) => drop(self.namespaces.insert(name.to_owned(), labels)),
-                None => drop(self.namespaces.remove(name)),
-            }
-            let pods = self
-                .pods
-                .range(ObjectKey::new(name, "")..)
-                .map(|(key, _)| key)
-                .take_while(|key| key.namespace == name);
-            self.changed.extend(pods.cloned());
+    pub fn update_pod(&mut self, address: IpAddr, pod: Option<IsolatedPod>) {
+        if IpFamily::of(address) != self.family {
+            return;
+        }
+        let new_ports = pod.iter().flat_map(|pod| pod.ports.clone());
+        new_ports.for_each(|port| self.add_port(address, port));
+        let old = match pod {
+            Some(pod) => self.pods.insert(address, pod),
+            None => self.pods.remove(&address),
+        };
+        let old_ports = old.into_iter().flat_map(|pod| pod.ports);
+        old_ports.for_each(|port| self.remove_port(address, port));
+    }
+
+    /// Adds an address to an address set, or removes it.
+    pub fn update_member(&mut self, set: &str, address: IpAddr, is_member: bool) {
+        if IpFamily::of(address) != self.family {
+            return;
+        }
+        let members = self.address_sets.entry(set.to_owned()).or_default();
+        let is_changed = if is_member {
+            members.insert(address)
+        } else {
+            members.remove(&address)
+        };
+        if members.is_empty() {
+            self.address_sets.remove(set);
+        }
+        if is_changed && let Some(table) = &mut self.table {
+            table.set_member(set, address, is_member);
         }
     }
 
-    /// Adds or updates a pod, or removes it if `pod` is `None`.
-    pub fn update_pod(&mut self, key: &ObjectKey, pod: Option<&WirePod>) {
-        let info = pod.and_then(|pod| Pod::from_pod(pod, &self.node, self.family));
-        if self.pods.get(key) != info.as_ref() {
-            match info {
-                Some(info) => drop(self.pods.insert(key.clone(), info)),
-                None => drop(self.pods.remove(key)),
+    /// Updates a member of an address set that consists of named ports.
+    pub fn update_peer_port(&mut self, set: &str, address: SocketAddr, port: Option<NamedPort>) {
+        if IpFamily::of(address.ip()) != self.family {
+            return;
+        }
+        let key = (set.to_owned(), address);
+        let old = match port {
+            Some(port) => {
+                self.add_port(address.ip(), port.clone());
+                self.peer_ports.insert(key, port)
             }
-            self.changed.insert(key.clone());
+            None => self.peer_ports.remove(&key),
+        };
+        if let Some(old) = old {
+            self.remove_port(address.ip(), old);
+        }
+    }
+
+    fn add_port(&mut self, address: IpAddr, port: NamedPort) {
+        let key = (address, port);
+        let count = self.port_counts.entry(key.clone()).or_default();
+        *count += 1;
+        if *count == 1
+            && let Some(table) = &mut self.table
+        {
+            table.set_port(&key, true);
+        }
+    }
+
+    fn remove_port(&mut self, address: IpAddr, port: NamedPort) {
+        let key = (address, port);
+        if let Some(count) = self.port_counts.remove(&key).filter(|count| *count > 1) {
+            self.port_counts.insert(key, count - 1);
+        } else if let Some(table) = &mut self.table {
+            table.set_port(&key, false);
         }
     }
 
@@ -195,63 +225,98 @@ impl Policies {
     /// Returns the `nft` commands for the changes since the last sync, or an empty string if there
     /// are none. Falls back to a full sync when necessary.
     pub fn sync_incremental(&mut self) -> String {
-        let Some(mut table) = self
-            .table
-            .take()
-            .filter(|table| table.dispatch_chains.len() <= self.max_chains)
-        else {
+        let table = self.table.take();
+        let Some(mut table) = table.filter(|t| t.dispatch_chains.len() <= self.max_chains) else {
             return self.sync_full();
         };
-        let mut text = String::new();
-        let mut diff = Diff::default();
-        for key in std::mem::take(&mut self.changed) {
-            let elements = match self.pods.get(&key) {
-                Some(pod) => self.pod_elements(&key, pod, &mut table, &mut text),
-                None => Some(Elements::new()),
-            };
-            // A policy selects a pod on this node for the first time, so its chain is missing.
-            let Some(elements) = elements else {
-                return self.sync_full();
-            };
-            table.set_pod_elements(key, elements, &mut diff);
-        }
+        let text = self.sync_elements(&mut table);
         self.table = Some(table);
-        text + &diff.to_commands(&syntax::table(self.family, TABLE))
+        text
     }
 
     /// Returns the `nft` commands that replace the whole table.
     fn sync_full(&mut self) -> String {
-        self.changed.clear();
         let mut table = TableState::default();
         let mut text = syntax::delete_table(self.family, TABLE);
         if !self.policies.is_empty() {
             text.push_str(&self.render_base_table(&mut table));
-            let mut diff = Diff::default();
-            for (key, pod) in &self.pods {
-                // Every policy that selects a local pod has a number at this point.
-                let elements = self
-                    .pod_elements(key, pod, &mut table, &mut text)
-                    .unwrap_or_default();
-                table.set_pod_elements(key.clone(), elements, &mut diff);
+            for (set, members) in &self.address_sets {
+                members
+                    .iter()
+                    .for_each(|address| table.set_member(set, *address, true));
             }
-            text.push_str(&diff.to_commands(&syntax::table(self.family, TABLE)));
+            self.port_counts
+                .keys()
+                .for_each(|port| table.set_port(port, true));
+            text.push_str(&self.sync_elements(&mut table));
         }
         self.max_chains = 2 * table.dispatch_chains.len() + MAX_UNUSED_CHAINS;
         self.table = Some(table);
         text
     }
 
-    /// Renders the table with the chains of all policies that select pods on this node.
-    fn render_base_table(&self, table: &mut TableState) -> String {
-        let applies = |key: &ObjectKey, policy: &Policy| {
-            let mut pods = self
-                .pods
-                .range(ObjectKey::new(key.namespace.as_str(), "")..)
-                .take_while(|(pod, _)| pod.namespace == key.namespace);
-            pods.any(|(_, pod)| {
-                pod.is_local && selector::matches(&policy.pod_selector, Some(&pod.labels))
-            })
+    /// Returns the commands that add the missing dispatch chains and update the changed elements.
+    fn sync_elements(&self, table: &mut TableState) -> String {
+        let mut text = String::new();
+        let mut elements = Elements::new();
+        for (address, pod) in &self.pods {
+            for direction in DIRECTIONS {
+                let Some(chain) = self.dispatch_chain(pod, direction, table, &mut text) else {
+                    continue;
+                };
+                let isolated = (Set::Isolated(direction), address.to_string());
+                elements.insert(isolated, format!("goto ask-{chain}"));
+                elements.insert(
+                    (Set::Hairpin, format!("{address} . {address}")),
+                    String::new(),
+                );
+            }
+        }
+        let mut diff = std::mem::take(&mut table.diff);
+        diff.remove(std::mem::replace(&mut table.pod_elements, elements.clone()));
+        diff.add(elements);
+        text + &diff.to_commands(&syntax::table(self.family, TABLE))
+    }
+
+    /// Returns the number of a pod's dispatch chain, or `None` if no policy restricts the
+    /// direction. Appends the chain to `text` if it is new.
+    fn dispatch_chain(
+        &self,
+        pod: &IsolatedPod,
+        direction: Direction,
+        table: &mut TableState,
+        text: &mut String,
+    ) -> Option<usize> {
+        let number_if_restricting = |key: &String| {
+            policy::rules(self.policies.get(key)?, direction)?;
+            table.policies.get(key).copied()
         };
+        let policies: Vec<usize> = pod
+            .policies
+            .iter()
+            .filter_map(number_if_restricting)
+            .collect();
+        if policies.is_empty() {
+            return None;
+        }
+        let next = table.dispatch_chains.len();
+        let chain = number_of(&mut table.dispatch_chains, (direction, policies.clone()));
+        if chain == next {
+            let ip = Syntax::of(self.family).ip;
+            let jumps = policies
+                .iter()
+                .map(|n| format!("    jump {direction}-{n}\n"));
+            let jumps: String = jumps.collect();
+            let _ = write!(
+                text,
+                "table {ip} {TABLE} {{\n  chain ask-{chain} {{\n{jumps}    goto refuse\n  }}\n}}\n"
+            );
+        }
+        Some(chain)
+    }
+
+    /// Renders the table with the chains of all policies, and with empty sets.
+    fn render_base_table(&self, table: &mut TableState) -> String {
         let Syntax {
             ip,
             addr_type,
@@ -260,35 +325,19 @@ impl Policies {
         } = Syntax::of(self.family);
         let mut sets = String::new();
         let mut chains = String::new();
-        for (n, (key, policy)) in self
-            .policies
-            .iter()
-            .filter(|(key, policy)| applies(key, policy))
-            .enumerate()
-        {
+        for (n, (key, policy)) in self.policies.iter().enumerate() {
             table.policies.insert(key.clone(), n);
             for direction in DIRECTIONS {
-                let Some(rules) = policy.rules(direction) else {
+                let Some(rules) = policy::rules(policy, direction) else {
                     continue;
                 };
-                for rule in 0..rules.len() {
-                    let _ = writeln!(
-                        sets,
-                        "  set {} {{ type {addr_type}; }}",
-                        Set::Peers(direction, n, rule)
-                    );
-                }
-                let named_port_set = |protocol: &Protocol, name: &str| {
-                    let next = table.named_ports.len();
-                    Set::NamedPort(
-                        *table
-                            .named_ports
-                            .entry((*protocol, name.to_owned()))
-                            .or_insert(next),
-                    )
-                    .to_string()
+                let peer_set = |name: &str| {
+                    Set::Peers(number_of(&mut table.address_sets, name.to_owned())).to_string()
                 };
-                let peer_set = |rule| Set::Peers(direction, n, rule).to_string();
+                let named_port_set = |protocol: &Protocol, name: &str| {
+                    let key = (*protocol, name.to_owned());
+                    Set::NamedPort(number_of(&mut table.named_ports, key)).to_string()
+                };
                 chains.push_str(&policy::render_chain(
                     self.family,
                     &format!("{direction}-{n}"),
@@ -297,6 +346,9 @@ impl Policies {
                     named_port_set,
                 ));
             }
+        }
+        for n in table.address_sets.values() {
+            let _ = writeln!(sets, "  set {} {{ type {addr_type}; }}", Set::Peers(*n));
         }
         for n in table.named_ports.values() {
             let _ = writeln!(
@@ -332,96 +384,5 @@ impl Policies {
             hook("leaving", 10, format!("{ip} saddr vmap @{isolated_out}")),
             hook("coming", 20, format!("{ip} daddr vmap @{isolated_in}")),
         )
-    }
-
-    /// Returns a pod's elements, or `None` if the pod is selected by a policy that is not in the
-    /// table. Appends the pod's dispatch chain to `text` if the chain is new.
-    fn pod_elements(
-        &self,
-        key: &ObjectKey,
-        pod: &Pod,
-        table: &mut TableState,
-        text: &mut String,
-    ) -> Option<Elements<Set>> {
-        let mut result = Elements::new();
-        let ip = Syntax::of(self.family).ip;
-        let address = pod.address.to_string();
-        let namespace_labels = self.namespaces.get(&key.namespace);
-        let mut applied_policies: BTreeMap<Direction, Vec<usize>> = BTreeMap::new();
-        for (name, policy) in &self.policies {
-            let same_namespace = name.namespace == key.namespace;
-            let applies = pod.is_local
-                && same_namespace
-                && selector::matches(&policy.pod_selector, Some(&pod.labels));
-            let Some(n) = table.policies.get(name).copied() else {
-                if applies {
-                    return None;
-                }
-                continue;
-            };
-            for direction in DIRECTIONS {
-                let Some(rules) = policy.rules(direction) else {
-                    continue;
-                };
-                if applies {
-                    applied_policies.entry(direction).or_default().push(n);
-                }
-                for (rule, _) in rules.iter().enumerate().filter(|(_, r)| {
-                    r.peers
-                        .iter()
-                        .flatten()
-                        .any(|peer| peer.matches_pod(pod, same_namespace, namespace_labels))
-                }) {
-                    result.insert(
-                        (Set::Peers(direction, n, rule), address.clone()),
-                        String::new(),
-                    );
-                }
-            }
-        }
-        for ((protocol, name), n) in &table.named_ports {
-            for (_, _, port) in pod
-                .named_ports
-                .iter()
-                .filter(|(p, port_name, _)| p == protocol && port_name == name)
-            {
-                result.insert(
-                    (
-                        Set::NamedPort(*n),
-                        format!("{address} . {} . {port}", protocol.nft_name()),
-                    ),
-                    String::new(),
-                );
-            }
-        }
-        if !applied_policies.is_empty() {
-            result.insert(
-                (Set::Hairpin, format!("{address} . {address}")),
-                String::new(),
-            );
-        }
-        for (direction, policies) in applied_policies {
-            let next = table.dispatch_chains.len();
-            let n = *table
-                .dispatch_chains
-                .entry((direction, policies.clone()))
-                .or_insert_with(|| {
-                    let jumps: String = policies
-                        .iter()
-                        .map(|n| format!("    jump {direction}-{n}\n"))
-                        .collect();
-                    let _ = write!(
-                        text,
-                        "table {ip} {TABLE} {{\n  chain ask-{next} {{\n{jumps}    goto \
-                    refuse\n  }}\n}}\n"
-                    );
-                    next
-                });
-            result.insert(
-                (Set::Isolated(direction), address.clone()),
-                format!("goto ask-{n}"),
-            );
-        }
-        Some(result)
     }
 }

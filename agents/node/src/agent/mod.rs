@@ -9,9 +9,11 @@ mod housekeeping;
 pub(crate) mod start;
 
 use std::future::Future;
+use std::sync::Arc;
 
 pub use error::NodeError;
 
+use crate::api::feed_cache::FeedCache;
 use crate::config::NodeConfig;
 
 /// Entry point of the node agent.
@@ -30,7 +32,19 @@ impl NodeAgent {
         config: NodeConfig,
         shutdown: impl Future<Output = ()> + Send,
     ) -> Result<(), NodeError> {
-        let (mut sync_loop, mut inputs, tasks) = start::start(config).await?;
+        Self::run_with_feed(config, Arc::default(), shutdown).await
+    }
+
+    /// Like [`Self::run`], but fills a feed cache that the caller can read too.
+    ///
+    /// # Errors
+    /// As for [`Self::run`].
+    pub async fn run_with_feed(
+        config: NodeConfig,
+        feed: Arc<FeedCache>,
+        shutdown: impl Future<Output = ()> + Send,
+    ) -> Result<(), NodeError> {
+        let (mut sync_loop, mut inputs, tasks) = start::start(config, feed).await?;
         sync_loop.run(&mut inputs, shutdown).await;
         for task in tasks {
             task.abort();

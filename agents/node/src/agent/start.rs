@@ -14,6 +14,8 @@ use tokio::sync::{mpsc, watch};
 use super::error::NodeError;
 use super::housekeeping;
 use crate::api::events::NodeEventRecorder;
+use crate::api::feed_cache::FeedCache;
+use crate::api::feed_client::FeedClient;
 use crate::api::object_cache::ObjectCache;
 use crate::config::NodeConfig;
 use crate::context::{NodeContext, NodeSettings};
@@ -28,7 +30,9 @@ use crate::pod::container_config::security::thermal_throttle_paths;
 use crate::pod::static_pods::file_source::FileSource;
 use crate::pod::static_pods::mirror;
 use crate::pod::static_pods::mirror::StaticPodState;
-use crate::pod::sync::{SyncInput, SyncLoop, eviction_manager, shutdown_manager, static_pods};
+use crate::pod::sync::{
+    SyncInput, SyncLoop, eviction_manager, mounted_objects, shutdown_manager, static_pods,
+};
 use crate::server::PodRegistry;
 use crate::server::pod_resources::PodResourcesService;
 use crate::session::node_status::MachineInfo;
@@ -45,12 +49,13 @@ const MAX_FAST_STATUS_UPDATES: u64 = 30;
 /// Builds all components and spawns their tasks, which run until they are aborted.
 pub(crate) async fn start(
     config: NodeConfig,
+    feed: Arc<FeedCache>,
 ) -> Result<(SyncLoop, mpsc::Receiver<SyncInput>, Vec<Task>), NodeError> {
     let io_error = |context: String| move |source| NodeError::Io { context, source };
     let env = Arc::clone(&config.env);
     let client = Client::new(&config.api, Arc::clone(&env))?.with_field_manager("kubelet");
     let servers = ServerPool::new(&config.api)?;
-    let (machine, ctx) = prepare_host(&config, &client).await?;
+    let (machine, ctx) = prepare_host(&config, &client, &feed).await?;
     let (inputs, rx) = mpsc::channel(limits::MAX_NODE_INPUT_QUEUE);
     let (pod_cidr, pod_cidr_rx) = watch::channel(String::new());
     let outbox = Arc::new(StatusOutbox::default());
@@ -92,11 +97,22 @@ pub(crate) async fn start(
         )),
     ));
     let samples = server::sampler::start(&ctx, &pod_registry, &mut tasks);
+    let (current_server, session_server) = watch::channel(None);
+    let feed_client = FeedClient {
+        node: config.name.clone(),
+        client: client.clone(),
+        env: Arc::clone(&env),
+        cache: Arc::clone(&feed),
+        session_server,
+        needs_policies: proxy::is_enabled(&config),
+    };
+    tasks.push(env.spawn("node feed", Box::pin(feed_client.run())));
     let session = Session {
         node_name: config.name.clone(),
         boot: env.random_u64(),
         address,
         servers,
+        current_server,
         node_json,
         heartbeat_data,
         samples,
@@ -110,11 +126,15 @@ pub(crate) async fn start(
         tasks.extend(dns::start(
             &config,
             address,
-            &client,
+            Arc::clone(&feed),
             dns_metrics,
             &ctx.network_problems,
             ctx.faults.dns(),
         ));
+    }
+    if ctx.runtime.needs_volumes() {
+        let report_changes = mounted_objects::run(Arc::clone(&feed), inputs.clone());
+        tasks.push(env.spawn("mounted objects", Box::pin(report_changes)));
     }
     let pods = Arc::clone(&pod_registry);
     tasks.push(env.spawn(
@@ -122,6 +142,7 @@ pub(crate) async fn start(
         Box::pin(network::run(
             config.clone(),
             client.clone(),
+            Arc::clone(&feed),
             pod_cidr_rx,
             Arc::clone(&ctx.network_problems),
             Box::new(move || pods.list()),
@@ -129,7 +150,12 @@ pub(crate) async fn start(
     ));
     tasks.push(env.spawn(
         "node services",
-        Box::pin(proxy::run(config.clone(), client, ctx.rule_errors.clone())),
+        Box::pin(proxy::run(
+            config.clone(),
+            client,
+            feed,
+            ctx.rule_errors.clone(),
+        )),
     ));
     if !ctx.runtime.is_simulated() {
         let service = PodResourcesService {
@@ -148,6 +174,7 @@ pub(crate) async fn start(
 async fn prepare_host(
     config: &NodeConfig,
     client: &Client,
+    feed: &Arc<FeedCache>,
 ) -> Result<(MachineInfo, Arc<NodeContext>), NodeError> {
     let simulated = config.runtime.is_simulated();
     let root_dir = config.root_dir();
@@ -155,6 +182,7 @@ async fn prepare_host(
     let context = format!("cannot create the directories in {}", root_dir.display());
     let config = config.clone();
     let client = client.clone();
+    let feed = Arc::clone(feed);
     let prepare = move || {
         if !simulated {
             std::fs::create_dir_all(&config.data_dir)?;
@@ -166,7 +194,7 @@ async fn prepare_host(
             std::fs::set_permissions(&pods_dir, Permissions::from_mode(0o700))?;
         }
         let machine = MachineInfo::detect(&config);
-        let ctx = Arc::new(build_context(&config, &client, &machine));
+        let ctx = Arc::new(build_context(&config, &client, feed, &machine));
         Ok((machine, ctx))
     };
     blocking::run_unless_simulated(simulated, prepare)
@@ -246,14 +274,19 @@ async fn spawn_host_tasks(
     Ok(state_tx)
 }
 
-fn build_context(config: &NodeConfig, client: &Client, machine: &MachineInfo) -> NodeContext {
+fn build_context(
+    config: &NodeConfig,
+    client: &Client,
+    feed: Arc<FeedCache>,
+    machine: &MachineInfo,
+) -> NodeContext {
     let serves_dns = config.cluster_dns.is_some()
         && !config.runtime.is_simulated()
         && !config.policy.external_dns;
     NodeContext {
         runtime: Arc::clone(&config.runtime),
         env: Arc::clone(&config.env),
-        objects: ObjectCache::new(client.clone(), Arc::clone(&config.env)),
+        objects: ObjectCache::new(client.clone(), Arc::clone(&config.env)).with_feed(feed),
         certificates: crate::volumes::PodCertificates::default(),
         events: NodeEventRecorder::start(client.clone(), &config.env, &config.name),
         data_dir: config.data_dir.clone(),

@@ -7,6 +7,7 @@ use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 
+use bytes::Bytes;
 use kontiki_base::env::{Env, MonoTime, WallMs};
 use kontiki_base::object::ObjectKey;
 use kontiki_base::{Code, limits};
@@ -14,6 +15,8 @@ use kontiki_client::api::{Client, Scope};
 use kontiki_client::error::ApiError;
 use kontiki_control::Kind;
 use serde_json::Value;
+
+use super::feed_cache::FeedCache;
 
 /// Time for which an entry is used without a new request. The containers of a pod start at about
 /// the same time.
@@ -23,6 +26,16 @@ const CACHE_TTL: Duration = Duration::from_secs(3);
 struct CacheEntry {
     fetched_at: MonoTime,
     value: Arc<Value>,
+    /// The object's version in the feed just before it was fetched.
+    feed_version: Option<Bytes>,
+}
+
+impl CacheEntry {
+    fn has_version(&self, version: Option<&Bytes>) -> bool {
+        let own = self.value["metadata"]["resourceVersion"].as_str();
+        own.zip(version)
+            .is_some_and(|(own, version)| version == own)
+    }
 }
 
 type CacheKey = (&'static str, ObjectKey);
@@ -32,6 +45,7 @@ pub struct ObjectCache {
     client: Client,
     env: Arc<dyn Env>,
     cache: Mutex<BTreeMap<CacheKey, CacheEntry>>,
+    feed: Arc<FeedCache>,
 }
 
 impl ObjectCache {
@@ -40,7 +54,14 @@ impl ObjectCache {
             client,
             env,
             cache: Mutex::new(BTreeMap::new()),
+            feed: Arc::default(),
         }
+    }
+
+    /// Makes the cache learn from `feed` whether mounted objects have changed.
+    #[must_use]
+    pub fn with_feed(self, feed: Arc<FeedCache>) -> Self {
+        Self { feed, ..self }
     }
 
     pub fn client(&self) -> &Client {
@@ -62,12 +83,13 @@ impl ObjectCache {
         self.env.sleep(kontiki_client::api::ATTEMPT_TIMEOUT).await;
     }
 
-    /// Returns a cached object that is marked `immutable`. It cannot have changed, unless it was
-    /// deleted and recreated.
-    pub fn get_immutable(&self, kind: Kind, key: &ObjectKey) -> Option<Arc<Value>> {
-        self.lookup(&(kind.plural(), key.clone()))
-            .map(|entry| entry.value)
-            .filter(|value| value["immutable"] == true)
+    /// Returns a cached object that has the version which the feed reports, or that is marked
+    /// `immutable`. The latter cannot have changed, unless it was deleted and recreated.
+    pub fn get_unchanged(&self, kind: Kind, key: &ObjectKey) -> Option<Arc<Value>> {
+        let entry = self.lookup(&(kind.plural(), key.clone()))?;
+        let version = self.feed.version(kind, key);
+        (entry.value["immutable"] == true || entry.has_version(version.as_ref()))
+            .then_some(entry.value)
     }
 
     fn lock(&self) -> std::sync::MutexGuard<'_, BTreeMap<CacheKey, CacheEntry>> {
@@ -75,7 +97,7 @@ impl ObjectCache {
         self.cache.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    fn insert(&self, key: CacheKey, value: Value) -> Arc<Value> {
+    fn insert(&self, key: CacheKey, value: Value, feed_version: Option<Bytes>) -> Arc<Value> {
         let value = Arc::new(value);
         let mut cache = self.lock();
         if cache.len() >= limits::MAX_NODE_CACHED_OBJECTS && !cache.contains_key(&key) {
@@ -90,6 +112,7 @@ impl ObjectCache {
             CacheEntry {
                 fetched_at: self.env.now_mono(),
                 value: Arc::clone(&value),
+                feed_version,
             },
         );
         value
@@ -107,14 +130,16 @@ impl ObjectCache {
     pub async fn get(&self, kind: Kind, key: &ObjectKey) -> Result<Option<Arc<Value>>, ApiError> {
         let cache_key = (kind.plural(), key.clone());
         let cached = self.lookup(&cache_key);
+        let version = self.feed.version(kind, key);
         if let Some(fresh) = cached
             .as_ref()
             .filter(|entry| self.env.now_mono().since(entry.fetched_at) < CACHE_TTL)
+            .filter(|entry| entry.feed_version == version || entry.has_version(version.as_ref()))
         {
             return Ok(Some(Arc::clone(&fresh.value)));
         }
         match self.client.get(kind, key).await {
-            Ok(object) => Ok(Some(self.insert(cache_key, object.parse()?))),
+            Ok(object) => Ok(Some(self.insert(cache_key, object.parse()?, version))),
             Err(e) if e.code == Code::NotFound => {
                 self.lock().remove(&cache_key);
                 Ok(None)
@@ -169,10 +194,51 @@ impl ObjectCache {
                     .iter()
                     .map(kontiki_client::api::Object::parse)
                     .collect();
-                Ok(self.insert(cache_key, Value::Array(items?)))
+                Ok(self.insert(cache_key, Value::Array(items?), None))
             }
             Err(e) if e.is_ambiguous() => cached.map(|entry| entry.value).ok_or(e),
             Err(e) => Err(e),
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use kontiki_client::ApiConfig;
+    use kontiki_control::feed::{TopicChange, topic};
+    use kontiki_proto::env::SystemEnv;
+    use serde_json::json;
+
+    use super::*;
+    use crate::testing::FakeServer;
+
+    #[tokio::test]
+    async fn feed_versions_decide_whether_an_object_is_fetched_again() {
+        let server = FakeServer::new("");
+        let (url, _task) = server.serve("127.0.0.1:0".parse().unwrap()).await;
+        let env: Arc<dyn Env> = Arc::new(SystemEnv::new());
+        let api = ApiConfig {
+            endpoints: vec![url],
+            ..ApiConfig::default()
+        };
+        let feed = Arc::new(FeedCache::default());
+        let client = Client::new(&api, env.clone()).unwrap();
+        let objects = ObjectCache::new(client, env).with_feed(feed.clone());
+        let key = ObjectKey::new("d", "s");
+        for version in ["1", "2"] {
+            let name = topic::version_key(Kind::Secret, &key);
+            let secret = json!({ "metadata": { "resourceVersion": version } });
+            server.update_state(|s| drop(s.objects.insert(name.clone(), secret.clone())));
+            feed.apply(&[TopicChange::replace(
+                topic::VERSIONS,
+                [(name, version.into())],
+            )]);
+            assert_eq!(objects.get_unchanged(Kind::Secret, &key), None);
+            let fetched = objects.get(Kind::Secret, &key).await.unwrap();
+            assert_eq!(fetched.as_deref(), Some(&secret), "even within the TTL");
+            assert_eq!(objects.get_unchanged(Kind::Secret, &key), fetched);
+        }
+        feed.mark_disconnected();
+        assert_eq!(objects.get_unchanged(Kind::Secret, &key), None);
     }
 }

@@ -35,12 +35,12 @@ pub use address::{LISTEN_PORT, listen_address};
 use forward::Forwarder;
 use handler::QueryHandler;
 use kontiki_base::env::{Env, Task};
-use kontiki_client::api::Client;
 use kontiki_control::dns::Zones;
 use kontiki_machinery::cidr::IpFamily;
 pub(super) use metrics::DnsMetrics;
 use service_cache::ServiceCache;
 
+use crate::api::feed_cache::FeedCache;
 use crate::config::NodeConfig;
 use crate::faults::DnsFaults;
 use crate::host::blocking;
@@ -54,12 +54,12 @@ const RETRY_DELAY: Duration = Duration::from_secs(5);
 /// host's network can flush the address and change the nameservers.
 const RESYNC_INTERVAL: Duration = Duration::from_secs(30);
 
-/// Serves DNS on `address` until the returned tasks are aborted. Services are watched in a separate
-/// task, so that the watch cannot delay queries.
+/// Serves DNS on `address` until the returned tasks are aborted. Services are indexed in a separate
+/// task, so that updates cannot delay queries.
 pub(super) fn start(
     config: &NodeConfig,
     address: IpAddr,
-    client: &Client,
+    feed: Arc<FeedCache>,
     metrics: &Arc<DnsMetrics>,
     problems: &Arc<NetworkProblems>,
     faults: Arc<DnsFaults>,
@@ -75,12 +75,11 @@ pub(super) fn start(
         Arc::clone(metrics),
         faults,
     ));
-    let client = client.clone();
     let sync_env = Arc::clone(&env);
     let snapshot_path = config.data_dir.join("names.json");
     let sync_services = async move {
         tokio::join!(
-            service_cache.run(&client, &sync_env),
+            service_cache.run(&feed),
             snapshot::run(&service_cache, &snapshot_path, &sync_env)
         );
     };

@@ -1,19 +1,19 @@
 //! The node's cache of Services and EndpointSlices, indexed for DNS lookups.
 
 use std::collections::BTreeSet;
-use std::sync::{Arc, PoisonError, RwLock, RwLockWriteGuard};
+use std::sync::{PoisonError, RwLock, RwLockWriteGuard};
 
 use k8s_openapi::api::core::v1::Service;
 use k8s_openapi::api::discovery::v1::EndpointSlice;
-use kontiki_base::env::Env;
 use kontiki_base::object::ObjectKey;
-use kontiki_client::api::{Client, Object, Scope, key_of};
+use kontiki_client::api::{Object, key_of};
 use kontiki_control::Kind;
 use kontiki_control::dns::{Answer, DnsIndex, QueryType, Zones};
 use serde::de::DeserializeOwned;
 use serde_json::Value;
 
-use crate::api::reflector::{ReflectorEvent, run_reflector};
+use crate::api::feed_cache::FeedCache;
+use crate::api::reflector::ReflectorEvent;
 
 /// The data from which cluster DNS names are answered.
 pub(super) struct ServiceCache {
@@ -71,14 +71,11 @@ impl ServiceCache {
         is_reliable.then_some(answer)
     }
 
-    /// Runs the reflectors that keep the cache up to date. Never returns.
-    pub(super) async fn run(&self, client: &Client, env: &Arc<dyn Env>) {
-        let all_namespaces = Scope::default();
+    /// Keeps the cache up to date. Never returns.
+    pub(super) async fn run(&self, feed: &FeedCache) {
         tokio::join!(
-            run_reflector(client, env, SERVICES.kind, &all_namespaces, |event| self
-                .apply_service_event(event)),
-            run_reflector(client, env, SLICES.kind, &all_namespaces, |event| self
-                .apply_slice_event(event)),
+            feed.reflect(SERVICES.kind, None, |event| self.apply_service_event(event)),
+            feed.reflect(SLICES.kind, None, |event| self.apply_slice_event(event)),
         );
     }
 

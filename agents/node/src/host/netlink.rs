@@ -1,6 +1,6 @@
 //! Reads and changes the host's network devices, addresses, routes and neighbors over rtnetlink.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::io;
 use std::net::IpAddr;
 use std::os::fd::{AsRawFd as _, BorrowedFd};
@@ -44,6 +44,19 @@ pub struct Route {
     pub devices: Vec<u32>,
     /// The ID of the routing protocol that added the route.
     pub protocol: u8,
+    pub gateway: Option<IpAddr>,
+}
+
+impl Route {
+    pub(crate) fn leads_to(&self, next_hop: NextHop) -> bool {
+        match next_hop {
+            NextHop::Gateway(gateway) => self.gateway == Some(gateway),
+            NextHop::OnLink { gateway, device } => {
+                self.gateway == Some(gateway) && self.devices == [device]
+            }
+            NextHop::Device(device) => self.gateway.is_none() && self.devices == [device],
+        }
+    }
 }
 
 /// Where a route sends packets.
@@ -237,9 +250,13 @@ impl Netlink {
             }
             _ => false,
         };
-        self.retain_neighbors(device, AddressFamily::Unspec, is_wanted)
+        let present = self
+            .retain_neighbors(device, AddressFamily::Unspec, is_wanted)
             .await?;
-        for (ip, mac) in entries {
+        for (ip, mac) in entries
+            .iter()
+            .filter(|(ip, mac)| !present.contains(&(**ip, **mac)))
+        {
             let entry = self.handle.neighbours().add(device, *ip);
             request(entry.link_layer_address(mac).replace().execute()).await?;
         }
@@ -259,9 +276,13 @@ impl Netlink {
             }
             _ => false,
         };
-        self.retain_neighbors(device, AddressFamily::Bridge, is_wanted)
+        let present = self
+            .retain_neighbors(device, AddressFamily::Bridge, is_wanted)
             .await?;
-        for (mac, remote) in entries {
+        for (mac, remote) in entries
+            .iter()
+            .filter(|(mac, ip)| !present.contains(&(**ip, **mac)))
+        {
             let entry = self.handle.neighbours().add_bridge(device, mac);
             let entry = entry.destination(*remote).flags(NeighbourFlags::Own);
             request(entry.replace().execute()).await?;
@@ -269,21 +290,21 @@ impl Netlink {
         Ok(())
     }
 
-    /// Deletes the device's permanent neighbor entries that have no wanted attribute.
+    /// Deletes the device's permanent neighbor entries that have no wanted attribute, and returns
+    /// the others.
     async fn retain_neighbors(
         &self,
         device: u32,
         family: AddressFamily,
         is_wanted: impl Fn(&NeighbourAttribute) -> bool,
-    ) -> io::Result<()> {
+    ) -> io::Result<BTreeSet<(IpAddr, MacAddress)>> {
         let listing = self.handle.neighbours().get().set_address_family(family);
         let entries: Vec<NeighbourMessage> = request(listing.execute().try_collect()).await?;
-        let stale = entries.into_iter().filter(|entry| {
-            entry.header.ifindex == device
-                && is_permanent(entry)
-                && !entry.attributes.iter().any(&is_wanted)
-        });
-        for mut entry in stale.collect::<Vec<_>>() {
+        let (kept, stale): (Vec<_>, Vec<_>) = entries
+            .into_iter()
+            .filter(|entry| entry.header.ifindex == device && is_permanent(entry))
+            .partition(|entry| entry.attributes.iter().any(&is_wanted));
+        for mut entry in stale {
             // The other attributes are statistics, which a request must not have.
             entry.attributes.retain(|attribute| {
                 matches!(
@@ -293,7 +314,7 @@ impl Netlink {
             });
             request(self.handle.neighbours().del(entry).execute()).await?;
         }
-        Ok(())
+        Ok(kept.iter().filter_map(parse_neighbor).collect())
     }
 }
 
@@ -309,6 +330,26 @@ async fn request<T>(reply: impl Future<Output = Result<T, rtnetlink::Error>>) ->
 /// The state is a set of flags, although the library represents it as an enum.
 fn is_permanent(entry: &NeighbourMessage) -> bool {
     u16::from(entry.header.state) & u16::from(NeighbourState::Permanent) != 0
+}
+
+fn parse_neighbor(entry: &NeighbourMessage) -> Option<(IpAddr, MacAddress)> {
+    let mut ip = None;
+    let mut mac = None;
+    for attribute in &entry.attributes {
+        match attribute {
+            NeighbourAttribute::Destination(NeighbourAddress::Inet(v4)) => ip = Some((*v4).into()),
+            NeighbourAttribute::Destination(NeighbourAddress::Inet6(v6)) => ip = Some((*v6).into()),
+            // An FDB entry does not state the family of its destination.
+            NeighbourAttribute::Destination(NeighbourAddress::Other(bytes)) => {
+                let v4 = <[u8; 4]>::try_from(bytes.as_slice()).map(IpAddr::from);
+                let v6 = <[u8; 16]>::try_from(bytes.as_slice()).map(IpAddr::from);
+                ip = v4.or(v6).ok();
+            }
+            NeighbourAttribute::LinkLayerAddress(bytes) => mac = bytes.as_slice().try_into().ok(),
+            _ => {}
+        }
+    }
+    ip.zip(mac)
 }
 
 fn route_to(destination: IpNet) -> io::Result<RouteMessageBuilder<IpAddr>> {
@@ -344,11 +385,18 @@ fn parse_route(message: &RouteMessage) -> Option<Route> {
         _ => return None,
     };
     let mut devices = Vec::new();
+    let mut gateway = None;
     for attribute in &message.attributes {
         match attribute {
             RouteAttribute::Destination(RouteAddress::Inet(address)) => network = (*address).into(),
             RouteAttribute::Destination(RouteAddress::Inet6(address)) => {
                 network = (*address).into()
+            }
+            RouteAttribute::Gateway(RouteAddress::Inet(address)) => {
+                gateway = Some((*address).into())
+            }
+            RouteAttribute::Gateway(RouteAddress::Inet6(address)) => {
+                gateway = Some((*address).into())
             }
             RouteAttribute::Oif(device) => devices.push(*device),
             RouteAttribute::MultiPath(hops) => {
@@ -361,5 +409,6 @@ fn parse_route(message: &RouteMessage) -> Option<Route> {
         destination: IpNet::new(network, message.header.destination_prefix_length).ok()?,
         devices,
         protocol: message.header.protocol.into(),
+        gateway,
     })
 }

@@ -1,12 +1,14 @@
 //! Keeps the pod network of a real node in the desired state, and reports what is wrong with it.
 
+use std::collections::BTreeSet;
+use std::net::IpAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
 use anyhow::Result;
 use k8s_openapi::api::core::v1::Pod;
 use kontiki_base::BoxFuture;
-use kontiki_client::api::{Client, Scope};
+use kontiki_client::api::Client;
 use kontiki_control::cluster_network::Backend;
 use kontiki_control::{Kind, meta};
 use kontiki_machinery::cidr::IpNet;
@@ -17,7 +19,7 @@ use super::problems::{NetworkProblems, Source};
 use super::setup::{self, Provider};
 use super::vxlan::Vtep;
 use super::{firewall, probe, routes};
-use crate::api::reflector::run_reflector;
+use crate::api::feed_cache::FeedCache;
 use crate::config::NodeConfig;
 use crate::host::netfilter::{Canary, wait_for_flush};
 use crate::host::{blocking, command, sysctl};
@@ -62,13 +64,12 @@ impl<'a> Controller<'a> {
     }
 
     /// Never returns.
-    pub(super) async fn run(&self, pods: PodLister) {
+    pub(super) async fn run(&self, feed: &FeedCache, pods: PodLister) {
         let config = self.config;
-        let mut scope = Scope::default();
-        if !self.has_own_network() || config.network.effective_backend() == Backend::None {
-            scope.field_selector = format!("metadata.name={}", config.name);
-        }
-        let watch_nodes = run_reflector(self.client, &config.env, Kind::Node, &scope, |event| {
+        let has_routes =
+            self.has_own_network() && config.network.effective_backend() != Backend::None;
+        let only_own = (!has_routes).then_some(config.name.as_str());
+        let watch_nodes = feed.reflect(Kind::Node, only_own, |event| {
             self.nodes
                 .send_if_modified(|nodes| peers::apply_event(nodes, event));
         });
@@ -92,11 +93,17 @@ impl<'a> Controller<'a> {
         let mut canaries = Vec::new();
         let mut resync = env.sleep(RESYNC_INTERVAL);
         let mut is_resync = true;
+        let mut behind_router = BTreeSet::new();
         let mut closed: BoxFuture<'_, ()> = Box::pin(std::future::pending());
         loop {
             let previous_canaries = canaries.clone();
             let snapshot = nodes.borrow_and_update().clone();
-            let result = self.reconcile(snapshot, is_resync, &mut canaries).await;
+            if is_resync {
+                behind_router.clear();
+            }
+            let result = self
+                .reconcile(snapshot, is_resync, &mut canaries, &mut behind_router)
+                .await;
             if is_resync || result.is_err() {
                 resync = env.sleep(if result.is_ok() {
                     RESYNC_INTERVAL
@@ -131,6 +138,7 @@ impl<'a> Controller<'a> {
         mut nodes: Peers,
         is_resync: bool,
         canaries: &mut Vec<Canary>,
+        behind_router: &mut BTreeSet<IpAddr>,
     ) -> Result<()> {
         let config = self.config;
         let own = nodes
@@ -161,7 +169,8 @@ impl<'a> Controller<'a> {
                 pod_cidrs: &applied.pod_cidrs,
                 node_ip: config.node_ip,
             };
-            outcome = routes::sync(local, config.network.effective_backend(), &nodes).await;
+            let backend = config.network.effective_backend();
+            outcome = routes::sync(local, backend, &nodes, behind_router).await;
         }
         if let Some(own) = own {
             let advertised = own.advertised.as_ref();
@@ -314,7 +323,7 @@ fn stray_pod(applied: &Applied, pods: &[Arc<Pod>]) -> Option<String> {
                 .is_some_and(|spec| spec.host_network != Some(true))
     };
     pods.iter().filter(is_attached).find_map(|pod| {
-        let ip: std::net::IpAddr = pod.status.as_ref()?.pod_ip.as_ref()?.parse().ok()?;
+        let ip: IpAddr = pod.status.as_ref()?.pod_ip.as_ref()?.parse().ok()?;
         let is_outside = !applied.pod_cidrs.iter().any(|cidr| cidr.contains(&ip));
         let name = meta::key(&pod.metadata);
         is_outside.then(|| {

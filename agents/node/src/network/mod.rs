@@ -39,18 +39,20 @@ use serde_json::Value;
 use tokio::sync::watch;
 pub use vxlan::{MIN_IPV6_MTU, PORT as VXLAN_PORT};
 
+use crate::api::feed_cache::FeedCache;
 use crate::config::NodeConfig;
 
 /// Configures the pod network and keeps it up to date.
 pub(super) async fn run(
     config: NodeConfig,
     client: Client,
+    feed: Arc<FeedCache>,
     mut session_cidr: watch::Receiver<String>,
     problems: Arc<NetworkProblems>,
     pods: PodLister,
 ) {
     if !config.runtime.is_simulated() {
-        return Box::pin(Controller::new(&config, &client, &problems).run(pods)).await;
+        return Box::pin(Controller::new(&config, &client, &problems).run(&feed, pods)).await;
     }
     // Simulated pods have no network. Their runtime only needs a CIDR for their addresses.
     let Some(cidr) = wait_for_pod_cidr(&config, &client, &mut session_cidr).await else {

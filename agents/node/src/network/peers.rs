@@ -15,7 +15,7 @@ use crate::api::reflector::ReflectorEvent;
 
 /// The Node annotation in which an agent publishes its [`Advertised`] settings. Only nodes that
 /// have it answer probes.
-pub(super) const ANNOTATION: &str = "kontiki.dev/pod-network";
+pub(super) const ANNOTATION: &str = kontiki_control::feed::POD_NETWORK_ANNOTATION;
 
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct Advertised {

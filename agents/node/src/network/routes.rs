@@ -1,7 +1,7 @@
 //! Routes to the pods of other nodes: directly over a shared network, or else through the VXLAN
 //! tunnel.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 
 use anyhow::{Context as _, Result, bail};
@@ -15,17 +15,33 @@ use crate::host::netlink::{Netlink, NextHop, Route};
 /// The routing protocol ID that marks Kontiki's routes, so that other routes are left alone.
 pub const ROUTE_PROTOCOL: u8 = 76;
 
-/// Adds the routes to the `peers`, which do not include this node, and removes stale ones.
+/// Adds the routes to the `peers`, which do not include this node, and removes stale ones. Routes
+/// that are already correct are not written again.
+///
+/// `behind_router` remembers the node addresses to which a direct route has failed, so that it is
+/// not tried again at each call.
 ///
 /// # Errors
 /// Returns the last failure. All other changes have still been made.
-pub(super) async fn sync(local: Vtep<'_>, backend: Backend, peers: &Peers) -> Result<()> {
+pub(super) async fn sync(
+    local: Vtep<'_>,
+    backend: Backend,
+    peers: &Peers,
+    behind_router: &mut BTreeSet<IpAddr>,
+) -> Result<()> {
     let netlink = Netlink::connect().context("cannot open a netlink socket")?;
     let present = netlink.routes().await.context("cannot list the routes")?;
     let foreign = present
         .iter()
         .filter(|route| route.protocol != ROUTE_PROTOCOL);
     let foreign: BTreeSet<IpNet> = foreign.map(|route| route.destination).collect();
+    let own = present
+        .iter()
+        .filter(|route| route.protocol == ROUTE_PROTOCOL);
+    let mut table = RouteTable {
+        netlink: &netlink,
+        listed: own.map(|route| (route.destination, route)).collect(),
+    };
     let mut outcome = Ok(());
     let mut tunneled = Vec::new();
     for (name, peer) in peers.iter().filter(|(_, peer)| !peer.ips.is_empty()) {
@@ -34,27 +50,51 @@ pub(super) async fn sync(local: Vtep<'_>, backend: Backend, peers: &Peers) -> Re
                 "this machine already has another route to {cidr}; remove it, or use --cni none if \
                  it belongs to another CNI plugin"
             )),
-            None => route_directly(&netlink, local, backend, peer).await,
+            None => route_directly(&mut table, local, backend, peer, behind_router).await,
         };
         match routed.with_context(|| format!("cannot add the route to the pods of {name}")) {
             Ok(vtep) => tunneled.extend(vtep),
             Err(error) => outcome = Err(error),
         }
     }
-    let tunnel = route_through_tunnel(&netlink, local, &tunneled).await;
+    let tunnel = route_through_tunnel(&mut table, local, &tunneled).await;
     outcome = tunnel
         .context("cannot set up the VXLAN tunnel")
         .and(outcome);
     remove_stale(&netlink, &present, peers).await.and(outcome)
 }
 
+/// Writes Kontiki's routes where they differ from the kernel's.
+struct RouteTable<'a> {
+    netlink: &'a Netlink,
+    /// Kontiki's routes that were listed and have not been replaced since.
+    listed: BTreeMap<IpNet, &'a Route>,
+}
+
+impl RouteTable<'_> {
+    async fn ensure(&mut self, cidr: IpNet, next_hop: NextHop) -> std::io::Result<()> {
+        if !self
+            .listed
+            .get(&cidr)
+            .is_some_and(|route| route.leads_to(next_hop))
+        {
+            self.netlink
+                .replace_route(cidr, next_hop, ROUTE_PROTOCOL)
+                .await?;
+            self.listed.remove(&cidr);
+        }
+        Ok(())
+    }
+}
+
 /// Adds plain routes to a node's pods if the backends and the network allow it. Otherwise returns
 /// the node's tunnel endpoint. Both nodes come to the same decision.
 async fn route_directly<'a>(
-    netlink: &Netlink,
+    table: &mut RouteTable<'_>,
     local: Vtep<'_>,
     backend: Backend,
     peer: &'a Peer,
+    behind_router: &mut BTreeSet<IpAddr>,
 ) -> Result<Option<Vtep<'a>>> {
     let family = IpFamily::of(local.node_ip);
     let Some(node_ip) = peer.ip(family) else {
@@ -64,7 +104,10 @@ async fn route_directly<'a>(
         pod_cidrs: &peer.pod_cidrs,
         node_ip,
     };
-    if backend == Backend::Vxlan || peer.requires_vxlan() {
+    if backend == Backend::Vxlan
+        || peer.requires_vxlan()
+        || peer.ips.iter().any(|ip| behind_router.contains(ip))
+    {
         return Ok(Some(vtep));
     }
     for &pod_cidr in &peer.pod_cidrs {
@@ -72,43 +115,34 @@ async fn route_directly<'a>(
         let Some(gateway) = peer.ip(family) else {
             bail!("that node has no {family} address; set its --node-ip");
         };
-        let Err(error) = add_direct_route(netlink, pod_cidr, gateway).await else {
+        let Err(error) = table.ensure(pod_cidr, NextHop::Gateway(gateway)).await else {
             continue;
         };
-        if !matches!(netlink.is_behind_router(gateway).await, Ok(true)) {
+        if !matches!(table.netlink.is_behind_router(gateway).await, Ok(true)) {
             return Err(error).with_context(|| format!("via {gateway}"));
         }
         if backend == Backend::HostGw {
             bail!("{gateway} is behind a router, which host-gw cannot cross; use --cni vxlan");
         }
+        behind_router.insert(gateway);
         return Ok(Some(vtep));
     }
     Ok(None)
 }
 
-async fn add_direct_route(netlink: &Netlink, cidr: IpNet, gateway: IpAddr) -> std::io::Result<()> {
-    netlink
-        .replace_route(cidr, NextHop::Gateway(gateway), ROUTE_PROTOCOL)
-        .await
-}
-
 async fn route_through_tunnel(
-    netlink: &Netlink,
+    table: &mut RouteTable<'_>,
     local: Vtep<'_>,
     remotes: &[Vtep<'_>],
 ) -> Result<()> {
-    let Some(device) = vxlan::sync(netlink, local, remotes).await? else {
+    let Some(device) = vxlan::sync(table.netlink, local, remotes).await? else {
         return Ok(());
     };
     for vtep in remotes {
         for &pod_cidr in vtep.pod_cidrs {
             let gateway = vtep.gateway(pod_cidr);
-            netlink
-                .replace_route(
-                    pod_cidr,
-                    NextHop::OnLink { gateway, device },
-                    ROUTE_PROTOCOL,
-                )
+            table
+                .ensure(pod_cidr, NextHop::OnLink { gateway, device })
                 .await
                 .with_context(|| format!("cannot add the route to {pod_cidr}"))?;
         }
@@ -167,7 +201,7 @@ mod tests {
             pod_cidrs,
             node_ip: ips[0],
         };
-        sync(local, backend, peers)
+        sync(local, backend, peers, &mut BTreeSet::new())
             .await
             .map_err(|error| format!("{error:#}"))
     }
@@ -193,6 +227,18 @@ mod tests {
         assert_eq!(
             pod_routes().await,
             ["10.244.1.0/24", "10.244.2.0/24", "10.244.7.0/24"]
+        );
+
+        // Replacing the route would remove this attribute.
+        let mark = "route change 10.244.1.0/24 via 10.0.1.2 proto 76 mtu 1234\n";
+        run("ip", &["-batch", "-"], mark).await.unwrap();
+        sync_as(0, Backend::Auto, &peers(&[1, 2, 5])).await.unwrap();
+        let route = run("ip", &["route", "show", "10.244.1.0/24"], "")
+            .await
+            .unwrap();
+        assert!(
+            route.contains("mtu 1234"),
+            "an unchanged route is left alone: {route}"
         );
 
         let moved = Peers::from([(

@@ -1,8 +1,8 @@
 //! The node's Service proxy (kube-proxy in nftables mode) and NetworkPolicy enforcement.
 //!
 //! Both are implemented purely as nftables rules, so they keep working while the agent or all
-//! servers are down. [`kontiki_control::proxy`] generates the rules. This module watches the
-//! objects, applies the rules, deletes stale conntrack entries, answers load balancer health
+//! servers are down. [`kontiki_control::proxy`] generates the rules. This module reads the
+//! node feed, applies the rules, deletes stale conntrack entries, answers load balancer health
 //! checks, and detects conflicts with the ports of the host and the cluster.
 //!
 //! - `service_cache`, `node_network`, `network_policy`: the inputs of the rules
@@ -30,7 +30,7 @@ pub(crate) use conflicts::check_host_ports;
 use futures::future::join_all;
 use healthz::ProxyHealth;
 use host::HostScanner;
-use kontiki_client::api::{Client, Scope};
+use kontiki_client::api::Client;
 use kontiki_control::Kind;
 use kontiki_control::proxy::NodeNetwork;
 use nftables::RuleSource as _;
@@ -39,20 +39,32 @@ use service_cache::{ServiceCache, WatchedKind};
 use tokio::sync::watch;
 
 use crate::api::events::NodeEventRecorder;
-use crate::api::reflector::run_reflector;
+use crate::api::feed_cache::FeedCache;
 use crate::config::NodeConfig;
+
+/// A simulated or loopback node has no network of its own in which to install rules.
+fn has_own_network(config: &NodeConfig) -> bool {
+    !config.runtime.is_simulated() && !config.node_ip.is_loopback()
+}
+
+/// Returns whether the agent implements Services and NetworkPolicies.
+pub(super) fn is_enabled(config: &NodeConfig) -> bool {
+    has_own_network(config) && !config.policy.external_proxy
+}
 
 /// Keeps the nftables rules for Services and NetworkPolicies up to date, unless the node does not
 /// use the built-in proxy.
-pub(super) async fn run(config: NodeConfig, client: Client, sync_errors: RuleSyncErrors) {
-    // A simulated or loopback node has no network of its own in which to install rules.
-    if config.runtime.is_simulated() || config.node_ip.is_loopback() {
-        return;
+pub(super) async fn run(
+    config: NodeConfig,
+    client: Client,
+    feed: Arc<FeedCache>,
+    sync_errors: RuleSyncErrors,
+) {
+    if is_enabled(&config) {
+        serve(&config, &client, &feed, &sync_errors).await;
+    } else if has_own_network(&config) {
+        nftables::delete_tables(&config).await;
     }
-    if config.policy.external_proxy {
-        return nftables::delete_tables(&config).await;
-    }
-    serve(&config, &client, &sync_errors).await;
 }
 
 /// State that is kept when the [`NodeNetwork`] changes.
@@ -63,18 +75,19 @@ struct ProxyContext {
 }
 
 /// Runs all parts of the proxy. Never returns.
-async fn serve(config: &NodeConfig, client: &Client, sync_errors: &RuleSyncErrors) {
+async fn serve(
+    config: &NodeConfig,
+    client: &Client,
+    feed: &FeedCache,
+    sync_errors: &RuleSyncErrors,
+) {
     let context = ProxyContext {
         health: Arc::new(ProxyHealth::new(Arc::clone(&config.env))),
         host: HostScanner::default(),
         events: NodeEventRecorder::start(client.clone(), &config.env, &config.name),
     };
     let (network_sender, mut network_updates) = watch::channel(Vec::new());
-    let own_node = Scope {
-        field_selector: format!("metadata.name={}", config.name),
-        ..Scope::default()
-    };
-    let node_reflector = run_reflector(client, &config.env, Kind::Node, &own_node, |event| {
+    let own_node = feed.reflect(Kind::Node, Some(&config.name), |event| {
         node_network::apply_node_event(config, event, &network_sender, &context.health)
     });
     let service_proxy = async {
@@ -90,7 +103,7 @@ async fn serve(config: &NodeConfig, client: &Client, sync_errors: &RuleSyncError
             tokio::select! {
                 () = Box::pin(run_service_proxy(
                     config,
-                    client,
+                    feed,
                     networks,
                     sync_errors,
                     &context,
@@ -108,9 +121,9 @@ async fn serve(config: &NodeConfig, client: &Client, sync_errors: &RuleSyncError
             }
         }
     };
-    let policies = Box::pin(network_policy::run(config, client, sync_errors));
+    let policies = Box::pin(network_policy::run(config, feed, sync_errors));
     tokio::join!(
-        node_reflector,
+        own_node,
         service_proxy,
         policies,
         context.host.run(config),
@@ -122,7 +135,7 @@ async fn serve(config: &NodeConfig, client: &Client, sync_errors: &RuleSyncError
 /// because the node has no pod CIDR. Never returns.
 async fn run_service_proxy(
     config: &NodeConfig,
-    client: &Client,
+    feed: &FeedCache,
     networks: Vec<NodeNetwork>,
     sync_errors: &RuleSyncErrors,
     context: &ProxyContext,
@@ -132,9 +145,8 @@ async fn run_service_proxy(
     }
     let new_cache = |network| ServiceCache::new(network, Arc::clone(&context.health));
     let caches: &Vec<_> = &networks.into_iter().map(new_cache).collect();
-    let all_namespaces = Scope::default();
     let watch = |kind, watched| {
-        run_reflector(client, &config.env, kind, &all_namespaces, move |event| {
+        feed.reflect(kind, None, move |event| {
             caches
                 .iter()
                 .for_each(|cache| cache.apply_event(watched, &event))

@@ -62,6 +62,8 @@ pub struct Session<Input> {
     /// Address at which servers reach the agent; empty if it has no listener.
     pub address: String,
     pub servers: ServerPool,
+    /// The index of the server that the session uses or is trying. The node feed follows it.
+    pub current_server: watch::Sender<Option<usize>>,
     /// The Node object as JSON.
     pub node_json: watch::Receiver<Vec<u8>>,
     pub heartbeat_data: watch::Receiver<HeartbeatData>,
@@ -112,6 +114,9 @@ impl<Input: From<SessionEvent>> Session<Input> {
                 .unwrap_or(0);
         while !self.inputs.is_closed() {
             let (url, channel) = &self.servers.nth(index);
+            let server = Some(index % self.servers.current().len());
+            self.current_server
+                .send_if_modified(|current| std::mem::replace(current, server) != server);
             let started = self.env.now_mono();
             let result = self.run_once(channel.clone(), &mut pods_checksum).await;
             if let Err(error) = result {

@@ -222,15 +222,15 @@ impl PayloadBuilder<'_> {
         Ok(layout.into_iter().map(to_file).collect())
     }
 
-    /// Returns a ConfigMap or Secret. An immutable object is not fetched again for a refresh, so a
-    /// running pod keeps the contents that it started with.
+    /// Returns a ConfigMap or Secret. A refresh does not fetch an unchanged object again, nor an
+    /// immutable one, so a running pod keeps the immutable contents that it started with.
     async fn get_object(&self, kind: Kind, name: &str) -> anyhow::Result<Option<Arc<Value>>> {
         let key = ObjectKey::new(
             self.pod.metadata.namespace.as_deref().unwrap_or_default(),
             name,
         );
         if self.current_dir.is_some()
-            && let Some(cached) = self.objects.get_immutable(kind, &key)
+            && let Some(cached) = self.objects.get_unchanged(kind, &key)
         {
             return Ok(Some(cached));
         }

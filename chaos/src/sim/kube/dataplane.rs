@@ -1,4 +1,4 @@
-//! A node's dataplane: the real Service proxy and DNS index, fed by the agent's own reflector.
+//! A node's dataplane: the real Service proxy and DNS index, fed by the agent's node feed.
 //!
 //! Instead of programming a kernel and serving resolvers, it records in the history which endpoints
 //! each Service routes to and what its name resolves to. Like nftables rules, that state persists
@@ -7,14 +7,13 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, Mutex, PoisonError};
 
-use kontiki_base::env::Env;
 use kontiki_base::object::ObjectKey;
-use kontiki_client::Client;
-use kontiki_client::api::{Object, Scope, key_of};
+use kontiki_client::api::{Object, key_of};
 use kontiki_control::Kind;
 use kontiki_control::dns::{Answer, DnsIndex, QueryType, RecordData, Zones};
 use kontiki_control::proxy::{NodeNetwork, Protocol, Proxy, ServiceAddr};
-use kontiki_node::api::reflector::{ReflectorEvent, run_reflector};
+use kontiki_node::api::feed_cache::FeedCache;
+use kontiki_node::api::reflector::ReflectorEvent;
 use serde_json::Value;
 
 use crate::history::NodeActivity;
@@ -58,8 +57,7 @@ struct Dataplane {
 /// Keeps `tables` up to date. Never returns.
 pub async fn run(
     node_network: NodeNetwork,
-    client: Client,
-    env: Arc<dyn Env>,
+    feed: Arc<FeedCache>,
     tables: tokio::sync::watch::Sender<Tables>,
 ) {
     let dataplane = Mutex::new(Dataplane {
@@ -68,24 +66,15 @@ pub async fn run(
         known_keys: BTreeMap::new(),
         service_addrs: BTreeMap::new(),
     });
-    let handle = |kind, event| {
+    let handle = &|kind, event| {
         let mut dataplane = dataplane.lock().unwrap_or_else(PoisonError::into_inner);
         dataplane.handle_event(kind, event);
         if dataplane.known_keys.len() == 2 {
             tables.send_replace(dataplane.tables());
         }
     };
-    let scope = Scope::default();
-    tokio::join!(
-        run_reflector(&client, &env, Kind::Service, &scope, |event| handle(
-            Kind::Service,
-            event
-        )),
-        run_reflector(&client, &env, Kind::EndpointSlice, &scope, |event| handle(
-            Kind::EndpointSlice,
-            event
-        )),
-    );
+    let reflect = |kind| feed.reflect(kind, None, move |event| handle(kind, event));
+    tokio::join!(reflect(Kind::Service), reflect(Kind::EndpointSlice));
 }
 
 fn service_addr(service: &Value) -> Option<ServiceAddr> {

@@ -11,6 +11,7 @@ use std::time::Duration;
 
 use kontiki_client::{ApiConfig, Client, transport};
 use kontiki_control::proxy::NodeNetwork;
+use kontiki_node::api::feed_cache::FeedCache;
 use kontiki_node::runtime::hollow::{HollowOptions, HollowRuntime};
 use kontiki_node::runtime::label;
 use kontiki_node::{Capacity, NodeAgent, NodeConfig};
@@ -189,6 +190,7 @@ impl Machine {
             policy: Default::default(),
             env: process.env(),
         };
+        let feed = Arc::new(FeedCache::default());
         if knobs.workloads.contains(Workload::Front) {
             let cluster = &config.network.cluster;
             let [pod_cidr, service_cidr] = [
@@ -203,12 +205,9 @@ impl Machine {
                 service_cidr,
                 reserved: BTreeSet::new(),
             };
-            let client =
-                Client::new(&config.api, process.env()).expect("the simulation has servers");
             process.spawn(dataplane::run(
                 node_network,
-                client,
-                process.env(),
+                Arc::clone(&feed),
                 self.tables.0.clone(),
             ));
         }
@@ -216,7 +215,8 @@ impl Machine {
         let trace = Arc::clone(net.trace());
         let node = self.node();
         process.spawn(async move {
-            if let Err(error) = NodeAgent::run(config, std::future::pending()).await {
+            if let Err(error) = NodeAgent::run_with_feed(config, feed, std::future::pending()).await
+            {
                 trace.log(
                     node,
                     TraceEvent::Note,

@@ -10,6 +10,7 @@
 //! - `report`: reports pod statuses
 //! - `eviction_manager`, `evict`: the task that requests evictions, and the loop's side of them
 //! - `shutdown_manager`, `shutdown`: the same for graceful node shutdown
+//! - `mounted_objects`: the task that reports changes of mounted ConfigMaps and Secrets
 //! - `static_pods`: static pods and their mirror pods
 
 mod allocation;
@@ -18,6 +19,7 @@ mod clock;
 mod entry;
 mod evict;
 pub(crate) mod eviction_manager;
+pub(crate) mod mounted_objects;
 mod observe;
 mod report;
 mod shutdown;
@@ -37,6 +39,8 @@ use clock::Clock;
 use entry::PodEntry;
 use k8s_openapi::api::core::v1::Pod;
 use kontiki_base::env::MonoTime;
+use kontiki_base::object::ObjectKey;
+use kontiki_control::{feed, meta};
 use kontiki_proto::node as pb;
 use observe::{Fingerprint, RuntimePod};
 use tokio::sync::{mpsc, watch};
@@ -59,7 +63,7 @@ use crate::session::{SessionEvent, StatusOutbox};
 /// Interval between relists of the runtime: for a real runtime, and for a simulated one, where one
 /// process holds thousands of pods.
 const RELIST_INTERVAL_MS: (i64, i64) = (700, 2_000);
-/// Interval between refreshes of ConfigMap and Secret volume contents.
+/// Interval between refreshes of volume contents. A change in the feed triggers one at once.
 const VOLUME_REFRESH_INTERVAL_MS: i64 = 60_000;
 
 /// An input to the sync loop.
@@ -92,6 +96,8 @@ pub enum SyncInput {
     Relisted(RelistResult),
     /// The volumes of the pod with this UID have been refreshed.
     VolumesRefreshed(String),
+    /// The objects with these keys in the feed's `versions` topic have changed.
+    MountedObjectsChanged(BTreeSet<String>),
 }
 
 impl From<SessionEvent> for SyncInput {
@@ -242,6 +248,7 @@ impl SyncLoop {
                 outcome,
             } => self.handle_probe_result(&uid, &id, &name, kind, outcome),
             SyncInput::Relisted(relist_result) => self.handle_relist(relist_result),
+            SyncInput::MountedObjectsChanged(keys) => self.schedule_volume_refresh(&keys),
             SyncInput::VolumesRefreshed(uid) => {
                 if let Some(entry) = self.pods.get_mut(&uid) {
                     entry.is_refreshing = false;
@@ -251,6 +258,24 @@ impl SyncLoop {
                     // wakes the pod.
                     entry.dirty |= kontiki_base::mutant!("M90", true, false);
                 }
+            }
+        }
+    }
+
+    fn schedule_volume_refresh(&mut self, changed: &BTreeSet<String>) {
+        let now = self.now();
+        for entry in self.pods.values_mut() {
+            let namespace = meta::namespace(&entry.pod.metadata);
+            let is_affected = feed::mounted_objects(&entry.pod).any(|(kind, name)| {
+                changed.contains(&feed::topic::version_key(
+                    kind,
+                    &ObjectKey::new(namespace, name),
+                ))
+            });
+            if is_affected {
+                entry.refresh_due_ms = now;
+                // Mutant M90: a change does not wake the pod either.
+                entry.dirty |= kontiki_base::mutant!("M90", true, false);
             }
         }
     }

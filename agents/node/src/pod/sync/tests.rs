@@ -1055,7 +1055,9 @@ async fn node_shutdown_terminates_regular_pods_before_critical_ones() {
     let mut fixture = Fixture::new().await;
     fixture.stop().await;
     let (mut sync_loop, mut inputs, _tasks) =
-        crate::agent::start::start(fixture.config()).await.unwrap();
+        crate::agent::start::start(fixture.config(), Default::default())
+            .await
+            .unwrap();
     let ctx = Arc::clone(&sync_loop.ctx);
     let sender = sync_loop.inputs.clone();
     let scenario = async {

@@ -1,33 +1,82 @@
 //! Tests of NetworkPolicy enforcement with real connections.
 
+use std::collections::BTreeMap;
 use std::net::UdpSocket;
+use std::sync::Arc;
 use std::time::Duration;
 
 use kontiki_base::object::ObjectKey;
+use kontiki_control::feed::{PodInfo, Publisher, Replica, TopicChange, apply_policy_record};
 use kontiki_control::proxy::Policies;
 use kontiki_machinery::cidr::IpFamily;
 use serde_json::{Value, json};
 
 use super::net::{Netns, TestNetwork, responses};
 
+/// Turns API objects into the rules of the node `n1`, by way of its feed.
+struct Rules {
+    publisher: Publisher<Arc<[TopicChange]>>,
+    pods: BTreeMap<&'static str, PodInfo>,
+    replica: Replica,
+    policies: Policies,
+}
+
+impl Rules {
+    fn new() -> Self {
+        let mut publisher = Publisher::default();
+        publisher.subscribe(&"n1".into(), std::iter::empty().collect(), &|_, _| None);
+        Self {
+            publisher,
+            pods: BTreeMap::new(),
+            replica: Replica::default(),
+            policies: Policies::new(IpFamily::V4),
+        }
+    }
+
+    fn update_pod(&mut self, name: &'static str, pod: Option<PodInfo>) {
+        self.publisher
+            .update_pod(self.pods.remove(name).as_ref(), pod.as_ref());
+        self.pods.extend(pod.map(|pod| (name, pod)));
+    }
+
+    fn sync_incremental(&mut self) -> String {
+        let mut update = self.publisher.flush().remove("n1").unwrap_or_default();
+        update.extend(self.publisher.update_node(&"n1".into(), &|_, _| None));
+        for change in update.iter().flat_map(|chunk| chunk.iter()) {
+            let mut keys = Vec::new();
+            self.replica.apply(change, |key| keys.push(key.to_owned()));
+            for key in keys {
+                let value = self
+                    .replica
+                    .get(&change.topic, &key)
+                    .map(|value| &value[..]);
+                apply_policy_record(&mut self.policies, &change.topic, &key, value).unwrap();
+            }
+        }
+        self.policies.sync_incremental()
+    }
+}
+
 fn key(name: &str) -> ObjectKey {
     ObjectKey::new("d", name)
 }
 
-fn set_policy(policies: &mut Policies, spec: &Value) {
+fn set_policy(policies: &mut Rules, spec: &Value) {
     let object = json!({ "metadata": { "name": "p", "namespace": "d" }, "spec": spec });
-    policies.update_policy(&key("p"), Some(&serde_json::from_value(object).unwrap()));
+    policies
+        .publisher
+        .update_policy(&key("p"), Some(&serde_json::from_value(object).unwrap()));
 }
 
 /// Adds pod `one` (10.244.1.2, namespace `d`), pod `two` (10.244.1.3, namespace `e`), and pod `far`
 /// on another node. Each names its port 8080 `http`.
-fn add_pods(policies: &mut Policies) {
+fn add_pods(policies: &mut Rules) {
     for (namespace, name, ip, node) in [
         ("d", "one", "10.244.1.2", "n1"),
         ("e", "two", "10.244.1.3", "n1"),
         ("d", "far", "10.244.2.2", "n2"),
     ] {
-        policies.update_namespace(
+        policies.publisher.update_namespace(
             namespace,
             Some(
                 &serde_json::from_value(
@@ -43,8 +92,8 @@ fn add_pods(policies: &mut Policies) {
             "status": { "phase": "Running", "podIP": ip },
         });
         policies.update_pod(
-            &ObjectKey::new(namespace, name),
-            Some(&serde_json::from_value(pod).unwrap()),
+            name,
+            PodInfo::from_pod(&serde_json::from_value(pod).unwrap()),
         );
     }
 }
@@ -54,7 +103,7 @@ fn policies_control_ingress_and_egress() {
     let Some(net) = TestNetwork::new() else {
         return;
     };
-    let mut policies = Policies::new("n1", IpFamily::V4);
+    let mut policies = Rules::new();
     add_pods(&mut policies);
     let [one, two] = &net.pods;
     assert!(net.outside.sh("ip route add 10.244.1.0/24 via 10.240.0.11"));
@@ -164,7 +213,7 @@ fn policies_control_ingress_and_egress() {
         net.apply(policies.sync_incremental().into());
         assert_eq!(connectivity(), expected, "{spec}");
     }
-    policies.update_policy(&key("p"), None);
+    policies.publisher.update_policy(&key("p"), None);
     net.apply(policies.sync_incremental().into());
     assert_eq!(connectivity(), all_allowed);
     assert!(
@@ -179,7 +228,7 @@ fn policy_rules_follow_added_and_removed_pods() {
     let Some(net) = TestNetwork::new() else {
         return;
     };
-    let mut policies = Policies::new("n1", IpFamily::V4);
+    let mut policies = Rules::new();
     set_policy(
         &mut policies,
         &json!({
@@ -204,7 +253,7 @@ fn policy_rules_follow_added_and_removed_pods() {
         two.probe("10.244.1.2:8080", 1),
         responses(["one 10.244.1.3"])
     );
-    policies.update_pod(&ObjectKey::new("e", "two"), None);
+    policies.update_pod("two", None);
     let update = policies.sync_incremental();
     assert!(update.lines().count() == 1, "one element: {update}");
     net.apply(update.into());

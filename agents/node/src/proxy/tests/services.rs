@@ -18,6 +18,8 @@ use serde_json::{Value, json};
 use tokio::sync::watch;
 
 use super::net::{Netns, TestNetwork, responses, wait_for_responses};
+use crate::api::feed_cache::FeedCache;
+use crate::api::feed_client::FeedClient;
 use crate::config::{NodeConfig, NodePolicy};
 use crate::host::conntrack;
 use crate::proxy::serve;
@@ -397,8 +399,19 @@ async fn run_proxy(server_sender: SyncSender<FakeServer>, mut stop: watch::Recei
     server.update_state(|s| s.log.push(("nodes", node, false)));
     server_sender.send(server).unwrap();
     let sync_errors = crate::proxy::RuleSyncErrors::default();
+    let feed = Arc::new(FeedCache::default());
+    // The fake server has no feed, so this also tests the fallback for earlier releases.
+    let feed_client = FeedClient {
+        node: config.name.clone(),
+        client: client.clone(),
+        env: Arc::clone(&config.env),
+        cache: Arc::clone(&feed),
+        session_server: watch::channel(None).1,
+        needs_policies: true,
+    };
     tokio::select! {
-        () = Box::pin(serve(&config, &client, &sync_errors)) => {}
+        () = Box::pin(feed_client.run()) => {}
+        () = Box::pin(serve(&config, &client, &feed, &sync_errors)) => {}
         _ = stop.wait_for(|stop| *stop) => {}
     }
 }
