@@ -398,6 +398,7 @@ fn endpoints_and_endpoint_slices_track_pods() {
         (1, 0),
         "a Service without endpoints has a placeholder slice"
     );
+    let placeholder_uid = slices(&c)[0]["metadata"]["uid"].clone();
     deploy_web(&mut c, 3);
     let ready = |c: &Cluster| {
         endpoints(c)
@@ -407,6 +408,7 @@ fn endpoints_and_endpoint_slices_track_pods() {
     };
     assert_eq!((slices(&c).len(), ready(&c)), (1, 3));
     let slice = slices(&c)[0];
+    assert_eq!(slice["metadata"]["uid"], placeholder_uid, "it is reused");
     assert_eq!(
         slice["ports"],
         json!([{ "name": "http", "port": 8080, "protocol": "TCP" }])

@@ -121,22 +121,19 @@ pub fn reconcile(input: &Input<'_>) -> Plan {
             trigger_time: last_change_trigger_time(service, &pods, family, slices),
             needs_placeholder: groups.values().all(Vec::is_empty),
         };
+        let mut changes = SliceChanges::default();
         for (ports, slices) in &existing {
             if !groups.contains_key(ports) {
-                slices.iter().for_each(|slice| plan.push(delete(slice)));
+                changes
+                    .obsolete
+                    .extend(slices.iter().copied().map(Arc::as_ref));
             }
         }
         for (ports, endpoints) in groups {
             let slices = existing.remove(&ports).unwrap_or_default();
-            reconcile_slices(
-                &template,
-                &ports,
-                endpoints,
-                &slices,
-                &mut name_generator,
-                &mut plan,
-            );
+            reconcile_slices(&template, &ports, endpoints, &slices, &mut changes);
         }
+        changes.finalize(&template, &mut name_generator, &mut plan);
     }
     plan
 }
@@ -279,15 +276,55 @@ struct SliceDraft<'a> {
     changed: bool,
 }
 
-/// Creates, updates and deletes the slices of one address type and port set (upstream's
+/// The changes to the slices of one address type.
+#[derive(Default)]
+struct SliceChanges<'a> {
+    new: Vec<(Ports, Vec<Endpoint>)>,
+    updates: Vec<Action>,
+    obsolete: Vec<&'a EndpointSlice>,
+}
+
+impl SliceChanges<'_> {
+    /// Adds the writes to `plan`. An obsolete slice is reused in place of a new one, and the others
+    /// are deleted last, so that the Service never lacks its endpoints (upstream's `finalize`).
+    fn finalize(
+        mut self,
+        template: &SliceTemplate<'_>,
+        name_generator: &mut SliceNameGenerator<'_>,
+        plan: &mut Plan,
+    ) {
+        let service_uid = Some(meta::uid(&template.service.metadata));
+        let is_reusable = |slice: &&EndpointSlice| {
+            meta::controller_uid(&slice.metadata) == service_uid
+                && !meta::is_deleting(&slice.metadata)
+        };
+        for (ports, endpoints) in self.new {
+            plan.push(match self.obsolete.iter().position(is_reusable) {
+                Some(index) => {
+                    let draft = SliceDraft {
+                        slice: self.obsolete.remove(index),
+                        endpoints,
+                        changed: true,
+                    };
+                    update(template, draft, &ports)
+                }
+                None => create(template, &ports, &endpoints, name_generator),
+            });
+        }
+        let deletions = self.obsolete.into_iter().map(delete);
+        let rest = self.updates.into_iter().chain(deletions);
+        rest.for_each(|action| plan.push(action));
+    }
+}
+
+/// Computes the changes to the slices of one address type and port set (upstream's
 /// `reconcileByPortMapping`).
-fn reconcile_slices(
+fn reconcile_slices<'a>(
     template: &SliceTemplate<'_>,
     ports: &Ports,
     endpoints: Vec<Endpoint>,
-    slices: &[&Arc<EndpointSlice>],
-    name_generator: &mut SliceNameGenerator<'_>,
-    plan: &mut Plan,
+    slices: &[&'a Arc<EndpointSlice>],
+    changes: &mut SliceChanges<'a>,
 ) {
     let mut unplaced: BTreeMap<_, Endpoint> =
         endpoints.into_iter().map(|e| (identity(&e), e)).collect();
@@ -316,16 +353,16 @@ fn reconcile_slices(
     for draft in drafts {
         if draft.endpoints.is_empty() && placeholder_uid.as_ref() != Some(&draft.slice.metadata.uid)
         {
-            plan.push(delete(draft.slice));
+            changes.obsolete.push(draft.slice);
         } else if draft.changed {
-            plan.push(update(template, draft, ports));
+            changes.updates.push(update(template, draft, ports));
         }
     }
     if unplaced.is_empty() && template.needs_placeholder && !had_slices {
-        plan.push(create(template, ports, &[], name_generator));
+        changes.new.push((ports.clone(), Vec::new()));
     }
     for chunk in unplaced.chunks(MAX_ENDPOINTS_PER_SLICE) {
-        plan.push(create(template, ports, chunk, name_generator));
+        changes.new.push((ports.clone(), chunk.to_vec()));
     }
 }
 
