@@ -11,6 +11,7 @@ use bytes::Bytes;
 use futures::{StreamExt as _, stream};
 use http::Response;
 use kontiki_base::object::Gvk;
+use kontiki_registry::printers::{IncludeObject, RowPrinter};
 use kontiki_registry::protobuf;
 use kontiki_registry::resource_type::ResourceType;
 use kontiki_registry::status::Status;
@@ -22,8 +23,9 @@ use crate::request::negotiate::{MEDIA_TYPES, MediaType, ResponseFormat, View};
 use crate::response::basic::{encode_value, respond, value_response};
 use crate::response::compress::{self, Compressible};
 use crate::storage::cache::change::CachedObject;
+use crate::storage::codec;
 use crate::storage::list::ListPage;
-use crate::storage::versions::{served_bytes, to_served_version};
+use crate::storage::versions::{is_served_as_stored, served_bytes, to_served_version};
 
 /// Approximate size of the objects in one chunk.
 const CHUNK_BYTES: usize = 64 << 10;
@@ -121,6 +123,35 @@ fn split_into_chunks(items: &[Arc<CachedObject>]) -> Vec<Range<usize>> {
         }
     }
     chunks
+}
+
+fn write_row(
+    out: &mut Vec<u8>,
+    printer: RowPrinter,
+    object: &[u8],
+    render: &RenderOptions,
+) -> serde_json::Result<()> {
+    let row = printer.row(object, render.now)?;
+    out.extend_from_slice(br#",{"cells":"#);
+    serde_json::to_writer(&mut *out, &row.cells)?;
+    if let Some(condition) = row.condition {
+        out.extend_from_slice(br#","conditions":"#);
+        serde_json::to_writer(&mut *out, &[condition])?;
+    }
+    out.extend_from_slice(br#","object":"#);
+    match render.include {
+        IncludeObject::None => out.extend_from_slice(b"null"),
+        IncludeObject::Object => out.extend_from_slice(object),
+        IncludeObject::Metadata => {
+            out.extend_from_slice(
+                br#"{"kind":"PartialObjectMetadata","apiVersion":"meta.k8s.io/v1","metadata":"#,
+            );
+            out.extend_from_slice(codec::metadata_of(object).unwrap_or(b"{}"));
+            out.push(b'}');
+        }
+    }
+    out.push(b'}');
+    Ok(())
 }
 
 impl ListEncoder {
@@ -223,6 +254,9 @@ impl ListEncoder {
         if self.format == ResponseFormat::default() {
             return Ok(self.encode_cached_json(chunk).slice(skip_bytes..));
         }
+        if self.is_plain_table() {
+            return Ok(self.encode_rows(chunk)?.slice(skip_bytes..));
+        }
         let mut document = self.to_document(chunk);
         match self.format.media {
             MediaType::Yaml => encode_value(self.format, &document[self.items_field()]),
@@ -279,6 +313,26 @@ impl ListEncoder {
             );
         }
         out.into()
+    }
+
+    /// Returns whether this is a Table that [`Self::encode_rows`] can encode, as kubectl's are.
+    fn is_plain_table(&self) -> bool {
+        matches!(self.format.view, View::Table(_))
+            && self.format.media == MediaType::Json
+            && !self.format.pretty
+            && self.render.custom.is_none()
+            && is_served_as_stored(&self.resource_type)
+    }
+
+    /// Encodes table rows, each preceded by a comma. Their objects are copied from the cached JSON.
+    fn encode_rows(&self, chunk: Range<usize>) -> Result<Bytes> {
+        let printer = RowPrinter::new(&self.resource_type.gvk());
+        let mut out = Vec::with_capacity(CHUNK_BYTES);
+        for object in &self.items[chunk] {
+            write_row(&mut out, printer, &object.bytes, &self.render)
+                .map_err(|e| Status::internal(&format!("cannot encode a table row: {e}")))?;
+        }
+        Ok(out.into())
     }
 
     fn gvk(&self) -> Gvk {

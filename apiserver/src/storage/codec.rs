@@ -181,6 +181,20 @@ pub(crate) fn splice_resource_version(
     })
 }
 
+/// Returns a copy of a stored object with `resourceVersion` inserted. `None` if `stored` is not an
+/// object with metadata.
+pub(crate) fn with_resource_version(stored: &[u8], revision: Revision) -> Option<Bytes> {
+    let mut json = BytesMut::with_capacity(max_spliced_len(stored, revision));
+    splice_resource_version(&mut json, stored, revision)?;
+    Some(json.freeze())
+}
+
+/// Returns the `metadata` of a serialized object.
+pub(crate) fn metadata_of(json: &[u8]) -> Option<&[u8]> {
+    let start = find_member(json, skip_whitespace(json, 0), b"\"metadata\"")?;
+    json.get(start..skip_value(json, start)?)
+}
+
 /// Returns a copy of a serialized object with a different `resourceVersion`.
 pub(crate) fn replace_resource_version(
     bytes: &[u8],

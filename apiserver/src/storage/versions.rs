@@ -15,6 +15,12 @@ pub(crate) fn is_served_as_stored(resource_type: &ResourceType) -> bool {
         && resource_type.custom_schema.is_none()
 }
 
+/// Returns whether objects in this version are stored without a conversion.
+pub(crate) fn is_storage_version(resource_type: &ResourceType) -> bool {
+    resource_type.strategy.to_stored.is_none()
+        && resource_type.version == resource_type.storage_gvk.version
+}
+
 /// Converts an object from its storage version to the version of `resource_type`.
 ///
 /// The versions of a custom resource differ only in `apiVersion`, unless it has a conversion

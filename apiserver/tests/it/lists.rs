@@ -384,4 +384,19 @@ async fn large_list_is_chunked_and_equal_in_every_format() {
         ),
         (&json!("Name"), &json!("c4"))
     );
+    // Compact rows are copied from the cached JSON, and pretty ones are built from parsed objects.
+    for include in ["None", "Metadata", "Object"] {
+        let rows = async |parameters: &str| {
+            let accept = format!("application/json;as=Table;v=v1;g=meta.k8s.io{parameters}");
+            let path = format!("{CONFIG_MAPS}?includeObject={include}");
+            let headers = [("accept", accept.as_str())];
+            let (_, _, body) = server.send(Method::GET, &path, &headers, "").await;
+            let mut rows = serde_json::from_slice::<Value>(&body).unwrap()["rows"].take();
+            for row in rows.as_array_mut().unwrap() {
+                assert!(row["cells"][2].take().is_string(), "the age may differ");
+            }
+            rows
+        };
+        assert_eq!(rows("").await, rows(";pretty=1").await, "{include}");
+    }
 }

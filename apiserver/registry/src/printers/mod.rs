@@ -7,11 +7,13 @@
 //!
 //! - `core`, `pod`, `workload`, `hpa`, `network`, `storage`, `policy`: the printers of the built-in
 //!   kinds.
+//! - `fields`: parses only the fields that a printer reads.
 //! - `format`: cell formats that several printers share.
 //! - [`custom`]: the columns of custom resources.
 
 mod core;
 pub mod custom;
+mod fields;
 mod format;
 mod hpa;
 mod network;
@@ -22,6 +24,8 @@ mod workload;
 
 use kontiki_base::object::Gvk;
 use serde_json::{Map, Value, json};
+
+use fields::Fields;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Column {
@@ -181,6 +185,54 @@ pub fn table(
     build_table(list_meta, column_definitions(printer.columns), rows)
 }
 
+/// Computes the rows of one kind from serialized objects, which is several times faster than
+/// parsing them.
+#[derive(Clone, Copy, Debug)]
+pub struct RowPrinter {
+    cells: CellsFn,
+    is_pod: bool,
+}
+
+/// A table row without its object.
+#[derive(Debug, PartialEq, Eq)]
+pub struct Row {
+    pub cells: Vec<Value>,
+    pub condition: Option<Value>,
+}
+
+impl RowPrinter {
+    pub fn new(gvk: &Gvk) -> Self {
+        Self {
+            cells: printer_for(gvk).cells,
+            is_pod: is_pod(gvk),
+        }
+    }
+
+    /// `now` is in seconds since the Unix epoch.
+    ///
+    /// # Errors
+    /// Fails if `json` is not valid JSON.
+    pub fn row(&self, json: &[u8], now: i64) -> serde_json::Result<Row> {
+        const ANY_KIND: Fields = Fields::Except(&[(
+            "metadata",
+            Fields::Except(&[("managedFields", Fields::Nothing)]),
+        )]);
+        let fields = if self.is_pod { pod::FIELDS } else { ANY_KIND };
+        // The partial parser rejects a scalar where it expects an object.
+        let object = fields
+            .parse(json)
+            .or_else(|_| serde_json::from_slice(json))?;
+        Ok(Row {
+            cells: (self.cells)(&object, now),
+            condition: self.is_pod.then(|| pod::row_condition(&object)).flatten(),
+        })
+    }
+}
+
+fn is_pod(gvk: &Gvk) -> bool {
+    gvk.group.is_empty() && gvk.kind == "Pod"
+}
+
 /// Builds the single-row Table of a watch event. Only the first event of a watch includes the
 /// column definitions.
 pub fn watch_table(
@@ -265,10 +317,7 @@ fn build_table(list_meta: Value, definitions: Value, rows: Vec<Value>) -> Value 
 fn table_row(gvk: &Gvk, object: &Value, cells: Vec<Value>, include: IncludeObject) -> Value {
     let mut row = Map::new();
     row.insert("cells".into(), Value::Array(cells));
-    if let Some(condition) = (gvk.group.is_empty() && gvk.kind == "Pod")
-        .then(|| pod::row_condition(object))
-        .flatten()
-    {
+    if let Some(condition) = is_pod(gvk).then(|| pod::row_condition(object)).flatten() {
         row.insert("conditions".into(), json!([condition]));
     }
     let embedded = match include {
@@ -332,6 +381,12 @@ mod tests {
                 &case["rows"][0]["conditions"],
                 "{object}"
             );
+            let expected = Row {
+                cells: cells(&gvk, object, now),
+                condition: table["rows"][0]["conditions"].get(0).cloned(),
+            };
+            let row = RowPrinter::new(&gvk).row(object.to_string().as_bytes(), now);
+            assert_eq!(row.unwrap(), expected, "{object}");
         }
         assert_eq!(case_count, 78);
     }
@@ -365,6 +420,45 @@ mod tests {
                     "{gvk}"
                 );
             }
+        }
+    }
+
+    #[test]
+    fn row_printer_reads_every_field_that_a_pod_row_depends_on() {
+        let gvk = Gvk::from_api_version("v1", "Pod");
+        let terminated = json!({"exitCode": 1, "finishedAt": "1970-01-01T00:00:10Z"});
+        let status = json!({
+            "name": "sidecar", "started": true, "ready": true, "restartCount": 2,
+            "state": {"running": {}}, "lastState": {"terminated": terminated},
+        });
+        let running = json!({
+            "metadata": {"name": "p", "creationTimestamp": "1970-01-01T00:00:01Z"},
+            "spec": {
+                "nodeName": "n", "readinessGates": [{"conditionType": "Gate"}],
+                "containers": [{"name": "c"}],
+                "initContainers": [{"name": "sidecar", "restartPolicy": "Always"}],
+            },
+            "status": {
+                "phase": "Running", "nominatedNodeName": "m", "podIPs": [{"ip": "10.0.0.1"}],
+                "conditions": [{"type": "Gate", "status": "True"}],
+                "initContainerStatuses": [status], "containerStatuses": [status],
+            },
+        });
+        let gated = json!({"type": "PodScheduled", "reason": "SchedulingGated"});
+        for change in [
+            json!({}),
+            json!({"metadata": {"deletionTimestamp": "1970-01-01T00:00:20Z"}}),
+            json!({"status": {"phase": "Failed", "reason": "Evicted"}}),
+            json!({"status": {"conditions": [gated]}}),
+            json!({"spec": 1}),
+        ] {
+            let pod = crate::patch::merge(&running, &change).unwrap();
+            let row = RowPrinter::new(&gvk).row(pod.to_string().as_bytes(), 60);
+            let expected = Row {
+                cells: cells(&gvk, &pod, 60),
+                condition: pod::row_condition(&pod),
+            };
+            assert_eq!(row.unwrap(), expected, "{change}");
         }
     }
 

@@ -5,6 +5,7 @@ use std::collections::BTreeSet;
 
 use serde_json::{Value, json};
 
+use super::fields::Fields::{self, All, Only};
 use super::format::{
     NONE, age, find_condition, int_or_zero, is_being_deleted, is_condition_true, name,
     non_empty_or, text_or,
@@ -29,6 +30,54 @@ pub(super) const POD: Printer = Printer {
     columns: COLUMNS,
     cells,
 };
+
+/// The fields that `cells` and `row_condition` read.
+pub(super) const FIELDS: Fields = Only(&[
+    (
+        "metadata",
+        Only(&[
+            ("name", All),
+            ("creationTimestamp", All),
+            ("deletionTimestamp", All),
+        ]),
+    ),
+    (
+        "spec",
+        Only(&[
+            ("containers", Only(&[])),
+            (
+                "initContainers",
+                Only(&[("name", All), ("restartPolicy", All)]),
+            ),
+            ("nodeName", All),
+            ("readinessGates", All),
+        ]),
+    ),
+    (
+        "status",
+        Only(&[
+            (
+                "conditions",
+                Only(&[("type", All), ("status", All), ("reason", All)]),
+            ),
+            ("containerStatuses", CONTAINER_STATUS_FIELDS),
+            ("initContainerStatuses", CONTAINER_STATUS_FIELDS),
+            ("nominatedNodeName", All),
+            ("phase", All),
+            ("podIPs", All),
+            ("reason", All),
+        ]),
+    ),
+]);
+
+const CONTAINER_STATUS_FIELDS: Fields = Only(&[
+    ("lastState", All),
+    ("name", All),
+    ("ready", All),
+    ("restartCount", All),
+    ("started", All),
+    ("state", All),
+]);
 
 /// The status reason, ready count and restarts, accumulated over a pod's containers.
 #[derive(Default)]
