@@ -17,7 +17,7 @@ use super::grpc_call::Call;
 use super::grpc_frames::{buffer_body, buffer_first_message, check_field_count, split_messages};
 use super::labels::CONNECT_SUBRESOURCES;
 use super::path::{self, Path, ResourcePath};
-use super::query::exact_name_match;
+use super::query::{exact_match, exact_name_match};
 use super::request_info::RequestInfo;
 use crate::error::Result;
 
@@ -29,6 +29,8 @@ pub(crate) struct RequestAttributes {
     pub(crate) path: Path,
     /// The `limit` of a list request; zero means no limit.
     pub(crate) limit: usize,
+    /// The `spec.nodeName` that the field selector of a list requires, if any.
+    pub(crate) node_name: String,
     /// gRPC only: the object or patch in the request.
     pub(crate) payload: Bytes,
 }
@@ -55,6 +57,7 @@ impl RequestAttributes {
             verb: verb.into(),
             path,
             limit: info.query.get("limit").parse().unwrap_or(0),
+            node_name: exact_match(info.query.get("fieldSelector"), "spec.nodeName").into(),
             payload: Bytes::new(),
         }
     }
@@ -107,6 +110,7 @@ impl RequestAttributes {
             verb: verb.into(),
             path,
             limit: 0,
+            node_name: String::new(),
             payload,
         }
     }
@@ -120,6 +124,7 @@ impl RequestAttributes {
         };
         Self {
             limit: usize::try_from(list.limit).unwrap_or(0),
+            node_name: exact_match(&list.field_selector, "spec.nodeName").into(),
             ..Self::for_object(verb, Some(collection), Bytes::new())
         }
     }
@@ -331,6 +336,7 @@ fn decode_attributes(info: &RequestInfo, message: Bytes) -> Option<Vec<RequestAt
                 verb: "get".into(),
                 path: Path::NonResource(path.into()),
                 limit: 0,
+                node_name: String::new(),
                 payload: Bytes::new(),
             }])
         }

@@ -291,15 +291,20 @@ impl Query {
 /// Returns the name if a field selector requires an exact `metadata.name`, and an empty string
 /// otherwise. A user who may read one object by name can list and watch it with such a selector.
 pub(crate) fn exact_name_match(selector: &str) -> &str {
+    exact_match(selector, "metadata.name")
+}
+
+/// Returns the value that a field selector requires for `field`, or an empty string.
+pub(crate) fn exact_match<'a>(selector: &'a str, field: &str) -> &'a str {
     // An escaped comma is part of a value, so splitting at commas could find a term that does not
     // exist.
     if selector.contains('\\') {
         return "";
     }
-    let name_term = selector
+    let value = selector
         .split(',')
-        .find_map(|term| term.strip_prefix("metadata.name="));
-    name_term.map_or("", |name| name.strip_prefix('=').unwrap_or(name))
+        .find_map(|term| term.strip_prefix(field)?.strip_prefix('='));
+    value.map_or("", |value| value.strip_prefix('=').unwrap_or(value))
 }
 
 /// Returns the field manager for a client that specifies none: its user agent up to the first
@@ -431,5 +436,13 @@ mod tests {
             watch("resourceVersion=0"),
             Ok(WatchStart::InitialEvents(Some(Revision::ZERO)))
         );
+    }
+
+    #[test]
+    fn exact_match_finds_only_equality_on_the_field() {
+        let node = |selector| exact_match(selector, "spec.nodeName");
+        assert_eq!(node("status.phase!=Failed,spec.nodeName=n1"), "n1");
+        assert_eq!(node("spec.nodeName==n1"), "n1");
+        assert_eq!(node("spec.nodeName!=n1,spec.nodeNameX=n2"), "");
     }
 }

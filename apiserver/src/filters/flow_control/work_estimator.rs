@@ -22,6 +22,8 @@ use crate::request::attributes::{self, RequestAttributes};
 use crate::request::path::Path;
 use crate::request::request_info::RequestInfo;
 use crate::storage::Storage;
+use crate::storage::cache::index::IndexValue;
+use crate::storage::cache::resource::Scope;
 use crate::util::body_tap::tap;
 
 /// A list takes one extra seat per `BYTES_PER_SEAT` bytes, and a transaction one per
@@ -116,13 +118,15 @@ impl FlowControlFilter {
             .filter(|_| path.name.is_empty())?;
         let cache = self.storage.watch_cache.get_ready(resource_type)?;
         let (mut count, mut bytes) = cache.count_and_bytes();
-        if bytes >= BYTES_PER_SEAT && !path.namespace.is_empty() {
-            let (_, objects) = cache.snapshot(
-                resource_type
-                    .storage_prefix(Some(&path.namespace))
-                    .as_bytes(),
-                || Revision::ZERO,
-            );
+        let is_pod = path.group.is_empty() && path.plural == "pods";
+        let node = (is_pod && !attrs.node_name.is_empty()).then_some(&attrs.node_name);
+        if bytes >= BYTES_PER_SEAT && (node.is_some() || !path.namespace.is_empty()) {
+            let prefix = resource_type.storage_prefix(Some(&path.namespace));
+            let scope = Scope {
+                prefix: prefix.as_bytes(),
+                value: node.map(|name| IndexValue::node(name)),
+            };
+            let (_, objects) = cache.snapshot(scope, || Revision::ZERO);
             (count, bytes) = (
                 objects.len(),
                 objects.iter().map(|object| object.memory_bytes()).sum(),
