@@ -225,18 +225,11 @@ pub fn prepare_update(
     let mut errors = Errors::default();
     // Upstream validates metadata twice, once generically and once in the kind's own validation,
     // and a 422 lists the causes of both.
-    validation::meta::validate_object_meta_update(
-        resource_type.meta_rules(),
-        obj,
-        old,
-        &mut errors,
-    );
-    validation::meta::validate_object_meta_update(
-        resource_type.meta_rules(),
-        obj,
-        old,
-        &mut errors,
-    );
+    let rules = resource_type.meta_rules();
+    validation::meta::validate_object_meta_update(rules, obj, old, &mut errors);
+    if !errors.is_empty() {
+        validation::meta::validate_object_meta_update(rules, obj, old, &mut errors);
+    }
     if is_status {
         add_ratcheted_errors(obj, old, &mut errors, |object, errors| {
             (resource_type.strategy.validate_status)(object, old, errors)
@@ -309,7 +302,7 @@ fn restrict_to_endpoint(
         // For `binding` and `scale`, the caller has already built the complete object.
         _ => return false,
     };
-    let metadata = subresource_metadata(resource_type, sub, obj, old);
+    let metadata = take_subresource_metadata(resource_type, sub, obj, old);
     let value = remove_at(obj, owned).unwrap_or_default();
     let mut sent = std::mem::take(obj);
     for (name, stored) in old.as_object().into_iter().flatten() {
@@ -326,10 +319,10 @@ fn restrict_to_endpoint(
 
 /// Returns the metadata to store for a write to a subresource. Fields that the subresource may not
 /// change come from `old`.
-fn subresource_metadata(
+fn take_subresource_metadata(
     resource_type: &ResourceType,
     sub: &Subresource,
-    obj: &Value,
+    obj: &mut Value,
     old: &Value,
 ) -> Value {
     let preserved: &[&str] = match (sub.name.as_str(), resource_type.strategy.status_metadata) {
@@ -338,11 +331,10 @@ fn subresource_metadata(
         ("status", StatusMetadataPolicy::PreserveOwners) => &["ownerReferences"],
         _ => &["labels", "annotations", "finalizers", "ownerReferences"],
     };
-    let mut new = obj.clone();
     for field in preserved {
-        copy_at(&mut new, old, &["metadata", field]);
+        copy_at(obj, old, &["metadata", field]);
     }
-    new["metadata"].take()
+    remove_at(obj, &["metadata"]).unwrap_or_default()
 }
 
 /// Keeps only the resource and resize policy changes of a `resize` request. If the request lists
@@ -378,17 +370,11 @@ fn should_bump_generation(resource_type: &ResourceType, new: &Value, old: &Value
     let metadata_changed =
         |field: &str| !semantic_eq(&new["metadata"][field], &old["metadata"][field]);
     let content_changed = || {
-        let body = |value: &Value| {
-            let mut value = value.clone();
-            if let Some(fields) = value.as_object_mut() {
-                fields.remove("metadata");
-                if resource_type.has_status() {
-                    fields.remove("status");
-                }
-            }
-            value
-        };
-        body(new) != body(old)
+        let is_content =
+            |name: &str| name != "metadata" && (name != "status" || !resource_type.has_status());
+        let names = [new, old].into_iter().filter_map(Value::as_object);
+        let mut names = names.flat_map(serde_json::Map::keys);
+        names.any(|name| is_content(name) && new.get(name) != old.get(name))
     };
     match resource_type.strategy.generation {
         GenerationPolicy::Untracked | GenerationPolicy::Fixed => false,

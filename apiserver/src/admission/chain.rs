@@ -29,6 +29,8 @@ use crate::request::pending::PendingObjects;
 use crate::storage::{Target, codec};
 use crate::util::env::EnvExt as _;
 
+const MANAGED_FIELDS: &[&str] = &["metadata", "managedFields"];
+
 /// Proof that a request has passed admission.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Admitted(());
@@ -118,7 +120,6 @@ impl AdmissionChain {
                 &now,
             );
         }
-        let managed_fields = object["metadata"]["managedFields"].clone();
 
         let mut inputs = self
             .gather_admission_inputs(&request, &object, None, &options.pending)
@@ -127,6 +128,11 @@ impl AdmissionChain {
         let dispatcher = self
             .admission_dispatcher(user, target, "", Operation::Create, options)
             .await?;
+        // Policies and webhooks see the managed fields, but cannot change them.
+        let managed_fields = match dispatcher {
+            Some(_) => object["metadata"]["managedFields"].clone(),
+            None => json::remove_at(&mut object, MANAGED_FIELDS).unwrap_or_default(),
+        };
         if let Some(dispatcher) = &dispatcher {
             let pending = &options.pending;
             Box::pin(self.run_create_mutation(
@@ -154,7 +160,7 @@ impl AdmissionChain {
             .warnings
             .add(&disabled_fields::warnings(resource_type, &object, None));
         before_write::prepare_create(resource_type, &mut object, &context)?;
-        json::set_at(&mut object, &["metadata", "managedFields"], managed_fields);
+        json::set_at(&mut object, MANAGED_FIELDS, managed_fields);
         codec::prune_empty_metadata(&mut object);
         if let Some(custom) = &custom {
             custom.remove_empty_status(&mut object);
@@ -378,6 +384,6 @@ fn update_managed_fields(
     track_fields(object);
     if let Some(mut original) = original {
         track_fields(&mut original);
-        json::copy_at(object, &original, &["metadata", "managedFields"]);
+        json::copy_at(object, &original, MANAGED_FIELDS);
     }
 }

@@ -318,26 +318,25 @@ pub(super) fn from_cached(resource_type: &ResourceType, object: &CachedObject) -
 }
 
 pub(super) fn from_write_result(result: &WriteResult) -> api::Object {
-    api::Object {
-        raw: result.to_bytes(),
-        revision: result.revision.get(),
-        ..from_json(&result.object)
-    }
+    to_object(&result.object, result.to_bytes(), result.revision.get())
 }
 
 pub(super) fn from_json(object: &Value) -> api::Object {
-    let text = |key: &str| object[key].as_str().unwrap_or_default().to_owned();
     let revision = object["metadata"]["resourceVersion"]
         .as_str()
         .and_then(|t| t.parse().ok())
         .unwrap_or(0);
+    let raw = serde_json::to_vec(object).unwrap_or_default();
+    to_object(object, raw.into(), revision)
+}
+
+fn to_object(object: &Value, raw: bytes::Bytes, revision: i64) -> api::Object {
+    let text = |key: &str| object[key].as_str().unwrap_or_default().to_owned();
     api::Object {
         api_version: text("apiVersion"),
         kind: text("kind"),
         encoding: api::Encoding::Json.into(),
-        raw: serde_json::to_vec(object)
-            .map(Into::into)
-            .unwrap_or_default(),
+        raw,
         revision,
     }
 }

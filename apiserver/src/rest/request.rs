@@ -16,13 +16,16 @@ use serde_json::Value;
 use super::api::RestApi;
 use super::render::{self, RenderOptions};
 use crate::error::Result;
+use crate::request::negotiate::MediaType;
 use crate::request::negotiate::{self, ResponseFormat};
 use crate::request::options::{WarningRecorder, WriteOptions};
 use crate::request::path::ResourcePath;
 use crate::request::query::Query;
 use crate::response::basic::value_response;
+use crate::response::basic::{respond, with_newline};
 use crate::storage::Target;
 use crate::util::env::EnvExt as _;
+use crate::verbs::commit::WriteResult;
 
 /// Header in which a controller sends its fencing term.
 const FENCE_HEADER: &str = "kontiki-fence-term";
@@ -164,6 +167,32 @@ impl RestRequest {
         resource_type: &ResourceType,
         object: &Value,
     ) -> Result<Response<Body>> {
+        self.collect_warnings(resource_type, object);
+        render::object_response(
+            code,
+            resource_type,
+            self.response_format()?,
+            &self.render_options(resource_type)?,
+            object,
+        )
+    }
+
+    /// Like [`Self::respond_with_object`], but reuses the JSON that a write has stored.
+    pub(crate) fn respond_with_result(
+        &mut self,
+        code: u16,
+        resource_type: &ResourceType,
+        result: &WriteResult,
+    ) -> Result<Response<Body>> {
+        if self.response_format()? != ResponseFormat::default() {
+            return self.respond_with_object(code, resource_type, &result.object);
+        }
+        self.collect_warnings(resource_type, &result.object);
+        let json = with_newline(&result.to_bytes());
+        Ok(respond(code, MediaType::Json.content_type(), json))
+    }
+
+    fn collect_warnings(&mut self, resource_type: &ResourceType, object: &Value) {
         self.warnings.extend(self.warning_recorder.take());
         if self.method != Method::DELETE
             && self.path.subresource.is_empty()
@@ -177,13 +206,6 @@ impl RestRequest {
                     .map(str::to_owned),
             );
         }
-        render::object_response(
-            code,
-            resource_type,
-            self.response_format()?,
-            &self.render_options(resource_type)?,
-            object,
-        )
     }
 
     /// Responds with a value that is not a stored object, such as a Status or a review.

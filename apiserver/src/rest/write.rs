@@ -50,7 +50,7 @@ pub(super) async fn create(request: &mut RestRequest) -> Result<Response<Body>> 
         )
         .await?;
     request.warnings.extend(options.warnings.take());
-    request.respond_with_object(201, &resource_type, &result.object)
+    request.respond_with_result(201, &resource_type, &result)
 }
 
 /// Handles a PUT.
@@ -83,10 +83,10 @@ pub(super) async fn update(
         .update(&request.user, &update, &options)
         .await?;
     request.warnings.extend(options.warnings.take());
-    request.respond_with_object(
+    request.respond_with_result(
         if result.created { 201 } else { 200 },
         &resource_type,
-        &result.object,
+        &result,
     )
 }
 
@@ -125,10 +125,10 @@ pub(crate) async fn patch(
         .verbs
         .update(&request.user, &update, &options)
         .await?;
-    request.respond_with_object(
+    request.respond_with_result(
         if result.created { 201 } else { 200 },
         &resource_type,
-        &result.object,
+        &result,
     )
 }
 

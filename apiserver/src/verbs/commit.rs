@@ -16,6 +16,7 @@ use crate::error::Result;
 use crate::request::idempotency::IdempotencyKey;
 use crate::request::options::WriteOptions;
 use crate::storage::key_write::{KeyOp, KeyWrite};
+use crate::storage::versions::is_storage_version;
 use crate::storage::{Target, codec};
 
 /// A write that has passed all checks and is ready to be committed.
@@ -45,6 +46,8 @@ pub(crate) struct WriteResult {
     pub(crate) target: Target,
     /// The object with its resourceVersion.
     pub(crate) object: Value,
+    /// The stored form of `object`, if this write stored it in the same version.
+    pub(super) stored: Option<Bytes>,
     /// The object's revision; zero after a dry run of a create.
     pub(crate) revision: Revision,
     pub(crate) created: bool,
@@ -53,8 +56,15 @@ pub(crate) struct WriteResult {
 }
 
 impl WriteResult {
+    /// Returns the object as JSON.
     pub(crate) fn to_bytes(&self) -> Bytes {
-        codec::to_bytes(&self.object)
+        let stored = self.stored.as_ref();
+        let Some(json) = stored.and_then(|json| codec::with_resource_version(json, self.revision))
+        else {
+            return codec::to_bytes(&self.object);
+        };
+        debug_assert_eq!(json, codec::to_bytes(&self.object));
+        json
     }
 
     pub(crate) fn uid(&self) -> &str {
@@ -135,9 +145,15 @@ impl PreparedWrite {
         if object_revision > Revision::ZERO {
             codec::set_resource_version(&mut object, object_revision);
         }
+        let is_stored_as_is = revision.is_some() && is_storage_version(&self.target.resource_type);
+        let stored = match self.write.op {
+            KeyOp::Put(json) if is_stored_as_is => Some(json),
+            _ => None,
+        };
         WriteResult {
             target: self.target,
             object,
+            stored,
             revision: object_revision,
             created: self.created,
             deleted: self.deleted,

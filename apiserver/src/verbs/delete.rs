@@ -55,6 +55,7 @@ impl Verbs {
                 .await
         {
             result.object = object;
+            result.stored = None;
         }
         Ok(result)
     }

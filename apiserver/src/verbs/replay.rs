@@ -124,6 +124,7 @@ impl Verbs {
         Ok(WriteResult {
             target,
             object,
+            stored: None,
             revision,
             created: effect == Effect::Created,
             deleted,

@@ -111,7 +111,7 @@ impl<'s> Type<'s> {
 
     fn from_schema_type(node: &SchemaType) -> Self {
         match node {
-            SchemaType::Struct(name) => Self::from_struct_schema(schema::struct_schema(name)),
+            SchemaType::Struct(target) => Self::from_struct_schema(target.schema()),
             SchemaType::Map(values) => Self::Map(
                 Box::new(Self::STRING),
                 Box::new(Self::from_schema_type(values)),

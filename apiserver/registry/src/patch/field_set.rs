@@ -102,7 +102,7 @@ impl PathElement {
     /// Returns the key of this element in `fieldsV1`.
     fn encode(&self) -> String {
         match self {
-            Self::Field(name) => format!("f:{name}"),
+            Self::Field(name) => ["f:", name].concat(),
             Self::Key(keys) => {
                 let fields: Vec<_> = keys
                     .iter()
@@ -206,6 +206,10 @@ impl FromIterator<FieldSetNode> for FieldSet {
     /// Nodes may come in any order. Those with the same element are merged.
     fn from_iter<I: IntoIterator<Item = FieldSetNode>>(nodes: I) -> Self {
         let mut nodes: Vec<FieldSetNode> = nodes.into_iter().collect();
+        if nodes.is_sorted_by(|a, b| a.element < b.element) {
+            nodes.shrink_to_fit();
+            return Self { nodes };
+        }
         nodes.sort_by(|a, b| a.element.cmp(&b.element));
         for duplicates in nodes
             .chunk_by_mut(|a, b| a.element == b.element)
@@ -295,26 +299,43 @@ impl FieldSet {
     /// Returns the paths that are not in `other`.
     #[must_use]
     pub fn difference(&self, other: &Self) -> Self {
-        self.subtract(other, false)
+        let mut set = self.clone();
+        set.remove(other);
+        set
     }
 
     /// Returns the paths that are neither in `other` nor below a path in `other`.
     #[must_use]
     pub fn recursive_difference(&self, other: &Self) -> Self {
-        self.subtract(other, true)
+        let mut set = self.clone();
+        set.remove_recursively(other);
+        set
     }
 
-    fn subtract(&self, other: &Self, recursive: bool) -> Self {
-        let subtract_node = |node: &FieldSetNode| match other.node(&node.element) {
-            None => Some(node.clone()),
-            Some(other) if other.is_member && recursive => None,
-            Some(other) => FieldSetNode::new(
-                &node.element,
-                node.is_member && !other.is_member,
-                node.children.subtract(&other.children, recursive),
-            ),
-        };
-        self.nodes.iter().filter_map(subtract_node).collect()
+    /// Like [`Self::difference`], in place.
+    pub(super) fn remove(&mut self, other: &Self) {
+        self.subtract(other, false);
+    }
+
+    /// Like [`Self::recursive_difference`], in place.
+    pub(super) fn remove_recursively(&mut self, other: &Self) {
+        self.subtract(other, true);
+    }
+
+    fn subtract(&mut self, other: &Self, recursive: bool) {
+        if other.is_empty() {
+            return;
+        }
+        self.nodes
+            .retain_mut(|node| match other.node(&node.element) {
+                None => true,
+                Some(other) if other.is_member && recursive => false,
+                Some(other) => {
+                    node.is_member &= !other.is_member;
+                    node.children.subtract(&other.children, recursive);
+                    node.is_member || !node.children.is_empty()
+                }
+            });
     }
 
     /// Returns a copy in which every schema-declared field with children is also a member

@@ -320,13 +320,11 @@ pub(super) fn remove_changed_fields(
     if managers.is_empty() {
         return;
     }
-    let changed = comparison
-        .modified
-        .union(&comparison.added)
-        .union(&comparison.removed);
     managers.retain(|id, entry| {
         if Some(id) != writer {
-            entry.fields = entry.fields.difference(&changed);
+            for changed in [&comparison.modified, &comparison.added, &comparison.removed] {
+                entry.fields.remove(changed);
+            }
         }
         !entry.fields.is_empty()
     });
@@ -341,18 +339,15 @@ pub(super) fn record_update(
 ) {
     let comparison = typed::compare(writer.schema, old, new);
     remove_changed_fields(managers, &comparison, None);
-    let changed = comparison
-        .modified
-        .union(&comparison.added)
-        .recursive_difference(&writer.ignored_set())
-        .difference(&UNOWNED_FIELDS);
+    let mut changed = FieldSet::from_iter([comparison.modified, comparison.added]);
+    changed.remove_recursively(&writer.ignored_set());
+    changed.remove(&UNOWNED_FIELDS);
     if changed.is_empty() {
         return;
     }
     let id = writer.manager_id(Operation::Update);
-    let owned = managers
-        .get(&id)
-        .map_or_else(|| changed.clone(), |e| e.fields.union(&changed));
+    let previous = managers.remove(&id).map(|entry| entry.fields);
+    let owned = previous.into_iter().chain([changed]).collect();
     managers.insert(
         id,
         ManagerEntry {
@@ -474,8 +469,8 @@ fn update_affected(old: &Value, new: &mut Value, writer: &FieldWriter<'_>) -> Op
     let keep: Vec<bool> = stored.iter().map(|entry| !is_affected(&entry)).collect();
     record_update(
         &mut managers,
-        &writer.schema.normalized(&before),
-        &writer.schema.normalized(&after),
+        &writer.schema.normalized(before),
+        &writer.schema.normalized(after),
         writer,
     );
     let entries = at_mut(new, PATH)?.as_array_mut()?;
@@ -564,8 +559,8 @@ fn update_all(old: Option<&Value>, new: &mut Value, writer: &FieldWriter<'_>) {
     let (before, after) = strip_equal_fields(old.unwrap_or(&empty), new);
     record_update(
         &mut managers,
-        &writer.schema.normalized(&before),
-        &writer.schema.normalized(&after),
+        &writer.schema.normalized(before),
+        &writer.schema.normalized(after),
         writer,
     );
     cap_update_managers(&mut managers);

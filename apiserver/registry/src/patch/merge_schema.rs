@@ -180,6 +180,35 @@ pub fn message_name(id: MessageId) -> &'static str {
     MessageTable::get().message(id).name
 }
 
+/// Returns, for each message, the fields that Go serializes even if they are not set.
+fn zero_fields() -> &'static [Vec<(&'static str, Value)>] {
+    static ZERO_FIELDS: OnceLock<Vec<Vec<(&'static str, Value)>>> = OnceLock::new();
+    ZERO_FIELDS.get_or_init(|| {
+        let of_message = |fields: &'static BTreeMap<&'static str, FieldInfo>| {
+            let fields = fields.iter();
+            fields
+                .filter_map(|(name, info)| Some((*name, serialized_zero(info)?)))
+                .collect()
+        };
+        BuiltinSchema::get().fields.iter().map(of_message).collect()
+    })
+}
+
+/// Returns the value that Go serializes for a field that is not set, or `None` if it omits it.
+fn serialized_zero(info: &'static FieldInfo) -> Option<Value> {
+    let field = info.field;
+    match (field.cardinality, singular_type(info)) {
+        (Cardinality::Singular, TypeRef::Message(_)) if !field.is_pointer => {
+            Some(Value::Object(serde_json::Map::new()))
+        }
+        (Cardinality::Repeated, _) if field.keep_zero => Some(Value::Null),
+        (Cardinality::Singular, TypeRef::Atomic) if field.keep_zero && field.is_pointer => {
+            Some(Value::Null)
+        }
+        _ => None,
+    }
+}
+
 static NULL: Value = Value::Null;
 
 impl<'s> TypeRef<'s> {
@@ -255,50 +284,36 @@ impl<'s> TypeRef<'s> {
         }
     }
 
-    /// Returns a copy of a value with the fields that Go always serializes: non-pointer structs,
-    /// and nil lists without `omitempty`. Ownership is computed on this form, so that such a field
-    /// never counts as added.
-    pub fn normalized(self, value: &Value) -> Value {
+    /// Adds the fields that Go always serializes: non-pointer structs, and nil lists without
+    /// `omitempty`. Ownership is computed on this form, so that such a field never counts as added.
+    pub fn normalized(self, mut value: Value) -> Value {
+        self.add_zero_fields(&mut value);
+        value
+    }
+
+    fn add_zero_fields(self, value: &mut Value) {
         match (self, value) {
             (Self::Message(id), Value::Object(map)) => {
-                let field = |name: &str, value: &Value| {
-                    self.child(name)
-                        .unwrap_or(TypeRef::Schemaless)
-                        .normalized(value)
-                };
-                let mut out: serde_json::Map<_, _> = map
-                    .iter()
-                    .map(|(name, value)| (name.clone(), field(name, value)))
-                    .collect();
-                for (name, info) in &BuiltinSchema::get().fields[id.index()] {
-                    let zero = match (info.field.cardinality, singular_type(info)) {
-                        (Cardinality::Singular, Self::Message(_)) if !info.field.is_pointer => {
-                            Some(Value::Object(serde_json::Map::new()))
-                        }
-                        (Cardinality::Repeated, _) if info.field.keep_zero => Some(Value::Null),
-                        (Cardinality::Singular, Self::Atomic)
-                            if info.field.keep_zero && info.field.is_pointer =>
-                        {
-                            Some(Value::Null)
-                        }
-                        _ => None,
-                    };
-                    if let Some(zero) = zero.filter(|_| !map.contains_key(*name)) {
-                        out.insert((*name).to_owned(), field(name, &zero));
+                for (name, zero) in &zero_fields()[id.index()] {
+                    if !map.contains_key(*name) {
+                        map.insert((*name).to_owned(), zero.clone());
                     }
                 }
-                Value::Object(out)
+                for (name, field) in map {
+                    if (field.is_object() || field.is_array())
+                        && let Some(child) = self.child(name)
+                    {
+                        child.add_zero_fields(field);
+                    }
+                }
             }
             (Self::Collection(info), Value::Array(list)) => list
-                .iter()
-                .map(|v| element_type(info).normalized(v))
-                .collect(),
-            (Self::Collection(info), Value::Object(map)) => Value::Object(
-                map.iter()
-                    .map(|(name, v)| (name.clone(), element_type(info).normalized(v)))
-                    .collect(),
-            ),
-            _ => value.clone(),
+                .iter_mut()
+                .for_each(|item| element_type(info).add_zero_fields(item)),
+            (Self::Collection(info), Value::Object(map)) => map
+                .values_mut()
+                .for_each(|entry| element_type(info).add_zero_fields(entry)),
+            _ => {}
         }
     }
 

@@ -240,19 +240,17 @@ fn compare_children(
     match strategy {
         MergeStrategy::Atomic | MergeStrategy::Dynamic => return None,
         MergeStrategy::Object => {
-            let names: std::collections::BTreeSet<&String> = old
-                .into_iter()
-                .chain(new)
-                .flat_map(entries)
-                .map(|(k, _)| k)
-                .collect();
-            for name in names {
-                out.add(
-                    &PathElement::Field(name.clone()),
-                    child_type(ty, name),
-                    old.and_then(|v| v.get(name)),
-                    new.and_then(|v| v.get(name)),
-                );
+            let mut add = |name: &String, old, new| {
+                let key = PathElement::Field(name.clone());
+                out.add(&key, child_type(ty, name), old, new);
+            };
+            for (name, value) in new.into_iter().flat_map(entries) {
+                add(name, old.and_then(|old| old.get(name)), Some(value));
+            }
+            for (name, value) in old.into_iter().flat_map(entries) {
+                if new.is_none_or(|new| new.get(name).is_none()) {
+                    add(name, Some(value), None);
+                }
             }
         }
         MergeStrategy::List(list_type) => {

@@ -29,7 +29,7 @@ use serde_json::Value;
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum SchemaType {
     /// An object with fixed fields, identified by the name of its schema.
-    Struct(String),
+    Struct(StructRef),
     /// An object with arbitrary keys.
     Map(Box<SchemaType>),
     List(Box<SchemaType>),
@@ -51,6 +51,41 @@ pub enum SchemaType {
     /// Any JSON value, stored as given.
     Any,
 }
+
+/// The name of a [`StructSchema`], which is looked up only once.
+#[derive(Clone)]
+pub struct StructRef {
+    pub name: String,
+    schema: OnceLock<Option<&'static StructSchema>>,
+}
+
+impl StructRef {
+    fn new(name: &str) -> Self {
+        Self {
+            name: name.to_owned(),
+            schema: OnceLock::new(),
+        }
+    }
+
+    pub fn schema(&self) -> Option<&'static StructSchema> {
+        *self.schema.get_or_init(|| struct_schema(&self.name))
+    }
+}
+
+// Schemas can refer to each other in a cycle, so these do not follow the reference.
+impl std::fmt::Debug for StructRef {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        self.name.fmt(f)
+    }
+}
+
+impl PartialEq for StructRef {
+    fn eq(&self, other: &Self) -> bool {
+        self.name == other.name
+    }
+}
+
+impl Eq for StructRef {}
 
 /// The schema of an object with fixed fields (a Go struct).
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -213,7 +248,7 @@ fn parse_type(definition: &Value) -> SchemaType {
         .as_str()
         .and_then(|r| r.rsplit('/').next())
     {
-        return scalar_by_name(name).unwrap_or_else(|| SchemaType::Struct(name.into()));
+        return scalar_by_name(name).unwrap_or_else(|| SchemaType::Struct(StructRef::new(name)));
     }
     match definition["type"].as_str() {
         Some("string") if definition["format"] == "byte" => SchemaType::Bytes,
@@ -251,7 +286,7 @@ mod tests {
         let SchemaType::Struct(spec) = &pod.fields["spec"] else {
             panic!("spec must be a struct")
         };
-        let spec = struct_schema(spec).unwrap();
+        let spec = spec.schema().unwrap();
         assert_eq!(
             spec.fields["terminationGracePeriodSeconds"],
             SchemaType::Integer(64)

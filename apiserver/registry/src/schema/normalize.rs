@@ -175,10 +175,11 @@ impl Normalizer {
                 return Err(type_mismatch_error(
                     other,
                     path,
-                    &go_type(&SchemaType::Struct(schema.name.clone())),
+                    &go_type(&SchemaType::Struct(super::StructRef::new(&schema.name))),
                 ));
             }
         };
+        let struct_name = schema.short_name();
         let mut keys_to_remove = Vec::new();
         for (key, value) in map.iter_mut() {
             match schema.fields.get(key) {
@@ -193,11 +194,7 @@ impl Normalizer {
                 }
                 Some(_) if value.is_null() => keys_to_remove.push(key.clone()),
                 Some(field) => {
-                    self.visit_value(
-                        field,
-                        value,
-                        &path.child(PathStep::Field(key), schema.short_name()),
-                    )?;
+                    self.visit_value(field, value, &path.child(PathStep::Field(key), struct_name))?;
                     if is_zero(value) && schema.omit_empty.contains(key) {
                         keys_to_remove.push(key.clone());
                     }
@@ -218,7 +215,7 @@ impl Normalizer {
     ) -> Result<(), NormalizeError> {
         match (field_type, &mut *current) {
             (SchemaType::Any, _) => Ok(()),
-            (SchemaType::Struct(name), _) => match struct_schema(name) {
+            (SchemaType::Struct(target), _) => match target.schema() {
                 Some(schema) => self.visit_struct(schema, current, path),
                 None => Ok(()),
             },
@@ -372,7 +369,7 @@ fn type_mismatch_error(
 /// Returns the Go type name used in error messages.
 fn go_type(field_type: &SchemaType) -> String {
     match field_type {
-        SchemaType::Struct(name) => {
+        SchemaType::Struct(super::StructRef { name, .. }) => {
             let mut parts = name.rsplit('.');
             let short = parts.next().unwrap_or(name);
             format!("{}.{short}", parts.next().unwrap_or("v1"))

@@ -161,9 +161,9 @@ fn type_has_path(field: &SchemaType, path: &[&str]) -> bool {
     match field {
         _ if path.is_empty() => true,
         SchemaType::Map(values) => type_has_path(values, &path[1..]),
-        SchemaType::Struct(name) => {
-            schema::struct_schema(name).is_some_and(|nested| struct_has_path(nested, path))
-        }
+        SchemaType::Struct(name) => name
+            .schema()
+            .is_some_and(|nested| struct_has_path(nested, path)),
         _ => false,
     }
 }

@@ -49,7 +49,7 @@ impl Generator {
             "name",
         ];
         match node {
-            SchemaType::Struct(name) => self.generate_struct(name, depth),
+            SchemaType::Struct(name) => self.generate_struct(&name.name, depth),
             SchemaType::Map(item) => {
                 let n = self.below(3);
                 Value::Object(

@@ -24,7 +24,8 @@ enum Scalars {
 fn generate(node: &SchemaType, scalars: Scalars) -> Value {
     let [zero, smallest, largest] = match node {
         SchemaType::Struct(name) => {
-            return schema::struct_schema(name)
+            return name
+                .schema()
                 .map_or(Value::Null, |fields| generate_struct(fields, scalars));
         }
         SchemaType::List(item) => return json!([generate(item, scalars)]),

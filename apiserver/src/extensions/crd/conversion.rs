@@ -178,9 +178,7 @@ impl Converter {
         resource_type: &ResourceType,
         object: &mut Value,
     ) -> Result<bytes::Bytes> {
-        let is_storage_version = resource_type.strategy.to_stored.is_none()
-            && resource_type.version == resource_type.storage_gvk.version;
-        if is_storage_version {
+        if crate::storage::versions::is_storage_version(resource_type) {
             return Ok(codec::encode(object));
         }
         let mut converted = self

@@ -107,8 +107,8 @@ pub fn apply_as(
         let schema = writer.schema;
         managed::record_update(
             &mut managers,
-            &schema.normalized(&empty),
-            &schema.normalized(&live_stripped),
+            &schema.normalized(json!({})),
+            &schema.normalized(live_stripped.clone()),
             &initial_owner,
         );
     }
