@@ -62,7 +62,7 @@ fn main() -> ExitCode {
     }
     restrict_umask(&cli.command);
     raise_open_file_limit(&cli.command);
-    if matches!(cli.command, Command::Server(_)) {
+    if matches!(cli.command, Command::Server(_) | Command::Agent(_)) {
         kontiki_cluster::memory::disable_huge_pages();
     }
     let runtime = match tokio::runtime::Builder::new_multi_thread()

@@ -257,6 +257,7 @@ async fn serve(
     tokio::select! {
         never = mark_registered(&registered, &data_dir), if args.tls.installed => match never {},
         result = NodeAgent::run(config, terminated()) => result.context("cannot start the agent"),
+        never = crate::memory::keep_returning_free_pages() => match never {},
         Err(error) = confirm_network(&api, &data_dir, &cluster) => Err(error),
     }
 }

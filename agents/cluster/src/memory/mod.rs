@@ -12,3 +12,4 @@ pub(crate) use budget::Budget;
 pub use manager::MEMORY_CONSUMERS;
 pub(crate) use manager::MemoryManager;
 pub use system::disable_huge_pages;
+pub(crate) use system::keep_returning_free_pages;

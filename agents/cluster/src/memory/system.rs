@@ -20,6 +20,14 @@ pub(super) fn return_free_pages() {
     drop(std::hint::black_box(Vec::<u8>::with_capacity(8 << 20)));
 }
 
+/// Calls [`return_free_pages`] forever.
+pub(crate) async fn keep_returning_free_pages() -> std::convert::Infallible {
+    loop {
+        return_free_pages();
+        tokio::time::sleep(std::time::Duration::from_secs(5)).await;
+    }
+}
+
 /// Returns the anonymous resident memory. File-backed pages, such as the binary's, are excluded
 /// because the kernel can reclaim them.
 pub(super) fn used_bytes() -> u64 {

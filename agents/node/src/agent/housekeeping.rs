@@ -11,19 +11,21 @@ use std::time::Duration;
 
 use k8s_openapi::api::core::v1::Pod;
 use kontiki_client::api::{Client, Scope};
-use kontiki_control::Kind;
+use kontiki_control::{Kind, meta};
 
 use crate::context::NodeContext;
 use crate::host::blocking;
 use crate::host::paths::RootDir;
 use crate::pod_spec::is_static_pod_uid;
 use crate::runtime::{PodRuntime, label};
+use crate::server::PodRegistry;
 use crate::{devices, logs, volumes};
 
 /// Interval between clean-ups of orphaned pod directories. The first one runs at startup.
 const CLEANUP_INTERVAL: Duration = Duration::from_secs(3_600);
 /// Delay after a failed clean-up. The servers or the runtime may not be up yet.
 const CLEANUP_RETRY_DELAY: Duration = Duration::from_secs(30);
+const CACHE_EVICTION_INTERVAL: Duration = Duration::from_secs(60);
 const REGISTRY_RETRY_DELAY: Duration = Duration::from_secs(5);
 
 /// Runs the periodic tasks for logs, volumes, devices and orphaned pods forever.
@@ -81,6 +83,16 @@ pub(super) async fn run(ctx: Arc<NodeContext>) {
         cleanup,
         configure_registries(&ctx),
     );
+}
+
+/// Removes the cached objects that only deleted pods needed, forever.
+pub(super) async fn evict_cached_objects(ctx: Arc<NodeContext>, registry: Arc<PodRegistry>) {
+    loop {
+        ctx.env.sleep(CACHE_EVICTION_INTERVAL).await;
+        let pods = registry.list();
+        let namespaces = pods.iter().map(|pod| meta::namespace(&pod.metadata));
+        ctx.objects.evict_unused(&namespaces.collect());
+    }
 }
 
 /// Applies the registry settings to the runtime. Retries until that succeeds.

@@ -135,6 +135,8 @@ pub(crate) async fn start(
     if ctx.runtime.needs_volumes() {
         let report_changes = mounted_objects::run(Arc::clone(&feed), inputs.clone());
         tasks.push(env.spawn("mounted objects", Box::pin(report_changes)));
+        let evict = housekeeping::evict_cached_objects(Arc::clone(&ctx), Arc::clone(&pod_registry));
+        tasks.push(env.spawn("object cache eviction", Box::pin(evict)));
     }
     let pods = Arc::clone(&pod_registry);
     tasks.push(env.spawn(

@@ -3,7 +3,7 @@
 //! While the API is unreachable, stale entries are used, so that containers of running pods can be
 //! restarted without a server.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 
@@ -116,6 +116,19 @@ impl ObjectCache {
             },
         );
         value
+    }
+
+    /// Drops the objects of namespaces that have no pod on this node, unless they were fetched
+    /// recently. The others are kept for containers that restart while the API is unreachable.
+    pub(crate) fn evict_unused(&self, namespaces: &BTreeSet<&str>) {
+        let now = self.env.now_mono();
+        self.lock().retain(|(kind, key), entry| {
+            let is_for_all_pods = key.namespace.is_empty()
+                || (*kind == Kind::Service.plural() && key.name == "kubernetes");
+            is_for_all_pods
+                || namespaces.contains(key.namespace.as_str())
+                || now.since(entry.fetched_at) < CACHE_TTL
+        });
     }
 
     fn lookup(&self, key: &CacheKey) -> Option<CacheEntry> {
@@ -240,5 +253,30 @@ mod tests {
         }
         feed.mark_disconnected();
         assert_eq!(objects.get_unchanged(Kind::Secret, &key), None);
+    }
+
+    #[tokio::test]
+    async fn objects_of_namespaces_without_pods_are_evicted() {
+        let env: Arc<dyn Env> = Arc::new(SystemEnv::new());
+        let api = ApiConfig {
+            endpoints: vec!["http://127.0.0.1:1".into()],
+            ..ApiConfig::default()
+        };
+        let objects = ObjectCache::new(Client::new(&api, env.clone()).unwrap(), env);
+        let keys = [
+            ("secrets", ObjectKey::new("used", "s")),
+            ("secrets", ObjectKey::new("unused", "s")),
+            ("services", ObjectKey::new("default", "kubernetes")),
+        ];
+        for key in &keys {
+            objects.insert(key.clone(), json!({}), None);
+        }
+        let evict = || {
+            objects.evict_unused(&["used"].into());
+            keys.each_ref().map(|key| objects.lookup(key).is_some())
+        };
+        assert_eq!(evict(), [true, true, true]);
+        tokio::time::sleep(CACHE_TTL).await;
+        assert_eq!(evict(), [true, false, true]);
     }
 }
