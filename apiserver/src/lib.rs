@@ -73,5 +73,6 @@ pub use request::memory_budget::{MemoryAllowance, MemoryUsage};
 pub use request::user::Caller;
 pub use server::config::{ApiConfig, CheckFailure, ExtraCheck, ExtraMetrics};
 pub use server::handle::{ApiHandle, ApiServer, InProcessApiServer};
+pub use server::local::{ConnectionClosed, LocalConnection, LocalConnector};
 pub use server::security::{SecurityConfig, SecuritySettings};
 pub use server::tls::TlsConfig;

@@ -161,6 +161,40 @@ impl std::fmt::Debug for Client {
     }
 }
 
+/// A list that is being received.
+#[derive(Debug)]
+pub struct Pages<'a> {
+    client: &'a Client,
+    op: String,
+    revision: Revision,
+    first: Option<pb::ListResponse>,
+    stream: tonic::Streaming<pb::ListResponse>,
+}
+
+impl Pages<'_> {
+    /// Returns the revision of the list, which is known after the last page.
+    pub fn revision(&self) -> Revision {
+        self.revision
+    }
+
+    /// Returns the next objects, or `None` at the end of the list.
+    pub async fn next(&mut self) -> Result<Option<Vec<Object>>, ApiError> {
+        let page = match self.first.take() {
+            Some(first) => Ok(Some(first)),
+            None => {
+                self.client
+                    .with_attempt_timeout(self.stream.message())
+                    .await
+            }
+        };
+        let page = page.map_err(|status| ApiError::from_status(self.op.as_str(), &status))?;
+        Ok(page.map(|page| {
+            self.revision = Revision::new(page.revision);
+            page.items.into_iter().map(Object::from).collect()
+        }))
+    }
+}
+
 /// An open watch stream.
 #[derive(Debug)]
 pub struct Watch {
@@ -404,13 +438,7 @@ impl Client {
         scope: &Scope,
     ) -> Result<(Revision, Vec<Object>), ApiError> {
         let op = format!("list {kind}");
-        let request = pb::ListRequest {
-            resource: Some(to_wire_resource(kind)),
-            namespace: scope.namespace.clone(),
-            label_selector: scope.label_selector.clone(),
-            field_selector: scope.field_selector.clone(),
-            ..Default::default()
-        };
+        let request = list_request(kind, scope);
         // The timeout applies to each message instead of the whole list, which can be arbitrarily
         // long.
         self.call_with_timeout(&op, None, |mut client| {
@@ -430,6 +458,31 @@ impl Client {
             }
         })
         .await
+    }
+
+    /// Like [`Client::list`], but returns the objects in pages, so that they need not all be in
+    /// memory at once. An error after the first page is not retried.
+    pub async fn list_pages(&self, kind: Kind, scope: &Scope) -> Result<Pages<'_>, ApiError> {
+        let op = format!("list {kind}");
+        let request = list_request(kind, scope);
+        let (first, stream) = self
+            .call_with_timeout(&op, None, |mut client| {
+                let request = request.clone();
+                async move {
+                    let response = self.with_attempt_timeout(client.list(request)).await?;
+                    let mut stream = response.into_inner();
+                    let first = self.with_attempt_timeout(stream.message()).await?;
+                    Ok(tonic::Response::new((first, stream)))
+                }
+            })
+            .await?;
+        Ok(Pages {
+            client: self,
+            op,
+            revision: Revision::ZERO,
+            first,
+            stream,
+        })
     }
 
     async fn with_attempt_timeout<T>(
@@ -945,6 +998,16 @@ pub fn to_wire_resource(kind: Kind) -> pb::Resource {
         group: kind.group().into(),
         version: kind.version().into(),
         resource: kind.plural().into(),
+    }
+}
+
+fn list_request(kind: Kind, scope: &Scope) -> pb::ListRequest {
+    pb::ListRequest {
+        resource: Some(to_wire_resource(kind)),
+        namespace: scope.namespace.clone(),
+        label_selector: scope.label_selector.clone(),
+        field_selector: scope.field_selector.clone(),
+        ..Default::default()
     }
 }
 

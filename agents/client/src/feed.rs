@@ -16,8 +16,8 @@ use prost::Message as _;
 
 /// A smaller chunk is not worth compressing.
 const MIN_COMPRESSED_BYTES: usize = 512;
-/// Maximum size of a message. A gRPC stream keeps a buffer of the size of its largest message, and
-/// a server has thousands of streams. This size fits tonic's initial buffer.
+/// Maximum size of a message. Each stream encodes its own copy, and a server has thousands of
+/// streams.
 const MAX_MESSAGE_BYTES: usize = 8_000;
 /// An upper bound on the size of a chunk's field tags, lengths and flags.
 const CHUNK_OVERHEAD_BYTES: usize = 12;

@@ -99,6 +99,11 @@ pub trait ApiTransport: Send + Sync + 'static {
     /// Returns a channel to the server at `url`, or `None` if there is no such server.
     fn channel(&self, url: &str) -> Option<Channel>;
 
+    /// Returns the channel to use for the first endpoint of `config`, in place of `network`.
+    fn first_channel(&self, _config: &ApiConfig, network: Channel) -> Channel {
+        network
+    }
+
     /// Returns the current endpoints and certificates, if they can change.
     fn latest(&self) -> Option<Arc<ApiConfig>> {
         None
@@ -144,7 +149,7 @@ impl ServerPool {
     /// Creates the pool. The channels connect on first use.
     pub fn new(config: &ApiConfig) -> Result<Self, ConfigError> {
         let latest = config.latest();
-        let initial = build_channels(latest.as_deref().unwrap_or(config))?;
+        let initial = build_pool(config, latest.as_deref().unwrap_or(config))?;
         Ok(Self {
             config: config.clone(),
             cached: Mutex::new((initial.into(), latest)),
@@ -160,7 +165,7 @@ impl ServerPool {
                 .as_ref()
                 .is_some_and(|seen| Arc::ptr_eq(seen, &latest))
         {
-            match build_channels(&latest) {
+            match build_pool(&self.config, &latest) {
                 Ok(rebuilt) => cached.0 = rebuilt.into(),
                 Err(error) => {
                     tracing::warn!(
@@ -180,6 +185,18 @@ impl ServerPool {
         let servers = self.current();
         servers[index % servers.len()].clone()
     }
+}
+
+/// Builds the channels for `current`, which is the most recent value of `config`.
+fn build_pool(
+    config: &ApiConfig,
+    current: &ApiConfig,
+) -> Result<Vec<(String, Channel)>, ConfigError> {
+    let mut channels = build_channels(current)?;
+    if let (Some(transport), Some((_, first))) = (&config.transport, channels.first_mut()) {
+        *first = transport.first_channel(current, first.clone());
+    }
+    Ok(channels)
 }
 
 /// Returns the URL and a channel for each endpoint. The channels connect on first use.

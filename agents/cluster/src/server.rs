@@ -28,6 +28,7 @@ use kontiki_store::server::StoreHandle;
 use tokio::sync::watch;
 
 use crate::backup::server::ServerBackups;
+use crate::client::local::{LocalServer, with_local_server};
 use crate::config::check::load_static_tokens;
 use crate::config::server::ServerArgs;
 use crate::config::tls::TlsArgs;
@@ -151,7 +152,9 @@ async fn serve(
             .for_each(|backups| backups.write_metrics(text));
         crate::status::write_process_metrics(text);
     });
-    let caches = Caches::new(&client, env.clone(), metrics, settings)?;
+    let local_server = LocalServer::default();
+    let local_client = with_local_server(client.clone(), local_server.clone());
+    let caches = Caches::new(&local_client, env.clone(), metrics, settings)?;
     caches
         .snapshot()
         .devices
@@ -190,6 +193,7 @@ async fn serve(
     let api: ApiHandle = ApiServer::start(lifecycle.extend_api_config(api).await)
         .await
         .context("cannot start the API server")?;
+    local_server.get_or_init(|| api.local_connector());
     let cached_json = api.cached_json_lookup();
     caches.share_json(Box::new(move |kind, key| {
         cached_json(kind.group(), kind.plural(), key)

@@ -19,6 +19,10 @@ const MIN_UNPACKS_PER_SCAN: usize = 1_000;
 /// Packing scans the whole cache. This bounds the entries that are scanned per unpacked object.
 const ENTRIES_PER_UNPACK: usize = 64;
 
+/// Estimates of the strings and lists that a decoded object allocates.
+const DECODED_BYTES_PER_JSON_BYTE: usize = 3;
+const MIN_DECODED_BYTES: usize = 1_500;
+
 pub(crate) struct LazyObject<T> {
     /// Empty if the object was not created from JSON. Such an object is never packed.
     json: Bytes,
@@ -65,6 +69,12 @@ impl<T> LazyObject<T> {
 
     pub(crate) fn is_unpacked(&self) -> bool {
         self.unpacked.get().is_some()
+    }
+
+    /// Returns the approximate memory use of the decoded struct. The JSON is usually shared.
+    pub(crate) fn unpacked_bytes(&self) -> usize {
+        let heap_bytes = (self.json.len() * DECODED_BYTES_PER_JSON_BYTE).max(MIN_DECODED_BYTES);
+        usize::from(self.is_unpacked()) * (size_of::<T>() + heap_bytes)
     }
 
     /// Replaces the buffer with `json` if their contents are equal, so that only one copy stays in

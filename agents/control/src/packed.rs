@@ -174,6 +174,10 @@ impl PackedPod {
         self.object.is_unpacked()
     }
 
+    pub(crate) fn unpacked_bytes(&self) -> usize {
+        self.object.unpacked_bytes()
+    }
+
     pub(crate) fn share_json(&mut self, json: Bytes) {
         self.object.share_json(json);
     }

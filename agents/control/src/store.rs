@@ -139,6 +139,11 @@ impl<T: Metadata<Ty = ObjectMeta>> Store<T> {
         }
     }
 
+    /// Returns the approximate memory use of the decoded objects.
+    pub(crate) fn unpacked_bytes(&self) -> usize {
+        self.objects.values().map(LazyObject::unpacked_bytes).sum()
+    }
+
     /// Packs the objects that have not been accessed since the last call.
     pub(crate) fn pack_idle(&mut self) {
         self.unpacks.reset();

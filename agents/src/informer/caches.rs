@@ -2,7 +2,7 @@
 //! revision up to which each kind is synced.
 
 use std::collections::BTreeMap;
-use std::sync::atomic::{AtomicBool, AtomicI64, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicI64, AtomicUsize, Ordering};
 use std::sync::{Arc, Mutex, OnceLock, PoisonError, RwLock, RwLockReadGuard, RwLockWriteGuard};
 use std::time::Duration;
 
@@ -25,6 +25,11 @@ use super::subscription::PodSubscriptions;
 use super::unreadable::UnreadableObjects;
 use crate::metrics::Metrics;
 use crate::workqueue::WorkQueue;
+
+/// The size of an object's entry in the owner graph, from a heap profile.
+const INDEX_BYTES_PER_OBJECT: usize = 400;
+/// The same for a pod's entries in the cluster state, the scheduler's snapshot and the node feed.
+const INDEX_BYTES_PER_POD: usize = 1_400;
 
 /// Looks up the JSON of an object in another component of this process, so that both can share one
 /// buffer.
@@ -74,6 +79,7 @@ pub struct Caches {
     /// Why the API server cannot read the stored objects for the metadata informer.
     pub(super) metadata_error: watch::Sender<Option<String>>,
     pub(crate) unreadable: UnreadableObjects,
+    memory_bytes: AtomicUsize,
 }
 
 impl std::fmt::Debug for Caches {
@@ -119,6 +125,7 @@ impl Caches {
             metadata_synced: AtomicBool::new(false),
             metadata_error: watch::Sender::new(None),
             unreadable: UnreadableObjects::default(),
+            memory_bytes: AtomicUsize::new(0),
         }))
     }
 
@@ -165,6 +172,21 @@ impl Caches {
     pub fn pack_idle(&self) {
         self.state_mut().pack_idle();
         self.snapshot().pack_idle_pods();
+    }
+
+    /// Returns the approximate memory use of the caches, without the JSON that they share with the
+    /// API server. It can be several seconds old.
+    pub fn memory_bytes(&self) -> usize {
+        self.memory_bytes.load(Ordering::Relaxed)
+    }
+
+    /// Updates [`Self::memory_bytes`]. Visits every object.
+    pub(super) fn measure_memory(&self) {
+        let state = self.state();
+        let bytes = state.unpacked_bytes()
+            + state.graph.all().count() * INDEX_BYTES_PER_OBJECT
+            + state.count(Kind::Pod) * INDEX_BYTES_PER_POD;
+        self.memory_bytes.store(bytes, Ordering::Relaxed);
     }
 
     /// Packs idle objects ahead of time if many were unpacked recently.

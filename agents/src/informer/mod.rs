@@ -45,6 +45,7 @@ impl Caches {
             loop {
                 caches.env.sleep(PACK_INTERVAL).await;
                 caches.pack_idle();
+                caches.measure_memory();
             }
         });
         shutdown.await;

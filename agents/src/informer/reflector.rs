@@ -74,14 +74,18 @@ async fn list(caches: &Caches, kind: Kind) -> Result<Revision, ApiError> {
             kind: kind.plural(),
         })
         .inc();
-    let (revision, objects) = caches.client.list(kind, &watch_scope(kind)).await?;
+    let mut pages = caches.client.list_pages(kind, &watch_scope(kind)).await?;
     let mut stale_keys: BTreeSet<ObjectKey> = caches.state().keys(kind).into_iter().collect();
-    for object in objects {
-        if let Some(key) = dispatch::apply(caches, kind, &object) {
-            stale_keys.remove(&key);
+    while let Some(objects) = pages.next().await? {
+        for object in objects {
+            if let Some(key) = dispatch::apply(caches, kind, &object) {
+                stale_keys.remove(&key);
+            }
+            caches.queue.wait_for_capacity().await;
         }
-        caches.queue.wait_for_capacity().await;
+        tokio::task::yield_now().await;
     }
+    let revision = pages.revision();
     for key in stale_keys {
         dispatch::remove(caches, kind, &key);
     }

@@ -28,7 +28,7 @@ use crate::{autoscale, experiment, scheduler};
 /// How often a leader logs that it is still waiting for its caches to sync.
 const SYNC_WARNING_INTERVAL: Duration = Duration::from_secs(10);
 
-/// How often the runner's per-key state is pruned.
+/// How often the runner's per-key state and the heartbeats of deleted nodes are pruned.
 const PRUNE_INTERVAL: Duration = Duration::from_secs(60);
 
 /// How often the leader checks heartbeat ages and does its other periodic work.
@@ -217,14 +217,14 @@ async fn run_term(config: ControllersConfig, term: Term, term_guard: TermGuard) 
         if caches.env.now_mono().since(last_pruned) >= PRUNE_INTERVAL {
             last_pruned = caches.env.now_mono();
             runner.prune();
+            liveness.prune(Duration::from_secs(600), |node| {
+                caches.state().node(node).is_some()
+            });
         }
         caches
             .update_liveness(node_liveness(&caches, &liveness, term_start))
             .into_iter()
             .for_each(|dirty| caches.queue.add(dirty));
-        liveness.prune(Duration::from_secs(600), |node| {
-            caches.state().node(node).is_some()
-        });
     }
 }
 

@@ -103,13 +103,9 @@ fn too_many_streams() -> Status {
 
 fn stream_update(update: Update) -> impl Stream<Item = Result<FeedUpdate, Status>> {
     let Update { chunks, in_transit } = update;
-    stream::iter(to_messages(chunks)).then(move |message| {
+    stream::iter(to_messages(chunks)).map(move |message| {
         let _held_until_the_stream_is_dropped = &in_transit;
-        async move {
-            // Otherwise tonic collects several messages in its buffer, which never shrinks.
-            tokio::task::yield_now().await;
-            Ok(message)
-        }
+        Ok(message)
     })
 }
 

@@ -15,6 +15,7 @@
 //! - `statuses`: writes the pod statuses that the agent reports.
 //! - `status_patch`: the parts of a pod's status that a node owns, and the patch that replaces
 //!   them.
+//! - `response_body`: encodes the two response streams without long-lived buffers.
 //! - `relay`: forwards heartbeats from followers to the leader.
 //! - `usage`: forwards usage samples and usage queries to the leader.
 
@@ -25,12 +26,12 @@ mod liveness;
 mod pods;
 mod register;
 mod relay;
+mod response_body;
 mod status_patch;
 mod statuses;
 mod usage;
 
 use std::collections::VecDeque;
-use std::pin::Pin;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
@@ -50,6 +51,8 @@ use kontiki_proto::node::{
 };
 pub use liveness::{HEARTBEAT_INTERVAL, LastHeartbeat, Liveness};
 use relay::HeartbeatRelay;
+pub use response_body::SessionServer;
+use response_body::{Placeholder, respond};
 use tokio::sync::mpsc;
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::{Request, Response, Status, Streaming};
@@ -76,7 +79,9 @@ pub struct SessionService {
 
 /// Creates the gRPC service. Must be called inside a tokio runtime, because it starts the relays to
 /// the leader.
-pub fn service(config: SessionConfig) -> Result<NodeSessionServer<SessionService>, ConfigError> {
+pub fn service(
+    config: SessionConfig,
+) -> Result<SessionServer<NodeSessionServer<SessionService>>, ConfigError> {
     let relay = Arc::new(HeartbeatRelay::new(&config)?);
     let heartbeat_task =
         AbortOnDrop::spawn(&config.caches.env, "heartbeat-relay", relay.clone().run());
@@ -94,23 +99,21 @@ pub fn service(config: SessionConfig) -> Result<NodeSessionServer<SessionService
         shared,
         _relays: Arc::new([heartbeat_task, usage_task]),
     };
-    Ok(NodeSessionServer::new(sessions)
+    let server = NodeSessionServer::new(sessions)
         .max_decoding_message_size(MAX_AGENT_MESSAGE_BYTES)
-        .max_encoding_message_size(64 << 20))
+        .max_encoding_message_size(64 << 20);
+    Ok(SessionServer(server))
 }
-
-type ReplyStream<T = ServerMessage> =
-    Pin<Box<dyn futures::Stream<Item = Result<T, Status>> + Send>>;
 
 #[tonic::async_trait]
 impl NodeSession for SessionService {
-    type SessionStream = ReplyStream;
-    type FeedStream = ReplyStream<FeedUpdate>;
+    type SessionStream = Placeholder<ServerMessage>;
+    type FeedStream = Placeholder<FeedUpdate>;
 
     async fn session(
         &self,
         request: Request<Streaming<AgentMessage>>,
-    ) -> Result<Response<ReplyStream>, Status> {
+    ) -> Result<Response<Self::SessionStream>, Status> {
         let (_, extensions, mut inbound) = request.into_parts();
         let Some(AgentMessage {
             message: Some(Up::Hello(hello)),
@@ -166,7 +169,7 @@ impl NodeSession for SessionService {
                 }
             }),
         );
-        Ok(Response::new(Box::pin(ReceiverStream::new(replies))))
+        Ok(respond(ReceiverStream::new(replies)))
     }
 
     async fn feed(
@@ -178,7 +181,7 @@ impl NodeSession for SessionService {
         if request.node_name.is_empty() {
             return Err(Status::invalid_argument("FeedRequest has no node name"));
         }
-        Ok(Response::new(Box::pin(self.shared.feed.open(request)?)))
+        Ok(respond(self.shared.feed.open(request)?))
     }
 
     async fn liveness(
@@ -286,9 +289,9 @@ impl Session {
         let config = &self.shared.config;
         let caches = &config.caches;
         self.record_heartbeat(None)?;
-        let mut conditions = register::register_node(caches, &self.client, &self.hello)
-            .await
-            .map_err(|e| session_error(&e))?;
+        // Startup's futures are boxed, because this one stays allocated for the whole session.
+        let register = register::register_node(caches, &self.client, &self.hello);
+        let mut conditions = Box::pin(register).await.map_err(|e| session_error(&e))?;
         let subscription = caches.subscriptions.subscribe(&self.hello.node_name);
         let pod_cidr = register::pod_cidr(caches, &self.hello.node_name);
         let heartbeat_ms = u32::try_from(HEARTBEAT_INTERVAL.as_millis()).unwrap_or(1000);
@@ -302,7 +305,7 @@ impl Session {
         caches
             .wait_until(|caches| caches.has_listed(Kind::Pod) && caches.has_listed(Kind::Node))
             .await;
-        let (mut sent_pods, first_set) = pods::SentPods::list(&self.client, &self.hello)
+        let (mut sent_pods, first_set) = Box::pin(pods::SentPods::list(&self.client, &self.hello))
             .await
             .map_err(|e| session_error(&e))?;
         self.send(Down::Pods(first_set))?;

@@ -38,6 +38,12 @@ impl WriteLimit {
     }
 }
 
+#[derive(serde::Deserialize)]
+struct StatusOnly {
+    #[serde(default)]
+    status: Value,
+}
+
 struct StatusWrite {
     uid: String,
     key: ObjectKey,
@@ -132,8 +138,8 @@ fn prepare_write(caches: &Caches, node: &str, status: &PodStatus) -> Option<Stat
     };
     if let Some(pod) = caches.state().pods.packed(&key) {
         let is_stored = || {
-            serde_json::from_slice::<Value>(pod.json())
-                .is_ok_and(|pod| reported.is_stored_in(&pod["status"]))
+            serde_json::from_slice::<StatusOnly>(pod.json())
+                .is_ok_and(|pod| reported.is_stored_in(&pod.status))
         };
         if meta::uid(&pod.metadata).0 != status.uid || is_stored() {
             return None;

@@ -35,6 +35,8 @@ pub struct MemoryUsage {
     pub event_bytes: usize,
     /// Large bodies of writes in flight.
     pub body_bytes: usize,
+    /// An estimate for the open connections.
+    pub connection_bytes: usize,
 }
 
 pub(crate) struct MemoryBudget {

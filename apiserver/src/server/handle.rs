@@ -9,7 +9,8 @@ use tokio::net::TcpListener;
 use tokio::sync::watch;
 
 use super::config::ApiConfig;
-use super::listener::{ListenerState, accept_loop};
+use super::listener::{ConnectionLimit, ListenerState, accept_loop};
+use super::local::LocalConnector;
 use super::parts::Parts;
 use super::router::Router;
 use super::tls::TlsConfig;
@@ -31,6 +32,8 @@ pub struct ApiHandle {
     server_name: String,
     parts: Parts,
     listener_state: watch::Sender<ListenerState>,
+    local: LocalConnector,
+    connections: ConnectionLimit,
     done: tokio::sync::watch::Receiver<bool>,
     tasks: Vec<Task>,
 }
@@ -53,6 +56,11 @@ impl ApiHandle {
     /// Returns whether the server is ready: its caches are loaded and the store has a leader.
     pub fn is_ready(&self) -> bool {
         self.parts.health.is_ready()
+    }
+
+    /// Returns the connector for clients in this process.
+    pub fn local_connector(&self) -> LocalConnector {
+        self.local.clone()
     }
 
     /// Replaces the certificates for new connections, both from clients and to nodes and aggregated
@@ -123,6 +131,7 @@ impl ApiHandle {
             object_bytes,
             event_bytes: event_bytes + self.parts.encodings.bytes(),
             body_bytes: self.parts.verbs.budget.body_bytes(),
+            connection_bytes: self.connections.memory_bytes(),
         }
     }
 
@@ -256,10 +265,17 @@ impl ApiServer {
         } = build_server(config, advertise)?;
         let (done, finished) = tokio::sync::watch::channel(false);
         let shutdown = parts.shutdown.clone();
+        let local = LocalConnector {
+            chain: Arc::downgrade(&chain),
+            state: state.subscribe(),
+            shutdown: shutdown.clone(),
+        };
+        let connections = ConnectionLimit::new();
+        let limit = connections.clone();
         tasks.push(parts.env.spawn(
             "api-listener",
             Box::pin(async move {
-                accept_loop(listener, state_receiver, chain, shutdown).await;
+                accept_loop(listener, state_receiver, chain, limit, shutdown).await;
                 done.send_replace(true);
             }),
         ));
@@ -269,6 +285,8 @@ impl ApiServer {
             server_name,
             parts,
             listener_state: state,
+            local,
+            connections,
             done: finished,
             tasks,
         })

@@ -27,10 +27,13 @@ use crate::util::shutdown::Shutdown;
 
 /// Maximum number of HTTP/2 streams per connection. Controllers run all their watches over one
 /// connection.
-const MAX_CONCURRENT_STREAMS: u32 = 1_000;
+pub(super) const MAX_CONCURRENT_STREAMS: u32 = 1_000;
 
 /// HTTP/2 flow control window per stream, and maximum frame size.
 const STREAM_WINDOW_BYTES: u32 = 256 << 10;
+
+/// The buffers and tasks of a connection with two open streams, as a node has.
+const CONNECTION_BYTES: usize = 80 << 10;
 
 const TLS_HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(10);
 
@@ -55,21 +58,39 @@ pub(super) struct ListenerState {
     pub(super) revoked_keys: RevokedKeys,
 }
 
+/// Limits and counts the open connections. Clones share the count.
+#[derive(Clone, Debug)]
+pub(super) struct ConnectionLimit {
+    permits: Arc<Semaphore>,
+    max: usize,
+}
+
+impl ConnectionLimit {
+    pub(super) fn new() -> Self {
+        let max = kontiki_proto::files::connections(limits::MAX_API_CONNECTIONS);
+        let permits = Arc::new(Semaphore::new(max));
+        Self { permits, max }
+    }
+
+    /// Returns the approximate memory use of the open connections.
+    pub(super) fn memory_bytes(&self) -> usize {
+        (self.max - self.permits.available_permits()) * CONNECTION_BYTES
+    }
+}
+
 pub(super) async fn accept_loop(
     listener: TcpListener,
     state: watch::Receiver<ListenerState>,
     chain: Arc<HandlerChain<Router>>,
+    connections: ConnectionLimit,
     shutdown: Shutdown,
 ) {
     let graceful = Arc::new(GracefulShutdown::new());
-    let permits = Arc::new(Semaphore::new(kontiki_proto::files::connections(
-        limits::MAX_API_CONNECTIONS,
-    )));
     let stopped = shutdown.wait();
     tokio::pin!(stopped);
     loop {
         let accepted = tokio::select! {
-            accepted = accept_with_permit(&listener, &permits) => accepted,
+            accepted = accept_with_permit(&listener, &connections.permits) => accepted,
             () = &mut stopped => break,
         };
         match accepted {
@@ -121,7 +142,7 @@ async fn accept_with_permit(
 
 /// See `ApiHandle::set_no_quorum_reason`. A timeout remains a timeout, because its write may have
 /// been applied.
-fn explain_no_quorum(
+pub(super) fn explain_no_quorum(
     response: http::Response<Body>,
     state: &watch::Receiver<ListenerState>,
 ) -> http::Response<Body> {
@@ -151,11 +172,12 @@ async fn serve_connection(
     let env = chain.env.clone();
     let acceptor = TlsAcceptor::from(state.borrow().tls.config.clone());
     let handshake = tokio::select! {
-        handshake = acceptor.accept(socket) => handshake,
+        handshake = Box::pin(acceptor.accept(socket)) => handshake,
         () = env.sleep(TLS_HANDSHAKE_TIMEOUT) => return,
     };
     let stream = match handshake {
-        Ok(stream) => stream,
+        // Boxed, because the stream is large and each layer below would hold a copy.
+        Ok(stream) => Box::new(stream),
         Err(error) => return tracing::debug!(%addr, %error, "TLS handshake failed"),
     };
     let certificate = stream
@@ -190,11 +212,10 @@ async fn serve_connection(
         let chain = chain.clone();
         let peer = peer.clone();
         let state = state.clone();
+        // Boxed, so that a long-lived response does not keep the handler's large state allocated.
         async move {
-            Ok::<_, std::convert::Infallible>(explain_no_quorum(
-                chain.serve(peer, request.map(Body::new)).await,
-                &state,
-            ))
+            let response = Box::pin(chain.serve(peer, request.map(Body::new))).await;
+            Ok::<_, std::convert::Infallible>(explain_no_quorum(response, &state))
         }
     });
     let mut builder = auto::Builder::new(TokioExecutor::new());

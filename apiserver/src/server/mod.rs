@@ -5,6 +5,7 @@
 //! - `parts`: builds every layer and connects them.
 //! - `tasks`: spawns the background tasks.
 //! - `listener`, `tls`: accept connections and drain them at shutdown.
+//! - `local`: connections from the controllers in the same process.
 //! - `router`: passes a request to the front end or endpoint that serves its path.
 //! - `endpoints`: the paths that are not resources.
 //! - `health`: the health checks.
@@ -14,6 +15,7 @@ mod endpoints;
 pub(crate) mod handle;
 mod health;
 mod listener;
+pub(crate) mod local;
 mod parts;
 mod router;
 pub(crate) mod security;

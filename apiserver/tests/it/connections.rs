@@ -316,3 +316,20 @@ async fn secret_token_outlives_the_rotation_of_signing_keys() {
         200
     );
 }
+
+#[tokio::test]
+async fn local_connection_is_authorized_as_its_certificate_and_closes_at_shutdown() {
+    let server = Server::start().await;
+    let connector = server.handle.local_connector();
+    let connect = |groups: &[&str]| {
+        let (cert_pem, _) = server.pki.issue("controller", groups);
+        connector.connect(cert_pem.as_bytes()).unwrap()
+    };
+    let list = || Request::get(SECRETS).body(Body::empty()).unwrap();
+    let admin = connect(&["system:masters"]);
+    assert_eq!(admin.send(list()).await.unwrap().status(), 200);
+    assert_eq!(connect(&[]).send(list()).await.unwrap().status(), 403);
+    assert!(connector.connect(b"not a certificate").is_err());
+    server.handle.shutdown().await;
+    assert!(admin.send(list()).await.is_err());
+}

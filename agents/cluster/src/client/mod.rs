@@ -3,6 +3,7 @@
 //! - `kubeconfig`: finds and merges kubeconfig files, and resolves a context.
 //! - `kubeconfig_edit`: adds entries to a kubeconfig file.
 //! - `rest`: a minimal Kubernetes REST client.
+//! - `local`: the in-process channel from a server's controllers to its API server.
 //! - `manifests`: reads objects from files.
 //! - `etcd`: the endpoint and credential flags for a store.
 //! - `members`: the store's membership API.
@@ -16,6 +17,7 @@ pub(crate) mod elections;
 pub mod etcd;
 pub(crate) mod kubeconfig;
 pub mod kubeconfig_edit;
+pub(crate) mod local;
 pub mod machines;
 pub mod manifests;
 pub mod members;

@@ -18,7 +18,15 @@ use super::budget::{Budget, Pressure};
 use super::system;
 
 /// The consumers of memory, as named in metrics and in `kontiki status`.
-pub const MEMORY_CONSUMERS: [&str; 5] = ["objects", "changes", "requests", "store", "other"];
+pub const MEMORY_CONSUMERS: [&str; 7] = [
+    "objects",
+    "changes",
+    "requests",
+    "store",
+    "controllers",
+    "connections",
+    "other",
+];
 
 /// Short, because writes can add tens of megabytes per second.
 const CHECK_INTERVAL: Duration = Duration::from_millis(200);
@@ -110,6 +118,8 @@ impl MemoryManager {
                 api_usage.event_bytes as u64,
                 api_usage.body_bytes as u64,
                 store.engine_memory_bytes(),
+                caches.memory_bytes() as u64,
+                api_usage.connection_bytes as u64,
             ];
             let other = used.saturating_sub(counted.iter().sum());
             let holders: Vec<_> = MEMORY_CONSUMERS

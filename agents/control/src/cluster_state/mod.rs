@@ -296,6 +296,11 @@ macro_rules! cluster_state {
                 self.pods.pack_idle();
             }
 
+            /// Returns the approximate memory use of all decoded objects. Visits every object.
+            pub fn unpacked_bytes(&self) -> usize {
+                $(self.$field.unpacked_bytes() +)* self.pods.unpacked_bytes()
+            }
+
             /// Returns whether [`Self::pack_where_needed`] has work to do.
             pub fn needs_packing(&self) -> bool {
                 $(self.$field.needs_packing() ||)* self.pods.needs_packing()

@@ -241,6 +241,11 @@ impl Pods {
         self.pods.values_mut().for_each(PackedPod::pack_if_idle);
     }
 
+    /// Returns the approximate memory use of the decoded pods.
+    pub(super) fn unpacked_bytes(&self) -> usize {
+        self.pods.values().map(PackedPod::unpacked_bytes).sum()
+    }
+
     /// Returns whether so many pods were unpacked that [`Self::pack_idle`] should run now.
     pub(super) fn needs_packing(&self) -> bool {
         self.unpacks.is_due(self.pods.len())

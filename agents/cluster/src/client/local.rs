@@ -1,0 +1,85 @@
+//! Lets a server's controllers reach its API server within the process.
+//!
+//! A channel uses the network until a request has succeeded there. The certificate is therefore
+//! verified as any client's is, and a server that its peers could not reach does not become ready.
+
+use std::sync::{Arc, OnceLock};
+
+use kontiki_apiserver::{LocalConnection, LocalConnector};
+use kontiki_client::ApiConfig;
+use kontiki_client::transport::{ApiTransport, Channel, ChannelError, SharedTransport};
+use tonic::body::Body;
+use tower::ServiceExt as _;
+
+/// Holds the connector of this process's API server, once that has started.
+pub(crate) type LocalServer = Arc<OnceLock<LocalConnector>>;
+
+/// Returns a reloadable `config` whose first endpoint is served by `server`.
+pub(crate) fn with_local_server(config: ApiConfig, server: LocalServer) -> ApiConfig {
+    let transport = config
+        .transport
+        .clone()
+        .map(|network| Arc::new(LocalTransport { network, server }) as SharedTransport);
+    ApiConfig {
+        transport,
+        ..config
+    }
+}
+
+struct LocalTransport {
+    network: SharedTransport,
+    server: LocalServer,
+}
+
+impl ApiTransport for LocalTransport {
+    fn channel(&self, url: &str) -> Option<Channel> {
+        self.network.channel(url)
+    }
+
+    fn first_channel(&self, config: &ApiConfig, network: Channel) -> Channel {
+        let channel = Arc::new(LocalChannel {
+            network,
+            server: self.server.clone(),
+            cert_pem: config.cert_pem.clone(),
+            connection: OnceLock::new(),
+        });
+        Channel::new(tower::service_fn(move |request| {
+            Arc::clone(&channel).send(request)
+        }))
+    }
+
+    fn latest(&self) -> Option<Arc<ApiConfig>> {
+        self.network.latest()
+    }
+
+    fn node_ca(&self) -> Option<Vec<u8>> {
+        self.network.node_ca()
+    }
+}
+
+struct LocalChannel {
+    network: Channel,
+    server: LocalServer,
+    cert_pem: Vec<u8>,
+    connection: OnceLock<LocalConnection>,
+}
+
+impl LocalChannel {
+    async fn send(
+        self: Arc<Self>,
+        request: http::Request<Body>,
+    ) -> Result<http::Response<Body>, ChannelError> {
+        if let Some(connection) = self.connection.get() {
+            let response = connection.send(request.map(axum::body::Body::new)).await;
+            let unavailable = |e| ChannelError::new(tonic::Status::unavailable(format!("{e}")));
+            return Ok(response.map_err(unavailable)?.map(Body::new));
+        }
+        let response = self.network.clone().oneshot(request).await?;
+        if let Some(server) = self.server.get() {
+            let connection = server.connect(&self.cert_pem).map_err(ChannelError::new)?;
+            // Another request may have connected first.
+            let _ = self.connection.set(connection);
+        }
+        Ok(response)
+    }
+}

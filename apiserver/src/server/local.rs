@@ -1,0 +1,88 @@
+//! Connections from clients in the server's own process, which need no socket, TLS or HTTP/2. Their
+//! requests pass the same handler chain as all others.
+
+use std::net::{Ipv4Addr, SocketAddr};
+use std::sync::{Arc, Weak};
+
+use axum::body::Body;
+use http::{Request, Response};
+use kontiki_proto::revocation::client_key_id;
+use tokio::sync::{Semaphore, watch};
+use tokio_util::task::AbortOnDropHandle;
+
+use super::listener::{ListenerState, MAX_CONCURRENT_STREAMS, explain_no_quorum};
+use super::router::Router;
+use crate::authn::credentials;
+use crate::error::StartError;
+use crate::filters::chain::{HandlerChain, Peer};
+use crate::util::shutdown::Shutdown;
+use crate::util::tls::parse_chain;
+
+/// Opens in-process connections to one API server. It does not keep the server alive.
+#[derive(Clone, Debug)]
+pub struct LocalConnector {
+    pub(super) chain: Weak<HandlerChain<Router>>,
+    pub(super) state: watch::Receiver<ListenerState>,
+    pub(super) shutdown: Shutdown,
+}
+
+/// A connection within the server's process.
+#[derive(Debug)]
+pub struct LocalConnection {
+    server: LocalConnector,
+    peer: Arc<Peer>,
+    key_id: Option<String>,
+    streams: Semaphore,
+}
+
+/// The server has stopped, or the client's key has been revoked.
+#[derive(Debug, thiserror::Error)]
+#[error("the in-process connection to the API server is closed")]
+pub struct ConnectionClosed;
+
+impl LocalConnector {
+    /// Connects as the subject of a client certificate. The caller must have proved with a TLS
+    /// handshake that it has the key and that the certificate is trusted.
+    ///
+    /// # Errors
+    /// Fails if `cert_pem` holds no certificate.
+    pub fn connect(&self, cert_pem: &[u8]) -> Result<LocalConnection, StartError> {
+        let chain = parse_chain(cert_pem, "client certificate")?;
+        let leaf = chain.first();
+        let peer = Peer {
+            addr: SocketAddr::from((Ipv4Addr::LOCALHOST, 0)),
+            user: leaf.and_then(|der| credentials::user_from_certificate(der)),
+            expires: leaf.and_then(|der| credentials::certificate_expiry(der)),
+            is_revoked: false,
+        };
+        Ok(LocalConnection {
+            server: self.clone(),
+            peer: Arc::new(peer),
+            key_id: client_key_id(Some(&chain)),
+            streams: Semaphore::new(MAX_CONCURRENT_STREAMS as usize),
+        })
+    }
+}
+
+impl LocalConnection {
+    /// Sends a request. Dropping the future cancels it.
+    ///
+    /// # Errors
+    /// Fails if the connection is closed.
+    pub async fn send(&self, request: Request<Body>) -> Result<Response<Body>, ConnectionClosed> {
+        let _stream = self.streams.acquire().await.map_err(|_| ConnectionClosed)?;
+        let chain = self.server.chain.upgrade().filter(|_| self.is_open());
+        let chain = chain.ok_or(ConnectionClosed)?;
+        // In a task of its own, the handler releases its locks even if the caller is busy.
+        let handler = tokio::spawn(Box::pin(chain.serve(self.peer.clone(), request)));
+        let response = AbortOnDropHandle::new(handler).await;
+        let response = response.map_err(|_| ConnectionClosed)?;
+        Ok(explain_no_quorum(response, &self.server.state))
+    }
+
+    fn is_open(&self) -> bool {
+        let state = self.server.state.borrow();
+        let is_revoked = |key_id: &String| state.revoked_keys.contains(key_id);
+        !self.server.shutdown.has_begun() && !self.key_id.as_ref().is_some_and(is_revoked)
+    }
+}
