@@ -6,6 +6,7 @@ use std::net::Ipv4Addr;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Mutex, MutexGuard, PoisonError};
 
+use kontiki_control::feed::Replica;
 use tokio::time::Instant;
 
 /// The name prefix of the single-pod Deployments whose latencies are measured.
@@ -54,9 +55,16 @@ pub(super) struct Tracker {
     pub(super) disconnects: Counter,
     last_error: Mutex<Option<String>>,
     probes: Mutex<HashMap<String, Probe>>,
+    shared_topics: Mutex<Replica>,
 }
 
 impl Tracker {
+    /// Returns the feed's topics that are the same for all nodes, as one node has received them.
+    pub(super) fn shared_topics(&self) -> MutexGuard<'_, Replica> {
+        let topics = self.shared_topics.lock();
+        topics.unwrap_or_else(PoisonError::into_inner)
+    }
+
     pub(super) fn record_disconnect(&self, error: &anyhow::Error) {
         self.disconnects.add(1);
         *self

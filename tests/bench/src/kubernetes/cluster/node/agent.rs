@@ -7,15 +7,15 @@ use std::time::Duration;
 use anyhow::{Context as _, Result, bail};
 use futures::channel::mpsc;
 use k8s_openapi::jiff::Timestamp;
-use kontiki_client::feed::Decoder;
+use kontiki_client::feed::{self, Decoder};
 use kontiki_control::Kind;
-use kontiki_control::feed::topic::parse_bucket_topic;
+use kontiki_control::feed::topic::{TopicChange, parse_bucket_topic};
 use kontiki_proto::node::agent_message::Message as Up;
 use kontiki_proto::node::node_session_client::NodeSessionClient;
 use kontiki_proto::node::server_message::Message as Down;
 use kontiki_proto::node::{
-    AgentMessage, ContainerSample, FeedRequest, Heartbeat, Hello, NodeUsage, PodSample, PodSet,
-    PodStatus, PodStatusBatch, Sample, ServerMessage,
+    AgentMessage, ContainerSample, Heartbeat, Hello, NodeUsage, PodSample, PodSet, PodStatus,
+    PodStatusBatch, Sample, ServerMessage,
 };
 use prost::Message as _;
 use tokio::time::{Instant, Interval, MissedTickBehavior};
@@ -25,6 +25,7 @@ use tonic::transport::Channel;
 
 use super::objects::SimulatedNode;
 use super::pods::{NodePods, Pod};
+use crate::kubernetes::cluster::tracker::Tracker;
 
 /// The interval at which an agent sends usage that has not changed much.
 const SAMPLE_INTERVAL: Duration = Duration::from_secs(5);
@@ -74,17 +75,15 @@ fn send(outbound: &mut mpsc::Sender<AgentMessage>, message: Up) -> Result<()> {
         .context("the server does not read the session")
 }
 
-/// Counts the bytes of the feed. Thousands of replicas would not fit into one process, so a node
-/// keeps none, and gets the whole feed again after it reconnects.
+/// Counts the bytes of the feed. Thousands of replicas would not fit into one process, so all nodes
+/// resume from one node's copy of the shared topics, and receive their own topics again.
 async fn follow_feed(
     node: &SimulatedNode,
     mut client: NodeSessionClient<Channel>,
     metadata: MetadataMap,
 ) -> Result<Infallible> {
-    let mut request = tonic::Request::new(FeedRequest {
-        node_name: node.name.clone(),
-        topics: Vec::new(),
-    });
+    let resume = feed::request(&node.name, &node.tracker.shared_topics());
+    let mut request = tonic::Request::new(resume);
     *request.metadata_mut() = metadata;
     let mut feed = client.feed(request).await?.into_inner();
     let mut decoder = Decoder::default();
@@ -96,19 +95,19 @@ async fn follow_feed(
         node.tracker.received_bytes.add(update.encoded_len());
         if node.observes_endpoints() {
             let changes = decoder.push(update)?.into_iter().flatten();
-            let slices = changes.filter(|change| {
-                matches!(
-                    parse_bucket_topic(&change.topic),
-                    Some((Kind::EndpointSlice, _))
-                )
-            });
-            for json in slices
-                .flat_map(|change| change.records)
-                .filter_map(|(_, json)| json)
-            {
-                node.tracker.observe_endpoint_slice(&json);
-            }
+            changes.for_each(|change| observe_change(&node.tracker, &change));
         }
+    }
+}
+
+fn observe_change(tracker: &Tracker, change: &TopicChange) {
+    let Some((kind, _)) = parse_bucket_topic(&change.topic) else {
+        return;
+    };
+    tracker.shared_topics().apply(change, |_| {});
+    if kind == Kind::EndpointSlice {
+        let slices = change.records.iter().filter_map(|(_, json)| json.as_ref());
+        slices.for_each(|json| tracker.observe_endpoint_slice(json));
     }
 }
 
