@@ -213,7 +213,13 @@ impl PodSelector {
             (&term.match_label_keys, Op::In),
             (&term.mismatch_label_keys, Op::NotIn),
         ] {
-            labels.extend(Requirement::from_owner(owner, keys.as_deref(), op));
+            // The API server merges the keys when it creates a pod, and later label changes have
+            // no effect. Only the first release stored pods without merging them.
+            for merged in Requirement::from_owner(owner, keys.as_deref(), op) {
+                if !labels.iter().any(|r| r.key == merged.key && r.op == op) {
+                    labels.push(merged);
+                }
+            }
         }
         labels.shrink_to_fit();
         let namespace_selector = term.namespace_selector.as_ref();
@@ -244,6 +250,10 @@ impl PodSelector {
         self.labels.iter().all(|r| r.matches(class.label(&r.key)))
             && (self.namespaces.iter().any(|n| **n == *class.namespace)
                 || self.namespace_selector.iter().any(selects_namespace))
+    }
+
+    pub(super) fn has_label_requirements(&self) -> bool {
+        !self.labels.is_empty()
     }
 
     /// Returns the selected namespaces, or `None` if they depend on the labels of namespaces.

@@ -66,6 +66,10 @@ impl<'a> ConstraintSet<'a> {
     fn count(&self, constraint: &TopologySpreadConstraint, selector: &PodSelector) -> DomainSums {
         let is_eligible = self.eligibility(constraint);
         let mut counts = DomainSums::new(&constraint.topology_key, self.snapshot);
+        // As in upstream's `countPodsMatchSelector`, an empty selector counts no pods.
+        if !selector.has_label_requirements() {
+            return counts;
+        }
         self.snapshot
             .classes
             .selected_by(selector, &NamespaceLabels::new())
@@ -236,6 +240,7 @@ fn default_costs(
         .controller_uid
         .iter()
         .flat_map(|uid| snapshot.classes.controlled_by(uid))
+        .filter(|pods| !pods.class.is_deleting)
         .collect();
     if siblings.is_empty() {
         return Vec::new();

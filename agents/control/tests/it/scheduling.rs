@@ -438,6 +438,56 @@ fn mismatch_label_keys_separate_tenants() {
 }
 
 #[test]
+fn relabelling_a_pod_keeps_its_merged_anti_affinity() {
+    let merged = json!({ "key": "rev", "operator": "In", "values": ["1"] });
+    let term = json!([{
+        "topologyKey": "kubernetes.io/hostname",
+        "labelSelector": { "matchExpressions": [merged] },
+        "matchLabelKeys": ["rev"],
+    }]);
+    let mut owner = required_affinity("podAntiAffinity", term);
+    merge(&mut owner, labelled(json!({ "rev": "2" })));
+    let owner = bound_to(pod("owner", "1", owner), "n1");
+    let mut s = snapshot(&[node("n1", "4", Value::Null)], &[owner]);
+    let message = expect_unschedulable(&mut s, &pod("p", "1", labelled(json!({ "rev": "1" }))));
+    assert!(message.contains("anti-affinity"), "{message}");
+}
+
+#[test]
+fn topology_spread_with_an_empty_selector_counts_no_pods() {
+    let constraint = json!({
+        "maxSkew": 1,
+        "topologyKey": "kubernetes.io/hostname",
+        "whenUnsatisfiable": "DoNotSchedule",
+        "labelSelector": {},
+    });
+    let spread = json!({ "spec": { "topologySpreadConstraints": [constraint] } });
+    let mut s = snapshot(
+        &[node("n1", "8", Value::Null), node("n2", "1", Value::Null)],
+        &[bound_to(pod("other", "1", Value::Null), "n1")],
+    );
+    assert_eq!(expect_scheduled(&mut s, &pod("p", "2", spread)), "n1");
+}
+
+#[test]
+fn default_spreading_ignores_terminating_replicas() {
+    let owner = json!({
+        "apiVersion": "apps/v1", "kind": "ReplicaSet", "name": "r", "uid": "r", "controller": true,
+    });
+    let replica = |name: &str, deleted_at: Option<&str>| {
+        let metadata = json!({ "ownerReferences": [owner], "deletionTimestamp": deleted_at });
+        pod(name, "1m", json!({ "metadata": metadata }))
+    };
+    let mut pods = vec![bound_to(replica("running", None), "n2")];
+    for name in ["a", "b", "c"] {
+        pods.push(bound_to(replica(name, Some("2026-01-01T00:00:00Z")), "n1"));
+    }
+    let nodes = [node("n1", "64", Value::Null), node("n2", "64", Value::Null)];
+    let mut s = snapshot(&nodes, &pods);
+    assert_eq!(expect_scheduled(&mut s, &replica("new", None)), "n1");
+}
+
+#[test]
 fn topology_spread_respects_max_skew_and_min_domains() {
     let labels = |z: &str| json!({ "metadata": { "labels": { "zone": z } } });
     let spread = |min: Option<i32>| {
