@@ -167,6 +167,27 @@ mod tests {
     }
 
     #[test]
+    fn garbage_collector_ignores_objects_whose_owners_exist() {
+        let mut state = ClusterState::default();
+        let mut collected_after = |kind, name: &str, owner: Option<&str>, exists: bool| {
+            let owners = owner.map(|name| {
+                let (version, kind) = ("apps/v1", "ReplicaSet");
+                serde_json::json!([{"apiVersion": version, "kind": kind, "name": name, "uid": name}])
+            });
+            let metadata = serde_json::json!({"uid": name, "ownerReferences": owners});
+            let entry = GraphEntry::from_metadata(&serde_json::from_value(metadata).unwrap());
+            let key = ObjectKey::new("d", name);
+            let requests = observe(&mut state, ObjectId { kind, key }, exists.then_some(entry));
+            let is_gc = |r: &&ReconcileRequest| r.controller.name == cluster::gc::CONTROLLER.name;
+            requests.iter().filter(is_gc).count()
+        };
+        assert_eq!(collected_after(Kind::ReplicaSet, "set", None, true), 0);
+        assert_eq!(collected_after(Kind::Pod, "owned", Some("set"), true), 0);
+        assert_eq!(collected_after(Kind::Pod, "orphan", Some("gone"), true), 1);
+        assert_eq!(collected_after(Kind::ReplicaSet, "set", None, false), 1);
+    }
+
+    #[test]
     fn reconciles_leave_unrelated_pods_packed() {
         let mut state = ClusterState::default();
         let mut put = |kind, object: serde_json::Value| {

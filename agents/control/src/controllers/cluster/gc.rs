@@ -68,7 +68,7 @@ fn enqueue_affected(
         let is_finalizing = new.deleting
             && (new.has_finalizer(FOREGROUND_FINALIZER) || new.has_finalizer(ORPHAN_FINALIZER));
         let edges_changed = old.is_none_or(|old| old.owners != new.owners || old.uid != new.uid);
-        if is_finalizing || (edges_changed && !new.owners.is_empty()) {
+        if is_finalizing || (edges_changed && !has_only_live_owners(graph, id, new)) {
             enqueue.key(id.to_key());
         }
         if is_finalizing && old.is_none_or(|old| !old.deleting || old.finalizers != new.finalizers)
@@ -106,12 +106,21 @@ fn enqueue_affected(
 }
 
 fn enqueue_all(state: &ClusterState, enqueue: &mut Enqueue<'_>) {
-    let is_relevant = |entry: &GraphEntry| !entry.owners.is_empty() || entry.deleting;
-    state
-        .graph
+    let graph = &state.graph;
+    graph
         .all()
-        .filter(|(_, entry)| is_relevant(entry))
+        .filter(|(id, entry)| entry.deleting || !has_only_live_owners(graph, id, entry))
         .for_each(|(id, _)| enqueue.key(id.to_key()));
+}
+
+/// Returns whether all owners of an object exist and are not being deleted. It then needs no
+/// reconcile until one of them changes.
+fn has_only_live_owners(graph: &OwnerGraph, id: &ObjectId, entry: &GraphEntry) -> bool {
+    entry.owners.iter().all(|owner| {
+        Kind::from_gvk(&owner.api_version, &owner.kind)
+            .and_then(|kind| graph.get(&owner_id(id, kind, owner)))
+            .is_some_and(|found| found.uid.0 == owner.uid && !found.deleting)
+    })
 }
 
 /// Reconciles one object of any kind.
