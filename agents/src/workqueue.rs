@@ -3,6 +3,10 @@
 //!
 //! A key is queued at most once and is never processed by two workers at the same time. A key that
 //! is added while it is being processed is processed again afterwards.
+//!
+//! All controllers share one queue and its workers, so keys wait in lanes that take turns. Each
+//! controller has one lane for changes and one for resyncs. Thousands of keys in one lane then do
+//! not delay the reaction to a failed node or to a new Deployment.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
@@ -19,9 +23,65 @@ use crate::component_metrics::{QueueMetrics, QueueSeries};
 const INITIAL_BACKOFF: Duration = Duration::from_millis(5);
 const MAX_BACKOFF: Duration = Duration::from_secs(1000);
 
+/// Why a key is queued.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+enum Reason {
+    Change,
+    Resync,
+}
+
+/// A controller's name, and the reason of its keys.
+type LaneId = (&'static str, Reason);
+
+/// First-in, first-out queues that take turns.
+struct Lanes<K> {
+    /// Only lanes that have keys.
+    keys: BTreeMap<LaneId, VecDeque<K>>,
+    turns: VecDeque<LaneId>,
+    len: usize,
+    /// The number of keys in the lanes for changes.
+    changes: usize,
+}
+
+impl<K> Lanes<K> {
+    fn new() -> Self {
+        Self {
+            keys: BTreeMap::new(),
+            turns: VecDeque::new(),
+            len: 0,
+            changes: 0,
+        }
+    }
+
+    fn push(&mut self, lane: LaneId, key: K) {
+        let keys = self.keys.entry(lane).or_default();
+        if keys.is_empty() {
+            self.turns.push_back(lane);
+        }
+        keys.push_back(key);
+        self.len += 1;
+        self.changes += usize::from(lane.1 == Reason::Change);
+    }
+
+    fn pop(&mut self) -> Option<(Reason, K)> {
+        let lane = self.turns.pop_front()?;
+        let keys = self.keys.get_mut(&lane)?;
+        let key = keys.pop_front()?;
+        if keys.is_empty() {
+            self.keys.remove(&lane);
+        } else {
+            self.turns.push_back(lane);
+        }
+        self.len -= 1;
+        self.changes -= usize::from(lane.1 == Reason::Change);
+        Some((lane.1, key))
+    }
+}
+
 #[derive(Default)]
 struct KeyState {
-    queued: bool,
+    /// The kind of lane in which the key waits, if it is queued.
+    queued: Option<Reason>,
     processing: bool,
     /// The key was added while it was being processed.
     dirty: bool,
@@ -46,7 +106,8 @@ impl<K> Observer<K> {
 }
 
 struct Inner<K> {
-    ready: VecDeque<K>,
+    /// A key that has moved from a resync lane to a change lane leaves a stale entry behind.
+    ready: Lanes<K>,
     states: BTreeMap<K, KeyState>,
     delayed: BTreeSet<(MonoTime, K)>,
     deadlines: BTreeMap<K, MonoTime>,
@@ -57,7 +118,7 @@ struct Inner<K> {
 impl<K> Default for Inner<K> {
     fn default() -> Self {
         Self {
-            ready: VecDeque::new(),
+            ready: Lanes::new(),
             states: BTreeMap::new(),
             delayed: BTreeSet::new(),
             deadlines: BTreeMap::new(),
@@ -86,7 +147,8 @@ impl<K: Ord + Clone + std::fmt::Debug> WorkQueue<K> {
         }
     }
 
-    /// Makes the queue report each key in `metrics`, under the name that `name_of` returns.
+    /// Makes the queue report each key in `metrics`, under the name that `name_of` returns. Keys
+    /// with different names wait in different lanes.
     #[must_use]
     pub fn with_metrics(self, metrics: QueueMetrics, name_of: fn(&K) -> &'static str) -> Self {
         self.lock().observer = Some(Observer {
@@ -105,8 +167,14 @@ impl<K: Ord + Clone + std::fmt::Debug> WorkQueue<K> {
     /// Queues a key for processing.
     pub fn add(&self, key: K) {
         let mut inner = self.lock();
-        inner.add(key, self.env.now_mono());
+        inner.add(key, Reason::Change, self.env.now_mono());
         drop(inner);
+        self.wakeup.notify_one();
+    }
+
+    /// Queues a key that has not changed. Keys from [`Self::add`] do not wait behind it.
+    pub fn add_resync(&self, key: K) {
+        self.lock().add(key, Reason::Resync, self.env.now_mono());
         self.wakeup.notify_one();
     }
 
@@ -163,7 +231,7 @@ impl<K: Ord + Clone + std::fmt::Debug> WorkQueue<K> {
                 let now = self.env.now_mono();
                 inner.promote_due(now);
                 if let Some(key) = inner.take(now) {
-                    let has_more = !inner.ready.is_empty();
+                    let has_more = inner.ready.len > 0;
                     drop(inner);
                     if has_more {
                         self.wakeup.notify_one();
@@ -197,7 +265,7 @@ impl<K: Ord + Clone + std::fmt::Debug> WorkQueue<K> {
     /// Returns the number of ready and delayed keys.
     pub fn len(&self) -> usize {
         let inner = self.lock();
-        inner.ready.len() + inner.delayed.len()
+        inner.ready.len + inner.delayed.len()
     }
 
     /// Returns whether there are no ready or delayed keys.
@@ -208,7 +276,7 @@ impl<K: Ord + Clone + std::fmt::Debug> WorkQueue<K> {
     /// Drops all ready and delayed keys, and resets all backoffs.
     pub fn clear(&self) {
         let mut inner = self.lock();
-        inner.ready.clear();
+        inner.ready = Lanes::new();
         for series in inner
             .observer
             .iter()
@@ -220,7 +288,7 @@ impl<K: Ord + Clone + std::fmt::Debug> WorkQueue<K> {
         inner.deadlines.clear();
         inner.failures.clear();
         for state in inner.states.values_mut() {
-            (state.queued, state.dirty) = (false, false);
+            (state.queued, state.dirty) = (None, false);
         }
         inner.states.retain(|_, state| state.processing);
         drop(inner);
@@ -234,11 +302,19 @@ impl<K: Ord + Clone + std::fmt::Debug> WorkQueue<K> {
         self.lock().states.clear();
     }
 
-    /// Completes when the queue holds fewer than [`limits::MAX_WORK_QUEUE_KEYS`] keys.
+    /// Returns whether [`limits::MAX_WORK_QUEUE_KEYS`] changed keys are waiting for a worker.
+    ///
+    /// Resyncs and delayed keys do not count, because holding back changes would not reduce them.
+    /// There is at most one of each for an object and a controller.
+    pub fn is_full(&self) -> bool {
+        self.lock().ready.changes >= limits::MAX_WORK_QUEUE_KEYS
+    }
+
+    /// Completes when the queue is not full.
     pub async fn wait_for_capacity(&self) {
         loop {
             let notified = self.capacity_freed.notified();
-            if self.len() < limits::MAX_WORK_QUEUE_KEYS {
+            if !self.is_full() {
                 return;
             }
             notified.await;
@@ -247,23 +323,31 @@ impl<K: Ord + Clone + std::fmt::Debug> WorkQueue<K> {
 }
 
 impl<K: Ord + Clone + std::fmt::Debug> Inner<K> {
-    fn add(&mut self, key: K, now: MonoTime) {
+    fn add(&mut self, key: K, reason: Reason, now: MonoTime) {
         let state = self.states.entry(key.clone()).or_default();
         if state.processing {
             state.dirty = true;
-        } else if !state.queued {
-            (state.queued, state.since) = (true, now);
-            self.push(key);
+        } else if state.queued.is_none() {
+            (state.queued, state.since) = (Some(reason), now);
+            self.push(key, reason);
+        } else if state.queued == Some(Reason::Resync) && reason == Reason::Change {
+            state.queued = Some(reason);
+            self.ready.push((self.name_of(&key), reason), key);
         }
     }
 
-    fn push(&mut self, key: K) {
+    fn name_of(&self, key: &K) -> &'static str {
+        let observer = self.observer.as_ref();
+        observer.map_or("", |observer| (observer.name_of)(key))
+    }
+
+    fn push(&mut self, key: K, reason: Reason) {
         if let Some(observer) = &mut self.observer {
             let series = observer.series(&key);
             series.adds.inc();
             series.depth.inc();
         }
-        self.ready.push_back(key);
+        self.ready.push((self.name_of(&key), reason), key);
     }
 
     /// Moves the delayed keys whose deadline has passed to the ready queue.
@@ -273,20 +357,24 @@ impl<K: Ord + Clone + std::fmt::Debug> Inner<K> {
         {
             if let Some((_, key)) = self.delayed.pop_first() {
                 self.deadlines.remove(&key);
-                self.add(key, now);
+                self.add(key, Reason::Change, now);
             }
         }
     }
 
     fn take(&mut self, now: MonoTime) -> Option<K> {
-        let key = self.ready.pop_front()?;
+        let is_current = |(reason, key): &(Reason, K)| {
+            let state = self.states.get(key);
+            state.is_some_and(|state| state.queued == Some(*reason))
+        };
+        let (_, key) = std::iter::from_fn(|| self.ready.pop()).find(is_current)?;
         let state = self.states.entry(key.clone()).or_default();
         kontiki_base::check!(
             Invariant::DirtyIsRerun,
             !state.processing,
             "key {key:?} was handed to two workers"
         );
-        (state.queued, state.processing) = (false, true);
+        (state.queued, state.processing) = (None, true);
         let waited = now.since(std::mem::replace(&mut state.since, now));
         if let Some(observer) = &mut self.observer {
             let series = observer.series(&key);
@@ -308,11 +396,11 @@ impl<K: Ord + Clone + std::fmt::Debug> Inner<K> {
                 .observe(now.since(state.since).as_secs_f64());
         }
         if std::mem::take(&mut state.dirty) {
-            (state.queued, state.since) = (true, now);
-            self.push(key.clone());
+            (state.queued, state.since) = (Some(Reason::Change), now);
+            self.push(key.clone(), Reason::Change);
             return true;
         }
-        if !state.queued {
+        if state.queued.is_none() {
             self.states.remove(key);
         }
         false
@@ -356,6 +444,51 @@ mod tests {
         assert_eq!(counts("odd"), (3, 2));
         q.clear();
         assert_eq!([counts("odd"), counts("even")], [(3, 0), (1, 0)]);
+    }
+
+    async fn drain(queue: &WorkQueue<u32>) -> Vec<u32> {
+        let mut keys = Vec::new();
+        while let Ok(key) = tokio::time::timeout(Duration::from_millis(20), queue.next()).await {
+            queue.done(&key);
+            keys.push(key);
+        }
+        keys
+    }
+
+    #[tokio::test]
+    async fn backlog_of_one_controller_does_not_delay_another() {
+        let name_of = |key: &u32| if *key < 100 { "busy" } else { "other" };
+        let q = new_queue().with_metrics(QueueMetrics::default(), name_of);
+        [1, 2, 3, 4, 100, 101]
+            .into_iter()
+            .for_each(|key| q.add(key));
+        assert_eq!(drain(&q).await, [1, 100, 2, 101, 3, 4]);
+    }
+
+    #[tokio::test]
+    async fn changed_keys_overtake_a_resync_and_run_once() {
+        let q = new_queue();
+        (1..=5).for_each(|key| q.add_resync(key));
+        q.add(9);
+        q.add(4);
+        q.add_resync(9);
+        assert_eq!(drain(&q).await, [1, 9, 2, 4, 3, 5]);
+        assert!(q.is_empty());
+    }
+
+    #[tokio::test]
+    async fn only_changed_keys_fill_the_queue() {
+        let q = new_queue();
+        let max = u32::try_from(limits::MAX_WORK_QUEUE_KEYS).unwrap();
+        for key in 0..max {
+            q.add_resync(key);
+            q.add_after(key, Duration::from_secs(600));
+        }
+        assert!(!q.is_full());
+        (0..max).for_each(|key| q.add(key));
+        assert!(q.is_full());
+        q.done(&q.next().await);
+        q.wait_for_capacity().await;
     }
 
     #[tokio::test]

@@ -295,6 +295,10 @@ impl Runner {
         if written.is_empty() || all_observed(&self.caches) {
             return true;
         }
+        // The informers have stopped until the workers make room.
+        if self.caches.queue.is_full() {
+            return false;
+        }
         tokio::select! {
             () = self.caches.wait_until(all_observed) => true,
             () = self.caches.env.sleep(OBSERVE_WRITES_TIMEOUT) => false,

@@ -153,7 +153,7 @@ async fn run_term(config: ControllersConfig, term: Term, term_guard: TermGuard) 
     tracing::info!(%term, %revision, keys = all_keys.len(), "became leader; starting controllers");
     all_keys
         .into_iter()
-        .for_each(|dirty| caches.queue.add(dirty));
+        .for_each(|key| caches.queue.add_resync(key));
     let runner = Runner::new(caches.clone(), term, recorder.clone(), term_guard.clone());
     let _workers = runner.start(workers);
     let _pod_autoscaler = AbortOnDrop::spawn(
