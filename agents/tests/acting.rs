@@ -586,12 +586,24 @@ async fn informers_recover_from_closed_watches_and_compaction() {
     };
     let cached = || server.caches.metrics.objects.get_or_create(&label).get();
     eventually("the gauge counts the cached objects", || cached() == 3).await;
-    let now = server
-        .caches
-        .catch_up(&[Kind::ServiceAccount, Kind::Pod])
-        .await
-        .unwrap();
-    assert!(server.caches.synced_revision(Kind::Pod) >= now);
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn catching_up_does_not_relist_a_kind_that_has_not_changed() {
+    let fake = FakeApiServer::new();
+    let api = fake.serve().await;
+    create_namespace(&fake);
+    fake.with_state(|s| s.omits_bookmarks = true);
+    let server = start_server(&api, &[], None).await;
+    let caches = &server.caches;
+    eventually("the caches sync", || caches.has_synced()).await;
+    create_object(&fake, "Service", "s", &json!({}));
+    let target = caches.catch_up(&[Kind::Service, Kind::Pod]).await.unwrap();
+    assert_eq!(caches.state().keys(Kind::Service), [key("s")]);
+    assert!(
+        caches.synced_revision(Kind::Pod) < target,
+        "pods were listed again"
+    );
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -935,6 +947,19 @@ async fn feed_sends_changes_and_resumes_at_another_server_without_resending() {
     let keys = newer_stream.next(&mut replica).await.unwrap();
     assert!(keys.contains(&"d/c".into()), "the first update is current");
     while stream.next(&mut Replica::default()).await.is_some() {}
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn feed_is_rejected_while_a_kind_that_it_needs_cannot_be_listed() {
+    let fake = FakeApiServer::new();
+    let api = fake.serve().await;
+    fake.with_state(|s| s.unlistable = Some(Kind::NetworkPolicy));
+    let server = start_server(&api, &[], Some(1)).await;
+    let mut stream = FeedStream::open(&server, &Replica::default()).await;
+    let message = tokio::time::timeout(Duration::from_secs(30), stream.0.message()).await;
+    let status = message.unwrap().unwrap_err();
+    assert_eq!(status.code(), tonic::Code::Unavailable);
+    assert!(status.message().contains("networkpolicies"), "{status}");
 }
 
 #[tokio::test(flavor = "multi_thread")]

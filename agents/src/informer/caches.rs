@@ -1,7 +1,7 @@
 //! The state that the informers maintain: the [`ClusterState`], the scheduler's snapshot, and the
 //! revision up to which each kind is synced.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::atomic::{AtomicBool, AtomicI64, AtomicUsize, Ordering};
 use std::sync::{Arc, Mutex, OnceLock, PoisonError, RwLock, RwLockReadGuard, RwLockWriteGuard};
 use std::time::Duration;
@@ -25,6 +25,9 @@ use super::subscription::PodSubscriptions;
 use super::unreadable::UnreadableObjects;
 use crate::metrics::Metrics;
 use crate::workqueue::WorkQueue;
+
+/// How long a new leader waits for an informer's progress before it relists the kind.
+const STALL_TIMEOUT: Duration = Duration::from_millis(200);
 
 /// The size of an object's entry in the owner graph, from a heap profile.
 const INDEX_BYTES_PER_OBJECT: usize = 400;
@@ -76,9 +79,13 @@ pub struct Caches {
     pub(super) stopped: watch::Sender<bool>,
     /// Whether the metadata informer has completed its initial list.
     pub(super) metadata_synced: AtomicBool,
+    /// The revision of the metadata informer's most recent listing.
+    pub(super) metadata_listed_at: AtomicI64,
     /// Why the API server cannot read the stored objects for the metadata informer.
     pub(super) metadata_error: watch::Sender<Option<String>>,
     pub(crate) unreadable: UnreadableObjects,
+    /// The nodes whose `Ready` condition is Unknown. Every heartbeat looks its node up here.
+    unknown_nodes: Mutex<BTreeSet<String>>,
     memory_bytes: AtomicUsize,
 }
 
@@ -123,8 +130,10 @@ impl Caches {
             feed: FeedSource::default(),
             stopped: watch::Sender::new(false),
             metadata_synced: AtomicBool::new(false),
+            metadata_listed_at: AtomicI64::new(0),
             metadata_error: watch::Sender::new(None),
             unreadable: UnreadableObjects::default(),
+            unknown_nodes: Mutex::default(),
             memory_bytes: AtomicUsize::new(0),
         }))
     }
@@ -187,6 +196,12 @@ impl Caches {
             + state.graph.all().count() * INDEX_BYTES_PER_OBJECT
             + state.count(Kind::Pod) * INDEX_BYTES_PER_POD;
         self.memory_bytes.store(bytes, Ordering::Relaxed);
+    }
+
+    /// Returns the names of the nodes whose `Ready` condition is Unknown.
+    pub(crate) fn unknown_nodes(&self) -> std::sync::MutexGuard<'_, BTreeSet<String>> {
+        let nodes = self.unknown_nodes.lock();
+        nodes.unwrap_or_else(PoisonError::into_inner)
     }
 
     /// Packs idle objects ahead of time if many were unpacked recently.
@@ -278,26 +293,44 @@ impl Caches {
         }
     }
 
-    /// Waits until `kinds` are synced to at least the store's current revision, and returns that
-    /// revision. A kind that does not catch up promptly is relisted.
+    /// Waits until `kinds` have every change up to the store's current revision, and returns that
+    /// revision. A kind that is behind and makes no progress is relisted.
     pub async fn catch_up(&self, kinds: &[Kind]) -> Result<Revision, ApiError> {
         let target = self.client.current_revision(Kind::Namespace).await?;
-        let behind = |caches: &Self| {
-            kinds
-                .iter()
-                .copied()
-                .filter(|k| caches.synced_revision(*k) < target)
-                .collect::<Vec<_>>()
+        let has_caught_up = |caches: &Self| kinds.iter().all(|k| caches.is_current(*k, target));
+        let mut candidates = kinds.to_vec();
+        loop {
+            let progress = |kind: &Kind| (*kind, self.synced_revision(*kind));
+            let before: Vec<_> = candidates.iter().map(progress).collect();
+            tokio::select! {
+                () = self.wait_until(has_caught_up) => return Ok(target),
+                () = self.env.sleep(STALL_TIMEOUT) => {}
+            }
+            for (kind, revision) in before {
+                if self.synced_revision(kind) == revision && !self.is_current(kind, target) {
+                    self.progress[kind.index()].relist.notify_one();
+                    candidates.retain(|other| *other != kind);
+                }
+            }
+        }
+    }
+
+    /// Returns whether a kind is known to have every change up to `target`.
+    ///
+    /// The watch of a kind that does not change reports its progress only once a minute. The
+    /// metadata informer then proves that there was no change, which saves a list of all pods.
+    fn is_current(&self, kind: Kind, target: Revision) -> bool {
+        let synced = self.synced_revision(kind);
+        let last_change = &self.progress[kind.index()].last_change;
+        // A listing does not show deletions, so the proof starts at its revision.
+        let is_unchanged = || {
+            kind != Kind::Event
+                && self.state().graph.revision() >= target
+                && self.has_listed(kind)
+                && synced.get() >= last_change.load(Ordering::Acquire)
+                && synced.get() >= self.metadata_listed_at.load(Ordering::Acquire)
         };
-        tokio::select! {
-            () = self.wait_until(|caches| behind(caches).is_empty()) => return Ok(target),
-            () = self.env.sleep(Duration::from_millis(200)) => {}
-        }
-        for kind in behind(self) {
-            self.progress[kind.index()].relist.notify_one();
-        }
-        self.wait_until(|caches| behind(caches).is_empty()).await;
-        Ok(target)
+        synced >= target || is_unchanged()
     }
 
     /// Waits until `kinds` contain every change that was committed before the call. Unlike

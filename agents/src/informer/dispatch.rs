@@ -105,6 +105,14 @@ fn dispatch_change(caches: &Caches, kind: Kind, applied: &Applied, dirty: Vec<Re
         }
         Kind::Node => {
             let node = caches.state().nodes.get(key).cloned();
+            let ready = node
+                .as_ref()
+                .map(|n| meta::node_condition_status(n, "Ready"));
+            if ready == Some("Unknown") {
+                caches.unknown_nodes().insert(key.name.clone());
+            } else {
+                caches.unknown_nodes().remove(&key.name);
+            }
             let mut snapshot = caches.snapshot();
             match node {
                 Some(node) => snapshot.upsert_node(node),

@@ -108,6 +108,10 @@ async fn consume_stream(caches: &Caches, synced_revision: &mut Revision) -> Resu
             stale_ids.remove(id);
         }
         let revision = Revision::new(message.revision);
+        if *synced_revision == Revision::ZERO {
+            let listed_at = &caches.metadata_listed_at;
+            listed_at.fetch_max(revision.get(), Ordering::AcqRel);
+        }
         if revision > Revision::ZERO {
             entries.extend(
                 std::mem::take(&mut stale_ids)

@@ -27,6 +27,8 @@ const MIN_PAUSE: Duration = Duration::from_millis(2);
 const NODES_PER_STEP: usize = 32;
 /// How long new streams wait for earlier ones to send their first update, which can have megabytes.
 const FIRST_UPDATE_TIMEOUT: Duration = Duration::from_secs(1);
+/// How long new streams wait for the caches. A kind that cannot be listed blocks them forever.
+const CATCH_UP_TIMEOUT: Duration = Duration::from_secs(5);
 
 struct Update {
     chunks: Vec<EncodedChunk>,
@@ -189,9 +191,8 @@ impl Sender {
         while new_streams.recv_many(&mut batch, usize::MAX).await > 0 {
             let mut waiting = std::mem::take(&mut batch).into_iter();
             // A node may come from a server with newer caches, and must not be set back.
-            if let Err(error) = self.caches.wait_until_current(&OBSERVED_KINDS).await {
-                let message = format!("cannot confirm that the server is up to date: {error}");
-                waiting.for_each(|stream| reject(&stream, Status::unavailable(&message)));
+            if let Err(status) = self.wait_until_current().await {
+                waiting.for_each(|stream| reject(&stream, status.clone()));
                 continue;
             }
             let recipients = self.flush();
@@ -208,6 +209,23 @@ impl Sender {
             }
             self.pause(recipients).await;
         }
+    }
+
+    /// Fails unless the caches are up to date in time. The nodes then try another server.
+    async fn wait_until_current(&self) -> Result<(), Status> {
+        let cause = tokio::select! {
+            outcome = self.caches.wait_until_current(&OBSERVED_KINDS) => match outcome {
+                Ok(()) => return Ok(()),
+                Err(error) => error.to_string(),
+            },
+            () = self.caches.env.sleep(CATCH_UP_TIMEOUT) => match self.caches.check_ready() {
+                Ok(()) => "timed out".to_owned(),
+                Err(not_synced) => not_synced.to_string(),
+            },
+        };
+        Err(Status::unavailable(format!(
+            "cannot confirm that the server is up to date: {cause}"
+        )))
     }
 
     fn admit(&self, stream: NewStream, in_transit: mpsc::Sender<()>) {

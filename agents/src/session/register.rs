@@ -36,10 +36,7 @@ pub(super) fn pod_cidr(caches: &Caches, node: &str) -> String {
 /// Returns whether the node's `Ready` condition is `Unknown`, which means that the cluster
 /// considers it unreachable.
 pub(super) fn is_ready_unknown(caches: &Caches, node: &str) -> bool {
-    caches
-        .state()
-        .node(node)
-        .is_some_and(|n| kontiki_control::meta::node_condition_status(n, "Ready") == "Unknown")
+    caches.unknown_nodes().contains(node)
 }
 
 /// Why the node conditions in a heartbeat are rejected.

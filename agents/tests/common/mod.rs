@@ -43,6 +43,8 @@ pub struct State {
     pub largest_transaction: usize,
     /// Lists of this kind fail as if the response exceeded the client's message size limit.
     pub unlistable: Option<Kind>,
+    /// Watches send no bookmarks. A real server sends one a minute.
+    pub omits_bookmarks: bool,
     /// Lists of this kind fail with `NotFound`, as on a server of an earlier version.
     pub unserved: Option<Kind>,
     /// Delay before watches deliver changes.
@@ -429,6 +431,7 @@ impl FakeApiServer {
         request: pb::WatchRequest,
     ) -> Result<Stream<pb::WatchResponse>, Status> {
         let kind = kind_of(request.resource.as_ref());
+        let sends_bookmarks = !self.with_state(|s| s.omits_bookmarks);
         self.stream_changes(request.after_revision, move |entries, current_revision| {
             let matching = entries.iter().filter(|(_, _, k, _)| *k == kind);
             let event = |(revision, event, _, object): &HistoryEntry| pb::WatchResponse {
@@ -441,7 +444,10 @@ impl FakeApiServer {
                 object: None,
                 revision: current_revision,
             };
-            matching.map(event).chain([bookmark]).collect()
+            matching
+                .map(event)
+                .chain(sends_bookmarks.then_some(bookmark))
+                .collect()
         })
     }
 

@@ -1,7 +1,8 @@
 //! Lets a server's controllers reach its API server within the process.
 //!
-//! A channel uses the network until a request has succeeded there. The certificate is therefore
-//! verified as any client's is, and a server that its peers could not reach does not become ready.
+//! A channel uses the network until the first endpoint has answered a request, which proves that
+//! the cluster trusts this server's certificate. That endpoint is this server, unless
+//! `--api-servers` names only a load balancer or other servers.
 
 use std::sync::{Arc, OnceLock};
 

@@ -78,7 +78,12 @@ impl Parser<'_> {
         let peers = peers.filter(|list| !list.is_empty());
         let ports = ports.filter(|list| !list.is_empty());
         Rule {
-            peers: peers.map(|list| list.into_iter().filter_map(|p| self.peer(p)).collect()),
+            peers: peers.map(|list| {
+                // Collecting reuses the allocation of the much larger API type.
+                let mut peers: Vec<_> = list.into_iter().filter_map(|p| self.peer(p)).collect();
+                peers.shrink_to_fit();
+                peers
+            }),
             ports: ports.map(|list| list.into_iter().filter_map(parse_port).collect()),
         }
     }
