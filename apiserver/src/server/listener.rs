@@ -9,7 +9,7 @@ use hyper::service::service_fn;
 use hyper_util::rt::{TokioExecutor, TokioIo, TokioTimer};
 use hyper_util::server::conn::auto;
 use hyper_util::server::graceful::GracefulShutdown;
-use kontiki_base::env::Env;
+use kontiki_base::env::{Env, MonoTime};
 use kontiki_base::{Code, limits};
 use kontiki_proto::revocation::{RevokedKeys, client_key_id};
 use kontiki_registry::status::Status;
@@ -34,6 +34,8 @@ const STREAM_WINDOW_BYTES: u32 = 256 << 10;
 
 /// The buffers and tasks of a connection with two open streams, as a node has.
 const CONNECTION_BYTES: usize = 80 << 10;
+
+const LIMIT_WARNING_INTERVAL: Duration = Duration::from_secs(60);
 
 const TLS_HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(10);
 
@@ -88,7 +90,16 @@ pub(super) async fn accept_loop(
     let graceful = Arc::new(GracefulShutdown::new());
     let stopped = shutdown.wait();
     tokio::pin!(stopped);
+    let mut next_warning = MonoTime::default();
     loop {
+        if connections.permits.available_permits() == 0 && chain.env.now_mono() >= next_warning {
+            next_warning = chain.env.now_mono().plus(LIMIT_WARNING_INTERVAL);
+            tracing::warn!(
+                limit = connections.max,
+                "the API server has reached its limit of connections, and new clients wait: raise \
+                 the hard limit on open files, a quarter of which API clients can use"
+            );
+        }
         let accepted = tokio::select! {
             accepted = accept_with_permit(&listener, &connections.permits) => accepted,
             () = &mut stopped => break,

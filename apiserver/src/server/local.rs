@@ -3,6 +3,7 @@
 
 use std::net::{Ipv4Addr, SocketAddr};
 use std::sync::{Arc, Weak};
+use std::task::Poll;
 
 use axum::body::Body;
 use http::{Request, Response};
@@ -17,6 +18,9 @@ use crate::error::StartError;
 use crate::filters::chain::{HandlerChain, Peer};
 use crate::util::shutdown::Shutdown;
 use crate::util::tls::parse_chain;
+
+/// The number of requests that can start in one round of the runtime's scheduler.
+const MAX_STARTING_REQUESTS: usize = 4;
 
 /// Opens in-process connections to one API server. It does not keep the server alive.
 #[derive(Clone, Debug)]
@@ -33,6 +37,7 @@ pub struct LocalConnection {
     peer: Arc<Peer>,
     key_id: Option<String>,
     streams: Semaphore,
+    turns: Arc<Semaphore>,
 }
 
 /// The server has stopped, or the client's key has been revoked.
@@ -60,6 +65,7 @@ impl LocalConnector {
             peer: Arc::new(peer),
             key_id: client_key_id(Some(&chain)),
             streams: Semaphore::new(MAX_CONCURRENT_STREAMS as usize),
+            turns: Arc::new(Semaphore::new(MAX_STARTING_REQUESTS)),
         })
     }
 }
@@ -74,7 +80,8 @@ impl LocalConnection {
         let chain = self.server.chain.upgrade().filter(|_| self.is_open());
         let chain = chain.ok_or(ConnectionClosed)?;
         // In a task of its own, the handler releases its locks even if the caller is busy.
-        let handler = tokio::spawn(Box::pin(chain.serve(self.peer.clone(), request)));
+        let handler = Box::pin(chain.serve(self.peer.clone(), request));
+        let handler = tokio::spawn(start_in_turn(handler, self.turns.clone()));
         let response = AbortOnDropHandle::new(handler).await;
         let response = response.map_err(|_| ConnectionClosed)?;
         Ok(explain_no_quorum(response, &self.server.state))
@@ -84,5 +91,19 @@ impl LocalConnection {
         let state = self.server.state.borrow();
         let is_revoked = |key_id: &String| state.revoked_keys.contains(key_id);
         !self.server.shutdown.has_begun() && !self.key_id.as_ref().is_some_and(is_revoked)
+    }
+}
+
+/// Runs a handler, but lets other tasks go first. Most of a write's work precedes its first wait,
+/// and controllers send hundreds at once, behind which the requests of users would queue.
+async fn start_in_turn<F: Future + Unpin>(mut handler: F, turns: Arc<Semaphore>) -> F::Output {
+    // The semaphore is never closed.
+    let turn = turns.acquire().await;
+    tokio::task::yield_now().await;
+    let first_poll = futures::poll!(&mut handler);
+    drop(turn);
+    match first_poll {
+        Poll::Ready(output) => output,
+        Poll::Pending => handler.await,
     }
 }
