@@ -2,6 +2,7 @@
 //! only once.
 
 mod autoscaling;
+mod bench_cluster;
 mod bench_kube;
 mod chaos;
 mod cluster;

@@ -2,6 +2,7 @@
 
 use anyhow::{Result, bail};
 use clap::{Args, Subcommand};
+use kontiki_proto::env::terminated;
 
 use super::profile::{build_profile, is_optimized};
 use super::{decide, schedule};
@@ -93,9 +94,16 @@ pub async fn run(args: BenchArgs) -> Result<()> {
              benchmark the binary of `cargo build --release` or `make dist`"
         );
     }
+    let cleans_up = matches!(&args.bench, BenchCommand::Cluster(args) if args.cleans_up());
+    let interrupted = async {
+        terminated().await;
+        if cleans_up {
+            terminated().await;
+        }
+    };
     tokio::select! {
         biased;
-        () = kontiki_proto::env::terminated() => bail!("benchmark interrupted: the results \
+        () = interrupted => bail!("benchmark interrupted: the results \
             printed so far are valid, and the processes that it started were killed"),
         result = async {
             match args.bench {

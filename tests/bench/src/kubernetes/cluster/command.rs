@@ -16,6 +16,8 @@ use crate::kubernetes::servers::{Servers, StartArgs, UPSTREAM_COMPONENTS, is_kon
 
 /// Open files that the benchmark needs besides the connections of its nodes.
 const SPARE_FILES: u64 = 512;
+/// The connections of a server besides those of the nodes.
+const SPARE_CONNECTIONS: u64 = 20;
 
 /// Arguments of `kontiki bench cluster`.
 #[derive(Debug, Args)]
@@ -53,10 +55,19 @@ pub(crate) struct ClusterArgs {
     json: bool,
 }
 
+impl ClusterArgs {
+    /// Returns whether the benchmark handles the first Ctrl-C itself, to delete its objects.
+    pub(crate) fn cleans_up(&self) -> bool {
+        !self.start.wanted
+    }
+}
+
 pub(crate) async fn run(args: &ClusterArgs) -> Result<()> {
     check(args)?;
     let chart_file = args.chart.as_ref().map(|path| {
-        File::create(path).with_context(|| format!("cannot create {}", path.display()))
+        // An earlier chart is kept until there is a new one.
+        let file = File::options().create(true).append(true).open(path);
+        file.with_context(|| format!("cannot create {}", path.display()))
     });
     let chart_file = chart_file.transpose()?;
     let reports = if args.start.wanted {
@@ -70,7 +81,8 @@ pub(crate) async fn run(args: &ClusterArgs) -> Result<()> {
         println!("{}", report::table(&reports));
     }
     if let Some((mut file, report)) = chart_file.zip(reports.first()) {
-        file.write_all(report.chart().as_bytes())
+        file.set_len(0)
+            .and_then(|()| file.write_all(report.chart().as_bytes()))
             .context("cannot write the chart")?;
     }
     for report in &reports {
@@ -114,7 +126,13 @@ fn check(args: &ClusterArgs) -> Result<()> {
     }
     kontiki_proto::files::raise_limit().context("cannot raise the limit of open files")?;
     let (limit, _) = getrlimit(Resource::RLIMIT_NOFILE)?;
-    let needed = u64::from(args.phases.workload.nodes) + SPARE_FILES;
+    let nodes = u64::from(args.phases.workload.nodes);
+    let mut needed = nodes + SPARE_FILES;
+    if args.start.wanted {
+        // A server inherits the limit, and gives API clients a quarter of it.
+        let connections = nodes.div_ceil(args.servers.into()) + SPARE_CONNECTIONS;
+        needed = needed.max(4 * connections);
+    }
     ensure!(
         limit >= needed,
         "the nodes need at least {needed} open files, but the limit is {limit}: raise it with `ulimit -n`"
@@ -169,7 +187,12 @@ async fn measure_existing(args: &ClusterArgs) -> Result<Vec<Report>> {
         } else {
             "Kubernetes"
         };
-        reports.push(phases::run(&args.phases, name.into(), kube, None).await);
+        let report = phases::run(&args.phases, name.into(), kube, None).await;
+        let has_failed = report.error.is_some();
+        reports.push(report);
+        if has_failed {
+            break;
+        }
     }
     Ok(reports)
 }

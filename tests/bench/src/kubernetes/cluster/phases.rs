@@ -88,7 +88,7 @@ pub(super) async fn run(
     args: &PhaseArgs,
     name: String,
     kube: KubeClient,
-    mut servers: Option<&mut Servers>,
+    servers: Option<&mut Servers>,
 ) -> Report {
     let source = match &servers {
         Some(servers) => UsageSource::Processes(servers.pids()),
@@ -112,10 +112,19 @@ pub(super) async fn run(
         report: Report::new(name, args.workload.nodes),
     };
     let mut nodes = JoinSet::new();
-    let mut outcome = run.run_phases(&mut nodes, servers.as_deref_mut()).await;
+    let cleans_up = servers.is_none();
+    let mut outcome = tokio::select! {
+        outcome = Box::pin(run.run_phases(&mut nodes, servers)) => outcome,
+        () = kontiki_proto::env::terminated(), if cleans_up => Err(anyhow::anyhow!("interrupted")),
+    };
     run.report.samples = run.monitor.samples();
     run.report.last_node_error = run.load.tracker.last_error();
-    if servers.is_none() {
+    if cleans_up {
+        eprintln!(
+            "cleaning up; if this is interrupted, run `kubectl delete nodes,namespaces -l {}={}`",
+            workload::RUN_KEY,
+            run.load.run
+        );
         outcome = outcome.and(clean_up(&run.load, nodes, args.timeout).await);
     }
     run.report.error = outcome.err().map(|error| format!("{error:#}"));
