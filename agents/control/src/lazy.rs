@@ -18,6 +18,8 @@ use crate::meta;
 const MIN_UNPACKS_PER_SCAN: usize = 1_000;
 /// Packing scans the whole cache. This bounds the entries that are scanned per unpacked object.
 const ENTRIES_PER_UNPACK: usize = 64;
+/// A large object counts as several, so that the limit above also bounds the memory.
+const BYTES_PER_UNPACK: usize = 8 << 10;
 
 /// Estimates of the strings and lists that a decoded object allocates.
 const DECODED_BYTES_PER_JSON_BYTE: usize = 3;
@@ -116,8 +118,10 @@ impl<T: std::fmt::Debug> std::fmt::Debug for LazyObject<T> {
 pub(crate) struct UnpackCounter(AtomicUsize);
 
 impl UnpackCounter {
-    pub(crate) fn increment(&self) {
-        self.0.fetch_add(1, Ordering::Relaxed);
+    /// Counts the unpacking of an object that has this JSON.
+    pub(crate) fn add(&self, json: &[u8]) {
+        let weight = 1 + json.len() / BYTES_PER_UNPACK;
+        self.0.fetch_add(weight, Ordering::Relaxed);
     }
 
     pub(crate) fn reset(&mut self) {

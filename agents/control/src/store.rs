@@ -37,7 +37,7 @@ impl<T> Default for Store<T> {
 impl<T: Metadata<Ty = ObjectMeta>> Store<T> {
     fn unpack<'a>(&self, object: &'a LazyObject<T>) -> &'a Arc<T> {
         if !object.is_unpacked() {
-            self.unpacks.increment();
+            self.unpacks.add(object.json());
         }
         object.unpack()
     }
@@ -97,7 +97,7 @@ impl<T: Metadata<Ty = ObjectMeta>> Store<T> {
     where
         T: serde::de::DeserializeOwned + Clone,
     {
-        self.unpacks.increment();
+        self.unpacks.add(json);
         self.insert(
             object,
             LazyObject::new(object.clone(), Bytes::copy_from_slice(json)),

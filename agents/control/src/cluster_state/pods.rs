@@ -44,7 +44,7 @@ fn is_terminated(pod: &PodSummary) -> bool {
 impl Pods {
     fn unpack<'a>(&self, pod: &'a PackedPod) -> &'a Arc<Pod> {
         if !pod.is_unpacked() {
-            self.unpacks.increment();
+            self.unpacks.add(pod.json());
         }
         pod.unpack()
     }
@@ -187,7 +187,7 @@ impl Pods {
         }
         // The pod stays unpacked for now, because controllers are about to read it.
         let packed = PackedPod::new(pod.clone(), class, Bytes::copy_from_slice(json));
-        self.unpacks.increment();
+        self.unpacks.add(json);
         self.terminated_count += usize::from(is_terminated(&packed.summary));
         self.pods.insert(key, packed);
         old

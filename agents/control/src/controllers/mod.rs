@@ -188,6 +188,23 @@ mod tests {
     }
 
     #[test]
+    fn large_pods_are_packed_sooner_than_small_ones() {
+        let mut state = ClusterState::default();
+        for n in 0..400 {
+            let annotations = serde_json::json!({ "padding": "x".repeat(80_000) });
+            let metadata = serde_json::json!({"name": format!("p{n}"), "annotations": annotations});
+            let pod = serde_json::json!({ "metadata": metadata, "spec": { "containers": [] } });
+            apply(
+                &mut state,
+                Kind::Pod,
+                Change::Upsert(pod.to_string().as_bytes()),
+            )
+            .unwrap();
+        }
+        assert!(state.pods.unpacked_count() < 300);
+    }
+
+    #[test]
     fn reconciles_leave_unrelated_pods_packed() {
         let mut state = ClusterState::default();
         let mut put = |kind, object: serde_json::Value| {
