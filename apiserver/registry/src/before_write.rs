@@ -317,7 +317,7 @@ fn restrict_to_endpoint(
     sub.name == "status" || sub.name == "approval" || sub.name == "finalize"
 }
 
-/// Returns the metadata to store for a write to a subresource. Fields that the subresource may not
+/// Takes the metadata to store for a write to a subresource. Fields that the subresource may not
 /// change come from `old`.
 fn take_subresource_metadata(
     resource_type: &ResourceType,
