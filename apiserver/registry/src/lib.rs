@@ -46,6 +46,7 @@
 //! - [`validation`], [`field`]: validation that several kinds share, and field errors.
 //! - `attributes`: the user and the target of a request.
 //! - [`json`], [`time`], [`quantity`]: JSON accessors, timestamps and resource quantities.
+//! - [`partial_json`]: parsing only some fields of an object.
 
 pub mod admission;
 pub mod aggregation;
@@ -67,6 +68,7 @@ pub mod flow_control;
 pub mod gaps;
 pub mod json;
 pub mod openapi;
+pub mod partial_json;
 pub mod patch;
 pub mod printers;
 pub mod protobuf;

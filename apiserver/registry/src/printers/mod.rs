@@ -7,13 +7,11 @@
 //!
 //! - `core`, `pod`, `workload`, `hpa`, `network`, `storage`, `policy`: the printers of the built-in
 //!   kinds.
-//! - `fields`: parses only the fields that a printer reads.
 //! - `format`: cell formats that several printers share.
 //! - [`custom`]: the columns of custom resources.
 
 mod core;
 pub mod custom;
-mod fields;
 mod format;
 mod hpa;
 mod network;
@@ -25,7 +23,7 @@ mod workload;
 use kontiki_base::object::Gvk;
 use serde_json::{Map, Value, json};
 
-use fields::Fields;
+use crate::partial_json::Fields;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Column {
@@ -218,10 +216,7 @@ impl RowPrinter {
             Fields::Except(&[("managedFields", Fields::Nothing)]),
         )]);
         let fields = if self.is_pod { pod::FIELDS } else { ANY_KIND };
-        // The partial parser rejects a scalar where it expects an object.
-        let object = fields
-            .parse(json)
-            .or_else(|_| serde_json::from_slice(json))?;
+        let object = fields.parse(json)?;
         Ok(Row {
             cells: (self.cells)(&object, now),
             condition: self.is_pod.then(|| pod::row_condition(&object)).flatten(),

@@ -5,13 +5,13 @@ use std::collections::BTreeSet;
 
 use serde_json::{Value, json};
 
-use super::fields::Fields::{self, All, Only};
 use super::format::{
     NONE, age, find_condition, int_or_zero, is_being_deleted, is_condition_true, name,
     non_empty_or, text_or,
 };
 use super::{AGE, Column, NAME, Printer, row, text, wide};
 use crate::json::{at, bool_at, list_at, str_at};
+use crate::partial_json::Fields::{self, All, Only};
 use crate::{duration, time};
 
 const COLUMNS: &[Column] = &[

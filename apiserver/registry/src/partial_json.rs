@@ -1,4 +1,4 @@
-//! Parses only the fields of an object that a printer reads.
+//! Parses only some fields of a JSON object, which is several times faster than parsing all.
 
 use std::borrow::Cow;
 use std::fmt;
@@ -9,9 +9,12 @@ use serde_json::{Map, Value};
 
 /// Selects a part of a JSON value. For a list, it selects that part of each item.
 #[derive(Clone, Copy, Debug)]
-pub(super) enum Fields {
+pub enum Fields {
     All,
+    /// Skips the value quickly, and may miss errors in it.
     Nothing,
+    /// Skips the value, but fails if parsing it would.
+    CheckOnly,
     /// Only these fields of an object.
     Only(&'static [(&'static str, Fields)]),
     /// These parts of the named fields, and all of the others.
@@ -19,13 +22,19 @@ pub(super) enum Fields {
 }
 
 impl Fields {
-    pub(super) fn parse(self, json: &[u8]) -> serde_json::Result<Value> {
-        self.deserialize(&mut serde_json::Deserializer::from_slice(json))
+    /// Returns the selected part of `json`. A scalar in place of an object is kept.
+    ///
+    /// # Errors
+    /// Fails if `json` is not valid JSON.
+    pub fn parse(self, json: &[u8]) -> serde_json::Result<Value> {
+        let mut deserializer = serde_json::Deserializer::from_slice(json);
+        let value = self.deserialize(&mut deserializer)?;
+        deserializer.end().map(|()| value)
     }
 
     fn of_field(self, name: &str) -> Self {
         let (listed, others) = match self {
-            Self::All | Self::Nothing => return self,
+            Self::All | Self::Nothing | Self::CheckOnly => return self,
             Self::Only(listed) => (listed, Self::Nothing),
             Self::Except(listed) => (listed, Self::All),
         };
@@ -49,12 +58,26 @@ impl<'de> DeserializeSeed<'de> for Fields {
 #[derive(Deserialize)]
 struct Key<'a>(#[serde(borrow)] Cow<'a, str>);
 
+/// Implements the visitor methods for scalars.
+macro_rules! visit_scalars {
+    ($convert:expr) => {
+        visit_scalars!($convert; visit_bool(bool), visit_i64(i64), visit_u64(u64), visit_f64(f64), visit_str(&str));
+    };
+    ($convert:expr; $($method:ident($type:ty)),*) => {
+        $(fn $method<E>(self, value: $type) -> Result<Self::Value, E> {
+            Ok($convert(value))
+        })*
+    };
+}
+
 impl<'de> Visitor<'de> for Fields {
     type Value = Value;
 
     fn expecting(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str("an object or a list")
+        f.write_str("a JSON value")
     }
+
+    visit_scalars!(Value::from);
 
     fn visit_unit<E>(self) -> Result<Value, E> {
         Ok(Value::Null)
@@ -69,10 +92,47 @@ impl<'de> Visitor<'de> for Fields {
         while let Some(Key(name)) = fields.next_key()? {
             match self.of_field(&name) {
                 Self::Nothing => _ = fields.next_value::<IgnoredAny>()?,
+                Self::CheckOnly => fields.next_value_seed(Check)?,
                 part => _ = object.insert(name.into_owned(), fields.next_value_seed(part)?),
             }
         }
         Ok(object.into())
+    }
+}
+
+/// Discards a value. Unlike `IgnoredAny`, it checks strings, numbers and the nesting depth.
+#[derive(Clone, Copy)]
+struct Check;
+
+impl<'de> DeserializeSeed<'de> for Check {
+    type Value = ();
+
+    fn deserialize<D: Deserializer<'de>>(self, deserializer: D) -> Result<(), D::Error> {
+        deserializer.deserialize_any(self)
+    }
+}
+
+impl<'de> Visitor<'de> for Check {
+    type Value = ();
+
+    fn expecting(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str("a JSON value")
+    }
+
+    visit_scalars!(|_| ());
+
+    fn visit_unit<E>(self) -> Result<(), E> {
+        Ok(())
+    }
+
+    fn visit_seq<A: SeqAccess<'de>>(self, mut items: A) -> Result<(), A::Error> {
+        while items.next_element_seed(self)?.is_some() {}
+        Ok(())
+    }
+
+    fn visit_map<A: MapAccess<'de>>(self, mut fields: A) -> Result<(), A::Error> {
+        while fields.next_entry_seed(self, self)?.is_some() {}
+        Ok(())
     }
 }
 
@@ -90,6 +150,7 @@ mod tests {
             fields.parse(json).unwrap(),
             json!({"a": [{"x": [1]}, null], "c": {"y": 4}})
         );
-        assert!(fields.parse(br#"{"a": 1}"#).is_err());
+        assert_eq!(fields.parse(br#"{"a": 1}"#).unwrap(), json!({"a": 1}));
+        assert!(fields.parse(b"{} {}").is_err());
     }
 }
