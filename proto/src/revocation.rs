@@ -13,8 +13,11 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::task::{Context, Poll};
 
 use futures::task::AtomicWaker;
+use http_body::{Body, Frame, SizeHint};
 use rustls::pki_types::CertificateDer;
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
+
+type BoxError = Box<dyn std::error::Error + Send + Sync>;
 
 /// Returns the ID of a public key: the SHA-256 hash of its DER `SubjectPublicKeyInfo`, in hex.
 pub fn key_id(public_key_info: &[u8]) -> String {
@@ -114,7 +117,7 @@ impl Drop for Registration {
     }
 }
 
-/// A stream whose reads and writes fail once its client's key is revoked.
+/// A byte stream or an HTTP body that fails once its client's key is revoked.
 #[derive(Debug)]
 pub struct RevocableStream<S> {
     stream: S,
@@ -156,6 +159,31 @@ impl<S: AsyncRead + Unpin> AsyncRead for RevocableStream<S> {
         buf: &mut ReadBuf<'_>,
     ) -> Poll<io::Result<()>> {
         self.poll_unless_revoked(cx, |c| &c.reader, |stream, cx| stream.poll_read(cx, buf))
+    }
+}
+
+impl<S: Body<Error: Into<BoxError>> + Unpin> Body for RevocableStream<S> {
+    type Data = S::Data;
+    type Error = BoxError;
+
+    fn poll_frame(
+        mut self: Pin<&mut Self>,
+        cx: &mut Context<'_>,
+    ) -> Poll<Option<Result<Frame<S::Data>, BoxError>>> {
+        let frame =
+            self.poll_unless_revoked(cx, |c| &c.reader, |body, cx| body.poll_frame(cx).map(Ok));
+        frame.map(|frame| match frame {
+            Ok(frame) => frame.map(|frame| frame.map_err(Into::into)),
+            Err(revoked) => Some(Err(revoked.into())),
+        })
+    }
+
+    fn is_end_stream(&self) -> bool {
+        self.stream.is_end_stream()
+    }
+
+    fn size_hint(&self) -> SizeHint {
+        self.stream.size_hint()
     }
 }
 

@@ -33,7 +33,7 @@ use super::grpc_gzip;
 use super::handler::Handler;
 use super::impersonation::ImpersonationRequest;
 use super::max_in_flight::InFlightLimiter;
-use super::offload::{LARGE_BODY_BYTES, Offload};
+use super::offload::{self, LARGE_BODY_BYTES, Offload};
 use crate::audit::backend::AuditBackend;
 use crate::authn::{Authenticator, credentials};
 use crate::authz::Authorizer;
@@ -97,8 +97,9 @@ impl<H: Handler> HandlerChain<H> {
         peer: Arc<Peer>,
         request: Request<Body>,
     ) -> Response<Body> {
-        let metrics = self.metrics.clone();
-        match AssertUnwindSafe(self.with_observability(peer, request))
+        // Boxed, so that a long-lived response does not keep the handler's large state allocated.
+        let served = Box::pin(self.clone().with_observability(peer, request));
+        match AssertUnwindSafe(self.offload.run(served))
             .catch_unwind()
             .await
         {
@@ -109,7 +110,7 @@ impl<H: Handler> HandlerChain<H> {
                     .map(String::as_str)
                     .or_else(|| panic.downcast_ref::<&str>().copied());
                 tracing::error!(panic = message.unwrap_or("?"), "a handler panicked");
-                metrics.panics.inc();
+                self.metrics.panics.inc();
                 error_response(&Status::internal(
                     "This request caused apiserver to panic. Look in the logs for details.",
                 ))
@@ -301,14 +302,13 @@ impl<H: Handler> HandlerChain<H> {
             .wait_for_flow_control(&caller, &user, audit_context, &info, &mut request)
             .await
         {
-            Ok(seats) if has_large_body => {
-                let handler = Box::pin(self.with_timeout(user, peer, info, request));
-                seats.attach_to_response(&*self.env, self.offload.run(handler).await)
+            Ok(seats) => {
+                if has_large_body {
+                    offload::leave_worker().await;
+                }
+                let response = self.with_timeout(user, peer, info, request).await;
+                seats.attach_to_response(&*self.env, response)
             }
-            Ok(seats) => seats.attach_to_response(
-                &*self.env,
-                self.with_timeout(user, peer, info, request).await,
-            ),
             Err(status) => {
                 self.metrics
                     .record_termination(&info.labels, status.http_code.into());

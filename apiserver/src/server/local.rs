@@ -71,7 +71,8 @@ impl LocalConnector {
 }
 
 impl LocalConnection {
-    /// Sends a request. Dropping the future cancels it.
+    /// Sends a request. Dropping the future cancels it. The response's body fails if the client's key
+    /// is revoked.
     ///
     /// # Errors
     /// Fails if the connection is closed.
@@ -80,10 +81,13 @@ impl LocalConnection {
         let chain = self.server.chain.upgrade().filter(|_| self.is_open());
         let chain = chain.ok_or(ConnectionClosed)?;
         // In a task of its own, the handler releases its locks even if the caller is busy.
-        let handler = Box::pin(chain.serve(self.peer.clone(), request));
+        let handler = chain.serve(self.peer.clone(), request);
         let handler = tokio::spawn(start_in_turn(handler, self.turns.clone()));
         let response = AbortOnDropHandle::new(handler).await;
         let response = response.map_err(|_| ConnectionClosed)?;
+        let revoked_keys = self.server.state.borrow().revoked_keys.clone();
+        let response =
+            response.map(|body| Body::new(revoked_keys.guard(self.key_id.clone(), body)));
         Ok(explain_no_quorum(response, &self.server.state))
     }
 
@@ -96,7 +100,8 @@ impl LocalConnection {
 
 /// Runs a handler, but lets other tasks go first. Most of a write's work precedes its first wait,
 /// and controllers send hundreds at once, behind which the requests of users would queue.
-async fn start_in_turn<F: Future + Unpin>(mut handler: F, turns: Arc<Semaphore>) -> F::Output {
+async fn start_in_turn<F: Future>(handler: F, turns: Arc<Semaphore>) -> F::Output {
+    let mut handler = std::pin::pin!(handler);
     // The semaphore is never closed.
     let turn = turns.acquire().await;
     tokio::task::yield_now().await;

@@ -191,7 +191,7 @@ impl Parts {
                 storage: self.storage.clone(),
                 controller: self.security.flow_controller.clone(),
             },
-            offload: Offload::new(),
+            offload: Offload::default(),
             authorizer: self.authorizer.clone(),
             handler: self.router(extra_routes),
         }

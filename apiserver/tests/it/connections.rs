@@ -19,6 +19,9 @@ use kontiki_base::env::{Env, MonoTime, Task, WallMs};
 use kontiki_base::{BoxFuture, limits};
 use kontiki_mvcc::LocalKv;
 use kontiki_proto::env::SystemEnv;
+use kontiki_proto::revocation::client_key_id;
+use rustls::pki_types::CertificateDer;
+use rustls::pki_types::pem::PemObject as _;
 use serde_json::json;
 use tokio::sync::Notify;
 
@@ -332,4 +335,25 @@ async fn local_connection_is_authorized_as_its_certificate_and_closes_at_shutdow
     assert!(connector.connect(b"not a certificate").is_err());
     server.handle.shutdown().await;
     assert!(admin.send(list()).await.is_err());
+}
+
+#[tokio::test]
+async fn local_watch_fails_when_its_key_is_revoked() {
+    let pki = Pki::new();
+    let kv = LocalKv::new();
+    let config = config(&pki, &kv);
+    let revoked_keys = config.security.revoked_keys.clone();
+    let server = Server::start_with(pki, kv, config).await;
+    let (cert_pem, _) = server.pki.issue("controller", &["system:masters"]);
+    let connection = server.handle.local_connector().connect(cert_pem.as_bytes());
+    let watch = Request::get(format!("{SECRETS}?watch=true")).body(Body::empty());
+    let response = connection.unwrap().send(watch.unwrap()).await.unwrap();
+    let mut events = response.into_body().into_data_stream();
+    assert!(futures::poll!(events.next()).is_pending());
+
+    let certificate = CertificateDer::from_pem_slice(cert_pem.as_bytes()).unwrap();
+    revoked_keys.set([client_key_id(Some(&[certificate])).unwrap()].into());
+    let event = tokio::time::timeout(Duration::from_secs(30), events.next()).await;
+    let error = event.unwrap().unwrap().unwrap_err();
+    assert!(error.to_string().contains("revoked"), "{error}");
 }
