@@ -3,16 +3,18 @@
 //!
 //! Connections, WAL segments and the storage engine's table files all use file descriptors. If
 //! client connections used them all, the store could no longer write, and a restarted process would
-//! fail in the same way because the same clients reconnect. Half of the descriptors are therefore
-//! reserved for uses other than client connections.
+//! fail in the same way because the same clients reconnect. Connections and tables
+//! therefore each have a share of the limit, and a quarter remains for all other uses.
 
 use std::io;
 
 use nix::sys::resource::{Resource, getrlimit, setrlimit};
 
-/// The connections of one kind (to the store, or to the API server) may use the open file limit
-/// divided by this number.
-const SHARE_DIVISOR: u64 = 4;
+/// Shares of the open file limit, in eighths. The API has the largest, because every node connects
+/// to it.
+const API_SHARE: u64 = 3;
+const STORE_SHARE: u64 = 2;
+const TABLE_SHARE: u64 = 1;
 
 /// With an open file limit of at least this value, the number of open table files is not
 /// restricted.
@@ -41,14 +43,19 @@ fn open_file_limit() -> u64 {
     getrlimit(Resource::RLIMIT_NOFILE).map_or(u64::MAX, |(soft, _)| soft)
 }
 
-/// Returns how many connections all listeners of one kind may hold together: `max`, or fewer if the
-/// open file limit is low.
-pub fn connections(max: usize) -> usize {
-    connection_limit(open_file_limit(), max)
+/// Returns how many connections the API server may hold: `max`, or fewer if the open file limit is
+/// low.
+pub fn api_connections(max: usize) -> usize {
+    connection_limit(open_file_limit(), API_SHARE, max)
 }
 
-fn connection_limit(limit: u64, max: usize) -> usize {
-    usize::try_from(limit / SHARE_DIVISOR).map_or(max, |share| share.clamp(1, max))
+/// Like [`api_connections`], for all client listeners of the store together.
+pub fn connections(max: usize) -> usize {
+    connection_limit(open_file_limit(), STORE_SHARE, max)
+}
+
+fn connection_limit(limit: u64, eighths: u64, max: usize) -> usize {
+    usize::try_from(limit / 8 * eighths).map_or(max, |share| share.clamp(1, max))
 }
 
 /// Returns how many table files the storage engine may keep open, or `None` for no limit.
@@ -57,7 +64,7 @@ pub fn tables() -> Option<i32> {
 }
 
 fn table_limit(limit: u64) -> Option<i32> {
-    i32::try_from(limit / SHARE_DIVISOR)
+    i32::try_from(limit / 8 * TABLE_SHARE)
         .ok()
         .filter(|_| limit < UNLIMITED_TABLES_THRESHOLD)
 }
@@ -67,7 +74,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn connections_and_tables_each_get_a_quarter_of_the_limit() {
+    fn connections_and_tables_get_their_shares_of_the_limit() {
         for (limit, expected) in [
             (256, 64),
             (1_024, 256),
@@ -76,15 +83,16 @@ mod tests {
             (u64::MAX, 16_384),
             (0, 1),
         ] {
-            assert_eq!(connection_limit(limit, 16_384), expected, "{limit}");
+            assert_eq!(connection_limit(limit, STORE_SHARE, 16_384), expected, "{limit}");
         }
+        assert_eq!(connection_limit(20_000, API_SHARE, 16_384), 7_500);
         assert_eq!(
             (
                 table_limit(1_024),
                 table_limit(524_288),
                 table_limit(u64::MAX)
             ),
-            (Some(256), None, None)
+            (Some(128), None, None)
         );
     }
 }

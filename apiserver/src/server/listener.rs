@@ -69,7 +69,7 @@ pub(super) struct ConnectionLimit {
 
 impl ConnectionLimit {
     pub(super) fn new() -> Self {
-        let max = kontiki_proto::files::connections(limits::MAX_API_CONNECTIONS);
+        let max = kontiki_proto::files::api_connections(limits::MAX_API_CONNECTIONS);
         let permits = Arc::new(Semaphore::new(max));
         Self { permits, max }
     }
@@ -97,7 +97,7 @@ pub(super) async fn accept_loop(
             tracing::warn!(
                 limit = connections.max,
                 "the API server has reached its limit of connections, and new clients wait: raise \
-                 the hard limit on open files, a quarter of which API clients can use"
+                 the hard limit on open files, three eighths of which API clients can use"
             );
         }
         let accepted = tokio::select! {
@@ -223,9 +223,8 @@ async fn serve_connection(
         let chain = chain.clone();
         let peer = peer.clone();
         let state = state.clone();
-        // Boxed, so that a long-lived response does not keep the handler's large state allocated.
         async move {
-            let response = Box::pin(chain.serve(peer, request.map(Body::new))).await;
+            let response = chain.serve(peer, request.map(Body::new)).await;
             Ok::<_, std::convert::Infallible>(explain_no_quorum(response, &state))
         }
     });

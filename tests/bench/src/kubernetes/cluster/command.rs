@@ -129,9 +129,9 @@ fn check(args: &ClusterArgs) -> Result<()> {
     let nodes = u64::from(args.phases.workload.nodes);
     let mut needed = nodes + SPARE_FILES;
     if args.start.wanted {
-        // A server inherits the limit, and gives API clients a quarter of it.
+        // A server inherits the limit, and gives API clients three eighths of it.
         let connections = nodes.div_ceil(args.servers.into()) + SPARE_CONNECTIONS;
-        needed = needed.max(4 * connections);
+        needed = needed.max(connections.div_ceil(3) * 8);
     }
     ensure!(
         limit >= needed,
