@@ -287,7 +287,7 @@ impl Storage {
                     .watch_cache
                     .wait_for_revision(revision, CACHE_SYNC_TIMEOUT)
                     .await
-                    && let Some(cache) = self.ensure_cache(&selection.resource_type).await
+                    && let Some(cache) = self.cache_for_list(&selection.resource_type).await
                 {
                     selection.check_decodable(&cache)?;
                     let (revision, objects) = self.select_from_cache(&cache, selection);
@@ -297,7 +297,7 @@ impl Storage {
                     .await
             }
             // As in kube-apiserver, a list at resourceVersion 0 ignores the limit.
-            ListSource::Any => match self.ensure_cache(&selection.resource_type).await {
+            ListSource::Any => match self.cache_for_list(&selection.resource_type).await {
                 Some(cache) => {
                     selection.check_decodable(&cache)?;
                     let (revision, objects) = self.select_from_cache(&cache, selection);
@@ -309,6 +309,19 @@ impl Storage {
                 }
             },
             ListSource::Store(at, start) => self.list_from_store(selection, at, start, limit).await,
+        }
+    }
+
+    /// Returns the cache that serves a list. Only a watch loads the cache of Events, which can
+    /// outnumber all other objects. kube-apiserver never caches them.
+    async fn cache_for_list(
+        &self,
+        resource_type: &Arc<ResourceType>,
+    ) -> Option<Arc<ResourceCache>> {
+        if resource_type.key_prefix == "/registry/events" {
+            self.watch_cache.get_ready(resource_type)
+        } else {
+            self.ensure_cache(resource_type).await
         }
     }
 

@@ -400,3 +400,22 @@ async fn large_list_is_chunked_and_equal_in_every_format() {
         assert_eq!(rows("").await, rows(";pretty=1").await, "{include}");
     }
 }
+
+#[tokio::test]
+async fn listing_events_does_not_load_them_into_memory() {
+    const EVENTS: &str = "/api/v1/namespaces/default/events";
+    const NOTE_BYTES: usize = 500_000;
+    let server = Server::start().await;
+    let event = json!({
+        "metadata": {"name": "e"},
+        "involvedObject": {"kind": "Pod", "namespace": "default", "name": "p"},
+        "message": "x".repeat(NOTE_BYTES),
+    });
+    server.must_create(EVENTS, event).await;
+    let before = server.handle.memory_usage().object_bytes;
+    for query in ["", "resourceVersion=0", "fieldSelector=involvedObject.name%3Dp"] {
+        let (_, list) = server.get(&format!("{EVENTS}?{query}")).await;
+        assert_eq!(names(&list), ["e"], "{query}");
+    }
+    assert!(server.handle.memory_usage().object_bytes < before + NOTE_BYTES);
+}
