@@ -155,6 +155,47 @@ async fn saturated_priority_level_queues_and_rejects_only_its_own_requests() {
 }
 
 #[tokio::test]
+async fn list_of_one_nodes_pods_takes_seats_only_for_those_pods() {
+    const PODS: &str = "/api/v1/namespaces/default/pods";
+    let server = Server::start().await;
+    server
+        .grant_permission("bob", "list", "", "pods", &[])
+        .await;
+    for (name, node) in [
+        ("a", "n1"),
+        ("b", "n1"),
+        ("c", "n2"),
+        ("d", "n2"),
+        ("e", "n2"),
+    ] {
+        let pod = json!({
+            "metadata": {"name": name, "annotations": {"padding": "x".repeat(200_000)}},
+            "spec": {"nodeName": node, "containers": [{"name": "c", "image": "i"}]},
+        });
+        server.must_create(PODS, pod).await;
+    }
+    // Loads the cache, on which the estimate is based.
+    assert_eq!(server.get(PODS).await.0, 200);
+    let (cert_pem, _) = server.pki.issue("bob", &[]);
+    let bob = server
+        .handle
+        .local_connector()
+        .connect(cert_pem.as_bytes())
+        .unwrap();
+    let list = http::Request::get("/api/v1/pods?fieldSelector=spec.nodeName%3Dn1");
+    // A large list holds its seats until its body has been read. All pods would take four.
+    let unread = bob
+        .send(list.body(axum::body::Body::empty()).unwrap())
+        .await;
+    assert_eq!(unread.as_ref().unwrap().status(), 200);
+    server
+        .wait_for_metric(
+            "apiserver_flowcontrol_current_executing_seats{priority_level=\"global-default\"} 2",
+        )
+        .await;
+}
+
+#[tokio::test]
 async fn default_objects_are_recreated_and_mandatory_ones_are_immutable() {
     let server = Server::start().await;
     for (name, code) in [("exempt", 403), ("catch-all", 403), ("probes", 200)] {
