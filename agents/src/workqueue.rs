@@ -90,15 +90,13 @@ struct KeyState {
 }
 
 /// The metrics of a queue, by the name under which each key is reported.
-struct Observer<K> {
+struct Observer {
     metrics: QueueMetrics,
-    name_of: fn(&K) -> &'static str,
     series: BTreeMap<&'static str, QueueSeries>,
 }
 
-impl<K> Observer<K> {
-    fn series(&mut self, key: &K) -> &QueueSeries {
-        let name = (self.name_of)(key);
+impl Observer {
+    fn series(&mut self, name: &'static str) -> &QueueSeries {
         self.series
             .entry(name)
             .or_insert_with(|| self.metrics.series(name))
@@ -112,7 +110,8 @@ struct Inner<K> {
     delayed: BTreeSet<(MonoTime, K)>,
     deadlines: BTreeMap<K, MonoTime>,
     failures: BTreeMap<K, u32>,
-    observer: Option<Observer<K>>,
+    name_of: fn(&K) -> &'static str,
+    observer: Option<Observer>,
 }
 
 impl<K> Default for Inner<K> {
@@ -123,6 +122,7 @@ impl<K> Default for Inner<K> {
             delayed: BTreeSet::new(),
             deadlines: BTreeMap::new(),
             failures: BTreeMap::new(),
+            name_of: |_| "",
             observer: None,
         }
     }
@@ -147,13 +147,17 @@ impl<K: Ord + Clone + std::fmt::Debug> WorkQueue<K> {
         }
     }
 
-    /// Makes the queue report each key in `metrics`, under the name that `name_of` returns. Keys
-    /// with different names wait in different lanes.
+    /// Groups the keys by the name that `name_of` returns. Each group has its own lanes and metrics.
     #[must_use]
-    pub fn with_metrics(self, metrics: QueueMetrics, name_of: fn(&K) -> &'static str) -> Self {
+    pub fn grouped_by(self, name_of: fn(&K) -> &'static str) -> Self {
+        self.lock().name_of = name_of;
+        self
+    }
+
+    #[must_use]
+    pub fn with_metrics(self, metrics: QueueMetrics) -> Self {
         self.lock().observer = Some(Observer {
             metrics,
-            name_of,
             series: BTreeMap::new(),
         });
         self
@@ -203,8 +207,8 @@ impl<K: Ord + Clone + std::fmt::Debug> WorkQueue<K> {
     pub fn add_rate_limited(&self, key: K) -> Duration {
         let count = {
             let mut inner = self.lock();
-            if let Some(observer) = &mut inner.observer {
-                observer.series(&key).retries.inc();
+            if let Some(series) = inner.series(&key) {
+                series.retries.inc();
             }
             let count = inner.failures.entry(key.clone()).or_default();
             *count = count.saturating_add(1);
@@ -332,22 +336,20 @@ impl<K: Ord + Clone + std::fmt::Debug> Inner<K> {
             self.push(key, reason);
         } else if state.queued == Some(Reason::Resync) && reason == Reason::Change {
             state.queued = Some(reason);
-            self.ready.push((self.name_of(&key), reason), key);
+            self.ready.push(((self.name_of)(&key), reason), key);
         }
     }
 
-    fn name_of(&self, key: &K) -> &'static str {
-        let observer = self.observer.as_ref();
-        observer.map_or("", |observer| (observer.name_of)(key))
+    fn series(&mut self, key: &K) -> Option<&QueueSeries> {
+        Some(self.observer.as_mut()?.series((self.name_of)(key)))
     }
 
     fn push(&mut self, key: K, reason: Reason) {
-        if let Some(observer) = &mut self.observer {
-            let series = observer.series(&key);
+        if let Some(series) = self.series(&key) {
             series.adds.inc();
             series.depth.inc();
         }
-        self.ready.push((self.name_of(&key), reason), key);
+        self.ready.push(((self.name_of)(&key), reason), key);
     }
 
     /// Moves the delayed keys whose deadline has passed to the ready queue.
@@ -376,8 +378,7 @@ impl<K: Ord + Clone + std::fmt::Debug> Inner<K> {
         );
         (state.queued, state.processing) = (None, true);
         let waited = now.since(std::mem::replace(&mut state.since, now));
-        if let Some(observer) = &mut self.observer {
-            let series = observer.series(&key);
+        if let Some(series) = self.series(&key) {
             series.depth.dec();
             series.queue_duration.observe(waited.as_secs_f64());
         }
@@ -390,8 +391,8 @@ impl<K: Ord + Clone + std::fmt::Debug> Inner<K> {
         };
         state.processing = false;
         if let Some(observer) = &mut self.observer {
-            observer
-                .series(key)
+            let series = observer.series((self.name_of)(key));
+            series
                 .work_duration
                 .observe(now.since(state.since).as_secs_f64());
         }
@@ -426,11 +427,9 @@ mod tests {
     #[tokio::test]
     async fn metrics_count_keys_under_their_names() {
         let metrics = QueueMetrics::default();
-        let q =
-            new_queue().with_metrics(
-                metrics.clone(),
-                |key| if key % 2 == 0 { "even" } else { "odd" },
-            );
+        let q = new_queue()
+            .grouped_by(|key| if key % 2 == 0 { "even" } else { "odd" })
+            .with_metrics(metrics.clone());
         let counts = |name| {
             let series = metrics.series(name);
             (series.adds.get(), series.depth.get())
@@ -458,7 +457,7 @@ mod tests {
     #[tokio::test]
     async fn backlog_of_one_controller_does_not_delay_another() {
         let name_of = |key: &u32| if *key < 100 { "busy" } else { "other" };
-        let q = new_queue().with_metrics(QueueMetrics::default(), name_of);
+        let q = new_queue().grouped_by(name_of);
         [1, 2, 3, 4, 100, 101]
             .into_iter()
             .for_each(|key| q.add(key));

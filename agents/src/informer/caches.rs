@@ -111,9 +111,8 @@ impl Caches {
             client,
             api: api.clone(),
             queue: WorkQueue::new(env.clone())
-                .with_metrics(metrics.queues.clone(), |key: &ReconcileRequest| {
-                    key.controller.name
-                }),
+                .grouped_by(|key: &ReconcileRequest| key.controller.name)
+                .with_metrics(metrics.queues.clone()),
             env,
             metrics,
             state: RwLock::new(state),

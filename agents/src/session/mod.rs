@@ -99,9 +99,8 @@ pub fn service(
         shared,
         _relays: Arc::new([heartbeat_task, usage_task]),
     };
-    let server = NodeSessionServer::new(sessions)
-        .max_decoding_message_size(MAX_AGENT_MESSAGE_BYTES)
-        .max_encoding_message_size(64 << 20);
+    let server =
+        NodeSessionServer::new(sessions).max_decoding_message_size(MAX_AGENT_MESSAGE_BYTES);
     Ok(SessionServer(server))
 }
 
