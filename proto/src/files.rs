@@ -83,7 +83,11 @@ mod tests {
             (u64::MAX, 16_384),
             (0, 1),
         ] {
-            assert_eq!(connection_limit(limit, STORE_SHARE, 16_384), expected, "{limit}");
+            assert_eq!(
+                connection_limit(limit, STORE_SHARE, 16_384),
+                expected,
+                "{limit}"
+            );
         }
         assert_eq!(connection_limit(20_000, API_SHARE, 16_384), 7_500);
         assert_eq!(

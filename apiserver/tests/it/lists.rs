@@ -413,7 +413,11 @@ async fn listing_events_does_not_load_them_into_memory() {
     });
     server.must_create(EVENTS, event).await;
     let before = server.handle.memory_usage().object_bytes;
-    for query in ["", "resourceVersion=0", "fieldSelector=involvedObject.name%3Dp"] {
+    for query in [
+        "",
+        "resourceVersion=0",
+        "fieldSelector=involvedObject.name%3Dp",
+    ] {
         let (_, list) = server.get(&format!("{EVENTS}?{query}")).await;
         assert_eq!(names(&list), ["e"], "{query}");
     }
