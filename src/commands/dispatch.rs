@@ -1,4 +1,7 @@
 //! Runs the parsed command.
+//!
+//! The largest commands return boxed futures. The body of an `async fn` is compiled in the crate
+//! that awaits it, so this crate would otherwise compile most of them again after every change.
 
 use anyhow::Result;
 use kontiki_cluster::{agent, install, login, server, why};
@@ -18,11 +21,11 @@ pub(crate) async fn run(command: Command, otlp_endpoint: Option<&str>) -> Result
         Command::Status(args) => status::run(&args).await?,
         Command::Doctor(args) => return Ok(u8::from(!Box::pin(super::doctor::run(&args)).await?)),
         Command::Console(args) => kontiki_cluster::status::console(&args).await?,
-        Command::Server(Run(args)) => Box::pin(server::run(*args)).await?,
+        Command::Server(Run(args)) => server::run(*args).await?,
         Command::Server(Install(args, settings)) => {
             Box::pin(install::server::run(args, settings, parse::server_args)).await?
         }
-        Command::Agent(Run(args)) => Box::pin(agent::run(*args)).await?,
+        Command::Agent(Run(args)) => agent::run(*args).await?,
         Command::Agent(Install(args, settings)) => {
             Box::pin(install::agent::run(args, settings, parse::agent_args)).await?
         }

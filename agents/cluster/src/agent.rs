@@ -8,6 +8,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use anyhow::{Context as _, Result, bail, ensure};
+use futures::future::LocalBoxFuture;
 use kontiki_base::env::Env;
 use kontiki_client::ApiConfig;
 use kontiki_control::cluster_network::ClusterNetwork;
@@ -184,7 +185,11 @@ pub(crate) fn cert_manager(args: &AgentArgs) -> Result<CertManager> {
 }
 
 /// Runs the agent until the process is terminated. Pods keep running afterwards.
-pub async fn run(args: AgentArgs) -> Result<()> {
+pub fn run(args: AgentArgs) -> LocalBoxFuture<'static, Result<()>> {
+    Box::pin(run_agent(args))
+}
+
+async fn run_agent(args: AgentArgs) -> Result<()> {
     if !args.tls.installed {
         let api = load_client_config(&args.tls, args.servers.clone())?;
         let node_ip = choose_node_ip(&args, &args.servers)?;

@@ -9,6 +9,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use anyhow::{Context as _, Result, bail};
+use futures::future::LocalBoxFuture;
 use kontiki_agents::autoscale::AutoscalerState;
 use kontiki_agents::metrics::Metrics;
 use kontiki_agents::session::{self, Caller as SessionCaller, Liveness, SessionConfig};
@@ -53,7 +54,11 @@ const HISTORY_WINDOW: Duration = Duration::from_secs(3600);
 const MAX_HISTORY_BYTES: u64 = 16 << 30;
 
 /// Runs the server until the process is terminated.
-pub async fn run(mut args: ServerArgs) -> Result<()> {
+pub fn run(args: ServerArgs) -> LocalBoxFuture<'static, Result<()>> {
+    Box::pin(run_server(args))
+}
+
+async fn run_server(mut args: ServerArgs) -> Result<()> {
     let installed = InstalledServer::open(&mut args)?;
     let env: Arc<dyn Env> = Arc::new(SystemEnv::new());
     let mut store_config = member_config(&args.member, &args.tls, env.clone())?;

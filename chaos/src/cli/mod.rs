@@ -12,6 +12,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 
 use clap::{Args, Subcommand};
+use futures::future::LocalBoxFuture;
 use kontiki_proto::env::terminated;
 
 use self::explain::{explain, print_list};
@@ -127,14 +128,13 @@ pub enum ChaosCommand {
 }
 
 /// Runs the subcommand and returns the exit code.
-pub async fn run(args: &ChaosArgs, config: &HarnessConfig) -> u8 {
-    match dispatch(args, config).await {
-        Ok(code) => code,
-        Err(e) => {
+pub fn run<'a>(args: &'a ChaosArgs, config: &'a HarnessConfig) -> LocalBoxFuture<'a, u8> {
+    Box::pin(async {
+        dispatch(args, config).await.unwrap_or_else(|e| {
             eprintln!("error: {e:#}");
             Verdict::Invalid.exit_code()
-        }
-    }
+        })
+    })
 }
 
 async fn dispatch(args: &ChaosArgs, config: &HarnessConfig) -> anyhow::Result<u8> {

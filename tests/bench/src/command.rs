@@ -2,6 +2,7 @@
 
 use anyhow::{Result, bail};
 use clap::{Args, Subcommand};
+use futures::future::LocalBoxFuture;
 use kontiki_proto::env::terminated;
 
 use super::profile::{build_profile, is_optimized};
@@ -87,7 +88,11 @@ enum BenchCommand {
 }
 
 /// Runs the selected benchmark until it finishes or is interrupted with Ctrl-C.
-pub async fn run(args: BenchArgs) -> Result<()> {
+pub fn run(args: BenchArgs) -> LocalBoxFuture<'static, Result<()>> {
+    Box::pin(run_until_interrupted(args))
+}
+
+async fn run_until_interrupted(args: BenchArgs) -> Result<()> {
     if !is_optimized() {
         eprintln!(
             "warning: this build is not optimized, so the results will be too low; \

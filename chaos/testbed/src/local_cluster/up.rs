@@ -8,6 +8,7 @@ use std::process::Stdio;
 use std::time::Duration;
 
 use anyhow::{Context as _, Result, anyhow, bail};
+use futures::future::LocalBoxFuture;
 use nix::sys::signal::Signal;
 use tokio::sync::watch;
 
@@ -30,7 +31,11 @@ const RUNTIME_CHECK_INTERVAL: Duration = Duration::from_secs(1);
 
 /// Runs the command. All processes of the cluster send their traces to `otlp_endpoint`, if there is
 /// one.
-pub async fn run(args: &UpArgs, otlp_endpoint: Option<&str>) -> Result<()> {
+pub fn run<'a>(args: &'a UpArgs, otlp_endpoint: Option<&'a str>) -> LocalBoxFuture<'a, Result<()>> {
+    Box::pin(run_cluster(args, otlp_endpoint))
+}
+
+async fn run_cluster(args: &UpArgs, otlp_endpoint: Option<&str>) -> Result<()> {
     args.pool.validate(args.nodes)?;
     if let Some(file) = &args.registries {
         kontiki_cluster::config::node_policy::load_registries(file)?;

@@ -8,6 +8,7 @@ mod traffic;
 
 use anyhow::Result;
 use clap::{Args, Subcommand};
+use futures::future::LocalBoxFuture;
 
 /// Arguments of `kontiki demo`.
 #[derive(Debug, Args)]
@@ -28,8 +29,9 @@ enum Scenario {
     Scale(scale::ScaleArgs),
 }
 
-pub async fn run(args: &DemoArgs) -> Result<()> {
+/// Runs the selected scenario.
+pub fn run(args: &DemoArgs) -> LocalBoxFuture<'_, Result<()>> {
     match &args.story {
-        Scenario::Scale(args) => scale::run(args).await,
+        Scenario::Scale(args) => Box::pin(scale::run(args)),
     }
 }
