@@ -161,6 +161,12 @@ async fn list_of_one_nodes_pods_takes_seats_only_for_those_pods() {
     server
         .grant_permission("bob", "list", "", "pods", &[])
         .await;
+    server
+        .must_create(
+            "/api/v1/namespaces/default/serviceaccounts",
+            json!({"metadata": {"name": "default"}}),
+        )
+        .await;
     for (name, node) in [
         ("a", "n1"),
         ("b", "n1"),
