@@ -52,6 +52,9 @@ impl Drop for TestServer {
     }
 }
 
+/// Differs from the default, so that tests notice whether agents are told.
+const HEARTBEAT_INTERVAL: Duration = Duration::from_millis(300);
+
 fn settings() -> Settings {
     let second = Duration::from_secs(1);
     Settings {
@@ -79,6 +82,7 @@ async fn start_server(api: &str, peers: &[&str], leader_term: Option<u64>) -> Te
         leadership: receiver.clone(),
         liveness: liveness.clone(),
         autoscaling: autoscaling.clone(),
+        heartbeat_interval: HEARTBEAT_INTERVAL,
         peers: api_config(peers),
         server: "s1".into(),
         authorize: Arc::new(|_, _| Ok(())),
@@ -160,7 +164,11 @@ fn start_agent_with_cpu(
             .await
             .unwrap()
             .into_inner();
-        let mut beat = tokio::time::interval(Duration::from_millis(300));
+        let Some(Down::Welcome(welcome)) = inbound.message().await.unwrap().unwrap().message else {
+            panic!("the session did not begin with Welcome");
+        };
+        let mut beat = tokio::time::interval(Duration::from_millis(welcome.heartbeat_ms.into()));
+        assert_eq!(beat.period(), HEARTBEAT_INTERVAL);
         let mut seq = 0;
         let mut last_sent = Vec::<PodStatus>::new();
         loop {

@@ -59,6 +59,7 @@ pub fn run(args: ServerArgs) -> LocalBoxFuture<'static, Result<()>> {
 }
 
 async fn run_server(mut args: ServerArgs) -> Result<()> {
+    args.node_monitor.validate()?;
     let installed = InstalledServer::open(&mut args)?;
     let env: Arc<dyn Env> = Arc::new(SystemEnv::new());
     let mut store_config = member_config(&args.member, &args.tls, env.clone())?;
@@ -143,6 +144,7 @@ async fn serve(
         .context("the CA certificate in --ca is not valid PEM")?;
     let settings = Settings {
         root_ca_pem: root_ca,
+        node_grace_period: args.node_monitor.node_monitor_grace_period,
         ..Settings::default()
     };
     let metrics = Arc::new(Metrics::default());
@@ -171,6 +173,7 @@ async fn serve(
         leadership: confirmed_leadership,
         liveness: liveness.clone(),
         autoscaling: autoscaling.clone(),
+        heartbeat_interval: args.node_monitor.node_heartbeat_interval,
         peers: client,
         server: args.member.name.clone(),
         authorize: Arc::new(authorize_session),

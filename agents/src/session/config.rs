@@ -1,6 +1,7 @@
 //! Configuration of the node session service.
 
 use std::sync::Arc;
+use std::time::Duration;
 
 use kontiki_base::Term;
 use kontiki_client::ApiConfig;
@@ -21,6 +22,8 @@ pub struct SessionConfig {
     pub liveness: Arc<Liveness>,
     /// Usage samples and HPA decisions, shared with the autoscalers.
     pub autoscaling: Arc<AutoscalerState>,
+    /// The interval at which agents must send heartbeats. It is sent to them in `Welcome`.
+    pub heartbeat_interval: Duration,
     /// The other servers' endpoints, with this server's credentials. Has no endpoints if there are
     /// no other servers.
     pub peers: ApiConfig,

@@ -12,7 +12,7 @@ use kontiki_base::env::{Env, MonoTime};
 use kontiki_base::limits;
 use kontiki_proto::node::NodeUsage;
 
-/// The interval at which agents must send heartbeats. It is sent to them in `Welcome`.
+/// The default interval between an agent's heartbeats.
 pub const HEARTBEAT_INTERVAL: Duration = Duration::from_secs(1);
 
 /// The most recent heartbeat of a node.

@@ -293,7 +293,7 @@ impl Session {
         let mut conditions = Box::pin(register).await.map_err(|e| session_error(&e))?;
         let subscription = caches.subscriptions.subscribe(&self.hello.node_name);
         let pod_cidr = register::pod_cidr(caches, &self.hello.node_name);
-        let heartbeat_ms = u32::try_from(HEARTBEAT_INTERVAL.as_millis()).unwrap_or(1000);
+        let heartbeat_ms = u32::try_from(config.heartbeat_interval.as_millis()).unwrap_or(u32::MAX);
         self.send(Down::Welcome(Welcome {
             server: config.server.clone(),
             heartbeat_ms,

@@ -16,7 +16,7 @@ use kontiki_proto::node::{Beat, RelayRequest};
 use tokio::sync::watch;
 
 use super::config::SessionConfig;
-use super::liveness::{HEARTBEAT_INTERVAL, Liveness};
+use super::liveness::Liveness;
 
 /// Heartbeats are collected for this long and relayed in one request.
 const BATCH_INTERVAL: Duration = Duration::from_millis(300);
@@ -28,6 +28,7 @@ pub(super) struct HeartbeatRelay {
     env: Arc<dyn Env>,
     leadership: watch::Receiver<Option<Term>>,
     liveness: Arc<Liveness>,
+    heartbeat_interval: Duration,
     peers: Option<ServerPool>,
     state: Mutex<State>,
 }
@@ -54,6 +55,7 @@ impl HeartbeatRelay {
             env: config.caches.env.clone(),
             leadership: config.leadership.clone(),
             liveness: config.liveness.clone(),
+            heartbeat_interval: config.heartbeat_interval,
             peers,
             state: Mutex::default(),
         })
@@ -74,7 +76,8 @@ impl HeartbeatRelay {
 
     /// Returns whether a leader has the heartbeats that this server received recently.
     pub(super) fn is_leader_up_to_date(&self) -> bool {
-        let is_recent = |at: MonoTime| self.env.now_mono().since(at) < HEARTBEAT_INTERVAL * 3 / 2;
+        let max_age = self.heartbeat_interval * 3 / 2;
+        let is_recent = |at: MonoTime| self.env.now_mono().since(at) < max_age;
         self.is_leader() || self.lock().last_delivered.is_some_and(is_recent)
     }
 

@@ -21,6 +21,7 @@ pub(crate) fn load_static_tokens(path: &Path) -> Result<Vec<StaticToken>> {
 /// Loads every file that the settings in `config_file` name, as the server would, and tries the
 /// backup location. The cluster's own certificates need not exist yet.
 pub async fn check_server_files(args: &ServerArgs, config_file: &Path) -> Result<()> {
+    args.node_monitor.validate()?;
     if let Some(path) = &args.token_auth_file {
         load_static_tokens(path)?;
     }

@@ -1,10 +1,11 @@
 //! The settings of `kontiki server` and `kontiki agent`. Each is both a flag and a key in
 //! `config.yaml`.
 //!
-//! - `server`: the server's flags, which include `machine`, `security` and `node_groups`.
+//! - `server`: the server's flags, which include the next four.
 //! - `machine`: installed servers, graceful shutdown and scheduled backups.
 //! - `security`: authentication, CSR signing, flow control, auditing and encryption at rest.
 //! - `node_groups`: the cluster autoscaler.
+//! - `node_monitor`: heartbeats, and the detection of failed nodes.
 //! - `agent`: the agent's flags, which include `node_policy`.
 //! - `node_policy`: static pods, reserved resources, eviction and image garbage collection.
 //! - `kubelet`: the agent's other flags that the kubelet also has; part of `node_policy`.
@@ -20,6 +21,7 @@ mod kubelet;
 pub mod machine;
 pub mod network;
 pub mod node_groups;
+mod node_monitor;
 pub mod node_policy;
 pub(crate) mod security;
 pub mod server;

@@ -9,6 +9,7 @@ use kontiki_registry::admission::node_port::NodePortRange;
 use super::machine::MachineArgs;
 use super::network::NetworkArgs;
 use super::node_groups::NodeGroupArgs;
+use super::node_monitor::NodeMonitorArgs;
 use super::security::SecurityArgs;
 use super::tls::TlsArgs;
 use crate::backup::target::BackupSettings;
@@ -156,6 +157,9 @@ pub struct ServerArgs {
 
     #[command(flatten)]
     pub(crate) network: NetworkArgs,
+
+    #[command(flatten)]
+    pub(crate) node_monitor: NodeMonitorArgs,
 }
 
 impl ServerArgs {

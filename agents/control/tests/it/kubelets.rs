@@ -21,22 +21,34 @@ fn node<'a>(c: &'a Cluster, name: &str) -> &'a Value {
     c.get(Kind::Node, name).unwrap()
 }
 
+/// Returns the `Ready` status of the kubelet's node and of an agent's, when both have been silent
+/// for `age_ms`.
+fn ready_after_silence(c: &mut Cluster, age_ms: u64) -> [Value; 2] {
+    let liveness = NodeLiveness {
+        heartbeat_age_ms: Some(age_ms),
+        since_leader_ms: 3_600_000,
+    };
+    let nodes = ["n0", "n1"];
+    let ages = nodes.map(|name| (name.to_owned(), liveness)).into();
+    let requests = controllers::tick(&mut c.state, c.now, ages);
+    c.queue.extend(requests);
+    while c.step() {}
+    nodes.map(|name| node(c, name)["status"]["conditions"][0]["status"].clone())
+}
+
 #[test]
 fn kubelet_has_upstreams_grace_period() {
     let mut c = cluster_with_kubelet();
-    for (age_ms, expected) in [(20_000, ["True", "Unknown"]), (51_000, ["Unknown"; 2])] {
-        let liveness = NodeLiveness {
-            heartbeat_age_ms: Some(age_ms),
-            since_leader_ms: 3_600_000,
-        };
-        let nodes = ["n0", "n1"];
-        let ages = nodes.map(|name| (name.to_owned(), liveness)).into();
-        let requests = controllers::tick(&mut c.state, c.now, ages);
-        c.queue.extend(requests);
-        while c.step() {}
-        let ready = |name| node(&c, name)["status"]["conditions"][0]["status"].clone();
-        assert_eq!(nodes.map(ready), expected);
-    }
+    assert_eq!(ready_after_silence(&mut c, 20_000), ["True", "Unknown"]);
+    assert_eq!(ready_after_silence(&mut c, 51_000), ["Unknown"; 2]);
+}
+
+#[test]
+fn longer_grace_period_also_applies_to_kubelets() {
+    let mut c = cluster_with_kubelet();
+    c.state.settings.node_grace_period = std::time::Duration::from_secs(120);
+    assert_eq!(ready_after_silence(&mut c, 119_000), ["True"; 2]);
+    assert_eq!(ready_after_silence(&mut c, 121_000), ["Unknown"; 2]);
 }
 
 #[test]

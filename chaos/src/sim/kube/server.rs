@@ -100,6 +100,7 @@ impl ControlPlane {
             leadership: confirmed,
             liveness: liveness.clone(),
             autoscaling: autoscaling.clone(),
+            heartbeat_interval: session::HEARTBEAT_INTERVAL,
             peers: client,
             server: name.clone(),
             authorize: Arc::new(authorize),

@@ -44,8 +44,8 @@ const EVICTION_PERIOD: Duration = Duration::from_secs(10);
 const SECONDARY_EVICTION_PERIOD: Duration = Duration::from_secs(100);
 /// A zone with at most this many nodes stops evictions while it is partially disrupted.
 const LARGE_ZONE_THRESHOLD: usize = 50;
-/// The grace period of a kubelet, which renews its Lease only every ten seconds. This is the default
-/// of upstream's `--node-monitor-grace-period`.
+/// The minimum grace period of a kubelet, which renews its Lease only every ten seconds. This is the
+/// default of upstream's `--node-monitor-grace-period`.
 const KUBELET_GRACE_PERIOD: Duration = Duration::from_secs(50);
 const MAX_ACTIONS_PER_PLAN: usize = 200;
 
@@ -81,7 +81,7 @@ struct Zone {
 
 fn grace_period(state: &ClusterState, node: &Node) -> Duration {
     if meta::runs_kubelet(node) {
-        KUBELET_GRACE_PERIOD
+        KUBELET_GRACE_PERIOD.max(state.settings.node_grace_period)
     } else {
         state.settings.node_grace_period
     }

@@ -1,0 +1,99 @@
+//! The flags of `kontiki server` that set how quickly a failed node is detected.
+
+use std::time::Duration;
+
+use anyhow::{Result, ensure};
+use clap::Args;
+use kontiki_machinery::duration_flags::parse_duration;
+
+const HEADING: &str = "Node monitoring";
+const MIN_HEARTBEAT_INTERVAL: Duration = Duration::from_secs(1);
+/// Agents do not accept a longer interval.
+const MAX_HEARTBEAT_INTERVAL: Duration = Duration::from_secs(30);
+/// An agent notices within four intervals that its server is partitioned from the leader, and needs
+/// time to reach another one.
+const MIN_INTERVALS_PER_GRACE_PERIOD: u32 = 5;
+
+#[derive(Debug, Args)]
+pub(crate) struct NodeMonitorArgs {
+    /// Interval between an agent's heartbeats, from 1s to 30s
+    #[arg(long, value_name = "DURATION", default_value = "1s", help_heading = HEADING)]
+    #[arg(value_parser = parse_heartbeat_interval)]
+    pub(crate) node_heartbeat_interval: Duration,
+
+    /// Time without a heartbeat after which a node is marked unreachable. It must be at least five
+    /// times the --node-heartbeat-interval of every server
+    #[arg(long, value_name = "DURATION", default_value = "6s", help_heading = HEADING)]
+    #[arg(value_parser = parse_duration)]
+    pub(crate) node_monitor_grace_period: Duration,
+}
+
+fn parse_heartbeat_interval(text: &str) -> Result<Duration> {
+    let interval = parse_duration(text)?;
+    ensure!(
+        (MIN_HEARTBEAT_INTERVAL..=MAX_HEARTBEAT_INTERVAL).contains(&interval),
+        "expected a duration from {MIN_HEARTBEAT_INTERVAL:?} to {MAX_HEARTBEAT_INTERVAL:?}"
+    );
+    Ok(interval)
+}
+
+impl NodeMonitorArgs {
+    /// Rejects a grace period in which healthy nodes would be marked unreachable.
+    pub(crate) fn validate(&self) -> Result<()> {
+        let interval = self.node_heartbeat_interval;
+        let minimum = interval * MIN_INTERVALS_PER_GRACE_PERIOD;
+        ensure!(
+            self.node_monitor_grace_period >= minimum,
+            "--node-monitor-grace-period is too short for a --node-heartbeat-interval of \
+             {interval:?}: set it to at least {minimum:?}"
+        );
+        Ok(())
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use clap::Parser;
+
+    use super::*;
+
+    #[derive(Parser)]
+    struct Command {
+        #[command(flatten)]
+        args: NodeMonitorArgs,
+    }
+
+    fn parse(flags: &str) -> Result<NodeMonitorArgs> {
+        let words = std::iter::once("server").chain(flags.split_whitespace());
+        let args = Command::try_parse_from(words)?.args;
+        args.validate()?;
+        Ok(args)
+    }
+
+    #[test]
+    fn defaults_are_those_of_the_simulator() {
+        let args = parse("").unwrap();
+        assert_eq!(
+            args.node_heartbeat_interval,
+            kontiki_agents::session::HEARTBEAT_INTERVAL
+        );
+        assert_eq!(
+            args.node_monitor_grace_period,
+            kontiki_control::cluster_state::Settings::default().node_grace_period
+        );
+    }
+
+    #[test]
+    fn grace_period_must_cover_five_heartbeats() {
+        parse("--node-heartbeat-interval 10s --node-monitor-grace-period 50s").unwrap();
+        for (flags, expected) in [
+            ("--node-heartbeat-interval 10s", "at least 50s"),
+            ("--node-monitor-grace-period 60", "at least 5s"),
+            ("--node-heartbeat-interval 10", "from 1s to 30s"),
+            ("--node-heartbeat-interval 1m", "from 1s to 30s"),
+        ] {
+            let error = parse(flags).unwrap_err().to_string();
+            assert!(error.contains(expected), "{flags}: {error}");
+        }
+    }
+}
