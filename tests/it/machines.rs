@@ -143,6 +143,13 @@ fn five_machine_cluster_survives_loss_of_first_server() {
     c2.wait_for_output("kubectl create namespace alone", "c3 at 127.25.1.8");
 }
 
+/// Returns the path of a snapshot in the machine's directory `backups`.
+fn first_backup(machine: &Machine) -> String {
+    let files = machine.run("ls backups").expect_ok();
+    let name = files.lines().find(|name| name.ends_with(".db")).unwrap();
+    machine.file(&format!("backups/{name}"))
+}
+
 #[test]
 fn witness_cluster_recovers_from_expired_certs_and_restores_from_backup() {
     if !have("kubectl") || !have("openssl") {
@@ -184,10 +191,7 @@ fn witness_cluster_recovers_from_expired_certs_and_restores_from_backup() {
     check_deployment(&c2, "healed");
 
     c2.wait_for_output("ls backups", ".db\n");
-    let backup = c2.file(&format!(
-        "backups/{}",
-        c2.run("ls backups").expect_ok().trim()
-    ));
+    let backup = first_backup(&c2);
     [&mut c2, &mut witness, &mut w1]
         .into_iter()
         .for_each(Machine::kill);
@@ -215,10 +219,7 @@ fn join_is_rejected_with_store_from_before_restore() {
     // An existing member may rerun its join command.
     c2.install(&join_old).expect_ok();
     c1.wait_for_output("ls backups", ".db\n");
-    let backup = c1.file(&format!(
-        "backups/{}",
-        c1.run("ls backups").expect_ok().trim()
-    ));
+    let backup = first_backup(&c1);
     c1.kill();
 
     let [join_new, _, _] = join_commands(

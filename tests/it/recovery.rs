@@ -97,6 +97,73 @@ fn backups_are_on_by_default_and_their_failure_is_a_problem() {
     assert!(!c1.run("kontiki status").expect_ok().contains("BACKUP"));
 }
 
+/// Waits until the machine's backups cover a second that has not begun yet, and returns it.
+fn wait_until_shipped(machine: &Machine) -> jiff::Timestamp {
+    let start = jiff::Timestamp::now().as_second();
+    let metric = regex::Regex::new(r"\nkontiki_backup_changes_timestamp_seconds (\d+)").unwrap();
+    loop {
+        let now = jiff::Timestamp::now();
+        assert!(now.as_second() < start + 60, "no changes are shipped");
+        // An idle cluster ships only once a minute.
+        let label = format!("tick={}", now.as_millisecond());
+        machine
+            .run(&format!(
+                "kubectl label --overwrite namespace default {label}"
+            ))
+            .expect_ok();
+        let metrics = machine.run("kubectl get --raw /metrics").expect_ok();
+        let shipped: i64 = metric.captures(&metrics).unwrap()[1].parse().unwrap();
+        if shipped > start {
+            return jiff::Timestamp::from_second(shipped).unwrap();
+        }
+    }
+}
+
+#[test]
+fn cluster_is_restored_to_the_second_before_a_mistake() {
+    if !have("kubectl") {
+        return;
+    }
+    let mut c1 = Machine::new("c1", "127.25.31.1");
+    let mut restored = Machine::new("restored", "127.25.31.2");
+    c1.install("kontiki server install --backup-to backups")
+        .expect_ok();
+    c1.wait_for_output("ls backups", ".db\n");
+    c1.run("kubectl create configmap precious").expect_ok();
+    let before_mistake = wait_until_shipped(&c1);
+    c1.run("kubectl delete configmap precious").expect_ok();
+    c1.run("kubectl create configmap later").expect_ok();
+    wait_until_shipped(&c1);
+    c1.kill();
+    let backups = c1.file("backups");
+    let install = format!("kontiki server install --restore {backups}");
+    assert_fails_with(restored.install(&install), "add --at TIME");
+    assert_fails_with(
+        restored.install(&format!("{install} --at 2020-01-01T00:00:00Z")),
+        "the earliest time",
+    );
+
+    let at = format!("--at {before_mistake}");
+    restored
+        .install(&format!("{install} {at} --backup-to {backups}"))
+        .expect_ok();
+
+    let names = restored.run("kubectl get configmaps").expect_ok();
+    assert!(
+        names.contains("precious") && !names.contains("later"),
+        "{names}"
+    );
+    // The restored cluster begins a log of its own, and leaves the old one usable.
+    wait_until_shipped(&restored);
+    for (dir, at) in [("old", &*at), ("new", "--at latest")] {
+        let restore = format!("kontiki snapshot restore {backups} {at} --data-dir {dir}");
+        let output = c1.run(&restore);
+        let is_bumped = output.stderr.contains("(revision 1000000");
+        assert_eq!(is_bumped, dir == "new", "{}", output.stderr);
+        output.expect_ok();
+    }
+}
+
 #[test]
 fn lone_survivor_recovers_cluster_with_every_acknowledged_write() {
     if !have("kubectl") {

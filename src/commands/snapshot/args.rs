@@ -7,6 +7,7 @@ use kontiki_cluster::backup::s3::S3Args;
 use kontiki_cluster::client::etcd::Credentials;
 use kontiki_cluster::client::etcd::RemoteArgs;
 use kontiki_machinery::duration_flags::parse_interval;
+use kontiki_store::snapshot::changes::RestorePoint;
 use std::net::SocketAddr;
 use std::path::PathBuf;
 use std::time::Duration;
@@ -192,8 +193,13 @@ pub(crate) struct NewMemberArgs {
 /// Arguments of `kontiki snapshot restore`.
 #[derive(Debug, Args)]
 pub(crate) struct RestoreArgs {
-    /// Snapshot file, or s3://BUCKET/NAME, which is temporarily downloaded to the data directory
+    /// Snapshot file, or s3://BUCKET/NAME, which is temporarily downloaded to the data directory.
+    /// With --at, the directory or s3://BUCKET/PREFIX of a server's backups
     pub(crate) file: PathBuf,
+
+    /// Restore the state at this time, such as 2027-01-01T09:30:00Z, or `latest`
+    #[arg(long, value_name = "TIME")]
+    pub(crate) at: Option<RestorePoint>,
 
     #[command(flatten)]
     pub(crate) member: NewMemberArgs,

@@ -14,7 +14,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use anyhow::{Context as _, Result, bail};
 use kontiki_base::env::Env;
 use kontiki_cluster::backup::progress::ProgressDisplay;
-use kontiki_cluster::backup::restore::DataDir;
+use kontiki_cluster::backup::restore::{DataDir, fetch_snapshot};
 use kontiki_cluster::backup::save::save_once;
 use kontiki_cluster::host::paths::STORE_DIR;
 use kontiki_proto::env::{SystemEnv, terminated};
@@ -152,9 +152,7 @@ async fn restore(args: RestoreArgs) -> Result<()> {
     let snapshot = args.s3.location(&args.file)?;
     let dir = DataDir::new(&args.member.data_dir, &plan)?;
     let bar = ProgressDisplay::new();
-    let file = snapshot
-        .fetch_local(dir.download_path(), &|progress| bar.update(progress))
-        .await?;
+    let file = fetch_snapshot(&snapshot, args.at, dir.download_path(), &bar).await?;
     restore_file(file.path(), plan, &args.member, &bar).await
 }
 

@@ -56,19 +56,10 @@ impl SnapshotSource {
         layout: Layout,
         out: impl FnMut(Bytes) -> std::io::Result<()>,
     ) -> Result<(), SnapshotError> {
-        let mut writer = Writer::new(
-            ChunkWriter {
-                out,
-                buffer: BytesMut::new(),
-                hasher: Sha256::new(),
-            },
-            layout,
-        )?;
+        let mut writer = Writer::new(ChunkWriter::new(out), layout)?;
         self.write_buckets(&mut writer)?;
-        let (_, mut chunks) = writer.finish()?;
-        let hash = Bytes::copy_from_slice(&chunks.hasher.finalize_reset());
-        (chunks.out)(hash).map_err(BoltError::from)?;
-        Ok(())
+        let (_, chunks) = writer.finish()?;
+        Ok(chunks.append_hash().map_err(BoltError::from)?)
     }
 
     fn write_buckets<W: Write>(&self, writer: &mut Writer<W>) -> Result<(), SnapshotError> {
@@ -256,13 +247,27 @@ fn write_leases<W: Write>(view: &dyn View, tree: &mut Tree<'_, W>) -> Result<(),
 }
 
 /// Splits its input into chunks and hashes it.
-struct ChunkWriter<F> {
+pub(super) struct ChunkWriter<F> {
     out: F,
     buffer: BytesMut,
     hasher: Sha256,
 }
 
 impl<F: FnMut(Bytes) -> std::io::Result<()>> ChunkWriter<F> {
+    pub(super) fn new(out: F) -> Self {
+        Self {
+            out,
+            buffer: BytesMut::new(),
+            hasher: Sha256::new(),
+        }
+    }
+
+    /// Ends the output with the hash of everything before it, as a chunk of its own.
+    pub(super) fn append_hash(mut self) -> std::io::Result<()> {
+        self.flush()?;
+        (self.out)(Bytes::copy_from_slice(&self.hasher.finalize()))
+    }
+
     fn emit_chunk(&mut self, len: usize) -> std::io::Result<()> {
         let chunk = self.buffer.split_to(len).freeze();
         self.hasher.update(&chunk);

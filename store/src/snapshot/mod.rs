@@ -2,6 +2,7 @@
 //!
 //! - [`bbolt`]: the file format.
 //! - [`schema`]: etcd's buckets and records.
+//! - [`changes`]: the change logs beside snapshots, for a restore to any second.
 //! - [`entries`]: reads the live keys of a file, so that they can be converted.
 //! - [`export`]: writes the store's state as the file that `Maintenance.Snapshot` streams.
 //! - [`file`](mod@file): verifies and inspects a file on disk.
@@ -9,17 +10,20 @@
 //! - [`generate`](mod@generate): creates a data directory with synthetic keys, for benchmarks of
 //!   large stores.
 //! - [`location`]: where snapshots are stored, in local files or S3 objects.
+//! - [`name`]: the names of scheduled snapshots.
 //! - [`offline`]: saves a snapshot from the data directory of a stopped member.
 //! - [`restore`]: creates the data directory of a new cluster's member from a file.
 
 mod auth_buckets;
 pub mod bbolt;
+pub mod changes;
 pub mod entries;
 pub mod export;
 pub mod fetch;
 pub mod file;
 pub mod generate;
 pub mod location;
+pub mod name;
 pub mod offline;
 pub mod restore;
 pub mod schema;

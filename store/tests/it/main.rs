@@ -8,6 +8,7 @@ mod auth;
 mod auth_migration;
 mod auto_heal;
 mod cert_rotation;
+mod changes;
 mod cluster;
 mod differential;
 mod etcd;

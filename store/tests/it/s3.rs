@@ -26,7 +26,7 @@ use super::member::{endpoint, start_member};
 
 /// An S3 server with one bucket, `backups`, and one access key. It stores objects as files under
 /// `dir`.
-struct S3Server {
+pub(crate) struct S3Server {
     dir: tempfile::TempDir,
     addr: SocketAddr,
     /// The method and query of every request, followed by ` summed` if the request had a checksum
@@ -37,7 +37,7 @@ struct S3Server {
 }
 
 impl S3Server {
-    async fn start() -> Self {
+    pub(crate) async fn start() -> Self {
         let dir = tempfile::tempdir().unwrap();
         std::fs::create_dir(dir.path().join("backups")).unwrap();
         let mut service =
@@ -116,7 +116,7 @@ impl S3Server {
         SnapshotLocation::new(Path::new(name), &options)
     }
 
-    fn location(&self, name: &str) -> SnapshotLocation {
+    pub(crate) fn location(&self, name: &str) -> SnapshotLocation {
         self.location_with_credentials(name, "me", "secret")
             .unwrap()
     }
@@ -132,7 +132,7 @@ impl S3Server {
     }
 
     /// Returns the names of all files on the server, including the parts of unfinished uploads.
-    fn files(&self) -> Vec<String> {
+    pub(crate) fn files(&self) -> Vec<String> {
         let mut names = Vec::new();
         let mut dirs = vec![self.dir.path().to_owned()];
         while let Some(dir) = dirs.pop() {

@@ -47,6 +47,11 @@ impl ProgressDisplay {
         self.bar.set_position(progress.done);
     }
 
+    /// Prints a line to stderr, above the bar.
+    pub fn println(&self, line: &str) {
+        self.bar.suspend(|| eprintln!("{line}"));
+    }
+
     /// Clears the bar, so that other output can use its line.
     pub fn clear(&self) {
         self.bar.finish_and_clear();

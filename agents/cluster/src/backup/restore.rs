@@ -3,13 +3,15 @@
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
-use anyhow::{Result, bail};
+use anyhow::{Result, bail, ensure};
 use kontiki_base::env::Env;
 use kontiki_proto::env::SystemEnv;
 use kontiki_store::raft::node::InitialMember;
+use kontiki_store::snapshot::changes::{RestorePoint, replay};
 use kontiki_store::snapshot::entries::{self, Entries};
 use kontiki_store::snapshot::file::SnapshotFile;
 use kontiki_store::snapshot::location::{LocalSnapshot, SnapshotLocation};
+use kontiki_store::snapshot::name::format_second;
 use kontiki_store::snapshot::restore::{RestorePlan, RestoreSummary};
 use kontiki_store::snapshot::{file, restore};
 
@@ -56,22 +58,52 @@ impl Drop for DataDir {
     }
 }
 
+/// Returns the snapshot to restore as a local file: the one at `location`, or with `at`, one that is
+/// built from the backups in that directory. If the file is a copy, it has the path `download`.
+pub async fn fetch_snapshot(
+    location: &SnapshotLocation,
+    at: Option<RestorePoint>,
+    download: PathBuf,
+    bar: &ProgressDisplay,
+) -> Result<LocalSnapshot> {
+    let progress = |progress| bar.update(progress);
+    let Some(point) = at else {
+        ensure!(
+            !location.is_dir(),
+            "{location} is a directory: name a snapshot in it, or add --at TIME or --at latest"
+        );
+        return Ok(location.fetch_local(download, &progress).await?);
+    };
+    let is_file = matches!(location, SnapshotLocation::Local(path) if path.is_file());
+    ensure!(
+        !is_file,
+        "{location} is a file: with --at, name the directory of the backups"
+    );
+    let replayed = Box::pin(replay(location, point, download, &progress)).await?;
+    bar.println(&format!(
+        "restoring the state of {} (revision {}), from {} and its change log",
+        format_second(replayed.second),
+        replayed.revision,
+        replayed.base
+    ));
+    Ok(replayed.file)
+}
+
 /// A local snapshot from which `kontiki server install --restore` creates a cluster.
 pub(crate) struct RestoreSource {
     local_file: LocalSnapshot,
 }
 
 impl RestoreSource {
-    /// A remote snapshot is downloaded to the file `download`.
+    /// See [`fetch_snapshot`].
     pub(crate) async fn fetch(
         location: &SnapshotLocation,
+        at: Option<RestorePoint>,
         download: PathBuf,
         skip_hash_check: bool,
     ) -> Result<Self> {
         let bar = ProgressDisplay::new();
-        let local_file = location
-            .fetch_local(download, &|progress| bar.update(progress))
-            .await?;
+        let local_file = fetch_snapshot(location, at, download, &bar).await?;
         let file = SnapshotFile::open(local_file.path())?;
         if !skip_hash_check {
             file.verify_hash(&|progress| bar.update(progress))?;

@@ -2,19 +2,15 @@
 
 use std::time::Duration;
 
-use anyhow::{Context as _, Result};
+use anyhow::Result;
 use kontiki_base::env::{Env, MonoTime, WallMs};
 use kontiki_store::snapshot::SnapshotError;
+use kontiki_store::snapshot::changes::remove_orphaned_logs;
 use kontiki_store::snapshot::fetch::{RemoteStore, StopSignal};
 use kontiki_store::snapshot::location::SnapshotLocation;
+use kontiki_store::snapshot::name::{is_snapshot_name, snapshot_name};
 
 use super::save::save_once;
-
-const PREFIX: &str = "snapshot-";
-const SUFFIX: &str = ".db";
-const TIMESTAMP_FORMAT: &str = "%Y%m%dT%H%M%SZ";
-/// The timestamp between the prefix and the suffix. `0` stands for any digit.
-const TIMESTAMP_PATTERN: &str = "00000000T000000Z";
 
 /// Runs `snapshot save --every`: saves a snapshot immediately and then at every interval, until
 /// `stop` completes.
@@ -72,45 +68,9 @@ fn next_due(last: MonoTime, interval: Duration, now: MonoTime) -> MonoTime {
     last.plus(interval).max(now)
 }
 
-/// Returns the file name for a snapshot taken at `now`. The names sort by time.
-pub(super) fn snapshot_name(now: WallMs) -> Result<String> {
-    let time = jiff::Timestamp::from_millisecond(now.0).context("the clock is out of range")?;
-    Ok(format!(
-        "{PREFIX}{}{SUFFIX}",
-        time.strftime(TIMESTAMP_FORMAT)
-    ))
-}
-
-/// Returns the time in a snapshot's name, in seconds since the epoch.
-pub(super) fn snapshot_time(name: &str) -> Option<i64> {
-    let text = name.strip_prefix(PREFIX)?.strip_suffix(SUFFIX)?;
-    let time = jiff::civil::DateTime::strptime(TIMESTAMP_FORMAT, text).ok()?;
-    Some(jiff::tz::Offset::UTC.to_timestamp(time).ok()?.as_second())
-}
-
-/// Returns whether `name` has the form that [`snapshot_name`] produces.
-pub(super) fn is_snapshot_name(name: &str) -> bool {
-    let time = name
-        .strip_prefix(PREFIX)
-        .and_then(|rest| rest.strip_suffix(SUFFIX));
-    let matches_pattern = |(actual, expected): (u8, u8)| {
-        if expected == b'0' {
-            actual.is_ascii_digit()
-        } else {
-            actual == expected
-        }
-    };
-    time.is_some_and(|time| {
-        time.len() == TIMESTAMP_PATTERN.len()
-            && time
-                .bytes()
-                .zip(TIMESTAMP_PATTERN.bytes())
-                .all(matches_pattern)
-    })
-}
-
-/// Deletes all but the `keep` newest snapshots in `dir`, and never any other file. `newest` is
-/// always kept regardless of its timestamp, because the clock may have been set back.
+/// Deletes all but the `keep` newest snapshots in `dir` with their change logs, and never any other
+/// file. `newest` is always kept regardless of its timestamp, because the clock may have been set
+/// back.
 pub(super) async fn prune(dir: &SnapshotLocation, newest: &str, keep: usize) -> Result<()> {
     let mut names = dir.list(is_snapshot_name).await?;
     names.retain(|name| name != newest);
@@ -120,7 +80,7 @@ pub(super) async fn prune(dir: &SnapshotLocation, newest: &str, keep: usize) -> 
         old.remove().await?;
         println!("removed {old}");
     }
-    Ok(())
+    Ok(remove_orphaned_logs(dir).await?)
 }
 
 #[cfg(test)]

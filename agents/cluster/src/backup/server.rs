@@ -5,17 +5,23 @@
 
 use std::path::Path;
 use std::pin::pin;
-use std::sync::{Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError, Weak};
 use std::time::Duration;
 
 use anyhow::{Context as _, Result, anyhow, bail};
+use futures::future::join_all;
 use indicatif::HumanBytes;
 use kontiki_base::env::{Env as _, MonoTime};
 use kontiki_proto::env::SystemEnv;
 use kontiki_proto::store as pb;
+use kontiki_store::service::Service;
 use kontiki_store::snapshot::SnapshotError;
+use kontiki_store::snapshot::changes::{
+    Shipper, ShipperStatus, log_location, remove_orphaned_logs,
+};
 use kontiki_store::snapshot::fetch::RemoteStore;
 use kontiki_store::snapshot::location::SnapshotLocation;
+use kontiki_store::snapshot::name::{is_snapshot_name, snapshot_name, snapshot_time};
 use prometheus_client::encoding::text::encode_registry;
 use prometheus_client::metrics::counter::Counter;
 use prometheus_client::metrics::gauge::ConstGauge;
@@ -23,7 +29,7 @@ use prometheus_client::registry::Registry;
 
 use super::s3::S3Args;
 use super::save::save_once;
-use super::schedule::{is_due, is_snapshot_name, prune, snapshot_name, snapshot_time};
+use super::schedule::{is_due, prune};
 use super::target::BackupSettings;
 use crate::host::files::create_private_dir;
 
@@ -43,6 +49,8 @@ pub(crate) struct ServerBackups {
     env: SystemEnv,
     state: Mutex<pb::Backup>,
     failures: Counter,
+    /// The shipper while it runs. A strong reference would keep the store's files open.
+    shipper: OnceLock<Weak<Shipper>>,
     /// Returns the bytes that backups may still use on a directory's disk. Negative once the disk
     /// has less free space than the reserve.
     usable_bytes: fn(&Path) -> Result<i64>,
@@ -77,6 +85,7 @@ impl ServerBackups {
             dir,
             env,
             failures: Counter::default(),
+            shipper: OnceLock::new(),
             usable_bytes,
         })
     }
@@ -86,7 +95,23 @@ impl ServerBackups {
     }
 
     pub(crate) fn state(&self) -> pb::Backup {
-        self.lock_state().clone()
+        let mut state = self.lock_state().clone();
+        if let Some(error) = self.shipper_status().error.filter(|_| !state.failing) {
+            state.failing = true;
+            state.last_failure = self.env.now_wall().0 / 1_000;
+            state.last_error = format!("cannot ship changes: {error}");
+        }
+        state
+    }
+
+    fn shipper(&self) -> Option<Arc<Shipper>> {
+        self.shipper.get()?.upgrade()
+    }
+
+    fn shipper_status(&self) -> ShipperStatus {
+        self.shipper()
+            .map(|shipper| shipper.status())
+            .unwrap_or_default()
     }
 
     pub(crate) fn write_metrics(&self, out: &mut String) {
@@ -97,6 +122,11 @@ impl ServerBackups {
                 "kontiki_backup_last_success_timestamp_seconds",
                 "Time of the newest snapshot at this server's backup location, or 0 if there is none",
                 state.newest,
+            ),
+            (
+                "kontiki_backup_changes_timestamp_seconds",
+                "Latest time that this server's backup location can restore, or 0 if it has no change log",
+                self.shipper_status().shipped_until.unwrap_or(0),
             ),
             (
                 "kontiki_backup_interval_seconds",
@@ -120,16 +150,44 @@ impl ServerBackups {
         let _ = encode_registry(out, &registry);
     }
 
-    /// Takes backups from the store that `remote` describes, forever.
-    pub(crate) async fn run(&self, remote: impl Fn() -> Result<RemoteStore>) {
+    /// Takes backups of the local `store` forever. Snapshots are fetched from it through `remote`.
+    pub(crate) async fn run(&self, store: &Arc<Service>, remote: impl Fn() -> Result<RemoteStore>) {
+        let shipper = self.settings.ships_changes.then(|| self.new_shipper(store));
+        tokio::join!(
+            Box::pin(self.save_snapshots(remote)),
+            join_all(shipper.iter().map(|shipper| Box::pin(shipper.run()))),
+        );
+    }
+
+    fn new_shipper(&self, store: &Arc<Service>) -> Arc<Shipper> {
+        let shares_disk = self.settings.is_default;
+        let dir = self.settings.location.clone();
+        // If the free space is unknown, the write itself reports what is wrong.
+        let has_space = move || !(shares_disk && usable_bytes(&dir).is_ok_and(|bytes| bytes <= 0));
+        let shipper = Shipper::new(store.clone(), self.dir.clone(), Box::new(has_space));
+        let shipper = Arc::new(shipper);
+        self.shipper.get_or_init(|| Arc::downgrade(&shipper));
+        shipper
+    }
+
+    async fn save_snapshots(&self, remote: impl Fn() -> Result<RemoteStore>) {
         let mut size_hint = None;
         loop {
             let outcome = self.attempt(&remote, &mut size_hint).await;
             self.record(outcome);
             let pause = CHECK_INTERVAL.min(self.settings.interval / 4);
-            self.env
-                .sleep(kontiki_client::api::jittered(pause, self.env.random_u64()))
-                .await;
+            let pause = kontiki_client::api::jittered(pause, self.env.random_u64());
+            let shipper = self.shipper();
+            let snapshot_needed = async {
+                match &shipper {
+                    Some(shipper) => shipper.snapshot_needed().await,
+                    None => std::future::pending().await,
+                }
+            };
+            tokio::select! {
+                () = self.env.sleep(pause) => {}
+                () = snapshot_needed => {}
+            }
         }
     }
 
@@ -154,6 +212,7 @@ impl ServerBackups {
         }
         self.dir.create_dir()?;
         let names = self.dir.list(is_snapshot_name).await?;
+        let shipper = self.shipper().map(|shipper| (shipper.revision(), shipper));
         let now = self.env.now_wall();
         // As in `is_due`, a snapshot from far in the future was saved with a wrong clock.
         let horizon = (now.0 / 1_000).saturating_add(self.state().interval_seconds);
@@ -165,8 +224,9 @@ impl ServerBackups {
             self.lock_state().newest = name.and_then(snapshot_time).unwrap_or(0);
         };
         publish(newest.as_deref());
-        if is_due(&names, now, self.settings.interval)? {
-            let name = snapshot_name(now)?;
+        let name = snapshot_name(now)?;
+        let needs_new_log = self.shipper_status().needs_snapshot && !names.contains(&name);
+        if needs_new_log || is_due(&names, now, self.settings.interval)? {
             let destination = self.dir.join(&name);
             let summary = if self.settings.is_default {
                 self.save_within_free_space(&remote()?, &destination, &names, size_hint)
@@ -176,9 +236,12 @@ impl ServerBackups {
                 save_once(&remote()?, &destination, &self.env, never).await?
             };
             tracing::info!("{summary}");
+            if let Some((revision, shipper)) = shipper {
+                shipper.begin_log(&name, revision);
+            }
             publish(Some(&name));
             newest = Some(name);
-        } else if !self.state().failing {
+        } else if !self.lock_state().failing {
             return Ok(());
         }
         match newest {
@@ -221,8 +284,8 @@ impl ServerBackups {
         }
     }
 
-    /// Deletes the oldest snapshots, but never the newest, until there is space for another of the
-    /// newest one's size and at least `min_bytes`. Returns the usable space.
+    /// Deletes the oldest snapshots, but never the newest, until there is space for another like the
+    /// newest with its change log, and at least `min_bytes`. Returns the usable space.
     async fn free_space(&self, names: &[String], min_bytes: i64) -> Result<i64> {
         let dir = &self.settings.location;
         // Only this server writes here, so a partial file was left by a crash.
@@ -232,9 +295,9 @@ impl ServerBackups {
         }
         let mut older = names.iter();
         let newest_bytes = match older.next_back() {
-            Some(name) => std::fs::metadata(dir.join(name))
-                .with_context(|| format!("cannot read {name}"))?
-                .len(),
+            Some(name) => self
+                .size_with_log(name)
+                .with_context(|| format!("cannot read {name}"))?,
             None => 0,
         };
         let needed = newest_bytes.cast_signed().max(min_bytes);
@@ -251,7 +314,21 @@ impl ServerBackups {
             };
             tracing::warn!("deleting the backup {oldest} to free space for a new one");
             self.dir.join(oldest).remove().await?;
+            remove_orphaned_logs(&self.dir).await?;
         }
+    }
+
+    /// Returns the bytes that a snapshot in the default directory occupies.
+    fn size_with_log(&self, name: &str) -> std::io::Result<u64> {
+        let mut bytes = std::fs::metadata(self.settings.location.join(name))?.len();
+        if let SnapshotLocation::Local(log) = log_location(&self.dir, name)
+            && log.exists()
+        {
+            // The file that the shipper is writing can disappear from the list.
+            let segments = std::fs::read_dir(log)?.filter_map(|file| file.ok()?.metadata().ok());
+            bytes += segments.map(|segment| segment.len()).sum::<u64>();
+        }
+        Ok(bytes)
     }
 }
 
@@ -274,6 +351,7 @@ mod tests {
             is_default: true,
             interval: Duration::from_secs(60),
             keep: 8,
+            ships_changes: true,
         };
         let backups = ServerBackups {
             usable_bytes: |dir| {

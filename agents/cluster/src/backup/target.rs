@@ -21,6 +21,8 @@ pub struct BackupSettings {
     pub interval: Duration,
     /// Maximum number of snapshots at the location.
     pub keep: u32,
+    /// Whether each snapshot gets a change log.
+    pub ships_changes: bool,
 }
 
 /// Checks that a server could save backups: lists the location, and writes and deletes a small
@@ -84,6 +86,7 @@ mod tests {
                 is_default: false,
                 interval: Duration::from_secs(1),
                 keep: 1,
+                ships_changes: true,
             };
             check_target(&settings, None).await
         };
@@ -104,6 +107,7 @@ mod tests {
             is_default: false,
             interval: Duration::from_secs(1),
             keep: 1,
+            ships_changes: true,
         };
         let checked = check_target(&settings, Some(&dir.path().join("server.env"))).await;
         let message = format!("{:#}", checked.unwrap_err());

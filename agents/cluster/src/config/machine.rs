@@ -60,6 +60,10 @@ pub struct MachineArgs {
     /// 8]
     #[arg(long, value_name = "N", value_parser = clap::value_parser!(u32).range(1..))]
     pub(crate) backup_keep: Option<u32>,
+
+    /// Also ship every change to the backup location, for a restore to any second [default: true]
+    #[arg(long, value_name = "BOOL")]
+    pub(crate) backup_changes: Option<bool>,
 }
 
 impl MachineArgs {
@@ -81,6 +85,7 @@ impl MachineArgs {
             is_default,
             interval: self.backup_every.unwrap_or(Duration::from_secs(3_600)),
             keep: self.backup_keep.unwrap_or(if is_default { 8 } else { 48 }),
+            ships_changes: self.backup_changes.unwrap_or(true),
         })
     }
 }

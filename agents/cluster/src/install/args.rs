@@ -3,6 +3,7 @@
 use std::path::PathBuf;
 
 use clap::Args;
+use kontiki_store::snapshot::changes::RestorePoint;
 
 /// Flags that `install` rejects, because it sets them itself or an installed machine does not use
 /// them.
@@ -79,6 +80,11 @@ pub struct ServerInstallArgs {
 /// The flags that accompany `--restore`.
 #[derive(Debug, Args)]
 pub(crate) struct RestoreArgs {
+    /// Restore the state at this time, such as 2027-01-01T09:30:00Z, or `latest`. --restore must then
+    /// name the directory or s3://BUCKET/PREFIX of the backups
+    #[arg(long, value_name = "TIME", requires = "restore")]
+    pub(crate) at: Option<RestorePoint>,
+
     /// PKI directory of the kubeadm or k3s cluster whose snapshot is restored [default:
     /// /etc/kubernetes/pki or /var/lib/rancher/k3s/server/tls]
     #[arg(long, value_name = "DIR", requires = "restore")]

@@ -50,7 +50,8 @@ impl Restore {
         let mut variables = read_env_file(&server_env_file(&installer.file.path))?;
         variables.extend(process_variables());
         let location = S3Args::default().location_with(snapshot, variables)?;
-        let source = RestoreSource::fetch(&location, download, flags.skip_hash_check).await?;
+        let source =
+            RestoreSource::fetch(&location, flags.at, download, flags.skip_hash_check).await?;
         let stored_cas = source.value(CAS_KEY)?;
         if stored_cas.is_none() && is_upstream_snapshot(&source)? {
             let migration = Migration::prepare(

@@ -70,14 +70,15 @@ pub(crate) fn validate_args(args: &ServerArgs) -> Result<()> {
         backups,
         backup_every,
         backup_keep,
+        backup_changes,
         ..
     } = args.machine;
     ensure!(
-        backup_every.is_none() && backup_keep.is_none()
+        backup_every.is_none() && backup_keep.is_none() && backup_changes.is_none()
             || backups.is_some()
             || args.backups().is_some(),
-        "backup-every and backup-keep have no effect, because this server takes no backups: set \
-         backup-to"
+        "backup-changes, backup-every and backup-keep have no effect, because this server takes no \
+         backups: set backup-to"
     );
     if args.tls.installed {
         let has_no_server_lists = args.api_servers.is_empty() && args.api_endpoints.is_empty();

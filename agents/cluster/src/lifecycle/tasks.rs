@@ -166,7 +166,7 @@ impl<'a> ServerLifecycle<'a> {
                 join_all(
                     self.backups
                         .iter()
-                        .map(|backups| backups.run(|| self.local_store()))
+                        .map(|backups| backups.run(&self.records.0, || self.local_store()))
                 ),
                 join_all(installed.map(|installed| ca_rotation::run(&self.records, installed))),
             );

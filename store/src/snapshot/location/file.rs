@@ -2,6 +2,7 @@
 //! fsynced.
 
 use std::io::{BufWriter, Write as _};
+use std::os::unix::fs::OpenOptionsExt as _;
 use std::path::{Path, PathBuf};
 
 use crate::snapshot::{SnapshotError, io_error};
@@ -80,6 +81,17 @@ impl Drop for PartialFile {
             );
         }
     }
+}
+
+/// Creates a temporary file that only its owner can read, because it holds the store's secrets.
+pub(in crate::snapshot) fn create_private(path: &Path) -> Result<std::fs::File, SnapshotError> {
+    std::fs::File::options()
+        .create(true)
+        .truncate(true)
+        .write(true)
+        .mode(0o600)
+        .open(path)
+        .map_err(io_error("create", path))
 }
 
 /// Returns the names in `dir` that match `filter`.

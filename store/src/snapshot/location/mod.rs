@@ -84,6 +84,68 @@ impl SnapshotLocation {
         Ok(names)
     }
 
+    /// Returns the sorted names of the directories in this one, which need not exist.
+    pub(super) async fn list_dirs(&self) -> Result<Vec<String>, SnapshotError> {
+        let mut names = match self {
+            Self::Local(dir) => unless_missing(file::list_dir(dir, |_| true))?,
+            Self::S3(prefix) => prefix.list_dirs().await?,
+        };
+        names.sort_unstable();
+        Ok(names)
+    }
+
+    /// Returns the sorted names after `start` in this directory, which need not exist.
+    pub(super) async fn list_after(
+        &self,
+        start: Option<&str>,
+    ) -> Result<Vec<String>, SnapshotError> {
+        let mut names = match self {
+            Self::Local(dir) => unless_missing(file::list_dir(dir, |_| true))?,
+            Self::S3(prefix) => prefix.list_after(start).await?,
+        };
+        names.retain(|name| Some(name.as_str()) > start);
+        names.sort_unstable();
+        Ok(names)
+    }
+
+    /// Deletes this directory with its files. Another process may be doing the same.
+    pub(super) async fn remove_dir(&self) -> Result<(), SnapshotError> {
+        match self {
+            Self::Local(dir) => {
+                let remove =
+                    |dir: &Path| std::fs::remove_dir_all(dir).map_err(io_error("remove", dir));
+                unless_missing(on_blocking_thread(dir, remove).await)
+            }
+            Self::S3(prefix) => prefix.remove_dir().await,
+        }
+    }
+
+    /// Writes a file of a few megabytes. It appears only when it is complete and durable.
+    pub(super) async fn write_small(&self, contents: Bytes) -> Result<(), SnapshotError> {
+        match self {
+            Self::Local(path) => {
+                let write = move |path: &Path| {
+                    let mut file = PartialFile::create(path)?;
+                    file.write(&contents)?;
+                    file.commit()
+                };
+                on_blocking_thread(path, write).await
+            }
+            Self::S3(object) => object.put(contents).await,
+        }
+    }
+
+    /// Reads a file into memory.
+    pub(super) async fn read_small(&self) -> Result<Bytes, SnapshotError> {
+        match self {
+            Self::Local(path) => {
+                let read = |path: &Path| std::fs::read(path).map_err(io_error("read", path));
+                Ok(on_blocking_thread(path, read).await?.into())
+            }
+            Self::S3(object) => object.get().await,
+        }
+    }
+
     /// Deletes the snapshot at this location.
     ///
     /// # Errors
@@ -140,6 +202,26 @@ impl SnapshotLocation {
             }
         }
     }
+}
+
+/// Treats a path that does not exist as an empty directory.
+fn unless_missing<T: Default>(outcome: Result<T, SnapshotError>) -> Result<T, SnapshotError> {
+    match outcome {
+        Err(SnapshotError::Io { source, .. }) if source.kind() == std::io::ErrorKind::NotFound => {
+            Ok(T::default())
+        }
+        outcome => outcome,
+    }
+}
+
+async fn on_blocking_thread<T: Send + 'static>(
+    path: &Path,
+    work: impl FnOnce(&Path) -> Result<T, SnapshotError> + Send + 'static,
+) -> Result<T, SnapshotError> {
+    let owned = path.to_owned();
+    tokio::task::spawn_blocking(move || work(&owned))
+        .await
+        .map_err(|error| io_error("access", path)(error.into()))?
 }
 
 impl fmt::Display for SnapshotLocation {

@@ -15,8 +15,12 @@ use futures::TryStreamExt as _;
 use kontiki_base::limits;
 use object_store::aws::{AmazonS3Builder, AmazonS3ConfigKey as Key, Checksum};
 use object_store::path::Path;
-use object_store::{ClientOptions, ObjectStore, ObjectStoreExt as _, RetryConfig, WriteMultipart};
+use object_store::{
+    ClientOptions, ListResult, ObjectMeta, ObjectStore, ObjectStoreExt as _, RetryConfig,
+    WriteMultipart,
+};
 
+use super::file::create_private;
 use super::s3_error::explain;
 use crate::snapshot::{OnProgress, Progress, SnapshotError, io_error};
 
@@ -31,6 +35,7 @@ const READ_TIMEOUT: Duration = Duration::from_secs(120);
 /// How often a request is retried after a transient error. The retries take about half a minute in
 /// total.
 const MAX_RETRIES: usize = 8;
+const CONCURRENT_DELETES: usize = 8;
 
 /// Settings for connecting to S3.
 #[derive(Clone, Default)]
@@ -97,24 +102,73 @@ impl S3Location {
         }
     }
 
+    /// Lists one level, so that the change logs below it cost nothing.
+    async fn list_level(&self) -> Result<ListResult, SnapshotError> {
+        self.store
+            .list_with_delimiter(Some(&self.key))
+            .await
+            .map_err(self.request_error("list"))
+    }
+
     pub(super) async fn list(
         &self,
         filter: fn(&str) -> bool,
     ) -> Result<Vec<String>, SnapshotError> {
-        let depth = self.key.parts().count() + 1;
-        let mut objects = self.store.list(Some(&self.key));
-        let mut names = Vec::new();
-        while let Some(object) = objects
-            .try_next()
+        let objects = self.list_level().await?.objects;
+        let names = objects
+            .iter()
+            .filter_map(|object| object.location.filename());
+        Ok(names.filter(|name| filter(name)).map(Into::into).collect())
+    }
+
+    pub(super) async fn list_dirs(&self) -> Result<Vec<String>, SnapshotError> {
+        let prefixes = self.list_level().await?.common_prefixes;
+        let names = prefixes.iter().filter_map(Path::filename);
+        Ok(names.map(Into::into).collect())
+    }
+
+    pub(super) async fn list_after(
+        &self,
+        start: Option<&str>,
+    ) -> Result<Vec<String>, SnapshotError> {
+        let objects = match start {
+            Some(name) => self
+                .store
+                .list_with_offset(Some(&self.key), &self.join(name).key),
+            None => self.store.list(Some(&self.key)),
+        };
+        objects
+            .map_ok(|object| object.location.filename().unwrap_or_default().to_owned())
+            .try_collect()
             .await
-            .map_err(self.request_error("list"))?
-        {
-            let name = object.location.filename().filter(|name| filter(name));
-            if object.location.parts().count() == depth {
-                names.extend(name.map(str::to_owned));
+            .map_err(self.request_error("list"))
+    }
+
+    pub(super) async fn remove_dir(&self) -> Result<(), SnapshotError> {
+        let remove = |object: ObjectMeta| async move {
+            match self.store.delete(&object.location).await {
+                Err(object_store::Error::NotFound { .. }) => Ok(()),
+                outcome => outcome,
             }
-        }
-        Ok(names)
+        };
+        self.store
+            .list(Some(&self.key))
+            .try_for_each_concurrent(CONCURRENT_DELETES, remove)
+            .await
+            .map_err(self.request_error("remove"))
+    }
+
+    pub(super) async fn put(&self, contents: Bytes) -> Result<(), SnapshotError> {
+        self.store
+            .put(&self.key, contents.into())
+            .await
+            .map(drop)
+            .map_err(self.request_error("write"))
+    }
+
+    pub(super) async fn get(&self) -> Result<Bytes, SnapshotError> {
+        let read = async { self.store.get(&self.key).await?.bytes().await };
+        read.await.map_err(self.request_error("read"))
     }
 
     pub(super) async fn remove(&self) -> Result<(), SnapshotError> {
@@ -148,8 +202,7 @@ impl S3Location {
             .map_err(self.request_error("read"))?;
         let mut done = 0;
         let total = response.meta.size;
-        let mut file =
-            std::fs::File::create(destination).map_err(io_error("create", destination))?;
+        let mut file = create_private(destination)?;
         let mut stream = response.into_stream();
         while let Some(bytes) = stream
             .try_next()

@@ -1,0 +1,422 @@
+//! Ships a member's changes to the newest change log at a backup location, once per second.
+//!
+//! Changes are read from the store's history, so writes never wait for the location, and an outage
+//! of the location needs no buffer.
+//!
+//! Members cannot tell whether they share a location: one path can be a different disk on each.
+//! They therefore watch the log. The leader always writes. Another member writes when the log falls
+//! behind, and stops when it sees segments of the leader, or of a member with a lower ID.
+
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::time::Duration;
+
+use kontiki_base::env::MonoTime;
+use kontiki_base::ids::Revision;
+use kontiki_base::key::KeyRange;
+use kontiki_base::kv::{KvError, RangeReq};
+use kontiki_mvcc::{ReadError, View};
+use tokio::sync::Notify;
+
+use super::log::{Log, SegmentName, list_logs};
+use super::segment::{self, Segment};
+use super::timeline::{Mark, Timeline};
+use crate::service::Service;
+use crate::snapshot::SnapshotError;
+use crate::snapshot::location::SnapshotLocation;
+use crate::snapshot::name::snapshot_time;
+
+/// How often the location is listed for new logs and for the segments of other members.
+const LIST_INTERVAL: Duration = Duration::from_secs(5);
+/// Without changes, a segment that has only marks is written this often.
+const IDLE_SEGMENT_SECONDS: u64 = 60;
+/// A follower takes over if the log lacks a revision that is this old.
+const TAKEOVER_SECONDS: u64 = 5;
+/// How long a follower without a log waits for the leader's snapshot before it requests its own.
+const FOLLOWER_SNAPSHOT_DELAY: Duration = Duration::from_secs(30);
+/// Failures that end sooner, as during an election, are not reported.
+const FAILURE_GRACE_PERIOD: Duration = Duration::from_secs(10);
+/// A log from further in the future was begun with a wrong clock, and is not continued.
+const MAX_CLOCK_SKEW_SECONDS: i64 = 60;
+
+/// Returns whether the location has space for another segment.
+pub type SpaceCheck = Box<dyn Fn() -> bool + Send + Sync>;
+
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct ShipperStatus {
+    /// The last second that the log is known to cover, whichever member wrote it.
+    pub shipped_until: Option<i64>,
+    /// Why shipping fails.
+    pub error: Option<String>,
+    /// The location has no log that this member can continue. A new one needs a snapshot.
+    pub needs_snapshot: bool,
+}
+
+#[derive(Debug, thiserror::Error)]
+enum ShipError {
+    #[error(transparent)]
+    Location(#[from] SnapshotError),
+    #[error(transparent)]
+    Store(#[from] ReadError),
+    #[error(transparent)]
+    Task(#[from] tokio::task::JoinError),
+    #[error("the disk has too little free space")]
+    NoSpace,
+}
+
+impl ShipError {
+    const fn is_compacted(&self) -> bool {
+        matches!(self, Self::Store(ReadError::Kv(KvError::Compacted { .. })))
+    }
+}
+
+/// Ships the changes of one member.
+pub struct Shipper {
+    store: Arc<Service>,
+    backups: SnapshotLocation,
+    has_space: SpaceCheck,
+    shared: Mutex<Shared>,
+    sampled: Notify,
+    snapshot_needed: Notify,
+}
+
+#[derive(Default)]
+struct Shared {
+    timeline: Timeline,
+    /// The log of a snapshot that this member has just saved.
+    new_log: Option<OpenLog>,
+    status: ShipperStatus,
+}
+
+/// A log that records this member's history.
+struct OpenLog {
+    log: Log,
+    /// The log has all changes up to this revision.
+    revision: Revision,
+    /// The time of its latest mark. `None` until it has a segment.
+    second: Option<i64>,
+    last_listed: Option<SegmentName>,
+    is_writer: bool,
+}
+
+/// The state of the shipping loop.
+#[derive(Default)]
+struct Cursor {
+    open: Option<OpenLog>,
+    /// The snapshot whose log this member has found that it cannot continue.
+    rejected: Option<String>,
+    last_listed_at: Option<MonoTime>,
+    without_log_since: Option<MonoTime>,
+    failing_since: Option<MonoTime>,
+}
+
+impl Shipper {
+    pub fn new(store: Arc<Service>, backups: SnapshotLocation, has_space: SpaceCheck) -> Self {
+        Self {
+            store,
+            backups,
+            has_space,
+            shared: Mutex::default(),
+            sampled: Notify::new(),
+            snapshot_needed: Notify::new(),
+        }
+    }
+
+    fn shared(&self) -> MutexGuard<'_, Shared> {
+        self.shared.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    pub fn status(&self) -> ShipperStatus {
+        self.shared().status.clone()
+    }
+
+    /// Completes when [`ShipperStatus::needs_snapshot`] has become true.
+    pub async fn snapshot_needed(&self) {
+        self.snapshot_needed.notified().await;
+    }
+
+    /// Returns the member's revision. Call it before the name of a snapshot is chosen, and pass it
+    /// to [`Self::begin_log`] afterwards.
+    pub fn revision(&self) -> Revision {
+        self.store.revision()
+    }
+
+    /// Begins the log of a snapshot of this member that has been saved at the location.
+    pub fn begin_log(&self, snapshot: &str, revision_before: Revision) {
+        let mut shared = self.shared();
+        shared.status.needs_snapshot = false;
+        shared.new_log = Some(OpenLog {
+            log: Log::new(&self.backups, snapshot),
+            revision: revision_before,
+            second: None,
+            last_listed: None,
+            is_writer: true,
+        });
+    }
+
+    /// Ships changes until the future is dropped.
+    pub async fn run(&self) {
+        let ship = async {
+            let mut cursor = Cursor::default();
+            loop {
+                self.sampled.notified().await;
+                let outcome = self.step(&mut cursor).await;
+                self.report(&mut cursor, outcome);
+            }
+        };
+        tokio::join!(self.sample_revisions(), ship);
+    }
+
+    fn current_second(&self) -> i64 {
+        self.store.env.now_wall().0.div_euclid(1_000)
+    }
+
+    /// A member that is partitioned or behind must not record its own, older revision.
+    async fn linearizable_revision(&self) -> Result<Revision, KvError> {
+        let request = RangeReq {
+            count_only: true,
+            ..RangeReq::new(KeyRange::single("\0"))
+        };
+        Ok(self.store.range(request).await?.revision)
+    }
+
+    async fn sample_revisions(&self) {
+        let env = &self.store.env;
+        loop {
+            let elapsed = env.now_wall().0.rem_euclid(1_000).unsigned_abs();
+            env.sleep(Duration::from_millis(1_000 - elapsed)).await;
+            let second = self.current_second();
+            match self.linearizable_revision().await {
+                Ok(revision) if self.current_second() == second => {
+                    self.shared().timeline.record(second, revision);
+                }
+                Ok(_) => tracing::debug!("the revision was sampled too late for the change log"),
+                Err(error) => tracing::debug!(%error, "cannot sample the revision"),
+            }
+            self.sampled.notify_one();
+        }
+    }
+
+    fn is_leader(&self) -> bool {
+        self.store.status.borrow().leader_term().is_some()
+    }
+
+    async fn step(&self, cursor: &mut Cursor) -> Result<(), ShipError> {
+        let new_log = self.shared().new_log.take();
+        if let Some(new_log) = new_log {
+            self.switch_to(cursor, new_log).await;
+        }
+        let now = self.store.env.now_mono();
+        let is_passive = cursor.open.as_ref().is_some_and(|open| !open.is_writer);
+        let is_list_due = cursor
+            .last_listed_at
+            .is_none_or(|at| now.since(at) >= LIST_INTERVAL);
+        if is_list_due || cursor.failing_since.is_some() || (is_passive && self.is_leader()) {
+            self.find_newest_log(cursor).await?;
+            if let Some(open) = cursor.open.as_mut().filter(|open| open.second.is_some()) {
+                self.choose_role(open).await?;
+            }
+            cursor.last_listed_at = Some(now);
+        }
+        let Some(open) = cursor.open.as_mut().filter(|open| open.is_writer) else {
+            return Ok(());
+        };
+        match self.ship(open, IDLE_SEGMENT_SECONDS).await {
+            Err(error) if error.is_compacted() => {
+                tracing::warn!(
+                    log = %open.log.dir,
+                    "changes were compacted before they were shipped; the backup has a gap until \
+                     the next snapshot"
+                );
+                cursor.open = None;
+                Ok(())
+            }
+            outcome => outcome,
+        }
+    }
+
+    fn report(&self, cursor: &mut Cursor, outcome: Result<(), ShipError>) {
+        let now = self.store.env.now_mono();
+        let mut shared = self.shared();
+        let has_log = cursor.open.is_some() || shared.new_log.is_some();
+        let status = &mut shared.status;
+        if let Some(second) = cursor.open.as_ref().and_then(|open| open.second) {
+            status.shipped_until = Some(second);
+        }
+        if let Err(error) = outcome {
+            if now.since(*cursor.failing_since.get_or_insert(now)) < FAILURE_GRACE_PERIOD {
+                tracing::debug!(%error, "cannot ship changes; retrying");
+            } else if status.error.replace(error.to_string()).is_none() {
+                tracing::error!(location = %self.backups, %error, "cannot ship changes; retrying");
+            }
+            return;
+        }
+        cursor.failing_since = None;
+        status.error = None;
+        if has_log {
+            cursor.without_log_since = None;
+            status.needs_snapshot = false;
+            return;
+        }
+        let waited = now.since(*cursor.without_log_since.get_or_insert(now));
+        if !status.needs_snapshot && (self.is_leader() || waited >= FOLLOWER_SNAPSHOT_DELAY) {
+            status.needs_snapshot = true;
+            self.snapshot_needed.notify_one();
+        }
+    }
+
+    /// Ends the open log with the latest marks, so that it reaches the time of the next snapshot.
+    async fn switch_to(&self, cursor: &mut Cursor, next: OpenLog) {
+        let previous = cursor.open.replace(next);
+        if let Some(mut previous) = previous.filter(|open| open.is_writer)
+            && let Err(error) = self.ship(&mut previous, 1).await
+        {
+            // With --backup-keep 1, for example, the log has just been deleted.
+            tracing::info!(log = %previous.log.dir, %error, "cannot complete the previous log");
+        }
+    }
+
+    /// Opens the newest log at the location, if it is newer than the open one and this member can
+    /// continue it.
+    async fn find_newest_log(&self, cursor: &mut Cursor) -> Result<(), ShipError> {
+        let mut snapshots = list_logs(&self.backups).await?;
+        cursor
+            .open
+            .take_if(|open| open.second.is_some() && !snapshots.contains(&open.log.snapshot));
+        let horizon = self.current_second() + MAX_CLOCK_SKEW_SECONDS;
+        let current = cursor.open.as_ref().map(|open| &open.log.snapshot);
+        let known = current.max(cursor.rejected.as_ref());
+        snapshots.retain(|name| {
+            Some(name) > known && snapshot_time(name).is_some_and(|time| time <= horizon)
+        });
+        let Some((log, mut segments)) = Log::newest(&self.backups, &snapshots).await? else {
+            return Ok(());
+        };
+        let Some(tail) = segments.pop() else {
+            return Ok(());
+        };
+        if !self.can_continue(&log, tail).await? {
+            tracing::warn!(
+                log = %log.dir,
+                "cannot continue this change log: it is damaged, ends before this member's \
+                 history begins, or belongs to another cluster"
+            );
+            cursor.rejected = Some(log.snapshot);
+            return Ok(());
+        }
+        let open = OpenLog {
+            log,
+            revision: tail.last,
+            second: Some(tail.second),
+            last_listed: Some(tail),
+            is_writer: tail.writer == self.store.status.borrow().id,
+        };
+        self.switch_to(cursor, open).await;
+        Ok(())
+    }
+
+    /// Returns whether this member's history has the change with which a log ends.
+    async fn can_continue(&self, log: &Log, tail: SegmentName) -> Result<bool, ShipError> {
+        let file = log.download(tail).await?;
+        let revision = self.linearizable_revision().await.map_err(ReadError::Kv)?;
+        if revision < tail.last {
+            return Ok(false);
+        }
+        let log = log.clone();
+        let compare = move |view: &dyn View| {
+            let own = segment::checksum(view, tail.last)?;
+            let segment = log.decode(tail, &file);
+            Ok(segment.is_ok_and(|segment| segment.last_checksum == own))
+        };
+        match self.read_store(compare).await {
+            Err(error) if error.is_compacted() => Ok(false),
+            outcome => outcome,
+        }
+    }
+
+    /// Learns what other members have written, and decides whether this one writes.
+    async fn choose_role(&self, open: &mut OpenLog) -> Result<(), ShipError> {
+        let segments = open.log.segments_after(open.last_listed).await?;
+        let raft = self.store.raft_status();
+        for name in segments {
+            open.last_listed = Some(name);
+            if name.last >= open.revision {
+                open.revision = name.last;
+                open.second = Some(name.second);
+            }
+            if name.writer != raft.id && (Some(name.writer) == raft.leader || name.writer < raft.id)
+            {
+                open.is_writer = false;
+            }
+        }
+        open.is_writer |= self.is_leader() || self.is_behind(open);
+        Ok(())
+    }
+
+    fn is_behind(&self, open: &OpenLog) -> bool {
+        let now = self.current_second();
+        let unshipped = self.shared().timeline.since(open.revision.next());
+        match unshipped.first() {
+            Some(mark) => now.abs_diff(mark.first_second) >= TAKEOVER_SECONDS,
+            None => now.abs_diff(open.second.unwrap_or(0)) >= 2 * IDLE_SEGMENT_SECONDS,
+        }
+    }
+
+    /// Writes segments up to the latest mark. Without changes, it writes one only if that mark is
+    /// `idle_seconds` newer than the log.
+    async fn ship(&self, open: &mut OpenLog, idle_seconds: u64) -> Result<(), ShipError> {
+        let marks: Arc<[Mark]> = self.shared().timeline.since(open.revision).into();
+        let Some(latest) = marks.last().copied() else {
+            return Ok(());
+        };
+        let until = Revision::new(latest.revision);
+        let is_recent = |second: i64| latest.last_second.abs_diff(second) < idle_seconds;
+        if until == open.revision && open.second.is_some_and(is_recent) {
+            return Ok(());
+        }
+        if open.second.is_none() {
+            open.log.dir.create_dir()?;
+        }
+        loop {
+            self.write_segment(open, until, marks.clone()).await?;
+            if open.revision == until {
+                return Ok(());
+            }
+        }
+    }
+
+    async fn write_segment(
+        &self,
+        open: &mut OpenLog,
+        until: Revision,
+        marks: Arc<[Mark]>,
+    ) -> Result<(), ShipError> {
+        if !(self.has_space)() {
+            return Err(ShipError::NoSpace);
+        }
+        let after = open.revision;
+        let encode = move |view: &dyn View| {
+            let segment = Segment::read(view, after, until, &marks)?;
+            let second = segment.marks.last().map(|mark| mark.last_second);
+            Ok((segment.last, second, segment.to_file()))
+        };
+        let (last, second, file) = self.read_store(encode).await?;
+        let name = SegmentName {
+            last: Revision::new(last),
+            second: second.or(open.second).unwrap_or(0),
+            after,
+            writer: self.store.status.borrow().id,
+        };
+        open.log.write(name, file).await?;
+        open.revision = name.last;
+        open.second = Some(name.second);
+        Ok(())
+    }
+
+    async fn read_store<T: Send + 'static>(
+        &self,
+        read: impl FnOnce(&dyn View) -> Result<T, ReadError> + Send + 'static,
+    ) -> Result<T, ShipError> {
+        let view = self.store.views.view();
+        Ok(tokio::task::spawn_blocking(move || read(&*view)).await??)
+    }
+}
