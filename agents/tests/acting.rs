@@ -1012,3 +1012,27 @@ async fn session_does_not_resend_unchanged_pods() {
     let outdated = next_set(&mut open(without_pods.checksum).await).await;
     assert!(outdated.full && outdated.pods.len() == 1);
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn session_does_not_use_the_api_before_pods_are_listed() {
+    let fake = FakeApiServer::new();
+    let api = fake.serve().await;
+    fake.with_state(|s| s.unlistable = Some(Kind::Pod));
+    let server = start_server(&api, &[], None).await;
+    let hello = Hello {
+        node_name: "n1".into(),
+        node_json: json!({ "metadata": { "name": "n1" } }).to_string().into(),
+        ..Hello::default()
+    };
+    let message = Some(Up::Hello(hello));
+    let messages = futures::stream::iter([AgentMessage { message }]);
+    let mut client = NodeSessionClient::connect(server.url.clone())
+        .await
+        .unwrap();
+    let mut session = client.session(messages).await.unwrap().into_inner();
+
+    let status = session.message().await.unwrap_err();
+
+    assert_eq!(status.code(), tonic::Code::Unavailable, "{status}");
+    assert!(fake.get(Kind::Node, &ObjectKey::new("", "n1")).is_none());
+}

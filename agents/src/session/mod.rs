@@ -9,6 +9,7 @@
 //!
 //! - `config`, `auth`: the configuration of the service, and who may call it.
 //! - `liveness`: the time of each node's last heartbeat.
+//! - `start_gate`: limits how many sessions start at the same time.
 //! - `register`: registers the Node from `Hello`, and updates its conditions.
 //! - `pods`: builds the pod sets that are sent to the agent.
 //! - `feed`: serves the node feed, a second stream with Services, nodes and NetworkPolicies.
@@ -27,6 +28,7 @@ mod pods;
 mod register;
 mod relay;
 mod response_body;
+mod start_gate;
 mod status_patch;
 mod statuses;
 mod usage;
@@ -40,7 +42,6 @@ pub use auth::{Authorize, Caller, Denied};
 pub use config::SessionConfig;
 use kontiki_base::{BoxFuture, Code, limits};
 use kontiki_client::{AbortOnDrop, ApiError, Client, ConfigError};
-use kontiki_control::Kind;
 use kontiki_proto::node::agent_message::Message as Up;
 use kontiki_proto::node::node_session_server::{NodeSession, NodeSessionServer};
 use kontiki_proto::node::server_message::Message as Down;
@@ -66,6 +67,7 @@ struct Shared {
     usage: Arc<usage::UsageRelay>,
     feed: feed::FeedService,
     status_writes: statuses::WriteLimit,
+    start_gate: start_gate::StartGate,
     sessions: AtomicUsize,
 }
 
@@ -93,6 +95,7 @@ pub fn service(
         relay,
         usage,
         status_writes: statuses::WriteLimit::new(),
+        start_gate: start_gate::StartGate::new(),
         sessions: AtomicUsize::new(0),
     });
     let sessions = SessionService {
@@ -289,6 +292,7 @@ impl Session {
         let caches = &config.caches;
         self.record_heartbeat(None)?;
         // Startup's futures are boxed, because this one stays allocated for the whole session.
+        let starting = Box::pin(self.shared.start_gate.enter(caches)).await?;
         let register = register::register_node(caches, &self.client, &self.hello);
         let mut conditions = Box::pin(register).await.map_err(|e| session_error(&e))?;
         let subscription = caches.subscriptions.subscribe(&self.hello.node_name);
@@ -299,15 +303,11 @@ impl Session {
             heartbeat_ms,
             pod_cidr,
         }))?;
-        // Wait only for the kinds that a session needs. Another kind that cannot be listed must not
-        // prevent the node from receiving its pods.
-        caches
-            .wait_until(|caches| caches.has_listed(Kind::Pod) && caches.has_listed(Kind::Node))
-            .await;
         let (mut sent_pods, first_set) = Box::pin(pods::SentPods::list(&self.client, &self.hello))
             .await
             .map_err(|e| session_error(&e))?;
         self.send(Down::Pods(first_set))?;
+        drop(starting);
         tracing::info!(
             node = self.hello.node_name,
             boot = self.hello.boot,
