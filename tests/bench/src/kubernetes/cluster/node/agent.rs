@@ -44,7 +44,9 @@ pub(super) async fn run(node: &SimulatedNode, pods_only: bool) -> Result<()> {
     };
     for server in node.number as usize.. {
         let Err(error) = agent.connect(server).await;
-        if !agent.is_registered {
+        let status = error.downcast_ref::<tonic::Status>();
+        let is_busy = status.is_some_and(|status| status.code() == tonic::Code::ResourceExhausted);
+        if !agent.is_registered && !is_busy {
             return Err(error.context(format!("cannot register {}", node.name)));
         }
         for report in std::mem::take(&mut agent.in_flight) {
@@ -129,9 +131,16 @@ impl Agent<'_> {
         let inbound = client.session(request).await?.into_inner();
         let node = self.node;
         let follows_feed = !self.pods_only;
+        // As in a real agent, a failure of the feed does not end the session.
+        let feed = async {
+            loop {
+                let Err(error) = follow_feed(node, client.clone(), metadata.clone()).await;
+                node.back_off(&error).await;
+            }
+        };
         tokio::select! {
             outcome = self.run_session(outbound, inbound) => outcome,
-            outcome = follow_feed(node, client, metadata), if follows_feed => outcome,
+            outcome = feed, if follows_feed => outcome,
         }
     }
 
