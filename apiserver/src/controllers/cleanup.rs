@@ -68,7 +68,7 @@ async fn attach_missing_leases(
         ..RangeReq::new(KeyRange::prefix(resource_type.storage_prefix(None)))
     };
     loop {
-        let page = ctx.storage.kv.range(request.clone()).await?;
+        let page = ctx.storage.kv.range_page(request.clone()).await?;
         let unleased: Vec<&KeyValue> = page
             .kvs
             .iter()

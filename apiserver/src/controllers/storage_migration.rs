@@ -273,7 +273,7 @@ impl<'a> Migration<'a> {
         let mut processed = 0;
         let mut failures = Vec::new();
         loop {
-            let page = self.ctx.storage.kv.range(request.clone()).await?;
+            let page = self.ctx.storage.kv.range_page(request.clone()).await?;
             let next_key = page
                 .kvs
                 .last()

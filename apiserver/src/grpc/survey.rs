@@ -168,7 +168,7 @@ impl Survey {
             let page = self
                 .storage
                 .kv
-                .range(RangeReq {
+                .range_page(RangeReq {
                     limit: CRD_PAGE_SIZE,
                     ..RangeReq::new(range.clone())
                 })
@@ -204,7 +204,7 @@ impl Survey {
         let page = self
             .storage
             .kv
-            .range(RangeReq {
+            .range_page(RangeReq {
                 at,
                 limit,
                 consistency,

@@ -425,17 +425,20 @@ impl Storage {
         };
         let unfiltered = selection.is_unfiltered();
         let mut items: Vec<Arc<CachedObject>> = Vec::new();
+        let needs_count = limit > 0 && unfiltered;
         let mut remaining;
         let mut last_key = None;
         let mut page_size = FIRST_PAGE_OBJECTS;
         let cache = self.watch_cache.get_ready(&selection.resource_type);
         loop {
-            request.limit = if limit > 0 && unfiltered {
+            request.limit = if needs_count {
                 (limit - items.len()).min(MAX_PAGE_OBJECTS)
             } else {
                 page_size
             };
-            let response = self.read_store_page(selection, &request).await?;
+            let response = self
+                .read_store_page(selection, &request, needs_count)
+                .await?;
             page_size = next_page_limit(&response.kvs);
             if request.at == Revision::ZERO {
                 request.at = response.revision;
@@ -485,8 +488,14 @@ impl Storage {
         &self,
         selection: &Selection,
         request: &RangeReq,
+        needs_count: bool,
     ) -> Result<kontiki_base::kv::RangeRes> {
-        match self.kv.range(request.clone()).await {
+        let read = if needs_count {
+            self.kv.range(request.clone())
+        } else {
+            self.kv.range_page(request.clone())
+        };
+        match read.await {
             Ok(response) => Ok(response),
             Err(KvError::Compacted { .. }) => {
                 let prefix = selection.resource_type.storage_prefix(None);

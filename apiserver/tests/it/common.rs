@@ -395,6 +395,8 @@ pub(crate) fn rv(value: &Value) -> i64 {
 pub(crate) struct EtcdLikeKv {
     kv: LocalKv,
     pub(crate) max_range_bytes: Arc<AtomicUsize>,
+    /// How many keys beyond their limit reads have counted.
+    pub(crate) counted_keys: Arc<AtomicUsize>,
 }
 
 impl EtcdLikeKv {
@@ -402,12 +404,24 @@ impl EtcdLikeKv {
         Self {
             kv: kv.clone(),
             max_range_bytes: Arc::default(),
+            counted_keys: Arc::default(),
         }
     }
 }
 
 impl Kv for EtcdLikeKv {
     fn range(&self, req: RangeReq) -> BoxFuture<'_, Result<RangeRes, KvError>> {
+        Box::pin(async move {
+            let response = self.range_page(req).await?;
+            if response.more {
+                let beyond = usize::try_from(response.count).unwrap() - response.kvs.len();
+                self.counted_keys.fetch_add(beyond, Ordering::Relaxed);
+            }
+            Ok(response)
+        })
+    }
+
+    fn range_page(&self, req: RangeReq) -> BoxFuture<'_, Result<RangeRes, KvError>> {
         Box::pin(async move {
             let response = self.kv.range(req).await?;
             self.max_range_bytes.fetch_max(

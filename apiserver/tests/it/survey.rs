@@ -202,4 +202,11 @@ async fn survey_reads_large_objects_in_small_batches() {
         max_bytes < 16 << 20,
         "read {max_bytes} bytes in one range request"
     );
+    // Counting the remaining keys for each page would take quadratic time.
+    let no_match = "/api/v1/configmaps?labelSelector=absent";
+    for path in [no_match.to_owned(), format!("{no_match}&limit=1")] {
+        assert_eq!(server.get(&path).await.0, 200);
+    }
+    let counted = etcd.counted_keys.load(std::sync::atomic::Ordering::Relaxed);
+    assert_eq!(counted, 0);
 }

@@ -446,6 +446,12 @@ pub trait Kv: Send + Sync + 'static {
     /// Reads a range.
     fn range(&self, req: RangeReq) -> BoxFuture<'_, Result<RangeRes, KvError>>;
 
+    /// Like [`Kv::range`], but [`RangeRes::count`] is unspecified. Use it to read a range in pages:
+    /// counting the remaining keys for each page takes quadratic time.
+    fn range_page(&self, req: RangeReq) -> BoxFuture<'_, Result<RangeRes, KvError>> {
+        self.range(req)
+    }
+
     /// Executes a transaction.
     ///
     /// With a `fence`, the transaction runs only if its Raft log entry was appended in exactly that

@@ -43,6 +43,10 @@ impl Kv for LocalStoreKv {
         Box::pin(self.service.range(req))
     }
 
+    fn range_page(&self, req: RangeReq) -> BoxFuture<'_, Result<RangeRes, KvError>> {
+        Box::pin(self.service.range_page(req))
+    }
+
     fn txn(&self, txn: Txn, fence: Option<Term>) -> BoxFuture<'_, Result<TxnRes, KvError>> {
         // The caller enforces its own operation limit; see `limits::MAX_TRANSACT_OBJECTS`.
         Box::pin(self.service.txn(txn, fence, usize::MAX))

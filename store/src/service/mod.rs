@@ -145,6 +145,29 @@ impl Service {
         self.reader.range(req).await
     }
 
+    /// Like [`Self::range`], but does not count the keys beyond the limit, unless the request sorts
+    /// or filters them.
+    ///
+    /// # Errors
+    /// The same as [`Reader::range`].
+    pub async fn range_page(&self, req: RangeReq) -> Result<RangeRes, KvError> {
+        let in_key_order = RangeReq {
+            at: req.at,
+            limit: req.limit,
+            consistency: req.consistency,
+            keys_only: req.keys_only,
+            ..RangeReq::new(req.range.clone())
+        };
+        if req.limit == 0 || req.range.is_single() || req != in_key_order {
+            return self.range(req).await;
+        }
+        self.quota.check_serving()?;
+        if req.consistency == Consistency::Linearizable {
+            self.reader.read_barrier().await?;
+        }
+        self.reader.page_local(&req, req.limit, false).await
+    }
+
     /// Writes a key.
     ///
     /// # Errors

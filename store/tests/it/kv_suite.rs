@@ -254,3 +254,29 @@ async fn over_grpc_to_etcd() {
     };
     run_suite(&grpc_client(&etcd.endpoint)).await;
 }
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn page_has_the_keys_of_a_range_without_counting_the_rest() {
+    let dir = tempfile::tempdir().unwrap();
+    let store = start_member(dir.path()).await;
+    let kv = store.kv();
+    for key in ["a", "b", "c", "a", "d"] {
+        let txn = Txn {
+            success: vec![put(key, "value")],
+            ..Txn::default()
+        };
+        kv.txn(txn, None).await.unwrap();
+    }
+    for (at, limit, keys_only) in [(0, 2, false), (0, 4, true), (4, 2, true), (4, 3, false)] {
+        let request = RangeReq {
+            at: Revision::new(at),
+            limit,
+            keys_only,
+            ..RangeReq::new(KeyRange::prefix(""))
+        };
+        let mut expected = kv.range(request.clone()).await.unwrap();
+        expected.count = 0;
+        assert_eq!(kv.range_page(request).await.unwrap(), expected);
+    }
+    store.shutdown().await;
+}

@@ -354,7 +354,7 @@ impl WatchCache {
         let mut written_at_revision = 0;
         let mut created_earlier = 0;
         loop {
-            let page = self.kv.range(request.clone()).await?;
+            let page = self.kv.range_page(request.clone()).await?;
             if request.at == Revision::ZERO {
                 request.at = page.revision;
             }

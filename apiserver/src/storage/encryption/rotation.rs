@@ -80,7 +80,7 @@ async fn rewrite_stale_values(store: &EncryptedStore) -> Result<bool, KvError> {
     };
     let mut outcome = Ok(true);
     loop {
-        let page = store.inner.range(request.clone()).await?;
+        let page = store.inner.range_page(request.clone()).await?;
         let providers = store.keyring.providers();
         let stale: Vec<KeyValue> = page
             .kvs

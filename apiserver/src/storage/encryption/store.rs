@@ -47,15 +47,22 @@ fn collect_values(response: &mut TxnRes) -> Vec<&mut KeyValue> {
     found
 }
 
+impl EncryptedStore {
+    async fn decrypt_range(&self, mut response: RangeRes) -> Result<RangeRes, KvError> {
+        for kv in &mut response.kvs {
+            self.keyring.decrypt(kv).await?;
+        }
+        Ok(response)
+    }
+}
+
 impl Kv for EncryptedStore {
     fn range(&self, req: RangeReq) -> BoxFuture<'_, Result<RangeRes, KvError>> {
-        Box::pin(async move {
-            let mut response = self.inner.range(req).await?;
-            for kv in &mut response.kvs {
-                self.keyring.decrypt(kv).await?;
-            }
-            Ok(response)
-        })
+        Box::pin(async move { self.decrypt_range(self.inner.range(req).await?).await })
+    }
+
+    fn range_page(&self, req: RangeReq) -> BoxFuture<'_, Result<RangeRes, KvError>> {
+        Box::pin(async move { self.decrypt_range(self.inner.range_page(req).await?).await })
     }
 
     fn txn(&self, mut txn: Txn, fence: Option<Term>) -> BoxFuture<'_, Result<TxnRes, KvError>> {
