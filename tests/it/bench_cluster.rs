@@ -59,3 +59,20 @@ fn interrupted_run_deletes_its_objects_and_keeps_an_earlier_chart() {
     let args = ["get", "nodes,namespaces", "-l=kontiki.dev/bench", "-o=name"];
     assert_eq!(cluster.kubectl(&args).expect_ok().trim(), "");
 }
+
+#[test]
+fn interrupted_run_with_its_own_server_reports_the_finished_phases() {
+    let mut child = bench("--start --run create,idle")
+        .stdout(Stdio::piped())
+        .stderr(Stdio::piped())
+        .spawn()
+        .unwrap();
+    let stderr = BufReader::new(child.stderr.take().unwrap());
+    let mut lines = stderr.lines().map(Result::unwrap);
+    assert!(lines.any(|line| line.starts_with("create:")));
+    kill(Pid::from_raw(child.id().cast_signed()), Signal::SIGINT).unwrap();
+    let output = child.wait_with_output().unwrap();
+    let table = String::from_utf8(output.stdout).unwrap();
+    assert!(!output.status.success());
+    assert!(table.contains("| create | seconds |"), "{table}");
+}

@@ -99,7 +99,8 @@ async fn run_until_interrupted(args: BenchArgs) -> Result<()> {
              benchmark the binary of `cargo build --release` or `make dist`"
         );
     }
-    let cleans_up = matches!(&args.bench, BenchCommand::Cluster(args) if args.cleans_up());
+    // This benchmark handles the first Ctrl-C itself: it cleans up, and prints the finished phases.
+    let cleans_up = matches!(&args.bench, BenchCommand::Cluster(_));
     let interrupted = async {
         terminated().await;
         if cleans_up {

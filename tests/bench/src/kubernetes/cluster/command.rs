@@ -55,13 +55,6 @@ pub(crate) struct ClusterArgs {
     json: bool,
 }
 
-impl ClusterArgs {
-    /// Returns whether the benchmark handles the first Ctrl-C itself, to delete its objects.
-    pub(crate) fn cleans_up(&self) -> bool {
-        !self.start.wanted
-    }
-}
-
 pub(crate) async fn run(args: &ClusterArgs) -> Result<()> {
     check(args)?;
     let chart_file = args.chart.as_ref().map(|path| {
@@ -149,7 +142,9 @@ async fn measure_started(args: &ClusterArgs) -> Result<Vec<Report>> {
             .await?;
         let mut reports =
             vec![phases::run(&args.phases, "Kontiki".into(), kube, Some(&mut servers)).await];
-        if let Some(apiserver) = &args.start.kube_apiserver {
+        if let Some(apiserver) = &args.start.kube_apiserver
+            && reports[0].error.is_none()
+        {
             servers.kill_all().await?;
             let kube = servers
                 .start_upstream(&args.start, apiserver, POD_CIDR)

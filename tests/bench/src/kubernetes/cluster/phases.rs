@@ -115,7 +115,7 @@ pub(super) async fn run(
     let cleans_up = servers.is_none();
     let mut outcome = tokio::select! {
         outcome = Box::pin(run.run_phases(&mut nodes, servers)) => outcome,
-        () = kontiki_proto::env::terminated(), if cleans_up => Err(anyhow::anyhow!("interrupted")),
+        () = kontiki_proto::env::terminated() => Err(anyhow::anyhow!("interrupted")),
     };
     run.report.samples = run.monitor.samples();
     run.report.last_node_error = run.load.tracker.last_error();
