@@ -9,7 +9,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
-use kontiki_base::env::Env as _;
+use kontiki_base::env::{Env as _, WallMs};
 use kontiki_base::ids::{LeaseId, Revision};
 use kontiki_base::key::KeyRange;
 use kontiki_base::kv::{DeleteReq, KeyValue, Op, PutReq, RangeReq, Txn};
@@ -145,7 +145,8 @@ async fn replay_to(
     point: RestorePoint,
     dir: &Path,
 ) -> Result<Replayed, SnapshotError> {
-    Box::pin(replay(backups, point, dir.join("replayed.db"), &|_| ())).await
+    let (file, now) = (dir.join("replayed.db"), SystemEnv::new().now_wall());
+    Box::pin(replay(backups, point, file, now, &|_| ())).await
 }
 
 /// Checks that a replayed snapshot holds a state that the store had during its second.
@@ -330,4 +331,51 @@ async fn log_is_continued_after_a_restart_but_not_by_another_cluster() {
     assert_eq!(segment_files(&backups, &snapshot), files);
     other.stop_shipping().await.shutdown().await;
     store.shutdown().await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn latest_is_not_taken_from_a_log_that_is_behind_or_from_the_future() {
+    let dir = tempfile::tempdir().unwrap();
+    let server = start_with_local_backups(dir.path()).await;
+    let backups = server.backups.clone();
+    let mut writes = Vec::new();
+    let snapshot = server.save_snapshot(&mut writes).await;
+    server.write_until_shipped(&mut writes).await;
+    let early = server.write_until_shipped(&mut writes).await;
+    for second in [early, early + 3_600] {
+        let name = snapshot_name(WallMs(second * 1_000)).unwrap();
+        let paths = [&snapshot, &name].map(|name| backups.join(name).to_string());
+        std::fs::copy(&paths[0], &paths[1]).unwrap();
+        let log = PathBuf::from(log_location(&backups, &name).to_string());
+        std::fs::create_dir(&log).unwrap();
+        // An empty file stands for a log that is behind. The shipper cannot continue it.
+        let first = &segment_files(&backups, &snapshot)[0];
+        std::fs::write(log.join(first.file_name().unwrap()), "").unwrap();
+    }
+    let last = server.write_until_shipped(&mut writes).await;
+    let store = server.stop_shipping().await;
+
+    for point in [RestorePoint::Latest, RestorePoint::Second(last)] {
+        let replayed = replay_to(&backups, point, dir.path()).await.unwrap();
+        assert!(replayed.base == snapshot && replayed.second >= last);
+    }
+    store.shutdown().await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn member_without_a_quorum_reports_that_it_cannot_ship() {
+    let dir = tempfile::tempdir().unwrap();
+    let mut stores = start_cluster(dir.path()).await;
+    wait_for_leader(&stores).await;
+    let backups = SnapshotLocation::Local(dir.path().join("backups"));
+    let server = Server::start(stores.remove(0), &backups);
+    for store in stores {
+        store.shutdown().await;
+    }
+    let start = now();
+    while server.shipper.status().error.is_none() {
+        assert!(now() < start + 60, "the failure is not reported");
+        tokio::time::sleep(Duration::from_millis(100)).await;
+    }
+    server.stop_shipping().await.shutdown().await;
 }

@@ -79,7 +79,8 @@ pub async fn fetch_snapshot(
         !is_file,
         "{location} is a file: with --at, name the directory of the backups"
     );
-    let replayed = Box::pin(replay(location, point, download, &progress)).await?;
+    let now = SystemEnv::new().now_wall();
+    let replayed = Box::pin(replay(location, point, download, now, &progress)).await?;
     bar.println(&format!(
         "restoring the state of {} (revision {}), from {} and its change log",
         format_second(replayed.second),

@@ -9,9 +9,9 @@ use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError, Weak};
 use std::time::Duration;
 
 use anyhow::{Context as _, Result, anyhow, bail};
-use futures::future::join_all;
 use indicatif::HumanBytes;
 use kontiki_base::env::{Env as _, MonoTime};
+use kontiki_client::AbortOnDrop;
 use kontiki_proto::env::SystemEnv;
 use kontiki_proto::store as pb;
 use kontiki_store::service::Service;
@@ -37,7 +37,7 @@ use crate::host::files::create_private_dir;
 const CHECK_INTERVAL: Duration = Duration::from_secs(60);
 /// How often free space is checked while a snapshot is written to the default directory.
 const SPACE_CHECK_INTERVAL: Duration = Duration::from_millis(100);
-/// Backups in the default directory leave this share of the disk free, but at most
+/// Change logs, and snapshots in the default directory, leave this share of the disk free, but at most
 /// [`MAX_RESERVE_BYTES`], for the store and for pods.
 const RESERVE_PERCENT: u64 = 15;
 const MAX_RESERVE_BYTES: u64 = 5 << 30;
@@ -152,22 +152,25 @@ impl ServerBackups {
 
     /// Takes backups of the local `store` forever. Snapshots are fetched from it through `remote`.
     pub(crate) async fn run(&self, store: &Arc<Service>, remote: impl Fn() -> Result<RemoteStore>) {
-        let shipper = self.settings.ships_changes.then(|| self.new_shipper(store));
-        tokio::join!(
-            Box::pin(self.save_snapshots(remote)),
-            join_all(shipper.iter().map(|shipper| Box::pin(shipper.run()))),
-        );
+        let ships_changes = self.settings.ships_changes;
+        let _shipping = ships_changes.then(|| self.start_shipper(store));
+        Box::pin(self.save_snapshots(remote)).await;
     }
 
-    fn new_shipper(&self, store: &Arc<Service>) -> Arc<Shipper> {
-        let shares_disk = self.settings.is_default;
-        let dir = self.settings.location.clone();
-        // If the free space is unknown, the write itself reports what is wrong.
-        let has_space = move || !(shares_disk && usable_bytes(&dir).is_ok_and(|bytes| bytes <= 0));
+    /// The shipper has its own task, because writing a local snapshot blocks this one.
+    fn start_shipper(&self, store: &Arc<Service>) -> AbortOnDrop {
+        let location = self.dir.clone();
+        let has_space = move || match &location {
+            // If the free space is unknown, the write itself reports what is wrong.
+            SnapshotLocation::Local(dir) => usable_bytes(dir).ok().is_none_or(|bytes| bytes > 0),
+            SnapshotLocation::S3(_) => true,
+        };
         let shipper = Shipper::new(store.clone(), self.dir.clone(), Box::new(has_space));
         let shipper = Arc::new(shipper);
         self.shipper.get_or_init(|| Arc::downgrade(&shipper));
-        shipper
+        AbortOnDrop::spawn(&store.env, "change-shipper", async move {
+            shipper.run().await;
+        })
     }
 
     async fn save_snapshots(&self, remote: impl Fn() -> Result<RemoteStore>) {
@@ -285,7 +288,8 @@ impl ServerBackups {
     }
 
     /// Deletes the oldest snapshots, but never the newest, until there is space for another like the
-    /// newest with its change log, and at least `min_bytes`. Returns the usable space.
+    /// newest with its change log. Fails unless the snapshot alone, and at least `min_bytes`, fit.
+    /// Returns the usable space.
     async fn free_space(&self, names: &[String], min_bytes: i64) -> Result<i64> {
         let dir = &self.settings.location;
         // Only this server writes here, so a partial file was left by a crash.
@@ -294,16 +298,18 @@ impl ServerBackups {
             self.dir.join(&name).remove().await?;
         }
         let mut older = names.iter();
-        let newest_bytes = match older.next_back() {
+        let (snapshot_bytes, log_bytes) = match older.next_back() {
             Some(name) => self
-                .size_with_log(name)
+                .sizes(name)
                 .with_context(|| format!("cannot read {name}"))?,
-            None => 0,
+            None => (0, 0),
         };
-        let needed = newest_bytes.cast_signed().max(min_bytes);
+        let needed = snapshot_bytes.cast_signed().max(min_bytes);
         loop {
             let usable = (self.usable_bytes)(dir)?;
-            if usable > needed {
+            // Only a new snapshot lets the newest log be deleted, so that log must not prevent one.
+            let is_last_resort = older.len() == 0 && usable > needed;
+            if usable > needed.saturating_add_unsigned(log_bytes) || is_last_resort {
                 return Ok(usable);
             }
             let Some(oldest) = older.next() else {
@@ -318,17 +324,18 @@ impl ServerBackups {
         }
     }
 
-    /// Returns the bytes that a snapshot in the default directory occupies.
-    fn size_with_log(&self, name: &str) -> std::io::Result<u64> {
-        let mut bytes = std::fs::metadata(self.settings.location.join(name))?.len();
+    /// Returns the sizes of a snapshot in the default directory, and of its change log.
+    fn sizes(&self, name: &str) -> std::io::Result<(u64, u64)> {
+        let snapshot_bytes = std::fs::metadata(self.settings.location.join(name))?.len();
+        let mut log_bytes = 0;
         if let SnapshotLocation::Local(log) = log_location(&self.dir, name)
             && log.exists()
         {
             // The file that the shipper is writing can disappear from the list.
             let segments = std::fs::read_dir(log)?.filter_map(|file| file.ok()?.metadata().ok());
-            bytes += segments.map(|segment| segment.len()).sum::<u64>();
+            log_bytes = segments.map(|segment| segment.len()).sum();
         }
-        Ok(bytes)
+        Ok((snapshot_bytes, log_bytes))
     }
 }
 
@@ -376,6 +383,25 @@ mod tests {
         let error = backups.free_space(&names[1..], 300).await.unwrap_err();
         assert!(error.to_string().ends_with("free up 50 B"), "{error}");
         assert_eq!(backups.dir.list(|_| true).await.unwrap(), names[2..]);
+    }
+
+    #[tokio::test]
+    async fn large_change_log_costs_older_snapshots_but_does_not_prevent_a_new_one() {
+        let dir = tempfile::tempdir().unwrap();
+        let (mut backups, names) = backups_on_small_disk(dir.path());
+        backups.usable_bytes = |_| Ok(150);
+        for name in &names {
+            let log = log_location(&backups.dir, name);
+            log.create_dir().unwrap();
+            std::fs::write(log.join("segment").to_string(), [0; 100]).unwrap();
+        }
+
+        assert_eq!(backups.free_space(&names, 0).await.unwrap(), 150);
+
+        let snapshots = backups.dir.list(is_snapshot_name).await.unwrap();
+        assert_eq!(snapshots, names[2..]);
+        let logs = std::fs::read_dir(dir.path().join("changes")).unwrap();
+        assert_eq!(logs.count(), 1);
     }
 
     #[tokio::test]

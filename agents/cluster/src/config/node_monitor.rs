@@ -10,9 +10,9 @@ const HEADING: &str = "Node monitoring";
 const MIN_HEARTBEAT_INTERVAL: Duration = Duration::from_secs(1);
 /// Agents do not accept a longer interval.
 const MAX_HEARTBEAT_INTERVAL: Duration = Duration::from_secs(30);
-/// An agent notices within four intervals that its server is partitioned from the leader, and needs
+/// An agent notices within five intervals that its server is partitioned from the leader, and needs
 /// time to reach another one.
-const MIN_INTERVALS_PER_GRACE_PERIOD: u32 = 5;
+const MIN_INTERVALS_PER_GRACE_PERIOD: u32 = 6;
 
 #[derive(Debug, Args)]
 pub(crate) struct NodeMonitorArgs {
@@ -21,7 +21,7 @@ pub(crate) struct NodeMonitorArgs {
     #[arg(value_parser = parse_heartbeat_interval)]
     pub(crate) node_heartbeat_interval: Duration,
 
-    /// Time without a heartbeat after which a node is marked unreachable. It must be at least five
+    /// Time without a heartbeat after which a node is marked unreachable. It must be at least six
     /// times the --node-heartbeat-interval of every server
     #[arg(long, value_name = "DURATION", default_value = "6s", help_heading = HEADING)]
     #[arg(value_parser = parse_duration)]
@@ -84,11 +84,11 @@ mod tests {
     }
 
     #[test]
-    fn grace_period_must_cover_five_heartbeats() {
-        parse("--node-heartbeat-interval 10s --node-monitor-grace-period 50s").unwrap();
+    fn grace_period_must_cover_six_heartbeats() {
+        parse("--node-heartbeat-interval 10s --node-monitor-grace-period 60s").unwrap();
         for (flags, expected) in [
-            ("--node-heartbeat-interval 10s", "at least 50s"),
-            ("--node-monitor-grace-period 60", "at least 5s"),
+            ("--node-heartbeat-interval 10s", "at least 60s"),
+            ("--node-monitor-grace-period 60", "at least 6s"),
             ("--node-heartbeat-interval 10", "from 1s to 30s"),
             ("--node-heartbeat-interval 1m", "from 1s to 30s"),
         ] {

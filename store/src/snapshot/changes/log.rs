@@ -3,16 +3,23 @@
 use std::fmt;
 
 use bytes::Bytes;
+use kontiki_base::env::WallMs;
 use kontiki_base::ids::{MemberId, Revision};
 
 use super::segment::Segment;
 use crate::snapshot::SnapshotError;
 use crate::snapshot::location::SnapshotLocation;
-use crate::snapshot::name::is_snapshot_name;
+use crate::snapshot::name::{is_snapshot_name, snapshot_time};
 
 const LOGS_DIR: &str = "changes";
 const SEGMENT_SUFFIX: &str = ".gz";
 const SNAPSHOT_SUFFIX: &str = ".db";
+const MAX_CLOCK_SKEW_SECONDS: i64 = 60;
+
+/// Returns whether a snapshot was saved with a clock that was wrong, judging by its name.
+pub(super) fn is_from_future(snapshot: &str, now: WallMs) -> bool {
+    snapshot_time(snapshot) > Some(now.0 / 1_000 + MAX_CLOCK_SKEW_SECONDS)
+}
 
 /// Returns the directory of the log of a snapshot in the directory `backups`.
 pub fn log_location(backups: &SnapshotLocation, snapshot: &str) -> SnapshotLocation {

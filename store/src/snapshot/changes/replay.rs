@@ -10,10 +10,11 @@ use std::path::{Path, PathBuf};
 use std::str::FromStr;
 
 use futures::{StreamExt as _, stream};
+use kontiki_base::env::WallMs;
 use kontiki_base::ids::Revision;
 use prost::Message as _;
 
-use super::log::{Log, SegmentName, list_logs};
+use super::log::{Log, SegmentName, is_from_future, list_logs};
 use super::segment::Segment;
 use super::timeline::{Mark, Search};
 use crate::snapshot::bbolt::{Bucket, Db, Tree, Writer};
@@ -34,6 +35,15 @@ pub enum RestorePoint {
     Latest,
     /// A second since the Unix epoch.
     Second(i64),
+}
+
+impl RestorePoint {
+    const fn second(self) -> i64 {
+        match self {
+            Self::Latest => i64::MAX,
+            Self::Second(second) => second,
+        }
+    }
 }
 
 impl FromStr for RestorePoint {
@@ -71,9 +81,15 @@ pub async fn replay(
     backups: &SnapshotLocation,
     point: RestorePoint,
     destination: PathBuf,
+    now: WallMs,
     progress: OnProgress<'_>,
 ) -> Result<Replayed, SnapshotError> {
-    let snapshots = backups.list(is_snapshot_name).await?;
+    let mut snapshots = backups.list(is_snapshot_name).await?;
+    if point == RestorePoint::Latest {
+        for name in snapshots.extract_if(.., |name| is_from_future(name, now)) {
+            tracing::warn!("ignoring {name}, which is dated in the future: check the clocks");
+        }
+    }
     let (log, segments) = choose_log(backups, &snapshots, point).await?;
     let base_copy = backups
         .join(&log.snapshot)
@@ -121,7 +137,8 @@ pub async fn replay(
     })
 }
 
-/// Returns the log of the newest snapshot before `point`, with its segments.
+/// Returns the newest log that reaches `point`, or else the one that comes closest, with its
+/// segments. A newer log can end earlier, because it first repeats the time that its snapshot took.
 async fn choose_log(
     backups: &SnapshotLocation,
     snapshots: &[String],
@@ -130,10 +147,22 @@ async fn choose_log(
     let mut candidates = list_logs(backups).await?;
     candidates.retain(|name| snapshots.contains(name));
     let oldest = candidates.first().and_then(|name| snapshot_time(name));
-    if let RestorePoint::Second(second) = point {
-        candidates.retain(|name| snapshot_time(name) < Some(second));
+    candidates.retain(|name| snapshot_time(name) < Some(point.second()));
+    let mut best = None;
+    let mut best_end = None;
+    for snapshot in candidates.iter().rev() {
+        let log = Log::new(backups, snapshot);
+        let segments = log.segments_after(None).await?;
+        let end = segments.last().map(|name| name.second);
+        if end > best_end {
+            best = Some((log, segments));
+            best_end = end;
+        }
+        if end >= Some(point.second()) {
+            break;
+        }
     }
-    let reason = match (Log::newest(backups, &candidates).await?, oldest) {
+    let reason = match (best, oldest) {
         (Some(found), _) => return Ok(found),
         (None, Some(oldest)) if candidates.is_empty() => {
             let earliest = format_second(oldest + 1);
@@ -180,10 +209,7 @@ impl<'a> Spool<'a> {
         point: RestorePoint,
         progress: OnProgress<'_>,
     ) -> Result<(i64, Revision), SnapshotError> {
-        let wanted = match point {
-            RestorePoint::Second(second) => second,
-            RestorePoint::Latest => i64::MAX,
-        };
+        let wanted = point.second();
         let mut search = Search::new(wanted);
         let mut gap = None;
         let mut downloads = stream::iter(names.iter().copied())

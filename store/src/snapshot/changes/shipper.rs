@@ -17,13 +17,12 @@ use kontiki_base::kv::{KvError, RangeReq};
 use kontiki_mvcc::{ReadError, View};
 use tokio::sync::Notify;
 
-use super::log::{Log, SegmentName, list_logs};
+use super::log::{Log, SegmentName, is_from_future, list_logs};
 use super::segment::{self, Segment};
 use super::timeline::{Mark, Timeline};
 use crate::service::Service;
 use crate::snapshot::SnapshotError;
 use crate::snapshot::location::SnapshotLocation;
-use crate::snapshot::name::snapshot_time;
 
 /// How often the location is listed for new logs and for the segments of other members.
 const LIST_INTERVAL: Duration = Duration::from_secs(5);
@@ -35,8 +34,6 @@ const TAKEOVER_SECONDS: u64 = 5;
 const FOLLOWER_SNAPSHOT_DELAY: Duration = Duration::from_secs(30);
 /// Failures that end sooner, as during an election, are not reported.
 const FAILURE_GRACE_PERIOD: Duration = Duration::from_secs(10);
-/// A log from further in the future was begun with a wrong clock, and is not continued.
-const MAX_CLOCK_SKEW_SECONDS: i64 = 60;
 
 /// Returns whether the location has space for another segment.
 pub type SpaceCheck = Box<dyn Fn() -> bool + Send + Sync>;
@@ -61,6 +58,8 @@ enum ShipError {
     Task(#[from] tokio::task::JoinError),
     #[error("the disk has too little free space")]
     NoSpace,
+    #[error("cannot read the store's revision: {0}")]
+    Sample(KvError),
 }
 
 impl ShipError {
@@ -82,6 +81,8 @@ pub struct Shipper {
 #[derive(Default)]
 struct Shared {
     timeline: Timeline,
+    /// Why the latest second has no mark.
+    sample_error: Option<KvError>,
     /// The log of a snapshot that this member has just saved.
     new_log: Option<OpenLog>,
     status: ShipperStatus,
@@ -159,7 +160,10 @@ impl Shipper {
             let mut cursor = Cursor::default();
             loop {
                 self.sampled.notified().await;
-                let outcome = self.step(&mut cursor).await;
+                let outcome = self.step(&mut cursor).await.and_then(|()| {
+                    let error = self.shared().sample_error.clone();
+                    error.map_or(Ok(()), |error| Err(ShipError::Sample(error)))
+                });
                 self.report(&mut cursor, outcome);
             }
         };
@@ -185,13 +189,15 @@ impl Shipper {
             let elapsed = env.now_wall().0.rem_euclid(1_000).unsigned_abs();
             env.sleep(Duration::from_millis(1_000 - elapsed)).await;
             let second = self.current_second();
-            match self.linearizable_revision().await {
+            let error = match self.linearizable_revision().await {
                 Ok(revision) if self.current_second() == second => {
                     self.shared().timeline.record(second, revision);
+                    None
                 }
-                Ok(_) => tracing::debug!("the revision was sampled too late for the change log"),
-                Err(error) => tracing::debug!(%error, "cannot sample the revision"),
-            }
+                Ok(_) => Some(KvError::Timeout),
+                Err(error) => Some(error),
+            };
+            self.shared().sample_error = error;
             self.sampled.notify_one();
         }
     }
@@ -282,12 +288,10 @@ impl Shipper {
         cursor
             .open
             .take_if(|open| open.second.is_some() && !snapshots.contains(&open.log.snapshot));
-        let horizon = self.current_second() + MAX_CLOCK_SKEW_SECONDS;
+        let now = self.store.env.now_wall();
         let current = cursor.open.as_ref().map(|open| &open.log.snapshot);
         let known = current.max(cursor.rejected.as_ref());
-        snapshots.retain(|name| {
-            Some(name) > known && snapshot_time(name).is_some_and(|time| time <= horizon)
-        });
+        snapshots.retain(|name| Some(name) > known && !is_from_future(name, now));
         let Some((log, mut segments)) = Log::newest(&self.backups, &snapshots).await? else {
             return Ok(());
         };

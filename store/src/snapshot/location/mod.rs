@@ -87,7 +87,7 @@ impl SnapshotLocation {
     /// Returns the sorted names of the directories in this one, which need not exist.
     pub(super) async fn list_dirs(&self) -> Result<Vec<String>, SnapshotError> {
         let mut names = match self {
-            Self::Local(dir) => unless_missing(file::list_dir(dir, |_| true))?,
+            Self::Local(dir) => list_if_present(dir).await?,
             Self::S3(prefix) => prefix.list_dirs().await?,
         };
         names.sort_unstable();
@@ -100,7 +100,7 @@ impl SnapshotLocation {
         start: Option<&str>,
     ) -> Result<Vec<String>, SnapshotError> {
         let mut names = match self {
-            Self::Local(dir) => unless_missing(file::list_dir(dir, |_| true))?,
+            Self::Local(dir) => list_if_present(dir).await?,
             Self::S3(prefix) => prefix.list_after(start).await?,
         };
         names.retain(|name| Some(name.as_str()) > start);
@@ -202,6 +202,10 @@ impl SnapshotLocation {
             }
         }
     }
+}
+
+async fn list_if_present(dir: &Path) -> Result<Vec<String>, SnapshotError> {
+    unless_missing(on_blocking_thread(dir, |dir| file::list_dir(dir, |_| true)).await)
 }
 
 /// Treats a path that does not exist as an empty directory.
