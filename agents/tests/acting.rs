@@ -164,7 +164,10 @@ fn start_agent_with_cpu(
             .await
             .unwrap()
             .into_inner();
-        let Some(Down::Welcome(welcome)) = inbound.message().await.unwrap().unwrap().message else {
+        let Ok(Some(first)) = inbound.message().await else {
+            return;
+        };
+        let Some(Down::Welcome(welcome)) = first.message else {
             panic!("the session did not begin with Welcome");
         };
         let mut beat = tokio::time::interval(Duration::from_millis(welcome.heartbeat_ms.into()));

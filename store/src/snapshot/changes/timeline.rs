@@ -77,12 +77,14 @@ impl Search {
         if mark.last_second < self.second {
             let candidates = self.before.into_iter().chain([mark]);
             self.before = candidates.max_by_key(|mark| mark.last_second);
-        } else if mark.first_second > self.second {
-            let candidates = self.after.into_iter().chain([mark]);
-            self.after = candidates.min_by_key(|mark| mark.first_second);
-        } else {
+            // If it follows a later mark, a clock was set back, and this second may still come.
+            return None;
+        }
+        if mark.first_second <= self.second {
             return Some(Revision::new(mark.revision));
         }
+        let candidates = self.after.into_iter().chain([mark]);
+        self.after = candidates.min_by_key(|mark| mark.first_second);
         // No member sampled this second, but nothing changed around it.
         let (before, after) = self.before.zip(self.after)?;
         (before.revision == after.revision).then_some(Revision::new(after.revision))
