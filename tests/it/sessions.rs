@@ -247,3 +247,49 @@ async fn session_is_limited_to_its_nodes_permissions() {
         .kubectl(&["delete", "pod", "own", "--timeout=50s"])
         .expect_ok();
 }
+
+#[tokio::test]
+async fn node_stays_alive_while_its_session_is_slow_to_start() {
+    if !have("kubectl") {
+        return;
+    }
+    let cluster = Cluster::start(1, 0);
+    // A webhook that never responds delays the registration of the Node.
+    let silent = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
+    let webhook = json!({
+        "apiVersion": "admissionregistration.k8s.io/v1",
+        "kind": "ValidatingWebhookConfiguration",
+        "metadata": {"name": "slow"},
+        "webhooks": [{
+            "name": "slow.example.com",
+            "clientConfig": {"url": format!("https://{}", silent.local_addr().unwrap())},
+            "rules": [{
+                "apiGroups": [""],
+                "apiVersions": ["v1"],
+                "operations": ["CREATE"],
+                "resources": ["nodes"],
+            }],
+            "timeoutSeconds": 30,
+            "sideEffects": "None",
+            "admissionReviewVersions": ["v1"],
+        }],
+    });
+    let file = cluster.file("webhook.json");
+    std::fs::write(&file, webhook.to_string()).unwrap();
+    let file = file.to_str().unwrap();
+    cluster.kubectl(&["create", "-f", file]).expect_ok();
+
+    let mut client = session_client(&cluster, Some("admin"));
+    let stream = agent_stream(vec![hello("slow", &json!({}))]);
+    let _replies = client.session(stream).await.unwrap();
+    tokio::time::sleep(std::time::Duration::from_secs(5)).await;
+    let request = LivenessRequest {
+        node_name: "slow".into(),
+    };
+    let liveness = client.liveness(request).await.unwrap().into_inner();
+    assert!(!cluster.kubectl(&["get", "node", "slow"]).success);
+    assert!(
+        liveness.known && liveness.last_heartbeat_age_ms < 4_000,
+        "{liveness:?}"
+    );
+}

@@ -34,6 +34,7 @@ mod statuses;
 mod usage;
 
 use std::collections::VecDeque;
+use std::convert::Infallible;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
@@ -58,8 +59,12 @@ use tokio::sync::mpsc;
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::{Request, Response, Status, Streaming};
 
+use crate::informer::PodSubscription;
+
 /// Maximum size of a message from an agent. The largest is a full batch of pod statuses.
 const MAX_AGENT_MESSAGE_BYTES: usize = 16 << 20;
+/// An agent gives up after 5 s without `Welcome`, and then after three unacknowledged heartbeats.
+const MAX_HEARTBEATS_WHILE_STARTING: u32 = 8;
 
 struct Shared {
     config: SessionConfig,
@@ -277,6 +282,13 @@ async fn poll_write(write: &mut Option<BoxFuture<'_, Result<(), Status>>>) -> Re
     }
 }
 
+/// The state with which a session's main loop begins.
+struct Started {
+    conditions: Vec<serde_json::Value>,
+    subscription: Arc<PodSubscription>,
+    sent_pods: pods::SentPods,
+}
+
 /// One agent's session.
 struct Session {
     shared: Arc<Shared>,
@@ -287,14 +299,14 @@ struct Session {
 }
 
 impl Session {
-    async fn run(&self, mut inbound: Streaming<AgentMessage>) -> Result<(), Status> {
+    /// Registers the node, and sends it `Welcome` and its pods.
+    async fn start(&self) -> Result<Started, Status> {
         let config = &self.shared.config;
         let caches = &config.caches;
-        self.record_heartbeat(None)?;
-        // Startup's futures are boxed, because this one stays allocated for the whole session.
-        let starting = Box::pin(self.shared.start_gate.enter(caches)).await?;
-        let register = register::register_node(caches, &self.client, &self.hello);
-        let mut conditions = Box::pin(register).await.map_err(|e| session_error(&e))?;
+        let _starting = self.shared.start_gate.enter(caches).await?;
+        let conditions = register::register_node(caches, &self.client, &self.hello)
+            .await
+            .map_err(|e| session_error(&e))?;
         let subscription = caches.subscriptions.subscribe(&self.hello.node_name);
         let pod_cidr = register::pod_cidr(caches, &self.hello.node_name);
         let heartbeat_ms = u32::try_from(config.heartbeat_interval.as_millis()).unwrap_or(u32::MAX);
@@ -303,11 +315,45 @@ impl Session {
             heartbeat_ms,
             pod_cidr,
         }))?;
-        let (mut sent_pods, first_set) = Box::pin(pods::SentPods::list(&self.client, &self.hello))
+        let (sent_pods, first_set) = pods::SentPods::list(&self.client, &self.hello)
             .await
             .map_err(|e| session_error(&e))?;
         self.send(Down::Pods(first_set))?;
-        drop(starting);
+        Ok(Started {
+            conditions,
+            subscription,
+            sent_pods,
+        })
+    }
+
+    /// Records heartbeats for an agent that waits for its session to start, so that a busy server
+    /// does not look like a dead node. Fails when the agent disconnects.
+    async fn keep_node_alive(&self) -> Result<Infallible, Status> {
+        let config = &self.shared.config;
+        // A dead machine does not close its connection, so the waiting counts only for a while.
+        for _ in 0..MAX_HEARTBEATS_WHILE_STARTING {
+            self.record_heartbeat(None)?;
+            tokio::select! {
+                () = config.caches.env.sleep(config.heartbeat_interval) => {}
+                () = self.outbound.closed() => break,
+            }
+        }
+        self.outbound.closed().await;
+        Err(Status::cancelled("the agent has disconnected"))
+    }
+
+    async fn run(&self, mut inbound: Streaming<AgentMessage>) -> Result<(), Status> {
+        let caches = &self.shared.config.caches;
+        // These futures are boxed, because this one stays allocated for the whole session.
+        let Started {
+            mut conditions,
+            subscription,
+            mut sent_pods,
+        } = tokio::select! {
+            biased;
+            Err(status) = Box::pin(self.keep_node_alive()) => return Err(status),
+            started = Box::pin(self.start()) => started?,
+        };
         tracing::info!(
             node = self.hello.node_name,
             boot = self.hello.boot,

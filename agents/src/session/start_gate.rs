@@ -6,13 +6,13 @@
 
 use std::time::Duration;
 
+use kontiki_base::limits;
 use kontiki_control::Kind;
 use tokio::sync::{Semaphore, SemaphorePermit};
 use tonic::Status;
 
 use crate::informer::Caches;
 
-const MAX_STARTING_SESSIONS: usize = 32;
 /// Half of the time that an agent waits for `Welcome`. With a longer queue, sessions would start
 /// just as their agents give up.
 const QUEUE_TIMEOUT: Duration = Duration::from_millis(2_500);
@@ -21,7 +21,7 @@ pub(super) struct StartGate(Semaphore);
 
 impl StartGate {
     pub(super) const fn new() -> Self {
-        Self(Semaphore::const_new(MAX_STARTING_SESSIONS))
+        Self(Semaphore::const_new(limits::MAX_STARTING_NODE_SESSIONS))
     }
 
     /// Waits until a session may start. It holds the permit until it has sent the node's pods.

@@ -244,6 +244,8 @@ limits! {
     MAX_QUEUED_EVENTS: usize = 1_024 => "the event is dropped and counted";
     MAX_NODE_SESSIONS: usize = 10_000 => "the session is rejected with TooManyRequests, and the \
         agent tries another server";
+    MAX_STARTING_NODE_SESSIONS: usize = 32 => "another session waits for up to 2.5 seconds, and \
+        is then rejected with ResourceExhausted";
     // Tracing
     MAX_QUEUED_SPANS: usize = 8_192 => "the span is dropped and is missing from its trace";
 }
