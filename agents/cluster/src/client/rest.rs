@@ -178,6 +178,10 @@ impl KubeClient {
         }
     }
 
+    pub fn server_count(&self) -> usize {
+        self.servers.len()
+    }
+
     /// Returns a client whose requests never time out, as watches of quiet resources need.
     pub fn without_read_timeout(&self) -> Result<Self> {
         Ok(Self {

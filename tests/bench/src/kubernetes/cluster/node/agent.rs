@@ -1,6 +1,7 @@
 //! The traffic of a Kontiki agent: a node session with heartbeats, usage samples and pod statuses,
 //! and the feed of Services, nodes and NetworkPolicies.
 
+use std::collections::BTreeMap;
 use std::convert::Infallible;
 use std::time::Duration;
 
@@ -41,7 +42,9 @@ pub(super) async fn run(node: &SimulatedNode, pods_only: bool) -> Result<()> {
         is_registered: false,
         pods_only,
         pods_checksum: 0,
+        connections: BTreeMap::new(),
     };
+    let mut backoff = Backoff::new();
     for server in node.number as usize.. {
         let Err(error) = agent.connect(server).await;
         let status = error.downcast_ref::<tonic::Status>();
@@ -52,9 +55,38 @@ pub(super) async fn run(node: &SimulatedNode, pods_only: bool) -> Result<()> {
         for report in std::mem::take(&mut agent.in_flight) {
             agent.pods.retry(report);
         }
-        node.back_off(&error).await;
+        backoff.wait(node, &error).await;
     }
     Ok(())
+}
+
+/// The pauses of a real agent between its attempts to connect.
+struct Backoff {
+    pause: Duration,
+    attempt_began: Instant,
+}
+
+impl Backoff {
+    const MIN: Duration = Duration::from_millis(100);
+    const MAX: Duration = Duration::from_secs(2);
+    const RESET_AFTER: Duration = Duration::from_secs(10);
+
+    fn new() -> Self {
+        Self {
+            pause: Self::MIN,
+            attempt_began: Instant::now(),
+        }
+    }
+
+    async fn wait(&mut self, node: &SimulatedNode, error: &anyhow::Error) {
+        node.tracker.record_disconnect(error);
+        if self.attempt_began.elapsed() > Self::RESET_AFTER {
+            self.pause = Self::MIN;
+        }
+        tokio::time::sleep(self.pause / 2 + node.offset_in(self.pause / 2)).await;
+        self.pause = (self.pause * 2).min(Self::MAX);
+        self.attempt_began = Instant::now();
+    }
 }
 
 /// The state that outlives a session.
@@ -67,6 +99,9 @@ struct Agent<'a> {
     is_registered: bool,
     pods_only: bool,
     pods_checksum: u64,
+    /// The channel to each server that the node has used, and the metadata that authenticates it.
+    /// A channel reconnects by itself.
+    connections: BTreeMap<usize, (Channel, MetadataMap)>,
 }
 
 fn send(outbound: &mut mpsc::Sender<AgentMessage>, message: Up) -> Result<()> {
@@ -114,6 +149,17 @@ fn observe_change(tracker: &Tracker, change: &TopicChange) {
 }
 
 impl Agent<'_> {
+    async fn connection(&mut self, server: usize) -> Result<(Channel, MetadataMap)> {
+        let server = server % self.node.kube.server_count();
+        if let Some(connection) = self.connections.get(&server) {
+            return Ok(connection.clone());
+        }
+        let (channel, request) = self.node.kube.preferring(server).grpc(()).await?;
+        let connection = (channel, request.metadata().clone());
+        self.connections.insert(server, connection.clone());
+        Ok(connection)
+    }
+
     async fn connect(&mut self, server: usize) -> Result<Infallible> {
         let (mut outbound, messages) = mpsc::channel(MAX_QUEUED_MESSAGES);
         let hello = Hello {
@@ -124,18 +170,19 @@ impl Agent<'_> {
             ..Hello::default()
         };
         send(&mut outbound, Up::Hello(hello))?;
-        let kube = self.node.kube.preferring(server);
-        let (channel, request) = kube.grpc(messages).await?;
-        let metadata = request.metadata().clone();
+        let (channel, metadata) = self.connection(server).await?;
+        let mut request = tonic::Request::new(messages);
+        *request.metadata_mut() = metadata.clone();
         let mut client = NodeSessionClient::new(channel);
         let inbound = client.session(request).await?.into_inner();
         let node = self.node;
         let follows_feed = !self.pods_only;
         // As in a real agent, a failure of the feed does not end the session.
         let feed = async {
+            let mut backoff = Backoff::new();
             loop {
                 let Err(error) = follow_feed(node, client.clone(), metadata.clone()).await;
-                node.back_off(&error).await;
+                backoff.wait(node, &error).await;
             }
         };
         tokio::select! {
