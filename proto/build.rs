@@ -7,6 +7,7 @@ use prost::Message as _;
 /// The files to compile. These paths and the files' imports are relative to the crate root.
 const PROTO_FILES: &[&str] = &[
     "api/discovery.proto",
+    "api/history.proto",
     "api/resources.proto",
     "api/streams.proto",
     "api/typed.proto",

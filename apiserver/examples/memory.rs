@@ -60,6 +60,7 @@ async fn main() -> Result<(), Error> {
         ],
         issuers: Vec::new(),
         security: Default::default(),
+        history: None,
         extra_routes: None,
         extra_metrics: None,
         extra_checks: Vec::new(),

@@ -28,7 +28,7 @@ pub enum StartError {
 }
 
 /// The result of a request. The error is the `Status` that the client receives.
-pub(crate) type Result<T> = std::result::Result<T, kontiki_registry::status::Status>;
+pub(crate) type Result<T, E = kontiki_registry::status::Status> = std::result::Result<T, E>;
 
 /// Why a configuration file or a setting is rejected.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]

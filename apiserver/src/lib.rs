@@ -11,6 +11,7 @@
 //! - `grpc`, `rest`: the front ends, which decode a request, call a verb and encode the result.
 //! - `discovery`: the discovery, OpenAPI, version and token issuer documents.
 //! - `subresources`: binding, eviction, scale, tokens and reviews.
+//! - `history`: records and reads the object history.
 //! - `verbs`: get, list, watch, create, update, patch, delete and transact.
 //! - `admission`: the admission chain, without whose approval no write can be committed.
 //! - `faults`: the API faults of chaos experiments.
@@ -39,6 +40,7 @@ mod extensions;
 mod faults;
 mod filters;
 mod grpc;
+mod history;
 mod import;
 mod metrics;
 mod request;
@@ -66,6 +68,7 @@ pub use egress::tls::ClientIdentity;
 pub use error::StartError;
 pub use filters::flow_control::controller::FlowControlSettings;
 pub use grpc::proto_files::{ProtoFile, proto_files};
+pub use history::retention::HistorySettings;
 pub use import::{ImportError, Imported, ObjectImporter};
 pub use kontiki_registry::cel::device::compile as device_selector;
 pub use metrics::register_build_info;

@@ -46,11 +46,12 @@ mod packages {
 }
 
 /// The name and source of each `.proto` file of the public API.
-pub const API_FILES: [(&str, &str); 5] = [
+pub const API_FILES: [(&str, &str); 6] = [
     (
         "api/discovery.proto",
         include_str!("../api/discovery.proto"),
     ),
+    ("api/history.proto", include_str!("../api/history.proto")),
     (
         "api/resources.proto",
         include_str!("../api/resources.proto"),

@@ -75,6 +75,7 @@ async fn run_server(mut args: ServerArgs) -> Result<()> {
         .for_each(|installed| installed.configure_store_tls(&mut store_config));
     let mut security = args.security.load(&args.tls.ca, &store_config).await?;
     security.enable_experiments = args.enable_experiments;
+    security.is_sandbox = args.sandbox;
     let store_cas = crate::config::security::store_cas(&store_config);
     let backups = args
         .backups()
@@ -381,6 +382,7 @@ fn api_config(
             .unwrap_or_default(),
         issuers: args.service_account_issuers.clone(),
         security: Default::default(),
+        history: args.history.settings(&args.member.data_dir)?,
         extra_routes: Some(sessions),
         extra_metrics: None,
         extra_checks: Vec::new(),

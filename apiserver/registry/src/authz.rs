@@ -133,6 +133,8 @@ const DISCOVERY_PATHS: &[&str] = &[
     "/api/*",
     "/apis",
     "/apis/*",
+    // Its handler returns only the changes of resources that the user may list.
+    "/history",
     "/openapi",
     "/openapi/*",
     "/healthz/*",

@@ -26,21 +26,35 @@ use super::state::AdmissionChain;
 use crate::error::Result;
 use crate::request::options::WriteOptions;
 use crate::request::pending::PendingObjects;
+use crate::request::user::server_user;
 use crate::storage::{Target, codec};
 use crate::util::env::EnvExt as _;
 
 const MANAGED_FIELDS: &[&str] = &["metadata", "managedFields"];
 
 /// Proof that a request has passed admission.
-#[derive(Clone, Copy, Debug)]
-pub(crate) struct Admitted(());
+#[derive(Clone, Debug)]
+pub(crate) struct Admitted {
+    user: String,
+}
 
 impl Admitted {
+    fn new(user: &User) -> Self {
+        Self {
+            user: user.name.clone(),
+        }
+    }
+
+    /// Returns the name of the user who made the request.
+    pub(crate) fn user(&self) -> &str {
+        &self.user
+    }
+
     /// Exempts a write of the server's own controllers from admission. Fails unless the options are
     /// marked as internal, which no client request can do.
     pub(crate) fn internal(options: &WriteOptions) -> Result<Self> {
         if options.is_internal {
-            Ok(Self(()))
+            Ok(Self::new(&server_user()))
         } else {
             Err(Status::internal(
                 "a client's write was about to bypass admission",
@@ -181,7 +195,7 @@ impl AdmissionChain {
             Box::pin(dispatcher.validate(Some(&object), None)).await?;
         }
         Ok(AdmittedObject {
-            admitted: Admitted(()),
+            admitted: Admitted::new(user),
             object,
             inputs,
         })
@@ -301,7 +315,7 @@ impl AdmissionChain {
             Box::pin(dispatcher.validate(Some(&object), Some(old))).await?;
         }
         Ok(AdmittedObject {
-            admitted: Admitted(()),
+            admitted: Admitted::new(user),
             object,
             inputs,
         })
@@ -317,7 +331,7 @@ impl AdmissionChain {
         options: &WriteOptions,
     ) -> Result<Admitted> {
         Box::pin(self.run_delete_admission(user, target, old, delete_options, options)).await?;
-        Ok(Admitted(()))
+        Ok(Admitted::new(user))
     }
 
     /// Admits a request whose object is not stored itself: a Binding, an Eviction or a
@@ -354,7 +368,7 @@ impl AdmissionChain {
             Box::pin(dispatcher.mutate(object, None)).await?;
             Box::pin(dispatcher.validate(Some(object), None)).await?;
         }
-        Ok(Admitted(()))
+        Ok(Admitted::new(user))
     }
 }
 

@@ -82,8 +82,8 @@ fn bind_policies(
 }
 
 /// Rebuilds the admission configuration whenever one of the watch caches changes, until the server
-/// stops.
-pub(crate) async fn run(ctx: ControllerContext, dynamic: Arc<DynamicAdmission>) {
+/// stops. A sandbox has only the policies.
+pub(crate) async fn run(ctx: ControllerContext, dynamic: Arc<DynamicAdmission>, is_sandbox: bool) {
     let resource_types =
         WATCHED_RESOURCES.map(|plural| ctx.storage.builtin_type(GROUP, "v1", plural));
     let mut parsed_config = ParsedConfig::default();
@@ -100,6 +100,7 @@ pub(crate) async fn run(ctx: ControllerContext, dynamic: Arc<DynamicAdmission>) 
         let parse_webhooks = |object: &Value| {
             Webhook::from_configuration(object)
                 .into_iter()
+                .filter(|_| !is_sandbox)
                 .map(Arc::new)
                 .collect()
         };

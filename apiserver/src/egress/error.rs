@@ -27,6 +27,8 @@ pub(crate) enum ConnectionError {
     TimedOut,
     #[error("context deadline exceeded")]
     DeadlineExceeded,
+    #[error("this cluster is a sandbox, and connects to nothing outside itself")]
+    Sandbox,
     #[error("{0}")]
     Other(String),
 }

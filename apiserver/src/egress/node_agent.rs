@@ -47,6 +47,12 @@ impl AgentConnection {
             format!("{host}:{port}")
         };
         let connecting = async {
+            let is_local = host
+                .parse()
+                .is_ok_and(|ip: std::net::IpAddr| ip.is_loopback());
+            if egress.is_sandbox && !is_local {
+                return Err(ConnectionError::Sandbox);
+            }
             let tcp = TcpStream::connect((host.as_str(), port))
                 .await
                 .map_err(ConnectionError::other)?;

@@ -9,6 +9,7 @@ use kontiki_base::Code;
 use kontiki_registry::status::Status;
 use serde_json::Value;
 
+use super::error::ConnectionError;
 use super::node_agent::{self, AgentConnection};
 use super::state::Egress;
 use super::stream::BoxedStream;
@@ -42,6 +43,10 @@ impl Egress {
         let name = field_of("metadata", "name");
         let node = field_of("spec", "nodeName");
         let unavailable = |message: String| Status::new(Code::Unavailable, message);
+        // A simulated pod with the host's network would be whatever listens on this machine.
+        if self.is_sandbox {
+            return Err(unavailable(ConnectionError::Sandbox.to_string()));
+        }
         if node.is_empty() {
             return Err(unavailable(format!(
                 "pod {name} does not have a host assigned"

@@ -8,6 +8,7 @@ use kontiki_registry::status::Status;
 use serde_json::Value;
 use tokio::net::TcpStream;
 
+use super::error::ConnectionError;
 use super::state::Egress;
 use super::stream::{BoxedStream, PermitStream};
 use crate::error::Result;
@@ -50,6 +51,10 @@ impl Endpoint {
     pub(crate) async fn dial(&self, egress: &Egress, namespace: &str) -> Result<BoxedStream> {
         if let Some(pod) = &self.pod {
             return egress.dial_pod_by_name(namespace, pod, self.port).await;
+        }
+        if egress.is_sandbox {
+            let message = ConnectionError::Sandbox.to_string();
+            return Err(Status::new(Code::Unavailable, message));
         }
         let permit = egress.acquire_permit()?;
         let address = std::net::SocketAddr::new(self.address, self.port);

@@ -27,6 +27,8 @@ pub(crate) struct Egress {
     pub(super) external_clients: ExternalClients,
     /// One permit for each open connection to a node agent.
     agent_permits: Arc<Semaphore>,
+    /// Whether the objects describe another cluster, which must not be contacted.
+    pub(super) is_sandbox: bool,
 }
 
 impl Egress {
@@ -36,6 +38,7 @@ impl Egress {
         node_tls: Option<TlsConnector>,
         kubelet_tls: Option<TlsConnector>,
         front_proxy_cert: Option<Arc<ReloadableClientCert>>,
+        is_sandbox: bool,
     ) -> Self {
         Self {
             env,
@@ -45,6 +48,7 @@ impl Egress {
             front_proxy_cert,
             external_clients: ExternalClients::default(),
             agent_permits: Arc::new(Semaphore::new(limits::MAX_AGENT_CONNECTIONS)),
+            is_sandbox,
         }
     }
 

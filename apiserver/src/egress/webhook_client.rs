@@ -144,6 +144,9 @@ impl Egress {
             service,
             ..
         } = &server.endpoint;
+        if self.is_sandbox {
+            return Err(ConnectionError::Sandbox);
+        }
         if let Some((namespace, name)) = service {
             let stream = self
                 .dial_service(namespace, name, &ServicePort::Number(*port))

@@ -2,7 +2,7 @@
 //!
 //! - `router`: combines the services.
 //! - `resources`, `typed`: `kontiki.api.v1.Resources`, and the typed service of each resource.
-//! - `watches`, `pod_streams`, `discovery`: the other services of `kontiki.api.v1`.
+//! - `watches`, `history`, `pod_streams`, `discovery`: the other services of `kontiki.api.v1`.
 //! - `reflection`, `proto_files`: describe all of them, to clients and as `.proto` files.
 //! - `reads`, `transact`, `writes`, `survey`: the verbs that these services share.
 //! - `aggregated`: the same verbs for aggregated APIs.
@@ -20,6 +20,7 @@ mod discovery;
 mod encoder;
 pub(crate) mod encoding_cache;
 mod failover;
+mod history;
 mod pod_streams;
 pub(crate) mod proto_files;
 mod reads;

@@ -6,6 +6,7 @@ use axum::body::Body;
 use futures::FutureExt as _;
 use kontiki_base::limits;
 use kontiki_proto::api::discovery_server::DiscoveryServer;
+use kontiki_proto::api::history_server::HistoryServer;
 use kontiki_proto::api::resources_server::ResourcesServer;
 use kontiki_proto::api::streams_server::StreamsServer;
 use kontiki_proto::api::watches_server::WatchesServer;
@@ -39,6 +40,7 @@ impl GrpcRouter {
             .add_service(streams)
             .add_service(WatchesServer::from_arc(api.clone()))
             .add_service(DiscoveryServer::from_arc(api.clone()))
+            .add_service(HistoryServer::from_arc(api.clone()))
             .add_service(health)
             .into_axum_router();
         for path in reflection::PATHS {

@@ -11,6 +11,7 @@ use super::rest_bridge::RestBridge;
 use crate::authz::Authorizer;
 use crate::error::Result;
 use crate::extensions::Aggregator;
+use crate::history::History;
 use crate::request::query::exact_name_match;
 use crate::storage::Storage;
 use crate::subresources::Subresources;
@@ -23,6 +24,7 @@ pub(crate) struct GrpcApi {
     pub(crate) storage: Arc<Storage>,
     pub(crate) authorizer: Arc<Authorizer>,
     pub(crate) verbs: Arc<Verbs>,
+    pub(crate) history: Arc<History>,
     pub(crate) subresources: Arc<Subresources>,
     pub(crate) aggregator: Arc<Aggregator>,
     pub(crate) bridge: RestBridge,

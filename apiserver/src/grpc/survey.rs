@@ -24,10 +24,9 @@ use super::streams::ResponseStream;
 use crate::response::grpc_status::to_tonic;
 use crate::storage::Storage;
 use crate::storage::cache::{FIRST_PAGE_OBJECTS, key_after, next_page_limit};
+use crate::storage::keys::REGISTRY_PREFIX;
 use crate::util::shutdown::Shutdown;
 
-/// Key prefix of all objects.
-const REGISTRY_PREFIX: &str = "/registry/";
 /// Key prefix of CRDs.
 const CRD_PREFIX: &str = "/registry/apiextensions.k8s.io/customresourcedefinitions/";
 /// CRDs can be large, so they are read in small pages.

@@ -7,7 +7,7 @@ use http::Request;
 use kontiki_base::limits;
 use kontiki_proto::api::write::Write;
 use kontiki_proto::api::{
-    self, discovery_server, resources_server, streams_server, watches_server,
+    self, discovery_server, history_server, resources_server, streams_server, watches_server,
 };
 use kontiki_registry::authz::Target;
 use kontiki_registry::resource_table::Registry;
@@ -112,6 +112,16 @@ impl RequestAttributes {
             limit: 0,
             node_name: String::new(),
             payload,
+        }
+    }
+
+    fn for_path(path: &str) -> Self {
+        Self {
+            verb: "get".into(),
+            path: Path::NonResource(path.into()),
+            limit: 0,
+            node_name: String::new(),
+            payload: Bytes::new(),
         }
     }
 
@@ -233,6 +243,7 @@ pub(crate) fn has_attributes_in_body(info: &RequestInfo) -> bool {
                     | streams_server::SERVICE_NAME
                     | watches_server::SERVICE_NAME
                     | discovery_server::SERVICE_NAME
+                    | history_server::SERVICE_NAME
             )
         )
 }
@@ -332,16 +343,38 @@ fn decode_attributes(info: &RequestInfo, message: Bytes) -> Option<Vec<RequestAt
             } else {
                 "/apis"
             };
-            Some(vec![RequestAttributes {
-                verb: "get".into(),
-                path: Path::NonResource(path.into()),
-                limit: 0,
-                node_name: String::new(),
-                payload: Bytes::new(),
-            }])
+            Some(vec![RequestAttributes::for_path(path)])
+        }
+        (history_server::SERVICE_NAME, method) => {
+            decode_history_attributes(method, message).map(|only| vec![only])
         }
         (_, method) => decode_stream_attributes(method, message).map(|only| vec![only]),
     }
+}
+
+fn decode_history_attributes(method: &str, message: Bytes) -> Option<RequestAttributes> {
+    let (resource, namespace, name) = if method == "ListAt" {
+        let request = api::ListAtRequest::decode(message).ok()?;
+        (request.resource, request.namespace, request.name)
+    } else {
+        let request = api::ListChangesRequest::decode(message).ok()?;
+        (request.resource, request.namespace, request.name)
+    };
+    if resource.is_none() {
+        return Some(RequestAttributes::for_path("/history"));
+    }
+    let verb = if name.is_empty() { "list" } else { "get" };
+    let object = api::ObjectRef {
+        resource,
+        namespace,
+        name,
+        subresource: String::new(),
+    };
+    Some(RequestAttributes::for_object(
+        verb,
+        Some(object),
+        Bytes::new(),
+    ))
 }
 
 fn decode_stream_attributes(method: &str, message: Bytes) -> Option<RequestAttributes> {

@@ -7,6 +7,7 @@ use kontiki_base::env::Env;
 use crate::admission::AdmissionChain;
 use crate::authz::Authorizer;
 use crate::egress::Egress;
+use crate::history::History;
 use crate::request::memory_budget::MemoryBudget;
 use crate::storage::Storage;
 use crate::subresources::Subresources;
@@ -20,6 +21,7 @@ pub(crate) struct RestApi {
     pub(crate) storage: Arc<Storage>,
     pub(crate) budget: Arc<MemoryBudget>,
     pub(crate) verbs: Arc<Verbs>,
+    pub(crate) history: Arc<History>,
     pub(crate) subresources: Arc<Subresources>,
     // The remaining parts serve only the subresources that connect to a node or a pod.
     pub(crate) egress: Arc<Egress>,

@@ -2,13 +2,14 @@
 //!
 //! - `api`, `request`: what the handlers call, and the request that they serve.
 //! - `router`: chooses the handler by method, path and query.
-//! - `read`, `write`, `subresources`, `scale`: the handlers.
+//! - `read`, `write`, `subresources`, `scale`, `history`: the handlers.
 //! - `connect`: the handlers that connect the client to a node or a pod.
 //! - `render`, `list`, `watch`, `watch_websocket`: encode objects, lists and watch events.
 //! - `warnings`: the `Warning` headers.
 
 mod api;
 mod connect;
+pub(crate) mod history;
 mod list;
 mod read;
 mod render;

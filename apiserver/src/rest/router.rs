@@ -17,7 +17,7 @@ use super::connect::streaming;
 use super::read::{get, serve_watch};
 use super::request::RestRequest;
 use super::warnings::add_warnings;
-use super::{list, subresources, write};
+use super::{history, list, subresources, write};
 use crate::error::Result;
 use crate::request::labels::CONNECT_SUBRESOURCES;
 use crate::request::path::{Path, ResourcePath};
@@ -105,6 +105,9 @@ async fn route(request: &mut RestRequest) -> Result<Response<Body>> {
             .cloned()
             .ok_or_else(Status::no_such_resource)?;
         return subresources::serve(request, &subresource).await;
+    }
+    if let Some(response) = history::serve_objects(request).await? {
+        return Ok(response);
     }
     if request.path.name.is_empty() {
         serve_collection(request).await

@@ -14,6 +14,7 @@ use super::tls::TlsConfig;
 use crate::authn::credentials::StaticToken;
 use crate::controllers::bootstrap::ServiceNetwork;
 use crate::egress::tls::ClientIdentity;
+use crate::history::retention::HistorySettings;
 
 /// Configuration for [`crate::ApiServer::start`].
 pub struct ApiConfig {
@@ -42,6 +43,8 @@ pub struct ApiConfig {
     /// Authentication providers, the CSR signer, flow control, audit logging and encryption at
     /// rest.
     pub security: SecurityConfig,
+    /// How much object history is kept. With `None`, a leader deletes the history.
+    pub history: Option<HistorySettings>,
     /// Additional gRPC services on the same port, such as the node session. They find the
     /// [`crate::Caller`] in the request's extensions, and must do their own authorization.
     pub extra_routes: Option<axum::Router>,

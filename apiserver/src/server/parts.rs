@@ -35,6 +35,8 @@ use crate::grpc::GrpcApi;
 use crate::grpc::encoding_cache::EncodingCache;
 use crate::grpc::rest_bridge::RestBridge;
 use crate::grpc::router::GrpcRouter;
+use crate::history::History;
+use crate::history::retention::HistorySettings;
 use crate::metrics::Metrics;
 use crate::request::memory_budget::MemoryBudget;
 use crate::rest::RestApi;
@@ -60,6 +62,8 @@ pub(super) struct Parts {
     pub(super) authorizer: Arc<Authorizer>,
     pub(super) aggregator: Arc<Aggregator>,
     pub(super) verbs: Arc<Verbs>,
+    pub(super) history_settings: Option<HistorySettings>,
+    history: Arc<History>,
     pub(super) health: Arc<Health>,
     pub(super) encodings: Arc<EncodingCache>,
     metrics: Arc<Metrics>,
@@ -91,6 +95,7 @@ impl Parts {
             node_tls,
             kubelet_tls,
             front_proxy_cert,
+            security.is_sandbox,
         ));
         let issuer = Arc::new(TokenIssuer::new(
             env.clone(),
@@ -143,6 +148,7 @@ impl Parts {
             budget: Arc::new(MemoryBudget::new()),
             watchers: metrics.watchers.clone(),
             locks: WriteLocks::default(),
+            records_writers: config.history.is_some(),
         });
         let health = Arc::new(Health::new(
             &*env,
@@ -163,6 +169,8 @@ impl Parts {
             issuer,
             authorizer,
             aggregator,
+            history: Arc::new(History::new(verbs.clone())),
+            history_settings: config.history,
             verbs,
             health,
             encodings: Arc::default(),
@@ -239,6 +247,7 @@ impl Parts {
             storage: self.storage.clone(),
             budget: self.verbs.budget.clone(),
             verbs: self.verbs.clone(),
+            history: self.history.clone(),
             subresources,
             egress: self.egress.clone(),
             authorizer: self.authorizer.clone(),
@@ -261,6 +270,7 @@ impl Parts {
             storage: self.storage.clone(),
             authorizer: self.authorizer.clone(),
             verbs: self.verbs.clone(),
+            history: self.history.clone(),
             subresources,
             aggregator: self.aggregator.clone(),
             bridge: RestBridge {

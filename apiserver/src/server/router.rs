@@ -19,6 +19,7 @@ use crate::request::path::Path;
 use crate::request::request_info::RequestInfo;
 use crate::response::basic::{error_response, page_not_found};
 use crate::rest::RestApi;
+use crate::rest::history::{self, HistoryRead};
 use crate::storage::Storage;
 
 /// Paths that the enclosing process serves through its extra routes.
@@ -94,6 +95,19 @@ impl RestRouter {
         } = info;
         let (parts, body) = request.into_parts();
         let aggregator = &self.aggregator;
+        match HistoryRead::of(&parts.method, &path, &query) {
+            Err(status) => return error_response(&status),
+            Ok(Some(HistoryRead::Changes)) => {
+                let changes = history::serve_changes(&self.rest.history, &user, &path, &query);
+                let response = Box::pin(changes).await;
+                return response.unwrap_or_else(|status| error_response(&status));
+            }
+            // An aggregated API would ignore the time.
+            Ok(Some(HistoryRead::Objects)) if resource_type.is_none() => {
+                return error_response(&Status::no_such_resource());
+            }
+            Ok(_) => {}
+        }
         if resource_type.is_none()
             && let Some(api) = aggregator.find_aggregated_api(&path)
         {

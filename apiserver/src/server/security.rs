@@ -60,6 +60,9 @@ pub struct SecurityConfig {
     pub revoked_keys: kontiki_proto::revocation::RevokedKeys,
     /// Whether chaos experiments can be created, and can inject faults into requests.
     pub enable_experiments: bool,
+    /// Whether the store is a copy of another cluster's. The server then skips admission webhooks,
+    /// and connects to no address that the objects name, other than those of local nodes.
+    pub is_sandbox: bool,
 }
 
 impl SecurityConfig {

@@ -17,6 +17,7 @@ use crate::controllers::{
     front_proxy, ip_addresses, pod_certificates, policy_status, rbac, service_cidrs,
     storage_migration, trust_bundle,
 };
+use crate::history::recorder;
 use crate::storage::encryption::rotation;
 
 /// Spawns the background tasks. A simulation's seed depends on their order.
@@ -52,6 +53,8 @@ pub(super) fn spawn_all(parts: &Parts) -> Vec<Task> {
         ctx: ctx(),
         issuer: parts.issuer.clone(),
     };
+    let history = recorder::run(storage.kv.clone(), env.clone(), parts.history_settings);
+    let admission = parts.verbs.admission.dynamic.clone();
     let tasks = [
         ("watch-cache", storage.watch_cache.clone().run().boxed()),
         (
@@ -92,7 +95,7 @@ pub(super) fn spawn_all(parts: &Parts) -> Vec<Task> {
         ("policy-types", policy_status::run(ctx()).boxed()),
         (
             "webhooks",
-            admission_config::run(ctx(), parts.verbs.admission.dynamic.clone()).boxed(),
+            admission_config::run(ctx(), admission, security.is_sandbox).boxed(),
         ),
         ("api-services", api_services.run().boxed()),
         (
@@ -111,6 +114,7 @@ pub(super) fn spawn_all(parts: &Parts) -> Vec<Task> {
         ("pod-certificates", pod_certificates::run(ctx()).boxed()),
         ("trust-bundle", trust_bundle::run(ctx()).boxed()),
         ("storage-migration", storage_migration::run(ctx()).boxed()),
+        ("history", history.boxed()),
     ];
     tasks
         .into_iter()

@@ -59,6 +59,17 @@ impl Selection {
         }
     }
 
+    /// Replaces the field selector with one that selects a name.
+    pub(crate) fn with_name(self, name: &str) -> Result<Self> {
+        let escaped = name
+            .replace('\\', r"\\")
+            .replace(',', r"\,")
+            .replace('=', r"\=");
+        let fields =
+            FieldSelector::parse(&self.resource_type, &format!("metadata.name={escaped}"))?;
+        Ok(Self { fields, ..self })
+    }
+
     /// Returns the key prefix of all objects that can match.
     pub(crate) fn key_prefix(&self) -> Bytes {
         self.resource_type
@@ -543,7 +554,7 @@ fn token_after(selection: &Selection, last: &[u8], revision: Option<Revision>) -
     }
 }
 
-fn paginate(
+pub(crate) fn paginate(
     revision: Revision,
     mut objects: Vec<Arc<CachedObject>>,
     limit: usize,

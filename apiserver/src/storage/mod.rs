@@ -4,6 +4,7 @@
 //! - `store`: [`Storage`], which holds the store, the watch cache and the served resource types.
 //! - `target`, `keys`, `key_write`: the object of a request, special keys, and the write of a key.
 //! - `get`, `list`, `cached`, `history`: read objects and past changes.
+//! - `writer`: the user and time that accompany a write, for the object history.
 //! - `undecodable`: the error for stored values that are not objects.
 //! - `cache`: the watch cache.
 //! - `codec`, `encryption`: the stored bytes, and encryption at rest.
@@ -29,6 +30,7 @@ pub(crate) mod store;
 mod target;
 mod undecodable;
 pub(crate) mod versions;
+pub(crate) mod writer;
 
 pub(crate) use store::Storage;
 pub(crate) use target::Target;

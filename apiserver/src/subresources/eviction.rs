@@ -54,7 +54,7 @@ impl Subresources {
             let mut writes: Vec<PreparedWrite> = Vec::new();
             if !can_ignore_pdb(&pod) {
                 writes.extend(
-                    self.prepare_pdb_update(admitted, user, target, &pod, options)
+                    self.prepare_pdb_update(admitted.clone(), user, target, &pod, options)
                         .await?,
                 );
             }
@@ -69,7 +69,7 @@ impl Subresources {
                 set_condition(value, condition, &self.env.now_rfc3339());
             }
             writes.push(self.verbs.prepare_admitted_delete(
-                admitted,
+                admitted.clone(),
                 target,
                 &current,
                 delete_options,

@@ -17,13 +17,14 @@ use crate::request::idempotency::IdempotencyKey;
 use crate::request::options::WriteOptions;
 use crate::storage::key_write::{KeyOp, KeyWrite};
 use crate::storage::versions::is_storage_version;
+use crate::storage::writer::{self, Writer};
 use crate::storage::{Target, codec};
 
 /// A write that has passed all checks and is ready to be committed.
 #[derive(Clone, Debug)]
 pub(crate) struct PreparedWrite {
     /// Makes it a compile error to commit a write that has not passed admission.
-    pub(super) _admitted: Admitted,
+    pub(super) admitted: Admitted,
     pub(crate) target: Target,
     /// The write of the object's own key.
     pub(crate) write: KeyWrite,
@@ -249,13 +250,17 @@ impl Verbs {
         extra_writes: &[KeyWrite],
         options: &WriteOptions,
     ) -> Result<CommitOutcome> {
-        let outcome = match self.try_commit(writes, extra_writes, options).await {
+        let writer = self.writer_op(writes);
+        let attempt = |writer| self.try_commit(writes, extra_writes, writer, options);
+        let outcome = match attempt(writer.as_ref()).await {
             // The cached lease has expired, for example because this process was suspended for an
             // hour.
             Err(KvError::LeaseNotFound) => {
                 self.storage.leases.clear().await;
-                self.try_commit(writes, extra_writes, options).await
+                attempt(writer.as_ref()).await
             }
+            // A full store rejects every put, and must still accept deletes.
+            Err(KvError::NoSpace) if writer.is_some() => attempt(None).await,
             outcome => outcome,
         }?;
         if let (CommitOutcome::Conflict(states), Some(key)) = (&outcome, &options.idempotency)
@@ -265,6 +270,16 @@ impl Verbs {
             return Err(Status::new(Code::AlreadyExists, message));
         }
         Ok(outcome)
+    }
+
+    /// Returns the put that tells the object history who makes these writes.
+    fn writer_op(&self, writes: &[PreparedWrite]) -> Option<Op> {
+        let is_recorded = |prepared: &&PreparedWrite| {
+            prepared.write.op != KeyOp::NoOp && writer::has_history(&prepared.target.resource_type)
+        };
+        let first = writes.iter().find(is_recorded)?;
+        self.records_writers
+            .then(|| Writer::new(first.admitted.user(), self.env.now_wall()).to_op())
     }
 
     /// Returns the lease for a key that must live for this many seconds.
@@ -282,6 +297,7 @@ impl Verbs {
         &self,
         writes: &[PreparedWrite],
         extra_writes: &[KeyWrite],
+        writer: Option<&Op>,
         options: &WriteOptions,
     ) -> std::result::Result<CommitOutcome, KvError> {
         let record = options
@@ -308,6 +324,7 @@ impl Verbs {
         if let Some(record) = &record {
             builder.add(record, self.lease_for(Some(RECORD_TTL_SECONDS)).await?);
         }
+        builder.operations.extend(writer.cloned());
         let (txn, keys) = builder.build();
         let response = self.storage.kv.txn(txn, options.fence).await?;
         if response.succeeded {

@@ -164,7 +164,7 @@ impl Verbs {
             ..
         } = inputs;
         Ok(PreparedWrite {
-            _admitted: admitted,
+            admitted,
             target,
             write,
             extra_writes,

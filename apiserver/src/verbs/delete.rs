@@ -156,7 +156,7 @@ impl Verbs {
             op,
         };
         Ok(PreparedWrite {
-            _admitted: admitted,
+            admitted,
             target: target.clone(),
             write,
             extra_writes: Vec::new(),

@@ -26,7 +26,7 @@ impl Verbs {
             .migrate(&target.resource_type, object)
             .await?;
         let write = PreparedWrite {
-            _admitted: Admitted::internal(&options)?,
+            admitted: Admitted::internal(&options)?,
             write: KeyWrite {
                 key: target.key(),
                 expected_revision: revision,

@@ -27,6 +27,8 @@ pub(crate) struct Verbs {
     /// The number of active watches.
     pub(crate) watchers: Gauge,
     pub(crate) locks: WriteLocks,
+    /// Whether commits store their user and time, for the object history.
+    pub(crate) records_writers: bool,
 }
 
 /// Locks that make writes on this server take turns, where they would otherwise conflict.

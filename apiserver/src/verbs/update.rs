@@ -107,7 +107,7 @@ impl Verbs {
         derived: &DerivedUpdate<'_>,
         options: &WriteOptions,
     ) -> Result<WriteResult> {
-        self.update_with_retries(user, &derived.update, Some(derived.admitted), options)
+        self.update_with_retries(user, &derived.update, Some(&derived.admitted), options)
             .await
     }
 
@@ -115,7 +115,7 @@ impl Verbs {
         &self,
         user: &User,
         update: &Update<'_>,
-        admitted: Option<Admitted>,
+        admitted: Option<&Admitted>,
         options: &WriteOptions,
     ) -> Result<WriteResult> {
         let _service_lock = self.lock_service_writes(&update.target.resource_type).await;
@@ -183,7 +183,7 @@ impl Verbs {
         self.prepare_any_update(
             user,
             &derived.update,
-            Some(derived.admitted),
+            Some(&derived.admitted),
             current,
             options,
         )
@@ -196,7 +196,7 @@ impl Verbs {
         &self,
         user: &User,
         update: &Update<'_>,
-        admitted: Option<Admitted>,
+        admitted: Option<&Admitted>,
         current: &LiveObject,
         options: &WriteOptions,
     ) -> Result<PreparedWrite> {
@@ -234,7 +234,9 @@ impl Verbs {
             return Err(Status::not_found(resource_type, &target.name));
         };
         if update.is_internal {
-            let admitted = admitted.map_or_else(|| Admitted::internal(options), Ok)?;
+            let admitted = admitted
+                .cloned()
+                .map_or_else(|| Admitted::internal(options), Ok)?;
             return self
                 .prepare_admitted_update(
                     target,
@@ -301,7 +303,7 @@ impl Verbs {
         };
         let preconditions = inputs.preconditions;
         Ok(PreparedWrite {
-            _admitted: admitted,
+            admitted,
             target: target.clone(),
             write,
             extra_writes,

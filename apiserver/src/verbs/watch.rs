@@ -491,7 +491,14 @@ mod tests {
         let env: Arc<dyn Env> = Arc::new(SystemEnv::new());
         let storage = Arc::new(Storage::new(Arc::new(kv.clone()), env.clone()));
         env.spawn("watch-cache", Box::pin(storage.watch_cache.clone().run()));
-        let egress = Arc::new(Egress::new(env.clone(), storage.clone(), None, None, None));
+        let egress = Arc::new(Egress::new(
+            env.clone(),
+            storage.clone(),
+            None,
+            None,
+            None,
+            false,
+        ));
         let authorizer = Arc::new(Authorizer::new(storage.clone()));
         let converter = Arc::new(Converter {
             env: env.clone(),
@@ -520,6 +527,7 @@ mod tests {
             budget: Arc::new(MemoryBudget::new()),
             watchers: Default::default(),
             locks: Default::default(),
+            records_writers: false,
         })
     }
 

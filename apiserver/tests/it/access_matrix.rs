@@ -538,7 +538,7 @@ impl Attempts {
         }
     }
 
-    /// Tries `Watches` and `Streams`.
+    /// Tries `Watches`, `History` and `Streams`.
     async fn try_stream_routes(&mut self, resource_type: &ResourceType) {
         let description = resource_type.group_resource();
         let target = object_ref(resource_type, "");
@@ -557,6 +557,18 @@ impl Attempts {
                 request.encode_to_vec(),
             );
             self.try_call(&description, call).await;
+        }
+        if !self.caller.is_allowed("list", resource_type, "") {
+            // Both requests begin with the resource.
+            let request = api::ListChangesRequest {
+                resource: object_ref(resource_type, "").resource,
+                ..Default::default()
+            };
+            for method in ["ListChanges", "ListAt"] {
+                let path = format!("/kontiki.api.v1.History/{method}");
+                self.try_call(&description, (path, request.encode_to_vec()))
+                    .await;
+            }
         }
         for sub in &resource_type.subresources {
             if let Some(call) = stream_call(object_ref(resource_type, &sub.name)) {

@@ -374,6 +374,7 @@ pub(crate) fn config(pki: &Pki, kv: &LocalKv) -> ApiConfig {
         ],
         issuers: Vec::new(),
         security: Default::default(),
+        history: None,
         extra_routes: None,
         extra_metrics: None,
         extra_checks: Vec::new(),

@@ -22,11 +22,11 @@ use tonic::{Request, Response, Status};
 use crate::common::Server;
 use crate::helpers::{SECRETS, eventually};
 
-fn aesgcm_provider(name: &str) -> Value {
+pub(crate) fn aesgcm_provider(name: &str) -> Value {
     json!({"aesgcm": {"keys": [{"name": name, "secret": format!("{name:A<43}=")}]}})
 }
 
-fn write_config(dir: &Path, providers: &[Value]) -> SecuritySettings {
+pub(crate) fn write_config(dir: &Path, providers: &[Value]) -> SecuritySettings {
     let resources = json!([{"resources": ["secrets"], "providers": providers}]);
     let file = json!({
         "apiVersion": "apiserver.config.k8s.io/v1",

@@ -1076,6 +1076,7 @@ async fn health_and_reflection_services_are_enabled() {
             "grpc.health.v1.Health",
             "grpc.reflection.v1.ServerReflection",
             "kontiki.api.v1.Discovery",
+            "kontiki.api.v1.History",
             "kontiki.api.v1.Resources",
             "kontiki.api.v1.Streams",
             "kontiki.api.v1.Watches",

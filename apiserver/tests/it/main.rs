@@ -34,6 +34,7 @@ mod grpc_parity_results;
 mod grpc_typed;
 mod health;
 mod helpers;
+mod history;
 mod idempotency;
 mod impersonation;
 mod kubectl;

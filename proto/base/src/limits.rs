@@ -201,6 +201,14 @@ limits! {
         and converted by the webhook again on its next read";
     MAX_WARNING_BYTES: usize = 4_096 => "further warnings from webhooks and admission policies \
         are dropped";
+    MAX_HISTORY_BATCH_BYTES: usize = 2 << 20 => "the recorder of the object history stores the \
+        changes that it has collected, without waiting for its interval";
+    MAX_HISTORY_PAGE_CHANGES: usize = 10_000 => "the older changes are returned in the next page";
+    MAX_HISTORY_PAGE_BYTES: usize = 8 << 20 => "the older changes are returned in the next page";
+    MAX_HISTORY_SCAN_BYTES: usize = 256 << 20 => "a page of changes ends early, and the next page \
+        continues the search";
+    MAX_HISTORY_READ_BYTES: usize = 64 << 20 => "a read of the object history that must hold more \
+        earlier objects or unrecorded changes in memory is rejected; read one namespace at a time";
     // Controllers and agents
     MAX_CUSTOM_KINDS: usize = 20_000 => "objects of further custom kinds are not \
         garbage-collected or deleted with their namespace until the server restarts";

@@ -1,11 +1,12 @@
 //! The settings of `kontiki server` and `kontiki agent`. Each is both a flag and a key in
 //! `config.yaml`.
 //!
-//! - `server`: the server's flags, which include the next four.
+//! - `server`: the server's flags, which include the next five.
 //! - `machine`: installed servers, graceful shutdown and scheduled backups.
 //! - `security`: authentication, CSR signing, flow control, auditing and encryption at rest.
 //! - `node_groups`: the cluster autoscaler.
 //! - `node_monitor`: heartbeats, and the detection of failed nodes.
+//! - `history`: the retention of the object history.
 //! - `agent`: the agent's flags, which include `node_policy`.
 //! - `node_policy`: static pods, reserved resources, eviction and image garbage collection.
 //! - `kubelet`: the agent's other flags that the kubelet also has; part of `node_policy`.
@@ -17,6 +18,7 @@
 pub mod agent;
 pub mod check;
 pub mod file;
+mod history;
 mod kubelet;
 pub mod machine;
 pub mod network;

@@ -6,6 +6,7 @@ use std::path::PathBuf;
 use clap::{Args, ValueEnum};
 use kontiki_registry::admission::node_port::NodePortRange;
 
+use super::history::HistoryArgs;
 use super::machine::MachineArgs;
 use super::network::NetworkArgs;
 use super::node_groups::NodeGroupArgs;
@@ -160,6 +161,14 @@ pub struct ServerArgs {
 
     #[command(flatten)]
     pub(crate) node_monitor: NodeMonitorArgs,
+
+    #[command(flatten)]
+    pub(crate) history: HistoryArgs,
+
+    /// Skip admission webhooks, and connect to no address that the objects name. For the servers of
+    /// `kontiki up --from`
+    #[arg(long, hide = true)]
+    pub(crate) sandbox: bool,
 }
 
 impl ServerArgs {

@@ -9,7 +9,7 @@ use super::error::EncryptionError;
 use super::kms::KmsProvider;
 use super::{gcm, secretbox};
 use crate::error::ConfigError;
-use crate::storage::keys::SIGNING_KEYS_PREFIX;
+use crate::storage::keys::{REGISTRY_PREFIX, SIGNING_KEYS_PREFIX, encryption_key_of};
 use crate::util::config_file;
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
@@ -25,8 +25,6 @@ use std::collections::BTreeSet;
 
 /// The prefix of every encrypted value.
 const ENCRYPTED_PREFIX: &str = "k8s:enc:";
-/// The key prefix of everything that the API server stores.
-pub(super) const REGISTRY_PREFIX: &str = "/registry/";
 
 #[derive(Deserialize)]
 #[serde(deny_unknown_fields)]
@@ -130,7 +128,8 @@ pub(super) struct Providers(Vec<ProviderGroup>);
 
 /// Returns whether a stored value is encrypted.
 pub(super) fn is_encrypted(key: &[u8], value: &[u8]) -> bool {
-    value.starts_with(ENCRYPTED_PREFIX.as_bytes()) && key.starts_with(REGISTRY_PREFIX.as_bytes())
+    value.starts_with(ENCRYPTED_PREFIX.as_bytes())
+        && encryption_key_of(key).starts_with(REGISTRY_PREFIX.as_bytes())
 }
 
 impl Providers {
@@ -154,6 +153,7 @@ impl Providers {
     }
 
     fn write_provider(&self, key: &[u8]) -> Option<&Provider> {
+        let key = encryption_key_of(key);
         self.0
             .iter()
             .find(|group| {

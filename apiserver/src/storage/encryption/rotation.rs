@@ -12,9 +12,9 @@ use kontiki_base::KeyRange;
 use kontiki_base::env::Env;
 use kontiki_base::kv::{Compare, KeyValue, Kv as _, KvError, Op, PutReq, RangeReq, Txn};
 
-use super::providers::REGISTRY_PREFIX;
 use super::store::EncryptedStore;
 use crate::storage::cache::{FIRST_PAGE_OBJECTS, key_after, next_page_limit};
+use crate::storage::keys::{HISTORY_DATA_PREFIX, REGISTRY_PREFIX};
 
 /// How often the configuration file is read.
 const RELOAD_INTERVAL: Duration = Duration::from_secs(1);
@@ -74,9 +74,15 @@ pub(crate) async fn run(store: Arc<EncryptedStore>, env: Arc<dyn Env>) {
 /// Scans all values and, on the leader, rewrites those that use an old key. Returns whether all
 /// values now use their current key. A value that cannot be decrypted does not block the others.
 async fn rewrite_stale_values(store: &EncryptedStore) -> Result<bool, KvError> {
+    let objects = rewrite_prefix(store, REGISTRY_PREFIX).await;
+    let history = rewrite_prefix(store, HISTORY_DATA_PREFIX).await;
+    Ok(objects? & history?)
+}
+
+async fn rewrite_prefix(store: &EncryptedStore, prefix: &'static str) -> Result<bool, KvError> {
     let mut request = RangeReq {
         limit: FIRST_PAGE_OBJECTS,
-        ..RangeReq::new(KeyRange::prefix(REGISTRY_PREFIX))
+        ..RangeReq::new(KeyRange::prefix(prefix))
     };
     let mut outcome = Ok(true);
     loop {

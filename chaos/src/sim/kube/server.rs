@@ -11,7 +11,8 @@ use kontiki_agents::metrics::Metrics;
 use kontiki_agents::session::{self, Caller as SessionCaller, Liveness, SessionConfig};
 use kontiki_agents::{Caches, Controllers, ControllersConfig};
 use kontiki_apiserver::{
-    ApiConfig, ApiServer, Caller, InProcessApiServer, SecurityConfig, ServiceNetwork, TlsConfig,
+    ApiConfig, ApiServer, Caller, HistorySettings, InProcessApiServer, SecurityConfig,
+    ServiceNetwork, TlsConfig,
 };
 use kontiki_base::Term;
 use kontiki_control::cluster_state::Settings;
@@ -31,6 +32,11 @@ use crate::sim::transport::net::Net;
 /// The number of keys that are reconciled concurrently.
 const WORKERS: usize = 4;
 const MAX_EXPERIMENT_PODS: usize = 50;
+/// Small enough for some runs to drop routine changes.
+const HISTORY: HistorySettings = HistorySettings {
+    max_age: Duration::from_secs(3_600),
+    max_bytes: 256 << 10,
+};
 
 /// A running control plane. It stops with its process.
 pub struct ControlPlane {
@@ -130,6 +136,7 @@ impl ControlPlane {
             tokens: api_client::static_tokens(&nodes),
             issuers: Vec::new(),
             security,
+            history: Some(HISTORY),
             extra_routes: Some(
                 tonic::service::Routes::new(sessions)
                     .into_axum_router()

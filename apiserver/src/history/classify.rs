@@ -1,0 +1,143 @@
+//! Tells routine changes from those that people make, and that an undo needs.
+
+use std::collections::BTreeMap;
+
+use memchr::memmem;
+use serde_json::value::RawValue;
+
+use super::layout::{Class, Record, ResourceId};
+use crate::storage::codec;
+
+/// The resources whose objects the built-in controllers make from other objects.
+const MANAGED_RESOURCES: [(&str, &str); 7] = [
+    ("", "pods"),
+    ("", "endpoints"),
+    ("apps", "replicasets"),
+    ("apps", "controllerrevisions"),
+    ("batch", "jobs"),
+    ("discovery.k8s.io", "endpointslices"),
+    ("resource.k8s.io", "resourceclaims"),
+];
+
+pub(super) fn classify(resource: &ResourceId, record: &Record) -> Class {
+    let is_routine =
+        is_controller_work(resource, record) || changes_only_status(record) == Some(true);
+    if is_routine {
+        Class::Routine
+    } else {
+        Class::Regular
+    }
+}
+
+fn is_controller_work(resource: &ResourceId, record: &Record) -> bool {
+    // Servers, nodes and service accounts have these names.
+    if !record.user.starts_with("system:") && !record.user.starts_with("kontiki:") {
+        return false;
+    }
+    let name = (resource.group.as_str(), resource.plural.as_str());
+    if !MANAGED_RESOURCES.contains(&name) {
+        return name == ("networking.k8s.io", "ipaddresses");
+    }
+    let is_delete = record.after.is_empty();
+    let object = if is_delete {
+        &record.before
+    } else {
+        &record.after
+    };
+    // Within strings, the quotes of these patterns would be escaped.
+    let metadata = codec::metadata_of(object).unwrap_or_default();
+    let has = |pattern: &[u8]| memmem::find(metadata, pattern).is_some();
+    if has(br#""controller":true"#) {
+        return true;
+    }
+    // Nothing recreates an object without a controller, so an undo needs its deletion.
+    let is_deletion = is_delete || has(br#""deletionTimestamp":""#);
+    // A service account may act for a person, as in a deployment pipeline.
+    let is_service_account = record.user.starts_with("system:serviceaccount:");
+    !is_deletion
+        && !is_service_account
+        && (!record.before.is_empty() || resource.plural == "endpoints")
+}
+
+/// Returns `None` unless both versions are objects.
+fn changes_only_status(record: &Record) -> Option<bool> {
+    let mut before = members(&record.before)?;
+    let mut after = members(&record.after)?;
+    Some(take_metadata(&mut before)? == take_metadata(&mut after)? && before == after)
+}
+
+/// Removes the status and the metadata from an object's members, and returns the metadata that a
+/// status update leaves alone.
+fn take_metadata<'a>(object: &mut BTreeMap<&str, &'a str>) -> Option<BTreeMap<&'a str, &'a str>> {
+    object.remove("status");
+    let mut metadata = members(object.remove("metadata")?.as_bytes())?;
+    metadata.retain(|name, _| !matches!(*name, "managedFields" | "generation"));
+    Some(metadata)
+}
+
+/// Returns the text of each member of a JSON object.
+fn members(json: &[u8]) -> Option<BTreeMap<&str, &str>> {
+    let raw: BTreeMap<&str, &RawValue> = serde_json::from_slice(json).ok()?;
+    Some(raw.into_iter().map(|(name, v)| (name, v.get())).collect())
+}
+
+#[cfg(test)]
+mod tests {
+    use serde_json::{Value, json};
+
+    use super::*;
+
+    #[test]
+    fn only_status_updates_and_the_work_of_controllers_are_routine() {
+        let bare = json!({"metadata": {"name": "a"}, "spec": {}});
+        let with = |patch: Value| {
+            let mut object = bare.clone();
+            for (name, value) in patch.as_object().unwrap() {
+                object[name] = value.clone();
+            }
+            object
+        };
+        let owned = with(json!({"metadata": {"ownerReferences": [{"controller": true}]}}));
+        let marked = with(json!({"metadata": {"deletionTimestamp": "now"}}));
+        let bound = with(json!({"spec": {"nodeName": "n"}}));
+        let ready = with(json!({"status": 1, "metadata": {"name": "a", "managedFields": []}}));
+        let labelled = with(json!({"status": 1, "metadata": {"name": "a", "labels": {}}}));
+        let none = Value::Null;
+        for (plural, user, before, after, is_routine) in [
+            ("pods", "kontiki:s1", &none, &owned, true),
+            ("pods", "system:node:n", &owned, &none, true),
+            ("pods", "kontiki:s1", &bare, &bound, true),
+            ("pods", "alice", &owned, &none, false),
+            ("pods", "system:serviceaccount:a:b", &none, &bare, false),
+            ("pods", "system:serviceaccount:a:b", &bare, &bound, false),
+            ("pods", "kontiki:s1", &bare, &marked, false),
+            ("pods", "system:node:n", &marked, &none, false),
+            ("endpoints", "kontiki:s1", &none, &bare, true),
+            ("endpoints", "kontiki:s1", &bare, &none, false),
+            ("secrets", "kontiki:s1", &owned, &none, false),
+            ("nodes", "alice", &bare, &ready, true),
+            ("nodes", "kontiki:s1", &bare, &labelled, false),
+            ("nodes", "kontiki:s1", &bare, &bound, false),
+        ] {
+            let stored = |object: &Value| match object {
+                Value::Null => bytes::Bytes::new(),
+                object => object.to_string().into(),
+            };
+            let resource = ResourceId {
+                plural: plural.into(),
+                ..ResourceId::default()
+            };
+            let record = Record {
+                user: user.into(),
+                before: stored(before),
+                after: stored(after),
+                ..Record::default()
+            };
+            assert_eq!(
+                classify(&resource, &record) == Class::Routine,
+                is_routine,
+                "{user} changes {plural} from {before} to {after}"
+            );
+        }
+    }
+}

@@ -1,0 +1,30 @@
+//! The object history: who changed what, and what existed at an earlier time.
+//!
+//! The leader follows the store's watch, and stores the changes in compressed batches, in the same
+//! store. Writes do not wait for it. A read combines those batches with the changes that the
+//! leader has not stored yet, so it sees every acknowledged write.
+//!
+//! A change has the object before and after it. The state at a time is therefore the current state
+//! with the later changes taken back, and old changes can be dropped without keeping a baseline.
+//!
+//! - `layout`: the stored keys and values.
+//! - `classify`: tells routine changes from those that people make.
+//! - `transcribe`: turns the store's events into changes.
+//! - `batch`: collects changes, and encodes them for the store.
+//! - `retention`: the settings, and which batches they drop.
+//! - `recorder`: the leader's loop.
+//! - `scan`: reads changes, newest first.
+//! - `access`: which changes a user may read.
+//! - `queries`: [`History`], with pages of changes and lists at a time.
+
+mod access;
+mod batch;
+mod classify;
+mod layout;
+pub(crate) mod queries;
+pub(crate) mod recorder;
+pub(crate) mod retention;
+mod scan;
+mod transcribe;
+
+pub(crate) use queries::History;

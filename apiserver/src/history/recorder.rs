@@ -1,0 +1,265 @@
+//! The leader's loop that stores the history and drops what is too old.
+//!
+//! Its position is in the store, so the next leader continues there. Every write is fenced and
+//! compares that position, so a change is stored exactly once.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use bytes::Bytes;
+use kontiki_base::env::Env;
+use kontiki_base::kv::{Compare, DeleteReq, Kv, KvError, Op, PutReq, Txn};
+use kontiki_base::{KeyRange, Revision, Term, limits};
+use prost::Message as _;
+
+use super::batch::{Batch, CHUNK_BYTES};
+use super::layout::{self, Class, STATE_KEY, State};
+use super::retention::{HistorySettings, Inventory, StoredBatch};
+use super::scan::{Indexes, read_state};
+use super::transcribe::Transcriber;
+
+/// Readers get the changes of this last period from the store's own history.
+const FLUSH_INTERVAL: Duration = Duration::from_secs(5);
+const RETRY_DELAY: Duration = Duration::from_secs(1);
+/// A failure that repeats this often is logged. One is normal when the leader changes.
+const FAILURES_PER_WARNING: u32 = 30;
+/// The settings that drop every batch.
+const KEEP_NOTHING: HistorySettings = HistorySettings {
+    max_age: Duration::ZERO,
+    max_bytes: 0,
+};
+
+/// Records the history whenever this server leads. Without `settings`, deletes it instead.
+pub(crate) async fn run(kv: Arc<dyn Kv>, env: Arc<dyn Env>, settings: Option<HistorySettings>) {
+    let mut failures = 0_u32;
+    loop {
+        let status = kv.status();
+        let lead = async {
+            if !status.is_leader {
+                return Ok(());
+            }
+            let recorder = Recorder::load(&*kv, &*env, status.term).await?;
+            match settings {
+                Some(settings) => recorder.record(&settings).await,
+                None => recorder.erase().await,
+            }
+        };
+        let work = async {
+            lead.await?;
+            std::future::pending::<Result<(), KvError>>().await
+        };
+        tokio::select! {
+            biased;
+            () = leadership_changed(&*kv, status.term, status.is_leader) => failures = 0,
+            Err(error) = work => {
+                failures = failures.wrapping_add(1);
+                if failures % FAILURES_PER_WARNING == 2 {
+                    tracing::warn!(%error, "cannot record the object history; retrying");
+                }
+                env.sleep(RETRY_DELAY).await;
+            }
+        }
+    }
+}
+
+async fn leadership_changed(kv: &dyn Kv, term: Term, is_leader: bool) {
+    loop {
+        let status = kv.status();
+        if (status.term, status.is_leader) != (term, is_leader) {
+            return;
+        }
+        kv.status_changed(status).await;
+    }
+}
+
+struct Recorder<'a> {
+    kv: &'a dyn Kv,
+    env: &'a dyn Env,
+    term: Term,
+    state: State,
+    /// The revision at which the state was stored. Zero if it has not been.
+    state_revision: Revision,
+    inventory: Inventory,
+}
+
+impl<'a> Recorder<'a> {
+    async fn load(kv: &'a dyn Kv, env: &'a dyn Env, term: Term) -> Result<Self, KvError> {
+        let (stored, at) = read_state(kv).await?;
+        let mut inventory = Inventory::default();
+        for class in Class::ALL {
+            let mut indexes = Indexes::new(class, at);
+            let mut batches = Vec::new();
+            while indexes.peek(kv).await?.is_some() {
+                batches.extend(indexes.pop().as_ref().map(StoredBatch::of));
+            }
+            let oldest_first = batches.into_iter().rev();
+            oldest_first.for_each(|batch| inventory.push(class, batch));
+        }
+        let state = stored.as_ref().map(layout::decode).transpose()?;
+        Ok(Self {
+            kv,
+            env,
+            term,
+            state: state.unwrap_or_default(),
+            state_revision: stored.map_or(Revision::ZERO, |stored| stored.mod_revision),
+            inventory,
+        })
+    }
+
+    /// Returns only if it fails.
+    async fn record(mut self, settings: &HistorySettings) -> Result<(), KvError> {
+        if self.state_revision == Revision::ZERO {
+            self.start_over().await?;
+        }
+        loop {
+            match self.follow(settings).await {
+                Err(KvError::Compacted { .. }) => tracing::warn!(
+                    "the object history has a gap: the store was restored, or compacted before \
+                     its changes were recorded"
+                ),
+                outcome => return outcome,
+            }
+            self.start_over().await?;
+        }
+    }
+
+    /// Continues from the store's current revision.
+    async fn start_over(&mut self) -> Result<(), KvError> {
+        let (_, revision) = read_state(self.kv).await?;
+        let now = self.env.now_wall().0;
+        let operations = self.delete_unindexed_data();
+        self.state = State {
+            revision: revision.get(),
+            time_ms: now,
+            complete_since_ms: now,
+            routine_since_ms: now,
+        };
+        self.commit(operations).await
+    }
+
+    async fn follow(&mut self, settings: &HistorySettings) -> Result<(), KvError> {
+        let mut transcriber = Transcriber::open(self.kv, &self.state).await?;
+        let mut clean_up = self.delete_unindexed_data();
+        loop {
+            let mut batch = Batch::default();
+            let mut interval = self.env.sleep(FLUSH_INTERVAL);
+            while batch.bytes < limits::MAX_HISTORY_BATCH_BYTES {
+                let events = tokio::select! {
+                    biased;
+                    () = &mut interval => break,
+                    events = transcriber.next() => events?,
+                };
+                transcriber.transcribe(&events, self.env.now_wall(), |change| batch.add(change))?;
+            }
+            // The position must keep up with the store, or a compaction would look like a gap. It
+            // is always one revision behind, because storing it is a write too.
+            let is_behind = transcriber.revision.get() > self.state.revision + 1;
+            if is_behind || batch.bytes > 0 {
+                if !clean_up.is_empty() {
+                    self.write(std::mem::take(&mut clean_up)).await?;
+                }
+                self.state.time_ms = transcriber.time_ms;
+                self.store(batch, transcriber.revision.get()).await?;
+            }
+            while let Some(operations) = self.drop_oldest(settings) {
+                self.commit(operations).await?;
+            }
+        }
+    }
+
+    /// Returns the deletes for the data of a batch that an earlier leader did not finish.
+    fn delete_unindexed_data(&self) -> Vec<Op> {
+        let ranges = Class::ALL.map(|class| class.data_range(self.state.revision + 1, i64::MAX));
+        ranges.map(delete).into()
+    }
+
+    /// Stores a batch that has the changes up to `revision`.
+    async fn store(&mut self, batch: Batch, revision: i64) -> Result<(), KvError> {
+        let encoded = batch.encode(self.state.revision, revision).await?;
+        let mut operations = Vec::new();
+        let mut bytes = 0;
+        for chunk in encoded.chunks {
+            bytes += chunk.key.len() + chunk.value.len();
+            operations.push(Op::Put(chunk));
+            if bytes >= CHUNK_BYTES || operations.len() >= limits::MAX_TXN_OPS / 2 {
+                self.write(std::mem::take(&mut operations)).await?;
+                bytes = 0;
+            }
+        }
+        for (class, index) in &encoded.indexes {
+            operations.push(put(class.index_key(revision), index.encode_to_vec()));
+            self.inventory.push(*class, StoredBatch::of(index));
+        }
+        self.state.revision = revision;
+        self.commit(operations).await
+    }
+
+    /// Returns the deletes for some of the batches that exceed the settings, and notes in the state
+    /// that they are missing.
+    fn drop_oldest(&mut self, settings: &HistorySettings) -> Option<Vec<Op>> {
+        let dropped = self.inventory.trim(settings, self.env.now_wall());
+        let mut operations = Vec::new();
+        for (class, batch) in Class::ALL.into_iter().zip(dropped) {
+            let Some(batch) = batch else { continue };
+            operations.push(delete(class.indexes_up_to(batch.revision)));
+            operations.push(delete(class.data_range(0, batch.revision)));
+            let since_ms = match class {
+                Class::Regular => &mut self.state.complete_since_ms,
+                Class::Routine => &mut self.state.routine_since_ms,
+            };
+            *since_ms = batch.time_ms.max(*since_ms);
+        }
+        (!operations.is_empty()).then_some(operations)
+    }
+
+    /// Only deletes, which even a full store accepts.
+    async fn erase(mut self) -> Result<(), KvError> {
+        if self.state_revision != Revision::ZERO {
+            let mut operations = self.delete_unindexed_data();
+            operations.push(delete(KeyRange::single(STATE_KEY)));
+            self.write(operations).await?;
+            self.state_revision = Revision::ZERO;
+            tracing::info!("deleting the object history, because it is turned off");
+        }
+        while let Some(operations) = self.drop_oldest(&KEEP_NOTHING) {
+            self.write(operations).await?;
+        }
+        Ok(())
+    }
+
+    /// Stores the state together with `operations`.
+    async fn commit(&mut self, mut operations: Vec<Op>) -> Result<(), KvError> {
+        operations.push(put(STATE_KEY.into(), self.state.encode_to_vec()));
+        self.state_revision = self.write(operations).await?;
+        Ok(())
+    }
+
+    async fn write(&self, operations: Vec<Op>) -> Result<Revision, KvError> {
+        let txn = Txn {
+            compare: vec![Compare::mod_equals(STATE_KEY, self.state_revision)],
+            success: operations,
+            failure: Vec::new(),
+        };
+        let response = self.kv.txn(txn, Some(self.term)).await?;
+        if response.succeeded {
+            Ok(response.revision)
+        } else {
+            Err(KvError::Unavailable(format!("{STATE_KEY} has changed")))
+        }
+    }
+}
+
+fn put(key: Bytes, value: Vec<u8>) -> Op {
+    Op::Put(PutReq {
+        key,
+        value: value.into(),
+        ..PutReq::default()
+    })
+}
+
+fn delete(range: KeyRange) -> Op {
+    Op::Delete(DeleteReq {
+        range,
+        prev_kv: false,
+    })
+}

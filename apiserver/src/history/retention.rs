@@ -1,0 +1,133 @@
+//! How much history is kept, and which batches are dropped to stay within that.
+
+use std::collections::VecDeque;
+use std::time::Duration;
+
+use kontiki_base::env::WallMs;
+use prost::Message as _;
+
+use super::layout::{BatchIndex, Class};
+
+/// The approximate cost of a segment's key and index entry. It also bounds the number of batches.
+const SEGMENT_OVERHEAD_BYTES: u64 = 512;
+/// The most batches that one transaction deletes.
+const MAX_DROPPED_BATCHES: usize = 32;
+
+/// How much object history is kept.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct HistorySettings {
+    pub max_age: Duration,
+    /// The size after compression. Routine changes are dropped first, down to a quarter of it.
+    pub max_bytes: u64,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) struct StoredBatch {
+    pub(super) revision: i64,
+    pub(super) time_ms: i64,
+    bytes: u64,
+}
+
+impl StoredBatch {
+    pub(super) fn of(index: &BatchIndex) -> Self {
+        let segments = index.segments.iter();
+        let bytes: u64 = segments
+            .map(|segment| segment.stored_bytes + SEGMENT_OVERHEAD_BYTES)
+            .sum();
+        Self {
+            revision: index.revision,
+            time_ms: index.time_ms,
+            bytes: bytes + index.encoded_len() as u64,
+        }
+    }
+}
+
+/// The stored batches of both classes, oldest first.
+#[derive(Default)]
+pub(super) struct Inventory {
+    batches: [VecDeque<StoredBatch>; 2],
+    bytes: [u64; 2],
+}
+
+impl Inventory {
+    pub(super) fn push(&mut self, class: Class, batch: StoredBatch) {
+        self.batches[class as usize].push_back(batch);
+        self.bytes[class as usize] += batch.bytes;
+    }
+
+    /// Returns the class whose oldest batch must be dropped next, if there is one.
+    fn next_to_drop(&self, settings: &HistorySettings, now: WallMs) -> Option<Class> {
+        let max_age_ms = i64::try_from(settings.max_age.as_millis()).unwrap_or(i64::MAX);
+        let has_expired = |class: &Class| {
+            let oldest = self.batches[*class as usize].front();
+            oldest.is_some_and(|batch| now.0.saturating_sub(batch.time_ms) > max_age_ms)
+        };
+        let [regular, routine] = self.bytes;
+        if regular + routine <= settings.max_bytes {
+            Class::ALL.into_iter().find(has_expired)
+        } else if routine > settings.max_bytes / 4 {
+            Some(Class::Routine)
+        } else {
+            Some(Class::Regular)
+        }
+    }
+
+    /// Removes some of the batches that exceed the settings. Returns the newest one of each class.
+    pub(super) fn trim(
+        &mut self,
+        settings: &HistorySettings,
+        now: WallMs,
+    ) -> [Option<StoredBatch>; 2] {
+        let mut dropped = [None; 2];
+        for _ in 0..MAX_DROPPED_BATCHES {
+            let Some(class) = self.next_to_drop(settings, now) else {
+                break;
+            };
+            let Some(batch) = self.batches[class as usize].pop_front() else {
+                break;
+            };
+            self.bytes[class as usize] -= batch.bytes;
+            dropped[class as usize] = Some(batch);
+        }
+        dropped
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const SETTINGS: HistorySettings = HistorySettings {
+        max_age: Duration::from_secs(1),
+        max_bytes: 100,
+    };
+
+    /// Adds batches of 10 bytes, and returns the bytes that remain of each class.
+    fn remaining(regular: i64, routine: i64, now: i64) -> [u64; 2] {
+        let mut inventory = Inventory::default();
+        for (class, count) in Class::ALL.into_iter().zip([regular, routine]) {
+            for revision in 0..count {
+                let batch = StoredBatch {
+                    revision,
+                    time_ms: revision,
+                    bytes: 10,
+                };
+                inventory.push(class, batch);
+            }
+        }
+        while inventory.trim(&SETTINGS, WallMs(now)) != [None; 2] {}
+        inventory.bytes
+    }
+
+    #[test]
+    fn routine_changes_do_not_crowd_out_others() {
+        assert_eq!(remaining(3, 500, 0), [30, 70]);
+        assert_eq!(remaining(500, 500, 0), [80, 20]);
+        assert_eq!(remaining(500, 0, 0), [100, 0]);
+    }
+
+    #[test]
+    fn old_batches_are_dropped() {
+        assert_eq!(remaining(3, 5, 1_002), [10, 30]);
+    }
+}

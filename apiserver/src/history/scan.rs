@@ -1,0 +1,287 @@
+//! Reads the history at one revision of the store, newest change first.
+
+use std::collections::VecDeque;
+use std::sync::Arc;
+
+use bytes::{Buf as _, Bytes};
+use kontiki_base::env::Env;
+use kontiki_base::kv::{Consistency, KeyValue, Kv, KvError, RangeReq};
+use kontiki_base::{Code, KeyRange, Revision, limits};
+use kontiki_registry::status::Status;
+use prost::Message as _;
+
+use super::layout::{
+    self, BatchIndex, Change, Class, Record, ResourceId, STATE_KEY, SegmentIndex, State,
+};
+use super::transcribe::Transcriber;
+use crate::error::Result;
+use crate::storage::cache::key_after;
+use crate::storage::store::CACHE_SYNC_TIMEOUT;
+
+const INDEX_PAGE_BATCHES: usize = 256;
+
+/// Reads the stored state, if there is one, and the store's revision.
+pub(super) async fn read_state(kv: &dyn Kv) -> Result<(Option<KeyValue>, Revision), KvError> {
+    let mut response = kv.range(RangeReq::new(KeyRange::single(STATE_KEY))).await?;
+    Ok((response.kvs.pop(), response.revision))
+}
+
+/// This member has reached `at`, so it needs no quorum to read there.
+fn read_at(range: KeyRange, at: Revision) -> RangeReq {
+    RangeReq {
+        at,
+        consistency: Consistency::Serializable,
+        ..RangeReq::new(range)
+    }
+}
+
+/// Reads the indexes of one class, newest first.
+pub(super) struct Indexes {
+    class: Class,
+    /// `None` after the last page.
+    request: Option<RangeReq>,
+    page: VecDeque<BatchIndex>,
+}
+
+impl Indexes {
+    pub(super) fn new(class: Class, at: Revision) -> Self {
+        Self {
+            class,
+            request: Some(RangeReq {
+                limit: INDEX_PAGE_BATCHES,
+                ..read_at(class.indexes_up_to(i64::MAX), at)
+            }),
+            page: VecDeque::new(),
+        }
+    }
+
+    /// Returns the revision of the next batch.
+    pub(super) async fn peek(&mut self, kv: &dyn Kv) -> Result<Option<i64>, KvError> {
+        if let Some(mut request) = self.request.take_if(|_| self.page.is_empty()) {
+            let page = kv.range_page(request.clone()).await?;
+            if let Some(last) = page.kvs.last().filter(|_| page.more) {
+                request.range.start = key_after(&last.key);
+                self.request = Some(request);
+            }
+            let indexes = page.kvs.iter().map(layout::decode);
+            self.page = indexes.collect::<Result<_, _>>()?;
+        }
+        Ok(self.page.front().map(|index| index.revision))
+    }
+
+    /// Returns the batch that `peek` has found.
+    pub(super) fn pop(&mut self) -> Option<BatchIndex> {
+        self.page.pop_front()
+    }
+}
+
+/// Selects changes. An empty string or a zero selects all.
+#[derive(Clone, Debug, Default)]
+pub(crate) struct Filter {
+    /// The group and the plural name.
+    pub(crate) resource: Option<(String, String)>,
+    pub(crate) namespace: String,
+    pub(crate) name: String,
+    pub(crate) since_ms: i64,
+    pub(crate) after_revision: i64,
+    pub(crate) before_revision: i64,
+    pub(crate) with_routine: bool,
+}
+
+impl Filter {
+    fn selects_resource(&self, resource: &ResourceId) -> bool {
+        let is_same = |(group, plural): &(String, String)| {
+            *group == resource.group && *plural == resource.plural
+        };
+        self.resource.as_ref().is_none_or(is_same)
+    }
+
+    fn may_select(&self, segment: &SegmentIndex) -> bool {
+        let may_contain = |name: &String| name.is_empty() || segment.may_contain(name);
+        self.selects_resource(&segment.resource)
+            && may_contain(&self.namespace)
+            && may_contain(&self.name)
+    }
+
+    const fn is_before(&self, revision: i64) -> bool {
+        self.before_revision == 0 || revision < self.before_revision
+    }
+
+    fn selects(&self, change: &Change) -> bool {
+        let record = &change.record;
+        self.selects_resource(&change.resource)
+            && (self.with_routine || !change.is_routine())
+            && (self.namespace.is_empty() || self.namespace == record.namespace)
+            && (self.name.is_empty() || self.name == record.name)
+            && record.time_ms > self.since_ms
+            && record.revision > self.after_revision
+            && self.is_before(record.revision)
+    }
+}
+
+/// Returns whether the reader may see the changes of a resource.
+pub(super) type MayRead<'a> = &'a (dyn Fn(&ResourceId) -> bool + Sync);
+
+pub(super) struct Scan<'a> {
+    kv: &'a dyn Kv,
+    filter: &'a Filter,
+    may_read: MayRead<'a>,
+    at: Revision,
+    pub(super) state: State,
+    /// The changes that no batch has yet. `None` once they have been returned.
+    tail: Option<Vec<Change>>,
+    logs: Vec<Indexes>,
+    /// The changes after this revision have been returned.
+    pub(super) position: i64,
+    /// How much has been decompressed.
+    pub(super) scanned_bytes: usize,
+}
+
+impl<'a> Scan<'a> {
+    /// Opens a scan that has every write that was acknowledged before the call.
+    pub(super) async fn open(
+        kv: &'a dyn Kv,
+        env: &dyn Env,
+        filter: &'a Filter,
+        may_read: MayRead<'a>,
+    ) -> Result<Self> {
+        let (state, at) = read_state(kv).await?;
+        let state = state.ok_or_else(|| not_ready("the leader has not started to record it"))?;
+        let classes = Class::ALL
+            .into_iter()
+            .filter(|class| filter.with_routine || *class == Class::Regular);
+        let mut scan = Self {
+            kv,
+            filter,
+            may_read,
+            at,
+            state: layout::decode(&state)?,
+            tail: None,
+            logs: classes.map(|class| Indexes::new(class, at)).collect(),
+            position: at.get(),
+            scanned_bytes: 0,
+        };
+        scan.tail = Some(scan.read_tail(env).await?);
+        Ok(scan)
+    }
+
+    async fn read_tail(&self, env: &dyn Env) -> Result<Vec<Change>> {
+        let mut changes = Vec::new();
+        if !self.filter.is_before(self.state.revision + 1) {
+            return Ok(changes);
+        }
+        let behind = |error| match error {
+            KvError::Compacted { .. } => not_ready("the leader is behind in recording it"),
+            other => other.into(),
+        };
+        let transcriber = Transcriber::open(self.kv, &self.state).await;
+        let mut transcriber = transcriber.map_err(behind)?;
+        let mut bytes = 0;
+        while transcriber.revision < self.at {
+            let events = tokio::select! {
+                biased;
+                events = transcriber.next() => events.map_err(behind)?,
+                () = env.sleep(CACHE_SYNC_TIMEOUT) => return Err(KvError::Timeout.into()),
+            };
+            let collect = |change: Change| {
+                if self.filter.selects(&change) && (self.may_read)(&change.resource) {
+                    bytes += change.object_bytes();
+                    changes.push(change);
+                }
+            };
+            let transcribed = transcriber.transcribe(&events, env.now_wall(), collect);
+            transcribed.map_err(behind)?;
+            if bytes > limits::MAX_HISTORY_READ_BYTES {
+                return Err(not_ready("the leader is behind in recording it"));
+            }
+            tokio::task::yield_now().await;
+        }
+        changes.reverse();
+        Ok(changes)
+    }
+
+    /// Returns the selected changes of the next batch, which may be none, or `None` at the end.
+    pub(super) async fn next(&mut self) -> Result<Option<Vec<Change>>, KvError> {
+        if let Some(tail) = self.tail.take() {
+            self.position = self.state.revision;
+            return Ok(Some(tail));
+        }
+        let indexes = self.next_indexes().await?;
+        let is_selected = |(_, index): &(Class, BatchIndex)| {
+            index.revision > self.filter.after_revision && index.time_ms > self.filter.since_ms
+        };
+        // The last routine change of a batch can be earlier than its last regular one, but not
+        // earlier than any change of an older batch.
+        if !indexes.iter().any(is_selected) {
+            return Ok(None);
+        }
+        let mut changes = Vec::new();
+        for (class, index) in &indexes {
+            self.position = index.after_revision;
+            if !self.filter.is_before(index.after_revision + 1) {
+                continue;
+            }
+            for segment in &index.segments {
+                if self.filter.may_select(segment) && (self.may_read)(&segment.resource) {
+                    changes.extend(self.read_segment(*class, index.revision, segment).await?);
+                }
+            }
+        }
+        changes.sort_by_key(|change| std::cmp::Reverse(change.record.revision));
+        Ok(Some(changes))
+    }
+
+    /// Returns the next batch's index in each class that has one.
+    async fn next_indexes(&mut self) -> Result<Vec<(Class, BatchIndex)>, KvError> {
+        let mut revisions = Vec::new();
+        for log in &mut self.logs {
+            revisions.push(log.peek(self.kv).await?);
+        }
+        let newest = revisions.iter().copied().max().flatten();
+        let logs = self.logs.iter_mut().zip(revisions);
+        Ok(logs
+            .filter(|(_, revision)| *revision == newest)
+            .filter_map(|(log, _)| Some((log.class, log.pop()?)))
+            .collect())
+    }
+
+    async fn read_segment(
+        &mut self,
+        class: Class,
+        batch: i64,
+        segment: &SegmentIndex,
+    ) -> Result<Vec<Change>, KvError> {
+        let key = |chunk| class.chunk_key(batch, &segment.resource, chunk);
+        let corrupt = |cause: &dyn std::fmt::Display| layout::corrupt(&key(0), cause);
+        let mut stored = Vec::new();
+        for chunk in 0..segment.chunks {
+            let request = read_at(KeyRange::single(key(chunk)), self.at);
+            let found = self.kv.range(request).await?.kvs.pop();
+            let data = found.as_ref().and_then(|kv| kv.value.strip_prefix(&[0]));
+            stored.extend_from_slice(data.ok_or_else(|| corrupt(&"a chunk is missing"))?);
+        }
+        if segment.is_compressed {
+            stored = zstd::decode_all(&stored[..]).map_err(|error| corrupt(&error))?;
+        }
+        self.scanned_bytes += stored.len();
+        let resource = Arc::new(segment.resource.clone());
+        let mut records = Bytes::from(stored);
+        let mut changes = Vec::new();
+        while records.has_remaining() {
+            let record = Record::decode_length_delimited(&mut records);
+            let change = Change {
+                resource: resource.clone(),
+                class,
+                record: record.map_err(|error| corrupt(&error))?,
+            };
+            changes.extend(self.filter.selects(&change).then_some(change));
+        }
+        tokio::task::yield_now().await;
+        Ok(changes)
+    }
+}
+
+fn not_ready(reason: &str) -> Status {
+    let message = format!("the object history is not available: {reason}; please try again");
+    Status::new(Code::Unavailable, message)
+}

@@ -1,0 +1,409 @@
+//! The object history: changes, reads at a time, authorization, retention and encryption.
+
+use std::time::Duration;
+
+use http::Method;
+use kontiki_apiserver::{ApiConfig, HistorySettings, SecurityConfig, SecuritySettings};
+use kontiki_base::KeyRange;
+use kontiki_base::kv::{KeyValue, Kv as _, RangeReq};
+use kontiki_mvcc::LocalKv;
+use kontiki_proto::api;
+use kontiki_proto::api::history_client::HistoryClient;
+use kontiki_proto::api::list_changes_response::Item;
+use serde_json::{Value, json};
+
+use crate::common::{Pki, Server, config};
+use crate::encryption::{aesgcm_provider, write_config};
+use crate::helpers::{SECRETS, assert_rejected, core_resource, eventually};
+
+const CONFIG_MAPS: &str = "/api/v1/namespaces/default/configmaps";
+const A_DAY: HistorySettings = HistorySettings {
+    max_age: Duration::from_secs(86_400),
+    max_bytes: 64 << 20,
+};
+
+async fn start_with(
+    kv: &LocalKv,
+    history: Option<HistorySettings>,
+    security: SecuritySettings,
+) -> Server {
+    let pki = Pki::new();
+    let config = ApiConfig {
+        history,
+        security: SecurityConfig::open(security).await.unwrap(),
+        ..config(&pki, kv)
+    };
+    Server::start_with(pki, kv.clone(), config).await
+}
+
+async fn start(kv: &LocalKv, history: HistorySettings) -> Server {
+    start_with(kv, Some(history), SecuritySettings::default()).await
+}
+
+async fn stored(kv: &LocalKv, prefix: &str) -> Vec<KeyValue> {
+    let range = KeyRange::prefix(format!("/kontiki/history/{prefix}"));
+    kv.range(RangeReq::new(range)).await.unwrap().kvs
+}
+
+/// Waits until the leader has stored all changes so far.
+async fn wait_for_batch(kv: &LocalKv) {
+    let revision = kv.revisions().revision;
+    eventually("the recorder stores a batch", async || {
+        let state = stored(kv, "state").await;
+        state.iter().any(|state| state.mod_revision > revision)
+    })
+    .await;
+}
+
+/// Returns a time after all changes so far, and before all later ones.
+async fn now() -> jiff::Timestamp {
+    let time = jiff::Timestamp::now();
+    tokio::time::sleep(Duration::from_millis(5)).await;
+    time
+}
+
+fn config_map(name: &str, value: &str) -> Value {
+    json!({"metadata": {"name": name, "labels": {"v": value}}, "data": {"k": value}})
+}
+
+/// Returns one field of each item of a list.
+fn column((code, list): (u16, Value), pointer: &str) -> Value {
+    assert_eq!(code, 200, "{list}");
+    let items = list["items"].as_array().unwrap().iter();
+    items
+        .map(|item| item.pointer(pointer).cloned().unwrap_or_default())
+        .collect()
+}
+
+#[tokio::test]
+async fn changes_and_earlier_states_outlive_compaction_and_restart() {
+    let kv = LocalKv::new();
+    let server = start(&kv, A_DAY).await;
+    server
+        .grant_permission("eve", "patch", "", "configmaps", &[])
+        .await;
+    let path = format!("{CONFIG_MAPS}/a");
+    let before_create = now().await;
+    server
+        .must_create(CONFIG_MAPS, config_map("a", "one"))
+        .await;
+    server
+        .must_create(CONFIG_MAPS, config_map("b", "one"))
+        .await;
+    let before_patch = now().await;
+    let patch = config_map("a", "two");
+    server.send_as("eve", Method::PATCH, &path, patch).await;
+    let before_delete = now().await;
+    wait_for_batch(&kv).await;
+    kv.compact(kv.revisions().revision).await.unwrap();
+    server.delete(&path, &Value::Null).await;
+    server.handle.shutdown().await;
+
+    let server = start(&kv, A_DAY).await;
+    for _ in 0..2 {
+        let changes = server.get(&format!("{path}?history=true")).await;
+        let field = |pointer| column(changes.clone(), pointer);
+        assert_eq!(field("/type"), json!(["DELETED", "MODIFIED", "ADDED"]));
+        assert_eq!(field("/user"), json!(["admin", "eve", "admin"]));
+        assert_eq!(field("/before/data/k"), json!(["two", "one", null]));
+        for (query, expected) in [
+            (format!("{before_create}"), json!([])),
+            (format!("{before_patch}"), json!(["one", "one"])),
+            (format!("{before_delete}"), json!(["two", "one"])),
+            (
+                format!("{before_delete}&labelSelector=v=two"),
+                json!(["two"]),
+            ),
+            (format!("{}", now().await), json!(["one"])),
+        ] {
+            let list = server
+                .get(&format!("{CONFIG_MAPS}?historyAt={query}"))
+                .await;
+            assert_eq!(column(list, "/data/k"), expected, "{query}");
+        }
+        let (_, object) = server
+            .get(&format!("{path}?historyAt={before_patch}"))
+            .await;
+        assert_eq!(object, changes.1["items"][2]["after"]);
+        // The second round reads the deletion from a batch.
+        server
+            .must_create(SECRETS, json!({"metadata": {"generateName": "s"}}))
+            .await;
+        wait_for_batch(&kv).await;
+    }
+    let too_early = format!("{path}?historyAt=2000-01-01T00:00:00Z");
+    assert_rejected(
+        server.get(&too_early).await,
+        410,
+        "the object history begins at",
+    );
+}
+
+#[tokio::test]
+async fn pages_have_every_change_once_and_large_objects_whole() {
+    let kv = LocalKv::new();
+    let server = start(&kv, A_DAY).await;
+    let large = "A".repeat(1_000_000);
+    let mut expected = Vec::new();
+    for n in 0..7 {
+        let value = if n % 2 == 0 { large.as_str() } else { "" };
+        let secret = json!({"metadata": {"name": format!("s{n}")}, "data": {"k": value}});
+        expected.insert(0, server.must_create(SECRETS, secret).await);
+    }
+    let mut found = Vec::new();
+    let mut next = Some(String::new());
+    while let Some(token) = next {
+        let path = format!("{SECRETS}?history=true&limit=2&continue={token}");
+        let page = server.get(&path).await;
+        next = page.1["metadata"]["continue"].as_str().map(Into::into);
+        found.extend(column(page, "/after").as_array().unwrap().clone());
+    }
+    assert!(found == expected, "{} changes", found.len());
+    assert!(!stored(&kv, "index/").await.is_empty());
+}
+
+#[tokio::test]
+async fn user_gets_only_the_history_of_objects_that_they_may_read() {
+    let server = start(&LocalKv::new(), A_DAY).await;
+    server
+        .grant_permission("eve", "get", "", "configmaps", &["mine"])
+        .await;
+    server
+        .grant_permission("eve", "list", "", "serviceaccounts", &[])
+        .await;
+    let since = now().await;
+    for name in ["mine", "theirs"] {
+        server
+            .must_create(CONFIG_MAPS, config_map(name, "one"))
+            .await;
+    }
+    let accounts = "/api/v1/namespaces/default/serviceaccounts";
+    server
+        .must_create(accounts, json!({"metadata": {"name": "robot"}}))
+        .await;
+    let get = async |path: &str| server.send_as("eve", Method::GET, path, Value::Null).await;
+    for query in [
+        "history=true".to_owned(),
+        format!("historyAt={}", now().await),
+    ] {
+        assert_eq!(get(&format!("{CONFIG_MAPS}/mine?{query}")).await.0, 200);
+        for path in [format!("{CONFIG_MAPS}/theirs"), CONFIG_MAPS.into()] {
+            assert_eq!(get(&format!("{path}?{query}")).await.0, 403);
+        }
+    }
+    let summary = get(&format!("/history?since={since}")).await;
+    assert_eq!(column(summary.clone(), "/name"), json!(["robot"]));
+    assert_eq!(column(summary, "/after"), json!([null]));
+
+    let channel = server
+        .grpc_channel(Some(server.pki.issue("eve", &[])))
+        .await;
+    let mut client = HistoryClient::new(channel);
+    for (name, is_allowed) in [("mine", true), ("theirs", false), ("", false)] {
+        let changes = api::ListChangesRequest {
+            resource: core_resource("configmaps"),
+            namespace: "default".into(),
+            name: name.into(),
+            ..api::ListChangesRequest::default()
+        };
+        let objects = api::ListAtRequest {
+            resource: changes.resource.clone(),
+            namespace: "default".into(),
+            name: name.into(),
+            time_ms: now().await.as_millisecond(),
+            ..api::ListAtRequest::default()
+        };
+        let changes = client.list_changes(changes).await;
+        let objects = client.list_at(objects).await;
+        if !is_allowed {
+            assert_eq!(changes.unwrap_err().code(), tonic::Code::PermissionDenied);
+            assert_eq!(objects.unwrap_err().code(), tonic::Code::PermissionDenied);
+            continue;
+        }
+        let mut changes = changes.unwrap().into_inner();
+        let mut next = async || changes.message().await.unwrap().and_then(|m| m.item);
+        assert!(matches!(next().await, Some(Item::Page(_))));
+        assert!(matches!(next().await, Some(Item::Change(c)) if c.name == name));
+        assert_eq!(next().await, None);
+        let mut objects = objects.unwrap().into_inner();
+        objects.message().await.unwrap();
+        assert_eq!(objects.message().await.unwrap().unwrap().items.len(), 1);
+    }
+}
+
+#[tokio::test]
+async fn next_tenant_of_a_namespace_does_not_see_the_previous_one() {
+    let server = start(&LocalKv::new(), A_DAY).await;
+    let shop = json!({"metadata": {"name": "shop"}});
+    let secrets = "/api/v1/namespaces/shop/secrets";
+    server.must_create("/api/v1/namespaces", shop.clone()).await;
+    server
+        .must_create(secrets, json!({"metadata": {"name": "old"}}))
+        .await;
+    let earlier = now().await;
+    server.delete(&format!("{secrets}/old"), &Value::Null).await;
+    let (_, mut terminating) = server.delete("/api/v1/namespaces/shop", &Value::Null).await;
+    terminating["spec"]["finalizers"] = json!([]);
+    server
+        .put("/api/v1/namespaces/shop/finalize", &terminating)
+        .await;
+    server.must_create("/api/v1/namespaces", shop).await;
+    server
+        .must_create(secrets, json!({"metadata": {"name": "new"}}))
+        .await;
+    let binding = json!({
+        "metadata": {"name": "eve"},
+        "roleRef": {"kind": "ClusterRole", "name": "cluster-admin"},
+        "subjects": [{"kind": "User", "name": "eve"}],
+    });
+    let bindings = "/apis/rbac.authorization.k8s.io/v1/namespaces/shop/rolebindings";
+    server.must_create(bindings, binding).await;
+    let get = async |path: &str| server.send_as("eve", Method::GET, path, Value::Null).await;
+    eventually("the binding applies", async || get(secrets).await.0 == 200).await;
+
+    let changes = format!("{secrets}?history=true");
+    let past = format!("{secrets}?historyAt={earlier}");
+    assert_eq!(column(get(&changes).await, "/name"), json!(["new"]));
+    assert_eq!(column(get(&past).await, "/metadata/name"), json!([]));
+    let summary = get("/history?namespace=shop").await;
+    assert_eq!(column(summary, "/name"), json!(["eve", "new"]));
+    assert_eq!(
+        column(server.get(&past).await, "/metadata/name"),
+        json!(["old"])
+    );
+}
+
+#[tokio::test]
+async fn status_updates_are_dropped_before_other_changes() {
+    let kv = LocalKv::new();
+    let settings = HistorySettings {
+        max_bytes: 200_000,
+        ..A_DAY
+    };
+    let server = start(&kv, settings).await;
+    let node = "/api/v1/nodes/n";
+    server
+        .must_create("/api/v1/nodes", json!({"metadata": {"name": "n"}}))
+        .await;
+    let created = now().await;
+    let mut random = 1_u64;
+    for _ in 0..10 {
+        let digits = (0..5_000).map(|_| {
+            random = random
+                .wrapping_mul(6_364_136_223_846_793_005)
+                .wrapping_add(1);
+            format!("{random:x}")
+        });
+        let status = json!({"status": {"nodeInfo": {"bootID": digits.collect::<String>()}}});
+        assert_eq!(
+            server
+                .merge_patch(&format!("{node}/status"), &status)
+                .await
+                .0,
+            200
+        );
+    }
+    let changes = format!("{node}?history=true&routine=true");
+    eventually("only the creation is left", async || {
+        column(server.get(&changes).await, "/type") == json!(["ADDED"])
+    })
+    .await;
+    let path = format!("{node}?historyAt={created}");
+    let (code, headers, _) = server.send(Method::GET, &path, &[], "").await;
+    assert_eq!(code, 200);
+    assert!(
+        headers["warning"]
+            .to_str()
+            .unwrap()
+            .contains("no longer kept")
+    );
+
+    server.handle.shutdown().await;
+    let server = start_with(&kv, None, SecuritySettings::default()).await;
+    eventually("turning the history off deletes it", async || {
+        let keys = stored(&kv, "").await;
+        keys.iter().all(|kv| kv.key == "/kontiki/history/writer")
+    })
+    .await;
+    assert_rejected(server.get(&changes).await, 400, "turned off");
+}
+
+#[tokio::test]
+async fn gap_after_a_compaction_is_reported() {
+    let kv = LocalKv::new();
+    let server = start(&kv, A_DAY).await;
+    let before_gap = now().await;
+    for name in ["a", "b"] {
+        server
+            .must_create(CONFIG_MAPS, config_map(name, "one"))
+            .await;
+    }
+    server.handle.shutdown().await;
+    kv.compact(kv.revisions().revision).await.unwrap();
+    let server = start(&kv, A_DAY).await;
+    let past = format!("{CONFIG_MAPS}?historyAt={before_gap}");
+    assert_rejected(server.get(&past).await, 410, "the object history begins at");
+}
+
+#[tokio::test]
+async fn history_of_secrets_is_encrypted_and_follows_key_rotation() {
+    let dir = tempfile::tempdir().unwrap();
+    let kv = LocalKv::new();
+    let [one, two] = ["one", "two"].map(aesgcm_provider);
+    let security = write_config(dir.path(), std::slice::from_ref(&one));
+    let server = start_with(&kv, Some(A_DAY), security).await;
+    let secret = json!({"metadata": {"name": "s"}, "data": {"k": "hushhush"}});
+    server.must_create(SECRETS, secret).await;
+    server.delete(&format!("{SECRETS}/s"), &Value::Null).await;
+    wait_for_batch(&kv).await;
+    let count = async |text: &str| {
+        let values = stored(&kv, "").await.into_iter().map(|kv| kv.value);
+        let has_text = |value: &bytes::Bytes| String::from_utf8_lossy(value).contains(text);
+        values.filter(has_text).count()
+    };
+    assert_eq!(count("hushhush").await, 0);
+    assert_ne!(count("aesgcm:v1:one:").await, 0);
+
+    write_config(dir.path(), &[two.clone(), one]);
+    eventually("the history is encrypted again", async || {
+        count("aesgcm:v1:one:").await == 0
+    })
+    .await;
+    server.handle.shutdown().await;
+    let server = start_with(&kv, Some(A_DAY), write_config(dir.path(), &[two])).await;
+    let changes = server.get(&format!("{SECRETS}/s?history=true")).await;
+    assert_eq!(column(changes, "/before/data/k"), json!(["hushhush", null]));
+}
+
+#[tokio::test]
+async fn parameters_that_would_be_ignored_are_rejected() {
+    let server = start(&LocalKv::new(), A_DAY).await;
+    let at = format!("historyAt={}", now().await);
+    for (path, text) in [
+        (
+            format!("{CONFIG_MAPS}?{at}&watch=true"),
+            "only a get or a list",
+        ),
+        (
+            format!("/api/v1/nodes/n/status?{at}"),
+            "only a get or a list",
+        ),
+        (
+            format!("{CONFIG_MAPS}?{at}&resourceVersion=5"),
+            "cannot be combined",
+        ),
+        (format!("{CONFIG_MAPS}?historyAt=noon"), "is not a time"),
+        (
+            format!("{CONFIG_MAPS}?history=true&labelSelector=a"),
+            "no selectors",
+        ),
+        (
+            "/api/v1/events?history=true".into(),
+            "events have no history",
+        ),
+    ] {
+        assert_rejected(server.get(&path).await, 400, text);
+    }
+    let path = format!("{CONFIG_MAPS}?history=true");
+    assert_rejected(server.delete(&path, &Value::Null).await, 400, "only a get");
+}
