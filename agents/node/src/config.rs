@@ -118,6 +118,8 @@ pub struct NodePolicy {
     pub image_gc: Option<ImageGcPolicy>,
     /// Resources that are reserved for the system and not allocatable to pods.
     pub system_reserved: kontiki_control::scheduler::resources::Resources,
+    /// How long the data of a deleted local volume stays in the trash.
+    pub volume_trash_retention: Duration,
     /// Location of the static pod manifests.
     pub static_pod_path: Option<PathBuf>,
     /// Directory for pods and plugin sockets, with the kubelet's layout. With `None`, they are in

@@ -2,6 +2,7 @@
 //! image garbage collection. They have the kubelet's names.
 
 use std::path::{Path, PathBuf};
+use std::time::Duration;
 
 use anyhow::{Context as _, Result, bail, ensure};
 use clap::Args;
@@ -12,6 +13,7 @@ use kontiki_node::eviction::policy::{
     BySignal, EvictionPolicy, ImageGcPolicy, Period, ThresholdValue,
 };
 
+use super::history::parse_retention;
 use super::kubelet::KubeletArgs;
 pub use super::kubelet::images::load_registries;
 
@@ -128,6 +130,11 @@ pub(crate) struct NodePolicyArgs {
     )]
     minimum_image_ttl_duration: Period,
 
+    /// How long the data of a deleted `local` volume stays on the disk, for `kontiki undo`. It is
+    /// removed earlier when space is low. With 0, it is removed at once
+    #[arg(long, value_name = "TIME", default_value = "1d", value_parser = parse_retention)]
+    volume_trash_retention: Duration,
+
     /// Inject the faults of chaos experiments into this node's pods
     #[arg(long)]
     enable_experiments: bool,
@@ -195,6 +202,7 @@ impl NodePolicyArgs {
             eviction,
             image_gc,
             system_reserved: reserved,
+            volume_trash_retention: self.volume_trash_retention,
             static_pod_path,
             enable_experiments: self.enable_experiments,
             ..self.kubelet.into_policy()?

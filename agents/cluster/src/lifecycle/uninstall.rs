@@ -9,7 +9,7 @@ use anyhow::{Context as _, Result, bail, ensure};
 use clap::Args;
 use kontiki_node::host::paths::RootDir;
 use kontiki_node::uninstall::{InstalledNode, remove_path};
-use kontiki_node::volumes::local_volumes_dir;
+use kontiki_node::volumes::{TRASH_DIR, local_volumes_dir};
 use kontiki_proto::settings_file::expand_home;
 
 use crate::client::network::load_saved;
@@ -181,7 +181,7 @@ impl Service {
         }
         let volumes = local_volumes_dir(&self.data_dir);
         ensure!(
-            self.section == "server" || list(&volumes)?.is_empty(),
+            self.section == "server" || list(&volumes)?.iter().all(|dir| dir.ends_with(TRASH_DIR)),
             "{} holds local persistent volumes. Move away those that you need, or add \
              --delete-data",
             volumes.display()

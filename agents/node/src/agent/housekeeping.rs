@@ -74,6 +74,8 @@ pub(super) async fn run(ctx: Arc<NodeContext>) {
         root_dir: &ctx.root_dir,
         client: ctx.objects.client(),
         env: &ctx.env,
+        trash_retention: ctx.policy.volume_trash_retention,
+        space_check: Arc::new(ctx.policy.eviction.clone()),
         events: &ctx.events,
     };
     tokio::join!(

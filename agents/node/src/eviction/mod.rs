@@ -4,8 +4,10 @@
 //! - [`policy`]: the signals and thresholds that the administrator configures
 //! - `stats`: measures memory, disk and PIDs
 //! - `thresholds`: finds the thresholds that are met
+//! - `headroom`: when the trash of local volumes must give way
 //! - `rank`: selects the pods to evict, and rejects new pods under pressure
 
+mod headroom;
 pub mod policy;
 pub(crate) mod rank;
 pub(crate) mod stats;

@@ -1,10 +1,12 @@
 //! The parts of the node that the background tasks for volumes use.
 
 use std::sync::Arc;
+use std::time::Duration;
 
 use kontiki_base::env::Env;
 use kontiki_client::api::Client;
 
+use super::trash::SpaceCheck;
 use crate::api::events::NodeEventRecorder;
 use crate::host::paths::RootDir;
 
@@ -14,5 +16,8 @@ pub struct VolumeContext<'a> {
     pub root_dir: &'a RootDir,
     pub client: &'a Client,
     pub env: &'a Arc<dyn Env>,
+    /// How long the data of a deleted local volume stays in the trash.
+    pub trash_retention: Duration,
+    pub space_check: Arc<dyn SpaceCheck>,
     pub events: &'a NodeEventRecorder,
 }

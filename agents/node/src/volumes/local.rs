@@ -20,6 +20,7 @@ use serde_json::{Value, json};
 
 use super::paths::{clean_relative_path, links_dir};
 use super::remove::unmount_below;
+use super::trash;
 use crate::api::object_cache::ObjectCache;
 use crate::host::blocking;
 use crate::host::paths::RootDir;
@@ -34,7 +35,7 @@ pub fn local_volumes_dir(data_dir: &Path) -> PathBuf {
         .join("volumes")
 }
 
-fn pv_dir(volume: &PersistentVolume, root_dir: &RootDir) -> anyhow::Result<PathBuf> {
+pub(super) fn pv_dir(volume: &PersistentVolume, root_dir: &RootDir) -> anyhow::Result<PathBuf> {
     let name = meta::name(&volume.metadata);
     let clean = clean_relative_path(name)?;
     if clean.components().count() == 1 {
@@ -58,7 +59,7 @@ pub(super) async fn provision(
     let has_data = finalizers::contains(&volume.metadata, local_storage::DATA_FINALIZER);
     let exists = blocking::probe_volume(&dir, move |dir| {
         if has_data {
-            dir.try_exists()
+            trash::take_back(dir)
         } else {
             create_pv_dir(dir).map(|()| true)
         }
@@ -156,7 +157,8 @@ async fn set_data_finalizer(client: &Client, name: &str, is_set: bool) -> Result
 }
 
 /// Reclaims a PV that is being deleted: removes its directory if the reclaim policy is `Delete`,
-/// and then its finalizer. Returns false if a pod still uses the volume.
+/// and then its finalizer. With `trash_at`, the current time in seconds, the directory goes to the
+/// trash. Returns false if a pod still uses the volume.
 ///
 /// # Errors
 /// Returns file system and API errors.
@@ -164,6 +166,7 @@ pub(super) async fn reclaim_pv(
     volume: &PersistentVolume,
     root_dir: &RootDir,
     client: &Client,
+    trash_at: Option<i64>,
 ) -> anyhow::Result<bool> {
     let dir = pv_dir(volume, root_dir)?;
     let policy = volume
@@ -173,7 +176,11 @@ pub(super) async fn reclaim_pv(
     let should_delete = policy == Some("Delete");
     let root_dir = root_dir.clone();
     let is_unused = blocking::change_volume(&dir, move |dir| {
-        remove_if_unused(&root_dir, dir, should_delete)
+        let is_unused = !is_in_use(&root_dir, dir)?;
+        if is_unused && should_delete {
+            remove(dir, trash_at)?;
+        }
+        io::Result::Ok(is_unused)
     })
     .await?;
     if is_unused {
@@ -182,21 +189,22 @@ pub(super) async fn reclaim_pv(
     Ok(is_unused)
 }
 
-/// Returns false if a pod still uses the directory. Otherwise removes it if `should_delete` is set.
-fn remove_if_unused(root_dir: &RootDir, dir: &Path, should_delete: bool) -> io::Result<bool> {
-    if is_in_use(root_dir, dir)? {
-        return Ok(false);
-    }
-    if should_delete {
-        // Anything that a container mounted in there is not part of the volume and must not be
-        // deleted.
-        unmount_below(dir)?;
-        match std::fs::remove_dir_all(dir) {
-            Err(e) if e.kind() != io::ErrorKind::NotFound => return Err(e),
-            _ => {}
+fn remove(dir: &Path, trash_at: Option<i64>) -> io::Result<()> {
+    // Anything that a container mounted in there is not part of the volume and must not be deleted.
+    unmount_below(dir)?;
+    if let Some(now_seconds) = trash_at {
+        match trash::discard(dir, now_seconds) {
+            // Deleting a volume must free space even on a full disk.
+            Err(error) if error.kind() != io::ErrorKind::NotFound => {
+                tracing::warn!(dir = %dir.display(), %error, "cannot move a volume to the trash");
+            }
+            _ => return Ok(()),
         }
     }
-    Ok(true)
+    match std::fs::remove_dir_all(dir) {
+        Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(()),
+        outcome => outcome,
+    }
 }
 
 /// Returns whether any pod on this node, including one that is not cleaned up yet, links to `dir`

@@ -9,7 +9,8 @@
 //!   `token`, `trust_bundle` and `pod_certificate`. `atomic_writer` writes them.
 //! - `pvc` resolves PVCs, `link` records where each such volume is, and `pv_mount` exposes `local`
 //!   PVs to backup tools.
-//! - `local` and `reclaim` provision and delete the volumes of the built-in local provisioner.
+//! - `local` and `reclaim` provision and delete the volumes of the built-in local provisioner,
+//!   and `trash` keeps deleted ones for a while.
 //! - `csi` handles the volumes of CSI drivers that run on this node.
 //! - `empty_dir`, `host_path` and `image` set up the volumes of those types.
 //! - `background` runs the periodic tasks, on the node that `context` describes.
@@ -45,6 +46,7 @@ mod subpath;
 mod tests;
 mod tmpfs;
 mod token;
+mod trash;
 mod trust_bundle;
 
 pub use background::run_background_tasks;
@@ -60,3 +62,4 @@ pub use remove::{release, remove};
 pub use stats::pvc_usage;
 pub(crate) use stats::volume_state;
 pub(crate) use subpath::open_beneath;
+pub use trash::{SpaceCheck, TRASH_DIR};

@@ -1,7 +1,8 @@
 //! Reclaims the disk space of locally provisioned PVs that are being deleted. A finalizer keeps
-//! each PV until this node has removed its data.
+//! each PV until this node has removed its data, or moved it to the trash.
 
 use std::collections::BTreeMap;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Mutex, PoisonError};
 use std::time::Duration;
 
@@ -14,17 +15,22 @@ use kontiki_control::{Kind, meta};
 use tokio::sync::Notify;
 
 use super::context::VolumeContext;
-use super::local;
+use super::{local, trash};
 use crate::api::reflector::{ReflectorEvent, run_reflector};
+use crate::host::blocking;
 
 /// Interval between attempts for a volume that a pod still uses or that could not be removed.
 const RETRY_INTERVAL: Duration = Duration::from_secs(2);
+const PURGE_INTERVAL: Duration = Duration::from_secs(10);
 
-/// The PVs to reclaim, by name.
+/// The PVs whose directories must be removed or may have to be restored, by name.
 #[derive(Default)]
 struct ReclaimQueue {
     volumes: Mutex<BTreeMap<String, PersistentVolume>>,
     changed: Notify,
+    is_listed: AtomicBool,
+    /// The PVs are listed, and those that were restored have their directories back.
+    is_synced: AtomicBool,
 }
 
 impl ReclaimQueue {
@@ -38,10 +44,10 @@ impl ReclaimQueue {
                 let metadata = &volume.metadata;
                 // While the PV protection finalizer is present, a PVC may still be bound to the
                 // volume.
-                let is_reclaimable = finalizers::contains(metadata, local_storage::DATA_FINALIZER)
-                    && !finalizers::contains(metadata, pv_protection::FINALIZER);
+                let is_protected = finalizers::contains(metadata, pv_protection::FINALIZER);
+                let has_data = finalizers::contains(metadata, local_storage::DATA_FINALIZER);
                 let name = meta::name(metadata).to_owned();
-                if meta::is_deleting(metadata) && is_reclaimable {
+                if has_data && !(meta::is_deleting(metadata) && is_protected) {
                     self.lock().insert(name, volume)
                 } else {
                     self.lock().remove(&name)
@@ -51,11 +57,21 @@ impl ReclaimQueue {
         }
     }
 
+    /// Removes a PV from the queue, unless it has changed meanwhile.
+    fn finish(&self, volume: &PersistentVolume) {
+        let name = meta::name(&volume.metadata);
+        let mut volumes = self.lock();
+        if volumes.get(name) == Some(volume) {
+            volumes.remove(name);
+        }
+    }
+
     fn handle_event(&self, event: ReflectorEvent) {
         match event {
             ReflectorEvent::Replace(objects) => {
                 self.lock().clear();
                 objects.iter().for_each(|object| self.upsert(object));
+                self.is_listed.store(true, Ordering::Relaxed);
             }
             ReflectorEvent::Upsert(object) => self.upsert(&object),
             ReflectorEvent::Delete(key) => drop(self.lock().remove(&key.name)),
@@ -84,24 +100,26 @@ pub(super) async fn run_reclaimer(ctx: &VolumeContext<'_>) {
     );
     let worker = async {
         loop {
+            let is_listed = queue.is_listed.load(Ordering::Relaxed);
             let pending: Vec<PersistentVolume> = queue.lock().values().cloned().collect();
             for volume in &pending {
                 let name = meta::name(&volume.metadata);
-                match local::reclaim_pv(volume, ctx.root_dir, ctx.client).await {
-                    Ok(true) => {
-                        tracing::info!(volume = name, "reclaimed local volume");
-                        queue.lock().remove(name);
-                    }
+                match reconcile(ctx, volume).await {
+                    Ok(true) => queue.finish(volume),
                     Ok(false) => {}
                     Err(error) => {
                         tracing::warn!(
                             volume = name,
                             error = %format_args!("{error:#}"),
-                            "cannot reclaim local volume; retrying"
+                            "cannot reclaim or restore a local volume; retrying"
                         )
                     }
                 }
             }
+            let are_restored = (queue.lock().values()).all(|pv| meta::is_deleting(&pv.metadata));
+            queue
+                .is_synced
+                .store(is_listed && are_restored, Ordering::Relaxed);
             let is_idle = queue.lock().is_empty();
             tokio::select! {
                 () = queue.changed.notified() => {}
@@ -109,5 +127,42 @@ pub(super) async fn run_reclaimer(ctx: &VolumeContext<'_>) {
             }
         }
     };
-    tokio::join!(reflector, worker);
+    tokio::join!(reflector, worker, purge_trash(ctx, &queue.is_synced));
+}
+
+/// Returns false if a pod still uses a deleted volume.
+async fn reconcile(ctx: &VolumeContext<'_>, volume: &PersistentVolume) -> anyhow::Result<bool> {
+    if !meta::is_deleting(&volume.metadata) {
+        // An undo has created the PV again. Its data must leave the trash even if no pod uses it.
+        let dir = local::pv_dir(volume, ctx.root_dir)?;
+        blocking::probe_volume(&dir, trash::take_back).await?;
+        return Ok(true);
+    }
+    let has_trash = !ctx.trash_retention.is_zero();
+    let trash_at = has_trash.then(|| ctx.env.now_wall().0 / 1_000);
+    let is_reclaimed = local::reclaim_pv(volume, ctx.root_dir, ctx.client, trash_at).await?;
+    if is_reclaimed {
+        let name = meta::name(&volume.metadata);
+        tracing::info!(volume = name, "reclaimed local volume");
+    }
+    Ok(is_reclaimed)
+}
+
+/// Never returns. Nothing expires until the node knows which volumes were restored while it was off.
+async fn purge_trash(ctx: &VolumeContext<'_>, is_synced: &AtomicBool) {
+    let dir = local::local_volumes_dir(ctx.root_dir.data_dir());
+    loop {
+        ctx.env.sleep(PURGE_INTERVAL).await;
+        let now_seconds = ctx.env.now_wall().0 / 1_000;
+        let expiry = if is_synced.load(Ordering::Relaxed) {
+            trash::expiry(now_seconds, ctx.trash_retention)
+        } else {
+            i64::MIN
+        };
+        let space = ctx.space_check.clone();
+        let purged = blocking::change_volume(&dir, move |dir| trash::purge(dir, expiry, &*space));
+        if let Err(error) = purged.await {
+            tracing::warn!(%error, "cannot empty the trash of local volumes; retrying");
+        }
+    }
 }

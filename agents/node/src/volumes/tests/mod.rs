@@ -407,6 +407,7 @@ async fn local_provisioner_volume_is_created_in_the_data_dir_and_reclaimed() {
             &fixture.stored_pv(),
             &fixture.root_dir(),
             fixture.objects.client(),
+            None,
         )
         .await
         .unwrap()
@@ -674,9 +675,14 @@ async fn root_dir_has_the_layout_of_the_kubelet() {
     .map(|dir| std::fs::read_to_string(volumes.join(format!("kubernetes.io~{dir}/key"))).ok());
     let root_dir = fixture.root_dir();
     let reclaim = async || {
-        local::reclaim_pv(&fixture.stored_pv(), &root_dir, fixture.objects.client())
-            .await
-            .unwrap()
+        local::reclaim_pv(
+            &fixture.stored_pv(),
+            &root_dir,
+            fixture.objects.client(),
+            None,
+        )
+        .await
+        .unwrap()
     };
     let is_reclaimed_while_in_use = reclaim().await;
     super::release(&root_dir, "u").await.unwrap();
