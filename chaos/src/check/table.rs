@@ -320,6 +320,13 @@ pub const CHECKS: &[Check] = &[
         evaluator: Evaluator::Harness,
     },
     Check {
+        name: "restore",
+        predicate: "in a simulation with backups, a restore to any second yields the state at one \
+                    revision, which the cluster had during that second; a restore of the latest \
+                    time succeeds, and has the last change",
+        evaluator: Evaluator::Harness,
+    },
+    Check {
         name: "availability",
         predicate: "while the faults are within what the cluster tolerates, writes are \
                     acknowledged again within 10 s of any fault, and within the plan's limits",

@@ -133,6 +133,8 @@ catalogue! {
     "M96" "apiserver/src/verbs/commit.rs" "an idempotency key is not recorded, so a retry is executed again", "at-least-once delivery" => "K31";
     "M97" "agents/control/src/dra/taints.rs" "a DeviceTaintRule taints devices that it does not select", "an ignored selector" => "K32";
     "M98" "agents/node/src/volumes/pod_certificate/mod.rs" "a pod's certificate is never renewed", "a timer that is not rearmed" => "K26";
+    "M99" "store/src/snapshot/changes/replay.rs" "a restore to a point in time applies changes after that time", "an ignored upper bound" => "restore";
+    "M100" "store/src/snapshot/changes/shipper.rs" "a partitioned member records its own revision as that of the second", "a stale read" => "restore";
 }
 
 #[cfg(test)]

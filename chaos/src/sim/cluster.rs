@@ -17,6 +17,7 @@ use kontiki_store::wal::sim::SimDisk;
 use kontiki_store::wal::{WalError, WalOptions};
 use tokio::sync::mpsc;
 
+use super::backups;
 use super::kube::cloud::SimCloud;
 use super::kube::node::Machine;
 use super::kube::server::ControlPlane;
@@ -265,6 +266,7 @@ impl SimCluster {
         let oracle = Arc::clone(&self.oracle);
         let knobs = self.knobs;
         let cloud = self.cloud.clone();
+        let scratch = self.scratch.clone();
         process.spawn(async move {
             match Member::start(config, deps).await {
                 Ok(member) => {
@@ -275,6 +277,10 @@ impl SimCluster {
                         Some(member.peer_handler()),
                         Some(member.router()),
                     );
+                    if knobs.backups {
+                        let member = Arc::clone(&member);
+                        own_process.spawn(backups::ship(member, own_process.env(), scratch));
+                    }
                     if knobs.nodes > 0 {
                         match ControlPlane::start(
                             &member,

@@ -11,11 +11,13 @@
 //! - [`oracle`]: checks Raft invariants on the members' internal state at every step.
 //! - [`etcd`]: the etcd clients, which record a history.
 //! - [`kube`]: the Kubernetes control plane, nodes and API clients.
+//! - [`backups`]: ships the members' changes, and checks restores from them.
 //! - [`cluster`]: the members and their machines.
 //! - [`nemesis`]: injects and heals the faults.
 //! - [`run`]: one run from start to verdict.
 //! - [`cli`]: `kontiki chaos sim` and `kontiki chaos replay`.
 
+pub mod backups;
 pub mod cli;
 pub mod cluster;
 pub mod etcd;

@@ -14,15 +14,15 @@ use tokio::time::Instant;
 use super::cluster::SimCluster;
 use super::etcd::load::Load;
 use super::etcd::{client, load};
-use super::kube;
 use super::nemesis::{FaultCounts, Nemesis};
 use super::oracle::OracleStats;
 use super::runtime::rt;
 use super::runtime::scratch::ScratchDir;
 use super::runtime::trace::{SIMULATOR, Trace, TraceEvent};
 use super::schedule::workload::Workload;
-use super::schedule::{Schedule, TornWrites};
+use super::schedule::{Fault, Schedule, TornWrites};
 use super::transport::http::Channel;
+use super::{backups, kube};
 use crate::check::{self, Verdict, Violation};
 use crate::history::{
     ApiFrame, FinalState, Header, History, OpResponse, RangeQuery, Record, Recorder,
@@ -160,6 +160,7 @@ async fn simulate(schedule: &Schedule, print: bool, scratch: PathBuf) -> Outcome
     load.stop_watching.store(true, Ordering::Relaxed);
     futures::future::join_all(clients.watchers).await;
     recorder.record(Record::End { at: trace.now() });
+    let restores = check_restores(&cluster, schedule);
     let live = cluster.occupied_hosts();
     let api_counts = match kube_workload {
         Some(kube_workload) => kube_workload.stop(&cluster).await,
@@ -196,6 +197,10 @@ async fn simulate(schedule: &Schedule, print: bool, scratch: PathBuf) -> Outcome
         .into_iter()
         .for_each(|sample| recorder.record(Record::Sample(sample)));
     let mut outcome = build_outcome(&cluster, &recorder, faults);
+    if let Some(restores) = restores {
+        outcome.ops.insert("restores", restores);
+        outcome.checks.insert("restore", restores > 0);
+    }
     if schedule.knobs.nodes > 0 {
         outcome.ops.insert(
             "REST watch disconnects",
@@ -217,6 +222,30 @@ async fn simulate(schedule: &Schedule, print: bool, scratch: PathBuf) -> Outcome
     }
     cluster.kill_members(&live, None).await;
     outcome
+}
+
+/// Runs the `restore` check if the run has backups, and returns how many restores it compared.
+fn check_restores(cluster: &SimCluster, schedule: &Schedule) -> Option<usize> {
+    if !schedule.knobs.backups {
+        return None;
+    }
+    let mut changes = cluster.oracle.changes();
+    changes.sort_by_key(|change| change.revision);
+    let mut faults = schedule.faults.iter().map(|scheduled| scheduled.fault);
+    let recorded = backups::Recorded {
+        changes,
+        first_applied: cluster.oracle.first_applied(),
+        end: cluster.trace.now(),
+        has_true_clocks: !faults.any(|f| matches!(f, Fault::WallJump { .. } | Fault::Drift { .. })),
+    };
+    let restores = backups::check(&cluster.scratch, &recorded).unwrap_or_else(|error| {
+        cluster.oracle.report_violation("sim", format!("{error:#}"));
+        backups::Restores::default()
+    });
+    for violation in restores.violations {
+        cluster.oracle.report_violation("restore", violation);
+    }
+    Some(restores.count)
 }
 
 /// The Kubernetes side of a run: the API clients, and the task that observes the nodes.

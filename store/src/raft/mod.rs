@@ -39,7 +39,7 @@ pub mod probe;
 mod requests;
 pub mod runtime;
 mod storage;
-mod task;
+pub(crate) mod task;
 #[cfg(test)]
 mod tests;
 mod transport;

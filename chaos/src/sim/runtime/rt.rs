@@ -23,6 +23,11 @@ use super::trace::{NodeId, Trace, TraceEvent};
 /// even a short run crosses a minute boundary.
 const EPOCH_MS: i64 = 1_767_225_630_000;
 
+/// The inverse of [`wall_to_sim_time`].
+pub fn sim_to_wall_time(sim_ns: u64) -> i64 {
+    (EPOCH_MS * 1_000_000).saturating_add_unsigned(sim_ns)
+}
+
 /// Converts a simulated wall-clock time to the time since the start of the simulation, both in
 /// nanoseconds.
 pub fn wall_to_sim_time(wall_ns: i64) -> u64 {

@@ -407,6 +407,7 @@ fn plan_knobs(plan: &Plan) -> Knobs {
         flush_every_ms: 5_000,
         shuffle: 0,
         value_bytes: 200,
+        backups: false,
         nodes: if plan.workload.deployment.is_some() || plan.workload.rush || plan.workload.mounts {
             plan.topology.nodes
         } else {

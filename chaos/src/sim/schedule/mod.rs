@@ -343,6 +343,10 @@ pub struct Knobs {
     /// changes.
     #[serde(default, skip_serializing_if = "is_default")]
     pub steady: bool,
+    /// Whether the members ship their changes to a shared directory, from which the run ends by
+    /// restoring.
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub backups: bool,
 }
 
 fn is_default<T: Default + PartialEq>(value: &T) -> bool {
@@ -387,6 +391,7 @@ impl Schedule {
         let run_ms = u64::try_from(time.as_millis()).unwrap_or(u64::MAX);
         let mut knobs = random_knobs(&mut rng);
         let kinds: Vec<u64> = (0..FAULT_KINDS).filter(|_| rng.chance(450_000)).collect();
+        knobs.backups = RngStream::new(seed, "backups", 0).chance(200_000);
         knobs.spares = u8::from(kinds.contains(&ADD_MEMBER_KIND));
         let mut faults = Vec::new();
         // The rate is between one fault every three seconds and three faults per second.
@@ -505,6 +510,7 @@ impl Schedule {
             think_ms: 150,
             members: schedule.knobs.members.max(3),
             lists_us,
+            backups: false,
             ..schedule.knobs
         };
         let mut workload_rng = RngStream::new(seed, "workloads", 0);
@@ -603,6 +609,7 @@ fn random_knobs(rng: &mut RngStream) -> Knobs {
         informer_lag_ms: 0,
         workloads: Workloads::default(),
         steady: false,
+        backups: false,
     }
 }
 

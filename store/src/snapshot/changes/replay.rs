@@ -12,6 +12,7 @@ use std::str::FromStr;
 use futures::{StreamExt as _, stream};
 use kontiki_base::env::WallMs;
 use kontiki_base::ids::Revision;
+use kontiki_base::mutant;
 use prost::Message as _;
 
 use super::log::{Log, SegmentName, is_from_future, list_logs};
@@ -361,7 +362,8 @@ impl Merge<'_> {
                 .map_err(io_error("read", path))?;
             for change in segment.changes {
                 let revision = revision_of(&change.revision_key)?;
-                if written < revision && revision <= self.revision {
+                // Mutant M99: a replay applies whole segments, past the requested revision.
+                if written < revision && mutant!("M99", revision <= self.revision, true) {
                     tree.put(change.revision_key, change.record)?;
                 }
             }

@@ -14,12 +14,15 @@ use kontiki_base::env::MonoTime;
 use kontiki_base::ids::Revision;
 use kontiki_base::key::KeyRange;
 use kontiki_base::kv::{KvError, RangeReq};
+use kontiki_base::mutant;
 use kontiki_mvcc::{ReadError, View};
 use tokio::sync::Notify;
 
 use super::log::{Log, SegmentName, is_from_future, list_logs};
 use super::segment::{self, Segment};
 use super::timeline::{Mark, Timeline};
+use crate::raft::task::run_blocking;
+use crate::read::Workers;
 use crate::service::Service;
 use crate::snapshot::SnapshotError;
 use crate::snapshot::location::SnapshotLocation;
@@ -55,7 +58,7 @@ enum ShipError {
     #[error(transparent)]
     Store(#[from] ReadError),
     #[error(transparent)]
-    Task(#[from] tokio::task::JoinError),
+    Task(#[from] std::io::Error),
     #[error("the disk has too little free space")]
     NoSpace,
     #[error("cannot read the store's revision: {0}")]
@@ -189,7 +192,13 @@ impl Shipper {
             let elapsed = env.now_wall().0.rem_euclid(1_000).unsigned_abs();
             env.sleep(Duration::from_millis(1_000 - elapsed)).await;
             let second = self.current_second();
-            let error = match self.linearizable_revision().await {
+            // Mutant M100: a partitioned member records its own revision as that of the second.
+            let sampled = mutant!(
+                "M100",
+                self.linearizable_revision().await,
+                Ok(self.revision())
+            );
+            let error = match sampled {
                 Ok(revision) if self.current_second() == second => {
                     self.shared().timeline.record(second, revision);
                     None
@@ -421,6 +430,7 @@ impl Shipper {
         read: impl FnOnce(&dyn View) -> Result<T, ReadError> + Send + 'static,
     ) -> Result<T, ShipError> {
         let view = self.store.views.view();
-        Ok(tokio::task::spawn_blocking(move || read(&*view)).await??)
+        let is_inline = matches!(self.store.reader.workers(), Workers::Inline);
+        Ok(run_blocking(is_inline, move || read(&*view)).await??)
     }
 }

@@ -13,6 +13,7 @@ use bytes::Bytes;
 use self::file::PartialFile;
 use self::s3::{S3Location, S3Options, Upload};
 use super::{OnProgress, SnapshotError, io_error};
+use crate::raft::task::run_blocking;
 
 const S3_SCHEME: &str = "s3://";
 
@@ -223,9 +224,11 @@ async fn on_blocking_thread<T: Send + 'static>(
     work: impl FnOnce(&Path) -> Result<T, SnapshotError> + Send + 'static,
 ) -> Result<T, SnapshotError> {
     let owned = path.to_owned();
-    tokio::task::spawn_blocking(move || work(&owned))
+    // A simulation has one thread, and must stay deterministic.
+    let is_simulated = kontiki_proto::process::current().is_some();
+    run_blocking(is_simulated, move || work(&owned))
         .await
-        .map_err(|error| io_error("access", path)(error.into()))?
+        .map_err(io_error("access", path))?
 }
 
 impl fmt::Display for SnapshotLocation {
