@@ -13,12 +13,15 @@ use kontiki_agents::Caches;
 use kontiki_base::metrics::Format;
 use kontiki_control::quantity;
 use kontiki_proto::store as pb;
+use kontiki_store::election_report::{Election, merge_observations};
 use kontiki_store::service::Service;
 
 use super::report::{self, Member, Node, Role, StatusReport, Vitals};
 use super::{component_metrics, diagnose, page, stored_state};
 use crate::backup::server::ServerBackups;
 use crate::memory::MemoryManager;
+
+const MAX_REPORTED_ELECTIONS: usize = 50;
 
 /// Registers the function through which this member reports its vitals to its peers.
 pub(crate) fn register_vitals_source(
@@ -108,7 +111,7 @@ fn certificate_validity(certificate: &Path) -> Option<(i64, i64)> {
 
 async fn build_report(store: &Arc<Service>, caches: &Caches) -> StatusReport {
     let started = store.env.now_wall().0;
-    let (observed, _) = store.membership.observations(true).await;
+    let (observed, unreachable) = store.membership.observations(true).await;
     let query_window = started..=store.env.now_wall().0.max(started);
     let raft = store.raft_status();
     let max_applied = observed
@@ -157,6 +160,7 @@ async fn build_report(store: &Arc<Service>, caches: &Caches) -> StatusReport {
             .map(|object| node_status(object))
             .collect(),
         problems: Vec::new(),
+        elections: recent_elections(&observed, &unreachable),
     };
     report.members.sort_by(|a, b| a.name.cmp(&b.name));
     report.problems = diagnose::problems(&report);
@@ -164,6 +168,22 @@ async fn build_report(store: &Arc<Service>, caches: &Caches) -> StatusReport {
         .problems
         .extend(stored_state::problems(store, caches).await);
     report
+}
+
+fn recent_elections(
+    observed: &[pb::MemberObservations],
+    unreachable: &[pb::Silent],
+) -> Vec<report::Election> {
+    let elections = merge_observations(observed, unreachable).elections;
+    let skipped = elections.len().saturating_sub(MAX_REPORTED_ELECTIONS);
+    let recent = elections.into_iter().skip(skipped);
+    let convert = |election: Election| report::Election {
+        term: election.term,
+        at_ms: election.at_ms,
+        leader: election.leader.name,
+        cause: election.because,
+    };
+    recent.map(convert).collect()
 }
 
 /// `query_window` is the local clock from sending the query until the last response. A member's

@@ -5,7 +5,7 @@
 //! - `stored_state`: the problems of stored objects and node records.
 //! - `handler`: the server side, which gathers the report with or without a leader.
 //! - `component_metrics`: the metrics pages of the scheduler and the controllers.
-//! - `page` and `page.html`: the console.
+//! - `page` and `console/`: the console.
 //! - `console_proxy`: `kontiki console`.
 //! - `alerts.yaml` and `dashboard.json`: Prometheus alerting rules and a Grafana dashboard.
 

@@ -18,6 +18,18 @@ pub struct StatusReport {
     pub members: Vec<Member>,
     pub nodes: Vec<Node>,
     pub problems: Vec<Problem>,
+    /// The most recent elections, oldest first.
+    pub(crate) elections: Vec<Election>,
+}
+
+#[derive(Clone, Debug, Default, Serialize, Deserialize)]
+#[serde(default, rename_all = "camelCase")]
+pub(crate) struct Election {
+    pub(crate) term: u64,
+    /// Milliseconds since the epoch.
+    pub(crate) at_ms: i64,
+    pub(crate) leader: String,
+    pub(crate) cause: String,
 }
 
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
