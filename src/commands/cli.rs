@@ -10,6 +10,10 @@ use kontiki_cluster::apply::ApplyArgs;
 use kontiki_cluster::config::agent::AgentArgs;
 use kontiki_cluster::config::server::ServerArgs;
 use kontiki_cluster::doctor::command::DoctorArgs;
+use kontiki_cluster::history::diff::DiffArgs;
+use kontiki_cluster::history::get::GetArgs;
+use kontiki_cluster::history::log::HistoryArgs;
+use kontiki_cluster::history::undo::UndoArgs;
 use kontiki_cluster::host::paths::default_config_path;
 use kontiki_cluster::install::args::{AgentInstallArgs, ServerInstallArgs};
 use kontiki_cluster::lifecycle::uninstall::UninstallArgs;
@@ -117,6 +121,17 @@ pub(crate) enum Command {
     Manifest(Manifest),
     /// Apply manifests in one transaction: entirely or not at all
     Apply(ApplyArgs),
+    /// List who changed or deleted an object, when, and how
+    History(HistoryArgs),
+    /// Show how the objects of a namespace or the cluster have changed since a time
+    Diff(DiffArgs),
+    /// Show the objects that existed at an earlier time
+    Get(GetArgs),
+    /// Revert a change, or restore a deleted object with all that it took along
+    ///
+    /// Shows its plan and asks before it writes. A namespace is restored with its contents, a CRD
+    /// with its objects, an owner with its dependents, and a PVC with its `local` volume.
+    Undo(UndoArgs),
     /// Export the .proto files of the gRPC API
     #[command(subcommand)]
     Proto(ProtoCommand),

@@ -4,7 +4,7 @@
 //! that awaits it, so this crate would otherwise compile most of them again after every change.
 
 use anyhow::Result;
-use kontiki_cluster::{agent, install, login, server, why};
+use kontiki_cluster::{agent, history, install, login, server, why};
 use kontiki_proto::env::{SystemEnv, terminated};
 use kontiki_testbed::local_cluster::{down, import, up};
 
@@ -40,6 +40,10 @@ pub(crate) async fn run(command: Command, otlp_endpoint: Option<&str>) -> Result
         Command::Upgrade(command) => command.run().await?,
         Command::Manifest(manifest) => print!("{}", manifest.text()),
         Command::Apply(args) => Box::pin(kontiki_cluster::apply::run(&args)).await?,
+        Command::History(args) => Box::pin(history::log::run(&args)).await?,
+        Command::Diff(args) => Box::pin(history::diff::run(&args)).await?,
+        Command::Get(args) => Box::pin(history::get::run(&args)).await?,
+        Command::Undo(args) => Box::pin(history::undo::run(&args)).await?,
         Command::Proto(command) => command.run()?,
         Command::Config(command) => config::run(&command).await?,
         Command::Store(store_args) => match store_args.command {

@@ -115,6 +115,16 @@ impl Cluster {
         )
     }
 
+    /// Runs a `kontiki` command that takes a kubeconfig, as the administrator.
+    pub fn kontiki_as_admin(&self, args: &[&str]) -> Output {
+        run(
+            Command::new(&self.binary)
+                .args(args)
+                .env("KUBECONFIG", self.file("kubeconfig")),
+            COMMAND_TIMEOUT,
+        )
+    }
+
     /// Runs `kubectl` as the administrator.
     pub fn kubectl(&self, args: &[&str]) -> Output {
         let home = self.dir.path().join("kubectl-home");

@@ -1,6 +1,7 @@
 //! Helpers for end-to-end tests: clusters started with `kontiki up`, store members as processes,
-//! golden tests of client scripts, and an OTLP trace collector.
+//! golden tests of client scripts, a browser, and an OTLP trace collector.
 
+pub mod browser;
 pub mod cluster;
 pub mod collector;
 pub mod machine;

@@ -245,7 +245,7 @@ async fn serve(
         network,
         cluster_dns,
         labels: BTreeMap::new(),
-        capacity: None,
+        capacity: args.simulated_capacity,
         policy: NodePolicy {
             cgroup_driver: args.cgroup_driver,
             unsafe_sysctls: args.allowed_unsafe_sysctls,

@@ -8,13 +8,13 @@ use clap::Args;
 use kontiki_base::env::Env as _;
 use kontiki_base::object::Gvk;
 use kontiki_proto::api;
-use kontiki_proto::api::discovery_client::DiscoveryClient;
 use kontiki_proto::api::resources_client::ResourcesClient;
 use kontiki_proto::env::SystemEnv;
 use kontiki_registry::json::str_at;
 use serde_json::Value;
 use tonic::Code;
 
+use crate::client::discovery::resource_types;
 use crate::client::manifests;
 use crate::client::rest::{KubeArgs, KubeClient};
 
@@ -124,22 +124,6 @@ fn describe(object: &Value) -> String {
         str_at(object, &["kind"]),
         str_at(object, &["metadata", "name"])
     )
-}
-
-async fn resource_types(kube: &KubeClient) -> Result<Vec<api::ResourceType>> {
-    // This request finds a server that responds.
-    kube.get("/version").await?;
-    let (channel, request) = kube.grpc(api::ListResourceTypesRequest {}).await?;
-    match DiscoveryClient::new(channel)
-        .list_resource_types(request)
-        .await
-    {
-        Ok(response) => Ok(response.into_inner().types),
-        Err(error) if error.code() == Code::Unimplemented => {
-            bail!("this server cannot apply objects atomically; upgrade it, or use `kubectl apply`")
-        }
-        Err(error) => bail!("cannot list the resource types: {}", error.message()),
-    }
 }
 
 /// Returns the resource type of one of the `objects`.

@@ -15,9 +15,11 @@
 //! - `server`, `agent`: assemble a server and a node agent from their flags.
 //! - `doctor`: checks that this machine can be a server or a node.
 //! - `migrate`: converts the snapshot of a kubeadm or k3s cluster.
+//! - `sandbox`: restores a backup for `kontiki up --from`.
 //! - `install`: creates or joins a cluster, and starts the systemd service.
 //! - `login`: writes a kubeconfig that fails over between servers.
 //! - `why`: explains the cluster's decisions.
+//! - `history`: `kontiki history`, `diff`, `get` and `undo`.
 //! - `apply`, `proto_export`: `kontiki apply` and `kontiki proto export`.
 //! - `telemetry`: logging and trace export.
 
@@ -27,6 +29,7 @@ pub mod backup;
 pub mod client;
 pub mod config;
 pub mod doctor;
+pub mod history;
 pub mod host;
 pub mod install;
 pub mod lifecycle;
@@ -35,6 +38,7 @@ pub mod memory;
 mod migrate;
 pub mod pki;
 pub mod proto_export;
+pub mod sandbox;
 pub mod server;
 pub mod status;
 pub mod store;

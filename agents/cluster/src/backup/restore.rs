@@ -147,6 +147,15 @@ impl RestoreSource {
             skip_hash_check: true,
             stopped: Arc::default(),
         };
+        self.restore_with(plan, converted).await
+    }
+
+    /// Restores the snapshot as the store of any member. `converted` replaces its keys.
+    pub(crate) async fn restore_with(
+        &self,
+        plan: RestorePlan,
+        converted: Option<&Entries>,
+    ) -> Result<RestoreSummary> {
         let file = SnapshotFile::open(self.local_file.path())?;
         let bar = ProgressDisplay::new();
         Ok(restore::restore_converted(

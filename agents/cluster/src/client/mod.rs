@@ -3,6 +3,7 @@
 //! - `kubeconfig`: finds and merges kubeconfig files, and resolves a context.
 //! - `kubeconfig_edit`: adds entries to a kubeconfig file.
 //! - `rest`: a minimal Kubernetes REST client.
+//! - `discovery`: the resource types that a cluster serves.
 //! - `local`: the in-process channel from a server's controllers to its API server.
 //! - `manifests`: reads objects from files.
 //! - `etcd`: the endpoint and credential flags for a store.
@@ -13,6 +14,7 @@
 //! - `cert_manager`: certificate renewal and server discovery for nodes and logins.
 
 pub(crate) mod cert_manager;
+pub(crate) mod discovery;
 pub(crate) mod elections;
 pub mod etcd;
 pub(crate) mod kubeconfig;

@@ -4,6 +4,7 @@ use std::net::SocketAddr;
 use std::path::PathBuf;
 
 use clap::Args;
+use kontiki_node::Capacity;
 use kontiki_node::cgroups::CgroupDriver;
 
 use super::node_policy::NodePolicyArgs;
@@ -77,8 +78,28 @@ pub struct AgentArgs {
     #[arg(long, value_name = "LIST", value_delimiter = ',')]
     pub(crate) allowed_unsafe_sysctls: Vec<String>,
 
+    /// Millicores and bytes of memory of a simulated node. For `kontiki up --from`
+    #[arg(
+        long,
+        hide = true,
+        value_name = "CPU,MEMORY",
+        conflicts_with = "cri_socket"
+    )]
+    #[arg(value_parser = parse_capacity)]
+    pub(crate) simulated_capacity: Option<Capacity>,
+
     #[command(flatten)]
     pub(crate) policy: NodePolicyArgs,
+}
+
+fn parse_capacity(text: &str) -> anyhow::Result<Capacity> {
+    let (cpu_milli, memory_bytes) = text.split_once(',').unwrap_or((text, ""));
+    Ok(Capacity {
+        cpu_milli: cpu_milli.parse()?,
+        memory_bytes: memory_bytes.parse()?,
+        // `--max-pods` takes precedence.
+        pods: 0,
+    })
 }
 
 /// The value of `--cluster-dns`. `None` stands for `none`.

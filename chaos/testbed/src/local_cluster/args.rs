@@ -6,6 +6,7 @@ use std::time::Duration;
 use clap::{Args, ValueEnum};
 use kontiki_cluster::config::network::NetworkArgs;
 use kontiki_cluster::host::paths::default_data_dir;
+use kontiki_cluster::sandbox::SandboxArgs;
 use kontiki_machinery::duration_flags::parse_seconds;
 
 use super::node_pool::NodePoolArgs;
@@ -29,7 +30,7 @@ pub struct UpArgs {
     #[arg(long, default_value_t = 3, value_parser = clap::value_parser!(u8).range(1..=9))]
     pub servers: u8,
 
-    /// Number of nodes
+    /// Number of nodes. A sandbox has those of its backup instead
     #[arg(long, default_value_t = 2, value_parser = clap::value_parser!(u8).range(0..=50))]
     pub nodes: u8,
 
@@ -72,6 +73,9 @@ pub struct UpArgs {
     /// Use random ports instead of the well-known ones. For clusters that other commands start
     #[arg(long, hide = true)]
     pub(crate) any_ports: bool,
+
+    #[command(flatten)]
+    pub(crate) sandbox: SandboxArgs,
 }
 
 /// Arguments of `kontiki down`.

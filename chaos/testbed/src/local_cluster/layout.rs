@@ -34,6 +34,8 @@ pub struct State {
     pub(crate) forward: SocketAddr,
     pub servers: Vec<Server>,
     pub nodes: Vec<Node>,
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub(crate) sandbox: Option<Sandbox>,
 }
 
 /// One control plane server.
@@ -51,6 +53,12 @@ pub struct Server {
     pub(crate) peer: u16,
 }
 
+impl Server {
+    pub(crate) fn peer_url(&self) -> String {
+        format!("https://127.0.0.1:{}", self.peer)
+    }
+}
+
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub struct Node {
     /// `node-1`, `node-2`, and so on.
@@ -61,8 +69,29 @@ pub struct Node {
     pub(crate) port: u16,
 }
 
+/// The part of the state file that makes a cluster a sandbox, for as long as it exists.
+#[derive(Clone, Debug, Serialize, Deserialize)]
+pub(crate) struct Sandbox {
+    /// False until every server has its store.
+    pub(super) is_restored: bool,
+    /// The nodes that the processes `node-1`, `node-2` and so on simulate.
+    pub(super) nodes: Vec<SimulatedNode>,
+    /// Whether the backup has more nodes, which no process simulates.
+    pub(super) has_other_nodes: bool,
+    pub(super) encryption_provider_config: Option<PathBuf>,
+}
+
+#[derive(Clone, Debug, Serialize, Deserialize)]
+pub(super) struct SimulatedNode {
+    pub(super) name: String,
+    /// The flags that give the agent the node's size and labels.
+    pub(super) flags: Vec<String>,
+}
+
 /// The format version of the state file that this binary writes.
 const STATE_VERSION: u32 = 1;
+/// Earlier versions must refuse a sandbox: they would run its containers and call its webhooks.
+pub(super) const SANDBOX_STATE_VERSION: u32 = 2;
 
 /// Preferred, well-known ports. If one is in use, a free port is chosen instead.
 const LOAD_BALANCER_PORT: u16 = 6443;
@@ -164,10 +193,10 @@ impl Layout {
         };
         let state: State = serde_json::from_str(&text)
             .with_context(|| format!("{} is corrupt; remove it to start over", path.display()))?;
-        if state.version != STATE_VERSION {
+        if ![STATE_VERSION, SANDBOX_STATE_VERSION].contains(&state.version) {
             bail!(
                 "{} was written by another version of kontiki (format {}, but this version reads \
-                 {STATE_VERSION})",
+                 up to {SANDBOX_STATE_VERSION})",
                 path.display(),
                 state.version
             );
@@ -300,6 +329,7 @@ impl State {
             forward,
             servers,
             nodes,
+            sandbox: None,
         })
     }
 

@@ -6,6 +6,7 @@
 //! - `ephemeral`: a cluster that another command starts for one test.
 //! - `import`: `kontiki image`, which imports images into the nodes.
 //! - `layout`: paths, ports and the state file.
+//! - `sandbox`: a cluster that starts from a backup.
 //! - `plan`: the command line of each process.
 //! - `supervisor`: keeps the processes running.
 //! - `signals`: the events that stop the cluster.
@@ -26,6 +27,7 @@ mod node_pool;
 mod plan;
 mod publish;
 pub mod readiness;
+mod sandbox;
 mod signals;
 mod supervisor;
 pub mod up;

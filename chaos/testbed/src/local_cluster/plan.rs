@@ -11,7 +11,7 @@ use kontiki_cluster::pki::local_ca::LocalCa;
 use kontiki_cluster::pki::profile::{Subject, server_names};
 use kontiki_machinery::cidr::IpFamily;
 
-use super::layout::{Layout, Node, Server, State};
+use super::layout::{Layout, Node, Sandbox, Server, State};
 use super::node_pool::SpareNode;
 use super::supervisor::ProcessSpec;
 use crate::nodes::Testbed;
@@ -166,7 +166,7 @@ fn server_spec(
             state
                 .servers
                 .iter()
-                .map(|s| format!("{}=https://127.0.0.1:{}", s.name, s.peer)),
+                .map(|s| format!("{}={}", s.name, s.peer_url())),
         ),
     );
     flag(
@@ -204,6 +204,7 @@ fn server_spec(
     flag("ca", path_arg(&identities.ca.ca_cert()));
     flag("cert", path_arg(&files.cert));
     flag("key", path_arg(&files.key));
+    command.extend(state.sandbox.iter().flat_map(Sandbox::server_flags));
     Ok(ProcessSpec {
         name: server.name.clone(),
         command,
@@ -223,10 +224,14 @@ fn node_spec(
     let ip = testbed.map_or(IpAddr::V4(Ipv4Addr::LOCALHOST), |(t, index)| {
         t.node_plan(index).ip
     });
+    let simulated = state.sandbox.iter().flat_map(|sandbox| &sandbox.nodes);
+    let simulated = (state.nodes.iter().zip(simulated))
+        .find_map(|(process, simulated)| (process.name == node.name).then_some(simulated));
+    let name = simulated.map_or(&node.name, |simulated| &simulated.name);
     let subject = Subject {
-        user: format!("system:node:{}", node.name),
+        user: format!("system:node:{name}"),
         groups: vec!["system:nodes".into()],
-        names: vec![node.name.clone(), ip.to_string()],
+        names: vec![name.clone(), ip.to_string()],
     };
     let files = identities
         .ca
@@ -234,7 +239,7 @@ fn node_spec(
     let mut command = prefix.to_vec();
     command.extend(["agent".into(), "--enable-experiments".into()]);
     let mut flag = |name: &str, value: String| command.push(format!("--{name}={value}"));
-    flag("name", node.name.clone());
+    flag("name", name.clone());
     flag("data-dir", path_arg(&layout.process_dir(&node.name)));
     flag(
         "servers",
@@ -251,6 +256,7 @@ fn node_spec(
     flag("ca", path_arg(&identities.ca.ca_cert()));
     flag("cert", path_arg(&files.cert));
     flag("key", path_arg(&files.key));
+    command.extend(simulated.iter().flat_map(|node| node.flags.clone()));
     if let Some((testbed, index)) = testbed {
         let node = testbed.node_plan(index);
         command.extend(node.agent_flags());

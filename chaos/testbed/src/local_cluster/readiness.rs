@@ -41,9 +41,14 @@ impl ReadyReport {
             "  Kubernetes  https://{} (load balancer for all servers)",
             state.forward
         );
+        let scheme = if state.sandbox.is_some() {
+            "https"
+        } else {
+            "http"
+        };
         for server in &state.servers {
             println!(
-                "  {:<11} https://127.0.0.1:{}  etcd http://127.0.0.1:{}  context \
+                "  {:<11} https://127.0.0.1:{}  etcd {scheme}://127.0.0.1:{}  context \
                  {DEFAULT_CONTEXT}-{}",
                 server.name, server.api, server.client, server.name
             );

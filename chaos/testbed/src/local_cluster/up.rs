@@ -18,7 +18,8 @@ use super::plan::Identities;
 use super::signals::Signals;
 use super::supervisor::StateFile;
 use super::{
-    down, kubeconfig, layout, load_balancer, node_pool, plan, publish, readiness, supervisor,
+    down, kubeconfig, layout, load_balancer, node_pool, plan, publish, readiness, sandbox,
+    supervisor,
 };
 use crate::nodes;
 use crate::nodes::Testbed;
@@ -41,8 +42,12 @@ async fn run_cluster(args: &UpArgs, otlp_endpoint: Option<&str>) -> Result<()> {
         kontiki_cluster::config::node_policy::load_registries(file)?;
     }
     let layout = Layout::open(&args.data_dir)?;
-    if args.detach && std::env::var_os(DETACHED_ENV).is_none() {
-        return detach(args, &layout).await;
+    if std::env::var_os(DETACHED_ENV).is_none() {
+        check_sandbox_flags(args, &layout)?;
+        sandbox::create(args, &layout).await?;
+        if args.detach {
+            return detach(args, &layout).await;
+        }
     }
     let lock = layout.lock()?;
     // Random ports rarely collide, but real nodes also need a subnet of their own.
@@ -62,13 +67,17 @@ async fn prepare(args: &UpArgs, layout: &Layout) -> Result<State> {
     if let Some(previous) = &previous {
         down::stop_children(layout, previous).await?;
     }
-    let runtime = choose_runtime(args.runtime)?;
+    let sandbox = previous.as_ref().and_then(|state| state.sandbox.as_ref());
+    let (runtime, node_count) = match sandbox {
+        Some(sandbox) => ("hollow", sandbox.nodes.len()),
+        None => (choose_runtime(args.runtime)?, args.nodes.into()),
+    };
     publish::check(&args.publish, runtime == "cri" && args.nodes > 0)?;
     let existing_network = previous.as_ref().map(|_| layout.network()).transpose()?;
     let network = args.network.resolve(existing_network)?;
     if let Some(range) = network
         .all_cidrs()
-        .find(|range| nodes::overlaps_node_network(*range))
+        .find(|range| sandbox.is_none() && nodes::overlaps_node_network(*range))
     {
         bail!("{range} overlaps the addresses of the nodes of `kontiki up`: choose another range");
     }
@@ -88,7 +97,7 @@ async fn prepare(args: &UpArgs, layout: &Layout) -> Result<State> {
         // The servers of an existing cluster are Raft voters, so their number cannot change.
         Some(existing) if existing.servers.len() == usize::from(args.servers) => {
             existing.ensure_ports_are_free()?;
-            let nodes = State::plan(0, usize::from(args.nodes), runtime)?.nodes;
+            let nodes = State::plan(0, node_count, runtime)?.nodes;
             State {
                 nodes,
                 runtime: runtime.into(),
@@ -113,6 +122,26 @@ async fn prepare(args: &UpArgs, layout: &Layout) -> Result<State> {
         i32::try_from(std::process::id()).context("the process ID is out of range")?;
     layout.save(&state)?;
     Ok(state)
+}
+
+/// A sandbox must not run the containers of the cluster that it copies.
+fn check_sandbox_flags(args: &UpArgs, layout: &Layout) -> Result<()> {
+    let existing = layout.load()?.and_then(|state| state.sandbox);
+    if existing
+        .as_ref()
+        .is_some_and(|sandbox| !sandbox.is_restored)
+    {
+        bail!(
+            "the restore of this sandbox has not finished: if it was interrupted, run `kontiki \
+             down --purge --data-dir {}`",
+            layout.dir.display()
+        );
+    }
+    let is_sandbox = args.sandbox.from.is_some() || existing.is_some();
+    if is_sandbox && (args.runtime == Runtime::Cri || args.pool.max_nodes.is_some()) {
+        bail!("a sandbox simulates the nodes of its backup: omit --runtime cri and --max-nodes");
+    }
+    Ok(())
 }
 
 fn choose_runtime(requested: Runtime) -> Result<&'static str> {
@@ -345,7 +374,9 @@ async fn detach(args: &UpArgs, layout: &Layout) -> Result<()> {
         .lock()
         .context("the cluster may already be running; check with `kontiki status`")?;
     // Report runtime problems on the terminal. The supervisor would only write them to its log.
-    choose_runtime(args.runtime)?;
+    if layout.load()?.is_none_or(|state| state.sandbox.is_none()) {
+        choose_runtime(args.runtime)?;
+    }
     let log_path = layout.log_file("up");
     let log = std::fs::OpenOptions::new()
         .create(true)

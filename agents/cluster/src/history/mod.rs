@@ -1,0 +1,17 @@
+//! The commands that use the object history. They need no more permissions than kubectl does.
+//!
+//! - `object`: names of resources and objects, and their URLs.
+//! - `client`: reads the history.
+//! - `args`: the flags that the commands share.
+//! - `render`: prints objects, diffs and tables.
+//! - `log`, `diff`, `get`: `kontiki history`, `kontiki diff` and `kontiki get`.
+//! - `undo`: `kontiki undo`.
+
+mod args;
+mod client;
+pub mod diff;
+pub mod get;
+pub mod log;
+mod object;
+mod render;
+pub mod undo;

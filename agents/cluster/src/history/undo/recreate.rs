@@ -1,0 +1,180 @@
+//! Which deleted objects an undo creates again, in which form, and in which order.
+
+use kontiki_registry::json::{at_mut, list_at, list_mut, remove_at, set_at, str_at};
+use serde_json::Value;
+
+use super::cascade::{Deleted, is_container, is_crd, owners};
+use crate::history::object::{ObjectId, uid};
+
+/// The annotation with the UIDs that a restored object had before its deletions, the last one first.
+const RESTORED_FROM: &str = "kontiki.dev/restored-from";
+const MAX_EARLIER_UIDS: usize = 10;
+
+/// The kinds that the built-in controllers make from their owners.
+const MANAGED_KINDS: [(&str, &str); 6] = [
+    ("v1", "Pod"),
+    ("apps/v1", "ReplicaSet"),
+    ("apps/v1", "ControllerRevision"),
+    ("batch/v1", "Job"),
+    ("discovery.k8s.io/v1", "EndpointSlice"),
+    ("resource.k8s.io/v1", "ResourceClaim"),
+];
+const JOB_UID_LABELS: [&str; 2] = ["controller-uid", "batch.kubernetes.io/controller-uid"];
+
+fn earlier_uids(object: &Value) -> impl Iterator<Item = &str> {
+    let annotation = object["metadata"]["annotations"][RESTORED_FROM].as_str();
+    annotation.into_iter().flat_map(|uids| uids.split(','))
+}
+
+/// Returns whether `object` has this UID, or was restored from an object that had it.
+pub(super) fn stands_for(object: &Value, original_uid: &str) -> bool {
+    uid(object) == original_uid || earlier_uids(object).any(|earlier| earlier == original_uid)
+}
+
+/// `typed` is an object or an owner reference.
+pub(super) fn is_managed_kind(typed: &Value) -> bool {
+    MANAGED_KINDS.contains(&(str_at(typed, &["apiVersion"]), str_at(typed, &["kind"])))
+}
+
+/// Returns whether a controller creates the object again, or a replacement for it.
+pub(super) fn is_left_to_controller(Deleted { id, object, .. }: &Deleted) -> bool {
+    let has_controller = owners(object).iter().any(|o| o["controller"] == true);
+    (is_managed_kind(object) && has_controller)
+        || (id.is("", "configmaps") && id.name == "kube-root-ca.crt")
+}
+
+/// Returns why an object that a deletion took along must not be created again.
+pub(super) fn reason_to_skip(Deleted { id, object, .. }: &Deleted) -> Option<&'static str> {
+    let status = &object["status"];
+    let has_ended = |condition: &Value| {
+        condition["status"] == "True"
+            && matches!(str_at(condition, &["type"]), "Complete" | "Failed")
+    };
+    let has_finished = match (id.group.as_str(), id.resource.as_str()) {
+        ("", "pods") => matches!(str_at(status, &["phase"]), "Succeeded" | "Failed"),
+        ("batch", "jobs") => list_at(status, &["conditions"]).iter().any(has_ended),
+        ("chaos.kontiki.dev", _) => return Some("it would inject its faults again"),
+        ("snapshot.storage.k8s.io", _) => return Some("it would take a new snapshot"),
+        // The fields with which pipelines, workflows and backups report their end.
+        _ => ["completionTime", "completionTimestamp", "finishedAt"]
+            .iter()
+            .any(|field| status[field].is_string()),
+    };
+    has_finished.then_some("it had finished, and would run again")
+}
+
+/// Every namespace gets this object from a controller, so it is updated instead.
+pub(super) fn is_default_service_account(id: &ObjectId) -> bool {
+    id.is("", "serviceaccounts") && id.name == "default"
+}
+
+/// Objects of a lower rank are created first: what others need, then what starts pods or wakes an
+/// operator, and last what could reject the others.
+pub(super) fn rank(id: &ObjectId) -> u8 {
+    match (id.group.as_str(), id.resource.as_str()) {
+        _ if is_container(id) => 0,
+        ("", "serviceaccounts" | "persistentvolumes") | (_, "roles" | "clusterroles") => 1,
+        // Pods need its defaults, but a PVC may be older than its limits.
+        ("", "limitranges") => 3,
+        ("", "resourcequotas") | ("admissionregistration.k8s.io" | "apiregistration.k8s.io", _) => {
+            6
+        }
+        ("", "pods" | "replicationcontrollers") | ("apps" | "batch", _) => 4,
+        (group, _) if group.contains('.') && !group.ends_with(".k8s.io") => 5,
+        _ => 2,
+    }
+}
+
+/// Returns the request that creates the object again. It has no owner references.
+pub(super) fn to_request(Deleted { id, object, .. }: &Deleted) -> Value {
+    let mut request = object.clone();
+    for field in [
+        "uid",
+        "resourceVersion",
+        "generation",
+        "creationTimestamp",
+        "managedFields",
+        "ownerReferences",
+    ] {
+        remove_at(&mut request, &["metadata", field]);
+    }
+    remove_at(&mut request, &["status"]);
+    let annotation = ["metadata", "annotations", RESTORED_FROM];
+    let uids = [uid(object)].into_iter().chain(earlier_uids(object));
+    let uids = Vec::from_iter(uids.take(MAX_EARLIER_UIDS)).join(",");
+    set_at(&mut request, &annotation, uids.into());
+    match (id.group.as_str(), id.resource.as_str()) {
+        // The server adds its finalizer by itself.
+        _ if is_crd(id) => {
+            if let Some(Value::Array(finalizers)) =
+                at_mut(&mut request, &["metadata", "finalizers"])
+            {
+                finalizers.retain(|name| name != "customresourcecleanup.apiextensions.k8s.io");
+            }
+        }
+        ("", "pods") => unbind_pod(&mut request, object),
+        ("", "persistentvolumeclaims") => remove_annotations(
+            &mut request,
+            &[
+                "pv.kubernetes.io/bind-completed",
+                "pv.kubernetes.io/bound-by-controller",
+            ],
+        ),
+        // The volume stays reserved for a PVC of the same name.
+        ("", "persistentvolumes") => remove_all(
+            &mut request,
+            &["spec", "claimRef"],
+            &["uid", "resourceVersion"],
+        ),
+        // The token names the UID of its service account, so a new one must be issued.
+        ("", "secrets") if object["type"] == "kubernetes.io/service-account-token" => {
+            remove_annotations(&mut request, &["kubernetes.io/service-account.uid"]);
+            remove_all(&mut request, &["data"], &["token"]);
+        }
+        ("batch", "jobs") if object["spec"]["manualSelector"] != true => {
+            remove_at(&mut request, &["spec", "selector"]);
+            remove_all(&mut request, &["metadata", "labels"], &JOB_UID_LABELS);
+            let template_labels = ["spec", "template", "metadata", "labels"];
+            remove_all(&mut request, &template_labels, &JOB_UID_LABELS);
+        }
+        _ => {}
+    }
+    request
+}
+
+fn remove_all(object: &mut Value, path: &[&str], names: &[&str]) {
+    if let Some(Value::Object(map)) = at_mut(object, path) {
+        map.retain(|name, _| !names.contains(&name.as_str()));
+    }
+}
+
+fn remove_annotations(object: &mut Value, names: &[&str]) {
+    remove_all(object, &["metadata", "annotations"], names);
+}
+
+/// Lets the scheduler choose again, unless the pod's author chose the node.
+fn unbind_pod(request: &mut Value, deleted: &Value) {
+    let managers = list_at(deleted, &["metadata", "managedFields"]);
+    let sets_node = |manager: &Value| manager["fieldsV1"]["f:spec"]["f:nodeName"].is_object();
+    if !managers.iter().any(sets_node) {
+        remove_at(request, &["spec", "nodeName"]);
+    }
+    remove_at(request, &["spec", "ephemeralContainers"]);
+}
+
+/// Lets a PVC be provisioned as if it were new.
+pub(super) fn release_volume(pvc: &mut Value) {
+    remove_at(pvc, &["spec", "volumeName"]);
+    remove_annotations(pvc, &["volume.kubernetes.io/selected-node"]);
+}
+
+/// Lets the server allocate a Service's addresses and node ports again.
+pub(super) fn release_addresses(service: &mut Value) {
+    if service["spec"]["clusterIP"] != "None" {
+        remove_all(service, &["spec"], &["clusterIP", "clusterIPs"]);
+    }
+    remove_at(service, &["spec", "healthCheckNodePort"]);
+    for port in list_mut(service, &["spec", "ports"]) {
+        remove_at(port, &["nodePort"]);
+    }
+}

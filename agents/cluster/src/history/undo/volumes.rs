@@ -1,0 +1,85 @@
+//! Whether a deleted PVC can get its volume back.
+
+use anyhow::Result;
+use kontiki_base::local_storage;
+use kontiki_registry::json::str_at;
+use serde_json::Value;
+
+use super::cascade::Deleted;
+use crate::history::client::{HistoryClient, Range, status_code};
+use crate::history::object::{ObjectId, is_terminating, uid};
+
+/// What became of the volume of a PVC.
+#[derive(Debug)]
+pub(super) enum Volume {
+    /// The PVC had none, or its PV is reserved for it.
+    Ready,
+    /// The PV still refers to the deleted PVC.
+    Released(ObjectId),
+    /// The PV is about to be deleted.
+    Deleting(ObjectId),
+    /// The PV was deleted, but its data was retained or is in the node's trash.
+    Deleted(Deleted),
+    /// The data is gone or out of reach, for this reason.
+    Lost(String),
+}
+
+pub(super) async fn find(client: &HistoryClient, pvc: &Deleted) -> Result<Volume> {
+    let name = str_at(&pvc.object, &["spec", "volumeName"]);
+    if !pvc.id.is("", "persistentvolumeclaims") || name.is_empty() {
+        return Ok(Volume::Ready);
+    }
+    let id = ObjectId::new("", "persistentvolumes", "", name);
+    match client.live(&id, &pvc.object).await {
+        Err(error) if status_code(&error) == Some(403) => Ok(Volume::Lost(format!(
+            "you may not read {id}, so only an administrator can restore it"
+        ))),
+        Err(error) => Err(error),
+        Ok(Some(live)) => Ok(inspect_live(id, &live, pvc)),
+        Ok(None) => find_deleted(client, id, pvc).await,
+    }
+}
+
+fn provisioner(pv: &Value) -> &str {
+    let path = ["metadata", "annotations", "pv.kubernetes.io/provisioned-by"];
+    str_at(pv, &path)
+}
+
+fn is_deleted_with_pvc(pv: &Value) -> bool {
+    pv["spec"]["persistentVolumeReclaimPolicy"] == "Delete" && !provisioner(pv).is_empty()
+}
+
+fn inspect_live(id: ObjectId, pv: &Value, pvc: &Deleted) -> Volume {
+    let claim = &pv["spec"]["claimRef"];
+    let is_for_pvc = claim["namespace"] == pvc.id.namespace && claim["name"] == pvc.id.name;
+    let is_released = claim["uid"] == uid(&pvc.object);
+    if is_terminating(pv) || (is_released && is_deleted_with_pvc(pv)) {
+        Volume::Deleting(id)
+    } else if is_released {
+        Volume::Released(id)
+    } else if is_for_pvc || claim.is_null() {
+        Volume::Ready
+    } else {
+        Volume::Lost(format!("{id} now belongs to another PVC"))
+    }
+}
+
+async fn find_deleted(client: &HistoryClient, id: ObjectId, pvc: &Deleted) -> Result<Volume> {
+    let changes = client.changes(&id, Range::default()).await?;
+    let Some(deletion) = changes.into_iter().find(|change| change.begins_deletion()) else {
+        return Ok(Volume::Lost(format!("the history does not have {id}")));
+    };
+    let pv = deletion.before;
+    Ok(if pv["spec"]["claimRef"]["uid"] != uid(&pvc.object) {
+        Volume::Lost(format!("{id} was given to another PVC"))
+    } else if is_deleted_with_pvc(&pv) && provisioner(&pv) != local_storage::PROVISIONER {
+        let driver = provisioner(&pv).escape_debug();
+        Volume::Lost(format!("{driver} has deleted its data"))
+    } else {
+        Volume::Deleted(Deleted {
+            id,
+            object: pv,
+            revision: deletion.revision,
+        })
+    })
+}

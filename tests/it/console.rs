@@ -1,0 +1,164 @@
+//! Tests the web console in a real browser. With `KONTIKI_SCREENSHOTS=docs/images`, it renews the
+//! manual's pictures.
+
+#![allow(clippy::unwrap_used, reason = "tests fail by panicking")]
+
+use std::io::{BufRead as _, BufReader};
+use std::process::{Child, Command, Stdio};
+use std::time::Duration;
+
+use kontiki_tests::browser::Browser;
+use kontiki_tests::cluster::kontiki_binary;
+use kontiki_tests::run::have;
+use kontiki_tests::{Cluster, run};
+
+use crate::cluster::eventually;
+use crate::undo::{apply, create_widget, kubectl};
+
+const MARKUP: &str = "<img src=x onerror=document.title=1>";
+
+/// A running `kontiki console`.
+struct Console(Child);
+
+impl Console {
+    fn open(cluster: &Cluster, browser: &Browser) -> Self {
+        let mut command = Command::new(kontiki_binary());
+        command
+            .args(["console", "--kubeconfig"])
+            .arg(cluster.file("kubeconfig"));
+        let mut console = Self(command.stdout(Stdio::piped()).spawn().unwrap());
+        let mut lines = BufReader::new(console.0.stdout.take().unwrap()).lines();
+        browser.open(&lines.next().unwrap().unwrap());
+        console
+    }
+}
+
+impl Drop for Console {
+    fn drop(&mut self) {
+        self.0.kill().and_then(|()| self.0.wait()).unwrap();
+    }
+}
+
+fn signal_node(cluster: &Cluster, signal: &str) {
+    let pid = cluster.state()["nodes"][1]["pid"].to_string();
+    run(
+        Command::new("kill").args([signal, &pid]),
+        Duration::from_secs(5),
+    )
+    .expect_ok();
+}
+
+fn check_timeline_shows_node_failure(cluster: &Cluster, browser: &Browser) {
+    signal_node(cluster, "-STOP");
+    let taints = || kubectl(cluster, "get node/node-2 -o jsonpath={.spec.taints}");
+    eventually("the node is tainted", || taints().contains("unreachable"));
+    signal_node(cluster, "-CONT");
+    browser.click("tabs", "Changes");
+    let changes = browser.wait_for_text("#Changes", "is reachable again");
+    for expected in ["became unreachable", "created by kontiki-admin"] {
+        assert!(changes.contains(expected), "{expected}: {changes}");
+    }
+    browser.click("tabs", "Overview");
+}
+
+fn check_slider_shows_deleted_objects(cluster: &Cluster, browser: &Browser) {
+    std::thread::sleep(Duration::from_secs(1));
+    let second = jiff::Timestamp::now().as_second();
+    std::thread::sleep(Duration::from_secs(1));
+    kubectl(cluster, "delete deployment/web pod/huge");
+    browser.wait_for_text("#verdict", "healthy");
+    eventually("the pods are gone", || {
+        browser.evaluate("return Pods.innerText + Deployments.innerText") == ""
+    });
+    let move_to = format!("slider.value = {second}; slider.dispatchEvent(new Event('input'))");
+    browser.evaluate(&move_to);
+    browser.wait_for_text("#verdict", "as of");
+    browser.wait_for_text("#Pods", "Running");
+    browser.wait_for_text("#Deployments", "web");
+    browser.click("Deployments", "web");
+    browser.wait_for_text("#detail", "image: \"web:2\"");
+    browser.click("detail", "History");
+    browser.wait_for_text("#detail", "kontiki-admin deleted it");
+    browser.click("dialog", "Close");
+    browser.click("main", "Back to now");
+    browser.wait_for_text("#verdict", "healthy");
+}
+
+fn check_objects_of_any_kind_are_shown_as_text(cluster: &Cluster, browser: &Browser) {
+    create_widget(cluster, "default");
+    kubectl(cluster, "create secret generic s --from-literal=k=hushhu");
+    let role = format!(
+        "{{apiVersion: rbac.authorization.k8s.io/v1, kind: ClusterRole, \
+         metadata: {{name: '{MARKUP}', annotations: {{a: '{MARKUP}'}}}}}}"
+    );
+    apply(cluster, "default", &role);
+    browser.click("tabs", "Objects");
+    browser.wait_for_text("#kind", "widgets.example.com");
+    for (kind, name, expected) in [
+        ("widgets.example.com", "w", "size: 7"),
+        ("secrets", "s", "k: hidden"),
+        (
+            "clusterroles.rbac.authorization.k8s.io",
+            MARKUP,
+            "onerror=document.title=1>\"",
+        ),
+    ] {
+        browser.click("kind", kind);
+        let has_button = format!(
+            "return [...document.querySelectorAll('#objects button')].some(b => b.innerText == '{name}')"
+        );
+        eventually(kind, || browser.evaluate(&has_button) == true);
+        browser.click("objects", name);
+        for (tab, expected) in [("YAML", expected), ("History", "created it")] {
+            browser.click("detail", tab);
+            assert!(
+                !browser
+                    .wait_for_text("#detail", expected)
+                    .contains("aHVzaGh1")
+            );
+        }
+        browser.click("dialog", "Close");
+    }
+    browser.type_into("#search", "ONERROR");
+    eventually("the search leaves one row", || {
+        browser.evaluate("return document.querySelectorAll('#objects button').length") == 1
+    });
+    let effects = browser.evaluate("return [document.title, document.images.length].join()");
+    assert_eq!(effects, "Kontiki,0");
+}
+
+#[test]
+fn console_shows_problems_history_and_the_past() {
+    if !["kubectl", "curl", "chromium", "chromedriver"]
+        .into_iter()
+        .all(have)
+    {
+        return;
+    }
+    let cluster = &Cluster::start(3, 2);
+    let browser = &Browser::start();
+    let _console = Console::open(cluster, browser);
+    kubectl(cluster, "create deployment web --image=web:1 --replicas=2");
+    kubectl(cluster, "rollout status deployment/web");
+    browser.wait_for_text("#verdict", "healthy");
+    browser.wait_for_text("#Pods", "Memory used");
+    check_timeline_shows_node_failure(cluster, browser);
+
+    kubectl(cluster, "set image deployment/web web=web:2");
+    let huge = "{apiVersion: v1, kind: Pod, metadata: {name: huge}, spec: {containers: \
+        [{name: c, image: c, resources: {requests: {cpu: 100}}}]}}";
+    apply(cluster, "default", huge);
+    kubectl(cluster, "rollout status deployment/web");
+    browser.wait_for_text("#problems", "pod default/huge cannot be scheduled");
+    browser.wait_for_text("#verdict", "1 problem");
+    browser.wait_for_text("#Pods", "huge");
+    browser.save_screenshot("console.png");
+    browser.click("Deployments", "web");
+    browser.click("detail", "History");
+    browser.wait_for_text("#detail", "-       - image: \"web:1\"");
+    browser.save_screenshot("console-history.png");
+    browser.click("dialog", "Close");
+
+    check_slider_shows_deleted_objects(cluster, browser);
+    check_objects_of_any_kind_are_shown_as_text(cluster, browser);
+}
