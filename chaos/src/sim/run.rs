@@ -234,7 +234,7 @@ fn check_restores(cluster: &SimCluster, schedule: &Schedule) -> Option<usize> {
     let mut faults = schedule.faults.iter().map(|scheduled| scheduled.fault);
     let recorded = backups::Recorded {
         changes,
-        first_applied: cluster.oracle.first_applied(),
+        first_applied: cluster.oracle.revision_times(),
         end: cluster.trace.now(),
         has_true_clocks: !faults.any(|f| matches!(f, Fault::WallJump { .. } | Fault::Drift { .. })),
     };

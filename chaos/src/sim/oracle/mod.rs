@@ -60,6 +60,7 @@ struct State {
     changes: Vec<Change>,
     fenced_writes: Vec<FencedWrite>,
     first_applied: Vec<(Nanos, i64)>,
+    revision_times: Vec<(Nanos, i64)>,
     violations: Vec<Violation>,
     timeline: Timeline,
     observations: u64,
@@ -180,6 +181,11 @@ impl Oracle {
     /// Returns when each revision that changed Kubernetes objects was first applied.
     pub fn first_applied(&self) -> Vec<(Nanos, i64)> {
         self.lock().first_applied.clone()
+    }
+
+    /// Returns when each revision was first applied, whatever it changed.
+    pub fn revision_times(&self) -> Vec<(Nanos, i64)> {
+        self.lock().revision_times.clone()
     }
 
     /// Returns all recorded writes of controllers.
@@ -504,14 +510,13 @@ impl ApplySink for Observer {
             match state.revisions.entry(revision) {
                 Entry::Vacant(vacant) => {
                     vacant.insert((checksum, *node));
-                    state
-                        .changes
-                        .extend(events.iter().map(|event| to_change(event)));
-                    if state.changes.last().is_some_and(Change::is_registry) {
-                        state
-                            .first_applied
-                            .push((oracle.trace.now(), revision.get()));
+                    let changes = Vec::from_iter(events.iter().map(|event| to_change(event)));
+                    let applied = (oracle.trace.now(), revision.get());
+                    state.revision_times.push(applied);
+                    if changes.iter().any(Change::is_registry) {
+                        state.first_applied.push(applied);
                     }
+                    state.changes.extend(changes);
                 }
                 Entry::Occupied(first) if first.get().0 != checksum => {
                     let detail = format!(
