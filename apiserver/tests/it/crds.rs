@@ -861,3 +861,11 @@ async fn cel_rules_are_enforced_and_compiled_on_crd_update() {
         "{status}"
     );
 }
+
+#[tokio::test]
+async fn exported_crd_can_be_created_with_its_finalizer() {
+    let server = Server::start().await;
+    let mut crd = foo_crd();
+    crd["metadata"]["finalizers"] = json!(["customresourcecleanup.apiextensions.k8s.io"]);
+    server.must_create(CRDS, crd).await;
+}

@@ -187,7 +187,11 @@ impl ResourceType {
         MetaRules {
             name_rule: self.strategy.name_rule,
             namespaced: self.namespaced,
-            is_built_in: !self.schema_name.is_empty(),
+            needs_finalizer_domain: !self.schema_name.is_empty()
+                && !matches!(
+                    &*self.group,
+                    "apiextensions.k8s.io" | "apiregistration.k8s.io"
+                ),
         }
     }
 

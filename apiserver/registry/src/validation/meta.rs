@@ -18,8 +18,9 @@ pub struct MetaRules {
     /// The required syntax of `metadata.name`.
     pub name_rule: NameRule,
     pub namespaced: bool,
-    /// False for a custom resource.
-    pub is_built_in: bool,
+    /// Whether a finalizer needs a domain prefix. Upstream does not require one of custom
+    /// resources, CRDs and APIServices.
+    pub needs_finalizer_domain: bool,
 }
 
 /// Validates the metadata of an object of any kind.
@@ -158,7 +159,7 @@ fn validate_finalizers(rules: MetaRules, metadata: &Value, path: &Path, errors: 
             .into_iter()
             .for_each(|message| errors.invalid(path, *finalizer, message));
         // Many controllers of custom resources have finalizers without a domain.
-        if rules.is_built_in {
+        if rules.needs_finalizer_domain {
             validate_finalizer_domain(finalizer, &path.index(i), errors);
         }
     }
