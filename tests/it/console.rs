@@ -39,8 +39,8 @@ impl Drop for Console {
     }
 }
 
-fn signal_node(cluster: &Cluster, signal: &str) {
-    let pid = cluster.state()["nodes"][1]["pid"].to_string();
+fn signal(process: &serde_json::Value, signal: &str) {
+    let pid = process["pid"].to_string();
     run(
         Command::new("kill").args([signal, &pid]),
         Duration::from_secs(5),
@@ -48,13 +48,19 @@ fn signal_node(cluster: &Cluster, signal: &str) {
     .expect_ok();
 }
 
-fn check_timeline_shows_node_failure(cluster: &Cluster, browser: &Browser) {
-    signal_node(cluster, "-STOP");
+fn check_timeline_shows_failures(cluster: &Cluster, browser: &Browser) {
+    let node = &cluster.state()["nodes"][1];
+    signal(node, "-STOP");
     let taints = || kubectl(cluster, "get node/node-2 -o jsonpath={.spec.taints}");
     eventually("the node is tainted", || taints().contains("unreachable"));
-    signal_node(cluster, "-CONT");
+    signal(node, "-CONT");
     browser.click("tabs", "Changes");
-    let changes = browser.wait_for_text("#Changes", "is reachable again");
+    browser.wait_for_text("#Changes", "is reachable again");
+    let status = cluster.kontiki(&["status", "--json"]).stdout;
+    let status: serde_json::Value = serde_json::from_str(&status).unwrap();
+    let leader = (0..3).find(|n| status["members"][n]["role"] == "leader");
+    signal(&cluster.server(leader.unwrap()), "-KILL");
+    let changes = browser.wait_for_text("#Changes", "became leader in term");
     for expected in ["became unreachable", "created by kontiki-admin"] {
         assert!(changes.contains(expected), "{expected}: {changes}");
     }
@@ -142,7 +148,7 @@ fn console_shows_problems_history_and_the_past() {
     kubectl(cluster, "rollout status deployment/web");
     browser.wait_for_text("#verdict", "healthy");
     browser.wait_for_text("#Pods", "Memory used");
-    check_timeline_shows_node_failure(cluster, browser);
+    check_timeline_shows_failures(cluster, browser);
 
     kubectl(cluster, "set image deployment/web web=web:2");
     let huge = "{apiVersion: v1, kind: Pod, metadata: {name: huge}, spec: {containers: \
