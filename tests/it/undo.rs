@@ -165,6 +165,8 @@ fn change_is_shown_and_undone_without_losing_later_ones() {
             "secrets/s -n default (deleted by kontiki-admin)",
         ],
     );
+    let summary = kontiki(cluster, &format!("history --since {before}")).expect_ok();
+    assert_eq!(summary.matches("deleted").count(), 1, "{summary}");
     let pods = kontiki(cluster, &format!("get pods --at {before}")).expect_ok();
     assert_eq!(pods.matches("Running").count(), 1, "{pods}");
     for line in [
@@ -274,6 +276,53 @@ fn crd_comes_back_with_its_objects_and_their_dependents() {
         widget_uid(),
         "it is overwritten, not deleted"
     );
+}
+
+#[test]
+fn objects_that_controllers_tie_together_are_restored_together() {
+    if !have("kubectl") {
+        return;
+    }
+    let cluster = &Cluster::start(1, 1);
+    kubectl(cluster, "create serviceaccount bob");
+    let objects = "
+{apiVersion: v1, kind: Service, metadata: {name: ext}, spec: {ports: [{port: 80}]}}
+---
+apiVersion: v1
+kind: Endpoints
+metadata: {name: ext}
+subsets: [{addresses: [{ip: 192.0.2.1}], ports: [{port: 80}]}]
+---
+apiVersion: v1
+kind: Secret
+metadata: {name: token, annotations: {kubernetes.io/service-account.name: bob}}
+type: kubernetes.io/service-account-token
+";
+    apply(cluster, "default", objects);
+    let get = |line: &str| kubectl(cluster, &format!("get --ignore-not-found {line}"));
+    let token = || get("secret/token -o jsonpath={.data.token}");
+    eventually("the token is issued", || !token().is_empty());
+    for (target, dependent) in [("service/ext", "endpoints/ext"), ("sa/bob", "secret/token")] {
+        kubectl(cluster, &format!("delete {target}"));
+        eventually(dependent, || get(dependent).is_empty());
+        kontiki(cluster, &format!("undo {target} --yes")).expect_ok();
+        assert_ne!(get(dependent), "");
+    }
+    eventually("a new token is issued", || !token().is_empty());
+
+    kubectl(cluster, "create job j --image=job");
+    eventually("the Job runs", || get("pods").contains("Running"));
+    let pod = get("pods -o name");
+    kubectl(cluster, "delete job/j --cascade=orphan");
+    kontiki(cluster, "undo job/j --yes").expect_ok();
+    eventually("the Job counts its pod", || {
+        get("job/j -o jsonpath={.status.active}") == "1"
+    });
+    assert_eq!(get("pods -o name"), pod);
+
+    kubectl(cluster, &format!("delete {pod}"));
+    let printed = kontiki(cluster, &format!("undo {pod} --timeout 5s")).expect_ok();
+    assert_contains(&printed, &["its controller replaces it"]);
 }
 
 #[test]

@@ -24,8 +24,6 @@ use crate::storage::writer::has_history;
 use crate::verbs::Verbs;
 
 const DEFAULT_PAGE_CHANGES: usize = 500;
-const MAX_HISTORY_READERS: usize = 4;
-const MAX_HISTORY_REWIND_BYTES: usize = 2 << 30;
 
 /// Reads the object history.
 pub(crate) struct History {
@@ -53,7 +51,7 @@ impl History {
     pub(crate) const fn new(verbs: Arc<Verbs>) -> Self {
         Self {
             verbs,
-            readers: Semaphore::const_new(MAX_HISTORY_READERS),
+            readers: Semaphore::const_new(limits::MAX_HISTORY_READERS),
         }
     }
 
@@ -218,7 +216,7 @@ impl History {
                 bytes -= replaced.map_or(0, |(replaced, _)| size(&replaced));
             }
             if bytes > limits::MAX_HISTORY_READ_BYTES
-                || scan.scanned_bytes > MAX_HISTORY_REWIND_BYTES
+                || scan.scanned_bytes > limits::MAX_HISTORY_REWIND_BYTES
             {
                 let message =
                     "too much has changed since that time: select a namespace or an object";

@@ -209,6 +209,10 @@ limits! {
         continues the search";
     MAX_HISTORY_READ_BYTES: usize = 64 << 20 => "a read of the object history that must hold more \
         earlier objects or unrecorded changes in memory is rejected; read one namespace at a time";
+    MAX_HISTORY_REWIND_BYTES: usize = 2 << 30 => "a read at an earlier time that must decompress \
+        more changes is rejected; read one namespace or one object";
+    MAX_HISTORY_READERS: usize = 4 => "another read of the object history waits until one \
+        finishes";
     // Controllers and agents
     MAX_CUSTOM_KINDS: usize = 20_000 => "objects of further custom kinds are not \
         garbage-collected or deleted with their namespace until the server restarts";

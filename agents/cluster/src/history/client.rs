@@ -39,7 +39,9 @@ pub(super) struct Change {
 impl Change {
     /// Returns whether the change removes the object, or marks it for deletion.
     pub(super) fn begins_deletion(&self) -> bool {
-        let is_deleted = self.after.is_null() || object::is_terminating(&self.after);
+        // A change without its objects has only its type.
+        let is_removed = !matches!(self.r#type.as_str(), "ADDED" | "MODIFIED");
+        let is_deleted = is_removed || object::is_terminating(&self.after);
         is_deleted && !object::is_terminating(&self.before)
     }
 

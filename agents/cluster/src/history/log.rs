@@ -77,7 +77,12 @@ pub async fn run(args: &HistoryArgs) -> Result<()> {
                 "; --routine shows more"
             };
             let since = range.since.unwrap_or(client.complete_since);
-            eprintln!("no changes{scope} since {since:.0}{hint}");
+            let kinds = if target.resource.is_empty() {
+                " to the kinds that you may list"
+            } else {
+                ""
+            };
+            eprintln!("no changes{kinds}{scope} since {since:.0}{hint}");
             Ok(())
         }
         Output::Text if target.name.is_empty() => render::print(&format_table(&changes)),

@@ -131,6 +131,9 @@ pub(super) fn resolve(
                 version: Some(id.version.clone()),
             })
         }
+        None if kind == "all" || kind.contains(',') => {
+            bail!("name one kind at a time, not {kind:?}")
+        }
         None if group.contains('.') => Ok(Resolved {
             id: ObjectId::new(group, resource, namespace, name),
             version: None,

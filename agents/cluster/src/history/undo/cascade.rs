@@ -17,6 +17,35 @@ pub(super) struct Deleted {
     pub(super) object: Value,
     /// The revision at which the deletion began.
     pub(super) revision: i64,
+    /// Whether its dependents were kept.
+    pub(super) leaves_orphans: bool,
+}
+
+impl Deleted {
+    /// `change` must begin a deletion.
+    pub(super) fn new(change: Change) -> Self {
+        let finalizers = list_at(&change.after, &["metadata", "finalizers"]);
+        Self {
+            leaves_orphans: finalizers.iter().any(|name| name == "orphan"),
+            id: change.id,
+            object: change.before,
+            revision: change.revision,
+        }
+    }
+
+    /// Returns the UIDs of the objects whose deletion takes this one along.
+    fn causes<'a>(&'a self, services: &BTreeMap<&ObjectId, &'a str>) -> Vec<&'a str> {
+        let Self { id, object, .. } = self;
+        let account = &object["metadata"]["annotations"]["kubernetes.io/service-account.uid"];
+        let service = ObjectId::new("", "services", &id.namespace, &id.name);
+        let without_reference = match (id.group.as_str(), id.resource.as_str()) {
+            ("", "secrets") => account.as_str(),
+            ("", "endpoints") => services.get(&service).copied(),
+            _ => None,
+        };
+        let owner_uids = owners(object).iter().map(owner_uid);
+        owner_uids.chain(without_reference).collect()
+    }
 }
 
 /// An owner reference that the garbage collector removed from an object that it kept.
@@ -35,7 +64,7 @@ pub(super) fn owner_uid(reference: &Value) -> &str {
     reference["uid"].as_str().unwrap_or_default()
 }
 
-pub(super) fn is_crd(id: &ObjectId) -> bool {
+fn is_crd(id: &ObjectId) -> bool {
     id.is("apiextensions.k8s.io", "customresourcedefinitions")
 }
 
@@ -61,11 +90,7 @@ impl Deletions {
             self.removed.insert(removed_uid, change.revision);
         }
         if change.begins_deletion() {
-            self.begun.push(Deleted {
-                id: change.id,
-                object: change.before,
-                revision: change.revision,
-            });
+            self.begun.push(Deleted::new(change));
         } else if change.is_by_cluster() && !change.after.is_null() {
             let is_kept = |old: &&Value| {
                 let mut kept = owners(&change.after).iter();
@@ -87,10 +112,13 @@ impl Deletions {
     /// Returns the object with this UID and all that its deletion took along, owners first.
     pub(super) fn cascade(&self, root_uid: &str) -> Vec<&Deleted> {
         let mut by_owner: BTreeMap<&str, Vec<&Deleted>> = BTreeMap::new();
+        // Of several Services with one name, the earliest remains.
+        let mut services = Vec::from_iter(self.begun.iter().filter(|d| d.id.is("", "services")));
+        services.sort_by_key(|service| std::cmp::Reverse(service.revision));
+        let services = services.iter().map(|s| (&s.id, uid(&s.object))).collect();
         for deleted in &self.begun {
-            for reference in owners(&deleted.object) {
-                let dependents = by_owner.entry(owner_uid(reference)).or_default();
-                dependents.push(deleted);
+            for cause in deleted.causes(&services) {
+                by_owner.entry(cause).or_default().push(deleted);
             }
         }
         let is_root = |deleted: &&Deleted| uid(&deleted.object) == root_uid;

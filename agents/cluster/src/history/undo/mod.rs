@@ -119,7 +119,7 @@ async fn undo_deletion(client: &HistoryClient, change: &Change, args: &UndoArgs)
         plan.obstacles.join("\n  ")
     );
     if plan.is_empty() {
-        println!("There is nothing to restore.");
+        println!("There is nothing to restore. --revision chooses another change.");
     } else if confirm(args)? {
         restore::run(client, &plan, args).await.with_context(|| {
             format!(

@@ -168,6 +168,8 @@ async fn wait_for_outcome(
     loop {
         let outcome = read_outcome(client, change).await?;
         let unfinished = outcome.taken.iter().rev().find_map(|taken| match taken {
+            // The removal of such an object is a routine change, which has not been read.
+            (deleted, _) if recreate::is_left_to_controller(deleted) => None,
             (deleted, _) if !outcome.deletions.is_removed(deleted) => Some(deleted.id.clone()),
             (_, Volume::Deleting(pv)) => Some(pv.clone()),
             _ => None,

@@ -3,7 +3,7 @@
 use kontiki_registry::json::{at_mut, list_at, list_mut, remove_at, set_at, str_at};
 use serde_json::Value;
 
-use super::cascade::{Deleted, is_container, is_crd, owners};
+use super::cascade::{Deleted, is_container, owners};
 use crate::history::object::{ObjectId, uid};
 
 /// The annotation with the UIDs that a restored object had before its deletions, the last one first.
@@ -86,7 +86,8 @@ pub(super) fn rank(id: &ObjectId) -> u8 {
 }
 
 /// Returns the request that creates the object again. It has no owner references.
-pub(super) fn to_request(Deleted { id, object, .. }: &Deleted) -> Value {
+pub(super) fn to_request(deleted: &Deleted) -> Value {
+    let Deleted { id, object, .. } = deleted;
     let mut request = object.clone();
     for field in [
         "uid",
@@ -104,14 +105,6 @@ pub(super) fn to_request(Deleted { id, object, .. }: &Deleted) -> Value {
     let uids = Vec::from_iter(uids.take(MAX_EARLIER_UIDS)).join(",");
     set_at(&mut request, &annotation, uids.into());
     match (id.group.as_str(), id.resource.as_str()) {
-        // The server adds its finalizer by itself.
-        _ if is_crd(id) => {
-            if let Some(Value::Array(finalizers)) =
-                at_mut(&mut request, &["metadata", "finalizers"])
-            {
-                finalizers.retain(|name| name != "customresourcecleanup.apiextensions.k8s.io");
-            }
-        }
         ("", "pods") => unbind_pod(&mut request, object),
         ("", "persistentvolumeclaims") => remove_annotations(
             &mut request,
@@ -130,6 +123,10 @@ pub(super) fn to_request(Deleted { id, object, .. }: &Deleted) -> Value {
         ("", "secrets") if object["type"] == "kubernetes.io/service-account-token" => {
             remove_annotations(&mut request, &["kubernetes.io/service-account.uid"]);
             remove_all(&mut request, &["data"], &["token"]);
+        }
+        // With its old selector, it adopts the pods that are still running.
+        ("batch", "jobs") if deleted.leaves_orphans => {
+            request["spec"]["manualSelector"] = true.into()
         }
         ("batch", "jobs") if object["spec"]["manualSelector"] != true => {
             remove_at(&mut request, &["spec", "selector"]);

@@ -69,17 +69,14 @@ async fn find_deleted(client: &HistoryClient, id: ObjectId, pvc: &Deleted) -> Re
     let Some(deletion) = changes.into_iter().find(|change| change.begins_deletion()) else {
         return Ok(Volume::Lost(format!("the history does not have {id}")));
     };
-    let pv = deletion.before;
+    let deleted = Deleted::new(deletion);
+    let pv = &deleted.object;
     Ok(if pv["spec"]["claimRef"]["uid"] != uid(&pvc.object) {
         Volume::Lost(format!("{id} was given to another PVC"))
-    } else if is_deleted_with_pvc(&pv) && provisioner(&pv) != local_storage::PROVISIONER {
-        let driver = provisioner(&pv).escape_debug();
+    } else if is_deleted_with_pvc(pv) && provisioner(pv) != local_storage::PROVISIONER {
+        let driver = provisioner(pv).escape_debug();
         Volume::Lost(format!("{driver} has deleted its data"))
     } else {
-        Volume::Deleted(Deleted {
-            id,
-            object: pv,
-            revision: deletion.revision,
-        })
+        Volume::Deleted(deleted)
     })
 }
