@@ -243,6 +243,15 @@ impl WatchHub {
         lock(&self.history).revisions
     }
 
+    /// Returns the batches that hold the revisions from `from` to `until`, or `None` if the ring no
+    /// longer has the first of them.
+    pub fn recent_batches(&self, from: Revision, until: Revision) -> Option<Vec<Arc<EventBatch>>> {
+        let ring = &lock(&self.history).ring;
+        let mut batches = ring.since(from, ring.next_seq(), usize::MAX)?;
+        batches.retain(|batch| batch.first <= until);
+        Some(batches)
+    }
+
     /// Returns a receiver for the latest revision up to which all events have been dispatched.
     pub fn subscribe_dispatched(&self) -> watch::Receiver<Revision> {
         self.dispatched.subscribe()

@@ -99,8 +99,8 @@ pub fn fill_prev_kvs(view: &dyn View, events: &mut [Event]) -> Result<(), KvErro
 
 /// Returns the key-value that the event at `index` replaced.
 ///
-/// Apply does not provide it, because that would add a read to every write. If a key is written
-/// twice in one revision, the first write is the previous value of the second.
+/// Apply does not provide it, because that would add a read to every write. No read is needed for a
+/// new key, or if `events` has a write of the key in the same or the preceding revision.
 ///
 /// # Errors
 /// [`KvError::Corrupt`] if the previous key-value cannot be read.
@@ -114,12 +114,15 @@ pub fn prev_kv_at(
     };
     let key = &event.kv.key;
     let revision = event.kv.mod_revision;
-    let same_revision = events
+    if event.kind == EventKind::Put && event.kv.version == 1 {
+        return Ok(None);
+    }
+    let mut recent = events
         .iter()
         .take(index)
         .rev()
-        .take_while(|e| e.kv.mod_revision == revision);
-    match same_revision.into_iter().find(|e| e.kv.key == *key) {
+        .take_while(|e| e.kv.mod_revision.next() >= revision);
+    match recent.find(|e| e.kv.key == *key) {
         Some(earlier) => Ok((earlier.kind == EventKind::Put).then(|| earlier.kv.clone())),
         None => {
             read_prev_kv(view, key, revision).map_err(|error| KvError::Corrupt(error.to_string()))

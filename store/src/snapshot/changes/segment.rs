@@ -4,6 +4,7 @@
 
 use std::collections::BTreeSet;
 use std::io::{self, Read as _, Write as _};
+use std::sync::Arc;
 
 use bytes::Bytes;
 use flate2::Compression;
@@ -19,6 +20,7 @@ use prost::Message;
 
 use super::timeline::Mark;
 use crate::snapshot::schema::{self, Lease};
+use crate::watch::ring::EventBatch;
 
 const MAGIC: &[u8] = b"kontiki-changes-1\n";
 /// A segment ends with the revision at which its changes reach this size.
@@ -102,34 +104,73 @@ pub(super) fn checksum(view: &dyn View, revision: Revision) -> Result<u32, ReadE
     }))
 }
 
+/// The changes of a segment, while they are collected.
+struct Changes {
+    changes: Vec<Change>,
+    leases: BTreeSet<LeaseId>,
+    bytes: usize,
+    /// The revision of the last change.
+    last: Revision,
+    until: Revision,
+}
+
+impl Changes {
+    fn is_complete(&self) -> bool {
+        self.last >= self.until || self.bytes >= TARGET_BYTES
+    }
+
+    /// Adds the next revisions in `events`, which has all changes up to `revision`.
+    fn add(&mut self, events: &[Event], revision: Revision) {
+        let wanted = self.last.next()..=self.until.min(revision);
+        let revisions = events.chunk_by(|a, b| a.kv.mod_revision == b.kv.mod_revision);
+        for events in revisions.filter(|events| wanted.contains(&events[0].kv.mod_revision)) {
+            for (sub, event) in (0..).zip(events) {
+                self.bytes += event.kv.key.len() + event.kv.value.len();
+                self.leases.insert(event.kv.lease);
+                self.changes.push(Change::new(event, sub));
+            }
+        }
+        self.last = self.last.max(*wanted.end());
+    }
+}
+
 impl Segment {
-    /// Reads the changes after revision `after`, up to `until` or until the segment is full.
+    /// Reads the changes after revision `after`, up to `until` or until the segment is full. They
+    /// are taken from `recent` if it continues at `after`, and otherwise from the store's history.
     pub(super) fn read(
         view: &dyn View,
+        recent: &[Arc<EventBatch>],
         after: Revision,
         until: Revision,
         marks: &[Mark],
     ) -> Result<Self, ReadError> {
-        let mut changes = Vec::new();
-        let mut leases = BTreeSet::new();
-        let mut bytes = 0;
-        let mut last = after;
-        while last < until && bytes < TARGET_BYTES {
-            let (events, next) =
-                kontiki_mvcc::history(view, &all_keys(), last.next(), EVENTS_PER_READ)?;
-            if next == last.next() {
+        let mut collected = Changes {
+            changes: Vec::new(),
+            leases: BTreeSet::new(),
+            bytes: 0,
+            last: after,
+            until,
+        };
+        for batch in recent {
+            if collected.is_complete() || batch.first > collected.last.next() {
+                break;
+            }
+            collected.add(&batch.events, batch.revision);
+        }
+        while !collected.is_complete() {
+            let from = collected.last.next();
+            let (events, next) = kontiki_mvcc::history(view, &all_keys(), from, EVENTS_PER_READ)?;
+            if next == from {
                 return Err(kontiki_base::kv::KvError::FutureRevision.into());
             }
-            last = until.min(Revision::new(next.get() - 1));
-            let revisions = events.chunk_by(|a, b| a.kv.mod_revision == b.kv.mod_revision);
-            for events in revisions.take_while(|events| events[0].kv.mod_revision <= last) {
-                for (sub, event) in (0..).zip(events) {
-                    bytes += event.kv.key.len() + event.kv.value.len();
-                    leases.insert(event.kv.lease);
-                    changes.push(Change::new(event, sub));
-                }
-            }
+            collected.add(&events, Revision::new(next.get() - 1));
         }
+        let Changes {
+            changes,
+            mut leases,
+            last,
+            ..
+        } = collected;
         leases.remove(&LeaseId::ZERO);
         let leases = leases.into_iter().map(|id| read_lease(view, id));
         let marks = marks
@@ -179,7 +220,42 @@ fn read_lease(view: &dyn View, id: LeaseId) -> Result<Lease, ReadError> {
 
 #[cfg(test)]
 mod tests {
+    use kontiki_base::kv::PutReq;
+
     use super::*;
+    use crate::testing::test_member;
+
+    #[tokio::test]
+    async fn segment_is_the_same_from_the_ring_and_from_the_history() {
+        let member = test_member();
+        let store = &member.service;
+        let put = |index: u8| {
+            store.put(PutReq {
+                key: vec![b'a' + index % 3].into(),
+                value: vec![index].into(),
+                ..PutReq::default()
+            })
+        };
+        let after = put(0).await.unwrap().revision;
+        for _ in 0..3 {
+            futures::future::try_join_all((1..5).map(put))
+                .await
+                .unwrap();
+        }
+        let view = store.views.view();
+        for (skipped, count) in [(0, 12), (2, 7), (5, 1)] {
+            let after = Revision::new(after.get() + skipped);
+            let until = Revision::new(after.get() + count);
+            let read = |recent| Segment::read(&*view, recent, after, until, &[]).unwrap();
+            let expected = read(&[]);
+            assert_eq!(expected.changes.len(), count as usize);
+            let recent = store.hub.recent_batches(after.next(), until).unwrap();
+            assert!(recent.last().unwrap().revision >= until);
+            for part in [&recent[..], &recent[..1], &recent[1..]] {
+                assert_eq!(read(part), expected, "{count} after {after}");
+            }
+        }
+    }
 
     #[test]
     fn damaged_file_never_decodes_to_other_contents() {

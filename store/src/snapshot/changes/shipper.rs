@@ -407,8 +407,10 @@ impl Shipper {
             return Err(ShipError::NoSpace);
         }
         let after = open.revision;
+        let recent = self.store.hub.recent_batches(after.next(), until);
+        let recent = recent.unwrap_or_default();
         let encode = move |view: &dyn View| {
-            let segment = Segment::read(view, after, until, &marks)?;
+            let segment = Segment::read(view, &recent, after, until, &marks)?;
             let second = segment.marks.last().map(|mark| mark.last_second);
             Ok((segment.last, second, segment.to_file()))
         };
