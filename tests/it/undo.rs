@@ -181,11 +181,11 @@ fn change_is_shown_and_undone_without_losing_later_ones() {
         assert!(prints_value(&format!("{line} --show-secrets")), "{line}");
     }
 
-    let changes = kontiki(cluster, "history deploy/web -o json").expect_ok();
+    let changes = kontiki(cluster, "history deploy web -o json").expect_ok();
     let changes: Vec<serde_json::Value> = serde_json::from_str(&changes).unwrap();
     let mut by_admin = changes.iter().filter(|c| c["user"] == "kontiki-admin");
     let undo = format!(
-        "undo deploy/web --revision {}",
+        "undo deploy web --revision {}",
         by_admin.nth(1).unwrap()["revision"]
     );
     let state = || {

@@ -36,6 +36,7 @@ pub mod lifecycle;
 pub mod login;
 pub mod memory;
 mod migrate;
+mod moment;
 pub mod pki;
 pub mod proto_export;
 pub mod sandbox;

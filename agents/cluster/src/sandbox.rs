@@ -14,6 +14,7 @@ use kontiki_store::snapshot::entries::Entries;
 use kontiki_store::snapshot::restore::{DEFAULT_BUMP_REVISION, RestorePlan};
 use serde_json::Value;
 
+use crate::backup::point::parse_restore_point;
 use crate::backup::restore::{DOWNLOAD_FILE, RestoreSource};
 use crate::backup::s3::S3Args;
 use crate::host::paths::STORE_DIR;
@@ -34,8 +35,8 @@ pub struct SandboxArgs {
     #[arg(long, value_name = "BACKUP")]
     pub from: Option<PathBuf>,
 
-    /// Time to restore, such as 2027-01-01T09:30:00Z, or `latest`
-    #[arg(long, value_name = "TIME", requires = "from")]
+    /// Time to restore, such as 2027-01-01T09:30:00Z, an age such as 10m, or `latest`
+    #[arg(long, value_name = "TIME", requires = "from", value_parser = parse_restore_point)]
     at: Option<RestorePoint>,
 
     /// EncryptionConfiguration that decrypts the backup

@@ -3,6 +3,7 @@
 use clap::Args;
 use clap::Subcommand;
 use clap::ValueEnum;
+use kontiki_cluster::backup::point::parse_restore_point;
 use kontiki_cluster::backup::s3::S3Args;
 use kontiki_cluster::client::etcd::Credentials;
 use kontiki_cluster::client::etcd::RemoteArgs;
@@ -197,8 +198,9 @@ pub(crate) struct RestoreArgs {
     /// With --at, the directory or s3://BUCKET/PREFIX of a server's backups
     pub(crate) file: PathBuf,
 
-    /// Restore the state at this time, such as 2027-01-01T09:30:00Z, or `latest`
-    #[arg(long, value_name = "TIME")]
+    /// Restore the state at this time, such as 2027-01-01T09:30:00Z, an age such as 10m, or
+    /// `latest`
+    #[arg(long, value_name = "TIME", value_parser = parse_restore_point)]
     pub(crate) at: Option<RestorePoint>,
 
     #[command(flatten)]

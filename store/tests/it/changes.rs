@@ -292,7 +292,8 @@ async fn missing_or_damaged_segment_is_reported_with_the_last_good_time() {
     assert_eq!(std::fs::read_dir(&scratch).unwrap().count(), 0);
 
     let advice = error.split("--at ").nth(1).unwrap();
-    let point = advice.trim_end_matches(" still works").parse().unwrap();
+    let time: jiff::Timestamp = advice.trim_end_matches(" still works").parse().unwrap();
+    let point = RestorePoint::Second(time.as_second());
     let replayed = replay_to(&backups, point, &scratch).await.unwrap();
     assert!(replayed.second >= good_second);
     check_state(&replayed, &store, &writes).await;

@@ -6,8 +6,10 @@
 //! - `schedule`: saves snapshots periodically, and deletes old ones.
 //! - `target`: a server's backup settings, and the check of their location.
 //! - `server`: a server's scheduled backups, and their state.
+//! - `point`: the time to restore.
 //! - `restore`: restores a snapshot into a data directory.
 
+pub mod point;
 pub mod progress;
 pub mod restore;
 pub mod s3;

@@ -1,54 +1,11 @@
 //! The flags that the history commands share.
 
-use std::str::FromStr;
-use std::time::Duration;
-
-use anyhow::{Result, anyhow, ensure};
+use anyhow::Result;
 use clap::Args;
-use jiff::Timestamp;
-use kontiki_machinery::duration;
-use kontiki_machinery::duration_flags::parse_interval;
 
 use super::client::{HistoryClient, Range};
 use crate::client::rest::KubeArgs;
-
-/// A time, or how long ago it was.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Moment {
-    At(Timestamp),
-    Ago(Duration),
-}
-
-impl FromStr for Moment {
-    type Err = anyhow::Error;
-
-    fn from_str(text: &str) -> Result<Self> {
-        let ago = duration::parse_unsigned(text).ok();
-        let ago = ago.or_else(|| parse_interval(text).ok()).map(Self::Ago);
-        ago.or_else(|| text.parse().ok().map(Self::At))
-            .ok_or_else(|| {
-                anyhow!(
-                    "expected an age such as 10m or 1h30m, or a time with its offset such as \
-                 2027-01-01T09:30:00Z"
-                )
-            })
-    }
-}
-
-impl Moment {
-    /// `now` is the server's time, because the history has the servers' times.
-    pub(super) fn resolve(self, now: Timestamp) -> Result<Timestamp> {
-        let time = match self {
-            Self::At(time) => time,
-            Self::Ago(age) => now.checked_sub(age).unwrap_or(Timestamp::UNIX_EPOCH),
-        };
-        ensure!(
-            time <= now,
-            "{time} is in the future: the server's time is {now:.0}"
-        );
-        Ok(time)
-    }
-}
+use crate::moment::Moment;
 
 /// The cluster and the namespaces that a command reads.
 #[derive(Debug, Args)]
@@ -76,6 +33,11 @@ impl ReadArgs {
     }
 }
 
+/// Converts `KIND NAME`, which kubectl accepts too, to `KIND/NAME`.
+pub(super) fn with_name(target: &str, name: Option<&str>) -> String {
+    name.map_or_else(|| target.into(), |name| format!("{target}/{name}"))
+}
+
 pub(super) fn range(
     client: &HistoryClient,
     since: Option<Moment>,
@@ -88,25 +50,4 @@ pub(super) fn range(
     };
     client.warn_if_incomplete(range);
     Ok(range)
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn moment_is_an_age_or_a_time_in_the_past() {
-        let now = Timestamp::from_second(200_000).unwrap();
-        let resolve = |text: &str| anyhow::Ok(text.parse::<Moment>()?.resolve(now)?.as_second());
-        for (text, second) in [
-            ("1m40s", 199_900),
-            ("2d", 27_200),
-            ("1970-01-01T01:00:07+01:00", 7),
-        ] {
-            assert_eq!(resolve(text).unwrap(), second, "{text}");
-        }
-        for text in ["10", "-5m", "1970-01-01 00:00", "2000-01-01T00:00:00Z"] {
-            assert!(resolve(text).is_err(), "{text}");
-        }
-    }
 }

@@ -6,10 +6,11 @@ use anyhow::Result;
 use clap::Args;
 use serde_json::Value;
 
-use super::args::{self, Moment, ReadArgs};
+use super::args::{self, ReadArgs};
 use super::client::{Change, HistoryClient};
 use super::object::ObjectId;
 use super::render::{self, DiffOptions};
+use crate::moment::Moment;
 
 /// Arguments of `kontiki diff`.
 #[derive(Debug, Args)]
@@ -17,6 +18,9 @@ pub struct DiffArgs {
     /// Compare only this kind or this object [default: everything that you may list]
     #[arg(value_name = "KIND[/NAME]")]
     target: Option<String>,
+
+    /// Name of the object, if it does not follow the kind after a slash
+    name: Option<String>,
 
     /// Time to compare with, or its age, such as 10m
     #[arg(long, value_name = "TIME")]
@@ -55,7 +59,8 @@ pub async fn run(args: &DiffArgs) -> Result<()> {
     let range = args::range(&client, Some(args.since), args.routine)?;
     let mut sums = BTreeMap::new();
     if let Some(target) = &args.target {
-        let target = client.resolve(target, namespace).await?.id;
+        let argument = args::with_name(target, args.name.as_deref());
+        let target = client.resolve(&argument, namespace).await?.id;
         let add_all = |change| {
             add(&mut sums, change);
             true

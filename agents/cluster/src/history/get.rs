@@ -5,10 +5,11 @@ use clap::{Args, ValueEnum};
 use kontiki_registry::json::{list_at, list_mut, remove_at, str_at};
 use serde_json::Value;
 
-use super::args::{Moment, ReadArgs};
+use super::args::{self, ReadArgs};
 use super::client::HistoryClient;
 use super::render;
 use crate::client::rest::{Method, error_for_status};
+use crate::moment::Moment;
 
 const TABLE: &str = "application/json;as=Table;v=v1;g=meta.k8s.io";
 
@@ -19,7 +20,7 @@ pub struct GetArgs {
     #[arg(value_name = "KIND[/NAME]")]
     target: String,
 
-    /// Name of the object
+    /// Name of the object, if it does not follow the kind after a slash
     name: Option<String>,
 
     /// Time to show, or its age, such as 10m
@@ -53,10 +54,7 @@ enum Output {
 pub async fn run(args: &GetArgs) -> Result<()> {
     let client = HistoryClient::connect(&args.read.kube).await?;
     let namespace = args.read.namespace(&client);
-    let argument = match &args.name {
-        Some(name) => format!("{}/{name}", args.target),
-        None => args.target.clone(),
-    };
+    let argument = args::with_name(&args.target, args.name.as_deref());
     let target = client.resolve(&argument, namespace).await?;
     let id = &target.id;
     let version = target.version.with_context(|| {

@@ -3,10 +3,11 @@
 use anyhow::Result;
 use clap::{Args, ValueEnum};
 
-use super::args::{self, Moment, ReadArgs};
+use super::args::{self, ReadArgs};
 use super::client::{Change, HistoryClient};
 use super::object::ObjectId;
 use super::render::{self, DiffOptions};
+use crate::moment::Moment;
 
 /// Arguments of `kontiki history`.
 #[derive(Debug, Args)]
@@ -15,6 +16,9 @@ pub struct HistoryArgs {
     /// nothing, lists the changes of many objects
     #[arg(value_name = "KIND[/NAME]")]
     target: Option<String>,
+
+    /// Name of the object, if it does not follow the kind after a slash
+    name: Option<String>,
 
     /// Show only changes after this time, or of at most this age, such as 10m
     #[arg(long, value_name = "TIME")]
@@ -48,7 +52,10 @@ pub async fn run(args: &HistoryArgs) -> Result<()> {
     let client = HistoryClient::connect(&args.read.kube).await?;
     let namespace = args.read.namespace(&client);
     let target = match &args.target {
-        Some(target) => client.resolve(target, namespace).await?.id,
+        Some(target) => {
+            let argument = args::with_name(target, args.name.as_deref());
+            client.resolve(&argument, namespace).await?.id
+        }
         None => ObjectId::new("", "", namespace, ""),
     };
     let range = args::range(&client, args.since, args.routine)?;

@@ -5,6 +5,8 @@ use std::path::PathBuf;
 use clap::Args;
 use kontiki_store::snapshot::changes::RestorePoint;
 
+use crate::backup::point::parse_restore_point;
+
 /// Flags that `install` rejects, because it sets them itself or an installed machine does not use
 /// them.
 pub const MANAGED_FLAGS: &[&str] = &[
@@ -80,9 +82,9 @@ pub struct ServerInstallArgs {
 /// The flags that accompany `--restore`.
 #[derive(Debug, Args)]
 pub(crate) struct RestoreArgs {
-    /// Restore the state at this time, such as 2027-01-01T09:30:00Z, or `latest`. --restore must then
-    /// name the directory or s3://BUCKET/PREFIX of the backups
-    #[arg(long, value_name = "TIME", requires = "restore")]
+    /// Restore the state at this time, such as 2027-01-01T09:30:00Z, an age such as 10m, or
+    /// `latest`. --restore must then name the directory or s3://BUCKET/PREFIX of the backups
+    #[arg(long, value_name = "TIME", requires = "restore", value_parser = parse_restore_point)]
     pub(crate) at: Option<RestorePoint>,
 
     /// PKI directory of the kubeadm or k3s cluster whose snapshot is restored [default:

@@ -7,7 +7,6 @@ use std::collections::BTreeMap;
 use std::fs::File;
 use std::io::{Read as _, Write};
 use std::path::{Path, PathBuf};
-use std::str::FromStr;
 
 use futures::{StreamExt as _, stream};
 use kontiki_base::env::WallMs;
@@ -43,20 +42,6 @@ impl RestorePoint {
         match self {
             Self::Latest => i64::MAX,
             Self::Second(second) => second,
-        }
-    }
-}
-
-impl FromStr for RestorePoint {
-    type Err = SnapshotError;
-
-    fn from_str(text: &str) -> Result<Self, SnapshotError> {
-        match text.parse::<jiff::Timestamp>() {
-            Ok(time) => Ok(Self::Second(time.as_second())),
-            Err(_) if text == "latest" => Ok(Self::Latest),
-            Err(_) => Err(SnapshotError::Refused(
-                "expected `latest`, or a time with its offset, such as 2027-01-01T09:30:00Z".into(),
-            )),
         }
     }
 }

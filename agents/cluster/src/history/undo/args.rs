@@ -14,6 +14,9 @@ pub struct UndoArgs {
     #[arg(value_name = "KIND/NAME")]
     pub(super) target: String,
 
+    /// Name of the object, if it does not follow the kind after a slash
+    pub(super) name: Option<String>,
+
     /// Revision of the change, as `kontiki history` shows it [default: the object's deletion, or
     /// the last change that a user made]
     #[arg(long, value_name = "REVISION", value_parser = clap::value_parser!(i64).range(1..))]

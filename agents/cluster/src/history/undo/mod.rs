@@ -25,6 +25,7 @@ pub use args::UndoArgs;
 use serde_json::{Value, json};
 
 use self::cascade::{owner_uid, owners};
+use super::args::with_name;
 use super::client::{Change, HistoryClient, Range, status_code};
 use super::object::{ObjectId, is_terminating, uid};
 use super::render::{self, DiffOptions};
@@ -36,7 +37,8 @@ const MAX_UPDATE_ATTEMPTS: usize = 5;
 pub async fn run(args: &UndoArgs) -> Result<()> {
     let client = HistoryClient::connect(&args.kube).await?;
     let namespace = &client.kube.namespace;
-    let id = client.resolve(&args.target, namespace).await?.id;
+    let argument = with_name(&args.target, args.name.as_deref());
+    let id = client.resolve(&argument, namespace).await?.id;
     ensure!(
         !id.name.is_empty(),
         "name one object, as in deployment/web; `kontiki history` lists the recent changes"
