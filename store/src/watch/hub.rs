@@ -8,22 +8,19 @@ use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError};
 use kontiki_base::env::{Env, Task};
 use kontiki_base::ids::Revision;
 use kontiki_base::key::KeyRange;
-use kontiki_base::kv::{Event, KeyValue, KvError};
+use kontiki_base::kv::{Event, KvError};
 use kontiki_base::{WatchId, limits, mutant};
 use kontiki_mvcc::View;
 use tokio::sync::{Notify, mpsc, watch};
 
 use super::events::{EncodedEventCache, WatchEvents};
 use super::index::{StreamId, WatchEntry, WatchIndex};
-use super::replay::{MAX_REPLAY_EVENTS, prev_kv_at};
+use super::prev_kv::PrevKvCache;
+use super::replay::MAX_REPLAY_EVENTS;
 use super::ring::{EventBatch, Ring, RingLimits};
 use super::spec::WatchSpec;
 use crate::metrics::Metrics;
 use crate::raft::AppliedBatch;
-
-/// The previous key-value of each event of a batch. The first watch that needs one looks it up for
-/// all others. The cache is freed with the last delivery.
-pub type PrevKvCache = Arc<[OnceLock<Option<KeyValue>>]>;
 
 /// A batch for one stream, with the events that each of its watches matches.
 #[derive(Debug)]
@@ -31,8 +28,8 @@ pub struct Delivery {
     pub batch: Arc<EventBatch>,
     /// Pairs of a watch and an index into `batch.events`, sorted by watch and then by index.
     pub matches: Vec<(WatchId, u32)>,
-    /// The previous key-values. Empty if no matching watch has `prev_kv` set.
-    pub prev_kvs: PrevKvCache,
+    /// Shared by the deliveries of the batch, and freed with the last of them.
+    pub prev_kvs: Arc<PrevKvCache>,
     /// The cache of encoded events.
     pub encoded: EncodedEventCache,
 }
@@ -70,16 +67,7 @@ impl Delivery {
             let Some(event) = self.batch.events.get(position) else {
                 continue;
             };
-            let cached = self.prev_kvs.get(position);
-            let prev = match cached.and_then(OnceLock::get) {
-                Some(prev) => prev.clone(),
-                None => {
-                    let prev = prev_kv_at(view, &self.batch.events, position)?;
-                    // Two streams may race here. Both find the same value.
-                    let _ = cached.map(|cached| cached.set(prev.clone()));
-                    prev
-                }
-            };
+            let prev = self.prev_kvs.get(view, &self.batch.events, position)?;
             events.push(Event {
                 prev,
                 ..event.clone()
@@ -360,7 +348,6 @@ impl WatchHub {
     fn dispatch(&self, registry: &mut Registry, batch: &Arc<EventBatch>) {
         let mut matches: BTreeMap<StreamId, Vec<(WatchId, u32)>> = BTreeMap::new();
         let mut sent = 0;
-        let mut prev_kv = false;
         for (position, event) in (0..).zip(batch.events.iter()) {
             registry
                 .watches
@@ -371,16 +358,11 @@ impl WatchHub {
                             .or_default()
                             .push((watch_entry.watch, position));
                         sent += 1;
-                        prev_kv |= watch_entry.prev_kv;
                     }
                 });
         }
         self.metrics.events.inc_by(sent);
-        let prev_kvs: PrevKvCache = if prev_kv {
-            batch.events.iter().map(|_| OnceLock::new()).collect()
-        } else {
-            Arc::default()
-        };
+        let prev_kvs = Arc::new(PrevKvCache::default());
         let encoded: EncodedEventCache = if sent > 0 {
             batch.events.iter().map(|_| OnceLock::new()).collect()
         } else {
@@ -460,7 +442,6 @@ impl WatchHub {
                 stream: subscription.id,
                 watch,
                 from,
-                prev_kv: spec.prev_kv,
             },
         );
         AttachOutcome::Live(batches)

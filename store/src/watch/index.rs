@@ -19,8 +19,6 @@ pub struct WatchEntry {
     pub watch: WatchId,
     /// The first revision that the watch receives from the dispatcher.
     pub from: Revision,
-    /// Whether the watch wants previous key-values.
-    pub prev_kv: bool,
 }
 
 /// The exclusive end of a range. `Unbounded` sorts last.
@@ -176,7 +174,6 @@ mod tests {
             stream: 1,
             watch: WatchId::new(watch),
             from: Revision::ZERO,
-            prev_kv: false,
         }
     }
 

@@ -21,6 +21,7 @@
 //! - [`index`]: finds the watches of a key.
 //! - [`hub`]: receives applied batches, dispatches them and registers watches.
 //! - [`replay`]: reads history from the engine.
+//! - [`prev_kv`]: finds the key-values that events replaced.
 //! - [`events`]: the events for one watch, encoded once for all watches.
 //! - [`session`]: one watch stream, and the next message for its client.
 
@@ -28,6 +29,7 @@ pub mod cursor;
 pub mod events;
 pub mod hub;
 pub mod index;
+pub mod prev_kv;
 pub mod replay;
 pub mod ring;
 pub mod session;

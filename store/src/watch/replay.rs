@@ -4,10 +4,11 @@ use kontiki_base::WatchId;
 use kontiki_base::env::Env;
 use kontiki_base::ids::Revision;
 use kontiki_base::key::KeyRange;
-use kontiki_base::kv::{Event, EventKind, KeyValue, KvError};
-use kontiki_mvcc::{View, history, read_prev_kv};
+use kontiki_base::kv::{Event, KvError};
+use kontiki_mvcc::{View, history};
 use tokio::sync::oneshot;
 
+use super::prev_kv::fill_prev_kvs;
 use crate::read::Workers;
 
 /// Approximate maximum number of events per read. The stream's other watches are served between
@@ -81,51 +82,4 @@ pub fn replay(
         events,
         upto: Revision::new(next.get() - 1),
     })
-}
-
-/// Sets `prev` on each event. `events` must consist of complete revisions.
-///
-/// # Errors
-/// [`KvError::Corrupt`] if a previous key-value cannot be read.
-pub fn fill_prev_kvs(view: &dyn View, events: &mut [Event]) -> Result<(), KvError> {
-    for index in 0..events.len() {
-        let prev = prev_kv_at(view, events, index)?;
-        if let Some(event) = events.get_mut(index) {
-            event.prev = prev;
-        }
-    }
-    Ok(())
-}
-
-/// Returns the key-value that the event at `index` replaced.
-///
-/// Apply does not provide it, because that would add a read to every write. No read is needed for a
-/// new key, or if `events` has a write of the key in the same or the preceding revision.
-///
-/// # Errors
-/// [`KvError::Corrupt`] if the previous key-value cannot be read.
-pub fn prev_kv_at(
-    view: &dyn View,
-    events: &[Event],
-    index: usize,
-) -> Result<Option<KeyValue>, KvError> {
-    let Some(event) = events.get(index) else {
-        return Ok(None);
-    };
-    let key = &event.kv.key;
-    let revision = event.kv.mod_revision;
-    if event.kind == EventKind::Put && event.kv.version == 1 {
-        return Ok(None);
-    }
-    let mut recent = events
-        .iter()
-        .take(index)
-        .rev()
-        .take_while(|e| e.kv.mod_revision.next() >= revision);
-    match recent.find(|e| e.kv.key == *key) {
-        Some(earlier) => Ok((earlier.kind == EventKind::Put).then(|| earlier.kv.clone())),
-        None => {
-            read_prev_kv(view, key, revision).map_err(|error| KvError::Corrupt(error.to_string()))
-        }
-    }
 }

@@ -165,7 +165,9 @@ async fn every_watcher_sees_all_of_history_in_order() {
                 usize::MAX / 32,
             )
             .unwrap();
-            super::replay::fill_prev_kvs(&*view, &mut expected).unwrap();
+            for Event { kv, prev, .. } in &mut expected {
+                *prev = kontiki_mvcc::read_prev_kv(&*view, &kv.key, kv.mod_revision).unwrap();
+            }
             assert_eq!(received, expected, "seed {seed}");
         }
         assert!(
@@ -173,6 +175,25 @@ async fn every_watcher_sees_all_of_history_in_order() {
             "the small queues must have overflowed"
         );
     }
+}
+
+/// Comparing each event with the earlier ones of its revision would exceed the test's timeout.
+#[tokio::test]
+async fn prev_kv_of_a_large_delete_needs_no_quadratic_search() {
+    let member = test_member();
+    let revision = put(&member, "299999", "old").await;
+    let delete = |key: u32| Event {
+        kind: EventKind::Delete,
+        kv: kontiki_base::kv::KeyValue {
+            key: key.to_string().into(),
+            mod_revision: revision.next(),
+            ..Default::default()
+        },
+        prev: None,
+    };
+    let mut events: Vec<Event> = (0..300_000).map(delete).collect();
+    super::prev_kv::fill_prev_kvs(&*member.service.reader.view(), &mut events).unwrap();
+    assert_eq!(events.pop().unwrap().prev.unwrap().value, "old");
 }
 
 /// If a key is written twice in one revision, the first write is the previous value of the second.
