@@ -95,7 +95,7 @@ impl SnapshotFile {
             return Ok(());
         }
         Err(damaged(
-            "snapshot hash mismatch: the file is corrupt; take a new snapshot",
+            "snapshot hash mismatch: the file is corrupt; use another snapshot",
         ))
     }
 

@@ -192,6 +192,12 @@ async fn start_with_local_backups(dir: &Path) -> Server {
     Server::start(start_member(dir).await, &backups)
 }
 
+fn advised_point(error: &str) -> RestorePoint {
+    let advice = error.split("--at ").nth(1).unwrap();
+    let time: jiff::Timestamp = advice.trim_end_matches(" still works").parse().unwrap();
+    RestorePoint::Second(time.as_second())
+}
+
 fn segment_files(backups: &SnapshotLocation, snapshot: &str) -> Vec<PathBuf> {
     let dir = log_location(backups, snapshot).to_string();
     let files = std::fs::read_dir(dir).unwrap();
@@ -291,9 +297,7 @@ async fn missing_or_damaged_segment_is_reported_with_the_last_good_time() {
     assert!(error.contains("lacks the file for revisions"), "{error}");
     assert_eq!(std::fs::read_dir(&scratch).unwrap().count(), 0);
 
-    let advice = error.split("--at ").nth(1).unwrap();
-    let time: jiff::Timestamp = advice.trim_end_matches(" still works").parse().unwrap();
-    let point = RestorePoint::Second(time.as_second());
+    let point = advised_point(&error);
     let replayed = replay_to(&backups, point, &scratch).await.unwrap();
     assert!(replayed.second >= good_second);
     check_state(&replayed, &store, &writes).await;
@@ -379,4 +383,31 @@ async fn member_without_a_quorum_reports_that_it_cannot_ship() {
         tokio::time::sleep(Duration::from_millis(100)).await;
     }
     server.stop_shipping().await.shutdown().await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn missing_or_damaged_snapshot_is_reported_with_the_last_good_time() {
+    let dir = tempfile::tempdir().unwrap();
+    let server = start_with_local_backups(dir.path()).await;
+    let backups = server.backups.clone();
+    let mut writes = Vec::new();
+    let first = server.save_snapshot(&mut writes).await;
+    server.write_until_shipped(&mut writes).await;
+    let newest = server.save_snapshot(&mut writes).await;
+    for _ in 0..4 {
+        server.write_until_shipped(&mut writes).await;
+    }
+    let store = server.stop_shipping().await;
+    let check = async || {
+        let outcome = replay_to(&backups, RestorePoint::Latest, dir.path()).await;
+        let error = outcome.unwrap_err().to_string();
+        assert!(error.contains(&newest), "{error}");
+        let replayed = replay_to(&backups, advised_point(&error), dir.path()).await;
+        assert_eq!(replayed.unwrap().base, first);
+    };
+    std::fs::write(backups.join(&newest).to_string(), "damaged").unwrap();
+    check().await;
+    backups.join(&newest).remove().await.unwrap();
+    check().await;
+    store.shutdown().await;
 }

@@ -71,21 +71,19 @@ pub async fn replay(
     progress: OnProgress<'_>,
 ) -> Result<Replayed, SnapshotError> {
     let mut snapshots = backups.list(is_snapshot_name).await?;
+    let mut logs = list_logs(backups).await?;
     if point == RestorePoint::Latest {
         for name in snapshots.extract_if(.., |name| is_from_future(name, now)) {
             tracing::warn!("ignoring {name}, which is dated in the future: check the clocks");
         }
+        logs.retain(|name| !is_from_future(name, now));
     }
-    let (log, segments) = choose_log(backups, &snapshots, point).await?;
-    let base_copy = backups
-        .join(&log.snapshot)
-        .fetch_local(destination.with_added_extension("base"), progress)
-        .await?;
-    let base = SnapshotFile::open(base_copy.path())?;
-    let status = tokio::task::block_in_place(|| {
-        base.verify_hash(progress)?;
-        file::status(&base, progress)
-    })?;
+    let (log, segments) = choose_log(backups, logs, point).await?;
+    let base_path = destination.with_added_extension("base");
+    let (_base_copy, base, status) = match open_base(backups, &log, base_path, progress).await {
+        Ok(opened) => opened,
+        Err(cause) => return Err(unusable_base(backups, &snapshots, &log, &cause).await?),
+    };
     let base_revision = status.revision.max(status.compact);
     let spool_file = LocalSnapshot::temporary(destination.with_added_extension("changes"))?;
     let mut spool = Spool::create(spool_file.path(), base_revision)?;
@@ -123,15 +121,53 @@ pub async fn replay(
     })
 }
 
+/// Fetches and verifies the snapshot that a log continues.
+async fn open_base(
+    backups: &SnapshotLocation,
+    log: &Log,
+    download_path: PathBuf,
+    progress: OnProgress<'_>,
+) -> Result<(LocalSnapshot, SnapshotFile, file::SnapshotStatus), SnapshotError> {
+    let location = backups.join(&log.snapshot);
+    let copy = location.fetch_local(download_path, progress).await?;
+    let base = SnapshotFile::open(copy.path())?;
+    let status = tokio::task::block_in_place(|| {
+        base.verify_hash(progress)?;
+        file::status(&base, progress)
+    })?;
+    Ok((copy, base, status))
+}
+
+/// Returns the error for a missing or damaged snapshot, with the last time that does not need it.
+async fn unusable_base(
+    backups: &SnapshotLocation,
+    snapshots: &[String],
+    log: &Log,
+    cause: &SnapshotError,
+) -> Result<SnapshotError, SnapshotError> {
+    let mut advice = "there is no earlier snapshot".to_owned();
+    if let Some(earlier) = snapshots.iter().rfind(|name| **name < log.snapshot) {
+        let segments = Log::new(backups, earlier).segments_after(None).await?;
+        let end = segments.last().map(|name| name.second);
+        advice = match end.min(snapshot_time(&log.snapshot)) {
+            Some(second) => format!("--at {} still works", format_second(second)),
+            None => format!("restore {} without --at", backups.join(earlier)),
+        };
+    }
+    Ok(SnapshotError::Refused(format!(
+        "cannot replay the changes after {}: {}; {advice}",
+        log.snapshot,
+        kontiki_base::format_error_chain(cause)
+    )))
+}
+
 /// Returns the newest log that reaches `point`, or else the one that comes closest, with its
 /// segments. A newer log can end earlier, because it first repeats the time that its snapshot took.
 async fn choose_log(
     backups: &SnapshotLocation,
-    snapshots: &[String],
+    mut candidates: Vec<String>,
     point: RestorePoint,
 ) -> Result<(Log, Vec<SegmentName>), SnapshotError> {
-    let mut candidates = list_logs(backups).await?;
-    candidates.retain(|name| snapshots.contains(name));
     let oldest = candidates.first().and_then(|name| snapshot_time(name));
     candidates.retain(|name| snapshot_time(name) < Some(point.second()));
     let mut best = None;
