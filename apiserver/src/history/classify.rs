@@ -29,6 +29,19 @@ pub(super) fn classify(resource: &ResourceId, record: &Record) -> Class {
     }
 }
 
+/// Returns whether a change removes an object, or marks it for deletion, for the first time.
+pub(super) fn begins_deletion(record: &Record) -> bool {
+    (record.after.is_empty() || is_terminating(&record.after)) && !is_terminating(&record.before)
+}
+
+fn is_terminating(object: &[u8]) -> bool {
+    const FIELD: &str = "deletionTimestamp";
+    let metadata = || members(members(object)?.get("metadata")?.as_bytes());
+    // The search saves parsing nearly all objects.
+    memmem::find(object, FIELD.as_bytes()).is_some()
+        && metadata().is_some_and(|metadata| metadata.contains_key(FIELD))
+}
+
 fn is_controller_work(resource: &ResourceId, record: &Record) -> bool {
     // Servers, nodes and service accounts have these names.
     if !record.user.starts_with("system:") && !record.user.starts_with("kontiki:") {
@@ -44,14 +57,13 @@ fn is_controller_work(resource: &ResourceId, record: &Record) -> bool {
     } else {
         &record.after
     };
-    // Within strings, the quotes of these patterns would be escaped.
+    // Within a string, the quotes of this pattern would be escaped.
     let metadata = codec::metadata_of(object).unwrap_or_default();
-    let has = |pattern: &[u8]| memmem::find(metadata, pattern).is_some();
-    if has(br#""controller":true"#) {
+    if memmem::find(metadata, br#""controller":true"#).is_some() {
         return true;
     }
     // Nothing recreates an object without a controller, so an undo needs its deletion.
-    let is_deletion = is_delete || has(br#""deletionTimestamp":""#);
+    let is_deletion = is_delete || is_terminating(object);
     // A service account may act for a person, as in a deployment pipeline.
     let is_service_account = record.user.starts_with("system:serviceaccount:");
     !is_deletion

@@ -14,6 +14,7 @@ use kontiki_registry::status::Status;
 use tokio::sync::Semaphore;
 
 use super::access::Access;
+use super::classify::begins_deletion;
 use super::layout::{Change, ResourceId};
 pub(crate) use super::scan::Filter;
 use super::scan::Scan;
@@ -252,7 +253,7 @@ fn is_created_after(object: &CachedObject, time_ms: i64) -> bool {
 fn to_page(mut objects: Vec<Arc<CachedObject>>, request: &ListRequest) -> ListPage {
     objects.sort_unstable_by(|a, b| a.key.cmp(&b.key));
     if let Some(token) = &request.continue_token {
-        let start = [&request.selection.key_prefix(), token.start.as_bytes()].concat();
+        let start = token.start_key(&request.selection);
         objects.retain(|object| object.key >= start);
     }
     let mut page = paginate(Revision::ZERO, objects, request.limit, &request.selection);
@@ -307,6 +308,7 @@ impl PageBuilder {
         self.changes.push(api::Change {
             r#type: change.event_type().into(),
             routine: change.is_routine(),
+            begins_deletion: begins_deletion(&change.record),
             resource: Some(api::Resource {
                 group: change.resource.group.clone(),
                 version: String::new(),

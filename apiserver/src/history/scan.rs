@@ -109,9 +109,14 @@ impl Filter {
 
     fn selects(&self, change: &Change) -> bool {
         let record = &change.record;
+        // Only the Namespace itself shows who has deleted all its contents.
+        let namespace = match change.resource.key_prefix.as_str() {
+            "/registry/namespaces" if self.resource.is_none() => &record.name,
+            _ => &record.namespace,
+        };
         self.selects_resource(&change.resource)
             && (self.with_routine || !change.is_routine())
-            && (self.namespace.is_empty() || self.namespace == record.namespace)
+            && (self.namespace.is_empty() || self.namespace == *namespace)
             && (self.name.is_empty() || self.name == record.name)
             && record.time_ms > self.since_ms
             && record.revision > self.after_revision

@@ -88,12 +88,14 @@ fn parse_filter(path: Option<&ResourcePath>, query: &Query) -> Result<Filter> {
 }
 
 #[derive(Serialize)]
+#[serde(rename_all = "camelCase")]
 struct ChangeJson<'a> {
     revision: i64,
     time: String,
     user: &'a str,
     r#type: &'static str,
     routine: bool,
+    begins_deletion: bool,
     group: &'a str,
     resource: &'a str,
     namespace: &'a str,
@@ -113,6 +115,7 @@ impl<'a> ChangeJson<'a> {
             user: &change.user,
             r#type: change.r#type().as_str_name(),
             routine: change.routine,
+            begins_deletion: change.begins_deletion,
             group: resource.map_or("", |resource| &resource.group),
             resource: resource.map_or("", |resource| &resource.resource),
             namespace: &change.namespace,

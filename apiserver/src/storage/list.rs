@@ -195,15 +195,27 @@ pub(crate) struct ContinueToken {
     /// When the first page was listed, in seconds since the epoch. A token without it does not
     /// expire by age.
     pub(crate) listed_at: Option<i64>,
+    /// The number of objects from `start` on at `revision`, if it is known. Counting them again for
+    /// each page would make a whole list quadratic.
+    pub(crate) remaining: Option<usize>,
 }
 
 impl ContinueToken {
+    /// Returns the store key at which the list continues.
+    pub(crate) fn start_key(&self, selection: &Selection) -> Bytes {
+        let key = selection.resource_type.storage_prefix(None) + &self.start;
+        Bytes::from(key).max(selection.key_prefix())
+    }
+
     /// Encodes the token for `metadata.continue`.
     pub(crate) fn encode(&self) -> String {
         let rv = self.revision.map_or(-1, Revision::get);
         let mut token = json!({"v": TOKEN_VERSION, "rv": rv, "start": self.start});
         if let Some(listed_at) = self.listed_at {
             token["since"] = listed_at.into();
+        }
+        if let Some(remaining) = self.remaining.filter(|_| self.revision.is_some()) {
+            token["remaining"] = remaining.into();
         }
         URL_SAFE_NO_PAD.encode(token.to_string())
     }
@@ -252,6 +264,7 @@ impl ContinueToken {
             revision: (rv > 0).then(|| Revision::new(rv)),
             start,
             listed_at: token["since"].as_i64(),
+            remaining: token["remaining"].as_u64().and_then(|n| n.try_into().ok()),
         })
     }
 }
@@ -274,8 +287,8 @@ enum ListSource {
     Cache(Revision),
     /// The watch cache at any revision, or the store if the cache is unavailable.
     Any,
-    /// The store at this revision (zero for the latest), starting at this key.
-    Store(Revision, Bytes),
+    /// The store at this revision (zero for the latest).
+    Store(Revision),
 }
 
 impl Storage {
@@ -304,7 +317,7 @@ impl Storage {
                     let (revision, objects) = self.select_from_cache(&cache, selection);
                     return Ok(paginate(revision, objects, limit, selection));
                 }
-                self.list_from_store(selection, Revision::ZERO, selection.key_prefix(), limit)
+                self.list_from_store(selection, Revision::ZERO, None, limit)
                     .await
             }
             // As in kube-apiserver, a list at resourceVersion 0 ignores the limit.
@@ -315,11 +328,14 @@ impl Storage {
                     Ok(paginate(revision, objects, 0, selection))
                 }
                 None => {
-                    self.list_from_store(selection, Revision::ZERO, selection.key_prefix(), limit)
+                    self.list_from_store(selection, Revision::ZERO, None, limit)
                         .await
                 }
             },
-            ListSource::Store(at, start) => self.list_from_store(selection, at, start, limit).await,
+            ListSource::Store(at) => {
+                let token = request.continue_token.as_ref();
+                self.list_from_store(selection, at, token, limit).await
+            }
         }
     }
 
@@ -337,7 +353,6 @@ impl Storage {
     }
 
     async fn choose_list_source(&self, request: &ListRequest) -> Result<ListSource> {
-        let prefix = request.selection.key_prefix();
         if let Some(token) = &request.continue_token {
             let is_expired = token.listed_at.is_some_and(|listed_at| {
                 self.env.now_seconds() - listed_at > CONTINUE_TOKEN_TTL_SECS
@@ -356,16 +371,7 @@ impl Storage {
                     .encode(),
                 ));
             }
-            let start = format!(
-                "{}{}",
-                request.selection.resource_type.storage_prefix(None),
-                token.start
-            )
-            .into();
-            return Ok(ListSource::Store(
-                token.revision.unwrap_or(Revision::ZERO),
-                start,
-            ));
+            return Ok(ListSource::Store(token.revision.unwrap_or(Revision::ZERO)));
         }
         match (request.revision, request.version_match) {
             // Mutant M35: a consistent list is served from a cache that may be stale.
@@ -375,8 +381,8 @@ impl Storage {
                 Revision::ZERO
             ))),
             (Some(Revision::ZERO), _) => Ok(ListSource::Any),
-            (Some(at), Some(ResourceVersionMatch::Exact)) => Ok(ListSource::Store(at, prefix)),
-            (Some(at), None) if request.limit > 0 => Ok(ListSource::Store(at, prefix)),
+            (Some(at), Some(ResourceVersionMatch::Exact)) => Ok(ListSource::Store(at)),
+            (Some(at), None) if request.limit > 0 => Ok(ListSource::Store(at)),
             (Some(at), _) => {
                 self.wait_until_fresh(at).await?;
                 Ok(ListSource::Cache(at))
@@ -418,14 +424,14 @@ impl Storage {
         &self,
         selection: &Selection,
         at: Revision,
-        start: Bytes,
+        token: Option<&ContinueToken>,
         limit: usize,
     ) -> Result<ListPage> {
         let full_range = KeyRange::prefix(selection.key_prefix());
         let mut request = RangeReq {
             at,
             ..RangeReq::new(KeyRange {
-                start,
+                start: token.map_or(full_range.start, |token| token.start_key(selection)),
                 end: full_range.end,
             })
         };
@@ -436,13 +442,14 @@ impl Storage {
         };
         let unfiltered = selection.is_unfiltered();
         let mut items: Vec<Arc<CachedObject>> = Vec::new();
-        let needs_count = limit > 0 && unfiltered;
-        let mut remaining;
+        let reports_remaining = limit > 0 && unfiltered;
+        let mut count = token.and_then(|token| token.remaining);
         let mut last_key = None;
         let mut page_size = FIRST_PAGE_OBJECTS;
         let cache = self.watch_cache.get_ready(&selection.resource_type);
         loop {
-            request.limit = if needs_count {
+            let needs_count = reports_remaining && count.is_none();
+            request.limit = if reports_remaining {
                 (limit - items.len()).min(MAX_PAGE_OBJECTS)
             } else {
                 page_size
@@ -454,8 +461,9 @@ impl Storage {
             if request.at == Revision::ZERO {
                 request.at = response.revision;
             }
-            let count = usize::try_from(response.count).unwrap_or(0);
-            let read_count = response.kvs.len();
+            if needs_count {
+                count = usize::try_from(response.count).ok();
+            }
             for kv in response.kvs {
                 if limit > 0 && items.len() == limit {
                     // The limit was reached within this page. Continue after the last object that
@@ -476,7 +484,6 @@ impl Storage {
                 }
                 items.extend(object.filter(|o| selection.matches(o)));
             }
-            remaining = count.saturating_sub(read_count);
             if last_key.is_some() || !response.more {
                 break;
             }
@@ -485,8 +492,10 @@ impl Storage {
                 break;
             }
         }
-        let token = last_key.map(|last| token_after(selection, &last, Some(request.at)));
-        let remaining = (token.is_some() && unfiltered).then_some(remaining);
+        let remaining = count
+            .filter(|_| reports_remaining && last_key.is_some())
+            .map(|count| count.saturating_sub(items.len()));
+        let token = last_key.map(|last| token_after(selection, &last, request.at, remaining));
         Ok(ListPage {
             revision: request.at,
             items,
@@ -525,6 +534,7 @@ impl Storage {
                     revision: None,
                     start: String::from_utf8_lossy(start).into_owned(),
                     listed_at: None,
+                    remaining: None,
                 };
                 Err(Status::continue_expired(token.encode()))
             }
@@ -543,14 +553,20 @@ impl Storage {
     }
 }
 
-fn token_after(selection: &Selection, last: &[u8], revision: Option<Revision>) -> ContinueToken {
+fn token_after(
+    selection: &Selection,
+    last: &[u8],
+    revision: Revision,
+    remaining: Option<usize>,
+) -> ContinueToken {
     let prefix = selection.resource_type.storage_prefix(None);
     let next_key = key_after(last);
     let start = next_key.strip_prefix(prefix.as_bytes()).unwrap_or_default();
     ContinueToken {
-        revision,
+        revision: Some(revision),
         start: String::from_utf8_lossy(start).into_owned(),
         listed_at: None,
+        remaining,
     }
 }
 
@@ -568,16 +584,16 @@ pub(crate) fn paginate(
             remaining: None,
         };
     }
-    let remaining_count = objects.len() - limit;
+    let remaining = selection.is_unfiltered().then_some(objects.len() - limit);
     objects.truncate(limit);
     let continue_token = objects
         .last()
-        .map(|o| token_after(selection, &o.key, Some(revision)));
+        .map(|o| token_after(selection, &o.key, revision, remaining));
     ListPage {
         revision,
         items: objects,
         continue_token,
-        remaining: selection.is_unfiltered().then_some(remaining_count),
+        remaining,
     }
 }
 
@@ -637,6 +653,7 @@ mod tests {
                 revision,
                 start: "ns/name\0".into(),
                 listed_at,
+                remaining: revision.map(|_| 3),
             };
             assert_eq!(ContinueToken::decode(&token.encode()), Ok(token));
         }

@@ -163,6 +163,23 @@ async fn pages_have_every_change_once_and_large_objects_whole() {
 }
 
 #[tokio::test]
+async fn earlier_state_of_a_namespace_is_listed_in_pages() {
+    let server = start(&LocalKv::new(), A_DAY).await;
+    let names = ["a", "b", "y", "z"];
+    for name in names {
+        server.must_create(CONFIG_MAPS, config_map(name, "")).await;
+    }
+    let path = format!("{CONFIG_MAPS}?historyAt={}&limit=1", now().await);
+    let mut token = String::new();
+    for name in names {
+        let page = server.get(&format!("{path}&continue={token}")).await;
+        token = page.1["metadata"]["continue"].as_str().unwrap_or("").into();
+        assert_eq!(column(page, "/metadata/name"), json!([name]));
+    }
+    assert_eq!(token, "");
+}
+
+#[tokio::test]
 async fn user_gets_only_the_history_of_objects_that_they_may_read() {
     let server = start(&LocalKv::new(), A_DAY).await;
     server
@@ -266,7 +283,7 @@ async fn next_tenant_of_a_namespace_does_not_see_the_previous_one() {
     assert_eq!(column(get(&changes).await, "/name"), json!(["new"]));
     assert_eq!(column(get(&past).await, "/metadata/name"), json!([]));
     let summary = get("/history?namespace=shop").await;
-    assert_eq!(column(summary, "/name"), json!(["eve", "new"]));
+    assert_eq!(column(summary, "/name"), json!(["eve", "new", "shop"]));
     assert_eq!(
         column(server.get(&past).await, "/metadata/name"),
         json!(["old"])
