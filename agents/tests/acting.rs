@@ -608,6 +608,8 @@ async fn catching_up_does_not_relist_a_kind_that_has_not_changed() {
     let server = start_server(&api, &[], None).await;
     let caches = &server.caches;
     eventually("the caches sync", || caches.has_synced()).await;
+    // The metadata informer is late too.
+    fake.with_state(|s| s.lag = Duration::from_millis(600));
     create_object(&fake, "Service", "s", &json!({}));
     let target = caches.catch_up(&[Kind::Service, Kind::Pod]).await.unwrap();
     assert_eq!(caches.state().keys(Kind::Service), [key("s")]);
@@ -1038,4 +1040,22 @@ async fn session_does_not_use_the_api_before_pods_are_listed() {
 
     assert_eq!(status.code(), tonic::Code::Unavailable, "{status}");
     assert!(fake.get(Kind::Node, &ObjectKey::new("", "n1")).is_none());
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn informers_return_to_their_own_server() {
+    // The fakes share no objects, so the cache shows which one is watched.
+    let [own, other] = [FakeApiServer::new(), FakeApiServer::new()];
+    let api = api_config(&[&own.serve().await, &other.serve().await]);
+    let caches = Caches::new(&api, Arc::new(SystemEnv::new()), Arc::default(), settings()).unwrap();
+    caches.client.switch_server();
+    let _informers = tokio::spawn(caches.clone().run(std::future::pending()));
+    eventually("the caches sync", || caches.has_synced()).await;
+    create_namespace(&own);
+    create_object(&own, "Service", "s", &json!({}));
+    eventually("both informers watch their own server", || {
+        let state = caches.state();
+        state.count(Kind::Service) == 1 && state.graph.counts_by_kind("d").count() > 0
+    })
+    .await;
 }

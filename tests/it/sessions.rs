@@ -293,3 +293,20 @@ async fn node_stays_alive_while_its_session_is_slow_to_start() {
         "{liveness:?}"
     );
 }
+
+#[tokio::test]
+async fn attempts_of_a_rejected_node_are_not_heartbeats() {
+    let cluster = Cluster::start(1, 0);
+    let mut client = session_client(&cluster, Some("admin"));
+    for pause in [2, 0] {
+        let stream = agent_stream(vec![hello("Invalid_Name", &json!({}))]);
+        let mut replies = client.session(stream).await.unwrap().into_inner();
+        replies.message().await.unwrap_err();
+        tokio::time::sleep(std::time::Duration::from_secs(pause)).await;
+    }
+    let request = LivenessRequest {
+        node_name: "Invalid_Name".into(),
+    };
+    let liveness = client.liveness(request).await.unwrap().into_inner();
+    assert!(liveness.last_heartbeat_age_ms >= 2_000, "{liveness:?}");
+}

@@ -585,6 +585,24 @@ impl Client {
         self.current_server.fetch_add(1, Ordering::Relaxed);
     }
 
+    /// Goes back to the first server if the client has left it and it serves consistent reads again.
+    /// Returns whether it did.
+    pub async fn return_to_first_server(&self) -> bool {
+        if self.current_server.load(Ordering::Relaxed) == 0 || self.server_count() == 1 {
+            return false;
+        }
+        let probe = Self {
+            current_server: Arc::default(),
+            ..self.clone()
+        };
+        let has_recovered = probe.current_revision(Kind::Namespace).await.is_ok()
+            && probe.current_server.load(Ordering::Relaxed) == 0;
+        if has_recovered {
+            self.current_server.store(0, Ordering::Relaxed);
+        }
+        has_recovered
+    }
+
     /// Creates an object. `AlreadyExists` can mean that an earlier attempt of this same call
     /// succeeded, so the caller should compare the owner.
     pub async fn create(&self, kind: Kind, object: &Value) -> Result<Object, ApiError> {

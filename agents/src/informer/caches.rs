@@ -1,7 +1,7 @@
 //! The state that the informers maintain: the [`ClusterState`], the scheduler's snapshot, and the
 //! revision up to which each kind is synced.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicBool, AtomicI64, AtomicUsize, Ordering};
 use std::sync::{Arc, Mutex, OnceLock, PoisonError, RwLock, RwLockReadGuard, RwLockWriteGuard};
 use std::time::Duration;
@@ -84,8 +84,10 @@ pub struct Caches {
     /// Why the API server cannot read the stored objects for the metadata informer.
     pub(super) metadata_error: watch::Sender<Option<String>>,
     pub(crate) unreadable: UnreadableObjects,
-    /// The nodes whose `Ready` condition is Unknown. Every heartbeat looks its node up here.
-    unknown_nodes: Mutex<BTreeSet<String>>,
+    /// Every heartbeat looks its node up here, which is cheaper than locking the state.
+    unready_nodes: Mutex<BTreeMap<String, String>>,
+    /// Tells the informers to open their watches again, at the client's current server.
+    pub(super) reconnect: Notify,
     memory_bytes: AtomicUsize,
 }
 
@@ -132,7 +134,8 @@ impl Caches {
             metadata_listed_at: AtomicI64::new(0),
             metadata_error: watch::Sender::new(None),
             unreadable: UnreadableObjects::default(),
-            unknown_nodes: Mutex::default(),
+            unready_nodes: Mutex::default(),
+            reconnect: Notify::new(),
             memory_bytes: AtomicUsize::new(0),
         }))
     }
@@ -197,9 +200,10 @@ impl Caches {
         self.memory_bytes.store(bytes, Ordering::Relaxed);
     }
 
-    /// Returns the names of the nodes whose `Ready` condition is Unknown.
-    pub(crate) fn unknown_nodes(&self) -> std::sync::MutexGuard<'_, BTreeSet<String>> {
-        let nodes = self.unknown_nodes.lock();
+    /// Returns the status of the `Ready` condition of each node that is not ready. It is empty if
+    /// the node lacks the condition.
+    pub(crate) fn unready_nodes(&self) -> std::sync::MutexGuard<'_, BTreeMap<String, String>> {
+        let nodes = self.unready_nodes.lock();
         nodes.unwrap_or_else(PoisonError::into_inner)
     }
 
@@ -292,10 +296,13 @@ impl Caches {
         }
     }
 
-    /// Waits until `kinds` have every change up to the store's current revision, and returns that
-    /// revision. A kind that is behind and makes no progress is relisted.
+    /// Waits until the owner graph and `kinds` have every change up to the store's current revision,
+    /// and returns it. A kind that is behind and makes no progress is relisted.
     pub async fn catch_up(&self, kinds: &[Kind]) -> Result<Revision, ApiError> {
         let target = self.client.current_revision(Kind::Namespace).await?;
+        // Until then, a kind that has not changed looks like one that has stalled.
+        self.wait_until(|caches| caches.state().graph.revision() >= target)
+            .await;
         let has_caught_up = |caches: &Self| kinds.iter().all(|k| caches.is_current(*k, target));
         let mut candidates = kinds.to_vec();
         loop {
@@ -314,7 +321,8 @@ impl Caches {
         }
     }
 
-    /// Returns whether a kind is known to have every change up to `target`.
+    /// Returns whether a kind is known to have every change up to `target`, which the owner graph
+    /// must have reached.
     ///
     /// The watch of a kind that does not change reports its progress only once a minute. The
     /// metadata informer then proves that there was no change, which saves a list of all pods.
@@ -324,7 +332,6 @@ impl Caches {
         // A listing does not show deletions, so the proof starts at its revision.
         let is_unchanged = || {
             kind != Kind::Event
-                && self.state().graph.revision() >= target
                 && self.has_listed(kind)
                 && synced.get() >= last_change.load(Ordering::Acquire)
                 && synced.get() >= self.metadata_listed_at.load(Ordering::Acquire)

@@ -108,11 +108,12 @@ fn dispatch_change(caches: &Caches, kind: Kind, applied: &Applied, dirty: Vec<Re
             let ready = node
                 .as_ref()
                 .map(|n| meta::node_condition_status(n, "Ready"));
-            if ready == Some("Unknown") {
-                caches.unknown_nodes().insert(key.name.clone());
-            } else {
-                caches.unknown_nodes().remove(&key.name);
-            }
+            match ready.filter(|status| *status != "True") {
+                Some(status) => caches
+                    .unready_nodes()
+                    .insert(key.name.clone(), status.into()),
+                None => caches.unready_nodes().remove(&key.name),
+            };
             let mut snapshot = caches.snapshot();
             match node {
                 Some(node) => snapshot.upsert_node(node),

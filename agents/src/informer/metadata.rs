@@ -27,7 +27,10 @@ pub(super) async fn run(caches: Arc<Caches>) {
     let mut synced_revision = Revision::ZERO;
     loop {
         let previous_revision = synced_revision;
-        let error = consume_stream(&caches, &mut synced_revision).await.err();
+        let error = tokio::select! {
+            outcome = consume_stream(&caches, &mut synced_revision) => outcome.err(),
+            () = caches.reconnect.notified() => None,
+        };
         match error.as_ref().map(|error| error.code) {
             Some(Code::Compacted) => synced_revision = Revision::ZERO,
             // During an upgrade, the server may be an earlier version that lacks this RPC.

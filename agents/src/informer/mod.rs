@@ -30,6 +30,7 @@ pub use subscription::PodSubscription;
 /// An object that has not been accessed for one to two of these intervals is packed, which drops its
 /// decoded form.
 const PACK_INTERVAL: Duration = Duration::from_secs(5);
+const OWN_SERVER_CHECK_INTERVAL: Duration = Duration::from_secs(3);
 
 impl Caches {
     /// Runs the informers of all kinds until `shutdown` completes.
@@ -48,8 +49,22 @@ impl Caches {
                 caches.measure_memory();
             }
         });
-        shutdown.await;
+        tokio::select! {
+            () = shutdown => {}
+            () = self.prefer_own_server() => {}
+        }
         drop((tasks, metadata_task, packer));
         self.stopped.send_replace(true);
+    }
+
+    /// After a timeout the client moves to another server, where every request and watch event costs
+    /// both servers TLS and a copy. This brings it back. Never returns.
+    async fn prefer_own_server(&self) {
+        loop {
+            self.env.sleep(OWN_SERVER_CHECK_INTERVAL).await;
+            if self.client.return_to_first_server().await {
+                self.reconnect.notify_waiters();
+            }
+        }
     }
 }

@@ -103,6 +103,7 @@ async fn watch(caches: &Caches, kind: Kind, from: Revision) -> ApiError {
     let mut backoff = Duration::from_millis(20);
     loop {
         let after = Revision::new(progress.revision.load(Ordering::Acquire)).max(from);
+        let mut reconnect = std::pin::pin!(caches.reconnect.notified());
         let mut watch = match caches.client.watch(kind, &watch_scope(kind), after).await {
             Ok(watch) => watch,
             Err(error) => return error,
@@ -110,6 +111,7 @@ async fn watch(caches: &Caches, kind: Kind, from: Revision) -> ApiError {
         let watch_error = loop {
             let next = tokio::select! {
                 next = watch.next() => next,
+                () = &mut reconnect => break None,
                 () = progress.relist.notified() => {
                     return ApiError::new("watch", Code::Compacted, "a relist was requested")
                 }

@@ -121,12 +121,7 @@ async fn run_term(config: ControllersConfig, term: Term, term_guard: TermGuard) 
     let kinds: Vec<Kind> = Kind::watched().collect();
     let revision = loop {
         match caches.catch_up(&kinds).await {
-            Ok(revision) => {
-                caches
-                    .wait_until(|caches| caches.state().graph.revision() >= revision)
-                    .await;
-                break revision;
-            }
+            Ok(revision) => break revision,
             Err(error) => {
                 tracing::warn!(
                     %term,

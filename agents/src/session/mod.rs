@@ -48,7 +48,7 @@ use kontiki_proto::node::node_session_server::{NodeSession, NodeSessionServer};
 use kontiki_proto::node::server_message::Message as Down;
 use kontiki_proto::node::{
     AgentMessage, FeedRequest, FeedUpdate, HeartbeatAck, Hello, LivenessRequest, LivenessResponse,
-    PodStatusBatch, RelayRequest, RelayResponse, ServerMessage, StatusAck, UsageRequest,
+    PodSet, PodStatusBatch, RelayRequest, RelayResponse, ServerMessage, StatusAck, UsageRequest,
     UsageResponse, Welcome,
 };
 pub use liveness::{HEARTBEAT_INTERVAL, LastHeartbeat, Liveness};
@@ -304,9 +304,10 @@ impl Session {
         let config = &self.shared.config;
         let caches = &config.caches;
         let _starting = self.shared.start_gate.enter(caches).await?;
-        let conditions = register::register_node(caches, &self.client, &self.hello)
-            .await
-            .map_err(|e| session_error(&e))?;
+        let registered = register::register_node(caches, &self.client, &self.hello).await;
+        let gate = &self.shared.start_gate;
+        gate.record_registration(&self.hello.node_name, registered.as_ref().err());
+        let conditions = registered.map_err(|e| session_error(&e))?;
         let subscription = caches.subscriptions.subscribe(&self.hello.node_name);
         let pod_cidr = register::pod_cidr(caches, &self.hello.node_name);
         let heartbeat_ms = u32::try_from(config.heartbeat_interval.as_millis()).unwrap_or(u32::MAX);
@@ -318,7 +319,7 @@ impl Session {
         let (sent_pods, first_set) = pods::SentPods::list(&self.client, &self.hello)
             .await
             .map_err(|e| session_error(&e))?;
-        self.send(Down::Pods(first_set))?;
+        self.send_pods(first_set)?;
         Ok(Started {
             conditions,
             subscription,
@@ -332,7 +333,9 @@ impl Session {
         let config = &self.shared.config;
         // A dead machine does not close its connection, so the waiting counts only for a while.
         for _ in 0..MAX_HEARTBEATS_WHILE_STARTING {
-            self.record_heartbeat(None)?;
+            if !self.shared.start_gate.was_rejected(&self.hello.node_name) {
+                self.record_heartbeat(None)?;
+            }
             tokio::select! {
                 () = config.caches.env.sleep(config.heartbeat_interval) => {}
                 () = self.outbound.closed() => break,
@@ -381,15 +384,15 @@ impl Session {
                             conditions = register::parse_conditions(&heartbeat.conditions_json)?;
                         }
                         let leader_knows = self.shared.relay.is_leader_up_to_date();
-                        // Rewrite the conditions if this live node was marked `Ready=Unknown`. Wait
+                        // Rewrite the conditions if this live node was marked as not ready. Wait
                         // until the leader has received its heartbeat, or the leader would mark it
                         // again.
-                        let marked_unknown = leader_knows
-                            && register::is_ready_unknown(caches, &self.hello.node_name);
+                        let is_outdated = leader_knows
+                            && register::is_ready_outdated(caches, &self.hello.node_name, &conditions);
                         let already_queued = pending_writes
                             .iter()
                             .any(|w| matches!(w, PendingWrite::Conditions(_)));
-                        if changed || (marked_unknown && !already_queued) {
+                        if changed || (is_outdated && !already_queued) {
                             pending_writes.retain(|w| !matches!(w, PendingWrite::Conditions(_)));
                             pending_writes.push_back(PendingWrite::Conditions(conditions.clone()));
                         }
@@ -428,7 +431,7 @@ impl Session {
                     let node = &self.hello.node_name;
                     let dirty = subscription.take();
                     if let Some(change) = sent_pods.incremental_set(caches, node, dirty) {
-                        self.send(Down::Pods(change))?;
+                        self.send_pods(change)?;
                     }
                 }
             }
@@ -462,7 +465,7 @@ impl Session {
             }
             PendingWrite::Conditions(conditions) => {
                 if let Err(error) =
-                    register::write_conditions(caches, &self.client, node, &conditions).await
+                    register::write_conditions(caches, &self.client, &self.hello, &conditions).await
                 {
                     // The agent reconnects and resends its full state, including the conditions.
                     tracing::warn!(node, %error, "cannot write node conditions");
@@ -492,6 +495,14 @@ impl Session {
         }
         self.shared.relay.enqueue(&self.hello.node_name);
         Ok(())
+    }
+
+    /// The feed can be seconds behind the session, so the agent must learn whether it already has
+    /// the Services for these pods' environment variables.
+    fn send_pods(&self, mut set: PodSet) -> Result<(), Status> {
+        let feed = &self.shared.config.caches.feed;
+        set.services_checksum = feed.with(|feed| feed.services_checksum());
+        self.send(Down::Pods(set))
     }
 
     /// Queues a message for the agent. An agent that falls behind is disconnected, and reconnects

@@ -68,6 +68,7 @@ impl SentPods {
             pods: pods.into_iter().map(|pod| pod.raw).collect(),
             removed: Vec::new(),
             checksum,
+            ..PodSet::default()
         };
         Ok((sent, set))
     }
@@ -112,6 +113,7 @@ impl SentPods {
             pods,
             removed,
             checksum: self.checksum(),
+            ..PodSet::default()
         })
     }
 }

@@ -33,10 +33,13 @@ pub(super) fn pod_cidr(caches: &Caches, node: &str) -> String {
         .unwrap_or_default()
 }
 
-/// Returns whether the node's `Ready` condition is `Unknown`, which means that the cluster
-/// considers it unreachable.
-pub(super) fn is_ready_unknown(caches: &Caches, node: &str) -> bool {
-    caches.unknown_nodes().contains(node)
+/// Returns whether the Node is not ready for another reason than its agent's report: it was marked
+/// unreachable, edited, or created again.
+pub(super) fn is_ready_outdated(caches: &Caches, node: &str, reported: &[Value]) -> bool {
+    caches.unready_nodes().get(node).is_some_and(|stored| {
+        let mut ready = reported.iter().filter(|c| c["type"] == "Ready");
+        ready.any(|condition| condition["status"] != *stored)
+    })
 }
 
 /// Why the node conditions in a heartbeat are rejected.
@@ -236,12 +239,18 @@ fn merge_conditions(stored: &Value, reported: &[Value], now: &str) -> Option<Val
 pub(super) async fn write_conditions(
     caches: &Caches,
     client: &Client,
-    node: &str,
+    hello: &Hello,
     reported: &[Value],
 ) -> Result<(), ApiError> {
+    let node = &hello.node_name;
     let key = ObjectKey::new("", node);
     for _ in 0..3 {
-        let stored: Value = client.get(Kind::Node, &key).await?.parse()?;
+        let mut stored: Value = client.get(Kind::Node, &key).await?.parse()?;
+        // A Node that was deleted and created again during the session has lost its whole status.
+        if stored["status"]["allocatable"].is_null() {
+            register_node(caches, client, hello).await?;
+            stored = client.get(Kind::Node, &key).await?.parse()?;
+        }
         let now = kontiki_control::meta::rfc3339(caches.env.now_wall());
         let Some(conditions) = merge_conditions(&stored["status"]["conditions"], reported, &now)
         else {

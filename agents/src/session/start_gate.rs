@@ -4,9 +4,12 @@
 //! limit, those requests time out together with the informers' own lists, and the agents' retries
 //! keep the server from ever becoming ready.
 
+use std::collections::BTreeSet;
+use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
-use kontiki_base::limits;
+use kontiki_base::{Code, limits};
+use kontiki_client::ApiError;
 use kontiki_control::Kind;
 use tokio::sync::{Semaphore, SemaphorePermit};
 use tonic::Status;
@@ -17,11 +20,41 @@ use crate::informer::Caches;
 /// just as their agents give up.
 const QUEUE_TIMEOUT: Duration = Duration::from_millis(2_500);
 
-pub(super) struct StartGate(Semaphore);
+pub(super) struct StartGate {
+    permits: Semaphore,
+    /// The nodes whose last registration was rejected.
+    rejected: Mutex<BTreeSet<String>>,
+}
 
 impl StartGate {
     pub(super) const fn new() -> Self {
-        Self(Semaphore::const_new(limits::MAX_STARTING_NODE_SESSIONS))
+        Self {
+            permits: Semaphore::const_new(limits::MAX_STARTING_NODE_SESSIONS),
+            rejected: Mutex::new(BTreeSet::new()),
+        }
+    }
+
+    fn rejected(&self) -> MutexGuard<'_, BTreeSet<String>> {
+        self.rejected.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    pub(super) fn record_registration(&self, node: &str, error: Option<&ApiError>) {
+        let mut rejected = self.rejected();
+        match error.map(|error| error.code) {
+            None => drop(rejected.remove(node)),
+            Some(Code::Forbidden | Code::Invalid | Code::BadRequest) => {
+                if rejected.len() >= limits::MAX_LIVENESS_NODES {
+                    rejected.pop_first();
+                }
+                rejected.insert(node.to_owned());
+            }
+            Some(_) => {}
+        }
+    }
+
+    /// A rejected node receives no pods, so its further attempts must not count as heartbeats.
+    pub(super) fn was_rejected(&self, node: &str) -> bool {
+        self.rejected().contains(node)
     }
 
     /// Waits until a session may start. It holds the permit until it has sent the node's pods.
@@ -31,7 +64,7 @@ impl StartGate {
             |caches: &Caches| caches.has_listed(Kind::Pod) && caches.has_listed(Kind::Node);
         let permit = async {
             caches.wait_until(is_ready).await;
-            self.0.acquire().await
+            self.permits.acquire().await
         };
         tokio::select! {
             biased;

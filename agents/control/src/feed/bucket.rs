@@ -13,6 +13,8 @@ pub(super) struct Bucket<C> {
     checksum: u64,
     /// The records that differ from `records`.
     staged: BTreeMap<String, Option<Bytes>>,
+    /// The checksum after the next flush.
+    staged_checksum: u64,
     /// The encoded `records`, if a node has needed them since they last changed.
     snapshot: Option<C>,
 }
@@ -24,6 +26,7 @@ impl<C: Chunk> Bucket<C> {
             records: BTreeMap::new(),
             checksum: 0,
             staged: BTreeMap::new(),
+            staged_checksum: 0,
             snapshot: None,
         }
     }
@@ -32,9 +35,20 @@ impl<C: Chunk> Bucket<C> {
         self.checksum
     }
 
+    pub(super) fn staged_checksum(&self) -> u64 {
+        self.staged_checksum
+    }
+
     /// Sets or deletes a record at the next flush. Returns whether that changes it.
     pub(super) fn stage(&mut self, key: String, value: Option<Bytes>) -> bool {
-        let is_changed = self.records.get(&key) != value.as_ref();
+        let flushed = self.records.get(&key);
+        let replaced = self.staged.get(&key).map_or(flushed, Option::as_ref);
+        if replaced != value.as_ref() {
+            for value in replaced.into_iter().chain(&value) {
+                self.staged_checksum ^= record_hash(&key, value);
+            }
+        }
+        let is_changed = flushed != value.as_ref();
         if is_changed {
             self.staged.insert(key, value);
         } else {
@@ -49,15 +63,13 @@ impl<C: Chunk> Bucket<C> {
             return None;
         }
         self.snapshot = None;
+        self.checksum = self.staged_checksum;
         let records: Vec<_> = std::mem::take(&mut self.staged).into_iter().collect();
         for (key, value) in &records {
-            let old = match value {
+            match value {
                 Some(value) => self.records.insert(key.clone(), value.clone()),
                 None => self.records.remove(key),
             };
-            for value in old.iter().chain(value) {
-                self.checksum ^= record_hash(key, value);
-            }
         }
         Some(TopicChange {
             topic: self.topic.clone(),

@@ -260,6 +260,13 @@ impl<C: Chunk> Publisher<C> {
         self.has_staged_objects || self.sets.has_staged_changes()
     }
 
+    /// Returns what [`super::Replica::services_checksum`] will be after the next flush.
+    pub fn services_checksum(&self) -> u64 {
+        (0..BUCKETS)
+            .filter_map(|bucket| bucket_position(Kind::Service, bucket))
+            .fold(0, |sum, n| sum ^ self.buckets[n].staged_checksum())
+    }
+
     /// Applies the staged changes, and returns the update for each node that they concern.
     pub fn flush(&mut self) -> BTreeMap<Arc<str>, Vec<C>> {
         let mut updates = BTreeMap::new();

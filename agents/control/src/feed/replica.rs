@@ -4,7 +4,8 @@ use std::collections::BTreeMap;
 
 use bytes::Bytes;
 
-use super::topic::{TopicChange, record_hash};
+use super::topic::{TopicChange, parse_bucket_topic, record_hash};
+use crate::Kind;
 
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 struct Topic {
@@ -56,6 +57,30 @@ impl Replica {
     pub fn checksums(&self) -> impl Iterator<Item = (String, u64)> {
         let topics = self.topics.iter();
         topics.map(|(name, topic)| (name.clone(), topic.checksum))
+    }
+
+    fn service_topics(&self) -> impl Iterator<Item = &Topic> {
+        let topics = self.topics.iter();
+        topics
+            .filter(|(name, _)| matches!(parse_bucket_topic(name), Some((Kind::Service, _))))
+            .map(|(_, topic)| topic)
+    }
+
+    /// Returns one checksum of all Services.
+    pub fn services_checksum(&self) -> u64 {
+        self.service_topics()
+            .fold(0, |sum, topic| sum ^ topic.checksum)
+    }
+
+    /// Returns the Services whose `namespace/name` starts with `prefix`, by that key.
+    pub fn services(&self, prefix: &str) -> BTreeMap<String, Bytes> {
+        let records = self.service_topics().flat_map(|topic| {
+            let from_prefix = topic.records.range(prefix.to_owned()..);
+            from_prefix.take_while(|(key, _)| key.starts_with(prefix))
+        });
+        records
+            .map(|(key, value)| (key.clone(), value.clone()))
+            .collect()
     }
 
     pub fn get(&self, topic: &str, key: &str) -> Option<&Bytes> {

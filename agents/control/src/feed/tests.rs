@@ -493,3 +493,19 @@ fn mounted_objects_include_projected_sources() {
         ]
     );
 }
+
+#[test]
+fn services_checksum_tells_whether_a_replica_has_all_services() {
+    let mut cluster = Cluster::default();
+    cluster.subscribe("n0");
+    let is_current =
+        |c: &Cluster| c.replicas["n0"].services_checksum() == c.publisher.services_checksum();
+    for (namespace, ip) in [("a", "10.0.0.1"), ("a", "10.0.0.2"), ("ab", "10.0.0.3")] {
+        let service = json!({"spec": {"clusterIP": ip}});
+        cluster.write(Kind::Service, ObjectKey::new(namespace, "s"), Some(service));
+        assert!(!is_current(&cluster));
+    }
+    cluster.flush();
+    assert!(is_current(&cluster));
+    assert!(cluster.replicas["n0"].services("a/").keys().eq(["a/s"]));
+}

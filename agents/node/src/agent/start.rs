@@ -108,6 +108,7 @@ pub(crate) async fn start(
     };
     tasks.push(env.spawn("node feed", Box::pin(feed_client.run())));
     let session = Session {
+        feed: Arc::clone(&feed),
         node_name: config.name.clone(),
         boot: env.random_u64(),
         address,

@@ -1,7 +1,7 @@
 //! The node's copy of its feed, which the Service proxy, DNS, the pod network and the volumes
 //! share.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
 
 use bytes::Bytes;
@@ -42,7 +42,19 @@ struct State {
     has_synced: bool,
     /// Whether the current stream has delivered an update.
     is_live: bool,
+    /// The checksum of the Services that the server had when it last sent pods. Zero if unknown.
+    expected_services: u64,
+    /// Whether the replica has had that checksum since then.
+    has_expected_services: bool,
     subscribers: Vec<Weak<Subscriber>>,
+}
+
+impl State {
+    fn compare_services(&mut self) {
+        if !self.has_expected_services && self.expected_services != 0 {
+            self.has_expected_services = self.replica.services_checksum() == self.expected_services;
+        }
+    }
 }
 
 /// The records that the node has received. They are kept while no server is reachable.
@@ -72,6 +84,7 @@ impl FeedCache {
             });
         }
         state.is_live = true;
+        state.compare_services();
         if !std::mem::replace(&mut state.has_synced, true) {
             subscribers.iter().for_each(|s| s.wake.notify_one());
         }
@@ -98,6 +111,21 @@ impl FeedCache {
             .replica
             .get(topic::VERSIONS, &topic::version_key(kind, key));
         version.filter(|_| state.is_live).cloned()
+    }
+
+    /// Records the `services_checksum` of a pod set.
+    pub(crate) fn expect_services(&self, checksum: u64) {
+        let mut state = lock(&self.state);
+        state.expected_services = checksum;
+        state.has_expected_services = false;
+        state.compare_services();
+    }
+
+    /// Returns the Services whose `namespace/name` starts with `prefix`. Returns `None` if one may
+    /// be missing that was created before a pod of this node.
+    pub(super) fn services(&self, prefix: &str) -> Option<BTreeMap<String, Bytes>> {
+        let state = lock(&self.state);
+        (state.is_live && state.has_expected_services).then(|| state.replica.services(prefix))
     }
 
     pub fn subscribe(

@@ -10,8 +10,8 @@ use std::time::Duration;
 use bytes::Bytes;
 use kontiki_base::env::{Env, MonoTime, WallMs};
 use kontiki_base::object::ObjectKey;
-use kontiki_base::{Code, limits};
-use kontiki_client::api::{Client, Scope};
+use kontiki_base::{Code, Revision, limits};
+use kontiki_client::api::{Client, Object, Scope};
 use kontiki_client::error::ApiError;
 use kontiki_control::Kind;
 use serde_json::Value;
@@ -39,6 +39,11 @@ impl CacheEntry {
 }
 
 type CacheKey = (&'static str, ObjectKey);
+
+fn parse_record(raw: Bytes) -> Result<Value, ApiError> {
+    let revision = Revision::ZERO;
+    Object { raw, revision }.parse()
+}
 
 /// A read-through cache in front of the API client.
 pub struct ObjectCache {
@@ -168,11 +173,31 @@ impl ObjectCache {
     /// As for [`ObjectCache::get`].
     pub async fn services(&self, namespace: &str) -> Result<Arc<Value>, ApiError> {
         let cache_key = ("services of", ObjectKey::new(namespace, ""));
+        if let Some(records) = self.feed.services(&format!("{namespace}/")) {
+            let services: Result<Value, _> = records.into_values().map(parse_record).collect();
+            return Ok(self.insert(cache_key, services?, None));
+        }
         let scope = Scope {
             namespace: namespace.to_owned(),
             ..Scope::default()
         };
-        self.list(cache_key, Kind::Service, &scope).await
+        // A cached list could lack a Service that was created just before the pod.
+        self.list(cache_key, Kind::Service, &scope, Duration::ZERO)
+            .await
+    }
+
+    /// Returns the Service of the API servers.
+    ///
+    /// # Errors
+    /// As for [`ObjectCache::get`].
+    pub async fn kubernetes_service(&self) -> Result<Option<Arc<Value>>, ApiError> {
+        let key = ObjectKey::new("default", "kubernetes");
+        let name = key.to_string();
+        let Some(record) = self.feed.services(&name).and_then(|mut s| s.remove(&name)) else {
+            return self.get(Kind::Service, &key).await;
+        };
+        let cache_key = (Kind::Service.plural(), key);
+        Ok(Some(self.insert(cache_key, parse_record(record)?, None)))
     }
 
     /// Returns all ClusterTrustBundles of a signer as a JSON array.
@@ -185,7 +210,8 @@ impl ObjectCache {
             field_selector: format!("spec.signerName={signer}"),
             ..Scope::default()
         };
-        self.list(cache_key, Kind::ClusterTrustBundle, &scope).await
+        self.list(cache_key, Kind::ClusterTrustBundle, &scope, CACHE_TTL)
+            .await
     }
 
     async fn list(
@@ -193,20 +219,18 @@ impl ObjectCache {
         cache_key: CacheKey,
         kind: Kind,
         scope: &Scope,
+        ttl: Duration,
     ) -> Result<Arc<Value>, ApiError> {
         let cached = self.lookup(&cache_key);
         if let Some(fresh) = cached
             .as_ref()
-            .filter(|entry| self.env.now_mono().since(entry.fetched_at) < CACHE_TTL)
+            .filter(|entry| self.env.now_mono().since(entry.fetched_at) < ttl)
         {
             return Ok(Arc::clone(&fresh.value));
         }
         match self.client.list(kind, scope).await {
             Ok((_, items)) => {
-                let items: Result<Vec<Value>, ApiError> = items
-                    .iter()
-                    .map(kontiki_client::api::Object::parse)
-                    .collect();
+                let items: Result<Vec<Value>, ApiError> = items.iter().map(Object::parse).collect();
                 Ok(self.insert(cache_key, Value::Array(items?), None))
             }
             Err(e) if e.is_ambiguous() => cached.map(|entry| entry.value).ok_or(e),
@@ -225,10 +249,7 @@ mod tests {
     use super::*;
     use crate::testing::FakeServer;
 
-    #[tokio::test]
-    async fn feed_versions_decide_whether_an_object_is_fetched_again() {
-        let server = FakeServer::new("");
-        let (url, _task) = server.serve("127.0.0.1:0".parse().unwrap()).await;
+    fn connect(url: String) -> (ObjectCache, Arc<FeedCache>) {
         let env: Arc<dyn Env> = Arc::new(SystemEnv::new());
         let api = ApiConfig {
             endpoints: vec![url],
@@ -236,7 +257,35 @@ mod tests {
         };
         let feed = Arc::new(FeedCache::default());
         let client = Client::new(&api, env.clone()).unwrap();
-        let objects = ObjectCache::new(client, env).with_feed(feed.clone());
+        (ObjectCache::new(client, env).with_feed(feed.clone()), feed)
+    }
+
+    #[tokio::test]
+    async fn services_are_listed_only_while_the_feed_is_behind_the_pods() {
+        let server = FakeServer::new("");
+        let (url, _task) = server.serve("127.0.0.1:0".parse().unwrap()).await;
+        let (objects, feed) = connect(url);
+        let publish = |value: &'static str| {
+            let records = [("d/s".to_owned(), value.into())];
+            feed.apply(&[TopicChange::replace("services/00", records)]);
+        };
+        let services = async || objects.services("d").await.unwrap().to_string();
+        publish("1");
+        assert_eq!(services().await, "[]", "the server has sent no checksum");
+        feed.expect_services(topic::record_hash("d/s", b"2"));
+        assert_eq!(services().await, "[]");
+        publish("2");
+        publish("3");
+        assert_eq!(services().await, "[3]");
+        feed.expect_services(topic::record_hash("d/s", b"4"));
+        assert_eq!(services().await, "[]");
+    }
+
+    #[tokio::test]
+    async fn feed_versions_decide_whether_an_object_is_fetched_again() {
+        let server = FakeServer::new("");
+        let (url, _task) = server.serve("127.0.0.1:0".parse().unwrap()).await;
+        let (objects, feed) = connect(url);
         let key = ObjectKey::new("d", "s");
         for version in ["1", "2"] {
             let name = topic::version_key(Kind::Secret, &key);

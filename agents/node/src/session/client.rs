@@ -18,6 +18,7 @@ use tokio::sync::{mpsc, watch};
 use tokio_stream::StreamExt as _;
 
 use super::outbox::{StatusOutbox, UnackedStatuses};
+use crate::api::feed_cache::FeedCache;
 
 /// Time to wait for the server's `Welcome` message.
 const WELCOME_TIMEOUT: Duration = Duration::from_secs(5);
@@ -70,6 +71,7 @@ pub struct Session<Input> {
     /// Resource usage of the node and its pods, updated when it has changed significantly.
     pub samples: watch::Receiver<pb::Sample>,
     pub outbox: Arc<StatusOutbox>,
+    pub feed: Arc<FeedCache>,
     pub env: Arc<dyn Env>,
     /// Input queue of the sync loop.
     pub inputs: mpsc::Sender<Input>,
@@ -243,6 +245,7 @@ impl<Input: From<SessionEvent>> Session<Input> {
                             Down::StatusAck(ack) => unacked.handle_ack(&ack),
                             Down::Pods(set) => {
                                 *pods_checksum = set.checksum;
+                                self.feed.expect_services(set.services_checksum);
                                 if self
                                     .inputs
                                     .send(SessionEvent::Pods(set).into())

@@ -238,8 +238,7 @@ impl FakeServer {
                 revision: 1,
                 full: true,
                 pods,
-                removed: Vec::new(),
-                checksum: 0,
+                ..pb::PodSet::default()
             })),
         }
     }

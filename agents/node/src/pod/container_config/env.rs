@@ -194,7 +194,7 @@ async fn service_env_vars(
     };
     let mut vars = BTreeMap::new();
     if let Some(service) = objects
-        .get(Kind::Service, &ObjectKey::new("default", "kubernetes"))
+        .kubernetes_service()
         .await
         .map_err(to_config_error)?
     {
