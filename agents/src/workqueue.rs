@@ -15,7 +15,7 @@ use std::time::Duration;
 use kontiki_base::env::{Env, MonoTime};
 use kontiki_base::invariant::Invariant;
 use kontiki_base::limits;
-use tokio::sync::Notify;
+use tokio::sync::{Notify, Semaphore};
 
 use crate::component_metrics::{QueueMetrics, QueueSeries};
 
@@ -63,8 +63,10 @@ impl<K> Lanes<K> {
         self.changes += usize::from(lane.1 == Reason::Change);
     }
 
-    fn pop(&mut self) -> Option<(Reason, K)> {
-        let lane = self.turns.pop_front()?;
+    fn pop(&mut self, may_resync: bool) -> Option<(Reason, K)> {
+        let is_allowed = |(_, reason): &LaneId| may_resync || *reason == Reason::Change;
+        let position = self.turns.iter().position(is_allowed)?;
+        let lane = self.turns.remove(position)?;
         let keys = self.keys.get_mut(&lane)?;
         let key = keys.pop_front()?;
         if keys.is_empty() {
@@ -135,6 +137,8 @@ pub struct WorkQueue<K> {
     wakeup: Notify,
     /// Notified when keys leave the queue.
     capacity_freed: Notify,
+    /// Held by the one worker that may take the next resync key.
+    resync_permit: Semaphore,
 }
 
 impl<K: Ord + Clone + std::fmt::Debug> WorkQueue<K> {
@@ -144,6 +148,7 @@ impl<K: Ord + Clone + std::fmt::Debug> WorkQueue<K> {
             env,
             wakeup: Notify::new(),
             capacity_freed: Notify::new(),
+            resync_permit: Semaphore::new(1),
         }
     }
 
@@ -226,15 +231,26 @@ impl<K: Ord + Clone + std::fmt::Debug> WorkQueue<K> {
         self.lock().failures.remove(key);
     }
 
+    /// Lets other tasks run, and returns whether the caller may take a resync key.
+    ///
+    /// A reconcile that finds nothing to do never awaits, and a resync has thousands of those. Only
+    /// one starts each time that the runtime polls its sockets, so requests wait for at most one.
+    async fn yield_to_other_tasks(&self) -> bool {
+        let permit = self.resync_permit.try_acquire();
+        tokio::task::yield_now().await;
+        permit.is_ok()
+    }
+
     /// Waits for the next key to process. The caller must call [`WorkQueue::done`] afterwards.
     pub async fn next(&self) -> K {
         loop {
+            let may_resync = self.yield_to_other_tasks().await;
             let notified = self.wakeup.notified();
             let wait = {
                 let mut inner = self.lock();
                 let now = self.env.now_mono();
                 inner.promote_due(now);
-                if let Some(key) = inner.take(now) {
+                if let Some(key) = inner.take(now, may_resync) {
                     let has_more = inner.ready.len > 0;
                     drop(inner);
                     if has_more {
@@ -364,12 +380,12 @@ impl<K: Ord + Clone + std::fmt::Debug> Inner<K> {
         }
     }
 
-    fn take(&mut self, now: MonoTime) -> Option<K> {
+    fn take(&mut self, now: MonoTime, may_resync: bool) -> Option<K> {
         let is_current = |(reason, key): &(Reason, K)| {
             let state = self.states.get(key);
             state.is_some_and(|state| state.queued == Some(*reason))
         };
-        let (_, key) = std::iter::from_fn(|| self.ready.pop()).find(is_current)?;
+        let (_, key) = std::iter::from_fn(|| self.ready.pop(may_resync)).find(is_current)?;
         let state = self.states.entry(key.clone()).or_default();
         kontiki_base::check!(
             Invariant::DirtyIsRerun,
@@ -473,6 +489,30 @@ mod tests {
         q.add_resync(9);
         assert_eq!(drain(&q).await, [1, 9, 2, 4, 3, 5]);
         assert!(q.is_empty());
+    }
+
+    #[tokio::test]
+    async fn resync_does_not_starve_other_tasks() {
+        let q = Arc::new(new_queue());
+        (0..1_000).for_each(|key| q.add_resync(key));
+        for _ in 0..8 {
+            let q = q.clone();
+            tokio::spawn(async move {
+                loop {
+                    q.done(&q.next().await);
+                }
+            });
+        }
+        let other_task = tokio::spawn(async move {
+            let mut polls = 0;
+            while !q.is_empty() {
+                polls += 1;
+                assert!(polls < 10_000, "the resync has stopped");
+                tokio::task::yield_now().await;
+            }
+            polls
+        });
+        assert!(other_task.await.unwrap() >= 500);
     }
 
     #[tokio::test]

@@ -49,10 +49,13 @@ impl UsageStore {
         let samples = std::mem::take(&mut self.updated_nodes)
             .into_iter()
             .filter_map(|node| self.nodes.get(&node));
-        samples
-            .flat_map(|(_, sample)| &sample.pods)
-            .map(|pod| pod.namespace.clone())
-            .collect()
+        let mut namespaces = BTreeSet::new();
+        for pod in samples.flat_map(|(_, sample)| &sample.pods) {
+            if !namespaces.contains(&pod.namespace) {
+                namespaces.insert(pod.namespace.clone());
+            }
+        }
+        namespaces
     }
 
     /// Returns the sample of every node, with only the pods that `include_pod` accepts.

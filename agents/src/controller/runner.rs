@@ -10,6 +10,7 @@ use kontiki_base::{Code, Term};
 use kontiki_client::AbortOnDrop;
 use kontiki_client::events::Recorder;
 use kontiki_control::controllers::{Input, PlanFailure, ReconcileRequest};
+use kontiki_control::plan::Plan;
 use kontiki_proto::trace::names;
 use tracing::Instrument as _;
 
@@ -21,6 +22,13 @@ use crate::metrics::{ControllerLabel, ReconcileLabels};
 /// How long a worker waits to observe a key's previous writes before it requeues the key and takes
 /// another.
 const OBSERVE_WRITES_TIMEOUT: Duration = Duration::from_secs(1);
+
+/// A reconcile that takes this long visits many objects, as that of a DaemonSet visits all nodes.
+const SLOW_RECONCILE: Duration = Duration::from_millis(2);
+/// After a slow reconcile, its key pauses this many times as long. It then handles all changes of
+/// the pause at once, and uses at most a tenth of a core however often its objects change.
+const PAUSE_FACTOR: u32 = 9;
+const MAX_PAUSE: Duration = Duration::from_secs(1);
 
 /// The state that is kept for a key between two reconciles.
 #[derive(Default)]
@@ -167,16 +175,30 @@ impl Runner {
             .reconcile_states()
             .get(key)
             .and_then(|previous| previous.failure.clone());
-        let controller = key.controller;
-        let plan = {
+        let (plan, duration) = {
             let state = self.caches.state();
-            (controller.reconcile)(&Input {
+            let started = self.caches.env.now_mono();
+            let plan = (key.controller.reconcile)(&Input {
                 key: &key.key,
                 state: &state,
                 now: self.caches.env.now_wall(),
                 failure: failure.as_ref(),
-            })
+            });
+            (plan, self.caches.env.now_mono().since(started))
         };
+        let pause = (duration * PAUSE_FACTOR).min(MAX_PAUSE);
+        let pause_end = self.caches.env.now_mono().plus(pause);
+        let outcome = self.execute(key, &plan).await;
+        if duration >= SLOW_RECONCILE {
+            let mut states = self.reconcile_states();
+            let state = states.entry(key.clone()).or_default();
+            state.not_before = state.not_before.max(pause_end);
+        }
+        outcome
+    }
+
+    async fn execute(&self, key: &ReconcileRequest, plan: &Plan) -> Outcome {
+        let controller = key.controller;
         if let Some(recheck) = plan.requeue_delay {
             self.caches.queue.add_after(key.clone(), recheck);
         }
@@ -209,7 +231,7 @@ impl Runner {
             key = %key.key,
             outcome = tracing::field::Empty
         );
-        let result = executor.execute(&plan).instrument(span.clone()).await;
+        let result = executor.execute(plan).instrument(span.clone()).await;
         let outcome = self.handle_result(key, result);
         span.record("outcome", outcome.as_str());
         outcome
@@ -254,6 +276,8 @@ impl Runner {
                         | Code::BadRequest
                         | Code::AlreadyExists
                         | Code::TooLarge
+                        // An admission webhook cannot be reached.
+                        | Code::Internal
                 );
                 (
                     Outcome::Retry,
@@ -303,5 +327,47 @@ impl Runner {
             () = self.caches.wait_until(all_observed) => true,
             () = self.caches.env.sleep(OBSERVE_WRITES_TIMEOUT) => false,
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use kontiki_base::env::Env;
+    use kontiki_client::ApiConfig;
+    use kontiki_control::controllers::Controller;
+    use kontiki_proto::env::SystemEnv;
+
+    use super::*;
+
+    const SLOW: Controller = Controller {
+        name: "slow",
+        reconcile: |_| {
+            std::thread::sleep(SLOW_RECONCILE);
+            Plan::empty()
+        },
+        on_change: |_, _, _| {},
+        enqueue_all: |_, _| {},
+        min_interval: Duration::ZERO,
+    };
+
+    #[tokio::test]
+    async fn key_pauses_after_a_slow_reconcile_that_wrote_nothing() {
+        let env: Arc<dyn Env> = Arc::new(SystemEnv::new());
+        let api = ApiConfig {
+            endpoints: vec!["http://127.0.0.1:1".into()],
+            ..ApiConfig::default()
+        };
+        let caches = Caches::new(&api, env.clone(), Arc::default(), Default::default()).unwrap();
+        let (recorder, _) = Recorder::new(caches.client.clone(), env.clone(), Default::default());
+        let (term_guard, _) = tokio::sync::mpsc::channel(1);
+        let runner = Runner::new(caches, Term::new(1), recorder, term_guard);
+        let key = ReconcileRequest {
+            controller: &SLOW,
+            key: Default::default(),
+        };
+        let started = env.now_mono();
+        assert_eq!(runner.process_key(&key).await, Outcome::NoOp);
+        let pause = runner.reconcile_states()[&key].not_before.since(started);
+        assert!(pause >= SLOW_RECONCILE * PAUSE_FACTOR);
     }
 }
