@@ -146,6 +146,7 @@ async fn serve(
     let settings = Settings {
         root_ca_pem: root_ca,
         node_grace_period: args.node_monitor.node_monitor_grace_period,
+        is_sandbox: args.sandbox,
         ..Settings::default()
     };
     let metrics = Arc::new(Metrics::default());

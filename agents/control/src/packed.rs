@@ -70,6 +70,10 @@ pub struct PodSummary {
     /// `status.startTime` in milliseconds since the Unix epoch. `i64::MAX` if the pod has not
     /// started, so that it sorts as the youngest.
     pub start_time_ms: i64,
+    /// `creationTimestamp` in milliseconds since the Unix epoch.
+    pub creation_time_ms: i64,
+    /// The `Ready` condition is True.
+    pub ready: bool,
     /// The pod is waiting for Kontiki's scheduler.
     pub pending: bool,
     /// The pod has a `deletionTimestamp`.
@@ -98,6 +102,7 @@ impl PodSummary {
             .status
             .iter()
             .flat_map(|status| status.conditions.iter().flatten());
+        let created = pod.metadata.creation_timestamp.as_ref();
         Self {
             class,
             revision: meta::revision(&pod.metadata),
@@ -107,6 +112,8 @@ impl PodSummary {
                 .as_ref()
                 .and_then(|s| s.start_time.as_ref())
                 .map_or(i64::MAX, meta::millis),
+            creation_time_ms: created.map_or(0, meta::millis),
+            ready: meta::is_pod_ready(pod),
             pending: is_pending(pod),
             deleting: meta::is_deleting(&pod.metadata),
             terminal: meta::is_terminal(pod),

@@ -81,6 +81,8 @@ pub struct Settings {
     pub missing_node_quarantine: Duration,
     /// Terminal pods beyond this number are deleted, oldest first.
     pub terminated_pod_gc_threshold: usize,
+    /// The cluster is the copy of a backup, whose simulated nodes have no data.
+    pub is_sandbox: bool,
     pub network: crate::cluster_network::ClusterNetwork,
 }
 
@@ -92,6 +94,7 @@ impl Default for Settings {
             node_startup_grace_period: Duration::from_secs(20),
             missing_node_quarantine: Duration::from_secs(40),
             terminated_pod_gc_threshold: 12_500,
+            is_sandbox: false,
             network: Default::default(),
         }
     }
@@ -223,6 +226,8 @@ macro_rules! cluster_state {
             pub device_taints: DeviceTaintIndex,
             /// Heartbeats by node name.
             pub liveness: BTreeMap<String, NodeLiveness>,
+            /// When `liveness` was recorded.
+            pub last_tick: WallMs,
             /// Failover leases that the servers have revoked.
             pub revocations: Revocations,
             /// Nodes that do not exist but have pods bound to them, with the time when that was
@@ -501,6 +506,7 @@ impl ClusterState {
             self.revocations.tick(node_liveness.since_leader_ms);
         }
         self.liveness = liveness;
+        self.last_tick = now;
         self.device_taints.tick(now);
         let nodes = &self.nodes;
         let exists = |node: &str| nodes.get(&ObjectKey::new("", node)).is_some();

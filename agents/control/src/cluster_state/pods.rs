@@ -3,7 +3,7 @@
 //! Returning a pod unpacks it, so scans filter on the [`PodSummary`] first. The indexes by owner
 //! and label hold classes of pods, so they grow with the number of workloads, not of pods.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use bytes::Bytes;
@@ -26,7 +26,8 @@ pub struct Pods {
     /// By [`label_hash`]. A collision only adds candidates.
     classes_by_label: Index<u64, Arc<PodClass>>,
     by_node: Index<String, Arc<ObjectKey>>,
-    terminated_count: usize,
+    /// By creation time.
+    terminated: BTreeSet<(i64, Arc<ObjectKey>)>,
     unpacks: UnpackCounter,
 }
 
@@ -156,6 +157,14 @@ impl Pods {
         self.by_node.get(node).map(|key| &**key)
     }
 
+    /// Returns the ready pods of a node, without unpacking the others.
+    pub fn ready_on_node<'a>(&'a self, node: &str) -> impl Iterator<Item = &'a Arc<Pod>> + use<'a> {
+        self.keys_on_node(node)
+            .filter_map(|key| self.packed(key))
+            .filter(|pod| pod.summary.ready)
+            .map(|pod| self.unpack(pod))
+    }
+
     /// Returns the names of the nodes that have pods bound to them.
     pub fn nodes(&self) -> impl Iterator<Item = &String> {
         self.by_node.keys()
@@ -172,7 +181,12 @@ impl Pods {
 
     /// Returns the number of pods that have succeeded or failed, and are not being deleted.
     pub fn terminated_count(&self) -> usize {
-        self.terminated_count
+        self.terminated.len()
+    }
+
+    /// Returns those pods, oldest first.
+    pub fn terminated(&self) -> impl Iterator<Item = &Arc<Pod>> {
+        self.terminated.iter().filter_map(|(_, key)| self.get(key))
     }
 
     /// Inserts a pod that was decoded from `json`, and returns the one that it replaces.
@@ -188,7 +202,10 @@ impl Pods {
         // The pod stays unpacked for now, because controllers are about to read it.
         let packed = PackedPod::new(pod.clone(), class, Bytes::copy_from_slice(json));
         self.unpacks.add(json);
-        self.terminated_count += usize::from(is_terminated(&packed.summary));
+        if is_terminated(&packed.summary) {
+            self.terminated
+                .insert((packed.summary.creation_time_ms, key.clone()));
+        }
         self.pods.insert(key, packed);
         old
     }
@@ -211,7 +228,7 @@ impl Pods {
 
     /// Removes a pod and returns it.
     pub(super) fn remove(&mut self, key: &ObjectKey) -> Option<Arc<Pod>> {
-        let old = self.pods.remove(key)?;
+        let (shared_key, old) = self.pods.remove_entry(key)?;
         let class = &old.summary.class;
         if self.by_class.remove(class, key) {
             if let Some(owner) = &class.controller_uid {
@@ -223,7 +240,8 @@ impl Pods {
             }
         }
         self.by_node.remove(meta::node_name(&old), key);
-        self.terminated_count -= usize::from(is_terminated(&old.summary));
+        self.terminated
+            .remove(&(old.summary.creation_time_ms, shared_key));
         Some(old.unpack().clone())
     }
 

@@ -127,12 +127,24 @@ pub fn enqueue_owners<T: Metadata<Ty = ObjectMeta>>(
     selects: impl Fn(&T, Option<&Labels>) -> bool,
     enqueue: &mut Enqueue<'_>,
 ) {
+    // As upstream, a status update of an orphan does not search the namespace for an owner.
+    let may_be_adopted = || {
+        pair.changed(|pod| {
+            (
+                pod.metadata.labels.clone(),
+                meta::controller_uid(&pod.metadata),
+            )
+        })
+    };
     for pod in pair.both() {
         let namespace = meta::namespace(&pod.metadata);
         if let Some(owner) = meta::controller_of(&pod.metadata) {
             if owner.kind == kind.name() {
                 enqueue.key(ObjectKey::new(namespace, owner.name.clone()));
             }
+            continue;
+        }
+        if !may_be_adopted() {
             continue;
         }
         let matching_owners = owners

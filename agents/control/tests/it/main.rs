@@ -16,6 +16,7 @@ mod extended_resources;
 mod hpa;
 mod jobs;
 mod kubelets;
+mod large_clusters;
 mod load_balancer;
 mod network;
 mod preemption;

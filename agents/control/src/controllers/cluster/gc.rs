@@ -42,6 +42,9 @@ enum OwnerState {
     InvalidScope,
 }
 
+/// The CRD of an owner may be created later. Upstream rereads discovery at this interval.
+const UNKNOWN_KIND_RETRY_DELAY: Duration = Duration::from_secs(30);
+
 pub const CONTROLLER: Controller = Controller {
     name: "generic-garbage-collector",
     reconcile,
@@ -146,6 +149,10 @@ pub fn reconcile(input: &Input<'_>) -> Plan {
             plan.push(remove_finalizer(&id, entry, FOREGROUND_FINALIZER));
         }
         return plan;
+    }
+    let has_unknown_kind = |o: &OwnerReference| Kind::from_gvk(&o.api_version, &o.kind).is_none();
+    if entry.owners.iter().any(has_unknown_kind) {
+        plan.requeue_after(UNKNOWN_KIND_RETRY_DELAY);
     }
     if !entry.owners.is_empty() {
         attempt_to_delete(graph, &id, entry, &mut plan);

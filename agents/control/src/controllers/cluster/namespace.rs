@@ -5,7 +5,6 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use k8s_openapi::api::core::v1::{Namespace, NamespaceCondition};
-use kontiki_base::env::WallMs;
 use kontiki_base::object::ObjectKey;
 use serde_json::json;
 
@@ -42,11 +41,15 @@ pub const CONTROLLER: Controller = Controller {
 
 fn on_change(state: &ClusterState, delta: &Delta, enqueue: &mut Enqueue<'_>) {
     match delta {
-        Delta::Namespace(pair) => pair
-            .new
-            .iter()
-            .filter(|ns| meta::is_deleting(&ns.metadata))
-            .for_each(|ns| enqueue.object(&ns.metadata)),
+        // The controller's own status updates must not cut short the backoff after a failure.
+        Delta::Namespace(pair)
+            if pair.changed(|ns| (meta::is_deleting(&ns.metadata), ns.spec.clone())) =>
+        {
+            pair.new
+                .iter()
+                .filter(|ns| meta::is_deleting(&ns.metadata))
+                .for_each(|ns| enqueue.object(&ns.metadata))
+        }
         Delta::Object { id, new: None, .. }
             if !id.key.namespace.is_empty() && !state.is_namespace_active(&id.key.namespace) =>
         {
@@ -83,7 +86,7 @@ pub fn reconcile(input: &Input<'_>) -> Plan {
     }
     let namespace = &input.key.name;
     let content: BTreeMap<Kind, u64> = input.state.graph.counts_by_kind(namespace).collect();
-    update_status(ns, input.state, &content, input.now, &mut plan);
+    update_status(ns, input, &content, &mut plan);
     plan.requeue_after(RESYNC_INTERVAL);
     if content.is_empty() {
         // Nothing can be created in a terminating namespace, so it is really empty once the owner
@@ -95,6 +98,8 @@ pub fn reconcile(input: &Input<'_>) -> Plan {
         }
         return plan;
     }
+    // An object that cannot be deleted must not keep the others.
+    plan.independent = true;
     // Delete pods first: they may need the other objects while they terminate.
     let has_pods = content.contains_key(&Kind::Pod);
     for kind in content.into_keys().filter(|k| !has_pods || *k == Kind::Pod) {
@@ -159,11 +164,11 @@ fn finalize(ns: &Namespace, finalizers: Vec<String>, plan: &mut Plan) {
 
 fn update_status(
     ns: &Namespace,
-    state: &ClusterState,
+    input: &Input<'_>,
     content: &BTreeMap<Kind, u64>,
-    now: WallMs,
     plan: &mut Plan,
 ) {
+    let Input { state, now, .. } = *input;
     let old = ns.status.clone().unwrap_or_default();
     let mut conditions = old.conditions.clone().unwrap_or_default();
     let mut set_condition = |type_: &str, is_true: bool, reason: (&str, &str), message: String| {
@@ -202,12 +207,16 @@ fn update_status(
         ("", "ParsedGroupVersions"),
         "All legacy kube types successfully parsed".into(),
     );
-    let deleted_message = "All content successfully deleted, may be waiting on finalization";
+    let failure = input.failure.filter(|_| !content.is_empty());
+    let message = failure.map_or_else(
+        || "All content successfully deleted, may be waiting on finalization".into(),
+        |failure| format!("Failed to delete all resource types: {}", failure.message),
+    );
     set_condition(
         "NamespaceDeletionContentFailure",
-        false,
-        ("", "ContentDeleted"),
-        deleted_message.into(),
+        failure.is_some(),
+        ("ContentDeletionFailed", "ContentDeleted"),
+        message,
     );
     let remaining: Vec<String> = content
         .iter()

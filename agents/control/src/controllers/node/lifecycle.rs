@@ -6,10 +6,9 @@
 //! none do while all nodes appear to be down.
 
 use std::collections::BTreeMap;
-use std::sync::Arc;
 use std::time::Duration;
 
-use k8s_openapi::api::core::v1::{Node, NodeCondition, Pod, Taint};
+use k8s_openapi::api::core::v1::{Node, NodeCondition, Taint};
 use kontiki_base::env::WallMs;
 use kontiki_base::mutant;
 use serde_json::json;
@@ -48,6 +47,8 @@ const LARGE_ZONE_THRESHOLD: usize = 50;
 /// default of upstream's `--node-monitor-grace-period`.
 const KUBELET_GRACE_PERIOD: Duration = Duration::from_secs(50);
 const MAX_ACTIONS_PER_PLAN: usize = 200;
+/// A node with this label does not count toward the health of its zone.
+const EXCLUDE_DISRUPTION_LABEL: &str = "node.kubernetes.io/exclude-disruption";
 
 /// The health of a zone, which determines its eviction rate.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -99,6 +100,19 @@ fn is_unresponsive(state: &ClusterState, node: &Node) -> bool {
     } else {
         grace_period(state, node)
     };
+    let is_new = |created| {
+        let age_ms = state.last_tick.0.abs_diff(meta::millis(created));
+        u128::from(age_ms) <= grace.as_millis()
+    };
+    if never_reported
+        && node
+            .metadata
+            .creation_timestamp
+            .as_ref()
+            .is_some_and(is_new)
+    {
+        return false;
+    }
     // Mutant M72: a new leader gives nodes no grace period.
     u128::from(mutant!(
         "M72",
@@ -163,15 +177,12 @@ pub fn reconcile(input: &Input<'_>) -> Plan {
         independent: true,
         ..Plan::default()
     };
-    let zones = summarize_zones(input.state);
-    let all_disrupted = !zones.is_empty()
-        && zones
-            .values()
-            .all(|z| zone_state(z.ready, z.not_ready) == ZoneState::FullDisruption);
-    let mut zones = zones;
+    let mut zones = summarize_zones(input.state);
+    let all_disrupted =
+        zones.values().all(|zone| zone.ready == 0) && zones.values().any(|zone| zone.not_ready > 0);
+    let mut unreachable = Vec::new();
     for node in input.state.nodes.all() {
         if plan.actions.len() >= MAX_ACTIONS_PER_PLAN {
-            plan.requeue_after(Duration::from_millis(100));
             break;
         }
         let unresponsive = is_unresponsive(input.state, node);
@@ -198,8 +209,18 @@ pub fn reconcile(input: &Input<'_>) -> Plan {
             );
         }
         if unresponsive && meta::node_condition_status(node, "Ready") == "Unknown" {
+            unreachable.push(node);
+        }
+    }
+    // Nodes come first, so that in a large outage none stays schedulable while the pods of others
+    // are updated.
+    for node in unreachable {
+        if plan.actions.len() < MAX_ACTIONS_PER_PLAN {
             mark_pods_not_ready(input.state, node, input.now, &mut plan);
         }
+    }
+    if plan.actions.len() >= MAX_ACTIONS_PER_PLAN {
+        plan.requeue_after(Duration::from_millis(100));
     }
     if plan.actions.is_empty() && plan.requeue_delay.is_none() {
         Plan::empty()
@@ -255,12 +276,14 @@ fn summarize_zones(state: &ClusterState) -> BTreeMap<(String, String), Zone> {
     let mut zones: BTreeMap<_, Zone> = BTreeMap::new();
     for node in state.nodes.all() {
         let zone = zones.entry(zone_of(node)).or_default();
-        // An unresponsive node counts as not ready immediately, even before its conditions are
-        // updated.
-        if meta::is_node_ready(node) && !is_unresponsive(state, node) {
-            zone.ready += 1
-        } else {
-            zone.not_ready += 1
+        if meta::label(&node.metadata, EXCLUDE_DISRUPTION_LABEL).is_none() {
+            // An unresponsive node counts as not ready immediately, even before its conditions are
+            // updated.
+            if meta::is_node_ready(node) && !is_unresponsive(state, node) {
+                zone.ready += 1
+            } else {
+                zone.not_ready += 1
+            }
         }
         let taints = node.spec.iter().flat_map(|s| s.taints.iter().flatten());
         let eviction_times = taints
@@ -456,11 +479,7 @@ fn try_start_eviction(zone: &mut Zone, now: WallMs, plan: &mut Plan) -> bool {
 /// Sets `Ready` to False on the pods of an unreachable node, because their readiness is no longer
 /// known.
 fn mark_pods_not_ready(state: &ClusterState, node: &Node, now: WallMs, plan: &mut Plan) {
-    let is_ready = |pod: &&Arc<Pod>| meta::is_pod_ready(pod);
-    for pod in state
-        .pods_on_node(meta::name(&node.metadata))
-        .filter(is_ready)
-    {
+    for pod in state.pods.ready_on_node(meta::name(&node.metadata)) {
         let mut conditions = pod
             .status
             .as_ref()
@@ -478,6 +497,7 @@ fn mark_pods_not_ready(state: &ClusterState, node: &Node, now: WallMs, plan: &mu
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::cluster_state::{Change, NodeLiveness};
 
     #[test]
     fn zone_state_follows_disruption_thresholds() {
@@ -496,6 +516,41 @@ mod tests {
                 expected,
                 "{ready} {not_ready}"
             );
+        }
+    }
+
+    /// Adds a node that was created at the Unix epoch.
+    fn state_with_node(labels: &serde_json::Value) -> ClusterState {
+        let created = "1970-01-01T00:00:00Z";
+        let metadata = json!({"name": "n", "creationTimestamp": created, "labels": labels});
+        let node = json!({ "metadata": metadata }).to_string();
+        let mut state = ClusterState::default();
+        state
+            .apply(Kind::Node, Change::Upsert(node.as_bytes()))
+            .unwrap();
+        state
+    }
+
+    #[test]
+    fn startup_grace_period_begins_with_the_creation_of_the_node() {
+        let mut state = state_with_node(&json!({}));
+        let silent = NodeLiveness {
+            heartbeat_age_ms: None,
+            since_leader_ms: 3_600_000,
+        };
+        for (now, expected) in [(1_000, false), (600_000, true)] {
+            state.tick(WallMs(now), [("n".to_owned(), silent)].into());
+            assert_eq!(has_newly_unresponsive_node(&state), expected);
+        }
+    }
+
+    #[test]
+    fn excluded_node_does_not_count_toward_its_zone() {
+        for (labels, expected) in [(json!({}), 1), (json!({EXCLUDE_DISRUPTION_LABEL: ""}), 0)] {
+            let (_, zone) = summarize_zones(&state_with_node(&labels))
+                .pop_first()
+                .unwrap();
+            assert_eq!(zone.not_ready, expected);
         }
     }
 }

@@ -174,27 +174,13 @@ fn mark_failed(pod: &Pod, message: &str, input: &Input<'_>, plan: &mut Plan) {
 
 /// Deletes the oldest terminal pods that exceed the threshold.
 fn gc_terminated(input: &Input<'_>, plan: &mut Plan) {
-    plan.independent = true;
+    let pods = &input.state.pods;
     let threshold = input.state.settings.terminated_pod_gc_threshold;
-    if input.state.pods.terminated_count() <= threshold {
-        plan.independent = false;
-        return;
+    let excess = pods.terminated_count().saturating_sub(threshold);
+    plan.independent = excess > 0;
+    for pod in pods.terminated().take(excess.min(MAX_PODS_PER_PLAN)) {
+        plan.push(force_delete(pod, Vec::new()));
     }
-    let mut terminated: Vec<_> = input
-        .state
-        .pods
-        .matching(|pod| pod.terminal && !pod.deleting)
-        .collect();
-    let excess = terminated.len().saturating_sub(threshold);
-    terminated.sort_by_key(|p| {
-        (
-            p.metadata.creation_timestamp.as_ref().map(meta::millis),
-            meta::key(&p.metadata),
-        )
-    });
-    terminated.truncate(excess.min(MAX_PODS_PER_PLAN));
-    plan.actions
-        .extend(terminated.into_iter().map(|p| force_delete(p, Vec::new())));
     if excess > MAX_PODS_PER_PLAN {
         plan.requeue_after(Duration::from_secs(1));
     }

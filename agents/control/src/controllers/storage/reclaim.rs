@@ -225,7 +225,7 @@ fn release_volume(
 }
 
 /// Removes the data finalizer from a deleted local PV whose node no longer exists, because the data
-/// was lost with the node.
+/// was lost with the node. In a sandbox, no node has data to delete.
 fn remove_lost_data_finalizer(state: &ClusterState, pv: &PersistentVolume, plan: &mut Plan) {
     let pv_meta = &pv.metadata;
     let awaits_data_deletion = finalizers::contains(pv_meta, local_storage::DATA_FINALIZER)
@@ -235,21 +235,22 @@ fn remove_lost_data_finalizer(state: &ClusterState, pv: &PersistentVolume, plan:
     else {
         return;
     };
-    if !state
-        .nodes
-        .all()
-        .any(|node| local_storage::node_label_value(meta::name(&node.metadata)) == label)
-    {
-        let node_absent = Precondition::Absent {
+    let mut nodes = state.nodes.all().map(|node| meta::name(&node.metadata));
+    let preconditions = if state.settings.is_sandbox {
+        Vec::new()
+    } else if nodes.any(|node| local_storage::node_label_value(node) == label) {
+        return;
+    } else {
+        vec![Precondition::Absent {
             kind: Kind::Node,
             key: ObjectKey::new("", label),
             uid: Uid::default(),
-        };
-        plan.push(finalizers::remove(
-            Kind::PersistentVolume,
-            pv_meta,
-            local_storage::DATA_FINALIZER,
-            vec![node_absent],
-        ));
-    }
+        }]
+    };
+    plan.push(finalizers::remove(
+        Kind::PersistentVolume,
+        pv_meta,
+        local_storage::DATA_FINALIZER,
+        preconditions,
+    ));
 }
