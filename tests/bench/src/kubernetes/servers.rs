@@ -61,6 +61,14 @@ pub(super) struct StartArgs {
     flags: Vec<String>,
 }
 
+impl StartArgs {
+    /// Returns whether the user has given a value for this `--name=value`.
+    fn sets(&self, flag: &str) -> bool {
+        let name = flag.split('=').next();
+        self.flags.iter().any(|own| own.split('=').next() == name)
+    }
+}
+
 /// The started processes and their files.
 pub(super) struct Servers {
     /// The running processes by name.
@@ -171,7 +179,7 @@ impl Servers {
         Ok(clients)
     }
 
-    /// Starts a Kontiki cluster of `count` servers. The user's flags follow `default_flags`.
+    /// Starts a Kontiki cluster of `count` servers. The user's flags override `default_flags`.
     pub(super) async fn start_kontiki(
         &mut self,
         start: &StartArgs,
@@ -204,7 +212,8 @@ impl Servers {
                 path_flag("cert", &self.files.cert),
                 path_flag("key", &self.files.key),
             ]);
-            args.extend(default_flags.iter().chain(&start.flags).map(OsString::from));
+            let defaults = default_flags.iter().filter(|flag| !start.sets(flag));
+            args.extend(defaults.chain(&start.flags).map(OsString::from));
             self.members.push(Member {
                 name,
                 api_url: url(*api),

@@ -18,7 +18,7 @@ use crate::stats::Histogram;
 /// clusterloader2 also starts five latency pods a second.
 const PROBE_INTERVAL: Duration = Duration::from_millis(200);
 const RETRY_INTERVAL: Duration = Duration::from_millis(50);
-/// Longer than the time after which a silent node is marked unreachable.
+/// How long nodes are observed after all of them have reconnected.
 const NODE_OBSERVATION_TIME: Duration = Duration::from_secs(15);
 const NAMESPACE_SUFFIX: &str = "-probes";
 
@@ -107,6 +107,8 @@ pub(super) async fn measure_recovery(
     }
     wait_until(|| load.tracker.probe(&app.name).running_at.is_some()).await;
     let until_running = start.elapsed();
+    // Until then, a node can still exceed its grace period, however long that is.
+    wait_until(|| load.tracker.reconnecting.get() == 0).await;
     sleep(NODE_OBSERVATION_TIME).await;
     let after = ready_conditions(load).await?;
     let changed = before

@@ -45,6 +45,8 @@ pub(super) struct Probe {
 pub(super) struct Tracker {
     /// Nodes that have registered.
     pub(super) nodes: Counter,
+    /// Nodes that have lost their session, and have no new one yet.
+    pub(super) reconnecting: Counter,
     /// Pods that their nodes have received.
     pub(super) bound: Counter,
     /// Pods whose status `Running` is stored.
@@ -67,10 +69,12 @@ impl Tracker {
 
     pub(super) fn record_disconnect(&self, error: &anyhow::Error) {
         self.disconnects.add(1);
+        let status = error.downcast_ref::<tonic::Status>();
+        let text = status.map_or_else(|| format!("{error:#}"), |status| status.message().into());
         *self
             .last_error
             .lock()
-            .unwrap_or_else(PoisonError::into_inner) = Some(format!("{error:#}"));
+            .unwrap_or_else(PoisonError::into_inner) = Some(text);
     }
 
     pub(super) fn last_error(&self) -> Option<String> {

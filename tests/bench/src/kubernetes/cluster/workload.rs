@@ -17,15 +17,15 @@ pub(super) const IMAGE: &str = "registry.k8s.io/pause:3.10";
 /// The size and shape of the load.
 #[derive(Clone, Copy, Debug, clap::Args)]
 pub(super) struct WorkloadArgs {
-    /// Number of simulated nodes
+    /// Number of simulated nodes, up to 10,000
     #[arg(long, value_name = "N", default_value_t = 100, value_parser = clap::value_parser!(u32).range(1..=10_000))]
     pub(super) nodes: u32,
 
-    /// Number of pods per node
+    /// Number of pods per node, up to 50
     #[arg(long, value_name = "N", default_value_t = 30, value_parser = clap::value_parser!(u32).range(1..=50))]
     pub(super) pods_per_node: u32,
 
-    /// Give every Deployment this many replicas [default: a mix of 5, 30 and 250]
+    /// Give every Deployment this many replicas, up to 1,000 [default: a mix of 5, 30 and 250]
     #[arg(long, value_name = "N", value_parser = clap::value_parser!(u32).range(1..=1_000))]
     pub(super) replicas: Option<u32>,
 

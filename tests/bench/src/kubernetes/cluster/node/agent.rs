@@ -40,6 +40,7 @@ pub(super) async fn run(node: &SimulatedNode, pods_only: bool) -> Result<()> {
         in_flight: Vec::new(),
         sequence: 0,
         is_registered: false,
+        is_reconnecting: false,
         pods_only,
         pods_checksum: 0,
         connections: BTreeMap::new(),
@@ -51,6 +52,9 @@ pub(super) async fn run(node: &SimulatedNode, pods_only: bool) -> Result<()> {
         let is_busy = status.is_some_and(|status| status.code() == tonic::Code::ResourceExhausted);
         if !agent.is_registered && !is_busy {
             return Err(error.context(format!("cannot register {}", node.name)));
+        }
+        if !std::mem::replace(&mut agent.is_reconnecting, true) {
+            node.tracker.reconnecting.add(1);
         }
         for report in std::mem::take(&mut agent.in_flight) {
             agent.pods.retry(report);
@@ -97,6 +101,7 @@ struct Agent<'a> {
     in_flight: Vec<PodStatus>,
     sequence: u64,
     is_registered: bool,
+    is_reconnecting: bool,
     pods_only: bool,
     pods_checksum: u64,
     /// The channel to each server that the node has used, and the metadata that authenticates it.
@@ -209,6 +214,9 @@ impl Agent<'_> {
         };
         if !std::mem::replace(&mut self.is_registered, true) {
             self.node.tracker.nodes.add(1);
+        }
+        if std::mem::take(&mut self.is_reconnecting) {
+            self.node.tracker.reconnecting.decrement();
         }
         let mut heartbeats = self.timer(Duration::from_millis(welcome.heartbeat_ms.max(1).into()));
         let mut samples = self.timer(SAMPLE_INTERVAL);
