@@ -56,6 +56,10 @@ fn check_timeline_shows_failures(cluster: &Cluster, browser: &Browser) {
     signal(node, "-CONT");
     browser.click("tabs", "Changes");
     browser.wait_for_text("#Changes", "is reachable again");
+    let experiment = "{apiVersion: chaos.kontiki.dev/v1, kind: Experiment, metadata: {name: e}, spec: \
+        {duration: 1s, schedule: [{fault: pod-delete, where: {pods: {selector: app=web}}}]}}";
+    apply(cluster, "default", experiment);
+    browser.wait_for_text("#Changes", "finished a run");
     let status = cluster.kontiki(&["status", "--json"]).stdout;
     let status: serde_json::Value = serde_json::from_str(&status).unwrap();
     let leader = (0..3).find(|n| status["members"][n]["role"] == "leader");
@@ -92,6 +96,10 @@ fn check_slider_shows_deleted_objects(cluster: &Cluster, browser: &Browser) {
 
 fn check_objects_of_any_kind_are_shown_as_text(cluster: &Cluster, browser: &Browser) {
     create_widget(cluster, "default");
+    kubectl(
+        cluster,
+        r#"patch widget/w --type=merge -p {"size":9007199254740993}"#,
+    );
     kubectl(cluster, "create secret generic s --from-literal=k=hushhu");
     let role = format!(
         "{{apiVersion: rbac.authorization.k8s.io/v1, kind: ClusterRole, \
@@ -100,8 +108,10 @@ fn check_objects_of_any_kind_are_shown_as_text(cluster: &Cluster, browser: &Brow
     apply(cluster, "default", &role);
     browser.click("tabs", "Objects");
     browser.wait_for_text("#kind", "widgets.example.com");
+    browser.click("kind", "ipaddresses.networking.k8s.io");
+    browser.wait_for_text("#objects", "services/default/kubernetes");
     for (kind, name, expected) in [
-        ("widgets.example.com", "w", "size: 7"),
+        ("widgets.example.com", "w", "size: 9007199254740993"),
         ("secrets", "s", "k: hidden"),
         (
             "clusterroles.rbac.authorization.k8s.io",
@@ -131,6 +141,20 @@ fn check_objects_of_any_kind_are_shown_as_text(cluster: &Cluster, browser: &Brow
     });
     let effects = browser.evaluate("return [document.title, document.images.length].join()");
     assert_eq!(effects, "Kontiki,0");
+}
+
+fn check_header_counts_pods_that_never_start(cluster: &Cluster, browser: &Browser) {
+    let pod = "{apiVersion: v1, kind: Pod, metadata: {name: late}, spec: {schedulerName: none, \
+        containers: [{name: c, image: c}]}}";
+    apply(cluster, "default", pod);
+    browser.evaluate("const later = Date.now() + 600e3; Date.now = () => later");
+    browser.wait_for_text("#problems", "pod default/late has been pending since");
+    kubectl(cluster, "create quota q --hard=pods=0");
+    kubectl(cluster, "create deployment rejected --image=web:1");
+    browser.wait_for_text(
+        "#problems",
+        "deployment default/rejected cannot create pods",
+    );
 }
 
 #[test]
@@ -167,4 +191,5 @@ fn console_shows_problems_history_and_the_past() {
 
     check_slider_shows_deleted_objects(cluster, browser);
     check_objects_of_any_kind_are_shown_as_text(cluster, browser);
+    check_header_counts_pods_that_never_start(cluster, browser);
 }

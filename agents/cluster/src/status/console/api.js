@@ -16,12 +16,20 @@ const view = {
   kinds: new Map(),
 };
 
+// A JavaScript number would round an int64.
+const keepLargeIntegers = (_, value, context) => (typeof value === "number" && /^-?\d{16,}$/.test(context?.source) && !Number.isSafeInteger(value) ? BigInt(context.source) : value);
+
 async function request(path, query = {}, accept = "application/json") {
   const headers = view.token ? { accept, authorization: `Bearer ${view.token}` } : { accept };
   const answer = await fetch(`${path}?${new URLSearchParams(query)}`, { headers, signal: AbortSignal.timeout(REQUEST_TIMEOUT_MS) });
   const text = await answer.text();
-  if (answer.ok) return accept.includes("json") ? JSON.parse(text) : text;
+  if (answer.ok) return accept.includes("json") ? JSON.parse(text, keepLargeIntegers) : text;
   throw Object.assign(new Error(text.startsWith("{") ? JSON.parse(text).message : text), { status: answer.status });
+}
+
+// Lets a page go on without what the user may not read.
+function ignoreForbidden(error) {
+  if (error.status !== 403) throw error;
 }
 
 const kindName = ({ group, resource }) => (group ? `${resource}.${group}` : resource);

@@ -1,6 +1,6 @@
 // The header, the overview, and the loop that refreshes the page.
 
-const REFRESH_INTERVAL_MS = 3000, CHECKED_PODS = 500, SHOWN_PROBLEMS = 10;
+const REFRESH_INTERVAL_MS = 3000, CHECKED_OBJECTS = 500, MAX_PENDING_MS = 120e3, SHOWN_PROBLEMS = 10;
 const OVERVIEW = {
   Deployments: "deployments.apps", StatefulSets: "statefulsets.apps", DaemonSets: "daemonsets.apps", Jobs: "jobs.batch", CronJobs: "cronjobs.batch",
   Pods: "pods", Experiments: "experiments.chaos.kontiki.dev", ClusterExperiments: "clusterexperiments.chaos.kontiki.dev", Events: "events",
@@ -51,19 +51,33 @@ async function showOverview(report) {
 async function podProblems() {
   const path = pathOf(view.kinds.get("pods"), selectedNamespace());
   const [pending, running] = await Promise.all([
-    request(path, { fieldSelector: "status.phase=Pending", ...readOptions(CHECKED_PODS) }),
-    request(path, { fieldSelector: "status.phase=Running", ...readOptions(CHECKED_PODS) }, TABLE),
+    request(path, { fieldSelector: "status.phase=Pending", ...readOptions(CHECKED_OBJECTS) }),
+    request(path, { fieldSelector: "status.phase=Running", ...readOptions(CHECKED_OBJECTS) }, TABLE),
   ]);
   const problem = ({ namespace, name }, what, cure) => ({ what: `pod ${namespace}/${name} ${what}`, cure: cure ?? `kubectl describe pod -n ${namespace} ${name}` });
   const stuck = pending.items.flatMap(({ metadata, status }) => {
     const unschedulable = status.conditions?.find(condition => condition.reason === "Unschedulable");
     if (unschedulable) return [problem(metadata, "cannot be scheduled", unschedulable.message)];
     const waiting = [...status.initContainerStatuses ?? [], ...status.containerStatuses ?? []].map(c => c.state.waiting).find(w => BAD.test(w?.reason));
-    return waiting ? [problem(metadata, `cannot start: ${waiting.reason}`, waiting.message)] : [];
+    if (waiting) return [problem(metadata, `cannot start: ${waiting.reason}`, waiting.message)];
+    // Only Events say that a volume cannot be mounted. A pod with scheduling gates waits on purpose.
+    const scheduled = status.conditions?.find(condition => condition.type === "PodScheduled");
+    const since = Date.parse(scheduled?.lastTransitionTime ?? metadata.creationTimestamp);
+    const isLate = scheduled?.reason !== "SchedulingGated" && (view.at ?? Date.now()) - since > MAX_PENDING_MS;
+    return isLate ? [problem(metadata, `has been pending since ${formatTime(since)}`)] : [];
   });
   const status = running.columnDefinitions?.findIndex(column => column.name === "Status");
   const failing = (running.rows ?? []).filter(row => BAD.test(row.cells[status]));
   return stuck.concat(failing.map(row => problem(row.object.metadata, `is failing: ${row.cells[status]}`)));
+}
+
+// Returns the problems of the Deployments whose pods are rejected, by a quota for example.
+async function deploymentProblems() {
+  const list = await request(pathOf(view.kinds.get("deployments.apps"), selectedNamespace()), readOptions(CHECKED_OBJECTS)).catch(ignoreForbidden);
+  return (list?.items ?? []).flatMap(({ metadata: { namespace, name }, status }) => {
+    const failures = (status?.conditions ?? []).filter(condition => condition.type === "ReplicaFailure" && condition.status === "True");
+    return failures.map(({ message }) => ({ what: `deployment ${namespace}/${name} cannot create pods`, cure: message }));
+  });
 }
 
 function verdict(text, className) {
@@ -72,7 +86,7 @@ function verdict(text, className) {
 
 async function showVerdict(report) {
   const hasReport = view.at === null && !(report instanceof Error);
-  const pods = await podProblems().catch(error => error);
+  const pods = await Promise.all([podProblems(), deploymentProblems()]).then(lists => lists.flat(), error => error);
   const hasPods = !(pods instanceof Error);
   const problems = [...(hasReport ? report.problems : []), ...(hasPods ? pods : [])];
   const summary = problems.length ? count(problems.length, "problem") : "";

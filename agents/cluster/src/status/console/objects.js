@@ -1,7 +1,8 @@
 // Lists of objects, and the dialog with an object's YAML, history and logs.
 
 const ROWS = 200, EVENT_ROWS = 20, SEARCHED_OBJECTS = 5000, HISTORY_CHANGES = 50;
-const VERBS = { ADDED: "created", MODIFIED: "changed", DELETED: "deleted" };
+const VERBS = { ADDED: "created", MODIFIED: "changed", DELETED: "removed" };
+const verbOf = change => (change.beginsDeletion ? "deleted" : VERBS[change.type]);
 
 // The columns are the server's, as kubectl prints them.
 async function list(kind, namespace, { fieldSelector = "", search = "", maxRows = ROWS } = {}) {
@@ -18,7 +19,8 @@ async function list(kind, namespace, { fieldSelector = "", search = "", maxRows 
   // A user may be allowed to list pods but not their metrics.
   const usage = hasUsage ? await usageOf(kind.resource, namespace).catch(() => new Map()) : new Map();
   const columns = answer.columnDefinitions ?? [];
-  const isWanted = (_, i) => !columns[i].priority || columns[i].name === "Node";
+  // As in Kubernetes, an IPAddress has more cells than columns.
+  const isWanted = (_, i) => i < columns.length && (!columns[i].priority || columns[i].name === "Node");
   const rows = all.slice(0, maxRows).map(({ cells, object: { metadata: { namespace = "", name } } }) => {
     const link = el("button", { onclick: () => showObject(kind, namespace, name) }, cells[0]);
     return [...(kind.isNamespaced ? [namespace] : []), ...[link, ...cells.slice(1)].filter(isWanted), ...(usage.get(`${namespace}/${name}`) ?? [])];
@@ -57,7 +59,7 @@ async function yamlView(path, showsSecrets) {
 async function historyView(path, showsSecrets, routine) {
   const { items, metadata, completeSince } = await request(path, { history: true, routine, limit: HISTORY_CHANGES });
   const parts = items.flatMap(change => [
-    heading(`${change.user || "An unknown user"} ${VERBS[change.type]} it`, `${formatTime(Date.parse(change.time))}, revision ${change.revision}`),
+    heading(`${change.user || "An unknown user"} ${verbOf(change)} it`, `${formatTime(Date.parse(change.time))}, revision ${change.revision}`),
     diffView(change, showsSecrets),
   ]);
   const note = metadata.continue ? "kontiki history shows the earlier changes." : `No other changes since ${formatTime(Date.parse(completeSince))}.`;

@@ -19,13 +19,21 @@ function nodeEntry(change) {
   return [{ ...change, before: null, after: null, lane: "Nodes", text, className: after ? "bad" : "good" }];
 }
 
-function changeEntry(change) {
-  const lane = change.group === "chaos.kontiki.dev" ? "Experiments" : "Changes";
-  return [{ ...change, lane, text: `${VERBS[change.type]} by ${change.user || "an unknown user"}`, className: change.type === "DELETED" ? "bad" : "" }];
+function experimentEntry(change) {
+  const phase = change.after?.status?.phase;
+  if (!phase || phase === change.before?.status?.phase || ["Pending", "Recovering"].includes(phase)) return [];
+  const text = phase === "Running" ? "started a run" : `finished a run: ${phase}`;
+  return [{ ...change, before: null, after: null, lane: "Experiments", text, className: { Running: "", Passed: "good" }[phase] ?? "bad" }];
 }
 
-// Reads the changes that are newer than those that the log has.
-async function extend(log, path, query, toEntries) {
+function changeEntry(change) {
+  const lane = change.group === "chaos.kontiki.dev" ? "Experiments" : "Changes";
+  return [{ ...change, lane, text: `${verbOf(change)} by ${change.user || "an unknown user"}`, className: change.beginsDeletion ? "bad" : "" }];
+}
+
+// Reads the changes that are newer than those in the log of a path.
+async function extend(logs, path, query, toEntries) {
+  const log = logs[path] ??= { entries: [], revision: 0 };
   const page = await request(path, { ...query, afterRevision: log.revision, limit: TIMELINE_CHANGES });
   const entries = page.items.flatMap(toEntries).map(entry => ({ ...entry, ms: Date.parse(entry.time) }));
   const all = page.metadata.continue ? entries : entries.concat(log.entries);
@@ -38,18 +46,19 @@ async function readTimeline(elections) {
   const namespace = selectedNamespace(), length = $("window").value * 1e3;
   if (timeline.namespace !== namespace || timeline.length !== length) {
     const { now } = await request("/history", { limit: 1, continue: 1 });
-    timeline = { namespace, length, since: isoTime(Date.parse(now) - length), changes: { entries: [], revision: 0 }, nodes: { entries: [], revision: 0 } };
+    timeline = { namespace, length, since: isoTime(Date.parse(now) - length), logs: {} };
   }
-  const { since, changes, nodes } = timeline;
-  const page = await extend(changes, "/history", { namespace, since }, changeEntry);
-  await extend(nodes, "/api/v1/nodes", { history: true, since }, nodeEntry).catch(error => {
-    if (error.status !== 403) throw error;
-  });
+  const { since, logs } = timeline;
+  const page = await extend(logs, "/history", { namespace, since }, changeEntry);
+  await extend(logs, "/api/v1/nodes", { history: true, since }, nodeEntry).catch(ignoreForbidden);
+  for (const kind of [...view.kinds.values()].filter(kind => kind.group === "chaos.kontiki.dev")) {
+    await extend(logs, pathOf(kind, namespace), { history: true, routine: true, since }, experimentEntry).catch(ignoreForbidden);
+  }
   const end = Date.parse(page.now), start = Math.max(end - length, Date.parse(page.completeSince));
   const won = elections.map(({ atMs, leader, term, cause }) => ({ lane: "Elections", ms: atMs, text: `${leader} became leader in term ${term}: ${cause}` }));
-  const entries = [...won, ...nodes.entries, ...changes.entries].filter(entry => entry.ms >= start).sort((a, b) => b.ms - a.ms);
+  const entries = [...won, ...Object.values(logs).flatMap(log => log.entries)].filter(entry => entry.ms >= start).sort((a, b) => b.ms - a.ms);
   const notes = [
-    changes.isTruncated && `only the last ${TIMELINE_CHANGES} changes are marked`,
+    Object.values(logs).some(log => log.isTruncated) && `only the last ${TIMELINE_CHANGES} changes are marked`,
     view.at !== null && view.at < Date.parse(page.routineSince) && "statuses and pods are approximate this far back",
   ];
   return { start, end, entries, note: notes.filter(Boolean).join("; ") };

@@ -2,7 +2,7 @@
 
 const CONTEXT_LINES = 3, MAX_DIFF_CELLS = 4e6;
 const isPlain = text => /^[A-Za-z_/][\w./@-]*$/.test(text) && !/^(y|n|yes|no|on|off|true|false|null)$/i.test(text);
-const scalar = value => (typeof value === "string" && isPlain(value) ? value : JSON.stringify(value));
+const scalar = value => (typeof value === "bigint" || (typeof value === "string" && isPlain(value)) ? String(value) : JSON.stringify(value));
 const hasMembers = value => typeof value === "object" && value !== null && Object.keys(value).length > 0;
 
 function yamlLines(value) {
