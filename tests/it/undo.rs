@@ -11,7 +11,7 @@ use crate::cluster::eventually;
 use crate::containers::CriCluster;
 use crate::machines::assert_fails_with;
 
-const CRD: &str = "
+pub(crate) const CRD: &str = "
 apiVersion: apiextensions.k8s.io/v1
 kind: CustomResourceDefinition
 metadata: {name: widgets.example.com}
@@ -28,7 +28,7 @@ spec:
 
 const WIDGET: &str = "{apiVersion: example.com/v1, kind: Widget, metadata: {name: w}, size: 7}";
 
-const SHOP: &str = "
+pub(crate) const SHOP: &str = "
 {apiVersion: v1, kind: Secret, metadata: {name: password}, stringData: {k: hush}}
 ---
 apiVersion: v1
@@ -59,7 +59,7 @@ pub(crate) fn kubectl(cluster: &Cluster, line: &str) -> String {
     cluster.kubectl(&args).expect_ok().trim().to_owned()
 }
 
-fn kontiki(cluster: &Cluster, line: &str) -> Output {
+pub(crate) fn kontiki(cluster: &Cluster, line: &str) -> Output {
     cluster.kontiki_as_admin(&line.split(' ').collect::<Vec<_>>())
 }
 
@@ -82,7 +82,7 @@ pub(crate) fn create_widget(cluster: &Cluster, namespace: &str) {
 }
 
 #[track_caller]
-fn assert_contains(text: &str, parts: &[&str]) {
+pub(crate) fn assert_contains(text: &str, parts: &[&str]) {
     for part in parts {
         assert!(text.contains(part), "{part:?} is not in:\n{text}");
     }
@@ -335,6 +335,12 @@ fn sandbox_has_the_objects_of_a_backup_and_calls_no_webhook() {
     let url = format!("https://{}", listener.local_addr().unwrap());
     kubectl(&original, "create deployment web --image=web:1");
     kubectl(&original, "rollout status deployment/web");
+    apply(&original, "default", SHOP);
+    kubectl(&original, "rollout status statefulset/db");
+    // A real node adds this finalizer.
+    let finalizer = r#"{"metadata":{"finalizers":["kontiki.dev/local-data"]}}"#;
+    let pv = kubectl(&original, "get pv -o name");
+    kubectl(&original, &format!("patch {pv} -p {finalizer}"));
     let token = kubectl(&original, "create token default");
     let webhook = format!(
         "
@@ -374,6 +380,8 @@ webhooks:
         assert_eq!(kubectl(sandbox, "get nodes -o name"), "node/node-1");
     };
     check("2");
+    kubectl(sandbox, "delete statefulset/db");
+    kontiki(sandbox, "undo statefulset/db --yes --timeout 30s").expect_ok();
     let review = format!(
         "---\n{{kind: TokenReview, apiVersion: authentication.k8s.io/v1, spec: {{token: {token}}}}}"
     );

@@ -19,13 +19,15 @@ const METADATA_LIST: &str = "application/json;as=PartialObjectMetadataList;v=v1;
 
 /// One change of one object.
 #[derive(Clone, Debug, Default, Deserialize, Serialize)]
-#[serde(default)]
+#[serde(default, rename_all = "camelCase")]
 pub(super) struct Change {
     pub(super) revision: i64,
     pub(super) time: String,
     pub(super) user: String,
     pub(super) r#type: String,
     pub(super) routine: bool,
+    /// Whether the change removes the object, or marks it for deletion, for the first time.
+    pub(super) begins_deletion: bool,
     #[serde(flatten)]
     pub(super) id: ObjectId,
     /// Null if the object was created.
@@ -37,14 +39,6 @@ pub(super) struct Change {
 }
 
 impl Change {
-    /// Returns whether the change removes the object, or marks it for deletion.
-    pub(super) fn begins_deletion(&self) -> bool {
-        // A change without its objects has only its type.
-        let is_removed = !matches!(self.r#type.as_str(), "ADDED" | "MODIFIED");
-        let is_deleted = is_removed || object::is_terminating(&self.after);
-        is_deleted && !object::is_terminating(&self.before)
-    }
-
     /// Returns whether a server or a node made the change.
     pub(super) fn is_by_cluster(&self) -> bool {
         let prefixes = ["kontiki:", "system:node:", "system:apiserver"];
@@ -54,7 +48,7 @@ impl Change {
     pub(super) fn verb(&self) -> &'static str {
         match self.r#type.as_str() {
             "ADDED" => "created",
-            _ if self.begins_deletion() => "deleted",
+            _ if self.begins_deletion => "deleted",
             "DELETED" => "removed",
             _ => "changed",
         }
@@ -130,6 +124,8 @@ impl HistoryClient {
             };
             self.visit(&resolved.id, Range::default(), found).await?;
             if !is_namespaced {
+                let resource = resolved.id.group_resource();
+                eprintln!("warning: the cluster does not serve {resource}");
                 resolved.id.namespace.clear();
             }
         }
@@ -179,7 +175,11 @@ impl HistoryClient {
         let mut collections = BTreeSet::new();
         let everything = ObjectId::new("", "", namespace, "");
         let add_collection = |Change { id, .. }| {
-            collections.insert(ObjectId::new(&id.group, &id.resource, namespace, ""));
+            collections.insert(if id.is("", "namespaces") {
+                ObjectId::new("", "namespaces", "", namespace)
+            } else {
+                ObjectId::new(&id.group, &id.resource, namespace, "")
+            });
             true
         };
         self.visit(&everything, range, add_collection).await?;
@@ -218,15 +218,15 @@ impl HistoryClient {
         self.live(&id, owner).await
     }
 
-    /// Returns a current object whose metadata matches, of any relevant resource that the user may
-    /// list. An empty namespace selects the whole cluster.
+    /// Returns a current object whose metadata matches, of any resource that the user may list. An
+    /// empty namespace selects the whole cluster. A resource whose list fails is added to `skipped`.
     pub(super) async fn find_live(
         &self,
         namespace: &str,
-        is_relevant: impl Fn(&ObjectId) -> bool,
+        skipped: &mut BTreeSet<String>,
         matches: impl Fn(&Value) -> bool,
     ) -> Result<Option<ObjectId>> {
-        let mut listed = BTreeSet::new();
+        let mut listed = skipped.clone();
         for served in &self.types {
             let Some(resource) = &served.resource else {
                 continue;
@@ -235,11 +235,17 @@ impl HistoryClient {
             // An aggregated API has no service, and no history.
             let is_stored = !served.service.is_empty() && served.verbs.iter().any(|v| v == "watch");
             let is_in_scope = served.namespaced || namespace.is_empty();
-            if !is_stored || !is_in_scope || !is_relevant(&id) || !listed.insert(id.clone()) {
+            if !is_stored || !is_in_scope || !listed.insert(id.group_resource()) {
                 continue;
             }
             let list = match get(&self.kube, &id.path(&resource.version), METADATA_LIST).await {
                 Err(error) if matches!(status_code(&error), Some(403 | 404)) => continue,
+                // Its conversion webhook may be the very thing that was deleted.
+                Err(error) if status_code(&error) == Some(500) => {
+                    eprintln!("warning: cannot list {}: {error}", id.group_resource());
+                    skipped.insert(id.group_resource());
+                    continue;
+                }
                 list => serde_json::from_slice(&list?)?,
             };
             if let Some(found) = list_at(&list, &["items"]).iter().find(|item| matches(item)) {

@@ -98,7 +98,7 @@ pub(super) struct Resolved {
 }
 
 /// Resolves a kind as kubectl does: by its plural, singular or short name, with or without its
-/// group.
+/// version and group.
 pub(super) fn resolve(
     types: &[api::ResourceType],
     argument: &str,
@@ -120,7 +120,8 @@ pub(super) fn resolve(
             || served.kind.eq_ignore_ascii_case(resource)
             || served.singular == resource
             || served.short_names.iter().any(|short| short == resource);
-        (is_named && (group.is_empty() || id.group == group)).then_some((served, id))
+        let is_in_group = id.group == group || group == format!("{}.{}", id.version, id.group);
+        (is_named && (group.is_empty() || is_in_group)).then_some((served, id))
     });
     // Among equal names, built-in groups take precedence, and the core group comes first.
     match matching.min_by_key(|(_, id)| (id.group.contains('.'), !id.group.is_empty())) {
@@ -171,6 +172,7 @@ mod tests {
             ("Node/a", "/api/v1/nodes/a"),
             ("no", "/api/v1/nodes"),
             ("node.a.io/a?b", "/apis/a.io/v1/namespaces/ns/nodes/a%3Fb"),
+            ("nodes.v1.a.io", "/apis/a.io/v1/namespaces/ns/nodes"),
             ("gone.a.io", "/apis/a.io/v1/namespaces/ns/gone"),
         ] {
             assert_eq!(path(argument).unwrap(), expected);

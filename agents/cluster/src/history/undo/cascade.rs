@@ -19,6 +19,8 @@ pub(super) struct Deleted {
     pub(super) revision: i64,
     /// Whether its dependents were kept.
     pub(super) leaves_orphans: bool,
+    /// It has a controller, which would nevertheless not create it again.
+    pub(super) is_irreplaceable: bool,
 }
 
 impl Deleted {
@@ -27,6 +29,7 @@ impl Deleted {
         let finalizers = list_at(&change.after, &["metadata", "finalizers"]);
         Self {
             leaves_orphans: finalizers.iter().any(|name| name == "orphan"),
+            is_irreplaceable: false,
             id: change.id,
             object: change.before,
             revision: change.revision,
@@ -89,7 +92,7 @@ impl Deletions {
             let removed_uid = uid(&change.before).into();
             self.removed.insert(removed_uid, change.revision);
         }
-        if change.begins_deletion() {
+        if change.begins_deletion {
             self.begun.push(Deleted::new(change));
         } else if change.is_by_cluster() && !change.after.is_null() {
             let is_kept = |old: &&Value| {
@@ -165,6 +168,7 @@ mod tests {
             deletions.add(Change {
                 revision,
                 id: ObjectId::new("", resource, namespace, name),
+                begins_deletion: true,
                 before: json!({ "metadata": metadata }),
                 ..Change::default()
             });

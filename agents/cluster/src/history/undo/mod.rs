@@ -5,6 +5,7 @@
 //! - `args`: the flags.
 //! - `revert`: takes one update out of the current object.
 //! - `cascade`: finds what a deletion took along.
+//! - `outcome`: waits for the deletion to finish, and reads it from the history.
 //! - `recreate`: which deleted objects are created again, in which form and order.
 //! - `volumes`: whether a PVC can get its volume back.
 //! - `plan`: compares those objects with the cluster.
@@ -12,6 +13,7 @@
 
 mod args;
 mod cascade;
+mod outcome;
 mod plan;
 mod recreate;
 mod restore;
@@ -57,12 +59,16 @@ pub async fn run(args: &UndoArgs) -> Result<()> {
         "revision {revision}, {time}: {author} {} {id}",
         change.verb()
     );
-    if change.begins_deletion() {
+    if change.begins_deletion {
         return Box::pin(undo_deletion(&client, change, args)).await;
     }
     ensure!(
-        args.except.is_empty() && !args.keep_existing && !args.empty_volumes,
-        "--except, --keep-existing and --empty-volumes apply only to a deletion"
+        args.except.is_empty() && !args.keep_existing,
+        "--except and --keep-existing apply only to a deletion"
+    );
+    ensure!(
+        !args.empty_volumes || id.is("apps", "statefulsets"),
+        "--empty-volumes applies only to a deletion, or to a StatefulSet that was scaled down"
     );
     if change.before.is_null() {
         undo_creation(&client, change, &changes, args).await
@@ -75,19 +81,19 @@ pub async fn run(args: &UndoArgs) -> Result<()> {
 /// `changes` are those of one object, newest first.
 fn select(changes: &[Change], revision: Option<i64>) -> Option<&Change> {
     let deletion_of = |deleted_uid: &str| {
-        let mut deletions = changes.iter().filter(|change| change.begins_deletion());
+        let mut deletions = changes.iter().filter(|change| change.begins_deletion);
         deletions.find(|change| uid(&change.before) == deleted_uid)
     };
     let change = changes.iter().find(|change| match revision {
         Some(revision) => change.revision == revision,
-        None => change.r#type != "MODIFIED" || change.begins_deletion() || !change.is_by_cluster(),
+        None => change.r#type != "MODIFIED" || change.begins_deletion || !change.is_by_cluster(),
     })?;
     if is_terminating(&change.before) {
         return deletion_of(uid(&change.before));
     }
     // An object that exists again, through an undo or otherwise, is deleted only by its revision.
     let is_recreation = revision.is_none() && change.before.is_null();
-    let deletion = changes.iter().find(|change| change.begins_deletion());
+    let deletion = changes.iter().find(|change| change.begins_deletion);
     deletion.filter(|_| is_recreation).or(Some(change))
 }
 
@@ -166,14 +172,25 @@ async fn undo_update(client: &HistoryClient, change: &Change, args: &UndoArgs) -
             conflicts.join("\n  ")
         );
         check_owners_exist(client, &change.id, &live, &reverted).await?;
+        if !args.empty_volumes {
+            volumes::check_scale_up(client, change, &live, &reverted).await?;
+        }
         if attempt == 0 && !confirm(args)? {
             return Ok(());
         }
         let path = change.id.path_for(&reverted);
         match client.kube.send(Method::PUT, &path, &reverted).await {
-            Err(error) if status_code(&error) == Some(409) => {}
-            outcome => return outcome.map(|_| println!("{} reverted", change.id)),
+            Err(error) if status_code(&error) == Some(409) => continue,
+            outcome => outcome?,
+        };
+        println!("{} reverted", change.id);
+        // The update has taken over its fields, so the next server-side apply would conflict.
+        let managers = revert::revert_managers([&change.before, &change.after, &live]);
+        let patch = json!({"metadata": {"uid": uid(&live), "managedFields": managers}});
+        if let Err(error) = client.kube.send(Method::PATCH, &path, &patch).await {
+            eprintln!("warning: cannot restore the field managers: {error:#}");
         }
+        return Ok(());
     }
     bail!("nothing was changed: the object keeps changing; try again")
 }
@@ -213,6 +230,11 @@ async fn undo_creation(
 ) -> Result<()> {
     let id = &change.id;
     let live = get_changed(client, change).await?;
+    ensure!(
+        args.revision.is_some(),
+        "nothing was changed: only its creation can be undone; to delete {id}, add --revision {}",
+        change.revision
+    );
     println!("Plan:\n  delete {id}, with the objects that it owns");
     let is_later = |other: &&Change| other.revision > change.revision && !other.is_by_cluster();
     if let Some(later) = changes.iter().find(is_later).filter(|_| !args.force) {
@@ -261,6 +283,7 @@ mod tests {
             let change = Change {
                 revision,
                 user: user.into(),
+                begins_deletion: *after == marked,
                 r#type: kind.into(),
                 before: changes.first().map(|c| c.after.clone()).unwrap_or_default(),
                 after: after.clone(),

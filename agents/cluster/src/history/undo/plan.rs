@@ -2,22 +2,20 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
-use std::time::Duration;
 
-use anyhow::{Result, bail};
+use anyhow::{Result, ensure};
 use futures::{StreamExt as _, TryStreamExt as _, stream};
 use serde_json::{Value, json};
-use tokio::time::Instant;
 
 use super::args::UndoArgs;
-use super::cascade::{Deleted, Deletions, Orphan, owner_uid, owners};
+use super::cascade::{Deleted, Orphan, owner_uid, owners};
+use super::outcome::{Outcome, wait_for_outcome};
 use super::recreate;
-use super::volumes::{self, Volume};
+use super::volumes::Volume;
 use crate::client::rest::Method;
-use crate::history::client::{Change, HistoryClient, Range};
+use crate::history::client::{Change, HistoryClient, status_code};
 use crate::history::object::{ObjectId, is_terminating, uid};
 
-const POLL_INTERVAL: Duration = Duration::from_millis(500);
 const CONCURRENT_READS: usize = 16;
 
 #[derive(Clone, Debug, PartialEq)]
@@ -95,108 +93,6 @@ impl fmt::Display for Plan {
     }
 }
 
-/// What a finished deletion has removed.
-struct Outcome {
-    deletions: Deletions,
-    /// The deleted object and what it took along, owners first, each with its volume.
-    taken: Vec<(Deleted, Volume)>,
-}
-
-/// Returns the namespace that contains all that a deletion can take along. Empty for any.
-fn scope(root: &ObjectId) -> &str {
-    if root.is("", "namespaces") {
-        &root.name
-    } else {
-        &root.namespace
-    }
-}
-
-async fn read_outcome(client: &HistoryClient, change: &Change) -> Result<Outcome> {
-    let range = Range {
-        after_revision: change.revision - 1,
-        ..Range::default()
-    };
-    let mut deletions = Deletions::default();
-    // The root comes first: once it is removed, the history has all that it contained.
-    let root_changes = client.changes(&change.id, range).await?;
-    root_changes.into_iter().for_each(|c| deletions.add(c));
-    let add_other = |other: Change| {
-        if other.id != change.id {
-            deletions.add(other);
-        }
-    };
-    client
-        .visit_all(scope(&change.id), range, add_other)
-        .await?;
-    let mut taken = Vec::new();
-    for deleted in deletions.cascade(uid(&change.before)) {
-        taken.push((deleted.clone(), volumes::find(client, deleted).await?));
-    }
-    Ok(Outcome { deletions, taken })
-}
-
-/// Returns an object that the garbage collector has yet to delete or orphan. A restored owner has
-/// another UID, and would not save it.
-async fn find_dependent(
-    client: &HistoryClient,
-    outcome: &Outcome,
-    namespace: &str,
-) -> Result<Option<ObjectId>> {
-    let deleted = outcome
-        .taken
-        .iter()
-        .map(|(deleted, _)| uid(&deleted.object));
-    let deleted: BTreeSet<&str> = deleted.collect();
-    let is_dependent = |object: &Value| {
-        let mut references = owners(object).iter();
-        references.any(|reference| deleted.contains(owner_uid(reference)))
-    };
-    // Pods are replaced anyway, and can be many.
-    let is_relevant = |id: &ObjectId| id.resource != "pods" && id.resource != "events";
-    client.find_live(namespace, is_relevant, is_dependent).await
-}
-
-/// Waits for the deletion to finish. Kubernetes cannot stop one that has begun.
-async fn wait_for_outcome(
-    client: &HistoryClient,
-    change: &Change,
-    timeout: Duration,
-) -> Result<Outcome> {
-    let started = Instant::now();
-    let mut last_count = 0;
-    let mut last_reported = None;
-    loop {
-        let outcome = read_outcome(client, change).await?;
-        let unfinished = outcome.taken.iter().rev().find_map(|taken| match taken {
-            // The removal of such an object is a routine change, which has not been read.
-            (deleted, _) if recreate::is_left_to_controller(deleted) => None,
-            (deleted, _) if !outcome.deletions.is_removed(deleted) => Some(deleted.id.clone()),
-            (_, Volume::Deleting(pv)) => Some(pv.clone()),
-            _ => None,
-        });
-        let unfinished = match unfinished {
-            None => find_dependent(client, &outcome, scope(&change.id)).await?,
-            found => found,
-        };
-        let count = outcome.taken.len() + outcome.deletions.orphans.len();
-        match &unfinished {
-            // The garbage collector may have acted between the two reads, so both are repeated.
-            None if count == last_count && last_reported.is_none() => return Ok(outcome),
-            Some(id) if started.elapsed() > timeout => bail!(
-                "nothing was changed: {id} is still being deleted; check its finalizers and its \
-                 node, or raise --timeout"
-            ),
-            Some(id) if unfinished != last_reported => {
-                eprintln!("waiting for the deletion to finish: {id}");
-            }
-            _ => {}
-        }
-        last_count = count;
-        last_reported = unfinished;
-        tokio::time::sleep(POLL_INTERVAL).await;
-    }
-}
-
 pub(super) async fn build(
     client: &HistoryClient,
     change: &Change,
@@ -207,12 +103,22 @@ pub(super) async fn build(
         exceptions.push(client.resolve(argument, "").await?.id);
     }
     let Outcome { deletions, taken } = wait_for_outcome(client, change, args.timeout).await?;
+    for (argument, exception) in args.except.iter().zip(&exceptions) {
+        ensure!(
+            taken
+                .iter()
+                .any(|(deleted, _)| is_excepted(&deleted.id, exception)),
+            "nothing was changed: --except {argument} matches nothing that this deletion removed"
+        );
+    }
     let mut planner = Planner {
+        change,
         client,
         args,
         plan: Plan::default(),
     };
-    let wanted = planner.choose(taken, &exceptions);
+    let mut wanted = planner.choose(taken, &exceptions);
+    planner.skip_missing_namespaces(&mut wanted).await?;
     let lives: Vec<Option<Value>> = stream::iter(&wanted)
         .map(|(deleted, _)| client.live(&deleted.id, &deleted.object))
         .buffered(CONCURRENT_READS)
@@ -222,7 +128,7 @@ pub(super) async fn build(
         planner.add_step(deleted, volume, live);
     }
     planner.link_owners(deletions.orphans).await?;
-    planner.check_visibility(scope(&change.id)).await?;
+    planner.check_visibility(&change.id.namespace).await?;
     let mut plan = planner.plan;
     plan.sort_steps();
     Ok(plan)
@@ -248,7 +154,14 @@ impl Plan {
     }
 }
 
+fn is_excepted(id: &ObjectId, exception: &ObjectId) -> bool {
+    id.is(&exception.group, &exception.resource)
+        && (exception.name.is_empty() || exception.name == id.name)
+}
+
 struct Planner<'a> {
+    /// The deletion to undo.
+    change: &'a Change,
     client: &'a HistoryClient,
     args: &'a UndoArgs,
     plan: Plan,
@@ -277,14 +190,11 @@ impl Planner<'_> {
         let mut wanted = Vec::new();
         for (index, (deleted, volume)) in taken.into_iter().enumerate() {
             let id = &deleted.id;
-            let is_excepted = |e: &ObjectId| {
-                id.is(&e.group, &e.resource) && (e.name.is_empty() || e.name == id.name)
-            };
             // An ephemeral volume, for example, belongs to a pod that a controller replaces.
             let references = owners(&deleted.object);
             let has_lost_owners = !references.is_empty() && references.iter().all(is_replaced);
             let reason = match index {
-                _ if exceptions.iter().any(is_excepted) => Some("--except names it"),
+                _ if exceptions.iter().any(|e| is_excepted(id, e)) => Some("--except names it"),
                 0 if recreate::is_left_to_controller(&deleted) => {
                     Some("its controller replaces it")
                 }
@@ -300,6 +210,37 @@ impl Planner<'_> {
             }
         }
         wanted
+    }
+
+    /// Removes the objects whose namespace is gone, and is not restored with them.
+    async fn skip_missing_namespaces(&mut self, wanted: &mut Vec<(Deleted, Volume)>) -> Result<()> {
+        let namespace_of = |id: &ObjectId| ObjectId::new("", "namespaces", "", &id.namespace);
+        let restored = BTreeSet::from_iter(wanted.iter().map(|(deleted, _)| deleted.id.clone()));
+        let needed = BTreeSet::from_iter(restored.iter().map(namespace_of));
+        let mut missing = BTreeSet::new();
+        for namespace in needed
+            .difference(&restored)
+            .filter(|id| !id.name.is_empty())
+        {
+            let is_missing = match self.client.kube.get(&namespace.path("v1")).await {
+                Err(error) if status_code(&error) == Some(403) => false,
+                Err(error) if status_code(&error) == Some(404) => true,
+                live => is_terminating(&live?),
+            };
+            missing.extend(is_missing.then_some(&namespace.name));
+        }
+        let skipped = wanted.extract_if(.., |(deleted, _)| missing.contains(&deleted.id.namespace));
+        for (Deleted { id, .. }, _) in skipped {
+            let reason = format!("{} has been deleted", namespace_of(&id));
+            if id == self.change.id {
+                self.plan
+                    .obstacles
+                    .push(format!("{reason}: undo that first"));
+            } else {
+                self.note(format!("Not restored: {id}, because {reason}."));
+            }
+        }
+        Ok(())
     }
 
     fn note(&mut self, note: String) {
@@ -337,8 +278,13 @@ impl Planner<'_> {
     /// Decides what to do about an object that has the name of a deleted one.
     fn resolve_conflict(&mut self, Deleted { id, object, .. }: &Deleted, live: Value) -> Action {
         let keep = Action::Keep(uid(&live).into());
+        // Without the revision, the next undo would restore the object that is in the way.
+        let repeat = format!(
+            "repeat the command with --revision {}",
+            self.change.revision
+        );
         let remedy = if is_terminating(&live) {
-            "it is being deleted; wait until it is gone"
+            format!("it is being deleted; when it is gone, {repeat}")
         } else if recreate::stands_for(&live, uid(object)) {
             return Action::Restored(live);
         } else if self.args.keep_existing {
@@ -346,11 +292,13 @@ impl Planner<'_> {
         } else if recreate::is_default_service_account(id) && is_unedited(&live) {
             return Action::Replace;
         } else if id.is("", "persistentvolumeclaims") {
-            "delete it to get the old volume back, or add --keep-existing"
+            format!("add --keep-existing, or scale down its workload, delete it, and {repeat}")
+        } else if id.is("batch", "jobs") || id.is("", "pods") {
+            format!("add --keep-existing, or delete it and {repeat}")
         } else if self.args.force {
             return Action::Replace;
         } else {
-            "add --force to overwrite it, or --keep-existing"
+            "add --force to overwrite it, or --keep-existing".into()
         };
         let obstacle = format!("{id} has been created again: {remedy}");
         self.plan.obstacles.push(obstacle);
@@ -391,7 +339,7 @@ impl Planner<'_> {
         for orphan in orphans {
             if restored.contains(owner_uid(&orphan.reference))
                 && let Some(live) = self.client.live(&orphan.id, &orphan.object).await?
-                && uid(&live) == uid(&orphan.object)
+                && recreate::stands_for(&live, uid(&orphan.object))
                 && !has_owner(&live, &orphan.reference)
             {
                 self.plan.orphans.push(orphan);

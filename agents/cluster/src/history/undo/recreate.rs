@@ -37,10 +37,19 @@ pub(super) fn is_managed_kind(typed: &Value) -> bool {
 }
 
 /// Returns whether a controller creates the object again, or a replacement for it.
-pub(super) fn is_left_to_controller(Deleted { id, object, .. }: &Deleted) -> bool {
+pub(super) fn is_left_to_controller(deleted: &Deleted) -> bool {
+    let Deleted { id, object, .. } = deleted;
     let has_controller = owners(object).iter().any(|o| o["controller"] == true);
-    (is_managed_kind(object) && has_controller)
+    (is_managed_kind(object) && has_controller && !deleted.is_irreplaceable)
         || (id.is("", "configmaps") && id.name == "kube-root-ca.crt")
+}
+
+/// Returns whether a Deployment would not get its pods back by itself. A paused one creates no
+/// ReplicaSet, and the new pods of an unfinished rollout may never become ready.
+pub(super) fn needs_its_replica_sets(Deleted { id, object, .. }: &Deleted) -> bool {
+    let count = |field: &str| object["status"][field].as_i64().unwrap_or(0);
+    id.is("apps", "deployments")
+        && (object["spec"]["paused"] == true || count("updatedReplicas") < count("replicas"))
 }
 
 /// Returns why an object that a deletion took along must not be created again.
@@ -157,6 +166,12 @@ fn unbind_pod(request: &mut Value, deleted: &Value) {
         remove_at(request, &["spec", "nodeName"]);
     }
     remove_at(request, &["spec", "ephemeralContainers"]);
+    // Admission derives these from classes that may have changed, and rejects other values.
+    remove_all(
+        request,
+        &["spec"],
+        &["priority", "preemptionPolicy", "overhead"],
+    );
 }
 
 /// Lets a PVC be provisioned as if it were new.
@@ -165,13 +180,21 @@ pub(super) fn release_volume(pvc: &mut Value) {
     remove_annotations(pvc, &["volume.kubernetes.io/selected-node"]);
 }
 
-/// Lets the server allocate a Service's addresses and node ports again.
-pub(super) fn release_addresses(service: &mut Value) {
-    if service["spec"]["clusterIP"] != "None" {
+/// Lets the server allocate those of a Service's addresses and node ports again that `is_taken`
+/// selects. Returns whether there were any.
+pub(super) fn release_addresses(service: &mut Value, is_taken: impl Fn(&Value) -> bool) -> bool {
+    let original = service.clone();
+    let addresses = list_at(service, &["spec", "clusterIPs"]);
+    if addresses.iter().any(|ip| ip != "None" && is_taken(ip)) {
         remove_all(service, &["spec"], &["clusterIP", "clusterIPs"]);
     }
-    remove_at(service, &["spec", "healthCheckNodePort"]);
-    for port in list_mut(service, &["spec", "ports"]) {
-        remove_at(port, &["nodePort"]);
+    if is_taken(&service["spec"]["healthCheckNodePort"]) {
+        remove_at(service, &["spec", "healthCheckNodePort"]);
     }
+    for port in list_mut(service, &["spec", "ports"]) {
+        if is_taken(&port["nodePort"]) {
+            remove_at(port, &["nodePort"]);
+        }
+    }
+    *service != original
 }

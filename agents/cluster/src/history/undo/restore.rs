@@ -124,7 +124,7 @@ impl Restorer<'_> {
         let mut request = step.request.clone();
         request["metadata"]["resourceVersion"] = live["metadata"]["resourceVersion"].clone();
         if id.is("", "services") {
-            recreate::release_addresses(&mut request);
+            recreate::release_addresses(&mut request, |_| true);
         }
         let path = id.path_for(&request);
         let kube = &self.client.kube;
@@ -134,16 +134,23 @@ impl Restorer<'_> {
     async fn create(&self, id: &ObjectId, request: &Value) -> Result<Value> {
         let kube = &self.client.kube;
         let path = id.collection().path_for(request);
-        match kube.send(Method::POST, &path, request).await {
-            Err(error)
-                if id.is("", "services") && error.to_string().contains("already allocated") =>
-            {
-                eprintln!("warning: {id} gets new addresses and node ports: {error}");
-                let mut request = request.clone();
-                recreate::release_addresses(&mut request);
-                kube.send(Method::POST, &path, &request).await
+        let mut request = request.clone();
+        loop {
+            let error = match kube.send(Method::POST, &path, &request).await {
+                Err(error) if id.is("", "services") => error,
+                outcome => return outcome,
+            };
+            let message = error.to_string();
+            let is_taken = |value: &Value| {
+                message.contains(&match value {
+                    Value::String(ip) => format!(" {ip}: provided IP is already allocated"),
+                    port => format!(" {port}: provided port is already allocated"),
+                })
+            };
+            if !recreate::release_addresses(&mut request, is_taken) {
+                return Err(error);
             }
-            outcome => outcome,
+            eprintln!("warning: {id} gets another address or node port: {message}");
         }
     }
 

@@ -2,11 +2,15 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use kontiki_registry::json::remove_at;
+use kontiki_registry::json::{list_at, remove_at, str_at};
 use serde_json::{Map, Value};
 
 /// The fields that identify an element of a list, in the order in which they are tried.
-const LIST_KEYS: [&str; 5] = ["name", "mountPath", "containerPort", "port", "uid"];
+const LIST_KEYS: [&str; 6] = ["name", "mountPath", "containerPort", "port", "uid", "key"];
+/// The fields that identify an entry of `managedFields`.
+const MANAGER_KEYS: [&str; 4] = ["manager", "operation", "apiVersion", "subresource"];
+const LAST_APPLIED_PATH: &str =
+    ".metadata.annotations.kubectl.kubernetes.io/last-applied-configuration";
 
 /// Returns `live` with the fields that changed from `before` to `after` set back, and the paths of
 /// those that have another value by now.
@@ -28,6 +32,25 @@ pub(super) fn revert(before: &Value, after: &Value, live: &Value) -> (Value, Vec
     (reverted.unwrap_or_default(), conflicts)
 }
 
+/// Takes the same update out of the `managedFields`. The objects are those before the update, after
+/// it, and now.
+pub(super) fn revert_managers(objects: [&Value; 3]) -> Vec<Value> {
+    let managers = objects.map(|object| {
+        let entries = list_at(object, &["metadata", "managedFields"]).iter();
+        let id = |entry| MANAGER_KEYS.map(|field| str_at(entry, &[field]));
+        BTreeMap::from_iter(entries.map(|entry| (id(entry), entry)))
+    });
+    let [before, _, live] = &managers;
+    let entries = BTreeMap::from_iter(before.iter().chain(live));
+    let reverted = entries.into_iter().filter_map(|(id, entry)| {
+        let fields = managers.each_ref().map(|all| all.get(id)?.get("fieldsV1"));
+        let mut entry = Value::clone(entry);
+        entry["fieldsV1"] = merge("", fields, &mut Vec::new())?;
+        Some(entry)
+    });
+    reverted.collect()
+}
+
 /// A value before the change, after it, and now. `None` where the field is absent.
 type Versions<'a> = [Option<&'a Value>; 3];
 
@@ -38,6 +61,9 @@ fn merge(path: &str, versions: Versions<'_>, conflicts: &mut Vec<String>) -> Opt
     }
     if live == after || live == before {
         return before.cloned();
+    }
+    if path == LAST_APPLIED_PATH {
+        return merge_last_applied(versions);
     }
     // If the change added or removed a whole list element, a later edit of it is a conflict.
     let is_element = path.ends_with(']');
@@ -54,6 +80,17 @@ fn merge(path: &str, versions: Versions<'_>, conflicts: &mut Vec<String>) -> Opt
     }
     conflicts.push(path.into());
     before.cloned()
+}
+
+/// Every `kubectl apply` rewrites this copy of its manifest. The object's own fields show whether
+/// there is a conflict.
+fn merge_last_applied(versions: Versions<'_>) -> Option<Value> {
+    let parse = |text: Option<&Value>| serde_json::from_str::<Value>(text?.as_str()?).ok();
+    let [Some(before), Some(after), Some(live)] = versions.map(parse) else {
+        return versions[2].cloned();
+    };
+    let merged = merge("", [&before, &after, &live].map(Some), &mut Vec::new())?;
+    Some(format!("{merged}\n").into())
 }
 
 fn merge_maps(path: &str, versions: Versions<'_>, conflicts: &mut Vec<String>) -> Value {
@@ -134,5 +171,17 @@ mod tests {
         let (reverted, conflicts) = revert(&before, &after, &live);
         assert_eq!(conflicts, [".args", ".c[name=\"a\"]", ".n"]);
         assert_eq!(reverted, before);
+    }
+
+    #[test]
+    fn later_apply_of_another_taint_is_no_conflict() {
+        let applied = |keys: &[&str]| {
+            let taints = Vec::from_iter(keys.iter().map(|key| json!({ "key": key })));
+            let manifest = format!("{}\n", json!({ "taints": taints }));
+            let annotations = json!({"kubectl.kubernetes.io/last-applied-configuration": manifest});
+            json!({"metadata": {"annotations": annotations}, "taints": taints})
+        };
+        let reverted = revert(&applied(&[]), &applied(&["a"]), &applied(&["a", "b"]));
+        assert_eq!(reverted, (applied(&["b"]), vec![]));
     }
 }

@@ -1,12 +1,14 @@
 //! Whether a deleted PVC can get its volume back.
 
-use anyhow::Result;
+use std::collections::BTreeMap;
+
+use anyhow::{Result, ensure};
 use kontiki_base::local_storage;
-use kontiki_registry::json::str_at;
+use kontiki_registry::json::{list_at, str_at};
 use serde_json::Value;
 
 use super::cascade::Deleted;
-use crate::history::client::{HistoryClient, Range, status_code};
+use crate::history::client::{Change, HistoryClient, Range, status_code};
 use crate::history::object::{ObjectId, is_terminating, uid};
 
 /// What became of the volume of a PVC.
@@ -66,7 +68,7 @@ fn inspect_live(id: ObjectId, pv: &Value, pvc: &Deleted) -> Volume {
 
 async fn find_deleted(client: &HistoryClient, id: ObjectId, pvc: &Deleted) -> Result<Volume> {
     let changes = client.changes(&id, Range::default()).await?;
-    let Some(deletion) = changes.into_iter().find(|change| change.begins_deletion()) else {
+    let Some(deletion) = changes.into_iter().find(|change| change.begins_deletion) else {
         return Ok(Volume::Lost(format!("the history does not have {id}")));
     };
     let deleted = Deleted::new(deletion);
@@ -79,4 +81,59 @@ async fn find_deleted(client: &HistoryClient, id: ObjectId, pvc: &Deleted) -> Re
     } else {
         Volume::Deleted(deleted)
     })
+}
+
+/// Fails if reverting the scale-down of a StatefulSet would give a replica an empty volume, because
+/// its PVC has been deleted since.
+pub(super) async fn check_scale_up(
+    client: &HistoryClient,
+    change: &Change,
+    live: &Value,
+    reverted: &Value,
+) -> Result<()> {
+    let ordinals = |set: &Value| {
+        let start = set["spec"]["ordinals"]["start"].as_i64().unwrap_or(0);
+        start..start + set["spec"]["replicas"].as_i64().unwrap_or(0)
+    };
+    let templates = list_at(reverted, &["spec", "volumeClaimTemplates"]);
+    let is_scaled = change.id.is("apps", "statefulsets") && ordinals(live) != ordinals(reverted);
+    if !is_scaled || templates.is_empty() {
+        return Ok(());
+    }
+    let is_for_added_replica = |pvc: &str| {
+        let ordinal = templates.iter().find_map(|template| {
+            let prefix = format!(
+                "{}-{}-",
+                str_at(template, &["metadata", "name"]),
+                change.id.name
+            );
+            pvc.strip_prefix(&prefix)?.parse().ok()
+        });
+        ordinal
+            .is_some_and(|n: i64| ordinals(reverted).contains(&n) && !ordinals(live).contains(&n))
+    };
+    let range = Range {
+        after_revision: change.revision,
+        ..Range::default()
+    };
+    let mut is_deleted = BTreeMap::new();
+    let record_latest = |Change { id, after, .. }| {
+        if is_for_added_replica(&id.name) {
+            is_deleted
+                .entry(id)
+                .or_insert(after.is_null() || is_terminating(&after));
+        }
+        true
+    };
+    let pvcs = ObjectId::new("", "persistentvolumeclaims", &change.id.namespace, "");
+    client.visit(&pvcs, range, record_latest).await?;
+    is_deleted.retain(|_, is_deleted| *is_deleted);
+    let commands = Vec::from_iter(is_deleted.keys().map(|id| format!("kontiki undo {id}")));
+    ensure!(
+        commands.is_empty(),
+        "nothing was changed: replicas would start with empty volumes; add --empty-volumes, or \
+         restore their PVCs first:\n  {}",
+        commands.join("\n  ")
+    );
+    Ok(())
 }

@@ -1,0 +1,166 @@
+//! Waits for a deletion to finish, and reads from the history what it has removed.
+
+use std::collections::BTreeSet;
+use std::time::Duration;
+
+use anyhow::{Result, bail};
+use serde_json::Value;
+use tokio::time::Instant;
+
+use super::cascade::{Deleted, Deletions, owner_uid, owners};
+use super::recreate;
+use super::volumes::{self, Volume};
+use crate::history::client::{Change, HistoryClient, Range};
+use crate::history::object::{ObjectId, uid};
+
+const POLL_INTERVAL: Duration = Duration::from_millis(500);
+
+/// What a finished deletion has removed.
+pub(super) struct Outcome {
+    pub(super) deletions: Deletions,
+    /// The deleted object and what it took along, owners first, each with its volume.
+    pub(super) taken: Vec<(Deleted, Volume)>,
+}
+
+/// Returns the collection whose routine changes are needed to restore an object.
+fn routine_dependents(deleted: &Deleted) -> Option<ObjectId> {
+    let collection = |group, resource| ObjectId::new(group, resource, &deleted.id.namespace, "");
+    if recreate::needs_its_replica_sets(deleted) {
+        return Some(collection("apps", "replicasets"));
+    }
+    // Unlike the other controllers, that of CronJobs adopts no orphans.
+    (deleted.id.is("batch", "cronjobs") && deleted.leaves_orphans)
+        .then(|| collection("batch", "jobs"))
+}
+
+/// Adds what the garbage collector did to the dependents that no controller would bring back.
+async fn add_routine_changes(
+    client: &HistoryClient,
+    root: &Change,
+    deletions: &mut Deletions,
+) -> Result<()> {
+    let range = Range {
+        after_revision: root.revision,
+        with_routine: true,
+        since: None,
+    };
+    let cascade = deletions.cascade(uid(&root.before)).into_iter();
+    for collection in BTreeSet::from_iter(cascade.filter_map(routine_dependents)) {
+        let add = |change: Change| {
+            if change.routine {
+                deletions.add(change);
+            }
+            true
+        };
+        client.visit(&collection, range, add).await?;
+    }
+    Ok(())
+}
+
+async fn read_outcome(client: &HistoryClient, change: &Change) -> Result<Outcome> {
+    let range = Range {
+        after_revision: change.revision - 1,
+        ..Range::default()
+    };
+    let mut deletions = Deletions::default();
+    // The root comes first: once it is removed, the history has all that it contained.
+    let root_changes = client.changes(&change.id, range).await?;
+    root_changes.into_iter().for_each(|c| deletions.add(c));
+    let add_other = |other: Change| {
+        if other.id != change.id {
+            deletions.add(other);
+        }
+    };
+    client
+        .visit_all(&change.id.namespace, range, add_other)
+        .await?;
+    add_routine_changes(client, change, &mut deletions).await?;
+    let cascade = deletions.cascade(uid(&change.before));
+    let deployments = cascade
+        .iter()
+        .filter(|d| recreate::needs_its_replica_sets(d));
+    let deployments = BTreeSet::from_iter(deployments.map(|d| uid(&d.object)));
+    let mut taken = Vec::new();
+    for mut deleted in cascade.iter().copied().cloned() {
+        let is_needed = |owner: &Value| deployments.contains(owner_uid(owner));
+        // A CronJob does not repeat a Job that was deleted by itself.
+        let is_named_job = deleted.id == change.id && deleted.id.is("batch", "jobs");
+        deleted.is_irreplaceable = is_named_job || owners(&deleted.object).iter().any(is_needed);
+        let volume = volumes::find(client, &deleted).await?;
+        taken.push((deleted, volume));
+    }
+    Ok(Outcome { deletions, taken })
+}
+
+/// Returns an object that the garbage collector has yet to delete or orphan. A restored owner has
+/// another UID, and would not save it.
+async fn find_dependent(
+    client: &HistoryClient,
+    outcome: &Outcome,
+    namespace: &str,
+    skipped: &mut BTreeSet<String>,
+) -> Result<Option<ObjectId>> {
+    let deleted = outcome
+        .taken
+        .iter()
+        .map(|(deleted, _)| uid(&deleted.object));
+    let deleted: BTreeSet<&str> = deleted.collect();
+    let is_dependent = |object: &Value| {
+        let mut references = owners(object).iter();
+        references.any(|reference| deleted.contains(owner_uid(reference)))
+    };
+    client.find_live(namespace, skipped, is_dependent).await
+}
+
+fn advice_for_stuck(id: &ObjectId) -> &'static str {
+    if id.is("", "persistentvolumeclaims") {
+        "scale down the workloads whose pods use it"
+    } else {
+        "check its finalizers and its node"
+    }
+}
+
+/// Waits for the deletion to finish. Kubernetes cannot stop one that has begun.
+pub(super) async fn wait_for_outcome(
+    client: &HistoryClient,
+    change: &Change,
+    timeout: Duration,
+) -> Result<Outcome> {
+    let started = Instant::now();
+    let mut last_count = 0;
+    let mut last_reported = None;
+    // Pods are replaced anyway, and can be many.
+    let mut skipped = ["pods", "events", "events.events.k8s.io"]
+        .map(String::from)
+        .into();
+    loop {
+        let outcome = read_outcome(client, change).await?;
+        let unfinished = outcome.taken.iter().rev().find_map(|taken| match taken {
+            // The removal of such an object is a routine change, which has not been read.
+            (deleted, _) if recreate::is_left_to_controller(deleted) => None,
+            (deleted, _) if !outcome.deletions.is_removed(deleted) => Some(deleted.id.clone()),
+            (_, Volume::Deleting(pv)) => Some(pv.clone()),
+            _ => None,
+        });
+        let unfinished = match unfinished {
+            None => find_dependent(client, &outcome, &change.id.namespace, &mut skipped).await?,
+            found => found,
+        };
+        let count = outcome.taken.len() + outcome.deletions.orphans.len();
+        match &unfinished {
+            // The garbage collector may have acted between the two reads, so both are repeated.
+            None if count == last_count && last_reported.is_none() => return Ok(outcome),
+            Some(id) if started.elapsed() > timeout => bail!(
+                "nothing was changed: {id} is still being deleted; {}, or raise --timeout",
+                advice_for_stuck(id)
+            ),
+            Some(id) if unfinished != last_reported => {
+                eprintln!("waiting for the deletion to finish: {id}");
+            }
+            _ => {}
+        }
+        last_count = count;
+        last_reported = unfinished;
+        tokio::time::sleep(POLL_INTERVAL).await;
+    }
+}
