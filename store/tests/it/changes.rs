@@ -70,9 +70,13 @@ impl Server {
 
     /// Saves a snapshot that has a write from after the start of its log, and returns its name.
     async fn save_snapshot(&self, writes: &mut Vec<Write>) -> String {
+        self.save_snapshot_after(self.write(writes)).await
+    }
+
+    async fn save_snapshot_after(&self, write: impl Future<Output = ()>) -> String {
         let revision = self.shipper.revision();
         let name = snapshot_name(SystemEnv::new().now_wall()).unwrap();
-        self.write(writes).await;
+        write.await;
         let remote = RemoteStore {
             endpoints: vec![format!("http://{}", endpoint(&self.store))],
             ..RemoteStore::default()
@@ -409,5 +413,19 @@ async fn missing_or_damaged_snapshot_is_reported_with_the_last_good_time() {
     check().await;
     backups.join(&newest).remove().await.unwrap();
     check().await;
+    store.shutdown().await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn log_continues_the_snapshot_of_an_empty_store() {
+    let dir = tempfile::tempdir().unwrap();
+    let server = start_with_local_backups(dir.path()).await;
+    let backups = server.backups.clone();
+    let mut writes = Vec::new();
+    server.save_snapshot_after(async {}).await;
+    server.write_until_shipped(&mut writes).await;
+    let store = server.stop_shipping().await;
+    let replayed = replay_to(&backups, RestorePoint::Latest, dir.path()).await;
+    check_state(&replayed.unwrap(), &store, &writes).await;
     store.shutdown().await;
 }

@@ -12,6 +12,7 @@ use futures::{StreamExt as _, stream};
 use kontiki_base::env::WallMs;
 use kontiki_base::ids::Revision;
 use kontiki_base::mutant;
+use kontiki_mvcc::INITIAL_REVISION;
 use prost::Message as _;
 
 use super::log::{Log, SegmentName, is_from_future, list_logs};
@@ -78,13 +79,14 @@ pub async fn replay(
         }
         logs.retain(|name| !is_from_future(name, now));
     }
-    let (log, segments) = choose_log(backups, logs, point).await?;
+    let (log, segments) = choose_log(backups, &snapshots, logs, point).await?;
     let base_path = destination.with_added_extension("base");
     let (_base_copy, base, status) = match open_base(backups, &log, base_path, progress).await {
         Ok(opened) => opened,
         Err(cause) => return Err(unusable_base(backups, &snapshots, &log, &cause).await?),
     };
-    let base_revision = status.revision.max(status.compact);
+    // A snapshot without keys reports revision 0, but a new store is at revision 1.
+    let base_revision = status.revision.max(status.compact).max(INITIAL_REVISION);
     let spool_file = LocalSnapshot::temporary(destination.with_added_extension("changes"))?;
     let mut spool = Spool::create(spool_file.path(), base_revision)?;
     let (second, revision) = spool.collect(&log, &segments, point, progress).await?;
@@ -165,10 +167,14 @@ async fn unusable_base(
 /// segments. A newer log can end earlier, because it first repeats the time that its snapshot took.
 async fn choose_log(
     backups: &SnapshotLocation,
+    snapshots: &[String],
     mut candidates: Vec<String>,
     point: RestorePoint,
 ) -> Result<(Log, Vec<SegmentName>), SnapshotError> {
-    let oldest = candidates.first().and_then(|name| snapshot_time(name));
+    let oldest = candidates.iter().find(|name| snapshots.contains(name));
+    let oldest = oldest.and_then(|name| snapshot_time(name));
+    // A log without its snapshot is tried last. If it is needed, the restore reports the loss.
+    candidates.sort_by_key(|name| snapshots.contains(name));
     candidates.retain(|name| snapshot_time(name) < Some(point.second()));
     let mut best = None;
     let mut best_end = None;
