@@ -175,7 +175,7 @@ fn what_no_controller_would_recreate_is_restored() {
 
     kubectl(cluster, "create cronjob c --image=c --schedule=@yearly");
     kubectl(cluster, "create job j --from=cronjob/c");
-    kubectl(cluster, "delete job/j");
+    kubectl(cluster, "delete job/j --cascade=foreground");
     undo(cluster, "job/j");
     kubectl(cluster, "delete cronjob/c --cascade=orphan");
     undo(cluster, "cronjob/c");
@@ -183,4 +183,30 @@ fn what_no_controller_would_recreate_is_restored() {
         field(cluster, "job/j", ".metadata.ownerReferences[0].uid"),
         field(cluster, "cronjob/c", ".metadata.uid")
     );
+}
+
+#[test]
+fn stuck_rollout_gets_its_old_pods_back_only_with_its_deployment() {
+    let Some(cluster) = &start(1) else { return };
+    kubectl(cluster, "create namespace shop");
+    kubectl(cluster, "create -n shop deployment web --image=web:1");
+    kubectl(cluster, "rollout status -n shop deployment/web");
+    kubectl(
+        cluster,
+        "set resources -n shop deployment/web --requests=cpu=1000",
+    );
+    let status = |name: &str| {
+        field(
+            cluster,
+            "-n shop deployment/web",
+            &format!(".status.{name}"),
+        )
+    };
+    eventually("the rollout has begun", || status("replicas") == "2");
+    kubectl(cluster, "delete namespace/shop");
+
+    undo(cluster, "namespace/shop --except deployment/web");
+    assert_eq!(kubectl(cluster, "get -n shop replicasets -o name"), "");
+    undo(cluster, "namespace/shop");
+    eventually("the old pod is ready", || status("readyReplicas") == "1");
 }

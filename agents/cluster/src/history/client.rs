@@ -193,6 +193,32 @@ impl HistoryClient {
         Ok(())
     }
 
+    /// Passes the changes of all cluster-scoped resources that the user may list to `visit`.
+    pub(super) async fn visit_cluster_scoped(
+        &self,
+        range: Range,
+        mut visit: impl FnMut(Change),
+    ) -> Result<()> {
+        let types = self
+            .types
+            .iter()
+            .filter(|served| is_stored(served) && !served.namespaced);
+        let collections = types
+            .filter_map(|served| served.resource.as_ref())
+            .map(|id| ObjectId::new(&id.group, &id.resource, "", ""));
+        for collection in BTreeSet::from_iter(collections) {
+            let pass_on = |change| {
+                visit(change);
+                true
+            };
+            match self.visit(&collection, range, pass_on).await {
+                Err(error) if status_code(&error) == Some(403) => {}
+                outcome => outcome?,
+            }
+        }
+        Ok(())
+    }
+
     /// Gets the current object in the version of `like`, or `None` if it does not exist.
     pub(super) async fn live(&self, id: &ObjectId, like: &Value) -> Result<Option<Value>> {
         match self.kube.get(&id.path_for(like)).await {
@@ -232,10 +258,8 @@ impl HistoryClient {
                 continue;
             };
             let id = ObjectId::new(&resource.group, &resource.resource, namespace, "");
-            // An aggregated API has no service, and no history.
-            let is_stored = !served.service.is_empty() && served.verbs.iter().any(|v| v == "watch");
             let is_in_scope = served.namespaced || namespace.is_empty();
-            if !is_stored || !is_in_scope || !listed.insert(id.group_resource()) {
+            if !is_stored(served) || !is_in_scope || !listed.insert(id.group_resource()) {
                 continue;
             }
             let list = match get(&self.kube, &id.path(&resource.version), METADATA_LIST).await {
@@ -273,6 +297,11 @@ impl HistoryClient {
             eprintln!("warning: {what} before {begins:.0} can be missing from the history");
         }
     }
+}
+
+/// An aggregated API has no gRPC service, and no history.
+fn is_stored(served: &api::ResourceType) -> bool {
+    !served.service.is_empty() && served.verbs.iter().any(|verb| verb == "watch")
 }
 
 fn page_path(target: &ObjectId, range: Range, next: &str) -> String {

@@ -34,7 +34,7 @@ use super::render::{self, DiffOptions};
 use crate::client::rest::Method;
 
 /// How often an update is repeated if a controller changes the object meanwhile.
-const MAX_UPDATE_ATTEMPTS: usize = 5;
+const MAX_UPDATE_ATTEMPTS: usize = 20;
 
 pub async fn run(args: &UndoArgs) -> Result<()> {
     let client = HistoryClient::connect(&args.kube).await?;
@@ -179,20 +179,41 @@ async fn undo_update(client: &HistoryClient, change: &Change, args: &UndoArgs) -
             return Ok(());
         }
         let path = change.id.path_for(&reverted);
-        match client.kube.send(Method::PUT, &path, &reverted).await {
+        let written = match client.kube.send(Method::PUT, &path, &reverted).await {
             Err(error) if status_code(&error) == Some(409) => continue,
             outcome => outcome?,
         };
         println!("{} reverted", change.id);
-        // The update has taken over its fields, so the next server-side apply would conflict.
         let managers = revert::revert_managers([&change.before, &change.after, &live]);
-        let patch = json!({"metadata": {"uid": uid(&live), "managedFields": managers}});
-        if let Err(error) = client.kube.send(Method::PATCH, &path, &patch).await {
+        if let Err(error) = restore_managers(client, &path, &managers, &written).await {
             eprintln!("warning: cannot restore the field managers: {error:#}");
         }
         return Ok(());
     }
     bail!("nothing was changed: the object keeps changing; try again")
+}
+
+/// The update that produced `written` has taken over its fields, so the next server-side apply would
+/// conflict. This gives them back to `managers`, and keeps what controllers have claimed since.
+async fn restore_managers(
+    client: &HistoryClient,
+    path: &str,
+    managers: &[Value],
+    written: &Value,
+) -> Result<()> {
+    let wanted = json!({"metadata": {"managedFields": managers}});
+    for _ in 0..MAX_UPDATE_ATTEMPTS {
+        let live = client.kube.get(path).await?;
+        let patch = json!({"metadata": {
+            "resourceVersion": live["metadata"]["resourceVersion"],
+            "managedFields": revert::revert_managers([&wanted, written, &live]),
+        }});
+        match client.kube.send(Method::PATCH, path, &patch).await {
+            Err(error) if status_code(&error) == Some(409) => {}
+            outcome => return outcome.map(drop),
+        }
+    }
+    bail!("the object keeps changing")
 }
 
 /// The garbage collector would delete an object that gets back the reference to a deleted owner.

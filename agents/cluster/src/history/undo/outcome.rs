@@ -25,7 +25,7 @@ pub(super) struct Outcome {
 /// Returns the collection whose routine changes are needed to restore an object.
 fn routine_dependents(deleted: &Deleted) -> Option<ObjectId> {
     let collection = |group, resource| ObjectId::new(group, resource, &deleted.id.namespace, "");
-    if recreate::needs_its_replica_sets(deleted) {
+    if deleted.id.is("apps", "deployments") {
         return Some(collection("apps", "replicasets"));
     }
     // Unlike the other controllers, that of CronJobs adopts no orphans.
@@ -57,29 +57,50 @@ async fn add_routine_changes(
     Ok(())
 }
 
-async fn read_outcome(client: &HistoryClient, change: &Change) -> Result<Outcome> {
+/// Reads the deletions since `root`, in a namespace or, if that is empty, in the whole cluster.
+async fn read_deletions(
+    client: &HistoryClient,
+    root: &Change,
+    namespace: &str,
+) -> Result<Deletions> {
     let range = Range {
-        after_revision: change.revision - 1,
+        after_revision: root.revision - 1,
         ..Range::default()
     };
     let mut deletions = Deletions::default();
     // The root comes first: once it is removed, the history has all that it contained.
-    let root_changes = client.changes(&change.id, range).await?;
+    let root_changes = client.changes(&root.id, range).await?;
     root_changes.into_iter().for_each(|c| deletions.add(c));
-    let add_other = |other: Change| {
-        if other.id != change.id {
+    let mut add_other = |other: Change| {
+        if other.id != root.id {
             deletions.add(other);
         }
     };
-    client
-        .visit_all(&change.id.namespace, range, add_other)
-        .await?;
+    client.visit_all(namespace, range, &mut add_other).await?;
+    if root.id.is("", "namespaces") && !namespace.is_empty() {
+        client.visit_cluster_scoped(range, add_other).await?;
+    }
+    Ok(deletions)
+}
+
+/// Reads no more of the history than `root` can have affected. The deletion of a namespace reaches
+/// other namespaces only through a cluster-scoped dependent.
+async fn read_related_deletions(client: &HistoryClient, root: &Change) -> Result<Deletions> {
+    if root.id.is("", "namespaces") {
+        let deletions = read_deletions(client, root, &root.id.name).await?;
+        let mut dependents = deletions.cascade(uid(&root.before)).into_iter().skip(1);
+        if dependents.all(|deleted| deleted.id.namespace == root.id.name) {
+            return Ok(deletions);
+        }
+    }
+    read_deletions(client, root, &root.id.namespace).await
+}
+
+async fn read_outcome(client: &HistoryClient, change: &Change) -> Result<Outcome> {
+    let mut deletions = read_related_deletions(client, change).await?;
     add_routine_changes(client, change, &mut deletions).await?;
     let cascade = deletions.cascade(uid(&change.before));
-    let deployments = cascade
-        .iter()
-        .filter(|d| recreate::needs_its_replica_sets(d));
-    let deployments = BTreeSet::from_iter(deployments.map(|d| uid(&d.object)));
+    let deployments = recreate::deployments_that_need_replica_sets(&cascade);
     let mut taken = Vec::new();
     for mut deleted in cascade.iter().copied().cloned() {
         let is_needed = |owner: &Value| deployments.contains(owner_uid(owner));
@@ -136,8 +157,12 @@ pub(super) async fn wait_for_outcome(
     loop {
         let outcome = read_outcome(client, change).await?;
         let unfinished = outcome.taken.iter().rev().find_map(|taken| match taken {
-            // The removal of such an object is a routine change, which has not been read.
-            (deleted, _) if recreate::is_left_to_controller(deleted) => None,
+            // The removal of such an object is a routine change, which the history may lack.
+            (deleted, _)
+                if deleted.is_irreplaceable || recreate::is_left_to_controller(deleted) =>
+            {
+                None
+            }
             (deleted, _) if !outcome.deletions.is_removed(deleted) => Some(deleted.id.clone()),
             (_, Volume::Deleting(pv)) => Some(pv.clone()),
             _ => None,

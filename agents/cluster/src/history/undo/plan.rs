@@ -124,9 +124,7 @@ pub(super) async fn build(
         .buffered(CONCURRENT_READS)
         .try_collect()
         .await?;
-    for ((deleted, volume), live) in wanted.into_iter().zip(lives) {
-        planner.add_step(deleted, volume, live);
-    }
+    planner.add_steps(wanted, lives);
     planner.link_owners(deletions.orphans).await?;
     planner.check_visibility(&change.id.namespace).await?;
     let mut plan = planner.plan;
@@ -245,6 +243,34 @@ impl Planner<'_> {
 
     fn note(&mut self, note: String) {
         self.plan.notes.push(note);
+    }
+
+    /// `lives` has the object that now has the name of each wanted one.
+    fn add_steps(&mut self, wanted: Vec<(Deleted, Volume)>, lives: Vec<Option<Value>>) {
+        let (replica_sets, others): (Vec<_>, Vec<_>) =
+            wanted
+                .into_iter()
+                .zip(lives)
+                .partition(|((deleted, _), _)| {
+                    deleted.is_irreplaceable && deleted.id != self.change.id
+                });
+        for ((deleted, volume), live) in others {
+            self.add_step(deleted, volume, live);
+        }
+        // The ReplicaSets of a Deployment that is left out, or exists again, must start no pods.
+        let steps = self.plan.steps.iter();
+        let created: BTreeSet<String> = steps
+            .filter(|step| matches!(step.action, Action::Create))
+            .map(|step| uid(&step.deleted.object).into())
+            .collect();
+        for ((deleted, volume), live) in replica_sets {
+            if owners(&deleted.object)
+                .iter()
+                .any(|owner| created.contains(owner_uid(owner)))
+            {
+                self.add_step(deleted, volume, live);
+            }
+        }
     }
 
     fn add_step(&mut self, deleted: Deleted, volume: Volume, live: Option<Value>) {

@@ -1,9 +1,11 @@
 //! Which deleted objects an undo creates again, in which form, and in which order.
 
+use std::collections::BTreeSet;
+
 use kontiki_registry::json::{at_mut, list_at, list_mut, remove_at, set_at, str_at};
 use serde_json::Value;
 
-use super::cascade::{Deleted, is_container, owners};
+use super::cascade::{Deleted, is_container, owner_uid, owners};
 use crate::history::object::{ObjectId, uid};
 
 /// The annotation with the UIDs that a restored object had before its deletions, the last one first.
@@ -44,12 +46,24 @@ pub(super) fn is_left_to_controller(deleted: &Deleted) -> bool {
         || (id.is("", "configmaps") && id.name == "kube-root-ca.crt")
 }
 
-/// Returns whether a Deployment would not get its pods back by itself. A paused one creates no
-/// ReplicaSet, and the new pods of an unfinished rollout may never become ready.
-pub(super) fn needs_its_replica_sets(Deleted { id, object, .. }: &Deleted) -> bool {
-    let count = |field: &str| object["status"][field].as_i64().unwrap_or(0);
-    id.is("apps", "deployments")
-        && (object["spec"]["paused"] == true || count("updatedReplicas") < count("replicas"))
+/// Returns the UIDs of the Deployments that would not get their pods back by themselves. A paused
+/// one creates no ReplicaSet, and the new pods of an unfinished rollout may never become ready.
+pub(super) fn deployments_that_need_replica_sets<'a>(deleted: &[&'a Deleted]) -> BTreeSet<&'a str> {
+    let mut with_active_set = BTreeSet::new();
+    let mut found = BTreeSet::new();
+    for Deleted { id, object, .. } in deleted {
+        if id.is("apps", "deployments") && object["spec"]["paused"] == true {
+            found.insert(uid(object));
+        } else if id.is("apps", "replicasets") && object["spec"]["replicas"] != 0 {
+            let deployments = owners(object).iter().filter(|o| o["kind"] == "Deployment");
+            found.extend(
+                deployments
+                    .map(owner_uid)
+                    .filter(|uid| !with_active_set.insert(*uid)),
+            );
+        }
+    }
+    found
 }
 
 /// Returns why an object that a deletion took along must not be created again.

@@ -132,7 +132,9 @@ pub(super) async fn check_scale_up(
     ensure!(
         commands.is_empty(),
         "nothing was changed: replicas would start with empty volumes; add --empty-volumes, or \
-         restore their PVCs first:\n  {}",
+         restore their PVCs first:\n  {}\n\
+         That restores the last volume of each. If a PVC was deleted more than once, choose a \
+         --revision from `kontiki history pvc/NAME`",
         commands.join("\n  ")
     );
     Ok(())
