@@ -1044,18 +1044,19 @@ async fn session_does_not_use_the_api_before_pods_are_listed() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn informers_return_to_their_own_server() {
-    // The fakes share no objects, so the cache shows which one is watched.
+    // Only one fake gets the Service, so the cache shows which one is watched.
     let [own, other] = [FakeApiServer::new(), FakeApiServer::new()];
+    create_namespace(&own);
+    create_namespace(&other);
     let api = api_config(&[&own.serve().await, &other.serve().await]);
     let caches = Caches::new(&api, Arc::new(SystemEnv::new()), Arc::default(), settings()).unwrap();
     caches.client.switch_server();
     let _informers = tokio::spawn(caches.clone().run(std::future::pending()));
     eventually("the caches sync", || caches.has_synced()).await;
-    create_namespace(&own);
     create_object(&own, "Service", "s", &json!({}));
     eventually("both informers watch their own server", || {
         let state = caches.state();
-        state.count(Kind::Service) == 1 && state.graph.counts_by_kind("d").count() > 0
+        state.count(Kind::Service) == 1 && state.graph.in_namespace(Kind::Service, "d").count() == 1
     })
     .await;
 }

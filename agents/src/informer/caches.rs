@@ -200,8 +200,8 @@ impl Caches {
         self.memory_bytes.store(bytes, Ordering::Relaxed);
     }
 
-    /// Returns the status of the `Ready` condition of each node that is not ready. It is empty if
-    /// the node lacks the condition.
+    /// Returns the status of the `Ready` condition of each node that is not ready. The status is
+    /// empty if the node lacks the condition.
     pub(crate) fn unready_nodes(&self) -> std::sync::MutexGuard<'_, BTreeMap<String, String>> {
         let nodes = self.unready_nodes.lock();
         nodes.unwrap_or_else(PoisonError::into_inner)

@@ -27,10 +27,7 @@ pub(super) async fn run(caches: Arc<Caches>) {
     let mut synced_revision = Revision::ZERO;
     loop {
         let previous_revision = synced_revision;
-        let error = tokio::select! {
-            outcome = consume_stream(&caches, &mut synced_revision) => outcome.err(),
-            () = caches.reconnect.notified() => None,
-        };
+        let error = consume_stream(&caches, &mut synced_revision).await.err();
         match error.as_ref().map(|error| error.code) {
             Some(Code::Compacted) => synced_revision = Revision::ZERO,
             // During an upgrade, the server may be an earlier version that lacks this RPC.
@@ -69,6 +66,7 @@ fn set_error(caches: &Caches, error: Option<String>) {
 /// have been applied, or zero before the initial listing.
 async fn consume_stream(caches: &Caches, synced_revision: &mut Revision) -> Result<(), ApiError> {
     let to_api_error = |status: &tonic::Status| ApiError::from_status("survey", status);
+    let mut reconnect = std::pin::pin!(caches.reconnect.notified());
     let mut stream = caches.client.watch_metadata(*synced_revision).await?;
     // Cached objects that the initial listing does not contain have been deleted.
     let mut stale_ids: BTreeSet<ObjectId> = if *synced_revision == Revision::ZERO {
@@ -81,11 +79,13 @@ async fn consume_stream(caches: &Caches, synced_revision: &mut Revision) -> Resu
     } else {
         BTreeSet::new()
     };
-    while let Some(message) = stream
-        .message()
-        .await
-        .map_err(|status| to_api_error(&status))?
-    {
+    loop {
+        let message = tokio::select! {
+            message = stream.message() => message.map_err(|status| to_api_error(&status))?,
+            // An unfinished listing would have to start over.
+            () = &mut reconnect, if *synced_revision > Revision::ZERO => None,
+        };
+        let Some(message) = message else { break };
         for kind in message.kinds {
             let names = KindInfo {
                 group: kind.group,

@@ -184,7 +184,7 @@ impl Pods {
         self.terminated.len()
     }
 
-    /// Returns those pods, oldest first.
+    /// Returns the pods that [`Self::terminated_count`] counts, oldest first.
     pub fn terminated(&self) -> impl Iterator<Item = &Arc<Pod>> {
         self.terminated.iter().filter_map(|(_, key)| self.get(key))
     }

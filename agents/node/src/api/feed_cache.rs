@@ -122,7 +122,7 @@ impl FeedCache {
     }
 
     /// Returns the Services whose `namespace/name` starts with `prefix`. Returns `None` if one may
-    /// be missing that was created before a pod of this node.
+    /// be missing that the server knew when it last sent pods.
     pub(super) fn services(&self, prefix: &str) -> Option<BTreeMap<String, Bytes>> {
         let state = lock(&self.state);
         (state.is_live && state.has_expected_services).then(|| state.replica.services(prefix))

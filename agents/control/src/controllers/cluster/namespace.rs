@@ -98,7 +98,7 @@ pub fn reconcile(input: &Input<'_>) -> Plan {
         }
         return plan;
     }
-    // An object that cannot be deleted must not keep the others.
+    // An object that cannot be deleted must not block the deletion of the others.
     plan.independent = true;
     // Delete pods first: they may need the other objects while they terminate.
     let has_pods = content.contains_key(&Kind::Pod);
