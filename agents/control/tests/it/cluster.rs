@@ -141,7 +141,8 @@ fn gc_identifies_owners_by_uid() {
     let mut foreign = owned("x");
     foreign["metadata"]["ownerReferences"][0]["apiVersion"] = json!("nobody.knows/v1");
     c.apply(foreign);
-    c.settle(|_| true, |_| {});
+    // Its dependent is retried forever, so the cluster never settles.
+    while c.step() {}
     assert!(c.get(Kind::Secret, &format!("s-{uid}")).is_some());
     assert!(c.get(Kind::Secret, "s-earlier").is_none());
     assert!(c.get(Kind::Secret, "s-x").is_some());
