@@ -7,7 +7,7 @@ use kontiki_cluster::client::etcd::RemoteArgs;
 use kontiki_cluster::client::members::MemberClient;
 use kontiki_proto::etcd::etcdserverpb as pb;
 
-use super::start_command::{StartCommand, default_token_for};
+use super::start_command::StartCommand;
 use super::table::format_table;
 
 /// Arguments of `kontiki member`.
@@ -72,7 +72,8 @@ pub(crate) async fn run(args: &MemberCommand) -> Result<()> {
             let Some(member) = added.member else {
                 bail!("the response does not include the added member")
             };
-            let token = default_token_for(added.header.map_or(0, |header| header.cluster_id));
+            let cluster_id = added.header.map_or(0, |header| header.cluster_id);
+            let token = kontiki_store::raft::default_token_for(cluster_id);
             print!("{}", added_message(name, &member, &added.members, token));
         }
         Action::Remove { member } => {

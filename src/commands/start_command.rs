@@ -6,12 +6,7 @@
 
 use std::path::Path;
 
-use kontiki_store::raft::cluster_id;
-
-/// The default `--initial-cluster-token` of `kontiki store`.
-const DEFAULT_STORE_TOKEN: &str = "etcd-cluster";
-/// The default `--initial-cluster-token` of `kontiki server`.
-const DEFAULT_SERVER_TOKEN: &str = "kontiki";
+use kontiki_store::raft::{DEFAULT_SERVER_TOKEN, DEFAULT_STORE_TOKEN};
 
 /// The settings that a member is started with.
 pub(crate) struct StartCommand<'a> {
@@ -24,14 +19,6 @@ pub(crate) struct StartCommand<'a> {
     pub(crate) joins_existing: bool,
     /// The `--initial-cluster-token`, if it is known.
     pub(crate) token: Option<&'a str>,
-}
-
-/// Returns the cluster token from which the cluster ID `id` was derived, if it is one of the
-/// defaults.
-pub(crate) fn default_token_for(id: u64) -> Option<&'static str> {
-    [DEFAULT_STORE_TOKEN, DEFAULT_SERVER_TOKEN]
-        .into_iter()
-        .find(|token| cluster_id(token) == id)
 }
 
 /// Returns the scheme and listen address that serve a URL: its IP address, or all addresses if it
@@ -134,7 +121,7 @@ mod tests {
         };
         let store = start_command(Some(DEFAULT_STORE_TOKEN)).render();
         assert_eq!(extract_commands(&store).len(), 1, "{store}");
-        let both = start_command(default_token_for(cluster_id(DEFAULT_SERVER_TOKEN))).render();
+        let both = start_command(Some(DEFAULT_SERVER_TOKEN)).render();
         let [store, server] = &extract_commands(&both)[..] else {
             panic!("{both}")
         };

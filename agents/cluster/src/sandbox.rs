@@ -22,8 +22,6 @@ use crate::lifecycle::network;
 use crate::lifecycle::records::NETWORK_KEY;
 use crate::migrate::is_upstream_snapshot;
 
-/// The default of `--initial-cluster-token`.
-const CLUSTER_TOKEN: &str = "kontiki";
 const NODES_PREFIX: &[u8] = b"/registry/minions/";
 
 /// The flags of `kontiki up` that start a sandbox.
@@ -120,7 +118,7 @@ impl Backup {
             dir: data_dir.join(STORE_DIR),
             name: name.into(),
             initial_cluster: members.iter().map(to_member).collect(),
-            cluster_token: CLUSTER_TOKEN.into(),
+            cluster_token: kontiki_store::raft::DEFAULT_SERVER_TOKEN.into(),
             bump_revision: DEFAULT_BUMP_REVISION,
             mark_compacted: true,
             skip_hash_check: true,

@@ -49,7 +49,9 @@ mod wire;
 pub use config::{InitialMember, RaftConfig, StartError, Storage, Timings};
 pub use consensus::{AppliedBatch, ApplySink, Consensus, LeaderHandler, Member, RaftStatus, Role};
 pub use election_history::VitalsSource;
-pub use membership::identity::{cluster_id, member_id};
+pub use membership::identity::{
+    DEFAULT_SERVER_TOKEN, DEFAULT_STORE_TOKEN, cluster_id, default_token_for, member_id,
+};
 pub(crate) use membership::removal::is_removal_check;
 pub use node::RaftNode;
 pub(crate) use storage::salvage::read_stopped_member;

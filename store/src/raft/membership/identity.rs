@@ -38,6 +38,19 @@ pub(crate) fn added_member_id(peer_urls: &[String], cluster_token: &str, second:
     ))
 }
 
+/// The default `--initial-cluster-token` of `kontiki store`, which is etcd's.
+pub const DEFAULT_STORE_TOKEN: &str = "etcd-cluster";
+/// The default `--initial-cluster-token` of `kontiki server` and `kontiki snapshot restore`.
+pub const DEFAULT_SERVER_TOKEN: &str = "kontiki";
+
+/// Returns the cluster token from which the cluster ID `id` was derived, if it is one of the
+/// defaults.
+pub fn default_token_for(id: u64) -> Option<&'static str> {
+    [DEFAULT_STORE_TOKEN, DEFAULT_SERVER_TOKEN]
+        .into_iter()
+        .find(|token| cluster_id(token) == id)
+}
+
 /// Computes the cluster ID from the cluster token.
 pub fn cluster_id(cluster_token: &str) -> u64 {
     hash_id([cluster_token], "cluster")
@@ -111,9 +124,13 @@ pub(crate) fn read_owner(dir: &Path, cluster: u64) -> Result<Option<MemberId>, S
         )));
     }
     if stored_cluster != cluster {
+        let remedy = match default_token_for(stored_cluster) {
+            Some(token) => format!("to use this directory, set --initial-cluster-token={token}"),
+            None => "check --initial-cluster-token and the data directory".to_owned(),
+        };
         let message = format!(
             "the directory belongs to the cluster {stored_cluster:016x}, not to {cluster:016x}: \
-             check --initial-cluster-token and the data directory"
+             {remedy}"
         );
         return Err(dir_error(message));
     }
@@ -322,6 +339,19 @@ mod tests {
         assert!(
             check_name(&stored, MemberId::new(3), "b").is_ok(),
             "the member has not learned yet that it was added"
+        );
+    }
+
+    #[test]
+    fn cluster_mismatch_names_the_default_token_of_the_directory() {
+        let dir = tempfile::tempdir().unwrap();
+        let restored = cluster_id(DEFAULT_SERVER_TOKEN);
+        claim_dir(dir.path(), restored, MemberId::new(2), false).unwrap();
+        let error = read_owner(dir.path(), cluster_id(DEFAULT_STORE_TOKEN)).unwrap_err();
+        let error = error.to_string();
+        assert!(
+            error.ends_with("--initial-cluster-token=kontiki"),
+            "{error}"
         );
     }
 }
