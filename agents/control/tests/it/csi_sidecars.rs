@@ -287,6 +287,28 @@ fn pvc_deletion_at_any_step_leaks_no_disk() {
 }
 
 #[test]
+fn statically_provisioned_disk_follows_its_reclaim_policy() {
+    for (policy, remaining) in [("Delete", 0), ("Retain", 1)] {
+        let mut fixture = Fixture::new(1);
+        fixture.cluster.apply(new_pvc("data", json!({})));
+        assert_eq!(fixture.settle(), ["-"]);
+        let name = fixture.disks.keys().next().unwrap();
+        let mut pv = fixture
+            .cluster
+            .get(Kind::PersistentVolume, name)
+            .unwrap()
+            .clone();
+        pv["metadata"]["annotations"] = json!({});
+        pv["spec"]["persistentVolumeReclaimPolicy"] = policy.into();
+        fixture.cluster.apply(pv);
+        fixture
+            .cluster
+            .delete(PVC, &ObjectKey::new("d", "data"), None, None);
+        assert_eq!(fixture.settle().len(), remaining, "{policy}");
+    }
+}
+
+#[test]
 fn volume_stays_attached_until_its_node_cannot_write() {
     for scenario in [
         "unmounted",

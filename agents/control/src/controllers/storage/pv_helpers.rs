@@ -100,6 +100,12 @@ pub fn csi_source(pv: &PersistentVolume) -> Option<&CSIPersistentVolumeSource> {
     pv.spec.as_ref()?.csi.as_ref()
 }
 
+/// Returns the provisioner that applies the reclaim policy `Delete`. For a statically provisioned
+/// PV, that is its CSI driver.
+pub fn deleter(pv: &PersistentVolume) -> Option<&str> {
+    meta::annotation(&pv.metadata, PROVISIONED_BY).or_else(|| Some(&csi_source(pv)?.driver))
+}
+
 /// Returns whether the PV is a raw block device rather than a file system.
 pub fn is_block(pv: &PersistentVolume) -> bool {
     pv.spec

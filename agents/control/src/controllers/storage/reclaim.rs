@@ -10,7 +10,7 @@ use kontiki_base::{Uid, local_storage};
 use serde_json::{Value, json};
 
 use super::pv_helpers::{
-    BOUND_BY_CONTROLLER, PROVISIONED_BY, claim_ref, claim_ref_key, event_action,
+    BOUND_BY_CONTROLLER, PROVISIONED_BY, claim_ref, claim_ref_key, deleter, event_action,
     patch_if_unchanged, set_pv_phase, volume_name,
 };
 use super::pv_protection;
@@ -177,8 +177,7 @@ fn release_volume(
             vec![precondition.clone()],
         ));
     }
-    let provisioner = meta::annotation(pv_meta, PROVISIONED_BY);
-    let (reason, message) = match (reclaim_policy(pv), provisioner) {
+    let (reason, message) = match (reclaim_policy(pv), deleter(pv)) {
         ("Delete", Some(local_storage::PROVISIONER)) if !meta::is_deleting(pv_meta) => {
             let key = meta::key(pv_meta);
             let uid = meta::uid(pv_meta);
@@ -205,7 +204,7 @@ fn release_volume(
             "the Recycle reclaim policy is not supported: delete the volume's data, then delete \
              the PersistentVolume or remove its claimRef",
         ),
-        // The PV is retained for an administrator, or the driver that provisioned it deletes it.
+        // The PV is retained for an administrator, or its driver deletes it.
         _ => return,
     };
     plan.actions.extend(set_pv_phase(

@@ -16,8 +16,8 @@ use crate::controllers::finalizers::{self, contains};
 use crate::controllers::storage::attach_detach::is_in_use;
 use crate::controllers::storage::matching::is_accessible_from;
 use crate::controllers::storage::pv_helpers::{
-    self, PROVISIONED_BY, SELECTED_NODE, STORAGE_PROVISIONER, csi_source, event_action,
-    patch_if_unchanged, pv_capacity_bytes, pvc_request_bytes, volume_name,
+    self, SELECTED_NODE, STORAGE_PROVISIONER, csi_source, event_action, patch_if_unchanged,
+    pv_capacity_bytes, pvc_request_bytes, volume_name,
 };
 use crate::kind::Kind;
 use crate::meta;
@@ -226,9 +226,7 @@ fn next_pv_step(state: &ClusterState, pv: &Arc<PersistentVolume>) -> Option<CsiS
     let is_released = has_claim_uid
         && pv.status.as_ref().and_then(|s| s.phase.as_deref()) == Some("Released")
         && !is_rebound();
-    let is_provisioned_by_driver =
-        meta::annotation(object_meta, PROVISIONED_BY) == Some(&source.driver);
-    let should_delete_data = is_provisioned_by_driver
+    let should_delete_data = pv_helpers::deleter(pv) == Some(&source.driver)
         && pv
             .spec
             .as_ref()?
