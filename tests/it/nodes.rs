@@ -234,7 +234,7 @@ fn check_device_allocation(cluster: &CriCluster) {
     cluster.wait_for_output(get_allocatable, r#"widget":"0""#);
 }
 
-fn check_memory_pressure_eviction(cluster: &CriCluster) {
+fn restart_with_threshold(cluster: &CriCluster, threshold: &str) {
     cluster.0.kontiki(&["down"]).expect_ok();
     let mut up = Command::new(kontiki_binary());
     up.args([
@@ -249,10 +249,32 @@ fn check_memory_pressure_eviction(cluster: &CriCluster) {
     run(
         up.arg("--data-dir")
             .arg(cluster.0.file(""))
-            .env("KONTIKI_EVICTION_HARD", "memory.available<99.99%"),
+            .env("KONTIKI_EVICTION_HARD", threshold),
         Duration::from_secs(150),
     )
     .expect_ok();
+}
+
+#[test]
+fn trash_is_emptied_before_the_node_reports_disk_pressure() {
+    let Some(cluster) = CriCluster::start(1) else {
+        return;
+    };
+    let now = jiff::Timestamp::now().as_second();
+    let deleted_volume = cluster
+        .0
+        .file(&format!("node-1/volumes/.trash/{now}/pvc-1"));
+    std::fs::create_dir_all(&deleted_volume).unwrap();
+    restart_with_threshold(&cluster, "imagefs.available<99.99%");
+    cluster.wait_for_output(
+        "get node node-1 -o jsonpath={.spec.taints}",
+        "disk-pressure",
+    );
+    assert!(!deleted_volume.exists());
+}
+
+fn check_memory_pressure_eviction(cluster: &CriCluster) {
+    restart_with_threshold(cluster, "memory.available<99.99%");
     cluster.wait_for_output(
         "get node node-1 -o jsonpath={.spec.taints}",
         "memory-pressure",

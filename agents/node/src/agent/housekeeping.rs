@@ -14,6 +14,7 @@ use kontiki_client::api::{Client, Scope};
 use kontiki_control::{Kind, meta};
 
 use crate::context::NodeContext;
+use crate::eviction::headroom::Headroom;
 use crate::host::blocking;
 use crate::host::paths::RootDir;
 use crate::pod_spec::is_static_pod_uid;
@@ -75,7 +76,11 @@ pub(super) async fn run(ctx: Arc<NodeContext>) {
         client: ctx.objects.client(),
         env: &ctx.env,
         trash_retention: ctx.policy.volume_trash_retention,
-        space_check: Arc::new(ctx.policy.eviction.clone()),
+        space_check: Arc::new(Headroom {
+            eviction: ctx.policy.eviction.clone(),
+            // The eviction manager empties the trash for the images.
+            image_dir: None,
+        }),
         events: &ctx.events,
     };
     tokio::join!(

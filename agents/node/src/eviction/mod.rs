@@ -7,7 +7,7 @@
 //! - `headroom`: when the trash of local volumes must give way
 //! - `rank`: selects the pods to evict, and rejects new pods under pressure
 
-mod headroom;
+pub(crate) mod headroom;
 pub mod policy;
 pub(crate) mod rank;
 pub(crate) mod stats;

@@ -93,6 +93,15 @@ impl ThresholdTracker {
     }
 }
 
+/// Returns whether a hard or soft threshold of a disk is crossed.
+pub(crate) fn is_disk_low(policy: &EvictionPolicy, observations: &SignalObservations) -> bool {
+    let mut tracker = ThresholdTracker::default();
+    tracker.evaluate(policy, observations, MonoTime::default());
+    tracker
+        .conditions()
+        .contains(&PressureCondition::DiskPressure)
+}
+
 #[cfg(test)]
 mod tests {
     use std::time::Duration;

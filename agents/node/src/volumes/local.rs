@@ -68,11 +68,7 @@ pub(super) async fn provision(
     if !exists.with_context(|| dir.display().to_string())? {
         // Do not recreate it: a database replica that starts empty could damage the replicas that
         // still have data.
-        bail!(
-            "the volume's data is missing: {} does not exist; delete the PVC to start with an \
-             empty volume",
-            dir.display()
-        );
+        bail!(missing_data_message(&dir));
     }
     if !has_data {
         set_data_finalizer(objects.client(), meta::name(&volume.metadata), true).await?;
@@ -154,6 +150,14 @@ async fn set_data_finalizer(client: &Client, name: &str, is_set: bool) -> Result
             "too many conflicting updates",
         )
     }))
+}
+
+pub(super) fn missing_data_message(dir: &Path) -> String {
+    format!(
+        "the volume's data is missing: {} does not exist; delete the PVC to start with an empty \
+         volume",
+        dir.display()
+    )
 }
 
 /// Reclaims a PV that is being deleted: removes its directory if the reclaim policy is `Delete`,

@@ -57,6 +57,7 @@ pub use mounts::{build_devices, build_mounts, release_sub_path_mounts};
 pub(crate) use paths::{clean_relative_path, volume_dir};
 pub use pod_certificate::PodCertificates;
 pub use prepare::{VolumeError, has_refreshable_volumes, prepare, refresh};
+pub(crate) use reclaim::purge_trash;
 pub(crate) use remove::unmount_below;
 pub use remove::{release, remove};
 pub use stats::pvc_usage;

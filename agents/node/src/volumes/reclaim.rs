@@ -3,7 +3,7 @@
 
 use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Mutex, PoisonError};
+use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 
 use k8s_openapi::api::core::v1::PersistentVolume;
@@ -18,6 +18,7 @@ use super::context::VolumeContext;
 use super::{local, trash};
 use crate::api::reflector::{ReflectorEvent, run_reflector};
 use crate::host::blocking;
+use crate::host::paths::RootDir;
 
 /// Interval between attempts for a volume that a pod still uses or that could not be removed.
 const RETRY_INTERVAL: Duration = Duration::from_secs(2);
@@ -127,7 +128,7 @@ pub(super) async fn run_reclaimer(ctx: &VolumeContext<'_>) {
             }
         }
     };
-    tokio::join!(reflector, worker, purge_trash(ctx, &queue.is_synced));
+    tokio::join!(reflector, worker, run_trash_purger(ctx, &queue.is_synced));
 }
 
 /// Returns false if a pod still uses a deleted volume.
@@ -135,7 +136,15 @@ async fn reconcile(ctx: &VolumeContext<'_>, volume: &PersistentVolume) -> anyhow
     if !meta::is_deleting(&volume.metadata) {
         // An undo has created the PV again. Its data must leave the trash even if no pod uses it.
         let dir = local::pv_dir(volume, ctx.root_dir)?;
-        blocking::probe_volume(&dir, trash::take_back).await?;
+        if !blocking::probe_volume(&dir, trash::take_back).await? {
+            ctx.events.warn(
+                Kind::PersistentVolume,
+                meta::key(&volume.metadata),
+                meta::uid(&volume.metadata),
+                "VolumeDataMissing",
+                &local::missing_data_message(&dir),
+            );
+        }
         return Ok(true);
     }
     let has_trash = !ctx.trash_retention.is_zero();
@@ -149,8 +158,7 @@ async fn reconcile(ctx: &VolumeContext<'_>, volume: &PersistentVolume) -> anyhow
 }
 
 /// Never returns. Nothing expires until the node knows which volumes were restored while it was off.
-async fn purge_trash(ctx: &VolumeContext<'_>, is_synced: &AtomicBool) {
-    let dir = local::local_volumes_dir(ctx.root_dir.data_dir());
+async fn run_trash_purger(ctx: &VolumeContext<'_>, is_synced: &AtomicBool) {
     loop {
         ctx.env.sleep(PURGE_INTERVAL).await;
         let now_seconds = ctx.env.now_wall().0 / 1_000;
@@ -159,10 +167,19 @@ async fn purge_trash(ctx: &VolumeContext<'_>, is_synced: &AtomicBool) {
         } else {
             i64::MIN
         };
-        let space = ctx.space_check.clone();
-        let purged = blocking::change_volume(&dir, move |dir| trash::purge(dir, expiry, &*space));
-        if let Err(error) = purged.await {
-            tracing::warn!(%error, "cannot empty the trash of local volumes; retrying");
-        }
+        purge_trash(ctx.root_dir, expiry, ctx.space_check.clone()).await;
+    }
+}
+
+/// Removes the volumes that were deleted before the second `expiry`, and more while space is low.
+pub(crate) async fn purge_trash(
+    root_dir: &RootDir,
+    expiry: i64,
+    space: Arc<dyn trash::SpaceCheck>,
+) {
+    let dir = local::local_volumes_dir(root_dir.data_dir());
+    let purged = blocking::change_volume(&dir, move |dir| trash::purge(dir, expiry, &*space));
+    if let Err(error) = purged.await {
+        tracing::warn!(%error, "cannot empty the trash of local volumes; retrying");
     }
 }

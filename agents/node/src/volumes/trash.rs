@@ -76,10 +76,15 @@ pub(super) fn take_back(volume: &Path) -> io::Result<bool> {
 pub(super) fn purge(volumes: &Path, expiry: i64, space: &dyn SpaceCheck) -> io::Result<()> {
     let mut outcome = Ok(());
     for (deleted_at, entry) in entries(volumes)? {
-        if deleted_at.is_some_and(|at| at >= expiry) && !space.is_low_on_space(volumes)? {
+        let has_expired = deleted_at.is_none_or(|at| at < expiry);
+        let must_remove = || Ok(has_expired || space.is_low_on_space(volumes)?);
+        if !must_remove()? {
             break;
         }
-        let removed = remove_entry(&entry, deleted_at.is_some());
+        let removed = match deleted_at {
+            Some(_) => remove_volumes(&entry, must_remove),
+            None => std::fs::remove_dir_all(&entry),
+        };
         let with_path =
             |e: io::Error| io::Error::new(e.kind(), format!("{}: {e}", entry.display()));
         outcome = outcome.and(removed.map_err(with_path));
@@ -87,16 +92,19 @@ pub(super) fn purge(volumes: &Path, expiry: i64, space: &dyn SpaceCheck) -> io::
     outcome
 }
 
-fn remove_entry(entry: &Path, is_restorable: bool) -> io::Result<()> {
-    let mut entry = entry.to_owned();
-    if is_restorable {
-        let removing = entry.with_added_extension("removing");
-        std::fs::rename(&entry, &removing)?;
-        entry = removing;
+/// Removes the volumes of an entry one by one while `must_remove` holds, and then the empty entry.
+fn remove_volumes(entry: &Path, must_remove: impl Fn() -> io::Result<bool>) -> io::Result<()> {
+    for volume in std::fs::read_dir(entry)? {
+        if !must_remove()? {
+            return Ok(());
+        }
+        let volume = volume?;
+        let removing = entry.with_added_extension(volume.file_name());
+        std::fs::rename(volume.path(), &removing)?;
+        std::fs::remove_dir_all(&removing)?;
+        tracing::info!(dir = %volume.path().display(), "removed a deleted volume from the trash");
     }
-    std::fs::remove_dir_all(&entry)?;
-    tracing::info!(dir = %entry.display(), "removed deleted volumes from the trash");
-    Ok(())
+    std::fs::remove_dir(entry)
 }
 
 /// Returns the time before which entries have expired.
@@ -151,5 +159,20 @@ mod tests {
         std::fs::write(dir.path().join(TRASH_DIR).join("not-a-directory"), "").unwrap();
         purge(dir.path(), 0, &MaxEntries(2)).unwrap_err();
         assert!(!take_back(&older).unwrap() && take_back(&newer).unwrap());
+    }
+
+    #[test]
+    fn volumes_of_one_second_give_way_one_by_one() {
+        struct FitsOneVolume;
+        impl SpaceCheck for FitsOneVolume {
+            fn is_low_on_space(&self, volumes: &Path) -> io::Result<bool> {
+                Ok(std::fs::read_dir(volumes.join(TRASH_DIR).join("7"))?.count() > 1)
+            }
+        }
+        let dir = tempfile::tempdir().unwrap();
+        let volumes = ["a", "b", "c"].map(|name| discard_new(dir.path(), name, 7));
+        purge(dir.path(), 0, &FitsOneVolume).unwrap();
+        let restored = volumes.iter().filter(|volume| take_back(volume).unwrap());
+        assert_eq!(restored.count(), 1);
     }
 }

@@ -1,7 +1,7 @@
 //! The eviction manager and image garbage collector of a real (not simulated) node.
 //!
-//! Under pressure it removes unused images and the remains of finished pods, and requests evictions
-//! from the sync loop.
+//! Under pressure it empties the trash of local volumes, removes unused images and the remains of
+//! finished pods, and requests evictions from the sync loop.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -20,15 +20,17 @@ use super::evict::{EvictionRequest, PodSnapshot};
 use crate::cgroups;
 use crate::cgroups::run_blocking;
 use crate::context::NodeContext;
+use crate::eviction::headroom::Headroom;
 use crate::eviction::policy::{PressureCondition, Signal};
 use crate::eviction::rank;
 use crate::eviction::stats::{self, PodUsage, SignalObservations};
-use crate::eviction::thresholds::{MetThreshold, ThresholdTracker};
+use crate::eviction::thresholds::{MetThreshold, ThresholdTracker, is_disk_low};
 use crate::images::gc::ImageRecords;
 use crate::metrics::METRICS;
 use crate::pod::lifecycle::grace_period_seconds;
 use crate::pod_spec::{containers, init_containers, spec};
 use crate::runtime::{ImageStore, RuntimeError};
+use crate::volumes;
 
 /// Short, because signals are cheap to read and memory can run out quickly.
 const MONITORING_INTERVAL: Duration = Duration::from_secs(1);
@@ -39,6 +41,8 @@ const IMAGE_GC_INTERVAL: Duration = Duration::from_secs(60);
 const MAX_NODE_STATUS_IMAGES: usize = 50;
 /// Pause after each reclaim action, because freed resources take a moment to appear in the signals.
 const RECLAIM_DELAY: Duration = Duration::from_secs(2);
+/// How long emptying the trash may delay evictions. The removal continues afterwards.
+const TRASH_TIMEOUT: Duration = Duration::from_secs(5);
 
 struct EvictionManager {
     ctx: Arc<NodeContext>,
@@ -138,11 +142,27 @@ impl EvictionManager {
         Ok(measured.await)
     }
 
+    /// Runs before the thresholds are evaluated, so that deleted volumes do not taint the node.
+    async fn shrink_trash(&self) {
+        let headroom = Headroom {
+            eviction: self.ctx.policy.eviction.clone(),
+            image_dir: self.image_store.dir.clone(),
+        };
+        tokio::select! {
+            () = volumes::purge_trash(&self.ctx.root_dir, i64::MIN, Arc::new(headroom)) => {}
+            () = self.ctx.env.sleep(TRASH_TIMEOUT) => {}
+        }
+    }
+
     async fn monitor_thresholds(&self) {
         let mut tracker = ThresholdTracker::default();
         let mut paused_until = MonoTime::default();
         loop {
-            let observations = self.observe().await;
+            let mut observations = self.observe().await;
+            if is_disk_low(&self.ctx.policy.eviction, &observations) {
+                self.shrink_trash().await;
+                observations = self.observe().await;
+            }
             let now = self.ctx.env.now_mono();
             let met_thresholds = tracker.evaluate(&self.ctx.policy.eviction, &observations, now);
             let conditions = tracker.conditions();
