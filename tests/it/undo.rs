@@ -107,7 +107,10 @@ fn deleted_namespace_comes_back_with_its_data() {
         let printed = kontiki(cluster, &format!("undo -n shop {target} --yes")).expect_ok();
         assert_contains(
             &printed,
-            &["persistentvolumeclaims/data-db-0 -n shop restored"],
+            &[
+                "persistentvolumeclaims/data-db-0 -n shop restored",
+                "Needs its data from the node's trash",
+            ],
         );
         assert!(
             !printed.contains("pods/") && !printed.contains("endpoints/"),

@@ -210,3 +210,57 @@ fn stuck_rollout_gets_its_old_pods_back_only_with_its_deployment() {
     undo(cluster, "namespace/shop");
     eventually("the old pod is ready", || status("readyReplicas") == "1");
 }
+
+#[test]
+fn forced_undo_names_the_replica_sets_that_it_leaves_out() {
+    let Some(cluster) = &start(1) else { return };
+    kubectl(cluster, "create deployment web --image=web:1");
+    kubectl(cluster, "rollout status deployment/web");
+    kubectl(cluster, "rollout pause deployment/web");
+    kubectl(cluster, "delete deployment/web");
+    wait_until_gone(cluster, "replicasets");
+    kubectl(cluster, "create deployment web --image=web:2");
+    let printed = undo(cluster, "deployment/web --force");
+    assert_contains(&printed, &["Not restored: replicasets.apps/web-"]);
+}
+
+/// A statically provisioned volume, whose driver never responds.
+const CSI_VOLUME: &str = "
+apiVersion: v1
+kind: PersistentVolume
+metadata: {name: disk, finalizers: [example.com/driver]}
+spec:
+  capacity: {storage: 1Gi}
+  accessModes: [ReadWriteOnce]
+  persistentVolumeReclaimPolicy: Delete
+  csi: {driver: csi.example.com, volumeHandle: disk}
+---
+apiVersion: v1
+kind: PersistentVolumeClaim
+metadata: {name: data}
+spec: {storageClassName: '', accessModes: [ReadWriteOnce], resources: {requests: {storage: 1Gi}}}
+";
+
+#[test]
+fn terminating_volume_that_was_changed_to_retain_is_restored_so() {
+    let Some(cluster) = &start(0) else { return };
+    let is_bound = || field(cluster, "pvc/data", ".status.phase") == "Bound";
+    apply(cluster, "default", CSI_VOLUME);
+    eventually("the PVC is bound", is_bound);
+    kubectl(cluster, "delete pv/disk --wait=false");
+    kubectl(cluster, "delete pvc/data");
+    assert_fails_with(
+        kontiki(cluster, "undo pvc/data --timeout=1s"),
+        "kubectl patch persistentvolumes/disk",
+    );
+    for patch in [
+        r#"{"spec":{"persistentVolumeReclaimPolicy":"Retain"}}"#,
+        r#"{"metadata":{"finalizers":null}}"#,
+    ] {
+        kubectl(cluster, &format!("patch pv/disk -p {patch}"));
+    }
+    undo(cluster, "pvc/data");
+    eventually("the PVC is bound again", is_bound);
+    let policy = field(cluster, "pv/disk", ".spec.persistentVolumeReclaimPolicy");
+    assert_eq!(policy, "Retain");
+}

@@ -9,6 +9,8 @@ use serde_json::Value;
 use crate::history::client::Change;
 use crate::history::object::{ObjectId, uid};
 
+pub(super) const RECLAIM_POLICY: &str = "persistentVolumeReclaimPolicy";
+
 /// A deleted object.
 #[derive(Clone, Debug)]
 pub(super) struct Deleted {
@@ -82,6 +84,8 @@ pub(super) struct Deletions {
     begun: Vec<Deleted>,
     /// The revision at which each UID was removed from the store.
     removed: BTreeMap<String, i64>,
+    /// The reclaim policy of each PV when it was removed, by UID.
+    reclaim_policies: BTreeMap<String, Value>,
     pub(super) orphans: Vec<Orphan>,
 }
 
@@ -91,6 +95,11 @@ impl Deletions {
         if change.after.is_null() {
             let removed_uid = uid(&change.before).into();
             self.removed.insert(removed_uid, change.revision);
+            if change.id.is("", "persistentvolumes") {
+                let policy = change.before["spec"][RECLAIM_POLICY].clone();
+                self.reclaim_policies
+                    .insert(uid(&change.before).into(), policy);
+            }
         }
         if change.begins_deletion {
             self.begun.push(Deleted::new(change));
@@ -105,6 +114,14 @@ impl Deletions {
                 object: change.after.clone(),
                 reference: reference.clone(),
             }));
+        }
+    }
+
+    /// Gives a PV the reclaim policy that decided about its data. Administrators rescue a
+    /// terminating PV by changing that to `Retain`.
+    pub(super) fn apply_last_reclaim_policy(&self, deleted: &mut Deleted) {
+        if let Some(policy) = self.reclaim_policies.get(uid(&deleted.object)) {
+            deleted.object["spec"][RECLAIM_POLICY] = policy.clone();
         }
     }
 

@@ -48,6 +48,10 @@ pub async fn run(args: &UndoArgs) -> Result<()> {
     let changes = client.changes(&id, Range::default()).await?;
     let change = select(&changes, args.revision).with_context(|| match args.revision {
         Some(revision) => format!("{id} has no change to undo at revision {revision}"),
+        None if changes.first().is_some_and(|last| is_terminating(&last.before)) => format!(
+            "cannot undo the deletion of {id}: the history no longer has its beginning; restore a \
+             backup instead"
+        ),
         None => format!(
             "{id} has no change to undo since {:.0}",
             client.complete_since

@@ -107,6 +107,7 @@ async fn read_outcome(client: &HistoryClient, change: &Change) -> Result<Outcome
         // A CronJob does not repeat a Job that was deleted by itself.
         let is_named_job = deleted.id == change.id && deleted.id.is("batch", "jobs");
         deleted.is_irreplaceable = is_named_job || owners(&deleted.object).iter().any(is_needed);
+        deletions.apply_last_reclaim_policy(&mut deleted);
         let volume = volumes::find(client, &deleted).await?;
         taken.push((deleted, volume));
     }
@@ -141,6 +142,21 @@ fn advice_for_stuck(id: &ObjectId) -> &'static str {
     }
 }
 
+/// Tells the user, once for each PV, how to save data that a driver has not deleted yet.
+fn advise_retain(outcome: &Outcome, advised: &mut BTreeSet<ObjectId>) {
+    const PATCH: &str = r#"{"spec":{"persistentVolumeReclaimPolicy":"Retain"}}"#;
+    for (_, volume) in &outcome.taken {
+        if let Volume::AwaitsDriver(pv) = volume
+            && advised.insert(pv.clone())
+        {
+            eprintln!(
+                "warning: the driver of {pv} is about to delete its data; to try to save it, run:\n  \
+                 kubectl patch {pv} -p '{PATCH}'"
+            );
+        }
+    }
+}
+
 /// Waits for the deletion to finish. Kubernetes cannot stop one that has begun.
 pub(super) async fn wait_for_outcome(
     client: &HistoryClient,
@@ -150,12 +166,14 @@ pub(super) async fn wait_for_outcome(
     let started = Instant::now();
     let mut last_count = 0;
     let mut last_reported = None;
+    let mut advised = BTreeSet::new();
     // Pods are replaced anyway, and can be many.
     let mut skipped = ["pods", "events", "events.events.k8s.io"]
         .map(String::from)
         .into();
     loop {
         let outcome = read_outcome(client, change).await?;
+        advise_retain(&outcome, &mut advised);
         let unfinished = outcome.taken.iter().rev().find_map(|taken| match taken {
             // The removal of such an object is a routine change, which the history may lack.
             (deleted, _)
@@ -164,7 +182,7 @@ pub(super) async fn wait_for_outcome(
                 None
             }
             (deleted, _) if !outcome.deletions.is_removed(deleted) => Some(deleted.id.clone()),
-            (_, Volume::Deleting(pv)) => Some(pv.clone()),
+            (_, Volume::Deleting(pv) | Volume::AwaitsDriver(pv)) => Some(pv.clone()),
             _ => None,
         });
         let unfinished = match unfinished {

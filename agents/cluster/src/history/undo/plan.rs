@@ -11,7 +11,7 @@ use super::args::UndoArgs;
 use super::cascade::{Deleted, Orphan, owner_uid, owners};
 use super::outcome::{Outcome, wait_for_outcome};
 use super::recreate;
-use super::volumes::Volume;
+use super::volumes::{Volume, goes_to_trash};
 use crate::client::rest::Method;
 use crate::history::client::{Change, HistoryClient, status_code};
 use crate::history::object::{ObjectId, is_terminating, uid};
@@ -259,16 +259,19 @@ impl Planner<'_> {
         }
         // The ReplicaSets of a Deployment that is left out, or exists again, must start no pods.
         let steps = self.plan.steps.iter();
-        let created: BTreeSet<String> = steps
-            .filter(|step| matches!(step.action, Action::Create))
-            .map(|step| uid(&step.deleted.object).into())
+        let actions: BTreeMap<String, Action> = steps
+            .map(|step| (uid(&step.deleted.object).into(), step.action.clone()))
             .collect();
         for ((deleted, volume), live) in replica_sets {
-            if owners(&deleted.object)
-                .iter()
-                .any(|owner| created.contains(owner_uid(owner)))
-            {
-                self.add_step(deleted, volume, live);
+            let mut references = owners(&deleted.object).iter();
+            match references.find_map(|owner| actions.get(owner_uid(owner))) {
+                Some(Action::Create) => self.add_step(deleted, volume, live),
+                Some(Action::Replace) => self.note(format!(
+                    "Not restored: {}, because its Deployment has been created again. To get its \
+                     pods back, delete that Deployment, and undo --revision {}.",
+                    deleted.id, self.change.revision
+                )),
+                _ => {}
             }
         }
     }
@@ -278,9 +281,18 @@ impl Planner<'_> {
         let action = live.map_or(Action::Create, |live| self.resolve_conflict(&deleted, live));
         match volume {
             _ if action != Action::Create => {}
-            Volume::Ready | Volume::Deleting(_) => {}
+            Volume::Ready | Volume::Deleting(_) | Volume::AwaitsDriver(_) => {}
             Volume::Released(pv) => self.plan.released.push(pv),
-            Volume::Deleted(pv) => self.add_step(pv, Volume::Ready, None),
+            Volume::Deleted(pv) => {
+                if goes_to_trash(&pv.object) {
+                    self.note(format!(
+                        "Needs its data from the node's trash: {}. If the data has been removed \
+                         from there, its pods do not start until you replace the PVC.",
+                        deleted.id
+                    ));
+                }
+                self.add_step(pv, Volume::Ready, None);
+            }
             Volume::Lost(reason) if self.args.empty_volumes => {
                 recreate::release_volume(&mut request);
                 self.note(format!(

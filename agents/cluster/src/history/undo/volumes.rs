@@ -7,7 +7,7 @@ use kontiki_base::local_storage;
 use kontiki_registry::json::{list_at, str_at};
 use serde_json::Value;
 
-use super::cascade::Deleted;
+use super::cascade::{Deleted, Deletions, RECLAIM_POLICY};
 use crate::history::client::{Change, HistoryClient, Range, status_code};
 use crate::history::object::{ObjectId, is_terminating, uid};
 
@@ -20,6 +20,8 @@ pub(super) enum Volume {
     Released(ObjectId),
     /// The PV is about to be deleted.
     Deleting(ObjectId),
+    /// The PV's driver is about to delete the data.
+    AwaitsDriver(ObjectId),
     /// The PV was deleted, but its data was retained or is in the node's trash.
     Deleted(Deleted),
     /// The data is gone or out of reach, for this reason.
@@ -42,20 +44,35 @@ pub(super) async fn find(client: &HistoryClient, pvc: &Deleted) -> Result<Volume
     }
 }
 
+/// Returns who applies the reclaim policy. For a statically provisioned PV, that is its CSI driver.
 fn provisioner(pv: &Value) -> &str {
     let path = ["metadata", "annotations", "pv.kubernetes.io/provisioned-by"];
-    str_at(pv, &path)
+    match str_at(pv, &path) {
+        "" => str_at(pv, &["spec", "csi", "driver"]),
+        annotated => annotated,
+    }
 }
 
 fn is_deleted_with_pvc(pv: &Value) -> bool {
-    pv["spec"]["persistentVolumeReclaimPolicy"] == "Delete" && !provisioner(pv).is_empty()
+    pv["spec"][RECLAIM_POLICY] == "Delete" && !provisioner(pv).is_empty()
+}
+
+/// Returns whether deleting the PV moves its data to a node's trash.
+pub(super) fn goes_to_trash(pv: &Value) -> bool {
+    is_deleted_with_pvc(pv) && provisioner(pv) == local_storage::PROVISIONER
+}
+
+fn is_deleted_by_driver(pv: &Value) -> bool {
+    is_deleted_with_pvc(pv) && !goes_to_trash(pv)
 }
 
 fn inspect_live(id: ObjectId, pv: &Value, pvc: &Deleted) -> Volume {
     let claim = &pv["spec"]["claimRef"];
     let is_for_pvc = claim["namespace"] == pvc.id.namespace && claim["name"] == pvc.id.name;
     let is_released = claim["uid"] == uid(&pvc.object);
-    if is_terminating(pv) || (is_released && is_deleted_with_pvc(pv)) {
+    if is_released && is_deleted_by_driver(pv) {
+        Volume::AwaitsDriver(id)
+    } else if is_terminating(pv) || (is_released && goes_to_trash(pv)) {
         Volume::Deleting(id)
     } else if is_released {
         Volume::Released(id)
@@ -68,14 +85,17 @@ fn inspect_live(id: ObjectId, pv: &Value, pvc: &Deleted) -> Volume {
 
 async fn find_deleted(client: &HistoryClient, id: ObjectId, pvc: &Deleted) -> Result<Volume> {
     let changes = client.changes(&id, Range::default()).await?;
-    let Some(deletion) = changes.into_iter().find(|change| change.begins_deletion) else {
+    let Some(deletion) = changes.iter().find(|change| change.begins_deletion) else {
         return Ok(Volume::Lost(format!("the history does not have {id}")));
     };
-    let deleted = Deleted::new(deletion);
+    let mut deleted = Deleted::new(deletion.clone());
+    let mut deletions = Deletions::default();
+    changes.into_iter().for_each(|change| deletions.add(change));
+    deletions.apply_last_reclaim_policy(&mut deleted);
     let pv = &deleted.object;
     Ok(if pv["spec"]["claimRef"]["uid"] != uid(&pvc.object) {
         Volume::Lost(format!("{id} was given to another PVC"))
-    } else if is_deleted_with_pvc(pv) && provisioner(pv) != local_storage::PROVISIONER {
+    } else if is_deleted_by_driver(pv) {
         let driver = provisioner(pv).escape_debug();
         Volume::Lost(format!("{driver} has deleted its data"))
     } else {
