@@ -19,6 +19,8 @@ use crate::storage::cache::key_after;
 use crate::storage::store::CACHE_SYNC_TIMEOUT;
 
 const INDEX_PAGE_BATCHES: usize = 256;
+const MISSING_CHUNK: &str =
+    "a chunk is missing; to start a new history, delete the prefix /kontiki/history/ with etcdctl";
 
 /// Reads the stored state, if there is one, and the store's revision.
 pub(super) async fn read_state(kv: &dyn Kv) -> Result<(Option<KeyValue>, Revision), KvError> {
@@ -263,7 +265,7 @@ impl<'a> Scan<'a> {
             let request = read_at(KeyRange::single(key(chunk)), self.at);
             let found = self.kv.range(request).await?.kvs.pop();
             let data = found.as_ref().and_then(|kv| kv.value.strip_prefix(&[0]));
-            stored.extend_from_slice(data.ok_or_else(|| corrupt(&"a chunk is missing"))?);
+            stored.extend_from_slice(data.ok_or_else(|| corrupt(&MISSING_CHUNK))?);
         }
         if segment.is_compressed {
             stored = zstd::decode_all(&stored[..]).map_err(|error| corrupt(&error))?;

@@ -5,7 +5,7 @@ use std::time::Duration;
 use http::Method;
 use kontiki_apiserver::{ApiConfig, HistorySettings, SecurityConfig, SecuritySettings};
 use kontiki_base::KeyRange;
-use kontiki_base::kv::{KeyValue, Kv as _, RangeReq};
+use kontiki_base::kv::{DeleteReq, KeyValue, Kv as _, Op, RangeReq, Txn};
 use kontiki_mvcc::LocalKv;
 use kontiki_proto::api;
 use kontiki_proto::api::history_client::HistoryClient;
@@ -390,6 +390,41 @@ async fn history_of_secrets_is_encrypted_and_follows_key_rotation() {
     let server = start_with(&kv, Some(A_DAY), write_config(dir.path(), &[two])).await;
     let changes = server.get(&format!("{SECRETS}/s?history=true")).await;
     assert_eq!(column(changes, "/before/data/k"), json!(["hushhush", null]));
+}
+
+#[tokio::test]
+async fn history_starts_again_after_its_key_is_lost_and_it_is_deleted() {
+    let dir = tempfile::tempdir().unwrap();
+    let kv = LocalKv::new();
+    let with_key = |name| write_config(dir.path(), &[aesgcm_provider(name)]);
+    let delete = async |prefix: &'static str| {
+        let request = DeleteReq {
+            range: KeyRange::prefix(prefix),
+            prev_kv: false,
+        };
+        let txn = Txn {
+            success: vec![Op::Delete(request)],
+            ..Txn::default()
+        };
+        kv.txn(txn, None).await.unwrap();
+    };
+    let secret = json!({"metadata": {"name": "s"}});
+    let server = start_with(&kv, Some(A_DAY), with_key("one")).await;
+    server.must_create(SECRETS, secret.clone()).await;
+    wait_for_batch(&kv).await;
+    server.handle.shutdown().await;
+
+    delete("/registry/secrets/").await;
+    delete("/registry/tokenkeys/").await;
+    let server = start_with(&kv, Some(A_DAY), with_key("two")).await;
+    delete("/kontiki/history/").await;
+    eventually("a new history begins", async || {
+        !stored(&kv, "state").await.is_empty()
+    })
+    .await;
+    server.must_create(SECRETS, secret).await;
+    let changes = server.get(&format!("{SECRETS}/s?history=true")).await;
+    assert_eq!(column(changes, "/type"), json!(["ADDED"]));
 }
 
 #[tokio::test]

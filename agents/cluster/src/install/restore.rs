@@ -150,7 +150,8 @@ async fn check_decryptable(source: &RestoreSource, args: &ServerArgs) -> Result<
     for (key, entry) in source.entries()? {
         importer.check_decryptable(key, entry.value).await.context(
             "the cluster's objects are encrypted: add its --encryption-provider-config. If a key \
-             is lost, add --ignore-preflight-errors encryption, and delete the objects with etcdctl",
+             is lost, add --ignore-preflight-errors encryption, and use etcdctl to delete the \
+             objects and then the prefix /kontiki/history/",
         )?;
     }
     Ok(())
