@@ -223,6 +223,29 @@ mod tests {
     }
 
     #[test]
+    fn flags_that_would_be_ignored_are_rejected() {
+        for (command, flag) in [
+            ("server install --recover", "--dry-run"),
+            ("server install --recover", "--at=10m"),
+            ("server install --join=c1", "--dry-run"),
+            ("server install --restore=backup.db", "--replace"),
+            ("bench kube --kubeconfig=file", "--memory=512"),
+            ("bench kube --keep", "--memory=512"),
+            ("bench cluster --kubeconfig=file", "--servers=3"),
+        ] {
+            let parse = |line: String| Cli::try_parse_from(line.split(' ')).map(drop);
+            parse(format!("kontiki {command}")).unwrap();
+            let parsed = parse(format!("kontiki {command} {flag}"));
+            let conflict = clap::error::ErrorKind::ArgumentConflict;
+            assert_eq!(
+                parsed.map_err(|e| e.kind()),
+                Err(conflict),
+                "{command} {flag}"
+            );
+        }
+    }
+
+    #[test]
     fn ca_is_also_accepted_as_authority() {
         for name in ["ca", "authority"] {
             let cli = Cli::try_parse_from(["kontiki", name, "rotate", "--keep-old"]).unwrap();

@@ -63,6 +63,7 @@ pub struct RealArgs {
 
     /// With --target: the faults that may be injected. Each fault is reverted automatically
     #[arg(long, value_enum, value_delimiter = ',', requires = "target")]
+    #[arg(conflicts_with_all = ["runtime", "keep", "program", "earlier", "by_flags", "command"])]
     pub allow: Vec<Allow>,
 
     /// Command to run during the faults, with KUBECONFIG and ETCDCTL_ENDPOINTS set. Faults continue

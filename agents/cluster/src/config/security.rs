@@ -17,6 +17,9 @@ use kontiki_store::config::{Pem, StoreConfig};
 use crate::client::kubeconfig::Kubeconfig;
 use crate::host::files::read_file;
 
+const DEFAULT_OIDC_USERNAME_CLAIM: &str = "sub";
+const DEFAULT_OIDC_SIGNING_ALG: &str = "RS256";
+
 const AUTHN_HEADING: &str = "Authentication";
 const CSR_HEADING: &str = "Certificate signing requests";
 const FLOW_CONTROL_HEADING: &str = "API Priority and Fairness";
@@ -65,7 +68,7 @@ pub(crate) struct SecurityArgs {
         help_heading = AUTHN_HEADING,
         value_name = "CLAIM",
         requires = "oidc_issuer_url",
-        default_value = "sub"
+        default_value = DEFAULT_OIDC_USERNAME_CLAIM
     )]
     oidc_username_claim: String,
 
@@ -99,7 +102,7 @@ pub(crate) struct SecurityArgs {
         value_name = "LIST",
         requires = "oidc_issuer_url",
         value_delimiter = ',',
-        default_value = "RS256"
+        default_value = DEFAULT_OIDC_SIGNING_ALG
     )]
     oidc_signing_algs: Vec<String>,
 
@@ -360,12 +363,29 @@ impl SecurityArgs {
         }
     }
 
+    fn has_oidc_options(&self) -> bool {
+        self.oidc_client_id.is_some()
+            || self.oidc_ca_file.is_some()
+            || self.oidc_username_claim != DEFAULT_OIDC_USERNAME_CLAIM
+            || self.oidc_username_prefix.is_some()
+            || self.oidc_groups_claim.is_some()
+            || !self.oidc_required_claim.is_empty()
+            || self.oidc_signing_algs != [DEFAULT_OIDC_SIGNING_ALG]
+    }
+
     fn oidc_settings(&self) -> Result<Option<OidcSettings>> {
         let Some((issuer, client_id)) = self
             .oidc_issuer_url
             .clone()
             .zip(self.oidc_client_id.clone())
         else {
+            // Released versions start with this combination, so it is not an error.
+            if self.has_oidc_options() {
+                tracing::warn!(
+                    "the --oidc-* flags have no effect with --authentication-config: move their \
+                     settings into that file"
+                );
+            }
             return Ok(None);
         };
         Ok(Some(OidcSettings {

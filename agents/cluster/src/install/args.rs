@@ -62,7 +62,7 @@ pub struct ServerInstallArgs {
     pub(crate) common: InstallArgs,
 
     /// Replace a permanently lost member that has the same name or address
-    #[arg(long, requires = "join")]
+    #[arg(long, requires = "join", conflicts_with_all = ["restore", "recover"])]
     pub(crate) replace: bool,
 
     /// Create the cluster from a snapshot of Kontiki, or from the etcd snapshot of a kubeadm or k3s
@@ -81,6 +81,8 @@ pub struct ServerInstallArgs {
 
 /// The flags that accompany `--restore`.
 #[derive(Debug, Args)]
+// clap does not enforce `requires` if the required flag conflicts with another one that is given.
+#[group(conflicts_with_all = ["join", "recover"])]
 pub(crate) struct RestoreArgs {
     /// Restore the state at this time, such as 2027-01-01T09:30:00Z, an age such as 10m, or
     /// `latest`. --restore must then name the directory or s3://BUCKET/PREFIX of the backups

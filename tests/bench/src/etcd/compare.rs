@@ -29,6 +29,7 @@ pub(crate) struct EtcdArgs {
         value_delimiter = ',',
         required_unless_present = "start"
     )]
+    #[arg(conflicts_with_all = ["alone", "members", "etcd", "kontiki", "vs_kontiki", "dir"])]
     endpoints: Vec<SocketAddr>,
 
     /// Client endpoints of a store to compare with: host:port,…
@@ -42,7 +43,7 @@ pub(crate) struct EtcdArgs {
 
     /// Start a `kontiki store` cluster and a real etcd cluster in temporary directories. Both are
     /// stopped when the benchmark ends
-    #[arg(long, conflicts_with = "endpoints")]
+    #[arg(long, conflicts_with_all = ["endpoints", "vs"])]
     start: bool,
 
     /// With --start: start only `kontiki store`

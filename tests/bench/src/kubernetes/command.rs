@@ -34,7 +34,7 @@ pub(crate) struct KubeBenchArgs {
 
     /// Address (host:port) of that server's etcd on this machine. Its CPU time and memory are added
     /// to the server's
-    #[arg(long, value_name = "ADDR", requires = "vs")]
+    #[arg(long, value_name = "ADDR", requires = "vs", conflicts_with = "start")]
     vs_etcd: Option<SocketAddr>,
 
     #[command(flatten)]
@@ -66,7 +66,7 @@ pub(crate) struct KubeBenchArgs {
     idle: Option<std::time::Duration>,
 
     /// Do not delete the pods afterwards
-    #[arg(long, conflicts_with = "start")]
+    #[arg(long, conflicts_with = "StartArgs")]
     keep: bool,
 }
 

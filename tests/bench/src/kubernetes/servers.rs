@@ -37,9 +37,10 @@ pub(super) const UPSTREAM_COMPONENTS: [&str; 2] = ["kube-controller-manager", "k
 
 /// Selects the servers to start.
 #[derive(Debug, clap::Args)]
+#[group(conflicts_with_all = ["kubeconfig", "context", "vs"])]
 pub(super) struct StartArgs {
     /// Start Kontiki in a temporary directory, and measure it
-    #[arg(long = "start", id = "start", conflicts_with_all = ["kubeconfig", "context", "vs"])]
+    #[arg(long = "start", id = "start")]
     pub(super) wanted: bool,
 
     /// With --start: also start this kube-apiserver binary, and compare with it. Everything then

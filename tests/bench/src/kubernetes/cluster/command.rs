@@ -40,6 +40,7 @@ pub(crate) struct ClusterArgs {
 
     /// With --start: number of Kontiki servers
     #[arg(long, value_name = "N", default_value_t = 1, requires = "start", value_parser = clap::value_parser!(u8).range(1..=5))]
+    #[arg(conflicts_with_all = ["kubeconfig", "context", "vs"])]
     servers: u8,
 
     #[command(flatten)]
