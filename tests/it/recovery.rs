@@ -19,6 +19,10 @@ fn install_checks_every_file_before_it_saves_anything() {
     let mut c1 = Machine::new("c1", "127.25.7.1");
     fs::write(c1.file("bad"), "nonsense\n").unwrap();
     for (flags, expected) in [
+        (
+            "--authentication-config bad --oidc-client-id kontiki",
+            "--oidc-* flags have no effect",
+        ),
         ("--token-auth-file bad", "not a valid token file"),
         ("--audit-policy-file bad --audit-log-path -", "kind: Policy"),
         (
@@ -134,9 +138,11 @@ fn cluster_is_restored_to_the_second_before_a_mistake() {
     c1.run("kubectl delete configmap precious").expect_ok();
     c1.run("kubectl create configmap later").expect_ok();
     wait_until_shipped(&c1);
-    c1.kill();
     let backups = c1.file("backups");
     let install = format!("kontiki server install --restore {backups}");
+    let dry_run = format!("{install} --at latest --dry-run --prefix {}", c1.file(""));
+    assert!(c1.run(&dry_run).expect_ok().contains("Nothing was written"));
+    c1.kill();
     assert_fails_with(restored.install(&install), "add --at TIME");
     assert_fails_with(
         restored.install(&format!("{install} --at 2020-01-01T00:00:00Z")),
@@ -155,13 +161,44 @@ fn cluster_is_restored_to_the_second_before_a_mistake() {
     );
     // The restored cluster begins a log of its own, and leaves the old one usable.
     wait_until_shipped(&restored);
+    let bumped_revision = regex::Regex::new(r"\(revision \d{16}\)").unwrap();
     for (dir, at) in [("old", &*at), ("new", "--at latest")] {
         let restore = format!("kontiki snapshot restore {backups} {at} --data-dir {dir}");
         let output = c1.run(&restore);
-        let is_bumped = output.stderr.contains("(revision 1000000");
+        let is_bumped = bumped_revision.is_match(&output.stderr);
         assert_eq!(is_bumped, dir == "new", "{}", output.stderr);
         output.expect_ok();
     }
+}
+
+#[test]
+fn second_restore_does_not_reuse_the_revisions_of_the_first() {
+    if !have("kubectl") {
+        return;
+    }
+    let mut original = Machine::new("c1", "127.25.31.11");
+    original
+        .install("kontiki server install --backup-to backups")
+        .expect_ok();
+    wait_until_shipped(&original);
+    original.kill();
+    let backups = original.file("backups");
+    let restore_and_write = |ip: &str, writes: usize| -> i64 {
+        let mut restored = Machine::new("restored", ip);
+        restored
+            .install(&format!(
+                "kontiki server install --restore {backups} --at latest"
+            ))
+            .expect_ok();
+        let create = |index| {
+            let output = "-o jsonpath={.metadata.resourceVersion}";
+            let created = restored.run(&format!("kubectl create namespace n{index} {output}"));
+            created.expect_ok().parse().unwrap()
+        };
+        (0..writes).map(create).max().unwrap()
+    };
+    let last_of_first = restore_and_write("127.25.31.12", 20);
+    assert!(restore_and_write("127.25.31.13", 1) > last_of_first);
 }
 
 #[test]

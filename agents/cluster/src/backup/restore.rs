@@ -4,7 +4,8 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use anyhow::{Result, bail, ensure};
-use kontiki_base::env::Env;
+use kontiki_base::Revision;
+use kontiki_base::env::{Env, WallMs};
 use kontiki_proto::env::SystemEnv;
 use kontiki_store::raft::node::InitialMember;
 use kontiki_store::snapshot::changes::{RestorePoint, replay};
@@ -90,6 +91,15 @@ pub async fn fetch_snapshot(
     Ok(replayed.file)
 }
 
+/// Returns the bump that raises `revision` to the time in microseconds. No store writes that fast,
+/// so the result also exceeds the revisions of earlier restores, which a fixed bump would repeat.
+/// If the clock is behind that of an earlier restore, returns the fixed bump.
+fn bump_to_clock(revision: Revision, now: WallMs) -> u64 {
+    let distance = now.0.saturating_mul(1_000).saturating_sub(revision.get());
+    let bump = u64::try_from(distance).ok().filter(|bump| *bump > 0);
+    bump.unwrap_or(restore::DEFAULT_BUMP_REVISION)
+}
+
 /// A local snapshot from which `kontiki server install --restore` creates a cluster.
 pub(crate) struct RestoreSource {
     local_file: LocalSnapshot,
@@ -132,6 +142,8 @@ impl RestoreSource {
         cluster_token: String,
         converted: Option<&Entries>,
     ) -> Result<RestoreSummary> {
+        let status = file::status(&SnapshotFile::open(self.local_file.path())?, &|_| {})?;
+        let revision = status.revision.max(status.compact);
         let plan = RestorePlan {
             dir: data_dir.join(STORE_DIR),
             name: name.into(),
@@ -141,7 +153,7 @@ impl RestoreSource {
                 client_urls: Vec::new(),
             }],
             cluster_token,
-            bump_revision: restore::DEFAULT_BUMP_REVISION,
+            bump_revision: bump_to_clock(revision, SystemEnv::new().now_wall()),
             mark_compacted: true,
             // `fetch` has checked the hash, unless the user declined.
             skip_hash_check: true,
@@ -166,5 +178,17 @@ impl RestoreSource {
             &|progress| bar.update(progress),
         )
         .await?)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn revision_is_raised_even_if_the_clock_is_behind() {
+        let bumps = [9, 7, 5].map(|ms| bump_to_clock(Revision::new(7_000), WallMs(ms)));
+        let fixed = restore::DEFAULT_BUMP_REVISION;
+        assert_eq!(bumps, [2_000, fixed, fixed]);
     }
 }

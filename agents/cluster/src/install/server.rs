@@ -51,6 +51,11 @@ pub async fn run(
     // Check the files first: a join changes the cluster, and a restart would fail in a loop.
     let args = server_args(&installer)?;
     check_server_files(&args, &installer.file.path).await?;
+    let flags = &install.restore_flags;
+    if flags.dry_run {
+        let snapshot = install.restore.context("--dry-run requires --restore")?;
+        return Box::pin(restore::dry_run(&mut installer, &snapshot, flags)).await;
+    }
     let mut recovery = None;
     if install.recover {
         let prepared = recovery.insert(Box::pin(super::recover::prepare(&mut installer)).await?);
@@ -72,17 +77,6 @@ pub async fn run(
              another --data-dir",
             store.display()
         );
-    } else if let Some(snapshot) = install
-        .restore
-        .as_ref()
-        .filter(|_| install.restore_flags.dry_run)
-    {
-        return Box::pin(restore::dry_run(
-            &mut installer,
-            snapshot,
-            &install.restore_flags,
-        ))
-        .await;
     } else if !installer.is_reinstall || installer.join.is_some() || install.restore.is_some() {
         Box::pin(bootstrap(
             &mut installer,

@@ -307,7 +307,7 @@ fn not_covered(log: &Log, search: &Search) -> SnapshotError {
         (Some(before), Some(after)) => format!(
             "no server recorded the state between {before} and {after}: choose one of the two"
         ),
-        (Some(before), None) => format!("it ends at {before}: choose that time, or `latest`"),
+        (Some(before), None) => format!("it ends at {before}: choose that time"),
         (None, Some(after)) => format!("it begins at {after}: choose that time"),
         (None, None) => "it has no times: restore the snapshot file without --at".into(),
     };
