@@ -255,22 +255,42 @@ fn restart_with_threshold(cluster: &CriCluster, threshold: &str) {
     .expect_ok();
 }
 
+/// A local PV as an undo creates it.
+const RESTORED_PV: &str = "
+apiVersion: v1
+kind: PersistentVolume
+metadata: {name: restored, labels: {kontiki.dev/node: node-1}, finalizers: [kontiki.dev/local-data]}
+spec:
+  accessModes: [ReadWriteOnce]
+  capacity: {storage: 1Gi}
+  local: {path: 'PATH'}
+  nodeAffinity:
+    required:
+      nodeSelectorTerms:
+      - matchExpressions: [{key: kubernetes.io/hostname, operator: In, values: [node-1]}]
+";
+
 #[test]
 fn trash_is_emptied_before_the_node_reports_disk_pressure() {
     let Some(cluster) = CriCluster::start(1) else {
         return;
     };
+    let restored = cluster.0.file("node-1/volumes/restored");
+    cluster.apply(&RESTORED_PV.replace("PATH", restored.to_str().unwrap()));
+    cluster.wait_for_output("get pv restored", "Available");
+    cluster.wait_for_output("get events -A", "VolumeDataMissing");
     let now = jiff::Timestamp::now().as_second();
-    let deleted_volume = cluster
-        .0
-        .file(&format!("node-1/volumes/.trash/{now}/pvc-1"));
-    std::fs::create_dir_all(&deleted_volume).unwrap();
+    let trash = cluster.0.file(&format!("node-1/volumes/.trash/{now}"));
+    for name in ["deleted", "restored"] {
+        std::fs::create_dir_all(trash.join(name)).unwrap();
+    }
     restart_with_threshold(&cluster, "imagefs.available<99.99%");
     cluster.wait_for_output(
         "get node node-1 -o jsonpath={.spec.taints}",
         "disk-pressure",
     );
-    assert!(!deleted_volume.exists());
+    assert!(!trash.exists());
+    assert!(restored.exists());
 }
 
 fn check_memory_pressure_eviction(cluster: &CriCluster) {

@@ -53,6 +53,8 @@ pub struct NodeContext {
     pub policy: NodePolicy,
     /// The node's pressure conditions that are true.
     pub(crate) pressure: watch::Sender<BTreeSet<PressureCondition>>,
+    /// Whether the local volumes that an undo has restored have left the trash.
+    pub(crate) volumes_synced: watch::Sender<bool>,
     /// Errors from applying nftables rules.
     pub(crate) rule_errors: RuleSyncErrors,
     pub(crate) network_problems: Arc<NetworkProblems>,

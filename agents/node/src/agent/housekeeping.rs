@@ -81,6 +81,7 @@ pub(super) async fn run(ctx: Arc<NodeContext>) {
             // The eviction manager empties the trash for the images.
             image_dir: None,
         }),
+        is_synced: &ctx.volumes_synced,
         events: &ctx.events,
     };
     tokio::join!(

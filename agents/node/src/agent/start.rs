@@ -324,6 +324,7 @@ fn build_context(
         root_cgroup_limits: machine.root_cgroup_limits(&config.policy.system_reserved),
         policy: config.policy.clone(),
         pressure: watch::Sender::default(),
+        volumes_synced: watch::Sender::default(),
         rule_errors: watch::Sender::default(),
         network_problems: Arc::default(),
         devices: Arc::default(),

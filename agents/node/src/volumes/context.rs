@@ -5,6 +5,7 @@ use std::time::Duration;
 
 use kontiki_base::env::Env;
 use kontiki_client::api::Client;
+use tokio::sync::watch;
 
 use super::trash::SpaceCheck;
 use crate::api::events::NodeEventRecorder;
@@ -19,5 +20,7 @@ pub struct VolumeContext<'a> {
     /// How long the data of a deleted local volume stays in the trash.
     pub trash_retention: Duration,
     pub space_check: Arc<dyn SpaceCheck>,
+    /// Set once the PVs are listed, and those that were restored have their directories back.
+    pub is_synced: &'a watch::Sender<bool>,
     pub events: &'a NodeEventRecorder,
 }

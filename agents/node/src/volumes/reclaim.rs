@@ -30,8 +30,6 @@ struct ReclaimQueue {
     volumes: Mutex<BTreeMap<String, PersistentVolume>>,
     changed: Notify,
     is_listed: AtomicBool,
-    /// The PVs are listed, and those that were restored have their directories back.
-    is_synced: AtomicBool,
 }
 
 impl ReclaimQueue {
@@ -118,9 +116,7 @@ pub(super) async fn run_reclaimer(ctx: &VolumeContext<'_>) {
                 }
             }
             let are_restored = (queue.lock().values()).all(|pv| meta::is_deleting(&pv.metadata));
-            queue
-                .is_synced
-                .store(is_listed && are_restored, Ordering::Relaxed);
+            ctx.is_synced.send_replace(is_listed && are_restored);
             let is_idle = queue.lock().is_empty();
             tokio::select! {
                 () = queue.changed.notified() => {}
@@ -128,7 +124,7 @@ pub(super) async fn run_reclaimer(ctx: &VolumeContext<'_>) {
             }
         }
     };
-    tokio::join!(reflector, worker, run_trash_purger(ctx, &queue.is_synced));
+    tokio::join!(reflector, worker, run_trash_purger(ctx));
 }
 
 /// Returns false if a pod still uses a deleted volume.
@@ -158,11 +154,11 @@ async fn reconcile(ctx: &VolumeContext<'_>, volume: &PersistentVolume) -> anyhow
 }
 
 /// Never returns. Nothing expires until the node knows which volumes were restored while it was off.
-async fn run_trash_purger(ctx: &VolumeContext<'_>, is_synced: &AtomicBool) {
+async fn run_trash_purger(ctx: &VolumeContext<'_>) {
     loop {
         ctx.env.sleep(PURGE_INTERVAL).await;
         let now_seconds = ctx.env.now_wall().0 / 1_000;
-        let expiry = if is_synced.load(Ordering::Relaxed) {
+        let expiry = if *ctx.is_synced.borrow() {
             trash::expiry(now_seconds, ctx.trash_retention)
         } else {
             i64::MIN

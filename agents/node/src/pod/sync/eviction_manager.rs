@@ -41,8 +41,8 @@ const IMAGE_GC_INTERVAL: Duration = Duration::from_secs(60);
 const MAX_NODE_STATUS_IMAGES: usize = 50;
 /// Pause after each reclaim action, because freed resources take a moment to appear in the signals.
 const RECLAIM_DELAY: Duration = Duration::from_secs(2);
-/// How long emptying the trash may delay evictions. The removal continues afterwards.
-const TRASH_TIMEOUT: Duration = Duration::from_secs(5);
+/// How long emptying the trash may delay evictions, once for each time that the disk is low.
+const TRASH_TIMEOUT: Duration = Duration::from_secs(10);
 
 struct EvictionManager {
     ctx: Arc<NodeContext>,
@@ -143,24 +143,35 @@ impl EvictionManager {
     }
 
     /// Runs before the thresholds are evaluated, so that deleted volumes do not taint the node.
-    async fn shrink_trash(&self) {
+    /// Returns false on a timeout, which leaves the rest to the periodic purge.
+    async fn shrink_trash(&self) -> bool {
         let headroom = Headroom {
             eviction: self.ctx.policy.eviction.clone(),
             image_dir: self.image_store.dir.clone(),
         };
+        let purge = async {
+            // The trash may hold volumes that were restored while the agent was off.
+            let mut synced = self.ctx.volumes_synced.subscribe();
+            if synced.wait_for(|is_synced| *is_synced).await.is_ok() {
+                volumes::purge_trash(&self.ctx.root_dir, i64::MIN, Arc::new(headroom)).await;
+            }
+        };
         tokio::select! {
-            () = volumes::purge_trash(&self.ctx.root_dir, i64::MIN, Arc::new(headroom)) => {}
-            () = self.ctx.env.sleep(TRASH_TIMEOUT) => {}
+            () = purge => true,
+            () = self.ctx.env.sleep(TRASH_TIMEOUT) => false,
         }
     }
 
     async fn monitor_thresholds(&self) {
         let mut tracker = ThresholdTracker::default();
+        let mut should_wait_for_trash = true;
         let mut paused_until = MonoTime::default();
         loop {
             let mut observations = self.observe().await;
-            if is_disk_low(&self.ctx.policy.eviction, &observations) {
-                self.shrink_trash().await;
+            if !is_disk_low(&self.ctx.policy.eviction, &observations) {
+                should_wait_for_trash = true;
+            } else if should_wait_for_trash {
+                should_wait_for_trash = self.shrink_trash().await;
                 observations = self.observe().await;
             }
             let now = self.ctx.env.now_mono();
