@@ -288,7 +288,7 @@ fn pvc_deletion_at_any_step_leaks_no_disk() {
 
 #[test]
 fn statically_provisioned_disk_follows_its_reclaim_policy() {
-    for (policy, remaining) in [("Delete", 0), ("Retain", 1)] {
+    for (policy, remaining) in [("Delete", 0), ("Retain", 1), ("Recycle", 1)] {
         let mut fixture = Fixture::new(1);
         fixture.cluster.apply(new_pvc("data", json!({})));
         assert_eq!(fixture.settle(), ["-"]);
@@ -305,6 +305,20 @@ fn statically_provisioned_disk_follows_its_reclaim_policy() {
             .cluster
             .delete(PVC, &ObjectKey::new("d", "data"), None, None);
         assert_eq!(fixture.settle().len(), remaining, "{policy}");
+        if policy == "Recycle" {
+            // Earlier versions left such a PV `Failed` with the policy `Delete`.
+            let name = fixture.disks.keys().next().unwrap().clone();
+            let patch = json!({ "spec": { "persistentVolumeReclaimPolicy": "Delete" } });
+            fixture.patch(Kind::PersistentVolume, &name, patch);
+            fixture.cluster.delete(
+                Kind::PersistentVolume,
+                &ObjectKey::new("", name),
+                None,
+                None,
+            );
+            assert_eq!(fixture.settle(), ["-"]);
+            assert!(fixture.cluster.state.pvs.is_empty());
+        }
     }
 }
 

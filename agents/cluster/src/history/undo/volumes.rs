@@ -44,11 +44,12 @@ pub(super) async fn find(client: &HistoryClient, pvc: &Deleted) -> Result<Volume
     }
 }
 
-/// Returns who applies the reclaim policy. For a statically provisioned PV, that is its CSI driver.
+/// Returns who applies the reclaim policy. For a statically provisioned PV, that is its CSI driver,
+/// unless an earlier version has marked it `Failed`.
 fn provisioner(pv: &Value) -> &str {
     let path = ["metadata", "annotations", "pv.kubernetes.io/provisioned-by"];
     match str_at(pv, &path) {
-        "" => str_at(pv, &["spec", "csi", "driver"]),
+        "" if pv["status"]["phase"] != "Failed" => str_at(pv, &["spec", "csi", "driver"]),
         annotated => annotated,
     }
 }

@@ -101,9 +101,14 @@ pub fn csi_source(pv: &PersistentVolume) -> Option<&CSIPersistentVolumeSource> {
 }
 
 /// Returns the provisioner that applies the reclaim policy `Delete`. For a statically provisioned
-/// PV, that is its CSI driver.
+/// PV, that is its CSI driver, unless an earlier version has marked it `Failed`.
 pub fn deleter(pv: &PersistentVolume) -> Option<&str> {
-    meta::annotation(&pv.metadata, PROVISIONED_BY).or_else(|| Some(&csi_source(pv)?.driver))
+    let phase = pv
+        .status
+        .as_ref()
+        .and_then(|status| status.phase.as_deref());
+    let source = csi_source(pv).filter(|_| phase != Some("Failed"));
+    meta::annotation(&pv.metadata, PROVISIONED_BY).or_else(|| Some(&source?.driver))
 }
 
 /// Returns whether the PV is a raw block device rather than a file system.
