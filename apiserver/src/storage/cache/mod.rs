@@ -320,6 +320,7 @@ impl WatchCache {
         if applied.wait_for(|r| *r > Revision::ZERO).await.is_err() {
             return;
         }
+        let mut last_error = String::new();
         while cache.phase() == Phase::Loading {
             match self.list(prefix).await {
                 Ok(loaded) => {
@@ -333,11 +334,15 @@ impl WatchCache {
                     return self.record_batch(cache, cache.fill(loaded));
                 }
                 Err(error) => {
-                    tracing::warn!(
-                        prefix = %String::from_utf8_lossy(prefix),
-                        %error,
-                        "cannot load the watch cache; retrying"
-                    );
+                    // A missing encryption key fails every attempt in the same way.
+                    if last_error != error.to_string() {
+                        last_error = error.to_string();
+                        tracing::warn!(
+                            prefix = %String::from_utf8_lossy(prefix),
+                            %error,
+                            "cannot load the watch cache; retrying"
+                        );
+                    }
                     self.env.sleep(RETRY_DELAY).await;
                 }
             }
