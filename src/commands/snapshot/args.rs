@@ -61,7 +61,8 @@ pub(crate) enum SnapshotCommand {
     /// Otherwise the cluster would reuse revisions that they have seen since the snapshot was
     /// taken, and they would wait for changes that never come. Do not disable this for a Kubernetes
     /// cluster. `--bump-revision 0` keeps all revisions as they are in the snapshot, as etcd does
-    /// by default. If you discard a restored cluster and restore again, double --bump-revision.
+    /// by default. If the cluster has been restored since the snapshot was taken, raise
+    /// --bump-revision by the revision that it has reached.
     ///
     /// Example:
     ///
