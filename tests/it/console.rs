@@ -80,6 +80,10 @@ fn check_slider_shows_deleted_objects(cluster: &Cluster, browser: &Browser) {
     eventually("the pods are gone", || {
         browser.evaluate("return Pods.innerText + Deployments.innerText") == ""
     });
+    // The timeline is drawn after the tables, and the slider's end means the present.
+    eventually("the slider reaches beyond that second", || {
+        browser.evaluate(&format!("return slider.max > {second}")) == true
+    });
     let move_to = format!("slider.value = {second}; slider.dispatchEvent(new Event('input'))");
     browser.evaluate(&move_to);
     browser.wait_for_text("#verdict", "as of");

@@ -88,12 +88,15 @@ mod tests {
     #[tokio::test]
     async fn blocking_reads_run_concurrently() {
         let pool = ReadPool::default();
-        // With a single worker, the first read would wait for the second forever.
+        // With a single worker, the first read would wait for the second forever. The other reads
+        // only fill the queue: the pool may run those one after the other.
         let barrier = Arc::new(Barrier::new(2));
         let reads = (0..4).map(|n| {
             let barrier = barrier.clone();
             pool.run(move || {
-                barrier.wait();
+                if n < 2 {
+                    barrier.wait();
+                }
                 Ok(n)
             })
         });
