@@ -15,6 +15,7 @@ use crate::run::run;
 const COMMAND_TIMEOUT: Duration = Duration::from_secs(90);
 const POLL_INTERVAL: Duration = Duration::from_millis(200);
 const MAX_POLLS: usize = 200;
+const MAX_CLICK_ATTEMPTS: usize = 10;
 /// The key of an element's ID in WebDriver's responses.
 const ELEMENT_KEY: &str = "element-6066-11e4-a52e-4f735466cecf";
 
@@ -63,6 +64,14 @@ impl Browser {
 
     #[track_caller]
     fn call(&self, path: &str, curl_args: &[&str]) -> Value {
+        let value = self.try_call(path, curl_args);
+        assert!(value["error"].is_null(), "{path}: {value}");
+        value
+    }
+
+    /// Returns the response's value, which has the field `error` if the command failed.
+    #[track_caller]
+    fn try_call(&self, path: &str, curl_args: &[&str]) -> Value {
         let mut curl = Command::new("curl");
         curl.args([
             "-sS",
@@ -76,7 +85,6 @@ impl Browser {
         .arg(format!("{}{path}", self.url));
         let text = run(&mut curl, COMMAND_TIMEOUT).expect_ok();
         let mut response: Value = serde_json::from_str(&text).expect("WebDriver responds in JSON");
-        assert!(response["value"]["error"].is_null(), "{path}: {response}");
         response["value"].take()
     }
 
@@ -117,8 +125,16 @@ impl Browser {
     #[track_caller]
     pub fn click(&self, id: &str, text: &str) {
         let path = format!("//*[@id='{id}']//*[self::button or self::option][.='{text}']");
-        let element = self.find("xpath", &path);
-        self.post(&format!("/element/{element}/click"), &json!({}));
+        // A refresh can replace the element between the two commands.
+        for _ in 0..MAX_CLICK_ATTEMPTS {
+            let element = self.find("xpath", &path);
+            let value = self.try_call(&format!("/element/{element}/click"), &["--json", "{}"]);
+            if value["error"] != "stale element reference" {
+                assert!(value["error"].is_null(), "{path}: {value}");
+                return;
+            }
+        }
+        panic!("{path} is replaced before every click")
     }
 
     /// Types into an element.
