@@ -305,7 +305,13 @@ impl BootstrapController {
             {
                 Ok(_) => tracing::info!(resource = plural, name, "created"),
                 Err(status) if status.code == Code::AlreadyExists => {}
-                Err(status) => return Err(status),
+                // A Service that another server has just created fails on its cluster IP instead.
+                Err(status) => {
+                    let current = self.ctx.storage.read_for_write(&target).await?;
+                    if current.value.is_none() {
+                        return Err(status);
+                    }
+                }
             }
         }
         // Create ignores the status, so the status needs its own update.
