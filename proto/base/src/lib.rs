@@ -24,6 +24,7 @@
 //! - [`mod@env`]: the interface to clocks, task spawning and randomness.
 //! - [`net`]: the transport interface between store members.
 //! - [`node_features`]: the features that nodes declare.
+//! - [`problem`]: what a component reports to `kontiki status`.
 //! - [`etcd_messages`]: error messages that etcd clients match on.
 //! - [`trace`]: the distributed tracing context and the names of all spans.
 //! - [`yaml`]: limits, YAML 1.1 scalars and a writer for YAML.
@@ -46,6 +47,7 @@ pub mod mutant;
 pub mod net;
 pub mod node_features;
 pub mod object;
+pub mod problem;
 pub mod trace;
 pub mod yaml;
 
