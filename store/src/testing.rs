@@ -10,6 +10,7 @@ use kontiki_base::BoxFuture;
 use kontiki_base::env::Env;
 use kontiki_base::ids::{LogIndex, LogPos, MemberId, Revision, Term};
 use kontiki_base::kv::KvError;
+use kontiki_base::net::NetError;
 use kontiki_mvcc::{
     Batch, Command, MemView, Outcome, Reply, SweepCache, View, apply, current_revisions,
 };
@@ -293,7 +294,19 @@ impl MembershipApi for FakeConsensus {
 
     fn record_replacement(&self, _replacement: Replaced) {}
 
-    fn set_vitals_source(&self, _source: crate::raft::VitalsSource) {}
+    fn set_vitals_handler(&self, _handler: Arc<dyn crate::raft::VitalsHandler>) {}
+
+    fn exchange_vitals(&self, to: MemberId) -> BoxFuture<'static, Result<(), NetError>> {
+        Box::pin(async move { Err(NetError::Closed { to }) })
+    }
+
+    fn probe_peer_port(&self, to: MemberId) -> BoxFuture<'static, Result<(), NetError>> {
+        Box::pin(async move { Err(NetError::Closed { to }) })
+    }
+
+    fn resign_as_unfit(&self, _to: Vec<MemberId>) -> BoxFuture<'static, ()> {
+        Box::pin(async {})
+    }
 
     fn observations(
         &self,

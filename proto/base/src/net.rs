@@ -35,6 +35,12 @@ pub enum PeerRpc {
     /// Administrative requests, such as lease keep-alives and other requests that a follower must
     /// forward to the leader.
     Admin,
+    /// The leader asks a member to call it, and to report whether that worked.
+    CallBack,
+    /// Two members exchange their vitals.
+    Vitals,
+    /// A stream without messages, which shows that the peer port accepts new connections.
+    Probe,
 }
 
 /// An error from a call or stream to a peer.

@@ -27,6 +27,10 @@ pub enum ElectionCause {
     Asked,
     /// The leader's data was corrupt, so it transferred leadership.
     Corrupt,
+    /// Most members could not connect to the leader, so it transferred leadership.
+    Unreachable,
+    /// Another server was fitter than the leader, which transferred leadership.
+    Unfit,
     /// The leader's process had exited, or the leader had stopped itself.
     Died,
     /// The leader's process was paused.
@@ -62,6 +66,8 @@ pub(super) fn classify_cause(trigger: Option<&Why>, old_leader: &OldLeaderReport
             pb::HandOver::Stopping => ElectionCause::Stopping,
             pb::HandOver::StallingDisk => ElectionCause::DiskStalled,
             pb::HandOver::Corrupt => ElectionCause::Corrupt,
+            pb::HandOver::Unreachable => ElectionCause::Unreachable,
+            pb::HandOver::Unfit => ElectionCause::Unfit,
             pb::HandOver::Unknown => ElectionCause::Unknown,
         },
         Some(Why::Silence(silence)) => match &old_leader.stepped_down {
@@ -143,6 +149,8 @@ fn describe_transfer(transfer: pb::HandOver) -> &'static str {
         pb::HandOver::Stopping => "because it was shutting down",
         pb::HandOver::StallingDisk => "because its WAL disk stalled",
         pb::HandOver::Corrupt => "because its data was corrupt",
+        pb::HandOver::Unreachable => "because most members could not connect to its peer port",
+        pb::HandOver::Unfit => "because it was unfit to lead; its log names the problem",
         pb::HandOver::Unknown => "for an unknown reason",
     }
 }
@@ -161,7 +169,9 @@ pub(super) fn describe_cause(
             ElectionCause::Stopping
             | ElectionCause::DiskStalled
             | ElectionCause::Asked
-            | ElectionCause::Corrupt,
+            | ElectionCause::Corrupt
+            | ElectionCause::Unreachable
+            | ElectionCause::Unfit,
             Some(Why::Handed(transferred)),
         ) => {
             format!(

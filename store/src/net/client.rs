@@ -17,6 +17,7 @@ use kontiki_base::net::{
     NetError, PeerNet, PeerReceiver, PeerRpc, PeerSender, PeerStream, PeerStreamHalves,
 };
 use tokio::io::{ReadHalf, WriteHalf};
+use tokio::runtime::Handle;
 use tokio::time::timeout;
 
 use super::connect::{Stream, connect};
@@ -42,15 +43,19 @@ pub struct TcpPeerNet {
     /// This member's ID, once it is known.
     local_id: Arc<OnceLock<MemberId>>,
     connections: Mutex<BTreeMap<(MemberId, Lane), LaneConnection>>,
+    /// Drives the shared connections. On the runtime of their first caller, such as the API
+    /// server's, they would hang whenever that runtime does.
+    runtime: Handle,
 }
 
 impl TcpPeerNet {
-    /// Creates a client. Connections are dialed on demand.
+    /// Creates a client. Connections are dialed on demand, on the current runtime.
     pub(crate) fn new(tls: Option<Arc<PeerClientTls>>) -> Self {
         Self {
             tls,
             local_id: Arc::default(),
             connections: Mutex::default(),
+            runtime: Handle::current(),
         }
     }
 
@@ -79,18 +84,25 @@ impl TcpPeerNet {
             && connection.local_id == preface.from
             && connection
                 .dial
-                .peek()
+                .clone()
+                .now_or_never()
                 .is_none_or(|dialled| dialled.as_ref().is_ok_and(|mux| !mux.is_closed()))
         {
             return connection.dial.clone();
         }
         let tls = self.tls.clone();
         let url = addr.to_owned();
-        let dial = async move {
+        let dialing = self.runtime.spawn(async move {
             Ok(Arc::new(MuxConnection::new(
                 to,
                 dial(to, &url, tls, lane, preface).await?,
             )))
+        });
+        let dial = async move {
+            dialing.await.map_err(|error| NetError::Unreachable {
+                to,
+                reason: error.to_string(),
+            })?
         };
         let dial = (Box::pin(dial) as BoxFuture<'static, _>).shared();
         connections.insert(

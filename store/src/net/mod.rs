@@ -124,6 +124,9 @@ const RPC_TABLE: &[(PeerRpc, u32, Lane, Duration)] = &[
         Lane::Urgent,
         Duration::from_millis(1_000),
     ),
+    (PeerRpc::CallBack, 12, Lane::Urgent, Duration::from_secs(1)),
+    (PeerRpc::Vitals, 13, Lane::Urgent, Duration::from_secs(1)),
+    (PeerRpc::Probe, 14, Lane::Urgent, Duration::from_secs(2)),
 ];
 
 /// Returns the wire ID, lane and timeout of an RPC from [`RPC_TABLE`].

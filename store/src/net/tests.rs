@@ -49,8 +49,8 @@ const PEER: MemberId = MemberId::new(7);
 #[test]
 fn rpc_table_has_one_row_per_rpc() {
     use PeerRpc::{
-        Admin, Append, FetchSnapshot, Heartbeat, LastVoteTerm, PreVote, Propose, ReadIndex,
-        Snapshot, TransferLeader, Vote,
+        Admin, Append, CallBack, FetchSnapshot, Heartbeat, LastVoteTerm, PreVote, Probe, Propose,
+        ReadIndex, Snapshot, TransferLeader, Vitals, Vote,
     };
     for rpc in [
         Vote,
@@ -64,10 +64,13 @@ fn rpc_table_has_one_row_per_rpc() {
         Admin,
         FetchSnapshot,
         LastVoteTerm,
+        CallBack,
+        Vitals,
+        Probe,
     ] {
         assert_eq!(rpc_from_id(rpc_spec(rpc).0), Some(rpc));
     }
-    assert_eq!(RPC_TABLE.len(), 11);
+    assert_eq!(RPC_TABLE.len(), 14);
     assert_eq!(rpc_from_id(0), None);
 }
 

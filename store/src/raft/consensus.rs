@@ -42,7 +42,8 @@ pub struct RaftStatus {
     pub term: Term,
     pub role: Role,
     /// The leader, if known. `None` if this member has not heard from its leader for longer than an
-    /// election timeout, or if it is the leader and no quorum has responded for that long.
+    /// election timeout or cannot connect to it, or if it is the leader and no quorum has responded
+    /// for that long.
     pub leader: Option<MemberId>,
     /// Index of the last entry in this member's log.
     pub last_index: LogIndex,

@@ -1,6 +1,6 @@
 //! The state that all tasks of a running member share, and basic queries on it.
 
-use std::sync::atomic::AtomicBool;
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
@@ -48,6 +48,8 @@ pub(crate) struct Inner {
     /// The term whose leader has been silent for too long or, if this member is that leader, has
     /// not heard from a quorum for too long.
     pub(crate) lost_leader_term: watch::Sender<Option<u64>>,
+    /// The term whose leader this member hears but cannot connect to, or 0.
+    pub(crate) unreachable_leader_term: AtomicU64,
     /// The active alarms as of the last applied entry.
     pub(crate) alarms: watch::Receiver<Arc<[Alarm]>>,
     /// Whether compacted records may be waiting for removal.
@@ -93,10 +95,19 @@ impl Inner {
         *self.closing.borrow() || self.status.borrow().fatal.is_some()
     }
 
-    /// Marks the leader of `term` as lost. `None` clears the mark after contact with the leader.
+    /// Marks the leader of `term` as lost. `None` clears the mark after contact with the leader,
+    /// unless that leader is unreachable.
     pub(crate) fn set_lost_leader_term(&self, term: Option<u64>) {
+        let unreachable = self.unreachable_leader_term.load(Ordering::Relaxed);
+        let term = term.or((unreachable != 0).then_some(unreachable));
         self.lost_leader_term
             .send_if_modified(|current| std::mem::replace(current, term) != term);
+    }
+
+    /// Marks the leader of `term` as unreachable. Takes effect with its next heartbeat.
+    pub(crate) fn set_unreachable_leader_term(&self, term: Option<u64>) {
+        self.unreachable_leader_term
+            .store(term.unwrap_or(0), Ordering::Relaxed);
     }
 
     /// Returns the effective membership, which may not be committed yet.

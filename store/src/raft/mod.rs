@@ -6,7 +6,8 @@
 //! - [`probe`]: point-in-time Raft state for invariant checkers.
 //! - [`node`]: the running member: startup, incoming RPCs and background maintenance.
 //! - `corruption`: corruption checks across members, and the repair of a corrupt member.
-//! - `leadership`: leadership transfer, and detection of a silent, dead or slow leader.
+//! - `leadership`: leadership transfer, and detection of a silent, dead, slow or unreachable
+//!   leader.
 //! - [`membership`]: member IDs, and how members bootstrap, join and leave.
 //! - `requests`: proposals and linearizable reads.
 //! - `inner`: the state that all of the above share.
@@ -48,7 +49,7 @@ mod wire;
 
 pub use config::{InitialMember, RaftConfig, StartError, Storage, Timings};
 pub use consensus::{AppliedBatch, ApplySink, Consensus, LeaderHandler, Member, RaftStatus, Role};
-pub use election_history::VitalsSource;
+pub use election_history::VitalsHandler;
 pub use membership::identity::{
     DEFAULT_SERVER_TOKEN, DEFAULT_STORE_TOKEN, cluster_id, default_token_for, member_id,
 };

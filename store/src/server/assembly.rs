@@ -7,6 +7,7 @@ use kontiki_base::BoxFuture;
 use kontiki_base::env::{Env, Task};
 use kontiki_base::ids::{MemberId, Revision};
 use kontiki_base::kv::KvError;
+use kontiki_base::net::NetError;
 use kontiki_mvcc::{Alarm, View};
 use kontiki_proto::store::{MemberObservations, Replaced, Silent};
 
@@ -19,7 +20,7 @@ use crate::lease::{LeaseHandler, Leases};
 use crate::metrics::Metrics;
 use crate::raft::node::RaftNode;
 use crate::raft::{
-    AppliedBatch, ApplySink, Consensus, LeaderHandler, Member, RaftStatus, VitalsSource,
+    AppliedBatch, ApplySink, Consensus, LeaderHandler, Member, RaftStatus, VitalsHandler,
 };
 use crate::read::{Reader, ViewSource, Workers};
 use crate::service::{MembershipApi, Service};
@@ -173,8 +174,20 @@ impl MembershipApi for RaftNode {
         Self::record_replacement(self, replacement);
     }
 
-    fn set_vitals_source(&self, source: VitalsSource) {
-        Self::set_vitals_source(self, source);
+    fn set_vitals_handler(&self, handler: Arc<dyn VitalsHandler>) {
+        Self::set_vitals_handler(self, handler);
+    }
+
+    fn exchange_vitals(&self, with: MemberId) -> BoxFuture<'static, Result<(), NetError>> {
+        Self::exchange_vitals(self, with)
+    }
+
+    fn probe_peer_port(&self, of: MemberId) -> BoxFuture<'static, Result<(), NetError>> {
+        Self::probe_peer_port(self, of)
+    }
+
+    fn resign_as_unfit(&self, to: Vec<MemberId>) -> BoxFuture<'static, ()> {
+        Self::resign_as_unfit(self, to)
     }
 
     fn observations(

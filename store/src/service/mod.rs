@@ -18,6 +18,7 @@ use kontiki_base::ids::{MemberId, Revision, Term};
 use kontiki_base::kv::{
     Consistency, DeleteReq, DeleteRes, KvError, Op, PutReq, PutRes, RangeReq, RangeRes, Txn, TxnRes,
 };
+use kontiki_base::net::NetError;
 use kontiki_mvcc::{Alarm, Command, Reply, is_read_only, read_txn, validate};
 use kontiki_proto::store::{MemberObservations, Replaced, Silent};
 use tokio::sync::watch;
@@ -26,7 +27,7 @@ use crate::auth::Auth;
 use crate::config::RequestLimits;
 use crate::lease::Leases;
 use crate::metrics::{Metrics, MetricsSample};
-use crate::raft::{Consensus, Member, RaftStatus, Role, VitalsSource};
+use crate::raft::{Consensus, Member, RaftStatus, Role, VitalsHandler};
 use crate::read::{Reader, ViewSource};
 use crate::watch::{ProgressMode, WatchHub, WatchSession};
 use crate::write::propose::Proposer;
@@ -69,9 +70,19 @@ pub trait MembershipApi: Send + Sync + 'static {
         all_members: bool,
     ) -> BoxFuture<'static, (Vec<MemberObservations>, Vec<Silent>)>;
 
-    /// Includes the member's current health from `source` in its observations. Only the first call
-    /// has an effect.
-    fn set_vitals_source(&self, source: VitalsSource);
+    /// Sets the handler of the vitals that this member reports and receives. Only the first call has
+    /// an effect.
+    fn set_vitals_handler(&self, handler: Arc<dyn VitalsHandler>);
+
+    /// Sends this member's vitals to another member, and gives that one's vitals to the handler.
+    fn exchange_vitals(&self, with: MemberId) -> BoxFuture<'static, Result<(), NetError>>;
+
+    /// Checks that a member's peer port accepts a new connection.
+    fn probe_peer_port(&self, of: MemberId) -> BoxFuture<'static, Result<(), NetError>>;
+
+    /// If this member is the leader, transfers leadership to the most up-to-date of the voters `to`
+    /// that responds.
+    fn resign_as_unfit(&self, to: Vec<MemberId>) -> BoxFuture<'static, ()>;
 
     fn remove_learner(&self, id: MemberId) -> BoxFuture<'static, Result<(), KvError>>;
 

@@ -30,8 +30,13 @@ use super::types::TypeConfig;
 /// A leader's request that this member take over: the leader's ID and its reason.
 type TransferRequest = (u64, pb::HandOver);
 
-/// A callback that returns a member's current health data.
-pub type VitalsSource = Box<dyn Fn() -> Option<pb::Vitals> + Send + Sync>;
+/// Produces this member's vitals, and receives those of its peers. The methods run on the store's
+/// threads, and must not block.
+pub trait VitalsHandler: Send + Sync {
+    fn local(&self) -> Option<pb::Vitals>;
+
+    fn receive(&self, vitals: pb::Vitals);
+}
 
 /// The recorded election observations of one member.
 pub(crate) struct ElectionHistory {
@@ -42,7 +47,7 @@ pub(crate) struct ElectionHistory {
     leader_timeout: Duration,
     state: Mutex<State>,
     file: Option<file::HistoryFile>,
-    pub(crate) vitals: OnceLock<VitalsSource>,
+    pub(crate) vitals: OnceLock<Arc<dyn VitalsHandler>>,
 }
 
 struct State {
@@ -386,7 +391,7 @@ impl ElectionHistory {
 
     /// Returns all retained observations, oldest first.
     pub(crate) fn report(&self) -> pb::MemberObservations {
-        let vitals = self.vitals.get().and_then(|source| source());
+        let vitals = self.vitals.get().and_then(|handler| handler.local());
         pb::MemberObservations {
             member_id: self.local_id,
             vitals,

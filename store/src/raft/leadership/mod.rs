@@ -4,8 +4,10 @@
 //! - `disk_stall`: triggers a transfer when the leader's disk is slow.
 //! - `failover`: followers detect a dead leader by its closed port.
 //! - `leader_timeout`: followers detect a silent leader.
+//! - `reachability`: triggers a transfer when the followers cannot connect to the leader.
 
 pub(crate) mod disk_stall;
 pub(crate) mod failover;
 pub(crate) mod leader_timeout;
+pub(crate) mod reachability;
 pub(crate) mod transfer;

@@ -6,6 +6,7 @@
 //! - `change`: the leader adds, promotes, replaces and removes members.
 //! - `removal`: a removed member stops itself.
 //! - `query`: asks the other members for their view of the cluster.
+//! - `vitals`: members exchange their vitals, and probe each other.
 
 pub mod bootstrap;
 pub(crate) mod change;
@@ -13,3 +14,4 @@ pub(crate) mod discovery;
 pub(crate) mod identity;
 pub(crate) mod query;
 pub(crate) mod removal;
+pub(crate) mod vitals;

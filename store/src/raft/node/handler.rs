@@ -14,8 +14,8 @@ use tokio::sync::Mutex;
 use super::admin;
 use crate::raft::corruption::rebuild;
 use crate::raft::inner::Inner;
-use crate::raft::leadership::failover;
-use crate::raft::membership::bootstrap;
+use crate::raft::leadership::{failover, reachability};
+use crate::raft::membership::{bootstrap, vitals};
 use crate::raft::requests::propose::SubmitResult;
 use crate::raft::storage::{log_store, removed};
 use crate::raft::transport::network::Network;
@@ -53,8 +53,10 @@ enum RpcError {
     MalformedAdminRequest,
     #[error("malformed proposal: missing or invalid header")]
     MalformedProposal,
-    #[error("snapshots must be sent as a stream")]
-    NotUnary,
+    #[error("cannot decode the vitals of a peer: {0}")]
+    MalformedVitals(#[from] prost::DecodeError),
+    #[error("{0:?} must be sent as a stream")]
+    NotUnary(PeerRpc),
     #[error("{0:?} is not a streaming RPC")]
     NotStreaming(PeerRpc),
     #[error(transparent)]
@@ -183,7 +185,9 @@ async fn handle_call(inner: &Arc<Inner>, rpc: PeerRpc, body: Bytes) -> Result<By
             let request = AdminRequest::decode(body).ok_or(RpcError::MalformedAdminRequest)?;
             Ok(admin::serve(inner, request).await)
         }
-        PeerRpc::Snapshot | PeerRpc::FetchSnapshot => Err(RpcError::NotUnary),
+        PeerRpc::CallBack => Ok(reachability::call_back(inner, body).await),
+        PeerRpc::Vitals => Ok(vitals::serve(inner, body)?),
+        PeerRpc::Snapshot | PeerRpc::FetchSnapshot | PeerRpc::Probe => Err(RpcError::NotUnary(rpc)),
     }
 }
 
@@ -219,6 +223,7 @@ async fn serve_stream(
             receive_snapshot(inner, network, stream, offer).await
         }
         PeerRpc::FetchSnapshot => Ok(rebuild::serve(inner, network, stream).await?),
+        PeerRpc::Probe => Ok(()),
         other => Err(RpcError::NotStreaming(other)),
     }
 }

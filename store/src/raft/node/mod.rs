@@ -21,9 +21,9 @@ use kontiki_base::BoxFuture;
 use kontiki_base::env::Task;
 use kontiki_base::ids::MemberId;
 use kontiki_base::kv::KvError;
-use kontiki_base::net::PeerHandler;
+use kontiki_base::net::{NetError, PeerHandler};
 use kontiki_mvcc::{Command, Outcome};
-use kontiki_proto::store::{MemberObservations, Replaced, Silent};
+use kontiki_proto::store::{HandOver, MemberObservations, Replaced, Silent};
 use kontiki_proto::trace::TraceContext;
 use tokio::sync::watch;
 
@@ -31,8 +31,8 @@ pub use super::config::{InitialMember, RaftConfig, StartError, Storage, Timings}
 use super::consensus::{Consensus, LeaderHandler, Member, RaftStatus};
 use super::corruption::{rebuild, scrub};
 use super::inner::Inner;
-use super::leadership::{disk_stall, leader_timeout, transfer};
-use super::membership::{change, query, removal};
+use super::leadership::{disk_stall, leader_timeout, reachability, transfer};
+use super::membership::{change, query, removal, vitals};
 use super::requests::read_barrier::ReadBarrier;
 use super::wire::admin::AdminRequest;
 use super::{types, wire};
@@ -95,6 +95,10 @@ impl RaftNode {
             env.spawn(
                 "raft.stall",
                 Box::pin(disk_stall::run(inner.clone(), meter)),
+            ),
+            env.spawn(
+                "raft.reachability",
+                Box::pin(reachability::run(inner.clone())),
             ),
             env.spawn(
                 "raft.election_history",
@@ -192,10 +196,31 @@ impl RaftNode {
         Box::pin(async move { query::reachable_members(&inner).await })
     }
 
-    /// Sets the source of the health data that this member reports with its observations. Only the
-    /// first call has an effect.
-    pub fn set_vitals_source(&self, source: super::VitalsSource) {
-        let _ = self.inner.election_history.vitals.set(source);
+    /// Sets the handler of the vitals that this member reports and receives. Only the first call has
+    /// an effect.
+    pub fn set_vitals_handler(&self, handler: Arc<dyn super::VitalsHandler>) {
+        let _ = self.inner.election_history.vitals.set(handler);
+    }
+
+    /// Exchanges vitals with a member.
+    pub fn exchange_vitals(&self, with: MemberId) -> BoxFuture<'static, Result<(), NetError>> {
+        let inner = self.inner.clone();
+        Box::pin(async move { vitals::exchange(&inner, with).await })
+    }
+
+    /// Checks that a member's peer port accepts a new connection.
+    pub fn probe_peer_port(&self, of: MemberId) -> BoxFuture<'static, Result<(), NetError>> {
+        let inner = self.inner.clone();
+        Box::pin(async move { vitals::probe(&inner, of).await })
+    }
+
+    /// If this member is the leader, transfers leadership to the most up-to-date of the voters `to`
+    /// that responds.
+    pub fn resign_as_unfit(&self, to: Vec<MemberId>) -> BoxFuture<'static, ()> {
+        let inner = self.inner.clone();
+        Box::pin(async move {
+            transfer::resign_leadership_to(&inner, HandOver::Unfit, |id| to.contains(&id)).await;
+        })
     }
 
     /// Returns this member's election history and, with `all_members`, that of the others. The

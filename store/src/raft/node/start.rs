@@ -262,6 +262,7 @@ pub(crate) async fn open(
         inline: opened.inline,
         closing: watch::channel(false).0,
         lost_leader_term: watch::channel(None).0,
+        unreachable_leader_term: 0.into(),
         alarms,
         sweeping,
         apply_handle,

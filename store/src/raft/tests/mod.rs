@@ -4,6 +4,7 @@
 mod chaos;
 mod election_history;
 mod health;
+mod reachability;
 mod real_io;
 mod scenarios;
 pub(super) mod sim_cluster;

@@ -86,6 +86,8 @@ pub(super) struct NetworkState {
     incarnations: BTreeMap<MemberId, u64>,
     /// The (from, to) pairs between which messages are dropped.
     cut_links: BTreeSet<(MemberId, MemberId)>,
+    /// The (from, to) pairs for which calls and streams that `from` begins are dropped.
+    blocked_dials: BTreeSet<(MemberId, MemberId)>,
     max_delay_us: u64,
     seed: u64,
     /// The address that the last heartbeat was sent to, by (sender, receiver).
@@ -124,6 +126,10 @@ impl NetworkState {
 
     fn is_link_up(&self, from: MemberId, to: MemberId) -> bool {
         !self.cut_links.contains(&(from, to))
+    }
+
+    fn can_dial(&self, from: MemberId, to: MemberId) -> bool {
+        self.is_link_up(from, to) && !self.blocked_dials.contains(&(from, to))
     }
 
     /// Counts one stream message against `stall_stream_after`, and returns whether the stream
@@ -185,7 +191,7 @@ impl PeerNet for MemNet {
             tokio::time::sleep(request_delay).await;
             let is_lost = {
                 let state = lock(&network);
-                !state.is_link_up(local_id, to) || state.dropped_rpc == Some(rpc)
+                !state.can_dial(local_id, to) || state.dropped_rpc == Some(rpc)
             };
             if is_lost {
                 tokio::time::sleep(LOST_MESSAGE_TIMEOUT).await;
@@ -228,7 +234,7 @@ impl PeerNet for MemNet {
                 let mut state = lock(&network);
                 (
                     state.handlers.get(&to).cloned(),
-                    state.is_link_up(local_id, to),
+                    state.can_dial(local_id, to),
                     state.random_delay(),
                 )
             };
@@ -393,6 +399,7 @@ impl SimCluster {
             handlers: BTreeMap::new(),
             incarnations: BTreeMap::new(),
             cut_links: BTreeSet::new(),
+            blocked_dials: BTreeSet::new(),
             heartbeat_addrs: BTreeMap::new(),
             max_delay_us: 2_000,
             seed,
@@ -569,6 +576,12 @@ impl SimCluster {
         lock(&self.network).cut_links.insert((from, to));
     }
 
+    /// Drops the calls and streams that `from` begins. It still responds to those of `to`.
+    pub(super) fn block_dialing(&self, from: usize, to: usize) {
+        let link = (self.hosts[from].id, self.hosts[to].id);
+        lock(&self.network).blocked_dials.insert(link);
+    }
+
     pub(super) fn isolate(&self, n: usize) {
         (0..self.hosts.len())
             .filter(|other| *other != n)
@@ -578,6 +591,7 @@ impl SimCluster {
     pub(super) fn heal(&self) {
         let mut state = lock(&self.network);
         state.cut_links.clear();
+        state.blocked_dials.clear();
         state.max_delay_us = 2_000;
     }
 
