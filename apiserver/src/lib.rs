@@ -79,3 +79,4 @@ pub use server::handle::{ApiHandle, ApiServer, InProcessApiServer};
 pub use server::local::{ConnectionClosed, LocalConnection, LocalConnector};
 pub use server::security::{SecurityConfig, SecuritySettings};
 pub use server::tls::TlsConfig;
+pub use storage::encryption::providers::KeyNames;

@@ -127,7 +127,8 @@ impl BootstrapController {
             // Only the leader probes the servers. A single server needs no probe.
             if store_status.is_leader && servers.len() > 1 {
                 let reachable = prober.probe(&self.ctx.env, &servers).await;
-                result = result.and(self.reconcile_endpoints(&reachable).await);
+                let serving = self.advertise.keep_fit(reachable);
+                result = result.and(self.reconcile_endpoints(&serving).await);
             }
             if let Err(status) = result {
                 tracing::debug!(%status, "cannot reconcile bootstrap objects; retrying");

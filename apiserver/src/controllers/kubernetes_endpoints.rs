@@ -1,15 +1,16 @@
 //! The endpoints of the `kubernetes` Service, through which pods reach the API. Only the servers
-//! that accept connections are listed.
+//! that are fit and accept connections are listed.
 
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 
 use kontiki_base::env::Env;
 use kontiki_machinery::cidr::IpFamily;
 use serde_json::{Value, json};
 use tokio::net::TcpStream;
+use tokio::sync::watch;
 
 /// A server is removed from the endpoints after this many consecutive failed probes.
 const MAX_MISSED_PROBES: u32 = 2;
@@ -20,24 +21,40 @@ const MAX_SLICES: usize = 9;
 
 /// The current addresses of all API servers.
 #[derive(Debug)]
-pub(crate) struct ServerAddresses(Mutex<Vec<SocketAddr>>);
+pub(crate) struct ServerAddresses {
+    all: watch::Sender<Vec<SocketAddr>>,
+    unfit: watch::Sender<Vec<SocketAddr>>,
+}
 
 impl From<Vec<SocketAddr>> for ServerAddresses {
     fn from(servers: Vec<SocketAddr>) -> Self {
-        Self(Mutex::new(servers))
+        Self {
+            all: watch::Sender::new(servers),
+            unfit: watch::Sender::default(),
+        }
     }
 }
 
 impl ServerAddresses {
     pub(crate) fn get(&self) -> Vec<SocketAddr> {
-        self.0
-            .lock()
-            .unwrap_or_else(PoisonError::into_inner)
-            .clone()
+        self.all.borrow().clone()
     }
 
     pub(crate) fn set(&self, servers: Vec<SocketAddr>) {
-        *self.0.lock().unwrap_or_else(PoisonError::into_inner) = servers;
+        self.all.send_replace(servers);
+    }
+
+    pub(crate) fn set_unfit(&self, servers: Vec<SocketAddr>) {
+        self.unfit.send_replace(servers);
+    }
+
+    /// Returns the fit servers among `reachable`, or all of them if none is fit.
+    pub(crate) fn keep_fit(&self, mut reachable: Vec<SocketAddr>) -> Vec<SocketAddr> {
+        let unfit = self.unfit.borrow();
+        if !reachable.iter().all(|server| unfit.contains(server)) {
+            reachable.retain(|server| !unfit.contains(server));
+        }
+        reachable
     }
 }
 
@@ -247,6 +264,15 @@ mod tests {
             Some("kubernetes-4")
         );
         assert_eq!(summarize(&[], &[]), ["kubernetes 6443:0"]);
+    }
+
+    #[test]
+    fn unfit_servers_are_left_out_unless_no_other_is_reachable() {
+        let servers = addrs(&["10.0.0.1:6443", "10.0.0.2:6443"]);
+        let addresses = ServerAddresses::from(servers.clone());
+        addresses.set_unfit(servers[..1].to_vec());
+        assert_eq!(addresses.keep_fit(servers.clone()), servers[1..]);
+        assert_eq!(addresses.keep_fit(servers[..1].to_vec()), servers[..1]);
     }
 
     #[tokio::test]

@@ -20,6 +20,7 @@ use crate::egress::tls::{ClientIdentity, node_connector};
 use crate::error::StartError;
 use crate::filters::chain::{HandlerChain, Peer};
 use crate::request::memory_budget::{MemoryAllowance, MemoryUsage};
+use crate::storage::encryption::providers::KeyNames;
 
 /// An API server. Start one with [`ApiServer::start`].
 #[derive(Debug)]
@@ -56,6 +57,11 @@ impl ApiHandle {
     /// Returns whether the server is ready: its caches are loaded and the store has a leader.
     pub fn is_ready(&self) -> bool {
         self.parts.health.is_ready()
+    }
+
+    /// Like [`Self::is_ready`], but leaves out the check `name`.
+    pub fn is_ready_except(&self, name: &str) -> bool {
+        self.parts.health.is_ready_except(name)
     }
 
     /// Returns the connector for clients in this process.
@@ -103,6 +109,22 @@ impl ApiHandle {
     /// Sets the addresses of the servers behind the `kubernetes` Service.
     pub fn set_advertised_addresses(&self, servers: Vec<SocketAddr>) {
         self.parts.advertise.set(servers);
+    }
+
+    /// Sets the advertised addresses to leave out of the `kubernetes` Service, because their servers
+    /// are unfit.
+    pub fn set_unfit_addresses(&self, servers: Vec<SocketAddr>) {
+        self.parts.advertise.set_unfit(servers);
+    }
+
+    /// Returns the names of the current encryption keys.
+    pub fn key_names(&self) -> KeyNames {
+        self.parts.security.key_names()
+    }
+
+    /// Returns whether the server has as many connections as its limit on open files allows.
+    pub fn is_at_connection_limit(&self) -> bool {
+        self.connections.is_reached()
     }
 
     /// Sets or clears the reason why the store has no quorum. While it is set, requests that fail

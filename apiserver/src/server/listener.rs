@@ -74,6 +74,12 @@ impl ConnectionLimit {
         Self { permits, max }
     }
 
+    /// Returns whether new clients have to wait. The listener holds one permit while it waits for a
+    /// client.
+    pub(super) fn is_reached(&self) -> bool {
+        self.permits.available_permits() == 0
+    }
+
     /// Returns the approximate memory use of the open connections.
     pub(super) fn memory_bytes(&self) -> usize {
         (self.max - self.permits.available_permits()) * CONNECTION_BYTES

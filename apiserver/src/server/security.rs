@@ -17,6 +17,7 @@ use crate::error::ConfigError;
 use crate::error::StartError;
 use crate::filters::flow_control::controller::{FlowControlSettings, FlowController};
 use crate::storage::encryption::keyring::Keyring;
+use crate::storage::encryption::providers::KeyNames;
 
 /// Security settings. By default only flow control is enabled.
 #[derive(Default)]
@@ -112,6 +113,11 @@ impl SecurityConfig {
             ));
         }
         Ok(config)
+    }
+
+    /// Returns the names of the current encryption keys.
+    pub fn key_names(&self) -> KeyNames {
+        self.keyring.key_names()
     }
 
     /// Allows anonymous requests to the paths with this prefix, regardless of the settings. Their

@@ -143,6 +143,12 @@ impl Health {
         self.checks().iter().all(|check| (check.run)().is_ok())
     }
 
+    /// Returns whether `/readyz?exclude=NAME` would pass.
+    pub(crate) fn is_ready_except(&self, name: &str) -> bool {
+        let passes = |check: &Check<'_>| check.is_named(name) || (check.run)().is_ok();
+        self.checks().iter().all(passes)
+    }
+
     /// Serves a health path; `None` for any other path. Any single check can be requested under any
     /// endpoint.
     pub(crate) fn serve(&self, path: &str, query: &Query) -> Option<Response<Body>> {

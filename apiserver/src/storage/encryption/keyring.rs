@@ -10,7 +10,7 @@ use prometheus_client::metrics::gauge::{ConstGauge, Gauge};
 use prometheus_client::registry::Registry;
 
 use super::error::EncryptionError;
-use super::providers::{Providers, is_encrypted};
+use super::providers::{KeyNames, Providers, is_encrypted};
 use crate::error::ConfigError;
 use crate::util::config_file;
 
@@ -56,6 +56,10 @@ impl Keyring {
             .read()
             .unwrap_or_else(PoisonError::into_inner)
             .clone()
+    }
+
+    pub(crate) fn key_names(&self) -> KeyNames {
+        self.providers().key_names()
     }
 
     /// Reloads the providers if the file has changed.

@@ -14,7 +14,7 @@ mod error;
 mod gcm;
 pub(crate) mod keyring;
 mod kms;
-mod providers;
+pub(crate) mod providers;
 pub(crate) mod rotation;
 mod secretbox;
 pub(crate) mod store;

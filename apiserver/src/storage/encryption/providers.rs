@@ -20,6 +20,7 @@ use ring::aead::AES_128_GCM;
 use ring::aead::AES_256_GCM;
 use ring::aead::LessSafeKey;
 use ring::aead::UnboundKey;
+use ring::hmac;
 use serde::Deserialize;
 use std::collections::BTreeSet;
 
@@ -104,10 +105,19 @@ impl LocalKey {
 struct Provider {
     /// The prefix of the values that this provider encrypts.
     value_prefix: String,
+    /// Identifies the key without revealing it. Empty for a KMS plugin.
+    fingerprint: String,
     cipher: Cipher,
 }
 
 impl Provider {
+    /// Returns a name such as `aesgcm:v1:one:8f3a01bc`, which is equal on two servers if they have
+    /// the same key.
+    fn key_name(&self) -> String {
+        let name = format!("{}{}", self.value_prefix, self.fingerprint);
+        name[ENCRYPTED_PREFIX.len()..].trim_end_matches(':').into()
+    }
+
     /// Returns the ciphertext after the prefix, if this provider's prefix matches.
     fn strip_value_prefix(&self, value: &Bytes) -> Option<Bytes> {
         value
@@ -125,6 +135,15 @@ struct ProviderGroup {
 
 #[derive(Default)]
 pub(super) struct Providers(Vec<ProviderGroup>);
+
+/// The names of a server's encryption keys, for comparison with other servers.
+#[derive(Clone, Debug, Default)]
+pub struct KeyNames {
+    /// The keys with which it encrypts.
+    pub write: BTreeSet<String>,
+    /// The keys with which it can decrypt.
+    pub read: BTreeSet<String>,
+}
 
 /// Returns whether a stored value is encrypted.
 pub(super) fn is_encrypted(key: &[u8], value: &[u8]) -> bool {
@@ -150,6 +169,19 @@ impl Providers {
                 .map_err(|error| ConfigError::within(format!("resources[{index}]"), error))
         });
         groups.collect::<Result<_, _>>().map(Self)
+    }
+
+    pub(super) fn key_names(&self) -> KeyNames {
+        let groups = || self.0.iter().map(|group| &group.providers);
+        let first = groups().filter_map(|providers| providers.first()?.as_ref());
+        KeyNames {
+            write: first.map(Provider::key_name).collect(),
+            read: groups()
+                .flatten()
+                .flatten()
+                .map(Provider::key_name)
+                .collect(),
+        }
     }
 
     fn write_provider(&self, key: &[u8]) -> Option<&Provider> {
@@ -191,6 +223,7 @@ impl Providers {
         let Some(Provider {
             value_prefix,
             cipher,
+            ..
         }) = self.write_provider(key)
         else {
             return Ok(plaintext.clone());
@@ -331,6 +364,7 @@ fn build_provider(kind: &str, name: &str, cipher: Cipher) -> Result<Provider, Co
     }
     Ok(Provider {
         value_prefix: format!("{ENCRYPTED_PREFIX}{kind}:{name}:"),
+        fingerprint: String::new(),
         cipher,
     })
 }
@@ -348,15 +382,26 @@ fn local_providers(
         )));
     }
     let provider = |KeyConfiguration { name, secret }: &KeyConfiguration| {
-        let key = parse(&STANDARD.decode(secret.trim()).unwrap_or_default()).ok_or_else(|| {
+        let secret = STANDARD.decode(secret.trim()).unwrap_or_default();
+        let key = parse(&secret).ok_or_else(|| {
             ConfigError::Invalid(format!(
                 "the secret of {name:?} must be {sizes} bytes in base64: \
                  `head -c 32 /dev/urandom | base64`"
             ))
         })?;
-        build_provider(&format!("{kind}:v1"), name, Cipher::Local(key)).map(Some)
+        Ok(Some(Provider {
+            fingerprint: fingerprint(&secret),
+            ..build_provider(&format!("{kind}:v1"), name, Cipher::Local(key))?
+        }))
     };
     keys.iter().map(provider).collect()
+}
+
+fn fingerprint(secret: &[u8]) -> String {
+    let key = hmac::Key::new(hmac::HMAC_SHA256, secret);
+    let tag = hmac::sign(&key, b"kontiki key fingerprint");
+    let bytes = tag.as_ref().iter().take(4);
+    bytes.map(|byte| format!("{byte:02x}")).collect()
 }
 
 /// Returns the storage key prefixes for a resource pattern such as `secrets`,
