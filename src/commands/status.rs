@@ -64,10 +64,9 @@ pub(crate) async fn run(args: &StatusArgs) -> Result<()> {
             .filter(|expected| report.nodes.iter().all(|node| node.name != expected.name))
         {
             let remedy = format!("check its log in {}", args.data_dir.join("log").display());
-            report.problems.push(Problem {
-                what: format!("{} has not registered", missing.name),
-                cure: remedy,
-            });
+            let description = format!("{} has not registered", missing.name);
+            let problem = Problem::new(&missing.name, "node", description, remedy);
+            report.problems.push(problem);
         }
     }
     if args.json {
@@ -156,6 +155,7 @@ fn print_report(report: &StatusReport, pids: &BTreeMap<String, String>) {
     for Problem {
         what: description,
         cure: remedy,
+        ..
     } in &report.problems
     {
         // Part of this text comes from nodes. Strip control characters, so that they cannot inject
@@ -171,9 +171,10 @@ fn print_report(report: &StatusReport, pids: &BTreeMap<String, String>) {
 }
 
 fn member_row(member: &Member, now: i64) -> Vec<String> {
+    let unfit = if member.unfit { ",unfit" } else { "" };
     let mut row = vec![
         member.name.clone(),
-        format!("{:?}", member.role).to_lowercase(),
+        format!("{:?}{unfit}", member.role).to_lowercase(),
     ];
     if let Some(vitals) = &member.vitals {
         row.extend([vitals.term, vitals.applied, vitals.lag].map(|number| number.to_string()));

@@ -17,6 +17,7 @@ mod drivers;
 mod etcdctl;
 mod experiments;
 mod failover;
+mod fitness;
 mod grpc;
 mod guards;
 mod import_cycles;

@@ -380,6 +380,10 @@ fn witness_is_recovered_only_with_the_encryption_keys() {
         .install(&format!("kontiki server install {WITH_KEYS}"))
         .expect_ok();
     let [server, agent, _] = join_commands(&printed);
+    assert_fails_with(
+        witness.install(&server),
+        "differs from c1 in --encryption-provider-config: it uses none",
+    );
     witness.install(&format!("{server} --witness")).expect_ok();
     w1.install(&agent).expect_ok();
     c1.run("kubectl create secret generic db --from-literal=a=b")

@@ -10,6 +10,7 @@
 //! - `memory`: the memory budget of a server.
 //! - `config`: the flags of a server and an agent, and the file that holds them.
 //! - `store`: configures and runs a server's store member.
+//! - `fitness`: makes a sick server leave leadership and clients to the others.
 //! - `lifecycle`: membership, certificate renewal, CA rotation and upgrades of a running cluster.
 //! - `status`: the status report and the web console.
 //! - `server`, `agent`: assemble a server and a node agent from their flags.
@@ -29,6 +30,7 @@ pub mod backup;
 pub mod client;
 pub mod config;
 pub mod doctor;
+mod fitness;
 pub mod history;
 pub mod host;
 pub mod install;

@@ -18,9 +18,8 @@ use kontiki_apiserver::{
     ApiConfig, ApiHandle, ApiServer, Caller, CheckFailure, ClientIdentity, ExtraCheck,
     ExtraMetrics, SecurityConfig, ServiceNetwork, TlsConfig,
 };
-use kontiki_base::Term;
 use kontiki_base::env::Env;
-use kontiki_client::ApiConfig as ClientConfig;
+use kontiki_client::{AbortOnDrop, ApiConfig as ClientConfig};
 use kontiki_control::cluster_network::ClusterNetwork;
 use kontiki_control::cluster_state::Settings;
 use kontiki_proto::env::{SystemEnv, terminated};
@@ -33,11 +32,14 @@ use crate::client::local::{LocalServer, with_local_server};
 use crate::config::check::load_static_tokens;
 use crate::config::server::ServerArgs;
 use crate::config::tls::TlsArgs;
+use crate::fitness::local::{Collector, ServerParts, announce_shutdown};
+use crate::fitness::{Monitor, Verdict, write_guard};
 use crate::host::files::read_file;
 use crate::lifecycle::installed::InstalledServer;
 use crate::lifecycle::tasks::ServerLifecycle;
 use crate::lifecycle::{data_format, diagnosis, installed, network, witness};
 use crate::memory::MemoryManager;
+use crate::status::{ProblemCounts, StatusReporter};
 use crate::store::config::member_config;
 use crate::store::runtime::{StoreRuntime, reload_on_hangup, wait_for_failure};
 
@@ -82,63 +84,88 @@ async fn run_server(mut args: ServerArgs) -> Result<()> {
         .map(ServerBackups::new)
         .transpose()?
         .map(Arc::new);
-    let (_store_runtime, store) = StoreRuntime::start(store_config).await?;
-    crate::status::register_vitals_source(
-        store.service(),
-        &args.tls.cert,
-        memory.clone(),
-        backups.clone(),
-    );
-    let format_ready = tokio::select! {
+    let (store_runtime, store) = StoreRuntime::start(store_config).await?;
+    let collector = Collector {
+        args: &args,
+        installed_api: installed.as_ref().and_then(|server| server.api),
+        store: Arc::downgrade(store.service()),
+        memory,
+        backups,
+    };
+    let monitor = Monitor::start(
+        store.service().clone(),
+        &store_runtime.handle,
+        collector.initial_state(&security.key_names()),
+    )?;
+    let run_member = async {
+        let format_ready = wait_for_format(&args, &store).await;
+        if !matches!(format_ready, Ok(true)) {
+            monitor.shut_down_with(store).await;
+            return format_ready.map(drop);
+        }
+        let known_network = installed
+            .as_ref()
+            .map(|server| server.network.clone())
+            .unwrap_or_default();
+        let backups = collector.backups.clone();
+        let lifecycle =
+            ServerLifecycle::new(&args, installed, &store, store_cas, backups, &monitor)?;
+        if args.machine.witness {
+            witness::run(lifecycle, store, collector).await
+        } else {
+            Box::pin(serve(
+                env,
+                store,
+                lifecycle,
+                security,
+                collector,
+                known_network,
+            ))
+            .await
+        }
+    };
+    tokio::select! {
+        outcome = Box::pin(run_member) => outcome,
+        error = monitor.pulse() => Err(error),
+    }
+}
+
+/// Waits until the cluster has the data format that this server writes. Returns false if the
+/// process is terminated first.
+async fn wait_for_format(args: &ServerArgs, store: &StoreHandle) -> Result<bool> {
+    tokio::select! {
         format_ready =
             data_format::wait_for_format(store.service(), args.security.required_format()) => {
             format_ready.map(|()| true)
         }
-        reason = wait_for_failure(&store) => Err(anyhow::anyhow!("the store stopped: {reason}")),
+        reason = wait_for_failure(store) => Err(anyhow::anyhow!("the store stopped: {reason}")),
         () = terminated() => Ok(false),
-    };
-    if !matches!(format_ready, Ok(true)) {
-        store.shutdown().await;
-        return format_ready.map(drop);
-    }
-    let known_network = installed
-        .as_ref()
-        .map(|server| server.network.clone())
-        .unwrap_or_default();
-    let lifecycle = ServerLifecycle::new(&args, installed, &store, store_cas, backups)?;
-    if args.machine.witness {
-        witness::run(lifecycle, store).await
-    } else {
-        Box::pin(serve(
-            &args,
-            env,
-            store,
-            lifecycle,
-            security,
-            memory,
-            known_network,
-        ))
-        .await
     }
 }
 
 /// Runs the API server, controllers and scheduler on top of the store, then shuts everything down
 /// in order.
 async fn serve(
-    args: &ServerArgs,
     env: Arc<dyn Env>,
     store: StoreHandle,
     lifecycle: ServerLifecycle<'_>,
     security: SecurityConfig,
-    memory: Arc<MemoryManager>,
+    collector: Collector<'_>,
     known_network: watch::Sender<Option<ClusterNetwork>>,
 ) -> Result<()> {
+    let args = collector.args;
+    let memory = &collector.memory;
+    let monitor = lifecycle.monitor;
+    monitor.wait_for_peers().await;
     // Node sessions need confirmed leadership: a leader that has lost its quorum must redirect
     // nodes to its successor.
-    let confirmed_leadership = watch_leadership(store.status(), |status| {
-        status.leader.and(status.leader_term())
+    let confirmed_leadership = watch_state(&store, monitor, |raft, _| {
+        raft.leader.and(raft.leader_term())
     });
-    let leadership = watch_leadership(store.status(), RaftStatus::leader_term);
+    // Controllers delete what has expired, so they must not act on a wrong clock.
+    let leadership = watch_state(&store, monitor, |raft, verdict| {
+        raft.leader_term().filter(|_| !verdict.has_wrong_clock)
+    });
     let liveness = Arc::new(Liveness::new(env.clone()));
     let client = lifecycle.client_config();
     let root_ca = String::from_utf8(read_file(&args.tls.ca)?)
@@ -150,17 +177,8 @@ async fn serve(
         ..Settings::default()
     };
     let metrics = Arc::new(Metrics::default());
-    let write_controller_metrics = metrics.text_encoder();
-    let memory_manager = memory.clone();
-    let backups = lifecycle.backups.clone();
-    let extra_metrics: ExtraMetrics = Arc::new(move |text: &mut String| {
-        write_controller_metrics(text);
-        memory_manager.write_metrics(text);
-        backups
-            .iter()
-            .for_each(|backups| backups.write_metrics(text));
-        crate::status::write_process_metrics(text);
-    });
+    let problem_counts = ProblemCounts::default();
+    let extra_metrics = extra_metrics(&metrics, &collector, problem_counts.clone());
     let local_server = LocalServer::default();
     let local_client = with_local_server(client.clone(), local_server.clone());
     let caches = Caches::new(&local_client, env.clone(), metrics, settings)?;
@@ -183,13 +201,14 @@ async fn serve(
     let sessions = tonic::service::Routes::new(sessions)
         .into_axum_router()
         .reset_fallback();
-    let sessions = sessions.merge(crate::status::routes(store.service(), caches.clone()));
+    let reporter = StatusReporter::new(store.service(), caches.clone(), monitor.verdict());
+    let sessions = sessions.merge(crate::status::routes(&reporter));
     let sessions = sessions.merge(network::routes(known_network.subscribe()));
     let service_network = watch::Sender::default();
     let informers = informers_check(caches.clone(), args, lifecycle.client_config());
     let api = api_config(
         args,
-        store.kv(),
+        write_guard::guard(store.kv(), monitor.verdict()),
         env.clone(),
         sessions,
         service_network.subscribe(),
@@ -225,7 +244,13 @@ async fn serve(
         known_network.subscribe(),
         stopped,
     ));
+    let _count_problems = AbortOnDrop::spawn(&env, "count-problems", problem_counts.run(reporter));
+    let parts = ServerParts {
+        api: &api,
+        caches: &caches,
+    };
     let outcome = tokio::select! {
+        () = collector.run(monitor, lifecycle.subscribe_client_config(), Some(parts)) => Ok(()),
         () = terminated() => Ok(()),
         Err(reason) = publish_network(args, &store, (&known_network, &service_network)) => Err(reason),
         () = reload_on_hangup(&store) => Ok(()),
@@ -239,6 +264,7 @@ async fn serve(
             Err(e) => Err(e).context("cannot start the controllers"),
         },
     };
+    announce_shutdown(monitor);
     // Transfer leadership first, so that the next leader starts while this member is still
     // finishing its work.
     store.transfer_leadership().await;
@@ -249,8 +275,28 @@ async fn serve(
     }
     let _ = tokio::time::timeout(TASK_SHUTDOWN_TIMEOUT, reflectors).await;
     api.shutdown().await;
-    store.shutdown().await;
+    monitor.shut_down_with(store).await;
     outcome
+}
+
+/// Returns the function that appends the metrics of everything but the API server to `/metrics`.
+fn extra_metrics(
+    controllers: &Arc<Metrics>,
+    collector: &Collector<'_>,
+    problem_counts: ProblemCounts,
+) -> ExtraMetrics {
+    let write_controller_metrics = controllers.text_encoder();
+    let memory = collector.memory.clone();
+    let backups = collector.backups.clone();
+    Arc::new(move |text: &mut String| {
+        write_controller_metrics(text);
+        memory.write_metrics(text);
+        backups
+            .iter()
+            .for_each(|backups| backups.write_metrics(text));
+        problem_counts.write_metrics(text);
+        crate::status::write_process_metrics(text);
+    })
 }
 
 /// Waits for the cluster's network settings, and passes them to the parts of the server.
@@ -310,18 +356,25 @@ async fn wait_for_stop(mut stopped: watch::Receiver<bool>) {
     let _ = stopped.wait_for(|stop| *stop).await;
 }
 
-/// Returns a channel that holds `Some(term)` while this member is the leader in `term`.
-fn watch_leadership(
-    mut status: watch::Receiver<RaftStatus>,
-    led_term: fn(&RaftStatus) -> Option<Term>,
-) -> watch::Receiver<Option<Term>> {
-    let (sender, receiver) = watch::channel(led_term(&status.borrow()));
+/// Returns a channel that holds the current result of `derive`, and the default value once the store
+/// has stopped.
+fn watch_state<T: Copy + Default + PartialEq + Send + Sync + 'static>(
+    store: &StoreHandle,
+    monitor: &Monitor,
+    derive: fn(&RaftStatus, &Verdict) -> T,
+) -> watch::Receiver<T> {
+    let mut status = store.status();
+    let mut verdict = monitor.verdict();
+    let (sender, receiver) = watch::channel(derive(&status.borrow(), &verdict.borrow()));
     tokio::spawn(async move {
-        while status.changed().await.is_ok() {
-            let term = led_term(&status.borrow_and_update());
-            sender.send_if_modified(|current| std::mem::replace(current, term) != term);
+        while tokio::select! {
+            changed = status.changed() => changed.is_ok(),
+            changed = verdict.changed() => changed.is_ok(),
+        } {
+            let value = derive(&status.borrow_and_update(), &verdict.borrow_and_update());
+            sender.send_if_modified(|current| std::mem::replace(current, value) != value);
         }
-        let _ = sender.send(None);
+        sender.send_replace(T::default());
     });
     receiver
 }

@@ -22,6 +22,8 @@ use super::liveness::Liveness;
 const BATCH_INTERVAL: Duration = Duration::from_millis(300);
 /// A peer that does not respond within this time is assumed not to be the leader.
 const PEER_TIMEOUT: Duration = Duration::from_millis(800);
+/// Fewer rounds fail during an ordinary election.
+const FAILED_ROUNDS_BEFORE_WARNING: u32 = 8;
 
 pub(super) struct HeartbeatRelay {
     server: String,
@@ -83,6 +85,7 @@ impl HeartbeatRelay {
 
     /// Relays heartbeats until the future is dropped.
     pub(super) async fn run(self: Arc<Self>) {
+        let mut failed_rounds = 0_u32;
         loop {
             self.env.sleep(BATCH_INTERVAL).await;
             let nodes = std::mem::take(&mut self.lock().pending);
@@ -91,7 +94,14 @@ impl HeartbeatRelay {
             }
             if self.deliver(&nodes).await {
                 self.lock().last_delivered = Some(self.env.now_mono());
+                failed_rounds = 0;
             } else {
+                failed_rounds = failed_rounds.saturating_add(1);
+                if failed_rounds == FAILED_ROUNDS_BEFORE_WARNING {
+                    tracing::warn!(
+                        "cannot relay node heartbeats: no server's API port answers as the leader"
+                    );
+                }
                 // Retry in the next round, with their increased age.
                 self.lock().pending.extend(nodes);
             }

@@ -45,6 +45,10 @@ fn parse_size(text: &str) -> Result<u64> {
 }
 
 impl HistoryArgs {
+    pub(crate) const fn retention(&self) -> Duration {
+        self.history_retention
+    }
+
     /// Returns `None` if the history is turned off.
     pub(crate) fn settings(&self, data_dir: &Path) -> Result<Option<HistorySettings>> {
         if self.history_retention.is_zero() {

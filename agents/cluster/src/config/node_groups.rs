@@ -127,6 +127,10 @@ impl AutoscalerArgs {
 }
 
 impl NodeGroupArgs {
+    pub(crate) const fn has_provider(&self) -> bool {
+        self.node_provider.is_some()
+    }
+
     /// Configures the autoscaler with the provider, if there is one. The connection is made on
     /// first use.
     pub(crate) fn apply(&self, autoscaler: &AutoscalerState) -> Result<()> {

@@ -7,8 +7,9 @@ use std::time::Duration;
 use anyhow::{Context as _, Result};
 use clap::{ArgAction, ArgGroup, Args};
 use kontiki_apiserver::{
-    AuditLogSettings, AuditSettings, AuditWebhookSettings, FlowControlSettings, OidcSettings,
-    RemoteSettings, SecurityConfig, SecuritySettings, SigningSettings, TokenWebhookSettings,
+    AuditLogSettings, AuditSettings, AuditWebhookSettings, FlowControlSettings, KeyNames,
+    OidcSettings, RemoteSettings, SecurityConfig, SecuritySettings, SigningSettings,
+    TokenWebhookSettings,
 };
 use kontiki_base::format;
 use kontiki_machinery::duration_flags::parse_duration;
@@ -361,6 +362,35 @@ impl SecurityArgs {
         } else {
             format::INITIAL_FORMAT
         }
+    }
+
+    /// Returns the name and value of each flag that should be the same on all servers. The path of a
+    /// file may differ, so only its presence counts.
+    pub(crate) fn shared_settings(&self) -> [(&'static str, String); 5] {
+        let presence = |file: &Option<PathBuf>| if file.is_some() { "set" } else { "none" }.into();
+        let issuer = self.oidc_issuer_url.as_deref().unwrap_or("none");
+        [
+            ("--anonymous-auth", self.anonymous_auth.to_string()),
+            ("--audit-policy-file", presence(&self.audit_policy_file)),
+            (
+                "--authentication-config",
+                presence(&self.authentication_config),
+            ),
+            (
+                "--authentication-token-webhook-config-file",
+                presence(&self.token_webhook),
+            ),
+            ("--oidc-issuer-url", issuer.into()),
+        ]
+    }
+
+    /// Reads the names of the encryption keys.
+    pub(crate) async fn key_names(&self) -> Result<KeyNames> {
+        let settings = SecuritySettings {
+            encryption: self.encryption_provider_config.clone(),
+            ..SecuritySettings::default()
+        };
+        Ok(SecurityConfig::open(settings).await?.key_names())
     }
 
     fn has_oidc_options(&self) -> bool {

@@ -196,14 +196,16 @@ pub(crate) fn local_url(scheme: &str, listen: SocketAddr) -> String {
     format!("{scheme}://{}", SocketAddr::new(ip, listen.port()))
 }
 
+/// Returns whether this host's listener on `listen` gets the connections to `addr`.
+pub(crate) fn is_served_by(addr: SocketAddr, listen: SocketAddr) -> bool {
+    addr == listen
+        || (addr.port() == listen.port() && listen.ip().is_unspecified() && is_local(addr.ip()))
+}
+
 /// Moves the server that listens on `listen` to the front, so that its controllers do not wait for
 /// another, unresponsive server.
 pub(crate) fn sort_local_first(mut urls: Vec<String>, listen: SocketAddr) -> Vec<String> {
-    let is_this_server = |addr: SocketAddr| {
-        addr == listen
-            || (addr.port() == listen.port() && listen.ip().is_unspecified() && is_local(addr.ip()))
-    };
-    urls.sort_by_cached_key(|url| !resolve(url).is_some_and(is_this_server));
+    urls.sort_by_cached_key(|url| !resolve(url).is_some_and(|addr| is_served_by(addr, listen)));
     urls
 }
 

@@ -20,6 +20,7 @@ use crate::client::machines::FailoverClient;
 use crate::config::check::check_server_files;
 use crate::config::file::Settings;
 use crate::config::server::{InitialClusterState, ServerArgs};
+use crate::fitness::settings;
 use crate::host::address;
 use crate::host::address::local_url;
 use crate::host::files::{create_private_dir, write_private};
@@ -234,15 +235,20 @@ async fn join_cluster(
         .context("--token is required: create one with `kontiki token create server`")?;
     eprintln!("joining {url} as {} at {}", args.member.name, peer.ip());
     create_private_dir(&args.member.data_dir)?;
+    let keys = Box::pin(args.security.key_names()).await?;
     let request = &JoinRequest {
         token: token.to_string(),
         name: args.member.name.clone(),
         peer: peer.to_string(),
         replace,
+        settings: settings::for_join(settings::of_server(args, &keys)),
     };
     let response = FailoverClient::with_pin([url], token.pin)?
         .call(async |mut server| server.join(request.clone()).await)
         .await?;
+    for warning in &response.warnings {
+        eprintln!("warning: {warning}");
+    }
     installer.set("initial-cluster", response.members);
     installer.set("initial-cluster-token", response.cluster_token);
     installer.set("initial-cluster-state", "existing");

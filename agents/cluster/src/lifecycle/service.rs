@@ -13,6 +13,7 @@ use kontiki_proto::machine::machines_server::{Machines, MachinesServer};
 use kontiki_proto::machine::{self as pb, Nothing};
 use kontiki_proto::revocation::key_id;
 use rcgen::PublicKeyData as _;
+use tokio::sync::watch;
 use tonic::{Request, Response, Status};
 
 use super::installed::InstalledServer;
@@ -23,6 +24,7 @@ use super::records::{
 };
 use super::{ca_rotation, revocation};
 use crate::config::machine::MAX_LIFETIME_SECS;
+use crate::fitness::{LocalState, Verdict, settings};
 use crate::host::address::{host_port, validate_name};
 use crate::pki::ca::CaKind;
 use crate::pki::certificate::{SigningRequest, unix_now};
@@ -39,6 +41,8 @@ pub(super) struct MachinesService {
     pub(super) installed: Arc<InstalledServer>,
     pub(super) records: Records,
     pub(super) ready: Arc<AtomicBool>,
+    pub(super) verdict: watch::Receiver<Verdict>,
+    pub(super) state: watch::Receiver<LocalState>,
 }
 
 fn invalid(error: impl std::fmt::Display) -> Status {
@@ -120,6 +124,37 @@ impl MachinesService {
         )
         .into_axum_router()
         .reset_fallback()
+    }
+
+    /// A certificate that a wrong clock has dated would lock its holder out.
+    fn ensure_clock_is_right(&self) -> Result<(), Status> {
+        if self.verdict.borrow().has_wrong_clock {
+            return Err(Status::unavailable(
+                "this server's clock differs from that of the other servers: use another server",
+            ));
+        }
+        Ok(())
+    }
+
+    /// Rejects a joining server that could not serve with its settings. Returns warnings about its
+    /// other differences.
+    fn compare_settings(&self, joining: Vec<pb::Setting>) -> Result<Vec<String>, Status> {
+        let name = &self.installed.name;
+        if let Some(problem) = &self.verdict.borrow().unfit_reason {
+            return Err(Status::unavailable(format!(
+                "{name} {}: join through another server",
+                problem.description
+            )));
+        }
+        let own = self.state.borrow().fitness.settings.clone();
+        let differences = settings::compare_joining(joining, &own, name);
+        if differences.errors.is_empty() {
+            return Ok(differences.warnings);
+        }
+        Err(Status::failed_precondition(format!(
+            "{}. Repeat the command with the setting of {name}, which is in its config.yaml",
+            differences.errors.join("; ")
+        )))
     }
 
     async fn authorize_token(&self, token: &str, role: Role) -> Result<JoinToken, Status> {
@@ -343,10 +378,12 @@ impl Machines for MachinesService {
             name,
             peer,
             replace,
+            settings,
         } = request.into_inner();
         self.authorize_token(&token, Role::Server).await?;
         validate_name(&name).map_err(invalid)?;
         let peer: SocketAddr = peer.parse().map_err(invalid)?;
+        let warnings = self.compare_settings(settings)?;
         membership::add_learner(&self.records, &name, &format!("https://{peer}"), replace).await?;
         let members = membership::linearizable_members(&self.records.0)
             .await
@@ -363,6 +400,7 @@ impl Machines for MachinesService {
                 })
                 .collect(),
             cluster_token: self.installed.cluster_token.clone(),
+            warnings,
         }))
     }
 
@@ -372,6 +410,7 @@ impl Machines for MachinesService {
         &self,
         request: Request<pb::CertifyRequest>,
     ) -> RpcResult<pb::CertifyResponse> {
+        self.ensure_clock_is_right()?;
         let request = request.into_inner();
         let role = parse_role(&request.role)?;
         let csr = SigningRequest::parse(&request.request).map_err(invalid)?;

@@ -25,6 +25,8 @@ use crate::backup::server::ServerBackups;
 use crate::client::cert_manager::{publish_config, same_credentials};
 use crate::config::server::ServerArgs;
 use crate::config::tls::load_client_config;
+use crate::fitness::Monitor;
+use crate::fitness::local::READINESS_CHECK;
 use crate::host::address::{local_url, sort_local_first};
 use crate::pki::ca::CaKind;
 use crate::pki::leaf::LeafCert;
@@ -45,6 +47,7 @@ pub(crate) struct ServerLifecycle<'a> {
     /// The node CA bundle. Empty unless the server is installed.
     node_ca: watch::Sender<Vec<u8>>,
     store_cas: Vec<Pem>,
+    pub(crate) monitor: &'a Monitor,
     registered: AtomicBool,
     ready: Arc<AtomicBool>,
     shutting_down: Arc<AtomicBool>,
@@ -65,6 +68,7 @@ impl<'a> ServerLifecycle<'a> {
         store: &StoreHandle,
         store_cas: Vec<Pem>,
         backups: Option<Arc<ServerBackups>>,
+        monitor: &'a Monitor,
     ) -> Result<Self> {
         let mut endpoints = sort_local_first(args.api_servers.clone(), args.listen_api);
         if endpoints.is_empty() {
@@ -79,6 +83,7 @@ impl<'a> ServerLifecycle<'a> {
                     .unwrap_or_default(),
             ),
             store_cas,
+            monitor,
             installed: installed.map(Arc::new),
             records: Records(store.service().clone()),
             backups,
@@ -103,7 +108,7 @@ impl<'a> ServerLifecycle<'a> {
         self.clients.subscribe()
     }
 
-    /// Adds the shutdown readiness check and, on an installed server, the node CA, the advertised
+    /// Adds the readiness checks for shutdown and fitness and, on an installed server, the node CA, the advertised
     /// addresses and the Machines service.
     pub(crate) async fn extend_api_config(&self, mut api: ApiConfig) -> ApiConfig {
         let shutting_down = self.shutting_down.clone();
@@ -116,6 +121,17 @@ impl<'a> ServerLifecycle<'a> {
         };
         api.extra_checks
             .push(("staying", Arc::new(check_not_stopping)));
+        let verdict = self.monitor.verdict();
+        // Anonymous users can read the reason, so it has only the cause.
+        let check_fit = move || match &verdict.borrow().unfit_reason {
+            Some(problem) => Err(CheckFailure(format!(
+                "{}: see `kontiki status`",
+                problem.cause
+            ))),
+            None => Ok(()),
+        };
+        api.extra_checks
+            .push((READINESS_CHECK, Arc::new(check_fit)));
         let Some(installed) = &self.installed else {
             return api;
         };
@@ -141,6 +157,8 @@ impl<'a> ServerLifecycle<'a> {
             installed: installed.clone(),
             records: self.records.clone(),
             ready: self.ready.clone(),
+            verdict: self.monitor.verdict(),
+            state: self.monitor.state(),
         };
         api.extra_routes = Some(
             api.extra_routes
@@ -289,8 +307,12 @@ impl<'a> ServerLifecycle<'a> {
                     .extend(others.map(|api| format!("https://{api}")));
             }
             publish_config(&self.clients, next);
+            let unfit = self.monitor.verdict().borrow().unfit.clone();
+            api.set_unfit_addresses(unfit.into_values().flatten().collect());
+            // `install` waits for this flag. Fitness is left out, because the first server of a
+            // rolling change can be unfit until the second one has it too.
             self.ready.store(
-                api.is_ready() && self.registered.load(Ordering::Relaxed),
+                api.is_ready_except(READINESS_CHECK) && self.registered.load(Ordering::Relaxed),
                 Ordering::Relaxed,
             );
             sleep(SYNC_INTERVAL).await;

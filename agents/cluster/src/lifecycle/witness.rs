@@ -5,24 +5,33 @@ use std::time::Duration;
 use anyhow::{Result, bail};
 use kontiki_proto::env::terminated;
 use kontiki_store::server::StoreHandle;
+use tokio::sync::watch;
 
 use super::records::{Records, SERVERS_PREFIX, ServerRecord, server_key};
 use super::tasks::ServerLifecycle;
+use crate::fitness::Verdict;
+use crate::fitness::local::Collector;
 use crate::store::runtime::{reload_on_hangup, wait_for_failure};
 
 const TRANSFER_RETRY_INTERVAL: Duration = Duration::from_millis(100);
 
 /// Runs the witness until the process is terminated or the store fails.
-pub(crate) async fn run(lifecycle: ServerLifecycle<'_>, store: StoreHandle) -> Result<()> {
+pub(crate) async fn run(
+    lifecycle: ServerLifecycle<'_>,
+    store: StoreHandle,
+    collector: Collector<'_>,
+) -> Result<()> {
+    let monitor = lifecycle.monitor;
     tokio::select! {
         () = terminated() => {}
         () = reload_on_hangup(&store) => {}
         () = lifecycle.run(None) => {}
-        () = transfer_leadership_away(Records(store.service().clone())) => {}
+        () = collector.run(monitor, lifecycle.subscribe_client_config(), None) => {}
+        () = transfer_leadership_away(Records(store.service().clone()), monitor.verdict()) => {}
         reason = wait_for_failure(&store) => bail!("the store stopped: {reason}"),
     }
     drop(lifecycle);
-    store.shutdown().await;
+    monitor.shut_down_with(store).await;
     Ok(())
 }
 
@@ -31,7 +40,7 @@ pub(crate) async fn run(lifecycle: ServerLifecycle<'_>, store: StoreHandle) -> R
 ///
 /// A witness must still be electable, since it may be the only member with the latest entries. It
 /// replicates them and then hands over.
-async fn transfer_leadership_away(records: Records) {
+async fn transfer_leadership_away(records: Records, verdict: watch::Receiver<Verdict>) {
     let mut status = records.0.status.clone();
     while status
         .wait_for(|raft| raft.leader_term().is_some())
@@ -58,7 +67,8 @@ async fn transfer_leadership_away(records: Records) {
             .matched
             .iter()
             .filter(|(id, _)| has_api(*id) && is_voter(*id) && reachable.contains(id));
-        if let Some((successor, _)) = candidates.max_by_key(|(_, matched)| *matched)
+        let is_fit = |id| !verdict.borrow().unfit.contains_key(&id);
+        if let Some((successor, _)) = candidates.max_by_key(|(id, matched)| (is_fit(*id), *matched))
             && let Err(error) = records.0.consensus.transfer_leader(*successor).await
         {
             tracing::info!(%error, "the witness could not transfer leadership; retrying");

@@ -1,6 +1,7 @@
 //! Enforces a server's memory budget, and reports the usage of each consumer.
 
 use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use kontiki_agents::Caches;
@@ -41,6 +42,7 @@ const MIN_RELEASE_BYTES: u64 = 8 << 20;
 pub(crate) struct MemoryManager {
     budget: Budget,
     usage: watch::Sender<Vec<(&'static str, u64)>>,
+    is_exhausted: AtomicBool,
 }
 
 impl MemoryManager {
@@ -56,11 +58,17 @@ impl MemoryManager {
         Arc::new(Self {
             budget: Budget(flag.map_or(allowed, |flag| flag.0.min(allowed))),
             usage: watch::Sender::default(),
+            is_exhausted: AtomicBool::new(false),
         })
     }
 
     pub(crate) fn budget(&self) -> u64 {
         self.budget.0
+    }
+
+    /// Returns whether the server rejects creates for lack of memory.
+    pub(crate) fn is_exhausted(&self) -> bool {
+        self.is_exhausted.load(Ordering::Relaxed)
     }
 
     /// Returns the store's share of the budget.
@@ -139,6 +147,8 @@ impl MemoryManager {
                 }
             }
             previous_pressure = pressure;
+            self.is_exhausted
+                .store(pressure == Pressure::Critical, Ordering::Relaxed);
             self.usage.send_replace(holders);
             sleep(CHECK_INTERVAL).await;
         }

@@ -9,6 +9,13 @@ groups:
     annotations:
       summary: '{{ $labels.instance }} is down'
       action: kontiki status
+  - alert: KontikiProblem
+    expr: max by (machine, cause) (kontiki_problems{job="kontiki"}) > 0
+    for: 2m
+    labels: {severity: warning}
+    annotations:
+      summary: 'kontiki status reports a problem: {{ $labels.cause }} {{ $labels.machine }}'
+      action: kontiki status
   - alert: KontikiNoLeader
     expr: etcd_server_has_leader{job="kontiki-store"} == 0
     for: 30s

@@ -2,6 +2,7 @@
 //! remedy.
 
 use super::report::{Backup, Member, Problem, Role, StatusReport, format_age};
+use crate::fitness::problem::{BEHIND, CLOCK, FILE_DESCRIPTORS, MEMORY, NO_LEADER, UNREACHABLE};
 
 /// A member that is further behind is reported.
 const MAX_LAG_ENTRIES: u64 = 1_000;
@@ -14,31 +15,40 @@ const MEMORY_WARNING_PERCENT: u64 = 85;
 /// A backup is overdue once it is late by its interval, but at least by this much.
 const MIN_BACKUP_GRACE_SECS: i64 = 600;
 
-fn problem(description: String, remedy: impl Into<String>) -> Problem {
-    Problem {
-        what: description,
-        cure: remedy.into(),
-    }
-}
-
-pub(super) fn problems(report: &StatusReport) -> Vec<Problem> {
-    let members = report
-        .members
-        .iter()
-        .flat_map(|member| member_problems(member, report));
+/// Returns all problems. `reported` are those that the members know of themselves. They are more
+/// exact, so they replace derived problems with the same machine and cause.
+pub(super) fn problems(report: &StatusReport, reported: &[Problem]) -> Vec<Problem> {
+    let quorum = quorum_problem(report);
+    let of_member = |member: &Member| {
+        let mut problems: Vec<Problem> = reported
+            .iter()
+            .filter(|problem| problem.machine == member.name)
+            .filter(|problem| quorum.is_none() || problem.cause != NO_LEADER)
+            .cloned()
+            .collect();
+        // These causes explain why a member does not respond.
+        let is_explained = |p: &Problem| p.cause == CLOCK || p.cause == FILE_DESCRIPTORS;
+        if member.role == Role::Down {
+            problems.retain(is_explained);
+            if problems.is_empty() {
+                problems.push(down_problem(member));
+            }
+            return problems;
+        }
+        let mut derived = member_problems(member, report);
+        derived.retain(|new| problems.iter().all(|known| known.cause != new.cause));
+        problems.extend(derived);
+        problems
+    };
+    let members = report.members.iter().flat_map(of_member);
     let nodes = report.nodes.iter().flat_map(|node| {
-        node.troubles.iter().map(|issue| {
-            problem(
-                format!("{} {issue}", node.name),
-                format!("kubectl describe node {}", node.name),
-            )
+        let name = &node.name;
+        node.troubles.iter().map(move |issue| {
+            let remedy = format!("kubectl describe node {name}");
+            Problem::new(name, "node", format!("{name} {issue}"), remedy)
         })
     });
-    quorum_problem(report)
-        .into_iter()
-        .chain(members)
-        .chain(nodes)
-        .collect()
+    quorum.iter().cloned().chain(members).chain(nodes).collect()
 }
 
 fn quorum_problem(report: &StatusReport) -> Option<Problem> {
@@ -52,15 +62,22 @@ fn quorum_problem(report: &StatusReport) -> Option<Problem> {
             report.server,
             voter_count / 2 + 1
         );
-        return Some(problem(
+        return Some(Problem::new(
+            "",
+            "no-quorum",
             description,
             "start the servers that are down; if they are permanently lost, run on the last \
              server: kontiki server install --recover",
         ));
     }
-    voters()
-        .all(|member| member.role != Role::Leader)
-        .then(|| problem("the cluster has no leader".into(), "kontiki why leader"))
+    voters().all(|member| member.role != Role::Leader).then(|| {
+        Problem::new(
+            "",
+            NO_LEADER,
+            "the cluster has no leader".into(),
+            "kontiki why leader",
+        )
+    })
 }
 
 fn backup_problem(name: &str, backup: &Backup, now: i64) -> Option<Problem> {
@@ -69,7 +86,9 @@ fn backup_problem(name: &str, backup: &Backup, now: i64) -> Option<Problem> {
     });
     let location = &backup.location;
     if backup.failing {
-        return Some(problem(
+        return Some(Problem::new(
+            name,
+            "backup",
             format!(
                 "{name} cannot back up to {location}, and {newest}: {}",
                 backup.last_error
@@ -85,36 +104,54 @@ fn backup_problem(name: &str, backup: &Backup, now: i64) -> Option<Problem> {
         .saturating_add(backup.interval_seconds)
         .max(backup.started);
     (now.saturating_sub(due) > backup.interval_seconds.max(MIN_BACKUP_GRACE_SECS)).then(|| {
-        problem(
+        Problem::new(
+            name,
+            "backup",
             format!("the backup of {name} to {location} is overdue: {newest}"),
             "check its log",
         )
     })
 }
 
-fn member_problems(member: &Member, report: &StatusReport) -> Vec<Problem> {
-    let Member { name, address, .. } = member;
-    if member.role == Role::Down {
-        let remedy = format!(
-            "start it, or check that its peers can reach it; if it is permanently lost, run: \
-             kontiki machine remove {name} (or `kontiki member remove` if the cluster was started \
-             with flags)"
-        );
-        return vec![problem(
-            format!("{name} is unreachable at {address}"),
-            remedy,
-        )];
+fn down_problem(Member { name, address, .. }: &Member) -> Problem {
+    let remedy = format!(
+        "start it, or check that its peers can reach it; if it is permanently lost, run: kontiki \
+         machine remove {name} (or `kontiki member remove` if the cluster was started with flags)"
+    );
+    let description = format!("{name} is unreachable at {address}");
+    Problem::new(name, UNREACHABLE, description, remedy)
+}
+
+/// Returns the member whose clock the others are compared with, and its skew: the one with the
+/// median clock or, if there are too few for a majority, the reporting server.
+fn reference_clock(report: &StatusReport) -> (&str, i64) {
+    let skew_of = |member: &Member| Some(member.vitals.as_ref()?.skew_ms);
+    let members = report.members.iter();
+    let mut skews: Vec<(i64, &str)> = members
+        .filter_map(|member| Some((skew_of(member)?, member.name.as_str())))
+        .collect();
+    skews.sort_unstable();
+    match skews.get(skews.len() / 2) {
+        Some((skew, name)) if skews.len() > 2 && skew.abs() > MAX_CLOCK_SKEW_MS => (name, *skew),
+        _ => (&report.server, 0),
     }
+}
+
+fn member_problems(member: &Member, report: &StatusReport) -> Vec<Problem> {
+    let name = &member.name;
+    let problem =
+        |cause, description: String, remedy: &str| Problem::new(name, cause, description, remedy);
     let Some(vitals) = &member.vitals else {
         return Vec::new();
     };
     let mut member_issues: Vec<_> = vitals
         .troubles
         .iter()
-        .map(|issue| problem(format!("{name}: {issue}"), "check its log"))
+        .map(|issue| problem("store", format!("{name}: {issue}"), "check its log"))
         .collect();
     if vitals.lag > MAX_LAG_ENTRIES {
         member_issues.push(problem(
+            BEHIND,
             format!("{name} is {} entries behind", vitals.lag),
             "if the lag does not shrink, check its disk and network",
         ));
@@ -125,17 +162,20 @@ fn member_problems(member: &Member, report: &StatusReport) -> Vec<Problem> {
             vitals.sync_micros / 1_000
         );
         member_issues.push(problem(
+            "slow-disk",
             description,
             "move its data directory to a disk without other load",
         ));
     }
-    if vitals.skew_ms.abs() > MAX_CLOCK_SKEW_MS {
+    let (reference, reference_skew_ms) = reference_clock(report);
+    let skew_ms = vitals.skew_ms - reference_skew_ms;
+    if skew_ms.abs() > MAX_CLOCK_SKEW_MS {
         let description = format!(
-            "the clock of {name} differs by {:+} s from that of {}",
-            vitals.skew_ms / 1_000,
-            report.server
+            "the clock of {name} differs by {:+} s from that of {reference}",
+            skew_ms / 1_000
         );
         member_issues.push(problem(
+            CLOCK,
             description,
             "run on both machines: timedatectl set-ntp true",
         ));
@@ -147,27 +187,31 @@ fn member_problems(member: &Member, report: &StatusReport) -> Vec<Problem> {
         let remedy = "delete objects, or raise --memory or the cgroup limit, before the server \
             starts to reject creates";
         member_issues.push(problem(
+            MEMORY,
             format!("{name} uses {percent}% of its memory budget"),
             remedy,
         ));
     }
+    // A member dates its backups and its certificate by its own clock.
+    let now = report.now + vitals.skew_ms / 1_000;
     member_issues.extend(
         vitals
             .backup
             .as_ref()
-            .and_then(|backup| backup_problem(name, backup, report.now)),
+            .and_then(|backup| backup_problem(name, backup, now)),
     );
     // Use a share of the lifetime, because certificates can be valid for days or for years.
     if let Some((_, not_after)) = vitals
         .certificate
-        .filter(|(not_before, not_after)| not_after - report.now < (not_after - not_before) / 10)
+        .filter(|(not_before, not_after)| not_after - now < (not_after - not_before) / 10)
     {
-        let expiry = if not_after < report.now {
+        let expiry = if not_after < now {
             "has expired".into()
         } else {
-            format!("expires in {} h", (not_after - report.now) / 3_600)
+            format!("expires in {} h", (not_after - now) / 3_600)
         };
         member_issues.push(problem(
+            "certificate",
             format!("the certificate of {name} {expiry}"),
             "replace the certificate files, or check the server's log for why renewal failed",
         ));
@@ -191,6 +235,7 @@ mod tests {
             role,
             votes: role != Role::Learner,
             vitals: Some(vitals.clone()),
+            unfit: false,
         };
         let mut members = [
             ("a", Role::Follower),
@@ -206,7 +251,7 @@ mod tests {
             members: members.into(),
             ..StatusReport::default()
         };
-        problems(&report)
+        problems(&report, &[])
             .into_iter()
             .map(|problem| problem.what)
             .collect()
@@ -228,6 +273,16 @@ mod tests {
                 [0]
             .starts_with("a reaches 1 of 3 voters and needs 2")
         );
+    }
+
+    #[test]
+    fn server_with_the_odd_clock_blames_itself() {
+        let problems = problems_after(|members| {
+            for member in &mut members[1..] {
+                member.vitals.as_mut().unwrap().skew_ms = -20_000;
+            }
+        });
+        assert_eq!(problems, ["the clock of a differs by +20 s from that of d"]);
     }
 
     #[test]

@@ -2,7 +2,6 @@
 //! other, and nodes come from the informer caches.
 
 use std::ops::RangeInclusive;
-use std::path::Path;
 use std::sync::{Arc, Weak};
 
 use axum::http::{HeaderMap, StatusCode, header};
@@ -14,41 +13,54 @@ use kontiki_base::metrics::Format;
 use kontiki_control::quantity;
 use kontiki_proto::store as pb;
 use kontiki_store::election_report::{Election, merge_observations};
+use kontiki_store::raft::RaftStatus;
 use kontiki_store::service::Service;
+use tokio::sync::watch;
 
-use super::report::{self, Member, Node, Role, StatusReport, Vitals};
+use super::report::{self, Member, Node, Problem, Role, StatusReport, Vitals};
 use super::{component_metrics, diagnose, page, stored_state};
-use crate::backup::server::ServerBackups;
-use crate::memory::MemoryManager;
+use crate::fitness::Verdict;
 
 const MAX_REPORTED_ELECTIONS: usize = 50;
 
-/// Registers the function through which this member reports its vitals to its peers.
-pub(crate) fn register_vitals_source(
-    store: &Arc<Service>,
-    certificate: &Path,
-    memory: Arc<MemoryManager>,
-    backups: Option<Arc<ServerBackups>>,
-) {
-    let weak_store = Arc::downgrade(store);
-    let certificate = certificate.to_owned();
-    store.membership.set_vitals_source(Box::new(move || {
-        weak_store
-            .upgrade()
-            .map(|store| local_vitals(&store, &certificate, &memory, backups.as_deref()))
-    }));
+/// Builds the status report of one server.
+#[derive(Clone)]
+pub(crate) struct StatusReporter {
+    /// Weak, because a strong reference would keep the store's files open.
+    store: Weak<Service>,
+    caches: Arc<Caches>,
+    verdict: watch::Receiver<Verdict>,
+}
+
+impl StatusReporter {
+    pub(crate) fn new(
+        store: &Arc<Service>,
+        caches: Arc<Caches>,
+        verdict: watch::Receiver<Verdict>,
+    ) -> Self {
+        Self {
+            store: Arc::downgrade(store),
+            caches,
+            verdict,
+        }
+    }
+
+    /// Returns `None` once the store has stopped.
+    pub(super) async fn report(&self) -> Option<StatusReport> {
+        Some(build_report(&self.store.upgrade()?, &self.caches, &self.verdict).await)
+    }
 }
 
 /// Returns the status, console and metrics routes for the API port. The API server authorizes
 /// their callers.
-pub(crate) fn routes(store: &Arc<Service>, caches: Arc<Caches>) -> Router {
-    // Use weak references, because a strong one would keep the store's files open.
-    let status_store = Arc::downgrade(store);
-    let metrics_store = Arc::downgrade(store);
+pub(crate) fn routes(reporter: &StatusReporter) -> Router {
+    let metrics_store = reporter.store.clone();
     let upgrade = |store: &Weak<Service>| store.upgrade().ok_or(StatusCode::SERVICE_UNAVAILABLE);
-    let component_metrics = component_metrics::routes(&caches.metrics);
+    let component_metrics = component_metrics::routes(&reporter.caches.metrics);
+    let reporter = reporter.clone();
     let status = move || async move {
-        Ok::<_, StatusCode>(Json(build_report(&upgrade(&status_store)?, &caches).await))
+        let report = reporter.report().await;
+        report.map(Json).ok_or(StatusCode::SERVICE_UNAVAILABLE)
     };
     let metrics = move |headers: HeaderMap| async move {
         let format = Format::negotiate(headers.get(header::ACCEPT));
@@ -66,54 +78,16 @@ pub(crate) fn routes(store: &Arc<Service>, caches: Arc<Caches>) -> Router {
         .route("/metrics/store", get(metrics))
 }
 
-fn local_vitals(
-    store: &Service,
-    certificate: &Path,
-    memory: &MemoryManager,
-    backups: Option<&ServerBackups>,
-) -> pb::Vitals {
-    let raft = store.raft_status();
-    let (certificate_begins, certificate_ends) =
-        certificate_validity(certificate).unwrap_or_default();
-    pb::Vitals {
-        version: env!("CARGO_PKG_VERSION").into(),
-        term: raft.term.get(),
-        leader_id: raft.leader.map_or(0, |id| id.get()),
-        applied_index: raft.applied.get(),
-        db_bytes: store.views.size(),
-        sync_micros: store.metrics.recent_sync.get(),
-        now_ms: store.env.now_wall().0,
-        certificate_begins,
-        certificate_ends,
-        backup: backups.map(ServerBackups::state),
-        memory_budget: memory.budget(),
-        memory: memory
-            .usage()
-            .into_iter()
-            .map(|(consumer, bytes)| (consumer.to_owned(), bytes))
-            .collect(),
-        troubles: raft
-            .fatal
-            .into_iter()
-            .chain(store.quota.alarms().iter().map(ToString::to_string))
-            .collect(),
-    }
-}
-
-fn certificate_validity(certificate: &Path) -> Option<(i64, i64)> {
-    let (_, pem) = x509_parser::pem::parse_x509_pem(&std::fs::read(certificate).ok()?).ok()?;
-    let certificate = pem.parse_x509().ok()?;
-    Some((
-        certificate.validity().not_before.timestamp(),
-        certificate.validity().not_after.timestamp(),
-    ))
-}
-
-async fn build_report(store: &Arc<Service>, caches: &Caches) -> StatusReport {
+async fn build_report(
+    store: &Arc<Service>,
+    caches: &Caches,
+    verdict: &watch::Receiver<Verdict>,
+) -> StatusReport {
     let started = store.env.now_wall().0;
     let (observed, unreachable) = store.membership.observations(true).await;
     let query_window = started..=store.env.now_wall().0.max(started);
     let raft = store.raft_status();
+    let verdict = verdict.borrow().clone();
     let max_applied = observed
         .iter()
         .filter_map(|observed| observed.vitals.as_ref())
@@ -144,6 +118,7 @@ async fn build_report(store: &Arc<Service>, caches: &Caches) -> StatusReport {
             role,
             votes: !member.learner,
             vitals,
+            unfit: verdict.unfit.contains_key(&member.id),
         }
     });
     let mut report = StatusReport {
@@ -163,11 +138,25 @@ async fn build_report(store: &Arc<Service>, caches: &Caches) -> StatusReport {
         elections: recent_elections(&observed, &unreachable),
     };
     report.members.sort_by(|a, b| a.name.cmp(&b.name));
-    report.problems = diagnose::problems(&report);
+    report.problems = diagnose::problems(&report, &reported_problems(&raft, &verdict));
     report
         .problems
         .extend(stored_state::problems(store, caches).await);
     report
+}
+
+/// Returns the problems that the members have reported, or that comparing their reports has shown.
+fn reported_problems(raft: &RaftStatus, verdict: &Verdict) -> Vec<Problem> {
+    let of_member = |member: &kontiki_store::raft::Member| {
+        let name = &member.name;
+        let problems = verdict.problems.get(&member.id).into_iter().flatten();
+        let convert = |problem: &pb::Problem| {
+            let description = format!("{name} {}", problem.description);
+            Problem::new(name, &problem.cause, description, &problem.remedy)
+        };
+        problems.map(convert).collect::<Vec<_>>()
+    };
+    raft.members.iter().flat_map(of_member).collect()
 }
 
 fn recent_elections(

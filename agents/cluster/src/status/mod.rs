@@ -4,6 +4,7 @@
 //! - `diagnose`: derives problems and remedies from the report.
 //! - `stored_state`: the problems of stored objects and node records.
 //! - `handler`: the server side, which gathers the report with or without a leader.
+//! - `problem_counts`: the report's problems as a metric.
 //! - `component_metrics`: the metrics pages of the scheduler and the controllers.
 //! - `page` and `console/`: the console.
 //! - `console_proxy`: `kontiki console`.
@@ -14,9 +15,11 @@ mod console_proxy;
 mod diagnose;
 mod handler;
 mod page;
+mod problem_counts;
 pub mod report;
 mod stored_state;
 
 pub(crate) use component_metrics::write_process_metrics;
 pub use console_proxy::{ConsoleArgs, run as console};
-pub(crate) use handler::{register_vitals_source, routes};
+pub(crate) use handler::{StatusReporter, routes};
+pub(crate) use problem_counts::ProblemCounts;

@@ -52,6 +52,8 @@ pub struct Member {
     pub votes: bool,
     /// `None` for a member that is down or runs an older version.
     pub vitals: Option<Vitals>,
+    /// Whether the server leaves clients to fitter ones.
+    pub unfit: bool,
 }
 
 /// The health measurements that a member reports about itself.
@@ -124,9 +126,25 @@ pub struct Node {
 }
 
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
+#[serde(default)]
 pub struct Problem {
+    /// The server or node that has the problem. Empty if it concerns the whole cluster.
+    pub machine: String,
+    /// The kind of problem, such as `disk-full`.
+    pub cause: String,
     /// Description of the problem.
     pub what: String,
     /// Suggested remedy.
     pub cure: String,
+}
+
+impl Problem {
+    pub fn new(machine: &str, cause: &str, what: String, cure: impl Into<String>) -> Self {
+        Self {
+            machine: machine.into(),
+            cause: cause.into(),
+            what,
+            cure: cure.into(),
+        }
+    }
 }

@@ -10,6 +10,7 @@ use kontiki_registry::resource_table::Registry;
 use kontiki_store::service::Service;
 
 use super::report::Problem;
+use crate::fitness::problem::STORED_DATA;
 use crate::lifecycle::records;
 
 /// Maximum number of undecodable objects that are named.
@@ -17,10 +18,6 @@ const MAX_NAMED_OBJECTS: usize = 10;
 
 pub(super) async fn problems(store: &Arc<Service>, caches: &Caches) -> Vec<Problem> {
     let mut problems = undecodable_objects(caches);
-    problems.extend(caches.metadata_error().map(|error| Problem {
-        what: format!("controllers cannot read the stored objects: {error}"),
-        cure: "if a key is missing, add it to --encryption-provider-config on every server".into(),
-    }));
     match records::enrolled_nodes(store).await {
         Ok(Some(enrolled)) => {
             let state = caches.state();
@@ -34,6 +31,8 @@ pub(super) async fn problems(store: &Arc<Service>, caches: &Caches) -> Vec<Probl
         }
         Ok(None) => {}
         Err(error) => problems.push(Problem {
+            machine: String::new(),
+            cause: STORED_DATA.into(),
             what: format!("cannot read the records of the nodes: {error}"),
             cure: "check this server's log".into(),
         }),
@@ -43,6 +42,8 @@ pub(super) async fn problems(store: &Arc<Service>, caches: &Caches) -> Vec<Probl
 
 fn unknown_node(name: &str) -> Problem {
     Problem {
+        machine: name.into(),
+        cause: "certificate".into(),
         what: format!(
             "{name} cannot renew its certificate: it joined after the snapshot from which the \
              cluster was restored, or it was removed"
@@ -62,6 +63,8 @@ fn undecodable_objects(caches: &Caches) -> Vec<Problem> {
         .undecodable()
         .take(MAX_NAMED_OBJECTS)
         .map(|id| Problem {
+            machine: String::new(),
+            cause: STORED_DATA.into(),
             what: format!(
                 "the stored object {} {} cannot be decoded, so lists of its resource fail",
                 id.kind, id.key
@@ -73,6 +76,8 @@ fn undecodable_objects(caches: &Caches) -> Vec<Problem> {
             ),
         });
     let others = (count > MAX_NAMED_OBJECTS).then(|| Problem {
+        machine: String::new(),
+        cause: STORED_DATA.into(),
         what: format!(
             "{} more stored objects cannot be decoded",
             count - MAX_NAMED_OBJECTS

@@ -3,7 +3,7 @@
 use anyhow::{Context as _, Result};
 use kontiki_store::config::StoreConfig;
 use kontiki_store::server::{Store, StoreHandle};
-use tokio::runtime::{Builder, Runtime};
+use tokio::runtime::{Builder, Handle, Runtime};
 use tokio::signal::unix::{SignalKind, signal};
 
 /// Returns the number of threads for Raft and the etcd services: half of the CPUs, but at most
@@ -17,7 +17,11 @@ fn worker_thread_count() -> usize {
 
 /// A dedicated Tokio runtime for the store. A burst of other work in the process must not delay
 /// heartbeats, or peers would consider this member dead.
-pub struct StoreRuntime(Option<Runtime>);
+pub struct StoreRuntime {
+    /// `None` only during drop.
+    runtime: Option<Runtime>,
+    pub(crate) handle: Handle,
+}
 
 impl StoreRuntime {
     /// Starts a member on a new runtime.
@@ -27,12 +31,12 @@ impl StoreRuntime {
             .thread_name("store")
             .enable_all()
             .build();
-        let runtime = Self(Some(runtime.context("cannot start the store's runtime")?));
-        let starting = runtime
-            .0
-            .as_ref()
-            .map(|r| r.spawn(Store::start(config)))
-            .context("the store's runtime has been dropped")?;
+        let runtime = runtime.context("cannot start the store's runtime")?;
+        let runtime = Self {
+            handle: runtime.handle().clone(),
+            runtime: Some(runtime),
+        };
+        let starting = runtime.handle.spawn(Store::start(config));
         let store = starting
             .await
             .context("the store panicked")?
@@ -43,7 +47,7 @@ impl StoreRuntime {
 
 impl Drop for StoreRuntime {
     fn drop(&mut self) {
-        if let Some(runtime) = self.0.take() {
+        if let Some(runtime) = self.runtime.take() {
             runtime.shutdown_background();
         }
     }

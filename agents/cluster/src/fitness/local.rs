@@ -1,0 +1,200 @@
+//! Collects what a server knows about itself, and hands it to the monitor.
+
+use std::net::SocketAddr;
+use std::path::Path;
+use std::sync::{Arc, Weak};
+use std::time::Duration;
+
+use kontiki_agents::Caches;
+use kontiki_apiserver::{ApiHandle, KeyNames};
+use kontiki_base::problem::Problem;
+use kontiki_client::ApiConfig;
+use kontiki_proto::store::{self as pb, Impact};
+use kontiki_store::service::Service;
+use tokio::sync::watch;
+
+use super::monitor::{LocalState, Monitor};
+use super::problem::{self, about, affecting};
+use super::settings;
+use crate::backup::server::ServerBackups;
+use crate::config::server::ServerArgs;
+use crate::host::address;
+use crate::memory::MemoryManager;
+
+/// The name of the `/readyz` check that fails on an unfit server.
+pub(crate) const READINESS_CHECK: &str = "fit";
+
+const COLLECT_INTERVAL: Duration = Duration::from_millis(250);
+/// Servers that start together do not get ready at the same moment.
+const NOT_READY_DELAY: Duration = Duration::from_secs(10);
+/// All servers read the same objects, but one may be retrying.
+const STORED_DATA_DELAY: Duration = Duration::from_secs(2);
+/// All servers cache the same objects, so they run out of memory at about the same time.
+const MEMORY_DELAY: Duration = Duration::from_secs(2);
+
+/// The parts that every member has, also a witness.
+pub(crate) struct Collector<'a> {
+    pub(crate) args: &'a ServerArgs,
+    /// The advertised API address of an installed server.
+    pub(crate) installed_api: Option<SocketAddr>,
+    /// Weak, because a strong reference would keep the store's files open.
+    pub(crate) store: Weak<Service>,
+    pub(crate) memory: Arc<MemoryManager>,
+    pub(crate) backups: Option<Arc<ServerBackups>>,
+}
+
+/// The parts that only a full server has.
+#[derive(Clone, Copy)]
+pub(crate) struct ServerParts<'a> {
+    pub(crate) api: &'a ApiHandle,
+    pub(crate) caches: &'a Caches,
+}
+
+impl Collector<'_> {
+    /// Returns the state of a server whose API server has not started.
+    pub(crate) fn initial_state(&self, keys: &KeyNames) -> LocalState {
+        let is_witness = self.args.machine.witness;
+        let starting = not_ready("is not ready: its API server has not started");
+        LocalState {
+            vitals: self.vitals(),
+            fitness: pb::Fitness {
+                is_witness,
+                api_endpoint: self
+                    .api_endpoint()
+                    .map(|a| a.to_string())
+                    .unwrap_or_default(),
+                problems: if is_witness {
+                    Vec::new()
+                } else {
+                    vec![starting]
+                },
+                settings: settings::of_server(self.args, keys),
+                ..pb::Fitness::default()
+            },
+            credentials: None,
+        }
+    }
+
+    /// Keeps the monitor up to date, forever. `server` is `None` on a witness.
+    pub(crate) async fn run(
+        &self,
+        monitor: &Monitor,
+        credentials: watch::Receiver<Arc<ApiConfig>>,
+        server: Option<ServerParts<'_>>,
+    ) {
+        let api_url = self.api_url().await.unwrap_or_default();
+        loop {
+            let vitals = self.vitals();
+            let problems = self.problems(server);
+            let settings = server.map(|s| settings::of_server(self.args, &s.api.key_names()));
+            let is_ready = server.is_some_and(|s| s.api.is_ready_except(READINESS_CHECK));
+            monitor.update(|state| {
+                state.vitals = vitals;
+                state.credentials = Some(credentials.borrow().clone());
+                state.fitness.problems = problems;
+                state.fitness.settings = settings.unwrap_or_default();
+                if is_ready {
+                    state.fitness.api_url.clone_from(&api_url);
+                }
+            });
+            tokio::time::sleep(COLLECT_INTERVAL).await;
+        }
+    }
+
+    /// A server that was started with flags knows its URL only if `--api-servers` has it.
+    async fn api_url(&self) -> Option<String> {
+        if let Some(address) = self.installed_api {
+            return Some(format!("https://{address}"));
+        }
+        let urls = self.args.api_servers.clone();
+        let listen = self.args.listen_api;
+        let find = move || {
+            let is_own = |url: &String| {
+                address::resolve(url).is_some_and(|addr| address::is_served_by(addr, listen))
+            };
+            urls.into_iter().find(is_own)
+        };
+        tokio::task::spawn_blocking(find).await.ok()?
+    }
+
+    fn api_endpoint(&self) -> Option<SocketAddr> {
+        let mut endpoints = self.args.api_endpoints.iter().copied();
+        let own = endpoints.find(|addr| address::is_served_by(*addr, self.args.listen_api));
+        self.installed_api.or(own)
+    }
+
+    fn vitals(&self) -> pb::Vitals {
+        let (certificate_begins, certificate_ends) =
+            certificate_validity(&self.args.tls.cert).unwrap_or_default();
+        let memory = self.memory.usage().into_iter();
+        pb::Vitals {
+            db_bytes: self.store.upgrade().map_or(0, |store| store.views.size()),
+            certificate_begins,
+            certificate_ends,
+            backup: self.backups.as_deref().map(ServerBackups::state),
+            memory_budget: self.memory.budget(),
+            memory: memory.map(|(name, bytes)| (name.into(), bytes)).collect(),
+            ..pb::Vitals::default()
+        }
+    }
+
+    fn problems(&self, server: Option<ServerParts<'_>>) -> Vec<pb::Problem> {
+        let mut problems = Vec::new();
+        if self.memory.is_exhausted() {
+            let problem = Problem::new(
+                problem::MEMORY,
+                "has used its memory budget, and rejects creates",
+                "delete objects, or raise --memory or the cgroup limit",
+            );
+            problems.push(affecting(problem, Impact::Degraded, MEMORY_DELAY));
+        }
+        problems.extend(server.into_iter().flat_map(server_problems));
+        problems
+    }
+}
+
+fn server_problems(ServerParts { api, caches }: ServerParts<'_>) -> Vec<pb::Problem> {
+    let mut problems = Vec::new();
+    if !api.is_ready_except(READINESS_CHECK) {
+        problems.push(not_ready("is not ready"));
+    }
+    if let Some(error) = caches.metadata_error() {
+        let problem = Problem::new(
+            problem::STORED_DATA,
+            format!("has controllers that cannot read the stored objects: {error}"),
+            "if a key is missing, add it to --encryption-provider-config on every server",
+        );
+        problems.push(affecting(problem, Impact::Failed, STORED_DATA_DELAY));
+    }
+    if api.is_at_connection_limit() {
+        problems.push(problem::out_of_descriptors(
+            "has as many API connections as its limit on open files allows",
+        ));
+    }
+    problems
+}
+
+fn not_ready(description: &str) -> pb::Problem {
+    let remedy = "check its log, and its /readyz?verbose";
+    let problem = Problem::new(problem::NOT_READY, description, remedy);
+    affecting(problem, Impact::Failed, NOT_READY_DELAY)
+}
+
+/// Tells the other servers that this one must get neither leadership nor nodes.
+pub(crate) fn announce_shutdown(monitor: &Monitor) {
+    let problem = Problem::new(problem::NOT_READY, "is shutting down", "start it again");
+    let problem = about(
+        "stopping",
+        affecting(problem, Impact::Failed, Duration::ZERO),
+    );
+    monitor.update(|state| state.fitness.problems = vec![problem]);
+}
+
+fn certificate_validity(certificate: &Path) -> Option<(i64, i64)> {
+    let (_, pem) = x509_parser::pem::parse_x509_pem(&std::fs::read(certificate).ok()?).ok()?;
+    let certificate = pem.parse_x509().ok()?;
+    Some((
+        certificate.validity().not_before.timestamp(),
+        certificate.validity().not_after.timestamp(),
+    ))
+}

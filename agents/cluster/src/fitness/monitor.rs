@@ -1,0 +1,323 @@
+//! The thread that exchanges reports, judges them, and acts on the verdict.
+//!
+//! It has its own runtime, and takes no lock that the API server or the controllers hold, so it
+//! keeps working when they hang. The rest of the server hands it a [`LocalState`] from time to time.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use std::time::Duration;
+
+use anyhow::{Context as _, Result};
+use futures::StreamExt as _;
+use futures::future::join_all;
+use futures::stream::FuturesUnordered;
+use kontiki_base::ids::MemberId;
+use kontiki_base::net::NetError;
+use kontiki_base::problem::Problem;
+use kontiki_client::ApiConfig;
+use kontiki_proto::store::{self as pb, Vitals};
+use kontiki_store::raft::RaftStatus;
+use kontiki_store::server::StoreHandle;
+use kontiki_store::service::Service;
+use tokio::runtime::Handle;
+use tokio::sync::watch;
+use tokio::time::{sleep, timeout};
+
+use super::judge::{Judge, TransferCooldown, Verdict};
+use super::probe::Prober;
+use super::reports::Reports;
+use super::self_check::SelfCheck;
+use super::watchdog::Pulse;
+use super::{assess, problem};
+
+const JUDGE_INTERVAL: Duration = Duration::from_millis(250);
+/// Reports are also sent at once when their problems or probes change.
+const EXCHANGE_INTERVAL: Duration = Duration::from_millis(500);
+/// How long a starting server waits for its store to load the membership. A new member has none.
+const MEMBERSHIP_TIMEOUT: Duration = Duration::from_millis(200);
+const TRANSFER_RETRY_DELAY: Duration = Duration::from_secs(2);
+
+/// What the rest of the server knows about itself.
+#[derive(Clone, Debug, Default)]
+pub(crate) struct LocalState {
+    pub(crate) vitals: Vitals,
+    pub(crate) fitness: pb::Fitness,
+    /// The credentials with which to probe the other servers' APIs.
+    pub(crate) credentials: Option<Arc<ApiConfig>>,
+}
+
+/// The handle of the thread, which stops when this is dropped.
+pub(crate) struct Monitor {
+    state: watch::Sender<LocalState>,
+    verdict: watch::Receiver<Verdict>,
+    has_heard_peers: watch::Receiver<bool>,
+    pulse: Pulse,
+    is_stopped: watch::Sender<bool>,
+}
+
+impl Monitor {
+    /// Starts the thread. The caller must run [`Self::pulse`] from then on.
+    pub(crate) fn start(
+        store: Arc<Service>,
+        store_runtime: &Handle,
+        initial: LocalState,
+    ) -> Result<Self> {
+        let store_pulse = Pulse::default();
+        store_runtime.spawn(store_pulse.clone().run());
+        let (is_stopped, mut stopped) = watch::channel(false);
+        let state = watch::Sender::new(initial);
+        let thread = Thread {
+            reports: Reports::register(&store),
+            boot_id: store.env.random_u64(),
+            store,
+            state: state.subscribe(),
+            probes: watch::Sender::default(),
+            exchange_errors: watch::Sender::default(),
+            report_changed: watch::Sender::default(),
+            verdict: watch::Sender::default(),
+            has_heard_peers: watch::Sender::new(false),
+            pulse: Pulse::default(),
+            store_pulse,
+        };
+        let monitor = Self {
+            state,
+            verdict: thread.verdict.subscribe(),
+            has_heard_peers: thread.has_heard_peers.subscribe(),
+            pulse: thread.pulse.clone(),
+            is_stopped,
+        };
+        let runtime = tokio::runtime::Builder::new_current_thread()
+            .enable_all()
+            .build()
+            .context("cannot start the fitness monitor's runtime")?;
+        let run = move || {
+            runtime.block_on(async {
+                tokio::select! {
+                    () = Box::pin(thread.run()) => {}
+                    _ = stopped.wait_for(|is_stopped| *is_stopped) => {}
+                }
+            });
+            runtime.shutdown_background();
+        };
+        let builder = std::thread::Builder::new().name("fitness".into());
+        builder
+            .spawn(run)
+            .context("cannot start the fitness monitor")?;
+        Ok(monitor)
+    }
+
+    /// Shows the watchdog that the calling task and its runtime are running. Returns only if the
+    /// monitor's thread has panicked.
+    pub(crate) async fn pulse(&self) -> anyhow::Error {
+        let panicked = async {
+            let _ = self.verdict.clone().wait_for(|_| false).await;
+            if *self.is_stopped.borrow() {
+                std::future::pending().await
+            }
+        };
+        tokio::select! {
+            never = self.pulse.clone().run() => match never {},
+            () = panicked => anyhow::anyhow!("the fitness monitor has stopped"),
+        }
+    }
+
+    /// Stops the thread, and then the store, whose files the thread would keep open.
+    pub(crate) async fn shut_down_with(&self, store: StoreHandle) {
+        self.is_stopped.send_replace(true);
+        store.shutdown().await;
+    }
+
+    pub(crate) fn update(&self, change: impl FnOnce(&mut LocalState)) {
+        self.state.send_modify(change);
+    }
+
+    pub(crate) fn state(&self) -> watch::Receiver<LocalState> {
+        self.state.subscribe()
+    }
+
+    pub(crate) fn verdict(&self) -> watch::Receiver<Verdict> {
+        self.verdict.clone()
+    }
+
+    /// Waits until the verdict includes the members that can be reached, which takes at most about
+    /// a second.
+    pub(crate) async fn wait_for_peers(&self) {
+        // An error means that the thread has stopped, which `pulse` reports.
+        let _ = self.has_heard_peers.clone().wait_for(|heard| *heard).await;
+    }
+}
+
+struct Thread {
+    store: Arc<Service>,
+    boot_id: u64,
+    reports: Arc<Reports>,
+    state: watch::Receiver<LocalState>,
+    probes: watch::Sender<Vec<pb::Probe>>,
+    /// Why the last exchange with a member failed.
+    exchange_errors: watch::Sender<BTreeMap<MemberId, String>>,
+    /// The causes and probes of the latest report.
+    report_changed: watch::Sender<(Vec<String>, Vec<pb::Probe>)>,
+    verdict: watch::Sender<Verdict>,
+    has_heard_peers: watch::Sender<bool>,
+    pulse: Pulse,
+    store_pulse: Pulse,
+}
+
+impl Thread {
+    async fn run(&self) {
+        let prober = Prober {
+            store: &self.store,
+            reports: &self.reports,
+            credentials: &|| self.state.borrow().credentials.clone(),
+        };
+        tokio::join!(
+            self.judge_forever(),
+            self.exchange_forever(),
+            prober.run(&self.probes),
+            self.transfer_when_unfit(),
+        );
+    }
+
+    async fn judge_forever(&self) {
+        let mut self_check =
+            SelfCheck::new(&self.store, self.pulse.clone(), self.store_pulse.clone());
+        let mut judge = Judge::default();
+        let mut probes = self.probes.subscribe();
+        let mut has_heard_peers = false;
+        loop {
+            let raft = self.store.raft_status();
+            self.publish_report(self_check.run(&raft, self.reports.max_applied_by_peers()));
+            let voters = raft.members.iter().filter(|m| !m.learner).count();
+            let members = assess::assess(&self.reports.recent(&raft), voters);
+            let mut verdict = judge.judge(self.store.env.now_mono(), raft.id, &members);
+            self.add_certificate_errors(&raft, &mut verdict);
+            self.publish_verdict(verdict);
+            if has_heard_peers {
+                self.has_heard_peers.send_replace(true);
+                tokio::select! {
+                    () = sleep(JUDGE_INTERVAL) => {}
+                    _ = probes.changed() => {}
+                }
+            } else {
+                let mut status = self.store.status.clone();
+                let loaded = status.wait_for(|raft| !raft.members.is_empty());
+                drop(timeout(MEMBERSHIP_TIMEOUT, loaded).await);
+                self.exchange_with_all().await;
+                has_heard_peers = true;
+            }
+        }
+    }
+
+    fn publish_report(&self, problems: Vec<pb::Problem>) {
+        let LocalState {
+            vitals,
+            mut fitness,
+            ..
+        } = self.state.borrow().clone();
+        fitness.member_id = self.store.status.borrow().id.get();
+        fitness.boot_id = self.boot_id;
+        fitness.problems.extend(problems);
+        fitness.probes.clone_from(&self.probes.borrow());
+        let causes = fitness.problems.iter().map(|p| p.cause.clone()).collect();
+        let summary = (causes, fitness.probes.clone());
+        self.reports.set_local(Vitals {
+            fitness: Some(fitness),
+            ..vitals
+        });
+        self.report_changed
+            .send_if_modified(|last| std::mem::replace(last, summary.clone()) != summary);
+    }
+
+    fn publish_verdict(&self, verdict: Verdict) {
+        let cause = |verdict: &Verdict| verdict.unfit_reason.as_ref().map(|p| p.cause.clone());
+        if cause(&verdict) != cause(&self.verdict.borrow()) {
+            match &verdict.unfit_reason {
+                Some(problem) => tracing::warn!(
+                    remedy = problem.remedy,
+                    "this server {}; leaving clients to the other servers",
+                    problem.description
+                ),
+                None => tracing::info!("this server serves clients again"),
+            }
+        }
+        self.verdict
+            .send_if_modified(|last| std::mem::replace(last, verdict.clone()) != verdict);
+    }
+
+    /// A member that starts with a wrong clock cannot connect at all, so it sends no report. Its
+    /// certificate shows the cause. Only a member with a leader knows that its own clock is right.
+    fn add_certificate_errors(&self, raft: &RaftStatus, verdict: &mut Verdict) {
+        let errors = self.exchange_errors.borrow();
+        let is_about_time = |error: &str| {
+            let error = error.to_lowercase().replace(' ', "");
+            error.contains("expired") || error.contains("notvalidyet")
+        };
+        for (id, error) in errors.iter().filter(|_| raft.leader.is_some()) {
+            if is_about_time(error) && !verdict.problems.contains_key(id) {
+                let problem = Problem::new(
+                    problem::CLOCK,
+                    format!("has a wrong clock or an expired certificate: {error}"),
+                    "run on that machine: timedatectl set-ntp true; then check its log",
+                );
+                verdict
+                    .problems
+                    .insert(*id, vec![problem::reported(problem)]);
+            }
+        }
+    }
+
+    /// Starts a round of exchanges at each interval. Rounds overlap, so that a silent member does
+    /// not delay the reports of the others. Each ends within the RPC's timeout.
+    async fn exchange_forever(&self) {
+        let mut rounds = FuturesUnordered::new();
+        let mut changed = self.report_changed.subscribe();
+        let mut interval = tokio::time::interval(EXCHANGE_INTERVAL);
+        interval.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
+        loop {
+            tokio::select! {
+                Some(()) = rounds.next() => continue,
+                _ = interval.tick() => {}
+                _ = changed.changed() => {}
+            }
+            rounds.push(self.exchange_with_all());
+        }
+    }
+
+    async fn exchange_with_all(&self) {
+        let raft = self.store.raft_status();
+        let peers = raft.members.iter().filter(|member| member.id != raft.id);
+        let exchanges = peers.map(async |peer| {
+            match self.store.membership.exchange_vitals(peer.id).await {
+                Err(NetError::Unreachable { reason, .. }) => Some((peer.id, reason)),
+                // Status reports a member that is down, and an older version has no report.
+                _ => None,
+            }
+        });
+        let errors = join_all(exchanges).await.into_iter().flatten().collect();
+        self.exchange_errors.send_replace(errors);
+    }
+
+    async fn transfer_when_unfit(&self) {
+        let mut cooldown = TransferCooldown::default();
+        let led_term = || self.store.status.borrow().leader_term();
+        loop {
+            sleep(JUDGE_INTERVAL / 2).await;
+            let now = self.store.env.now_mono();
+            let Some(term) = led_term().filter(|_| cooldown.has_expired(now)) else {
+                continue;
+            };
+            let Some((successors, problem)) = self.verdict.borrow().successors.clone() else {
+                continue;
+            };
+            tracing::warn!(
+                "this server {}; transferring leadership",
+                problem.description
+            );
+            self.store.membership.resign_as_unfit(successors).await;
+            sleep(TRANSFER_RETRY_DELAY).await;
+            if led_term() != Some(term) {
+                cooldown.record_transfer(now);
+            }
+        }
+    }
+}

@@ -1,0 +1,115 @@
+//! The latest vitals of this server and of its peers. The store sends and delivers them on its own
+//! threads, so every lock here is held only to copy a value.
+
+use std::collections::BTreeMap;
+use std::sync::{Arc, Weak};
+use std::time::Duration;
+
+use kontiki_base::env::{Env, MonoTime};
+use kontiki_base::ids::MemberId;
+use kontiki_proto::store::Vitals;
+use kontiki_store::raft::{RaftStatus, VitalsHandler};
+use kontiki_store::service::Service;
+use tokio::sync::watch;
+
+use super::assess::Member;
+
+/// A member whose last report is older is left out, like one that is down.
+const MAX_REPORT_AGE: Duration = Duration::from_millis(2_500);
+
+pub(super) struct Reports {
+    /// Weak, because the store holds this value.
+    store: Weak<Service>,
+    env: Arc<dyn Env>,
+    local: watch::Sender<Vitals>,
+    /// The vitals of each peer, and when they arrived.
+    peers: watch::Sender<BTreeMap<MemberId, (MonoTime, Vitals)>>,
+}
+
+impl Reports {
+    /// Creates the reports, and registers them with the store.
+    pub(super) fn register(store: &Arc<Service>) -> Arc<Self> {
+        let reports = Arc::new(Self {
+            store: Arc::downgrade(store),
+            env: store.env.clone(),
+            local: watch::Sender::default(),
+            peers: watch::Sender::default(),
+        });
+        store.membership.set_vitals_handler(reports.clone());
+        reports
+    }
+
+    pub(super) fn set_local(&self, vitals: Vitals) {
+        self.local.send_replace(vitals);
+    }
+
+    /// Returns the highest index that a peer has recently applied.
+    pub(super) fn max_applied_by_peers(&self) -> u64 {
+        let now = self.env.now_mono();
+        let peers = self.peers.borrow();
+        let recent = peers
+            .values()
+            .filter(|(at, _)| now.since(*at) <= MAX_REPORT_AGE);
+        recent
+            .map(|(_, vitals)| vitals.applied_index)
+            .max()
+            .unwrap_or(0)
+    }
+
+    /// Returns the members with a recent report, including this one.
+    pub(super) fn recent(&self, raft: &RaftStatus) -> Vec<Member> {
+        let now = self.env.now_mono();
+        let local = self.local().map(|vitals| (now, vitals));
+        let peers = self.peers.borrow();
+        let with_report = |member: &kontiki_store::raft::Member| {
+            let entry = if member.id == raft.id {
+                local.as_ref()
+            } else {
+                peers.get(&member.id)
+            };
+            let (at, vitals) = entry.filter(|(at, _)| now.since(*at) <= MAX_REPORT_AGE)?;
+            let at_ms = i64::try_from(at.0.as_millis()).unwrap_or(i64::MAX);
+            Some(Member {
+                id: member.id,
+                name: member.name.clone(),
+                is_voter: !member.learner,
+                clock_offset_ms: vitals.now_ms.saturating_sub(at_ms),
+                report: vitals.fitness.clone()?,
+            })
+        };
+        raft.members.iter().filter_map(with_report).collect()
+    }
+}
+
+impl VitalsHandler for Reports {
+    fn local(&self) -> Option<Vitals> {
+        let store = self.store.upgrade()?;
+        let raft = store.raft_status();
+        let vitals = self.local.borrow().clone();
+        Some(Vitals {
+            version: env!("CARGO_PKG_VERSION").into(),
+            term: raft.term.get(),
+            leader_id: raft.leader.map_or(0, |id| id.get()),
+            applied_index: raft.applied.get(),
+            sync_micros: store.metrics.recent_sync.get(),
+            now_ms: self.env.now_wall().0,
+            troubles: raft
+                .fatal
+                .into_iter()
+                .chain(store.quota.alarms().iter().map(ToString::to_string))
+                .collect(),
+            ..vitals
+        })
+    }
+
+    fn receive(&self, vitals: Vitals) {
+        let Some(id) = vitals.fitness.as_ref().map(|report| report.member_id) else {
+            return;
+        };
+        let now = self.env.now_mono();
+        self.peers.send_modify(|peers| {
+            peers.retain(|_, (at, _)| now.since(*at) <= MAX_REPORT_AGE);
+            peers.insert(MemberId::new(id), (now, vitals));
+        });
+    }
+}
