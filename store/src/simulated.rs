@@ -15,6 +15,7 @@ use kontiki_base::net::{PeerHandler, PeerNet};
 use crate::auth::TokenStore;
 use crate::config::StoreConfig;
 use crate::engine::Engine;
+use crate::engine::space::{SpaceLimits, UnlimitedSpace};
 use crate::error::StoreError;
 use crate::lease::expiry::LeaseTracker;
 use crate::metrics::Metrics;
@@ -112,7 +113,10 @@ impl Member {
             sink: Arc::new(sink),
             timings: config.timings.clone(),
             meter: None,
-            space_limits: config.space_limits(),
+            space_limits: SpaceLimits {
+                disk: Arc::new(UnlimitedSpace),
+                ..config.space_limits()
+            },
         })
         .await?;
         let views: Arc<dyn ViewSource> = Arc::new(EngineViews(node.engine()));

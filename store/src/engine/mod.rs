@@ -136,6 +136,9 @@ pub trait Engine: Send + Sync + 'static {
     /// Frees the memory that [`Engine::memory_usage`] reports. Blocks.
     fn release_memory(&self) -> Result<(), EngineError>;
 
+    /// Returns whether a commit is waiting because the disk is full.
+    fn is_waiting_for_space(&self) -> bool;
+
     /// Signals that the member is stopping. Current and future writes fail instead of waiting for
     /// free space.
     fn begin_shutdown(&self);

@@ -249,6 +249,10 @@ impl Engine for SimEngine {
         self.flush().map(drop)
     }
 
+    fn is_waiting_for_space(&self) -> bool {
+        false
+    }
+
     fn begin_shutdown(&self) {}
 
     fn mark_compacted(&self, before: Revision) {

@@ -29,11 +29,70 @@ impl FreeSpace for FsFreeSpace {
     }
 }
 
+/// A disk that never fills up, for simulations that must not depend on the host.
+pub(crate) struct UnlimitedSpace;
+
+impl FreeSpace for UnlimitedSpace {
+    fn free_bytes(&self) -> std::io::Result<u64> {
+        Ok(u64::MAX)
+    }
+}
+
+/// A measurement of a member's disk.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) struct DiskState {
+    pub(crate) free_bytes: u64,
+    /// Free bytes above the reserve.
+    pub(crate) spare_bytes: u64,
+    /// The free bytes at which a member that is short of space recovers.
+    pub(crate) wanted_bytes: u64,
+    pub(crate) is_below_reserve: bool,
+    /// Whether the member cannot store the leader's entries or its snapshot for lack of space.
+    pub(crate) is_blocked: bool,
+}
+
+/// A disk that has not been measured counts as having space.
+impl Default for DiskState {
+    fn default() -> Self {
+        Self {
+            free_bytes: u64::MAX,
+            spare_bytes: u64::MAX,
+            wanted_bytes: 0,
+            is_below_reserve: false,
+            is_blocked: false,
+        }
+    }
+}
+
+impl DiskState {
+    pub(crate) const fn is_short(self) -> bool {
+        self.is_below_reserve || self.is_blocked
+    }
+
+    /// Returns the state after a new measurement. A member recovers only with a quarter more than
+    /// the reserve, so that the state does not flap.
+    pub(crate) fn update(self, free_bytes: u64, reserve: u64) -> Self {
+        let wanted_bytes = reserve.saturating_add(reserve / 4);
+        let threshold = if self.is_below_reserve {
+            wanted_bytes
+        } else {
+            reserve
+        };
+        Self {
+            free_bytes,
+            spare_bytes: free_bytes.saturating_sub(reserve),
+            wanted_bytes,
+            is_below_reserve: free_bytes < threshold,
+            ..self
+        }
+    }
+}
+
 /// The quota and disk reserve of a member.
 pub struct SpaceLimits {
     /// Maximum size of the store in bytes; `None` means that only the disk limits it.
     pub quota: Option<u64>,
-    /// Free bytes that the disk must have for writes to be accepted.
+    /// Free bytes that the disk must have. Writes stop unless a quorum of the voters has them.
     pub reserve: u64,
     pub disk: Arc<dyn FreeSpace>,
 }

@@ -220,6 +220,10 @@ impl Engine for Metered<dyn Engine> {
         self.inner.release_memory()
     }
 
+    fn is_waiting_for_space(&self) -> bool {
+        self.inner.is_waiting_for_space()
+    }
+
     fn begin_shutdown(&self) {
         self.inner.begin_shutdown();
     }

@@ -3,6 +3,7 @@
 use kontiki_base::BoxFuture;
 use kontiki_base::ids::{LogIndex, MemberId, Revision, Term};
 use kontiki_base::kv::{Event, KvError};
+use kontiki_base::problem::Problem;
 use kontiki_mvcc::{Alarm, Command, Outcome};
 use kontiki_proto::trace::TraceContext;
 use tokio::sync::watch;
@@ -62,6 +63,27 @@ impl RaftStatus {
     /// Returns the current term if this member is the leader.
     pub fn leader_term(&self) -> Option<Term> {
         (self.role == Role::Leader).then_some(self.term)
+    }
+}
+
+/// The disk space of the members, as last measured. A member that is down counts as having space.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct DiskSpace {
+    /// Whether this member is below its disk reserve, or cannot store the leader's entries.
+    pub is_short: bool,
+    /// The free bytes above the reserve that a quorum of the voters has.
+    pub quorum_spare_bytes: u64,
+    /// The free bytes above the reserve that every member has.
+    pub least_spare_bytes: u64,
+}
+
+impl Default for DiskSpace {
+    fn default() -> Self {
+        Self {
+            is_short: false,
+            quorum_spare_bytes: u64::MAX,
+            least_spare_bytes: u64::MAX,
+        }
     }
 }
 
@@ -126,6 +148,16 @@ pub trait Consensus: Send + Sync + 'static {
 
     /// Subscribes to the Raft status.
     fn status(&self) -> watch::Receiver<RaftStatus>;
+
+    /// Returns the latest measurements, without any I/O.
+    fn disk_space(&self) -> DiskSpace {
+        DiskSpace::default()
+    }
+
+    /// Returns the current problems of this member's disk and data, without any I/O.
+    fn problems(&self) -> Vec<Problem> {
+        Vec::new()
+    }
 
     /// Sends a request to the leader's [`LeaderHandler`]. On the leader itself this is a local
     /// call.

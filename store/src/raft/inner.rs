@@ -15,6 +15,7 @@ use tokio::sync::watch;
 use super::config::Timings;
 use super::consensus::{LeaderHandler, RaftStatus};
 use super::election_history::ElectionHistory;
+use super::peers::Peers;
 use super::storage::apply_handle::ApplyHandle;
 use super::storage::pending::PendingProposals;
 use super::storage::state_machine::StateMachine;
@@ -22,6 +23,7 @@ use super::task::with_timeout;
 use super::transport::snapshot_transfers::SnapshotTransfers;
 use super::types::{Peer, StoredMembership, TypeConfig};
 use crate::engine::Engine;
+use crate::engine::space::DiskState;
 use crate::wal::Wal;
 
 pub(crate) type Raft = openraft::Raft<TypeConfig, StateMachine>;
@@ -57,6 +59,9 @@ pub(crate) struct Inner {
     /// Handle for freezing and replacing the state on the apply thread.
     pub(crate) apply_handle: ApplyHandle,
     pub(crate) election_history: Arc<ElectionHistory>,
+    pub(crate) peers: Arc<Peers>,
+    /// The latest measurement of this member's disk.
+    pub(crate) disk: watch::Sender<DiskState>,
     /// Snapshot transfers in progress.
     pub(crate) transfers: Arc<SnapshotTransfers>,
     /// Set once shutdown has been requested. The member then takes on no new role.
@@ -93,6 +98,11 @@ impl Inner {
 
     pub(crate) fn is_stopped(&self) -> bool {
         *self.closing.borrow() || self.status.borrow().fatal.is_some()
+    }
+
+    /// Returns whether a write to the WAL or the engine is waiting because the disk is full.
+    pub(crate) fn is_waiting_for_space(&self) -> bool {
+        self.wal.is_waiting_for_space() || self.engine.is_waiting_for_space()
     }
 
     /// Marks the leader of `term` as lost. `None` clears the mark after contact with the leader,

@@ -13,6 +13,7 @@
 //! - `inner`: the state that all of the above share.
 //! - `storage`: openraft's log storage and state machine, and the apply thread.
 //! - `transport`: outgoing RPCs and snapshot streaming.
+//! - `peers`: the peers' latest reports, and whether they show that this member was rolled back.
 //! - `election_history`: the elections that this member observed, and why it campaigned.
 //! - `wire`: the encoding of messages between members.
 //! - [`types`], [`runtime`], `task`: openraft's type configuration and async runtime, and helpers
@@ -26,7 +27,8 @@
 //!   however often it is retried.
 //! - An idle cluster appends no entries.
 //! - The WAL is purged only up to the entry that the engine has flushed.
-//! - A member that has lost its stored vote is refused.
+//! - A member that has lost its stored vote is refused. One that has lost its latest entries votes
+//!   with restrictions until it has caught up.
 
 mod config;
 mod consensus;
@@ -36,6 +38,7 @@ mod inner;
 mod leadership;
 pub mod membership;
 pub mod node;
+mod peers;
 pub mod probe;
 mod requests;
 pub mod runtime;
@@ -48,7 +51,9 @@ pub mod types;
 mod wire;
 
 pub use config::{InitialMember, RaftConfig, StartError, Storage, Timings};
-pub use consensus::{AppliedBatch, ApplySink, Consensus, LeaderHandler, Member, RaftStatus, Role};
+pub use consensus::{
+    AppliedBatch, ApplySink, Consensus, DiskSpace, LeaderHandler, Member, RaftStatus, Role,
+};
 pub use election_history::VitalsHandler;
 pub use membership::identity::{
     DEFAULT_SERVER_TOKEN, DEFAULT_STORE_TOKEN, cluster_id, default_token_for, member_id,

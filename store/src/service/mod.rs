@@ -19,6 +19,7 @@ use kontiki_base::kv::{
     Consistency, DeleteReq, DeleteRes, KvError, Op, PutReq, PutRes, RangeReq, RangeRes, Txn, TxnRes,
 };
 use kontiki_base::net::NetError;
+use kontiki_base::problem::Problem;
 use kontiki_mvcc::{Alarm, Command, Reply, is_read_only, read_txn, validate};
 use kontiki_proto::store::{MemberObservations, Replaced, Silent};
 use tokio::sync::watch;
@@ -140,6 +141,17 @@ impl Service {
     /// Returns the current Raft status.
     pub fn raft_status(&self) -> RaftStatus {
         self.status.borrow().clone()
+    }
+
+    /// Returns whether this member is below its disk reserve, or has fallen behind for lack of
+    /// space. It reads the last measurement, which is about a second old.
+    pub fn is_short_of_space(&self) -> bool {
+        self.consensus.disk_space().is_short
+    }
+
+    /// Returns the current problems of this member's disk and data, without any I/O.
+    pub fn problems(&self) -> Vec<Problem> {
+        self.consensus.problems()
     }
 
     /// Returns the latest revision that is readable on this member.

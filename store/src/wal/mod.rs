@@ -71,7 +71,7 @@ use std::time::Duration;
 pub use disk::{FsDisk, WalDisk, WalFile};
 pub use fsync_meter::FsyncMeter;
 use kontiki_base::env::Env;
-use kontiki_base::ids::{LogIndex, LogPos};
+use kontiki_base::ids::{LogIndex, LogPos, Term};
 use kontiki_base::limits;
 use kontiki_proto::trace::TraceContext;
 pub use record::{Vote, WalEntry};
@@ -196,6 +196,28 @@ pub struct WalStatus {
     pub written_bytes: u64,
 }
 
+/// State that a member never loses, unless its disk does: it has fsynced a vote in `term`, and the
+/// committed entries up to `index`.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub(crate) struct DurableMark {
+    pub(crate) term: Term,
+    pub(crate) index: LogIndex,
+}
+
+impl DurableMark {
+    pub(crate) fn contains(self, other: Self) -> bool {
+        self.term >= other.term && self.index >= other.index
+    }
+
+    /// Returns the least mark that contains both.
+    pub(crate) fn join(self, other: Self) -> Self {
+        Self {
+            term: self.term.max(other.term),
+            index: self.index.max(other.index),
+        }
+    }
+}
+
 /// A handle to the WAL. Writes are queued in call order and are readable immediately. A write is
 /// durable when its [`WriteCallback`] reports success.
 #[derive(Clone)]
@@ -268,6 +290,16 @@ impl Wal {
 
     pub fn status(&self) -> WalStatus {
         self.shared.status()
+    }
+
+    /// Returns a lower bound on the durable state. It is zero until the first write.
+    pub(crate) fn durable_mark(&self) -> DurableMark {
+        self.shared.durable_mark()
+    }
+
+    /// Returns whether the queued writes are waiting because the disk is full.
+    pub(crate) fn is_waiting_for_space(&self) -> bool {
+        self.shared.is_disk_full()
     }
 
     /// Returns whether the WAL rejects writes, because one has failed or because it was closed.

@@ -112,7 +112,6 @@ pub(super) fn open(
         buffer: BytesMut::new(),
         location_updates: Vec::new(),
         written_commit_hint: replay.committed,
-        is_disk_full: false,
     };
     writer.recycle_purged_segments()?;
     Ok(writer)

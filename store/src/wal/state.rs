@@ -6,10 +6,10 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 use bytes::Bytes;
-use kontiki_base::ids::{LogIndex, LogPos};
+use kontiki_base::ids::{LogIndex, LogPos, Term};
 
 use super::record::{self, Record, Vote, WalEntry};
-use super::{WalError, WalFile, WalStatus};
+use super::{DurableMark, WalError, WalFile, WalStatus};
 
 /// The reason why the WAL has stopped. Only the first error is kept.
 #[derive(Clone, Debug)]
@@ -58,6 +58,8 @@ struct State {
     locations: VecDeque<Location>,
     first_location_index: u64,
     segments: BTreeMap<u32, SegmentHandle>,
+    /// The term of the vote, and the last entry, as of the last fsync.
+    synced: (Term, LogPos),
     submitted: u64,
     completed: u64,
     failure: Option<Failure>,
@@ -66,6 +68,8 @@ struct State {
 pub(super) struct SharedState {
     /// Set when the member is stopping. The writer then no longer waits for free space.
     stopping: AtomicBool,
+    /// Whether the last attempt to create a segment failed for lack of space.
+    disk_full: AtomicBool,
     state: Mutex<State>,
     tail_limit: usize,
 }
@@ -138,6 +142,7 @@ impl SharedState {
     pub(super) fn new(tail_limit: usize) -> Self {
         Self {
             stopping: AtomicBool::new(false),
+            disk_full: AtomicBool::new(false),
             state: Mutex::new(State {
                 first_location_index: 1,
                 ..State::default()
@@ -152,6 +157,28 @@ impl SharedState {
 
     pub(super) fn is_stopping(&self) -> bool {
         self.stopping.load(Ordering::Acquire)
+    }
+
+    pub(super) fn is_disk_full(&self) -> bool {
+        self.disk_full.load(Ordering::Acquire)
+    }
+
+    /// Returns the previous value.
+    pub(super) fn set_disk_full(&self, is_full: bool) -> bool {
+        self.disk_full.swap(is_full, Ordering::AcqRel)
+    }
+
+    pub(super) fn durable_mark(&self) -> DurableMark {
+        let state = self.lock();
+        let (term, last) = state.synced;
+        let committed = state.status.committed;
+        // Entries of another term than the committed one may still be truncated.
+        let index = if last.term == committed.term {
+            last.index.min(committed.index)
+        } else {
+            LogIndex::ZERO
+        };
+        DurableMark { term, index }
     }
 
     fn lock(&self) -> MutexGuard<'_, State> {
@@ -298,6 +325,11 @@ impl SharedState {
             state.apply_update(update);
         }
         state.status.written_bytes += bytes;
+    }
+
+    /// Records the vote and the last entry that an fsync has made durable.
+    pub(super) fn record_synced(&self, vote: Option<Vote>, last: LogPos) {
+        self.lock().synced = (vote.map_or(Term::ZERO, |vote| vote.term), last);
     }
 
     /// Records that all jobs up to `job_id` are durable, and evicts their entries while the cache

@@ -108,8 +108,6 @@ pub(super) struct WalWriter {
     pub(super) buffer: BytesMut,
     pub(super) location_updates: Vec<LocationUpdate>,
     pub(super) written_commit_hint: LogPos,
-    /// Whether the last attempt to create a segment failed for lack of space.
-    pub(super) is_disk_full: bool,
 }
 
 impl WalWriter {
@@ -156,13 +154,13 @@ impl WalWriter {
         drop(spans);
         match result {
             Err(WalError::DiskFull { file }) => {
-                if !std::mem::replace(&mut self.is_disk_full, true) {
+                if !self.shared.set_disk_full(true) {
                     tracing::error!(%file, "disk is full; the WAL is waiting for free space");
                 }
                 return false;
             }
             Ok(()) => {
-                if std::mem::take(&mut self.is_disk_full) {
+                if self.shared.set_disk_full(false) {
                     tracing::info!("disk space is available again; the WAL has resumed writes");
                 }
                 if let Some(last) = jobs.last() {
@@ -325,6 +323,7 @@ impl WalWriter {
         self.active.offset += self.buffer.len() as u64;
         self.shared
             .record_written(&self.location_updates, self.buffer.len() as u64);
+        self.shared.record_synced(self.vote, self.last);
         self.location_updates.clear();
         self.buffer.clear();
         Ok(())

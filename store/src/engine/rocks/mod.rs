@@ -85,6 +85,7 @@ pub struct RocksEngine {
     applied: Mutex<AppliedMark>,
     /// Set when the member is stopping. Writes then no longer wait for free space.
     stopping: AtomicBool,
+    is_waiting_for_space: AtomicBool,
     /// Held while a manual compaction runs.
     compaction_lock: Mutex<()>,
 }
@@ -240,6 +241,7 @@ impl RocksEngine {
             newest_generation: Mutex::new(generation),
             applied: Mutex::new(applied),
             stopping: AtomicBool::new(false),
+            is_waiting_for_space: AtomicBool::new(false),
             compaction_lock: Mutex::default(),
         })
     }
@@ -253,6 +255,7 @@ impl RocksEngine {
         loop {
             match handle.db().write_without_wal(writes) {
                 Ok(()) if waited => {
+                    self.is_waiting_for_space.store(false, Ordering::Release);
                     tracing::info!(
                         "disk space is available again; the storage engine has resumed writes"
                     );
@@ -261,6 +264,7 @@ impl RocksEngine {
                 Ok(()) => return Ok(()),
                 Err(error) if is_disk_full(&error) && self.is_running() => {
                     if !std::mem::replace(&mut waited, true) {
+                        self.is_waiting_for_space.store(true, Ordering::Release);
                         tracing::error!(
                             %error,
                             "disk is full; the storage engine is waiting for free space"
@@ -508,6 +512,10 @@ impl Engine for RocksEngine {
             cache.set_capacity(self.options.cache_bytes);
         }
         self.flush().map(drop)
+    }
+
+    fn is_waiting_for_space(&self) -> bool {
+        self.is_waiting_for_space.load(Ordering::Acquire)
     }
 
     fn begin_shutdown(&self) {

@@ -11,6 +11,7 @@ use kontiki_proto::store::HandOver;
 use openraft::ChangeMembers;
 use prost::Message as _;
 
+use super::peer_reports;
 use crate::raft::corruption::scrub;
 use crate::raft::inner::Inner;
 use crate::raft::leadership::transfer::transfer_leader;
@@ -68,6 +69,9 @@ async fn handle_request(inner: &Arc<Inner>, request: AdminRequest) -> Result<Byt
     if request == AdminRequest::GetClusterInfo {
         return Ok(discovery::encode_cluster_info(inner));
     }
+    if let AdminRequest::Report(request) = request {
+        return Ok(peer_reports::serve(inner, request).await.encode());
+    }
     if let AdminRequest::HashCheck(payload) = request {
         return Ok(scrub::handle_hash_request(inner, payload).await.encode());
     }
@@ -111,6 +115,7 @@ async fn handle_request(inner: &Arc<Inner>, request: AdminRequest) -> Result<Byt
         }
         AdminRequest::GetClusterInfo
         | AdminRequest::GetMembership
+        | AdminRequest::Report(_)
         | AdminRequest::HashCheck(_)
         | AdminRequest::Observations => {}
     }

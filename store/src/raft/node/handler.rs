@@ -1,6 +1,7 @@
 //! Handles incoming Raft RPCs and streams from other members.
 
 use std::sync::Arc;
+use std::time::Duration;
 
 use bytes::{Buf, BufMut, Bytes, BytesMut};
 use futures::StreamExt;
@@ -8,22 +9,26 @@ use kontiki_base::BoxFuture;
 use kontiki_base::ids::{MemberId, Term};
 use kontiki_base::kv::KvError;
 use kontiki_base::net::{NetError, PeerHandler, PeerReceiver, PeerRpc, PeerStream, Refusal};
-use openraft::raft::{AppendEntriesRequest, StreamAppendResult};
+use openraft::raft::{AppendEntriesRequest, StreamAppendError, StreamAppendResult};
 use tokio::sync::Mutex;
 
-use super::admin;
+use super::{admin, peer_reports};
 use crate::raft::corruption::rebuild;
 use crate::raft::inner::Inner;
 use crate::raft::leadership::{failover, reachability};
 use crate::raft::membership::{bootstrap, vitals};
+use crate::raft::peers::RolledBackError;
 use crate::raft::requests::propose::SubmitResult;
 use crate::raft::storage::{log_store, removed};
 use crate::raft::transport::network::Network;
 use crate::raft::transport::snapshot::{self, SnapshotOffer, TransferError};
 use crate::raft::types::{LogId, Proposal, SnapshotData, TypeConfig};
-use crate::raft::wire::admin::AdminRequest;
+use crate::raft::wire::admin::{AdminRequest, UNKNOWN_REQUEST_MESSAGE};
 use crate::raft::{types, wire};
 use crate::wal::Wal;
+
+/// Delay before a member with a full disk refuses an append stream. The leader retries at once.
+const DISK_FULL_REFUSAL_DELAY: Duration = Duration::from_millis(250);
 
 pub(crate) struct RaftPeerHandler {
     inner: Arc<Inner>,
@@ -49,7 +54,7 @@ enum RpcError {
     Decode(#[from] wire::DecodeError),
     #[error(transparent)]
     ShortMessage(#[from] bytes::TryGetError),
-    #[error("cannot decode admin request from peer")]
+    #[error("{UNKNOWN_REQUEST_MESSAGE}")]
     MalformedAdminRequest,
     #[error("malformed proposal: missing or invalid header")]
     MalformedProposal,
@@ -63,6 +68,11 @@ enum RpcError {
     Sender(#[from] removed::SenderError),
     #[error(transparent)]
     PartialRestore(#[from] bootstrap::PartialRestoreError),
+    #[error(transparent)]
+    RolledBack(#[from] RolledBackError),
+    /// Raft would not answer until there is space, and the requests would pile up meanwhile.
+    #[error("this member's disk is full")]
+    DiskFull,
     #[error("another snapshot is already being received")]
     SnapshotInProgress,
     #[error(transparent)]
@@ -123,10 +133,17 @@ async fn handle_call(inner: &Arc<Inner>, rpc: PeerRpc, body: Bytes) -> Result<By
         return Err(KvError::Stopped.into());
     }
     match rpc {
+        PeerRpc::Vote | PeerRpc::PreVote if inner.wal.is_waiting_for_space() => {
+            Err(RpcError::DiskFull)
+        }
+        PeerRpc::Append | PeerRpc::Heartbeat if inner.is_waiting_for_space() => {
+            Err(RpcError::DiskFull)
+        }
         PeerRpc::Vote => {
             let request = wire::decode(body, wire::get_vote_request)?;
             removed::check_not_removed(&*inner.engine, request.vote.leader_id.voted_for)?;
             bootstrap::check_term(&inner.wal, request.vote.leader_id.term)?;
+            peer_reports::check_vote_request(inner, &request).await?;
             let response = inner
                 .raft
                 .vote(request.clone())
@@ -139,6 +156,7 @@ async fn handle_call(inner: &Arc<Inner>, rpc: PeerRpc, body: Bytes) -> Result<By
             let request = wire::decode(body, wire::get_vote_request)?;
             removed::check_not_removed(&*inner.engine, request.vote.leader_id.voted_for)?;
             bootstrap::check_term(&inner.wal, request.vote.leader_id.term)?;
+            peer_reports::check_vote_request(inner, &request).await?;
             inner
                 .raft
                 .pre_vote(request)
@@ -152,7 +170,12 @@ async fn handle_call(inner: &Arc<Inner>, rpc: PeerRpc, body: Bytes) -> Result<By
             inner
                 .election_history
                 .record_leader_contact(request.vote.leader_id.term);
+            let leader = MemberId::new(request.vote.leader_id.voted_for);
             let result = append_one(inner, request).await?;
+            // A heartbeat names the last entry that this member has acknowledged.
+            if rpc == PeerRpc::Heartbeat && matches!(result, Err(StreamAppendError::Conflict(_))) {
+                inner.peers.mark_rolled_back(leader, inner.now());
+            }
             if result.is_ok() {
                 inner.set_lost_leader_term(None);
             }
@@ -202,6 +225,10 @@ async fn serve_stream(
         return Err(KvError::Stopped.into());
     }
     match rpc {
+        PeerRpc::Append if inner.is_waiting_for_space() => {
+            inner.env.sleep(DISK_FULL_REFUSAL_DELAY).await;
+            Err(RpcError::DiskFull)
+        }
         PeerRpc::Append => {
             // Without this, an idle stream would keep a stopped member and its files open
             // for as long as the peer runs.

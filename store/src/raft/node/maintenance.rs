@@ -1,5 +1,5 @@
-//! Background maintenance of a member: publishes its status, flushes the engine, purges the flushed
-//! WAL, and reclaims disk space.
+//! Background maintenance of a member: publishes its status, flushes the engine, and purges the
+//! flushed WAL.
 
 use std::collections::VecDeque;
 use std::sync::Arc;
@@ -223,7 +223,7 @@ pub(crate) async fn flush_and_purge(inner: Arc<Inner>) {
 
 /// How much of the already flushed WAL to retain.
 struct WalRetention {
-    /// Bytes that are always retained.
+    /// Bytes that are always retained. They are fewer on a disk that is getting full.
     min_bytes: u64,
     /// Index of the oldest snapshot that is being sent. Its receiver needs the entries after it.
     sending_index: Option<LogIndex>,
@@ -259,7 +259,7 @@ impl WalRetention {
         let min_bytes =
             (inner.engine.size() / STATE_SIZE_DIVISOR).clamp(base, base * MAX_RETENTION_FACTOR);
         Self {
-            min_bytes,
+            min_bytes: min_bytes.min(inner.disk.borrow().spare_bytes / 2),
             sending_index,
             max_bytes: base * MAX_RETENTION_FACTOR_WHILE_SENDING,
         }
@@ -273,41 +273,6 @@ impl WalRetention {
                 || self
                     .sending_index
                     .is_none_or(|sending_index| index <= sending_index))
-    }
-}
-
-/// All space is reclaimed only when deleted and compacted data takes at least this many bytes, and
-/// at least the engine size divided by [`MIN_GARBAGE_DIVISOR`].
-const MIN_GARBAGE_BYTES: u64 = 64 << 20;
-const MIN_GARBAGE_DIVISOR: u64 = 4;
-
-/// Reclaims disk space after each compaction sweep: cheap space immediately, and all of it if there
-/// is enough garbage. Writes are not blocked, because the engine does the work on its own threads
-/// at a limited rate.
-pub(crate) async fn reclaim_space(inner: Arc<Inner>) {
-    let mut sweeping = inner.sweeping.clone();
-    loop {
-        let sweep_finished = async {
-            sweeping.wait_for(|sweeping| *sweeping).await?;
-            sweeping.wait_for(|sweeping| !*sweeping).await.map(drop)
-        };
-        if sweep_finished.await.is_err() || inner.is_stopped() {
-            return;
-        }
-        let engine = inner.engine.clone();
-        let free_space = move || {
-            engine.drop_compacted_files()?;
-            let size = engine.size();
-            let garbage = engine.size().saturating_sub(engine.size_in_use());
-            if garbage >= MIN_GARBAGE_BYTES.max(size / MIN_GARBAGE_DIVISOR) {
-                engine.reclaim_space()
-            } else {
-                Ok(())
-            }
-        };
-        if let Ok(Err(error)) = crate::raft::task::run_blocking(inner.inline, free_space).await {
-            tracing::warn!(%error, "failed to reclaim disk space after compaction");
-        }
     }
 }
 

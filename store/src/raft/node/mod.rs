@@ -5,12 +5,18 @@
 //! - `handler`: incoming Raft RPCs and streams.
 //! - `admin`: leader-only operations, which any member can forward.
 //! - `publish`: records in the membership that this member has started.
-//! - `maintenance`: status updates, engine flushes, WAL purges and space reclamation.
+//! - `peer_reports`: exchanges reports with the peers, and detects a rollback or a copy.
+//! - `disk_space`: measures free space, and raises the NOSPACE alarms when a quorum lacks it.
+//! - `maintenance`: status updates, engine flushes and WAL purges.
+//! - `reclaim`: frees the disk space of compacted history.
 
 pub(crate) mod admin;
+mod disk_space;
 pub(crate) mod handler;
 pub(crate) mod maintenance;
+mod peer_reports;
 mod publish;
+mod reclaim;
 pub(crate) mod start;
 
 use std::sync::Arc;
@@ -22,13 +28,14 @@ use kontiki_base::env::Task;
 use kontiki_base::ids::MemberId;
 use kontiki_base::kv::KvError;
 use kontiki_base::net::{NetError, PeerHandler};
+use kontiki_base::problem::Problem;
 use kontiki_mvcc::{Command, Outcome};
 use kontiki_proto::store::{HandOver, MemberObservations, Replaced, Silent};
 use kontiki_proto::trace::TraceContext;
 use tokio::sync::watch;
 
 pub use super::config::{InitialMember, RaftConfig, StartError, Storage, Timings};
-use super::consensus::{Consensus, LeaderHandler, Member, RaftStatus};
+use super::consensus::{Consensus, DiskSpace, LeaderHandler, Member, RaftStatus};
 use super::corruption::{rebuild, scrub};
 use super::inner::Inner;
 use super::leadership::{disk_stall, leader_timeout, reachability, transfer};
@@ -54,6 +61,15 @@ impl RaftNode {
     /// runtime.
     pub async fn start(config: RaftConfig) -> Result<Arc<RaftNode>, StartError> {
         let (inner, network, local_peer, meter) = start::open(config).await?;
+        if let Err(error) = peer_reports::check_at_startup(&inner).await {
+            inner.engine.begin_shutdown();
+            inner.wal.begin_shutdown();
+            drop(inner.raft.shutdown().await);
+            inner.wal.close().await;
+            return Err(StartError::DataDir(error.to_string()));
+        }
+        let space_limits = network.space_limits.clone();
+        disk_space::measure(&inner, &space_limits);
         let barrier = ReadBarrier::start(inner.clone());
         let handler: Arc<dyn PeerHandler> =
             Arc::new(RaftPeerHandler::new(inner.clone(), network.clone()));
@@ -81,7 +97,23 @@ impl RaftNode {
             ),
             env.spawn(
                 "raft.reclaim",
-                Box::pin(maintenance::reclaim_space(inner.clone())),
+                Box::pin(reclaim::after_sweeps(inner.clone())),
+            ),
+            env.spawn(
+                "raft.reclaim_under_pressure",
+                Box::pin(reclaim::under_pressure(inner.clone())),
+            ),
+            env.spawn(
+                "raft.disk_space",
+                Box::pin(disk_space::run_measurements(inner.clone(), space_limits)),
+            ),
+            env.spawn(
+                "raft.disk_alarms",
+                Box::pin(disk_space::run_decisions(inner.clone())),
+            ),
+            env.spawn(
+                "raft.peer_reports",
+                Box::pin(peer_reports::run(inner.clone())),
             ),
             env.spawn("raft.scrub", Box::pin(scrub::run(inner.clone()))),
             env.spawn(
@@ -276,6 +308,16 @@ impl Consensus for RaftNode {
 
     fn status(&self) -> watch::Receiver<RaftStatus> {
         self.inner.status.subscribe()
+    }
+
+    fn disk_space(&self) -> DiskSpace {
+        disk_space::summary(&self.inner)
+    }
+
+    fn problems(&self) -> Vec<Problem> {
+        let mut problems = self.inner.peers.problems(self.inner.now());
+        problems.extend(disk_space::problem(&self.inner));
+        problems
     }
 
     fn call_leader(&self, request: Bytes) -> BoxFuture<'static, Result<Bytes, KvError>> {

@@ -13,6 +13,7 @@ use openraft::{Config, SnapshotPolicy};
 use tokio::runtime::Handle;
 use tokio::sync::watch;
 
+use super::peer_reports;
 use crate::engine::Engine;
 use crate::engine::apply_cache::ApplyCache;
 use crate::engine::rocks::RocksEngine;
@@ -23,6 +24,7 @@ use crate::raft::inner::{Inner, Raft};
 use crate::raft::membership::discovery::Discovery;
 use crate::raft::membership::identity::{find_local_member, initial_members};
 use crate::raft::membership::{bootstrap, identity};
+use crate::raft::peers::Peers;
 use crate::raft::storage::applier::Applier;
 use crate::raft::storage::compaction_sweep::Sweeper;
 use crate::raft::storage::log_store::{self, LogStore};
@@ -176,6 +178,8 @@ pub(crate) async fn open(
         others,
         election_history,
     } = load_member(&mut config, cluster).await?;
+    let boot_id = config.env.random_u64();
+    let stored = peer_reports::stored_mark(&wal, opened.engine.applied().pos.index);
     let network = Network {
         local_id: id,
         net: config.net.clone(),
@@ -183,12 +187,13 @@ pub(crate) async fn open(
         scratch: opened.scratch.clone(),
         inline: opened.inline,
         election_history: election_history.clone(),
+        peers: Arc::new(Peers::new(boot_id, config.env.now_mono(), stored)),
         transfers: Arc::default(),
         space_limits: Arc::new(config.space_limits),
         status: Arc::default(),
     };
     let (applied_tx, applied) = watch::channel(opened.engine.applied().pos);
-    let pending = Arc::new(PendingProposals::new(id, config.env.random_u64()));
+    let pending = Arc::new(PendingProposals::new(id, boot_id));
     let prefetcher = (!opened.inline)
         .then(|| Arc::new(Prefetcher::new(opened.engine.clone(), Handle::current())));
     // Log readers may briefly outlive Raft and must not keep the engine alive, so they get a weak
@@ -267,6 +272,8 @@ pub(crate) async fn open(
         sweeping,
         apply_handle,
         election_history,
+        peers: network.peers.clone(),
+        disk: watch::Sender::default(),
         transfers: network.transfers.clone(),
         is_stopping: AtomicBool::new(false),
         add_member_lock: tokio::sync::Mutex::new(()),
@@ -314,6 +321,8 @@ fn openraft_config(timings: &Timings, name: &str) -> Result<Config, StartError> 
         // A restarted leader must win an election, because its state may be older than what it had
         // acknowledged.
         enable_leader_restore: Some(false),
+        // A follower that was restored from an older copy of its data gets the entries again.
+        allow_log_reversion: Some(true),
         broadcast_submitted_on_append: Some(true),
         backoff: "50ms 100ms 200ms ..500ms".into(),
         ..Config::default()

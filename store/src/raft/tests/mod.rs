@@ -2,6 +2,8 @@
 //! seeded fault injection.
 
 mod chaos;
+mod copies;
+mod disk_space;
 mod election_history;
 mod health;
 mod reachability;

@@ -977,7 +977,7 @@ async fn stalled_snapshot_transfer_does_not_block_new_leader() {
 }
 
 /// An incoming snapshot is stored next to the existing state. A member that filled its disk with
-/// the snapshot would block writes for the whole cluster.
+/// the snapshot would still not catch up.
 #[tokio::test(start_paused = true)]
 async fn snapshot_is_not_installed_until_disk_has_free_space() {
     let mut cluster = SimCluster::new(3, 28);

@@ -22,8 +22,8 @@ use crate::engine::Engine;
 use crate::engine::sim::SimEngine;
 use crate::engine::space::{FreeSpace, SpaceLimits};
 use crate::raft::*;
-use crate::wal::WalOptions;
 use crate::wal::sim::SimDisk;
+use crate::wal::{WalDisk as _, WalOptions};
 
 /// Returns the next number from a SplitMix64-style generator.
 pub(super) fn next_random(state: &mut u64) -> u64 {
@@ -369,7 +369,6 @@ pub(super) struct Host {
     pub(super) id: MemberId,
     pub(super) engine: SimEngine,
     pub(super) disk: SimDisk,
-    /// Free disk space for incoming snapshots.
     pub(super) free_space: Arc<FakeFreeSpace>,
     pub(super) node: Option<Arc<RaftNode>>,
     scratch: tempfile::TempDir,
@@ -384,6 +383,9 @@ pub(super) struct SimCluster {
 }
 
 const CLUSTER_TOKEN: &str = "test";
+
+/// A member with fewer free bytes than this is short of space.
+pub(super) const DISK_RESERVE: u64 = 100;
 
 fn initial_member(n: usize) -> InitialMember {
     InitialMember {
@@ -482,7 +484,7 @@ impl SimCluster {
             meter: None,
             space_limits: SpaceLimits {
                 quota: None,
-                reserve: 0,
+                reserve: DISK_RESERVE,
                 disk: host.free_space.clone(),
             },
         }
@@ -561,6 +563,53 @@ impl SimCluster {
     pub(super) fn wipe(&mut self, n: usize) {
         self.hosts[n].engine = SimEngine::new();
         self.hosts[n].disk = SimDisk::new();
+    }
+
+    /// Copies a member's stored data, as a VM snapshot does.
+    pub(super) fn copy_data(&self, n: usize) -> (SimEngine, SimDisk) {
+        let host = &self.hosts[n];
+        let dir = tempfile::tempdir().unwrap();
+        let checkpoint = dir.path().join("checkpoint");
+        host.engine.checkpoint(&checkpoint).unwrap();
+        let engine = SimEngine::new();
+        engine.replace_from(&checkpoint).unwrap();
+        let disk = SimDisk::new();
+        for name in host.disk.list().unwrap() {
+            let content = host.disk.content(&name).unwrap();
+            disk.create(&name, content.len() as u64).unwrap();
+            let file = disk.open(&name).unwrap();
+            file.write_at(0, &content).unwrap();
+            file.sync().unwrap();
+        }
+        (engine, disk)
+    }
+
+    /// Replaces the data that a member uses at its next start, and returns the previous data.
+    pub(super) fn replace_data(
+        &mut self,
+        n: usize,
+        (engine, disk): (SimEngine, SimDisk),
+    ) -> (SimEngine, SimDisk) {
+        let host = &mut self.hosts[n];
+        (
+            std::mem::replace(&mut host.engine, engine),
+            std::mem::replace(&mut host.disk, disk),
+        )
+    }
+
+    /// Starts a copy of a member at another address: it reaches the others, but they reach the
+    /// original.
+    pub(super) async fn start_copy(&mut self, n: usize) -> Result<Arc<RaftNode>, StartError> {
+        let original = self.replace_data(n, self.copy_data(n));
+        let config = self.config(n);
+        self.replace_data(n, original);
+        RaftNode::start(config).await
+    }
+
+    /// Returns the causes of a member's problems.
+    pub(super) fn causes(&self, n: usize) -> Vec<&'static str> {
+        let problems = self.node(n).problems();
+        problems.iter().map(|problem| problem.cause).collect()
     }
 
     pub(super) fn partition(&self, a: usize, b: usize) {
@@ -668,6 +717,17 @@ impl SimCluster {
             .engine
             .dump()
     }
+}
+
+/// Waits for a condition, for at most this many simulated seconds.
+pub(super) async fn wait_for(description: &str, seconds: u64, condition: impl Fn() -> bool) {
+    for _ in 0..seconds * 100 {
+        if condition() {
+            return;
+        }
+        tokio::time::sleep(Duration::from_millis(10)).await;
+    }
+    panic!("not within {seconds} s: {description}");
 }
 
 pub(super) fn put(key: &str, value: &str) -> Command {

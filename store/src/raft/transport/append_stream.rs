@@ -138,6 +138,10 @@ where
         };
         permit.forget();
         window.in_flight.fetch_add(1, Ordering::AcqRel);
+        if wire::has_gap(&request) {
+            // The request stays unanswered, so the stream fails and openraft sends a snapshot.
+            return;
+        }
         window.begin_spans(sent, &request);
         sent += 1;
         // The receiving half also sees the broken stream and reports the error.
@@ -208,7 +212,16 @@ impl AppendResponses {
                     );
                 }
                 Some(Some(Err(error))) => return Some(Err(rpc_error(&error))),
-                Some(None) => return None,
+                Some(None) if self.window.in_flight.load(Ordering::Acquire) == 0 => return None,
+                // Without an error, openraft would send the same entries for ever, and meanwhile not
+                // purge them.
+                Some(None) => {
+                    let reason = "the append stream ended with unanswered requests".into();
+                    return Some(Err(rpc_error(&NetError::Unreachable {
+                        to: self.to,
+                        reason,
+                    })));
+                }
                 // A request may have been sent just before the timeout, so fail only after a
                 // further full period without a response.
                 None if self.window.in_flight.load(Ordering::Acquire) == 0 => {

@@ -27,7 +27,7 @@ use openraft::raft::{
 use super::network::{Network, RpcResult, decode_error, rpc_error};
 use super::{append_stream, snapshot};
 use crate::raft::task::with_timeout;
-use crate::raft::types::{Peer, Snapshot, SnapshotData, TypeConfig, Vote};
+use crate::raft::types::{self, Peer, Snapshot, SnapshotData, TypeConfig, Vote};
 use crate::raft::wire;
 
 type C = TypeConfig;
@@ -69,6 +69,13 @@ impl PeerClient {
         self.network.address(self.to, &self.initial_address)
     }
 
+    /// Checks that this member may ask for votes. A candidate votes for itself.
+    fn check_candidacy(&self, request: &VoteRequest<C>) -> Result<(), NetworkError<C>> {
+        let last = types::pos_or_zero(request.last_log_id);
+        let checked = self.network.peers.check_candidate(last);
+        checked.map_err(|error| NetworkError::new(&error))
+    }
+
     async fn call<T>(
         &self,
         rpc: PeerRpc,
@@ -105,6 +112,7 @@ impl NetBackoff<C> for PeerClient {
 
 impl NetVote<C> for PeerClient {
     async fn vote(&mut self, rpc: VoteRequest<C>, option: RPCOption) -> RpcResult<VoteResponse<C>> {
+        self.check_candidacy(&rpc)?;
         self.network
             .election_history
             .record_campaign(rpc.vote.leader_id.term);
@@ -128,6 +136,7 @@ impl NetVote<C> for PeerClient {
         rpc: VoteRequest<C>,
         option: RPCOption,
     ) -> RpcResult<VoteResponse<C>> {
+        self.check_candidacy(&rpc)?;
         self.call(
             PeerRpc::PreVote,
             RPCTypes::Vote,

@@ -14,6 +14,7 @@ use super::snapshot_transfers::SnapshotTransfers;
 use crate::engine::space::SpaceLimits;
 use crate::raft::consensus::RaftStatus;
 use crate::raft::election_history::ElectionHistory;
+use crate::raft::peers::Peers;
 use crate::raft::types::TypeConfig;
 use crate::raft::wire::DecodeError;
 
@@ -29,6 +30,8 @@ pub(crate) struct Network {
     pub(crate) inline: bool,
     /// Records votes and leadership transfers.
     pub(crate) election_history: Arc<ElectionHistory>,
+    /// Decides whether this member may campaign.
+    pub(crate) peers: Arc<Peers>,
     /// Snapshot transfers in progress.
     pub(crate) transfers: Arc<SnapshotTransfers>,
     /// Limits the disk space that incoming snapshots may use.

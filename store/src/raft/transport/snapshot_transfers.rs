@@ -4,7 +4,7 @@
 //! because they use disk space, and neither survives a restart.
 //!
 //! An incoming snapshot is stored next to the current state. A member without space for both stays
-//! behind, because a full disk on that member would make the whole cluster refuse writes.
+//! behind, and reports that it is short of space.
 
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
@@ -111,7 +111,12 @@ pub(crate) struct SnapshotTransfers {
     outgoing: Mutex<BTreeMap<MemberId, (OutgoingSnapshot, MonoTime)>>,
     /// The last incoming transfer if it was interrupted, and the time of the interruption.
     partial: Mutex<Option<(PartialSnapshot, MonoTime)>>,
+    /// The size of the last incoming snapshot if it did not fit, and when it was refused.
+    refused: Mutex<Option<(u64, MonoTime)>>,
 }
+
+/// A refused snapshot counts as needed for this long. The leader offers it more often.
+const REFUSAL_TTL: Duration = Duration::from_secs(5);
 
 fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
     mutex.lock().unwrap_or_else(PoisonError::into_inner)
@@ -197,7 +202,9 @@ impl SnapshotTransfers {
             }
         };
         let remaining = partial.remaining_bytes();
-        if !space_limits.has_space_for(remaining) {
+        let fits = space_limits.has_space_for(remaining);
+        *lock(&self.refused) = (!fits).then(|| (remaining, env.now_mono()));
+        if !fits {
             return Err(IncomingError::NoSpace { remaining });
         }
         Ok(IncomingSnapshot {
@@ -206,6 +213,12 @@ impl SnapshotTransfers {
             env: env.clone(),
             space_limits: space_limits.clone(),
         })
+    }
+
+    /// Returns the size of the snapshot that this member needs but has no space for.
+    pub(crate) fn refused_bytes(&self, now: MonoTime) -> Option<u64> {
+        let (bytes, refused_at) = (*lock(&self.refused))?;
+        (now.since(refused_at) < REFUSAL_TTL).then_some(bytes)
     }
 
     /// Drops the interrupted transfers that have expired. An active transfer does not expire,

@@ -5,9 +5,13 @@ use kontiki_base::ids::MemberId;
 use kontiki_base::kv::KvError;
 
 use super::hash_check::HashRequest;
+use super::report::ReportRequest;
 use crate::raft::consensus::Member;
 use crate::raft::types::Peer;
 use crate::raft::wire;
+
+/// How every version refuses a request that it does not know.
+pub(crate) const UNKNOWN_REQUEST_MESSAGE: &str = "cannot decode admin request from peer";
 
 /// An admin request. Only the leader serves it, unless the variant says otherwise.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -35,6 +39,8 @@ pub(crate) enum AdminRequest {
     GetClusterInfo,
     /// Served by any member. Returns the hash of a part of its state.
     HashCheck(HashRequest),
+    /// Served by any member. Returns its [`Report`](super::report::Report).
+    Report(ReportRequest),
     /// Served by any member. Returns its election history.
     Observations,
 }
@@ -59,6 +65,10 @@ impl AdminRequest {
             Self::HashCheck(payload) => {
                 out.put_u8(7);
                 payload.encode(&mut out);
+            }
+            Self::Report(request) => {
+                out.put_u8(20);
+                request.encode(&mut out);
             }
             Self::Promote(id, false) => put_id(&mut out, 8, *id),
             Self::Promote(id, true) => put_id(&mut out, 9, *id),
@@ -87,6 +97,7 @@ impl AdminRequest {
             5 => Self::TransferLeader(MemberId::new(wire::decode(buf, wire::get_u64).ok()?)),
             6 if buf.is_empty() => Self::GetClusterInfo,
             7 => Self::HashCheck(HashRequest::decode(buf)?),
+            20 => Self::Report(ReportRequest::decode(buf)?),
             8 => Self::Promote(MemberId::new(wire::decode(buf, wire::get_u64).ok()?), false),
             9 => Self::Promote(MemberId::new(wire::decode(buf, wire::get_u64).ok()?), true),
             10 => Self::RemoveVoter(MemberId::new(wire::decode(buf, wire::get_u64).ok()?)),

@@ -6,9 +6,11 @@
 //!
 //! - `admin`: admin requests and their replies.
 //! - `hash_check`: the requests and results of the corruption check.
+//! - `report`: the reports that members exchange about their logs and disks.
 
 pub(crate) mod admin;
 pub(crate) mod hash_check;
+pub(crate) mod report;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
@@ -222,12 +224,21 @@ pub(super) fn get_append_request(buf: &mut Bytes) -> Option<AppendEntriesRequest
         let body = get_bytes(buf)?;
         entries.push(from_wal_entry(WalEntry { pos, kind, body })?);
     }
-    Some(AppendEntriesRequest {
+    let request = AppendEntriesRequest {
         vote,
         prev_log_id,
         entries,
         leader_commit,
-    })
+    };
+    (!has_gap(&request)).then_some(request)
+}
+
+/// Returns whether the entries do not directly follow the previous one. openraft builds such a
+/// request if the log is purged during a retry, and the receiver must not append it.
+pub(super) fn has_gap(request: &AppendEntriesRequest<C>) -> bool {
+    let next = types::pos_or_zero(request.prev_log_id).index.next();
+    let first = request.entries.first();
+    first.is_some_and(|entry| pos(entry.log_id).index != next)
 }
 
 pub(super) fn encode_append_result(result: &StreamAppendResult<C>) -> Bytes {
@@ -464,6 +475,11 @@ mod tests {
         };
         let decoded = decode(encode_append_request(request.clone()), get_append_request).unwrap();
         assert_eq!(format!("{decoded:?}"), format!("{request:?}"));
+        let with_gap = AppendEntriesRequest {
+            prev_log_id: Some(log_id(3)),
+            ..request.clone()
+        };
+        assert!(decode(encode_append_request(with_gap), get_append_request).is_err());
         let sent = |r: AppendEntriesRequest<C>| {
             r.entries.into_iter().map(to_wal_entry).collect::<Vec<_>>()
         };

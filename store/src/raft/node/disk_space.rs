@@ -1,0 +1,289 @@
+//! Measures this member's free disk space and, on the leader, decides what a lack of space means
+//! for the cluster.
+//!
+//! A member below its reserve keeps replicating for as long as it can. When its disk is full, its
+//! WAL or engine waits for space and the member falls behind, which stops nobody else. Only if the
+//! voters that have space are no quorum does the leader raise an automatic NOSPACE alarm for each
+//! of the others. Their reserves are then left for deletes and compaction.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use kontiki_base::env::MonoTime;
+use kontiki_base::ids::{LogIndex, MemberId};
+use kontiki_base::problem::Problem;
+use kontiki_mvcc::{Alarm, AlarmKind, Command};
+use kontiki_proto::store::HandOver;
+
+use crate::engine::space::{DiskState, SpaceLimits};
+use crate::raft::consensus::{DiskSpace, RaftStatus, Role};
+use crate::raft::inner::Inner;
+use crate::raft::leadership::transfer;
+use crate::raft::peers::{Answer, REPORT_TTL};
+
+const CHECK_INTERVAL: Duration = Duration::from_secs(1);
+
+/// Minimum time between two attempts to transfer leadership.
+const TRANSFER_COOLDOWN: Duration = Duration::from_secs(5);
+
+/// What this member knows about a member's disk.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum MemberDisk {
+    Known {
+        spare_bytes: u64,
+        is_below_reserve: bool,
+        is_blocked: bool,
+    },
+    /// The member runs a version that raises and clears its own alarm.
+    SelfManaged,
+    Down,
+}
+
+fn disk_of(inner: &Inner, id: MemberId) -> MemberDisk {
+    if id == inner.id {
+        let disk = *inner.disk.borrow();
+        return MemberDisk::Known {
+            spare_bytes: disk.spare_bytes,
+            is_below_reserve: disk.is_below_reserve,
+            is_blocked: disk.is_blocked,
+        };
+    }
+    match inner.peers.answer(id, inner.now()) {
+        Some(Answer::Report(report)) => MemberDisk::Known {
+            spare_bytes: report.spare_bytes,
+            is_below_reserve: report.is_below_reserve,
+            is_blocked: report.is_blocked,
+        },
+        Some(Answer::Unsupported) => MemberDisk::SelfManaged,
+        None => MemberDisk::Down,
+    }
+}
+
+/// Updates this member's disk state.
+pub(super) fn measure(inner: &Inner, limits: &SpaceLimits) {
+    let previous = *inner.disk.borrow();
+    let free_bytes = limits.disk.free_bytes().unwrap_or_else(|error| {
+        tracing::warn!(%error, "cannot determine free disk space");
+        previous.free_bytes
+    });
+    let mut disk = previous.update(free_bytes, limits.reserve);
+    let snapshot_bytes = inner.transfers.refused_bytes(inner.now());
+    disk.is_blocked = inner.is_waiting_for_space() || snapshot_bytes.is_some();
+    disk.wanted_bytes = disk
+        .wanted_bytes
+        .saturating_add(snapshot_bytes.unwrap_or(0));
+    inner.disk.send_replace(disk);
+    match (previous.is_short(), disk.is_short()) {
+        (false, true) => tracing::error!(
+            free = free_bytes,
+            wanted = disk.wanted_bytes,
+            "this member is short of disk space; free some"
+        ),
+        (true, false) => tracing::info!(free = free_bytes, "disk space is available again"),
+        _ => {}
+    }
+}
+
+pub(super) async fn run_measurements(inner: Arc<Inner>, limits: Arc<SpaceLimits>) {
+    while !inner.is_stopped() {
+        inner.env.sleep(CHECK_INTERVAL).await;
+        measure(&inner, &limits);
+    }
+}
+
+/// Acts on each measurement. This is a task of its own, because a proposal waits for as long as the
+/// disk is full.
+pub(super) async fn run_decisions(inner: Arc<Inner>) {
+    let mut measurements = inner.disk.subscribe();
+    let mut next_transfer = MonoTime::default();
+    let mut committed_earlier = LogIndex::ZERO;
+    while measurements.changed().await.is_ok() && !inner.is_stopped() {
+        let status = inner.status.borrow().clone();
+        let transferees = transferees(&inner, &status, committed_earlier);
+        committed_earlier = status.committed;
+        if !transferees.is_empty() && inner.now() >= next_transfer {
+            tracing::warn!("this member is short of disk space; transferring leadership");
+            let is_eligible = |id| transferees.contains(&id);
+            transfer::resign_leadership_to(&inner, HandOver::StallingDisk, is_eligible).await;
+            next_transfer = inner.now().plus(TRANSFER_COOLDOWN);
+            continue;
+        }
+        let commands = alarm_commands(&inner, &status);
+        // This fails without a quorum. The next check tries again.
+        if !commands.is_empty()
+            && let Err(error) = inner.propose(commands, None).await
+        {
+            tracing::debug!(%error, "cannot update the NOSPACE alarms; retrying");
+        }
+    }
+}
+
+/// If this member leads and is short of space, returns the voters that have space and have
+/// replicated the log up to `index`.
+fn transferees(inner: &Inner, status: &RaftStatus, index: LogIndex) -> Vec<MemberId> {
+    if status.role != Role::Leader || !inner.disk.borrow().is_short() {
+        return Vec::new();
+    }
+    let has_space = |id: &MemberId| match disk_of(inner, *id) {
+        MemberDisk::Known {
+            is_below_reserve,
+            is_blocked,
+            ..
+        } => !is_below_reserve && !is_blocked,
+        MemberDisk::SelfManaged => !inner.alarms.borrow().contains(&nospace_alarm(*id)),
+        MemberDisk::Down => false,
+    };
+    let is_current = |id: &MemberId| {
+        let mut matched = status.matched.iter();
+        matched.any(|(member, matched)| member == id && *matched >= index)
+    };
+    let voters = status.members.iter().filter(|member| !member.learner);
+    let voters = voters.map(|member| member.id);
+    voters.filter(has_space).filter(is_current).collect()
+}
+
+const fn nospace_alarm(member: MemberId) -> Alarm {
+    Alarm {
+        kind: AlarmKind::NoSpace,
+        member,
+        automatic: true,
+    }
+}
+
+fn alarm_commands(inner: &Inner, status: &RaftStatus) -> Vec<Command> {
+    let alarms = inner.alarms.borrow().clone();
+    let mut changes = Vec::new();
+    if status.role == Role::Leader {
+        let members = status.members.iter();
+        let disks: Vec<_> = members
+            .map(|member| (member.id, !member.learner, disk_of(inner, member.id)))
+            .collect();
+        changes = alarm_changes(&disks, &alarms);
+        // Peers that have not answered since this process started may still be short of space.
+        let knows_peers = disks.iter().all(|(.., disk)| *disk != MemberDisk::Down)
+            || inner.now().since(inner.peers.started_at) >= REPORT_TTL;
+        changes.retain(|(raise, _)| *raise || knows_peers);
+    } else if !inner.disk.borrow().is_short() && alarms.contains(&nospace_alarm(inner.id)) {
+        // A leader of an earlier version leaves this to the member.
+        changes.push((false, nospace_alarm(inner.id)));
+    }
+    let command = |(raise, alarm)| Command::Alarm { raise, alarm };
+    changes.into_iter().map(command).collect()
+}
+
+/// Returns the automatic NOSPACE alarms to raise (`true`) or clear (`false`). `members` has each
+/// member's ID, whether it votes, and its disk.
+fn alarm_changes(members: &[(MemberId, bool, MemberDisk)], alarms: &[Alarm]) -> Vec<(bool, Alarm)> {
+    let is_short = |id: MemberId, disk: MemberDisk| match disk {
+        MemberDisk::Known {
+            is_below_reserve, ..
+        } => is_below_reserve,
+        MemberDisk::SelfManaged => alarms.contains(&nospace_alarm(id)),
+        MemberDisk::Down => false,
+    };
+    let voters = members.iter().filter(|(_, is_voter, _)| *is_voter);
+    let with_space = voters.clone().filter(|(id, _, disk)| !is_short(*id, *disk));
+    let must_stop_writes = with_space.count() * 2 <= voters.count();
+    let change = |&(id, is_voter, disk): &(MemberId, bool, MemberDisk)| {
+        let raise = must_stop_writes && is_voter && is_short(id, disk);
+        let mut alarms = alarms.iter();
+        let active = alarms.find(|alarm| (alarm.kind, alarm.member) == (AlarmKind::NoSpace, id));
+        let is_due = active.map_or(raise, |active| active.automatic && !raise);
+        (is_due && disk != MemberDisk::SelfManaged).then_some((raise, nospace_alarm(id)))
+    };
+    members.iter().filter_map(change).collect()
+}
+
+/// Summarizes the latest measurements of all members.
+pub(super) fn summary(inner: &Inner) -> DiskSpace {
+    let stored = inner.current_membership();
+    let spare = |id: u64| match disk_of(inner, MemberId::new(id)) {
+        MemberDisk::Known { spare_bytes, .. } => spare_bytes,
+        MemberDisk::SelfManaged | MemberDisk::Down => u64::MAX,
+    };
+    let mut voters: Vec<u64> = stored.voter_ids().map(spare).collect();
+    voters.sort_unstable_by(|a, b| b.cmp(a));
+    let members = stored.membership().nodes();
+    let least_spare_bytes = members.map(|(id, _)| spare(*id)).min();
+    DiskSpace {
+        is_short: inner.disk.borrow().is_short(),
+        quorum_spare_bytes: voters.get(voters.len() / 2).copied().unwrap_or(u64::MAX),
+        least_spare_bytes: least_spare_bytes.unwrap_or(u64::MAX),
+    }
+}
+
+pub(super) fn problem(inner: &Inner) -> Option<Problem> {
+    let disk: DiskState = *inner.disk.borrow();
+    if !disk.is_short() {
+        return None;
+    }
+    let consequence = if inner.alarms.borrow().contains(&nospace_alarm(inner.id)) {
+        "the cluster accepts only deletes"
+    } else if disk.is_blocked {
+        "it cannot store new writes"
+    } else {
+        "it falls behind when the disk is full"
+    };
+    Some(Problem::new(
+        "disk-full",
+        format!(
+            "has only {} MiB of free disk space: {consequence}",
+            disk.free_bytes >> 20
+        ),
+        format!(
+            "make at least {} MiB available in its data directory; it then recovers by itself",
+            disk.wanted_bytes.div_ceil(1 << 20)
+        ),
+    ))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// Returns the changes for voters that are given as one letter each: has space (`o`), short
+    /// (`s`), down (`d`) or of an earlier version (`e`). `l` is a learner that is short.
+    fn changes(members: &str, alarms: &[Alarm]) -> Vec<(bool, u64)> {
+        let member = |(id, letter)| {
+            let disk = match letter {
+                'd' => MemberDisk::Down,
+                'e' => MemberDisk::SelfManaged,
+                _ => MemberDisk::Known {
+                    spare_bytes: 0,
+                    is_below_reserve: letter != 'o',
+                    is_blocked: false,
+                },
+            };
+            (MemberId::new(id), letter != 'l', disk)
+        };
+        let members: Vec<_> = (1..).zip(members.chars()).map(member).collect();
+        let changes = alarm_changes(&members, alarms).into_iter();
+        changes
+            .map(|(raise, alarm)| (raise, alarm.member.get()))
+            .collect()
+    }
+
+    #[test]
+    fn writes_stop_only_if_the_voters_with_space_are_no_quorum() {
+        assert_eq!(changes("s", &[]), [(true, 1)]);
+        assert_eq!(changes("os", &[]), [(true, 2)]);
+        assert_eq!(changes("oss", &[]), [(true, 2), (true, 3)]);
+        for members in ["oos", "osd", "ol", "oosll", "oooss"] {
+            assert_eq!(changes(members, &[]), [], "{members}");
+        }
+    }
+
+    #[test]
+    fn leader_clears_only_the_alarms_that_nobody_else_maintains() {
+        let alarm = nospace_alarm(MemberId::new(3));
+        for members in ["oos", "ood", "ooo"] {
+            assert_eq!(changes(members, &[alarm]), [(false, 3)], "{members}");
+        }
+        assert_eq!(changes("ooe", &[alarm]), [], "it would raise it again");
+        let manual = Alarm {
+            automatic: false,
+            ..alarm
+        };
+        assert_eq!(changes("ooo", &[manual]), []);
+    }
+}
