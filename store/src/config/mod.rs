@@ -21,6 +21,7 @@ pub use crate::net::tls::{PeerTls, Pem, TlsOptions, TlsVersions, cipher_suites};
 use crate::raft::node::Timings;
 pub use crate::version::{ETCD_CLUSTER_VERSION, ETCD_VERSION};
 use crate::write::compactor::{CompactionMode, Retention};
+use crate::write::history_limits::HistoryLimits;
 
 /// Size limits for a single client request.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -113,9 +114,13 @@ pub struct StoreConfig {
     /// etcd's `--quota-backend-bytes`: 0 means the default of 2 GiB, and a negative value disables
     /// the quota.
     pub quota_backend_bytes: i64,
-    /// Writes are rejected while the disk has fewer free bytes than this, and resume automatically
-    /// when space is freed.
+    /// A member with fewer free bytes than this is short of space. Writes are rejected while the
+    /// other voters are no quorum, and resume automatically when space is freed.
     pub disk_reserve_bytes: u64,
+    /// The keys in which the store's client records its own work. If this is set, a store that is
+    /// short of disk space still accepts a limited amount of writes to them, lease grants, and
+    /// deletes that come with a small put. Otherwise it rejects all of those, as etcd does.
+    pub bookkeeping_prefix: Option<&'static str>,
     /// etcd's `--auto-compaction-mode`, which determines how `auto_compaction_retention` is
     /// interpreted.
     pub auto_compaction_mode: CompactionMode,
@@ -125,7 +130,8 @@ pub struct StoreConfig {
     /// If non-zero, overrides the `auto_compaction_*` fields: history older than this is compacted
     /// in small steps.
     pub history_window: Duration,
-    /// Store size above which less history than `history_window` is retained; 0 means no limit.
+    /// Size of the history above which less than `history_window` is retained; 0 means no limit.
+    /// The free disk space always limits it.
     pub history_max_bytes: u64,
     pub buffer_sizes: BufferSizes,
     /// How long a voter may be unreachable before a standby learner replaces it; `None` disables
@@ -163,6 +169,7 @@ impl StoreConfig {
             progress_notify_interval: Duration::from_secs(600),
             quota_backend_bytes: 0,
             disk_reserve_bytes: DISK_RESERVE_BYTES,
+            bookkeeping_prefix: None,
             auto_compaction_mode: CompactionMode::Periodic,
             auto_compaction_retention: "0".into(),
             history_window: Duration::ZERO,
@@ -174,13 +181,18 @@ impl StoreConfig {
         }
     }
 
-    /// Returns the retention policy for automatic compaction.
+    /// Returns the limits on the history, if they replace etcd's automatic compaction.
+    pub(crate) fn history_limits(&self) -> Option<HistoryLimits> {
+        (!self.history_window.is_zero()).then_some(HistoryLimits {
+            window: self.history_window,
+            max_bytes: self.history_max_bytes,
+        })
+    }
+
+    /// Returns the retention policy for etcd's automatic compaction.
     pub(crate) fn retention(&self) -> Retention {
         if !self.history_window.is_zero() {
-            return Retention::History {
-                window: self.history_window,
-                max_bytes: self.history_max_bytes,
-            };
+            return Retention::Unlimited;
         }
         // `validate` has already rejected values that do not parse.
         Retention::parse(self.auto_compaction_mode, &self.auto_compaction_retention)

@@ -28,7 +28,7 @@ use crate::watch::WatchHub;
 use crate::watch::hub::StoreRevisions;
 use crate::write::propose::Proposer;
 use crate::write::quota::{ApplyStatus, QuotaEnforcer};
-use crate::write::{compactor, space_monitor};
+use crate::write::{compactor, history_limits, space_monitor};
 
 /// Forwards applied batches to the watch hub, the lease tracker and the token store, and alarms to
 /// [`ApplyStatus`].
@@ -55,6 +55,7 @@ impl ApplySink for ApplyFanout {
             .on_applied(batch.index, &batch.leases, self.env.now_mono());
         self.token_store
             .on_applied(&batch.auth, self.env.now_mono());
+        self.apply_status.count_applied(&batch.events);
         self.hub.on_applied(batch);
     }
 
@@ -257,6 +258,7 @@ pub(crate) fn build_service(
     let quota = QuotaEnforcer::new(
         apply_status,
         config.space_limits(),
+        config.bookkeeping_prefix,
         Arc::clone(&views),
         status.clone(),
     );
@@ -279,7 +281,6 @@ pub(crate) fn build_service(
         Arc::clone(&consensus),
         proposer.clone(),
         Arc::clone(&hub),
-        Arc::clone(&views),
     );
     tasks.extend(compactor_task);
     let progress_notify_interval = config.progress_notify_interval;
@@ -294,7 +295,7 @@ pub(crate) fn build_service(
         request_timeout,
     };
     let auth = Auth::new(token_provider, &config.auth, auth_deps);
-    let service = Service {
+    let service = Arc::new(Service {
         proposer,
         reader,
         hub,
@@ -310,8 +311,10 @@ pub(crate) fn build_service(
         request_limits,
         quota,
         status,
-    };
-    (Arc::new(service), lease_handler, tasks)
+    });
+    let limits = config.history_limits();
+    tasks.extend(limits.map(|limits| history_limits::spawn(&service, limits, &config.data_dir)));
+    (service, lease_handler, tasks)
 }
 
 /// Spawns the task that counts leader changes for the metrics.

@@ -1,5 +1,4 @@
-//! Automatic MVCC compaction: etcd's periodic and revision modes, plus retention by time with a
-//! size cap.
+//! Automatic MVCC compaction: etcd's periodic and revision modes.
 //!
 //! Every member samples its revision, but only the leader proposes compactions. A new leader
 //! therefore continues the schedule without any replicated state.
@@ -17,7 +16,6 @@ use kontiki_mvcc::Command;
 
 use super::propose::Proposer;
 use crate::raft::{Consensus, Role};
-use crate::read::ViewSource;
 use crate::watch::WatchHub;
 
 /// An invalid `--auto-compaction-mode` or `--auto-compaction-retention`.
@@ -68,14 +66,6 @@ pub enum Retention {
     Periodic(Duration),
     /// etcd's revision mode: retains this many revisions, checked every five minutes.
     Revisions(i64),
-    /// Continuously compacts history older than `window`. While the store exceeds `max_bytes`, each
-    /// check also compacts the older half of the retained history.
-    History {
-        /// How far back history can be read and watched.
-        window: Duration,
-        /// Store size above which less history is retained; 0 means no limit.
-        max_bytes: u64,
-    },
 }
 
 impl Retention {
@@ -121,10 +111,6 @@ const SAMPLES_PER_COMPACTION: u32 = 10;
 /// Time between checks in revision mode, as in etcd's `v3compactor/revision.go`.
 const REVISION_CHECK_INTERVAL: Duration = Duration::from_secs(300);
 
-/// Revision samples per window for [`Retention::History`]. The sampling interval bounds how long
-/// history outlives the window.
-const SAMPLES_PER_WINDOW: u32 = 60;
-
 /// Decides when to compact and at which revision.
 #[derive(Debug)]
 struct CompactionPlanner {
@@ -154,7 +140,6 @@ impl CompactionPlanner {
                 (*period).min(MAX_PERIODIC_INTERVAL) / SAMPLES_PER_COMPACTION
             }
             Retention::Revisions(_) => REVISION_CHECK_INTERVAL,
-            Retention::History { window, .. } => *window / SAMPLES_PER_WINDOW,
         };
         Some(interval.max(Duration::from_millis(10)))
     }
@@ -166,9 +151,6 @@ impl CompactionPlanner {
         };
         let window = match &self.retention {
             Retention::Periodic(period) => *period,
-            Retention::History {
-                window: retained, ..
-            } => *retained,
             Retention::Unlimited | Retention::Revisions(_) => Duration::ZERO,
         };
         let max_samples = usize::try_from(window.as_millis() / interval.as_millis().max(1))
@@ -180,8 +162,8 @@ impl CompactionPlanner {
         }
     }
 
-    /// Returns the revision to compact at now, if any. `size` is the store's size in bytes.
-    fn due_revision(&mut self, now: MonoTime, revision: Revision, size: u64) -> Option<Revision> {
+    /// Returns the revision to compact at now, if any.
+    fn due_revision(&mut self, now: MonoTime, revision: Revision) -> Option<Revision> {
         let oldest = *self.samples.front()?;
         let target = match self.retention {
             Retention::Unlimited => return None,
@@ -193,20 +175,6 @@ impl CompactionPlanner {
                     period
                 };
                 if now.since(self.last_compaction.1) < wait {
-                    return None;
-                }
-                oldest
-            }
-            Retention::History { max_bytes, .. } if max_bytes > 0 && size > max_bytes => {
-                // Drop the older half of the retained history. If that is not enough, the next
-                // check halves the rest.
-                self.samples.drain(..self.samples.len() / 2);
-                *self.samples.front()?
-            }
-            Retention::History {
-                window: retained, ..
-            } => {
-                if !self.has_compacted && now.since(self.last_compaction.1) < retained {
                     return None;
                 }
                 oldest
@@ -230,7 +198,6 @@ pub fn spawn(
     consensus: Arc<dyn Consensus>,
     proposer: Proposer,
     hub: Arc<WatchHub>,
-    views: Arc<dyn ViewSource>,
 ) -> Option<Task> {
     let mut planner = CompactionPlanner::new(retention, env.now_mono());
     let interval = planner.check_interval()?;
@@ -243,8 +210,7 @@ pub fn spawn(
             if status.borrow().role != Role::Leader {
                 continue;
             }
-            let Some(target) =
-                planner.due_revision(clock.now_mono(), hub.revisions().revision, views.size())
+            let Some(target) = planner.due_revision(clock.now_mono(), hub.revisions().revision)
             else {
                 continue;
             };
@@ -313,7 +279,7 @@ mod tests {
 
     /// Runs a planner for `checks` checks at one revision per second. Returns the compactions as
     /// (second, revision).
-    fn simulate(retention: Retention, checks: u64, size: impl Fn(u64) -> u64) -> Vec<(u64, i64)> {
+    fn simulate(retention: Retention, checks: u64) -> Vec<(u64, i64)> {
         let mut planner = CompactionPlanner::new(retention, secs(0));
         let interval = planner.check_interval().unwrap().as_secs();
         let mut compacted = Vec::new();
@@ -321,9 +287,7 @@ mod tests {
             let before = check * interval;
             let now = (check + 1) * interval;
             planner.record_sample(Revision(before as i64 + 1));
-            if let Some(target) =
-                planner.due_revision(secs(now), Revision(now as i64 + 1), size(now))
-            {
+            if let Some(target) = planner.due_revision(secs(now), Revision(now as i64 + 1)) {
                 planner.record_compaction(target, secs(now));
                 compacted.push((now, target.get()));
             }
@@ -335,10 +299,10 @@ mod tests {
     fn periodic_mode_retains_one_period() {
         let minutes = |m: u64| Retention::Periodic(Duration::from_secs(60 * m));
         // A ten-minute period is sampled once a minute.
-        assert_eq!(simulate(minutes(10), 25, |_| 0), [(600, 1), (1200, 541)]);
+        assert_eq!(simulate(minutes(10), 25), [(600, 1), (1200, 541)]);
         // A five-hour period waits five hours, then compacts hourly to the revision of five hours
         // earlier.
-        let long = simulate(minutes(300), 75, |_| 0);
+        let long = simulate(minutes(300), 75);
         assert_eq!(long[0].0, 5 * 3600);
         assert!(
             long.windows(2).all(|pair| pair[1].0 - pair[0].0 == 3600),
@@ -356,39 +320,17 @@ mod tests {
     fn revision_mode_retains_count_and_skips_idle_store() {
         let mut planner = CompactionPlanner::new(Retention::Revisions(100), secs(0));
         planner.record_sample(Revision(50));
-        assert_eq!(planner.due_revision(secs(300), Revision(50), 0), None);
+        assert_eq!(planner.due_revision(secs(300), Revision(50)), None);
         planner.record_sample(Revision(150));
         assert_eq!(
-            planner.due_revision(secs(600), Revision(150), 0),
+            planner.due_revision(secs(600), Revision(150)),
             Some(Revision(50))
         );
         planner.record_compaction(Revision(50), secs(600));
         assert_eq!(
-            planner.due_revision(secs(900), Revision(150), 0),
+            planner.due_revision(secs(900), Revision(150)),
             None,
             "nothing was written since"
         );
-    }
-
-    #[test]
-    fn history_mode_retains_window_unless_over_max_bytes() {
-        let retention = Retention::History {
-            window: Duration::from_secs(3600),
-            max_bytes: 1_000,
-        };
-        let small = simulate(retention.clone(), 180, |_| 0);
-        assert_eq!(
-            small[0].0, 3600,
-            "no compaction before the first window has passed"
-        );
-        // A revision from one hour ago is always readable, and history is not retained much longer.
-        assert!(
-            small
-                .iter()
-                .all(|(now, target)| (3600..=3720).contains(&(*now as i64 + 1 - target))),
-            "{small:?}"
-        );
-        let large = simulate(retention, 20, |now| if now == 600 { 2_000 } else { 0 });
-        assert_eq!(large, [(600, 301)], "the older half is compacted");
     }
 }

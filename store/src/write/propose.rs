@@ -11,7 +11,7 @@ use futures::stream::FuturesUnordered;
 use kontiki_base::env::{Env, Task};
 use kontiki_base::kv::{KvError, Op, PutReq, Txn};
 use kontiki_base::{BoxFuture, limits, mutant};
-use kontiki_mvcc::{Command, Outcome, Reply, validate};
+use kontiki_mvcc::{Alarm, Command, Outcome, Reply, validate};
 use kontiki_proto::trace::{self, TraceContext, names};
 use tokio::sync::{Semaphore, mpsc, oneshot};
 use tracing::Instrument as _;
@@ -23,6 +23,8 @@ use crate::raft::Consensus;
 /// A queued command and the channel for its outcome.
 struct PendingProposal {
     command: Command,
+    /// Alarms that the entry clears before the command and raises again after it.
+    suspended_alarms: Vec<Alarm>,
     bytes: usize,
     reply_tx: oneshot::Sender<Result<Outcome, KvError>>,
     /// The caller's trace context, if its span is exported.
@@ -82,22 +84,45 @@ impl Proposer {
     /// - Any error from consensus.
     pub async fn propose(&self, command: Command, max_txn_ops: usize) -> Result<Reply, KvError> {
         validate(&command, max_txn_ops)?;
-        if let Some(quota) = self.quota.get()
-            && let Err(rejection) = quota.admit(&command)
-        {
+        let Some(quota) = self.quota.get() else {
+            return self.submit(command, Vec::new()).await;
+        };
+        let eligible = quota
+            .is_eligible_for_reserve(&command)
+            .then(|| command.clone());
+        match (self.admit_and_submit(quota, command).await, eligible) {
+            (Err(KvError::NoSpace), Some(command)) => {
+                let alarms = quota.admit_to_reserve(&command)?;
+                self.submit(command, alarms).await
+            }
+            (result, _) => result,
+        }
+    }
+
+    async fn admit_and_submit(
+        &self,
+        quota: &QuotaEnforcer,
+        command: Command,
+    ) -> Result<Reply, KvError> {
+        if let Err(rejection) = quota.admit(&command) {
             if let Some(alarm) = rejection.alarm_to_raise {
                 // As in etcd, the client waits until the alarm is replicated. If that fails, the
                 // next write tries again.
-                drop(self.submit(Command::Alarm { raise: true, alarm }).await);
+                let raise = Command::Alarm { raise: true, alarm };
+                drop(self.submit(raise, Vec::new()).await);
             }
             return Err(rejection.error);
         }
-        self.submit(command).await
+        self.submit(command, Vec::new()).await
     }
 
-    async fn submit(&self, command: Command) -> Result<Reply, KvError> {
+    async fn submit(
+        &self,
+        command: Command,
+        suspended_alarms: Vec<Alarm>,
+    ) -> Result<Reply, KvError> {
         let _pending = PendingGuard::new(&self.metrics);
-        let reply_rx = self.enqueue(command)?;
+        let reply_rx = self.enqueue(command, suspended_alarms)?;
         let outcome = tokio::select! {
             biased;
             outcome = reply_rx => outcome.unwrap_or(Err(KvError::Stopped)),
@@ -112,6 +137,7 @@ impl Proposer {
     fn enqueue(
         &self,
         command: Command,
+        suspended_alarms: Vec<Alarm>,
     ) -> Result<oneshot::Receiver<Result<Outcome, KvError>>, KvError> {
         let bytes = estimated_size(&command);
         let permits =
@@ -124,6 +150,7 @@ impl Proposer {
         self.queue
             .try_send(PendingProposal {
                 command,
+                suspended_alarms,
                 bytes,
                 reply_tx,
                 trace,
@@ -195,15 +222,32 @@ fn propose_batch(
 ) -> BoxFuture<'static, ()> {
     let span = batch_span(&batch);
     let trace = trace::of(&span).filter(|trace| trace.sampled());
-    let (commands, senders): (Vec<_>, Vec<_>) = batch
-        .into_iter()
-        .map(|p| (p.command, (p.reply_tx, p._permit)))
-        .unzip();
+    let mut commands = Vec::with_capacity(batch.len());
+    let mut senders = Vec::with_capacity(batch.len());
+    // Whether a caller waits for the outcome of each command.
+    let mut has_caller = Vec::with_capacity(batch.len());
+    for pending in batch {
+        let alarms = &pending.suspended_alarms;
+        let change = |raise| {
+            alarms
+                .iter()
+                .map(move |&alarm| Command::Alarm { raise, alarm })
+        };
+        commands.extend(change(false));
+        has_caller.resize(commands.len(), false);
+        commands.push(pending.command);
+        has_caller.push(true);
+        commands.extend(change(true));
+        has_caller.resize(commands.len(), false);
+        senders.push((pending.reply_tx, pending._permit));
+    }
     let proposal = consensus.propose(commands, trace);
     let reply = async move {
         // A send fails only if the client has cancelled, so failures are ignored.
         match proposal.await {
-            Ok(outcomes) if outcomes.len() == senders.len() => {
+            Ok(mut outcomes) if outcomes.len() == has_caller.len() => {
+                let mut has_caller = has_caller.into_iter();
+                outcomes.retain(|_| has_caller.next() == Some(true));
                 // Mutant M58: the replies of a batch go to the wrong callers.
                 let outcomes = mutant!(
                     "M58",
@@ -219,7 +263,7 @@ fn propose_batch(
                 let message = format!(
                     "consensus returned {} outcomes for {} commands",
                     outcomes.len(),
-                    senders.len()
+                    has_caller.len()
                 );
                 senders.into_iter().for_each(|(reply, _)| {
                     drop(reply.send(Err(KvError::Internal(message.clone()))))
@@ -314,6 +358,7 @@ mod tests {
             command: Command::LeaseRevoke {
                 id: kontiki_base::LeaseId::new(1),
             },
+            suspended_alarms: Vec::new(),
             bytes: 10,
             reply_tx: oneshot::channel().0,
             trace: trace

@@ -1,14 +1,14 @@
-//! Enforces the backend quota and the free disk space reserve, and tracks the cluster's alarms.
+//! Enforces the backend quota, and tracks the cluster's alarms.
 //!
 //! Two limits raise a NOSPACE alarm:
 //!
-//! - The quota, as in etcd. The member that received the write raises the alarm, which stays until
-//!   it is disarmed.
-//! - The disk reserve. The alarm is automatic: it is raised when free space falls below the reserve
-//!   and cleared when space is freed.
+//! - The quota, as in etcd. It is checked before a write is proposed. The member that received the
+//!   write raises the alarm, which stays until it is disarmed.
+//! - The disk reserve. The leader raises automatic alarms while the voters that have space are no
+//!   quorum (`raft/node/disk_space.rs`).
 //!
-//! Both limits are checked before a write is proposed. Only the alarm is replicated, and `apply`
-//! rejects writes based on the alarm alone, so every member decides the same way.
+//! Only the alarm is replicated, and `apply` rejects writes based on the alarm alone, so every
+//! member decides the same way.
 //!
 //! While the disk is full, reads, compactions and deletes still work, and a member can restart,
 //! because there is a reserve file and the WAL preallocates its next segment.
@@ -17,22 +17,24 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 
 use kontiki_base::ids::{MemberId, Revision};
-use kontiki_base::kv::KvError;
+use kontiki_base::kv::{Event, KvError};
 use kontiki_mvcc::alarm::{Alarm, AlarmKind};
 use kontiki_mvcc::{Command, View, ViewError, alarm};
 use tokio::sync::watch;
 
+use super::reserve::Reserve;
 use crate::engine::space::SpaceLimits;
 use crate::raft::{RaftStatus, Role};
 use crate::read::ViewSource;
 
-/// State published by the apply thread: the active alarms, and the progress of garbage collection
-/// after a compaction.
+/// State published by the apply thread: the active alarms, the growth of the history, and the
+/// progress of garbage collection after a compaction.
 pub struct ApplyStatus {
     alarms: watch::Sender<Arc<[Alarm]>>,
     /// Whether `alarms` is non-empty. This is the fast path that every request checks.
     has_alarms: AtomicBool,
     gc_revision: watch::Sender<Revision>,
+    applied_bytes: AtomicU64,
 }
 
 impl Default for ApplyStatus {
@@ -42,6 +44,7 @@ impl Default for ApplyStatus {
             alarms,
             has_alarms: AtomicBool::new(false),
             gc_revision: watch::Sender::new(kontiki_mvcc::NEVER_COMPACTED),
+            applied_bytes: AtomicU64::new(0),
         }
     }
 }
@@ -70,6 +73,20 @@ impl ApplyStatus {
         Ok(())
     }
 
+    pub(crate) fn count_applied(&self, events: &[Event]) {
+        // The key is stored with the version, and again in the list of changes.
+        const RECORD_OVERHEAD: usize = 64;
+        let size = |event: &Event| RECORD_OVERHEAD + 2 * event.kv.key.len() + event.kv.value.len();
+        let bytes: usize = events.iter().map(size).sum();
+        self.applied_bytes
+            .fetch_add(bytes as u64, Ordering::Relaxed);
+    }
+
+    /// Returns how much history this process has added, before compression.
+    pub(super) fn applied_bytes(&self) -> u64 {
+        self.applied_bytes.load(Ordering::Relaxed)
+    }
+
     /// Records that this member has deleted the history before `compact`.
     pub fn advance_gc_revision(&self, compact: Revision) {
         self.gc_revision.send_if_modified(|current| {
@@ -96,7 +113,7 @@ impl ApplyStatus {
     }
 }
 
-/// Admits or rejects commands based on the quota, the free disk space and the active alarms.
+/// Admits or rejects commands based on the quota and the active alarms.
 pub struct QuotaEnforcer {
     apply_status: Arc<ApplyStatus>,
     limits: SpaceLimits,
@@ -106,7 +123,7 @@ pub struct QuotaEnforcer {
     measured_bytes: AtomicU64,
     /// The cost of the commands admitted since the last measurement.
     admitted_bytes: AtomicU64,
-    disk_full: AtomicBool,
+    reserve: Reserve,
 }
 
 /// The reason a command was not admitted.
@@ -137,18 +154,19 @@ impl QuotaEnforcer {
     pub fn new(
         apply_status: Arc<ApplyStatus>,
         limits: SpaceLimits,
+        bookkeeping_prefix: Option<&'static str>,
         views: Arc<dyn ViewSource>,
         status: watch::Receiver<RaftStatus>,
     ) -> Arc<Self> {
         let measured = AtomicU64::new(views.size());
         Arc::new(Self {
             apply_status,
+            reserve: Reserve::new(bookkeeping_prefix, limits.reserve),
             limits,
             views,
             status,
             measured_bytes: measured,
             admitted_bytes: AtomicU64::new(0),
-            disk_full: AtomicBool::new(false),
         })
     }
 
@@ -235,12 +253,6 @@ impl QuotaEnforcer {
         if cost == 0 {
             return Ok(());
         }
-        if self.disk_full.load(Ordering::Acquire) {
-            return Err(Rejection {
-                error: KvError::NoSpace,
-                alarm_to_raise: Some(self.nospace_alarm(true)),
-            });
-        }
         let Some(quota) = self.limits.quota else {
             return Ok(());
         };
@@ -251,18 +263,32 @@ impl QuotaEnforcer {
         if used.saturating_add(cost) >= quota && self.measure_size().saturating_add(cost) >= quota {
             return Err(Rejection {
                 error: KvError::NoSpace,
-                alarm_to_raise: Some(self.nospace_alarm(false)),
+                alarm_to_raise: Some(Alarm {
+                    kind: AlarmKind::NoSpace,
+                    member: self.member_id(),
+                    automatic: false,
+                }),
             });
         }
         self.admitted_bytes.fetch_add(cost, Ordering::AcqRel);
         Ok(())
     }
 
-    fn nospace_alarm(&self, automatic: bool) -> Alarm {
-        Alarm {
-            kind: AlarmKind::NoSpace,
-            member: self.member_id(),
-            automatic,
+    /// Returns whether a command that a NOSPACE alarm rejects could use the disk reserve.
+    pub(crate) fn is_eligible_for_reserve(&self, command: &Command) -> bool {
+        self.reserve.is_eligible(command)
+    }
+
+    /// Admits an eligible command to the disk reserve, and returns the alarms to suspend for it.
+    pub(crate) fn admit_to_reserve(&self, command: &Command) -> Result<Vec<Alarm>, KvError> {
+        let mut alarms = self.alarms().to_vec();
+        alarms.retain(|alarm| alarm.kind == AlarmKind::NoSpace);
+        // Raising the quota's alarm again could undo an operator's disarming of it.
+        let is_disk_alarm = !alarms.is_empty() && alarms.iter().all(|alarm| alarm.automatic);
+        if is_disk_alarm && self.reserve.charge(command) {
+            Ok(alarms)
+        } else {
+            Err(KvError::NoSpace)
         }
     }
 
@@ -273,70 +299,25 @@ impl QuotaEnforcer {
         size
     }
 
-    /// Measures the store's size and the free disk space.
+    /// Measures the store's size, and notices when it is no longer full.
     pub(super) fn measure_usage(&self) {
         self.measure_size();
-        match self.limits.disk.free_bytes() {
-            Ok(free) => self.update_disk_full(free),
-            Err(error) => tracing::warn!(%error, "cannot determine free disk space"),
-        }
-    }
-
-    fn update_disk_full(&self, free: u64) {
-        let was_full = self.disk_full.load(Ordering::Acquire);
-        // Hysteresis: require 25% more than the reserve before writes resume, so that the state
-        // does not flap.
-        let threshold = if was_full {
-            self.limits.reserve + self.limits.reserve / 4
-        } else {
-            self.limits.reserve
-        };
-        let full = free < threshold;
-        self.disk_full.store(full, Ordering::Release);
-        match (was_full, full) {
-            (false, true) => tracing::error!(
-                free,
-                reserve = self.limits.reserve,
-                "disk is full: rejecting writes until space is freed; reads, deletes and \
-                 compaction still work"
-            ),
-            (true, false) => {
-                tracing::info!(free, "disk space is available again; accepting writes")
-            }
-            _ => {}
-        }
-    }
-
-    /// Returns the automatic alarms to raise (`true`) or clear (`false`).
-    pub(super) fn alarm_changes(&self) -> Vec<(bool, Alarm)> {
         let alarms = self.alarms();
-        let own_alarm = self.nospace_alarm(true);
-        let raised = alarms
-            .iter()
-            .any(|alarm| (alarm.kind, alarm.member) == (own_alarm.kind, own_alarm.member));
-        let full = self.disk_full.load(Ordering::Acquire);
-        let mut changes = Vec::new();
-        if full != raised && (full || alarms.contains(&own_alarm)) {
-            changes.push((full, own_alarm));
+        if alarms.iter().all(|alarm| alarm.kind != AlarmKind::NoSpace) {
+            self.reserve.reset();
         }
+    }
+
+    /// On the leader, returns the automatic alarms of removed members, which cannot clear them.
+    pub(super) fn orphaned_alarms(&self) -> Vec<Alarm> {
+        let mut alarms = self.alarms().to_vec();
         let status = self.status.borrow();
-        if status.role == Role::Leader {
-            // A removed member cannot clear its own alarms, so the leader does.
-            let is_orphaned = |alarm: &&Alarm| {
-                alarm.automatic
-                    && !status
-                        .members
-                        .iter()
-                        .any(|member| member.id == alarm.member)
-            };
-            changes.extend(
-                alarms
-                    .iter()
-                    .filter(is_orphaned)
-                    .map(|alarm| (false, *alarm)),
-            );
-        }
-        changes
+        alarms.retain(|alarm| {
+            status.role == Role::Leader
+                && alarm.automatic
+                && status.members.iter().all(|m| m.id != alarm.member)
+        });
+        alarms
     }
 }
 
@@ -397,6 +378,7 @@ mod tests {
             QuotaEnforcer::new(
                 Arc::default(),
                 limits,
+                None,
                 views.clone(),
                 watch::channel(status).1,
             ),
@@ -487,53 +469,16 @@ mod tests {
     }
 
     #[test]
-    fn full_disk_rejects_writes_until_space_is_freed() {
+    fn leader_clears_the_automatic_alarms_of_removed_members() {
         let (enforcer, _) = new_enforcer(-1, 0);
-        enforcer.update_disk_full(100);
-        enforcer.admit(&put(1)).unwrap();
-        assert_eq!(enforcer.alarm_changes(), []);
-        enforcer.update_disk_full(99);
-        let own_alarm = Alarm {
+        let alarm = |member, automatic| Alarm {
             kind: AlarmKind::NoSpace,
-            member: LOCAL_ID,
-            automatic: true,
+            member: MemberId::new(member),
+            automatic,
         };
-        assert_eq!(
-            enforcer.admit(&put(1)),
-            Err(Rejection {
-                error: KvError::NoSpace,
-                alarm_to_raise: Some(own_alarm)
-            })
-        );
-        enforcer.admit(&delete()).unwrap();
-        assert_eq!(enforcer.alarm_changes(), [(true, own_alarm)]);
-        enforcer.apply_status.set_alarms(&[own_alarm]);
-        assert_eq!(enforcer.alarm_changes(), []);
-        enforcer.update_disk_full(110);
-        assert!(
-            enforcer.admit(&put(1)).is_err(),
-            "still below the resume threshold"
-        );
-        enforcer.update_disk_full(125);
-        assert_eq!(enforcer.alarm_changes(), [(false, own_alarm)]);
-        assert_eq!(
-            enforcer.admit(&put(1)),
-            Err(KvError::NoSpace.into()),
-            "the alarm is still active"
-        );
-        enforcer.apply_status.set_alarms(&[]);
-        enforcer.admit(&put(1)).unwrap();
-        // A manually raised alarm stays. A removed member's automatic alarm is cleared.
-        let manual = Alarm {
-            automatic: false,
-            ..own_alarm
-        };
-        let orphaned = Alarm {
-            member: MemberId::new(9),
-            ..own_alarm
-        };
-        enforcer.apply_status.set_alarms(&[manual, orphaned]);
-        assert_eq!(enforcer.alarm_changes(), [(false, orphaned)]);
+        let alarms = [alarm(7, true), alarm(8, false), alarm(9, true)];
+        enforcer.apply_status.set_alarms(&alarms);
+        assert_eq!(enforcer.orphaned_alarms(), [alarm(9, true)]);
     }
 
     #[test]

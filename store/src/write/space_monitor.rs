@@ -1,4 +1,4 @@
-//! The task that measures disk usage, and raises or clears this member's automatic NOSPACE alarm.
+//! The task that measures the store's size, and clears the automatic alarms of removed members.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -10,7 +10,7 @@ use super::propose::Proposer;
 use super::quota::QuotaEnforcer;
 use crate::raft::Consensus;
 
-/// How often the store's size and the free disk space are measured.
+/// How often the store's size is measured.
 const SPACE_CHECK_INTERVAL: Duration = Duration::from_secs(1);
 
 /// Spawns the monitor, which runs until the member stops.
@@ -30,13 +30,21 @@ pub(crate) fn spawn(
     env.spawn("store.space_monitor", Box::pin(monitor))
 }
 
-/// Measures disk usage and proposes any alarm changes.
 async fn check_space(enforcer: &QuotaEnforcer, proposer: &Proposer) {
     enforcer.measure_usage();
-    for (raise, alarm) in enforcer.alarm_changes() {
+    for alarm in enforcer.orphaned_alarms() {
         // This fails without a quorum. The next check tries again.
-        if let Err(error) = proposer.propose(Command::Alarm { raise, alarm }, 0).await {
-            tracing::debug!(%error, ?alarm, raise, "cannot update alarm; retrying");
+        if let Err(error) = proposer
+            .propose(
+                Command::Alarm {
+                    raise: false,
+                    alarm,
+                },
+                0,
+            )
+            .await
+        {
+            tracing::debug!(%error, ?alarm, "cannot clear alarm; retrying");
         }
     }
 }

@@ -169,8 +169,12 @@ fn engine_waits_for_free_space_without_losing_commits() {
 }
 
 async fn start_member(dir: &Path) -> StoreHandle {
+    start_with(dir, |config| config.disk_reserve_bytes = 24 << 20).await
+}
+
+async fn start_with(dir: &Path, configure: impl FnOnce(&mut StoreConfig)) -> StoreHandle {
     let mut config = StoreConfig::single_node("solo", dir.join("data"), Arc::new(SystemEnv::new()));
-    config.disk_reserve_bytes = 24 << 20;
+    configure(&mut config);
     let store = Store::start(config).await.unwrap();
     let mut status = store.status();
     let elected = status.wait_for(|raft| raft.leader.is_some());
@@ -280,4 +284,96 @@ async fn fill_disk_and_recover(disk: &Tmpfs) {
     assert!(store.service().quota.alarms().is_empty());
     drop(kv);
     store.shutdown().await;
+}
+
+#[tokio::test]
+async fn full_store_accepts_a_delete_together_with_its_bookkeeping() {
+    let dir = tempfile::tempdir().unwrap();
+    let store = start_with(dir.path(), |_| {}).await;
+    put(&*store.kv(), "object", 1).await.unwrap();
+    store.shutdown().await;
+    let store = start_with(dir.path(), |config| {
+        config.disk_reserve_bytes = u64::MAX / 2;
+        config.bookkeeping_prefix = Some("own/");
+    })
+    .await;
+    let kv = store.kv();
+    wait_for_put_result(&*kv, &Err(KvError::NoSpace)).await;
+    let alarms = store.service().quota.alarms();
+    assert!(store.service().is_short_of_space());
+    assert_eq!(store.service().problems()[0].cause, "disk-full");
+
+    let delete = Op::Delete(DeleteReq {
+        range: KeyRange::single("object"),
+        prev_kv: false,
+    });
+    let record = Op::Put(PutReq {
+        key: "own/record".into(),
+        lease: kv.grant(60).await.unwrap(),
+        ..PutReq::default()
+    });
+    let txn = Txn {
+        success: vec![delete, record],
+        ..Txn::default()
+    };
+    assert_eq!(kv.txn(txn, None).await.unwrap().responses.len(), 2);
+    put(&*kv, "own/history", 100_000).await.unwrap();
+    let count = async |prefix: &'static str| {
+        let read = RangeReq::new(KeyRange::prefix(prefix));
+        kv.range(read).await.unwrap().count
+    };
+    assert_eq!([count("object").await, count("own/").await], [0, 2]);
+    assert_eq!(store.service().quota.alarms(), alarms);
+    assert_eq!(put(&*kv, "object", 1).await, Err(KvError::NoSpace));
+    drop(kv);
+    store.shutdown().await;
+}
+
+#[test]
+#[ignore = "release check: writes twice the size of its disk"]
+fn history_is_bounded_by_the_disk() {
+    let Some(disk) = Tmpfs::new(600) else { return };
+    let runtime = tokio::runtime::Builder::new_multi_thread()
+        .worker_threads(2)
+        .enable_all()
+        .build()
+        .unwrap();
+    runtime.block_on(async {
+        let store = start_with(disk.path(), |config| {
+            config.quota_backend_bytes = -1;
+            config.disk_reserve_bytes = 64 << 20;
+            config.history_window = Duration::from_secs(3600);
+        })
+        .await;
+        let kv = store.kv();
+        // The engine's estimate of its garbage overlooks a few large versions among many keys.
+        for n in 0..3_000 {
+            put(&*kv, &format!("small{n}"), 10).await.unwrap();
+        }
+        let mut random = 1_u64;
+        let value = (0..1 << 20).map(|_| {
+            random = random
+                .wrapping_mul(6_364_136_223_846_793_005)
+                .wrapping_add(1);
+            (random >> 56) as u8
+        });
+        let update = Op::Put(PutReq {
+            key: "large".into(),
+            value: value.collect::<Vec<_>>().into(),
+            ..PutReq::default()
+        });
+        let mut pace = tokio::time::interval(Duration::from_millis(50));
+        pace.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
+        for n in 0..1_200 {
+            pace.tick().await;
+            let txn = Txn {
+                success: vec![update.clone()],
+                ..Txn::default()
+            };
+            let result = kv.txn(txn, None).await.map(drop);
+            assert_eq!(result, Ok(()), "update {n}, {} free", disk.free_bytes());
+        }
+        drop(kv);
+        store.shutdown().await;
+    });
 }
