@@ -162,6 +162,13 @@ impl PreparedWrite {
     }
 }
 
+/// Whether a transaction records its user, time and idempotency key.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Bookkeeping {
+    Include,
+    Omit,
+}
+
 /// Collects the conditions and operations of a store transaction.
 #[derive(Default)]
 struct TxnBuilder<'a> {
@@ -250,17 +257,19 @@ impl Verbs {
         extra_writes: &[KeyWrite],
         options: &WriteOptions,
     ) -> Result<CommitOutcome> {
-        let writer = self.writer_op(writes);
-        let attempt = |writer| self.try_commit(writes, extra_writes, writer, options);
-        let outcome = match attempt(writer.as_ref()).await {
+        let attempt = |bookkeeping| self.try_commit(writes, extra_writes, bookkeeping, options);
+        let outcome = match attempt(Bookkeeping::Include).await {
             // The cached lease has expired, for example because this process was suspended for an
             // hour.
             Err(KvError::LeaseNotFound) => {
                 self.storage.leases.clear().await;
-                attempt(writer.as_ref()).await
+                attempt(Bookkeeping::Include).await
             }
-            // A full store rejects every put, and must still accept deletes.
-            Err(KvError::NoSpace) if writer.is_some() => attempt(None).await,
+            // A store that is short of disk space accepts a delete with its bookkeeping. One that
+            // has exceeded etcd's quota rejects every put, and must still accept the delete.
+            Err(KvError::NoSpace) if writes.iter().any(|w| w.write.op == KeyOp::Delete) => {
+                attempt(Bookkeeping::Omit).await
+            }
             outcome => outcome,
         }?;
         if let (CommitOutcome::Conflict(states), Some(key)) = (&outcome, &options.idempotency)
@@ -297,7 +306,7 @@ impl Verbs {
         &self,
         writes: &[PreparedWrite],
         extra_writes: &[KeyWrite],
-        writer: Option<&Op>,
+        bookkeeping: Bookkeeping,
         options: &WriteOptions,
     ) -> std::result::Result<CommitOutcome, KvError> {
         let record = options
@@ -321,10 +330,15 @@ impl Verbs {
         for write in extra_writes {
             builder.add(write, LeaseId::ZERO);
         }
-        if let Some(record) = &record {
-            builder.add(record, self.lease_for(Some(RECORD_TTL_SECONDS)).await?);
+        if bookkeeping == Bookkeeping::Include {
+            if let Some(record) = &record {
+                builder.add(record, self.lease_for(Some(RECORD_TTL_SECONDS)).await?);
+            }
+            builder.operations.extend(self.writer_op(writes));
+        } else if let Some(record) = &record {
+            // An earlier attempt may have been recorded.
+            builder.expected.insert((&record.key, Revision::ZERO));
         }
-        builder.operations.extend(writer.cloned());
         let (txn, keys) = builder.build();
         let response = self.storage.kv.txn(txn, options.fence).await?;
         if response.succeeded {

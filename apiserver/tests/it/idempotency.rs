@@ -187,3 +187,21 @@ async fn retry_of_an_eviction_spares_the_next_pod_and_the_disruption_budget() {
     );
     assert_eq!(server.get(&pod_path).await.1, successor);
 }
+
+#[tokio::test]
+async fn delete_with_a_key_works_when_the_store_rejects_all_puts() {
+    let server = Server::start().await;
+    server.must_create(CONFIG_MAPS, config_map("a")).await;
+    let alarm = kontiki_mvcc::Alarm {
+        kind: kontiki_mvcc::AlarmKind::NoSpace,
+        member: kontiki_base::MemberId::ZERO,
+        automatic: false,
+    };
+    let raise = kontiki_mvcc::Command::Alarm { raise: true, alarm };
+    server.kv.apply(&raise).unwrap();
+    let client = TypedClient::admin(&server).await.with(KEY, "k");
+    let request = json!({"name": "a", "namespace": "default"});
+    let deleted = client.call("core.v1.ConfigMaps/Delete", request).await;
+    deleted.unwrap();
+    assert_eq!(count(&server).await, 0);
+}
