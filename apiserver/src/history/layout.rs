@@ -86,6 +86,19 @@ pub(super) struct State {
     /// No routine change after this time is missing.
     #[prost(int64, tag = "4")]
     pub(super) routine_since_ms: i64,
+    /// The [recording clock](super::clock) when the state was stored. Zero if a version without
+    /// that clock stored it; the following fields are then zero too.
+    #[prost(int64, tag = "5")]
+    pub(super) elapsed_ms: i64,
+    /// The leader's wall clock at that moment.
+    #[prost(int64, tag = "6")]
+    pub(super) stored_at_ms: i64,
+    /// The recording clock that belongs to `complete_since_ms`.
+    #[prost(int64, tag = "7")]
+    pub(super) complete_elapsed_ms: i64,
+    /// The recording clock that belongs to `routine_since_ms`.
+    #[prost(int64, tag = "8")]
+    pub(super) routine_elapsed_ms: i64,
 }
 
 #[derive(Clone, PartialEq, prost::Message)]
@@ -101,6 +114,9 @@ pub(super) struct BatchIndex {
     pub(super) time_ms: i64,
     #[prost(message, repeated, tag = "4")]
     pub(super) segments: Vec<SegmentIndex>,
+    /// The [recording clock](super::clock) when the batch was stored, or zero if it is unknown.
+    #[prost(int64, tag = "5")]
+    pub(super) elapsed_ms: i64,
 }
 
 #[derive(Clone, PartialEq, prost::Message)]

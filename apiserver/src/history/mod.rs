@@ -11,6 +11,7 @@
 //! - `classify`: tells routine changes from those that people make.
 //! - `transcribe`: turns the store's events into changes.
 //! - `batch`: collects changes, and encodes them for the store.
+//! - `clock`: ages batches without a wall clock, and corrects times from the future.
 //! - `retention`: the settings, and which batches they drop.
 //! - `recorder`: the leader's loop.
 //! - `scan`: reads changes, newest first.
@@ -20,11 +21,14 @@
 mod access;
 mod batch;
 mod classify;
+mod clock;
 mod layout;
 pub(crate) mod queries;
 pub(crate) mod recorder;
 pub(crate) mod retention;
 mod scan;
+#[cfg(test)]
+mod tests;
 mod transcribe;
 
 pub(crate) use queries::History;

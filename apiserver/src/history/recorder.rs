@@ -13,6 +13,7 @@ use kontiki_base::{KeyRange, Revision, Term, limits};
 use prost::Message as _;
 
 use super::batch::{Batch, CHUNK_BYTES};
+use super::clock::RecordingClock;
 use super::layout::{self, Class, STATE_KEY, State};
 use super::retention::{HistorySettings, Inventory, StoredBatch};
 use super::scan::{Indexes, read_state};
@@ -23,6 +24,9 @@ const FLUSH_INTERVAL: Duration = Duration::from_secs(5);
 const RETRY_DELAY: Duration = Duration::from_secs(1);
 /// A failure that repeats this often is logged. One is normal when the leader changes.
 const FAILURES_PER_WARNING: u32 = 30;
+/// An idle recorder stores its clock this often in each retention period. The next leader continues
+/// from there.
+const CLOCK_SAVES_PER_RETENTION: u32 = 100;
 /// The settings that drop every batch.
 const KEEP_NOTHING: HistorySettings = HistorySettings {
     max_age: Duration::ZERO,
@@ -80,6 +84,7 @@ struct Recorder<'a> {
     /// The revision at which the state was stored. Zero if it has not been.
     state_revision: Revision,
     inventory: Inventory,
+    clock: RecordingClock,
 }
 
 impl<'a> Recorder<'a> {
@@ -96,13 +101,22 @@ impl<'a> Recorder<'a> {
             oldest_first.for_each(|batch| inventory.push(class, batch));
         }
         let state = stored.as_ref().map(layout::decode).transpose()?;
+        let mut state: State = state.unwrap_or_default();
+        let clock = RecordingClock::resume(env, state.elapsed_ms.max(inventory.elapsed_ms()));
+        let elapsed_ms = clock.elapsed_ms(env);
+        inventory.fill_in_stamps(elapsed_ms);
+        if state.elapsed_ms == 0 {
+            state.complete_elapsed_ms = elapsed_ms;
+            state.routine_elapsed_ms = elapsed_ms;
+        }
         Ok(Self {
             kv,
             env,
             term,
-            state: state.unwrap_or_default(),
+            state,
             state_revision: stored.map_or(Revision::ZERO, |stored| stored.mod_revision),
             inventory,
+            clock,
         })
     }
 
@@ -127,12 +141,16 @@ impl<'a> Recorder<'a> {
     async fn start_over(&mut self) -> Result<(), KvError> {
         let (_, revision) = read_state(self.kv).await?;
         let now = self.env.now_wall().0;
+        let elapsed_ms = self.clock.elapsed_ms(self.env);
         let operations = self.delete_unindexed_data();
         self.state = State {
             revision: revision.get(),
             time_ms: now,
             complete_since_ms: now,
             routine_since_ms: now,
+            complete_elapsed_ms: elapsed_ms,
+            routine_elapsed_ms: elapsed_ms,
+            ..self.state
         };
         self.commit(operations).await
     }
@@ -154,7 +172,7 @@ impl<'a> Recorder<'a> {
             // The position must keep up with the store, or a compaction would look like a gap. It
             // is always one revision behind, because storing it is a write too.
             let is_behind = transcriber.revision.get() > self.state.revision + 1;
-            if is_behind || batch.bytes > 0 {
+            if is_behind || batch.bytes > 0 || self.is_clock_outdated(settings) {
                 if !clean_up.is_empty() {
                     self.write(std::mem::take(&mut clean_up)).await?;
                 }
@@ -165,6 +183,15 @@ impl<'a> Recorder<'a> {
                 self.commit(operations).await?;
             }
         }
+    }
+
+    /// Returns whether the stored state must be updated although nothing has changed.
+    fn is_clock_outdated(&self, settings: &HistorySettings) -> bool {
+        let unsaved_ms = self.clock.elapsed_ms(self.env) - self.state.elapsed_ms;
+        let unsaved = Duration::from_millis(unsaved_ms.unsigned_abs());
+        let is_aging =
+            !self.inventory.is_empty() && unsaved >= settings.max_age / CLOCK_SAVES_PER_RETENTION;
+        is_aging || self.clock.has_diverged(self.env, &self.state)
     }
 
     /// Returns the deletes for the data of a batch that an earlier leader did not finish.
@@ -186,9 +213,10 @@ impl<'a> Recorder<'a> {
                 bytes = 0;
             }
         }
-        for (class, index) in &encoded.indexes {
+        for (class, mut index) in encoded.indexes {
+            index.elapsed_ms = self.clock.elapsed_ms(self.env);
             operations.push(put(class.index_key(revision), index.encode_to_vec()));
-            self.inventory.push(*class, StoredBatch::of(index));
+            self.inventory.push(class, StoredBatch::of(&index));
         }
         self.state.revision = revision;
         self.commit(operations).await
@@ -197,17 +225,28 @@ impl<'a> Recorder<'a> {
     /// Returns the deletes for some of the batches that exceed the settings, and notes in the state
     /// that they are missing.
     fn drop_oldest(&mut self, settings: &HistorySettings) -> Option<Vec<Op>> {
-        let dropped = self.inventory.trim(settings, self.env.now_wall());
+        let dropped = self
+            .inventory
+            .trim(settings, self.clock.elapsed_ms(self.env));
         let mut operations = Vec::new();
         for (class, batch) in Class::ALL.into_iter().zip(dropped) {
             let Some(batch) = batch else { continue };
             operations.push(delete(class.indexes_up_to(batch.revision)));
             operations.push(delete(class.data_range(0, batch.revision)));
-            let since_ms = match class {
-                Class::Regular => &mut self.state.complete_since_ms,
-                Class::Routine => &mut self.state.routine_since_ms,
+            let stored = self.state;
+            let state = &mut self.state;
+            let (since_ms, elapsed_ms) = match class {
+                Class::Regular => (&mut state.complete_since_ms, &mut state.complete_elapsed_ms),
+                Class::Routine => (&mut state.routine_since_ms, &mut state.routine_elapsed_ms),
             };
-            *since_ms = batch.time_ms.max(*since_ms);
+            // Either time can be from the future. A correction is never stored, because it relies on
+            // the leader's wall clock.
+            if stored.corrected(batch.time_ms, batch.elapsed_ms)
+                > stored.corrected(*since_ms, *elapsed_ms)
+            {
+                *since_ms = batch.time_ms;
+                *elapsed_ms = batch.elapsed_ms;
+            }
         }
         (!operations.is_empty()).then_some(operations)
     }
@@ -229,6 +268,9 @@ impl<'a> Recorder<'a> {
 
     /// Stores the state together with `operations`.
     async fn commit(&mut self, mut operations: Vec<Op>) -> Result<(), KvError> {
+        self.state.elapsed_ms = self.clock.elapsed_ms(self.env);
+        self.state.stored_at_ms = self.env.now_wall().0;
+        self.state.time_ms = self.state.time_ms.min(self.state.stored_at_ms);
         operations.push(put(STATE_KEY.into(), self.state.encode_to_vec()));
         self.state_revision = self.write(operations).await?;
         Ok(())

@@ -3,7 +3,6 @@
 use std::collections::VecDeque;
 use std::time::Duration;
 
-use kontiki_base::env::WallMs;
 use prost::Message as _;
 
 use super::layout::{BatchIndex, Class};
@@ -25,6 +24,8 @@ pub struct HistorySettings {
 pub(super) struct StoredBatch {
     pub(super) revision: i64,
     pub(super) time_ms: i64,
+    /// The recording clock when it was stored.
+    pub(super) elapsed_ms: i64,
     bytes: u64,
 }
 
@@ -37,6 +38,7 @@ impl StoredBatch {
         Self {
             revision: index.revision,
             time_ms: index.time_ms,
+            elapsed_ms: index.elapsed_ms,
             bytes: bytes + index.encoded_len() as u64,
         }
     }
@@ -55,12 +57,36 @@ impl Inventory {
         self.bytes[class as usize] += batch.bytes;
     }
 
+    pub(super) fn is_empty(&self) -> bool {
+        self.batches.iter().all(VecDeque::is_empty)
+    }
+
+    /// Returns the latest stamp of any batch.
+    pub(super) fn elapsed_ms(&self) -> i64 {
+        let batches = self.batches.iter().flatten();
+        batches.map(|batch| batch.elapsed_ms).max().unwrap_or(0)
+    }
+
+    /// Gives each batch that an earlier version stored the stamp of the next newer one, or
+    /// `elapsed_ms` if there is none.
+    pub(super) fn fill_in_stamps(&mut self, elapsed_ms: i64) {
+        for batches in &mut self.batches {
+            let mut newer_ms = elapsed_ms;
+            for batch in batches.iter_mut().rev() {
+                if batch.elapsed_ms == 0 {
+                    batch.elapsed_ms = newer_ms;
+                }
+                newer_ms = batch.elapsed_ms;
+            }
+        }
+    }
+
     /// Returns the class whose oldest batch must be dropped next, if there is one.
-    fn next_to_drop(&self, settings: &HistorySettings, now: WallMs) -> Option<Class> {
+    fn next_to_drop(&self, settings: &HistorySettings, elapsed_ms: i64) -> Option<Class> {
         let max_age_ms = i64::try_from(settings.max_age.as_millis()).unwrap_or(i64::MAX);
         let has_expired = |class: &Class| {
             let oldest = self.batches[*class as usize].front();
-            oldest.is_some_and(|batch| now.0.saturating_sub(batch.time_ms) > max_age_ms)
+            oldest.is_some_and(|batch| elapsed_ms - batch.elapsed_ms > max_age_ms)
         };
         let [regular, routine] = self.bytes;
         if regular + routine <= settings.max_bytes {
@@ -76,11 +102,11 @@ impl Inventory {
     pub(super) fn trim(
         &mut self,
         settings: &HistorySettings,
-        now: WallMs,
+        elapsed_ms: i64,
     ) -> [Option<StoredBatch>; 2] {
         let mut dropped = [None; 2];
         for _ in 0..MAX_DROPPED_BATCHES {
-            let Some(class) = self.next_to_drop(settings, now) else {
+            let Some(class) = self.next_to_drop(settings, elapsed_ms) else {
                 break;
             };
             let Some(batch) = self.batches[class as usize].pop_front() else {
@@ -109,13 +135,14 @@ mod tests {
             for revision in 0..count {
                 let batch = StoredBatch {
                     revision,
-                    time_ms: revision,
+                    time_ms: 0,
+                    elapsed_ms: revision,
                     bytes: 10,
                 };
                 inventory.push(class, batch);
             }
         }
-        while inventory.trim(&SETTINGS, WallMs(now)) != [None; 2] {}
+        while inventory.trim(&SETTINGS, now) != [None; 2] {}
         inventory.bytes
     }
 
@@ -124,6 +151,21 @@ mod tests {
         assert_eq!(remaining(3, 500, 0), [30, 70]);
         assert_eq!(remaining(500, 500, 0), [80, 20]);
         assert_eq!(remaining(500, 0, 0), [100, 0]);
+    }
+
+    #[test]
+    fn batch_without_a_stamp_is_as_old_as_the_next_one() {
+        let mut inventory = Inventory::default();
+        for elapsed_ms in [0, 5_000, 0] {
+            let index = BatchIndex {
+                elapsed_ms,
+                ..BatchIndex::default()
+            };
+            inventory.push(Class::Regular, StoredBatch::of(&index));
+        }
+        inventory.fill_in_stamps(7_000);
+        let stamps = inventory.batches[0].iter().map(|batch| batch.elapsed_ms);
+        assert_eq!(stamps.collect::<Vec<_>>(), [5_000, 5_000, 7_000]);
     }
 
     #[test]

@@ -140,6 +140,8 @@ pub(super) struct Scan<'a> {
     logs: Vec<Indexes>,
     /// The changes after this revision have been returned.
     pub(super) position: i64,
+    /// The recording clock when the current batch was stored, or later.
+    elapsed_ms: i64,
     /// How much has been decompressed.
     pub(super) scanned_bytes: usize,
 }
@@ -154,6 +156,7 @@ impl<'a> Scan<'a> {
     ) -> Result<Self> {
         let (state, at) = read_state(kv).await?;
         let state = state.ok_or_else(|| not_ready("the leader has not started to record it"))?;
+        let state = layout::decode::<State>(&state)?.as_seen_at(env.now_wall().0);
         let classes = Class::ALL
             .into_iter()
             .filter(|class| filter.with_routine || *class == Class::Regular);
@@ -162,7 +165,8 @@ impl<'a> Scan<'a> {
             filter,
             may_read,
             at,
-            state: layout::decode(&state)?,
+            state,
+            elapsed_ms: state.elapsed_ms,
             tail: None,
             logs: classes.map(|class| Indexes::new(class, at)).collect(),
             position: at.get(),
@@ -214,8 +218,14 @@ impl<'a> Scan<'a> {
             return Ok(Some(tail));
         }
         let indexes = self.next_indexes().await?;
+        let stamps = indexes.iter().map(|(_, index)| index.elapsed_ms);
+        self.elapsed_ms = stamps
+            .max()
+            .filter(|ms| *ms != 0)
+            .unwrap_or(self.elapsed_ms);
         let is_selected = |(_, index): &(Class, BatchIndex)| {
-            index.revision > self.filter.after_revision && index.time_ms > self.filter.since_ms
+            let time_ms = self.state.corrected(index.time_ms, self.elapsed_ms);
+            index.revision > self.filter.after_revision && time_ms > self.filter.since_ms
         };
         // The last routine change of a batch can be earlier than its last regular one, but not
         // earlier than any change of an older batch.
@@ -276,10 +286,12 @@ impl<'a> Scan<'a> {
         let mut changes = Vec::new();
         while records.has_remaining() {
             let record = Record::decode_length_delimited(&mut records);
+            let mut record = record.map_err(|error| corrupt(&error))?;
+            record.time_ms = self.state.corrected(record.time_ms, self.elapsed_ms);
             let change = Change {
                 resource: resource.clone(),
                 class,
-                record: record.map_err(|error| corrupt(&error))?,
+                record,
             };
             changes.extend(self.filter.selects(&change).then_some(change));
         }
