@@ -50,8 +50,8 @@ const CONTROLLER_WORKERS: usize = 8;
 /// first, because the client port serves for as long as the store runs.
 const TASK_SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(3);
 
-/// How much history can be read and watched. Less is kept if the store is larger than
-/// [`MAX_HISTORY_BYTES`].
+/// How much history can be read and watched. Less is kept if it exceeds [`MAX_HISTORY_BYTES`], or
+/// if the disks have no space for it.
 const HISTORY_WINDOW: Duration = Duration::from_secs(3600);
 const MAX_HISTORY_BYTES: u64 = 16 << 30;
 
@@ -68,6 +68,7 @@ async fn run_server(mut args: ServerArgs) -> Result<()> {
     // Disable the quota, so that only the disk limits the size. The store compacts its own history,
     // because no other component does.
     store_config.quota_backend_bytes = -1;
+    store_config.bookkeeping_prefix = Some("/kontiki/");
     (store_config.history_window, store_config.history_max_bytes) =
         (HISTORY_WINDOW, MAX_HISTORY_BYTES);
     let memory = MemoryManager::new(args.memory);
