@@ -175,8 +175,10 @@ limits! {
         which is marked as truncated";
     MAX_AUDIT_BATCH_BYTES: usize = 1 << 20 => "the remaining events are sent in the next audit \
         webhook call; a larger event is sent in a call of its own";
-    MAX_AUDIT_BUFFER_BYTES: usize = 64 << 20 => "further events are not sent to the audit webhook \
-        and are counted as errors";
+    MAX_AUDIT_BUFFER_BYTES: usize = 64 << 20 => "further events are not passed to the audit log or \
+        the audit webhook, whichever is behind, and are counted as errors";
+    MAX_BLOCKING_CALLS: usize = 32 => "a DNS lookup of another host name fails until one of the \
+        pending lookups has returned";
     MAX_CACHED_KMS_SEEDS: usize = 4_096 => "a seed is evicted from the cache and requested from \
         the KMS plugin again when needed";
     MAX_CONCURRENT_TOKEN_REVIEWS: usize = 256 => "a request whose token needs a call to the token \
@@ -218,6 +220,13 @@ limits! {
         garbage-collected or deleted with their namespace until the server restarts";
     MAX_WORK_QUEUE_KEYS: usize = 100_000 => "the informer stops reading until the work queue has \
         capacity";
+    MAX_CONCURRENT_RECONCILES: usize = 512 => "another key waits until a plan has been executed; \
+        the keys of one controller in one namespace use at most half of what is free";
+    MAX_BATCHED_WRITES: usize = 256 => "each plan sends its writes one at a time";
+    MAX_CONCURRENT_BINDINGS: usize = 256 => "another binding waits until one has finished; the \
+        pods of one namespace use at most half of what is free";
+    MAX_QUARANTINED_KEYS: usize = 10_000 => "a further key whose reconcile panics is retried \
+        after a minute, and gets no event";
     MAX_NODE_SESSION_QUEUE: usize = 1_024 => "the session is closed, and the agent reconnects and \
         sends its full state";
     MAX_NODE_FEED_QUEUE: usize = 256 => "the node's feed is closed, and the agent reconnects and \
@@ -258,7 +267,8 @@ limits! {
         agent tries another server";
     MAX_STARTING_NODE_SESSIONS: usize = 32 => "another session waits for up to 2.5 seconds, and \
         is then rejected with ResourceExhausted";
-    // Tracing
+    // Logging and tracing
+    MAX_QUEUED_LOG_BYTES: usize = 8 << 20 => "the log message is dropped and counted";
     MAX_QUEUED_SPANS: usize = 8_192 => "the span is dropped and is missing from its trace";
 }
 
