@@ -1,8 +1,13 @@
 //! The real [`Env`]: system clocks, tokio tasks and randomness, plus termination signals. Only this
 //! module may access them directly.
 
+use std::any::Any;
+use std::collections::BTreeMap;
+use std::panic::AssertUnwindSafe;
+use std::sync::{Mutex, PoisonError};
 use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 
+use futures::FutureExt as _;
 use kontiki_base::BoxFuture;
 use kontiki_base::env::{Abort, Env, MonoTime, Task, WallMs};
 use tokio::signal::unix::{SignalKind, signal};
@@ -48,6 +53,29 @@ pub async fn terminated() {
     }
 }
 
+static TASK_PANICS: Mutex<BTreeMap<&str, u64>> = Mutex::new(BTreeMap::new());
+
+/// Returns how many tasks of this process have panicked, by task name.
+pub fn task_panics() -> BTreeMap<&'static str, u64> {
+    let panics = TASK_PANICS.lock();
+    panics.unwrap_or_else(PoisonError::into_inner).clone()
+}
+
+/// Returns the message of a caught panic.
+pub fn panic_message(payload: &(dyn Any + Send)) -> &str {
+    let formatted = payload.downcast_ref::<String>().map(String::as_str);
+    formatted
+        .or_else(|| payload.downcast_ref::<&str>().copied())
+        .unwrap_or("the panic has no message")
+}
+
+/// Logs the panic of a task, and counts it in [`task_panics`].
+pub fn record_task_panic(task: &'static str, payload: &(dyn Any + Send)) {
+    tracing::error!(task, panic = panic_message(payload), "a task panicked");
+    let mut panics = TASK_PANICS.lock().unwrap_or_else(PoisonError::into_inner);
+    *panics.entry(task).or_default() += 1;
+}
+
 struct TokioTask(tokio::task::AbortHandle);
 
 impl Abort for TokioTask {
@@ -57,7 +85,12 @@ impl Abort for TokioTask {
 }
 
 impl Env for SystemEnv {
-    fn spawn(&self, _name: &'static str, task: BoxFuture<'static, ()>) -> Task {
+    fn spawn(&self, name: &'static str, task: BoxFuture<'static, ()>) -> Task {
+        let task = AssertUnwindSafe(task).catch_unwind().map(move |outcome| {
+            if let Err(payload) = outcome {
+                record_task_panic(name, &*payload);
+            }
+        });
         Task(Box::new(TokioTask(tokio::spawn(task).abort_handle())))
     }
 
@@ -87,5 +120,22 @@ impl Env for SystemEnv {
         let mut hasher = std::hash::RandomState::new().build_hasher();
         hasher.write_u64(u64::try_from(self.origin.elapsed().as_nanos()).unwrap_or(0));
         hasher.finish()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[tokio::test]
+    async fn panic_of_a_task_is_counted() {
+        let (running, stopped) = tokio::sync::oneshot::channel::<()>();
+        let task = async move {
+            let _running = running;
+            panic!("on purpose");
+        };
+        SystemEnv::new().spawn("panics-on-purpose", Box::pin(task));
+        stopped.await.unwrap_err();
+        assert_eq!(task_panics().get("panics-on-purpose"), Some(&1));
     }
 }

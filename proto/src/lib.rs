@@ -4,21 +4,25 @@
 //! The crate also holds runtime support that all servers share: the real environment
 //! ([`env::SystemEnv`]), [`trace`] context propagation, TCP options ([`socket`]), open file limits
 //! ([`files`]), TLS certificate verification ([`trust`]) and [`revocation`], token signatures
-//! ([`jwt`]), and the reader of configuration files ([`settings_file`]).
+//! ([`jwt`]), the reader of configuration files ([`settings_file`]), log output that never blocks
+//! ([`line_writer`]), the health of an outside [`dependency`], and a [`supervisor`] for tasks.
 
 #![warn(missing_docs)]
 
 pub mod client;
 pub mod convert;
+pub mod dependency;
 pub mod dial;
 pub mod env;
 pub mod etcd;
 pub mod files;
 pub mod jwt;
+pub mod line_writer;
 pub mod process;
 pub mod revocation;
 pub mod settings_file;
 pub mod socket;
+pub mod supervisor;
 pub mod trace;
 pub mod trust;
 
