@@ -2,7 +2,7 @@
 //! limits.
 
 use kontiki_base::env::WallMs;
-use kontiki_control::{Kind, meta};
+use kontiki_control::{Kind, controllers, meta};
 use serde_json::{Value, json};
 
 use crate::common::{Cluster, merge};
@@ -349,4 +349,24 @@ fn cronjob_ignores_unexpected_jobs_and_reports_missing_ones() {
         "MissingJob: Active job went missing: {}",
         job_name("10:10:00")
     )));
+}
+
+#[test]
+fn cronjob_resumes_after_a_clock_that_was_ahead_is_corrected() {
+    let mut c = cluster_with_cron_job(1, json!({}));
+    advance_to(&mut c, "20:00:01");
+    finish_job(&mut c, &job_name("20:00:00"), "Complete");
+    c.now = wall_time("10:05:00");
+    c.queue.extend(controllers::all_requests(&c.state));
+    run_controllers(&mut c);
+    assert_eq!(
+        job_names(&c),
+        [job_name("20:00:00")],
+        "nothing is caught up"
+    );
+    advance_to(&mut c, "10:10:01");
+    assert_eq!(active_jobs(&c), [job_name("10:10:00")]);
+    finish_job(&mut c, &job_name("10:10:00"), "Complete");
+    assert_eq!(status(&c)["lastScheduleTime"], "2024-03-01T10:10:00Z");
+    assert_eq!(status(&c)["lastSuccessfulTime"], "2024-03-01T10:10:01Z");
 }

@@ -17,6 +17,9 @@ use crate::plan::{Action, EventType, Plan, Propagation};
 /// Job annotation with the time that the Job was scheduled for.
 const SCHEDULED_TIME_ANNOTATION: &str = "batch.kubernetes.io/cronjob-scheduled-timestamp";
 
+/// A recorded time that is further in the future than this was taken from a wrong clock.
+const MAX_CLOCK_SKEW_MS: i64 = 300_000;
+
 /// An event to record for a CronJob: type, reason and message.
 pub(super) type PendingEvent = (EventType, &'static str, String);
 
@@ -27,6 +30,10 @@ fn scheduled_time(job: &Job) -> Option<i64> {
         .parse::<Timestamp>()
         .ok()
         .map(Timestamp::as_second)
+}
+
+pub(super) fn is_in_future(time: &Time, now: WallMs) -> bool {
+    meta::millis(time).saturating_sub(now.0) > MAX_CLOCK_SKEW_MS
 }
 
 /// Returns `Complete` or `Failed` for a finished Job.
@@ -51,6 +58,9 @@ pub(super) fn calculate_status(
     events: &mut Vec<PendingEvent>,
 ) -> CronJobStatus {
     let mut status = cron_job.status.clone().unwrap_or_default();
+    status
+        .last_successful_time
+        .take_if(|time| is_in_future(time, now));
     let mut active = status.active.take().unwrap_or_default();
     active.retain(|reference| {
         let Some(job) = jobs.iter().find(|job| job.metadata.uid == reference.uid) else {
@@ -91,6 +101,7 @@ pub(super) fn calculate_status(
         status.last_schedule_time = status.last_schedule_time.take().max(scheduled_at);
         if finished_condition(job) == Some("Complete") {
             let completion_time = job.status.as_ref().and_then(|s| s.completion_time.clone());
+            let completion_time = completion_time.filter(|time| !is_in_future(time, now));
             status.last_successful_time = status.last_successful_time.take().max(completion_time);
         }
     }

@@ -13,6 +13,7 @@ use jiff::tz::TimeZone;
 use jobs::PendingEvent;
 use k8s_openapi::api::batch::v1::{CronJob, CronJobStatus, Job};
 use kontiki_base::Code;
+use kontiki_base::env::WallMs;
 use kontiki_base::object::ObjectKey;
 use schedule::Schedule;
 pub use schedule::next_start_in_utc;
@@ -107,6 +108,7 @@ pub fn reconcile(input: &Input<'_>) -> Plan {
         .collect();
     let mut events = Vec::new();
     let mut status = jobs::calculate_status(cron_job, &jobs, input.now, &mut events);
+    reset_future_schedule_time(cron_job, &mut status, input.now, &mut events);
     if let Some(failure) = input.failure.filter(|f| f.code != Code::AlreadyExists) {
         events.push((
             EventType::Warning,
@@ -165,6 +167,27 @@ pub fn reconcile(input: &Input<'_>) -> Plan {
     }
     flush_events(cron_job, &mut events, &mut plan);
     plan
+}
+
+/// Lets a CronJob continue with its next run if a wrong clock has left a time in the future. No run
+/// is caught up, because the status no longer tells which ones have taken place.
+fn reset_future_schedule_time(
+    cron_job: &CronJob,
+    status: &mut CronJobStatus,
+    now: WallMs,
+    events: &mut Vec<PendingEvent>,
+) {
+    let created = cron_job.metadata.creation_timestamp.as_ref();
+    let earliest = status.last_schedule_time.as_ref().or(created);
+    if let Some(earliest) = earliest.filter(|time| jobs::is_in_future(time, now)) {
+        let message = format!(
+            "The schedule would resume at {}, which is in the future; resuming it now. Check the \
+             servers' clocks",
+            earliest.0
+        );
+        events.push((EventType::Warning, "ClockSkew", message));
+        status.last_schedule_time = Some(meta::time(now));
+    }
 }
 
 fn flush_events(cron_job: &CronJob, events: &mut Vec<PendingEvent>, plan: &mut Plan) {

@@ -43,12 +43,20 @@ impl Schedule {
                 .ok()
                 .map(|time| zone.to_datetime(time))
         };
-        let midnight = |date: Date| {
-            date.to_zoned(zone.clone())
-                .ok()
-                .map(|day| day.timestamp().as_second())
+        // A clock that is set back just after midnight repeats that midnight. Only the one that
+        // lies ahead lets the search advance.
+        let midnight_after = |time: i64, date: Date| {
+            let midnight = zone.to_ambiguous_timestamp(date.into());
+            let candidates = [midnight.compatible(), midnight.later()].into_iter();
+            candidates
+                .filter_map(|candidate| candidate.ok().map(Timestamp::as_second))
+                .find(|candidate| *candidate > time)
         };
         let [minutes, hours, _, months, _] = fields;
+        // A field such as `,` is valid and matches nothing. The search would visit every minute.
+        if [minutes, hours].contains(&&Field::default()) {
+            return None;
+        }
         let mut time = after.checked_add(1)?;
         let last_year = local_time(time)?.year().saturating_add(MAX_SEARCH_YEARS);
         loop {
@@ -58,9 +66,9 @@ impl Schedule {
             if datetime.year() > last_year {
                 return None;
             } else if !months.contains(datetime.month()) {
-                time = midnight(datetime.date().last_of_month().tomorrow().ok()?)?;
+                time = midnight_after(time, datetime.date().last_of_month().tomorrow().ok()?)?;
             } else if !matches_day(fields, datetime.date()) {
-                time = midnight(datetime.date().tomorrow().ok()?)?;
+                time = midnight_after(time, datetime.date().tomorrow().ok()?)?;
             } else if !hours.contains(datetime.hour()) {
                 time += 3600 - minute * 60 - second;
             } else if second != 0 || !minutes.contains(datetime.minute()) {
@@ -297,6 +305,20 @@ mod tests {
                 "2012-11-04T06:30:00Z",
                 "2012-11-05T06:30:00Z",
             ),
+            // The clock is set back from 00:01 on Sunday to 23:01 on Saturday.
+            (
+                "30 0 * * 0",
+                "America/St_Johns",
+                "2010-11-05T00:00:00Z",
+                "2010-11-07T04:00:00Z",
+            ),
+            (
+                "30 0 * 11 *",
+                "America/St_Johns",
+                "2009-10-30T00:00:00Z",
+                "2009-11-01T04:00:00Z",
+            ),
+            (", * * * *", "UTC", "2012-07-09T23:35:00Z", "never"),
             // A day without a midnight.
             (
                 "0 0 * * *",
