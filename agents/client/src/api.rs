@@ -29,10 +29,15 @@ use tonic::service::interceptor::InterceptedService;
 use crate::error::{ApiError, ConfigError};
 use crate::metrics::RequestMetrics;
 use crate::rest;
+use crate::server_probe::ServerProbe;
 use crate::transport::{ApiConfig, Channel, ServerPool};
 
-/// Timeout of one attempt against one server.
+/// Timeout of one attempt against one server, for a request that no webhook can delay.
 pub const ATTEMPT_TIMEOUT: Duration = Duration::from_secs(5);
+
+/// Timeout of a request that may wait for webhooks: kube-apiserver's `--request-timeout`. The
+/// client still leaves a server that has stopped responding after [`ATTEMPT_TIMEOUT`].
+pub const WEBHOOK_REQUEST_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// Time after which a request is no longer retried, counted from its first attempt.
 pub const REQUEST_TIMEOUT: Duration = Duration::from_secs(20);
@@ -138,6 +143,17 @@ impl Interceptor for RequestHeaders {
 
 type InterceptedChannel = InterceptedService<Channel, RequestHeaders>;
 
+/// How long one attempt of a request may take.
+#[derive(Clone, Copy, Debug)]
+enum Deadline {
+    /// [`ATTEMPT_TIMEOUT`].
+    Short,
+    /// [`WEBHOOK_REQUEST_TIMEOUT`], for as long as the server answers other requests.
+    Webhooks,
+    /// The caller limits the wait for each message.
+    PerMessage,
+}
+
 /// An API client. Cheap to clone: clones share their connections and the current server.
 #[derive(Clone)]
 pub struct Client {
@@ -150,6 +166,9 @@ pub struct Client {
     field_manager: &'static str,
     headers: RequestHeaders,
     metrics: Arc<RequestMetrics>,
+    probe: Arc<ServerProbe>,
+    /// Time after which a request is no longer retried.
+    retry_timeout: Duration,
 }
 
 impl std::fmt::Debug for Client {
@@ -258,7 +277,18 @@ impl Client {
             field_manager: "kontiki",
             headers,
             metrics: RequestMetrics::of_process().clone(),
+            probe: Arc::default(),
+            retry_timeout: REQUEST_TIMEOUT,
         })
+    }
+
+    /// Returns a clone that makes only one attempt for each request.
+    #[must_use]
+    pub fn without_retries(&self) -> Self {
+        Self {
+            retry_timeout: Duration::ZERO,
+            ..self.clone()
+        }
     }
 
     /// Returns a clone that records its requests in `metrics`.
@@ -400,7 +430,7 @@ impl Client {
             name: key.name.clone(),
             subresource: String::new(),
         };
-        self.get_by_ref(&format!("get {plural} {key}"), object)
+        self.get_by_ref(&format!("get {plural} {key}"), Deadline::Webhooks, object)
             .await
     }
 
@@ -411,19 +441,30 @@ impl Client {
         key: &ObjectKey,
         subresource: &str,
     ) -> Result<Object, ApiError> {
+        // A custom resource may need its conversion webhook.
+        let deadline = match kind {
+            Kind::Other(_) => Deadline::Webhooks,
+            _ => Deadline::Short,
+        };
         self.get_by_ref(
             &format!("get {kind} {key}"),
+            deadline,
             object_ref(kind, key, subresource),
         )
         .await
     }
 
-    async fn get_by_ref(&self, op: &str, object: pb::ObjectRef) -> Result<Object, ApiError> {
+    async fn get_by_ref(
+        &self,
+        op: &str,
+        deadline: Deadline,
+        object: pb::ObjectRef,
+    ) -> Result<Object, ApiError> {
         let request = pb::GetRequest {
             r#ref: Some(object),
             revision: 0,
         };
-        self.call(op, |mut client| {
+        self.call(op, deadline, |mut client| {
             let request = request.clone();
             async move { client.get(request).await }
         })
@@ -441,7 +482,7 @@ impl Client {
         let request = list_request(kind, scope);
         // The timeout applies to each message instead of the whole list, which can be arbitrarily
         // long.
-        self.call_with_timeout(&op, None, |mut client| {
+        self.call(&op, Deadline::PerMessage, |mut client| {
             let request = request.clone();
             async move {
                 let mut stream = self
@@ -466,7 +507,7 @@ impl Client {
         let op = format!("list {kind}");
         let request = list_request(kind, scope);
         let (first, stream) = self
-            .call_with_timeout(&op, None, |mut client| {
+            .call(&op, Deadline::PerMessage, |mut client| {
                 let request = request.clone();
                 async move {
                     let response = self.with_attempt_timeout(client.list(request)).await?;
@@ -505,7 +546,7 @@ impl Client {
             limit: 1,
             ..Default::default()
         };
-        self.call(&op, |mut client| {
+        self.call(&op, Deadline::Short, |mut client| {
             let request = request.clone();
             async move {
                 let mut stream = client.list(request).await?.into_inner();
@@ -537,7 +578,7 @@ impl Client {
             bookmarks: true,
         };
         let stream = self
-            .call(&op, |mut client| {
+            .call(&op, Deadline::Short, |mut client| {
                 let request = request.clone();
                 async move { client.watch(request).await }
             })
@@ -560,7 +601,7 @@ impl Client {
             after_revision: after.get(),
             without: vec![Kind::Event.to_string(), "events.events.k8s.io".into()],
         };
-        self.call("survey", |mut client| {
+        self.call("survey", Deadline::Short, |mut client| {
             let request = request.clone();
             async move { client.survey(request).await }
         })
@@ -609,7 +650,7 @@ impl Client {
         let key = key_of(object);
         let op = format!("create {kind} {key}");
         let request = self.create_request(kind, &key.namespace, object, "", "");
-        self.call(&op, |mut client| {
+        self.call(&op, Deadline::Webhooks, |mut client| {
             let request = request.clone();
             async move { client.create(request).await }
         })
@@ -635,7 +676,7 @@ impl Client {
                 "the idempotency key is not printable ASCII",
             )
         })?;
-        self.call(&op, |mut client| {
+        self.call(&op, Deadline::Webhooks, |mut client| {
             let mut request = tonic::Request::new(message.clone());
             request
                 .metadata_mut()
@@ -664,7 +705,7 @@ impl Client {
             object: Some(to_wire_object(&review)),
             ..Default::default()
         };
-        self.call(&format!("create {kind}"), |mut client| {
+        self.call(&format!("create {kind}"), Deadline::Short, |mut client| {
             let request = request.clone();
             async move { client.create(request).await }
         })
@@ -682,7 +723,7 @@ impl Client {
     ) -> Result<Object, ApiError> {
         let op = format!("create {kind}/{subresource} {key}");
         let request = self.create_request(kind, &key.namespace, object, subresource, &key.name);
-        self.call(&op, |mut client| {
+        self.call(&op, Deadline::Webhooks, |mut client| {
             let request = request.clone();
             async move { client.create(request).await }
         })
@@ -701,7 +742,7 @@ impl Client {
         let key = key_of(object);
         let op = format!("update {kind} {key}");
         let request = self.update_request(kind, &key, subresource, object);
-        self.call(&op, |mut client| {
+        self.call(&op, Deadline::Webhooks, |mut client| {
             let request = request.clone();
             async move { client.update(request).await }
         })
@@ -720,7 +761,7 @@ impl Client {
     ) -> Result<Object, ApiError> {
         let op = format!("patch {kind} {key}");
         let request = self.patch_request(kind, key, subresource, patch_type, patch);
-        self.call(&op, |mut client| {
+        self.call(&op, Deadline::Webhooks, |mut client| {
             let request = request.clone();
             async move { client.patch(request).await }
         })
@@ -738,7 +779,7 @@ impl Client {
         let op = format!("delete {kind} {key}");
         let request = self.delete_request(kind, key, options);
         let response = self
-            .call(&op, |mut client| {
+            .call(&op, Deadline::Webhooks, |mut client| {
                 let request = request.clone();
                 async move { client.delete(request).await }
             })
@@ -770,7 +811,7 @@ impl Client {
             options: Some(self.write_options()),
         };
         let response = self
-            .call(&op, |mut client| {
+            .call(&op, Deadline::Webhooks, |mut client| {
                 let request = request.clone();
                 async move { client.delete_collection(request).await }
             })
@@ -789,7 +830,7 @@ impl Client {
             options: Some(self.write_options()),
         };
         let response = self
-            .call(&op, |mut client| {
+            .call(&op, Deadline::Webhooks, |mut client| {
                 let request = request.clone();
                 async move { client.transact(request).await }
             })
@@ -925,35 +966,44 @@ impl Client {
         }
     }
 
-    /// Calls the current server, and then the others, until the call succeeds, fails with a
-    /// non-retryable error, or exceeds [`REQUEST_TIMEOUT`].
-    async fn call<T, F, Fut>(&self, op: &str, send: F) -> Result<T, ApiError>
-    where
-        F: Fn(ResourcesClient<InterceptedChannel>) -> Fut,
-        Fut: Future<Output = Result<tonic::Response<T>, tonic::Status>>,
-    {
-        self.call_with_timeout(op, Some(ATTEMPT_TIMEOUT), send)
-            .await
+    /// Completes when an attempt against this server must be given up.
+    async fn wait_for_deadline(&self, deadline: Deadline, url: &str, channel: &Channel) {
+        match deadline {
+            Deadline::Short => self.env.sleep(ATTEMPT_TIMEOUT).await,
+            Deadline::PerMessage => std::future::pending().await,
+            Deadline::Webhooks => {
+                let read = || Box::pin(self.serves_reads(channel.clone()));
+                self.probe
+                    .wait_while_responsive(&*self.env, url, WEBHOOK_REQUEST_TIMEOUT, read)
+                    .await;
+            }
+        }
     }
 
-    /// Like [`Client::call`], with a given timeout for each attempt. Pass `None` if `send` enforces
-    /// its own timeout.
-    async fn call_with_timeout<T, F, Fut>(
-        &self,
-        op: &str,
-        attempt_timeout: Option<Duration>,
-        send: F,
-    ) -> Result<T, ApiError>
+    /// Returns whether a server answers a linearizable read, which needs its store's quorum and no
+    /// webhook. A refusal is an answer too.
+    async fn serves_reads(&self, channel: Channel) -> bool {
+        let request = pb::GetRequest {
+            r#ref: Some(object_ref(
+                Kind::Namespace,
+                &ObjectKey::new("", "default"),
+                "",
+            )),
+            revision: 0,
+        };
+        let headers = RequestHeaders { node_user: None };
+        let mut client = ResourcesClient::new(InterceptedChannel::new(channel, headers));
+        let response = client.get(request).await;
+        !response.is_err_and(|status| ApiError::from_status("probe", &status).is_ambiguous())
+    }
+
+    /// Calls the current server, and then the others, until the call succeeds, fails with a
+    /// non-retryable error, or exceeds [`REQUEST_TIMEOUT`].
+    async fn call<T, F, Fut>(&self, op: &str, deadline: Deadline, send: F) -> Result<T, ApiError>
     where
         F: Fn(ResourcesClient<InterceptedChannel>) -> Fut,
         Fut: Future<Output = Result<tonic::Response<T>, tonic::Status>>,
     {
-        let attempt_deadline = || async {
-            match attempt_timeout {
-                Some(attempt_timeout) => self.env.sleep(attempt_timeout).await,
-                None => std::future::pending().await,
-            }
-        };
         let started = self.env.now_mono();
         let mut backoff = Duration::from_millis(10);
         let mut attempts: usize = 0;
@@ -962,10 +1012,10 @@ impl Client {
             let (url, channel) = self.servers.nth(index);
             let sent = self.env.now_mono();
             let result = tokio::select! {
-                response = send(self.grpc_client(channel)) => {
+                response = send(self.grpc_client(channel.clone())) => {
                     response.map_err(|status| ApiError::from_status(op, &status))
                 }
-                () = attempt_deadline() => {
+                () = self.wait_for_deadline(deadline, &url, &channel) => {
                     Err(ApiError::new(op, Code::Timeout, format!("request to {url} timed out")))
                 }
             };
@@ -979,7 +1029,7 @@ impl Client {
             attempts += 1;
             let retry = error.code.retry();
             let retryable = matches!(retry, Retry::OtherNode | Retry::Backoff);
-            if !retryable || self.env.now_mono().since(started) >= REQUEST_TIMEOUT {
+            if !retryable || self.env.now_mono().since(started) >= self.retry_timeout {
                 return Err(error);
             }
             if retry == Retry::OtherNode || error.code == Code::Timeout {

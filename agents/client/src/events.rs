@@ -84,6 +84,11 @@ impl Recorder {
         (recorder, write_events(host, client, env, receiver))
     }
 
+    /// Returns whether the future that writes the events has been dropped.
+    pub fn has_stopped(&self) -> bool {
+        self.queue.is_closed()
+    }
+
     /// Queues an event. If the queue is full, the event is dropped and counted.
     pub fn record(
         &self,

@@ -3,6 +3,7 @@
 //! - [`api`]: the gRPC client, with failover between servers, retries by error code, and fenced
 //!   writes.
 //! - [`transport`]: connections to the servers, over TLS or a simulated network.
+//! - `server_probe`: tells a slow request from a server that has stopped responding.
 //! - [`events`]: the Kubernetes event recorder, which aggregates events and writes them in the
 //!   background.
 //! - [`feed`]: the wire format of the node feed.
@@ -17,7 +18,10 @@ pub mod events;
 pub mod feed;
 pub mod metrics;
 pub mod rest;
+mod server_probe;
 mod task;
+#[cfg(test)]
+mod tests;
 pub mod transport;
 
 pub use api::Client;

@@ -1,0 +1,108 @@
+//! Tests of the client's timeouts, against mock servers and with a paused clock.
+
+use std::sync::{Arc, Mutex};
+use std::time::Duration;
+
+use kontiki_base::env::{Env, MonoTime, Task, WallMs};
+use kontiki_base::{BoxFuture, Code};
+use kontiki_control::Kind;
+use serde_json::json;
+use tokio::time::{Instant, sleep};
+use tonic::Status;
+
+use crate::transport::{ApiTransport, Channel, ChannelError};
+use crate::{ApiConfig, Client};
+
+struct PausedEnv(Instant);
+
+impl Env for PausedEnv {
+    fn spawn(&self, _: &'static str, _: BoxFuture<'static, ()>) -> Task {
+        unreachable!("the client spawns no tasks")
+    }
+
+    fn sleep(&self, duration: Duration) -> BoxFuture<'static, ()> {
+        Box::pin(sleep(duration))
+    }
+
+    fn now_mono(&self) -> MonoTime {
+        MonoTime(self.0.elapsed())
+    }
+
+    fn now_wall(&self) -> WallMs {
+        WallMs(0)
+    }
+
+    fn random_u64(&self) -> u64 {
+        0
+    }
+}
+
+/// Servers whose URL is `READ,WRITE`: the seconds that they take to answer. They answer every write
+/// with `AlreadyExists`, and record the paths of all requests.
+#[derive(Default)]
+struct Servers(Arc<Mutex<Vec<String>>>);
+
+impl ApiTransport for Servers {
+    fn channel(&self, url: &str) -> Option<Channel> {
+        let (read, write) = url.split_once(',')?;
+        let [read, write] = [read, write].map(|text| Duration::from_secs(text.parse().unwrap()));
+        let requests = self.0.clone();
+        let serve = move |request: http::Request<tonic::body::Body>| {
+            let path = request.uri().path();
+            requests.lock().unwrap().push(path.to_owned());
+            let (delay, status) = if path.ends_with("/Get") {
+                (read, Status::not_found(""))
+            } else {
+                (write, Status::already_exists(""))
+            };
+            async move {
+                sleep(delay).await;
+                Ok::<_, ChannelError>(status.into_http())
+            }
+        };
+        Some(Channel::new(tower::service_fn(serve)))
+    }
+}
+
+/// Sends 100 concurrent writes. Returns their code, the seconds until the last has finished, and
+/// the numbers of writes and reads that the servers received.
+async fn write_to(endpoints: &[&str]) -> (Code, u64, usize, usize) {
+    let servers = Arc::new(Servers::default());
+    let config = ApiConfig {
+        endpoints: endpoints.iter().map(|url| (*url).to_owned()).collect(),
+        transport: Some(servers.clone()),
+        ..ApiConfig::default()
+    };
+    let started = Instant::now();
+    let client = Client::new(&config, Arc::new(PausedEnv(started))).unwrap();
+    let mut writes = tokio::task::JoinSet::new();
+    for _ in 0..100 {
+        let client = client.clone();
+        writes.spawn(async move { client.create(Kind::Pod, &json!({})).await.unwrap_err().code });
+    }
+    let mut codes = writes.join_all().await;
+    codes.dedup();
+    assert_eq!(codes.len(), 1, "{codes:?}");
+    let requests = servers.0.lock().unwrap();
+    let reads = requests.iter().filter(|p| p.ends_with("/Get")).count();
+    let seconds = started.elapsed().as_secs();
+    (codes[0], seconds, requests.len() - reads, reads)
+}
+
+#[tokio::test(start_paused = true)]
+async fn write_waits_for_a_slow_webhook() {
+    let outcome = write_to(&["0,11", "0,11"]).await;
+    assert_eq!(outcome, (Code::AlreadyExists, 11, 100, 3));
+}
+
+#[tokio::test(start_paused = true)]
+async fn write_leaves_a_dead_server_after_five_seconds() {
+    let outcome = write_to(&["999,999", "0,0"]).await;
+    assert_eq!(outcome, (Code::AlreadyExists, 5, 200, 1));
+}
+
+#[tokio::test(start_paused = true)]
+async fn write_times_out_after_a_minute() {
+    let (code, seconds, writes, _) = write_to(&["0,999"]).await;
+    assert_eq!((code, seconds, writes), (Code::Timeout, 60, 100));
+}
