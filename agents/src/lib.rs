@@ -5,6 +5,8 @@
 //!   state per process.
 //! - [`workqueue`]: the queue of keys to reconcile.
 //! - [`controller`]: workers that reconcile a key into a plan, and the execution of that plan.
+//! - [`containment`]: quarantines an object whose reconcile panics or does not return.
+//! - `fair_limit`: keeps writes that wait for a webhook from holding up the others.
 //! - [`scheduler`]: the scheduling loop, which binds pods in batches.
 //! - [`autoscale`]: resource usage, and the loops that scale pods and nodes.
 //! - [`experiment`]: runs chaos experiments.
@@ -26,8 +28,10 @@
 
 pub mod autoscale;
 pub mod component_metrics;
+pub mod containment;
 pub mod controller;
 pub mod experiment;
+mod fair_limit;
 pub mod informer;
 pub mod manager;
 pub mod metrics;

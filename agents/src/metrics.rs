@@ -13,7 +13,7 @@ use crate::component_metrics::{QueueMetrics, SchedulerMetrics};
 #[derive(Clone, Debug, PartialEq, Eq, Hash, EncodeLabelSet)]
 pub struct ReconcileLabels {
     pub controller: &'static str,
-    /// `quiet`, `done`, `retry`, `fenced`.
+    /// `quiet`, `done`, `retry`, `fenced`, `quarantined`.
     pub outcome: &'static str,
 }
 
@@ -45,6 +45,10 @@ pub struct Metrics {
     pub reconciles: Family<ReconcileLabels, Counter>,
     /// Writes by verb, kind and outcome.
     pub writes: Family<WriteLabels, Counter>,
+    /// The writes of all plans that have been sent and not answered.
+    pub writes_in_flight: Gauge,
+    pub reconcile_panics: Family<ControllerLabel, Counter>,
+    pub quarantined_keys: Gauge,
     /// Keys in the work queue. All controllers share one queue, so the label is always `all`.
     pub queue_depth: Family<ControllerLabel, Gauge>,
     /// List requests by informers, including the initial ones.
@@ -78,6 +82,9 @@ impl Default for Metrics {
         Self {
             reconciles: Family::default(),
             writes: Family::default(),
+            writes_in_flight: Gauge::default(),
+            reconcile_panics: Family::default(),
+            quarantined_keys: Gauge::default(),
             queue_depth: Family::default(),
             lists: Family::default(),
             objects: Family::default(),
@@ -101,13 +108,29 @@ impl Metrics {
         let sub_registry = registry.sub_registry_with_prefix("kontiki_agents");
         sub_registry.register(
             "reconciles",
-            "Reconciles by controller and outcome: quiet (nothing to write), done, retry or fenced",
+            "Reconciles by controller and outcome: quiet (nothing to write), done, retry, fenced or \
+             quarantined",
             self.reconciles.clone(),
         );
         sub_registry.register(
             "writes",
             "Writes by verb, kind and outcome",
             self.writes.clone(),
+        );
+        sub_registry.register(
+            "writes_in_flight",
+            "Writes of controllers that wait for their response",
+            self.writes_in_flight.clone(),
+        );
+        sub_registry.register(
+            "reconcile_panics",
+            "Reconciles that panicked, by controller",
+            self.reconcile_panics.clone(),
+        );
+        sub_registry.register(
+            "quarantined_keys",
+            "Keys that are not reconciled because their reconcile panicked or did not return",
+            self.quarantined_keys.clone(),
         );
         sub_registry.register(
             "queue_depth",

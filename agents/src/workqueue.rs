@@ -9,6 +9,7 @@
 //! not delay the reaction to a failed node or to a new Deployment.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
+use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
@@ -22,6 +23,9 @@ use crate::component_metrics::{QueueMetrics, QueueSeries};
 /// The delay after the first failure of a key.
 const INITIAL_BACKOFF: Duration = Duration::from_millis(5);
 const MAX_BACKOFF: Duration = Duration::from_secs(1000);
+
+/// The value of `WorkQueue::waiting_since_ms` while no key is ready.
+const NOT_WAITING: u64 = u64::MAX;
 
 /// Why a key is queued.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -139,6 +143,8 @@ pub struct WorkQueue<K> {
     capacity_freed: Notify,
     /// Held by the one worker that may take the next resync key.
     resync_permit: Semaphore,
+    /// Since when keys have been ready without a worker taking one, in monotonic milliseconds.
+    waiting_since_ms: AtomicU64,
 }
 
 impl<K: Ord + Clone + std::fmt::Debug> WorkQueue<K> {
@@ -149,6 +155,7 @@ impl<K: Ord + Clone + std::fmt::Debug> WorkQueue<K> {
             wakeup: Notify::new(),
             capacity_freed: Notify::new(),
             resync_permit: Semaphore::new(1),
+            waiting_since_ms: AtomicU64::new(NOT_WAITING),
         }
     }
 
@@ -173,17 +180,39 @@ impl<K: Ord + Clone + std::fmt::Debug> WorkQueue<K> {
         self.inner.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
+    /// Returns how long keys have been ready without a worker taking any. A long queue that moves
+    /// is not stalled. Takes no lock.
+    pub fn stalled_for(&self) -> Duration {
+        let since = Duration::from_millis(self.waiting_since_ms.load(Ordering::Relaxed));
+        self.env.now_mono().since(MonoTime(since))
+    }
+
+    /// Keeps [`Self::stalled_for`] current. Call it after every change of the ready keys.
+    fn track_waiting(&self, inner: &Inner<K>, has_taken_key: bool) {
+        let since = &self.waiting_since_ms;
+        if inner.ready.len == 0 {
+            since.store(NOT_WAITING, Ordering::Relaxed);
+        } else if has_taken_key || since.load(Ordering::Relaxed) == NOT_WAITING {
+            let now = u64::try_from(self.env.now_mono().0.as_millis());
+            since.store(now.unwrap_or(NOT_WAITING), Ordering::Relaxed);
+        }
+    }
+
     /// Queues a key for processing.
     pub fn add(&self, key: K) {
-        let mut inner = self.lock();
-        inner.add(key, Reason::Change, self.env.now_mono());
-        drop(inner);
-        self.wakeup.notify_one();
+        self.add_for(key, Reason::Change);
     }
 
     /// Queues a key that has not changed. Keys from [`Self::add`] do not wait behind it.
     pub fn add_resync(&self, key: K) {
-        self.lock().add(key, Reason::Resync, self.env.now_mono());
+        self.add_for(key, Reason::Resync);
+    }
+
+    fn add_for(&self, key: K, reason: Reason) {
+        let mut inner = self.lock();
+        inner.add(key, reason, self.env.now_mono());
+        self.track_waiting(&inner, false);
+        drop(inner);
         self.wakeup.notify_one();
     }
 
@@ -250,7 +279,9 @@ impl<K: Ord + Clone + std::fmt::Debug> WorkQueue<K> {
                 let mut inner = self.lock();
                 let now = self.env.now_mono();
                 inner.promote_due(now);
-                if let Some(key) = inner.take(now, may_resync) {
+                let taken = inner.take(now, may_resync);
+                self.track_waiting(&inner, taken.is_some());
+                if let Some(key) = taken {
                     let has_more = inner.ready.len > 0;
                     drop(inner);
                     if has_more {
@@ -275,7 +306,10 @@ impl<K: Ord + Clone + std::fmt::Debug> WorkQueue<K> {
 
     /// Marks a key as processed, and requeues it if it was added in the meantime.
     pub fn done(&self, key: &K) {
-        let requeued = self.lock().done(key, self.env.now_mono());
+        let mut inner = self.lock();
+        let requeued = inner.done(key, self.env.now_mono());
+        self.track_waiting(&inner, false);
+        drop(inner);
         if requeued {
             self.wakeup.notify_one();
         }
@@ -297,6 +331,7 @@ impl<K: Ord + Clone + std::fmt::Debug> WorkQueue<K> {
     pub fn clear(&self) {
         let mut inner = self.lock();
         inner.ready = Lanes::new();
+        self.track_waiting(&inner, false);
         for series in inner
             .observer
             .iter()
@@ -546,6 +581,25 @@ mod tests {
         q.done(&1);
         q.done(&2);
         assert!(is_idle(&q).await && q.is_empty() && q.lock().states.is_empty());
+    }
+
+    #[tokio::test]
+    async fn queue_is_stalled_while_no_worker_takes_a_ready_key() {
+        let q = new_queue();
+        q.add_after(9, Duration::from_secs(600));
+        assert_eq!(q.stalled_for(), Duration::ZERO);
+        q.add(1);
+        while q.stalled_for() < Duration::from_millis(20) {
+            tokio::time::sleep(Duration::from_millis(5)).await;
+        }
+        let since = || q.waiting_since_ms.load(Ordering::Relaxed);
+        let first_ready = since();
+        q.add(2);
+        assert_eq!(since(), first_ready);
+        q.next().await;
+        assert!(since() > first_ready && since() != NOT_WAITING);
+        q.next().await;
+        assert_eq!(q.stalled_for(), Duration::ZERO);
     }
 
     #[tokio::test]

@@ -7,6 +7,8 @@
 )]
 
 mod common;
+mod containment;
+mod slow_webhooks;
 
 use std::collections::BTreeMap;
 use std::sync::Arc;

@@ -7,6 +7,7 @@ use std::time::Duration;
 
 use k8s_openapi::api::core::v1::{Node, Pod, Taint};
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
+use kontiki_base::code::Retry;
 use kontiki_base::object::ObjectKey;
 use kontiki_base::{Code, Term, Uid};
 use kontiki_client::api::{Client, DeleteOptions};
@@ -17,10 +18,12 @@ use kontiki_control::autoscale::cluster_autoscaler::{
 };
 use kontiki_control::plan::{EventType, PatchType, Regarding};
 use kontiki_control::{Kind, meta};
+use kontiki_proto::supervisor::restart_on_panic;
 use serde_json::json;
 
 use super::provider::{CloudProvider, ProviderError, ProviderFuture};
 use super::state::AutoscalerState;
+use crate::containment::Work;
 use crate::controller::term_guard::TermGuard;
 use crate::informer::Caches;
 
@@ -47,11 +50,19 @@ enum StepError {
 
 struct ClusterAutoscaler {
     caches: Arc<Caches>,
+    autoscaling: Arc<AutoscalerState>,
     client: Client,
     recorder: Recorder,
     provider: Arc<dyn CloudProvider>,
     planner: Planner,
     last_status: Vec<String>,
+}
+
+impl Drop for ClusterAutoscaler {
+    /// A server that no longer calls the provider would never learn that it has recovered.
+    fn drop(&mut self) {
+        self.autoscaling.provider_health.set_failure(None);
+    }
 }
 
 /// Scales node groups until the future is dropped. Returns immediately if no provider is
@@ -70,14 +81,23 @@ pub(crate) async fn run(
         .client
         .fenced_by(term)
         .with_field_manager(CONTROLLER_NAME);
-    let mut autoscaler = ClusterAutoscaler {
-        caches: caches.clone(),
-        client,
-        recorder,
-        provider,
-        planner: Planner::default(),
-        last_status: Vec::new(),
+    let start = || {
+        scan(ClusterAutoscaler {
+            caches: caches.clone(),
+            autoscaling: autoscaling.clone(),
+            client: client.clone(),
+            recorder: recorder.clone(),
+            provider: provider.clone(),
+            planner: Planner::default(),
+            last_status: Vec::new(),
+        })
     };
+    restart_on_panic(caches.env.clone(), "node-autoscaler", start).await;
+}
+
+async fn scan(mut autoscaler: ClusterAutoscaler) {
+    let caches = autoscaler.caches.clone();
+    let work = Arc::new(Work::without_object(CONTROLLER_NAME, ObjectKey::default()));
     let mut next_scan = caches.env.now_mono();
     let mut last_unschedulable = Vec::new();
     loop {
@@ -90,12 +110,14 @@ pub(crate) async fn run(
             .map(|pod| meta::uid(&pod.metadata))
             .collect();
         if unschedulable != last_unschedulable || caches.env.now_mono() >= next_scan {
-            let busy = Box::pin(autoscaler.run_once())
-                .await
-                .unwrap_or_else(|error| {
-                    tracing::warn!(%error, "cluster autoscaler scan failed; retrying");
-                    false
-                });
+            let scan = Box::pin(autoscaler.run_once(&work));
+            let Ok(outcome) = caches.containment.run(&work, scan).await else {
+                continue;
+            };
+            let busy = outcome.unwrap_or_else(|error| {
+                tracing::warn!(%error, "cluster autoscaler scan failed; retrying");
+                false
+            });
             (next_scan, last_unschedulable) = (
                 caches.env.now_mono().plus(if busy {
                     BUSY_SCAN_INTERVAL
@@ -110,16 +132,20 @@ pub(crate) async fn run(
 
 impl ClusterAutoscaler {
     /// Runs one scan. Returns whether scaling is still in progress.
-    async fn run_once(&mut self) -> Result<bool, ApiError> {
+    async fn run_once(&mut self, work: &Arc<Work>) -> Result<bool, ApiError> {
         let env = self.caches.env.clone();
+        let groups = self.with_provider_timeout(self.provider.node_groups(env.now_wall()));
         let mut round = match self
-            .with_provider_timeout(self.provider.node_groups(env.now_wall()))
+            .autoscaling
+            .provider_health
+            .observe(&*env, groups)
             .await
         {
             Ok(groups) => {
                 let snapshot = self.caches.snapshot().clone();
                 let cluster = ClusterSimulator::new(&self.caches.state(), snapshot);
-                self.planner.plan(cluster, &groups, env.now_mono())
+                let plan = || self.planner.plan(cluster, &groups, env.now_mono());
+                self.caches.containment.track(work, plan)
             }
             Err(error) => {
                 tracing::warn!(%error, "cannot get node groups from the cloud provider");
@@ -318,21 +344,25 @@ impl ClusterAutoscaler {
             "metadata": metadata,
             "deleteOptions": options,
         });
-        tokio::select! {
-            evicted = self.client.create_subresource(Kind::Pod, &key, "eviction", &eviction) => {
-                evicted.map(|_| {
-                    self.record_event(
-                        Kind::Pod,
-                        &pod.metadata,
-                        "ScaleDown",
-                        "evicted because its node is being scaled down",
-                    )
-                })
+        // The client would keep retrying an eviction that a PDB blocks. Leave the retry to the next
+        // scan.
+        let client = self.client.without_retries();
+        match client
+            .create_subresource(Kind::Pod, &key, "eviction", &eviction)
+            .await
+        {
+            Ok(_) => self.record_event(
+                Kind::Pod,
+                &pod.metadata,
+                "ScaleDown",
+                "evicted because its node is being scaled down",
+            ),
+            Err(error) if matches!(error.code.retry(), Retry::Backoff | Retry::OtherNode) => {
+                tracing::debug!(%error, "cannot evict a pod now; retrying");
             }
-            // The client would keep retrying an eviction that a PDB blocks. Leave the retry to the
-            // next scan.
-            () = self.caches.env.sleep(BUSY_SCAN_INTERVAL) => Ok(()),
+            Err(error) => return Err(error),
         }
+        Ok(())
     }
 
     fn record_event(&self, kind: Kind, metadata: &ObjectMeta, reason: &str, message: &str) {

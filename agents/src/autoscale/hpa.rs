@@ -26,12 +26,14 @@ use kontiki_control::autoscale::hpa::{
 };
 use kontiki_control::plan::{EventType, PatchType, Regarding};
 use kontiki_control::{Kind, meta, selector};
+use kontiki_proto::supervisor::restart_on_panic;
 use serde_json::json;
 use tokio::sync::{Notify, Semaphore};
 
 use super::adapters;
 use super::state::AutoscalerState;
 use super::target::{TargetError, resolve_kind};
+use crate::containment::Work;
 use crate::controller::term_guard::TermGuard;
 use crate::informer::Caches;
 
@@ -105,6 +107,12 @@ pub(crate) async fn run(
         adapter_permits,
         _term_guard: term_guard,
     });
+    restart_on_panic(env, "pod-autoscaler", || run_tasks(&ctx)).await;
+}
+
+async fn run_tasks(ctx: &Arc<TermContext>) {
+    let caches = &ctx.caches;
+    let env = &caches.env;
     let mut tasks: BTreeMap<ObjectKey, HpaTask> = BTreeMap::new();
     loop {
         let updated_namespaces = ctx
@@ -125,7 +133,7 @@ pub(crate) async fn run(
             let hpa_task = tasks.entry(meta::key(&hpa.metadata)).or_insert_with(|| {
                 let wake = Arc::new(Notify::new());
                 let task = AbortOnDrop::spawn(
-                    &env,
+                    env,
                     "autoscaler",
                     HpaReconciler::new(ctx.clone(), hpa.clone()).run(wake.clone()),
                 );
@@ -187,7 +195,16 @@ impl HpaReconciler {
                 self.cached_readings.clear();
             }
             self.hpa = hpa;
-            let outcome = Box::pin(self.reconcile()).await;
+            let kind = Kind::HorizontalPodAutoscaler;
+            let work = Arc::new(Work::on_object(CONTROLLER_NAME, kind, &self.hpa.metadata));
+            let reconcile = Box::pin(self.reconcile(&work));
+            let outcome = match caches.containment.run(&work, reconcile).await {
+                Ok(outcome) => outcome,
+                Err(quarantined) => {
+                    caches.env.sleep(quarantined.retry_after).await;
+                    continue;
+                }
+            };
             if let Err(error) = &outcome {
                 tracing::debug!(autoscaler = %self.key, %error, "HPA reconcile failed; retrying");
             }
@@ -212,7 +229,7 @@ impl HpaReconciler {
         i64::try_from(self.now().0.as_millis()).unwrap_or(i64::MAX)
     }
 
-    async fn reconcile(&mut self) -> Result<(), ApiError> {
+    async fn reconcile(&mut self, work: &Arc<Work>) -> Result<(), ApiError> {
         let (kind, mut scale) = match self.get_scale().await {
             Ok(found) => found,
             Err(error) => {
@@ -225,7 +242,7 @@ impl HpaReconciler {
                     .await;
             }
         };
-        let decision = self.compute_decision(&scale).await;
+        let decision = self.compute_decision(&scale, work).await;
         let Decision {
             current, desired, ..
         } = decision;
@@ -306,7 +323,7 @@ impl HpaReconciler {
             })
     }
 
-    async fn compute_decision(&mut self, scale: &Scale) -> Decision {
+    async fn compute_decision(&mut self, scale: &Scale, work: &Arc<Work>) -> Decision {
         let hpa = self.hpa.clone();
         let current = scale
             .spec
@@ -348,7 +365,9 @@ impl HpaReconciler {
             });
         }
         let now_ms = self.now_ms();
-        hpa::decide(&hpa.spec, current, readings, &mut self.history, now_ms)
+        self.ctx.caches.containment.track(work, || {
+            hpa::decide(&hpa.spec, current, readings, &mut self.history, now_ms)
+        })
     }
 
     /// Returns the target's pods. Fails if the selector is invalid, or if another HPA selects any

@@ -5,7 +5,9 @@ use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError};
 
 use kontiki_base::object::ObjectKey;
+use kontiki_base::problem::Problem;
 use kontiki_control::autoscale::hpa::Journal;
+use kontiki_proto::dependency::DependencyHealth;
 
 use super::provider::CloudProvider;
 use super::usage::UsageStore;
@@ -16,6 +18,7 @@ pub struct AutoscalerState {
     usage: Mutex<UsageStore>,
     journals: Mutex<BTreeMap<ObjectKey, Journal>>,
     pub(super) provider: OnceLock<Arc<dyn CloudProvider>>,
+    pub(super) provider_health: DependencyHealth,
 }
 
 impl AutoscalerState {
@@ -23,6 +26,18 @@ impl AutoscalerState {
     /// nodes are not scaled.
     pub fn set_provider(&self, provider: Arc<dyn CloudProvider>) {
         self.provider.get_or_init(|| provider);
+    }
+
+    /// Reports a cloud provider that fails. Only the leader calls it.
+    pub fn problems(&self) -> Vec<Problem> {
+        let problem = self.provider_health.failure().map(|failure| {
+            Problem::new(
+                "autoscaler-provider",
+                format!("cannot get the node groups from the autoscaler's provider: {failure}"),
+                "check the provider and its log; nodes are not scaled until it answers",
+            )
+        });
+        Vec::from_iter(problem)
     }
 
     pub(crate) fn usage(&self) -> MutexGuard<'_, UsageStore> {

@@ -16,10 +16,12 @@ use kontiki_control::autoscale::hpa::labels;
 use kontiki_control::autoscale::vpa::{self, GROUP, HISTORY_ANNOTATION, History, PLURAL, Vpa};
 use kontiki_control::plan::PatchType;
 use kontiki_control::{Kind, meta};
+use kontiki_proto::supervisor::restart_on_panic;
 use serde_json::{Value, json};
 
 use super::state::AutoscalerState;
 use super::target::{TargetError, resolve_kind};
+use crate::containment::Work;
 use crate::controller::term_guard::TermGuard;
 use crate::informer::Caches;
 
@@ -53,6 +55,11 @@ pub(crate) async fn run(
         caches,
         autoscaling,
     };
+    let env = recommender.caches.env.clone();
+    restart_on_panic(env, "vertical-autoscaler", || recommend(&recommender)).await;
+}
+
+async fn recommend(recommender: &Recommender) {
     let mut states = BTreeMap::new();
     loop {
         recommender.caches.env.sleep(SAMPLE_INTERVAL).await;
@@ -94,7 +101,10 @@ impl Recommender {
             let mut vpa_state = previous_states
                 .remove(&uid)
                 .unwrap_or_else(|| (vpa.history(), self.caches.env.now_mono()));
-            if let Err(error) = self.reconcile(kind, &vpa, &mut vpa_state).await {
+            let work = Arc::new(Work::on_object(CONTROLLER_NAME, kind, &vpa.metadata));
+            let reconcile = self.reconcile(kind, &vpa, &work, &mut vpa_state);
+            // A quarantined VPA is tried again with the next sample.
+            if let Ok(Err(error)) = self.caches.containment.run(&work, reconcile).await {
                 tracing::warn!(
                     autoscaler = %meta::key(&vpa.metadata),
                     %error,
@@ -110,6 +120,7 @@ impl Recommender {
         &self,
         kind: Kind,
         vpa: &Vpa,
+        work: &Arc<Work>,
         (history, last_checkpoint): &mut VpaState,
     ) -> Result<(), ApiError> {
         let caches = &self.caches;
@@ -136,12 +147,14 @@ impl Recommender {
             });
             pods.len()
         });
-        let status = vpa::compute_status(
-            vpa,
-            history,
-            pods.map_err(|error| error as &dyn Error),
-            &meta::rfc3339(now),
-        );
+        let status = caches.containment.track(work, || {
+            vpa::compute_status(
+                vpa,
+                history,
+                pods.map_err(|error| error as &dyn Error),
+                &meta::rfc3339(now),
+            )
+        });
         let status_changed = vpa::has_significant_change(&vpa.status, &status);
         if status_changed
             || (pods.is_ok_and(|pods| pods > 0)

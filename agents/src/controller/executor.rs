@@ -7,7 +7,7 @@
 use futures::future::join_all;
 use k8s_openapi::api::core::v1::Pod;
 use kontiki_base::object::ObjectKey;
-use kontiki_base::{Code, Revision, Uid};
+use kontiki_base::{Code, Revision, Uid, limits};
 use kontiki_client::api::{Client, DeleteOptions, Object, Scope, key_of};
 use kontiki_client::error::ApiError;
 use kontiki_client::events::Recorder;
@@ -15,6 +15,7 @@ use kontiki_control::cluster_state::ObjectId;
 use kontiki_control::controllers::storage::pod_pvcs;
 use kontiki_control::plan::{Action, Plan, Precondition};
 use kontiki_control::{Kind, meta};
+use prometheus_client::metrics::gauge::Gauge;
 use serde_json::Value;
 
 use crate::informer::ExpectedWrite;
@@ -68,6 +69,30 @@ impl std::fmt::Debug for PlanExecutor<'_> {
 /// An action, and the events to record if it succeeds.
 type Step<'p> = (&'p Action, Vec<&'p Action>);
 
+/// Counts writes as in flight until it is dropped.
+struct Batch<'a> {
+    in_flight: &'a Gauge,
+    len: usize,
+}
+
+impl<'a> Batch<'a> {
+    /// Reserves at least one write, and more only within [`limits::MAX_BATCHED_WRITES`]. Plans that
+    /// wait for a webhook would otherwise use up the API server's limit on requests in flight.
+    fn reserve(metrics: &'a Metrics, wanted: usize) -> Self {
+        let in_flight = &metrics.writes_in_flight;
+        let used = usize::try_from(in_flight.get()).unwrap_or(0);
+        let len = wanted.min(limits::MAX_BATCHED_WRITES.saturating_sub(used).max(1));
+        in_flight.inc_by(len as i64);
+        Self { in_flight, len }
+    }
+}
+
+impl Drop for Batch<'_> {
+    fn drop(&mut self) {
+        self.in_flight.dec_by(self.len as i64);
+    }
+}
+
 impl PlanExecutor<'_> {
     /// Executes a plan. Stops after the first batch that has a failure, unless the plan's actions
     /// are independent.
@@ -80,8 +105,10 @@ impl PlanExecutor<'_> {
             let mut batch_size = if plan.independent { MAX_BATCH_SIZE } else { 1 };
             let end = next + run_len;
             while next < end {
-                let batch = &steps[next..end.min(next + batch_size)];
+                let writes = Batch::reserve(self.metrics, batch_size.min(end - next));
+                let batch = &steps[next..next + writes.len];
                 let results = join_all(batch.iter().map(|step| self.execute_step(step))).await;
+                drop(writes);
                 next += batch.len();
                 batch_size = (batch_size * 2).min(MAX_BATCH_SIZE);
                 for result in results {

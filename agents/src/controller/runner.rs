@@ -1,27 +1,40 @@
 //! Controller workers. Each takes a key from the work queue, waits until the informers have
 //! observed that key's previous writes, reconciles it, and executes the resulting plan.
+//!
+//! A worker does not wait for a slow plan, such as one that a webhook holds up. It takes the next
+//! key, and finishes that plan alongside.
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 
+use futures::StreamExt as _;
+use futures::stream::FuturesUnordered;
 use kontiki_base::env::MonoTime;
-use kontiki_base::{Code, Term};
+use kontiki_base::object::ObjectKey;
+use kontiki_base::{BoxFuture, Code, Term, limits};
 use kontiki_client::AbortOnDrop;
+use kontiki_client::api::key_of;
 use kontiki_client::events::Recorder;
 use kontiki_control::controllers::{Input, PlanFailure, ReconcileRequest};
-use kontiki_control::plan::Plan;
+use kontiki_control::plan::{Action, Plan};
+use kontiki_proto::supervisor::restart_on_panic;
 use kontiki_proto::trace::names;
 use tracing::Instrument as _;
 
 use super::executor::{PlanExecutor, PlanResult, StopReason};
+use crate::containment::Work;
 use crate::controller::term_guard::TermGuard;
+use crate::fair_limit::FairLimit;
 use crate::informer::{Caches, ExpectedWrite};
 use crate::metrics::{ControllerLabel, ReconcileLabels};
 
 /// How long a worker waits to observe a key's previous writes before it requeues the key and takes
 /// another.
 const OBSERVE_WRITES_TIMEOUT: Duration = Duration::from_secs(1);
+
+/// How long a worker waits for a key before it takes another one as well.
+const SLOW_PLAN: Duration = Duration::from_millis(50);
 
 /// A reconcile that takes this long visits many objects, as that of a DaemonSet visits all nodes.
 const SLOW_RECONCILE: Duration = Duration::from_millis(2);
@@ -45,7 +58,31 @@ pub struct Runner {
     term: Term,
     recorder: Recorder,
     reconcile_states: Mutex<BTreeMap<ReconcileRequest, ReconcileState>>,
+    /// Limits the keys that are being processed, by controller and namespace.
+    limit: FairLimit<(&'static str, String)>,
     _term_guard: TermGuard,
+}
+
+/// A key that a worker has taken. Dropping it gives the key back to the queue.
+struct TakenKey<'a> {
+    caches: &'a Caches,
+    key: ReconcileRequest,
+    is_processed: bool,
+}
+
+impl Drop for TakenKey<'_> {
+    fn drop(&mut self) {
+        if !self.is_processed {
+            self.caches.queue.add(self.key.clone());
+        }
+        self.caches.queue.done(&self.key);
+    }
+}
+
+/// How far a key has come when its worker is free for the next one.
+enum Progress<'a> {
+    Finished(Outcome),
+    Slow(BoxFuture<'a, Outcome>),
 }
 
 impl std::fmt::Debug for Runner {
@@ -63,6 +100,7 @@ enum Outcome {
     Done,
     Retry,
     Fenced,
+    Quarantined,
 }
 
 impl Outcome {
@@ -72,6 +110,7 @@ impl Outcome {
             Self::Done => "done",
             Self::Retry => "retry",
             Self::Fenced => "fenced",
+            Self::Quarantined => "quarantined",
         }
     }
 }
@@ -89,6 +128,7 @@ impl Runner {
             term,
             recorder,
             reconcile_states: Mutex::new(BTreeMap::new()),
+            limit: FairLimit::new(limits::MAX_CONCURRENT_RECONCILES),
             _term_guard: term_guard,
         })
     }
@@ -98,8 +138,9 @@ impl Runner {
         (0..count)
             .map(|_| {
                 let runner = self.clone();
+                let env = self.caches.env.clone();
                 AbortOnDrop::spawn(&self.caches.env, "controller-worker", async move {
-                    runner.run_worker().await
+                    restart_on_panic(env, "controller-worker", || runner.work_until_fenced()).await
                 })
             })
             .collect()
@@ -126,32 +167,82 @@ impl Runner {
             .retain(|_, previous| is_needed(previous));
     }
 
-    async fn run_worker(&self) {
+    /// Returns when a write is fenced. The leadership watch is then about to report the lost term,
+    /// and nothing must be written until it has.
+    async fn work_until_fenced(&self) {
+        let mut slow_keys = FuturesUnordered::new();
         loop {
-            let key = self.caches.queue.next().await;
-            let outcome = self.process_key(&key).await;
-            self.caches.queue.done(&key);
-            self.caches.pack_where_needed();
-            let metrics = &self.caches.metrics;
-            let controller = key.controller.name;
-            metrics
-                .reconciles
-                .get_or_create(&ReconcileLabels {
-                    controller,
-                    outcome: outcome.as_str(),
-                })
-                .inc();
-            let depth = i64::try_from(self.caches.queue.len()).unwrap_or(i64::MAX);
-            metrics
-                .queue_depth
-                .get_or_create(&ControllerLabel { controller: "all" })
-                .set(depth);
-            if outcome == Outcome::Fenced {
-                // The leadership watch is about to report the lost term and abort this worker. It
-                // must not write until then.
-                std::future::pending::<()>().await;
+            let mut next_key = std::pin::pin!(self.start_next_key());
+            let progress = loop {
+                tokio::select! {
+                    biased;
+                    progress = &mut next_key => break progress,
+                    Some(outcome) = slow_keys.next() => if outcome == Outcome::Fenced {
+                        return;
+                    },
+                }
+            };
+            match progress {
+                Progress::Finished(Outcome::Fenced) => return,
+                Progress::Finished(_) => {}
+                Progress::Slow(processing) => slow_keys.push(processing),
             }
         }
+    }
+
+    /// Takes a key, and processes it for at most [`SLOW_PLAN`].
+    async fn start_next_key(&self) -> Progress<'_> {
+        let key = self.caches.queue.next().await;
+        let permit = self
+            .limit
+            .request((key.controller.name, key.key.namespace.clone()));
+        let taken = TakenKey {
+            caches: &self.caches,
+            key,
+            is_processed: false,
+        };
+        let permit = match permit {
+            Ok(permit) => permit,
+            Err(permit) => {
+                return Progress::Slow(Box::pin(async move {
+                    let _permit = permit.await;
+                    // A reconcile that finds nothing to do never awaits, and thousands may wait.
+                    tokio::task::yield_now().await;
+                    Box::pin(self.process_taken_key(taken)).await
+                }));
+            }
+        };
+        let mut processing = Box::pin(async move {
+            let _permit = permit;
+            self.process_taken_key(taken).await
+        });
+        tokio::select! {
+            biased;
+            outcome = &mut processing => Progress::Finished(outcome),
+            () = async { self.caches.env.sleep(SLOW_PLAN).await } => Progress::Slow(processing),
+        }
+    }
+
+    async fn process_taken_key(&self, mut taken: TakenKey<'_>) -> Outcome {
+        let controller = taken.key.controller.name;
+        let outcome = self.process_key(&taken.key).await;
+        taken.is_processed = true;
+        drop(taken);
+        self.caches.pack_where_needed();
+        let metrics = &self.caches.metrics;
+        metrics
+            .reconciles
+            .get_or_create(&ReconcileLabels {
+                controller,
+                outcome: outcome.as_str(),
+            })
+            .inc();
+        let depth = i64::try_from(self.caches.queue.len()).unwrap_or(i64::MAX);
+        metrics
+            .queue_depth
+            .get_or_create(&ControllerLabel { controller: "all" })
+            .set(depth);
+        outcome
     }
 
     async fn process_key(&self, key: &ReconcileRequest) -> Outcome {
@@ -171,6 +262,27 @@ impl Runner {
             self.caches.queue.add_after(key.clone(), remaining);
             return Outcome::NoOp;
         }
+        let work = Arc::new(self.describe(key));
+        let containment = &self.caches.containment;
+        let outcome = containment.run(&work, self.reconcile(key, &work)).await;
+        outcome.unwrap_or_else(|quarantined| {
+            self.caches
+                .queue
+                .add_after(key.clone(), quarantined.retry_after);
+            Outcome::Quarantined
+        })
+    }
+
+    fn describe(&self, request: &ReconcileRequest) -> Work {
+        let controller = request.controller.name;
+        let key = request.key.clone();
+        match request.subject() {
+            Some(id) => Work::on_cached(controller, key, id, &self.caches.state()),
+            None => Work::without_object(controller, key),
+        }
+    }
+
+    async fn reconcile(&self, key: &ReconcileRequest, work: &Arc<Work>) -> Outcome {
         let failure = self
             .reconcile_states()
             .get(key)
@@ -178,12 +290,14 @@ impl Runner {
         let (plan, duration) = {
             let state = self.caches.state();
             let started = self.caches.env.now_mono();
-            let plan = (key.controller.reconcile)(&Input {
+            let input = Input {
                 key: &key.key,
                 state: &state,
                 now: self.caches.env.now_wall(),
                 failure: failure.as_ref(),
-            });
+            };
+            let containment = &self.caches.containment;
+            let plan = containment.track(work, || (key.controller.reconcile)(&input));
             (plan, self.caches.env.now_mono().since(started))
         };
         let pause = (duration * PAUSE_FACTOR).min(MAX_PAUSE);
@@ -232,13 +346,13 @@ impl Runner {
             outcome = tracing::field::Empty
         );
         let result = executor.execute(plan).instrument(span.clone()).await;
-        let outcome = self.handle_result(key, result);
+        let outcome = self.handle_result(key, plan, result);
         span.record("outcome", outcome.as_str());
         outcome
     }
 
     /// Stores the writes and the failure of a plan, and decides when to requeue the key.
-    fn handle_result(&self, key: &ReconcileRequest, result: PlanResult) -> Outcome {
+    fn handle_result(&self, key: &ReconcileRequest, plan: &Plan, result: PlanResult) -> Outcome {
         let (outcome, failure) = match result.stopped {
             None => (Outcome::Done, None),
             Some(StopReason::Requeue) => {
@@ -269,19 +383,9 @@ impl Runner {
                         "plan failed; retrying"
                     );
                 }
-                let is_reportable = matches!(
-                    error.code,
-                    Code::Forbidden
-                        | Code::Invalid
-                        | Code::BadRequest
-                        | Code::AlreadyExists
-                        | Code::TooLarge
-                        // An admission webhook cannot be reached.
-                        | Code::Internal
-                );
                 (
                     Outcome::Retry,
-                    is_reportable.then_some(PlanFailure {
+                    is_reportable(error.code, &object, plan).then_some(PlanFailure {
                         code: error.code,
                         message: error.message,
                         object,
@@ -327,6 +431,25 @@ impl Runner {
             () = self.caches.wait_until(all_observed) => true,
             () = self.caches.env.sleep(OBSERVE_WRITES_TIMEOUT) => false,
         }
+    }
+}
+
+/// Returns whether the controller should tell the user that the write to `object` has failed.
+fn is_reportable(code: Code, object: &ObjectKey, plan: &Plan) -> bool {
+    let creates_object = |action: &Action| matches!(action, Action::Create { object: created, .. } if key_of(created) == *object);
+    match code {
+        Code::Forbidden
+        | Code::Invalid
+        | Code::BadRequest
+        | Code::AlreadyExists
+        | Code::TooLarge
+        // An admission webhook cannot be reached.
+        | Code::Internal => true,
+        // The client has waited and retried for long. Upstream reports these as `FailedCreate` too.
+        Code::Timeout | Code::TooManyRequests | Code::Unavailable => {
+            plan.actions.iter().any(creates_object)
+        }
+        _ => false,
     }
 }
 

@@ -20,14 +20,19 @@ use kontiki_control::scheduler::Snapshot;
 use tokio::sync::{Notify, watch};
 
 use super::feed_source::FeedSource;
+use super::handlers;
 use super::scheduler_inbox::Inbox;
 use super::subscription::PodSubscriptions;
 use super::unreadable::UnreadableObjects;
+use crate::containment::Containment;
 use crate::metrics::Metrics;
 use crate::workqueue::WorkQueue;
 
 /// How long a new leader waits for an informer's progress before it relists the kind.
 const STALL_TIMEOUT: Duration = Duration::from_millis(200);
+
+/// Two ticks whose wall-clock times differ by more than this have a clock jump between them.
+const CLOCK_JUMP_MS: u64 = 60_000;
 
 /// The size of an object's entry in the owner graph, from a heap profile.
 const INDEX_BYTES_PER_OBJECT: usize = 400;
@@ -65,6 +70,7 @@ pub struct Caches {
     pub metrics: Arc<Metrics>,
     /// Keys to reconcile. Informers add to it only while [`Caches::set_enqueueing`] is on.
     pub queue: WorkQueue<ReconcileRequest>,
+    pub containment: Arc<Containment>,
     state: RwLock<ClusterState>,
     snapshot: Mutex<Snapshot>,
     pub(super) json_lookup: OnceLock<JsonLookup>,
@@ -115,6 +121,7 @@ impl Caches {
             queue: WorkQueue::new(env.clone())
                 .grouped_by(|key: &ReconcileRequest| key.controller.name)
                 .with_metrics(metrics.queues.clone()),
+            containment: Arc::new(Containment::new(env.clone(), metrics.clone())),
             env,
             metrics,
             state: RwLock::new(state),
@@ -221,7 +228,34 @@ impl Caches {
         liveness: BTreeMap<String, kontiki_control::cluster_state::NodeLiveness>,
     ) -> Vec<ReconcileRequest> {
         let now = self.env.now_wall();
-        controllers::tick(&mut self.state_mut(), now, liveness)
+        let mut state = self.state_mut();
+        let has_clock_jumped = now.0.abs_diff(state.last_tick.0) > CLOCK_JUMP_MS;
+        let tick = state.tick(now, liveness);
+        let dirty = handlers::requests_for(&state, &[tick]);
+        drop(state);
+        // Keys wait on the monotonic clock, for times that were computed from the wall clock.
+        if has_clock_jumped && self.enqueueing.load(Ordering::Acquire) {
+            self.resync();
+        }
+        dirty
+    }
+
+    /// Queues every key of every controller, and returns how many there are.
+    pub(crate) fn resync(&self) -> usize {
+        let keys = handlers::all_requests(&self.state());
+        let count = keys.len();
+        keys.into_iter().for_each(|key| self.queue.add_resync(key));
+        count
+    }
+
+    /// Ends the quarantine of the objects that have changed or been deleted.
+    pub(super) fn prune_quarantine(&self) {
+        self.containment.prune(|id, revision| {
+            let graph = &self.state().graph;
+            self.metadata_synced.load(Ordering::Acquire)
+                && graph.revision() >= revision
+                && graph.get(id).is_none_or(|entry| entry.revision > revision)
+        });
     }
 
     /// Returns the revision up to which all changes of a kind have been applied.

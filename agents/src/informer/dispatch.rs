@@ -1,6 +1,7 @@
 //! Applies one object's change to the cluster state, and passes it on to the scheduler, the node
 //! sessions, the node feed and the work queue.
 
+use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
@@ -8,13 +9,15 @@ use k8s_openapi::api::core::v1::Pod;
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
 use kontiki_base::object::ObjectKey;
 use kontiki_client::api::Object;
-use kontiki_control::cluster_state::{Applied, Change, is_packed};
-use kontiki_control::controllers::{self, ReconcileRequest};
+use kontiki_control::cluster_state::{Applied, Change, InvalidObject, is_packed};
+use kontiki_control::controllers::ReconcileRequest;
 use kontiki_control::packed::PackedPod;
 use kontiki_control::scheduler::{ClusterEvent, is_pending};
 use kontiki_control::{Kind, feed, meta};
+use kontiki_proto::env::{panic_message, record_task_panic};
 
 use super::caches::Caches;
+use super::handlers;
 use crate::metrics::KindLabel;
 
 /// An object of which only the metadata is decoded.
@@ -25,8 +28,28 @@ pub(super) struct PartialObjectMetadata {
 
 /// Adds or updates an object. Returns its key, unless not even its metadata can be decoded.
 pub(super) fn apply(caches: &Caches, kind: Kind, object: &Object) -> Option<ObjectKey> {
-    let applied = controllers::apply(&mut caches.state_mut(), kind, Change::Upsert(&object.raw));
-    match applied {
+    // A restarted informer would list the object again, and never get past it.
+    catch_unwind(AssertUnwindSafe(|| upsert(caches, kind, object))).unwrap_or_else(|payload| {
+        record_task_panic("informer", &*payload);
+        let error = format!("the informer panicked: {}", panic_message(&*payload));
+        record_unreadable(caches, kind, object, error)
+    })
+}
+
+/// Applies a change to the cluster state, and returns the reconciles that it triggers.
+fn apply_change(
+    caches: &Caches,
+    kind: Kind,
+    change: Change<'_>,
+) -> Result<(Applied, Vec<ReconcileRequest>), InvalidObject> {
+    let mut state = caches.state_mut();
+    let applied = state.apply(kind, change)?;
+    let dirty = handlers::requests_for(&state, &applied.deltas);
+    Ok((applied, dirty))
+}
+
+fn upsert(caches: &Caches, kind: Kind, object: &Object) -> Option<ObjectKey> {
+    match apply_change(caches, kind, Change::Upsert(&object.raw)) {
         Ok((applied, dirty)) => {
             if is_packed(kind)
                 && let Some(lookup) = caches.json_lookup.get()
@@ -83,8 +106,7 @@ fn record_unreadable(
 /// Removes a deleted object.
 pub(super) fn remove(caches: &Caches, kind: Kind, key: &ObjectKey) {
     caches.unreadable.remove(kind, key);
-    let applied = controllers::apply(&mut caches.state_mut(), kind, Change::Remove(key));
-    if let Ok((applied, dirty)) = applied {
+    if let Ok((applied, dirty)) = apply_change(caches, kind, Change::Remove(key)) {
         dispatch_change(caches, kind, &applied, dirty);
     }
 }

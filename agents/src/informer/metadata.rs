@@ -14,12 +14,13 @@ use kontiki_base::object::ObjectKey;
 use kontiki_base::{Code, Revision, Uid};
 use kontiki_client::api::jittered;
 use kontiki_client::error::ApiError;
+use kontiki_control::Kind;
 use kontiki_control::cluster_state::{GraphEntry, ObjectId};
 use kontiki_control::kind::KindInfo;
-use kontiki_control::{Kind, controllers};
 use kontiki_proto::api as pb;
 
 use super::caches::Caches;
+use super::handlers;
 
 /// Runs the informer until the future is dropped.
 pub(super) async fn run(caches: Arc<Caches>) {
@@ -176,7 +177,10 @@ fn apply_metadata(
     let mut state = caches.state_mut();
     let dirty: Vec<_> = entries
         .into_iter()
-        .flat_map(|(id, entry)| controllers::observe(&mut state, id, entry))
+        .flat_map(|(id, entry)| {
+            let deltas = state.observe(id, entry);
+            handlers::requests_for(&state, &deltas)
+        })
         .collect();
     state.graph.advance_revision(revision);
     drop(state);

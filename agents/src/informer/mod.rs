@@ -6,6 +6,7 @@
 //! - `reflector`: lists and watches one kind.
 //! - `metadata`: watches the metadata of all objects on a single stream.
 //! - `dispatch`: applies a change to the caches and passes it on.
+//! - `handlers`: calls the controllers' event handlers.
 //! - `scheduler_inbox`, `subscription`: changes that wait for the scheduler and for node sessions.
 //! - `feed_source`: the publisher of the node feed.
 //! - `unreadable`: Warning events for objects that cannot be decoded.
@@ -13,6 +14,7 @@
 mod caches;
 mod dispatch;
 mod feed_source;
+mod handlers;
 mod metadata;
 mod reflector;
 mod scheduler_inbox;
@@ -25,6 +27,7 @@ use std::time::Duration;
 pub use caches::{Caches, ExpectedWrite, JsonLookup, NotSynced};
 use kontiki_client::AbortOnDrop;
 use kontiki_control::Kind;
+use kontiki_proto::supervisor::restart_on_panic;
 pub use subscription::PodSubscription;
 
 /// An object that has not been accessed for one to two of these intervals is packed, which drops its
@@ -37,14 +40,14 @@ impl Caches {
     pub async fn run(self: Arc<Self>, shutdown: impl Future<Output = ()>) {
         let tasks: Vec<AbortOnDrop> = Kind::watched()
             .map(|kind| {
-                AbortOnDrop::spawn(&self.env, "informer", reflector::run(self.clone(), kind))
+                self.spawn_supervised("informer", move |caches| reflector::run(caches, kind))
             })
             .collect();
-        let metadata_task = AbortOnDrop::spawn(&self.env, "survey", metadata::run(self.clone()));
-        let caches = self.clone();
-        let packer = AbortOnDrop::spawn(&self.env, "rest", async move {
+        let metadata_task = self.spawn_supervised("survey", metadata::run);
+        let packer = self.spawn_supervised("rest", |caches| async move {
             loop {
                 caches.env.sleep(PACK_INTERVAL).await;
+                caches.prune_quarantine();
                 caches.pack_idle();
                 caches.measure_memory();
             }
@@ -55,6 +58,17 @@ impl Caches {
         }
         drop((tasks, metadata_task, packer));
         self.stopped.send_replace(true);
+    }
+
+    /// Starts a task, and starts it again whenever it panics.
+    pub(crate) fn spawn_supervised<F: Future<Output = ()> + Send + 'static>(
+        self: &Arc<Self>,
+        name: &'static str,
+        start: impl Fn(Arc<Self>) -> F + Send + 'static,
+    ) -> AbortOnDrop {
+        let caches = self.clone();
+        let task = restart_on_panic(self.env.clone(), name, move || start(caches.clone()));
+        AbortOnDrop::spawn(&self.env, name, task)
     }
 
     /// After a timeout the client moves to another server, where every request and watch event costs

@@ -1,33 +1,38 @@
 //! The scheduling loop (kube-scheduler). It takes pods from the [`SchedulingQueue`], selects a node
-//! for each from the snapshot, and binds them in concurrent batches.
+//! for each from the snapshot, and binds them in the background.
 //!
-//! A pod whose binding response was lost stays assumed until the API server confirms the outcome.
-//!
+//! - `writes`: bindings, preemptions and the writes to claims.
 //! - `reporter`: writes the status and events of unschedulable pods in the background.
 
 mod reporter;
+mod writes;
 
+use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
 
-use futures::future::join_all;
+use futures::stream::FuturesUnordered;
+use futures::{FutureExt as _, StreamExt as _};
 use k8s_openapi::api::core::v1::Pod;
 use kontiki_base::env::MonoTime;
 use kontiki_base::object::ObjectKey;
 use kontiki_base::{Code, Term, Uid, limits, mutant};
-use kontiki_client::api::Client;
 use kontiki_client::error::ApiError;
 use kontiki_client::events::Recorder;
 use kontiki_control::plan::{EventType, Plan, Regarding};
 use kontiki_control::scheduler::filter::Filter;
 use kontiki_control::scheduler::queue::{FLUSH_INTERVAL, SchedulingQueue};
-use kontiki_control::scheduler::{self, ClusterEvent, Decision, NamespaceLabels, preempt};
+use kontiki_control::scheduler::{
+    self, ClusterEvent, Decision, NamespaceLabels, SCHEDULER_NAME, Unschedulable, preempt,
+};
 use kontiki_control::{Kind, meta};
+use kontiki_proto::supervisor::restart_on_panic;
 use kontiki_proto::trace::names;
 use reporter::Reporter;
-use tracing::Instrument as _;
+use writes::{AssumedPod, BindingOutcome, Finished, Purpose, Write, Writer};
 
-use crate::controller::executor::{PlanExecutor, StopReason};
+use crate::containment::Work;
+use crate::controller::executor::StopReason;
 use crate::controller::term_guard::TermGuard;
 use crate::informer::Caches;
 
@@ -35,26 +40,22 @@ use crate::informer::Caches;
 /// the other write.
 const CLAIM_CONFLICT_DELAY: Duration = Duration::from_millis(100);
 
-/// Maximum number of binding requests in flight.
-const MAX_CONCURRENT_BINDINGS: usize = 128;
+/// How long the loop waits for a pod's plan before it continues with the next pod.
+const SLOW_PLAN: Duration = Duration::from_millis(50);
+/// How often a pod whose plan is still being executed checks whether it can be attempted.
+const SLOW_PLAN_RECHECK_INTERVAL: Duration = Duration::from_millis(500);
 
 struct Scheduler<'a> {
     caches: Arc<Caches>,
-    client: Client,
-    executor: &'a PlanExecutor<'a>,
+    writer: &'a Arc<Writer>,
     reporter: &'a Reporter,
     queue: SchedulingQueue,
     /// Built when a batch needs it, and dropped when the labels of a namespace may have changed.
     namespaces: Option<Arc<NamespaceLabels>>,
-}
-
-/// A pod that has been assigned a node in the snapshot, but is not bound yet.
-struct AssumedPod {
-    key: ObjectKey,
-    uid: Uid,
-    node: String,
-    first_seen: MonoTime,
-    attempt_started: MonoTime,
+    /// At most one binding or plan for each pod.
+    writes: FuturesUnordered<Write>,
+    /// The pods that have a plan in `writes`. They are not attempted until it has finished.
+    pods_with_plans: BTreeSet<ObjectKey>,
 }
 
 impl Drop for Scheduler<'_> {
@@ -78,24 +79,34 @@ pub(crate) async fn run(
         .client
         .fenced_by(term)
         .with_metrics(caches.metrics.scheduler.requests.clone())
-        .with_field_manager(scheduler::SCHEDULER_NAME);
-    forget_assumed(&caches);
-    let executor = PlanExecutor {
-        client: client.clone(),
-        recorder: &recorder,
-        source: scheduler::SCHEDULER_NAME,
-        metrics: &caches.metrics,
+        .with_field_manager(SCHEDULER_NAME);
+    let writer = Writer::new(caches.clone(), client, recorder);
+    let mut has_started = false;
+    let start = || {
+        let is_restart = std::mem::replace(&mut has_started, true);
+        schedule_pods(&caches, &writer, is_restart)
     };
+    restart_on_panic(caches.env.clone(), "scheduler", start).await;
+}
+
+async fn schedule_pods(caches: &Arc<Caches>, writer: &Arc<Writer>, is_restart: bool) {
+    // The bindings that were sent before a panic must be observed before they are forgotten.
+    while is_restart && let Err(error) = caches.wait_until_current(&[Kind::Pod]).await {
+        tracing::warn!(%error, "restarted scheduler cannot catch up with the store; retrying");
+        caches.env.sleep(Duration::from_millis(200)).await;
+    }
+    forget_assumed(caches);
     let reporter = Reporter::new(caches.clone());
     let scheduler = Scheduler {
         caches: caches.clone(),
-        client,
-        executor: &executor,
+        writer,
         reporter: &reporter,
         queue: SchedulingQueue::default(),
         namespaces: None,
+        writes: FuturesUnordered::new(),
+        pods_with_plans: BTreeSet::new(),
     };
-    futures::future::join(scheduler.run(), reporter.run(&executor)).await;
+    futures::future::join(scheduler.run(), reporter.run(&writer.executor())).await;
 }
 
 /// Drops the assumptions of an earlier term. Each of those bindings has either been observed or has
@@ -123,7 +134,10 @@ impl Scheduler<'_> {
             .collect();
         pending.iter().for_each(|key| self.refresh_pod(key));
         loop {
-            // Changes are handled only between batches, when no pod is in flight. An event that
+            while let Some(Some(finished)) = self.writes.next().now_or_never() {
+                self.finish_background_write(finished);
+            }
+            // Changes are handled only between batches, when no attempt is running. An event that
             // arrives during an attempt therefore still reaches the pod that the attempt rejected.
             let changes = self.caches.scheduler_inbox.take();
             changes.pods.iter().for_each(|key| self.refresh_pod(key));
@@ -175,8 +189,8 @@ impl Scheduler<'_> {
         }
     }
 
-    /// Waits for a change, or for the queue's next deadline.
-    async fn wait_for_work(&self) {
+    /// Waits for a change, a finished write, or the queue's next deadline.
+    async fn wait_for_work(&mut self) {
         let timeout = self
             .queue
             .next_deadline()
@@ -185,6 +199,7 @@ impl Scheduler<'_> {
             });
         tokio::select! {
             () = self.caches.scheduler_inbox.arrived.notified() => {}
+            Some(finished) = self.writes.next() => self.finish_background_write(finished),
             () = self.caches.env.sleep(timeout.max(Duration::from_millis(1))) => {}
         }
     }
@@ -200,7 +215,15 @@ impl Scheduler<'_> {
             };
             assumed_pods.extend(self.schedule_one(pod, &namespaces).await);
         }
-        self.bind(assumed_pods).await;
+        if !assumed_pods.is_empty() {
+            let span = tracing::debug_span!(parent: None, names::BIND, pods = assumed_pods.len());
+            for assumed in assumed_pods {
+                self.writes
+                    .push(self.writer.start_binding(assumed, span.clone()));
+            }
+        }
+        // A batch of pods that fit awaits nothing.
+        tokio::task::yield_now().await;
     }
 
     /// Runs one scheduling cycle. Returns the pod to bind, if it fits and its claims are ready.
@@ -216,11 +239,40 @@ impl Scheduler<'_> {
             self.queue.remove(&key);
             return None;
         };
+        let caches = self.caches.clone();
+        let retry_after = if self.pods_with_plans.contains(&key) {
+            SLOW_PLAN_RECHECK_INTERVAL
+        } else {
+            let work = Arc::new(Work::on_object(SCHEDULER_NAME, Kind::Pod, &pod.metadata));
+            match caches
+                .containment
+                .run(&work, self.attempt(pod, &work, namespaces))
+                .await
+            {
+                Ok(assumed) => return assumed,
+                Err(quarantined) => quarantined.retry_after,
+            }
+        };
+        self.queue
+            .retry_at(&key, caches.env.now_mono().plus(retry_after));
+        None
+    }
+
+    async fn attempt(
+        &mut self,
+        pod: Arc<Pod>,
+        work: &Arc<Work>,
+        namespaces: &NamespaceLabels,
+    ) -> Option<AssumedPod> {
+        let key = meta::key(&pod.metadata);
         let attempt_started = self.caches.env.now_mono();
         let (decision, claims) = {
             let mut snapshot = self.caches.snapshot();
             let had_devices = snapshot.devices.release_held(&key);
-            let decision = scheduler::schedule(&pod, &mut snapshot, namespaces);
+            let containment = &self.caches.containment;
+            let decision = containment.track(work, || {
+                scheduler::schedule(&pod, &mut snapshot, namespaces)
+            });
             // Checked under the snapshot's lock: capacity that is reserved for a pod that is
             // already gone would never be released.
             let exists = self
@@ -231,7 +283,7 @@ impl Scheduler<'_> {
                 .is_some_and(|cached| cached.metadata.uid == pod.metadata.uid);
             let claims = match &decision {
                 Decision::Bind { node, .. } if exists => {
-                    scheduler::plan_prebind(&pod, node, &mut snapshot)
+                    containment.track(work, || scheduler::plan_prebind(&pod, node, &mut snapshot))
                 }
                 _ => None,
             };
@@ -261,58 +313,68 @@ impl Scheduler<'_> {
             Decision::Bind { node, .. } => {
                 self.reporter.withdraw(&key);
                 if let Some(plan) = claims {
-                    self.wait_for_claims(&pod, &plan).await;
+                    self.execute(pod, Purpose::ReserveClaims, plan).await;
                     return None;
                 }
-                let first_seen = self.queue.first_seen(&key)?;
                 Some(AssumedPod {
+                    attempt: self.queue.attempt(&key),
+                    first_seen: self.queue.first_seen(&key)?,
                     key,
-                    uid,
+                    uid: meta::uid(&pod.metadata),
                     node,
-                    first_seen,
                     attempt_started,
                 })
             }
             Decision::Unschedulable(diagnosis) => {
-                self.queue.unschedulable(
-                    &key,
-                    diagnosis.filters.clone(),
-                    self.caches.env.now_mono(),
-                );
-                let deallocation =
-                    scheduler::devices::release_claims(&pod, &self.caches.snapshot().devices);
-                let deallocated = self.executor.execute(&deallocation).await.stopped.is_none();
-                let preempted = self.preempt(&pod, namespaces).await;
+                self.handle_unschedulable(pod, diagnosis, work, namespaces)
+                    .await;
                 self.record_attempt("unschedulable", attempt_started);
-                // Mutant M95: the loop waits for the status write of each unschedulable pod.
-                mutant!("M95", {
-                    let actions = Vec::from_iter(scheduler::unscheduled_condition(
-                        &pod,
-                        &diagnosis,
-                        self.caches.env.now_wall(),
-                    ));
-                    self.executor
-                        .execute(&Plan {
-                            actions,
-                            ..Plan::default()
-                        })
-                        .await
-                });
-                // Report after the nomination. If the status were written first, its watch event
-                // would erase the nomination from the snapshot.
-                self.reporter.report(pod, diagnosis);
-                if !(deallocated && preempted) {
-                    // The write that would have caused a cluster event has failed, so no event will
-                    // requeue the pod.
-                    self.queue
-                        .retry_with_backoff(&key, self.caches.env.now_mono());
-                }
                 // A failed attempt examines every node and usually awaits nothing. Let the reporter
                 // and other tasks run.
                 tokio::task::yield_now().await;
                 None
             }
         }
+    }
+
+    /// Frees the devices of a pod that does not fit, preempts other pods for it, and reports why.
+    async fn handle_unschedulable(
+        &mut self,
+        pod: Arc<Pod>,
+        diagnosis: Unschedulable,
+        work: &Arc<Work>,
+        namespaces: &NamespaceLabels,
+    ) {
+        let key = meta::key(&pod.metadata);
+        let now = self.caches.env.now_mono();
+        self.queue
+            .unschedulable(&key, diagnosis.filters.clone(), now);
+        let deallocation =
+            scheduler::devices::release_claims(&pod, &self.caches.snapshot().devices);
+        self.execute(pod.clone(), Purpose::ReleaseClaims, deallocation)
+            .await;
+        if self.pods_with_plans.contains(&key) {
+            self.queue.retry_with_backoff(&key, now);
+            return self.reporter.report(pod, diagnosis);
+        }
+        // Mutant M95: the loop waits for the status write of each unschedulable pod.
+        mutant!("M95", {
+            let actions = Vec::from_iter(scheduler::unscheduled_condition(
+                &pod,
+                &diagnosis,
+                self.caches.env.now_wall(),
+            ));
+            self.writer
+                .executor()
+                .execute(&Plan {
+                    actions,
+                    ..Plan::default()
+                })
+                .await
+        });
+        let preemption = self.plan_preemption(&pod, work, namespaces).await;
+        self.execute(pod, Purpose::Preempt(diagnosis), preemption)
+            .await;
     }
 
     fn record_attempt(&self, result: &'static str, started: MonoTime) {
@@ -334,25 +396,74 @@ impl Scheduler<'_> {
         self.namespaces.get_or_insert_with(build).clone()
     }
 
-    /// Writes the selected node to the pod's PVCs and ResourceClaims. The pod is retried when they
-    /// have their volumes and devices.
-    async fn wait_for_claims(&mut self, pod: &Pod, plan: &Plan) {
+    /// Executes a plan for a pod. After [`SLOW_PLAN`], it continues in the background.
+    async fn execute(&mut self, pod: Arc<Pod>, purpose: Purpose, plan: Plan) {
+        if plan.actions.is_empty() {
+            return self.finish_write(Finished::Plan(pod, purpose, None));
+        }
+        let key = meta::key(&pod.metadata);
+        let mut write = self.writer.start_plan(pod, purpose, plan);
+        tokio::select! {
+            biased;
+            finished = &mut write => self.finish_write(finished),
+            () = self.caches.env.sleep(SLOW_PLAN) => {
+                self.pods_with_plans.insert(key);
+                self.writes.push(write);
+            }
+        }
+    }
+
+    fn finish_background_write(&mut self, finished: Finished) {
+        let Finished::Plan(pod, purpose, stopped) = &finished else {
+            return self.finish_write(finished);
+        };
+        let key = meta::key(&pod.metadata);
+        self.pods_with_plans.remove(&key);
+        if matches!((purpose, stopped), (Purpose::ReserveClaims, None)) {
+            // The event for which the pod would wait may have been handled already.
+            let retry_at = self.caches.env.now_mono().plus(CLAIM_CONFLICT_DELAY);
+            self.queue.retry_at(&key, retry_at);
+        } else {
+            self.finish_write(finished);
+        }
+    }
+
+    fn finish_write(&mut self, finished: Finished) {
+        let (pod, purpose, stopped) = match finished {
+            Finished::Binding(assumed, outcome) => return self.finish_binding(&assumed, outcome),
+            Finished::Plan(pod, purpose, stopped) => (pod, purpose, stopped),
+        };
+        let key = meta::key(&pod.metadata);
+        match purpose {
+            Purpose::ReserveClaims => return self.finish_claims(pod, stopped),
+            // If this write has failed, the next attempt repeats it.
+            Purpose::ReportError => return,
+            // Report after the nomination. If the status were written first, its watch event would
+            // erase the nomination from the snapshot.
+            Purpose::Preempt(diagnosis) => self.reporter.report(pod, diagnosis),
+            Purpose::ReleaseClaims => {}
+        }
+        if stopped.is_some() {
+            // The write that would have caused a cluster event has failed, so no event will requeue
+            // the pod.
+            self.queue
+                .retry_with_backoff(&key, self.caches.env.now_mono());
+        }
+    }
+
+    /// Acts on the writes of the selected node to the pod's PVCs and ResourceClaims. The pod is
+    /// retried when they have their volumes and devices.
+    fn finish_claims(&mut self, pod: Arc<Pod>, stopped: Option<StopReason>) {
         let key = &meta::key(&pod.metadata);
-        let stopped = self.executor.execute(plan).await.stopped;
         let now = self.caches.env.now_mono();
         match stopped {
             None => self
                 .queue
                 .wait_for_event(key, [Filter::Volumes, Filter::Devices].into(), now),
-            Some(StopReason::Failed { error, object })
-                if matches!(
-                    error.code,
-                    Code::Forbidden | Code::Invalid | Code::BadRequest
-                ) =>
-            {
+            Some(StopReason::Failed { error, object }) if is_refusal(&error) => {
                 tracing::warn!(pod = %key, %error, "cannot reserve a claim for the pod; retrying");
                 let message = format!("cannot reserve claim {}: {}", object.name, error.message);
-                self.report_error(pod, message).await;
+                self.report_error(pod, message);
                 self.caches.snapshot().devices.forget(&object);
                 self.release_held_devices(key);
                 self.caches
@@ -366,17 +477,17 @@ impl Scheduler<'_> {
         }
     }
 
-    /// Reports a failed attempt in an event and in the pod's `PodScheduled` condition. If that
-    /// write fails, the next attempt repeats it.
-    async fn report_error(&self, pod: &Pod, message: String) {
-        let condition = scheduler::error_condition(pod, &message, self.caches.env.now_wall());
+    /// Reports a failed attempt in an event and in the pod's `PodScheduled` condition.
+    fn report_error(&mut self, pod: Arc<Pod>, message: String) {
+        let condition = scheduler::error_condition(&pod, &message, self.caches.env.now_wall());
+        let key = meta::key(&pod.metadata);
         let regarding = Regarding {
             kind: Kind::Pod,
-            key: meta::key(&pod.metadata),
+            key: key.clone(),
             uid: meta::uid(&pod.metadata),
         };
-        self.executor.recorder.record(
-            scheduler::SCHEDULER_NAME,
+        self.writer.recorder.record(
+            SCHEDULER_NAME,
             regarding,
             EventType::Warning,
             "FailedScheduling",
@@ -386,112 +497,75 @@ impl Scheduler<'_> {
             actions: Vec::from_iter(condition),
             ..Plan::default()
         };
-        self.executor.execute(&plan).await;
+        self.pods_with_plans.insert(key);
+        self.writes
+            .push(self.writer.start_plan(pod, Purpose::ReportError, plan));
     }
 
-    /// Deletes pods of lower priority if that lets the pod fit. Returns false if a write failed.
-    async fn preempt(&self, pod: &Arc<Pod>, namespaces: &NamespaceLabels) -> bool {
+    /// Plans the deletion of pods of lower priority, if that lets the pod fit.
+    async fn plan_preemption(
+        &self,
+        pod: &Arc<Pod>,
+        work: &Arc<Work>,
+        namespaces: &NamespaceLabels,
+    ) -> Plan {
         let Some(mut search) = preempt::CandidateSearch::new(pod, &self.caches.snapshot()) else {
-            return true;
+            return Plan::empty();
         };
+        let containment = &self.caches.containment;
         let pdbs = self.caches.state().pdbs.clone();
+        let mut step = || {
+            let mut snapshot = self.caches.snapshot();
+            containment.track(work, || search.step(pod, &mut snapshot, namespaces, &pdbs))
+        };
         // The search is slow in a large cluster, so release the snapshot and yield between steps.
-        while search.step(pod, &mut self.caches.snapshot(), namespaces, &pdbs) {
+        while step() {
             tokio::task::yield_now().await;
         }
-        let plan = {
-            let mut snapshot = self.caches.snapshot();
-            // Checked under the snapshot's lock: capacity that is nominated for a deleted pod would
-            // never be released.
-            let cached = self
-                .caches
-                .state()
-                .pods
-                .get(&meta::key(&pod.metadata))
-                .cloned();
-            let pending = cached.filter(|cached| {
-                cached.metadata.uid == pod.metadata.uid && scheduler::is_pending(cached)
-            });
-            let Some(pod) = pending else { return true };
-            let best = search.best_candidate(&pod, &mut snapshot, namespaces, &pdbs);
-            preempt::preempt(
-                &pod,
-                best.as_ref(),
-                &mut snapshot,
-                self.caches.env.now_wall(),
-            )
+        let mut snapshot = self.caches.snapshot();
+        // Checked under the snapshot's lock: capacity that is nominated for a deleted pod would
+        // never be released.
+        let cached = self
+            .caches
+            .state()
+            .pods
+            .get(&meta::key(&pod.metadata))
+            .cloned();
+        let pending = cached.filter(|cached| {
+            cached.metadata.uid == pod.metadata.uid && scheduler::is_pending(cached)
+        });
+        let Some(pod) = pending else {
+            return Plan::empty();
         };
-        self.executor.execute(&plan).await.stopped.is_none()
+        let now = self.caches.env.now_wall();
+        containment.track(work, || {
+            let best = search.best_candidate(&pod, &mut snapshot, namespaces, &pdbs);
+            preempt::preempt(&pod, best.as_ref(), &mut snapshot, now)
+        })
     }
 
-    /// Binds pods concurrently. Each binding has a revision of its own, so that a watch can resume
-    /// after any of them; the store puts concurrent writes into one Raft entry.
-    async fn bind(&mut self, assumed_pods: Vec<AssumedPod>) {
-        if assumed_pods.is_empty() {
+    fn finish_binding(&mut self, assumed: &AssumedPod, outcome: BindingOutcome) {
+        let AssumedPod { key, node, .. } = assumed;
+        match outcome {
+            BindingOutcome::Bound => self.record_bound(assumed),
+            _ => self.unassume(assumed),
+        }
+        // The pod may have changed or been replaced while it was being bound.
+        self.refresh_pod(key);
+        let BindingOutcome::Rejected(error) = outcome else {
             return;
-        }
-        let span = tracing::debug_span!(parent: None, names::BIND, pods = assumed_pods.len());
-        let mut results = Vec::with_capacity(assumed_pods.len());
-        for batch in assumed_pods.chunks(MAX_CONCURRENT_BINDINGS) {
-            results.extend(
-                join_all(batch.iter().map(|assumed| self.send_binding(assumed)))
-                    .instrument(span.clone())
-                    .await,
-            );
-        }
-        drop(span);
-        for (assumed, result) in assumed_pods.into_iter().zip(results) {
-            self.finish_binding(assumed, result).await;
-        }
-    }
-
-    async fn send_binding(&self, assumed: &AssumedPod) -> Result<(), ApiError> {
-        self.client
-            .transact(vec![self.client.bind_write(
-                &assumed.key,
-                &assumed.uid,
-                &assumed.node,
-            )])
-            .await
-            .map(drop)
-    }
-
-    /// Acts on the result of a binding, and repeats the binding while its outcome is unknown.
-    async fn finish_binding(&mut self, assumed: AssumedPod, mut result: Result<(), ApiError>) {
-        loop {
-            let Err(error) = result else {
-                return self.record_bound(&assumed);
-            };
-            match self.binding_state(&assumed).await {
-                Ok(BindingState::Bound) => return self.record_bound(&assumed),
-                Ok(BindingState::Obsolete) => {
-                    self.queue.remove(&assumed.key);
-                    return self.unassume(&assumed);
-                }
-                Ok(BindingState::Pending) if error.is_ambiguous() => {}
-                Ok(BindingState::Pending) => {
-                    tracing::warn!(
-                        pod = %assumed.key,
-                        node = assumed.node,
-                        %error,
-                        "binding failed"
-                    );
-                    self.record_attempt("error", assumed.attempt_started);
-                    self.unassume(&assumed);
-                    self.queue
-                        .retry_with_backoff(&assumed.key, self.caches.env.now_mono());
-                    return;
-                }
-                Err(lookup_error) => {
-                    tracing::warn!(
-                        pod = %assumed.key,
-                        error = %lookup_error,
-                        "cannot determine whether the binding succeeded; retrying"
-                    )
-                }
-            }
-            self.caches.env.sleep(Duration::from_millis(200)).await;
-            result = self.send_binding(&assumed).await;
+        };
+        tracing::warn!(pod = %key, node, %error, "binding failed");
+        self.record_attempt("error", assumed.attempt_started);
+        self.queue
+            .retry_with_backoff(key, self.caches.env.now_mono());
+        let pod = self.caches.state().pods.get(key).cloned();
+        // `Internal` means that an admission webhook cannot be reached.
+        if (is_refusal(&error) || error.code == Code::Internal)
+            && let Some(pod) = pod.filter(|pod| meta::uid(&pod.metadata) == assumed.uid)
+        {
+            let message = format!("running Bind plugin \"DefaultBinder\": {}", error.message);
+            self.report_error(pod, message);
         }
     }
 
@@ -503,47 +577,22 @@ impl Scheduler<'_> {
             .push_event(ClusterEvent::Node(assumed.node.clone()));
     }
 
-    /// Reads the pod from the API server to determine the outcome of its binding.
-    async fn binding_state(&self, assumed: &AssumedPod) -> Result<BindingState, ApiError> {
-        let pod: Pod = match self.client.get(Kind::Pod, &assumed.key).await {
-            Ok(object) => object.parse()?,
-            Err(error) if error.code == Code::NotFound => return Ok(BindingState::Obsolete),
-            Err(error) => return Err(error),
-        };
-        let node = meta::node_name(&pod);
-        Ok(
-            if meta::uid(&pod.metadata) != assumed.uid
-                || meta::is_deleting(&pod.metadata) && node.is_empty()
-            {
-                BindingState::Obsolete
-            } else if node == assumed.node {
-                BindingState::Bound
-            } else if node.is_empty() {
-                BindingState::Pending
-            } else {
-                BindingState::Obsolete
-            },
-        )
-    }
-
-    /// Dequeues a bound pod, updates the metrics and records the `Scheduled` event.
-    fn record_bound(&mut self, assumed: &AssumedPod) {
-        let attempt = self.queue.attempt(&assumed.key);
-        self.queue.remove(&assumed.key);
+    /// Updates the metrics and records the `Scheduled` event.
+    fn record_bound(&self, assumed: &AssumedPod) {
         self.record_attempt("scheduled", assumed.attempt_started);
         let metrics = &self.caches.metrics;
         let waited = self.caches.env.now_mono().since(assumed.first_seen);
         metrics.binds.inc();
         metrics.bind_seconds.observe(waited.as_secs_f64());
-        metrics.scheduler.record_bound_pod(attempt, waited);
+        metrics.scheduler.record_bound_pod(assumed.attempt, waited);
         let regarding = Regarding {
             kind: Kind::Pod,
             key: assumed.key.clone(),
             uid: assumed.uid.clone(),
         };
         let message = format!("Successfully assigned {} to {}", assumed.key, assumed.node);
-        self.executor.recorder.record(
-            scheduler::SCHEDULER_NAME,
+        self.writer.recorder.record(
+            SCHEDULER_NAME,
             regarding,
             EventType::Normal,
             "Scheduled",
@@ -552,13 +601,10 @@ impl Scheduler<'_> {
     }
 }
 
-/// The outcome of a binding, according to the API server.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum BindingState {
-    /// The pod is bound to the selected node.
-    Bound,
-    /// The pod is still unbound.
-    Pending,
-    /// The pod is deleted, terminating, or bound to another node.
-    Obsolete,
+/// Returns whether the API server has refused a write, and would refuse it again.
+fn is_refusal(error: &ApiError) -> bool {
+    matches!(
+        error.code,
+        Code::Forbidden | Code::Invalid | Code::BadRequest
+    )
 }

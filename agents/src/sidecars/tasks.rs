@@ -17,6 +17,7 @@ use kontiki_control::meta;
 use tokio::sync::{Semaphore, oneshot};
 
 use super::driver_client;
+use crate::containment::Work;
 use crate::controller::executor::PlanExecutor;
 use crate::controller::term_guard::TermGuard;
 use crate::informer::Caches;
@@ -98,11 +99,31 @@ impl TermContext {
         let mut failures = 0;
         loop {
             let permit = permits.acquire().await;
-            let Some(work) = next_step(&self.caches.state(), id) else {
-                return;
+            let containment = &self.caches.containment;
+            let work = Work::on_cached(
+                CONTROLLER_NAME,
+                id.to_key(),
+                id.clone(),
+                &self.caches.state(),
+            );
+            let work = Arc::new(work);
+            let sync = async {
+                let step = {
+                    let state = self.caches.state();
+                    containment.track(&work, || next_step(&state, id))?
+                };
+                Some(Box::pin(self.execute_step(step, failures)).await)
             };
-            let progressed = self.execute_step(work, failures).await;
+            let outcome = containment.run(&work, sync).await;
             drop(permit);
+            let progressed = match outcome {
+                Ok(Some(progressed)) => progressed,
+                Ok(None) => return,
+                Err(quarantined) => {
+                    self.caches.env.sleep(quarantined.retry_after).await;
+                    continue;
+                }
+            };
             if !progressed {
                 self.caches.env.sleep(backoff).await;
                 (backoff, failures) = ((backoff * 2).min(RETRY_BACKOFF.1), failures + 1);

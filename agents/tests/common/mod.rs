@@ -13,6 +13,7 @@
 
 use std::collections::BTreeMap;
 use std::pin::Pin;
+use std::sync::atomic::{AtomicUsize, Ordering};
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
@@ -56,6 +57,11 @@ pub struct FakeApiServer {
     revision: watch::Sender<i64>,
     /// Incremented to close all watches.
     watch_epoch: watch::Sender<u64>,
+    /// While set, creations and bindings of pods in namespaces with this prefix wait, as they would
+    /// for a webhook.
+    pub held_namespaces: watch::Sender<Option<&'static str>>,
+    /// The number of requests that have been held.
+    pub held_requests: AtomicUsize,
 }
 
 pub fn api_status(code: Code, message: &str) -> Status {
@@ -345,7 +351,21 @@ impl FakeApiServer {
             state: Mutex::new(state),
             revision: watch::Sender::new(1),
             watch_epoch: watch::Sender::new(0),
+            held_namespaces: watch::Sender::new(None),
+            held_requests: AtomicUsize::new(0),
         })
+    }
+
+    async fn wait_for_webhook(&self, request: &pb::CreateRequest) {
+        let is_held = |prefix: &Option<&str>| {
+            kind_of(request.resource.as_ref()) == Kind::Pod
+                && prefix.is_some_and(|prefix| request.namespace.starts_with(prefix))
+        };
+        let mut held = self.held_namespaces.subscribe();
+        if is_held(&held.borrow()) {
+            self.held_requests.fetch_add(1, Ordering::SeqCst);
+        }
+        held.wait_for(|prefix| !is_held(prefix)).await.unwrap();
     }
 
     /// Starts serving on a free port, and returns the URL. The server stops with the runtime.
@@ -665,6 +685,7 @@ impl Resources for ResourcesService {
         &self,
         request: Request<pb::CreateRequest>,
     ) -> Result<Response<pb::Object>, Status> {
+        self.0.wait_for_webhook(request.get_ref()).await;
         self.0.with_state(|s| {
             s.check_fence(request.get_ref().options.as_ref())?;
             s.take_injected_error("create")?;
@@ -727,6 +748,11 @@ impl Resources for ResourcesService {
         &self,
         request: Request<pb::TransactRequest>,
     ) -> Result<Response<pb::TransactResponse>, Status> {
+        for write in &request.get_ref().writes {
+            if let Some(pb::write::Write::Create(create)) = &write.write {
+                self.0.wait_for_webhook(create).await;
+            }
+        }
         self.0.with_state(|s| {
             s.check_fence(request.get_ref().options.as_ref())?;
             s.take_injected_error("transact")?;

@@ -321,6 +321,15 @@ macro_rules! cluster_state {
                 }
             }
 
+            /// Returns the metadata of an object, if its kind has a store and that contains it.
+            pub fn metadata(&self, kind: Kind, key: &ObjectKey) -> Option<&ObjectMeta> {
+                match kind {
+                    $(Kind::$kind => self.$field.get(key).map(|object| object.metadata()),)*
+                    Kind::Pod => self.pods.get(key).map(|pod| &pod.metadata),
+                    _ => None,
+                }
+            }
+
             /// Returns the number of cached objects of a kind.
             pub fn count(&self, kind: Kind) -> usize {
                 match kind {

@@ -30,6 +30,7 @@ pub mod policy;
 pub mod revisions;
 pub mod scale;
 pub mod storage;
+mod subject;
 pub mod template;
 pub mod workload;
 
@@ -119,7 +120,7 @@ fn requests_for(state: &ClusterState, deltas: &[Delta]) -> Vec<ReconcileRequest>
 }
 
 /// Calls `enqueue_keys` for every controller and returns the sorted, deduplicated requests.
-fn collect_requests(
+pub fn collect_requests(
     enqueue_keys: impl Fn(&'static Controller, &mut Enqueue<'_>),
 ) -> Vec<ReconcileRequest> {
     let mut requests = Vec::new();

@@ -5,6 +5,7 @@
 //! of equal or lower priority, so that they do not take the freed capacity.
 
 use std::cmp::Reverse;
+use std::panic::{AssertUnwindSafe, catch_unwind, resume_unwind};
 use std::sync::Arc;
 
 use k8s_openapi::api::core::v1::Pod;
@@ -89,12 +90,13 @@ pub(super) fn with_nominated_pods<T>(
     nominated_pods
         .iter()
         .for_each(|(other, node)| snapshot.assume(other.clone(), node));
-    let result = f(snapshot);
+    // The scheduler survives a panic, and would never bind a pod that was left assumed.
+    let result = catch_unwind(AssertUnwindSafe(|| f(snapshot)));
     for (other, _) in nominated_pods {
         snapshot.remove_pod(&meta::key(&other.metadata));
         snapshot.upsert_pod(other);
     }
-    result
+    result.unwrap_or_else(|panic| resume_unwind(panic))
 }
 
 /// Returns whether the pod may preempt now. It may not while lower-priority victims are still

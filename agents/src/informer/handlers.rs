@@ -1,0 +1,45 @@
+//! Calls the controllers' event handlers. One that panics misses that change, while the informer
+//! and the other controllers go on.
+
+use std::panic::{AssertUnwindSafe, catch_unwind};
+
+use kontiki_control::cluster_state::{ClusterState, Delta};
+use kontiki_control::controllers::{self, Controller, Enqueue, ReconcileRequest};
+use kontiki_proto::env::record_task_panic;
+
+/// Returns the reconciles that changes trigger.
+pub(super) fn requests_for(state: &ClusterState, deltas: &[Delta]) -> Vec<ReconcileRequest> {
+    collect(|controller, enqueue| {
+        for delta in deltas {
+            (controller.on_change)(state, delta, enqueue);
+        }
+    })
+}
+
+/// Returns a request for every key of every controller.
+pub(super) fn all_requests(state: &ClusterState) -> Vec<ReconcileRequest> {
+    collect(|controller, enqueue| (controller.enqueue_all)(state, enqueue))
+}
+
+fn collect(handler: impl Fn(&Controller, &mut Enqueue<'_>)) -> Vec<ReconcileRequest> {
+    controllers::collect_requests(|controller, enqueue| {
+        if let Err(payload) = catch_unwind(AssertUnwindSafe(|| handler(controller, enqueue))) {
+            record_task_panic(controller.name, &*payload);
+        }
+    })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn panic_of_one_handler_does_not_affect_the_others() {
+        let requests = collect(|controller, enqueue| {
+            assert_ne!(controller.name, "job-controller", "on purpose");
+            enqueue.singleton();
+        });
+        assert_eq!(requests.len(), controllers::all().count() - 1);
+        assert_eq!(kontiki_proto::env::task_panics()["job-controller"], 1);
+    }
+}
