@@ -12,9 +12,10 @@ use kontiki_base::env::MonoTime;
 use kontiki_client::AbortOnDrop;
 use kontiki_client::error::ConfigError;
 use kontiki_client::events::Recorder;
+use kontiki_control::Kind;
 use kontiki_control::cluster_state::NodeLiveness;
-use kontiki_control::{Kind, controllers};
-use tokio::sync::{mpsc, watch};
+use kontiki_proto::supervisor::RESTART_DELAY;
+use tokio::sync::{mpsc, oneshot, watch};
 
 use super::config::ControllersConfig;
 use super::kubelet_leases;
@@ -60,9 +61,23 @@ async fn run_while_leader(config: ControllersConfig) {
         match term {
             Some(term) => {
                 let (term_guard, mut guards) = mpsc::channel(1);
+                let (running, stopped) = oneshot::channel::<()>();
                 let task = run_term(config.clone(), term, term_guard);
+                let task = async move {
+                    let _running = running;
+                    task.await;
+                };
+                // The task stops by itself only after a panic. The term's work then starts again.
+                let restart = async {
+                    let _ = stopped.await;
+                    config.caches.env.sleep(RESTART_DELAY).await;
+                };
                 let term_task = AbortOnDrop::spawn(&config.caches.env, "leader-term", task);
-                let changed = wait_for_change(&mut leadership, Some(term)).await;
+                let changed = tokio::select! {
+                    biased;
+                    changed = wait_for_change(&mut leadership, Some(term)) => changed,
+                    () = restart => true,
+                };
                 drop(term_task);
                 // An aborted task runs until its next await. Wait for all of them, so that none
                 // takes a key or assumes a binding during the next term.
@@ -144,11 +159,8 @@ async fn run_term(config: ControllersConfig, term: Term, term_guard: TermGuard) 
     let _writer = AbortOnDrop::spawn(&caches.env, "events", writer);
     caches.update_liveness(node_liveness(&caches, &liveness, term_start));
     caches.set_enqueueing(true);
-    let all_keys = controllers::all_requests(&caches.state());
-    tracing::info!(%term, %revision, keys = all_keys.len(), "became leader; starting controllers");
-    all_keys
-        .into_iter()
-        .for_each(|key| caches.queue.add_resync(key));
+    let keys = caches.resync();
+    tracing::info!(%term, %revision, keys, "became leader; starting controllers");
     let runner = Runner::new(caches.clone(), term, recorder.clone(), term_guard.clone());
     let _workers = runner.start(workers);
     let _pod_autoscaler = AbortOnDrop::spawn(
@@ -189,26 +201,25 @@ async fn run_term(config: ControllersConfig, term: Term, term_guard: TermGuard) 
         "scheduler",
         scheduler::run(caches.clone(), term, recorder.clone(), term_guard.clone()),
     );
-    let _kubelet_leases = AbortOnDrop::spawn(
-        &caches.env,
-        "kubelet-leases",
-        kubelet_leases::run(caches.clone(), liveness.clone()),
-    );
-    let _kubelet_usage = AbortOnDrop::spawn(
-        &caches.env,
-        "kubelet-usage",
-        autoscale::kubelet_usage::run(caches.clone(), autoscaling.clone()),
-    );
+    let _kubelet_leases = caches.spawn_supervised("kubelet-leases", {
+        let liveness = liveness.clone();
+        move |caches| kubelet_leases::run(caches, liveness.clone())
+    });
+    let _kubelet_usage = caches.spawn_supervised("kubelet-usage", move |caches| {
+        autoscale::kubelet_usage::run(caches, autoscaling.clone())
+    });
     let _experiments = max_experiment_pods.map(|max_pods| {
-        let controller =
-            experiment::controller::run(caches.clone(), max_pods, term, term_guard.clone());
-        AbortOnDrop::spawn(&caches.env, "experiments", controller)
+        let term_guard = term_guard.clone();
+        caches.spawn_supervised("experiments", move |caches| {
+            experiment::controller::run(caches, max_pods, term, term_guard.clone())
+        })
     });
     let mut last_pruned = term_start;
-    loop {
+    while !recorder.has_stopped() {
         caches.env.sleep(TICK_INTERVAL).await;
         sidecars.spawn_due_tasks();
         caches.unreadable.report(&recorder);
+        caches.containment.record_events(&recorder);
         if caches.env.now_mono().since(last_pruned) >= PRUNE_INTERVAL {
             last_pruned = caches.env.now_mono();
             runner.prune();
