@@ -11,9 +11,9 @@ use kontiki_control::plan::PatchType;
 use kontiki_control::{Kind, meta};
 use kontiki_proto::node::PodStatus;
 use serde_json::Value;
-use tokio::sync::Semaphore;
 
 use super::status_patch::ReportedStatus;
+use crate::fair_limit::FairLimit;
 use crate::informer::Caches;
 
 /// Maximum number of concurrent status updates or deletions for one node.
@@ -23,18 +23,17 @@ const MAX_WRITES_PER_NODE: usize = 32;
 /// pool of in-flight requests with the controllers.
 const MAX_WRITES_PER_SERVER: usize = 256;
 
-/// Bounds the concurrent writes of all sessions.
-pub(super) struct WriteLimit(Semaphore);
+/// Bounds the concurrent writes of all sessions. A webhook that holds up those of one namespace
+/// leaves a share to the others.
+pub(super) struct WriteLimit(FairLimit<String>);
 
 impl WriteLimit {
     pub(super) fn new() -> Self {
-        Self(Semaphore::new(MAX_WRITES_PER_SERVER))
+        Self(FairLimit::new(MAX_WRITES_PER_SERVER))
     }
 
-    async fn run<T>(&self, write: impl Future<Output = T>) -> T {
-        // The semaphore is never closed, so `acquire` cannot fail.
-        let _permit = self.0.acquire().await;
-        write.await
+    async fn run<T>(&self, namespace: &str, write: impl Future<Output = T>) -> T {
+        self.0.run(namespace.to_owned(), write).await
     }
 }
 
@@ -82,7 +81,10 @@ pub(super) async fn write_batch(
     };
     for batch in writes.chunks(MAX_WRITES_PER_NODE) {
         let results = join_all(batch.iter().map(|w| {
-            limit.run(client.patch(Kind::Pod, &w.key, "status", PatchType::Strategic, &w.patch))
+            limit.run(
+                &w.key.namespace,
+                client.patch(Kind::Pod, &w.key, "status", PatchType::Strategic, &w.patch),
+            )
         }))
         .await;
         batch.iter().zip(results).try_for_each(|(write, outcome)| {
@@ -97,7 +99,7 @@ pub(super) async fn write_batch(
         let removed = join_all(
             batch
                 .iter()
-                .map(|status| limit.run(delete_pod(client, status))),
+                .map(|status| limit.run(&status.namespace, delete_pod(client, status))),
         )
         .await;
         batch
@@ -206,13 +208,14 @@ mod tests {
         use futures::FutureExt as _;
         let limit = WriteLimit::new();
         let mut slow: Vec<_> = (0..MAX_WRITES_PER_SERVER)
-            .map(|_| Box::pin(limit.run(std::future::pending::<()>())))
+            .map(|_| Box::pin(limit.run("a", std::future::pending::<()>())))
             .collect();
         slow.iter_mut()
             .for_each(|write| assert_eq!(write.now_or_never(), None));
-        assert_eq!(limit.run(async {}).now_or_never(), None);
-        slow.pop();
-        assert_eq!(limit.run(async {}).now_or_never(), Some(()));
+        assert_eq!(limit.run("a", async {}).now_or_never(), None);
+        assert_eq!(limit.run("b", async {}).now_or_never(), Some(()));
+        slow.clear();
+        assert_eq!(limit.run("a", async {}).now_or_never(), Some(()));
     }
 
     #[test]
