@@ -55,7 +55,7 @@ mod websocket;
 
 pub use admission::inputs::SERVICE_ALLOCATION_KEY;
 pub use audit::backend::AuditSettings;
-pub use audit::log_file::AuditLogSettings;
+pub use audit::log_file::{AuditLogMode, AuditLogSettings};
 pub use audit::webhook::AuditWebhookSettings;
 pub use authn::credentials::StaticToken;
 pub use authn::oidc::provider::OidcSettings;
@@ -65,6 +65,7 @@ pub use certificates::signer::{SigningSettings, certificate_with_groups};
 pub use controllers::bootstrap::ServiceNetwork;
 pub use egress::remote::RemoteSettings;
 pub use egress::tls::ClientIdentity;
+pub use egress::webhook_health::WebhookReachability;
 pub use error::StartError;
 pub use filters::flow_control::controller::FlowControlSettings;
 pub use grpc::proto_files::{ProtoFile, proto_files};

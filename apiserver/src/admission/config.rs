@@ -80,6 +80,10 @@ impl DynamicAdmission {
         })
     }
 
+    pub(crate) fn current(&self) -> Option<Arc<AdmissionConfig>> {
+        self.0.borrow().clone()
+    }
+
     pub(crate) fn publish(&self, config: AdmissionConfig) {
         self.0.send_replace(Some(Arc::new(config)));
     }
@@ -95,8 +99,7 @@ impl DynamicAdmission {
         if options.is_internal || !matching::is_subject_to_admission(resource_type) {
             return Ok(None);
         }
-        let loaded = self.0.borrow().clone();
-        let config = match loaded {
+        let config = match self.current() {
             Some(config) => config,
             None => self.wait_until_loaded(env).await?,
         };

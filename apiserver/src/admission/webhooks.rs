@@ -5,6 +5,7 @@ use super::dispatcher::AdmissionDispatcher;
 use super::dispatcher::VersionedRequest;
 use super::error::PluginError;
 use crate::audit::context;
+use crate::egress::webhook_health::admission_webhook_name;
 use crate::error::Result;
 use crate::request::latency_tracker::Wait;
 use crate::util::env::EnvExt as _;
@@ -139,7 +140,13 @@ impl AdmissionDispatcher<'_> {
                 hook.name
             )));
         }
-        match self.send_review(hook, request).await {
+        let response = self.send_review(hook, request).await;
+        if let Ok(endpoint) = &hook.client_config {
+            let name = admission_webhook_name(&hook.name, endpoint);
+            let health = &self.chain.egress.webhook_health;
+            health.record_call(name, &response, self.chain.env.now_mono());
+        }
+        match response {
             Ok(response) => {
                 self.options.warnings.add(&response.warnings);
                 for (key, value) in &response.audit_annotations {

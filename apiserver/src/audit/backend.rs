@@ -1,26 +1,25 @@
 //! The audit backend: passes events to the log file and the webhook.
 //!
-//! An event that cannot be delivered is counted and reported in the server's log. Its request is
-//! still served.
+//! Each backend buffers its events, so neither can block a request. An event that does not fit into
+//! the buffer is counted and reported in the server's log.
 
-use super::log_file::AuditLogSettings;
-use super::log_file::LogFile;
+use super::log_file::{self, AuditLogMode, AuditLogSettings};
 use super::webhook::AuditWebhook;
 use super::webhook::AuditWebhookSettings;
 use crate::error::ConfigError;
 use crate::util::config_file;
 use bytes::Bytes;
 use kontiki_base::env::Env;
-use kontiki_base::env::WallMs;
+use kontiki_base::problem::Problem;
+use kontiki_proto::line_writer::{LineWriter, Ticket, WriteFailure};
 use kontiki_registry::audit::Policy;
+use kontiki_registry::status::Status;
 use prometheus_client::metrics::counter::Counter;
 use prometheus_client::metrics::family::Family;
 use prometheus_client::registry::Registry;
 use serde_json::Value;
 use std::path::PathBuf;
 use std::sync::Arc;
-use std::sync::Mutex;
-use std::sync::PoisonError;
 
 /// The audit policy and the backends that receive events.
 pub struct AuditSettings {
@@ -32,11 +31,16 @@ pub struct AuditSettings {
 
 pub(crate) struct AuditBackend {
     pub(crate) policy: Policy,
-    file: Option<Mutex<LogFile>>,
-    pub(crate) webhook: Option<AuditWebhook>,
+    log: Option<LineWriter>,
+    log_mode: AuditLogMode,
+    webhook: Option<AuditWebhook>,
     event_count: Counter,
+    rejected_count: Counter,
     dropped_count: Family<[(&'static str, &'static str); 1], Counter>,
 }
+
+/// The position of an event in the queue of the log file, or why it was dropped.
+pub(crate) type QueuedEvent = Result<Ticket, WriteFailure>;
 
 /// Sends events to the audit webhook, if one is configured, until the server stops.
 pub(crate) async fn run_webhook(audit: Option<Arc<AuditBackend>>, env: Arc<dyn Env>) {
@@ -64,24 +68,32 @@ impl AuditBackend {
             Some(webhook) => Some(AuditWebhook::open(webhook).await?),
             None => None,
         };
-        let file = settings.log.map(LogFile::open).transpose()?.map(Mutex::new);
+        let log_mode = settings
+            .log
+            .as_ref()
+            .map(|log| log.mode)
+            .unwrap_or_default();
+        let log = match settings.log {
+            Some(log) => Some(log_file::start_writer(log).await?),
+            None => None,
+        };
         Ok(Self {
             policy,
-            file,
+            log,
+            log_mode,
             webhook,
             event_count: Counter::default(),
+            rejected_count: Counter::default(),
             dropped_count: Family::default(),
         })
     }
 
-    pub(crate) fn write(&self, event: &Value, now: WallMs) {
+    /// Queues an event for the backends. Returns `None` if there is no log file.
+    pub(crate) fn write(&self, event: &Value) -> Option<QueuedEvent> {
         self.event_count.inc();
         let line = Bytes::from(format!("{event}\n"));
-        if let Some(Err(error)) = self.file.as_ref().map(|file| {
-            file.lock()
-                .unwrap_or_else(PoisonError::into_inner)
-                .append(&line, now)
-        }) {
+        let queued = self.log.as_ref().map(|log| log.push(line.clone()));
+        if let Some(Err(error)) = &queued {
             self.record_dropped("log", &error.to_string());
         }
         if self
@@ -94,6 +106,53 @@ impl AuditBackend {
                 "the buffer is full because the webhook accepts events too slowly",
             );
         }
+        queued
+    }
+
+    /// Waits for the `RequestReceived` event of a request, as far as the log's mode requires.
+    pub(crate) async fn wait_until_logged(&self, event: QueuedEvent) -> Result<(), Status> {
+        let Some(log) = self
+            .log
+            .as_ref()
+            .filter(|_| self.log_mode != AuditLogMode::Batch)
+        else {
+            return Ok(());
+        };
+        let written = async { log.written(event?).await };
+        if written.await.is_err() && self.log_mode == AuditLogMode::BlockingStrict {
+            self.rejected_count.inc();
+            return Err(Status::internal("failed to store audit event"));
+        }
+        Ok(())
+    }
+
+    /// Tries to deliver the buffered events before the server stops.
+    pub(crate) async fn flush_on_shutdown(&self, env: &dyn Env) {
+        if let Some(webhook) = &self.webhook {
+            webhook.flush_on_shutdown(env).await;
+        }
+        if let Some(log) = &self.log
+            && let Err(error) = log.written(log.last_ticket()).await
+        {
+            tracing::error!(%error, "dropping audit events that were not written before shutdown");
+        }
+    }
+
+    pub(crate) fn problems(&self) -> impl Iterator<Item = Problem> + use<> {
+        let log = self
+            .log
+            .as_ref()
+            .and_then(LineWriter::failure)
+            .map(|failure| {
+                Problem::new(
+                    "audit-log",
+                    format!("cannot write its audit log: {failure}"),
+                    "check the disk or the reader of --audit-log-path; events are dropped once the \
+                 buffer is full",
+                )
+            });
+        let webhook = self.webhook.as_ref().and_then(AuditWebhook::problem);
+        log.into_iter().chain(webhook)
     }
 
     fn record_dropped(&self, plugin: &'static str, reason: &str) {
@@ -117,6 +176,11 @@ impl AuditBackend {
             "apiserver_audit_error",
             "Number of audit events that a backend dropped",
             self.dropped_count.clone(),
+        );
+        registry.register(
+            "apiserver_audit_requests_rejected",
+            "Number of requests that failed because their audit event was not written",
+            self.rejected_count.clone(),
         );
     }
 }

@@ -1,15 +1,18 @@
 //! The audit log backend: a file of JSON lines with rotation.
 //!
-//! Each line is written to the operating system before its request continues, so killing the server
-//! loses no buffered events.
+//! Only a thread of its own touches the file, which may be a pipe or on a file system that hangs.
 
 use std::fs::{self, File, OpenOptions};
 use std::io::{self, Write as _};
 use std::os::unix::fs::OpenOptionsExt as _;
 use std::path::{Path, PathBuf};
 
+use bytes::Bytes;
 use jiff::Timestamp;
-use kontiki_base::env::WallMs;
+use kontiki_base::env::{Env as _, WallMs};
+use kontiki_base::limits;
+use kontiki_proto::env::SystemEnv;
+use kontiki_proto::line_writer::{LineWriter, WriteFailure};
 
 use crate::error::ConfigError;
 
@@ -17,6 +20,19 @@ use crate::error::ConfigError;
 /// `audit-2026-01-02T15-04-05.000.log`. The names sort chronologically.
 const BACKUP_TIME_FORMAT: &str = "%Y-%m-%dT%H-%M-%S%.3f";
 const DAY_MS: i64 = 86_400_000;
+
+/// Whether a request waits for its `RequestReceived` event, as with kube-apiserver's
+/// `--audit-log-mode`. No request waits for more than a second.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub enum AuditLogMode {
+    /// The request does not wait.
+    Batch,
+    /// The request waits, and is served even if the event has not been written.
+    #[default]
+    Blocking,
+    /// The request waits, and fails if the event has not been written.
+    BlockingStrict,
+}
 
 /// Path and rotation limits of the audit log. A limit of zero means unlimited.
 #[derive(Clone, Debug, Default)]
@@ -29,9 +45,49 @@ pub struct AuditLogSettings {
     pub max_backups: usize,
     /// Maximum age of a rotated file, in days.
     pub max_days: u16,
+    pub mode: AuditLogMode,
 }
 
-pub(super) struct LogFile {
+/// Starts the thread that writes the log. Fails if the file cannot be opened, but does not wait for
+/// one that blocks.
+pub(super) async fn start_writer(settings: AuditLogSettings) -> Result<LineWriter, ConfigError> {
+    let path = settings.path.clone();
+    let cannot_open = |error: &dyn std::fmt::Display| {
+        ConfigError::Invalid(format!(
+            "cannot open the audit log {}: {error}",
+            path.display()
+        ))
+    };
+    let clock = SystemEnv::new();
+    let mut open_file = None;
+    // The file is opened again after an error, which recovers from a stale NFS handle.
+    let write = move |line: &[u8]| {
+        let mut file = match open_file.take() {
+            Some(file) => file,
+            None => LogFile::open(settings.clone())?,
+        };
+        if !line.is_empty() {
+            file.append(line, clock.now_wall())?;
+        }
+        open_file = Some(file);
+        Ok(())
+    };
+    let writer = LineWriter::spawn("audit-log", limits::MAX_AUDIT_BUFFER_BYTES, write);
+    let writer = writer.map_err(|error| cannot_open(&error))?;
+    let opened = writer
+        .push(Bytes::new())
+        .map_err(|error| cannot_open(&error))?;
+    match writer.written(opened).await {
+        Ok(()) => {}
+        Err(WriteFailure::Stalled) => {
+            tracing::warn!(file = %path.display(), "opening the audit log blocks; buffering events");
+        }
+        Err(error) => return Err(cannot_open(&error)),
+    }
+    Ok(writer)
+}
+
+struct LogFile {
     settings: AuditLogSettings,
     /// `None` for standard output.
     file: Option<File>,
@@ -54,22 +110,14 @@ fn format_backup_time(millis: i64) -> String {
 }
 
 impl LogFile {
-    pub(super) fn open(settings: AuditLogSettings) -> Result<Self, ConfigError> {
+    fn open(settings: AuditLogSettings) -> io::Result<Self> {
         let file = (settings.path != Path::new("-"))
             .then(|| open_for_append(&settings.path))
-            .transpose();
-        Ok(Self {
-            file: file.map_err(|e| {
-                ConfigError::Invalid(format!(
-                    "cannot open the audit log {}: {e}",
-                    settings.path.display()
-                ))
-            })?,
-            settings,
-        })
+            .transpose()?;
+        Ok(Self { settings, file })
     }
 
-    pub(super) fn append(&mut self, line: &[u8], now: WallMs) -> io::Result<()> {
+    fn append(&mut self, line: &[u8], now: WallMs) -> io::Result<()> {
         let Some(file) = &mut self.file else {
             return io::stdout().write_all(line);
         };
@@ -164,6 +212,7 @@ mod tests {
             max_bytes: 4,
             max_backups: 2,
             max_days: 1,
+            ..AuditLogSettings::default()
         };
         let mut log = LogFile::open(settings.clone()).unwrap();
         (1..=7).for_each(|n| log.append(format!("{n}\n").as_bytes(), WallMs(0)).unwrap());

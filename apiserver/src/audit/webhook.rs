@@ -9,6 +9,8 @@ use std::time::Duration;
 use bytes::Bytes;
 use kontiki_base::env::Env;
 use kontiki_base::limits;
+use kontiki_base::problem::Problem;
+use kontiki_proto::dependency::DependencyHealth;
 use tokio::sync::Notify;
 
 use crate::egress::error::RemoteError;
@@ -16,7 +18,7 @@ use crate::egress::remote::{RemoteClient, RemoteSettings};
 use crate::error::ConfigError;
 
 /// The initial and the maximum delay after a failed send.
-const RETRY_BACKOFF: [Duration; 2] = [Duration::from_millis(250), Duration::from_secs(30)];
+const RETRY_BACKOFF: [Duration; 2] = [Duration::from_millis(250), Duration::from_secs(8)];
 /// How long a stopping server tries to send the remaining events.
 const SHUTDOWN_FLUSH_TIMEOUT: Duration = Duration::from_secs(3);
 
@@ -38,6 +40,7 @@ pub(crate) struct AuditWebhook {
     batch_ready: Notify,
     /// Ensures that only one task sends at a time.
     send_lock: tokio::sync::Mutex<()>,
+    health: DependencyHealth,
 }
 
 #[derive(Default)]
@@ -67,7 +70,18 @@ impl AuditWebhook {
             buffer,
             batch_ready,
             send_lock,
+            health: DependencyHealth::default(),
         })
+    }
+
+    pub(super) fn problem(&self) -> Option<Problem> {
+        let failure = self.health.failure()?;
+        Some(Problem::new(
+            "audit-webhook",
+            format!("cannot send events to the audit webhook: {failure}"),
+            "check the webhook and the network path to it; events are dropped once the buffer is \
+             full",
+        ))
     }
 
     fn buffer(&self) -> MutexGuard<'_, Buffer> {
@@ -96,7 +110,7 @@ impl AuditWebhook {
                 () = env.sleep(self.max_wait) => {}
             }
             let mut backoff = RETRY_BACKOFF[0];
-            while let Err(error) = self.flush().await {
+            while let Err(error) = self.flush(env).await {
                 tracing::warn!(%error, "cannot send events to the audit webhook; retrying");
                 env.sleep(backoff).await;
                 backoff = RETRY_BACKOFF[1].min(backoff * 2);
@@ -107,7 +121,7 @@ impl AuditWebhook {
     /// Tries to send the remaining events before the server stops.
     pub(crate) async fn flush_on_shutdown(&self, env: &dyn Env) {
         tokio::select! {
-            _ = self.flush() => {}
+            _ = self.flush(env) => {}
             () = env.sleep(SHUTDOWN_FLUSH_TIMEOUT) => {}
         }
         let dropped = self.buffer().events.len();
@@ -120,7 +134,7 @@ impl AuditWebhook {
     }
 
     /// Sends the events that are in the buffer when the call starts.
-    async fn flush(&self) -> Result<(), RemoteError> {
+    async fn flush(&self, env: &dyn Env) -> Result<(), RemoteError> {
         let _send_guard = self.send_lock.lock().await;
         let mut remaining = self.buffer().events.len();
         while remaining > 0 {
@@ -140,8 +154,9 @@ impl AuditWebhook {
             }
             let prefix =
                 br#"{"kind":"EventList","apiVersion":"audit.k8s.io/v1","metadata":{},"items":["#;
-            self.remote
-                .post_json([&prefix[..], &batch.join(&b','), b"]}"].concat())
+            let list = [&prefix[..], &batch.join(&b','), b"]}"].concat();
+            self.health
+                .observe(env, self.remote.post_json(list))
                 .await?;
             let mut buffer = self.buffer();
             buffer.events.drain(..batch.len());

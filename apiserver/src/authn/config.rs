@@ -8,7 +8,9 @@ use std::path::PathBuf;
 use std::sync::{Arc, PoisonError, RwLock};
 use std::time::Duration;
 
+use futures::future::join_all;
 use kontiki_base::env::Env;
+use kontiki_base::problem::Problem;
 use serde::Deserialize;
 
 use super::oidc::claim_mapping::{
@@ -16,7 +18,7 @@ use super::oidc::claim_mapping::{
 };
 use super::oidc::provider::{ALGORITHMS, OidcAuthenticator, OidcSettings, ProviderConfig};
 use crate::error::ConfigError;
-use crate::util::config_file;
+use crate::util::config_file::{self, ReloadedFile};
 
 const API_VERSIONS: [&str; 3] = [
     "apiserver.config.k8s.io/v1",
@@ -25,6 +27,8 @@ const API_VERSIONS: [&str; 3] = [
 ];
 /// How often the file is checked for changes.
 const RELOAD_INTERVAL: Duration = Duration::from_secs(2);
+/// How often the OIDC providers are probed.
+const PROBE_INTERVAL: Duration = Duration::from_secs(8);
 
 #[derive(Deserialize)]
 #[serde(deny_unknown_fields)]
@@ -180,8 +184,8 @@ impl JwtAuthenticator {
 /// Holds the current authentication configuration.
 #[derive(Default)]
 pub(crate) struct Authenticators {
-    /// The file's path and its contents at startup.
-    file: Option<(PathBuf, String)>,
+    /// The file and its contents at startup.
+    file: Option<(ReloadedFile, String)>,
     config: RwLock<Arc<AuthnConfig>>,
 }
 
@@ -192,7 +196,7 @@ impl Authenticators {
             .await
             .map_err(|error| ConfigError::within(path.display(), error))?;
         Ok(Self {
-            file: Some((path, text)),
+            file: Some((ReloadedFile::new(path), text)),
             config: Arc::new(config).into(),
         })
     }
@@ -215,15 +219,42 @@ impl Authenticators {
             .clone()
     }
 
+    pub(crate) fn problems(&self) -> Vec<Problem> {
+        let config = self.current();
+        let providers = config
+            .providers
+            .iter()
+            .filter_map(OidcAuthenticator::problem);
+        let file = self.file.as_ref().and_then(|(file, _)| file.problem());
+        providers.chain(file).collect()
+    }
+
+    /// Probes the OIDC providers until the server stops. Tokens need a provider only now and then,
+    /// so its failure would otherwise stay unnoticed until users are locked out.
+    pub(crate) async fn probe_providers(self: Arc<Self>, env: Arc<dyn Env>) {
+        while self.file.is_some() || !self.current().providers.is_empty() {
+            let config = self.current();
+            join_all(
+                config
+                    .providers
+                    .iter()
+                    .map(|provider| provider.probe(&*env)),
+            )
+            .await;
+            env.sleep(PROBE_INTERVAL).await;
+        }
+    }
+
     /// Reloads the file whenever it changes, until the server stops.
     pub(crate) async fn watch_file(self: Arc<Self>, env: Arc<dyn Env>) {
-        let Some((path, initial_text)) = &self.file else {
+        let Some((file, initial_text)) = &self.file else {
             return;
         };
+        let path = &file.path;
         let mut last_read = Ok(initial_text.clone());
         loop {
             env.sleep(RELOAD_INTERVAL).await;
-            let contents = config_file::read(path);
+            let contents = file.read().await;
             if contents == last_read {
                 continue;
             }
@@ -232,6 +263,7 @@ impl Authenticators {
                 .await
             {
                 Ok(config) => {
+                    file.health.set_failure(None);
                     *self.config.write().unwrap_or_else(PoisonError::into_inner) = Arc::new(config);
                     tracing::info!(
                         file = %path.display(),
@@ -239,6 +271,7 @@ impl Authenticators {
                     );
                 }
                 Err(error) => {
+                    file.health.set_failure(Some(error.to_string()));
                     tracing::error!(
                         file = %path.display(),
                         %error,

@@ -8,6 +8,8 @@ use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
 use kontiki_base::env::{Env, MonoTime};
 use kontiki_base::limits;
+use kontiki_base::problem::Problem;
+use kontiki_proto::dependency::DependencyHealth;
 use kontiki_registry::authz::User;
 use kontiki_registry::json::{list_at, str_at};
 use ring::digest::{SHA256, digest};
@@ -20,6 +22,9 @@ use super::error::TokenError;
 use crate::egress::error::RemoteError;
 use crate::egress::remote::{RemoteClient, RemoteSettings};
 use crate::error::ConfigError;
+
+/// How often a failing webhook is called to see whether it has recovered.
+const PROBE_INTERVAL: Duration = Duration::from_secs(3);
 
 /// Settings of the token authentication webhook.
 pub struct TokenWebhookSettings {
@@ -38,6 +43,27 @@ pub(crate) struct TokenWebhook {
     /// make the token arbitrarily long.
     cache: TokenCache<(MonoTime, Value)>,
     call_permits: Semaphore,
+    health: DependencyHealth,
+}
+
+/// Has a failing webhook review an invalid token until it answers, so that the failure clears
+/// without traffic. Runs until the server stops.
+pub(crate) async fn probe_while_failing(webhook: Option<Arc<TokenWebhook>>, env: Arc<dyn Env>) {
+    let Some(webhook) = webhook else { return };
+    loop {
+        let was_failing = webhook.health.failure().is_some();
+        env.sleep(PROBE_INTERVAL).await;
+        if was_failing && webhook.health.failure().is_some() {
+            let review = webhook.review_request("kontiki-health-probe", &[]);
+            if let Err(error) = webhook
+                .health
+                .observe(&*env, webhook.send_review(review))
+                .await
+            {
+                tracing::debug!(%error, "the token webhook is still failing");
+            }
+        }
+    }
 }
 
 fn string_list(list: &Value) -> Vec<String> {
@@ -63,7 +89,26 @@ impl TokenWebhook {
             ttl,
             cache: TokenCache::default(),
             call_permits: Semaphore::new(limits::MAX_CONCURRENT_TOKEN_REVIEWS),
+            health: DependencyHealth::default(),
         })
+    }
+
+    pub(crate) fn problem(&self) -> Option<Problem> {
+        let failure = self.health.failure()?;
+        Some(Problem::new(
+            "token-webhook",
+            format!("cannot call the token webhook: {failure}"),
+            "check the webhook and the network path to it; its users cannot authenticate",
+        ))
+    }
+
+    fn review_request(&self, token: &str, audiences: &[String]) -> String {
+        json!({
+            "apiVersion": format!("authentication.k8s.io/{}", self.version),
+            "kind": "TokenReview",
+            "spec": { "token": token, "audiences": audiences },
+        })
+        .to_string()
     }
 
     /// Returns the token's user and the audiences that the webhook reports for it.
@@ -73,13 +118,7 @@ impl TokenWebhook {
         token: &str,
         audiences: &[String],
     ) -> Result<(User, Vec<String>), TokenError> {
-        let version = format!("authentication.k8s.io/{}", self.version);
-        let review_request = json!({
-            "apiVersion": version,
-            "kind": "TokenReview",
-            "spec": { "token": token, "audiences": audiences },
-        })
-        .to_string();
+        let review_request = self.review_request(token, audiences);
         let hash = STANDARD.encode(digest(&SHA256, review_request.as_bytes()));
         let entry = match self
             .cache
@@ -89,7 +128,8 @@ impl TokenWebhook {
             Some(entry) => entry,
             None => {
                 let status = self
-                    .send_review(review_request)
+                    .health
+                    .observe(env, self.send_review(review_request))
                     .await
                     .inspect_err(|error| tracing::warn!(%error, "token webhook call failed"));
                 let entry = Arc::new((

@@ -32,7 +32,7 @@ use crate::verbs::update::Update;
 
 /// How often an available API is probed, how often an unavailable one is, and the delay before
 /// retrying if the watch cache is not ready.
-const AVAILABLE_PROBE_INTERVAL: Duration = Duration::from_secs(30);
+const AVAILABLE_PROBE_INTERVAL: Duration = Duration::from_secs(6);
 const UNAVAILABLE_PROBE_INTERVAL: Duration = Duration::from_secs(2);
 const CACHE_RETRY_DELAY: Duration = Duration::from_millis(200);
 /// Timeout for fetching an API's discovery document.

@@ -16,6 +16,7 @@
 //! - `flow_control`: loads FlowSchemas and priority levels, and creates the default ones.
 //! - `admission_config`, `policy_status`: load admission webhooks and policies, and type-check
 //!   policies.
+//! - `webhook_probe`: checks which webhooks this server can reach.
 //! - `crd`: establishes CRDs and deletes their objects.
 //! - `storage_migration`: carries out StorageVersionMigrations.
 //! - `api_services`, `front_proxy`: probe aggregated APIs, and tell them how to verify this server.
@@ -42,5 +43,6 @@ pub(crate) mod service_cidrs;
 pub(crate) mod storage_migration;
 pub(crate) mod token_secrets;
 pub(crate) mod trust_bundle;
+pub(crate) mod webhook_probe;
 
 pub(crate) use context::ControllerContext;

@@ -5,6 +5,8 @@
 //! - `node_agent`, `pod`, `service`: connect to a node's agent, a port of a pod and a ready
 //!   endpoint of a Service.
 //! - `webhook_client`, `pool`: call webhooks and aggregated API servers over pooled connections.
+//! - `webhook_health`: which webhooks this server cannot reach or call.
+//! - `resolver`: DNS lookups.
 //! - `remote`: calls the servers that the administrator configures, such as identity providers.
 //! - `stream`, `http_connection`: byte streams, and one HTTP request over such a stream.
 //! - `tls`, `insecure_tls`: TLS with and without verification of the peer.
@@ -17,15 +19,18 @@ mod node_agent;
 mod pod;
 mod pool;
 pub(crate) mod remote;
+mod resolver;
 mod service;
 mod state;
 mod stream;
 pub(crate) mod tls;
 mod webhook_client;
+pub(crate) mod webhook_health;
 
 pub(crate) use http_connection::HttpConnection;
 pub(crate) use insecure_tls::connect_insecure_tls;
 pub(crate) use node_agent::{AgentConnection, agent_error_status};
+pub(crate) use pool::is_same_server;
 pub(crate) use service::{Endpoint, MAX_DIAL_ATTEMPTS, ServicePort};
 pub(crate) use state::Egress;
 pub(crate) use stream::BoxedStream;

@@ -134,6 +134,6 @@ impl ExternalServer {
 }
 
 /// Returns whether two endpoints refer to the same server, ignoring their paths.
-fn is_same_server(a: &ClientConfig, b: &ClientConfig) -> bool {
+pub(crate) fn is_same_server(a: &ClientConfig, b: &ClientConfig) -> bool {
     a.host_port == b.host_port && a.service == b.service && a.ca_bundle == b.ca_bundle
 }

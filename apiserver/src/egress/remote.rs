@@ -16,6 +16,7 @@ use rustls::sign::{CertifiedKey, SingleCertAndKey};
 use serde_json::Value;
 
 use super::error::{RemoteError, root_cause};
+use super::resolver::Resolver;
 use super::tls::{client_config_builder, server_verifier};
 use crate::error::ConfigError;
 
@@ -75,6 +76,7 @@ impl RemoteClient {
             .tls_backend_preconfigured(config)
             .https_only(!is_plain_http)
             .no_proxy()
+            .dns_resolver(Resolver::default())
             .timeout(REQUEST_TIMEOUT);
         if let Some(proxy) = &dial.proxy {
             let proxy = reqwest::Proxy::all(proxy.url());

@@ -9,7 +9,9 @@ use tokio::sync::{OwnedSemaphorePermit, Semaphore, watch};
 use tokio_rustls::TlsConnector;
 
 use super::pool::ExternalClients;
+use super::resolver::Resolver;
 use super::tls::ReloadableClientCert;
+use super::webhook_health::WebhookHealth;
 use crate::error::Result;
 use crate::storage::Storage;
 
@@ -25,6 +27,8 @@ pub(crate) struct Egress {
     pub(super) front_proxy_cert: Option<Arc<ReloadableClientCert>>,
     /// Connections to webhooks and aggregated API servers.
     pub(super) external_clients: ExternalClients,
+    pub(super) resolver: Resolver,
+    pub(crate) webhook_health: WebhookHealth,
     /// One permit for each open connection to a node agent.
     agent_permits: Arc<Semaphore>,
     /// Whether the objects describe another cluster, which must not be contacted.
@@ -47,6 +51,8 @@ impl Egress {
             kubelet_tls,
             front_proxy_cert,
             external_clients: ExternalClients::default(),
+            resolver: Resolver::default(),
+            webhook_health: WebhookHealth::default(),
             agent_permits: Arc::new(Semaphore::new(limits::MAX_AGENT_CONNECTIONS)),
             is_sandbox,
         }

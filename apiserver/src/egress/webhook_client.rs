@@ -97,6 +97,26 @@ impl Egress {
         Ok(value)
     }
 
+    /// Opens a new TLS connection to a webhook, and closes it without a request.
+    pub(crate) async fn probe_webhook(
+        &self,
+        endpoint: &ClientConfig,
+        timeout: Duration,
+    ) -> Result<(), ConnectionError> {
+        let connect = async {
+            let clients = &self.external_clients;
+            let server = clients
+                .get_or_create(endpoint, TlsMode::Webhook, None)
+                .await?;
+            self.connect_external(&server).await.map(drop)
+        };
+        tokio::select! {
+            biased;
+            connected = connect => connected,
+            () = self.env.sleep(timeout) => Err(ConnectionError::TimedOut),
+        }
+    }
+
     /// Sends a request to an aggregated API server. The response may stream without a time limit.
     pub(crate) async fn send_to_aggregated_api(
         &self,
@@ -154,13 +174,15 @@ impl Egress {
                 .map_err(|status| ConnectionError::Other(status.message))?;
             return self.handshake_external(server, stream).await;
         }
-        let tcp = TcpStream::connect((host.as_str(), *port))
-            .await
-            .map_err(|e| ConnectionError::Dial {
-                host: host.clone(),
-                port: *port,
-                reason: e.to_string(),
-            })?;
+        let connect = async {
+            let addresses = self.resolver.lookup(host, *port).await?;
+            TcpStream::connect(addresses.as_slice()).await
+        };
+        let tcp = connect.await.map_err(|e| ConnectionError::Dial {
+            host: host.clone(),
+            port: *port,
+            reason: e.to_string(),
+        })?;
         kontiki_proto::socket::tune(&tcp).map_err(ConnectionError::other)?;
         self.handshake_external(server, tcp).await
     }

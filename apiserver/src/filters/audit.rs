@@ -17,7 +17,7 @@ use kontiki_registry::{json, protobuf, schema, time};
 use kontiki_typed::service::Verb;
 use serde_json::{Value, json};
 
-use crate::audit::backend::AuditBackend;
+use crate::audit::backend::{AuditBackend, QueuedEvent};
 use crate::audit::context::{AUDIT_CONTEXT, AuditContext};
 use crate::request::attributes::{self, RequestAttributes};
 use crate::request::body;
@@ -150,20 +150,20 @@ impl AuditRecorder {
     }
 
     /// Writes the `RequestReceived` stage, after the request is parsed and before it is handled.
-    /// Starts capturing the request body if it is needed.
+    /// Starts capturing the request body if it is needed. Returns what the request must wait for.
     pub(crate) fn record_request(
         &self,
         effective_user: &User,
         attributes: &[RequestAttributes],
         request: &mut Request<Body>,
-    ) {
-        let Some(shared) = &self.0 else { return };
+    ) -> Option<QueuedEvent> {
+        let shared = self.0.as_ref()?;
         let mut record = lock(shared);
         if *effective_user != record.user {
             record.base_event["impersonatedUser"] = effective_user.to_json();
         }
         record.attributes = attributes.to_vec();
-        record.write_events(Stage::RequestReceived);
+        let queued = record.write_events(Stage::RequestReceived);
         // A create needs its body even at the Metadata level, because the object's name is in the
         // body.
         let min_level = if attributes.iter().any(|attrs| attrs.verb == "create") {
@@ -181,6 +181,7 @@ impl AuditRecorder {
             };
             *request.body_mut() = tap(std::mem::take(request.body_mut()), on_chunk);
         }
+        queued
     }
 
     /// Runs `future` with this request's audit context.
@@ -263,7 +264,9 @@ impl RequestRecord {
     }
 
     /// Writes one event for each operation of the request that the policy audits at this stage.
-    fn write_events(&self, stage: Stage) {
+    /// Returns the last one that was queued for the log file, or the first that was dropped.
+    fn write_events(&self, stage: Stage) -> Option<QueuedEvent> {
+        let mut last = None;
         let context = lock(&self.context);
         let mut responses = self.response_objects().into_iter();
         for attrs in &self.attributes {
@@ -337,8 +340,10 @@ impl RequestRecord {
                     );
                 }
             }
-            self.audit.write(&event, self.env.now_wall());
+            let queued = self.audit.write(&event);
+            last = last.filter(QueuedEvent::is_err).or(queued);
         }
+        last
     }
 
     /// Parses the object or the patch of a request.

@@ -471,7 +471,11 @@ impl<H: Handler> HandlerChain<H> {
             return Ok(FlowPermit::default());
         }
         let actions = self.request_attributes(info, request).await?;
-        audit_context.record_request(user, &actions, request);
+        if let Some(event) = audit_context.record_request(user, &actions, request)
+            && let Some(audit) = &self.audit
+        {
+            Box::pin(audit.wait_until_logged(event)).await?;
+        }
         let _wait = Wait::begin(&*self.env);
         self.flow_control
             .acquire_seats(flow_user, info, &actions)

@@ -1,10 +1,65 @@
 //! Reads Kubernetes-style configuration files: YAML or JSON with `apiVersion` and `kind`.
 
+use super::blocking::BlockingCalls;
 use crate::error::ConfigError;
+use kontiki_base::problem::Problem;
+use kontiki_proto::dependency::DependencyHealth;
 use kontiki_proto::settings_file;
 use serde::de::DeserializeOwned;
 use serde_json::Value;
-use std::path::Path;
+use std::path::{Path, PathBuf};
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::time::Duration;
+
+const RELOAD_TIMEOUT: Duration = Duration::from_secs(3);
+
+/// A file that a running server reads again. Its file system may hang.
+#[derive(Debug)]
+pub(crate) struct ReloadedFile {
+    pub(crate) path: PathBuf,
+    /// Whether the file's current contents are in use.
+    pub(crate) health: DependencyHealth,
+    reads: BlockingCalls<Result<String, ConfigError>>,
+    has_timed_out: AtomicBool,
+}
+
+impl ReloadedFile {
+    pub(crate) fn new(path: PathBuf) -> Self {
+        Self {
+            path,
+            health: DependencyHealth::default(),
+            reads: BlockingCalls::default(),
+            has_timed_out: AtomicBool::new(false),
+        }
+    }
+
+    /// Reads the file on another thread. Fails at once while an overdue read has not returned.
+    pub(crate) async fn read(&self) -> Result<String, ConfigError> {
+        let unreadable = |reason: String| ConfigError::Unreadable {
+            path: self.path.clone(),
+            reason,
+        };
+        let timed_out = || unreadable(format!("no answer within {RELOAD_TIMEOUT:?}"));
+        if self.has_timed_out.load(Ordering::Relaxed) && self.reads.is_pending("") {
+            return Err(timed_out());
+        }
+        let path = self.path.clone();
+        let text = self.reads.run("", move || read(&path));
+        let text = tokio::time::timeout(RELOAD_TIMEOUT, text).await;
+        self.has_timed_out.store(text.is_err(), Ordering::Relaxed);
+        text.map_err(|_| timed_out())?
+            .map_err(|error| unreadable(error.to_string()))?
+    }
+
+    pub(crate) fn problem(&self) -> Option<Problem> {
+        let failure = self.health.failure()?;
+        Some(Problem::new(
+            "config-file",
+            format!("cannot reload {}: {failure}", self.path.display()),
+            "repair the file or its file system; the previous configuration stays in use",
+        ))
+    }
+}
 
 /// Reads a file as text, in any encoding that editors use.
 pub(crate) fn read(path: &Path) -> Result<String, ConfigError> {

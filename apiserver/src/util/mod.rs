@@ -3,6 +3,7 @@
 //! - `env`: timestamps, UIDs and name suffixes.
 //! - `shutdown`: the signal that the server is stopping.
 //! - `keyed_mutex`: an async mutex per key.
+//! - `blocking`: blocking calls that may never return.
 //! - `body_tap`: observes an HTTP body as it streams.
 //! - `conditions`: updates `status.conditions`.
 //! - `config_file`: reads Kubernetes-style configuration files.
@@ -10,6 +11,7 @@
 //! - `secret`: compares secrets.
 //! - `tls`: PEM parsing.
 
+pub(crate) mod blocking;
 pub(crate) mod body_tap;
 pub(crate) mod conditions;
 pub(crate) mod config_file;

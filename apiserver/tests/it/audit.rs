@@ -25,7 +25,7 @@ const RULES: &str = "
 ";
 const CONFIG_MAPS: &str = "/api/v1/namespaces/default/configmaps";
 
-fn audit_settings(
+pub(crate) fn audit_settings(
     dir: &Path,
     rules: &str,
     webhook: Option<AuditWebhookSettings>,

@@ -21,6 +21,7 @@ mod conversion;
 mod crds;
 mod csr;
 mod deny_all;
+mod dependencies;
 mod encodings;
 mod encryption;
 mod flow_control;

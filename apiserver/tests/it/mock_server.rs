@@ -77,8 +77,10 @@ impl MockServer {
                     let Ok(stream) = acceptor.accept(socket).await else {
                         return;
                     };
-                    connection_counter.fetch_add(1, Ordering::SeqCst);
+                    let first_request = std::sync::Once::new();
                     let service = service_fn(move |request: Request<hyper::body::Incoming>| {
+                        first_request
+                            .call_once(|| _ = connection_counter.fetch_add(1, Ordering::SeqCst));
                         let handler = handler.clone();
                         let request_log = request_log.clone();
                         async move {
@@ -171,7 +173,7 @@ impl MockServer {
         std::mem::take(&mut self.requests.lock().unwrap())
     }
 
-    /// Returns the number of TLS connections accepted so far.
+    /// Returns the number of TLS connections that have carried a request. Probes send none.
     pub(crate) fn connection_count(&self) -> usize {
         self.connections.load(Ordering::SeqCst)
     }

@@ -7,7 +7,8 @@ use std::time::Duration;
 use anyhow::{Context as _, Result};
 use clap::{ArgAction, ArgGroup, Args};
 use kontiki_apiserver::{
-    AuditLogSettings, AuditSettings, AuditWebhookSettings, FlowControlSettings, KeyNames,
+    AuditLogMode, AuditLogSettings, AuditSettings, AuditWebhookSettings, FlowControlSettings,
+    KeyNames,
     OidcSettings, RemoteSettings, SecurityConfig, SecuritySettings, SigningSettings,
     TokenWebhookSettings,
 };
@@ -212,6 +213,18 @@ pub(crate) struct SecurityArgs {
     /// File to write audit events to, as JSON lines; `-` means standard output
     #[arg(long, help_heading = AUDIT_HEADING, value_name = "FILE", group = "audit_to")]
     audit_log_path: Option<PathBuf>,
+
+    /// Whether a request waits up to 1s until its RequestReceived event is written. With
+    /// blocking-strict, it fails if the event is not written
+    #[arg(
+        long,
+        help_heading = AUDIT_HEADING,
+        value_name = "MODE",
+        requires = "audit_log_path",
+        default_value = "blocking",
+        value_parser = ["batch", "blocking", "blocking-strict"]
+    )]
+    audit_log_mode: String,
 
     /// Size at which the audit log is rotated. 0 disables rotation
     #[arg(
@@ -475,6 +488,11 @@ impl SecurityArgs {
             max_bytes: u64::from(self.audit_log_maxsize) << 20,
             max_backups: self.audit_log_maxbackup,
             max_days: self.audit_log_maxage,
+            mode: match self.audit_log_mode.as_str() {
+                "batch" => AuditLogMode::Batch,
+                "blocking-strict" => AuditLogMode::BlockingStrict,
+                _ => AuditLogMode::Blocking,
+            },
         });
         let webhook = self
             .audit_webhook_config_file

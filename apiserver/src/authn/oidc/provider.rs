@@ -10,7 +10,9 @@ use base64::Engine as _;
 use base64::engine::general_purpose::URL_SAFE_NO_PAD;
 use jsonwebtoken::{Algorithm, DecodingKey, Validation};
 use kontiki_base::env::{Env, MonoTime};
+use kontiki_base::problem::Problem;
 use kontiki_proto::client::ClientTls;
+use kontiki_proto::dependency::DependencyHealth;
 use kontiki_proto::dial::DialOptions;
 use kontiki_registry::authz::User;
 use kontiki_registry::json::{list_at, str_at};
@@ -121,6 +123,7 @@ pub(crate) struct OidcAuthenticator {
     remote: RemoteClient,
     jwks: Mutex<Arc<Jwks>>,
     fetch_lock: tokio::sync::Mutex<()>,
+    health: DependencyHealth,
 }
 
 #[derive(Default)]
@@ -180,6 +183,7 @@ impl OidcAuthenticator {
             remote,
             jwks: Mutex::default(),
             fetch_lock: tokio::sync::Mutex::default(),
+            health: DependencyHealth::default(),
         })
     }
 
@@ -253,7 +257,7 @@ impl OidcAuthenticator {
         let _guard = self.fetch_lock.lock().await;
         let cached = self.cached_jwks();
         if cached.is_older_than(env, MIN_JWKS_FETCH_INTERVAL) {
-            let fetched = self.fetch_jwks().await.inspect_err(
+            let fetched = self.health.observe(env, self.fetch_jwks()).await.inspect_err(
                 |reason| tracing::warn!(%reason, "cannot fetch the OIDC provider's signing keys"),
             );
             let jwks = Jwks {
@@ -266,7 +270,32 @@ impl OidcAuthenticator {
         self.cached_jwks()
     }
 
-    async fn fetch_jwks(&self) -> Result<Vec<(String, DecodingKey)>, JwksError> {
+    /// Checks that the provider serves its discovery document and, after a failure, its keys.
+    pub(crate) async fn probe(&self, env: &dyn Env) {
+        let probe = async {
+            match self.health.failure() {
+                None => self.fetch_discovery().await.map(drop),
+                Some(_) => self.fetch_jwks().await.map(drop),
+            }
+        };
+        if let Err(reason) = self.health.observe(env, probe).await {
+            tracing::debug!(%reason, issuer = self.issuer(), "the OIDC provider is failing");
+        }
+    }
+
+    pub(crate) fn problem(&self) -> Option<Problem> {
+        let failure = self.health.failure()?;
+        Some(Problem::new(
+            "oidc",
+            format!(
+                "cannot fetch the keys of the OIDC issuer {}: {failure}",
+                self.issuer()
+            ),
+            "check the provider and the network path to it; known keys stay in use",
+        ))
+    }
+
+    async fn fetch_discovery(&self) -> Result<Value, JwksError> {
         let issuer = &self.settings.issuer;
         let default_url = format!(
             "{}/.well-known/openid-configuration",
@@ -279,6 +308,11 @@ impl OidcAuthenticator {
         if discovery["issuer"] != *issuer {
             return Err(JwksError::WrongIssuer(discovery["issuer"].clone()));
         }
+        Ok(discovery)
+    }
+
+    async fn fetch_jwks(&self) -> Result<Vec<(String, DecodingKey)>, JwksError> {
+        let discovery = self.fetch_discovery().await?;
         let key_set = self
             .remote
             .get_json(str_at(&discovery, &["jwks_uri"]))

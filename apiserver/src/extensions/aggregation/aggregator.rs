@@ -3,6 +3,7 @@
 use std::sync::{Arc, PoisonError, RwLock};
 
 use kontiki_base::env::Env;
+use kontiki_base::problem::Problem;
 use kontiki_registry::aggregation::{self, RemoteApi};
 use kontiki_registry::dynamic_admission::client_config::ClientConfig;
 
@@ -56,6 +57,20 @@ impl AggregatedApis {
 }
 
 impl Aggregator {
+    /// Reports the aggregated APIs whose last probe has failed.
+    pub(crate) fn problems(&self) -> Vec<Problem> {
+        let problem = |AggregatedApi { name, .. }: &AggregatedApi| {
+            Problem::new(
+                "aggregated-api",
+                format!("cannot reach the aggregated API {name}"),
+                format!("see `kubectl describe apiservice {name}`, and repair or delete it"),
+            )
+        };
+        let apis = self.apis.snapshot();
+        let unavailable = apis.iter().filter(|api| !api.discovery.is_available);
+        unavailable.map(problem).collect()
+    }
+
     /// Returns the aggregated API that serves `path`. Versions that this server serves itself take
     /// precedence.
     pub(crate) fn find_aggregated_api(&self, path: &Path) -> Option<AggregatedApi> {

@@ -5,6 +5,7 @@
 
 use crate::egress::Egress;
 use crate::egress::error::WebhookCallError;
+use crate::egress::webhook_health::conversion_webhook_name;
 use crate::error::Result;
 use crate::storage::Storage;
 use crate::storage::Target;
@@ -116,6 +117,9 @@ impl Converter {
                 .map_err(ConversionError::invalid)
         };
         let converted: std::result::Result<_, ConversionError> = Box::pin(call).await;
+        let name = conversion_webhook_name(&conversion.storage_type);
+        let health = &self.egress.webhook_health;
+        health.record_call(name, &converted, self.env.now_mono());
         let from = objects.first().map_or("", |object| {
             object["apiVersion"].as_str().unwrap_or_default()
         });

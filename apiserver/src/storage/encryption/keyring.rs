@@ -6,17 +6,19 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, PoisonError, RwLock};
 
 use kontiki_base::kv::{KeyValue, KvError, PutReq};
+use kontiki_base::problem::Problem;
+use kontiki_proto::dependency::DependencyHealth;
 use prometheus_client::metrics::gauge::{ConstGauge, Gauge};
 use prometheus_client::registry::Registry;
 
 use super::error::EncryptionError;
 use super::providers::{KeyNames, Providers, is_encrypted};
 use crate::error::ConfigError;
-use crate::util::config_file;
+use crate::util::config_file::{self, ReloadedFile};
 
 #[derive(Default)]
 pub(crate) struct Keyring {
-    file: Option<PathBuf>,
+    pub(super) file: Option<ReloadedFile>,
     /// The file contents that the providers were built from. The lock is held during a reload.
     config_text: tokio::sync::Mutex<String>,
     providers: RwLock<Arc<Providers>>,
@@ -24,6 +26,7 @@ pub(crate) struct Keyring {
     pub(super) needs_rewrite: AtomicBool,
     /// 1 if the last full scan left every value under its current write key.
     pub(super) settled: Gauge,
+    pub(super) kms_health: DependencyHealth,
 }
 
 fn parse_config(file: &Path, text: &str) -> Result<Arc<Providers>, ConfigError> {
@@ -41,7 +44,8 @@ impl Keyring {
         Ok(Self {
             providers: parse_config(path, &text)?.into(),
             config_text: text.into(),
-            file,
+            file: file.map(ReloadedFile::new),
+            kms_health: DependencyHealth::default(),
             needs_rewrite: true.into(),
             settled: Gauge::default(),
         })
@@ -68,9 +72,9 @@ impl Keyring {
             return Ok(());
         };
         let mut current_text = self.config_text.lock().await;
-        let text = config_file::read(file)?;
+        let text = file.read().await?;
         if text != *current_text {
-            let providers = parse_config(file, &text)?;
+            let providers = parse_config(&file.path, &text)?;
             providers.refresh().await?;
             *self
                 .providers
@@ -78,7 +82,7 @@ impl Keyring {
                 .unwrap_or_else(PoisonError::into_inner) = providers;
             *current_text = text;
             self.needs_rewrite.store(true, Ordering::SeqCst);
-            tracing::info!(file = %file.display(), "reloaded the encryption configuration");
+            tracing::info!(file = %file.path.display(), "reloaded the encryption configuration");
         }
         Ok(())
     }
@@ -124,6 +128,18 @@ impl Keyring {
         {
             self.needs_rewrite.store(true, Ordering::SeqCst);
         }
+    }
+
+    pub(crate) fn problems(&self) -> impl Iterator<Item = Problem> + use<> {
+        let kms = self.kms_health.failure().map(|failure| {
+            Problem::new(
+                "kms",
+                format!("cannot use its KMS plugin: {failure}"),
+                "repair the plugin before any server restarts; until then, cached keys stay in use",
+            )
+        });
+        let file = self.file.as_ref().and_then(ReloadedFile::problem);
+        kms.into_iter().chain(file)
     }
 
     pub(crate) fn register_metrics(&self, registry: &mut Registry) {

@@ -20,20 +20,21 @@ use crate::storage::keys::{HISTORY_DATA_PREFIX, REGISTRY_PREFIX};
 const RELOAD_INTERVAL: Duration = Duration::from_secs(1);
 /// Once in this many ticks, the KMS plugins are queried for their keys and an incomplete scan is
 /// retried.
-const TICKS_PER_REFRESH: u32 = 10;
+const TICKS_PER_REFRESH: u32 = 5;
 const MAX_CONCURRENT_REWRITES: usize = 16;
 
 /// Runs key rotation until the server stops.
 pub(crate) async fn run(store: Arc<EncryptedStore>, env: Arc<dyn Env>) {
     let keyring = &store.keyring;
-    if !keyring.is_enabled() {
+    let Some(file) = &keyring.file else {
         return;
-    }
+    };
     let mut failed = false;
     for tick in (0..TICKS_PER_REFRESH).cycle() {
-        let reloaded = keyring.reload().await;
+        let reloaded = file.health.observe(&*env, keyring.reload()).await;
         if tick == 0 {
-            let refreshed = keyring.providers().refresh().await;
+            let providers = keyring.providers();
+            let refreshed = keyring.kms_health.observe(&*env, providers.refresh()).await;
             keyring
                 .needs_rewrite
                 .fetch_or(refreshed == Ok(true), Ordering::SeqCst);
