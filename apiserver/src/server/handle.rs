@@ -5,6 +5,7 @@ use std::sync::Arc;
 
 use kontiki_base::env::Task;
 use kontiki_base::object::ObjectKey;
+use kontiki_base::problem::Problem;
 use tokio::net::TcpListener;
 use tokio::sync::watch;
 
@@ -17,6 +18,7 @@ use super::tls::TlsConfig;
 use super::{tasks, tls};
 use crate::certificates::signer::SigningSettings;
 use crate::egress::tls::{ClientIdentity, node_connector};
+use crate::egress::webhook_health::WebhookReachability;
 use crate::error::StartError;
 use crate::filters::chain::{HandlerChain, Peer};
 use crate::request::memory_budget::{MemoryAllowance, MemoryUsage};
@@ -62,6 +64,35 @@ impl ApiHandle {
     /// Like [`Self::is_ready`], but leaves out the check `name`.
     pub fn is_ready_except(&self, name: &str) -> bool {
         self.parts.health.is_ready_except(name)
+    }
+
+    /// Reports the outside dependencies that are failing now. It waits for none of them.
+    pub fn problems(&self) -> Vec<Problem> {
+        let Parts {
+            security,
+            egress,
+            env,
+            ..
+        } = &self.parts;
+        let mut problems = security.authenticators.problems();
+        problems.extend(
+            security
+                .token_webhook
+                .iter()
+                .filter_map(|webhook| webhook.problem()),
+        );
+        problems.extend(security.keyring.problems());
+        problems.extend(security.audit.iter().flat_map(|audit| audit.problems()));
+        if !security.is_sandbox {
+            problems.extend(egress.webhook_health.problems(env.now_mono()));
+            problems.extend(self.parts.aggregator.problems());
+        }
+        problems
+    }
+
+    /// Returns which admission and conversion webhooks this server can connect to.
+    pub fn webhook_reachability(&self) -> WebhookReachability {
+        self.parts.egress.webhook_health.reachability()
     }
 
     /// Returns the connector for clients in this process.
@@ -183,14 +214,8 @@ impl ApiHandle {
         self.parts.shutdown.begin();
         // An error means that the listener has already stopped.
         let _ = self.done.wait_for(|done| *done).await;
-        if let Some(webhook) = self
-            .parts
-            .security
-            .audit
-            .as_ref()
-            .and_then(|audit| audit.webhook.as_ref())
-        {
-            webhook.flush_on_shutdown(&*self.parts.env).await;
+        if let Some(audit) = &self.parts.security.audit {
+            audit.flush_on_shutdown(&*self.parts.env).await;
         }
         for task in self.tasks.drain(..) {
             task.abort();

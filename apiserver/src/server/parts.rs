@@ -48,6 +48,7 @@ use crate::verbs::Verbs;
 use crate::verbs::state::WriteLocks;
 
 /// The parts of a running server that its handle or its background tasks use.
+#[derive(Clone)]
 pub(super) struct Parts {
     pub(super) env: Arc<dyn Env>,
     pub(super) shutdown: Shutdown,

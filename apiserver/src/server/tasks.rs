@@ -4,24 +4,49 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use futures::FutureExt as _;
+use kontiki_base::BoxFuture;
 use kontiki_base::env::Task;
+use kontiki_proto::supervisor::restart_on_panic;
 
 use super::health::checks::Health;
 use super::parts::Parts;
-use crate::audit;
 use crate::controllers::api_services::ApiServiceController;
 use crate::controllers::csr::CsrController;
 use crate::controllers::token_secrets::TokenSecretController;
 use crate::controllers::{
     ControllerContext, admission_config, bootstrap, bootstrap_tokens, cleanup, crd, flow_control,
     front_proxy, ip_addresses, pod_certificates, policy_status, rbac, service_cidrs,
-    storage_migration, trust_bundle,
+    storage_migration, trust_bundle, webhook_probe,
 };
 use crate::history::recorder;
 use crate::storage::encryption::rotation;
+use crate::{audit, authn};
 
-/// Spawns the background tasks. A simulation's seed depends on their order.
+/// Spawns the background tasks. One that panics is started again.
 pub(super) fn spawn_all(parts: &Parts) -> Vec<Task> {
+    let spawn = |(index, (name, task))| {
+        let mut first = Some(task);
+        let for_restart = parts.clone();
+        let start = move || {
+            first
+                .take()
+                .unwrap_or_else(|| all_tasks(&for_restart).swap_remove(index).1)
+        };
+        parts.env.spawn(
+            name,
+            restart_on_panic(parts.env.clone(), name, start).boxed(),
+        )
+    };
+    all_tasks(parts)
+        .into_iter()
+        .enumerate()
+        .map(spawn)
+        .collect()
+}
+
+/// Returns the background tasks, which do nothing until they are polled. A simulation's seed depends
+/// on their order.
+fn all_tasks(parts: &Parts) -> Vec<(&'static str, BoxFuture<'static, ()>)> {
     let Parts {
         env,
         storage,
@@ -55,7 +80,16 @@ pub(super) fn spawn_all(parts: &Parts) -> Vec<Task> {
     };
     let history = recorder::run(storage.kv.clone(), env.clone(), parts.history_settings);
     let admission = parts.verbs.admission.dynamic.clone();
-    let tasks = [
+    let webhook_probe = webhook_probe::run(
+        ctx(),
+        parts.egress.clone(),
+        admission.clone(),
+        security.is_sandbox,
+    );
+    let oidc_probe = security.authenticators.clone().probe_providers(env.clone());
+    let token_probe =
+        authn::webhook::probe_while_failing(security.token_webhook.clone(), env.clone());
+    vec![
         ("watch-cache", storage.watch_cache.clone().run().boxed()),
         (
             "warm-caches",
@@ -115,11 +149,10 @@ pub(super) fn spawn_all(parts: &Parts) -> Vec<Task> {
         ("trust-bundle", trust_bundle::run(ctx()).boxed()),
         ("storage-migration", storage_migration::run(ctx()).boxed()),
         ("history", history.boxed()),
-    ];
-    tasks
-        .into_iter()
-        .map(|(name, task)| env.spawn(name, task))
-        .collect()
+        ("webhook-probe", webhook_probe.boxed()),
+        ("oidc-probe", oidc_probe.boxed()),
+        ("token-webhook-probe", token_probe.boxed()),
+    ]
 }
 
 /// Loads the caches that readiness depends on, and reloads them after the watch cache was reset by

@@ -75,8 +75,8 @@ impl Health {
     fn checks(&self) -> Vec<Check<'_>> {
         let mut checks = vec![
             Check::new("ping", ENDPOINTS, || true),
-            // Upstream checks that its log buffer can be flushed. Logging is synchronous here, so
-            // there is no buffer that could be stuck.
+            // Upstream checks that its log buffer can be flushed. A stuck log holds up no request
+            // here, so it is reported as a problem and does not fail the probes.
             Check::new("log", ENDPOINTS, || true),
             Check {
                 alias: Some("store"),
