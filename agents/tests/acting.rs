@@ -41,6 +41,7 @@ use tokio::sync::{Notify, mpsc, watch};
 /// The caches, controllers and session service of one server.
 struct TestServer {
     caches: Arc<Caches>,
+    autoscaling: Arc<AutoscalerState>,
     leadership: watch::Sender<Option<Term>>,
     url: String,
     /// Stops the caches, as a server shutdown does.
@@ -100,7 +101,7 @@ async fn start_server(api: &str, peers: &[&str], leader_term: Option<u64>) -> Te
         caches: caches.clone(),
         leadership: receiver,
         liveness,
-        autoscaling,
+        autoscaling: autoscaling.clone(),
         workers: 4,
         max_experiment_pods: None,
     };
@@ -117,6 +118,7 @@ async fn start_server(api: &str, peers: &[&str], leader_term: Option<u64>) -> Te
     ];
     TestServer {
         caches,
+        autoscaling,
         leadership,
         url,
         stop,

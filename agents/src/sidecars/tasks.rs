@@ -5,10 +5,11 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
+use futures::FutureExt as _;
 use kontiki_base::{Term, limits};
 use kontiki_client::AbortOnDrop;
 use kontiki_client::events::Recorder;
-use kontiki_control::cluster_state::ObjectId;
+use kontiki_control::cluster_state::{ClusterState, ObjectId};
 use kontiki_control::controllers::storage::sidecars::call::CsiStep;
 use kontiki_control::controllers::storage::sidecars::{
     next_step, pending_objects, plan_after_call,
@@ -67,8 +68,11 @@ impl Sidecars {
         self.tasks.retain(|_, (_, running)| !running.is_closed());
         self.driver_permits
             .retain(|_, permits| Arc::strong_count(permits) > 1);
-        let due_objects =
-            pending_objects(&self.ctx.caches.state(), |id| self.tasks.contains_key(id));
+        let state = self.ctx.caches.state();
+        let is_skipped =
+            |id: &ObjectId| self.tasks.contains_key(id) || !self.ctx.has_step(&state, id);
+        let due_objects = pending_objects(&state, is_skipped);
+        drop(state);
         for (id, driver) in due_objects {
             let permits = Arc::clone(
                 self.driver_permits
@@ -94,6 +98,20 @@ impl Sidecars {
 }
 
 impl TermContext {
+    /// Returns whether an object has a next step and is not quarantined. This runs in the term's own
+    /// task, where a panic would restart all controllers.
+    fn has_step(&self, state: &ClusterState, id: &ObjectId) -> bool {
+        let containment = &self.caches.containment;
+        let work = Arc::new(Work::on_cached(
+            CONTROLLER_NAME,
+            id.to_key(),
+            id.clone(),
+            state,
+        ));
+        let has_step = async { containment.track(&work, || next_step(state, id).is_some()) };
+        containment.run(&work, has_step).now_or_never() == Some(Ok(true))
+    }
+
     async fn sync_object(&self, id: &ObjectId, permits: &Semaphore) {
         let mut backoff = RETRY_BACKOFF.0;
         let mut failures = 0;

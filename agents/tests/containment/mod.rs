@@ -1,6 +1,14 @@
 //! A reconcile that panics or has hung costs only its own object.
 
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
+
+use k8s_openapi::api::core::v1::Node;
+use kontiki_agents::autoscale::{CloudProvider, ProviderError, ProviderFuture};
+use kontiki_base::Term;
+use kontiki_base::env::WallMs;
 use kontiki_control::Kind;
+use kontiki_control::autoscale::cluster_autoscaler::NodeGroup;
 use serde_json::{Value, json};
 
 use crate::common::{FakeApiServer, eventually};
@@ -74,9 +82,7 @@ async fn object_that_hung_an_earlier_process_is_skipped_until_it_changes() {
     let server = start_server(&api, &[], None).await;
     let containment = &server.caches.containment;
     containment.quarantine(serde_json::from_value(overrun).unwrap());
-    server
-        .leadership
-        .send_replace(Some(kontiki_base::Term::new(7)));
+    server.leadership.send_replace(Some(Term::new(7)));
     eventually("the event", || has_warning(&fake, "web", "ReconcileHung")).await;
     assert!(fake.list(Kind::ReplicaSet).is_empty());
     assert_eq!(containment.problems().len(), 1);
@@ -85,4 +91,50 @@ async fn object_that_hung_an_earlier_process_is_skipped_until_it_changes() {
     });
     eventually("the pods exist", || fake.list(Kind::Pod).len() == 2).await;
     assert!(containment.problems().is_empty() && containment.overruns().is_empty());
+}
+
+/// Panics in its first call, and fails all others.
+#[derive(Default)]
+struct BrokenProvider(AtomicBool);
+
+impl CloudProvider for BrokenProvider {
+    fn node_groups(&self, _: WallMs) -> ProviderFuture<'_, Vec<NodeGroup>> {
+        assert!(self.0.swap(true, Ordering::SeqCst), "on purpose");
+        Box::pin(async { Err(ProviderError::Failed("down".into())) })
+    }
+
+    fn increase_size<'a>(&'a self, _: &'a str, _: usize) -> ProviderFuture<'a, ()> {
+        unreachable!("there are no groups")
+    }
+
+    fn decrease_target_size<'a>(&'a self, _: &'a str, _: usize) -> ProviderFuture<'a, ()> {
+        unreachable!("there are no groups")
+    }
+
+    fn delete_instance<'a>(
+        &'a self,
+        _: &'a str,
+        _: &'a str,
+        _: Option<&'a Node>,
+    ) -> ProviderFuture<'a, ()> {
+        unreachable!("there are no groups")
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn cluster_autoscaler_survives_a_panic_and_reports_its_provider_while_it_leads() {
+    let fake = FakeApiServer::new();
+    let server = start_server(&fake.serve().await, &[], None).await;
+    let autoscaling = &server.autoscaling;
+    autoscaling.set_provider(Arc::new(BrokenProvider::default()));
+    server.leadership.send_replace(Some(Term::new(7)));
+    eventually("the provider is reported", || {
+        !autoscaling.problems().is_empty()
+    })
+    .await;
+    server.leadership.send_replace(None);
+    eventually("the report ends with the term", || {
+        autoscaling.problems().is_empty()
+    })
+    .await;
 }
