@@ -65,13 +65,25 @@ fn main() -> ExitCode {
     if matches!(cli.command, Command::Server(_) | Command::Agent(_)) {
         kontiki_cluster::memory::disable_huge_pages();
     }
+    if is_daemon(&cli.command)
+        && let Err(e) = telemetry::write_in_background()
+    {
+        eprintln!("error: cannot start the thread that writes the log: {e}");
+        return ExitCode::FAILURE;
+    }
+    let code = run(cli);
+    telemetry::flush();
+    code
+}
+
+fn run(cli: Cli) -> ExitCode {
     let runtime = match tokio::runtime::Builder::new_multi_thread()
         .enable_all()
         .build()
     {
         Ok(runtime) => runtime,
         Err(e) => {
-            eprintln!("error: cannot start the async runtime: {e}");
+            telemetry::print_line(&format!("error: cannot start the async runtime: {e}"));
             return ExitCode::FAILURE;
         }
     };
@@ -92,7 +104,8 @@ fn main() -> ExitCode {
     match outcome {
         Ok(code) => ExitCode::from(code),
         Err(e) => {
-            eprintln!("error: {}", kontiki_base::format_error_chain(&*e));
+            let message = kontiki_base::format_error_chain(&*e);
+            telemetry::print_line(&format!("error: {message}"));
             ExitCode::FAILURE
         }
     }

@@ -11,6 +11,7 @@ mod console;
 mod containers;
 mod crash;
 mod deletion;
+mod dependencies;
 mod devices;
 mod doctor;
 mod drivers;

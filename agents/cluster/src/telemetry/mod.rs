@@ -6,6 +6,12 @@
 //! OpenTelemetry's `OTEL_TRACES_SAMPLER` selects which traces are recorded: by default all, except
 //! those whose caller is not sampled. Its other variables set the service name, and the collector
 //! if no flag does.
+//!
+//! - `stderr`: keeps a service running while its standard error blocks.
+//! - `health`: problems and metrics of the log, the trace export and the process's tasks.
+
+mod health;
+mod stderr;
 
 use std::fmt::Debug;
 use std::io::IsTerminal as _;
@@ -13,6 +19,7 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
 
 use anyhow::{Context as _, Result, bail};
+pub use health::{problems, write_metrics};
 use kontiki_base::limits;
 use opentelemetry::KeyValue;
 use opentelemetry::trace::TracerProvider as _;
@@ -23,6 +30,7 @@ use opentelemetry_sdk::resource::{EnvResourceDetector, TelemetryResourceDetector
 use opentelemetry_sdk::trace::{
     BatchConfigBuilder, BatchSpanProcessor, SdkTracerProvider, SpanData, SpanExporter,
 };
+pub use stderr::{flush, print_line, write_in_background};
 use tonic::transport::{Certificate, ClientTlsConfig, Identity};
 use tracing::{Level, Metadata, Subscriber};
 use tracing_subscriber::filter::{FilterFn, LevelFilter};
@@ -150,16 +158,17 @@ fn log_layer<S: Subscriber + for<'a> LookupSpan<'a>>(
     filter: &str,
 ) -> Result<impl Layer<S> + use<S>> {
     for word in mistyped_levels(filter) {
-        eprintln!(
+        print_line(&format!(
             "warning: {word:?} in --log is not a level (error, warn, info, debug or trace), so it \
              only enables the messages of a module with that name"
-        );
+        ));
     }
     let filter = EnvFilter::try_new(filter).with_context(|| {
         format!("invalid --log filter {filter:?}; try `info` or `kontiki_store=debug`")
     })?;
     Ok(tracing_subscriber::fmt::layer()
-        .with_writer(std::io::stderr)
+        .with_writer(|| stderr::Stderr)
+        .log_internal_errors(false)
         .with_ansi(std::io::stderr().is_terminal())
         .with_filter(filter))
 }
@@ -251,7 +260,11 @@ struct LoggingExporter<E> {
 impl<E: SpanExporter> SpanExporter for LoggingExporter<E> {
     async fn export(&self, batch: Vec<SpanData>) -> OTelSdkResult {
         let spans = batch.len();
-        match self.inner.export(batch).await {
+        health::record_export_start();
+        let result = self.inner.export(batch).await;
+        let failure = result.as_ref().err().map(ToString::to_string);
+        health::record_export_end(failure);
+        match result {
             Ok(()) => match self.lost_spans.swap(0, Ordering::Relaxed) {
                 0 => {}
                 lost => {
