@@ -11,6 +11,7 @@ use std::time::Duration;
 use anyhow::{Context as _, Result, bail};
 use futures::future::LocalBoxFuture;
 use kontiki_agents::autoscale::AutoscalerState;
+use kontiki_agents::containment::FAULT_INJECTION_VARIABLE;
 use kontiki_agents::metrics::Metrics;
 use kontiki_agents::session::{self, Caller as SessionCaller, Liveness, SessionConfig};
 use kontiki_agents::{Caches, Controllers, ControllersConfig};
@@ -187,6 +188,9 @@ async fn serve(
         .snapshot()
         .devices
         .set_selector_compiler(kontiki_apiserver::device_selector);
+    if crate::telemetry::env_var(FAULT_INJECTION_VARIABLE).as_deref() == Some("1") {
+        caches.containment.enable_fault_injection();
+    }
     let autoscaling = Arc::new(AutoscalerState::default());
     args.node_groups.apply(&autoscaling)?;
     let sessions = session::service(SessionConfig {
@@ -297,6 +301,7 @@ fn extra_metrics(
             .for_each(|backups| backups.write_metrics(text));
         problem_counts.write_metrics(text);
         crate::status::write_process_metrics(text);
+        crate::telemetry::write_metrics(text);
     })
 }
 
