@@ -220,6 +220,8 @@ async fn serve(
     testbed: Option<&Testbed>,
     signals: &mut Signals,
 ) -> Result<()> {
+    let dns = testbed.map(Testbed::forward_dns).transpose()?;
+    let dns = dns.map(tokio::spawn);
     let identities = Identities::issue(layout, &state)?;
     kubeconfig::write(layout, &state, &identities.ca, &identities.admin)?;
     let mut specs = plan::process_specs(layout, &state, &identities, testbed, otlp)?;
@@ -305,6 +307,7 @@ async fn serve(
     let _ = stop_servers.send(true);
     join_supervisors(servers).await;
     pool.close().await;
+    dns.iter().for_each(tokio::task::JoinHandle::abort);
     failed.unwrap_or(Ok(()))
 }
 

@@ -95,11 +95,17 @@ pub(super) fn enable(plan: &Plan) -> Result<(), TestbedError> {
     Ok(())
 }
 
+/// Returns whether the testbed's nftables table exists. Returns false without `nft`, or without the
+/// privileges to use it.
+pub(super) fn is_enabled(plan: &Plan) -> bool {
+    nft(&format!("list table ip {}", table_name(plan))).is_ok()
+}
+
 /// Disables outbound NAT. Succeeds if it is not enabled.
 pub(super) fn disable(plan: &Plan) -> Result<(), TestbedError> {
+    remove_iptables_rules(plan)?;
     let table = table_name(plan);
     nft(&format!("table ip {table}\ndelete table ip {table}\n"))?;
-    remove_iptables_rules(plan)?;
     // Other clusters on this host may still need forwarding.
     let tables = output(Command::new("nft").args(["list", "tables", "ip"]))?;
     let in_use_by_others = tables

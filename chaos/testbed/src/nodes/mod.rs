@@ -20,6 +20,7 @@
 //! - `node`: starts and removes one node.
 //! - `standalone`: a node whose network the caller provides.
 //! - `network`, `egress`: the namespaces, the bridge and outbound NAT.
+//! - `dns`: the nodes' `resolv.conf`, and a forwarder to the host's resolvers.
 //! - `cgroup`: the cgroups of a node.
 //! - `containerd`: containerd's configuration.
 //! - `mount_points`: the host's directories over which each node mounts its own.
@@ -27,6 +28,7 @@
 
 mod cgroup;
 mod containerd;
+mod dns;
 mod egress;
 mod exec;
 mod mount_points;
@@ -165,16 +167,30 @@ impl Testbed {
         egress::disable(&self.plan).and(outcome)
     }
 
-    /// Runs [`Testbed::down`] for a data directory whose number of nodes is unknown.
+    /// Runs [`Testbed::down`] for a data directory whose number of nodes is unknown. If it has no
+    /// testbed, this needs neither root privileges nor any tool.
     ///
     /// # Errors
     /// As [`Testbed::down`].
     pub(crate) fn clean(data_dir: &Path) -> Result<(), TestbedError> {
-        Self {
-            plan: Plan::new(data_dir, 0, &[])?,
-            change_lock: Arc::default(),
+        let plan = Plan::new(data_dir, 0, &[])?;
+        let exists = network::exists(&plan)
+            || !cgroup::node_indices(&plan.prefix).is_empty()
+            || egress::is_enabled(&plan);
+        if !exists {
+            return Ok(());
         }
-        .down()
+        let change_lock = Arc::default();
+        Self { plan, change_lock }.down()
+    }
+
+    /// Returns a future that forwards the nodes' DNS queries to the host's resolvers until it is
+    /// dropped. Call this after [`Testbed::up`], inside a tokio runtime.
+    ///
+    /// # Errors
+    /// If the forwarder cannot listen on the bridge.
+    pub(crate) fn forward_dns(&self) -> Result<impl Future<Output = ()> + use<>, TestbedError> {
+        Ok(dns::Forwarder::bind(&self.plan)?.run())
     }
 
     /// Returns the planned node with this zero-based index.

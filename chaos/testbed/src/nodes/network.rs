@@ -24,6 +24,17 @@ pub(super) fn node_indices(prefix: &str) -> Vec<usize> {
         .collect()
 }
 
+/// Returns whether any namespace or interface of the testbed exists.
+pub(super) fn exists(plan: &Plan) -> bool {
+    has_uplink_device(plan)
+        || netns::exists(&plan.bridge_netns)
+        || !node_indices(&plan.prefix).is_empty()
+}
+
+fn has_uplink_device(plan: &Plan) -> bool {
+    Path::new("/sys/class/net").join(&plan.uplink).exists()
+}
+
 /// Creates the bridge and the host's uplink, unless both exist.
 pub(super) fn ensure_bridge(plan: &Plan) -> Result<(), TestbedError> {
     let Plan {
@@ -53,6 +64,8 @@ pub(super) fn ensure_bridge(plan: &Plan) -> Result<(), TestbedError> {
     if plan.network.families().contains(&IpFamily::V6) {
         let address = netns::with_subnet(plan.host_ip(IpFamily::V6));
         ip(&format!("addr add {address} dev {uplink}"))?;
+        let address = netns::with_subnet(plan.bridge_ip(IpFamily::V6));
+        ip(&format!("-n {bridge_netns} addr add {address} dev br0"))?;
     }
     ip(&format!("link set {uplink} up"))?;
     for node in &plan.nodes {
@@ -104,7 +117,7 @@ fn ensure_subnet_is_free(plan: &Plan) -> Result<(), TestbedError> {
 
 /// Removes the bridge and the uplink. Succeeds if they do not exist.
 pub(super) fn remove_bridge(plan: &Plan) -> Result<(), TestbedError> {
-    if Path::new("/sys/class/net").join(&plan.uplink).exists() {
+    if has_uplink_device(plan) {
         ip(&format!("link del {}", plan.uplink))?;
     }
     netns::delete(&plan.bridge_netns)?;

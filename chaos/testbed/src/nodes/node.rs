@@ -15,7 +15,7 @@ use kontiki_cluster::config::node_policy::development_flags;
 use super::exec::{TestbedError, output, with_path};
 use super::plan::{NodePlan, Plan};
 use super::preflight::find_cni_plugins;
-use super::{cgroup, containerd, mount_points, network};
+use super::{cgroup, containerd, dns, mount_points, network};
 use crate::host::netns;
 use crate::host::tool::ToolError;
 
@@ -37,6 +37,8 @@ const READY_POLL_INTERVAL: Duration = Duration::from_millis(50);
 /// - `$7`: the directory that is mounted on `/etc/cni/net.d`.
 /// - `$8`, `$9`: the host's CNI plugins, and the directory for the node's changes to them. Both are
 ///   overlaid on `/opt/cni/bin`.
+/// - `${10}`: the file that is mounted on `/etc/resolv.conf`. On many hosts that is a link into
+///   `/run`, so its target must be created in the node's own `/run`.
 ///
 /// All mounts become shared, as under systemd, so that later ones propagate into containers. None
 /// propagates to the host.
@@ -50,6 +52,9 @@ exec nsenter --net="$2" unshare --mount --propagation private --uts setsid sh -c
   hostname "$1"
   mount -t tmpfs -o mode=755 tmpfs /run
   mkdir -p /run/netns /run/containerd /run/lock
+  resolv=$(readlink -m /etc/resolv.conf)
+  case "$resolv" in /run/*) mkdir -p "${resolv%/*}"; : > "$resolv" ;; esac
+  [ ! -e "$resolv" ] || mount --bind "$8" "$resolv"
   mount -t tmpfs tmpfs /var/lib/cni
   mount --bind "$2" /var/lib/kubelet
   mount --bind "$5" /etc/cni/net.d
@@ -57,7 +62,7 @@ exec nsenter --net="$2" unshare --mount --propagation private --uts setsid sh -c
   [ ! -d /var/log ] || mount --bind "$3" /var/log
   mount --make-rshared /
   echo mounted > "$4"
-  exec sleep infinity' holder "$3" "$4" "$5" "$6" "$7" "$8" "$9"
+  exec sleep infinity' holder "$3" "$4" "$5" "$6" "$7" "$8" "$9" "${10}"
 "#;
 
 /// Executes a command in the node's cgroup and namespaces, keeping the PID. `$1` is `cgroup.procs`,
@@ -99,6 +104,7 @@ pub(super) fn ensure_running(plan: &Plan, node: &NodePlan) -> Result<(), Testbed
     if holder_pid(node).is_none() || !has_mounts(node) || !netns::exists(&node.netns) {
         remove(node)?;
         create_directories(node)?;
+        dns::write_resolv_conf(node, Some(dns::forwarder_ip(plan)))?;
         network::create_node(plan, node)?;
         start_holder(node)?;
     }
@@ -202,7 +208,8 @@ fn start_holder(node: &NodePlan) -> Result<(), TestbedError> {
         .arg(&ready_file)
         .arg(node.cni_conf_dir())
         .arg(plugins)
-        .arg(node.cni_bin_dir());
+        .arg(node.cni_bin_dir())
+        .arg(node.resolv_conf());
     let cni_lock = with_path(mount_points::CACHE_DIR, mount_points::acquire())?;
     spawn_detached(
         node,
@@ -299,6 +306,7 @@ pub(super) fn remove(node: &NodePlan) -> Result<(), TestbedError> {
 /// Starts a node that is not running, in a network namespace that exists.
 pub(super) fn start(node: &NodePlan) -> Result<(), TestbedError> {
     create_directories(node)?;
+    dns::write_resolv_conf(node, None)?;
     start_holder(node)?;
     ensure_containerd(node)
 }

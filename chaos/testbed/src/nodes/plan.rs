@@ -172,6 +172,11 @@ impl Plan {
         self.address(family, self.host_address.octets()[3])
     }
 
+    /// Returns the bridge's own address. It has one in IPv4 even if the nodes do not.
+    pub(super) fn bridge_ip(&self, family: IpFamily) -> IpAddr {
+        self.address(family, self.bridge_address.octets()[3])
+    }
+
     /// Returns the plan of the node with this one-based index, whether or not it is in `nodes`.
     pub(super) fn node(&self, index: usize) -> NodePlan {
         let last_octet = u8::try_from(10 + index).unwrap_or(u8::MAX - 2);
@@ -201,6 +206,11 @@ impl NodePlan {
     /// Returns the directory for containerd's images, state and configuration.
     pub(super) fn runtime_dir(&self) -> PathBuf {
         self.dir.join("containerd")
+    }
+
+    /// Returns the file that is mounted on the node's `/etc/resolv.conf`.
+    pub(super) fn resolv_conf(&self) -> PathBuf {
+        self.runtime_dir().join("resolv.conf")
     }
 
     /// Returns the directory in which the agent keeps pod volumes.

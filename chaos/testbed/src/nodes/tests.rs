@@ -329,3 +329,132 @@ fn containerd_passes_runtime_contract_tests() {
             .block_on(run_contract_tests(node));
     });
 }
+
+/// Returns a command that runs one test of this module in a process of its own.
+fn test_command(prefix: &[&str], test: &str) -> Command {
+    let mut command = Command::new(prefix[0]);
+    command
+        .args(&prefix[1..])
+        .arg(std::env::current_exe().unwrap())
+        .args(["--exact", "--nocapture", &format!("nodes::tests::{test}")])
+        .env(IN_CHILD, "1");
+    command
+}
+
+/// Set in the process that [`test_command`] starts.
+const IN_CHILD: &str = "KONTIKI_TESTBED_CHILD";
+
+#[track_caller]
+fn assert_test_passes(command: &mut Command) {
+    let output = command.output().unwrap();
+    let stdout = String::from_utf8_lossy(&output.stdout);
+    let stderr = String::from_utf8_lossy(&output.stderr);
+    assert!(stdout.contains(" 1 passed"), "{stdout}{stderr}");
+}
+
+#[test]
+fn cleaning_up_without_nodes_needs_no_tools() {
+    if std::env::var_os(IN_CHILD).is_none() {
+        let test = "cleaning_up_without_nodes_needs_no_tools";
+        return assert_test_passes(&mut test_command(&["env", "PATH=/nonexistent"], test));
+    }
+    Testbed::clean(tempfile::tempdir().unwrap().path()).unwrap();
+}
+
+/// Makes private namespaces look like a host with systemd-resolved, and runs its arguments there.
+/// `$0` is a directory for the changes to `/etc`.
+const STUB_RESOLVER_HOST: &str = r#"
+set -e
+ip link set lo up
+mount -t tmpfs tmpfs /run
+mount -t tmpfs tmpfs "$0"
+mkdir -p "$0/upper" "$0/work" /run/systemd/resolve
+mount -t overlay -o "lowerdir=/etc,upperdir=$0/upper,workdir=$0/work" overlay /etc
+printf 'nameserver 127.0.0.53\nsearch test\n' > /run/systemd/resolve/stub-resolv.conf
+ln -sf ../run/systemd/resolve/stub-resolv.conf /etc/resolv.conf
+exec "$@"
+"#;
+
+/// Returns a response that gives the name in an `A` query the address 192.0.2.7.
+fn mock_response(query: &[u8]) -> Vec<u8> {
+    let mut response = query.to_vec();
+    response[2..4].copy_from_slice(&[0x81, 0x80]);
+    if query.ends_with(b"\x08registry\x04test\0\0\x01\0\x01") {
+        response[7] = 1;
+        response.extend([0xc0, 12, 0, 1, 0, 1, 0, 0, 0, 9, 0, 4, 192, 0, 2, 7]);
+    }
+    response
+}
+
+/// Serves [`mock_response`] over UDP and TCP until the process exits.
+fn start_mock_resolver(ip: &str) {
+    use std::io::{Read as _, Write as _};
+    let udp = std::net::UdpSocket::bind((ip, 53)).unwrap();
+    let tcp = std::net::TcpListener::bind((ip, 53)).unwrap();
+    std::thread::spawn(move || {
+        let mut query = [0; 512];
+        while let Ok((length, client)) = udp.recv_from(&mut query) {
+            udp.send_to(&mock_response(&query[..length]), client)
+                .unwrap();
+        }
+    });
+    std::thread::spawn(move || {
+        for mut client in tcp.incoming().flatten() {
+            let mut length = [0; 2];
+            while client.read_exact(&mut length).is_ok() {
+                let mut query = vec![0; u16::from_be_bytes(length).into()];
+                client.read_exact(&mut query).unwrap();
+                let response = mock_response(&query);
+                let length = u16::try_from(response.len()).unwrap().to_be_bytes();
+                client
+                    .write_all(&[&length[..], &response].concat())
+                    .unwrap();
+            }
+        }
+    });
+}
+
+#[test]
+fn nodes_resolve_names_through_a_loopback_resolver_of_the_host() {
+    if std::env::var_os(IN_CHILD).is_none() {
+        if let Err(missing) = preflight() {
+            return kontiki_skip::skip(missing);
+        }
+        let scratch = tempfile::tempdir().unwrap();
+        let scratch_path = scratch.path().to_str().unwrap();
+        let prefix = [
+            "unshare",
+            "-mn",
+            "sh",
+            "-c",
+            STUB_RESOLVER_HOST,
+            scratch_path,
+        ];
+        let test = "nodes_resolve_names_through_a_loopback_resolver_of_the_host";
+        return assert_test_passes(&mut test_command(&prefix, test));
+    }
+    start_mock_resolver("127.0.0.53");
+    with_testbed(1, |testbed| {
+        testbed.up().unwrap();
+        let runtime = tokio::runtime::Runtime::new().unwrap();
+        let _entered = runtime.enter();
+        runtime.spawn(testbed.forward_dns().unwrap());
+        let assert_resolves = |options: &str| {
+            let options = format!("RES_OPTIONS={options}");
+            let lookup = ["env", &options, "getent", "hosts", "registry"];
+            let found = run_on(testbed.node(0), &lookup);
+            assert!(found.starts_with("192.0.2.7"), "{options}: {found}");
+        };
+        assert_resolves("");
+        assert_resolves("use-vc");
+
+        // The host switches to other resolvers, of which the first is down.
+        start_mock_resolver("127.0.0.1");
+        std::fs::write(
+            "/run/systemd/resolve/stub-resolv.conf",
+            "nameserver 127.0.0.2\nnameserver 127.0.0.1\n",
+        )
+        .unwrap();
+        assert_resolves("");
+    });
+}
