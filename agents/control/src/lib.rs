@@ -17,6 +17,7 @@
 //! - [`controllers`]: one file per controller, grouped by subject, and the list of all controllers.
 //! - [`autoscale`]: pod and node autoscaling.
 //! - [`failover`]: the lease on a pod that must never run twice.
+//! - [`node_silence`]: the periods in which the leader hears from no node.
 //! - [`feed`]: what each node needs to know besides its own pods.
 //! - [`proxy`]: a node's nftables rules for Services and NetworkPolicies.
 //! - [`scheduler`]: the scheduler's snapshot, filters, scores and diagnosis.
@@ -40,6 +41,7 @@ mod lazy;
 pub mod meta;
 pub mod name;
 pub mod node_affinity;
+pub mod node_silence;
 pub mod packed;
 mod pending;
 pub mod plan;

@@ -6,6 +6,7 @@
 mod delta;
 mod device_taints;
 mod graph;
+mod heartbeats;
 mod pods;
 mod service_index;
 mod volume_index;
@@ -228,6 +229,8 @@ macro_rules! cluster_state {
             pub liveness: BTreeMap<String, NodeLiveness>,
             /// When `liveness` was recorded.
             pub last_tick: WallMs,
+            /// Whether the leader hears from no node.
+            pub silence: crate::node_silence::ClusterSilence,
             /// Failover leases that the servers have revoked.
             pub revocations: Revocations,
             /// Nodes that do not exist but have pods bound to them, with the time when that was
@@ -515,6 +518,7 @@ impl ClusterState {
             self.revocations.tick(node_liveness.since_leader_ms);
         }
         self.liveness = liveness;
+        self.update_silence();
         self.last_tick = now;
         self.device_taints.tick(now);
         let nodes = &self.nodes;

@@ -70,6 +70,9 @@ fn failed_node_is_marked_before_the_pods_of_other_failed_nodes() {
         let node = json!({"metadata": {"name": name}, "status": status(ready)});
         apply(&mut state, Kind::Node, &node);
     }
+    let ready = json!({"conditions": [{"type": "Ready", "status": "True"}]});
+    let healthy = json!({"metadata": {"name": "n2"}, "status": ready});
+    apply(&mut state, Kind::Node, &healthy);
     for (n, ready) in (0..500).zip(["True", "False"].into_iter().cycle()) {
         apply(
             &mut state,
@@ -77,14 +80,18 @@ fn failed_node_is_marked_before_the_pods_of_other_failed_nodes() {
             &pod(&format!("p{n}"), &status(ready)),
         );
     }
-    let silent = |name: &str| {
+    let liveness = |name: &str| {
         let liveness = NodeLiveness {
-            heartbeat_age_ms: None,
+            heartbeat_age_ms: (name == "n2").then_some(0),
             since_leader_ms: 600_000,
         };
         (name.to_owned(), liveness)
     };
-    controllers::tick(&mut state, WallMs(0), ["n0", "n1"].map(silent).into());
+    controllers::tick(
+        &mut state,
+        WallMs(0),
+        ["n0", "n1", "n2"].map(liveness).into(),
+    );
     let names = written_names(&lifecycle::CONTROLLER, &mut state);
     assert_eq!(names[..3], ["n0", "n1", "p0"]);
     assert_eq!(state.pods.unpacked_count(), 250);

@@ -11,7 +11,7 @@ use kontiki_control::failover::{ANNOTATION, FailoverLease};
 use kontiki_control::{Kind, meta};
 use serde_json::{Value, json};
 
-use crate::common::{Cluster, deployment, is_active, merge};
+use crate::common::{Cluster, deployment, is_active, is_ready, merge};
 
 /// A Deployment with one pod, whose node the tests make unreachable.
 struct Fixture {
@@ -261,4 +261,114 @@ fn invalid_failover_annotation_records_warning() {
             "{invalid}"
         );
     }
+}
+
+/// A Deployment with a pod on each node, and the time of each node's last heartbeat.
+struct Outage {
+    cluster: Cluster,
+    now_ms: u64,
+    last_heartbeat_ms: [u64; 3],
+}
+
+impl Outage {
+    const NODES: [&str; 3] = ["n0", "n1", "n2"];
+
+    fn new() -> Self {
+        let mut cluster = Cluster::new(1);
+        cluster.apply(deployment(3, json!(1), json!(0), "v1"));
+        cluster.settle(|_| true, |_| {});
+        let outage = Self {
+            cluster,
+            now_ms: 60_000,
+            // Heartbeats are not in step, so the grace periods end at different ticks.
+            last_heartbeat_ms: [60_000, 59_400, 58_800],
+        };
+        assert_eq!(outage.nodes_with_ready_pods(), Self::NODES);
+        outage
+    }
+
+    /// Advances the clock. The first `connected` nodes send heartbeats and report that they are
+    /// ready.
+    fn advance(&mut self, seconds: u64, connected: usize) {
+        for _ in 0..seconds * 2 {
+            self.now_ms += 500;
+            self.cluster.now.0 += 500;
+            self.last_heartbeat_ms[..connected].fill(self.now_ms);
+            let liveness = self.last_heartbeat_ms.map(|at| NodeLiveness {
+                heartbeat_age_ms: Some(self.now_ms - at),
+                since_leader_ms: self.now_ms,
+            });
+            let liveness = Self::NODES.map(str::to_owned).into_iter().zip(liveness);
+            let requests = controllers::tick(
+                &mut self.cluster.state,
+                self.cluster.now,
+                liveness.collect(),
+            );
+            self.cluster.queue.extend(requests);
+            for name in &Self::NODES[..connected] {
+                let mut node = self.cluster.get(Kind::Node, name).unwrap().clone();
+                node["status"]["conditions"] = json!([{ "type": "Ready", "status": "True" }]);
+                self.cluster.set_status(Kind::Node, node);
+            }
+            while self.cluster.step() {}
+        }
+    }
+
+    fn nodes_with_ready_pods(&self) -> Vec<&str> {
+        let pods = self.cluster.pods();
+        let ready = pods.filter(|pod| is_active(pod) && is_ready(pod));
+        let mut nodes: Vec<&str> = ready
+            .map(|pod| pod["spec"]["nodeName"].as_str().unwrap())
+            .collect();
+        nodes.sort_unstable();
+        nodes
+    }
+
+    #[track_caller]
+    fn assert_pods_are_untouched(&self) {
+        assert_eq!(self.nodes_with_ready_pods(), Self::NODES);
+        assert_eq!(self.cluster.pods().count(), 3);
+    }
+}
+
+#[test]
+fn leader_that_hears_no_node_marks_the_nodes_but_not_their_pods() {
+    let mut outage = Outage::new();
+    outage.advance(600, 0);
+    outage.assert_pods_are_untouched();
+    for name in Outage::NODES {
+        let node = outage.cluster.state.node(name).unwrap();
+        assert_eq!(meta::node_condition_status(node, "Ready"), "Unknown");
+    }
+}
+
+#[test]
+fn nodes_that_return_one_by_one_keep_their_pods() {
+    for (silence, gap) in [(20, 3), (20, 15), (4, 3)] {
+        let mut outage = Outage::new();
+        outage.advance(silence, 0);
+        for connected in 1..=3 {
+            outage.advance(gap, connected);
+        }
+        outage.assert_pods_are_untouched();
+    }
+}
+
+#[test]
+fn node_that_does_not_return_loses_its_pods_after_a_new_grace_period() {
+    let mut outage = Outage::new();
+    outage.advance(20, 0);
+    outage.advance(19, 2);
+    outage.assert_pods_are_untouched();
+    outage.advance(4, 2);
+    assert_eq!(outage.nodes_with_ready_pods(), ["n0", "n1"]);
+}
+
+#[test]
+fn node_that_has_returned_has_its_usual_grace_period() {
+    let mut outage = Outage::new();
+    outage.advance(20, 0);
+    outage.advance(2, 2);
+    outage.advance(7, 1);
+    assert_eq!(outage.nodes_with_ready_pods(), ["n0", "n2"]);
 }

@@ -4,6 +4,9 @@
 //! It uses one key for the whole cluster, because the eviction rate depends on how many other nodes
 //! are not ready. Only a limited number of nodes per zone get a NoExecute taint in ten seconds, and
 //! none do while all nodes appear to be down.
+//!
+//! A leader that [hears from no node](crate::node_silence) may itself be at fault. It marks the
+//! nodes, but leaves their pods alone.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -43,9 +46,6 @@ const EVICTION_PERIOD: Duration = Duration::from_secs(10);
 const SECONDARY_EVICTION_PERIOD: Duration = Duration::from_secs(100);
 /// A zone with at most this many nodes stops evictions while it is partially disrupted.
 const LARGE_ZONE_THRESHOLD: usize = 50;
-/// The minimum grace period of a kubelet, which renews its Lease only every ten seconds. This is the
-/// default of upstream's `--node-monitor-grace-period`.
-const KUBELET_GRACE_PERIOD: Duration = Duration::from_secs(50);
 const MAX_ACTIONS_PER_PLAN: usize = 200;
 /// A node with this label does not count toward the health of its zone.
 const EXCLUDE_DISRUPTION_LABEL: &str = "node.kubernetes.io/exclude-disruption";
@@ -80,25 +80,21 @@ struct Zone {
     eviction_times_ms: Vec<i64>,
 }
 
-fn grace_period(state: &ClusterState, node: &Node) -> Duration {
-    if meta::runs_kubelet(node) {
-        KUBELET_GRACE_PERIOD.max(state.settings.node_grace_period)
-    } else {
-        state.settings.node_grace_period
-    }
-}
-
 /// Returns whether the node has sent no heartbeat for longer than its grace period.
 fn is_unresponsive(state: &ClusterState, node: &Node) -> bool {
     let Some(liveness) = state.liveness.get(meta::name(&node.metadata)) else {
         return false;
     };
+    let may_still_return = |silence| state.silence.may_still_return(silence);
+    if state.node_silence(node).is_some_and(may_still_return) {
+        return false;
+    }
     let never_reported = liveness.heartbeat_age_ms.is_none()
         && meta::node_condition_status(node, "Ready").is_empty();
     let grace = if never_reported {
         state.settings.node_startup_grace_period
     } else {
-        grace_period(state, node)
+        state.grace_period(node)
     };
     let is_new = |created| {
         let age_ms = state.last_tick.0.abs_diff(meta::millis(created));
@@ -190,9 +186,10 @@ pub fn reconcile(input: &Input<'_>) -> Plan {
             // The next reconcile derives the taints from the conditions that this write sets.
             continue;
         }
-        if !unresponsive && meta::node_condition_status(node, "Ready") == "Unknown" {
-            // If the node stays unresponsive, no object changes, so nothing else would enqueue this
-            // key.
+        let is_unknown = meta::node_condition_status(node, "Ready") == "Unknown";
+        let is_lost = unresponsive && !input.state.silence.is_total();
+        if is_unknown && !is_lost {
+            // No object changes when the doubt ends, so nothing else would enqueue this key.
             plan.requeue_after(Duration::from_secs(1));
         }
         if let Some(zone) = zones.get_mut(&zone_of(node)) {
@@ -208,7 +205,7 @@ pub fn reconcile(input: &Input<'_>) -> Plan {
                 &mut plan,
             );
         }
-        if unresponsive && meta::node_condition_status(node, "Ready") == "Unknown" {
+        if is_unknown && is_lost {
             unreachable.push(node);
         }
     }
@@ -239,21 +236,21 @@ enum EvictionHold {
     All,
 }
 
-/// Decides which evictions to suspend for a node that is marked Unknown but is not currently
-/// unresponsive.
+/// Decides which evictions to suspend for a node that is marked Unknown but may not be lost.
 ///
 /// A node that sends heartbeats again is about to update its conditions, so its NoExecute taint is
-/// removed. A node for which a new leader's grace period is still running keeps its taint:
-/// otherwise every election would restart the `tolerationSeconds` of its pods.
+/// removed. A node for which a new grace period is still running keeps its taint: otherwise every
+/// election would restart the `tolerationSeconds` of its pods.
 fn eviction_hold(state: &ClusterState, node: &Node) -> EvictionHold {
-    if is_unresponsive(state, node) || meta::node_condition_status(node, "Ready") != "Unknown" {
+    let is_lost = is_unresponsive(state, node) && !state.silence.is_total();
+    if is_lost || meta::node_condition_status(node, "Ready") != "Unknown" {
         return EvictionHold::None;
     }
     let age = state
         .liveness
         .get(meta::name(&node.metadata))
         .and_then(|liveness| liveness.heartbeat_age_ms);
-    if age.is_some_and(|age| u128::from(age) <= grace_period(state, node).as_millis()) {
+    if age.is_some_and(|age| u128::from(age) <= state.grace_period(node).as_millis()) {
         EvictionHold::All
     } else {
         EvictionHold::New
