@@ -44,8 +44,7 @@ fn hello(node: &str, labels: &Value) -> Up {
         node_name: node.into(),
         boot: 1,
         node_json: object.to_string().into(),
-        agent_address: String::new(),
-        pods_checksum: 0,
+        ..Hello::default()
     })
 }
 
@@ -140,6 +139,7 @@ async fn session_service_rejects_callers_other_than_node_and_servers() {
                     user,
                     LivenessRequest {
                         node_name: "other".into(),
+                        ..LivenessRequest::default()
                     },
                 ))
                 .await
@@ -176,6 +176,7 @@ async fn session_service_rejects_callers_other_than_node_and_servers() {
     session_client(&cluster, Some(NODE_1_CERT))
         .liveness(LivenessRequest {
             node_name: "node-1".into(),
+            ..LivenessRequest::default()
         })
         .await
         .unwrap();
@@ -285,6 +286,7 @@ async fn node_stays_alive_while_its_session_is_slow_to_start() {
     tokio::time::sleep(std::time::Duration::from_secs(5)).await;
     let request = LivenessRequest {
         node_name: "slow".into(),
+        ..LivenessRequest::default()
     };
     let liveness = client.liveness(request).await.unwrap().into_inner();
     assert!(!cluster.kubectl(&["get", "node", "slow"]).success);
@@ -306,6 +308,7 @@ async fn attempts_of_a_rejected_node_are_not_heartbeats() {
     }
     let request = LivenessRequest {
         node_name: "Invalid_Name".into(),
+        ..LivenessRequest::default()
     };
     let liveness = client.liveness(request).await.unwrap().into_inner();
     assert!(liveness.last_heartbeat_age_ms >= 2_000, "{liveness:?}");

@@ -45,8 +45,7 @@ impl<'a> HeartbeatNode<'a> {
                 node_name: name,
                 boot: 1,
                 node_json: object.to_string().into(),
-                agent_address: String::new(),
-                pods_checksum: 0,
+                ..Hello::default()
             };
             let (mut sender, messages) = mpsc::channel(1);
             sender
