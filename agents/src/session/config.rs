@@ -18,6 +18,9 @@ pub struct SessionConfig {
     pub caches: Arc<Caches>,
     /// `Some(term)` while the local member is the leader and is in contact with a quorum.
     pub leadership: watch::Receiver<Option<Term>>,
+    /// While this is false, the server keeps no node sessions or feeds, so that agents use other
+    /// servers. It still accepts relayed heartbeats.
+    pub is_fit: watch::Receiver<bool>,
     /// Node heartbeats, shared with the controllers.
     pub liveness: Arc<Liveness>,
     /// Usage samples and HPA decisions, shared with the autoscalers.

@@ -26,10 +26,16 @@ pub struct LastHeartbeat {
     pub usage: Option<NodeUsage>,
 }
 
+struct Entry {
+    last: LastHeartbeat,
+    /// The agent and the time of the last heartbeat that came from another agent than `last`.
+    other_agent: Option<(u64, MonoTime)>,
+}
+
 /// The last heartbeat of each node, by node name.
 pub struct Liveness {
     env: Arc<dyn Env>,
-    nodes: Mutex<BTreeMap<String, LastHeartbeat>>,
+    nodes: Mutex<BTreeMap<String, Entry>>,
 }
 
 impl std::fmt::Debug for Liveness {
@@ -48,7 +54,7 @@ impl Liveness {
         }
     }
 
-    fn lock(&self) -> std::sync::MutexGuard<'_, BTreeMap<String, LastHeartbeat>> {
+    fn lock(&self) -> std::sync::MutexGuard<'_, BTreeMap<String, Entry>> {
         // Poisoning can be ignored: the map holds plain values, so a panic cannot leave it
         // half-updated.
         self.nodes.lock().unwrap_or_else(PoisonError::into_inner)
@@ -60,34 +66,53 @@ impl Liveness {
         let received_at = MonoTime(self.env.now_mono().0.saturating_sub(age));
         let mut nodes = self.lock();
         let is_full = nodes.len() >= limits::MAX_LIVENESS_NODES;
+        let mut heartbeat = LastHeartbeat {
+            boot,
+            received_at,
+            usage,
+        };
         match nodes.get_mut(node) {
-            // A relayed heartbeat may be older than one that this server received directly.
-            Some(last) if last.received_at >= received_at => true,
-            Some(last) => {
-                *last = LastHeartbeat {
-                    boot,
-                    received_at,
-                    usage: usage.or_else(|| last.usage.take()),
-                };
-                true
+            Some(Entry { last, other_agent }) => {
+                // A relayed heartbeat may be older than one that this server received directly.
+                if received_at > last.received_at {
+                    heartbeat.usage = usage.or(last.usage);
+                    std::mem::swap(last, &mut heartbeat);
+                }
+                let is_outdated = |(boot, at)| boot == last.boot || at < heartbeat.received_at;
+                if heartbeat.boot != last.boot && other_agent.is_none_or(is_outdated) {
+                    *other_agent = Some((heartbeat.boot, heartbeat.received_at));
+                }
             }
-            None if is_full => false,
+            None if is_full => return false,
             None => {
-                nodes.insert(
-                    node.to_owned(),
-                    LastHeartbeat {
-                        boot,
-                        received_at,
-                        usage,
-                    },
-                );
-                true
+                let entry = Entry {
+                    last: heartbeat,
+                    other_agent: None,
+                };
+                nodes.insert(node.to_owned(), entry);
             }
         }
+        true
     }
 
     pub fn get(&self, node: &str) -> Option<LastHeartbeat> {
-        self.lock().get(node).cloned()
+        self.lock().get(node).map(|entry| entry.last.clone())
+    }
+
+    /// Returns the agent and the age of the node's last heartbeat that is not from `except_boot`.
+    pub(super) fn last_except(
+        &self,
+        node: &str,
+        except_boot: Option<u64>,
+    ) -> Option<(u64, Duration)> {
+        let nodes = self.lock();
+        let Entry { last, other_agent } = nodes.get(node)?;
+        let (boot, received_at) = if except_boot == Some(last.boot) {
+            (*other_agent)?
+        } else {
+            (last.boot, last.received_at)
+        };
+        Some((boot, self.env.now_mono().since(received_at)))
     }
 
     /// Returns the age of a node's last heartbeat.
@@ -95,7 +120,7 @@ impl Liveness {
         let now = self.env.now_mono();
         self.lock()
             .get(node)
-            .map(|last| now.since(last.received_at))
+            .map(|entry| now.since(entry.last.received_at))
     }
 
     /// Returns the age of every node's last heartbeat.
@@ -103,7 +128,7 @@ impl Liveness {
         let now = self.env.now_mono();
         self.lock()
             .iter()
-            .map(|(name, last)| (name.clone(), now.since(last.received_at)))
+            .map(|(name, entry)| (name.clone(), now.since(entry.last.received_at)))
             .collect()
     }
 
@@ -112,7 +137,7 @@ impl Liveness {
     pub fn prune(&self, max_age: Duration, is_known: impl Fn(&str) -> bool) {
         let now = self.env.now_mono();
         self.lock()
-            .retain(|name, last| is_known(name) || now.since(last.received_at) <= max_age);
+            .retain(|name, entry| is_known(name) || now.since(entry.last.received_at) <= max_age);
     }
 }
 
@@ -134,5 +159,17 @@ mod tests {
         assert!(liveness.get("n1").is_some());
         liveness.prune(Duration::ZERO, |_| false);
         assert!(liveness.age("n1").is_none_or(|age| age.is_zero()));
+    }
+
+    #[test]
+    fn heartbeats_of_one_agent_do_not_hide_those_of_another() {
+        let liveness = Liveness::new(Arc::new(SystemEnv::new()));
+        let other_than = |boot| liveness.last_except("n1", Some(boot)).map(|(boot, _)| boot);
+        liveness.record("n1", 1, Duration::from_secs(60), None);
+        assert_eq!(other_than(1), None);
+        for _ in 0..2 {
+            liveness.record("n1", 2, Duration::ZERO, None);
+        }
+        assert_eq!([other_than(1), other_than(2)], [Some(2), Some(1)]);
     }
 }

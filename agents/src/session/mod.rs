@@ -11,6 +11,7 @@
 //! - `liveness`: the time of each node's last heartbeat.
 //! - `start_gate`: limits how many sessions start at the same time.
 //! - `register`: registers the Node from `Hello`, and updates its conditions.
+//! - `machine`, `duplicate`: refuse a second machine that claims to be the same node.
 //! - `pods`: builds the pod sets that are sent to the agent.
 //! - `feed`: serves the node feed, a second stream with Services, nodes and NetworkPolicies.
 //! - `statuses`: writes the pod statuses that the agent reports.
@@ -18,15 +19,19 @@
 //!   them.
 //! - `response_body`: encodes the two response streams without long-lived buffers.
 //! - `relay`: forwards heartbeats from followers to the leader.
+//! - `reports`: asks all servers what they have heard from a node.
 //! - `usage`: forwards usage samples and usage queries to the leader.
 
 mod auth;
 mod config;
+mod duplicate;
 mod feed;
 mod liveness;
+mod machine;
 mod pods;
 mod register;
 mod relay;
+mod reports;
 mod response_body;
 mod start_gate;
 mod status_patch;
@@ -41,8 +46,13 @@ use std::time::Duration;
 
 pub use auth::{Authorize, Caller, Denied};
 pub use config::SessionConfig;
+pub use duplicate::DUPLICATE_AGENT;
+use duplicate::Takeover;
+use futures::{StreamExt as _, stream};
+use kontiki_base::object::ObjectKey;
 use kontiki_base::{BoxFuture, Code, limits};
 use kontiki_client::{AbortOnDrop, ApiError, Client, ConfigError};
+use kontiki_control::Kind;
 use kontiki_proto::node::agent_message::Message as Up;
 use kontiki_proto::node::node_session_server::{NodeSession, NodeSessionServer};
 use kontiki_proto::node::server_message::Message as Down;
@@ -52,23 +62,29 @@ use kontiki_proto::node::{
     UsageResponse, Welcome,
 };
 pub use liveness::{HEARTBEAT_INTERVAL, LastHeartbeat, Liveness};
+use machine::Machine;
+use register::Registration;
 use relay::HeartbeatRelay;
+use reports::Reporter;
 pub use response_body::SessionServer;
 use response_body::{Placeholder, respond};
-use tokio::sync::mpsc;
+use tokio::sync::{SemaphorePermit, mpsc, watch};
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::{Request, Response, Status, Streaming};
 
-use crate::informer::PodSubscription;
+use crate::informer::{Caches, PodSubscription};
 
 /// Maximum size of a message from an agent. The largest is a full batch of pod statuses.
 const MAX_AGENT_MESSAGE_BYTES: usize = 16 << 20;
 /// An agent gives up after 5 s without `Welcome`, and then after three unacknowledged heartbeats.
 const MAX_HEARTBEATS_WHILE_STARTING: u32 = 8;
+/// How long a session may be starting on a server that cannot relay its heartbeats.
+const UNRELAYED_START_TIMEOUT: Duration = Duration::from_secs(2);
 
 struct Shared {
     config: SessionConfig,
     relay: Arc<HeartbeatRelay>,
+    reporter: Arc<Reporter>,
     usage: Arc<usage::UsageRelay>,
     feed: feed::FeedService,
     status_writes: statuses::WriteLimit,
@@ -82,6 +98,7 @@ pub struct SessionService {
     shared: Arc<Shared>,
     /// The heartbeat and usage relay tasks, which stop when the last clone is dropped.
     _relays: Arc<[AbortOnDrop; 2]>,
+    _monitor: Arc<AbortOnDrop>,
 }
 
 /// Creates the gRPC service. Must be called inside a tokio runtime, because it starts the relays to
@@ -94,7 +111,11 @@ pub fn service(
         AbortOnDrop::spawn(&config.caches.env, "heartbeat-relay", relay.clone().run());
     let usage = Arc::new(usage::UsageRelay::new(&config)?);
     let usage_task = AbortOnDrop::spawn(&config.caches.env, "sample-relay", usage.clone().run());
+    let reporter = Arc::new(Reporter::new(&config)?);
+    let monitor = monitor_nodes(config.caches.clone(), reporter.clone());
+    let monitor = AbortOnDrop::spawn(&config.caches.env, "node-monitor", monitor);
     let shared = Arc::new(Shared {
+        reporter,
         feed: feed::FeedService::start(config.caches.clone()),
         config,
         relay,
@@ -106,10 +127,33 @@ pub fn service(
     let sessions = SessionService {
         shared,
         _relays: Arc::new([heartbeat_task, usage_task]),
+        _monitor: Arc::new(monitor),
     };
     let server =
         NodeSessionServer::new(sessions).max_decoding_message_size(MAX_AGENT_MESSAGE_BYTES);
     Ok(SessionServer(server))
+}
+
+async fn monitor_nodes(caches: Arc<Caches>, reporter: Arc<Reporter>) {
+    tokio::join!(
+        reporter.fetch_overdue_heartbeats(),
+        duplicate::expire_conditions(&caches, &reporter)
+    );
+}
+
+fn unfit_error() -> Status {
+    Status::unavailable("the server is not fit to serve nodes; see `kontiki status`")
+}
+
+fn ensure_fit(is_fit: &watch::Receiver<bool>) -> Result<(), Status> {
+    is_fit.borrow().then_some(()).ok_or_else(unfit_error)
+}
+
+/// Completes when the server is unfit. If the sender is gone, its last value stays in force.
+async fn wait_until_unfit(mut is_fit: watch::Receiver<bool>) {
+    if is_fit.wait_for(|is_fit| !is_fit).await.is_err() {
+        std::future::pending().await
+    }
 }
 
 #[tonic::async_trait]
@@ -134,6 +178,8 @@ impl NodeSession for SessionService {
             return Err(Status::invalid_argument("Hello has no node name"));
         }
         (self.shared.config.authorize)(&extensions, Caller::Node(&hello.node_name))?;
+        let is_fit = self.shared.config.is_fit.clone();
+        ensure_fit(&is_fit)?;
         let server_client = &self.shared.config.caches.client;
         // Mutant M94: the session writes with the server's identity instead of impersonating the
         // node.
@@ -148,6 +194,7 @@ impl NodeSession for SessionService {
         let session = Session {
             shared: self.shared.clone(),
             client,
+            machine: Machine::of_agent(&hello.node_json),
             hello,
             outbound,
         };
@@ -164,6 +211,7 @@ impl NodeSession for SessionService {
                 let node = session.hello.node_name.clone();
                 let outcome = tokio::select! {
                     outcome = session.run(inbound) => outcome,
+                    () = wait_until_unfit(is_fit) => Err(unfit_error()),
                     () = caches.wait_stopped() => {
                         Err(Status::unavailable("the server is shutting down"))
                     }
@@ -188,23 +236,32 @@ impl NodeSession for SessionService {
         if request.node_name.is_empty() {
             return Err(Status::invalid_argument("FeedRequest has no node name"));
         }
-        Ok(respond(self.shared.feed.open(request)?))
+        let is_fit = self.shared.config.is_fit.clone();
+        ensure_fit(&is_fit)?;
+        let updates = self.shared.feed.open(request)?;
+        let updates = updates.take_until(wait_until_unfit(is_fit.clone()));
+        let error = stream::once(async move { ensure_fit(&is_fit).err().map(Err) });
+        Ok(respond(updates.chain(error.filter_map(std::future::ready))))
     }
 
     async fn liveness(
         &self,
         request: Request<LivenessRequest>,
     ) -> Result<Response<LivenessResponse>, Status> {
-        let (_, extensions, LivenessRequest { node_name: name }) = request.into_parts();
+        let (_, extensions, request) = request.into_parts();
+        if !request.node_names.is_empty() {
+            (self.shared.config.authorize)(&extensions, Caller::Server)?;
+            return Ok(Response::new(self.shared.reporter.report(&request)));
+        }
+        let name = request.node_name;
         (self.shared.config.authorize)(&extensions, Caller::Node(&name))?;
         let age = self.shared.config.liveness.age(&name);
         let pod_cidr = register::pod_cidr(&self.shared.config.caches, &name);
-        let last_heartbeat_age_ms =
-            age.map_or(0, |a| u64::try_from(a.as_millis()).unwrap_or(u64::MAX));
         Ok(Response::new(LivenessResponse {
             known: age.is_some(),
-            last_heartbeat_age_ms,
+            last_heartbeat_age_ms: age.map_or(0, reports::to_millis),
             pod_cidr,
+            ..LivenessResponse::default()
         }))
     }
 
@@ -272,6 +329,9 @@ impl Drop for SessionPermit {
 enum PendingWrite {
     Statuses(PodStatusBatch),
     Conditions(Vec<serde_json::Value>),
+    /// Ends the session if another machine has taken the node over. The cache says so, but it may
+    /// be behind.
+    CheckMachine,
 }
 
 /// Completes when the write in progress does, and never if there is none.
@@ -295,19 +355,54 @@ struct Session {
     /// Impersonates the node.
     client: Client,
     hello: Hello,
+    machine: Option<Machine>,
     outbound: mpsc::Sender<Result<ServerMessage, Status>>,
 }
 
 impl Session {
+    /// Returns whether the cached Node is registered to another machine than the agent's.
+    fn is_contested(&self) -> bool {
+        let caches = &self.shared.config.caches;
+        let differs = |own: &Machine| own.differs_from_cache(caches, &self.hello.node_name);
+        self.machine.as_ref().is_some_and(differs)
+    }
+
+    /// Registers the node. Returns the agent's conditions, and the permit to start the session.
+    async fn register(&self) -> Result<(Vec<serde_json::Value>, SemaphorePermit<'_>), Status> {
+        let caches = &self.shared.config.caches;
+        let gate = &self.shared.start_gate;
+        let mut replaces = None;
+        loop {
+            let permit = gate.enter(caches).await?;
+            let registered =
+                register::register_node(caches, &self.client, &self.hello, replaces.as_ref()).await;
+            gate.record_registration(&self.hello.node_name, registered.as_ref().err());
+            let from = match registered.map_err(|e| session_error(&e))? {
+                Registration::Done(conditions) => return Ok((conditions, permit)),
+                Registration::Taken(machine) => machine,
+            };
+            drop(permit);
+            let (None, Some(to)) = (&replaces, &self.machine) else {
+                return Err(taken_over_error(&from));
+            };
+            let takeover = Takeover {
+                caches,
+                reporter: &self.shared.reporter,
+                client: &self.client,
+                hello: &self.hello,
+                from: &from,
+                to,
+            };
+            takeover.check().await?;
+            replaces = Some(from);
+        }
+    }
+
     /// Registers the node, and sends it `Welcome` and its pods.
     async fn start(&self) -> Result<Started, Status> {
         let config = &self.shared.config;
         let caches = &config.caches;
-        let _starting = self.shared.start_gate.enter(caches).await?;
-        let registered = register::register_node(caches, &self.client, &self.hello).await;
-        let gate = &self.shared.start_gate;
-        gate.record_registration(&self.hello.node_name, registered.as_ref().err());
-        let conditions = registered.map_err(|e| session_error(&e))?;
+        let (conditions, _starting) = self.register().await?;
         let subscription = caches.subscriptions.subscribe(&self.hello.node_name);
         let pod_cidr = register::pod_cidr(caches, &self.hello.node_name);
         let heartbeat_ms = u32::try_from(config.heartbeat_interval.as_millis()).unwrap_or(u32::MAX);
@@ -328,12 +423,20 @@ impl Session {
     }
 
     /// Records heartbeats for an agent that waits for its session to start, so that a busy server
-    /// does not look like a dead node. Fails when the agent disconnects.
+    /// does not look like a dead node. Fails when the agent disconnects, or should try another
+    /// server because those heartbeats do not reach the leader.
     async fn keep_node_alive(&self) -> Result<Infallible, Status> {
         let config = &self.shared.config;
         // A dead machine does not close its connection, so the waiting counts only for a while.
+        let mut unrelayed_for = Duration::ZERO;
         for _ in 0..MAX_HEARTBEATS_WHILE_STARTING {
-            if !self.shared.start_gate.was_rejected(&self.hello.node_name) {
+            if !self.shared.start_gate.was_rejected(&self.hello.node_name) && !self.is_contested() {
+                if self.shared.relay.is_leader_up_to_date() {
+                    unrelayed_for = Duration::ZERO;
+                } else if unrelayed_for >= UNRELAYED_START_TIMEOUT {
+                    return Err(Status::unavailable("the server cannot reach the leader"));
+                }
+                unrelayed_for += config.heartbeat_interval;
                 self.record_heartbeat(None)?;
             }
             tokio::select! {
@@ -395,6 +498,11 @@ impl Session {
                         if changed || (is_outdated && !already_queued) {
                             pending_writes.retain(|w| !matches!(w, PendingWrite::Conditions(_)));
                             pending_writes.push_back(PendingWrite::Conditions(conditions.clone()));
+                        }
+                        let is_checking =
+                            matches!(pending_writes.front(), Some(PendingWrite::CheckMachine));
+                        if !is_checking && self.is_contested() {
+                            pending_writes.push_front(PendingWrite::CheckMachine);
                         }
                         self.send(Down::Ack(HeartbeatAck {
                             seq: heartbeat.seq,
@@ -473,6 +581,16 @@ impl Session {
                 }
                 Ok(())
             }
+            PendingWrite::CheckMachine => {
+                let stored = self.client.get(Kind::Node, &ObjectKey::new("", node)).await;
+                let stored = stored.and_then(|node| node.parse());
+                match Machine::of_node(&stored.map_err(|e| session_error(&e))?) {
+                    Some(other) if Some(&other) != self.machine.as_ref() => {
+                        Err(taken_over_error(&other))
+                    }
+                    _ => Ok(()),
+                }
+            }
         }
     }
 
@@ -529,4 +647,8 @@ fn session_error(error: &ApiError) -> Status {
         Code::Forbidden => Status::permission_denied(error.to_string()),
         _ => Status::unavailable(error.to_string()),
     }
+}
+
+fn taken_over_error(machine: &Machine) -> Status {
+    Status::aborted(format!("the machine {machine} has taken the node over"))
 }

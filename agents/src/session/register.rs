@@ -9,6 +9,7 @@ use kontiki_control::plan::PatchType;
 use kontiki_proto::node::Hello;
 use serde_json::{Map, Value, json};
 
+use super::machine::{self, Machine};
 use crate::informer::Caches;
 
 /// The fields of the Node status that the agent owns. Conditions are merged separately.
@@ -70,12 +71,21 @@ pub(super) fn parse_conditions(json: &[u8]) -> Result<Vec<Value>, InvalidConditi
     }
 }
 
-/// Creates or updates the Node, and returns the conditions that the agent reported in `hello`.
+pub(super) enum Registration {
+    /// Holds the conditions that the agent reported in `Hello`.
+    Done(Vec<Value>),
+    /// Nothing was written, because the node is registered to this other machine.
+    Taken(Machine),
+}
+
+/// Creates or updates the Node, if it is registered to the agent's machine, to `replaces` or to
+/// none.
 pub(super) async fn register_node(
     caches: &Caches,
     client: &Client,
     hello: &Hello,
-) -> Result<Vec<Value>, ApiError> {
+    replaces: Option<&Machine>,
+) -> Result<Registration, ApiError> {
     let op = format!("register node {}", hello.node_name);
     let invalid = |message: String| ApiError::new(op.as_str(), Code::Invalid, message);
     let mut node: Value = serde_json::from_slice(&hello.node_json)
@@ -89,6 +99,14 @@ pub(super) async fn register_node(
         .as_array()
         .cloned()
         .unwrap_or_default();
+    let own = Machine::of_agent(&hello.node_json);
+    if let Some(own) = &own {
+        let annotations = &mut node["metadata"]["annotations"];
+        if !annotations.is_object() {
+            *annotations = json!({});
+        }
+        annotations[machine::ANNOTATION] = own.as_annotation().into();
+    }
     let key = ObjectKey::new("", hello.node_name.clone());
     for _ in 0..3 {
         let stored: Value = match client.get(Kind::Node, &key).await {
@@ -104,9 +122,15 @@ pub(super) async fn register_node(
             }
             Err(e) => return Err(e),
         };
+        if let (Some(own), Some(registered)) = (&own, Machine::of_node(&stored))
+            && registered != *own
+            && Some(&registered) != replaces
+        {
+            return Ok(Registration::Taken(registered));
+        }
         match update_node(caches, client, &key, &stored, &node).await {
             Err(e) if e.code == Code::Conflict => {}
-            other => return other.map(|()| conditions),
+            other => return other.map(|()| Registration::Done(conditions)),
         }
     }
     Err(ApiError::new(
@@ -140,6 +164,10 @@ async fn update_node(
         changes["spec"] = json!({ "providerID": provider_id });
     }
     let has_changes = !metadata.is_empty() || sets_provider_id;
+    // Of two machines that claim the node at the same time, only one may succeed.
+    if changes["metadata"]["annotations"][machine::ANNOTATION].is_string() {
+        changes["metadata"]["resourceVersion"] = stored["metadata"]["resourceVersion"].clone();
+    }
     if has_changes {
         client
             .patch(Kind::Node, key, "", PatchType::Merge, &changes)
@@ -248,7 +276,7 @@ pub(super) async fn write_conditions(
         let mut stored: Value = client.get(Kind::Node, &key).await?.parse()?;
         // A Node that was deleted and created again during the session has lost its whole status.
         if stored["status"]["allocatable"].is_null() {
-            register_node(caches, client, hello).await?;
+            register_node(caches, client, hello, None).await?;
             stored = client.get(Kind::Node, &key).await?.parse()?;
         }
         let now = kontiki_control::meta::rfc3339(caches.env.now_wall());
