@@ -9,6 +9,7 @@
 mod common;
 mod containment;
 mod slow_webhooks;
+mod node_sessions;
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -43,6 +44,7 @@ struct TestServer {
     caches: Arc<Caches>,
     autoscaling: Arc<AutoscalerState>,
     leadership: watch::Sender<Option<Term>>,
+    is_fit: watch::Sender<bool>,
     url: String,
     /// Stops the caches, as a server shutdown does.
     stop: Arc<Notify>,
@@ -80,8 +82,10 @@ async fn start_server(api: &str, peers: &[&str], leader_term: Option<u64>) -> Te
     let (leadership, receiver) = watch::channel(leader_term.map(Term::new));
     let liveness = Arc::new(Liveness::new(env));
     let autoscaling = Arc::new(AutoscalerState::default());
+    let is_fit = watch::Sender::new(true);
     let service = session::service(SessionConfig {
         caches: caches.clone(),
+        is_fit: is_fit.subscribe(),
         leadership: receiver.clone(),
         liveness: liveness.clone(),
         autoscaling: autoscaling.clone(),
@@ -120,6 +124,7 @@ async fn start_server(api: &str, peers: &[&str], leader_term: Option<u64>) -> Te
         caches,
         autoscaling,
         leadership,
+        is_fit,
         url,
         stop,
         tasks,
@@ -156,8 +161,7 @@ fn start_agent_with_cpu(
             node_name: name.into(),
             boot: 1,
             node_json: node.to_string().into_bytes().into(),
-            agent_address: String::new(),
-            pods_checksum: 0,
+            ..Hello::default()
         };
         let to_message = |message| AgentMessage {
             message: Some(message),
