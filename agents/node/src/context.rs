@@ -27,6 +27,16 @@ use crate::pod_spec::resources::PodLimits;
 use crate::proxy::RuleSyncErrors;
 use crate::runtime::{PodRuntime, RuntimeError};
 
+/// The state of the node's session with a server.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub enum SessionState {
+    #[default]
+    Connecting,
+    Established,
+    /// Another machine runs this node. The state lasts until a server accepts a session.
+    Refused,
+}
+
 /// The node's configuration and shared services, which steps and background tasks use.
 pub struct NodeContext {
     pub runtime: Arc<dyn PodRuntime>,
@@ -66,6 +76,7 @@ pub struct NodeContext {
     pub(crate) node_credentials: NodeCredentials,
     /// Whether the host is shutting down. The node then admits no pods.
     pub(crate) is_shutting_down: watch::Sender<bool>,
+    pub(crate) session_state: watch::Sender<SessionState>,
     /// The cgroup driver, resolved on first use.
     pub cgroup_driver: OnceCell<CgroupDriver>,
     /// Query counters of the node's DNS server, if it runs one.

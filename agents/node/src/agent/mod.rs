@@ -2,19 +2,23 @@
 //!
 //! - `start`: builds the components and spawns their tasks
 //! - `housekeeping`: periodic maintenance of logs, volumes, devices and orphaned pods
+//! - `refused`: keeps pods stopped while another machine runs this node
 //! - `error`: startup errors
 
 mod error;
 mod housekeeping;
+mod refused;
 pub(crate) mod start;
 
 use std::future::Future;
 use std::sync::Arc;
 
 pub use error::NodeError;
+use kontiki_base::env::Task;
 
 use crate::api::feed_cache::FeedCache;
 use crate::config::NodeConfig;
+use crate::context::SessionState;
 
 /// Entry point of the node agent.
 #[derive(Debug)]
@@ -22,7 +26,8 @@ pub struct NodeAgent;
 
 impl NodeAgent {
     /// Runs the agent until `shutdown` completes. Pods keep running, and the next agent on this
-    /// node adopts them.
+    /// node adopts them. While the servers refuse the agent because another machine runs its node,
+    /// it runs no pods.
     ///
     /// # Errors
     /// Fails only at startup: if the credentials are unusable, the data directory cannot be
@@ -44,11 +49,36 @@ impl NodeAgent {
         feed: Arc<FeedCache>,
         shutdown: impl Future<Output = ()> + Send,
     ) -> Result<(), NodeError> {
-        let (mut sync_loop, mut inputs, tasks) = start::start(config, feed).await?;
-        sync_loop.run(&mut inputs, shutdown).await;
-        for task in tasks {
-            task.abort();
+        let mut shutdown = std::pin::pin!(shutdown);
+        loop {
+            let start::Started {
+                mut sync_loop,
+                mut inputs,
+                session,
+                mut session_state,
+                other_tasks,
+            } = start::start(config.clone(), Arc::clone(&feed)).await?;
+            let is_refused = |state: &SessionState| *state == SessionState::Refused;
+            let mut is_shut_down = tokio::select! {
+                biased;
+                () = sync_loop.run(&mut inputs, &mut shutdown) => true,
+                true = async { session_state.wait_for(is_refused).await.is_ok() } => false,
+            };
+            // A refused agent must not renew leases, or write the objects of the node.
+            other_tasks.iter().for_each(Task::abort);
+            drop(sync_loop);
+            if !is_shut_down {
+                is_shut_down = tokio::select! {
+                    biased;
+                    () = &mut shutdown => true,
+                    _ = session_state.wait_for(|state| !is_refused(state)) => false,
+                    never = refused::keep_pods_stopped(&config) => match never {},
+                };
+            }
+            session.abort();
+            if is_shut_down {
+                return Ok(());
+            }
         }
-        Ok(())
     }
 }

@@ -18,7 +18,7 @@ use crate::api::feed_cache::FeedCache;
 use crate::api::feed_client::FeedClient;
 use crate::api::object_cache::ObjectCache;
 use crate::config::NodeConfig;
-use crate::context::{NodeContext, NodeSettings};
+use crate::context::{NodeContext, NodeSettings, SessionState};
 use crate::faults::FaultLeases;
 use crate::host::blocking;
 use crate::host::paths::PLUGIN_DIRS;
@@ -46,11 +46,17 @@ const NODE_STATUS_INTERVAL: Duration = Duration::from_secs(5);
 const FAST_STATUS_INTERVAL: Duration = Duration::from_millis(300);
 const MAX_FAST_STATUS_UPDATES: u64 = 30;
 
-/// Builds all components and spawns their tasks, which run until they are aborted.
-pub(crate) async fn start(
-    config: NodeConfig,
-    feed: Arc<FeedCache>,
-) -> Result<(SyncLoop, mpsc::Receiver<SyncInput>, Vec<Task>), NodeError> {
+/// An agent whose tasks run until they are aborted.
+pub(crate) struct Started {
+    pub(crate) sync_loop: SyncLoop,
+    pub(crate) inputs: mpsc::Receiver<SyncInput>,
+    pub(crate) session: Task,
+    pub(crate) session_state: watch::Receiver<SessionState>,
+    pub(crate) other_tasks: Vec<Task>,
+}
+
+/// Builds all components and spawns their tasks.
+pub(crate) async fn start(config: NodeConfig, feed: Arc<FeedCache>) -> Result<Started, NodeError> {
     let io_error = |context: String| move |source| NodeError::Io { context, source };
     let env = Arc::clone(&config.env);
     let client = Client::new(&config.api, Arc::clone(&env))?.with_field_manager("kubelet");
@@ -121,8 +127,9 @@ pub(crate) async fn start(
         env: Arc::clone(&env),
         inputs: inputs.clone(),
         registered: Arc::clone(&config.policy.registered),
+        state: ctx.session_state.clone(),
     };
-    tasks.push(env.spawn("node session", Box::pin(run_session(session))));
+    let session = env.spawn("node session", Box::pin(run_session(session)));
     if let (Some(address), Some(dns_metrics)) = (config.cluster_dns, &ctx.dns_metrics) {
         tasks.extend(dns::start(
             &config,
@@ -169,8 +176,13 @@ pub(crate) async fn start(
         tasks.push(env.spawn("pod resources", Box::pin(service.serve())));
     }
     let static_pods = spawn_host_tasks(&ctx, &inputs, &mut tasks).await?;
-    let sync_loop = SyncLoop::new(ctx, inputs, outbox, pod_cidr, static_pods, pod_registry);
-    Ok((sync_loop, rx, tasks))
+    Ok(Started {
+        session,
+        session_state: ctx.session_state.subscribe(),
+        sync_loop: SyncLoop::new(ctx, inputs, outbox, pod_cidr, static_pods, pod_registry),
+        inputs: rx,
+        other_tasks: tasks,
+    })
 }
 
 /// Creates the agent's directories and detects the host's properties.
@@ -337,6 +349,7 @@ fn build_context(
             &config.policy.registries,
         ),
         is_shutting_down: watch::Sender::default(),
+        session_state: watch::Sender::default(),
         cgroup_driver: tokio::sync::OnceCell::new(),
         // Simulated pods send no DNS queries.
         dns_metrics: serves_dns.then(Arc::default),

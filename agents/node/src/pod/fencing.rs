@@ -19,7 +19,7 @@ use tokio::sync::watch;
 
 use super::lifecycle::step::Step;
 use super::watchdog;
-use crate::context::NodeContext;
+use crate::context::{NodeContext, SessionState};
 use crate::host::blocking;
 use crate::pod_spec::is_static_pod_uid;
 
@@ -95,6 +95,8 @@ struct LeaseRenewer {
 enum RenewError {
     #[error("the pod has terminated")]
     PodTerminated,
+    #[error("the lease has expired, and the node has no session")]
+    NoSession,
     #[error("the renewal timed out")]
     Timeout,
     #[error(transparent)]
@@ -149,6 +151,15 @@ impl LeaseRenewer {
         let env = &self.ctx.env;
         let client = self.ctx.objects.client();
         let started_at = env.now_mono();
+        // Another machine may have taken the node over since the lease expired. A server accepts a
+        // session only if none has.
+        let previous_expiry = *self.expiry.borrow();
+        if previous_expiry != MonoTime::default()
+            && previous_expiry < started_at
+            && *self.ctx.session_state.borrow() != SessionState::Established
+        {
+            return Err(RenewError::NoSession);
+        }
         let pod: Pod = match client.get(Kind::Pod, &self.key).await {
             Err(error) if error.code == Code::NotFound => return Err(RenewError::PodTerminated),
             response => response?.parse()?,
@@ -180,7 +191,7 @@ impl LeaseRenewer {
                 .await?;
         }
         self.arm_watchdog(&pod, expiry).await?;
-        let previous_expiry = self.expiry.send_replace(expiry);
+        self.expiry.send_replace(expiry);
         if previous_expiry != MonoTime::default() && previous_expiry < env.now_mono() {
             let message = format!(
                 "The node could not reach any server for {} s and stopped the pod",

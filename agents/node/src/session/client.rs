@@ -6,7 +6,7 @@ use std::error::Error as _;
 use std::sync::Arc;
 use std::time::Duration;
 
-use kontiki_base::env::Env;
+use kontiki_base::env::{Env, MonoTime};
 use kontiki_base::limits;
 use kontiki_client::api::jittered;
 use kontiki_client::transport::{Channel, ServerPool};
@@ -18,16 +18,23 @@ use tokio::sync::{mpsc, watch};
 use tokio_stream::StreamExt as _;
 
 use super::outbox::{StatusOutbox, UnackedStatuses};
+use super::retry::Retry;
 use crate::api::feed_cache::FeedCache;
+use crate::context::SessionState;
 
 /// Time to wait for the server's `Welcome` message.
 const WELCOME_TIMEOUT: Duration = Duration::from_secs(5);
-/// Number of unacknowledged heartbeats after which the agent switches servers. Another server must
-/// receive a heartbeat before the node's grace period of 6 s expires.
-const MAX_UNACKED_HEARTBEATS: u32 = 3;
-/// Number of consecutive heartbeats that do not reach the leader after which the agent switches
-/// servers. The current server may be partitioned.
-const MAX_UNRELAYED_HEARTBEATS: u32 = 3;
+/// Time to wait for the response headers, which a server sends at once, if there is another server
+/// to try.
+const RESPONSE_TIMEOUT: Duration = Duration::from_millis(1_500);
+/// Number of consecutive heartbeats that are not acknowledged, or do not reach the leader, after
+/// which the agent switches servers. That is three intervals after the last one that arrived, and
+/// the node's grace period is at least six.
+const MAX_LOST_HEARTBEATS: u32 = 2;
+/// The same if there is only one server, for which a new session is more work.
+const MAX_LOST_HEARTBEATS_WITH_ONE_SERVER: u32 = 3;
+/// Delay after a refusal. The servers report a refused agent for as long as it keeps trying.
+const REFUSED_RETRY_DELAY: Duration = Duration::from_secs(2);
 /// Heartbeat interval if the server specifies none. A server's value is clamped to
 /// `HEARTBEAT_INTERVAL_BOUNDS`.
 const DEFAULT_HEARTBEAT_INTERVAL: Duration = Duration::from_secs(1);
@@ -77,6 +84,13 @@ pub struct Session<Input> {
     pub inputs: mpsc::Sender<Input>,
     /// Notified at the start of each session.
     pub registered: Arc<tokio::sync::Notify>,
+    pub state: watch::Sender<SessionState>,
+}
+
+/// One attempt to hold a session with one server.
+struct Attempt {
+    has_untried_server: bool,
+    established_at: Option<MonoTime>,
 }
 
 /// The reason why a session ended.
@@ -88,10 +102,12 @@ enum SessionError {
     Closed,
     #[error("no Welcome message received within {WELCOME_TIMEOUT:?}")]
     WelcomeTimeout,
-    #[error("{MAX_UNACKED_HEARTBEATS} heartbeats were not acknowledged")]
-    HeartbeatTimeout,
-    #[error("{MAX_UNRELAYED_HEARTBEATS} consecutive heartbeats did not reach the leader")]
-    LeaderUnreachable,
+    #[error("no response within {RESPONSE_TIMEOUT:?}")]
+    ResponseTimeout,
+    #[error("{0} heartbeats were not acknowledged")]
+    HeartbeatTimeout(u32),
+    #[error("{0} consecutive heartbeats did not reach the leader")]
+    LeaderUnreachable(u32),
     #[error("cannot send: the server is not reading from the stream")]
     SendQueueFull,
 }
@@ -109,29 +125,57 @@ impl<Input: From<SessionEvent>> Session<Input> {
     /// Maintains a session until the sync loop stops, and moves to the next server after each
     /// failure.
     pub async fn run(self) {
-        let mut backoff = Duration::from_millis(100);
+        let mut retry = Retry::new();
         let mut pods_checksum = 0;
         let mut index =
             usize::try_from(self.env.random_u64() % self.servers.current().len() as u64)
                 .unwrap_or(0);
         while !self.inputs.is_closed() {
             let (url, channel) = &self.servers.nth(index);
-            let server = Some(index % self.servers.current().len());
+            let server_count = self.servers.current().len();
+            let server = Some(index % server_count);
             self.current_server
                 .send_if_modified(|current| std::mem::replace(current, server) != server);
-            let started = self.env.now_mono();
-            let result = self.run_once(channel.clone(), &mut pods_checksum).await;
-            if let Err(error) = result {
-                tracing::info!(node = %self.node_name, server = %url, %error, "session ended");
-            }
-            index = index.wrapping_add(1);
-            if self.env.now_mono().since(started) > Duration::from_secs(10) {
-                backoff = Duration::from_millis(100);
-            }
-            self.env
-                .sleep(jittered(backoff, self.env.random_u64()))
+            let mut attempt = Attempt {
+                has_untried_server: retry.has_untried_server(server_count),
+                established_at: None,
+            };
+            let result = self
+                .run_once(channel.clone(), &mut attempt, &mut pods_checksum)
                 .await;
-            backoff = (backoff * 2).min(Duration::from_secs(2));
+            self.record_end(url, result.err());
+            index = index.wrapping_add(1);
+            let now = self.env.now_mono();
+            let duration = now.since(attempt.established_at.unwrap_or(now));
+            let delay = if self.is_refused() {
+                REFUSED_RETRY_DELAY
+            } else {
+                retry.delay_after(duration, server_count)
+            };
+            if !delay.is_zero() {
+                self.env.sleep(jittered(delay, self.env.random_u64())).await;
+            }
+        }
+    }
+
+    fn is_refused(&self) -> bool {
+        *self.state.borrow() == SessionState::Refused
+    }
+
+    fn record_end(&self, server: &str, error: Option<SessionError>) {
+        let node = &self.node_name;
+        match error {
+            Some(SessionError::Status(status)) if status.code() == tonic::Code::AlreadyExists => {
+                if self.state.send_replace(SessionState::Refused) != SessionState::Refused {
+                    tracing::error!(%node, server, "{}", status.message());
+                }
+                return;
+            }
+            Some(error) => tracing::info!(%node, server, %error, "session ended"),
+            None => {}
+        }
+        if !self.is_refused() {
+            self.state.send_replace(SessionState::Connecting);
         }
     }
 
@@ -140,6 +184,7 @@ impl<Input: From<SessionEvent>> Session<Input> {
     async fn run_once(
         &self,
         channel: Channel,
+        attempt: &mut Attempt,
         pods_checksum: &mut u64,
     ) -> Result<(), SessionError> {
         let (outbound, rx) = mpsc::channel(limits::MAX_NODE_SESSION_QUEUE);
@@ -153,13 +198,20 @@ impl<Input: From<SessionEvent>> Session<Input> {
             .into(),
             agent_address: self.address.clone(),
             pods_checksum: *pods_checksum,
+            was_refused: self.is_refused(),
         };
         send(&outbound, Up::Hello(hello))?;
         let mut client =
             NodeSessionClient::new(channel).max_decoding_message_size(MAX_MESSAGE_BYTES);
         let stream = tokio_stream::wrappers::ReceiverStream::new(rx);
         let handshake = async {
-            let mut inbound = client.session(stream).await?.into_inner();
+            let mut inbound = tokio::select! {
+                biased;
+                response = client.session(stream) => response?.into_inner(),
+                () = self.env.sleep(RESPONSE_TIMEOUT), if attempt.has_untried_server => {
+                    return Err(SessionError::ResponseTimeout);
+                }
+            };
             match inbound.message().await? {
                 Some(pb::ServerMessage {
                     message: Some(Down::Welcome(welcome)),
@@ -172,6 +224,8 @@ impl<Input: From<SessionEvent>> Session<Input> {
             () = self.env.sleep(WELCOME_TIMEOUT) => return Err(SessionError::WelcomeTimeout),
         };
         tracing::info!(node = %self.node_name, server = %welcome.server, "session established");
+        attempt.established_at = Some(self.env.now_mono());
+        self.state.send_replace(SessionState::Established);
         self.registered.notify_one();
         let requested_interval = Duration::from_millis(u64::from(welcome.heartbeat_ms));
         let heartbeat_interval = if requested_interval.is_zero() {
@@ -219,6 +273,11 @@ impl<Input: From<SessionEvent>> Session<Input> {
         let mut batch_seq = 0_u64;
         let mut unacked_heartbeats = 0_u32;
         let mut unrelayed_heartbeats = 0_u32;
+        let max_lost_heartbeats = if self.servers.current().len() > 1 {
+            MAX_LOST_HEARTBEATS
+        } else {
+            MAX_LOST_HEARTBEATS_WITH_ONE_SERVER
+        };
         let mut sent_conditions: Option<Vec<u8>> = None;
         let mut samples = self.samples.clone();
         let mut timer = Box::pin(self.env.sleep(Duration::ZERO));
@@ -233,13 +292,14 @@ impl<Input: From<SessionEvent>> Session<Input> {
                         match message {
                             Down::Ack(ack) => {
                                 unacked_heartbeats = 0;
-                                unrelayed_heartbeats = if ack.leader_knows {
+                                // The server has had no time to relay the first one.
+                                unrelayed_heartbeats = if ack.leader_knows || ack.seq == 1 {
                                     0
                                 } else {
                                     unrelayed_heartbeats + 1
                                 };
-                                if unrelayed_heartbeats >= MAX_UNRELAYED_HEARTBEATS {
-                                    return Err(SessionError::LeaderUnreachable);
+                                if unrelayed_heartbeats >= max_lost_heartbeats {
+                                    return Err(SessionError::LeaderUnreachable(max_lost_heartbeats));
                                 }
                             }
                             Down::StatusAck(ack) => unacked.handle_ack(&ack),
@@ -276,8 +336,8 @@ impl<Input: From<SessionEvent>> Session<Input> {
                     }
                 },
                 () = &mut timer => {
-                    if unacked_heartbeats >= MAX_UNACKED_HEARTBEATS {
-                        return Err(SessionError::HeartbeatTimeout);
+                    if unacked_heartbeats >= max_lost_heartbeats {
+                        return Err(SessionError::HeartbeatTimeout(max_lost_heartbeats));
                     }
                     let data = self.heartbeat_data.borrow().clone();
                     let has_changed = sent_conditions.as_ref() != Some(&data.conditions);

@@ -29,6 +29,14 @@ pub(crate) struct State {
     pub(crate) statuses: BTreeMap<String, Vec<Value>>,
     /// Every `Hello` message received.
     pub(crate) hellos: Vec<pb::Hello>,
+    /// The error with which every `Hello` is answered.
+    pub(crate) session_error: Option<Status>,
+    /// Whether new sessions get no response, and heartbeats no acknowledgement.
+    pub(crate) hangs: bool,
+    /// Whether the acknowledgements say that the leader has not received the heartbeats.
+    pub(crate) has_no_leader: bool,
+    /// The number of heartbeats that were received with `hangs` or `has_no_leader`.
+    pub(crate) lost_heartbeats: usize,
     /// Recorded events, as "reason: message".
     pub(crate) events: Vec<String>,
     pub(crate) tokens_issued: i64,
@@ -263,6 +271,9 @@ impl NodeSession for FakeServer {
         &self,
         request: Request<Streaming<pb::AgentMessage>>,
     ) -> Result<Response<Self::SessionStream>, Status> {
+        if self.state().hangs {
+            std::future::pending::<()>().await;
+        }
         let mut inbound = request.into_inner();
         let (tx, rx) = tokio::sync::mpsc::channel(64);
         let server = self.clone();
@@ -281,6 +292,9 @@ impl NodeSession for FakeServer {
                         })) => match message {
                             Up::Hello(hello) => {
                                 server.state().hellos.push(hello);
+                                if let Some(error) = server.state().session_error.clone() {
+                                    return drop(tx.try_send(Err(error)));
+                                }
                                 registered = true;
                                 let welcome = pb::Welcome {
                                     server: "fake".into(),
@@ -292,11 +306,17 @@ impl NodeSession for FakeServer {
                                 }
                             }
                             Up::Heartbeat(heartbeat) => {
-                                server.state().usage = heartbeat.usage;
+                                let mut state = server.state();
+                                state.usage = heartbeat.usage;
+                                state.lost_heartbeats +=
+                                    usize::from(state.hangs || state.has_no_leader);
+                                if state.hangs {
+                                    continue;
+                                }
                                 pb::ServerMessage {
                                     message: Some(Down::Ack(pb::HeartbeatAck {
                                         seq: heartbeat.seq,
-                                        leader_knows: true,
+                                        leader_knows: !state.has_no_leader,
                                     })),
                                 }
                             }

@@ -1,5 +1,7 @@
 //! Tests of the whole node agent against an in-memory server and a simulated runtime.
 
+mod sessions;
+
 use std::sync::Arc;
 use std::sync::atomic::{AtomicI64, AtomicU64, Ordering};
 use std::time::Duration;
@@ -1054,10 +1056,12 @@ async fn image_pulls_wait_for_the_limit() {
 async fn node_shutdown_terminates_regular_pods_before_critical_ones() {
     let mut fixture = Fixture::new().await;
     fixture.stop().await;
-    let (mut sync_loop, mut inputs, _tasks) =
-        crate::agent::start::start(fixture.config(), Default::default())
-            .await
-            .unwrap();
+    let started = crate::agent::start::start(fixture.config(), Default::default());
+    let crate::agent::start::Started {
+        mut sync_loop,
+        mut inputs,
+        ..
+    } = started.await.unwrap();
     let ctx = Arc::clone(&sync_loop.ctx);
     let sender = sync_loop.inputs.clone();
     let scenario = async {
