@@ -17,7 +17,7 @@ use crate::config::server::ServerArgs;
 use crate::doctor::report::Check;
 use crate::host::environment::{process_variables, read_env_file, server_env_file};
 use crate::host::paths::{PKI_DIR, STORE_DIR};
-use crate::lifecycle::records::{CAS_KEY, NETWORK_KEY};
+use crate::lifecycle::records::{CAS_KEY, EPOCH_KEY, NETWORK_KEY};
 use crate::migrate::{Migration, is_upstream_snapshot};
 use crate::pki::ca::{CaKind, CaSet, Predecessor};
 use crate::pki::certificate::random_bytes;
@@ -117,6 +117,15 @@ impl Restore {
             .is_some();
         let stored = self.source.value(NETWORK_KEY)?;
         crate::lifecycle::network::from_stored(stored.as_deref(), has_services)
+    }
+
+    /// Returns the number of the epoch in which the snapshot was saved.
+    pub(super) fn epoch(&self) -> Result<u64> {
+        let stored = self.source.value(EPOCH_KEY)?;
+        let number = stored.map(|json| serde_json::from_slice(&json)).transpose();
+        Ok(number
+            .context("the snapshot's epoch is damaged")?
+            .unwrap_or(0))
     }
 
     /// Creates the store of a single-member cluster, and returns the cluster's CAs.
