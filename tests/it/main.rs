@@ -21,6 +21,7 @@ mod failover;
 mod fitness;
 mod grpc;
 mod guards;
+mod identity;
 mod import_cycles;
 mod kubeconfig;
 mod leader_kills;

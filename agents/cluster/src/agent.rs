@@ -207,6 +207,7 @@ async fn run_agent(args: AgentArgs) -> Result<()> {
     tokio::select! {
         result = serve(args, ApiConfig::reloadable(config_rx, None), node_ip, revoked_keys.clone()) => result,
         refresh_result = manager.run(&config_tx, &revoked_keys) => refresh_result,
+        never = Box::pin(manager.keep_notifying_lost_servers()) => match never {},
     }
 }
 

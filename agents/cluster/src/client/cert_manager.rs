@@ -1,10 +1,11 @@
 //! Certificate renewal and server discovery for a node or a login, similar to the kubelet's
 //! certificate manager.
 //!
-//! The state is a directory with a private key, a certificate, the CA bundle and the last known
-//! server URLs.
+//! The state is a directory with a private key, a certificate, the CA bundle, the last known server
+//! URLs and the newest epoch.
 
 use std::collections::BTreeSet;
+use std::convert::Infallible;
 use std::net::IpAddr;
 use std::path::PathBuf;
 use std::sync::Arc;
@@ -12,12 +13,14 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use anyhow::{Context as _, Result};
+use futures::future::join_all;
 use kontiki_client::ApiConfig;
 use kontiki_proto::client::ClientTls;
-use kontiki_proto::machine::CertifyRequest;
+use kontiki_proto::machine::{CertifyRequest, Description};
 use kontiki_proto::revocation::RevokedKeys;
 use tokio::sync::watch;
 
+use super::known_epoch::{EpochFilter, KnownEpoch};
 use super::machines::{FailoverClient, server_urls};
 use crate::host::files::{create_private_dir, read_file, read_text, write_private};
 use crate::pki::ca_pin::CaPin;
@@ -31,6 +34,8 @@ const SERVERS_FILE: &str = "servers";
 const REVOKED_KEYS_FILE: &str = "revoked-keys";
 /// How often an agent refreshes the server list. The call does not go through Raft.
 const REFRESH_INTERVAL: Duration = Duration::from_secs(5);
+/// How often an agent tries to tell the servers that were lost before a recovery.
+const LOST_SERVERS_INTERVAL: Duration = Duration::from_secs(5);
 
 /// Obtains and renews the certificate of a node or a login in an installed cluster.
 pub(crate) struct CertManager {
@@ -77,7 +82,7 @@ impl CertManager {
 
     /// Creates a client that presents no certificate: an expired one, or one from an earlier CA,
     /// would fail the TLS handshake.
-    fn client_for(&self, urls: Vec<String>) -> Result<FailoverClient> {
+    fn unfiltered_client(&self, urls: Vec<String>) -> Result<FailoverClient> {
         FailoverClient::with_ca(
             urls,
             &ClientTls {
@@ -85,6 +90,15 @@ impl CertManager {
                 identity: None,
             },
         )
+    }
+
+    fn epoch_filter(&self) -> Result<EpochFilter> {
+        Ok(KnownEpoch::read(&self.dir)?.filter(&self.dir, self.servers()))
+    }
+
+    fn client_for(&self, urls: Vec<String>) -> Result<FailoverClient> {
+        let client = self.unfiltered_client(urls)?;
+        Ok(client.with_epoch_filter(self.epoch_filter()?))
     }
 
     pub(crate) fn client(&self) -> Result<FailoverClient> {
@@ -122,7 +136,12 @@ impl CertManager {
     pub(crate) async fn enroll(&self, token: Option<&JoinToken>) -> Result<()> {
         let mut client = self.connect(token).await?;
         create_private_dir(&self.dir)?;
+        let (_, cluster) = client.describe().await?;
         self.request_certificate(&mut client, token).await?;
+        // The seed server may be in a later epoch than the saved servers, which are tried first.
+        if cluster.ready {
+            self.save_servers(&cluster)?;
+        }
         self.refresh(&mut client).await
     }
 
@@ -165,17 +184,36 @@ impl CertManager {
         Ok(())
     }
 
+    /// Saves the epoch and the server list of a server that is ready.
+    fn save_servers(&self, cluster: &Description) -> Result<()> {
+        let servers = server_urls(cluster);
+        let mut known = KnownEpoch::read(&self.dir)?;
+        if let Some(epoch) = cluster.epoch.as_ref().filter(|e| e.number > known.number) {
+            known.advance(epoch, self.servers(), &servers);
+            known.write(&self.dir)?;
+        }
+        if servers != self.servers() {
+            write_private(&self.dir.join(SERVERS_FILE), &servers.join("\n"))?;
+        }
+        Ok(())
+    }
+
+    /// Gives `client` the saved servers and epoch. It keeps its connections.
+    fn update_client(&self, client: &mut FailoverClient) -> Result<()> {
+        let updated = client.with_servers(self.candidate_servers())?;
+        *client = updated.with_epoch_filter(self.epoch_filter()?);
+        Ok(())
+    }
+
     /// Updates the server list, and renews the certificate if it is due by the server's clock or
     /// the CAs have changed.
     pub(crate) async fn refresh(&self, client: &mut FailoverClient) -> Result<()> {
+        self.update_client(client)?;
         let (_, cluster) = client.describe().await?;
         // A server that is not ready may have a stale member list.
-        if cluster.ready && server_urls(&cluster) != self.servers() {
-            write_private(
-                &self.dir.join(SERVERS_FILE),
-                &server_urls(&cluster).join("\n"),
-            )?;
-            *client = client.with_servers(self.candidate_servers())?;
+        if cluster.ready {
+            self.save_servers(&cluster)?;
+            self.update_client(client)?;
         }
         if self.role == Role::Agent
             && cluster.ready
@@ -213,6 +251,35 @@ impl CertManager {
             key_pem: read_file(&files.key)?,
             transport: None,
         })
+    }
+
+    /// Tells the servers that were lost before a recovery, and have returned, that they must stop.
+    async fn notify_lost_servers(&self) -> Result<()> {
+        let known = KnownEpoch::read(&self.dir)?;
+        let epoch = &known.to_message();
+        let notify = async |url: &String| {
+            let mut client = self.unfiltered_client(vec![url.clone()]).ok()?;
+            let notified = client.call(async |mut server| server.supersede(epoch.clone()).await);
+            // Lost servers are expected to be down.
+            notified.await.ok().map(|_| url.clone())
+        };
+        let notified = join_all(known.lost_servers.iter().map(notify)).await;
+        let notified: Vec<String> = notified.into_iter().flatten().collect();
+        let mut latest = KnownEpoch::read(&self.dir)?;
+        if notified.is_empty() || latest.number != known.number {
+            return Ok(());
+        }
+        latest.lost_servers.retain(|url| !notified.contains(url));
+        latest.write(&self.dir)
+    }
+
+    pub(crate) async fn keep_notifying_lost_servers(&self) -> Infallible {
+        loop {
+            if let Err(error) = self.notify_lost_servers().await {
+                tracing::warn!("cannot notify the servers from before a recovery: {error:#}");
+            }
+            tokio::time::sleep(LOST_SERVERS_INTERVAL).await;
+        }
     }
 
     /// Refreshes periodically, and publishes changes to the API clients of this process and to

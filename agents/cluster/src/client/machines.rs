@@ -18,6 +18,7 @@ use tokio::time::{Instant, sleep, sleep_until, timeout};
 use tonic::transport::{Channel, ClientTlsConfig, Endpoint, Identity};
 use tonic::{Code, Response, Status};
 
+use super::known_epoch::EpochFilter;
 use super::kubeconfig::{Kubeconfig, default_kubeconfig_paths};
 use super::rest::KubeArgs;
 use crate::pki::ca_pin::CaPin;
@@ -47,6 +48,7 @@ pub struct FailoverClient {
     verifier: Arc<dyn ServerCertVerifier>,
     /// Only the proxy applies: the server name is always [`SERVER_NAME`].
     dial: DialOptions,
+    epoch_filter: EpochFilter,
 }
 
 /// Returns the URLs of all servers in a `Describe` response.
@@ -97,6 +99,7 @@ impl FailoverClient {
             tls: ClientTlsConfig::new(),
             verifier: Arc::new(pin),
             dial: DialOptions::default(),
+            epoch_filter: EpochFilter::default(),
         }
         .with_servers(urls)
     }
@@ -119,6 +122,7 @@ impl FailoverClient {
             tls,
             verifier,
             dial: DialOptions::default(),
+            epoch_filter: EpochFilter::default(),
         }
         .with_servers(urls)
     }
@@ -145,17 +149,36 @@ impl FailoverClient {
         Ok(next)
     }
 
+    /// Treats the servers that `epoch_filter` rejects as if they were down.
+    pub(crate) fn with_epoch_filter(self, epoch_filter: EpochFilter) -> Self {
+        Self {
+            epoch_filter,
+            ..self
+        }
+    }
+
+    /// Returns one server's description, unless its cluster was superseded.
+    async fn describe_server(
+        &self,
+        url: &str,
+        mut server: MachinesClient<Channel>,
+    ) -> Result<Description, Status> {
+        let description = call_with_timeout(DESCRIBE_TIMEOUT, server.describe(Nothing {})).await?;
+        let checked = self.epoch_filter.check(url, &description);
+        checked.map_err(|error| Status::unavailable(error.to_string()))?;
+        Ok(description)
+    }
+
     /// Returns the URL and description of a server that is ready or, if there is none, of any
     /// server that responds.
     pub async fn describe(&mut self) -> Result<(String, Description)> {
         let mut requests = FuturesUnordered::new();
-        for (index, (url, mut server)) in (0..).zip(self.servers.clone()) {
+        let client = &*self;
+        for (index, (url, server)) in (0..).zip(self.servers.clone()) {
             requests.push(async move {
                 sleep(HEDGE_DELAY * index).await;
-                (
-                    url,
-                    call_with_timeout(DESCRIBE_TIMEOUT, server.describe(Nothing {})).await,
-                )
+                let result = client.describe_server(&url, server).await;
+                (url, result)
             });
         }
         let mut best = None::<(String, Description)>;
@@ -177,6 +200,7 @@ impl FailoverClient {
                 Err(status) => failures.push(describe_failure(&url, &status)),
             }
         }
+        drop(requests);
         let best = best.ok_or_else(|| all_failed_error(&failures))?;
         self.servers.sort_by_key(|(url, _)| *url != best.0);
         Ok(best)
@@ -193,9 +217,16 @@ impl FailoverClient {
             if round > 0 {
                 sleep(RETRY_DELAY).await;
             }
-            self.describe().await?;
+            let (described, _) = self.describe().await?;
             failures.clear();
             for (url, server) in &self.servers {
+                if *url != described
+                    && !self.epoch_filter.accepts_all()
+                    && let Err(status) = self.describe_server(url, server.clone()).await
+                {
+                    failures.push(describe_failure(url, &status));
+                    continue;
+                }
                 match call_with_timeout(CALL_TIMEOUT, call(server.clone())).await {
                     Ok(response) => return Ok(response),
                     Err(status)

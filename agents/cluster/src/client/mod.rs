@@ -11,12 +11,14 @@
 //! - `elections`: the election history of the store's members.
 //! - `network`: the cluster's network settings.
 //! - `machines`: the gRPC service `kontiki.machine.v1.Machines`.
+//! - `known_epoch`: keeps nodes and logins away from the servers of a superseded cluster.
 //! - `cert_manager`: certificate renewal and server discovery for nodes and logins.
 
 pub(crate) mod cert_manager;
 pub(crate) mod discovery;
 pub(crate) mod elections;
 pub mod etcd;
+pub(crate) mod known_epoch;
 pub(crate) mod kubeconfig;
 pub mod kubeconfig_edit;
 pub(crate) mod local;

@@ -31,6 +31,8 @@ const PROBE_TIMEOUT: Duration = Duration::from_secs(3);
 /// A recovery in progress. If it is dropped before a new store exists, the old store is put back.
 pub(super) struct Recovery {
     pub(super) snapshot: PathBuf,
+    /// The highest epoch that the server knew.
+    pub(super) previous_epoch: u64,
     store: PathBuf,
     old_store: PathBuf,
 }
@@ -148,6 +150,7 @@ pub(super) async fn prepare(installer: &mut Installer<ServerArgs>) -> Result<Rec
     }
     Ok(Recovery {
         snapshot,
+        previous_epoch: installed.supersession.latest(),
         store,
         old_store,
     })

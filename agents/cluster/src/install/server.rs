@@ -13,6 +13,7 @@ use serde_json::json;
 
 use super::args::{RestoreArgs, ServerInstallArgs};
 use super::installer::{Installer, SettingsParser};
+use super::recover::Recovery;
 use super::restore::{self, Restore, Rollback};
 use super::server_host::{self, PortCheck};
 use crate::backup::restore::DOWNLOAD_FILE;
@@ -26,9 +27,11 @@ use crate::host::address::local_url;
 use crate::host::files::{create_private_dir, write_private};
 use crate::host::paths::{PKI_DIR, STARTED_MARKER, STORE_DIR};
 use crate::lifecycle::installed::InstalledServer;
+use crate::lifecycle::supersession::Supersession;
 use crate::pki::ca::{CaKind, CaSet};
 use crate::pki::ca_pin::CaPin;
-use crate::pki::certificate::{random_bytes, unix_now};
+use crate::pki::certificate::unix_now;
+use crate::pki::epoch::Epoch;
 use crate::pki::leaf::LeafCert;
 use crate::pki::token::{JoinToken, Role};
 use crate::store::config::peer_listen_address;
@@ -84,6 +87,7 @@ pub async fn run(
             install.replace,
             install.restore.as_deref(),
             &install.restore_flags,
+            recovery.as_ref(),
         ))
         .await?;
     }
@@ -169,6 +173,7 @@ async fn bootstrap(
     replace: bool,
     snapshot: Option<&Path>,
     restore_flags: &RestoreArgs,
+    recovery: Option<&Recovery>,
 ) -> Result<()> {
     let args = server_args(installer)?;
     address::validate_name(&args.member.name)?;
@@ -199,7 +204,7 @@ async fn bootstrap(
     );
     let cas = match installer.join.clone() {
         Some(url) => join_cluster(installer, &args, url, peer, replace).await?,
-        None => create_cluster(installer, &args, peer, source).await?,
+        None => create_cluster(installer, &args, peer, source, recovery).await?,
     };
     cas.write(&dir)?;
     if let Some(predecessor) = &cas.predecessor {
@@ -212,6 +217,7 @@ async fn bootstrap(
     crate::client::network::save(&args.member.data_dir, &network)?;
     installer.file.write("server", &installer.settings)?;
     rollback.into_iter().for_each(Rollback::commit);
+    Supersession::forget(&args.member.data_dir)?;
     // Remove the marker last. Until now, it stops a running service from treating the missing store
     // as a new one.
     let started = dir.join(STARTED_MARKER);
@@ -260,6 +266,7 @@ async fn create_cluster(
     args: &ServerArgs,
     peer: SocketAddr,
     source: Option<Restore>,
+    recovery: Option<&Recovery>,
 ) -> Result<CaSet> {
     ensure!(
         !args.machine.witness,
@@ -268,7 +275,12 @@ async fn create_cluster(
     let name = &args.member.name;
     let data_dir = &args.member.data_dir;
     let peer_url = format!("https://{peer}");
-    let cluster_token = format!("kontiki-{:016x}", u64::from_be_bytes(random_bytes()?));
+    let epoch = source.as_ref().map(Restore::epoch).transpose()?;
+    let epoch = epoch.map_or_else(Epoch::default, |restored| {
+        let previous = recovery.map_or(0, |recovery| recovery.previous_epoch);
+        Epoch::after(restored.max(previous), unix_now(), recovery.is_some())
+    });
+    let cluster_token = epoch.new_cluster_token()?;
     eprintln!("creating a cluster as {name} at {}", peer.ip());
     installer.set("initial-cluster", vec![format!("{name}={peer_url}")]);
     installer.set("initial-cluster-token", cluster_token.as_str());

@@ -7,12 +7,14 @@
 //! - `foreign_key`: private keys in the formats of kubeadm and k3s.
 //! - `ca_pin`: verifies a server by the hash of its CA certificate.
 //! - `token`: join tokens.
+//! - `epoch`: tells a recovered or restored cluster from the one that it supersedes.
 //! - `leaf`: the files of a machine's leaf certificates.
 //! - `local_ca`: a single CA in a directory, for clusters that are not installed.
 
 pub(crate) mod ca;
 pub(crate) mod ca_pin;
 pub mod certificate;
+pub(crate) mod epoch;
 pub(crate) mod foreign_key;
 pub mod leaf;
 pub mod local_ca;
