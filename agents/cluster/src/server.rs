@@ -38,7 +38,7 @@ use crate::fitness::{Monitor, Verdict, write_guard};
 use crate::host::files::read_file;
 use crate::lifecycle::installed::InstalledServer;
 use crate::lifecycle::tasks::ServerLifecycle;
-use crate::lifecycle::{data_format, diagnosis, installed, network, witness};
+use crate::lifecycle::{data_format, diagnosis, installed, network, supersession, witness};
 use crate::memory::MemoryManager;
 use crate::status::{ProblemCounts, StatusReporter};
 use crate::store::config::member_config;
@@ -64,6 +64,11 @@ pub fn run(args: ServerArgs) -> LocalBoxFuture<'static, Result<()>> {
 async fn run_server(mut args: ServerArgs) -> Result<()> {
     args.node_monitor.validate()?;
     let installed = InstalledServer::open(&mut args)?;
+    let supersession = installed.as_ref().map(|server| server.supersession.clone());
+    supersession::run_until_superseded(supersession, Box::pin(run_member(args, installed))).await
+}
+
+async fn run_member(args: ServerArgs, installed: Option<InstalledServer>) -> Result<()> {
     let env: Arc<dyn Env> = Arc::new(SystemEnv::new());
     let mut store_config = member_config(&args.member, &args.tls, env.clone())?;
     // Disable the quota, so that only the disk limits the size. The store compacts its own history,
@@ -196,6 +201,7 @@ async fn serve(
     let sessions = session::service(SessionConfig {
         caches: caches.clone(),
         leadership: confirmed_leadership,
+        is_fit: watch::channel(true).1,
         liveness: liveness.clone(),
         autoscaling: autoscaling.clone(),
         heartbeat_interval: args.node_monitor.node_heartbeat_interval,

@@ -12,6 +12,7 @@ use kontiki_proto::revocation::RevokedKeys;
 use kontiki_store::config::{PeerTls, Pem, StoreConfig, TlsOptions};
 use tokio::sync::watch;
 
+use super::supersession::Supersession;
 use crate::client::network::load_saved;
 use crate::config::machine::MachineArgs;
 use crate::config::server::ServerArgs;
@@ -37,6 +38,7 @@ pub(crate) struct InstalledServer {
     pub(super) active_step: watch::Sender<RotationStep>,
     pub(crate) name: String,
     pub(crate) cluster_token: String,
+    pub(crate) supersession: Arc<Supersession>,
     /// Lifetime of the certificates that this server signs, in seconds.
     pub(crate) lifetime: i64,
     /// Advertised address of the API server. `None` for a witness.
@@ -161,6 +163,10 @@ impl InstalledServer {
             cas: watch::Sender::new(Arc::new(cas)),
             name: args.member.name.clone(),
             cluster_token: args.member.initial_cluster_token.clone(),
+            supersession: Arc::new(Supersession::open(
+                &args.member.data_dir,
+                &args.member.initial_cluster_token,
+            )?),
             lifetime: args
                 .machine
                 .certificate_lifetime

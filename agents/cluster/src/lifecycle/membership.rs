@@ -12,7 +12,7 @@ use kontiki_store::service::Service;
 use tonic::Status;
 
 use super::installed::InstalledServer;
-use super::records::{CAS_KEY, Records, SERVERS_PREFIX, ServerRecord, server_key};
+use super::records::{CAS_KEY, EPOCH_KEY, Records, SERVERS_PREFIX, ServerRecord, server_key};
 use super::revocation::retire_removed_servers;
 use crate::client::machines::FailoverClient;
 use crate::pki::ca::CaSet;
@@ -275,6 +275,10 @@ async fn register_installed(records: &Records, installed: &InstalledServer) -> R
                 stored.map_or(Revision::ZERO, |stored| stored.revision),
             )
             .await?;
+    }
+    let epoch = installed.supersession.epoch.number;
+    if epoch > 0 {
+        records.put_if_changed(EPOCH_KEY, &epoch).await?;
     }
     publish_record(records, installed, false).await?;
     retire_removed_servers(records).await?;

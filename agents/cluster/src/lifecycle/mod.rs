@@ -6,6 +6,7 @@
 //! - `revocation`: revokes the keys of removed machines and logins.
 //! - `membership`: adds, promotes, moves and removes Raft members.
 //! - `ca_rotation`: replaces the CAs step by step.
+//! - `supersession`: stops a server whose cluster was recovered without it.
 //! - `data_format`: enables a new data format once every member can read it.
 //! - `network`: stores the cluster's network settings, and serves them to agents.
 //! - `service`: the gRPC service `kontiki.machine.v1.Machines`.
@@ -24,6 +25,7 @@ pub(crate) mod network;
 pub(crate) mod records;
 mod revocation;
 mod service;
+pub(crate) mod supersession;
 pub(crate) mod tasks;
 pub mod uninstall;
 pub mod upgrade;

@@ -21,6 +21,8 @@ use crate::pki::rotation_step::RotationStep;
 pub(crate) const CAS_KEY: &str = "/kontiki/authorities";
 /// Key of the cluster's network settings. Clusters that were started with flags have it too.
 pub(crate) const NETWORK_KEY: &str = "/kontiki/network";
+/// Key of the number of the cluster's epoch, by which a restore knows what it must exceed.
+pub(crate) const EPOCH_KEY: &str = "/kontiki/epoch";
 /// Key of the step that the CA rotation should reach.
 pub(super) const ROTATION_GOAL_KEY: &str = "/kontiki/rotation";
 /// Followed by a member ID. Each value is a [`ServerRecord`].

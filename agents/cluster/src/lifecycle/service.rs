@@ -28,6 +28,7 @@ use crate::fitness::{LocalState, Verdict, settings};
 use crate::host::address::{host_port, validate_name};
 use crate::pki::ca::CaKind;
 use crate::pki::certificate::{SigningRequest, unix_now};
+use crate::pki::epoch::Epoch;
 use crate::pki::profile::{MASTERS_GROUP, Subject};
 use crate::pki::rotation_step::RotationStep;
 use crate::pki::token::{Grant, JoinToken, Role};
@@ -356,7 +357,9 @@ impl Machines for MachinesService {
             .map(|api| api.to_string())
             .collect();
         let ca_bundle = self.installed.cas().trust_bundle(CaKind::Api);
+        let epoch = self.installed.supersession.epoch;
         Ok(Response::new(pb::Description {
+            epoch: Some(epoch.to_message(&self.installed.cas()).map_err(internal)?),
             servers,
             ready,
             now: unix_now(),
@@ -467,6 +470,16 @@ impl Machines for MachinesService {
             certificate,
             authority: cas.trust_bundle(CaKind::Api),
         }))
+    }
+
+    async fn supersede(&self, request: Request<pb::Epoch>) -> RpcResult<Nothing> {
+        let epoch = request.into_inner();
+        // A server that has joined the later cluster at its old address has nothing to verify.
+        if epoch.number > self.installed.supersession.latest() {
+            Epoch::verify_recovery(&epoch, &self.installed.cas()).map_err(invalid)?;
+            self.installed.supersession.observe(epoch.number);
+        }
+        Ok(Response::new(Nothing {}))
     }
 
     async fn r#move(&self, request: Request<pb::MoveRequest>) -> RpcResult<Nothing> {

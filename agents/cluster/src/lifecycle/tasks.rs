@@ -193,6 +193,10 @@ impl<'a> ServerLifecycle<'a> {
             Box::pin(register_then_run),
             join_all(installed.map(InstalledServer::run_renewal)),
             join_all(installed.map(|installed| revocation::run(&self.records, installed))),
+            join_all(installed.map(|installed| {
+                let port = self.args.listen_api.port();
+                Box::pin(installed.supersession.watch_peers(&self.records.0, port))
+            })),
             join_all(api.map(|api| self.sync_api_server(api))),
             diagnosis::monitor_quorum(&self.records.0, |reason| api
                 .iter()

@@ -240,6 +240,7 @@ fn node_status(node: &core::Node) -> Node {
                 "NetworkUnavailable",
                 kontiki_node::PACKET_RULES_REFUSED,
                 kontiki_node::POD_NETWORK_PROBLEM,
+                kontiki_agents::session::DUPLICATE_AGENT,
             ]
             .contains(&kind)
     };

@@ -104,6 +104,7 @@ impl ControlPlane {
         let sessions = session::service(SessionConfig {
             caches: caches.clone(),
             leadership: confirmed,
+            is_fit: tokio::sync::watch::channel(true).1,
             liveness: liveness.clone(),
             autoscaling: autoscaling.clone(),
             heartbeat_interval: session::HEARTBEAT_INTERVAL,
