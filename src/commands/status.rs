@@ -142,7 +142,7 @@ fn print_report(report: &StatusReport, pids: &BTreeMap<String, String>) {
         .collect();
     if !backups.is_empty() {
         print_table(
-            "BACKUP NEWEST LOCATION LAST-FAILURE",
+            "BACKUP NEWEST VERIFIED LOCATION LAST-FAILURE",
             backups.into_iter(),
             &BTreeMap::new(),
         );
@@ -216,6 +216,7 @@ fn backup_row(member: &Member, now: i64) -> Option<Vec<String>> {
     Some(vec![
         member.name.clone(),
         backup.newest.map_or("none".into(), age),
+        backup.verified.map_or("not yet".into(), age),
         backup.location.clone(),
         backup.last_failure.map_or("none".into(), failure),
     ])

@@ -293,6 +293,7 @@ mod tests {
                 interval_seconds: 3_600,
                 started,
                 newest,
+                verified: None,
                 failing,
                 last_failure: Some(5),
                 last_error: "read-only".into(),

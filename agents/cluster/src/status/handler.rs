@@ -204,6 +204,7 @@ fn convert_vitals(
             failing: backup.failing,
             last_failure: (backup.last_failure != 0).then_some(backup.last_failure),
             last_error: backup.last_error,
+            verified: (backup.verified != 0).then_some(backup.verified),
         }),
         memory_budget: reported.memory_budget,
         memory: reported.memory.clone().into_iter().collect(),

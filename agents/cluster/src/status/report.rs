@@ -94,6 +94,8 @@ pub struct Backup {
     pub(crate) started: i64,
     /// When the newest snapshot at the location was taken.
     pub newest: Option<i64>,
+    /// When the server last proved that the newest backup restores.
+    pub verified: Option<i64>,
     /// Whether the latest attempt failed.
     pub failing: bool,
     /// The latest failure since the server started, even if a later attempt succeeded.
