@@ -180,9 +180,13 @@ impl pb::maintenance_server::Maintenance for Api {
 
     async fn snapshot(
         &self,
-        _req: Request<pb::SnapshotRequest>,
+        req: Request<pb::SnapshotRequest>,
     ) -> Result<Response<Self::SnapshotStream>, Status> {
-        Ok(Response::new(self.stream_snapshot().await?))
+        let needs_quorum = req
+            .metadata()
+            .get("hasleader")
+            .is_some_and(|value| value == "true");
+        Ok(Response::new(self.stream_snapshot(needs_quorum).await?))
     }
 
     async fn move_leader(

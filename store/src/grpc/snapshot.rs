@@ -37,12 +37,20 @@ impl Api {
     ///
     /// With a quorum, the snapshot contains every write that was acknowledged before the call.
     /// Without one, it contains the member's local state, because that is when a snapshot is needed
-    /// most.
-    pub(super) async fn stream_snapshot(&self) -> Result<SnapshotChunks, Status> {
+    /// most. A client that saves regular backups sets `hasleader` to exclude such a member.
+    pub(super) async fn stream_snapshot(
+        &self,
+        needs_quorum: bool,
+    ) -> Result<SnapshotChunks, Status> {
         let permit = SNAPSHOT_PERMITS
             .try_acquire()
             .map_err(|_| Status::resource_exhausted("kontiki: too many snapshots at once"))?;
         if let Err(error) = self.service.reader.read_barrier().await {
+            if needs_quorum {
+                return Err(Status::unavailable(format!(
+                    "kontiki: this member has no quorum, so its snapshot could be stale: {error}"
+                )));
+            }
             tracing::warn!(
                 %error,
                 "read barrier failed; the snapshot contains this member's local state and may be \
@@ -52,6 +60,7 @@ impl Api {
         let source = SnapshotSource {
             view: self.service.reader.view(),
             members: self.service.raft_status().members,
+            label: None,
         };
         let header = self.current_header();
         let to_response = move |remaining: u64, blob: Bytes| pb::SnapshotResponse {

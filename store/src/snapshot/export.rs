@@ -19,6 +19,7 @@ use sha2::{Digest as _, Sha256};
 
 use super::auth_buckets::AuthData;
 use super::bbolt::{BoltError, Layout, Tree, Writer};
+use super::header::Label;
 use super::schema::{bucket, encode_revision_key, meta};
 use super::{SnapshotError, schema};
 use crate::engine::AppliedMark;
@@ -33,6 +34,8 @@ pub struct SnapshotSource {
     /// The store's state. It must not change between the two passes.
     pub view: Box<dyn View + Send>,
     pub members: Vec<Member>,
+    /// Set for a server's scheduled snapshots.
+    pub label: Option<Label>,
 }
 
 impl SnapshotSource {
@@ -107,6 +110,9 @@ impl SnapshotSource {
             meta::CONSISTENT_INDEX,
             mark.pos.index.get().to_be_bytes().to_vec(),
         )?;
+        if let Some(label) = self.label {
+            tree.put(meta::BACKUP_LABEL, label.encode_to_vec())?;
+        }
         let compact = kontiki_mvcc::current_revisions(&*self.view)?.compact;
         if compact > Revision::ZERO {
             // Mark the compaction as scheduled, not finished, so that the reader of the file

@@ -62,11 +62,43 @@ pub async fn save(
     destination: &SnapshotLocation,
     env: &dyn Env,
     progress: OnProgress<'_>,
+    stop: StopSignal<'_>,
+) -> Result<SavedSnapshot, SnapshotError> {
+    save_with(remote, Quorum::Optional, destination, env, progress, stop).await
+}
+
+/// Whether a member that is cut off from the others may serve a snapshot of its local state.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Quorum {
+    Optional,
+    Required,
+}
+
+/// Like [`save`], but can skip the members that have no quorum.
+///
+/// # Errors
+/// The same as [`save`].
+pub async fn save_with(
+    remote: &RemoteStore,
+    quorum: Quorum,
+    destination: &SnapshotLocation,
+    env: &dyn Env,
+    progress: OnProgress<'_>,
     mut stop: StopSignal<'_>,
 ) -> Result<SavedSnapshot, SnapshotError> {
     let mut failures = Vec::new();
     for url in &remote.endpoints {
-        match save_from(remote, url, destination, env, progress, stop.as_mut()).await {
+        match save_from(
+            remote,
+            quorum,
+            url,
+            destination,
+            env,
+            progress,
+            stop.as_mut(),
+        )
+        .await
+        {
             Ok(saved) => return Ok(saved),
             Err(FetchError::Remote(reason)) => failures.push(format!("{url}: {reason}")),
             Err(FetchError::Local(error)) => return Err(error),
@@ -81,13 +113,15 @@ pub async fn save(
 
 async fn save_from(
     remote: &RemoteStore,
+    quorum: Quorum,
     url: &str,
     destination: &SnapshotLocation,
     env: &dyn Env,
     progress: OnProgress<'_>,
     mut stop: StopSignal<'_>,
 ) -> Result<SavedSnapshot, FetchError> {
-    let mut download = unless_stopped(stop.as_mut(), Download::open(remote, url, env)).await?;
+    let open = Download::open(remote, quorum, url, env);
+    let mut download = unless_stopped(stop.as_mut(), open).await?;
     // From here on there is partial data, which must be committed or aborted even if the operation
     // is canceled.
     let mut pending = destination.begin_write(download.total_bytes()).await?;
@@ -147,7 +181,12 @@ struct Download {
 
 impl Download {
     /// Requests a snapshot and waits for the first message.
-    async fn open(remote: &RemoteStore, url: &str, env: &dyn Env) -> Result<Self, FetchError> {
+    async fn open(
+        remote: &RemoteStore,
+        quorum: Quorum,
+        url: &str,
+        env: &dyn Env,
+    ) -> Result<Self, FetchError> {
         let endpoint =
             endpoint(url, remote.tls.as_ref()).map_err(|e| FetchError::Remote(e.to_string()))?;
         let channel = endpoint
@@ -155,6 +194,10 @@ impl Download {
             .await
             .map_err(|e| FetchError::Remote(kontiki_base::format_error_chain(&e)))?;
         let mut request = Request::new(pb::SnapshotRequest {});
+        if quorum == Quorum::Required {
+            let required = AsciiMetadataValue::from_static("true");
+            request.metadata_mut().insert("hasleader", required);
+        }
         remote.authenticate_request(&channel, &mut request).await?;
         let mut client = MaintenanceClient::new(channel).max_decoding_message_size(usize::MAX);
         let mut stream = client.snapshot(request).await?.into_inner();

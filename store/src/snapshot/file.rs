@@ -1,7 +1,6 @@
 //! Verifies and inspects a snapshot file on disk.
 
 use std::fs::File;
-use std::io::Read as _;
 use std::path::{Path, PathBuf};
 
 use bytes::Bytes;
@@ -10,7 +9,7 @@ use kontiki_proto::etcd::mvccpb::KeyValue;
 use prost::Message as _;
 use sha2::{Digest as _, Sha256};
 
-use super::bbolt::Db;
+use super::bbolt::{Db, ReadAt};
 use super::schema::{self, bucket, meta};
 use super::{OnProgress, Progress, SnapshotError, io_error};
 
@@ -36,13 +35,17 @@ impl SnapshotFile {
     /// Fails if the file is inaccessible or its length is not valid for a snapshot.
     pub fn open(path: &Path) -> Result<Self, SnapshotError> {
         let metadata = std::fs::metadata(path).map_err(io_error("read", path))?;
-        let (db_bytes, has_hash) = match metadata.len() % 512 {
-            0 => (metadata.len(), false),
-            HASH_BYTES => (metadata.len() - HASH_BYTES, true),
+        Self::with_size(path, metadata.len())
+    }
+
+    pub(super) fn with_size(path: &Path, bytes: u64) -> Result<Self, SnapshotError> {
+        let (db_bytes, has_hash) = match bytes % 512 {
+            0 => (bytes, false),
+            HASH_BYTES => (bytes - HASH_BYTES, true),
             _ => {
                 let reason = format!(
-                    "invalid snapshot size ({} bytes): the file is truncated or is not a snapshot",
-                    metadata.len()
+                    "invalid snapshot size ({bytes} bytes): the file is truncated or is not a \
+                     snapshot"
                 );
                 return Err(SnapshotError::Damaged {
                     path: path.to_owned(),
@@ -62,6 +65,16 @@ impl SnapshotFile {
     /// # Errors
     /// Fails if the hash is missing or does not match.
     pub fn verify_hash(&self, progress: OnProgress<'_>) -> Result<(), SnapshotError> {
+        let file = File::open(&self.path).map_err(io_error("read", &self.path))?;
+        self.verify_hash_of(&file, progress)
+    }
+
+    /// Like [`Self::verify_hash`], with the contents from `file`.
+    pub(super) fn verify_hash_of(
+        &self,
+        file: &dyn ReadAt,
+        progress: OnProgress<'_>,
+    ) -> Result<(), SnapshotError> {
         let damaged = |reason: &str| SnapshotError::Damaged {
             path: self.path.clone(),
             reason: reason.into(),
@@ -72,13 +85,12 @@ impl SnapshotFile {
                  --skip-hash-check to use it anyway",
             ));
         }
-        let mut file = File::open(&self.path).map_err(io_error("read", &self.path))?;
         let mut hasher = Sha256::new();
         let mut block = vec![0; READ_BLOCK_BYTES];
         let mut done = 0;
         while done < self.db_bytes {
             let len = (self.db_bytes - done).min(READ_BLOCK_BYTES as u64) as usize;
-            file.read_exact(&mut block[..len])
+            file.read_at(&mut block[..len], done)
                 .map_err(io_error("read", &self.path))?;
             hasher.update(&block[..len]);
             done += len as u64;
@@ -89,7 +101,7 @@ impl SnapshotFile {
             });
         }
         let mut expected = [0; HASH_BYTES as usize];
-        file.read_exact(&mut expected)
+        file.read_at(&mut expected, done)
             .map_err(io_error("read", &self.path))?;
         if hasher.finalize()[..] == expected {
             return Ok(());

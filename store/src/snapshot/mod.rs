@@ -2,6 +2,7 @@
 //!
 //! - [`bbolt`]: the file format.
 //! - [`schema`]: etcd's buckets and records.
+//! - [`catalog`]: the snapshots at a backup location, in the order of their revisions.
 //! - [`changes`]: the change logs beside snapshots, for a restore to any second.
 //! - [`entries`]: reads the live keys of a file, so that they can be converted.
 //! - [`export`]: writes the store's state as the file that `Maintenance.Snapshot` streams.
@@ -9,31 +10,39 @@
 //! - [`fetch`]: downloads and saves the snapshot of a running member.
 //! - [`generate`](mod@generate): creates a data directory with synthetic keys, for benchmarks of
 //!   large stores.
+//! - [`header`]: the revision and the cluster of a snapshot.
 //! - [`location`]: where snapshots are stored, in local files or S3 objects.
 //! - [`name`]: the names of scheduled snapshots.
 //! - [`offline`]: saves a snapshot from the data directory of a stopped member.
 //! - [`restore`]: creates the data directory of a new cluster's member from a file.
+//! - [`scheduled`]: the backups that a server takes, prunes and verifies.
 
 mod auth_buckets;
 pub mod bbolt;
+pub mod catalog;
 pub mod changes;
 pub mod entries;
 pub mod export;
 pub mod fetch;
 pub mod file;
 pub mod generate;
+pub mod header;
 pub mod location;
 pub mod name;
 pub mod offline;
 pub mod restore;
+pub mod scheduled;
 pub mod schema;
 
 use std::path::{Path, PathBuf};
+use std::time::Duration;
 
 pub use bbolt::BoltError;
+use kontiki_base::env::Env;
 use kontiki_mvcc::ViewError;
 
 use crate::engine::EngineError;
+use crate::raft::task::with_timeout;
 use crate::wal::WalError;
 
 /// An error from creating, saving, reading or restoring a snapshot.
@@ -72,6 +81,9 @@ pub enum SnapshotError {
         /// The cause, with advice if there is any.
         reason: String,
     },
+    /// A directory or a bucket hangs.
+    #[error("the location did not respond within {} s", .0.as_secs())]
+    Timeout(Duration),
     /// The caller canceled the operation.
     #[error("interrupted before completion; nothing was changed")]
     Stopped,
@@ -98,6 +110,19 @@ fn io_error<'p>(
         path: path.to_owned(),
         source,
     }
+}
+
+/// How long a server waits for a request to its backup location that carries little data.
+const REQUEST_TIMEOUT: Duration = Duration::from_secs(10);
+
+/// Gives up on a location that has not completed `request` in time.
+async fn within<T>(
+    env: &dyn Env,
+    timeout: Duration,
+    request: impl Future<Output = Result<T, SnapshotError>>,
+) -> Result<T, SnapshotError> {
+    let outcome = with_timeout(env, timeout, Box::pin(request)).await;
+    outcome.unwrap_or(Err(SnapshotError::Timeout(timeout)))
 }
 
 /// The progress of a long-running operation.

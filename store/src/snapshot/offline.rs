@@ -16,7 +16,11 @@ pub async fn save(dir: &Path, destination: &Path) -> Result<Vec<Member>, Snapsho
     let (view, members) = read_stopped_member(dir)
         .await
         .map_err(io_error("read the store in", dir))?;
-    let source = SnapshotSource { view, members };
+    let source = SnapshotSource {
+        view,
+        members,
+        label: None,
+    };
     let mut file = PartialFile::create(destination)?;
     source.write(source.layout()?, |chunk| {
         file.write(&chunk).map_err(std::io::Error::other)

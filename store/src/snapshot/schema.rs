@@ -18,6 +18,8 @@ use kontiki_base::ids::Revision;
 use kontiki_mvcc::keys::RevisionStamp;
 use prost::Message;
 
+use super::SnapshotError;
+
 /// The storage version of the files that Kontiki writes, which states the minimum etcd version
 /// needed to read them.
 pub const STORAGE_VERSION: &str = "3.5.0";
@@ -45,6 +47,8 @@ pub mod meta {
     pub const CONSISTENT_INDEX: &str = "consistent_index";
     /// The term of the last applied Raft entry, 8 bytes.
     pub const TERM: &str = "term";
+    /// Marks a server's scheduled snapshot. etcd ignores it.
+    pub const BACKUP_LABEL: &str = "kontikiBackup";
     /// The voters, JSON.
     pub const CONF_STATE: &str = "confState";
     /// The revision of the latest compaction that was scheduled.
@@ -108,6 +112,14 @@ pub fn parse_revision_key(key: &[u8]) -> Option<(RevisionStamp, bool)> {
 /// Parses a revision stored as a value of the `meta` bucket.
 pub fn parse_revision(value: &[u8]) -> Option<Revision> {
     parse_revision_key(value).map(|(stamp, _)| stamp.main)
+}
+
+/// Like [`parse_revision`], but a malformed key is an error.
+pub(super) fn revision_of(key: &[u8]) -> Result<Revision, SnapshotError> {
+    parse_revision(key).ok_or_else(|| SnapshotError::Record {
+        bucket: bucket::KEY,
+        reason: format!("{key:?} is not a valid revision key"),
+    })
 }
 
 #[cfg(test)]

@@ -16,13 +16,14 @@ use kontiki_base::kv::{DeleteReq, KeyValue, Op, PutReq, RangeReq, Txn};
 use kontiki_proto::env::SystemEnv;
 use kontiki_store::raft::node::InitialMember;
 use kontiki_store::server::StoreHandle;
+use kontiki_store::snapshot::catalog::Catalog;
 use kontiki_store::snapshot::changes::{
     Replayed, RestorePoint, Shipper, log_location, remove_orphaned_logs, replay,
 };
 use kontiki_store::snapshot::fetch::{RemoteStore, save};
 use kontiki_store::snapshot::file::SnapshotFile;
 use kontiki_store::snapshot::location::SnapshotLocation;
-use kontiki_store::snapshot::name::{format_second, snapshot_name, snapshot_time};
+use kontiki_store::snapshot::name::snapshot_name;
 use kontiki_store::snapshot::restore::{RestorePlan, restore};
 use kontiki_store::snapshot::{SnapshotError, entries};
 
@@ -51,7 +52,8 @@ struct Write {
 
 impl Server {
     fn start(store: StoreHandle, backups: &SnapshotLocation) -> Self {
-        let shipper = Shipper::new(store.service().clone(), backups.clone(), Box::new(|| true));
+        let catalog = Arc::new(Catalog::new(backups.clone()));
+        let shipper = Shipper::new(store.service().clone(), catalog, |_| Ok(i64::MAX));
         let shipper = Arc::new(shipper);
         let running = shipper.clone();
         Self {
@@ -74,7 +76,7 @@ impl Server {
     }
 
     async fn save_snapshot_after(&self, write: impl Future<Output = ()>) -> String {
-        let revision = self.shipper.revision();
+        let revision = self.store.service().revision();
         let name = snapshot_name(SystemEnv::new().now_wall()).unwrap();
         write.await;
         let remote = RemoteStore {
@@ -155,10 +157,11 @@ async fn replay_to(
 
 /// Checks that a replayed snapshot holds a state that the store had during its second.
 async fn check_state(replayed: &Replayed, store: &StoreHandle, writes: &[Write]) {
+    let second = replayed.second.unwrap();
     for write in writes {
         let is_restored = write.revision <= replayed.revision;
-        assert!(is_restored || write.acknowledged >= replayed.second);
-        assert!(!is_restored || write.sent <= replayed.second);
+        assert!(is_restored || write.acknowledged >= second);
+        assert!(!is_restored || write.sent <= second);
     }
     let file = SnapshotFile::open(replayed.file.path()).unwrap();
     file.verify_hash(&|_| ()).unwrap();
@@ -166,7 +169,7 @@ async fn check_state(replayed: &Replayed, store: &StoreHandle, writes: &[Write])
     let restored: BTreeMap<Bytes, Bytes> = restored.map(|(key, e)| (key, e.value)).collect();
     let expected = keys_at(store, replayed.revision).await.into_iter();
     let expected: BTreeMap<Bytes, Bytes> = expected.map(|kv| (kv.key, kv.value)).collect();
-    assert_eq!(restored, expected, "at {}", replayed.second);
+    assert_eq!(restored, expected, "at {second}");
 }
 
 /// Starts a member from a replayed snapshot, with the same revisions.
@@ -192,7 +195,7 @@ async fn start_restored(replayed: &Replayed, dir: &Path) -> StoreHandle {
 
 async fn start_with_local_backups(dir: &Path) -> Server {
     let backups = SnapshotLocation::Local(dir.join("backups"));
-    backups.create_dir().unwrap();
+    backups.create_dir().await.unwrap();
     Server::start(start_member(dir).await, &backups)
 }
 
@@ -254,7 +257,7 @@ async fn every_second_is_restored_from_a_shared_bucket_across_a_change_of_leader
 
     let latest = replay_to(&backups, RestorePoint::Latest, dir.path()).await;
     let latest = latest.unwrap();
-    assert!(latest.second >= shipped[shipped.len() - 1]);
+    assert!(latest.second >= shipped.last().copied());
     let restored = start_restored(&latest, &dir.path().join("restored")).await;
     let expected = keys_at(store, latest.revision).await;
     assert!(expected.iter().any(|kv| kv.lease != LeaseId::ZERO));
@@ -284,9 +287,11 @@ async fn missing_or_damaged_segment_is_reported_with_the_last_good_time() {
         error.to_string()
     };
 
-    let earliest = snapshot_time(&snapshot).unwrap() + 1;
-    let error = error_at(RestorePoint::Second(earliest - 1)).await;
-    assert!(error.ends_with(&format_second(earliest)), "{error}");
+    let error = error_at(RestorePoint::Second(now() - 100)).await;
+    assert!(error.contains("the earliest time"), "{error}");
+    let earliest: jiff::Timestamp = error.rsplit(' ').next().unwrap().parse().unwrap();
+    let earliest = RestorePoint::Second(earliest.as_second());
+    replay_to(&backups, earliest, &scratch).await.unwrap();
     let error = error_at(RestorePoint::Second(now() + 100)).await;
     assert!(error.contains("it ends at"), "{error}");
 
@@ -303,7 +308,7 @@ async fn missing_or_damaged_segment_is_reported_with_the_last_good_time() {
 
     let point = advised_point(&error);
     let replayed = replay_to(&backups, point, &scratch).await.unwrap();
-    assert!(replayed.second >= good_second);
+    assert!(replayed.second >= Some(good_second));
     check_state(&replayed, &store, &writes).await;
     store.shutdown().await;
 }
@@ -366,7 +371,7 @@ async fn latest_is_not_taken_from_a_log_that_is_behind_or_from_the_future() {
 
     for point in [RestorePoint::Latest, RestorePoint::Second(last)] {
         let replayed = replay_to(&backups, point, dir.path()).await.unwrap();
-        assert!(replayed.base == snapshot && replayed.second >= last);
+        assert!(replayed.base == snapshot && replayed.second >= Some(last));
     }
     store.shutdown().await;
 }

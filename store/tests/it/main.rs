@@ -7,6 +7,7 @@ mod acceptance;
 mod auth;
 mod auth_migration;
 mod auto_heal;
+mod backups;
 mod cert_rotation;
 mod changes;
 mod cluster;

@@ -28,7 +28,7 @@ use super::member::{endpoint, start_member};
 /// `dir`.
 pub(crate) struct S3Server {
     dir: tempfile::TempDir,
-    addr: SocketAddr,
+    pub(crate) addr: SocketAddr,
     /// The method and query of every request, followed by ` summed` if the request had a checksum
     /// header.
     requests: Arc<Mutex<Vec<String>>>,

@@ -39,7 +39,7 @@ mod write;
 
 use bytes::{Buf, BufMut};
 use kontiki_machinery::hash::fnv64;
-pub use read::{Bucket, Cursor, Db};
+pub use read::{Bucket, Cursor, Db, ReadAt};
 pub use write::{Layout, Tree, Writer};
 
 /// The page size of the files that Kontiki writes. The reader takes the page size from the file.

@@ -2,7 +2,6 @@
 //! untrusted, so everything is validated.
 
 use std::fs::File;
-use std::os::unix::fs::FileExt as _;
 use std::path::Path;
 
 use bytes::{Buf, Bytes};
@@ -18,9 +17,24 @@ const PAGE_SIZES: std::ops::RangeInclusive<u32> = 512..=(1 << 20);
 /// A depth that no tree of up to 2^64 records reaches.
 const MAX_DEPTH: usize = 64;
 
+/// A file, or something that can be read like one.
+pub trait ReadAt: Send + Sync {
+    /// Fills `buffer` with the bytes at `offset`.
+    ///
+    /// # Errors
+    /// Fails if they cannot all be read.
+    fn read_at(&self, buffer: &mut [u8], offset: u64) -> std::io::Result<()>;
+}
+
+impl ReadAt for File {
+    fn read_at(&self, buffer: &mut [u8], offset: u64) -> std::io::Result<()> {
+        std::os::unix::fs::FileExt::read_exact_at(self, buffer, offset)
+    }
+}
+
 /// A bbolt file that is open for reading.
 pub struct Db {
-    file: File,
+    file: Box<dyn ReadAt>,
     bytes: u64,
     meta: Meta,
 }
@@ -55,8 +69,15 @@ impl Db {
     /// Fails if the file cannot be read, has no valid meta page, or is shorter than its meta page
     /// says.
     pub fn open(path: &Path, bytes: u64) -> Result<Self, BoltError> {
-        let file = File::open(path)?;
-        let meta = newest_meta(&file, bytes)?;
+        Self::from_reader(Box::new(File::open(path)?), bytes)
+    }
+
+    /// Like [`Self::open`], for any source of bytes.
+    ///
+    /// # Errors
+    /// The same as [`Self::open`].
+    pub fn from_reader(file: Box<dyn ReadAt>, bytes: u64) -> Result<Self, BoltError> {
+        let meta = newest_meta(&*file, bytes)?;
         if meta
             .pages
             .checked_mul(meta.page_size.into())
@@ -109,6 +130,31 @@ impl Db {
         Cursor::new(self, &bucket.root)
     }
 
+    /// Returns the greatest key of `bucket`. Reads only one path of its tree.
+    ///
+    /// # Errors
+    /// The same as [`Cursor::next`].
+    pub fn last_key(&self, bucket: &Bucket) -> Result<Option<Bytes>, BoltError> {
+        let mut node = self.read_root(&bucket.root)?;
+        for _ in 0..MAX_DEPTH {
+            let Some(last) = node.count.checked_sub(1) else {
+                return Ok(None);
+            };
+            if node.is_leaf {
+                return Ok(Some(node.leaf_element(last)?.1));
+            }
+            node = self.read_node(node.child(last))?;
+        }
+        Err(corrupt(node.offset, "the tree is too deep"))
+    }
+
+    fn read_root(&self, root: &Root) -> Result<Node, BoltError> {
+        match root {
+            Root::Page(id) => self.read_node(*id),
+            Root::Inline { offset, node } => Node::new(*offset, node.clone()),
+        }
+    }
+
     fn read_node(&self, id: u64) -> Result<Node, BoltError> {
         let page_size = u64::from(self.meta.page_size);
         if id < 2 || id >= self.meta.pages {
@@ -122,7 +168,7 @@ impl Db {
         }
         let offset = id * page_size;
         let mut bytes = vec![0; page_size as usize];
-        self.file.read_exact_at(&mut bytes, offset)?;
+        self.file.read_at(&mut bytes, offset)?;
         let header = PageHeader::decode(&bytes);
         if header.id != id {
             return Err(corrupt(
@@ -144,20 +190,20 @@ impl Db {
                 0,
             );
             self.file
-                .read_exact_at(&mut bytes[page_size as usize..], offset + page_size)?;
+                .read_at(&mut bytes[page_size as usize..], offset + page_size)?;
         }
         Node::new(offset, bytes.into())
     }
 }
 
-fn newest_meta(file: &File, bytes: u64) -> Result<Meta, BoltError> {
+fn newest_meta(file: &dyn ReadAt, bytes: u64) -> Result<Meta, BoltError> {
     let read_meta = |offset: u64| -> Result<Option<Meta>, BoltError> {
         let mut record = [0; META_BYTES];
         let offset = offset + PAGE_HEADER_BYTES as u64;
         if offset + META_BYTES as u64 > bytes {
             return Ok(None);
         }
-        file.read_exact_at(&mut record, offset)?;
+        file.read_at(&mut record, offset)?;
         Ok(Meta::decode(&record).filter(|meta| {
             PAGE_SIZES.contains(&meta.page_size) && meta.page_size.is_power_of_two()
         }))
@@ -268,10 +314,7 @@ pub struct Cursor<'d> {
 
 impl<'d> Cursor<'d> {
     fn new(db: &'d Db, root: &Root) -> Result<Self, BoltError> {
-        let node = match root {
-            Root::Page(id) => db.read_node(*id)?,
-            Root::Inline { offset, node } => Node::new(*offset, node.clone())?,
-        };
+        let node = db.read_root(root)?;
         Ok(Self {
             db,
             path: vec![(node, 0)],

@@ -3,23 +3,16 @@
 use std::fmt;
 
 use bytes::Bytes;
-use kontiki_base::env::WallMs;
 use kontiki_base::ids::{MemberId, Revision};
 
 use super::segment::Segment;
 use crate::snapshot::SnapshotError;
 use crate::snapshot::location::SnapshotLocation;
-use crate::snapshot::name::{is_snapshot_name, snapshot_time};
+use crate::snapshot::name::is_snapshot_name;
 
 const LOGS_DIR: &str = "changes";
 const SEGMENT_SUFFIX: &str = ".gz";
 const SNAPSHOT_SUFFIX: &str = ".db";
-const MAX_CLOCK_SKEW_SECONDS: i64 = 60;
-
-/// Returns whether a snapshot was saved with a clock that was wrong, judging by its name.
-pub(super) fn is_from_future(snapshot: &str, now: WallMs) -> bool {
-    snapshot_time(snapshot) > Some(now.0 / 1_000 + MAX_CLOCK_SKEW_SECONDS)
-}
 
 /// Returns the directory of the log of a snapshot in the directory `backups`.
 pub fn log_location(backups: &SnapshotLocation, snapshot: &str) -> SnapshotLocation {
@@ -27,7 +20,7 @@ pub fn log_location(backups: &SnapshotLocation, snapshot: &str) -> SnapshotLocat
     backups.join(LOGS_DIR).join(name)
 }
 
-/// Returns the names of the snapshots for which there is a log, oldest first.
+/// Returns the names of the snapshots for which there is a log.
 pub(super) async fn list_logs(backups: &SnapshotLocation) -> Result<Vec<String>, SnapshotError> {
     let dirs = backups.join(LOGS_DIR).list_dirs().await?;
     let names = dirs.into_iter().map(|dir| dir + SNAPSHOT_SUFFIX);
@@ -104,7 +97,7 @@ impl Log {
     /// Returns the last of the logs of these snapshots that is not empty, with its segments.
     pub(super) async fn newest(
         backups: &SnapshotLocation,
-        snapshots: &[String],
+        snapshots: &[&String],
     ) -> Result<Option<(Self, Vec<SegmentName>)>, SnapshotError> {
         for snapshot in snapshots.iter().rev() {
             let log = Self::new(backups, snapshot);

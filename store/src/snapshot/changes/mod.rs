@@ -7,15 +7,24 @@
 //! - `segment`: the format of a segment, and how it is read from the store's history.
 //! - `log`: the names of logs and segments at a location.
 //! - `timeline`: the store's revision at each second.
+//! - `clock`: the time that most members agree on.
 //! - `shipper`: writes the log of a running member.
-//! - `replay`: applies a log to its snapshot, which yields another snapshot file.
+//! - `source`: the snapshots and logs of one cluster, in the order of their revisions.
+//! - `replay`: finds the revision of a moment, and the files that lead to it.
+//! - `merge`: applies a log to its snapshot, which yields another snapshot file.
+//! - `verify`: proves that the newest backup restores.
 
+mod clock;
 mod log;
+mod merge;
 mod replay;
 mod segment;
 mod shipper;
+mod source;
 mod timeline;
+mod verify;
 
 pub use log::{log_location, remove_orphaned_logs};
 pub use replay::{Replayed, RestorePoint, replay};
-pub use shipper::{Shipper, ShipperStatus, SpaceCheck};
+pub use shipper::{Shipper, ShipperStatus, UsableBytes};
+pub(super) use verify::{VerifyError, verify_newest};

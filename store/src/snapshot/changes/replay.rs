@@ -1,50 +1,36 @@
-//! Builds the snapshot of a given second from an earlier snapshot and its change log.
+//! Builds the snapshot of a given moment from an earlier snapshot and its change log.
 //!
-//! The segments are first verified and collected in a temporary file, because a snapshot is written
-//! in two passes. Memory use is bounded by a few segments and the leases.
+//! The latest state is the one with the highest revision, whatever the clocks said. A second is
+//! restored only if the recorded times agree with the order of the revisions around it.
 
-use std::collections::BTreeMap;
-use std::fs::File;
-use std::io::{Read as _, Write};
 use std::path::{Path, PathBuf};
 
 use futures::{StreamExt as _, stream};
 use kontiki_base::env::WallMs;
 use kontiki_base::ids::Revision;
-use kontiki_base::mutant;
 use kontiki_mvcc::INITIAL_REVISION;
-use prost::Message as _;
 
-use super::log::{Log, SegmentName, is_from_future, list_logs};
-use super::segment::Segment;
+use super::log::{Log, SegmentName};
+use super::merge::{Merge, Spool};
+use super::source::{Chain, Source, list_sources, newest};
 use super::timeline::{Mark, Search};
-use crate::snapshot::bbolt::{Bucket, Db, Tree, Writer};
-use crate::snapshot::export::ChunkWriter;
+use crate::snapshot::catalog::Catalog;
 use crate::snapshot::file::{self, SnapshotFile};
-use crate::snapshot::location::file::create_private;
 use crate::snapshot::location::{LocalSnapshot, SnapshotLocation};
-use crate::snapshot::name::{format_second, is_snapshot_name, snapshot_time};
-use crate::snapshot::schema::{self, Lease, bucket};
-use crate::snapshot::{OnProgress, Progress, SnapshotError, io_error};
+use crate::snapshot::name::format_second;
+use crate::snapshot::{OnProgress, Progress, SnapshotError};
 
 const CONCURRENT_DOWNLOADS: usize = 8;
+/// A recorded time that is further ahead of this machine's clock came from a wrong clock.
+const MAX_CLOCK_SKEW_SECONDS: i64 = 60;
 
 /// The moment to restore.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum RestorePoint {
-    /// The last second that was shipped.
+    /// The highest revision that the backups have.
     Latest,
     /// A second since the Unix epoch.
     Second(i64),
-}
-
-impl RestorePoint {
-    const fn second(self) -> i64 {
-        match self {
-            Self::Latest => i64::MAX,
-            Self::Second(second) => second,
-        }
-    }
 }
 
 /// A snapshot that [`replay`] has built.
@@ -54,16 +40,23 @@ pub struct Replayed {
     pub file: LocalSnapshot,
     /// The name of the snapshot that it is based on.
     pub base: String,
-    pub second: i64,
+    /// `None` for a latest state of which the time is unknown or doubtful.
+    pub second: Option<i64>,
     pub revision: Revision,
+    /// The highest revision in the cluster's backups. A restored cluster must start above it, so
+    /// that its own backups count as newer.
+    pub highest_revision: Revision,
 }
 
-/// Writes the store's state at `point` to the snapshot file `destination`, from the snapshots and
-/// change logs in the directory `backups`. Temporary files have `destination` as their prefix.
+/// Writes the store's state at `point` to the snapshot file `destination`. Temporary files have
+/// `destination` as their prefix.
+///
+/// `backups` is the directory of the snapshots and change logs. If it is a snapshot in that
+/// directory, only the backups of that snapshot's cluster are used.
 ///
 /// # Errors
-/// Fails if the backups do not cover `point`, or a file that it needs is missing or damaged. The
-/// error names the closest times that can be restored.
+/// Fails if the backups do not cover `point`, are of several clusters, have times that contradict
+/// each other, or lack a file that is needed. The error names what can be restored instead.
 pub async fn replay(
     backups: &SnapshotLocation,
     point: RestorePoint,
@@ -71,358 +64,288 @@ pub async fn replay(
     now: WallMs,
     progress: OnProgress<'_>,
 ) -> Result<Replayed, SnapshotError> {
-    let mut snapshots = backups.list(is_snapshot_name).await?;
-    let mut logs = list_logs(backups).await?;
-    if point == RestorePoint::Latest {
-        for name in snapshots.extract_if(.., |name| is_from_future(name, now)) {
-            tracing::warn!("ignoring {name}, which is dated in the future: check the clocks");
-        }
-        logs.retain(|name| !is_from_future(name, now));
-    }
-    let (log, segments) = choose_log(backups, &snapshots, logs, point).await?;
-    let base_path = destination.with_added_extension("base");
-    let (_base_copy, base, status) = match open_base(backups, &log, base_path, progress).await {
-        Ok(opened) => opened,
-        Err(cause) => return Err(unusable_base(backups, &snapshots, &log, &cause).await?),
+    let (dir, anchor) = match backups.split_snapshot() {
+        Some((dir, name)) => (dir, Some(name)),
+        None => (backups.clone(), None),
     };
-    // A snapshot without keys reports revision 0, but a new store is at revision 1.
-    let base_revision = status.revision.max(status.compact).max(INITIAL_REVISION);
-    let spool_file = LocalSnapshot::temporary(destination.with_added_extension("changes"))?;
-    let mut spool = Spool::create(spool_file.path(), base_revision)?;
-    let (second, revision) = spool.collect(&log, &segments, point, progress).await?;
-    if revision < status.compact {
-        return Err(SnapshotError::Refused(format!(
-            "{} was compacted while {} was saved: choose a later time",
-            format_second(second),
-            log.snapshot
-        )));
-    }
-    if point == RestorePoint::Latest
-        && let Some(newer) = snapshots.last().filter(|name| **name != log.snapshot)
-        && snapshot_time(newer) > Some(second)
-    {
-        return Err(SnapshotError::Refused(format!(
-            "the changes end at {}, and {} is newer: restore that file, without --at",
-            format_second(second),
-            backups.join(newer)
-        )));
-    }
-    let file = LocalSnapshot::temporary(destination)?;
-    let merge = Merge {
-        base: base.open_db()?,
-        base_revision,
-        spool,
-        revision,
+    let sources = list_sources(&Catalog::new(dir.clone()), anchor.as_deref()).await?;
+    let replay = Replay {
+        dir: &dir,
+        sources: &sources,
+        point,
+        horizon: now.0 / 1_000 + MAX_CLOCK_SKEW_SECONDS,
+        destination: &destination,
+        progress,
     };
-    tokio::task::block_in_place(|| merge.write(file.path(), progress))?;
-    Ok(Replayed {
-        file,
-        base: log.snapshot,
-        second,
-        revision,
-    })
-}
-
-/// Fetches and verifies the snapshot that a log continues.
-async fn open_base(
-    backups: &SnapshotLocation,
-    log: &Log,
-    download_path: PathBuf,
-    progress: OnProgress<'_>,
-) -> Result<(LocalSnapshot, SnapshotFile, file::SnapshotStatus), SnapshotError> {
-    let location = backups.join(&log.snapshot);
-    let copy = location.fetch_local(download_path, progress).await?;
-    let base = SnapshotFile::open(copy.path())?;
-    let status = tokio::task::block_in_place(|| {
-        base.verify_hash(progress)?;
-        file::status(&base, progress)
-    })?;
-    Ok((copy, base, status))
-}
-
-/// Returns the error for a missing or damaged snapshot, with the last time that does not need it.
-async fn unusable_base(
-    backups: &SnapshotLocation,
-    snapshots: &[String],
-    log: &Log,
-    cause: &SnapshotError,
-) -> Result<SnapshotError, SnapshotError> {
-    let mut advice = "there is no earlier snapshot".to_owned();
-    if let Some(earlier) = snapshots.iter().rfind(|name| **name < log.snapshot) {
-        let segments = Log::new(backups, earlier).segments_after(None).await?;
-        let end = segments.last().map(|name| name.second);
-        advice = match end.min(snapshot_time(&log.snapshot)) {
-            Some(second) => format!("--at {} still works", format_second(second)),
-            None => format!("restore {} without --at", backups.join(earlier)),
-        };
-    }
-    Ok(SnapshotError::Refused(format!(
-        "cannot replay the changes after {}: {}; {advice}",
-        log.snapshot,
-        kontiki_base::format_error_chain(cause)
-    )))
-}
-
-/// Returns the newest log that reaches `point`, or else the one that comes closest, with its
-/// segments. A newer log can end earlier, because it first repeats the time that its snapshot took.
-async fn choose_log(
-    backups: &SnapshotLocation,
-    snapshots: &[String],
-    mut candidates: Vec<String>,
-    point: RestorePoint,
-) -> Result<(Log, Vec<SegmentName>), SnapshotError> {
-    let oldest = candidates.iter().find(|name| snapshots.contains(name));
-    let oldest = oldest.and_then(|name| snapshot_time(name));
-    // A log without its snapshot is tried last. If it is needed, the restore reports the loss.
-    candidates.sort_by_key(|name| snapshots.contains(name));
-    candidates.retain(|name| snapshot_time(name) < Some(point.second()));
-    let mut best = None;
-    let mut best_end = None;
-    for snapshot in candidates.iter().rev() {
-        let log = Log::new(backups, snapshot);
-        let segments = log.segments_after(None).await?;
-        let end = segments.last().map(|name| name.second);
-        if end > best_end {
-            best = Some((log, segments));
-            best_end = end;
-        }
-        if end >= Some(point.second()) {
-            break;
+    let mut first_error = None;
+    for source in replay.candidates() {
+        match Box::pin(replay.build(source)).await {
+            Err(error @ SnapshotError::Refused(_)) => drop(first_error.get_or_insert(error)),
+            outcome => return outcome,
         }
     }
-    let reason = match (best, oldest) {
-        (Some(found), _) => return Ok(found),
-        (None, Some(oldest)) if candidates.is_empty() => {
-            let earliest = format_second(oldest + 1);
-            format!("the earliest time that {backups} can restore is {earliest}")
-        }
-        (None, _) => format!(
-            "{backups} has no snapshot with a change log: name the directory of a server's \
+    Err(first_error.unwrap_or_else(|| {
+        SnapshotError::Refused(format!(
+            "{dir} has no snapshot with a change log: name the directory of a server's \
              --backup-to, or restore a snapshot file without --at"
-        ),
-    };
-    Err(SnapshotError::Refused(reason))
+        ))
+    }))
 }
 
-/// A temporary file of verified segments that continue a snapshot without a gap.
-struct Spool<'a> {
-    path: &'a Path,
-    file: File,
-    /// The size of each segment in the file.
-    sizes: Vec<usize>,
-    /// The last revision that the snapshot and the segments have.
-    revision: Revision,
-    /// By ID, as an unsigned integer, which is the order in a snapshot.
-    leases: BTreeMap<u64, Lease>,
-    last_mark: Option<Mark>,
+struct Replay<'a> {
+    dir: &'a SnapshotLocation,
+    sources: &'a [Source],
+    point: RestorePoint,
+    /// The latest time that a correct clock can have recorded.
+    horizon: i64,
+    destination: &'a Path,
+    progress: OnProgress<'a>,
 }
 
-impl<'a> Spool<'a> {
-    fn create(path: &'a Path, revision: Revision) -> Result<Self, SnapshotError> {
-        Ok(Self {
-            path,
-            file: create_private(path)?,
-            sizes: Vec::new(),
+/// What the segments of a log say about the moment to restore.
+struct Scan {
+    search: Search,
+    /// The revision of the wanted second.
+    found: Option<Revision>,
+    marks: Vec<Mark>,
+}
+
+impl Replay<'_> {
+    /// Returns the sources to try. Logs overlap, so a second can be in more than one.
+    fn candidates(&self) -> Vec<&Source> {
+        let RestorePoint::Second(second) = self.point else {
+            return newest(self.sources).into_iter().collect();
+        };
+        let mut logs: Vec<_> = self.sources.iter().collect();
+        logs.retain(|source| !source.segments.is_empty());
+        let reaches = |source: &Source| source.last_second(self.horizon) >= Some(second);
+        if !logs.iter().any(|source| reaches(source)) {
+            let closest = logs
+                .into_iter()
+                .max_by_key(|log| log.last_second(self.horizon));
+            return closest.into_iter().collect();
+        }
+        let reaching = logs
+            .into_iter()
+            .filter(|source| reaches(source))
+            .enumerate();
+        // The first segment of a log can also have marks that precede the time in its name.
+        let overlapping = reaching.filter(|(n, log)| *n < 2 || log.segments[0].second <= second);
+        overlapping.map(|(_, source)| source).collect()
+    }
+
+    async fn build(&self, source: &Source) -> Result<Replayed, SnapshotError> {
+        let log = &source.log;
+        let opened = self.open_base(log).await;
+        let (_base_copy, base, status) =
+            opened.map_err(|cause| self.unusable_base(source, &cause))?;
+        // A snapshot without keys reports revision 0, but a new store is at revision 1.
+        let base_revision = status.revision.max(status.compact).max(INITIAL_REVISION);
+        let spool_path = self.destination.with_added_extension("changes");
+        let spool_file = LocalSnapshot::temporary(spool_path)?;
+        let mut spool = Spool::create(spool_file.path(), base_revision)?;
+        let scan = self.scan(source, &mut spool).await?;
+        let (second, revision) = match self.point {
+            RestorePoint::Latest => (self.time_of(spool.revision, &scan), spool.revision),
+            RestorePoint::Second(second) => {
+                (Some(second), self.revision_of(second, source, &scan)?)
+            }
+        };
+        if revision < status.compact {
+            return Err(SnapshotError::Refused(format!(
+                "that time was compacted while {} was saved: choose a later time",
+                log.snapshot
+            )));
+        }
+        let file = LocalSnapshot::temporary(self.destination.to_owned())?;
+        let merge = Merge {
+            base: base.open_db()?,
+            base_revision,
+            spool,
             revision,
-            leases: BTreeMap::new(),
-            last_mark: None,
+        };
+        tokio::task::block_in_place(|| merge.write(file.path(), self.progress))?;
+        Ok(Replayed {
+            file,
+            base: log.snapshot.clone(),
+            second,
+            revision,
+            highest_revision: self
+                .sources
+                .iter()
+                .map(Source::end)
+                .fold(revision, Ord::max),
         })
     }
 
-    /// Adds segments until they determine the second and the revision of `point`, and returns both.
-    async fn collect(
-        &mut self,
+    /// Fetches and verifies the snapshot that a log continues.
+    async fn open_base(
+        &self,
         log: &Log,
-        names: &[SegmentName],
-        point: RestorePoint,
-        progress: OnProgress<'_>,
-    ) -> Result<(i64, Revision), SnapshotError> {
-        let wanted = point.second();
-        let mut search = Search::new(wanted);
-        let mut gap = None;
+    ) -> Result<(LocalSnapshot, SnapshotFile, file::SnapshotStatus), SnapshotError> {
+        let download_path = self.destination.with_added_extension("base");
+        let location = self.dir.join(&log.snapshot);
+        let copy = location.fetch_local(download_path, self.progress).await?;
+        let base = SnapshotFile::open(copy.path())?;
+        let status = tokio::task::block_in_place(|| {
+            base.verify_hash(self.progress)?;
+            file::status(&base, self.progress)
+        })?;
+        Ok((copy, base, status))
+    }
+
+    /// Returns the error for a missing or damaged snapshot, with the last time that does not need it.
+    fn unusable_base(&self, source: &Source, cause: &SnapshotError) -> SnapshotError {
+        let name = &source.log.snapshot;
+        let earlier = self
+            .sources
+            .iter()
+            .take_while(|other| other.log.snapshot != *name);
+        let advice = match earlier.last() {
+            None => "there is no earlier snapshot".to_owned(),
+            Some(earlier) => match earlier.last_second(self.horizon) {
+                Some(second) => format!("--at {} still works", format_second(second)),
+                None => format!(
+                    "restore {} without --at",
+                    self.dir.join(&earlier.log.snapshot)
+                ),
+            },
+        };
+        SnapshotError::Refused(format!(
+            "cannot replay the changes after {name}: {}; {advice}",
+            kontiki_base::format_error_chain(cause)
+        ))
+    }
+
+    /// Adds segments to `spool` until they reach the moment to restore. The rest of the log is read
+    /// only for its marks, which show whether a clock was set back later.
+    async fn scan(&self, source: &Source, spool: &mut Spool<'_>) -> Result<Scan, SnapshotError> {
+        let log = &source.log;
+        let (wanted, names) = match self.point {
+            RestorePoint::Latest => (i64::MAX, source.segments_to_end()),
+            RestorePoint::Second(second) => (second, &source.segments[..]),
+        };
+        let mut scan = Scan {
+            search: Search::new(wanted),
+            found: None,
+            marks: Vec::new(),
+        };
+        let mut chain = Chain::new(spool.revision);
         let mut downloads = stream::iter(names.iter().copied())
-            .map(|name| async move { (name, log.download(name).await) })
-            .buffered(CONCURRENT_DOWNLOADS);
-        while let Some((name, file)) = downloads.next().await {
-            progress(Progress {
+            .map(|name: SegmentName| async move { (name, log.download(name).await) })
+            .buffered(CONCURRENT_DOWNLOADS)
+            .enumerate();
+        while let Some((done, (name, file))) = downloads.next().await {
+            (self.progress)(Progress {
                 phase: "changes",
-                done: self.sizes.len() as u64,
+                done: done as u64,
                 total: 0,
             });
-            if name.after > self.revision {
-                // The overlapping segment of another member may still close the gap.
-                gap.get_or_insert(name);
-                continue;
-            }
-            gap = gap.filter(|gap| gap.last > name.last);
-            let segment = file
-                .and_then(|file| self.add(log.decode(name, &file)?, &file))
-                .map_err(|error| self.broken_log(&error))?;
-            if let Some(revision) = segment.marks.iter().find_map(|mark| search.add(*mark)) {
-                return Ok((wanted, revision));
+            let is_needed = scan.found.is_none() && chain.accept(name);
+            let (segment, file) = match file.and_then(|file| Ok((log.decode(name, &file)?, file))) {
+                Ok(decoded) => decoded,
+                Err(error) if is_needed => return Err(broken_log(&error, &scan, spool)),
+                Err(_) => continue,
+            };
+            let marks = segment.marks.iter().copied();
+            let mut marks = marks.filter(|mark| mark.last_second <= self.horizon);
+            scan.marks.extend(marks.clone());
+            if is_needed {
+                spool.add(&segment, &file)?;
+                scan.found = marks.find_map(|mark| scan.search.add(mark));
             }
         }
-        if let Some(gap) = gap {
-            let (from, dir) = (self.revision.next(), &log.dir);
-            let missing = format!("{dir} lacks the file for revisions {from} to {}", gap.after);
-            return Err(self.broken_log(&missing));
+        if scan.found.is_none() {
+            let complete = chain.finish(log);
+            complete.map_err(|gap| broken_log(&gap, &scan, spool))?;
         }
-        match self.last_mark {
-            Some(mark) if point == RestorePoint::Latest => {
-                Ok((mark.last_second, Revision::new(mark.revision)))
-            }
-            _ => Err(not_covered(log, &search)),
-        }
+        Ok(scan)
     }
 
-    fn add(&mut self, segment: Segment, file: &[u8]) -> Result<Segment, SnapshotError> {
-        if segment.last > self.revision.get() {
-            self.file
-                .write_all(file)
-                .map_err(io_error("write", self.path))?;
-            self.sizes.push(file.len());
-            self.revision = Revision::new(segment.last);
-        }
-        for lease in &segment.leases {
-            self.leases.insert(lease.id.cast_unsigned(), *lease);
-        }
-        let marks = self.last_mark.iter().chain(&segment.marks).copied();
-        self.last_mark = marks.max_by_key(|mark| (mark.revision, mark.last_second));
-        Ok(segment)
+    /// Returns a recorded time that rules out that the store was at `revision` during `second`.
+    fn contradiction(&self, second: i64, revision: Revision, scan: &Scan) -> Option<Mark> {
+        let named = self
+            .sources
+            .iter()
+            .flat_map(|source| source.marks_near(revision));
+        let named = named.filter(|mark| mark.last_second <= self.horizon);
+        let mut marks = scan.marks.iter().copied().chain(named);
+        marks.find(|mark| mark.contradicts(second, revision))
     }
 
-    fn broken_log(&self, cause: &dyn std::fmt::Display) -> SnapshotError {
-        let advice = self.last_mark.map_or_else(
+    fn time_of(&self, revision: Revision, scan: &Scan) -> Option<i64> {
+        let marks = scan
+            .marks
+            .iter()
+            .filter(|mark| mark.revision == revision.get());
+        let second = marks.map(|mark| mark.last_second).max();
+        second.filter(|second| self.contradiction(*second, revision, scan).is_none())
+    }
+
+    fn revision_of(
+        &self,
+        second: i64,
+        source: &Source,
+        scan: &Scan,
+    ) -> Result<Revision, SnapshotError> {
+        let revision = scan
+            .found
+            .ok_or_else(|| self.not_covered(source, &scan.search))?;
+        let Some(mark) = self.contradiction(second, revision, scan) else {
+            return Ok(revision);
+        };
+        let (order, time) = if mark.revision > revision.get() {
+            ("later", mark.first_second)
+        } else {
+            ("earlier", mark.last_second)
+        };
+        Err(SnapshotError::Refused(format!(
+            "{} is ambiguous, because a server's clock was wrong: revision {revision} has that \
+             time, but the {order} revision {} has {}. Choose a time that is not between the two, \
+             --at latest, or a snapshot file without --at",
+            format_second(second),
+            mark.revision,
+            format_second(time)
+        )))
+    }
+
+    fn not_covered(&self, source: &Source, search: &Search) -> SnapshotError {
+        let before = search.before.map(|mark| format_second(mark.last_second));
+        let after = search.after.map(|mark| format_second(mark.first_second));
+        let oldest = self.sources.iter().find(|other| !other.segments.is_empty());
+        let is_oldest = oldest.is_some_and(|oldest| std::ptr::eq(oldest, source));
+        let mut detail = match (before, after) {
+            (Some(before), Some(after)) => format!(
+                "no server recorded the state between {before} and {after}: choose one of the two"
+            ),
+            (Some(before), None) => format!("it ends at {before}: choose that time"),
+            (None, Some(after)) if is_oldest => {
+                format!("the earliest time that {} can restore is {after}", self.dir)
+            }
+            (None, Some(after)) => format!("it begins at {after}: choose that time"),
+            (None, None) => "it has no usable times: use --at latest".into(),
+        };
+        let mut names = self.sources.iter().flat_map(|source| &source.segments);
+        if names.any(|name| name.second > self.horizon) {
+            detail += ". Times that are in the future by this machine's clock were ignored";
+        }
+        SnapshotError::Refused(format!(
+            "the change log of {} does not cover that time; {detail}",
+            source.log.snapshot
+        ))
+    }
+}
+
+fn broken_log(cause: &SnapshotError, scan: &Scan, spool: &Spool<'_>) -> SnapshotError {
+    let intact = scan
+        .marks
+        .iter()
+        .filter(|mark| mark.revision <= spool.revision.get());
+    let advice = intact
+        .max_by_key(|mark| (mark.revision, mark.last_second))
+        .map_or_else(
             || "restore a snapshot file without --at".to_owned(),
             |mark| format!("--at {} still works", format_second(mark.last_second)),
         );
-        SnapshotError::Refused(format!("cannot replay the changes: {cause}; {advice}"))
-    }
-}
-
-fn not_covered(log: &Log, search: &Search) -> SnapshotError {
-    let before = search.before.map(|mark| format_second(mark.last_second));
-    let after = search.after.map(|mark| format_second(mark.first_second));
-    let detail = match (before, after) {
-        (Some(before), Some(after)) => format!(
-            "no server recorded the state between {before} and {after}: choose one of the two"
-        ),
-        (Some(before), None) => format!("it ends at {before}: choose that time"),
-        (None, Some(after)) => format!("it begins at {after}: choose that time"),
-        (None, None) => "it has no times: restore the snapshot file without --at".into(),
-    };
-    SnapshotError::Refused(format!(
-        "the change log of {} does not cover that time; {detail}",
-        log.snapshot
-    ))
-}
-
-/// Writes a snapshot with the changes of a spool.
-struct Merge<'a> {
-    base: Db,
-    base_revision: Revision,
-    spool: Spool<'a>,
-    /// The last revision to include. It can precede `base_revision`, because saving takes time.
-    revision: Revision,
-}
-
-impl Merge<'_> {
-    fn write(&self, path: &Path, progress: OnProgress<'_>) -> Result<(), SnapshotError> {
-        let mut counter = Writer::counting();
-        self.write_buckets(&mut counter)?;
-        let (layout, _) = counter.finish()?;
-        let mut file = create_private(path)?;
-        let mut done = 0;
-        let chunks = ChunkWriter::new(|chunk: bytes::Bytes| {
-            done += chunk.len() as u64;
-            progress(Progress {
-                phase: "replaying",
-                done,
-                total: layout.bytes().max(done),
-            });
-            file.write_all(&chunk)
-        });
-        let mut writer = Writer::new(chunks, layout)?;
-        self.write_buckets(&mut writer)?;
-        let (_, chunks) = writer.finish()?;
-        chunks.append_hash().map_err(io_error("write", path))
-    }
-
-    fn write_buckets<W: Write>(&self, writer: &mut Writer<W>) -> Result<(), SnapshotError> {
-        for source in self.base.buckets()? {
-            writer.bucket(&source.name, |tree| {
-                if source.name == bucket::KEY {
-                    self.write_versions(&source, tree)
-                } else if source.name == bucket::LEASE {
-                    self.write_leases(&source, tree)
-                } else {
-                    let mut cursor = self.base.cursor(&source)?;
-                    while let Some((key, value)) = cursor.next()? {
-                        tree.put(key, value)?;
-                    }
-                    Ok(())
-                }
-            })?;
-        }
-        Ok(())
-    }
-
-    fn write_versions<W: Write>(
-        &self,
-        source: &Bucket,
-        tree: &mut Tree<'_, W>,
-    ) -> Result<(), SnapshotError> {
-        let mut cursor = self.base.cursor(source)?;
-        while let Some((key, record)) = cursor.next()? {
-            if revision_of(&key)? <= self.revision {
-                tree.put(key, record)?;
-            }
-        }
-        let path = self.spool.path;
-        let mut file = File::open(path).map_err(io_error("read", path))?;
-        let mut written = self.base_revision;
-        for size in &self.spool.sizes {
-            let mut bytes = vec![0; *size];
-            let segment = file
-                .read_exact(&mut bytes)
-                .and_then(|()| Segment::from_file(&bytes))
-                .map_err(io_error("read", path))?;
-            for change in segment.changes {
-                let revision = revision_of(&change.revision_key)?;
-                // Mutant M99: a replay applies whole segments, past the requested revision.
-                if written < revision && mutant!("M99", revision <= self.revision, true) {
-                    tree.put(change.revision_key, change.record)?;
-                }
-            }
-            written = Revision::new(segment.last);
-        }
-        Ok(())
-    }
-
-    fn write_leases<W: Write>(
-        &self,
-        source: &Bucket,
-        tree: &mut Tree<'_, W>,
-    ) -> Result<(), SnapshotError> {
-        let mut leases = self.spool.leases.clone();
-        let mut cursor = self.base.cursor(source)?;
-        while let Some((_, record)) = cursor.next()? {
-            let lease = Lease::decode(record).map_err(|error| SnapshotError::Record {
-                bucket: bucket::LEASE,
-                reason: error.to_string(),
-            })?;
-            leases.entry(lease.id.cast_unsigned()).or_insert(lease);
-        }
-        for (id, lease) in leases {
-            tree.put(id.to_be_bytes().to_vec(), lease.encode_to_vec())?;
-        }
-        Ok(())
-    }
-}
-
-fn revision_of(key: &[u8]) -> Result<Revision, SnapshotError> {
-    schema::parse_revision(key).ok_or_else(|| SnapshotError::Record {
-        bucket: bucket::KEY,
-        reason: format!("{key:?} is not a valid revision key"),
-    })
+    SnapshotError::Refused(format!("cannot replay the changes: {cause}; {advice}"))
 }

@@ -7,6 +7,7 @@
 //! They therefore watch the log. The leader always writes. Another member writes when the log falls
 //! behind, and stops when it sees segments of the leader, or of a member with a lower ID.
 
+use std::path::Path;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
@@ -18,28 +19,35 @@ use kontiki_base::mutant;
 use kontiki_mvcc::{ReadError, View};
 use tokio::sync::Notify;
 
-use super::log::{Log, SegmentName, is_from_future, list_logs};
+use super::clock::ClusterClock;
+use super::log::{Log, SegmentName, list_logs};
 use super::segment::{self, Segment};
 use super::timeline::{Mark, Timeline};
 use crate::raft::task::run_blocking;
 use crate::read::Workers;
 use crate::service::Service;
-use crate::snapshot::SnapshotError;
-use crate::snapshot::location::SnapshotLocation;
+use crate::snapshot::catalog::Catalog;
+use crate::snapshot::location::{SnapshotLocation, on_thread};
+use crate::snapshot::{REQUEST_TIMEOUT, SnapshotError, within};
 
 /// How often the location is listed for new logs and for the segments of other members.
 const LIST_INTERVAL: Duration = Duration::from_secs(5);
 /// Without changes, a segment that has only marks is written this often.
 const IDLE_SEGMENT_SECONDS: u64 = 60;
-/// A follower takes over if the log lacks a revision that is this old.
-const TAKEOVER_SECONDS: u64 = 5;
+/// A follower takes over a log that has not grown for this long, even if it lacks no change.
+const IDLE_TAKEOVER: Duration = Duration::from_secs(2 * IDLE_SEGMENT_SECONDS);
+/// A segment is given up if its transfer is slower than this.
+const MIN_BYTES_PER_SECOND: u64 = 32 << 10;
+/// How long the download of a segment may take. Its size is not known in advance.
+const DOWNLOAD_TIMEOUT: Duration = Duration::from_secs(60);
 /// How long a follower without a log waits for the leader's snapshot before it requests its own.
 const FOLLOWER_SNAPSHOT_DELAY: Duration = Duration::from_secs(30);
 /// Failures that end sooner, as during an election, are not reported.
 const FAILURE_GRACE_PERIOD: Duration = Duration::from_secs(10);
 
-/// Returns whether the location has space for another segment.
-pub type SpaceCheck = Box<dyn Fn() -> bool + Send + Sync>;
+/// Returns the bytes that backups may still use on a directory's disk. Negative once the disk has
+/// less free space than its reserve.
+pub type UsableBytes = fn(&Path) -> std::io::Result<i64>;
 
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct ShipperStatus {
@@ -74,8 +82,9 @@ impl ShipError {
 /// Ships the changes of one member.
 pub struct Shipper {
     store: Arc<Service>,
-    backups: SnapshotLocation,
-    has_space: SpaceCheck,
+    catalog: Arc<Catalog>,
+    usable_bytes: UsableBytes,
+    clock: ClusterClock,
     shared: Mutex<Shared>,
     sampled: Notify,
     snapshot_needed: Notify,
@@ -84,7 +93,9 @@ pub struct Shipper {
 #[derive(Default)]
 struct Shared {
     timeline: Timeline,
-    /// Why the latest second has no mark.
+    /// The revision of the latest sample. It has no mark if the time was unknown.
+    sampled: Revision,
+    /// Why the latest second has no sample.
     sample_error: Option<KvError>,
     /// The log of a snapshot that this member has just saved.
     new_log: Option<OpenLog>,
@@ -109,16 +120,22 @@ struct Cursor {
     /// The snapshot whose log this member has found that it cannot continue.
     rejected: Option<String>,
     last_listed_at: Option<MonoTime>,
+    /// A sampled revision and its time. A follower takes over if the log still lacks it after
+    /// [`LIST_INTERVAL`].
+    checkpoint: (Revision, MonoTime),
+    /// When this member last found a new log, or a new segment in it.
+    last_growth: MonoTime,
     without_log_since: Option<MonoTime>,
     failing_since: Option<MonoTime>,
 }
 
 impl Shipper {
-    pub fn new(store: Arc<Service>, backups: SnapshotLocation, has_space: SpaceCheck) -> Self {
+    pub fn new(store: Arc<Service>, catalog: Arc<Catalog>, usable_bytes: UsableBytes) -> Self {
         Self {
             store,
-            backups,
-            has_space,
+            catalog,
+            usable_bytes,
+            clock: ClusterClock::default(),
             shared: Mutex::default(),
             sampled: Notify::new(),
             snapshot_needed: Notify::new(),
@@ -138,18 +155,13 @@ impl Shipper {
         self.snapshot_needed.notified().await;
     }
 
-    /// Returns the member's revision. Call it before the name of a snapshot is chosen, and pass it
-    /// to [`Self::begin_log`] afterwards.
-    pub fn revision(&self) -> Revision {
-        self.store.revision()
-    }
-
     /// Begins the log of a snapshot of this member that has been saved at the location.
+    /// `revision_before` is the member's revision from before the snapshot was started.
     pub fn begin_log(&self, snapshot: &str, revision_before: Revision) {
         let mut shared = self.shared();
         shared.status.needs_snapshot = false;
         shared.new_log = Some(OpenLog {
-            log: Log::new(&self.backups, snapshot),
+            log: Log::new(&self.catalog.dir, snapshot),
             revision: revision_before,
             second: None,
             last_listed: None,
@@ -163,18 +175,26 @@ impl Shipper {
             let mut cursor = Cursor::default();
             loop {
                 self.sampled.notified().await;
+                let started = self.store.env.now_mono();
                 let outcome = self.step(&mut cursor).await.and_then(|()| {
                     let error = self.shared().sample_error.clone();
                     error.map_or(Ok(()), |error| Err(ShipError::Sample(error)))
                 });
-                self.report(&mut cursor, outcome);
+                self.report(&mut cursor, started, outcome);
             }
         };
-        tokio::join!(self.sample_revisions(), ship);
+        tokio::join!(self.clock.run(&self.store), self.sample_revisions(), ship);
     }
 
-    fn current_second(&self) -> i64 {
-        self.store.env.now_wall().0.div_euclid(1_000)
+    fn current_second(&self) -> Option<i64> {
+        Some(self.clock.now_ms(&*self.store.env)?.div_euclid(1_000))
+    }
+
+    async fn request<T>(
+        &self,
+        request: impl Future<Output = Result<T, SnapshotError>>,
+    ) -> Result<T, SnapshotError> {
+        within(&*self.store.env, REQUEST_TIMEOUT, request).await
     }
 
     /// A member that is partitioned or behind must not record its own, older revision.
@@ -189,24 +209,25 @@ impl Shipper {
     async fn sample_revisions(&self) {
         let env = &self.store.env;
         loop {
-            let elapsed = env.now_wall().0.rem_euclid(1_000).unsigned_abs();
+            let now_ms = self.clock.now_ms(&**env).unwrap_or(env.now_wall().0);
+            let elapsed = now_ms.rem_euclid(1_000).unsigned_abs();
             env.sleep(Duration::from_millis(1_000 - elapsed)).await;
             let second = self.current_second();
             // Mutant M100: a partitioned member records its own revision as that of the second.
             let sampled = mutant!(
                 "M100",
                 self.linearizable_revision().await,
-                Ok(self.revision())
+                Ok(self.store.revision())
             );
-            let error = match sampled {
-                Ok(revision) if self.current_second() == second => {
-                    self.shared().timeline.record(second, revision);
-                    None
+            let second = second.filter(|_| self.current_second() == second);
+            let mut shared = self.shared();
+            if let Ok(revision) = sampled {
+                shared.sampled = revision;
+                if let Some(second) = second {
+                    shared.timeline.record(second, revision);
                 }
-                Ok(_) => Some(KvError::Timeout),
-                Err(error) => Some(error),
-            };
-            self.shared().sample_error = error;
+            }
+            shared.sample_error = sampled.err();
             self.sampled.notify_one();
         }
     }
@@ -227,9 +248,7 @@ impl Shipper {
             .is_none_or(|at| now.since(at) >= LIST_INTERVAL);
         if is_list_due || cursor.failing_since.is_some() || (is_passive && self.is_leader()) {
             self.find_newest_log(cursor).await?;
-            if let Some(open) = cursor.open.as_mut().filter(|open| open.second.is_some()) {
-                self.choose_role(open).await?;
-            }
+            self.choose_role(cursor).await?;
             cursor.last_listed_at = Some(now);
         }
         let Some(open) = cursor.open.as_mut().filter(|open| open.is_writer) else {
@@ -249,19 +268,19 @@ impl Shipper {
         }
     }
 
-    fn report(&self, cursor: &mut Cursor, outcome: Result<(), ShipError>) {
+    fn report(&self, cursor: &mut Cursor, started: MonoTime, outcome: Result<(), ShipError>) {
         let now = self.store.env.now_mono();
         let mut shared = self.shared();
         let has_log = cursor.open.is_some() || shared.new_log.is_some();
         let status = &mut shared.status;
         if let Some(second) = cursor.open.as_ref().and_then(|open| open.second) {
-            status.shipped_until = Some(second);
+            status.shipped_until = Some(second).filter(|second| *second > 0);
         }
         if let Err(error) = outcome {
-            if now.since(*cursor.failing_since.get_or_insert(now)) < FAILURE_GRACE_PERIOD {
+            if now.since(*cursor.failing_since.get_or_insert(started)) < FAILURE_GRACE_PERIOD {
                 tracing::debug!(%error, "cannot ship changes; retrying");
             } else if status.error.replace(error.to_string()).is_none() {
-                tracing::error!(location = %self.backups, %error, "cannot ship changes; retrying");
+                tracing::error!(location = %self.catalog.dir, %error, "cannot ship changes; retrying");
             }
             return;
         }
@@ -293,15 +312,28 @@ impl Shipper {
     /// Opens the newest log at the location, if it is newer than the open one and this member can
     /// continue it.
     async fn find_newest_log(&self, cursor: &mut Cursor) -> Result<(), ShipError> {
-        let mut snapshots = list_logs(&self.backups).await?;
-        cursor
-            .open
-            .take_if(|open| open.second.is_some() && !snapshots.contains(&open.log.snapshot));
-        let now = self.store.env.now_wall();
+        let dir = &self.catalog.dir;
+        let logs = self.request(list_logs(dir)).await?;
+        let listing = self.request(self.catalog.list()).await?;
+        cursor.open.take_if(|open| {
+            let name = &open.log.snapshot;
+            listing.get(name).is_none() || open.second.is_some() && !logs.contains(name)
+        });
         let current = cursor.open.as_ref().map(|open| &open.log.snapshot);
-        let known = current.max(cursor.rejected.as_ref());
-        snapshots.retain(|name| Some(name) > known && !is_from_future(name, now));
-        let Some((log, mut segments)) = Log::newest(&self.backups, &snapshots).await? else {
+        let known = [current, cursor.rejected.as_ref()];
+        let newer = listing
+            .snapshots
+            .rsplit(|other| known.contains(&Some(&other.name)))
+            .next();
+        // A snapshot that is ahead of this member can be of another cluster.
+        let revision = self.store.revision();
+        let candidates: Vec<_> = newer
+            .unwrap_or_default()
+            .iter()
+            .filter(|other| other.header.revision <= revision && logs.contains(&other.name))
+            .map(|other| &other.name)
+            .collect();
+        let Some((log, mut segments)) = self.request(Log::newest(dir, &candidates)).await? else {
             return Ok(());
         };
         let Some(tail) = segments.pop() else {
@@ -323,13 +355,14 @@ impl Shipper {
             last_listed: Some(tail),
             is_writer: tail.writer == self.store.status.borrow().id,
         };
+        cursor.last_growth = self.store.env.now_mono();
         self.switch_to(cursor, open).await;
         Ok(())
     }
 
     /// Returns whether this member's history has the change with which a log ends.
     async fn can_continue(&self, log: &Log, tail: SegmentName) -> Result<bool, ShipError> {
-        let file = log.download(tail).await?;
+        let file = within(&*self.store.env, DOWNLOAD_TIMEOUT, log.download(tail)).await?;
         let revision = self.linearizable_revision().await.map_err(ReadError::Kv)?;
         if revision < tail.last {
             return Ok(false);
@@ -347,11 +380,18 @@ impl Shipper {
     }
 
     /// Learns what other members have written, and decides whether this one writes.
-    async fn choose_role(&self, open: &mut OpenLog) -> Result<(), ShipError> {
-        let segments = open.log.segments_after(open.last_listed).await?;
+    async fn choose_role(&self, cursor: &mut Cursor) -> Result<(), ShipError> {
+        let Some(open) = cursor.open.as_mut().filter(|open| open.second.is_some()) else {
+            return Ok(());
+        };
+        let segments = self
+            .request(open.log.segments_after(open.last_listed))
+            .await?;
+        let now = self.store.env.now_mono();
         let raft = self.store.raft_status();
         for name in segments {
             open.last_listed = Some(name);
+            cursor.last_growth = now;
             if name.last >= open.revision {
                 open.revision = name.last;
                 open.second = Some(name.second);
@@ -361,33 +401,31 @@ impl Shipper {
                 open.is_writer = false;
             }
         }
-        open.is_writer |= self.is_leader() || self.is_behind(open);
+        open.is_writer |= self.is_leader() || now.since(cursor.last_growth) >= IDLE_TAKEOVER;
+        let (revision, sampled_at) = cursor.checkpoint;
+        if now.since(sampled_at) >= LIST_INTERVAL {
+            open.is_writer |= open.revision < revision;
+            cursor.checkpoint = (self.shared().sampled, now);
+        }
         Ok(())
     }
 
-    fn is_behind(&self, open: &OpenLog) -> bool {
-        let now = self.current_second();
-        let unshipped = self.shared().timeline.since(open.revision.next());
-        match unshipped.first() {
-            Some(mark) => now.abs_diff(mark.first_second) >= TAKEOVER_SECONDS,
-            None => now.abs_diff(open.second.unwrap_or(0)) >= 2 * IDLE_SEGMENT_SECONDS,
-        }
-    }
-
-    /// Writes segments up to the latest mark. Without changes, it writes one only if that mark is
-    /// `idle_seconds` newer than the log.
+    /// Writes segments up to the latest sample. Without changes, it writes one only if the latest
+    /// mark is `idle_seconds` newer than the log.
     async fn ship(&self, open: &mut OpenLog, idle_seconds: u64) -> Result<(), ShipError> {
-        let marks: Arc<[Mark]> = self.shared().timeline.since(open.revision).into();
-        let Some(latest) = marks.last().copied() else {
-            return Ok(());
+        let (until, marks): (_, Arc<[Mark]>) = {
+            let shared = self.shared();
+            (shared.sampled, shared.timeline.since(open.revision).into())
         };
-        let until = Revision::new(latest.revision);
-        let is_recent = |second: i64| latest.last_second.abs_diff(second) < idle_seconds;
-        if until == open.revision && open.second.is_some_and(is_recent) {
+        let is_recent = |second: i64| {
+            let latest = marks.last();
+            latest.is_none_or(|mark| mark.last_second.abs_diff(second) < idle_seconds)
+        };
+        if until < open.revision || until == open.revision && open.second.is_some_and(is_recent) {
             return Ok(());
         }
         if open.second.is_none() {
-            open.log.dir.create_dir()?;
+            self.request(open.log.dir.create_dir()).await?;
         }
         loop {
             self.write_segment(open, until, marks.clone()).await?;
@@ -403,7 +441,7 @@ impl Shipper {
         until: Revision,
         marks: Arc<[Mark]>,
     ) -> Result<(), ShipError> {
-        if !(self.has_space)() {
+        if !self.request(self.has_space()).await? {
             return Err(ShipError::NoSpace);
         }
         let after = open.revision;
@@ -421,10 +459,22 @@ impl Shipper {
             after,
             writer: self.store.status.borrow().id,
         };
-        open.log.write(name, file).await?;
+        let transfer = Duration::from_secs(file.len() as u64 / MIN_BYTES_PER_SECOND);
+        let write = open.log.write(name, file);
+        within(&*self.store.env, REQUEST_TIMEOUT + transfer, write).await?;
         open.revision = name.last;
         open.second = Some(name.second);
         Ok(())
+    }
+
+    async fn has_space(&self) -> Result<bool, SnapshotError> {
+        let SnapshotLocation::Local(dir) = &self.catalog.dir else {
+            return Ok(true);
+        };
+        let usable_bytes = self.usable_bytes;
+        // If the free space is unknown, the write itself reports what is wrong.
+        let check = move |dir: &Path| Ok(usable_bytes(dir).ok().is_none_or(|bytes| bytes > 0));
+        on_thread(dir, check).await
     }
 
     async fn read_store<T: Send + 'static>(

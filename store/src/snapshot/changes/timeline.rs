@@ -20,6 +20,15 @@ pub(super) struct Mark {
     pub(super) last_second: i64,
 }
 
+impl Mark {
+    /// Returns whether this mark rules out that the store was at `revision` during `second`. Members
+    /// whose clocks are right can still be in neighboring seconds.
+    pub(super) fn contradicts(self, second: i64, revision: Revision) -> bool {
+        self.revision > revision.get() && self.first_second < second - 1
+            || self.revision < revision.get() && self.last_second > second + 1
+    }
+}
+
 /// The most recent marks, in order of their revisions.
 #[derive(Default)]
 pub(super) struct Timeline(VecDeque<Mark>);

@@ -49,14 +49,18 @@ impl PartialFile {
             .map_err(io_error("write", &self.temp_path))
     }
 
-    pub(in crate::snapshot) fn commit(mut self) -> Result<(), SnapshotError> {
+    pub(super) fn sync(&mut self) -> Result<(), SnapshotError> {
         self.out
             .flush()
             .map_err(io_error("write", &self.temp_path))?;
         self.out
             .get_ref()
             .sync_all()
-            .map_err(io_error("sync", &self.temp_path))?;
+            .map_err(io_error("sync", &self.temp_path))
+    }
+
+    pub(in crate::snapshot) fn commit(mut self) -> Result<(), SnapshotError> {
+        self.sync()?;
         std::fs::rename(&self.temp_path, &self.final_path)
             .map_err(io_error("rename the finished file to", &self.final_path))?;
         self.finished = true;

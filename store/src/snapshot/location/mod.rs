@@ -1,9 +1,14 @@
 //! Snapshot locations: local files, or objects in an S3-compatible bucket. Both have the same
 //! interface, so that saving and pruning are implemented once.
+//!
+//! A directory can be a mount that hangs, so the async methods access it only on other threads.
 
 pub(super) mod file;
+mod object_reader;
+mod pending_file;
 pub mod s3;
 mod s3_error;
+pub(super) mod thread;
 
 use std::fmt;
 use std::path::{Path, PathBuf};
@@ -11,9 +16,13 @@ use std::path::{Path, PathBuf};
 use bytes::Bytes;
 
 use self::file::PartialFile;
+use self::object_reader::ObjectReader;
+use self::pending_file::PendingFile;
 use self::s3::{S3Location, S3Options, Upload};
+use super::bbolt::ReadAt;
+use super::file::SnapshotFile;
+use super::name::is_snapshot_name;
 use super::{OnProgress, SnapshotError, io_error};
-use crate::raft::task::run_blocking;
 
 const S3_SCHEME: &str = "s3://";
 
@@ -50,6 +59,19 @@ impl SnapshotLocation {
         }
     }
 
+    /// Returns the directory and the name, if this is the location of a scheduled snapshot.
+    pub fn split_snapshot(&self) -> Option<(Self, String)> {
+        let (dir, name) = match self {
+            Self::Local(path) => {
+                let dir = path.parent().filter(|dir| !dir.as_os_str().is_empty());
+                let dir = dir.unwrap_or(Path::new("."));
+                (Self::Local(dir.into()), path.file_name()?.to_str()?)
+            }
+            Self::S3(object) => object.split().map(|(dir, name)| (Self::S3(dir), name))?,
+        };
+        is_snapshot_name(name).then(|| (dir, name.into()))
+    }
+
     /// Returns whether this is certainly a directory. Makes no S3 request.
     pub fn is_dir(&self) -> bool {
         match self {
@@ -65,10 +87,60 @@ impl SnapshotLocation {
     ///
     /// # Errors
     /// Fails if the directory cannot be created.
-    pub fn create_dir(&self) -> Result<(), SnapshotError> {
+    pub async fn create_dir(&self) -> Result<(), SnapshotError> {
         match self {
-            Self::Local(dir) => std::fs::create_dir_all(dir).map_err(io_error("create", dir)),
+            Self::Local(dir) => {
+                let create =
+                    |dir: &Path| std::fs::create_dir_all(dir).map_err(io_error("create", dir));
+                on_thread(dir, create).await
+            }
             Self::S3(_) => Ok(()),
+        }
+    }
+
+    /// Makes one cheap request for this directory, which need not exist, and does not retry it.
+    pub(super) async fn ping(&self) -> Result<(), SnapshotError> {
+        match self {
+            Self::Local(dir) => {
+                // A network file system can answer a listing from its cache, but not `statvfs`.
+                let ping = |dir: &Path| {
+                    let stat = nix::sys::statvfs::statvfs(dir);
+                    stat.map_err(|errno| io_error("access", dir)(errno.into()))?;
+                    file::list_dir(dir, |_| false).map(drop)
+                };
+                unless_missing(on_thread(dir, ping).await)
+            }
+            Self::S3(prefix) => prefix.ping().await,
+        }
+    }
+
+    /// Calls `read` on another thread with the snapshot at this location, without making a copy of
+    /// it. An S3 object is requested in blocks of `block_bytes`. Returns `None` if the snapshot
+    /// does not exist, or has been moved to an archive.
+    pub(super) async fn inspect<T: Send + 'static>(
+        &self,
+        block_bytes: u64,
+        read: impl FnOnce(SnapshotFile, Box<dyn ReadAt>) -> Result<T, SnapshotError> + Send + 'static,
+    ) -> Result<Option<T>, SnapshotError> {
+        match self {
+            Self::Local(path) => {
+                let open = |path: &Path| {
+                    let file = std::fs::File::open(path).map_err(io_error("read", path))?;
+                    let bytes = file.metadata().map_err(io_error("read", path))?.len();
+                    read(SnapshotFile::with_size(path, bytes)?, Box::new(file)).map(Some)
+                };
+                unless_missing(on_thread(path, open).await)
+            }
+            Self::S3(object) => {
+                let Some(bytes) = object.readable_size().await? else {
+                    return Ok(None);
+                };
+                let reader = Box::new(ObjectReader::new(object.clone(), bytes, block_bytes));
+                let open = move |url: &Path| read(SnapshotFile::with_size(url, bytes)?, reader);
+                on_thread(Path::new(&self.to_string()), open)
+                    .await
+                    .map(Some)
+            }
         }
     }
 
@@ -78,7 +150,7 @@ impl SnapshotLocation {
     /// Fails if the directory cannot be listed.
     pub async fn list(&self, filter: fn(&str) -> bool) -> Result<Vec<String>, SnapshotError> {
         let mut names = match self {
-            Self::Local(dir) => file::list_dir(dir, filter)?,
+            Self::Local(dir) => on_thread(dir, move |dir| file::list_dir(dir, filter)).await?,
             Self::S3(prefix) => prefix.list(filter).await?,
         };
         names.sort_unstable();
@@ -115,7 +187,7 @@ impl SnapshotLocation {
             Self::Local(dir) => {
                 let remove =
                     |dir: &Path| std::fs::remove_dir_all(dir).map_err(io_error("remove", dir));
-                unless_missing(on_blocking_thread(dir, remove).await)
+                unless_missing(on_thread(dir, remove).await)
             }
             Self::S3(prefix) => prefix.remove_dir().await,
         }
@@ -130,7 +202,7 @@ impl SnapshotLocation {
                     file.write(&contents)?;
                     file.commit()
                 };
-                on_blocking_thread(path, write).await
+                on_thread(path, write).await
             }
             Self::S3(object) => object.put(contents).await,
         }
@@ -141,28 +213,56 @@ impl SnapshotLocation {
         match self {
             Self::Local(path) => {
                 let read = |path: &Path| std::fs::read(path).map_err(io_error("read", path));
-                Ok(on_blocking_thread(path, read).await?.into())
+                Ok(on_thread(path, read).await?.into())
             }
             Self::S3(object) => object.get().await,
         }
     }
 
-    /// Deletes the snapshot at this location.
+    /// Deletes the snapshot at this location. Another process may be doing the same.
     ///
     /// # Errors
     /// Fails if the file or object cannot be deleted.
     pub async fn remove(&self) -> Result<(), SnapshotError> {
         match self {
-            Self::Local(file) => std::fs::remove_file(file).map_err(io_error("remove", file)),
+            Self::Local(file) => {
+                let remove =
+                    |file: &Path| std::fs::remove_file(file).map_err(io_error("remove", file));
+                unless_missing(on_thread(file, remove).await)
+            }
             Self::S3(object) => object.remove().await,
         }
     }
 
-    /// Writes a small file at this location in the way that a snapshot is written, and deletes it.
+    /// Checks that this directory can be created and listed, and that the file `name` can be
+    /// written in it like a snapshot, and deleted. Leaves nothing behind.
     ///
     /// # Errors
-    /// Fails if either step fails.
-    pub async fn probe(&self) -> Result<(), SnapshotError> {
+    /// Fails if any step fails.
+    pub async fn probe(&self, name: &str) -> Result<(), SnapshotError> {
+        let probe = async {
+            self.create_dir().await?;
+            self.list(|_| false).await?;
+            self.join(name).write_and_remove().await
+        };
+        let Self::Local(dir) = self else {
+            return probe.await;
+        };
+        let count_missing =
+            |dir: &Path| Ok(dir.ancestors().take_while(|dir| !dir.exists()).count());
+        let new_dirs = on_thread(dir, count_missing).await?;
+        let probed = probe.await;
+        let remove_new = move |dir: &Path| {
+            for dir in dir.ancestors().take(new_dirs) {
+                // This fails, as intended, if the directory was never created or is now in use.
+                let _ = std::fs::remove_dir(dir);
+            }
+            probed
+        };
+        on_thread(dir, remove_new).await
+    }
+
+    async fn write_and_remove(&self) -> Result<(), SnapshotError> {
         let contents = Bytes::from_static(b"Kontiki checks that it can save snapshots here.\n");
         let mut pending = self.begin_write(contents.len() as u64).await?;
         if let Err(error) = pending.write(contents).await {
@@ -176,7 +276,7 @@ impl SnapshotLocation {
     /// Starts writing a snapshot of approximately `bytes` bytes.
     pub(super) async fn begin_write(&self, bytes: u64) -> Result<PendingSnapshot, SnapshotError> {
         Ok(match self {
-            Self::Local(file) => PendingSnapshot::File(PartialFile::create(file)?),
+            Self::Local(file) => PendingSnapshot::File(PendingFile::create(file).await?),
             Self::S3(object) => PendingSnapshot::Object(object.start_upload(bytes).await?),
         })
     }
@@ -206,7 +306,7 @@ impl SnapshotLocation {
 }
 
 async fn list_if_present(dir: &Path) -> Result<Vec<String>, SnapshotError> {
-    unless_missing(on_blocking_thread(dir, |dir| file::list_dir(dir, |_| true)).await)
+    unless_missing(on_thread(dir, |dir| file::list_dir(dir, |_| true)).await)
 }
 
 /// Treats a path that does not exist as an empty directory.
@@ -219,14 +319,12 @@ fn unless_missing<T: Default>(outcome: Result<T, SnapshotError>) -> Result<T, Sn
     }
 }
 
-async fn on_blocking_thread<T: Send + 'static>(
+pub(super) async fn on_thread<T: Send + 'static>(
     path: &Path,
     work: impl FnOnce(&Path) -> Result<T, SnapshotError> + Send + 'static,
 ) -> Result<T, SnapshotError> {
     let owned = path.to_owned();
-    // A simulation has one thread, and must stay deterministic.
-    let is_simulated = kontiki_proto::process::current().is_some();
-    run_blocking(is_simulated, move || work(&owned))
+    thread::run(move || work(&owned))
         .await
         .map_err(io_error("access", path))?
 }
@@ -243,7 +341,7 @@ impl fmt::Display for SnapshotLocation {
 /// A snapshot that is being written. Existing data at its location is unchanged until
 /// [`PendingSnapshot::commit`].
 pub(super) enum PendingSnapshot {
-    File(PartialFile),
+    File(PendingFile),
     Object(Upload),
 }
 
@@ -251,7 +349,7 @@ impl PendingSnapshot {
     /// Appends bytes. Waits while too much earlier data is still in flight.
     pub(super) async fn write(&mut self, bytes: Bytes) -> Result<(), SnapshotError> {
         match self {
-            Self::File(file) => file.write(&bytes),
+            Self::File(file) => file.write(&bytes).await,
             Self::Object(upload) => upload.write(bytes).await,
         }
     }
@@ -268,7 +366,7 @@ impl PendingSnapshot {
     /// Makes the snapshot durable and then publishes it under its final name.
     pub(super) async fn commit(self) -> Result<(), SnapshotError> {
         match self {
-            Self::File(file) => file.commit(),
+            Self::File(file) => file.commit().await,
             Self::Object(upload) => upload.commit().await,
         }
     }
@@ -276,8 +374,7 @@ impl PendingSnapshot {
     /// Discards the partial snapshot.
     pub(super) async fn abort(self) {
         match self {
-            // Dropping the file deletes it.
-            Self::File(_) => {}
+            Self::File(file) => file.abort().await,
             Self::Object(upload) => upload.abort().await,
         }
     }

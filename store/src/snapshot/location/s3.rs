@@ -6,13 +6,14 @@
 
 use std::fmt;
 use std::io::Write as _;
+use std::ops::Range;
 use std::path::Path as FilePath;
 use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
 use futures::TryStreamExt as _;
-use kontiki_base::limits;
+use kontiki_base::{format_error_chain, limits};
 use object_store::aws::{AmazonS3Builder, AmazonS3ConfigKey as Key, Checksum};
 use object_store::path::Path;
 use object_store::{
@@ -53,6 +54,8 @@ pub struct S3Options {
 #[derive(Clone, Debug)]
 pub struct S3Location {
     store: Arc<dyn ObjectStore>,
+    /// A client that does not retry, so that it reports the cause of a failure at once.
+    probe_store: Arc<dyn ObjectStore>,
     bucket: String,
     key: Path,
     is_dir: bool,
@@ -69,10 +72,16 @@ impl S3Location {
             return Err(refused(&"missing bucket name; expected s3://bucket/name"));
         }
         let builder = configure(bucket, options).map_err(|reason| refused(&reason))?;
+        let no_retries = builder.clone().with_retry(RetryConfig {
+            max_retries: 0,
+            ..RetryConfig::default()
+        });
+        let probe_store = no_retries.build().map_err(|e| refused(&explain(&e)))?;
         let store = builder.build().map_err(|e| refused(&explain(&e)))?;
         let key_path = Path::parse(key).map_err(|e| refused(&e))?;
         Ok(Self {
             store: Arc::new(store),
+            probe_store: Arc::new(probe_store),
             bucket: bucket.into(),
             key: key_path,
             is_dir: key.is_empty() || key.ends_with('/'),
@@ -85,6 +94,16 @@ impl S3Location {
             is_dir: false,
             ..self.clone()
         }
+    }
+
+    /// Returns the prefix and the last part of the key.
+    pub(super) fn split(&self) -> Option<(Self, &str)> {
+        let dir = Self {
+            key: self.key.parent().unwrap_or_default(),
+            is_dir: true,
+            ..self.clone()
+        };
+        Some((dir, self.key.filename()?))
     }
 
     pub(super) const fn is_dir(&self) -> bool {
@@ -108,6 +127,11 @@ impl S3Location {
             .list_with_delimiter(Some(&self.key))
             .await
             .map_err(self.request_error("list"))
+    }
+
+    pub(super) async fn ping(&self) -> Result<(), SnapshotError> {
+        let listed = self.probe_store.list_with_delimiter(Some(&self.key)).await;
+        listed.map(drop).map_err(self.request_error("list"))
     }
 
     pub(super) async fn list(
@@ -171,11 +195,32 @@ impl S3Location {
         read.await.map_err(self.request_error("read"))
     }
 
+    pub(super) async fn get_range(&self, range: Range<u64>) -> Result<Bytes, SnapshotError> {
+        let read = self.store.get_range(&self.key, range).await;
+        read.map_err(self.request_error("read"))
+    }
+
+    /// Returns the object's size, or `None` if it has been deleted or moved to an archive.
+    pub(super) async fn readable_size(&self) -> Result<Option<u64>, SnapshotError> {
+        let size = async {
+            let size = self.store.head(&self.key).await?.size;
+            if size > 0 {
+                self.store.get_range(&self.key, 0..1).await?;
+            }
+            Ok(size)
+        };
+        match size.await {
+            Err(object_store::Error::NotFound { .. }) => Ok(None),
+            Err(error) if format_error_chain(&error).contains("InvalidObjectState") => Ok(None),
+            outcome => outcome.map(Some).map_err(self.request_error("read")),
+        }
+    }
+
     pub(super) async fn remove(&self) -> Result<(), SnapshotError> {
-        self.store
-            .delete(&self.key)
-            .await
-            .map_err(self.request_error("remove"))
+        match self.store.delete(&self.key).await {
+            Err(object_store::Error::NotFound { .. }) => Ok(()),
+            outcome => outcome.map_err(self.request_error("remove")),
+        }
     }
 
     pub(super) async fn start_upload(&self, bytes: u64) -> Result<Upload, SnapshotError> {

@@ -1,0 +1,214 @@
+//! The snapshots at a backup location in the order of their revisions, and which of them expire.
+//!
+//! The time in a snapshot's name is only a label: the clock that wrote it may have been wrong.
+
+use std::collections::BTreeMap;
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+
+use futures::{StreamExt as _, TryStreamExt as _, stream};
+use kontiki_base::mutant;
+
+use super::bbolt::Db;
+use super::header::Header;
+use super::location::SnapshotLocation;
+use super::name::is_snapshot_name;
+use super::{BoltError, SnapshotError};
+
+const CONCURRENT_READS: usize = 4;
+const HEADER_BLOCK_BYTES: u64 = 64 << 10;
+
+/// A snapshot whose header could be read.
+#[derive(Clone, Debug)]
+pub struct Snapshot {
+    pub name: String,
+    pub header: Arc<Header>,
+}
+
+impl Snapshot {
+    pub(super) fn generation(&self) -> Option<u64> {
+        self.header.label.map(|label| label.generation)
+    }
+}
+
+/// The snapshots at a location.
+#[derive(Debug, Default)]
+pub struct Listing {
+    /// Oldest first.
+    pub snapshots: Vec<Snapshot>,
+    /// The snapshots of which neither the revision nor the cluster is known, each with the reason.
+    pub damaged: BTreeMap<String, String>,
+}
+
+impl Listing {
+    /// Returns the snapshots of the same cluster as `member`, oldest first.
+    pub(super) fn cluster_of<'a>(
+        &'a self,
+        member: &'a Snapshot,
+    ) -> impl Iterator<Item = &'a Snapshot> {
+        let snapshots = self.snapshots.iter();
+        snapshots
+            .filter(|other| other.name == member.name || other.header.is_related(&member.header))
+    }
+
+    /// Returns the newest snapshot that is of another cluster than `member`.
+    pub(super) fn foreign_to(&self, member: &Snapshot) -> Option<&Snapshot> {
+        let mut others = self
+            .snapshots
+            .iter()
+            .filter(|other| other.name != member.name);
+        others.rfind(|other| !other.header.is_related(&member.header))
+    }
+
+    /// Returns the snapshots of the same cluster that are not among the newest `keep`, now that
+    /// `saved` has been added. Any that are ahead of it are neither counted nor returned.
+    pub fn replaced_by(&self, saved: &Snapshot, keep: usize) -> Vec<Snapshot> {
+        let mut snapshots: Vec<_> = self.cluster_of(saved).cloned().collect();
+        snapshots
+            .retain(|old| old.name != saved.name && old.header.revision <= saved.header.revision);
+        snapshots.push(saved.clone());
+        expired(&snapshots, keep).to_vec()
+    }
+
+    pub fn get(&self, name: &str) -> Option<&Snapshot> {
+        self.snapshots.iter().find(|snapshot| snapshot.name == name)
+    }
+
+    pub(super) fn contains(&self, name: &str) -> bool {
+        self.get(name).is_some() || self.damaged.contains_key(name)
+    }
+}
+
+/// Lists a location, and reads the header of each snapshot once.
+pub struct Catalog {
+    pub(super) dir: SnapshotLocation,
+    headers: Mutex<BTreeMap<String, Arc<Header>>>,
+}
+
+impl Catalog {
+    pub fn new(dir: SnapshotLocation) -> Self {
+        Self {
+            dir,
+            headers: Mutex::default(),
+        }
+    }
+
+    fn headers(&self) -> MutexGuard<'_, BTreeMap<String, Arc<Header>>> {
+        self.headers.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    /// Lists the snapshots. If the future is dropped, the next call reuses the headers read so far.
+    ///
+    /// # Errors
+    /// Fails if the location or a file in it cannot be accessed.
+    pub async fn list(&self) -> Result<Listing, SnapshotError> {
+        let names = self.dir.list(is_snapshot_name).await?;
+        self.headers()
+            .retain(|name, _| names.binary_search(name).is_ok());
+        let mut headers = stream::iter(names)
+            .map(|name| async move {
+                match self.header(&name).await {
+                    Err(error) if !is_damage(&error) => Err(error),
+                    header => Ok((name, header)),
+                }
+            })
+            .buffered(CONCURRENT_READS);
+        let mut listing = Listing::default();
+        while let Some((name, header)) = headers.try_next().await? {
+            match header {
+                Ok(Some(header)) => listing.snapshots.push(Snapshot { name, header }),
+                Ok(None) => {}
+                Err(damage) => drop(listing.damaged.insert(name, damage.to_string())),
+            }
+        }
+        // The sort is stable, so names decide only between snapshots with the same contents.
+        let order = |snapshot: &Snapshot| (snapshot.header.revision, snapshot.generation());
+        // Mutant M101: snapshots are ordered by the times in their names.
+        mutant!("M101", listing.snapshots.sort_by_key(order), ());
+        Ok(listing)
+    }
+
+    /// Deletes a snapshot, unless its name now holds another one. Returns whether it did.
+    ///
+    /// # Errors
+    /// Fails if the file cannot be read or deleted.
+    pub async fn remove(&self, snapshot: &Snapshot) -> Result<bool, SnapshotError> {
+        // A clock that is set back repeats names, so the cached header may be of a deleted file.
+        self.headers().remove(&snapshot.name);
+        let is_same = match self.header(&snapshot.name).await {
+            Ok(header) => header.is_some_and(|header| header == snapshot.header),
+            Err(error) if is_damage(&error) => true,
+            Err(error) => return Err(error),
+        };
+        if is_same {
+            self.headers().remove(&snapshot.name);
+            self.dir.join(&snapshot.name).remove().await?;
+        }
+        Ok(is_same)
+    }
+
+    /// Returns `None` if the snapshot is no longer available.
+    async fn header(&self, name: &str) -> Result<Option<Arc<Header>>, SnapshotError> {
+        let cached = self.headers().get(name).cloned();
+        if cached.is_some() {
+            return Ok(cached);
+        }
+        let location = self.dir.join(name);
+        let read = location.inspect(HEADER_BLOCK_BYTES, |file, reader| {
+            Header::read(&Db::from_reader(reader, file.db_bytes)?)
+        });
+        let header = read.await?.map(Arc::new);
+        if let Some(header) = &header {
+            self.headers().insert(name.into(), header.clone());
+        }
+        Ok(header)
+    }
+}
+
+/// Returns whether an error is about a file's contents, as opposed to the access to it.
+fn is_damage(error: &SnapshotError) -> bool {
+    matches!(
+        error,
+        SnapshotError::Damaged { .. }
+            | SnapshotError::Record { .. }
+            | SnapshotError::Bolt(BoltError::Corrupt { .. })
+    )
+}
+
+/// Returns the start of `snapshots`, which are oldest first, that precedes the newest `keep`
+/// generations. At most twice that many snapshots remain.
+pub(super) fn expired(snapshots: &[Snapshot], keep: usize) -> &[Snapshot] {
+    let generations = snapshots.chunk_by(|a, b| {
+        // A snapshot without a label is a generation of its own.
+        a.generation().is_some() && a.generation() == b.generation()
+    });
+    let kept: usize = generations.rev().take(keep).map(<[_]>::len).sum();
+    &snapshots[..snapshots.len() - kept.min(keep.saturating_mul(2))]
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::snapshot::header::Label;
+
+    #[test]
+    fn snapshots_of_one_generation_count_once() {
+        let expired_count = |generations: &[u64], keep| {
+            let snapshot = |generation: &u64| Snapshot {
+                name: String::new(),
+                header: Arc::new(Header {
+                    label: (*generation > 0).then_some(Label {
+                        generation: *generation,
+                        ..Label::default()
+                    }),
+                    ..Header::default()
+                }),
+            };
+            let snapshots: Vec<_> = generations.iter().map(snapshot).collect();
+            expired(&snapshots, keep).len()
+        };
+        assert_eq!(expired_count(&[1, 2, 3, 3, 3], 3), 0);
+        assert_eq!(expired_count(&[1, 1, 2, 3, 3, 4], 3), 2);
+        assert_eq!(expired_count(&[0, 0, 0, 1], 3), 1);
+        assert_eq!(expired_count(&[1, 2, 2, 2, 2, 2], 2), 2);
+    }
+}

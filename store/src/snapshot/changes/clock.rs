@@ -1,0 +1,142 @@
+//! The time with which a member labels revisions: its own clock while most voters agree with it,
+//! and otherwise the clock of that majority.
+
+use std::sync::{Mutex, MutexGuard, PoisonError};
+use std::time::Duration;
+
+use kontiki_base::env::{Env, MonoTime};
+use kontiki_base::mutant;
+
+use crate::service::Service;
+
+/// Clocks agree if they differ by at most this much. `kontiki status` reports a larger difference.
+const MAX_SKEW_MS: u64 = 5_000;
+/// A wall clock that moves this much against the monotonic clock has been set.
+const STEP_MS: u64 = 1_000;
+const POLL_INTERVAL: Duration = Duration::from_secs(1);
+const COMPARE_INTERVAL: Duration = Duration::from_secs(15);
+/// The pause after a comparison that found no majority.
+const RETRY_INTERVAL: Duration = Duration::from_secs(3);
+/// A comparison that took longer says little about the clocks.
+const MAX_ROUND_TRIP: Duration = Duration::from_secs(2);
+
+#[derive(Default)]
+pub(super) struct ClusterClock(Mutex<State>);
+
+#[derive(Default)]
+struct State {
+    /// What to add to this member's clock. `None` until a majority has been compared with it since
+    /// it was last set.
+    offset_ms: Option<i64>,
+    /// The wall clock minus the monotonic clock, at the last reading.
+    origin_ms: i64,
+    steps: u64,
+    next_comparison: MonoTime,
+}
+
+impl ClusterClock {
+    /// Returns the state and this member's own time, after checking whether its clock was set.
+    fn read(&self, env: &dyn Env) -> (MutexGuard<'_, State>, i64) {
+        let mut state = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        let wall_ms = env.now_wall().0;
+        let origin_ms = wall_ms - i64::try_from(env.now_mono().0.as_millis()).unwrap_or(0);
+        if origin_ms.abs_diff(state.origin_ms) >= STEP_MS {
+            *state = State {
+                steps: state.steps + 1,
+                ..State::default()
+            };
+        }
+        state.origin_ms = origin_ms;
+        (state, wall_ms)
+    }
+
+    /// Returns the milliseconds since the Unix epoch, or `None` if no majority confirms a time.
+    pub(super) fn now_ms(&self, env: &dyn Env) -> Option<i64> {
+        let (state, wall_ms) = self.read(env);
+        // Mutant M102: a member labels revisions with its own clock, even if that is wrong.
+        mutant!("M102", Some(wall_ms + state.offset_ms?), Some(wall_ms))
+    }
+
+    /// Compares the clock with those of the other voters until the future is dropped.
+    pub(super) async fn run(&self, store: &Service) {
+        let env = &*store.env;
+        loop {
+            if self.read(env).0.next_comparison <= env.now_mono() {
+                self.compare(store).await;
+            }
+            env.sleep(POLL_INTERVAL).await;
+        }
+    }
+
+    async fn compare(&self, store: &Service) {
+        let env = &*store.env;
+        let started = env.now_mono();
+        let (steps, own_ms) = {
+            let (state, own_ms) = self.read(env);
+            (state.steps, own_ms)
+        };
+        let (reports, _) = store.membership.observations(true).await;
+        let mut voters = store.membership.members();
+        voters.retain(|member| !member.learner);
+        let offsets: Vec<i64> = reports
+            .iter()
+            .filter(|report| {
+                voters
+                    .iter()
+                    .any(|voter| voter.id.get() == report.member_id)
+            })
+            // A member that is not a server reports no clock, and so contradicts nobody.
+            .map(|report| {
+                report
+                    .vitals
+                    .as_ref()
+                    .map_or(0, |vitals| vitals.now_ms - own_ms)
+            })
+            .collect();
+        let (mut state, _) = self.read(env);
+        let now = env.now_mono();
+        if state.steps != steps || now.since(started) > MAX_ROUND_TRIP {
+            return;
+        }
+        let Some(offset_ms) = majority_offset(&offsets, voters.len()) else {
+            state.next_comparison = now.plus(RETRY_INTERVAL);
+            return;
+        };
+        if offset_ms != 0 && state.offset_ms.is_none_or(|previous| previous == 0) {
+            tracing::warn!(
+                offset_ms,
+                "this server's clock differs from that of most servers; its backups use their time"
+            );
+        }
+        state.offset_ms = Some(offset_ms);
+        state.next_comparison = now.plus(COMPARE_INTERVAL);
+    }
+}
+
+/// Returns an offset that more than half of the voters agree with, preferably 0.
+fn majority_offset(offsets: &[i64], voters: usize) -> Option<i64> {
+    let has_majority = |candidate: &i64| {
+        let agrees = |offset: &&i64| offset.abs_diff(*candidate) <= MAX_SKEW_MS;
+        offsets.iter().filter(agrees).count() > voters / 2
+    };
+    [0].iter().chain(offsets).copied().find(has_majority)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_a_majority_confirms_a_time() {
+        for (offsets, voters, expected) in [
+            (&[0][..], 1, Some(0)),
+            (&[0, 900, 60_000], 3, Some(0)),
+            (&[0, -60_000, -60_100], 3, Some(-60_000)),
+            (&[0, 60_000], 3, None),
+            (&[0, 60_000], 2, None),
+            (&[0, 0], 5, None),
+        ] {
+            assert_eq!(majority_offset(offsets, voters), expected, "{offsets:?}");
+        }
+    }
+}

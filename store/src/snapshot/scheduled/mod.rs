@@ -1,0 +1,262 @@
+//! The backups that a server takes by itself.
+//!
+//! Four loops run side by side, so that one that waits for the location delays no other: one saves
+//! and prunes snapshots, one ships changes, one verifies the newest backup, and one checks that
+//! the location responds.
+//!
+//! - `owner`: which snapshots at a location belong to this cluster.
+//! - `snapshots`: when a snapshot is due, and which ones expire.
+//! - `save`: saves a snapshot of this member.
+//! - `space`: makes space in the server's own backup directory.
+//! - `status`: what the server reports.
+
+mod owner;
+mod save;
+mod snapshots;
+mod space;
+mod status;
+#[cfg(test)]
+mod tests;
+
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::time::Duration;
+
+use futures::future::OptionFuture;
+use kontiki_base::env::MonoTime;
+use tokio::sync::Notify;
+
+use self::snapshots::{Newest, Snapshots};
+pub use self::status::{BackupStatus, Failure, FailureKind};
+use super::catalog::Catalog;
+use super::changes::{Shipper, UsableBytes, VerifyError, verify_newest};
+use super::location::SnapshotLocation;
+use super::{SnapshotError, within};
+use crate::service::Service;
+
+/// The longest time between two checks whether a snapshot is due.
+const CHECK_INTERVAL: Duration = Duration::from_secs(60);
+/// The shortest pause after a failure. After a costly attempt, the pause is longer.
+const RETRY_INTERVAL: Duration = Duration::from_secs(5);
+const PING_INTERVAL: Duration = Duration::from_secs(5);
+const PING_TIMEOUT: Duration = Duration::from_secs(6);
+/// The pause before a refused ping is repeated.
+const PING_RETRY_DELAY: Duration = Duration::from_secs(2);
+/// After a verification, the server pauses at least this many times as long as it took.
+const VERIFY_PAUSE_FACTOR: u32 = 20;
+
+#[derive(Clone, Debug)]
+pub struct BackupOptions {
+    pub interval: Duration,
+    /// The number of intervals for which snapshots are kept.
+    pub keep: usize,
+    /// Whether each snapshot gets a change log.
+    pub ships_changes: bool,
+    /// Whether the location is the server's own directory, on the disk of its store.
+    pub is_default_dir: bool,
+    pub usable_bytes: UsableBytes,
+}
+
+/// The scheduled backups of one member.
+pub struct Backups {
+    store: Arc<Service>,
+    catalog: Arc<Catalog>,
+    options: BackupOptions,
+    shipper: Option<Shipper>,
+    state: Mutex<State>,
+    snapshot_requested: Notify,
+}
+
+#[derive(Default)]
+struct State {
+    newest: Option<Newest>,
+    verified: Option<i64>,
+    ping_failure: Option<Failure>,
+    snapshot_failure: Option<Failure>,
+    verify_failure: Option<Failure>,
+    last_failure: Option<(i64, String)>,
+    failed_attempts: u64,
+}
+
+impl Backups {
+    pub fn new(store: Arc<Service>, dir: SnapshotLocation, options: BackupOptions) -> Self {
+        let catalog = Arc::new(Catalog::new(dir));
+        let shipper = || Shipper::new(store.clone(), catalog.clone(), options.usable_bytes);
+        Self {
+            shipper: options.ships_changes.then(shipper),
+            store,
+            catalog,
+            options,
+            state: Mutex::default(),
+            snapshot_requested: Notify::new(),
+        }
+    }
+
+    fn state(&self) -> MutexGuard<'_, State> {
+        self.state.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    /// Never waits for the location or the store.
+    pub fn status(&self) -> BackupStatus {
+        let env = &self.store.env;
+        let shipping = self
+            .shipper
+            .as_ref()
+            .map(Shipper::status)
+            .unwrap_or_default();
+        let ship_failure = shipping.error.map(|error| {
+            Failure::new(FailureKind::Saving, format!("cannot ship changes: {error}"))
+        });
+        let mut state = self.state();
+        // Each of these failures causes the later ones.
+        let failure = state.ping_failure.clone();
+        let failure = failure
+            .or_else(|| state.snapshot_failure.clone())
+            .or(ship_failure);
+        let failure = failure.or_else(|| state.verify_failure.clone());
+        if let Some(failure) = &failure {
+            state.last_failure = Some((env.now_wall().0 / 1_000, failure.cause.clone()));
+        }
+        let newest = state.newest.as_ref();
+        BackupStatus {
+            newest: newest.map(|newest| newest.time(env.now_mono(), env.now_wall())),
+            shipped_until: shipping.shipped_until,
+            verified: state.verified,
+            failure,
+            last_failure: state.last_failure.clone(),
+            failed_attempts: state.failed_attempts,
+        }
+    }
+
+    /// Takes backups until the future is dropped.
+    pub async fn run(&self) {
+        tokio::join!(
+            biased;
+            Box::pin(self.save_snapshots()),
+            Box::pin(OptionFuture::from(self.shipper.as_ref().map(Shipper::run))),
+            Box::pin(self.verify_backups()),
+            Box::pin(self.ping_location()),
+        );
+    }
+
+    /// Stores the outcome of one of the loops, and logs a failure when it begins or changes.
+    fn record(&self, slot: fn(&mut State) -> &mut Option<Failure>, failure: Option<Failure>) {
+        let mut state = self.state();
+        let previous = std::mem::replace(slot(&mut state), failure.clone());
+        let Some(failure) = failure else {
+            return;
+        };
+        state.failed_attempts += 1;
+        state.last_failure = Some((self.store.env.now_wall().0 / 1_000, failure.cause.clone()));
+        drop(state);
+        if previous.as_ref() != Some(&failure) {
+            let problem = failure.to_problem(&self.catalog.dir.to_string());
+            tracing::error!("{}; {}", problem.description, problem.remedy);
+        }
+    }
+
+    async fn save_snapshots(&self) {
+        let env = &self.store.env;
+        let shipper = self.shipper.as_ref();
+        let mut snapshots = Snapshots::new(&self.store, &self.catalog, shipper, &self.options);
+        let check_interval = CHECK_INTERVAL.min(self.options.interval / 4);
+        let mut has_failed = false;
+        loop {
+            let started = env.now_mono();
+            let outcome = snapshots.reconcile().await;
+            self.state().newest.clone_from(&snapshots.newest);
+            // Servers that share a location should not all find a snapshot due at the same time.
+            let jitter = u32::try_from(env.random_u64() % 500).unwrap_or(0);
+            let mut pause = check_interval * (500 + jitter) / 1_000;
+            if outcome.is_err() {
+                pause = pause.min(RETRY_INTERVAL.max(env.now_mono().since(started) / 2));
+            }
+            // One failure, as during an election, is not reported.
+            let is_repeated = std::mem::replace(&mut has_failed, outcome.is_err());
+            if let Some(failure) = outcome.as_ref().err().filter(|_| !is_repeated) {
+                tracing::info!(cause = failure.cause, "a backup failed; retrying");
+            } else {
+                self.record(|state| &mut state.snapshot_failure, outcome.err());
+            }
+            tokio::select! {
+                biased;
+                () = self.snapshot_requested.notified() => snapshots.is_requested = true,
+                Some(()) = OptionFuture::from(shipper.map(Shipper::snapshot_needed)) => {}
+                () = env.sleep(pause) => {}
+            }
+        }
+    }
+
+    /// Notices a location that hangs also while there is nothing to save.
+    async fn ping_location(&self) {
+        let env = &*self.store.env;
+        let ping = || within(env, PING_TIMEOUT, self.catalog.dir.ping());
+        loop {
+            let mut outcome = ping().await;
+            // A bucket refuses a single request now and then.
+            if !matches!(outcome, Ok(()) | Err(SnapshotError::Timeout(_))) {
+                env.sleep(PING_RETRY_DELAY).await;
+                outcome = ping().await;
+            }
+            let failure = |error| Failure::new(FailureKind::Unavailable, error);
+            self.record(|state| &mut state.ping_failure, outcome.err().map(failure));
+            env.sleep(PING_INTERVAL).await;
+        }
+    }
+
+    async fn verify_backups(&self) {
+        let env = &self.store.env;
+        let mut pause = RETRY_INTERVAL;
+        let mut has_failed = false;
+        let mut next_replacement = MonoTime::default();
+        loop {
+            env.sleep(pause).await;
+            pause = RETRY_INTERVAL;
+            let Some(anchor) = self.verifiable_snapshot() else {
+                continue;
+            };
+            let started = env.now_mono();
+            let outcome = verify_newest(&self.store, &self.catalog, &anchor).await;
+            let now = env.now_mono();
+            let took = now.since(started);
+            match outcome {
+                Ok(()) => {
+                    has_failed = false;
+                    pause = self.options.interval.max(took * VERIFY_PAUSE_FACTOR);
+                    self.state().verified = Some(env.now_wall().0 / 1_000);
+                    self.record(|state| &mut state.verify_failure, None);
+                }
+                Err(error @ VerifyError::Store(_)) => {
+                    pause = pause.max(took * VERIFY_PAUSE_FACTOR).min(CHECK_INTERVAL);
+                    tracing::debug!(%error, "cannot verify the newest backup; retrying");
+                }
+                // The backup may just have been pruned, or the location is unavailable.
+                Err(error) if !has_failed || self.verifiable_snapshot().is_none() => {
+                    has_failed = self.verifiable_snapshot().is_some();
+                    tracing::info!(%error, "cannot verify the newest backup; retrying");
+                }
+                Err(error) => {
+                    pause = pause
+                        .max(took * VERIFY_PAUSE_FACTOR)
+                        .min(self.options.interval);
+                    // After a difference, this member's own data may be the part that is wrong.
+                    if matches!(error, VerifyError::Unusable { .. }) && now >= next_replacement {
+                        next_replacement = now.plus(self.options.interval);
+                        self.snapshot_requested.notify_one();
+                    }
+                    let failure = Failure::new(FailureKind::Verification, error);
+                    self.record(|state| &mut state.verify_failure, Some(failure));
+                }
+            }
+        }
+    }
+
+    /// Returns a snapshot of this cluster, unless the location is unavailable.
+    fn verifiable_snapshot(&self) -> Option<String> {
+        let state = self.state();
+        let newest = state
+            .newest
+            .as_ref()
+            .filter(|_| state.ping_failure.is_none());
+        newest.map(|newest| newest.name.clone())
+    }
+}

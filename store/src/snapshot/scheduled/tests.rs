@@ -1,0 +1,350 @@
+//! Tests of which snapshots are saved, deleted and verified. All test members have the same member
+//! ID and Raft cluster ID, like servers that are started with the same flags.
+
+use std::path::Path;
+use std::sync::atomic::Ordering;
+use std::time::Duration;
+
+use kontiki_base::env::WallMs;
+use kontiki_base::key::KeyRange;
+use kontiki_base::kv::{PutReq, RangeReq};
+
+use super::save::save;
+use super::snapshots::Snapshots;
+use super::{BackupOptions, Failure, FailureKind};
+use crate::snapshot::catalog::{Catalog, Snapshot};
+use crate::snapshot::changes::{RestorePoint, VerifyError, replay, verify_newest};
+use crate::snapshot::location::SnapshotLocation;
+use crate::snapshot::name::snapshot_name;
+use crate::testing::{TestMember, test_member};
+
+const HOUR: Duration = Duration::from_secs(3_600);
+
+struct Cluster {
+    member: TestMember,
+    catalog: Catalog,
+}
+
+impl Cluster {
+    async fn new(dir: &Path, name: &str) -> Self {
+        let cluster = Self {
+            member: test_member(),
+            catalog: Catalog::new(SnapshotLocation::Local(dir.into())),
+        };
+        cluster.put("name", name).await;
+        cluster
+    }
+
+    async fn put(&self, key: &str, value: &str) {
+        let put = PutReq {
+            key: key.to_owned().into(),
+            value: value.to_owned().into(),
+            ..PutReq::default()
+        };
+        self.member.service.put(put).await.unwrap();
+    }
+
+    /// Runs one round of a server that has just started. With `is_due`, its interval is zero.
+    async fn reconcile(&self, is_due: bool, keep: usize) -> Result<(), Failure> {
+        let options = options(if is_due { Duration::ZERO } else { HOUR }, keep);
+        Box::pin(self.server(&options).reconcile()).await
+    }
+
+    fn server<'a>(&'a self, options: &'a BackupOptions) -> Snapshots<'a> {
+        Snapshots::new(&self.member.service, &self.catalog, None, options)
+    }
+
+    async fn write_and_back_up(&self, times: usize, keep: usize) {
+        for _ in 0..times {
+            self.put("key", "value").await;
+            self.reconcile(true, keep).await.unwrap();
+        }
+    }
+
+    /// Saves a snapshot as earlier versions do, and as `snapshot save` does.
+    async fn save_unlabelled(&self, second: i64) -> String {
+        let name = snapshot_name(WallMs(second * 1_000)).unwrap();
+        let file = self.catalog.dir.join(&name);
+        let never = std::future::pending();
+        save(&self.member.service, None, &file, never)
+            .await
+            .unwrap();
+        name
+    }
+
+    /// Returns a cluster like one that was restored from this one: it has the same keys, a higher
+    /// revision and another Raft cluster ID.
+    async fn restore(&self, dir: &Path) -> Self {
+        let restored = Self::new(dir, "restored").await;
+        let all = RangeReq::new(KeyRange::prefix(""));
+        for kv in self.member.service.range(all).await.unwrap().kvs {
+            let [key, value] = [&kv.key, &kv.value].map(|bytes| str::from_utf8(bytes).unwrap());
+            restored.put(key, value).await;
+        }
+        for _ in 0..100 {
+            restored.put("bump", "").await;
+        }
+        restored
+            .member
+            .consensus
+            .update_status(|status| status.cluster_id += 1);
+        restored
+    }
+
+    async fn snapshots(&self) -> Vec<Snapshot> {
+        Catalog::new(self.catalog.dir.clone())
+            .list()
+            .await
+            .unwrap()
+            .snapshots
+    }
+
+    async fn revisions(&self) -> Vec<i64> {
+        let snapshots = self.snapshots().await;
+        snapshots
+            .iter()
+            .map(|snapshot| snapshot.header.revision.get())
+            .collect()
+    }
+}
+
+fn options(interval: Duration, keep: usize) -> BackupOptions {
+    BackupOptions {
+        interval,
+        keep,
+        ships_changes: false,
+        is_default_dir: false,
+        usable_bytes: |_| Ok(i64::MAX),
+    }
+}
+
+async fn restore_latest(backups: &SnapshotLocation) -> Result<i64, String> {
+    let scratch = tempfile::tempdir().unwrap();
+    let file = scratch.path().join("restored.db");
+    let replayed = Box::pin(replay(
+        backups,
+        RestorePoint::Latest,
+        file,
+        WallMs(0),
+        &|_| (),
+    ))
+    .await;
+    replayed
+        .map(|replayed| replayed.revision.get())
+        .map_err(|error| error.to_string())
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn new_cluster_neither_prunes_nor_hides_the_backups_of_another() {
+    let dir = tempfile::tempdir().unwrap();
+    let lost = Cluster::new(dir.path(), "lost").await;
+    lost.write_and_back_up(3, 8).await;
+    let before = lost.revisions().await;
+
+    let new = Cluster::new(dir.path(), "new").await;
+    for writes in [0, 20] {
+        for _ in 0..writes {
+            new.put("key", "other").await;
+        }
+        let failure = new.reconcile(true, 1).await.unwrap_err();
+        assert_eq!(failure.kind, FailureKind::OtherCluster);
+    }
+
+    assert_eq!(lost.revisions().await, before);
+    assert_eq!(restore_latest(&lost.catalog.dir).await, Ok(before[2]));
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn location_with_two_clusters_needs_a_choice_and_each_prunes_only_its_own() {
+    let dir = tempfile::tempdir().unwrap();
+    let old = Cluster::new(dir.path(), "old").await;
+    let old_name = old.save_unlabelled(1).await;
+    let new = Cluster::new(dir.path(), "new").await;
+    for _ in 0..3 {
+        new.put("key", "value").await;
+        let failure = new.reconcile(true, 1).await.unwrap_err();
+        assert!(failure.cause.contains(&old_name), "{failure:?}");
+    }
+    let newest = new.member.service.revision().get();
+    assert_eq!(new.revisions().await, [2, newest]);
+
+    let backups = &new.catalog.dir;
+    let error = restore_latest(backups).await.unwrap_err();
+    assert!(
+        error.contains("more than one cluster") && error.contains(&old_name),
+        "{error}"
+    );
+    assert_eq!(restore_latest(&backups.join(&old_name)).await, Ok(2));
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn restored_cluster_continues_the_backups_but_spares_an_original_that_still_runs() {
+    let dir = tempfile::tempdir().unwrap();
+    let original = Cluster::new(dir.path(), "original").await;
+    original.write_and_back_up(2, 2).await;
+    let restored = original.restore(dir.path()).await;
+
+    // The original's snapshot is recent, but does not count as the restored cluster's.
+    restored.reconcile(false, 2).await.unwrap();
+    let revision = restored.member.service.revision().get();
+    assert_eq!(restore_latest(&restored.catalog.dir).await, Ok(revision));
+    restored.write_and_back_up(1, 2).await;
+    assert_eq!(restored.revisions().await, [revision, revision + 1]);
+
+    original.put("key", "later").await;
+    // Forget the deleted snapshots, whose names this test reuses within the same second.
+    original.catalog.list().await.unwrap();
+    let failure = original.reconcile(true, 1).await.unwrap_err();
+    assert!(failure.cause.contains("higher revision"), "{failure:?}");
+    let later = original.member.service.revision().get();
+    assert_eq!(original.revisions().await, [later, revision, revision + 1]);
+    restored.write_and_back_up(1, 1).await;
+    assert_eq!(restored.revisions().await, [later, revision + 2]);
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn snapshots_expire_by_revision_whatever_their_names_say() {
+    let dir = tempfile::tempdir().unwrap();
+    let cluster = Cluster::new(dir.path(), "upgraded").await;
+    let mut names = Vec::new();
+    for second in [4_000_000_000, 30, 20] {
+        cluster.put("key", "value").await;
+        names.push(cluster.save_unlabelled(second).await);
+    }
+    let others = [
+        "else.db",
+        "snapshot-mine.db",
+        "snapshot-19700102T000000Z.db",
+    ];
+    for other in others {
+        std::fs::write(dir.path().join(other), "not a snapshot").unwrap();
+    }
+
+    let listing = cluster.catalog.list().await.unwrap();
+    let replaced = |saved: usize| -> Vec<_> {
+        let replaced = listing.replaced_by(listing.get(&names[saved]).unwrap(), 1);
+        replaced.into_iter().map(|snapshot| snapshot.name).collect()
+    };
+    assert_eq!(replaced(2), names[..2]);
+    assert_eq!(replaced(1), names[..1]);
+
+    cluster.reconcile(true, 2).await.unwrap();
+    assert_eq!(cluster.revisions().await, [5, 6]);
+    assert!(others.iter().all(|other| dir.path().join(other).exists()));
+    let error = restore_latest(&cluster.catalog.dir).await.unwrap_err();
+    assert!(error.contains(others[2]), "{error}");
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn restart_saves_a_snapshot_only_if_the_newest_is_old_or_from_the_future() {
+    for (second, expected) in [(None, 1), (Some(1), 2), (Some(4_000_000_000), 2)] {
+        let dir = tempfile::tempdir().unwrap();
+        let cluster = Cluster::new(dir.path(), "one").await;
+        cluster.reconcile(false, 8).await.unwrap();
+        if let Some(second) = second {
+            let saved = dir.path().join(&cluster.snapshots().await[0].name);
+            let name = snapshot_name(WallMs(second * 1_000)).unwrap();
+            std::fs::rename(saved, dir.path().join(name)).unwrap();
+        }
+        for _ in 0..2 {
+            cluster.reconcile(false, 8).await.unwrap();
+        }
+        assert_eq!(cluster.revisions().await.len(), expected, "{second:?}");
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn member_without_a_quorum_saves_and_deletes_nothing() {
+    let dir = tempfile::tempdir().unwrap();
+    let cluster = Cluster::new(dir.path(), "one").await;
+    cluster.write_and_back_up(2, 2).await;
+    let before = cluster.revisions().await;
+    cluster
+        .member
+        .consensus
+        .partitioned
+        .store(true, Ordering::Relaxed);
+
+    let failure = cluster.reconcile(true, 1).await.unwrap_err();
+
+    assert!(
+        failure.cause.contains("the store is unavailable"),
+        "{failure:?}"
+    );
+    assert_eq!(cluster.revisions().await, before);
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn snapshots_of_several_servers_after_an_outage_count_as_one() {
+    let dir = tempfile::tempdir().unwrap();
+    let cluster = Cluster::new(dir.path(), "one").await;
+    cluster.write_and_back_up(3, 3).await;
+    let before = cluster.revisions().await;
+    let options = options(Duration::ZERO, 3);
+    let hidden = tempfile::tempdir().unwrap();
+    // No server sees the uploads of the others, which have not finished yet.
+    for second in 1..=3 {
+        cluster.put("key", "value").await;
+        let unlimited = BackupOptions {
+            keep: 100,
+            ..options.clone()
+        };
+        Box::pin(cluster.server(&unlimited).reconcile())
+            .await
+            .unwrap();
+        let saved = cluster.snapshots().await.pop().unwrap().name;
+        let name = snapshot_name(WallMs(second * 1_000)).unwrap();
+        std::fs::rename(dir.path().join(saved), hidden.path().join(name)).unwrap();
+    }
+    for file in std::fs::read_dir(hidden.path())
+        .unwrap()
+        .map(Result::unwrap)
+    {
+        std::fs::rename(file.path(), dir.path().join(file.file_name())).unwrap();
+    }
+
+    cluster.write_and_back_up(1, 3).await;
+
+    let revisions = cluster.revisions().await;
+    assert_eq!((revisions[0], revisions.len()), (before[2], 5));
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn verification_notices_damage_and_data_that_differs() {
+    let dir = tempfile::tempdir().unwrap();
+    let cluster = Cluster::new(dir.path(), "one").await;
+    let other = Cluster::new(dir.path(), "one").await;
+    for n in 0..100 {
+        cluster.put(&format!("key-{}", n % 70), "some value").await;
+        other
+            .put(
+                &format!("key-{}", n % 70),
+                if n == 69 { "wrong" } else { "some value" },
+            )
+            .await;
+    }
+    let name = cluster.save_unlabelled(1).await;
+    cluster.put("later", "").await;
+    let verify = async |cluster: &Cluster| {
+        Box::pin(verify_newest(
+            &cluster.member.service,
+            &cluster.catalog,
+            &name,
+        ))
+        .await
+    };
+    verify(&cluster).await.unwrap();
+    assert!(matches!(
+        verify(&other).await,
+        Err(VerifyError::Differs { .. })
+    ));
+
+    let path = dir.path().join(&name);
+    let mut contents = std::fs::read(&path).unwrap();
+    *contents.last_mut().unwrap() ^= 1;
+    std::fs::write(path, contents).unwrap();
+    assert!(matches!(
+        verify(&cluster).await,
+        Err(VerifyError::Unusable { .. })
+    ));
+}
