@@ -20,7 +20,7 @@ use kontiki_cluster::host::paths::STORE_DIR;
 use kontiki_proto::env::{SystemEnv, terminated};
 use kontiki_store::raft::node::InitialMember;
 use kontiki_store::snapshot::SnapshotError;
-use kontiki_store::snapshot::fetch::StopSignal;
+use kontiki_store::snapshot::fetch::{Quorum, StopSignal};
 use kontiki_store::snapshot::file::{self, SnapshotFile};
 use kontiki_store::snapshot::location::{LocalSnapshot, SnapshotLocation};
 use kontiki_store::snapshot::restore::{self, RestorePlan, RestoreSummary};
@@ -32,17 +32,17 @@ use super::start_command::StartCommand;
 
 pub(crate) async fn run(args: SnapshotArgs) -> Result<()> {
     match args.command {
-        // `save` handles termination itself, because it must abort a multipart upload.
+        // Saving handles termination itself, because it must remove its partial file or upload.
         SnapshotCommand::Save(args) => Box::pin(save(args, pin!(terminated()))).await,
         SnapshotCommand::Status(args) => until_terminated(Box::pin(status(&args))).await,
         SnapshotCommand::Restore(args) => until_terminated(Box::pin(restore(args))).await,
-        SnapshotCommand::Import(args) => until_terminated(Box::pin(import(args))).await,
+        SnapshotCommand::Import(args) => Box::pin(import(args)).await,
     }
 }
 
 /// Runs `work` until it finishes or the process is terminated. Dropping it removes any partial
 /// files.
-async fn until_terminated(work: impl Future<Output = Result<()>>) -> Result<()> {
+async fn until_terminated<T>(work: impl Future<Output = Result<T>>) -> Result<T> {
     tokio::select! {
         result = work => result,
         () = terminated() => Err(SnapshotError::Stopped.into()),
@@ -69,7 +69,8 @@ async fn save(args: SaveArgs, stop: StopSignal<'_>) -> Result<()> {
             bail!("{destination} is a directory: specify a file in it, or use --every")
         }
         None => {
-            println!("{}", save_once(&remote, &destination, &env, stop).await?);
+            let saved = save_once(&remote, Quorum::Optional, &destination, &env, stop).await?;
+            println!("{saved}");
             Ok(())
         }
     }
@@ -152,8 +153,16 @@ async fn restore(args: RestoreArgs) -> Result<()> {
     let snapshot = args.s3.location(&args.file)?;
     let dir = DataDir::new(&args.member.data_dir, &plan)?;
     let bar = ProgressDisplay::new();
-    let file = fetch_snapshot(&snapshot, args.at, dir.download_path(), &bar).await?;
-    restore_file(file.path(), plan, &args.member, &bar).await
+    let fetched = fetch_snapshot(&snapshot, args.at, dir.download_path(), &bar).await?;
+    let restored = restore_file(fetched.file.path(), plan, &args.member, &bar).await?;
+    if restored.revision < fetched.highest_revision {
+        eprintln!(
+            "warning: the backups reach revision {0}, so those of the restored cluster would count \
+             as older: give it another --backup-to, or restore again with a --bump-revision above {0}",
+            fetched.highest_revision
+        );
+    }
+    Ok(())
 }
 
 async fn restore_file(
@@ -161,7 +170,7 @@ async fn restore_file(
     plan: RestorePlan,
     member: &NewMemberArgs,
     bar: &ProgressDisplay,
-) -> Result<()> {
+) -> Result<RestoreSummary> {
     let members = plan.initial_cluster.clone();
     let random = SystemEnv::new().random_u64();
     let restored = restore::restore(SnapshotFile::open(file)?, plan, random, &|progress| {
@@ -170,7 +179,7 @@ async fn restore_file(
     .await?;
     bar.clear();
     print_restored(&restored, member, &members);
-    Ok(())
+    Ok(restored)
 }
 
 fn print_restored(restored: &RestoreSummary, member: &NewMemberArgs, members: &[InitialMember]) {
@@ -249,16 +258,17 @@ async fn import(args: ImportArgs) -> Result<()> {
     let dir = DataDir::new(&args.member.data_dir, &plan)?;
     let remote = args.credentials.open(&args.from_etcd)?;
     let file = LocalSnapshot::temporary(dir.download_path())?;
-    // No stop signal is needed: on termination, `until_terminated` drops this whole future.
     let saved = save_once(
         &remote,
+        Quorum::Optional,
         &SnapshotLocation::Local(file.path().to_owned()),
         &SystemEnv::new(),
-        pin!(std::future::pending()),
+        pin!(terminated()),
     )
     .await?;
     println!("{saved}");
-    restore_file(file.path(), plan, &args.member, &ProgressDisplay::new()).await?;
+    let bar = ProgressDisplay::new();
+    until_terminated(restore_file(file.path(), plan, &args.member, &bar)).await?;
     println!(
         "then point its clients at {}, and stop the old store",
         args.listen_client

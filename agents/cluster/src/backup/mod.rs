@@ -5,7 +5,7 @@
 //! - `save`: saves one snapshot.
 //! - `schedule`: saves snapshots periodically, and deletes old ones.
 //! - `target`: a server's backup settings, and the check of their location.
-//! - `server`: a server's scheduled backups, and their state.
+//! - `server`: runs a server's scheduled backups, and reports their state.
 //! - `point`: the time to restore.
 //! - `restore`: restores a snapshot into a data directory.
 

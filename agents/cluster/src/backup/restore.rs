@@ -59,6 +59,13 @@ impl Drop for DataDir {
     }
 }
 
+/// A snapshot to restore.
+pub struct FetchedSnapshot {
+    pub file: LocalSnapshot,
+    /// The highest revision in the backups that it was built from, or 0 for a plain snapshot.
+    pub highest_revision: Revision,
+}
+
 /// Returns the snapshot to restore as a local file: the one at `location`, or with `at`, one that is
 /// built from the backups in that directory. If the file is a copy, it has the path `download`.
 pub async fn fetch_snapshot(
@@ -66,43 +73,53 @@ pub async fn fetch_snapshot(
     at: Option<RestorePoint>,
     download: PathBuf,
     bar: &ProgressDisplay,
-) -> Result<LocalSnapshot> {
+) -> Result<FetchedSnapshot> {
     let progress = |progress| bar.update(progress);
     let Some(point) = at else {
         ensure!(
             !location.is_dir(),
             "{location} is a directory: name a snapshot in it, or add --at TIME or --at latest"
         );
-        return Ok(location.fetch_local(download, &progress).await?);
+        return Ok(FetchedSnapshot {
+            file: location.fetch_local(download, &progress).await?,
+            highest_revision: Revision::ZERO,
+        });
     };
     let is_file = matches!(location, SnapshotLocation::Local(path) if path.is_file());
     ensure!(
-        !is_file,
+        !is_file || location.split_snapshot().is_some(),
         "{location} is a file: with --at, name the directory of the backups"
     );
     let now = SystemEnv::new().now_wall();
     let replayed = Box::pin(replay(location, point, download, now, &progress)).await?;
+    let state = replayed.second.map_or("the latest state".into(), |second| {
+        format!("the state of {}", format_second(second))
+    });
     bar.println(&format!(
-        "restoring the state of {} (revision {}), from {} and its change log",
-        format_second(replayed.second),
-        replayed.revision,
-        replayed.base
+        "restoring {state} (revision {}), from {} and its change log",
+        replayed.revision, replayed.base
     ));
-    Ok(replayed.file)
+    Ok(FetchedSnapshot {
+        file: replayed.file,
+        highest_revision: replayed.highest_revision,
+    })
 }
 
 /// Returns the bump that raises `revision` to the time in microseconds. No store writes that fast,
 /// so the result also exceeds the revisions of earlier restores, which a fixed bump would repeat.
-/// If the clock is behind that of an earlier restore, returns the fixed bump.
-fn bump_to_clock(revision: Revision, now: WallMs) -> u64 {
-    let distance = now.0.saturating_mul(1_000).saturating_sub(revision.get());
-    let bump = u64::try_from(distance).ok().filter(|bump| *bump > 0);
-    bump.unwrap_or(restore::DEFAULT_BUMP_REVISION)
+/// Whatever the clock says, the result is far above `highest`, the highest revision of the backups.
+fn bump_to_clock(revision: Revision, highest: Revision, now: WallMs) -> u64 {
+    let used = highest.max(revision).get();
+    let unused = used.saturating_add_unsigned(restore::DEFAULT_BUMP_REVISION);
+    unused
+        .max(now.0.saturating_mul(1_000))
+        .abs_diff(revision.get())
 }
 
 /// A local snapshot from which `kontiki server install --restore` creates a cluster.
 pub(crate) struct RestoreSource {
     local_file: LocalSnapshot,
+    highest_revision: Revision,
 }
 
 impl RestoreSource {
@@ -114,12 +131,15 @@ impl RestoreSource {
         skip_hash_check: bool,
     ) -> Result<Self> {
         let bar = ProgressDisplay::new();
-        let local_file = fetch_snapshot(location, at, download, &bar).await?;
-        let file = SnapshotFile::open(local_file.path())?;
+        let fetched = fetch_snapshot(location, at, download, &bar).await?;
+        let file = SnapshotFile::open(fetched.file.path())?;
         if !skip_hash_check {
             file.verify_hash(&|progress| bar.update(progress))?;
         }
-        Ok(Self { local_file })
+        Ok(Self {
+            local_file: fetched.file,
+            highest_revision: fetched.highest_revision,
+        })
     }
 
     pub(crate) fn value(&self, key: &str) -> Result<Option<bytes::Bytes>> {
@@ -153,7 +173,11 @@ impl RestoreSource {
                 client_urls: Vec::new(),
             }],
             cluster_token,
-            bump_revision: bump_to_clock(revision, SystemEnv::new().now_wall()),
+            bump_revision: bump_to_clock(
+                revision,
+                self.highest_revision,
+                SystemEnv::new().now_wall(),
+            ),
             mark_compacted: true,
             // `fetch` has checked the hash, unless the user declined.
             skip_hash_check: true,
@@ -186,9 +210,11 @@ mod tests {
     use super::*;
 
     #[test]
-    fn revision_is_raised_even_if_the_clock_is_behind() {
-        let bumps = [9, 7, 5].map(|ms| bump_to_clock(Revision::new(7_000), WallMs(ms)));
-        let fixed = restore::DEFAULT_BUMP_REVISION;
-        assert_eq!(bumps, [2_000, fixed, fixed]);
+    fn revision_is_raised_above_all_backups_whatever_the_clock_says() {
+        let restored =
+            |highest, ms| 7 + bump_to_clock(Revision::new(7), Revision::new(highest), WallMs(ms));
+        assert_eq!(restored(0, 5_000_000), 5_000_000_000);
+        assert_eq!(restored(0, 0), 1_000_000_007);
+        assert_eq!(restored(8_000_000_000, 5_000_000), 9_000_000_000);
     }
 }

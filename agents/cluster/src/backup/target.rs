@@ -6,10 +6,13 @@ use std::time::Duration;
 use anyhow::{Context as _, Result};
 use kontiki_base::env::Env as _;
 use kontiki_proto::env::SystemEnv;
-use kontiki_store::snapshot::location::SnapshotLocation;
+use kontiki_store::snapshot::SnapshotError;
 
 use super::s3::S3Args;
 use crate::host::environment::read_env_file;
+
+/// Longer than the retries of an S3 request, so that a refusal is reported with its cause.
+const PROBE_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// The settings of a server's scheduled backups.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -44,18 +47,9 @@ pub async fn check_target(settings: &BackupSettings, env_file: Option<&Path>) ->
                     )
                 })?,
         };
-        let new_dirs: Vec<&Path> = match &dir {
-            SnapshotLocation::Local(path) => {
-                path.ancestors().take_while(|dir| !dir.exists()).collect()
-            }
-            SnapshotLocation::S3(_) => Vec::new(),
-        };
-        let probed = probe(&dir).await;
-        for dir in new_dirs {
-            // This fails, as intended, if the directory was never created or is now in use.
-            let _ = std::fs::remove_dir(dir);
-        }
-        probed
+        let name = format!("write-test-{:016x}", SystemEnv::new().random_u64());
+        let probed = tokio::time::timeout(PROBE_TIMEOUT, dir.probe(&name)).await;
+        anyhow::Ok(probed.map_err(|_| SnapshotError::Timeout(PROBE_TIMEOUT))??)
     };
     check.await.with_context(|| {
         format!(
@@ -64,13 +58,6 @@ pub async fn check_target(settings: &BackupSettings, env_file: Option<&Path>) ->
             settings.location.display()
         )
     })
-}
-
-async fn probe(dir: &SnapshotLocation) -> Result<()> {
-    dir.create_dir()?;
-    dir.list(|_| false).await?;
-    let name = format!("write-test-{:016x}", SystemEnv::new().random_u64());
-    Ok(dir.join(&name).probe().await?)
 }
 
 #[cfg(test)]
