@@ -10,10 +10,8 @@ use anyhow::Result;
 use futures::future::join_all;
 use kontiki_apiserver::{ApiConfig, ApiHandle, CheckFailure, SigningSettings, TlsConfig};
 use kontiki_client::ApiConfig as ClientConfig;
-use kontiki_proto::client::ClientTls;
 use kontiki_store::config::Pem;
 use kontiki_store::server::StoreHandle;
-use kontiki_store::snapshot::fetch::RemoteStore;
 use tokio::sync::watch;
 use tokio::time::{sleep, timeout};
 
@@ -29,7 +27,6 @@ use crate::fitness::Monitor;
 use crate::fitness::local::READINESS_CHECK;
 use crate::host::address::{local_url, sort_local_first};
 use crate::pki::ca::CaKind;
-use crate::pki::leaf::LeafCert;
 
 /// How often certificate files and server records are checked for changes.
 const SYNC_INTERVAL: Duration = Duration::from_millis(500);
@@ -184,7 +181,7 @@ impl<'a> ServerLifecycle<'a> {
                 join_all(
                     self.backups
                         .iter()
-                        .map(|backups| backups.run(&self.records.0, || self.local_store()))
+                        .map(|backups| backups.run(&self.records.0))
                 ),
                 join_all(installed.map(|installed| ca_rotation::run(&self.records, installed))),
             );
@@ -203,27 +200,6 @@ impl<'a> ServerLifecycle<'a> {
                 .for_each(|api| api.set_no_quorum_reason(reason.clone()))),
             std::future::pending::<()>(),
         );
-    }
-
-    fn local_store(&self) -> Result<RemoteStore> {
-        let config = self.clients.borrow().clone();
-        let tls_from_flags = || ClientTls {
-            ca_pem: config.ca_pem.clone(),
-            identity: Some((config.cert_pem.clone(), config.key_pem.clone())),
-        };
-        let tls = match &self.installed {
-            Some(installed) => Some(LeafCert::STORE.client_tls(&installed.dir)?),
-            None => self.args.member.client_tls.then(tls_from_flags),
-        };
-        let url = local_url(
-            if tls.is_some() { "https" } else { "http" },
-            self.args.member.listen_client,
-        );
-        Ok(RemoteStore {
-            endpoints: vec![url],
-            tls,
-            user: None,
-        })
     }
 
     /// Loads changed certificates into the API server and, if it accepts them, into `next`.
