@@ -135,6 +135,10 @@ catalogue! {
     "M98" "agents/node/src/volumes/pod_certificate/mod.rs" "a pod's certificate is never renewed", "a timer that is not rearmed" => "K26";
     "M99" "store/src/snapshot/changes/replay.rs" "a restore to a point in time applies changes after that time", "an ignored upper bound" => "restore";
     "M100" "store/src/snapshot/changes/shipper.rs" "a partitioned member records its own revision as that of the second", "a stale read" => "restore";
+    "M101" "store/src/snapshot/catalog.rs" "snapshots expire in the order of the times in their names", "a wall clock that orders events" => "restore";
+    "M102" "store/src/snapshot/changes/clock.rs" "a member labels revisions with its own clock, even if that is wrong", "a trusted wall clock" => "restore";
+    "M103" "store/src/snapshot/changes/source.rs" "a restore of the latest state takes the log with the latest time in its name", "a wall clock that orders events" => "restore";
+    "M104" "store/src/snapshot/scheduled/snapshots.rs" "a cluster adds its backups to those of another cluster", "k3s#9866" => "restore";
 }
 
 #[cfg(test)]
