@@ -321,9 +321,10 @@ pub const CHECKS: &[Check] = &[
     },
     Check {
         name: "restore",
-        predicate: "in a simulation with backups, a restore to any second yields the state at one \
-                    revision, which the cluster had during that second; a restore of the latest \
-                    time succeeds, and has the last change",
+        predicate: "in a simulation with backups, a restore to any second is refused, or yields the \
+                    state at one revision, which the cluster had during that second; a restore of \
+                    the latest state succeeds, and has the last change; the oldest revisions \
+                    expire first; and another cluster's backups stay as they are",
         evaluator: Evaluator::Harness,
     },
     Check {

@@ -17,7 +17,7 @@ use kontiki_store::wal::sim::SimDisk;
 use kontiki_store::wal::{WalError, WalOptions};
 use tokio::sync::mpsc;
 
-use super::backups;
+use super::backups::SimBackups;
 use super::kube::cloud::SimCloud;
 use super::kube::node::Machine;
 use super::kube::server::ControlPlane;
@@ -116,6 +116,7 @@ pub struct SimCluster {
     pub oracle: Arc<Oracle>,
     votes: VoteSink,
     disk_rng: RngStream,
+    pub backups: Arc<SimBackups>,
     /// The directory for the run's real files.
     pub scratch: PathBuf,
 }
@@ -155,6 +156,7 @@ impl SimCluster {
         let disk_rng = RngStream::new(seed, "disk", 0);
         let cloud = knobs.rush.then(|| Arc::new(SimCloud::new(knobs.nodes)));
         let mut cluster = Self {
+            backups: Arc::new(SimBackups::new(seed, scratch.clone(), Arc::clone(&trace))),
             seed,
             knobs,
             trace,
@@ -266,7 +268,7 @@ impl SimCluster {
         let oracle = Arc::clone(&self.oracle);
         let knobs = self.knobs;
         let cloud = self.cloud.clone();
-        let scratch = self.scratch.clone();
+        let backups = Arc::clone(&self.backups);
         process.spawn(async move {
             match Member::start(config, deps).await {
                 Ok(member) => {
@@ -278,8 +280,8 @@ impl SimCluster {
                         Some(member.router()),
                     );
                     if knobs.backups {
-                        let member = Arc::clone(&member);
-                        own_process.spawn(backups::ship(member, own_process.env(), scratch));
+                        let store = Arc::clone(member.service());
+                        own_process.spawn(backups.run_member(own_process.node(), store));
                     }
                     if knobs.nodes > 0 {
                         match ControlPlane::start(

@@ -17,6 +17,8 @@
 //! - [`run`]: one run from start to verdict.
 //! - [`cli`]: `kontiki chaos sim` and `kontiki chaos replay`.
 
+#[cfg(test)]
+mod backup_tests;
 pub mod backups;
 pub mod cli;
 pub mod cluster;

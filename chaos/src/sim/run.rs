@@ -20,7 +20,7 @@ use super::runtime::rt;
 use super::runtime::scratch::ScratchDir;
 use super::runtime::trace::{SIMULATOR, Trace, TraceEvent};
 use super::schedule::workload::Workload;
-use super::schedule::{Fault, Schedule, TornWrites};
+use super::schedule::{Schedule, TornWrites};
 use super::transport::http::Channel;
 use super::{backups, kube};
 use crate::check::{self, Verdict, Violation};
@@ -130,6 +130,7 @@ async fn simulate(schedule: &Schedule, print: bool, scratch: PathBuf) -> Outcome
     let trace = Arc::new(Trace::new(print));
     let (mut cluster, triggers) =
         SimCluster::new(schedule.seed, schedule.knobs, Arc::clone(&trace), scratch);
+    start_backups(&cluster, schedule);
     (0..cluster.hosts.len()).for_each(|n| cluster.start_member(n));
     let header = Header {
         mode: "sim".into(),
@@ -198,8 +199,12 @@ async fn simulate(schedule: &Schedule, print: bool, scratch: PathBuf) -> Outcome
         .for_each(|sample| recorder.record(Record::Sample(sample)));
     let mut outcome = build_outcome(&cluster, &recorder, faults);
     if let Some(restores) = restores {
-        outcome.ops.insert("restores", restores);
-        outcome.checks.insert("restore", restores > 0);
+        outcome.ops.insert("restores", restores.compared);
+        outcome.ops.insert("refused restores", restores.refused);
+        outcome
+            .faults
+            .insert("backup-outage", (restores.outages, 0));
+        outcome.checks.insert("restore", restores.compared > 0);
     }
     if schedule.knobs.nodes > 0 {
         outcome.ops.insert(
@@ -224,28 +229,38 @@ async fn simulate(schedule: &Schedule, print: bool, scratch: PathBuf) -> Outcome
     outcome
 }
 
-/// Runs the `restore` check if the run has backups, and returns how many restores it compared.
-fn check_restores(cluster: &SimCluster, schedule: &Schedule) -> Option<usize> {
+/// Sets up the backup location and its outages, if the run has backups.
+fn start_backups(cluster: &SimCluster, schedule: &Schedule) {
+    if !schedule.knobs.backups {
+        return;
+    }
+    let nodes = cluster.hosts.iter().map(|host| host.node).collect();
+    match Arc::clone(&cluster.backups).start(nodes, Duration::from_millis(schedule.run_ms)) {
+        Ok(outages) => drop(tokio::spawn(outages)),
+        Err(error) => cluster.oracle.report_violation("sim", format!("{error:#}")),
+    }
+}
+
+/// Runs the `restore` check if the run has backups.
+fn check_restores(cluster: &SimCluster, schedule: &Schedule) -> Option<backups::Restores> {
     if !schedule.knobs.backups {
         return None;
     }
     let mut changes = cluster.oracle.changes();
     changes.sort_by_key(|change| change.revision);
-    let mut faults = schedule.faults.iter().map(|scheduled| scheduled.fault);
     let recorded = backups::Recorded {
         changes,
         first_applied: cluster.oracle.revision_times(),
         end: cluster.trace.now(),
-        has_true_clocks: !faults.any(|f| matches!(f, Fault::WallJump { .. } | Fault::Drift { .. })),
     };
-    let restores = backups::check(&cluster.scratch, &recorded).unwrap_or_else(|error| {
+    let mut restores = cluster.backups.check(&recorded).unwrap_or_else(|error| {
         cluster.oracle.report_violation("sim", format!("{error:#}"));
         backups::Restores::default()
     });
-    for violation in restores.violations {
+    for violation in restores.violations.drain(..) {
         cluster.oracle.report_violation("restore", violation);
     }
-    Some(restores.count)
+    Some(restores)
 }
 
 /// The Kubernetes side of a run: the API clients, and the task that observes the nodes.
