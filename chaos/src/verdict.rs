@@ -4,15 +4,17 @@
 use std::time::Duration;
 
 use kontiki_experiment::status::Run;
+use serde::{Deserialize, Serialize};
 
 use crate::check::{self, CHECKS, Evaluator, Outcome, Violation};
 use crate::history::{Conclusion, FaultOutcome, History, OpResponse, ProbeResult};
 use crate::measure::impact::{FaultImpact, Percentiles};
-use crate::measure::{impact, recovery};
+use crate::measure::{impact, recovery, service};
 use crate::plan::{Mode, Plan};
 
 /// The overall result of a run, ordered from best to worst.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+#[serde(rename_all = "kebab-case")]
 pub enum Verdict {
     /// All checks passed, and enough happened for that to be meaningful.
     Pass,
@@ -105,6 +107,11 @@ impl Findings {
         }
     }
 
+    /// Returns the violations of the checks and of the plan's bounds.
+    pub fn all_violations(&self) -> impl Iterator<Item = &Violation> {
+        self.violations.iter().chain(&self.bound_violations)
+    }
+
     fn failed_command_exit_code(&self) -> Option<u8> {
         self.command_exit_code.filter(|code| *code != 0)
     }
@@ -165,6 +172,8 @@ impl Findings {
             ("linearizable", workload.kv.clients),
             ("watch", workload.watches),
             ("lease", workload.leases),
+            ("service", workload.rollouts.into()),
+            ("honest-status", workload.status.into()),
         ];
         let history_checks = CHECKS
             .iter()
@@ -350,20 +359,20 @@ impl Findings {
         }
         // Within the fault model the cluster must stay available during faults, even if the plan
         // sets no bounds.
-        let longest = impacts
-            .iter()
-            .map(|impact| impact.write_gap_ms)
-            .fold(0.0, f64::max);
-        if plan.budget.mode == Mode::WithinModel
-            && plan.workload.kv.clients > 0
-            && longest > LIVENESS_TIMEOUT.as_secs_f64() * 1e3
-        {
-            let detail = format!(
-                "no write was acknowledged for {longest:.0} ms, although the faults were within \
-                 the cluster's fault tolerance"
-            );
-            self.bound_violations
-                .push(Violation::new("availability", detail));
+        if plan.budget.mode != Mode::WithinModel || plan.workload.kv.clients == 0 {
+            return;
+        }
+        for impact in impacts {
+            let gap = impact.write_gap_ms;
+            if gap > LIVENESS_TIMEOUT.as_secs_f64() * 1e3 {
+                let detail = format!(
+                    "no write was acknowledged for {gap:.0} ms, although the faults were within \
+                     the cluster's fault tolerance"
+                );
+                let (from, until) = impact.write_gap;
+                self.bound_violations
+                    .push(Violation::new("availability", detail).at(from.midpoint(until)));
+            }
         }
     }
 
@@ -375,6 +384,7 @@ impl Findings {
                 recovery::markdown_table(&recovery::measure_recoveries(history))
             );
         }
+        print!("{}", service::summary(history));
         let outcomes: Vec<String> = impact::count_outcomes(history)
             .iter()
             .map(|(outcome, count)| format!("{count} {outcome}"))
@@ -413,9 +423,7 @@ impl Findings {
         show(
             "VIOLATION",
             &self
-                .violations
-                .iter()
-                .chain(&self.bound_violations)
+                .all_violations()
                 .map(ToString::to_string)
                 .collect::<Vec<_>>(),
         );

@@ -7,11 +7,13 @@
 //!
 //! - [`store`]: checks of the store.
 //! - [`kube`]: checks of the Kubernetes control plane.
+//! - [`users`]: checks of what users and operators notice while a server is sick.
 //! - `table`: the list of all checks and rules.
 
 pub mod kube;
 pub mod store;
 mod table;
+pub mod users;
 
 use std::collections::BTreeMap;
 use std::fmt;

@@ -4,7 +4,7 @@
 use super::store::{
     durability, lease, linearizability, monotonic, raft, serializable, state_hash, watch,
 };
-use super::{Outcome, kube};
+use super::{Outcome, kube, users};
 use crate::history::History;
 
 /// The definition of a check.
@@ -301,6 +301,22 @@ pub const CHECKS: &[Check] = &[
                     stabilization window after a scale-up; no node is removed while it has active \
                     pods",
         evaluator: Evaluator::History(kube::autoscale::check),
+    },
+    Check {
+        name: "service",
+        predicate: "while a majority of the servers is healthy, every new Deployment has a ready \
+                    endpoint within 10 s plus the timeouts of the webhooks that match, no healthy \
+                    pod loses its readiness or is replaced, and no healthy node is marked \
+                    unreachable",
+        evaluator: Evaluator::History(users::service::check),
+    },
+    Check {
+        name: "honest-status",
+        predicate: "while a majority of the servers is healthy, the status of every healthy server \
+                    names the machine and the cause within 15 s of a fault and blames nothing \
+                    else, an alert covers the fault, and the status is clean within 30 s of the \
+                    repair",
+        evaluator: Evaluator::History(users::honest_status::check),
     },
     Check {
         name: "panic",

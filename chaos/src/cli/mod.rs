@@ -18,7 +18,7 @@ use kontiki_proto::env::terminated;
 use self::explain::{explain, print_list};
 use crate::HarnessConfig;
 use crate::plan::Plan;
-use crate::real::args::{BenchArgs, RealArgs};
+use crate::real::args::{BenchArgs, MatrixArgs, RealArgs};
 use crate::sim::cli::SimArgs;
 use crate::verdict::Verdict;
 
@@ -63,6 +63,12 @@ pub enum ChaosCommand {
     Replay(Box<crate::sim::cli::ReplayArgs>),
     /// Inject one fault repeatedly and print a table of its impact
     Bench(BenchArgs),
+    /// Break each server role and each outside dependency in turn, with real processes, and check
+    /// that the cluster keeps serving and that its status names the cause
+    ///
+    /// Exit codes: 0 if all cells passed; 1 if a check failed; 2 if a run could not be carried out,
+    /// or there is no proof that a fault took effect; 3 if this machine cannot inject a fault.
+    Matrix(MatrixArgs),
     /// Run the checks again on a recorded run
     ///
     /// Exit codes: 0 if the run passed; 1 if a check or the run's command failed; 2 if there is no
@@ -162,6 +168,11 @@ async fn dispatch(args: &ChaosArgs, config: &HarnessConfig) -> anyhow::Result<u8
         }
         ChaosCommand::Bench(bench) => {
             return crate::real::bench::run(bench, config)
+                .await
+                .map(Verdict::exit_code);
+        }
+        ChaosCommand::Matrix(args) => {
+            return Box::pin(crate::real::matrix::run(args, config))
                 .await
                 .map(Verdict::exit_code);
         }

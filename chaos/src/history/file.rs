@@ -111,6 +111,8 @@ fn record_time(record: &Record) -> Option<Nanos> {
         Record::Node(n) => Some(n.at),
         Record::Api(a) => Some(a.at),
         Record::Lane(l) => Some(l.at),
+        Record::Rollout(r) => Some(r.at),
+        Record::Status(s) => Some(s.returned_at),
         Record::Header(_) | Record::Change(_) | Record::Fenced(_) | Record::Applied { .. } => None,
         Record::Final(_) | Record::Alarm { .. } | Record::Conclusion(_) => None,
     }
@@ -272,6 +274,8 @@ impl HistoryBuilder {
             Record::Node(node) => history.node_records.push(node),
             Record::Api(api) => history.api_watches.push(api),
             Record::Lane(lane) => history.lanes.push(lane),
+            Record::Rollout(rollout) => history.rollouts.push(rollout),
+            Record::Status(status) => history.statuses.push(status),
             Record::Applied { at, revision } => history.applied.push((at, revision)),
             Record::Fenced(write) => history.fenced_writes.push(write),
             Record::Alarm { check, detail } => history.alarms.push((check, detail)),
@@ -290,6 +294,8 @@ impl HistoryBuilder {
         history.heals.sort_by_key(|h| h.at);
         history.node_records.sort_by_key(|n| n.at);
         history.api_watches.sort_by_key(|a| a.at);
+        history.rollouts.sort_by_key(|r| r.at);
+        history.statuses.sort_by_key(|s| s.at);
         history.fenced_writes.sort_unstable();
         history
     }

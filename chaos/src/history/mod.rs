@@ -24,7 +24,8 @@ pub use ops::{
 pub use record::{
     ApiFrame, ApiWatchRecord, Conclusion, FaultOutcome, FaultRecord, FencedWrite, FinalState,
     Header, HealRecord, LaneGroup, LaneRecord, LaneState, MemberSample, NodeActivity, NodeRecord,
-    ObservedEvent, ProbeResult, Record, Role, WatchFrame, WatchParams, WatchRecord,
+    ObservedEvent, ProbeResult, Record, ReportedProblem, Role, RolloutRecord, StatusSample,
+    WatchFrame, WatchParams, WatchRecord,
 };
 
 /// Nanoseconds since the run started, on a monotonic clock shared by all clients, members and
@@ -37,6 +38,9 @@ pub const REGISTRY_PREFIX: &str = "/registry/";
 
 /// Key prefix under which servers store their data about machines and CAs.
 pub const INTERNAL_PREFIX: &str = "/kontiki/";
+
+/// The namespace of the pods that nothing may disturb, for the check `service`.
+pub const STEADY_NAMESPACE: &str = "chaos-steady";
 
 /// All records of a run, grouped by kind. The records of each kind are in time order.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -63,6 +67,10 @@ pub struct History {
     pub api_watches: Vec<ApiWatchRecord>,
     /// The states of probes, nodes and pods, in runs with real containers.
     pub lanes: Vec<LaneRecord>,
+    /// The Deployments that the client of the check `service` created.
+    pub rollouts: Vec<RolloutRecord>,
+    /// The status reports of the servers.
+    pub statuses: Vec<StatusSample>,
     /// Controller writes, in revision order.
     pub fenced_writes: Vec<FencedWrite>,
     /// When each revision of a Kubernetes object was first applied, in modes that can observe this.

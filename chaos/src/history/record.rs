@@ -51,6 +51,10 @@ pub enum Record {
     Api(ApiWatchRecord),
     /// A probe, node or pod changed its state.
     Lane(LaneRecord),
+    /// A client created a Deployment and waited for its ready endpoint.
+    Rollout(RolloutRecord),
+    /// A server was asked what `kontiki status` prints.
+    Status(StatusSample),
     /// A controller made a fenced write.
     Fenced(FencedWrite),
     /// A revision was applied for the first time on any member.
@@ -124,6 +128,54 @@ pub enum LaneState {
     Degraded,
     Down,
     Gone,
+}
+
+/// One Deployment that a client created, and whether its Service got a ready endpoint.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+pub struct RolloutRecord {
+    /// When the client sent its first request.
+    pub at: Nanos,
+    pub namespace: String,
+    /// When the client saw a ready endpoint. `None` if it gave up.
+    pub ready_at: Option<Nanos>,
+    /// The sum of the timeouts of the admission webhooks that match the Deployment's pods.
+    pub webhook_timeout: Nanos,
+    /// Whether one of these webhooks has `failurePolicy: Fail`.
+    pub needs_webhook: bool,
+    /// Why the client's last failed request failed. Empty if none did.
+    pub error: String,
+}
+
+/// The problems that one server reported.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+pub struct StatusSample {
+    /// When the request was sent.
+    pub at: Nanos,
+    pub returned_at: Nanos,
+    pub member: usize,
+    pub problems: Vec<ReportedProblem>,
+    /// The series of the gauge `kontiki_problems` that are above zero. Only some samples scrape it.
+    pub alerts: Vec<ReportedProblem>,
+    /// Why the server gave no report.
+    pub error: Option<String>,
+}
+
+/// A problem in a status report. Older versions report neither the machine nor the cause.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+pub struct ReportedProblem {
+    /// The server or node that is blamed. Empty for the whole cluster.
+    pub machine: String,
+    pub cause: String,
+    pub what: String,
+}
+
+impl StatusSample {
+    pub fn is_clean(&self) -> bool {
+        self.error.is_none() && self.problems.is_empty() && self.alerts.is_empty()
+    }
 }
 
 /// A write that was fenced by a leadership term.
@@ -303,6 +355,12 @@ pub struct FaultRecord {
     pub at: Nanos,
     /// The name of the fault.
     pub kind: String,
+    /// The parameters that decide what the fault breaks, such as `api/in`.
+    #[serde(skip_serializing_if = "String::is_empty")]
+    pub variant: String,
+    /// The start and end of the failure itself, if the fault also has a preparation or a repair.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub in_effect: Option<(Nanos, Nanos)>,
     /// The affected members.
     pub members: Vec<usize>,
     /// The affected nodes.
@@ -360,6 +418,11 @@ impl FaultRecord {
         matches!(self.outcome, FaultOutcome::Installed { .. })
     }
 
+    /// Returns when the failure began, after any preparation.
+    pub fn onset(&self) -> Nanos {
+        self.in_effect.map_or(self.at, |(from, _)| from)
+    }
+
     fn kind_contains_any(&self, patterns: &[&str]) -> bool {
         patterns.iter().any(|pattern| self.kind.contains(pattern))
     }
@@ -381,9 +444,9 @@ impl FaultRecord {
         ])
     }
 
-    /// Returns whether the fault erases the affected disks.
+    /// Returns whether the fault erases the affected disks, or their newest data.
     pub fn wipes_disks(&self) -> bool {
-        self.kind_contains_any(&["wipe", "replace", "empty", "new-member"])
+        self.kind_contains_any(&["wipe", "replace", "empty", "new-member", "stale-data"])
     }
 }
 

@@ -40,7 +40,7 @@ fn object_ref(group: &str, plural: &str, namespace: &str, name: &str) -> Option<
     })
 }
 
-fn workload_manifest(kind: &str, name: &str, namespace: &str, replicas: u32) -> Value {
+pub(crate) fn workload_manifest(kind: &str, name: &str, namespace: &str, replicas: u32) -> Value {
     json!({
         "apiVersion": "apps/v1",
         "kind": kind,
@@ -59,6 +59,18 @@ fn workload_manifest(kind: &str, name: &str, namespace: &str, replicas: u32) -> 
     })
 }
 
+pub(super) fn service_manifest(name: &str, namespace: &str) -> Value {
+    json!({
+        "apiVersion": "v1",
+        "kind": "Service",
+        "metadata": { "name": name, "namespace": namespace },
+        "spec": {
+            "selector": { "app": name },
+            "ports": [{ "port": 80, "targetPort": 8080 }],
+        },
+    })
+}
+
 impl DeploymentWorkload {
     /// Creates the Deployment and a Service that selects its pods.
     ///
@@ -71,15 +83,7 @@ impl DeploymentWorkload {
             replicas,
         };
         let deployment = workload_manifest("Deployment", DEPLOYMENT_NAME, namespace, replicas);
-        let service = json!({
-            "apiVersion": "v1",
-            "kind": "Service",
-            "metadata": { "name": DEPLOYMENT_NAME, "namespace": namespace },
-            "spec": {
-                "selector": { "app": DEPLOYMENT_NAME },
-                "ports": [{ "port": 80, "targetPort": 8080 }],
-            },
-        });
+        let service = service_manifest(DEPLOYMENT_NAME, namespace);
         pods.create_object("", "services", &service).await?;
         pods.create_object("apps", "deployments", &deployment)
             .await?;

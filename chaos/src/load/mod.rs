@@ -3,7 +3,8 @@
 //! - [`kv`], [`lease`], [`watch`]: etcd clients.
 //! - [`observer`]: records every change of the store.
 //! - [`deployment`], [`informer`]: Kubernetes API clients.
-//! - [`dial`]: connections to the members.
+//! - [`rollouts`], [`status`]: a user who keeps deploying, and an operator who watches the status.
+//! - [`dial`], [`rest`]: connections to the members, and REST requests over them.
 
 pub mod deployment;
 pub mod dial;
@@ -11,4 +12,7 @@ pub mod informer;
 pub mod kv;
 pub mod lease;
 pub mod observer;
+pub mod rest;
+pub mod rollouts;
+pub mod status;
 pub mod watch;

@@ -6,7 +6,7 @@ use super::fault::table::FAULTS;
 use super::fault::{Direction, Fault, Plane, Shape, TargetKind};
 use super::{
     Budget, Deployment, DurationRange, Entry, HumanDuration, KvLoad, Mode, Plan, Target, Topology,
-    When, Workload,
+    When, Workload, matrix,
 };
 
 /// The interval between the starts of consecutive faults in the plans `all` and `families`.
@@ -91,7 +91,7 @@ const SCENARIOS: &[(&str, &str)] = &[
     ),
     (
         "all",
-        "every fault except those of `years`, one after another",
+        "every fault that the simulation supports too, one after another",
     ),
 ];
 
@@ -220,6 +220,12 @@ pub fn plan(name: &str) -> Option<Plan> {
                     .map(|name| (*name).to_owned())
                     .collect();
             }
+            if fault.leaves_server_sick() {
+                return Some(Plan {
+                    about: plan.about,
+                    ..matrix::plan_for_fault(fault)
+                });
+            }
             plan.schedule.push(default_entry(fault));
         }
     }
@@ -344,10 +350,8 @@ fn base_plan(name: &str, about: &str) -> Plan {
             kv: KvLoad::default(),
             watches: 3,
             leases: 2,
-            rush: false,
             deployment: Some(Deployment::default()),
-            failover: false,
-            mounts: false,
+            ..Workload::default()
         },
         schedule: Vec::new(),
         duration: HumanDuration::secs(60),

@@ -4,7 +4,7 @@
 //! It runs on real processes, and in the simulation if that supports its faults
 //! ([`crate::sim::schedule::from_plan`]). `kontiki chaos schema` prints the JSON schema of plan
 //! files. [`fault`] defines the faults on machines, and [`application`] the parts of a plan that
-//! concern the user's own pods.
+//! concern the user's own pods. [`matrix`] lists the cells of `kontiki chaos matrix`.
 //!
 //! ```yaml
 //! name: leader-cut-off
@@ -31,6 +31,7 @@
 pub mod application;
 pub mod builtin;
 pub mod fault;
+pub mod matrix;
 pub mod schedule;
 pub mod seed;
 mod validate;
@@ -89,6 +90,10 @@ pub struct Topology {
     /// Number of control-plane members. Each runs a store, an API server and the controllers.
     #[schemars(range(min = 1, max = 9))]
     pub servers: u8,
+    /// How many of the servers are witnesses, which vote but run no API server or controllers. They
+    /// have the highest numbers. Real processes only.
+    #[serde(skip_serializing_if = "is_zero")]
+    pub witnesses: u8,
     /// Number of nodes.
     #[schemars(range(min = 0, max = 50))]
     pub nodes: u8,
@@ -117,8 +122,8 @@ pub enum Runtime {
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[serde(rename_all = "kebab-case")]
 pub enum Disk {
-    /// Chosen from the plan's faults: `fuse` for disk faults, `ext4` for power loss, otherwise
-    /// `plain`.
+    /// Chosen from the plan's faults: `fuse` for disk faults, `ext4` for power loss and
+    /// `disk-fill`, otherwise `plain`.
     #[default]
     Auto,
     /// An ordinary directory.
@@ -155,6 +160,14 @@ pub struct Workload {
     /// Simulation only; cannot be combined with `deployment`.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub mounts: bool,
+    /// Creates a Deployment and a Service every second and waits for a ready endpoint, for the
+    /// check `service`. Real processes only.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub rollouts: bool,
+    /// Reads the status and the alerts of every server, for the check `honest-status`. Real
+    /// processes only.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub status: bool,
 }
 
 /// The key-value workload.
@@ -220,7 +233,7 @@ pub struct Entry {
     pub duration: DurationRange,
 }
 
-/// When to inject a fault. Exactly one of `at`, `every` and `event` must be set.
+/// When to inject a fault. Exactly one of `at`, `every`, `event` and `in-turn` must be set.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Serialize, Deserialize, JsonSchema)]
 #[serde(rename_all = "kebab-case", deny_unknown_fields)]
 pub struct When {
@@ -242,6 +255,10 @@ pub struct When {
     /// With `event`: the probability of injecting, from 0 to 1.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub p: Option<f64>,
+    /// Inject once, when the cluster has recovered from the previous entry with `in-turn`. Requires
+    /// `workload.rollouts` and `workload.status`, which tell when it has.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub in_turn: bool,
 }
 
 /// An event that can trigger a fault. The simulation observes all events, and real-process mode
@@ -280,8 +297,10 @@ impl Event {
 pub enum Target {
     /// The leader at the time of injection.
     Leader,
-    /// A server other than the leader, chosen at random for each injection.
+    /// A server that is neither the leader nor a witness, chosen at random for each injection.
     Follower,
+    /// A witness, chosen at random for each injection.
+    Witness,
     /// A server chosen at random for each injection.
     #[default]
     AnyServer,
@@ -402,6 +421,10 @@ impl PlanError {
     }
 }
 
+fn is_zero(count: &u8) -> bool {
+    *count == 0
+}
+
 fn default_seed() -> u64 {
     1
 }
@@ -424,10 +447,18 @@ impl Default for Topology {
     fn default() -> Self {
         Self {
             servers: 3,
+            witnesses: 0,
             nodes: 2,
             disk: Disk::Auto,
             runtime: None,
         }
+    }
+}
+
+impl Topology {
+    /// Returns the number of servers that are not witnesses.
+    pub fn api_servers(&self) -> usize {
+        self.servers.saturating_sub(self.witnesses).into()
     }
 }
 

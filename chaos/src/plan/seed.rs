@@ -65,6 +65,8 @@ fn random_workload(rng: &mut PlanRng) -> Workload {
         rush: false,
         failover: false,
         mounts: false,
+        rollouts: false,
+        status: false,
         kv: KvLoad {
             clients: 4 + u16_below(rng, 20),
             keys: 1 + u32::from(u16_below(rng, 40)),

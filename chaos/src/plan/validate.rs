@@ -49,6 +49,12 @@ impl Plan {
             || "topology.servers".into(),
             || format!("must be between 1 and 9, got {servers}"),
         )?;
+        let witnesses = self.topology.witnesses;
+        require(
+            witnesses <= self.fault_tolerance(),
+            || "topology.witnesses".into(),
+            || format!("must be a minority of the {servers} servers, got {witnesses}"),
+        )?;
         let nodes = self.topology.nodes;
         require(
             nodes <= 50,
@@ -118,6 +124,11 @@ impl Plan {
             || "workload.leases".into(),
             || "must be at most 512".into(),
         )?;
+        require(
+            !self.workload.rollouts || self.topology.nodes > 0,
+            || "workload.rollouts".into(),
+            || "requires at least one node, but topology.nodes is 0".into(),
+        )?;
         let has_nodes_without_deployment =
             self.topology.nodes > 0 && self.workload.deployment.is_none();
         require(
@@ -182,6 +193,11 @@ impl Plan {
     fn validate_entry(&self, path: &str, entry: &Entry) -> Result<(), PlanError> {
         validate_when(&format!("{path}.when"), &entry.when)?;
         require(
+            !entry.when.in_turn || (self.workload.rollouts && self.workload.status),
+            || format!("{path}.when.in-turn"),
+            || "requires workload.rollouts and workload.status".into(),
+        )?;
+        require(
             !entry.duration.max.is_zero(),
             || format!("{path}.for"),
             || "must be greater than 0".into(),
@@ -241,6 +257,19 @@ impl Plan {
                 )?;
                 TargetKind::Server
             }
+            Target::Witness => {
+                require(
+                    self.topology.witnesses > 0,
+                    || path.to_owned(),
+                    || "requires a witness, but topology.witnesses is 0".into(),
+                )?;
+                require(
+                    !entry.fault.needs_api_server(),
+                    || path.to_owned(),
+                    || format!("{} does not apply to a witness", entry.fault.name()),
+                )?;
+                TargetKind::Server
+            }
             Target::Servers(n) | Target::Server(n) => {
                 require(
                     (1..=servers).contains(&n),
@@ -267,6 +296,12 @@ impl Plan {
             }
             Target::Cluster => TargetKind::Cluster,
         };
+        require(
+            !matches!(entry.fault, Fault::ReconcileBug { .. })
+                || entry.target == Target::AllServers,
+            || path.to_owned(),
+            || "reconcile-bug must target all-servers, because any server may lead".into(),
+        )?;
         let expected_kind = entry.fault.target_kind();
         let fits_real_node = matches!(
             entry.fault,
@@ -315,7 +350,11 @@ impl Plan {
             Target::Servers(n) => n,
             Target::AllServers => self.topology.servers,
             Target::AnyNode | Target::Node(_) | Target::Cluster => 0,
-            Target::Leader | Target::Follower | Target::AnyServer | Target::Server(_) => 1,
+            Target::Leader
+            | Target::Follower
+            | Target::Witness
+            | Target::AnyServer
+            | Target::Server(_) => 1,
         }
     }
 }
@@ -335,11 +374,12 @@ fn validate_checks(path: &str, names: &[String]) -> Result<(), PlanError> {
 fn validate_when(path: &str, when: &When) -> Result<(), PlanError> {
     let trigger_count = u8::from(when.at.is_some())
         + u8::from(when.every.is_some())
-        + u8::from(when.event.is_some());
+        + u8::from(when.event.is_some())
+        + u8::from(when.in_turn);
     require(
         trigger_count == 1,
         || path.to_owned(),
-        || "exactly one of `at`, `every` and `event` must be set".into(),
+        || "exactly one of `at`, `every`, `event` and `in-turn` must be set".into(),
     )?;
     if let Some(every) = when.every {
         require(
@@ -430,6 +470,11 @@ fn validate_fault(path: &str, fault: &Fault) -> Result<(), PlanError> {
                 || format!("must be between 1 and 1000000, got {bytes}"),
             )
         }
+        Fault::Dependency { which, how } => require(
+            which.can_fail(*how),
+            || field("how"),
+            || format!("{} is a file, which cannot answer nonsense", which.name()),
+        ),
         _ => Ok(()),
     }
 }

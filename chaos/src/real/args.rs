@@ -1,4 +1,4 @@
-//! Command-line flags of `kontiki chaos real` and `kontiki chaos bench`.
+//! Command-line flags of `kontiki chaos real`, `kontiki chaos bench` and `kontiki chaos matrix`.
 
 use std::path::{Path, PathBuf};
 
@@ -166,6 +166,39 @@ pub struct BenchArgs {
     /// Write the table, including every sample, to this file as JSON
     #[arg(long, value_name = "FILE")]
     pub json: Option<PathBuf>,
+}
+
+/// Break each server role and each outside dependency in turn
+#[derive(Clone, Debug, Args)]
+pub struct MatrixArgs {
+    /// Run only the cells whose names match one of these regular expressions, such as ^leader/ or
+    /// webhook
+    #[arg(value_name = "CELLS")]
+    pub cells: Vec<regex::Regex>,
+
+    /// Print the names of the cells, and run nothing
+    #[arg(long)]
+    pub list: bool,
+
+    /// Directory for the results, and for the history and report of each cluster
+    #[arg(long, value_name = "DIR", default_value = "chaos-matrix")]
+    pub out: PathBuf,
+
+    /// Skip the cells that have passed according to the results in --out
+    #[arg(long)]
+    pub resume: bool,
+
+    /// Maximum number of cells that run on one cluster, one after another
+    #[arg(long, value_name = "N", default_value_t = 6, value_parser = clap::value_parser!(u8).range(1..=50))]
+    pub per_cluster: u8,
+
+    /// Keep the data directories of the clusters, including their logs
+    #[arg(long)]
+    pub keep: bool,
+
+    /// The kontiki binary that servers and nodes run [default: the binary of the harness]
+    #[arg(long, value_name = "FILE")]
+    pub program: Option<PathBuf>,
 }
 
 /// Parses a positive duration. A number without a unit means seconds.

@@ -2,10 +2,11 @@
 //! member in its own network namespace, and injects faults into its processes, network, disks and
 //! clocks.
 //!
-//! - [`args`], [`bench`](mod@bench), [`doctor`]: the flags, and the commands next to `real`.
+//! - [`args`], [`bench`](mod@bench), [`doctor`], [`matrix`]: the flags, and the commands next to `real`.
 //! - `session`: drives one run from start to finish.
 //! - `cluster`: starts and stops the servers and nodes.
-//! - `net`, `disk`: the network and the disks that faults act on.
+//! - `net`, `disk`, `dependencies`: the network, disks and outside dependencies that faults act on.
+//! - `users`: runs the clients of the checks `service` and `honest-status`.
 //! - `inject`: injects, proves and heals each fault.
 //! - `application`: deploys the user's application, and runs the faults and probes on it.
 //! - `monitor`: polls the members' Raft status.
@@ -17,9 +18,11 @@ mod application;
 pub mod args;
 pub mod bench;
 mod cluster;
+mod dependencies;
 mod disk;
 pub mod doctor;
 mod inject;
+pub mod matrix;
 mod monitor;
 mod net;
 pub(crate) mod progress;
@@ -27,6 +30,7 @@ mod session;
 mod system;
 mod target;
 mod user_command;
+mod users;
 
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -47,6 +51,11 @@ use crate::{HarnessConfig, check};
 
 /// How long faults are injected at most while a user's command runs, unless `--duration` is given.
 const DEFAULT_COMMAND_DURATION: HumanDuration = HumanDuration(Duration::from_secs(3_600));
+
+/// The error of a run that was ended with Ctrl-C.
+#[derive(Debug, thiserror::Error)]
+#[error("interrupted")]
+struct Interrupted;
 
 /// The result of a run.
 pub struct RunOutcome {
@@ -245,7 +254,7 @@ pub async fn execute(
             progress::print_line("interrupted: cleaning up");
             session.abort();
             let _ = session.await;
-            Err(anyhow::anyhow!("interrupted"))
+            Err(Interrupted.into())
         }
     };
     progress::clear_status();

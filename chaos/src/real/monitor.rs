@@ -19,7 +19,7 @@ use crate::history::{MemberSample, Nanos, Record, Recorder, Role};
 use crate::load::dial::ServerPort;
 use crate::load::kv::RunContext;
 
-/// How often each member is polled.
+/// How often each member is polled by default.
 const POLL_INTERVAL: Duration = Duration::from_millis(20);
 
 /// A member that does not respond within this time counts as not serving.
@@ -32,9 +32,15 @@ const MAX_SAMPLE_INTERVAL: Nanos = 500_000_000;
 const MAX_READ_TIMES: usize = 1 << 20;
 
 /// The observed leaders, and the times at which each member served reads.
-#[derive(Default)]
 pub(crate) struct MemberMonitor {
     inner: Mutex<Inner>,
+    poll_interval: Duration,
+}
+
+impl Default for MemberMonitor {
+    fn default() -> Self {
+        Self::with_poll_interval(POLL_INTERVAL)
+    }
 }
 
 #[derive(Default)]
@@ -48,6 +54,13 @@ struct Inner {
 }
 
 impl MemberMonitor {
+    pub(crate) fn with_poll_interval(poll_interval: Duration) -> Self {
+        Self {
+            inner: Mutex::default(),
+            poll_interval,
+        }
+    }
+
     /// Returns the member and term of the leader with the highest observed term.
     pub(crate) fn leader(&self) -> Option<(usize, u64)> {
         let inner = self.inner.lock().expect("the lock is not poisoned");
@@ -191,7 +204,7 @@ async fn poll_status(
             },
             &run.recorder,
         );
-        run.env.sleep(POLL_INTERVAL).await;
+        run.env.sleep(monitor.poll_interval).await;
     }
 }
 
@@ -212,7 +225,7 @@ async fn poll_reads(
         if read.is_ok() {
             monitor.record_read(member, run.now());
         }
-        run.env.sleep(POLL_INTERVAL).await;
+        run.env.sleep(monitor.poll_interval).await;
     }
 }
 

@@ -25,6 +25,7 @@ use super::net::Net;
 use super::system::run_scope::RunScope;
 use super::system::watchdog::Watchdog;
 use super::user_command::UserEnv;
+use super::users::Users;
 use super::{RunOptions, progress};
 use crate::HarnessConfig;
 use crate::check::{self, Outcome};
@@ -143,7 +144,12 @@ pub(crate) async fn run(
         load: plan.workload.kv,
         recorder,
     });
-    let monitor = Arc::new(MemberMonitor::default());
+    // The checks of service and status are about seconds, and need the CPU for the cluster.
+    let monitor = Arc::new(if plan.workload.rollouts {
+        MemberMonitor::with_poll_interval(Duration::from_millis(200))
+    } else {
+        MemberMonitor::default()
+    });
     let monitor_tasks = spawn_member_monitors(&run, &monitor, &cluster);
     let outcome = run_plan(
         &plan,
@@ -208,13 +214,15 @@ async fn run_plan(
         let observer = observer.clone();
         async move { observer.watch().await }
     });
+    let users = Box::pin(Users::start(plan, &cluster, run)).await?;
     let begin = run.now();
     let injector = Injector::new(
         cluster,
         plan.clone(),
         (run.clone(), monitor.clone()),
         pods.clone(),
-    );
+        users,
+    )?;
     let mut clients = spawn_clients(plan, run, &injector);
     if pods.is_some() {
         let servers = injector.cluster.api_channels()?;
@@ -240,7 +248,8 @@ async fn run_plan(
         &user_env,
     ))
     .await?;
-    let settle_period = if pods.is_some() {
+    injector.users.finish().await?;
+    let settle_period = if pods.is_some() || plan.workload.rollouts {
         POD_SETTLE_PERIOD
     } else {
         SETTLE_PERIOD
@@ -274,14 +283,7 @@ async fn run_plan(
     record_hashes(run, revision, &incarnations).await;
     record_final_states(run, revision).await;
     record_alarms(&injector, run);
-    let wall_clock = &injector.cluster.credentials.wall_clock;
-    for node_record in injector.cluster.node_records(ClockAnchor {
-        wall_ms: wall_clock.now_ms(),
-        jumps: &wall_clock.jumps(),
-        at: run.now(),
-    })? {
-        run.recorder.record(Record::Node(node_record));
-    }
+    record_node_activity(&injector.cluster, run)?;
     let elections = monitor
         .elections()
         .iter()
@@ -551,6 +553,19 @@ async fn wait_for_convergence(
     Ok(run.env.now_mono().since(start))
 }
 
+/// Records which containers the nodes ran.
+fn record_node_activity(cluster: &LocalCluster, run: &RunContext) -> Result<()> {
+    let wall_clock = &cluster.credentials.wall_clock;
+    for node_record in cluster.node_records(ClockAnchor {
+        wall_ms: wall_clock.now_ms(),
+        jumps: &wall_clock.jumps(),
+        at: run.now(),
+    })? {
+        run.recorder.record(Record::Node(node_record));
+    }
+    Ok(())
+}
+
 /// Records every member's state hash at one revision.
 async fn record_hashes(run: &RunContext, revision: i64, incarnations: &[u32]) {
     for (member, port) in run.members.iter().enumerate() {
@@ -602,7 +617,14 @@ const EXIT_CAUSING_FAULTS: &[&str] = &[
     "bit-rot",
     "lying-fsync",
     "replace-member",
+    "hang",
+    "fd-exhaustion",
+    "stale-data",
+    "reconcile-bug",
 ];
+
+/// The start of the message of a panic that the fault `reconcile-bug` has caused.
+const INJECTED_PANIC: &str = "injected by the annotation";
 
 /// Records an alarm for each panic in the logs and for each server exit that no fault explains.
 fn record_alarms(injector: &Injector, run: &RunContext) {
@@ -641,7 +663,11 @@ fn record_alarms(injector: &Injector, run: &RunContext) {
     }
     for host in injector.cluster.hosts() {
         let text = std::fs::read_to_string(&host.log).unwrap_or_default();
-        for line in text.lines().filter(|l| l.contains("panicked at")).take(3) {
+        let with_message = text.lines().zip(text.lines().skip(1).chain([""]));
+        let panics = with_message.filter(|(line, message)| {
+            line.contains("panicked at") && ![line, message].iter().any(|l| l.contains(INJECTED_PANIC))
+        });
+        for (line, _) in panics.take(3) {
             alarm(format!("{}: {line}", host.name));
         }
     }

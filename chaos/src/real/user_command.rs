@@ -35,7 +35,11 @@ impl UserEnv {
         // A kubeconfig names a single server and any server may fail, so commands connect through a
         // load balancer.
         let address = free_port()?.1;
-        let servers = cluster.servers.iter().map(|server| server.api).collect();
+        let servers = cluster
+            .api_servers()
+            .iter()
+            .map(|server| server.api)
+            .collect();
         let mut serving = (harness_config.run_load_balancer)(address, servers);
         // It listens once it has been polled.
         if let Poll::Ready(result) = futures::poll!(&mut serving) {

@@ -3,7 +3,7 @@
 //!
 //! It uses a single build: the whole workspace with debug assertions. `cargo verify release` also
 //! builds the optimized binary, checks that a seed produces the same run in both
-//! builds, and simulates hundreds of clusters.
+//! builds, simulates hundreds of clusters, and runs `kontiki chaos matrix`.
 //!
 //! No step builds a single package. Cargo recompiles a crate for each feature set, and a package on
 //! its own resolves different features than the whole workspace.
@@ -134,6 +134,10 @@ const RELEASE_STEPS: &[(&str, Step)] = &[
             "--out",
             "target",
         ]),
+    ),
+    (
+        "sick servers",
+        Step::ReleaseBuild(&["chaos", "matrix", "--out", "target/chaos-matrix"]),
     ),
 ];
 

@@ -16,7 +16,8 @@ use super::{
 use crate::check::store::revision_times::RevisionTimes;
 use crate::history::{FaultRecord, History, Nanos};
 
-const NODES_PREFIX: &str = "/registry/minions/";
+/// The store key prefix of nodes.
+pub const NODES_PREFIX: &str = "/registry/minions/";
 
 /// The grace period of 6 s, minus the heartbeat interval and a small margin.
 const MIN_SILENCE_PERIOD: Nanos = 4 * SECOND;
@@ -38,13 +39,11 @@ const SINGLE_SERVER_FAULTS: &[&str] = &[
 pub fn check(history: &History) -> Outcome {
     let mut tally = Tally::default();
     let times = RevisionTimes::new(history);
-    let is_unknown =
-        |node: &Value| find_condition(node, "Ready").is_some_and(|c| c["status"] == "Unknown");
     for change in object_changes(history, NODES_PREFIX) {
         tally.count("changes of nodes");
         let Some((_, node)) = change
             .as_update()
-            .filter(|(before, after)| !is_unknown(before) && is_unknown(after))
+            .filter(|(before, after)| !is_unreachable(before) && is_unreachable(after))
         else {
             continue;
         };
@@ -80,6 +79,11 @@ pub fn check(history: &History) -> Outcome {
         check_taint_evictions(history, &times, &mut tally);
     }
     tally.finish("K14", &["changes of nodes"])
+}
+
+/// Returns whether the node's condition `Ready` is `Unknown`.
+pub fn is_unreachable(node: &Value) -> bool {
+    find_condition(node, "Ready").is_some_and(|c| c["status"] == "Unknown")
 }
 
 fn may_miss_heartbeats(history: &History, node: &str, at: Nanos) -> bool {

@@ -428,6 +428,7 @@ mod tests {
                 nodes: Vec::new(),
                 detail: String::new(),
                 outcome,
+                ..FaultRecord::default()
             };
             let changes = vec![
                 Change {

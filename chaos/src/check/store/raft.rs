@@ -62,7 +62,7 @@ fn check_monotonic(
         || history.faults.iter().any(|follower| {
             follower.wipes_disks()
                 && follower.members.contains(&after.member)
-                && is_between(follower.at)
+                && is_between(follower.onset())
         });
     let restarted = before.incarnation != after.incarnation
         || history.faults.iter().any(|follower| {

@@ -4,12 +4,15 @@
 //! long, and each mode implements the injection. The static description of each fault is in
 //! [`table`].
 
+mod dependency;
 pub mod table;
 
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
 use kontiki_experiment::duration::HumanDuration;
+
+pub use dependency::{Dependency, Failure};
 
 /// A fault to inject. A plan gives either its name (`pause`) or its name with parameters
 /// (`{loss: {percent: 20}}`).
@@ -130,6 +133,84 @@ pub enum Fault {
     /// Makes the node's container runtime unavailable until the fault ends. Containers keep
     /// running, as they do with containerd.
     RuntimeCrash {},
+    /// Drops the packets of new and established connections to one port, as a firewall rule does.
+    PortBlock {
+        /// The destination port of the connections.
+        #[serde(default)]
+        port: Port,
+        /// `in` blocks connections to the target, and `out` those that the target makes.
+        #[serde(default = "default_port_direction")]
+        direction: Direction,
+    },
+    /// Stops every thread of the server except those of its store.
+    Hang {},
+    /// Makes the server fail to open any file or connection, as a descriptor leak does.
+    FdExhaustion {},
+    /// Gives the server a memory budget that the cluster's objects exceed.
+    MemoryLimit {},
+    /// Fills the target's disk with another program's file.
+    #[serde(rename_all = "kebab-case")]
+    DiskFill {
+        /// The space that stays free, in MiB.
+        #[serde(default = "default_free_mib")]
+        free_mib: u32,
+    },
+    /// Restarts the server with a setting that differs from its peers'.
+    OtherSettings {
+        /// The setting that differs.
+        #[serde(default)]
+        setting: Setting,
+    },
+    /// Restarts the server from an older copy of its data, as when a VM snapshot is restored.
+    StaleData {},
+    /// Breaks something outside the cluster that the targets depend on.
+    Dependency {
+        /// The dependency. The harness provides it, and configures all servers to use it.
+        #[serde(default)]
+        which: Dependency,
+        /// How it fails.
+        #[serde(default)]
+        how: Failure,
+    },
+    /// Creates a Deployment on which its controller fails, on whichever server leads.
+    ReconcileBug {
+        /// What each reconcile of the Deployment does.
+        #[serde(default)]
+        how: Bug,
+    },
+}
+
+/// What a reconcile with a bug does.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
+#[serde(rename_all = "kebab-case")]
+pub enum Bug {
+    /// It panics.
+    #[default]
+    Panic,
+    /// It never returns.
+    Loop,
+}
+
+/// A port of a server.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
+#[serde(rename_all = "kebab-case")]
+pub enum Port {
+    /// The Kubernetes API, which nodes use too.
+    #[default]
+    Api,
+    /// Raft.
+    Peer,
+}
+
+/// A setting that must be equal on all servers.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
+#[serde(rename_all = "kebab-case")]
+pub enum Setting {
+    /// The cluster encrypts its Secrets, and the target lacks the key.
+    #[default]
+    Encryption,
+    /// The target has another `--service-account-issuer`.
+    ServiceAccountIssuer,
 }
 
 /// Which members a partition separates.
@@ -180,6 +261,20 @@ pub enum Unsynced {
     Drop,
     /// A random part survives. Writes are torn at 512-byte boundaries and reordered across files.
     Torn,
+}
+
+/// Returns the name that plans use for a value of a parameter.
+fn name_in_plans(value: impl Serialize) -> String {
+    let name = serde_json::to_value(value).unwrap_or_default();
+    name.as_str().unwrap_or_default().to_owned()
+}
+
+fn default_port_direction() -> Direction {
+    Direction::In
+}
+
+fn default_free_mib() -> u32 {
+    32
 }
 
 fn default_percent() -> u8 {
@@ -247,7 +342,58 @@ impl Fault {
             Self::NodeFreeze {} => "node-freeze",
             Self::AgentCrash {} => "agent-crash",
             Self::RuntimeCrash {} => "runtime-crash",
+            Self::PortBlock { .. } => "port-block",
+            Self::Hang {} => "hang",
+            Self::FdExhaustion {} => "fd-exhaustion",
+            Self::MemoryLimit {} => "memory-limit",
+            Self::DiskFill { .. } => "disk-fill",
+            Self::OtherSettings { .. } => "other-settings",
+            Self::StaleData {} => "stale-data",
+            Self::Dependency { .. } => "dependency",
+            Self::ReconcileBug { .. } => "reconcile-bug",
         }
+    }
+
+    /// Returns the parameters that decide what the fault breaks, separated by slashes.
+    pub fn variant(&self) -> String {
+        match self {
+            Self::PortBlock { port, direction } => {
+                format!("{}/{}", name_in_plans(port), name_in_plans(direction))
+            }
+            Self::Dependency { which, how } => format!("{}/{}", which.name(), name_in_plans(how)),
+            Self::ReconcileBug { how } => name_in_plans(how),
+            Self::OtherSettings { setting } => name_in_plans(setting),
+            Self::ClockJump { ms } if ms.unsigned_abs() < 10_000 => "small".into(),
+            _ => String::new(),
+        }
+    }
+
+    /// Returns whether the target's process keeps running, but cannot do all of its work. The
+    /// built-in plan of such a fault has the checks `service` and `honest-status`.
+    pub const fn leaves_server_sick(&self) -> bool {
+        self.needs_api_server()
+            || matches!(
+                self,
+                Self::PortBlock { .. }
+                    | Self::FdExhaustion {}
+                    | Self::DiskFill { .. }
+                    | Self::StaleData {}
+            )
+    }
+
+    /// Returns whether the fault acts on a part of a server that a witness does not have.
+    pub const fn needs_api_server(&self) -> bool {
+        matches!(
+            self,
+            Self::PortBlock {
+                port: Port::Api,
+                ..
+            } | Self::Hang {}
+                | Self::MemoryLimit {}
+                | Self::OtherSettings { .. }
+                | Self::Dependency { .. }
+                | Self::ReconcileBug { .. }
+        )
     }
 
     /// Returns the fault called `name`, with default parameters.
@@ -276,6 +422,8 @@ impl Fault {
             | Self::RotateCa {}
             | Self::ClocksAhead { .. }
             | Self::Duplicate { .. }
+            | Self::Dependency { .. }
+            | Self::ReconcileBug { .. }
             | Self::NodeFreeze {}
             | Self::AgentCrash {}
             | Self::RuntimeCrash {} => false,

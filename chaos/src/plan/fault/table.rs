@@ -70,6 +70,9 @@ const HEALED_BY_RESTART: &str = "the process is restarted when the fault ends; i
 
 const NO_CERTIFICATES: Support = Support::Unsupported("simulated machines have no certificates");
 
+const NO_PROCESSES: Support =
+    Support::Unsupported("simulated servers have no threads, descriptors or memory of their own");
+
 pub const FAULTS: &[FaultInfo] = &[
     FaultInfo {
         name: "crash",
@@ -359,6 +362,107 @@ pub const FAULTS: &[FaultInfo] = &[
         healing: "the runtime responds again when the fault ends, even if another process has \
                   died in the meantime",
         proof: "the runtime's own log shows a rejected call",
+        prerequisites: &[],
+    },
+    FaultInfo {
+        name: "port-block",
+        description: "block one port of a server (port: api or peer; direction: in, out or both)",
+        sim: Support::Unsupported("the simulated network has links between machines, but no ports"),
+        real: Support::Supported,
+        injection: "an nftables rule in the switch's namespace drops every packet to the port, \
+                    also of established connections; the server still reaches itself",
+        healing: "the nftables set elements expire in the kernel",
+        proof: "a new connection times out, and the rule has dropped packets",
+        prerequisites: &[Prerequisite::Netns],
+    },
+    FaultInfo {
+        name: "hang",
+        description: "hang everything in a server except its store",
+        sim: NO_PROCESSES,
+        real: Support::Supported,
+        injection: "a helper stops the main thread and the workers of the main runtime with ptrace",
+        healing: "the threads continue when the helper exits, which it does on its own; the fault \
+                  also ends if the server restarts itself",
+        proof: "/livez does not respond, and the store does",
+        prerequisites: &[Prerequisite::Compiler],
+    },
+    FaultInfo {
+        name: "fd-exhaustion",
+        description: "make a server run out of file descriptors",
+        sim: NO_PROCESSES,
+        real: Support::Supported,
+        injection: "prlimit lowers the process's soft limit below the number of its open files",
+        healing: "the limit is restored, by the cleanup process if the harness does not; the \
+                  fault also ends if the server restarts itself",
+        proof: "the store does not respond on a new connection",
+        prerequisites: &[],
+    },
+    FaultInfo {
+        name: "memory-limit",
+        description: "make a server exceed its memory budget",
+        sim: NO_PROCESSES,
+        real: Support::Supported,
+        injection: "the server restarts with the smallest --memory, takes its leadership back if \
+                    it had it, and large ConfigMaps are created through another server",
+        healing: "the ConfigMaps are deleted, and the server restarts without the flag",
+        proof: "the kernel reports more anonymous memory for the process than its budget",
+        prerequisites: &[],
+    },
+    FaultInfo {
+        name: "disk-fill",
+        description: "fill a server's disk with other files, except for free-mib",
+        sim: Support::Unsupported("a simulated disk is either full or not; use disk-full"),
+        real: Support::Supported,
+        injection: "a file beside the data directory takes the free space of the ext4 image",
+        healing: "the file is deleted; the image is removed with the run",
+        proof: "the file system reports no more free space than requested",
+        prerequisites: &[Prerequisite::LoopExt4],
+    },
+    FaultInfo {
+        name: "other-settings",
+        description: "restart a server with a setting that differs from its peers' (setting: \
+            encryption or service-account-issuer)",
+        sim: Support::Unsupported("simulated servers share one configuration"),
+        real: Support::Supported,
+        injection: "the server restarts with one more flag, and takes its leadership back if it \
+                    had it",
+        healing: "the server restarts without the flag",
+        proof: "the kernel shows the flag in the command line of the new process",
+        prerequisites: &[],
+    },
+    FaultInfo {
+        name: "stale-data",
+        description: "restart a server from an older copy of its data",
+        sim: Support::Unsupported("a simulated disk cannot be copied"),
+        real: Support::Supported,
+        injection: "the data directory is copied while the process is stopped; a few seconds \
+                    later the server is killed, and restarts from the copy",
+        healing: "if the server has not caught up when the fault ends, it is replaced as in \
+                  replace-member",
+        proof: "the server had applied log entries that the copy lacks",
+        prerequisites: &[],
+    },
+    FaultInfo {
+        name: "dependency",
+        description: "break a webhook, log or other outside dependency of one or all servers \
+            (which: see `kontiki chaos schema`; how: hang, slow, refuse or nonsense)",
+        sim: Support::Unsupported("simulated servers have no outside dependencies"),
+        real: Support::Supported,
+        injection: "the harness serves the dependency, as a mock server or a FUSE file system, \
+                    fails the calls of the targets, and sends them requests that need it",
+        healing: "the dependency works again when the fault ends; it exits with the harness",
+        proof: "the dependency counted a call that it failed",
+        prerequisites: &[Prerequisite::Netns, Prerequisite::Fuse],
+    },
+    FaultInfo {
+        name: "reconcile-bug",
+        description: "make a controller panic or loop on one object (how: panic or loop)",
+        sim: NO_PROCESSES,
+        real: Support::Supported,
+        injection: "all servers run with KONTIKI_RECONCILE_FAULTS=1, and a Deployment is created \
+                    with the annotation chaos.kontiki.dev/reconcile",
+        healing: "the Deployment is deleted",
+        proof: "the Deployment's status has no observedGeneration when the fault ends",
         prerequisites: &[],
     },
 ];

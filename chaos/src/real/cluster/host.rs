@@ -41,6 +41,8 @@ pub(crate) struct Host {
     command: Vec<String>,
     alternate_binary: Option<(String, String)>,
     env_vars: Vec<(String, String)>,
+    /// The variables of the host's process that one-off commands do not get.
+    pub(crate) service_env_vars: Vec<(String, String)>,
 }
 
 /// Formats `--NAME=VALUE`.
@@ -137,6 +139,7 @@ impl<'a> HostFactory<'a> {
                 .zip(&self.clock_shim)
                 .flat_map(|(page, shim)| page.env_vars(shim))
                 .collect(),
+            service_env_vars: Vec::new(),
             clock,
             name,
         })
@@ -155,7 +158,7 @@ impl Host {
             name: self.name.clone(),
             command: [self.command.clone(), arguments].concat(),
             alternate_binary: self.alternate_binary.clone(),
-            env_vars: self.env_vars.clone(),
+            env_vars: [&self.env_vars[..], &self.service_env_vars].concat(),
             log: self.log.clone(),
         };
         Process::start(spec, &self.run_id, env)

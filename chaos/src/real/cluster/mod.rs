@@ -18,7 +18,7 @@ use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 
-use anyhow::{Context as _, Result, bail};
+use anyhow::{Context as _, Result, bail, ensure};
 use credentials::{ClientCredentials, Listener};
 use host::{Host, HostFactory, flag};
 use kontiki_base::env::Env;
@@ -30,6 +30,7 @@ use node_journal::ClockAnchor;
 use real_node::RealNode;
 use tonic::transport::{Channel, Endpoint};
 
+use super::dependencies::Dependencies;
 use super::disk::Disk;
 use super::net::{self, Net, packet_delay};
 use super::system::run_scope::RunScope;
@@ -38,7 +39,8 @@ use super::system::watchdog::Watchdog;
 use crate::HarnessConfig;
 use crate::history::NodeRecord;
 use crate::load::dial::{ClusterWallClock, ServerPort};
-use crate::plan::fault::{Fault, Unsynced};
+use crate::load::rest::ServerClient;
+use crate::plan::fault::{Dependency, Fault, Unsynced};
 use crate::plan::{self, Plan, Topology};
 
 /// The ports that are used when each server and node has its own network namespace.
@@ -139,7 +141,9 @@ pub(crate) struct LocalCluster {
     /// Whether the cluster was set up with `install`, as opposed to flags and certificates from the
     /// harness.
     pub(crate) installed: bool,
+    pub(crate) dependencies: Dependencies,
     addresses: Vec<ServerAddresses>,
+    topology: Topology,
 }
 
 #[derive(Clone, Copy, Debug)]
@@ -178,7 +182,7 @@ pub(crate) fn required_disk(plan: &Plan) -> plan::Disk {
     };
     if has_fault(needs_fuse) {
         plan::Disk::Fuse
-    } else if has_fault(|f| matches!(f, Fault::PowerLoss { .. })) {
+    } else if has_fault(|f| matches!(f, Fault::PowerLoss { .. } | Fault::DiskFill { .. })) {
         plan::Disk::Ext4
     } else {
         plan::Disk::Plain
@@ -264,6 +268,18 @@ impl LocalCluster {
         }
         let installed =
             !config.start_with_flags && !plan.has_real_containers() && factory.can_install();
+        ensure!(
+            installed || plan.topology.witnesses == 0,
+            "topology.witnesses requires installed servers, which excludes --by-flags and real \
+             containers"
+        );
+        if let Some(reason) = &missing.netns {
+            ensure!(
+                Dependencies::needed_by(plan).is_empty(),
+                "the fault dependency requires network namespaces: {reason}"
+            );
+        }
+        let dependencies = Dependencies::start(plan, &scope, config)?;
         let create_hosts = |kind: &str, count: u8| -> Result<Vec<_>> {
             let netns = |number| format!("{}{number}", &kind[..1]);
             (1..=count)
@@ -287,7 +303,9 @@ impl LocalCluster {
             env,
             credentials,
             installed,
+            dependencies,
             addresses,
+            topology: plan.topology,
         };
         let mut kind = required_disk(plan);
         for (netns, host) in servers {
@@ -332,7 +350,7 @@ impl LocalCluster {
     async fn start_server(
         &self,
         netns: String,
-        host: Host,
+        mut host: Host,
         disk: Disk,
         plan: &Plan,
         config: &HarnessConfig,
@@ -353,6 +371,15 @@ impl LocalCluster {
             plan.has_real_containers()
                 .then(|| "--enable-experiments".to_owned()),
         );
+        if self.is_witness(index) {
+            flags.push("--witness".into());
+        } else {
+            flags.extend(self.dependencies.server_flags(index));
+            host.service_env_vars = self.dependencies.server_env();
+        }
+        if let Some(fs) = self.dependencies.file_system(Dependency::Stderr, index) {
+            host.log = fs.path().join("stderr");
+        }
         let arguments = if self.installed {
             flags.push(flag("advertise-address", api.ip()));
             self.install(&host, "server", &flags).await?
@@ -517,10 +544,19 @@ impl LocalCluster {
     }
 
     fn api_urls(&self) -> Vec<String> {
-        self.addresses
+        self.addresses[..self.topology.api_servers()]
             .iter()
             .map(|p| format!("https://{}", p.api))
             .collect()
+    }
+
+    pub(crate) fn is_witness(&self, server: usize) -> bool {
+        server >= self.topology.api_servers()
+    }
+
+    /// Returns the servers that are not witnesses. They have the same indexes as in `servers`.
+    pub(crate) fn api_servers(&self) -> &[Server] {
+        &self.servers[..self.topology.api_servers()]
     }
 
     /// Returns the hosts of all servers and nodes.
@@ -548,7 +584,7 @@ impl LocalCluster {
     /// Returns an administrator's channel to the API that fails over between the servers.
     pub(crate) fn api_channel(&self) -> Channel {
         let addresses = self
-            .servers
+            .api_servers()
             .iter()
             .map(|server| server.api.to_string())
             .collect();
@@ -576,14 +612,26 @@ impl LocalCluster {
     /// # Errors
     /// Fails if an address is invalid.
     pub(crate) fn api_channels(&self) -> Result<Vec<Channel>> {
-        let port = |server: &Server| ServerPort {
+        self.api_ports()
+            .map(|port| port.channel(with_short_timeouts))
+            .collect()
+    }
+
+    /// Returns an administrator's REST client for each server that is not a witness.
+    ///
+    /// # Errors
+    /// Fails if an address is invalid.
+    pub(crate) fn rest_clients(&self) -> Result<Vec<ServerClient>> {
+        self.api_ports()
+            .map(|port| ServerClient::new(&port))
+            .collect()
+    }
+
+    fn api_ports(&self) -> impl Iterator<Item = ServerPort> {
+        self.api_servers().iter().map(|server| ServerPort {
             address: server.api.to_string(),
             credentials: Some(self.credentials.for_listener(Listener::API)),
-        };
-        self.servers
-            .iter()
-            .map(|server| port(server).channel(with_short_timeouts))
-            .collect()
+        })
     }
 
     /// Returns the containers that each node ran, according to its journal.
@@ -634,10 +682,18 @@ impl LocalCluster {
             process.disable();
         });
         futures::future::join_all(shutdowns).await;
+        if keep && self.dependencies.has(Dependency::Stderr) {
+            // These logs are on file systems that lose their content when they are unmounted.
+            for Server { name, host, .. } in self.api_servers() {
+                std::fs::copy(&host.log, self.scope.dir.join(format!("log/{name}.log")))?;
+            }
+        }
         let fuse_disks: Vec<_> = self
             .servers
             .iter()
-            .filter_map(|s| s.disk.faulty_fs().cloned())
+            .filter_map(|s| s.disk.faulty_fs())
+            .chain(self.dependencies.file_systems())
+            .cloned()
             .collect();
         let scope = self.scope.clone();
         let removed = tokio::task::spawn_blocking(move || {

@@ -25,6 +25,9 @@ const IMAGE_BYTES: u64 = 4 << 30;
 /// The name of the sentinel file that must survive a power loss.
 const SYNCED_SENTINEL: &str = "sentinel-synced";
 
+/// The name of the file that takes up a disk's free space.
+const FILLER: &str = "filler";
+
 /// A mounted disk.
 #[derive(Clone)]
 pub(crate) enum Disk {
@@ -251,6 +254,33 @@ impl Disk {
             )?;
         }
         Ok(())
+    }
+
+    /// Takes up the free space except for `keep_free` bytes. Returns the space that is still free.
+    ///
+    /// # Errors
+    /// Fails if the file cannot be created, or the file system cannot allocate space in advance.
+    pub(crate) fn fill(&self, keep_free: u64) -> std::io::Result<u64> {
+        let free = || {
+            let stats = nix::sys::statvfs::statvfs(self.path());
+            stats.map(|stats| stats.blocks_available() * stats.fragment_size())
+        };
+        let file = std::fs::File::create(self.path().join(FILLER))?;
+        let size = free()?.saturating_sub(keep_free).max(1).cast_signed();
+        match nix::fcntl::fallocate(&file, nix::fcntl::FallocateFlags::empty(), 0, size) {
+            // The file keeps the space that it got before the disk was full.
+            Ok(()) | Err(nix::errno::Errno::ENOSPC) => Ok(free()?),
+            Err(errno) => Err(errno.into()),
+        }
+    }
+
+    /// Returns the space that [`Self::fill`] has taken.
+    ///
+    /// # Errors
+    /// Fails if the file cannot be removed.
+    pub(crate) fn remove_filler(&self) -> Result<(), ToolError> {
+        let path = self.path().join(FILLER);
+        tool::with_path(&path, std::fs::remove_file(&path))
     }
 
     /// Measures how long a small write and its fsync take.

@@ -54,7 +54,7 @@ async fn probe_listeners(
 impl Injector {
     /// Returns a different server for each attempt, round-robin.
     fn server_for_attempt(&self, attempt: usize) -> &Server {
-        &self.cluster.servers[attempt % self.cluster.servers.len()]
+        &self.cluster.servers[attempt % self.plan.topology.api_servers()]
     }
 
     /// Saves a copy of the clients' current credentials.

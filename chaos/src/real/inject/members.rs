@@ -144,7 +144,7 @@ impl Injector {
         )?;
         let others: Vec<_> = self
             .cluster
-            .servers
+            .api_servers()
             .iter()
             .filter(|other| other.name != server.name)
             .collect();

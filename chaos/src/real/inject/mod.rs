@@ -5,6 +5,9 @@
 //! - `processes`: crashes, pauses and restarts.
 //! - `network`: partitions and degraded links.
 //! - `disks`, `power`: disk errors and power loss.
+//! - `exhaustion`: hung threads, and no descriptors, memory or disk space.
+//! - `restarts`: restarts with other settings or older data.
+//! - `dependencies`: broken outside dependencies and controllers.
 //! - `real_nodes`: faults on nodes with real containers.
 //! - `clock`: clock jumps.
 //! - `members`: member replacement and bit rot.
@@ -13,24 +16,29 @@
 
 mod certificates;
 mod clock;
+mod dependencies;
 mod disks;
+mod exhaustion;
 mod members;
 mod network;
 mod overload;
 mod power;
 mod processes;
 mod real_nodes;
+mod restarts;
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::atomic::Ordering;
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use super::cluster::LocalCluster;
 use super::monitor::{self, MemberMonitor};
+use super::users::Users;
 use crate::history::{self, FaultOutcome, HealRecord, Nanos, Record};
 use crate::load::deployment::DeploymentWorkload;
 use crate::load::kv::RunContext;
+use crate::load::rest::{ClusterClient, ServerClient};
 use crate::plan::fault::Fault;
 use crate::plan::{Entry, Event, Injection, Mode, Plan, PlanRng, Target};
 
@@ -52,6 +60,11 @@ pub(crate) struct Injector {
     /// The run's clock and history recorder.
     pub(crate) run: Arc<RunContext>,
     pub(crate) monitor: Arc<MemberMonitor>,
+    pub(crate) users: Users,
+    /// A REST client for each server that is not a witness.
+    clients: Vec<ServerClient>,
+    /// When each fault was in effect that also has a preparation or a repair, by its ID.
+    in_effect: Mutex<BTreeMap<u32, (Nanos, Nanos)>>,
     /// When the clients started, on the run's clock. Times in the schedule are relative to this.
     started_at: Duration,
     impaired: Mutex<BTreeSet<usize>>,
@@ -108,16 +121,39 @@ pub(crate) struct FaultTargets {
     pub(crate) nodes: Vec<usize>,
 }
 
+/// Returns the start of the range of fault IDs of an entry that is not timed. The ranges do not
+/// overlap each other or the IDs of timed faults.
+fn first_fault_id(entry_index: usize) -> u32 {
+    1_000_000 * u32::try_from(entry_index + 1).unwrap_or(1)
+}
+
+impl FaultTargets {
+    fn single_server(&self) -> Result<usize, InjectError> {
+        match self.servers[..] {
+            [server] => Ok(server),
+            _ => Err(InjectError::Skipped(
+                "this fault supports only one server at a time".into(),
+            )),
+        }
+    }
+}
+
 impl Injector {
+    /// # Errors
+    /// Fails if the address of a server is invalid.
     pub(crate) fn new(
         cluster: LocalCluster,
         plan: Plan,
         (run, monitor): (Arc<RunContext>, Arc<MemberMonitor>),
         pods: Option<DeploymentWorkload>,
-    ) -> Arc<Self> {
+        users: Users,
+    ) -> anyhow::Result<Arc<Self>> {
         let started_at = Duration::from_nanos(run.now());
         let events = tokio::sync::broadcast::Sender::new(MAX_PENDING_EVENTS);
-        Arc::new(Self {
+        Ok(Arc::new(Self {
+            clients: cluster.rest_clients()?,
+            users,
+            in_effect: Mutex::default(),
             cluster,
             plan,
             run,
@@ -129,7 +165,7 @@ impl Injector {
             renewal_lock: tokio::sync::Mutex::default(),
             events,
             schedule_stopped: tokio::sync::watch::Sender::new(false),
-        })
+        }))
     }
 
     /// Returns the cluster, or `None` if there are other references to the injector.
@@ -185,6 +221,31 @@ impl Injector {
         self.monitor.leader().map(|(member, _)| member)
     }
 
+    /// Returns a client that fails over between the servers.
+    fn api(&self) -> ClusterClient {
+        ClusterClient::new(self.clients.clone())
+    }
+
+    fn single_api_server(&self, targets: &FaultTargets) -> Result<usize, InjectError> {
+        let server = Some(targets.single_server()?).filter(|s| !self.cluster.is_witness(*s));
+        server.ok_or_else(|| InjectError::Skipped("the target is a witness".into()))
+    }
+
+    fn pid_of(&self, server: usize) -> Result<i32, InjectError> {
+        let server = &self.cluster.servers[server];
+        let pid = server.process.state().pid;
+        pid.ok_or_else(|| InjectError::Skipped(format!("{} is not running", server.name)))
+    }
+
+    /// Waits while a fault is in effect, for `duration` or until `ended` completes, and remembers
+    /// that time for the fault's record.
+    async fn hold(&self, id: u32, duration: Duration, ended: impl Future<Output = ()>) {
+        let from = self.run.now();
+        let _ = tokio::time::timeout(duration, ended).await;
+        let mut in_effect = self.in_effect.lock().expect("the lock is not poisoned");
+        in_effect.insert(id, (from, self.run.now()));
+    }
+
     fn select_targets(&self, entry: &Entry, rng: &mut PlanRng) -> FaultTargets {
         let all_servers: Vec<usize> = (0..self.cluster.servers.len()).collect();
         let nodes: Vec<usize> = (0..self.cluster.nodes.len()).collect();
@@ -195,10 +256,11 @@ impl Injector {
                 let others: Vec<usize> = all_servers
                     .iter()
                     .copied()
-                    .filter(|s| Some(*s) != leader)
+                    .filter(|s| Some(*s) != leader && !self.cluster.is_witness(*s))
                     .collect();
                 rng.choose(&others, 1)
             }
+            Target::Witness => rng.choose(&all_servers[self.plan.topology.api_servers()..], 1),
             Target::AnyServer => rng.choose(&all_servers, 1),
             Target::Servers(n) => rng.choose(&all_servers, usize::from(n)),
             Target::Server(n) => vec![usize::from(n) - 1],
@@ -323,9 +385,8 @@ impl Injector {
         };
         self.delete_some_pods().await;
         let at = self.run.now();
-        let proof = self
-            .inject(&entry.fault, &targets, fault_duration, &mut rng, id)
-            .await;
+        let proof =
+            Box::pin(self.inject(&entry.fault, &targets, fault_duration, &mut rng, id)).await;
         self.record_fault(entry, id, (at, self.run.now()), &targets, &proof);
         self.release_budget(&reserved).await;
     }
@@ -359,6 +420,12 @@ impl Injector {
             id,
             at,
             kind: kind.to_owned(),
+            variant: entry.fault.variant(),
+            in_effect: self
+                .in_effect
+                .lock()
+                .expect("the lock is not poisoned")
+                .remove(&id),
             members: targets.servers.clone(),
             nodes: nodes.clone(),
             pods: Vec::new(),
@@ -476,6 +543,29 @@ impl Injector {
             Fault::ReplaceMember {} => self.replace_member(targets).await,
             Fault::RotateCa {} => self.rotate_ca().await,
             Fault::ClocksAhead { days } => self.clocks_ahead(*days).await,
+            Fault::PortBlock { port, direction } => {
+                self.block_port(targets, (*port, *direction), fault_duration, id)
+                    .await
+            }
+            Fault::Hang {} => self.hang(targets, fault_duration, id).await,
+            Fault::FdExhaustion {} => self.exhaust_descriptors(targets, fault_duration, id).await,
+            Fault::MemoryLimit {} => {
+                self.exceed_memory_budget(targets, fault_duration, rng, id)
+                    .await
+            }
+            Fault::DiskFill { free_mib } => {
+                self.fill_disk(targets, *free_mib, fault_duration, id).await
+            }
+            Fault::OtherSettings { setting } => {
+                self.other_settings(targets, *setting, fault_duration, id)
+                    .await
+            }
+            Fault::StaleData {} => self.stale_data(targets, fault_duration, id).await,
+            Fault::Dependency { which, how } => {
+                self.break_dependency(targets, (*which, *how), fault_duration, id)
+                    .await
+            }
+            Fault::ReconcileBug { how } => self.reconcile_bug(*how, fault_duration, id).await,
             Fault::Duplicate { .. } | Fault::ClockDrift { .. } => {
                 let reason = crate::plan::fault::table::find(fault.name()).map(|info| info.real);
                 let reason =
@@ -489,7 +579,7 @@ impl Injector {
         }
     }
 
-    /// Runs the whole schedule, including both timed and event-triggered entries.
+    /// Runs the whole schedule, including the entries that wait for an event or for their turn.
     pub(crate) async fn run_schedule(self: &Arc<Self>) {
         let mut tasks = tokio::task::JoinSet::new();
         let mut next_id = 0;
@@ -505,11 +595,9 @@ impl Injector {
             .enumerate()
             .filter(|(_, e)| e.when.event.is_some());
         for (index, _) in by_event {
-            // Give each event-triggered entry its own range of fault IDs, so that they do not
-            // collide with other IDs.
-            let first_id = 1_000_000 * u32::try_from(index + 1).unwrap_or(1);
-            tasks.spawn(self.clone().run_event_entry(index, first_id));
+            tasks.spawn(self.clone().run_event_entry(index, first_fault_id(index)));
         }
+        tasks.spawn(self.clone().run_entries_in_turn());
         for injection in timed {
             if !self.sleep_until(injection.at).await {
                 break;
@@ -528,6 +616,33 @@ impl Injector {
         // Wait for active faults to heal. Event-triggered entries stop at the end of the plan's
         // duration.
         while tasks.join_next().await.is_some() {}
+    }
+
+    /// Runs the entries with `in-turn` in their order, until the cluster fails to recover from one.
+    /// If the plan has no other entries, the schedule ends with them.
+    async fn run_entries_in_turn(self: Arc<Self>) {
+        let entries = self.plan.schedule.iter().enumerate();
+        for (index, entry) in entries.filter(|(_, entry)| entry.when.in_turn) {
+            let has_recovered = tokio::select! {
+                has_recovered = self.users.wait_for_recovery() => has_recovered,
+                _ = self.sleep_until(self.plan.duration.0) => return,
+            };
+            if !has_recovered {
+                let label = entry.label();
+                let line = format!("the cluster is not healthy; stopping before {label}");
+                super::progress::print_line(&line);
+                break;
+            }
+            let mut rng = PlanRng::new(self.plan.seed, &format!("in-turn/{index}"));
+            let duration = entry.duration.sample(&mut rng);
+            self.clone()
+                .run_fault(index, duration, rng, first_fault_id(index))
+                .await;
+        }
+        let schedule = &self.plan.schedule;
+        if !schedule.is_empty() && schedule.iter().all(|entry| entry.when.in_turn) {
+            self.stop_schedule();
+        }
     }
 
     async fn run_event_entry(self: Arc<Self>, entry_index: usize, first_id: u32) {

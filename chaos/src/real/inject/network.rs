@@ -1,15 +1,18 @@
-//! Network faults: partitions, packet loss, bandwidth limits and delay.
+//! Network faults: partitions, blocked ports, packet loss, bandwidth limits and delay.
 
 use std::process::Stdio;
 use std::time::Duration;
 
 use super::{FaultTargets, InjectError, Injector, Proof};
 use crate::plan::PlanRng;
-use crate::plan::fault::{Direction, Plane, Shape};
-use crate::real::net::{CLIENTS_NETNS, Net};
+use crate::plan::fault::{Direction, Plane, Port, Shape};
+use crate::real::net::{CLIENTS_NETNS, Net, PortRule};
 
 /// If the harness does not heal a cut on time, the kernel ends it this much later.
 const EXPIRY_GRACE_PERIOD: Duration = Duration::from_secs(5);
+
+/// A connection that is not established within this time counts as blocked.
+const CONNECT_TIMEOUT: Duration = Duration::from_millis(500);
 
 /// A directed link between two network namespaces, as source and destination.
 type Link = (String, String);
@@ -183,6 +186,67 @@ impl Injector {
         Err(InjectError::Unproven(format!(
             "these links dropped no packets: {unproven_links:?}"
         )))
+    }
+
+    pub(super) async fn block_port(
+        &self,
+        targets: &FaultTargets,
+        (port, direction): (Port, Direction),
+        duration: Duration,
+        id: u32,
+    ) -> Proof {
+        let net = self.net()?;
+        let target = targets.single_server()?;
+        let servers = &self.cluster.servers;
+        let other = usize::from(target == 0);
+        if other == servers.len() {
+            return Err(InjectError::Skipped("there is no other server".into()));
+        }
+        let address = |server: usize| match port {
+            Port::Api => servers[server].api,
+            Port::Peer => servers[server].peer,
+        };
+        let rule = |is_incoming| PortRule {
+            netns: self.server_netns(target),
+            port: address(target).port(),
+            is_incoming,
+        };
+        let rules = match direction {
+            Direction::Both => vec![rule(true), rule(false)],
+            one => vec![rule(one == Direction::In)],
+        };
+        let mut probes = Vec::new();
+        for rule in &rules {
+            net.block_port(rule, duration + EXPIRY_GRACE_PERIOD)?;
+            let (from, to) = if rule.is_incoming {
+                (other, target)
+            } else {
+                (target, other)
+            };
+            let (net, from, to) = (net.clone(), self.server_netns(from), address(to));
+            let connect = move || std::net::TcpStream::connect_timeout(&to, CONNECT_TIMEOUT);
+            probes.push(tokio::task::spawn_blocking(move || {
+                net.run_in_namespace(&from, connect)
+            }));
+        }
+        self.hold(id, duration, std::future::pending()).await;
+        let dropped: Result<Vec<u64>, _> = rules.iter().map(|r| net.unblock_port(r)).collect();
+        for probe in probes {
+            if !probe
+                .await?
+                .is_err_and(|e| e.kind() == std::io::ErrorKind::TimedOut)
+            {
+                return Err(InjectError::Unproven(
+                    "a new connection did not time out".into(),
+                ));
+            }
+        }
+        match dropped?.iter().sum::<u64>() {
+            0 => Err(InjectError::Unproven("the rule dropped no packets".into())),
+            packets => Ok(format!(
+                "a new connection timed out; {packets} packets were dropped"
+            )),
+        }
     }
 
     pub(super) async fn loss(

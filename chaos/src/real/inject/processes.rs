@@ -40,7 +40,7 @@ async fn kill(process: &Process) -> Proof {
 }
 
 /// Sends SIGSTOP and waits until the kernel reports the process as stopped. Returns its PID.
-async fn suspend(injector: &Injector, process: &Process) -> Result<i32, InjectError> {
+pub(super) async fn suspend(injector: &Injector, process: &Process) -> Result<i32, InjectError> {
     let pid = process
         .signal(Signal::SIGSTOP)
         .map_err(|error| InjectError::Skipped(error.to_string()))?;

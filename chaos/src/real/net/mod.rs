@@ -34,6 +34,8 @@ const PROBE_PORT: u16 = 9;
 /// verdicts, go into the chains `loss` and `rate`.
 const NFT_TABLE: &str = "table bridge chaos {
   set cut { type ipv4_addr . ipv4_addr; flags timeout; counter; }
+  set closed_in { type ipv4_addr . inet_service; flags timeout; counter; }
+  set closed_out { type ipv4_addr . inet_service; flags timeout; counter; }
   set lossy { type ipv4_addr; flags timeout; }
   set thin { type ipv4_addr; flags timeout; }
   counter lost { }
@@ -43,6 +45,8 @@ const NFT_TABLE: &str = "table bridge chaos {
   chain forward {
     type filter hook forward priority 0; policy accept;
     ip saddr . ip daddr @cut drop
+    ip daddr . tcp dport @closed_in drop
+    ip saddr . tcp dport @closed_out drop
     ip saddr @lossy jump loss
     ip daddr @lossy jump loss
     ip saddr @thin jump rate
@@ -55,6 +59,28 @@ const NFT_TABLE: &str = "table bridge chaos {
 #[derive(Clone, Debug)]
 pub(crate) struct Net {
     scope: RunScope,
+}
+
+/// The TCP connections to one port that a namespace receives or makes.
+#[derive(Clone, Debug)]
+pub(crate) struct PortRule {
+    pub(crate) netns: String,
+    pub(crate) port: u16,
+    pub(crate) is_incoming: bool,
+}
+
+impl PortRule {
+    fn set(&self) -> &'static str {
+        if self.is_incoming {
+            "bridge chaos closed_in"
+        } else {
+            "bridge chaos closed_out"
+        }
+    }
+
+    fn element(&self) -> String {
+        format!("{} . {}", address(&self.netns), self.port)
+    }
 }
 
 /// Returns the IP address of a namespace: a server (`s1`, …), a node (`n1`, …) or the clients.
@@ -181,6 +207,32 @@ impl Net {
             .iter()
             .map(|(from, to)| packets_after(&text, &format!("{} . {}", address(from), address(to))))
             .collect())
+    }
+
+    /// Drops the packets that match a rule for `duration`.
+    ///
+    /// # Errors
+    /// Fails if `nft` fails.
+    pub(crate) fn block_port(&self, rule: &PortRule, duration: Duration) -> Result<(), ToolError> {
+        let script = format!(
+            "add element {} {{ {} timeout {}ms }}\n",
+            rule.set(),
+            rule.element(),
+            duration.as_millis().max(1)
+        );
+        self.nft_apply(&script).map(drop)
+    }
+
+    /// Removes a rule, and returns how many packets it has dropped.
+    ///
+    /// # Errors
+    /// Fails if `nft` fails.
+    pub(crate) fn unblock_port(&self, rule: &PortRule) -> Result<u64, ToolError> {
+        let listing = self.nft_list(&format!("set {}", rule.set()))?;
+        // Adding the element first makes the deletion succeed if it has expired.
+        let element = format!("element {} {{ {} }}", rule.set(), rule.element());
+        self.nft_apply(&format!("add {element}\ndelete {element}\n"))?;
+        Ok(packets_after(&listing, &rule.element()))
     }
 
     /// Drops a percentage of a namespace's packets for `duration`.

@@ -1,5 +1,5 @@
-//! Two small C helpers, compiled on demand, for what safe Rust cannot do: an `LD_PRELOAD` clock
-//! shim, and `fsdown`, which shuts a file system down.
+//! Small C helpers, compiled on demand, for what safe Rust cannot do: an `LD_PRELOAD` clock shim,
+//! `fsdown`, which shuts a file system down, and `stop-threads`.
 
 use std::path::{Path, PathBuf};
 
@@ -7,6 +7,7 @@ use kontiki_testbed::host::tool::{self, ToolError};
 
 const CLOCK_SOURCE: &str = include_str!("native/clock.c");
 const FSDOWN_SOURCE: &str = include_str!("native/fsdown.c");
+const STOP_THREADS_SOURCE: &str = include_str!("native/stop_threads.c");
 
 fn compile(dir: &Path, source: &str, name: &str, flags: &[&str]) -> Result<PathBuf, ToolError> {
     let source_path = dir.join(format!("{name}.c"));
@@ -34,6 +35,18 @@ pub(crate) fn build_clock_shim(dir: &Path) -> Result<PathBuf, ToolError> {
 /// Fails if there is no C compiler.
 pub(crate) fn build_fsdown(dir: &Path) -> Result<PathBuf, ToolError> {
     compile(dir, FSDOWN_SOURCE, "fsdown", &[])
+}
+
+/// Compiles the helper that stops some threads of a process, unless it exists, and returns its path.
+///
+/// # Errors
+/// Fails if there is no C compiler.
+pub(crate) fn build_stop_threads(dir: &Path) -> Result<PathBuf, ToolError> {
+    let name = "stop-threads";
+    if dir.join(name).exists() {
+        return Ok(dir.join(name));
+    }
+    compile(dir, STOP_THREADS_SOURCE, name, &[])
 }
 
 /// The file that the clock shim maps to control one host's wall clock.

@@ -380,7 +380,6 @@ impl<'a> Nemesis<'a> {
             proof: "simulated".into(),
         };
         self.recorder.record(Record::Fault(history::FaultRecord {
-            pods: Vec::new(),
             id,
             at,
             kind: kind.into(),
@@ -388,6 +387,7 @@ impl<'a> Nemesis<'a> {
             nodes,
             detail,
             outcome,
+            ..history::FaultRecord::default()
         }));
         id
     }

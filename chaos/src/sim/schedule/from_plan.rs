@@ -28,6 +28,8 @@ const OVERLOAD_CPU_WAIT_US: u32 = 100_000;
 /// The maximum number of store clients in a simulation.
 const MAX_CLIENTS: u16 = 64;
 
+const NO_WITNESSES: &str = "the simulation has no witnesses; use `kontiki chaos real`";
+
 fn millis(d: Duration) -> u64 {
     u64::try_from(d.as_millis()).unwrap_or(u64::MAX)
 }
@@ -73,6 +75,7 @@ impl EntryConverter<'_> {
             Target::AnyNode | Target::Node(_) => {
                 return Err(self.field_error("where", "this fault must target servers"));
             }
+            Target::Witness => return Err(self.field_error("where", NO_WITNESSES)),
         })
     }
 
@@ -248,12 +251,41 @@ impl EntryConverter<'_> {
                     Vec::new()
                 }
                 // These were rejected above, according to the fault table.
-                Planned::RotateCa {} | Planned::ClocksAhead { .. } => Vec::new(),
+                Planned::RotateCa {}
+                | Planned::ClocksAhead { .. }
+                | Planned::PortBlock { .. }
+                | Planned::Hang {}
+                | Planned::FdExhaustion {}
+                | Planned::MemoryLimit {}
+                | Planned::DiskFill { .. }
+                | Planned::OtherSettings { .. }
+                | Planned::StaleData {}
+                | Planned::Dependency { .. }
+                | Planned::ReconcileBug { .. } => Vec::new(),
             };
             converted.extend(parts.into_iter().map(|part| (at, part)));
         }
         Ok(converted)
     }
+}
+
+fn reject_real_only_features(plan: &Plan) -> Result<(), PlanError> {
+    if plan.has_real_containers() {
+        let reason = "the simulation has no real containers; use `kontiki chaos real`";
+        return Err(PlanError::field("topology.runtime", reason));
+    }
+    if plan.topology.witnesses > 0 {
+        return Err(PlanError::field("topology.witnesses", NO_WITNESSES));
+    }
+    let in_turn = plan.schedule.iter().position(|entry| entry.when.in_turn);
+    let field = match in_turn {
+        Some(index) => format!("schedule[{index}].when.in-turn"),
+        None if plan.workload.rollouts => "workload.rollouts".into(),
+        None if plan.workload.status => "workload.status".into(),
+        None => return Ok(()),
+    };
+    let reason = "this needs real processes; use `kontiki chaos real`";
+    Err(PlanError::field(field, reason))
 }
 
 impl Schedule {
@@ -265,10 +297,7 @@ impl Schedule {
     pub fn from_plan(plan: &Plan) -> Result<Self, PlanError> {
         let run_time = plan.duration.0;
         let members = plan.topology.servers;
-        if plan.has_real_containers() {
-            let reason = "the simulation has no real containers; use `kontiki chaos real`";
-            return Err(PlanError::field("topology.runtime", reason));
-        }
+        reject_real_only_features(plan)?;
         if plan.workload.kv.clients > MAX_CLIENTS {
             return Err(PlanError::field(
                 "workload.kv.clients",

@@ -156,10 +156,15 @@ impl FuseHandler {
         Ok(())
     }
 
-    /// Waits out a stall, then fails with ENOSPC if the disk is full and the file would grow to
-    /// `len`.
+    /// Waits out a stall or a delay, then fails with ENOSPC if the disk is full and the file would
+    /// grow to `len`.
     fn ensure_space(&self, ino: u64, len: usize) -> Result<(), Errno> {
         self.shared.wait_while_stalled();
+        let delay = self.shared.active_faults().write_delay;
+        if !delay.is_zero() {
+            self.shared.counters.slow.fetch_add(1, Ordering::Relaxed);
+            std::thread::sleep(delay);
+        }
         let grows = self
             .inodes()
             .file_mut(ino)
@@ -204,6 +209,7 @@ macro_rules! reply_with {
 
 impl Filesystem for FuseHandler {
     fn lookup(&self, _: &Request, parent: INodeNo, name: &OsStr, reply: ReplyEntry) {
+        self.shared.wait_while_lookups_stall();
         let inodes = self.inodes();
         let found = inodes
             .find(parent.0, name)
@@ -415,6 +421,7 @@ impl Filesystem for FuseHandler {
         offset: u64,
         mut reply: ReplyDirectory,
     ) {
+        self.shared.wait_while_lookups_stall();
         let inodes = self.inodes();
         let Some(names) = inodes.names(ino.0) else {
             return reply.error(Errno::ENOTDIR);

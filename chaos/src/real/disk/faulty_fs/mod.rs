@@ -39,6 +39,10 @@ pub(crate) struct DiskFaults {
     pub(crate) fsync_delay: Duration,
     /// Writes and `fsync` block until this is cleared.
     pub(crate) stall: bool,
+    /// With `stall`, looking up and listing files blocks too, as on a hard NFS mount.
+    pub(crate) stall_lookups: bool,
+    /// Every write takes this much longer.
+    pub(crate) write_delay: Duration,
 }
 
 /// How often each fault was triggered.
@@ -50,7 +54,7 @@ pub(crate) struct FaultCounters {
     pub(crate) lying_fsync: AtomicU64,
     /// Writes that failed with ENOSPC.
     pub(crate) full: AtomicU64,
-    /// `fsync` calls that were delayed.
+    /// Writes and `fsync` calls that were delayed.
     pub(crate) slow: AtomicU64,
     /// Requests that blocked in a stall.
     pub(crate) stalled: AtomicU64,
@@ -58,7 +62,7 @@ pub(crate) struct FaultCounters {
 
 /// The state shared by the file system's threads.
 pub(super) struct Shared {
-    inodes: Mutex<InodeTable>,
+    inodes: Arc<Mutex<InodeTable>>,
     faults: Mutex<DiskFaults>,
     /// Wakes stalled requests when the faults change.
     faults_changed: Condvar,
@@ -78,9 +82,20 @@ impl FaultyFs {
     /// # Errors
     /// Fails if `/dev/fuse` is missing or not accessible.
     pub(crate) fn mount(mount_point: &Path) -> std::io::Result<Self> {
+        Self::mount_inodes(mount_point, Arc::new(Mutex::new(InodeTable::new())))
+    }
+
+    /// Mounts the same files again, with faults of their own, like another client of a file server.
+    ///
+    /// # Errors
+    /// Fails if `/dev/fuse` is missing or not accessible.
+    pub(crate) fn mount_again(&self, mount_point: &Path) -> std::io::Result<Self> {
+        Self::mount_inodes(mount_point, self.shared.inodes.clone())
+    }
+
+    fn mount_inodes(mount_point: &Path, inodes: Arc<Mutex<InodeTable>>) -> std::io::Result<Self> {
         std::fs::create_dir_all(mount_point)?;
         let faults = Mutex::new(DiskFaults::default());
-        let inodes = Mutex::new(InodeTable::new());
         let shared = Arc::new(Shared {
             inodes,
             faults,
@@ -159,6 +174,12 @@ impl Shared {
         if faults.stall {
             self.counters.stalled.fetch_add(1, Ordering::Relaxed);
             drop(self.faults_changed.wait_while(faults, |s| s.stall));
+        }
+    }
+
+    fn wait_while_lookups_stall(&self) {
+        if self.active_faults().stall_lookups {
+            self.wait_while_stalled();
         }
     }
 

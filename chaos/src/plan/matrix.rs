@@ -1,0 +1,180 @@
+//! The cells of `kontiki chaos matrix`: each way in which a server or a dependency can fail, for
+//! each role that it applies to.
+
+use std::time::Duration;
+
+use super::fault::{Bug, Dependency, Direction, Failure, Fault, Port, Setting};
+use super::{
+    Coverage, DurationRange, Entry, Expect, HumanDuration, KvLoad, Plan, Target, Topology, When,
+    Workload,
+};
+
+/// The 15 s within which status must name a fault, and the time to see that it keeps doing so.
+const FAULT_DURATION_SECS: u64 = 24;
+
+/// Maximum time for one cell, including its preparation, repair and recovery.
+const MAX_CELL_DURATION: Duration = Duration::from_secs(300);
+
+const MINUTE_MS: i64 = 60_000;
+const DAY_MS: i64 = 24 * 60 * MINUTE_MS;
+
+/// Returns all cells. The `id` of each is its name, `ROLE/FAULT`. Cells that need the same kind of
+/// cluster are adjacent.
+pub fn cells() -> Vec<Entry> {
+    let mut cells = Vec::new();
+    for target in [Target::Leader, Target::Follower, Target::Witness] {
+        let faults = server_faults()
+            .into_iter()
+            .filter(|(_, fault)| target != Target::Witness || !fault.needs_api_server());
+        cells.extend(faults.map(|(name, fault)| cell(target, &name, fault)));
+    }
+    for fault in [Bug::Panic, Bug::Loop].map(|how| Fault::ReconcileBug { how }) {
+        cells.push(cell(Target::AllServers, &default_name(&fault), fault));
+    }
+    for which in Dependency::ALL {
+        // Only the leader calls the autoscaler's provider, so one server cannot be told from all.
+        let targets: &[Target] = match which {
+            Dependency::AutoscalerProvider => &[Target::AllServers],
+            _ => &[Target::Leader, Target::Follower, Target::AllServers],
+        };
+        for how in Failure::ALL.into_iter().filter(|how| which.can_fail(*how)) {
+            let fault = Fault::Dependency { which, how };
+            let name = default_name(&fault);
+            cells.extend(targets.iter().map(|to| cell(*to, &name, fault.clone())));
+        }
+    }
+    cells
+}
+
+fn server_faults() -> Vec<(String, Fault)> {
+    let mut faults = vec![Fault::Crash {}, Fault::Pause {}];
+    for port in [Port::Api, Port::Peer] {
+        let directions = [Direction::In, Direction::Out];
+        faults.extend(directions.map(|direction| Fault::PortBlock { port, direction }));
+    }
+    faults.extend([
+        Fault::Hang {},
+        Fault::FdExhaustion {},
+        Fault::MemoryLimit {},
+        Fault::StaleData {},
+    ]);
+    let settings = [Setting::Encryption, Setting::ServiceAccountIssuer];
+    faults.extend(settings.map(|setting| Fault::OtherSettings { setting }));
+    let mut named: Vec<_> = faults
+        .into_iter()
+        .map(|fault| (default_name(&fault), fault))
+        .collect();
+    for (name, free_mib) in [("disk-nearly-full", 32), ("disk-full", 0)] {
+        named.push((name.into(), Fault::DiskFill { free_mib }));
+    }
+    for (unit, ms) in [
+        ("minutes", 10 * MINUTE_MS),
+        ("days", 30 * DAY_MS),
+        ("years", 731 * DAY_MS),
+    ] {
+        named.push((format!("clock-{unit}-ahead"), Fault::ClockJump { ms }));
+        named.push((format!("clock-{unit}-behind"), Fault::ClockJump { ms: -ms }));
+    }
+    named
+}
+
+fn default_name(fault: &Fault) -> String {
+    let variant = fault.variant().replace('/', "-");
+    match fault {
+        Fault::Dependency { .. } => variant,
+        _ if variant.is_empty() => fault.name().to_owned(),
+        _ => format!("{}-{variant}", fault.name()),
+    }
+}
+
+fn cell(target: Target, name: &str, fault: Fault) -> Entry {
+    let role = match target {
+        Target::Leader => "leader",
+        Target::Follower => "follower",
+        Target::Witness => "witness",
+        _ => "all",
+    };
+    Entry {
+        id: format!("{role}/{name}"),
+        when: When {
+            in_turn: true,
+            ..When::default()
+        },
+        target,
+        fault,
+        duration: DurationRange::secs(FAULT_DURATION_SECS),
+    }
+}
+
+/// Returns the plan that runs `cells` one after another on one cluster.
+pub fn plan(name: &str, cells: Vec<Entry>) -> Plan {
+    let count = u32::try_from(cells.len()).unwrap_or(u32::MAX);
+    Plan {
+        name: name.to_owned(),
+        about: "cells of `kontiki chaos matrix`".into(),
+        seed: 1,
+        topology: Topology {
+            witnesses: cells.iter().any(|c| c.target == Target::Witness).into(),
+            ..Topology::default()
+        },
+        workload: Workload {
+            kv: KvLoad {
+                clients: 2,
+                rate: 10,
+                ..KvLoad::default()
+            },
+            rollouts: true,
+            status: true,
+            ..Workload::default()
+        },
+        schedule: cells,
+        duration: HumanDuration(MAX_CELL_DURATION * count),
+        budget: Default::default(),
+        expect: Expect {
+            coverage: Coverage {
+                writes: 10,
+                reads: 10,
+                faults: count,
+                elections: 0,
+            },
+            ..Expect::default()
+        },
+        application: Default::default(),
+    }
+}
+
+/// Returns the plan that injects `fault` into a follower and then into the leader.
+pub(super) fn plan_for_fault(fault: Fault) -> Plan {
+    let name = default_name(&fault);
+    let targets: &[Target] = match fault {
+        Fault::ReconcileBug { .. } => &[Target::AllServers],
+        _ => &[Target::Follower, Target::Leader],
+    };
+    let cells = targets.iter().map(|to| cell(*to, &name, fault.clone()));
+    plan(fault.name(), cells.collect())
+}
+
+#[cfg(test)]
+mod tests {
+    use std::collections::BTreeSet;
+
+    use super::*;
+    use crate::check::users::causes;
+
+    #[test]
+    fn every_cell_has_a_unique_name_a_valid_plan_and_known_causes() {
+        let mut names = BTreeSet::new();
+        for cell in cells() {
+            let name = cell.id.clone();
+            assert!(
+                causes::find(cell.fault.name(), &cell.fault.variant()).is_some(),
+                "{name}"
+            );
+            let plan = plan("matrix", vec![cell]);
+            assert_eq!(Plan::parse(&plan.to_yaml()).unwrap(), plan, "{name}");
+            assert!(names.insert(name));
+        }
+        assert!(names.contains("leader/port-block-api-in") && names.contains("all/stderr-hang"));
+        assert!(!names.contains("witness/hang"));
+    }
+}

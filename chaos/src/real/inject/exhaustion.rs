@@ -1,0 +1,221 @@
+//! Faults that take a resource away from a running server: its threads, file descriptors, memory or
+//! disk space.
+
+use std::process::Stdio;
+use std::time::Duration;
+
+use kontiki_testbed::host::tool;
+use serde_json::json;
+use tokio::io::{AsyncBufReadExt as _, BufReader};
+
+use super::{FaultTargets, InjectError, Injector, Proof};
+use crate::load::rest::Request;
+use crate::plan::PlanRng;
+use crate::real::cluster::host::flag;
+use crate::real::disk::Disk;
+use crate::real::system::native;
+use crate::real::system::run_scope::RUN_ID_ENV_VAR;
+
+/// If the harness does not revert a fault on time, it is reverted this much later.
+const UNDO_GRACE_PERIOD: Duration = Duration::from_secs(30);
+
+/// A server that has not responded after this time counts as not responding.
+const PROBE_TIMEOUT: Duration = Duration::from_secs(2);
+
+const RETRY_TIMEOUT: Duration = Duration::from_secs(30);
+
+/// The start of the name that Tokio gives to the threads of the main runtime.
+const MAIN_RUNTIME_THREAD_PREFIX: &str = "tokio-";
+
+/// The smallest budget that a server accepts.
+const MEMORY_BUDGET_MIB: u64 = 128;
+
+/// The size of each ConfigMap that takes up the budget.
+const BALLAST_BYTES: usize = 1_000_000;
+
+/// A server rejects creates only if objects take more than a fifth of its budget.
+const MIN_BALLAST_OBJECTS: u64 = MEMORY_BUDGET_MIB / 4;
+
+const CONFIG_MAPS: &str = "/api/v1/namespaces/default/configmaps";
+
+impl Injector {
+    pub(super) async fn hang(&self, targets: &FaultTargets, duration: Duration, id: u32) -> Proof {
+        let server = self.single_api_server(targets)?;
+        let pid = self.pid_of(server)?;
+        let helper = native::build_stop_threads(&self.cluster.scope.dir)?;
+        let threads = main_runtime_threads(pid)?;
+        let mut child = tokio::process::Command::new(helper)
+            .arg((duration + UNDO_GRACE_PERIOD).as_secs().to_string())
+            .args(&threads)
+            .env(RUN_ID_ENV_VAR, &self.cluster.scope.id)
+            .stdin(Stdio::null())
+            .stdout(Stdio::piped())
+            .kill_on_drop(true)
+            .spawn()?;
+        let mut line = String::new();
+        if let Some(stdout) = child.stdout.take() {
+            BufReader::new(stdout).read_line(&mut line).await?;
+        }
+        if line.trim() != "stopped" {
+            let reason = format!("cannot stop the server's threads: {}", line.trim());
+            return Err(InjectError::Unproven(reason));
+        }
+        let livez = Request::get("/livez");
+        let (api, store, ()) = tokio::join!(
+            self.clients[server].send(&livez, PROBE_TIMEOUT),
+            self.member_status(server),
+            self.hold(id, duration, self.exit_of(server, pid)),
+        );
+        drop(child);
+        match (api, store) {
+            (Ok(_), _) => Err(InjectError::Unproven("/livez still responds".into())),
+            (_, Err(_)) => Err(InjectError::Unproven("the store hangs too".into())),
+            _ => Ok(format!(
+                "{} threads were stopped; the store responded, and /livez did not",
+                threads.len()
+            )),
+        }
+    }
+
+    pub(super) async fn exhaust_descriptors(
+        &self,
+        targets: &FaultTargets,
+        duration: Duration,
+        id: u32,
+    ) -> Proof {
+        let server = targets.single_server()?;
+        let pid = self.pid_of(server)?;
+        let process = flag("pid", pid);
+        let show = ["--nofile", "--output=SOFT", "--noheadings"];
+        let limit = tool::run(&[&["prlimit", &process][..], &show].concat())?;
+        let restore = ["prlimit", &process, &format!("--nofile={}:", limit.trim())];
+        let watchdog = &self.cluster.watchdog;
+        let lease = watchdog.arm(&format!("fd-{id}"), duration + UNDO_GRACE_PERIOD, &restore);
+        // With a limit of just the open files, every closed connection would make room for another.
+        tool::run(&["prlimit", &process, "--nofile=3:"])?;
+        let (status, ()) = tokio::join!(
+            self.member_status(server),
+            self.hold(id, duration, self.exit_of(server, pid)),
+        );
+        watchdog.disarm(lease);
+        if self.cluster.servers[server].process.state().pid != Some(pid) {
+            return Ok("the server exited after it had run out of descriptors".into());
+        }
+        tool::run(&restore)?;
+        match status {
+            Ok(_) => Err(InjectError::Unproven("a new connection was served".into())),
+            Err(_) => Ok("a new connection to the store was not served".into()),
+        }
+    }
+
+    pub(super) async fn exceed_memory_budget(
+        &self,
+        targets: &FaultTargets,
+        duration: Duration,
+        rng: &mut PlanRng,
+        id: u32,
+    ) -> Proof {
+        let server = self.single_api_server(targets)?;
+        let budget = flag("memory", format!("{MEMORY_BUDGET_MIB}Mi"));
+        let mut created = 0;
+        let exceed = async {
+            let used = self.add_ballast(server, &mut created, rng).await?;
+            self.hold(id, duration, std::future::pending()).await;
+            Ok(format!("the server used {used} of {MEMORY_BUDGET_MIB} MiB"))
+        };
+        let proof = self.with_flag(server, budget, exceed).await;
+        let api = self.api();
+        for number in 0..created {
+            let request = Request::delete(format!("{CONFIG_MAPS}/ballast-{number}"));
+            api.retry(&request, RETRY_TIMEOUT).await?;
+        }
+        proof
+    }
+
+    /// Creates ConfigMaps until the server is over its budget, and returns its usage in MiB.
+    async fn add_ballast(
+        &self,
+        server: usize,
+        created: &mut u64,
+        rng: &mut PlanRng,
+    ) -> Result<u64, InjectError> {
+        let api = self.api();
+        // Random data, because a server may compress what it caches.
+        let words = (0..BALLAST_BYTES / 16).map(|_| format!("{:016x}", rng.next_u64()));
+        let data: String = words.collect();
+        while *created < MEMORY_BUDGET_MIB {
+            let config_map = json!({
+                "apiVersion": "v1",
+                "kind": "ConfigMap",
+                "metadata": {"name": format!("ballast-{created}")},
+                "data": {"ballast": data},
+            });
+            *created += 1;
+            let request = Request::create(CONFIG_MAPS, &config_map);
+            api.retry(&request, RETRY_TIMEOUT).await?;
+            let used = anonymous_memory_mib(self.pid_of(server)?)?;
+            if used >= MEMORY_BUDGET_MIB && *created >= MIN_BALLAST_OBJECTS {
+                return Ok(used);
+            }
+        }
+        Err(InjectError::Unproven(
+            "the server stayed within its budget".into(),
+        ))
+    }
+
+    pub(super) async fn fill_disk(
+        &self,
+        targets: &FaultTargets,
+        free_mib: u32,
+        duration: Duration,
+        id: u32,
+    ) -> Proof {
+        let disk = &self.cluster.servers[targets.single_server()?].disk;
+        // Filling a plain directory would fill the disk of this machine.
+        if !matches!(disk, Disk::Ext4 { .. }) {
+            let reason = "the server's disk is not an ext4 image (set topology.disk: ext4)";
+            let missing = self.cluster.missing.disk.clone();
+            return Err(InjectError::Skipped(missing.unwrap_or(reason.into())));
+        }
+        let wanted = u64::from(free_mib) << 20;
+        let free = disk.fill(wanted);
+        if free.is_ok() {
+            self.hold(id, duration, std::future::pending()).await;
+        }
+        disk.remove_filler()?;
+        match free? {
+            free if free <= wanted + (1 << 20) => Ok(format!("{} KiB were free", free >> 10)),
+            free => Err(InjectError::Unproven(format!("{free} bytes stayed free"))),
+        }
+    }
+
+    /// Completes when the server's process `pid` has exited.
+    async fn exit_of(&self, server: usize, pid: i32) {
+        let process = &self.cluster.servers[server].process;
+        // How it exited does not matter here.
+        let _ = process.wait_for_exit(pid, Duration::MAX).await;
+    }
+}
+
+/// Returns the IDs of the main thread and of the main runtime's threads.
+fn main_runtime_threads(pid: i32) -> std::io::Result<Vec<String>> {
+    let mut threads = vec![pid.to_string()];
+    for task in std::fs::read_dir(format!("/proc/{pid}/task"))? {
+        let task = task?;
+        // A thread may exit at any time.
+        let name = std::fs::read_to_string(task.path().join("comm")).unwrap_or_default();
+        if name.starts_with(MAIN_RUNTIME_THREAD_PREFIX) {
+            threads.push(task.file_name().to_string_lossy().into_owned());
+        }
+    }
+    Ok(threads)
+}
+
+fn anonymous_memory_mib(pid: i32) -> std::io::Result<u64> {
+    let status = std::fs::read_to_string(format!("/proc/{pid}/status"))?;
+    let kilobytes = status.lines().find_map(|line| {
+        let value = line.strip_prefix("RssAnon:")?.split_whitespace().next()?;
+        value.parse::<u64>().ok()
+    });
+    Ok(kilobytes.unwrap_or(0) >> 10)
+}

@@ -1,0 +1,122 @@
+//! Runs the clients of the checks `service` and `honest-status`, and tells from what they see
+//! whether the cluster has recovered.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use anyhow::{Context as _, Result};
+use tokio::sync::watch;
+use tokio::task::JoinSet;
+
+use super::cluster::LocalCluster;
+use crate::check::users::honest_status::CLEAN_TIMEOUT;
+use crate::history::STEADY_NAMESPACE;
+use crate::load::deployment::DeploymentWorkload;
+use crate::load::kv::RunContext;
+use crate::load::rest::ClusterClient;
+use crate::load::rollouts::{RolloutClient, create_namespace};
+use crate::load::status::StatusClient;
+use crate::plan::Plan;
+use crate::plan::fault::Dependency;
+
+/// Long enough to see a status that is not clean in time.
+const RECOVERY_TIMEOUT: Duration = Duration::from_nanos(CLEAN_TIMEOUT + 15_000_000_000);
+
+const STARTUP_TIMEOUT: Duration = Duration::from_secs(90);
+const POLL_INTERVAL: Duration = Duration::from_millis(100);
+
+/// The clients that the plan's `workload.rollouts` and `workload.status` ask for.
+pub(crate) struct Users {
+    run: Arc<RunContext>,
+    rollouts: Option<Arc<RolloutClient>>,
+    statuses: Vec<Arc<StatusClient>>,
+    stopped: watch::Sender<bool>,
+    tasks: tokio::sync::Mutex<JoinSet<Result<()>>>,
+}
+
+impl Users {
+    /// Registers the run's dependencies, waits for the steady pods, and starts the clients.
+    ///
+    /// # Errors
+    /// Fails if the new cluster does not accept the objects or does not run the pods.
+    pub(crate) async fn start(
+        plan: &Plan,
+        cluster: &LocalCluster,
+        run: &Arc<RunContext>,
+    ) -> Result<Self> {
+        let api = ClusterClient::new(cluster.rest_clients()?);
+        cluster.dependencies.register(&api).await?;
+        let stopped = watch::Sender::new(false);
+        let mut tasks = JoinSet::new();
+        let mut rollouts = None;
+        if plan.workload.rollouts {
+            create_namespace(&api, STEADY_NAMESPACE).await?;
+            let replicas = 2 * u32::from(plan.topology.nodes);
+            DeploymentWorkload::create(cluster.api_channel(), STEADY_NAMESPACE, replicas)
+                .await?
+                .wait_until_available(run.env.as_ref(), STARTUP_TIMEOUT)
+                .await
+                .context("the steady pods did not start before any fault was injected")?;
+            let has_webhooks = cluster.dependencies.has(Dependency::AdmissionWebhook);
+            let client = Arc::new(RolloutClient::new(run.clone(), api, has_webhooks).await?);
+            let mut stopped = stopped.subscribe();
+            let stop = async move { drop(stopped.wait_for(|stopped| *stopped).await) };
+            tasks.spawn(client.clone().run_until(stop));
+            rollouts = Some(client);
+        }
+        let mut statuses = Vec::new();
+        let servers = cluster.rest_clients()?.into_iter().enumerate();
+        for (member, server) in servers.filter(|_| plan.workload.status) {
+            let client = Arc::new(StatusClient::new(run.clone(), member, server));
+            statuses.push(client.clone());
+            let mut stopped = stopped.subscribe();
+            tasks.spawn(async move {
+                tokio::select! {
+                    () = client.poll() => Ok(()),
+                    _ = stopped.wait_for(|stopped| *stopped) => Ok(()),
+                }
+            });
+        }
+        Ok(Self {
+            run: run.clone(),
+            rollouts,
+            statuses,
+            stopped,
+            tasks: tasks.into(),
+        })
+    }
+
+    /// Waits until every status is clean and new Deployments start. Returns `false` on timeout.
+    pub(crate) async fn wait_for_recovery(&self) -> bool {
+        let from = self.run.now();
+        let has_recovered = || {
+            self.statuses
+                .iter()
+                .all(|status| status.is_clean_since(from))
+                && self.rollouts.iter().all(|r| r.has_succeeded_since(from))
+        };
+        let recovery = async {
+            while !has_recovered() {
+                self.run.env.sleep(POLL_INTERVAL).await;
+            }
+        };
+        tokio::time::timeout(RECOVERY_TIMEOUT, recovery)
+            .await
+            .is_ok()
+    }
+
+    /// Lets the clients observe the recovery from the last fault, and then stops them.
+    ///
+    /// # Errors
+    /// Fails if a client has panicked.
+    pub(crate) async fn finish(&self) -> Result<()> {
+        // The checks report a cluster that does not recover.
+        self.wait_for_recovery().await;
+        self.stopped.send_replace(true);
+        let mut tasks = self.tasks.lock().await;
+        while let Some(client) = tasks.join_next().await {
+            client.context("a client panicked")??;
+        }
+        Ok(())
+    }
+}
