@@ -152,6 +152,13 @@ impl History {
             .unwrap_or_else(|| self.end_time())
     }
 
+    /// Returns when the failure itself ended, and the repair of `fault` began.
+    pub fn repair_time(&self, fault: &FaultRecord) -> Nanos {
+        fault
+            .in_effect
+            .map_or_else(|| self.heal_time(fault), |(_, until)| until)
+    }
+
     /// Returns whether faults were requested but none took effect. Such a run never passes.
     pub fn lacks_faults(&self) -> bool {
         !self.header.baseline && !self.faults.iter().any(FaultRecord::took_effect)

@@ -40,7 +40,7 @@ pub fn measure(history: &History, fault: &FaultRecord) -> ServiceImpact {
     let members = honest_status::polled_members(history);
     let healthy =
         (members.iter()).filter(|m| honest_status::is_healthy_during(history, fault, **m));
-    let in_effect = (fault.onset(), honest_status::repair_start(history, fault));
+    let in_effect = (fault.onset(), history.repair_time(fault));
     let names = |sample: &StatusSample| honest_status::names(history, fault, &sample.problems);
     let repaired = (history.heal_time(fault), next);
     let without_service = service::longest_time_without_service(history, fault.at, next);

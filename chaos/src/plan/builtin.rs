@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use super::fault::table::FAULTS;
-use super::fault::{Direction, Fault, Plane, Shape, TargetKind};
+use super::fault::{Direction, Fault, Plane, Port, Shape, TargetKind};
 use super::{
     Budget, Deployment, DurationRange, Entry, HumanDuration, KvLoad, Mode, Plan, Target, Topology,
     When, Workload, matrix,
@@ -62,6 +62,10 @@ const SCENARIOS: &[(&str, &str)] = &[
         "drop the leader's outgoing messages while it still receives from its peers",
     ),
     (
+        "blocked-ports",
+        "block the leader's API port and its peer port, each in both directions in turn",
+    ),
+    (
         "blackout",
         "cut the power of all members at once; acknowledged writes must survive",
     ),
@@ -91,7 +95,7 @@ const SCENARIOS: &[(&str, &str)] = &[
     ),
     (
         "all",
-        "every fault that the simulation supports too, one after another",
+        "every fault except those of `years` and of sick servers, one after another",
     ),
 ];
 
@@ -171,6 +175,7 @@ pub fn plan(name: &str) -> Option<Plan> {
                 mode: Mode::BeyondModel,
             };
         }
+        "blocked-ports" => configure_blocked_ports(&mut plan),
         "black-friday" => configure_black_friday(&mut plan),
         "years" => configure_years(&mut plan),
         "long-running" => configure_long_running(&mut plan),
@@ -269,6 +274,25 @@ fn configure_years(plan: &mut Plan) {
         })
         .into();
     plan.expect.coverage.faults = u32::try_from(plan.schedule.len()).unwrap_or(1);
+}
+
+/// Each block lasts longer than a node's grace period, and than writes may stop.
+fn configure_blocked_ports(plan: &mut Plan) {
+    let mut at = 5;
+    for port in [Port::Api, Port::Peer] {
+        for direction in [Direction::In, Direction::Out] {
+            let fault = Fault::PortBlock { port, direction };
+            plan.schedule.push(Entry {
+                id: fault.variant(),
+                ..one_shot_entry(fault, Target::Leader, at, DurationRange::secs(15))
+            });
+            at += 20;
+        }
+    }
+    plan.duration = HumanDuration::secs(at);
+    plan.topology.nodes = 3;
+    plan.workload.kv.clients = 3;
+    plan.workload.kv.rate = 20;
 }
 
 fn configure_black_friday(plan: &mut Plan) {
@@ -451,7 +475,7 @@ fn all_fault_entries() -> Vec<Entry> {
         .filter(|info| info.name != "partition" && info.sim.is_supported())
         .filter_map(|info| Fault::from_name(info.name));
     let others = others
-        .filter(|fault| !fault.violates_fault_model())
+        .filter(|fault| !fault.violates_fault_model() && !fault.leaves_server_sick())
         .map(default_entry);
     partitions.into_iter().chain(others).collect()
 }

@@ -665,7 +665,8 @@ fn record_alarms(injector: &Injector, run: &RunContext) {
         let text = std::fs::read_to_string(&host.log).unwrap_or_default();
         let with_message = text.lines().zip(text.lines().skip(1).chain([""]));
         let panics = with_message.filter(|(line, message)| {
-            line.contains("panicked at") && ![line, message].iter().any(|l| l.contains(INJECTED_PANIC))
+            line.contains("panicked at")
+                && ![line, message].iter().any(|l| l.contains(INJECTED_PANIC))
         });
         for (line, _) in panics.take(3) {
             alarm(format!("{}: {line}", host.name));

@@ -7,7 +7,7 @@
 use std::collections::BTreeMap;
 
 use super::super::{Outcome, Tally, Violation, format_time};
-use super::{SECOND, array_at, container_runs, object_changes, str_at};
+use super::{SECOND, array_at, container_runs, is_tolerated, object_changes, str_at};
 use crate::check::store::revision_times::RevisionTimes;
 use crate::history::{FaultRecord, History, Nanos};
 
@@ -71,6 +71,7 @@ pub fn check(history: &History) -> Outcome {
         history.faults.iter().any(|f| {
             f.took_effect()
                 && blocks_update(f)
+                && !(is_tolerated(history, f, from) && is_tolerated(history, f, until))
                 && f.at < until
                 && history.heal_time(f) + 5 * SECOND > from
         })

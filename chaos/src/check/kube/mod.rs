@@ -218,17 +218,27 @@ pub fn selects_pod(object: &Value, pointer: &str, pod: &Value) -> bool {
             .is_some_and(has_labels)
 }
 
-/// Returns the faults that are active at time `at`, or that healed less than
-/// [`FAULT_RECOVERY_PERIOD`] before it.
+/// Returns the faults that may delay something at time `at`: those that are active and not yet
+/// tolerated, or that healed less than [`FAULT_RECOVERY_PERIOD`] before it.
 pub fn recent_faults(history: &History, at: Nanos) -> impl Iterator<Item = &FaultRecord> {
     history.faults.iter().filter(move |fault| {
         fault.took_effect()
             && fault.at <= at
+            && !is_tolerated(history, fault, at)
             && at
                 < history
                     .heal_time(fault)
                     .saturating_add(FAULT_RECOVERY_PERIOD)
     })
+}
+
+/// Returns whether the cluster has had the time to get along without the one server that `fault`
+/// is still impairing at time `at`.
+pub fn is_tolerated(history: &History, fault: &FaultRecord, at: Nanos) -> bool {
+    history.header.members.len() >= 3
+        && fault.members.len() == 1
+        && (fault.onset().saturating_add(FAULT_RECOVERY_PERIOD)..history.repair_time(fault))
+            .contains(&at)
 }
 
 /// Returns the oldest revision on which the write at `revision` may have been based.
@@ -448,6 +458,27 @@ pub(super) mod tests {
                 container: "c".into(),
             },
         )
+    }
+
+    #[test]
+    fn fault_of_one_server_excuses_only_its_start_and_its_repair() {
+        let excused = |members: Vec<usize>| {
+            let fault = FaultRecord {
+                members,
+                nodes: Vec::new(),
+                in_effect: Some((10 * SECOND, 60 * SECOND)),
+                ..node_cut(5, "")
+            };
+            let mut history = History {
+                faults: vec![fault],
+                ended_at: Some(70 * SECOND),
+                ..History::default()
+            };
+            history.header.members = vec![String::new(); 3];
+            [4, 21, 22, 59, 60].map(|second| recent_faults(&history, second * SECOND).count())
+        };
+        assert_eq!(excused(vec![0]), [0, 1, 0, 0, 1]);
+        assert_eq!(excused(vec![0, 1]), [0, 1, 1, 1, 1]);
     }
 
     #[test]

@@ -2,8 +2,8 @@
 //! heartbeats for the grace period, and no pod is evicted for a taint before its toleration
 //! expires.
 //!
-//! Neither the loss of one of three servers nor an outage of all servers justifies marking a node
-//! unreachable.
+//! Neither a fault of one of three servers, nor a wrong clock, nor an outage of all servers
+//! justifies marking a node unreachable.
 
 use serde_json::Value;
 
@@ -24,15 +24,16 @@ const MIN_SILENCE_PERIOD: Nanos = 4 * SECOND;
 /// A taint carries the time at which the controller decided to add it, and may be written up to
 /// this much later.
 const MAX_TAINT_DELAY: Nanos = 25 * SECOND;
-/// Faults of a single server, which nodes avoid by connecting to another server.
-const SINGLE_SERVER_FAULTS: &[&str] = &[
-    "kill",
-    "crash",
-    "stop",
-    "pause",
-    "power",
-    "power-loss",
-    "partition",
+/// Faults that delay no heartbeat, whichever servers they hit.
+const UNRELATED_FAULTS: &[&str] = &["clock-jump", "wall-jump", "dependency", "reconcile-bug"];
+/// The simulator's faults that make one server slow. Its nodes may keep their sessions with it.
+const SLOW_SERVER_FAULTS: &[&str] = &[
+    "slow-member",
+    "lossy-member",
+    "delayed-member",
+    "narrow-member",
+    "flapping",
+    "slow-disk",
 ];
 
 /// Runs the check `K14`.
@@ -70,12 +71,9 @@ pub fn check(history: &History) -> Outcome {
             );
         }
     }
-    // Tolerations are measured on the wall clock, so they cannot be checked if it jumped.
-    if !history
-        .faults
-        .iter()
-        .any(|fault| fault.kind.ends_with("-jump"))
-    {
+    // Tolerations are measured on the wall clock, and a simulated leader keeps leading with a wrong
+    // one.
+    if !history.faults.iter().any(|fault| fault.kind == "wall-jump") {
         check_taint_evictions(history, &times, &mut tally);
     }
     tally.finish("K14", &["changes of nodes"])
@@ -90,19 +88,23 @@ fn may_miss_heartbeats(history: &History, node: &str, at: Nanos) -> bool {
     let affects_node = |fault: &&FaultRecord| {
         fault.nodes.is_empty() || fault.nodes.iter().any(|affected| affected == node)
     };
-    match recent_faults(history, at)
+    let faults: Vec<_> = recent_faults(history, at)
         .filter(affects_node)
-        .collect::<Vec<_>>()[..]
-    {
+        .filter(|fault| !UNRELATED_FAULTS.contains(&fault.kind.as_str()))
+        .collect();
+    match faults[..] {
         [] => false,
         [node_fault] if !node_fault.nodes.is_empty() => at >= node_fault.at + MIN_SILENCE_PERIOD,
         [outage] if outage.kind == "power-all" => false,
-        [server_fault] => {
+        // Nodes avoid a single server that fails by connecting to another one.
+        [first, ..] => {
             history.header.members.len() < 3
-                || server_fault.members.len() != 1
-                || !SINGLE_SERVER_FAULTS.contains(&server_fault.kind.as_str())
+                || first.members.len() != 1
+                || faults.iter().any(|fault| {
+                    fault.members != first.members
+                        || SLOW_SERVER_FAULTS.contains(&fault.kind.as_str())
+                })
         }
-        _ => true,
     }
 }
 
@@ -180,12 +182,17 @@ mod tests {
         assert!(verdict(node_cut(14, "n")));
         assert!(!verdict(node_cut(19, "n")), "too early");
         assert!(!verdict(node_cut(14, "other")));
-        assert!(!verdict(FaultRecord {
-            kind: "pause".into(),
-            members: vec![0],
+        let server_fault = |kind: &str, members: &[usize]| FaultRecord {
+            kind: kind.into(),
+            members: members.into(),
             nodes: vec![],
             ..node_cut(14, "")
-        }));
+        };
+        for kind in ["pause", "port-block", "hang", "disk-full", "loss"] {
+            assert!(!verdict(server_fault(kind, &[0])), "{kind}");
+            assert!(verdict(server_fault(kind, &[0, 1])), "{kind}");
+        }
+        assert!(!verdict(server_fault("clock-jump", &[0, 1, 2])));
     }
 
     #[test]

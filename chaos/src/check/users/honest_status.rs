@@ -139,7 +139,7 @@ impl<'a> Situation<'a> {
 /// covered the fault.
 fn check_coverage(history: &History, fault: &FaultRecord, tally: &mut Tally) {
     let from = fault.onset() + DETECTION_TIMEOUT;
-    let until = repair_start(history, fault);
+    let until = history.repair_time(fault);
     if until < from + MIN_OBSERVATION_PERIOD || !is_majority_healthy(history, fault.at, until) {
         return;
     }
@@ -169,16 +169,9 @@ pub fn polled_members(history: &History) -> BTreeSet<usize> {
     history.statuses.iter().map(|s| s.member).collect()
 }
 
-/// Returns when the failure ended and its repair began.
-pub fn repair_start(history: &History, fault: &FaultRecord) -> Nanos {
-    fault
-        .in_effect
-        .map_or_else(|| history.heal_time(fault), |(_, until)| until)
-}
-
 fn is_detectable(history: &History, fault: &FaultRecord, sample: &StatusSample) -> bool {
     fault.onset() + DETECTION_TIMEOUT <= sample.at
-        && sample.returned_at <= repair_start(history, fault)
+        && sample.returned_at <= history.repair_time(fault)
 }
 
 pub fn is_healthy_during(history: &History, fault: &FaultRecord, member: usize) -> bool {

@@ -367,7 +367,7 @@ pub const FAULTS: &[FaultInfo] = &[
     FaultInfo {
         name: "port-block",
         description: "block one port of a server (port: api or peer; direction: in, out or both)",
-        sim: Support::Unsupported("the simulated network has links between machines, but no ports"),
+        sim: Support::Supported,
         real: Support::Supported,
         injection: "an nftables rule in the switch's namespace drops every packet to the port, \
                     also of established connections; the server still reaches itself",

@@ -50,6 +50,7 @@ impl Nemesis<'_> {
                 self.set_cuts(&fault.cuts, false);
                 self.restore_cuts();
             }
+            Fault::PortBlock { .. } => self.apply_port_blocks(),
             Fault::RuntimeKill(n) => self.heal_runtime(usize::from(n)).await,
             Fault::AgentKill(n) | Fault::NodeFreeze(n) | Fault::NodeLoss(n) => {
                 self.heal_node(usize::from(n)).await

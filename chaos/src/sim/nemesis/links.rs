@@ -1,5 +1,5 @@
-//! Network faults: which links a partition cuts, and helpers to make links slow, lossy or
-//! bandwidth-limited.
+//! Network faults: which links a partition cuts, which ports are blocked, and helpers to make links
+//! slow, lossy or bandwidth-limited.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -7,6 +7,7 @@ use std::time::Duration;
 use tokio::time::Instant;
 
 use super::Nemesis;
+use crate::plan::fault::Direction;
 use crate::sim::etcd::load;
 use crate::sim::etcd::load::FIRST_CLIENT;
 use crate::sim::kube;
@@ -67,6 +68,28 @@ impl Nemesis<'_> {
         {
             self.set_cuts(&active.cuts, true);
         }
+    }
+
+    /// Blocks the ports of the active faults, and no others.
+    pub(super) fn apply_port_blocks(&self) {
+        let mut routes = BTreeSet::new();
+        for active in &self.active {
+            let (
+                Fault::PortBlock {
+                    port, direction, ..
+                },
+                Some(member),
+            ) = (active.entry.fault, active.members.first())
+            else {
+                continue;
+            };
+            let target = self.cluster.hosts[*member].node;
+            for other in self.all_nodes().into_iter().filter(|node| *node != target) {
+                routes.extend((direction != Direction::Out).then_some((other, target, port)));
+                routes.extend((direction != Direction::In).then_some((target, other, port)));
+            }
+        }
+        self.cluster.net.set_blocked(routes);
     }
 
     /// Returns the leader and as many other members as still form a minority.

@@ -250,6 +250,7 @@ impl<'a> Nemesis<'a> {
             | Fault::SlowMember { who: selector, .. } => single(*selector),
             Fault::LossyMember { who: selector, .. }
             | Fault::DelayedMember { who: selector, .. }
+            | Fault::PortBlock { who: selector, .. }
             | Fault::NarrowMember { who: selector, .. } => single(*selector),
             Fault::StalledDisk(selector)
             | Fault::ReplaceMember(selector)
@@ -363,6 +364,9 @@ impl<'a> Nemesis<'a> {
             cuts,
             id,
         });
+        if matches!(entry.fault, Fault::PortBlock { .. }) {
+            self.apply_port_blocks();
+        }
     }
 
     /// Records the start of a fault in the history, and returns its ID.
@@ -481,6 +485,8 @@ impl<'a> Nemesis<'a> {
                 }
             }
             Fault::Compact => return self.compact(),
+            // The blocked ports are derived from the active faults.
+            Fault::PortBlock { .. } => {}
             Fault::AgentKill(n)
             | Fault::RuntimeKill(n)
             | Fault::NodeFreeze(n)

@@ -241,6 +241,11 @@ impl EntryConverter<'_> {
                     who: member,
                     kbytes,
                 }],
+                Planned::PortBlock { port, direction } => vec![Fault::PortBlock {
+                    who: member,
+                    port,
+                    direction,
+                }],
                 Planned::ReplaceMember {} => vec![Fault::ReplaceMember(member)],
                 Planned::Overload { .. } => vec![Fault::Busy {
                     who: member,
@@ -253,7 +258,6 @@ impl EntryConverter<'_> {
                 // These were rejected above, according to the fault table.
                 Planned::RotateCa {}
                 | Planned::ClocksAhead { .. }
-                | Planned::PortBlock { .. }
                 | Planned::Hang {}
                 | Planned::FdExhaustion {}
                 | Planned::MemoryLimit {}

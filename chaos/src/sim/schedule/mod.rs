@@ -17,6 +17,7 @@ use serde::{Deserialize, Serialize};
 
 use self::workload::{Workload, Workloads};
 use super::runtime::rng::RngStream;
+use crate::plan::fault::{Direction, Port};
 
 /// The member that a fault targets. It is resolved when the fault is injected.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -206,6 +207,13 @@ pub enum Fault {
     RemoveMember(MemberSelector),
     /// Adds a member on a spare machine, and removes it when the fault ends.
     AddMember(JoinMode),
+    /// Drops the packets of the connections to one port that a member receives or makes. It is never
+    /// generated from a seed.
+    PortBlock {
+        who: MemberSelector,
+        port: Port,
+        direction: Direction,
+    },
     /// Makes a disk acknowledge fsyncs without persisting the data, and cuts the machine's power
     /// when the fault ends.
     ///
@@ -255,6 +263,7 @@ impl Fault {
             Self::ReplaceMember(_) => "replace-member",
             Self::RemoveMember(_) => "remove-member",
             Self::AddMember(_) => "add-member",
+            Self::PortBlock { .. } => "port-block",
             Self::LyingDisk { .. } => "power-lying-disk",
         }
     }

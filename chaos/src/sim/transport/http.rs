@@ -19,6 +19,7 @@ use tower::{Service, ServiceExt as _};
 
 use super::net::{DEAD_CONNECTION_TIMEOUT, DeliveryError, Endpoint, Net};
 use super::pipe::{Broken, Connection, Direction, Item, PipeSender, WireSize, pipe};
+use crate::plan::fault::Port;
 use crate::sim::runtime::rt::SimProcess;
 use crate::sim::runtime::trace::{NodeId, TraceEvent};
 
@@ -233,6 +234,12 @@ impl Channel {
             .await
             .map_err(|_| unavailable(DeliveryError::Reset))?
             .map_err(internal)?;
+        let port = (listener == Listener::Api).then_some(Port::Api);
+        if let Some(port) = port {
+            net.pass_firewall((from, to, port), timeout.min(DEAD_CONNECTION_TIMEOUT))
+                .await
+                .map_err(unavailable)?;
+        }
         let site = net
             .deliver(
                 from,
@@ -255,7 +262,7 @@ impl Channel {
         }) else {
             return Err(unavailable(DeliveryError::Refused));
         };
-        let connection = Connection::new(&net, from, to);
+        let connection = Connection::new(&net, from, to).to_port(port);
         let remaining = split.remaining.map(|body| {
             let (sender, receiver) = pipe(&net, Direction::Request, from, to, &connection);
             process.spawn(send_remaining(body, sender));

@@ -6,6 +6,7 @@
 //! - A lost packet is retransmitted, so its message is late.
 //! - A cut link is silent. Callers notice through their own timeouts, and a connection breaks when
 //!   its keepalive pings go unanswered.
+//! - A blocked port is silent too, but only for the connections that are made to it.
 //! - When a process dies, its connections close after one message delay and its machine refuses new
 //!   ones. A machine without power does neither.
 //! - Messages on one stream stay in order, but calls can overtake each other.
@@ -20,6 +21,7 @@ use kontiki_store::net::{KEEPALIVE_INTERVAL, KEEPALIVE_TIMEOUT};
 use tokio::sync::watch;
 use tokio::time::Instant;
 
+use crate::plan::fault::Port;
 use crate::sim::runtime::rng::RngStream;
 use crate::sim::runtime::rt::SimProcess;
 use crate::sim::runtime::trace::{NodeId, Trace, TraceEvent};
@@ -52,7 +54,11 @@ pub struct Endpoint {
     pub api: Option<axum::Router>,
 }
 
+/// The connections from a client to one port of a server.
+pub type Route = (NodeId, NodeId, Port);
+
 struct Inner {
+    blocked: BTreeSet<Route>,
     links: BTreeMap<(NodeId, NodeId), Link>,
     endpoints: BTreeMap<NodeId, Endpoint>,
     /// Each node's connection generation. It increases when the node's process dies or its
@@ -140,6 +146,7 @@ impl Net {
     /// Creates a fully connected network.
     pub fn new(seed: u64, trace: Arc<Trace>) -> Arc<Self> {
         let inner = Inner {
+            blocked: BTreeSet::new(),
             links: BTreeMap::new(),
             endpoints: BTreeMap::new(),
             generations: BTreeMap::new(),
@@ -245,6 +252,36 @@ impl Net {
     pub fn set_cut(&self, from: NodeId, to: NodeId, cut: bool) {
         self.update_link(from, to, |link| link.cut = cut);
         self.notify_change();
+    }
+
+    /// Blocks exactly these routes.
+    pub fn set_blocked(&self, routes: BTreeSet<Route>) {
+        self.lock().blocked = routes;
+        self.notify_change();
+    }
+
+    pub fn is_blocked(&self, route: Route) -> bool {
+        self.lock().blocked.contains(&route)
+    }
+
+    /// Retransmits the first packet of a call while its route is blocked.
+    ///
+    /// # Errors
+    /// Fails if the route is still blocked after `timeout`.
+    pub async fn pass_firewall(
+        &self,
+        route: Route,
+        timeout: Duration,
+    ) -> Result<(), DeliveryError> {
+        let started = Instant::now();
+        while self.is_blocked(route) {
+            if started.elapsed() >= timeout {
+                self.lock().lost += 1;
+                return Err(DeliveryError::Timeout);
+            }
+            tokio::time::sleep(RETRANSMIT_DELAY).await;
+        }
+        Ok(())
     }
 
     /// Sets the delay bounds in one direction. `None` restores the default.

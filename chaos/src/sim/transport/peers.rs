@@ -15,6 +15,7 @@ use tokio::sync::{mpsc, oneshot};
 
 use super::net::{DEAD_CONNECTION_TIMEOUT, DeliveryError, Endpoint, Net};
 use super::pipe::{Connection, Direction, Item, PipeSender, pipe};
+use crate::plan::fault::Port;
 use crate::sim::runtime::trace::{NodeId, TraceEvent};
 
 /// A callback for every answered vote request: `(voter, term, candidate, granted)`.
@@ -131,6 +132,9 @@ impl Call {
             u64::from(node),
             checksum(&body) ^ rpc as u64,
         );
+        net.pass_firewall((local_node, node, Port::Peer), rpc_timeout(rpc))
+            .await
+            .map_err(|error| to_net_error(to, error))?;
         let endpoint = net
             .deliver(local_node, node, body.len(), rpc_timeout(rpc))
             .await
@@ -291,6 +295,9 @@ impl PeerNet for SimPeerNet {
         Box::pin(async move {
             let opening = async move {
                 let source_generation = net.generation(local_node);
+                net.pass_firewall((local_node, node, Port::Peer), CONNECT_TIMEOUT)
+                    .await
+                    .map_err(|error| to_net_error(to, error))?;
                 let endpoint = net
                     .deliver(local_node, node, 0, CONNECT_TIMEOUT)
                     .await
@@ -303,7 +310,7 @@ impl PeerNet for SimPeerNet {
                 else {
                     return Err(to_net_error(to, DeliveryError::Refused));
                 };
-                let connection = Connection::new(&net, local_node, node);
+                let connection = Connection::new(&net, local_node, node).to_port(Some(Port::Peer));
                 deliver_reply(&net, node, local_node, to, 0, rpc).await?;
                 check_target_member(&*handler, to, rpc)?;
                 if net.generation(local_node) != source_generation {

@@ -8,6 +8,7 @@ use tokio::sync::{mpsc, watch};
 use tokio::time::Instant;
 
 use super::net::{DEAD_CONNECTION_TIMEOUT, Net};
+use crate::plan::fault::Port;
 use crate::sim::runtime::trace::{NodeId, TraceEvent};
 
 /// What the receiver gets: a message, or a final error if the stream broke.
@@ -103,7 +104,10 @@ pub fn pipe<T: Send + 'static>(
 pub struct Connection {
     broken: watch::Sender<bool>,
     generations: (u64, u64),
+    /// The client and the server.
     nodes: (NodeId, NodeId),
+    /// The server's port, if it is one that can be blocked.
+    port: Option<Port>,
 }
 
 impl Connection {
@@ -113,7 +117,20 @@ impl Connection {
             broken: watch::Sender::new(false),
             generations: (net.generation(a), net.generation(b)),
             nodes: (a, b),
+            port: None,
         }
+    }
+
+    #[must_use]
+    pub fn to_port(self, port: Option<Port>) -> Self {
+        Self { port, ..self }
+    }
+
+    /// Both directions stall then, because the client's acknowledgements are dropped too.
+    fn is_blocked(&self, net: &Net) -> bool {
+        let (client, server) = self.nodes;
+        self.port
+            .is_some_and(|port| net.is_blocked((client, server, port)))
     }
 
     fn is_current(&self, net: &Net) -> bool {
@@ -174,7 +191,7 @@ async fn forward_all<T>(
 ) -> bool {
     while let Some((due, message)) = input.recv().await {
         tokio::time::sleep_until(due).await;
-        wait_until_open(net, from, to).await;
+        wait_until_open(net, connection, from, to).await;
         net.trace()
             .record(to, TraceEvent::Arrive, u64::from(from), 2);
         if output.send(Ok(message)).await.is_err() {
@@ -187,15 +204,15 @@ async fn forward_all<T>(
         std::future::pending::<()>().await;
     }
     tokio::time::sleep(net.transit_time(from, to, 0)).await;
-    wait_until_open(net, from, to).await;
+    wait_until_open(net, connection, from, to).await;
     true
 }
 
-async fn wait_until_open(net: &Net, from: NodeId, to: NodeId) {
+async fn wait_until_open(net: &Net, connection: &Connection, from: NodeId, to: NodeId) {
     let mut changes = net.subscribe();
     loop {
         changes.borrow_and_update();
-        if net.is_open(from, to) {
+        if net.is_open(from, to) && !connection.is_blocked(net) {
             return;
         }
         if changes.changed().await.is_err() {
@@ -208,17 +225,18 @@ async fn wait_until_open(net: &Net, from: NodeId, to: NodeId) {
 /// Completes when the connection breaks, because one end died or keepalive pings went unanswered
 /// for too long.
 async fn watchdog(net: &Net, connection: &Connection, from: NodeId, to: NodeId) {
+    let answers_pings = || net.answers_pings(from, to) && !connection.is_blocked(net);
     let mut changes = net.subscribe();
     loop {
         changes.borrow_and_update();
-        if !connection.is_current(net) && net.answers_pings(from, to) {
+        if !connection.is_current(net) && answers_pings() {
             // The kernel of the dead process closes its connections, which takes one message delay.
             tokio::time::sleep(net.transit_time(from, to, 0)).await;
             return;
         }
-        if !net.answers_pings(from, to) || !connection.is_current(net) {
+        if !answers_pings() || !connection.is_current(net) {
             let healed = async {
-                while !net.answers_pings(from, to) {
+                while !answers_pings() {
                     if changes.changed().await.is_err() {
                         std::future::pending::<()>().await;
                     }
@@ -267,6 +285,22 @@ mod tests {
             Err(Broken),
             "the receiver was dropped"
         );
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn blocked_port_breaks_only_the_connections_to_it() {
+        let net = Net::new(1, Arc::new(Trace::new(false)));
+        let routes = [(0, 1, Port::Peer), (0, 1, Port::Api), (1, 0, Port::Peer)];
+        net.set_blocked([routes[0]].into());
+        for (index, route @ (client, server, port)) in routes.into_iter().enumerate() {
+            let connection = Connection::new(&net, client, server).to_port(Some(port));
+            let (mut sender, mut receiver) =
+                pipe(&net, Direction::Request, client, server, &connection);
+            sender.send("request").await.unwrap();
+            assert_eq!(receiver.recv().await.unwrap().is_ok(), index > 0);
+            let call = net.pass_firewall(route, DEAD_CONNECTION_TIMEOUT).await;
+            assert_eq!(call.is_ok(), index > 0);
+        }
     }
 
     #[tokio::test(start_paused = true)]
