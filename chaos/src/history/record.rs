@@ -211,6 +211,9 @@ pub struct Header {
     /// Whether the observer watched every key starting from the empty store. If so, the revisions
     /// of its changes have no gaps.
     pub observes_all: bool,
+    /// Real-process mode only: whether no client deleted what a ReplicaSet, Deployment or CronJob
+    /// controls or force-deleted a pod, and all agents ran the version under test.
+    pub deletions_are_known: bool,
     /// Whether no faults were requested. Any other run in which no fault took effect does not pass.
     pub baseline: bool,
     /// Wall-clock time of the start, in milliseconds since the Unix epoch; 0 in a simulation.

@@ -85,6 +85,11 @@ const SCENARIOS: &[(&str, &str)] = &[
          must stay current (simulation only)",
     ),
     (
+        "tenants",
+        "crash and isolate the leader under transactions, migrations, experiments and a \
+         backlog of pods (real processes only)",
+    ),
+    (
         "families",
         "one fault of each category: process, network, power, clock, load and node",
     ),
@@ -176,6 +181,7 @@ pub fn plan(name: &str) -> Option<Plan> {
             };
         }
         "blocked-ports" => configure_blocked_ports(&mut plan),
+        "tenants" => configure_tenants(&mut plan),
         "black-friday" => configure_black_friday(&mut plan),
         "years" => configure_years(&mut plan),
         "long-running" => configure_long_running(&mut plan),
@@ -293,6 +299,25 @@ fn configure_blocked_ports(plan: &mut Plan) {
     plan.topology.nodes = 3;
     plan.workload.kv.clients = 3;
     plan.workload.kv.rate = 20;
+}
+
+/// The first fault is late, because the scheduler is timed only while no fault is recent.
+fn configure_tenants(plan: &mut Plan) {
+    let isolate = partition(Shape::Isolate, Direction::Both, Plane::Peers);
+    plan.schedule = vec![
+        one_shot_entry(Fault::Crash {}, Target::Leader, 20, DurationRange::secs(2)),
+        one_shot_entry(isolate, Target::Leader, 35, DurationRange::secs(4)),
+    ];
+    plan.topology.nodes = 3;
+    plan.workload = Workload {
+        kv: KvLoad {
+            clients: 2,
+            rate: 20,
+            ..KvLoad::default()
+        },
+        tenants: true,
+        ..Workload::default()
+    };
 }
 
 fn configure_black_friday(plan: &mut Plan) {

@@ -168,6 +168,10 @@ pub struct Workload {
     /// processes only.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub status: bool,
+    /// Runs the simulator's workloads `transactions`, `deadlines`, `backlog` and `experiments`,
+    /// and its REST watchers. Real processes only.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub tenants: bool,
 }
 
 /// The key-value workload.
@@ -572,6 +576,11 @@ impl Plan {
             .map_or(!self.application.is_empty(), |runtime| {
                 runtime == Runtime::Cri
             })
+    }
+
+    /// Returns whether no part of the plan deletes the pods of a ReplicaSet.
+    pub fn leaves_deletions_to_controllers(&self) -> bool {
+        self.application.is_empty() && self.workload.deployment.is_none_or(|d| d.disturb == 0)
     }
 
     /// Returns whether the plan requests no faults.

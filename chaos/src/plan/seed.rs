@@ -67,6 +67,7 @@ fn random_workload(rng: &mut PlanRng) -> Workload {
         mounts: false,
         rollouts: false,
         status: false,
+        tenants: false,
         kv: KvLoad {
             clients: 4 + u16_below(rng, 20),
             keys: 1 + u32::from(u16_below(rng, 40)),

@@ -129,6 +129,11 @@ impl Plan {
             || "workload.rollouts".into(),
             || "requires at least one node, but topology.nodes is 0".into(),
         )?;
+        require(
+            !self.workload.tenants || self.topology.nodes > 1,
+            || "workload.tenants".into(),
+            || "requires at least two nodes, because it drains one".into(),
+        )?;
         let has_nodes_without_deployment =
             self.topology.nodes > 0 && self.workload.deployment.is_none();
         require(

@@ -7,6 +7,7 @@
 //! - `cluster`: starts and stops the servers and nodes.
 //! - `net`, `disk`, `dependencies`: the network, disks and outside dependencies that faults act on.
 //! - `users`: runs the clients of the checks `service` and `honest-status`.
+//! - `tenants`: runs some of the simulator's workloads.
 //! - `inject`: injects, proves and heals each fault.
 //! - `application`: deploys the user's application, and runs the faults and probes on it.
 //! - `monitor`: polls the members' Raft status.
@@ -29,6 +30,7 @@ pub(crate) mod progress;
 mod session;
 mod system;
 mod target;
+mod tenants;
 mod user_command;
 mod users;
 

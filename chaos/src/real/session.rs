@@ -24,6 +24,7 @@ use super::monitor::{self, MemberMonitor};
 use super::net::Net;
 use super::system::run_scope::RunScope;
 use super::system::watchdog::Watchdog;
+use super::tenants::Tenants;
 use super::user_command::UserEnv;
 use super::users::Users;
 use super::{RunOptions, progress};
@@ -131,6 +132,9 @@ pub(crate) async fn run(
                 .schedule
                 .iter()
                 .any(|e| matches!(e.fault, Fault::Overload { .. })),
+        deletions_are_known: command.is_empty()
+            && config.earlier_binary.is_none()
+            && plan.leaves_deletions_to_controllers(),
         ..Header::default()
     };
     let recorder = Recorder::with_file(&out_dir, header)
@@ -215,6 +219,8 @@ async fn run_plan(
         async move { observer.watch().await }
     });
     let users = Box::pin(Users::start(plan, &cluster, run)).await?;
+    let tenants = plan.workload.tenants.then(|| Tenants::start(&cluster, run));
+    let tenants = tenants.transpose()?;
     let begin = run.now();
     let injector = Injector::new(
         cluster,
@@ -249,7 +255,10 @@ async fn run_plan(
     ))
     .await?;
     injector.users.finish().await?;
-    let settle_period = if pods.is_some() || plan.workload.rollouts {
+    if let Some(tenants) = tenants {
+        tenants.finish().await?;
+    }
+    let settle_period = if pods.is_some() || plan.workload.rollouts || plan.workload.tenants {
         POD_SETTLE_PERIOD
     } else {
         SETTLE_PERIOD

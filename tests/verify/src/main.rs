@@ -136,6 +136,10 @@ const RELEASE_STEPS: &[(&str, Step)] = &[
         ]),
     ),
     (
+        "real workloads",
+        Step::ReleaseBuild(&["chaos", "real", "--plan", "tenants"]),
+    ),
+    (
         "sick servers",
         Step::ReleaseBuild(&["chaos", "matrix", "--out", "target/chaos-matrix"]),
     ),

@@ -4,8 +4,8 @@
 //! No pod is in a terminal phase while one of its containers runs, because controllers take that
 //! phase as proof that the pod's volumes and identity are free.
 //!
-//! Only simulations are checked. In real-process mode, a user's command may force-delete pods, and
-//! agents may run an earlier version.
+//! A run with real processes is not checked if a client may have force-deleted pods, or if agents
+//! ran an earlier version.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -25,7 +25,7 @@ const PHASE_REPORT_TIMEOUT: Nanos = 10 * SECOND;
 /// Runs the check `K27`.
 pub fn check(history: &History) -> Outcome {
     let mut tally = Tally::default();
-    if history.header.mode != "real" {
+    if history.header.mode != "real" || history.header.deletions_are_known {
         let times = RevisionTimes::new(history);
         let changes = object_changes(history, PODS_PREFIX);
         check_deleted_pods(history, &changes, &times, &mut tally);

@@ -2,7 +2,8 @@
 //!
 //! This covers a Deployment's ReplicaSet with desired replicas, a CronJob's running Job, and a pod
 //! of a ReplicaSet that had no surplus in any state that the controller may have cached. Controller
-//! writes are recognized by being fenced with a leader term.
+//! writes are recognized by being fenced with a leader term. Real-process mode cannot see that, so
+//! it is checked only if no client deletes such objects.
 
 use serde_json::Value;
 
@@ -22,10 +23,11 @@ pub fn check(history: &History) -> Outcome {
     let objects = ObjectHistory::new(history, "/registry/");
     let pods = ObjectHistory::new(history, PODS_PREFIX);
     for change in object_changes(history, "/registry/") {
-        let by_controller = history
-            .fenced_writes
-            .binary_search_by_key(&change.revision, |write| write.revision)
-            .is_ok();
+        let by_controller = history.header.deletions_are_known
+            || history
+                .fenced_writes
+                .binary_search_by_key(&change.revision, |write| write.revision)
+                .is_ok();
         let Some(object) = change.as_delete().filter(|_| by_controller) else {
             continue;
         };

@@ -368,7 +368,7 @@ impl LocalCluster {
             flag("listen-api", api),
         ]);
         flags.extend(
-            plan.has_real_containers()
+            (plan.has_real_containers() || plan.workload.tenants)
                 .then(|| "--enable-experiments".to_owned()),
         );
         if self.is_witness(index) {
@@ -596,15 +596,22 @@ impl LocalCluster {
 
     /// Returns an administrator's API client that knows every server.
     pub(crate) fn api_client(&self) -> Result<kontiki_client::Client> {
+        Ok(kontiki_client::Client::new(
+            &self.api_config()?,
+            self.env.clone(),
+        )?)
+    }
+
+    /// Returns the URLs of all API servers, and the administrator's current credentials.
+    pub(crate) fn api_config(&self) -> Result<kontiki_client::ApiConfig> {
         let admin = self.credentials.for_listener(Listener::API);
-        let config = kontiki_client::ApiConfig {
+        Ok(kontiki_client::ApiConfig {
             endpoints: self.api_urls(),
             ca_pem: std::fs::read(&admin.ca)?,
             cert_pem: std::fs::read(&admin.cert)?,
             key_pem: std::fs::read(&admin.key)?,
             transport: None,
-        };
-        Ok(kontiki_client::Client::new(&config, self.env.clone())?)
+        })
     }
 
     /// Returns one lazily connected API channel per server.

@@ -128,7 +128,10 @@ pub fn start(seed: u64, knobs: Knobs, net: &Arc<Net>, load: &Arc<Load>) -> Clien
                     session,
                     rng,
                     load: Arc::clone(load),
-                    trace: Arc::clone(net.trace()),
+                    now: {
+                        let trace = Arc::clone(net.trace());
+                        Box::new(move || trace.now())
+                    },
                 }
                 .run(),
             )

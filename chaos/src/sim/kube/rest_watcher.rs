@@ -19,9 +19,8 @@ use tower::ServiceExt as _;
 
 use super::load_state::Load;
 use crate::check::kube::{array_at, namespaced_name, str_at};
-use crate::history::{ApiFrame, ApiWatchRecord, Record};
+use crate::history::{ApiFrame, ApiWatchRecord, Nanos, Record};
 use crate::sim::runtime::rng::RngStream;
-use crate::sim::runtime::trace::Trace;
 
 /// The probability that the connection is cut after a new event, in parts per million.
 const DISCONNECT_PPM: u32 = 300_000;
@@ -40,8 +39,8 @@ pub struct RestWatcher {
     pub rng: RngStream,
     /// Provides the recorder and the stop signal.
     pub load: Arc<Load>,
-    /// Provides the simulated time.
-    pub trace: Arc<Trace>,
+    /// Returns the time on the history's clock.
+    pub now: Box<dyn Fn() -> Nanos + Send + Sync>,
 }
 
 /// The position from which the client resumes.
@@ -115,7 +114,7 @@ impl RestWatcher {
             session: self.session,
             rest: true,
             member,
-            at: self.trace.now(),
+            at: (self.now)(),
             frame,
         }));
     }

@@ -286,6 +286,7 @@ fn reject_real_only_features(plan: &Plan) -> Result<(), PlanError> {
         Some(index) => format!("schedule[{index}].when.in-turn"),
         None if plan.workload.rollouts => "workload.rollouts".into(),
         None if plan.workload.status => "workload.status".into(),
+        None if plan.workload.tenants => "workload.tenants".into(),
         None => return Ok(()),
     };
     let reason = "this needs real processes; use `kontiki chaos real`";
@@ -480,7 +481,9 @@ mod tests {
                     converted += 1;
                 }
                 Err(error) => assert!(
-                    error.to_string().starts_with("schedule["),
+                    ["schedule[", "workload."]
+                        .iter()
+                        .any(|field| error.to_string().starts_with(field)),
                     "{name}: {error}"
                 ),
             }
