@@ -8,8 +8,8 @@
 
 mod common;
 mod containment;
-mod slow_webhooks;
 mod node_sessions;
+mod slow_webhooks;
 
 use std::collections::BTreeMap;
 use std::sync::Arc;

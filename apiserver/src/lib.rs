@@ -65,7 +65,6 @@ pub use certificates::signer::{SigningSettings, certificate_with_groups};
 pub use controllers::bootstrap::ServiceNetwork;
 pub use egress::remote::RemoteSettings;
 pub use egress::tls::ClientIdentity;
-pub use egress::webhook_health::WebhookReachability;
 pub use error::StartError;
 pub use filters::flow_control::controller::FlowControlSettings;
 pub use grpc::proto_files::{ProtoFile, proto_files};

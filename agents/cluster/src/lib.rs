@@ -4,6 +4,7 @@
 //! Each module imports only modules that are listed before it.
 //!
 //! - `host`: this machine's name, addresses and files.
+//! - `telemetry`: logging and trace export.
 //! - `pki`: CAs, certificates and join tokens.
 //! - `client`: kubeconfigs, and clients of the Kubernetes API, the store and the Machines service.
 //! - `backup`: saves and restores snapshots of the store.
@@ -22,7 +23,6 @@
 //! - `why`: explains the cluster's decisions.
 //! - `history`: `kontiki history`, `diff`, `get` and `undo`.
 //! - `apply`, `proto_export`: `kontiki apply` and `kontiki proto export`.
-//! - `telemetry`: logging and trace export.
 
 pub mod agent;
 pub mod apply;

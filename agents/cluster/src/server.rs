@@ -34,7 +34,7 @@ use crate::config::check::load_static_tokens;
 use crate::config::server::ServerArgs;
 use crate::config::tls::TlsArgs;
 use crate::fitness::local::{Collector, ServerParts, announce_shutdown};
-use crate::fitness::{Monitor, Verdict, write_guard};
+use crate::fitness::{Monitor, OverrunWatch, Verdict, write_guard};
 use crate::host::files::read_file;
 use crate::lifecycle::installed::InstalledServer;
 use crate::lifecycle::tasks::ServerLifecycle;
@@ -104,7 +104,7 @@ async fn run_member(args: ServerArgs, installed: Option<InstalledServer>) -> Res
         &store_runtime.handle,
         collector.initial_state(&security.key_names()),
     )?;
-    let run_member = async {
+    let member = async {
         let format_ready = wait_for_format(&args, &store).await;
         if !matches!(format_ready, Ok(true)) {
             monitor.shut_down_with(store).await;
@@ -132,7 +132,7 @@ async fn run_member(args: ServerArgs, installed: Option<InstalledServer>) -> Res
         }
     };
     tokio::select! {
-        outcome = Box::pin(run_member) => outcome,
+        outcome = Box::pin(member) => outcome,
         error = monitor.pulse() => Err(error),
     }
 }
@@ -175,33 +175,20 @@ async fn serve(
     });
     let liveness = Arc::new(Liveness::new(env.clone()));
     let client = lifecycle.client_config();
-    let root_ca = String::from_utf8(read_file(&args.tls.ca)?)
-        .context("the CA certificate in --ca is not valid PEM")?;
-    let settings = Settings {
-        root_ca_pem: root_ca,
-        node_grace_period: args.node_monitor.node_monitor_grace_period,
-        is_sandbox: args.sandbox,
-        ..Settings::default()
-    };
     let metrics = Arc::new(Metrics::default());
     let problem_counts = ProblemCounts::default();
     let extra_metrics = extra_metrics(&metrics, &collector, problem_counts.clone());
     let local_server = LocalServer::default();
     let local_client = with_local_server(client.clone(), local_server.clone());
-    let caches = Caches::new(&local_client, env.clone(), metrics, settings)?;
-    caches
-        .snapshot()
-        .devices
-        .set_selector_compiler(kontiki_apiserver::device_selector);
-    if crate::telemetry::env_var(FAULT_INJECTION_VARIABLE).as_deref() == Some("1") {
-        caches.containment.enable_fault_injection();
-    }
+    let caches = new_caches(args, &local_client, env.clone(), metrics)?;
+    let overruns = OverrunWatch::open(caches.containment.clone(), &args.member.data_dir);
+    monitor.update(|state| state.overruns = Some(overruns));
     let autoscaling = Arc::new(AutoscalerState::default());
     args.node_groups.apply(&autoscaling)?;
     let sessions = session::service(SessionConfig {
         caches: caches.clone(),
         leadership: confirmed_leadership,
-        is_fit: watch::channel(true).1,
+        is_fit: watch_state(&store, monitor, |_, verdict| verdict.unfit_reason.is_none()),
         liveness: liveness.clone(),
         autoscaling: autoscaling.clone(),
         heartbeat_interval: args.node_monitor.node_heartbeat_interval,
@@ -244,7 +231,7 @@ async fn serve(
         caches: caches.clone(),
         leadership,
         liveness,
-        autoscaling,
+        autoscaling: autoscaling.clone(),
         workers: CONTROLLER_WORKERS,
         max_experiment_pods: args
             .enable_experiments
@@ -259,6 +246,7 @@ async fn serve(
     let parts = ServerParts {
         api: &api,
         caches: &caches,
+        autoscaling: &autoscaling,
     };
     let outcome = tokio::select! {
         () = collector.run(monitor, lifecycle.subscribe_client_config(), Some(parts)) => Ok(()),
@@ -288,6 +276,31 @@ async fn serve(
     api.shutdown().await;
     monitor.shut_down_with(store).await;
     outcome
+}
+
+fn new_caches(
+    args: &ServerArgs,
+    client: &ClientConfig,
+    env: Arc<dyn Env>,
+    metrics: Arc<Metrics>,
+) -> Result<Arc<Caches>> {
+    let root_ca = String::from_utf8(read_file(&args.tls.ca)?)
+        .context("the CA certificate in --ca is not valid PEM")?;
+    let settings = Settings {
+        root_ca_pem: root_ca,
+        node_grace_period: args.node_monitor.node_monitor_grace_period,
+        is_sandbox: args.sandbox,
+        ..Settings::default()
+    };
+    let caches = Caches::new(client, env, metrics, settings)?;
+    caches
+        .snapshot()
+        .devices
+        .set_selector_compiler(kontiki_apiserver::device_selector);
+    if crate::telemetry::env_var(FAULT_INJECTION_VARIABLE).as_deref() == Some("1") {
+        caches.containment.enable_fault_injection();
+    }
+    Ok(caches)
 }
 
 /// Returns the function that appends the metrics of everything but the API server to `/metrics`.

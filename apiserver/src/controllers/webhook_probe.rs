@@ -14,7 +14,7 @@ use crate::egress::webhook_health::{admission_webhook_name, conversion_webhook_n
 use crate::egress::{Egress, is_same_server};
 
 const PROBE_INTERVAL: Duration = Duration::from_secs(3);
-const CONNECT_TIMEOUT: Duration = Duration::from_secs(3);
+const CONNECT_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// Probes the webhooks until the server stops. A sandbox connects to none.
 pub(crate) async fn run(

@@ -1,6 +1,6 @@
 //! Which admission and conversion webhooks this server cannot reach, and which fail their calls.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 use std::fmt::Display;
 use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
@@ -13,14 +13,6 @@ use kontiki_registry::resource_type::ResourceType;
 /// How long a failed call is reported if no other call follows. Only a client's request can show
 /// that the webhook answers again.
 const FAILED_CALL_TTL: Duration = Duration::from_secs(15);
-
-/// The results of connecting to the registered webhooks, which do not depend on a server's traffic.
-/// A webhook has the same name on every server. One that has not been probed is in neither set.
-#[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct WebhookReachability {
-    pub reachable: BTreeSet<String>,
-    pub unreachable: BTreeSet<String>,
-}
 
 /// Two configurations may use the same name, so this includes the address.
 pub(crate) fn admission_webhook_name(name: &str, endpoint: &ClientConfig) -> String {
@@ -70,34 +62,30 @@ impl WebhookHealth {
         state.probes = probes;
     }
 
-    pub(crate) fn reachability(&self) -> WebhookReachability {
-        let mut result = WebhookReachability::default();
-        for (name, error) in &self.lock().probes {
-            match error {
-                None => result.reachable.insert(name.clone()),
-                Some(_) => result.unreachable.insert(name.clone()),
-            };
-        }
-        result
+    /// Returns the webhooks whose last probe has failed, by a name that is the same on every server.
+    pub(crate) fn unreachable(&self) -> BTreeMap<String, Problem> {
+        let to_problem = |(name, error): (&String, &Option<String>)| {
+            let description = format!("cannot reach the {name}: {}", error.as_ref()?);
+            Some((name.clone(), problem(description)))
+        };
+        self.lock().probes.iter().filter_map(to_problem).collect()
     }
 
+    /// Returns the reachable webhooks whose last call has failed.
     pub(crate) fn problems(&self, now: MonoTime) -> Vec<Problem> {
         let state = self.lock();
-        let mut failures = BTreeMap::new();
-        for (name, (error, at)) in &state.failed_calls {
-            if now.since(*at) < FAILED_CALL_TTL {
-                failures.insert(name, format!("cannot call the {name}: {error}"));
-            }
-        }
-        for (name, error) in &state.probes {
-            if let Some(error) = error {
-                failures.insert(name, format!("cannot reach the {name}: {error}"));
-            }
-        }
-        let remedy = "check the webhook and the network path to it, or delete its configuration";
-        let problem = |description| Problem::new("webhook", description, remedy);
-        failures.into_values().map(problem).collect()
+        let is_reachable = |name| state.probes.get(name).is_none_or(Option::is_none);
+        let calls = state.failed_calls.iter();
+        calls
+            .filter(|(name, (_, at))| now.since(*at) < FAILED_CALL_TTL && is_reachable(*name))
+            .map(|(name, (error, _))| problem(format!("cannot call the {name}: {error}")))
+            .collect()
     }
+}
+
+fn problem(description: String) -> Problem {
+    let remedy = "check the webhook and the network path to it, or delete its configuration";
+    Problem::new("webhook", description, remedy)
 }
 
 #[cfg(test)]
@@ -114,7 +102,7 @@ mod tests {
             health.problems(start)[0].description,
             "cannot call the w: nonsense"
         );
-        assert!(health.reachability().unreachable.is_empty());
+        assert!(health.unreachable().is_empty());
         assert_eq!(health.problems(start.plus(FAILED_CALL_TTL)), []);
         health.record_call("w".into(), &Ok::<_, &str>(()), start);
         assert_eq!(health.problems(start), []);

@@ -1,5 +1,6 @@
 //! Starts an API server, and controls it while it runs.
 
+use std::collections::BTreeMap;
 use std::net::SocketAddr;
 use std::sync::Arc;
 
@@ -18,7 +19,6 @@ use super::tls::TlsConfig;
 use super::{tasks, tls};
 use crate::certificates::signer::SigningSettings;
 use crate::egress::tls::{ClientIdentity, node_connector};
-use crate::egress::webhook_health::WebhookReachability;
 use crate::error::StartError;
 use crate::filters::chain::{HandlerChain, Peer};
 use crate::request::memory_budget::{MemoryAllowance, MemoryUsage};
@@ -90,9 +90,10 @@ impl ApiHandle {
         problems
     }
 
-    /// Returns which admission and conversion webhooks this server can connect to.
-    pub fn webhook_reachability(&self) -> WebhookReachability {
-        self.parts.egress.webhook_health.reachability()
+    /// Returns the admission and conversion webhooks that this server cannot connect to, by a name
+    /// that is the same on every server. [`Self::problems`] leaves them out.
+    pub fn unreachable_webhooks(&self) -> BTreeMap<String, Problem> {
+        self.parts.egress.webhook_health.unreachable()
     }
 
     /// Returns the connector for clients in this process.

@@ -215,14 +215,13 @@ async fn server_knows_which_webhooks_it_reaches_without_traffic() {
     let address = format!("localhost:{}", closed_port.local_addr().unwrap().port());
     let closed = json!({"url": format!("https://{address}"), "caBundle": backend.ca_bundle()});
     register_webhooks(&server, &closed, &backend.client_config("")).await;
-    let reachability = || server.handle.webhook_reachability();
-    eventually("both webhooks are probed", async || {
-        reachability().reachable == ["conversion webhook of things.example.com".into()].into()
+    let unreachable = || -> Vec<_> { server.handle.unreachable_webhooks().into_keys().collect() };
+    eventually("the webhooks are probed", async || {
+        !unreachable().is_empty()
     })
     .await;
     let name = format!("admission webhook w.example.com at {address}");
-    assert_eq!(reachability().unreachable, [name].into());
-    wait_for_causes(&server, &["webhook"]).await;
+    assert_eq!(unreachable(), [name]);
 
     let listener = closed_port.listen(8).unwrap();
     let backend_address = backend.remote_settings().url.replace("https://", "");
@@ -233,7 +232,9 @@ async fn server_knows_which_webhooks_it_reaches_without_traffic() {
             let _ = tokio::io::copy_bidirectional(&mut client, &mut backend).await;
         }
     });
-    wait_for_causes(&server, &[]).await;
-    assert_eq!(reachability().reachable.len(), 2);
+    eventually("the webhook is reachable", async || {
+        unreachable().is_empty()
+    })
+    .await;
     assert_eq!(backend.take_requests(), [] as [Value; 0]);
 }

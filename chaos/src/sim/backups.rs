@@ -13,6 +13,7 @@ use std::time::Duration;
 use anyhow::{Context as _, Result, ensure};
 use kontiki_base::env::{Env, WallMs};
 use kontiki_proto::store::Vitals;
+use kontiki_store::raft::VitalsHandler;
 use kontiki_store::service::Service;
 use kontiki_store::snapshot::changes::{Replayed, RestorePoint, replay};
 use kontiki_store::snapshot::export::SnapshotSource;
@@ -109,13 +110,8 @@ impl SimBackups {
 
     /// Takes a member's backups. Never returns.
     pub async fn run_member(self: Arc<Self>, node: NodeId, store: Arc<Service>) {
-        let env = store.env.clone();
-        store.membership.set_vitals_source(Box::new(move || {
-            Some(Vitals {
-                now_ms: env.now_wall().0,
-                ..Vitals::default()
-            })
-        }));
+        let clock = ClockVitals(store.env.clone());
+        store.membership.set_vitals_handler(Arc::new(clock));
         if let Err(error) = write_foreign_snapshot(&self.scratch.join(FOREIGN_DIR), &store) {
             self.observed().violations.push(format!("{error:#}"));
         }
@@ -381,4 +377,18 @@ fn compare(restored: &BTreeMap<String, String>, changes: &[Change], revision: i6
         );
     }
     Ok(())
+}
+
+/// Reports a member's clock, which backups compare with those of the other members.
+struct ClockVitals(Arc<dyn Env>);
+
+impl VitalsHandler for ClockVitals {
+    fn local(&self) -> Option<Vitals> {
+        Some(Vitals {
+            now_ms: self.0.now_wall().0,
+            ..Vitals::default()
+        })
+    }
+
+    fn receive(&self, _: Vitals) {}
 }

@@ -8,8 +8,7 @@ use anyhow::{Context as _, Result};
 use clap::{ArgAction, ArgGroup, Args};
 use kontiki_apiserver::{
     AuditLogMode, AuditLogSettings, AuditSettings, AuditWebhookSettings, FlowControlSettings,
-    KeyNames,
-    OidcSettings, RemoteSettings, SecurityConfig, SecuritySettings, SigningSettings,
+    KeyNames, OidcSettings, RemoteSettings, SecurityConfig, SecuritySettings, SigningSettings,
     TokenWebhookSettings,
 };
 use kontiki_base::format;

@@ -6,6 +6,7 @@ use std::sync::{Arc, Weak};
 use std::time::Duration;
 
 use kontiki_agents::Caches;
+use kontiki_agents::autoscale::AutoscalerState;
 use kontiki_apiserver::{ApiHandle, KeyNames};
 use kontiki_base::problem::Problem;
 use kontiki_client::ApiConfig;
@@ -31,6 +32,10 @@ const NOT_READY_DELAY: Duration = Duration::from_secs(10);
 const STORED_DATA_DELAY: Duration = Duration::from_secs(2);
 /// All servers cache the same objects, so they run out of memory at about the same time.
 const MEMORY_DELAY: Duration = Duration::from_secs(2);
+/// Longer than the interval and the timeout of the webhooks' probes.
+const WEBHOOK_DELAY: Duration = Duration::from_secs(4);
+/// The controllers are stuck if no worker has taken a waiting key for this long.
+const MAX_QUEUE_STALL: Duration = Duration::from_secs(10);
 
 /// The parts that every member has, also a witness.
 pub(crate) struct Collector<'a> {
@@ -48,6 +53,7 @@ pub(crate) struct Collector<'a> {
 pub(crate) struct ServerParts<'a> {
     pub(crate) api: &'a ApiHandle,
     pub(crate) caches: &'a Caches,
+    pub(crate) autoscaling: &'a AutoscalerState,
 }
 
 impl Collector<'_> {
@@ -71,7 +77,7 @@ impl Collector<'_> {
                 settings: settings::of_server(self.args, keys),
                 ..pb::Fitness::default()
             },
-            credentials: None,
+            ..LocalState::default()
         }
     }
 
@@ -139,7 +145,9 @@ impl Collector<'_> {
     }
 
     fn problems(&self, server: Option<ServerParts<'_>>) -> Vec<pb::Problem> {
-        let mut problems = Vec::new();
+        let backup = self.backups.iter().filter_map(|backups| backups.problem());
+        let reported = backup.chain(crate::telemetry::problems());
+        let mut problems: Vec<_> = reported.map(problem::reported).collect();
         if self.memory.is_exhausted() {
             let problem = Problem::new(
                 problem::MEMORY,
@@ -153,8 +161,31 @@ impl Collector<'_> {
     }
 }
 
-fn server_problems(ServerParts { api, caches }: ServerParts<'_>) -> Vec<pb::Problem> {
-    let mut problems = Vec::new();
+/// Returns the failures of what the API server calls. Only a webhook that it cannot connect to makes
+/// a server unfit, because all servers probe for that. A failed call shows only on the server that
+/// happened to make it.
+fn dependency_problems(api: &ApiHandle) -> Vec<pb::Problem> {
+    let unreachable = api
+        .unreachable_webhooks()
+        .into_iter()
+        .map(|(name, problem)| about(&name, affecting(problem, Impact::Degraded, WEBHOOK_DELAY)));
+    let others = api.problems().into_iter().map(problem::reported);
+    unreachable.chain(others).collect()
+}
+
+fn server_problems(server: ServerParts<'_>) -> Vec<pb::Problem> {
+    let ServerParts { api, caches, .. } = server;
+    let mut problems = dependency_problems(api);
+    let reported = [caches.containment.problems(), server.autoscaling.problems()];
+    problems.extend(reported.into_iter().flatten().map(problem::reported));
+    if caches.queue.stalled_for() >= MAX_QUEUE_STALL {
+        let problem = Problem::new(
+            problem::CONTROLLERS,
+            "has controllers that make no progress",
+            "check its log",
+        );
+        problems.push(affecting(problem, Impact::CannotLead, Duration::ZERO));
+    }
     if !api.is_ready_except(READINESS_CHECK) {
         problems.push(not_ready("is not ready"));
     }

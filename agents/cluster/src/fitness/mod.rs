@@ -13,6 +13,7 @@
 //! - `reports`: the latest report of each member.
 //! - `probe`: probes the ports of the other members.
 //! - `watchdog`: ends a process that hangs.
+//! - `overruns`: handles a reconcile that never returns.
 //! - `self_check`: the checks that must work while the rest of the server hangs.
 //! - `monitor`: the thread that runs all of the above.
 //! - `local`: collects what the rest of the server knows about itself.
@@ -22,6 +23,7 @@ mod assess;
 mod judge;
 pub(crate) mod local;
 mod monitor;
+mod overruns;
 mod probe;
 pub(crate) mod problem;
 mod reports;
@@ -34,3 +36,4 @@ pub(crate) mod write_guard;
 
 pub(crate) use judge::Verdict;
 pub(crate) use monitor::{LocalState, Monitor};
+pub(crate) use overruns::OverrunWatch;

@@ -24,6 +24,7 @@ use tokio::sync::watch;
 use tokio::time::{sleep, timeout};
 
 use super::judge::{Judge, TransferCooldown, Verdict};
+use super::overruns::OverrunWatch;
 use super::probe::Prober;
 use super::reports::Reports;
 use super::self_check::SelfCheck;
@@ -44,6 +45,8 @@ pub(crate) struct LocalState {
     pub(crate) fitness: pb::Fitness,
     /// The credentials with which to probe the other servers' APIs.
     pub(crate) credentials: Option<Arc<ApiConfig>>,
+    /// `None` until the controllers exist.
+    pub(crate) overruns: Option<OverrunWatch>,
 }
 
 /// The handle of the thread, which stops when this is dropped.
@@ -189,6 +192,9 @@ impl Thread {
             self.publish_report(self_check.run(&raft, self.reports.max_applied_by_peers()));
             let voters = raft.members.iter().filter(|m| !m.learner).count();
             let members = assess::assess(&self.reports.recent(&raft), voters);
+            if let Some(overruns) = self.overruns() {
+                overruns.learn_from(members.iter().filter(|member| member.id != raft.id));
+            }
             let mut verdict = judge.judge(self.store.env.now_mono(), raft.id, &members);
             self.add_certificate_errors(&raft, &mut verdict);
             self.publish_verdict(verdict);
@@ -208,15 +214,23 @@ impl Thread {
         }
     }
 
+    fn overruns(&self) -> Option<OverrunWatch> {
+        self.state.borrow().overruns.clone()
+    }
+
     fn publish_report(&self, problems: Vec<pb::Problem>) {
         let LocalState {
             vitals,
             mut fitness,
+            overruns,
             ..
         } = self.state.borrow().clone();
         fitness.member_id = self.store.status.borrow().id.get();
         fitness.boot_id = self.boot_id;
         fitness.problems.extend(problems);
+        if let Some(overruns) = overruns {
+            overruns.report(&mut fitness);
+        }
         fitness.probes.clone_from(&self.probes.borrow());
         let causes = fitness.problems.iter().map(|p| p.cause.clone()).collect();
         let summary = (causes, fitness.probes.clone());
@@ -309,6 +323,9 @@ impl Thread {
             let Some((successors, problem)) = self.verdict.borrow().successors.clone() else {
                 continue;
             };
+            if self.overruns().is_some_and(|watch| watch.has_unannounced()) {
+                continue;
+            }
             tracing::warn!(
                 "this server {}; transferring leadership",
                 problem.description

@@ -11,6 +11,7 @@ pub(crate) const BEHIND: &str = "behind";
 pub(crate) const CANNOT_REACH_PEERS: &str = "cannot-reach-peers";
 pub(crate) const CLOCK: &str = "clock";
 pub(crate) const CONTROLLERS: &str = "controllers";
+pub(crate) const DISK_FULL: &str = "disk-full";
 pub(crate) const FILE_DESCRIPTORS: &str = "file-descriptors";
 pub(crate) const MEMORY: &str = "memory";
 pub(crate) const NO_LEADER: &str = "no-leader";
@@ -31,14 +32,8 @@ pub(super) const SYMPTOMS: [&str; 7] = [
 ];
 
 /// The causes that explain any of the [`SYMPTOMS`] of the same server.
-pub(super) const ROOT_CAUSES: [&str; 6] = [
-    CLOCK,
-    FILE_DESCRIPTORS,
-    SETTINGS,
-    CONTROLLERS,
-    "disk-full",
-    "stale-data",
-];
+pub(super) const ROOT_CAUSES: [&str; 5] =
+    [CLOCK, FILE_DESCRIPTORS, SETTINGS, CONTROLLERS, DISK_FULL];
 
 /// Returns a problem that is only reported.
 pub(crate) fn reported(problem: Problem) -> pb::Problem {

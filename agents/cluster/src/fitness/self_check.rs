@@ -22,6 +22,8 @@ const NO_LEADER_DELAY: Duration = Duration::from_secs(2);
 /// A server is behind if it lacks entries that a peer had applied this long ago.
 const MAX_LAG: Duration = Duration::from_secs(2);
 const LAG_DELAY: Duration = Duration::from_secs(1);
+/// Members measure their free space once a second.
+const DISK_FULL_DELAY: Duration = Duration::from_secs(2);
 /// A process at its limit frees and takes descriptors all the time, so a failure counts this long.
 const DESCRIPTOR_SHORTAGE_PERIOD: Duration = Duration::from_secs(3);
 
@@ -59,7 +61,14 @@ impl SelfCheck {
             self.check_lag(now, raft, applied_by_peers),
             self.check_descriptors(now),
         ];
-        problems.into_iter().flatten().collect()
+        let of_store = self.store.problems().into_iter().map(|problem| {
+            if problem.cause == problem::DISK_FULL {
+                affecting(problem, Impact::Degraded, DISK_FULL_DELAY)
+            } else {
+                problem::reported(problem)
+            }
+        });
+        problems.into_iter().flatten().chain(of_store).collect()
     }
 
     fn check_stalls(&mut self, elapsed: Duration) -> Option<pb::Problem> {

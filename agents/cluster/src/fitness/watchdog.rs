@@ -59,6 +59,7 @@ impl Stall {
 /// which could wait for the threads that hang.
 pub(super) fn abort(reason: &str) -> ! {
     tracing::error!("{reason}; aborting, so that the server is restarted");
+    crate::telemetry::flush();
     std::process::abort()
 }
 
