@@ -8,7 +8,7 @@ use anyhow::{Context as _, Result};
 use bytes::Bytes;
 use serde_json::{Value, json};
 use tokio::sync::watch;
-use tokio::task::JoinSet;
+use tokio::task::{JoinError, JoinSet};
 
 use super::deployment::{service_manifest, workload_manifest};
 use super::kv::RunContext;
@@ -30,11 +30,12 @@ pub const WEBHOOK_TIMEOUT: Nanos = 10 * SECOND;
 const PLAIN_NAMESPACE: &str = "chaos-rollouts";
 
 const ROLLOUT_INTERVAL: Duration = Duration::from_secs(1);
+const WEBHOOK_ROLLOUT_INTERVAL: Duration = Duration::from_secs(5);
 
-/// Each namespace with a webhook gets one rollout in this many intervals.
-const WEBHOOK_ROLLOUT_INTERVALS: u64 = 4;
+/// How much longer than its interval a rollout waits for the earlier ones.
+const MAX_EXTRA_PAUSE: Duration = Duration::from_secs(3);
 
-const MIN_POLL_INTERVAL: Duration = Duration::from_millis(100);
+const MIN_POLL_INTERVAL: Duration = Duration::from_millis(200);
 const MAX_POLL_INTERVAL: Duration = Duration::from_millis(500);
 
 /// For how long the creation of a namespace, or a deletion, is repeated.
@@ -54,7 +55,6 @@ pub async fn create_namespace(api: &ClusterClient, name: &str) -> Result<()> {
 pub struct RolloutClient {
     run: Arc<RunContext>,
     api: ClusterClient,
-    has_webhooks: bool,
     /// The latest start of a rollout that succeeded, for each namespace.
     last_success: watch::Sender<Vec<(&'static str, Nanos)>>,
 }
@@ -75,7 +75,6 @@ impl RolloutClient {
         Ok(Self {
             run,
             api,
-            has_webhooks,
             last_success: watch::Sender::new(namespaces.into_iter().map(|n| (n, 0)).collect()),
         })
     }
@@ -88,29 +87,48 @@ impl RolloutClient {
             .all(|(_, last)| *last > at)
     }
 
-    /// Starts rollouts until `stop` completes, and then waits for the remaining ones.
+    /// Starts rollouts until `stop` is set, and then waits for the remaining ones.
     ///
     /// # Errors
     /// Fails if a rollout panics.
-    pub async fn run_until(self: Arc<Self>, stop: impl Future<Output = ()>) -> Result<()> {
-        let mut stop = std::pin::pin!(stop);
+    pub async fn run_until(self: Arc<Self>, stop: watch::Receiver<bool>) -> Result<()> {
+        let namespaces = self.last_success.borrow().clone();
+        let loops = namespaces
+            .iter()
+            .map(|(namespace, _)| self.keep_rolling_out(namespace, stop.clone()));
+        futures::future::try_join_all(loops).await.map(drop)
+    }
+
+    /// Slows down while rollouts are slow, so that the client does not overload a small machine.
+    async fn keep_rolling_out(
+        self: &Arc<Self>,
+        namespace: &'static str,
+        mut stop: watch::Receiver<bool>,
+    ) -> Result<()> {
+        let interval = match namespace {
+            PLAIN_NAMESPACE => ROLLOUT_INTERVAL,
+            _ => WEBHOOK_ROLLOUT_INTERVAL,
+        };
         let mut rollouts = JoinSet::new();
-        for number in 0.. {
-            let with_webhook = match number % WEBHOOK_ROLLOUT_INTERVALS {
-                0 => Some(OPTIONAL_WEBHOOK_NAMESPACE),
-                2 => Some(REQUIRED_WEBHOOK_NAMESPACE),
-                _ => None,
-            };
-            let with_webhook = with_webhook.filter(|_| self.has_webhooks);
-            for namespace in with_webhook.into_iter().chain([PLAIN_NAMESPACE]) {
-                rollouts.spawn(self.clone().roll_out(namespace, format!("app-{number}")));
-            }
+        for number in 0_u64.. {
             while let Some(finished) = rollouts.try_join_next() {
                 finished.context("a rollout panicked")?;
             }
+            rollouts.spawn(self.clone().roll_out(namespace, format!("app-{number}")));
+            let pause = async {
+                self.run.env.sleep(interval).await;
+                let all_finished = async {
+                    while let Some(finished) = rollouts.join_next().await {
+                        finished?;
+                    }
+                    Ok::<_, JoinError>(())
+                };
+                let waited = tokio::time::timeout(MAX_EXTRA_PAUSE, all_finished).await;
+                waited.unwrap_or(Ok(()))
+            };
             tokio::select! {
-                () = &mut stop => break,
-                () = self.run.env.sleep(ROLLOUT_INTERVAL) => {}
+                _ = stop.wait_for(|stop| *stop) => break,
+                finished = pause => finished.context("a rollout panicked")?,
             }
         }
         while let Some(finished) = rollouts.join_next().await {

@@ -18,7 +18,7 @@ const PROBLEMS_GAUGE: &str = "kontiki_problems";
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(6);
 
-/// The metrics page is large, so it is scraped less often, unless it showed a problem.
+/// The metrics page is large, so it is scraped less often.
 const SCRAPE_INTERVAL: Nanos = 3_000_000_000;
 
 #[derive(Deserialize)]
@@ -60,7 +60,7 @@ impl StatusClient {
         loop {
             let at = self.run.now();
             let sample = self.sample(at, at >= next_scrape).await;
-            if at >= next_scrape && sample.alerts.is_empty() {
+            if at >= next_scrape {
                 next_scrape = at + SCRAPE_INTERVAL;
             }
             if sample.is_clean() {

@@ -160,7 +160,7 @@ pub struct Workload {
     /// Simulation only; cannot be combined with `deployment`.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub mounts: bool,
-    /// Creates a Deployment and a Service every second and waits for a ready endpoint, for the
+    /// Keeps creating a Deployment with a Service and waiting for a ready endpoint, for the
     /// check `service`. Real processes only.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub rollouts: bool,

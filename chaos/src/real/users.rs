@@ -59,9 +59,7 @@ impl Users {
                 .context("the steady pods did not start before any fault was injected")?;
             let has_webhooks = cluster.dependencies.has(Dependency::AdmissionWebhook);
             let client = Arc::new(RolloutClient::new(run.clone(), api, has_webhooks).await?);
-            let mut stopped = stopped.subscribe();
-            let stop = async move { drop(stopped.wait_for(|stopped| *stopped).await) };
-            tasks.spawn(client.clone().run_until(stop));
+            tasks.spawn(client.clone().run_until(stopped.subscribe()));
             rollouts = Some(client);
         }
         let mut statuses = Vec::new();

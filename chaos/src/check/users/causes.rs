@@ -35,6 +35,13 @@ const fn dependency(fault: &'static str, causes: &'static [&'static str]) -> Dia
 
 const DOWN: &[&str] = &["unreachable"];
 const SILENT: &[&str] = &["api-unreachable", "behind"];
+/// The default backup location is on the server's own disk.
+const CANNOT_WRITE: &[&str] = &[
+    "behind",
+    "backup",
+    "backup-failing",
+    "backup-location-unavailable",
+];
 
 /// The first row that matches applies. Status need not report a fault that has no row, and may give
 /// any cause for it, but must not blame another machine.
@@ -51,21 +58,21 @@ const DIAGNOSES: &[Diagnosis] = &[
     server("port-block/peer/out", &["cannot-reach-peers"], &["behind"]),
     server("port-block/peer/both", &["unreachable", "cannot-reach-peers"], &["behind"]),
     server("hang", &["api-unreachable"], &["controllers"]),
-    server("fd-exhaustion", &["file-descriptors"], &["unreachable", "api-unreachable", "cannot-reach-peers", "backup", "behind"]),
+    server("fd-exhaustion", &["file-descriptors"], &["unreachable", "api-unreachable", "cannot-reach-peers", "behind", "backup", "backup-failing", "backup-location-unavailable"]),
     server("memory-limit", &["memory"], &[]),
-    server("disk-fill", &["disk-full"], &["behind", "backup"]),
-    server("disk-full", &["disk-full"], &["behind", "backup"]),
+    server("disk-fill", &["disk-full"], CANNOT_WRITE),
+    server("disk-full", &["disk-full"], CANNOT_WRITE),
     server("disk-slow", &["slow-disk"], &["behind"]),
-    server("disk-stall", &["slow-disk"], &["behind", "backup"]),
+    server("disk-stall", &["slow-disk"], CANNOT_WRITE),
     Diagnosis { harmless: &["small"], ..server("clock-jump", &["clock"], &["certificate"]) },
     server("other-settings", &["settings"], &["controllers"]),
-    server("stale-data", &["stale-data", "rolled-back"], &["behind"]),
-    server("reconcile-bug", &["reconcile", "quarantine"], &["controllers"]),
+    server("stale-data", &["rolled-back"], &["behind"]),
+    server("reconcile-bug", &["quarantine"], &["controllers"]),
     server("node-freeze", &["node"], &[]),
     server("agent-crash", &["node"], &[]),
     dependency("dependency/admission-webhook", &["webhook"]),
     dependency("dependency/conversion-webhook", &["webhook"]),
-    dependency("dependency/aggregated-api", &["aggregated-api", "webhook"]),
+    dependency("dependency/aggregated-api", &["aggregated-api"]),
     dependency("dependency/kms", &["kms"]),
     dependency("dependency/oidc", &["oidc"]),
     dependency("dependency/audit-log", &["audit-log"]),
@@ -73,7 +80,7 @@ const DIAGNOSES: &[Diagnosis] = &[
     Diagnosis { harmless: &["slow", "nonsense"], ..dependency("dependency/audit-webhook", &["audit-webhook"]) },
     dependency("dependency/stderr", &["log"]),
     dependency("dependency/otlp", &["otlp"]),
-    dependency("dependency/backup-directory", &["backup"]),
+    dependency("dependency/backup-directory", &["backup", "backup-failing", "backup-location-unavailable"]),
     dependency("dependency/autoscaler-provider", &["autoscaler-provider"]),
 ];
 
