@@ -263,7 +263,7 @@ fn invalid_failover_annotation_records_warning() {
     }
 }
 
-/// A Deployment with a pod on each node, and the time of each node's last heartbeat.
+/// A Deployment with pods on every node, and the time of each node's last heartbeat.
 struct Outage {
     cluster: Cluster,
     now_ms: u64,
@@ -272,10 +272,11 @@ struct Outage {
 
 impl Outage {
     const NODES: [&str; 3] = ["n0", "n1", "n2"];
+    const REPLICAS: u32 = 15;
 
     fn new() -> Self {
         let mut cluster = Cluster::new(1);
-        cluster.apply(deployment(3, json!(1), json!(0), "v1"));
+        cluster.apply(deployment(Self::REPLICAS, json!(1), json!(0), "v1"));
         cluster.settle(|_| true, |_| {});
         let outage = Self {
             cluster,
@@ -321,13 +322,15 @@ impl Outage {
             .map(|pod| pod["spec"]["nodeName"].as_str().unwrap())
             .collect();
         nodes.sort_unstable();
+        nodes.dedup();
         nodes
     }
 
     #[track_caller]
     fn assert_pods_are_untouched(&self) {
-        assert_eq!(self.nodes_with_ready_pods(), Self::NODES);
-        assert_eq!(self.cluster.pods().count(), 3);
+        let pods = self.cluster.pods();
+        let untouched: Vec<_> = pods.map(|pod| is_active(pod) && is_ready(pod)).collect();
+        assert_eq!(untouched, [true; Self::REPLICAS as usize]);
     }
 }
 
