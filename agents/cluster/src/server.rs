@@ -35,6 +35,7 @@ use crate::config::server::ServerArgs;
 use crate::config::tls::TlsArgs;
 use crate::fitness::local::{Collector, ServerParts, announce_shutdown};
 use crate::fitness::{Monitor, OverrunWatch, Verdict, write_guard};
+use crate::host::address::sort_local_first;
 use crate::host::files::read_file;
 use crate::lifecycle::installed::InstalledServer;
 use crate::lifecycle::tasks::ServerLifecycle;
@@ -64,6 +65,8 @@ pub fn run(args: ServerArgs) -> LocalBoxFuture<'static, Result<()>> {
 async fn run_server(mut args: ServerArgs) -> Result<()> {
     args.node_monitor.validate()?;
     let installed = InstalledServer::open(&mut args)?;
+    // This may wait for DNS, so it comes before the watchdog starts.
+    args.api_servers = sort_local_first(args.api_servers, args.listen_api);
     let supersession = installed.as_ref().map(|server| server.supersession.clone());
     supersession::run_until_superseded(supersession, Box::pin(run_member(args, installed))).await
 }
@@ -249,7 +252,7 @@ async fn serve(
         autoscaling: &autoscaling,
     };
     let outcome = tokio::select! {
-        () = collector.run(monitor, lifecycle.subscribe_client_config(), Some(parts)) => Ok(()),
+        () = collector.run(monitor, Some(parts)) => Ok(()),
         () = terminated() => Ok(()),
         Err(reason) = publish_network(args, &store, (&known_network, &service_network)) => Err(reason),
         () = reload_on_hangup(&store) => Ok(()),

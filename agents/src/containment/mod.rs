@@ -134,6 +134,11 @@ impl Containment {
         self.lock().record_overrun(overrun, self.env.now_wall());
     }
 
+    /// Ends the quarantine of another server's overrun, because that reconcile has returned.
+    pub fn release(&self, overrun: &Overrun) {
+        self.lock().release(overrun);
+    }
+
     /// Returns the overruns whose quarantine has not ended.
     pub fn overruns(&self) -> Vec<Overrun> {
         self.lock().overruns()

@@ -146,6 +146,13 @@ impl Quarantine {
         }
     }
 
+    pub(super) fn release(&mut self, overrun: &Overrun) {
+        let key = (overrun.controller.clone(), overrun.key());
+        if matches!(self.0.get(&key), Some(entry) if matches!(entry.cause, Cause::Overrun(_))) {
+            self.0.remove(&key);
+        }
+    }
+
     pub(super) fn overruns(&self) -> Vec<Overrun> {
         let overrun = |entry: &Entry| match &entry.cause {
             Cause::Overrun(overrun) => Some(overrun.clone()),

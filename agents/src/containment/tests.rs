@@ -137,6 +137,10 @@ fn overrun_is_found_stored_and_refused_until_its_object_changes() {
     restarted.quarantine(overruns[0].clone());
     restarted.prune(|id, revision| id.kind == Kind::CronJob && revision.get() == 5);
     assert_eq!(restarted.overruns(), []);
+
+    restarted.quarantine(overruns[0].clone());
+    restarted.release(&overruns[0]);
+    assert!(reconciles(&restarted, &cron_job(5)), "it was only slow");
 }
 
 #[test]

@@ -14,6 +14,8 @@ use crate::egress::webhook_health::{admission_webhook_name, conversion_webhook_n
 use crate::egress::{Egress, is_same_server};
 
 const PROBE_INTERVAL: Duration = Duration::from_secs(3);
+/// Servers must notice a repair at nearly the same time, or the last one would look unfit.
+const RETRY_INTERVAL: Duration = Duration::from_secs(1);
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// Probes the webhooks until the server stops. A sandbox connects to none.
@@ -27,7 +29,13 @@ pub(crate) async fn run(
         return;
     }
     loop {
-        ctx.env.sleep(PROBE_INTERVAL).await;
+        let unreachable = egress.webhook_health.unreachable();
+        let interval = if unreachable.is_empty() {
+            PROBE_INTERVAL
+        } else {
+            RETRY_INTERVAL
+        };
+        ctx.env.sleep(interval).await;
         let webhooks = registered_webhooks(&ctx, &admission);
         let mut servers: Vec<&ClientConfig> = Vec::new();
         for endpoint in webhooks.values() {
@@ -38,7 +46,14 @@ pub(crate) async fn run(
                 servers.push(endpoint);
             }
         }
-        let errors = join_all(servers.iter().map(|server| probe(&egress, server))).await;
+        let has_failed = |server| {
+            let mut failed = unreachable.keys().filter_map(|name| webhooks.get(name));
+            failed.any(|endpoint| is_same_server(server, endpoint))
+        };
+        let probes = servers
+            .iter()
+            .map(|server| probe(&egress, server, has_failed(server)));
+        let errors = join_all(probes).await;
         let result_of = |(name, endpoint): (&String, &ClientConfig)| {
             let index = servers
                 .iter()
@@ -50,11 +65,14 @@ pub(crate) async fn run(
     }
 }
 
-/// Returns the error if two attempts fail. A single one may have met a pod that was just deleted.
-async fn probe(egress: &Egress, server: &ClientConfig) -> Option<String> {
-    egress.probe_webhook(server, CONNECT_TIMEOUT).await.err()?;
-    let second = egress.probe_webhook(server, CONNECT_TIMEOUT).await;
-    second.err().map(|error| error.to_string())
+/// Returns the error if two attempts in a row fail. A single one may have met a pod that was just
+/// deleted.
+async fn probe(egress: &Egress, server: &ClientConfig, has_failed: bool) -> Option<String> {
+    if !has_failed {
+        egress.probe_webhook(server, CONNECT_TIMEOUT).await.err()?;
+    }
+    let attempt = egress.probe_webhook(server, CONNECT_TIMEOUT).await;
+    attempt.err().map(|error| error.to_string())
 }
 
 /// Returns the webhooks that have a valid address, by name.

@@ -163,6 +163,15 @@ impl ConnectionHandler {
         };
         let (stream, preface) = match timeout(HANDSHAKE_TIMEOUT, handshake).await {
             Ok(Ok(handshake)) => handshake,
+            // A port check, or a caller that has given up.
+            Ok(Err(error))
+                if matches!(
+                    error.kind(),
+                    ErrorKind::UnexpectedEof | ErrorKind::ConnectionReset
+                ) =>
+            {
+                return Err(error);
+            }
             Ok(Err(error)) => {
                 tracing::warn!(
                     %error,

@@ -224,13 +224,18 @@ fn settings_problems(member: &Member, members: &[Member]) -> Vec<pb::Problem> {
 }
 
 /// Ranks a setting by the servers that agree with it, and then by those whose values it accepts. A
-/// server that cannot read the stored data is known to be wrong, and does not count.
+/// server that cannot read the stored data is known to be wrong, and does not count, unless
+/// none can.
 fn support(setting: &pb::Setting, all: &[(&Member, &pb::Setting)]) -> (usize, usize) {
     let can_read = |member: &Member| {
         let mut problems = member.report.problems.iter();
         problems.all(|problem| problem.cause != problem::STORED_DATA)
     };
-    let others = || all.iter().filter(|(member, _)| can_read(member));
+    let none_can_read = !all.iter().any(|(member, _)| can_read(member));
+    let others = || {
+        all.iter()
+            .filter(|(member, _)| none_can_read || can_read(member))
+    };
     (
         others()
             .filter(|(_, other)| settings::agree(setting, other))

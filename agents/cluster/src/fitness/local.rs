@@ -2,23 +2,23 @@
 
 use std::net::SocketAddr;
 use std::path::Path;
-use std::sync::{Arc, Weak};
+use std::sync::{Arc, OnceLock, Weak};
 use std::time::Duration;
 
 use kontiki_agents::Caches;
 use kontiki_agents::autoscale::AutoscalerState;
 use kontiki_apiserver::{ApiHandle, KeyNames};
 use kontiki_base::problem::Problem;
-use kontiki_client::ApiConfig;
 use kontiki_proto::store::{self as pb, Impact};
 use kontiki_store::service::Service;
-use tokio::sync::watch;
+use tokio::time::sleep;
 
 use super::monitor::{LocalState, Monitor};
 use super::problem::{self, about, affecting};
 use super::settings;
 use crate::backup::server::ServerBackups;
 use crate::config::server::ServerArgs;
+use crate::config::tls::load_client_config;
 use crate::host::address;
 use crate::memory::MemoryManager;
 
@@ -26,6 +26,7 @@ use crate::memory::MemoryManager;
 pub(crate) const READINESS_CHECK: &str = "fit";
 
 const COLLECT_INTERVAL: Duration = Duration::from_millis(250);
+const LOOKUP_RETRY_INTERVAL: Duration = Duration::from_secs(30);
 /// Servers that start together do not get ready at the same moment.
 const NOT_READY_DELAY: Duration = Duration::from_secs(10);
 /// All servers read the same objects, but one may be retrying.
@@ -82,45 +83,61 @@ impl Collector<'_> {
     }
 
     /// Keeps the monitor up to date, forever. `server` is `None` on a witness.
-    pub(crate) async fn run(
-        &self,
-        monitor: &Monitor,
-        credentials: watch::Receiver<Arc<ApiConfig>>,
-        server: Option<ServerParts<'_>>,
-    ) {
-        let api_url = self.api_url().await.unwrap_or_default();
-        loop {
-            let vitals = self.vitals();
-            let problems = self.problems(server);
-            let settings = server.map(|s| settings::of_server(self.args, &s.api.key_names()));
-            let is_ready = server.is_some_and(|s| s.api.is_ready_except(READINESS_CHECK));
-            monitor.update(|state| {
-                state.vitals = vitals;
-                state.credentials = Some(credentials.borrow().clone());
-                state.fitness.problems = problems;
-                state.fitness.settings = settings.unwrap_or_default();
-                if is_ready {
-                    state.fitness.api_url.clone_from(&api_url);
-                }
-            });
-            tokio::time::sleep(COLLECT_INTERVAL).await;
-        }
+    pub(crate) async fn run(&self, monitor: &Monitor, server: Option<ServerParts<'_>>) {
+        let api_url = OnceLock::new();
+        let find_api_url = async {
+            let url = self.find_api_url().await;
+            api_url.get_or_init(|| url);
+        };
+        let collect = async {
+            loop {
+                self.collect(monitor, server, api_url.get());
+                sleep(COLLECT_INTERVAL).await;
+            }
+        };
+        tokio::join!(find_api_url, collect);
     }
 
-    /// A server that was started with flags knows its URL only if `--api-servers` has it.
-    async fn api_url(&self) -> Option<String> {
+    fn collect(
+        &self,
+        monitor: &Monitor,
+        server: Option<ServerParts<'_>>,
+        api_url: Option<&String>,
+    ) {
+        let vitals = self.vitals();
+        let problems = self.problems(server);
+        let settings = server.map(|s| settings::of_server(self.args, &s.api.key_names()));
+        let is_ready = server.is_some_and(|s| s.api.is_ready_except(READINESS_CHECK));
+        // The API server reports certificates that cannot be loaded.
+        let credentials = load_client_config(&self.args.tls, Vec::new()).ok();
+        monitor.update(|state| {
+            state.vitals = vitals;
+            state.credentials = credentials.map(Arc::new).or(state.credentials.take());
+            state.fitness.problems = problems;
+            state.fitness.settings = settings.unwrap_or_default();
+            if let Some(url) = api_url.filter(|_| is_ready) {
+                state.fitness.api_url.clone_from(url);
+            }
+        });
+    }
+
+    /// A server that was started with flags has a URL only if one in `--api-servers` resolves to it.
+    async fn find_api_url(&self) -> String {
         if let Some(address) = self.installed_api {
-            return Some(format!("https://{address}"));
+            return format!("https://{address}");
         }
-        let urls = self.args.api_servers.clone();
         let listen = self.args.listen_api;
-        let find = move || {
-            let is_own = |url: &String| {
-                address::resolve(url).is_some_and(|addr| address::is_served_by(addr, listen))
-            };
-            urls.into_iter().find(is_own)
+        let is_own = move |url: &String| {
+            address::resolve(url).is_some_and(|addr| address::is_served_by(addr, listen))
         };
-        tokio::task::spawn_blocking(find).await.ok()?
+        loop {
+            let urls = self.args.api_servers.clone();
+            let lookup = tokio::task::spawn_blocking(move || urls.into_iter().find(is_own));
+            if let Ok(Some(url)) = lookup.await {
+                return url;
+            }
+            sleep(LOOKUP_RETRY_INTERVAL).await;
+        }
     }
 
     fn api_endpoint(&self) -> Option<SocketAddr> {

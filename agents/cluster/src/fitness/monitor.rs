@@ -24,7 +24,7 @@ use tokio::sync::watch;
 use tokio::time::{sleep, timeout};
 
 use super::judge::{Judge, TransferCooldown, Verdict};
-use super::overruns::OverrunWatch;
+use super::overruns::{Announced, OverrunWatch};
 use super::probe::Prober;
 use super::reports::Reports;
 use super::self_check::SelfCheck;
@@ -186,6 +186,7 @@ impl Thread {
             SelfCheck::new(&self.store, self.pulse.clone(), self.store_pulse.clone());
         let mut judge = Judge::default();
         let mut probes = self.probes.subscribe();
+        let mut announced = Announced::default();
         let mut has_heard_peers = false;
         loop {
             let raft = self.store.raft_status();
@@ -193,9 +194,14 @@ impl Thread {
             let voters = raft.members.iter().filter(|m| !m.learner).count();
             let members = assess::assess(&self.reports.recent(&raft), voters);
             if let Some(overruns) = self.overruns() {
-                overruns.learn_from(members.iter().filter(|member| member.id != raft.id));
+                let peers = members.iter().filter(|member| member.id != raft.id);
+                overruns.learn_from(peers, &mut announced);
             }
             let mut verdict = judge.judge(self.store.env.now_mono(), raft.id, &members);
+            let witnesses = members.iter().filter(|member| member.report.is_witness);
+            let cannot_lead = witnesses.map(|member| member.id);
+            let cannot_lead = cannot_lead.chain(verdict.unfit.keys().copied());
+            self.reports.set_cannot_lead(cannot_lead.collect());
             self.add_certificate_errors(&raft, &mut verdict);
             self.publish_verdict(verdict);
             if has_heard_peers {
@@ -314,13 +320,19 @@ impl Thread {
     async fn transfer_when_unfit(&self) {
         let mut cooldown = TransferCooldown::default();
         let led_term = || self.store.status.borrow().leader_term();
+        // The cooldown is for a server that leading makes unfit, not for one that was unfit before.
+        let mut was_unfit_follower = false;
         loop {
             sleep(JUDGE_INTERVAL / 2).await;
             let now = self.store.env.now_mono();
-            let Some(term) = led_term().filter(|_| cooldown.has_expired(now)) else {
+            let successors = self.verdict.borrow().successors.clone();
+            let Some(term) = led_term() else {
+                was_unfit_follower = successors.is_some();
                 continue;
             };
-            let Some((successors, problem)) = self.verdict.borrow().successors.clone() else {
+            was_unfit_follower &= successors.is_some();
+            let may_transfer = was_unfit_follower || cooldown.has_expired(now);
+            let Some((successors, problem)) = successors.filter(|_| may_transfer) else {
                 continue;
             };
             if self.overruns().is_some_and(|watch| watch.has_unannounced()) {

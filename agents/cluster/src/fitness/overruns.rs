@@ -4,6 +4,7 @@
 //! tells its peers, which quarantine the object, and only then transfers leadership. It also saves
 //! the overrun in its data directory, and ends the process.
 
+use std::collections::BTreeMap;
 use std::io::ErrorKind;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -11,6 +12,7 @@ use std::time::Duration;
 
 use anyhow::{Context as _, Result};
 use kontiki_agents::containment::{Containment, Overrun};
+use kontiki_base::ids::MemberId;
 use kontiki_base::problem::Problem;
 use kontiki_proto::store::{self as pb, Impact};
 
@@ -28,6 +30,10 @@ const OVERRUN_LIMIT: Duration = Duration::from_secs(3);
 const ANNOUNCEMENT_DELAY: Duration = Duration::from_millis(750);
 const RESTART_LIMIT: Duration = Duration::from_secs(10);
 const SAVE_TIMEOUT: Duration = Duration::from_secs(2);
+
+/// The overruns in each peer's last report, with the ID of its process.
+#[derive(Debug, Default)]
+pub(super) struct Announced(BTreeMap<MemberId, (u64, Vec<Overrun>)>);
 
 /// Watches the reconciles of this server.
 #[derive(Clone, Debug)]
@@ -75,13 +81,26 @@ impl OverrunWatch {
         count(SUSPICION_LIMIT) > 0 && count(OVERRUN_LIMIT + ANNOUNCEMENT_DELAY) == 0
     }
 
-    /// Quarantines the objects on which other servers are stuck.
-    pub(super) fn learn_from<'a>(&self, peers: impl Iterator<Item = &'a Member>) {
-        for text in peers.flat_map(|peer| &peer.report.overruns) {
-            match serde_json::from_str(text) {
-                Ok(overrun) => self.containment.quarantine(overrun),
-                Err(error) => tracing::warn!(%error, "cannot decode a peer's overrun"),
+    /// Quarantines the objects on which other servers are stuck, and releases those whose reconciles
+    /// were only slow: the same process no longer reports them.
+    pub(super) fn learn_from<'a>(
+        &self,
+        peers: impl Iterator<Item = &'a Member>,
+        announced: &mut Announced,
+    ) {
+        for Member { id, report, .. } in peers {
+            let earlier = announced.0.remove(id);
+            if report.overruns.is_empty() {
+                let returned = earlier.filter(|(boot_id, _)| *boot_id == report.boot_id);
+                let returned = returned.iter().flat_map(|(_, overruns)| overruns);
+                returned.for_each(|overrun| self.containment.release(overrun));
+                continue;
             }
+            let overruns: Vec<Overrun> = report.overruns.iter().filter_map(|t| decode(t)).collect();
+            for overrun in &overruns {
+                self.containment.quarantine(overrun.clone());
+            }
+            announced.0.insert(*id, (report.boot_id, overruns));
         }
     }
 
@@ -104,6 +123,12 @@ impl OverrunWatch {
             tracing::error!("cannot save {}: {error:#}", self.file.display());
         }
     }
+}
+
+fn decode(text: &str) -> Option<Overrun> {
+    serde_json::from_str(text)
+        .inspect_err(|error| tracing::warn!(%error, "cannot decode a peer's overrun"))
+        .ok()
 }
 
 fn load(file: &Path) -> Result<Vec<Overrun>> {

@@ -3,31 +3,38 @@
 //!
 //! All members are probed in the same round, and the results are published together. A fault that
 //! hits all of them therefore never makes one look better than another.
+//!
+//! A blocked port must be noticed quickly, but a busy server must not be mistaken for a sick one. The
+//! kernel accepts a TCP connection however busy the process is. A probe therefore fails early only
+//! if there is no TCP connection, and otherwise waits much longer for the answer.
 
 use std::sync::Arc;
 use std::time::Duration;
 
-use anyhow::{Result, anyhow, ensure};
+use anyhow::{Context as _, Result, ensure};
 use futures::future::{OptionFuture, join_all};
-use kontiki_base::ids::MemberId;
 use kontiki_client::ApiConfig;
 use kontiki_proto::client::ClientTls;
 use kontiki_proto::dial::DialOptions;
 use kontiki_proto::store::Probe;
+use kontiki_store::raft::RaftStatus;
 use kontiki_store::service::Service;
+use tokio::net::TcpStream;
 use tokio::sync::watch;
 use tokio::time::{Instant, sleep, timeout};
 
 use super::assess::Member;
 use super::reports::Reports;
 use crate::client::rest::https_client;
+use crate::host::address::host_port;
 
 const PROBE_INTERVAL: Duration = Duration::from_secs(1);
-/// A failed round is repeated at once, and only the results of the second round are published.
-const FIRST_TIMEOUT: Duration = Duration::from_secs(1);
-const CONFIRMATION_TIMEOUT: Duration = Duration::from_millis(1_500);
-/// A round that overruns its timeout by this much shows that this process was paused.
-const MAX_OVERRUN: Duration = Duration::from_millis(500);
+/// A first attempt that has not succeeded by then is repeated.
+const FIRST_TIMEOUT: Duration = Duration::from_millis(750);
+/// Long enough for one retransmission of the SYN.
+const TCP_CONNECT_TIMEOUT: Duration = Duration::from_millis(1_250);
+/// How long a server that accepts TCP connections gets to answer.
+const ANSWER_TIMEOUT: Duration = Duration::from_secs(6);
 /// Passes through the whole handler chain. Usual audit policies leave out `/healthz*`.
 const PROBE_PATH: &str = "/healthz/ping";
 
@@ -41,54 +48,39 @@ pub(super) struct Prober<'a> {
 impl Prober<'_> {
     /// Keeps `results` up to date, forever.
     pub(super) async fn run(&self, results: &watch::Sender<Vec<Probe>>) {
-        let has_failed = |probe: &Probe| {
-            let mut errors = probe.api_error.iter().chain(&probe.peer_error);
-            errors.any(|error| !error.is_empty())
-        };
         loop {
-            let mut round = self.probe_all(FIRST_TIMEOUT).await;
-            if round.iter().any(has_failed) {
-                round = self.probe_all(CONFIRMATION_TIMEOUT).await;
-            }
-            results.send_replace(round);
+            let raft = self.store.raft_status();
+            let mut peers = self.reports.recent(&raft);
+            peers.retain(|peer| peer.id != raft.id);
+            let round = peers.iter().map(|peer| self.probe(&raft, peer));
+            results.send_replace(join_all(round).await);
             sleep(PROBE_INTERVAL).await;
         }
     }
 
-    async fn probe_all(&self, limit: Duration) -> Vec<Probe> {
-        let raft = self.store.raft_status();
-        let mut peers = self.reports.recent(&raft);
-        peers.retain(|peer| peer.id != raft.id);
-        let started = Instant::now();
-        let probes = join_all(peers.iter().map(|peer| self.probe(peer, limit))).await;
-        if started.elapsed() > limit + MAX_OVERRUN {
-            return Vec::new();
-        }
-        probes
-    }
-
-    async fn probe(&self, peer: &Member, limit: Duration) -> Probe {
-        let url = Some(&peer.report.api_url).filter(|url| !url.is_empty());
-        let api = url
-            .zip((self.credentials)())
-            .map(|(url, credentials)| error_of(probe_api(url, credentials), limit));
-        let peer_port = error_of(self.probe_peer_port(peer.id), limit);
-        let (api_error, peer_error) = tokio::join!(OptionFuture::from(api), peer_port);
+    async fn probe(&self, raft: &RaftStatus, peer: &Member) -> Probe {
+        let api_url = Some(&peer.report.api_url).filter(|url| !url.is_empty());
+        let credentials = (self.credentials)();
+        let api = api_url
+            .zip(credentials.as_deref())
+            .map(|(url, credentials)| error_of(url, move || probe_api(url, credentials)));
+        let member = raft.members.iter().find(|member| member.id == peer.id);
+        let peer_url = member.and_then(|member| member.peer_urls.first());
+        let attempt = || async { Ok(self.store.membership.probe_peer_port(peer.id).await?) };
+        let peer_port = peer_url.map(|url| error_of(url, attempt));
+        let (api_error, peer_error) =
+            tokio::join!(OptionFuture::from(api), OptionFuture::from(peer_port));
         Probe {
             member_id: peer.id.get(),
             boot_id: peer.report.boot_id,
             api_error,
-            peer_error: Some(peer_error),
+            peer_error,
         }
-    }
-
-    async fn probe_peer_port(&self, id: MemberId) -> Result<()> {
-        Ok(self.store.membership.probe_peer_port(id).await?)
     }
 }
 
 /// Uses a new client, because a resumed TLS session would skip the certificates.
-async fn probe_api(url: &str, credentials: Arc<ApiConfig>) -> Result<()> {
+async fn probe_api(url: &str, credentials: &ApiConfig) -> Result<()> {
     let tls = ClientTls {
         ca_pem: credentials.ca_pem.clone(),
         identity: Some((credentials.cert_pem.clone(), credentials.key_pem.clone())),
@@ -100,9 +92,50 @@ async fn probe_api(url: &str, credentials: Arc<ApiConfig>) -> Result<()> {
     Ok(())
 }
 
-/// Returns why a probe failed, or an empty string.
-async fn error_of(probe: impl Future<Output = Result<()>>, limit: Duration) -> String {
-    let result = timeout(limit, probe).await;
-    let result = result.unwrap_or_else(|_| Err(anyhow!("no response within {limit:?}")));
-    result.map_or_else(|error| error.root_cause().to_string(), |()| String::new())
+/// Probes the port of `url`, and returns why that failed, or an empty string.
+async fn error_of<F: Future<Output = Result<()>>>(url: &str, attempt: impl Fn() -> F) -> String {
+    if matches!(timeout(FIRST_TIMEOUT, attempt()).await, Ok(Ok(()))) {
+        return String::new();
+    }
+    match confirm(url, attempt).await {
+        Ok(()) => String::new(),
+        Err(error) => error.root_cause().to_string(),
+    }
+}
+
+async fn confirm<F: Future<Output = Result<()>>>(url: &str, attempt: impl Fn() -> F) -> Result<()> {
+    let connect = timeout(TCP_CONNECT_TIMEOUT, TcpStream::connect(host_port(url)));
+    connect.await.ok().context("connection timed out")??;
+    let retry_while_slow = async {
+        loop {
+            let started = Instant::now();
+            let result = attempt().await;
+            // A late error is a timeout of the attempt itself.
+            if result.is_ok() || started.elapsed() < FIRST_TIMEOUT {
+                return result;
+            }
+        }
+    };
+    let answer = timeout(ANSWER_TIMEOUT, retry_while_slow).await.ok();
+    answer.with_context(|| format!("no response within {ANSWER_TIMEOUT:?}"))?
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[tokio::test]
+    async fn slow_answer_passes_and_closed_port_fails() {
+        let listener = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
+        let url = format!("https://{}", listener.local_addr().unwrap());
+        let slow = || async {
+            sleep(FIRST_TIMEOUT + Duration::from_millis(100)).await;
+            Ok(())
+        };
+        assert_eq!(error_of(&url, slow).await, "");
+        let rejected = || async { Err(anyhow::anyhow!("bad certificate")) };
+        assert_eq!(error_of(&url, rejected).await, "bad certificate");
+        drop(listener);
+        assert!(error_of(&url, rejected).await.contains("refused"));
+    }
 }

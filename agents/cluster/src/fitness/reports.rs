@@ -24,6 +24,8 @@ pub(super) struct Reports {
     local: watch::Sender<Vitals>,
     /// The vitals of each peer, and when they arrived.
     peers: watch::Sender<BTreeMap<MemberId, (MonoTime, Vitals)>>,
+    /// The witnesses and the unfit servers.
+    cannot_lead: watch::Sender<Vec<MemberId>>,
 }
 
 impl Reports {
@@ -34,6 +36,7 @@ impl Reports {
             env: store.env.clone(),
             local: watch::Sender::default(),
             peers: watch::Sender::default(),
+            cannot_lead: watch::Sender::default(),
         });
         store.membership.set_vitals_handler(reports.clone());
         reports
@@ -41,6 +44,10 @@ impl Reports {
 
     pub(super) fn set_local(&self, vitals: Vitals) {
         self.local.send_replace(vitals);
+    }
+
+    pub(super) fn set_cannot_lead(&self, members: Vec<MemberId>) {
+        self.cannot_lead.send_replace(members);
     }
 
     /// Returns the highest index that a peer has recently applied.
@@ -100,6 +107,10 @@ impl VitalsHandler for Reports {
                 .collect(),
             ..vitals
         })
+    }
+
+    fn can_lead(&self, member: MemberId) -> bool {
+        !self.cannot_lead.borrow().contains(&member)
     }
 
     fn receive(&self, vitals: Vitals) {

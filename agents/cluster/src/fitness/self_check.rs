@@ -20,7 +20,7 @@ const STALL_DELAY: Duration = Duration::from_secs(1);
 /// Longer than an election.
 const NO_LEADER_DELAY: Duration = Duration::from_secs(2);
 /// A server is behind if it lacks entries that a peer had applied this long ago.
-const MAX_LAG: Duration = Duration::from_secs(2);
+const MAX_LAG: Duration = Duration::from_secs(4);
 const LAG_DELAY: Duration = Duration::from_secs(1);
 /// Members measure their free space once a second.
 const DISK_FULL_DELAY: Duration = Duration::from_secs(2);

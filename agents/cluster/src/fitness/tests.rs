@@ -258,6 +258,14 @@ fn majority_that_cannot_read_the_data_does_not_outvote_the_server_that_can() {
 }
 
 #[test]
+fn server_stays_banned_after_it_has_written_what_nobody_can_read() {
+    let mut cluster = Cluster::new(3);
+    cluster.set_keys(&["b", "a", "a"]);
+    (0..3).for_each(|n| cluster.add_problem(n, problem::STORED_DATA, Impact::Failed));
+    assert!(cluster.settle().has_wrong_keys);
+}
+
+#[test]
 fn key_rotation_server_by_server_is_no_problem() {
     for steps in [["a", "ab", "ba", "b"], ["", "-a", "a-", "a"]] {
         let mut cluster = Cluster::new(3);

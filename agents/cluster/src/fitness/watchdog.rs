@@ -8,8 +8,8 @@ use std::time::Duration;
 /// How often a running task shows that it runs.
 const PULSE_INTERVAL: Duration = Duration::from_millis(250);
 /// The most time that one check can add to a stall. A longer gap between two checks means that the
-/// whole process was paused, which is no reason to end it.
-const MAX_STEP: Duration = Duration::from_secs(1);
+/// whole process was paused or starved of CPU time, which is not a hang.
+const MAX_STEP: Duration = Duration::from_millis(300);
 /// The process is ended after a stall of this length.
 pub(super) const HANG_TIMEOUT: Duration = Duration::from_secs(30);
 

@@ -25,7 +25,7 @@ use crate::config::server::ServerArgs;
 use crate::config::tls::load_client_config;
 use crate::fitness::Monitor;
 use crate::fitness::local::READINESS_CHECK;
-use crate::host::address::{local_url, sort_local_first};
+use crate::host::address::local_url;
 use crate::pki::ca::CaKind;
 
 /// How often certificate files and server records are checked for changes.
@@ -67,7 +67,7 @@ impl<'a> ServerLifecycle<'a> {
         backups: Option<Arc<ServerBackups>>,
         monitor: &'a Monitor,
     ) -> Result<Self> {
-        let mut endpoints = sort_local_first(args.api_servers.clone(), args.listen_api);
+        let mut endpoints = args.api_servers.clone();
         if endpoints.is_empty() {
             endpoints.push(local_url("https", args.listen_api));
         }

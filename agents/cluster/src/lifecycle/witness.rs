@@ -26,7 +26,7 @@ pub(crate) async fn run(
         () = terminated() => {}
         () = reload_on_hangup(&store) => {}
         () = lifecycle.run(None) => {}
-        () = collector.run(monitor, lifecycle.subscribe_client_config(), None) => {}
+        () = collector.run(monitor, None) => {}
         () = transfer_leadership_away(Records(store.service().clone()), monitor.verdict()) => {}
         reason = wait_for_failure(&store) => bail!("the store stopped: {reason}"),
     }

@@ -36,6 +36,11 @@ pub trait VitalsHandler: Send + Sync {
     fn local(&self) -> Option<pb::Vitals>;
 
     fn receive(&self, vitals: pb::Vitals);
+
+    /// Returns false for a member that would pass leadership on at once.
+    fn can_lead(&self, _member: MemberId) -> bool {
+        true
+    }
 }
 
 /// The recorded election observations of one member.

@@ -111,7 +111,7 @@ pub(crate) async fn resign_leadership_to(
                 && is_eligible(MemberId::new(**id))
         });
         others
-            .max_by_key(|(_, matched)| **matched)
+            .max_by_key(|(id, matched)| (can_lead(inner, MemberId::new(**id)), **matched))
             .map(|(id, _)| *id)
     };
     if let Some(transferee) = transferee
@@ -123,6 +123,12 @@ pub(crate) async fn resign_leadership_to(
             "leadership transfer failed; falling back to an election"
         );
     }
+}
+
+/// Returns false for a member that would pass leadership on at once, such as a witness.
+pub(crate) fn can_lead(inner: &Inner, member: MemberId) -> bool {
+    let handler = inner.election_history.vitals.get();
+    handler.is_none_or(|handler| handler.can_lead(member))
 }
 
 /// How long the leader waits for other members to respond before it picks a transferee.
