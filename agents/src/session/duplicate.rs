@@ -96,11 +96,12 @@ impl Takeover<'_> {
                 .iter()
                 .filter_map(|node| node.heartbeat_age_ms);
             let age = ages.min().map_or(Duration::MAX, Duration::from_millis);
-            // After a power failure, machines boot together with servers that know nothing.
-            let silence = if self.is_reboot() {
-                age
-            } else {
-                age.min(reports.observed_for.unwrap_or_default())
+            let silence = match reports.observed_for {
+                // Only the leader hears of the heartbeats at every server.
+                None => Duration::ZERO,
+                // After a power failure, machines boot together with a leader that knows nothing.
+                Some(_) if self.is_reboot() => age,
+                Some(observed_for) => age.min(observed_for),
             };
             if silence >= required_silence {
                 tracing::info!(node, from = %self.from, to = %self.to, "node has a new machine");

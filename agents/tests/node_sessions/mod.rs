@@ -139,7 +139,19 @@ async fn copy_of_a_running_node_is_refused_by_every_server() {
     };
     let refusal = connect(&leader, refused_copy).await.unwrap_err();
     assert_eq!(refusal.code(), Code::AlreadyExists);
-    connect(&follower, hello(6, "10.0.0.1", "c")).await.unwrap();
+    let rebooted = connect_until_decided(&follower, hello(6, "10.0.0.1", "c")).await;
+    rebooted.unwrap();
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn server_that_cannot_ask_the_leader_gives_the_node_to_no_other_machine() {
+    let fake = FakeApiServer::new();
+    let api = fake.serve().await;
+    let leader = start_server(&api, &[], Some(1)).await;
+    let isolated = start_server(&api, &["http://127.0.0.1:1"], None).await;
+    let _original = connect(&leader, hello(1, "10.0.0.1", "a")).await.unwrap();
+    let copy = connect(&isolated, hello(2, "10.0.0.1", "b")).await;
+    assert_eq!(copy.unwrap_err().code(), Code::Unavailable);
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -157,12 +169,15 @@ async fn copy_is_refused_if_an_earlier_version_has_registered_the_node() {
 #[tokio::test(flavor = "multi_thread")]
 async fn condition_is_removed_when_no_agent_is_refused() {
     let fake = FakeApiServer::new();
-    let server = start_server(&fake.serve().await, &[], Some(1)).await;
-    let _session = connect(&server, hello(1, "10.0.0.1", "a")).await.unwrap();
-    fake.update(Kind::Node, &ObjectKey::new("", "n1"), |node| {
-        let conditions = node["status"]["conditions"].as_array_mut().unwrap();
-        conditions.push(json!({ "type": DUPLICATE_AGENT, "status": "True" }));
-    });
+    let conditions = [DUPLICATE_AGENT, "Ready"].map(|c| json!({ "type": c, "status": "True" }));
+    fake.create(json!({
+        "apiVersion": "v1",
+        "kind": "Node",
+        "metadata": { "name": "n1" },
+        "status": { "conditions": conditions },
+    }));
+    assert!(condition(&fake, DUPLICATE_AGENT).is_some());
+    let _server = start_server(&fake.serve().await, &[], Some(1)).await;
     let is_removed = || condition(&fake, DUPLICATE_AGENT).is_none();
     eventually("the condition is removed", is_removed).await;
     assert!(condition(&fake, "Ready").is_some());
@@ -197,18 +212,14 @@ async fn another_machine_waits_for_the_leases_of_fenced_pods() {
     create_namespace(&fake);
     let server = start_server(&fake.serve().await, &[], Some(1)).await;
     let original = connect(&server, hello(1, "10.0.0.1", "a")).await.unwrap();
+    let lease = kontiki_control::failover::CONDITION;
     fake.create(json!({
         "apiVersion": "v1",
         "kind": "Pod",
         "metadata": { "name": "p", "namespace": "d" },
         "spec": { "nodeName": "n1", "containers": [{ "name": "c" }] },
+        "status": { "conditions": [{ "type": lease, "status": "True", "message": "100s" }] },
     }));
-    fake.update(Kind::Pod, &ObjectKey::new("d", "p"), |pod| {
-        let lease = kontiki_control::failover::CONDITION;
-        pod["status"] = json!({
-            "conditions": [{ "type": lease, "status": "True", "message": "100s" }],
-        });
-    });
     original.abort();
     let is_unreachable = || condition(&fake, "Ready").unwrap()["status"] == "Unknown";
     eventually("the node is unreachable", is_unreachable).await;
