@@ -47,6 +47,8 @@ pub(crate) struct DiskState {
     /// The free bytes at which a member that is short of space recovers.
     pub(crate) wanted_bytes: u64,
     pub(crate) is_below_reserve: bool,
+    /// Whether less than half of the reserve is left.
+    pub(crate) is_nearly_full: bool,
     /// Whether the member cannot store the leader's entries or its snapshot for lack of space.
     pub(crate) is_blocked: bool,
 }
@@ -59,6 +61,7 @@ impl Default for DiskState {
             spare_bytes: u64::MAX,
             wanted_bytes: 0,
             is_below_reserve: false,
+            is_nearly_full: false,
             is_blocked: false,
         }
     }
@@ -83,6 +86,7 @@ impl DiskState {
             spare_bytes: free_bytes.saturating_sub(reserve),
             wanted_bytes,
             is_below_reserve: free_bytes < threshold,
+            is_nearly_full: free_bytes < reserve / 2,
             ..self
         }
     }

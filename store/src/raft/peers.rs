@@ -9,18 +9,24 @@
 //!
 //! A member that has been rolled back could help to elect a leader that lacks a committed entry.
 //! Until it has caught up, it supports a candidate, including itself, only if all other voters have
-//! reported their logs and the candidate's is at least as recent as each of them.
+//! reported their logs and the candidate's is at least as recent as each of them. A marker file keeps
+//! that restriction across restarts.
 
 use std::collections::BTreeMap;
+use std::io;
+use std::path::PathBuf;
 use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
 use kontiki_base::env::MonoTime;
 use kontiki_base::ids::{LogPos, MemberId};
 use kontiki_base::problem::Problem;
+use openraft::raft::VoteRequest;
 
+use super::types::TypeConfig;
 use super::wire::report::{KnownState, Report};
 use crate::wal::DurableMark;
+use crate::wal::disk::sync_dir;
 
 /// A peer that has not answered for this long counts as down.
 pub(crate) const REPORT_TTL: Duration = Duration::from_secs(4);
@@ -28,6 +34,10 @@ pub(crate) const REPORT_TTL: Duration = Duration::from_secs(4);
 /// How long a problem stays visible after its cause has gone. A rollback is often repaired within a
 /// second, and the operator should still learn of it.
 const PROBLEM_LINGER: Duration = Duration::from_secs(15);
+
+/// How long a candidate's requests are refused while it has not answered one for its report. They
+/// are accepted afterwards, because this member's log may have an outdated address for it.
+const UNCHECKED_CANDIDATE_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// A peer's answer to a request for its report.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -37,11 +47,17 @@ pub(crate) enum Answer {
     Unsupported,
 }
 
-/// This member has been rolled back, and cannot tell whether the candidate has every committed
-/// entry.
+/// This member has been rolled back, or may have been, and cannot tell whether the candidate has
+/// every committed entry.
 #[derive(Debug, thiserror::Error)]
-#[error("this member has lost part of its log, and does not vote until it has caught up")]
+#[error("this member does not vote until it knows that its log is complete")]
 pub(crate) struct RolledBackError;
+
+/// Returns whether a vote must wait until the other side has reported. A new cluster has nothing to
+/// lose, and in a leadership transfer, the leader's heartbeats would have shown a rollback.
+pub(crate) fn needs_report(request: &VoteRequest<TypeConfig>) -> bool {
+    !request.leadership_transfer && request.last_log_id.is_some_and(|last| last.index > 0)
+}
 
 struct PeerRecord {
     answer: Answer,
@@ -56,6 +72,9 @@ struct PeerRecord {
 struct State {
     records: BTreeMap<MemberId, PeerRecord>,
     other_voters: Vec<MemberId>,
+    /// When each peer that has not answered first asked for a vote.
+    unchecked_since: BTreeMap<MemberId, MonoTime>,
+    has_marker: bool,
     /// This member's state when its process started. `None` after a rollback has been repaired.
     stored_at_boot: Option<DurableMark>,
     /// When a rollback was detected. `None` once this member has caught up.
@@ -70,15 +89,31 @@ pub(crate) struct Peers {
     /// A random number that identifies this process.
     pub(crate) boot_id: u64,
     pub(crate) started_at: MonoTime,
+    /// The file that exists while this member is rolled back, if it has a data directory.
+    marker: Option<PathBuf>,
     state: Mutex<State>,
 }
 
 impl Peers {
-    pub(crate) fn new(boot_id: u64, started_at: MonoTime, stored: DurableMark) -> Self {
+    pub(crate) fn new(
+        boot_id: u64,
+        started_at: MonoTime,
+        stored: DurableMark,
+        marker: Option<PathBuf>,
+    ) -> Self {
+        let has_marker = marker.as_ref().is_some_and(|path| path.exists());
+        if has_marker {
+            tracing::warn!(
+                "this member has not yet caught up after it ran from an older copy of its data"
+            );
+        }
         Self {
             boot_id,
             started_at,
+            marker,
             state: Mutex::new(State {
+                has_marker,
+                rolled_back_at: has_marker.then_some(started_at),
                 stored_at_boot: Some(stored),
                 ..State::default()
             }),
@@ -93,6 +128,7 @@ impl Peers {
     pub(crate) fn set_members(&self, members: &[MemberId], voters: Vec<MemberId>) {
         let mut state = self.lock();
         state.records.retain(|id, _| members.contains(id));
+        state.unchecked_since.retain(|id, _| members.contains(id));
         state.other_voters = voters;
     }
 
@@ -129,6 +165,16 @@ impl Peers {
 
     pub(crate) fn has_answered(&self, id: MemberId) -> bool {
         self.lock().records.contains_key(&id)
+    }
+
+    /// Returns whether a vote for a member must wait for its report, which may show a rollback.
+    pub(crate) fn must_wait_for(&self, candidate: MemberId, now: MonoTime) -> bool {
+        let mut state = self.lock();
+        if state.records.contains_key(&candidate) {
+            return false;
+        }
+        let since = *state.unchecked_since.entry(candidate).or_insert(now);
+        now.since(since) < UNCHECKED_CANDIDATE_TIMEOUT
     }
 
     /// Returns whether the process `boot_id` was the last to answer at the member's address.
@@ -188,6 +234,29 @@ impl Peers {
         tracing::info!("this member has recovered the entries that it had lost, and votes again");
     }
 
+    pub(crate) fn is_marker_outdated(&self) -> bool {
+        let state = self.lock();
+        self.marker.is_some() && state.has_marker != state.rolled_back_at.is_some()
+    }
+
+    /// Creates or removes the marker file. Blocks.
+    pub(crate) fn update_marker(&self) -> io::Result<()> {
+        let Some(path) = &self.marker else {
+            return Ok(());
+        };
+        let is_rolled_back = self.rolled_back_at().is_some();
+        if is_rolled_back {
+            std::fs::write(path, b"")?;
+        } else if path.exists() {
+            std::fs::remove_file(path)?;
+        }
+        if let Some(dir) = path.parent() {
+            sync_dir(dir)?;
+        }
+        self.lock().has_marker = is_rolled_back;
+        Ok(())
+    }
+
     /// Checks that this member may vote for a candidate whose log ends at `last`.
     pub(crate) fn check_candidate(&self, last: LogPos) -> Result<(), RolledBackError> {
         let state = self.lock();
@@ -244,5 +313,33 @@ impl Peers {
             ));
         }
         problems
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn rollback_is_remembered_across_restarts_until_it_is_repaired() {
+        let dir = tempfile::tempdir().unwrap();
+        let now = MonoTime::default();
+        let start = || {
+            Peers::new(
+                1,
+                now,
+                DurableMark::default(),
+                Some(dir.path().join("marker")),
+            )
+        };
+        let peers = start();
+        peers.mark_rolled_back(MemberId::new(2), now);
+        assert!(peers.is_marker_outdated());
+        peers.update_marker().unwrap();
+        let peers = start();
+        assert!(peers.rolled_back_at().is_some() && !peers.is_marker_outdated());
+        peers.mark_caught_up(now);
+        peers.update_marker().unwrap();
+        assert!(start().rolled_back_at().is_none());
     }
 }

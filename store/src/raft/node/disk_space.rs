@@ -5,6 +5,9 @@
 //! WAL or engine waits for space and the member falls behind, which stops nobody else. Only if the
 //! voters that have space are no quorum does the leader raise an automatic NOSPACE alarm for each
 //! of the others. Their reserves are then left for deletes and compaction.
+//!
+//! A voter that is down counts as having space, until the quorum depends on one that has used half
+//! of its reserve: once that disk is full, not even a delete could be committed.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -14,6 +17,8 @@ use kontiki_base::ids::{LogIndex, MemberId};
 use kontiki_base::problem::Problem;
 use kontiki_mvcc::{Alarm, AlarmKind, Command};
 use kontiki_proto::store::HandOver;
+use openraft::Instant as _;
+use openraft::async_runtime::WatchReceiver as _;
 
 use crate::engine::space::{DiskState, SpaceLimits};
 use crate::raft::consensus::{DiskSpace, RaftStatus, Role};
@@ -32,10 +37,13 @@ enum MemberDisk {
     Known {
         spare_bytes: u64,
         is_below_reserve: bool,
+        is_nearly_full: bool,
         is_blocked: bool,
     },
     /// The member runs a version that raises and clears its own alarm.
     SelfManaged,
+    /// The member answers heartbeats, but has not reported recently.
+    Unknown,
     Down,
 }
 
@@ -45,6 +53,7 @@ fn disk_of(inner: &Inner, id: MemberId) -> MemberDisk {
         return MemberDisk::Known {
             spare_bytes: disk.spare_bytes,
             is_below_reserve: disk.is_below_reserve,
+            is_nearly_full: disk.is_nearly_full,
             is_blocked: disk.is_blocked,
         };
     }
@@ -52,11 +61,23 @@ fn disk_of(inner: &Inner, id: MemberId) -> MemberDisk {
         Some(Answer::Report(report)) => MemberDisk::Known {
             spare_bytes: report.spare_bytes,
             is_below_reserve: report.is_below_reserve,
+            is_nearly_full: report.is_nearly_full,
             is_blocked: report.is_blocked,
         },
         Some(Answer::Unsupported) => MemberDisk::SelfManaged,
+        None if answers_heartbeats(inner, id) => MemberDisk::Unknown,
         None => MemberDisk::Down,
     }
+}
+
+/// Returns false unless this member is the leader.
+fn answers_heartbeats(inner: &Inner, id: MemberId) -> bool {
+    let metrics = inner.raft.metrics();
+    let metrics = metrics.borrow_watched();
+    let mut contacts = metrics.heartbeat.iter().flatten();
+    contacts.any(|(member, at)| {
+        *member == id.get() && at.as_ref().is_some_and(|at| at.elapsed() < REPORT_TTL)
+    })
 }
 
 /// Updates this member's disk state.
@@ -131,7 +152,7 @@ fn transferees(inner: &Inner, status: &RaftStatus, index: LogIndex) -> Vec<Membe
             ..
         } => !is_below_reserve && !is_blocked,
         MemberDisk::SelfManaged => !inner.alarms.borrow().contains(&nospace_alarm(*id)),
-        MemberDisk::Down => false,
+        MemberDisk::Unknown | MemberDisk::Down => false,
     };
     let is_current = |id: &MemberId| {
         let mut matched = status.matched.iter();
@@ -139,6 +160,7 @@ fn transferees(inner: &Inner, status: &RaftStatus, index: LogIndex) -> Vec<Membe
     };
     let voters = status.members.iter().filter(|member| !member.learner);
     let voters = voters.map(|member| member.id);
+    let voters = voters.filter(|id| transfer::can_lead(inner, *id));
     voters.filter(has_space).filter(is_current).collect()
 }
 
@@ -160,7 +182,8 @@ fn alarm_commands(inner: &Inner, status: &RaftStatus) -> Vec<Command> {
             .collect();
         changes = alarm_changes(&disks, &alarms);
         // Peers that have not answered since this process started may still be short of space.
-        let knows_peers = disks.iter().all(|(.., disk)| *disk != MemberDisk::Down)
+        let is_unknown = |disk| matches!(disk, MemberDisk::Unknown | MemberDisk::Down);
+        let knows_peers = disks.iter().all(|(.., disk)| !is_unknown(*disk))
             || inner.now().since(inner.peers.started_at) >= REPORT_TTL;
         changes.retain(|(raise, _)| *raise || knows_peers);
     } else if !inner.disk.borrow().is_short() && alarms.contains(&nospace_alarm(inner.id)) {
@@ -179,11 +202,35 @@ fn alarm_changes(members: &[(MemberId, bool, MemberDisk)], alarms: &[Alarm]) -> 
             is_below_reserve, ..
         } => is_below_reserve,
         MemberDisk::SelfManaged => alarms.contains(&nospace_alarm(id)),
-        MemberDisk::Down => false,
+        MemberDisk::Unknown | MemberDisk::Down => false,
     };
     let voters = members.iter().filter(|(_, is_voter, _)| *is_voter);
+    let is_quorum = |count: usize| count * 2 > voters.clone().count();
     let with_space = voters.clone().filter(|(id, _, disk)| !is_short(*id, *disk));
-    let must_stop_writes = with_space.count() * 2 <= voters.count();
+    let can_keep_writing = voters.clone().filter(|(.., disk)| {
+        !matches!(
+            disk,
+            MemberDisk::Down
+                | MemberDisk::Known {
+                    is_nearly_full: true,
+                    ..
+                }
+        )
+    });
+    let can_write_now = voters.clone().filter(|(.., disk)| {
+        !matches!(
+            disk,
+            MemberDisk::Down
+                | MemberDisk::Known {
+                    is_blocked: true,
+                    ..
+                }
+        )
+    });
+    // An alarm that cannot be committed now would only prolong the outage.
+    let is_about_to_lose_quorum =
+        is_quorum(can_write_now.count()) && !is_quorum(can_keep_writing.count());
+    let must_stop_writes = !is_quorum(with_space.count()) || is_about_to_lose_quorum;
     let change = |&(id, is_voter, disk): &(MemberId, bool, MemberDisk)| {
         let raise = must_stop_writes && is_voter && is_short(id, disk);
         let mut alarms = alarms.iter();
@@ -199,7 +246,7 @@ pub(super) fn summary(inner: &Inner) -> DiskSpace {
     let stored = inner.current_membership();
     let spare = |id: u64| match disk_of(inner, MemberId::new(id)) {
         MemberDisk::Known { spare_bytes, .. } => spare_bytes,
-        MemberDisk::SelfManaged | MemberDisk::Down => u64::MAX,
+        MemberDisk::SelfManaged | MemberDisk::Unknown | MemberDisk::Down => u64::MAX,
     };
     let mut voters: Vec<u64> = stored.voter_ids().map(spare).collect();
     voters.sort_unstable_by(|a, b| b.cmp(a));
@@ -242,16 +289,19 @@ mod tests {
     use super::*;
 
     /// Returns the changes for voters that are given as one letter each: has space (`o`), short
-    /// (`s`), down (`d`) or of an earlier version (`e`). `l` is a learner that is short.
+    /// (`s`), nearly full (`n`), blocked (`b`), down (`d`), unknown (`u`) or of an earlier version
+    /// (`e`). `l` is a learner that is short.
     fn changes(members: &str, alarms: &[Alarm]) -> Vec<(bool, u64)> {
         let member = |(id, letter)| {
             let disk = match letter {
                 'd' => MemberDisk::Down,
+                'u' => MemberDisk::Unknown,
                 'e' => MemberDisk::SelfManaged,
                 _ => MemberDisk::Known {
                     spare_bytes: 0,
                     is_below_reserve: letter != 'o',
-                    is_blocked: false,
+                    is_nearly_full: matches!(letter, 'n' | 'b'),
+                    is_blocked: letter == 'b',
                 },
             };
             (MemberId::new(id), letter != 'l', disk)
@@ -268,7 +318,8 @@ mod tests {
         assert_eq!(changes("s", &[]), [(true, 1)]);
         assert_eq!(changes("os", &[]), [(true, 2)]);
         assert_eq!(changes("oss", &[]), [(true, 2), (true, 3)]);
-        for members in ["oos", "osd", "ol", "oosll", "oooss"] {
+        assert_eq!(changes("ond", &[]), [(true, 2)]);
+        for members in ["oos", "oon", "osd", "onu", "obd", "ol", "oosll", "oooss"] {
             assert_eq!(changes(members, &[]), [], "{members}");
         }
     }

@@ -15,8 +15,8 @@ use openraft::raft::VoteRequest;
 use crate::raft::inner::Inner;
 use crate::raft::membership::bootstrap::is_restored_term;
 use crate::raft::membership::identity::cluster_id;
-use crate::raft::peers::{Answer, RolledBackError};
-use crate::raft::task::with_timeout;
+use crate::raft::peers::{Answer, RolledBackError, needs_report};
+use crate::raft::task::{run_blocking, with_timeout};
 use crate::raft::types::{self, StoredMembership, TypeConfig, Vote};
 use crate::raft::wire::admin::{AdminRequest, UNKNOWN_REQUEST_MESSAGE, decode_reply};
 use crate::raft::wire::decode_membership;
@@ -24,6 +24,8 @@ use crate::raft::wire::report::{KnownState, Report, ReportRequest};
 use crate::wal::DurableMark;
 
 const REPORT_INTERVAL: Duration = Duration::from_secs(1);
+/// The interval while there is no leader, because an election may be waiting for a report.
+const LEADERLESS_INTERVAL: Duration = Duration::from_millis(250);
 const REPORT_TIMEOUT: Duration = Duration::from_secs(1);
 /// The longest that a silent peer delays the start of a member.
 const STARTUP_TIMEOUT: Duration = Duration::from_millis(500);
@@ -42,12 +44,20 @@ pub(super) struct DuplicateError {
 
 /// Asks the peers about this member before it takes part in Raft.
 pub(super) async fn check_at_startup(inner: &Inner) -> Result<(), DuplicateError> {
-    ask_all(inner, STARTUP_TIMEOUT).await
+    ask_all(inner, STARTUP_TIMEOUT).await?;
+    update_marker(inner).await;
+    Ok(())
 }
 
 pub(super) async fn run(inner: Arc<Inner>) {
     let error = loop {
-        inner.env.sleep(REPORT_INTERVAL).await;
+        let has_leader = inner.status.borrow().leader.is_some();
+        let interval = if has_leader {
+            REPORT_INTERVAL
+        } else {
+            LEADERLESS_INTERVAL
+        };
+        inner.env.sleep(interval).await;
         if inner.is_stopped() {
             return;
         }
@@ -55,12 +65,24 @@ pub(super) async fn run(inner: Arc<Inner>) {
             break error;
         }
         finish_catching_up(&inner).await;
+        update_marker(&inner).await;
     };
     tracing::error!("stopping this member: {error}");
     inner
         .status
         .send_modify(|status| status.fatal = Some(error.to_string()));
     drop(inner.raft.shutdown().await);
+}
+
+async fn update_marker(inner: &Inner) {
+    if !inner.peers.is_marker_outdated() {
+        return;
+    }
+    let peers = inner.peers.clone();
+    let updated = run_blocking(inner.inline, move || peers.update_marker()).await;
+    if let Err(error) = updated.flatten() {
+        tracing::warn!(%error, "cannot record whether this member is rolled back; retrying");
+    }
 }
 
 /// Returns the effective membership or, if openraft has not published it yet, the applied one.
@@ -211,6 +233,12 @@ pub(super) async fn check_vote_request(
     let candidate = MemberId::new(request.vote.leader_id.voted_for);
     if !inner.peers.has_answered(candidate) {
         ask(inner, candidate, NESTED_TIMEOUT, false).await;
+        if needs_report(request)
+            && address_of(inner, candidate).is_some()
+            && inner.peers.must_wait_for(candidate, inner.now())
+        {
+            return Err(RolledBackError);
+        }
     }
     let last = types::pos_or_zero(request.last_log_id);
     inner.peers.check_candidate(last)
@@ -247,6 +275,7 @@ pub(super) async fn serve(inner: &Inner, request: ReportRequest) -> Report {
         durable: inner.wal.durable_mark(),
         spare_bytes: disk.spare_bytes,
         is_below_reserve: disk.is_below_reserve,
+        is_nearly_full: disk.is_nearly_full,
         is_blocked: disk.is_blocked,
         requester: KnownState {
             rival_uptime_ms,

@@ -180,6 +180,10 @@ pub(crate) async fn open(
     } = load_member(&mut config, cluster).await?;
     let boot_id = config.env.random_u64();
     let stored = peer_reports::stored_mark(&wal, opened.engine.applied().pos.index);
+    let marker = opened
+        .dir
+        .as_ref()
+        .map(|dir| dir.join(ROLLBACK_MARKER_FILE));
     let network = Network {
         local_id: id,
         net: config.net.clone(),
@@ -187,7 +191,7 @@ pub(crate) async fn open(
         scratch: opened.scratch.clone(),
         inline: opened.inline,
         election_history: election_history.clone(),
-        peers: Arc::new(Peers::new(boot_id, config.env.now_mono(), stored)),
+        peers: Arc::new(Peers::new(boot_id, config.env.now_mono(), stored, marker)),
         transfers: Arc::default(),
         space_limits: Arc::new(config.space_limits),
         status: Arc::default(),
@@ -361,6 +365,7 @@ fn with_reserve<T>(dir: &Path, open: impl Fn() -> Result<T, StartError>) -> Resu
 }
 
 const VOTED_MARKER_FILE: &str = "has-voted";
+const ROLLBACK_MARKER_FILE: &str = "rolled-back";
 const ELECTION_HISTORY_FILE: &str = "leadership";
 
 /// Refuses to start a member that has voted but lost its WAL. It could vote twice, and it may have

@@ -81,6 +81,12 @@ async fn member_with_an_older_copy_does_not_elect_a_leader_without_its_lost_entr
         }
         cluster.start(restored).await;
         cluster.heal();
+        if !is_reachable_at_start {
+            // Vote requests arrive before any report does.
+            cluster.network.lock().unwrap().dropped_rpc = Some(PeerRpc::Admin);
+            tokio::time::sleep(Duration::from_secs(2)).await;
+            cluster.network.lock().unwrap().dropped_rpc = None;
+        }
         tokio::time::sleep(Duration::from_secs(4)).await;
         assert_eq!(cluster.leader(), None);
         assert_eq!(cluster.causes(restored), ["rolled-back"]);

@@ -26,6 +26,7 @@ use openraft::raft::{
 
 use super::network::{Network, RpcResult, decode_error, rpc_error};
 use super::{append_stream, snapshot};
+use crate::raft::peers::{RolledBackError, needs_report};
 use crate::raft::task::with_timeout;
 use crate::raft::types::{self, Peer, Snapshot, SnapshotData, TypeConfig, Vote};
 use crate::raft::wire;
@@ -71,6 +72,9 @@ impl PeerClient {
 
     /// Checks that this member may ask for votes. A candidate votes for itself.
     fn check_candidacy(&self, request: &VoteRequest<C>) -> Result<(), NetworkError<C>> {
+        if needs_report(request) && !self.network.peers.has_answered(self.to) {
+            return Err(NetworkError::new(&RolledBackError));
+        }
         let last = types::pos_or_zero(request.last_log_id);
         let checked = self.network.peers.check_candidate(last);
         checked.map_err(|error| NetworkError::new(&error))

@@ -32,6 +32,7 @@ pub(crate) struct Report {
     /// Free bytes above the disk reserve.
     pub(crate) spare_bytes: u64,
     pub(crate) is_below_reserve: bool,
+    pub(crate) is_nearly_full: bool,
     /// Whether the member cannot store the leader's entries for lack of space.
     pub(crate) is_blocked: bool,
     pub(crate) requester: KnownState,
@@ -88,6 +89,7 @@ impl Report {
         put_mark(&mut out, self.durable);
         out.put_u64(self.spare_bytes);
         out.put_u8(self.is_below_reserve.into());
+        out.put_u8(self.is_nearly_full.into());
         out.put_u8(self.is_blocked.into());
         put_mark(&mut out, self.requester.durable);
         put_mark(&mut out, self.requester.durable_before_boot);
@@ -108,6 +110,7 @@ impl Report {
             durable: get_mark(buf)?,
             spare_bytes: get_u64(buf)?,
             is_below_reserve: get_bool(buf)?,
+            is_nearly_full: get_bool(buf)?,
             is_blocked: get_bool(buf)?,
             requester: KnownState {
                 durable: get_mark(buf)?,
@@ -141,6 +144,7 @@ mod tests {
             durable: mark(8),
             spare_bytes: 10,
             is_below_reserve: true,
+            is_nearly_full: true,
             is_blocked: false,
             requester: KnownState {
                 durable: mark(11),
