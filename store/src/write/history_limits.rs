@@ -27,6 +27,9 @@ const COMPACTIONS_PER_WINDOW: u32 = 60;
 /// History of this size is not worth compacting for its space.
 const MIN_BUDGET_BYTES: u64 = 16 << 20;
 
+/// Even the disks of a quorum leave this much history, for reads and watches that are in progress.
+const MIN_AGE: Duration = Duration::from_secs(5);
+
 /// The disks of a minority cannot shorten the history to less than this, which is what
 /// kube-apiserver keeps.
 const MINORITY_MIN_AGE: Duration = Duration::from_secs(300);
@@ -63,7 +66,9 @@ impl HistoryLimits {
         is_full: bool,
         since_compaction: Duration,
     ) -> Option<Revision> {
-        let mut target = samples.over_budget(self.budget(disks.quorum_spare_bytes));
+        let mut target = samples
+            .over_budget(self.budget(disks.quorum_spare_bytes))
+            .min(samples.older_than(MIN_AGE));
         if is_full && since_compaction >= FULL_STORE_AGE / 3 {
             target = target.max(samples.older_than(FULL_STORE_AGE));
         }
@@ -131,7 +136,7 @@ async fn load(service: &Service, path: PathBuf) -> HistorySamples {
         if error.kind() != std::io::ErrorKind::NotFound {
             tracing::warn!(%error, "cannot read {SAMPLES_FILE}; the history counts as new");
         }
-        HistorySamples::new(service.revision(), service.views.size())
+        HistorySamples::new(service.revision())
     })
 }
 
@@ -169,7 +174,7 @@ mod tests {
     impl Leader {
         fn new() -> Self {
             Self {
-                samples: HistorySamples::new(Revision(1), 0),
+                samples: HistorySamples::new(Revision(1)),
                 revision: 1,
                 compact: 0,
                 since_compaction: Duration::ZERO,
@@ -222,6 +227,8 @@ mod tests {
         leader.disks.quorum_spare_bytes = 400 * MIB;
         leader.run(60, 10 * MIB);
         assert_eq!(leader.run(60, 10 * MIB), (10, 20), "100 to 200 MiB");
+        leader.run(10, 500 * MIB);
+        assert_eq!(leader.run(10, 500 * MIB), (5, 5), "the minimum age");
     }
 
     #[test]

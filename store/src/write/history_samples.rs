@@ -34,12 +34,12 @@ pub(super) struct HistorySamples {
 }
 
 impl HistorySamples {
-    /// Starts with a history of unknown age and size. It counts as new, and as large as the store.
-    pub(super) fn new(revision: Revision, store_bytes: u64) -> Self {
+    /// Starts with a history of unknown age and size. It counts as new, and as empty.
+    pub(super) fn new(revision: Revision) -> Self {
         let now = Sample {
             uptime: Duration::ZERO,
             revision,
-            written: store_bytes,
+            written: 0,
         };
         Self {
             samples: [Sample::default(), now].into(),

@@ -38,6 +38,7 @@ struct PendingProposal {
 pub struct Proposer {
     queue: mpsc::Sender<PendingProposal>,
     byte_budget: Arc<Semaphore>,
+    consensus: Arc<dyn Consensus>,
     env: Arc<dyn Env>,
     timeout: Duration,
     metrics: Arc<Metrics>,
@@ -54,11 +55,13 @@ impl Proposer {
     ) -> (Self, Task) {
         let (tx, rx) = mpsc::channel(limits::MAX_QUEUED_PROPOSALS);
         let byte_budget = Arc::new(Semaphore::new(limits::MAX_QUEUED_PROPOSAL_BYTES));
-        let task = env.spawn("store.propose", Box::pin(run_batcher(consensus, rx)));
+        let batcher = run_batcher(Arc::clone(&consensus), rx);
+        let task = env.spawn("store.propose", Box::pin(batcher));
         (
             Self {
                 queue: tx,
                 byte_budget,
+                consensus,
                 env,
                 timeout,
                 metrics,
@@ -92,6 +95,11 @@ impl Proposer {
             .then(|| command.clone());
         match (self.admit_and_submit(quota, command).await, eligible) {
             (Err(KvError::NoSpace), Some(command)) => {
+                // A member that is behind would raise alarms again that have been cleared.
+                self.consensus.read_barrier().await?;
+                if quota.alarms().is_empty() {
+                    return self.admit_and_submit(quota, command).await;
+                }
                 let alarms = quota.admit_to_reserve(&command)?;
                 self.submit(command, alarms).await
             }
