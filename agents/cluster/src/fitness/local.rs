@@ -36,7 +36,9 @@ const MEMORY_DELAY: Duration = Duration::from_secs(2);
 /// Longer than the interval and the timeout of the webhooks' probes.
 const WEBHOOK_DELAY: Duration = Duration::from_secs(4);
 /// The controllers are stuck if no worker has taken a waiting key for this long.
-const MAX_QUEUE_STALL: Duration = Duration::from_secs(10);
+const MAX_QUEUE_STALL: Duration = Duration::from_secs(5);
+/// A new leader can find old keys in its queue, and needs time to start its workers.
+const QUEUE_STALL_DELAY: Duration = Duration::from_secs(10);
 
 /// The parts that every member has, also a witness.
 pub(crate) struct Collector<'a> {
@@ -173,6 +175,18 @@ impl Collector<'_> {
             );
             problems.push(affecting(problem, Impact::Degraded, MEMORY_DELAY));
         }
+        // Only the leader has workers.
+        let is_leader = |store: Arc<Service>| store.status.borrow().leader_term().is_some();
+        let is_stalled =
+            |server: ServerParts<'_>| server.caches.queue.stalled_for() >= MAX_QUEUE_STALL;
+        if self.store.upgrade().is_some_and(is_leader) && server.is_some_and(is_stalled) {
+            let problem = Problem::new(
+                problem::CONTROLLERS,
+                "has controllers that make no progress",
+                "check its log",
+            );
+            problems.push(affecting(problem, Impact::CannotLead, QUEUE_STALL_DELAY));
+        }
         problems.extend(server.into_iter().flat_map(server_problems));
         problems
     }
@@ -195,14 +209,6 @@ fn server_problems(server: ServerParts<'_>) -> Vec<pb::Problem> {
     let mut problems = dependency_problems(api);
     let reported = [caches.containment.problems(), server.autoscaling.problems()];
     problems.extend(reported.into_iter().flatten().map(problem::reported));
-    if caches.queue.stalled_for() >= MAX_QUEUE_STALL {
-        let problem = Problem::new(
-            problem::CONTROLLERS,
-            "has controllers that make no progress",
-            "check its log",
-        );
-        problems.push(affecting(problem, Impact::CannotLead, Duration::ZERO));
-    }
     if !api.is_ready_except(READINESS_CHECK) {
         problems.push(not_ready("is not ready"));
     }
