@@ -29,11 +29,11 @@ pub const WEBHOOK_TIMEOUT: Nanos = 10 * SECOND;
 /// The namespace whose pods match no webhook.
 const PLAIN_NAMESPACE: &str = "chaos-rollouts";
 
-const ROLLOUT_INTERVAL: Duration = Duration::from_secs(1);
-const WEBHOOK_ROLLOUT_INTERVAL: Duration = Duration::from_secs(5);
+const ROLLOUT_INTERVAL: Duration = Duration::from_secs(2);
+const WEBHOOK_ROLLOUT_INTERVAL: Duration = Duration::from_secs(8);
 
 /// How much longer than its interval a rollout waits for the earlier ones.
-const MAX_EXTRA_PAUSE: Duration = Duration::from_secs(3);
+const MAX_EXTRA_PAUSE: Duration = Duration::from_secs(2);
 
 const MIN_POLL_INTERVAL: Duration = Duration::from_millis(200);
 const MAX_POLL_INTERVAL: Duration = Duration::from_millis(500);

@@ -15,7 +15,7 @@ use crate::history::{Nanos, Record, ReportedProblem, StatusSample};
 const STATUS_PATH: &str = "/console/status";
 const PROBLEMS_GAUGE: &str = "kontiki_problems";
 
-const POLL_INTERVAL: Duration = Duration::from_secs(1);
+const POLL_INTERVAL: Duration = Duration::from_secs(2);
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(6);
 
 /// The metrics page is large, so it is scraped less often.
@@ -54,7 +54,7 @@ impl StatusClient {
         self.last_clean.load(Ordering::Relaxed) > since + SCRAPE_INTERVAL
     }
 
-    /// Records a sample every second, until the future is dropped.
+    /// Records samples until the future is dropped.
     pub async fn poll(&self) {
         let mut next_scrape = 0;
         loop {

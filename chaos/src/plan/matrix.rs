@@ -12,6 +12,9 @@ use super::{
 /// The 15 s within which status must name a fault, and the time to see that it keeps doing so.
 const FAULT_DURATION_SECS: u64 = 24;
 
+/// Longer than a server's watchdog waits before it ends a process that hangs.
+const HANG_DURATION_SECS: u64 = 40;
+
 /// Maximum time for one cell, including its preparation, repair and recovery.
 const MAX_CELL_DURATION: Duration = Duration::from_secs(300);
 
@@ -94,6 +97,10 @@ fn cell(target: Target, name: &str, fault: Fault) -> Entry {
         Target::Witness => "witness",
         _ => "all",
     };
+    let seconds = match fault {
+        Fault::Hang {} => HANG_DURATION_SECS,
+        _ => FAULT_DURATION_SECS,
+    };
     Entry {
         id: format!("{role}/{name}"),
         when: When {
@@ -102,7 +109,7 @@ fn cell(target: Target, name: &str, fault: Fault) -> Entry {
         },
         target,
         fault,
-        duration: DurationRange::secs(FAULT_DURATION_SECS),
+        duration: DurationRange::secs(seconds),
     }
 }
 
@@ -119,8 +126,8 @@ pub fn plan(name: &str, cells: Vec<Entry>) -> Plan {
         },
         workload: Workload {
             kv: KvLoad {
-                clients: 2,
-                rate: 10,
+                clients: 1,
+                rate: 3,
                 ..KvLoad::default()
             },
             rollouts: true,

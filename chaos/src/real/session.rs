@@ -150,7 +150,7 @@ pub(crate) async fn run(
     });
     // The checks of service and status are about seconds, and need the CPU for the cluster.
     let monitor = Arc::new(if plan.workload.rollouts {
-        MemberMonitor::with_poll_interval(Duration::from_millis(200))
+        MemberMonitor::with_poll_interval(Duration::from_millis(500))
     } else {
         MemberMonitor::default()
     });

@@ -34,7 +34,7 @@ const MEMORY_BUDGET_MIB: u64 = 128;
 const BALLAST_BYTES: usize = 1_000_000;
 
 /// A server rejects creates only if objects take more than a fifth of its budget.
-const MIN_BALLAST_OBJECTS: u64 = MEMORY_BUDGET_MIB / 4;
+const MIN_BALLAST_OBJECTS: u64 = MEMORY_BUDGET_MIB / 5 + 3;
 
 const CONFIG_MAPS: &str = "/api/v1/namespaces/default/configmaps";
 
