@@ -1,9 +1,9 @@
 //! Tracks the periods in which the leader hears from no node at all.
 //!
 //! The likely cause is then the leader itself or the network, and not every node at once. The node
-//! lifecycle controller therefore leaves pods alone during such a period. Afterwards the nodes
-//! reconnect one by one, so those that are still missing get a new grace period, as upstream's do
-//! when a full disruption ends.
+//! lifecycle controller therefore leaves pods alone during such a period. If it outlasts all
+//! grace periods, it is a full disruption. The nodes then reconnect one by one, so those that are
+//! still missing get a new grace period, as upstream's do.
 
 use std::time::Duration;
 
@@ -27,7 +27,11 @@ pub struct ClusterSilence {
 enum Phase {
     #[default]
     Normal,
-    Silent,
+    Silent {
+        /// Whether the grace periods of all nodes have ended. A shorter silence is normal when the
+        /// server with all sessions dies.
+        is_full_disruption: bool,
+    },
     /// Some nodes have returned, and others have not been heard since the silence.
     Recovering {
         /// The last tick at which all nodes were silent.
@@ -47,14 +51,17 @@ impl ClusterSilence {
         // different times. Only a much later heartbeat shows that the leader can still hear.
         let is_heard = |node: &NodeSilence| node.duration <= node.grace_period / 2;
         if !nodes.is_empty() && !nodes.iter().any(is_heard) {
-            self.phase = Phase::Silent;
+            let is_full_disruption = nodes.iter().all(|node| node.duration > node.grace_period);
+            self.phase = Phase::Silent { is_full_disruption };
             return;
         }
         let (silent_at, were_missing, last_return) = match self.phase {
             // A new term gives every node a full grace period anyway.
             _ if now < previous_tick => return self.phase = Phase::Normal,
-            Phase::Normal => return,
-            Phase::Silent => (previous_tick, usize::MAX, now),
+            Phase::Silent { is_full_disruption } if is_full_disruption => {
+                (previous_tick, usize::MAX, now)
+            }
+            Phase::Normal | Phase::Silent { .. } => return self.phase = Phase::Normal,
             Phase::Recovering {
                 silent_at,
                 missing_nodes,
@@ -81,21 +88,21 @@ impl ClusterSilence {
 
     /// Returns whether the leader hears from no node.
     pub fn is_total(&self) -> bool {
-        matches!(self.phase, Phase::Silent)
+        matches!(self.phase, Phase::Silent { .. })
     }
 
     /// Returns whether the node has not returned from a total silence, and still has time to.
     pub(crate) fn may_still_return(&self, node: NodeSilence) -> bool {
         match self.phase {
             Phase::Recovering { silent_at, .. } => node.is_silent_since(self.now - silent_at),
-            Phase::Normal | Phase::Silent => false,
+            Phase::Normal | Phase::Silent { .. } => false,
         }
     }
 }
 
 impl NodeSilence {
     /// Returns whether the node has not been heard since a total silence `ago`. Its last heartbeat
-    /// was then half a grace period old; the margin is for heartbeats that are relayed late.
+    /// was then a grace period old; the margin is for heartbeats that are relayed late.
     fn is_silent_since(self, ago: Duration) -> bool {
         self.duration > ago + self.grace_period / 4
     }

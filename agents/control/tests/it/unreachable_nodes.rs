@@ -347,7 +347,7 @@ fn leader_that_hears_no_node_marks_the_nodes_but_not_their_pods() {
 
 #[test]
 fn nodes_that_return_one_by_one_keep_their_pods() {
-    for (silence, gap) in [(20, 3), (20, 15), (4, 3)] {
+    for (silence, gap) in [(20, 3), (20, 15), (7, 3)] {
         let mut outage = Outage::new();
         outage.advance(silence, 0);
         for connected in 1..=3 {
@@ -374,4 +374,13 @@ fn node_that_has_returned_has_its_usual_grace_period() {
     outage.advance(2, 2);
     outage.advance(7, 1);
     assert_eq!(outage.nodes_with_ready_pods(), ["n0", "n2"]);
+}
+
+#[test]
+fn short_silence_of_all_nodes_does_not_delay_the_detection_of_a_dead_one() {
+    let mut outage = Outage::new();
+    outage.advance(4, 0);
+    outage.assert_pods_are_untouched();
+    outage.advance(2, 2);
+    assert_eq!(outage.nodes_with_ready_pods(), ["n0", "n1"]);
 }
