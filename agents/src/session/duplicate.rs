@@ -49,6 +49,23 @@ pub(super) struct Takeover<'a> {
     pub(super) to: &'a Machine,
 }
 
+/// Returns how long the machine `from` must have been silent before an agent on `to` that has not
+/// been refused takes over. `fencing_delay` is the longest one of the node's pods.
+fn takeover_delay(
+    from: &Machine,
+    to: &Machine,
+    grace_period: Duration,
+    fencing_delay: Option<Duration>,
+) -> Duration {
+    let has_same_kernel = from.boot_id().is_some() && from.boot_id() == to.boot_id();
+    // After a reboot or a change of address, the node must be back before it is marked unreachable.
+    if from.address() == to.address() || (has_same_kernel && fencing_delay.is_none()) {
+        return grace_period / 2;
+    }
+    // The machine may only be partitioned, and runs fenced pods until their leases expire.
+    grace_period + fencing_delay.unwrap_or_default()
+}
+
 impl Takeover<'_> {
     /// Returns whether the agent seems to run on the registered machine, after a reboot.
     fn is_reboot(&self) -> bool {
@@ -59,21 +76,16 @@ impl Takeover<'_> {
     fn required_silence(&self) -> Duration {
         let state = self.caches.state();
         let grace_period = state.settings.node_grace_period;
-        if self.is_reboot() {
-            return grace_period / 2;
-        }
-        // The machine may only be partitioned, and runs fenced pods until their leases expire.
         let pods = state.pods_on_node(&self.hello.node_name);
         let fencing_delay = pods
             .filter(|pod| !meta::is_terminal(pod))
             .filter_map(|pod| FailoverLease::from_pod(pod))
             .map(FailoverLease::fencing_delay)
             .max();
-        let silence = grace_period + fencing_delay.unwrap_or_default();
         if self.hello.was_refused {
-            silence.max(REFUSED_AGENT_DELAY)
+            REFUSED_AGENT_DELAY.max(grace_period + fencing_delay.unwrap_or_default())
         } else {
-            silence
+            takeover_delay(self.from, self.to, grace_period, fencing_delay)
         }
     }
 
@@ -238,6 +250,32 @@ pub(super) async fn expire_conditions(caches: &Caches, reporter: &Reporter) {
             if let Err(error) = set_condition(&caches.client, &node, None).await {
                 tracing::warn!(node, %error, "cannot remove the condition {DUPLICATE_AGENT}");
             }
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::super::machine::ANNOTATION;
+    use super::*;
+
+    #[test]
+    fn only_another_machine_waits_for_the_whole_grace_period() {
+        let machine = |text: &str| {
+            let node = json!({ "metadata": { "annotations": { ANNOTATION: text } } });
+            Machine::of_node(&node).unwrap()
+        };
+        for (from, to, fencing_seconds, expected) in [
+            ("10.0.0.1/a", "10.0.0.1/b", Some(30), 3),
+            ("10.0.0.1/a", "10.0.0.2/a", None, 3),
+            ("10.0.0.1/a", "10.0.0.2/a", Some(30), 36),
+            ("10.0.0.1/a", "10.0.0.2/b", None, 6),
+            ("10.0.0.1/", "10.0.0.2/", None, 6),
+        ] {
+            let grace_period = Duration::from_secs(6);
+            let fencing_delay = fencing_seconds.map(Duration::from_secs);
+            let delay = takeover_delay(&machine(from), &machine(to), grace_period, fencing_delay);
+            assert_eq!(delay.as_secs(), expected, "{from} {to}");
         }
     }
 }

@@ -56,15 +56,18 @@ impl Machine {
     pub(super) fn address(&self) -> &str {
         self.0.split('/').next().unwrap_or_default()
     }
+
+    pub(super) fn boot_id(&self) -> Option<&str> {
+        let (_, boot_id) = self.0.split_once('/')?;
+        Some(boot_id).filter(|boot_id| !boot_id.is_empty())
+    }
 }
 
 impl fmt::Display for Machine {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        match self.0.split_once('/') {
-            Some((address, boot_id)) if !boot_id.is_empty() => {
-                write!(f, "{address} (boot ID {boot_id})")
-            }
-            _ => f.write_str(self.address()),
+        match self.boot_id() {
+            Some(boot_id) => write!(f, "{} (boot ID {boot_id})", self.address()),
+            None => f.write_str(self.address()),
         }
     }
 }
