@@ -36,6 +36,7 @@ const FOREIGN_DIR: &str = "foreign-backups";
 const FOREIGN_SNAPSHOT: &str = "snapshot-20250101T000000Z.db";
 /// A regular file. A member's mount points to it during an outage, so that every access fails.
 const OUTAGE_FILE: &str = "outage";
+const KEEP: usize = 6;
 const POLL_INTERVAL: Duration = Duration::from_millis(250);
 /// How many random seconds one run restores.
 const RESTORES: usize = 40;
@@ -118,7 +119,7 @@ impl SimBackups {
         let backups_to = |dir, ships_changes, seconds| {
             let options = BackupOptions {
                 interval: Duration::from_secs(seconds),
-                keep: 6,
+                keep: KEEP,
                 ships_changes,
                 is_default_dir: false,
                 usable_bytes: |_| Ok(i64::MAX),
@@ -229,12 +230,14 @@ impl SimBackups {
             tokio::time::sleep(POLL_INTERVAL).await;
             let names = file_names(&dir)?;
             let known = &mut self.observed().snapshots;
+            // Above this limit, newer duplicates are deleted before older snapshots.
+            let is_crowded = known.len().max(names.len()) >= 2 * KEEP;
             let deleted = known.extract_if(.., |name, _| !names.contains(name));
             let deleted = deleted.max_by_key(|(_, revision)| *revision);
             let oldest = known.iter().min_by_key(|(_, revision)| **revision);
             if let Some(((deleted, revision), (kept, lower))) = deleted.zip(oldest) {
                 ensure!(
-                    revision <= *lower,
+                    is_crowded || revision <= *lower,
                     "{deleted} with revision {revision} was deleted, but {kept} with {lower} was kept"
                 );
             }

@@ -2,10 +2,10 @@
 //!
 //! The time in a snapshot's name is only a label: the clock that wrote it may have been wrong.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
-use futures::{StreamExt as _, TryStreamExt as _, stream};
+use futures::{StreamExt as _, stream};
 use kontiki_base::mutant;
 
 use super::bbolt::Db;
@@ -36,7 +36,10 @@ pub struct Listing {
     /// Oldest first.
     pub snapshots: Vec<Snapshot>,
     /// The snapshots of which neither the revision nor the cluster is known, each with the reason.
-    pub damaged: BTreeMap<String, String>,
+    /// They are never deleted.
+    pub unreadable: BTreeMap<String, String>,
+    /// Those of them that may be intact, because it is the access that failed.
+    pub(super) inaccessible: BTreeSet<String>,
 }
 
 impl Listing {
@@ -66,7 +69,7 @@ impl Listing {
         snapshots
             .retain(|old| old.name != saved.name && old.header.revision <= saved.header.revision);
         snapshots.push(saved.clone());
-        expired(&snapshots, keep).to_vec()
+        expired(&snapshots, keep)
     }
 
     pub fn get(&self, name: &str) -> Option<&Snapshot> {
@@ -74,7 +77,7 @@ impl Listing {
     }
 
     pub(super) fn contains(&self, name: &str) -> bool {
-        self.get(name).is_some() || self.damaged.contains_key(name)
+        self.get(name).is_some() || self.unreadable.contains_key(name)
     }
 }
 
@@ -99,25 +102,28 @@ impl Catalog {
     /// Lists the snapshots. If the future is dropped, the next call reuses the headers read so far.
     ///
     /// # Errors
-    /// Fails if the location or a file in it cannot be accessed.
+    /// Fails if the location cannot be listed.
     pub async fn list(&self) -> Result<Listing, SnapshotError> {
         let names = self.dir.list(is_snapshot_name).await?;
         self.headers()
             .retain(|name, _| names.binary_search(name).is_ok());
         let mut headers = stream::iter(names)
             .map(|name| async move {
-                match self.header(&name).await {
-                    Err(error) if !is_damage(&error) => Err(error),
-                    header => Ok((name, header)),
-                }
+                let header = self.header(&name).await;
+                (name, header)
             })
             .buffered(CONCURRENT_READS);
         let mut listing = Listing::default();
-        while let Some((name, header)) = headers.try_next().await? {
+        while let Some((name, header)) = headers.next().await {
             match header {
                 Ok(Some(header)) => listing.snapshots.push(Snapshot { name, header }),
                 Ok(None) => {}
-                Err(damage) => drop(listing.damaged.insert(name, damage.to_string())),
+                Err(error) => {
+                    if !is_damage(&error) {
+                        listing.inaccessible.insert(name.clone());
+                    }
+                    listing.unreadable.insert(name, error.to_string());
+                }
             }
         }
         // The sort is stable, so names decide only between snapshots with the same contents.
@@ -127,17 +133,18 @@ impl Catalog {
         Ok(listing)
     }
 
-    /// Deletes a snapshot, unless its name now holds another one. Returns whether it did.
+    /// Deletes a snapshot, unless its name now holds another one or it cannot be accessed. Returns
+    /// whether it did.
     ///
     /// # Errors
-    /// Fails if the file cannot be read or deleted.
+    /// Fails if the file cannot be deleted.
     pub async fn remove(&self, snapshot: &Snapshot) -> Result<bool, SnapshotError> {
         // A clock that is set back repeats names, so the cached header may be of a deleted file.
         self.headers().remove(&snapshot.name);
         let is_same = match self.header(&snapshot.name).await {
             Ok(header) => header.is_some_and(|header| header == snapshot.header),
-            Err(error) if is_damage(&error) => true,
-            Err(error) => return Err(error),
+            // The next listing reports a file that cannot be accessed.
+            Err(error) => is_damage(&error),
         };
         if is_same {
             self.headers().remove(&snapshot.name);
@@ -174,15 +181,22 @@ fn is_damage(error: &SnapshotError) -> bool {
     )
 }
 
-/// Returns the start of `snapshots`, which are oldest first, that precedes the newest `keep`
-/// generations. At most twice that many snapshots remain.
-pub(super) fn expired(snapshots: &[Snapshot], keep: usize) -> &[Snapshot] {
+/// Returns those of `snapshots`, which are oldest first, that precede the newest `keep` generations.
+/// If more than twice that many would remain, the most crowded generations lose their oldest.
+pub(super) fn expired(snapshots: &[Snapshot], keep: usize) -> Vec<Snapshot> {
     let generations = snapshots.chunk_by(|a, b| {
         // A snapshot without a label is a generation of its own.
         a.generation().is_some() && a.generation() == b.generation()
     });
-    let kept: usize = generations.rev().take(keep).map(<[_]>::len).sum();
-    &snapshots[..snapshots.len() - kept.min(keep.saturating_mul(2))]
+    let mut kept: Vec<&[Snapshot]> = generations.rev().take(keep).collect();
+    let count: usize = kept.iter().map(|generation| generation.len()).sum();
+    let mut expired = snapshots[..snapshots.len() - count].to_vec();
+    for _ in keep.saturating_mul(2)..count {
+        if let Some(crowded) = kept.iter_mut().max_by_key(|generation| generation.len()) {
+            expired.extend(crowded.split_off_first().cloned());
+        }
+    }
+    expired
 }
 
 #[cfg(test)]
@@ -192,7 +206,7 @@ mod tests {
 
     #[test]
     fn snapshots_of_one_generation_count_once() {
-        let expired_count = |generations: &[u64], keep| {
+        let expired_generations = |generations: &[u64], keep| {
             let snapshot = |generation: &u64| Snapshot {
                 name: String::new(),
                 header: Arc::new(Header {
@@ -204,11 +218,13 @@ mod tests {
                 }),
             };
             let snapshots: Vec<_> = generations.iter().map(snapshot).collect();
-            expired(&snapshots, keep).len()
+            let expired = expired(&snapshots, keep).into_iter();
+            let generations = expired.map(|snapshot| snapshot.generation().unwrap_or(0));
+            generations.collect::<Vec<u64>>()
         };
-        assert_eq!(expired_count(&[1, 2, 3, 3, 3], 3), 0);
-        assert_eq!(expired_count(&[1, 1, 2, 3, 3, 4], 3), 2);
-        assert_eq!(expired_count(&[0, 0, 0, 1], 3), 1);
-        assert_eq!(expired_count(&[1, 2, 2, 2, 2, 2], 2), 2);
+        assert!(expired_generations(&[1, 2, 3, 3, 3], 3).is_empty());
+        assert_eq!(expired_generations(&[1, 1, 2, 3, 3, 4], 3), [1_u64, 1]);
+        assert_eq!(expired_generations(&[0, 0, 0, 1], 3), [0_u64]);
+        assert_eq!(expired_generations(&[1, 2, 2, 2, 2, 2], 2), [2_u64, 2]);
     }
 }

@@ -9,6 +9,8 @@ use kontiki_base::problem::Problem;
 use kontiki_client::AbortOnDrop;
 use kontiki_proto::env::SystemEnv;
 use kontiki_proto::store as pb;
+use kontiki_proto::supervisor::restart_on_panic;
+use kontiki_store::engine::space::DISK_RESERVE_BYTES;
 use kontiki_store::service::Service;
 use kontiki_store::snapshot::location::SnapshotLocation;
 use kontiki_store::snapshot::scheduled::{BackupOptions, BackupStatus, Backups};
@@ -24,6 +26,8 @@ use super::target::BackupSettings;
 /// [`MAX_RESERVE_BYTES`], for the store and for pods.
 const RESERVE_PERCENT: u64 = 15;
 const MAX_RESERVE_BYTES: u64 = 5 << 30;
+/// On a small disk, the share alone would be less than the store needs to accept writes.
+const MIN_DEFAULT_DIR_RESERVE_BYTES: u64 = 2 * DISK_RESERVE_BYTES;
 
 /// The scheduled backups of one server. None of its methods waits for their location.
 pub(crate) struct ServerBackups {
@@ -34,10 +38,10 @@ pub(crate) struct ServerBackups {
     running: OnceLock<Weak<Backups>>,
 }
 
-fn usable_bytes(dir: &Path) -> std::io::Result<i64> {
+fn usable_bytes<const MIN_RESERVE_BYTES: u64>(dir: &Path) -> std::io::Result<i64> {
     let disk = nix::sys::statvfs::statvfs(dir)?;
     let total = disk.blocks() * disk.fragment_size();
-    let reserve = (total / 100 * RESERVE_PERCENT).min(MAX_RESERVE_BYTES);
+    let reserve = (total / 100 * RESERVE_PERCENT).clamp(MIN_RESERVE_BYTES, MAX_RESERVE_BYTES);
     Ok((disk.blocks_available() * disk.fragment_size()).cast_signed() - reserve.cast_signed())
 }
 
@@ -49,7 +53,11 @@ impl ServerBackups {
                 keep: settings.keep as usize,
                 ships_changes: settings.ships_changes,
                 is_default_dir: settings.is_default,
-                usable_bytes,
+                usable_bytes: if settings.is_default {
+                    usable_bytes::<MIN_DEFAULT_DIR_RESERVE_BYTES>
+                } else {
+                    usable_bytes::<0>
+                },
             },
             dir: S3Args::default().location(&settings.location)?,
             started: SystemEnv::new().now_wall().0 / 1_000,
@@ -62,7 +70,10 @@ impl ServerBackups {
         let backups = Backups::new(store.clone(), self.dir.clone(), self.options.clone());
         let backups = Arc::new(backups);
         self.running.get_or_init(|| Arc::downgrade(&backups));
-        let _task = AbortOnDrop::spawn(&store.env, "backups", async move { backups.run().await });
+        let env = store.env.clone();
+        let _task = AbortOnDrop::spawn(&store.env, "backups", async move {
+            restart_on_panic(env, "backups", || backups.run()).await;
+        });
         std::future::pending().await
     }
 

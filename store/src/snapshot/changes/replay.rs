@@ -12,7 +12,7 @@ use kontiki_mvcc::INITIAL_REVISION;
 
 use super::log::{Log, SegmentName};
 use super::merge::{Merge, Spool};
-use super::source::{Chain, Source, list_sources, newest};
+use super::source::{Chain, Source, check_newest_is_last, list_sources, newest};
 use super::timeline::{Mark, Search};
 use crate::snapshot::catalog::Catalog;
 use crate::snapshot::file::{self, SnapshotFile};
@@ -77,6 +77,9 @@ pub async fn replay(
         destination: &destination,
         progress,
     };
+    if point == RestorePoint::Latest && anchor.is_none() {
+        check_newest_is_last(&sources, replay.horizon)?;
+    }
     let mut first_error = None;
     for source in replay.candidates() {
         match Box::pin(replay.build(source)).await {

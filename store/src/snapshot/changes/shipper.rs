@@ -55,6 +55,8 @@ pub struct ShipperStatus {
     pub shipped_until: Option<i64>,
     /// Why shipping fails.
     pub error: Option<String>,
+    /// Whether the error is that this member cannot serve reads, as without a quorum.
+    pub is_store_unavailable: bool,
     /// The location has no log that this member can continue. A new one needs a snapshot.
     pub needs_snapshot: bool,
 }
@@ -277,6 +279,10 @@ impl Shipper {
             status.shipped_until = Some(second).filter(|second| *second > 0);
         }
         if let Err(error) = outcome {
+            status.is_store_unavailable = matches!(
+                error,
+                ShipError::Sample(_) | ShipError::Store(ReadError::Kv(_))
+            );
             if now.since(*cursor.failing_since.get_or_insert(started)) < FAILURE_GRACE_PERIOD {
                 tracing::debug!(%error, "cannot ship changes; retrying");
             } else if status.error.replace(error.to_string()).is_none() {
@@ -317,7 +323,8 @@ impl Shipper {
         let listing = self.request(self.catalog.list()).await?;
         cursor.open.take_if(|open| {
             let name = &open.log.snapshot;
-            listing.get(name).is_none() || open.second.is_some() && !logs.contains(name)
+            let is_lost = listing.get(name).is_none() && !listing.inaccessible.contains(name);
+            is_lost || open.second.is_some() && !logs.contains(name)
         });
         let current = cursor.open.as_ref().map(|open| &open.log.snapshot);
         let known = [current, cursor.rejected.as_ref()];

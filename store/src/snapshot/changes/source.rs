@@ -1,6 +1,7 @@
 //! The backups of one cluster, from which a restore chooses: each snapshot with its change log.
 
 use std::collections::BTreeSet;
+use std::sync::Arc;
 
 use kontiki_base::ids::Revision;
 use kontiki_base::mutant;
@@ -9,10 +10,13 @@ use super::log::{Log, SegmentName, list_logs};
 use super::timeline::Mark;
 use crate::snapshot::SnapshotError;
 use crate::snapshot::catalog::{Catalog, Listing, Snapshot};
+use crate::snapshot::header::Header;
+use crate::snapshot::name::{format_second, snapshot_time};
 
 /// A snapshot and its change log. Either of them can be missing.
 pub(super) struct Source {
     pub(super) log: Log,
+    header: Option<Arc<Header>>,
     /// The snapshot's revision or, if it is missing or damaged, the one at which its log begins.
     pub(super) revision: Revision,
     pub(super) segments: Vec<SegmentName>,
@@ -39,6 +43,23 @@ impl Source {
         seconds
             .filter(|second| (1..=horizon).contains(second))
             .max()
+    }
+
+    /// Returns the last time at which this source's cluster is known to have run.
+    fn last_active(&self, horizon: i64) -> Option<i64> {
+        let saved = || snapshot_time(&self.log.snapshot).filter(|time| *time <= horizon);
+        self.last_second(horizon).or_else(saved)
+    }
+
+    /// Returns whether a restore lies between this source and an earlier one.
+    fn is_restored_since(&self, earlier: &Self) -> bool {
+        let (Some(own), Some(other)) = (&self.header, &earlier.header) else {
+            return false;
+        };
+        match own.label.zip(other.label) {
+            Some((a, b)) => a.raft_cluster != b.raft_cluster,
+            None => own.is_restored && own.members.is_disjoint(&other.members),
+        }
     }
 
     /// Returns what the names of the segments reveal about their marks. The revision of such a mark
@@ -71,9 +92,13 @@ pub(super) async fn list_sources(
     let anchor = anchor.map(|name| find_anchor(catalog, &listing, name));
     let anchor = anchor.transpose()?;
     let mut sources = Vec::new();
+    let mut undated = listing.unreadable.clone();
     for name in logs.iter().filter(|name| listing.get(name).is_none()) {
         let log = Log::new(dir, name);
         let segments = log.segments_after(None).await?;
+        if !segments.is_empty() {
+            undated.remove(name);
+        }
         let is_of_anchor = |anchor: &Snapshot| {
             let mut writers = segments.iter().map(|name| name.writer.get());
             writers.any(|writer| anchor.header.members.contains(&writer))
@@ -81,17 +106,14 @@ pub(super) async fn list_sources(
         // If this log is needed, the restore reports the loss of its snapshot.
         if let Some(first) = segments.first().filter(|_| anchor.is_none_or(is_of_anchor)) {
             sources.push(Source {
+                header: None,
                 revision: first.after,
                 log,
                 segments,
             });
         }
     }
-    if let Some((name, damage)) = listing
-        .damaged
-        .iter()
-        .find(|(name, _)| !logs.contains(name))
-    {
+    if let Some((name, damage)) = undated.first_key_value() {
         return Err(SnapshotError::Refused(format!(
             "cannot tell whether {name} is the newest backup: {damage}; move it out of {dir}, or \
              restore a snapshot file without --at"
@@ -100,6 +122,7 @@ pub(super) async fn list_sources(
     for snapshot in choose_cluster(catalog, &listing, anchor)? {
         let log = Log::new(dir, &snapshot.name);
         sources.push(Source {
+            header: Some(snapshot.header.clone()),
             revision: snapshot.header.revision,
             segments: log.segments_after(None).await?,
             log,
@@ -116,7 +139,7 @@ fn find_anchor<'a>(
 ) -> Result<&'a Snapshot, SnapshotError> {
     listing.get(name).ok_or_else(|| {
         let file = catalog.dir.join(name);
-        SnapshotError::Refused(match listing.damaged.get(name) {
+        SnapshotError::Refused(match listing.unreadable.get(name) {
             Some(damage) => format!("cannot read {file}: {damage}"),
             None => format!("{file} does not exist"),
         })
@@ -161,6 +184,32 @@ pub(super) fn newest(sources: &[Source]) -> Option<&Source> {
         sources.iter().max_by_key(|source| source.end()),
         sources.iter().max_by_key(|source| &source.log.snapshot)
     )
+}
+
+/// Fails if the highest revision is that of a restored cluster whose original ran for longer, as
+/// after a rehearsal. Only the operator knows which of the two is wanted.
+pub(super) fn check_newest_is_last(sources: &[Source], horizon: i64) -> Result<(), SnapshotError> {
+    let Some(copy) = newest(sources) else {
+        return Ok(());
+    };
+    let originals = sources.iter().filter(|other| copy.is_restored_since(other));
+    let Some(original) = originals.max_by_key(|other| other.last_active(horizon)) else {
+        return Ok(());
+    };
+    match copy.last_active(horizon).zip(original.last_active(horizon)) {
+        Some((copy_end, original_end)) if copy_end < original_end => {
+            Err(SnapshotError::Refused(format!(
+                "the latest state is ambiguous: {} is of a restored cluster whose backups end at \
+                 {}, but {} is of an earlier one that ran until {}. Name one of these files in \
+                 place of the directory, and --at uses the backups of its cluster",
+                copy.log.snapshot,
+                format_second(copy_end),
+                original.log.snapshot,
+                format_second(original_end)
+            )))
+        }
+        _ => Ok(()),
+    }
 }
 
 /// Follows the segments of a log, and notices gaps between them.

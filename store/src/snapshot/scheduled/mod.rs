@@ -37,6 +37,8 @@ use crate::service::Service;
 const CHECK_INTERVAL: Duration = Duration::from_secs(60);
 /// The shortest pause after a failure. After a costly attempt, the pause is longer.
 const RETRY_INTERVAL: Duration = Duration::from_secs(5);
+/// A shorter time without a quorum is not reported, because status names that problem itself.
+const NO_QUORUM_GRACE_PERIOD: Duration = Duration::from_secs(60);
 const PING_INTERVAL: Duration = Duration::from_secs(5);
 const PING_TIMEOUT: Duration = Duration::from_secs(6);
 /// The pause before a refused ping is repeated.
@@ -103,7 +105,8 @@ impl Backups {
             .as_ref()
             .map(Shipper::status)
             .unwrap_or_default();
-        let ship_failure = shipping.error.map(|error| {
+        let ship_error = shipping.error.filter(|_| !shipping.is_store_unavailable);
+        let ship_failure = ship_error.map(|error| {
             Failure::new(FailureKind::Saving, format!("cannot ship changes: {error}"))
         });
         let mut state = self.state();
@@ -160,9 +163,10 @@ impl Backups {
         let mut snapshots = Snapshots::new(&self.store, &self.catalog, shipper, &self.options);
         let check_interval = CHECK_INTERVAL.min(self.options.interval / 4);
         let mut has_failed = false;
+        let mut no_quorum_since = None;
         loop {
             let started = env.now_mono();
-            let outcome = snapshots.reconcile().await;
+            let mut outcome = snapshots.reconcile().await;
             self.state().newest.clone_from(&snapshots.newest);
             // Servers that share a location should not all find a snapshot due at the same time.
             let jitter = u32::try_from(env.random_u64() % 500).unwrap_or(0);
@@ -170,7 +174,15 @@ impl Backups {
             if outcome.is_err() {
                 pause = pause.min(RETRY_INTERVAL.max(env.now_mono().since(started) / 2));
             }
-            // One failure, as during an election, is not reported.
+            if matches!(&outcome, Err(failure) if failure.kind == FailureKind::Store) {
+                let since = *no_quorum_since.get_or_insert(started);
+                if env.now_mono().since(since) < NO_QUORUM_GRACE_PERIOD {
+                    outcome = Ok(());
+                }
+            } else {
+                no_quorum_since = None;
+            }
+            // A single failure is not reported.
             let is_repeated = std::mem::replace(&mut has_failed, outcome.is_err());
             if let Some(failure) = outcome.as_ref().err().filter(|_| !is_repeated) {
                 tracing::info!(cause = failure.cause, "a backup failed; retrying");

@@ -39,7 +39,7 @@ impl From<SnapshotError> for Failure {
 impl From<KvError> for Failure {
     fn from(error: KvError) -> Self {
         Self::new(
-            FailureKind::Saving,
+            FailureKind::Store,
             format!("the store is unavailable: {error}"),
         )
     }
@@ -109,7 +109,8 @@ impl<'a> Snapshots<'a> {
     pub(super) async fn reconcile(&mut self) -> Result<(), Failure> {
         let (mut listing, mut owner) = self.observe().await?;
         let now = self.store.env.now_mono();
-        let is_due = owner.anchor(&listing).is_none()
+        let is_first = owner.anchor(&listing).is_none() && !self.is_newest_inaccessible(&listing);
+        let is_due = is_first
             || self
                 .newest
                 .as_ref()
@@ -132,7 +133,14 @@ impl<'a> Snapshots<'a> {
             within(&*self.store.env, PRUNE_TIMEOUT, self.prune(&own)).await?;
             self.needs_pruning = false;
         }
-        check_for_rivals(&listing, &owner)
+        check_for_rivals(&listing, &owner)?;
+        check_access(&listing)
+    }
+
+    /// A server that cannot read its snapshots back must still save only one per interval.
+    fn is_newest_inaccessible(&self, listing: &Listing) -> bool {
+        let newest = self.newest.as_ref();
+        newest.is_some_and(|newest| listing.inaccessible.contains(&newest.name))
     }
 
     /// Lists the location. Fails unless this member has a quorum, and may write there.
@@ -162,7 +170,9 @@ impl<'a> Snapshots<'a> {
         let owner = owner.register(self.store, &listing).await?;
         let mut own = owner.snapshots(&listing, false);
         own.retain(|snapshot| owner.has_saved(&snapshot.header));
-        self.note_newest(own.pop().map(|snapshot| snapshot.name));
+        if !self.is_newest_inaccessible(&listing) {
+            self.note_newest(own.pop().map(|snapshot| snapshot.name));
+        }
         Ok((listing, owner))
     }
 
@@ -259,7 +269,7 @@ impl<'a> Snapshots<'a> {
 
     async fn prune(&self, own: &[Snapshot]) -> Result<(), SnapshotError> {
         for snapshot in expired(own, self.options.keep) {
-            if self.catalog.remove(snapshot).await? {
+            if self.catalog.remove(&snapshot).await? {
                 tracing::info!("removed {}", self.catalog.dir.join(&snapshot.name));
             }
         }
@@ -275,6 +285,18 @@ fn unused_name(listing: &Listing, mut now: WallMs) -> Result<String, SnapshotErr
             return Ok(name);
         }
         now.0 += 1_000;
+    }
+}
+
+/// Fails if a snapshot cannot be accessed. It is neither verified nor deleted.
+fn check_access(listing: &Listing) -> Result<(), Failure> {
+    let name = listing.inaccessible.last();
+    match name.and_then(|name| listing.unreadable.get_key_value(name)) {
+        Some((name, error)) => {
+            let cause = format!("{name} cannot be read, so it is never deleted: {error}");
+            Err(Failure::new(FailureKind::Saving, cause))
+        }
+        None => Ok(()),
     }
 }
 

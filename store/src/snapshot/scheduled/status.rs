@@ -30,6 +30,8 @@ pub enum FailureKind {
     Unavailable,
     /// A snapshot or a change could not be saved.
     Saving,
+    /// This member has no quorum, so a snapshot could be stale.
+    Store,
     /// The location has the backups of another cluster.
     OtherCluster,
     /// The newest backup does not restore.
@@ -45,31 +47,35 @@ impl Failure {
     }
 
     pub fn to_problem(&self, location: &str) -> Problem {
-        let (kind, what, remedy) = match self.kind {
+        let (what, remedy) = match self.kind {
             FailureKind::Unavailable => (
-                "backup-location-unavailable",
                 "cannot back up to",
                 "repair the mount or the bucket, or choose another --backup-to. If you replace a \
                  mount that hangs, restart the server",
             ),
             FailureKind::Saving => (
-                "backup-failing",
                 "cannot back up to",
                 "fix the cause, or choose another --backup-to; the server keeps retrying",
             ),
+            FailureKind::Store => (
+                "cannot back up to",
+                "backups continue when this server reaches a quorum again",
+            ),
             FailureKind::OtherCluster => (
-                "backup-location-shared",
                 "cannot back up to",
                 "give each cluster its own --backup-to, or move the other cluster's backups away. \
                  To get that cluster back, install a server with --restore",
             ),
             FailureKind::Verification => (
-                "backup-not-restorable",
                 "cannot restore the newest backup in",
                 "save a snapshot elsewhere with `kontiki snapshot save`, and check the location's \
                  storage",
             ),
         };
-        Problem::new(kind, format!("{what} {location}: {}", self.cause), remedy)
+        Problem::new(
+            "backup",
+            format!("{what} {location}: {}", self.cause),
+            remedy,
+        )
     }
 }

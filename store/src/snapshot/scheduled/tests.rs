@@ -11,7 +11,7 @@ use kontiki_base::kv::{PutReq, RangeReq};
 
 use super::save::save;
 use super::snapshots::Snapshots;
-use super::{BackupOptions, Failure, FailureKind};
+use super::{BackupOptions, Backups, Failure, FailureKind};
 use crate::snapshot::catalog::{Catalog, Snapshot};
 use crate::snapshot::changes::{RestorePoint, VerifyError, replay, verify_newest};
 use crate::snapshot::location::SnapshotLocation;
@@ -347,4 +347,65 @@ async fn verification_notices_damage_and_data_that_differs() {
         verify(&cluster).await,
         Err(VerifyError::Unusable { .. })
     ));
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn latest_is_refused_if_the_original_outlived_a_restored_copy() {
+    let dir = tempfile::tempdir().unwrap();
+    let original = Cluster::new(dir.path(), "original").await;
+    original.write_and_back_up(1, 8).await;
+    let copy = original.restore(dir.path()).await;
+    copy.write_and_back_up(1, 8).await;
+    let saved = copy.snapshots().await;
+    // `restore_latest` takes times of up to a minute after the epoch for true.
+    let names = [20_000, 10_000].map(|ms| snapshot_name(WallMs(ms)).unwrap());
+    for (snapshot, name) in saved.iter().zip(&names) {
+        std::fs::rename(dir.path().join(&snapshot.name), dir.path().join(name)).unwrap();
+    }
+
+    let backups = &copy.catalog.dir;
+    let error = restore_latest(backups).await.unwrap_err();
+    assert!(error.contains("is ambiguous"), "{error}");
+    for (snapshot, name) in saved.iter().zip(&names) {
+        assert!(error.contains(name.as_str()), "{error}");
+        let restored = restore_latest(&backups.join(name)).await;
+        assert_eq!(restored, Ok(snapshot.header.revision.get()));
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn inaccessible_snapshot_is_reported_and_kept_while_backups_continue() {
+    let dir = tempfile::tempdir().unwrap();
+    let cluster = Cluster::new(dir.path(), "one").await;
+    // Not even root can open a link to itself.
+    let name = snapshot_name(WallMs(1_000)).unwrap();
+    std::os::unix::fs::symlink(&name, dir.path().join(&name)).unwrap();
+
+    for _ in 0..2 {
+        cluster.put("key", "value").await;
+        let failure = cluster.reconcile(true, 1).await.unwrap_err();
+        assert!(failure.cause.starts_with(&name), "{failure:?}");
+        let revision = cluster.member.service.revision().get();
+        assert_eq!(cluster.revisions().await, [revision]);
+    }
+    assert!(dir.path().join(&name).is_symlink());
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn moment_without_a_quorum_is_not_a_backup_problem() {
+    let dir = tempfile::tempdir().unwrap();
+    let member = test_member();
+    member.consensus.partitioned.store(true, Ordering::Relaxed);
+    let location = SnapshotLocation::Local(dir.path().into());
+    let options = options(Duration::from_millis(4), 1);
+    let backups = Backups::new(member.service.clone(), location, options);
+    let three_attempts = async {
+        while member.service.metrics.reads_failed.get() < 3 {
+            tokio::time::sleep(Duration::from_millis(5)).await;
+        }
+    };
+    tokio::select! {
+        () = Box::pin(backups.run()) => unreachable!("backups run forever"),
+        () = three_attempts => assert_eq!(backups.status().failure, None),
+    }
 }
