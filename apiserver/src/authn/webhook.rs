@@ -55,12 +55,8 @@ pub(crate) async fn probe_while_failing(webhook: Option<Arc<TokenWebhook>>, env:
         env.sleep(PROBE_INTERVAL).await;
         if was_failing && webhook.health.failure().is_some() {
             let review = webhook.review_request("kontiki-health-probe", &[]);
-            if let Err(error) = webhook
-                .health
-                .observe(&*env, webhook.send_review(review))
-                .await
-            {
-                tracing::debug!(%error, "the token webhook is still failing");
+            if let Err(error) = webhook.observe_review(&*env, review).await {
+                tracing::debug!(%error, "the probe of the token webhook failed");
             }
         }
     }
@@ -128,8 +124,7 @@ impl TokenWebhook {
             Some(entry) => entry,
             None => {
                 let status = self
-                    .health
-                    .observe(env, self.send_review(review_request))
+                    .observe_review(env, review_request)
                     .await
                     .inspect_err(|error| tracing::warn!(%error, "token webhook call failed"));
                 let entry = Arc::new((
@@ -166,6 +161,18 @@ impl TokenWebhook {
         ))
     }
 
+    /// Sends a review, and records whether the webhook works. Some webhooks answer an invalid token
+    /// with 401 or 403, which any client can cause, so these count as answers.
+    async fn observe_review(&self, env: &dyn Env, request: String) -> Result<Value, ReviewError> {
+        let call = async {
+            match self.send_review(request).await {
+                Err(error) if !error.is_refusal() => Err(error),
+                answer => Ok(answer),
+            }
+        };
+        self.health.observe(env, call).await?
+    }
+
     async fn send_review(&self, review_request: String) -> Result<Value, ReviewError> {
         let _permit = self
             .call_permits
@@ -186,4 +193,10 @@ enum ReviewError {
     Remote(#[from] RemoteError),
     #[error("the response is not valid JSON: {0}")]
     InvalidJson(serde_json::Error),
+}
+
+impl ReviewError {
+    fn is_refusal(&self) -> bool {
+        matches!(self, Self::Remote(RemoteError::Status(code)) if matches!(code.as_u16(), 401 | 403))
+    }
 }

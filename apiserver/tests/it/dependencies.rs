@@ -122,6 +122,9 @@ async fn remote_servers_are_reported_until_they_recover_without_traffic() {
         if should_fail.load(Ordering::SeqCst) {
             return Response::builder().status(503).body(Bytes::new()).unwrap();
         }
+        if String::from_utf8_lossy(request.body()).contains("TokenReview") {
+            return Response::builder().status(401).body(Bytes::new()).unwrap();
+        }
         let issuer = format!("https://{}", request.headers()["host"].to_str().unwrap());
         json_response(&json!({"issuer": issuer, "jwks_uri": issuer}))
     };
