@@ -971,6 +971,10 @@ impl Client {
         match deadline {
             Deadline::Short => self.env.sleep(ATTEMPT_TIMEOUT).await,
             Deadline::PerMessage => std::future::pending().await,
+            // Without another server, giving up on a busy one would only repeat the webhook calls.
+            Deadline::Webhooks if self.server_count() == 1 => {
+                self.env.sleep(WEBHOOK_REQUEST_TIMEOUT).await;
+            }
             Deadline::Webhooks => {
                 let read = || Box::pin(self.serves_reads(channel.clone()));
                 self.probe

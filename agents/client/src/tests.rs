@@ -103,6 +103,8 @@ async fn write_leaves_a_dead_server_after_five_seconds() {
 
 #[tokio::test(start_paused = true)]
 async fn write_times_out_after_a_minute() {
-    let (code, seconds, writes, _) = write_to(&["0,999"]).await;
-    assert_eq!((code, seconds, writes), (Code::Timeout, 60, 100));
+    for servers in [&["0,999", "0,0"][..], &["999,999"]] {
+        let (code, seconds, writes, _) = write_to(servers).await;
+        assert_eq!((code, seconds, writes), (Code::Timeout, 60, 100));
+    }
 }
