@@ -43,7 +43,13 @@ impl Plan {
                 ..Expect::default()
             },
         };
-        let candidates: Vec<&FaultInfo> = FAULTS.iter().filter(|info| allowed(info)).collect();
+        // A sick server needs longer faults and other checks, as in `kontiki chaos matrix`.
+        let leaves_server_sick =
+            |info: &FaultInfo| Fault::from_name(info.name).is_some_and(|f| f.leaves_server_sick());
+        let candidates: Vec<&FaultInfo> = FAULTS
+            .iter()
+            .filter(|info| allowed(info) && !leaves_server_sick(info))
+            .collect();
         let count = 1 + usize::try_from(rng.below(5)).unwrap_or(0);
         for info in rng.choose(&candidates, count) {
             let entry = random_entry(&mut rng, info);
