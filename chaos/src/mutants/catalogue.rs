@@ -133,7 +133,7 @@ catalogue! {
     "M96" "apiserver/src/verbs/commit.rs" "an idempotency key is not recorded, so a retry is executed again", "at-least-once delivery" => "K31";
     "M97" "agents/control/src/dra/taints.rs" "a DeviceTaintRule taints devices that it does not select", "an ignored selector" => "K32";
     "M98" "agents/node/src/volumes/pod_certificate/mod.rs" "a pod's certificate is never renewed", "a timer that is not rearmed" => "K26";
-    "M99" "store/src/snapshot/changes/replay.rs" "a restore to a point in time applies changes after that time", "an ignored upper bound" => "restore";
+    "M99" "store/src/snapshot/changes/merge.rs" "a restore to a point in time applies changes after that time", "an ignored upper bound" => "restore";
     "M100" "store/src/snapshot/changes/shipper.rs" "a partitioned member records its own revision as that of the second", "a stale read" => "restore";
     "M101" "store/src/snapshot/catalog.rs" "snapshots expire in the order of the times in their names", "a wall clock that orders events" => "restore";
     "M102" "store/src/snapshot/changes/clock.rs" "a member labels revisions with its own clock, even if that is wrong", "a trusted wall clock" => "restore";
