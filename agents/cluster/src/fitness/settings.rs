@@ -11,6 +11,10 @@ use kontiki_proto::store::{Impact, Setting};
 use crate::config::server::ServerArgs;
 
 pub(crate) const ENCRYPTION: &str = "--encryption-provider-config";
+const ISSUER: &str = "--service-account-issuer";
+const NODE_PORTS: &str = "--service-node-port-range";
+/// The settings that a migrated cluster gives to the servers that join it.
+pub(crate) const INHERITED: [&str; 2] = [ISSUER, NODE_PORTS];
 
 /// Returns the settings of a server with these flags and keys.
 pub(crate) fn of_server(args: &ServerArgs, keys: &KeyNames) -> Vec<Setting> {
@@ -27,7 +31,7 @@ pub(crate) fn of_server(args: &ServerArgs, keys: &KeyNames) -> Vec<Setting> {
             impact: Impact::Degraded.into(),
         },
         Setting {
-            name: "--service-account-issuer".into(),
+            name: ISSUER.into(),
             uses: issuers.iter().take(1).cloned().collect(),
             accepts: issuers.clone(),
             impact: Impact::Degraded.into(),
@@ -45,10 +49,7 @@ pub(crate) fn of_server(args: &ServerArgs, keys: &KeyNames) -> Vec<Setting> {
     ];
     let other_settings = [
         ("the first key of --encryption-provider-config", write_keys),
-        (
-            "--service-node-port-range",
-            args.service_node_port_range.to_string(),
-        ),
+        (NODE_PORTS, args.service_node_port_range.to_string()),
         (
             "--token-auth-file",
             presence(args.token_auth_file.is_some()),

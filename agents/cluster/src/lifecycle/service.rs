@@ -139,13 +139,17 @@ impl MachinesService {
 
     /// Rejects a joining server that could not serve with its settings. Returns warnings about its
     /// other differences.
-    fn compare_settings(&self, joining: Vec<pb::Setting>) -> Result<Vec<String>, Status> {
+    fn compare_settings(&self, mut joining: Vec<pb::Setting>) -> Result<Vec<String>, Status> {
         let name = &self.installed.name;
         if let Some(problem) = &self.verdict.borrow().unfit_reason {
             return Err(Status::unavailable(format!(
                 "{name} {}: join through another server",
                 problem.description
             )));
+        }
+        // A server of a migrated cluster gets these settings from the response.
+        if self.installed.cas().predecessor.is_some() {
+            joining.retain(|setting| !settings::INHERITED.contains(&setting.name.as_str()));
         }
         let own = self.state.borrow().fitness.settings.clone();
         let differences = settings::compare_joining(joining, &own, name);
