@@ -1011,9 +1011,11 @@ impl Client {
         let started = self.env.now_mono();
         let mut backoff = Duration::from_millis(10);
         let mut attempts: usize = 0;
+        let mut has_failed_webhook = false;
         loop {
             let index = self.current_server.load(Ordering::Relaxed);
-            let (url, channel) = self.servers.nth(index);
+            let next = index.wrapping_add(usize::from(has_failed_webhook));
+            let (url, channel) = self.servers.nth(next);
             let sent = self.env.now_mono();
             let result = tokio::select! {
                 response = send(self.grpc_client(channel.clone())) => {
@@ -1031,6 +1033,15 @@ impl Client {
                 Err(error) => error,
             };
             attempts += 1;
+            // The webhook may fail only for this server. Nothing was written, so the next server
+            // gets one attempt. It does not become the current server.
+            if has_failed_webhook {
+                return Err(error);
+            }
+            if error.is_failed_webhook_call() && self.server_count() > 1 {
+                has_failed_webhook = true;
+                continue;
+            }
             let retry = error.code.retry();
             let retryable = matches!(retry, Retry::OtherNode | Retry::Backoff);
             if !retryable || self.env.now_mono().since(started) >= self.retry_timeout {

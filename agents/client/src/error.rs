@@ -35,6 +35,11 @@ impl ApiError {
         }
     }
 
+    /// Returns whether the server rejected the write because an admission webhook did not answer.
+    pub(crate) fn is_failed_webhook_call(&self) -> bool {
+        self.code == Code::Internal && self.message.contains("failed calling webhook")
+    }
+
     /// Returns whether the write may have been applied despite this error.
     pub fn is_ambiguous(&self) -> bool {
         matches!(

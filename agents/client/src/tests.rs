@@ -1,4 +1,4 @@
-//! Tests of the client's timeouts, against mock servers and with a paused clock.
+//! Tests of the client's timeouts and retries, against mock servers and with a paused clock.
 
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
@@ -9,6 +9,7 @@ use kontiki_control::Kind;
 use serde_json::json;
 use tokio::time::{Instant, sleep};
 use tonic::Status;
+use tonic_types::{ErrorDetails, StatusExt as _};
 
 use crate::transport::{ApiTransport, Channel, ChannelError};
 use crate::{ApiConfig, Client};
@@ -107,4 +108,40 @@ async fn write_times_out_after_a_minute() {
         let (code, seconds, writes, _) = write_to(servers).await;
         assert_eq!((code, seconds, writes), (Code::Timeout, 60, 100));
     }
+}
+
+/// Records which servers are called. None of them can call a webhook.
+#[derive(Clone, Default)]
+struct BrokenWebhook(Arc<Mutex<Vec<String>>>);
+
+impl ApiTransport for BrokenWebhook {
+    fn channel(&self, url: &str) -> Option<Channel> {
+        let calls = self.0.clone();
+        let url = url.to_owned();
+        Some(Channel::new(tower::service_fn(move |_| {
+            calls.lock().unwrap().push(url.clone());
+            let metadata = std::collections::HashMap::new();
+            let details = ErrorDetails::with_error_info(Code::Internal.reason(), "", metadata);
+            let message = "failed calling webhook \"w\"";
+            let status = Status::with_error_details(tonic::Code::Internal, message, details);
+            std::future::ready(Ok(status.into_http()))
+        })))
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn write_whose_webhook_fails_gets_one_attempt_on_the_next_server() {
+    let transport = BrokenWebhook::default();
+    let config = ApiConfig {
+        endpoints: ["a", "b", "c"].map(String::from).into(),
+        transport: Some(Arc::new(transport.clone())),
+        ..ApiConfig::default()
+    };
+    let client = Client::new(&config, Arc::new(PausedEnv(Instant::now()))).unwrap();
+    let pod = json!({"metadata": {"name": "p", "namespace": "default"}});
+    for _ in 0..2 {
+        let error = client.create(Kind::Pod, &pod).await.unwrap_err();
+        assert!(error.is_failed_webhook_call(), "{error}");
+    }
+    assert_eq!(*transport.0.lock().unwrap(), ["a", "b", "a", "b"]);
 }
