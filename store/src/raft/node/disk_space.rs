@@ -28,6 +28,10 @@ use crate::raft::peers::{Answer, REPORT_TTL};
 
 const CHECK_INTERVAL: Duration = Duration::from_secs(1);
 
+/// How long a peer must seem to have more space than the leader before it takes over. Its report
+/// can be two seconds older than the leader's own measurement, and disks often fill up together.
+const TRANSFER_DELAY: Duration = Duration::from_millis(2_500);
+
 /// Minimum time between two attempts to transfer leadership.
 const TRANSFER_COOLDOWN: Duration = Duration::from_secs(5);
 
@@ -122,7 +126,10 @@ pub(super) async fn run_decisions(inner: Arc<Inner>) {
         let status = inner.status.borrow().clone();
         let transferees = transferees(&inner, &status, committed_earlier);
         committed_earlier = status.committed;
-        if !transferees.is_empty() && inner.now() >= next_transfer {
+        if transferees.is_empty() {
+            // The delay counts from the next check, which is the first that can find a transferee.
+            next_transfer = next_transfer.max(inner.now().plus(CHECK_INTERVAL + TRANSFER_DELAY));
+        } else if inner.now() >= next_transfer {
             tracing::warn!("this member is short of disk space; transferring leadership");
             let is_eligible = |id| transferees.contains(&id);
             transfer::resign_leadership_to(&inner, HandOver::StallingDisk, is_eligible).await;
