@@ -9,6 +9,7 @@ use tokio::sync::watch;
 use tokio::task::JoinSet;
 
 use super::cluster::LocalCluster;
+use super::cluster::operator::retry;
 use crate::check::users::honest_status::CLEAN_TIMEOUT;
 use crate::history::STEADY_NAMESPACE;
 use crate::load::deployment::DeploymentWorkload;
@@ -52,11 +53,13 @@ impl Users {
         if plan.workload.rollouts {
             create_namespace(&api, STEADY_NAMESPACE).await?;
             let replicas = 2 * u32::from(plan.topology.nodes);
-            DeploymentWorkload::create(cluster.api_channel(), STEADY_NAMESPACE, replicas)
-                .await?
-                .wait_until_available(run.env.as_ref(), STARTUP_TIMEOUT)
-                .await
-                .context("the steady pods did not start before any fault was injected")?;
+            retry(|_| {
+                DeploymentWorkload::create(cluster.api_channel(), STEADY_NAMESPACE, replicas)
+            })
+            .await?
+            .wait_until_available(run.env.as_ref(), STARTUP_TIMEOUT)
+            .await
+            .context("the steady pods did not start before any fault was injected")?;
             let has_webhooks = cluster.dependencies.has(Dependency::AdmissionWebhook);
             let client = Arc::new(RolloutClient::new(run.clone(), api, has_webhooks).await?);
             tasks.spawn(client.clone().run_until(stopped.subscribe()));
