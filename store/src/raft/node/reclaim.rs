@@ -20,7 +20,8 @@ const MIN_GARBAGE_DIVISOR: u64 = 4;
 
 const PRESSURE_CHECK_INTERVAL: Duration = Duration::from_secs(1);
 
-/// After a rewrite under disk pressure, the next one waits this many times as long as it took.
+/// Below the reserve, a rewrite waits this many times as long as the previous one took. Above it,
+/// the writes set the pace, because a pause would let them fill the disk.
 const PAUSE_FACTOR: u32 = 4;
 
 /// Rewrites for one compaction while the member stays below its reserve. One may free nothing,
@@ -84,7 +85,9 @@ pub(super) async fn under_pressure(inner: Arc<Inner>) {
         run_on_engine(&inner, |engine| engine.reclaim_space()).await;
         let duration = inner.now().since(started);
         let pause = duration * PAUSE_FACTOR + PRESSURE_CHECK_INTERVAL * (attempts - 1) * 5;
-        inner.env.sleep(pause).await;
+        if disk.is_below_reserve {
+            inner.env.sleep(pause).await;
+        }
     }
 }
 
