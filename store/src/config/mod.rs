@@ -21,7 +21,6 @@ pub use crate::net::tls::{PeerTls, Pem, TlsOptions, TlsVersions, cipher_suites};
 use crate::raft::node::Timings;
 pub use crate::version::{ETCD_CLUSTER_VERSION, ETCD_VERSION};
 use crate::write::compactor::{CompactionMode, Retention};
-use crate::write::history_limits::HistoryLimits;
 
 /// Size limits for a single client request.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -179,14 +178,6 @@ impl StoreConfig {
             auth: AuthOptions::default(),
             env,
         }
-    }
-
-    /// Returns the limits on the history, if they replace etcd's automatic compaction.
-    pub(crate) fn history_limits(&self) -> Option<HistoryLimits> {
-        (!self.history_window.is_zero()).then_some(HistoryLimits {
-            window: self.history_window,
-            max_bytes: self.history_max_bytes,
-        })
     }
 
     /// Returns the retention policy for etcd's automatic compaction.

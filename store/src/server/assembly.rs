@@ -11,6 +11,7 @@ use kontiki_base::net::NetError;
 use kontiki_mvcc::{Alarm, View};
 use kontiki_proto::store::{MemberObservations, Replaced, Silent};
 
+use super::history_limits;
 use crate::auth::{Auth, AuthDeps, TokenProvider, TokenStore};
 use crate::config::StoreConfig;
 use crate::engine::Engine;
@@ -28,7 +29,7 @@ use crate::watch::WatchHub;
 use crate::watch::hub::StoreRevisions;
 use crate::write::propose::Proposer;
 use crate::write::quota::{ApplyStatus, QuotaEnforcer};
-use crate::write::{compactor, history_limits, space_monitor};
+use crate::write::{compactor, space_monitor};
 
 /// Forwards applied batches to the watch hub, the lease tracker and the token store, and alarms to
 /// [`ApplyStatus`].
@@ -312,8 +313,7 @@ pub(crate) fn build_service(
         quota,
         status,
     });
-    let limits = config.history_limits();
-    tasks.extend(limits.map(|limits| history_limits::spawn(&service, limits, &config.data_dir)));
+    tasks.extend(history_limits::spawn(&service, config));
     (service, lease_handler, tasks)
 }
 

@@ -3,9 +3,12 @@
 //!
 //! - `assembly`: connects the Raft node to the services.
 //! - `auto_heal`: replaces a permanently unreachable voter with a learner.
+//! - `history_limits`, `history_samples`: MVCC compaction by age and free disk space.
 
 pub(crate) mod assembly;
 pub(crate) mod auto_heal;
+mod history_limits;
+mod history_samples;
 
 use std::net::SocketAddr;
 use std::sync::{Arc, Weak};

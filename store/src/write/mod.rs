@@ -5,11 +5,8 @@
 //! - `reserve`: the writes that may use the disk reserve.
 //! - `space_monitor`: measures the store's size, and clears the alarms of removed members.
 //! - [`compactor`]: etcd's automatic MVCC compaction.
-//! - `history_limits`, `history_samples`: MVCC compaction by age and free disk space.
 
 pub mod compactor;
-pub(crate) mod history_limits;
-mod history_samples;
 pub mod propose;
 pub mod quota;
 mod reserve;

@@ -83,7 +83,7 @@ impl ApplyStatus {
     }
 
     /// Returns how much history this process has added, before compression.
-    pub(super) fn applied_bytes(&self) -> u64 {
+    pub(crate) fn applied_bytes(&self) -> u64 {
         self.applied_bytes.load(Ordering::Relaxed)
     }
 

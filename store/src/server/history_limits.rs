@@ -3,7 +3,7 @@
 //!
 //! Every member samples its history, and the leader proposes the compactions.
 
-use std::path::{Path, PathBuf};
+use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -13,6 +13,7 @@ use kontiki_base::kv::KvError;
 use kontiki_mvcc::AlarmKind;
 
 use super::history_samples::HistorySamples;
+use crate::config::StoreConfig;
 use crate::raft::task::run_blocking;
 use crate::raft::{DiskSpace, Role};
 use crate::service::Service;
@@ -39,10 +40,10 @@ const MINORITY_MIN_AGE: Duration = Duration::from_secs(300);
 const FULL_STORE_AGE: Duration = Duration::from_secs(15);
 
 #[derive(Clone, Copy, Debug)]
-pub(crate) struct HistoryLimits {
-    pub(crate) window: Duration,
+struct HistoryLimits {
+    window: Duration,
     /// 0 means that only the disks limit the size.
-    pub(crate) max_bytes: u64,
+    max_bytes: u64,
 }
 
 impl HistoryLimits {
@@ -84,10 +85,18 @@ impl HistoryLimits {
     }
 }
 
-/// Spawns the task that keeps the history within `limits`.
-pub(crate) fn spawn(service: &Arc<Service>, limits: HistoryLimits, data_dir: &Path) -> Task {
-    let run = run(Arc::clone(service), limits, data_dir.join(SAMPLES_FILE));
-    service.env.spawn("store.compactor", Box::pin(run))
+/// Spawns the task that keeps the history within its limits, unless no window is configured.
+pub(super) fn spawn(service: &Arc<Service>, config: &StoreConfig) -> Option<Task> {
+    if config.history_window.is_zero() {
+        return None;
+    }
+    let limits = HistoryLimits {
+        window: config.history_window,
+        max_bytes: config.history_max_bytes,
+    };
+    let path = config.data_dir.join(SAMPLES_FILE);
+    let run = run(Arc::clone(service), limits, path);
+    Some(service.env.spawn("store.compactor", Box::pin(run)))
 }
 
 async fn run(service: Arc<Service>, limits: HistoryLimits, path: PathBuf) {
