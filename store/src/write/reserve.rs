@@ -17,7 +17,7 @@ const MAX_PUT_BYTES_WITH_DELETE: u64 = 8 << 10;
 const BOOKKEEPING_DIVISOR: u64 = 8;
 
 pub(super) struct Reserve {
-    /// See [`StoreConfig::bookkeeping_prefix`](crate::config::StoreConfig::bookkeeping_prefix).
+    /// See `StoreConfig::bookkeeping_prefix`.
     bookkeeping_prefix: Option<&'static str>,
     max_bytes: u64,
     /// The bytes admitted since the store became full.
