@@ -45,11 +45,6 @@ pub(crate) struct Host {
     pub(crate) service_env_vars: Vec<(String, String)>,
 }
 
-/// Formats `--NAME=VALUE`.
-pub(crate) fn flag(name: &str, value: impl std::fmt::Display) -> String {
-    format!("--{name}={value}")
-}
-
 fn absolute_path(path: &Path) -> Result<String> {
     Ok(std::path::absolute(path)?
         .to_str()

@@ -20,7 +20,7 @@ use std::time::Duration;
 
 use anyhow::{Context as _, Result, bail, ensure};
 use credentials::{ClientCredentials, Listener};
-use host::{Host, HostFactory, flag};
+use host::{Host, HostFactory};
 use kontiki_base::env::Env;
 use kontiki_node::runtime::hollow::JOURNAL_FILE;
 use kontiki_testbed::host::tool;
@@ -34,7 +34,7 @@ use super::dependencies::Dependencies;
 use super::disk::Disk;
 use super::net::{self, Net, packet_delay};
 use super::system::run_scope::RunScope;
-use super::system::supervisor::Process;
+use super::system::supervisor::{Process, flag};
 use super::system::watchdog::Watchdog;
 use crate::HarnessConfig;
 use crate::history::NodeRecord;

@@ -5,7 +5,8 @@ use std::time::Duration;
 
 use anyhow::{Context as _, Result, anyhow};
 
-use super::host::{Host, flag};
+use super::host::Host;
+use crate::real::system::supervisor::flag;
 
 /// How long a command is retried, because concurrent faults may make it fail.
 const RETRY_TIMEOUT: Duration = Duration::from_secs(90);

@@ -7,7 +7,7 @@ use serde_json::{Value, json};
 use super::Dependencies;
 use crate::kubeconfig;
 use crate::plan::fault::{Dependency, Setting};
-use crate::real::cluster::host::flag;
+use crate::real::system::supervisor::flag;
 
 const CA_FILE: &str = "ca.crt";
 const AUDIT_POLICY_FILE: &str = "audit-policy.json";

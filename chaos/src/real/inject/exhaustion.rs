@@ -11,10 +11,10 @@ use tokio::io::{AsyncBufReadExt as _, BufReader};
 use super::{FaultTargets, InjectError, Injector, Proof};
 use crate::load::rest::Request;
 use crate::plan::PlanRng;
-use crate::real::cluster::host::flag;
 use crate::real::disk::Disk;
 use crate::real::system::native;
 use crate::real::system::run_scope::RUN_ID_ENV_VAR;
+use crate::real::system::supervisor::flag;
 
 /// If the harness does not revert a fault on time, it is reverted this much later.
 const UNDO_GRACE_PERIOD: Duration = Duration::from_secs(30);

@@ -315,6 +315,11 @@ fn spawn(spec: &ProcessSpec, run_id: &str) -> std::io::Result<tokio::process::Ch
         .spawn()
 }
 
+/// Formats `--NAME=VALUE`.
+pub(crate) fn flag(name: &str, value: impl std::fmt::Display) -> String {
+    format!("--{name}={value}")
+}
+
 #[cfg(test)]
 mod tests {
     use kontiki_proto::env::SystemEnv;
