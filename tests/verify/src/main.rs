@@ -105,6 +105,7 @@ const STEPS: &[(&str, Step)] = &[
 /// The additional steps of `cargo verify release`. They are separate because the release build
 /// takes as long as everything else.
 const RELEASE_STEPS: &[(&str, Step)] = &[
+    ("slow tests", Step::Cargo(SLOW_TESTS_ARGS)),
     (
         "release build",
         Step::Cargo(&["build", "--locked", "--release", "--quiet"]),
@@ -154,6 +155,19 @@ const NEXTEST_ARGS: &[&str] = &[
     "--no-fail-fast",
     "--final-status-level",
     "skip",
+];
+/// The tests that are marked `#[ignore = "release check: …"]`.
+const SLOW_TESTS_ARGS: &[&str] = &[
+    "nextest",
+    "run",
+    "--locked",
+    "--workspace",
+    "--profile",
+    "long",
+    "--run-ignored",
+    "only",
+    "-E",
+    "test(/^(backups|dependencies|fitness|full_disk|identity|sim::backup_tests)::/)",
 ];
 const DENY_ARGS: &[&str] = &["deny", "--locked", "check", "bans", "licenses", "sources"];
 const CARGO_TEST_ARGS: &[&str] = &["test", "--locked", "--workspace", "--no-fail-fast"];
