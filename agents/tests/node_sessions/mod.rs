@@ -110,7 +110,8 @@ async fn copy_of_a_running_node_is_refused_by_every_server() {
         (&leader, hello(2, "10.0.0.2", "b")),
         (&follower, hello(3, "10.0.0.2", "b")),
         (&other_follower, hello(4, "10.0.0.2", "b")),
-        (&other_follower, hello(5, "10.0.0.1", "b")),
+        // This leader cannot ask its peers, and may not have the first heartbeat yet.
+        (&follower, hello(5, "10.0.0.1", "b")),
     ];
     let attempts = copies.map(|(server, copy)| connect_until_decided(server, copy));
     for attempt in futures::future::join_all(attempts).await {
