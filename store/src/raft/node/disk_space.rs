@@ -12,7 +12,6 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use kontiki_base::env::MonoTime;
 use kontiki_base::ids::{LogIndex, MemberId};
 use kontiki_base::problem::Problem;
 use kontiki_mvcc::{Alarm, AlarmKind, Command};
@@ -120,7 +119,7 @@ pub(super) async fn run_measurements(inner: Arc<Inner>, limits: Arc<SpaceLimits>
 /// disk is full.
 pub(super) async fn run_decisions(inner: Arc<Inner>) {
     let mut measurements = inner.disk.subscribe();
-    let mut next_transfer = MonoTime::default();
+    let mut next_transfer = inner.now().plus(CHECK_INTERVAL + TRANSFER_DELAY);
     let mut committed_earlier = LogIndex::ZERO;
     while measurements.changed().await.is_ok() && !inner.is_stopped() {
         let status = inner.status.borrow().clone();

@@ -41,7 +41,7 @@ async fn member_with_a_full_disk_falls_behind_and_catches_up() {
         let full = members[role];
         let healthy = members[2];
         set_free(&cluster, full, 0);
-        wait_for("the member reports it and does not lead", 5, || {
+        wait_for("the member reports it and does not lead", 8, || {
             cluster.causes(full) == ["disk-full"] && cluster.leader().is_some_and(|n| n != full)
         })
         .await;
