@@ -1,7 +1,8 @@
 //! Automatic MVCC compaction for an embedded store: keeps a window of history, or less if the disks
 //! have no space for it.
 //!
-//! Every member samples its history, and the leader proposes the compactions.
+//! Every member samples its history and throttles the writes that it receives. The leader proposes
+//! the compactions.
 
 use std::path::PathBuf;
 use std::sync::Arc;
@@ -21,6 +22,7 @@ use crate::service::Service;
 const SAMPLES_FILE: &str = "history-samples";
 const CHECK_INTERVAL: Duration = Duration::from_secs(1);
 const SAVE_INTERVAL: Duration = Duration::from_secs(10);
+const THROTTLE_WARNING_INTERVAL: Duration = Duration::from_secs(60);
 
 /// Compactions per window while there is enough space.
 const COMPACTIONS_PER_WINDOW: u32 = 60;
@@ -107,6 +109,7 @@ async fn run(service: Arc<Service>, limits: HistoryLimits, path: PathBuf) {
     let mut sampled_bytes = applied_bytes();
     let mut compacted_at = sampled_at;
     let mut next_save = sampled_at;
+    let mut next_warning = sampled_at;
     while service.status.borrow().fatal.is_none() {
         env.sleep(CHECK_INTERVAL).await;
         let now = env.now_mono();
@@ -119,12 +122,26 @@ async fn run(service: Arc<Service>, limits: HistoryLimits, path: PathBuf) {
             next_save = now.plus(SAVE_INTERVAL);
             save(samples.clone(), path.clone()).await;
         }
+        let disks = service.consensus.disk_space();
+        let voters = service.membership.members();
+        let voters = voters.iter().filter(|member| !member.learner).count();
+        if service
+            .proposer
+            .throttle
+            .update(disks.quorum_spare_bytes, voters)
+            && now >= next_warning
+        {
+            next_warning = now.plus(THROTTLE_WARNING_INTERVAL);
+            tracing::warn!(
+                spare_bytes = disks.quorum_spare_bytes,
+                "writes are slowed down, because the disks have too little space for their rate"
+            );
+        }
         if service.status.borrow().role != Role::Leader {
             continue;
         }
         let alarms = service.quota.alarms();
         let is_full = alarms.iter().any(|alarm| alarm.kind == AlarmKind::NoSpace);
-        let disks = service.consensus.disk_space();
         let target = limits.target(&samples, disks, is_full, now.since(compacted_at));
         if let Some(target) = target.filter(|target| *target > tip.compact.max(Revision::ZERO)) {
             let revision = target.get();

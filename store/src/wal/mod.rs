@@ -66,6 +66,7 @@ mod suite;
 mod writer;
 
 use std::sync::Arc;
+use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 pub use disk::{FsDisk, WalDisk, WalFile};
@@ -295,6 +296,12 @@ impl Wal {
     /// Returns a lower bound on the durable state. It is zero until the first write.
     pub(crate) fn durable_mark(&self) -> DurableMark {
         self.shared.durable_mark()
+    }
+
+    /// Tells the WAL how much space the disk has above its reserve. On a small disk, it uses
+    /// smaller segments.
+    pub(crate) fn set_free_bytes(&self, bytes: u64) {
+        self.shared.free_bytes.store(bytes, Ordering::Relaxed);
     }
 
     /// Returns whether the queued writes are waiting because the disk is full.

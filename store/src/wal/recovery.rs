@@ -74,7 +74,7 @@ pub(super) fn open(
     // No segment is changed before this point, so a corrupt WAL is left as it was found.
     torn_tail.iter().try_for_each(TornTail::wipe)?;
     if let Some(number) = unused_segment {
-        spares.recycle(&*disk, number, 0)?;
+        spares.recycle(&*disk, number, 0..=u64::MAX)?;
     }
     unconfirmed.iter().try_for_each(UnconfirmedWrite::rewrite)?;
     let active = match active {
@@ -229,7 +229,7 @@ fn list_segments(
         {
             numbers.push(number);
         } else if name.ends_with(".spare") {
-            spares.adopt(disk, name, 0)?;
+            spares.adopt(disk, name)?;
         }
     }
     numbers.sort_unstable();

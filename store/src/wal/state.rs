@@ -2,7 +2,7 @@
 //! and an index of the entries on disk.
 
 use std::collections::{BTreeMap, VecDeque};
-use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 use bytes::Bytes;
@@ -70,6 +70,8 @@ pub(super) struct SharedState {
     stopping: AtomicBool,
     /// Whether the last attempt to create a segment failed for lack of space.
     disk_full: AtomicBool,
+    /// The free space above the disk reserve, which limits the size of new segments.
+    pub(super) free_bytes: AtomicU64,
     state: Mutex<State>,
     tail_limit: usize,
 }
@@ -143,6 +145,7 @@ impl SharedState {
         Self {
             stopping: AtomicBool::new(false),
             disk_full: AtomicBool::new(false),
+            free_bytes: AtomicU64::new(u64::MAX),
             state: Mutex::new(State {
                 first_location_index: 1,
                 ..State::default()

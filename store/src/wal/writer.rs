@@ -3,6 +3,7 @@
 
 use std::collections::VecDeque;
 use std::sync::Arc;
+use std::sync::atomic::Ordering;
 
 use bytes::BytesMut;
 use kontiki_base::ids::{LogIndex, LogPos};
@@ -12,7 +13,7 @@ use kontiki_proto::trace::{self, names};
 use super::record::{
     RECORD_HEADER_BYTES, Record, SEGMENT_HEADER_BYTES, SegmentHeader, Vote, WalEntry, segment_name,
 };
-use super::spare::{SparePool, next_segment_size};
+use super::spare::{SparePool, max_segment_size, next_segment_size};
 use super::state::{Failure, Location, LocationUpdate, SegmentHandle, SharedState};
 use super::{TracedEntry, WalDisk, WalError, WalFile, WalOptions, WriteCallback, record};
 
@@ -345,6 +346,7 @@ impl WalWriter {
         };
         let bytes = next_segment_size(
             &self.options,
+            self.free_bytes(),
             self.active.size,
             min_segment_bytes(record_bytes),
         );
@@ -381,15 +383,20 @@ impl WalWriter {
             .pop_front_if(|s| s.highest_index <= self.purged.index)
         {
             self.shared.remove_segment(oldest.number as u32);
-            self.spares
-                .recycle(&*self.disk, oldest.number, self.next_segment_bytes())?;
+            let max_bytes = max_segment_size(&self.options, self.free_bytes());
+            let sizes = self.next_segment_bytes()..=max_bytes;
+            self.spares.recycle(&*self.disk, oldest.number, sizes)?;
         }
         Ok(())
     }
 
     /// Returns the size of the next segment, unless a large entry needs more.
     fn next_segment_bytes(&self) -> u64 {
-        next_segment_size(&self.options, self.active.size, 0)
+        next_segment_size(&self.options, self.free_bytes(), self.active.size, 0)
+    }
+
+    fn free_bytes(&self) -> u64 {
+        self.shared.free_bytes.load(Ordering::Relaxed)
     }
 
     /// Preallocates one spare segment. Waits until the active segment is half full, so that a new

@@ -17,6 +17,7 @@ use tokio::sync::{Semaphore, mpsc, oneshot};
 use tracing::Instrument as _;
 
 use super::quota::QuotaEnforcer;
+use super::throttle::Throttle;
 use crate::metrics::Metrics;
 use crate::raft::Consensus;
 
@@ -43,6 +44,7 @@ pub struct Proposer {
     timeout: Duration,
     metrics: Arc<Metrics>,
     quota: Arc<OnceLock<Arc<QuotaEnforcer>>>,
+    pub(crate) throttle: Arc<Throttle>,
 }
 
 impl Proposer {
@@ -66,6 +68,7 @@ impl Proposer {
                 timeout,
                 metrics,
                 quota: Arc::default(),
+                throttle: Arc::default(),
             },
             task,
         )
@@ -82,7 +85,8 @@ impl Proposer {
     /// # Errors
     /// - The command's validation or apply error.
     /// - [`KvError::NoSpace`] or [`KvError::Corrupt`] if the [`QuotaEnforcer`] rejects the command.
-    /// - [`KvError::TooManyRequests`], immediately, if the queue is full.
+    /// - [`KvError::TooManyRequests`], immediately, if the queue is full, or if too many writes
+    ///   are waiting for disk space.
     /// - [`KvError::Timeout`] if the outcome is unknown.
     /// - Any error from consensus.
     pub async fn propose(&self, command: Command, max_txn_ops: usize) -> Result<Reply, KvError> {
@@ -120,6 +124,11 @@ impl Proposer {
                 drop(self.submit(raise, Vec::new()).await);
             }
             return Err(rejection.error);
+        }
+        let bytes = quota.throttled_bytes(&command);
+        let delay = self.throttle.charge(bytes, self.env.now_mono())?;
+        if !delay.is_zero() {
+            self.env.sleep(delay).await;
         }
         self.submit(command, Vec::new()).await
     }

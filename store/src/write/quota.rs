@@ -279,6 +279,13 @@ impl QuotaEnforcer {
         self.reserve.is_eligible(command)
     }
 
+    /// Returns the size by which a command is throttled. A delete is not, although it comes with
+    /// bookkeeping.
+    pub(super) fn throttled_bytes(&self, command: &Command) -> u64 {
+        let cost = self.reserve.cost(command);
+        cost.unwrap_or_else(|| alarm::quota_cost(command))
+    }
+
     /// Admits an eligible command to the disk reserve, and returns the alarms to suspend for it.
     pub(crate) fn admit_to_reserve(&self, command: &Command) -> Result<Vec<Alarm>, KvError> {
         let mut alarms = self.alarms().to_vec();

@@ -39,7 +39,7 @@ impl Reserve {
 
     /// Returns the bytes to charge for a command, or `None` if it is not eligible. Deletes are
     /// free, so that bookkeeping cannot crowd them out.
-    fn cost(&self, command: &Command) -> Option<u64> {
+    pub(super) fn cost(&self, command: &Command) -> Option<u64> {
         let prefix = self.bookkeeping_prefix?.as_bytes();
         let txn = match command {
             Command::LeaseGrant { .. } => return Some(0),

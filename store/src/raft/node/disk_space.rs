@@ -97,6 +97,7 @@ pub(super) fn measure(inner: &Inner, limits: &SpaceLimits) {
         .wanted_bytes
         .saturating_add(snapshot_bytes.unwrap_or(0));
     inner.disk.send_replace(disk);
+    inner.wal.set_free_bytes(disk.spare_bytes);
     match (previous.is_short(), disk.is_short()) {
         (false, true) => tracing::error!(
             free = free_bytes,
