@@ -28,6 +28,8 @@ pub struct Machine {
     pub ip: String,
     /// The API port, the store's client port and the store's peer port.
     ports: Vec<u16>,
+    /// Additional environment variables of all commands, and of the service.
+    pub env: Vec<(&'static str, &'static str)>,
     dir: tempfile::TempDir,
     service: Option<Child>,
 }
@@ -44,6 +46,7 @@ impl Machine {
             name: name.into(),
             ip: ip.into(),
             ports: free_ports(3),
+            env: Vec::new(),
             dir,
             service: None,
         }
@@ -80,6 +83,7 @@ impl Machine {
         });
         command
             .args(args)
+            .envs(self.env.iter().copied())
             .env("HOME", self.dir.path())
             .current_dir(self.dir.path());
         command.env(

@@ -3,7 +3,8 @@
 //!
 //! A reconcile that panics is retried with a backoff. One that never returns cannot be stopped: a
 //! watchdog finds it with [`Containment::poll_overruns`], restarts the process, and passes it to
-//! [`Containment::quarantine`]. Either quarantine ends when the object changes or is deleted.
+//! [`Containment::quarantine`]. Either quarantine ends when the object changes or is deleted. That
+//! of an object's event handlers ends after a time, or when the object is deleted.
 //!
 //! No method takes a lock that is held during a reconcile, so any thread can call them.
 //!
@@ -122,6 +123,16 @@ impl Containment {
         compute()
     }
 
+    /// Like [`Self::track`], for work that is not repeated if it is refused.
+    pub(crate) fn track_unless_quarantined<T>(
+        &self,
+        work: &Arc<Work>,
+        compute: impl FnOnce() -> T,
+    ) -> Option<T> {
+        let is_refused = self.lock().refuse(work, self.env.now_mono()).is_some();
+        (!is_refused).then(|| self.track(work, compute))
+    }
+
     /// Returns the reconciles that have been running for `limit`. Call it about once a second: only
     /// the time between calls counts, so that a pause of the whole process blames no reconcile.
     pub fn poll_overruns(&self, limit: Duration) -> Vec<Overrun> {
@@ -170,6 +181,9 @@ impl Containment {
             };
             let (reason, next_step) = match cause {
                 Cause::Panic { .. } => ("ReconcilePanicked", "It is retried with a backoff"),
+                Cause::Overrun(_) if work.is_event_handler() => {
+                    ("ReconcileHung", "Its changes are ignored for 10 minutes")
+                }
                 Cause::Overrun(_) => ("ReconcileHung", "It is skipped until the object changes"),
             };
             let message = format!(

@@ -118,10 +118,12 @@ impl Running {
                     controller: work.controller.to_owned(),
                     namespace: work.key.namespace.clone(),
                     name: work.key.name.clone(),
-                    object: work.subject.as_ref().map(|subject| ObjectVersion {
-                        name: subject.id.to_key().name,
-                        revision: subject.revision.get(),
-                    }),
+                    object: (work.subject.as_ref().zip(work.revision())).map(
+                        |(subject, revision)| ObjectVersion {
+                            name: subject.id.to_key().name,
+                            revision: revision.get(),
+                        },
+                    ),
                     detected_at: env.now_wall().0,
                 });
             }

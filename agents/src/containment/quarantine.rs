@@ -18,7 +18,7 @@ const RECHECK_INTERVAL: Duration = Duration::from_secs(5);
 /// Longer than the slowest caller, the VPA recommender, takes to ask again.
 const REPORT_PERIOD: Duration = Duration::from_secs(12);
 const MAX_PANIC_BACKOFF: Duration = Duration::from_secs(60);
-/// An overrun without an object that could change is retried after this time.
+/// An overrun that no change of an object ends is retried after this time.
 const KEY_OVERRUN_TTL: Duration = Duration::from_mins(10);
 /// Events expire after an hour, so they are repeated.
 const EVENT_INTERVAL: Duration = Duration::from_mins(10);
@@ -46,7 +46,8 @@ struct Entry {
 impl Entry {
     fn recently_refused(&self, now: MonoTime) -> Option<&Arc<Work>> {
         let (work, at) = self.refused.as_ref()?;
-        (now.since(*at) < REPORT_PERIOD).then_some(work)
+        // Event handlers do not ask again, and the change that they have missed stays missed.
+        (work.is_event_handler() || now.since(*at) < REPORT_PERIOD).then_some(work)
     }
 
     fn has_expired(&self, now: WallMs) -> bool {
@@ -78,7 +79,8 @@ impl Quarantine {
             (Some(failed), Some(current)) => current > failed,
             (failed, current) => failed != current,
         };
-        if has_changed {
+        let is_deleted = work.is_event_handler() && work.subject.is_none();
+        if has_changed || is_deleted {
             self.0.remove(&key);
             return None;
         }

@@ -157,3 +157,24 @@ fn overrun_without_an_object_expires() {
     containment.quarantine(overrun);
     assert!(reconciles(&containment, &work));
 }
+
+#[test]
+fn overrun_of_event_handlers_outlasts_changes_but_not_the_object() {
+    let (containment, clock) = new_containment();
+    let change = |revision: u32| {
+        let metadata = json!({"name": "n", "resourceVersion": revision.to_string()});
+        let metadata = serde_json::from_value(metadata).unwrap();
+        Arc::new(Work::on_object("event-handlers", Kind::Node, &metadata))
+    };
+    let overrun = containment.track(&change(1), || {
+        containment.poll_overruns(Duration::ZERO).remove(0)
+    });
+    containment.quarantine(overrun);
+    containment.prune(|_, _| true);
+    assert!(!reconciles(&containment, &change(2)));
+    clock.advance(60);
+    assert_eq!(containment.problems().len(), 1);
+    let deletion = Work::without_object("event-handlers", change(3).key.clone());
+    assert!(reconciles(&containment, &Arc::new(deletion)));
+    assert!(containment.problems().is_empty());
+}

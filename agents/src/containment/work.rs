@@ -9,8 +9,12 @@ use kontiki_base::{Revision, Uid};
 use kontiki_control::cluster_state::{ClusterState, ObjectId};
 use kontiki_control::{Kind, meta};
 
-/// Makes the reconciles of an object `panic` or `loop`, on a server with fault injection.
+/// On a server with fault injection, makes the reconciles of an object `panic` or `loop`. With the
+/// value `loop-in-handler`, the event handlers for its changes loop.
 const FAULT_ANNOTATION: &str = "chaos.kontiki.dev/reconcile";
+
+/// Takes the place of a controller's name in the work of all controllers' event handlers.
+const EVENT_HANDLERS: &str = "event-handlers";
 
 #[derive(Clone, Debug)]
 pub(crate) struct Work {
@@ -56,9 +60,10 @@ impl Work {
             uid: meta::uid(metadata),
             revision: meta::revision(metadata),
         };
-        let fault = match meta::annotation(metadata, FAULT_ANNOTATION) {
-            Some("panic") => Some(Fault::Panic),
-            Some("loop") => Some(Fault::Loop),
+        let is_handler = controller == EVENT_HANDLERS;
+        let fault = match (meta::annotation(metadata, FAULT_ANNOTATION), is_handler) {
+            (Some("panic"), false) => Some(Fault::Panic),
+            (Some("loop"), false) | (Some("loop-in-handler"), true) => Some(Fault::Loop),
             _ => None,
         };
         Self {
@@ -82,6 +87,16 @@ impl Work {
                 ..Self::on_object(controller, id.kind, metadata)
             };
         }
+        Self::in_graph(controller, key, id, state)
+    }
+
+    /// Like [`Self::on_cached`], but looks only at the owner graph, and so unpacks no object.
+    fn in_graph(
+        controller: &'static str,
+        key: ObjectKey,
+        id: ObjectId,
+        state: &ClusterState,
+    ) -> Self {
         let subject = state.graph.get(&id).map(|entry| Subject {
             id: id.clone(),
             uid: entry.uid.clone(),
@@ -93,8 +108,27 @@ impl Work {
         }
     }
 
+    /// The work of the event handlers for a change of a cached object.
+    pub(crate) fn on_change(kind: Kind, key: &ObjectKey, state: &ClusterState) -> Self {
+        let key = key.clone();
+        let id = ObjectId { kind, key };
+        Self::on_cached(EVENT_HANDLERS, id.to_key(), id, state)
+    }
+
+    /// The work of the event handlers for a change in the owner graph.
+    pub(crate) fn on_metadata_change(id: ObjectId, state: &ClusterState) -> Self {
+        Self::in_graph(EVENT_HANDLERS, id.to_key(), id, state)
+    }
+
+    pub(super) fn is_event_handler(&self) -> bool {
+        self.controller == EVENT_HANDLERS
+    }
+
+    /// Returns the version whose change ends a quarantine. Event handlers have none: they run only
+    /// for changes, so a mere status update would hang the next leader.
     pub(super) fn revision(&self) -> Option<Revision> {
-        self.subject.as_ref().map(|subject| subject.revision)
+        let subject = self.subject.as_ref().filter(|_| !self.is_event_handler());
+        subject.map(|subject| subject.revision)
     }
 
     /// Panics or never returns, if the object's annotation asks for that.

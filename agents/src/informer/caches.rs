@@ -231,7 +231,7 @@ impl Caches {
         let mut state = self.state_mut();
         let has_clock_jumped = now.0.abs_diff(state.last_tick.0) > CLOCK_JUMP_MS;
         let tick = state.tick(now, liveness);
-        let dirty = handlers::requests_for(&state, &[tick]);
+        let dirty = handlers::requests_for_tick(&self.containment, &state, tick);
         drop(state);
         // Keys wait on the monotonic clock, for times that were computed from the wall clock.
         if has_clock_jumped && self.enqueueing.load(Ordering::Acquire) {

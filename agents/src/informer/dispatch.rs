@@ -18,6 +18,7 @@ use kontiki_proto::env::{panic_message, record_task_panic};
 
 use super::caches::Caches;
 use super::handlers;
+use crate::containment::Work;
 use crate::metrics::KindLabel;
 
 /// An object of which only the metadata is decoded.
@@ -44,7 +45,8 @@ fn apply_change(
 ) -> Result<(Applied, Vec<ReconcileRequest>), InvalidObject> {
     let mut state = caches.state_mut();
     let applied = state.apply(kind, change)?;
-    let dirty = handlers::requests_for(&state, &applied.deltas);
+    let describe = || Work::on_change(kind, &applied.key, &state);
+    let dirty = handlers::requests_for_object(caches, &state, &applied.deltas, describe);
     Ok((applied, dirty))
 }
 

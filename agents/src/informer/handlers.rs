@@ -1,19 +1,59 @@
 //! Calls the controllers' event handlers. One that panics misses that change, while the informer
-//! and the other controllers go on.
+//! and the other controllers go on. One that never returns is quarantined like a reconcile.
 
 use std::panic::{AssertUnwindSafe, catch_unwind};
+use std::sync::Arc;
+use std::sync::atomic::Ordering;
 
+use kontiki_base::object::ObjectKey;
 use kontiki_control::cluster_state::{ClusterState, Delta};
 use kontiki_control::controllers::{self, Controller, Enqueue, ReconcileRequest};
 use kontiki_proto::env::record_task_panic;
 
-/// Returns the reconciles that changes trigger.
-pub(super) fn requests_for(state: &ClusterState, deltas: &[Delta]) -> Vec<ReconcileRequest> {
-    collect(|controller, enqueue| {
-        for delta in deltas {
-            (controller.on_change)(state, delta, enqueue);
-        }
-    })
+use super::caches::Caches;
+use crate::containment::{Containment, Work};
+
+/// Returns the reconciles that the changes of an object trigger.
+///
+/// Only the leader calls the handlers, so that a bug in one cannot hang all servers at once. The
+/// caller's lock on `state` orders this check before or after a new leader's resync.
+pub(super) fn requests_for_object(
+    caches: &Caches,
+    state: &ClusterState,
+    deltas: &[Delta],
+    describe: impl FnOnce() -> Work,
+) -> Vec<ReconcileRequest> {
+    if deltas.is_empty() || !caches.enqueueing.load(Ordering::Acquire) {
+        return Vec::new();
+    }
+    requests_for(&caches.containment, describe(), state, deltas)
+}
+
+/// Returns the reconciles that the passing of time triggers.
+pub(super) fn requests_for_tick(
+    containment: &Containment,
+    state: &ClusterState,
+    tick: Delta,
+) -> Vec<ReconcileRequest> {
+    let work = Work::without_object("tick-handlers", ObjectKey::default());
+    requests_for(containment, work, state, &[tick])
+}
+
+fn requests_for(
+    containment: &Containment,
+    work: Work,
+    state: &ClusterState,
+    deltas: &[Delta],
+) -> Vec<ReconcileRequest> {
+    let call_handlers = || {
+        collect(|controller, enqueue| {
+            for delta in deltas {
+                (controller.on_change)(state, delta, enqueue);
+            }
+        })
+    };
+    let requests = containment.track_unless_quarantined(&Arc::new(work), call_handlers);
+    requests.unwrap_or_default()
 }
 
 /// Returns a request for every key of every controller.

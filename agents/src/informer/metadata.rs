@@ -21,6 +21,7 @@ use kontiki_proto::api as pb;
 
 use super::caches::Caches;
 use super::handlers;
+use crate::containment::Work;
 
 /// Runs the informer until the future is dropped.
 pub(super) async fn run(caches: Arc<Caches>) {
@@ -178,8 +179,9 @@ fn apply_metadata(
     let dirty: Vec<_> = entries
         .into_iter()
         .flat_map(|(id, entry)| {
-            let deltas = state.observe(id, entry);
-            handlers::requests_for(&state, &deltas)
+            let deltas = state.observe(id.clone(), entry);
+            let describe = || Work::on_metadata_change(id, &state);
+            handlers::requests_for_object(caches, &state, &deltas, describe)
         })
         .collect();
     state.graph.advance_revision(revision);
