@@ -12,6 +12,7 @@ use std::time::Duration;
 use kontiki_base::env::MonoTime;
 use kontiki_base::ids::MemberId;
 use kontiki_proto::store::{Impact, Problem};
+use nix::errno::Errno;
 
 use super::assess::Member;
 use super::{problem, settings};
@@ -195,7 +196,11 @@ fn has_wrong_keys(member: &Member, members: &[Member]) -> bool {
 }
 
 /// Leaves out the symptoms that another problem of the same member explains.
-fn most_telling(problems: Vec<&Problem>) -> Vec<Problem> {
+fn most_telling(mut problems: Vec<&Problem>) -> Vec<Problem> {
+    let is_shortage = |p: &&Problem| p.cause == problem::FILE_DESCRIPTORS;
+    if problems.iter().any(is_shortage) {
+        problems.retain(|p| is_shortage(p) || !p.description.contains(Errno::EMFILE.desc()));
+    }
     let has_root_cause = problems.iter().any(|p| {
         p.impact() >= Impact::Degraded && problem::ROOT_CAUSES.contains(&p.cause.as_str())
     });
