@@ -15,8 +15,11 @@ const MAX_SKEW_MS: u64 = 5_000;
 const STEP_MS: u64 = 1_000;
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
 const COMPARE_INTERVAL: Duration = Duration::from_secs(15);
-/// The pause after a comparison that found no majority.
+/// The pause after a comparison that found no majority, once no sample waits for it.
 const RETRY_INTERVAL: Duration = Duration::from_secs(3);
+/// For this long after a start or a step of the clock, samples wait for the first comparison.
+const CONFIRMATION_TIMEOUT: Duration = Duration::from_secs(5);
+const CONFIRMATION_POLL_INTERVAL: Duration = Duration::from_millis(100);
 /// A comparison that took longer says little about the clocks.
 const MAX_ROUND_TRIP: Duration = Duration::from_secs(2);
 
@@ -31,7 +34,15 @@ struct State {
     /// The wall clock minus the monotonic clock, at the last reading.
     origin_ms: i64,
     steps: u64,
+    last_step: MonoTime,
     next_comparison: MonoTime,
+}
+
+/// A reading of this member's own clock.
+#[derive(Clone, Copy)]
+pub(super) struct Reading {
+    wall_ms: i64,
+    steps: u64,
 }
 
 impl ClusterClock {
@@ -43,6 +54,7 @@ impl ClusterClock {
         if origin_ms.abs_diff(state.origin_ms) >= STEP_MS {
             *state = State {
                 steps: state.steps + 1,
+                last_step: env.now_mono(),
                 ..State::default()
             };
         }
@@ -50,11 +62,47 @@ impl ClusterClock {
         (state, wall_ms)
     }
 
-    /// Returns the milliseconds since the Unix epoch, or `None` if no majority confirms a time.
-    pub(super) fn now_ms(&self, env: &dyn Env) -> Option<i64> {
+    pub(super) fn reading(&self, env: &dyn Env) -> Reading {
         let (state, wall_ms) = self.read(env);
+        Reading {
+            wall_ms,
+            steps: state.steps,
+        }
+    }
+
+    pub(super) fn until_next_second(&self, env: &dyn Env) -> Duration {
+        let (state, wall_ms) = self.read(env);
+        let elapsed_ms = (wall_ms + state.offset_ms.unwrap_or(0)).rem_euclid(1_000);
+        Duration::from_millis(1_000 - elapsed_ms.unsigned_abs())
+    }
+
+    /// Returns the current second since the Unix epoch, if `started` is in the same second and a
+    /// majority confirms it.
+    pub(super) async fn second_since(&self, env: &dyn Env, started: Reading) -> Option<i64> {
+        let finished = self.reading(env);
         // Mutant M102: a member labels revisions with its own clock, even if that is wrong.
-        mutant!("M102", Some(wall_ms + state.offset_ms?), Some(wall_ms))
+        let offset_ms = mutant!("M102", self.confirmed_offset(env, started).await?, 0);
+        let second = |reading: Reading| (reading.wall_ms + offset_ms).div_euclid(1_000);
+        (second(started) == second(finished)).then(|| second(started))
+    }
+
+    /// Returns what to add to a reading, unless the clock has been set since.
+    async fn confirmed_offset(&self, env: &dyn Env, reading: Reading) -> Option<i64> {
+        loop {
+            {
+                let (state, _) = self.read(env);
+                if state.steps != reading.steps {
+                    return None;
+                }
+                let waited = env.now_mono().since(state.last_step);
+                // Mutant M117: a sample is discarded while the first comparison is under way.
+                let is_overdue = mutant!("M117", waited >= CONFIRMATION_TIMEOUT, true);
+                if state.offset_ms.is_some() || is_overdue {
+                    return state.offset_ms;
+                }
+            }
+            env.sleep(CONFIRMATION_POLL_INTERVAL).await;
+        }
     }
 
     /// Compares the clock with those of the other voters until the future is dropped.
@@ -99,7 +147,9 @@ impl ClusterClock {
             return;
         }
         let Some(offset_ms) = majority_offset(&offsets, voters.len()) else {
-            state.next_comparison = now.plus(RETRY_INTERVAL);
+            if now.since(state.last_step) >= CONFIRMATION_TIMEOUT {
+                state.next_comparison = now.plus(RETRY_INTERVAL);
+            }
             return;
         };
         if offset_ms != 0 && state.offset_ms.is_none_or(|previous| previous == 0) {

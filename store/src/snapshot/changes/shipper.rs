@@ -11,6 +11,7 @@ use std::path::Path;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
+use futures::{StreamExt as _, stream};
 use kontiki_base::env::MonoTime;
 use kontiki_base::ids::Revision;
 use kontiki_base::key::KeyRange;
@@ -44,6 +45,8 @@ const DOWNLOAD_TIMEOUT: Duration = Duration::from_secs(60);
 const FOLLOWER_SNAPSHOT_DELAY: Duration = Duration::from_secs(30);
 /// Failures that end sooner, as during an election, are not reported.
 const FAILURE_GRACE_PERIOD: Duration = Duration::from_secs(10);
+/// More than the seconds for which a sample can wait for its read and for its time.
+const MAX_PENDING_SAMPLES: usize = 16;
 
 /// Returns the bytes that backups may still use on a directory's disk. Negative once the disk has
 /// less free space than its reserve.
@@ -113,6 +116,17 @@ struct OpenLog {
     second: Option<i64>,
     last_listed: Option<SegmentName>,
     is_writer: bool,
+}
+
+impl OpenLog {
+    /// Takes note of a segment that was listed.
+    fn advance(&mut self, name: SegmentName) {
+        self.last_listed = Some(name);
+        if name.last >= self.revision {
+            self.revision = name.last;
+            self.second = Some(name.second);
+        }
+    }
 }
 
 /// The state of the shipping loop.
@@ -188,10 +202,6 @@ impl Shipper {
         tokio::join!(self.clock.run(&self.store), self.sample_revisions(), ship);
     }
 
-    fn current_second(&self) -> Option<i64> {
-        Some(self.clock.now_ms(&*self.store.env)?.div_euclid(1_000))
-    }
-
     async fn request<T>(
         &self,
         request: impl Future<Output = Result<T, SnapshotError>>,
@@ -208,30 +218,38 @@ impl Shipper {
         Ok(self.store.range(request).await?.revision)
     }
 
+    /// Samples overlap, so that a read that waits for a lost leader costs only its own second.
     async fn sample_revisions(&self) {
-        let env = &self.store.env;
-        loop {
-            let now_ms = self.clock.now_ms(&**env).unwrap_or(env.now_wall().0);
-            let elapsed = now_ms.rem_euclid(1_000).unsigned_abs();
-            env.sleep(Duration::from_millis(1_000 - elapsed)).await;
-            let second = self.current_second();
-            // Mutant M100: a partitioned member records its own revision as that of the second.
-            let sampled = mutant!(
-                "M100",
-                self.linearizable_revision().await,
-                Ok(self.store.revision())
-            );
-            let second = second.filter(|_| self.current_second() == second);
+        let env = &*self.store.env;
+        let seconds = stream::repeat(()).then(|()| env.sleep(self.clock.until_next_second(env)));
+        let mut samples = seconds
+            .map(|()| self.sample())
+            .buffered(MAX_PENDING_SAMPLES)
+            .boxed();
+        while let Some(sample) = samples.next().await {
             let mut shared = self.shared();
-            if let Ok(revision) = sampled {
-                shared.sampled = revision;
+            if let Ok((revision, second)) = sample {
+                shared.sampled = shared.sampled.max(revision);
                 if let Some(second) = second {
                     shared.timeline.record(second, revision);
                 }
             }
-            shared.sample_error = sampled.err();
+            shared.sample_error = sample.err();
             self.sampled.notify_one();
         }
+    }
+
+    /// Returns the store's revision and, if it is known, a second in which the store had it.
+    async fn sample(&self) -> Result<(Revision, Option<i64>), KvError> {
+        let env = &*self.store.env;
+        let started = self.clock.reading(env);
+        // Mutant M100: a partitioned member records its own revision as that of the second.
+        let revision = mutant!(
+            "M100",
+            self.linearizable_revision().await?,
+            self.store.revision()
+        );
+        Ok((revision, self.clock.second_since(env, started).await))
     }
 
     fn is_leader(&self) -> bool {
@@ -305,14 +323,25 @@ impl Shipper {
     }
 
     /// Ends the open log with the latest marks, so that it reaches the time of the next snapshot.
+    /// The member that saved the snapshot does so too, because the log's writer may be gone.
     async fn switch_to(&self, cursor: &mut Cursor, next: OpenLog) {
+        let has_saved = next.second.is_none();
         let previous = cursor.open.replace(next);
-        if let Some(mut previous) = previous.filter(|open| open.is_writer)
-            && let Err(error) = self.ship(&mut previous, 1).await
+        if let Some(mut previous) = previous.filter(|open| open.is_writer || has_saved)
+            && let Err(error) = self.complete(&mut previous).await
         {
             // With --backup-keep 1, for example, the log has just been deleted.
             tracing::info!(log = %previous.log.dir, %error, "cannot complete the previous log");
         }
+    }
+
+    async fn complete(&self, open: &mut OpenLog) -> Result<(), ShipError> {
+        if !open.is_writer {
+            let listed = open.log.segments_after(open.last_listed);
+            let segments = self.request(listed).await?;
+            segments.into_iter().for_each(|name| open.advance(name));
+        }
+        self.ship(open, 1).await
     }
 
     /// Opens the newest log at the location, if it is newer than the open one and this member can
@@ -397,12 +426,8 @@ impl Shipper {
         let now = self.store.env.now_mono();
         let raft = self.store.raft_status();
         for name in segments {
-            open.last_listed = Some(name);
+            open.advance(name);
             cursor.last_growth = now;
-            if name.last >= open.revision {
-                open.revision = name.last;
-                open.second = Some(name.second);
-            }
             if name.writer != raft.id && (Some(name.writer) == raft.leader || name.writer < raft.id)
             {
                 open.is_writer = false;
