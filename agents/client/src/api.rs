@@ -968,6 +968,13 @@ impl Client {
 
     /// Completes when an attempt against this server must be given up.
     async fn wait_for_deadline(&self, deadline: Deadline, url: &str, channel: &Channel) {
+        // Mutant M110: a write that waits for a webhook is given up after 5 s.
+        kontiki_base::mutant!(
+            "M110",
+            if matches!(deadline, Deadline::Webhooks) {
+                return self.env.sleep(ATTEMPT_TIMEOUT).await;
+            }
+        );
         match deadline {
             Deadline::Short => self.env.sleep(ATTEMPT_TIMEOUT).await,
             Deadline::PerMessage => std::future::pending().await,

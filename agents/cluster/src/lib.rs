@@ -30,7 +30,7 @@ pub mod backup;
 pub mod client;
 pub mod config;
 pub mod doctor;
-mod fitness;
+pub mod fitness;
 pub mod history;
 pub mod host;
 pub mod install;

@@ -7,6 +7,8 @@
 
 use std::time::Duration;
 
+use kontiki_base::mutant;
+
 /// What the leader has heard from one node.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct NodeSilence {
@@ -58,7 +60,8 @@ impl ClusterSilence {
         let (silent_at, were_missing, last_return) = match self.phase {
             // A new term gives every node a full grace period anyway.
             _ if now < previous_tick => return self.phase = Phase::Normal,
-            Phase::Silent { is_full_disruption } if is_full_disruption => {
+            // Mutant M115: after a full disruption, missing nodes get no new grace period.
+            Phase::Silent { is_full_disruption } if mutant!("M115", is_full_disruption, false) => {
                 (previous_tick, usize::MAX, now)
             }
             Phase::Normal | Phase::Silent { .. } => return self.phase = Phase::Normal,

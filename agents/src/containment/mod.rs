@@ -104,6 +104,8 @@ impl Containment {
             }
             Err(payload) => payload,
         };
+        // Mutant M108: a panic in one reconcile ends the task that runs the controllers.
+        kontiki_base::mutant!("M108", std::panic::resume_unwind(payload));
         let controller = work.controller;
         let panic = panic_message(&*payload);
         tracing::error!(controller, key = %work.key, panic, "reconcile panicked; retrying");

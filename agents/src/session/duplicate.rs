@@ -7,7 +7,7 @@
 use std::time::Duration;
 
 use kontiki_base::object::ObjectKey;
-use kontiki_base::{Code, Uid};
+use kontiki_base::{Code, Uid, mutant};
 use kontiki_client::events::Recorder;
 use kontiki_client::{ApiError, Client};
 use kontiki_control::failover::FailoverLease;
@@ -98,7 +98,8 @@ impl Takeover<'_> {
         if self.caches.state().settings.is_sandbox {
             return Ok(());
         }
-        let required_silence = self.required_silence();
+        // Mutant M114: a copy of a node is accepted while the original runs.
+        let required_silence = mutant!("M114", self.required_silence(), Duration::ZERO);
         let started_at = env.now_mono();
         while env.now_mono().since(started_at) < DECISION_TIMEOUT {
             let reports = self.reporter.ask(vec![node.clone()], Some(self.hello.boot));

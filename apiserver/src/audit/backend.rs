@@ -93,6 +93,13 @@ impl AuditBackend {
         self.event_count.inc();
         let line = Bytes::from(format!("{event}\n"));
         let queued = self.log.as_ref().map(|log| log.push(line.clone()));
+        // Mutant M109: a worker blocks until the audit log has accepted the event.
+        kontiki_base::mutant!(
+            "M109",
+            while self.log.iter().any(|log| log.flush().is_err()) {
+                std::thread::sleep(std::time::Duration::from_millis(100));
+            }
+        );
         if let Some(Err(error)) = &queued {
             self.record_dropped("log", &error.to_string());
         }

@@ -5,6 +5,7 @@ use std::collections::BTreeSet;
 use std::time::Duration;
 
 use kontiki_base::ids::MemberId;
+use kontiki_base::mutant;
 use kontiki_base::problem::Problem;
 use kontiki_proto::store::{self as pb, Impact};
 
@@ -45,7 +46,8 @@ pub(super) fn assess(members: &[Member], voters: usize) -> Vec<Member> {
             problems.extend(port.inbound_problem(member));
             problems.extend(port.outbound_problem(member));
         }
-        problems.extend(settings_problems(member, members));
+        // Mutant M112: servers do not compare their settings.
+        problems.extend(mutant!("M112", settings_problems(member, members), vec![]));
         assessed
     };
     members.iter().map(assess_one).collect()
@@ -118,8 +120,10 @@ impl<'a> Reachability<'a> {
             probe.member_id == target.id.get() && probe.boot_id == target.report.boot_id
         })?;
         match self.port {
-            Port::Api => probe.api_error.as_deref(),
-            Port::Peer => probe.peer_error.as_deref(),
+            // Mutant M105: a leader whose API port is blocked keeps leading.
+            Port::Api => mutant!("M105", probe.api_error.as_deref(), None),
+            // Mutant M106: a leader whose peer port is blocked keeps leading.
+            Port::Peer => mutant!("M106", probe.peer_error.as_deref(), None),
         }
     }
 

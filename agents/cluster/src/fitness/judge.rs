@@ -23,7 +23,7 @@ const MAX_TRANSFER_COOLDOWN: Duration = Duration::from_secs(120);
 
 /// What a server concludes from the reports of all members.
 #[derive(Clone, Debug, Default, PartialEq)]
-pub(crate) struct Verdict {
+pub struct Verdict {
     /// Why this server must leave clients to a fitter one, phrased to follow its name.
     pub(crate) unfit_reason: Option<Problem>,
     /// Whether this server must not write: the others could not read its data, or it would store

@@ -25,7 +25,7 @@ use crate::memory::MemoryManager;
 /// The name of the `/readyz` check that fails on an unfit server.
 pub(crate) const READINESS_CHECK: &str = "fit";
 
-const COLLECT_INTERVAL: Duration = Duration::from_millis(250);
+pub(super) const COLLECT_INTERVAL: Duration = Duration::from_millis(250);
 const LOOKUP_RETRY_INTERVAL: Duration = Duration::from_secs(30);
 /// Servers that start together do not get ready at the same moment.
 const NOT_READY_DELAY: Duration = Duration::from_secs(10);
@@ -228,7 +228,7 @@ fn server_problems(server: ServerParts<'_>) -> Vec<pb::Problem> {
     problems
 }
 
-fn not_ready(description: &str) -> pb::Problem {
+pub(super) fn not_ready(description: &str) -> pb::Problem {
     let remedy = "check its log, and its /readyz?verbose";
     let problem = Problem::new(problem::NOT_READY, description, remedy);
     affecting(problem, Impact::Failed, NOT_READY_DELAY)

@@ -11,12 +11,14 @@
 //! - `assess`: finds each member's problems in the reports. Pure.
 //! - `judge`: decides who steps aside, and when. Pure.
 //! - `reports`: the latest report of each member.
+//! - `platform`: what the monitor needs from the operating system.
 //! - `probe`: probes the ports of the other members.
 //! - `watchdog`: ends a process that hangs.
 //! - `overruns`: handles a reconcile that never returns.
 //! - `self_check`: the checks that must work while the rest of the server hangs.
 //! - `monitor`: the thread that runs all of the above.
 //! - `local`: collects what the rest of the server knows about itself.
+//! - `simulated`: the monitor for simulations.
 //! - `write_guard`: rejects the writes of a server whose encryption keys do not match.
 
 mod assess;
@@ -24,16 +26,18 @@ mod judge;
 pub(crate) mod local;
 mod monitor;
 mod overruns;
+mod platform;
 mod probe;
 pub(crate) mod problem;
 mod reports;
 mod self_check;
 pub(crate) mod settings;
+pub mod simulated;
 #[cfg(test)]
 mod tests;
 mod watchdog;
 pub(crate) mod write_guard;
 
-pub(crate) use judge::Verdict;
+pub use judge::Verdict;
 pub(crate) use monitor::{LocalState, Monitor};
 pub(crate) use overruns::OverrunWatch;

@@ -25,6 +25,7 @@ use tokio::time::{sleep, timeout};
 
 use super::judge::{Judge, TransferCooldown, Verdict};
 use super::overruns::{Announced, OverrunWatch};
+use super::platform::{Platform, SystemPlatform};
 use super::probe::Prober;
 use super::reports::Reports;
 use super::self_check::SelfCheck;
@@ -59,20 +60,17 @@ pub(crate) struct Monitor {
 }
 
 impl Monitor {
-    /// Starts the thread. The caller must run [`Self::pulse`] from then on.
-    pub(crate) fn start(
+    pub(super) fn new(
         store: Arc<Service>,
-        store_runtime: &Handle,
+        platform: Arc<dyn Platform>,
         initial: LocalState,
-    ) -> Result<Self> {
-        let store_pulse = Pulse::default();
-        store_runtime.spawn(store_pulse.clone().run());
-        let (is_stopped, mut stopped) = watch::channel(false);
+    ) -> (Self, Thread) {
         let state = watch::Sender::new(initial);
         let thread = Thread {
             reports: Reports::register(&store),
             boot_id: store.env.random_u64(),
             store,
+            platform,
             state: state.subscribe(),
             probes: watch::Sender::default(),
             exchange_errors: watch::Sender::default(),
@@ -80,15 +78,27 @@ impl Monitor {
             verdict: watch::Sender::default(),
             has_heard_peers: watch::Sender::new(false),
             pulse: Pulse::default(),
-            store_pulse,
+            store_pulse: Pulse::default(),
         };
         let monitor = Self {
             state,
             verdict: thread.verdict.subscribe(),
             has_heard_peers: thread.has_heard_peers.subscribe(),
             pulse: thread.pulse.clone(),
-            is_stopped,
+            is_stopped: watch::Sender::new(false),
         };
+        (monitor, thread)
+    }
+
+    /// Starts the thread. The caller must run [`Self::pulse`] from then on.
+    pub(crate) fn start(
+        store: Arc<Service>,
+        store_runtime: &Handle,
+        initial: LocalState,
+    ) -> Result<Self> {
+        let (monitor, thread) = Self::new(store, Arc::new(SystemPlatform), initial);
+        store_runtime.spawn(thread.store_pulse.clone().run());
+        let mut stopped = monitor.is_stopped.subscribe();
         let runtime = tokio::runtime::Builder::new_current_thread()
             .enable_all()
             .build()
@@ -150,8 +160,9 @@ impl Monitor {
     }
 }
 
-struct Thread {
+pub(super) struct Thread {
     store: Arc<Service>,
+    platform: Arc<dyn Platform>,
     boot_id: u64,
     reports: Arc<Reports>,
     state: watch::Receiver<LocalState>,
@@ -163,14 +174,15 @@ struct Thread {
     verdict: watch::Sender<Verdict>,
     has_heard_peers: watch::Sender<bool>,
     pulse: Pulse,
-    store_pulse: Pulse,
+    pub(super) store_pulse: Pulse,
 }
 
 impl Thread {
-    async fn run(&self) {
+    pub(super) async fn run(&self) {
         let prober = Prober {
             store: &self.store,
             reports: &self.reports,
+            platform: &*self.platform,
             credentials: &|| self.state.borrow().credentials.clone(),
         };
         tokio::join!(
@@ -182,8 +194,12 @@ impl Thread {
     }
 
     async fn judge_forever(&self) {
-        let mut self_check =
-            SelfCheck::new(&self.store, self.pulse.clone(), self.store_pulse.clone());
+        let mut self_check = SelfCheck::new(
+            &self.store,
+            self.platform.clone(),
+            self.pulse.clone(),
+            self.store_pulse.clone(),
+        );
         let mut judge = Judge::default();
         let mut probes = self.probes.subscribe();
         let mut announced = Announced::default();

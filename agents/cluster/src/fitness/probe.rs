@@ -11,22 +11,18 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use anyhow::{Context as _, Result, ensure};
+use anyhow::{Context as _, Result};
 use futures::future::{OptionFuture, join_all};
 use kontiki_client::ApiConfig;
-use kontiki_proto::client::ClientTls;
-use kontiki_proto::dial::DialOptions;
 use kontiki_proto::store::Probe;
 use kontiki_store::raft::RaftStatus;
 use kontiki_store::service::Service;
-use tokio::net::TcpStream;
 use tokio::sync::watch;
 use tokio::time::{Instant, sleep, timeout};
 
 use super::assess::Member;
+use super::platform::Platform;
 use super::reports::Reports;
-use crate::client::rest::https_client;
-use crate::host::address::host_port;
 
 const PROBE_INTERVAL: Duration = Duration::from_secs(1);
 /// A first attempt that has not succeeded by then is repeated.
@@ -41,8 +37,9 @@ const PROBE_PATH: &str = "/healthz/ping";
 pub(super) struct Prober<'a> {
     pub(super) store: &'a Service,
     pub(super) reports: &'a Reports,
+    pub(super) platform: &'a dyn Platform,
     /// Returns this server's current credentials, once it has loaded them.
-    pub(super) credentials: &'a dyn Fn() -> Option<Arc<ApiConfig>>,
+    pub(super) credentials: &'a (dyn Fn() -> Option<Arc<ApiConfig>> + Sync),
 }
 
 impl Prober<'_> {
@@ -61,13 +58,17 @@ impl Prober<'_> {
     async fn probe(&self, raft: &RaftStatus, peer: &Member) -> Probe {
         let api_url = Some(&peer.report.api_url).filter(|url| !url.is_empty());
         let credentials = (self.credentials)();
+        let platform = self.platform;
         let api = api_url
             .zip(credentials.as_deref())
-            .map(|(url, credentials)| error_of(url, move || probe_api(url, credentials)));
+            .map(|(url, credentials)| {
+                let attempt = move || platform.get(url, PROBE_PATH, credentials);
+                error_of(platform, url, attempt)
+            });
         let member = raft.members.iter().find(|member| member.id == peer.id);
         let peer_url = member.and_then(|member| member.peer_urls.first());
         let attempt = || async { Ok(self.store.membership.probe_peer_port(peer.id).await?) };
-        let peer_port = peer_url.map(|url| error_of(url, attempt));
+        let peer_port = peer_url.map(|url| error_of(platform, url, attempt));
         let (api_error, peer_error) =
             tokio::join!(OptionFuture::from(api), OptionFuture::from(peer_port));
         Probe {
@@ -79,32 +80,27 @@ impl Prober<'_> {
     }
 }
 
-/// Uses a new client, because a resumed TLS session would skip the certificates.
-async fn probe_api(url: &str, credentials: &ApiConfig) -> Result<()> {
-    let tls = ClientTls {
-        ca_pem: credentials.ca_pem.clone(),
-        identity: Some((credentials.cert_pem.clone(), credentials.key_pem.clone())),
-    };
-    let client = https_client(&tls, &DialOptions::default(), None)?;
-    let response = client.get(format!("{url}{PROBE_PATH}")).send().await?;
-    let status = response.status();
-    ensure!(status.is_success(), "{PROBE_PATH} returned {status}");
-    Ok(())
-}
-
 /// Probes the port of `url`, and returns why that failed, or an empty string.
-async fn error_of<F: Future<Output = Result<()>>>(url: &str, attempt: impl Fn() -> F) -> String {
+async fn error_of<F: Future<Output = Result<()>>>(
+    platform: &dyn Platform,
+    url: &str,
+    attempt: impl Fn() -> F,
+) -> String {
     if matches!(timeout(FIRST_TIMEOUT, attempt()).await, Ok(Ok(()))) {
         return String::new();
     }
-    match confirm(url, attempt).await {
+    match confirm(platform, url, attempt).await {
         Ok(()) => String::new(),
         Err(error) => error.root_cause().to_string(),
     }
 }
 
-async fn confirm<F: Future<Output = Result<()>>>(url: &str, attempt: impl Fn() -> F) -> Result<()> {
-    let connect = timeout(TCP_CONNECT_TIMEOUT, TcpStream::connect(host_port(url)));
+async fn confirm<F: Future<Output = Result<()>>>(
+    platform: &dyn Platform,
+    url: &str,
+    attempt: impl Fn() -> F,
+) -> Result<()> {
+    let connect = timeout(TCP_CONNECT_TIMEOUT, platform.connect(url));
     connect.await.ok().context("connection timed out")??;
     let retry_while_slow = async {
         loop {
@@ -117,11 +113,14 @@ async fn confirm<F: Future<Output = Result<()>>>(url: &str, attempt: impl Fn() -
         }
     };
     let answer = timeout(ANSWER_TIMEOUT, retry_while_slow).await.ok();
+    // Mutant M107: a server that accepts connections counts as healthy, although it hangs.
+    kontiki_base::mutant!("M107", return answer.unwrap_or(Ok(())));
     answer.with_context(|| format!("no response within {ANSWER_TIMEOUT:?}"))?
 }
 
 #[cfg(test)]
 mod tests {
+    use super::super::platform::SystemPlatform;
     use super::*;
 
     #[tokio::test]
@@ -132,10 +131,17 @@ mod tests {
             sleep(FIRST_TIMEOUT + Duration::from_millis(100)).await;
             Ok(())
         };
-        assert_eq!(error_of(&url, slow).await, "");
+        assert_eq!(error_of(&SystemPlatform, &url, slow).await, "");
         let rejected = || async { Err(anyhow::anyhow!("bad certificate")) };
-        assert_eq!(error_of(&url, rejected).await, "bad certificate");
+        assert_eq!(
+            error_of(&SystemPlatform, &url, rejected).await,
+            "bad certificate"
+        );
         drop(listener);
-        assert!(error_of(&url, rejected).await.contains("refused"));
+        assert!(
+            error_of(&SystemPlatform, &url, rejected)
+                .await
+                .contains("refused")
+        );
     }
 }

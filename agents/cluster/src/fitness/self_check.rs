@@ -5,14 +5,16 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use kontiki_base::env::MonoTime;
+use kontiki_base::mutant;
 use kontiki_base::problem::Problem;
 use kontiki_proto::store::{self as pb, Impact};
 use kontiki_store::raft::RaftStatus;
 use kontiki_store::service::Service;
 use nix::errno::Errno;
 
+use super::platform::Platform;
 use super::problem::{self, about, affecting};
-use super::watchdog::{self, HANG_TIMEOUT, Pulse, Stall};
+use super::watchdog::{HANG_TIMEOUT, Pulse, Stall};
 
 /// A server whose tasks have not run for this long reports that it hangs.
 const MAX_STALL: Duration = Duration::from_secs(2);
@@ -29,6 +31,7 @@ const DESCRIPTOR_SHORTAGE_PERIOD: Duration = Duration::from_secs(3);
 
 pub(super) struct SelfCheck {
     store: Arc<Service>,
+    platform: Arc<dyn Platform>,
     last_run: MonoTime,
     server_stall: Stall,
     store_stall: Stall,
@@ -39,10 +42,16 @@ pub(super) struct SelfCheck {
 
 impl SelfCheck {
     /// `server` is the pulse of the server's main task, and `store_pulse` that of its store.
-    pub(super) fn new(store: &Arc<Service>, server: Pulse, store_pulse: Pulse) -> Self {
+    pub(super) fn new(
+        store: &Arc<Service>,
+        platform: Arc<dyn Platform>,
+        server: Pulse,
+        store_pulse: Pulse,
+    ) -> Self {
         let now = store.env.now_mono();
         Self {
             store: store.clone(),
+            platform,
             last_run: now,
             server_stall: Stall::new(server),
             store_stall: Stall::new(store_pulse),
@@ -73,13 +82,16 @@ impl SelfCheck {
 
     fn check_stalls(&mut self, elapsed: Duration) -> Option<pb::Problem> {
         if self.store_stall.check(elapsed) >= HANG_TIMEOUT {
-            watchdog::abort(&format!("the store has hung for {HANG_TIMEOUT:?}"));
+            self.platform
+                .abort(&format!("the store has hung for {HANG_TIMEOUT:?}"));
         }
         let stall = self.server_stall.check(elapsed);
         if stall >= HANG_TIMEOUT {
-            watchdog::abort(&format!("the server has hung for {HANG_TIMEOUT:?}"));
+            self.platform
+                .abort(&format!("the server has hung for {HANG_TIMEOUT:?}"));
         }
-        (stall >= MAX_STALL).then(|| {
+        // Mutant M107: a leader that hangs keeps leading.
+        mutant!("M107", stall >= MAX_STALL, false).then(|| {
             let problem = Problem::new(
                 problem::API_UNREACHABLE,
                 "hangs: only its store is running",

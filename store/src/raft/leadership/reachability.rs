@@ -15,6 +15,7 @@ use std::time::Duration;
 use bytes::{Buf as _, Bytes};
 use kontiki_base::env::MonoTime;
 use kontiki_base::ids::MemberId;
+use kontiki_base::mutant;
 use kontiki_base::net::{NetError, PeerRpc};
 use kontiki_proto::store::HandOver;
 
@@ -50,7 +51,8 @@ pub(crate) async fn run(inner: Arc<Inner>) {
         let is_cut_off = |id: &u64| failed_calls.get(id) >= Some(&MAX_FAILED_CALLS);
         let cut_off = membership.voter_ids().filter(is_cut_off).count();
         let is_unreachable = cut_off * 2 > membership.voter_ids().count();
-        if is_unreachable && inner.now() >= cooldown_until {
+        // Mutant M106: a leader whose peer port is blocked keeps leading.
+        if mutant!("M106", is_unreachable, false) && inner.now() >= cooldown_until {
             tracing::warn!(
                 "most members cannot connect to this member's peer port; transferring leadership"
             );

@@ -13,6 +13,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use kontiki_base::ids::{LogIndex, MemberId};
+use kontiki_base::mutant;
 use kontiki_base::problem::Problem;
 use kontiki_mvcc::{Alarm, AlarmKind, Command};
 use kontiki_proto::store::HandOver;
@@ -239,7 +240,8 @@ fn alarm_changes(members: &[(MemberId, bool, MemberDisk)], alarms: &[Alarm]) -> 
         is_quorum(can_write_now.count()) && !is_quorum(can_keep_writing.count());
     let must_stop_writes = !is_quorum(with_space.count()) || is_about_to_lose_quorum;
     let change = |&(id, is_voter, disk): &(MemberId, bool, MemberDisk)| {
-        let raise = must_stop_writes && is_voter && is_short(id, disk);
+        // Mutant M111: one member that is short of space stops all writes.
+        let raise = mutant!("M111", must_stop_writes, true) && is_voter && is_short(id, disk);
         let mut alarms = alarms.iter();
         let active = alarms.find(|alarm| (alarm.kind, alarm.member) == (AlarmKind::NoSpace, id));
         let is_due = active.map_or(raise, |active| active.automatic && !raise);

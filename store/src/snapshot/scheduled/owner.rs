@@ -8,7 +8,7 @@ use std::collections::BTreeSet;
 use kontiki_base::ids::Revision;
 use kontiki_base::key::KeyRange;
 use kontiki_base::kv::{Compare, KvError, Op, PutReq, RangeReq, Txn};
-use kontiki_base::limits;
+use kontiki_base::{limits, mutant};
 use serde::{Deserialize, Serialize};
 
 use crate::raft::membership::bootstrap::is_restored_term;
@@ -43,7 +43,12 @@ impl Owner {
     /// Call this after the location was listed, so that none of its snapshots is newer.
     pub(super) async fn read(store: &Service) -> Result<Self, KvError> {
         let request = RangeReq::new(KeyRange::single(IDENTITY_KEY));
-        let response = store.range(request).await?;
+        // Mutant M116: a member without a quorum saves its stale state as the newest snapshot.
+        let response = mutant!(
+            "M116",
+            store.range(request).await,
+            store.reader.range_local(request).await
+        )?;
         let stored = response.kvs.first();
         let identity = stored
             .map(|kv| serde_json::from_slice(&kv.value))
