@@ -8,9 +8,11 @@
 //! - [`store`]: checks of the store.
 //! - [`kube`]: checks of the Kubernetes control plane.
 //! - [`users`]: checks of what users and operators notice while a server is sick.
+//! - `minority`: which faults leave a healthy majority of the servers.
 //! - `table`: the list of all checks and rules.
 
 pub mod kube;
+mod minority;
 pub mod store;
 mod table;
 pub mod users;
@@ -242,6 +244,7 @@ pub fn owning_check(rule: &str) -> &str {
     match CHECKS.iter().find(|check| check.name == rule) {
         Some(check) => check.name,
         None if matches!(rule, "sim" | "same-seed") => "coverage",
+        None if matches!(rule, "step-aside" | "node-copy") => "service",
         // All other such rules are Raft invariants.
         None => "raft",
     }

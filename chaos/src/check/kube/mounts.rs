@@ -2,10 +2,12 @@
 //! has a value that the object had within the last two minutes, its service account token has not
 //! expired, and its certificate is renewed on time. All are sampled every 10 s.
 //!
-//! After a fault, the files have two minutes to catch up. A token is renewed that long before it
-//! expires, so a short fault does not excuse an expired token.
+//! After a fault of the pod's node or of a majority of the servers, the files have two minutes to
+//! catch up. No other fault excuses anything. A token is renewed that long before it expires, so a
+//! short fault does not excuse an expired token.
 
 use std::collections::BTreeMap;
+use std::ops::Range;
 
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
@@ -14,6 +16,7 @@ use serde_json::Value;
 use super::super::{Outcome, Tally, Violation, format_time};
 use super::object_history::ObjectHistory;
 use super::{ContainerRun, SECOND, array_at, container_runs, str_at, uid};
+use crate::check::minority::{impairs_servers, spares_majority};
 use crate::check::store::revision_times::RevisionTimes;
 use crate::history::{History, Nanos, NodeActivity};
 
@@ -148,6 +151,17 @@ fn check_renewal(
     }
 }
 
+/// Returns the periods in which the files on a node may be stale.
+fn excused_periods(history: &History, node: &str) -> Vec<Range<Nanos>> {
+    let faults = history.faults.iter().filter(|fault| {
+        fault.nodes.iter().any(|name| name == node)
+            || impairs_servers(fault) && !spares_majority(history, fault)
+    });
+    faults
+        .map(|fault| fault.at..history.heal_time(fault).saturating_add(MAX_LAG))
+        .collect()
+}
+
 /// A mounted file. `contents` maps the time at which each content was first observed to that
 /// content.
 struct MountedFile<'a> {
@@ -185,13 +199,9 @@ fn check_file(
         return;
     };
     tally.add("file updates", file.contents.len().saturating_sub(1));
-    let is_disturbed = |at: Nanos| {
-        history
-            .faults
-            .iter()
-            .any(|fault| fault.at <= at && at < history.heal_time(fault).saturating_add(MAX_LAG))
-    };
-    for at in probe_times(history, file.run).filter(|at| !is_disturbed(*at)) {
+    let excused = excused_periods(history, file.run.node);
+    let is_excused = |at: &Nanos| excused.iter().any(|period| period.contains(at));
+    for at in probe_times(history, file.run).filter(|at| !is_excused(at)) {
         let Some((_, mounted)) = file.contents.range(..=at).next_back() else {
             continue;
         };
@@ -224,7 +234,7 @@ mod tests {
 
     use super::super::tests::{history_of, node_cut, node_record, object, passed, start};
     use super::*;
-    use crate::history::HealRecord;
+    use crate::history::{FaultRecord, HealRecord};
 
     /// Returns a history in which a Secret changes at 30 s. The pod's file is updated at
     /// `file_second`, and its 600 s token is renewed at `token_second`.
@@ -296,6 +306,23 @@ mod tests {
             })),
             Some(true)
         );
+    }
+
+    #[test]
+    fn neither_another_node_nor_one_server_excuses_a_stale_file() {
+        let verdict = |nodes: &[&str], members: &[usize]| {
+            let mut history = history(200, 500);
+            history.header.members = vec![String::new(); 3];
+            history.faults = vec![FaultRecord {
+                nodes: nodes.iter().map(ToString::to_string).collect(),
+                members: members.into(),
+                ..node_cut(100, "")
+            }];
+            passed(check(&history))
+        };
+        assert_eq!(verdict(&["other"], &[]), Some(false));
+        assert_eq!(verdict(&[], &[0]), Some(false));
+        assert_eq!(verdict(&[], &[0, 1]), Some(true));
     }
 
     #[test]

@@ -2,17 +2,18 @@
 //! heartbeats for the grace period, and no pod is evicted for a taint before its toleration
 //! expires.
 //!
-//! Neither a fault of one of three servers, nor a wrong clock, nor an outage of all servers
-//! justifies marking a node unreachable.
+//! Neither a fault of a minority of the servers, nor a wrong clock, nor an outage of all servers
+//! justifies marking a node unreachable. After all nodes were silent, each has time to return.
 
 use serde_json::Value;
 
 use super::super::{Outcome, Tally, Violation, format_time};
 use super::object_history::ObjectHistory;
 use super::{
-    PODS_PREFIX, SECOND, array_at, disruption_reason, find_condition, int_at, namespaced_name,
-    object_changes, recent_faults, str_at,
+    PODS_PREFIX, SECOND, array_at, disruption_reason, final_objects, find_condition, int_at,
+    is_condition_true, namespaced_name, object_changes, recent_faults, str_at,
 };
+use crate::check::minority::{impairs_servers, is_minority};
 use crate::check::store::revision_times::RevisionTimes;
 use crate::history::{FaultRecord, History, Nanos};
 
@@ -24,17 +25,12 @@ const MIN_SILENCE_PERIOD: Nanos = 4 * SECOND;
 /// A taint carries the time at which the controller decided to add it, and may be written up to
 /// this much later.
 const MAX_TAINT_DELAY: Nanos = 25 * SECOND;
-/// Faults that delay no heartbeat, whichever servers they hit.
-const UNRELATED_FAULTS: &[&str] = &["clock-jump", "wall-jump", "dependency", "reconcile-bug"];
-/// The simulator's faults that make one server slow. Its nodes may keep their sessions with it.
-const SLOW_SERVER_FAULTS: &[&str] = &[
-    "slow-member",
-    "lossy-member",
-    "delayed-member",
-    "narrow-member",
-    "flapping",
-    "slow-disk",
-];
+/// A node that reaches no server for a shorter time has missed at most one heartbeat.
+const MIN_NODE_FAULT_DURATION: Nanos = SECOND;
+/// Servers tolerate a clock that differs this much from theirs.
+const TOLERATED_CLOCK_ERROR: Nanos = 30 * SECOND;
+/// Nodes that return from a full disruption this soon after the first are in time.
+const RETURN_PERIOD: Nanos = 10 * SECOND;
 
 /// Runs the check `K14`.
 pub fn check(history: &History) -> Outcome {
@@ -71,11 +67,8 @@ pub fn check(history: &History) -> Outcome {
             );
         }
     }
-    // Tolerations are measured on the wall clock, and a simulated leader keeps leading with a wrong
-    // one.
-    if !history.faults.iter().any(|fault| fault.kind == "wall-jump") {
-        check_taint_evictions(history, &times, &mut tally);
-    }
+    check_taint_evictions(history, &times, &mut tally);
+    check_full_disruption(history, &times, &mut tally);
     tally.finish("K14", &["changes of nodes"])
 }
 
@@ -85,25 +78,73 @@ pub fn is_unreachable(node: &Value) -> bool {
 }
 
 fn may_miss_heartbeats(history: &History, node: &str, at: Nanos) -> bool {
-    let affects_node = |fault: &&FaultRecord| {
-        fault.nodes.is_empty() || fault.nodes.iter().any(|affected| affected == node)
-    };
-    let faults: Vec<_> = recent_faults(history, at)
-        .filter(affects_node)
-        .filter(|fault| !UNRELATED_FAULTS.contains(&fault.kind.as_str()))
-        .collect();
-    match faults[..] {
-        [] => false,
-        [node_fault] if !node_fault.nodes.is_empty() => at >= node_fault.at + MIN_SILENCE_PERIOD,
-        [outage] if outage.kind == "power-all" => false,
-        // Nodes avoid a single server that fails by connecting to another one.
-        [first, ..] => {
-            history.header.members.len() < 3
-                || first.members.len() != 1
-                || faults.iter().any(|fault| {
-                    fault.members != first.members
-                        || SLOW_SERVER_FAULTS.contains(&fault.kind.as_str())
-                })
+    let is_of_node = |fault: &&FaultRecord| fault.nodes.iter().any(|affected| affected == node);
+    let of_node: Vec<_> = recent_faults(history, at).filter(is_of_node).collect();
+    let of_servers = recent_faults(history, at).filter(|fault| impairs_servers(fault));
+    let of_servers: Vec<_> = of_servers.collect();
+    match (&of_node[..], &of_servers[..]) {
+        ([], []) => false,
+        ([fault], []) => {
+            at >= fault.at + MIN_SILENCE_PERIOD
+                && history.heal_time(fault) >= fault.at + MIN_NODE_FAULT_DURATION
+        }
+        ([], [outage]) if outage.kind == "power-all" => false,
+        // Nodes avoid servers that fail by connecting to the others.
+        ([], _) => !is_minority(history, of_servers.into_iter()),
+        _ => true,
+    }
+}
+
+/// Returns how early an eviction at `at` may be, because tolerations are measured on the leader's
+/// wall clock. A server whose clock most others contradict must not evict.
+fn clock_error(history: &History, at: Nanos) -> Nanos {
+    let is_jump = |fault: &&FaultRecord| fault.kind == "wall-jump" && fault.at <= at;
+    let mut jumps = history.faults.iter().filter(is_jump).peekable();
+    if jumps.peek().is_none() {
+        return 0;
+    }
+    let others = recent_faults(history, at).filter(|fault| impairs_servers(fault));
+    if is_minority(history, jumps.chain(others)) {
+        TOLERATED_CLOCK_ERROR
+    } else {
+        Nanos::MAX
+    }
+}
+
+/// If all nodes were partitioned at once and returned one by one, no pod may lose its readiness
+/// while its node is still away.
+fn check_full_disruption(history: &History, times: &RevisionTimes, tally: &mut Tally) {
+    let nodes = final_objects(history, NODES_PREFIX).len();
+    let is_cut = |fault: &&FaultRecord| fault.kind == "node-cut";
+    let cuts: Vec<_> = history.faults.iter().filter(is_cut).collect();
+    let disruptions = cuts.chunk_by(|a, b| b.at.abs_diff(a.at) < SECOND / 2);
+    for cuts in disruptions.filter(|cuts| cuts.len() == nodes && nodes > 1) {
+        let returns = cuts.iter().map(|cut| history.heal_time(cut));
+        let deadline = returns.min().unwrap_or(0).saturating_add(RETURN_PERIOD);
+        let is_earlier = |fault: &&FaultRecord| fault.at < deadline && !cuts.contains(fault);
+        let first_other = history.faults.iter().find(is_earlier);
+        let until = first_other.map_or(deadline, |fault| fault.at);
+        tally.count("full disruptions");
+        for change in object_changes(history, PODS_PREFIX) {
+            let (Some((before, pod)), Some(at)) =
+                (change.as_update(), times.existed_by(change.revision))
+            else {
+                continue;
+            };
+            let is_away = |cut: &&FaultRecord| {
+                cut.nodes == [str_at(pod, "/spec/nodeName")]
+                    && (cut.at + SECOND..history.heal_time(cut).min(until)).contains(&at)
+            };
+            let is_ready = |pod| is_condition_true(pod, "Ready");
+            if is_ready(before) && !is_ready(pod) && cuts.iter().any(is_away) {
+                let detail = format!(
+                    "pod {} lost its readiness at {}, although all nodes had been silent and its \
+                     own still had time to return",
+                    namespaced_name(pod),
+                    format_time(at)
+                );
+                tally.fail(Violation::new("K14", detail).at(at));
+            }
         }
     }
 }
@@ -122,6 +163,7 @@ fn check_taint_evictions(history: &History, times: &RevisionTimes, tally: &mut T
             continue;
         };
         tally.count("evictions for a taint");
+        let latest = (at + MAX_TAINT_DELAY).saturating_add(clock_error(history, at));
         let is_toleration_expired = |revision: i64| {
             let node = nodes
                 .at(revision)
@@ -136,7 +178,7 @@ fn check_taint_evictions(history: &History, times: &RevisionTimes, tally: &mut T
                         .and_then(|t| Nanos::try_from(int_at(t, "/tolerationSeconds")?).ok())
                         .unwrap_or(0);
                     times.existed_by(revision).is_some_and(|since| {
-                        since.saturating_add(seconds.saturating_mul(SECOND)) <= at + MAX_TAINT_DELAY
+                        since.saturating_add(seconds.saturating_mul(SECOND)) <= latest
                     })
                 })
         };
@@ -188,11 +230,12 @@ mod tests {
             nodes: vec![],
             ..node_cut(14, "")
         };
-        for kind in ["pause", "port-block", "hang", "disk-full", "loss"] {
+        for kind in ["pause", "port-block", "hang", "disk-full", "slow-member"] {
             assert!(!verdict(server_fault(kind, &[0])), "{kind}");
             assert!(verdict(server_fault(kind, &[0, 1])), "{kind}");
         }
         assert!(!verdict(server_fault("clock-jump", &[0, 1, 2])));
+        assert!(!verdict(server_fault("compact", &[])));
     }
 
     #[test]

@@ -4,30 +4,36 @@
 //! - A lease does not expire early. Unless a client tried to revoke it, it lasts until the time at
 //!   which an acknowledged renewal was sent plus the TTL in the response. This holds across leader
 //!   changes and wall-clock jumps. The leader measures the TTL on its own clock, so while a fault
-//!   makes a clock run up to 20% fast, the lease may expire a sixth of its TTL early.
+//!   makes that clock run up to 20% fast, the lease may expire a sixth of its TTL early.
 //! - All keys of a lease are deleted at one revision. The check `linearizable` reports a partial
 //!   deletion as a change that no client requested.
 //! - After a lease has ended, no keep-alive or time-to-live request finds it, and no key is
 //!   attached to it.
-//! - A lease does not expire late. Unless a fault interferes, it ends at most its TTL plus 5 s
-//!   after its last possible renewal.
+//! - A lease does not expire late. It ends at most its TTL plus 5 s after its last possible renewal.
+//!   That time starts again after an election, after the first 12 s of a fault of the leader, and
+//!   after a fault of a majority. No other fault excuses anything.
 //! - The remaining TTL does not increase without a renewal or a new leader.
 //!
 //! The end of a lease is observed as the revision that deletes its keys. The time of that revision
 //! is bounded by the responses that clients received before and after it.
 
 use std::collections::BTreeMap;
+use std::ops::Range;
 
 use super::change_log::ChangeLog;
 use super::linearizability::{format_op, is_linearizable};
 use super::revision_times::RevisionTimes;
+use crate::check::minority::{impairs_servers, spares_majority};
 use crate::check::{Outcome, Tally, Violation, format_time};
-use crate::history::{History, LeaseOp, Nanos, Op, OpRequest, OpResponse};
+use crate::history::{FaultRecord, History, LeaseOp, Nanos, Op, OpRequest, OpResponse, Role};
 
 /// How long a lease may outlive its TTL: one election plus 2 s.
 const MAX_EXPIRY_DELAY: Nanos = 5_000_000_000;
 
 const SECOND: Nanos = 1_000_000_000;
+
+/// How long a healthy majority may need to replace an impaired leader.
+const MAX_FAILOVER_TIME: Nanos = 12 * SECOND;
 
 /// On a clock that runs 20% fast, a lease expires early by its TTL divided by this number. 20% is
 /// the simulation's maximum drift.
@@ -54,6 +60,94 @@ impl LeaseOps<'_> {
             .filter(|(op, _)| !matches!(op.request, OpRequest::Lease(LeaseOp::TimeToLive { .. })))
             .map(|(op, ttl)| (*op, *ttl))
     }
+}
+
+/// Who measured the TTLs when, and what may have kept leases from expiring.
+struct Leadership {
+    /// Each leader, from the first sample that shows it until the first that shows its successor.
+    terms: Vec<(usize, Range<Nanos>)>,
+    /// The periods after which a lease may last for a whole TTL again, ordered by their start.
+    interruptions: Vec<Range<Nanos>>,
+}
+
+impl Leadership {
+    fn new(history: &History) -> Self {
+        let mut leadership = Self {
+            terms: Vec::new(),
+            interruptions: Vec::new(),
+        };
+        let mut latest = (0, false);
+        for sample in &history.samples {
+            let is_leader = sample.role == Role::Leader;
+            if (sample.term, is_leader) <= latest {
+                continue;
+            }
+            latest = (sample.term, is_leader);
+            leadership.interruptions.push(sample.at..sample.at);
+            if is_leader {
+                if let Some((_, previous)) = leadership.terms.last_mut() {
+                    previous.end = sample.at;
+                }
+                leadership
+                    .terms
+                    .push((sample.member, sample.at..Nanos::MAX));
+            }
+        }
+        for fault in history.faults.iter().filter(|fault| impairs_servers(fault)) {
+            let healed = history.heal_time(fault);
+            let periods = if spares_majority(history, fault) {
+                let replaced = fault.onset().saturating_add(MAX_FAILOVER_TIME);
+                leadership.periods_as_leader(fault, fault.at..healed.min(replaced))
+            } else {
+                Vec::from_iter(std::iter::once(fault.at..healed))
+            };
+            leadership.interruptions.extend(periods);
+        }
+        leadership.interruptions.sort_by_key(|period| period.start);
+        leadership
+    }
+
+    /// Returns the parts of `period` in which a target of the fault may have been the leader.
+    fn periods_as_leader(&self, fault: &FaultRecord, period: Range<Nanos>) -> Vec<Range<Nanos>> {
+        if self.terms.is_empty() || fault.members.is_empty() {
+            return vec![period];
+        }
+        let terms = self.terms.iter();
+        terms
+            .filter(|(member, _)| fault.members.contains(member))
+            .map(|(_, term)| term.start.max(period.start)..term.end.min(period.end))
+            .filter(|overlap| overlap.start <= overlap.end)
+            .collect()
+    }
+
+    /// Returns the end of the first uninterrupted period of `length` after `from`.
+    fn end_of_uninterrupted(&self, mut from: Nanos, length: Nanos) -> Nanos {
+        for period in &self.interruptions {
+            if period.start < from.saturating_add(length) {
+                from = from.max(period.end);
+            }
+        }
+        from.saturating_add(length)
+    }
+
+    /// Returns whether an election may have taken place in `period`. Samples show it late.
+    fn may_have_changed(&self, period: Range<Nanos>) -> bool {
+        let observed = period.start..period.end.saturating_add(MAX_EXPIRY_DELAY);
+        let mut terms = self.terms.iter();
+        terms.any(|(_, term)| observed.contains(&term.start))
+    }
+}
+
+/// Returns the latest time at which a renewal without an acknowledgement can have reached the
+/// leader. A fault can hold it up after its client has given up.
+fn latest_arrival(history: &History, attempt: &Op) -> Nanos {
+    let faults = history.faults.iter().filter(|fault| impairs_servers(fault));
+    let begun = faults.filter(|fault| fault.at <= attempt.ret);
+    begun
+        .map(|fault| history.heal_time(fault))
+        .filter(|healed| *healed >= attempt.call)
+        .map(|healed| healed.saturating_add(MAX_EXPIRY_DELAY))
+        .fold(attempt.ret, Nanos::max)
 }
 
 fn ops_by_lease(history: &History) -> BTreeMap<i64, LeaseOps<'_>> {
@@ -86,6 +180,7 @@ pub fn check(history: &History) -> Outcome {
     let mut tally = Tally::default();
     let log = ChangeLog::new(&history.changes);
     let times = RevisionTimes::new(history);
+    let leadership = Leadership::new(history);
     let mut end_revisions: BTreeMap<i64, i64> = BTreeMap::new();
     for (revision, _) in log.revisions() {
         if let Some(lease) = log.lease_ended_at(revision) {
@@ -119,7 +214,15 @@ pub fn check(history: &History) -> Outcome {
         }
         if let Some(end) = end_revisions.get(&id) {
             tally.count("leases that ended");
-            check_early_expiry(id, &lease_ops, *end, history, &times, &mut tally);
+            check_early_expiry(
+                id,
+                &lease_ops,
+                *end,
+                history,
+                &leadership,
+                &times,
+                &mut tally,
+            );
             check_attach_after_end(id, *end, &log, &mut tally);
         }
         check_use_after_revoke(id, &lease_ops, &mut tally);
@@ -128,10 +231,11 @@ pub fn check(history: &History) -> Outcome {
             &lease_ops,
             end_revisions.get(&id).copied(),
             history,
+            &leadership,
             &log,
             &mut tally,
         );
-        check_ttl_growth(id, &lease_ops, history, &mut tally);
+        check_ttl_growth(id, &lease_ops, history, &leadership, &mut tally);
     }
     tally.finish("lease", &["leases granted", "leases that ended"])
 }
@@ -143,6 +247,7 @@ fn check_early_expiry(
     lease_ops: &LeaseOps<'_>,
     end: i64,
     history: &History,
+    leadership: &Leadership,
     times: &RevisionTimes,
     tally: &mut Tally,
 ) {
@@ -169,7 +274,10 @@ fn check_early_expiry(
             );
         }
         let is_drifting = history.faults.iter().any(|f| {
-            f.kind.ends_with("drift") && f.at < ended_by && history.heal_time(f) > op.call
+            let period = f.at.max(op.call)..history.heal_time(f).min(ended_by);
+            f.kind.ends_with("drift")
+                && !period.is_empty()
+                && !leadership.periods_as_leader(f, period).is_empty()
         });
         let ttl_nanos = u64::try_from(*ttl).unwrap_or(0).saturating_mul(SECOND);
         let deadline = op.call.saturating_add(if is_drifting {
@@ -242,6 +350,7 @@ fn check_late_expiry(
     lease_ops: &LeaseOps<'_>,
     end: Option<i64>,
     history: &History,
+    leadership: &Leadership,
     log: &ChangeLog<'_>,
     tally: &mut Tally,
 ) {
@@ -251,20 +360,17 @@ fn check_late_expiry(
     let last_renewal = lease_ops
         .renewals()
         .map(|(op, _)| op.ret)
-        .chain(lease_ops.renewal_attempts.iter().map(|op| op.ret))
+        .chain(
+            lease_ops
+                .renewal_attempts
+                .iter()
+                .map(|op| latest_arrival(history, op)),
+        )
         .max()
         .unwrap_or(0);
-    let deadline = last_renewal
-        .saturating_add(u64::try_from(ttl).unwrap_or(0).saturating_mul(SECOND))
-        .saturating_add(MAX_EXPIRY_DELAY);
-    let is_disturbed = history.faults.iter().any(|f| {
-        f.took_effect()
-            && history.heal_time(f).saturating_add(MAX_EXPIRY_DELAY) > last_renewal
-            && f.at < deadline
-    });
-    if is_disturbed {
-        return;
-    }
+    let ttl_nanos = u64::try_from(ttl).unwrap_or(0).saturating_mul(SECOND);
+    let lifetime = ttl_nanos.saturating_add(MAX_EXPIRY_DELAY);
+    let deadline = leadership.end_of_uninterrupted(last_renewal, lifetime);
     // Inspect the state that the first linearizable operation invoked after the deadline observed.
     let later_ops = history
         .ops
@@ -296,34 +402,29 @@ fn check_late_expiry(
 }
 
 /// Reports a remaining TTL that increases without a renewal or a new leader.
-fn check_ttl_growth(id: i64, lease_ops: &LeaseOps<'_>, history: &History, tally: &mut Tally) {
+fn check_ttl_growth(
+    id: i64,
+    lease_ops: &LeaseOps<'_>,
+    history: &History,
+    leadership: &Leadership,
+    tally: &mut Tally,
+) {
     let ttl_queries: Vec<_> = lease_ops
         .confirmations
         .iter()
         .filter(|(op, _)| matches!(op.request, OpRequest::Lease(LeaseOp::TimeToLive { .. })))
         .collect();
-    let term_at = |at: Nanos| {
-        history
-            .samples
-            .iter()
-            .take_while(|s| s.at <= at)
-            .map(|s| s.term)
-            .max()
-            .unwrap_or(0)
-    };
     for pair in ttl_queries.windows(2) {
         let (first, before) = pair[0];
         let (second, after) = pair[1];
         if second.call < first.ret || after <= before {
             continue;
         }
-        let overlaps = |op: &Op| op.ret >= first.call && op.call <= second.ret;
-        let is_renewed = lease_ops.renewals().any(|(op, _)| overlaps(op))
-            || lease_ops.renewal_attempts.iter().any(|op| overlaps(op));
-        let is_fault_free = history.faults.iter().all(|f| {
-            f.at > second.ret || history.heal_time(f).saturating_add(MAX_EXPIRY_DELAY) < first.call
-        });
-        if !is_renewed && is_fault_free && term_at(first.call) == term_at(second.ret) {
+        let overlaps = |op: &Op, arrived_by| arrived_by >= first.call && op.call <= second.ret;
+        let mut attempts = lease_ops.renewal_attempts.iter();
+        let is_renewed = lease_ops.renewals().any(|(op, _)| overlaps(op, op.ret))
+            || attempts.any(|op| overlaps(op, latest_arrival(history, op)));
+        if !is_renewed && !leadership.may_have_changed(first.call..second.ret) {
             let detail = format!(
                 "the remaining TTL of lease {id} grew from {before} s to {after} s without a \
                  renewal: {}; {}",
@@ -339,7 +440,7 @@ fn check_ttl_growth(id: i64, lease_ops: &LeaseOps<'_>, history: &History, tally:
 mod tests {
     use super::*;
     use crate::check::Verdict;
-    use crate::history::{Change, FaultRecord};
+    use crate::history::{Change, MemberSample};
 
     fn op(call: u64, lease_op: LeaseOp, ttl: i64, revision: i64) -> Op {
         let call = call * SECOND;
@@ -411,6 +512,37 @@ mod tests {
             matches!(verdict(vec![grant(), read(7, 3)]), Verdict::Vacuous(_)),
             "not yet late"
         );
+    }
+
+    #[test]
+    fn fault_of_a_follower_does_not_excuse_a_late_expiry() {
+        let is_late = |members: &[usize]| {
+            let leader = MemberSample {
+                role: Role::Leader,
+                term: 1,
+                ..MemberSample::default()
+            };
+            let pause = FaultRecord {
+                at: SECOND,
+                kind: "pause".into(),
+                members: members.into(),
+                ..FaultRecord::default()
+            };
+            let mut history = History {
+                ops: vec![grant(), read(9, 2)],
+                changes: vec![Change {
+                    lease: 7,
+                    ..Change::put(2, "k", "v")
+                }],
+                samples: vec![leader],
+                faults: vec![pause],
+                ..History::default()
+            };
+            history.header.members = vec![String::new(); 3];
+            matches!(check(&history).verdict, Verdict::Fail(_))
+        };
+        assert!(is_late(&[1]));
+        assert!(!is_late(&[0]) && !is_late(&[1, 2]));
     }
 
     #[test]
