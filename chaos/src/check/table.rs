@@ -337,10 +337,11 @@ pub const CHECKS: &[Check] = &[
     },
     Check {
         name: "restore",
-        predicate: "in a simulation with backups, a restore to any second is refused, or yields the \
-                    state at one revision, which the cluster had during that second; a restore of \
-                    the latest state succeeds, and has the last change; the oldest revisions \
-                    expire first; and another cluster's backups stay as they are",
+        predicate: "in a simulation with backups, a restore to any second yields the state at one \
+                    revision, which the cluster had during that second, and is refused only if no \
+                    backup can have it; a restore of the latest state succeeds, and has the last \
+                    change; the oldest revisions expire first; and another cluster's backups stay \
+                    as they are",
         evaluator: Evaluator::Harness,
     },
     Check {
@@ -475,6 +476,16 @@ pub(super) const RULES: &[(&str, &str)] = &[
         "members",
         "members that have applied the same entries agree on the voters, and a removed member \
          knows that it was removed",
+    ),
+    (
+        "step-aside",
+        "in a simulation, a server that hangs or has a blocked port does not lead 8 s later, \
+         unless another fault has hit the servers",
+    ),
+    (
+        "node-copy",
+        "in a simulation, a copy of a running node starts no container, and the Node gets the \
+         condition DuplicateAgent",
     ),
     (
         "same-seed",

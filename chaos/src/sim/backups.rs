@@ -24,9 +24,11 @@ use kontiki_store::snapshot::name::{format_second, is_snapshot_name};
 use kontiki_store::snapshot::scheduled::{BackupOptions, Backups, FailureKind};
 use kontiki_store::snapshot::{SnapshotError, entries};
 
+use super::refusals::{Conditions, MAX_CLOCK_ERROR_MS, Reason, Responsive};
 use super::runtime::rng::RngStream;
 use super::runtime::rt::{sim_to_wall_time, wall_to_sim_time};
 use super::runtime::trace::{NodeId, Trace};
+use crate::check::format_time;
 use crate::history::{Change, Nanos};
 
 const NANOS_PER_SECOND: i64 = 1_000_000_000;
@@ -38,6 +40,8 @@ const FOREIGN_SNAPSHOT: &str = "snapshot-20250101T000000Z.db";
 const OUTAGE_FILE: &str = "outage";
 const KEEP: usize = 6;
 const POLL_INTERVAL: Duration = Duration::from_millis(250);
+/// A member that needs longer for a linearizable read does not count as responsive.
+const PROBE_TIMEOUT: Duration = Duration::from_millis(150);
 /// How many random seconds one run restores.
 const RESTORES: usize = 40;
 /// How much of the end of a healthy cluster's writes a restore may lose.
@@ -63,9 +67,7 @@ struct Observed {
     slack_ms: u64,
     /// Whether most voters agreed on a wrong time, which nothing in the cluster can notice.
     was_majority_wrong: bool,
-    /// The revision of each snapshot in the shared directory.
-    snapshots: BTreeMap<String, i64>,
-    outages: u32,
+    conditions: Conditions,
     violations: Vec<String>,
 }
 
@@ -83,8 +85,10 @@ pub struct Recorded {
 pub struct Restores {
     /// Restores that succeeded, and were compared with the recorded changes.
     pub compared: usize,
-    /// Restores that failed with a reason.
-    pub refused: usize,
+    /// Restores that were right to fail.
+    pub refused: BTreeMap<Reason, usize>,
+    /// The errors of those restores.
+    pub messages: Vec<String>,
     /// How often the backup directory was unavailable.
     pub outages: u32,
     pub violations: Vec<String>,
@@ -132,10 +136,30 @@ impl SimBackups {
             loop {
                 self.observe_clock(node, &store);
                 self.observe_status(node, &shared);
+                self.probe(node, &store).await;
                 store.env.sleep(POLL_INTERVAL).await;
             }
         };
         tokio::join!(biased; observe, shared.run(), foreign.run());
+    }
+
+    async fn probe(&self, node: NodeId, store: &Service) {
+        let read = tokio::time::timeout(PROBE_TIMEOUT, store.reader.read_barrier()).await;
+        let now = self.trace.now();
+        let mut voters = store.membership.members();
+        voters.retain(|member| !member.learner);
+        let own_id = store.status.borrow().id;
+        let mut observed = self.observed();
+        let member = Responsive {
+            node,
+            voters: voters.len(),
+            has_right_clock: observed.offsets_ms[&node].unsigned_abs() <= MAX_CLOCK_ERROR_MS,
+        };
+        let conditions = &mut observed.conditions;
+        conditions.record_compaction(store.hub.revisions().compact.get(), now);
+        if matches!(read, Ok(Ok(()))) && voters.iter().any(|voter| voter.id == own_id) {
+            conditions.record_probe(member, now);
+        }
     }
 
     fn observe_clock(&self, node: NodeId, store: &Service) {
@@ -150,6 +174,8 @@ impl SimBackups {
                 offset.unsigned_abs() + CORRECTION_ERROR_MS
             };
             observed.slack_ms = observed.slack_ms.max(slack_ms);
+            observed.conditions.has_accepted_wrong_time |=
+                offset.unsigned_abs() > MAX_CLOCK_ERROR_MS;
             return;
         }
         observed.slack_ms = observed.slack_ms.max(CORRECTION_ERROR_MS);
@@ -158,6 +184,7 @@ impl SimBackups {
         let agrees = |other: &&i64| other.abs_diff(offset) <= 2 * TOLERATED_SKEW_MS;
         observed.was_majority_wrong |=
             observed.offsets_ms.values().filter(agrees).count() > voters / 2;
+        observed.conditions.has_accepted_wrong_time |= observed.was_majority_wrong;
     }
 
     /// Nothing damages the shared directory, and no other cluster writes to it.
@@ -219,7 +246,11 @@ impl SimBackups {
                     symlink(target, mount)?;
                 }
             }
-            self.observed().outages += u32::from(!nodes.is_empty());
+            if !nodes.is_empty() {
+                let ended = self.trace.now();
+                let outage = ended - u64::try_from(down.as_nanos())?..ended;
+                self.observed().conditions.outages.push(outage);
+            }
         }
     }
 
@@ -229,11 +260,15 @@ impl SimBackups {
         loop {
             tokio::time::sleep(POLL_INTERVAL).await;
             let names = file_names(&dir)?;
-            let known = &mut self.observed().snapshots;
+            let conditions = &mut self.observed().conditions;
+            let known = &mut conditions.snapshots;
             // Above this limit, newer duplicates are deleted before older snapshots.
             let is_crowded = known.len().max(names.len()) >= 2 * KEEP;
             let deleted = known.extract_if(.., |name, _| !names.contains(name));
-            let deleted = deleted.max_by_key(|(_, revision)| *revision);
+            let deleted: Vec<_> = deleted.collect();
+            let revisions = deleted.iter().map(|(_, revision)| *revision);
+            conditions.deleted_snapshots.extend(revisions);
+            let deleted = deleted.into_iter().max_by_key(|(_, revision)| *revision);
             let oldest = known.iter().min_by_key(|(_, revision)| **revision);
             if let Some(((deleted, revision), (kept, lower))) = deleted.zip(oldest) {
                 ensure!(
@@ -270,7 +305,7 @@ impl SimBackups {
             restores.violations.push(detail);
         }
         let mut observed = self.observed();
-        restores.outages = observed.outages;
+        restores.outages = u32::try_from(observed.conditions.outages.len())?;
         restores.violations.append(&mut observed.violations);
         Ok(restores)
     }
@@ -284,15 +319,14 @@ impl SimBackups {
         let mut restores = Restores::default();
         for point in seconds.take(RESTORES).chain([RestorePoint::Latest]) {
             let destination = self.scratch.join("restored.db");
-            let checked = match Box::pin(replay(&location, point, destination, now, &|_| ())).await
-            {
-                // The second had no quorum or no agreed time, or its backup has expired.
-                Err(SnapshotError::Refused(_)) if point != RestorePoint::Latest => {
-                    restores.refused += 1;
+            let replayed = Box::pin(replay(&location, point, destination, now, &|_| ())).await;
+            let checked = match (replayed, point) {
+                (Err(SnapshotError::Refused(error)), RestorePoint::Second(second)) => {
+                    self.check_refusal(second, &error, recorded, &mut restores);
                     continue;
                 }
-                Err(error) => Err(error.into()),
-                Ok(replayed) => self.check_restore(point, &replayed, recorded),
+                (Err(error), _) => Err(error.into()),
+                (Ok(replayed), _) => self.check_restore(point, &replayed, recorded),
             };
             match checked {
                 Ok(()) => restores.compared += 1,
@@ -300,6 +334,29 @@ impl SimBackups {
             }
         }
         restores
+    }
+
+    fn check_refusal(
+        &self,
+        second: i64,
+        error: &str,
+        recorded: &Recorded,
+        restores: &mut Restores,
+    ) {
+        let begins = wall_to_sim_time(second * NANOS_PER_SECOND);
+        let conditions = &self.observed().conditions;
+        let time = format!("{} ({})", format_second(second), format_time(begins));
+        match conditions.reason(begins, |at| recorded.revision_before(at)) {
+            Some(reason) => {
+                *restores.refused.entry(reason).or_default() += 1;
+                let message = format!("{time} is refused ({reason:?}): {error}");
+                restores.messages.push(message);
+            }
+            None => {
+                let detail = format!("{time} is refused needlessly: {error}");
+                restores.violations.push(detail);
+            }
+        }
     }
 
     fn check_restore(

@@ -11,9 +11,11 @@
 //! - [`oracle`]: checks Raft invariants on the members' internal state at every step.
 //! - [`etcd`]: the etcd clients, which record a history.
 //! - [`kube`]: the Kubernetes control plane, nodes and API clients.
+//! - [`refusals`]: decides whether a restore was right to refuse a second.
 //! - [`backups`]: ships the members' changes, and checks restores from them.
 //! - [`cluster`]: the members and their machines.
 //! - [`nemesis`]: injects and heals the faults.
+//! - [`step_aside`]: checks that a sick server gives up leadership.
 //! - [`run`]: one run from start to verdict.
 //! - [`cli`]: `kontiki chaos sim` and `kontiki chaos replay`.
 
@@ -26,9 +28,11 @@ pub mod etcd;
 pub mod kube;
 pub mod nemesis;
 pub mod oracle;
+pub mod refusals;
 pub mod run;
 pub mod runtime;
 pub mod schedule;
+pub mod step_aside;
 #[cfg(test)]
 mod tests;
 pub mod transport;

@@ -22,7 +22,7 @@ use super::runtime::trace::{SIMULATOR, Trace, TraceEvent};
 use super::schedule::workload::Workload;
 use super::schedule::{Schedule, TornWrites};
 use super::transport::http::Channel;
-use super::{backups, kube};
+use super::{backups, kube, step_aside};
 use crate::check::{self, Verdict, Violation};
 use crate::history::{
     ApiFrame, FinalState, Header, History, OpResponse, RangeQuery, Record, Recorder,
@@ -200,7 +200,12 @@ async fn simulate(schedule: &Schedule, print: bool, scratch: PathBuf) -> Outcome
     let mut outcome = build_outcome(&cluster, &recorder, faults);
     if let Some(restores) = restores {
         outcome.ops.insert("restores", restores.compared);
-        outcome.ops.insert("refused restores", restores.refused);
+        let refused = restores.refused.values().sum();
+        outcome.ops.insert("refused restores", refused);
+        let reasons = restores.refused.into_iter();
+        outcome
+            .ops
+            .extend(reasons.map(|(reason, count)| (reason.label(), count)));
         outcome
             .faults
             .insert("backup-outage", (restores.outages, 0));
@@ -257,6 +262,10 @@ fn check_restores(cluster: &SimCluster, schedule: &Schedule) -> Option<backups::
         cluster.oracle.report_violation("sim", format!("{error:#}"));
         backups::Restores::default()
     });
+    for refusal in &restores.messages {
+        let line = format_args!("{refusal}");
+        cluster.trace.log(SIMULATOR, TraceEvent::Note, 7, 0, line);
+    }
     for violation in restores.violations.drain(..) {
         cluster.oracle.report_violation("restore", violation);
     }
@@ -556,8 +565,11 @@ fn build_outcome(cluster: &SimCluster, recorder: &Recorder, faults: FaultCounts)
         *counts.entry(name).or_default() += 1;
     }
     *counts.entry("watch frames").or_default() += history.watches.len();
+    let sick_leaders = step_aside::check(&history, cluster.knobs.members);
+    let still_leading = sick_leaders.violations.into_iter();
+    violations.extend(still_leading.map(|detail| Violation::new(step_aside::NAME, detail)));
     let alarms: Vec<(String, String)> = violations.iter().map(to_alarm).collect();
-    let mut checks = BTreeMap::new();
+    let mut checks = BTreeMap::from([(step_aside::NAME, sick_leaders.count > 0)]);
     for outcome in check::run_checks(&history)
         .into_iter()
         .filter(|outcome| !outcome.counts.is_empty())

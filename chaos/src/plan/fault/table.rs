@@ -378,7 +378,7 @@ pub const FAULTS: &[FaultInfo] = &[
     FaultInfo {
         name: "hang",
         description: "hang everything in a server except its store",
-        sim: NO_PROCESSES,
+        sim: Support::Supported,
         real: Support::Supported,
         injection: "a helper stops the main thread and the workers of the main runtime with ptrace",
         healing: "the threads continue when the helper exits, which it does on its own; the fault \

@@ -30,11 +30,11 @@ const WATCH_METHODS: [&str; 2] = ["/Watch", "/Survey"];
 const SERVER_TOKEN: &str = "server";
 
 /// Returns the URL of the API server on a simulated machine.
-fn server_url(node: NodeId) -> String {
+pub fn server_url(node: NodeId) -> String {
     format!("http://m{node}:6443")
 }
 
-fn parse_server_url(url: &str) -> Option<NodeId> {
+pub fn parse_server_url(url: &str) -> Option<NodeId> {
     url.strip_prefix("http://m")?
         .strip_suffix(":6443")?
         .parse()

@@ -5,6 +5,7 @@
 //! delete Deployments, and list and watch like informers.
 //!
 //! - [`server`]: the control plane in a member's process.
+//! - [`platform`]: the connections of its fitness monitor.
 //! - [`api_client`]: the transport from API clients to API servers over the simulated network.
 //! - [`node`]: machines with an agent and hollow pods, and the record of what actually ran on them.
 //! - [`load`], [`load_state`]: the API clients, and the state that they share.
@@ -30,6 +31,7 @@ mod load_spike_tests;
 pub mod load_state;
 pub mod mounts;
 pub mod node;
+pub mod platform;
 pub mod recording_kv;
 pub mod rest_watcher;
 pub mod rogue;

@@ -37,6 +37,9 @@ pub const FIRST_AGENT: NodeId = 200;
 /// The node ID of the first container runtime. Runtimes are not on the network.
 const FIRST_RUNTIME: NodeId = 400;
 
+/// The index of a machine that is a copy of another one. No original has it.
+const COPY_NUMBER: NodeId = 190;
+
 /// How often mounted files are read, in nanoseconds.
 const MOUNTS_INTERVAL: Nanos = 1_000_000_000;
 
@@ -116,6 +119,14 @@ impl Machine {
             tables: Default::default(),
             mounts: None,
             rogue_recorder: None,
+        }
+    }
+
+    /// Returns another machine with the same name and credentials, as if its disk had been cloned.
+    pub fn copy(&self, trace: &Arc<Trace>) -> Self {
+        Self {
+            name: self.name.clone(),
+            ..Self::new(self.seed, COPY_NUMBER, self.shuffle, trace)
         }
     }
 

@@ -1,5 +1,5 @@
-//! The control plane in a member's process: API server, session service, caches, controllers and
-//! scheduler, wired as in `kontiki server`.
+//! The control plane in a member's process: API server, session service, caches, controllers,
+//! scheduler and fitness monitor, wired as in `kontiki server`.
 
 use std::net::SocketAddr;
 use std::sync::Arc;
@@ -14,13 +14,15 @@ use kontiki_apiserver::{
     ApiConfig, ApiServer, Caller, HistorySettings, InProcessApiServer, SecurityConfig,
     ServiceNetwork, TlsConfig,
 };
-use kontiki_base::Term;
+use kontiki_cluster::fitness::Verdict;
+use kontiki_cluster::fitness::simulated::SimulatedMonitor;
 use kontiki_control::cluster_state::Settings;
 use kontiki_store::raft::RaftStatus;
 use kontiki_store::simulated::Member;
 use tokio::sync::watch;
 
 use super::cloud::{MAX_INSTANCES, SimCloud};
+use super::platform::SimPlatform;
 use super::recording_kv::RecordingKv;
 use super::{api_client, node};
 use crate::sim::oracle::Oracle;
@@ -40,7 +42,7 @@ const HISTORY: HistorySettings = HistorySettings {
 
 /// A running control plane. It stops with its process.
 pub struct ControlPlane {
-    api: InProcessApiServer,
+    api: Arc<InProcessApiServer>,
     address: SocketAddr,
 }
 
@@ -62,21 +64,19 @@ impl ControlPlane {
         oracle: &Arc<Oracle>,
         cloud: Option<Arc<SimCloud>>,
     ) -> Result<Self> {
+        let monitor = start_monitor(member, process, net, knobs, oracle);
+        let process = &process.main_runtime();
         let node_id = process.node();
         let env = process.env();
         let nodes = node::node_names(knobs.nodes.saturating_add(MAX_INSTANCES));
         let name = format!("m{node_id}");
         // A leader that has lost its majority must redirect nodes to its successor.
-        let confirmed = watch_leadership(
-            member.consensus().status(),
-            |status| status.leader.and(status.leader_term()),
-            process,
-        );
-        let leadership = watch_leadership(
-            member.consensus().status(),
-            RaftStatus::leader_term,
-            process,
-        );
+        let confirmed = watch_state(member, &monitor, process, |raft, _| {
+            raft.leader.and(raft.leader_term())
+        });
+        let leadership = watch_state(member, &monitor, process, |raft, verdict| {
+            raft.leader_term().filter(|_| verdict.trusts_clock())
+        });
         let liveness = Arc::new(Liveness::new(env.clone()));
         let informer_lag = Duration::from_millis(knobs.informer_lag_ms.into());
         let client = api_client::lagging_config(
@@ -104,7 +104,7 @@ impl ControlPlane {
         let sessions = session::service(SessionConfig {
             caches: caches.clone(),
             leadership: confirmed,
-            is_fit: tokio::sync::watch::channel(true).1,
+            is_fit: watch_state(member, &monitor, process, |_, verdict| verdict.is_fit()),
             liveness: liveness.clone(),
             autoscaling: autoscaling.clone(),
             heartbeat_interval: session::HEARTBEAT_INTERVAL,
@@ -148,6 +148,13 @@ impl ControlPlane {
             server_name: name,
         })
         .context("the API server failed to start")?;
+        let api = Arc::new(api);
+        let is_ready = {
+            let api = Arc::clone(&api);
+            let caches = caches.clone();
+            move || api.is_ready() && caches.check_ready().is_ok()
+        };
+        process.spawn(monitor.report(api_client::server_url(node_id), is_ready));
         process.spawn(caches.clone().run(std::future::pending()));
         let controllers = ControllersConfig {
             caches,
@@ -176,19 +183,43 @@ fn authorize(
     claimed.authorize(&user.name, &user.groups)
 }
 
-/// Returns a channel that holds `Some(term)` while the member is leader in `term`.
-fn watch_leadership(
-    mut status: watch::Receiver<RaftStatus>,
-    leader_term: fn(&RaftStatus) -> Option<Term>,
+fn start_monitor(
+    member: &Member,
     process: &Arc<SimProcess>,
-) -> watch::Receiver<Option<Term>> {
-    let (sender, receiver) = watch::channel(leader_term(&status.borrow()));
+    net: &Arc<Net>,
+    knobs: Knobs,
+    oracle: &Arc<Oracle>,
+) -> SimulatedMonitor {
+    let platform = SimPlatform {
+        process: Arc::clone(process),
+        net: Arc::clone(net),
+        oracle: Arc::clone(oracle),
+    };
+    let credentials = api_client::config(process, net, knobs.members, 0, None);
+    SimulatedMonitor::start(member.service(), Arc::new(platform), credentials)
+}
+
+/// Returns a channel that holds the current result of `derive`, and the default value once the store
+/// has stopped.
+fn watch_state<T: Copy + Default + PartialEq + Send + Sync + 'static>(
+    member: &Member,
+    monitor: &SimulatedMonitor,
+    process: &Arc<SimProcess>,
+    derive: fn(&RaftStatus, &Verdict) -> T,
+) -> watch::Receiver<T> {
+    let mut status = member.consensus().status();
+    let mut verdict = monitor.verdict();
+    let (sender, receiver) = watch::channel(derive(&status.borrow(), &verdict.borrow()));
     process.spawn(async move {
-        while status.changed().await.is_ok() {
-            let term = leader_term(&status.borrow_and_update());
-            sender.send_if_modified(|current| std::mem::replace(current, term) != term);
+        while tokio::select! {
+            biased;
+            changed = status.changed() => changed.is_ok(),
+            changed = verdict.changed() => changed.is_ok(),
+        } {
+            let value = derive(&status.borrow_and_update(), &verdict.borrow_and_update());
+            sender.send_if_modified(|current| std::mem::replace(current, value) != value);
         }
-        let _ = sender.send(None);
+        sender.send_replace(T::default());
     });
     receiver
 }

@@ -46,6 +46,11 @@ impl Nemesis<'_> {
                 members.iter().for_each(|n| self.cluster.start_member(*n));
             }
             Fault::Pause(_) => self.for_each_process(&members, SimProcess::resume),
+            Fault::Hang(_) => {
+                self.restart_aborted().await;
+                self.for_each_process(&members, SimProcess::end_hang);
+            }
+            Fault::NodeCopy(_) => self.end_node_copy().await,
             Fault::Partition(_) | Fault::Flapping { .. } | Fault::NodeCut(_) => {
                 self.set_cuts(&fault.cuts, false);
                 self.restore_cuts();
@@ -114,6 +119,20 @@ impl Nemesis<'_> {
                     self.cluster.kill_members(&[n], None).await;
                     self.cluster.start_member(n);
                 }
+            }
+        }
+    }
+
+    /// Restarts the servers that their watchdogs have ended.
+    pub(super) async fn restart_aborted(&mut self) {
+        for n in 0..self.cluster.hosts.len() {
+            if self.cluster.process(n).is_some_and(|p| !p.is_alive()) {
+                let kind = "watchdog-restart";
+                let id = self.record_fault(kind, vec![n], Vec::new(), String::new());
+                self.cluster.kill_members(&[n], None).await;
+                self.cluster.start_member(n);
+                self.record_heal(id);
+                self.counts.entry(kind).or_default().0 += 1;
             }
         }
     }

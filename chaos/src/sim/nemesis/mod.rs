@@ -24,6 +24,7 @@ use tokio::time::Instant;
 use self::membership::MembershipChange;
 use self::operator::Operator;
 use super::cluster::SimCluster;
+use super::kube::node::Machine;
 use super::oracle::TriggerEvent;
 use super::runtime::rng::RngStream;
 use super::runtime::trace::{NodeId, SIMULATOR, TraceEvent};
@@ -31,6 +32,7 @@ use super::schedule::{
     Fault, MemberSelector, PartitionShape, Schedule, ScheduledFault, TornWrites, Trigger,
 };
 use crate::history::{self, FaultOutcome, HealRecord, OpRequest, OpResponse, Record, Recorder};
+use crate::plan::fault::Port;
 
 /// A fault that waits for its trigger is skipped after this time.
 const TRIGGER_TIMEOUT: Duration = Duration::from_secs(5);
@@ -71,6 +73,8 @@ pub struct Nemesis<'a> {
     operator: Operator,
     /// The membership change in progress.
     membership_change: Option<MembershipChange>,
+    /// The running copy of a node.
+    node_copy: Option<Machine>,
 }
 
 impl<'a> Nemesis<'a> {
@@ -94,6 +98,7 @@ impl<'a> Nemesis<'a> {
             next_id: 0,
             operator,
             membership_change: None,
+            node_copy: None,
         }
     }
 
@@ -120,6 +125,7 @@ impl<'a> Nemesis<'a> {
             }
             self.heal_expired_faults(now).await;
             self.retire_corrupt_members().await;
+            self.restart_aborted().await;
             self.advance_membership_change(false).await;
             self.observe_members();
             self.inject_on_unsynced_write().await;
@@ -241,6 +247,7 @@ impl<'a> Nemesis<'a> {
             Fault::Kill(selector)
             | Fault::Stop(selector)
             | Fault::Pause(selector)
+            | Fault::Hang(selector)
             | Fault::SyncError(selector)
             | Fault::DiskFull(selector)
             | Fault::BitRot(selector) => single(*selector),
@@ -272,6 +279,7 @@ impl<'a> Nemesis<'a> {
             | Fault::RuntimeKill(_)
             | Fault::NodeFreeze(_)
             | Fault::NodeLoss(_)
+            | Fault::NodeCopy(_)
             | Fault::NodeCut(_) => BTreeSet::new(),
         }
     }
@@ -348,7 +356,8 @@ impl<'a> Nemesis<'a> {
         let members = if affects_all {
             (0..self.cluster.hosts.len()).collect()
         } else {
-            victims.iter().copied().collect()
+            let targets = victims.iter().copied();
+            targets.chain(self.unimpaired_target(entry.fault)).collect()
         };
         let id = self.record_fault(
             entry.fault.kind(),
@@ -366,6 +375,18 @@ impl<'a> Nemesis<'a> {
         });
         if matches!(entry.fault, Fault::PortBlock { .. }) {
             self.apply_port_blocks();
+        }
+    }
+
+    /// Returns the target of a fault that hits one member, but does not count as impairing it.
+    fn unimpaired_target(&self, fault: Fault) -> Option<usize> {
+        match fault {
+            Fault::Reset(who)
+            | Fault::Busy { who, .. }
+            | Fault::WallJump { who, .. }
+            | Fault::Drift { who, .. }
+            | Fault::Partition(PartitionShape::ClientsOf(who)) => Some(self.cluster.resolve(who)),
+            _ => None,
         }
     }
 
@@ -420,6 +441,9 @@ impl<'a> Nemesis<'a> {
             Fault::Kill(_) | Fault::Power { .. } | Fault::Stop(_) | Fault::Pause(_) if !up => {
                 return false;
             }
+            Fault::Hang(_) if !up || self.cluster.knobs.nodes == 0 => return false,
+            Fault::Hang(_) => self.for_each_process(&[n], |process| process.hang()),
+            Fault::NodeCopy(n) => return self.start_node_copy(usize::from(n)).await,
             Fault::Kill(_) => self.cluster.kill_members(&[n], None).await,
             Fault::Power { torn, .. } => self.cluster.kill_members(&[n], Some(torn)).await,
             Fault::PowerAll { torn } => {
@@ -486,7 +510,9 @@ impl<'a> Nemesis<'a> {
             }
             Fault::Compact => return self.compact(),
             // The blocked ports are derived from the active faults.
-            Fault::PortBlock { .. } => {}
+            Fault::PortBlock { port, .. } => {
+                return port == Port::Peer || self.cluster.knobs.nodes > 0;
+            }
             Fault::AgentKill(n)
             | Fault::RuntimeKill(n)
             | Fault::NodeFreeze(n)

@@ -3,6 +3,7 @@
 use std::sync::Arc;
 
 use super::Nemesis;
+use crate::history::{Header, Recorder};
 use crate::sim::kube;
 use crate::sim::runtime::trace::NodeId;
 use crate::sim::schedule::Fault;
@@ -15,6 +16,7 @@ impl Nemesis<'_> {
             | Fault::RuntimeKill(n)
             | Fault::NodeFreeze(n)
             | Fault::NodeLoss(n)
+            | Fault::NodeCopy(n)
             | Fault::NodeCut(n) => kube::node::node_names(self.cluster.knobs.nodes)
                 .into_iter()
                 .nth(usize::from(n % self.cluster.knobs.nodes.max(1)))
@@ -64,6 +66,48 @@ impl Nemesis<'_> {
                     machine.name()
                 ),
             );
+        }
+    }
+
+    /// Starts a copy of a node, and returns whether that was possible.
+    pub(super) async fn start_node_copy(&mut self, n: usize) -> bool {
+        let machines = self.cluster.machines.lock().await;
+        let Some(original) = machines.get(n).filter(|_| self.node_copy.is_none()) else {
+            return false;
+        };
+        let mut copy = original.copy(&self.cluster.trace);
+        copy.start_agent(&self.cluster.net, self.cluster.knobs);
+        self.node_copy = Some(copy);
+        true
+    }
+
+    /// Checks that the copy of a node has been refused, and powers it off.
+    pub(super) async fn end_node_copy(&mut self) {
+        let Some(mut copy) = self.node_copy.take() else {
+            return;
+        };
+        let oracle = &self.cluster.oracle;
+        let name = copy.name().to_owned();
+        let containers = copy.runtime().container_statuses().len();
+        if containers > 0 {
+            let detail = format!("a copy of node {name} has started {containers} containers");
+            oracle.report_violation("node-copy", detail);
+        }
+        let key = format!("/registry/minions/{name}");
+        let node = oracle
+            .changes()
+            .into_iter()
+            .rfind(|change| change.key == key);
+        let node = node.and_then(|change| change.value).unwrap_or_default();
+        if !node.contains("DuplicateAgent") {
+            let detail = format!("node {name} has a copy, but no condition DuplicateAgent");
+            oracle.report_violation("node-copy", detail);
+        }
+        // The history must not show the end of the copy as that of the original.
+        let unrecorded = Recorder::in_memory(Header::default());
+        if let Err(leaked) = copy.power_off(&self.cluster.net, &unrecorded).await {
+            let detail = format!("{leaked} tasks of the copy of {name} are still alive");
+            oracle.report_violation("sim", detail);
         }
     }
 

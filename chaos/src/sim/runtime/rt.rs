@@ -68,6 +68,8 @@ struct State {
     alive: bool,
     /// The tasks that wait for the process to resume, or `None` if it is not paused.
     parked: Option<Vec<Waker>>,
+    /// The tasks of the main runtime that wait for a hang to end, or `None` if it does not hang.
+    hung: Option<Vec<Waker>>,
     tasks: Vec<AbortHandle>,
     running: isize,
     clock: Clock,
@@ -85,7 +87,9 @@ struct State {
 pub struct SimProcess {
     node: NodeId,
     trace: Arc<Trace>,
-    state: Mutex<State>,
+    state: Arc<Mutex<State>>,
+    /// Whether the tasks that are spawned through this value stop while the process hangs.
+    is_main_runtime: bool,
 }
 
 impl SimProcess {
@@ -103,6 +107,7 @@ impl SimProcess {
         let state = State {
             alive: true,
             parked: None,
+            hung: None,
             tasks: Vec::new(),
             running: 0,
             clock: Clock {
@@ -126,8 +131,34 @@ impl SimProcess {
         Arc::new(Self {
             node,
             trace,
-            state: Mutex::new(state),
+            state: Arc::new(Mutex::new(state)),
+            is_main_runtime: false,
         })
+    }
+
+    /// Returns the same process, for the tasks that stop while it hangs: in a server, everything but
+    /// the store and the fitness monitor.
+    pub fn main_runtime(&self) -> Arc<Self> {
+        Arc::new(Self {
+            node: self.node,
+            trace: Arc::clone(&self.trace),
+            state: Arc::clone(&self.state),
+            is_main_runtime: true,
+        })
+    }
+
+    /// Stops polling the tasks of the [main runtime](Self::main_runtime).
+    pub fn hang(&self) {
+        self.lock().hung.get_or_insert_default();
+    }
+
+    pub fn end_hang(&self) {
+        let hung = self.lock().hung.take();
+        hung.into_iter().flatten().for_each(Waker::wake);
+    }
+
+    pub fn is_hung(&self) -> bool {
+        self.lock().hung.is_some()
     }
 
     fn lock(&self) -> MutexGuard<'_, State> {
@@ -242,6 +273,10 @@ impl Process for SimProcess {
         }
         if let Some(parked) = &mut state.parked {
             parked.push(cx.waker().clone());
+            return false;
+        }
+        if let Some(hung) = state.hung.as_mut().filter(|_| self.is_main_runtime) {
+            hung.push(cx.waker().clone());
             return false;
         }
         let shuffle_ppm = state.shuffle_ppm;

@@ -189,6 +189,7 @@ impl EntryConverter<'_> {
             let parts = match *fault {
                 Planned::Crash {} => vec![Fault::Kill(member)],
                 Planned::Pause {} => vec![Fault::Pause(member)],
+                Planned::Hang {} => vec![Fault::Hang(member)],
                 Planned::Stop {} => vec![Fault::Stop(member)],
                 Planned::RollingRestart {} => {
                     at = (duration + ROLLING_RESTART_DELAY) * u32::try_from(position).unwrap_or(0);
@@ -258,7 +259,6 @@ impl EntryConverter<'_> {
                 // These were rejected above, according to the fault table.
                 Planned::RotateCa {}
                 | Planned::ClocksAhead { .. }
-                | Planned::Hang {}
                 | Planned::FdExhaustion {}
                 | Planned::MemoryLimit {}
                 | Planned::DiskFill { .. }

@@ -5,9 +5,11 @@
 //!
 //! - [`workload`]: the names of the Kubernetes workloads that a run can include.
 //! - [`from_plan`]: converts a plan file, which also runs in real-process mode, to a schedule.
+//! - [`scenario`]: situations that random faults almost never produce.
 //! - [`shrink`]: minimizes a failing schedule.
 
 pub mod from_plan;
+pub mod scenario;
 pub mod shrink;
 pub mod workload;
 
@@ -15,6 +17,7 @@ use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
 
+use self::scenario::Scenario;
 use self::workload::{Workload, Workloads};
 use super::runtime::rng::RngStream;
 use crate::plan::fault::{Direction, Port};
@@ -207,13 +210,17 @@ pub enum Fault {
     RemoveMember(MemberSelector),
     /// Adds a member on a spare machine, and removes it when the fault ends.
     AddMember(JoinMode),
-    /// Drops the packets of the connections to one port that a member receives or makes. It is never
-    /// generated from a seed.
+    /// Drops the packets of the connections to one port that a member receives or makes.
     PortBlock {
         who: MemberSelector,
         port: Port,
         direction: Direction,
     },
+    /// Stops everything in a server but its store and its fitness monitor.
+    Hang(MemberSelector),
+    /// Starts a copy of the n-th node on another machine, and powers it off when the fault ends. The
+    /// copy must be refused, so no other fault may be active.
+    NodeCopy(u8),
     /// Makes a disk acknowledge fsyncs without persisting the data, and cuts the machine's power
     /// when the fault ends.
     ///
@@ -264,6 +271,8 @@ impl Fault {
             Self::RemoveMember(_) => "remove-member",
             Self::AddMember(_) => "add-member",
             Self::PortBlock { .. } => "port-block",
+            Self::Hang(_) => "hang",
+            Self::NodeCopy(_) => "node-copy",
             Self::LyingDisk { .. } => "power-lying-disk",
         }
     }
@@ -393,9 +402,39 @@ impl Schedule {
             .unwrap_or_else(|| format!("{:?}", entry.fault))
     }
 
-    /// Generates the schedule for a seed: a random subset of the fault kinds, each with its own
-    /// intensity.
+    /// Generates the schedule for a seed in which only the store runs.
     pub fn from_seed(seed: u64, time: Duration) -> Self {
+        let mut schedule = Self::random(seed, time);
+        schedule.add_sick_servers();
+        if let Some(scenario) = Scenario::of_seed(seed, time, 0) {
+            scenario.apply(&mut schedule, 0);
+        }
+        schedule
+    }
+
+    /// In half of the seeds, blocks ports and makes servers hang.
+    fn add_sick_servers(&mut self) {
+        let mut rng = RngStream::new(self.seed, "sick servers", 0);
+        if rng.chance(500_000) {
+            return;
+        }
+        let mut at_ms = rng.between(4_000, 12_000);
+        while at_ms < self.run_ms {
+            let for_ms = *rng.pick(&[2_000, 9_000, 14_000, 40_000]);
+            self.faults.push(ScheduledFault {
+                at_ms,
+                on: Trigger::Now,
+                fault: random_sickness(self.knobs.nodes > 0, &mut rng),
+                for_ms: rng.between(for_ms / 2, for_ms),
+                part_of: None,
+            });
+            at_ms += rng.between(4_000, 30_000);
+        }
+        self.faults.sort_by_key(|entry| entry.at_ms);
+    }
+
+    /// Generates a random subset of the fault kinds, each with its own intensity.
+    fn random(seed: u64, time: Duration) -> Self {
         let mut rng = RngStream::new(seed, "nemesis", 0);
         let run_ms = u64::try_from(time.as_millis()).unwrap_or(u64::MAX);
         let mut knobs = random_knobs(&mut rng);
@@ -498,9 +537,6 @@ impl Schedule {
 /// checks allow for a stale cache.
 const INFORMER_LAG_MS: u16 = 50;
 
-/// Shorter runs are not extended for a failover.
-const FAILOVER_MIN_TIME: Duration = Duration::from_secs(20);
-
 /// How long before the end of a run the member that misses a membership change is partitioned.
 const MISSED_CHANGE_PERIOD_MS: u64 = 6_000;
 
@@ -510,7 +546,7 @@ impl Schedule {
     /// It has fewer member faults, because each one now affects more than the store, and it adds
     /// node faults.
     pub fn with_nodes(seed: u64, time: Duration, nodes: u8) -> Self {
-        let mut schedule = Self::from_seed(seed, time);
+        let mut schedule = Self::random(seed, time);
         let mut rng = RngStream::new(seed, "nodes", 0);
         let lists_us = *RngStream::new(seed, "lists", 0).pick(&[0, 20_000, 200_000]);
         schedule.knobs = Knobs {
@@ -566,33 +602,12 @@ impl Schedule {
             at_ms += rng.between(1_000, 9_000);
         }
         schedule.faults.sort_by_key(|entry| entry.at_ms);
-        if seed % 8 == 3 && nodes > 1 && time >= FAILOVER_MIN_TIME {
-            schedule.force_failover(u8::try_from(rng.below(nodes.into())).unwrap_or(0));
+        schedule.add_sick_servers();
+        if let Some(scenario) = Scenario::of_seed(seed, time, nodes).filter(|_| nodes > 0) {
+            let node = u8::try_from(rng.below(nodes.into())).unwrap_or(0);
+            scenario.apply(&mut schedule, node);
         }
         schedule
-    }
-
-    /// Starts the run with an outage that random faults almost never produce: a node with a fenced
-    /// pod is partitioned, while the servers are healthy, until the pod has failed over. That takes
-    /// longer than a short run, so the run is extended.
-    fn force_failover(&mut self, node: u8) {
-        let outage = ScheduledFault {
-            at_ms: 10_000,
-            on: Trigger::Now,
-            fault: Fault::NodeCut(node),
-            for_ms: 24_000,
-            part_of: None,
-        };
-        let end_ms = outage.at_ms + outage.for_ms;
-        self.faults.retain(|entry| entry.at_ms >= end_ms);
-        self.faults.insert(0, outage);
-        self.run_ms = self.run_ms.max(end_ms);
-        // Steady workloads start when all nodes are ready and keep their size, so each node gets a
-        // pod.
-        self.knobs.steady = true;
-        // Check K29 applies only while the servers are healthy, which is the case in few other
-        // seeds.
-        self.knobs.workloads = vec![Workload::Fenced, Workload::Backlog].into();
     }
 }
 
@@ -633,6 +648,21 @@ fn random_member(rng: &mut RngStream) -> MemberSelector {
         0 | 1 => MemberSelector::Leader,
         2 => MemberSelector::Follower(u8::try_from(rng.below(4)).unwrap_or(0)),
         _ => MemberSelector::Member(u8::try_from(rng.below(5)).unwrap_or(0)),
+    }
+}
+
+fn random_sickness(has_api: bool, rng: &mut RngStream) -> Fault {
+    let who = random_member(rng);
+    let direction = *rng.pick(&[Direction::In, Direction::Out, Direction::Both]);
+    let block = |port| Fault::PortBlock {
+        who,
+        port,
+        direction,
+    };
+    if has_api {
+        *rng.pick(&[Fault::Hang(who), block(Port::Api), block(Port::Peer)])
+    } else {
+        block(Port::Peer)
     }
 }
 
@@ -740,6 +770,9 @@ mod tests {
             assert_eq!(serde_json::from_str::<Schedule>(&text).unwrap(), schedule);
             kinds.extend(schedule.faults.iter().map(|entry| entry.fault.kind()));
         }
+        assert!(kinds.remove("port-block"));
+        let mut faults = (0..50).flat_map(|seed| Schedule::with_nodes(seed * 8, time, 3).faults);
+        assert!(faults.any(|entry| matches!(entry.fault, Fault::Hang(_))));
         assert_eq!(
             kinds.len() as u64,
             FAULT_KINDS,

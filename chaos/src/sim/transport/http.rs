@@ -262,6 +262,10 @@ impl Channel {
         }) else {
             return Err(unavailable(DeliveryError::Refused));
         };
+        let server = match listener {
+            Listener::Store => server,
+            Listener::Api => server.main_runtime(),
+        };
         let connection = Connection::new(&net, from, to).to_port(port);
         let remaining = split.remaining.map(|body| {
             let (sender, receiver) = pipe(&net, Direction::Request, from, to, &connection);

@@ -26,7 +26,7 @@ pub fn peer_url(node: NodeId) -> String {
     format!("http://m{node}:2380")
 }
 
-fn parse_peer_url(url: &str) -> Option<NodeId> {
+pub fn parse_peer_url(url: &str) -> Option<NodeId> {
     url.strip_prefix("http://m")?
         .strip_suffix(":2380")?
         .parse()

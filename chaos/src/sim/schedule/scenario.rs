@@ -1,0 +1,130 @@
+//! Situations that random faults almost never produce. Some seeds begin with one, and their run is
+//! extended if it is too short for that.
+
+use std::time::Duration;
+
+use super::workload::Workload;
+use super::{Fault, MemberSelector, PartitionShape, Schedule, ScheduledFault, Trigger};
+use crate::plan::fault::{Direction, Port};
+
+/// Shorter runs have no scenario.
+const MIN_TIME: Duration = Duration::from_secs(20);
+
+const HOUR_MS: i64 = 3_600_000;
+const CLOCK_ERRORS_MS: [i64; 5] = [2 * HOUR_MS, -2 * HOUR_MS, 20_000, -20_000, 8_760 * HOUR_MS];
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub enum Scenario {
+    /// A node with a fenced pod is partitioned until the pod has failed over.
+    Failover,
+    /// Everything but the leader's store hangs.
+    Hang,
+    /// The leader's API port is blocked.
+    ApiPort,
+    /// The leader's peer port is blocked.
+    PeerPort,
+    /// A copy of a node starts beside the original.
+    NodeCopy,
+    /// All nodes are partitioned, and return one by one.
+    FullDisruption,
+    /// The store takes backups while leaders have wrong clocks and are partitioned.
+    Backups,
+}
+
+impl Scenario {
+    pub fn from_name(name: &str) -> Option<Self> {
+        Some(match name {
+            "failover" => Self::Failover,
+            "hang" => Self::Hang,
+            "api-port" => Self::ApiPort,
+            "peer-port" => Self::PeerPort,
+            "node-copy" => Self::NodeCopy,
+            "full-disruption" => Self::FullDisruption,
+            "backups" => Self::Backups,
+            _ => return None,
+        })
+    }
+
+    /// Returns the scenario with which a seed begins.
+    pub fn of_seed(seed: u64, time: Duration, nodes: u8) -> Option<Self> {
+        const IN_TURN: [Scenario; 5] = [
+            Scenario::Hang,
+            Scenario::ApiPort,
+            Scenario::PeerPort,
+            Scenario::NodeCopy,
+            Scenario::FullDisruption,
+        ];
+        match (seed % 8, nodes) {
+            _ if time < MIN_TIME => None,
+            (5, 0) => Some(Self::Backups),
+            (3, 2..) => Some(Self::Failover),
+            (5, 2..) => Some(IN_TURN[(seed / 8 % 5) as usize]),
+            _ => None,
+        }
+    }
+
+    /// Adds the scenario to a schedule. `node` is the one that it hits, if any.
+    pub(super) fn apply(self, schedule: &mut Schedule, node: u8) {
+        let block = |port| Fault::PortBlock {
+            who: MemberSelector::Leader,
+            port,
+            direction: Direction::In,
+        };
+        let faults = match self {
+            Self::Backups => return add_wrong_clocks(schedule),
+            Self::Failover => vec![fault_at(10_000, Fault::NodeCut(node), 24_000)],
+            Self::Hang => vec![fault_at(8_000, Fault::Hang(MemberSelector::Leader), 12_000)],
+            Self::ApiPort => vec![fault_at(8_000, block(Port::Api), 12_000)],
+            Self::PeerPort => vec![fault_at(8_000, block(Port::Peer), 12_000)],
+            Self::NodeCopy => vec![fault_at(10_000, Fault::NodeCopy(node), 10_000)],
+            Self::FullDisruption => (0..schedule.knobs.nodes)
+                .map(|n| fault_at(10_000, Fault::NodeCut(n), 12_000 + 3_000 * u64::from(n % 3)))
+                .collect(),
+        };
+        let ends = faults.iter().map(|entry| entry.at_ms + entry.for_ms);
+        let end_ms = ends.max().unwrap_or(0);
+        schedule.faults.retain(|entry| entry.at_ms >= end_ms);
+        schedule.faults.splice(..0, faults);
+        schedule.run_ms = schedule.run_ms.max(end_ms);
+        // Steady workloads start when all nodes are ready and keep their size, so each node gets a
+        // pod.
+        schedule.knobs.steady = true;
+        schedule.knobs.workloads = match self {
+            // Check K29 applies only while the servers are healthy, which is the case in few other
+            // seeds.
+            Self::Failover => vec![Workload::Fenced, Workload::Backlog].into(),
+            _ => vec![Workload::Front].into(),
+        };
+    }
+}
+
+const fn fault_at(at_ms: u64, fault: Fault, for_ms: u64) -> ScheduledFault {
+    ScheduledFault {
+        at_ms,
+        on: Trigger::Now,
+        fault,
+        for_ms,
+        part_of: None,
+    }
+}
+
+/// One leader has a wrong clock for 15 s. A second one gets it too, and is then partitioned.
+fn add_wrong_clocks(schedule: &mut Schedule) {
+    let by_ms = CLOCK_ERRORS_MS[(schedule.seed / 8 % 5) as usize];
+    let jump = |who, by_ms| Fault::WallJump { who, by_ms };
+    let member = MemberSelector::Member((schedule.seed % 3) as u8);
+    let partition = Fault::Partition(PartitionShape::Alone(MemberSelector::Leader));
+    let faults = [
+        (15_500, jump(member, by_ms)),
+        (16_000, Fault::Transfer(member)),
+        (30_500, jump(member, -by_ms)),
+        (38_500, jump(MemberSelector::Leader, by_ms)),
+        (46_000, partition),
+    ];
+    let faults = faults.map(|(at_ms, fault)| fault_at(at_ms, fault, 6_000));
+    schedule.faults.extend(faults);
+    schedule.faults.sort_by_key(|entry| entry.at_ms);
+    schedule.run_ms = schedule.run_ms.max(60_000);
+    schedule.knobs.backups = true;
+    schedule.knobs.members = schedule.knobs.members.max(3);
+}
