@@ -90,11 +90,17 @@ pub(super) fn explain(name: &str) -> anyhow::Result<Vec<String>> {
         return Ok(explain_application_fault(info));
     }
     if let Some(mutant) = mutants::find(name) {
+        let setting = mutant
+            .needs
+            .map_or_else(String::new, |needs| format!(" in {needs}"));
         return Ok(vec![
             format!("{name}: {}", mutant.description),
             format!("  origin     {}", mutant.origin),
             format!("  site       {}", mutant.site),
-            format!("  caught by  {}", mutant.expected_checks.join(", ")),
+            format!(
+                "  caught by  {}{setting}",
+                mutant.expected_checks.join(", ")
+            ),
         ]);
     }
     let predicate = predicate_of(name);

@@ -76,7 +76,7 @@ pub enum ChaosCommand {
     Check(check::CheckArgs),
     /// Regenerate the HTML, JSON and JUnit reports of a recorded run
     Report(check::ReportArgs),
-    /// Enable each mutant (a deliberate bug) in turn and count how many the simulation catches
+    /// Enable each mutant (a deliberate bug) in turn and count how many the checks catch
     ///
     /// Requires a build with mutants: cargo run --release --features mutants -- chaos score
     ///

@@ -14,6 +14,26 @@ pub struct Mutant {
     /// The checks or rules that are expected to catch the mutant. There are several if the bug can
     /// show in several ways.
     pub expected_checks: &'static [&'static str],
+    /// What exposes the mutant, if random faults rarely or never do.
+    pub needs: Option<Needs>,
+}
+
+/// The situation that a mutant needs to show.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Needs {
+    /// The seeds of the simulation that begin with this scenario.
+    Scenario(&'static str),
+    /// This cell of `kontiki chaos matrix`, because the simulation does not model the fault.
+    Cell(&'static str),
+}
+
+impl std::fmt::Display for Needs {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        match self {
+            Self::Scenario(name) => write!(f, "the simulated scenario {name}"),
+            Self::Cell(name) => write!(f, "the cell {name}"),
+        }
+    }
 }
 
 impl Mutant {
@@ -33,10 +53,19 @@ impl Mutant {
     }
 }
 
+macro_rules! needs {
+    () => {
+        None
+    };
+    ($kind:ident $name:literal) => {
+        Some(Needs::$kind($name))
+    };
+}
+
 macro_rules! catalogue {
-    ($($id:literal $site:literal $description:literal, $origin:literal => $($check:literal)|+;)*) => {
+    ($($id:literal $site:literal $description:literal, $origin:literal => $($check:literal)|+ $(, $kind:ident $name:literal)?;)*) => {
         pub const CATALOGUE: &[Mutant] = &[
-            $(Mutant { id: $id, description: $description, origin: $origin, site: $site, expected_checks: &[$($check),+] },)*
+            $(Mutant { id: $id, description: $description, origin: $origin, site: $site, expected_checks: &[$($check),+], needs: needs!($($kind $name)?) },)*
         ];
     };
 }
@@ -129,16 +158,29 @@ catalogue! {
     "M92" "agents/node/src/pod/lifecycle/outcome.rs" "a deleted pod gets no terminal phase", "the kubelet before 1.27" => "K27";
     "M93" "agents/node/src/pod/lifecycle/status.rs" "a pod is reported as Failed while its container is still stopping", "kubelet semantics" => "K27";
     "M94" "agents/src/session/mod.rs" "a node session writes with the server's identity", "confused deputy" => "K28";
-    "M95" "agents/src/scheduler/mod.rs" "the scheduler waits for the status write of each unschedulable pod", "head-of-line blocking" => "K29";
+    "M95" "agents/src/scheduler/mod.rs" "the scheduler waits for the status write of each unschedulable pod", "head-of-line blocking" => "K29", Scenario "failover";
     "M96" "apiserver/src/verbs/commit.rs" "an idempotency key is not recorded, so a retry is executed again", "at-least-once delivery" => "K31";
     "M97" "agents/control/src/dra/taints.rs" "a DeviceTaintRule taints devices that it does not select", "an ignored selector" => "K32";
     "M98" "agents/node/src/volumes/pod_certificate/mod.rs" "a pod's certificate is never renewed", "a timer that is not rearmed" => "K26";
-    "M99" "store/src/snapshot/changes/merge.rs" "a restore to a point in time applies changes after that time", "an ignored upper bound" => "restore";
-    "M100" "store/src/snapshot/changes/shipper.rs" "a partitioned member records its own revision as that of the second", "a stale read" => "restore";
-    "M101" "store/src/snapshot/catalog.rs" "snapshots expire in the order of the times in their names", "a wall clock that orders events" => "restore";
-    "M102" "store/src/snapshot/changes/clock.rs" "a member labels revisions with its own clock, even if that is wrong", "a trusted wall clock" => "restore";
-    "M103" "store/src/snapshot/changes/source.rs" "a restore of the latest state takes the log with the latest time in its name", "a wall clock that orders events" => "restore";
-    "M104" "store/src/snapshot/scheduled/snapshots.rs" "a cluster adds its backups to those of another cluster", "k3s#9866" => "restore";
+    "M99" "store/src/snapshot/changes/merge.rs" "a restore to a point in time applies changes after that time", "an ignored upper bound" => "restore", Scenario "backups";
+    "M100" "store/src/snapshot/changes/shipper.rs" "a partitioned member records its own revision as that of the second", "a stale read" => "restore", Scenario "backups";
+    "M101" "store/src/snapshot/catalog.rs" "snapshots expire in the order of the times in their names", "a wall clock that orders events" => "restore", Scenario "backups";
+    "M102" "store/src/snapshot/changes/clock.rs" "a member labels revisions with its own clock, even if that is wrong", "a trusted wall clock" => "restore", Scenario "backups";
+    "M103" "store/src/snapshot/changes/source.rs" "a restore of the latest state takes the log with the latest time in its name", "a wall clock that orders events" => "restore", Scenario "backups";
+    "M104" "store/src/snapshot/scheduled/snapshots.rs" "a cluster adds its backups to those of another cluster", "k3s#9866" => "restore", Scenario "backups";
+    "M105" "agents/cluster/src/fitness/assess.rs" "a leader whose API port is blocked keeps leading", "a gray failure" => "step-aside", Scenario "api-port";
+    "M106" "store/src/raft/leadership/reachability.rs" "a leader whose peer port is blocked keeps leading", "a gray failure" => "step-aside", Scenario "peer-port";
+    "M107" "agents/cluster/src/fitness/self_check.rs" "a leader keeps leading while everything but its store hangs", "a gray failure" => "step-aside", Scenario "hang";
+    "M108" "agents/src/containment/mod.rs" "a panic in one reconcile ends the task that runs the controllers", "an uncontained bug" => "service" | "honest-status", Cell "all/reconcile-bug-panic";
+    "M109" "apiserver/src/audit/backend.rs" "a worker blocks until the audit log has accepted an event", "blocking I/O on an async runtime" => "service", Cell "all/audit-log-hang";
+    "M110" "agents/client/src/api.rs" "a write that waits for a webhook is given up after 5 s", "nested timeouts" => "service", Cell "all/admission-webhook-slow";
+    "M111" "store/src/raft/node/disk_space.rs" "one member that is short of disk space stops all writes", "a minority that vetoes" => "service", Cell "follower/disk-nearly-full";
+    "M112" "agents/cluster/src/fitness/assess.rs" "servers do not compare their settings", "configuration drift" => "honest-status", Cell "follower/other-settings-service-account-issuer";
+    "M113" "store/src/raft/node/peer_reports.rs" "a member does not notice that it runs from an older copy of its data", "etcd #13509" => "honest-status", Cell "follower/stale-data";
+    "M114" "agents/src/session/duplicate.rs" "a copy of a node is accepted while the original runs", "a cloned virtual machine" => "node-copy", Scenario "node-copy";
+    "M115" "agents/control/src/node_silence.rs" "after a full disruption, missing nodes get no new grace period", "Kubernetes semantics" => "K14", Scenario "full-disruption";
+    "M116" "store/src/snapshot/scheduled/owner.rs" "a member without a quorum saves its stale state as the newest snapshot", "a stale read" => "restore", Scenario "backups";
+    "M117" "store/src/snapshot/changes/clock.rs" "the seconds before a member has compared its clock cannot be restored", "a discarded sample" => "restore", Scenario "backups";
 }
 
 #[cfg(test)]

@@ -6,7 +6,7 @@
 
 pub mod catalogue;
 
-pub use catalogue::{CATALOGUE, Mutant};
+pub use catalogue::{CATALOGUE, Mutant, Needs};
 
 /// The environment variable that enables a mutant in a whole process, for members that run as
 /// separate processes.

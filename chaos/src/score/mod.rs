@@ -5,7 +5,9 @@
 //! false positives.
 //!
 //! - [`sim_runner`]: runs the trials on the simulation.
+//! - [`cell`]: runs a trial with real processes.
 
+pub mod cell;
 pub mod sim_runner;
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -16,9 +18,10 @@ use anyhow::{Context as _, Result, bail};
 use clap::Args;
 use serde::Serialize;
 
-use crate::mutants::{CATALOGUE, Mutant, find};
+use crate::mutants::{CATALOGUE, Mutant, Needs, find};
 use crate::plan::HumanDuration;
 use crate::sim::cli::{plan_replay_command, replay_command};
+use crate::sim::schedule::scenario::Scenario;
 
 /// Arguments of `kontiki chaos score`.
 #[derive(Debug, Args)]
@@ -70,6 +73,8 @@ pub struct ScoreArgs {
 pub struct TrialResult {
     /// The violated rules by name, each with a description of the violation.
     pub violations: BTreeMap<String, String>,
+    /// Why the run proves nothing, as when this machine cannot inject its fault.
+    pub inconclusive: Option<String>,
     pub cpu_time: Duration,
 }
 
@@ -80,6 +85,10 @@ pub enum TrialSetup {
     Nodes(u8),
     /// The first [`LONG_RUN_DURATION`] of the plan [`LONG_RUN_PLAN`].
     LongRun,
+    /// Like [`Self::Nodes`], but only the seeds that begin with this scenario.
+    Scenario(Scenario, u8),
+    /// This cell of the matrix, with real processes. It has no seeds.
+    Cell(&'static str),
 }
 
 /// The plan for mutants that show only after minutes.
@@ -88,12 +97,30 @@ pub const LONG_RUN_PLAN: &str = "long-running";
 /// Long enough for the first service account token in [`LONG_RUN_PLAN`] to expire.
 pub const LONG_RUN_DURATION: HumanDuration = HumanDuration(Duration::from_secs(720));
 
+/// Ends the search for seeds with a scenario, which a short `--time` rules out.
+const MAX_SEED_RANGE: u64 = 1_000_000;
+
 impl TrialSetup {
     /// Returns the command that replays `seed`. `time` is the duration of a seeded schedule.
     pub fn replay_command(self, seed: u64, time: Duration) -> String {
         match self {
-            Self::Nodes(nodes) => replay_command(seed, time, nodes),
+            Self::Nodes(nodes) | Self::Scenario(_, nodes) => replay_command(seed, time, nodes),
+            Self::Cell(cell) => format!("kontiki chaos matrix '^{cell}$'"),
             Self::LongRun => plan_replay_command(seed, LONG_RUN_PLAN, Some(LONG_RUN_DURATION.0)),
+        }
+    }
+
+    /// Returns the first `count` seeds that have this setup.
+    fn seeds(self, args: &ScoreArgs, count: u64) -> Vec<u64> {
+        let count = usize::try_from(count).unwrap_or(usize::MAX);
+        let candidates = args.from..args.from.saturating_add(MAX_SEED_RANGE);
+        match self {
+            Self::Nodes(_) | Self::LongRun => candidates.take(count).collect(),
+            Self::Cell(_) => candidates.take(count.min(1)).collect(),
+            Self::Scenario(scenario, nodes) => candidates
+                .filter(|seed| Scenario::of_seed(*seed, args.time.0, nodes) == Some(scenario))
+                .take(count)
+                .collect(),
         }
     }
 }
@@ -133,8 +160,14 @@ pub struct MutantResult {
     pub seeds: u64,
     /// The CPU time of those runs, in seconds.
     pub cpu_s: f64,
-    /// How often the mutant's sites were reached.
+    /// How often the mutant's sites were reached in simulations.
     pub reached: u64,
+    /// The cell of the matrix in which the mutant was tested, if it needs real processes.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub cell: Option<&'static str>,
+    /// Why the mutant could not be tested. It then counts as not caught.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub untested: Option<String>,
 }
 
 #[derive(Clone, Debug, Serialize)]
@@ -159,7 +192,10 @@ impl Score {
         for result in &self.rows {
             let description = find(result.id).map_or("", |m| m.description);
             let caught_by = match (result.caught_by.is_empty(), result.expected) {
-                (true, _) if result.reached == 0 => "survived: never reached".to_owned(),
+                (true, _) if result.untested.is_some() => "**not tested**".to_owned(),
+                (true, _) if result.reached == 0 && result.cell.is_none() => {
+                    "survived: never reached".to_owned()
+                }
                 (true, _) => "**survived**".to_owned(),
                 (false, true) => result.caught_by.join(", "),
                 (false, false) => format!("{} (unexpected check)", result.caught_by.join(", ")),
@@ -201,11 +237,12 @@ pub fn compute_score(
     let setups: BTreeSet<TrialSetup> = mutants
         .iter()
         .map(|mutant| trial_setup(args, mutant))
-        .collect();
-    for (setup, seed) in setups
-        .into_iter()
-        .flat_map(|setup| (args.from..args.from + args.control).map(move |seed| (setup, seed)))
-    {
+        .collect::<Result<_>>()?;
+    let control_runs = setups.into_iter().flat_map(|setup| {
+        let seeds = setup.seeds(args, args.control).into_iter();
+        seeds.map(move |seed| (setup, seed))
+    });
+    for (setup, seed) in control_runs {
         let trial = runner.run_trial(seed, setup)?;
         if let Some((rule, detail)) = trial.violations.first_key_value() {
             let command = setup.replay_command(seed, args.time.0);
@@ -226,16 +263,18 @@ pub fn compute_score(
     Ok(Score { rows })
 }
 
-fn trial_setup(args: &ScoreArgs, mutant: &Mutant) -> TrialSetup {
-    if mutant.needs_long_run() {
-        TrialSetup::LongRun
-    } else {
-        TrialSetup::Nodes(if mutant.is_store_only() {
-            0
-        } else {
-            args.nodes
-        })
-    }
+fn trial_setup(args: &ScoreArgs, mutant: &Mutant) -> Result<TrialSetup> {
+    Ok(match mutant.needs {
+        Some(Needs::Cell(cell)) => TrialSetup::Cell(cell),
+        Some(Needs::Scenario(name)) => match Scenario::from_name(name) {
+            Some(Scenario::Backups) => TrialSetup::Scenario(Scenario::Backups, 0),
+            Some(scenario) => TrialSetup::Scenario(scenario, args.nodes),
+            None => bail!("{} needs the unknown scenario {name}", mutant.id),
+        },
+        None if mutant.needs_long_run() => TrialSetup::LongRun,
+        None if mutant.is_store_only() => TrialSetup::Nodes(0),
+        None => TrialSetup::Nodes(args.nodes),
+    })
 }
 
 /// Runs seeds until a check catches the enabled mutant, or until the seed or CPU budget is used up.
@@ -253,17 +292,24 @@ fn test_mutant(
         seeds: 0,
         cpu_s: 0.0,
         reached: 0,
+        cell: None,
+        untested: None,
     };
-    for seed in args.from..args.from + args.seeds {
+    let setup = trial_setup(args, mutant)?;
+    if let TrialSetup::Cell(cell) = setup {
+        result.cell = Some(cell);
+    }
+    for seed in setup.seeds(args, args.seeds) {
         if result.cpu_s >= args.budget.0.as_secs_f64() {
             break;
         }
         let trial = runner
-            .run_trial(seed, trial_setup(args, mutant))
+            .run_trial(seed, setup)
             .with_context(|| format!("{} with seed {seed}", mutant.id))?;
         result.seeds += 1;
         result.cpu_s += trial.cpu_time.as_secs_f64();
         result.reached = runner.site_hits();
+        result.untested = trial.inconclusive;
         if !trial.violations.is_empty() {
             result.seed = Some(seed);
             result.expected = trial
@@ -288,10 +334,13 @@ fn test_mutant(
 
 /// Prints one line with a mutant's result.
 pub fn print_result(result: &MutantResult) {
-    let status = match result.seed {
-        Some(seed) => format!("caught with seed {seed} by {}", result.caught_by.join(", ")),
-        None if result.reached == 0 => "SURVIVED: its sites were never reached".to_owned(),
-        None => "SURVIVED".to_owned(),
+    let checks = result.caught_by.join(", ");
+    let status = match (result.seed, result.cell, &result.untested) {
+        (Some(_), Some(cell), _) => format!("caught in the cell {cell} by {checks}"),
+        (Some(seed), None, _) => format!("caught with seed {seed} by {checks}"),
+        (None, _, Some(reason)) => format!("NOT TESTED: {reason}"),
+        (None, None, _) if result.reached == 0 => "SURVIVED: its sites were never reached".into(),
+        (None, ..) => "SURVIVED".to_owned(),
     };
     let unexpected = if result.seed.is_some() && !result.expected {
         " (unexpected check)"
@@ -339,6 +388,7 @@ mod tests {
                 .collect();
             Ok(TrialResult {
                 violations,
+                inconclusive: None,
                 cpu_time: Duration::from_secs(1),
             })
         }
@@ -404,6 +454,22 @@ mod tests {
             table.contains("never reached") && table.contains("unexpected check"),
             "{table}"
         );
+    }
+
+    #[test]
+    fn every_mutant_has_seeds_or_a_cell() {
+        let args = ScoreArgs {
+            time: HumanDuration::secs(20),
+            ..test_args()
+        };
+        let cells = crate::plan::matrix::cells();
+        for mutant in CATALOGUE {
+            let setup = trial_setup(&args, mutant).unwrap();
+            assert_eq!(setup.seeds(&args, 1).len(), 1, "{}", mutant.id);
+            if let TrialSetup::Cell(name) = setup {
+                assert!(cells.iter().any(|cell| cell.id == name), "{name}");
+            }
+        }
     }
 
     #[test]

@@ -1,4 +1,4 @@
-//! Runs `kontiki chaos score` on the simulation.
+//! Runs `kontiki chaos score` on the simulation, and on cells of the matrix.
 
 use super::ScoreArgs;
 
@@ -30,11 +30,11 @@ mod with_mutants {
 
     use super::ScoreArgs;
     use crate::history::{Header, History};
-    use crate::mutants::{MUTANT_ENV_VAR, Mutant};
+    use crate::mutants::{CATALOGUE, MUTANT_ENV_VAR, Mutant, Needs};
     use crate::plan::Plan;
     use crate::report::files::write_history_and_reports;
     use crate::score::{
-        LONG_RUN_DURATION, LONG_RUN_PLAN, MutantResult, TrialResult, TrialRunner, TrialSetup,
+        LONG_RUN_DURATION, LONG_RUN_PLAN, MutantResult, TrialResult, TrialRunner, TrialSetup, cell,
         compute_score, print_result,
     };
     use crate::sim::cli::schedule_for_seed;
@@ -47,6 +47,9 @@ mod with_mutants {
         version: &'a str,
         /// The history of the most recent trial.
         last_history: History,
+        mutant: Option<&'static str>,
+        /// Where a cell writes its reports. Without it, they are deleted.
+        out: Option<&'a Path>,
     }
 
     fn process_cpu_time() -> Duration {
@@ -56,14 +59,30 @@ mod with_mutants {
         })
     }
 
+    impl SimRunner<'_> {
+        fn run_cell(&self, name: &str) -> Result<TrialResult> {
+            let scratch = tempfile::tempdir()?;
+            let dir = self.out.unwrap_or(scratch.path());
+            let run = self
+                .mutant
+                .map_or_else(|| format!("control/{name}"), str::to_owned);
+            cell::run(name, self.mutant, &dir.join(run))
+        }
+    }
+
     impl TrialRunner for SimRunner<'_> {
         fn enable_mutant(&mut self, number: u32) {
             kontiki_base::mutant::activate(number);
+            let mut ids = CATALOGUE.iter().map(|mutant| mutant.id);
+            self.mutant = ids.find(|id| kontiki_base::mutant::parse_id(id) == number);
         }
 
         fn run_trial(&mut self, seed: u64, setup: TrialSetup) -> Result<TrialResult> {
             let schedule = match setup {
-                TrialSetup::Nodes(nodes) => schedule_for_seed(seed, self.fault_duration, nodes),
+                TrialSetup::Cell(name) => return self.run_cell(name),
+                TrialSetup::Nodes(nodes) | TrialSetup::Scenario(_, nodes) => {
+                    schedule_for_seed(seed, self.fault_duration, nodes)
+                }
                 TrialSetup::LongRun => Schedule::from_plan(&Plan {
                     seed,
                     duration: LONG_RUN_DURATION,
@@ -89,11 +108,16 @@ mod with_mutants {
             };
             Ok(TrialResult {
                 violations,
+                inconclusive: None,
                 cpu_time: process_cpu_time().saturating_sub(cpu_before),
             })
         }
 
         fn save_last_run(&mut self, mutant: &Mutant, dir: &Path) -> Result<()> {
+            // A cell has written its own reports.
+            if matches!(mutant.needs, Some(Needs::Cell(_))) {
+                return Ok(());
+            }
             let mut history = std::mem::take(&mut self.last_history);
             history.header.mutant = format!("{}: {}", mutant.id, mutant.description);
             history.header.replay =
@@ -118,6 +142,8 @@ mod with_mutants {
             fault_duration: args.time.0,
             version,
             last_history: History::default(),
+            mutant: None,
+            out: args.out.as_deref(),
         };
         eprintln!(
             "running {} control seeds without a mutant, then each mutant until it is caught",
