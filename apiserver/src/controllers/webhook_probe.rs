@@ -10,6 +10,7 @@ use kontiki_registry::dynamic_admission::client_config::ClientConfig;
 
 use super::context::ControllerContext;
 use crate::admission::config::DynamicAdmission;
+use crate::egress::error::ConnectionError;
 use crate::egress::webhook_health::{admission_webhook_name, conversion_webhook_name};
 use crate::egress::{Egress, is_same_server};
 
@@ -67,12 +68,15 @@ pub(crate) async fn run(
 
 /// Returns the error if two attempts in a row fail. A single one may have met a pod that was just
 /// deleted.
-async fn probe(egress: &Egress, server: &ClientConfig, has_failed: bool) -> Option<String> {
+async fn probe(
+    egress: &Egress,
+    server: &ClientConfig,
+    has_failed: bool,
+) -> Option<ConnectionError> {
     if !has_failed {
         egress.probe_webhook(server, CONNECT_TIMEOUT).await.err()?;
     }
-    let attempt = egress.probe_webhook(server, CONNECT_TIMEOUT).await;
-    attempt.err().map(|error| error.to_string())
+    egress.probe_webhook(server, CONNECT_TIMEOUT).await.err()
 }
 
 /// Returns the webhooks that have a valid address, by name.

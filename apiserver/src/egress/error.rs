@@ -13,7 +13,7 @@ pub(crate) fn root_cause(error: &dyn Error) -> String {
 }
 
 /// A connection that could not be opened, or that failed. The text is Go's where clients see it.
-#[derive(Debug, thiserror::Error)]
+#[derive(Clone, Debug, thiserror::Error)]
 pub(crate) enum ConnectionError {
     #[error("dial tcp {host}:{port}: connect: {reason}")]
     Dial {
@@ -21,6 +21,8 @@ pub(crate) enum ConnectionError {
         port: u16,
         reason: String,
     },
+    #[error("dial tcp: lookup {host}: {reason}")]
+    Lookup { host: String, reason: String },
     #[error("tls: {0}")]
     Tls(String),
     #[error("connection timed out")]

@@ -21,12 +21,30 @@ impl Resolver {
         let name = host.to_owned();
         let lookup = move || Ok((name, 0).to_socket_addrs()?.collect());
         let addresses = self.0.run(host, lookup).await;
-        let addresses = addresses.map_err(|e| io::Error::other(format!("lookup {host}: {e}")))?;
-        let mut addresses = addresses.map_err(io::Error::other)?;
+        let addresses = addresses.map_err(io::Error::other)?;
+        let mut addresses = addresses.map_err(|error| io::Error::other(describe(&error)))?;
         addresses
             .iter_mut()
             .for_each(|address| address.set_port(port));
         Ok(addresses)
+    }
+}
+
+/// Returns the reason of a failed lookup, in Go's words if the name does not exist. The standard
+/// library exposes only the C library's message.
+fn describe(error: &io::Error) -> String {
+    const NOT_FOUND: [&str; 4] = [
+        "Name or service not known",
+        "No address associated with hostname",
+        "Name does not resolve",
+        "Name has no usable address",
+    ];
+    let message = error.to_string();
+    let reason = message.trim_start_matches("failed to lookup address information: ");
+    if NOT_FOUND.contains(&reason) {
+        "no such host".into()
+    } else {
+        reason.into()
     }
 }
 
@@ -44,6 +62,13 @@ impl reqwest::dns::Resolve for Resolver {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[tokio::test]
+    async fn unknown_name_has_the_error_of_go() {
+        // The C library rejects an empty name without a query.
+        let error = Resolver::default().lookup("", 443).await.unwrap_err();
+        assert_eq!(error.to_string(), "no such host");
+    }
 
     #[tokio::test]
     async fn names_and_addresses_resolve_with_the_port() {

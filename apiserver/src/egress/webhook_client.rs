@@ -3,6 +3,7 @@
 //! It always uses TLS, connects only to the configured endpoint, does not follow redirects, and
 //! reuses connections.
 
+use std::net::SocketAddr;
 use std::time::Duration;
 
 use axum::body::Body;
@@ -103,17 +104,23 @@ impl Egress {
         endpoint: &ClientConfig,
         timeout: Duration,
     ) -> Result<(), ConnectionError> {
+        let mut expired = self.env.sleep(timeout);
+        let addresses = tokio::select! {
+            biased;
+            addresses = self.resolve_external(endpoint) => addresses?,
+            () = &mut expired => return Err(lookup_error(endpoint, "i/o timeout")),
+        };
         let connect = async {
             let clients = &self.external_clients;
             let server = clients
                 .get_or_create(endpoint, TlsMode::Webhook, None)
                 .await?;
-            self.connect_external(&server).await.map(drop)
+            self.connect_resolved(&server, &addresses).await.map(drop)
         };
         tokio::select! {
             biased;
             connected = connect => connected,
-            () = self.env.sleep(timeout) => Err(ConnectionError::TimedOut),
+            () = expired => Err(ConnectionError::TimedOut),
         }
     }
 
@@ -158,15 +165,36 @@ impl Egress {
         &self,
         server: &ExternalServer,
     ) -> Result<SendRequest<Body>, ConnectionError> {
+        let addresses = self.resolve_external(&server.endpoint).await?;
+        self.connect_resolved(server, &addresses).await
+    }
+
+    /// Returns the addresses of an endpoint that has a URL. A Service needs no DNS.
+    async fn resolve_external(
+        &self,
+        endpoint: &ClientConfig,
+    ) -> Result<Vec<SocketAddr>, ConnectionError> {
+        if self.is_sandbox {
+            return Err(ConnectionError::Sandbox);
+        }
+        if endpoint.service.is_some() {
+            return Ok(Vec::new());
+        }
+        let addresses = self.resolver.lookup(&endpoint.host, endpoint.port).await;
+        addresses.map_err(|error| lookup_error(endpoint, error))
+    }
+
+    async fn connect_resolved(
+        &self,
+        server: &ExternalServer,
+        addresses: &[SocketAddr],
+    ) -> Result<SendRequest<Body>, ConnectionError> {
         let ClientConfig {
             host,
             port,
             service,
             ..
         } = &server.endpoint;
-        if self.is_sandbox {
-            return Err(ConnectionError::Sandbox);
-        }
         if let Some((namespace, name)) = service {
             let stream = self
                 .dial_service(namespace, name, &ServicePort::Number(*port))
@@ -174,11 +202,8 @@ impl Egress {
                 .map_err(|status| ConnectionError::Other(status.message))?;
             return self.handshake_external(server, stream).await;
         }
-        let connect = async {
-            let addresses = self.resolver.lookup(host, *port).await?;
-            TcpStream::connect(addresses.as_slice()).await
-        };
-        let tcp = connect.await.map_err(|e| ConnectionError::Dial {
+        let tcp = TcpStream::connect(addresses).await;
+        let tcp = tcp.map_err(|e| ConnectionError::Dial {
             host: host.clone(),
             port: *port,
             reason: e.to_string(),
@@ -210,6 +235,13 @@ impl Egress {
         };
         self.env.spawn("webhook-connection", Box::pin(connection));
         Ok(sender)
+    }
+}
+
+fn lookup_error(endpoint: &ClientConfig, reason: impl ToString) -> ConnectionError {
+    ConnectionError::Lookup {
+        host: endpoint.host.clone(),
+        reason: reason.to_string(),
     }
 }
 

@@ -10,6 +10,8 @@ use kontiki_base::problem::Problem;
 use kontiki_registry::dynamic_admission::client_config::ClientConfig;
 use kontiki_registry::resource_type::ResourceType;
 
+use super::error::ConnectionError;
+
 /// How long a failed call is reported if no other call follows. Only a client's request can show
 /// that the webhook answers again.
 const FAILED_CALL_TTL: Duration = Duration::from_secs(15);
@@ -29,7 +31,9 @@ pub(crate) struct WebhookHealth(Mutex<State>);
 #[derive(Debug, Default)]
 struct State {
     /// The error of each registered webhook's last probe.
-    probes: BTreeMap<String, Option<String>>,
+    probes: BTreeMap<String, Option<ConnectionError>>,
+    /// The webhooks whose host the last probe could not resolve.
+    failed_lookups: BTreeMap<String, ConnectionError>,
     /// The webhooks whose last call has failed.
     failed_calls: BTreeMap<String, (String, MonoTime)>,
 }
@@ -54,8 +58,21 @@ impl WebhookHealth {
     }
 
     /// Replaces the results of all probes, and forgets the webhooks that have none.
-    pub(crate) fn set_probes(&self, probes: BTreeMap<String, Option<String>>) {
+    ///
+    /// A failed lookup also stays the cause of the next failed probe. A slow resolver makes only every
+    /// other lookup fail, and a cause that keeps changing would never last long enough to count.
+    pub(crate) fn set_probes(&self, mut probes: BTreeMap<String, Option<ConnectionError>>) {
         let mut state = self.lock();
+        let mut earlier = std::mem::take(&mut state.failed_lookups);
+        for (name, error) in &mut probes {
+            match error {
+                Some(error @ ConnectionError::Lookup { .. }) => {
+                    state.failed_lookups.insert(name.clone(), error.clone());
+                }
+                Some(_) => *error = earlier.remove(name).or(error.take()),
+                None => {}
+            }
+        }
         state
             .failed_calls
             .retain(|name, _| probes.contains_key(name));
@@ -64,9 +81,8 @@ impl WebhookHealth {
 
     /// Returns the webhooks whose last probe has failed, by a name that is the same on every server.
     pub(crate) fn unreachable(&self) -> BTreeMap<String, Problem> {
-        let to_problem = |(name, error): (&String, &Option<String>)| {
-            let description = format!("cannot reach the {name}: {}", error.as_ref()?);
-            Some((name.clone(), problem(description)))
+        let to_problem = |(name, error): (&String, &Option<ConnectionError>)| {
+            Some((name.clone(), probe_problem(name, error.as_ref()?)))
         };
         self.lock().probes.iter().filter_map(to_problem).collect()
     }
@@ -83,6 +99,17 @@ impl WebhookHealth {
     }
 }
 
+fn probe_problem(name: &str, error: &ConnectionError) -> Problem {
+    match error {
+        ConnectionError::Lookup { reason, .. } => Problem::new(
+            "dns",
+            format!("cannot resolve the host name of the {name}: {reason}"),
+            "check the resolvers in its /etc/resolv.conf, and that the name exists",
+        ),
+        _ => problem(format!("cannot reach the {name}: {error}")),
+    }
+}
+
 fn problem(description: String) -> Problem {
     let remedy = "check the webhook and the network path to it, or delete its configuration";
     Problem::new("webhook", description, remedy)
@@ -91,6 +118,23 @@ fn problem(description: String) -> Problem {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn failed_lookup_is_blamed_on_dns() {
+        let lookup = ConnectionError::Lookup {
+            host: "a.example.com".into(),
+            reason: "i/o timeout".into(),
+        };
+        let errors = [("a", lookup), ("b", ConnectionError::TimedOut)];
+        let health = WebhookHealth::default();
+        health.set_probes(errors.map(|(name, e)| (name.into(), Some(e))).into());
+        let causes = Vec::from_iter(health.unreachable().into_values().map(|p| p.cause));
+        assert_eq!(causes, ["dns", "webhook"]);
+        for cause in ["dns", "webhook"] {
+            health.set_probes([("a".into(), Some(ConnectionError::TimedOut))].into());
+            assert_eq!(health.unreachable()["a"].cause, cause);
+        }
+    }
 
     #[test]
     fn failed_call_is_a_problem_for_a_while_but_does_not_count_as_unreachable() {
