@@ -98,7 +98,7 @@ impl SnapshotLocation {
         }
     }
 
-    /// Makes one cheap request for this directory, which need not exist, and does not retry it.
+    /// Checks cheaply that this directory responds. It need not exist. No request is retried.
     pub(super) async fn ping(&self) -> Result<(), SnapshotError> {
         match self {
             Self::Local(dir) => {

@@ -37,6 +37,8 @@ const READ_TIMEOUT: Duration = Duration::from_secs(120);
 /// total.
 const MAX_RETRIES: usize = 8;
 const CONCURRENT_DELETES: usize = 8;
+/// The object that a ping requests if the listing has shown that there is none.
+const ABSENT_OBJECT: &str = "absent";
 
 /// Settings for connecting to S3.
 #[derive(Clone, Default)]
@@ -131,7 +133,29 @@ impl S3Location {
 
     pub(super) async fn ping(&self) -> Result<(), SnapshotError> {
         let listed = self.probe_store.list_with_delimiter(Some(&self.key)).await;
-        listed.map(drop).map_err(self.request_error("list"))
+        let listed = listed.map_err(self.request_error("list"))?;
+        if listed.objects.is_empty() && listed.common_prefixes.is_empty() {
+            self.check_is_bucket().await?;
+        }
+        Ok(())
+    }
+
+    /// Tells an empty prefix from a web server that answers every request with a page, because the
+    /// client parses such a page as an empty listing.
+    async fn check_is_bucket(&self) -> Result<(), SnapshotError> {
+        match self.probe_store.head(&self.join(ABSENT_OBJECT).key).await {
+            // S3 denies the request if the policy allows listing only for some prefixes.
+            Err(
+                object_store::Error::NotFound { .. } | object_store::Error::PermissionDenied { .. },
+            ) => Ok(()),
+            Err(error) => Err(self.request_error("read")(error)),
+            Ok(_) => Err(SnapshotError::Bucket {
+                action: "list",
+                location: self.to_string(),
+                reason: "the server does not answer as S3 does: check the endpoint and any proxy"
+                    .into(),
+            }),
+        }
     }
 
     pub(super) async fn list(
@@ -437,6 +461,25 @@ impl Upload {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[tokio::test]
+    async fn ping_tells_a_web_page_from_an_empty_bucket() {
+        use axum::http::StatusCode;
+        for (status, is_bucket) in [(StatusCode::NOT_FOUND, true), (StatusCode::OK, false)] {
+            let router = axum::Router::new()
+                .route("/bucket", axum::routing::get(async || "<h1>Welcome</h1>"))
+                .fallback(async move || (status, "<h1>Welcome</h1>"));
+            let listener = tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap();
+            let options = S3Options {
+                variables: vec![("AWS_SKIP_SIGNATURE".into(), "true".into())],
+                endpoint: Some(format!("http://{}", listener.local_addr().unwrap())),
+                region: None,
+            };
+            tokio::spawn(axum::serve(listener, router).into_future());
+            let location = S3Location::new("s3://bucket/a", "bucket/a", &options).unwrap();
+            assert_eq!(location.ping().await.is_ok(), is_bucket, "{status}");
+        }
+    }
 
     /// Validates these variables without making any request.
     fn validate(variables: &[(&str, &str)]) -> Result<(), S3ConfigError> {
