@@ -37,6 +37,27 @@ impl Observer {
         }
     }
 
+    /// Records the current state in place of the changes that led to it. A recovery has compacted
+    /// those.
+    ///
+    /// # Errors
+    /// Fails if the first member does not respond.
+    pub async fn start_from_current_state(&self) -> Result<()> {
+        let everything = RangeRequest {
+            key: "\0".into(),
+            range_end: "\0".into(),
+            ..RangeRequest::default()
+        };
+        let mut client = KvClient::new(member_channel(&self.run.members[0])?);
+        let state = client.range(everything).await;
+        let mut state = state.context("cannot read the store")?.into_inner();
+        state.kvs.sort_by_key(|kv| kv.mod_revision);
+        state.kvs.iter().for_each(|kv| self.record(kv, true));
+        let revision = state.header.unwrap_or_default().revision;
+        self.next_revision.store(revision + 1, Ordering::Relaxed);
+        Ok(())
+    }
+
     /// Watches until the future is dropped. Unlike the clients, the observer does not stop with the
     /// workload.
     ///

@@ -34,6 +34,7 @@ pub fn cells() -> Vec<Entry> {
     for fault in [Bug::Panic, Bug::Loop].map(|how| Fault::ReconcileBug { how }) {
         cells.push(cell(Target::AllServers, &default_name(&fault), fault));
     }
+    cells.push(cell(Target::AnyNode, "node-copy", Fault::NodeCopy {}));
     for which in Dependency::ALL {
         // Only the leader calls the autoscaler's provider, so one server cannot be told from all.
         let targets: &[Target] = match which {
@@ -46,7 +47,30 @@ pub fn cells() -> Vec<Entry> {
             cells.extend(targets.iter().map(|to| cell(*to, &name, fault.clone())));
         }
     }
+    let fault = Fault::LostServersReturn {};
+    cells.push(cell(Target::Cluster, fault.name(), fault));
     cells
+}
+
+/// The setups that a cell needs, and that would change what other cells test.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum ClusterKind {
+    Plain,
+    WithWitness,
+    WithBucket,
+    WithDns,
+    Recovered,
+}
+
+/// Cells of the same kind can share a cluster.
+pub fn cluster_kind(cell: &Entry) -> ClusterKind {
+    match cell.fault.dependency() {
+        Some(Dependency::BackupBucket) => ClusterKind::WithBucket,
+        Some(Dependency::Dns) => ClusterKind::WithDns,
+        _ if cell.fault == (Fault::LostServersReturn {}) => ClusterKind::Recovered,
+        _ if cell.target == Target::Witness => ClusterKind::WithWitness,
+        _ => ClusterKind::Plain,
+    }
 }
 
 fn server_faults() -> Vec<(String, Fault)> {
@@ -60,6 +84,7 @@ fn server_faults() -> Vec<(String, Fault)> {
         Fault::FdExhaustion {},
         Fault::MemoryLimit {},
         Fault::StaleData {},
+        Fault::ServerCopy {},
     ]);
     let settings = [Setting::Encryption, Setting::ServiceAccountIssuer];
     faults.extend(settings.map(|setting| Fault::OtherSettings { setting }));
@@ -95,6 +120,7 @@ fn cell(target: Target, name: &str, fault: Fault) -> Entry {
         Target::Leader => "leader",
         Target::Follower => "follower",
         Target::Witness => "witness",
+        Target::AnyNode => "node",
         _ => "all",
     };
     let seconds = match fault {
@@ -116,14 +142,19 @@ fn cell(target: Target, name: &str, fault: Fault) -> Entry {
 /// Returns the plan that runs `cells` one after another on one cluster.
 pub fn plan(name: &str, cells: Vec<Entry>) -> Plan {
     let count = u32::try_from(cells.len()).unwrap_or(u32::MAX);
+    let needs = |kind| cells.iter().any(|cell| cluster_kind(cell) == kind);
+    let mut topology = Topology {
+        witnesses: needs(ClusterKind::WithWitness).into(),
+        ..Topology::default()
+    };
+    if needs(ClusterKind::Recovered) {
+        topology.servers = 1;
+    }
     Plan {
         name: name.to_owned(),
         about: "cells of `kontiki chaos matrix`".into(),
         seed: 1,
-        topology: Topology {
-            witnesses: cells.iter().any(|c| c.target == Target::Witness).into(),
-            ..Topology::default()
-        },
+        topology,
         workload: Workload {
             kv: KvLoad {
                 clients: 1,
@@ -150,11 +181,14 @@ pub fn plan(name: &str, cells: Vec<Entry>) -> Plan {
     }
 }
 
-/// Returns the plan that injects `fault` into a follower and then into the leader.
+/// Returns the plan that injects `fault` into a follower and then into the leader, or into the only
+/// target that it has.
 pub(super) fn plan_for_fault(fault: Fault) -> Plan {
     let name = default_name(&fault);
     let targets: &[Target] = match fault {
         Fault::ReconcileBug { .. } => &[Target::AllServers],
+        Fault::NodeCopy {} => &[Target::AnyNode],
+        Fault::LostServersReturn {} => &[Target::Cluster],
         _ => &[Target::Follower, Target::Leader],
     };
     let cells = targets.iter().map(|to| cell(*to, &name, fault.clone()));
@@ -183,5 +217,20 @@ mod tests {
         }
         assert!(names.contains("leader/port-block-api-in") && names.contains("all/stderr-hang"));
         assert!(!names.contains("witness/hang"));
+    }
+
+    #[test]
+    fn cells_with_conflicting_setups_cannot_share_a_plan() {
+        let error = |names: [&str; 2], servers| {
+            let mut cells = cells();
+            cells.retain(|cell| names.contains(&cell.id.as_str()));
+            assert_ne!(cluster_kind(&cells[0]), cluster_kind(&cells[1]));
+            let mut plan = plan("matrix", cells);
+            plan.topology.servers = servers;
+            plan.validate().unwrap_err().to_string()
+        };
+        let backups = ["all/backup-directory-hang", "all/backup-bucket-hang"];
+        assert!(error(backups, 3).contains("cannot break both"));
+        assert!(error(["leader/crash", "all/lost-servers-return"], 3).contains("must be 1"));
     }
 }

@@ -1,6 +1,6 @@
 //! Plan validation beyond what the types enforce. Every error names the invalid field.
 
-use super::fault::{Fault, Shape, TargetKind, Unsynced};
+use super::fault::{Dependency, Fault, Shape, TargetKind, Unsynced};
 use super::{Entry, Mode, Plan, PlanError, Target, When};
 use crate::check::CHECKS;
 
@@ -77,6 +77,7 @@ impl Plan {
         for (index, entry) in self.schedule.iter().enumerate() {
             self.validate_entry(&format!("schedule[{index}]"), entry)?;
         }
+        self.validate_setup()?;
         validate_checks("expect.checks", &self.expect.checks)?;
         validate_checks("expect.may-break", &self.expect.may_break)?;
         let may_break_allowed =
@@ -89,6 +90,22 @@ impl Plan {
                  to allow failures"
                     .into()
             },
+        )
+    }
+
+    /// Checks that one cluster can be set up for all of the plan's faults.
+    fn validate_setup(&self) -> Result<(), PlanError> {
+        let faults = || self.schedule.iter().map(|entry| &entry.fault);
+        let breaks = |dependency| faults().any(|fault| fault.dependency() == Some(dependency));
+        require(
+            !(breaks(Dependency::BackupDirectory) && breaks(Dependency::BackupBucket)),
+            || "schedule".into(),
+            || "cannot break both backup-directory and backup-bucket: a server has one".into(),
+        )?;
+        require(
+            self.topology.servers == 1 || faults().all(|f| *f != Fault::LostServersReturn {}),
+            || "topology.servers".into(),
+            || "must be 1 for lost-servers-return, because a recovery leaves one server".into(),
         )
     }
 

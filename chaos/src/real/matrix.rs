@@ -14,7 +14,7 @@ use crate::HarnessConfig;
 use crate::check::Violation;
 use crate::history::{FaultOutcome, FaultRecord};
 use crate::measure::service::{self, ServiceImpact, format_seconds};
-use crate::plan::{Entry, Target, matrix};
+use crate::plan::{Entry, matrix};
 use crate::verdict::Verdict;
 
 /// The file in the output directory that has one line for each finished cell.
@@ -107,14 +107,12 @@ fn open_results(
     Ok((file, passed))
 }
 
-/// Returns the first cells that can share a cluster. Only cells for a witness get one with a
-/// witness.
+/// Returns the first cells that can share a cluster.
 fn next_batch(pending: &VecDeque<Entry>, max_cells: usize) -> Vec<Entry> {
-    let needs_witness = |cell: &Entry| cell.target == Target::Witness;
-    let first = pending.front().map(needs_witness);
+    let first = pending.front().map(matrix::cluster_kind);
     let alike = pending
         .iter()
-        .take_while(|c| Some(needs_witness(c)) == first);
+        .take_while(|c| Some(matrix::cluster_kind(c)) == first);
     alike.take(max_cells).cloned().collect()
 }
 

@@ -128,6 +128,7 @@ pub(crate) async fn run(
         // The observer skips the keys that the overload fault and the user's command write.
         observes_all: command.is_empty()
             && plan.application.is_empty()
+            && !cluster.was_recovered()
             && !plan
                 .schedule
                 .iter()
@@ -214,6 +215,9 @@ async fn run_plan(
         application = Some(deployed?);
     }
     let observer = Arc::new(Observer::new(run.clone()));
+    if cluster.was_recovered() {
+        observer.start_from_current_state().await?;
+    }
     let observer_task = tokio::spawn({
         let observer = observer.clone();
         async move { observer.watch().await }

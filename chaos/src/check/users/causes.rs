@@ -42,6 +42,8 @@ const CANNOT_WRITE: &[&str] = &[
     "backup-failing",
     "backup-location-unavailable",
 ];
+/// The causes for the dependencies that a server cannot reach without DNS.
+const REACHED_BY_NAME: &[&str] = &["webhook", "oidc", "audit-webhook", "backup"];
 
 /// The first row that matches applies. Status need not report a fault that has no row, and may give
 /// any cause for it, but must not blame another machine.
@@ -67,6 +69,10 @@ const DIAGNOSES: &[Diagnosis] = &[
     Diagnosis { harmless: &["small"], ..server("clock-jump", &["clock"], &["certificate"]) },
     server("other-settings", &["settings"], &["controllers"]),
     server("stale-data", &["rolled-back"], &["behind"]),
+    server("server-copy", &["duplicate-member"], &[]),
+    server("node-copy", &["node"], &[]),
+    // Lost servers are not members, and stop by themselves, so status must stay clean.
+    Diagnosis { harmless: &[""], ..server("lost-servers-return", &[], &[]) },
     server("reconcile-bug", &["quarantine"], &["controllers"]),
     server("node-freeze", &["node"], &[]),
     server("agent-crash", &["node"], &[]),
@@ -82,6 +88,8 @@ const DIAGNOSES: &[Diagnosis] = &[
     dependency("dependency/otlp", &["otlp"]),
     dependency("dependency/backup-directory", &["backup", "backup-failing", "backup-location-unavailable"]),
     dependency("dependency/autoscaler-provider", &["autoscaler-provider"]),
+    dependency("dependency/backup-bucket", &["backup"]),
+    Diagnosis { side_effects: REACHED_BY_NAME, ..dependency("dependency/dns", &["dns"]) },
 ];
 
 /// Returns the row for a fault's name and variant.

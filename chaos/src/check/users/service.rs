@@ -52,11 +52,10 @@ fn is_excused(history: &History, rollout: &RolloutRecord) -> bool {
         .unwrap_or(Nanos::MAX)
         .min(deadline(rollout));
     let is_webhook_down = faults_during(history, rollout.at, until).any(|fault| {
+        let (which, how) = fault.variant.split_once('/').unwrap_or_default();
         is_shared_fault(history, fault)
-            && fault
-                .variant
-                .strip_prefix("admission-webhook/")
-                .is_some_and(|how| how != "slow")
+            && ["admission-webhook", "dns"].contains(&which)
+            && how != "slow"
     });
     (rollout.needs_webhook && is_webhook_down) || !is_majority_healthy(history, rollout.at, until)
 }
@@ -117,8 +116,9 @@ fn check_bystanders(history: &History, tally: &mut Tally) {
     let times = RevisionTimes::new(history);
     let mut report = |revision: i64, node: &str, what: String| {
         let at = times.existed_by(revision).unwrap_or(history.end_time());
-        let has_node_fault =
-            recent_faults(history, at).any(|fault| fault.nodes.iter().any(|name| name == node));
+        // A node stays healthy while a copy of it runs.
+        let has_node_fault = recent_faults(history, at)
+            .any(|fault| fault.kind != "node-copy" && fault.nodes.iter().any(|name| name == node));
         if !has_node_fault && is_majority_healthy(history, at.saturating_sub(ROLLOUT_TIMEOUT), at) {
             let detail = format!("{what} at {}", format_time(at));
             tally.fail(Violation::new(NAME, detail).revision(revision).at(at));
@@ -234,5 +234,7 @@ mod tests {
         assert_eq!(check(&history).violations().len(), 2);
         history.faults[0].nodes = vec!["n".into()];
         assert_eq!(check(&history).verdict, Verdict::Pass);
+        history.faults[0].kind = "node-copy".into();
+        assert_eq!(check(&history).violations().len(), 2);
     }
 }

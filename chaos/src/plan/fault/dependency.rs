@@ -32,6 +32,11 @@ pub enum Dependency {
     BackupDirectory,
     /// The cloud provider in `--node-provider`.
     AutoscalerProvider,
+    /// The S3 bucket in `--backup-to`.
+    BackupBucket,
+    /// The resolver in `/etc/resolv.conf`. The servers then reach an admission webhook, an OIDC
+    /// issuer, an audit webhook and a backup bucket by name.
+    Dns,
 }
 
 /// How a dependency fails.
@@ -43,14 +48,14 @@ pub enum Failure {
     Hang,
     /// It answers after 6 s. A write to a file takes 500 ms.
     Slow,
-    /// It closes every connection. A write to a file fails with ENOSPC.
+    /// It closes every connection. A write to a file fails with ENOSPC, and DNS answers REFUSED.
     Refuse,
     /// It answers with a web page. A file cannot fail in this way.
     Nonsense,
 }
 
 impl Dependency {
-    pub const ALL: [Self; 11] = [
+    pub const ALL: [Self; 13] = [
         Self::AdmissionWebhook,
         Self::ConversionWebhook,
         Self::AggregatedApi,
@@ -62,6 +67,16 @@ impl Dependency {
         Self::Otlp,
         Self::BackupDirectory,
         Self::AutoscalerProvider,
+        Self::BackupBucket,
+        Self::Dns,
+    ];
+
+    /// The dependencies that the servers reach by name in a plan that breaks DNS.
+    pub const REACHED_BY_NAME: [Self; 4] = [
+        Self::AdmissionWebhook,
+        Self::Oidc,
+        Self::AuditWebhook,
+        Self::BackupBucket,
     ];
 
     pub fn name(self) -> String {

@@ -163,6 +163,13 @@ pub enum Fault {
     },
     /// Restarts the server from an older copy of its data, as when a VM snapshot is restored.
     StaleData {},
+    /// Starts a copy of the server's data at another address, as when its VM is cloned.
+    ServerCopy {},
+    /// Starts a copy of the node's data at another address, as when its VM is cloned.
+    NodeCopy {},
+    /// Boots two servers that were lost before `kontiki server install --recover`. The harness
+    /// performs that recovery before the run.
+    LostServersReturn {},
     /// Breaks something outside the cluster that the targets depend on.
     Dependency {
         /// The dependency. The harness provides it, and configures all servers to use it.
@@ -351,6 +358,9 @@ impl Fault {
             Self::DiskFill { .. } => "disk-fill",
             Self::OtherSettings { .. } => "other-settings",
             Self::StaleData {} => "stale-data",
+            Self::ServerCopy {} => "server-copy",
+            Self::NodeCopy {} => "node-copy",
+            Self::LostServersReturn {} => "lost-servers-return",
             Self::Dependency { .. } => "dependency",
             Self::ReconcileBug { .. } => "reconcile-bug",
         }
@@ -370,8 +380,8 @@ impl Fault {
         }
     }
 
-    /// Returns whether the target's process keeps running, but cannot do all of its work. The
-    /// built-in plan of such a fault has the checks `service` and `honest-status`.
+    /// Returns whether the target's process keeps running, but cannot do all of its work or has a
+    /// rival. The built-in plan of such a fault has the checks `service` and `honest-status`.
     pub const fn leaves_server_sick(&self) -> bool {
         self.needs_api_server()
             || matches!(
@@ -380,6 +390,9 @@ impl Fault {
                     | Self::FdExhaustion {}
                     | Self::DiskFill { .. }
                     | Self::StaleData {}
+                    | Self::ServerCopy {}
+                    | Self::NodeCopy {}
+                    | Self::LostServersReturn {}
             )
     }
 
@@ -398,6 +411,14 @@ impl Fault {
         )
     }
 
+    /// Returns the outside dependency that the fault breaks.
+    pub const fn dependency(&self) -> Option<Dependency> {
+        match self {
+            Self::Dependency { which, .. } => Some(*which),
+            _ => None,
+        }
+    }
+
     /// Returns the fault called `name`, with default parameters.
     pub fn from_name(name: &str) -> Option<Self> {
         serde_json::from_value(serde_json::json!({ name: {} })).ok()
@@ -405,10 +426,14 @@ impl Fault {
 
     pub const fn target_kind(&self) -> TargetKind {
         match self {
-            Self::NodeFreeze {} | Self::AgentCrash {} | Self::RuntimeCrash {} => TargetKind::Node,
-            Self::Overload { .. } | Self::RotateCa {} | Self::ClocksAhead { .. } => {
-                TargetKind::Cluster
-            }
+            Self::NodeFreeze {}
+            | Self::AgentCrash {}
+            | Self::RuntimeCrash {}
+            | Self::NodeCopy {} => TargetKind::Node,
+            Self::Overload { .. }
+            | Self::RotateCa {}
+            | Self::ClocksAhead { .. }
+            | Self::LostServersReturn {} => TargetKind::Cluster,
             _ => TargetKind::Server,
         }
     }
@@ -426,6 +451,8 @@ impl Fault {
             | Self::Duplicate { .. }
             | Self::Dependency { .. }
             | Self::ReconcileBug { .. }
+            | Self::NodeCopy {}
+            | Self::LostServersReturn {}
             | Self::NodeFreeze {}
             | Self::AgentCrash {}
             | Self::RuntimeCrash {} => false,

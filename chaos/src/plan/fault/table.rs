@@ -73,6 +73,13 @@ const NO_CERTIFICATES: Support = Support::Unsupported("simulated machines have n
 const NO_PROCESSES: Support =
     Support::Unsupported("simulated servers have no threads, descriptors or memory of their own");
 
+const NO_DISK_COPIES: Support = Support::Unsupported("a simulated disk cannot be copied");
+
+const HEALED_BY_DELETING_COPY: &str = "the copy is killed, and its data is deleted";
+
+const COPY_HAS_CONNECTED: &str =
+    "the switch counted connections that servers accepted from the copy";
+
 pub const FAULTS: &[FaultInfo] = &[
     FaultInfo {
         name: "crash",
@@ -433,7 +440,7 @@ pub const FAULTS: &[FaultInfo] = &[
     FaultInfo {
         name: "stale-data",
         description: "restart a server from an older copy of its data",
-        sim: Support::Unsupported("a simulated disk cannot be copied"),
+        sim: NO_DISK_COPIES,
         real: Support::Supported,
         injection: "the data directory is copied while the process is stopped; a few seconds \
                     later the server is killed, and restarts from the copy",
@@ -441,6 +448,41 @@ pub const FAULTS: &[FaultInfo] = &[
                   replace-member",
         proof: "the server had applied log entries that the copy lacks",
         prerequisites: &[],
+    },
+    FaultInfo {
+        name: "server-copy",
+        description: "run a copy of a server beside the original",
+        sim: NO_DISK_COPIES,
+        real: Support::Supported,
+        injection: "the data directory is copied while the process is stopped; the copy starts at \
+                    another address, and restarts 2 s after each exit, as under systemd",
+        healing: HEALED_BY_DELETING_COPY,
+        proof: COPY_HAS_CONNECTED,
+        prerequisites: &[Prerequisite::Netns],
+    },
+    FaultInfo {
+        name: "node-copy",
+        description: "run a copy of a node beside the original; the copy must run no pod",
+        sim: NO_DISK_COPIES,
+        real: Support::Supported,
+        injection: "the data directory is copied while the agent is stopped; the copy starts at \
+                    another address, without containers",
+        healing: HEALED_BY_DELETING_COPY,
+        proof: COPY_HAS_CONNECTED,
+        prerequisites: &[Prerequisite::Netns],
+    },
+    FaultInfo {
+        name: "lost-servers-return",
+        description: "boot the two servers that were lost before a recovery; they must stop \
+            within 15 s",
+        sim: Support::Unsupported("simulated servers are not installed, so none can be recovered"),
+        real: Support::Supported,
+        injection: "before the run, the cluster loses two of three servers and is recovered with \
+                    `kontiki server install --recover`; the lost servers boot behind a partition, \
+                    which ends while the recovered server restarts",
+        healing: "the lost servers are killed",
+        proof: "both lost servers passed /readyz, so they had formed a second cluster",
+        prerequisites: &[Prerequisite::Netns],
     },
     FaultInfo {
         name: "dependency",

@@ -4,6 +4,7 @@
 use std::path::{Path, PathBuf};
 use std::process::Stdio;
 use std::sync::Arc;
+use std::time::Duration;
 
 use anyhow::{Context as _, Result, ensure};
 use kontiki_base::env::Env;
@@ -11,11 +12,15 @@ use kontiki_testbed::host::tool;
 use tokio::process::Command;
 
 use crate::HarnessConfig;
+use crate::real::dependencies::Dependencies;
 use crate::real::net::Net;
 use crate::real::system::native;
 use crate::real::system::native::ClockPage;
 use crate::real::system::run_scope::{RUN_ID_ENV_VAR, RunScope};
-use crate::real::system::supervisor::{Process, ProcessSpec};
+use crate::real::system::supervisor::{Process, ProcessSpec, RESTART_DELAY};
+
+/// The `RestartSec` of the units that `install` writes.
+pub(super) const SYSTEMD_RESTART_DELAY: Duration = Duration::from_secs(2);
 
 /// The settings shared by all hosts of a run.
 pub(crate) struct HostFactory<'a> {
@@ -37,12 +42,15 @@ pub(crate) struct Host {
     /// The installation prefix, which contains the host's `etc` directory.
     pub(crate) root: PathBuf,
     run_id: String,
-    /// The command prefix that runs the binary in the host's network namespace.
+    /// The command prefix that enters the host's network namespace.
+    command_prefix: Vec<String>,
+    /// The binary, after any commands that wrap it.
     command: Vec<String>,
     alternate_binary: Option<(String, String)>,
     env_vars: Vec<(String, String)>,
     /// The variables of the host's process that one-off commands do not get.
     pub(crate) service_env_vars: Vec<(String, String)>,
+    pub(super) restart_delay: Duration,
 }
 
 fn absolute_path(path: &Path) -> Result<String> {
@@ -119,12 +127,12 @@ impl<'a> HostFactory<'a> {
             log: dir.join("log").join(format!("{name}.log")),
             root: dir.join("root").join(&name),
             run_id: self.scene.id.clone(),
-            command: self
+            command_prefix: self
                 .net
                 .iter()
                 .flat_map(|net| net.nsenter_args(netns))
-                .chain([self.binary.clone()])
                 .collect(),
+            command: vec![self.binary.clone()],
             alternate_binary: self
                 .earlier_binary
                 .clone()
@@ -135,6 +143,7 @@ impl<'a> HostFactory<'a> {
                 .flat_map(|(page, shim)| page.env_vars(shim))
                 .collect(),
             service_env_vars: Vec::new(),
+            restart_delay: RESTART_DELAY,
             clock,
             name,
         })
@@ -144,17 +153,49 @@ impl<'a> HostFactory<'a> {
 impl Host {
     /// Replaces the command prefix that enters the host's network namespace.
     pub(crate) fn set_command_prefix(&mut self, prefix: Vec<String>) {
-        self.command.splice(..self.command.len() - 1, prefix);
+        self.command_prefix = prefix;
+    }
+
+    /// Gives the host of a server the variables and the resolver of the run's dependencies. `disk`
+    /// is the directory that holds the server's data.
+    pub(super) fn use_dependencies(&mut self, dependencies: &Dependencies, disk: &Path) {
+        self.service_env_vars = dependencies.server_env();
+        self.command
+            .splice(..0, dependencies.resolver_command(disk));
+    }
+
+    /// Returns a host with this one's settings and clock, which `command_prefix` enters.
+    pub(crate) fn copy(&self, command_prefix: Vec<String>, scope: &RunScope) -> Self {
+        let name = format!("copy-of-{}", self.name);
+        Self {
+            clock: None,
+            log: scope.dir.join("log").join(format!("{name}.log")),
+            root: self.root.clone(),
+            run_id: self.run_id.clone(),
+            command_prefix,
+            command: self.command.clone(),
+            alternate_binary: self.alternate_binary.clone(),
+            env_vars: self.env_vars.clone(),
+            service_env_vars: self.service_env_vars.clone(),
+            // A copy of a server exits after every start.
+            restart_delay: SYSTEMD_RESTART_DELAY,
+            name,
+        }
+    }
+
+    fn command_line(&self, arguments: &[String]) -> Vec<String> {
+        [&self.command_prefix[..], &self.command, arguments].concat()
     }
 
     /// Starts the binary with these arguments and restarts it when it exits, like an init system.
     pub(crate) fn start(&self, arguments: Vec<String>, env: Arc<dyn Env>) -> Process {
         let spec = ProcessSpec {
             name: self.name.clone(),
-            command: [self.command.clone(), arguments].concat(),
+            command: self.command_line(&arguments),
             alternate_binary: self.alternate_binary.clone(),
             env_vars: [&self.env_vars[..], &self.service_env_vars].concat(),
             log: self.log.clone(),
+            restart_delay: self.restart_delay,
         };
         Process::start(spec, &self.run_id, env)
     }
@@ -164,10 +205,10 @@ impl Host {
     /// # Errors
     /// Fails if the command fails. The error includes its standard error.
     pub(crate) async fn run(&self, arguments: &[String]) -> Result<String> {
-        let mut command = Command::new(&self.command[0]);
+        let line = self.command_line(arguments);
+        let mut command = Command::new(&line[0]);
         command
-            .args(&self.command[1..])
-            .args(arguments)
+            .args(&line[1..])
             .envs(self.env_vars.iter().cloned())
             .env(RUN_ID_ENV_VAR, &self.run_id);
         let output = command

@@ -6,13 +6,16 @@
 //! - `operator`: the commands that an operator would type on a host.
 //! - `node_journal`: which containers actually ran on each simulated node.
 //! - `real_node`: a node with real containers.
+//! - `recovery`: a cluster that has lost two servers and was recovered.
 
 pub(crate) mod credentials;
 pub(crate) mod host;
 pub(crate) mod node_journal;
 pub(crate) mod operator;
 pub(crate) mod real_node;
+pub(crate) mod recovery;
 
+use std::collections::BTreeSet;
 use std::net::{Ipv4Addr, SocketAddr, TcpListener};
 use std::path::PathBuf;
 use std::sync::Arc;
@@ -28,6 +31,7 @@ use kontiki_testbed::nodes::StandaloneNode;
 use nix::sys::signal::Signal;
 use node_journal::ClockAnchor;
 use real_node::RealNode;
+use recovery::{LOST_NETNS, LostServer};
 use tonic::transport::{Channel, Endpoint};
 
 use super::dependencies::Dependencies;
@@ -47,7 +51,10 @@ use crate::plan::{self, Plan, Topology};
 const CLIENT_PORT: u16 = 2379;
 const PEER_PORT: u16 = 2380;
 const API_PORT: u16 = 6443;
-const AGENT_PORT: u16 = 10_250;
+pub(crate) const AGENT_PORT: u16 = 10_250;
+
+/// Maximum time for a process to exit after SIGKILL.
+pub(crate) const EXIT_TIMEOUT: Duration = Duration::from_secs(20);
 
 /// How long a process may take to exit after a signal at the end of the run.
 const SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(3);
@@ -133,6 +140,8 @@ pub(crate) struct LocalCluster {
     /// The servers, ordered by number.
     pub(crate) servers: Vec<Server>,
     pub(crate) nodes: Vec<Node>,
+    /// Empty unless the plan has the fault `lost-servers-return`.
+    pub(crate) lost_servers: Vec<LostServer>,
     /// The features that this machine does not support.
     pub(crate) missing: MissingFeatures,
     pub(crate) env: Arc<dyn Env>,
@@ -147,10 +156,30 @@ pub(crate) struct LocalCluster {
 }
 
 #[derive(Clone, Copy, Debug)]
-struct ServerAddresses {
+pub(crate) struct ServerAddresses {
     client: SocketAddr,
     peer: SocketAddr,
-    api: SocketAddr,
+    pub(crate) api: SocketAddr,
+}
+
+impl ServerAddresses {
+    pub(crate) fn in_netns(netns: &str) -> Self {
+        let with_port = |port| SocketAddr::from((net::address(netns), port));
+        Self {
+            client: with_port(CLIENT_PORT),
+            peer: with_port(PEER_PORT),
+            api: with_port(API_PORT),
+        }
+    }
+
+    /// Returns the flags that make a server listen on these addresses.
+    pub(crate) fn flags(self) -> [String; 3] {
+        [
+            flag("listen-client", self.client),
+            flag("listen-peer", self.peer),
+            flag("listen-api", self.api),
+        ]
+    }
 }
 
 /// Returns the kind of disk that a plan's faults need.
@@ -197,6 +226,15 @@ fn netns_names(topology: &Topology) -> Vec<String> {
         .collect()
 }
 
+/// Returns the short names of the namespaces that a fault needs for machines outside the topology.
+fn extra_netns_names(fault: &Fault) -> &'static [&'static str] {
+    match fault {
+        Fault::ServerCopy {} | Fault::NodeCopy {} => &[net::COPY_NETNS],
+        Fault::LostServersReturn {} => &LOST_NETNS,
+        _ => &[],
+    }
+}
+
 impl LocalCluster {
     /// Creates the run's directory, watchdog and network. Does not start any server or node.
     ///
@@ -214,7 +252,11 @@ impl LocalCluster {
             missing.netns = Some("network namespaces require root".into());
             None
         } else {
-            match Net::create(&scope, &netns_names(&plan.topology)) {
+            let mut names = netns_names(&plan.topology);
+            let faults = plan.schedule.iter().map(|entry| &entry.fault);
+            let extra: BTreeSet<_> = faults.flat_map(extra_netns_names).copied().collect();
+            names.extend(extra.into_iter().map(str::to_owned));
+            match Net::create(&scope, &names) {
                 Ok(net) => Some(net),
                 Err(e) => {
                     missing.netns = Some(e.to_string());
@@ -293,12 +335,23 @@ impl LocalCluster {
         };
         let servers = create_hosts("server", plan.topology.servers)?;
         let nodes = create_hosts("node", plan.topology.nodes)?;
+        let mut lost_hosts = Vec::new();
+        if (plan.schedule.iter()).any(|entry| entry.fault == Fault::LostServersReturn {}) {
+            ensure!(
+                installed && net.is_some(),
+                "the fault lost-servers-return requires installed servers in network namespaces"
+            );
+            for (number, netns) in (1..).zip(LOST_NETNS) {
+                lost_hosts.push((netns, factory.create_host(format!("lost-{number}"), netns)?));
+            }
+        }
         let mut cluster = Self {
             scope,
             watchdog,
             net,
             servers: vec![],
             nodes: vec![],
+            lost_servers: vec![],
             missing,
             env,
             credentials,
@@ -307,6 +360,10 @@ impl LocalCluster {
             addresses,
             topology: plan.topology,
         };
+        for (netns, host) in lost_hosts {
+            let lost = cluster.start_lost_server(netns, host).await?;
+            cluster.lost_servers.push(lost);
+        }
         let mut kind = required_disk(plan);
         for (netns, host) in servers {
             let disk = match Disk::create(&cluster.scope, &host.name, kind) {
@@ -328,6 +385,10 @@ impl LocalCluster {
         for (netns, host) in nodes {
             let node = cluster.start_node(netns, host, plan, config).await?;
             cluster.nodes.push(node);
+        }
+        if cluster.was_recovered() {
+            let recovered = cluster.recover().await;
+            recovered.context("cannot prepare a recovered cluster")?;
         }
         if installed {
             cluster
@@ -362,11 +423,7 @@ impl LocalCluster {
             flag("name", &name),
             flag("data-dir", disk.path().join("data").display()),
         ];
-        flags.extend([
-            flag("listen-client", client),
-            flag("listen-peer", peer),
-            flag("listen-api", api),
-        ]);
+        flags.extend(self.addresses[index].flags());
         flags.extend(
             (plan.has_real_containers() || plan.workload.tenants)
                 .then(|| "--enable-experiments".to_owned()),
@@ -375,7 +432,7 @@ impl LocalCluster {
             flags.push("--witness".into());
         } else {
             flags.extend(self.dependencies.server_flags(index));
-            host.service_env_vars = self.dependencies.server_env();
+            host.use_dependencies(&self.dependencies, disk.path());
         }
         if let Some(fs) = self.dependencies.file_system(Dependency::Stderr, index) {
             host.log = fs.path().join("stderr");
@@ -495,12 +552,9 @@ impl LocalCluster {
     }
 
     async fn install(&self, host: &Host, role: &str, flags: &[String]) -> Result<Vec<String>> {
-        let first_server: Vec<&Host> = self
-            .servers
-            .iter()
-            .take(1)
-            .map(|server| &server.host)
-            .collect();
+        let lost = self.lost_servers.iter().map(|lost| &lost.host);
+        let servers = self.servers.iter().map(|server| &server.host);
+        let first_server: Vec<&Host> = lost.chain(servers).take(1).collect();
         let logs = || {
             first_server
                 .iter()
@@ -565,6 +619,7 @@ impl LocalCluster {
             .iter()
             .map(|server| &server.host)
             .chain(self.nodes.iter().map(|node| &node.host))
+            .chain(self.lost_servers.iter().map(|lost| &lost.host))
     }
 
     /// Returns the etcd endpoint of each member.
@@ -747,14 +802,8 @@ pub(super) fn free_port() -> Result<(TcpListener, SocketAddr)> {
 /// that none is picked twice.
 fn allocate_addresses(topology: &Topology, has_netns: bool) -> Result<Vec<ServerAddresses>> {
     if has_netns {
-        let socket_addr = |netns: &str, port: u16| SocketAddr::from((net::address(netns), port));
-        let server_addresses = |netns: String| ServerAddresses {
-            client: socket_addr(&netns, CLIENT_PORT),
-            peer: socket_addr(&netns, PEER_PORT),
-            api: socket_addr(&netns, API_PORT),
-        };
         return Ok((1..=topology.servers)
-            .map(|i| server_addresses(format!("s{i}")))
+            .map(|i| ServerAddresses::in_netns(&format!("s{i}")))
             .collect());
     }
     let mut listeners = Vec::new();

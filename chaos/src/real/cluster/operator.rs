@@ -61,6 +61,7 @@ pub(crate) async fn install(
     flags: &[String],
     servers: &[&Host],
 ) -> Result<Vec<String>> {
+    write_env_file(host, role)?;
     let run = async |line: &str| {
         let host_flags = [
             "--no-service".to_owned(),
@@ -92,11 +93,21 @@ pub(crate) async fn install(
             .await
             .with_context(|| format!("{} cannot join the cluster", host.name))?;
     }
-    Ok(vec![
-        role.to_owned(),
-        flag(
-            "config",
-            host.root.join("etc/kontiki/config.yaml").display(),
-        ),
-    ])
+    Ok(service_arguments(host, role))
+}
+
+/// Returns the arguments of the service of an installed `server` or `agent`.
+pub(crate) fn service_arguments(host: &Host, role: &str) -> Vec<String> {
+    let config = host.root.join("etc/kontiki/config.yaml");
+    vec![role.to_owned(), flag("config", config.display())]
+}
+
+/// Writes the service's environment file, in which `install` looks for the settings of a bucket.
+fn write_env_file(host: &Host, role: &str) -> Result<()> {
+    let dir = host.root.join("etc/kontiki");
+    let variables = host.service_env_vars.iter();
+    let lines = Vec::from_iter(variables.map(|(name, value)| format!("{name}={value}\n")));
+    std::fs::create_dir_all(&dir)
+        .and_then(|()| std::fs::write(dir.join(format!("{role}.env")), lines.concat()))
+        .with_context(|| format!("cannot write the environment file of {}", host.name))
 }

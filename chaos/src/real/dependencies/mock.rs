@@ -1,11 +1,10 @@
 //! A mock server in the clients' network namespace that can fail the calls of chosen servers.
 
 use std::collections::BTreeMap;
-use std::net::IpAddr;
+use std::net::{IpAddr, UdpSocket};
 use std::os::unix::fs::MetadataExt as _;
 use std::path::Path;
 use std::sync::{Arc, Mutex};
-use std::time::Duration;
 
 use anyhow::Result;
 use axum::extract::Request;
@@ -23,15 +22,13 @@ use tokio::sync::watch;
 use tokio::task::JoinSet;
 use tokio_rustls::TlsAcceptor;
 
-use super::responses;
+use super::bucket::Bucket;
+use super::dns;
+use super::responses::{self, SLOW_RESPONSE_DELAY, WEB_PAGE};
 use crate::HarnessConfig;
 use crate::plan::fault::{Dependency, Failure};
 use crate::real::net::{self, CLIENTS_IP};
 use crate::real::system::run_scope::RunScope;
-
-/// How long a slow mock takes to answer: longer than many clients wait, but within the default
-/// timeout of a webhook.
-const SLOW_RESPONSE_DELAY: Duration = Duration::from_secs(6);
 
 const MAX_REQUEST_BYTES: usize = 16 << 20;
 
@@ -48,12 +45,18 @@ struct Shared {
     /// How the mock fails for each caller.
     failures: watch::Sender<BTreeMap<IpAddr, Failure>>,
     failed_calls: Mutex<BTreeMap<IpAddr, u64>>,
+    /// Whether callers must look the mock up for every call, because it keeps no connection open.
+    has_name: bool,
+    /// Empty unless this is the mock of the backup bucket.
+    bucket: Mutex<Bucket>,
 }
 
 impl Mock {
-    /// Starts the mock of a dependency, with its socket or its certificates in `dir`.
+    /// Starts the mock of a dependency, with its socket or its certificates in `dir`. With
+    /// `has_name`, its URL has a DNS name in place of an address.
     pub(super) fn start(
         which: Dependency,
+        has_name: bool,
         dir: &Path,
         scope: &RunScope,
         config: &HarnessConfig,
@@ -61,17 +64,29 @@ impl Mock {
         let mut tasks = JoinSet::new();
         let shared = if which == Dependency::Kms {
             let path = dir.join("kms.sock");
-            let shared = Shared::new(which, format!("unix://{}", path.display()));
+            let shared = Shared::new(which, format!("unix://{}", path.display()), false);
             let listener = UnixListener::bind(&path)?;
             tasks.spawn(accept_unix(listener, shared.clone(), scope.clone()));
             shared
+        } else if which == Dependency::Dns {
+            let socket = UdpSocket::bind((CLIENTS_IP, dns::DNS_PORT))?;
+            socket.set_nonblocking(true)?;
+            let shared = Shared::new(which, format!("dns://{CLIENTS_IP}"), false);
+            let mock = shared.clone();
+            tasks.spawn(dns::serve(socket.try_into()?, move |ip| mock.fail_call(ip)));
+            shared
         } else {
+            let host = match has_name {
+                true => format!("{}.chaos.test", which.name()),
+                false => CLIENTS_IP.to_string(),
+            };
             let listener = std::net::TcpListener::bind((CLIENTS_IP, 0))?;
             listener.set_nonblocking(true)?;
-            let tls = (!responses::is_grpc(which)).then(|| tls_acceptor(dir, config));
+            let tls = responses::has_tls(which).then(|| tls_acceptor(&host, dir, config));
             let tls = tls.transpose()?;
             let scheme = if tls.is_some() { "https" } else { "http" };
-            let shared = Shared::new(which, format!("{scheme}://{}", listener.local_addr()?));
+            let url = format!("{scheme}://{host}:{}", listener.local_addr()?.port());
+            let shared = Shared::new(which, url, has_name);
             let listener = TcpListener::from_std(listener)?;
             tasks.spawn(accept_tcp(listener, shared.clone(), tls));
             shared
@@ -97,8 +112,8 @@ impl Mock {
     }
 }
 
-fn tls_acceptor(dir: &Path, config: &HarnessConfig) -> Result<TlsAcceptor> {
-    let (cert, key) = (config.issue_cert)(dir, "mock", "mock", "mocks", &[CLIENTS_IP.to_string()])?;
+fn tls_acceptor(host: &str, dir: &Path, config: &HarnessConfig) -> Result<TlsAcceptor> {
+    let (cert, key) = (config.issue_cert)(dir, "mock", "mock", "mocks", &[host.to_owned()])?;
     let chain = CertificateDer::pem_file_iter(cert)?.collect::<Result<_, _>>()?;
     let provider = Arc::new(rustls::crypto::ring::default_provider());
     let config = ServerConfig::builder_with_provider(provider)
@@ -148,12 +163,14 @@ fn address_of_peer(stream: &UnixStream, scope: &RunScope) -> Option<IpAddr> {
 }
 
 impl Shared {
-    fn new(which: Dependency, url: String) -> Arc<Self> {
+    fn new(which: Dependency, url: String, has_name: bool) -> Arc<Self> {
         Arc::new(Self {
             which,
             url,
             failures: watch::Sender::default(),
             failed_calls: Mutex::default(),
+            has_name,
+            bucket: Mutex::default(),
         })
     }
 
@@ -183,7 +200,8 @@ impl Shared {
         }
         let shared = self.clone();
         let router = axum::Router::new().fallback(move |request| shared.respond(caller, request));
-        let builder = auto::Builder::new(TokioExecutor::new());
+        let mut builder = auto::Builder::new(TokioExecutor::new());
+        builder.http1().keep_alive(!self.has_name);
         let service = TowerToHyperService::new(router);
         tokio::select! {
             // A caller that gives up breaks the connection, which is not an error of the mock.
@@ -193,16 +211,20 @@ impl Shared {
     }
 
     async fn respond(self: Arc<Self>, caller: IpAddr, request: Request) -> Response {
-        let path = request.uri().path().to_owned();
-        let Ok(body) = axum::body::to_bytes(request.into_body(), MAX_REQUEST_BYTES).await else {
+        let (request, body) = request.into_parts();
+        let Ok(body) = axum::body::to_bytes(body, MAX_REQUEST_BYTES).await else {
             return StatusCode::BAD_REQUEST.into_response();
         };
         match self.fail_call(caller) {
             Some(Failure::Hang | Failure::Refuse) => self.wait_until(caller, None).await,
             Some(Failure::Slow) => tokio::time::sleep(SLOW_RESPONSE_DELAY).await,
-            Some(Failure::Nonsense) => return Html("<h1>It works!</h1>").into_response(),
+            Some(Failure::Nonsense) => return Html(WEB_PAGE).into_response(),
             None => {}
         }
-        responses::respond(self.which, &self.url, &path, &body)
+        if self.which == Dependency::BackupBucket {
+            let mut bucket = self.bucket.lock().expect("the lock is not poisoned");
+            return bucket.respond(&request, body);
+        }
+        responses::respond(self.which, &self.url, request.uri.path(), &body)
     }
 }

@@ -2,12 +2,15 @@
 //! A run has only those that its plan needs.
 //!
 //! - `mock`: a server that can fail the calls of chosen clients.
-//! - `responses`: what each working mock answers.
+//! - `responses`: what each mock answers.
+//! - `bucket`, `dns`: the mocks of S3 and of the DNS resolver.
 //! - `objects`: the API objects that register a dependency, and requests that need it.
 //! - `settings`: the flags and files that make a server use a dependency.
 //!
 //! A dependency that is a file is on a FUSE file system of each server's own.
 
+mod bucket;
+mod dns;
 mod mock;
 pub(crate) mod objects;
 mod responses;
@@ -36,6 +39,8 @@ const SLOW_WRITE_DELAY: Duration = Duration::from_millis(500);
 /// The dependencies of one run.
 pub(crate) struct Dependencies {
     dir: PathBuf,
+    /// The parent directory of all runs.
+    runs_dir: PathBuf,
     mocks: BTreeMap<Dependency, Mock>,
     /// The file system of each server that is not a witness.
     mounts: BTreeMap<Dependency, Vec<Arc<FaultyFs>>>,
@@ -57,6 +62,7 @@ impl Dependencies {
         };
         let mut dependencies = Self {
             dir: scope.dir.join("dependencies"),
+            runs_dir: scope.dir.parent().unwrap_or(&scope.dir).to_owned(),
             mocks: BTreeMap::new(),
             mounts: BTreeMap::new(),
             encrypts_secrets: needed.contains(&Dependency::Kms)
@@ -64,11 +70,13 @@ impl Dependencies {
             allows_reconcile_faults: faults().any(|f| matches!(f, Fault::ReconcileBug { .. })),
         };
         std::fs::create_dir_all(&dependencies.dir)?;
+        let has_dns = needed.contains(&Dependency::Dns);
         for which in needed {
             let started = if which.is_file() {
                 dependencies.mount(which, plan.topology.api_servers())
             } else {
-                let mock = Mock::start(which, &dependencies.dir, scope, config);
+                let has_name = has_dns && Dependency::REACHED_BY_NAME.contains(&which);
+                let mock = Mock::start(which, has_name, &dependencies.dir, scope, config);
                 mock.map(|mock| drop(dependencies.mocks.insert(which, mock)))
             };
             started.with_context(|| format!("cannot provide the dependency {}", which.name()))?;
@@ -79,13 +87,18 @@ impl Dependencies {
         Ok(dependencies)
     }
 
-    /// Returns the dependencies that the plan breaks.
+    /// Returns the dependencies that the plan breaks, directly or through DNS.
     pub(crate) fn needed_by(plan: &Plan) -> BTreeSet<Dependency> {
-        let broken = plan.schedule.iter().filter_map(|entry| match entry.fault {
-            Fault::Dependency { which, .. } => Some(which),
-            _ => None,
-        });
-        broken.collect()
+        let faults = plan.schedule.iter().map(|entry| &entry.fault);
+        let mut needed: BTreeSet<_> = faults.filter_map(Fault::dependency).collect();
+        if needed.contains(&Dependency::Dns) {
+            needed.extend(Dependency::REACHED_BY_NAME);
+        }
+        // A server has one backup location.
+        if needed.contains(&Dependency::BackupDirectory) {
+            needed.remove(&Dependency::BackupBucket);
+        }
+        needed
     }
 
     fn mount(&mut self, which: Dependency, servers: usize) -> Result<()> {

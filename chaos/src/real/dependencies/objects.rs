@@ -53,8 +53,18 @@ impl Dependencies {
         Ok(())
     }
 
+    /// Returns the requests that make a server use a dependency, or the names that it resolves.
+    pub(crate) fn requests_that_need(&self, which: Dependency) -> Vec<Request> {
+        let used: &[Dependency] = match which {
+            Dependency::Dns => &Dependency::REACHED_BY_NAME,
+            _ => &[which],
+        };
+        let request = |which: &Dependency| self.request_that_needs(*which);
+        used.iter().filter_map(request).collect()
+    }
+
     /// Returns a request that makes a server use a dependency, unless servers use it on their own.
-    pub(crate) fn request_that_needs(&self, which: Dependency) -> Option<Request> {
+    fn request_that_needs(&self, which: Dependency) -> Option<Request> {
         Some(match which {
             Dependency::AdmissionWebhook => {
                 let pod = json!({
@@ -77,6 +87,8 @@ impl Dependencies {
             Dependency::Kms
             | Dependency::Stderr
             | Dependency::BackupDirectory
+            | Dependency::BackupBucket
+            | Dependency::Dns
             | Dependency::AutoscalerProvider => return None,
         })
     }

@@ -1,8 +1,9 @@
-//! The responses of the mocks while they work.
+//! The responses of the mocks.
 
 use std::convert::Infallible;
 use std::pin::Pin;
 use std::task::{Context, Poll};
+use std::time::Duration;
 
 use axum::Json;
 use axum::body::Body;
@@ -17,6 +18,13 @@ use super::objects::AGGREGATED_GROUP;
 use crate::check::kube::array_at;
 use crate::plan::fault::Dependency;
 
+/// How long a slow mock takes to answer: longer than many clients wait, but within the default
+/// timeout of a webhook.
+pub(super) const SLOW_RESPONSE_DELAY: Duration = Duration::from_secs(6);
+
+/// What a mock answers if it answers nonsense.
+pub(super) const WEB_PAGE: &str = "<h1>It works!</h1>";
+
 /// The length of the compression flag and the size that precede a gRPC message.
 const GRPC_PREFIX_BYTES: usize = 5;
 
@@ -26,7 +34,12 @@ const KMS_STATUS: &[u8] = b"\x0a\x02v2\x12\x02ok\x1a\x01k";
 /// The key ID `k`, as field 2 of a KMS `EncryptResponse`.
 const KMS_KEY_ID: &[u8] = b"\x12\x01k";
 
-pub(super) const fn is_grpc(which: Dependency) -> bool {
+/// An S3 client trusts only the host's CAs, so the bucket has no TLS.
+pub(super) const fn has_tls(which: Dependency) -> bool {
+    !is_grpc(which) && !matches!(which, Dependency::BackupBucket)
+}
+
+const fn is_grpc(which: Dependency) -> bool {
     matches!(
         which,
         Dependency::Kms | Dependency::Otlp | Dependency::AutoscalerProvider

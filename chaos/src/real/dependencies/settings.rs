@@ -1,10 +1,11 @@
 //! The flags, environment variables and files that make a server use the run's dependencies.
 
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 
 use serde_json::{Value, json};
 
-use super::Dependencies;
+use super::bucket::BUCKET_NAME;
+use super::{Dependencies, dns};
 use crate::kubeconfig;
 use crate::plan::fault::{Dependency, Setting};
 use crate::real::system::supervisor::flag;
@@ -39,6 +40,7 @@ impl Dependencies {
             "rules": [{"level": "Metadata", "resources": resources}],
         });
         write(AUDIT_POLICY_FILE, policy.to_string())?;
+        dns::write_resolver_files(&self.dir)?;
         if let Some(mock) = self.mocks.get(&Dependency::AuditWebhook) {
             let cluster = json!({"server": mock.url, "certificate-authority": self.ca_file()});
             let config = kubeconfig::render(&cluster, &json!({}), "default");
@@ -73,6 +75,9 @@ impl Dependencies {
         if let Some(fs) = self.file_system(Dependency::BackupDirectory, server) {
             flags.push(flag("backup-to", fs.path().join("backups").display()));
         }
+        if self.has(Dependency::BackupBucket) {
+            flags.push(flag("backup-to", format!("s3://{BUCKET_NAME}/backups")));
+        }
         if self.has(Dependency::AuditWebhook) {
             flags.push(self.file_flag("audit-webhook-config-file", AUDIT_WEBHOOK_FILE));
         }
@@ -89,10 +94,23 @@ impl Dependencies {
         flags
     }
 
+    /// Returns the command prefix that makes a server use the run's DNS resolver, if there is one.
+    pub(crate) fn resolver_command(&self, disk: &Path) -> Vec<String> {
+        if !self.has(Dependency::Dns) {
+            return Vec::new();
+        }
+        dns::command_prefix(&self.runs_dir, disk, &self.dir)
+    }
+
     /// Returns the environment variables of a server's service.
     pub(crate) fn server_env(&self) -> Vec<(String, String)> {
+        let bucket = self.mocks.get(&Dependency::BackupBucket);
         let collector = self.mocks.get(&Dependency::Otlp);
         let variables = [
+            // This one takes precedence over any endpoint in the harness's own environment.
+            bucket.map(|mock| ("AWS_ENDPOINT_URL_S3", mock.url.as_str())),
+            bucket.map(|_| ("AWS_ACCESS_KEY_ID", "chaos")),
+            bucket.map(|_| ("AWS_SECRET_ACCESS_KEY", "chaos")),
             collector.map(|mock| ("OTEL_EXPORTER_OTLP_ENDPOINT", mock.url.as_str())),
             (self.has(Dependency::Stderr)).then_some(("KONTIKI_LOG", VERBOSE_LOG_FILTER)),
             (self.allows_reconcile_faults).then_some(("KONTIKI_RECONCILE_FAULTS", "1")),

@@ -65,22 +65,21 @@ impl Injector {
     /// Keeps making the servers use a dependency, so that they can notice its failure. Never
     /// completes.
     async fn keep_using(&self, which: Dependency, servers: &[usize]) {
-        let request = self.cluster.dependencies.request_that_needs(which);
+        let needing = self.cluster.dependencies.requests_that_need(which);
         let mut requests = JoinSet::new();
         loop {
             for server in servers {
-                let client = self.clients[*server].clone();
-                let address = self.cluster.servers[*server].api;
-                let request = request.clone();
-                // These requests are expected to fail.
-                requests.spawn(async move {
-                    if let Some(request) = request {
-                        let _ = client.send(&request, REQUEST_TIMEOUT).await;
-                    } else if which == Dependency::Stderr {
-                        // The server logs that the connection ended without a TLS handshake.
-                        let _ = tokio::net::TcpStream::connect(address).await;
-                    }
-                });
+                for request in needing.clone() {
+                    let client = self.clients[*server].clone();
+                    // These requests are expected to fail.
+                    requests
+                        .spawn(async move { drop(client.send(&request, REQUEST_TIMEOUT).await) });
+                }
+                if which == Dependency::Stderr {
+                    // The server logs that the connection ended without a TLS handshake.
+                    let connect = tokio::net::TcpStream::connect(self.cluster.servers[*server].api);
+                    requests.spawn(async move { drop(connect.await) });
+                }
             }
             while requests.try_join_next().is_some() {}
             self.run.env.sleep(REQUEST_INTERVAL).await;

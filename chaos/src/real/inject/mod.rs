@@ -7,6 +7,7 @@
 //! - `disks`, `power`: disk errors and power loss.
 //! - `exhaustion`: hung threads, and no descriptors, memory or disk space.
 //! - `restarts`: restarts with other settings or older data.
+//! - `copies`, `lost_servers`: cloned machines, and servers that return after a recovery.
 //! - `dependencies`: broken outside dependencies and controllers.
 //! - `real_nodes`: faults on nodes with real containers.
 //! - `clock`: clock jumps.
@@ -16,9 +17,11 @@
 
 mod certificates;
 mod clock;
+mod copies;
 mod dependencies;
 mod disks;
 mod exhaustion;
+mod lost_servers;
 mod members;
 mod network;
 mod overload;
@@ -73,6 +76,8 @@ pub(crate) struct Injector {
     /// Held while a fault replaces the clients' certificates. Only one fault may do so at a time,
     /// to prove that it caused the replacement.
     renewal_lock: tokio::sync::Mutex<()>,
+    /// Held while a fault runs a copy of a machine, or the lost servers.
+    extra_machines_lock: tokio::sync::Mutex<()>,
     /// Broadcasts the events that trigger schedule entries.
     events: tokio::sync::broadcast::Sender<Event>,
     /// Set to `true` to end the schedule early.
@@ -163,6 +168,7 @@ impl Injector {
             injections: Mutex::default(),
             pods: Mutex::new(pods),
             renewal_lock: tokio::sync::Mutex::default(),
+            extra_machines_lock: tokio::sync::Mutex::default(),
             events,
             schedule_stopped: tokio::sync::watch::Sender::new(false),
         }))
@@ -561,6 +567,9 @@ impl Injector {
                     .await
             }
             Fault::StaleData {} => self.stale_data(targets, fault_duration, id).await,
+            Fault::ServerCopy {} => self.copy_server(targets, fault_duration, id).await,
+            Fault::NodeCopy {} => self.copy_node(targets, fault_duration, id).await,
+            Fault::LostServersReturn {} => self.return_lost_servers(fault_duration, id).await,
             Fault::Dependency { which, how } => {
                 self.break_dependency(targets, (*which, *how), fault_duration, id)
                     .await

@@ -9,7 +9,6 @@ use kontiki_proto::etcd::etcdserverpb::{MoveLeaderRequest, StatusRequest, Status
 use kontiki_testbed::host::tool;
 use nix::sys::signal::Signal;
 
-use super::processes::suspend;
 use super::{FaultTargets, InjectError, Injector, Proof, monitor};
 use crate::load::kv::member_channel;
 use crate::plan::fault::Setting;
@@ -118,11 +117,7 @@ impl Injector {
         let target = targets.single_server()?;
         let server = &self.cluster.servers[target];
         let data = server.disk.path().join("data");
-        let copy = self.cluster.scope.dir.join(format!("copy-{id}"));
-        suspend(self, &server.process).await?;
-        let copied = copy_directory(&data, &copy);
-        server.process.signal(Signal::SIGCONT)?;
-        copied?;
+        let copy = self.snapshot(&server.process, &data, id).await?;
         let newest_in_copy = self.member_status(target).await?.raft_index;
         self.run.env.sleep(COPY_AGE).await;
         let applied = self.member_status(target).await?.raft_applied_index;
@@ -152,7 +147,7 @@ impl Injector {
     }
 }
 
-fn copy_directory(from: &Path, to: &Path) -> Result<(), tool::ToolError> {
+pub(super) fn copy_directory(from: &Path, to: &Path) -> Result<(), tool::ToolError> {
     let [from, to] = [from, to].map(|path| path.display().to_string());
     let copy = ["cp", "--archive", "--sparse=always", &from, &to];
     tokio::task::block_in_place(|| tool::run(&copy)).map(drop)

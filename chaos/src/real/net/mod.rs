@@ -27,6 +27,12 @@ pub(crate) const CLIENTS_NETNS: &str = "ctl";
 
 pub(crate) const CLIENTS_IP: Ipv4Addr = Ipv4Addr::new(10, 99, 0, 250);
 
+/// The short name of the namespace in which a copy of a server or a node runs.
+pub(crate) const COPY_NETNS: &str = "c1";
+
+/// The nftables counter of the TCP connections that other machines have accepted from the copy.
+pub(crate) const COPY_CONNECTIONS_COUNTER: &str = "copy_connections";
+
 /// The UDP port for probes. No process listens on it; probes only increment the nftables counters.
 const PROBE_PORT: u16 = 9;
 
@@ -83,13 +89,19 @@ impl PortRule {
     }
 }
 
-/// Returns the IP address of a namespace: a server (`s1`, …), a node (`n1`, …) or the clients.
+/// Returns the IP address of a namespace: a server (`s1`, …), a node (`n1`, …), a copy (`c1`), a
+/// lost server (`l1`, …) or the clients.
 pub(crate) fn address(netns: &str) -> Ipv4Addr {
     let number = netns
         .get(1..)
         .and_then(|n| n.parse::<u8>().ok())
         .unwrap_or(0);
-    let base = if netns.starts_with('n') { 100 } else { 10 };
+    let base = match netns.chars().next() {
+        Some('n') => 100,
+        Some('c') => 200,
+        Some('l') => 210,
+        _ => 10,
+    };
     if netns == CLIENTS_NETNS {
         CLIENTS_IP
     } else {
@@ -121,6 +133,12 @@ impl Net {
             netns::connect(&scope.netns(name), &[address(name).into()], &switch, name)?;
         }
         net.nft_apply(NFT_TABLE)?;
+        net.nft_apply(&format!(
+            "add counter bridge chaos {COPY_CONNECTIONS_COUNTER}\n\
+             add rule bridge chaos forward ip daddr {} tcp flags & (syn | ack) == syn | ack \
+             counter name {COPY_CONNECTIONS_COUNTER}\n",
+            address(COPY_NETNS)
+        ))?;
         Ok(net)
     }
 
@@ -292,8 +310,8 @@ impl Net {
         self.nft_apply(&script).map(drop)
     }
 
-    /// Returns the packet count of the nftables counter `lost` (packet loss) or `thinned`
-    /// (bandwidth limit).
+    /// Returns the packet count of the nftables counter `lost` (packet loss), `thinned` (bandwidth
+    /// limit) or [`COPY_CONNECTIONS_COUNTER`].
     ///
     /// # Errors
     /// Fails if `nft` fails.

@@ -20,8 +20,8 @@ use tokio::sync::watch;
 
 use super::run_scope::RUN_ID_ENV_VAR;
 
-/// Delay before a process that exited unexpectedly is restarted.
-const RESTART_DELAY: Duration = Duration::from_millis(300);
+/// The usual delay before a process that exited unexpectedly is restarted.
+pub(crate) const RESTART_DELAY: Duration = Duration::from_millis(300);
 
 /// Maximum number of unexpected exits recorded per process. Further exits only show in the number
 /// of starts.
@@ -40,6 +40,7 @@ pub(crate) struct ProcessSpec {
     pub(crate) env_vars: Vec<(String, String)>,
     /// The file that receives standard output and standard error.
     pub(crate) log: PathBuf,
+    pub(crate) restart_delay: Duration,
 }
 
 /// The observed state of a process.
@@ -280,7 +281,7 @@ async fn supervise(
             }
         });
         if *enabled_rx.borrow() {
-            env.sleep(RESTART_DELAY).await;
+            env.sleep(spec.restart_delay).await;
         }
     }
 }
@@ -359,6 +360,7 @@ mod tests {
             alternate_binary: None,
             env_vars: vec![],
             log: dir.join("log"),
+            restart_delay: RESTART_DELAY,
         };
         Process::start(spec, "000000", Arc::new(SystemEnv::new()))
     }

@@ -264,6 +264,9 @@ impl EntryConverter<'_> {
                 | Planned::DiskFill { .. }
                 | Planned::OtherSettings { .. }
                 | Planned::StaleData {}
+                | Planned::ServerCopy {}
+                | Planned::NodeCopy {}
+                | Planned::LostServersReturn {}
                 | Planned::Dependency { .. }
                 | Planned::ReconcileBug { .. } => Vec::new(),
             };
