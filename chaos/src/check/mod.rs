@@ -9,8 +9,10 @@
 //! - [`kube`]: checks of the Kubernetes control plane.
 //! - [`users`]: checks of what users and operators notice while a server is sick.
 //! - `minority`: which faults leave a healthy majority of the servers.
+//! - [`growth`]: the check for leaks in a soak run.
 //! - `table`: the list of all checks and rules.
 
+pub mod growth;
 pub mod kube;
 mod minority;
 pub mod store;

@@ -4,7 +4,7 @@
 use super::store::{
     durability, lease, linearizability, monotonic, raft, serializable, state_hash, watch,
 };
-use super::{Outcome, kube, users};
+use super::{Outcome, growth, kube, users};
 use crate::history::History;
 
 /// The definition of a check.
@@ -317,6 +317,12 @@ pub const CHECKS: &[Check] = &[
                     else, an alert covers the fault, and the status is clean within 30 s of the \
                     repair",
         evaluator: Evaluator::History(users::honest_status::check),
+    },
+    Check {
+        name: growth::NAME,
+        predicate: "in the second half of a soak run, the memory, file descriptors, threads and \
+                    disk use of no server or node still grow, and neither does the backup location",
+        evaluator: Evaluator::History(growth::check),
     },
     Check {
         name: "panic",

@@ -113,6 +113,7 @@ fn record_time(record: &Record) -> Option<Nanos> {
         Record::Lane(l) => Some(l.at),
         Record::Rollout(r) => Some(r.at),
         Record::Status(s) => Some(s.returned_at),
+        Record::Usage(u) => Some(u.at),
         Record::Header(_) | Record::Change(_) | Record::Fenced(_) | Record::Applied { .. } => None,
         Record::Final(_) | Record::Alarm { .. } | Record::Conclusion(_) => None,
     }
@@ -276,6 +277,7 @@ impl HistoryBuilder {
             Record::Lane(lane) => history.lanes.push(lane),
             Record::Rollout(rollout) => history.rollouts.push(rollout),
             Record::Status(status) => history.statuses.push(status),
+            Record::Usage(usage) => history.usage.push(usage),
             Record::Applied { at, revision } => history.applied.push((at, revision)),
             Record::Fenced(write) => history.fenced_writes.push(write),
             Record::Alarm { check, detail } => history.alarms.push((check, detail)),
@@ -296,6 +298,7 @@ impl HistoryBuilder {
         history.api_watches.sort_by_key(|a| a.at);
         history.rollouts.sort_by_key(|r| r.at);
         history.statuses.sort_by_key(|s| s.at);
+        history.usage.sort_by_key(|u| u.at);
         history.fenced_writes.sort_unstable();
         history
     }
@@ -389,6 +392,9 @@ impl History {
             .chain(final_states)
             .chain(nodes)
             .chain(self.lanes.iter().cloned().map(Record::Lane))
+            .chain(self.rollouts.iter().cloned().map(Record::Rollout))
+            .chain(self.statuses.iter().cloned().map(Record::Status))
+            .chain(self.usage.iter().cloned().map(Record::Usage))
             .chain(alarms)
             .chain(self.conclusion.clone().map(Record::Conclusion))
             .for_each(|r| recorder.record(r));
@@ -410,6 +416,7 @@ mod tests {
         FaultOutcome, FaultRecord, FinalState, HealRecord, MemberSample, NodeActivity, NodeRecord,
         Role, WatchFrame, WatchParams, WatchRecord,
     };
+    use super::super::{Resource, UsageSample};
     use super::*;
 
     fn sample_records() -> Vec<Record> {
@@ -497,6 +504,10 @@ mod tests {
                 at: 16,
                 node: "n1".into(),
                 activity: NodeActivity::Up,
+            }),
+            Record::Usage(UsageSample {
+                used: [(Resource::Memory, Some(1)), (Resource::Wal, None)].into(),
+                ..UsageSample::default()
             }),
             Record::Final(FinalState {
                 member: 1,

@@ -15,6 +15,7 @@ pub(crate) mod display;
 pub mod file;
 pub mod ops;
 pub mod record;
+mod usage;
 
 pub use file::{HistoryFileError, Recorder};
 pub use ops::{
@@ -27,6 +28,7 @@ pub use record::{
     ObservedEvent, ProbeResult, Record, ReportedProblem, Role, RolloutRecord, StatusSample,
     WatchFrame, WatchParams, WatchRecord,
 };
+pub use usage::{Resource, UsageSample};
 
 /// Nanoseconds since the run started, on a monotonic clock shared by all clients, members and
 /// faults.
@@ -71,6 +73,8 @@ pub struct History {
     pub rollouts: Vec<RolloutRecord>,
     /// The status reports of the servers.
     pub statuses: Vec<StatusSample>,
+    /// The resources that each machine used, in a soak run.
+    pub usage: Vec<UsageSample>,
     /// Controller writes, in revision order.
     pub fenced_writes: Vec<FencedWrite>,
     /// When each revision of a Kubernetes object was first applied, in modes that can observe this.

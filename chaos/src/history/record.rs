@@ -5,7 +5,7 @@ use kontiki_experiment::status::ProbeStatus;
 use serde::{Deserialize, Serialize};
 
 use super::ops::{Change, ObservedKv, OpRequest, OpResponse};
-use super::{Nanos, Op};
+use super::{Nanos, Op, UsageSample};
 
 /// One line of a history file.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -55,6 +55,8 @@ pub enum Record {
     Rollout(RolloutRecord),
     /// A server was asked what `kontiki status` prints.
     Status(StatusSample),
+    /// The resources that a machine uses were measured.
+    Usage(UsageSample),
     /// A controller made a fenced write.
     Fenced(FencedWrite),
     /// A revision was applied for the first time on any member.

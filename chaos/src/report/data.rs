@@ -8,6 +8,7 @@ use std::fmt;
 use serde::Serialize;
 
 use super::lanes::{self, Lane};
+use super::usage::{self, UsageChart};
 use crate::check::{self, CHECKS, Evaluator, Outcome, Verdict, Violation};
 use crate::history::{
     Conclusion, FaultOutcome, Header, History, Nanos, Op, OpResponse, ProbeResult, Role,
@@ -49,6 +50,9 @@ pub struct ReportData {
     pub members: Vec<MemberTimeline>,
     /// The states of probes, nodes and pods over time.
     pub lanes: Vec<Lane>,
+    /// The resources that each machine used, in a soak run.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub usage: Vec<UsageChart>,
     /// The faults in time order.
     pub faults: Vec<FaultRow>,
     /// The plotted operations, as call time, return time, client, kind (`w`, `r`) and outcome
@@ -239,6 +243,7 @@ impl ReportData {
             ended: history.ended_at.is_some(),
             members: member_timelines(history),
             lanes: lanes::from_history(history),
+            usage: usage::from_history(history),
             faults: fault_rows(history, &impacts),
             ops: plotted_ops(history, outcomes),
             total: history.ops.len(),

@@ -420,7 +420,7 @@ pub(super) mod tests {
     }
 
     /// Returns whether the check passed, or `None` if it was vacuous.
-    pub(super) fn passed(outcome: Outcome) -> Option<bool> {
+    pub(in super::super) fn passed(outcome: Outcome) -> Option<bool> {
         (!matches!(outcome.verdict, Verdict::Vacuous(_)))
             .then_some(outcome.verdict == Verdict::Pass)
     }
