@@ -167,14 +167,6 @@ impl Findings {
     /// A check that had nothing to verify makes the run vacuous if the plan names the check or has
     /// a workload meant to exercise it.
     pub fn add_check_outcomes(&mut self, plan: &Plan, outcomes: Vec<Outcome>) {
-        let workload = &plan.workload;
-        let workload_sizes = [
-            ("linearizable", workload.kv.clients),
-            ("watch", workload.watches),
-            ("lease", workload.leases),
-            ("service", workload.rollouts.into()),
-            ("honest-status", workload.status.into()),
-        ];
         let history_checks = CHECKS
             .iter()
             .filter(|check| matches!(check.evaluator, Evaluator::History(_)));
@@ -215,9 +207,10 @@ impl Findings {
                 }
                 check::Verdict::Vacuous(missing) => {
                     let required = !plan.expect.checks.is_empty()
-                        || workload_sizes
-                            .iter()
-                            .any(|(name, n)| *name == outcome.check && *n > 0);
+                        || plan
+                            .workload
+                            .required_checks()
+                            .any(|name| name == outcome.check);
                     if required {
                         self.vacuous.push(format!(
                             "{} saw no {}",

@@ -15,25 +15,39 @@ use kontiki_proto::etcd::mvccpb::event::EventType;
 
 use super::kv::{KEY_PREFIX, RunContext, member_channel};
 use super::watch;
-use crate::history::{Change, INTERNAL_PREFIX, REGISTRY_PREFIX, Record, WatchParams};
+use crate::check::kube::node_lifecycle::NODES_PREFIX;
+use crate::history::{
+    Change, INTERNAL_PREFIX, REGISTRY_PREFIX, Record, STEADY_NAMESPACE, WatchParams,
+};
 
 /// The observer switches members after this long without a message.
 const IDLE_TIMEOUT: Duration = Duration::from_secs(3);
 
 const RETRY_DELAY: Duration = Duration::from_millis(100);
 
+fn is_churn(key: &str) -> bool {
+    !key.starts_with(KEY_PREFIX)
+        && !key.starts_with(NODES_PREFIX)
+        && !key.split('/').any(|part| part == STEADY_NAMESPACE)
+}
+
 /// Records every change to the store in the history.
 pub struct Observer {
     run: Arc<RunContext>,
     /// The first revision that has not been seen yet.
     next_revision: AtomicI64,
+    /// Whether to omit the Kubernetes objects that the check `service` does not read.
+    omits_churn: bool,
 }
 
 impl Observer {
-    pub fn new(run: Arc<RunContext>) -> Self {
+    /// With `omits_churn`, the only Kubernetes objects that are recorded are the Nodes and those in
+    /// [`STEADY_NAMESPACE`], so that hours of history fit in memory.
+    pub fn new(run: Arc<RunContext>, omits_churn: bool) -> Self {
         Self {
             run,
             next_revision: AtomicI64::new(1),
+            omits_churn,
         }
     }
 
@@ -119,6 +133,9 @@ impl Observer {
             .iter()
             .any(|prefix| key.starts_with(prefix))
         {
+            return;
+        }
+        if self.omits_churn && is_churn(&key) {
             return;
         }
         // Omit internal values: they include the CA private keys, and history files get shared.

@@ -29,6 +29,13 @@ pub const WEBHOOK_TIMEOUT: Nanos = 10 * SECOND;
 /// The namespace whose pods match no webhook.
 const PLAIN_NAMESPACE: &str = "chaos-rollouts";
 
+/// All namespaces that the client may use.
+pub const NAMESPACES: [&str; 3] = [
+    PLAIN_NAMESPACE,
+    OPTIONAL_WEBHOOK_NAMESPACE,
+    REQUIRED_WEBHOOK_NAMESPACE,
+];
+
 const ROLLOUT_INTERVAL: Duration = Duration::from_secs(2);
 const WEBHOOK_ROLLOUT_INTERVAL: Duration = Duration::from_secs(8);
 
@@ -55,6 +62,8 @@ pub async fn create_namespace(api: &ClusterClient, name: &str) -> Result<()> {
 pub struct RolloutClient {
     run: Arc<RunContext>,
     api: ClusterClient,
+    /// The factor by which the intervals between rollouts are longer.
+    slowdown: u32,
     /// The latest start of a rollout that succeeded, for each namespace.
     last_success: watch::Sender<Vec<(&'static str, Nanos)>>,
 }
@@ -75,8 +84,14 @@ impl RolloutClient {
         Ok(Self {
             run,
             api,
+            slowdown: 1,
             last_success: watch::Sender::new(namespaces.into_iter().map(|n| (n, 0)).collect()),
         })
+    }
+
+    /// Halves the rate of rollouts, for pods that are expensive to start.
+    pub const fn slow_down(&mut self) {
+        self.slowdown = 2;
     }
 
     /// Returns whether a rollout that began after `at` has succeeded in every namespace.
@@ -116,7 +131,7 @@ impl RolloutClient {
             }
             rollouts.spawn(self.clone().roll_out(namespace, format!("app-{number}")));
             let pause = async {
-                self.run.env.sleep(interval).await;
+                self.run.env.sleep(interval * self.slowdown).await;
                 let all_finished = async {
                     while let Some(finished) = rollouts.join_next().await {
                         finished?;

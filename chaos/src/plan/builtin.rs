@@ -6,7 +6,7 @@ use super::fault::table::FAULTS;
 use super::fault::{Direction, Fault, Plane, Port, Shape, TargetKind};
 use super::{
     Budget, Deployment, DurationRange, Entry, HumanDuration, KvLoad, Mode, Plan, Target, Topology,
-    When, Workload, matrix,
+    When, Workload, matrix, soak, tenants,
 };
 
 /// The interval between the starts of consecutive faults in the plans `all` and `families`.
@@ -86,8 +86,23 @@ const SCENARIOS: &[(&str, &str)] = &[
     ),
     (
         "tenants",
-        "crash and isolate the leader under transactions, migrations, experiments and a \
-         backlog of pods (real processes only)",
+        "crash and isolate the leader under transactions, migrations, experiments, a \
+         backlog of pods and forbidden requests of a node (real processes only)",
+    ),
+    (
+        "devices",
+        "crash and isolate the leader while a taint moves between the devices of pods (real \
+         processes only)",
+    ),
+    (
+        "dataplane",
+        "crash an agent and the leader under real containers; Service routes, DNS and mounted \
+         files must stay current (real processes only)",
+    ),
+    (
+        soak::NAME,
+        "two hours of churn on real containers under the faults of the matrix; memory, \
+         descriptors, threads and disk use must stop growing (real processes only)",
     ),
     (
         "families",
@@ -181,7 +196,10 @@ pub fn plan(name: &str) -> Option<Plan> {
             };
         }
         "blocked-ports" => configure_blocked_ports(&mut plan),
-        "tenants" => configure_tenants(&mut plan),
+        "tenants" => tenants::configure_tenants(&mut plan),
+        "devices" => tenants::configure_devices(&mut plan),
+        "dataplane" => tenants::configure_dataplane(&mut plan),
+        soak::NAME => return Some(soak::plan(&plan.about)),
         "black-friday" => configure_black_friday(&mut plan),
         "years" => configure_years(&mut plan),
         "long-running" => configure_long_running(&mut plan),
@@ -243,7 +261,12 @@ pub fn plan(name: &str) -> Option<Plan> {
     Some(plan)
 }
 
-fn one_shot_entry(fault: Fault, target: Target, at: u64, duration: DurationRange) -> Entry {
+pub(super) fn one_shot_entry(
+    fault: Fault,
+    target: Target,
+    at: u64,
+    duration: DurationRange,
+) -> Entry {
     Entry {
         when: When {
             at: Some(DurationRange::secs(at)),
@@ -299,25 +322,6 @@ fn configure_blocked_ports(plan: &mut Plan) {
     plan.topology.nodes = 3;
     plan.workload.kv.clients = 3;
     plan.workload.kv.rate = 20;
-}
-
-/// The first fault is late, because the scheduler is timed only while no fault is recent.
-fn configure_tenants(plan: &mut Plan) {
-    let isolate = partition(Shape::Isolate, Direction::Both, Plane::Peers);
-    plan.schedule = vec![
-        one_shot_entry(Fault::Crash {}, Target::Leader, 20, DurationRange::secs(2)),
-        one_shot_entry(isolate, Target::Leader, 35, DurationRange::secs(4)),
-    ];
-    plan.topology.nodes = 3;
-    plan.workload = Workload {
-        kv: KvLoad {
-            clients: 2,
-            rate: 20,
-            ..KvLoad::default()
-        },
-        tenants: true,
-        ..Workload::default()
-    };
 }
 
 fn configure_black_friday(plan: &mut Plan) {
@@ -423,7 +427,7 @@ fn periodic_entry(fault: Fault, target: Target, every: u64, duration: DurationRa
     }
 }
 
-fn partition(shape: Shape, direction: Direction, plane: Plane) -> Fault {
+pub(super) fn partition(shape: Shape, direction: Direction, plane: Plane) -> Fault {
     Fault::Partition {
         shape,
         direction,

@@ -34,6 +34,8 @@ pub mod fault;
 pub mod matrix;
 pub mod schedule;
 pub mod seed;
+pub mod soak;
+mod tenants;
 mod validate;
 
 use std::path::Path;
@@ -157,7 +159,7 @@ pub struct Workload {
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub failover: bool,
     /// Runs a pod that mounts ConfigMaps, a Secret and a token in an otherwise idle cluster.
-    /// Simulation only; cannot be combined with `deployment`.
+    /// Cannot be combined with `deployment`. With real processes, it requires real containers.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub mounts: bool,
     /// Keeps creating a Deployment with a Service and waiting for a ready endpoint, for the
@@ -168,10 +170,22 @@ pub struct Workload {
     /// processes only.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub status: bool,
-    /// Runs the simulator's workloads `transactions`, `deadlines`, `backlog` and `experiments`,
-    /// and its REST watchers. Real processes only.
+    /// Runs the simulator's workloads `transactions`, `deadlines`, `backlog`, `experiments` and
+    /// `rogue`, and its REST watchers. Real processes only.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub tenants: bool,
+    /// Runs the simulator's workload `devices`. Real processes only; requires simulated pods.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub devices: bool,
+    /// Runs the simulator's workload `front`, and records the Service routes and DNS records of each
+    /// node. Requires real containers.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub services: bool,
+    /// Installs the cluster with short lifetimes of certificates, history and backups, adds churn,
+    /// and samples what each machine uses, for the check `no-growth`. The history omits most
+    /// Kubernetes objects. Real processes only; requires `rollouts`.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub soak: bool,
 }
 
 /// The key-value workload.
@@ -466,6 +480,32 @@ impl Topology {
     }
 }
 
+impl Workload {
+    /// Returns whether any of the simulator's workloads runs.
+    pub const fn has_tenants(&self) -> bool {
+        self.tenants || self.devices || self.services || self.mounts
+    }
+
+    /// Returns the checks that these workloads exist for. A run that does not exercise one of them
+    /// is vacuous.
+    pub fn required_checks(&self) -> impl Iterator<Item = &'static str> {
+        let by_workload: [(bool, &[&str]); 10] = [
+            (self.kv.clients > 0, &["linearizable"]),
+            (self.watches > 0, &["watch"]),
+            (self.leases > 0, &["lease"]),
+            (self.rollouts, &["service"]),
+            (self.status, &["honest-status"]),
+            (self.soak, &["no-growth"]),
+            (self.tenants, &["K28", "K29"]),
+            (self.devices, &["K32"]),
+            (self.services, &["K20", "K21", "K22"]),
+            (self.mounts, &["K26"]),
+        ];
+        let running = by_workload.into_iter().filter(|(runs, _)| *runs);
+        running.flat_map(|(_, checks)| checks).copied()
+    }
+}
+
 impl Default for KvLoad {
     fn default() -> Self {
         Self {
@@ -580,7 +620,10 @@ impl Plan {
 
     /// Returns whether no part of the plan deletes the pods of a ReplicaSet.
     pub fn leaves_deletions_to_controllers(&self) -> bool {
-        self.application.is_empty() && self.workload.deployment.is_none_or(|d| d.disturb == 0)
+        self.application.is_empty()
+            && !self.workload.devices
+            && !self.workload.services
+            && self.workload.deployment.is_none_or(|d| d.disturb == 0)
     }
 
     /// Returns whether the plan requests no faults.

@@ -74,6 +74,9 @@ fn random_workload(rng: &mut PlanRng) -> Workload {
         rollouts: false,
         status: false,
         tenants: false,
+        devices: false,
+        services: false,
+        soak: false,
         kv: KvLoad {
             clients: 4 + u16_below(rng, 20),
             keys: 1 + u32::from(u16_below(rng, 40)),

@@ -151,6 +151,21 @@ impl Plan {
             || "workload.tenants".into(),
             || "requires at least two nodes, because it drains one".into(),
         )?;
+        require(
+            !self.workload.soak || self.workload.rollouts,
+            || "workload.soak".into(),
+            || "requires workload.rollouts".into(),
+        )?;
+        require(
+            !self.workload.services || self.has_real_containers(),
+            || "workload.services".into(),
+            || "requires `topology.runtime: cri`, because simulated pods have no network".into(),
+        )?;
+        require(
+            !self.workload.devices || !self.has_real_containers(),
+            || "workload.devices".into(),
+            || "requires simulated pods, because its devices have no driver".into(),
+        )?;
         let has_nodes_without_deployment =
             self.topology.nodes > 0 && self.workload.deployment.is_none();
         require(

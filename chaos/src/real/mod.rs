@@ -8,6 +8,8 @@
 //! - `net`, `disk`, `dependencies`: the network, disks and outside dependencies that faults act on.
 //! - `users`: runs the clients of the checks `service` and `honest-status`.
 //! - `tenants`: runs some of the simulator's workloads.
+//! - `nodes`: records what nodes with real containers run, route and mount.
+//! - `soak`: the load and the measurements of a soak run.
 //! - `inject`: injects, proves and heals each fault.
 //! - `application`: deploys the user's application, and runs the faults and probes on it.
 //! - `monitor`: polls the members' Raft status.
@@ -26,8 +28,10 @@ mod inject;
 pub mod matrix;
 mod monitor;
 mod net;
+mod nodes;
 pub(crate) mod progress;
 mod session;
+mod soak;
 mod system;
 mod target;
 mod tenants;
@@ -135,6 +139,9 @@ pub fn build_plan(args: &RealArgs) -> Result<Plan> {
     );
     plan.seed = args.seed.unwrap_or(plan.seed);
     plan.topology.runtime = args.runtime.or(plan.topology.runtime);
+    if args.plan_name() == crate::plan::soak::NAME {
+        crate::plan::soak::draw_schedule(&mut plan);
+    }
     plan.validate()?;
     Ok(plan)
 }
@@ -211,8 +218,9 @@ pub async fn execute(
          workload with real pods"
     );
     anyhow::ensure!(
-        !plan.workload.mounts,
-        "workload.mounts is only available in simulation; use `kontiki chaos sim --plan`"
+        !plan.workload.mounts || plan.has_real_containers(),
+        "workload.mounts needs real containers or the simulation; add `--runtime cri`, or use \
+         `kontiki chaos sim --plan`"
     );
     let unobservable = plan
         .schedule

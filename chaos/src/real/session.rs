@@ -22,6 +22,8 @@ use super::cluster::{LocalCluster, MissingFeatures};
 use super::inject::Injector;
 use super::monitor::{self, MemberMonitor};
 use super::net::Net;
+use super::nodes::NodeObservers;
+use super::soak::Soak;
 use super::system::run_scope::RunScope;
 use super::system::watchdog::Watchdog;
 use super::tenants::Tenants;
@@ -129,6 +131,7 @@ pub(crate) async fn run(
         observes_all: command.is_empty()
             && plan.application.is_empty()
             && !cluster.was_recovered()
+            && !plan.workload.soak
             && !plan
                 .schedule
                 .iter()
@@ -206,7 +209,8 @@ async fn run_plan(
     let pods = create_workloads(plan, &cluster, run).await?;
     let user_env = Arc::new(UserEnv::start(&cluster, config).await?);
     let mut application = None;
-    if plan.has_real_containers() {
+    // The report could not show the lanes of a soak run's thousands of pods.
+    if plan.has_real_containers() && !plan.workload.soak {
         let deploy = Application::deploy(plan, &cluster, run, Arc::clone(&user_env));
         let deployed = Box::pin(deploy).await;
         if deployed.is_err() {
@@ -214,7 +218,7 @@ async fn run_plan(
         }
         application = Some(deployed?);
     }
-    let observer = Arc::new(Observer::new(run.clone()));
+    let observer = Arc::new(Observer::new(run.clone(), plan.workload.soak));
     if cluster.was_recovered() {
         observer.start_from_current_state().await?;
     }
@@ -222,9 +226,11 @@ async fn run_plan(
         let observer = observer.clone();
         async move { observer.watch().await }
     });
+    let soak = plan.workload.soak.then(|| Soak::start(plan, &cluster, run));
+    let mut soak = soak.transpose()?;
     let users = Box::pin(Users::start(plan, &cluster, run)).await?;
-    let tenants = plan.workload.tenants.then(|| Tenants::start(&cluster, run));
-    let tenants = tenants.transpose()?;
+    let node_observers = NodeObservers::start(&plan.workload, &cluster, run)?;
+    let tenants = Tenants::start(&plan.workload, &cluster, run)?;
     let begin = run.now();
     let injector = Injector::new(
         cluster,
@@ -258,11 +264,12 @@ async fn run_plan(
         &user_env,
     ))
     .await?;
-    injector.users.finish().await?;
-    if let Some(tenants) = tenants {
-        tenants.finish().await?;
+    if let Some(soak) = &mut soak {
+        soak.finish().await?;
     }
-    let settle_period = if pods.is_some() || plan.workload.rollouts || plan.workload.tenants {
+    injector.users.finish().await?;
+    tenants.finish().await?;
+    let settle_period = if pods.is_some() || plan.workload.rollouts || plan.workload.has_tenants() {
         POD_SETTLE_PERIOD
     } else {
         SETTLE_PERIOD
@@ -276,6 +283,7 @@ async fn run_plan(
         save_diagnostics(&injector.cluster, out_dir).await;
     }
     run.env.sleep(settle_period).await;
+    node_observers.finish().await?;
     run.stop.store(true, Ordering::Relaxed);
     join_clients(clients).await?;
     progress_task.abort();

@@ -23,6 +23,9 @@ use crate::plan::fault::Dependency;
 /// Long enough to see a status that is not clean in time.
 const RECOVERY_TIMEOUT: Duration = Duration::from_nanos(CLEAN_TIMEOUT + 15_000_000_000);
 
+/// The checks report a slow recovery. A soak run goes on after it, because it has more to find.
+const SOAK_RECOVERY_TIMEOUT: Duration = Duration::from_secs(300);
+
 const STARTUP_TIMEOUT: Duration = Duration::from_secs(90);
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
 
@@ -31,6 +34,7 @@ pub(crate) struct Users {
     run: Arc<RunContext>,
     rollouts: Option<Arc<RolloutClient>>,
     statuses: Vec<Arc<StatusClient>>,
+    recovery_timeout: Duration,
     stopped: watch::Sender<bool>,
     tasks: tokio::sync::Mutex<JoinSet<Result<()>>>,
 }
@@ -61,7 +65,11 @@ impl Users {
             .await
             .context("the steady pods did not start before any fault was injected")?;
             let has_webhooks = cluster.dependencies.has(Dependency::AdmissionWebhook);
-            let client = Arc::new(RolloutClient::new(run.clone(), api, has_webhooks).await?);
+            let mut client = RolloutClient::new(run.clone(), api, has_webhooks).await?;
+            if plan.has_real_containers() {
+                client.slow_down();
+            }
+            let client = Arc::new(client);
             tasks.spawn(client.clone().run_until(stopped.subscribe()));
             rollouts = Some(client);
         }
@@ -82,6 +90,11 @@ impl Users {
             run: run.clone(),
             rollouts,
             statuses,
+            recovery_timeout: if plan.workload.soak {
+                SOAK_RECOVERY_TIMEOUT
+            } else {
+                RECOVERY_TIMEOUT
+            },
             stopped,
             tasks: tasks.into(),
         })
@@ -101,7 +114,7 @@ impl Users {
                 self.run.env.sleep(POLL_INTERVAL).await;
             }
         };
-        tokio::time::timeout(RECOVERY_TIMEOUT, recovery)
+        tokio::time::timeout(self.recovery_timeout, recovery)
             .await
             .is_ok()
     }

@@ -2,7 +2,8 @@
 //! even if many older pods are pending.
 //!
 //! A pod is checked only if, for that whole time, the servers had no fault and some node was
-//! schedulable.
+//! schedulable. With real processes, the store must also have answered its own clients promptly: on
+//! a host that needs a second for each request, a late binding says nothing about the scheduler.
 
 use serde_json::Value;
 
@@ -16,6 +17,9 @@ use crate::check::store::revision_times::RevisionTimes;
 use crate::history::{History, Nanos};
 
 const MAX_WAIT: Nanos = 2 * SECOND;
+/// The latency of the store up to which a binding fits into [`MAX_WAIT`]. It takes several requests
+/// in a row, each behind those that are already in progress.
+const MAX_STORE_LATENCY: Nanos = MAX_WAIT / 4;
 /// Minimum number of pending pods that counts as a backlog.
 const MIN_BACKLOG: usize = 20;
 
@@ -54,6 +58,10 @@ pub fn check(history: &History) -> Outcome {
         {
             continue;
         }
+        if is_host_overloaded(history, created, deadline) {
+            tally.count("pods not timed on an overloaded host");
+            continue;
+        }
         tally.count("pods behind a backlog");
         if pods
             .at(at_deadline)
@@ -73,6 +81,13 @@ pub fn check(history: &History) -> Outcome {
         }
     }
     tally.finish("K29", &["pods behind a backlog"])
+}
+
+/// Returns whether a request to the store was slow at some time from `from` to `until`. Such requests
+/// involve neither the scheduler nor the API server.
+fn is_host_overloaded(history: &History, from: Nanos, until: Nanos) -> bool {
+    let mut ops = (history.ops.iter()).filter(|op| op.call < until && from < op.ret);
+    history.header.mode == "real" && ops.any(|op| op.ret - op.call > MAX_STORE_LATENCY)
 }
 
 /// Returns whether the scheduler has to find a node for the pod.
@@ -111,7 +126,7 @@ mod tests {
 
     use super::super::tests::{node_cut, object, passed, put, ready_pod};
     use super::*;
-    use crate::history::FaultRecord;
+    use crate::history::{FaultRecord, Op, OpRequest, OpResponse};
 
     /// A small pod is created at 10 s behind `backlog` large ones, and bound at `bound_second`.
     fn history(backlog: usize, bound_second: Nanos) -> History {
@@ -132,6 +147,30 @@ mod tests {
             ended_at: Some(100 * SECOND),
             ..History::default()
         }
+    }
+
+    #[test]
+    fn pod_is_not_timed_while_the_host_delays_the_store() {
+        let passes = |mode: &str, call_second: Nanos, latency: Nanos| {
+            let mut history = history(30, 15);
+            history.header.mode = mode.into();
+            history.ops.push(Op {
+                client: 0,
+                member: 0,
+                call: call_second * SECOND,
+                ret: call_second * SECOND + latency,
+                request: OpRequest::Put {
+                    key: "k".into(),
+                    value: "v".into(),
+                },
+                response: OpResponse::Written { revision: 2 },
+            });
+            passed(check(&history))
+        };
+        assert_eq!(passes("real", 11, SECOND), None);
+        assert_eq!(passes("real", 11, SECOND / 10), Some(false));
+        assert_eq!(passes("real", 13, SECOND), Some(false));
+        assert_eq!(passes("sim", 11, SECOND), Some(false));
     }
 
     #[test]

@@ -308,8 +308,9 @@ impl LocalCluster {
         {
             missing.clock = factory.enable_clock_shim().err().map(|e| e.to_string());
         }
-        let installed =
-            !config.start_with_flags && !plan.has_real_containers() && factory.can_install();
+        let installed = !config.start_with_flags
+            && (plan.workload.soak || !plan.has_real_containers())
+            && factory.can_install();
         ensure!(
             installed || plan.topology.witnesses == 0,
             "topology.witnesses requires installed servers, which excludes --by-flags and real \
@@ -432,6 +433,7 @@ impl LocalCluster {
             flags.push("--witness".into());
         } else {
             flags.extend(self.dependencies.server_flags(index));
+            flags.extend(super::soak::server_flags(plan, &self.dependencies));
             host.use_dependencies(&self.dependencies, disk.path());
         }
         if let Some(fs) = self.dependencies.file_system(Dependency::Stderr, index) {
@@ -523,7 +525,7 @@ impl LocalCluster {
             real = Some(node);
         }
         let arguments = if self.installed {
-            flags.push("--simulate-pods".into());
+            flags.extend(real.is_none().then(|| "--simulate-pods".into()));
             self.install(&host, "agent", &flags).await?
         } else {
             let files = self.issue_certificate(

@@ -24,6 +24,8 @@ pub const CREDENTIAL_FILE: &str = "credential.pem";
 pub struct Mounts {
     /// The agent's data directory.
     pub data_dir: PathBuf,
+    /// When the history's clock was 0, in nanoseconds since the Unix epoch.
+    pub wall_origin: i64,
     /// By volume directory and file name.
     contents: BTreeMap<PathBuf, BTreeMap<String, String>>,
 }
@@ -42,37 +44,39 @@ fn entries(dir: &Path) -> BTreeMap<String, PathBuf> {
     .collect()
 }
 
-/// Returns when a JWT expires, or `None` if the token is not a JWT.
-fn expiry(token: &str) -> Option<Nanos> {
+/// Returns when a JWT expires, in seconds since the Unix epoch, or `None` if the token is not a JWT.
+fn expiry(token: &str) -> Option<i64> {
     let claims: Value =
         serde_json::from_slice(&URL_SAFE_NO_PAD.decode(token.split('.').nth(1)?).ok()?).ok()?;
-    Some(rt::wall_to_sim_time(
-        claims["exp"].as_i64()?.checked_mul(1_000_000_000)?,
-    ))
+    claims["exp"].as_i64()
 }
 
 /// Returns when the certificate of a credential bundle expires, or `None` if the bundle is not a
 /// private key and a certificate for that key.
-fn certificate_expiry(bundle: &str) -> Option<Nanos> {
+fn certificate_expiry(bundle: &str) -> Option<i64> {
     let blocks = pem::parse_many(bundle).ok()?;
     let key = rcgen::KeyPair::try_from(blocks.first()?.contents()).ok()?;
     let (_, leaf) = x509_parser::parse_x509_certificate(blocks.get(1)?.contents()).ok()?;
     let seconds = leaf.validity().not_after.timestamp();
-    (leaf.public_key().subject_public_key.data == key.public_key_raw())
-        .then_some(rt::wall_to_sim_time(seconds.checked_mul(1_000_000_000)?))
+    (leaf.public_key().subject_public_key.data == key.public_key_raw()).then_some(seconds)
 }
 
 impl Mounts {
     /// Creates an observer for a data directory, with no files seen yet.
-    pub const fn new(data_dir: PathBuf) -> Self {
+    pub fn new(data_dir: PathBuf) -> Self {
         Self {
             data_dir,
+            wall_origin: rt::sim_to_wall_time(0),
             contents: BTreeMap::new(),
         }
     }
 
     /// The files that have appeared, changed or disappeared from their volume since the last call.
     pub fn changes(&mut self) -> Vec<NodeActivity> {
+        let run_time = |seconds: Option<i64>| {
+            let wall = seconds.unwrap_or(0).saturating_mul(1_000_000_000);
+            Nanos::try_from(wall.saturating_sub(self.wall_origin)).unwrap_or(0)
+        };
         let mut activities = Vec::new();
         for (uid, pod_dir) in entries(&self.data_dir.join("pods")) {
             for (volume, volume_dir) in entries(&pod_dir.join("volumes"))
@@ -95,11 +99,11 @@ impl Mounts {
                         // An unreadable token or certificate counts as expired.
                         TOKEN_FILE => NodeActivity::Token {
                             uid: uid.clone(),
-                            expires: expiry(&content).unwrap_or(0),
+                            expires: run_time(expiry(&content)),
                         },
                         CREDENTIAL_FILE => NodeActivity::Certificate {
                             uid: uid.clone(),
-                            expires: certificate_expiry(&content).unwrap_or(0),
+                            expires: run_time(certificate_expiry(&content)),
                         },
                         _ => NodeActivity::File {
                             uid: uid.clone(),

@@ -250,6 +250,7 @@ impl Machine {
         let Some(recorder) = self.rogue_recorder.clone() else {
             return;
         };
+        let trace = Arc::clone(net.trace());
         let rogue = Rogue {
             node: self.name.clone(),
             other_node: node_names(knobs.nodes)
@@ -264,7 +265,7 @@ impl Machine {
             servers: transport::build_channels(api).expect("the simulation has servers"),
             rng: RngStream::new(self.seed, "rogue", self.incarnations),
             recorder,
-            trace: Arc::clone(net.trace()),
+            now: Box::new(move || trace.now()),
         };
         process.spawn(rogue.run());
     }

@@ -5,7 +5,6 @@
 //! server. It runs in the agent's process, so it is partitioned, frozen and killed with the agent
 //! and never makes a lost node look alive.
 
-use std::sync::Arc;
 use std::time::Duration;
 
 use futures::{StreamExt as _, stream};
@@ -23,9 +22,8 @@ use kontiki_proto::node::{
 use serde_json::{Value, json};
 
 use crate::check::kube::uid;
-use crate::history::{NodeActivity, NodeRecord, Record, Recorder};
+use crate::history::{Nanos, NodeActivity, NodeRecord, Record, Recorder};
 use crate::sim::runtime::rng::RngStream;
-use crate::sim::runtime::trace::Trace;
 use crate::sim::schedule::workload::Workload;
 
 /// Time for the agent to register its node and for the tenant to create the objects.
@@ -50,8 +48,8 @@ pub struct Rogue {
     pub servers: Vec<(String, Channel)>,
     pub rng: RngStream,
     pub recorder: Recorder,
-    /// Provides the simulated time.
-    pub trace: Arc<Trace>,
+    /// Returns the time on the history's clock.
+    pub now: Box<dyn Fn() -> Nanos + Send + Sync>,
 }
 
 /// Returns the key of the pod and of the ConfigMap of [`Workload::Rogue`]. Neither is related to
@@ -87,7 +85,7 @@ impl Rogue {
 
     fn record_activity(&self, activity: NodeActivity) {
         self.recorder.record(Record::Node(NodeRecord {
-            at: self.trace.now(),
+            at: (self.now)(),
             node: self.node.clone(),
             activity,
         }));

@@ -290,6 +290,8 @@ fn reject_real_only_features(plan: &Plan) -> Result<(), PlanError> {
         None if plan.workload.rollouts => "workload.rollouts".into(),
         None if plan.workload.status => "workload.status".into(),
         None if plan.workload.tenants => "workload.tenants".into(),
+        None if plan.workload.devices => "workload.devices".into(),
+        None if plan.workload.services => "workload.services".into(),
         None => return Ok(()),
     };
     let reason = "this needs real processes; use `kontiki chaos real`";
@@ -484,7 +486,7 @@ mod tests {
                     converted += 1;
                 }
                 Err(error) => assert!(
-                    ["schedule[", "workload."]
+                    ["schedule[", "workload.", "topology.runtime"]
                         .iter()
                         .any(|field| error.to_string().starts_with(field)),
                     "{name}: {error}"

@@ -5,6 +5,7 @@ use std::net::IpAddr;
 use std::path::{Path, PathBuf};
 
 use super::exec::TestbedError;
+use super::mount_points::KUBELET_DIR;
 use super::plan::{NodePlan, Plan};
 use super::{cgroup, node};
 
@@ -44,6 +45,18 @@ impl StandaloneNode {
     /// Returns the directory in which the node's agent provisions volumes.
     pub fn volumes_dir(&self) -> PathBuf {
         kontiki_node::volumes::local_volumes_dir(&self.0.dir)
+    }
+
+    pub fn cri_socket(&self) -> &Path {
+        &self.0.cri_socket
+    }
+
+    /// Returns a path to the kubelet's directory with the node's own mounts, such as the volumes of
+    /// Secrets. It is valid until the node is powered off.
+    pub fn kubelet_dir(&self) -> Result<PathBuf> {
+        let pid = node::holder_pid(&self.0)
+            .ok_or_else(|| TestbedError::NotRunning(self.0.name.clone()))?;
+        Ok(format!("/proc/{pid}/root{KUBELET_DIR}").into())
     }
 
     /// Returns the flags with which an agent runs pods on this node.

@@ -245,6 +245,12 @@ impl InodeTable {
 
     /// Removes the inodes that no directory entry refers to. Only valid while no file is open.
     fn remove_unreachable(&mut self) {
+        let reached = self.reachable();
+        self.nodes.retain(|ino, _| reached.contains(ino));
+    }
+
+    /// Returns the inodes that have a path.
+    pub(super) fn reachable(&self) -> std::collections::BTreeSet<u64> {
         let mut reached = std::collections::BTreeSet::from([ROOT_INODE]);
         let mut pending = vec![ROOT_INODE];
         while let Some(dir) = pending.pop() {
@@ -254,7 +260,7 @@ impl InodeTable {
                 }
             }
         }
-        self.nodes.retain(|ino, _| reached.contains(ino));
+        reached
     }
 }
 

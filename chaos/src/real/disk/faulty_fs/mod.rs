@@ -8,6 +8,7 @@
 //! be slow, or stall. The harness enables each fault separately, and a counter records how often
 //! the fault was triggered.
 
+mod deleted;
 mod fuse;
 mod inodes;
 
