@@ -433,7 +433,7 @@ impl LocalCluster {
             flags.push("--witness".into());
         } else {
             flags.extend(self.dependencies.server_flags(index));
-            flags.extend(super::soak::server_flags(plan, &self.dependencies));
+            flags.extend(self.dependencies.soak_flags(plan));
             host.use_dependencies(&self.dependencies, disk.path());
         }
         if let Some(fs) = self.dependencies.file_system(Dependency::Stderr, index) {

@@ -5,6 +5,8 @@ use std::net::IpAddr;
 use std::path::Path;
 use std::sync::Arc;
 
+use hickory_server::proto::op::{Message, ResponseCode};
+use hickory_server::proto::rr::{RData, Record, RecordType};
 use tokio::net::UdpSocket;
 use tokio::task::JoinSet;
 
@@ -19,13 +21,8 @@ const MAX_QUERY_BYTES: usize = 512;
 /// Further queries are dropped while this many slow responses are waiting.
 const MAX_PENDING_RESPONSES: usize = 1_024;
 
-const HEADER_BYTES: usize = 12;
-const TYPE_A_CLASS_IN: [u8; 4] = [0, 1, 0, 1];
-/// The flags QR, RD and RA, with the response code 0.
-const FLAGS_NO_ERROR: [u8; 2] = [0x81, 0x80];
-const FLAGS_REFUSED: [u8; 2] = [0x81, 0x85];
-/// An A record up to its address: a pointer to the question's name, type, class, TTL 0 and length.
-const A_RECORD_START: [u8; 12] = [0xc0, 12, 0, 1, 0, 1, 0, 0, 0, 0, 0, 4];
+/// The position of the number of answers in a header (RFC 1035, section 4.1.1).
+const ANSWER_COUNT_BYTE: usize = 7;
 
 /// Runs a command in a new mount namespace with the resolver files in `$dir`. The namespace first
 /// drops its copies of the mounts in `$runs` that the server does not need, because a copy would
@@ -82,21 +79,24 @@ pub(super) async fn serve(socket: UdpSocket, fail_call: impl Fn(IpAddr) -> Optio
 
 /// Returns `None` if the query is malformed, or must not be answered.
 fn response_to(query: &[u8], how: Option<Failure>) -> Option<Vec<u8>> {
-    let (header, rest) = query.split_at_checked(HEADER_BYTES)?;
-    let name_bytes = rest.iter().position(|byte| *byte == 0)? + 1;
-    let question = rest.get(..name_bytes + TYPE_A_CLASS_IN.len())?;
-    let (flags, answer) = match how {
+    let mut response = Message::from_vec(query).ok()?.into_response();
+    response.metadata.recursion_available = true;
+    let question = response.queries.first()?.clone();
+    match how {
         Some(Failure::Hang) => return None,
-        Some(Failure::Refuse) => (FLAGS_REFUSED, Vec::new()),
+        Some(Failure::Refuse) => response.metadata.response_code = ResponseCode::Refused,
         // The header and the question stay valid, or the client would only ignore the response.
-        Some(Failure::Nonsense) => (FLAGS_NO_ERROR, WEB_PAGE.into()),
-        _ if question.ends_with(&TYPE_A_CLASS_IN) => {
-            let record = [&A_RECORD_START[..], &CLIENTS_IP.octets()].concat();
-            (FLAGS_NO_ERROR, record)
+        Some(Failure::Nonsense) => {
+            response.edns = None;
+            let mut bytes = response.to_vec().ok()?;
+            bytes[ANSWER_COUNT_BYTE] = 1;
+            return Some([&bytes, WEB_PAGE.as_bytes()].concat());
         }
-        _ => (FLAGS_NO_ERROR, Vec::new()),
-    };
-    let id = &header[..2];
-    let record_counts = [0, 1, 0, u8::from(!answer.is_empty()), 0, 0, 0, 0];
-    Some([id, &flags, &record_counts, question, &answer].concat())
+        _ if question.query_type() == RecordType::A => {
+            let address = RData::A(CLIENTS_IP.into());
+            response.add_answer(Record::from_rdata(question.name().clone(), 0, address));
+        }
+        _ => {}
+    }
+    response.to_vec().ok()
 }

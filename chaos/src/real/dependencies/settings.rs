@@ -7,6 +7,7 @@ use serde_json::{Value, json};
 use super::bucket::BUCKET_NAME;
 use super::{Dependencies, dns};
 use crate::kubeconfig;
+use crate::plan::Plan;
 use crate::plan::fault::{Dependency, Setting};
 use crate::real::system::supervisor::flag;
 
@@ -90,6 +91,27 @@ impl Dependencies {
         }
         if let Some(mock) = self.mocks.get(&Dependency::AutoscalerProvider) {
             flags.push(flag("node-provider", &mock.url));
+        }
+        flags
+    }
+
+    /// Returns the flags that bound what the servers of a soak run retain.
+    pub(crate) fn soak_flags(&self, plan: &Plan) -> Vec<String> {
+        if !plan.workload.soak {
+            return Vec::new();
+        }
+        let retention = format!("{}s", plan.soak_retention().as_secs());
+        let mut flags = vec![
+            flag("certificate-lifetime", "5m"),
+            flag("history-retention", &retention),
+            flag("backup-every", &retention),
+            flag("backup-keep", 2),
+            // The caches are shares of the budget. Those of a large machine would fill for days.
+            flag("memory", "512Mi"),
+        ];
+        if self.has(Dependency::AuditLog) {
+            // The log is in the harness's memory.
+            flags.extend([flag("audit-log-maxsize", 2), flag("audit-log-maxbackup", 1)]);
         }
         flags
     }

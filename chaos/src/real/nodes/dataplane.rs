@@ -69,7 +69,7 @@ async fn list_services(api: &Client, addresses: &mut BTreeMap<ObjectKey, String>
 fn read_tables(services: &BTreeMap<ObjectKey, String>, routes: &Routes) -> Tables {
     let row = |(key, address): (&ObjectKey, &String)| {
         let endpoints = routes.get(address).cloned().unwrap_or_default();
-        let name = format!("{}.{}.svc.cluster.local", key.name, key.namespace);
+        let name = format!("{}.{}.svc.cluster.local.", key.name, key.namespace);
         // For a client, a server that does not answer resolves nothing.
         let addresses = dns::resolve(&name).unwrap_or_default();
         (key.clone(), [endpoints, addresses])

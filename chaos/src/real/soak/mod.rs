@@ -16,33 +16,9 @@ use anyhow::{Context as _, Result, bail};
 use tokio::task::JoinSet;
 
 use super::cluster::LocalCluster;
-use super::dependencies::Dependencies;
-use super::system::supervisor::flag;
 use crate::load::kv::RunContext;
 use crate::load::rest::ClusterClient;
 use crate::plan::Plan;
-use crate::plan::fault::Dependency;
-
-/// Returns the additional flags of the plan's servers.
-pub(super) fn server_flags(plan: &Plan, dependencies: &Dependencies) -> Vec<String> {
-    if !plan.workload.soak {
-        return Vec::new();
-    }
-    let retention = format!("{}s", plan.soak_retention().as_secs());
-    let mut flags = vec![
-        flag("certificate-lifetime", "5m"),
-        flag("history-retention", &retention),
-        flag("backup-every", &retention),
-        flag("backup-keep", 2),
-        // The caches are shares of the budget. Those of a large machine would fill for days.
-        flag("memory", "512Mi"),
-    ];
-    if dependencies.has(Dependency::AuditLog) {
-        // The log is in the harness's memory.
-        flags.extend([flag("audit-log-maxsize", 2), flag("audit-log-maxbackup", 1)]);
-    }
-    flags
-}
 
 /// The tasks of a soak run. They stop when this is dropped.
 pub(super) struct Soak {
