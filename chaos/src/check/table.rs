@@ -319,6 +319,12 @@ pub const CHECKS: &[Check] = &[
         evaluator: Evaluator::History(users::honest_status::check),
     },
     Check {
+        name: users::stable_leader::NAME,
+        predicate: "in a run that keeps creating Deployments, neither load, nor a sick follower, \
+                    nor a fault that all servers share causes an election",
+        evaluator: Evaluator::History(users::stable_leader::check),
+    },
+    Check {
         name: growth::NAME,
         predicate: "in the second half of a soak run, the memory, file descriptors, threads and \
                     disk use of no server or node still grow, and neither does the backup location",

@@ -105,6 +105,11 @@ const SCENARIOS: &[(&str, &str)] = &[
          descriptors, threads and disk use must stop growing (real processes only)",
     ),
     (
+        "full-load",
+        "write as fast as the servers accept for 30 minutes; there must be no election (real \
+         processes only)",
+    ),
+    (
         "families",
         "one fault of each category: process, network, power, clock, load and node",
     ),
@@ -200,6 +205,7 @@ pub fn plan(name: &str) -> Option<Plan> {
         "devices" => tenants::configure_devices(&mut plan),
         "dataplane" => tenants::configure_dataplane(&mut plan),
         soak::NAME => return Some(soak::plan(&plan.about)),
+        "full-load" => configure_full_load(&mut plan),
         "black-friday" => configure_black_friday(&mut plan),
         "years" => configure_years(&mut plan),
         "long-running" => configure_long_running(&mut plan),
@@ -322,6 +328,20 @@ fn configure_blocked_ports(plan: &mut Plan) {
     plan.topology.nodes = 3;
     plan.workload.kv.clients = 3;
     plan.workload.kv.rate = 20;
+}
+
+fn configure_full_load(plan: &mut Plan) {
+    let overload = Fault::Overload {
+        clients: 128,
+        bytes: 256,
+    };
+    let mut entry = periodic_entry(overload, Target::Cluster, 60, DurationRange::secs(59));
+    entry.when.first = Some(HumanDuration::secs(1));
+    plan.schedule = vec![entry];
+    plan.duration = HumanDuration::secs(30 * 60);
+    plan.workload = matrix::plan("", Vec::new()).workload;
+    let checks = ["stable-leader", "linearizable", "panic", "converge"];
+    plan.expect.checks = checks.map(str::to_owned).into();
 }
 
 fn configure_black_friday(plan: &mut Plan) {

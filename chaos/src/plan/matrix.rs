@@ -5,8 +5,8 @@ use std::time::Duration;
 
 use super::fault::{Bug, Dependency, Direction, Failure, Fault, Port, Setting};
 use super::{
-    Coverage, DurationRange, Entry, Expect, HumanDuration, KvLoad, Plan, Target, Topology, When,
-    Workload,
+    Budget, Coverage, DurationRange, Entry, Expect, HumanDuration, KvLoad, Mode, Plan, Target,
+    Topology, When, Workload,
 };
 
 /// The 15 s within which status must name a fault, and the time to see that it keeps doing so.
@@ -17,6 +17,14 @@ const HANG_DURATION_SECS: u64 = 40;
 
 /// Maximum time for one cell, including its preparation, repair and recovery.
 const MAX_CELL_DURATION: Duration = Duration::from_secs(300);
+
+/// The faults that also hit all servers at once, where they must cause no election.
+const SHARED_FAULTS: [&str; 4] = [
+    "port-block-api-in",
+    "port-block-api-out",
+    "disk-nearly-full",
+    "clock-minutes-ahead",
+];
 
 const MINUTE_MS: i64 = 60_000;
 const DAY_MS: i64 = 24 * 60 * MINUTE_MS;
@@ -31,6 +39,9 @@ pub fn cells() -> Vec<Entry> {
             .filter(|(_, fault)| target != Target::Witness || !fault.needs_api_server());
         cells.extend(faults.map(|(name, fault)| cell(target, &name, fault)));
     }
+    let shared = server_faults().into_iter();
+    let shared = shared.filter(|(name, _)| SHARED_FAULTS.contains(&name.as_str()));
+    cells.extend(shared.map(|(name, fault)| cell(Target::AllServers, &name, fault)));
     for fault in [Bug::Panic, Bug::Loop].map(|how| Fault::ReconcileBug { how }) {
         cells.push(cell(Target::AllServers, &default_name(&fault), fault));
     }
@@ -60,6 +71,8 @@ pub enum ClusterKind {
     WithBucket,
     WithDns,
     Recovered,
+    /// All servers get sick, which the budget of faults must allow.
+    BeyondModel,
 }
 
 /// Cells of the same kind can share a cluster.
@@ -69,6 +82,11 @@ pub fn cluster_kind(cell: &Entry) -> ClusterKind {
         Some(Dependency::Dns) => ClusterKind::WithDns,
         _ if cell.fault == (Fault::LostServersReturn {}) => ClusterKind::Recovered,
         _ if cell.target == Target::Witness => ClusterKind::WithWitness,
+        None if cell.target == Target::AllServers
+            && !matches!(cell.fault, Fault::ReconcileBug { .. }) =>
+        {
+            ClusterKind::BeyondModel
+        }
         _ => ClusterKind::Plain,
     }
 }
@@ -150,6 +168,10 @@ pub fn plan(name: &str, cells: Vec<Entry>) -> Plan {
     if needs(ClusterKind::Recovered) {
         topology.servers = 1;
     }
+    let mut budget = Budget::default();
+    if needs(ClusterKind::BeyondModel) {
+        budget.mode = Mode::BeyondModel;
+    }
     Plan {
         name: name.to_owned(),
         about: "cells of `kontiki chaos matrix`".into(),
@@ -167,7 +189,7 @@ pub fn plan(name: &str, cells: Vec<Entry>) -> Plan {
         },
         schedule: cells,
         duration: HumanDuration(MAX_CELL_DURATION * count),
-        budget: Default::default(),
+        budget,
         expect: Expect {
             coverage: Coverage {
                 writes: 10,

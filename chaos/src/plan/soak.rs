@@ -14,12 +14,13 @@ const DEFAULT_DURATION: HumanDuration = HumanDuration::secs(2 * 3_600);
 const LONG_CELL: Duration = Duration::from_secs(50);
 
 /// The other checks need all changes of the store, which would not fit in memory.
-const CHECKS: [&str; 9] = [
+const CHECKS: [&str; 10] = [
     "linearizable",
     "equal-hashes",
     "raft",
     "service",
     "honest-status",
+    "stable-leader",
     "no-growth",
     "panic",
     "invariant",

@@ -3,7 +3,7 @@
 //!
 //! It uses a single build: the whole workspace with debug assertions. `cargo verify release` also
 //! builds the optimized binary, checks that a seed produces the same run in both
-//! builds, simulates hundreds of clusters, and runs `kontiki chaos matrix`.
+//! builds, simulates hundreds of clusters, and runs `kontiki chaos matrix` and the soak plan.
 //!
 //! No step builds a single package. Cargo recompiles a crate for each feature set, and a package on
 //! its own resolves different features than the whole workspace.
@@ -141,8 +141,31 @@ const RELEASE_STEPS: &[(&str, Step)] = &[
         Step::ReleaseBuild(&["chaos", "real", "--plan", "tenants"]),
     ),
     (
+        "devices",
+        Step::ReleaseBuild(&["chaos", "real", "--plan", "devices"]),
+    ),
+    (
+        "data plane",
+        Step::ReleaseBuild(&["chaos", "real", "--plan", "dataplane"]),
+    ),
+    (
+        "full load",
+        Step::ReleaseBuild(&["chaos", "real", "--plan", "full-load"]),
+    ),
+    (
         "sick servers",
         Step::ReleaseBuild(&["chaos", "matrix", "--out", "target/chaos-matrix"]),
+    ),
+    (
+        "soak",
+        Step::ReleaseBuild(&[
+            "chaos",
+            "real",
+            "--plan",
+            "soak",
+            "--out",
+            "target/chaos-soak",
+        ]),
     ),
 ];
 

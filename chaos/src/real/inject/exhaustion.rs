@@ -165,12 +165,12 @@ impl Injector {
 
     pub(super) async fn fill_disk(
         &self,
-        targets: &FaultTargets,
+        server: usize,
         free_mib: u32,
         duration: Duration,
         id: u32,
     ) -> Proof {
-        let disk = &self.cluster.servers[targets.single_server()?].disk;
+        let disk = &self.cluster.servers[server].disk;
         // Filling a plain directory would fill the disk of this machine.
         if !matches!(disk, Disk::Ext4 { .. }) {
             let reason = "the server's disk is not an ext4 image (set topology.disk: ext4)";

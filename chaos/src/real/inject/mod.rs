@@ -143,6 +143,18 @@ impl FaultTargets {
     }
 }
 
+/// Injects a fault into all of its servers at once. Each is repaired even if another has no proof.
+async fn on_each_server<F: Future<Output = Proof>>(
+    targets: &FaultTargets,
+    inject: impl Fn(usize) -> F,
+) -> Proof {
+    let proofs = futures::future::join_all(targets.servers.iter().copied().map(inject)).await;
+    Ok(proofs
+        .into_iter()
+        .collect::<Result<Vec<_>, _>>()?
+        .join("; "))
+}
+
 impl Injector {
     /// # Errors
     /// Fails if the address of a server is invalid.
@@ -550,8 +562,9 @@ impl Injector {
             Fault::RotateCa {} => self.rotate_ca().await,
             Fault::ClocksAhead { days } => self.clocks_ahead(*days).await,
             Fault::PortBlock { port, direction } => {
-                self.block_port(targets, (*port, *direction), fault_duration, id)
-                    .await
+                let block =
+                    |server| self.block_port(server, (*port, *direction), fault_duration, id);
+                on_each_server(targets, block).await
             }
             Fault::Hang {} => self.hang(targets, fault_duration, id).await,
             Fault::FdExhaustion {} => self.exhaust_descriptors(targets, fault_duration, id).await,
@@ -560,7 +573,8 @@ impl Injector {
                     .await
             }
             Fault::DiskFill { free_mib } => {
-                self.fill_disk(targets, *free_mib, fault_duration, id).await
+                let fill = |server| self.fill_disk(server, *free_mib, fault_duration, id);
+                on_each_server(targets, fill).await
             }
             Fault::OtherSettings { setting } => {
                 self.other_settings(targets, *setting, fault_duration, id)

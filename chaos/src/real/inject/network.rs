@@ -190,13 +190,12 @@ impl Injector {
 
     pub(super) async fn block_port(
         &self,
-        targets: &FaultTargets,
+        target: usize,
         (port, direction): (Port, Direction),
         duration: Duration,
         id: u32,
     ) -> Proof {
         let net = self.net()?;
-        let target = targets.single_server()?;
         let servers = &self.cluster.servers;
         let other = usize::from(target == 0);
         if other == servers.len() {
