@@ -123,9 +123,11 @@ fn webhook_that_does_not_answer_delays_only_the_pods_that_it_matches() {
     let url = format!("https://{}", never_accepts.local_addr().unwrap());
     register_webhook(&cluster, &url, "Ignore");
     register_webhook(&cluster, &url, "Fail");
-    for n in 0..20 {
-        kubectl(&format!("-n fail create deployment d{n} --image=web"));
-    }
+    let template = kubectl("-n fail create deployment NAME --image=web --dry-run=client -o json");
+    let deployments = (0..200).map(|n| template.replace("NAME", &format!("d{n}")));
+    let file = cluster.file("deployments.json");
+    std::fs::write(&file, String::from_iter(deployments)).unwrap();
+    kubectl(&format!("create -f {}", file.display()));
     kubectl("-n ignore create deployment web --image=web");
     kubectl("create deployment web --image=web");
     kubectl("rollout status deployment web --timeout=9s");
