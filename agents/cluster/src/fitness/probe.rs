@@ -50,7 +50,19 @@ impl Prober<'_> {
             let mut peers = self.reports.recent(&raft);
             peers.retain(|peer| peer.id != raft.id);
             let round = peers.iter().map(|peer| self.probe(&raft, peer));
-            results.send_replace(join_all(round).await);
+            let mut probes = join_all(round).await;
+            // Confirming a failure takes seconds, in which the same fault may have reached the other
+            // members. An outdated success would make one of them look fitter.
+            if has_new_failure(&probes, &results.borrow()) {
+                let mut repeats = Vec::new();
+                for (probe, peer) in probes.iter_mut().zip(&peers) {
+                    if !has_failed(probe) {
+                        repeats.push(async { *probe = self.probe(&raft, peer).await });
+                    }
+                }
+                join_all(repeats).await;
+            }
+            results.send_replace(probes);
             sleep(PROBE_INTERVAL).await;
         }
     }
@@ -78,6 +90,19 @@ impl Prober<'_> {
             peer_error,
         }
     }
+}
+
+fn has_failed(probe: &Probe) -> bool {
+    let mut errors = probe.api_error.iter().chain(&probe.peer_error);
+    errors.any(|error| !error.is_empty())
+}
+
+fn has_new_failure(probes: &[Probe], previous: &[Probe]) -> bool {
+    let mut failures = probes.iter().filter(|probe| has_failed(probe));
+    failures.any(|probe| {
+        let is_known = |old: &Probe| old.member_id == probe.member_id && has_failed(old);
+        !previous.iter().any(is_known)
+    })
 }
 
 /// Probes the port of `url`, and returns why that failed, or an empty string.
