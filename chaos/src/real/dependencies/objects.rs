@@ -77,7 +77,14 @@ impl Dependencies {
                 Request::create(format!("{pods}?dryRun=All"), &pod)
             }
             Dependency::ConversionWebhook => {
-                Request::get(format!("/apis/{CONVERTED_GROUP}/v2/widgets/widget"))
+                // A read would be answered from the cache of converted objects.
+                let version = format!("{CONVERTED_GROUP}/v2");
+                let widget = json!({
+                    "apiVersion": version,
+                    "kind": "Widget",
+                    "metadata": {"name": "dry-run"},
+                });
+                Request::create(format!("/apis/{version}/widgets?dryRun=All"), &widget)
             }
             Dependency::AggregatedApi => Request::get(format!("/apis/{AGGREGATED_GROUP}/v1")),
             Dependency::Oidc => review_of_unknown_key(&self.mocks.get(&which)?.url),
