@@ -92,6 +92,8 @@ impl Cluster {
             "metadata": { "name": "d" },
             "spec": { "finalizers": ["kubernetes"] },
         }));
+        // A new node would get time for its first heartbeat.
+        let now = std::mem::replace(&mut c.now, WallMs(1_600_000_000_000));
         for name in ["n0", "n1", "n2"] {
             c.apply(json!({
                 "apiVersion": "v1",
@@ -103,6 +105,7 @@ impl Cluster {
             node["status"] = json!({ "conditions": [{ "type": "Ready", "status": "True" }] });
             c.write_object(Kind::Node, node, "status");
         }
+        c.now = now;
         c
     }
 

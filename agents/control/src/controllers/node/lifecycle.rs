@@ -100,7 +100,8 @@ fn is_unresponsive(state: &ClusterState, node: &Node) -> bool {
         let age_ms = state.last_tick.0.abs_diff(meta::millis(created));
         u128::from(age_ms) <= grace.as_millis()
     };
-    if never_reported
+    // A node reports its status before its first heartbeat reaches the leader.
+    if liveness.heartbeat_age_ms.is_none()
         && node
             .metadata
             .creation_timestamp
@@ -538,6 +539,22 @@ mod tests {
         for (now, expected) in [(1_000, false), (600_000, true)] {
             state.tick(WallMs(now), [("n".to_owned(), silent)].into());
             assert_eq!(has_newly_unresponsive_node(&state), expected);
+        }
+    }
+
+    #[test]
+    fn node_that_has_just_registered_has_time_for_its_first_heartbeat() {
+        let mut state = state_with_node(&json!({}));
+        let mut node = Node::clone(state.node("n").unwrap());
+        let status = json!({"conditions": [{"type": "Ready", "status": "False"}]});
+        node.status = serde_json::from_value(status).unwrap();
+        let silent = NodeLiveness {
+            heartbeat_age_ms: None,
+            since_leader_ms: 3_600_000,
+        };
+        for (now, expected) in [(1_000, false), (30_000, true)] {
+            state.tick(WallMs(now), [("n".to_owned(), silent)].into());
+            assert_eq!(is_unresponsive(&state, &node), expected);
         }
     }
 
