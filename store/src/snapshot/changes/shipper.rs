@@ -499,7 +499,8 @@ impl Shipper {
         Ok(())
     }
 
-    async fn has_space(&self) -> Result<bool, SnapshotError> {
+    /// Returns whether the location's disk has more free space than its reserve.
+    pub(crate) async fn has_space(&self) -> Result<bool, SnapshotError> {
         let SnapshotLocation::Local(dir) = &self.catalog.dir else {
             return Ok(true);
         };

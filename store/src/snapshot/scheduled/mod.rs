@@ -73,6 +73,7 @@ struct State {
     newest: Option<Newest>,
     verified: Option<i64>,
     ping_failure: Option<Failure>,
+    space_failure: Option<Failure>,
     snapshot_failure: Option<Failure>,
     verify_failure: Option<Failure>,
     last_failure: Option<(i64, String)>,
@@ -114,7 +115,8 @@ impl Backups {
         let failure = state.ping_failure.clone();
         let failure = failure
             .or_else(|| state.snapshot_failure.clone())
-            .or(ship_failure);
+            .or(ship_failure)
+            .or_else(|| state.space_failure.clone());
         let failure = failure.or_else(|| state.verify_failure.clone());
         if let Some(failure) = &failure {
             state.last_failure = Some((env.now_wall().0 / 1_000, failure.cause.clone()));
@@ -210,9 +212,23 @@ impl Backups {
                 outcome = ping().await;
             }
             let failure = |error| Failure::new(FailureKind::Unavailable, error);
+            let is_available = outcome.is_ok();
             self.record(|state| &mut state.ping_failure, outcome.err().map(failure));
+            if is_available {
+                self.check_space().await;
+            }
             env.sleep(PING_INTERVAL).await;
         }
+    }
+
+    /// Notices a full location also while another member ships the changes.
+    async fn check_space(&self) {
+        let Some(shipper) = &self.shipper else { return };
+        // If this fails, the next ping reports why.
+        let has_space = within(&*self.store.env, PING_TIMEOUT, shipper.has_space()).await;
+        let failure = matches!(has_space, Ok(false))
+            .then(|| Failure::new(FailureKind::Saving, "the disk has too little free space"));
+        self.record(|state| &mut state.space_failure, failure);
     }
 
     async fn verify_backups(&self) {

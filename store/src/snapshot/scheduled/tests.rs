@@ -409,3 +409,18 @@ async fn moment_without_a_quorum_is_not_a_backup_problem() {
         () = three_attempts => assert_eq!(backups.status().failure, None),
     }
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn full_location_is_reported_by_a_member_that_writes_nothing() {
+    let dir = tempfile::tempdir().unwrap();
+    let member = test_member();
+    let options = BackupOptions {
+        ships_changes: true,
+        usable_bytes: |_| Ok(-1),
+        ..options(HOUR, 1)
+    };
+    let location = SnapshotLocation::Local(dir.path().into());
+    let backups = Backups::new(member.service.clone(), location, options);
+    backups.check_space().await;
+    assert_eq!(backups.status().failure.unwrap().kind, FailureKind::Saving);
+}
