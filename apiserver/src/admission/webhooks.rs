@@ -140,12 +140,15 @@ impl AdmissionDispatcher<'_> {
                 hook.name
             )));
         }
-        let response = self.send_review(hook, request).await;
-        if let Ok(endpoint) = &hook.client_config {
-            let name = admission_webhook_name(&hook.name, endpoint);
-            let health = &self.chain.egress.webhook_health;
-            health.record_call(name, &response, self.chain.env.now_mono());
-        }
+        let call = std::pin::pin!(self.send_review(hook, request));
+        let response = match &hook.client_config {
+            Ok(endpoint) => {
+                let name = admission_webhook_name(&hook.name, endpoint);
+                let health = &self.chain.egress.webhook_health;
+                health.observe(name, &*self.chain.env, call).await
+            }
+            Err(_) => call.await,
+        };
         match response {
             Ok(response) => {
                 self.options.warnings.add(&response.warnings);

@@ -2,15 +2,19 @@
 
 use std::collections::BTreeMap;
 use std::fmt::Display;
+use std::pin::Pin;
 use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
-use kontiki_base::env::MonoTime;
+use kontiki_base::env::{Env, MonoTime};
 use kontiki_base::problem::Problem;
 use kontiki_registry::dynamic_admission::client_config::ClientConfig;
 use kontiki_registry::resource_type::ResourceType;
 
 use super::error::ConnectionError;
+
+/// The default timeout of an admission webhook. Status does not wait for a longer one.
+const OVERDUE_AFTER: Duration = Duration::from_secs(10);
 
 /// How long a failed call is reported if no other call follows. Only a client's request can show
 /// that the webhook answers again.
@@ -43,13 +47,30 @@ impl WebhookHealth {
         self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Records the outcome of a call. A denial is a successful call.
-    pub(crate) fn record_call<T>(
+    /// Waits for a call, and records its outcome. It counts as failed while it is overdue.
+    pub(crate) async fn observe<T, E: Display>(
         &self,
         name: String,
-        call: &Result<T, impl Display>,
-        now: MonoTime,
-    ) {
+        env: &dyn Env,
+        mut call: Pin<&mut impl Future<Output = Result<T, E>>>,
+    ) -> Result<T, E> {
+        loop {
+            tokio::select! {
+                biased;
+                outcome = &mut call => {
+                    self.record_call(name, &outcome, env.now_mono());
+                    return outcome;
+                }
+                () = env.sleep(OVERDUE_AFTER) => {
+                    let overdue = Err::<(), _>(format!("no response within {OVERDUE_AFTER:?}"));
+                    self.record_call(name.clone(), &overdue, env.now_mono());
+                }
+            }
+        }
+    }
+
+    /// A denial is a successful call.
+    fn record_call<T>(&self, name: String, call: &Result<T, impl Display>, now: MonoTime) {
         let failed_calls = &mut self.lock().failed_calls;
         match call {
             Ok(_) => failed_calls.remove(&name),

@@ -116,10 +116,11 @@ impl Converter {
             conversion::parse_response(review_version, &uid, api_version, objects, body)
                 .map_err(ConversionError::invalid)
         };
-        let converted: std::result::Result<_, ConversionError> = Box::pin(call).await;
+        let mut call = Box::pin(call);
         let name = conversion_webhook_name(&conversion.storage_type);
         let health = &self.egress.webhook_health;
-        health.record_call(name, &converted, self.env.now_mono());
+        let converted: std::result::Result<_, ConversionError> =
+            health.observe(name, &*self.env, call.as_mut()).await;
         let from = objects.first().map_or("", |object| {
             object["apiVersion"].as_str().unwrap_or_default()
         });
