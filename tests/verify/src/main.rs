@@ -190,7 +190,7 @@ const SLOW_TESTS_ARGS: &[&str] = &[
     "--run-ignored",
     "only",
     "-E",
-    "test(/^(backups|dependencies|fitness|full_disk|identity|sim::backup_tests)::/)",
+    "test(/^(backups|dependencies|fitness|full_disk|identity|sim::backup_tests|sim::kube::scenario_tests)::/)",
 ];
 const DENY_ARGS: &[&str] = &["deny", "--locked", "check", "bans", "licenses", "sources"];
 const CARGO_TEST_ARGS: &[&str] = &["test", "--locked", "--workspace", "--no-fail-fast"];

@@ -89,6 +89,7 @@ fn small_pod_is_bound_promptly_behind_pods_that_fit_nowhere() {
 }
 
 #[test]
+#[ignore = "release check: simulates a cluster for about a minute"]
 fn experiments_continue_under_a_new_leader() {
     let kill = |second| (second, Fault::Kill(MemberSelector::Leader), 1);
     let mut schedule = cluster_schedule(vec![Workload::Experiments], &[kill(7), kill(11)]);
@@ -101,6 +102,7 @@ fn experiments_continue_under_a_new_leader() {
 /// Runs only 17 minutes of the plan, which is long enough for one volume to fail, the first token
 /// to expire and a certificate to be renewed. `cargo verify release` runs the whole plan.
 #[test]
+#[ignore = "release check: simulates a cluster for about a minute"]
 fn mounted_files_tokens_and_certificates_stay_fresh() {
     let mut plan = builtin::plan("long-running").unwrap();
     plan.duration = HumanDuration::secs(17 * 60);
@@ -112,6 +114,7 @@ fn mounted_files_tokens_and_certificates_stay_fresh() {
 /// The seed must both stop the fenced pod and replace it. Otherwise no check could detect a control
 /// plane that does not wait for the lease (M40), or a node that does not enforce it (M74).
 #[test]
+#[ignore = "release check: simulates a cluster for about a minute"]
 fn failover_seed_stops_a_fenced_pod_and_then_replaces_it() {
     let history = run_passing(&Schedule::with_nodes(3, Duration::from_secs(20), 3));
     assert_exercised(
