@@ -13,7 +13,7 @@ use kontiki_client::ApiConfig;
 use kontiki_client::api::Client;
 use kontiki_client::error::{ApiError, ConfigError};
 use kontiki_control::Kind;
-use kontiki_control::cluster_state::{ClusterState, ObjectId, Settings};
+use kontiki_control::cluster_state::{ClusterState, Delta, ObjectId, Settings};
 use kontiki_control::controllers::{self, ReconcileRequest};
 use kontiki_control::kind::CachePolicy;
 use kontiki_control::scheduler::Snapshot;
@@ -24,7 +24,7 @@ use super::handlers;
 use super::scheduler_inbox::Inbox;
 use super::subscription::PodSubscriptions;
 use super::unreadable::UnreadableObjects;
-use crate::containment::Containment;
+use crate::containment::{Containment, Work};
 use crate::metrics::Metrics;
 use crate::workqueue::WorkQueue;
 
@@ -421,6 +421,22 @@ impl Caches {
             }
             ExpectedWrite::Deletion(id, uid) => !self.state().contains_object(id, uid),
         }
+    }
+
+    /// Returns the reconciles that the changes of an object trigger.
+    ///
+    /// Only the leader calls the handlers, so that a bug in one cannot hang all servers at once. The
+    /// caller's lock on `state` orders this check before or after a new leader's resync.
+    pub(super) fn requests_for_object(
+        &self,
+        state: &ClusterState,
+        deltas: &[Delta],
+        describe: impl FnOnce() -> Work,
+    ) -> Vec<ReconcileRequest> {
+        if deltas.is_empty() || !self.enqueueing.load(Ordering::Acquire) {
+            return Vec::new();
+        }
+        handlers::requests_for(&self.containment, describe(), state, deltas)
     }
 }
 

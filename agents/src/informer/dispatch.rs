@@ -17,7 +17,6 @@ use kontiki_control::{Kind, feed, meta};
 use kontiki_proto::env::{panic_message, record_task_panic};
 
 use super::caches::Caches;
-use super::handlers;
 use crate::containment::Work;
 use crate::metrics::KindLabel;
 
@@ -46,7 +45,7 @@ fn apply_change(
     let mut state = caches.state_mut();
     let applied = state.apply(kind, change)?;
     let describe = || Work::on_change(kind, &applied.key, &state);
-    let dirty = handlers::requests_for_object(caches, &state, &applied.deltas, describe);
+    let dirty = caches.requests_for_object(&state, &applied.deltas, describe);
     Ok((applied, dirty))
 }
 

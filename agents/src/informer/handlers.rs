@@ -3,31 +3,13 @@
 
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::sync::Arc;
-use std::sync::atomic::Ordering;
 
 use kontiki_base::object::ObjectKey;
 use kontiki_control::cluster_state::{ClusterState, Delta};
 use kontiki_control::controllers::{self, Controller, Enqueue, ReconcileRequest};
 use kontiki_proto::env::record_task_panic;
 
-use super::caches::Caches;
 use crate::containment::{Containment, Work};
-
-/// Returns the reconciles that the changes of an object trigger.
-///
-/// Only the leader calls the handlers, so that a bug in one cannot hang all servers at once. The
-/// caller's lock on `state` orders this check before or after a new leader's resync.
-pub(super) fn requests_for_object(
-    caches: &Caches,
-    state: &ClusterState,
-    deltas: &[Delta],
-    describe: impl FnOnce() -> Work,
-) -> Vec<ReconcileRequest> {
-    if deltas.is_empty() || !caches.enqueueing.load(Ordering::Acquire) {
-        return Vec::new();
-    }
-    requests_for(&caches.containment, describe(), state, deltas)
-}
 
 /// Returns the reconciles that the passing of time triggers.
 pub(super) fn requests_for_tick(
@@ -39,7 +21,7 @@ pub(super) fn requests_for_tick(
     requests_for(containment, work, state, &[tick])
 }
 
-fn requests_for(
+pub(super) fn requests_for(
     containment: &Containment,
     work: Work,
     state: &ClusterState,

@@ -20,7 +20,6 @@ use kontiki_control::kind::KindInfo;
 use kontiki_proto::api as pb;
 
 use super::caches::Caches;
-use super::handlers;
 use crate::containment::Work;
 
 /// Runs the informer until the future is dropped.
@@ -181,7 +180,7 @@ fn apply_metadata(
         .flat_map(|(id, entry)| {
             let deltas = state.observe(id.clone(), entry);
             let describe = || Work::on_metadata_change(id, &state);
-            handlers::requests_for_object(caches, &state, &deltas, describe)
+            caches.requests_for_object(&state, &deltas, describe)
         })
         .collect();
     state.graph.advance_revision(revision);

@@ -2,6 +2,7 @@
 
 use std::time::Duration;
 
+use super::entries::{one_shot_entry, partition, periodic_entry};
 use super::fault::table::FAULTS;
 use super::fault::{Direction, Fault, Plane, Port, Shape, TargetKind};
 use super::{
@@ -267,21 +268,6 @@ pub fn plan(name: &str) -> Option<Plan> {
     Some(plan)
 }
 
-pub(super) fn one_shot_entry(
-    fault: Fault,
-    target: Target,
-    at: u64,
-    duration: DurationRange,
-) -> Entry {
-    Entry {
-        when: When {
-            at: Some(DurationRange::secs(at)),
-            ..When::default()
-        },
-        ..periodic_entry(fault, target, 0, duration)
-    }
-}
-
 /// Schedules crashes and partitions around CA rotations and clock jumps. Established connections
 /// outlive their certificates, so each change must be followed by a reconnect.
 fn configure_years(plan: &mut Plan) {
@@ -431,27 +417,6 @@ fn base_plan(name: &str, about: &str) -> Plan {
         budget: Budget::default(),
         expect: Default::default(),
         application: Default::default(),
-    }
-}
-
-fn periodic_entry(fault: Fault, target: Target, every: u64, duration: DurationRange) -> Entry {
-    Entry {
-        id: String::new(),
-        when: When {
-            every: Some(DurationRange::secs(every)),
-            ..When::default()
-        },
-        target,
-        fault,
-        duration,
-    }
-}
-
-pub(super) fn partition(shape: Shape, direction: Direction, plane: Plane) -> Fault {
-    Fault::Partition {
-        shape,
-        direction,
-        plane,
     }
 }
 

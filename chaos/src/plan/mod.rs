@@ -30,6 +30,7 @@
 
 pub mod application;
 pub mod builtin;
+mod entries;
 pub mod fault;
 pub mod matrix;
 pub mod schedule;

@@ -1,6 +1,6 @@
 //! The plans that run the simulator's workloads with real processes.
 
-use super::builtin::{one_shot_entry, partition};
+use super::entries::{one_shot_entry, partition};
 use super::fault::{Direction, Fault, Plane, Shape};
 use super::{DurationRange, HumanDuration, KvLoad, Plan, Runtime, Target, Workload};
 

@@ -1,8 +1,6 @@
-//! The DNS resolver of the servers, and the command that makes a process use it. It resolves every
-//! name to the address of the mocks, and forwards nothing.
+//! The mock DNS resolver. It resolves every name to the address of the mocks, and forwards nothing.
 
 use std::net::IpAddr;
-use std::path::Path;
 use std::sync::Arc;
 
 use hickory_server::proto::op::{Message, ResponseCode};
@@ -23,36 +21,6 @@ const MAX_PENDING_RESPONSES: usize = 1_024;
 
 /// The position of the number of answers in a header (RFC 1035, section 4.1.1).
 const ANSWER_COUNT_BYTE: usize = 7;
-
-/// Runs a command in a new mount namespace with the resolver files in `$dir`. The namespace first
-/// drops its copies of the mounts in `$runs` that the server does not need, because a copy would
-/// keep that file system alive after its owner has unmounted it.
-const ENTER_SCRIPT: &str = r#"runs=$1 disk=$2 dir=$3
-shift 3
-findmnt -rno TARGET | while read -r target; do
-  case $target in "$disk" | "$dir"/*) ;; "$runs"/*) umount -lnc "$target" ;; esac
-done
-for file in resolv.conf nsswitch.conf; do
-  [ ! -e "/etc/$file" ] || mount -n --bind "$dir/$file" "/etc/$file" || exit
-done
-exec "$@""#;
-
-/// Writes the files that make the C library ask only the mock, with its default timeouts.
-pub(super) fn write_resolver_files(dir: &Path) -> std::io::Result<()> {
-    let resolv_conf = format!("nameserver {CLIENTS_IP}\nsearch .\n");
-    std::fs::write(dir.join("resolv.conf"), resolv_conf)?;
-    std::fs::write(dir.join("nsswitch.conf"), "hosts: files dns\n")
-}
-
-/// Returns the command prefix that makes a process use the resolver files in `dir`. `runs` is the
-/// parent directory of all runs, and `disk` the server's own mount in it.
-pub(super) fn command_prefix(runs: &Path, disk: &Path, dir: &Path) -> Vec<String> {
-    let command = ["unshare", "--mount", "--propagation=private", "--"];
-    let shell = ["sh", "-c", ENTER_SCRIPT, "sh"];
-    let paths = [runs, disk, dir].map(|path| path.display().to_string());
-    let words = command.into_iter().chain(shell).map(str::to_owned);
-    words.chain(paths).collect()
-}
 
 /// Answers queries until the socket fails. `fail_call` returns how a caller's query fails.
 pub(super) async fn serve(socket: UdpSocket, fail_call: impl Fn(IpAddr) -> Option<Failure>) {

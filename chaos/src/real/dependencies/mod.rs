@@ -4,6 +4,7 @@
 //! - `mock`: a server that can fail the calls of chosen clients.
 //! - `responses`: what each mock answers.
 //! - `bucket`, `dns`: the mocks of S3 and of the DNS resolver.
+//! - `resolver`: makes a server use the mock of DNS.
 //! - `objects`: the API objects that register a dependency, and requests that need it.
 //! - `settings`: the flags and files that make a server use a dependency.
 //!
@@ -13,6 +14,7 @@ mod bucket;
 mod dns;
 mod mock;
 pub(crate) mod objects;
+mod resolver;
 mod responses;
 mod settings;
 

@@ -5,7 +5,7 @@ use std::path::{Path, PathBuf};
 use serde_json::{Value, json};
 
 use super::bucket::BUCKET_NAME;
-use super::{Dependencies, dns};
+use super::{Dependencies, resolver};
 use crate::kubeconfig;
 use crate::plan::Plan;
 use crate::plan::fault::{Dependency, Setting};
@@ -41,7 +41,7 @@ impl Dependencies {
             "rules": [{"level": "Metadata", "resources": resources}],
         });
         write(AUDIT_POLICY_FILE, policy.to_string())?;
-        dns::write_resolver_files(&self.dir)?;
+        resolver::write_resolver_files(&self.dir)?;
         if let Some(mock) = self.mocks.get(&Dependency::AuditWebhook) {
             let cluster = json!({"server": mock.url, "certificate-authority": self.ca_file()});
             let config = kubeconfig::render(&cluster, &json!({}), "default");
@@ -121,7 +121,7 @@ impl Dependencies {
         if !self.has(Dependency::Dns) {
             return Vec::new();
         }
-        dns::command_prefix(&self.runs_dir, disk, &self.dir)
+        resolver::command_prefix(&self.runs_dir, disk, &self.dir)
     }
 
     /// Returns the environment variables of a server's service.
