@@ -372,6 +372,9 @@ webhooks:
         "another `kontiki up`",
     );
     drop(original);
+    // The original cluster may have probed the webhook.
+    listener.set_nonblocking(true).unwrap();
+    while listener.accept().is_ok() {}
 
     let sandbox = &Cluster::start_with(1, 0, &["--from", &backup]);
     let check = |replicas: &str| {
@@ -406,6 +409,5 @@ webhooks:
     );
     sandbox.up(1, 0);
     check("3");
-    listener.set_nonblocking(true).unwrap();
     assert!(listener.accept().is_err(), "the webhook was called");
 }
