@@ -98,17 +98,18 @@ impl Egress {
         Ok(value)
     }
 
-    /// Opens a new TLS connection to a webhook, and closes it without a request.
+    /// Opens a new TLS connection to a webhook, and closes it without a request. The lookup and
+    /// the connection each have `timeout`, so that a slow resolver is not blamed on the webhook.
     pub(crate) async fn probe_webhook(
         &self,
         endpoint: &ClientConfig,
         timeout: Duration,
     ) -> Result<(), ConnectionError> {
-        let mut expired = self.env.sleep(timeout);
+        let lookup = self.resolver.probe(&endpoint.host, endpoint.port);
         let addresses = tokio::select! {
             biased;
-            addresses = self.resolve_external(endpoint) => addresses?,
-            () = &mut expired => return Err(lookup_error(endpoint, "i/o timeout")),
+            addresses = self.resolve_external(endpoint, lookup) => addresses?,
+            () = self.env.sleep(timeout) => return Err(lookup_error(endpoint, "i/o timeout")),
         };
         let connect = async {
             let clients = &self.external_clients;
@@ -120,7 +121,7 @@ impl Egress {
         tokio::select! {
             biased;
             connected = connect => connected,
-            () = expired => Err(ConnectionError::TimedOut),
+            () = self.env.sleep(timeout) => Err(ConnectionError::TimedOut),
         }
     }
 
@@ -165,7 +166,9 @@ impl Egress {
         &self,
         server: &ExternalServer,
     ) -> Result<SendRequest<Body>, ConnectionError> {
-        let addresses = self.resolve_external(&server.endpoint).await?;
+        let endpoint = &server.endpoint;
+        let lookup = self.resolver.lookup(&endpoint.host, endpoint.port);
+        let addresses = self.resolve_external(endpoint, lookup).await?;
         self.connect_resolved(server, &addresses).await
     }
 
@@ -173,6 +176,7 @@ impl Egress {
     async fn resolve_external(
         &self,
         endpoint: &ClientConfig,
+        lookup: impl Future<Output = std::io::Result<Vec<SocketAddr>>>,
     ) -> Result<Vec<SocketAddr>, ConnectionError> {
         if self.is_sandbox {
             return Err(ConnectionError::Sandbox);
@@ -180,8 +184,7 @@ impl Egress {
         if endpoint.service.is_some() {
             return Ok(Vec::new());
         }
-        let addresses = self.resolver.lookup(&endpoint.host, endpoint.port).await;
-        addresses.map_err(|error| lookup_error(endpoint, error))
+        lookup.await.map_err(|error| lookup_error(endpoint, error))
     }
 
     async fn connect_resolved(

@@ -36,8 +36,6 @@ pub(crate) struct WebhookHealth(Mutex<State>);
 struct State {
     /// The error of each registered webhook's last probe.
     probes: BTreeMap<String, Option<ConnectionError>>,
-    /// The webhooks whose host the last probe could not resolve.
-    failed_lookups: BTreeMap<String, ConnectionError>,
     /// The webhooks whose last call has failed.
     failed_calls: BTreeMap<String, (String, MonoTime)>,
 }
@@ -79,21 +77,8 @@ impl WebhookHealth {
     }
 
     /// Replaces the results of all probes, and forgets the webhooks that have none.
-    ///
-    /// A failed lookup also stays the cause of the next failed probe. A slow resolver makes only every
-    /// other lookup fail, and a cause that keeps changing would never last long enough to count.
-    pub(crate) fn set_probes(&self, mut probes: BTreeMap<String, Option<ConnectionError>>) {
+    pub(crate) fn set_probes(&self, probes: BTreeMap<String, Option<ConnectionError>>) {
         let mut state = self.lock();
-        let mut earlier = std::mem::take(&mut state.failed_lookups);
-        for (name, error) in &mut probes {
-            match error {
-                Some(error @ ConnectionError::Lookup { .. }) => {
-                    state.failed_lookups.insert(name.clone(), error.clone());
-                }
-                Some(_) => *error = earlier.remove(name).or(error.take()),
-                None => {}
-            }
-        }
         state
             .failed_calls
             .retain(|name, _| probes.contains_key(name));
@@ -151,10 +136,21 @@ mod tests {
         health.set_probes(errors.map(|(name, e)| (name.into(), Some(e))).into());
         let causes = Vec::from_iter(health.unreachable().into_values().map(|p| p.cause));
         assert_eq!(causes, ["dns", "webhook"]);
-        for cause in ["dns", "webhook"] {
-            health.set_probes([("a".into(), Some(ConnectionError::TimedOut))].into());
-            assert_eq!(health.unreachable()["a"].cause, cause);
-        }
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn overdue_call_is_a_problem_until_it_succeeds() {
+        let env = kontiki_proto::env::SystemEnv::new();
+        let health = WebhookHealth::default();
+        let call = std::pin::pin!(async {
+            env.sleep(OVERDUE_AFTER * 3).await;
+            let problems = health.problems(env.now_mono());
+            Ok::<_, &str>(problems)
+        });
+        let meanwhile = health.observe("w".into(), &env, call).await.unwrap();
+        let expected = "cannot call the w: no response within 10s";
+        assert_eq!(meanwhile[0].description, expected);
+        assert_eq!(health.problems(env.now_mono()), []);
     }
 
     #[test]
