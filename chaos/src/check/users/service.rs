@@ -94,18 +94,16 @@ fn check_rollouts(history: &History, tally: &mut Tally) {
     }
 }
 
-/// Returns the longest time for which a Deployment that was created from `from` to `until` waited,
-/// while no later one in its namespace became ready either. Webhook timeouts do not count.
+/// Returns the longest time from `from` to `until` in which a Deployment waited, while no later one
+/// in its namespace became ready either. Webhook timeouts do not count.
 pub fn longest_time_without_service(history: &History, from: Nanos, until: Nanos) -> Nanos {
     let mut longest = 0;
     for rollouts in required_rollouts(history).values() {
         let mut next_ready = history.end_time();
         for rollout in rollouts.iter().rev() {
             next_ready = next_ready.min(rollout.ready_at.unwrap_or(Nanos::MAX));
-            if (from..until).contains(&rollout.at) {
-                let waited = next_ready.saturating_sub(rollout.at + rollout.webhook_timeout);
-                longest = longest.max(waited);
-            }
+            let overdue_from = (rollout.at + rollout.webhook_timeout).max(from);
+            longest = longest.max(next_ready.min(until).saturating_sub(overdue_from));
         }
     }
     longest
@@ -192,6 +190,19 @@ mod tests {
             check(&History::default()).verdict,
             Verdict::Vacuous(_)
         ));
+    }
+
+    #[test]
+    fn wait_counts_for_the_fault_that_interrupts_a_rollout() {
+        let mut history = history_with_fault("hang", "", &[0]);
+        history.rollouts.push(RolloutRecord {
+            at: 9 * SECOND,
+            ready_at: Some(16 * SECOND),
+            ..RolloutRecord::default()
+        });
+        let longest = |from, until| longest_time_without_service(&history, from, until);
+        assert_eq!(longest(0, 10 * SECOND), SECOND);
+        assert_eq!(longest(10 * SECOND, Nanos::MAX), 6 * SECOND);
     }
 
     #[test]
