@@ -100,40 +100,54 @@ struct BootstrapController {
     network: ServiceNetwork,
 }
 
+/// What a server remembers about the endpoints of the `kubernetes` Service while it leads.
+#[derive(Default)]
+struct Publisher {
+    prober: ServerProber,
+    /// The servers for which the unused EndpointSlices were last deleted.
+    cleaned_for: Option<Vec<SocketAddr>>,
+}
+
 impl BootstrapController {
     /// Creates the bootstrap objects as soon as the store has a leader, and recreates any that are
     /// deleted. Every server runs this; objects that already exist are skipped.
     async fn run(self) {
-        let mut published = self.advertise.get();
         self.bootstrap_until_done().await;
-        let mut prober = ServerProber::default();
+        let mut publisher = Publisher::default();
         loop {
+            let published = self.publish_servers(&mut publisher).await;
             self.ctx.env.sleep(RESYNC_INTERVAL).await;
-            let store_status = self.ctx.storage.kv.status();
-            if !store_status.has_leader {
+            if !self.ctx.storage.kv.status().has_leader {
                 continue;
             }
-            let mut result = self
-                .ensure_system_objects()
-                .await
+            let result = published
+                .and(self.ensure_system_objects().await)
                 .and(self.ensure_dns_service().await);
-            let servers = self.advertise.get();
-            if store_status.is_leader
-                && servers != published
-                && self.reset_endpoints().await.is_ok()
-            {
-                published.clone_from(&servers);
-            }
-            // Only the leader probes the servers. A single server needs no probe.
-            if store_status.is_leader && servers.len() > 1 {
-                let reachable = prober.probe(&self.ctx.env, &servers).await;
-                let serving = self.advertise.keep_fit(reachable);
-                result = result.and(self.reconcile_endpoints(&serving).await);
-            }
             if let Err(status) = result {
                 tracing::debug!(%status, "cannot reconcile bootstrap objects; retrying");
             }
         }
+    }
+
+    /// On the leader, sets the endpoints of the `kubernetes` Service to the servers that are
+    /// reachable and fit. No other server changes them, because it does not probe.
+    async fn publish_servers(&self, publisher: &mut Publisher) -> Result<()> {
+        if !self.ctx.storage.kv.status().is_leader {
+            *publisher = Publisher::default();
+            return Ok(());
+        }
+        let servers = self.advertise.get();
+        let reachable = match servers.len() {
+            0 | 1 => servers.clone(),
+            _ => publisher.prober.probe(&self.ctx.env, &servers).await,
+        };
+        self.reconcile_endpoints(&self.advertise.keep_fit(reachable))
+            .await?;
+        if publisher.cleaned_for.as_ref() != Some(&servers) {
+            self.delete_unused_slices(&servers).await?;
+            publisher.cleaned_for = Some(servers);
+        }
+        Ok(())
     }
 
     async fn bootstrap_until_done(&self) {
@@ -162,8 +176,6 @@ impl BootstrapController {
         rbac::ensure_default_roles(&self.ctx).await?;
         flow_control::ensure_defaults_and_status(&self.ctx).await?;
         self.ensure_system_objects().await?;
-        // The set of servers may have changed since the last start.
-        self.reset_endpoints().await?;
         match self.ensure_dns_service().await {
             // In a cluster created before `kube-dns` existed, another Service may have its cluster
             // IP. That must not block the rest of the bootstrap.
@@ -186,14 +198,13 @@ impl BootstrapController {
             .map(drop)
     }
 
-    /// Sets the endpoints of the `kubernetes` Service to all current servers, and deletes the
-    /// EndpointSlices that are no longer needed.
-    async fn reset_endpoints(&self) -> Result<()> {
+    /// Deletes the EndpointSlices of the `kubernetes` Service that `servers` do not need.
+    async fn delete_unused_slices(&self, servers: &[SocketAddr]) -> Result<()> {
         let resource_type =
             self.ctx
                 .storage
                 .builtin_type("discovery.k8s.io", "v1", "endpointslices");
-        for name in kubernetes_endpoints::unused_slice_names(&self.advertise.get()) {
+        for name in kubernetes_endpoints::unused_slice_names(servers) {
             let deleted = self
                 .ctx
                 .verbs
@@ -212,7 +223,7 @@ impl BootstrapController {
                 }
             })?;
         }
-        self.reconcile_endpoints(&self.advertise.get()).await
+        Ok(())
     }
 
     /// Sets the endpoints of the `kubernetes` Service to the `reachable` servers.

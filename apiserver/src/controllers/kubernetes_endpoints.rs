@@ -190,7 +190,8 @@ impl ServerProber {
             }
         }));
         for (server, succeeded) in servers.iter().zip(probes.await) {
-            let missed = self.missed.entry(*server).or_default();
+            // A new leader must not bring back a server that its predecessor has removed.
+            let missed = self.missed.entry(*server).or_insert(MAX_MISSED_PROBES);
             *missed = if succeeded {
                 0
             } else {
@@ -291,6 +292,11 @@ mod tests {
             "one failed probe is tolerated"
         );
         assert_eq!(prober.probe(&env, &servers).await, servers[..1]);
+        assert_eq!(
+            ServerProber::default().probe(&env, &servers).await,
+            servers[..1],
+            "a server that has never answered gets no second chance"
+        );
         let _recovered = listen(&servers[1].to_string());
         assert_eq!(prober.probe(&env, &servers).await, servers);
         assert_eq!(

@@ -39,6 +39,7 @@ mod history;
 mod idempotency;
 mod impersonation;
 mod kubectl;
+mod kubernetes_service;
 mod lists;
 mod logs;
 mod merged_watch;
