@@ -44,8 +44,11 @@ pub(crate) type QueuedEvent = Result<Ticket, WriteFailure>;
 
 /// Sends events to the audit webhook, if one is configured, until the server stops.
 pub(crate) async fn run_webhook(audit: Option<Arc<AuditBackend>>, env: Arc<dyn Env>) {
-    if let Some(webhook) = audit.as_ref().and_then(|audit| audit.webhook.as_ref()) {
-        webhook.run(&*env).await;
+    if let Some(audit) = &audit
+        && let Some(webhook) = &audit.webhook
+    {
+        let on_drop = |reason: &str| audit.record_dropped("webhook", reason);
+        webhook.run(&*env, &on_drop).await;
     }
 }
 
@@ -136,7 +139,8 @@ impl AuditBackend {
     /// Tries to deliver the buffered events before the server stops.
     pub(crate) async fn flush_on_shutdown(&self, env: &dyn Env) {
         if let Some(webhook) = &self.webhook {
-            webhook.flush_on_shutdown(env).await;
+            let on_drop = |reason: &str| self.record_dropped("webhook", reason);
+            webhook.flush_on_shutdown(env, &on_drop).await;
         }
         if let Some(log) = &self.log
             && let Err(error) = log.written(log.last_ticket()).await

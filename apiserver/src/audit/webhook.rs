@@ -1,12 +1,15 @@
 //! The audit webhook backend: sends events in order, as `EventList` batches, to a remote server.
 //!
 //! A batch leaves the buffer only after the receiver has accepted it, so it can be delivered twice.
+//! If the receiver rejects what a batch contains, the batch is halved until the event at fault is
+//! found. That event is dropped, so that it cannot hold up the others.
 
 use std::collections::VecDeque;
 use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
 use bytes::Bytes;
+use http::StatusCode;
 use kontiki_base::env::Env;
 use kontiki_base::limits;
 use kontiki_base::problem::Problem;
@@ -19,6 +22,9 @@ use crate::error::ConfigError;
 
 /// The initial and the maximum delay after a failed send.
 const RETRY_BACKOFF: [Duration; 2] = [Duration::from_millis(250), Duration::from_secs(8)];
+/// How often a receiver may answer with status 500 before the events count as the cause. Upstream
+/// gives up on a batch after as many attempts.
+const MAX_INTERNAL_ERRORS: u32 = 5;
 /// How long a stopping server tries to send the remaining events.
 const SHUTDOWN_FLUSH_TIMEOUT: Duration = Duration::from_secs(3);
 
@@ -38,10 +44,14 @@ pub(crate) struct AuditWebhook {
     buffer: Mutex<Buffer>,
     /// Notified when the buffer holds a full batch.
     batch_ready: Notify,
-    /// Ensures that only one task sends at a time.
-    send_lock: tokio::sync::Mutex<()>,
+    /// The responses with status 500 since an event last left the buffer. Its lock ensures that only
+    /// one task sends at a time.
+    internal_errors: tokio::sync::Mutex<u32>,
     health: DependencyHealth,
 }
+
+/// Receives the reason for each event that is dropped.
+pub(super) type OnDrop<'a> = &'a (dyn Fn(&str) + Sync);
 
 #[derive(Default)]
 struct Buffer {
@@ -62,14 +72,14 @@ impl AuditWebhook {
                 "the audit webhook's maximum batch size and maximum wait must be greater than zero",
             ));
         }
-        let (buffer, batch_ready, send_lock) = Default::default();
+        let (buffer, batch_ready, internal_errors) = Default::default();
         Ok(Self {
             remote: RemoteClient::open(remote).await?,
             max_size,
             max_wait,
             buffer,
             batch_ready,
-            send_lock,
+            internal_errors,
             health: DependencyHealth::default(),
         })
     }
@@ -103,14 +113,14 @@ impl AuditWebhook {
     }
 
     /// Sends batches until the server stops.
-    pub(crate) async fn run(&self, env: &dyn Env) {
+    pub(super) async fn run(&self, env: &dyn Env, on_drop: OnDrop<'_>) {
         loop {
             tokio::select! {
                 () = self.batch_ready.notified() => {}
                 () = env.sleep(self.max_wait) => {}
             }
             let mut backoff = RETRY_BACKOFF[0];
-            while let Err(error) = self.flush(env).await {
+            while let Err(error) = self.flush(env, on_drop).await {
                 tracing::warn!(%error, "cannot send events to the audit webhook; retrying");
                 env.sleep(backoff).await;
                 backoff = RETRY_BACKOFF[1].min(backoff * 2);
@@ -119,9 +129,9 @@ impl AuditWebhook {
     }
 
     /// Tries to send the remaining events before the server stops.
-    pub(crate) async fn flush_on_shutdown(&self, env: &dyn Env) {
+    pub(super) async fn flush_on_shutdown(&self, env: &dyn Env, on_drop: OnDrop<'_>) {
         tokio::select! {
-            _ = self.flush(env) => {}
+            _ = self.flush(env, on_drop) => {}
             () = env.sleep(SHUTDOWN_FLUSH_TIMEOUT) => {}
         }
         let dropped = self.buffer().events.len();
@@ -134,35 +144,84 @@ impl AuditWebhook {
     }
 
     /// Sends the events that are in the buffer when the call starts.
-    async fn flush(&self, env: &dyn Env) -> Result<(), RemoteError> {
-        let _send_guard = self.send_lock.lock().await;
+    async fn flush(&self, env: &dyn Env, on_drop: OnDrop<'_>) -> Result<(), RemoteError> {
+        let mut internal_errors = self.internal_errors.lock().await;
         let mut remaining = self.buffer().events.len();
+        let mut max_size = self.max_size;
         while remaining > 0 {
-            let mut batch = Vec::new();
-            let mut bytes = 0;
-            for event in self
-                .buffer()
-                .events
-                .iter()
-                .take(remaining.min(self.max_size))
-            {
-                if bytes > 0 && bytes + event.len() > limits::MAX_AUDIT_BATCH_BYTES {
-                    break;
+            let batch = self.oldest_events(remaining.min(max_size));
+            let send = self.remote.post_json(event_list(&batch));
+            if let Err(error) = self.health.observe(env, send).await {
+                if !is_rejection(&error, &mut internal_errors) {
+                    return Err(error);
                 }
-                bytes += event.len();
-                batch.push(event.slice_ref(event.trim_ascii_end()));
+                if batch.len() > 1 {
+                    max_size = batch.len() / 2;
+                    continue;
+                }
+                on_drop(&format!("the webhook rejects the event: {error}"));
             }
-            let prefix =
-                br#"{"kind":"EventList","apiVersion":"audit.k8s.io/v1","metadata":{},"items":["#;
-            let list = [&prefix[..], &batch.join(&b','), b"]}"].concat();
-            self.health
-                .observe(env, self.remote.post_json(list))
-                .await?;
+            *internal_errors = 0;
+            max_size = self.max_size.min(max_size.saturating_mul(2));
             let mut buffer = self.buffer();
             buffer.events.drain(..batch.len());
-            buffer.bytes -= bytes;
+            buffer.bytes -= batch.iter().map(Bytes::len).sum::<usize>();
             remaining -= batch.len();
         }
         Ok(())
+    }
+
+    /// Returns up to `max_size` events that fit into one call, and at least one.
+    fn oldest_events(&self, max_size: usize) -> Vec<Bytes> {
+        let mut batch = Vec::new();
+        let mut bytes = 0;
+        for event in self.buffer().events.iter().take(max_size) {
+            if bytes > 0 && bytes + event.len() > limits::MAX_AUDIT_BATCH_BYTES {
+                break;
+            }
+            bytes += event.len();
+            batch.push(event.clone());
+        }
+        batch
+    }
+}
+
+fn event_list(events: &[Bytes]) -> Vec<u8> {
+    let prefix = br#"{"kind":"EventList","apiVersion":"audit.k8s.io/v1","metadata":{},"items":["#;
+    let items = Vec::from_iter(events.iter().map(|event| event.trim_ascii_end()));
+    [&prefix[..], &items.join(&b','), b"]}"].concat()
+}
+
+/// Returns whether the events caused `error`, so that sending them again is useless.
+fn is_rejection(error: &RemoteError, internal_errors: &mut u32) -> bool {
+    match error {
+        RemoteError::Status(
+            StatusCode::BAD_REQUEST
+            | StatusCode::PAYLOAD_TOO_LARGE
+            | StatusCode::UNPROCESSABLE_ENTITY,
+        ) => true,
+        RemoteError::Status(StatusCode::INTERNAL_SERVER_ERROR) => {
+            *internal_errors += 1;
+            *internal_errors >= MAX_INTERNAL_ERRORS
+        }
+        _ => false,
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_a_repeated_internal_error_is_blamed_on_the_events() {
+        let attempts_until_rejected = |status| {
+            let mut count = 0;
+            (1..100).find(|_| is_rejection(&RemoteError::Status(status), &mut count))
+        };
+        let internal = attempts_until_rejected(StatusCode::INTERNAL_SERVER_ERROR);
+        assert_eq!(internal, Some(MAX_INTERNAL_ERRORS));
+        for status in [StatusCode::UNAUTHORIZED, StatusCode::SERVICE_UNAVAILABLE] {
+            assert_eq!(attempts_until_rejected(status), None);
+        }
     }
 }

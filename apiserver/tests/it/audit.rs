@@ -379,3 +379,39 @@ async fn invalid_audit_policy_is_rejected_with_the_field_path() {
         );
     }
 }
+
+#[tokio::test]
+async fn event_that_the_webhook_rejects_does_not_hold_up_the_others() {
+    let dir = tempfile::tempdir().unwrap();
+    let mentions = |text: &str, name: &str| text.contains(&format!("secrets/{name}"));
+    let receiver = MockServer::start(
+        move |request| {
+            let is_bad = mentions(&String::from_utf8_lossy(request.body()), "bad");
+            let response = Response::builder().status(if is_bad { 413 } else { 200 });
+            response.body("".into()).unwrap()
+        },
+        Duration::ZERO,
+    )
+    .await;
+    let webhook = AuditWebhookSettings {
+        remote: receiver.remote_settings(),
+        max_size: 4,
+        max_wait: Duration::from_secs(3_600),
+    };
+    let settings = audit_settings(dir.path(), RULES, Some(webhook));
+    let server = Server::start_with_security(&LocalKv::new(), settings).await;
+    for name in ["first", "bad", "third", "last"] {
+        server.get(&format!("{SECRETS}/{name}")).await;
+    }
+    let mut accepted = String::new();
+    eventually("the last event is accepted", async || {
+        let batches = receiver.take_requests().into_iter().map(|b| b.to_string());
+        accepted.extend(batches.filter(|batch| !mentions(batch, "bad")));
+        mentions(&accepted, "last")
+    })
+    .await;
+    assert!(mentions(&accepted, "first") && mentions(&accepted, "third"));
+    let (_, metrics) = server.get("/metrics").await;
+    let dropped = r#"apiserver_audit_error_total{plugin="webhook"} 1"#;
+    assert!(metrics.as_str().unwrap().contains(dropped), "{metrics}");
+}
