@@ -143,6 +143,10 @@ fn cluster_is_restored_to_the_second_before_a_mistake() {
     let dry_run = format!("{install} --at latest --dry-run --prefix {}", c1.file(""));
     assert!(c1.run(&dry_run).expect_ok().contains("Nothing was written"));
     c1.kill();
+    assert_fails_with(
+        restored.install(&format!("kontiki server install --backup-to {backups}")),
+        &format!("add `--restore {backups} --at latest`"),
+    );
     assert_fails_with(restored.install(&install), "add --at TIME");
     assert_fails_with(
         restored.install(&format!("{install} --at 2020-01-01T00:00:00Z")),
@@ -169,6 +173,18 @@ fn cluster_is_restored_to_the_second_before_a_mistake() {
         assert_eq!(is_bumped, dir == "new", "{}", output.stderr);
         output.expect_ok();
     }
+
+    restored.kill();
+    std::fs::remove_dir_all(format!("{backups}/changes")).unwrap();
+    let output = c1.run(&format!(
+        "kontiki snapshot restore {backups} --at latest --data-dir bare"
+    ));
+    assert!(
+        output.stderr.contains("has no change log"),
+        "{}",
+        output.stderr
+    );
+    output.expect_ok();
 }
 
 #[test]

@@ -26,6 +26,14 @@ use super::s3::S3Server;
 
 const TWO_HOURS: i64 = 7_200;
 
+const OPTIONS: BackupOptions = BackupOptions {
+    interval: Duration::from_secs(3_600),
+    keep: 8,
+    ships_changes: true,
+    is_default_dir: false,
+    usable_bytes: |_| Ok(i64::MAX),
+};
+
 /// The host, with a wall clock that a test can set.
 #[derive(Default)]
 struct SettableClock {
@@ -67,6 +75,15 @@ struct Server {
 
 impl Server {
     async fn start(dir: &Path, location: &SnapshotLocation, clock: Arc<SettableClock>) -> Self {
+        Self::start_with(dir, location, clock, OPTIONS).await
+    }
+
+    async fn start_with(
+        dir: &Path,
+        location: &SnapshotLocation,
+        clock: Arc<SettableClock>,
+        options: BackupOptions,
+    ) -> Self {
         let config = StoreConfig::single_node("solo", dir.join("data"), clock);
         let store = Store::start(config).await.unwrap();
         store
@@ -74,13 +91,6 @@ impl Server {
             .wait_for(|raft| raft.leader.is_some())
             .await
             .unwrap();
-        let options = BackupOptions {
-            interval: Duration::from_secs(3_600),
-            keep: 8,
-            ships_changes: true,
-            is_default_dir: false,
-            usable_bytes: |_| Ok(i64::MAX),
-        };
         let backups = Arc::new(Backups::new(
             store.service().clone(),
             location.clone(),
@@ -183,6 +193,35 @@ async fn clock_that_was_ahead_hides_no_write_and_its_times_are_refused() {
     assert!(error.contains("is ambiguous"), "{error}");
 }
 
+/// Otherwise a location that is full would stay full, because no new snapshot fits.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn lower_keep_frees_space_without_a_new_snapshot() {
+    let dir = tempfile::tempdir().unwrap();
+    let path = dir.path().join("backups");
+    let backups = SnapshotLocation::Local(path.clone());
+    let count = || {
+        let files = std::fs::read_dir(&path).into_iter().flatten().flatten();
+        let is_snapshot = |file: &Path| file.extension().is_some_and(|ext| ext == "db");
+        files.filter(|file| is_snapshot(&file.path())).count()
+    };
+    let often = BackupOptions {
+        interval: Duration::from_secs(1),
+        ships_changes: false,
+        ..OPTIONS
+    };
+    let fewer = BackupOptions {
+        keep: 1,
+        ships_changes: false,
+        ..OPTIONS
+    };
+    let server = Server::start_with(dir.path(), &backups, Arc::default(), often).await;
+    server.wait_for(|_| count() >= 2).await;
+    server.stop().await;
+    let server = Server::start_with(dir.path(), &backups, Arc::default(), fewer).await;
+    server.wait_for(|_| count() == 1).await;
+    server.stop().await;
+}
+
 /// `format_compat/write-backups.sh` wrote the fixture, and explains its contents.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn backups_of_an_earlier_version_are_restored() {
@@ -204,6 +243,11 @@ async fn backups_of_an_earlier_version_are_restored() {
         assert_eq!(value_at(point).await, step.to_string());
     }
     assert_eq!(value_at(RestorePoint::Latest).await, "4");
+
+    let latest = async || replay_at(&backups, RestorePoint::Latest, dir.path(), now()).await;
+    assert!(latest().await.unwrap().has_log);
+    std::fs::remove_dir_all(dir.path().join("backups/changes")).unwrap();
+    assert!(!latest().await.unwrap().has_log);
 }
 
 /// Forwards connections to `target`. While `hangs` is set, it accepts them and never answers.

@@ -8,7 +8,7 @@ use kontiki_base::Revision;
 use kontiki_base::env::{Env, WallMs};
 use kontiki_proto::env::SystemEnv;
 use kontiki_store::raft::node::InitialMember;
-use kontiki_store::snapshot::changes::{RestorePoint, replay};
+use kontiki_store::snapshot::changes::{Replayed, RestorePoint, replay};
 use kontiki_store::snapshot::entries::{self, Entries};
 use kontiki_store::snapshot::file::SnapshotFile;
 use kontiki_store::snapshot::location::{LocalSnapshot, SnapshotLocation};
@@ -92,17 +92,28 @@ pub async fn fetch_snapshot(
     );
     let now = SystemEnv::new().now_wall();
     let replayed = Box::pin(replay(location, point, download, now, &progress)).await?;
-    let state = replayed.second.map_or("the latest state".into(), |second| {
-        format!("the state of {}", format_second(second))
-    });
-    bar.println(&format!(
-        "restoring {state} (revision {}), from {} and its change log",
-        replayed.revision, replayed.base
-    ));
+    bar.println(&describe(&replayed));
     Ok(FetchedSnapshot {
         file: replayed.file,
         highest_revision: replayed.highest_revision,
     })
+}
+
+/// Says which state is restored, and from which files.
+fn describe(replayed: &Replayed) -> String {
+    let Replayed { base, revision, .. } = replayed;
+    let state = match replayed.second {
+        Some(second) => format!("the state of {}", format_second(second)),
+        None if replayed.has_log => "the latest state".into(),
+        None => {
+            return format!(
+                "restoring only the snapshot {base} (revision {revision})\n\
+                 warning: that snapshot has no change log in changes/, so any later write is \
+                 lost. If the backups were copied, check that the copy is complete"
+            );
+        }
+    };
+    format!("restoring {state} (revision {revision}), from {base} and its change log")
 }
 
 /// Returns the bump that raises `revision` to the time in microseconds. No store writes that fast,

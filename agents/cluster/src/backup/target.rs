@@ -3,10 +3,12 @@
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-use anyhow::{Context as _, Result};
+use anyhow::{Context as _, Result, bail};
 use kontiki_base::env::Env as _;
 use kontiki_proto::env::SystemEnv;
 use kontiki_store::snapshot::SnapshotError;
+use kontiki_store::snapshot::catalog::Catalog;
+use kontiki_store::snapshot::location::SnapshotLocation;
 
 use super::s3::S3Args;
 use crate::host::environment::read_env_file;
@@ -35,18 +37,7 @@ pub struct BackupSettings {
 /// it, the variables of this process are used.
 pub async fn check_target(settings: &BackupSettings, env_file: Option<&Path>) -> Result<()> {
     let check = async {
-        let s3 = S3Args::default();
-        let dir = match env_file {
-            None => s3.location(&settings.location)?,
-            Some(path) => s3
-                .location_with(&settings.location, read_env_file(path)?)
-                .with_context(|| {
-                    format!(
-                        "the service reads its AWS_* variables only from {}",
-                        path.display()
-                    )
-                })?,
-        };
+        let dir = locate(settings, env_file)?;
         let name = format!("write-test-{:016x}", SystemEnv::new().random_u64());
         let probed = tokio::time::timeout(PROBE_TIMEOUT, dir.probe(&name)).await;
         anyhow::Ok(probed.map_err(|_| SnapshotError::Timeout(PROBE_TIMEOUT))??)
@@ -56,6 +47,43 @@ pub async fn check_target(settings: &BackupSettings, env_file: Option<&Path>) ->
             "cannot save backups to {} (fix it, choose another --backup-to, or turn backups off \
              with --backups=false)",
             settings.location.display()
+        )
+    })
+}
+
+/// Checks that a new cluster could use the location. Its servers would refuse to add to the backups
+/// of another cluster, and the operator has probably forgotten `--restore`.
+pub(crate) async fn check_unused(settings: &BackupSettings, env_file: &Path) -> Result<()> {
+    let location = settings.location.display();
+    let dir = locate(settings, Some(env_file))?;
+    if matches!(&dir, SnapshotLocation::Local(path) if !path.exists()) {
+        return Ok(());
+    }
+    let listed = tokio::time::timeout(PROBE_TIMEOUT, Catalog::new(dir).list()).await;
+    let listing = listed
+        .unwrap_or(Err(SnapshotError::Timeout(PROBE_TIMEOUT)))
+        .with_context(|| format!("cannot list the backups in {location}"))?;
+    match listing.snapshots.last() {
+        Some(snapshot) => bail!(
+            "cannot create a cluster: {location} has the backups of another one, such as {}. To \
+             bring that cluster back, add `--restore {location} --at latest`. For a new cluster, \
+             choose another --backup-to, or move those backups away",
+            snapshot.name
+        ),
+        None => Ok(()),
+    }
+}
+
+fn locate(settings: &BackupSettings, env_file: Option<&Path>) -> Result<SnapshotLocation> {
+    let s3 = S3Args::default();
+    let Some(path) = env_file else {
+        return Ok(s3.location(&settings.location)?);
+    };
+    let location = s3.location_with(&settings.location, read_env_file(path)?);
+    location.with_context(|| {
+        format!(
+            "the service reads its AWS_* variables only from {}",
+            path.display()
         )
     })
 }

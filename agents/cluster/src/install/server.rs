@@ -17,6 +17,7 @@ use super::recover::Recovery;
 use super::restore::{self, Restore, Rollback};
 use super::server_host::{self, PortCheck};
 use crate::backup::restore::DOWNLOAD_FILE;
+use crate::backup::target::check_unused;
 use crate::client::machines::FailoverClient;
 use crate::config::check::check_server_files;
 use crate::config::file::Settings;
@@ -24,6 +25,7 @@ use crate::config::server::{InitialClusterState, ServerArgs};
 use crate::fitness::settings;
 use crate::host::address;
 use crate::host::address::local_url;
+use crate::host::environment::server_env_file;
 use crate::host::files::{create_private_dir, write_private};
 use crate::host::paths::{PKI_DIR, STARTED_MARKER, STORE_DIR};
 use crate::lifecycle::installed::InstalledServer;
@@ -177,6 +179,11 @@ async fn bootstrap(
 ) -> Result<()> {
     let args = server_args(installer)?;
     address::validate_name(&args.member.name)?;
+    let is_new_cluster = installer.join.is_none() && snapshot.is_none();
+    if let Some(backups) = args.backups().filter(|_| is_new_cluster) {
+        let env_file = server_env_file(&installer.file.path);
+        Box::pin(check_unused(&backups, &env_file)).await?;
+    }
     let data_dir = &args.member.data_dir;
     let rollback = snapshot.map(|_| Rollback::new(data_dir));
     let mut source = None;

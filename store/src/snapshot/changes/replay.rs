@@ -40,6 +40,8 @@ pub struct Replayed {
     pub file: LocalSnapshot,
     /// The name of the snapshot that it is based on.
     pub base: String,
+    /// Whether that snapshot has a change log that continues it.
+    pub has_log: bool,
     /// `None` for a latest state of which the time is unknown or doubtful.
     pub second: Option<i64>,
     pub revision: Revision,
@@ -171,6 +173,7 @@ impl Replay<'_> {
         Ok(Replayed {
             file,
             base: log.snapshot.clone(),
+            has_log: !source.segments_to_end().is_empty(),
             second,
             revision,
             highest_revision: self

@@ -101,7 +101,8 @@ impl<'a> Snapshots<'a> {
             newest: None,
             is_requested: false,
             has_listed: false,
-            needs_pruning: false,
+            // An earlier process may have kept more snapshots.
+            needs_pruning: true,
             size_hint: None,
         }
     }
@@ -119,6 +120,11 @@ impl<'a> Snapshots<'a> {
             .shipper
             .is_some_and(|shipper| shipper.status().needs_snapshot);
         if is_due || needs_log || self.is_requested {
+            // A location that is full may have no space for the snapshot before this. If deleting
+            // fails, the snapshot is still saved, and the next attempt below reports the error.
+            if let Err(error) = self.prune_if_needed(&listing, &owner).await {
+                tracing::warn!(%error, "cannot delete expired backups");
+            }
             let own = listing
                 .snapshots
                 .iter()
@@ -128,11 +134,7 @@ impl<'a> Snapshots<'a> {
             Box::pin(self.save_snapshot(&listing, &owner, label)).await?;
             (listing, owner) = self.observe().await?;
         }
-        if self.needs_pruning {
-            let own = owner.snapshots(&listing, self.options.is_default_dir);
-            within(&*self.store.env, PRUNE_TIMEOUT, self.prune(&own)).await?;
-            self.needs_pruning = false;
-        }
+        self.prune_if_needed(&listing, &owner).await?;
         check_for_rivals(&listing, &owner)?;
         check_access(&listing)
     }
@@ -265,6 +267,19 @@ impl<'a> Snapshots<'a> {
             }
             saved => saved,
         }
+    }
+
+    async fn prune_if_needed(
+        &mut self,
+        listing: &Listing,
+        owner: &Owner,
+    ) -> Result<(), SnapshotError> {
+        if self.needs_pruning {
+            let own = owner.snapshots(listing, self.options.is_default_dir);
+            within(&*self.store.env, PRUNE_TIMEOUT, self.prune(&own)).await?;
+            self.needs_pruning = false;
+        }
+        Ok(())
     }
 
     async fn prune(&self, own: &[Snapshot]) -> Result<(), SnapshotError> {

@@ -55,7 +55,8 @@ impl Failure {
             ),
             FailureKind::Saving => (
                 "cannot back up to",
-                "fix the cause, or choose another --backup-to; the server keeps retrying",
+                "fix the cause, or choose another --backup-to; the server keeps retrying. If the \
+                 location is full, lower backup-keep in config.yaml and restart the server",
             ),
             FailureKind::Store => (
                 "cannot back up to",
