@@ -207,4 +207,42 @@ impl Action {
             Self::Event { .. } => None,
         }
     }
+
+    pub const fn verb(&self) -> Verb {
+        match self {
+            Self::Create { .. } => Verb::Create,
+            Self::Update { .. } => Verb::Update,
+            Self::Patch { .. } => Verb::Patch,
+            Self::Delete { .. } => Verb::Delete,
+            Self::DeleteCollection { .. } => Verb::DeleteCollection,
+            Self::Bind { .. } => Verb::Bind,
+            Self::Event { .. } => Verb::Event,
+        }
+    }
+}
+
+/// What an [`Action`] does, without its arguments.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Verb {
+    Create,
+    Update,
+    Patch,
+    Delete,
+    DeleteCollection,
+    Bind,
+    Event,
+}
+
+impl Verb {
+    pub const fn as_str(self) -> &'static str {
+        match self {
+            Self::Create => "create",
+            Self::Update => "update",
+            Self::Patch => "patch",
+            Self::Delete => "delete",
+            Self::DeleteCollection => "deletecollection",
+            Self::Bind => "bind",
+            Self::Event => "event",
+        }
+    }
 }

@@ -13,7 +13,7 @@ use kontiki_client::error::ApiError;
 use kontiki_client::events::Recorder;
 use kontiki_control::cluster_state::ObjectId;
 use kontiki_control::controllers::storage::pod_pvcs;
-use kontiki_control::plan::{Action, Plan, Precondition};
+use kontiki_control::plan::{Action, Plan, Precondition, Verb};
 use kontiki_control::{Kind, meta};
 use prometheus_client::metrics::gauge::Gauge;
 use serde_json::Value;
@@ -35,6 +35,7 @@ pub enum StopReason {
         error: ApiError,
         /// The target of the failed action.
         object: ObjectKey,
+        verb: Verb,
     },
     /// A collection delete found objects, so the key must be reconciled again.
     Requeue,
@@ -175,15 +176,6 @@ impl PlanExecutor<'_> {
     }
 
     fn count_write(&self, action: &Action, result: &Result<Option<ExpectedWrite>, StopReason>) {
-        let verb = match action {
-            Action::Create { .. } => "create",
-            Action::Update { .. } => "update",
-            Action::Patch { .. } => "patch",
-            Action::Delete { .. } => "delete",
-            Action::DeleteCollection { .. } => "deletecollection",
-            Action::Bind { .. } => "bind",
-            Action::Event { .. } => "event",
-        };
         let outcome = match result {
             Ok(_) | Err(StopReason::Requeue) => "ok",
             Err(StopReason::Failed { error, .. }) => error.code.reason(),
@@ -192,7 +184,7 @@ impl PlanExecutor<'_> {
         self.metrics
             .writes
             .get_or_create(&WriteLabels {
-                verb,
+                verb: action.verb().as_str(),
                 kind,
                 outcome,
             })
@@ -200,9 +192,14 @@ impl PlanExecutor<'_> {
     }
 
     async fn execute_action(&self, action: &Action) -> Result<Option<ExpectedWrite>, StopReason> {
+        let verb = action.verb();
         let to_stop_reason = |object: &ObjectKey| {
             let object = object.clone();
-            move |error: ApiError| StopReason::Failed { error, object }
+            move |error: ApiError| StopReason::Failed {
+                error,
+                object,
+                verb,
+            }
         };
         match action {
             Action::Create {
@@ -293,6 +290,7 @@ impl PlanExecutor<'_> {
                     Err(error) => Err(StopReason::Failed {
                         error,
                         object: ObjectKey::new("", namespace.clone()),
+                        verb,
                     }),
                 }
             }

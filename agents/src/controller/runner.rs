@@ -11,13 +11,11 @@ use std::time::Duration;
 use futures::StreamExt as _;
 use futures::stream::FuturesUnordered;
 use kontiki_base::env::MonoTime;
-use kontiki_base::object::ObjectKey;
 use kontiki_base::{BoxFuture, Code, Term, limits};
 use kontiki_client::AbortOnDrop;
-use kontiki_client::api::key_of;
 use kontiki_client::events::Recorder;
 use kontiki_control::controllers::{Input, PlanFailure, ReconcileRequest};
-use kontiki_control::plan::{Action, Plan};
+use kontiki_control::plan::{Plan, Verb};
 use kontiki_proto::supervisor::restart_on_panic;
 use kontiki_proto::trace::names;
 use tracing::Instrument as _;
@@ -346,13 +344,13 @@ impl Runner {
             outcome = tracing::field::Empty
         );
         let result = executor.execute(plan).instrument(span.clone()).await;
-        let outcome = self.handle_result(key, plan, result);
+        let outcome = self.handle_result(key, result);
         span.record("outcome", outcome.as_str());
         outcome
     }
 
     /// Stores the writes and the failure of a plan, and decides when to requeue the key.
-    fn handle_result(&self, key: &ReconcileRequest, plan: &Plan, result: PlanResult) -> Outcome {
+    fn handle_result(&self, key: &ReconcileRequest, result: PlanResult) -> Outcome {
         let (outcome, failure) = match result.stopped {
             None => (Outcome::Done, None),
             Some(StopReason::Requeue) => {
@@ -364,7 +362,11 @@ impl Runner {
             Some(StopReason::Failed { error, .. }) if error.code == Code::Fenced => {
                 (Outcome::Fenced, None)
             }
-            Some(StopReason::Failed { error, object }) => {
+            Some(StopReason::Failed {
+                error,
+                object,
+                verb,
+            }) => {
                 let backoff = self.caches.queue.add_rate_limited(key.clone());
                 let controller = key.controller.name;
                 if matches!(error.code, Code::Conflict | Code::FailedPrecondition) {
@@ -385,10 +387,11 @@ impl Runner {
                 }
                 (
                     Outcome::Retry,
-                    is_reportable(error.code, &object, plan).then_some(PlanFailure {
+                    is_reportable(error.code, verb).then_some(PlanFailure {
                         code: error.code,
                         message: error.message,
                         object,
+                        verb,
                     }),
                 )
             }
@@ -434,9 +437,8 @@ impl Runner {
     }
 }
 
-/// Returns whether the controller should tell the user that the write to `object` has failed.
-fn is_reportable(code: Code, object: &ObjectKey, plan: &Plan) -> bool {
-    let creates_object = |action: &Action| matches!(action, Action::Create { object: created, .. } if key_of(created) == *object);
+/// Returns whether the controller should tell the user that a write has failed.
+const fn is_reportable(code: Code, verb: Verb) -> bool {
     match code {
         Code::Forbidden
         | Code::Invalid
@@ -445,9 +447,9 @@ fn is_reportable(code: Code, object: &ObjectKey, plan: &Plan) -> bool {
         | Code::TooLarge
         // An admission webhook cannot be reached.
         | Code::Internal => true,
-        // The client has waited and retried for long. Upstream reports these as `FailedCreate` too.
+        // The client has waited and retried for long. Upstream reports these too.
         Code::Timeout | Code::TooManyRequests | Code::Unavailable => {
-            plan.actions.iter().any(creates_object)
+            matches!(verb, Verb::Create | Verb::Delete)
         }
         _ => false,
     }

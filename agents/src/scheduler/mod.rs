@@ -460,7 +460,7 @@ impl Scheduler<'_> {
             None => self
                 .queue
                 .wait_for_event(key, [Filter::Volumes, Filter::Devices].into(), now),
-            Some(StopReason::Failed { error, object }) if is_refusal(&error) => {
+            Some(StopReason::Failed { error, object, .. }) if is_refusal(&error) => {
                 tracing::warn!(pod = %key, %error, "cannot reserve a claim for the pod; retrying");
                 let message = format!("cannot reserve claim {}: {}", object.name, error.message);
                 self.report_error(pod, message);

@@ -5,7 +5,7 @@ use kontiki_base::Code;
 use kontiki_base::object::ObjectKey;
 use kontiki_control::controllers::workload::deployment::CONTROLLER;
 use kontiki_control::controllers::{Input, PlanFailure};
-use kontiki_control::plan::Propagation;
+use kontiki_control::plan::{Propagation, Verb};
 use kontiki_control::{Action, Kind};
 use proptest::prelude::*;
 use serde_json::{Value, json};
@@ -443,6 +443,7 @@ fn deployment_reports_rejected_replica_set() {
         code: Code::Forbidden,
         message: "exceeded quota".into(),
         object,
+        verb: Verb::Create,
     };
     assert!(
         reconcile_until_create(&mut c, Some(&failure)).is_some(),

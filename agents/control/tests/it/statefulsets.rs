@@ -5,6 +5,7 @@ use kontiki_base::Code;
 use kontiki_base::object::ObjectKey;
 use kontiki_control::controllers::workload::statefulset;
 use kontiki_control::controllers::{Input, PlanFailure};
+use kontiki_control::plan::Verb;
 use kontiki_control::{Action, Kind};
 use proptest::prelude::*;
 use serde_json::{Value, json};
@@ -428,14 +429,15 @@ fn pod_never_starts_with_pvc_owned_by_its_predecessor() {
 }
 
 #[test]
-fn failed_pod_creation_records_event() {
+fn failed_write_records_an_event_with_its_verb() {
     let c = settled_cluster(16, json!({}));
     let key = ObjectKey::new("d", "db");
-    let is_reported = |code: Code, object: &str| {
+    let reason = |verb: Verb, code: Code, object: &str| {
         let failure = PlanFailure {
             code,
             message: "why".into(),
             object: ObjectKey::new("d", object),
+            verb,
         };
         let plan = statefulset::reconcile(&Input {
             key: &key,
@@ -443,17 +445,24 @@ fn failed_pod_creation_records_event() {
             now: c.now,
             failure: Some(&failure),
         });
-        plan.actions.iter().any(|a| {
-            matches!(
-                a,
-                Action::Event { reason: "FailedCreate", message, .. }
-                    if message.ends_with("why")
-            )
+        plan.actions.iter().find_map(|action| match action {
+            Action::Event {
+                reason, message, ..
+            } if message.ends_with("why") => Some(*reason),
+            _ => None,
         })
     };
-    assert!(is_reported(Code::Forbidden, "db-1") && is_reported(Code::AlreadyExists, "db-1"));
-    assert!(
-        !is_reported(Code::AlreadyExists, "db-7c5c76dbbf"),
+    for (verb, code, expected) in [
+        (Verb::Create, Code::Forbidden, "FailedCreate"),
+        (Verb::Create, Code::AlreadyExists, "FailedCreate"),
+        (Verb::Delete, Code::Forbidden, "FailedDelete"),
+        (Verb::Patch, Code::Forbidden, "FailedUpdate"),
+    ] {
+        assert_eq!(reason(verb, code, "db-1"), Some(expected));
+    }
+    assert_eq!(
+        reason(Verb::Create, Code::AlreadyExists, "db-7c5c76dbbf"),
+        None,
         "a revision name conflict is resolved without an event"
     );
 }

@@ -1,9 +1,12 @@
 //! Tests of the ReplicationController controller, and of a Deployment's initial generation and
 //! template comparison.
 
+use kontiki_base::Code;
 use kontiki_base::object::ObjectKey;
-use kontiki_control::Kind;
-use kontiki_control::plan::Propagation;
+use kontiki_control::controllers::workload::replicationcontroller;
+use kontiki_control::controllers::{Input, PlanFailure};
+use kontiki_control::plan::{Propagation, Verb};
+use kontiki_control::{Action, Kind};
 use serde_json::{Value, json};
 
 use crate::common::{Cluster, deployment};
@@ -24,6 +27,41 @@ fn replication_controller(replicas: u32) -> Value {
 
 fn owner_kind(pod: &Value) -> &Value {
     &pod["metadata"]["ownerReferences"][0]["kind"]
+}
+
+#[test]
+fn failed_deletion_is_reported_until_the_pod_is_gone() {
+    let mut c = Cluster::new(1);
+    c.apply(replication_controller(2));
+    c.settle(|_| true, |_| {});
+    c.apply(replication_controller(1));
+    let failure = PlanFailure {
+        code: Code::Forbidden,
+        message: "denied".into(),
+        object: ObjectKey::new("d", "rc-x"),
+        verb: Verb::Delete,
+    };
+    let plan = (replicationcontroller::CONTROLLER.reconcile)(&Input {
+        key: &ObjectKey::new("d", "rc"),
+        state: &c.state,
+        now: c.now,
+        failure: Some(&failure),
+    });
+    let is_deletion = |action: &&Action| action.verb() == Verb::Delete;
+    for action in plan.actions.iter().take_while(|a| !is_deletion(a)) {
+        c.execute(action);
+    }
+    let conditions = |c: &Cluster| {
+        c.get(Kind::ReplicationController, "rc").unwrap()["status"]["conditions"].clone()
+    };
+    assert_eq!(conditions(&c)[0]["reason"], "FailedDelete");
+    let event = c.events.last().unwrap();
+    assert!(
+        event.starts_with("FailedDelete") && event.ends_with("Error deleting: denied"),
+        "{event}"
+    );
+    c.settle(|_| true, |_| {});
+    assert_eq!(conditions(&c), Value::Null);
 }
 
 #[test]

@@ -1,13 +1,13 @@
 //! Replica management shared by the ReplicaSet and ReplicationController controllers (Kubernetes
 //! `pkg/controller/replicaset`).
 
+use std::cmp::Ordering;
 use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
 use k8s_openapi::api::apps::v1::{ReplicaSet, ReplicaSetCondition, ReplicaSetStatus};
 use k8s_openapi::api::core::v1::{Node, Pod};
-use kontiki_base::Code;
 use kontiki_base::env::WallMs;
 use kontiki_base::object::ObjectKey;
 use serde_json::Value;
@@ -15,7 +15,7 @@ use serde_json::Value;
 use crate::cluster_state::{ClusterState, OldNew};
 use crate::controllers::controller::Enqueue;
 use crate::controllers::controller_ref::{self, Claimant};
-use crate::controllers::input::{Input, PlanFailure};
+use crate::controllers::input::{FAILED_CREATE, FAILED_DELETE, Input, PlanFailure};
 use crate::controllers::pod_replacement::{Reachability, check_replaceable};
 use crate::controllers::pods::deletion_order;
 use crate::controllers::template::{self, PodNameGenerator};
@@ -56,7 +56,6 @@ pub(super) fn reconcile(
         .iter()
         .filter(|p| meta::is_deleting(&p.metadata) && !meta::is_terminal(p))
         .count();
-    let create_failure = input.failure.filter(|f| f.code != Code::AlreadyExists);
     let desired = usize::try_from(desired_replicas(rs)).unwrap_or(0);
     let classified = ClassifiedPods::classify(&pods, desired, input.state);
     let pod_actions = if meta::is_deleting(&rs.metadata) {
@@ -69,7 +68,7 @@ pub(super) fn reconcile(
         &classified.active,
         terminating,
         desired,
-        create_failure,
+        input.failure,
         input.now,
         &mut plan,
     );
@@ -89,13 +88,8 @@ pub(super) fn reconcile(
             subresource: "status",
         });
     }
-    if let Some(failure) = create_failure {
-        plan.push(event(
-            owner,
-            EventType::Warning,
-            "FailedCreate",
-            format!("Error creating: {}", failure.message),
-        ));
+    if let Some((reason, message)) = input.failure.and_then(|failure| failure.event("")) {
+        plan.push(event(owner, EventType::Warning, reason, message));
     }
     plan.actions.extend(pod_actions);
     plan
@@ -334,7 +328,11 @@ fn calculate_status(
     let old = rs.status.clone().unwrap_or_default();
     let non_zero = |n: i32| (n != 0).then_some(n);
     let count = i32::try_from(active.len()).unwrap_or(i32::MAX);
-    let lacks_replicas = active.len() < desired;
+    let pending_reason = match active.len().cmp(&desired) {
+        Ordering::Less => Some(FAILED_CREATE),
+        Ordering::Equal => None,
+        Ordering::Greater => Some(FAILED_DELETE),
+    };
     ReplicaSetStatus {
         replicas: count,
         fully_labeled_replicas: non_zero(labeled),
@@ -345,12 +343,7 @@ fn calculate_status(
             i32::try_from(terminating).unwrap_or(i32::MAX),
         ),
         observed_generation: rs.metadata.generation,
-        conditions: update_failure_condition(
-            old.conditions,
-            failure.filter(|_| lacks_replicas),
-            lacks_replicas,
-            now,
-        ),
+        conditions: update_failure_condition(old.conditions, failure, pending_reason, now),
     }
 }
 
@@ -364,41 +357,34 @@ fn keep_if_equal(old: Option<i32>, new: i32) -> Option<i32> {
     }
 }
 
+/// `pending_reason` is the reason that applies if the write that the replicas need now fails.
 fn update_failure_condition(
     old: Option<Vec<ReplicaSetCondition>>,
     failure: Option<&PlanFailure>,
-    lacks_replicas: bool,
+    pending_reason: Option<&str>,
     now: WallMs,
 ) -> Option<Vec<ReplicaSetCondition>> {
     let is_failure = |c: &ReplicaSetCondition| c.type_.as_deref() == Some("ReplicaFailure");
-    match failure {
-        Some(failure) => {
-            let mut list = old.unwrap_or_default();
-            if !list
-                .iter()
-                .any(|c| is_failure(c) && c.message.as_deref() == Some(&failure.message))
-            {
-                list.retain(|c| !is_failure(c));
-                list.push(ReplicaSetCondition {
-                    type_: Some("ReplicaFailure".into()),
-                    status: Some("True".into()),
-                    reason: Some("FailedCreate".into()),
-                    message: Some(failure.message.clone()),
-                    last_transition_time: Some(meta::time(now)),
-                });
-            }
-            Some(list)
-        }
-        // The condition stays until the missing pods have been created.
-        None if lacks_replicas => old,
-        None => old
-            .map(|list| {
-                list.into_iter()
-                    .filter(|c| !is_failure(c))
-                    .collect::<Vec<_>>()
-            })
-            .filter(|list| !list.is_empty()),
+    let is_pending = |reason| pending_reason == Some(reason);
+    let failure = failure.filter(|f| f.event("").is_some_and(|(reason, _)| is_pending(reason)));
+    // The condition stays until the pods have been created or deleted.
+    let is_current = |c: &ReplicaSetCondition| {
+        pending_reason.is_some()
+            && c.reason.as_deref() == pending_reason
+            && failure.is_none_or(|failure| c.message.as_deref() == Some(&failure.message))
+    };
+    let mut list = old.unwrap_or_default();
+    list.retain(|c| !is_failure(c) || is_current(c));
+    if let Some(failure) = failure.filter(|_| !list.iter().any(is_failure)) {
+        list.push(ReplicaSetCondition {
+            type_: Some("ReplicaFailure".into()),
+            status: Some("True".into()),
+            reason: pending_reason.map(str::to_owned),
+            message: Some(failure.message.clone()),
+            last_transition_time: Some(meta::time(now)),
+        });
     }
+    Some(list).filter(|list| !list.is_empty())
 }
 
 fn event(

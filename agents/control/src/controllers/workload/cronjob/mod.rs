@@ -12,7 +12,6 @@ use std::time::Duration;
 use jiff::tz::TimeZone;
 use jobs::PendingEvent;
 use k8s_openapi::api::batch::v1::{CronJob, CronJobStatus, Job};
-use kontiki_base::Code;
 use kontiki_base::env::WallMs;
 use kontiki_base::object::ObjectKey;
 use schedule::Schedule;
@@ -109,12 +108,8 @@ pub fn reconcile(input: &Input<'_>) -> Plan {
     let mut events = Vec::new();
     let mut status = jobs::calculate_status(cron_job, &jobs, input.now, &mut events);
     reset_future_schedule_time(cron_job, &mut status, input.now, &mut events);
-    if let Some(failure) = input.failure.filter(|f| f.code != Code::AlreadyExists) {
-        events.push((
-            EventType::Warning,
-            "FailedCreate",
-            format!("Error creating job: {}", failure.message),
-        ));
+    if let Some((reason, message)) = input.failure.and_then(|failure| failure.event("job")) {
+        events.push((EventType::Warning, reason, message));
     }
     let is_live = !meta::is_deleting(&cron_job.metadata);
     let is_enabled = is_live

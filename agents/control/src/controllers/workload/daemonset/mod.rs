@@ -13,7 +13,6 @@ use std::time::Duration;
 use context::{DaemonSetContext, event};
 use k8s_openapi::api::apps::v1::{ControllerRevision, DaemonSet, DaemonSetStatus};
 use k8s_openapi::api::core::v1::{Node, Pod};
-use kontiki_base::Code;
 
 use crate::cluster_state::{ClusterState, Delta, OldNew};
 use crate::controllers::controller::{Controller, Enqueue};
@@ -111,13 +110,8 @@ pub fn reconcile(input: &Input<'_>) -> Plan {
         plan.push(event(set, EventType::Warning, "SelectingAll", message));
         return plan;
     }
-    if let Some(failure) = input.failure.filter(|f| f.code != Code::AlreadyExists) {
-        plan.push(event(
-            set,
-            EventType::Warning,
-            "FailedCreate",
-            format!("Error creating: {}", failure.message),
-        ));
+    if let Some((reason, message)) = input.failure.and_then(|failure| failure.event("")) {
+        plan.push(event(set, EventType::Warning, reason, message));
     }
     let claimant = Claimant {
         kind: Kind::DaemonSet,

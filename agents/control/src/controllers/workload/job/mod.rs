@@ -18,7 +18,6 @@ use std::time::Duration;
 use context::{JobContext, TRACKING_FINALIZER};
 use finish::{FAILURE_TARGET, JobOutcome};
 use k8s_openapi::api::batch::v1::{Job, JobCondition, JobStatus};
-use kontiki_base::Code;
 use kontiki_base::env::WallMs;
 
 use crate::cluster_state::{ClusterState, Delta, OldNew};
@@ -132,13 +131,8 @@ pub fn reconcile(input: &Input<'_>) -> Plan {
             .into_iter()
             .map(|(event_type, reason, message)| pods::event(&ctx, event_type, reason, message)),
     );
-    if let Some(failure) = input.failure.filter(|f| f.code != Code::AlreadyExists) {
-        plan.push(pods::event(
-            &ctx,
-            EventType::Warning,
-            "FailedCreate",
-            format!("Error creating: {}", failure.message),
-        ));
+    if let Some((reason, message)) = input.failure.and_then(|failure| failure.event("")) {
+        plan.push(pods::event(&ctx, EventType::Warning, reason, message));
     }
     plan.actions.extend(
         pods_to_untrack

@@ -24,7 +24,7 @@ use crate::controllers::policy::usage;
 use crate::controllers::revisions;
 use crate::kind::Kind;
 use crate::meta::{self, Labels};
-use crate::plan::{EventType, Plan};
+use crate::plan::{EventType, Plan, Verb};
 use crate::selector;
 
 pub const CONTROLLER: Controller = Controller {
@@ -201,17 +201,18 @@ fn claim_pods<'a>(
 /// automatically and not reported, but one of a pod needs a user's attention.
 fn report_plan_failure(ctx: &StatefulSetContext<'_>, input: &Input<'_>, plan: &mut Plan) {
     let set_name = meta::name(&ctx.set.metadata);
-    let should_report = |name: &str, code| {
-        code != Code::AlreadyExists || identity::parse_ordinal(set_name, name).is_some()
+    let Some(failure) = input.failure else { return };
+    let name = &failure.object.name;
+    let is_pod = identity::parse_ordinal(set_name, name).is_some();
+    let (verb, reason) = match failure.verb {
+        Verb::Create if is_pod || failure.code != Code::AlreadyExists => ("create", "FailedCreate"),
+        Verb::Delete => ("delete", "FailedDelete"),
+        Verb::Update | Verb::Patch if name != set_name => ("update", "FailedUpdate"),
+        _ => return,
     };
-    if let Some(failure) = input
-        .failure
-        .filter(|f| should_report(&f.object.name, f.code))
-    {
-        let message = format!(
-            "create {} in StatefulSet {set_name} failed error: {}",
-            failure.object.name, failure.message
-        );
-        plan.push(ctx.event(EventType::Warning, "FailedCreate", message));
-    }
+    let message = format!(
+        "{verb} {name} in StatefulSet {set_name} failed error: {}",
+        failure.message
+    );
+    plan.push(ctx.event(EventType::Warning, reason, message));
 }
