@@ -1,10 +1,13 @@
 //! The metrics that kube-scheduler and kube-controller-manager export, with their names, labels and
 //! buckets, which dashboards and alerts query.
 
-use std::sync::Arc;
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::atomic::AtomicU64;
+use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 
 use kontiki_client::metrics::RequestMetrics;
+use kontiki_control::controllers::node::lifecycle::Zone;
 use kontiki_control::scheduler::SCHEDULER_NAME;
 use prometheus_client::metrics::counter::Counter;
 use prometheus_client::metrics::family::Family;
@@ -89,6 +92,72 @@ impl QueueMetrics {
             "workqueue_work_duration_seconds",
             "Time that a worker takes for a key, in seconds",
             self.work_duration.clone(),
+        );
+    }
+}
+
+type ZoneLabel = [(&'static str, String); 1];
+
+/// The `node_collector_*` metrics of the node lifecycle controller.
+#[derive(Debug, Default)]
+pub struct NodeMetrics {
+    health: Family<ZoneLabel, Gauge<f64, AtomicU64>>,
+    size: Family<ZoneLabel, Gauge>,
+    unhealthy: Family<ZoneLabel, Gauge>,
+    evictions: Family<ZoneLabel, Counter>,
+    /// The zones that the gauges have.
+    zones: Mutex<BTreeSet<String>>,
+}
+
+impl NodeMetrics {
+    /// Sets the gauges of these zones, and removes those of all others.
+    pub(crate) fn set_zones(&self, zones: &BTreeMap<String, Zone>) {
+        let mut exported = self.zones.lock().unwrap_or_else(PoisonError::into_inner);
+        for gone in exported.extract_if(.., |key| !zones.contains_key(key)) {
+            let labels = &[("zone", gone)];
+            self.health.remove(labels);
+            self.size.remove(labels);
+            self.unhealthy.remove(labels);
+        }
+        for (key, zone) in zones {
+            exported.insert(key.clone());
+            let labels = &[("zone", key.clone())];
+            let [ready, unhealthy] =
+                [zone.ready, zone.not_ready].map(|count| u32::try_from(count).unwrap_or(u32::MAX));
+            let size = ready.saturating_add(unhealthy);
+            let health = 100.0 - 100.0 * f64::from(unhealthy) / f64::from(size.max(1));
+            self.health.get_or_create(labels).set(health);
+            self.size.get_or_create(labels).set(size.into());
+            self.unhealthy.get_or_create(labels).set(unhealthy.into());
+            // The counter starts at zero, so that a rate includes the first eviction.
+            self.evictions.get_or_create(labels).inc_by(0);
+        }
+    }
+
+    pub(crate) fn count_eviction(&self, zone: String) {
+        self.evictions.get_or_create(&[("zone", zone)]).inc();
+    }
+
+    pub fn register(&self, registry: &mut Registry) {
+        registry.register(
+            "node_collector_zone_health",
+            "Percentage of a zone's nodes that are ready",
+            self.health.clone(),
+        );
+        registry.register(
+            "node_collector_zone_size",
+            "Nodes in a zone",
+            self.size.clone(),
+        );
+        registry.register(
+            "node_collector_unhealthy_nodes_in_zone",
+            "Nodes in a zone that are not ready",
+            self.unhealthy.clone(),
+        );
+        registry.register(
+            "node_collector_evictions",
+            "Nodes that got a NoExecute taint because they were not ready",
+            self.evictions.clone(),
         );
     }
 }

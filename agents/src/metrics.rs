@@ -8,7 +8,7 @@ use prometheus_client::metrics::gauge::Gauge;
 use prometheus_client::metrics::histogram::{Histogram, exponential_buckets};
 use prometheus_client::registry::{Registry, Unit};
 
-use crate::component_metrics::{QueueMetrics, SchedulerMetrics};
+use crate::component_metrics::{NodeMetrics, QueueMetrics, SchedulerMetrics};
 
 #[derive(Clone, Debug, PartialEq, Eq, Hash, EncodeLabelSet)]
 pub struct ReconcileLabels {
@@ -73,6 +73,8 @@ pub struct Metrics {
     pub feed_bytes: Counter,
     /// The metrics under kube-controller-manager's names, which [`Self::register`] leaves out.
     pub queues: QueueMetrics,
+    /// The node lifecycle controller's part of those.
+    pub nodes: NodeMetrics,
     /// The metrics under kube-scheduler's names, which it leaves out too.
     pub scheduler: SchedulerMetrics,
 }
@@ -97,6 +99,7 @@ impl Default for Metrics {
             pod_statuses: Counter::default(),
             feed_bytes: Counter::default(),
             queues: QueueMetrics::default(),
+            nodes: NodeMetrics::default(),
             scheduler: SchedulerMetrics::default(),
         }
     }

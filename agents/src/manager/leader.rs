@@ -19,6 +19,7 @@ use tokio::sync::{mpsc, oneshot, watch};
 
 use super::config::ControllersConfig;
 use super::kubelet_leases;
+use super::node_collector::NodeCollector;
 use crate::controller::runner::Runner;
 use crate::controller::term_guard::TermGuard;
 use crate::informer::Caches;
@@ -215,11 +216,15 @@ async fn run_term(config: ControllersConfig, term: Term, term_guard: TermGuard) 
         })
     });
     let mut last_pruned = term_start;
+    let mut nodes = NodeCollector::new(&caches.metrics.nodes, &caches.state());
     while !recorder.has_stopped() {
         caches.env.sleep(TICK_INTERVAL).await;
         sidecars.spawn_due_tasks();
         caches.unreadable.report(&recorder);
         caches.containment.record_events(&recorder);
+        for event in nodes.collect(&caches.state()) {
+            event.record(&recorder);
+        }
         if caches.env.now_mono().since(last_pruned) >= PRUNE_INTERVAL {
             last_pruned = caches.env.now_mono();
             runner.prune();

@@ -50,6 +50,7 @@ pub(super) fn routes(metrics: &Arc<Metrics>) -> Router {
     let scheduler = page(|metrics, registry| metrics.scheduler.register(registry));
     let controllers = page(|metrics, registry| {
         metrics.queues.register(registry);
+        metrics.nodes.register(registry);
         RequestMetrics::of_process().register(registry);
     });
     Router::new()

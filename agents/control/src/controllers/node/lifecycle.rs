@@ -72,10 +72,11 @@ pub fn zone_state(ready: usize, not_ready: usize) -> ZoneState {
     }
 }
 
-#[derive(Default)]
-struct Zone {
-    ready: usize,
-    not_ready: usize,
+/// The nodes that count toward the health of a zone.
+#[derive(Debug, Default)]
+pub struct Zone {
+    pub ready: usize,
+    pub not_ready: usize,
     /// When each of the zone's NoExecute taints was added, in milliseconds since the Unix epoch.
     eviction_times_ms: Vec<i64>,
 }
@@ -258,19 +259,25 @@ fn eviction_hold(state: &ClusterState, node: &Node) -> EvictionHold {
     }
 }
 
-fn zone_of(node: &Node) -> (String, String) {
-    let label = |name: &str| {
-        meta::label(&node.metadata, name)
-            .unwrap_or_default()
-            .to_owned()
-    };
-    (
-        label("topology.kubernetes.io/region"),
-        label("topology.kubernetes.io/zone"),
-    )
+/// Returns the key of a node's zone, in the form that upstream's metrics have.
+pub fn zone_of(node: &Node) -> String {
+    let label = |name| meta::label(&node.metadata, name).unwrap_or_default();
+    let region = label("topology.kubernetes.io/region");
+    let zone = label("topology.kubernetes.io/zone");
+    if region.is_empty() && zone.is_empty() {
+        return String::new();
+    }
+    format!("{region}:\0:{zone}")
 }
 
-fn summarize_zones(state: &ClusterState) -> BTreeMap<(String, String), Zone> {
+/// Returns whether the node has a NoExecute taint because it is not ready.
+pub fn is_evicting(node: &Node) -> bool {
+    let mut taints = node.spec.iter().flat_map(|s| s.taints.iter().flatten());
+    taints.any(is_eviction_taint)
+}
+
+/// Returns each zone by its [key](zone_of).
+pub fn summarize_zones(state: &ClusterState) -> BTreeMap<String, Zone> {
     let mut zones: BTreeMap<_, Zone> = BTreeMap::new();
     for node in state.nodes.all() {
         let zone = zones.entry(zone_of(node)).or_default();
@@ -397,9 +404,9 @@ fn sync_taints(node: &Node, zone: &mut Zone, hold: EvictionHold, now: WallMs, pl
     };
     if let Some(key) = not_ready_key {
         desired.push((key, "NoSchedule"));
-        let is_evicting = current.iter().any(is_eviction_taint);
         if hold != EvictionHold::All
-            && (is_evicting || (hold == EvictionHold::None && try_start_eviction(zone, now, plan)))
+            && (is_evicting(node)
+                || (hold == EvictionHold::None && try_start_eviction(zone, now, plan)))
         {
             desired.push((key, "NoExecute"));
         }
