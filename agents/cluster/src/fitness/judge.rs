@@ -199,7 +199,12 @@ fn has_wrong_keys(member: &Member, members: &[Member]) -> bool {
 fn most_telling(mut problems: Vec<&Problem>) -> Vec<Problem> {
     let is_shortage = |p: &&Problem| p.cause == problem::FILE_DESCRIPTORS;
     if problems.iter().any(is_shortage) {
-        problems.retain(|p| is_shortage(p) || !p.description.contains(Errno::EMFILE.desc()));
+        // Many clients, and the resolver, do not say that they lacked a descriptor.
+        let is_caused_by_it = |p: &&Problem| {
+            p.description.contains(Errno::EMFILE.desc())
+                || problem::DEPENDENCIES.contains(&p.cause.as_str())
+        };
+        problems.retain(|p| is_shortage(p) || !is_caused_by_it(p));
     }
     let has_root_cause = problems.iter().any(|p| {
         p.impact() >= Impact::Degraded && problem::ROOT_CAUSES.contains(&p.cause.as_str())

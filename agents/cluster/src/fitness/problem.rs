@@ -35,6 +35,13 @@ pub(super) const SYMPTOMS: [&str; 7] = [
 pub(super) const ROOT_CAUSES: [&str; 5] =
     [CLOCK, FILE_DESCRIPTORS, SETTINGS, CONTROLLERS, DISK_FULL];
 
+/// The causes of failed calls to something outside the process, each of which takes a descriptor.
+#[rustfmt::skip]
+pub(super) const DEPENDENCIES: [&str; 10] = [
+    "aggregated-api", "audit-webhook", "autoscaler-provider", "backup", "dns", "kms", "oidc", "otlp",
+    "token-webhook", "webhook",
+];
+
 /// Returns a problem that is only reported.
 pub(crate) fn reported(problem: Problem) -> pb::Problem {
     affecting(problem, Impact::None, Duration::ZERO)

@@ -227,16 +227,18 @@ fn wrong_clock_is_distrusted_at_once_and_explains_its_symptoms() {
 }
 
 #[test]
-fn lack_of_descriptors_explains_the_files_that_cannot_be_opened() {
+fn lack_of_descriptors_explains_failed_files_and_calls() {
     let mut cluster = Cluster::new(3);
     let error = std::io::Error::from(nix::errno::Errno::EMFILE);
     let reload = Problem::new("config-file", format!("cannot reload a file: {error}"), "");
     let problems = &mut cluster.members[1].report.problems;
     problems.push(problem::reported(reload));
     cluster.add_problem(1, "kms", Impact::None);
-    assert_eq!(blamed(&cluster.settle()), [(1, "config-file"), (1, "kms")]);
+    cluster.add_problem(1, "quarantine", Impact::None);
+    let all = [(1, "config-file"), (1, "kms"), (1, "quarantine")];
+    assert_eq!(blamed(&cluster.settle()), all);
     cluster.add_problem(1, problem::FILE_DESCRIPTORS, Impact::Failed);
-    let expected = [(1, "kms"), (1, "file-descriptors")];
+    let expected = [(1, "quarantine"), (1, "file-descriptors")];
     assert_eq!(blamed(&cluster.settle()), expected);
 }
 
