@@ -1,7 +1,7 @@
 //! An administrator's REST client for the Kubernetes API.
 
-use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
 use anyhow::{Context as _, Result, bail};
@@ -62,19 +62,23 @@ impl Request {
 
 /// A client of one server.
 #[derive(Clone, Debug)]
-pub struct ServerClient(Channel);
+pub struct ServerClient {
+    port: ServerPort,
+    channel: Arc<Mutex<Channel>>,
+}
 
 impl ServerClient {
     /// # Errors
     /// Fails if the address is invalid.
     pub fn new(port: &ServerPort) -> Result<Self> {
-        let channel = port.channel(|endpoint| {
-            endpoint
-                .connect_timeout(FAILOVER_TIMEOUT)
-                .http2_keep_alive_interval(FAILOVER_TIMEOUT)
-                .keep_alive_timeout(FAILOVER_TIMEOUT * 2)
-        });
-        channel.map(Self)
+        Ok(Self {
+            channel: Arc::new(Mutex::new(new_channel(port)?)),
+            port: port.clone(),
+        })
+    }
+
+    fn channel(&self) -> MutexGuard<'_, Channel> {
+        self.channel.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
     /// Returns the body of the response.
@@ -96,13 +100,25 @@ impl ServerClient {
         bail!("{status}: {message}")
     }
 
+    /// A connection keeps the certificate with which it began. Once that has expired, the request is
+    /// repeated on a new connection, as client-go does after a renewal.
     async fn exchange(&self, request: &Request) -> Result<(StatusCode, Bytes)> {
+        let response = self.exchange_once(request).await?;
+        if response.0 != StatusCode::UNAUTHORIZED {
+            return Ok(response);
+        }
+        *self.channel() = new_channel(&self.port)?;
+        self.exchange_once(request).await
+    }
+
+    async fn exchange_once(&self, request: &Request) -> Result<(StatusCode, Bytes)> {
         let builder = http::Request::builder()
             .method(&request.method)
             .uri(&request.path)
             .header(CONTENT_TYPE, "application/json");
         let body = tonic::body::Body::new(axum::body::Body::from(request.body.clone()));
-        let response = self.0.clone().oneshot(builder.body(body)?).await?;
+        let channel = self.channel().clone();
+        let response = channel.oneshot(builder.body(body)?).await?;
         let status = response.status();
         let body = axum::body::Body::new(response.into_body());
         Ok((
@@ -110,6 +126,15 @@ impl ServerClient {
             axum::body::to_bytes(body, MAX_RESPONSE_BYTES).await?,
         ))
     }
+}
+
+fn new_channel(port: &ServerPort) -> Result<Channel> {
+    port.channel(|endpoint| {
+        endpoint
+            .connect_timeout(FAILOVER_TIMEOUT)
+            .http2_keep_alive_interval(FAILOVER_TIMEOUT)
+            .keep_alive_timeout(FAILOVER_TIMEOUT * 2)
+    })
 }
 
 /// A client of the whole cluster. Like the proxy behind a kubeconfig from `kontiki login`, it stays

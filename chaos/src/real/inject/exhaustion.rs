@@ -33,6 +33,8 @@ const MEMORY_BUDGET_MIB: u64 = 128;
 /// The size of each ConfigMap that takes up the budget.
 const BALLAST_BYTES: usize = 1_000_000;
 
+const MAX_BALLAST_PAUSE: Duration = Duration::from_secs(1);
+
 /// A server rejects creates only if objects take more than a fifth of its budget.
 const MIN_BALLAST_OBJECTS: u64 = MEMORY_BUDGET_MIB / 5 + 3;
 
@@ -152,7 +154,10 @@ impl Injector {
             });
             *created += 1;
             let request = Request::create(CONFIG_MAPS, &config_map);
+            let started = tokio::time::Instant::now();
             api.retry(&request, RETRY_TIMEOUT).await?;
+            // The fault is a lack of memory. Without pauses, a small machine would lack CPU too.
+            tokio::time::sleep(started.elapsed().min(MAX_BALLAST_PAUSE)).await;
             let used = anonymous_memory_mib(self.pid_of(server)?)?;
             if used >= MEMORY_BUDGET_MIB && *created >= MIN_BALLAST_OBJECTS {
                 return Ok(used);
