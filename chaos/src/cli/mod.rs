@@ -66,6 +66,8 @@ pub enum ChaosCommand {
     /// Break each server role and each outside dependency in turn, with real processes, and check
     /// that the cluster keeps serving and that its status names the cause
     ///
+    /// Requires root.
+    ///
     /// Exit codes: 0 if all cells passed; 1 if a check failed; 2 if a run could not be carried out,
     /// or there is no proof that a fault took effect; 3 if this machine cannot inject a fault.
     Matrix(MatrixArgs),

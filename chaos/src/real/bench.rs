@@ -48,6 +48,7 @@ fn build_plan(args: &BenchArgs) -> Result<Plan> {
 /// Fails if the run could not be carried out.
 pub async fn run(args: &BenchArgs, config: &HarnessConfig) -> Result<Verdict> {
     let plan = build_plan(args)?;
+    super::check_binary("--program", args.program.as_deref())?;
     let config = &HarnessConfig {
         binary: args.program.clone(),
         ..config.clone()

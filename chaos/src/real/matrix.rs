@@ -6,6 +6,8 @@ use std::io::Write as _;
 use std::path::Path;
 
 use anyhow::{Context as _, Result, ensure};
+use kontiki_testbed::host::tool;
+use regex::Regex;
 use serde::{Deserialize, Serialize};
 
 use super::args::MatrixArgs;
@@ -37,18 +39,18 @@ struct CellResult {
 /// Runs `kontiki chaos matrix`.
 ///
 /// # Errors
-/// Fails if no cell is selected, if the results cannot be written, or after Ctrl-C.
+/// Fails without root, if a pattern selects no cell, if the results cannot be written, or after Ctrl-C.
 pub async fn run(args: &MatrixArgs, config: &HarnessConfig) -> Result<Verdict> {
-    let mut cells = matrix::cells();
-    cells.retain(|cell| args.cells.is_empty() || args.cells.iter().any(|c| c.is_match(&cell.id)));
-    ensure!(
-        !cells.is_empty(),
-        "no cell matches; `kontiki chaos matrix --list` prints all of them"
-    );
+    let mut cells = select_cells(&args.cells)?;
     if args.list {
         cells.iter().for_each(|cell| println!("{}", cell.id));
         return Ok(Verdict::Pass);
     }
+    super::check_binary("--program", args.program.as_deref())?;
+    ensure!(
+        tool::is_root(),
+        "the matrix requires root, because each server runs in its own network namespace"
+    );
     let path = args.out.join(RESULTS_FILE);
     let context = || format!("cannot use {}", path.display());
     let (mut file, mut passed) = open_results(&path, args.resume).with_context(context)?;
@@ -82,6 +84,19 @@ pub async fn run(args: &MatrixArgs, config: &HarnessConfig) -> Result<Verdict> {
     );
     let worst = results.iter().map(|result| result.verdict).max();
     Ok(worst.unwrap_or(Verdict::Vacuous))
+}
+
+/// Returns the cells that match one of `patterns`, or all cells if there is none.
+fn select_cells(patterns: &[Regex]) -> Result<Vec<Entry>> {
+    let mut cells = matrix::cells();
+    for pattern in patterns {
+        ensure!(
+            cells.iter().any(|cell| pattern.is_match(&cell.id)),
+            "no cell matches {pattern}; `kontiki chaos matrix --list` prints all of them"
+        );
+    }
+    cells.retain(|cell| patterns.is_empty() || patterns.iter().any(|p| p.is_match(&cell.id)));
+    Ok(cells)
 }
 
 /// Opens the results file for appending. With `resume`, also returns the cells whose latest result
@@ -243,6 +258,14 @@ mod tests {
         assert_eq!(cells(Violation::new("service", "").at(20)), [false, true]);
         assert_eq!(cells(Violation::new("converge", "")), [false, true]);
         assert_eq!(cells(Violation::new("panic", "")), [true, true]);
+    }
+
+    #[test]
+    fn every_pattern_must_select_a_cell() {
+        let patterns = ["^leader/crash$", "typo"].map(|text| Regex::new(text).unwrap());
+        assert_eq!(select_cells(&patterns[..1]).unwrap().len(), 1);
+        let error = select_cells(&patterns).unwrap_err().to_string();
+        assert!(error.starts_with("no cell matches typo;"), "{error}");
     }
 
     #[test]

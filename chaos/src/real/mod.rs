@@ -146,6 +146,14 @@ pub fn build_plan(args: &RealArgs) -> Result<Plan> {
     Ok(plan)
 }
 
+/// Fails if the file of the option `flag` does not exist. The supervisor would keep trying to start it.
+fn check_binary(flag: &str, path: Option<&std::path::Path>) -> Result<()> {
+    match path.filter(|path| !path.is_file()) {
+        Some(missing) => anyhow::bail!("{flag}: binary {} does not exist", missing.display()),
+        None => Ok(()),
+    }
+}
+
 /// Runs `kontiki chaos real` and returns the exit code.
 ///
 /// # Errors
@@ -155,9 +163,8 @@ pub async fn run(args: &RealArgs, config: &HarnessConfig) -> Result<u8> {
         return target::run(args, kubeconfig).await.map(Verdict::exit_code);
     }
     let plan = build_plan(args)?;
-    if let Some(missing) = args.earlier.as_ref().filter(|earlier| !earlier.is_file()) {
-        anyhow::bail!("--earlier: binary {} does not exist", missing.display());
-    }
+    check_binary("--program", args.program.as_deref())?;
+    check_binary("--earlier", args.earlier.as_deref())?;
     let config = &HarnessConfig {
         binary: args.program.clone(),
         earlier_binary: args.earlier.clone(),
