@@ -77,10 +77,7 @@ fn main() -> ExitCode {
 }
 
 fn run(cli: Cli) -> ExitCode {
-    let runtime = match tokio::runtime::Builder::new_multi_thread()
-        .enable_all()
-        .build()
-    {
+    let runtime = match kontiki_cluster::memory::runtime_builder().build() {
         Ok(runtime) => runtime,
         Err(e) => {
             telemetry::print_line(&format!("error: cannot start the async runtime: {e}"));

@@ -3,8 +3,10 @@
 use anyhow::{Context as _, Result};
 use kontiki_store::config::StoreConfig;
 use kontiki_store::server::{Store, StoreHandle};
-use tokio::runtime::{Builder, Handle, Runtime};
+use tokio::runtime::{Handle, Runtime};
 use tokio::signal::unix::{SignalKind, signal};
+
+use crate::memory::runtime_builder;
 
 /// Returns the number of threads for Raft and the etcd services: half of the CPUs, but at most
 /// eight.
@@ -26,10 +28,9 @@ pub struct StoreRuntime {
 impl StoreRuntime {
     /// Starts a member on a new runtime.
     pub async fn start(config: StoreConfig) -> Result<(Self, StoreHandle)> {
-        let runtime = Builder::new_multi_thread()
+        let runtime = runtime_builder()
             .worker_threads(worker_thread_count())
             .thread_name("store")
-            .enable_all()
             .build();
         let runtime = runtime.context("cannot start the store's runtime")?;
         let runtime = Self {
