@@ -197,14 +197,14 @@ fn has_wrong_keys(member: &Member, members: &[Member]) -> bool {
 
 /// Leaves out the symptoms that another problem of the same member explains.
 fn most_telling(mut problems: Vec<&Problem>) -> Vec<Problem> {
-    let is_shortage = |p: &&Problem| p.cause == problem::FILE_DESCRIPTORS;
-    if problems.iter().any(is_shortage) {
-        // Many clients, and the resolver, do not say that they lacked a descriptor.
-        let is_caused_by_it = |p: &&Problem| {
-            p.description.contains(Errno::EMFILE.desc())
-                || problem::DEPENDENCIES.contains(&p.cause.as_str())
-        };
-        problems.retain(|p| is_shortage(p) || !is_caused_by_it(p));
+    let has = |cause| problems.iter().any(|p| p.cause == cause);
+    let lacks_descriptors = has(problem::FILE_DESCRIPTORS);
+    // Certificates are not valid at a wrong time. Few errors say which of the two was the cause.
+    let fails_calls = lacks_descriptors || has(problem::CLOCK);
+    problems.retain(|p| !fails_calls || !problem::DEPENDENCIES.contains(&p.cause.as_str()));
+    if lacks_descriptors {
+        let quotes_shortage = |p: &Problem| p.description.contains(Errno::EMFILE.desc());
+        problems.retain(|p| p.cause == problem::FILE_DESCRIPTORS || !quotes_shortage(p));
     }
     let has_root_cause = problems.iter().any(|p| {
         p.impact() >= Impact::Degraded && problem::ROOT_CAUSES.contains(&p.cause.as_str())

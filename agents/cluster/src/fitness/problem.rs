@@ -35,7 +35,7 @@ pub(super) const SYMPTOMS: [&str; 7] = [
 pub(super) const ROOT_CAUSES: [&str; 5] =
     [CLOCK, FILE_DESCRIPTORS, SETTINGS, CONTROLLERS, DISK_FULL];
 
-/// The causes of failed calls to something outside the process, each of which takes a descriptor.
+/// The causes of failed calls to something outside the process.
 #[rustfmt::skip]
 pub(super) const DEPENDENCIES: [&str; 10] = [
     "aggregated-api", "audit-webhook", "autoscaler-provider", "backup", "dns", "kms", "oidc", "otlp",

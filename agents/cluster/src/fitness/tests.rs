@@ -220,6 +220,7 @@ fn wrong_clock_is_distrusted_at_once_and_explains_its_symptoms() {
         cluster.fail_api_probes(0, &[1, 2]);
         cluster.fail_api_probes(1, &[0]);
         cluster.fail_api_probes(2, &[0]);
+        cluster.add_problem(0, "aggregated-api", Impact::None);
         let verdict = cluster.settle();
         assert_eq!(blamed(&verdict), [(0, "clock")]);
         assert_eq!(verdict.unfit_reason.unwrap().cause, "clock");
