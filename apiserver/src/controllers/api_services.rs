@@ -38,6 +38,9 @@ const CACHE_RETRY_DELAY: Duration = Duration::from_millis(200);
 /// Timeout for fetching an API's discovery document.
 const DISCOVERY_TIMEOUT: Duration = Duration::from_secs(5);
 
+/// The reason of the `Available` condition if the API's Service cannot be read.
+const SERVICE_ACCESS_ERROR: &str = "ServiceAccessError";
+
 /// Tracks which aggregated APIs are available.
 pub(crate) struct ApiServiceController {
     pub(crate) ctx: ControllerContext,
@@ -193,6 +196,12 @@ impl ApiServiceController {
         };
         let availability = match self.check_service(&spec["service"]).await {
             Ok(()) => self.fetch_discovery(&api).await,
+            // A server that cannot read the store learns nothing about the API.
+            Err((SERVICE_ACCESS_ERROR, _))
+                if previous.is_some_and(|api| api.discovery.is_available) =>
+            {
+                Ok(api.discovery.resources.clone())
+            }
             Err(error) => Err(error),
         };
         let availability = availability.map(|resources| {
@@ -207,7 +216,7 @@ impl ApiServiceController {
         let namespace = str_at(reference, &["namespace"]);
         let name = str_at(reference, &["name"]);
         let access_error =
-            |status: kontiki_registry::status::Status| ("ServiceAccessError", status.message);
+            |status: kontiki_registry::status::Status| (SERVICE_ACCESS_ERROR, status.message);
         let service = Target::new(
             &self.ctx.storage.builtin_type("", "v1", "services"),
             namespace,
