@@ -314,6 +314,7 @@ async fn run_plan(
         .recorder
         .finish(run.now())
         .context("cannot finish writing the history file")?;
+    OptionFuture::from(soak.map(Soak::release)).await;
     let outcomes = check::run_checks(&history);
     let cluster = injector
         .into_cluster()

@@ -78,7 +78,15 @@ fn job(name: &str) -> Value {
 /// Keeps sending transactions with a large write in the branch that is not taken. They go through
 /// the WAL and change nothing. The WAL retains hundreds of megabytes, which the other load would
 /// take hours to write.
-pub(super) async fn pad_wal(run: Arc<RunContext>) -> Result<()> {
+///
+/// Ends after `duration`. The allocator keeps the peak of such large buffers, which would show as
+/// growth in the judged half of the run.
+pub(super) async fn pad_wal(run: Arc<RunContext>, duration: Duration) -> Result<()> {
+    let padding = tokio::time::timeout(duration, keep_padding(&run)).await;
+    padding.unwrap_or(Ok(()))
+}
+
+async fn keep_padding(run: &RunContext) -> Result<()> {
     let put = PutRequest {
         key: "soak/padding".into(),
         value: vec![0; PADDING_BYTES].into(),

@@ -24,7 +24,7 @@ use crate::plan::Plan;
 pub(super) struct Soak {
     tasks: JoinSet<Result<()>>,
     /// The clients need their credentials until the end of the run.
-    _credentials: JoinSet<()>,
+    credentials: JoinSet<()>,
 }
 
 impl Soak {
@@ -42,7 +42,7 @@ impl Soak {
         let window = plan.soak_retention();
         let mut tasks = JoinSet::new();
         tasks.spawn(churn::cycle_namespaces(run.clone(), api));
-        tasks.spawn(churn::pad_wal(run.clone()));
+        tasks.spawn(churn::pad_wal(run.clone(), plan.duration.0 / 2));
         tasks.spawn(retention::compact(run.clone(), window));
         tasks.spawn(retention::delete_events(
             run.clone(),
@@ -52,21 +52,23 @@ impl Soak {
         usage::spawn_samplers(cluster, run, &mut tasks);
         let mut credentials = JoinSet::new();
         credentials.spawn(credentials::Renewal::new(cluster).run());
-        Ok(Self {
-            tasks,
-            _credentials: credentials,
-        })
+        Ok(Self { tasks, credentials })
     }
 
     /// Stops the load and the samples.
     ///
     /// # Errors
-    /// Fails if a task has ended early.
+    /// Fails if a task has failed.
     pub(super) async fn finish(&mut self) -> Result<()> {
         while let Some(task) = self.tasks.try_join_next() {
             task.context("a task of the soak run panicked")??;
         }
         self.tasks.shutdown().await;
         Ok(())
+    }
+
+    /// Waits until no more credentials are copied, so that the run's directory can be removed.
+    pub(super) async fn release(mut self) {
+        self.credentials.shutdown().await;
     }
 }
