@@ -40,17 +40,17 @@ pub(super) fn plan(about: &str) -> Plan {
 
 /// Fills the plan's duration with the cells of the matrix, in the order that its seed selects.
 ///
-/// The faults that restart a server all come in the first third. A leak shows only in a process that
-/// keeps running.
+/// The faults that reset a curve all come in the first third. A leak shows only in a process that
+/// keeps running, and a WAL that a full disk has cut back would look like one while it refills.
 pub fn draw_schedule(plan: &mut Plan) {
     let duration = plan.duration.0;
     let mut rng = PlanRng::new(plan.seed, NAME);
-    let (others, restarting): (Vec<_>, Vec<_>) = matrix::cells()
+    let (others, resetting): (Vec<_>, Vec<_>) = matrix::cells()
         .into_iter()
         .filter(|cell| fits_cluster(cell) && cell.duration.max <= duration)
-        .partition(|cell| keeps_processes(&cell.fault));
+        .partition(|cell| leaves_curves_intact(&cell.fault));
     let early_cells = usize::try_from(duration.as_secs() / 3 / LONG_CELL.as_secs()).unwrap_or(0);
-    let mut early = rng.choose(&restarting, early_cells / 2);
+    let mut early = rng.choose(&resetting, early_cells / 2);
     let mut round = rng.choose(&others, others.len());
     early.extend(round.drain(..round.len().min(early_cells - early.len())));
     plan.schedule = rng.choose(&early, early.len());
@@ -71,13 +71,12 @@ fn min_duration(cells: &[Entry]) -> Duration {
     cells.iter().map(|cell| cell.duration.min).sum()
 }
 
-/// Returns whether a fault is known to make no server exit.
-const fn keeps_processes(fault: &Fault) -> bool {
+/// Returns whether a fault is known to make no server exit, and none shorten its WAL.
+const fn leaves_curves_intact(fault: &Fault) -> bool {
     matches!(
         fault,
         Fault::Pause {}
             | Fault::PortBlock { .. }
-            | Fault::DiskFill { .. }
             | Fault::ClockJump { .. }
             | Fault::Dependency { .. }
     )
@@ -113,7 +112,7 @@ mod tests {
             plan.validate().unwrap();
             assert_ne!(plan.schedule, first_order);
             assert!(min_duration(&plan.schedule) >= plan.duration.0);
-            let restarts = |cell: &Entry| !keeps_processes(&cell.fault);
+            let restarts = |cell: &Entry| !leaves_curves_intact(&cell.fault);
             let last = plan.schedule.iter().rposition(restarts);
             assert_eq!(last.is_some(), minutes > 1);
             assert!(LONG_CELL * last.unwrap_or(0).try_into().unwrap() < plan.duration.0 / 3);
