@@ -176,7 +176,7 @@ catalogue! {
     "M110" "agents/client/src/api.rs" "a write that waits for a webhook is given up after 5 s", "nested timeouts" => "service", Cell "all/admission-webhook-slow";
     "M111" "store/src/raft/node/disk_space.rs" "one member that is short of disk space stops all writes", "a minority that vetoes" => "service", Cell "follower/disk-nearly-full";
     "M112" "agents/cluster/src/fitness/assess.rs" "servers do not compare their settings", "configuration drift" => "honest-status", Cell "follower/other-settings-service-account-issuer";
-    "M113" "store/src/raft/node/peer_reports.rs" "a member does not notice that it runs from an older copy of its data", "etcd #13509" => "honest-status", Cell "follower/stale-data";
+    "M113" "store/src/raft/peers.rs" "a member does not notice that it runs from an older copy of its data", "etcd #13509" => "honest-status", Cell "follower/stale-data";
     "M114" "agents/src/session/duplicate.rs" "a copy of a node is accepted while the original runs", "a cloned virtual machine" => "node-copy", Scenario "node-copy";
     "M115" "agents/control/src/node_silence.rs" "after a full disruption, missing nodes get no new grace period", "Kubernetes semantics" => "K14", Scenario "full-disruption";
     "M116" "store/src/snapshot/scheduled/owner.rs" "a member without a quorum saves its stale state as the newest snapshot", "a stale read" => "restore", Scenario "backups";

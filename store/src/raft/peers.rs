@@ -211,6 +211,8 @@ impl Peers {
 
     /// Records that the member `witness` has seen state that this member no longer has.
     pub(crate) fn mark_rolled_back(&self, witness: MemberId, now: MonoTime) {
+        // Mutant M113: a member does not notice that it runs from an older copy of its data.
+        kontiki_base::mutant!("M113", return);
         let mut state = self.lock();
         if state.rolled_back_at.is_none() {
             state.rolled_back_at = Some(now);

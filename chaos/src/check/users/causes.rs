@@ -11,6 +11,8 @@ pub struct Diagnosis {
     side_effects: &'static [&'static str],
     /// The ends of the variants that do no harm, and that status therefore need not report.
     harmless: &'static [&'static str],
+    /// Whether the cluster repairs the fault by itself. Status must name it however short it was.
+    pub heals_itself: bool,
 }
 
 const fn server(
@@ -23,6 +25,7 @@ const fn server(
         causes,
         side_effects,
         harmless: &[],
+        heals_itself: false,
     }
 }
 
@@ -68,7 +71,7 @@ const DIAGNOSES: &[Diagnosis] = &[
     server("disk-stall", &["slow-disk"], CANNOT_WRITE),
     Diagnosis { harmless: &["small"], ..server("clock-jump", &["clock"], &["certificate"]) },
     server("other-settings", &["settings"], &["controllers"]),
-    server("stale-data", &["rolled-back"], &["behind"]),
+    Diagnosis { heals_itself: true, ..server("stale-data", &["rolled-back"], &["behind"]) },
     server("server-copy", &["duplicate-member"], &[]),
     server("node-copy", &["node"], &[]),
     // Lost servers are not members, and stop by themselves, so status must stay clean.

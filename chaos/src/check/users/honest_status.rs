@@ -64,6 +64,7 @@ pub fn check(history: &History) -> Outcome {
     if !history.statuses.is_empty() {
         for fault in history.faults.iter().filter(|fault| must_be_named(fault)) {
             check_coverage(history, fault, &mut tally);
+            check_self_healed(history, fault, &mut tally);
         }
     }
     tally.finish(NAME, &["status reports"])
@@ -161,6 +162,24 @@ fn check_coverage(history: &History, fault: &FaultRecord, tally: &mut Tally) {
     if !samples().any(|sample| names(history, fault, &sample.alerts)) {
         let expected = expected_problem(history, fault);
         fail(format!("no server's kontiki_problems names {expected}"));
+    }
+}
+
+/// Checks that some status named a fault that the cluster repairs by itself. Such a fault is usually
+/// over before [`DETECTION_TIMEOUT`], but the operator must still learn of it.
+fn check_self_healed(history: &History, fault: &FaultRecord, tally: &mut Tally) {
+    let row = causes::find(&fault.kind, &fault.variant);
+    let repaired = history.repair_time(fault);
+    if !row.is_some_and(|row| row.heals_itself) || !is_majority_healthy(history, fault.at, repaired)
+    {
+        return;
+    }
+    let period = fault.at..repaired + DETECTION_TIMEOUT;
+    let mut samples = history.statuses.iter().filter(|s| period.contains(&s.at));
+    if !samples.any(|sample| names(history, fault, &sample.problems)) {
+        let expected = expected_problem(history, fault);
+        let detail = format!("after {}, no status names {expected}", fault.detail);
+        tally.fail(Violation::new(NAME, detail).at(repaired));
     }
 }
 
@@ -316,6 +335,17 @@ mod tests {
             let violation = first_violation(&blocked_port(&reports));
             assert!(violation.contains(expected), "{reports:?}: {violation}");
         }
+    }
+
+    #[test]
+    fn short_fault_that_heals_itself_must_be_named_too() {
+        let violation = |reports: &[Report<'_>]| {
+            let mut history = history_with_fault("stale-data", "", &[0]);
+            history.heals[0].at = 22 * SECOND;
+            first_violation(&with_reports(history, reports))
+        };
+        assert_eq!(violation(&[(23..38, "a", "rolled-back")]), "");
+        assert!(violation(&[]).contains("no status names a"));
     }
 
     #[test]

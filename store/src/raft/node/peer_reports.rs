@@ -9,7 +9,6 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use kontiki_base::ids::{LogIndex, LogPos, MemberId, Term};
-use kontiki_base::mutant;
 use kontiki_base::net::{NetError, PeerRpc};
 use openraft::raft::VoteRequest;
 
@@ -169,9 +168,7 @@ async fn ask(
         && report.requester.rival_uptime_ms.is_none()
     {
         let stored = stored_mark(&inner.wal, inner.applied.borrow().index);
-        let is_rolled_back = inner.peers.shows_rollback(&report.requester, stored);
-        // Mutant M113: a member does not notice that it runs from an older copy of its data.
-        if mutant!("M113", is_rolled_back, false) {
+        if inner.peers.shows_rollback(&report.requester, stored) {
             inner.peers.mark_rolled_back(id, asked_at);
         }
         if inner.peers.rolled_back_at().is_some() {
