@@ -30,6 +30,9 @@ const SPAM_BURST: u32 = 25;
 /// After its burst, an object can cause one event per interval.
 const SPAM_REFILL_INTERVAL: Duration = Duration::from_secs(300);
 
+/// How often the correlator drops the records that no longer affect any decision.
+const PRUNE_INTERVAL: Duration = Duration::from_secs(60);
+
 /// An event that is waiting to be written.
 #[derive(Clone, Debug)]
 struct QueuedEvent {
@@ -162,9 +165,28 @@ struct AggregateRecord {
     window_start: MonoTime,
 }
 
+impl AggregateRecord {
+    fn has_expired(&self, now: MonoTime) -> bool {
+        now.since(self.window_start) > AGGREGATION_PERIOD
+    }
+}
+
+#[derive(Clone, Copy)]
 struct TokenBucket {
     tokens: u32,
     last_refill: MonoTime,
+}
+
+impl TokenBucket {
+    fn refill(&mut self, now: MonoTime) {
+        let new_tokens = now.since(self.last_refill).as_secs() / SPAM_REFILL_INTERVAL.as_secs();
+        if new_tokens > 0 {
+            self.tokens = (self.tokens)
+                .saturating_add(u32::try_from(new_tokens).unwrap_or(SPAM_BURST))
+                .min(SPAM_BURST);
+            self.last_refill = now;
+        }
+    }
 }
 
 /// Deduplicates, aggregates and rate-limits events, like client-go's `EventCorrelator`.
@@ -175,6 +197,7 @@ struct EventCorrelator {
     /// Warnings and normal events have separate buckets, so that the events of a recovery are not
     /// dropped after many warnings.
     buckets: BTreeMap<(&'static str, Regarding, EventType), TokenBucket>,
+    next_prune: MonoTime,
 }
 
 /// The correlator's decision on an event.
@@ -192,6 +215,10 @@ enum Correlation {
 
 impl EventCorrelator {
     fn correlate(&mut self, event: &QueuedEvent, now: MonoTime) -> Correlation {
+        if now >= self.next_prune {
+            self.prune(now);
+            self.next_prune = now.plus(PRUNE_INTERVAL);
+        }
         if !self.take_token(event, now) {
             return Correlation::Drop;
         }
@@ -221,6 +248,17 @@ impl EventCorrelator {
         Correlation::Create(name, message)
     }
 
+    /// Drops the records that equal new ones. Most are about objects that have been deleted.
+    fn prune(&mut self, now: MonoTime) {
+        self.aggregates
+            .retain(|_, aggregate| !aggregate.has_expired(now));
+        self.buckets.retain(|_, bucket| {
+            let mut refilled = *bucket;
+            refilled.refill(now);
+            refilled.tokens < SPAM_BURST
+        });
+    }
+
     /// The spam filter. Returns false if the object has exceeded its rate of events.
     fn take_token(&mut self, event: &QueuedEvent, now: MonoTime) -> bool {
         evict_oldest(&mut self.buckets, |b| b.last_refill);
@@ -231,14 +269,7 @@ impl EventCorrelator {
                 tokens: SPAM_BURST,
                 last_refill: now,
             });
-        let new_tokens = now.since(bucket.last_refill).as_secs() / SPAM_REFILL_INTERVAL.as_secs();
-        if new_tokens > 0 {
-            bucket.tokens = bucket
-                .tokens
-                .saturating_add(u32::try_from(new_tokens).unwrap_or(SPAM_BURST))
-                .min(SPAM_BURST);
-            bucket.last_refill = now;
-        }
+        bucket.refill(now);
         let allowed = bucket.tokens > 0;
         bucket.tokens = bucket.tokens.saturating_sub(1);
         allowed
@@ -251,7 +282,7 @@ impl EventCorrelator {
             messages: BTreeSet::new(),
             window_start: now,
         });
-        if now.since(aggregate.window_start) > AGGREGATION_PERIOD {
+        if aggregate.has_expired(now) {
             *aggregate = AggregateRecord {
                 messages: BTreeSet::new(),
                 window_start: now,
@@ -448,6 +479,20 @@ mod tests {
             correlator.recorded.len() <= limits::MAX_AGGREGATED_EVENTS
                 && correlator.buckets.len() <= limits::MAX_AGGREGATED_EVENTS
         );
+    }
+
+    #[test]
+    fn correlator_forgets_full_buckets_and_expired_aggregates() {
+        let mut correlator = EventCorrelator::default();
+        correlator.correlate(&pod_event("quiet", "a"), MonoTime::default());
+        for _ in 0..SPAM_BURST {
+            correlator.correlate(&pod_event("noisy", "a"), MonoTime::default());
+        }
+        let later = MonoTime(AGGREGATION_PERIOD + PRUNE_INTERVAL);
+        correlator.correlate(&pod_event("new", "a"), later);
+        let limited = correlator.buckets.keys().map(|key| &key.1.key.name);
+        assert_eq!(limited.collect::<Vec<_>>(), ["new", "noisy"]);
+        assert_eq!(correlator.aggregates.len(), 1);
     }
 
     #[test]
