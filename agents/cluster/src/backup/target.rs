@@ -1,5 +1,6 @@
 //! Where and how often a server saves its backups, and a check that it can.
 
+use std::io::ErrorKind;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
@@ -56,13 +57,13 @@ pub async fn check_target(settings: &BackupSettings, env_file: Option<&Path>) ->
 pub(crate) async fn check_unused(settings: &BackupSettings, env_file: &Path) -> Result<()> {
     let location = settings.location.display();
     let dir = locate(settings, Some(env_file))?;
-    if matches!(&dir, SnapshotLocation::Local(path) if !path.exists()) {
-        return Ok(());
-    }
     let listed = tokio::time::timeout(PROBE_TIMEOUT, Catalog::new(dir).list()).await;
-    let listing = listed
-        .unwrap_or(Err(SnapshotError::Timeout(PROBE_TIMEOUT)))
-        .with_context(|| format!("cannot list the backups in {location}"))?;
+    let listing = match listed.unwrap_or(Err(SnapshotError::Timeout(PROBE_TIMEOUT))) {
+        Err(SnapshotError::Io { source, .. }) if source.kind() == ErrorKind::NotFound => {
+            return Ok(());
+        }
+        listed => listed.with_context(|| format!("cannot list the backups in {location}"))?,
+    };
     match listing.snapshots.last() {
         Some(snapshot) => bail!(
             "cannot create a cluster: {location} has the backups of another one, such as {}. To \
@@ -112,6 +113,24 @@ mod tests {
         std::fs::write(dir.path().join("file"), "").unwrap();
         let message = format!("{:#}", check("file/backups").await.unwrap_err());
         assert!(message.contains("file/backups (fix it"), "{message}");
+    }
+
+    #[tokio::test]
+    async fn directory_that_does_not_exist_is_unused() {
+        let dir = tempfile::tempdir().unwrap();
+        let settings = BackupSettings {
+            location: dir.path().join("new/backups"),
+            is_default: false,
+            interval: Duration::from_secs(1),
+            keep: 1,
+            ships_changes: true,
+        };
+        let env_file = dir.path().join("server.env");
+        check_unused(&settings, &env_file).await.unwrap();
+
+        std::fs::write(dir.path().join("new"), "").unwrap();
+        let error = check_unused(&settings, &env_file).await.unwrap_err();
+        assert!(error.to_string().starts_with("cannot list the backups"));
     }
 
     #[tokio::test]
