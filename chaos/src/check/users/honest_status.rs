@@ -5,7 +5,7 @@
 //! - the gauge `kontiki_problems`, on which the alert fires, names them too;
 //! - from 30 s after the repair, and without any fault, the status of every server is clean.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 
 use super::{causes, faults_during, is_majority_healthy, is_shared_fault};
 use crate::check::kube::SECOND;
@@ -24,6 +24,10 @@ pub const CLEAN_TIMEOUT: Nanos = 30 * SECOND;
 /// request to every server, and for a scrape of its metrics.
 const MIN_OBSERVATION_PERIOD: Nanos = 8 * SECOND;
 
+/// One clean sample does not show that the gauge is clean too: a server refreshes it only every 4 s,
+/// and not every sample includes it.
+const MIN_CLEAN_PERIOD: Nanos = 4 * SECOND;
+
 /// The ways in which a status report can be wrong.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 enum Defect {
@@ -36,14 +40,9 @@ enum Defect {
 pub fn check(history: &History) -> Outcome {
     let mut tally = Tally::default();
     let mut reported = BTreeSet::new();
-    let mut was_clean = BTreeSet::new();
-    let started_at = history.statuses.first().map_or(0, |sample| sample.at);
+    let started = startup_ends(history);
     for sample in &history.statuses {
-        if sample.is_clean() {
-            was_clean.insert(sample.member);
-        }
-        // A new cluster gets as long to become clean as a repaired one.
-        if !was_clean.contains(&sample.member) && sample.at < started_at + CLEAN_TIMEOUT {
+        if sample.at < started[&sample.member] {
             continue;
         }
         let Some(situation) = Situation::of(history, sample) else {
@@ -68,6 +67,25 @@ pub fn check(history: &History) -> Outcome {
         }
     }
     tally.finish(NAME, &["status reports"])
+}
+
+/// Returns for each server the time from which its status is judged: when it has first been clean
+/// for [`MIN_CLEAN_PERIOD`]. A new cluster gets as long to become clean as a repaired one.
+fn startup_ends(history: &History) -> BTreeMap<usize, Nanos> {
+    let started_at = history.statuses.first().map_or(0, |sample| sample.at);
+    let deadline = started_at + CLEAN_TIMEOUT;
+    let startup_end = |member: usize| {
+        let mut clean_since = None;
+        let mut samples = history.statuses.iter().filter(|s| s.member == member);
+        let settled = samples.find(|sample| {
+            clean_since = sample.is_clean().then(|| clean_since.unwrap_or(sample.at));
+            clean_since.is_some_and(|since| sample.at >= since + MIN_CLEAN_PERIOD)
+        });
+        settled.map_or(deadline, |sample| sample.at.min(deadline))
+    };
+    (polled_members(history).into_iter())
+        .map(|member| (member, startup_end(member)))
+        .collect()
 }
 
 /// The faults that a status report must name or may still mention.
@@ -335,6 +353,23 @@ mod tests {
             let violation = first_violation(&blocked_port(&reports));
             assert!(violation.contains(expected), "{reports:?}: {violation}");
         }
+    }
+
+    #[test]
+    fn gauge_of_a_new_cluster_may_lag_behind_its_report() {
+        let violation = |stale_second: Nanos| {
+            let mut history =
+                blocked_port(&[(0..2, "n", "node"), (30..60, "a", "api-unreachable")]);
+            let stale = history.statuses[0].alerts.clone();
+            for sample in &mut history.statuses {
+                if sample.at == stale_second * SECOND {
+                    sample.alerts.clone_from(&stale);
+                }
+            }
+            first_violation(&history)
+        };
+        assert_eq!(violation(5), "");
+        assert!(violation(8).contains("before any fault"));
     }
 
     #[test]
