@@ -1,16 +1,20 @@
 //! The aggregation layer: APIServices whose requests are proxied to an extension API server.
 
+use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
 use http::{Method, Request, Response};
 use kontiki_apiserver::ClientIdentity;
-use kontiki_mvcc::LocalKv;
+use kontiki_base::kv::PutReq;
+use kontiki_mvcc::{Command, LocalKv};
 use serde_json::{Value, json};
+use tokio::sync::watch;
 
 use crate::common::{self, ADMIN_TOKEN, BOB_TOKEN, Pki, Server};
 use crate::helpers::eventually;
 use crate::mock_server::{MockServer, json_response};
+use crate::watch_resume::PartitionableKv;
 
 pub(crate) const API_SERVICES: &str = "/apis/apiregistration.k8s.io/v1/apiservices";
 const PODS: &str = "/apis/metrics.test.io/v1beta1/pods";
@@ -246,6 +250,41 @@ async fn unavailable_api_service_does_not_affect_other_apis() {
     );
     tokio::time::sleep(Duration::from_millis(300)).await;
     assert_eq!(server.get(PODS).await.0, 404);
+}
+
+#[tokio::test]
+async fn api_service_stays_available_while_the_store_cannot_be_read() {
+    let pki = Pki::new();
+    let kv = LocalKv::new();
+    let store = Arc::new(PartitionableKv {
+        kv: kv.clone(),
+        has_leader: watch::Sender::new(true),
+    });
+    let mut config = common::config(&pki, &kv);
+    config.kv = store.clone();
+    let server = Server::start_with(pki, kv, config).await;
+    let backend = MockServer::start(handle_request, Duration::ZERO).await;
+    backend.expose_as_service(&server).await;
+    let mut object = api_service(&backend, "outside");
+    assert_eq!(server.post(API_SERVICES, &object).await.0, 201);
+    server.wait_for_api_service_reason("Passed").await;
+    assert_eq!(server.get(PODS).await.0, 200);
+
+    store.has_leader.send_replace(false);
+    // A new APIService starts a probe of all, and is known when that has ended.
+    object["metadata"]["name"] = json!("v2.metrics.test.io");
+    object["spec"]["version"] = json!("v2");
+    let put = PutReq {
+        key: "/registry/apiregistration.k8s.io/apiservices/v2.metrics.test.io".into(),
+        value: object.to_string().into(),
+        ..PutReq::default()
+    };
+    server.kv.apply(&Command::Put(put)).unwrap().reply.unwrap();
+    eventually("the APIs have been probed", async || {
+        server.get("/apis/metrics.test.io/v2/pods").await.0 == 503
+    })
+    .await;
+    assert_eq!(server.get(PODS).await.0, 200);
 }
 
 #[tokio::test]

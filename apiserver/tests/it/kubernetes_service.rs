@@ -1,5 +1,6 @@
 //! The endpoints of the `kubernetes` Service.
 
+use kontiki_base::kv::Kv as _;
 use kontiki_mvcc::LocalKv;
 use serde_json::json;
 
@@ -26,4 +27,21 @@ async fn single_server_reverts_a_change_of_its_endpoints() {
         server.get(ENDPOINTS).await.1["subsets"] == published
     })
     .await;
+}
+
+#[tokio::test]
+async fn starting_follower_leaves_the_endpoints_alone() {
+    let kv = LocalKv::new();
+    let start = async |last_octet: u8| {
+        let pki = Pki::new();
+        let mut config = config(&pki, &kv);
+        config.advertise = vec![([192, 0, 2, last_octet], 6_443).into()];
+        Server::start_with(pki, kv.clone(), config).await
+    };
+    let leader = start(1).await;
+    let (_, published) = leader.get(ENDPOINTS).await;
+
+    kv.set_leadership(kv.status().term, false);
+    let follower = start(2).await;
+    assert_eq!(follower.get(ENDPOINTS).await.1, published);
 }

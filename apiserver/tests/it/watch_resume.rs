@@ -291,7 +291,7 @@ async fn grpc_watch_shows_a_transaction_at_one_revision() {
     );
 }
 
-/// A store that can lose its leader.
+/// A store that can lose its leader, and then answers no reads.
 pub(crate) struct PartitionableKv {
     pub(crate) kv: LocalKv,
     pub(crate) has_leader: watch::Sender<bool>,
@@ -299,6 +299,9 @@ pub(crate) struct PartitionableKv {
 
 impl Kv for PartitionableKv {
     fn range(&self, req: RangeReq) -> BoxFuture<'_, Result<RangeRes, KvError>> {
+        if !*self.has_leader.borrow() {
+            return Box::pin(async { Err(KvError::Unavailable("no leader".into())) });
+        }
         self.kv.range(req)
     }
 
