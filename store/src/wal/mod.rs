@@ -387,6 +387,7 @@ impl Wal {
     /// Closes the WAL after all queued writes; later requests fail. Completes when the writer no
     /// longer accesses the files.
     pub async fn close(&self) {
+        self.begin_shutdown();
         let (closed_tx, closed_rx) = tokio::sync::oneshot::channel();
         let id = self.shared.close();
         self.submit(

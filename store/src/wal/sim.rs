@@ -36,6 +36,8 @@ struct Inner {
     ignores_syncs: bool,
     /// Whether creating a file fails for lack of space.
     full: bool,
+    /// Whether a write to an existing file needs space too.
+    sparse: bool,
     latency: std::time::Duration,
 }
 
@@ -79,9 +81,16 @@ impl SimDisk {
         self.lock().ignores_syncs = ignore;
     }
 
-    /// Sets whether the disk is full. Existing files stay writable.
+    /// Sets whether the disk is full. Existing files stay writable, unless they are sparse.
     pub fn set_full(&self, full: bool) {
         self.lock().full = full;
+    }
+
+    /// Makes every write need space, as on a copy-on-write file system. The WAL then needs
+    /// [`super::WalRunner::Thread`], because it blocks while the disk is full.
+    #[cfg(test)]
+    pub(super) fn make_sparse(&self) {
+        self.lock().sparse = true;
     }
 
     /// Returns whether any write has not been fsynced yet.
@@ -276,6 +285,9 @@ impl WalFile for SimFile {
 
     fn write_at(&self, offset: u64, data: &[u8]) -> io::Result<()> {
         let mut inner = self.disk.lock();
+        if inner.full && inner.sparse {
+            return Err(io::ErrorKind::StorageFull.into());
+        }
         let result = self.begin_operation(&mut inner);
         let mut file = lock(&self.file);
         let target = file

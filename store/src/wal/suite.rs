@@ -664,6 +664,42 @@ async fn failed_fsync_stops_all_acknowledgements() {
     assert!(read(&wal, 1, 2, 100).is_err());
 }
 
+#[tokio::test]
+async fn write_to_a_sparse_segment_waits_for_space() {
+    let disk = SimDisk::new();
+    disk.make_sparse();
+    let wal = Wal::open(Arc::new(disk.clone()), options(), WalRunner::Thread, 1).unwrap();
+    let entry = |index| {
+        Op::Append(vec![WalEntry {
+            pos: pos(1, index),
+            kind: 0,
+            body: Bytes::from_static(b"body"),
+        }])
+    };
+    let until_waiting = async || {
+        while !wal.is_waiting_for_space() {
+            read(&wal, 1, 2, 100).expect("the WAL should not stop");
+            tokio::task::yield_now().await;
+        }
+    };
+    disk.set_full(true);
+    let first = submit(&wal, entry(1)).await;
+    until_waiting().await;
+    disk.set_full(false);
+    first.await.unwrap().unwrap();
+    assert!(!wal.is_waiting_for_space());
+
+    disk.set_full(true);
+    let second = submit(&wal, entry(2)).await;
+    until_waiting().await;
+    wal.begin_shutdown();
+    assert!(second.await.unwrap().is_err());
+    wal.close().await;
+    disk.set_full(false);
+    disk.crash(|| 0);
+    assert_eq!(open_sim(&disk, 2).unwrap().status().last, pos(1, 1));
+}
+
 /// A process exits before its fsync, or because the fsync failed. The next process relies on the
 /// entries that it recovers, and then the power fails.
 #[tokio::test(start_paused = true)]

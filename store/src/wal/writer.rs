@@ -15,7 +15,10 @@ use super::record::{
 };
 use super::spare::{SparePool, max_segment_size, next_segment_size};
 use super::state::{Failure, Location, LocationUpdate, SegmentHandle, SharedState};
-use super::{TracedEntry, WalDisk, WalError, WalFile, WalOptions, WriteCallback, record};
+use super::{
+    DISK_FULL_RETRY_INTERVAL, TracedEntry, WalDisk, WalError, WalFile, WalOptions, WriteCallback,
+    record,
+};
 
 /// Bytes that every batch leaves free for its own end record and for the batch that seals the
 /// segment.
@@ -155,9 +158,7 @@ impl WalWriter {
         drop(spans);
         match result {
             Err(WalError::DiskFull { file }) => {
-                if !self.shared.set_disk_full(true) {
-                    tracing::error!(%file, "disk is full; the WAL is waiting for free space");
-                }
+                self.report_disk_full(&file);
                 return false;
             }
             Ok(()) => {
@@ -187,6 +188,8 @@ impl WalWriter {
     /// Writes the commit hint if it is not on disk yet, so that the next start can replay more
     /// entries on its own.
     pub(super) fn close(&mut self) {
+        // The hint is not worth waiting for space.
+        self.shared.begin_shutdown();
         let Some(vote) = self.vote else { return };
         if self.shared.failure().is_some() || self.shared.committed() == self.written_commit_hint {
             return;
@@ -307,10 +310,7 @@ impl WalWriter {
             }
         };
         let number = self.active.number;
-        self.active
-            .file
-            .write_at(self.active.offset, &self.buffer)
-            .map_err(io_error("write", number))?;
+        self.write_buffer().map_err(io_error("write", number))?;
         // Mutant M01: entries are acknowledged before they are fsynced.
         let synced = mutant!("M01", self.active.file.sync(), Ok(()));
         // Mutant M28: a failed fsync is ignored.
@@ -328,6 +328,29 @@ impl WalWriter {
         self.location_updates.clear();
         self.buffer.clear();
         Ok(())
+    }
+
+    /// Writes the batch to the active segment, and blocks while the disk is full.
+    ///
+    /// A segment needs space for that if it was copied as a sparse file, or if the file system is
+    /// copy-on-write. Part of the batch may be on disk after a failure, so the retry must have the
+    /// same bytes, and cannot take further jobs.
+    fn write_buffer(&self) -> std::io::Result<()> {
+        loop {
+            match self.active.file.write_at(self.active.offset, &self.buffer) {
+                Err(error) if is_disk_full(&error) && !self.shared.is_stopping() => {
+                    self.report_disk_full(&segment_name(self.active.number));
+                    std::thread::sleep(DISK_FULL_RETRY_INTERVAL);
+                }
+                written => return written,
+            }
+        }
+    }
+
+    fn report_disk_full(&self, file: &str) {
+        if !self.shared.set_disk_full(true) {
+            tracing::error!(%file, "disk is full; the WAL is waiting for free space");
+        }
     }
 
     /// Creates a new segment that can hold a record of `record_bytes` bytes, then seals the old
@@ -500,8 +523,11 @@ pub(super) fn activate_segment(
         },
     };
     let file = disk.open(&name).map_err(io_error("open"))?;
-    file.write_at(0, &header.encode())
-        .map_err(io_error("write the header of"))?;
+    match file.write_at(0, &header.encode()) {
+        // The file is left as by a crash at this point, and the retry replaces it.
+        Err(error) if is_disk_full(&error) => return Err(WalError::DiskFull { file: name }),
+        written => written.map_err(io_error("write the header of"))?,
+    }
     file.sync().map_err(io_error("fsync"))?;
     Ok((file, size))
 }
