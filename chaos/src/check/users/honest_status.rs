@@ -24,9 +24,9 @@ pub const CLEAN_TIMEOUT: Nanos = 30 * SECOND;
 /// request to every server, and for a scrape of its metrics.
 const MIN_OBSERVATION_PERIOD: Nanos = 8 * SECOND;
 
-/// One clean sample does not show that the gauge is clean too: a server refreshes it only every 4 s,
-/// and not every sample includes it.
-const MIN_CLEAN_PERIOD: Nanos = 4 * SECOND;
+/// Maximum time for which the gauge still counts a problem that the report no longer has. A server
+/// refreshes it every 4 s.
+const GAUGE_LAG: Nanos = 5 * SECOND;
 
 /// The ways in which a status report can be wrong.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
@@ -40,9 +40,16 @@ enum Defect {
 pub fn check(history: &History) -> Outcome {
     let mut tally = Tally::default();
     let mut reported = BTreeSet::new();
-    let started = startup_ends(history);
+    let mut first_clean = BTreeMap::new();
+    let started_at = history.statuses.first().map_or(0, |sample| sample.at);
     for sample in &history.statuses {
-        if sample.at < started[&sample.member] {
+        if sample.is_clean() {
+            first_clean.entry(sample.member).or_insert(sample.at);
+        }
+        let clean_at = first_clean.get(&sample.member);
+        let has_started = clean_at.is_some_and(|at| sample.at >= at + GAUGE_LAG);
+        // A new cluster gets as long to become clean as a repaired one.
+        if !has_started && sample.at < started_at + CLEAN_TIMEOUT {
             continue;
         }
         let Some(situation) = Situation::of(history, sample) else {
@@ -67,25 +74,6 @@ pub fn check(history: &History) -> Outcome {
         }
     }
     tally.finish(NAME, &["status reports"])
-}
-
-/// Returns for each server the time from which its status is judged: when it has first been clean
-/// for [`MIN_CLEAN_PERIOD`]. A new cluster gets as long to become clean as a repaired one.
-fn startup_ends(history: &History) -> BTreeMap<usize, Nanos> {
-    let started_at = history.statuses.first().map_or(0, |sample| sample.at);
-    let deadline = started_at + CLEAN_TIMEOUT;
-    let startup_end = |member: usize| {
-        let mut clean_since = None;
-        let mut samples = history.statuses.iter().filter(|s| s.member == member);
-        let settled = samples.find(|sample| {
-            clean_since = sample.is_clean().then(|| clean_since.unwrap_or(sample.at));
-            clean_since.is_some_and(|since| sample.at >= since + MIN_CLEAN_PERIOD)
-        });
-        settled.map_or(deadline, |sample| sample.at.min(deadline))
-    };
-    (polled_members(history).into_iter())
-        .map(|member| (member, startup_end(member)))
-        .collect()
 }
 
 /// The faults that a status report must name or may still mention.
@@ -370,6 +358,14 @@ mod tests {
         };
         assert_eq!(violation(5), "");
         assert!(violation(8).contains("before any fault"));
+    }
+
+    #[test]
+    fn fault_right_after_startup_is_judged() {
+        let mut history = blocked_port(&[(16..18, "n", "node"), (21..60, "a", "clock")]);
+        history.statuses.retain(|sample| sample.at >= 16 * SECOND);
+        let violation = first_violation(&history);
+        assert!(violation.starts_with("15 s into"), "{violation}");
     }
 
     #[test]
