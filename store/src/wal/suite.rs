@@ -8,7 +8,10 @@ use kontiki_base::ids::{LogIndex, LogPos, MemberId, Term};
 use kontiki_proto::env::SystemEnv;
 use tokio::sync::oneshot;
 
+use super::record::SegmentHeader;
 use super::sim::SimDisk;
+use super::spare::SparePool;
+use super::writer::activate_segment;
 use super::{
     FsDisk, Vote, Wal, WalDisk, WalEntry, WalError, WalOptions, WalRead, WalRunner, WriteCallback,
 };
@@ -698,6 +701,22 @@ async fn write_to_a_sparse_segment_waits_for_space() {
     disk.set_full(false);
     disk.crash(|| 0);
     assert_eq!(open_sim(&disk, 2).unwrap().status().last, pos(1, 1));
+}
+
+#[test]
+fn sparse_spare_on_a_full_disk_can_be_activated_later() {
+    let disk = SimDisk::new();
+    let bytes = SEGMENT_BYTES.into();
+    let spares = SparePool::new(&options());
+    disk.create("1.spare", bytes).unwrap();
+    spares.add("1.spare".into(), bytes);
+    let activate = || activate_segment(&disk, &spares, &SegmentHeader::default(), bytes).map(drop);
+    disk.make_sparse();
+    disk.set_full(true);
+    assert!(matches!(activate(), Err(WalError::DiskFull { .. })));
+    disk.set_full(false);
+    activate().unwrap();
+    assert_eq!(disk.list().unwrap().len(), 1);
 }
 
 /// A process exits before its fsync, or because the fsync failed. The next process relies on the
