@@ -248,7 +248,8 @@ impl EventCorrelator {
         Correlation::Create(name, message)
     }
 
-    /// Drops the records that equal new ones. Most are about objects that have been deleted.
+    /// Drops expired aggregates and full token buckets, which behave like missing ones. Otherwise
+    /// those of deleted objects would stay until the maps are full.
     fn prune(&mut self, now: MonoTime) {
         self.aggregates
             .retain(|_, aggregate| !aggregate.has_expired(now));
@@ -482,7 +483,7 @@ mod tests {
     }
 
     #[test]
-    fn correlator_forgets_full_buckets_and_expired_aggregates() {
+    fn correlator_prunes_full_buckets_and_expired_aggregates() {
         let mut correlator = EventCorrelator::default();
         correlator.correlate(&pod_event("quiet", "a"), MonoTime::default());
         for _ in 0..SPAM_BURST {

@@ -271,7 +271,8 @@ async fn api_service_stays_available_while_the_store_cannot_be_read() {
     assert_eq!(server.get(PODS).await.0, 200);
 
     store.has_leader.send_replace(false);
-    // A new APIService starts a probe of all, and is known when that has ended.
+    // Adding an APIService makes the server probe all of them. The new API gets 503 instead of 404
+    // once those probes have finished.
     object["metadata"]["name"] = json!("v2.metrics.test.io");
     object["spec"]["version"] = json!("v2");
     let put = PutReq {
