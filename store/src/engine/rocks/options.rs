@@ -1,0 +1,110 @@
+//! How RocksDB is tuned: its budgets, its block cache, and the options of each column family.
+
+use kontiki_mvcc::Space;
+use kontiki_mvcc::keys::without_stamp;
+use rocksdb::{BlockBasedOptions, Cache, DBCompressionType, Options, SliceTransform};
+
+/// Memory and I/O budgets for RocksDB. The defaults suit a machine with 2 GiB and scale linearly.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct RocksOptions {
+    /// Size of the block cache that all column families share, including index and filter blocks.
+    pub cache_bytes: usize,
+    /// Size of one memtable of a large column family. The small column families get an eighth of
+    /// this.
+    pub write_buffer_bytes: usize,
+    /// Total size of all memtables.
+    pub all_write_buffers_bytes: usize,
+    /// Number of flush and compaction threads. There must be enough that a long compaction of
+    /// values does not delay the small column families.
+    pub background_jobs: i32,
+    /// Write rate limit for flushes and compactions, which leaves the remaining disk bandwidth to
+    /// the WAL.
+    pub background_bytes_per_second: i64,
+}
+
+impl Default for RocksOptions {
+    fn default() -> Self {
+        Self {
+            cache_bytes: 256 << 20,
+            // Small enough for the CPU cache: finding the insert position in the memtable is most
+            // of the cost of a write.
+            write_buffer_bytes: 16 << 20,
+            all_write_buffers_bytes: 64 << 20,
+            background_jobs: 4,
+            background_bytes_per_second: 256 << 20,
+        }
+    }
+}
+
+/// Returns the cache that all column families share.
+pub(super) fn block_cache(bytes: usize) -> Cache {
+    Cache::new_lru_cache(bytes)
+}
+
+pub(in crate::engine) fn cf_options(
+    space: Option<Space>,
+    options: &RocksOptions,
+    cache: &Cache,
+) -> Options {
+    let mut cf = Options::default();
+    let is_large = matches!(space, Some(Space::Kv | Space::Rev | Space::Meta));
+    cf.set_write_buffer_size(if is_large {
+        options.write_buffer_bytes
+    } else {
+        options.write_buffer_bytes / 8
+    });
+    cf.set_max_write_buffer_number(3);
+    // Each compaction rewrites the level below, so compacting less often is cheaper. Bloom filters
+    // keep point reads across many files cheap.
+    cf.set_level_zero_file_num_compaction_trigger(8);
+    // All column families are flushed together, so the others get as many files as `Kv`. Their
+    // files are small, and their number is no reason to stall writes.
+    let factor = if space == Some(Space::Kv) { 1 } else { 8 };
+    cf.set_level_zero_slowdown_writes_trigger(30 * factor);
+    cf.set_level_zero_stop_writes_trigger(48 * factor);
+    cf.set_level_compaction_dynamic_level_bytes(true);
+    cf.set_compression_per_level(&[
+        DBCompressionType::None,
+        DBCompressionType::None,
+        DBCompressionType::Lz4,
+    ]);
+    cf.set_bottommost_compression_type(DBCompressionType::Zstd);
+    // Compact ranges with many tombstones once, so that scans do not pay for them repeatedly. The
+    // history column families are excluded: there, keys may be deleted all over the key range as
+    // fast as they are written, and each new file would be compacted with all existing data.
+    if !matches!(space, Some(Space::Kv | Space::Rev)) {
+        cf.add_compact_on_deletion_collector_factory(4096, 2048, 0.5);
+    }
+    let mut table = BlockBasedOptions::default();
+    table.set_block_cache(cache);
+    table.set_block_size(if space == Some(Space::Meta) {
+        4 << 10
+    } else {
+        16 << 10
+    });
+    table.set_format_version(6);
+    table.set_cache_index_and_filter_blocks(true);
+    table.set_pin_l0_filter_and_index_blocks_in_cache(true);
+    if matches!(space, Some(Space::Meta | Space::Kv | Space::Sys)) {
+        table.set_bloom_filter(10.0, false);
+    }
+    if space == Some(Space::Kv) {
+        // A prefix extractor lets a read find the newest version of a key without knowing its
+        // revision.
+        let has_prefix = |key: &[u8]| without_stamp(key).is_some();
+        cf.set_prefix_extractor(SliceTransform::create(
+            "kontiki.versions",
+            |key| without_stamp(key).unwrap_or(key),
+            Some(has_prefix),
+        ));
+        table.set_whole_key_filtering(false);
+    }
+    // Every command looks up alarms, which normally do not exist. A memtable Bloom filter makes
+    // these misses cheap.
+    if matches!(space, Some(Space::Meta | Space::Sys)) {
+        cf.set_memtable_whole_key_filtering(true);
+        cf.set_memtable_prefix_bloom_ratio(0.05);
+    }
+    cf.set_block_based_table_factory(&table);
+    cf
+}
