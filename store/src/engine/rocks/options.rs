@@ -2,7 +2,15 @@
 
 use kontiki_mvcc::Space;
 use kontiki_mvcc::keys::without_stamp;
-use rocksdb::{BlockBasedOptions, Cache, DBCompressionType, Options, SliceTransform};
+use rocksdb::{
+    BlockBasedOptions, Cache, DBCompressionType, LruCacheOptions, Options, SliceTransform,
+};
+
+/// A block that is larger than its shard is never cached, and a block can hold a value of 1.5 MiB.
+const MIN_CACHE_SHARD_BYTES: usize = 4 << 20;
+
+/// RocksDB's own limit for the number of shards that it chooses.
+const MAX_CACHE_SHARDS: usize = 64;
 
 /// Memory and I/O budgets for RocksDB. The defaults suit a machine with 2 GiB and scale linearly.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -38,7 +46,11 @@ impl Default for RocksOptions {
 
 /// Returns the cache that all column families share.
 pub(super) fn block_cache(bytes: usize) -> Cache {
-    Cache::new_lru_cache(bytes)
+    let shards = (bytes / MIN_CACHE_SHARD_BYTES).clamp(1, MAX_CACHE_SHARDS);
+    let mut options = LruCacheOptions::default();
+    options.set_capacity(bytes);
+    options.set_num_shard_bits(shards.ilog2().cast_signed());
+    Cache::new_lru_cache_opts(&options)
 }
 
 pub(in crate::engine) fn cf_options(
@@ -82,6 +94,9 @@ pub(in crate::engine) fn cf_options(
     } else {
         16 << 10
     });
+    // A record that does not fit into a block starts the next one. By default it joins the block
+    // unless that is 90% full, and each read of a small neighbor then costs a whole large value.
+    table.set_block_size_deviation(99);
     table.set_format_version(6);
     table.set_cache_index_and_filter_blocks(true);
     table.set_pin_l0_filter_and_index_blocks_in_cache(true);
@@ -107,4 +122,56 @@ pub(in crate::engine) fn cf_options(
     }
     cf.set_block_based_table_factory(&table);
     cf
+}
+
+#[cfg(test)]
+mod tests {
+    use kontiki_mvcc::Batch;
+    use rocksdb::perf::{PerfContext, PerfMetric, PerfStatsLevel, set_perf_stats};
+
+    use super::*;
+    use crate::engine::rocks::RocksEngine;
+    use crate::engine::{AppliedMark, Engine as _};
+
+    const LARGE_BYTES: usize = 1_500_000;
+
+    /// Flushes values of the given sizes, in key order. Returns how many bytes RocksDB then reads
+    /// from its files to get the values at the indexes `reads`.
+    fn bytes_read(cache_bytes: usize, sizes: &[usize], reads: &[usize]) -> u64 {
+        let dir = tempfile::tempdir().unwrap();
+        let options = RocksOptions {
+            cache_bytes,
+            ..RocksOptions::default()
+        };
+        let engine = RocksEngine::open(dir.path(), options).unwrap();
+        let mut batch = Batch::default();
+        for (index, size) in sizes.iter().enumerate() {
+            batch.put(Space::Kv, index.to_be_bytes().to_vec(), vec![7; *size]);
+        }
+        engine.commit(batch, AppliedMark::default()).unwrap();
+        engine.flush().unwrap();
+        let view = engine.snapshot();
+        set_perf_stats(PerfStatsLevel::EnableCount);
+        let mut counters = PerfContext::default();
+        counters.reset();
+        for index in reads {
+            let value = view.get(Space::Kv, &index.to_be_bytes()).unwrap();
+            assert_eq!(value.unwrap().len(), sizes[*index]);
+        }
+        counters.metric(PerfMetric::BlockReadByte)
+    }
+
+    #[test]
+    fn reading_a_small_value_does_not_read_its_large_neighbors() {
+        let bytes = bytes_read(8 << 20, &[LARGE_BYTES, 500, 500, LARGE_BYTES], &[1, 2]);
+        assert!((1..16 << 10).contains(&bytes), "{bytes} bytes were read");
+    }
+
+    #[test]
+    fn small_cache_holds_a_large_value() {
+        for cache_mib in [8, 12, 64] {
+            let bytes = bytes_read(cache_mib << 20, &[LARGE_BYTES], &[0, 0, 0]);
+            assert_eq!(bytes / LARGE_BYTES as u64, 1, "with {cache_mib} MiB");
+        }
+    }
 }
