@@ -17,6 +17,7 @@
 //! - `user_command`, `progress`: the user's command, and progress output.
 //! - `system`: host commands, processes and clean-up.
 
+mod alarms;
 mod application;
 pub mod args;
 pub mod bench;

@@ -16,6 +16,7 @@ use kontiki_proto::etcd::etcdserverpb::{HashKvRequest, RangeRequest, StatusReque
 use kontiki_testbed::local_cluster::readiness;
 use tokio::task::JoinSet;
 
+use super::alarms::record_alarms;
 use super::application::{Application, save_diagnostics};
 use super::cluster::node_journal::ClockAnchor;
 use super::cluster::{LocalCluster, MissingFeatures};
@@ -32,9 +33,7 @@ use super::users::Users;
 use super::{RunOptions, progress};
 use crate::HarnessConfig;
 use crate::check::{self, Outcome};
-use crate::history::{
-    FaultOutcome, FinalState, Header, History, MemberSample, Nanos, Record, Recorder,
-};
+use crate::history::{FinalState, Header, History, MemberSample, Record, Recorder};
 use crate::load::deployment::DeploymentWorkload;
 use crate::load::kv::{self, RunContext};
 use crate::load::observer::Observer;
@@ -628,71 +627,6 @@ async fn record_hashes(run: &RunContext, revision: i64, incarnations: &[u32]) {
             }
         };
         run.recorder.record(Record::Sample(sample));
-    }
-}
-
-/// Faults after which a server may, or even should, exit on its own.
-const EXIT_CAUSING_FAULTS: &[&str] = &[
-    "fsync-eio",
-    "disk-full",
-    "disk-stall",
-    "bit-rot",
-    "lying-fsync",
-    "replace-member",
-    "hang",
-    "fd-exhaustion",
-    "stale-data",
-    "reconcile-bug",
-];
-
-/// The start of the message of a panic that the fault `reconcile-bug` has caused.
-const INJECTED_PANIC: &str = "injected by the annotation";
-
-/// Records an alarm for each panic in the logs and for each server exit that no fault explains.
-fn record_alarms(injector: &Injector, run: &RunContext) {
-    let injections = injector.injections();
-    let is_expected = |name: &str, at: Nanos| {
-        injections.iter().any(|s| {
-            let is_target = s
-                .members
-                .iter()
-                .any(|m| injector.cluster.servers[*m].name == name);
-            is_target
-                && EXIT_CAUSING_FAULTS.contains(&s.kind)
-                && !matches!(s.outcome, FaultOutcome::Skipped { .. })
-                && at >= s.at
-                && at <= s.healed_at + 30_000_000_000
-        })
-    };
-    let alarm = |detail: String| {
-        run.recorder.record(Record::Alarm {
-            check: "panic".into(),
-            detail,
-        })
-    };
-    for server in &injector.cluster.servers {
-        for exit in server.process.unexpected_exits() {
-            let at = u64::try_from(exit.at.since(run.started_at).as_nanos()).unwrap_or(0);
-            if !is_expected(&exit.name, at) {
-                alarm(format!(
-                    "{} exited unexpectedly at {:.1} s: {}",
-                    exit.name,
-                    at as f64 / 1e9,
-                    exit.description
-                ));
-            }
-        }
-    }
-    for host in injector.cluster.hosts() {
-        let text = std::fs::read_to_string(&host.log).unwrap_or_default();
-        let with_message = text.lines().zip(text.lines().skip(1).chain([""]));
-        let panics = with_message.filter(|(line, message)| {
-            line.contains("panicked at")
-                && ![line, message].iter().any(|l| l.contains(INJECTED_PANIC))
-        });
-        for (line, _) in panics.take(3) {
-            alarm(format!("{}: {line}", host.name));
-        }
     }
 }
 
