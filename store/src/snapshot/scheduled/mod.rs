@@ -80,6 +80,15 @@ struct State {
     failed_attempts: u64,
 }
 
+/// What the verification remembers of its earlier attempts.
+#[derive(Default)]
+struct VerifyAttempts {
+    /// Whether the latest attempt failed although the location was available.
+    has_failed: bool,
+    /// No unusable backup is replaced before this time.
+    next_replacement: MonoTime,
+}
+
 impl Backups {
     pub fn new(store: Arc<Service>, dir: SnapshotLocation, options: BackupOptions) -> Self {
         let catalog = Arc::new(Catalog::new(dir));
@@ -200,16 +209,19 @@ impl Backups {
         }
     }
 
+    async fn ping(&self) -> Result<(), SnapshotError> {
+        within(&*self.store.env, PING_TIMEOUT, self.catalog.dir.ping()).await
+    }
+
     /// Notices a location that hangs also while there is nothing to save.
     async fn ping_location(&self) {
         let env = &*self.store.env;
-        let ping = || within(env, PING_TIMEOUT, self.catalog.dir.ping());
         loop {
-            let mut outcome = ping().await;
+            let mut outcome = self.ping().await;
             // A bucket refuses a single request now and then.
             if !matches!(outcome, Ok(()) | Err(SnapshotError::Timeout(_))) {
                 env.sleep(PING_RETRY_DELAY).await;
-                outcome = ping().await;
+                outcome = self.ping().await;
             }
             let failure = |error| Failure::new(FailureKind::Unavailable, error);
             let is_available = outcome.is_ok();
@@ -232,50 +244,53 @@ impl Backups {
     }
 
     async fn verify_backups(&self) {
-        let env = &self.store.env;
+        let mut attempts = VerifyAttempts::default();
         let mut pause = RETRY_INTERVAL;
-        let mut has_failed = false;
-        let mut next_replacement = MonoTime::default();
         loop {
-            env.sleep(pause).await;
-            pause = RETRY_INTERVAL;
-            let Some(anchor) = self.verifiable_snapshot() else {
-                continue;
+            self.store.env.sleep(pause).await;
+            pause = match self.verifiable_snapshot() {
+                Some(anchor) => self.verify(&anchor, &mut attempts).await,
+                None => RETRY_INTERVAL,
             };
-            let started = env.now_mono();
-            let outcome = verify_newest(&self.store, &self.catalog, &anchor).await;
-            let now = env.now_mono();
-            let took = now.since(started);
-            match outcome {
-                Ok(()) => {
-                    has_failed = false;
-                    pause = self.options.interval.max(took * VERIFY_PAUSE_FACTOR);
-                    self.state().verified = Some(env.now_wall().0 / 1_000);
-                    self.record(|state| &mut state.verify_failure, None);
-                }
-                Err(error @ VerifyError::Store(_)) => {
-                    pause = pause.max(took * VERIFY_PAUSE_FACTOR).min(CHECK_INTERVAL);
-                    tracing::debug!(%error, "cannot verify the newest backup; retrying");
-                }
-                // The backup may just have been pruned, or the location is unavailable.
-                Err(error) if !has_failed || self.verifiable_snapshot().is_none() => {
-                    has_failed = self.verifiable_snapshot().is_some();
-                    tracing::info!(%error, "cannot verify the newest backup; retrying");
-                }
-                Err(error) => {
-                    pause = pause
-                        .max(took * VERIFY_PAUSE_FACTOR)
-                        .min(self.options.interval);
-                    // After a difference, this member's own data may be the part that is wrong.
-                    if matches!(error, VerifyError::Unusable { .. }) && now >= next_replacement {
-                        next_replacement = now.plus(self.options.interval);
-                        self.snapshot_requested.notify_one();
-                    }
-                    let failure = Failure::new(FailureKind::Verification, error);
-                    self.record(|state| &mut state.verify_failure, Some(failure));
-                }
-            }
         }
+    }
+
+    /// Verifies the newest backup once, and returns the pause before the next attempt.
+    async fn verify(&self, anchor: &str, attempts: &mut VerifyAttempts) -> Duration {
+        let env = &self.store.env;
+        let started = env.now_mono();
+        let outcome = verify_newest(&self.store, &self.catalog, anchor).await;
+        let now = env.now_mono();
+        let min_pause = now.since(started) * VERIFY_PAUSE_FACTOR;
+        let error = match outcome {
+            Ok(()) => {
+                attempts.has_failed = false;
+                self.state().verified = Some(env.now_wall().0 / 1_000);
+                self.record(|state| &mut state.verify_failure, None);
+                return self.options.interval.max(min_pause);
+            }
+            Err(error @ VerifyError::Store(_)) => {
+                tracing::debug!(%error, "cannot verify the newest backup; retrying");
+                return min_pause.clamp(RETRY_INTERVAL, CHECK_INTERVAL);
+            }
+            Err(error) => error,
+        };
+        // An outage says nothing about the backup, and the regular ping may not have noticed it yet.
+        let is_available = self.verifiable_snapshot().is_some() && self.ping().await.is_ok();
+        // After a single failure, the backup may just have been pruned.
+        let is_repeated = std::mem::replace(&mut attempts.has_failed, is_available);
+        if !is_available || !is_repeated {
+            tracing::info!(%error, "cannot verify the newest backup; retrying");
+            return RETRY_INTERVAL;
+        }
+        // After a difference, this member's own data may be the part that is wrong.
+        if matches!(error, VerifyError::Unusable { .. }) && now >= attempts.next_replacement {
+            attempts.next_replacement = now.plus(self.options.interval);
+            self.snapshot_requested.notify_one();
+        }
+        let failure = Failure::new(FailureKind::Verification, error);
+        self.record(|state| &mut state.verify_failure, Some(failure));
+        min_pause.max(RETRY_INTERVAL).min(self.options.interval)
     }
 
     /// Returns a snapshot of this cluster, unless the location is unavailable.

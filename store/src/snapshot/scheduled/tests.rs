@@ -11,7 +11,7 @@ use kontiki_base::kv::{PutReq, RangeReq};
 
 use super::save::save;
 use super::snapshots::Snapshots;
-use super::{BackupOptions, Backups, Failure, FailureKind};
+use super::{BackupOptions, Backups, Failure, FailureKind, VerifyAttempts};
 use crate::snapshot::catalog::{Catalog, Snapshot};
 use crate::snapshot::changes::{RestorePoint, VerifyError, replay, verify_newest};
 use crate::snapshot::location::SnapshotLocation;
@@ -307,6 +307,36 @@ async fn snapshots_of_several_servers_after_an_outage_count_as_one() {
 
     let revisions = cluster.revisions().await;
     assert_eq!((revisions[0], revisions.len()), (before[2], 5));
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn outage_is_not_reported_as_a_backup_that_does_not_restore() {
+    let scratch = tempfile::tempdir().unwrap();
+    let [dir, away] = ["backups", "away"].map(|name| scratch.path().join(name));
+    let cluster = Cluster::new(&dir, "one").await;
+    let settings = options(HOUR, 2);
+    let mut snapshots = cluster.server(&settings);
+    Box::pin(snapshots.reconcile()).await.unwrap();
+    let name = snapshots.newest.as_ref().unwrap().name.clone();
+    let location = cluster.catalog.dir.clone();
+    let backups = Backups::new(cluster.member.service.clone(), location, settings.clone());
+    backups.state().newest.clone_from(&snapshots.newest);
+    let mut attempts = VerifyAttempts::default();
+    let mut verify_twice = async || {
+        for _ in 0..2 {
+            Box::pin(backups.verify(&name, &mut attempts)).await;
+        }
+        backups.status().failure.map(|failure| failure.kind)
+    };
+
+    std::fs::rename(&dir, &away).unwrap();
+    std::fs::write(&dir, "").unwrap();
+    assert_eq!(verify_twice().await, None);
+
+    std::fs::remove_file(&dir).unwrap();
+    std::fs::rename(&away, &dir).unwrap();
+    std::fs::write(dir.join(&name), "damaged").unwrap();
+    assert_eq!(verify_twice().await, Some(FailureKind::Verification));
 }
 
 #[tokio::test(flavor = "multi_thread")]
