@@ -262,11 +262,16 @@ impl Shipper {
             self.switch_to(cursor, new_log).await;
         }
         let now = self.store.env.now_mono();
-        let is_passive = cursor.open.as_ref().is_some_and(|open| !open.is_writer);
+        // A new leader takes over the newest log. It may not have seen that log yet, and a snapshot
+        // in its place would leave the seconds since the log's end without a state.
+        let may_take_over = match &cursor.open {
+            Some(open) => !open.is_writer,
+            None => !self.shared().status.needs_snapshot,
+        };
         let is_list_due = cursor
             .last_listed_at
             .is_none_or(|at| now.since(at) >= LIST_INTERVAL);
-        if is_list_due || cursor.failing_since.is_some() || (is_passive && self.is_leader()) {
+        if is_list_due || cursor.failing_since.is_some() || (may_take_over && self.is_leader()) {
             self.find_newest_log(cursor).await?;
             self.choose_role(cursor).await?;
             cursor.last_listed_at = Some(now);
@@ -517,5 +522,57 @@ impl Shipper {
         let view = self.store.views.view();
         let is_inline = matches!(self.store.reader.workers(), Workers::Inline);
         Ok(run_blocking(is_inline, move || read(&*view)).await??)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use kontiki_base::kv::PutReq;
+
+    use super::*;
+    use crate::snapshot::export::SnapshotSource;
+    use crate::testing::test_member;
+
+    const SNAPSHOT: &str = "snapshot-20260101T000000Z.db";
+
+    fn save_snapshot(store: &Service, path: &Path) {
+        let source = SnapshotSource {
+            view: store.reader.view(),
+            members: store.raft_status().members,
+            label: None,
+        };
+        let mut file = std::fs::File::create(path).unwrap();
+        let write = |chunk: bytes::Bytes| std::io::Write::write_all(&mut file, &chunk);
+        source.write(source.layout().unwrap(), write).unwrap();
+    }
+
+    #[tokio::test(flavor = "multi_thread")]
+    async fn new_leader_continues_a_log_that_began_since_its_last_listing() {
+        let dir = tempfile::tempdir().unwrap();
+        let member = test_member();
+        let store = &member.service;
+        let catalog = Arc::new(Catalog::new(SnapshotLocation::Local(dir.path().into())));
+        let [previous, next] =
+            [(); 2].map(|()| Shipper::new(store.clone(), catalog.clone(), |_| Ok(i64::MAX)));
+        save_snapshot(store, &dir.path().join(SNAPSHOT));
+        previous.begin_log(SNAPSHOT, store.revision());
+        let put = PutReq {
+            key: "key".into(),
+            ..PutReq::default()
+        };
+        store.put(put).await.unwrap();
+        previous.shared().sampled = store.revision();
+        let mut cursor = Cursor::default();
+        Box::pin(previous.step(&mut cursor)).await.unwrap();
+
+        let mut cursor = Cursor {
+            last_listed_at: Some(store.env.now_mono()),
+            ..Cursor::default()
+        };
+        assert!(next.is_leader());
+        Box::pin(next.step(&mut cursor)).await.unwrap();
+
+        let open = cursor.open.expect("the leader should have opened the log");
+        assert!(open.is_writer && open.log.snapshot == SNAPSHOT);
     }
 }
