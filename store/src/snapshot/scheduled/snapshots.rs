@@ -276,19 +276,24 @@ impl<'a> Snapshots<'a> {
     ) -> Result<(), SnapshotError> {
         if self.needs_pruning {
             let own = owner.snapshots(listing, self.options.is_default_dir);
-            within(&*self.store.env, PRUNE_TIMEOUT, self.prune(&own)).await?;
-            self.needs_pruning = false;
+            let is_done = within(&*self.store.env, PRUNE_TIMEOUT, self.prune(&own)).await?;
+            self.needs_pruning = !is_done;
         }
         Ok(())
     }
 
-    async fn prune(&self, own: &[Snapshot]) -> Result<(), SnapshotError> {
+    /// Returns `false` if the listing was out of date, so that a new one must decide on the rest.
+    async fn prune(&self, own: &[Snapshot]) -> Result<bool, SnapshotError> {
+        let mut is_done = true;
         for snapshot in expired(own, self.options.keep) {
-            if self.catalog.remove(&snapshot).await? {
-                tracing::info!("removed {}", self.catalog.dir.join(&snapshot.name));
+            is_done = self.catalog.remove(&snapshot).await?;
+            if !is_done {
+                break;
             }
+            tracing::info!("removed {}", self.catalog.dir.join(&snapshot.name));
         }
-        remove_orphaned_logs(&self.catalog.dir).await
+        remove_orphaned_logs(&self.catalog.dir).await?;
+        Ok(is_done)
     }
 }
 

@@ -309,6 +309,29 @@ async fn snapshots_of_several_servers_after_an_outage_count_as_one() {
     assert_eq!((revisions[0], revisions.len()), (before[2], 5));
 }
 
+/// Servers that save in the same second replace each other's snapshot.
+#[tokio::test(flavor = "multi_thread")]
+async fn snapshot_that_another_server_has_replaced_still_expires_first() {
+    let dir = tempfile::tempdir().unwrap();
+    let cluster = Cluster::new(dir.path(), "one").await;
+    cluster.save_unlabelled(1).await;
+    cluster.catalog.list().await.unwrap();
+    cluster.put("key", "value").await;
+    std::fs::remove_file(dir.path().join(&cluster.snapshots().await[0].name)).unwrap();
+    cluster.save_unlabelled(1).await;
+    cluster.put("key", "value").await;
+    cluster.save_unlabelled(2).await;
+
+    let settings = options(HOUR, 1);
+    let mut server = cluster.server(&settings);
+    for _ in 0..2 {
+        Box::pin(server.reconcile()).await.unwrap();
+        let left = cluster.snapshots().await;
+        assert!(left.len() != 2, "only one of the old snapshots is left");
+    }
+    assert_eq!(cluster.snapshots().await.len(), 1);
+}
+
 #[tokio::test(flavor = "multi_thread")]
 async fn outage_is_not_reported_as_a_backup_that_does_not_restore() {
     let scratch = tempfile::tempdir().unwrap();
