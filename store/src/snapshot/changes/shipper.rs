@@ -262,8 +262,8 @@ impl Shipper {
             self.switch_to(cursor, new_log).await;
         }
         let now = self.store.env.now_mono();
-        // A new leader takes over the newest log. It may not have seen that log yet, and a snapshot
-        // in its place would leave the seconds since the log's end without a state.
+        // A new leader takes over the newest log. If it had not seen that log yet and saved a
+        // snapshot instead, the seconds between the log's end and the snapshot could not be restored.
         let may_take_over = match &cursor.open {
             Some(open) => !open.is_writer,
             None => !self.shared().status.needs_snapshot,
