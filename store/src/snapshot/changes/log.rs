@@ -7,6 +7,7 @@ use kontiki_base::ids::{MemberId, Revision};
 
 use super::segment::Segment;
 use crate::snapshot::SnapshotError;
+use crate::snapshot::catalog::Snapshot;
 use crate::snapshot::location::SnapshotLocation;
 use crate::snapshot::name::is_snapshot_name;
 
@@ -39,6 +40,25 @@ pub async fn remove_orphaned_logs(backups: &SnapshotLocation) -> Result<(), Snap
         log_location(backups, orphan).remove_dir().await?;
     }
     Ok(())
+}
+
+/// Returns the position in `snapshots`, which are oldest first, of the one whose log has the changes
+/// after the last of them. That is an earlier one if the last one's log has not begun.
+///
+/// # Errors
+/// Fails if a log cannot be listed.
+pub(in crate::snapshot) async fn find_covering_log(
+    backups: &SnapshotLocation,
+    snapshots: &[Snapshot],
+) -> Result<Option<usize>, SnapshotError> {
+    let names: Vec<_> = snapshots.iter().map(|snapshot| &snapshot.name).collect();
+    let Some((log, segments)) = Log::newest(backups, &names).await? else {
+        return Ok(None);
+    };
+    let end = segments.last().map(|name| name.last);
+    let covers = end >= snapshots.last().map(|last| last.header.revision);
+    let position = names.iter().position(|name| **name == log.snapshot);
+    Ok(position.filter(|_| covers))
 }
 
 /// The file name of a segment. Names sort in the order of the log.

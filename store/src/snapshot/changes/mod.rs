@@ -24,6 +24,7 @@ mod source;
 mod timeline;
 mod verify;
 
+pub(super) use log::find_covering_log;
 pub use log::{log_location, remove_orphaned_logs};
 pub use replay::{Replayed, RestorePoint, replay};
 pub use shipper::{Shipper, ShipperStatus, UsableBytes};

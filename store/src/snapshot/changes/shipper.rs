@@ -335,7 +335,7 @@ impl Shipper {
         if let Some(mut previous) = previous.filter(|open| open.is_writer || has_saved)
             && let Err(error) = self.complete(&mut previous).await
         {
-            // With --backup-keep 1, for example, the log has just been deleted.
+            // With --backup-keep 1, for example, the log may just have been deleted.
             tracing::info!(log = %previous.log.dir, %error, "cannot complete the previous log");
         }
     }

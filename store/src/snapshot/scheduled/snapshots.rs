@@ -17,7 +17,7 @@ use super::space::Disk;
 use super::status::{Failure, FailureKind};
 use crate::service::Service;
 use crate::snapshot::catalog::{Catalog, Listing, Snapshot, expired};
-use crate::snapshot::changes::{Shipper, remove_orphaned_logs};
+use crate::snapshot::changes::{Shipper, find_covering_log, remove_orphaned_logs};
 use crate::snapshot::header::Label;
 use crate::snapshot::location::SnapshotLocation;
 use crate::snapshot::name::{snapshot_name, snapshot_time};
@@ -282,18 +282,37 @@ impl<'a> Snapshots<'a> {
         Ok(())
     }
 
-    /// Returns `false` if the listing was out of date, so that a new one must decide on the rest.
+    /// Returns `false` if an expired snapshot remains, because it is still needed or the listing was
+    /// out of date.
     async fn prune(&self, own: &[Snapshot]) -> Result<bool, SnapshotError> {
-        let mut is_done = true;
-        for snapshot in expired(own, self.options.keep) {
-            is_done = self.catalog.remove(&snapshot).await?;
-            if !is_done {
+        let expired = expired(own, self.options.keep);
+        let needed = self.count_still_needed(own, expired.len()).await?;
+        let mut is_done = needed == 0;
+        for snapshot in &expired[..expired.len() - needed] {
+            if !self.catalog.remove(snapshot).await? {
+                is_done = false;
                 break;
             }
             tracing::info!("removed {}", self.catalog.dir.join(&snapshot.name));
         }
         remove_orphaned_logs(&self.catalog.dir).await?;
         Ok(is_done)
+    }
+
+    /// Returns how many of the newest expired snapshots must stay. If a server stops right after it
+    /// has saved a snapshot, that one gets no log, and the others continue the previous log.
+    async fn count_still_needed(
+        &self,
+        own: &[Snapshot],
+        expired: usize,
+    ) -> Result<usize, SnapshotError> {
+        let limit = self.options.keep.saturating_mul(2);
+        let first = own.len().saturating_sub(limit);
+        let Some(candidates) = own.get(first..=expired).filter(|_| first < expired) else {
+            return Ok(0);
+        };
+        let covering = find_covering_log(&self.catalog.dir, candidates).await?;
+        Ok(covering.map_or(0, |position| expired - first - position))
     }
 }
 

@@ -13,7 +13,7 @@ use super::save::save;
 use super::snapshots::Snapshots;
 use super::{BackupOptions, Backups, Failure, FailureKind, VerifyAttempts};
 use crate::snapshot::catalog::{Catalog, Snapshot};
-use crate::snapshot::changes::{RestorePoint, VerifyError, replay, verify_newest};
+use crate::snapshot::changes::{RestorePoint, VerifyError, log_location, replay, verify_newest};
 use crate::snapshot::location::SnapshotLocation;
 use crate::snapshot::name::snapshot_name;
 use crate::testing::{TestMember, test_member};
@@ -70,6 +70,15 @@ impl Cluster {
             .await
             .unwrap();
         name
+    }
+
+    /// Adds a segment that ends at the current revision to a snapshot's log. Only its name is valid.
+    async fn extend_log(&self, snapshot: &str) {
+        let log = log_location(&self.catalog.dir, snapshot);
+        log.create_dir().await.unwrap();
+        let last = self.member.service.revision().get();
+        let segment = log.join(&format!("{last:019}-{0:011}-{0:019}-{0:016x}.gz", 1));
+        std::fs::write(segment.to_string(), "").unwrap();
     }
 
     /// Returns a cluster like one that was restored from this one: it has the same keys, a higher
@@ -330,6 +339,25 @@ async fn snapshot_that_another_server_has_replaced_still_expires_first() {
         assert!(left.len() != 2, "only one of the old snapshots is left");
     }
     assert_eq!(cluster.snapshots().await.len(), 1);
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn expired_snapshot_stays_while_only_its_log_continues_the_next_one() {
+    let dir = tempfile::tempdir().unwrap();
+    let cluster = Cluster::new(dir.path(), "one").await;
+    cluster.write_and_back_up(4, 8).await;
+    let snapshots = cluster.snapshots().await;
+    cluster.extend_log(&snapshots[1].name).await;
+    let saved = cluster.revisions().await;
+    let settings = options(HOUR, 2);
+    let mut server = cluster.server(&settings);
+
+    Box::pin(server.reconcile()).await.unwrap();
+    assert_eq!(cluster.revisions().await, saved[1..]);
+
+    cluster.extend_log(&snapshots[2].name).await;
+    Box::pin(server.reconcile()).await.unwrap();
+    assert_eq!(cluster.revisions().await, saved[2..]);
 }
 
 #[tokio::test(flavor = "multi_thread")]
