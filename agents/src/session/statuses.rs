@@ -127,8 +127,8 @@ fn has_pod_identity(node: &str, status: &PodStatus) -> bool {
     complete
 }
 
-/// Builds the write for a status. Returns `None` if the status cannot be decoded, the pod was
-/// replaced, or the status is already stored.
+/// Builds the write for a status. Returns `None` if the status cannot be decoded, or is already
+/// stored.
 fn prepare_write(caches: &Caches, node: &str, status: &PodStatus) -> Option<StatusWrite> {
     let key = ObjectKey::new(status.namespace.clone(), status.name.clone());
     let reported = match ReportedStatus::parse(&status.status_json) {
@@ -143,7 +143,8 @@ fn prepare_write(caches: &Caches, node: &str, status: &PodStatus) -> Option<Stat
             serde_json::from_slice::<StatusOnly>(pod.json())
                 .is_ok_and(|pod| reported.is_stored_in(&pod.status))
         };
-        if meta::uid(&pod.metadata).0 != status.uid || is_stored() {
+        // A cached pod with another UID can be the earlier one, so the API server decides.
+        if meta::uid(&pod.metadata).0 == status.uid && is_stored() {
             return None;
         }
     }

@@ -529,7 +529,10 @@ impl FakeApiServer {
         tokio::spawn(async move {
             loop {
                 let lag = server.state.lock().unwrap().lag;
-                tokio::time::sleep(lag).await;
+                // Even a sleep of zero yields, and would miss a lag that a test sets meanwhile.
+                if !lag.is_zero() {
+                    tokio::time::sleep(lag).await;
+                }
                 revision.mark_unchanged();
                 let (entries, current_revision) = {
                     let s = server.state.lock().unwrap();

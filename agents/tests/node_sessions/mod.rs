@@ -16,7 +16,9 @@ use tokio::task::JoinHandle;
 use tonic::{Code, Status};
 
 use crate::common::{FakeApiServer, eventually};
-use crate::{HEARTBEAT_INTERVAL, TestServer, create_namespace, settings, start_server};
+use crate::{
+    HEARTBEAT_INTERVAL, TestServer, create_namespace, settings, start_agent, start_server,
+};
 
 /// The `Hello` of one run of the agent of `n1`.
 fn hello(run: u64, address: &str, boot_id: &str) -> Hello {
@@ -91,6 +93,21 @@ fn condition(fake: &FakeApiServer, kind: &str) -> Option<Value> {
     let node = node(fake);
     let mut conditions = node["status"]["conditions"].as_array()?.iter();
     conditions.find(|c| c["type"] == kind).cloned()
+}
+
+/// Makes the caches miss all further changes, as on a server that has been partitioned.
+fn freeze_caches(fake: &FakeApiServer) {
+    fake.with_state(|state| state.lag = Duration::from_secs(3_600));
+}
+
+fn create_pod(fake: &FakeApiServer, status: &Value) {
+    fake.create(json!({
+        "apiVersion": "v1",
+        "kind": "Pod",
+        "metadata": { "name": "p", "namespace": "d" },
+        "spec": { "nodeName": "n1", "containers": [{ "name": "c" }] },
+        "status": status,
+    }));
 }
 
 fn registered_address(fake: &FakeApiServer) -> Value {
@@ -229,6 +246,24 @@ async fn another_machine_waits_for_the_leases_of_fenced_pods() {
 
     let status = status.unwrap_err();
     assert!(status.message().ends_with("silent for 110 s"), "{status}");
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn status_is_written_although_the_cache_has_an_earlier_pod_of_that_name() {
+    let fake = FakeApiServer::new();
+    create_namespace(&fake);
+    create_pod(&fake, &json!({}));
+    let server = start_server(&fake.serve().await, &[], None).await;
+    eventually("the caches sync", || server.caches.has_synced()).await;
+    freeze_caches(&fake);
+    let key = ObjectKey::new("d", "p");
+    fake.with_state(|state| state.remove(Kind::Pod, &key));
+    create_pod(&fake, &json!({}));
+
+    let _agent = start_agent(server.url.clone(), "n1");
+
+    let is_running = || fake.get(Kind::Pod, &key).unwrap()["status"]["phase"] == "Running";
+    eventually("the pod is running", is_running).await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
