@@ -6,6 +6,7 @@
 
 use std::time::Duration;
 
+use k8s_openapi::api::core::v1::Pod;
 use kontiki_base::object::ObjectKey;
 use kontiki_base::{Code, Uid, mutant};
 use kontiki_client::events::Recorder;
@@ -18,6 +19,7 @@ use serde_json::{Value, json};
 use tonic::Status;
 
 use super::machine::Machine;
+use super::pods::list_node_pods;
 use super::reports::{Reporter, to_millis};
 use crate::informer::Caches;
 
@@ -72,16 +74,25 @@ impl Takeover<'_> {
         self.from.address() == self.to.address() && !self.hello.was_refused
     }
 
+    /// Returns the longest fencing delay of the node's pods. They are listed, because the cache of
+    /// a server that was partitioned can lack one.
+    async fn fencing_delay(&self) -> Result<Option<Duration>, ApiError> {
+        if self.is_reboot() {
+            return Ok(None);
+        }
+        let (_, objects) = list_node_pods(self.client, &self.hello.node_name).await?;
+        let mut longest = None;
+        for object in objects {
+            let pod: Pod = object.parse()?;
+            let lease = FailoverLease::from_pod(&pod).filter(|_| !meta::is_terminal(&pod));
+            longest = longest.max(lease.map(FailoverLease::fencing_delay));
+        }
+        Ok(longest)
+    }
+
     /// Returns how long the registered machine must have been silent.
-    fn required_silence(&self) -> Duration {
-        let state = self.caches.state();
-        let grace_period = state.settings.node_grace_period;
-        let pods = state.pods_on_node(&self.hello.node_name);
-        let fencing_delay = pods
-            .filter(|pod| !meta::is_terminal(pod))
-            .filter_map(|pod| FailoverLease::from_pod(pod))
-            .map(FailoverLease::fencing_delay)
-            .max();
+    fn required_silence(&self, fencing_delay: Option<Duration>) -> Duration {
+        let grace_period = self.caches.state().settings.node_grace_period;
         if self.hello.was_refused {
             REFUSED_AGENT_DELAY.max(grace_period + fencing_delay.unwrap_or_default())
         } else {
@@ -98,8 +109,12 @@ impl Takeover<'_> {
         if self.caches.state().settings.is_sandbox {
             return Ok(());
         }
+        let fencing_delay = self.fencing_delay().await.map_err(|error| {
+            Status::unavailable(format!("cannot list the pods of node {node}: {error}"))
+        })?;
         // Mutant M114: a copy of a node is accepted while the original runs.
-        let required_silence = mutant!("M114", self.required_silence(), Duration::ZERO);
+        let required_silence =
+            mutant!("M114", self.required_silence(fencing_delay), Duration::ZERO);
         let started_at = env.now_mono();
         while env.now_mono().since(started_at) < DECISION_TIMEOUT {
             let reports = self.reporter.ask(vec![node.clone()], Some(self.hello.boot));

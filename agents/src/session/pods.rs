@@ -5,7 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use kontiki_base::object::ObjectKey;
 use kontiki_base::{Revision, Uid};
-use kontiki_client::api::{Client, Scope};
+use kontiki_client::api::{Client, Object, Scope};
 use kontiki_client::error::ApiError;
 use kontiki_control::feed::topic::record_hash;
 use kontiki_control::{Kind, meta};
@@ -36,6 +36,18 @@ fn uid_hash(uid: &str) -> u64 {
     record_hash(uid, &[])
 }
 
+/// Lists the pods of a node from the API server.
+pub(super) async fn list_node_pods(
+    client: &Client,
+    node: &str,
+) -> Result<(Revision, Vec<Object>), ApiError> {
+    let scope = Scope {
+        field_selector: format!("spec.nodeName={node}"),
+        ..Scope::default()
+    };
+    client.list(Kind::Pod, &scope).await
+}
+
 impl SentPods {
     /// Returns the first pod set of a session. It is empty if the agent already has the same pods.
     ///
@@ -43,11 +55,7 @@ impl SentPods {
     /// from a server with a newer cache, and must not be told to stop pods that this cache has not
     /// observed yet.
     pub(super) async fn list(client: &Client, hello: &Hello) -> Result<(Self, PodSet), ApiError> {
-        let scope = Scope {
-            field_selector: format!("spec.nodeName={}", hello.node_name),
-            ..Scope::default()
-        };
-        let (listed_at, mut pods) = client.list(Kind::Pod, &scope).await?;
+        let (listed_at, mut pods) = list_node_pods(client, &hello.node_name).await?;
         let mut revisions = BTreeMap::new();
         for pod in &pods {
             let PodIdentity { metadata } = pod.parse()?;

@@ -230,17 +230,13 @@ async fn another_machine_waits_for_the_leases_of_fenced_pods() {
     create_namespace(&fake);
     let server = start_server(&fake.serve().await, &[], Some(1)).await;
     let original = connect(&server, hello(1, "10.0.0.1", "a")).await.unwrap();
-    let lease = kontiki_control::failover::CONDITION;
-    fake.create(json!({
-        "apiVersion": "v1",
-        "kind": "Pod",
-        "metadata": { "name": "p", "namespace": "d" },
-        "spec": { "nodeName": "n1", "containers": [{ "name": "c" }] },
-        "status": { "conditions": [{ "type": lease, "status": "True", "message": "100s" }] },
-    }));
     original.abort();
     let is_unreachable = || condition(&fake, "Ready").unwrap()["status"] == "Unknown";
     eventually("the node is unreachable", is_unreachable).await;
+    freeze_caches(&fake);
+    let lease = kontiki_control::failover::CONDITION;
+    let conditions = json!([{ "type": lease, "status": "True", "message": "100s" }]);
+    create_pod(&fake, &json!({ "conditions": conditions }));
 
     let status = connect(&server, hello(2, "10.0.0.2", "b")).await;
 
