@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use kontiki_base::env::Env;
 use kontiki_base::kv::{
-    Kv, KvError, KvStatus, Op, RangeReq, RangeRes, Txn, TxnRes, WatchReq, WatchStream,
+    Kv, KvError, KvStatus, Op, OpRes, RangeReq, RangeRes, Txn, TxnRes, WatchReq, WatchStream,
 };
 use kontiki_base::{BoxFuture, LeaseId, Revision, Term};
 
@@ -31,6 +31,16 @@ pub struct RecordingKv {
     pub env: Arc<dyn Env>,
     /// The longest delay between reading a list and returning it.
     pub max_list_delay_us: u32,
+}
+
+/// A transaction that changed nothing responds with the revision of another client's write.
+fn has_written(response: &TxnRes) -> bool {
+    response.responses.iter().any(|response| match response {
+        OpRes::Range(_) => false,
+        OpRes::Put(_) => true,
+        OpRes::Delete(delete) => delete.deleted > 0,
+        OpRes::Txn(nested) => has_written(nested),
+    })
 }
 
 impl Kv for RecordingKv {
@@ -61,7 +71,7 @@ impl Kv for RecordingKv {
                 self.env.sleep(BACKLOG_WRITE_DELAY).await;
             }
             let response = self.kv.txn(txn, fence).await?;
-            if let Some(term) = fence.filter(|_| response.succeeded) {
+            if let Some(term) = fence.filter(|_| response.succeeded && has_written(&response)) {
                 self.oracle
                     .record_fenced_write(self.node, term, response.revision);
             }
