@@ -12,6 +12,7 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use kontiki_base::ids::{LogIndex, MemberId, Revision, Term};
 use kontiki_base::kv::{Event as KvEvent, EventKind};
 use kontiki_machinery::hash::Fnv64;
+use kontiki_store::raft::probe::RaftProbe;
 use kontiki_store::raft::{AppliedBatch, ApplySink};
 use kontiki_store::simulated::Member;
 use timeline::Timeline;
@@ -93,6 +94,14 @@ pub struct OracleStats {
     pub votes: usize,
     /// Entries that were committed.
     pub committed: usize,
+}
+
+/// Returns the index up to which a member's log is committed, or `None` if a snapshot may be
+/// replacing the log. Until it is purged, that log can end in entries that were never committed.
+fn committed_in_log(probe: &RaftProbe) -> Option<LogIndex> {
+    let (last, committed) = (probe.wal.last, probe.committed);
+    let is_replaced = last.index < committed.index && last.term < committed.term;
+    (!is_replaced).then(|| committed.index.min(last.index))
 }
 
 impl Oracle {
@@ -305,8 +314,8 @@ impl Oracle {
         if elected {
             incarnation.led_term = Some(probe.term);
         }
-        incarnation.checked_up_to =
-            checked_up_to.max(probe.committed.index.min(probe.wal.last.index));
+        let committed_in_log = committed_in_log(&probe).unwrap_or(checked_up_to);
+        incarnation.checked_up_to = checked_up_to.max(committed_in_log);
         let entries = match member.probe_log(checked_up_to.next()) {
             Ok(entries) => entries,
             // A member that is stopping, by itself or on request, closes its log first.
@@ -329,7 +338,7 @@ impl Oracle {
                     format!("n{node}'s entry {index} of term {term} differs from another member's"),
                 ));
             }
-            if index <= probe.committed.index {
+            if index <= committed_in_log {
                 let current = CommittedEntry {
                     term,
                     checksum: entry.checksum,
