@@ -261,17 +261,26 @@ impl Disk {
     /// # Errors
     /// Fails if the file cannot be created, or the file system cannot allocate space in advance.
     pub(crate) fn fill(&self, keep_free: u64) -> std::io::Result<u64> {
-        let free = || {
-            let stats = nix::sys::statvfs::statvfs(self.path());
-            stats.map(|stats| stats.blocks_available() * stats.fragment_size())
-        };
-        let file = std::fs::File::create(self.path().join(FILLER))?;
-        let size = free()?.saturating_sub(keep_free).max(1).cast_signed();
-        match nix::fcntl::fallocate(&file, nix::fcntl::FallocateFlags::empty(), 0, size) {
+        let mut options = std::fs::File::options();
+        options.create(true).append(true);
+        let file = options.open(self.path().join(FILLER))?;
+        let end = file.metadata()?.len().cast_signed();
+        let free = self.free_bytes()?;
+        let size = free.saturating_sub(keep_free).max(1).cast_signed();
+        match nix::fcntl::fallocate(&file, nix::fcntl::FallocateFlags::empty(), end, size) {
             // The file keeps the space that it got before the disk was full.
-            Ok(()) | Err(nix::errno::Errno::ENOSPC) => Ok(free()?),
+            Ok(()) | Err(nix::errno::Errno::ENOSPC) => self.free_bytes(),
             Err(errno) => Err(errno.into()),
         }
+    }
+
+    /// Returns the space that a server can still use.
+    ///
+    /// # Errors
+    /// Fails if the file system cannot be queried.
+    pub(crate) fn free_bytes(&self) -> std::io::Result<u64> {
+        let stats = nix::sys::statvfs::statvfs(self.path())?;
+        Ok(stats.blocks_available() * stats.fragment_size())
     }
 
     /// Returns the space that [`Self::fill`] has taken.

@@ -183,9 +183,10 @@ impl Injector {
             return Err(InjectError::Skipped(missing.unwrap_or(reason.into())));
         }
         let wanted = u64::from(free_mib) << 20;
-        let free = disk.fill(wanted);
+        let mut free = disk.fill(wanted);
         if free.is_ok() {
-            self.hold(id, duration, std::future::pending()).await;
+            let refill = async { free = Err(keep_full(disk, wanted).await) };
+            self.hold(id, duration, refill).await;
         }
         disk.remove_filler()?;
         match free? {
@@ -199,6 +200,24 @@ impl Injector {
         let process = &self.cluster.servers[server].process;
         // How it exited does not matter here.
         let _ = process.wait_for_exit(pid, Duration::MAX).await;
+    }
+}
+
+/// Takes the space that a server frees by purging a long WAL, which would otherwise end the fault.
+/// Completes only with an error.
+async fn keep_full(disk: &Disk, keep_free: u64) -> std::io::Error {
+    /// More than the reserve file, which a server releases so that it can continue on a full disk.
+    const TOLERATED_BYTES: u64 = 128 << 20;
+    const REFILL_INTERVAL: Duration = Duration::from_millis(250);
+    loop {
+        tokio::time::sleep(REFILL_INTERVAL).await;
+        let free = match disk.free_bytes() {
+            Ok(free) if free > keep_free + TOLERATED_BYTES => disk.fill(keep_free),
+            other => other,
+        };
+        if let Err(error) = free {
+            return error;
+        }
     }
 }
 
