@@ -2,6 +2,8 @@
 //! stored is not written. A pod that has finished terminating on its node is then deleted, with its
 //! UID as a precondition.
 
+use std::collections::BTreeSet;
+
 use futures::future::join_all;
 use kontiki_base::object::ObjectKey;
 use kontiki_base::{Code, Uid};
@@ -68,17 +70,7 @@ pub(super) async fn write_batch(
         .iter()
         .filter_map(|s| prepare_write(caches, node, s))
         .collect();
-    let mut refused = Vec::new();
-    let mut handle_outcome = |uid: &str, outcome: Result<(), ApiError>| match outcome {
-        // An unavailable admission webhook rejects this write. Continue, because a later status may
-        // be that of the webhook's own pod.
-        Err(error) if error.code == Code::Internal => {
-            tracing::debug!(node, uid, %error, "pod status write failed temporarily");
-            refused.push(uid.to_owned());
-            Ok(())
-        }
-        other => other,
-    };
+    let mut refused = BTreeSet::new();
     for batch in writes.chunks(MAX_WRITES_PER_NODE) {
         let results = join_all(batch.iter().map(|w| {
             limit.run(
@@ -87,13 +79,19 @@ pub(super) async fn write_batch(
             )
         }))
         .await;
-        batch.iter().zip(results).try_for_each(|(write, outcome)| {
-            handle_outcome(&write.uid, ignore_permanent_errors(outcome))
-        })?;
+        for (write, outcome) in batch.iter().zip(results) {
+            record_refusal(
+                &mut refused,
+                node,
+                &write.uid,
+                ignore_permanent_errors(outcome),
+            )?;
+        }
     }
+    // As in the kubelet, a pod is not deleted while its terminal phase waits to be written.
     let finished: Vec<&PodStatus> = statuses
         .into_iter()
-        .filter(|s| s.finished_deleting)
+        .filter(|s| s.finished_deleting && !refused.contains(&s.uid))
         .collect();
     for batch in finished.chunks(MAX_WRITES_PER_NODE) {
         let removed = join_all(
@@ -102,12 +100,29 @@ pub(super) async fn write_batch(
                 .map(|status| limit.run(&status.namespace, delete_pod(client, status))),
         )
         .await;
-        batch
-            .iter()
-            .zip(removed)
-            .try_for_each(|(status, outcome)| handle_outcome(&status.uid, outcome))?;
+        for (status, outcome) in batch.iter().zip(removed) {
+            record_refusal(&mut refused, node, &status.uid, outcome)?;
+        }
     }
-    Ok(refused)
+    Ok(refused.into_iter().collect())
+}
+
+/// Adds a pod to `refused` if an unavailable admission webhook has rejected its write. That does not
+/// fail the batch, because a later status may be that of the webhook's own pod.
+fn record_refusal(
+    refused: &mut BTreeSet<String>,
+    node: &str,
+    uid: &str,
+    outcome: Result<(), ApiError>,
+) -> Result<(), ApiError> {
+    match outcome {
+        Err(error) if error.code == Code::Internal => {
+            tracing::debug!(node, uid, %error, "pod status write failed temporarily");
+            refused.insert(uid.to_owned());
+            Ok(())
+        }
+        other => other,
+    }
 }
 
 /// Returns whether a status identifies one pod. The API reads an empty UID as "no precondition",

@@ -263,6 +263,31 @@ async fn status_is_written_although_the_cache_has_an_earlier_pod_of_that_name() 
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn pod_is_not_deleted_while_a_webhook_refuses_its_last_status() {
+    let fake = FakeApiServer::new();
+    let server = start_server(&fake.serve().await, &[], None).await;
+    let _agent = start_agent(server.url.clone(), "n1");
+    eventually("the node is registered", || {
+        !fake.list(Kind::Node).is_empty()
+    })
+    .await;
+    let webhook_failure = ("patch", kontiki_base::Code::Internal);
+    fake.with_state(|state| state.injected_errors.push(webhook_failure));
+
+    fake.create(json!({
+        "apiVersion": "v1",
+        "kind": "Pod",
+        "metadata": { "name": "p", "namespace": "d", "deletionTimestamp": "2024-01-01T00:00:00Z" },
+        "spec": { "nodeName": "n1", "containers": [{ "name": "c" }] },
+    }));
+
+    eventually("the pod is deleted", || fake.list(Kind::Pod).is_empty()).await;
+    let mut writes = fake.with_state(|state| state.writes.clone());
+    writes.retain(|write| write.ends_with(" pods"));
+    assert_eq!(writes, ["patch pods", "delete pods"]);
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn leader_fetches_the_heartbeats_that_a_follower_cannot_relay() {
     let fake = FakeApiServer::new();
     let api = fake.serve().await;
