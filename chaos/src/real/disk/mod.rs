@@ -2,8 +2,10 @@
 //! power, or the fault-injecting FUSE file system.
 //!
 //! - `faulty_fs`: the FUSE file system that injects disk faults.
+//! - `filler`: keeps a file system full.
 
 pub(crate) mod faulty_fs;
+pub(crate) mod filler;
 
 use std::io::Write as _;
 use std::path::{Path, PathBuf};
@@ -24,9 +26,6 @@ const IMAGE_BYTES: u64 = 4 << 30;
 
 /// The name of the sentinel file that must survive a power loss.
 const SYNCED_SENTINEL: &str = "sentinel-synced";
-
-/// The name of the file that takes up a disk's free space.
-const FILLER: &str = "filler";
 
 /// A mounted disk.
 #[derive(Clone)]
@@ -254,42 +253,6 @@ impl Disk {
             )?;
         }
         Ok(())
-    }
-
-    /// Takes up the free space except for `keep_free` bytes. Returns the space that is still free.
-    ///
-    /// # Errors
-    /// Fails if the file cannot be created, or the file system cannot allocate space in advance.
-    pub(crate) fn fill(&self, keep_free: u64) -> std::io::Result<u64> {
-        let mut options = std::fs::File::options();
-        options.create(true).append(true);
-        let file = options.open(self.path().join(FILLER))?;
-        let end = file.metadata()?.len().cast_signed();
-        let free = self.free_bytes()?;
-        let size = free.saturating_sub(keep_free).max(1).cast_signed();
-        match nix::fcntl::fallocate(&file, nix::fcntl::FallocateFlags::empty(), end, size) {
-            // The file keeps the space that it got before the disk was full.
-            Ok(()) | Err(nix::errno::Errno::ENOSPC) => self.free_bytes(),
-            Err(errno) => Err(errno.into()),
-        }
-    }
-
-    /// Returns the space that a server can still use.
-    ///
-    /// # Errors
-    /// Fails if the file system cannot be queried.
-    pub(crate) fn free_bytes(&self) -> std::io::Result<u64> {
-        let stats = nix::sys::statvfs::statvfs(self.path())?;
-        Ok(stats.blocks_available() * stats.fragment_size())
-    }
-
-    /// Returns the space that [`Self::fill`] has taken.
-    ///
-    /// # Errors
-    /// Fails if the file cannot be removed.
-    pub(crate) fn remove_filler(&self) -> Result<(), ToolError> {
-        let path = self.path().join(FILLER);
-        tool::with_path(&path, std::fs::remove_file(&path))
     }
 
     /// Measures how long a small write and its fsync take.

@@ -11,7 +11,7 @@ use tokio::io::{AsyncBufReadExt as _, BufReader};
 use super::{FaultTargets, InjectError, Injector, Proof};
 use crate::load::rest::Request;
 use crate::plan::PlanRng;
-use crate::real::disk::Disk;
+use crate::real::disk::{Disk, filler};
 use crate::real::system::native;
 use crate::real::system::run_scope::RUN_ID_ENV_VAR;
 use crate::real::system::supervisor::flag;
@@ -183,13 +183,8 @@ impl Injector {
             return Err(InjectError::Skipped(missing.unwrap_or(reason.into())));
         }
         let wanted = u64::from(free_mib) << 20;
-        let mut free = disk.fill(wanted);
-        if free.is_ok() {
-            let refill = async { free = Err(keep_full(disk, wanted).await) };
-            self.hold(id, duration, refill).await;
-        }
-        disk.remove_filler()?;
-        match free? {
+        let hold = self.hold(id, duration, std::future::pending());
+        match filler::keep_full(disk.path(), wanted, hold).await? {
             free if free <= wanted + (1 << 20) => Ok(format!("{} KiB were free", free >> 10)),
             free => Err(InjectError::Unproven(format!("{free} bytes stayed free"))),
         }
@@ -200,24 +195,6 @@ impl Injector {
         let process = &self.cluster.servers[server].process;
         // How it exited does not matter here.
         let _ = process.wait_for_exit(pid, Duration::MAX).await;
-    }
-}
-
-/// Takes the space that a server frees by purging a long WAL, which would otherwise end the fault.
-/// Completes only with an error.
-async fn keep_full(disk: &Disk, keep_free: u64) -> std::io::Error {
-    /// More than the reserve file, which a server releases so that it can continue on a full disk.
-    const TOLERATED_BYTES: u64 = 128 << 20;
-    const REFILL_INTERVAL: Duration = Duration::from_millis(250);
-    loop {
-        tokio::time::sleep(REFILL_INTERVAL).await;
-        let free = match disk.free_bytes() {
-            Ok(free) if free > keep_free + TOLERATED_BYTES => disk.fill(keep_free),
-            other => other,
-        };
-        if let Err(error) = free {
-            return error;
-        }
     }
 }
 
