@@ -99,3 +99,27 @@ impl Kv for RecordingKv {
         self.kv.status_changed(seen)
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use kontiki_base::kv::{DeleteRes, PutRes};
+
+    use super::*;
+
+    #[test]
+    fn only_a_transaction_that_changed_a_key_is_a_write() {
+        let txn = |response| TxnRes {
+            responses: vec![OpRes::Range(RangeRes::default()), response],
+            ..TxnRes::default()
+        };
+        let delete = |deleted| {
+            OpRes::Delete(DeleteRes {
+                deleted,
+                ..DeleteRes::default()
+            })
+        };
+        assert!(has_written(&txn(OpRes::Put(PutRes::default()))));
+        assert!(has_written(&txn(OpRes::Txn(txn(delete(1))))));
+        assert!(!has_written(&txn(OpRes::Txn(txn(delete(0))))));
+    }
+}

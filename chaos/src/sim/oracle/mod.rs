@@ -9,10 +9,9 @@ use std::collections::BTreeMap;
 use std::collections::btree_map::Entry;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
-use kontiki_base::ids::{LogIndex, MemberId, Revision, Term};
+use kontiki_base::ids::{LogIndex, LogPos, MemberId, Revision, Term};
 use kontiki_base::kv::{Event as KvEvent, EventKind};
 use kontiki_machinery::hash::Fnv64;
-use kontiki_store::raft::probe::RaftProbe;
 use kontiki_store::raft::{AppliedBatch, ApplySink};
 use kontiki_store::simulated::Member;
 use timeline::Timeline;
@@ -98,8 +97,7 @@ pub struct OracleStats {
 
 /// Returns the index up to which a member's log is committed, or `None` if a snapshot may be
 /// replacing the log. Until it is purged, that log can end in entries that were never committed.
-fn committed_in_log(probe: &RaftProbe) -> Option<LogIndex> {
-    let (last, committed) = (probe.wal.last, probe.committed);
+fn committed_in_log(last: LogPos, committed: LogPos) -> Option<LogIndex> {
     let is_replaced = last.index < committed.index && last.term < committed.term;
     (!is_replaced).then(|| committed.index.min(last.index))
 }
@@ -314,7 +312,8 @@ impl Oracle {
         if elected {
             incarnation.led_term = Some(probe.term);
         }
-        let committed_in_log = committed_in_log(&probe).unwrap_or(checked_up_to);
+        let committed_in_log =
+            committed_in_log(probe.wal.last, probe.committed).unwrap_or(checked_up_to);
         incarnation.checked_up_to = checked_up_to.max(committed_in_log);
         let entries = match member.probe_log(checked_up_to.next()) {
             Ok(entries) => entries,
@@ -563,5 +562,23 @@ impl ApplySink for Observer {
         if let Some(incarnation) = state.incarnations.get_mut(&self.node) {
             incarnation.revision = revision;
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn log_is_judged_unless_it_ends_in_an_earlier_term_before_the_commit() {
+        let position = |term, index| LogPos {
+            term: Term::new(term),
+            index: LogIndex::new(index),
+        };
+        let judged_up_to = |last| committed_in_log(last, position(3, 10)).map(LogIndex::get);
+        assert_eq!(judged_up_to(position(3, 12)), Some(10));
+        assert_eq!(judged_up_to(position(3, 8)), Some(8));
+        assert_eq!(judged_up_to(position(2, 10)), Some(10));
+        assert_eq!(judged_up_to(position(2, 8)), None);
     }
 }
