@@ -78,16 +78,22 @@ impl ClusterClock {
 
     /// Returns the current second since the Unix epoch, if `started` is in the same second and a
     /// majority confirms it.
-    pub(super) async fn second_since(&self, env: &dyn Env, started: Reading) -> Option<i64> {
-        let finished = self.reading(env);
+    pub(super) async fn second_since(&self, store: &Service, started: Reading) -> Option<i64> {
+        let finished = self.reading(&*store.env);
         // Mutant M102: a member labels revisions with its own clock, even if that is wrong.
-        let offset_ms = mutant!("M102", self.confirmed_offset(env, started).await?, 0);
+        let offset_ms = mutant!("M102", self.confirmed_offset(store, started).await?, 0);
         let second = |reading: Reading| (reading.wall_ms + offset_ms).div_euclid(1_000);
         (second(started) == second(finished)).then(|| second(started))
     }
 
     /// Returns what to add to a reading, unless the clock has been set since.
-    async fn confirmed_offset(&self, env: &dyn Env, reading: Reading) -> Option<i64> {
+    async fn confirmed_offset(&self, store: &Service, reading: Reading) -> Option<i64> {
+        let env = &*store.env;
+        if self.read(env).0.offset_ms.is_none() {
+            // A majority may have returned since the last comparison.
+            // Mutant M117: a sample is discarded until the first comparison has succeeded.
+            mutant!("M117", self.compare(store).await, return None);
+        }
         loop {
             {
                 let (state, _) = self.read(env);
@@ -95,9 +101,7 @@ impl ClusterClock {
                     return None;
                 }
                 let waited = env.now_mono().since(state.last_step);
-                // Mutant M117: a sample is discarded while the first comparison is under way.
-                let is_overdue = mutant!("M117", waited >= CONFIRMATION_TIMEOUT, true);
-                if state.offset_ms.is_some() || is_overdue {
+                if state.offset_ms.is_some() || waited >= CONFIRMATION_TIMEOUT {
                     return state.offset_ms;
                 }
             }
@@ -175,6 +179,16 @@ fn majority_offset(offsets: &[i64], voters: usize) -> Option<i64> {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::testing::test_member;
+
+    #[tokio::test]
+    async fn sample_does_not_depend_on_the_next_periodic_comparison() {
+        let member = test_member();
+        let clock = ClusterClock::default();
+        let reading = clock.reading(&*member.service.env);
+        let offset = clock.confirmed_offset(&member.service, reading).await;
+        assert_eq!(offset, Some(0));
+    }
 
     #[test]
     fn only_a_majority_confirms_a_time() {

@@ -249,7 +249,10 @@ impl Shipper {
             self.linearizable_revision().await?,
             self.store.revision()
         );
-        Ok((revision, self.clock.second_since(env, started).await))
+        Ok((
+            revision,
+            self.clock.second_since(&self.store, started).await,
+        ))
     }
 
     fn is_leader(&self) -> bool {
