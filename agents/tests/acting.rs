@@ -44,6 +44,8 @@ struct TestServer {
     caches: Arc<Caches>,
     autoscaling: Arc<AutoscalerState>,
     leadership: watch::Sender<Option<Term>>,
+    /// The leadership as node sessions see it. It follows each change of `leadership`.
+    confirmed_leadership: watch::Sender<Option<Term>>,
     is_fit: watch::Sender<bool>,
     url: String,
     /// Stops the caches, as a server shutdown does.
@@ -70,6 +72,12 @@ fn settings() -> Settings {
     }
 }
 
+async fn forward<T: Copy>(mut from: watch::Receiver<T>, to: watch::Sender<T>) {
+    while from.changed().await.is_ok() {
+        to.send_replace(*from.borrow());
+    }
+}
+
 async fn start_server(api: &str, peers: &[&str], leader_term: Option<u64>) -> TestServer {
     let env: Arc<dyn Env> = Arc::new(SystemEnv::new());
     let caches = Caches::new(
@@ -80,13 +88,15 @@ async fn start_server(api: &str, peers: &[&str], leader_term: Option<u64>) -> Te
     )
     .unwrap();
     let (leadership, receiver) = watch::channel(leader_term.map(Term::new));
+    let confirmed_leadership = watch::Sender::new(*receiver.borrow());
+    let confirm = forward(receiver.clone(), confirmed_leadership.clone());
     let liveness = Arc::new(Liveness::new(env));
     let autoscaling = Arc::new(AutoscalerState::default());
     let is_fit = watch::Sender::new(true);
     let service = session::service(SessionConfig {
         caches: caches.clone(),
         is_fit: is_fit.subscribe(),
-        leadership: receiver.clone(),
+        leadership: confirmed_leadership.subscribe(),
         liveness: liveness.clone(),
         autoscaling: autoscaling.clone(),
         heartbeat_interval: HEARTBEAT_INTERVAL,
@@ -112,6 +122,7 @@ async fn start_server(api: &str, peers: &[&str], leader_term: Option<u64>) -> Te
     let stop = Arc::new(Notify::new());
     let stopped = stop.clone();
     let tasks = vec![
+        tokio::spawn(confirm),
         tokio::spawn(caches.clone().run(async move { stopped.notified().await })),
         tokio::spawn(async move { serve.await.unwrap() }),
         tokio::spawn(async move {
@@ -124,6 +135,7 @@ async fn start_server(api: &str, peers: &[&str], leader_term: Option<u64>) -> Te
         caches,
         autoscaling,
         leadership,
+        confirmed_leadership,
         is_fit,
         url,
         stop,

@@ -246,7 +246,8 @@ fn node_liveness(
     term_start: MonoTime,
 ) -> BTreeMap<String, NodeLiveness> {
     let ms = |d: Duration| u64::try_from(d.as_millis()).unwrap_or(u64::MAX);
-    let since_leader_ms = ms(caches.env.now_mono().since(term_start));
+    let listening_since = term_start.max(liveness.last_gap());
+    let since_leader_ms = ms(caches.env.now_mono().since(listening_since));
     kubelet_leases::record_new_nodes(caches, liveness);
     let heartbeat_ages = liveness.ages();
     let state = caches.state();

@@ -2,7 +2,7 @@
 //!
 //! Every server has this table, but only the leader's is used to detect failed nodes. A new leader
 //! starts with the heartbeats that it received itself, and gives every node a full grace period
-//! from the time it became leader.
+//! from the time it became leader. So does a leader that regains its quorum.
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, PoisonError};
@@ -36,6 +36,7 @@ struct Entry {
 pub struct Liveness {
     env: Arc<dyn Env>,
     nodes: Mutex<BTreeMap<String, Entry>>,
+    last_gap: Mutex<MonoTime>,
 }
 
 impl std::fmt::Debug for Liveness {
@@ -51,7 +52,19 @@ impl Liveness {
         Self {
             env,
             nodes: Mutex::new(BTreeMap::new()),
+            last_gap: Mutex::default(),
         }
+    }
+
+    /// Records that other servers do not relay heartbeats to this one at present, because it is not
+    /// a leader with a quorum.
+    pub(super) fn record_gap(&self) {
+        *self.last_gap.lock().unwrap_or_else(PoisonError::into_inner) = self.env.now_mono();
+    }
+
+    /// Returns the last time at which a node's silence said nothing about that node.
+    pub(crate) fn last_gap(&self) -> MonoTime {
+        *self.last_gap.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
     fn lock(&self) -> std::sync::MutexGuard<'_, BTreeMap<String, Entry>> {

@@ -183,6 +183,7 @@ impl Reporter {
         loop {
             env.sleep(self.heartbeat_interval / 2).await;
             if self.leading_for().is_none() {
+                self.liveness.record_gap();
                 continue;
             }
             let overdue = self.overdue_nodes();

@@ -288,6 +288,26 @@ async fn pod_is_not_deleted_while_a_webhook_refuses_its_last_status() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn time_without_a_quorum_does_not_count_against_a_node() {
+    let fake = FakeApiServer::new();
+    let leader = start_server(&fake.serve().await, &[], Some(1)).await;
+    let session = connect(&leader, hello(1, "10.0.0.1", "a")).await.unwrap();
+    let term = leader.confirmed_leadership.send_replace(None);
+    session.abort();
+
+    let silence_ms = || leader.caches.state().liveness.get("n1")?.heartbeat_age_ms;
+    eventually("the node is silent for two grace periods", || {
+        silence_ms().map(Duration::from_millis) > Some(2 * settings().node_grace_period)
+    })
+    .await;
+    let is_unreachable = || condition(&fake, "Ready").unwrap()["status"] == "Unknown";
+    assert!(!is_unreachable());
+
+    leader.confirmed_leadership.send_replace(term);
+    eventually("the node is unreachable", is_unreachable).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn leader_fetches_the_heartbeats_that_a_follower_cannot_relay() {
     let fake = FakeApiServer::new();
     let api = fake.serve().await;
