@@ -35,8 +35,8 @@ struct Route<'a> {
     node: &'a str,
     service: &'a str,
     endpoints: &'a [String],
-    /// Whether the previous route of this node and Service had endpoints.
-    had_endpoints: bool,
+    /// The endpoints of the previous route of this node and Service.
+    previous_endpoints: &'a [String],
     from: Nanos,
     until: Nanos,
 }
@@ -50,18 +50,18 @@ fn collect_routes(history: &History) -> Vec<Route<'_>> {
             .filter(|route| route.node == record.node && route.until == end);
         match &record.activity {
             NodeActivity::Route { service, endpoints } => {
-                let had_endpoints =
+                let previous_endpoints =
                     current
                         .find(|route| route.service == service)
-                        .is_some_and(|before| {
+                        .map_or(&[][..], |before| {
                             before.until = record.at;
-                            !before.endpoints.is_empty()
+                            before.endpoints
                         });
                 intervals.push(Route {
                     node: &record.node,
                     service,
                     endpoints,
-                    had_endpoints,
+                    previous_endpoints,
                     from: record.at,
                     until: end,
                 });
@@ -176,11 +176,20 @@ pub fn check_missing_endpoints(history: &History) -> Outcome {
                 (from..=times.revision_at(at)).all(|r| serving_uid(r) == Some(id))
             })
         };
+        // A terminating pod can be an endpoint, and go away, before the Service's first pod is ready.
+        let had_ready_endpoint = |revision| {
+            let service = route.find_service(&services, revision).into_iter();
+            service
+                .flat_map(|service| serving_pods(service, &pods, revision))
+                .map(|pod| str_at(pod, "/status/podIP"))
+                .any(|address| route.previous_endpoints.iter().any(|a| a == address))
+        };
         let first = (0..=times.revision_at(route.from))
-            .filter(|_| route.had_endpoints)
+            .filter(|_| !route.previous_endpoints.is_empty())
             .find(|revision| serving_uid(*revision).is_some());
         let dropped = first
-            .is_some_and(|first| was_serving_throughout(first, route.from))
+            .filter(|first| was_serving_throughout(*first, route.from))
+            .is_some_and(|first| (first..=times.revision_at(route.from)).any(had_ready_endpoint))
             .then_some(route.from);
         let late = || {
             route.probes(history).map(|(at, _)| at).find(|at| {
@@ -334,6 +343,17 @@ mod tests {
             Some(false),
             "no fault excuses dropping the last endpoint"
         );
+    }
+
+    #[test]
+    fn terminating_endpoint_may_go_before_the_first_ready_one_arrives() {
+        let routes = vec![
+            route(19, "ip-terminating"),
+            route(20, ""),
+            route(21, "ip-a"),
+        ];
+        let outcome = check_missing_endpoints(&history("ip-s", routes));
+        assert_eq!(passed(outcome), Some(true));
     }
 
     #[test]
