@@ -218,7 +218,7 @@ impl SimBackups {
             .try_for_each(|node| symlink(SHARED_DIR, self.mount(*node)))?;
         Ok(async move {
             let outages = self.cause_outages(&hosts, fault_time);
-            if let Err(error) = tokio::try_join!(biased; outages, self.observe_snapshots()) {
+            if let Err(error) = tokio::try_join!(biased; outages, self.poll_snapshots()) {
                 self.observed().violations.push(format!("{error:#}"));
             }
         })
@@ -254,36 +254,40 @@ impl SimBackups {
         }
     }
 
-    /// Fails if a snapshot is deleted while one with a lower revision is kept.
-    async fn observe_snapshots(&self) -> Result<()> {
-        let dir = self.scratch.join(SHARED_DIR);
+    async fn poll_snapshots(&self) -> Result<()> {
         loop {
             tokio::time::sleep(POLL_INTERVAL).await;
-            let names = file_names(&dir)?;
-            let conditions = &mut self.observed().conditions;
-            let known = &mut conditions.snapshots;
-            // Above this limit, newer duplicates are deleted before older snapshots.
-            let is_crowded = known.len().max(names.len()) >= 2 * KEEP;
-            let deleted = known.extract_if(.., |name, _| !names.contains(name));
-            let deleted: Vec<_> = deleted.collect();
-            let revisions = deleted.iter().map(|(_, revision)| *revision);
-            conditions.deleted_snapshots.extend(revisions);
-            let deleted = deleted.into_iter().max_by_key(|(_, revision)| *revision);
-            let oldest = known.iter().min_by_key(|(_, revision)| **revision);
-            if let Some(((deleted, revision), (kept, lower))) = deleted.zip(oldest) {
-                ensure!(
-                    is_crowded || revision <= *lower,
-                    "{deleted} with revision {revision} was deleted, but {kept} with {lower} was kept"
-                );
-            }
-            for name in names.into_iter().filter(|name| is_snapshot_name(name)) {
-                if let Entry::Vacant(entry) = known.entry(name) {
-                    let status =
-                        file::status(&SnapshotFile::open(&dir.join(entry.key()))?, &|_| ())?;
-                    entry.insert(status.revision.max(status.compact).get());
-                }
+            self.observe_snapshots()?;
+        }
+    }
+
+    /// Fails if a snapshot was deleted while one with a lower revision is kept.
+    fn observe_snapshots(&self) -> Result<()> {
+        let dir = self.scratch.join(SHARED_DIR);
+        let names = file_names(&dir)?;
+        let conditions = &mut self.observed().conditions;
+        let known = &mut conditions.snapshots;
+        // Above this limit, newer duplicates are deleted before older snapshots.
+        let is_crowded = known.len().max(names.len()) >= 2 * KEEP;
+        let deleted = known.extract_if(.., |name, _| !names.contains(name));
+        let deleted: Vec<_> = deleted.collect();
+        let revisions = deleted.iter().map(|(_, revision)| *revision);
+        conditions.deleted_snapshots.extend(revisions);
+        let deleted = deleted.into_iter().max_by_key(|(_, revision)| *revision);
+        let oldest = known.iter().min_by_key(|(_, revision)| **revision);
+        if let Some(((deleted, revision), (kept, lower))) = deleted.zip(oldest) {
+            ensure!(
+                is_crowded || revision <= *lower,
+                "{deleted} with revision {revision} was deleted, but {kept} with {lower} was kept"
+            );
+        }
+        for name in names.into_iter().filter(|name| is_snapshot_name(name)) {
+            if let Entry::Vacant(entry) = known.entry(name) {
+                let status = file::status(&SnapshotFile::open(&dir.join(entry.key()))?, &|_| ())?;
+                entry.insert(status.revision.max(status.compact).get());
             }
         }
+        Ok(())
     }
 
     /// Restores random seconds of the run, and its latest state.
@@ -291,6 +295,10 @@ impl SimBackups {
     /// # Errors
     /// Fails if the host cannot start a thread or read the scratch directory.
     pub fn check(&self, recorded: &Recorded) -> Result<Restores> {
+        // A snapshot may have expired since the last poll.
+        if let Err(error) = self.observe_snapshots() {
+            self.observed().violations.push(format!("{error:#}"));
+        }
         // A replay blocks, which the simulation's runtime does not allow.
         let restore_all = || -> Result<Restores> {
             let mut runtime = tokio::runtime::Builder::new_multi_thread();
