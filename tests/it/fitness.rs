@@ -48,9 +48,11 @@ fn server_with_another_encryption_key_steps_aside_and_rejects_writes() {
     c1.kill();
     write_keys(&c1, "ZmVkY2JhOTg3NjU0MzIxMA==");
     c1.start();
+    // Status compares c1 with either of the others.
+    c2.wait_for_output("kontiki status", "PROBLEM  c1 differs from c");
     c2.wait_for_output(
         "kontiki status",
-        "PROBLEM  c1 differs from c2 in --encryption",
+        " in --encryption-provider-config: it uses",
     );
     c1.wait_for_output("kubectl get --raw /readyz/fit", "fit failed: settings");
     assert_fails_with(
