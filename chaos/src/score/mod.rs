@@ -94,8 +94,9 @@ pub enum TrialSetup {
 /// The plan for mutants that show only after minutes.
 pub const LONG_RUN_PLAN: &str = "long-running";
 
-/// Long enough for the first service account token in [`LONG_RUN_PLAN`] to expire.
-pub const LONG_RUN_DURATION: HumanDuration = HumanDuration(Duration::from_secs(720));
+/// Long enough for the first service account token in [`LONG_RUN_PLAN`] to expire, and for the
+/// renewal of its first pod certificate to be overdue.
+pub const LONG_RUN_DURATION: HumanDuration = HumanDuration(Duration::from_secs(1_320));
 
 /// Ends the search for seeds with a scenario, which a short `--time` rules out.
 const MAX_SEED_RANGE: u64 = 1_000_000;
