@@ -196,6 +196,19 @@ fn broken_pipe_exits_silently() {
     );
 }
 
+#[test]
+fn peer_port_in_use_is_reported_with_the_cause() {
+    let dir = tempfile::tempdir().unwrap();
+    let other = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
+    let (code, output) = exit_code_and_output(&[
+        "store",
+        &format!("--data-dir={}/data", dir.path().display()),
+        &format!("--listen-peer-urls=http://{}", other.local_addr().unwrap()),
+        "--listen-client-urls=http://127.0.0.1:0",
+    ]);
+    assert!(code == 1 && output.contains("in use"), "{code}, {output}");
+}
+
 /// Neither `store verify` nor a second member opens the data directory of a running member.
 #[test]
 fn data_dir_in_use_is_rejected() {

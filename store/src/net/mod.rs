@@ -38,18 +38,6 @@ pub(crate) use server::{Revocation, serve};
 
 pub use crate::net::tls::PeerTls;
 
-/// The peer transport could not be started.
-#[derive(Debug, thiserror::Error)]
-pub enum TransportError {
-    /// The listen address cannot be bound.
-    #[error("cannot listen for peers on {addr}")]
-    Listen {
-        addr: std::net::SocketAddr,
-        #[source]
-        source: std::io::Error,
-    },
-}
-
 /// The ALPN protocol ID of the peer protocol.
 pub(crate) const ALPN: &[u8] = b"kontiki-peer/1";
 

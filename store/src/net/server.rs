@@ -24,7 +24,7 @@ use tokio::time::timeout;
 use super::connect::{Stream, accept, configure_keepalive};
 use super::frame::{self, Frame, FrameReader, FrameWriter, Preface};
 use super::tls::ServerTls;
-use super::{CONNECT_TIMEOUT, Lane, TransportError, rpc_from_id, rpc_spec};
+use super::{CONNECT_TIMEOUT, Lane, rpc_from_id, rpc_spec};
 use crate::metrics::meter::Meter;
 
 /// Maximum time for a client to complete the TLS handshake and send the preface.
@@ -82,19 +82,9 @@ pub(crate) async fn serve(
     handler: Arc<dyn PeerHandler>,
     meter: Option<Meter>,
     revocation: Revocation,
-) -> Result<PeerServerHandle, TransportError> {
-    let listener = TcpListener::bind(listen)
-        .await
-        .map_err(|source| TransportError::Listen {
-            addr: listen,
-            source,
-        })?;
-    let addr = listener
-        .local_addr()
-        .map_err(|source| TransportError::Listen {
-            addr: listen,
-            source,
-        })?;
+) -> std::io::Result<PeerServerHandle> {
+    let listener = TcpListener::bind(listen).await?;
+    let addr = listener.local_addr()?;
     let task = tokio::spawn(accept_loop(
         listener,
         tls,
