@@ -556,7 +556,7 @@ impl Session {
                     &self.client,
                     &self.shared.status_writes,
                     node,
-                    &batch.statuses,
+                    &batch,
                 )
                 .await
                 .map_err(|e| session_error(&e))?;

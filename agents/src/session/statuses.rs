@@ -2,7 +2,7 @@
 //! stored is not written. A pod that has finished terminating on its node is then deleted, with its
 //! UID as a precondition.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 
 use futures::future::join_all;
 use kontiki_base::object::ObjectKey;
@@ -11,7 +11,7 @@ use kontiki_client::api::{Client, DeleteOptions};
 use kontiki_client::error::ApiError;
 use kontiki_control::plan::PatchType;
 use kontiki_control::{Kind, meta};
-use kontiki_proto::node::PodStatus;
+use kontiki_proto::node::{PodStatus, PodStatusBatch};
 use serde_json::Value;
 
 use super::status_patch::ReportedStatus;
@@ -51,7 +51,7 @@ struct StatusWrite {
     patch: Value,
 }
 
-/// Writes a batch of statuses, and returns the UIDs of the pods whose write failed temporarily.
+/// Writes a batch of statuses, and returns the UIDs of the pods whose status the agent must resend.
 /// After an error the agent resends the whole batch, and the statuses that are already stored are
 /// skipped.
 pub(super) async fn write_batch(
@@ -59,8 +59,9 @@ pub(super) async fn write_batch(
     client: &Client,
     limit: &WriteLimit,
     node: &str,
-    statuses: &[PodStatus],
+    batch: &PodStatusBatch,
 ) -> Result<Vec<String>, ApiError> {
+    let statuses = &batch.statuses;
     caches.metrics.pod_statuses.inc_by(statuses.len() as u64);
     let statuses: Vec<&PodStatus> = statuses
         .iter()
@@ -70,59 +71,92 @@ pub(super) async fn write_batch(
         .iter()
         .filter_map(|s| prepare_write(caches, node, s))
         .collect();
-    let mut refused = BTreeSet::new();
-    for batch in writes.chunks(MAX_WRITES_PER_NODE) {
-        let results = join_all(batch.iter().map(|w| {
+    let mut failures = Failures::default();
+    for chunk in writes.chunks(MAX_WRITES_PER_NODE) {
+        let results = join_all(chunk.iter().map(|w| {
             limit.run(
                 &w.key.namespace,
                 client.patch(Kind::Pod, &w.key, "status", PatchType::Strategic, &w.patch),
             )
         }))
         .await;
-        for (write, outcome) in batch.iter().zip(results) {
-            record_refusal(
-                &mut refused,
-                node,
-                &write.uid,
-                ignore_permanent_errors(outcome),
-            )?;
+        for (write, outcome) in chunk.iter().zip(results) {
+            failures.record(&write.uid, outcome)?;
         }
     }
     // As in the kubelet, a pod is not deleted while its terminal phase waits to be written.
-    let finished: Vec<&PodStatus> = statuses
-        .into_iter()
-        .filter(|s| s.finished_deleting && !refused.contains(&s.uid))
-        .collect();
-    for batch in finished.chunks(MAX_WRITES_PER_NODE) {
+    let mut finished = statuses.clone();
+    finished.retain(|status| status.finished_deleting && !failures.contains(&status.uid));
+    for chunk in finished.chunks(MAX_WRITES_PER_NODE) {
         let removed = join_all(
-            batch
+            chunk
                 .iter()
                 .map(|status| limit.run(&status.namespace, delete_pod(client, status))),
         )
         .await;
-        for (status, outcome) in batch.iter().zip(removed) {
-            record_refusal(&mut refused, node, &status.uid, outcome)?;
+        for (status, outcome) in chunk.iter().zip(removed) {
+            failures.record(&status.uid, outcome)?;
         }
     }
-    Ok(refused.into_iter().collect())
+    let Failures { mut failed, denied } = failures;
+    if let Some(error) = denied.values().next() {
+        let pods = denied.len();
+        tracing::warn!(node, pods, %error, "the API server denied a pod status or deletion");
+    }
+    // An earlier agent can retry only by reconnecting, and would be disconnected again and again.
+    if batch.retries {
+        let denied = statuses.iter().filter(|s| denied.contains_key(&s.uid));
+        failed.extend(
+            denied
+                .filter(|s| pod_exists(caches, s))
+                .map(|s| s.uid.clone()),
+        );
+    }
+    Ok(failed.into_iter().collect())
 }
 
-/// Adds a pod to `refused` if an unavailable admission webhook has rejected its write. That does not
-/// fail the batch, because a later status may be that of the webhook's own pod.
-fn record_refusal(
-    refused: &mut BTreeSet<String>,
-    node: &str,
-    uid: &str,
-    outcome: Result<(), ApiError>,
-) -> Result<(), ApiError> {
-    match outcome {
-        Err(error) if error.code == Code::Internal => {
-            tracing::debug!(node, uid, %error, "pod status write failed temporarily");
-            refused.insert(uid.to_owned());
-            Ok(())
+/// The pods whose write has failed, by UID. They do not fail the batch, because a later status may
+/// be that of the webhook's own pod.
+#[derive(Default)]
+struct Failures {
+    /// An admission webhook is unavailable.
+    failed: BTreeSet<String>,
+    /// Admission or validation has denied the write.
+    denied: BTreeMap<String, ApiError>,
+}
+
+impl Failures {
+    /// Records the outcome of a write. Returns the error if it concerns more than this pod.
+    fn record<T>(&mut self, uid: &str, outcome: Result<T, ApiError>) -> Result<(), ApiError> {
+        let Err(error) = outcome else { return Ok(()) };
+        match error.code {
+            Code::NotFound | Code::Conflict | Code::FailedPrecondition => {
+                tracing::debug!(uid, %error, "dropping the status of a deleted or replaced pod");
+            }
+            // The patch names the pod's UID, which is immutable: the pod has been replaced.
+            Code::Invalid if error.to_string().contains("metadata.uid") => {}
+            Code::Invalid | Code::Forbidden | Code::TooLarge | Code::BadRequest => {
+                self.denied.insert(uid.to_owned(), error);
+            }
+            Code::Internal => {
+                tracing::debug!(uid, %error, "pod status write failed temporarily");
+                self.failed.insert(uid.to_owned());
+            }
+            _ => return Err(error),
         }
-        other => other,
+        Ok(())
     }
+
+    fn contains(&self, uid: &str) -> bool {
+        self.failed.contains(uid) || self.denied.contains_key(uid)
+    }
+}
+
+fn pod_exists(caches: &Caches, status: &PodStatus) -> bool {
+    let key = ObjectKey::new(status.namespace.clone(), status.name.clone());
+    let state = caches.state();
+    let pod = state.pods.packed(&key);
+    pod.is_some_and(|pod| meta::uid(&pod.metadata).0 == status.uid)
 }
 
 /// Returns whether a status identifies one pod. The API reads an empty UID as "no precondition",
@@ -170,40 +204,6 @@ fn prepare_write(caches: &Caches, node: &str, status: &PodStatus) -> Option<Stat
     })
 }
 
-/// Ignores the errors that a retry cannot fix. For example, a pod that was deleted or replaced
-/// needs no status.
-fn ignore_permanent_errors<T>(result: Result<T, ApiError>) -> Result<(), ApiError> {
-    match result {
-        Ok(_) => Ok(()),
-        Err(e)
-            if matches!(
-                e.code,
-                Code::NotFound | Code::Conflict | Code::FailedPrecondition
-            ) =>
-        {
-            tracing::debug!(error = %e, "dropping the status of a deleted or replaced pod");
-            Ok(())
-        }
-        // The patch names the pod's UID, which is immutable: the pod has been replaced.
-        Err(e) if e.code == Code::Invalid && e.to_string().contains("metadata.uid") => Ok(()),
-        // If this closed the session, the agent would reconnect with the same status and be
-        // disconnected again.
-        Err(e)
-            if matches!(
-                e.code,
-                Code::Invalid | Code::Forbidden | Code::TooLarge | Code::BadRequest
-            ) =>
-        {
-            tracing::warn!(
-                error = %e,
-                "dropping a pod status or deletion that the API server refused"
-            );
-            Ok(())
-        }
-        Err(e) => Err(e),
-    }
-}
-
 /// Deletes a terminated pod. NodeRestriction refuses a pod that is bound to another node.
 async fn delete_pod(client: &Client, status: &PodStatus) -> Result<(), ApiError> {
     let key = ObjectKey::new(status.namespace.clone(), status.name.clone());
@@ -212,7 +212,8 @@ async fn delete_pod(client: &Client, status: &PodStatus) -> Result<(), ApiError>
         grace_period_seconds: Some(0),
         ..DeleteOptions::default()
     };
-    ignore_permanent_errors(client.delete(Kind::Pod, &key, &options).await)
+    client.delete(Kind::Pod, &key, &options).await?;
+    Ok(())
 }
 
 #[cfg(test)]
@@ -237,7 +238,7 @@ mod tests {
     #[test]
     fn only_transient_errors_end_the_session() {
         let outcome_for =
-            |code| ignore_permanent_errors::<()>(Err(ApiError::new("patch", code, "no")));
+            |code| Failures::default().record::<()>("uid", Err(ApiError::new("patch", code, "no")));
         for code in [
             Code::NotFound,
             Code::Conflict,
@@ -249,7 +250,7 @@ mod tests {
             assert_eq!(
                 outcome_for(code).map_err(|e| e.code),
                 Ok(()),
-                "a retry would fail in the same way"
+                "the error concerns only this pod"
             );
         }
         for code in [Code::NoLeader, Code::Timeout, Code::NoSpace] {

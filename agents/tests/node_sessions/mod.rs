@@ -264,6 +264,15 @@ async fn status_is_written_although_the_cache_has_an_earlier_pod_of_that_name() 
 
 #[tokio::test(flavor = "multi_thread")]
 async fn pod_is_not_deleted_while_a_webhook_refuses_its_last_status() {
+    assert_last_status_is_retried_after(kontiki_base::Code::Internal).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn pod_is_not_deleted_while_a_policy_denies_its_last_status() {
+    assert_last_status_is_retried_after(kontiki_base::Code::Invalid).await;
+}
+
+async fn assert_last_status_is_retried_after(error: kontiki_base::Code) {
     let fake = FakeApiServer::new();
     let server = start_server(&fake.serve().await, &[], None).await;
     let _agent = start_agent(server.url.clone(), "n1");
@@ -271,8 +280,7 @@ async fn pod_is_not_deleted_while_a_webhook_refuses_its_last_status() {
         !fake.list(Kind::Node).is_empty()
     })
     .await;
-    let webhook_failure = ("patch", kontiki_base::Code::Internal);
-    fake.with_state(|state| state.injected_errors.push(webhook_failure));
+    fake.with_state(|state| state.injected_errors.push(("patch", error)));
 
     fake.create(json!({
         "apiVersion": "v1",
