@@ -12,7 +12,7 @@ use tokio::process::Command;
 use tokio::task::JoinSet;
 
 use super::cluster::credentials::Listener;
-use super::cluster::{LocalCluster, free_port};
+use super::cluster::{LocalCluster, free_address};
 use super::progress;
 use super::system::run_scope::RUN_ID_ENV_VAR;
 use crate::load::dial::TlsCredentials;
@@ -34,7 +34,7 @@ impl UserEnv {
     ) -> Result<Self> {
         // A kubeconfig names a single server and any server may fail, so commands connect through a
         // load balancer.
-        let address = free_port()?.1;
+        let address = free_address()?;
         let servers = cluster
             .api_servers()
             .iter()

@@ -16,7 +16,7 @@ pub(crate) mod real_node;
 pub(crate) mod recovery;
 
 use std::collections::BTreeSet;
-use std::net::{Ipv4Addr, SocketAddr, TcpListener};
+use std::net::SocketAddr;
 use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
@@ -509,7 +509,7 @@ impl LocalCluster {
         let name = host.name.clone();
         let listen = match &self.net {
             Some(_) => SocketAddr::from((net::address(&netns), AGENT_PORT)),
-            None => free_port()?.1,
+            None => free_address()?,
         };
         let mut flags = vec![
             flag("name", &name),
@@ -791,35 +791,22 @@ pub(super) fn with_short_timeouts(endpoint: Endpoint) -> Endpoint {
         .keep_alive_while_idle(true)
 }
 
-pub(super) fn free_port() -> Result<(TcpListener, SocketAddr)> {
-    let listener = TcpListener::bind((Ipv4Addr::LOCALHOST, 0))
-        .context("cannot bind a free port on this machine")?;
-    let address = listener
-        .local_addr()
-        .context("cannot get the listener's address")?;
-    Ok((listener, address))
+pub(super) fn free_address() -> Result<SocketAddr> {
+    kontiki_testbed::host::ports::free_address().context("cannot pick a free port")
 }
 
-/// Picks the addresses of all servers. On loopback, each port stays bound until all are picked, so
-/// that none is picked twice.
 fn allocate_addresses(topology: &Topology, has_netns: bool) -> Result<Vec<ServerAddresses>> {
     if has_netns {
         return Ok((1..=topology.servers)
             .map(|i| ServerAddresses::in_netns(&format!("s{i}")))
             .collect());
     }
-    let mut listeners = Vec::new();
-    let mut pick = || -> Result<SocketAddr> {
-        let (listener, address) = free_port()?;
-        listeners.push(listener);
-        Ok(address)
-    };
     let addresses: Vec<ServerAddresses> = (0..topology.servers)
         .map(|_| {
             Ok(ServerAddresses {
-                client: pick()?,
-                peer: pick()?,
-                api: pick()?,
+                client: free_address()?,
+                peer: free_address()?,
+                api: free_address()?,
             })
         })
         .collect::<Result<_>>()?;

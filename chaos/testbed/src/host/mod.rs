@@ -2,8 +2,10 @@
 //!
 //! - [`tool`]: runs commands such as `ip`, `nft` and `mount`.
 //! - [`netns`]: named network namespaces, and the bridge that connects them.
+//! - [`ports`]: picks free ports.
 //! - `routes`: the host's routing table.
 
 pub mod netns;
+pub mod ports;
 pub(crate) mod routes;
 pub mod tool;

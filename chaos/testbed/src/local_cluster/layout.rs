@@ -13,6 +13,8 @@ use kontiki_control::cluster_network::ClusterNetwork;
 use nix::fcntl::{Flock, FlockArg};
 use serde::{Deserialize, Serialize};
 
+use crate::host::ports::free_address;
+
 /// The data directory of one cluster.
 #[derive(Clone, Debug)]
 pub struct Layout {
@@ -373,7 +375,7 @@ impl State {
     }
 }
 
-/// Picks free ports, and keeps them bound until it is dropped so that none is picked twice.
+/// Picks free ports. The preferred ones stay bound until it is dropped, so none is picked twice.
 #[derive(Default)]
 struct PortAllocator {
     any_ports: bool,
@@ -382,16 +384,13 @@ struct PortAllocator {
 
 impl PortAllocator {
     fn pick(&mut self, preferred: u16) -> Result<u16> {
-        let preferred = if self.any_ports { 0 } else { preferred };
-        let listener = TcpListener::bind((Ipv4Addr::LOCALHOST, preferred))
-            .or_else(|_| TcpListener::bind((Ipv4Addr::LOCALHOST, 0)))
-            .context("no free port on this machine")?;
-        let port = listener
-            .local_addr()
-            .context("cannot read the listener's address")?
-            .port();
-        self.listeners.push(listener);
-        Ok(port)
+        if !self.any_ports
+            && let Ok(listener) = TcpListener::bind((Ipv4Addr::LOCALHOST, preferred))
+        {
+            self.listeners.push(listener);
+            return Ok(preferred);
+        }
+        Ok(free_address().context("cannot pick a free port")?.port())
     }
 }
 

@@ -3,7 +3,7 @@
 
 use std::collections::BTreeSet;
 use std::fs::File;
-use std::net::{Ipv4Addr, SocketAddr, TcpListener};
+use std::net::{Ipv4Addr, SocketAddr};
 use std::path::{Path, PathBuf};
 use std::process::Stdio;
 use std::time::Duration;
@@ -65,13 +65,8 @@ pub(crate) struct MemberOptions {
 }
 
 pub(crate) fn free_ports(count: usize) -> Result<Vec<u16>> {
-    // Keep all sockets bound until every port is chosen, so that no port is chosen twice.
-    let sockets: Vec<TcpListener> = (0..count)
-        .map(|_| TcpListener::bind((Ipv4Addr::LOCALHOST, 0)))
-        .collect::<Result<_, _>>()?;
-    sockets
-        .iter()
-        .map(|socket| Ok(socket.local_addr()?.port()))
+    (0..count)
+        .map(|_| Ok(kontiki_testbed::host::ports::free_address()?.port()))
         .collect()
 }
 
