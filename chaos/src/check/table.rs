@@ -344,7 +344,7 @@ pub const CHECKS: &[Check] = &[
     Check {
         name: "converge",
         predicate: "after the last fault, the cluster serves requests again within the time \
-                    limit, and all members have the same state",
+                    limit",
         evaluator: Evaluator::Harness,
     },
     Check {

@@ -590,7 +590,12 @@ fn record_node_activity(cluster: &LocalCluster, run: &RunContext) -> Result<()> 
 /// Records every member's state hash at one revision.
 async fn record_hashes(run: &RunContext, revision: i64, incarnations: &[u32]) {
     for (member, port) in run.members.iter().enumerate() {
-        let Ok(channel) = kv::member_channel(port) else {
+        // A member hashes all of its revisions, and a long run leaves millions.
+        let Ok(channel) = port.channel(|endpoint| {
+            endpoint
+                .connect_timeout(Duration::from_secs(1))
+                .timeout(CONVERGENCE_TIMEOUT)
+        }) else {
             continue;
         };
         let mut client = MaintenanceClient::new(channel);
