@@ -91,7 +91,10 @@ impl Authorizer {
         );
         context::annotate("authorization.k8s.io/reason", &reason);
         match decision {
-            Decision::Allow => Ok(()),
+            Decision::Allow => {
+                context::record_authorized();
+                Ok(())
+            }
             Decision::Deny(message) => Err(authz::forbidden(user, verb, target, &message)),
         }
     }

@@ -13,23 +13,26 @@ use kontiki_base::env::Env;
 use kontiki_base::limits;
 use kontiki_registry::audit::{Level, RequestAuditConfig, Stage};
 use kontiki_registry::authz::User;
-use kontiki_registry::{json, protobuf, schema, time};
+use kontiki_registry::{json, time};
 use kontiki_typed::service::Verb;
 use serde_json::{Value, json};
 
 use crate::audit::backend::{AuditBackend, QueuedEvent};
-use crate::audit::context::{AUDIT_CONTEXT, AuditContext};
+use crate::audit::context::{AUDIT_CONTEXT, AuditContext, Findings};
 use crate::request::attributes::{self, RequestAttributes};
 use crate::request::body;
 use crate::request::grpc_call::TypedMethod;
 use crate::request::grpc_frames::split_messages;
-use crate::request::path::Path;
+use crate::request::path::{Path, ResourcePath};
 use crate::request::request_info::RequestInfo;
 use crate::response::typed::objects_in;
 use crate::util::body_tap::tap;
 
 /// Header values are truncated to this length.
 const MAX_HEADER_BYTES: usize = 1_024;
+/// The names and the error message in the event of a gRPC call are truncated to this length. A
+/// message can have megabytes of them, and a transaction has hundreds of events.
+const MAX_GRPC_TEXT_BYTES: usize = 1_024;
 
 /// Records one request for the audit log. Does nothing if auditing is off.
 pub(crate) struct AuditRecorder(Option<Arc<Mutex<RequestRecord>>>);
@@ -104,11 +107,16 @@ impl AuditRecorder {
             .filter_map(|ip| ip.trim().parse().ok())
             .chain([peer.ip()])
             .collect();
+        // The query of a gRPC call has no effect, so it must not pass for the call's options.
+        let uri = match request.uri().path_and_query() {
+            Some(uri) if info.front_end != "grpc" => uri.as_str(),
+            _ => request.uri().path(),
+        };
         let base_event = json!({
             "kind": "Event",
             "apiVersion": "audit.k8s.io/v1",
             "auditID": header_text(id),
-            "requestURI": request.uri().path_and_query().map_or("", |path| path.as_str()),
+            "requestURI": uri,
             "user": {},
             "sourceIPs": sources,
             "userAgent": header_text(request.headers().get("user-agent")),
@@ -146,6 +154,13 @@ impl AuditRecorder {
     pub(crate) fn set_impersonation_constraint(&self, verb: &str) {
         if let Some(mut record) = self.0.as_deref().map(lock) {
             record.base_event["authenticationMetadata"] = json!({"impersonationConstraint": verb});
+        }
+    }
+
+    /// Records what a gRPC call was for, if it is refused before [`Self::record_request`].
+    pub(crate) fn set_attributes(&self, attributes: Vec<RequestAttributes>) {
+        if let Some(mut record) = self.0.as_deref().map(lock) {
+            record.attributes = attributes;
         }
     }
 
@@ -269,7 +284,7 @@ impl RequestRecord {
         let mut last = None;
         let context = lock(&self.context);
         let mut responses = self.response_objects().into_iter();
-        for attrs in &self.attributes {
+        for (index, attrs) in self.attributes.iter().enumerate() {
             let response_object = responses.next().flatten();
             let Some(config) = self
                 .audit_config(attrs)
@@ -281,51 +296,23 @@ impl RequestRecord {
             (event["level"], event["verb"]) = (json!(config.level), json!(attrs.verb));
             (event["stage"], event["stageTimestamp"]) =
                 (json!(stage), json!(format_now(&*self.env)));
-            let body: &[u8] = if self.grpc_method.is_some() {
-                &attrs.payload
-            } else {
-                &self.request_body
+            if !attrs.options.is_empty() {
+                let path = json::str_at(&event, &["requestURI"]);
+                event["requestURI"] = json!(format!("{path}?{}", attrs.options));
+            }
+            let findings = context.findings_of(index);
+            // The body of a REST request is captured only if its handler reads it.
+            let body: &[u8] = match &self.grpc_method {
+                None => &self.request_body,
+                Some(_) if findings.is_authorized => &attrs.payload,
+                Some(_) => &[],
             };
-            let created_name = context
-                .created_name
-                .as_deref()
-                .filter(|_| self.attributes.len() == 1);
             if let Path::Resource(path) = &attrs.path {
-                let name = match (path.name.as_str(), attrs.verb.as_str(), created_name) {
-                    ("", "create", Some(name)) => name.to_owned(),
-                    ("", "create", None) => json::str_at(
-                        &self.parse_request(body).unwrap_or_default(),
-                        &["metadata", "name"],
-                    )
-                    .to_owned(),
-                    (name, ..) => name.to_owned(),
-                };
-                let fields = [
-                    "apiGroup",
-                    "apiVersion",
-                    "resource",
-                    "subresource",
-                    "namespace",
-                    "name",
-                ];
-                let values = fields.into_iter().zip([
-                    &path.group,
-                    &path.version,
-                    &path.plural,
-                    &path.subresource,
-                    &path.namespace,
-                    &name,
-                ]);
-                event["objectRef"] = values
-                    .filter(|(_, text)| !text.is_empty())
-                    .map(|(field, text)| (field, text.as_str()))
-                    .collect();
+                event["objectRef"] = self.object_ref(&attrs.verb, path, &findings, body);
             }
             if stage != Stage::RequestReceived {
-                (event["responseStatus"], event["annotations"]) = (
-                    self.response_status(attrs, &context, config.level),
-                    json!(context.annotations),
-                );
+                event["responseStatus"] = self.response_status(index, &context, config.level);
+                event["annotations"] = json!(findings.annotations);
                 if config.level >= Level::Request {
                     let object = self.parse_request(body);
                     attach_body(&mut event, "requestObject", body, object, &config);
@@ -344,6 +331,43 @@ impl RequestRecord {
             last = last.filter(QueuedEvent::is_err).or(queued);
         }
         last
+    }
+
+    fn object_ref(
+        &self,
+        verb: &str,
+        path: &ResourcePath,
+        findings: &Findings,
+        body: &[u8],
+    ) -> Value {
+        let name = match (path.name.as_str(), verb, &findings.created_name) {
+            ("", "create", Some(name)) => name.clone(),
+            ("", "create", None) => {
+                let object = self.parse_request(body).unwrap_or_default();
+                json::str_at(&object, &["metadata", "name"]).to_owned()
+            }
+            (name, ..) => name.to_owned(),
+        };
+        let fields = [
+            ("apiGroup", &path.group),
+            ("apiVersion", &path.version),
+            ("resource", &path.plural),
+            ("subresource", &path.subresource),
+            ("namespace", &path.namespace),
+            ("name", &name),
+        ];
+        fields
+            .into_iter()
+            .filter(|(_, text)| !text.is_empty())
+            .map(|(field, text)| (field, self.truncate(text)))
+            .collect()
+    }
+
+    fn truncate<'a>(&self, text: &'a str) -> &'a str {
+        match self.grpc_method {
+            Some(_) => &text[..text.floor_char_boundary(MAX_GRPC_TEXT_BYTES)],
+            None => text,
+        }
     }
 
     /// Parses the object or the patch of a request.
@@ -379,12 +403,8 @@ impl RequestRecord {
         }
     }
 
-    fn response_status(
-        &self,
-        attrs: &RequestAttributes,
-        context: &AuditContext,
-        level: Level,
-    ) -> Value {
+    fn response_status(&self, index: usize, context: &AuditContext, level: Level) -> Value {
+        let attrs = &self.attributes[index];
         match (&context.failure, self.status_code) {
             (Some(failure), _) => {
                 let mut status = json!({
@@ -394,8 +414,11 @@ impl RequestRecord {
                     "reason": failure.reason,
                 });
                 // The messages of these errors quote the request, which may contain a secret.
-                if level >= Level::Request || !matches!(failure.http_code, 400 | 422 | 500) {
-                    status["message"] = json!(failure.message);
+                let may_quote = matches!(failure.http_code, 400 | 422 | 500);
+                if let Some(other) = context.failed_operation.filter(|failed| *failed != index) {
+                    status["message"] = json!(format!("operation {other} of the request failed"));
+                } else if level >= Level::Request || !may_quote {
+                    status["message"] = json!(self.truncate(&failure.message));
                 }
                 status
             }
@@ -415,19 +438,11 @@ impl RequestRecord {
     }
 }
 
-/// Parses a JSON, YAML or protobuf body. The client may be anonymous, so the parser limits for
-/// request bodies apply.
 fn parse_body(bytes: &[u8]) -> Option<Value> {
-    if bytes.is_empty() || bytes.len() > limits::MAX_AUDIT_BODY_BYTES {
+    if bytes.len() > limits::MAX_AUDIT_BODY_BYTES {
         return None;
     }
-    if protobuf::is_enveloped(bytes) {
-        return protobuf::decode(bytes).ok().map(|(_, object)| object);
-    }
-    schema::json::parse(bytes)
-        .ok()
-        .or_else(|| body::parse_yaml(bytes).ok())
-        .map(|parsed| parsed.value)
+    body::parse_any(bytes)
 }
 
 fn parse_typed(method: &TypedMethod, message: &[u8]) -> Option<Value> {

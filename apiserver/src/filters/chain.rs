@@ -19,6 +19,7 @@ use axum::body::{Body, HttpBody as _};
 use futures::FutureExt as _;
 use futures::future::OptionFuture;
 use http::{HeaderMap, HeaderName, HeaderValue, Request, Response, header};
+use http_body_util::Limited;
 use kontiki_base::Code;
 use kontiki_base::env::Env;
 use kontiki_proto::trace;
@@ -52,6 +53,9 @@ use crate::response::grpc_status::to_tonic;
 use crate::storage::Storage;
 use crate::util::env::EnvExt as _;
 use crate::websocket;
+
+/// How much of a gRPC call that has failed authentication is read for its audit event.
+const MAX_UNAUTHENTICATED_BYTES: usize = 64 << 10;
 
 /// The client of a connection.
 #[derive(Clone, Debug)]
@@ -182,7 +186,10 @@ impl<H: Handler> HandlerChain<H> {
             .await
         {
             Ok(caller) => caller,
-            Err(status) => return reject(&info, &status),
+            Err(status) => {
+                Box::pin(self.audit_unauthenticated(peer, audit_context, &info, request)).await;
+                return reject(&info, &status);
+            }
         };
         credentials::strip_credentials(request.headers_mut());
         audit_context.set_user(&caller);
@@ -210,7 +217,10 @@ impl<H: Handler> HandlerChain<H> {
             .await
         {
             Ok(user) => user,
-            Err(status) => return reject(&info, &status),
+            Err(status) => {
+                Box::pin(self.audit_refused(audit_context, &info, request)).await;
+                return reject(&info, &status);
+            }
         };
         // If the request is proxied, the backend would treat these headers as impersonation by the
         // API server itself.
@@ -230,6 +240,43 @@ impl<H: Handler> HandlerChain<H> {
             Some(leases) => Box::pin(self.with_faults(leases, identified, info, request)).await,
             None => self.with_flow_control(identified, info, request).await,
         }
+    }
+
+    /// Reads the target of a refused gRPC call from its message, because the audit policy selects
+    /// events by it. If the message is unreadable, the call's method stays its target.
+    async fn audit_refused(
+        &self,
+        audit_context: &AuditRecorder,
+        info: &RequestInfo,
+        mut request: Request<Body>,
+    ) {
+        if self.audit.is_some()
+            && let Ok(actions) = self.request_attributes(info, &mut request).await
+        {
+            audit_context.set_attributes(actions);
+        }
+    }
+
+    /// Like [`Self::audit_refused`], but the caller counts as anonymous and has reserved no memory.
+    async fn audit_unauthenticated(
+        &self,
+        peer: &Peer,
+        audit_context: &AuditRecorder,
+        info: &RequestInfo,
+        mut request: Request<Body>,
+    ) {
+        if self.audit.is_none() || !attributes::has_attributes_in_body(info) {
+            return;
+        }
+        let anonymous = User::anonymous();
+        let Ok(_permit) = self.in_flight.try_acquire(&anonymous, peer.addr.ip()) else {
+            return;
+        };
+        request = request.map(|body| Body::new(Limited::new(body, MAX_UNAUTHENTICATED_BYTES)));
+        if grpc_gzip::is_used(request.headers()) {
+            grpc_gzip::decompress(&mut request, &anonymous);
+        }
+        self.audit_refused(audit_context, info, request).await;
     }
 
     /// Serves a request for a fault's lease, or applies the user's faults to the rest of the chain.

@@ -11,6 +11,7 @@ use super::context::CallContext;
 use super::convert;
 use super::state::GrpcApi;
 use super::writes::subresource_name;
+use crate::audit::context::{in_operation, record_created_name_of};
 use crate::error::Result;
 use crate::request::options::WriteOptions;
 use crate::verbs::commit::WriteResult;
@@ -42,7 +43,6 @@ impl GrpcApi {
         let CallContext { user, warnings, .. } = context;
         let mut writes = Vec::with_capacity(request.writes.len());
         let mut checks = Vec::new();
-        let mut check_positions = Vec::new();
         for (index, write) in request.writes.iter().enumerate() {
             let write = write.write.as_ref().ok_or_else(|| {
                 Status::bad_request(format!(
@@ -50,17 +50,15 @@ impl GrpcApi {
                      required"
                 ))
             })?;
-            let entry = self.decode_entry(user, write, &common, warnings).await;
+            let decoding = Box::pin(self.decode_entry(user, index, write, &common, warnings));
+            let entry = in_operation(index, decoding).await;
             let entry = entry.map_err(|error| match request.writes.len() {
                 1 => error,
                 _ => explain(error, write, &writes),
             });
             match entry? {
                 Entry::Write(write) => writes.push(*write),
-                Entry::Check(check) => {
-                    checks.push(check);
-                    check_positions.push(index);
-                }
+                Entry::Check(check) => checks.push(check),
             }
         }
         if let Some(first) = writes.first_mut() {
@@ -69,6 +67,8 @@ impl GrpcApi {
         let (revision, results) = self.commit_once(user, &writes, &checks).await?;
         for (decoded, result) in writes.iter().zip(&results) {
             let options = &decoded.options;
+            // A retry returns the names that the first attempt has generated.
+            record_created_name_of(options.operation, &result.target.name);
             match &decoded.write {
                 WriteOp::Delete(target, delete_options) => {
                     self.add_delete_warnings(target, delete_options, options, warnings)
@@ -77,13 +77,13 @@ impl GrpcApi {
             }
         }
         let mut objects = transact_response_objects(revision, &results);
-        for (position, check) in check_positions.into_iter().zip(&checks) {
+        for check in &checks {
             let checked = api::Object {
                 api_version: check.target.resource_type.api_version(),
                 kind: check.target.resource_type.kind.clone(),
                 ..api::Object::default()
             };
-            objects.insert(position, checked);
+            objects.insert(check.operation, checked);
         }
         Ok(api::TransactResponse {
             revision: revision.get(),
@@ -113,6 +113,7 @@ impl GrpcApi {
     async fn decode_entry<'a>(
         &self,
         user: &User,
+        index: usize,
         entry: &'a Write,
         common: &api::WriteOptions,
         warnings: &mut Vec<String>,
@@ -135,6 +136,7 @@ impl GrpcApi {
             Write::Check(_) => (None, ""),
         };
         let mut options = convert::write_options_within(common, own_options)?;
+        options.operation = index;
         let write = match entry {
             Write::Create(create) => self.decode_create(user, create, &options, warnings).await?,
             Write::Update(update) => {
@@ -149,7 +151,7 @@ impl GrpcApi {
                 let (target, delete_options) = self.decode_delete(user, delete)?;
                 WriteOp::Delete(target, delete_options)
             }
-            Write::Check(check) => return self.decode_check(user, check).map(Entry::Check),
+            Write::Check(check) => return self.decode_check(user, index, check).map(Entry::Check),
         };
         Ok(Entry::Write(Box::new(TransactionWrite {
             write,
@@ -158,7 +160,7 @@ impl GrpcApi {
         })))
     }
 
-    fn decode_check(&self, user: &User, check: &api::Check) -> Result<Check> {
+    fn decode_check(&self, user: &User, operation: usize, check: &api::Check) -> Result<Check> {
         let object = convert::resolve_ref(&self.storage, check.r#ref.as_ref())?;
         let target = object.target;
         self.authorize(
@@ -187,7 +189,11 @@ impl GrpcApi {
                 Expected::Present(uid, convert::parse_revision(revision)?)
             }
         };
-        Ok(Check { target, expected })
+        Ok(Check {
+            target,
+            expected,
+            operation,
+        })
     }
 }
 

@@ -15,6 +15,7 @@ use super::convert;
 use super::encoder::{Format, ObjectEncoder};
 use super::state::GrpcApi;
 use super::streams::{self, ResponseStream};
+use crate::audit::context::in_operation;
 use crate::error::Result;
 use crate::response::grpc_status::to_tonic;
 use crate::verbs::merged_watch::{MergedItem, MergedWatch};
@@ -67,15 +68,15 @@ impl GrpcApi {
             };
             let resource_type =
                 convert::resolve_resource(&self.storage, resource.as_ref()).map_err(with_index)?;
-            self.authorize_collection(
+            let authorizing = self.authorize_collection(
                 &context.user,
                 "watch",
                 &resource_type,
                 namespace,
                 labels,
                 fields,
-            )
-            .await?;
+            );
+            in_operation(selections.len(), authorizing).await?;
             context
                 .warnings
                 .extend(self.deprecation_warnings(&resource_type));

@@ -15,6 +15,7 @@ use prost::Message as _;
 
 use super::grpc_call::Call;
 use super::grpc_frames::{buffer_body, buffer_first_message, check_field_count, split_messages};
+use super::grpc_options::CallOptions;
 use super::labels::CONNECT_SUBRESOURCES;
 use super::path::{self, Path, ResourcePath};
 use super::query::{exact_match, exact_name_match};
@@ -33,6 +34,8 @@ pub(crate) struct RequestAttributes {
     pub(crate) node_name: String,
     /// gRPC only: the object or patch in the request.
     pub(crate) payload: Bytes,
+    /// gRPC only: what a REST request has in its query.
+    pub(crate) options: CallOptions,
 }
 
 impl RequestAttributes {
@@ -59,6 +62,7 @@ impl RequestAttributes {
             limit: info.query.get("limit").parse().unwrap_or(0),
             node_name: exact_match(info.query.get("fieldSelector"), "spec.nodeName").into(),
             payload: Bytes::new(),
+            options: CallOptions::default(),
         }
     }
 
@@ -112,6 +116,7 @@ impl RequestAttributes {
             limit: 0,
             node_name: String::new(),
             payload,
+            options: CallOptions::default(),
         }
     }
 
@@ -122,6 +127,7 @@ impl RequestAttributes {
             limit: 0,
             node_name: String::new(),
             payload: Bytes::new(),
+            options: CallOptions::default(),
         }
     }
 
@@ -176,6 +182,13 @@ impl RequestAttributes {
     }
 
     fn for_call(call: Call) -> Self {
+        Self {
+            options: CallOptions::of(&call),
+            ..Self::for_target_of(call)
+        }
+    }
+
+    fn for_target_of(call: Call) -> Self {
         match call {
             Call::Get(get) => Self::for_object("get", get.r#ref, Bytes::new()),
             Call::List(list) => Self::for_collection("list", list),
@@ -208,15 +221,19 @@ impl RequestAttributes {
         }
     }
 
-    fn for_write(write: Write) -> Self {
-        Self::for_call(match write {
+    fn for_write(write: Write, common: Option<&api::WriteOptions>) -> Self {
+        let own = Self::for_call(match write {
             Write::Create(create) => Call::Create(create),
             Write::Update(update) => Call::Update(update),
             Write::Patch(patch) => Call::Patch(patch),
             Write::Apply(apply) => Call::Apply(apply),
             Write::Delete(delete) => Call::Delete(delete),
             Write::Check(check) => return Self::for_object("get", check.r#ref, Bytes::new()),
-        })
+        });
+        Self {
+            options: own.options.with_write(common),
+            ..own
+        }
     }
 }
 
@@ -318,22 +335,31 @@ fn decode_attributes(info: &RequestInfo, message: Bytes) -> Option<Vec<RequestAt
     // The handlers reject a request with more writes or selections than are read here.
     match (info.grpc_service()?, info.verb()) {
         (resources_server::SERVICE_NAME, "Transact") => {
-            let writes = api::TransactRequest::decode(message).ok()?.writes;
+            let api::TransactRequest { writes, options } =
+                api::TransactRequest::decode(message).ok()?;
             let writes = writes.into_iter().take(limits::MAX_TRANSACT_OBJECTS);
             writes
-                .map(|write| write.write.map(RequestAttributes::for_write))
+                .map(|write| Some(RequestAttributes::for_write(write.write?, options.as_ref())))
                 .collect()
         }
         (resources_server::SERVICE_NAME, method) => {
             Call::decode(method, message).map(|call| vec![RequestAttributes::for_call(call)])
         }
         (watches_server::SERVICE_NAME, _) => {
-            let selections = api::WatchSelectionsRequest::decode(message)
-                .ok()?
-                .selections;
-            let selections = selections.into_iter().take(limits::MAX_WATCH_SELECTIONS);
-            let to_attributes = |s: api::Selection| {
-                RequestAttributes::for_watch(s.resource, s.namespace, s.field_selector)
+            let request = api::WatchSelectionsRequest::decode(message).ok()?;
+            let selections = request
+                .selections
+                .into_iter()
+                .take(limits::MAX_WATCH_SELECTIONS);
+            let to_attributes = |selection: api::Selection| {
+                RequestAttributes::for_call(Call::Watch(api::WatchRequest {
+                    resource: selection.resource,
+                    namespace: selection.namespace,
+                    label_selector: selection.label_selector,
+                    field_selector: selection.field_selector,
+                    after_revision: request.after_revision,
+                    bookmarks: true,
+                }))
             };
             Some(selections.map(to_attributes).collect())
         }

@@ -64,6 +64,17 @@ pub(crate) fn parse(media: MediaType, body: &[u8], expected_kind: &str) -> Resul
     }
 }
 
+/// Parses a body whose media type is not known. Returns `None` if it is empty or malformed.
+pub(crate) fn parse_any(body: &[u8]) -> Option<Value> {
+    if body.is_empty() {
+        return None;
+    }
+    if kontiki_registry::protobuf::is_enveloped(body) {
+        return Some(kontiki_registry::protobuf::decode(body).ok()?.1);
+    }
+    Some(json::parse(body).or_else(|_| parse_yaml(body)).ok()?.value)
+}
+
 /// Parses YAML within the limits for a request body.
 pub(crate) fn parse_yaml(body: &[u8]) -> std::result::Result<Parsed, yaml::Error> {
     yaml::parse(body)

@@ -9,12 +9,14 @@
 //! - `idempotency`, `pending`: a write's idempotency key, and the earlier writes of its transaction.
 //! - `memory_budget`: backpressure on requests that would exceed the server's memory.
 //! - `latency_tracker`: the time that a request spends waiting for webhooks and flow control.
+//! - `grpc_options`: the options of a gRPC call, for the audit log.
 
 pub(crate) mod attributes;
 pub(crate) mod body;
 mod duplicate_keys;
 pub(crate) mod grpc_call;
 pub(crate) mod grpc_frames;
+mod grpc_options;
 pub(crate) mod idempotency;
 pub(crate) mod labels;
 pub(crate) mod latency_tracker;

@@ -76,6 +76,8 @@ pub(crate) struct WriteOptions {
     pub(crate) idempotency: Option<IdempotencyKey>,
     /// The earlier writes of the same transaction.
     pub(crate) pending: PendingObjects,
+    /// The write's index in its `Transact` request.
+    pub(crate) operation: usize,
 }
 
 impl WriteOptions {

@@ -14,6 +14,7 @@ use super::create::{NewObject, metadata_str};
 use super::retry::MAX_WRITE_ATTEMPTS;
 use super::state::Verbs;
 use super::update::{DerivedUpdate, Update};
+use crate::audit::context::in_operation;
 use crate::error::Result;
 use crate::request::options::WriteOptions;
 use crate::request::pending::PendingObjects;
@@ -66,6 +67,8 @@ pub(crate) fn with_object_name(mut error: Status, resource: &str, name: &str) ->
 pub(crate) struct Check {
     pub(crate) target: Target,
     pub(crate) expected: Expected,
+    /// The check's index in its `Transact` request.
+    pub(crate) operation: usize,
 }
 
 #[derive(Debug)]
@@ -194,7 +197,7 @@ impl Verbs {
         let mut revisions = Vec::with_capacity(checks.len());
         for check in checks {
             let live = self.storage.read_fresh(&check.target).await?;
-            check.evaluate(&live)?;
+            in_operation(check.operation, async { check.evaluate(&live) }).await?;
             revisions.push((check.target.key(), live.revision));
         }
         Ok(revisions)
@@ -220,8 +223,8 @@ impl Verbs {
                 pending: pending.clone(),
                 ..WriteOptions::clone(options)
             };
-            let next = self
-                .prepare_one(user, write, with_pending, from_store)
+            let preparing = std::pin::pin!(self.prepare_one(user, write, with_pending, from_store));
+            let next = in_operation(options.operation, preparing)
                 .await
                 .map_err(|error| match writes.len() {
                     1 => error,

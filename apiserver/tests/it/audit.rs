@@ -51,7 +51,7 @@ pub(crate) fn audit_settings(
     }
 }
 
-fn read_events(dir: &Path) -> Vec<Value> {
+pub(crate) fn read_events(dir: &Path) -> Vec<Value> {
     std::fs::read_to_string(dir.join("audit.log"))
         .unwrap()
         .lines()
@@ -156,7 +156,7 @@ async fn rest_and_grpc_requests_are_audited_at_the_policy_level() {
             "admin",
             "create",
             "configmaps",
-            "t",
+            null,
             null
         ]),
         json!(["ResponseComplete", "admin", "create", "secrets", "t", 201]),

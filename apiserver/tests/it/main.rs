@@ -27,6 +27,7 @@ mod encryption;
 mod flow_control;
 mod grpc;
 mod grpc_aggregated;
+mod grpc_audit;
 mod grpc_commands;
 mod grpc_limits;
 mod grpc_operation;

@@ -40,6 +40,14 @@ async fn reflect(channel: &Channel, requests: Vec<MessageRequest>) -> Vec<Messag
     responses.try_collect().await.unwrap()
 }
 
+/// Returns the JSON form of a `bytes` field.
+pub(crate) fn bytes(content: impl ToString) -> String {
+    base64::Engine::encode(
+        &base64::engine::general_purpose::STANDARD,
+        content.to_string(),
+    )
+}
+
 impl TypedClient {
     pub(crate) async fn admin(server: &Server) -> Self {
         Self::connect(server.grpc_channel(server.admin_identity()).await).await
