@@ -34,7 +34,6 @@ use super::grpc_gzip;
 use super::handler::Handler;
 use super::impersonation::ImpersonationRequest;
 use super::max_in_flight::InFlightLimiter;
-use super::offload::{self, LARGE_BODY_BYTES, Offload};
 use crate::audit::backend::AuditBackend;
 use crate::authn::{Authenticator, credentials};
 use crate::authz::Authorizer;
@@ -52,6 +51,7 @@ use crate::response::compress;
 use crate::response::grpc_status::to_tonic;
 use crate::storage::Storage;
 use crate::util::env::EnvExt as _;
+use crate::util::offload::{self, LARGE_BODY_BYTES, Offload};
 use crate::websocket;
 
 /// How much of a gRPC call that has failed authentication is read for its audit event.

@@ -7,7 +7,6 @@
 //! - `faults`: the API faults of chaos experiments.
 //! - `flow_control`: API Priority and Fairness.
 //! - `grpc_gzip`: compression of gRPC messages.
-//! - `offload`: moves requests with a large body off the async workers.
 //! - `handler`: the trait of whatever serves a request that has passed.
 
 mod audit;
@@ -18,4 +17,3 @@ mod grpc_gzip;
 pub(crate) mod handler;
 mod impersonation;
 pub(crate) mod max_in_flight;
-pub(crate) mod offload;

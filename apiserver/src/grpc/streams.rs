@@ -3,7 +3,7 @@
 use std::pin::Pin;
 use std::sync::Arc;
 
-use futures::{Stream, StreamExt as _, stream};
+use futures::{Stream, StreamExt as _, TryStreamExt as _, stream};
 use kontiki_base::{Revision, limits};
 use kontiki_proto::api;
 use kontiki_registry::resource_type::ResourceType;
@@ -117,32 +117,14 @@ pub(super) fn watch_stream(
     resource_type: Arc<ResourceType>,
     watch: Watch,
 ) -> ResponseStream<api::WatchResponse> {
-    let batches = stream::unfold(
-        (watch, resource_type),
-        |(mut watch, resource_type)| async move {
-            let results: Vec<_> = match watch
-                .next()
-                .await?
-                .and_then(|items| to_watch_responses(&resource_type, &items))
-            {
-                Ok(responses) => responses.into_iter().map(Ok).collect(),
-                Err(status) => vec![Err(to_tonic(&status))],
-            };
-            Some((stream::iter(results), (watch, resource_type)))
-        },
-    );
-    Box::pin(batches.flatten())
-}
-
-fn to_watch_responses(
-    resource_type: &ResourceType,
-    items: &[WatchItem],
-) -> Result<Vec<api::WatchResponse>, Status> {
-    let next_items = items.iter().skip(1).map(Some).chain([None]);
-    let pairs = items.iter().zip(next_items);
-    pairs
-        .map(|(item, next)| to_watch_response(resource_type, item, next))
-        .collect()
+    let batches = stream::unfold(watch, |mut watch| async move { Some((watch.next().await?, watch)) });
+    // Converting an event can copy its object, so that waits until the client can receive it.
+    let events = batches.map_ok(move |items| {
+        let resource_type = resource_type.clone();
+        let indexes = stream::iter(0..items.len());
+        indexes.map(move |i| to_watch_response(&resource_type, &items[i], items.get(i + 1)))
+    });
+    Box::pin(events.try_flatten().map_err(|status| to_tonic(&status)))
 }
 
 /// Converts an event. `next` is the following event of the same batch.

@@ -15,6 +15,8 @@ use crate::audit::context::{in_operation, record_created_name_of};
 use crate::error::Result;
 use crate::request::options::WriteOptions;
 use crate::verbs::commit::WriteResult;
+use crate::request::body;
+use crate::verbs::footprint::Footprint;
 use crate::verbs::transact::{Check, Expected, WriteOp, check_transaction_size, with_object_name};
 
 const CRD_RESOURCE: &str = "customresourcedefinitions.apiextensions.k8s.io";
@@ -43,6 +45,7 @@ impl GrpcApi {
         let CallContext { user, warnings, .. } = context;
         let mut writes = Vec::with_capacity(request.writes.len());
         let mut checks = Vec::new();
+        let mut footprint = Footprint::default();
         for (index, write) in request.writes.iter().enumerate() {
             let write = write.write.as_ref().ok_or_else(|| {
                 Status::bad_request(format!(
@@ -59,6 +62,10 @@ impl GrpcApi {
             match entry? {
                 Entry::Write(write) => writes.push(*write),
                 Entry::Check(check) => checks.push(check),
+            }
+            if request.writes.len() > 1 {
+                // An update keeps its object inside a closure, so a copy is measured.
+                footprint.add(body::parse_any(payload(write)).as_ref()).await?;
             }
         }
         if let Some(first) = writes.first_mut() {
@@ -194,6 +201,17 @@ impl GrpcApi {
             expected,
             operation,
         })
+    }
+}
+
+/// Returns the object or the patch of an entry.
+fn payload(entry: &Write) -> &[u8] {
+    match entry {
+        Write::Create(api::CreateRequest { object, .. })
+        | Write::Update(api::UpdateRequest { object, .. })
+        | Write::Apply(api::ApplyRequest { object, .. }) => object.as_ref().map_or(&[], |object| &object.raw),
+        Write::Patch(patch) => &patch.patch,
+        Write::Delete(_) | Write::Check(_) => &[],
     }
 }
 

@@ -1,5 +1,6 @@
 //! The `kontiki.api.v1.Watches` service: one stream with the changes of several resource types.
 
+use std::collections::VecDeque;
 use std::sync::Arc;
 
 use futures::{StreamExt as _, TryStreamExt as _, stream};
@@ -94,13 +95,11 @@ impl GrpcApi {
         let after = convert::parse_revision(request.after_revision)?;
         let responder = Responder {
             watch: self.verbs.watch_merged(selections, after).await?,
+            batch: VecDeque::new(),
             encoders,
             can_resume: after.is_some(),
         };
-        let batches = stream::try_unfold(responder, Responder::next_batch);
-        let events = batches
-            .map_ok(|batch| stream::iter(batch).map(Ok))
-            .try_flatten();
+        let events = stream::try_unfold(responder, Responder::next_event);
         streams::with_failover(
             &self.storage,
             events.map_err(|e: Status| to_tonic(&e)).boxed(),
@@ -110,6 +109,9 @@ impl GrpcApi {
 
 struct Responder {
     watch: MergedWatch,
+    /// These events share their objects with the watch cache. Encoding copies an object, so that
+    /// waits until the client can receive it.
+    batch: VecDeque<MergedItem>,
     /// One for each selection.
     encoders: Vec<(Arc<ResourceType>, ObjectEncoder)>,
     /// Whether the client has the complete state of all selections.
@@ -117,25 +119,20 @@ struct Responder {
 }
 
 impl Responder {
-    async fn next_batch(mut self) -> Result<Option<(Vec<api::WatchSelectionsResponse>, Self)>> {
-        let Some(items) = self.watch.next().await.transpose()? else {
-            return Ok(None);
-        };
-        let next_items = items
-            .iter()
-            .skip(1)
-            .map(|(_, item)| Some(item))
-            .chain([None]);
-        let pairs = items.iter().zip(next_items);
-        let responses = pairs.map(|(item, next)| self.convert(item, next));
-        Ok(Some((responses.collect::<Result<_>>()?, self)))
+    async fn next_event(mut self) -> Result<Option<(api::WatchSelectionsResponse, Self)>> {
+        loop {
+            if let Some(item) = self.batch.pop_front() {
+                return Ok(Some((self.convert(&item)?, self)));
+            }
+            let Some(items) = self.watch.next().await.transpose()? else {
+                return Ok(None);
+            };
+            self.batch = items.into();
+        }
     }
 
-    fn convert(
-        &mut self,
-        (index, item): &MergedItem,
-        next: Option<&WatchItem>,
-    ) -> Result<api::WatchSelectionsResponse> {
+    fn convert(&mut self, (index, item): &MergedItem) -> Result<api::WatchSelectionsResponse> {
+        let next = self.batch.front().map(|(_, next)| next);
         self.can_resume |= matches!(item, WatchItem::Bookmark(..));
         let (resource_type, encoder) = &self.encoders[*index];
         let event = encoder.encode_event(streams::to_watch_response(resource_type, item, next)?)?;

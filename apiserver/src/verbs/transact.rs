@@ -11,6 +11,7 @@ use kontiki_registry::status::Status;
 
 use super::commit::{CommitOutcome, PreparedWrite, WriteResult};
 use super::create::{NewObject, metadata_str};
+use super::footprint::Footprint;
 use super::retry::MAX_WRITE_ATTEMPTS;
 use super::state::Verbs;
 use super::update::{DerivedUpdate, Update};
@@ -195,8 +196,10 @@ impl Verbs {
     /// Fails unless all checks hold, and returns the revisions at which they do.
     async fn evaluate_checks(&self, checks: &[Check]) -> Result<Vec<(Bytes, Revision)>> {
         let mut revisions = Vec::with_capacity(checks.len());
+        let mut footprint = Footprint::default();
         for check in checks {
             let live = self.storage.read_fresh(&check.target).await?;
+            footprint.add(live.value.as_ref()).await?;
             in_operation(check.operation, async { check.evaluate(&live) }).await?;
             revisions.push((check.target.key(), live.revision));
         }
@@ -210,6 +213,8 @@ impl Verbs {
         from_store: bool,
     ) -> Result<Vec<PreparedWrite>> {
         let mut prepared = Vec::with_capacity(writes.len());
+        let mut keys = BTreeSet::new();
+        let mut footprint = Footprint::default();
         // A write that is stored must not depend on a dry run.
         let mut stored = PendingObjects::default();
         let mut with_dry_runs = PendingObjects::default();
@@ -230,13 +235,19 @@ impl Verbs {
                     1 => error,
                     _ => write.attribute(error),
                 })?;
+            if !keys.insert(next.write.key.clone()) {
+                return Err(written_twice(&next.target));
+            }
+            if writes.len() > 1 {
+                footprint.add(Some(&next.object)).await?;
+                footprint.add(next.old_object.as_ref()).await?;
+            }
             with_dry_runs.add(&next.target, &next.write.op);
             if !options.dry_run {
                 stored.add(&next.target, &next.write.op);
             }
             prepared.push(next);
         }
-        check_distinct_keys(&prepared)?;
         Ok(prepared)
     }
 
@@ -355,15 +366,11 @@ fn check_name_conflicts(
     Ok(())
 }
 
-/// Rejects two writes of the same object, which would have no order within one revision.
-fn check_distinct_keys(prepared: &[PreparedWrite]) -> Result<()> {
-    let mut keys = BTreeSet::new();
-    match prepared.iter().find(|write| !keys.insert(&write.write.key)) {
-        None => Ok(()),
-        Some(PreparedWrite { target, .. }) => Err(Status::bad_request(format!(
-            "two writes of {} {:?} in one transaction",
-            target.resource_type.group_resource(),
-            target.name
-        ))),
-    }
+/// Two writes of the same object would have no order within one revision.
+fn written_twice(target: &Target) -> Status {
+    Status::bad_request(format!(
+        "two writes of {} {:?} in one transaction",
+        target.resource_type.group_resource(),
+        target.name
+    ))
 }

@@ -1,4 +1,4 @@
-//! Runs requests with a large body off the async workers.
+//! Runs requests with a large body, or with large stored objects, off the async workers.
 //!
 //! Parsing, patching and validating take time in proportion to the body, up to seconds for the
 //! largest. On an async worker, that would delay every other request and the store's heartbeats.

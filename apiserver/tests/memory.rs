@@ -1,0 +1,166 @@
+//! How much memory small gRPC requests make the server allocate. This is a binary of its own,
+//! because counting replaces the allocator. The server runs on the test's thread.
+
+#![allow(clippy::unwrap_used, reason = "a failed unwrap fails the test")]
+#![allow(dead_code, reason = "the modules are shared with other tests")]
+
+#[path = "it/common.rs"]
+mod common;
+
+use allocation_counter::AllocationInfo;
+use kontiki_proto::api;
+use kontiki_proto::api::resources_client::ResourcesClient;
+use kontiki_proto::api::watches_client::WatchesClient;
+use kontiki_proto::api::write::Write;
+use serde_json::{Value, json};
+use tonic::transport::Channel;
+
+use crate::common::{Server, rv};
+
+const MIB: u64 = 1 << 20;
+
+struct Fixture {
+    server: Server,
+    channel: Channel,
+    runtime: tokio::runtime::Runtime,
+}
+
+impl Fixture {
+    fn start() -> Self {
+        let runtime = tokio::runtime::Builder::new_current_thread()
+            .enable_all()
+            .build()
+            .unwrap();
+        let server = runtime.block_on(Server::start());
+        let channel = runtime.block_on(server.grpc_channel(server.admin_identity()));
+        Self {
+            server,
+            channel,
+            runtime,
+        }
+    }
+
+    fn create(&self, path: &str, object: &Value) -> Value {
+        let (code, created) = self.runtime.block_on(self.server.post(path, object));
+        assert_eq!(code, 201, "{created}");
+        created
+    }
+
+    fn measure(&self, work: impl Future<Output = ()>) -> AllocationInfo {
+        allocation_counter::measure(|| self.runtime.block_on(work))
+    }
+
+    /// Sends a transaction that must fail with this message, and returns its peak memory use.
+    fn peak_of_refused(&self, writes: impl Iterator<Item = Write>, message: &str) -> u64 {
+        let writes = writes
+            .map(|write| api::Write { write: Some(write) })
+            .collect();
+        let mut client = ResourcesClient::new(self.channel.clone());
+        let call = client.transact(api::TransactRequest {
+            writes,
+            options: None,
+        });
+        let allocated = self.measure(async {
+            let error = call.await.map(drop).unwrap_err();
+            assert!(error.message().contains(message), "{error}");
+        });
+        allocated.bytes_max
+    }
+}
+
+fn resource(group: &str, plural: &str) -> Option<api::Resource> {
+    Some(api::Resource {
+        group: group.into(),
+        version: "v1".into(),
+        resource: plural.into(),
+    })
+}
+
+fn ingress_ref(number: usize) -> Option<api::ObjectRef> {
+    Some(api::ObjectRef {
+        resource: resource("networking.k8s.io", "ingresses"),
+        namespace: "default".into(),
+        name: number.to_string(),
+        subresource: String::new(),
+    })
+}
+
+#[test]
+fn transaction_holds_a_bounded_amount_of_stored_objects() {
+    let fixture = Fixture::start();
+    // Decoded, each of them takes about 35 MB.
+    let spec = json!({"rules": [{"host": "a"}], "tls": vec![json!({"secretName": "a"}); 50_000]});
+    for number in 0..6 {
+        let ingress = json!({"metadata": {"name": number.to_string()}, "spec": spec});
+        fixture.create(
+            "/apis/networking.k8s.io/v1/namespaces/default/ingresses",
+            &ingress,
+        );
+    }
+    let delete = |number| {
+        Write::Delete(api::DeleteRequest {
+            r#ref: ingress_ref(number),
+            ..Default::default()
+        })
+    };
+
+    let repeated = fixture.peak_of_refused([0; 10].into_iter().map(delete), "two writes");
+    assert!(repeated < 150 * MIB, "{repeated}");
+    let distinct = fixture.peak_of_refused((0..6).map(delete), "split it");
+    assert!(distinct < 200 * MIB, "{distinct}");
+}
+
+#[test]
+fn transaction_holds_a_bounded_amount_of_submitted_objects() {
+    let fixture = Fixture::start();
+    let list = |item| [item; 100].join(", ");
+    let yaml = format!(
+        "apiVersion: networking.k8s.io/v1\nkind: Ingress\nspec: {{tls: [&a [{}], {}]}}",
+        list("{a: b}"),
+        list("*a")
+    );
+    let apply = |number| {
+        Write::Apply(api::ApplyRequest {
+            r#ref: ingress_ref(number),
+            object: Some(api::Object {
+                raw: yaml.clone().into(),
+                ..Default::default()
+            }),
+            field_manager: "m".into(),
+            ..Default::default()
+        })
+    };
+
+    let peak = fixture.peak_of_refused((0..50).map(apply), "split it");
+    assert!(peak < 200 * MIB, "{peak}");
+}
+
+#[test]
+fn watch_of_several_selections_encodes_only_what_the_client_can_receive() {
+    let fixture = Fixture::start();
+    let object = json!({"metadata": {"name": "a"}, "data": {"k": "v".repeat(1_000_000)}});
+    let created = fixture.create("/api/v1/namespaces/default/configmaps", &object);
+    let selection = |number| api::Selection {
+        resource: resource("", "configmaps"),
+        fields: vec![format!("data,metadata.labels.l{number}")],
+        ..Default::default()
+    };
+    let mut client = WatchesClient::new(fixture.channel.clone());
+    let request = api::WatchSelectionsRequest {
+        selections: (0..64).map(selection).collect(),
+        after_revision: rv(&created),
+        ..Default::default()
+    };
+    let opening = client.watch(request);
+    let mut watch = fixture.runtime.block_on(opening).unwrap().into_inner();
+
+    let allocated = fixture.measure(async {
+        let patch = json!({"data": {"other": "v"}});
+        fixture
+            .server
+            .merge_patch("/api/v1/namespaces/default/configmaps/a", &patch)
+            .await;
+        watch.message().await.unwrap().unwrap();
+    });
+    assert!(allocated.bytes_max < 40 * MIB, "{allocated:?}");
+}
