@@ -120,7 +120,7 @@ impl Resources for GrpcApi {
         let (mut context, request) = CallContext::split(request);
         let result = async {
             let encoder = self.write_encoder(&context)?;
-            encoder.encode(self.update_object(&mut context, &request).await?)
+            encoder.encode(self.update_object(&mut context, &request, None).await?)
         };
         let result = result.await;
         context.respond(result)

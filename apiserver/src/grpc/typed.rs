@@ -98,7 +98,10 @@ impl GrpcApi {
         let encode = |object| Ok::<_, Status>(encoder()?.encode(object)?.raw);
         let object = match call {
             Call::Create(request) => self.create_object(context, request).await?,
-            Call::Update(request) => self.update_object(context, request).await?,
+            Call::Update(request) => {
+                self.update_object(context, request, Some(method.codec()?))
+                    .await?
+            }
             Call::Patch(request) => self.patch_object(context, request).await?,
             Call::Apply(request) => self.apply_object(context, request).await?,
             Call::Delete(request) => {

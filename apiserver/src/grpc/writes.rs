@@ -5,12 +5,14 @@ use std::sync::Arc;
 use kontiki_base::Revision;
 use kontiki_proto::api;
 use kontiki_registry::authz::User;
+use kontiki_registry::decode::{FieldValidation, decode};
 use kontiki_registry::delete::{self, DeleteOptions};
 use kontiki_registry::patch::PatchType;
 use kontiki_registry::resource_type::{ResourceType, Subresource};
 use kontiki_registry::status::Status;
 use kontiki_registry::write_preconditions::WriteVerb;
 use kontiki_registry::{gaps, json, warnings};
+use kontiki_typed::codec::Codec;
 use serde_json::Value;
 
 use super::context::{CallContext, trace_object_ref, trace_target};
@@ -19,6 +21,7 @@ use super::state::GrpcApi;
 use crate::admission::object_checks::check_namespace;
 use crate::error::Result;
 use crate::request::body;
+use crate::request::negotiate::MediaType;
 use crate::request::options::WriteOptions;
 use crate::response::basic::success_status;
 use crate::storage::Target;
@@ -248,10 +251,12 @@ impl GrpcApi {
         }
     }
 
+    /// `codec` is set if the object has been converted from a typed message.
     pub(super) async fn update_object(
         &self,
         context: &mut CallContext,
         request: &api::UpdateRequest,
+        codec: Option<Codec>,
     ) -> Result<api::Object> {
         trace_object_ref(request.r#ref.as_ref());
         if let Some((remote, target)) = self.remote_object(request.r#ref.as_ref()) {
@@ -259,7 +264,24 @@ impl GrpcApi {
         }
         let options = context.write_options("Update", request, request.options.as_ref())?;
         let CallContext { user, warnings, .. } = context;
-        let update = self.decode_update(user, request, &options, warnings)?;
+        let mut update = self.decode_update(user, request, &options, warnings)?;
+        if let (Some(Codec::Custom(codec)), Some(object)) = (codec, request.object.clone()) {
+            let resource_type = update.target.resource_type.clone();
+            // Decoding applies the defaults, so it is repeated after the empty values are back.
+            update.update_fn = Box::new(move |live| {
+                let mut submitted = body::parse(MediaType::Json, &object.raw, &resource_type.kind)?;
+                if let Some(live) = live {
+                    codec.restore_unseen(&mut submitted.value, live);
+                }
+                Ok(decode(
+                    &resource_type,
+                    submitted.value,
+                    &[],
+                    FieldValidation::Ignore,
+                )?
+                .object)
+            });
+        }
         // The namespace controller finalizes over gRPC, and only this path deletes the namespace's
         // remaining custom resources. A user who finalizes manually over REST wants the namespace
         // removed regardless of its contents. The deletions run as the server's own user, so

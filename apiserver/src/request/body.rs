@@ -143,6 +143,9 @@ pub(crate) fn decode_as_kind(
     let parsed = parse(media, body, &gvk.kind)?;
     let duplicates = duplicate_key_messages(media, body, &parsed, validation);
     let mut value = parsed.value;
+    if gvk.kind == "Scale" {
+        kontiki_typed::partial::check_is_complete(&value)?;
+    }
     // Clients send evictions and bindings with different API versions but the same fields.
     if value["kind"].as_str() == Some(gvk.kind.as_str()) {
         value["apiVersion"] = Value::String(gvk.api_version());

@@ -212,6 +212,9 @@ impl Verbs {
             return Err(Status::not_found(resource_type, &target.name));
         }
         let mut object = (update.update_fn)(live)?;
+        if *verb != WriteVerb::Patch {
+            kontiki_typed::partial::check_is_complete(&object)?;
+        }
         check_identity(target, &mut object)?;
         match write_preconditions::decide_write(resource_type, *verb, &object, live)? {
             WriteDecision::Reject(reason) => {

@@ -120,8 +120,12 @@ async fn deployment_is_readable_and_apply_owns_only_what_it_sets() {
     let scaler = managers.find(|entry| entry["manager"] == "scaler").unwrap();
     assert_eq!(scaler["fieldsV1"], r#"{"f:spec":{"f:replicas":{}}}"#);
     let event = events.message().await.unwrap().unwrap();
-    let metadata =
-        json!({"name": "web", "namespace": "default", "resourceVersion": rv(&applied).to_string()});
+    let metadata = json!({
+        "name": "web",
+        "namespace": "default",
+        "resourceVersion": rv(&applied).to_string(),
+        "selfLink": "partial: read with a field mask",
+    });
     assert_eq!(
         event["object"],
         json!({"metadata": metadata, "spec": {"replicas": 0}})

@@ -33,6 +33,7 @@ mod grpc_limits;
 mod grpc_operation;
 mod grpc_parity;
 mod grpc_parity_results;
+mod grpc_round_trips;
 mod grpc_typed;
 mod health;
 mod helpers;

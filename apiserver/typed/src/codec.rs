@@ -14,6 +14,7 @@ use serde_json::{Map, Value};
 use crate::builtin::encode::{encode, put_message};
 use crate::custom::codec::CustomCodec;
 use crate::custom::schema::METADATA_NUMBER;
+use crate::partial;
 
 /// The codec of one kind.
 #[derive(Clone, Debug)]
@@ -71,15 +72,15 @@ impl Codec {
         id.filter(|_| is_reserved_group).map(Self::BuiltIn)
     }
 
-    /// Converts the JSON text of an object to its message.
+    /// Converts the JSON text of an object to its message. A custom resource is marked as
+    /// [`partial`] if the message cannot hold one of its fields.
     ///
     /// # Errors
-    /// Fails if a field has another type than in the message, which happens if a CRD changes the
-    /// type of a field that stored objects have.
+    /// Fails if a field of a built-in message has another type than in the JSON.
     pub fn encode(&self, json: &[u8]) -> Result<Vec<u8>, Status> {
         let mut out = Vec::with_capacity(json.len());
         let encoded = match self {
-            Self::BuiltIn(id) => encode(*id, json, &mut out).map_err(Into::into),
+            Self::BuiltIn(id) => encode(*id, json, &mut out),
             Self::Custom(codec) => encode_custom(codec, json, &mut out),
         };
         encoded.map(|()| out).map_err(|error| {
@@ -116,17 +117,21 @@ fn malformed(error: impl std::fmt::Display) -> Status {
     Status::bad_request(format!("object: {error}"))
 }
 
-fn encode_custom(
-    codec: &CustomCodec,
-    json: &[u8],
-    out: &mut Vec<u8>,
-) -> Result<(), crate::custom::codec::Error> {
-    let object: Map<String, Value> = serde_json::from_slice(json)?;
-    if let Some(metadata) = object.get("metadata") {
-        let metadata = serde_json::to_vec(metadata)?;
-        put_message(out, METADATA_NUMBER, |out| {
-            encode(object_meta(), &metadata, out)
-        })?;
+fn encode_custom(codec: &CustomCodec, json: &[u8], out: &mut Vec<u8>) -> serde_json::Result<()> {
+    let mut object: Map<String, Value> = serde_json::from_slice(json)?;
+    let mut metadata = match object.remove("metadata") {
+        Some(Value::Object(metadata)) => metadata,
+        _ => Map::new(),
+    };
+    if let Some(omission) = codec.encode(object, out) {
+        metadata.insert(partial::FIELD.into(), partial::marker(&omission));
     }
-    codec.encode(object, out)
+    let fields_bytes = out.len();
+    let metadata = serde_json::to_vec(&metadata)?;
+    put_message(out, METADATA_NUMBER, |out| {
+        encode(object_meta(), &metadata, out)
+    })?;
+    // Like any other message, this one begins with its metadata.
+    out.rotate_left(fields_bytes);
+    Ok(())
 }

@@ -9,6 +9,7 @@
 //! - [`service`]: the services and their methods.
 //! - [`codec`]: converts between JSON and the message of any kind.
 //! - [`mask`]: field masks.
+//! - [`partial`]: marks an object that lacks some of its fields.
 //! - `builtin`: the messages of built-in kinds, which are wire-compatible with Kubernetes' own.
 //! - `custom`: the messages of custom resources, derived from their schemas.
 //! - `descriptor`, `names`: building blocks of descriptors, and the rules for protobuf names.
@@ -22,5 +23,6 @@ pub mod files;
 mod json_key;
 pub mod mask;
 mod names;
+pub mod partial;
 pub mod print;
 pub mod service;

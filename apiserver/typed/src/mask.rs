@@ -19,6 +19,7 @@ use crate::builtin::encode::find_field;
 use crate::codec::object_meta;
 use crate::custom::schema::has_undeclared_fields;
 use crate::json_key::Key;
+use crate::partial;
 
 /// The fields that every masked object has, so that clients can identify and cache it.
 const ALWAYS_INCLUDED: [&str; 5] = [
@@ -81,7 +82,7 @@ impl FieldMask {
         }
     }
 
-    /// Returns the JSON text of an object with only the selected fields.
+    /// Returns the JSON text of an object with only the selected fields, marked as [`partial`].
     ///
     /// # Errors
     /// Fails if `json` is malformed.
@@ -90,6 +91,7 @@ impl FieldMask {
         let filter = Filter {
             mask: self,
             out: &mut out,
+            is_root: true,
         };
         filter.deserialize(&mut serde_json::Deserializer::from_slice(json))?;
         Ok(out)
@@ -168,6 +170,7 @@ fn schema_has(schema: &Value, keys: &[&str]) -> bool {
 struct Filter<'a> {
     mask: &'a FieldMask,
     out: &'a mut Vec<u8>,
+    is_root: bool,
 }
 
 impl Filter<'_> {
@@ -179,7 +182,23 @@ impl Filter<'_> {
         Filter {
             mask,
             out: self.out,
+            is_root: false,
         }
+    }
+
+    /// Adds the marker to the metadata that has just been written.
+    fn mark_as_partial<E: Error>(&mut self) -> Result<(), E> {
+        if self.out.pop_if(|last| *last == b'}').is_none() {
+            return Ok(());
+        }
+        if !self.out.ends_with(b"{") {
+            self.out.push(b',');
+        }
+        self.write(partial::FIELD)?;
+        self.out.push(b':');
+        self.write(&partial::marker("read with a field mask"))?;
+        self.out.push(b'}');
+        Ok(())
     }
 
     /// Ends an object or a list, each of whose members is followed by a comma.
@@ -250,6 +269,9 @@ impl<'de> Visitor<'de> for Filter<'_> {
             self.write(&key)?;
             self.out.push(b':');
             map.next_value_seed(self.child(mask))?;
+            if self.is_root && key == "metadata" {
+                self.mark_as_partial()?;
+            }
             self.out.push(b',');
         }
         self.close(b'}');
@@ -271,7 +293,11 @@ mod tests {
 
     fn masked(paths: &str, object: &Value) -> Value {
         let mask = FieldMask::parse(&[paths.into()], pod()).unwrap().unwrap();
-        serde_json::from_slice(&mask.apply(object.to_string().as_bytes()).unwrap()).unwrap()
+        let json = mask.apply(object.to_string().as_bytes()).unwrap();
+        let mut masked = serde_json::from_slice(&json).unwrap();
+        partial::check_is_complete(&masked).unwrap_err();
+        kontiki_registry::json::remove_at(&mut masked, &["metadata", partial::FIELD]);
+        masked
     }
 
     #[test]

@@ -5,14 +5,13 @@ use std::collections::BTreeSet;
 
 use kontiki_base::limits;
 use kontiki_registry::protobuf::Presence;
-use prost::Message as _;
 use prost::encoding::{DecodeContext, WireType, decode_key, decode_varint, skip_field};
-use prost_reflect::{
-    DescriptorPool, DeserializeOptions, DynamicMessage, MessageDescriptor, ReflectMessage as _,
-};
+use prost_reflect::{DescriptorPool, DynamicMessage, MessageDescriptor, ReflectMessage as _};
 use prost_types::value::Kind;
 use serde_json::{Map, Value, json};
 
+use super::encode::encode;
+use super::restore::restore;
 use super::schema::{self, COMMON_FIELDS, METADATA_NUMBER, OTHER_FIELDS, OTHER_FIELDS_NUMBER};
 use crate::descriptor;
 
@@ -23,8 +22,6 @@ const MAX_EXACT_INTEGER: f64 = (1_u64 << 53) as f64;
 pub(crate) enum Error {
     #[error("cannot derive a message from the CRD's schema: {0}")]
     Schema(#[from] prost_reflect::DescriptorError),
-    #[error("the object does not match its CRD's schema: {0}")]
-    Mismatch(#[from] serde_json::Error),
     #[error(transparent)]
     Malformed(#[from] prost::DecodeError),
     #[error("JSON has no number {0}")]
@@ -61,12 +58,13 @@ impl CustomCodec {
         })
     }
 
-    /// Appends all fields of an object except its type and metadata.
+    /// Appends all fields of an object except its type and metadata. If the message cannot hold a
+    /// field, returns which one and why.
     pub(crate) fn encode(
         &self,
         mut object: Map<String, Value>,
         out: &mut Vec<u8>,
-    ) -> Result<(), Error> {
+    ) -> Option<String> {
         object.retain(|key, _| !COMMON_FIELDS.contains(&key.as_str()));
         if self.message.get_field(OTHER_FIELDS_NUMBER).is_some() {
             let is_declared = |key: &str| {
@@ -77,12 +75,19 @@ impl CustomCodec {
             object = declared;
             object.insert(OTHER_FIELDS.into(), other.into());
         }
-        let options = DeserializeOptions::new().deny_unknown_fields(false);
-        let object = Value::Object(object);
-        let message =
-            DynamicMessage::deserialize_with_options(self.message.clone(), object, &options)?;
-        out.extend(message.encode_to_vec());
-        Ok(())
+        encode(&self.message, &object, out)
+    }
+
+    /// Adds to the object of a typed update what its client could not see in the stored object.
+    pub fn restore_unseen(&self, submitted: &mut Value, stored: &Value) {
+        let mut stored = stored.as_object().cloned().unwrap_or_default();
+        stored.retain(|key, _| !COMMON_FIELDS.contains(&key.as_str()));
+        let mut message = Vec::new();
+        self.encode(stored.clone(), &mut message);
+        // No client can have sent back a message that exceeds the limits for a request.
+        if let Ok(seen) = self.decode(&message, Presence::Go) {
+            restore(submitted, &seen, &stored.into());
+        }
     }
 
     /// Decodes all fields of an object except its metadata. A field that the schema lacks gets the
@@ -220,13 +225,27 @@ mod tests {
     use super::*;
 
     #[test]
+    fn encoding_does_not_allocate_for_each_untyped_value() {
+        let schema = json!({"x-kubernetes-preserve-unknown-fields": true});
+        let codec = CustomCodec::new("kontiki.example.com.v1", "Widget", &schema).unwrap();
+        let codec = crate::codec::Codec::Custom(codec.into());
+        let nested = (0..25).fold(json!(vec![1; 1_000]), |inner, _| json!({"spec": inner}));
+        let text = nested.to_string();
+        // The first call loads the descriptors.
+        codec.encode(text.as_bytes()).unwrap();
+        let allocated =
+            allocation_counter::measure(|| drop(codec.encode(text.as_bytes()).unwrap()));
+        assert!(allocated.count_total < 500, "{allocated:?}");
+    }
+
+    #[test]
     fn message_with_too_many_nested_messages_is_rejected() {
         let item = json!({"type": "object", "properties": {"a": {"type": "string"}}});
         let schema = json!({"properties": {"list": {"type": "array", "items": item}}});
         let codec = CustomCodec::new("kontiki.example.com.v1", "Widget", &schema).unwrap();
         let mut one_item = Vec::new();
         let object = Map::from_iter([("list".to_owned(), json!([{}]))]);
-        codec.encode(object, &mut one_item).unwrap();
+        codec.encode(object, &mut one_item);
         let decode = |items| codec.decode(&one_item.repeat(items), Presence::Go);
         assert_eq!(decode(2).unwrap(), json!({"list": [{}, {}]}));
         let too_many = decode(limits::MAX_BODY_OBJECTS + 1).err();
