@@ -12,6 +12,7 @@
 //! - `failover`: ends a call early at a server without a quorum, if its client asks for that.
 //! - `context`: the caller, the metadata and the warnings of one call.
 //! - `streams`, `convert`: convert between messages and the types of the verbs.
+//! - `results`: what the response to a write shows of its object.
 
 mod aggregated;
 mod context;
@@ -27,6 +28,7 @@ mod reads;
 mod reflection;
 mod resources;
 pub(crate) mod rest_bridge;
+mod results;
 pub(crate) mod router;
 mod state;
 mod streams;

@@ -53,7 +53,12 @@ impl GrpcApi {
             .extend(self.deprecation_warnings(&target.resource_type));
         let object = match convert::parse_revision(request.revision)? {
             None => self.verbs.get(target, None).await?,
-            Some(revision) => self.verbs.get_at(target, revision).await?,
+            Some(revision) => {
+                self.verbs
+                    .check_get_revision(user, target, &object_ref.subresource, revision)
+                    .await?;
+                self.verbs.get_at(target, revision).await?
+            }
         };
         match object_ref.subresource.as_str() {
             name if FULL_OBJECT_SUBRESOURCES.contains(&name) => {
@@ -94,6 +99,7 @@ impl GrpcApi {
         context
             .warnings
             .extend(self.deprecation_warnings(&resource_type));
+        self.verbs.check_list_revision(user, "list", &list).await?;
         Ok(streams::list_stream(
             resource_type,
             self.verbs.list(&list).await?,
@@ -131,6 +137,9 @@ impl GrpcApi {
         )?;
         let start = convert::parse_revision(request.after_revision)?
             .map_or(WatchStart::InitialEvents(None), WatchStart::After);
+        self.verbs
+            .check_watch_start(user, &selection, start)
+            .await?;
         // A gRPC watch stays open as long as its client wants. HTTP/2 pings detect dead
         // connections.
         let timeout = Some(std::time::Duration::from_secs(365 * 86_400));

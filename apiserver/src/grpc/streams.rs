@@ -117,7 +117,9 @@ pub(super) fn watch_stream(
     resource_type: Arc<ResourceType>,
     watch: Watch,
 ) -> ResponseStream<api::WatchResponse> {
-    let batches = stream::unfold(watch, |mut watch| async move { Some((watch.next().await?, watch)) });
+    let batches = stream::unfold(watch, |mut watch| async move {
+        Some((watch.next().await?, watch))
+    });
     // Converting an event can copy its object, so that waits until the client can receive it.
     let events = batches.map_ok(move |items| {
         let resource_type = resource_type.clone();

@@ -13,9 +13,9 @@ use super::state::GrpcApi;
 use super::writes::subresource_name;
 use crate::audit::context::{in_operation, record_created_name_of};
 use crate::error::Result;
+use crate::request::body;
 use crate::request::options::WriteOptions;
 use crate::verbs::commit::WriteResult;
-use crate::request::body;
 use crate::verbs::footprint::Footprint;
 use crate::verbs::transact::{Check, Expected, WriteOp, check_transaction_size, with_object_name};
 
@@ -65,25 +65,32 @@ impl GrpcApi {
             }
             if request.writes.len() > 1 {
                 // An update keeps its object inside a closure, so a copy is measured.
-                footprint.add(body::parse_any(payload(write)).as_ref()).await?;
+                footprint
+                    .add(body::parse_any(payload(write)).as_ref())
+                    .await?;
             }
         }
         if let Some(first) = writes.first_mut() {
             first.options.idempotency = idempotency;
         }
         let (revision, results) = self.commit_once(user, &writes, &checks).await?;
+        let mut objects = Vec::with_capacity(request.writes.len());
         for (decoded, result) in writes.iter().zip(&results) {
             let options = &decoded.options;
             // A retry returns the names that the first attempt has generated.
             record_created_name_of(options.operation, &result.target.name);
             match &decoded.write {
                 WriteOp::Delete(target, delete_options) => {
-                    self.add_delete_warnings(target, delete_options, options, warnings)
+                    self.add_delete_warnings(target, delete_options, options, warnings);
+                    objects.push(self.deleted_object(user, result));
                 }
-                _ => self.add_object_warnings(result, decoded.subresource, options, warnings),
+                _ => {
+                    self.add_object_warnings(result, decoded.subresource, options, warnings);
+                    objects.push(self.written_object(user, result, decoded.subresource)?);
+                }
             }
         }
-        let mut objects = transact_response_objects(revision, &results);
+        fit_into_response(&mut objects, revision, &results);
         for check in &checks {
             let checked = api::Object {
                 api_version: check.target.resource_type.api_version(),
@@ -209,7 +216,9 @@ fn payload(entry: &Write) -> &[u8] {
     match entry {
         Write::Create(api::CreateRequest { object, .. })
         | Write::Update(api::UpdateRequest { object, .. })
-        | Write::Apply(api::ApplyRequest { object, .. }) => object.as_ref().map_or(&[], |object| &object.raw),
+        | Write::Apply(api::ApplyRequest { object, .. }) => {
+            object.as_ref().map_or(&[], |object| &object.raw)
+        }
         Write::Patch(patch) => &patch.patch,
         Write::Delete(_) | Write::Check(_) => &[],
     }
@@ -260,14 +269,13 @@ fn created_name(create: &api::CreateRequest) -> String {
     object.map_or_else(|| create.name.clone(), |object| object.metadata.name)
 }
 
-/// Returns the objects for a `TransactResponse`.
+/// Keeps the objects of a `TransactResponse` within its size limit.
 ///
 /// The written objects always fit in one response, because the store accepted them in one request.
 /// Deleted and unchanged objects can be much larger in total, so those beyond the size limit are
 /// returned without their bytes.
-fn transact_response_objects(revision: Revision, results: &[WriteResult]) -> Vec<api::Object> {
+fn fit_into_response(objects: &mut [api::Object], revision: Revision, results: &[WriteResult]) {
     let was_written = |result: &WriteResult| !result.deleted && result.revision == revision;
-    let mut objects: Vec<api::Object> = results.iter().map(convert::from_write_result).collect();
     let written_bytes: usize = objects
         .iter()
         .zip(results)
@@ -285,5 +293,4 @@ fn transact_response_objects(revision: Revision, results: &[WriteResult]) -> Vec
             None => object.raw.clear(),
         }
     }
-    objects
 }

@@ -18,6 +18,7 @@ use super::state::GrpcApi;
 use super::streams::{self, ResponseStream};
 use crate::audit::context::in_operation;
 use crate::error::Result;
+use crate::request::options::WatchStart;
 use crate::response::grpc_status::to_tonic;
 use crate::verbs::merged_watch::{MergedItem, MergedWatch};
 use crate::verbs::watch::WatchItem;
@@ -93,6 +94,13 @@ impl GrpcApi {
             encoders.push((resource_type, encoder));
         }
         let after = convert::parse_revision(request.after_revision)?;
+        if let Some(start) = after.map(WatchStart::After) {
+            for selection in &selections {
+                self.verbs
+                    .check_watch_start(&context.user, selection, start)
+                    .await?;
+            }
+        }
         let responder = Responder {
             watch: self.verbs.watch_merged(selections, after).await?,
             batch: VecDeque::new(),

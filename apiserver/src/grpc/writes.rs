@@ -25,7 +25,6 @@ use crate::request::negotiate::MediaType;
 use crate::request::options::WriteOptions;
 use crate::response::basic::success_status;
 use crate::storage::Target;
-use crate::storage::scale::{self, ScalePaths};
 use crate::subresources::finalize::finalize_update;
 use crate::verbs::commit::WriteResult;
 use crate::verbs::create::NewObject;
@@ -86,7 +85,7 @@ impl GrpcApi {
             .or_first_result(outcome, write.target(), &options)
             .await?;
         self.add_object_warnings(&result, &request.subresource, &options, warnings);
-        Ok(convert::from_write_result(&result))
+        self.written_object(user, &result, &request.subresource)
     }
 
     async fn evict(
@@ -314,14 +313,7 @@ impl GrpcApi {
             .or_first_result(outcome, &update.target, options)
             .await?;
         self.add_object_warnings(result, subresource_name(object), options, warnings);
-        if subresource_name(object) == SCALE {
-            let paths = ScalePaths::for_resource(&self.storage, &result.target.resource_type);
-            return Ok(convert::from_json(&scale::from_parent(
-                &paths,
-                &result.object,
-            )?));
-        }
-        Ok(convert::from_write_result(result))
+        self.written_object(user, result, subresource_name(object))
     }
 
     pub(super) fn decode_update<'a>(
@@ -603,7 +595,7 @@ impl GrpcApi {
         self.add_delete_warnings(&target, &delete_options, &options, warnings);
         Ok(api::DeleteResponse {
             gone: result.deleted,
-            object: Some(convert::from_write_result(&result)),
+            object: Some(self.deleted_object(user, &result)),
         })
     }
 

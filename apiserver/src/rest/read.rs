@@ -39,7 +39,13 @@ pub(super) async fn serve_watch(request: &mut RestRequest) -> Result<Response<Bo
     let response_format = request.response_format()?;
     let render = request.render_options(&request.resource_type)?;
     watch::check_format(&request.resource_type, response_format)?;
-    let watch = request.api.verbs.watch(watch_request).await;
+    let verbs = &request.api.verbs;
+    let check =
+        verbs.check_watch_start(&request.user, &watch_request.selection, watch_request.start);
+    let watch = match check.await {
+        Ok(()) => verbs.watch(watch_request).await,
+        Err(error) => Err(error),
+    };
     let response = watch::watch_response(
         request.resource_type.clone(),
         response_format,

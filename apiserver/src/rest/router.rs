@@ -131,7 +131,11 @@ async fn serve_collection(request: &mut RestRequest) -> Result<Response<Body>> {
                 .list_request(&request.resource_type, request.path.object_namespace())?;
             let format = request.response_format()?;
             let render = request.render_options(&request.resource_type)?;
-            let page = request.api.verbs.list_for_watch(&list_request).await?;
+            let verbs = &request.api.verbs;
+            verbs
+                .check_list_revision(&request.user, "list", &list_request)
+                .await?;
+            let page = verbs.list_for_watch(&list_request).await?;
             list::list_response(request.resource_type.clone(), format, render, page).await
         }
         "POST" if !request.resource_type.is_stored() => {

@@ -184,6 +184,20 @@ pub(crate) struct ListRequest {
     pub(crate) continue_token: Option<ContinueToken>,
 }
 
+impl ListRequest {
+    /// Returns the revision that the list must show, if it is not free to show a later one.
+    pub(crate) fn exact_revision(&self) -> Option<Revision> {
+        if let Some(token) = &self.continue_token {
+            return token.revision;
+        }
+        let is_exact = match self.version_match {
+            Some(version_match) => version_match == ResourceVersionMatch::Exact,
+            None => self.limit > 0,
+        };
+        self.revision.filter(|at| is_exact && *at != Revision::ZERO)
+    }
+}
+
 /// The position at which a paginated list continues.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct ContinueToken {
@@ -373,7 +387,7 @@ impl Storage {
             }
             return Ok(ListSource::Store(token.revision.unwrap_or(Revision::ZERO)));
         }
-        match (request.revision, request.version_match) {
+        match (request.revision, request.exact_revision()) {
             // Mutant M35: a consistent list is served from a cache that may be stale.
             (None, _) => Ok(ListSource::Cache(mutant!(
                 "M35",
@@ -381,8 +395,7 @@ impl Storage {
                 Revision::ZERO
             ))),
             (Some(Revision::ZERO), _) => Ok(ListSource::Any),
-            (Some(at), Some(ResourceVersionMatch::Exact)) => Ok(ListSource::Store(at)),
-            (Some(at), None) if request.limit > 0 => Ok(ListSource::Store(at)),
+            (_, Some(at)) => Ok(ListSource::Store(at)),
             (Some(at), _) => {
                 self.wait_until_fresh(at).await?;
                 Ok(ListSource::Cache(at))

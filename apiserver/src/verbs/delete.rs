@@ -188,6 +188,8 @@ impl Verbs {
         } else {
             request.limit
         };
+        self.check_list_revision(user, "deletecollection", &page_request)
+            .await?;
         let is_repeatable = options.idempotency.is_some() && !options.dry_run;
         if is_repeatable {
             let recorded = self.record_key(options).await?;

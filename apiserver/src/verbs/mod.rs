@@ -10,6 +10,7 @@
 //! - `read`: get and list.
 //! - `watch`, `resume`: watch, and the revisions from which a watch can resume.
 //! - `merged_watch`: one watch of several resources.
+//! - `past_revisions`: which revisions a tenant may read.
 //! - `create`, `update`, `patch`, `delete`, `transact`: prepare writes and retry them.
 //! - `rewrite`: stores an object again without changing it, for storage migration.
 //! - `commit`: the store transaction. It accepts only admitted writes.
@@ -24,6 +25,7 @@ mod delete;
 pub(crate) mod footprint;
 mod idempotency;
 pub(crate) mod merged_watch;
+mod past_revisions;
 mod patch;
 mod quota;
 mod read;

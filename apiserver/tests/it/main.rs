@@ -29,6 +29,7 @@ mod grpc;
 mod grpc_aggregated;
 mod grpc_audit;
 mod grpc_commands;
+mod grpc_disclosure;
 mod grpc_limits;
 mod grpc_operation;
 mod grpc_parity;
