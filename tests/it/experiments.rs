@@ -463,6 +463,32 @@ fn experiment_needs_rights_and_stays_in_its_namespace() {
 }
 
 #[test]
+fn experiments_of_one_namespace_do_not_keep_others_from_running() {
+    let Some((cluster, _)) = start_with_account() else {
+        return;
+    };
+    let target = json!({"client": {"serviceaccount": "default"}});
+    let fault_at = |at| {
+        let entry = json!({"fault": "api-error", "where": target, "when": {"at": at}, "for": "1s"});
+        json!({"schedule": [entry]})
+    };
+    let idle = (0..32).map(|number| experiment(&format!("e{number}"), fault_at("23h")));
+    let list = json!({"apiVersion": "v1", "kind": "List", "items": Vec::from_iter(idle)});
+    kubectl_with(&cluster, "-n team create", &list).expect_ok();
+    eventually("each experiment says whether it runs or waits", || {
+        let phases = "-n team get experiments -o jsonpath={.items[*].status.phase}";
+        kubectl(&cluster, phases)
+            .expect_ok()
+            .split_whitespace()
+            .count()
+            == 32
+    });
+
+    kubectl_with(&cluster, "create", &experiment("e", fault_at("0s"))).expect_ok();
+    assert!(finish(&cluster, "e")["startTime"].is_string());
+}
+
+#[test]
 fn drain_respects_disruption_budgets_and_spares_pods_without_a_controller() {
     let Some(cluster) = have("kubectl").then(|| Cluster::start(1, 1)) else {
         return;

@@ -20,12 +20,13 @@ use kontiki_experiment::status::{Phase, PodRef, Run};
 use kontiki_experiment::validate::{self, Scope};
 use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
-use tokio::sync::{Semaphore, watch};
+use tokio::sync::watch;
 
 use super::context::{RunConfig, RunHost};
 use super::drain;
 use super::runner::Runner;
 use crate::controller::term_guard::TermGuard;
+use crate::fair_limit::{FairLimit, Permit};
 use crate::informer::Caches;
 
 const CONTROLLER_NAME: &str = "experiment-controller";
@@ -33,7 +34,7 @@ const SCAN_INTERVAL: Duration = Duration::from_millis(250);
 const RETRY_DELAY: Duration = Duration::from_secs(1);
 /// How long a run waits for its probes to succeed before the first fault.
 const STEADY_STATE_TIMEOUT: Duration = Duration::from_secs(30);
-/// Further runs stay pending until one ends.
+/// Further runs stay pending until one ends. One namespace gets at most half of them.
 const MAX_CONCURRENT_RUNS: usize = 32;
 /// How many earlier runs the status of a repeating experiment lists.
 const MAX_HISTORY: usize = 10;
@@ -56,7 +57,8 @@ struct Controller {
     caches: Arc<Caches>,
     client: Client,
     max_pods: usize,
-    runs: Semaphore,
+    /// By namespace.
+    runs: FairLimit<String>,
     _term_guard: TermGuard,
 }
 
@@ -69,7 +71,7 @@ pub(crate) async fn run(caches: Arc<Caches>, max_pods: usize, term: Term, term_g
             .with_field_manager(CONTROLLER_NAME),
         caches,
         max_pods,
-        runs: Semaphore::new(MAX_CONCURRENT_RUNS),
+        runs: FairLimit::new(MAX_CONCURRENT_RUNS),
         _term_guard: term_guard,
     });
     tokio::join!(
@@ -338,12 +340,30 @@ impl Experiment {
         }
     }
 
+    /// Waits until this experiment may run, and says so in its status meanwhile.
+    async fn wait_for_turn(&self, status: &Status) -> Option<Permit<String>> {
+        let turn = match self.controller.runs.request(self.key.namespace.clone()) {
+            Ok(permit) => return Some(permit),
+            Err(turn) => turn,
+        };
+        let mut waiting = status.clone();
+        waiting.run.message = "waiting until other experiments have finished".into();
+        self.write_status(waiting).await;
+        // The sender lives as long as the controller, so the wait cannot fail.
+        turn.await.ok()
+    }
+
     async fn run_once(
         &self,
         spec: &Spec,
         status: &Status,
         deletion: &mut watch::Receiver<bool>,
     ) -> Run {
+        let _permit = tokio::select! {
+            biased;
+            permit = self.wait_for_turn(status) => permit,
+            () = wait_for_deletion(deletion) => return status.run.clone(),
+        };
         let controller = &self.controller;
         let config = RunConfig {
             client: controller.client.clone(),
@@ -359,7 +379,6 @@ impl Experiment {
         };
         let runner = Runner::new(config, status.run.clone());
         let phases = async {
-            let _permit = controller.runs.acquire().await;
             if runner.state().phase == Phase::Pending {
                 runner.await_steady_state(STEADY_STATE_TIMEOUT).await;
             }
