@@ -199,6 +199,35 @@ fn atomic_apply_installs_everything_or_nothing() {
     assert_eq!(output, "Namespace shop unchanged\nPod web unchanged\n");
 }
 
+#[test]
+fn export_skips_a_kustomization_and_writes_a_buf_module() {
+    const CRD: &str = "
+apiVersion: apiextensions.k8s.io/v1
+kind: CustomResourceDefinition
+metadata: {name: widgets.example.com}
+spec:
+  group: example.com
+  scope: Cluster
+  names: {kind: Widget, plural: widgets}
+  versions: [{name: v1, served: true, storage: true, schema: {openAPIV3Schema: {type: object}}}]
+";
+    let dir = tempfile::tempdir().unwrap();
+    let path = |name| dir.path().join(name);
+    std::fs::write(path("crd.yaml"), CRD).unwrap();
+    std::fs::write(path("kustomization.yaml"), "resources: [crd.yaml]").unwrap();
+    let export = || {
+        let mut command = Command::new(kontiki_binary());
+        command.args(["proto", "export", "out", "--crds", "."]);
+        run(command.current_dir(&dir), Duration::from_secs(60)).expect_ok();
+        std::fs::read_to_string(path("out/buf.yaml")).unwrap()
+    };
+
+    assert!(export().starts_with("version: "));
+    assert!(path("out/kontiki/example/com/v1/widgets.proto").exists());
+    std::fs::write(path("out/buf.yaml"), "edited").unwrap();
+    assert_eq!(export(), "edited");
+}
+
 fn with_failover<T>(message: T, value: &str) -> tonic::Request<T> {
     let mut request = tonic::Request::new(message);
     let value = value.parse().unwrap();

@@ -9,6 +9,9 @@ use kontiki_proto::settings_file::expand_home;
 
 use crate::client::manifests;
 
+/// Makes the directory the root of a buf module. Users may edit it, so it is never overwritten.
+const BUF_CONFIG: &str = "version: v2\n";
+
 /// Subcommands of `kontiki proto`.
 #[derive(Debug, Subcommand)]
 pub enum ProtoCommand {
@@ -39,8 +42,8 @@ impl ProtoCommand {
                 .all(|path| path.chars().all(is_import_path)),
             "--go-module is not a Go import path"
         );
-        let mut objects = manifests::read(crds)?;
-        objects.retain(|object| object["kind"] == "CustomResourceDefinition");
+        let objects =
+            manifests::read_matching(crds, |object| object["kind"] == "CustomResourceDefinition")?;
         ensure!(
             crds.is_empty() || !objects.is_empty(),
             "the files of --crds have no CustomResourceDefinition"
@@ -54,6 +57,11 @@ impl ProtoCommand {
                     std::fs::write(&path, file.text.clone() + &option.unwrap_or_default())
                 })
                 .with_context(|| format!("cannot write {}", path.display()))?;
+        }
+        let buf_config = expand_home(dir).join("buf.yaml");
+        if !buf_config.exists() {
+            std::fs::write(&buf_config, BUF_CONFIG)
+                .with_context(|| format!("cannot write {}", buf_config.display()))?;
         }
         println!("wrote {} files to {}", files.len(), dir.display());
         Ok(())

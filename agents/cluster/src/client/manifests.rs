@@ -13,6 +13,11 @@ const STDIN: &str = "-";
 
 /// Returns the objects in these files, and in the YAML and JSON files of these directories.
 pub fn read(paths: &[PathBuf]) -> Result<Vec<Value>> {
+    read_matching(paths, |_| true)
+}
+
+/// Like [`read`], but skips the documents that are not wanted, which need not be objects.
+pub fn read_matching(paths: &[PathBuf], is_wanted: fn(&Value) -> bool) -> Result<Vec<Value>> {
     let mut objects = Vec::new();
     for path in paths {
         let mut files = vec![path.clone()];
@@ -25,7 +30,8 @@ pub fn read(paths: &[PathBuf]) -> Result<Vec<Value>> {
         }
         for file in files {
             objects.extend(
-                read_file(&file).with_context(|| format!("cannot read {}", file.display()))?,
+                read_file(&file, is_wanted)
+                    .with_context(|| format!("cannot read {}", file.display()))?,
             );
         }
     }
@@ -87,7 +93,7 @@ fn objects_in(mut document: Value) -> Vec<Value> {
     items
 }
 
-fn read_file(file: &Path) -> Result<Vec<Value>> {
+fn read_file(file: &Path, is_wanted: fn(&Value) -> bool) -> Result<Vec<Value>> {
     let text = read_text(file)?;
     let text = kontiki_base::yaml::resolve_yaml_1_1(&text);
     let mut objects = Vec::new();
@@ -99,6 +105,7 @@ fn read_file(file: &Path) -> Result<Vec<Value>> {
             document => objects.extend(objects_in(document)),
         }
     }
+    objects.retain(is_wanted);
     for object in &objects {
         for field in ["/apiVersion", "/kind", "/metadata/name"] {
             ensure!(
