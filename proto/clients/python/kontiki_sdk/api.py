@@ -4,10 +4,12 @@ import dataclasses
 import json
 from typing import Any, NamedTuple
 
-from google.protobuf import json_format
 from google.protobuf.message import Message
 
+from . import manifest
 from .watch import Watch
+
+WRITE_OPTIONS = {"dry_run", "fence_term", "field_manager", "field_validation"}
 
 
 class ObjectList(NamedTuple):
@@ -21,7 +23,7 @@ class ObjectList(NamedTuple):
 class Api:
     """The typed service of a resource type. `Client.api` returns one.
 
-    An object is a message of the class `Api.message`, or a dict in protobuf's JSON mapping.
+    An object is an `Api.message`, or a dict: a manifest, or the message's JSON.
     `subresource` is the end of a method's name, such as "status" for UpdateStatus. `options` are
     the fields of `kontiki.api.v1.WriteOptions`, such as `dry_run=True`.
 
@@ -85,7 +87,9 @@ class Api:
         return self._call("Patch", subresource, self._target(name, namespace) | request, timeout)
 
     def delete(self, name, namespace=None, *, timeout=None, **request) -> Message:
-        """`request` has the other fields of `kontiki.typed.v1.DeleteRequest`."""
+        """`request` has write options, and the other fields of `kontiki.typed.v1.DeleteRequest`."""
+        if options := {key: request.pop(key) for key in WRITE_OPTIONS & request.keys()}:
+            request["options"] = request.get("options", {}) | options
         return self._call("Delete", "", self._target(name, namespace) | request, timeout)
 
     def _target(self, name, namespace):
@@ -98,7 +102,7 @@ class Api:
         if isinstance(obj, Message):
             copy.CopyFrom(obj)
         else:
-            json_format.ParseDict(obj, copy)
+            manifest.parse(obj, copy)
         if self.namespaced and not copy.metadata.namespace:
             copy.metadata.namespace = self._client.namespace
         return self._call(verb, subresource, {**request, "object": copy}, timeout)

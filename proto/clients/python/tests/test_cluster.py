@@ -1,4 +1,4 @@
-"""Tests against a cluster. tests/it/sdk.rs runs them, and prepares the contexts of $KUBECONFIG."""
+"""Tests against a cluster. tests/it/sdk/ runs them, and prepares the contexts of $KUBECONFIG."""
 
 import os
 import queue
@@ -6,8 +6,43 @@ import unittest
 from pathlib import Path
 
 import grpc
+import yaml
 
 from kontiki_sdk import ApiError, Client, Controller, EventType, Informer, Key
+
+POD = """
+apiVersion: v1
+kind: Pod
+metadata: {name: py, creationTimestamp: 2024-01-01T00:00:00Z}
+spec:
+  containers:
+  - name: a
+    image: a
+    resources: {limits: {cpu: 0.5, memory: 1Gi}}
+    livenessProbe: {httpGet: {port: web}, periodSeconds: 3}
+    readinessProbe: {tcpSocket: {port: 80}}
+  volumes: [{name: v, configMap: {name: settings}}]
+"""
+
+CRD = """
+apiVersion: apiextensions.k8s.io/v1
+kind: CustomResourceDefinition
+metadata: {name: pies.example.com}
+spec:
+  group: example.com
+  scope: Cluster
+  names: {kind: Pie, plural: pies}
+  versions:
+  - name: v1
+    served: true
+    storage: true
+    schema:
+      openAPIV3Schema:
+        type: object
+        properties:
+          sizes: {type: array, items: {type: string, enum: ["1"]}, default: ["1"]}
+          notes: {type: object, additionalProperties: {x-kubernetes-int-or-string: true}}
+"""
 
 
 class ClusterTest(unittest.TestCase):
@@ -47,6 +82,41 @@ class ClusterTest(unittest.TestCase):
         delete = {"ref": {"resource": resource, "namespace": "default", "name": "py"}}
         client.call("kontiki.api.v1.Resources/Transact", {"writes": [{"delete": delete}]})
         self.assertEqual(self.assert_fails(api.delete, "py").code, grpc.StatusCode.NOT_FOUND)
+
+    def test_manifest_is_accepted(self):
+        client = self.connect("kontiki")
+        pods = client.api("v1", "pods")
+        spec = pods.create(yaml.safe_load(POD), dry_run=True).spec
+        [container] = spec.containers
+        self.assertEqual(container.resources.limits["cpu"].value, "500m")
+        self.assertEqual(container.livenessProbe.handler.httpGet.port.strVal, "web")
+        self.assertEqual(container.readinessProbe.handler.tcpSocket.port.intVal, 80)
+        source = spec.volumes[0].volumeSource
+        self.assertEqual(source.configMap.localObjectReference.name, "settings")
+
+        crds = client.api("apiextensions.k8s.io/v1", "customresourcedefinitions")
+        [version] = crds.create(yaml.safe_load(CRD), dry_run=True).spec.versions
+        sizes = version.schema.openAPIV3Schema.properties["sizes"]
+        self.assertEqual(sizes.items.schema.enum[0].value, '"1"')
+
+        with self.assertRaisesRegex(ValueError, "CustomResourceDefinition.*Pod"):
+            pods.create(yaml.safe_load(CRD))
+        with self.assertRaisesRegex(ValueError, "v2"):
+            pods.create(yaml.safe_load(POD) | {"apiVersion": "v2"})
+
+    def test_port_is_a_number_or_its_message(self):
+        services = self.connect("kontiki").api("v1", "services")
+        for port in (8080, {"intVal": 8080}):
+            spec = {"ports": [{"port": 80, "targetPort": port}]}
+            created = services.create({"metadata": {"name": "py"}, "spec": spec}, dry_run=True)
+            self.assertEqual(created.spec.ports[0].targetPort.intVal, 8080)
+
+    def test_delete_takes_write_options(self):
+        api = self.connect("kontiki").api("v1", "secrets")
+        api.create({"metadata": {"name": "py"}})
+        api.delete("py", dry_run=True, propagation_policy="Background")
+        api.delete("py", options={"dry_run": True})
+        self.assertTrue(api.delete("py").gone)
 
     def test_write_whose_response_is_lost_is_not_repeated(self):
         api = self.connect("lossy").api("v1", "configmaps")
