@@ -5,7 +5,8 @@
 //! ([`env::SystemEnv`]), [`trace`] context propagation, TCP options ([`socket`]), open file limits
 //! ([`files`]), TLS certificate verification ([`trust`]) and [`revocation`], token signatures
 //! ([`jwt`]), the reader of configuration files ([`settings_file`]), log output that never blocks
-//! ([`line_writer`]), the health of an outside [`dependency`], and a [`supervisor`] for tasks.
+//! ([`line_writer`]), the health of an outside [`dependency`], the [`memory`] that clients may
+//! occupy, and a [`supervisor`] for tasks.
 
 #![warn(missing_docs)]
 
@@ -18,6 +19,7 @@ pub mod etcd;
 pub mod files;
 pub mod jwt;
 pub mod line_writer;
+pub mod memory;
 pub mod process;
 pub mod revocation;
 pub mod settings_file;

@@ -15,7 +15,17 @@ macro_rules! limits {
 }
 
 limits! {
+    // The memory of clients, on all ports
+    MAX_WORK_BYTES: usize = 1 << 30 => "further requests wait; the limit is lower on a server with \
+        less than 8 GiB of memory";
+    MIN_MEMORY_SHARE_BYTES: usize = 1 << 20 => "a user who holds more competes with the others \
+        for the server's memory";
+    MEMORY_WAIT_TIMEOUT_SECS: u64 = 30 => "a request that has waited this long for memory is \
+        rejected with TooManyRequests";
+
     // Store: requests
+    MAX_STORE_PAGE_BYTES: usize = 1 << 20 => "the remaining keys of a page, or revisions of a \
+        watch that catches up, are returned by the next read";
     MAX_REQUEST_BYTES: usize = 1_572_864 => "the request is rejected with TooLarge and etcd's \
         message \"request is too large\"";
     MAX_TXN_OPS: usize = 128 => "an etcd client's transaction is rejected with \"too many \
