@@ -447,7 +447,8 @@ pub trait Kv: Send + Sync + 'static {
     fn range(&self, req: RangeReq) -> BoxFuture<'_, Result<RangeRes, KvError>>;
 
     /// Like [`Kv::range`], but [`RangeRes::count`] is unspecified. Use it to read a range in pages:
-    /// counting the remaining keys for each page takes quadratic time.
+    /// counting the remaining keys for each page takes quadratic time. A page of large values can
+    /// have fewer keys than its limit.
     fn range_page(&self, req: RangeReq) -> BoxFuture<'_, Result<RangeRes, KvError>> {
         self.range(req)
     }

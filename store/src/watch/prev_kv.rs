@@ -4,7 +4,9 @@
 use std::collections::BTreeMap;
 use std::sync::OnceLock;
 
+use kontiki_base::ids::Revision;
 use kontiki_base::kv::{Event, EventKind, KeyValue, KvError};
+use kontiki_base::limits::MAX_STORE_PAGE_BYTES;
 use kontiki_mvcc::{View, read_prev_kv};
 
 /// The previous key-values of a sequence of complete revisions. The first watch that needs one
@@ -60,15 +62,30 @@ fn known_without_read(events: &[Event]) -> Vec<OnceLock<Option<KeyValue>>> {
 /// Sets `prev` on each event. `events` must have every change of their keys in their revisions and
 /// between them.
 ///
+/// Once the previous values exceed [`MAX_STORE_PAGE_BYTES`], removes the remaining revisions, and
+/// returns the last one that is kept.
+///
 /// # Errors
 /// [`KvError::Corrupt`] if a previous key-value cannot be read.
-pub fn fill_prev_kvs(view: &dyn View, events: &mut [Event]) -> Result<(), KvError> {
+pub fn fill_prev_kvs(
+    view: &dyn View,
+    events: &mut Vec<Event>,
+) -> Result<Option<Revision>, KvError> {
     let cache = PrevKvCache::default();
+    let mut bytes = 0;
+    let mut last = None;
     for index in 0..events.len() {
         let prev = cache.get(view, events, index)?;
-        if let Some(event) = events.get_mut(index) {
-            event.prev = prev;
+        let Some(event) = events.get_mut(index) else {
+            break;
+        };
+        if bytes >= MAX_STORE_PAGE_BYTES && last != Some(event.kv.mod_revision) {
+            events.truncate(index);
+            return Ok(last);
         }
+        bytes += prev.as_ref().map_or(0, |prev| prev.value.len());
+        last = Some(event.kv.mod_revision);
+        event.prev = prev;
     }
-    Ok(())
+    Ok(None)
 }

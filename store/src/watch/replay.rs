@@ -75,11 +75,9 @@ pub fn replay(
     prev_kv: bool,
 ) -> Result<HistoryChunk, KvError> {
     let (mut events, next) = history(view, range, from, MAX_REPLAY_EVENTS)?;
+    let mut upto = Revision::new(next.get() - 1);
     if prev_kv {
-        fill_prev_kvs(view, &mut events)?;
+        upto = fill_prev_kvs(view, &mut events)?.unwrap_or(upto);
     }
-    Ok(HistoryChunk {
-        events,
-        upto: Revision::new(next.get() - 1),
-    })
+    Ok(HistoryChunk { events, upto })
 }

@@ -461,10 +461,15 @@ impl WatchSession {
         {
             AttachOutcome::Live(batches) => {
                 let chunk = watcher.chunk_from_batches(&batches, next, &*self.views)?;
-                watcher.cursor = watcher
-                    .cursor
-                    .step(CursorInput::Replayed(chunk.upto))
-                    .step(CursorInput::Attached);
+                watcher.cursor = watcher.cursor.step(CursorInput::Replayed(chunk.upto));
+                if batches
+                    .last()
+                    .is_some_and(|last| chunk.upto < last.revision)
+                {
+                    self.hub.detach(&self.subscription, id);
+                } else {
+                    watcher.cursor = watcher.cursor.step(CursorInput::Attached);
+                }
                 let events = watcher.filter(chunk.events.into());
                 self.emit(id, events, chunk.upto);
             }
@@ -640,7 +645,8 @@ async fn wait_for_timer(timer: &mut Option<BoxFuture<'static, ()>>) {
 }
 
 impl Watcher {
-    /// Returns the events in `batches` that this watch matches, from revision `next` on.
+    /// Returns the events in `batches` that this watch matches, from revision `next` on. The chunk
+    /// ends early if their previous values are large.
     fn chunk_from_batches(
         &self,
         batches: &[Arc<EventBatch>],
@@ -654,12 +660,12 @@ impl Watcher {
             .iter()
             .flat_map(|feed| feed.events.iter().filter(is_match).cloned())
             .collect();
-        if self.spec.prev_kv && !events.is_empty() {
-            fill_prev_kvs(&*views.view(), &mut events)?;
-        }
-        let upto = batches
+        let mut upto = batches
             .last()
             .map_or(Revision::new(next.get() - 1), |feed| feed.revision);
+        if self.spec.prev_kv && !events.is_empty() {
+            upto = fill_prev_kvs(&*views.view(), &mut events)?.unwrap_or(upto);
+        }
         Ok(HistoryChunk { events, upto })
     }
 

@@ -7,6 +7,7 @@ use bytes::Bytes;
 use kontiki_base::ids::Revision;
 use kontiki_base::key::KeyRange;
 use kontiki_base::kv::{Event, EventKind, KeyValue, KvError};
+use kontiki_base::limits::MAX_STORE_PAGE_BYTES;
 use kontiki_base::mutant;
 
 use crate::compact::for_each_retained_version;
@@ -24,9 +25,9 @@ const BASE_SCAN_BUDGET: usize = 1_024;
 /// resume from.
 ///
 /// Once all changes have been returned, the resume revision is the store's revision plus one. A
-/// revision is never split, so the result can exceed `max_events`. The result can be empty although
-/// more changes follow; the resume revision has then advanced. Events have no `prev`; see
-/// [`read_prev_kv`].
+/// revision is never split, so the result can exceed `max_events` and [`MAX_STORE_PAGE_BYTES`]. The
+/// result can be empty although more changes follow; the resume revision has then advanced. Events
+/// have no `prev`; see [`read_prev_kv`].
 ///
 /// # Errors
 /// Returns [`KvError::Compacted`] if `from` is before the compact revision. A future revision is
@@ -56,6 +57,7 @@ pub fn history(
         .saturating_add(BASE_SCAN_BUDGET);
     let start = RevisionStamp::first(from.max(Revision::ZERO)).encode();
     let mut events = Vec::new();
+    let mut value_bytes = 0;
     let mut last = Revision::ZERO;
     for (scanned, record) in view
         .scan(Space::Rev, Bound::Included(&start), Bound::Unbounded, false)
@@ -63,13 +65,16 @@ pub fn history(
     {
         let (key, value) = record?;
         let stamp = RevisionStamp::decode(Space::Rev, &key)?;
-        if stamp.main != last && (events.len() >= max_events.max(1) || scanned >= scan_budget) {
+        let is_full = events.len() >= max_events.max(1) || value_bytes >= MAX_STORE_PAGE_BYTES;
+        if stamp.main != last && (is_full || scanned >= scan_budget) {
             return Ok((events, stamp.main));
         }
         last = stamp.main;
         let (deleted, key) = keys::decode_rev(&value)?;
         if range.contains(&key) {
-            events.push(read_event(view, key, stamp, deleted)?);
+            let event = read_event(view, key, stamp, deleted)?;
+            value_bytes += event.kv.value.len();
+            events.push(event);
         }
     }
     Ok((events, revisions.revision.next()))
@@ -87,6 +92,7 @@ fn single_key_history(
     let newest = keys::versions_prefix(key);
     let oldest = keys::version_key(key, RevisionStamp::first(from.max(Revision::ZERO)));
     let mut events: Vec<Event> = Vec::new();
+    let mut value_bytes = 0;
     for record in view.scan(
         Space::Kv,
         Bound::Included(&newest),
@@ -95,13 +101,14 @@ fn single_key_history(
     ) {
         let (kv_key, bytes) = record?;
         let (_, stamp) = keys::split_version_key(&kv_key)?;
-        if events.len() >= max_events.max(1)
+        if (events.len() >= max_events.max(1) || value_bytes >= MAX_STORE_PAGE_BYTES)
             && events
                 .last()
                 .is_some_and(|last| last.kv.mod_revision != stamp.main)
         {
             return Ok((events, stamp.main));
         }
+        value_bytes += bytes.len();
         events.push(
             match state::key_value(key.clone(), stamp.main, KeyVersion::decode(&bytes)?) {
                 Some(kv) => Event {

@@ -15,6 +15,7 @@ use bytes::Bytes;
 use kontiki_base::ids::Revision;
 use kontiki_base::key::KeyRange;
 use kontiki_base::kv::{KeyValue, KvError, RangeReq, RangeRes, SortOrder, SortTarget};
+use kontiki_base::limits::MAX_STORE_PAGE_BYTES;
 use kontiki_base::mutant;
 
 use crate::storage::keys::{KeyMeta, KeyVersion, RevisionStamp};
@@ -128,7 +129,8 @@ fn execute_range(
 /// Returns the first `limit` keys of a range at a revision, and whether more follow.
 ///
 /// Unlike [`range`], this does not count the remaining keys. Its cost is proportional to the
-/// result, so a large range can be read in pages.
+/// result, so a large range can be read in pages. A page also ends with the value that takes it
+/// past [`MAX_STORE_PAGE_BYTES`].
 ///
 /// # Errors
 /// See [`range`].
@@ -145,6 +147,7 @@ pub fn range_page(
     let revisions = state::current_revisions(view)?;
     let at = revisions.resolve(at)?;
     let mut kvs = Vec::new();
+    let mut more = false;
     if range.is_empty() {
         return Ok((kvs, false));
     }
@@ -161,20 +164,22 @@ pub fn range_page(
             kvs.push(state::without_value(key, &meta));
         }
     } else {
+        let mut bytes = 0;
         walk_at(view, range, at, &mut |kv_key, stamp, record| {
+            if kvs.len() == limit || bytes >= MAX_STORE_PAGE_BYTES {
+                more = true;
+                return Ok(Walk::Stop);
+            }
+            bytes += record.len();
             kvs.extend(state::key_value(
                 keys::user_key(kv_key)?,
                 stamp.main,
                 KeyVersion::decode(record)?,
             ));
-            Ok(if kvs.len() > limit {
-                Walk::Stop
-            } else {
-                Walk::Continue
-            })
+            Ok(Walk::Continue)
         })?;
     }
-    let more = kvs.len() > limit;
+    more |= kvs.len() > limit;
     kvs.truncate(limit);
     if keys_only {
         kvs.iter_mut().for_each(|kv| kv.value = Bytes::new());
@@ -335,6 +340,10 @@ fn count_deleted_since(
     Ok(Some(count))
 }
 
+fn charge(view: &dyn View, kv: &KeyValue) -> Result<(), ViewError> {
+    view.charge(size_of::<KeyValue>() + kv.key.len() + kv.value.len())
+}
+
 /// Returns up to `max_results` live keys from one end of the range, and the total count.
 fn collect_latest(
     view: &dyn View,
@@ -344,11 +353,12 @@ fn collect_latest(
     keys_only: bool,
 ) -> Result<(Vec<KeyValue>, usize), ViewError> {
     let read_kv = |key: Bytes, meta: &KeyMeta| {
-        if keys_only {
-            Ok(state::without_value(key, meta))
+        let kv = if keys_only {
+            state::without_value(key, meta)
         } else {
-            state::with_value(view, key, meta)
-        }
+            state::with_value(view, key, meta)?
+        };
+        charge(view, &kv).map(|()| kv)
     };
     if range.is_single() {
         let found = state::key_meta(view, &range.start)?;
@@ -385,6 +395,7 @@ fn collect_at(
         let kvs: Vec<_> = state::version_at(view, &range.start, at)?
             .into_iter()
             .collect();
+        kvs.iter().try_for_each(|kv| charge(view, kv))?;
         let count = kvs.len();
         return Ok((kvs, count));
     }
@@ -399,11 +410,10 @@ fn collect_at(
             next = Some(key);
             return Ok(Walk::Stop);
         }
-        kvs.extend(state::key_value(
-            key,
-            stamp.main,
-            KeyVersion::decode(record)?,
-        ));
+        if let Some(kv) = state::key_value(key, stamp.main, KeyVersion::decode(record)?) {
+            charge(view, &kv)?;
+            kvs.push(kv);
+        }
         Ok(Walk::Continue)
     })?;
     let mut count = kvs.len();

@@ -35,6 +35,12 @@ pub trait View {
         to: Bound<&[u8]>,
         reverse: bool,
     ) -> Scan<'a>;
+
+    /// Is called for each result that a range read keeps, with its size in memory. An error ends
+    /// the read, so the view of a write must never return one.
+    fn charge(&self, _bytes: usize) -> Result<(), ViewError> {
+        Ok(())
+    }
 }
 
 /// Changes that are committed atomically. A later change to a record replaces an earlier one, and
@@ -81,6 +87,10 @@ pub struct Overlay<'a> {
 }
 
 impl View for Overlay<'_> {
+    fn charge(&self, bytes: usize) -> Result<(), ViewError> {
+        self.base.charge(bytes)
+    }
+
     fn get(&self, space: Space, key: &[u8]) -> Result<Option<Bytes>, ViewError> {
         match self.batch.get(space, key) {
             Some(written) => Ok(written.cloned()),
