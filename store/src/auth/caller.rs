@@ -5,6 +5,7 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 
 use http::HeaderMap;
+use kontiki_proto::memory::{Class, Holder};
 use tonic::Request;
 
 /// The client at the other end of a connection.
@@ -16,6 +17,20 @@ pub(crate) struct Peer {
     pub(crate) common_name: Option<Arc<str>>,
 }
 
+impl Peer {
+    /// Returns whose share of the server's memory the client uses.
+    pub(crate) fn holder(&self) -> Holder {
+        let name = match &self.common_name {
+            Some(name) => format!("store user {name}"),
+            None => format!("store address {}", self.addr.ip()),
+        };
+        Holder {
+            name: name.into(),
+            class: Class::Tenant,
+        }
+    }
+}
+
 /// The credentials of a request. They are untrusted until
 /// [`Auth::authenticate`](super::Auth::authenticate) has checked them.
 #[derive(Clone, Default)]
@@ -24,6 +39,8 @@ pub(crate) struct Caller {
     pub(crate) token: Option<String>,
     /// The common name of the client certificate, already verified by the TLS handshake.
     pub(crate) common_name: Option<Arc<str>>,
+    /// `None` if the request has not come through a port.
+    pub(crate) peer: Option<Peer>,
 }
 
 impl std::fmt::Debug for Caller {
@@ -66,6 +83,7 @@ impl Caller {
         let through_gateway = header("grpcgateway-accept").is_some();
         Self {
             token,
+            peer: peer.cloned(),
             common_name: peer
                 .filter(|_| !through_gateway)
                 .and_then(|peer| peer.common_name.clone()),
@@ -121,6 +139,7 @@ mod tests {
             (None, None)
         );
         let secret = Caller {
+            peer: None,
             token: some("secret"),
             common_name: None,
         };

@@ -12,6 +12,7 @@ use std::time::Duration;
 use buffers::BufferSizes;
 use kontiki_base::env::Env;
 use kontiki_base::limits;
+use kontiki_proto::memory::Budget;
 
 use crate::auth::AuthOptions;
 use crate::engine::space::{DISK_RESERVE_BYTES, FsFreeSpace, SpaceLimits};
@@ -133,6 +134,8 @@ pub struct StoreConfig {
     /// The free disk space always limits it.
     pub history_max_bytes: u64,
     pub buffer_sizes: BufferSizes,
+    /// The memory for the clients of the client ports.
+    pub client_memory: Budget,
     /// How long a voter may be unreachable before a standby learner replaces it; `None` disables
     /// auto-heal.
     pub auto_heal_timeout: Option<Duration>,
@@ -174,6 +177,7 @@ impl StoreConfig {
             history_window: Duration::ZERO,
             history_max_bytes: 0,
             buffer_sizes: BufferSizes::default(),
+            client_memory: Budget::default(),
             auto_heal_timeout: None,
             auth: AuthOptions::default(),
             env,

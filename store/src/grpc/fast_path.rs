@@ -16,6 +16,7 @@ use kontiki_base::BoxFuture;
 use kontiki_base::env::MonoTime;
 use kontiki_proto::convert::error::kv_status;
 use kontiki_proto::etcd::etcdserverpb as pb;
+use kontiki_proto::memory::Budget;
 use prometheus_client::metrics::counter::Counter;
 use prost::Message;
 use tonic::codegen::Service as _;
@@ -117,6 +118,10 @@ impl FastPathService {
             counters,
             router: super::router(service),
         })
+    }
+
+    pub(crate) fn client_memory(&self) -> &Budget {
+        &self.api.service.client_memory
     }
 
     /// Returns the size limit of a request body. A longer body is rejected whatever follows, so

@@ -7,7 +7,7 @@ use futures::Stream;
 use kontiki_base::ids::Revision;
 use kontiki_base::key::{KeyRange, RangeEnd};
 use kontiki_base::kv::{Consistency, KvError, RangeReq, RangeRes, SortOrder, SortTarget};
-use kontiki_mvcc::{Command, validate};
+use kontiki_mvcc::{Command, is_read_only, validate};
 use kontiki_proto::convert::error::{EtcdError, kv_status};
 use kontiki_proto::convert::request::BadTxn;
 use kontiki_proto::convert::{request, response};
@@ -62,11 +62,8 @@ impl Api {
             self.ensure_not_learner()?;
         }
         let res = self
-            .service
-            .for_caller(caller)
-            .range(request::range_from_wire(req)?)
-            .await
-            .map_err(|e| kv_status(&e))?;
+            .read_range(caller, request::range_from_wire(req)?)
+            .await?;
         let header = self.header(res.revision);
         Ok(response::range_to_wire(res, header))
     }
@@ -104,12 +101,13 @@ impl Api {
         check_request_size(&req, self.service.request_limits)?;
         let txn = request::txn_from_wire(req)
             .map_err(|bad| first_txn_error(bad, self.service.request_limits))?;
-        let res = self
-            .service
-            .for_caller(caller)
-            .txn(txn, self.service.request_limits.max_txn_ops)
-            .await
-            .map_err(|e| kv_status(&e))?;
+        let service = self.service.for_caller(caller);
+        let max_ops = self.service.request_limits.max_txn_ops;
+        let res = if is_read_only(&txn) {
+            Box::pin(self.read_metered(caller, || service.txn(txn.clone(), max_ops))).await?
+        } else {
+            service.txn(txn, max_ops).await.map_err(|e| kv_status(&e))?
+        };
         let header = self.header(res.revision);
         Ok(response::txn_to_wire(res, header))
     }
@@ -267,7 +265,7 @@ impl RangeChunks {
         } else {
             self.req.at
         };
-        let limit_reached = self.remaining_limit != 0 && max_keys == self.remaining_limit;
+        let limit_reached = self.remaining_limit != 0 && chunk.kvs.len() == self.remaining_limit;
         let last_key = chunk.kvs.last().map(|kv| kv.key.clone());
         let (true, false, Some(last_key)) = (chunk.more, limit_reached, last_key) else {
             let header = self.api.header(revision);

@@ -9,6 +9,7 @@ use hyper_util::rt::{TokioExecutor, TokioIo, TokioTimer};
 use hyper_util::server::conn::auto;
 use hyper_util::service::TowerToHyperService;
 use kontiki_base::env::{Env, Task};
+use kontiki_proto::memory::{Account, Refusal};
 use kontiki_proto::revocation::{RevokedKeys, client_key_id};
 use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::net::{TcpListener, TcpStream};
@@ -18,6 +19,7 @@ use tokio_rustls::TlsAcceptor;
 use super::authority::AuthorityFixStream;
 use super::fast_path::FastPathStream;
 use super::frame::MAX_FRAME_BYTES;
+use super::memory;
 use crate::auth::Peer;
 use crate::config::ConnectionOptions;
 use crate::error::StoreError;
@@ -32,6 +34,9 @@ const TLS_HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(10);
 /// The HTTP/2 flow-control windows per stream and per connection.
 const STREAM_WINDOW_BYTES: u32 = 1 << 20;
 const CONNECTION_WINDOW_BYTES: u32 = 8 << 20;
+/// The buffers and the task of a connection.
+const CONNECTION_BYTES: usize = 128 << 10;
+
 /// The request handlers of a port.
 #[derive(Clone)]
 pub(crate) struct PortHandlers {
@@ -46,6 +51,24 @@ impl PortHandlers {
             router,
             fast_path: Some(fast_path),
         }
+    }
+
+    /// Charges a connection to a client port, and from now on its requests, to `peer`.
+    fn account_for(&mut self, peer: &Peer) -> Result<Option<Account>, Refusal> {
+        let Some(service) = &self.fast_path else {
+            return Ok(None);
+        };
+        let client = memory::Client {
+            budget: service.client_memory().clone(),
+            holder: peer.holder(),
+            max_message_bytes: service.max_body_bytes(),
+        };
+        let account = client.budget.open(&client.holder, None);
+        account.keep(CONNECTION_BYTES)?;
+        let layer = axum::middleware::from_fn_with_state(client, memory::account_for);
+        let routes = std::mem::take(&mut self.router);
+        self.router = axum::Router::new().fallback_service(routes).layer(layer);
+        Ok(Some(account))
     }
 }
 
@@ -281,11 +304,12 @@ async fn handle_connection(
 async fn serve_with_fast_path(
     stream: impl AsyncRead + AsyncWrite + Unpin + Send + 'static,
     peer: Peer,
-    handlers: PortHandlers,
+    mut handlers: PortHandlers,
     env: &Arc<dyn Env>,
     options: ConnectionOptions,
     shutdown_rx: watch::Receiver<bool>,
 ) -> ConnectionResult {
+    let _account = handlers.account_for(&peer)?;
     match handlers
         .fast_path
         .filter(|_| !crate::grpc::is_rpc_tracing_enabled())

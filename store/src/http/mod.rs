@@ -2,6 +2,7 @@
 //! and the JSON gateway. One router serves them and gRPC, over HTTP/1 and HTTP/2.
 //!
 //! - `listener`: accepts connections.
+//! - `memory`: accounts for the memory of requests that do not take the fast path.
 //! - `health`: `/health`, `/livez` and `/readyz`.
 //! - `gateway`: the JSON gateway.
 //! - `access`: CORS and the host allowlist.
@@ -17,6 +18,7 @@ mod gateway;
 mod health;
 mod hpack;
 mod listener;
+mod memory;
 
 use std::sync::Arc;
 

@@ -6,8 +6,10 @@
 //! (except in simulations) with bounded concurrency. This keeps them from exhausting memory or
 //! starving the runtime, which also sends the Raft heartbeats.
 //!
+//! - `meter`: reserves memory for what the client of a port reads.
 //! - `pool`: the thread pool for short reads that block on the disk.
 
+pub(crate) mod meter;
 pub(crate) mod pool;
 
 use std::sync::Arc;
@@ -173,8 +175,8 @@ impl Reader {
         self.metrics.ranges.inc();
         // The count covers the whole range regardless of the limit, so only a single-key read is
         // certain to be cheap.
-        if !req.range.is_single() {
-            let view = self.views.view();
+        if !req.range.is_single() || meter::is_active() {
+            let view = meter::wrap(self.views.view());
             return self
                 .workers
                 .run(move || Ok(kontiki_mvcc::range(&*view, &req)?))

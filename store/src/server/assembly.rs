@@ -310,6 +310,7 @@ pub(crate) fn build_service(
         election_timeout,
         progress_notify_interval,
         request_limits,
+        client_memory: config.client_memory.clone(),
         quota,
         status,
     });

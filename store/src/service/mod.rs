@@ -21,6 +21,7 @@ use kontiki_base::kv::{
 use kontiki_base::net::NetError;
 use kontiki_base::problem::Problem;
 use kontiki_mvcc::{Alarm, Command, Reply, is_read_only, read_txn, validate};
+use kontiki_proto::memory::Budget;
 use kontiki_proto::store::{MemberObservations, Replaced, Silent};
 use tokio::sync::watch;
 
@@ -29,6 +30,7 @@ use crate::config::RequestLimits;
 use crate::lease::Leases;
 use crate::metrics::{Metrics, MetricsSample};
 use crate::raft::{Consensus, Member, RaftStatus, Role, VitalsHandler};
+use crate::read::meter;
 use crate::read::{Reader, ViewSource};
 use crate::watch::{ProgressMode, WatchHub, WatchSession};
 use crate::write::propose::Proposer;
@@ -115,6 +117,7 @@ pub struct Service {
     pub progress_notify_interval: Duration,
     pub quota: Arc<QuotaEnforcer>,
     pub request_limits: RequestLimits,
+    pub client_memory: Budget,
     /// A receiver obtained from `consensus.status()`.
     pub status: watch::Receiver<RaftStatus>,
 }
@@ -249,7 +252,7 @@ impl Service {
         if !is_serializable(&txn) {
             self.reader.read_barrier().await?;
         }
-        let view = self.reader.view();
+        let view = meter::wrap(self.reader.view());
         self.reader
             .workers()
             .run(move || Ok(read_txn(&*view, &txn)?))

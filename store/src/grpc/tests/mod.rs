@@ -4,6 +4,7 @@ mod auth;
 mod errors;
 mod kv;
 mod lease;
+mod memory;
 mod other_services;
 mod watch;
 

@@ -17,7 +17,9 @@ use std::sync::Arc;
 
 use bytes::{Buf as _, BufMut as _, Bytes, BytesMut};
 use http::HeaderMap;
+use kontiki_proto::memory::Refusal;
 
+use super::memory::{BodyMemory, ConnectionMemory};
 use super::send_queue::{DEFAULT_WINDOW, SendQueue};
 use super::stream::{PartialRequest, Stream, Streams};
 use crate::auth::Peer;
@@ -64,6 +66,7 @@ pub(super) struct CompleteRequest {
     pub(super) stream: u32,
     pub(super) head: Arc<RequestHead>,
     pub(super) body: Bytes,
+    pub(super) memory: Result<BodyMemory, Refusal>,
 }
 
 /// The protocol of the connection.
@@ -117,11 +120,13 @@ pub(super) struct Demux {
     pub(super) to_server: BytesMut,
     pub(super) requests: Vec<CompleteRequest>,
     pub(super) send_queue: SendQueue,
+    pub(super) memory: ConnectionMemory,
 }
 
 impl Demux {
     pub(super) fn new(service: Arc<FastPathService>, peer: Peer, max_in_flight: usize) -> Self {
         Self {
+            memory: ConnectionMemory::new(service.client_memory().open(&peer.holder(), None)),
             service,
             peer,
             mode: Mode::Unknown,
@@ -304,8 +309,9 @@ impl Demux {
             };
         }
         let fast_head = head.filter(|_| {
-            let has_capacity = self.streams.len().max(self.in_flight) < self.max_in_flight;
-            has_capacity
+            let open = self.streams.len().max(self.in_flight);
+            open < self.max_in_flight
+                && self.memory.admits_stream(open)
                 && !self.closing
                 && flags & END_STREAM == 0
                 && stream_id > self.last_stream_id
@@ -333,6 +339,7 @@ impl Demux {
         let request = Some(PartialRequest {
             head,
             body: Bytes::new(),
+            memory: Ok(BodyMemory::default()),
             unacknowledged: 0,
         });
         self.streams.insert(
@@ -378,7 +385,16 @@ impl Demux {
         // An oversized request is rejected based on its message prefix, so the excess bytes are not
         // buffered.
         chunk.truncate((self.service.max_body_bytes() + 1).saturating_sub(request.body.len()));
-        if request.body.is_empty() {
+        if let Ok(memory) = &mut request.memory
+            && let Err(refusal) = self
+                .memory
+                .grow_body(memory, request.body.len() + chunk.len())
+        {
+            request.memory = Err(refusal);
+        }
+        if request.memory.is_err() {
+            request.body = Bytes::new();
+        } else if request.body.is_empty() {
             request.body = chunk;
         } else if !chunk.is_empty() {
             let mut body = request
@@ -409,12 +425,14 @@ impl Demux {
             .streams
             .get_mut(&stream_id)
             .and_then(|stream| stream.request.take());
-        let PartialRequest { head, body, .. } =
-            request.ok_or_else(|| protocol_error("HTTP/2 stream was ended twice"))?;
+        let PartialRequest {
+            head, body, memory, ..
+        } = request.ok_or_else(|| protocol_error("HTTP/2 stream was ended twice"))?;
         self.requests.push(CompleteRequest {
             stream: stream_id,
             head,
             body,
+            memory,
         });
         Ok(())
     }
@@ -574,7 +592,7 @@ impl Demux {
         let mut trailers_frame = BytesMut::new();
         put_headers(&mut trailers_frame, stream_id, true, &block);
         self.send_queue
-            .push_response(stream_id, body, trailers_frame.freeze());
+            .push_response(stream_id, self.memory.track(body), trailers_frame.freeze());
         self.send_queue.drain(&mut self.streams);
     }
 }

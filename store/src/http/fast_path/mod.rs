@@ -12,8 +12,10 @@
 //!   hyper share consistent: the connection window, the HPACK table and the stream IDs.
 //! - [`send_queue`] queues outgoing frames within the client's flow-control windows.
 //! - [`stream`] holds the state of each fast-path stream.
+//! - [`memory`] accounts for all of that.
 
 mod demux;
+mod memory;
 mod send_queue;
 mod stream;
 #[cfg(test)]
@@ -36,6 +38,7 @@ use tokio::io::{AsyncRead, AsyncReadExt as _, AsyncWrite, ReadBuf};
 use super::frame;
 use crate::auth::Peer;
 use crate::grpc::fast_path::{FastPathService, RpcResponse};
+use crate::grpc::memory::refusal_status;
 
 /// The read buffer grows by `READ_BUFFER_BYTES` when less than `MIN_READ_BUFFER_BYTES` is free.
 /// Small requests share one allocation.
@@ -97,6 +100,9 @@ impl<S: AsyncRead + AsyncWrite + Unpin> FastPathStream<S> {
                 && let Poll::Ready(Some((stream, response))) = self.in_flight.poll_next_unpin(cx)
             {
                 self.demux.send_response(stream, &response);
+                self.demux
+                    .memory
+                    .set_ready(self.demux.send_queue.ready.len());
             }
             let is_output_blocked = self.flush_output(cx)?.is_pending()
                 && self.demux.send_queue.ready.len() >= limits::MAX_FAST_PATH_OUTPUT_BYTES;
@@ -117,8 +123,12 @@ impl<S: AsyncRead + AsyncWrite + Unpin> FastPathStream<S> {
             for request in self.demux.requests.drain(..) {
                 let stream = request.stream;
                 let call = self.service.call(request.head, request.body);
-                self.in_flight
-                    .push(Box::pin(async move { (stream, call.await) }));
+                self.in_flight.push(Box::pin(async move {
+                    match request.memory {
+                        Ok(_memory) => (stream, call.await),
+                        Err(refusal) => (stream, RpcResponse::Error(refusal_status(refusal))),
+                    }
+                }));
             }
             self.demux.in_flight = self.in_flight.len();
         }
@@ -131,8 +141,16 @@ impl<S: AsyncRead + AsyncWrite + Unpin> FastPathStream<S> {
             match Pin::new(&mut self.inner).poll_write(cx, ready)? {
                 Poll::Ready(0) => return Err(io::ErrorKind::WriteZero.into()),
                 Poll::Ready(sent) => ready.advance(sent),
-                Poll::Pending => return Ok(Poll::Pending),
+                Poll::Pending => break,
             }
+        }
+        self.demux.memory.set_ready(ready.len());
+        if !ready.is_empty() {
+            return Ok(Poll::Pending);
+        }
+        // Otherwise the connection would keep the buffer of its largest response.
+        if ready.try_reclaim(limits::MAX_FAST_PATH_OUTPUT_BYTES) {
+            *ready = BytesMut::new();
         }
         Ok(Poll::Ready(()))
     }

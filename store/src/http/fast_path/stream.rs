@@ -4,7 +4,9 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use bytes::Bytes;
+use kontiki_proto::memory::Refusal;
 
+use super::memory::BodyMemory;
 use crate::grpc::fast_path::RequestHead;
 
 /// The HTTP/2 stream of a fast-path RPC.
@@ -19,6 +21,8 @@ pub(super) struct Stream {
 pub(super) struct PartialRequest {
     pub(super) head: Arc<RequestHead>,
     pub(super) body: Bytes,
+    /// After a refusal, the rest of the body is discarded.
+    pub(super) memory: Result<BodyMemory, Refusal>,
     /// Bytes received since the last window update for the stream.
     pub(super) unacknowledged: u32,
 }
