@@ -3,6 +3,8 @@
 use std::sync::Arc;
 
 use kontiki_base::object::Gvk;
+use kontiki_registry::json::set_at;
+use kontiki_registry::partial_json::Fields;
 pub use kontiki_registry::protobuf::Presence;
 use kontiki_registry::protobuf::table::{MessageId, MessageTable};
 use kontiki_registry::protobuf::{self};
@@ -76,11 +78,12 @@ impl Codec {
     /// [`partial`] if the message cannot hold one of its fields.
     ///
     /// # Errors
-    /// Fails if a field of a built-in message has another type than in the JSON.
+    /// Fails if the JSON or the object's name is malformed.
     pub fn encode(&self, json: &[u8]) -> Result<Vec<u8>, Status> {
         let mut out = Vec::with_capacity(json.len());
         let encoded = match self {
-            Self::BuiltIn(id) => encode(*id, json, &mut out),
+            Self::BuiltIn(id) => encode(*id, json, &mut out)
+                .or_else(|cause| encode_identity(*id, json, &cause, &mut out)),
             Self::Custom(codec) => encode_custom(codec, json, &mut out),
         };
         encoded.map(|()| out).map_err(|error| {
@@ -115,6 +118,28 @@ impl Codec {
 
 fn malformed(error: impl std::fmt::Display) -> Status {
     Status::bad_request(format!("object: {error}"))
+}
+
+/// Encodes only which object it is, and the marker. Failing would fail the list of all others.
+fn encode_identity(
+    id: MessageId,
+    json: &[u8],
+    cause: &serde_json::Error,
+    out: &mut Vec<u8>,
+) -> serde_json::Result<()> {
+    const IDENTITY: Fields = Fields::Only(&[("metadata", Fields::ScalarsAnd(&[]))]);
+    let mut object = IDENTITY.parse(json)?;
+    let reason = format!(
+        "a field does not fit its protobuf type: {:.200}",
+        cause.to_string()
+    );
+    set_at(
+        &mut object,
+        &["metadata", partial::FIELD],
+        partial::marker(&reason),
+    );
+    out.clear();
+    encode(id, &serde_json::to_vec(&object)?, out)
 }
 
 fn encode_custom(codec: &CustomCodec, json: &[u8], out: &mut Vec<u8>) -> serde_json::Result<()> {
