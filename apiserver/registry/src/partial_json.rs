@@ -17,6 +17,11 @@ pub enum Fields {
     CheckOnly,
     /// Only these fields of an object.
     Only(&'static [(&'static str, Fields)]),
+    /// These parts of the named fields, and those others that are scalars. Fails if parsing the
+    /// rest would.
+    ScalarsAnd(&'static [(&'static str, Fields)]),
+    /// The value if it is a scalar, and otherwise like `CheckOnly`.
+    Scalar,
     /// These parts of the named fields, and all of the others.
     Except(&'static [(&'static str, Fields)]),
 }
@@ -34,7 +39,8 @@ impl Fields {
 
     fn of_field(self, name: &str) -> Self {
         let (listed, others) = match self {
-            Self::All | Self::Nothing | Self::CheckOnly => return self,
+            Self::All | Self::Nothing | Self::CheckOnly | Self::Scalar => return self,
+            Self::ScalarsAnd(listed) => (listed, Self::Scalar),
             Self::Only(listed) => (listed, Self::Nothing),
             Self::Except(listed) => (listed, Self::All),
         };
@@ -84,15 +90,25 @@ impl<'de> Visitor<'de> for Fields {
     }
 
     fn visit_seq<A: SeqAccess<'de>>(self, mut items: A) -> Result<Value, A::Error> {
+        if let Self::Scalar = self {
+            return Check.visit_seq(items).map(|()| Value::Null);
+        }
         std::iter::from_fn(|| items.next_element_seed(self).transpose()).collect()
     }
 
     fn visit_map<A: MapAccess<'de>>(self, mut fields: A) -> Result<Value, A::Error> {
+        if let Self::Scalar = self {
+            return Check.visit_map(fields).map(|()| Value::Null);
+        }
         let mut object = Map::new();
         while let Some(Key(name)) = fields.next_key()? {
             match self.of_field(&name) {
                 Self::Nothing => _ = fields.next_value::<IgnoredAny>()?,
                 Self::CheckOnly => fields.next_value_seed(Check)?,
+                Self::Scalar => match fields.next_value_seed(Self::Scalar)? {
+                    Value::Null => {}
+                    scalar => _ = object.insert(name.into_owned(), scalar),
+                },
                 part => _ = object.insert(name.into_owned(), fields.next_value_seed(part)?),
             }
         }

@@ -3,6 +3,7 @@
 
 use bytes::{BufMut as _, Bytes, BytesMut};
 use kontiki_base::Revision;
+use kontiki_base::object::Gvk;
 use serde::ser::{Serialize, SerializeMap as _, Serializer};
 use serde_json::{Map, Value};
 
@@ -193,6 +194,26 @@ pub(crate) fn with_resource_version(stored: &[u8], revision: Revision) -> Option
 pub(crate) fn metadata_of(json: &[u8]) -> Option<&[u8]> {
     let start = find_member(json, skip_whitespace(json, 0), b"\"metadata\"")?;
     json.get(start..skip_value(json, start)?)
+}
+
+/// Returns the UID of a serialized object.
+pub(crate) fn uid_of(json: &[u8]) -> Option<String> {
+    let metadata = find_member(json, skip_whitespace(json, 0), b"\"metadata\"")?;
+    string_member(json, metadata, b"\"uid\"")
+}
+
+fn string_member(json: &[u8], open: usize, name: &[u8]) -> Option<String> {
+    let start = find_member(json, open, name)?;
+    serde_json::from_slice(json.get(start..skip_value(json, start)?)?).ok()
+}
+
+/// Returns the type of a serialized object.
+pub(crate) fn kind_of(json: &[u8]) -> Option<Gvk> {
+    let text = |name: &[u8]| string_member(json, skip_whitespace(json, 0), name);
+    Some(Gvk::from_api_version(
+        &text(b"\"apiVersion\"")?,
+        &text(b"\"kind\"")?,
+    ))
 }
 
 /// Returns a copy of a serialized object with a different `resourceVersion`.

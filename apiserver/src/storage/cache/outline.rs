@@ -1,36 +1,35 @@
 //! Parses the outline of a stored object: the part that selectors and indexes read. The rest, which
 //! is most of an object, is checked but not allocated.
 
-use kontiki_registry::partial_json::Fields::{self, CheckOnly, Except};
+use kontiki_registry::partial_json::Fields::{self, All, ScalarsAnd};
+use kontiki_registry::strategy::table::strategy_for;
 use serde_json::Value;
 
-/// Large fields of an object's metadata, spec or status. No selectable field is in them.
-const WITHOUT_LARGE_FIELDS: Fields = Except(&[
-    ("annotations", CheckOnly),
-    ("conditions", CheckOnly),
-    ("containerStatuses", CheckOnly),
-    ("containers", CheckOnly),
-    ("images", CheckOnly),
-    ("initContainers", CheckOnly),
-    ("managedFields", CheckOnly),
-    ("ownerReferences", CheckOnly),
-    ("template", CheckOnly),
-    ("tolerations", CheckOnly),
-    ("volumes", CheckOnly),
-]);
+use crate::storage::codec;
 
-const OUTLINE: Fields = Except(&[
-    ("metadata", WITHOUT_LARGE_FIELDS),
-    ("spec", WITHOUT_LARGE_FIELDS),
-    ("status", WITHOUT_LARGE_FIELDS),
-    ("data", CheckOnly),
-    ("endpoints", CheckOnly),
-    ("subsets", CheckOnly),
+const SCALARS: Fields = ScalarsAnd(&[]);
+const METADATA: (&str, Fields) = ("metadata", ScalarsAnd(&[("labels", All)]));
+
+/// Only built-in kinds have selectable fields, so validation bounds what this selects.
+const WITH_SELECTABLE_FIELDS: Fields = ScalarsAnd(&[
+    METADATA,
+    (
+        "spec",
+        ScalarsAnd(&[("clusterIPs", All), ("pool", SCALARS), ("ports", SCALARS)]),
+    ),
+    ("status", SCALARS),
+    ("involvedObject", SCALARS),
+    ("regarding", SCALARS),
+    ("source", SCALARS),
 ]);
 
 /// Returns the outline of an object. Fails exactly if parsing all of it would.
 pub(super) fn parse(json: &[u8]) -> Option<Value> {
-    OUTLINE.parse(json).ok()
+    let outline = match codec::kind_of(json) {
+        Some(kind) if strategy_for(&kind).selectable_fields.is_empty() => ScalarsAnd(&[METADATA]),
+        _ => WITH_SELECTABLE_FIELDS,
+    };
+    outline.parse(json).ok()
 }
 
 #[cfg(test)]
