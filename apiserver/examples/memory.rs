@@ -64,6 +64,7 @@ async fn main() -> Result<(), Error> {
         extra_routes: None,
         extra_metrics: None,
         extra_checks: Vec::new(),
+        client_memory: Default::default(),
         server_name: "memory".into(),
     })
     .await?;

@@ -22,6 +22,7 @@
 //! - `egress`: connections to nodes, pods, Services and webhooks.
 //! - `request`: the grammar of a request: path, query, body and options.
 //! - `storage`: the store, the watch cache, encryption at rest and the served resource types.
+//! - `memory`: what a request reserves of the server's memory, and where it runs.
 //! - `certificates`, `websocket`, `util`, `error`: code that knows nothing about the other layers.
 //!
 //! Resource types and their rules are defined in `kontiki-registry`. This crate does not hard-code
@@ -42,6 +43,7 @@ mod filters;
 mod grpc;
 mod history;
 mod import;
+mod memory;
 mod metrics;
 mod request;
 mod response;
@@ -71,8 +73,8 @@ pub use grpc::proto_files::{ProtoFile, proto_files};
 pub use history::retention::HistorySettings;
 pub use import::{ImportError, Imported, ObjectImporter};
 pub use kontiki_registry::cel::device::compile as device_selector;
+pub use memory::allowance::{MemoryAllowance, MemoryUsage};
 pub use metrics::register_build_info;
-pub use request::memory_budget::{MemoryAllowance, MemoryUsage};
 pub use request::user::Caller;
 pub use server::config::{ApiConfig, CheckFailure, ExtraCheck, ExtraMetrics};
 pub use server::handle::{ApiHandle, ApiServer, InProcessApiServer};

@@ -82,6 +82,7 @@ async fn run_member(args: ServerArgs, installed: Option<InstalledServer>) -> Res
         (HISTORY_WINDOW, MAX_HISTORY_BYTES);
     let memory = MemoryManager::new(args.memory);
     store_config.buffer_sizes = memory.store_buffers();
+    store_config.client_memory = memory.client_memory().clone();
     installed
         .iter()
         .for_each(|installed| installed.configure_store_tls(&mut store_config));
@@ -217,6 +218,7 @@ async fn serve(
     let api = ApiConfig {
         extra_metrics: Some(extra_metrics),
         extra_checks: vec![informers],
+        client_memory: store.service().client_memory.clone(),
         security,
         ..api
     };
@@ -443,6 +445,7 @@ fn api_config(
         kv,
         env,
         listen: args.listen_api,
+        client_memory: Default::default(),
         tls: TlsConfig {
             cert_pem: cert_pem.clone(),
             key_pem: key_pem.clone(),

@@ -18,6 +18,7 @@ use serde_json::{Value, json};
 use super::state::AdmissionChain;
 use super::taken::CachedAllocations;
 use crate::error::Result;
+use crate::memory::objects::reserve_stored;
 use crate::request::options::WarningRecorder;
 use crate::request::pending::PendingObjects;
 use crate::storage::Target;
@@ -146,8 +147,11 @@ impl AdmissionInputs {
     }
 }
 
-fn parse_all(objects: Vec<Arc<CachedObject>>) -> Vec<Value> {
-    objects.iter().map(|object| object.value()).collect()
+async fn parse_all(objects: Vec<Arc<CachedObject>>) -> Result<Vec<Value>> {
+    for object in &objects {
+        reserve_stored(&object.key, || object.decoded_bytes()).await?;
+    }
+    Ok(objects.iter().map(|object| object.value()).collect())
 }
 
 fn is_namespace_active(namespace: &Value) -> bool {
@@ -232,7 +236,8 @@ impl AdmissionChain {
             ),
         ] {
             if is_required {
-                *destination = parse_all(self.list_inputs(group, plural, None, pending).await?);
+                *destination =
+                    parse_all(self.list_inputs(group, plural, None, pending).await?).await?;
             }
         }
         if required.priority_classes {
@@ -245,7 +250,8 @@ impl AdmissionChain {
             inputs.limit_ranges = parse_all(
                 self.list_inputs("", "limitranges", namespace, pending)
                     .await?,
-            );
+            )
+            .await?;
         }
         if let Some(namespace) = &required.pods_in_namespace {
             inputs.pods = self
@@ -317,7 +323,7 @@ impl AdmissionChain {
         self.storage.wait_until_fresh(lock.revision).await?;
         inputs.taken = Some(CachedAllocations::new(&self.storage, pending).await?);
         let service_cidrs = self.list_inputs("networking.k8s.io", "servicecidrs", None, pending);
-        inputs.service_cidrs = parse_all(service_cidrs.await?);
+        inputs.service_cidrs = parse_all(service_cidrs.await?).await?;
         let is_default = |object: &Value| object["metadata"]["name"] == DEFAULT_SERVICE_CIDR;
         if !inputs.service_cidrs.iter().any(is_default) {
             return Err(Status::new(

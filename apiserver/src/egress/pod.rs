@@ -6,6 +6,7 @@ use axum::body::Body;
 use http::{Request, StatusCode, header};
 use hyper_util::rt::TokioIo;
 use kontiki_base::Code;
+use kontiki_registry::json::str_at;
 use kontiki_registry::status::Status;
 use serde_json::Value;
 
@@ -32,16 +33,21 @@ impl Egress {
         port: u16,
     ) -> Result<BoxedStream> {
         let target = Target::new(&self.storage.builtin_type("", "v1", "pods"), namespace, pod);
-        let pod = self.storage.get(&target, None).await?.value();
-        self.dial_pod(&pod, port).await
+        let node_of = |pod: &Value| Ok(str_at(pod, &["spec", "nodeName"]).to_owned());
+        let node = self.storage.inspect(&target, node_of).await?;
+        self.dial_pod(&target, &node, port).await
     }
 
-    /// Like [`Self::dial_pod_by_name`], for a pod that has already been read.
-    pub(crate) async fn dial_pod(&self, pod: &Value, port: u16) -> Result<BoxedStream> {
-        let field_of = |part: &str, field: &str| pod[part][field].as_str().unwrap_or_default();
-        let namespace = field_of("metadata", "namespace");
-        let name = field_of("metadata", "name");
-        let node = field_of("spec", "nodeName");
+    /// Like [`Self::dial_pod_by_name`], for a pod whose node is known.
+    pub(crate) async fn dial_pod(
+        &self,
+        pod: &Target,
+        node: &str,
+        port: u16,
+    ) -> Result<BoxedStream> {
+        let Target {
+            namespace, name, ..
+        } = pod;
         let unavailable = |message: String| Status::new(Code::Unavailable, message);
         // A simulated pod with the host's network would be whatever listens on this machine.
         if self.is_sandbox {

@@ -109,8 +109,10 @@ impl Egress {
             namespace,
             service,
         );
-        let object = self.storage.get(&target, None).await?.value();
-        let name = port_name(&object, service, port)?;
+        let name = self
+            .storage
+            .inspect(&target, |object| port_name(object, service, port))
+            .await?;
         let mut ready = self.cached_endpoints(namespace, service, &name).await?;
         if ready.is_empty() {
             // The cache may not have the Service's first endpoint yet.
@@ -149,12 +151,13 @@ impl Egress {
             resource_type.storage_prefix(Some(namespace)).as_bytes(),
             || Revision::ZERO,
         );
-        let service_slices = slices
-            .iter()
-            .filter(|slice| slice.label(SERVICE_NAME_LABEL) == Some(service));
-        Ok(service_slices
-            .flat_map(|slice| ready_endpoints(&slice.value(), port))
-            .collect())
+        let mut endpoints = Vec::new();
+        for slice in slices {
+            if slice.label(SERVICE_NAME_LABEL) == Some(service) {
+                endpoints.extend(slice.inspect(|slice| ready_endpoints(slice, port)).await?);
+            }
+        }
+        Ok(endpoints)
     }
 }
 

@@ -3,6 +3,7 @@
 //! The final event is written on drop, so it is also recorded if the handler panics or the client
 //! disconnects.
 
+use std::mem::take;
 use std::net::SocketAddr;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
@@ -19,6 +20,8 @@ use serde_json::{Value, json};
 
 use crate::audit::backend::{AuditBackend, QueuedEvent};
 use crate::audit::context::{AUDIT_CONTEXT, AuditContext, Findings};
+use crate::memory::objects::READ_COPIES;
+use crate::memory::{self, Charge, Meter, estimate};
 use crate::request::attributes::{self, RequestAttributes};
 use crate::request::body;
 use crate::request::grpc_call::TypedMethod;
@@ -33,6 +36,9 @@ const MAX_HEADER_BYTES: usize = 1_024;
 /// The names and the error message in the event of a gRPC call are truncated to this length. A
 /// message can have megabytes of them, and a transaction has hundreds of events.
 const MAX_GRPC_TEXT_BYTES: usize = 1_024;
+
+/// Final events that need this much memory reserve it first.
+const MIN_DEFERRED_BYTES: usize = 1 << 20;
 
 /// Records one request for the audit log. Does nothing if auditing is off.
 pub(crate) struct AuditRecorder(Option<Arc<Mutex<RequestRecord>>>);
@@ -56,6 +62,10 @@ struct RequestRecord {
     /// too long.
     request_body: Vec<u8>,
     response_body: Vec<u8>,
+    /// Counts the bodies while the response is sent.
+    held: Option<Charge>,
+    /// `None` once the final event has the memory that it needs.
+    meter: Option<Arc<Meter>>,
 }
 
 fn lock<T>(shared: &Mutex<T>) -> MutexGuard<'_, T> {
@@ -138,6 +148,8 @@ impl AuditRecorder {
             status_code,
             request_body,
             response_body,
+            held: memory::hold(0),
+            meter: Meter::current(),
         }))))
     }
 
@@ -232,10 +244,13 @@ impl AuditRecorder {
             record.write_events(Stage::ResponseStarted);
         }
         let capture_body = record.wants_bodies(Level::RequestResponse);
+        record.count_bodies();
         drop(record);
         let on_chunk = move |chunk: &Bytes| {
             if capture_body {
-                capture(&mut lock(&shared).response_body, chunk);
+                let mut record = lock(&shared);
+                capture(&mut record.response_body, chunk);
+                record.count_bodies();
             }
         };
         response.map(|body| tap(body, on_chunk))
@@ -244,15 +259,93 @@ impl AuditRecorder {
 
 impl Drop for RequestRecord {
     fn drop(&mut self) {
-        self.write_events(if std::thread::panicking() {
-            Stage::Panic
+        if std::thread::panicking() {
+            self.write_events(Stage::Panic);
+        } else if let Some(meter) = self.meter.take()
+            && let bytes @ MIN_DEFERRED_BYTES.. = self.bytes_to_parse_bodies()
+        {
+            self.finish_later(meter, bytes);
         } else {
-            Stage::ResponseComplete
-        });
+            self.write_events(Stage::ResponseComplete);
+        }
     }
 }
 
 impl RequestRecord {
+    fn count_bodies(&mut self) {
+        let payloads = self.attributes.iter().map(|attrs| attrs.payload.len());
+        let bytes =
+            payloads.sum::<usize>() + self.request_body.capacity() + self.response_body.capacity();
+        self.held.iter_mut().for_each(|held| held.resize(bytes));
+    }
+
+    /// Returns how much memory the final events need for their objects.
+    fn bytes_to_parse_bodies(&self) -> usize {
+        let context = lock(&self.context);
+        let parsed_request = |(index, attrs): (usize, &RequestAttributes)| {
+            let findings = context.findings_of(index);
+            let lacks_name = attrs.verb == "create" && findings.created_name.is_none();
+            let is_parsed = self.audit_config(attrs)?.level >= Level::Request || lacks_name;
+            let body = self.request_body(attrs, &findings);
+            is_parsed.then(|| match &self.typed {
+                Some(_) => estimate::of_protobuf(body),
+                None => estimate::of_any(body),
+            })
+        };
+        let request = self
+            .attributes
+            .iter()
+            .enumerate()
+            .filter_map(parsed_request)
+            .max();
+        let response = match self.grpc_method {
+            None => estimate::of_any(&self.response_body),
+            Some(_) => split_messages(Bytes::copy_from_slice(&self.response_body))
+                .map(|message| estimate::of_protobuf(&message))
+                .sum(),
+        };
+        READ_COPIES * (request.unwrap_or(0) + response)
+    }
+
+    /// Writes the final events off the async workers, when there is memory for them. If there is
+    /// none in time they are still written, because a user must not be able to suppress them.
+    fn finish_later(&mut self, meter: Arc<Meter>, bytes: usize) {
+        let record = Self {
+            audit: self.audit.clone(),
+            env: self.env.clone(),
+            base_event: self.base_event.take(),
+            grpc_method: self.grpc_method.take(),
+            typed: self.typed.take(),
+            user: take(&mut self.user),
+            attributes: take(&mut self.attributes),
+            context: self.context.clone(),
+            status_code: self.status_code,
+            request_body: take(&mut self.request_body),
+            response_body: take(&mut self.response_body),
+            held: self.held.take(),
+            meter: None,
+        };
+        let finish = Box::pin(async move {
+            if let Err(error) = memory::reserve_for_response(bytes).await {
+                tracing::debug!(%error, "writing an audit event without reserved memory");
+            }
+            drop(record);
+        });
+        self.env.spawn(
+            "audit-event",
+            Box::pin(async move { meter.run(finish).await }),
+        );
+    }
+
+    /// The body of a REST request is captured only if its handler reads it.
+    fn request_body<'a>(&'a self, attrs: &'a RequestAttributes, findings: &Findings) -> &'a [u8] {
+        match &self.grpc_method {
+            None => &self.request_body,
+            Some(_) if findings.is_authorized => &attrs.payload,
+            Some(_) => &[],
+        }
+    }
+
     fn audit_config(&self, attrs: &RequestAttributes) -> Option<RequestAuditConfig> {
         self.audit
             .policy
@@ -301,12 +394,7 @@ impl RequestRecord {
                 event["requestURI"] = json!(format!("{path}?{}", attrs.options));
             }
             let findings = context.findings_of(index);
-            // The body of a REST request is captured only if its handler reads it.
-            let body: &[u8] = match &self.grpc_method {
-                None => &self.request_body,
-                Some(_) if findings.is_authorized => &attrs.payload,
-                Some(_) => &[],
-            };
+            let body = self.request_body(attrs, &findings);
             if let Path::Resource(path) = &attrs.path {
                 event["objectRef"] = self.object_ref(&attrs.verb, path, &findings, body);
             }
@@ -314,7 +402,8 @@ impl RequestRecord {
                 event["responseStatus"] = self.response_status(index, &context, config.level);
                 event["annotations"] = json!(findings.annotations);
                 if config.level >= Level::Request {
-                    let object = self.parse_request(body);
+                    let is_known = self.grpc_method.is_none() || findings.is_authorized;
+                    let object = self.parse_request(body).filter(|_| is_known);
                     attach_body(&mut event, "requestObject", body, object, &config);
                 }
                 if config.level == Level::RequestResponse {
@@ -373,7 +462,14 @@ impl RequestRecord {
     /// Parses the object or the patch of a request.
     fn parse_request(&self, body: &[u8]) -> Option<Value> {
         match &self.typed {
-            Some(typed) if typed.method().verb != Verb::Patch => parse_typed(typed, body),
+            Some(typed)
+                if matches!(
+                    typed.method().verb,
+                    Verb::Create | Verb::Update | Verb::Apply
+                ) =>
+            {
+                parse_typed(typed, body)
+            }
             _ => parse_body(body),
         }
     }
@@ -387,7 +483,7 @@ impl RequestRecord {
         let objects: Vec<_> = match &self.typed {
             Some(typed) => split_messages(body)
                 .flat_map(|message| objects_in(typed.method(), message))
-                .map(|object| parse_typed(typed, &object))
+                .map(|object| parse_typed(typed, &object).filter(|_| !object.is_empty()))
                 .collect(),
             None => attributes::response_objects(grpc_method, body)
                 .iter()
@@ -446,7 +542,7 @@ fn parse_body(bytes: &[u8]) -> Option<Value> {
 }
 
 fn parse_typed(method: &TypedMethod, message: &[u8]) -> Option<Value> {
-    if message.is_empty() || message.len() > limits::MAX_AUDIT_BODY_BYTES {
+    if message.len() > limits::MAX_AUDIT_BODY_BYTES {
         return None;
     }
     method.object_to_json(Bytes::copy_from_slice(message)).ok()

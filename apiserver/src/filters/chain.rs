@@ -3,7 +3,7 @@
 //! 1. panic recovery, which returns 500 and keeps the connection open;
 //! 2. tracing, metrics and audit;
 //! 3. authentication;
-//! 4. the limit on requests in flight, and decompression and memory reservation for a gRPC message;
+//! 4. the limit on requests in flight, the user's share of memory, and the arrival of a gRPC message;
 //! 5. impersonation;
 //! 6. the faults of chaos experiments, if they are enabled;
 //! 7. flow control (API Priority and Fairness);
@@ -15,13 +15,13 @@ use std::net::SocketAddr;
 use std::panic::AssertUnwindSafe;
 use std::sync::Arc;
 
-use axum::body::{Body, HttpBody as _};
+use axum::body::Body;
 use futures::FutureExt as _;
 use futures::future::OptionFuture;
 use http::{HeaderMap, HeaderName, HeaderValue, Request, Response, header};
-use http_body_util::Limited;
 use kontiki_base::Code;
 use kontiki_base::env::Env;
+use kontiki_proto::memory::Budget;
 use kontiki_proto::trace;
 use kontiki_registry::authz::{self, User};
 use kontiki_registry::status::{Details, Status};
@@ -34,16 +34,18 @@ use super::grpc_gzip;
 use super::handler::Handler;
 use super::impersonation::ImpersonationRequest;
 use super::max_in_flight::InFlightLimiter;
+use super::memory::{self, Connection};
 use crate::audit::backend::AuditBackend;
 use crate::authn::{Authenticator, credentials};
 use crate::authz::Authorizer;
 use crate::error::Result;
 use crate::faults::leases::FaultLeases;
+use crate::memory::offload::Offload;
+use crate::memory::response::metered;
+use crate::memory::{Charge, Meter};
 use crate::metrics::Metrics;
 use crate::request::attributes::{self, RequestAttributes};
-use crate::request::grpc_frames;
 use crate::request::latency_tracker::{self, Wait};
-use crate::request::memory_budget::{BodyReservation, MemoryBudget};
 use crate::request::request_info::{REQUEST_TIMEOUT, RequestInfo};
 use crate::request::user::{Caller, PeerAddr};
 use crate::response::basic::error_response;
@@ -51,11 +53,7 @@ use crate::response::compress;
 use crate::response::grpc_status::to_tonic;
 use crate::storage::Storage;
 use crate::util::env::EnvExt as _;
-use crate::util::offload::{self, LARGE_BODY_BYTES, Offload};
 use crate::websocket;
-
-/// How much of a gRPC call that has failed authentication is read for its audit event.
-const MAX_UNAUTHENTICATED_BYTES: usize = 64 << 10;
 
 /// The client of a connection.
 #[derive(Clone, Debug)]
@@ -67,16 +65,18 @@ pub(crate) struct Peer {
     pub(crate) expires: Option<i64>,
     /// Whether the client certificate was already revoked when the connection was opened.
     pub(crate) is_revoked: bool,
+    /// `None` within the process.
+    pub(crate) connection: Option<Arc<Connection>>,
 }
 
 /// What the filters up to impersonation have established about a request.
 struct Identified<'a> {
     peer: &'a Peer,
+    meter: &'a Meter,
     audit_context: &'a AuditRecorder,
     caller: User,
     /// The user that the caller acts as.
     user: User,
-    has_large_body: bool,
 }
 
 /// The filters and handlers that all connections share.
@@ -87,10 +87,10 @@ pub(crate) struct HandlerChain<H> {
     pub(crate) audit: Option<Arc<AuditBackend>>,
     pub(crate) authenticator: Arc<Authenticator>,
     pub(crate) in_flight: InFlightLimiter,
-    pub(crate) budget: Arc<MemoryBudget>,
+    pub(crate) budget: Budget,
     pub(crate) faults: Option<Arc<FaultLeases>>,
     pub(crate) flow_control: FlowControlFilter,
-    pub(crate) offload: Offload,
+    pub(crate) offload: Arc<Offload>,
     pub(crate) authorizer: Arc<Authorizer>,
     pub(crate) handler: H,
 }
@@ -101,12 +101,20 @@ impl<H: Handler> HandlerChain<H> {
         peer: Arc<Peer>,
         request: Request<Body>,
     ) -> Response<Body> {
+        let connection = peer
+            .connection
+            .as_ref()
+            .map(|connection| connection.close.clone());
+        let account = self
+            .budget
+            .open(&memory::anonymous_holder(peer.addr.ip()), connection);
+        let meter = Meter::new(account, self.env.clone(), self.offload.clone());
         // Boxed, so that a long-lived response does not keep the handler's large state allocated.
-        let served = Box::pin(self.clone().with_observability(peer, request));
-        match AssertUnwindSafe(self.offload.run(served))
-            .catch_unwind()
-            .await
-        {
+        let served = Box::pin(
+            self.clone()
+                .with_observability(peer, meter.clone(), request),
+        );
+        match AssertUnwindSafe(meter.run(served)).catch_unwind().await {
             Ok(response) => response,
             Err(panic) => {
                 let message = panic
@@ -126,6 +134,7 @@ impl<H: Handler> HandlerChain<H> {
     async fn with_observability(
         self: Arc<Self>,
         peer: Arc<Peer>,
+        meter: Arc<Meter>,
         request: Request<Body>,
     ) -> Response<Body> {
         let start = self.env.now_mono();
@@ -146,7 +155,7 @@ impl<H: Handler> HandlerChain<H> {
         );
         let accepts_gzip = compress::accepts_gzip(request.headers());
         let uses_grpc_gzip = front_end == "grpc" && grpc_gzip::is_used(request.headers());
-        let response = self.with_filters(&peer, &audit_context, info, request);
+        let response = self.with_filters(&peer, &meter, &audit_context, info, request);
         let (response, waited) = audit_context
             .with_context(latency_tracker::measure(response))
             .instrument(span.clone())
@@ -167,13 +176,14 @@ impl<H: Handler> HandlerChain<H> {
         headers
             .entry(header::CACHE_CONTROL)
             .or_insert(HeaderValue::from_static("no-cache, private"));
-        response
+        response.map(metered)
     }
 
     /// Runs authentication, the in-flight limit and impersonation, and then the rest of the chain.
     async fn with_filters(
         &self,
         peer: &Peer,
+        meter: &Meter,
         audit_context: &AuditRecorder,
         info: RequestInfo,
         mut request: Request<Body>,
@@ -187,7 +197,8 @@ impl<H: Handler> HandlerChain<H> {
         {
             Ok(caller) => caller,
             Err(status) => {
-                Box::pin(self.audit_unauthenticated(peer, audit_context, &info, request)).await;
+                Box::pin(self.audit_unauthenticated(peer, meter, audit_context, &info, request))
+                    .await;
                 return reject(&info, &status);
             }
         };
@@ -205,12 +216,16 @@ impl<H: Handler> HandlerChain<H> {
             );
         };
         let _inflight = self.metrics.track_inflight(&info.labels);
-        if info.front_end == "grpc" && grpc_gzip::is_used(request.headers()) {
-            grpc_gzip::decompress(&mut request, &caller);
-        }
-        let reservation = match self.reserve_memory(&caller, &info, &mut request).await {
-            Ok(reservation) => reservation,
-            Err(status) => return reject(&info, &status),
+        let _memory = match self
+            .admit_memory(peer, meter, &caller, &info, &mut request)
+            .await
+        {
+            Ok(memory) => memory,
+            Err(status) => {
+                self.metrics
+                    .record_termination(&info.labels, status.http_code.into());
+                return reject(&info, &status);
+            }
         };
         let user = match self
             .impersonate(&caller, audit_context, &info, &mut request)
@@ -222,15 +237,18 @@ impl<H: Handler> HandlerChain<H> {
                 return reject(&info, &status);
             }
         };
+        if *accountable_user(&caller, &user) != caller {
+            meter.assign(&memory::holder_of(&user, peer.addr.ip()));
+        }
         // If the request is proxied, the backend would treat these headers as impersonation by the
         // API server itself.
         remove_headers_with_prefix(request.headers_mut(), "impersonate-");
         let identified = Identified {
             peer,
+            meter,
             audit_context,
             caller,
             user,
-            has_large_body: has_large_body(&info, &request, reservation.as_ref()),
         };
         match self
             .faults
@@ -257,10 +275,11 @@ impl<H: Handler> HandlerChain<H> {
         }
     }
 
-    /// Like [`Self::audit_refused`], but the caller counts as anonymous and has reserved no memory.
+    /// Like [`Self::audit_refused`], but the caller counts as anonymous.
     async fn audit_unauthenticated(
         &self,
         peer: &Peer,
+        meter: &Meter,
         audit_context: &AuditRecorder,
         info: &RequestInfo,
         mut request: Request<Body>,
@@ -272,11 +291,12 @@ impl<H: Handler> HandlerChain<H> {
         let Ok(_permit) = self.in_flight.try_acquire(&anonymous, peer.addr.ip()) else {
             return;
         };
-        request = request.map(|body| Body::new(Limited::new(body, MAX_UNAUTHENTICATED_BYTES)));
-        if grpc_gzip::is_used(request.headers()) {
-            grpc_gzip::decompress(&mut request, &anonymous);
+        if let Ok(_memory) = self
+            .admit_memory(peer, meter, &anonymous, info, &mut request)
+            .await
+        {
+            self.audit_refused(audit_context, info, request).await;
         }
-        self.audit_refused(audit_context, info, request).await;
     }
 
     /// Serves a request for a fault's lease, or applies the user's faults to the rest of the chain.
@@ -340,19 +360,17 @@ impl<H: Handler> HandlerChain<H> {
     ) -> Response<Body> {
         let Identified {
             peer,
+            meter,
             audit_context,
             caller,
             user,
-            has_large_body,
         } = identified;
         match self
             .wait_for_flow_control(&caller, &user, audit_context, &info, &mut request)
             .await
         {
             Ok(seats) => {
-                if has_large_body {
-                    offload::leave_worker().await;
-                }
+                meter.pace().await;
                 let response = self.with_timeout(user, peer, info, request).await;
                 seats.attach_to_response(&*self.env, response)
             }
@@ -417,49 +435,42 @@ impl<H: Handler> HandlerChain<H> {
         Ok(granted.user)
     }
 
-    /// Reserves memory for a large gRPC message, and waits for the message to arrive. Anonymous
-    /// callers get no reservation, so they cannot block other requests.
-    async fn reserve_memory(
+    /// Charges a request to its caller, and waits for its gRPC message. A health probe is free.
+    async fn admit_memory(
         &self,
-        user: &User,
+        peer: &Peer,
+        meter: &Meter,
+        caller: &User,
         info: &RequestInfo,
         request: &mut Request<Body>,
-    ) -> Result<Option<BodyReservation<'_>>> {
-        let is_admin = user.in_group("system:masters");
-        if !attributes::needs_reservation(info, is_admin) || !user.in_group("system:authenticated")
-        {
+    ) -> Result<Option<Charge>> {
+        if is_health_probe(info) {
+            *request.body_mut() = Body::empty();
             return Ok(None);
         }
-        self.with_read_timeout(async {
-            let budget = &self.budget;
-            let length = grpc_frames::peek_message_length(request).await;
-            let _user_lock = if is_admin {
-                None
-            } else {
-                budget.lock_before_authz(&user.name, length).await
-            };
-            let Some(reservation) = budget.reserve(length).await else {
-                return Ok(None);
-            };
-            if attributes::is_grpc_stream(info) {
-                // Such a call is never queued. It gives up its reservation once the message has
-                // arrived, because a pod can take any time to respond.
-                return attributes::buffer_request(info, request)
-                    .await
-                    .map(|_| None);
-            }
-            grpc_frames::buffer_body(request)
-                .await
-                .map(|_| Some(reservation))
-        })
-        .await
+        let holder = memory::holder_of(caller, peer.addr.ip());
+        if let Some(connection) = peer
+            .connection
+            .as_ref()
+            .filter(|_| caller.in_group("system:authenticated"))
+        {
+            connection.charge_to(&holder);
+        }
+        meter.assign(&holder);
+        let handler = memory::admit(meter, info, request)?;
+        if info.front_end == "grpc" {
+            let receiving = memory::receive_grpc(meter, caller, holder.class, info, request);
+            self.with_read_timeout(receiving).await?;
+        }
+        meter.pace().await;
+        Ok(Some(handler))
     }
 
     async fn with_read_timeout<T>(&self, future: impl Future<Output = Result<T>>) -> Result<T> {
         tokio::select! {
             biased;
             result = future => result,
-            () = self.env.sleep(REQUEST_TIMEOUT) => Err(Status::new(
+            () = async { self.env.sleep(REQUEST_TIMEOUT).await } => Err(Status::new(
                 Code::Timeout,
                 "Timeout: the request's message did not arrive",
             )),
@@ -474,13 +485,7 @@ impl<H: Handler> HandlerChain<H> {
     ) -> Result<Vec<RequestAttributes>> {
         let mut actions = Vec::new();
         if attributes::has_attributes_in_body(info) {
-            actions = self
-                .with_read_timeout(attributes::read_attributes(
-                    &self.storage.registry(),
-                    info,
-                    request,
-                ))
-                .await?;
+            actions = attributes::read_attributes(&self.storage.registry(), info, request).await?;
         }
         if actions.is_empty() {
             actions.push(RequestAttributes::from_request_info(info));
@@ -498,23 +503,11 @@ impl<H: Handler> HandlerChain<H> {
         info: &RequestInfo,
         request: &mut Request<Body>,
     ) -> Result<FlowPermit> {
-        // A server writes for a node session by impersonating the node. No FlowSchema may delay
-        // such a write.
-        let is_admin = caller.in_group("system:masters");
-        let flow_user = if is_admin && user.node_name().is_some() {
-            caller
-        } else {
-            user
-        };
+        let flow_user = accountable_user(caller, user);
         if info.front_end == "grpc"
             && self.audit.is_none()
             && !self.flow_control.is_flow_controlled(flow_user, info)
         {
-            if !is_admin && attributes::has_attributes_in_body(info) {
-                // The handler would wait for the message without a timeout.
-                self.with_read_timeout(attributes::buffer_request(info, request))
-                    .await?;
-            }
             return Ok(FlowPermit::default());
         }
         let actions = self.request_attributes(info, request).await?;
@@ -632,18 +625,14 @@ fn reject_in(front_end: &str, status: &Status) -> Response<Body> {
     }
 }
 
-/// Returns whether a request has a large body, or one of unknown length. For gRPC the size comes
-/// from `reservation`.
-fn has_large_body(
-    info: &RequestInfo,
-    request: &Request<Body>,
-    reservation: Option<&BodyReservation<'_>>,
-) -> bool {
-    if info.front_end == "grpc" {
-        return reservation.is_some_and(|reservation| reservation.bytes() > LARGE_BODY_BYTES);
+/// Returns whose share of seats and memory a request uses. A server writes for a node session by
+/// impersonating the node, and no FlowSchema may delay such a write.
+fn accountable_user<'a>(caller: &'a User, user: &'a User) -> &'a User {
+    if caller.in_group("system:masters") && user.node_name().is_some() {
+        caller
+    } else {
+        user
     }
-    let length = request.body().size_hint().upper();
-    !request.method().is_safe() && length.is_none_or(|length| length > LARGE_BODY_BYTES as u64)
 }
 
 fn remove_headers_with_prefix(headers: &mut HeaderMap, prefix: &str) {

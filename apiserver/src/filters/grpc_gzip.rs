@@ -25,7 +25,7 @@ use crate::request::grpc_frames::{HEADER_BYTES, message_length};
 const ENCODING_HEADER: &str = "grpc-encoding";
 /// A shorter message gains too little from compression.
 const MIN_COMPRESSED_BYTES: usize = 512;
-/// Anonymous callers reserve no memory, so their messages must not expand much.
+/// An anonymous caller has nothing large to say, and must not cause much work with few bytes.
 const MAX_ANONYMOUS_MESSAGE_BYTES: usize = 64 << 10;
 
 /// Returns whether a request says that its messages can be compressed.

@@ -3,6 +3,7 @@
 //! - `chain`: runs the filters in order.
 //! - `audit`: builds the audit events of a request.
 //! - `max_in_flight`: limits the number of requests in flight.
+//! - `memory`: charges a request, its body and its connection to their user.
 //! - `impersonation`: the `Impersonate-*` headers.
 //! - `faults`: the API faults of chaos experiments.
 //! - `flow_control`: API Priority and Fairness.
@@ -17,3 +18,4 @@ mod grpc_gzip;
 pub(crate) mod handler;
 mod impersonation;
 pub(crate) mod max_in_flight;
+pub(crate) mod memory;

@@ -223,7 +223,7 @@ impl Remote<'_> {
             &request.name
         };
         let path = self.path(&request.namespace, name, &request.subresource)?;
-        let object = parse_object(request.object.as_ref())?;
+        let object = parse_object(request.object.as_ref()).await?;
         let write = RemoteWrite::new(Method::POST, path, request.options.as_ref(), &object);
         Ok(from_json(&self.write(context, write).await?))
     }
@@ -234,7 +234,7 @@ impl Remote<'_> {
         target: &api::ObjectRef,
         request: &api::UpdateRequest,
     ) -> Result<api::Object> {
-        let mut object = parse_object(request.object.as_ref())?;
+        let mut object = parse_object(request.object.as_ref()).await?;
         convert::require_revision(&mut object, request.object.as_ref(), &mut context.warnings)?;
         let path = self.object_path(target)?;
         let write = RemoteWrite::new(Method::PUT, path, request.options.as_ref(), &object);
@@ -262,7 +262,7 @@ impl Remote<'_> {
         target: &api::ObjectRef,
         request: &api::ApplyRequest,
     ) -> Result<api::Object> {
-        let mut object = parse_object(request.object.as_ref())?;
+        let mut object = parse_object(request.object.as_ref()).await?;
         convert::require_revision(&mut object, request.object.as_ref(), &mut context.warnings)?;
         let options = api::WriteOptions {
             field_manager: convert::apply_manager(request)?,
@@ -377,9 +377,9 @@ fn delete_body(grace: Option<i64>, policy: &str, options: Option<&api::WriteOpti
     })
 }
 
-fn parse_object(object: Option<&api::Object>) -> Result<Value> {
+async fn parse_object(object: Option<&api::Object>) -> Result<Value> {
     let object = object.ok_or_else(|| Status::bad_request("object: required"))?;
-    let value = body::parse(convert::media_type(object), &object.raw, &object.kind)?.value;
+    let value = body::decode_value(convert::media_type(object), &object.raw, &object.kind).await?;
     Some(value)
         .filter(Value::is_object)
         .ok_or_else(|| Status::bad_request("object.raw: must be a JSON object"))

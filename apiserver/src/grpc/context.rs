@@ -10,6 +10,8 @@ use tonic::metadata::MetadataMap;
 use tonic::{Request, Response};
 
 use super::convert;
+use super::framing;
+use super::streams::ResponseStream;
 use crate::error::Result;
 use crate::request::idempotency::IdempotencyKey;
 use crate::request::options::WriteOptions;
@@ -117,6 +119,17 @@ impl CallContext {
     /// Builds the response or the error, with the warnings as metadata.
     pub(super) fn respond<T>(&self, result: Result<T>) -> TonicResult<T> {
         with_warnings(result, &self.warnings)
+    }
+
+    /// Like [`Self::respond`], for a stream whose messages can be large.
+    pub(super) fn respond_with_stream<T: prost::Message + 'static>(
+        &self,
+        result: Result<ResponseStream<T>>,
+    ) -> TonicResult<ResponseStream<T>> {
+        Ok(framing::detach(self.respond(result)?, |message, buffer| {
+            buffer.reserve(message.encoded_len());
+            message.encode_raw(buffer);
+        }))
     }
 }
 

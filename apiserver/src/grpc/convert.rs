@@ -16,6 +16,7 @@ use kontiki_registry::status::Status;
 use serde_json::Value;
 
 use crate::error::Result;
+use crate::memory::{self, estimate};
 use crate::request::body;
 use crate::request::labels::CONNECT_SUBRESOURCES;
 use crate::request::negotiate::MediaType;
@@ -120,11 +121,13 @@ pub(super) fn parse_selection(
     labels: &str,
     fields: &str,
 ) -> Result<Selection> {
-    Ok(Selection {
+    let selection = Selection {
         labels: LabelSelector::parse(labels)?,
         fields: FieldSelector::parse(resource_type, fields)?,
         ..Selection::all(resource_type, namespace)
-    })
+    };
+    memory::keep(estimate::of_selector(labels) + estimate::of_selector(fields))?;
+    Ok(selection)
 }
 
 pub(super) fn list_request(storage: &Storage, request: &api::ListRequest) -> Result<ListRequest> {
@@ -204,7 +207,7 @@ pub(super) fn write_options_within(
 }
 
 /// Decodes the object of a write request.
-pub(super) fn decode_object(
+pub(super) async fn decode_object(
     storage: &Storage,
     resource_type: &ResourceType,
     object: Option<&api::Object>,
@@ -224,6 +227,7 @@ pub(super) fn decode_object(
         options.validation,
         warnings,
     )
+    .await
 }
 
 /// Makes `Object.revision` the precondition of an update whose JSON has no `resourceVersion`.

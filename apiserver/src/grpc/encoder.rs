@@ -3,9 +3,10 @@
 use std::sync::Arc;
 
 use bytes::Bytes;
-use futures::StreamExt as _;
+use futures::{TryFutureExt as _, TryStreamExt as _};
 use kontiki_base::object::Gvk;
 use kontiki_proto::api;
+use kontiki_proto::memory::SMALL_BYTES;
 use kontiki_registry::protobuf;
 use kontiki_registry::resource_type::ResourceType;
 use kontiki_registry::status::Status;
@@ -15,6 +16,8 @@ use kontiki_typed::mask::{FieldMask, Shape};
 use super::encoding_cache::EncodingCache;
 use super::streams::ResponseStream;
 use crate::error::Result;
+use crate::memory::objects::{BYTE_COPIES, READ_COPIES};
+use crate::memory::{self, estimate};
 use crate::response::grpc_status::to_tonic;
 use crate::storage::Storage;
 
@@ -71,6 +74,7 @@ impl ObjectEncoder {
             _ => Shape::Unknown,
         };
         let mask = FieldMask::parse(fields, shape)?;
+        memory::keep(estimate::of_field_mask(fields))?;
         let schema = resource_type.and_then(|t| Some(t.custom_schema.as_ref()?.hash()));
         let name = match format {
             Format::Json => "json",
@@ -89,6 +93,25 @@ impl ObjectEncoder {
         self.mask.is_none() && matches!(self.format, Format::Json)
     }
 
+    /// Reserves memory to encode these objects one after another, for one message.
+    async fn reserve(&self, objects: &[api::Object]) -> Result<()> {
+        if self.changes_nothing() {
+            return Ok(());
+        }
+        let length: usize = objects.iter().map(|object| object.raw.len()).sum();
+        let large = objects
+            .iter()
+            .filter(|object| object.raw.len() > SMALL_BYTES);
+        let parsed = large.map(|object| estimate::of_json(&object.raw)).max();
+        memory::reserve_for_response(BYTE_COPIES * length + READ_COPIES * parsed.unwrap_or(0)).await
+    }
+
+    /// Encodes the response to a get.
+    pub(super) async fn encode_read(&self, object: api::Object) -> Result<api::Object> {
+        self.reserve(std::slice::from_ref(&object)).await?;
+        self.encode_shared(object)
+    }
+
     /// Encodes an object that no other client is likely to read soon.
     pub(super) fn encode(&self, object: api::Object) -> Result<api::Object> {
         // A large `Transact` response omits the contents of some objects.
@@ -100,7 +123,7 @@ impl ObjectEncoder {
     }
 
     /// Encodes an object from the watch cache that other clients may read too.
-    pub(super) fn encode_shared(&self, object: api::Object) -> Result<api::Object> {
+    fn encode_shared(&self, object: api::Object) -> Result<api::Object> {
         if self.changes_nothing() {
             return Ok(object);
         }
@@ -133,7 +156,7 @@ impl ObjectEncoder {
         }
     }
 
-    /// Encodes the objects of a list. Other requests can run between its messages.
+    /// Encodes the objects of a list.
     pub(super) fn encode_list(
         self,
         list: ResponseStream<api::ListResponse>,
@@ -141,16 +164,28 @@ impl ObjectEncoder {
         if self.changes_nothing() {
             return list;
         }
-        let paced = list.then(async |message| {
-            tokio::task::yield_now().await;
-            message
-        });
-        Box::pin(paced.map(move |message| {
-            let mut message = message?;
-            let items = message.items.into_iter().map(|item| self.encode(item));
-            message.items = items.collect::<Result<_>>().map_err(|e| to_tonic(&e))?;
+        self.encode_stream(list, |encoder, mut message| async move {
+            encoder.reserve(&message.items).await?;
+            let items = message.items.into_iter().map(|item| encoder.encode(item));
+            message.items = items.collect::<Result<_>>()?;
             Ok(message)
-        }))
+        })
+    }
+
+    fn encode_stream<T: Send + 'static, F>(
+        self,
+        messages: ResponseStream<T>,
+        encode: fn(Arc<Self>, T) -> F,
+    ) -> ResponseStream<T>
+    where
+        F: Future<Output = Result<T>> + Send + 'static,
+    {
+        let encoder = Arc::new(self);
+        Box::pin(
+            messages.and_then(move |message| {
+                encode(encoder.clone(), message).map_err(|e| to_tonic(&e))
+            }),
+        )
     }
 
     pub(super) fn encode_watch(
@@ -160,10 +195,16 @@ impl ObjectEncoder {
         if self.changes_nothing() {
             return watch;
         }
-        Box::pin(watch.map(move |event| self.encode_event(event?).map_err(|e| to_tonic(&e))))
+        self.encode_stream(watch, |encoder, event| async move {
+            encoder.encode_event(event).await
+        })
     }
 
-    pub(super) fn encode_event(&self, mut event: api::WatchResponse) -> Result<api::WatchResponse> {
+    pub(super) async fn encode_event(
+        &self,
+        mut event: api::WatchResponse,
+    ) -> Result<api::WatchResponse> {
+        self.reserve(event.object.as_slice()).await?;
         // The initial objects of a watch would push the recent events out of the cache.
         event.object = match event.object {
             Some(object) if event.revision == 0 => Some(self.encode(object)?),

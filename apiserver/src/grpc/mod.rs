@@ -11,6 +11,7 @@
 //! - `encoder`, `encoding_cache`: apply a field mask and an encoding to the objects of a response.
 //! - `failover`: ends a call early at a server without a quorum, if its client asks for that.
 //! - `context`: the caller, the metadata and the warnings of one call.
+//! - `framing`: encodes the messages of a response stream.
 //! - `streams`, `convert`: convert between messages and the types of the verbs.
 //! - `results`: what the response to a write shows of its object.
 
@@ -21,6 +22,7 @@ mod discovery;
 mod encoder;
 pub(crate) mod encoding_cache;
 mod failover;
+mod framing;
 mod history;
 mod pod_streams;
 pub(crate) mod proto_files;

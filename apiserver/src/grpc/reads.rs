@@ -9,9 +9,10 @@ use super::convert::{self, FULL_OBJECT_SUBRESOURCES};
 use super::state::{GrpcApi, authz_target, check_verb_supported};
 use super::streams::{self, ResponseStream};
 use crate::error::Result;
+use crate::memory;
 use crate::request::options::{WatchRequest, WatchStart};
 use crate::storage::scale::{self, ScalePaths};
-use crate::storage::versions::to_served_version;
+use crate::storage::versions::{bytes_to_serve, to_served_version};
 
 impl GrpcApi {
     pub(super) fn deprecation_warnings(&self, resource_type: &ResourceType) -> Vec<String> {
@@ -60,6 +61,9 @@ impl GrpcApi {
                 self.verbs.get_at(target, revision).await?
             }
         };
+        let is_rendered = object_ref.subresource == "scale";
+        memory::reserve_for_response(bytes_to_serve(&target.resource_type, &object, is_rendered))
+            .await?;
         match object_ref.subresource.as_str() {
             name if FULL_OBJECT_SUBRESOURCES.contains(&name) => {
                 Ok(convert::from_cached(&target.resource_type, &object))

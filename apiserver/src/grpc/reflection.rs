@@ -24,6 +24,8 @@ use tonic_reflection::pb::v1::{
 use super::context::CallContext;
 use super::proto_files::built_in_pool;
 use super::state::GrpcApi;
+use crate::memory;
+use crate::response::grpc_status::to_tonic;
 
 /// Both versions of the protocol have the same messages.
 pub(super) const PATHS: [&str; 2] = [
@@ -33,21 +35,30 @@ pub(super) const PATHS: [&str; 2] = [
 /// A request holds only a name.
 const MAX_REQUEST_BYTES: usize = 16 << 10;
 
+/// Enough to copy and encode the largest file with its imports.
+const ANSWER_BYTES: usize = 3 << 20;
+
 pub(super) async fn serve(api: Arc<GrpcApi>, request: http::Request<Body>) -> http::Response<Body> {
     let service = tower::service_fn(
         |request: tonic::Request<Streaming<ServerReflectionRequest>>| {
             let (context, requests) = CallContext::split(request);
             let mut session = Session {
                 api: api.clone(),
-                user: context.user,
+                user: context.user.clone(),
                 sent: BTreeSet::new(),
             };
+            let requests = requests.and_then(|request| async {
+                let reserved = memory::reserve_for_response(ANSWER_BYTES).await;
+                reserved
+                    .map(|()| request)
+                    .map_err(|status| to_tonic(&status))
+            });
             let responses = requests.map_ok(move |request| ServerReflectionResponse {
                 valid_host: request.host.clone(),
                 message_response: Some(session.answer(request.message_request.as_ref())),
                 original_request: Some(request),
             });
-            std::future::ready(Ok(tonic::Response::new(responses)))
+            std::future::ready(context.respond_with_stream(Ok(Box::pin(responses))))
         },
     );
     let mut grpc = tonic::server::Grpc::new(ProstCodec::default())

@@ -64,7 +64,7 @@ impl Resources for GrpcApi {
             let object = self.get_object(&mut context, &request).await?;
             let target = request.r#ref.unwrap_or_default();
             let encoder = self.encoder(&context, target.resource.as_ref(), &target.subresource)?;
-            encoder.encode_shared(object)
+            encoder.encode_read(object).await
         };
         let result = result.await;
         context.respond(result)
@@ -74,7 +74,7 @@ impl Resources for GrpcApi {
         let (mut context, request) = CallContext::split(request);
         let list = self.list_objects(&mut context, &request).await;
         let encoder = || self.encoder(&context, request.resource.as_ref(), "");
-        context.respond(list.and_then(|list| Ok(encoder()?.encode_list(list))))
+        context.respond_with_stream(list.and_then(|list| Ok(encoder()?.encode_list(list))))
     }
 
     async fn watch(&self, request: Request<api::WatchRequest>) -> TonicResult<Self::WatchStream> {
@@ -82,7 +82,7 @@ impl Resources for GrpcApi {
         let watch = self.watch_objects(&mut context, &request).await;
         let watch = watch.and_then(|watch| failover::stream(&self.storage, &context, watch));
         let encoder = || self.encoder(&context, request.resource.as_ref(), "");
-        context.respond(watch.and_then(|watch| Ok(encoder()?.encode_watch(watch))))
+        context.respond_with_stream(watch.and_then(|watch| Ok(encoder()?.encode_watch(watch))))
     }
 
     async fn survey(

@@ -8,8 +8,8 @@ use std::sync::Arc;
 
 use axum::body::Body;
 use bytes::Bytes;
+use futures::StreamExt as _;
 use http::{Method, Request, Response};
-use http_body_util::{BodyExt as _, Limited};
 use kontiki_base::{BoxFuture, Code, limits};
 use kontiki_proto::api;
 use kontiki_registry::authz::User;
@@ -21,6 +21,8 @@ use serde_json::Value;
 use super::context::CallContext;
 use crate::authz::Authorizer;
 use crate::error::Result;
+use crate::memory::objects::{BYTE_COPIES, READ_COPIES};
+use crate::memory::{self, Demand, Reservation, estimate};
 use crate::request::path::{self, Path};
 use crate::request::request_info::{REQUEST_TIMEOUT, RequestInfo};
 use crate::rest::{CommandInput, CommandOutput, RestApi};
@@ -193,7 +195,11 @@ impl RestBridge {
         context: &mut CallContext,
         request: Request<Body>,
     ) -> Result<Value> {
-        parse_json(&self.fetch(context, request).await?)
+        let json = self.fetch(context, request).await?;
+        Reservation::begin()
+            .grow_to(READ_COPIES * estimate::of_json(&json), Demand::Exact)
+            .await?;
+        parse_json(&json)
     }
 
     /// Opens the channels of an exec, an attach or a port-forward.
@@ -213,13 +219,22 @@ impl RestBridge {
 
 async fn read(body: Body) -> Result<Bytes> {
     let limit = limits::MAX_AGGREGATED_RESPONSE_BYTES;
-    match Limited::new(body, limit).collect().await {
-        Ok(body) => Ok(body.to_bytes()),
-        Err(error) if error.is::<http_body_util::LengthLimitError>() => Err(Status::bad_request(
-            format!("the response has more than {limit} bytes; list in pages"),
-        )),
-        Err(error) => Err(read_error(&error)),
+    let reservation = Reservation::begin();
+    let mut chunks = body.into_data_stream();
+    let mut buffer = Vec::new();
+    while let Some(chunk) = chunks.next().await {
+        buffer.extend_from_slice(&chunk.map_err(|error| read_error(&error))?);
+        if buffer.len() > limit {
+            return Err(Status::bad_request(format!(
+                "the response has more than {limit} bytes; list in pages"
+            )));
+        }
+        reservation
+            .grow_to(BYTE_COPIES * buffer.len(), Demand::Exact)
+            .await?;
     }
+    memory::hold_until_sent(buffer.capacity());
+    Ok(buffer.into())
 }
 
 pub(super) fn read_error(error: &dyn std::fmt::Display) -> Status {

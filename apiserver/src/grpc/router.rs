@@ -15,7 +15,7 @@ use tonic_health::pb::health_server::{Health, HealthServer};
 use tower::ServiceExt as _;
 
 use super::state::GrpcApi;
-use super::{failover, reflection, typed};
+use super::{failover, framing, reflection, typed};
 use crate::request::grpc_call::TypedMethod;
 use crate::response::grpc_status::to_tonic;
 
@@ -62,7 +62,7 @@ impl GrpcRouter {
         // A health check must be able to report that there is no leader.
         let is_health_check = request.uri().path().starts_with("/grpc.health.");
         let wants_failover = failover::is_requested(request.headers());
-        let response = self.route(request).boxed();
+        let response = self.route(request).map(framing::attach).boxed();
         match wants_failover {
             Ok(true) if !is_health_check => failover::call(&self.api.storage, response).await,
             Ok(_) => response.await,

@@ -1,5 +1,6 @@
 //! Response streams of the gRPC `List` and `Watch` methods.
 
+use std::collections::VecDeque;
 use std::pin::Pin;
 use std::sync::Arc;
 
@@ -10,12 +11,13 @@ use kontiki_registry::resource_type::ResourceType;
 use kontiki_registry::status::Status;
 
 use super::convert::{from_cached, from_json};
+use crate::memory;
 use crate::response::grpc_status::to_tonic;
 use crate::storage::Storage;
-use crate::storage::cache::change::{Change, EventType};
+use crate::storage::cache::change::{CachedObject, Change, EventType};
 use crate::storage::cache::quorum;
 use crate::storage::list::{ContinueToken, ListPage};
-use crate::storage::versions::{is_object_served_as_stored, to_served_version};
+use crate::storage::versions::{bytes_to_serve, is_object_served_as_stored, to_served_version};
 use crate::verbs::watch::{Watch, WatchItem, parse_event_object};
 
 pub(super) type ResponseStream<T> = Pin<Box<dyn Stream<Item = Result<T, tonic::Status>> + Send>>;
@@ -39,37 +41,73 @@ pub(super) fn list_stream(
             .unwrap_or_default(),
         remaining: page.remaining.and_then(|count| i64::try_from(count).ok()),
     };
-    let items = page.items.into_iter();
-    batched(
-        head,
-        items.map(move |object| from_cached(&resource_type, &object)),
-    )
+    let convert = move |batch: Vec<Arc<CachedObject>>| {
+        let resource_type = resource_type.clone();
+        async move {
+            tokio::task::yield_now().await;
+            let bytes = batch
+                .iter()
+                .map(|object| bytes_to_serve(&resource_type, object, false))
+                .sum();
+            memory::reserve_for_response(bytes).await?;
+            // Defaults can enlarge the objects, so they are grouped again.
+            let converted = batch
+                .iter()
+                .map(|object| from_cached(&resource_type, object));
+            Ok::<_, Status>(
+                stream::iter(Vec::from_iter(batches(converted, |object| {
+                    object.raw.len()
+                })))
+                .map(Ok),
+            )
+        }
+    };
+    let stored = batches(page.items.into_iter(), |object| object.bytes.len());
+    with_head(head, stream::iter(stored).then(convert).try_flatten())
 }
 
-/// Streams `head`, and then copies of it with the objects. Most gRPC clients accept at most 4 MiB
-/// in one message by default.
+/// Streams a list whose objects are already converted.
 pub(super) fn batched(
     head: api::ListResponse,
     items: impl Iterator<Item = api::Object> + Send + 'static,
 ) -> ResponseStream<api::ListResponse> {
-    let first = std::iter::once(head.clone());
+    with_head(
+        head,
+        stream::iter(batches(items, |object| object.raw.len())).map(Ok),
+    )
+}
+
+/// Streams `head`, and then copies of it with the objects.
+fn with_head(
+    head: api::ListResponse,
+    batches: impl Stream<Item = Result<Vec<api::Object>, Status>> + Send + 'static,
+) -> ResponseStream<api::ListResponse> {
+    let batches = stream::iter([Ok(Vec::new())]).chain(batches);
+    let messages = batches.map_ok(move |items| api::ListResponse {
+        items,
+        ..head.clone()
+    });
+    Box::pin(messages.map_err(|status| to_tonic(&status)))
+}
+
+/// Groups objects into messages. Most gRPC clients accept at most 4 MiB in one by default.
+fn batches<T>(
+    items: impl Iterator<Item = T>,
+    length: fn(&T) -> usize,
+) -> impl Iterator<Item = Vec<T>> {
     let mut items = items.peekable();
-    let batches = std::iter::from_fn(move || {
+    std::iter::from_fn(move || {
         let mut batch = vec![items.next()?];
-        let mut bytes = batch[0].raw.len();
+        let mut bytes = length(&batch[0]);
         while batch.len() < MAX_LIST_BATCH_OBJECTS
             && let Some(next) =
-                items.next_if(|next| bytes + next.raw.len() <= limits::MAX_GRPC_MESSAGE_BYTES)
+                items.next_if(|next| bytes + length(next) <= limits::MAX_GRPC_MESSAGE_BYTES)
         {
-            bytes += next.raw.len();
+            bytes += length(&next);
             batch.push(next);
         }
-        Some(api::ListResponse {
-            items: batch,
-            ..head.clone()
-        })
-    });
-    Box::pin(stream::iter(first.chain(batches).map(Ok)))
+        Some(batch)
+    })
 }
 
 /// Ends a stream with an error if `interruption` completes first.
@@ -117,24 +155,31 @@ pub(super) fn watch_stream(
     resource_type: Arc<ResourceType>,
     watch: Watch,
 ) -> ResponseStream<api::WatchResponse> {
-    let batches = stream::unfold(watch, |mut watch| async move {
-        Some((watch.next().await?, watch))
-    });
     // Converting an event can copy its object, so that waits until the client can receive it.
-    let events = batches.map_ok(move |items| {
-        let resource_type = resource_type.clone();
-        let indexes = stream::iter(0..items.len());
-        indexes.map(move |i| to_watch_response(&resource_type, &items[i], items.get(i + 1)))
+    let state = Box::new((watch, VecDeque::new(), resource_type));
+    let events = stream::try_unfold(state, |mut state| async move {
+        let (watch, batch, resource_type) = &mut *state;
+        if batch.is_empty() {
+            *batch = watch.next().await.transpose()?.unwrap_or_default().into();
+        }
+        let Some(item) = batch.pop_front() else {
+            return Ok(None);
+        };
+        Ok(Some((
+            to_watch_response(resource_type, &item, batch.front()).await?,
+            state,
+        )))
     });
-    Box::pin(events.try_flatten().map_err(|status| to_tonic(&status)))
+    Box::pin(events.map_err(|status| to_tonic(&status)))
 }
 
 /// Converts an event. `next` is the following event of the same batch.
-pub(super) fn to_watch_response(
+pub(super) async fn to_watch_response(
     resource_type: &ResourceType,
     item: &WatchItem,
     next: Option<&WatchItem>,
 ) -> Result<api::WatchResponse, Status> {
+    memory::reserve_for_response(item.bytes_to_serve(resource_type, false)).await?;
     let continues =
         |revision| matches!(next, Some(WatchItem::Change(_, c)) if c.revision == revision);
     Ok(match item {

@@ -13,10 +13,8 @@ use super::state::GrpcApi;
 use super::writes::subresource_name;
 use crate::audit::context::{in_operation, record_created_name_of};
 use crate::error::Result;
-use crate::request::body;
 use crate::request::options::WriteOptions;
 use crate::verbs::commit::WriteResult;
-use crate::verbs::footprint::Footprint;
 use crate::verbs::transact::{Check, Expected, WriteOp, check_transaction_size, with_object_name};
 
 const CRD_RESOURCE: &str = "customresourcedefinitions.apiextensions.k8s.io";
@@ -45,7 +43,6 @@ impl GrpcApi {
         let CallContext { user, warnings, .. } = context;
         let mut writes = Vec::with_capacity(request.writes.len());
         let mut checks = Vec::new();
-        let mut footprint = Footprint::default();
         for (index, write) in request.writes.iter().enumerate() {
             let write = write.write.as_ref().ok_or_else(|| {
                 Status::bad_request(format!(
@@ -62,12 +59,6 @@ impl GrpcApi {
             match entry? {
                 Entry::Write(write) => writes.push(*write),
                 Entry::Check(check) => checks.push(check),
-            }
-            if request.writes.len() > 1 {
-                // An update keeps its object inside a closure, so a copy is measured.
-                footprint
-                    .add(body::parse_any(payload(write)).as_ref())
-                    .await?;
             }
         }
         if let Some(first) = writes.first_mut() {
@@ -154,12 +145,12 @@ impl GrpcApi {
         let write = match entry {
             Write::Create(create) => self.decode_create(user, create, &options, warnings).await?,
             Write::Update(update) => {
-                WriteOp::Update(self.decode_update(user, update, &options, warnings)?)
+                WriteOp::Update(self.decode_update(user, update, &options, warnings).await?)
             }
-            Write::Patch(patch) => WriteOp::Update(self.decode_patch(user, patch, &options)?),
+            Write::Patch(patch) => WriteOp::Update(self.decode_patch(user, patch, &options).await?),
             Write::Apply(apply) => {
                 options.manager = convert::apply_manager(apply)?;
-                WriteOp::Update(self.decode_apply(user, apply, &options)?)
+                WriteOp::Update(self.decode_apply(user, apply, &options).await?)
             }
             Write::Delete(delete) => {
                 let (target, delete_options) = self.decode_delete(user, delete)?;
@@ -211,22 +202,11 @@ impl GrpcApi {
     }
 }
 
-/// Returns the object or the patch of an entry.
-fn payload(entry: &Write) -> &[u8] {
-    match entry {
-        Write::Create(api::CreateRequest { object, .. })
-        | Write::Update(api::UpdateRequest { object, .. })
-        | Write::Apply(api::ApplyRequest { object, .. }) => {
-            object.as_ref().map_or(&[], |object| &object.raw)
-        }
-        Write::Patch(patch) => &patch.patch,
-        Write::Delete(_) | Write::Check(_) => &[],
-    }
-}
-
 /// Adds the entry's object to the error from decoding it. `earlier` are the writes before it.
 fn explain(mut error: Status, entry: &Write, earlier: &[TransactionWrite<'_>]) -> Status {
     let (resource, name) = match entry {
+        // The object of a user who may not create it is never parsed.
+        Write::Create(_) if error.http_code == 403 => return error,
         Write::Create(create) => (create.resource.as_ref(), created_name(create)),
         Write::Update(api::UpdateRequest { r#ref, .. })
         | Write::Patch(api::PatchRequest { r#ref, .. })

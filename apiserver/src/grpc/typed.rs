@@ -3,7 +3,7 @@
 use std::sync::Arc;
 
 use axum::body::Body;
-use bytes::{Buf as _, BufMut as _, Bytes};
+use bytes::{Buf as _, BufMut, Bytes};
 use futures::{StreamExt as _, TryStreamExt as _, stream};
 use kontiki_base::limits;
 use kontiki_proto::api;
@@ -13,9 +13,11 @@ use tonic::codec::{DecodeBuf, EncodeBuf};
 
 use super::context::{CallContext, ENCODING_KEY, FIELDS_KEY};
 use super::encoder::{Format, ObjectEncoder};
+use super::framing;
 use super::state::GrpcApi;
 use super::streams::{self, ResponseStream};
 use crate::error::Result;
+use crate::memory::{Demand, Reservation, estimate};
 use crate::request::grpc_call::{Call, TypedMethod};
 use crate::response::typed::{DeleteResponse, ListResponse, WatchResponse};
 use crate::storage::codec;
@@ -32,7 +34,9 @@ pub(super) async fn serve(
         async move {
             let (mut context, message) = CallContext::split(request);
             let result = Box::pin(api.call_typed(&mut context, &method, message)).await;
-            context.respond(result)
+            context
+                .respond(result)
+                .map(|response| framing::detach(response, Reply::encode))
         }
     });
     let mut grpc =
@@ -57,7 +61,7 @@ impl GrpcApi {
         let (mut call, fields) = method
             .decode(message)
             .map_err(|error| Status::bad_request(error.to_string()))?;
-        self.convert_object(context, method, &mut call)?;
+        self.convert_object(context, method, &mut call).await?;
         // Call this only after authorization: it reveals the fields of a custom resource, and may
         // have to derive its message.
         let encoder = || {
@@ -81,7 +85,7 @@ impl GrpcApi {
             }
             Call::Get(request) => {
                 let object = self.get_object(context, request).await?;
-                Reply::Message(encoder()?.encode_shared(object)?.raw)
+                Reply::Message(encoder()?.encode_read(object).await?.raw)
             }
             write => Box::pin(self.write_typed(context, method, write, encoder)).await?,
         };
@@ -127,7 +131,7 @@ impl GrpcApi {
     }
 
     /// Authorizes a write with an object, and then converts the object to JSON.
-    fn convert_object(
+    async fn convert_object(
         &self,
         context: &CallContext,
         method: &TypedMethod,
@@ -173,7 +177,12 @@ impl GrpcApi {
             &namespace,
             &name,
         )?;
+        let reservation = Reservation::begin();
+        reservation
+            .grow_to(2 * estimate::of_protobuf(&object.raw), Demand::AtMost)
+            .await?;
         object.raw = codec::to_bytes(&method.object_to_json(object.raw.clone())?);
+        reservation.shrink_to(2 * object.raw.len());
         Ok(())
     }
 }
@@ -186,6 +195,14 @@ enum Reply {
 }
 
 impl Reply {
+    fn encode(self, out: &mut impl BufMut) {
+        match self {
+            Self::Message(bytes) => out.put_slice(&bytes),
+            Self::List(list) => list.encode_raw(out),
+            Self::Event(event) => event.encode_raw(out),
+        }
+    }
+
     fn list(list: api::ListResponse) -> Self {
         Self::List(ListResponse {
             revision: list.revision,
@@ -231,11 +248,7 @@ impl tonic::codec::Encoder for RawCodec {
         reply: Reply,
         out: &mut EncodeBuf<'_>,
     ) -> std::result::Result<(), Self::Error> {
-        match reply {
-            Reply::Message(bytes) => out.put_slice(&bytes),
-            Reply::List(list) => list.encode_raw(out),
-            Reply::Event(event) => event.encode_raw(out),
-        }
+        reply.encode(out);
         Ok(())
     }
 }

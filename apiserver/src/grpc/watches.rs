@@ -33,7 +33,7 @@ impl Watches for GrpcApi {
     ) -> TonicResult<Self::WatchStream> {
         let (mut context, request) = CallContext::split(request);
         let result = self.watch_selections(&mut context, &request).await;
-        context.respond(result)
+        context.respond_with_stream(result)
     }
 }
 
@@ -130,7 +130,7 @@ impl Responder {
     async fn next_event(mut self) -> Result<Option<(api::WatchSelectionsResponse, Self)>> {
         loop {
             if let Some(item) = self.batch.pop_front() {
-                return Ok(Some((self.convert(&item)?, self)));
+                return Ok(Some((self.convert(&item).await?, self)));
             }
             let Some(items) = self.watch.next().await.transpose()? else {
                 return Ok(None);
@@ -139,11 +139,16 @@ impl Responder {
         }
     }
 
-    fn convert(&mut self, (index, item): &MergedItem) -> Result<api::WatchSelectionsResponse> {
+    async fn convert(
+        &mut self,
+        (index, item): &MergedItem,
+    ) -> Result<api::WatchSelectionsResponse> {
         let next = self.batch.front().map(|(_, next)| next);
         self.can_resume |= matches!(item, WatchItem::Bookmark(..));
         let (resource_type, encoder) = &self.encoders[*index];
-        let event = encoder.encode_event(streams::to_watch_response(resource_type, item, next)?)?;
+        let event = encoder
+            .encode_event(streams::to_watch_response(resource_type, item, next).await?)
+            .await?;
         Ok(api::WatchSelectionsResponse {
             r#type: event.r#type,
             object: event.object,

@@ -105,7 +105,8 @@ impl GrpcApi {
             &request.namespace,
             &request.name,
         )?;
-        let mut body = decode_subresource_body(&sub, request.object.as_ref(), options, warnings)?;
+        let mut body =
+            decode_subresource_body(&sub, request.object.as_ref(), options, warnings).await?;
         // The request identifies the pod, so the Eviction may omit its name.
         json::set_default_str(
             json::ensure_map(&mut body, &["metadata"]),
@@ -144,7 +145,8 @@ impl GrpcApi {
             request.object.as_ref(),
             options,
             warnings,
-        )?;
+        )
+        .await?;
         if resource_type.kind == "Binding" {
             convert::check_namespace(resource_type, &request.namespace)?;
             let name = json::str_at(&object, &["metadata", "name"]);
@@ -182,7 +184,8 @@ impl GrpcApi {
             &request.namespace,
             &request.name,
         )?;
-        let body = decode_subresource_body(&sub, request.object.as_ref(), options, warnings)?;
+        let body =
+            decode_subresource_body(&sub, request.object.as_ref(), options, warnings).await?;
         let account = Target::new(&resource_type, &request.namespace, &request.name);
         Ok(convert::from_json(
             &self
@@ -219,7 +222,8 @@ impl GrpcApi {
                     request.object.as_ref(),
                     options,
                     warnings,
-                )?;
+                )
+                .await?;
                 let target = Target::new(&resource_type, &request.namespace, "");
                 check_namespace(&target, &mut object)?;
                 Ok(WriteOp::Create(NewObject {
@@ -234,7 +238,8 @@ impl GrpcApi {
                     request.object.as_ref(),
                     options,
                     warnings,
-                )?;
+                )
+                .await?;
                 let pod = Target::new(&resource_type, &request.namespace, &request.name);
                 Ok(WriteOp::Derived(
                     self.subresources
@@ -263,7 +268,9 @@ impl GrpcApi {
         }
         let options = context.write_options("Update", request, request.options.as_ref())?;
         let CallContext { user, warnings, .. } = context;
-        let mut update = self.decode_update(user, request, &options, warnings)?;
+        let mut update = self
+            .decode_update(user, request, &options, warnings)
+            .await?;
         if let (Some(Codec::Custom(codec)), Some(object)) = (codec, request.object.clone()) {
             let resource_type = update.target.resource_type.clone();
             // Decoding applies the defaults, so it is repeated after the empty values are back.
@@ -316,7 +323,7 @@ impl GrpcApi {
         self.written_object(user, result, subresource_name(object))
     }
 
-    pub(super) fn decode_update<'a>(
+    pub(super) async fn decode_update<'a>(
         &self,
         user: &User,
         request: &api::UpdateRequest,
@@ -339,7 +346,8 @@ impl GrpcApi {
             .filter(|subresource| subresource.name == SCALE)
         {
             let mut body =
-                decode_subresource_body(subresource, request.object.as_ref(), options, warnings)?;
+                decode_subresource_body(subresource, request.object.as_ref(), options, warnings)
+                    .await?;
             convert::require_revision(&mut body, request.object.as_ref(), warnings)?;
             let change = self.subresources.scale_replace_fn(&target, body);
             return Ok(Update {
@@ -359,7 +367,8 @@ impl GrpcApi {
             request.object.as_ref(),
             options,
             warnings,
-        )?;
+        )
+        .await?;
         convert::require_revision(&mut object, request.object.as_ref(), warnings)?;
         if let Some(subresource) = subresource
             .as_ref()
@@ -388,7 +397,7 @@ impl GrpcApi {
         }
         let options = context.write_options("Patch", request, request.options.as_ref())?;
         let CallContext { user, warnings, .. } = context;
-        let update = self.decode_patch(user, request, &options)?;
+        let update = self.decode_patch(user, request, &options).await?;
         self.run_update(user, &update, request.r#ref.as_ref(), &options, warnings)
             .await
     }
@@ -453,7 +462,7 @@ impl GrpcApi {
         );
     }
 
-    pub(super) fn decode_patch<'a>(
+    pub(super) async fn decode_patch<'a>(
         &self,
         user: &User,
         request: &api::PatchRequest,
@@ -472,9 +481,10 @@ impl GrpcApi {
         )?;
         let subresource = object_ref.resolve_subresource()?;
         if object_ref.subresource == SCALE {
-            let change =
-                self.subresources
-                    .scale_patch_fn(&target, patch_type, &request.patch, options)?;
+            let change = self
+                .subresources
+                .scale_patch_fn(&target, patch_type, &request.patch, options)
+                .await?;
             return Ok(Update {
                 target,
                 subresource,
@@ -484,14 +494,17 @@ impl GrpcApi {
             });
         }
         require_full_object(&object_ref.subresource, "Patch")?;
-        let (change, write) = self.verbs.build_patch_fn(
-            &target.resource_type,
-            patch_type,
-            &request.patch,
-            options,
-            false,
-            &object_ref.subresource,
-        )?;
+        let (change, write) = self
+            .verbs
+            .build_patch_fn(
+                &target.resource_type,
+                patch_type,
+                &request.patch,
+                options,
+                false,
+                &object_ref.subresource,
+            )
+            .await?;
         Ok(Update {
             target,
             subresource,
@@ -513,12 +526,12 @@ impl GrpcApi {
         let mut options = context.write_options("Apply", request, request.options.as_ref())?;
         let CallContext { user, warnings, .. } = context;
         options.manager = convert::apply_manager(request)?;
-        let update = self.decode_apply(user, request, &options)?;
+        let update = self.decode_apply(user, request, &options).await?;
         self.run_update(user, &update, request.r#ref.as_ref(), &options, warnings)
             .await
     }
 
-    pub(super) fn decode_apply<'a>(
+    pub(super) async fn decode_apply<'a>(
         &self,
         user: &User,
         request: &api::ApplyRequest,
@@ -545,7 +558,8 @@ impl GrpcApi {
         }
         let change = if object_ref.subresource == SCALE {
             self.subresources
-                .scale_apply_fn(&target, &object.raw, options, request.force)?
+                .scale_apply_fn(&target, &object.raw, options, request.force)
+                .await?
         } else {
             require_full_object(&object_ref.subresource, "Apply")?;
             self.verbs
@@ -556,7 +570,8 @@ impl GrpcApi {
                     options,
                     request.force,
                     &object_ref.subresource,
-                )?
+                )
+                .await?
                 .0
         };
         let change = match convert::parse_revision(object.revision)? {
@@ -694,7 +709,7 @@ fn find_subresource(resource_type: &Arc<ResourceType>, name: &str) -> Result<Sub
         .ok_or_else(Status::no_such_resource)
 }
 
-fn decode_subresource_body(
+async fn decode_subresource_body(
     subresource: &Subresource,
     object: Option<&api::Object>,
     options: &WriteOptions,
@@ -708,4 +723,5 @@ fn decode_subresource_body(
         options.validation,
         warnings,
     )
+    .await
 }

@@ -9,9 +9,9 @@ use kontiki_base::{Code, Revision, limits};
 use kontiki_proto::api;
 use kontiki_registry::authz::User;
 use kontiki_registry::json::str_at;
+use kontiki_registry::partial_json::Fields;
 use kontiki_registry::resource_type::ResourceType;
 use kontiki_registry::status::Status;
-use tokio::sync::Semaphore;
 
 use super::access::Access;
 use super::classify::begins_deletion;
@@ -19,6 +19,8 @@ use super::layout::{Change, ResourceId};
 pub(crate) use super::scan::Filter;
 use super::scan::Scan;
 use crate::error::Result;
+use crate::memory;
+use crate::memory::objects::BYTE_COPIES;
 use crate::storage::cache::change::CachedObject;
 use crate::storage::list::{ListPage, ListRequest, Selection, paginate};
 use crate::storage::writer::has_history;
@@ -29,8 +31,6 @@ const DEFAULT_PAGE_CHANGES: usize = 500;
 /// Reads the object history.
 pub(crate) struct History {
     verbs: Arc<Verbs>,
-    /// Reads decompress on the async workers, and hold objects outside the memory budget.
-    readers: Semaphore,
 }
 
 /// The objects that existed at a time.
@@ -50,10 +50,7 @@ pub(crate) fn format_time(time_ms: i64) -> String {
 
 impl History {
     pub(crate) const fn new(verbs: Arc<Verbs>) -> Self {
-        Self {
-            verbs,
-            readers: Semaphore::const_new(limits::MAX_HISTORY_READERS),
-        }
+        Self { verbs }
     }
 
     fn check_is_recorded(&self, filter: &Filter) -> Result<()> {
@@ -103,13 +100,14 @@ impl History {
             change.record.revision >= namespace_created
                 || access.is_allowed_everywhere(group, plural)
         };
-        let _permit = self.readers.acquire().await;
         let mut scan = Scan::open(&*storage.kv, &**env, filter, &may_read).await?;
         let mut page = PageBuilder::new(limit, filter.resource.is_some());
         let next_revision = loop {
             let Some(changes) = scan.next().await? else {
                 break 0;
             };
+            let added: usize = changes.iter().map(Change::object_bytes).sum();
+            scan.reserve(BYTE_COPIES * (page.bytes + added)).await?;
             if let Some(next_revision) = page.extend(changes.into_iter().filter(is_visible)) {
                 break next_revision;
             }
@@ -117,6 +115,7 @@ impl History {
                 break scan.position + 1;
             }
         };
+        memory::hold_until_sent(page.bytes);
         let state = scan.state;
         let head = api::ChangePage {
             next_revision,
@@ -159,8 +158,9 @@ impl History {
             .collect();
         let earlier = earlier.into_values().flatten().collect();
         let converter = &self.verbs.converter;
-        let earlier = converter.convert_objects(resource_type, earlier).await?;
-        objects.extend(earlier.into_iter().filter(|old| selection.matches(old)));
+        let mut earlier = converter.convert_objects(resource_type, earlier).await?;
+        selection.filter(&mut earlier).await?;
+        objects.extend(earlier);
         let warning = (time_ms < routine_since_ms).then(|| {
             objects.retain(|object| !is_created_after(object, time_ms));
             format!(
@@ -195,7 +195,6 @@ impl History {
             } else {
                 access.namespace_created(&*storage.kv).await?
             };
-        let _permit = self.readers.acquire().await;
         let mut scan = Scan::open(&*storage.kv, &**env, filter, &|_| true).await?;
         if filter.since_ms < scan.state.complete_since_ms {
             return Err(Status::expired(format!(
@@ -216,6 +215,7 @@ impl History {
                 let replaced = states.insert(key.clone().into(), (before, record.before_revision));
                 bytes -= replaced.map_or(0, |(replaced, _)| size(&replaced));
             }
+            scan.reserve(bytes).await?;
             if bytes > limits::MAX_HISTORY_READ_BYTES
                 || scan.scanned_bytes > limits::MAX_HISTORY_REWIND_BYTES
             {
@@ -228,6 +228,7 @@ impl History {
             let object = CachedObject::new(key.clone(), &stored, Revision::new(revision));
             (key, object.map(Arc::new))
         };
+        memory::hold_until_sent(bytes);
         let states = states.into_iter().map(decode).collect();
         Ok((states, scan.state.routine_since_ms))
     }
@@ -244,7 +245,12 @@ fn all_pages(selection: &Selection) -> ListRequest {
 }
 
 fn is_created_after(object: &CachedObject, time_ms: i64) -> bool {
-    let object = object.value();
+    const CREATION: Fields = Fields::Only(&[(
+        "metadata",
+        Fields::Only(&[("creationTimestamp", Fields::All)]),
+    )]);
+    // A cached object is valid JSON.
+    let object = CREATION.parse(&object.bytes).unwrap_or_default();
     let created = str_at(&object, &["metadata", "creationTimestamp"]).parse::<Timestamp>();
     created.is_ok_and(|created| created.as_millisecond() > time_ms)
 }
@@ -304,7 +310,7 @@ impl PageBuilder {
         } else {
             Default::default()
         };
-        self.bytes += before.len() + after.len();
+        self.bytes += size_of::<api::Change>() + before.len() + after.len();
         self.changes.push(api::Change {
             r#type: change.event_type().into(),
             routine: change.is_routine(),

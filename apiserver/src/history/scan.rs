@@ -15,10 +15,14 @@ use super::layout::{
 };
 use super::transcribe::Transcriber;
 use crate::error::Result;
+use crate::memory::{Demand, Reservation};
 use crate::storage::cache::key_after;
 use crate::storage::store::CACHE_SYNC_TIMEOUT;
 
 const INDEX_PAGE_BATCHES: usize = 256;
+/// A batch can end with both states of the largest object, and its buffer grows by doubling.
+const BATCH_READ_BYTES: usize = 2 * (limits::MAX_HISTORY_BATCH_BYTES + 2 * limits::MAX_BODY_BYTES);
+
 const MISSING_CHUNK: &str =
     "a chunk is missing; to start a new history, delete the prefix /kontiki/history/ with etcdctl";
 
@@ -144,6 +148,7 @@ pub(super) struct Scan<'a> {
     elapsed_ms: i64,
     /// How much has been decompressed.
     pub(super) scanned_bytes: usize,
+    reservation: Reservation,
 }
 
 impl<'a> Scan<'a> {
@@ -171,9 +176,18 @@ impl<'a> Scan<'a> {
             logs: classes.map(|class| Indexes::new(class, at)).collect(),
             position: at.get(),
             scanned_bytes: 0,
+            reservation: Reservation::begin(),
         };
+        scan.reserve(0).await?;
         scan.tail = Some(scan.read_tail(env).await?);
         Ok(scan)
+    }
+
+    /// Reserves memory for the next batch, and for results of this size.
+    pub(super) async fn reserve(&self, result_bytes: usize) -> Result<()> {
+        self.reservation
+            .grow_to(BATCH_READ_BYTES + result_bytes, Demand::Exact)
+            .await
     }
 
     async fn read_tail(&self, env: &dyn Env) -> Result<Vec<Change>> {
@@ -205,6 +219,7 @@ impl<'a> Scan<'a> {
             if bytes > limits::MAX_HISTORY_READ_BYTES {
                 return Err(not_ready("the leader is behind in recording it"));
             }
+            self.reserve(bytes).await?;
             tokio::task::yield_now().await;
         }
         changes.reverse();

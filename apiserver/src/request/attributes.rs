@@ -14,7 +14,7 @@ use kontiki_registry::resource_table::Registry;
 use prost::Message as _;
 
 use super::grpc_call::Call;
-use super::grpc_frames::{buffer_body, buffer_first_message, check_field_count, split_messages};
+use super::grpc_frames::{buffer_first_message, split_messages};
 use super::grpc_options::CallOptions;
 use super::labels::CONNECT_SUBRESOURCES;
 use super::path::{self, Path, ResourcePath};
@@ -265,17 +265,14 @@ pub(crate) fn has_attributes_in_body(info: &RequestInfo) -> bool {
         )
 }
 
-/// Returns whether a large message of this gRPC call must reserve memory.
-///
-/// Any call can be large and wait in a flow control queue, but an administrator's reads are trusted
-/// to be small.
-pub(crate) fn needs_reservation(info: &RequestInfo, is_admin: bool) -> bool {
-    let carries_objects = || {
-        ["Create", "Update", "Patch", "Apply", "Transact"]
-            .iter()
-            .any(|verb| info.verb().starts_with(verb))
-    };
-    has_attributes_in_body(info) && (!is_admin || carries_objects())
+/// Returns whether a call of the Kubernetes API sends further messages after the first.
+pub(crate) fn has_request_stream(info: &RequestInfo) -> bool {
+    matches!(info.verb(), "Exec" | "Attach" | "PortForward")
+}
+
+/// Returns whether the fields of a call's message are messages that have repeated fields.
+pub(crate) fn has_nested_lists(info: &RequestInfo) -> bool {
+    has_request_stream(info) || info.grpc_service() == Some(watches_server::SERVICE_NAME)
 }
 
 /// Returns whether the request is a gRPC call that connects to a pod, a Service or a node.
@@ -288,12 +285,7 @@ pub(crate) async fn buffer_request(
     info: &RequestInfo,
     request: &mut Request<Body>,
 ) -> Result<Bytes> {
-    if matches!(info.verb(), "Exec" | "Attach" | "PortForward") {
-        return buffer_first_message(request).await;
-    }
-    let body = buffer_body(request).await?;
-    check_field_count(&body)?;
-    Ok(body)
+    buffer_first_message(request, has_request_stream(info)).await
 }
 
 /// Reads the attributes from a gRPC message. Returns none if the message is malformed; the handler

@@ -1,10 +1,11 @@
 //! Reads request bodies and decodes them into objects of the requested resource type.
 
-use axum::body::Body;
+use axum::body::{Body, HttpBody as _};
 use bytes::Bytes;
-use http_body_util::{BodyExt as _, LengthLimitError, Limited};
+use futures::StreamExt as _;
 use kontiki_base::limits;
 use kontiki_base::object::Gvk;
+use kontiki_proto::memory::SMALL_BYTES;
 use kontiki_registry::decode::{self, FieldValidation};
 use kontiki_registry::resource_type::ResourceType;
 use kontiki_registry::schema::json::{self, Parsed};
@@ -15,19 +16,56 @@ use serde_json::{Map, Value};
 use super::duplicate_keys;
 use super::negotiate::MediaType;
 use crate::error::Result;
+use crate::memory::objects::{self, BYTE_COPIES};
+use crate::memory::{Demand, Reservation, estimate};
 use crate::util::go_json::go_json_error;
 
 /// Reads a whole body. Fails with 413 if it is longer than [`limits::MAX_BODY_BYTES`].
 pub(crate) async fn read(body: Body) -> Result<Bytes> {
-    match Limited::new(body, limits::MAX_BODY_BYTES).collect().await {
-        Ok(collected) => Ok(collected.to_bytes()),
-        Err(error) if error.is::<LengthLimitError>() => {
-            Err(Status::too_large(limits::MAX_BODY_BYTES))
+    let declared = body.size_hint().upper().map(|length| length as usize);
+    let limit = declared.unwrap_or(usize::MAX).min(limits::MAX_BODY_BYTES);
+    let reservation = Reservation::begin();
+    let mut chunks = body.into_data_stream();
+    let mut buffer = Vec::new();
+    while let Some(chunk) = chunks.next().await {
+        let chunk = chunk.map_err(|error| {
+            Status::bad_request(format!("cannot read the request body: {error}"))
+        })?;
+        let length = buffer.len() + chunk.len();
+        if length > limits::MAX_BODY_BYTES {
+            return Err(Status::too_large(limits::MAX_BODY_BYTES));
         }
-        Err(error) => Err(Status::bad_request(format!(
-            "cannot read the request body: {error}"
-        ))),
+        if length > SMALL_BYTES && buffer.len() <= SMALL_BYTES {
+            reservation
+                .grow_to(BYTE_COPIES * limit, Demand::Body)
+                .await?;
+            buffer.reserve_exact(declared.map_or(0, |_| limit.saturating_sub(buffer.len())));
+        }
+        buffer.extend_from_slice(&chunk);
     }
+    reservation.shrink_to(BYTE_COPIES * buffer.len());
+    Ok(buffer.into())
+}
+
+/// Returns an upper bound for the memory that parsing a body needs.
+fn decoded_bytes(media: MediaType, body: &[u8]) -> usize {
+    match media {
+        MediaType::Json => estimate::of_json(body),
+        MediaType::Yaml => estimate::of_yaml(body),
+        MediaType::Protobuf => estimate::of_protobuf(body),
+    }
+}
+
+/// Like [`parse`], within the request's memory.
+pub(crate) async fn decode_value(
+    media: MediaType,
+    body: &[u8],
+    expected_kind: &str,
+) -> Result<Value> {
+    objects::decode(decoded_bytes(media, body), || {
+        Ok(parse(media, body, expected_kind)?.value)
+    })
+    .await
 }
 
 /// Parses JSON, YAML or protobuf. `expected_kind` is used only in error messages.
@@ -96,21 +134,24 @@ pub(crate) fn duplicate_yaml_key_messages(body: &[u8], validation: FieldValidati
 
 /// Decodes the object of a write request. Checks that it is of the resource's kind and has no
 /// unknown fields.
-pub(crate) fn decode_object(
+pub(crate) async fn decode_object(
     resource_type: &ResourceType,
     media: MediaType,
     body: &[u8],
     validation: FieldValidation,
     warnings: &mut Vec<String>,
 ) -> Result<Value> {
-    let parsed = parse(media, body, &resource_type.kind)?;
-    let duplicates = duplicate_key_messages(media, body, &parsed, validation);
-    let mut decoded = decode::decode(resource_type, parsed.value, &duplicates, validation)?;
-    warnings.append(&mut decoded.warnings);
-    if !decoded.object["metadata"].is_object() {
-        decoded.object["metadata"] = Value::Object(Map::new());
-    }
-    Ok(decoded.object)
+    let decode = || {
+        let parsed = parse(media, body, &resource_type.kind)?;
+        let duplicates = duplicate_key_messages(media, body, &parsed, validation);
+        let mut decoded = decode::decode(resource_type, parsed.value, &duplicates, validation)?;
+        warnings.append(&mut decoded.warnings);
+        if !decoded.object["metadata"].is_object() {
+            decoded.object["metadata"] = Value::Object(Map::new());
+        }
+        Ok(decoded.object)
+    };
+    objects::decode(decoded_bytes(media, body), decode).await
 }
 
 /// Returns the messages for duplicate keys in a body.
@@ -133,30 +174,35 @@ fn duplicate_key_messages(
 }
 
 /// Decodes the body of a subresource that has its own kind, such as Eviction or Binding.
-pub(crate) fn decode_as_kind(
+pub(crate) async fn decode_as_kind(
     gvk: &Gvk,
     media: MediaType,
     body: &[u8],
     validation: FieldValidation,
     warnings: &mut Vec<String>,
 ) -> Result<Value> {
-    let parsed = parse(media, body, &gvk.kind)?;
-    let duplicates = duplicate_key_messages(media, body, &parsed, validation);
-    let mut value = parsed.value;
-    if gvk.kind == "Scale" {
-        kontiki_typed::partial::check_is_complete(&value)?;
-    }
-    // Clients send evictions and bindings with different API versions but the same fields.
-    if value["kind"].as_str() == Some(gvk.kind.as_str()) {
-        value["apiVersion"] = Value::String(gvk.api_version());
-    }
-    let decoded = decode::decode_as(gvk, value, &duplicates, validation)?;
-    warnings.extend(decoded.warnings);
-    Ok(decoded.object)
+    let decode = || {
+        let parsed = parse(media, body, &gvk.kind)?;
+        let duplicates = duplicate_key_messages(media, body, &parsed, validation);
+        let mut value = parsed.value;
+        if gvk.kind == "Scale" {
+            kontiki_typed::partial::check_is_complete(&value)?;
+        }
+        // Clients send evictions and bindings with different API versions but the same fields.
+        if value["kind"].as_str() == Some(gvk.kind.as_str()) {
+            value["apiVersion"] = Value::String(gvk.api_version());
+        }
+        let decoded = decode::decode_as(gvk, value, &duplicates, validation)?;
+        warnings.extend(decoded.warnings);
+        Ok(decoded.object)
+    };
+    objects::decode(decoded_bytes(media, body), decode).await
 }
 
 #[cfg(test)]
 mod tests {
+    use futures::FutureExt as _;
+
     use super::*;
 
     #[test]
@@ -198,6 +244,8 @@ mod tests {
                 FieldValidation::Warn,
                 &mut warnings,
             )
+            .now_or_never()
+            .unwrap()
             .unwrap()
         };
         let json = read(

@@ -1,16 +1,16 @@
 //! The framing of gRPC messages. The filters read a request's message before its handler does, and
 //! put the body back.
 
-use axum::body::Body;
+use axum::body::{Body, BodyDataStream};
 use bytes::{Buf as _, Bytes, BytesMut};
+use futures::stream::Fuse;
 use futures::{StreamExt as _, stream};
 use http::Request;
-use http_body_util::{BodyExt as _, LengthLimitError, Limited};
 use kontiki_base::limits;
 use kontiki_registry::status::Status;
-use prost::encoding::{DecodeContext, decode_key, skip_field};
 
 use crate::error::Result;
+use crate::memory::estimate::next_field;
 
 /// Every gRPC message is prefixed with a compression flag and a 4-byte length.
 pub(crate) const HEADER_BYTES: usize = 5;
@@ -21,61 +21,60 @@ pub(crate) fn message_length(bytes: &[u8]) -> Option<usize> {
     usize::try_from(bytes.get(1..HEADER_BYTES)?.get_u32()).ok()
 }
 
-/// Returns the message length from the gRPC frame header. Reads only as much of the body as
-/// necessary.
-pub(crate) async fn peek_message_length(request: &mut Request<Body>) -> usize {
-    let mut rest = std::mem::take(request.body_mut()).into_data_stream();
-    let mut header = Vec::new();
-    let mut chunks = Vec::new();
-    while header.len() < HEADER_BYTES
-        && chunks.len() < HEADER_BYTES
-        && let Some(chunk) = rest.next().await
+/// Returns the length of the first message, or 0 if there is none. Reads only its frame header.
+pub(crate) async fn peek_message_length(request: &mut Request<Body>) -> Result<usize> {
+    let mut rest = std::mem::take(request.body_mut()).into_data_stream().fuse();
+    let start = read_at_least(&mut rest, Bytes::new(), HEADER_BYTES).await?;
+    let length = checked_length(&start)?;
+    *request.body_mut() = Body::from_stream(stream::iter([Ok(start)]).chain(rest));
+    Ok(length)
+}
+
+/// Reads the first message with its frame header. Unless `has_more`, the body must end with it.
+pub(crate) async fn buffer_first_message(
+    request: &mut Request<Body>,
+    has_more: bool,
+) -> Result<Bytes> {
+    let mut rest = std::mem::take(request.body_mut()).into_data_stream().fuse();
+    let start = read_at_least(&mut rest, Bytes::new(), HEADER_BYTES).await?;
+    let length = HEADER_BYTES + checked_length(&start)?;
+    let buffer = read_at_least(&mut rest, start, length).await?;
+    *request.body_mut() = if has_more {
+        Body::from_stream(stream::iter([Ok(buffer.clone())]).chain(rest))
+    } else if buffer.len() <= length && read_at_least(&mut rest, Bytes::new(), 1).await?.is_empty()
     {
-        header.extend(chunk.iter().flatten().take(HEADER_BYTES));
-        chunks.push(chunk);
-    }
-    *request.body_mut() = Body::from_stream(stream::iter(chunks).chain(rest));
-    // If the frame header is still incomplete, assume the maximum size.
-    message_length(&header).unwrap_or(limits::MAX_BODY_BYTES)
+        buffer.clone().into()
+    } else {
+        return Err(Status::bad_request("this method takes only one message"));
+    };
+    Ok(buffer)
 }
 
-/// Reads the whole body.
-pub(crate) async fn buffer_body(request: &mut Request<Body>) -> Result<Bytes> {
-    let body = Limited::new(
-        std::mem::take(request.body_mut()),
-        limits::MAX_BODY_BYTES + HEADER_BYTES,
-    );
-    let body = body.collect().await.map_err(|e| {
-        if e.is::<LengthLimitError>() {
-            Status::too_large(limits::MAX_BODY_BYTES)
+fn checked_length(start: &[u8]) -> Result<usize> {
+    Some(message_length(start).unwrap_or(0))
+        .filter(|length| *length <= limits::MAX_BODY_BYTES)
+        .ok_or_else(|| Status::too_large(limits::MAX_BODY_BYTES))
+}
+
+/// Appends chunks to `buffer` until it has this length, or the body ends.
+async fn read_at_least(
+    chunks: &mut Fuse<BodyDataStream>,
+    mut buffer: Bytes,
+    length: usize,
+) -> Result<Bytes> {
+    while buffer.len() < length
+        && let Some(chunk) = chunks.next().await
+    {
+        let chunk = chunk.map_err(|error| read_error(&error))?;
+        buffer = if buffer.is_empty() {
+            chunk
         } else {
-            read_error(&*e)
-        }
-    });
-    let body = body?.to_bytes();
-    *request.body_mut() = body.clone().into();
-    Ok(body)
-}
-
-/// Reads the body of a streaming request until its first message is complete.
-pub(crate) async fn buffer_first_message(request: &mut Request<Body>) -> Result<Bytes> {
-    let mut rest = std::mem::take(request.body_mut()).into_data_stream();
-    let mut buffer = BytesMut::new();
-    loop {
-        match message_length(&buffer) {
-            Some(length) if length > limits::MAX_BODY_BYTES => {
-                return Err(Status::too_large(limits::MAX_BODY_BYTES));
-            }
-            Some(length) if buffer.len() >= HEADER_BYTES + length => break,
-            _ => {}
-        }
-        match rest.next().await {
-            Some(chunk) => buffer.extend(chunk.map_err(|error| read_error(&error))?),
-            None => break,
-        }
+            let mut longer = BytesMut::from(buffer);
+            longer.reserve(length - longer.len());
+            longer.extend_from_slice(&chunk);
+            longer.freeze()
+        };
     }
-    let buffer = buffer.freeze();
-    *request.body_mut() = Body::from_stream(stream::iter([Ok(buffer.clone())]).chain(rest));
     Ok(buffer)
 }
 
@@ -86,29 +85,26 @@ fn read_error(error: &(dyn std::error::Error + 'static)) -> Status {
     Status::bad_request(from_filter.map_or_else(|| error.to_string(), |e| e.message().to_owned()))
 }
 
-/// No valid request has more top-level fields: a transaction has fewer writes, and a field mask
-/// fewer paths.
-const MAX_REQUEST_FIELDS: usize = 10_000;
-
-/// Rejects a body with very many top-level fields before it is decoded. Two bytes for an empty
-/// entry of a transaction would become hundreds in memory, before the caller is authorized.
-pub(crate) fn check_field_count(body: &Bytes) -> Result<()> {
-    if body.len() <= MAX_REQUEST_FIELDS {
-        return Ok(());
+/// Counts the fields of the first message, and with `nested` those of its fields. Fails if there
+/// are very many: two bytes for an empty entry of a transaction become hundreds when decoded.
+pub(crate) fn count_fields(body: &Bytes, nested: bool) -> Result<usize> {
+    // The handler's decoder reports a malformed field, and reads no further either.
+    fn fields(mut message: &[u8]) -> impl Iterator<Item = Option<&[u8]>> {
+        std::iter::from_fn(move || next_field(&mut message))
     }
-    let fields = split_messages(body.clone()).flat_map(|mut message| {
-        // The handler's decoder reports a malformed field, and reads no further either.
-        std::iter::from_fn(move || {
-            let (number, wire_type) = decode_key(&mut message).ok()?;
-            skip_field(wire_type, number, &mut message, DecodeContext::default()).ok()
-        })
-    });
-    if fields.count() > MAX_REQUEST_FIELDS {
+    let message = split_messages(body.clone()).next().unwrap_or_default();
+    let with_nested = fields(&message)
+        .flat_map(|payload| fields(payload.filter(|_| nested).unwrap_or_default()).chain([None]));
+    let count = with_nested
+        .take(limits::MAX_GRPC_REQUEST_FIELDS + 1)
+        .count();
+    if count > limits::MAX_GRPC_REQUEST_FIELDS {
         return Err(Status::bad_request(format!(
-            "the request has more than {MAX_REQUEST_FIELDS} entries; split it into several"
+            "the request has more than {} entries; split it into several",
+            limits::MAX_GRPC_REQUEST_FIELDS
         )));
     }
-    Ok(())
+    Ok(count)
 }
 
 /// Returns the complete messages in a body.

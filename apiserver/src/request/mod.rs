@@ -7,7 +7,6 @@
 //! - `grpc_call`, `grpc_frames`: that message, for the typed services too, and its framing.
 //! - `options`, `user`: the options of a write or a watch, and the identity behind it.
 //! - `idempotency`, `pending`: a write's idempotency key, and the earlier writes of its transaction.
-//! - `memory_budget`: backpressure on requests that would exceed the server's memory.
 //! - `latency_tracker`: the time that a request spends waiting for webhooks and flow control.
 //! - `grpc_options`: the options of a gRPC call, for the audit log.
 
@@ -20,7 +19,6 @@ mod grpc_options;
 pub(crate) mod idempotency;
 pub(crate) mod labels;
 pub(crate) mod latency_tracker;
-pub(crate) mod memory_budget;
 pub(crate) mod negotiate;
 pub(crate) mod options;
 pub(crate) mod path;

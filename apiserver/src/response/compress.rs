@@ -8,11 +8,17 @@ use flate2::Compression;
 use flate2::write::GzEncoder;
 use futures::{StreamExt as _, stream};
 use http::{HeaderMap, HeaderValue, Response, header};
+use http_body::Body as _;
+
+use crate::memory::{self, Charge};
 
 /// Only responses above this size are compressed. kube-apiserver has the same threshold.
 pub(crate) const THRESHOLD_BYTES: usize = 128 << 10;
 /// The compressing task yields after this much input.
 const CHUNK_BYTES: usize = 64 << 10;
+
+/// The tables and buffers of one encoder.
+const ENCODER_BYTES: usize = 512 << 10;
 
 /// Marks a response that is worth compressing. Watches, logs and proxied responses never have it.
 #[derive(Clone, Copy, Debug)]
@@ -44,7 +50,7 @@ pub(crate) fn gzip(mut response: Response<Body>, accepted: bool) -> Response<Bod
     response
         .headers_mut()
         .append(header::VARY, HeaderValue::from_static("Accept-Encoding"));
-    if !accepted {
+    if !accepted || memory::keep(ENCODER_BYTES).is_err() {
         return response;
     }
     response
@@ -53,6 +59,7 @@ pub(crate) fn gzip(mut response: Response<Body>, accepted: bool) -> Response<Bod
     response.map(|body| {
         let encoder = GzEncoder::new(Vec::new(), Compression::fast());
         let state = GzipState {
+            held: memory::hold(body.size_hint().lower() as usize),
             input: body.into_data_stream(),
             pending: Bytes::new(),
             encoder,
@@ -65,6 +72,8 @@ struct GzipState {
     input: BodyDataStream,
     /// Input that has been read but not yet compressed.
     pending: Bytes,
+    /// Counts that input.
+    held: Option<Charge>,
     encoder: GzEncoder<Vec<u8>>,
 }
 
@@ -78,6 +87,8 @@ async fn next_chunk(state: Option<GzipState>) -> io::Result<Option<(Vec<u8>, Opt
                 Some(input) => state.pending = input.map_err(io::Error::other)?,
                 None => return Ok(Some((state.encoder.finish()?, None))),
             }
+            state.held = memory::hold(state.pending.len());
+            memory::release();
         }
         let chunk = state.pending.split_to(state.pending.len().min(CHUNK_BYTES));
         state.encoder.write_all(&chunk)?;

@@ -8,7 +8,6 @@ use crate::admission::AdmissionChain;
 use crate::authz::Authorizer;
 use crate::egress::Egress;
 use crate::history::History;
-use crate::request::memory_budget::MemoryBudget;
 use crate::storage::Storage;
 use crate::subresources::Subresources;
 use crate::util::shutdown::Shutdown;
@@ -19,7 +18,6 @@ pub(crate) struct RestApi {
     pub(crate) env: Arc<dyn Env>,
     pub(crate) shutdown: Shutdown,
     pub(crate) storage: Arc<Storage>,
-    pub(crate) budget: Arc<MemoryBudget>,
     pub(crate) verbs: Arc<Verbs>,
     pub(crate) history: Arc<History>,
     pub(crate) subresources: Arc<Subresources>,

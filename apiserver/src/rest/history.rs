@@ -195,7 +195,7 @@ pub(super) async fn serve_objects(request: &mut RestRequest) -> Result<Option<Re
     request.warnings.extend(past.warning);
     let response = match past.page.items.first() {
         _ if name.is_empty() => list::list_response(resource_type, format, render, past.page).await,
-        Some(object) => render::cached_response(&resource_type, format, &render, object),
+        Some(object) => render::cached_response(&resource_type, format, &render, object).await,
         None => Err(Status::not_found(&resource_type, name)),
     };
     response.map(Some)

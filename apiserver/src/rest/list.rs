@@ -19,13 +19,16 @@ use serde_json::{Map, Value, json};
 
 use super::render::{RenderOptions, to_partial_metadata, to_table, view_mismatch_error};
 use crate::error::Result;
+use crate::memory;
 use crate::request::negotiate::{MEDIA_TYPES, MediaType, ResponseFormat, View};
 use crate::response::basic::{encode_value, respond, value_response};
 use crate::response::compress::{self, Compressible};
 use crate::storage::cache::change::CachedObject;
 use crate::storage::codec;
 use crate::storage::list::ListPage;
-use crate::storage::versions::{is_served_as_stored, served_bytes, to_served_version};
+use crate::storage::versions::{
+    bytes_to_serve, is_served_as_stored, served_bytes, to_served_version,
+};
 
 /// Approximate size of the objects in one chunk.
 const CHUNK_BYTES: usize = 64 << 10;
@@ -61,6 +64,9 @@ pub(super) async fn list_response(
     };
     let chunks = split_into_chunks(&list.items);
     let full_range = 0..list.items.len();
+    if chunks.len() <= 1 {
+        list.reserve(&full_range).await?;
+    }
     if chunks.len() <= 1 && format != ResponseFormat::default() {
         return value_response(200, format, &list.to_document(full_range));
     }
@@ -78,13 +84,13 @@ pub(super) async fn list_response(
         .map(|object| object.bytes.len())
         .sum::<usize>()
         > compress::THRESHOLD_BYTES;
-    let encoded_chunks = stream::iter(chunks).then(|chunk| async {
-        tokio::task::yield_now().await;
-        chunk
-    });
-    let encoded_chunks = encoded_chunks.map(move |chunk| {
-        list.encode_chunk(chunk)
-            .map_err(|status| std::io::Error::other(status.message))
+    let list = Arc::new(list);
+    let encoded_chunks = stream::iter(chunks).then(move |chunk| {
+        let list = list.clone();
+        async move {
+            let encoded = list.encode_in_turn(chunk).await;
+            encoded.map_err(|status| std::io::Error::other(status.message))
+        }
     });
     let body = stream::iter([Ok(prefix)])
         .chain(encoded_chunks)
@@ -239,14 +245,30 @@ impl ListEncoder {
                 let meta = self.encode_protobuf(&empty)?;
                 let mut length = meta.len();
                 for chunk in chunks {
-                    length += self.encode_chunk(chunk.clone())?.len();
-                    tokio::task::yield_now().await;
+                    length += self.encode_in_turn(chunk.clone()).await?.len();
+                    memory::release();
                 }
                 let (prefix, suffix) = protobuf::envelope_around(&self.gvk(), length);
                 return Ok(([prefix, meta].concat().into(), suffix.into()));
             }
         };
         Ok(([prefix, opening.as_bytes()].concat().into(), suffix.into()))
+    }
+
+    async fn reserve(&self, chunk: &Range<usize>) -> Result<()> {
+        let is_rendered = self.format != ResponseFormat::default();
+        let objects = self.items[chunk.clone()].iter();
+        let bytes = objects
+            .map(|object| bytes_to_serve(&self.resource_type, object, is_rendered))
+            .sum();
+        memory::reserve_for_response(bytes).await
+    }
+
+    /// Encodes a chunk when other requests have had their turn, and there is memory for it.
+    async fn encode_in_turn(&self, chunk: Range<usize>) -> Result<Bytes> {
+        tokio::task::yield_now().await;
+        self.reserve(&chunk).await?;
+        self.encode_chunk(chunk)
     }
 
     fn encode_chunk(&self, chunk: Range<usize>) -> Result<Bytes> {

@@ -18,7 +18,7 @@ pub(crate) async fn get(request: &RestRequest) -> Result<Response<Body>> {
         .verbs
         .get(&request.target(), request.query.revision()?)
         .await?;
-    render::cached_response(&request.resource_type, format, &render, &object)
+    render::cached_response(&request.resource_type, format, &render, &object).await
 }
 
 pub(super) async fn serve_watch(request: &mut RestRequest) -> Result<Response<Body>> {

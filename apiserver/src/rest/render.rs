@@ -2,6 +2,7 @@
 //! possible. Objects are parsed only for a Table, a PartialObjectMetadata or another encoding.
 
 use crate::error::Result;
+use crate::memory;
 use crate::request::negotiate::MEDIA_TYPES;
 use crate::request::negotiate::MediaType;
 use crate::request::negotiate::ResponseFormat;
@@ -11,6 +12,7 @@ use crate::response::basic::value_response;
 use crate::response::basic::with_newline;
 use crate::storage::cache::change::CachedObject;
 use crate::storage::resources::custom::CustomResourceInfo;
+use crate::storage::versions::bytes_to_serve;
 use crate::storage::versions::served_bytes;
 use crate::storage::versions::to_served_version;
 use axum::body::Body;
@@ -77,13 +79,15 @@ pub(crate) fn object_response(
 }
 
 /// Builds the response for a cached object. Plain JSON is sent without parsing it.
-pub(crate) fn cached_response(
+pub(crate) async fn cached_response(
     resource_type: &ResourceType,
     format: ResponseFormat,
     render: &RenderOptions,
     object: &CachedObject,
 ) -> Result<Response<Body>> {
-    if format == ResponseFormat::default() {
+    let is_rendered = format != ResponseFormat::default();
+    memory::reserve_for_response(bytes_to_serve(resource_type, object, is_rendered)).await?;
+    if !is_rendered {
         return Ok(respond(
             200,
             MediaType::Json.content_type(),

@@ -73,21 +73,11 @@ impl RestApi {
 
 /// Handles a request for a resource or a subresource.
 async fn route(request: &mut RestRequest) -> Result<Response<Body>> {
-    let budget = request.api.budget.clone();
     // Reject an unacceptable response format before executing the request. Connect subresources are
     // exempt, because they relay another server's response.
-    let _reservation = if CONNECT_SUBRESOURCES.contains(&request.path.subresource.as_str()) {
-        None
-    } else {
+    if !CONNECT_SUBRESOURCES.contains(&request.path.subresource.as_str()) {
         request.response_format()?;
-        // Reviews reserve no memory: any user may create one, and a request that never finishes
-        // must not block writers.
-        if request.resource_type.is_stored() {
-            budget.reserve_for_headers(&request.headers).await
-        } else {
-            None
-        }
-    };
+    }
     request.warnings.extend(
         request
             .api

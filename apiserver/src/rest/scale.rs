@@ -27,11 +27,12 @@ pub(super) async fn serve(
             .verbs
             .get(&request.target(), request.query.revision()?)
             .await?;
+        let object = object.parse().await?;
         return respond_with_scale(
             request,
             &from_parent(
                 &ScalePaths::for_resource(&request.api.storage, &resource_type),
-                &to_served_version(&resource_type, object.value()),
+                &to_served_version(&resource_type, object),
             )?,
         );
     }
@@ -99,12 +100,16 @@ async fn read_patch(
     let bytes = request.read_body().await?;
     if patch_type == PatchType::ApplyYaml {
         return Ok((
-            request.api.subresources.scale_apply_fn(
-                &request.target(),
-                &bytes,
-                &options,
-                request.query.flag("force"),
-            )?,
+            request
+                .api
+                .subresources
+                .scale_apply_fn(
+                    &request.target(),
+                    &bytes,
+                    &options,
+                    request.query.flag("force"),
+                )
+                .await?,
             WriteVerb::Apply,
             options,
         ));
@@ -113,7 +118,8 @@ async fn read_patch(
         request
             .api
             .subresources
-            .scale_patch_fn(&request.target(), patch_type, &bytes, &options)?,
+            .scale_patch_fn(&request.target(), patch_type, &bytes, &options)
+            .await?,
         WriteVerb::Patch,
         options,
     ))

@@ -77,7 +77,8 @@ async fn finalize(request: &mut RestRequest, subresource: &Subresource) -> Resul
         &bytes,
         options.validation,
         &mut request.warnings,
-    )?;
+    )
+    .await?;
     let update = finalize_update(request.target(), subresource, submitted);
     let result = request
         .api
@@ -150,7 +151,8 @@ pub(crate) async fn create_review(request: &mut RestRequest) -> Result<Response<
         &bytes,
         options.validation,
         &mut request.warnings,
-    )?;
+    )
+    .await?;
     if resource_type.kind == "Binding" {
         let target = Target::new(
             &resource_type,

@@ -13,6 +13,7 @@ use serde_json::{Value, json};
 
 use super::render::{RenderOptions, to_partial_metadata, to_table};
 use crate::error::Result;
+use crate::memory;
 use crate::request::negotiate::{MEDIA_TYPES, MediaType, ResponseFormat, View};
 use crate::response::basic::respond;
 use crate::storage::cache::change::{CachedObject, EventType, encode_watch_event};
@@ -20,6 +21,9 @@ use crate::storage::versions::{is_object_served_as_stored, served_bytes, to_serv
 use crate::verbs::watch::{Watch, WatchItem, parse_event_object};
 
 const PROTOBUF_STREAM_CONTENT_TYPE: &str = "application/vnd.kubernetes.protobuf;stream=watch";
+
+/// A frame takes no further events once they need this much memory.
+const FRAME_WORK_BYTES: usize = 1 << 20;
 
 /// `WatchEvent` of `k8s.io/apimachinery/pkg/apis/meta/v1`.
 #[derive(Clone, PartialEq, prost::Message)]
@@ -67,6 +71,25 @@ struct WatchEncoder {
 }
 
 impl WatchEncoder {
+    /// Encodes and removes the first events of `pending`. One transaction can have hundreds of
+    /// large ones.
+    async fn encode_some(
+        &mut self,
+        resource_type: &ResourceType,
+        pending: &mut Vec<WatchItem>,
+    ) -> Result<Bytes> {
+        let is_rendered = self.format != ResponseFormat::default();
+        let mut bytes = 0;
+        let mut count = 0;
+        while let Some(item) = pending.get(count).filter(|_| bytes < FRAME_WORK_BYTES) {
+            bytes += item.bytes_to_serve(resource_type, is_rendered);
+            count += 1;
+        }
+        memory::reserve_for_response(bytes).await?;
+        let rest = pending.split_off(count);
+        Ok(self.encode_batch(resource_type, &std::mem::replace(pending, rest)))
+    }
+
     fn encode_batch(&mut self, resource_type: &ResourceType, items: &[WatchItem]) -> Bytes {
         if let [only] = items {
             return self.encode_item(resource_type, only);
@@ -256,10 +279,22 @@ pub(crate) fn watch_response(
         Err(status) => return Err(status),
     };
     let events = stream::unfold(
-        (watch, encoder, resource_type),
-        |(mut watch, mut encoder, resource_type)| async move {
-            let events = match watch.next().await? {
-                Ok(items) => encoder.encode_batch(&resource_type, &items),
+        Some((watch, encoder, resource_type, Vec::new())),
+        |state| async move {
+            let (mut watch, mut encoder, resource_type, mut pending) = state?;
+            let refilled = if pending.is_empty() {
+                watch.next().await?.map(|items| pending = items)
+            } else {
+                Ok(())
+            };
+            let events = match refilled {
+                Ok(()) => match encoder.encode_some(&resource_type, &mut pending).await {
+                    Ok(events) => events,
+                    // The client may lack initial objects, so it must not resume.
+                    Err(status) => {
+                        return Some((Ok(encoder.encode_event("ERROR", &status.to_json())), None));
+                    }
+                },
                 Err(status) if status.code == Code::Compacted => {
                     encoder.encode_event("ERROR", &status.to_json())
                 }
@@ -269,7 +304,7 @@ pub(crate) fn watch_response(
             };
             Some((
                 Ok::<_, std::convert::Infallible>(events),
-                (watch, encoder, resource_type),
+                Some((watch, encoder, resource_type, pending)),
             ))
         },
     );

@@ -4,6 +4,7 @@ use std::collections::VecDeque;
 use std::io;
 
 use axum::body::{Body, BodyDataStream};
+use bytes::Bytes;
 use futures::StreamExt as _;
 use http::Response;
 use hyper::upgrade::OnUpgrade;
@@ -11,6 +12,7 @@ use kontiki_registry::status::Status;
 
 use super::request::RestRequest;
 use crate::error::Result;
+use crate::memory::response::metered;
 use crate::request::negotiate::{MediaType, ResponseFormat};
 use crate::websocket::{self, DiscardSink, MessageSource, run_session};
 
@@ -26,7 +28,8 @@ pub(super) fn serve(
     }
     let response = websocket::accept(&request.headers, None)?;
     let events = WatchEventSource {
-        stream: watch.into_body().into_data_stream(),
+        stream: metered(watch.into_body()).into_data_stream(),
+        chunk: Bytes::new(),
         pending: VecDeque::new(),
     };
     request.api.env.spawn(
@@ -47,12 +50,15 @@ pub(super) fn serve(
 /// complete events.
 struct WatchEventSource {
     stream: BodyDataStream,
+    /// The source of `pending`. It counts as unread output until its events have been sent.
+    chunk: Bytes,
     pending: VecDeque<Vec<u8>>,
 }
 
 impl MessageSource for WatchEventSource {
     async fn next(&mut self) -> io::Result<Option<Vec<u8>>> {
         while self.pending.is_empty() {
+            self.chunk = Bytes::new();
             let Some(chunk) = self
                 .stream
                 .next()
@@ -68,6 +74,7 @@ impl MessageSource for WatchEventSource {
                     .filter(|line| !line.is_empty())
                     .map(<[u8]>::to_vec),
             );
+            self.chunk = chunk;
         }
         Ok(self.pending.pop_front())
     }

@@ -33,7 +33,8 @@ pub(super) async fn create(request: &mut RestRequest) -> Result<Response<Body>> 
         &bytes,
         options.validation,
         &mut request.warnings,
-    )?;
+    )
+    .await?;
     let target = Target::new(&resource_type, request.path.object_namespace(), "");
     check_namespace(&target, &mut object)?;
     let result = request
@@ -68,7 +69,8 @@ pub(super) async fn update(
         &bytes,
         options.validation,
         &mut request.warnings,
-    )?;
+    )
+    .await?;
     let change: Box<UpdateFn<'_>> = Box::new(move |_| Ok(object.clone()));
     let update = Update {
         target: request.target(),
@@ -105,14 +107,18 @@ pub(crate) async fn patch(
     )?;
     let bytes = request.read_body().await?;
     let resource_type = request.resource_type.clone();
-    let (change, verb) = request.api.verbs.build_patch_fn(
-        &resource_type,
-        patch_type,
-        &bytes,
-        &options,
-        force,
-        subresource.map_or("", |s| &s.name),
-    )?;
+    let (change, verb) = request
+        .api
+        .verbs
+        .build_patch_fn(
+            &resource_type,
+            patch_type,
+            &bytes,
+            &options,
+            force,
+            subresource.map_or("", |s| &s.name),
+        )
+        .await?;
     let update = Update {
         target: request.target(),
         subresource: subresource.cloned(),
@@ -169,7 +175,7 @@ async fn read_delete_options(request: &mut RestRequest) -> Result<DeleteOptions>
         return DeleteOptions::from_query(request.query.pairs());
     }
     let media_type: MediaType = media_type?;
-    DeleteOptions::from_body(&body::parse(media_type, &bytes, "DeleteOptions")?.value)
+    DeleteOptions::from_body(&body::decode_value(media_type, &bytes, "DeleteOptions").await?)
 }
 
 /// Handles a DELETE of one object.
@@ -241,6 +247,7 @@ pub(crate) async fn read_object(
         &bytes,
         options.validation,
         &mut request.warnings,
-    )?;
+    )
+    .await?;
     Ok((object, options))
 }

@@ -6,6 +6,7 @@ use std::sync::Arc;
 
 use kontiki_base::env::Env;
 use kontiki_base::kv::Kv;
+use kontiki_proto::memory::Budget;
 use kontiki_registry::admission::node_port::NodePortRange;
 use tokio::sync::watch;
 
@@ -52,6 +53,8 @@ pub struct ApiConfig {
     pub extra_metrics: Option<ExtraMetrics>,
     /// Additional `/readyz` checks for other parts of the process.
     pub extra_checks: Vec<ExtraCheck>,
+    /// The memory for clients, which the other ports of the process may share.
+    pub client_memory: Budget,
     /// Name of this server in spans, audit IDs and leases.
     pub server_name: String,
 }

@@ -7,6 +7,7 @@ use std::sync::Arc;
 use kontiki_base::env::Task;
 use kontiki_base::object::ObjectKey;
 use kontiki_base::problem::Problem;
+use kontiki_proto::memory::Budget;
 use tokio::net::TcpListener;
 use tokio::sync::watch;
 
@@ -21,7 +22,7 @@ use crate::certificates::signer::SigningSettings;
 use crate::egress::tls::{ClientIdentity, node_connector};
 use crate::error::StartError;
 use crate::filters::chain::{HandlerChain, Peer};
-use crate::request::memory_budget::{MemoryAllowance, MemoryUsage};
+use crate::memory::allowance::{MemoryAllowance, MemoryUsage};
 use crate::storage::encryption::providers::KeyNames;
 
 /// An API server. Start one with [`ApiServer::start`].
@@ -176,7 +177,12 @@ impl ApiHandle {
             .storage
             .watch_cache
             .set_event_limit(allowance.event_bytes.saturating_sub(encodings.bytes()));
-        self.parts.verbs.budget.set_allowance(allowance);
+        self.parts.verbs.exhaustion.set(allowance.exhausted);
+    }
+
+    /// Returns [`ApiConfig::client_memory`].
+    pub fn client_memory(&self) -> &Budget {
+        &self.parts.client_memory
     }
 
     pub fn memory_usage(&self) -> MemoryUsage {
@@ -184,8 +190,6 @@ impl ApiHandle {
         MemoryUsage {
             object_bytes,
             event_bytes: event_bytes + self.parts.encodings.bytes(),
-            body_bytes: self.parts.verbs.budget.body_bytes(),
-            connection_bytes: self.connections.memory_bytes(),
         }
     }
 
@@ -247,6 +251,7 @@ impl InProcessApiServer {
             user: None,
             expires: None,
             is_revoked: false,
+            connection: None,
         });
         axum::Router::new().fallback(move |request: axum::extract::Request| {
             Arc::clone(&chain).serve(Arc::clone(&peer), request)

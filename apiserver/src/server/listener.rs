@@ -17,23 +17,20 @@ use rustls::pki_types::CertificateDer;
 use tokio::net::{TcpListener, TcpStream};
 use tokio::sync::{OwnedSemaphorePermit, Semaphore, watch};
 use tokio_rustls::TlsAcceptor;
+use tokio_util::io::InspectReader;
 
+use super::newcomers::Newcomers;
 use super::router::Router;
 use super::tls;
 use crate::authn::credentials;
 use crate::filters::chain::{HandlerChain, Peer};
+use crate::filters::memory::{Connection, STREAM_WINDOW_BYTES};
 use crate::response::basic::error_response;
 use crate::util::shutdown::Shutdown;
 
 /// Maximum number of HTTP/2 streams per connection. Controllers run all their watches over one
 /// connection.
 pub(super) const MAX_CONCURRENT_STREAMS: u32 = 1_000;
-
-/// HTTP/2 flow control window per stream, and maximum frame size.
-const STREAM_WINDOW_BYTES: u32 = 256 << 10;
-
-/// The buffers and tasks of a connection with two open streams, as a node has.
-const CONNECTION_BYTES: usize = 80 << 10;
 
 const LIMIT_WARNING_INTERVAL: Duration = Duration::from_secs(60);
 
@@ -79,11 +76,6 @@ impl ConnectionLimit {
     pub(super) fn is_reached(&self) -> bool {
         self.permits.available_permits() == 0
     }
-
-    /// Returns the approximate memory use of the open connections.
-    pub(super) fn memory_bytes(&self) -> usize {
-        (self.max - self.permits.available_permits()) * CONNECTION_BYTES
-    }
 }
 
 pub(super) async fn accept_loop(
@@ -97,6 +89,7 @@ pub(super) async fn accept_loop(
     let stopped = shutdown.wait();
     tokio::pin!(stopped);
     let mut next_warning = MonoTime::default();
+    let mut newcomers = Newcomers::default();
     loop {
         if connections.permits.available_permits() == 0 && chain.env.now_mono() >= next_warning {
             next_warning = chain.env.now_mono().plus(LIMIT_WARNING_INTERVAL);
@@ -106,24 +99,35 @@ pub(super) async fn accept_loop(
                  the hard limit on open files, three eighths of which API clients can use"
             );
         }
+        let accepting = async {
+            newcomers.make_space(&*chain.env, &chain.budget).await;
+            accept_with_permit(&listener, &connections.permits).await
+        };
         let accepted = tokio::select! {
-            accepted = accept_with_permit(&listener, &connections.permits) => accepted,
+            accepted = accepting => accepted,
             () = &mut stopped => break,
         };
         match accepted {
             Ok((permit, socket, addr)) => {
-                let connection = serve_connection(
+                let connection = Arc::new(Connection::new(&chain.budget, addr.ip()));
+                newcomers.add(&connection, chain.env.now_mono());
+                let close = connection.close.clone();
+                let serving = serve_connection(
                     socket,
                     addr,
+                    connection,
                     state.clone(),
                     chain.clone(),
                     graceful.watcher(),
                 );
-                let connection = async move {
-                    connection.await;
+                let serving = close.run_until_cancelled_owned(Box::pin(serving));
+                let task = async move {
+                    if serving.await.is_none() {
+                        tracing::debug!(%addr, "closed a connection to free memory");
+                    }
                     drop(permit);
                 };
-                chain.env.spawn("api-connection", Box::pin(connection));
+                chain.env.spawn("api-connection", Box::pin(task));
             }
             Err(error) => {
                 tracing::warn!(%error, "cannot accept a connection");
@@ -179,6 +183,7 @@ pub(super) fn explain_no_quorum(
 async fn serve_connection(
     socket: TcpStream,
     addr: SocketAddr,
+    connection: Arc<Connection>,
     state: watch::Receiver<ListenerState>,
     chain: Arc<HandlerChain<Router>>,
     watcher: hyper_util::server::graceful::Watcher,
@@ -213,6 +218,7 @@ async fn serve_connection(
         user,
         expires,
         is_revoked,
+        connection: Some(connection.clone()),
     });
     let untrusted = wait_until_untrusted(
         stream
@@ -225,6 +231,10 @@ async fn serve_connection(
         env,
     );
     let stream = revoked_keys.guard(key_id.filter(|_| !is_revoked), stream);
+    // The stream owns the charge, because an upgraded one outlives this function.
+    let stream = InspectReader::new(stream, move |_| {
+        let _owned = &connection;
+    });
     let service = service_fn(move |request: hyper::Request<hyper::body::Incoming>| {
         let chain = chain.clone();
         let peer = peer.clone();

@@ -59,6 +59,7 @@ impl LocalConnector {
             user: leaf.and_then(|der| credentials::user_from_certificate(der)),
             expires: leaf.and_then(|der| credentials::certificate_expiry(der)),
             is_revoked: false,
+            connection: None,
         };
         Ok(LocalConnection {
             server: self.clone(),

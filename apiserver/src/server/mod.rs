@@ -5,6 +5,7 @@
 //! - `parts`: builds every layer and connects them.
 //! - `tasks`: spawns the background tasks.
 //! - `listener`, `tls`: accept connections and drain them at shutdown.
+//! - `newcomers`: limits the connections on which nobody has authenticated.
 //! - `local`: connections from the controllers in the same process.
 //! - `router`: passes a request to the front end or endpoint that serves its path.
 //! - `endpoints`: the paths that are not resources.
@@ -16,6 +17,7 @@ pub(crate) mod handle;
 mod health;
 mod listener;
 pub(crate) mod local;
+mod newcomers;
 mod parts;
 mod router;
 pub(crate) mod security;

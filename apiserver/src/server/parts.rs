@@ -6,6 +6,7 @@ use std::sync::Arc;
 
 use kontiki_base::env::Env;
 use kontiki_base::limits;
+use kontiki_proto::memory::Budget;
 use tokio_rustls::TlsConnector;
 
 use super::config::{ApiConfig, ExtraMetrics};
@@ -36,13 +37,12 @@ use crate::grpc::rest_bridge::RestBridge;
 use crate::grpc::router::GrpcRouter;
 use crate::history::History;
 use crate::history::retention::HistorySettings;
+use crate::memory::allowance::Exhaustion;
 use crate::metrics::Metrics;
-use crate::request::memory_budget::MemoryBudget;
 use crate::rest::RestApi;
 use crate::storage::Storage;
 use crate::storage::encryption::store::EncryptedStore;
 use crate::subresources::Subresources;
-use crate::util::offload::Offload;
 use crate::util::shutdown::Shutdown;
 use crate::verbs::Verbs;
 use crate::verbs::state::WriteLocks;
@@ -70,6 +70,7 @@ pub(super) struct Parts {
     metrics: Arc<Metrics>,
     authenticator: Arc<Authenticator>,
     extra_metrics: Option<ExtraMetrics>,
+    pub(super) client_memory: Budget,
 }
 
 impl Parts {
@@ -146,7 +147,7 @@ impl Parts {
             converter,
             authorizer: authorizer.clone(),
             admission,
-            budget: Arc::new(MemoryBudget::new()),
+            exhaustion: Exhaustion::default(),
             watchers: metrics.watchers.clone(),
             locks: WriteLocks::default(),
             records_writers: config.history.is_some(),
@@ -178,6 +179,7 @@ impl Parts {
             metrics,
             authenticator,
             extra_metrics: config.extra_metrics,
+            client_memory: config.client_memory,
         })
     }
 
@@ -190,7 +192,7 @@ impl Parts {
             audit: self.security.audit.clone(),
             authenticator: self.authenticator.clone(),
             in_flight: InFlightLimiter::new(limits::MAX_REQUESTS_IN_FLIGHT),
-            budget: self.verbs.budget.clone(),
+            budget: self.client_memory.clone(),
             faults: self
                 .security
                 .enable_experiments
@@ -200,7 +202,7 @@ impl Parts {
                 storage: self.storage.clone(),
                 controller: self.security.flow_controller.clone(),
             },
-            offload: Offload::default(),
+            offload: Arc::default(),
             authorizer: self.authorizer.clone(),
             handler: self.router(extra_routes),
         }
@@ -246,7 +248,6 @@ impl Parts {
             env: self.env.clone(),
             shutdown: self.shutdown.clone(),
             storage: self.storage.clone(),
-            budget: self.verbs.budget.clone(),
             verbs: self.verbs.clone(),
             history: self.history.clone(),
             subresources,

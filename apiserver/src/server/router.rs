@@ -15,6 +15,7 @@ use crate::extensions::Aggregator;
 use crate::filters::handler::Handler;
 use crate::grpc::rest_bridge::RestHandler;
 use crate::grpc::router::GrpcRouter;
+use crate::memory;
 use crate::request::path::Path;
 use crate::request::request_info::RequestInfo;
 use crate::response::basic::{error_response, page_not_found};
@@ -120,11 +121,17 @@ impl RestRouter {
             return result.unwrap_or_else(|status| error_response(&status));
         }
         match (path, resource_type) {
-            (Path::NonResource(path), _) => self
-                .endpoints
-                .serve(&parts.method, &path, &query, &parts.headers)
-                .await
-                .unwrap_or_else(|status| error_response(&status)),
+            (Path::NonResource(path), _) => {
+                let serving = async {
+                    memory::reserve_for_response(document_bytes(&path)).await?;
+                    self.endpoints
+                        .serve(&parts.method, &path, &query, &parts.headers)
+                        .await
+                };
+                serving
+                    .await
+                    .unwrap_or_else(|status| error_response(&status))
+            }
             (Path::Resource(path), Some(resource_type)) => {
                 let request = Request::from_parts(parts, body);
                 self.rest
@@ -137,5 +144,14 @@ impl RestRouter {
             }
             (Path::Resource(_), None) => page_not_found(),
         }
+    }
+}
+
+/// Returns how much memory it takes to build the document at a path. No tenant controls its size.
+fn document_bytes(path: &str) -> usize {
+    match path.split('/').find(|segment| !segment.is_empty()) {
+        Some("openapi") => 8 << 20,
+        Some("api" | "apis" | "metrics") => 1 << 20,
+        _ => 0,
     }
 }

@@ -4,6 +4,7 @@ use std::sync::Arc;
 
 use kontiki_base::kv::{Consistency, KeyValue, RangeReq};
 use kontiki_base::{Code, KeyRange, Revision};
+use kontiki_proto::memory::SMALL_BYTES;
 use kontiki_registry::status::Status;
 use serde_json::Value;
 
@@ -12,6 +13,7 @@ use super::codec;
 use super::store::Storage;
 use super::target::Target;
 use crate::error::Result;
+use crate::memory::{self, Demand, Reservation, estimate, objects};
 
 /// The state of an object that a write is prepared against.
 #[derive(Clone, Debug)]
@@ -25,6 +27,14 @@ pub(crate) struct LiveObject {
 }
 
 impl LiveObject {
+    /// Like [`Self::from_stored`], and reserves memory for a write to work on the object.
+    pub(crate) async fn decode(kv: Option<KeyValue>) -> Result<Self> {
+        if let Some(kv) = &kv {
+            objects::reserve_stored(&kv.key, || estimate::of_json(&kv.value)).await?;
+        }
+        Self::from_stored(kv)
+    }
+
     /// Decodes a key-value pair from the store, without converting it from the storage version.
     pub(crate) fn from_stored(kv: Option<KeyValue>) -> Result<Self> {
         let Some(kv) = kv else {
@@ -55,11 +65,30 @@ fn decode_error(key: &[u8], error: &serde_json::Error) -> Status {
 impl Storage {
     /// Reads the latest state of an object from the store.
     pub(crate) async fn read_fresh(&self, target: &Target) -> Result<LiveObject> {
-        let mut response = self
-            .kv
-            .range(RangeReq::new(KeyRange::single(target.key())))
-            .await?;
-        LiveObject::from_stored(response.kvs.pop())
+        LiveObject::decode(self.read_stored(target).await?).await
+    }
+
+    /// Like [`Self::read_fresh`], but does not decode the object.
+    pub(crate) async fn read_stored(&self, target: &Target) -> Result<Option<KeyValue>> {
+        self.read_key(RangeReq::new(KeyRange::single(target.key())))
+            .await
+    }
+
+    /// Reads one key. A large value is not held while the request waits for its memory, but read
+    /// again.
+    async fn read_key(&self, request: RangeReq) -> Result<Option<KeyValue>> {
+        let kv = self.kv.range(request.clone()).await?.kvs.pop();
+        let length = kv.as_ref().map_or(0, |kv| kv.value.len());
+        if length <= SMALL_BYTES {
+            return Ok(kv);
+        }
+        let reservation = Reservation::begin();
+        if reservation.try_grow_to(2 * length) {
+            return Ok(kv);
+        }
+        drop(kv);
+        reservation.grow_to(2 * length, Demand::AtMost).await?;
+        Ok(self.kv.range(request).await?.kvs.pop())
     }
 
     /// Reads an object for the first attempt of a write: from the watch cache if it is there,
@@ -72,6 +101,7 @@ impl Storage {
         let Some(object) = cached else {
             return self.read_fresh(target).await;
         };
+        objects::reserve_stored(&object.key, || object.decoded_bytes()).await?;
         Ok(LiveObject {
             value: Some(object.value()),
             revision: object.revision,
@@ -106,6 +136,18 @@ impl Storage {
         };
         self.get_from_store(target, Revision::ZERO, consistency)
             .await
+    }
+
+    /// Returns something small about the latest state of an object, and keeps no memory for it.
+    pub(crate) async fn inspect<T>(
+        &self,
+        target: &Target,
+        read: impl FnOnce(&Value) -> Result<T>,
+    ) -> Result<T> {
+        memory::scoped(Box::pin(async {
+            self.get(target, None).await?.inspect(read).await?
+        }))
+        .await
     }
 
     /// Gets the latest state of an object or, while the store has no leader, the last state that
@@ -151,11 +193,8 @@ impl Storage {
             ..RangeReq::new(KeyRange::single(target.key()))
         };
         let kv = self
-            .kv
-            .range(request)
+            .read_key(request)
             .await?
-            .kvs
-            .pop()
             .ok_or_else(|| Status::not_found(&target.resource_type, &target.name))?;
         let cached = self
             .watch_cache

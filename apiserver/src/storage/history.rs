@@ -12,6 +12,7 @@ use super::cache::change::{Change, EventType};
 use super::cache::resource::decode_kv;
 use super::list::Selection;
 use super::store::Storage;
+use crate::memory::{self, Charge};
 
 /// The changes of complete revisions, in order, and the revision up to which no change is missing.
 pub(super) type HistoryBatch = (Vec<Arc<Change>>, Revision);
@@ -20,7 +21,7 @@ pub(super) type HistoryBatch = (Vec<Arc<Change>>, Revision);
 pub(crate) struct HistoryReader {
     stream: Box<dyn WatchStream>,
     /// The batch that was read ahead to check that the history is still available.
-    first_batch: Option<HistoryBatch>,
+    first_batch: Option<(HistoryBatch, Option<Charge>)>,
     /// The client has received one event of this revision. If the revision has no other event, that
     /// event is skipped.
     resumed: Option<Revision>,
@@ -48,7 +49,9 @@ impl Storage {
             first_batch: None,
             resumed,
         };
-        history.first_batch = Some(history.next().await?);
+        let first = history.next().await?;
+        let held = memory::hold(batch_bytes(&first.0));
+        history.first_batch = Some((first, held));
         Ok(history)
     }
 }
@@ -60,7 +63,7 @@ impl HistoryReader {
     /// Returns [`KvError::Compacted`] if the history has been compacted in the meantime, or
     /// [`KvError::Stopped`] if the stream has ended.
     pub(crate) async fn next(&mut self) -> Result<HistoryBatch, KvError> {
-        if let Some(batch) = self.first_batch.take() {
+        if let Some((batch, _)) = self.first_batch.take() {
             return Ok(batch);
         }
         loop {
@@ -88,6 +91,16 @@ impl HistoryReader {
             }
         }
     }
+}
+
+/// Returns the memory of changes that have been read from the history. The event of a deletion
+/// needs another copy of its object.
+pub(crate) fn batch_bytes(changes: &[Arc<Change>]) -> usize {
+    let new_state = |change: &Change| change.new.as_ref().map_or(0, |new| new.memory_bytes());
+    changes
+        .iter()
+        .map(|change| change.memory_bytes() + new_state(change))
+        .sum()
 }
 
 /// Converts a store event to a change. An object's previous state is compacted one revision before

@@ -23,6 +23,7 @@ use super::store::{CACHE_SYNC_TIMEOUT, Storage};
 use super::undecodable::list_error;
 use super::versions::{is_served_as_stored, to_served_version};
 use crate::error::Result;
+use crate::memory::{self, Demand, Reservation};
 use crate::util::env::EnvExt as _;
 use crate::util::go_json::go_json_error;
 
@@ -30,6 +31,10 @@ use crate::util::go_json::go_json_error;
 /// continue at the latest revision. The store may keep the old revision much longer, but it is too
 /// stale to act on.
 const CONTINUE_TOKEN_TTL_SECS: i64 = 300;
+/// A page of the store can end with the largest object, and is copied when it is decoded.
+pub(crate) const PAGE_READ_BYTES: usize =
+    2 * (limits::MAX_STORE_PAGE_BYTES + limits::MAX_BODY_BYTES);
+
 /// The `v` field of a continue token.
 const TOKEN_VERSION: &str = "meta.k8s.io/v1";
 
@@ -106,6 +111,32 @@ impl Selection {
     /// Returns whether every object under the key prefix matches.
     pub(crate) fn is_unfiltered(&self) -> bool {
         self.labels.is_everything() && self.fields.is_everything()
+    }
+
+    /// Returns whether [`Self::matches`] needs fields that the cache does not index.
+    pub(crate) fn parses_objects(&self) -> bool {
+        !self.fields.uses_only_name_and_namespace() && !is_served_as_stored(&self.resource_type)
+    }
+
+    /// Reserves what [`Self::matches`] needs for these objects, one at a time.
+    pub(crate) async fn reserve_to_match(&self, objects: &[Arc<CachedObject>]) -> Result<()> {
+        if !self.parses_objects() {
+            return Ok(());
+        }
+        let largest = objects.iter().map(|object| object.decoded_bytes()).max();
+        Reservation::begin()
+            .grow_to(2 * largest.unwrap_or(0), Demand::AtMost)
+            .await
+    }
+
+    /// Removes the objects that are not selected.
+    pub(crate) async fn filter(&self, objects: &mut Vec<Arc<CachedObject>>) -> Result<()> {
+        let reservation = Reservation::begin();
+        self.reserve_to_match(objects).await?;
+        objects.retain(|object| self.matches(object));
+        objects.shrink_to_fit();
+        reservation.shrink_to(0);
+        Ok(())
     }
 
     /// Returns whether an object of the resource is selected.
@@ -328,7 +359,7 @@ impl Storage {
                     && let Some(cache) = self.cache_for_list(&selection.resource_type).await
                 {
                     selection.check_decodable(&cache)?;
-                    let (revision, objects) = self.select_from_cache(&cache, selection);
+                    let (revision, objects) = self.select_from_cache(&cache, selection).await?;
                     return Ok(paginate(revision, objects, limit, selection));
                 }
                 self.list_from_store(selection, Revision::ZERO, None, limit)
@@ -338,7 +369,7 @@ impl Storage {
             ListSource::Any => match self.cache_for_list(&selection.resource_type).await {
                 Some(cache) => {
                     selection.check_decodable(&cache)?;
-                    let (revision, objects) = self.select_from_cache(&cache, selection);
+                    let (revision, objects) = self.select_from_cache(&cache, selection).await?;
                     Ok(paginate(revision, objects, 0, selection))
                 }
                 None => {
@@ -403,33 +434,31 @@ impl Storage {
         }
     }
 
-    fn select_from_cache(
+    async fn select_from_cache(
         &self,
         cache: &ResourceCache,
         selection: &Selection,
-    ) -> (Revision, Vec<Arc<CachedObject>>) {
+    ) -> Result<(Revision, Vec<Arc<CachedObject>>)> {
         if let Some(key) = selection.single_key() {
             // Read the revision first. The object can then only be newer than that revision, and a
             // watch from there delivers it again.
             let applied = self.watch_cache.applied_revision();
-            let matching: Vec<_> = cache
-                .get(&key)
-                .into_iter()
-                .filter(|o| selection.matches(o))
-                .collect();
+            let mut matching = Vec::from_iter(cache.get(&key));
+            selection.filter(&mut matching).await?;
             let revision = matching
                 .first()
                 .map_or(applied, |o| o.revision.max(applied));
-            return (revision, matching);
+            return Ok((revision, matching));
         }
         let (revision, mut objects) = cache
             .snapshot(selection.scope(&selection.key_prefix()), || {
                 self.watch_cache.applied_revision()
             });
         if !selection.is_unfiltered() {
-            objects.retain(|o| selection.matches(o));
+            selection.filter(&mut objects).await?;
         }
-        (revision, objects)
+        memory::hold_until_sent(size_of_val(objects.as_slice()));
+        Ok((revision, objects))
     }
 
     /// Reads pages from the store at one revision until `limit` objects match.
@@ -460,7 +489,13 @@ impl Storage {
         let mut last_key = None;
         let mut page_size = FIRST_PAGE_OBJECTS;
         let cache = self.watch_cache.get_ready(&selection.resource_type);
+        let reservation = Reservation::begin();
+        // The size of the items that the watch cache does not share.
+        let mut own_bytes = 0;
         loop {
+            reservation
+                .grow_to(own_bytes + PAGE_READ_BYTES, Demand::Exact)
+                .await?;
             let needs_count = reports_remaining && count.is_none();
             request.limit = if reports_remaining {
                 (limit - items.len()).min(MAX_PAGE_OBJECTS)
@@ -491,11 +526,20 @@ impl Storage {
                     .as_ref()
                     .and_then(|cache| cache.get(&kv.key))
                     .filter(|cached| cached.revision == kv.mod_revision);
+                let is_shared = cached.is_some();
                 let object = cached.or_else(|| decode_kv(&kv, EventType::Added).map(Arc::new));
                 if object.is_none() && selection.single_key().is_none_or(|key| key == kv.key) {
                     return Err(list_error(&selection.resource_type, &[kv.key]));
                 }
-                items.extend(object.filter(|o| selection.matches(o)));
+                let mut selected = Vec::from_iter(object);
+                if !unfiltered {
+                    selection.filter(&mut selected).await?;
+                }
+                own_bytes += selected
+                    .first()
+                    .filter(|_| !is_shared)
+                    .map_or(0, |object| object.memory_bytes());
+                items.append(&mut selected);
             }
             if last_key.is_some() || !response.more {
                 break;
@@ -505,6 +549,8 @@ impl Storage {
                 break;
             }
         }
+        memory::hold_until_sent(own_bytes + size_of_val(items.as_slice()));
+        reservation.shrink_to(0);
         let remaining = count
             .filter(|_| reports_remaining && last_key.is_some())
             .map(|count| count.saturating_sub(items.len()));
@@ -523,10 +569,23 @@ impl Storage {
         request: &RangeReq,
         needs_count: bool,
     ) -> Result<kontiki_base::kv::RangeRes> {
-        let read = if needs_count {
-            self.kv.range(request.clone())
-        } else {
-            self.kv.range_page(request.clone())
+        let read = async {
+            let mut page = self.kv.range_page(request.clone()).await?;
+            page.count = page.kvs.len() as i64;
+            if needs_count && page.more {
+                let at = if request.at == Revision::ZERO {
+                    page.revision
+                } else {
+                    request.at
+                };
+                let counting = RangeReq {
+                    at,
+                    count_only: true,
+                    ..request.clone()
+                };
+                page.count = self.kv.range(counting).await?.count;
+            }
+            Ok(page)
         };
         match read.await {
             Ok(response) => Ok(response),

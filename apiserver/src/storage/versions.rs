@@ -7,6 +7,7 @@ use serde_json::Value;
 
 use super::cache::change::CachedObject;
 use super::codec;
+use crate::memory::objects::{BYTE_COPIES, READ_COPIES};
 
 /// Returns whether all objects of the resource type are served exactly as they are stored.
 pub(crate) fn is_served_as_stored(resource_type: &ResourceType) -> bool {
@@ -84,4 +85,25 @@ pub(crate) fn served_bytes(resource_type: &ResourceType, object: &CachedObject) 
         return object.bytes.clone();
     }
     codec::to_bytes(&to_served_version(resource_type, object.value()))
+}
+
+/// Returns how much memory it takes to send an object. `is_rendered` says that the response has it
+/// in another form than JSON.
+pub(crate) fn bytes_to_serve(
+    resource_type: &ResourceType,
+    object: &CachedObject,
+    is_rendered: bool,
+) -> usize {
+    let is_unchanged = match &resource_type.custom_schema {
+        Some(schema) => {
+            is_storage_version(resource_type) && object.is_known_to_conform(schema.hash())
+        }
+        None => is_served_as_stored(resource_type),
+    };
+    let parsed = if is_unchanged && !is_rendered {
+        0
+    } else {
+        object.decoded_bytes()
+    };
+    BYTE_COPIES * object.bytes.len() + READ_COPIES * parsed
 }

@@ -120,9 +120,9 @@ impl Subresources {
         });
         let mut matching = Vec::new();
         for pdb in pdbs {
-            let value = pdb.value();
-            if LabelSelector::from_object(&value["spec"]["selector"])?.matches(pod) {
-                matching.push(value);
+            let selector = pdb.inspect(|pdb| LabelSelector::from_object(&pdb["spec"]["selector"]));
+            if selector.await??.matches(pod) {
+                matching.push(pdb.parse().await?);
             }
         }
         let pdb = match matching.as_slice() {

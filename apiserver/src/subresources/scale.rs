@@ -29,21 +29,24 @@ impl Subresources {
 
     /// Returns the function that applies a patch of the Scale to its parent. Server-side apply uses
     /// [`Self::scale_apply_fn`].
-    pub(crate) fn scale_patch_fn(
+    pub(crate) async fn scale_patch_fn(
         &self,
         target: &Target,
         patch_type: PatchType,
         patch: &[u8],
         options: &WriteOptions,
     ) -> Result<Box<UpdateFn<'static>>> {
-        let (patch_scale, _) = self.verbs.build_patch_fn(
-            &scale_resource_type(&target.resource_type),
-            patch_type,
-            patch,
-            options,
-            false,
-            "",
-        )?;
+        let (patch_scale, _) = self
+            .verbs
+            .build_patch_fn(
+                &scale_resource_type(&target.resource_type),
+                patch_type,
+                patch,
+                options,
+                false,
+                "",
+            )
+            .await?;
         let name = target.name.clone();
         let paths = ScalePaths::for_resource(&self.storage, &target.resource_type);
         Ok(Box::new(move |live| {
@@ -66,21 +69,24 @@ impl Subresources {
 
     /// Returns the function that applies a server-side apply of the Scale to its parent. It sets
     /// the managed fields, so the write must use `WriteVerb::Apply`.
-    pub(crate) fn scale_apply_fn(
+    pub(crate) async fn scale_apply_fn(
         &self,
         target: &Target,
         body: &[u8],
         options: &WriteOptions,
         force: bool,
     ) -> Result<Box<UpdateFn<'static>>> {
-        let (patch_scale, _) = self.verbs.build_patch_fn(
-            &scale_resource_type(&target.resource_type),
-            PatchType::ApplyYaml,
-            body,
-            options,
-            force,
-            "scale",
-        )?;
+        let (patch_scale, _) = self
+            .verbs
+            .build_patch_fn(
+                &scale_resource_type(&target.resource_type),
+                PatchType::ApplyYaml,
+                body,
+                options,
+                force,
+                "scale",
+            )
+            .await?;
         let paths = ScalePaths::for_resource(&self.storage, &target.resource_type);
         let target = target.clone();
         Ok(Box::new(move |live| {

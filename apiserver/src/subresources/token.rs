@@ -130,7 +130,7 @@ impl Subresources {
             .admit_request(user, account, "token", &mut request, options)
             .await?;
         warnings.extend(options.warnings.take());
-        let service_account = self.storage.get(account, None).await?.value();
+        let service_account = self.storage.get(account, None).await?.parse().await?;
         for (field, expected) in [("name", &account.name), ("namespace", &account.namespace)] {
             let given = str_at(&request, &["metadata", field]);
             if !given.is_empty() && given != expected {
@@ -281,18 +281,12 @@ impl Subresources {
     }
 
     async fn get_core_object(&self, plural: &str, namespace: &str, name: &str) -> Result<Value> {
-        Ok(self
-            .storage
-            .get(
-                &Target::new(
-                    &self.storage.builtin_type("", "v1", plural),
-                    namespace,
-                    name,
-                ),
-                None,
-            )
-            .await?
-            .value())
+        let target = Target::new(
+            &self.storage.builtin_type("", "v1", plural),
+            namespace,
+            name,
+        );
+        self.storage.get(&target, None).await?.parse().await
     }
 }
 

@@ -4,7 +4,6 @@
 //! - `shutdown`: the signal that the server is stopping.
 //! - `keyed_mutex`: an async mutex per key.
 //! - `blocking`: blocking calls that may never return.
-//! - `offload`: moves expensive requests off the async workers.
 //! - `body_tap`: observes an HTTP body as it streams.
 //! - `conditions`: updates `status.conditions`.
 //! - `config_file`: reads Kubernetes-style configuration files.
@@ -19,7 +18,6 @@ pub(crate) mod config_file;
 pub(crate) mod env;
 pub(crate) mod go_json;
 pub(crate) mod keyed_mutex;
-pub(crate) mod offload;
 pub(crate) mod secret;
 pub(crate) mod shutdown;
 pub(crate) mod tls;

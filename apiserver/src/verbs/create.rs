@@ -62,7 +62,7 @@ impl Verbs {
                     }
                     CommitOutcome::Conflict(mut states) => {
                         match states.remove(&prepared.write.key).flatten() {
-                            Some(kv) => Some(LiveObject::from_stored(Some(kv))?),
+                            Some(kv) => Some(LiveObject::decode(Some(kv)).await?),
                             None => None,
                         }
                     }
@@ -107,7 +107,7 @@ impl Verbs {
             namespace,
             ..
         } = &new.target;
-        self.budget.check_not_exhausted()?;
+        self.exhaustion.check()?;
         let mut object = new.body.clone();
         let decision =
             write_preconditions::decide_write(resource_type, WriteVerb::Create, &object, None)?;

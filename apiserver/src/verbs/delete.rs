@@ -15,6 +15,7 @@ use super::retry::{MAX_WRITE_ATTEMPTS, contention_error};
 use super::state::Verbs;
 use crate::admission::Admitted;
 use crate::error::Result;
+use crate::memory;
 use crate::request::options::WriteOptions;
 use crate::request::user::server_user;
 use crate::storage::get::LiveObject;
@@ -211,16 +212,18 @@ impl Verbs {
                 };
                 let target =
                     Target::new(&request.selection.resource_type, &key.namespace, &key.name);
-                let outcome = if is_repeatable {
-                    let uid = metadata_str(&object.value(), "uid").to_owned();
+                let deleting = Box::pin(async {
+                    if !is_repeatable {
+                        return self
+                            .delete(user, &target, delete_options, options)
+                            .await
+                            .map(drop);
+                    }
+                    let uid = codec::uid_of(&object.bytes).unwrap_or_default();
                     self.ensure_deleted(user, &target, uid, delete_options, options)
                         .await
-                } else {
-                    self.delete(user, &target, delete_options, options)
-                        .await
-                        .map(drop)
-                };
-                match outcome {
+                });
+                match memory::scoped(deleting).await {
                     Ok(()) => deleted.push(object.clone()),
                     Err(status) if status.code == Code::NotFound => {}
                     Err(status) => return Err(status),

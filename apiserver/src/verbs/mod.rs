@@ -17,12 +17,10 @@
 //! - `quota`: charges ResourceQuotas in that transaction.
 //! - `idempotency`, `replay`: record a write's idempotency key in that transaction, and answer its
 //!   retries.
-//! - `retry`, `footprint`: the limits on attempts, and on a transaction's memory.
 
 pub(crate) mod commit;
 pub(crate) mod create;
 mod delete;
-pub(crate) mod footprint;
 mod idempotency;
 pub(crate) mod merged_watch;
 mod past_revisions;

@@ -18,6 +18,7 @@ use super::state::Verbs;
 use super::update::UpdateFn;
 use crate::admission::field_manager::configure_writer;
 use crate::error::Result;
+use crate::memory::{estimate, objects};
 use crate::request::options::WriteOptions;
 use crate::storage::resources::custom::CustomResourceInfo;
 use crate::util::env::EnvExt as _;
@@ -25,7 +26,7 @@ use crate::util::env::EnvExt as _;
 impl Verbs {
     /// Returns the function that applies a patch to the live object, and the verb that determines
     /// the write's preconditions.
-    pub(crate) fn build_patch_fn(
+    pub(crate) async fn build_patch_fn(
         &self,
         resource_type: &std::sync::Arc<ResourceType>,
         patch_type: PatchType,
@@ -50,14 +51,24 @@ impl Verbs {
                 force,
                 subresource,
                 &now,
-            )?;
+            )
+            .await?;
             return Ok((change, WriteVerb::Apply));
         }
+        let parse = || {
+            json::parse(bytes)
+                .map_err(|e| Status::bad_request(format!("error decoding patch: {e}")))
+        };
         let Parsed {
             value: patch,
             duplicates,
-        } = json::parse(bytes)
-            .map_err(|e| Status::bad_request(format!("error decoding patch: {e}")))?;
+        } = parse_within_memory(estimate::of_json(bytes), parse).await?;
+        let operations = patch.as_array().into_iter().flatten();
+        objects::expect_copies(
+            operations
+                .filter(|operation| operation["op"] == "copy")
+                .count(),
+        );
         check_patch_json_type(patch_type, &patch)?;
         let resource_type = resource_type.clone();
         let gvk = resource_type.gvk();
@@ -89,6 +100,20 @@ impl Verbs {
         };
         Ok((Box::new(change), WriteVerb::Patch))
     }
+}
+
+async fn parse_within_memory(
+    bound: usize,
+    parse: impl FnOnce() -> Result<Parsed>,
+) -> Result<Parsed> {
+    let mut duplicates = Vec::new();
+    let decode = || {
+        let parsed = parse()?;
+        duplicates = parsed.duplicates;
+        Ok(parsed.value)
+    };
+    let value = objects::decode(bound, decode).await?;
+    Ok(Parsed { value, duplicates })
 }
 
 fn check_patch_json_type(patch_type: PatchType, patch: &Value) -> Result<()> {
@@ -123,7 +148,7 @@ fn patch_error_status(error: &PatchError) -> Status {
 }
 
 /// Validates an apply configuration and returns the function that merges it into the live object.
-pub(crate) fn build_apply_fn(
+pub(crate) async fn build_apply_fn(
     resource_type: &ResourceType,
     custom: Option<Arc<CustomResourceInfo>>,
     body: &[u8],
@@ -132,8 +157,11 @@ pub(crate) fn build_apply_fn(
     subresource: &str,
     now: &str,
 ) -> Result<Box<UpdateFn<'static>>> {
-    let parsed = crate::request::body::parse_yaml(body)
-        .map_err(|e| Status::bad_request(format!("error decoding YAML: {e}")))?;
+    let parse = || {
+        crate::request::body::parse_yaml(body)
+            .map_err(|e| Status::bad_request(format!("error decoding YAML: {e}")))
+    };
+    let parsed = parse_within_memory(estimate::of_yaml(body), parse).await?;
     let applied = parsed.value;
     if !parsed.duplicates.is_empty() && options.validation != FieldValidation::Ignore {
         let lines = crate::request::body::duplicate_yaml_key_messages(body, options.validation);

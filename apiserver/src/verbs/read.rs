@@ -64,7 +64,7 @@ impl Verbs {
                 .converter
                 .convert_objects(&selection.resource_type, page_result.items)
                 .await?;
-            page_result.items.retain(|object| selection.matches(object));
+            selection.filter(&mut page_result.items).await?;
             ListPage {
                 remaining: None,
                 ..page_result
@@ -124,7 +124,7 @@ impl Verbs {
         kv: Option<KeyValue>,
     ) -> Result<LiveObject> {
         self.converter
-            .convert_live(resource_type, LiveObject::from_stored(kv)?)
+            .convert_live(resource_type, LiveObject::decode(kv).await?)
             .await
     }
 }

@@ -95,7 +95,7 @@ impl Verbs {
         let resource_type = &target.resource_type;
         let (mut object, revision) = match self.get_at(&target, at).await {
             Ok(object) => (
-                to_served_version(resource_type, object.value()),
+                to_served_version(resource_type, object.parse().await?),
                 if deleted { committed } else { object.revision },
             ),
             // A create that was a dry run within its transaction.

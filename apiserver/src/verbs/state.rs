@@ -10,7 +10,8 @@ use tokio::sync::{Mutex, MutexGuard};
 use crate::admission::AdmissionChain;
 use crate::authz::Authorizer;
 use crate::extensions::Converter;
-use crate::request::memory_budget::MemoryBudget;
+use crate::memory::NoWaiting;
+use crate::memory::allowance::Exhaustion;
 use crate::storage::Storage;
 use crate::util::keyed_mutex::KeyedMutex;
 use crate::util::shutdown::Shutdown;
@@ -23,7 +24,7 @@ pub(crate) struct Verbs {
     pub(crate) converter: Arc<Converter>,
     pub(crate) authorizer: Arc<Authorizer>,
     pub(crate) admission: Arc<AdmissionChain>,
-    pub(crate) budget: Arc<MemoryBudget>,
+    pub(crate) exhaustion: Exhaustion,
     /// The number of active watches.
     pub(crate) watchers: Gauge,
     pub(crate) locks: WriteLocks,
@@ -49,10 +50,10 @@ impl Verbs {
     pub(super) async fn lock_service_writes(
         &self,
         resource_type: &ResourceType,
-    ) -> Option<MutexGuard<'_, ()>> {
+    ) -> Option<(MutexGuard<'_, ()>, NoWaiting)> {
         let is_service = resource_type.group.is_empty() && resource_type.plural == "services";
         if is_service && !self.admission.dynamic.may_apply_to(resource_type) {
-            Some(self.locks.services.lock().await)
+            Some((self.locks.services.lock().await, NoWaiting::begin()))
         } else {
             None
         }

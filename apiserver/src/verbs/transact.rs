@@ -11,15 +11,16 @@ use kontiki_registry::status::Status;
 
 use super::commit::{CommitOutcome, PreparedWrite, WriteResult};
 use super::create::{NewObject, metadata_str};
-use super::footprint::Footprint;
 use super::retry::MAX_WRITE_ATTEMPTS;
 use super::state::Verbs;
 use super::update::{DerivedUpdate, Update};
 use crate::audit::context::in_operation;
 use crate::error::Result;
+use crate::memory;
 use crate::request::options::WriteOptions;
 use crate::request::pending::PendingObjects;
 use crate::storage::Target;
+use crate::storage::codec;
 use crate::storage::get::LiveObject;
 
 /// One write of a transaction.
@@ -80,23 +81,25 @@ pub(crate) enum Expected {
 }
 
 impl Check {
-    fn evaluate(&self, live: &LiveObject) -> Result<()> {
+    fn evaluate(&self, live: Option<&KeyValue>) -> Result<()> {
         let Target {
             resource_type,
             name,
             ..
         } = &self.target;
-        match (&self.expected, &live.value) {
+        match (&self.expected, live) {
             (Expected::Absent, None) => Ok(()),
             (Expected::Absent, Some(_)) => Err(Status::already_exists(resource_type, name, false)),
             (Expected::Present(..), None) => Err(Status::not_found(resource_type, name)),
-            (Expected::Present(Some(uid), _), Some(object))
-                if metadata_str(object, "uid") != uid =>
+            (Expected::Present(Some(uid), _), Some(live))
+                if codec::uid_of(&live.value).as_ref() != Some(uid) =>
             {
                 let cause = format!("the object no longer has the UID {uid}");
                 Err(Status::conflict(resource_type, name, &cause))
             }
-            (Expected::Present(_, Some(revision)), _) if *revision != live.revision => {
+            (Expected::Present(_, Some(revision)), Some(live))
+                if *revision != live.mod_revision =>
+            {
                 Err(Status::modified(resource_type, name))
             }
             (Expected::Present(..), Some(_)) => Ok(()),
@@ -196,12 +199,14 @@ impl Verbs {
     /// Fails unless all checks hold, and returns the revisions at which they do.
     async fn evaluate_checks(&self, checks: &[Check]) -> Result<Vec<(Bytes, Revision)>> {
         let mut revisions = Vec::with_capacity(checks.len());
-        let mut footprint = Footprint::default();
         for check in checks {
-            let live = self.storage.read_fresh(&check.target).await?;
-            footprint.add(live.value.as_ref()).await?;
-            in_operation(check.operation, async { check.evaluate(&live) }).await?;
-            revisions.push((check.target.key(), live.revision));
+            let evaluating = memory::scoped(async {
+                let live = self.storage.read_stored(&check.target).await?;
+                check.evaluate(live.as_ref())?;
+                Ok(live.map_or(Revision::ZERO, |live| live.mod_revision))
+            });
+            let revision = in_operation(check.operation, Box::pin(evaluating)).await?;
+            revisions.push((check.target.key(), revision));
         }
         Ok(revisions)
     }
@@ -214,7 +219,6 @@ impl Verbs {
     ) -> Result<Vec<PreparedWrite>> {
         let mut prepared = Vec::with_capacity(writes.len());
         let mut keys = BTreeSet::new();
-        let mut footprint = Footprint::default();
         // A write that is stored must not depend on a dry run.
         let mut stored = PendingObjects::default();
         let mut with_dry_runs = PendingObjects::default();
@@ -237,10 +241,6 @@ impl Verbs {
                 })?;
             if !keys.insert(next.write.key.clone()) {
                 return Err(written_twice(&next.target));
-            }
-            if writes.len() > 1 {
-                footprint.add(Some(&next.object)).await?;
-                footprint.add(next.old_object.as_ref()).await?;
             }
             with_dry_runs.add(&next.target, &next.write.op);
             if !options.dry_run {

@@ -19,6 +19,7 @@ use crate::admission::chain::{AdmittedObject, Attributes};
 use crate::admission::inputs::AdmissionInputs;
 use crate::admission::object_checks::check_identity;
 use crate::error::Result;
+use crate::memory::objects;
 use crate::request::options::WriteOptions;
 use crate::storage::Target;
 use crate::storage::get::LiveObject;
@@ -118,8 +119,8 @@ impl Verbs {
         admitted: Option<&Admitted>,
         options: &WriteOptions,
     ) -> Result<WriteResult> {
-        let _service_lock = self.lock_service_writes(&update.target.resource_type).await;
         let mut current = self.read_for_admission(&update.target).await?;
+        let _service_lock = self.lock_service_writes(&update.target.resource_type).await;
         for _ in 0..MAX_WRITE_ATTEMPTS {
             let prepared = match self
                 .prepare_any_update(user, update, admitted, &current, options)
@@ -211,7 +212,7 @@ impl Verbs {
         if live.is_none() && (*verb == WriteVerb::Patch || subresource.is_some()) {
             return Err(Status::not_found(resource_type, &target.name));
         }
-        let mut object = (update.update_fn)(live)?;
+        let mut object = objects::update(&target.key(), || (update.update_fn)(live)).await?;
         if *verb != WriteVerb::Patch {
             kontiki_typed::partial::check_is_complete(&object)?;
         }

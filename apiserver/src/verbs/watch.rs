@@ -16,12 +16,14 @@ use tokio::sync::watch;
 use super::state::Verbs;
 use crate::error::Result;
 use crate::faults::watch::WatchFaults;
+use crate::memory::{self, Charge};
 use crate::request::options::{WatchRequest, WatchStart};
 use crate::storage::cache::change::{CachedObject, Change, EventType};
 use crate::storage::cache::quorum;
 use crate::storage::cache::resource::{Cursor, Phase, ResourceCache, Step, watch_batch_len};
-use crate::storage::history::HistoryReader;
-use crate::storage::list::Selection;
+use crate::storage::history::{self, HistoryReader};
+use crate::storage::list::{PAGE_READ_BYTES, Selection};
+use crate::storage::versions::bytes_to_serve;
 
 /// How often an idle watch gets a bookmark.
 pub(super) const BOOKMARK_INTERVAL: Duration = Duration::from_secs(60);
@@ -32,6 +34,12 @@ const HISTORY_OPEN_TIMEOUT: Duration = Duration::from_secs(5);
 /// A watch without its own timeout lasts a random time between this and twice this.
 const MIN_WATCH_TIMEOUT: Duration = Duration::from_secs(1_800);
 
+/// The state of a watch, with a batch of events that it shares with the cache.
+const WATCH_BYTES: usize = 4 << 10;
+
+/// A batch of history has a page of new states and a page of old ones.
+const HISTORY_READ_BYTES: usize = 2 * PAGE_READ_BYTES;
+
 /// An event that a watch delivers.
 #[derive(Clone, Debug)]
 pub(crate) enum WatchItem {
@@ -41,6 +49,20 @@ pub(crate) enum WatchItem {
     /// All events up to this revision have been delivered. The flag is `true` for the bookmark that
     /// ends the initial events.
     Bookmark(Revision, bool),
+}
+
+impl WatchItem {
+    /// Returns how much memory it takes to send the event. See [`bytes_to_serve`].
+    pub(crate) fn bytes_to_serve(&self, resource_type: &ResourceType, is_rendered: bool) -> usize {
+        let object = match self {
+            Self::Initial(object) => Some(&**object),
+            Self::Change(event_type, change) => change.event_object(*event_type),
+            Self::Bookmark(..) => None,
+        };
+        object.map_or(0, |object| {
+            bytes_to_serve(resource_type, object, is_rendered)
+        })
+    }
 }
 
 /// Where a watch reads changes.
@@ -79,6 +101,8 @@ pub(crate) struct Watch {
     deadline: MonoTime,
     is_finished: bool,
     faults: Option<Arc<WatchFaults>>,
+    /// Counts the list of initial objects, or the last batch of history, which nobody shares.
+    held: Option<Charge>,
 }
 
 impl std::fmt::Debug for Watch {
@@ -124,6 +148,7 @@ impl Verbs {
         if self.storage.watch_cache.is_quorum_lost() {
             return Err(quorum::lost_error());
         }
+        memory::keep(WATCH_BYTES)?;
         let selection = request.selection;
         let min_revision = match request.start {
             WatchStart::InitialEvents(None) => self.storage.quorum_revision().await?,
@@ -155,13 +180,13 @@ impl Verbs {
                 selection.check_decodable(&cache)?;
                 let (revision, objects, cursor) =
                     cache.snapshot_with_cursor(selection.scope(&selection.key_prefix()), applied);
-                initial_objects.extend(
-                    self.converter
-                        .convert_objects(&selection.resource_type, objects)
-                        .await?
-                        .into_iter()
-                        .filter(|o| selection.matches(o)),
-                );
+                memory::reserve_for_response(size_of_val(objects.as_slice())).await?;
+                let mut objects = self
+                    .converter
+                    .convert_objects(&selection.resource_type, objects)
+                    .await?;
+                selection.filter(&mut objects).await?;
+                initial_objects = objects.into();
                 (revision, EventSource::Window(cursor))
             }
             WatchStart::Now => {
@@ -190,6 +215,7 @@ impl Verbs {
         let sends_initial_events = matches!(request.start, WatchStart::InitialEvents(_));
         self.watchers.inc();
         let mut watch = Watch {
+            held: memory::hold(initial_objects.len() * size_of::<Arc<CachedObject>>()),
             verbs: self.clone(),
             faults: WatchFaults::of_current_request(&selection.resource_type),
             selection,
@@ -217,6 +243,7 @@ impl Verbs {
         resumed: Option<Revision>,
         floor: Revision,
     ) -> Result<EventSource> {
+        memory::reserve_for_response(HISTORY_READ_BYTES).await?;
         let history = tokio::select! {
             history = self.storage.open_history(selection, from, resumed) => history,
             () = self.env.sleep(HISTORY_OPEN_TIMEOUT) => Err(KvError::Timeout),
@@ -324,6 +351,14 @@ impl Watch {
 
     /// Processes the next changes that this server already has.
     pub(super) async fn advance(&mut self) -> Result<Progress> {
+        // The earlier events have been sent.
+        self.held = None;
+        let progress = self.read_changes().await;
+        memory::release();
+        progress
+    }
+
+    async fn read_changes(&mut self) -> Result<Progress> {
         self.notifications.mark_unchanged();
         let cursor = match &mut self.source {
             EventSource::Window(cursor) => cursor,
@@ -339,7 +374,9 @@ impl Watch {
                 let through = changes
                     .last()
                     .map_or(self.delivered_revision, |last| last.revision);
-                Ok(Progress::Items(self.filter_changes(&changes, through)))
+                self.filter_changes(&changes, through)
+                    .await
+                    .map(Progress::Items)
             }
             Step::Idle(_) if self.verbs.storage.watch_cache.is_quorum_lost() => {
                 Err(quorum::lost_error())
@@ -378,6 +415,7 @@ impl Watch {
         let EventSource::History(history) = &mut self.source else {
             return Ok(Vec::new());
         };
+        memory::reserve_for_response(HISTORY_READ_BYTES).await?;
         let verbs = self.verbs.clone();
         let batch = tokio::select! {
             batch = history.next() => batch,
@@ -391,16 +429,25 @@ impl Watch {
         };
         let (changes, through) =
             batch.map_err(|error| history_error(self.delivered_revision, Revision::ZERO, error))?;
+        self.held = memory::hold(history::batch_bytes(&changes));
         let changes = verbs
             .converter
             .convert_changes(&self.selection.resource_type, changes)
             .await?;
-        Ok(self.filter_changes(&changes, through))
+        self.filter_changes(&changes, through).await
     }
 
     /// Returns the changes that match the selection, and marks all revisions up to `through` as
     /// delivered.
-    fn filter_changes(&mut self, changes: &[Arc<Change>], through: Revision) -> Vec<WatchItem> {
+    async fn filter_changes(
+        &mut self,
+        changes: &[Arc<Change>],
+        through: Revision,
+    ) -> Result<Vec<WatchItem>> {
+        if self.selection.parses_objects() {
+            let states = Vec::from_iter(changes.iter().flat_map(|change| change.states()).cloned());
+            self.selection.reserve_to_match(&states).await?;
+        }
         let to_item = |change: &Arc<Change>| {
             let event_type = change.event_type_for(|object| self.selection.matches(object))?;
             Some(WatchItem::Change(event_type, change.clone()))
@@ -419,7 +466,7 @@ impl Watch {
             items.remove(0);
         }
         self.delivered_revision = self.delivered_revision.max(through);
-        items
+        Ok(items)
     }
 
     /// Waits for a change, the next bookmark or the deadline. All events up to `revision` have been

@@ -378,6 +378,7 @@ pub(crate) fn config(pki: &Pki, kv: &LocalKv) -> ApiConfig {
         extra_routes: None,
         extra_metrics: None,
         extra_checks: Vec::new(),
+        client_memory: Default::default(),
         server_name: "test".into(),
     }
 }

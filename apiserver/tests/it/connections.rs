@@ -197,6 +197,8 @@ async fn idle_grpc_streams_of_one_caller_do_not_starve_others() {
 async fn unprivileged_user_cannot_exhaust_the_request_body_budget() {
     const ANNOUNCED_BYTES: u32 = 3_000_000;
     let server = Server::start().await;
+    let memory = server.handle.client_memory();
+    memory.set_limits(kontiki_proto::memory::Limits::for_process(512 << 20));
     let mut connection = server.connect(Some(server.pki.issue("mallory", &[]))).await;
     let unfinished_call = |_| {
         let frame_header = Bytes::from([&[0][..], &ANNOUNCED_BYTES.to_be_bytes()].concat());
@@ -210,7 +212,7 @@ async fn unprivileged_user_cannot_exhaust_the_request_body_budget() {
     // The streams of a connection arrive in order.
     assert_eq!(get_status(&mut connection, "/api", None).await, 200);
     eventually("memory is reserved for a message", async || {
-        server.handle.memory_usage().body_bytes > 0
+        memory.usage().work > 0
     })
     .await;
     server
@@ -219,10 +221,7 @@ async fn unprivileged_user_cannot_exhaust_the_request_body_budget() {
             json!({"metadata": {"name": "large"}, "stringData": {"k": "v".repeat(100_000)}}),
         )
         .await;
-    assert_eq!(
-        server.handle.memory_usage().body_bytes,
-        ANNOUNCED_BYTES as usize
-    );
+    assert!(memory.usage().work < memory.limits().work);
 }
 
 #[tokio::test]

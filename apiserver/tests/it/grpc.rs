@@ -120,15 +120,12 @@ async fn objects_carry_a_revision_and_can_be_read_at_an_old_one() {
 async fn large_messages_wait_for_memory_one_by_one() {
     const BYTES: usize = 600_000;
     let server = Server::start().await;
-    server
-        .handle
-        .set_memory_allowance(kontiki_apiserver::MemoryAllowance {
-            event_bytes: 0,
-            body_bytes: 0,
-            exhausted: false,
-        });
+    let memory = server.handle.client_memory();
+    memory.set_limits(kontiki_proto::memory::Limits {
+        work: 0,
+        ..memory.limits()
+    });
     let grpc = admin_client(&server).await;
-    let mut peak_bytes = 0;
     let create_large = async |number: u8| {
         let object = object(
             &json!({"metadata": {"name": number.to_string()}, "data": {"k": "v".repeat(BYTES)}}),
@@ -140,19 +137,13 @@ async fn large_messages_wait_for_memory_one_by_one() {
             })
             .await
     };
-    let track_peak = async {
-        loop {
-            peak_bytes = peak_bytes.max(server.handle.memory_usage().body_bytes);
-            tokio::task::yield_now().await;
-        }
-    };
-    tokio::select! {
-        results = futures::future::try_join_all((0..12).map(create_large)) => {
-            drop(results.unwrap())
-        }
-        () = track_peak => {}
-    }
-    assert!((BYTES..2 * BYTES).contains(&peak_bytes), "{peak_bytes}");
+    create_large(12).await.unwrap();
+    let for_one = memory.take_peak();
+    futures::future::try_join_all((0..12).map(create_large))
+        .await
+        .unwrap();
+    let peak = memory.take_peak();
+    assert!(peak < 3 * for_one, "{peak} and {for_one}");
 }
 
 #[tokio::test]

@@ -36,7 +36,6 @@ async fn encoded_objects_count_toward_the_memory_budget() {
 
     server.handle.set_memory_allowance(MemoryAllowance {
         event_bytes: 0,
-        body_bytes: 0,
         exhausted: false,
     });
     let after_eviction = used();
@@ -50,7 +49,7 @@ async fn large_message_of_a_read_or_a_stream_reserves_memory() {
     const BYTES: usize = 1 << 20;
     let server = Server::start().await;
     let mut connection = server.connect(Some(server.pki.issue("bob", &[]))).await;
-    let reserved = || server.handle.memory_usage().body_bytes;
+    let reserved = || server.handle.client_memory().usage().work;
     for method in [
         "core.v1.Pods/List",
         "api.v1.Streams/Proxy",
@@ -64,7 +63,7 @@ async fn large_message_of_a_read_or_a_stream_reserves_memory() {
             .header("content-type", "application/grpc")
             .body(Body::from_stream(body));
         let call = tokio::spawn(connection.send_request(request.unwrap()));
-        eventually("memory is reserved", async || reserved() == BYTES).await;
+        eventually("memory is reserved", async || reserved() >= BYTES).await;
         call.abort();
         eventually("memory is released", async || reserved() == 0).await;
     }
@@ -83,7 +82,7 @@ async fn request_with_very_many_entries_is_rejected_before_it_is_decoded() {
 }
 
 #[tokio::test]
-async fn discovery_is_subject_to_flow_control() {
+async fn discovery_and_reflection_are_subject_to_flow_control() {
     let server = Server::start().await;
     let bob = server
         .grpc_channel(Some(server.pki.issue("bob", &[])))
@@ -97,10 +96,13 @@ async fn discovery_is_subject_to_flow_control() {
         dispatched.collect::<String>()
     };
     let before = level().await;
-    let mut client = DiscoveryClient::new(bob);
+    let mut client = DiscoveryClient::new(bob.clone());
     let request = api::ListResourceTypesRequest {};
     client.list_resource_types(request).await.unwrap();
-    assert_ne!(level().await, before);
+    let after_discovery = level().await;
+    assert_ne!(after_discovery, before);
+    TypedClient::connect(bob).await;
+    assert_ne!(level().await, after_discovery);
 }
 
 fn http2_frame(frame_type: u8, flags: u8, stream: u32, payload: &[u8]) -> Vec<u8> {

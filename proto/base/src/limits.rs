@@ -117,8 +117,8 @@ limits! {
         requirements is rejected with BadRequest";
     MAX_PATCH_STEPS: usize = 2_000_000 => "a JSON patch or strategic merge patch that revisits \
         more values of the object is rejected with 413";
-    MAX_IN_FLIGHT_BODY_BYTES: usize = 64 << 20 => "another write with a large body waits, at most \
-        until its deadline; the limit is lower on a server with little memory";
+    MAX_GRPC_REQUEST_FIELDS: usize = 10_000 => "a gRPC request with more entries in its repeated \
+        fields is rejected with BadRequest";
     MAX_GRPC_MESSAGE_BYTES: usize = 1 << 20 => "the rest of a list is sent in the next message; a \
         larger object is sent in a message of its own";
     MAX_TRANSACT_RESPONSE_BYTES: usize = 3 << 20 => "the response omits the contents of objects \
@@ -223,8 +223,6 @@ limits! {
         earlier objects or unrecorded changes in memory is rejected; read one namespace at a time";
     MAX_HISTORY_REWIND_BYTES: usize = 2 << 30 => "a read at an earlier time that must decompress \
         more changes is rejected; read one namespace or one object";
-    MAX_HISTORY_READERS: usize = 4 => "another read of the object history waits until one \
-        finishes";
     // Controllers and agents
     MAX_CUSTOM_KINDS: usize = 20_000 => "objects of further custom kinds are not \
         garbage-collected or deleted with their namespace until the server restarts";

@@ -19,7 +19,8 @@ use self::args::StoreArgs;
 /// Runs the store until the process is terminated.
 pub(crate) async fn run(args: &StoreArgs) -> Result<()> {
     let env: Arc<dyn Env> = Arc::new(SystemEnv::new());
-    let applied = apply(&args.flag_values()?, env)?;
+    let mut applied = apply(&args.flag_values()?, env)?;
+    applied.config.client_memory = kontiki_cluster::memory::standalone_client_memory();
     for warning in applied.warnings {
         tracing::warn!("{warning}");
     }

@@ -3,12 +3,16 @@
 use std::str::FromStr;
 
 use kontiki_apiserver::MemoryAllowance;
+use kontiki_proto::memory::Limits;
 use kontiki_store::config::buffers::BufferSizes;
 
 /// Enough for a new server with its smallest buffers full.
 const MIN_BUDGET_BYTES: u64 = 128 << 20;
 /// Watch events are kept up to this size under any pressure. A watcher that keeps up needs no more.
 const MIN_EVENT_BYTES: usize = 4 << 20;
+
+/// One request at a time gets this much under any pressure, so that objects can still be deleted.
+const MIN_FREE_BYTES: usize = 24 << 20;
 
 /// A server's memory budget in bytes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -40,20 +44,36 @@ impl Budget {
     }
 
     pub(super) fn api_allowance(self, pressure: Pressure) -> MemoryAllowance {
-        let share = |divisor: u64| {
-            if pressure == Pressure::None {
-                usize::try_from(self.0 / divisor).unwrap_or(usize::MAX)
-            } else {
-                0
-            }
+        let share = if pressure == Pressure::None {
+            self.0 / 32
+        } else {
+            0
         };
-        // A request body is copied about ten times on its way to the disk.
         MemoryAllowance {
-            event_bytes: share(32).max(MIN_EVENT_BYTES),
-            body_bytes: share(128),
+            event_bytes: to_usize(share).max(MIN_EVENT_BYTES),
             exhausted: pressure == Pressure::Critical,
         }
     }
+
+    /// Returns the limits for clients while the process uses this much memory.
+    pub(super) fn client_limits(self, used: u64) -> Limits {
+        let normal = Limits::for_process(self.0);
+        let divisor = if self.pressure(used, 0) == Pressure::None {
+            1
+        } else {
+            4
+        };
+        Limits {
+            open: normal.open / divisor,
+            work: normal.work / divisor,
+            free: to_usize((self.0 / 10 * 9).saturating_sub(used)).max(MIN_FREE_BYTES),
+            ..normal
+        }
+    }
+}
+
+fn to_usize(bytes: u64) -> usize {
+    usize::try_from(bytes).unwrap_or(usize::MAX)
 }
 
 /// Why a value of `--memory` is invalid.
@@ -88,7 +108,8 @@ mod tests {
         let budget: Budget = "1000MiB".parse().unwrap();
         let [normal, high, critical] = [799, 800, 950]
             .map(|used| budget.api_allowance(budget.pressure(used << 20, 500 << 20)));
-        assert!(high.event_bytes < normal.event_bytes && high.body_bytes < normal.body_bytes);
+        assert!(high.event_bytes < normal.event_bytes);
+        assert!(budget.client_limits(800 << 20).work < budget.client_limits(799 << 20).work);
         assert_eq!(
             [normal.exhausted, high.exhausted, critical.exhausted],
             [false, false, true]

@@ -6,6 +6,7 @@ use std::time::Duration;
 
 use kontiki_agents::Caches;
 use kontiki_apiserver::ApiHandle;
+use kontiki_proto::memory::{Budget as ClientBudget, Limits};
 use kontiki_store::config::buffers::BufferSizes;
 use kontiki_store::server::StoreHandle;
 use prometheus_client::encoding::text::encode_registry;
@@ -38,9 +39,18 @@ const MAX_IDLE_WRITES: i64 = 300;
 /// Releasing less than this is not worth a flush.
 const MIN_RELEASE_BYTES: u64 = 8 << 20;
 
+/// Under memory pressure, a client that reads nothing of a response for this long is disconnected.
+const STALL_TIMEOUT: Duration = Duration::from_secs(3);
+
+/// Returns the memory for the clients of a store that has its process to itself.
+pub fn standalone_client_memory() -> ClientBudget {
+    ClientBudget::new(Limits::for_process(system::limit_bytes()))
+}
+
 /// The memory budget of this process, and the most recently measured usage.
 pub(crate) struct MemoryManager {
     budget: Budget,
+    client_memory: ClientBudget,
     usage: watch::Sender<Vec<(&'static str, u64)>>,
     is_exhausted: AtomicBool,
 }
@@ -55,8 +65,10 @@ impl MemoryManager {
                 "--memory exceeds the limit of the machine or the cgroup; using that limit instead"
             );
         }
+        let budget = Budget(flag.map_or(allowed, |flag| flag.0.min(allowed)));
         Arc::new(Self {
-            budget: Budget(flag.map_or(allowed, |flag| flag.0.min(allowed))),
+            budget,
+            client_memory: ClientBudget::new(budget.client_limits(0)),
             usage: watch::Sender::default(),
             is_exhausted: AtomicBool::new(false),
         })
@@ -69,6 +81,11 @@ impl MemoryManager {
     /// Returns whether the server rejects creates for lack of memory.
     pub(crate) fn is_exhausted(&self) -> bool {
         self.is_exhausted.load(Ordering::Relaxed)
+    }
+
+    /// Returns the share of the clients of all ports.
+    pub(crate) const fn client_memory(&self) -> &ClientBudget {
+        &self.client_memory
     }
 
     /// Returns the store's share of the budget.
@@ -108,6 +125,7 @@ impl MemoryManager {
     pub(crate) async fn run(&self, store: &StoreHandle, api: &ApiHandle, caches: &Caches) {
         tokio::join!(
             self.enforce_budget(store, api, caches),
+            self.close_stalled_connections(),
             self.release_store_memory(store)
         );
     }
@@ -121,13 +139,16 @@ impl MemoryManager {
             let api_usage = api.memory_usage();
             let pressure = self.budget.pressure(used, api_usage.object_bytes as u64);
             api.set_memory_allowance(self.budget.api_allowance(pressure));
+            self.client_memory
+                .set_limits(self.budget.client_limits(used));
+            let clients = self.client_memory.usage();
             let counted = [
                 api_usage.object_bytes as u64,
                 api_usage.event_bytes as u64,
-                api_usage.body_bytes as u64,
+                (clients.work + clients.output) as u64,
                 store.engine_memory_bytes(),
                 caches.memory_bytes() as u64,
-                api_usage.connection_bytes as u64,
+                clients.open as u64,
             ];
             let other = used.saturating_sub(counted.iter().sum());
             let holders: Vec<_> = MEMORY_CONSUMERS
@@ -151,6 +172,20 @@ impl MemoryManager {
                 .store(pressure == Pressure::Critical, Ordering::Relaxed);
             self.usage.send_replace(holders);
             sleep(CHECK_INTERVAL).await;
+        }
+    }
+
+    async fn close_stalled_connections(&self) {
+        loop {
+            sleep(STALL_TIMEOUT).await;
+            if self.budget.pressure(system::used_bytes(), 0) > Pressure::None
+                && let connections @ 1.. = self.client_memory.close_stalled()
+            {
+                tracing::warn!(
+                    connections,
+                    "the server is low on memory: closed connections whose clients do not read"
+                );
+            }
         }
     }
 

@@ -11,8 +11,8 @@ mod system;
 mod threads;
 
 pub(crate) use budget::Budget;
-pub use manager::MEMORY_CONSUMERS;
 pub(crate) use manager::MemoryManager;
+pub use manager::{MEMORY_CONSUMERS, standalone_client_memory};
 pub use system::disable_huge_pages;
 pub(crate) use system::keep_returning_free_pages;
 pub use threads::runtime_builder;

@@ -35,7 +35,7 @@ pub fn parse(body: &[u8]) -> Result<Parsed, Error> {
         return Ok(parsed);
     }
     let summary = scan(body)?;
-    let budget = if summary.has_aliases {
+    let budget = if summary.aliases > 0 {
         Budget::with_aliases(summary.longest_number)
     } else {
         Budget::default()

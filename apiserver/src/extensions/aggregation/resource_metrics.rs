@@ -179,10 +179,14 @@ impl Aggregator {
             .iter()
             .map(|sample| (sample.node_name.as_str(), sample))
             .collect();
-        let measured: Vec<ObjectMetrics<'_>> = objects
-            .iter()
-            .filter_map(|object| ObjectMetrics::new(&object.value(), is_pod, &samples))
-            .collect();
+        let mut measured = Vec::new();
+        for object in &objects {
+            measured.extend(
+                object
+                    .inspect(|object| ObjectMetrics::new(object, is_pod, &samples))
+                    .await?,
+            );
+        }
         if measured.is_empty() && !path.name.is_empty() {
             let message = format!(
                 "{kind} {:?} not found: it is not running, has just started, or its node is not \

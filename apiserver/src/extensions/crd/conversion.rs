@@ -7,6 +7,8 @@ use crate::egress::Egress;
 use crate::egress::error::WebhookCallError;
 use crate::egress::webhook_health::conversion_webhook_name;
 use crate::error::Result;
+use crate::memory::objects::READ_COPIES;
+use crate::memory::{Demand, Reservation};
 use crate::storage::Storage;
 use crate::storage::Target;
 use crate::storage::cache::change::CachedObject;
@@ -57,21 +59,22 @@ fn json_prefix(resource_type: &ResourceType) -> String {
     )
 }
 
-/// Splits objects into batches that fit the count and size limits of one ConversionReview.
-fn split_into_batches(mut objects: Vec<(usize, Value)>) -> Vec<Vec<(usize, Value)>> {
+/// Splits objects, given by index and length, into batches that fit one ConversionReview.
+fn split_into_batches(mut objects: &[(usize, usize)]) -> Vec<Vec<usize>> {
     let mut result = Vec::new();
     while !objects.is_empty() {
         let mut bytes = 0;
         let fits = objects
             .iter()
             .take(limits::MAX_CONVERSION_BATCH)
-            .take_while(|(_, object)| {
-                bytes += object.to_string().len();
+            .take_while(|(_, length)| {
+                bytes += length;
                 bytes <= limits::MAX_CONVERSION_BATCH_BYTES
             });
         // An object that exceeds the size limit forms its own batch.
-        let rest = objects.split_off(fits.count().max(1));
-        result.push(std::mem::replace(&mut objects, rest));
+        let (batch, rest) = objects.split_at(fits.count().max(1));
+        result.push(batch.iter().map(|(index, _)| *index).collect());
+        objects = rest;
     }
     result
 }
@@ -258,11 +261,16 @@ impl Converter {
         {
             match conversion.cached(&cache_key(object)) {
                 Some(cached) => *object = cached,
-                None => missing.push((i, object.value())),
+                None => missing.push((i, object.bytes.len())),
             }
         }
-        for batch in split_into_batches(missing) {
-            let (indexes, originals): (Vec<usize>, Vec<Value>) = batch.into_iter().unzip();
+        let reservation = Reservation::begin();
+        for indexes in split_into_batches(&missing) {
+            let decoded: usize = indexes.iter().map(|i| objects[*i].decoded_bytes()).sum();
+            reservation
+                .grow_to((READ_COPIES + 1) * decoded, Demand::AtMost)
+                .await?;
+            let originals: Vec<_> = indexes.iter().map(|i| objects[*i].value()).collect();
             let converted = self
                 .call_conversion_webhook(&conversion, &resource_type.api_version(), &originals)
                 .await?;
@@ -278,6 +286,7 @@ impl Converter {
                 objects[i] = new;
             }
         }
+        reservation.shrink_to(0);
         Ok(objects)
     }
 
@@ -344,25 +353,14 @@ mod tests {
 
     #[test]
     fn batches_are_bounded_in_number_and_size() {
-        let many = (0..limits::MAX_CONVERSION_BATCH + 1)
-            .map(|i| (i, json!(1)))
-            .collect();
+        let many = Vec::from_iter((0..=limits::MAX_CONVERSION_BATCH).map(|i| (i, 1)));
+        let lengths = Vec::from_iter(split_into_batches(&many).iter().map(Vec::len));
+        assert_eq!(lengths, [limits::MAX_CONVERSION_BATCH, 1]);
+        let large = limits::MAX_CONVERSION_BATCH_BYTES + 1;
         assert_eq!(
-            split_into_batches(many)
-                .iter()
-                .map(Vec::len)
-                .collect::<Vec<_>>(),
-            [limits::MAX_CONVERSION_BATCH, 1]
+            split_into_batches(&[(0, 1), (1, large), (2, large), (3, 1)]),
+            [[0], [1], [2], [3]]
         );
-        let large = json!("x".repeat(limits::MAX_CONVERSION_BATCH_BYTES));
-        let mixed = vec![(0, json!(1)), (1, large.clone()), (2, large), (3, json!(1))];
-        assert_eq!(
-            split_into_batches(mixed)
-                .iter()
-                .map(Vec::len)
-                .collect::<Vec<_>>(),
-            [1, 1, 1, 1]
-        );
-        assert!(split_into_batches(Vec::new()).is_empty());
+        assert!(split_into_batches(&[]).is_empty());
     }
 }

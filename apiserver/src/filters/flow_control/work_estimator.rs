@@ -59,7 +59,10 @@ pub(crate) struct FlowControlFilter {
 impl FlowControlFilter {
     /// Returns whether the request is subject to flow control.
     pub(crate) fn is_flow_controlled(&self, user: &User, info: &RequestInfo) -> bool {
-        let is_api_request = info.front_end != "grpc" || attributes::has_attributes_in_body(info);
+        let is_reflection = |service: &str| service.starts_with("grpc.reflection.");
+        let is_api_request = info.front_end != "grpc"
+            || attributes::has_attributes_in_body(info)
+            || info.grpc_service().is_some_and(is_reflection);
         self.controller.settings.enabled
             && is_api_request
             && !user.in_group("system:masters")

@@ -14,6 +14,7 @@ use super::kubelet;
 use super::shutdown_body::until_shutdown;
 use crate::egress::{AgentConnection, agent_error_status};
 use crate::error::Result;
+use crate::memory;
 use crate::rest::request::RestRequest;
 use crate::websocket::{self, DiscardSink, MessageEncoding, MessageSource, run_session};
 
@@ -40,10 +41,18 @@ pub(crate) async fn serve(request: &mut RestRequest) -> Result<Response<Body>> {
         .api
         .storage
         .get_last_known(&request.target())
-        .await?
-        .value();
-    let container = kubelet::resolve_container(&pod, request.query.get("container"))?;
-    let node = pod["spec"]["nodeName"].as_str().unwrap_or_default();
+        .await?;
+    let requested = request.query.get("container");
+    let locating = pod.inspect(|pod| {
+        let node = pod["spec"]["nodeName"]
+            .as_str()
+            .unwrap_or_default()
+            .to_owned();
+        kubelet::resolve_container(pod, requested).map(|container| (node, container))
+    });
+    let (node, container) = locating.await??;
+    drop(pod);
+    memory::release();
     if node.is_empty() {
         let mut empty = Response::new(Body::empty());
         *empty.status_mut() = StatusCode::NO_CONTENT;
@@ -60,7 +69,7 @@ pub(crate) async fn serve(request: &mut RestRequest) -> Result<Response<Body>> {
         request.path.object_namespace(),
         request.path.name
     );
-    let agent_response = AgentConnection::connect(&request.api.egress, node)
+    let agent_response = AgentConnection::connect(&request.api.egress, &node)
         .await?
         .send(Request::get(uri), Body::empty())
         .await?;

@@ -357,23 +357,30 @@ async fn connect_to_pod(request: &RestRequest) -> Result<(BoxedStream, String)> 
         request.path.object_namespace(),
         proxy_target.name,
     );
-    let pod = request.api.verbs.get(&target, None).await?.value();
-    let Some(port) = resolve_pod_port(&pod, &proxy_target) else {
+    let locate = |pod: &Value| {
+        let node = pod["spec"]["nodeName"].as_str().unwrap_or_default();
+        let host = pod["status"]["podIP"].as_str().unwrap_or(proxy_target.name);
+        Ok((
+            node.to_owned(),
+            host.to_owned(),
+            resolve_pod_port(pod, &proxy_target),
+        ))
+    };
+    let (node, host, Some(port)) = request.api.storage.inspect(&target, locate).await? else {
         return Err(Status::bad_request(format!(
             "pod {} has no port {:?}",
             proxy_target.name, proxy_target.port
         )));
     };
-    let host = pod["status"]["podIP"].as_str().unwrap_or(proxy_target.name);
     let stream = request
         .api
         .egress
-        .dial_pod(&pod, port)
+        .dial_pod(&target, &node, port)
         .await
         .map_err(map_dial_error)?;
     Ok((
-        proxy_target.wrap_tls(stream, host).await?,
-        join_host_port(host, port),
+        proxy_target.wrap_tls(stream, &host).await?,
+        join_host_port(&host, port),
     ))
 }
 

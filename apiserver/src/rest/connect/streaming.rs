@@ -101,20 +101,17 @@ pub(crate) async fn open_channels(request: &RestRequest) -> Result<(CommandInput
 /// Authorizes the request, and returns the pod's node and the URI of the request to its agent.
 async fn locate(request: &RestRequest) -> Result<(String, String)> {
     authorize_create(request)?;
-    let pod = request
-        .api
-        .verbs
-        .get(&request.target(), None)
-        .await?
-        .value();
-    let uri = agent_uri(request, &pod)?;
-    match pod["spec"]["nodeName"].as_str().unwrap_or_default() {
-        "" => Err(Status::bad_request(format!(
-            "pod {} does not have a host assigned",
-            request.path.name
-        ))),
-        node => Ok((node.to_owned(), uri)),
-    }
+    let locate = |pod: &Value| {
+        let uri = agent_uri(request, pod)?;
+        match pod["spec"]["nodeName"].as_str().unwrap_or_default() {
+            "" => Err(Status::bad_request(format!(
+                "pod {} does not have a host assigned",
+                request.path.name
+            ))),
+            node => Ok((node.to_owned(), uri)),
+        }
+    };
+    request.api.storage.inspect(&request.target(), locate).await
 }
 
 fn spdy_request(uri: String, protocol: &str) -> http::request::Builder {

@@ -1,7 +1,7 @@
 //! Cached objects and changes. Each is serialized once, and all readers and watchers share the
 //! bytes.
 
-use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
 use std::sync::{Arc, OnceLock};
 
 use bytes::{BufMut as _, Bytes, BytesMut};
@@ -10,6 +10,9 @@ use serde_json::Value;
 
 use super::index::IndexValue;
 use super::selectable::SelectableAttrs;
+use crate::error::Result;
+use crate::memory::objects::READ_COPIES;
+use crate::memory::{Demand, Reservation, estimate};
 use crate::storage::codec::{self, VersionSpan};
 
 /// Approximate overhead of the maps, queues and reference counts for one object or change.
@@ -37,6 +40,8 @@ pub(crate) struct CachedObject {
     /// result.
     schema_check: AtomicU64,
     summary: OnceLock<Box<Value>>,
+    /// Zero until it is first needed.
+    decoded_bytes: AtomicUsize,
 }
 
 impl CachedObject {
@@ -76,10 +81,39 @@ impl CachedObject {
             version_span,
             schema_check: AtomicU64::new(0),
             summary: OnceLock::new(),
+            decoded_bytes: AtomicUsize::new(0),
         })
     }
 
-    /// Parses the object.
+    /// Returns how much memory the object takes when it is parsed.
+    pub(crate) fn decoded_bytes(&self) -> usize {
+        if self.decoded_bytes.load(Ordering::Relaxed) == 0 {
+            self.decoded_bytes
+                .store(estimate::of_json(&self.bytes), Ordering::Relaxed);
+        }
+        self.decoded_bytes.load(Ordering::Relaxed)
+    }
+
+    /// Parses the object, and reserves memory for the request to read it.
+    pub(crate) async fn parse(&self) -> Result<Value> {
+        Reservation::begin()
+            .grow_to(READ_COPIES * self.decoded_bytes(), Demand::Exact)
+            .await?;
+        Ok(self.value())
+    }
+
+    /// Returns something small about the object, and keeps no memory for it.
+    pub(crate) async fn inspect<T>(&self, read: impl FnOnce(&Value) -> T) -> Result<T> {
+        let reservation = Reservation::begin();
+        reservation
+            .grow_to(self.decoded_bytes(), Demand::AtMost)
+            .await?;
+        let result = read(&self.value());
+        reservation.shrink_to(0);
+        Ok(result)
+    }
+
+    /// Parses the object. A request must have reserved memory for that.
     pub(crate) fn value(&self) -> Value {
         // Cannot fail: the constructor has already parsed these bytes.
         serde_json::from_slice(&self.bytes).unwrap_or_default()
@@ -114,6 +148,11 @@ impl CachedObject {
             Ordering::Relaxed,
         );
         conforms
+    }
+
+    /// Returns whether [`Self::conforms_to_schema`] would say yes without a check.
+    pub(crate) fn is_known_to_conform(&self, hash: u64) -> bool {
+        self.schema_check.load(Ordering::Relaxed) == hash | 1
     }
 
     /// Returns the value of a label.
@@ -226,6 +265,11 @@ impl Change {
                 }
         });
         size_of::<Self>() + ENTRY_OVERHEAD_BYTES + old
+    }
+
+    /// Returns the old state and the new one, as far as they exist.
+    pub(crate) fn states(&self) -> impl Iterator<Item = &Arc<CachedObject>> {
+        self.old.iter().chain(&self.new)
     }
 
     /// Returns the event type for a watcher whose selector is `matches`; `None` if that watcher

@@ -120,6 +120,7 @@ impl ControlPlane {
         let mut security = SecurityConfig::default();
         security.enable_experiments = has_experiments;
         let api = ApiServer::start_in_process(ApiConfig {
+            client_memory: Default::default(),
             kv: Arc::new(RecordingKv {
                 kv: member.kv(),
                 node: node_id,

@@ -30,8 +30,9 @@ pub enum ScanError {
 /// The results of a scan that determine the decoding budget.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct Summary {
-    /// Whether a node refers to an anchor.
-    pub has_aliases: bool,
+    pub tokens: usize,
+    /// The number of nodes that refer to an anchor.
+    pub aliases: u32,
     /// Whether the merge key `<<` occurs.
     pub has_merge_keys: bool,
     /// Length of the longest scalar that may be read as a number.
@@ -75,6 +76,7 @@ pub fn scan(text: &[u8]) -> Result<Summary, ScanError> {
         if !scanner.next_token() {
             return Ok(scanner.summary);
         }
+        scanner.summary.tokens += 1;
         if scanner.has_tag_directive {
             return Err(ScanError::TagDirective);
         }
@@ -222,7 +224,7 @@ impl<'a> Scanner<'a> {
             b'?' if followed_by_separator || in_flow => self.scan_entry(column, true),
             b':' if followed_by_separator || in_flow => self.scan_value_indicator(),
             b'*' | b'&' => {
-                self.summary.has_aliases |= rest[0] == b'*';
+                self.summary.aliases += u32::from(rest[0] == b'*');
                 self.tagged = tagged;
                 self.start_node();
                 self.advance();

@@ -1,0 +1,47 @@
+//! How much memory the API server's caches may use, and what the server uses.
+
+use std::sync::atomic::{AtomicBool, Ordering};
+
+use kontiki_base::Code;
+use kontiki_registry::status::Status;
+
+use crate::error::Result;
+
+/// The share of an API server's caches in the memory of its process.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct MemoryAllowance {
+    /// Limit for recent watch events in the cache, and for objects that were recently encoded for
+    /// gRPC. Watches that start before the oldest cached event read from the store's history.
+    pub event_bytes: usize,
+    /// Whether memory is exhausted. If so, creating objects fails.
+    pub exhausted: bool,
+}
+
+/// The approximate memory use of an API server's caches, in bytes.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct MemoryUsage {
+    /// Cached objects of all resource types that have been listed or watched.
+    pub object_bytes: usize,
+    /// Recent watch events in the cache, and objects that were recently encoded for gRPC.
+    pub event_bytes: usize,
+}
+
+/// Whether objects have filled the server's memory.
+#[derive(Default)]
+pub(crate) struct Exhaustion(AtomicBool);
+
+impl Exhaustion {
+    pub(crate) fn set(&self, is_exhausted: bool) {
+        self.0.store(is_exhausted, Ordering::Release);
+    }
+
+    /// Fails while memory is exhausted. Called before an object is created.
+    pub(crate) fn check(&self) -> Result<()> {
+        if self.0.load(Ordering::Acquire) {
+            let message = "the server's memory is used up: delete objects, or give the servers \
+                more memory (--memory, or their cgroup's limit); `kontiki status` shows what uses it";
+            return Err(Status::new(Code::NoSpace, message));
+        }
+        Ok(())
+    }
+}
