@@ -527,6 +527,7 @@ impl Attempts {
                 body: serde_json::from_slice(&tampered_body(resource_type, sub)).unwrap(),
                 manager: "m",
                 revision: 0,
+                dry_run: false,
             };
             let (mut path, message) = operation.typed();
             if resource_type.kind != service.resource_type.kind {

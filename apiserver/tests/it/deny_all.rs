@@ -346,6 +346,7 @@ impl Route {
                 body: if is_patch { json!({}) } else { body.clone() },
                 manager: "kubelet",
                 revision: 0,
+                dry_run: false,
             };
             operation.typed()
         };

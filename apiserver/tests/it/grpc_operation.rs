@@ -1,8 +1,10 @@
-//! [`Operation`]: one method on one object, as a call of its typed service or of `Resources`. For
-//! the tests that walk the resource table.
+//! [`Operation`]: one method on one object, as a request to each front end. For the
+//! tests that walk the resource table.
 
 use bytes::{Buf as _, BufMut as _, Bytes};
+use kontiki_proto::api::write::Write;
 use kontiki_proto::{api, typed};
+use kontiki_registry::resource_type::ResourceType;
 use kontiki_typed::service::{Method, Service, Verb};
 use prost::Message as _;
 use serde_json::{Value, json};
@@ -14,13 +16,14 @@ pub(crate) struct Operation<'a> {
     pub(crate) service: &'a Service,
     pub(crate) method: &'a Method,
     pub(crate) namespace: &'a str,
-    /// Verbs on a collection select this name.
+    /// Verbs on a collection select this name, or all objects if it is empty.
     pub(crate) name: &'a str,
     /// The object or the merge patch of a write.
     pub(crate) body: Value,
     pub(crate) manager: &'a str,
     /// Where a watch starts.
     pub(crate) revision: i64,
+    pub(crate) dry_run: bool,
 }
 
 /// The path of a gRPC method, and an encoded request.
@@ -39,12 +42,16 @@ struct ObjectRequest {
 
 impl Operation<'_> {
     pub(crate) fn field_selector(&self) -> String {
-        format!("metadata.name={}", self.name)
+        match self.name {
+            "" => String::new(),
+            name => format!("metadata.name={name}"),
+        }
     }
 
     fn options(&self) -> Option<api::WriteOptions> {
         Some(api::WriteOptions {
             field_manager: self.manager.into(),
+            dry_run: self.dry_run,
             ..Default::default()
         })
     }
@@ -202,6 +209,92 @@ impl Operation<'_> {
         let path = format!("/kontiki.api.v1.Resources/{:?}", self.method.verb);
         (path, message)
     }
+
+    /// Returns the operation as an entry of a transaction, if it can be one. A get is a check.
+    pub(crate) fn entry(&self) -> Option<api::Write> {
+        let message = Bytes::from(self.untyped().1);
+        let is_stored = self.service.resource_type.is_stored();
+        let write = match (self.method.verb, self.method.subresource.as_str()) {
+            _ if !is_stored => return None,
+            (Verb::Get, "") => api::Check::decode(message).map(Write::Check),
+            (Verb::Create, "" | "binding") => {
+                api::CreateRequest::decode(message).map(Write::Create)
+            }
+            (Verb::Update, _) => api::UpdateRequest::decode(message).map(Write::Update),
+            (Verb::Patch, _) => api::PatchRequest::decode(message).map(Write::Patch),
+            (Verb::Apply, _) => api::ApplyRequest::decode(message).map(Write::Apply),
+            (Verb::Delete, _) => api::DeleteRequest::decode(message).map(Write::Delete),
+            _ => return None,
+        };
+        Some(api::Write {
+            write: Some(write.unwrap()),
+        })
+    }
+
+    /// Returns the method, the URL and the content type of the REST request.
+    pub(crate) fn rest(&self) -> (&'static str, String, &'static str) {
+        let Method {
+            verb, subresource, ..
+        } = self.method;
+        let collection = collection_path(&self.service.resource_type);
+        let dry_run = if self.dry_run { "&dryRun=All" } else { "" };
+        let selected = format!("{collection}?fieldSelector={}", self.field_selector());
+        let object = format!("{collection}/{}/{subresource}", self.name);
+        let object = match verb {
+            Verb::Create if subresource.is_empty() => &collection,
+            _ => object.trim_end_matches('/'),
+        };
+        let write = format!("{object}?fieldManager={}{dry_run}", self.manager);
+        let json = "application/json";
+        match verb {
+            Verb::Get => ("GET", format!("{object}?"), json),
+            Verb::List => ("GET", selected, json),
+            Verb::Watch => (
+                "GET",
+                format!("{selected}&watch=true&resourceVersion={}", self.revision),
+                json,
+            ),
+            Verb::Create => ("POST", write, json),
+            Verb::Update => ("PUT", write, json),
+            Verb::Patch => ("PATCH", write, "application/merge-patch+json"),
+            Verb::Apply => (
+                "PATCH",
+                write + "&force=true",
+                "application/apply-patch+yaml",
+            ),
+            Verb::Delete => ("DELETE", format!("{object}?{dry_run}"), json),
+            Verb::DeleteCollection => ("DELETE", selected + dry_run, json),
+        }
+    }
+}
+
+pub(crate) fn transaction(writes: Vec<api::Write>) -> EncodedCall {
+    let request = api::TransactRequest {
+        writes,
+        options: None,
+    };
+    (
+        "/kontiki.api.v1.Resources/Transact".into(),
+        request.encode_to_vec(),
+    )
+}
+
+pub(crate) fn collection_path(resource_type: &ResourceType) -> String {
+    let root = if resource_type.group.is_empty() {
+        "api"
+    } else {
+        "apis"
+    };
+    let scope = if resource_type.namespaced {
+        "/namespaces/default"
+    } else {
+        ""
+    };
+    format!(
+        "/{root}/{}{scope}/{}",
+        resource_type.api_version(),
+        resource_type.plural
+    )
 }
 
 /// Returns the verb that a method is authorized and admitted as.

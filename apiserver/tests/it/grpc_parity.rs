@@ -12,25 +12,8 @@ use serde_json::{Value, json};
 use tonic_types::StatusExt as _;
 
 use crate::common::Server;
+use crate::grpc_operation::collection_path;
 use crate::typed_client::TypedClient;
-
-pub(crate) fn collection_path(resource_type: &ResourceType) -> String {
-    let root = if resource_type.group.is_empty() {
-        "api"
-    } else {
-        "apis"
-    };
-    let scope = if resource_type.namespaced {
-        "/namespaces/default"
-    } else {
-        ""
-    };
-    format!(
-        "/{root}/{}{scope}/{}",
-        resource_type.api_version(),
-        resource_type.plural
-    )
-}
 
 /// Makes a dry run of a method over REST. Returns the reason and message if it fails.
 async fn rest_outcome(

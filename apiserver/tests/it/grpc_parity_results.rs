@@ -17,7 +17,6 @@ use kontiki_base::kv::{DeleteReq, Kv as _, RangeReq};
 use kontiki_mvcc::Command;
 use kontiki_proto::api;
 use kontiki_registry::json::{list_at, list_mut, remove_at, semantic_eq, str_at};
-use kontiki_registry::patch::merge;
 use kontiki_registry::resource_table::Registry;
 use kontiki_registry::resource_type::ResourceType;
 use kontiki_typed::codec::Presence;
@@ -27,24 +26,13 @@ use serde_json::{Value, json};
 use tonic::transport::Channel;
 
 use crate::common::{Server, WatchReader, rv};
-use crate::grpc_operation::{self, Operation};
-use crate::grpc_parity::collection_path;
+use crate::grpc_operation::{self, Operation, collection_path};
+use crate::samples::{Sample, Samples, label_patch, namespace_of, sample_key};
 
 const SAMPLES_FILE: &str = "apiserver/tests/it/grpc_parity_samples.yaml";
 const MERGE_PATCH: &str = "application/merge-patch+json";
 /// The server's own controllers can change an object between its creation and an update.
 const MAX_ATTEMPTS: usize = 20;
-
-/// See the header of the samples file.
-#[derive(serde::Deserialize)]
-#[serde(rename_all = "camelCase", deny_unknown_fields)]
-struct Sample {
-    object: Value,
-    #[serde(default)]
-    subresources: BTreeMap<String, Value>,
-    #[serde(default)]
-    server_writes_status: bool,
-}
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum FrontEnd {
@@ -87,31 +75,13 @@ struct Fixture {
     server: Server,
     rest: SendRequest<Body>,
     grpc: Channel,
-    samples: BTreeMap<String, Sample>,
+    samples: Samples,
     /// What a Binding changes.
     pods: Arc<ResourceType>,
 }
 
-fn sample_key(resource_type: &ResourceType) -> String {
-    format!("{} {}", resource_type.api_version(), resource_type.kind)
-}
-
-fn namespace_of(resource_type: &ResourceType) -> &'static str {
-    if resource_type.namespaced {
-        "default"
-    } else {
-        ""
-    }
-}
-
-fn label_patch() -> Value {
-    json!({"metadata": {"labels": {"changed": "true"}}})
-}
-
 impl Fixture {
     async fn start() -> Self {
-        let samples: Value =
-            yaml_serde::from_str(include_str!("grpc_parity_samples.yaml")).unwrap();
         let server = Server::start().await;
         let account = json!({"metadata": {"name": "default"}});
         server
@@ -121,24 +91,10 @@ impl Fixture {
         Self {
             rest: server.connect(identity.clone()).await,
             grpc: server.grpc_channel(identity).await,
-            samples: serde_json::from_value(samples).unwrap(),
+            samples: Samples::load(),
             pods: Registry::builtin().resource("", "v1", "pods").unwrap(),
             server,
         }
-    }
-
-    fn sample(&self, resource_type: &ResourceType) -> &Sample {
-        &self.samples[&sample_key(resource_type)]
-    }
-
-    fn sample_object(&self, resource_type: &ResourceType) -> Value {
-        let mut object = self.sample(resource_type).object.clone();
-        object["apiVersion"] = json!(resource_type.api_version());
-        object["kind"] = json!(resource_type.kind);
-        if resource_type.is_stored() && object["metadata"]["name"].is_null() {
-            object["metadata"]["name"] = json!("sample");
-        }
-        object
     }
 
     async fn open_rest(
@@ -191,7 +147,7 @@ impl Fixture {
         } else {
             own_type
         };
-        let object = self.sample_object(stored_type);
+        let object = self.samples.sample_object(stored_type);
         let name = str_at(&object, &["metadata", "name"]);
         let creates_it = method.name == "Create" && own_type.kind == stored_type.kind;
         let mut live = Value::Null;
@@ -208,9 +164,10 @@ impl Fixture {
                 method,
                 namespace: namespace_of(own_type),
                 name,
-                body: self.request_body(own_type, method, name, &live),
+                body: self.samples.request_body(own_type, method, name, &live),
                 manager: "test",
                 revision: rv(&live),
+                dry_run: false,
             };
             let response = match front_end {
                 FrontEnd::Rest => self.run_rest(&operation).await,
@@ -225,7 +182,7 @@ impl Fixture {
         };
         let stored = self.take_stored(stored_type, name).await;
         let mut results = [response?, stored];
-        if self.sample(own_type).server_writes_status {
+        if self.samples.sample(own_type).server_writes_status {
             // A controller can remove the test's condition, but only after the response.
             let conditions = list_at(&results[0], &["status", "conditions"]).iter();
             let own = Value::from_iter(conditions.filter(|c| c["type"] == "Tested").cloned());
@@ -238,35 +195,6 @@ impl Fixture {
         let uids = [str_at(&live, &["metadata", "uid"]), &uid];
         results.iter_mut().for_each(|r| normalize(r, &uids));
         Ok(results)
-    }
-
-    fn request_body(
-        &self,
-        resource_type: &ResourceType,
-        method: &Method,
-        name: &str,
-        live: &Value,
-    ) -> Value {
-        let subresources = &self.sample(resource_type).subresources;
-        let change = match method.subresource.as_str() {
-            "" => label_patch(),
-            "scale" => json!({"spec": {"replicas": 7}}),
-            other => subresources[other].clone(),
-        };
-        let identity = json!({
-            "apiVersion": method.kind.api_version(),
-            "kind": method.kind.kind,
-            "metadata": {"name": name},
-        });
-        let base = match (method.verb, method.subresource.as_str()) {
-            (Verb::Create, "") => return self.sample_object(resource_type),
-            (Verb::Patch, _) => return change,
-            (Verb::Apply, "") => self.sample_object(resource_type),
-            (Verb::Create | Verb::Apply, _) | (Verb::Update, "scale") => identity,
-            (Verb::Update, _) => live.clone(),
-            _ => return Value::Null,
-        };
-        merge(&base, &change).unwrap()
     }
 
     /// Removes an object from the store, whatever its finalizers are, and returns it.
@@ -296,33 +224,11 @@ impl Fixture {
     }
 
     async fn run_rest(&self, operation: &Operation<'_>) -> Result<Value, Failure> {
-        let Method {
-            verb, subresource, ..
-        } = operation.method;
-        let collection = collection_path(&operation.service.resource_type);
-        let selected = format!("{collection}?fieldSelector={}", operation.field_selector());
-        let object = format!("{collection}/{}/{subresource}", operation.name);
-        let object = match verb {
-            Verb::Create if subresource.is_empty() => &collection,
-            _ => object.trim_end_matches('/'),
-        };
-        let write = format!("{object}?fieldManager={}", operation.manager);
-        let json = "application/json";
-        let (method, path, content_type) = match verb {
-            Verb::Get => ("GET", object.to_owned(), json),
-            Verb::List => ("GET", selected, json),
-            Verb::Watch => return self.watch_rest(operation, &selected).await,
-            Verb::Create => ("POST", write, json),
-            Verb::Update => ("PUT", write, json),
-            Verb::Patch => ("PATCH", write, MERGE_PATCH),
-            Verb::Apply => (
-                "PATCH",
-                write + "&force=true",
-                "application/apply-patch+yaml",
-            ),
-            Verb::Delete => ("DELETE", object.to_owned(), json),
-            Verb::DeleteCollection => ("DELETE", selected, json),
-        };
+        let verb = operation.method.verb;
+        let (method, path, content_type) = operation.rest();
+        if verb == Verb::Watch {
+            return self.watch_rest(operation, &path).await;
+        }
         let response = self
             .send_rest(method, &path, content_type, &operation.body)
             .await?;
@@ -335,8 +241,7 @@ impl Fixture {
     }
 
     async fn watch_rest(&self, operation: &Operation<'_>, path: &str) -> Result<Value, Failure> {
-        let path = format!("{path}&watch=true&resourceVersion={}", operation.revision);
-        let response = self.open_rest("GET", &path, "", &Value::Null).await;
+        let response = self.open_rest("GET", path, "", &Value::Null).await;
         let mut events = WatchReader::new(response);
         self.change_label(operation).await?;
         loop {
@@ -401,7 +306,7 @@ impl Fixture {
             Err(Failure::Other(error)) => Err(format!("{front_end:?} fails: {error}")),
             Err(Failure::Conflict) => Err(format!("{front_end:?} fails with conflicts")),
         };
-        let sample = &self.sample(&service.resource_type).object;
+        let sample = &self.samples.sample(&service.resource_type).object;
         let [response, stored] = run(FrontEnd::Rest).await?;
         for front_end in [FrontEnd::Typed, FrontEnd::Resources] {
             let [mut own_response, own_stored] = run(front_end).await?;
@@ -522,7 +427,7 @@ async fn every_method_has_the_same_result_as_rest() {
     // This server has no nodes, and so no metrics.
     let services = all.iter().map(|service| &**service);
     let services = Vec::from_iter(services.filter(|s| s.resource_type.group != "metrics.k8s.io"));
-    let missing = missing_samples(&fixture.samples, &services);
+    let missing = missing_samples(&fixture.samples.0, &services);
     assert!(
         missing.is_empty(),
         "add a sample to {SAMPLES_FILE} for each of {missing:#?}"

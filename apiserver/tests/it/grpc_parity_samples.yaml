@@ -1,4 +1,4 @@
-# A valid object of every built-in kind, for grpc_parity_results.rs. The key is "APIVERSION KIND".
+# A valid object of every built-in kind, for samples.rs. The key is "APIVERSION KIND".
 #
 # object: the object without its type. A stored kind is named "sample" unless it has a name.
 # subresources: for each subresource except scale and the streams, a merge patch that changes the
