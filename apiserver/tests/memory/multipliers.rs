@@ -1,17 +1,11 @@
-//! How much memory small gRPC requests make the server allocate. This is a binary of its own,
-//! because counting replaces the allocator. The server runs on the test's thread.
-
-#![allow(clippy::unwrap_used, reason = "a failed unwrap fails the test")]
-#![allow(dead_code, reason = "the modules are shared with other tests")]
-
-#[path = "it/common.rs"]
-mod common;
+//! Small gRPC requests that name a large object many times.
 
 use allocation_counter::AllocationInfo;
 use kontiki_proto::api;
 use kontiki_proto::api::resources_client::ResourcesClient;
 use kontiki_proto::api::watches_client::WatchesClient;
 use kontiki_proto::api::write::Write;
+use kontiki_proto::memory::Limits;
 use serde_json::{Value, json};
 use tonic::transport::Channel;
 
@@ -55,6 +49,10 @@ impl Fixture {
         let writes = writes
             .map(|write| api::Write { write: Some(write) })
             .collect();
+        self.server
+            .handle
+            .client_memory()
+            .set_limits(Limits::for_process(256 << 20));
         let mut client = ResourcesClient::new(self.channel.clone());
         let call = client.transact(api::TransactRequest {
             writes,
@@ -88,8 +86,8 @@ fn ingress_ref(number: usize) -> Option<api::ObjectRef> {
 #[test]
 fn transaction_holds_a_bounded_amount_of_stored_objects() {
     let fixture = Fixture::start();
-    // Decoded, each of them takes about 35 MB.
-    let spec = json!({"rules": [{"host": "a"}], "tls": vec![json!({"secretName": "a"}); 50_000]});
+    // Decoded, each of them takes about 14 MB.
+    let spec = json!({"rules": [{"host": "a"}], "tls": vec![json!({"secretName": "a"}); 20_000]});
     for number in 0..6 {
         let ingress = json!({"metadata": {"name": number.to_string()}, "spec": spec});
         fixture.create(
@@ -105,9 +103,9 @@ fn transaction_holds_a_bounded_amount_of_stored_objects() {
     };
 
     let repeated = fixture.peak_of_refused([0; 10].into_iter().map(delete), "two writes");
-    assert!(repeated < 150 * MIB, "{repeated}");
+    assert!(repeated < 64 * MIB, "{repeated}");
     let distinct = fixture.peak_of_refused((0..6).map(delete), "split it");
-    assert!(distinct < 200 * MIB, "{distinct}");
+    assert!(distinct < 128 * MIB, "{distinct}");
 }
 
 #[test]
@@ -132,7 +130,7 @@ fn transaction_holds_a_bounded_amount_of_submitted_objects() {
     };
 
     let peak = fixture.peak_of_refused((0..50).map(apply), "split it");
-    assert!(peak < 200 * MIB, "{peak}");
+    assert!(peak < 128 * MIB, "{peak}");
 }
 
 #[test]
