@@ -51,7 +51,7 @@ fn kubectl(cluster: &Cluster, line: &str) -> Output {
 }
 
 /// Runs a kubectl command with `-f` and a file that holds `object`.
-fn kubectl_with(cluster: &Cluster, line: &str, object: &Value) -> Output {
+pub(crate) fn kubectl_with(cluster: &Cluster, line: &str, object: &Value) -> Output {
     let file = cluster.file("object.json");
     std::fs::write(&file, object.to_string()).unwrap();
     kubectl(cluster, &format!("{line} -f {}", file.display()))
@@ -66,7 +66,7 @@ fn inject(cluster: &Cluster, line: &str) -> Output {
     )
 }
 
-fn experiment(name: &str, spec: Value) -> Value {
+pub(crate) fn experiment(name: &str, spec: Value) -> Value {
     json!({
         "apiVersion": "chaos.kontiki.dev/v1",
         "kind": "Experiment",
@@ -82,7 +82,7 @@ fn long_fault(fault: &Value, target: &Value) -> Value {
     )
 }
 
-fn wait_for_api(cluster: &Cluster) {
+pub(crate) fn wait_for_api(cluster: &Cluster) {
     eventually("the experiment API exists", || {
         kubectl(cluster, "get clusterrole kontiki:experimenter").success
             && kubectl(cluster, "get experiments").success
@@ -90,7 +90,7 @@ fn wait_for_api(cluster: &Cluster) {
 }
 
 /// Waits for an experiment to finish, and returns its status.
-fn finish(cluster: &Cluster, name: &str) -> Value {
+pub(crate) fn finish(cluster: &Cluster, name: &str) -> Value {
     kubectl(
         cluster,
         &format!("wait experiment/{name} --for=condition=Finished --timeout=50s"),

@@ -16,6 +16,7 @@ mod devices;
 mod doctor;
 mod drivers;
 mod etcdctl;
+mod experiment_authors;
 mod experiments;
 mod failover;
 mod fitness;

@@ -20,13 +20,11 @@ use kontiki_proto::api::resources_client::ResourcesClient;
 use kontiki_proto::api::{self as pb};
 use kontiki_proto::node::node_session_client::NodeSessionClient;
 use kontiki_proto::node::{FeedRequest, FeedUpdate};
-use kontiki_proto::trace;
 use serde_json::Value;
-use tonic::metadata::AsciiMetadataValue;
-use tonic::service::Interceptor;
 use tonic::service::interceptor::InterceptedService;
 
 use crate::error::{ApiError, ConfigError};
+use crate::headers::{Impersonation, RequestHeaders};
 use crate::metrics::RequestMetrics;
 use crate::rest;
 use crate::server_probe::ServerProbe;
@@ -115,30 +113,6 @@ pub struct DeleteOptions {
     pub grace_period_seconds: Option<i64>,
     /// `Background`, `Foreground` or `Orphan`. Empty uses the kind's default.
     pub propagation_policy: &'static str,
-}
-
-/// Adds the trace context and, if there is one, the impersonated node to every request.
-#[derive(Clone)]
-struct RequestHeaders {
-    node_user: Option<AsciiMetadataValue>,
-}
-
-impl Interceptor for RequestHeaders {
-    fn call(
-        &mut self,
-        mut request: tonic::Request<()>,
-    ) -> Result<tonic::Request<()>, tonic::Status> {
-        if let Some(user) = &self.node_user {
-            request
-                .metadata_mut()
-                .insert("impersonate-user", user.clone());
-            request.metadata_mut().insert(
-                "impersonate-group",
-                AsciiMetadataValue::from_static("system:nodes"),
-            );
-        }
-        trace::inject(request)
-    }
 }
 
 type InterceptedChannel = InterceptedService<Channel, RequestHeaders>;
@@ -268,7 +242,7 @@ impl Client {
     /// inside a tokio runtime.
     pub fn new(config: &ApiConfig, env: Arc<dyn Env>) -> Result<Self, ConfigError> {
         let servers = ServerPool::new(config)?;
-        let headers = RequestHeaders { node_user: None };
+        let headers = RequestHeaders::default();
         Ok(Self {
             servers: Arc::new(servers),
             current_server: Arc::new(AtomicUsize::new(0)),
@@ -309,21 +283,29 @@ impl Client {
         }
     }
 
-    /// Returns a clone whose gRPC calls impersonate the user `system:node:NODE` in the group
+    /// Returns a clone whose requests impersonate the user `system:node:NODE` in the group
     /// `system:nodes`. The API server authorizes, admits and audits them as that node's requests.
     pub fn impersonate_node(&self, node: &str) -> Result<Self, ConfigError> {
         let invalid = || ConfigError::Invalid(format!("{node:?} is not a valid node name"));
         if node.is_empty() || !node.bytes().all(|byte| byte.is_ascii_graphic()) {
             return Err(invalid());
         }
-        let user: AsciiMetadataValue = format!("system:node:{node}")
-            .parse()
-            .map_err(|_| invalid())?;
+        self.with_field_manager("kubelet")
+            .impersonate(&Impersonation {
+                user: format!("system:node:{node}"),
+                groups: vec!["system:nodes".into()],
+                ..Impersonation::default()
+            })
+    }
+
+    /// Returns a clone whose requests impersonate a user.
+    pub fn impersonate(&self, identity: &Impersonation) -> Result<Self, ConfigError> {
+        let headers = identity.to_headers().map_err(|error| {
+            ConfigError::Invalid(format!("cannot impersonate {:?}: {error}", identity.user))
+        })?;
         Ok(Self {
-            headers: RequestHeaders {
-                node_user: Some(user),
-            },
-            ..self.with_field_manager("kubelet")
+            headers: RequestHeaders(Arc::new(headers)),
+            ..self.clone()
         })
     }
 
@@ -353,7 +335,7 @@ impl Client {
         let (_, channel) = self
             .servers
             .nth(self.current_server.load(Ordering::Relaxed));
-        self.with_attempt_timeout(rest::get(channel, path))
+        self.with_attempt_timeout(rest::get(channel, &self.headers.0, path))
             .await
             .map_err(|status| ApiError::from_status(format!("get {path}"), &status))
     }
@@ -379,7 +361,7 @@ impl Client {
         let (url, channel) = self.servers.nth(server);
         tokio::select! {
             biased;
-            result = rest::send(channel, request) => {
+            result = rest::send(channel, &self.headers.0, request) => {
                 result.map_err(|status| ApiError::from_status(op, &status))
             }
             () = self.env.sleep(timeout) => {
@@ -1002,7 +984,7 @@ impl Client {
             )),
             revision: 0,
         };
-        let headers = RequestHeaders { node_user: None };
+        let headers = RequestHeaders::default();
         let mut client = ResourcesClient::new(InterceptedChannel::new(channel, headers));
         let response = client.get(request).await;
         !response.is_err_and(|status| ApiError::from_status("probe", &status).is_ambiguous())

@@ -3,6 +3,7 @@
 //! - [`api`]: the gRPC client, with failover between servers, retries by error code, and fenced
 //!   writes.
 //! - [`transport`]: connections to the servers, over TLS or a simulated network.
+//! - [`headers`]: impersonation and the trace context.
 //! - `server_probe`: tells a slow request from a server that has stopped responding.
 //! - [`events`]: the Kubernetes event recorder, which aggregates events and writes them in the
 //!   background.
@@ -16,6 +17,7 @@ pub mod csi;
 pub mod error;
 pub mod events;
 pub mod feed;
+pub mod headers;
 pub mod metrics;
 pub mod rest;
 mod server_probe;

@@ -1,6 +1,7 @@
 //! Sends a request to the REST API over the connection that gRPC uses.
 
 use bytes::Bytes;
+use http::HeaderMap;
 pub use http::Method;
 use http::header::{ACCEPT, CONTENT_TYPE};
 use http_body_util::{BodyExt as _, Full, Limited};
@@ -54,7 +55,11 @@ impl Response {
     }
 }
 
-pub(crate) async fn send(channel: Channel, request: &Request) -> Result<Response, Status> {
+pub(crate) async fn send(
+    channel: Channel,
+    headers: &HeaderMap,
+    request: &Request,
+) -> Result<Response, Status> {
     let builder = http::Request::builder()
         .method(&request.method)
         .uri(&request.path)
@@ -69,7 +74,8 @@ pub(crate) async fn send(channel: Channel, request: &Request) -> Result<Response
             .header(CONTENT_TYPE, content_type)
             .body(Body::new(Full::new(Bytes::from(body.to_string())))),
     };
-    let request = request.map_err(|e| Status::invalid_argument(e.to_string()))?;
+    let mut request = request.map_err(|e| Status::invalid_argument(e.to_string()))?;
+    request.headers_mut().extend(headers.clone());
     let (parts, body) = channel
         .oneshot(request)
         .await
@@ -87,8 +93,17 @@ pub(crate) async fn send(channel: Channel, request: &Request) -> Result<Response
 }
 
 /// Returns the JSON at `path`.
-pub(crate) async fn get(channel: Channel, path: &str) -> Result<Value, Status> {
-    let response = send(channel, &Request::new(Method::GET, path, Value::Null)).await?;
+pub(crate) async fn get(
+    channel: Channel,
+    headers: &HeaderMap,
+    path: &str,
+) -> Result<Value, Status> {
+    let response = send(
+        channel,
+        headers,
+        &Request::new(Method::GET, path, Value::Null),
+    )
+    .await?;
     match response.status {
         _ if response.is_success() => serde_json::from_slice(&response.body)
             .map_err(|e| Status::internal(format!("response is not valid JSON: {e}"))),

@@ -1,6 +1,6 @@
 //! What the injections and probes of one run share: its settings, clock and state.
 
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError};
 use std::time::Duration;
 
 use kontiki_base::BoxFuture;
@@ -30,8 +30,11 @@ pub trait RunHost: Send + Sync {
 }
 
 pub struct RunConfig {
-    /// A client with the rights of `system:masters` that knows every server.
+    /// A client with the rights of `system:masters` that knows every server. It reaches the nodes,
+    /// and cleans up after faults.
     pub client: Client,
+    /// A client that impersonates the experiment's author. A plan has none.
+    pub author: Option<Client>,
     pub env: Arc<dyn Env>,
     /// It must be valid for `scope`.
     pub spec: Spec,
@@ -43,6 +46,13 @@ pub struct RunConfig {
     pub host: Arc<dyn RunHost>,
 }
 
+impl RunConfig {
+    /// Returns the client that reads and writes objects for faults and probes.
+    pub(super) fn api(&self) -> &Client {
+        self.author.as_ref().unwrap_or(&self.client)
+    }
+}
+
 pub(super) struct RunContext {
     pub(super) config: RunConfig,
     state: Mutex<Run>,
@@ -51,6 +61,8 @@ pub(super) struct RunContext {
     /// Held while the state is saved, so that an older state cannot overwrite a newer one.
     saving: tokio::sync::Mutex<()>,
     pub(super) is_stopped: watch::Sender<bool>,
+    /// Why the author may not continue the run.
+    pub(super) denial: OnceLock<String>,
 }
 
 impl RunContext {
@@ -62,6 +74,7 @@ impl RunContext {
             state: Mutex::new(run),
             saving: tokio::sync::Mutex::default(),
             is_stopped: watch::Sender::default(),
+            denial: OnceLock::new(),
         }
     }
 

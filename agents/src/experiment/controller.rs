@@ -9,11 +9,13 @@ use kontiki_base::env::WallMs;
 use kontiki_base::object::ObjectKey;
 use kontiki_base::{BoxFuture, Code, Term, Uid};
 use kontiki_client::api::ATTEMPT_TIMEOUT;
+use kontiki_client::headers::Impersonation;
 use kontiki_client::rest::{Method, Request};
-use kontiki_client::{AbortOnDrop, Client};
+use kontiki_client::{AbortOnDrop, Client, ConfigError};
 use kontiki_control::controllers::workload::cronjob::next_start_in_utc;
 use kontiki_control::plan::PatchType;
 use kontiki_control::{Kind, meta};
+use kontiki_experiment::author::{self, Author};
 use kontiki_experiment::crd;
 use kontiki_experiment::spec::Spec;
 use kontiki_experiment::status::{Phase, PodRef, Run};
@@ -23,8 +25,8 @@ use serde_json::{Value, json};
 use tokio::sync::watch;
 
 use super::context::{RunConfig, RunHost};
-use super::drain;
 use super::runner::Runner;
+use super::{access, drain};
 use crate::controller::term_guard::TermGuard;
 use crate::fair_limit::{FairLimit, Permit};
 use crate::informer::Caches;
@@ -36,6 +38,8 @@ const RETRY_DELAY: Duration = Duration::from_secs(1);
 const STEADY_STATE_TIMEOUT: Duration = Duration::from_secs(30);
 /// Further runs stay pending until one ends. One namespace gets at most half of them.
 const MAX_CONCURRENT_RUNS: usize = 32;
+/// How often a run checks that its author may still create it.
+const AUTHORIZATION_INTERVAL: Duration = Duration::from_secs(2);
 /// How many earlier runs the status of a repeating experiment lists.
 const MAX_HISTORY: usize = 10;
 
@@ -177,6 +181,13 @@ struct Experiment {
     uid: Uid,
 }
 
+/// The identity with which an experiment acts.
+struct Actor {
+    client: Client,
+    /// `None` if the server that stored the experiment recorded no author.
+    author: Option<String>,
+}
+
 /// Writes the runs of an experiment into its status.
 struct StatusWriter {
     experiment: Experiment,
@@ -243,17 +254,78 @@ impl Experiment {
         }
     }
 
+    fn actor(&self, object: &Value) -> Result<Actor, ConfigError> {
+        let [status, field] = author::FIELD_PATH;
+        let recorded = Option::<Author>::deserialize(&object[status][field])
+            .map_err(|error| ConfigError::Invalid(format!("{status}.{field}: {error}")))?;
+        let author = recorded.as_ref().map(|author| author.username.clone());
+        let identity = recorded
+            .unwrap_or_else(|| Author::unknown(&self.key.namespace))
+            .in_experiment(self.key.to_string());
+        let client = self.controller.client.impersonate(&Impersonation {
+            user: identity.username,
+            uid: identity.uid,
+            groups: identity.groups,
+            extra: identity.extra,
+        })?;
+        Ok(Actor { client, author })
+    }
+
+    /// Returns whether the actor is authorized for a verb in the experiment's scope.
+    async fn is_allowed(&self, actor: &Actor, verb: &str, group: &str, resource: &str) -> bool {
+        let namespace = &self.key.namespace;
+        let attributes =
+            json!({ "verb": verb, "group": group, "resource": resource, "namespace": namespace });
+        loop {
+            match access::is_allowed(&actor.client, attributes.clone()).await {
+                Ok(is_allowed) => return is_allowed,
+                Err(error) => tracing::warn!(%error, "cannot authorize an experiment; retrying"),
+            }
+            self.controller.caches.env.sleep(RETRY_DELAY).await;
+        }
+    }
+
+    /// After an upgrade, experiments exist before the RBAC objects that they need.
+    async fn wait_for_action_rights(&self, actor: &Actor, status: &Status) {
+        while !self.is_allowed(actor, "get", "*", "*").await {
+            let mut waiting = status.clone();
+            waiting.run.message = format!(
+                "waiting for the ClusterRole {} and its binding",
+                author::GROUP
+            );
+            self.write_status(waiting).await;
+            self.controller.caches.env.sleep(RETRY_DELAY).await;
+        }
+    }
+
+    /// Stops the run if its author has lost the right to create the experiment.
+    async fn authorize(&self, actor: &Actor, runner: &Runner) {
+        let plural = if self.kind.namespaced() {
+            crd::EXPERIMENTS
+        } else {
+            crd::CLUSTER_EXPERIMENTS
+        };
+        if let Some(author) = &actor.author
+            && !self.is_allowed(actor, "create", crd::GROUP, plural).await
+        {
+            runner.deny(format!("its author {author} may no longer create {plural}"));
+        }
+    }
+
     async fn run(self, mut deletion: watch::Receiver<bool>) {
         let Some(mut object) = self.read().await else {
             return;
         };
+        let actor = self.actor(&object).map_err(|error| error.to_string());
         let mut status: Status =
             serde_json::from_value(object["status"].take()).unwrap_or_default();
-        let spec = match validate::parse(object["spec"].take(), &self.scope()) {
-            Ok(spec) => spec,
-            Err(error) => {
+        let spec = validate::parse(object["spec"].take(), &self.scope())
+            .map_err(|error| error.within("spec").to_string());
+        let (spec, actor) = match (spec, actor) {
+            (Ok(spec), Ok(actor)) => (spec, actor),
+            (Err(message), _) | (_, Err(message)) => {
                 status.run.phase = Phase::Invalid;
-                status.run.message = error.within("spec").to_string();
+                status.run.message = message;
                 return self.write_status(status).await;
             }
         };
@@ -269,7 +341,7 @@ impl Experiment {
                 }
                 status = self.next_status(&spec, status);
             }
-            status.run = Box::pin(self.run_once(&spec, &status, &mut deletion)).await;
+            status.run = Box::pin(self.run_once(&spec, &actor, &status, &mut deletion)).await;
         }
     }
 
@@ -280,6 +352,7 @@ impl Experiment {
         let scope = self.scope();
         let is_reachable = |pod: &PodRef| {
             scope.resolve(Some(&pod.namespace)) == pod.namespace
+                && validate::is_name(&pod.name)
                 && validate::is_name(&pod.node)
                 && validate::is_name(&pod.uid)
         };
@@ -356,6 +429,7 @@ impl Experiment {
     async fn run_once(
         &self,
         spec: &Spec,
+        actor: &Actor,
         status: &Status,
         deletion: &mut watch::Receiver<bool>,
     ) -> Run {
@@ -367,6 +441,7 @@ impl Experiment {
         let controller = &self.controller;
         let config = RunConfig {
             client: controller.client.clone(),
+            author: Some(actor.client.clone()),
             env: Arc::clone(&controller.caches.env),
             spec: spec.clone(),
             scope: self.scope(),
@@ -378,6 +453,21 @@ impl Experiment {
             }),
         };
         let runner = Runner::new(config, status.run.clone());
+        let first_authorization = async {
+            self.wait_for_action_rights(actor, status).await;
+            self.authorize(actor, &runner).await;
+        };
+        tokio::select! {
+            biased;
+            () = wait_for_deletion(deletion) => return runner.state(),
+            () = first_authorization => {}
+        }
+        let keep_authorizing = async {
+            loop {
+                controller.caches.env.sleep(AUTHORIZATION_INTERVAL).await;
+                self.authorize(actor, &runner).await;
+            }
+        };
         let phases = async {
             if runner.state().phase == Phase::Pending {
                 runner.await_steady_state(STEADY_STATE_TIMEOUT).await;
@@ -397,6 +487,7 @@ impl Experiment {
         tokio::select! {
             biased;
             () = stop_when_deleted => {}
+            () = keep_authorizing => {}
             () = phases => {}
         }
         runner.state()

@@ -18,10 +18,11 @@ use kontiki_experiment::rng::PlanRng;
 use kontiki_experiment::spec::{Entry, Injection};
 use kontiki_experiment::status::{InjectionState, InjectionStatus, PodRef, millis};
 use kontiki_experiment::target::{ClientTarget, Count, PodTarget, Target};
+use tokio::sync::OnceCell;
 
 use super::context::RunContext;
 use super::leases::{self, InjectError, MAX_LATENESS, Result};
-use super::{drain, targets};
+use super::{access, drain, targets};
 
 /// A fault ends this long after its last renewal, even if its time is not over. Nobody checks the
 /// probes then.
@@ -32,7 +33,10 @@ const FAST_INTERVAL: Duration = Duration::from_millis(250);
 
 struct Injector<'a> {
     ctx: &'a RunContext,
+    /// Acts as the server: for leases, and for clean-up.
     client: &'a Client,
+    /// Acts as the author.
+    api: &'a Client,
     entry: &'a Entry,
     index: usize,
     end: Duration,
@@ -74,6 +78,7 @@ pub(super) async fn run(ctx: &RunContext, index: usize, planned: Injection) {
     let injector = Injector {
         ctx,
         client: &ctx.config.client,
+        api: ctx.config.api(),
         entry: &ctx.config.spec.schedule[planned.entry],
         index,
         end: planned.end,
@@ -142,7 +147,7 @@ impl Injector<'_> {
 
     async fn choose_pods(&self, target: &PodTarget) -> Result<Vec<PodRef>> {
         let namespace = self.ctx.config.scope.resolve(target.namespace.as_deref());
-        let pods = targets::select_pods(self.client, namespace, &target.selector).await?;
+        let pods = targets::select_pods(self.api, namespace, &target.selector).await?;
         let is_running =
             |pod: &&Pod| meta::phase(pod) == "Running" && !meta::is_deleting(&pod.metadata);
         let running: Vec<PodRef> = pods
@@ -164,7 +169,7 @@ impl Injector<'_> {
         let mut rng = PlanRng::new(self.ctx.state().seed, &format!("pods/{}", self.index));
         let chosen = rng.choose(&running, count);
         if self.entry.fault == (Fault::NodeDrain {}) {
-            let evicted = drain::pods_to_evict(self.client, &chosen).await?;
+            let evicted = drain::pods_to_evict(self.api, &chosen).await?;
             if evicted.is_empty() {
                 let reason = "no pod on the node can be evicted; a drain spares the pods of \
                               DaemonSets and those without a controller";
@@ -294,17 +299,36 @@ impl Injector<'_> {
             Fault::PodDelete { now } => return self.delete_pod(pod, now).await.into(),
             Fault::ContainerKill {} => {
                 let container = target.container.clone();
-                return leases::kill_containers(self.client, &id, pod, container)
-                    .await
-                    .into();
+                return self.kill_containers(&id, pod, container).await.into();
             }
             _ => {}
         }
-        let renew = || self.renew_on_node(&id, target, pod);
+        let admitted = OnceCell::new();
+        let renew = || async {
+            admitted.get_or_try_init(|| self.admit(pod)).await?;
+            self.renew_on_node(&id, target, pod).await
+        };
         let mut progress = self.keep_renewing(RENEWAL_INTERVAL, renew).await;
         let ended = leases::update_on_node(self.client, &pod.node, &id, None).await;
         progress.add(ended.map(|status| status.hits));
         progress
+    }
+
+    async fn admit(&self, pod: &PodRef) -> Result<()> {
+        if let Some(author) = &self.ctx.config.author {
+            access::admit_fault(author, pod).await?;
+        }
+        Ok(())
+    }
+
+    async fn kill_containers(
+        &self,
+        id: &str,
+        pod: &PodRef,
+        container: Option<String>,
+    ) -> Result<u64> {
+        self.admit(pod).await?;
+        leases::kill_containers(self.client, id, pod, container).await
     }
 
     async fn renew_on_node(&self, id: &str, target: &PodTarget, pod: &PodRef) -> Result<u64> {
@@ -312,7 +336,7 @@ impl Injector<'_> {
         let mut peer_ips = Vec::new();
         if let Some(peer) = self.entry.fault.traffic().and_then(|traffic| traffic.peer) {
             let namespace = scope.resolve(peer.namespace.as_deref().or(Some(&pod.namespace)));
-            peer_ips = targets::peer_ips(self.client, namespace, peer).await?;
+            peer_ips = targets::peer_ips(self.api, namespace, peer).await?;
         }
         let lease = PodLease {
             namespace: pod.namespace.clone(),
@@ -338,7 +362,7 @@ impl Injector<'_> {
             ..DeleteOptions::default()
         };
         let key = ObjectKey::new(pod.namespace.as_str(), pod.name.as_str());
-        self.client.delete(Kind::Pod, &key, &options).await?;
+        self.api.delete(Kind::Pod, &key, &options).await?;
         Ok(1)
     }
 
@@ -377,12 +401,12 @@ impl Injector<'_> {
             InjectError::Refused("the client's token is not bound to a pod".into())
         })?;
         let pod = self
-            .client
+            .api
             .get(Kind::Pod, &ObjectKey::new(namespace, name))
             .await?
             .parse()?;
         let pod = targets::pod_ref(&pod);
-        leases::kill_containers(self.client, id, &pod, None).await?;
+        self.kill_containers(id, &pod, None).await?;
         self.update(|status| status.pods = vec![pod]);
         Ok(1)
     }
@@ -411,12 +435,12 @@ impl Injector<'_> {
         let ttl_ms = i64::try_from(self.term().ttl.0.as_millis()).unwrap_or(0);
         let until = WallMs(self.ctx.config.env.now_wall().0 + ttl_ms);
         for node in drain::nodes_of(pods) {
-            drain::set_cordon(self.client, node, Some(until)).await?;
+            drain::set_cordon(self.api, node, Some(until)).await?;
         }
         let mut evicted = 0;
         let mut reason = None;
         for pod in pods {
-            match drain::evict(self.client, pod).await {
+            match drain::evict(self.api, pod).await {
                 Ok(()) => evicted += 1,
                 Err(error) => reason = Some(error.to_string()),
             }

@@ -12,6 +12,8 @@ use kontiki_experiment::lease::{
 use kontiki_experiment::status::PodRef;
 use serde_json::{Value, json};
 
+use super::access::is_denial;
+
 /// A node may have to start a process before it responds.
 const NODE_TIMEOUT: Duration = Duration::from_secs(8);
 const SERVER_TIMEOUT: Duration = Duration::from_secs(3);
@@ -30,7 +32,11 @@ pub enum InjectError {
 
 impl From<ApiError> for InjectError {
     fn from(error: ApiError) -> Self {
-        Self::Unavailable(error.to_string())
+        if is_denial(&error) {
+            Self::Refused(error.to_string())
+        } else {
+            Self::Unavailable(error.to_string())
+        }
     }
 }
 

@@ -4,12 +4,14 @@
 //! - `controller`: runs each `Experiment` and `ClusterExperiment`, and writes its status.
 //! - `runner`: the phases of one run.
 //! - `context`: what the parts of a run share.
+//! - `access`: what the author must pass before a node applies a fault or runs a probe.
 //! - `injection`: one injection, from choosing its pods to ending its leases.
 //! - `probes`: one check of a probe.
 //! - `drain`: the fault `node-drain`.
 //! - `targets`: finds pods and their addresses.
 //! - [`leases`]: the requests to nodes and servers.
 
+mod access;
 mod context;
 pub(crate) mod controller;
 mod drain;

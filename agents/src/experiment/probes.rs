@@ -16,7 +16,7 @@ use kontiki_experiment::probe::{Check, Failure, Probe, check_condition, check_qu
 use serde_json::{Value, json};
 
 use super::context::RunConfig;
-use super::{leases, targets};
+use super::{access, leases, targets};
 
 /// The time that a node gets to respond, in addition to the probe's timeout.
 const NODE_MARGIN: Duration = Duration::from_secs(2);
@@ -27,6 +27,8 @@ pub(super) enum CheckError {
     Failed(Failure),
     /// The API or the node's agent is unavailable, which says nothing about the application.
     Unknown(ApiError),
+    /// The author may not run the check.
+    Denied(ApiError),
 }
 
 impl From<Failure> for CheckError {
@@ -39,6 +41,8 @@ impl From<ApiError> for CheckError {
     fn from(error: ApiError) -> Self {
         if error.is_ambiguous() || error.code == Code::TooManyRequests {
             Self::Unknown(error)
+        } else if error.code == Code::Forbidden {
+            Self::Denied(error)
         } else {
             Self::Failed(Failure::new(error.message))
         }
@@ -155,14 +159,15 @@ impl Prober<'_> {
                 command,
             } => {
                 let pods =
-                    targets::select_pods(&self.config.client, self.namespace, selector).await?;
+                    targets::select_pods(self.config.api(), self.namespace, selector).await?;
+                let pod = self.pick_ready(pods)?;
+                // Admission must see the container that runs the command.
+                let first = || Some(pod.spec.as_ref()?.containers.first()?.name.clone());
                 let action = ProbeAction::Exec {
-                    container: container.clone(),
+                    container: container.clone().or_else(first),
                     command: command.clone(),
                 };
-                self.ask_node(&self.pick_ready(pods)?, action)
-                    .await
-                    .map(drop)
+                self.ask_node(&pod, action).await.map(drop)
             }
             Check::Command(command) => tokio::select! {
                 result = self.config.host.run_command(command) => Ok(result?),
@@ -198,7 +203,7 @@ impl Prober<'_> {
         port: u16,
         action: impl FnOnce(u16) -> ProbeAction,
     ) -> Result<String> {
-        let client = &self.config.client;
+        let client = self.config.api();
         let service = targets::get_service(client, self.namespace, name).await?;
         let pod = self.pick_ready(targets::service_pods(client, &service).await?)?;
         let port = targets::target_port(&service, port, &pod)
@@ -208,6 +213,9 @@ impl Prober<'_> {
 
     async fn ask_node(&self, pod: &Pod, action: ProbeAction) -> Result<String> {
         let pod = targets::pod_ref(pod);
+        if let Some(author) = &self.config.author {
+            access::admit_probe(author, &pod, &action).await?;
+        }
         let timeout = self.probe.timeout;
         let body = json!(ProbeRequest {
             pod_uid: pod.uid,
@@ -232,7 +240,7 @@ impl Prober<'_> {
         let elapsed = self.config.env.now_mono().since(start);
         read_response(&response, elapsed, timeout).map_err(|error| match error {
             CheckError::Failed(reason) => failure(&reason).into(),
-            unknown @ CheckError::Unknown(_) => unknown,
+            other => other,
         })
     }
 
@@ -241,7 +249,7 @@ impl Prober<'_> {
         let key = ObjectKey::new(self.namespace, name);
         let missing =
             || Failure::new(format!("{} has no {resource}/{name}", self.namespace)).into();
-        let object: Value = match self.config.client.get_resource(group, plural, &key).await {
+        let object: Value = match self.config.api().get_resource(group, plural, &key).await {
             Err(error) if error.code == Code::NotFound => return Err(missing()),
             object => object?.parse()?,
         };
@@ -275,6 +283,7 @@ mod tests {
                 Ok(_) => "passed",
                 Err(CheckError::Failed(_)) => "failed",
                 Err(CheckError::Unknown(_)) => "unknown",
+                Err(CheckError::Denied(_)) => "denied",
             };
             assert_eq!(outcome, expected, "{body} after {seconds} s");
         }

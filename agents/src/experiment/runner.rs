@@ -37,6 +37,12 @@ impl Runner {
         self.0.is_stopped.send_replace(true);
     }
 
+    /// Stops the run and makes it invalid, because its author may not continue it.
+    pub(super) fn deny(&self, reason: String) {
+        self.0.denial.get_or_init(|| reason);
+        self.stop();
+    }
+
     /// Lets a run whose faults were stopped early wait for its probes to recover.
     pub fn resume(&self) {
         self.0.is_stopped.send_replace(false);
@@ -55,12 +61,19 @@ impl Runner {
         self.0.save().await;
     }
 
-    /// Checks a probe once. Returns `None` if the API is unavailable.
+    /// Checks a probe once. Returns `None` if the API is unavailable, or the run was denied.
     async fn check(&self, probe: &Probe) -> Option<Sample> {
+        if self.0.denial.get().is_some() {
+            return None;
+        }
         let start = self.0.now();
         let result = match Box::pin(probes::check(&self.0.config, probe)).await {
             Ok(()) => Ok(()),
             Err(CheckError::Failed(failure)) => Err(failure),
+            Err(CheckError::Denied(error)) => {
+                self.deny(format!("probe {} was refused: {error}", probe.name));
+                return None;
+            }
             Err(CheckError::Unknown(error)) => {
                 tracing::debug!(probe = probe.name, %error, "cannot check a probe");
                 return None;
@@ -130,7 +143,7 @@ impl Runner {
         }
         let problem = join_all(waits).await.into_iter().flatten().next();
         self.0.start_clock();
-        match problem {
+        match self.0.denial.get().cloned().or(problem) {
             Some(problem) => self.set_phase(Phase::Invalid, &problem).await,
             None => self.set_phase(Phase::Running, "injecting faults").await,
         }
@@ -214,7 +227,10 @@ impl Runner {
             self.recover(true, self.0.now()).await;
         }
         self.0.state().conclude(&self.0.config.spec);
-        self.0.save().await;
+        match self.0.denial.get() {
+            Some(denial) => self.set_phase(Phase::Invalid, denial).await,
+            None => self.0.save().await,
+        }
     }
 
     /// Waits for either the final probes or the others to succeed, counting their time from
@@ -238,6 +254,7 @@ impl Runner {
                 let status = &mut self.0.state().probes[index];
                 match result {
                     Ok(at) => status.recovered_after_ms = Some(millis(at.saturating_sub(start))),
+                    Err(_) if self.0.denial.get().is_some() => {}
                     Err(failure) => {
                         status.last_failure = failure.0;
                         status.violate(format!(

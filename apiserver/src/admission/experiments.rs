@@ -1,12 +1,30 @@
-//! Validates chaos experiments, with the rules that the controller applies when it runs them.
+//! Records the authors of chaos experiments, and validates experiments with the rules that the
+//! controller applies when it runs them.
 
+use kontiki_experiment::author::{self, Author};
 use kontiki_experiment::validate::{self, Scope};
+use kontiki_registry::authz::User;
 use kontiki_registry::field::{Errors, Path, Reason};
+use kontiki_registry::json::{copy_at, set_at};
 use kontiki_registry::status::Status;
-use serde_json::Value;
+use serde_json::{Value, json};
 
 use crate::error::Result;
 use crate::storage::Target;
+
+/// Sets the author of a new experiment. No update can change, add or remove one.
+pub(super) fn record_author(user: &User, new: &mut Value, old: Option<&Value>) {
+    if let Some(old) = old {
+        return copy_at(new, old, &author::FIELD_PATH);
+    }
+    let creator = Author {
+        username: user.name.clone(),
+        uid: user.uid.clone(),
+        groups: user.groups.clone(),
+        extra: user.extra.clone(),
+    };
+    set_at(new, &author::FIELD_PATH, json!(creator));
+}
 
 pub(super) fn validate(
     is_enabled: bool,

@@ -43,6 +43,7 @@ impl AdmissionChain {
                 self.admit_pod_certificate_request(request.user, target, new, old)
             }
             (kontiki_experiment::crd::GROUP, _, _) => {
+                super::experiments::record_author(request.user, new, old);
                 super::experiments::validate(self.experiments_enabled, target, new, old)
             }
             ("", "pods", None) => self.check_mirror_owner(request, new),

@@ -5,6 +5,7 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 use kontiki_base::env::{Env, MonoTime};
 use kontiki_base::{Code, Revision};
+use kontiki_experiment::author;
 use kontiki_experiment::fault::Fault;
 use kontiki_experiment::lease::{Call, ClientLease, LeaseStatus, RETENTION};
 use kontiki_registry::authz::User;
@@ -137,7 +138,8 @@ impl FaultLeases {
     }
 
     pub(crate) fn is_target(&self, user: &User) -> bool {
-        self.find_map(&user.name, |_, _| Some(())).is_some()
+        // An experiment that targets its own author must not hit itself.
+        !user.in_group(author::GROUP) && self.find_map(&user.name, |_, _| Some(())).is_some()
     }
 
     /// Counts a new request at every lease that selects it, and returns the faults that hit it.

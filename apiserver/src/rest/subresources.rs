@@ -27,6 +27,10 @@ pub(crate) async fn serve(
     let method = request.method.as_str().to_owned();
     if CONNECT_SUBRESOURCES.contains(&subresource.name.as_str()) {
         admit_connect(request, subresource).await?;
+        // An experiment only asks for admission. The node's agent then runs its probe.
+        if request.user.in_group(kontiki_experiment::author::GROUP) {
+            return Ok(Response::default());
+        }
     }
     match (subresource.name.as_str(), method.as_str()) {
         ("status" | "ephemeralcontainers" | "resize" | "approval", "GET") => {

@@ -1,6 +1,8 @@
-//! The custom resources `Experiment` and `ClusterExperiment`, and the role that may use the former.
+//! The custom resources `Experiment` and `ClusterExperiment`, and their RBAC objects.
 
 use serde_json::{Value, json};
+
+use crate::author;
 
 pub const GROUP: &str = "chaos.kontiki.dev";
 pub const VERSION: &str = "v1";
@@ -20,7 +22,7 @@ pub fn collection_path(namespace: Option<&str>) -> String {
 }
 
 /// Returns the REST path and content of each object that a cluster with experiments has.
-pub fn objects() -> [(String, Value); 3] {
+pub fn objects() -> [(String, Value); 5] {
     let role = json!({
         "apiVersion": "rbac.authorization.k8s.io/v1",
         "kind": "ClusterRole",
@@ -31,7 +33,10 @@ pub fn objects() -> [(String, Value); 3] {
             "verbs": ["get", "list", "watch", "create", "update", "patch", "delete"],
         }],
     });
+    let [action_role, action_binding] = action_rights();
     [
+        action_role,
+        action_binding,
         definition("Experiment", EXPERIMENTS, "Namespaced"),
         definition("ClusterExperiment", CLUSTER_EXPERIMENTS, "Cluster"),
         (
@@ -39,6 +44,35 @@ pub fn objects() -> [(String, Value); 3] {
             role,
         ),
     ]
+}
+
+/// Returns the ClusterRole with what experiments do, and its binding to [`author::GROUP`].
+fn action_rights() -> [(String, Value); 2] {
+    const RBAC: &str = "rbac.authorization.k8s.io";
+    let name = author::GROUP;
+    let rule = |verb: &str, group: &str, resources: &[&str]| json!({ "verbs": [verb], "apiGroups": [group], "resources": resources });
+    let role = json!({
+        "apiVersion": format!("{RBAC}/v1"),
+        "kind": "ClusterRole",
+        "metadata": { "name": name },
+        "rules": [
+            // A probe can ask for a condition of any resource.
+            rule("get", "*", &["*"]),
+            rule("list", "", &["pods", "services"]),
+            rule("delete", "", &["pods"]),
+            rule("create", "", &["pods/eviction", "pods/exec", "pods/portforward"]),
+            rule("patch", "", &["nodes"]),
+        ],
+    });
+    let binding = json!({
+        "apiVersion": format!("{RBAC}/v1"),
+        "kind": "ClusterRoleBinding",
+        "metadata": { "name": name },
+        "roleRef": { "apiGroup": RBAC, "kind": "ClusterRole", "name": name },
+        "subjects": [{ "apiGroup": RBAC, "kind": "Group", "name": name }],
+    });
+    [("clusterroles", role), ("clusterrolebindings", binding)]
+        .map(|(plural, object)| (format!("/apis/{RBAC}/v1/{plural}/{name}"), object))
 }
 
 fn definition(kind: &str, plural: &str, scope: &str) -> (String, Value) {
@@ -98,6 +132,6 @@ fn schema() -> Value {
         "type": "object",
         "description": "A chaos experiment: faults on pods and API clients, and probes.",
         "required": ["spec"],
-        "properties": { "spec": spec, "status": object("The current or latest run.") },
+        "properties": { "spec": spec, "status": object("The author, and the latest run.") },
     })
 }

@@ -9,9 +9,11 @@
 //! - [`validate`]: parses a spec, and checks what it may reach.
 //! - [`status`]: the state of a run, the thresholds of probes, and the verdict.
 //! - [`lease`]: the requests to nodes and servers.
+//! - [`author`]: the user as whom an experiment acts.
 //! - [`crd`]: the resources `Experiment` and `ClusterExperiment`.
 //! - [`duration`], [`rng`]: durations and seeded random choices, which chaos plans use too.
 
+pub mod author;
 pub mod crd;
 pub mod duration;
 pub mod fault;

@@ -96,6 +96,7 @@ impl Application {
             .unwrap_or_default();
         let config = RunConfig {
             client,
+            author: None,
             env: Arc::clone(&run.env),
             spec,
             scope: Scope::Plan,
