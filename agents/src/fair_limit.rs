@@ -106,6 +106,17 @@ impl<G: Ord + Clone> FairLimit<G> {
         Err(permit)
     }
 
+    /// Takes a free permit for an operation that is already in progress, unless the group holds
+    /// `max_held`. A group's share depends on the order of requests, so it does not apply here.
+    pub(crate) fn reclaim(&self, group: G, max_held: usize) -> Option<Permit<G>> {
+        let mut state = self.lock();
+        if state.free == 0 || state.held.get(&group).is_some_and(|held| *held >= max_held) {
+            return None;
+        }
+        state.take(&group);
+        Some(self.permit(group))
+    }
+
     /// Runs an operation once its group has a permit.
     pub(crate) async fn run<T>(&self, group: G, operation: impl Future<Output = T>) -> T {
         let _permit = match self.request(group) {

@@ -486,6 +486,21 @@ fn experiments_of_one_namespace_do_not_keep_others_from_running() {
 
     kubectl_with(&cluster, "create", &experiment("e", fault_at("0s"))).expect_ok();
     assert!(finish(&cluster, "e")["startTime"].is_string());
+
+    let started = || {
+        let path = "{.items[?(@.status.startTime)].status.message}";
+        kubectl(
+            &cluster,
+            &format!("-n team get experiments -o jsonpath={path}"),
+        )
+        .expect_ok()
+    };
+    let before = started();
+    cluster.kontiki(&["down"]).expect_ok();
+    cluster.up(1, 1);
+    kubectl_with(&cluster, "create", &experiment("f", fault_at("0s"))).expect_ok();
+    finish(&cluster, "f");
+    assert_eq!(started(), before, "running experiments keep their slots");
 }
 
 #[test]

@@ -126,29 +126,48 @@ impl Controller {
     async fn start_tasks(self: &Arc<Self>) {
         let mut tasks: BTreeMap<Uid, (watch::Sender<bool>, AbortOnDrop)> = BTreeMap::new();
         loop {
-            let existing = self.existing();
+            let mut existing = self.existing();
             // The task of a deleted experiment is kept until it has ended its faults.
             tasks.retain(|uid, (is_deleted, _)| {
                 existing.contains_key(uid) || is_deleted.send(true).is_ok()
             });
-            for (uid, (kind, key)) in existing {
-                tasks.entry(uid.clone()).or_insert_with(|| {
-                    let (is_deleted, deletion) = watch::channel(false);
-                    let experiment = Experiment {
-                        controller: Arc::clone(self),
-                        kind,
-                        key,
-                        uid,
-                    };
-                    let task = Box::pin(experiment.run(deletion));
-                    (
-                        is_deleted,
-                        AbortOnDrop::spawn(&self.caches.env, "experiment", task),
-                    )
-                });
+            existing.retain(|uid, _| !tasks.contains_key(uid));
+            // Every running experiment has its slot back before a pending one can ask for it.
+            for (experiment, slot) in self.reclaim_slots(existing).await {
+                let uid = experiment.uid.clone();
+                let (is_deleted, deletion) = watch::channel(false);
+                let task = Box::pin(experiment.run(slot, deletion));
+                let task = AbortOnDrop::spawn(&self.caches.env, "experiment", task);
+                tasks.insert(uid, (is_deleted, task));
             }
             self.caches.env.sleep(SCAN_INTERVAL).await;
         }
+    }
+
+    /// Returns the experiments, each with a slot if an earlier leader was running it.
+    async fn reclaim_slots(
+        self: &Arc<Self>,
+        found: BTreeMap<Uid, (Kind, ObjectKey)>,
+    ) -> Vec<(Experiment, Option<Permit<String>>)> {
+        let mut experiments = Vec::new();
+        for (uid, (kind, key)) in found {
+            let namespace = key.namespace.clone();
+            let experiment = Experiment {
+                controller: Arc::clone(self),
+                kind,
+                key,
+                uid,
+            };
+            let object = experiment.read().await.unwrap_or_default();
+            let slot = match Phase::deserialize(&object["status"]["phase"]) {
+                Ok(Phase::Running | Phase::Recovering) => {
+                    self.runs.reclaim(namespace, MAX_CONCURRENT_RUNS / 2)
+                }
+                _ => None,
+            };
+            experiments.push((experiment, slot));
+        }
+        experiments
     }
 
     async fn remove_expired_cordons(&self) {
@@ -312,7 +331,7 @@ impl Experiment {
         }
     }
 
-    async fn run(self, mut deletion: watch::Receiver<bool>) {
+    async fn run(self, mut slot: Option<Permit<String>>, mut deletion: watch::Receiver<bool>) {
         let Some(mut object) = self.read().await else {
             return;
         };
@@ -331,6 +350,7 @@ impl Experiment {
         };
         while !*deletion.borrow() {
             if !self.can_continue(&spec, &status.run) {
+                slot = None;
                 let is_due = tokio::select! {
                     biased;
                     () = wait_for_deletion(&mut deletion) => false,
@@ -341,6 +361,14 @@ impl Experiment {
                 }
                 status = self.next_status(&spec, status);
             }
+            let _slot = match slot.take() {
+                Some(reclaimed) => Some(reclaimed),
+                None => tokio::select! {
+                    biased;
+                    slot = self.wait_for_turn(&status) => slot,
+                    () = wait_for_deletion(&mut deletion) => return,
+                },
+            };
             status.run = Box::pin(self.run_once(&spec, &actor, &status, &mut deletion)).await;
         }
     }
@@ -433,11 +461,6 @@ impl Experiment {
         status: &Status,
         deletion: &mut watch::Receiver<bool>,
     ) -> Run {
-        let _permit = tokio::select! {
-            biased;
-            permit = self.wait_for_turn(status) => permit,
-            () = wait_for_deletion(deletion) => return status.run.clone(),
-        };
         let controller = &self.controller;
         let config = RunConfig {
             client: controller.client.clone(),
