@@ -411,3 +411,26 @@ webhooks:
     check("3");
     assert!(listener.accept().is_err(), "the webhook was called");
 }
+
+#[test]
+fn history_names_the_controller_that_made_a_change() {
+    if !have("kubectl") {
+        return;
+    }
+    let cluster = &Cluster::start(1, 0);
+    kubectl(cluster, "create deployment web --image=web:1");
+    eventually("the pod exists", || {
+        !kubectl(cluster, "get pods -o name").is_empty()
+    });
+    assert_contains(
+        &kontiki(cluster, "history --routine --last 0").expect_ok(),
+        &["(deployment-controller)", "(replicaset-controller)"],
+    );
+    assert_contains(
+        &kontiki(cluster, "history pods --routine -o json").expect_ok(),
+        &[
+            r#""user": "kontiki:server-1","#,
+            r#""controller": "replicaset-controller""#,
+        ],
+    );
+}

@@ -1,10 +1,12 @@
 //! The `kontiki.api.v1.History` service.
 
+use bytes::Bytes;
 use futures::{StreamExt as _, stream};
 use kontiki_proto::api;
 use kontiki_proto::api::history_server::History;
 use kontiki_proto::api::list_changes_response::Item;
 use kontiki_registry::status::Status;
+use prost::Message as _;
 use tonic::Request;
 
 use super::context::{CallContext, TonicResult};
@@ -14,6 +16,30 @@ use super::streams::{self, ResponseStream};
 use crate::error::Result;
 use crate::history::queries::Filter;
 use crate::storage::list::{ListRequest, list_all_request};
+
+/// The largest change that a client with gRPC's default limit of 4 MiB accepts. Its tag and length
+/// take five bytes.
+const MAX_CHANGE_BYTES: usize = (4 << 20) - 5;
+
+/// Splits a change that is too large for one message. Each part has a piece of both objects, so a
+/// client that ignores `continues` fails to parse them, and cannot take an object for absent.
+fn split(change: api::Change) -> impl Iterator<Item = api::Change> {
+    let count = match change.encoded_len() {
+        ..=MAX_CHANGE_BYTES => 1,
+        bytes => bytes / (MAX_CHANGE_BYTES / 2),
+    };
+    (0..count).map(move |index| {
+        let piece = |object: &Bytes| {
+            object.slice(object.len() * index / count..object.len() * (index + 1) / count)
+        };
+        api::Change {
+            before: piece(&change.before),
+            after: piece(&change.after),
+            continues: index + 1 < count,
+            ..change.clone()
+        }
+    })
+}
 
 #[tonic::async_trait]
 impl History for GrpcApi {
@@ -56,7 +82,8 @@ impl GrpcApi {
         let limit = request.limit as usize;
         let history = &self.history;
         let (page, changes) = history.list_changes(&context.user, &filter, limit).await?;
-        let items = std::iter::once(Item::Page(page)).chain(changes.into_iter().map(Item::Change));
+        let parts = changes.into_iter().flat_map(split);
+        let items = std::iter::once(Item::Page(page)).chain(parts.map(Item::Change));
         let messages = items.map(|item| api::ListChangesResponse { item: Some(item) });
         Ok(stream::iter(messages).map(Ok).boxed())
     }

@@ -23,7 +23,7 @@ use crate::memory;
 use crate::memory::objects::BYTE_COPIES;
 use crate::storage::cache::change::CachedObject;
 use crate::storage::list::{ListPage, ListRequest, Selection, paginate};
-use crate::storage::writer::has_history;
+use crate::storage::writer::{has_history, user_and_controller};
 use crate::verbs::Verbs;
 
 const DEFAULT_PAGE_CHANGES: usize = 500;
@@ -311,6 +311,7 @@ impl PageBuilder {
             Default::default()
         };
         self.bytes += size_of::<api::Change>() + before.len() + after.len();
+        let (user, controller) = user_and_controller(&change.record.user);
         self.changes.push(api::Change {
             r#type: change.event_type().into(),
             routine: change.is_routine(),
@@ -322,7 +323,9 @@ impl PageBuilder {
             }),
             revision: change.record.revision,
             time_ms: change.record.time_ms,
-            user: change.record.user,
+            user: user.into(),
+            controller: controller.into(),
+            continues: false,
             namespace: change.record.namespace,
             name: change.record.name,
             before,

@@ -93,6 +93,8 @@ struct ChangeJson<'a> {
     revision: i64,
     time: String,
     user: &'a str,
+    #[serde(skip_serializing_if = "str::is_empty")]
+    controller: &'a str,
     r#type: &'static str,
     routine: bool,
     begins_deletion: bool,
@@ -113,6 +115,7 @@ impl<'a> ChangeJson<'a> {
             revision: change.revision,
             time: format_time(change.time_ms),
             user: &change.user,
+            controller: &change.controller,
             r#type: change.r#type().as_str_name(),
             routine: change.routine,
             begins_deletion: change.begins_deletion,

@@ -1,6 +1,8 @@
 //! [`Writer`]: who made a write, and when. The store's revisions have neither, so each transaction
 //! also puts them into one key, from whose versions the object history reads them.
 
+use std::borrow::Cow;
+
 use bytes::Bytes;
 use kontiki_base::env::WallMs;
 use kontiki_base::kv::{Op, PutReq};
@@ -10,6 +12,30 @@ use super::keys::HISTORY_WRITER_KEY;
 
 /// A longer user name is truncated.
 const MAX_USER_BYTES: usize = 512;
+
+/// The user names of servers have this prefix.
+const SERVER_PREFIX: &str = "kontiki:";
+
+/// Returns the name under which a write is recorded. All controllers of a server share its user, so
+/// their field manager is appended: `kontiki:server-1 (job-controller)`. Servers that do not know
+/// this form take it for a user name.
+pub(crate) fn recorded_name<'a>(user: &'a str, field_manager: &str) -> Cow<'a, str> {
+    if user.starts_with(SERVER_PREFIX) && !field_manager.is_empty() {
+        format!("{user} ({field_manager})").into()
+    } else {
+        user.into()
+    }
+}
+
+/// Splits a [`recorded_name`] into the user and the controller, which can be empty.
+pub(crate) fn user_and_controller(recorded: &str) -> (&str, &str) {
+    let of_server = recorded
+        .strip_suffix(')')
+        .filter(|name| name.starts_with(SERVER_PREFIX));
+    of_server
+        .and_then(|name| name.split_once(" ("))
+        .unwrap_or((recorded, ""))
+}
 
 /// Returns whether the changes of a resource are recorded. Events are a history themselves, and
 /// Leases change every few seconds.

@@ -282,13 +282,14 @@ impl Verbs {
     }
 
     /// Returns the put that tells the object history who makes these writes.
-    fn writer_op(&self, writes: &[PreparedWrite]) -> Option<Op> {
+    fn writer_op(&self, writes: &[PreparedWrite], options: &WriteOptions) -> Option<Op> {
         let is_recorded = |prepared: &&PreparedWrite| {
             prepared.write.op != KeyOp::NoOp && writer::has_history(&prepared.target.resource_type)
         };
         let first = writes.iter().find(is_recorded)?;
+        let name = writer::recorded_name(first.admitted.user(), &options.manager);
         self.records_writers
-            .then(|| Writer::new(first.admitted.user(), self.env.now_wall()).to_op())
+            .then(|| Writer::new(&name, self.env.now_wall()).to_op())
     }
 
     /// Returns the lease for a key that must live for this many seconds.
@@ -334,7 +335,7 @@ impl Verbs {
             if let Some(record) = &record {
                 builder.add(record, self.lease_for(Some(RECORD_TTL_SECONDS)).await?);
             }
-            builder.operations.extend(self.writer_op(writes));
+            builder.operations.extend(self.writer_op(writes, options));
         } else if let Some(record) = &record {
             // An earlier attempt may have been recorded.
             builder.expected.insert((&record.key, Revision::ZERO));

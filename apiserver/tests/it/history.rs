@@ -459,3 +459,37 @@ async fn parameters_that_would_be_ignored_are_rejected() {
     let path = format!("{CONFIG_MAPS}?history=true");
     assert_rejected(server.delete(&path, &Value::Null).await, 400, "only a get");
 }
+
+#[tokio::test]
+async fn large_change_arrives_in_messages_that_a_default_client_accepts() {
+    let server = start(&LocalKv::new(), A_DAY).await;
+    // Each of these characters takes six bytes in JSON.
+    let large = json!({"metadata": {"name": "a"}, "data": {"k": "\u{1}".repeat(370_000)}});
+    let before = server.must_create(CONFIG_MAPS, large).await;
+    let patch = json!({"data": {"more": ""}});
+    let (_, after) = server
+        .merge_patch(&format!("{CONFIG_MAPS}/a"), &patch)
+        .await;
+
+    let admin = server.pki.issue("admin", &["system:masters"]);
+    let mut client = HistoryClient::new(server.grpc_channel(Some(admin)).await);
+    let request = api::ListChangesRequest {
+        resource: core_resource("configmaps"),
+        namespace: "default".into(),
+        name: "a".into(),
+        ..api::ListChangesRequest::default()
+    };
+    let mut stream = client.list_changes(request).await.unwrap().into_inner();
+    let mut parts = Vec::new();
+    while let Some(message) = stream.message().await.unwrap() {
+        if let Some(Item::Change(part)) = message.item {
+            parts.push(part);
+        }
+    }
+    let continues = Vec::from_iter(parts.iter().map(|part| part.continues));
+    assert_eq!(continues, [true, false, false]);
+    let join = |pieces: &[&[u8]]| serde_json::from_slice::<Value>(&pieces.concat()).unwrap();
+    assert!(join(&[&parts[0].before, &parts[1].before]) == before);
+    assert!(join(&[&parts[0].after, &parts[1].after]) == after);
+    assert!(join(&[&parts[2].after]) == before);
+}

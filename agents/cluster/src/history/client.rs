@@ -24,6 +24,9 @@ pub(super) struct Change {
     pub(super) revision: i64,
     pub(super) time: String,
     pub(super) user: String,
+    /// The built-in controller that made the change.
+    #[serde(skip_serializing_if = "String::is_empty")]
+    pub(super) controller: String,
     pub(super) r#type: String,
     pub(super) routine: bool,
     /// Whether the change removes the object, or marks it for deletion, for the first time.
@@ -57,7 +60,10 @@ impl Change {
     pub(super) fn author(&self) -> String {
         match self.user.as_str() {
             "" => "an unknown user".into(),
-            user => user.escape_debug().to_string(),
+            user if self.controller.is_empty() => user.escape_debug().to_string(),
+            user => format!("{user} ({})", self.controller)
+                .escape_debug()
+                .to_string(),
         }
     }
 }

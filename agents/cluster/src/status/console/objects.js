@@ -59,7 +59,7 @@ async function yamlView(path, showsSecrets) {
 async function historyView(path, showsSecrets, routine) {
   const { items, metadata, completeSince } = await request(path, { history: true, routine, limit: HISTORY_CHANGES });
   const parts = items.flatMap(change => [
-    heading(`${change.user || "An unknown user"} ${verbOf(change)} it`, `${formatTime(Date.parse(change.time))}, revision ${change.revision}`),
+    heading(`${change.controller || change.user || "An unknown user"} ${verbOf(change)} it`, `${formatTime(Date.parse(change.time))}, revision ${change.revision}`),
     diffView(change, showsSecrets),
   ]);
   const note = metadata.continue ? "kontiki history shows the earlier changes." : `No other changes since ${formatTime(Date.parse(completeSince))}.`;

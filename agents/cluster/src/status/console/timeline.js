@@ -28,7 +28,7 @@ function experimentEntry(change) {
 
 function changeEntry(change) {
   const lane = change.group === "chaos.kontiki.dev" ? "Experiments" : "Changes";
-  return [{ ...change, lane, text: `${verbOf(change)} by ${change.user || "an unknown user"}`, className: change.beginsDeletion ? "bad" : "" }];
+  return [{ ...change, lane, text: `${verbOf(change)} by ${change.controller || change.user || "an unknown user"}`, className: change.beginsDeletion ? "bad" : "" }];
 }
 
 // Reads the changes that are newer than those in the log of a path.
