@@ -228,6 +228,33 @@ spec:
     assert_eq!(export(), "edited");
 }
 
+#[test]
+fn exported_names_differ_in_more_than_case() {
+    const CRD: &str = "
+apiVersion: apiextensions.k8s.io/v1
+kind: CustomResourceDefinition
+metadata: {name: httproutes.example.com}
+spec:
+  group: example.com
+  scope: Cluster
+  names: {kind: HTTPRoute, plural: httproutes}
+  versions: [{name: v1, served: true, storage: true, schema: {openAPIV3Schema: {type: object}}}]
+";
+    if !have("protoc") {
+        return;
+    }
+    let dir = tempfile::tempdir().unwrap();
+    std::fs::write(dir.path().join("crd.yaml"), CRD).unwrap();
+    // protoc warns about a Java class that differs from a type only in case.
+    let script = r#""$0" proto export . --crds crd.yaml >/dev/null &&
+        protoc --java_out=. $(find kontiki -name '*.proto') && find . | sort -f | uniq -di"#;
+    let mut command = Command::new("sh");
+    command.args(["-c", script]).arg(kontiki_binary());
+    let output = run(command.current_dir(&dir), Duration::from_secs(60));
+    assert_eq!(output.stderr, "");
+    assert_eq!(output.expect_ok(), "");
+}
+
 fn with_failover<T>(message: T, value: &str) -> tonic::Request<T> {
     let mut request = tonic::Request::new(message);
     let value = value.parse().unwrap();

@@ -10,7 +10,20 @@ use kontiki_proto::settings_file::expand_home;
 use crate::client::manifests;
 
 /// Makes the directory the root of a buf module. Users may edit it, so it is never overwritten.
-const BUF_CONFIG: &str = "version: v2\n";
+const BUF_CONFIG: &str = "\
+version: v2
+lint:
+  use: [STANDARD]
+  # The API uses Kubernetes' names, and its methods return the objects themselves.
+  except:
+    - ENUM_VALUE_PREFIX
+    - ENUM_ZERO_VALUE_SUFFIX
+    - FIELD_LOWER_SNAKE_CASE
+    - RPC_REQUEST_RESPONSE_UNIQUE
+    - RPC_REQUEST_STANDARD_NAME
+    - RPC_RESPONSE_STANDARD_NAME
+    - SERVICE_SUFFIX
+";
 
 /// Subcommands of `kontiki proto`.
 #[derive(Debug, Subcommand)]

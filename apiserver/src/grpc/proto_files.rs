@@ -89,8 +89,35 @@ pub fn proto_files(crds: &[Value]) -> Result<Vec<ProtoFile>, Status> {
     let services = Services::new(&custom_types);
     let custom = services.iter().filter_map(|service| files::custom(service));
     let derived = files::built_in().into_iter().chain(custom);
-    let derived = derived.map(|file| to_file(&file, ProtoText(&file).to_string()));
+    let derived = derived.map(|file| {
+        to_file(
+            &file,
+            format!(
+                "{}{}",
+                ProtoText(&file),
+                java_option(&file).unwrap_or_default()
+            ),
+        )
+    });
     Ok(written.into_iter().chain(derived).collect())
+}
+
+/// protoc names a file's Java class after the file. It appends `OuterClass` if a type has that name,
+/// but not if the two differ in case, like `Httproutes` and `HTTPRoutes`, which clash on macOS and
+/// Windows. Returns the option that appends it there too.
+fn java_option(file: &FileDescriptorProto) -> Option<String> {
+    let stem = file
+        .name()
+        .rsplit('/')
+        .next()?
+        .strip_suffix(".proto")?
+        .replace('_', "");
+    let services = file.service.iter().map(|service| service.name());
+    let mut types = services.chain(file.message_type.iter().map(|message| message.name()));
+    let name = types.find(|name| name.eq_ignore_ascii_case(&stem))?;
+    Some(format!(
+        "\noption java_outer_classname = \"{name}OuterClass\";\n"
+    ))
 }
 
 /// Returns a CRD as the server would store it. Its names become file names, so they must be valid.
