@@ -277,7 +277,7 @@ impl GrpcApi {
             update.update_fn = Box::new(move |live| {
                 let mut submitted = body::parse(MediaType::Json, &object.raw, &resource_type.kind)?;
                 if let Some(live) = live {
-                    codec.restore_unseen(&mut submitted.value, live);
+                    codec.restore_unseen(&resource_type, &mut submitted.value, live)?;
                 }
                 Ok(decode(
                     &resource_type,

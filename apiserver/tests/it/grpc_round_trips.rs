@@ -11,12 +11,22 @@ const GADGETS: &str = "/apis/example.com/v1/namespaces/default/gadgets";
 async fn start_with_gadgets() -> (Server, TypedClient) {
     let tags = json!({"type": "array", "items": {"type": "string"}, "default": ["x"]});
     let part = json!({"type": "object", "properties": {"name": {"type": "string"}, "tags": tags}});
+    let text = json!({"type": "string"});
+    let fields = json!({"id": text, "note": text, "tags": tags});
+    let slot = json!({"type": "object", "required": ["id"], "properties": fields});
     let spec = json!({"type": "object", "properties": {
         "small": {"type": "integer", "format": "int32"},
         "size": {"type": "integer"},
         "color": {"type": "string", "nullable": true, "default": "red"},
         "tags": tags,
         "parts": {"type": "array", "items": part},
+        "plain": {"type": "array", "items": slot},
+        "keyed": {
+            "type": "array",
+            "items": slot,
+            "x-kubernetes-list-type": "map",
+            "x-kubernetes-list-map-keys": ["id"],
+        },
         "free": {"x-kubernetes-preserve-unknown-fields": true},
     }});
     let schema = json!({"openAPIV3Schema": {"type": "object", "properties": {"spec": spec}}});
@@ -166,5 +176,38 @@ async fn value_without_a_typed_form_affects_only_its_own_object() {
         call("Delete", json!({"namespace": "default", "name": name}))
             .await
             .unwrap();
+    }
+}
+
+#[tokio::test]
+async fn typed_update_follows_edited_items_that_move_or_is_refused() {
+    let (server, client) = start_with_gadgets().await;
+    for (list, edited, is_accepted) in [("keyed", 3, true), ("plain", 1, true), ("plain", 3, false)]
+    {
+        let name = format!("{list}{edited}");
+        let items = json!([{"id": "a"}, {"id": "b"}, {"id": "c", "tags": []}]);
+        let gadget = json!({"metadata": {"name": name}, "spec": {list: items}});
+        let stored = server.must_create(GADGETS, gadget).await;
+        let get = json!({"namespace": "default", "name": name});
+        let mut typed = client
+            .call("example.com.v1.Gadgets/Get", get)
+            .await
+            .unwrap();
+        let mut wanted = stored.clone();
+        for object in [&mut wanted, &mut typed] {
+            let items = object["spec"][list].as_array_mut().unwrap();
+            items.reverse();
+            for item in &mut items[..edited] {
+                item["note"] = json!("edited");
+            }
+        }
+
+        let update = client.call("example.com.v1.Gadgets/Update", json!({"object": typed}));
+        let refusal = update.await.err();
+        assert_eq!(refusal.is_none(), is_accepted, "{name}: {refusal:?}");
+        assert!(refusal.is_none_or(|error| error.message().contains("spec.plain")));
+        let (_, live) = server.get(&format!("{GADGETS}/{name}")).await;
+        let expected = if is_accepted { wanted } else { stored };
+        assert_eq!(live["spec"], expected["spec"], "{name}");
     }
 }

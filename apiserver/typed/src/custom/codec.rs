@@ -5,6 +5,8 @@ use std::collections::BTreeSet;
 
 use kontiki_base::limits;
 use kontiki_registry::protobuf::Presence;
+use kontiki_registry::resource_type::ResourceType;
+use kontiki_registry::status::Status;
 use prost::encoding::{DecodeContext, WireType, decode_key, decode_varint, skip_field};
 use prost_reflect::{DescriptorPool, DynamicMessage, MessageDescriptor, ReflectMessage as _};
 use prost_types::value::Kind;
@@ -79,15 +81,27 @@ impl CustomCodec {
     }
 
     /// Adds to the object of a typed update what its client could not see in the stored object.
-    pub fn restore_unseen(&self, submitted: &mut Value, stored: &Value) {
+    ///
+    /// # Errors
+    /// Fails if it is unclear to which items of a list such values belong.
+    pub fn restore_unseen(
+        &self,
+        resource_type: &ResourceType,
+        submitted: &mut Value,
+        stored: &Value,
+    ) -> Result<(), Status> {
         let mut stored = stored.as_object().cloned().unwrap_or_default();
         stored.retain(|key, _| !COMMON_FIELDS.contains(&key.as_str()));
         let mut message = Vec::new();
         self.encode(stored.clone(), &mut message);
         // No client can have sent back a message that exceeds the limits for a request.
-        if let Ok(seen) = self.decode(&message, Presence::Go) {
-            restore(submitted, &seen, &stored.into());
-        }
+        let Ok(seen) = self.decode(&message, Presence::Go) else {
+            return Ok(());
+        };
+        let schema = resource_type.custom_schema.as_ref();
+        let schema = schema.map_or(&Value::Null, |schema| schema.root());
+        restore(schema, submitted, &seen, &stored.into())
+            .map_err(|error| Status::bad_request(error.to_string()))
     }
 
     /// Decodes all fields of an object except its metadata. A field that the schema lacks gets the
