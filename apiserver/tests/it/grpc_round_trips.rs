@@ -146,6 +146,8 @@ async fn value_without_a_typed_form_affects_only_its_own_object() {
         ("c", "free", nested(60), false),
         ("d", "small", json!(3_000_000_000_u32), false),
         ("e", "size", json!(1e19), false),
+        // These 800 kB of JSON would take 4.4 MB.
+        ("f", "free", json!(vec![0; 400_000]), false),
     ];
     for (name, field, value, _) in &cases {
         let gadget = json!({"metadata": {"name": name}, "spec": {*field: value}});

@@ -12,6 +12,9 @@ use crate::builtin::encode::put_message;
 
 /// Protobuf's decoders accept 100 levels of messages. The response and the object take two.
 const MAX_DEPTH: usize = 98;
+/// An untyped number takes 11 bytes, and as few as 2 in JSON. Of the 4 MiB that gRPC clients accept by
+/// default, this leaves 512 KiB for the metadata.
+const MAX_BYTES: usize = 3584 << 10;
 
 /// The field numbers of `google.protobuf.Value`.
 const NULL_VALUE: u32 = 1;
@@ -32,6 +35,8 @@ enum Unrepresentable {
     Mismatch,
     #[error("is nested too deeply for protobuf")]
     TooDeep,
+    #[error("is too large for a gRPC message")]
+    TooLarge,
 }
 
 type Written = Result<(), Unrepresentable>;
@@ -69,7 +74,11 @@ impl<'a> Encoder<'a> {
             };
             let start = out.len();
             self.path.push(key);
-            if let Err(reason) = self.put_field(&field, value, out) {
+            let written = match self.put_field(&field, value, out) {
+                Ok(()) if out.len() > MAX_BYTES => Err(Unrepresentable::TooLarge),
+                written => written,
+            };
+            if let Err(reason) = written {
                 out.truncate(start);
                 self.omission
                     .get_or_insert_with(|| format!("{} {reason}", self.path.join(".")));
