@@ -200,6 +200,50 @@ fn atomic_apply_installs_everything_or_nothing() {
 }
 
 #[test]
+fn atomic_apply_takes_over_from_client_side_apply() {
+    let Some(cluster) = have("kubectl").then(|| Cluster::start(1, 0)) else {
+        return;
+    };
+    let kubectl = |line: &str| crate::undo::kubectl(&cluster, line);
+    let file = cluster.file("map.yaml").display().to_string();
+    for manager in ["kontiki", "pipeline"] {
+        let write = |data: &str| {
+            let head = "apiVersion: v1\nkind: ConfigMap";
+            let manifest = format!("{head}\nmetadata: {{name: {manager}}}\ndata: {data}");
+            std::fs::write(&file, manifest).unwrap();
+        };
+        let apply = |data: &str| {
+            write(data);
+            let line = format!("apply --atomic --field-manager {manager} -f {file}");
+            crate::undo::kontiki(&cluster, &line)
+        };
+        let get = |field: &str| kubectl(&format!("get cm {manager} -o jsonpath={{.{field}}}"));
+        write("{changed: a, removed: a}");
+        kubectl(&format!("apply -f {file}"));
+        kubectl(&format!(
+            r#"patch cm {manager} -p {{"data":{{"other":"a"}}}}"#
+        ));
+        let version = get("metadata.resourceVersion");
+        assert!(apply("{other: b}").stderr.contains("conflict"));
+        assert_eq!(get("metadata.resourceVersion"), version);
+
+        apply("{changed: b, added: b}").expect_ok();
+        assert_eq!(get("data"), r#"{"added":"b","changed":"b","other":"a"}"#);
+        let repeated = apply("{changed: b, added: b}");
+        assert!(
+            repeated.stdout.contains("unchanged") && repeated.stderr.is_empty(),
+            "{repeated:?}"
+        );
+
+        write("{changed: c}");
+        kubectl(&format!("apply -f {file}"));
+        assert_eq!(get("data"), r#"{"changed":"c","other":"a"}"#);
+        // This manifest is too large for kubectl's annotation.
+        apply(&format!("{{changed: {}}}", "x".repeat(300_000))).expect_ok();
+    }
+}
+
+#[test]
 fn export_skips_a_kustomization_and_writes_a_buf_module() {
     const CRD: &str = "
 apiVersion: apiextensions.k8s.io/v1

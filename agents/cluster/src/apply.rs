@@ -1,22 +1,18 @@
 //! `kontiki apply --atomic`: applies manifests in one transaction.
 
 use std::path::PathBuf;
-use std::time::Duration;
 
 use anyhow::{Context as _, Result, bail, ensure};
 use clap::Args;
-use kontiki_base::env::Env as _;
 use kontiki_base::object::Gvk;
 use kontiki_proto::api;
-use kontiki_proto::api::resources_client::ResourcesClient;
-use kontiki_proto::env::SystemEnv;
-use kontiki_registry::json::str_at;
+use kontiki_registry::json::{list_at, str_at};
 use serde_json::Value;
-use tonic::Code;
 
 use crate::client::discovery::resource_types;
 use crate::client::manifests;
-use crate::client::rest::{KubeArgs, KubeClient};
+use crate::client::rest::KubeArgs;
+use crate::client::transact::commit;
 
 /// Admission reads these kinds, so they are applied first, in this order.
 const FIRST_KINDS: [&str; 10] = [
@@ -31,9 +27,6 @@ const FIRST_KINDS: [&str; 10] = [
     "ClusterRole",
     "Role",
 ];
-const ATTEMPTS: u32 = 5;
-const ATTEMPT_TIMEOUT: Duration = Duration::from_secs(60);
-const RETRY_DELAY: Duration = Duration::from_secs(1);
 
 /// Arguments of `kontiki apply`.
 #[derive(Debug, Args)]
@@ -91,10 +84,7 @@ pub async fn run(args: &ApplyArgs) -> Result<()> {
         // The server names the object only if the transaction has several.
         committed = committed.with_context(|| describe(object));
     }
-    let (metadata, response, _) = committed?.into_parts();
-    for warning in metadata.get_all("warning") {
-        eprintln!("warning: {}", String::from_utf8_lossy(warning.as_bytes()));
-    }
+    let response = committed?;
     for (object, result) in objects.iter().zip(&response.objects) {
         let outcome = match result.revision == response.revision {
             _ if args.dry_run => "valid (dry run)",
@@ -102,6 +92,13 @@ pub async fn run(args: &ApplyArgs) -> Result<()> {
             false => "unchanged",
         };
         println!("{} {outcome}", describe(object));
+        if has_client_side_manager(result) {
+            eprintln!(
+                "warning: {} keeps the fields that `kubectl apply` has set; upgrade the servers, \
+                 and run this command again",
+                describe(object)
+            );
+        }
     }
     Ok(())
 }
@@ -199,47 +196,18 @@ fn to_write(
     })
 }
 
-/// Commits the transaction. Its idempotency key makes it safe to retry through a failover.
-async fn commit(
-    kube: &KubeClient,
-    transaction: &api::TransactRequest,
-) -> Result<tonic::Response<api::TransactResponse>> {
-    let env = SystemEnv::new();
-    let key = format!("{:016x}{:016x}", env.random_u64(), env.random_u64());
-    let attempt = async || {
-        kube.get("/version").await?;
-        let (channel, mut request) = kube.grpc(transaction.clone()).await?;
-        request
-            .metadata_mut()
-            .insert("idempotency-key", key.parse()?);
-        request.set_timeout(ATTEMPT_TIMEOUT);
-        anyhow::Ok(ResourcesClient::new(channel).transact(request).await)
-    };
-    let may_be_applied = |code| {
-        matches!(
-            code,
-            Code::Unavailable | Code::Unknown | Code::Cancelled | Code::DeadlineExceeded
-        )
-    };
-    for earlier_attempts in 0..ATTEMPTS {
-        let failure = match attempt().await {
-            Ok(Ok(response)) => return Ok(response),
-            Ok(Err(error)) if may_be_applied(error.code()) => error.message().to_owned(),
-            Ok(Err(error)) if earlier_attempts == 0 => {
-                bail!("nothing was applied: {}", error.message())
-            }
-            Ok(Err(error)) => bail!(
-                "a retry failed, and an earlier attempt may have been applied: {}",
-                error.message()
-            ),
-            Err(error) => format!("{error:#}"),
-        };
-        eprintln!("warning: {failure}");
-        tokio::time::sleep(RETRY_DELAY).await;
-    }
-    bail!(
-        "no server confirmed the transaction; either all objects or none were applied, so run the command again"
-    )
+/// Returns whether client-side apply still manages fields, because the server is too old to take
+/// them over.
+fn has_client_side_manager(result: &api::Object) -> bool {
+    const ANNOTATION: &str = "f:kubectl.kubernetes.io/last-applied-configuration";
+    // A large response omits the unchanged objects.
+    let object: Value = serde_json::from_slice(&result.raw).unwrap_or_default();
+    list_at(&object, &["metadata", "managedFields"])
+        .iter()
+        .any(|entry| {
+            entry["operation"] == "Update"
+                && entry["fieldsV1"]["f:metadata"]["f:annotations"][ANNOTATION].is_object()
+        })
 }
 
 #[cfg(test)]

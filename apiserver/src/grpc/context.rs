@@ -85,6 +85,17 @@ impl CallContext {
         )))
     }
 
+    /// Returns whether the call's applies take over the fields of kubectl's client-side apply.
+    pub(super) fn takes_over(&self) -> Result<bool> {
+        match self.metadata("kontiki-take-over")? {
+            None => Ok(false),
+            Some("client-side-apply") => Ok(true),
+            Some(_) => Err(Status::bad_request(
+                "kontiki-take-over: must be client-side-apply",
+            )),
+        }
+    }
+
     pub(super) fn has_idempotency_key(&self) -> bool {
         self.metadata.contains_key(IDEMPOTENCY_KEY)
     }
@@ -112,6 +123,7 @@ impl CallContext {
     ) -> Result<WriteOptions> {
         Ok(WriteOptions {
             idempotency: self.idempotency_key(method, request)?,
+            takes_over: self.takes_over()?,
             ..convert::write_options(Some(&self.with_default_manager(options)))?
         })
     }

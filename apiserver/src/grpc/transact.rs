@@ -39,6 +39,7 @@ impl GrpcApi {
     ) -> Result<api::TransactResponse> {
         check_transaction_size(request.writes.len())?;
         let common = context.with_default_manager(request.options.as_ref());
+        let takes_over = context.takes_over()?;
         let idempotency = context.idempotency_key("Transact", request)?;
         let CallContext { user, warnings, .. } = context;
         let mut writes = Vec::with_capacity(request.writes.len());
@@ -50,7 +51,8 @@ impl GrpcApi {
                      required"
                 ))
             })?;
-            let decoding = Box::pin(self.decode_entry(user, index, write, &common, warnings));
+            let decoding =
+                Box::pin(self.decode_entry(user, index, write, &common, takes_over, warnings));
             let entry = in_operation(index, decoding).await;
             let entry = entry.map_err(|error| match request.writes.len() {
                 1 => error,
@@ -121,6 +123,7 @@ impl GrpcApi {
         index: usize,
         entry: &'a Write,
         common: &api::WriteOptions,
+        takes_over: bool,
         warnings: &mut Vec<String>,
     ) -> Result<Entry<'a>> {
         let (own_options, subresource) = match entry {
@@ -142,6 +145,7 @@ impl GrpcApi {
         };
         let mut options = convert::write_options_within(common, own_options)?;
         options.operation = index;
+        options.takes_over = takes_over;
         let write = match entry {
             Write::Create(create) => self.decode_create(user, create, &options, warnings).await?,
             Write::Update(update) => {

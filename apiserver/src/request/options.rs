@@ -64,6 +64,8 @@ pub(crate) struct WriteOptions {
     pub(crate) dry_run: bool,
     /// The field manager for `managedFields`.
     pub(crate) manager: String,
+    /// An apply also takes over the fields of kubectl's client-side apply.
+    pub(crate) takes_over: bool,
     /// How unknown and duplicate fields are handled.
     pub(crate) validation: FieldValidation,
     /// The fencing term: the write is committed only in this term.

@@ -192,6 +192,7 @@ pub(crate) async fn build_apply_fn(
         )));
     }
     let manager = options.manager.clone();
+    let takes_over = options.takes_over && subresource.is_empty();
     let subresource = subresource.to_owned();
     let now = now.to_owned();
     let has_status = resource_type.has_status();
@@ -199,7 +200,10 @@ pub(crate) async fn build_apply_fn(
         let writer = configure_writer(
             has_status,
             custom.as_deref(),
-            FieldWriter::new(&gvk, &manager, &subresource, &now),
+            FieldWriter {
+                takes_over,
+                ..FieldWriter::new(&gvk, &manager, &subresource, &now)
+            },
         );
         let mut object =
             patch::apply_as(live, &applied, &writer, force).map_err(apply_error_status)?;

@@ -4,6 +4,7 @@
 //! - `kubeconfig_edit`: adds entries to a kubeconfig file.
 //! - `rest`: a minimal Kubernetes REST client.
 //! - `discovery`: the resource types that a cluster serves.
+//! - `transact`: commits a transaction through failovers.
 //! - `local`: the in-process channel from a server's controllers to its API server.
 //! - `manifests`: reads objects from files.
 //! - `etcd`: the endpoint and credential flags for a store.
@@ -27,3 +28,4 @@ pub mod manifests;
 pub mod members;
 pub mod network;
 pub mod rest;
+pub(crate) mod transact;

@@ -48,6 +48,8 @@ pub struct FieldWriter<'a> {
     /// The top-level fields that this endpoint never changes, such as `status` for the main
     /// resource.
     pub ignored_fields: &'a [&'a str],
+    /// An apply also takes over the fields of kubectl's client-side apply.
+    pub takes_over: bool,
 }
 
 impl<'a> FieldWriter<'a> {
@@ -66,6 +68,7 @@ impl<'a> FieldWriter<'a> {
             subresource,
             now,
             ignored_fields,
+            takes_over: false,
         }
     }
 

@@ -10,7 +10,7 @@ use crate::field::{Errors, Path, excerpt};
 use crate::json::{go_quote, list_at, map_at, semantic_eq, str_at};
 
 /// Maximum total size of all annotation keys and values.
-const MAX_ANNOTATIONS_BYTES: usize = 256 * 1024;
+pub(crate) const MAX_ANNOTATIONS_BYTES: usize = 256 * 1024;
 
 /// The properties of a resource type that decide which metadata is valid.
 #[derive(Clone, Copy, Debug)]

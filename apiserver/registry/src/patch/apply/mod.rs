@@ -10,11 +10,12 @@ use kontiki_base::object::Gvk;
 use kontiki_base::{Code, limits};
 use serde_json::{Value, json};
 
-use super::field_set::FieldSet;
+use super::field_set::{FieldSet, PathElement};
 use super::managed::{self, FieldWriter, ManagerEntry, ManagerId, Managers, Operation};
 use super::{PatchError, typed};
 use crate::json::abbreviate;
 use crate::schema::normalize_and_prune;
+use crate::validation::meta::MAX_ANNOTATIONS_BYTES;
 
 /// A field that another manager owns with a different value.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -56,6 +57,8 @@ const BEFORE_FIRST_APPLY_MANAGER: &str = "before-first-apply";
 /// The manager for which the `last-applied-configuration` annotation of client-side apply is kept
 /// up to date.
 const KUBECTL_MANAGER: &str = "kubectl";
+/// Owns that annotation after a takeover, so that no apply removes it.
+const LAST_APPLIED_MANAGER: &str = "kubectl-last-applied";
 const LAST_APPLIED_ANNOTATION: &str = "kubectl.kubernetes.io/last-applied-configuration";
 
 /// Applies a manager's configuration to an object of a built-in kind. `live` is `None` if the
@@ -112,13 +115,17 @@ pub fn apply_as(
             &initial_owner,
         );
     }
+    if writer.takes_over {
+        take_over_client_side_apply(&mut managers, writer);
+    }
+    let acts_as_kubectl = writer.manager == KUBECTL_MANAGER || writer.takes_over;
     let Merged {
         object: mut merged,
         mut managers,
         changed,
     } = match merge_config(&live_stripped, applied, &managers, writer, force) {
         Ok(result) => result,
-        Err(conflicts) if writer.manager == KUBECTL_MANAGER => {
+        Err(conflicts) if acts_as_kubectl => {
             migrate_client_side_apply(&live_stripped, applied, &managers, writer, conflicts)?
         }
         Err(conflicts) => return Err(conflict_error(&conflicts)),
@@ -126,7 +133,7 @@ pub fn apply_as(
     if changed && let Some(entry) = managers.get_mut(&writer.manager_id(Operation::Apply)) {
         entry.time = Some(writer.now.to_owned());
     }
-    if writer.manager == KUBECTL_MANAGER {
+    if acts_as_kubectl {
         sync_last_applied(&mut merged, applied);
     }
     managed::cap_update_managers(&mut managers);
@@ -282,6 +289,43 @@ fn prune(
     )
 }
 
+/// Gives the writer the fields of the managers that have set the `last-applied-configuration`
+/// annotation with an update. `kubectl apply --server-side` does this with further requests
+/// (client-go's `csaupgrade`), which cannot be part of a transaction.
+fn take_over_client_side_apply(managers: &mut Managers, writer: &FieldWriter<'_>) {
+    let path = ["metadata", "annotations", LAST_APPLIED_ANNOTATION];
+    let mut annotation = FieldSet::default();
+    annotation.insert(&path.map(|name| PathElement::Field(name.into())));
+    let is_update = |id: &ManagerId| id.operation == Operation::Update && id.subresource.is_empty();
+    let names: Vec<String> = managers
+        .iter()
+        .filter(|(id, entry)| is_update(id) && !entry.fields.intersection(&annotation).is_empty())
+        .map(|(id, _)| id.manager.clone())
+        .collect();
+    if names.is_empty() {
+        return;
+    }
+    let api_version = writer.gvk.api_version();
+    let mut taken = FieldSet::default();
+    managers.retain(|id, entry| {
+        let is_client_side = is_update(id) && names.contains(&id.manager);
+        // As upstream does, this discards the entries for other versions, whose paths can differ.
+        if is_client_side && entry.api_version == api_version {
+            taken = taken.union(&entry.fields);
+        }
+        !is_client_side
+    });
+    for (manager, fields) in [(writer.manager, taken), (LAST_APPLIED_MANAGER, annotation)] {
+        let id = FieldWriter { manager, ..*writer }.manager_id(Operation::Apply);
+        let entry = managers.entry(id).or_insert_with(|| ManagerEntry {
+            api_version: api_version.clone(),
+            fields: FieldSet::default(),
+            time: Some(writer.now.to_owned()),
+        });
+        entry.fields = entry.fields.union(&fields);
+    }
+}
+
 /// Retries a conflicting apply by kubectl. kubectl may take over, without `force`, the fields that
 /// its client-side apply set and that have not changed since.
 fn migrate_client_side_apply(
@@ -317,7 +361,7 @@ fn migrate_client_side_apply(
 }
 
 /// Sets the `last-applied-configuration` annotation to the applied configuration, if the object
-/// already has that annotation.
+/// already has that annotation. Removes it if the annotations would become too large.
 fn sync_last_applied(merged: &mut Value, applied: &Value) {
     let Some(annotations) = merged
         .pointer_mut("/metadata/annotations")
@@ -336,6 +380,12 @@ fn sync_last_applied(merged: &mut Value, applied: &Value) {
         config_annotations.remove(LAST_APPLIED_ANNOTATION);
     }
     annotations.insert(LAST_APPLIED_ANNOTATION.into(), format!("{config}\n").into());
+    let sizes = annotations
+        .iter()
+        .map(|(key, value)| key.len() + value.as_str().map_or(0, str::len));
+    if sizes.sum::<usize>() > MAX_ANNOTATIONS_BYTES {
+        annotations.remove(LAST_APPLIED_ANNOTATION);
+    }
 }
 
 /// Formats a manager for conflict messages.
