@@ -49,6 +49,7 @@ mod tidy;
 mod tracing;
 mod undo;
 mod undo_obstacles;
+mod undo_since;
 mod upgrade;
 mod volumes;
 mod webhook;

@@ -6,13 +6,15 @@ use clap::Args;
 use kontiki_machinery::duration_flags::parse_interval;
 
 use crate::client::rest::KubeArgs;
+use crate::moment::Moment;
 
 /// Arguments of `kontiki undo`.
 #[derive(Debug, Args)]
 pub struct UndoArgs {
-    /// Object that was changed or deleted, such as deployment/web or namespace/shop
-    #[arg(value_name = "KIND/NAME")]
-    pub(super) target: String,
+    /// Object that was changed or deleted, such as deployment/web or namespace/shop. With --since,
+    /// it can be a kind, or be left out
+    #[arg(value_name = "KIND/NAME", required_unless_present = "since")]
+    pub(super) target: Option<String>,
 
     /// Name of the object, if it does not follow the kind after a slash
     pub(super) name: Option<String>,
@@ -21,6 +23,32 @@ pub struct UndoArgs {
     /// the last change that a user made]
     #[arg(long, value_name = "REVISION", value_parser = clap::value_parser!(i64).range(1..))]
     pub(super) revision: Option<i64>,
+
+    /// Undo all changes that users made after this time, or of at most this age, such as 10m
+    #[arg(long, value_name = "TIME", conflicts_with = "revision")]
+    pub(super) since: Option<Moment>,
+
+    /// With --since: keep the changes after this time
+    #[arg(
+        long,
+        value_name = "TIME",
+        requires = "since",
+        conflicts_with = "revision"
+    )]
+    pub(super) until: Option<Moment>,
+
+    /// With --since: undo only the changes of this user. Can be repeated
+    #[arg(
+        long,
+        value_name = "USER",
+        requires = "since",
+        conflicts_with = "revision"
+    )]
+    pub(super) by: Vec<String>,
+
+    /// With --since: include all namespaces, and the objects that have none
+    #[arg(short = 'A', long, requires = "since", conflicts_with_all = ["namespace", "revision"])]
+    pub(super) all_namespaces: bool,
 
     /// Only show the plan
     #[arg(long, conflicts_with = "yes")]
@@ -38,7 +66,7 @@ pub struct UndoArgs {
     #[arg(long, conflicts_with = "force")]
     pub(super) keep_existing: bool,
 
-    /// Do not restore this kind or this object. Can be repeated
+    /// Leave this kind or this object as it is. Can be repeated
     #[arg(long, value_name = "KIND[/NAME]")]
     pub(super) except: Vec<String>,
 

@@ -1,4 +1,4 @@
-//! `kontiki undo`: reverts a change, or a deletion with all that it took along.
+//! `kontiki undo`: reverts a change, a deletion with all that it took along, or a set of changes.
 //!
 //! An undo is a series of ordinary writes, so RBAC, admission and the audit log apply to each.
 //!
@@ -10,40 +10,49 @@
 //! - `volumes`: whether a PVC can get its volume back.
 //! - `plan`: compares those objects with the cluster.
 //! - `restore`: carries out the plan.
+//! - `change_set`: the changes that `--since` selects.
+//! - `since`: undoes those.
+//! - `steps`: what both forms of the command share.
 
 mod args;
 mod cascade;
+mod change_set;
 mod outcome;
 mod plan;
 mod recreate;
 mod restore;
 mod revert;
+mod since;
+mod steps;
 mod volumes;
-
-use std::io::IsTerminal as _;
 
 use anyhow::{Context as _, Result, bail, ensure};
 pub use args::UndoArgs;
 use serde_json::{Value, json};
 
-use self::cascade::{owner_uid, owners};
+use self::steps::{
+    MAX_UPDATE_ATTEMPTS, check_owners_exist, confirm, holds_other_data, restore_managers,
+};
 use super::args::with_name;
 use super::client::{Change, HistoryClient, Range, status_code};
-use super::object::{ObjectId, is_terminating, uid};
+use super::object::{is_terminating, uid};
 use super::render::{self, DiffOptions};
 use crate::client::rest::Method;
 
-/// How often an update is repeated if a controller changes the object meanwhile.
-const MAX_UPDATE_ATTEMPTS: usize = 20;
-
 pub async fn run(args: &UndoArgs) -> Result<()> {
     let client = HistoryClient::connect(&args.kube).await?;
+    if args.since.is_some() {
+        return Box::pin(since::run(&client, args)).await;
+    }
     let namespace = &client.kube.namespace;
-    let argument = with_name(&args.target, args.name.as_deref());
+    let argument = with_name(
+        args.target.as_deref().unwrap_or_default(),
+        args.name.as_deref(),
+    );
     let id = client.resolve(&argument, namespace).await?.id;
     ensure!(
         !id.name.is_empty(),
-        "name one object, as in deployment/web; `kontiki history` lists the recent changes"
+        "name one object, as in deployment/web, or add --since; `kontiki history` lists the recent changes"
     );
     let changes = client.changes(&id, Range::default()).await?;
     let change = select(&changes, args.revision).with_context(|| match args.revision {
@@ -99,27 +108,6 @@ fn select(changes: &[Change], revision: Option<i64>) -> Option<&Change> {
     let is_recreation = revision.is_none() && change.before.is_null();
     let deletion = changes.iter().find(|change| change.begins_deletion);
     deletion.filter(|_| is_recreation).or(Some(change))
-}
-
-/// Returns whether to carry out the plan that has been printed.
-fn confirm(args: &UndoArgs) -> Result<bool> {
-    if args.dry_run {
-        println!("Nothing was changed (dry run).");
-        return Ok(false);
-    }
-    if args.yes {
-        return Ok(true);
-    }
-    ensure!(
-        std::io::stdin().is_terminal(),
-        "nothing was changed: add --yes to carry out this plan"
-    );
-    eprint!("Carry out this plan? [y/N] ");
-    let mut answer = String::new();
-    std::io::stdin().read_line(&mut answer)?;
-    let is_confirmed = matches!(answer.trim().to_lowercase().as_str(), "y" | "yes");
-    ensure!(is_confirmed, "nothing was changed");
-    Ok(true)
 }
 
 async fn undo_deletion(client: &HistoryClient, change: &Change, args: &UndoArgs) -> Result<()> {
@@ -195,56 +183,6 @@ async fn undo_update(client: &HistoryClient, change: &Change, args: &UndoArgs) -
         return Ok(());
     }
     bail!("nothing was changed: the object keeps changing; try again")
-}
-
-/// The update that produced `written` has taken over its fields, so the next server-side apply would
-/// conflict. This gives them back to `managers`, and keeps what controllers have claimed since.
-async fn restore_managers(
-    client: &HistoryClient,
-    path: &str,
-    managers: &[Value],
-    written: &Value,
-) -> Result<()> {
-    let wanted = json!({"metadata": {"managedFields": managers}});
-    for _ in 0..MAX_UPDATE_ATTEMPTS {
-        let live = client.kube.get(path).await?;
-        let patch = json!({"metadata": {
-            "resourceVersion": live["metadata"]["resourceVersion"],
-            "managedFields": revert::revert_managers([&wanted, written, &live]),
-        }});
-        match client.kube.send(Method::PATCH, path, &patch).await {
-            Err(error) if status_code(&error) == Some(409) => {}
-            outcome => return outcome.map(drop),
-        }
-    }
-    bail!("the object keeps changing")
-}
-
-/// The garbage collector would delete an object that gets back the reference to a deleted owner.
-async fn check_owners_exist(
-    client: &HistoryClient,
-    id: &ObjectId,
-    live: &Value,
-    reverted: &Value,
-) -> Result<()> {
-    for reference in owners(reverted)
-        .iter()
-        .filter(|r| !owners(live).contains(r))
-    {
-        let owner = client.live_owner(reference, &id.namespace).await?;
-        ensure!(
-            owner.is_some_and(|o| uid(&o) == owner_uid(reference) && !is_terminating(&o)),
-            "nothing was changed: its owner {} has been deleted, and would take {id} along",
-            reference["name"]
-        );
-    }
-    Ok(())
-}
-
-fn holds_other_data(id: &ObjectId) -> bool {
-    cascade::is_container(id)
-        || id.is("", "persistentvolumeclaims")
-        || id.is("", "persistentvolumes")
 }
 
 async fn undo_creation(

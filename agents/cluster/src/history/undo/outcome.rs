@@ -15,7 +15,36 @@ use crate::history::object::{ObjectId, uid};
 
 const POLL_INTERVAL: Duration = Duration::from_millis(500);
 
+/// The deletions to undo.
+#[derive(Clone, Copy)]
+pub(super) struct Roots<'a> {
+    /// Oldest first, and never empty.
+    pub(super) changes: &'a [&'a Change],
+    /// The object that the user has asked for by name.
+    pub(super) named: Option<&'a ObjectId>,
+}
+
+impl Roots<'_> {
+    /// Returns the namespace of the deleted objects, or an empty string unless they share one.
+    fn namespace(&self) -> &str {
+        let first = &self.changes[0].id.namespace;
+        let is_shared = self.changes.iter().all(|root| root.id.namespace == *first);
+        if is_shared { first } else { "" }
+    }
+
+    /// Returns the deleted objects and what they took along, each name once.
+    fn cascade<'a>(&self, deletions: &'a Deletions) -> Vec<&'a Deleted> {
+        let mut ids = BTreeSet::new();
+        let all = self
+            .changes
+            .iter()
+            .flat_map(|root| deletions.cascade(uid(&root.before)));
+        all.filter(|deleted| ids.insert(&deleted.id)).collect()
+    }
+}
+
 /// What a finished deletion has removed.
+#[derive(Default)]
 pub(super) struct Outcome {
     pub(super) deletions: Deletions,
     /// The deleted object and what it took along, owners first, each with its volume.
@@ -36,15 +65,15 @@ fn routine_dependents(deleted: &Deleted) -> Option<ObjectId> {
 /// Adds what the garbage collector did to the dependents that no controller would bring back.
 async fn add_routine_changes(
     client: &HistoryClient,
-    root: &Change,
+    roots: Roots<'_>,
     deletions: &mut Deletions,
 ) -> Result<()> {
     let range = Range {
-        after_revision: root.revision,
+        after_revision: roots.changes[0].revision,
         with_routine: true,
         since: None,
     };
-    let cascade = deletions.cascade(uid(&root.before)).into_iter();
+    let cascade = roots.cascade(deletions).into_iter();
     for collection in BTreeSet::from_iter(cascade.filter_map(routine_dependents)) {
         let add = |change: Change| {
             if change.routine {
@@ -83,29 +112,31 @@ async fn read_deletions(
     Ok(deletions)
 }
 
-/// Reads no more of the history than `root` can have affected. The deletion of a namespace reaches
+/// Reads no more of the history than `roots` can have affected. The deletion of a namespace reaches
 /// other namespaces only through a cluster-scoped dependent.
-async fn read_related_deletions(client: &HistoryClient, root: &Change) -> Result<Deletions> {
-    if root.id.is("", "namespaces") {
+async fn read_related_deletions(client: &HistoryClient, roots: Roots<'_>) -> Result<Deletions> {
+    if let [root] = roots.changes
+        && root.id.is("", "namespaces")
+    {
         let deletions = read_deletions(client, root, &root.id.name).await?;
         let mut dependents = deletions.cascade(uid(&root.before)).into_iter().skip(1);
         if dependents.all(|deleted| deleted.id.namespace == root.id.name) {
             return Ok(deletions);
         }
     }
-    read_deletions(client, root, &root.id.namespace).await
+    read_deletions(client, roots.changes[0], roots.namespace()).await
 }
 
-async fn read_outcome(client: &HistoryClient, change: &Change) -> Result<Outcome> {
-    let mut deletions = read_related_deletions(client, change).await?;
-    add_routine_changes(client, change, &mut deletions).await?;
-    let cascade = deletions.cascade(uid(&change.before));
+async fn read_outcome(client: &HistoryClient, roots: Roots<'_>) -> Result<Outcome> {
+    let mut deletions = read_related_deletions(client, roots).await?;
+    add_routine_changes(client, roots, &mut deletions).await?;
+    let cascade = roots.cascade(&deletions);
     let deployments = recreate::deployments_that_need_replica_sets(&cascade);
     let mut taken = Vec::new();
     for mut deleted in cascade.iter().copied().cloned() {
         let is_needed = |owner: &Value| deployments.contains(owner_uid(owner));
         // A CronJob does not repeat a Job that was deleted by itself.
-        let is_named_job = deleted.id == change.id && deleted.id.is("batch", "jobs");
+        let is_named_job = roots.named == Some(&deleted.id) && deleted.id.is("batch", "jobs");
         deleted.is_irreplaceable = is_named_job || owners(&deleted.object).iter().any(is_needed);
         deletions.apply_last_reclaim_policy(&mut deleted);
         let volume = volumes::find(client, &deleted).await?;
@@ -160,7 +191,7 @@ fn advise_retain(outcome: &Outcome, advised: &mut BTreeSet<ObjectId>) {
 /// Waits for the deletion to finish. Kubernetes cannot stop one that has begun.
 pub(super) async fn wait_for_outcome(
     client: &HistoryClient,
-    change: &Change,
+    roots: Roots<'_>,
     timeout: Duration,
 ) -> Result<Outcome> {
     let started = Instant::now();
@@ -172,7 +203,7 @@ pub(super) async fn wait_for_outcome(
         .map(String::from)
         .into();
     loop {
-        let outcome = read_outcome(client, change).await?;
+        let outcome = read_outcome(client, roots).await?;
         advise_retain(&outcome, &mut advised);
         let unfinished = outcome.taken.iter().rev().find_map(|taken| match taken {
             // The removal of such an object is a routine change, which the history may lack.
@@ -186,7 +217,7 @@ pub(super) async fn wait_for_outcome(
             _ => None,
         });
         let unfinished = match unfinished {
-            None => find_dependent(client, &outcome, &change.id.namespace, &mut skipped).await?,
+            None => find_dependent(client, &outcome, roots.namespace(), &mut skipped).await?,
             found => found,
         };
         let count = outcome.taken.len() + outcome.deletions.orphans.len();

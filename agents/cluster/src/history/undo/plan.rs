@@ -9,7 +9,7 @@ use serde_json::{Value, json};
 
 use super::args::UndoArgs;
 use super::cascade::{Deleted, Orphan, owner_uid, owners};
-use super::outcome::{Outcome, wait_for_outcome};
+use super::outcome::{Outcome, Roots, wait_for_outcome};
 use super::recreate;
 use super::volumes::{Volume, goes_to_trash};
 use crate::client::rest::Method;
@@ -45,7 +45,7 @@ pub(super) struct Plan {
     /// In the order in which they are carried out.
     pub(super) steps: Vec<Step>,
     pub(super) orphans: Vec<Orphan>,
-    notes: Vec<String>,
+    pub(super) notes: Vec<String>,
     /// Why the plan cannot be carried out.
     pub(super) obstacles: Vec<String>,
 }
@@ -98,26 +98,59 @@ pub(super) async fn build(
     change: &Change,
     args: &UndoArgs,
 ) -> Result<Plan> {
-    let mut exceptions = Vec::new();
-    for argument in &args.except {
-        exceptions.push(client.resolve(argument, "").await?.id);
-    }
-    let Outcome { deletions, taken } = wait_for_outcome(client, change, args.timeout).await?;
+    let exceptions = resolve_exceptions(client, args).await?;
+    let roots = Roots {
+        changes: &[change],
+        named: Some(&change.id),
+    };
+    let outcome = wait_for_outcome(client, roots, args.timeout).await?;
     for (argument, exception) in args.except.iter().zip(&exceptions) {
         ensure!(
-            taken
+            outcome
+                .taken
                 .iter()
                 .any(|(deleted, _)| is_excepted(&deleted.id, exception)),
             "nothing was changed: --except {argument} matches nothing that this deletion removed"
         );
     }
+    for_outcome(
+        client,
+        Some(change),
+        &change.id.namespace,
+        outcome,
+        &exceptions,
+        args,
+    )
+    .await
+}
+
+pub(super) async fn resolve_exceptions(
+    client: &HistoryClient,
+    args: &UndoArgs,
+) -> Result<Vec<ObjectId>> {
+    let mut exceptions = Vec::new();
+    for argument in &args.except {
+        exceptions.push(client.resolve(argument, "").await?.id);
+    }
+    Ok(exceptions)
+}
+
+/// Plans to restore what was removed. `named` is the deletion, if the user has asked for only one.
+pub(super) async fn for_outcome(
+    client: &HistoryClient,
+    named: Option<&Change>,
+    namespace: &str,
+    Outcome { deletions, taken }: Outcome,
+    exceptions: &[ObjectId],
+    args: &UndoArgs,
+) -> Result<Plan> {
     let mut planner = Planner {
-        change,
+        named,
         client,
         args,
         plan: Plan::default(),
     };
-    let mut wanted = planner.choose(taken, &exceptions);
+    let mut wanted = planner.choose(taken, exceptions);
     planner.skip_missing_namespaces(&mut wanted).await?;
     let lives: Vec<Option<Value>> = stream::iter(&wanted)
         .map(|(deleted, _)| client.live(&deleted.id, &deleted.object))
@@ -126,7 +159,7 @@ pub(super) async fn build(
         .await?;
     planner.add_steps(wanted, lives);
     planner.link_owners(deletions.orphans).await?;
-    planner.check_visibility(&change.id.namespace).await?;
+    planner.check_visibility(namespace).await?;
     let mut plan = planner.plan;
     plan.sort_steps();
     Ok(plan)
@@ -152,21 +185,33 @@ impl Plan {
     }
 }
 
-fn is_excepted(id: &ObjectId, exception: &ObjectId) -> bool {
+pub(super) fn is_excepted(id: &ObjectId, exception: &ObjectId) -> bool {
     id.is(&exception.group, &exception.resource)
         && (exception.name.is_empty() || exception.name == id.name)
 }
 
 struct Planner<'a> {
-    /// The deletion to undo.
-    change: &'a Change,
+    named: Option<&'a Change>,
     client: &'a HistoryClient,
     args: &'a UndoArgs,
     plan: Plan,
 }
 
 impl Planner<'_> {
-    /// Returns the objects that must be restored. The first of `taken` is the one that was named.
+    fn is_named(&self, id: &ObjectId) -> bool {
+        self.named.is_some_and(|change| change.id == *id)
+    }
+
+    /// Returns how to run this undo again. Without the revision, the next one would restore the
+    /// object that is in the way.
+    fn repeat(&self) -> String {
+        match self.named {
+            Some(change) => format!("repeat the command with --revision {}", change.revision),
+            None => "repeat the command".into(),
+        }
+    }
+
+    /// Returns the objects that must be restored.
     fn choose(
         &mut self,
         taken: Vec<(Deleted, Volume)>,
@@ -186,17 +231,17 @@ impl Planner<'_> {
             recreate::is_managed_kind(owner) && !restorable.contains(owner_uid(owner))
         };
         let mut wanted = Vec::new();
-        for (index, (deleted, volume)) in taken.into_iter().enumerate() {
+        for (deleted, volume) in taken {
             let id = &deleted.id;
             // An ephemeral volume, for example, belongs to a pod that a controller replaces.
             let references = owners(&deleted.object);
             let has_lost_owners = !references.is_empty() && references.iter().all(is_replaced);
-            let reason = match index {
+            let reason = match self.is_named(id) {
                 _ if exceptions.iter().any(|e| is_excepted(id, e)) => Some("--except names it"),
-                0 if recreate::is_left_to_controller(&deleted) => {
+                true if recreate::is_left_to_controller(&deleted) => {
                     Some("its controller replaces it")
                 }
-                0 => None,
+                true => None,
                 _ if !restorable.contains(uid(&deleted.object)) => continue,
                 _ if derived_endpoints.contains(id) => continue,
                 _ if has_lost_owners => Some("a controller replaces its owner"),
@@ -230,7 +275,7 @@ impl Planner<'_> {
         let skipped = wanted.extract_if(.., |(deleted, _)| missing.contains(&deleted.id.namespace));
         for (Deleted { id, .. }, _) in skipped {
             let reason = format!("{} has been deleted", namespace_of(&id));
-            if id == self.change.id {
+            if self.is_named(&id) {
                 self.plan
                     .obstacles
                     .push(format!("{reason}: undo that first"));
@@ -247,13 +292,10 @@ impl Planner<'_> {
 
     /// `lives` has the object that now has the name of each wanted one.
     fn add_steps(&mut self, wanted: Vec<(Deleted, Volume)>, lives: Vec<Option<Value>>) {
-        let (replica_sets, others): (Vec<_>, Vec<_>) =
-            wanted
-                .into_iter()
-                .zip(lives)
-                .partition(|((deleted, _), _)| {
-                    deleted.is_irreplaceable && deleted.id != self.change.id
-                });
+        let (replica_sets, others): (Vec<_>, Vec<_>) = wanted
+            .into_iter()
+            .zip(lives)
+            .partition(|((deleted, _), _)| deleted.is_irreplaceable && !self.is_named(&deleted.id));
         for ((deleted, volume), live) in others {
             self.add_step(deleted, volume, live);
         }
@@ -268,8 +310,9 @@ impl Planner<'_> {
                 Some(Action::Create) => self.add_step(deleted, volume, live),
                 Some(Action::Replace) => self.note(format!(
                     "Not restored: {}, because its Deployment has been created again. To get its \
-                     pods back, delete that Deployment, and undo --revision {}.",
-                    deleted.id, self.change.revision
+                     pods back, delete that Deployment, and {}.",
+                    deleted.id,
+                    self.repeat()
                 )),
                 _ => {}
             }
@@ -316,11 +359,7 @@ impl Planner<'_> {
     /// Decides what to do about an object that has the name of a deleted one.
     fn resolve_conflict(&mut self, Deleted { id, object, .. }: &Deleted, live: Value) -> Action {
         let keep = Action::Keep(uid(&live).into());
-        // Without the revision, the next undo would restore the object that is in the way.
-        let repeat = format!(
-            "repeat the command with --revision {}",
-            self.change.revision
-        );
+        let repeat = self.repeat();
         let remedy = if is_terminating(&live) {
             format!("it is being deleted; when it is gone, {repeat}")
         } else if recreate::stands_for(&live, uid(object)) {

@@ -1,0 +1,134 @@
+//! Tests `kontiki undo --since`.
+
+#![allow(clippy::unwrap_used, reason = "tests fail by panicking")]
+
+use kontiki_tests::Cluster;
+use kontiki_tests::run::have;
+use serde_json::Value;
+
+use crate::machines::assert_fails_with;
+use crate::undo::{apply, assert_contains, kontiki, kubectl};
+
+fn config_map(name: &str, value: &str) -> String {
+    format!(
+        "{{apiVersion: v1, kind: ConfigMap, metadata: {{name: {name}}}, data: {{k: {value}}}}}\n---\n"
+    )
+}
+
+/// Starts a cluster with the ConfigMaps `a` to `d` in the namespace `shop`. Also returns the flag
+/// that selects all later changes.
+fn start() -> Option<(Cluster, String)> {
+    let cluster = have("kubectl").then(|| Cluster::start(1, 0))?;
+    kubectl(&cluster, "create namespace shop");
+    kubectl(
+        &cluster,
+        "create clusterrolebinding edit --clusterrole=edit --user=ann --user=bob",
+    );
+    apply(
+        &cluster,
+        "shop",
+        &["a", "b", "c", "d"]
+            .map(|name| config_map(name, "old"))
+            .concat(),
+    );
+    let page: Value = serde_json::from_str(&kubectl(&cluster, "get --raw /history")).unwrap();
+    Some((
+        cluster,
+        format!("--since {}", page["now"].as_str().unwrap()),
+    ))
+}
+
+fn set(cluster: &Cluster, user: &str, name: &str, value: &str) {
+    let patch = format!(r#"{{"data":{{"k":"{value}"}}}}"#);
+    kubectl(
+        cluster,
+        &format!("--as={user} -n shop patch cm {name} -p {patch}"),
+    );
+}
+
+fn values(cluster: &Cluster) -> String {
+    kubectl(cluster, "-n shop get cm -o jsonpath={..data.k}")
+}
+
+#[test]
+fn changes_of_one_user_are_undone_together_and_those_of_others_stay() {
+    let Some((cluster, since)) = &start() else {
+        return;
+    };
+    for (name, value) in [("a", "one"), ("a", "two"), ("b", "one"), ("c", "one")] {
+        set(cluster, "ann", name, value);
+    }
+    for line in [
+        "--as=ann -n shop delete cm c d",
+        "--as=ann -n shop create cm e --from-literal=k=new",
+        "--as=ann -n shop create cm f --from-literal=k=new",
+        "--as=ann create cm elsewhere",
+        "--as=bob -n shop label cm a f by=bob",
+    ] {
+        kubectl(cluster, line);
+    }
+    set(cluster, "bob", "b", "bob");
+    let undo = |flags: &str| kontiki(cluster, &format!("undo {since} -n shop --by ann {flags}"));
+    let refused = undo("--yes");
+    assert_contains(
+        &refused.stderr,
+        &["nothing was changed", "configmaps/b", "configmaps/f"],
+    );
+    assert_fails_with(undo("--except cm/typo"), "matches nothing");
+    assert_contains(&undo("secrets").expect_ok(), &["nothing to undo"]);
+    let plan = undo("--force --dry-run").expect_ok();
+    assert_contains(
+        &plan,
+        &[
+            "revert   configmaps/a",
+            "create   configmaps/c",
+            "delete   configmaps/e",
+        ],
+    );
+    assert_eq!(values(cluster), "two bob new new");
+
+    undo("--except cm/b --except cm/f --yes").expect_ok();
+    assert_eq!(values(cluster), "old bob old old new");
+    let history = kontiki(cluster, "history -n shop cm -o json").expect_ok();
+    let history: Vec<Value> = serde_json::from_str(&history).unwrap();
+    let revision = |name: &str, kind: &str| {
+        let is_undo =
+            |c: &&Value| c["name"] == name && c["type"] == kind && c["user"] == "kontiki-admin";
+        &history.iter().find(is_undo).unwrap()["revision"]
+    };
+    assert_eq!(revision("a", "MODIFIED"), revision("e", "DELETED"));
+
+    undo("--force --yes").expect_ok();
+    assert_eq!(values(cluster), "old old old old");
+    assert_eq!(
+        kubectl(cluster, "-n shop get cm -l by=bob -o name"),
+        "configmap/a"
+    );
+    kubectl(cluster, "get cm elsewhere");
+    // This would conflict if the undo had kept the fields for itself.
+    apply(
+        cluster,
+        "shop",
+        &(config_map("a", "next") + &config_map("c", "next")),
+    );
+}
+
+#[test]
+fn deleted_namespace_comes_back_as_it_was_at_that_time() {
+    let Some((cluster, since)) = &start() else {
+        return;
+    };
+    set(cluster, "ann", "a", "one");
+    for line in [
+        "-n shop create cm e --from-literal=k=new",
+        "-n shop delete cm b",
+        "delete namespace shop",
+        "create namespace other",
+    ] {
+        kubectl(cluster, line);
+    }
+    let undo = || kontiki(cluster, &format!("undo {since} -A --yes")).expect_ok();
+    assert_contains(&undo(), &["Not deleted: namespaces/other"]);
+    assert_eq!(values(cluster), "old old old old");
+    assert_contains(&undo(), &["nothing to undo"]);
+}
