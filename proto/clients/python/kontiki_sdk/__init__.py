@@ -6,9 +6,10 @@
 """
 
 from .api import Api, ObjectList
-from .client import Client
+from .client import Client, Leader
 from .controller import Controller, WorkQueue
-from .errors import ApiError, ConfigError
+from .documents import parse_manifests
+from .errors import ApiError, ConfigError, LeaseLost
 from .informer import Informer, InformerClosed, Key
 from .kubeconfig import Config
 from .watch import Event, EventType, Watch
@@ -25,7 +26,10 @@ __all__ = [
     "Informer",
     "InformerClosed",
     "Key",
+    "Leader",
+    "LeaseLost",
     "ObjectList",
     "Watch",
     "WorkQueue",
+    "parse_manifests",
 ]

@@ -7,6 +7,7 @@ from typing import Any, NamedTuple
 from google.protobuf.message import Message
 
 from . import manifest
+from .documents import parse_if_text
 from .watch import Watch
 
 WRITE_OPTIONS = {"dry_run", "fence_term", "field_manager", "field_validation"}
@@ -23,7 +24,7 @@ class ObjectList(NamedTuple):
 class Api:
     """The typed service of a resource type. `Client.api` returns one.
 
-    An object is an `Api.message`, or a dict: a manifest, or the message's JSON.
+    An object is an `Api.message`, a dict (a manifest, or the message's JSON), or a manifest's text.
     `subresource` is the end of a method's name, such as "status" for UpdateStatus. `options` are
     the fields of `kontiki.api.v1.WriteOptions`, such as `dry_run=True`.
 
@@ -83,7 +84,7 @@ class Api:
         **options,
     ) -> Message:
         """`patch` is Kubernetes JSON. The other types are JSON_PATCH and STRATEGIC_MERGE_PATCH."""
-        request = {"type": type, "patch": json.dumps(patch), "options": options}
+        request = {"type": type, "patch": json.dumps(parse_if_text(patch)), "options": options}
         return self._call("Patch", subresource, self._target(name, namespace) | request, timeout)
 
     def delete(self, name, namespace=None, *, timeout=None, **request) -> Message:
@@ -97,7 +98,8 @@ class Api:
         return {"name": name, "namespace": namespace or default}
 
     def _write(self, verb, subresource, obj, request, timeout):
-        name = _method_name(verb, subresource)
+        obj = parse_if_text(obj)
+        name = method_name(verb, subresource)
         copy = self._client._method(self.service, name, timeout).request().object
         if isinstance(obj, Message):
             copy.CopyFrom(obj)
@@ -105,14 +107,18 @@ class Api:
             manifest.parse(obj, copy)
         if self.namespaced and not copy.metadata.namespace:
             copy.metadata.namespace = self._client.namespace
-        return self._call(verb, subresource, {**request, "object": copy}, timeout)
+        return self._write_message(verb, subresource, copy, obj, request, timeout)
+
+    def _write_message(self, verb, subresource, message, source, request, timeout):
+        """`source` is the object as the caller has passed it."""
+        return self._call(verb, subresource, {**request, "object": message}, timeout)
 
     def _call(self, verb, subresource, request, timeout):
-        method = f"{self.service}/{_method_name(verb, subresource)}"
+        method = f"{self.service}/{method_name(verb, subresource)}"
         return self._client.call(method, request, timeout=timeout)
 
 
-def _method_name(verb, subresource):
+def method_name(verb, subresource):
     return verb + subresource[:1].upper() + subresource[1:]
 
 

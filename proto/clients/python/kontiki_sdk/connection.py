@@ -67,16 +67,23 @@ class Connection:
 
     def __init__(self, config, on_warning):
         self.closed = threading.Event()
+        self._close_error = None
         self._config = config
         self._on_warning = on_warning
         self._lock = threading.Lock()
         self._credentials = config.credentials()
         self._channel = self._dial(self._credentials, SERVICE_CONFIG)
 
-    def close(self):
+    def close(self, error=None):
+        """If there is an `error`, calls and watches raise it."""
         with self._lock:
+            self._close_error = self._close_error or error
             self.closed.set()
             self._channel.close()
+
+    def raise_close_error(self):
+        if self._close_error:
+            raise self._close_error from None
 
     def call(self, path, request, timeout, is_write=False):
         """Sends an encoded request until it succeeds, and returns the encoded responses."""
@@ -92,6 +99,7 @@ class Connection:
                     self.report_warnings(call)
                     return list(call)
             except ApiError as error:
+                self.raise_close_error()
                 if error.code == grpc.StatusCode.DEADLINE_EXCEEDED:
                     break
                 if not error.is_transient or self.closed.is_set():

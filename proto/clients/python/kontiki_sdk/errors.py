@@ -8,6 +8,10 @@ class ConfigError(Exception):
     """The kubeconfig or its credentials cannot be used."""
 
 
+class LeaseLost(Exception):
+    """The term of a leader has ended."""
+
+
 class ApiError(Exception):
     """A failed call, with the fields of its Kubernetes Status.
 

@@ -5,7 +5,8 @@ import json
 
 from google.protobuf import json_format
 
-# In a manifest, the fields of these groups stand directly in their parent.
+# In a manifest, the fields of these groups stand directly in their parent. A test compares them with
+# the server's protobuf-quirks.tsv.
 INLINE_GROUPS = {
     "deviceConfiguration",
     "ephemeralContainerCommon",
@@ -26,9 +27,14 @@ UNIONS = {
     "JSONSchemaPropsOrBool": {bool: "allows", dict: "schema"},
     "JSONSchemaPropsOrStringArray": {dict: "schema", list: "property"},
 }
+# The fields that a server sets together with a member of a union.
+UNION_TAGS = {
+    ("IntOrString", "strVal"): {"type": 1},
+    ("JSONSchemaPropsOrBool", "schema"): {"allows": True},
+}
 
 
-def parse(obj, message):
+def parse(obj, message, ignore_unknown_fields=False):
     """Merges `obj` into `message`. It counts as a manifest if it has a `kind`."""
     descriptor = message.DESCRIPTOR
     fields = dict(obj)
@@ -37,7 +43,8 @@ def parse(obj, message):
     if kind and "otherFields" in descriptor.fields_by_name:
         undeclared = [key for key in fields if not _find_field(descriptor, key)]
         fields.setdefault("otherFields", {key: fields.pop(key) for key in undeclared})
-    json_format.ParseDict(_convert_fields(fields, descriptor, bool(kind)), message)
+    converted = _convert_fields(fields, descriptor, bool(kind))
+    json_format.ParseDict(converted, message, ignore_unknown_fields)
 
 
 def _check_type(api_version, kind, descriptor):
@@ -48,9 +55,16 @@ def _check_type(api_version, kind, descriptor):
         raise ValueError(f"the object is a {kind} of {api_version}, not a {descriptor.full_name}")
 
 
-def _is_built_in(descriptor):
+def is_built_in(descriptor):
     """The messages within a custom resource are nested types."""
     return descriptor.containing_type is None
+
+
+def is_inline_group(field):
+    inner = field.message_type
+    is_candidate = field.name in INLINE_GROUPS and inner and is_built_in(inner)
+    # A custom resource can have an untyped field with such a name.
+    return is_candidate and inner.file.package != "google.protobuf"
 
 
 def _find_field(descriptor, key):
@@ -61,8 +75,7 @@ def _find_group(descriptor, key):
     """Returns the inline group that has the field `key`, directly or in a group of its own."""
     for field in descriptor.fields:
         inner = field.message_type
-        is_group = field.name in INLINE_GROUPS and inner and _is_built_in(inner)
-        if is_group and (_find_field(inner, key) or _find_group(inner, key)):
+        if is_inline_group(field) and (_find_field(inner, key) or _find_group(inner, key)):
             return field
     return None
 
@@ -103,7 +116,7 @@ def _convert_message(value, field, is_manifest):
         return value.isoformat()
     if descriptor.file.package == "google.protobuf":
         return value
-    union = UNIONS.get(descriptor.name, {}) if _is_built_in(descriptor) else {}
+    union = UNIONS.get(descriptor.name, {}) if is_built_in(descriptor) else {}
     if (member := union.get(type(value))) and (is_manifest or not isinstance(value, dict)):
-        value = {member: value}
+        value = {member: value, **UNION_TAGS.get((descriptor.name, member), {})}
     return _convert_fields(value, descriptor, is_manifest) if isinstance(value, dict) else value

@@ -64,7 +64,7 @@ class Watch:
             except ApiError as failed:
                 error = failed
             if self._is_closed():
-                return
+                break
             if error.code == grpc.StatusCode.OUT_OF_RANGE and error.http_status:
                 self.revision = 0
             elif not error.is_transient:
@@ -74,6 +74,7 @@ class Watch:
             if self._failures.bit_count() == 1:
                 log.warning("%s failed; retrying: %s", self._method.path, error)
             self._closed.wait(retry_delay(self._failures, error))
+        self._connection.raise_close_error()
 
     def _is_closed(self):
         return self._closed.is_set() or self._connection.closed.is_set()

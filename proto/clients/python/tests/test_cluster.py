@@ -7,6 +7,7 @@ from pathlib import Path
 
 import grpc
 import yaml
+from google.protobuf import json_format
 
 from kontiki_sdk import ApiError, Client, Controller, EventType, Informer, Key
 
@@ -71,6 +72,8 @@ class ClusterTest(unittest.TestCase):
         self.assertEqual(api.patch("py", {"data": {"b": "2"}}).data, {"a": "1", "b": "2"})
         [masked] = api.list(field_selector="metadata.name=py", fields=["data.b"]).items
         self.assertEqual(masked.data, {"b": "2"})
+        for incomplete in (masked, json_format.MessageToDict(masked)):
+            self.assertIn("incomplete", self.assert_fails(api.update, incomplete).message)
         self.assertEqual(api.get("py", fields="data.a").data, {"a": "1"})
         warnings.clear()
         self.assert_fails(client.api("v1", "endpoints").get, "missing")
@@ -86,7 +89,7 @@ class ClusterTest(unittest.TestCase):
     def test_manifest_is_accepted(self):
         client = self.connect("kontiki")
         pods = client.api("v1", "pods")
-        spec = pods.create(yaml.safe_load(POD), dry_run=True).spec
+        spec = pods.create(POD, dry_run=True).spec
         [container] = spec.containers
         self.assertEqual(container.resources.limits["cpu"].value, "500m")
         self.assertEqual(container.livenessProbe.handler.httpGet.port.strVal, "web")
@@ -101,6 +104,8 @@ class ClusterTest(unittest.TestCase):
 
         with self.assertRaisesRegex(ValueError, "CustomResourceDefinition.*Pod"):
             pods.create(yaml.safe_load(CRD))
+        with self.assertRaisesRegex(ValueError, "2 documents"):
+            pods.create(f"{POD}---{POD}")
         with self.assertRaisesRegex(ValueError, "v2"):
             pods.create(yaml.safe_load(POD) | {"apiVersion": "v2"})
 

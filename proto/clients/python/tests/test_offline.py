@@ -1,5 +1,6 @@
 """Tests that need no cluster: `python3 -m unittest tests/test_offline.py`."""
 
+import csv
 import json
 import os
 import tempfile
@@ -7,7 +8,9 @@ import unittest
 from pathlib import Path
 from unittest import mock
 
-from kontiki_sdk import Config, ConfigError, Controller, Key, WorkQueue
+from kontiki_sdk import Config, ConfigError, Controller, Key, WorkQueue, manifest, parse_manifests
+
+REPOSITORY = Path(__file__).resolve().parents[4]
 
 SECOND = """
 current-context: other
@@ -77,6 +80,22 @@ class KubeconfigTest(unittest.TestCase):
         ]:
             with self.subTest(expected), self.assertRaisesRegex(ConfigError, expected):
                 self.load(cluster, user).credentials()
+
+
+class ManifestTest(unittest.TestCase):
+    def test_manifests_are_read_as_in_the_other_clients(self):
+        for case in json.loads((REPOSITORY / "proto/clients/manifest-cases.json").read_bytes()):
+            for text in (case["text"], case["text"].lstrip("\ufeff").encode("utf-16")):
+                if case["objects"] is None:
+                    self.assertRaisesRegex(ValueError, "invalid manifest", parse_manifests, text)
+                else:
+                    self.assertEqual(parse_manifests(text), case["objects"])
+
+    def test_inline_groups_are_those_of_the_server(self):
+        quirks = (REPOSITORY / "apiserver/registry/data/protobuf-quirks.tsv").read_text()
+        rows = csv.DictReader(quirks.splitlines(), delimiter="\t")
+        inline = {row["protoField"] for row in rows if row["quirk"] == "inline"}
+        self.assertEqual(manifest.INLINE_GROUPS, inline)
 
 
 class ControllerTest(unittest.TestCase):
