@@ -9,8 +9,9 @@ use tonic::metadata::MetadataMap;
 use tonic::{Code, Response};
 
 use crate::error::{Error, Result};
+use crate::fence;
 use crate::object::{self, Key, Selection};
-use crate::proto;
+use crate::proto::{self, write::Write};
 use crate::session::{self, Session};
 use crate::watch::Watch;
 
@@ -24,8 +25,11 @@ pub struct ObjectList<T> {
 /// A resource type whose objects are decoded as `T`. [`Client::api`](crate::Client::api) returns
 /// one.
 ///
-/// A write takes anything that serializes to the object's JSON, and finds its target by that
-/// object's `metadata`. Each method retries until its timeout, and fails with [`Error::Api`].
+/// A write takes anything that serializes to the object's JSON, or a string with a manifest's YAML
+/// or JSON. It finds its target by the object's `metadata`. An object that needs a namespace and has
+/// none gets the context's.
+///
+/// Each method retries until its timeout, and fails with [`Error::Api`].
 pub struct Api<T> {
     session: Session,
     resource: proto::Resource,
@@ -83,7 +87,7 @@ impl<T: DeserializeOwned> Api<T> {
 
     pub async fn get(&self, key: &Key) -> Result<T> {
         let request = proto::GetRequest {
-            r#ref: self.reference(key),
+            r#ref: Some(self.reference(key)),
             revision: 0,
         };
         let call = self.session.call(
@@ -116,6 +120,11 @@ impl<T: DeserializeOwned> Api<T> {
                 Ok(Response::from_parts(metadata, list, extensions))
             });
         let list = call.await?;
+        if let Some(masked) = list.items.first().filter(|_| !selection.fields.is_empty()) {
+            self.session
+                .masked_types
+                .record::<T>(&self.resource, masked);
+        }
         Ok(ObjectList {
             items: list
                 .items
@@ -144,33 +153,41 @@ impl<T: DeserializeOwned> Api<T> {
     }
 
     pub async fn create(&self, object: &impl Serialize) -> Result<T> {
-        let (key, object) = encode(object)?;
-        let request = proto::CreateRequest {
-            resource: Some(self.resource.clone()),
-            namespace: key.namespace,
-            name: key.name,
-            subresource: self.subresource.clone(),
-            object,
-            options: self.options.clone(),
+        let send = |key: Key, object| {
+            let request = proto::CreateRequest {
+                resource: Some(self.resource.clone()),
+                namespace: key.namespace,
+                name: key.name,
+                subresource: self.subresource.clone(),
+                object,
+                options: self.options.clone(),
+            };
+            self.session
+                .write_object(request, Write::Create, |mut stub, request| async move {
+                    stub.create(request).await
+                })
         };
-        let call = self.session.write(request, |mut stub, request| async move {
-            stub.create(request).await
-        });
-        object::decode(&call.await?)
+        self.write(object::to_json(object)?, send).await
     }
 
-    /// Fails with [`Code::Aborted`] if the object has changed since its `resourceVersion`.
+    /// Replaces an object, so the fields that its type lacks are erased. Fails with
+    /// [`Code::Aborted`] if it has changed since its `resourceVersion`, and refuses a masked object.
     pub async fn update(&self, object: &impl Serialize) -> Result<T> {
-        let (key, object) = encode(object)?;
-        let request = proto::UpdateRequest {
-            r#ref: self.reference(&key),
-            object,
-            options: self.options.clone(),
+        self.session
+            .masked_types
+            .check_is_complete(&self.resource, object)?;
+        let send = |key: Key, object| {
+            let request = proto::UpdateRequest {
+                r#ref: Some(self.reference(&key)),
+                object,
+                options: self.options.clone(),
+            };
+            self.session
+                .write_object(request, Write::Update, |mut stub, request| async move {
+                    stub.update(request).await
+                })
         };
-        let call = self.session.write(request, |mut stub, request| async move {
-            stub.update(request).await
-        });
-        object::decode(&call.await?)
+        self.write(object::to_json(object)?, send).await
     }
 
     /// Performs a server-side apply. With `force`, it takes over the fields of other managers.
@@ -180,18 +197,20 @@ impl<T: DeserializeOwned> Api<T> {
         field_manager: &str,
         force: bool,
     ) -> Result<T> {
-        let (key, object) = encode(object)?;
-        let request = proto::ApplyRequest {
-            r#ref: self.reference(&key),
-            object,
-            field_manager: field_manager.to_owned(),
-            force,
-            options: self.options.clone(),
+        let send = |key: Key, object| {
+            let request = proto::ApplyRequest {
+                r#ref: Some(self.reference(&key)),
+                object,
+                field_manager: field_manager.to_owned(),
+                force,
+                options: self.options.clone(),
+            };
+            self.session
+                .write_object(request, Write::Apply, |mut stub, request| async move {
+                    stub.apply(request).await
+                })
         };
-        let call = self.session.write(request, |mut stub, request| async move {
-            stub.apply(request).await
-        });
-        object::decode(&call.await?)
+        self.write(object::to_json(object)?, send).await
     }
 
     pub async fn patch(
@@ -201,37 +220,64 @@ impl<T: DeserializeOwned> Api<T> {
         patch: &impl Serialize,
     ) -> Result<T> {
         let request = proto::PatchRequest {
-            r#ref: self.reference(key),
+            r#ref: Some(self.reference(key)),
             r#type: patch_type.into(),
             patch: object::to_json(patch)?.into(),
             options: self.options.clone(),
         };
-        let call = self.session.write(request, |mut stub, request| async move {
-            stub.patch(request).await
-        });
+        let call =
+            self.session
+                .write_object(request, Write::Patch, |mut stub, request| async move {
+                    stub.patch(request).await
+                });
         object::decode(&call.await?)
     }
 
     /// Returns whether the object is gone. Otherwise it waits for finalizers or a grace period.
     pub async fn delete(&self, key: &Key) -> Result<bool> {
         let request = proto::DeleteRequest {
-            r#ref: self.reference(key),
+            r#ref: Some(self.reference(key)),
             options: self.options.clone(),
             ..Default::default()
         };
+        if self.session.fence.is_some() {
+            return fence::is_gone(&self.session.transact_one(Write::Delete(request)).await?);
+        }
         let call = self.session.write(request, |mut stub, request| async move {
             stub.delete(request).await
         });
         Ok(call.await?.gone)
     }
 
-    fn reference(&self, key: &Key) -> Option<proto::ObjectRef> {
-        Some(proto::ObjectRef {
+    async fn write<F>(
+        &self,
+        json: Vec<u8>,
+        send: impl Fn(Key, Option<proto::Object>) -> F,
+    ) -> Result<T>
+    where
+        F: Future<Output = Result<proto::Object>>,
+    {
+        let object = proto::Object {
+            raw: json.into(),
+            ..Default::default()
+        };
+        let key = Key::of(&object)?;
+        let mut result = send(key.clone(), Some(object.clone())).await;
+        // Only the server knows whether the resource type has namespaces.
+        if key.namespace.is_empty() && result.as_ref().is_err_and(needs_namespace) {
+            let key = Key::new(&self.session.config.namespace, key.name);
+            result = send(key, Some(object)).await;
+        }
+        object::decode(&result?)
+    }
+
+    pub(crate) fn reference(&self, key: &Key) -> proto::ObjectRef {
+        proto::ObjectRef {
             resource: Some(self.resource.clone()),
             namespace: key.namespace.clone(),
             name: key.name.clone(),
             subresource: self.subresource.clone(),
-        })
+        }
     }
 
     fn collection(&self) -> Result<Option<proto::Resource>> {
@@ -243,10 +289,6 @@ impl<T: DeserializeOwned> Api<T> {
     }
 }
 
-fn encode(object: &impl Serialize) -> Result<(Key, Option<proto::Object>)> {
-    let object = proto::Object {
-        raw: object::to_json(object)?.into(),
-        ..Default::default()
-    };
-    Ok((Key::of(&object)?, Some(object)))
+fn needs_namespace(error: &Error) -> bool {
+    error.http_status() == Some(400) && error.to_string().contains("namespace: required")
 }

@@ -4,9 +4,11 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use serde::de::DeserializeOwned;
+use tonic::Code;
 
 use crate::api::Api;
-use crate::error::Result;
+use crate::election::{Candidate, Election};
+use crate::error::{Error, Result};
 use crate::kubeconfig::Config;
 use crate::proto;
 use crate::session::Session;
@@ -71,9 +73,40 @@ impl Client {
         &self,
         request: proto::TransactRequest,
     ) -> Result<proto::TransactResponse> {
-        let call = self.0.write(request, |mut stub, request| async move {
-            stub.transact(request).await
-        });
-        call.await
+        self.0.transact(request).await
+    }
+
+    /// Waits until this replica holds a Lease, runs `work` while it renews the Lease, and then
+    /// releases it. If this future is dropped instead, the Lease expires.
+    ///
+    /// `work` gets a client whose writes the servers commit only while this term lasts.
+    ///
+    /// # Errors
+    /// Returns the error of `work`, or one that keeps this replica from ever acquiring the Lease. If
+    /// the Lease is lost, it drops `work` and returns [`Error::LeaseLost`].
+    pub async fn lead<T, E: From<Error>, F>(
+        &self,
+        election: Election,
+        work: impl FnOnce(Self) -> F,
+    ) -> Result<T, E>
+    where
+        F: Future<Output = Result<T, E>>,
+    {
+        if self.0.fence.is_some() {
+            let message =
+                "a leader's client cannot start another election: use the original client";
+            return Err(Error::local(Code::InvalidArgument, message).into());
+        }
+        let leases = self.api("coordination.k8s.io/v1", "leases");
+        let candidate = Candidate::new(leases, election, self.namespace())?;
+        let term = Box::pin(candidate.acquire()).await?;
+        let mut leader = self.clone();
+        leader.0.fence = Some(term.fence.clone());
+        Box::pin(term.run(work(leader))).await?
+    }
+
+    /// Returns the `holderIdentity` if this is a leader's client.
+    pub fn identity(&self) -> Option<&str> {
+        Some(&self.0.fence.as_ref()?.term.holder_identity)
     }
 }

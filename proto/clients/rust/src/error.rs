@@ -20,9 +20,13 @@ pub enum Error {
     /// The kubeconfig or its credentials cannot be used.
     #[error("{0}")]
     Config(String),
-    /// An object does not match the Rust type that it is converted to or from.
+    /// An object does not match the Rust type that it is converted to or from, or a manifest is
+    /// invalid.
     #[error("{0}")]
     Json(String),
+    /// The term of a leader has ended.
+    #[error("{0}")]
+    LeaseLost(String),
 }
 
 /// A failed call, with the fields of its Kubernetes Status.

@@ -1,5 +1,6 @@
 //! A thin client for Kontiki's gRPC API. It uses all servers of a kubeconfig, retries writes with
-//! idempotency keys, resumes watches, and has the cache and the work queue that a controller needs.
+//! idempotency keys, and resumes watches. For controllers, it has a cache, a work queue, and leader
+//! election with fenced writes.
 //!
 //! Objects are any type that serde maps to Kubernetes JSON: your own structs, those of
 //! `k8s-openapi`, or `serde_json::Value`. `docs/grpc-clients.md` in Kontiki's repository is the
@@ -22,9 +23,13 @@ mod api;
 mod client;
 mod controller;
 mod credentials;
+mod election;
 mod error;
+mod fence;
 mod informer;
 mod kubeconfig;
+mod manifest;
+mod mask;
 mod object;
 mod pool;
 mod session;
@@ -34,9 +39,11 @@ mod work_queue;
 pub use api::{Api, ObjectList};
 pub use client::Client;
 pub use controller::Controller;
+pub use election::Election;
 pub use error::{Error, Result, Status};
 pub use informer::Informer;
 pub use kubeconfig::Config;
+pub use manifest::parse_manifests;
 pub use object::{Key, Selection};
 pub use tonic::Code;
 pub use watch::{Event, Watch};

@@ -6,7 +6,7 @@ use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 
 use crate::error::{Error, Result};
-use crate::proto;
+use crate::{manifest, proto};
 
 /// Identifies an object within its type. It can also be the `metadata` of your own structs.
 #[derive(Clone, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
@@ -67,8 +67,15 @@ impl Selection {
     }
 }
 
+/// Encodes an object or a patch. A string is its YAML or JSON text.
 pub(crate) fn to_json(value: &impl Serialize) -> Result<Vec<u8>> {
-    serde_json::to_vec(value).map_err(|error| Error::Json(format!("cannot encode JSON: {error}")))
+    let invalid = |error| Error::Json(format!("cannot encode JSON: {error}"));
+    let json = serde_json::to_vec(value).map_err(invalid)?;
+    if !json.starts_with(b"\"") {
+        return Ok(json);
+    }
+    let text: String = serde_json::from_slice(&json).map_err(invalid)?;
+    serde_json::to_vec(&manifest::parse_one(&text)?).map_err(invalid)
 }
 
 pub(crate) fn decode<T: DeserializeOwned>(object: &proto::Object) -> Result<T> {

@@ -13,13 +13,16 @@ use tonic::{Code, Request, Response};
 
 use crate::credentials;
 use crate::error::{Error, Result};
+use crate::fence::Fence;
 use crate::kubeconfig::Config;
+use crate::mask::MaskedTypes;
 use crate::pool::{self, Pool};
 use crate::proto::resources_client::ResourcesClient;
+use crate::proto::{self, write::Write};
 
 const DEFAULT_TIMEOUT: Duration = Duration::from_secs(30);
 /// Servers keep an idempotency key for this long, so a later retry would not be safe.
-const MAX_TIMEOUT: Duration = Duration::from_secs(600);
+pub(crate) const MAX_TIMEOUT: Duration = Duration::from_secs(600);
 
 type Stub = ResourcesClient<Channel>;
 
@@ -29,6 +32,9 @@ pub(crate) struct Session {
     pub(crate) config: Arc<Config>,
     pub(crate) timeout: Duration,
     pub(crate) on_warning: Arc<dyn Fn(&str) + Send + Sync>,
+    pub(crate) masked_types: MaskedTypes,
+    /// Set in a leader's client.
+    pub(crate) fence: Option<Arc<Fence>>,
     current: Arc<Mutex<Current>>,
 }
 
@@ -57,8 +63,55 @@ impl Session {
             config: Arc::new(config),
             timeout: DEFAULT_TIMEOUT,
             on_warning: Arc::new(|text| tracing::warn!("{text}")),
+            masked_types: MaskedTypes::default(),
+            fence: None,
             current: Arc::new(Mutex::new(Current { pool, expires })),
         })
+    }
+
+    /// Commits a transaction. A leader's is committed only while its term lasts.
+    pub(crate) async fn transact(
+        &self,
+        mut request: proto::TransactRequest,
+    ) -> Result<proto::TransactResponse> {
+        let send = |mut stub: Stub, request| async move { stub.transact(request).await };
+        let Some(fence) = &self.fence else {
+            return self.write(request, send).await;
+        };
+        request.writes.push(fence.condition());
+        let result = self.write(request, send).await;
+        let mut response = result.map_err(|error| fence.explain_transaction(error))?;
+        response.objects.pop();
+        Ok(response)
+    }
+
+    /// Commits a transaction of one write, and returns its object.
+    pub(crate) async fn transact_one(&self, write: Write) -> Result<proto::Object> {
+        let writes = vec![proto::Write { write: Some(write) }];
+        let mut response = self
+            .transact(proto::TransactRequest {
+                writes,
+                options: None,
+            })
+            .await?;
+        let missing = || Error::local(Code::Internal, "the transaction has no result");
+        response.objects.pop().ok_or_else(missing)
+    }
+
+    /// Writes one object with `send`. A leader sends the same request as a transaction's write.
+    pub(crate) async fn write_object<M: Clone, F>(
+        &self,
+        message: M,
+        to_write: fn(M) -> Write,
+        send: impl Fn(Stub, Request<M>) -> F,
+    ) -> Result<proto::Object>
+    where
+        F: Future<Output = Result<Response<proto::Object>, tonic::Status>>,
+    {
+        match self.fence {
+            Some(_) => self.transact_one(to_write(message)).await,
+            None => self.write(message, send).await,
+        }
     }
 
     /// Like [`Self::call`], with one idempotency key for all attempts.

@@ -124,6 +124,12 @@ impl<T: DeserializeOwned> Watch<T> {
             self.request.after_revision = response.revision;
         }
         let event_type = response.r#type();
+        if !self.fields.is_empty()
+            && let (Some(resource), Some(masked)) = (&self.request.resource, &response.object)
+            && event_type != EventType::Bookmark
+        {
+            self.session.masked_types.record::<T>(resource, masked);
+        }
         let object = response.object.unwrap_or_default();
         Ok(match event_type {
             EventType::Added => Some(Event::Added(object)),
