@@ -8,6 +8,7 @@ use kontiki_skip::skip;
 use kontiki_tests::run::{download, have};
 use kontiki_tests::{Cluster, python, run};
 
+use crate::sdk::go::{go_command, has_debian_go};
 use crate::tidy::repo_root;
 
 const COMMAND_TIMEOUT: Duration = Duration::from_secs(150);
@@ -139,29 +140,10 @@ pub(crate) fn node_modules() -> Option<PathBuf> {
     Some(modules)
 }
 
-/// Builds a Go example in `dir` with Debian's Go, protoc and gRPC packages, which install their
-/// sources in a system GOPATH. Records a skipped test and returns `None` if they are missing.
+/// Builds a Go example in `dir`. Records a skipped test and returns `None` if a tool is missing.
 pub(crate) fn build_go(dir: &Path, source: &Path) -> Option<PathBuf> {
-    const SYSTEM_GOPATH: &str = "/usr/share/gocode";
-    if !["go", "protoc", "protoc-gen-go", "protoc-gen-go-grpc"]
-        .into_iter()
-        .all(have)
-    {
-        return None;
-    }
-    if !Path::new(SYSTEM_GOPATH)
-        .join("src/google.golang.org/grpc")
-        .is_dir()
-    {
-        skip("golang-google-grpc-dev is not installed");
-        return None;
-    }
-    // Version 1.3, which lacks this file, panics on the generated code.
-    if !Path::new(SYSTEM_GOPATH)
-        .join("src/github.com/golang/protobuf/proto/buffer.go")
-        .is_file()
-    {
-        skip("golang-github-golang-protobuf-1-5-dev is not installed");
+    let generators = ["protoc", "protoc-gen-go", "protoc-gen-go-grpc"];
+    if !has_debian_go() || !generators.into_iter().all(have) {
         return None;
     }
     let package = dir.join("src/hello");
@@ -187,14 +169,8 @@ pub(crate) fn build_go(dir: &Path, source: &Path) -> Option<PathBuf> {
     run(protoc.arg("resources.proto"), COMMAND_TIMEOUT).expect_ok();
     std::fs::copy(source, package.join("hello.go"))
         .expect("the example should be copied into its package");
-    let gopath = format!("{}:{SYSTEM_GOPATH}", dir.display());
-    let mut go = Command::new("go");
-    go.args(["build", "-o", "hello", "hello"])
-        .current_dir(dir)
-        .env("GO111MODULE", "off")
-        .env("GOPATH", gopath)
-        .env("GOCACHE", python::cache_dir().join("go"))
-        .env("GOFLAGS", "");
+    let mut go = go_command(dir);
+    go.args(["build", "-o", "hello", "hello"]);
     run(&mut go, COMMAND_TIMEOUT).expect_ok();
     Some(dir.join("hello"))
 }

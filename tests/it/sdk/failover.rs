@@ -5,68 +5,19 @@ use std::collections::BTreeSet;
 use std::path::Path;
 use std::process::Command;
 
-use kontiki_sdk::proto::PatchType;
-use kontiki_sdk::{Api, Client, Code, Config, Key};
 use kontiki_tests::run::have;
 use kontiki_tests::{Cluster, python};
 use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
-use serde_json::{Value, json};
-use tokio::runtime::Runtime;
+use serde_json::json;
 
-use super::fixture::python_with_sdk;
+use super::go::GoPath;
+use super::greeter::{self, Greeter};
 use super::process::{Background, Frozen};
 use crate::cluster::eventually;
-use crate::manual::{ExampleDir, build_go, example_source, node_modules};
+use crate::manual::{ExampleDir, build_go, node_modules};
 use crate::services::leader_pid;
 use crate::tidy::repo_root;
-
-const PAGE: &str = "docs/grpc-clients.md";
-
-/// One of the manual's controllers, in a namespace of its own.
-struct Greeter {
-    key: Key,
-    process: Background,
-}
-
-impl Greeter {
-    fn start(cluster: &Cluster, namespace: &str, command: &mut Command) -> Self {
-        let kubectl = |args: &[&str]| cluster.kubectl(args).expect_ok();
-        kubectl(&["create", "namespace", namespace]);
-        let overlay = json!({
-            "current-context": "own",
-            "contexts": [{"name": "own", "context": {"cluster": "kontiki", "user": "admin", "namespace": namespace}}],
-        });
-        let files = [cluster.file(namespace), cluster.file("kubeconfig")];
-        std::fs::write(&files[0], overlay.to_string()).unwrap();
-        command.env("KUBECONFIG", std::env::join_paths(files).unwrap());
-        Self {
-            key: Key::new(namespace, "hello"),
-            process: Background::start(command, cluster.file(&format!("{namespace}.out"))),
-        }
-    }
-}
-
-fn start_greeters(cluster: &Cluster, interpreter: &Path) -> [Greeter; 2] {
-    let [crd, script] = ["greetings.yaml", "controller.py"].map(|name| {
-        std::fs::write(cluster.file(name), example_source(PAGE, name)).unwrap();
-        cluster.file(name).display().to_string()
-    });
-    cluster.kubectl(&["apply", "-f", &crd]).expect_ok();
-    for context in 1..=3 {
-        let context = format!("--context=kontiki-server-{context}");
-        let get = [&context, "get", "--raw", "/apis/example.com/v1/greetings"];
-        eventually("the CRD is served", || cluster.kubectl(&get).success);
-    }
-    [
-        Greeter::start(cluster, "py", python_with_sdk(interpreter).arg(script)),
-        Greeter::start(
-            cluster,
-            "rs",
-            &mut Command::new(env!("CARGO_BIN_EXE_controller")),
-        ),
-    ]
-}
 
 /// Starts the programs in proto/clients/examples whose language is installed.
 fn start_stock_clients(cluster: &Cluster, interpreter: &Path) -> Vec<Background> {
@@ -127,60 +78,27 @@ fn check_stock_client(client: &mut Background) {
     });
 }
 
-/// The test's own access to the cluster, which also has to fail over.
-struct User {
-    greetings: Api<Value>,
-    config_maps: Api<Value>,
-    runtime: Runtime,
-}
-
-impl User {
-    fn new(cluster: &Cluster) -> Self {
-        let runtime = Runtime::new().unwrap();
-        let config = Config::load(Some(&cluster.file("kubeconfig")), None).unwrap();
-        let client = runtime.block_on(Client::new(config)).unwrap();
-        Self {
-            greetings: client.api("example.com/v1", "greetings"),
-            config_maps: client.api("v1", "configmaps"),
-            runtime,
-        }
-    }
-
-    fn greet(&self, key: &Key, who: &str) {
-        let greeting = json!({"apiVersion": "example.com/v1", "kind": "Greeting", "metadata": key, "spec": {"who": who}});
-        self.runtime
-            .block_on(self.greetings.apply(&greeting, "test", false))
-            .unwrap();
-    }
-
-    fn wait_for_message(&self, greeter: &mut Greeter, who: &str) {
-        let expected = format!("Hello, {who}!");
-        let get = |api: &Api<Value>, key: &Key| match self.runtime.block_on(api.get(key)) {
-            Err(error) if error.code() == Some(Code::NotFound) => Value::Null,
-            result => result.unwrap(),
-        };
-        eventually(&format!("{} says {expected}", greeter.key), || {
-            greeter.process.lines();
-            get(&self.config_maps, &greeter.key)["data"]["message"] == expected
-                && get(&self.greetings, &greeter.key)["status"]["message"] == expected
-        });
-    }
-}
-
 #[test]
 fn clients_continue_when_a_server_freezes_or_dies() {
     let Some(interpreter) = python::interpreter().filter(|_| have("kubectl") && have("etcdctl"))
     else {
         return;
     };
+    let go = GoPath::install();
     let cluster = Cluster::start(3, 0);
-    let mut greeters = start_greeters(&cluster, &interpreter);
+    greeter::install_crd(&cluster);
+    let mut commands = vec![
+        ("py", greeter::python(&cluster, &interpreter)),
+        ("rs", greeter::rust()),
+    ];
+    commands.extend(go.as_ref().map(|go| ("go", go.controller())));
+    let start = |(namespace, command)| Greeter::start(&cluster, namespace, command, 1);
+    let mut greeters: Vec<Greeter> = commands.into_iter().map(start).collect();
     let mut stock_clients = start_stock_clients(&cluster, &interpreter);
-    let user = User::new(&cluster);
     let mut check_all = |who: &str| {
         for greeter in &mut greeters {
-            user.greet(&greeter.key, who);
-            user.wait_for_message(greeter, who);
+            greeter.greet(who);
+            greeter.wait_for_message(who);
         }
         stock_clients.iter_mut().for_each(check_stock_client);
     };
@@ -200,11 +118,11 @@ fn clients_continue_when_a_server_freezes_or_dies() {
     }
 
     for greeter in &mut greeters {
-        let damage = json!({"data": {"message": "changed"}});
-        let patch = user
-            .config_maps
-            .patch(&greeter.key, PatchType::MergePatch, &damage);
-        user.runtime.block_on(patch).unwrap();
-        user.wait_for_message(greeter, "frozen 2");
+        greeter.patch(
+            &greeter.config_maps,
+            "hello-0",
+            &json!({"data": {"message": "changed"}}),
+        );
+        greeter.wait_for_message("frozen 2");
     }
 }

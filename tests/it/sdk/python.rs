@@ -14,7 +14,13 @@ fn python_client_passes_its_tests() {
     };
     let mut command = python_with_sdk(&fixture.interpreter);
     command
-        .args(["-m", "unittest", "test_offline", "test_cluster"])
+        .args([
+            "-m",
+            "unittest",
+            "test_offline",
+            "test_cluster",
+            "test_election",
+        ])
         .current_dir(repo_root().join("proto/clients/python/tests"))
         .env("KUBECONFIG", &fixture.kubeconfig)
         .env("TOKEN_DIR", fixture.cluster.file(""));

@@ -5,6 +5,7 @@ use std::time::Duration;
 
 use kontiki_sdk::proto::{self, PatchType};
 use kontiki_sdk::{Api, Client, Code, Config, Controller, Error, Event, Informer, Key, Selection};
+use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
 
 use super::fixture::Fixture;
@@ -21,10 +22,24 @@ fn rust_client_works_against_a_cluster() {
         rejected_token_is_reported_and_reloaded(&fixture).await;
         plugin_supplies_a_client_certificate(&fixture).await;
         deadline_names_the_connection_error(&fixture).await;
+        masked_object_cannot_be_written_back(&fixture).await;
+        Box::pin(super::rust_election::check(
+            &connect(&fixture, "kontiki").await,
+        ))
+        .await;
     };
     let limited = async { tokio::time::timeout(Duration::from_secs(150), Box::pin(checks)).await };
     let runtime = tokio::runtime::Runtime::new().unwrap();
     runtime.block_on(Box::pin(limited)).unwrap();
+}
+
+#[test]
+fn manifests_are_read_as_in_the_other_clients() {
+    let cases = include_str!("../../../proto/clients/manifest-cases.json");
+    for case in serde_json::from_str::<Vec<Value>>(cases).unwrap() {
+        let objects = kontiki_sdk::parse_manifests(case["text"].as_str().unwrap());
+        assert_eq!(json!(objects.as_ref().ok()), case["objects"], "{objects:?}");
+    }
 }
 
 async fn connect(fixture: &Fixture, context: &str) -> Client {
@@ -94,6 +109,41 @@ async fn verbs_errors_and_warnings(fixture: &Fixture) {
     assert!(api.delete(&key).await.unwrap());
     let mut watch = api.watch(&selection).unwrap().after(list.revision);
     assert!(matches!(watch.next().await, Ok(Event::Deleted(_))));
+}
+
+async fn masked_object_cannot_be_written_back(fixture: &Fixture) {
+    #[derive(Debug, PartialEq, Serialize, Deserialize)]
+    struct WithoutMarker {
+        metadata: Option<Key>,
+        data: Value,
+    }
+    let client = connect(fixture, "kontiki").await;
+    let values = client.api::<Value>("v1", "configmaps");
+    let structs = client.api::<WithoutMarker>("v1", "configmaps");
+    let manifest = "metadata: {name: masked, labels: {masked: a}}\ndata: {a: a, b: b}";
+    let created = structs.create(&manifest).await.unwrap();
+    let mut selection = labelled("masked");
+    selection.fields.push("data.a".into());
+    let assert_refused = |result| assert!(status(result).message.contains("incomplete"));
+    assert_refused(
+        structs
+            .update(&values.list(&selection).await.unwrap().items[0])
+            .await,
+    );
+    assert_refused(
+        structs
+            .update(&structs.list(&selection).await.unwrap().items[0])
+            .await,
+    );
+
+    let watched = connect(fixture, "kontiki")
+        .await
+        .api::<WithoutMarker>("v1", "configmaps");
+    let informer = Informer::start(watched.watch(&selection).unwrap(), |_, _, _| {});
+    assert_refused(watched.update(&&*informer.list().await.unwrap()[0]).await);
+
+    let complete = values.get(&Key::new("default", "masked")).await.unwrap();
+    assert_eq!(structs.update(&complete).await.unwrap(), created);
 }
 
 async fn write_whose_response_is_lost_is_not_repeated(fixture: &Fixture) {
