@@ -27,6 +27,7 @@ pub mod socket;
 pub mod supervisor;
 pub mod trace;
 pub mod trust;
+pub mod wire;
 
 /// Generated: `kontiki.api.v1`, the native gRPC API.
 #[allow(missing_docs, clippy::all, clippy::too_many_lines, unreachable_pub)]

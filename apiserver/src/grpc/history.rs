@@ -51,7 +51,7 @@ impl History for GrpcApi {
         request: Request<api::ListChangesRequest>,
     ) -> TonicResult<Self::ListChangesStream> {
         let (context, request) = CallContext::split(request);
-        context.respond(self.stream_changes(&context, request).await)
+        context.respond_with_stream(self.stream_changes(&context, request).await)
     }
 
     async fn list_at(
@@ -60,7 +60,7 @@ impl History for GrpcApi {
     ) -> TonicResult<Self::ListAtStream> {
         let (mut context, request) = CallContext::split(request);
         let result = self.stream_past_objects(&mut context, &request).await;
-        context.respond(result)
+        context.respond_with_stream(result)
     }
 }
 

@@ -1,7 +1,7 @@
 //! How many bytes an object takes as a [`Value`]. That can be a hundred times its encoded size.
 
 use kontiki_base::{limits, yaml};
-use prost::encoding::{DecodeContext, WireType, decode_key, decode_varint, skip_field};
+use kontiki_proto::wire::fields;
 use serde_json::Value;
 
 /// A map is a B-tree. Each node has this size and up to 11 entries, and a split leaves it 6.
@@ -117,36 +117,17 @@ pub(crate) fn of_protobuf(body: &[u8]) -> usize {
 }
 
 /// Without the schema, a string looks like a message that is soon malformed.
-fn of_fields(mut message: &[u8], depth: usize) -> usize {
+fn of_fields(message: &[u8], depth: usize) -> usize {
     if message.trim_ascii_start().starts_with(b"{") || message.starts_with(b"[") {
         return of_json(message);
     }
-    let mut total = 0;
-    while depth <= limits::MAX_PROTOBUF_DEPTH
-        && let Some(payload) = next_field(&mut message)
-    {
-        total += payload.map_or(ITEM_BYTES, |nested| {
+    let sizes = fields(message).map(|(_, payload)| match payload {
+        Some(nested) if depth <= limits::MAX_PROTOBUF_DEPTH => {
             NODE_BYTES + of_fields(nested, depth + 1)
-        });
-    }
-    total
-}
-
-/// Reads a protobuf field, and returns its payload if it is length-delimited. Returns `None` at the
-/// end of the message or at an error.
-pub(crate) fn next_field<'a>(message: &mut &'a [u8]) -> Option<Option<&'a [u8]>> {
-    if message.is_empty() {
-        return None;
-    }
-    match decode_key(message).ok()? {
-        (_, WireType::LengthDelimited) => {
-            let length = usize::try_from(decode_varint(message).ok()?).ok()?;
-            message.split_off(..length).map(Some)
         }
-        (number, other) => skip_field(other, number, message, DecodeContext::default())
-            .ok()
-            .map(|()| None),
-    }
+        _ => ITEM_BYTES,
+    });
+    sizes.sum()
 }
 
 /// Returns an upper bound for a parsed selector, in which two bytes can be a value of their own.

@@ -7,10 +7,10 @@ use futures::stream::Fuse;
 use futures::{StreamExt as _, stream};
 use http::Request;
 use kontiki_base::limits;
+use kontiki_proto::wire::fields;
 use kontiki_registry::status::Status;
 
 use crate::error::Result;
-use crate::memory::estimate::next_field;
 
 /// Every gRPC message is prefixed with a compression flag and a 4-byte length.
 pub(crate) const HEADER_BYTES: usize = 5;
@@ -88,13 +88,10 @@ fn read_error(error: &(dyn std::error::Error + 'static)) -> Status {
 /// Counts the fields of the first message, and with `nested` those of its fields. Fails if there
 /// are very many: two bytes for an empty entry of a transaction become hundreds when decoded.
 pub(crate) fn count_fields(body: &Bytes, nested: bool) -> Result<usize> {
-    // The handler's decoder reports a malformed field, and reads no further either.
-    fn fields(mut message: &[u8]) -> impl Iterator<Item = Option<&[u8]>> {
-        std::iter::from_fn(move || next_field(&mut message))
-    }
     let message = split_messages(body.clone()).next().unwrap_or_default();
-    let with_nested = fields(&message)
-        .flat_map(|payload| fields(payload.filter(|_| nested).unwrap_or_default()).chain([None]));
+    let with_nested = fields(&message).flat_map(|(_, payload)| {
+        fields(payload.filter(|_| nested).unwrap_or_default()).chain([(0, None)])
+    });
     let count = with_nested
         .take(limits::MAX_GRPC_REQUEST_FIELDS + 1)
         .count();

@@ -16,12 +16,13 @@ use kontiki_base::BoxFuture;
 use kontiki_base::env::MonoTime;
 use kontiki_proto::convert::error::kv_status;
 use kontiki_proto::etcd::etcdserverpb as pb;
-use kontiki_proto::memory::Budget;
+use kontiki_proto::memory::{Budget, SMALL_BYTES};
 use prometheus_client::metrics::counter::Counter;
 use prost::Message;
 use tonic::codegen::Service as _;
 use tonic::{Code, Status};
 
+use super::memory::decoded_txn_bytes;
 use super::middleware::{client_labels, go_code_name, grpc_type_of};
 use super::{Api, max_message_bytes};
 use crate::auth::{Caller, Peer};
@@ -222,6 +223,9 @@ impl FastPathService {
                     in_flight
                         .run(async { api.handle_put(caller, request).await.map(RpcResponse::Put) })
                         .await
+                }
+                FastRpc::Txn if decoded_txn_bytes(&message) > SMALL_BYTES => {
+                    this.call_router(&head, body).await
                 }
                 FastRpc::Txn => {
                     let Ok(request) = pb::TxnRequest::decode(message) else {

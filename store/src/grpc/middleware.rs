@@ -42,7 +42,7 @@ pub(crate) const SERVICES: &[&str] = &[
 /// Runs one RPC through the middleware.
 pub(super) async fn handle_rpc(
     State(service): State<Arc<Service>>,
-    request: Request,
+    mut request: Request,
     next: Next,
 ) -> Response {
     let (rpc, span, needs_leader) = inspect_request(&request);
@@ -76,9 +76,16 @@ pub(super) async fn handle_rpc(
         }
         Err(status) => Err(status),
     };
-    if let Err(status) = authorized {
-        return instrument_response(status.into_http(), recorder, traffic, limit);
-    }
+    let admitted = match authorized {
+        Ok(()) if rpc.grpc_method == "Txn" => {
+            super::memory::admit_txn(&service, &mut request).await
+        }
+        other => other.map(|()| None),
+    };
+    let _memory = match admitted {
+        Ok(memory) => memory,
+        Err(status) => return instrument_response(status.into_http(), recorder, traffic, limit),
+    };
     let received = TrafficCounter::received(metrics, &rpc);
     let request = request.map(|inner| {
         Body::new(CountedRequestBody {

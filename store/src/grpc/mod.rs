@@ -5,7 +5,7 @@
 //! - `lock`, `election`: `v3lockpb.Lock` and `v3electionpb.Election`, both built on `wait_queue`.
 //! - `leadership`: `kontiki.store.v1.Leadership`, the members' election history.
 //! - `authz`: the authorization that each RPC requires while auth is enabled.
-//! - `memory`: reads within the caller's share of the server's memory.
+//! - `memory`: reads and transactions within the caller's share of the server's memory.
 //! - `fast_path`: a cheaper way to serve `Range`, `Put` and `Txn`.
 //! - `middleware`, `message_counter`: tracing spans, metrics, the `hasleader` check and the
 //!   restrictions on learners, applied to every RPC that goes through the router.

@@ -13,7 +13,7 @@ use http::StatusCode;
 use http_body::{Frame, SizeHint};
 use kontiki_proto::memory::{Account, Budget, Holder, MessageBuffer, ReceiveBuffer, SMALL_BYTES};
 
-use crate::grpc::memory::refusal_status;
+use crate::grpc::memory::{DECODED_ENTRY_BYTES, refusal_status};
 
 /// The task of a stream, and its buffers for small messages.
 const STREAM_BYTES: usize = 2 * SMALL_BYTES;
@@ -47,9 +47,16 @@ pub(super) async fn account_for(
         .iter()
         .any(|name| name.eq_ignore_ascii_case(method));
     let mut received = ReceiveBuffer::new(account.clone(), client.max_message_bytes);
+    let json_account = (method == "txn").then(|| account.clone());
     let receive = move |chunk: Result<Bytes, axum::Error>| {
         let chunk = chunk.map_err(axum::Error::into_inner)?;
         received.receive(chunk.len()).map_err(refusal_status)?;
+        if let Some(account) = &json_account {
+            let objects = chunk.iter().filter(|byte| **byte == b'{').count();
+            account
+                .keep(objects * DECODED_ENTRY_BYTES)
+                .map_err(refusal_status)?;
+        }
         Ok::<_, axum::BoxError>(chunk)
     };
     let request = request.map(|body| Body::from_stream(body.into_data_stream().map(receive)));

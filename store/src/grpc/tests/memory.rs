@@ -131,3 +131,20 @@ async fn watch_with_large_previous_values_misses_nothing() {
     let revisions = events.map(|event| event.kv.unwrap().mod_revision).take(21);
     assert_eq!(revisions.collect::<Vec<_>>().await, Vec::from_iter(22..43));
 }
+
+#[tokio::test]
+async fn transaction_of_very_many_entries_is_refused_before_it_is_decoded() {
+    let server = start_small_server().await;
+    let txn = |success| pb::TxnRequest {
+        success,
+        ..Default::default()
+    };
+    let nested = pb::request_op::Request::RequestTxn(txn(vec![pb::RequestOp::default(); 100_000]));
+    let result = server
+        .kv()
+        .txn(txn(vec![pb::RequestOp {
+            request: Some(nested),
+        }]))
+        .await;
+    assert_eq!(code_and_message(result).1, "etcdserver: too many requests");
+}
