@@ -160,10 +160,9 @@ fn experiment_ends_and_cleans_up_when_its_author_loses_the_right() {
     let mut object = experiment("e", json!({"schedule": schedule}));
     object["kind"] = json!("ClusterExperiment");
     create(cluster, &object);
-    kubectl(
-        cluster,
-        "wait clusterexperiment/e --for=jsonpath={.status.injections[1].hits}=3",
-    );
+    eventually("the pods are evicted", || {
+        kubectl(cluster, "get clusterexperiment/e -o jsonpath={..hits}") == "0 3"
+    });
     for resource in ["nodes", "pods"] {
         assert_contains(
             &kontiki(cluster, &format!("history {resource}")).expect_ok(),
