@@ -417,14 +417,16 @@ fn history_names_the_controller_that_made_a_change() {
     if !have("kubectl") {
         return;
     }
-    let cluster = &Cluster::start(1, 0);
+    let cluster = &Cluster::start(1, 1);
     kubectl(cluster, "create deployment web --image=web:1");
-    eventually("the pod exists", || {
-        !kubectl(cluster, "get pods -o name").is_empty()
-    });
+    kubectl(cluster, "rollout status deployment/web");
     assert_contains(
         &kontiki(cluster, "history --routine --last 0").expect_ok(),
-        &["(deployment-controller)", "(replicaset-controller)"],
+        &[
+            "(deployment-controller)",
+            "(replicaset-controller)",
+            "(default-scheduler)",
+        ],
     );
     assert_contains(
         &kontiki(cluster, "history pods --routine -o json").expect_ok(),

@@ -148,6 +148,10 @@ impl Verbs {
     ) -> Result<(Revision, Vec<WriteResult>)> {
         check_transaction_size(writes.len())?;
         let commit_options = WriteOptions {
+            manager: writes
+                .first()
+                .map(|(_, o)| o.manager.clone())
+                .unwrap_or_default(),
             fence: common_fence(writes)?,
             idempotency: writes.iter().find_map(|(_, o)| o.idempotency.clone()),
             ..WriteOptions::default()
