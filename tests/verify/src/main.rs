@@ -110,6 +110,7 @@ const RELEASE_STEPS: &[(&str, Step)] = &[
         "release build",
         Step::Cargo(&["build", "--locked", "--release", "--quiet"]),
     ),
+    ("memory of requests", Step::Cargo(MEMORY_TESTS_ARGS)),
     ("one seed, two builds", Step::BothBuilds(DETERMINISM_ARGS)),
     ("simulations", Step::ReleaseBuild(SIM_ARGS)),
     ("clusters", Step::ReleaseBuild(CLUSTER_SIM_ARGS)),
@@ -192,6 +193,7 @@ const SLOW_TESTS_ARGS: &[&str] = &[
     "-E",
     "test(/^(backups|dependencies|fitness|full_disk|identity|sim::backup_tests|sim::kube::scenario_tests)::/)",
 ];
+const MEMORY_TESTS_ARGS: &[&str] = &["test", "--locked", "--release", "--workspace", "--test", "memory", "--", "--ignored", "--nocapture", "--test-threads=1"];
 const DENY_ARGS: &[&str] = &["deny", "--locked", "check", "bans", "licenses", "sources"];
 const CARGO_TEST_ARGS: &[&str] = &["test", "--locked", "--workspace", "--no-fail-fast"];
 
