@@ -14,7 +14,7 @@ use kontiki_typed::codec::Codec;
 use kontiki_typed::mask::{FieldMask, Shape};
 
 use super::encoding_cache::EncodingCache;
-use super::streams::ResponseStream;
+use super::streams::{ResponseStream, regrouped};
 use crate::error::Result;
 use crate::memory::objects::{BYTE_COPIES, READ_COPIES};
 use crate::memory::{self, estimate};
@@ -164,12 +164,12 @@ impl ObjectEncoder {
         if self.changes_nothing() {
             return list;
         }
-        self.encode_stream(list, |encoder, mut message| async move {
+        regrouped(self.encode_stream(list, |encoder, mut message| async move {
             encoder.reserve(&message.items).await?;
             let items = message.items.into_iter().map(|item| encoder.encode(item));
             message.items = items.collect::<Result<_>>()?;
             Ok(message)
-        })
+        }))
     }
 
     fn encode_stream<T: Send + 'static, F>(

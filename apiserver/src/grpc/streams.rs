@@ -50,20 +50,14 @@ pub(super) fn list_stream(
                 .map(|object| bytes_to_serve(&resource_type, object, false))
                 .sum();
             memory::reserve_for_response(bytes).await?;
-            // Defaults can enlarge the objects, so they are grouped again.
-            let converted = batch
+            Ok(batch
                 .iter()
-                .map(|object| from_cached(&resource_type, object));
-            Ok::<_, Status>(
-                stream::iter(Vec::from_iter(batches(converted, |object| {
-                    object.raw.len()
-                })))
-                .map(Ok),
-            )
+                .map(|object| from_cached(&resource_type, object))
+                .collect())
         }
     };
     let stored = batches(page.items.into_iter(), |object| object.bytes.len());
-    with_head(head, stream::iter(stored).then(convert).try_flatten())
+    regrouped(with_head(head, stream::iter(stored).then(convert)))
 }
 
 /// Streams a list whose objects are already converted.
@@ -88,6 +82,28 @@ fn with_head(
         ..head.clone()
     });
     Box::pin(messages.map_err(|status| to_tonic(&status)))
+}
+
+/// Splits the messages of a list again, after defaults or an encoding have enlarged their objects.
+pub(super) fn regrouped(
+    list: ResponseStream<api::ListResponse>,
+) -> ResponseStream<api::ListResponse> {
+    let split = |mut message: api::ListResponse| {
+        let items = std::mem::take(&mut message.items);
+        let held = memory::hold(items.iter().map(|object| object.raw.len()).skip(1).sum());
+        let head = items.is_empty().then(Vec::new);
+        let groups = head
+            .into_iter()
+            .chain(batches(items.into_iter(), |object| object.raw.len()));
+        stream::iter(groups.map(move |items| {
+            let _held = &held;
+            Ok(api::ListResponse {
+                items,
+                ..message.clone()
+            })
+        }))
+    };
+    Box::pin(list.map_ok(split).try_flatten())
 }
 
 /// Groups objects into messages. Most gRPC clients accept at most 4 MiB in one by default.

@@ -213,3 +213,18 @@ async fn typed_update_follows_edited_items_that_move_or_is_refused() {
         assert_eq!(live["spec"], expected["spec"], "{name}");
     }
 }
+
+/// Together these have less than 1 MiB of JSON, but more than 4 MiB as messages.
+#[tokio::test]
+async fn typed_list_stays_below_the_default_message_limit() {
+    let (server, client) = start_with_gadgets().await;
+    for name in ["a", "b"] {
+        let gadget = json!({"metadata": {"name": name}, "spec": {"free": vec![0; 200_000]}});
+        server.must_create(GADGETS, gadget).await;
+    }
+    let last = client
+        .call("example.com.v1.Gadgets/List", json!({}))
+        .await
+        .unwrap();
+    assert_eq!(last["items"][0]["metadata"]["name"], "b");
+}
