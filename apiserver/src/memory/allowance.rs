@@ -4,8 +4,13 @@ use std::sync::atomic::{AtomicBool, Ordering};
 
 use kontiki_base::Code;
 use kontiki_registry::status::Status;
+use serde_json::Value;
 
+use super::estimate;
 use crate::error::Result;
+
+/// While memory is exhausted, an object can grow only to the next multiple of this decoded size.
+const GROWTH_STEP_BYTES: usize = 32 << 10;
 
 /// The share of an API server's caches in the memory of its process.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -13,7 +18,7 @@ pub struct MemoryAllowance {
     /// Limit for recent watch events in the cache, and for objects that were recently encoded for
     /// gRPC. Watches that start before the oldest cached event read from the store's history.
     pub event_bytes: usize,
-    /// Whether memory is exhausted. If so, creating objects fails.
+    /// Whether memory is exhausted. If so, creating or enlarging objects fails.
     pub exhausted: bool,
 }
 
@@ -33,6 +38,18 @@ pub(crate) struct Exhaustion(AtomicBool);
 impl Exhaustion {
     pub(crate) fn set(&self, is_exhausted: bool) {
         self.0.store(is_exhausted, Ordering::Release);
+    }
+
+    /// Like [`Self::check`], for an update. Small changes such as a renewed Lease remain possible.
+    pub(crate) fn check_growth(&self, old: &Value, new: &Value) -> Result<()> {
+        let steps = |object| estimate::of_value(object) / GROWTH_STEP_BYTES;
+        self.check().or_else(|error| {
+            if steps(new) > steps(old) {
+                Err(error)
+            } else {
+                Ok(())
+            }
+        })
     }
 
     /// Fails while memory is exhausted. Called before an object is created.

@@ -262,6 +262,9 @@ impl Verbs {
             options,
         };
         let new = self.admission.admit_update(attributes, object, old).await?;
+        if !user.in_group("system:masters") && user.node_name().is_none() {
+            self.exhaustion.check_growth(old, &new.object)?;
+        }
         let mut prepared = self
             .prepare_admitted_update(target, new, old, current)
             .await?;

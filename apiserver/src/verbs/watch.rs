@@ -530,7 +530,7 @@ mod tests {
     use crate::authz::Authorizer;
     use crate::egress::Egress;
     use crate::extensions::Converter;
-    use crate::request::memory_budget::MemoryBudget;
+    use crate::memory::allowance::Exhaustion;
     use crate::storage::Storage;
     use crate::util::shutdown::Shutdown;
 
@@ -571,7 +571,7 @@ mod tests {
             converter,
             authorizer,
             admission,
-            budget: Arc::new(MemoryBudget::new()),
+            exhaustion: Exhaustion::default(),
             watchers: Default::default(),
             locks: Default::default(),
             records_writers: false,

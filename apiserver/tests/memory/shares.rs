@@ -2,6 +2,7 @@
 
 use futures::future::join_all;
 use http_body_util::BodyExt as _;
+use kontiki_apiserver::MemoryAllowance;
 use kontiki_proto::api;
 use kontiki_proto::memory::Limits;
 use prost::Message as _;
@@ -198,4 +199,26 @@ async fn oldest_unauthenticated_connection_gives_way_to_a_new_one() {
     .await;
     assert!(silent[0].read_u8().await.is_err());
     assert_alice_is_served(&admin).await;
+}
+
+#[tokio::test]
+async fn exhausted_server_lets_no_tenant_enlarge_an_object() {
+    let (server, _, bob) = start(LARGE_WINDOW).await;
+    server.handle.set_memory_allowance(MemoryAllowance {
+        event_bytes: 0,
+        exhausted: true,
+    });
+    for (length, code) in [(1, Value::Null), (100_000, json!(507))] {
+        let patch = json!({"data": {"more": "v".repeat(length)}}).to_string();
+        let patch = Request::rest(
+            "PATCH",
+            &format!("{CONFIG_MAPS}/a"),
+            "application/merge-patch+json",
+            patch,
+        );
+        assert_eq!(
+            bob.call(&patch).await.err().unwrap_or_default()["code"],
+            code
+        );
+    }
 }
