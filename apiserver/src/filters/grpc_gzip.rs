@@ -132,6 +132,10 @@ fn split(body: Body, limit: usize) -> impl Stream<Item = Result<Frame<Bytes>, St
                     check_length(length, limit)?;
                     if buffer.len() >= HEADER_BYTES + length {
                         let message = buffer.split_to(HEADER_BYTES + length).freeze();
+                        // The rest of the buffer would keep a large message allocated.
+                        if buffer.len() < length {
+                            buffer = BytesMut::from(&buffer[..]);
+                        }
                         return Ok(Some((Frame::data(message), (body, buffer))));
                     }
                 }

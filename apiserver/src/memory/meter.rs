@@ -275,6 +275,13 @@ pub(crate) async fn reserve_for_response(bytes: usize) -> Result<()> {
     }
 }
 
+/// Moves the request off the async workers, for work that is long but needs little memory.
+pub(crate) async fn leave_worker() {
+    if let Some(meter) = Meter::current() {
+        meter.leave_worker().await;
+    }
+}
+
 /// Releases all work memory. Call this before a wait whose length a user controls.
 pub(crate) fn release() {
     if let Some(meter) = Meter::current() {

@@ -17,8 +17,9 @@ const SCRATCH_COPIES: usize = 6;
 /// A read that parses an object also converts or renders it, and then encodes it.
 pub(crate) const READ_COPIES: usize = 3;
 
-/// Encoded bytes are copied into a message, and that into a buffer that grows by doubling.
-pub(crate) const BYTE_COPIES: usize = 3;
+/// Encoded bytes are copied into a message, that into a buffer that grows by doubling, and that
+/// into the compressor.
+pub(crate) const BYTE_COPIES: usize = 4;
 
 /// A write that has read more objects than this is a transaction, and can be split.
 const MAX_SINGLE_WRITE_OBJECTS: usize = 4;

@@ -71,10 +71,11 @@ pub(crate) fn value_response(
 }
 
 pub(crate) fn encode_value(format: ResponseFormat, value: &Value) -> Result<Bytes> {
-    let encoded: Vec<u8> = match format.media {
+    Ok(match format.media {
         MediaType::Json if format.pretty => serde_json::to_vec_pretty(&codec::Ordered::new(value))
-            .map_err(|e| Status::internal(&e.to_string()))?,
-        MediaType::Json => return Ok(with_newline(&codec::to_bytes(value))),
+            .map_err(|e| Status::internal(&e.to_string()))?
+            .into(),
+        MediaType::Json => with_newline(&codec::to_bytes(value)),
         MediaType::Yaml => kontiki_base::yaml::to_string(value)
             .map_err(|e| Status::internal(&e.to_string()))?
             .into(),
@@ -83,10 +84,9 @@ pub(crate) fn encode_value(format: ResponseFormat, value: &Value) -> Result<Byte
             let gvk = kontiki_base::object::Gvk::from_api_version(text("apiVersion"), text("kind"));
             kontiki_registry::protobuf::encode(&gvk, value)
                 .map_err(|_| Status::not_acceptable(MEDIA_TYPES))?
+                .into()
         }
-    };
-    // A response counts with its length while it waits for the client.
-    Ok(encoded.into_boxed_slice().into())
+    })
 }
 
 /// Returns the plain-text 404 response for an unknown path.

@@ -4,7 +4,10 @@
 use std::collections::BTreeSet;
 use std::time::Duration;
 
-use kontiki_apiserver::{ApiConfig, HistorySettings, MemoryAllowance};
+use kontiki_apiserver::{
+    ApiConfig, AuditLogSettings, AuditSettings, HistorySettings, MemoryAllowance, SecurityConfig,
+    SecuritySettings,
+};
 use kontiki_mvcc::LocalKv;
 use kontiki_proto::memory::Budget;
 use serde_json::json;
@@ -77,10 +80,12 @@ struct Fixture {
     admin: Client,
     /// May do anything, but has the limits of a tenant.
     tenant: Client,
+    is_audited: bool,
 }
 
 impl Fixture {
-    fn start() -> Self {
+    fn start(audit: Option<AuditSettings>) -> Self {
+        let is_audited = audit.is_some();
         let runtime = Builder::new_current_thread().enable_all().build().unwrap();
         let client_runtime = Builder::new_multi_thread()
             .worker_threads(1)
@@ -96,6 +101,12 @@ impl Fixture {
         let server = runtime.block_on(async {
             let config = ApiConfig {
                 history,
+                security: SecurityConfig::open(SecuritySettings {
+                    audit,
+                    ..Default::default()
+                })
+                .await
+                .unwrap(),
                 ..config(&pki, &kv)
             };
             Server::start_with(pki, kv, config).await
@@ -127,6 +138,7 @@ impl Fixture {
             client_runtime,
             admin,
             tenant,
+            is_audited,
         }
     }
 
@@ -145,7 +157,8 @@ impl Fixture {
             );
         });
         let is_stored = request.method == "PATCH" && !request.path.contains("dryRun");
-        let kept = if is_stored {
+        // A write stays in the store, and an audit event is freed on another thread.
+        let kept = if is_stored || self.is_audited {
             0
         } else {
             allocated.bytes_current.max(0) as usize
@@ -180,8 +193,8 @@ async fn send_unread(client: Client, request: Request, budget: Budget) -> Respon
     response
 }
 
-fn check(shape: Shape, divisor: usize) {
-    let fixture = Fixture::start();
+fn check(shape: Shape, divisor: usize, audit: Option<AuditSettings>) {
+    let fixture = Fixture::start(audit);
     let catalog = fixture
         .runtime
         .block_on(Catalog::store(&fixture.admin, shape, divisor));
@@ -236,6 +249,31 @@ fn report(shape: Shape, requests: &[Request], costs: &mut [Cost]) {
         .for_each(|cost| println!("  most time: {cost}"));
 }
 
+#[test]
+fn audit_events_with_bodies_are_reserved_too() {
+    let dir = tempfile::tempdir().unwrap();
+    let policy = dir.path().join("policy.json");
+    let rules = json!([{"level": "RequestResponse", "omitStages": ["RequestReceived"]}]);
+    std::fs::write(
+        &policy,
+        json!({"apiVersion": "audit.k8s.io/v1", "kind": "Policy", "rules": rules}).to_string(),
+    )
+    .unwrap();
+    let log = Some(AuditLogSettings {
+        path: dir.path().join("audit.log"),
+        ..Default::default()
+    });
+    check(
+        Shape::Maps,
+        QUICK_DIVISOR,
+        Some(AuditSettings {
+            policy,
+            log,
+            webhook: None,
+        }),
+    );
+}
+
 macro_rules! tests {
     ($($name:ident: $shape:ident,)*) => {$(
         mod $name {
@@ -243,13 +281,13 @@ macro_rules! tests {
 
             #[test]
             fn no_request_holds_more_than_it_reserves() {
-                check(Shape::$shape, QUICK_DIVISOR);
+                check(Shape::$shape, QUICK_DIVISOR, None);
             }
 
             #[test]
             #[ignore = "release check: objects of the maximum size"]
             fn nor_does_it_at_the_limits() {
-                check(Shape::$shape, 1);
+                check(Shape::$shape, 1, None);
             }
         }
     )*};

@@ -330,8 +330,9 @@ struct TrackedFrame {
 }
 
 impl TrackedFrame {
+    /// Its buffer has grown by doubling.
     fn bytes(&self) -> usize {
-        self.data.len() + FRAME_OVERHEAD_BYTES
+        2 * self.data.len() + FRAME_OVERHEAD_BYTES
     }
 }
 

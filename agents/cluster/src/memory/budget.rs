@@ -55,18 +55,19 @@ impl Budget {
         }
     }
 
-    /// Returns the limits for clients while the process uses this much memory.
+    /// Returns the limits for clients while the process uses this much memory. They leave the last
+    /// fifth alone, because the allocator keeps what large requests have freed for a second.
     pub(super) fn client_limits(self, used: u64) -> Limits {
         let normal = Limits::for_process(self.0);
-        let divisor = if self.pressure(used, 0) == Pressure::None {
-            1
-        } else {
-            4
-        };
+        let free = to_usize((self.0 / 5 * 4).saturating_sub(used));
         Limits {
-            open: normal.open / divisor,
-            work: normal.work / divisor,
-            free: to_usize((self.0 / 10 * 9).saturating_sub(used)).max(MIN_FREE_BYTES),
+            open: if free > 0 {
+                normal.open
+            } else {
+                normal.open / 4
+            },
+            work: (free / 2).clamp(normal.work / 4, normal.work),
+            free: free.max(normal.request / 8).max(MIN_FREE_BYTES),
             ..normal
         }
     }
@@ -109,7 +110,7 @@ mod tests {
         let [normal, high, critical] = [799, 800, 950]
             .map(|used| budget.api_allowance(budget.pressure(used << 20, 500 << 20)));
         assert!(high.event_bytes < normal.event_bytes);
-        assert!(budget.client_limits(800 << 20).work < budget.client_limits(799 << 20).work);
+        assert!(budget.client_limits(800 << 20).work < budget.client_limits(500 << 20).work);
         assert_eq!(
             [normal.exhausted, high.exhausted, critical.exhausted],
             [false, false, true]

@@ -12,6 +12,7 @@ use serde_json::{Map, Value};
 
 use super::conversion_webhook::ConversionWebhook;
 use crate::error::Result;
+use crate::memory;
 
 /// A validation that takes at most this many steps (about a millisecond) runs on the async worker.
 const MAX_INLINE_VALIDATION_STEPS: usize = 20_000;
@@ -65,8 +66,10 @@ impl CustomResourceInfo {
             {
                 Some(errors) => errors,
                 None => {
-                    self.validate_on_blocking_pool(object.clone(), old.cloned())
-                        .await?
+                    memory::leave_worker().await;
+                    let mut errors = Errors::default();
+                    self.schema.validate(object, old, &mut errors);
+                    errors
                 }
             };
         if let Some(paths) = &self.scale_paths {
@@ -86,24 +89,5 @@ impl CustomResourceInfo {
                 &errors,
             ))
         }
-    }
-
-    /// Runs an expensive validation on the blocking thread pool, so that it does not delay other
-    /// requests.
-    async fn validate_on_blocking_pool(&self, object: Value, old: Option<Value>) -> Result<Errors> {
-        let schema = self.schema.clone();
-        let check = move || {
-            let mut errors = Errors::default();
-            schema.validate(&object, old.as_ref(), &mut errors);
-            errors
-        };
-        // A simulation has no Tokio runtime and runs everything on one thread.
-        let Ok(runtime) = tokio::runtime::Handle::try_current() else {
-            return Ok(check());
-        };
-        runtime
-            .spawn_blocking(check)
-            .await
-            .map_err(|error| Status::internal(&error.to_string()))
     }
 }
