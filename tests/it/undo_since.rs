@@ -4,7 +4,7 @@
 
 use kontiki_tests::Cluster;
 use kontiki_tests::run::have;
-use serde_json::Value;
+use serde_json::{Value, json};
 
 use crate::machines::assert_fails_with;
 use crate::undo::{apply, assert_contains, kontiki, kubectl};
@@ -131,4 +131,26 @@ fn deleted_namespace_comes_back_as_it_was_at_that_time() {
     assert_contains(&undo(), &["Not deleted: namespaces/other"]);
     assert_eq!(values(cluster), "old old old old");
     assert_contains(&undo(), &["nothing to undo"]);
+}
+
+#[test]
+fn object_whose_dependent_is_a_volume_is_not_deleted() {
+    let Some((cluster, since)) = &start() else {
+        return;
+    };
+    let uid = kubectl(
+        cluster,
+        "-n shop create cm parent -o jsonpath={.metadata.uid}",
+    );
+    let owner = json!({"apiVersion": "v1", "kind": "ConfigMap", "name": "parent", "uid": uid});
+    let pvc = json!({
+        "apiVersion": "v1",
+        "kind": "PersistentVolumeClaim",
+        "metadata": {"name": "data", "ownerReferences": [owner]},
+        "spec": {"accessModes": ["ReadWriteOnce"], "resources": {"requests": {"storage": "1Mi"}}},
+    });
+    apply(cluster, "shop", &pvc.to_string());
+    let undo = kontiki(cluster, &format!("undo {since} -n shop --force --yes"));
+    assert_fails_with(undo, "would delete persistentvolumeclaims/data");
+    kubectl(cluster, "-n shop get cm/parent pvc/data");
 }

@@ -193,7 +193,18 @@ const SLOW_TESTS_ARGS: &[&str] = &[
     "-E",
     "test(/^(backups|dependencies|fitness|full_disk|identity|sim::backup_tests|sim::kube::scenario_tests)::/)",
 ];
-const MEMORY_TESTS_ARGS: &[&str] = &["test", "--locked", "--release", "--workspace", "--test", "memory", "--", "--ignored", "--nocapture", "--test-threads=1"];
+const MEMORY_TESTS_ARGS: &[&str] = &[
+    "test",
+    "--locked",
+    "--release",
+    "--workspace",
+    "--test",
+    "memory",
+    "--",
+    "--ignored",
+    "--nocapture",
+    "--test-threads=1",
+];
 const DENY_ARGS: &[&str] = &["deny", "--locked", "check", "bans", "licenses", "sources"];
 const CARGO_TEST_ARGS: &[&str] = &["test", "--locked", "--workspace", "--no-fail-fast"];
 

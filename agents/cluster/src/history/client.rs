@@ -256,7 +256,7 @@ impl HistoryClient {
         &self,
         namespace: &str,
         skipped: &mut BTreeSet<String>,
-        matches: impl Fn(&Value) -> bool,
+        mut matches: impl FnMut(&ObjectId, &Value) -> bool,
     ) -> Result<Option<ObjectId>> {
         let mut listed = skipped.clone();
         for served in &self.types {
@@ -278,15 +278,13 @@ impl HistoryClient {
                 }
                 list => serde_json::from_slice(&list?)?,
             };
-            if let Some(found) = list_at(&list, &["items"]).iter().find(|item| matches(item)) {
+            for item in list_at(&list, &["items"]) {
                 let [namespace, name] =
-                    ["namespace", "name"].map(|f| str_at(found, &["metadata", f]));
-                return Ok(Some(ObjectId::new(
-                    &id.group,
-                    &id.resource,
-                    namespace,
-                    name,
-                )));
+                    ["namespace", "name"].map(|f| str_at(item, &["metadata", f]));
+                let found = ObjectId::new(&id.group, &id.resource, namespace, name);
+                if matches(&found, item) {
+                    return Ok(Some(found));
+                }
             }
         }
         Ok(None)

@@ -11,12 +11,14 @@
 //! - `plan`: compares those objects with the cluster.
 //! - `restore`: carries out the plan.
 //! - `change_set`: the changes that `--since` selects.
+//! - `dependents`: what deleting the objects that they created would take along.
 //! - `since`: undoes those.
 //! - `steps`: what both forms of the command share.
 
 mod args;
 mod cascade;
 mod change_set;
+mod dependents;
 mod outcome;
 mod plan;
 mod recreate;

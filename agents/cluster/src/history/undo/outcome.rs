@@ -158,7 +158,7 @@ async fn find_dependent(
         .iter()
         .map(|(deleted, _)| uid(&deleted.object));
     let deleted: BTreeSet<&str> = deleted.collect();
-    let is_dependent = |object: &Value| {
+    let is_dependent = |_: &ObjectId, object: &Value| {
         let mut references = owners(object).iter();
         references.any(|reference| deleted.contains(owner_uid(reference)))
     };

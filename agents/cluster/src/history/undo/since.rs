@@ -21,7 +21,7 @@ use super::plan::{self, Plan, is_excepted};
 use super::steps::{
     MAX_UPDATE_ATTEMPTS, check_owners_exist, confirm, holds_other_data, restore_managers,
 };
-use super::{restore, volumes};
+use super::{dependents, restore, volumes};
 use crate::client::transact::{self, Rejected};
 use crate::history::client::{Change, HistoryClient, Range};
 use crate::history::object::{ObjectId, is_terminating, uid};
@@ -63,6 +63,8 @@ pub(super) async fn run(client: &HistoryClient, args: &UndoArgs) -> Result<()> {
     };
     let mut plan = undo.plan_restores().await?;
     let edits = undo.plan_edits(&mut plan).await?;
+    plan.obstacles
+        .extend(undo.endangered_dependents(&edits).await?);
     undo.print(&mut plan, &edits)?;
     ensure!(
         plan.obstacles.is_empty(),
@@ -214,6 +216,30 @@ impl Undo<'_> {
                 .push("Changes whose user is unknown are not undone.".into());
         }
         Ok(edits)
+    }
+
+    /// Returns an obstacle for each object that must not go along with the deletions among `edits`.
+    async fn endangered_dependents(&self, edits: &[Edit]) -> Result<Vec<String>> {
+        let deletions = edits.iter().filter(|edit| edit.reverted.is_none());
+        let deleted = Vec::from_iter(deletions.map(|edit| (&edit.id, &edit.live)));
+        let ends_unowned = |edit: &&Edit| {
+            edit.reverted
+                .as_ref()
+                .is_none_or(|reverted| owners(&reverted.object).is_empty())
+        };
+        let released = edits
+            .iter()
+            .filter(ends_unowned)
+            .map(|edit| uid(&edit.live))
+            .collect();
+        dependents::obstacles(
+            self.client,
+            self.changes.namespace,
+            &deleted,
+            &released,
+            self.args.force,
+        )
+        .await
     }
 
     /// Compares an object's selected changes with its current state.
@@ -368,6 +394,9 @@ impl Undo<'_> {
     }
 
     async fn commit(&self, planned: &[Edit]) -> Result<()> {
+        if let Some(obstacle) = self.endangered_dependents(planned).await?.pop() {
+            bail!("the plan is out of date: {obstacle}");
+        }
         for (Edit { id, live, reverted }, result) in self.transact(planned, false).await? {
             let Some(Reverted { managers, .. }) = reverted else {
                 println!("{id} deleted");
