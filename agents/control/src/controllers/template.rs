@@ -11,6 +11,19 @@ use crate::cluster_state::ClusterState;
 use crate::kind::Kind;
 use crate::{meta, name};
 
+/// Returns how many objects one plan may create from a template: `limit`, or fewer if it is large.
+/// A plan holds all of its objects, decoded, until it has been executed.
+pub(crate) fn burst_size(template: &impl serde::Serialize, limit: usize) -> usize {
+    const MAX_PLAN_BYTES: usize = 8 << 20;
+    const MAP_BYTES: usize = 640;
+    const VALUE_BYTES: usize = 64;
+    let json = meta::to_json(template).to_string();
+    let bytes = json.len()
+        + json.matches('{').count() * MAP_BYTES
+        + json.matches(',').count() * VALUE_BYTES;
+    (MAX_PLAN_BYTES / bytes).max(1).min(limit)
+}
+
 /// Builds a pod from a template, with `owner` as its controller (upstream's `GetPodFromTemplate`).
 pub fn pod_from_template(
     template: &PodTemplateSpec,

@@ -180,3 +180,23 @@ fn empty_namespace_selector_differs_from_absent_one() {
         "the change must trigger a rollout"
     );
 }
+
+#[test]
+fn plan_has_few_pods_of_a_large_template() {
+    for (variables, expected) in [(0, 500), (5_000, 2)] {
+        let mut cluster = Cluster::new(1);
+        let mut controller = replication_controller(500);
+        let env = vec![json!({"name": "A", "value": "b"}); variables];
+        controller["spec"]["template"]["spec"]["containers"][0]["env"] = json!(env);
+        cluster.apply(controller);
+        let plan = cluster.run_controller(
+            &replicationcontroller::CONTROLLER,
+            &ObjectKey::new("d", "rc"),
+        );
+        let creates = plan
+            .actions
+            .iter()
+            .filter(|action| matches!(action, Action::Create { .. }));
+        assert_eq!(creates.count(), expected);
+    }
+}

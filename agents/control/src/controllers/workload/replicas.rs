@@ -212,6 +212,7 @@ fn create_pods(owner: ReplicaOwner<'_>, count: usize, state: &ClusterState) -> V
     if count == 0 || !state.is_namespace_active(meta::namespace(&rs.metadata)) {
         return Vec::new();
     }
+    let count = template::burst_size(template, count);
     let mut actions = Vec::with_capacity(count * 2);
     let mut names = PodNameGenerator::new(&rs.metadata, state);
     let base = format!("{}-", meta::name(&rs.metadata));

@@ -94,7 +94,8 @@ pub(super) fn manage(
     }
     let mut names = PodNameGenerator::new(&ctx.set.metadata, input.state);
     let base = format!("{}-", input.key.name);
-    for new_pod in changes.to_create.into_iter().take(BURST_REPLICAS) {
+    let count = template::burst_size(&ctx.spec.template, BURST_REPLICAS);
+    for new_pod in changes.to_create.into_iter().take(count) {
         let name = names.next(&base);
         let pod = build_daemon_pod(ctx, prototype, &new_pod, &name);
         plan.push(Action::Create {

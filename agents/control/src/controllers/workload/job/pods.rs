@@ -144,7 +144,8 @@ pub(super) fn manage(
             .state
             .is_namespace_active(meta::namespace(&ctx.job.metadata))
     {
-        create_pods(ctx, progress, missing, input, plan);
+        let count = template::burst_size(&ctx.spec.template, missing);
+        create_pods(ctx, progress, count, input, plan);
     }
 }
 

@@ -4,12 +4,14 @@
 //! With `OrderedReady`, every step waits until the pods before it are available. With `Parallel`,
 //! only rolling updates wait.
 
+use std::cell::LazyCell;
 use std::sync::Arc;
 
 use k8s_openapi::api::core::v1::Pod;
 
 use super::context::{SetRevisions, StatefulSetContext, is_deleting_or_terminal, revision_of};
 use super::{identity, pvcs};
+use crate::controllers::template;
 use crate::kind::Kind;
 use crate::plan::{Action, EventType, Plan};
 use crate::{intstr, meta};
@@ -32,12 +34,18 @@ pub(super) fn sync(ctx: &StatefulSetContext<'_>, revisions: &SetRevisions, plan:
 /// Ensures that every desired ordinal has a pod, lowest first. Returns false if later steps must
 /// wait.
 fn sync_replicas(ctx: &StatefulSetContext<'_>, revisions: &SetRevisions, plan: &mut Plan) -> bool {
+    let burst_size = LazyCell::new(|| {
+        template::burst_size(
+            &(&ctx.set.spec, &revisions.current.template),
+            MAX_BATCH_SIZE,
+        )
+    });
     let mut missing = 0;
     for ordinal in ctx.ordinals() {
         let Some(pod) = ctx.pods.get(&ordinal) else {
             missing += 1;
             create_pod(ctx, revisions, ordinal, plan);
-            if ctx.is_ordered() || missing == MAX_BATCH_SIZE {
+            if ctx.is_ordered() || missing == *burst_size {
                 return false;
             }
             continue;
