@@ -8,10 +8,14 @@ use axum::extract::{Request, State};
 use axum::middleware::Next;
 use axum::response::{IntoResponse as _, Response};
 use bytes::Bytes;
-use futures::StreamExt as _;
-use http::StatusCode;
+use futures::{StreamExt as _, stream};
+use http::{HeaderMap, StatusCode};
 use http_body::{Frame, SizeHint};
-use kontiki_proto::memory::{Account, Budget, Holder, MessageBuffer, ReceiveBuffer, SMALL_BYTES};
+use http_body_util::StreamBody;
+use kontiki_proto::memory::{
+    Account, Budget, Demand, Holder, MessageBuffer, ReceiveBuffer, SMALL_BYTES,
+};
+use tonic::Status;
 
 use crate::grpc::memory::{DECODED_ENTRY_BYTES, refusal_status};
 
@@ -72,14 +76,25 @@ pub(super) async fn account_for(
 struct TrackedBody {
     body: Body,
     account: Account,
-    /// If it cannot grow, the stream is reset. etcd's clients then resume their watches.
+    /// If it cannot grow, the stream ends. etcd's clients then resume their watches.
     buffer: Option<MessageBuffer>,
 }
 
 impl TrackedBody {
     fn track(&mut self, frame: Frame<Bytes>) -> Result<Frame<Bytes>, axum::Error> {
-        if let (Some(buffer), Some(data)) = (&mut self.buffer, frame.data_ref()) {
-            buffer.fit(data.len()).map_err(axum::Error::new)?;
+        if let (Some(buffer), Some(data)) = (&mut self.buffer, frame.data_ref())
+            && let Err(refusal) = buffer.fit(data.len())
+        {
+            // This frame is still sent. Otherwise the client would ask for it again and again.
+            self.account
+                .try_reserve(data.len(), Demand::AtMost)
+                .map_err(axum::Error::new)?;
+            self.account.release_work(0);
+            let mut trailers = HeaderMap::new();
+            let ended = Status::unavailable(refusal.to_string()).add_header(&mut trailers);
+            self.body = Body::new(StreamBody::new(stream::iter([
+                ended.map(|()| Frame::trailers(trailers))
+            ])));
         }
         Ok(frame.map_data(|data| self.account.track(data)))
     }

@@ -21,6 +21,20 @@ async fn start_small_server() -> TestServer {
     server
 }
 
+/// Watches the changes after those of [`start_small_server`].
+async fn watch_previous_values(server: &TestServer) -> tonic::Streaming<pb::WatchResponse> {
+    let create = pb::WatchCreateRequest {
+        key: "k".into(),
+        range_end: "l".into(),
+        start_revision: 22,
+        prev_kv: true,
+        ..Default::default()
+    };
+    let request_union = Some(pb::watch_request::RequestUnion::CreateRequest(create));
+    let requests = stream::iter([pb::WatchRequest { request_union }]);
+    server.watch().watch(requests).await.unwrap().into_inner()
+}
+
 #[tokio::test]
 async fn read_that_can_never_fit_is_refused_with_that_reason() {
     let server = start_small_server().await;
@@ -116,16 +130,7 @@ async fn watch_with_large_previous_values_misses_nothing() {
     for number in 0..20 {
         server.put(&format!("k{number:02}"), "").await;
     }
-    let create = pb::WatchCreateRequest {
-        key: "k".into(),
-        range_end: "l".into(),
-        start_revision: 22,
-        prev_kv: true,
-        ..Default::default()
-    };
-    let request_union = Some(pb::watch_request::RequestUnion::CreateRequest(create));
-    let requests = stream::iter([pb::WatchRequest { request_union }]);
-    let watch = server.watch().watch(requests).await.unwrap().into_inner();
+    let watch = watch_previous_values(&server).await;
     server.put("k00", "").await;
     let events = watch.flat_map(|response| stream::iter(response.unwrap().events));
     let revisions = events.map(|event| event.kv.unwrap().mod_revision).take(21);
@@ -147,4 +152,19 @@ async fn transaction_of_very_many_entries_is_refused_before_it_is_decoded() {
         }]))
         .await;
     assert_eq!(code_and_message(result).1, "etcdserver: too many requests");
+}
+
+#[tokio::test]
+async fn revision_that_outgrows_the_share_is_delivered_before_its_stream_ends() {
+    let server = start_small_server().await;
+    let delete = pb::DeleteRangeRequest {
+        key: "k".into(),
+        range_end: "k06".into(),
+        prev_kv: false,
+    };
+    server.kv().delete_range(delete).await.unwrap();
+    let mut watch = watch_previous_values(&server).await;
+    assert!(watch.message().await.unwrap().unwrap().created);
+    assert_eq!(watch.message().await.unwrap().unwrap().events.len(), 6);
+    assert_eq!(code_and_message(watch.message().await).0, Code::Unavailable);
 }
