@@ -297,6 +297,13 @@ pub(crate) fn keep(bytes: usize) -> Result<()> {
     })
 }
 
+/// Like [`keep`], for a watch.
+pub(crate) fn keep_for_long(bytes: usize) -> Result<()> {
+    Meter::current().map_or(Ok(()), |meter| {
+        meter.account.keep_for_long(bytes).map_err(refusal_status)
+    })
+}
+
 /// Counts data that waits for the client, until the result is dropped.
 pub(crate) fn hold(bytes: usize) -> Option<Charge> {
     Meter::current().map(|meter| meter.account.hold(bytes))

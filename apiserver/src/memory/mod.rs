@@ -20,6 +20,6 @@ pub(crate) mod response;
 
 pub(crate) use kontiki_proto::memory::{Charge, Demand};
 pub(crate) use meter::{
-    Meter, NoWaiting, Reservation, hold, hold_until_sent, keep, leave_worker, refusal_status,
-    release, reserve_for_response, scoped,
+    Meter, NoWaiting, Reservation, hold, hold_until_sent, keep, keep_for_long, leave_worker,
+    refusal_status, release, reserve_for_response, scoped,
 };

@@ -17,8 +17,11 @@ use super::duplicate_keys;
 use super::negotiate::MediaType;
 use crate::error::Result;
 use crate::memory::objects::{self, BYTE_COPIES};
-use crate::memory::{Demand, Reservation, estimate};
+use crate::memory::{self, Demand, Reservation, estimate};
 use crate::util::go_json::go_json_error;
+
+/// A body of unknown length reserves the maximum only once it is longer than this.
+const USUAL_BODY_BYTES: usize = 256 << 10;
 
 /// Reads a whole body. Fails with 413 if it is longer than [`limits::MAX_BODY_BYTES`].
 pub(crate) async fn read(body: Body) -> Result<Bytes> {
@@ -35,7 +38,11 @@ pub(crate) async fn read(body: Body) -> Result<Bytes> {
         if length > limits::MAX_BODY_BYTES {
             return Err(Status::too_large(limits::MAX_BODY_BYTES));
         }
-        if length > SMALL_BYTES && buffer.len() <= SMALL_BYTES {
+        let passes = |bytes| (buffer.len()..length).contains(&bytes);
+        if declared.is_none() && passes(SMALL_BYTES) {
+            memory::keep(2 * USUAL_BODY_BYTES)?;
+        }
+        if passes(declared.map_or(USUAL_BODY_BYTES, |_| SMALL_BYTES)) {
             reservation
                 .grow_to(BYTE_COPIES * limit, Demand::Body)
                 .await?;

@@ -201,9 +201,10 @@ impl Storage {
             .get_ready(&target.resource_type)
             .and_then(|cache| cache.get(&kv.key))
             .filter(|cached| cached.revision == kv.mod_revision);
-        let object = cached.or_else(|| {
-            CachedObject::new(kv.key.clone(), &kv.value, kv.mod_revision).map(Arc::new)
-        });
+        let object = match cached {
+            None => CachedObject::read(&kv).await?,
+            cached => cached,
+        };
         let unreadable = || {
             Status::internal(&format!(
                 "cannot decode the stored object {}",

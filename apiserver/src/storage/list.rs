@@ -14,10 +14,10 @@ use kontiki_registry::selector::{FieldSelector, LabelSelector};
 use kontiki_registry::status::Status;
 use serde_json::{Value, json};
 
-use super::cache::change::{CachedObject, EventType};
+use super::cache::change::CachedObject;
 use super::cache::index::IndexValue;
+use super::cache::resource::ResourceCache;
 use super::cache::resource::Scope;
-use super::cache::resource::{ResourceCache, decode_kv};
 use super::cache::{FIRST_PAGE_OBJECTS, MAX_PAGE_OBJECTS, key_after, next_page_limit};
 use super::store::{CACHE_SYNC_TIMEOUT, Storage};
 use super::undecodable::list_error;
@@ -527,7 +527,10 @@ impl Storage {
                     .and_then(|cache| cache.get(&kv.key))
                     .filter(|cached| cached.revision == kv.mod_revision);
                 let is_shared = cached.is_some();
-                let object = cached.or_else(|| decode_kv(&kv, EventType::Added).map(Arc::new));
+                let object = match cached {
+                    None => CachedObject::read(&kv).await?,
+                    cached => cached,
+                };
                 if object.is_none() && selection.single_key().is_none_or(|key| key == kv.key) {
                     return Err(list_error(&selection.resource_type, &[kv.key]));
                 }

@@ -148,7 +148,7 @@ impl Verbs {
         if self.storage.watch_cache.is_quorum_lost() {
             return Err(quorum::lost_error());
         }
-        memory::keep(WATCH_BYTES)?;
+        memory::keep_for_long(WATCH_BYTES)?;
         let selection = request.selection;
         let min_revision = match request.start {
             WatchStart::InitialEvents(None) => self.storage.quorum_revision().await?,

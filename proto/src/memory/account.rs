@@ -176,7 +176,15 @@ impl Account {
     /// # Errors
     /// Fails if that exceeds the holder's share.
     pub fn keep(&self, bytes: usize) -> Result<(), Refusal> {
-        self.with_ledger(|ledger, id| ledger.try_keep(id, bytes))
+        self.with_ledger(|ledger, id| ledger.try_keep(id, bytes, false))
+    }
+
+    /// Like [`Self::keep`], for a stream that can stay open for hours.
+    ///
+    /// # Errors
+    /// Fails if that leaves too little of the share for short requests.
+    pub fn keep_for_long(&self, bytes: usize) -> Result<(), Refusal> {
+        self.with_ledger(|ledger, id| ledger.try_keep(id, bytes, true))
     }
 
     /// Like [`Self::keep`], until the charge is dropped.
@@ -405,7 +413,7 @@ mod tests {
         let frame = unread.track(vec![0; 3 << 20].into());
         assert!(!unread.is_writable() && next.is_writable());
         drop(unread);
-        let reserve = || next.reserve(&env, 1, Demand::Exact);
+        let reserve = || next.reserve(&env, 2 << 20, Demand::Exact);
         assert_eq!(reserve().await, Err(Refusal::Busy));
         assert_eq!(
             tokio::join!(biased; reserve(), async { drop(frame) }).0,

@@ -79,7 +79,8 @@ pub enum Refusal {
     /// The request can never succeed on this server.
     #[error(
         "the request needs more than {} MiB of memory, which is the most that this server gives to \
-         one request: split it, make its objects smaller, or give the servers more memory",
+         one request: split it, read in pages, make its objects smaller, or give the servers \
+         more memory",
         .0 >> 20
     )]
     TooLarge(usize),
@@ -144,6 +145,8 @@ struct HolderState {
     usage: Usage,
     /// When the holder last got the overflow.
     last_turn: u64,
+    /// The one account that may exceed the share, by at most another share.
+    exceeding: Option<usize>,
 }
 
 impl HolderState {
@@ -164,6 +167,8 @@ struct AccountState {
     holder: usize,
     usage: Usage,
     is_waiting: bool,
+    /// Work up to this size is paid for from the pool of connections.
+    prepaid: usize,
 }
 
 /// The wish of an account to have this much work memory in all.
@@ -233,6 +238,7 @@ impl Ledger {
             holder,
             usage: Usage::default(),
             is_waiting: false,
+            prepaid: 0,
         })
     }
 
@@ -247,6 +253,7 @@ impl Ledger {
     pub(super) fn set_holder(&mut self, account: usize, holder: &Holder) {
         let held = self.accounts[account].usage;
         self.update(account, |usage| *usage = Usage::default());
+        self.stop_exceeding(account);
         let new = self.join(holder);
         let old = std::mem::replace(&mut self.accounts[account].holder, new);
         self.leave(old);
@@ -260,6 +267,7 @@ impl Ledger {
                 accounts: 0,
                 usage: Usage::default(),
                 last_turn: 0,
+                exceeding: None,
             })
         });
         self.holders[id].accounts += 1;
@@ -308,12 +316,22 @@ impl Ledger {
         self.work_pool.replace(old_work, holder.in_work_pool());
     }
 
-    pub(super) fn try_keep(&mut self, account: usize, bytes: usize) -> Result<(), Refusal> {
+    fn open_share(&self, holder: &HolderState) -> usize {
+        self.open_pool
+            .share(self.limits.open, holder.in_open_pool())
+    }
+
+    /// With `leave_spare`, an eighth of the share remains for short requests.
+    pub(super) fn try_keep(
+        &mut self,
+        account: usize,
+        bytes: usize,
+        leave_spare: bool,
+    ) -> Result<(), Refusal> {
         let holder = self.holder_of(account);
-        let share = self
-            .open_pool
-            .share(self.limits.open, holder.in_open_pool());
-        if holder.usage.open + bytes > share && !self.is_administrator(account) {
+        let share = self.open_share(holder);
+        let spare = if leave_spare { share / 8 } else { 0 };
+        if holder.usage.open + bytes + spare > share && !self.is_administrator(account) {
             return Err(Refusal::Busy);
         }
         self.update(account, |usage| usage.open += bytes);
@@ -332,23 +350,67 @@ impl Ledger {
 
     fn fits_share(&self, claim: Claim) -> bool {
         let holder = self.holder_of(claim.account);
-        let added = match claim.demand {
-            // A body can be larger than a small share, and smaller ones must not starve it.
-            Demand::Body => 0,
-            _ => claim
-                .bytes
-                .saturating_sub(self.usage_of(claim.account).work),
-        };
-        holder.in_work_pool() + added <= self.work_share(holder)
+        let share = self.work_share(holder);
+        if claim.demand == Demand::Body {
+            // Bodies leave half for the work on them. Their own size does not count, because it can
+            // exceed a small share.
+            return holder.in_work_pool() <= share / 2;
+        }
+        let added = claim
+            .bytes
+            .saturating_sub(self.usage_of(claim.account).work);
+        holder.in_work_pool() + added <= share
+    }
+
+    /// Unread responses must not pile up beyond the share, one after another.
+    fn may_leave_share(&self, claim: Claim) -> bool {
+        let holder = self.holder_of(claim.account);
+        let other_output = holder.usage.output - self.usage_of(claim.account).output;
+        claim.demand != Demand::Body && other_output <= self.work_share(holder)
+    }
+
+    fn try_exceed(&mut self, claim: Claim) -> bool {
+        let holder = self.holder_of(claim.account);
+        let is_allowed = holder
+            .exceeding
+            .is_none_or(|account| account == claim.account)
+            && claim.bytes <= self.work_share(holder)
+            && self.may_leave_share(claim);
+        if is_allowed {
+            self.holders[self.accounts[claim.account].holder].exceeding = Some(claim.account);
+        }
+        is_allowed
+    }
+
+    fn stop_exceeding(&mut self, account: usize) {
+        let holder = &mut self.holders[self.accounts[account].holder];
+        holder.exceeding.take_if(|exceeding| *exceeding == account);
+    }
+
+    /// A small request, such as the renewal of a Lease, need not wait for its holder's large ones.
+    fn try_prepay(&mut self, claim: Claim) -> bool {
+        let holder = self.holder_of(claim.account);
+        let added = claim
+            .bytes
+            .saturating_sub(self.accounts[claim.account].prepaid);
+        let is_allowed = claim.bytes <= MIN_MEMORY_SHARE_BYTES
+            && (added == 0 || holder.usage.open + added <= self.open_share(holder) / 4 * 3);
+        if is_allowed {
+            self.accounts[claim.account].prepaid += added;
+            self.update(claim.account, |usage| usage.open += added);
+        }
+        is_allowed
+    }
+
+    /// Returns whether a claim can be granted without the overflow.
+    fn try_admit(&mut self, claim: Claim) -> bool {
+        self.fits_share(claim) || self.try_prepay(claim) || self.try_exceed(claim)
     }
 
     fn may_overflow(&self, claim: Claim) -> bool {
-        let holder = self.holder_of(claim.account);
-        // Otherwise a holder could turn the overflow into unread responses, one after another.
-        let other_output = holder.usage.output - self.usage_of(claim.account).output;
         self.overflow.is_none()
-            && claim.demand != Demand::Body
-            && other_output <= self.work_share(holder)
+            && claim.bytes > self.work_share(self.holder_of(claim.account))
+            && self.may_leave_share(claim)
             && (claim.bytes <= self.limits.free || self.is_administrator(claim.account))
     }
 
@@ -393,7 +455,7 @@ impl Ledger {
                 return Poll::Ready(Err(Refusal::Busy));
             }
             Some(_) => {}
-            None if self.fits_share(claim) => {}
+            None if self.try_admit(claim) => {}
             None if self.may_overflow(claim) => self.enter_overflow(account),
             None if waker.is_none() && !is_limited => {}
             None => {
@@ -441,6 +503,9 @@ impl Ledger {
             self.update(account, |usage| usage.work = 0);
             self.overflow = None;
         }
+        if rest <= MIN_MEMORY_SHARE_BYTES {
+            self.stop_exceeding(account);
+        }
         self.update(account, |usage| usage.work = rest);
         self.serve_waiting();
     }
@@ -451,7 +516,7 @@ impl Ledger {
         let mut position = 0;
         while let Some((claim, _)) = self.waiting.get(position) {
             let claim = *claim;
-            if self.fits_share(claim) {
+            if self.try_admit(claim) {
                 self.grant(claim);
                 self.dequeue(claim.account);
             } else {

@@ -9,8 +9,8 @@
 //!   but it takes from the same share as work.
 //!
 //! A request learns step by step how much it needs, so several can fill a share and all need more.
-//! One request at a time may therefore use the *overflow*, which is large enough for any request.
-//! Holders take turns at it.
+//! One request of each holder may therefore exceed the share. A request that is larger than a whole
+//! share needs the *overflow*, which serves one at a time. Holders take turns at it.
 //!
 //! - `buffers`: the buffers in which tonic decodes and encodes the messages of a stream.
 //! - `account`: the budget and its accounts.

@@ -6,6 +6,8 @@ use std::sync::{Arc, OnceLock};
 
 use bytes::{BufMut as _, Bytes, BytesMut};
 use kontiki_base::Revision;
+use kontiki_base::kv::KeyValue;
+use kontiki_proto::memory::SMALL_BYTES;
 use serde_json::Value;
 
 use super::index::IndexValue;
@@ -48,6 +50,22 @@ impl CachedObject {
     /// Builds a cached object from its stored form. `None` if the bytes are not a valid object.
     pub(crate) fn new(key: Bytes, stored: &[u8], revision: Revision) -> Option<Self> {
         Self::with_event_type(&key, stored, revision, EventType::Added)
+    }
+
+    /// Like [`CachedObject::new`], for a request, which must reserve memory to parse the labels.
+    pub(crate) async fn read(kv: &KeyValue) -> Result<Option<Arc<Self>>> {
+        let build = || Self::new(kv.key.clone(), &kv.value, kv.mod_revision).map(Arc::new);
+        if kv.value.len() <= SMALL_BYTES {
+            return Ok(build());
+        }
+        let metadata = codec::metadata_of(&kv.value).unwrap_or_default();
+        let reservation = Reservation::begin();
+        reservation
+            .grow_to(2 * estimate::of_json(metadata), Demand::AtMost)
+            .await?;
+        let object = build();
+        reservation.shrink_to(0);
+        Ok(object)
     }
 
     /// Like [`CachedObject::new`], but pre-encodes the watch event as `event_type`, the type that

@@ -35,7 +35,7 @@ impl Ledger {
     fn fill(&mut self, name: &str, class: Class) -> usize {
         let account = self.open_for(name, class);
         (0..1_000)
-            .take_while(|_| self.try_keep(account, MIB).is_ok())
+            .take_while(|_| self.try_keep(account, MIB, false).is_ok())
             .count()
     }
 }
@@ -91,12 +91,12 @@ fn unread_output_and_slow_bodies_stop_only_their_holder() {
     let [unread, next, slow, slower, other] =
         ["a", "a", "b", "b", "c"].map(|name| ledger.tenant(name));
     ledger.update(unread, |usage| usage.output = 40 * MIB);
-    assert_eq!(ledger.ask(next, 1, Demand::Exact), Poll::Pending);
+    assert_eq!(ledger.ask(next, 2, Demand::Exact), Poll::Pending);
     assert_eq!(ledger.ask(slow, 30, Demand::Body), GRANTED);
-    assert_eq!(ledger.ask(slower, 1, Demand::Body), Poll::Pending);
+    assert_eq!(ledger.ask(slower, 2, Demand::Body), Poll::Pending);
     assert_eq!(ledger.ask(other, 100, Demand::Exact), GRANTED);
     ledger.close(unread);
-    assert_eq!(ledger.usage_of(next).work, MIB);
+    assert_eq!(ledger.usage_of(next).work, 2 * MIB);
 }
 
 #[test]
@@ -143,7 +143,37 @@ fn requests_that_grow_step_by_step_all_finish_within_the_limits() {
         });
     }
     assert_eq!(requests, []);
-    assert!(ledger.peak <= (128 + 64) * MIB, "{}", ledger.peak);
+    assert!(ledger.peak <= (128 + 2 * 64) * MIB, "{}", ledger.peak);
     assert_eq!((ledger.usage, ledger.work_pool.used), Default::default());
     assert!(ledger.holder_ids.is_empty() && ledger.overflow.is_none());
+}
+
+#[test]
+fn small_requests_pass_a_full_share_but_not_without_limit() {
+    let mut ledger = ledger();
+    let unread = ledger.tenant("a");
+    ledger.update(unread, |usage| usage.output = 100 * MIB);
+    let granted = (0..100).filter(|_| {
+        let account = ledger.tenant("a");
+        ledger.ask(account, 1, Demand::Exact) == GRANTED
+    });
+    assert_eq!(granted.count(), 48);
+}
+
+#[test]
+fn many_medium_requests_leave_the_overflow_to_others() {
+    let mut ledger = ledger();
+    let granted = [("a", 20), ("a", 20), ("a", 20), ("b", 100)].map(|(name, mib)| {
+        let account = ledger.tenant(name);
+        ledger.ask(account, mib, Demand::Exact).is_ready()
+    });
+    assert_eq!(granted, [true, true, false, true]);
+}
+
+#[test]
+fn watches_leave_memory_for_short_requests() {
+    let mut ledger = ledger();
+    let watches = ledger.tenant("a");
+    while ledger.try_keep(watches, MIB, true).is_ok() {}
+    assert_eq!(ledger.fill("a", Class::Tenant), 8);
 }
