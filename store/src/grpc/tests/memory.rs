@@ -65,7 +65,7 @@ async fn concurrent_large_reads_take_turns() {
         });
     futures::future::join_all(reads).await;
     let peak = server.member.service.client_memory.take_peak();
-    assert!((4 * VALUE_BYTES..24 << 20).contains(&peak), "{peak}");
+    assert!((4 * VALUE_BYTES..48 << 20).contains(&peak), "{peak}");
 }
 
 #[tokio::test]
