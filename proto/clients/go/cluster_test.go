@@ -127,3 +127,17 @@ func TestDeadlineNamesTheConnectionError(t *testing.T) {
 	wantError(t, err, "wrong.example")
 	wantEqual(t, errors.Is(err, context.DeadlineExceeded), true)
 }
+
+func TestEventThatFailsItsHandlerIsDeliveredAgain(t *testing.T) {
+	ctx := testContext(t)
+	api := configMaps(connect(t, "kontiki"))
+	selection := Selection{LabelSelector: "again"}
+	watch := api.Watch(selection).After(must(api.List(ctx, selection)).Revision)
+	for _, name := range []string{"again-1", "again-2"} {
+		must(api.Create(ctx, "metadata: {labels: {again: go}, name: "+name+"}"))
+		wantEqual(t, io.EOF, watch.Run(ctx, func(event Event[object]) error {
+			wantEqual(t, event.Key.Name, "again-1")
+			return io.EOF
+		}))
+	}
+}

@@ -33,6 +33,7 @@ func TestLeaderWritesAcrossRenewalsAndReleases(t *testing.T) {
 		must(api.Create(ctx, "metadata: {name: gone}"))
 		wantEqual(t, must(api.Delete(ctx, Key{"default", "gone"})), true)
 		wantEqual(t, Reason(errorOf(api.Delete(ctx, Key{"default", "gone"}))), "NotFound")
+		wantEqual(t, Reason(errorOf(leases(leader).Delete(ctx, Key{"kube-public", key.Name}))), "NotFound")
 		return io.EOF
 	}))
 	wantEqual(t, must(leases(client).Get(testContext(t), key)).Spec.HolderIdentity, "")

@@ -9,6 +9,8 @@ import (
 	"github.com/kontiki/kontiki/proto/clients/go/apiv1"
 )
 
+const maxFencedWrites = 499
+
 // A fence is the condition that a Lease still records one leader's term.
 //
 // It is a dry run of a JSON patch that only tests fields. A check of the Lease's revision would
@@ -51,6 +53,9 @@ func (f *fence) updateLease(ctx context.Context, s *session, fields map[string]a
 }
 
 func (f *fence) transact(ctx context.Context, s *session, transaction *apiv1.TransactRequest) (*apiv1.TransactResponse, error) {
+	if len(transaction.Writes) > maxFencedWrites {
+		return nil, fmt.Errorf("a leader's transaction can have at most %d writes, because its fence is one more", maxFencedWrites)
+	}
 	condition, err := f.patch(nil)
 	if err != nil {
 		return nil, err
@@ -61,10 +66,11 @@ func (f *fence) transact(ctx context.Context, s *session, transaction *apiv1.Tra
 	writes = append(writes, &apiv1.Write{Write: &apiv1.Write_Patch{Patch: condition}})
 	response := &apiv1.TransactResponse{}
 	err = s.write(ctx, "Transact", &apiv1.TransactRequest{Writes: writes, Options: transaction.Options}, response)
-	// The error of a transaction starts with the object that has caused it.
+	// The error of a transaction starts with the object that has caused it. That can also be a
+	// Lease of another namespace, so the condition is tried again by itself.
 	isAboutLease := strings.HasPrefix(statusOf(err).Message, fmt.Sprintf("leases.coordination.k8s.io %q", f.lease.Name))
 	switch {
-	case isAboutLease && isFailedTest(err):
+	case isAboutLease && isFailedTest(err) && s.write(ctx, "Patch", condition, &apiv1.Object{}) != nil:
 		return nil, f.lost("it has been taken over or deleted")
 	case err != nil:
 		return nil, err

@@ -138,9 +138,12 @@ func (w *Watch[T]) open(ctx context.Context) (*stream, error) {
 
 func (w *Watch[T]) deliver(response *apiv1.WatchResponse, handle func(Event[T]) error) (err error) {
 	wasSynced := w.revision != 0
-	if response.Revision != 0 {
-		w.revision = response.Revision
-	}
+	defer func() {
+		// An event that was not handled is delivered again when the watch resumes.
+		if err == nil && response.Revision != 0 {
+			w.revision = response.Revision
+		}
+	}()
 	switch response.Type {
 	case apiv1.EventType_BOOKMARK:
 		if wasSynced {

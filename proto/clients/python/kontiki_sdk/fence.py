@@ -12,6 +12,7 @@ from .errors import ApiError, LeaseLost
 RESOURCES = "kontiki.api.v1.Resources"
 TERM_FIELDS = ("holderIdentity", "acquireTime", "leaseTransitions")
 FAILED_TEST = ("Invalid", "NotFound")
+MAX_FENCED_WRITES = 499
 DEPOSED = "it has been taken over or deleted"
 
 
@@ -42,6 +43,9 @@ class Fence:
 
     def transact(self, send, request):
         """Adds the condition to a transaction, and passes that to `send`."""
+        if len(request.get("writes", ())) > MAX_FENCED_WRITES:
+            limit = f"at most {MAX_FENCED_WRITES} writes, because its fence is one more"
+            raise ValueError(f"a leader's transaction can have {limit}")
         condition = {"patch": self._patch({}) | {"options": {"dry_run": True}}}
         try:
             # The condition is last, so that the server reads the Lease after any slow webhook.
@@ -50,7 +54,11 @@ class Fence:
             # The error of a transaction starts with the object that has caused it.
             lease = f'leases.coordination.k8s.io "{self._ref["name"]}"'
             if error.reason in FAILED_TEST and error.message.startswith(lease):
-                raise self.lost(DEPOSED) from None
+                # That can also be a Lease of another namespace.
+                try:
+                    send({"writes": [condition]})
+                except ApiError:
+                    raise self.lost(DEPOSED) from None
             raise
         del response.objects[-1]
         return response
