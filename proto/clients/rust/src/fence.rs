@@ -31,6 +31,8 @@ pub(crate) struct Fence {
 }
 
 impl Fence {
+    pub(crate) const MAX_WRITES: usize = 499;
+
     /// Returns a JSON patch that sets fields of the Lease's spec, and fails if the term has ended.
     pub(crate) fn patch(&self, fields: &[(&str, Value)]) -> Value {
         let term = [
@@ -69,13 +71,12 @@ impl Fence {
         }
     }
 
-    /// Converts the error of a transaction, which starts with the object that has caused it.
-    pub(crate) fn explain_transaction(&self, error: Error) -> Error {
+    /// The error of a transaction starts with the object that has caused it, but not its namespace.
+    pub(crate) fn may_have_caused(&self, error: &Error) -> bool {
         let lease = format!("leases.coordination.k8s.io {:?}", self.lease.name);
-        match error.status() {
-            Some(status) if status.message.starts_with(&lease) => self.explain_patch(error),
-            _ => error,
-        }
+        error
+            .status()
+            .is_some_and(|status| status.message.starts_with(&lease))
     }
 
     pub(crate) fn lost(&self, cause: impl Display) -> Error {

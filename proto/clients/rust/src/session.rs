@@ -78,9 +78,26 @@ impl Session {
         let Some(fence) = &self.fence else {
             return self.write(request, send).await;
         };
+        if request.writes.len() > Fence::MAX_WRITES {
+            let limit = Fence::MAX_WRITES;
+            return Err(Error::Config(format!(
+                "a leader's transaction can have at most {limit} writes, because its fence is one more"
+            )));
+        }
         request.writes.push(fence.condition());
-        let result = self.write(request, send).await;
-        let mut response = result.map_err(|error| fence.explain_transaction(error))?;
+        let mut response = match self.write(request, send).await {
+            Err(error) if fence.may_have_caused(&error) => {
+                let alone = proto::TransactRequest {
+                    writes: vec![fence.condition()],
+                    options: None,
+                };
+                self.write(alone, send)
+                    .await
+                    .map_err(|error| fence.explain_patch(error))?;
+                return Err(error);
+            }
+            result => result?,
+        };
         response.objects.pop();
         Ok(response)
     }
