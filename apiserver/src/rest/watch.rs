@@ -290,10 +290,13 @@ pub(crate) fn watch_response(
             let events = match refilled {
                 Ok(()) => match encoder.encode_some(&resource_type, &mut pending).await {
                     Ok(events) => events,
-                    // The client may lack initial objects, so it must not resume.
-                    Err(status) => {
-                        return Some((Ok(encoder.encode_event("ERROR", &status.to_json())), None));
+                    // Initial objects are not in the order of their revisions, so the client must
+                    // list again.
+                    Err(status) if matches!(pending[0], WatchItem::Initial(_)) => {
+                        let expired = Status::expired(status.message).to_json();
+                        return Some((Ok(encoder.encode_event("ERROR", &expired)), None));
                     }
+                    Err(_) => return None,
                 },
                 Err(status) if status.code == Code::Compacted => {
                     encoder.encode_event("ERROR", &status.to_json())
