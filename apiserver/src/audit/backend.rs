@@ -20,6 +20,8 @@ use prometheus_client::registry::Registry;
 use serde_json::Value;
 use std::path::PathBuf;
 use std::sync::Arc;
+use tokio_util::sync::CancellationToken;
+use tokio_util::task::TaskTracker;
 
 /// The audit policy and the backends that receive events.
 pub struct AuditSettings {
@@ -31,6 +33,9 @@ pub struct AuditSettings {
 
 pub(crate) struct AuditBackend {
     pub(crate) policy: Policy,
+    /// The tasks whose events wait for memory, and what ends their wait.
+    pub(crate) deferred: TaskTracker,
+    pub(crate) flushing: CancellationToken,
     log: Option<LineWriter>,
     log_mode: AuditLogMode,
     webhook: Option<AuditWebhook>,
@@ -82,6 +87,8 @@ impl AuditBackend {
         };
         Ok(Self {
             policy,
+            deferred: TaskTracker::new(),
+            flushing: CancellationToken::new(),
             log,
             log_mode,
             webhook,
@@ -138,6 +145,9 @@ impl AuditBackend {
 
     /// Tries to deliver the buffered events before the server stops.
     pub(crate) async fn flush_on_shutdown(&self, env: &dyn Env) {
+        self.flushing.cancel();
+        self.deferred.close();
+        self.deferred.wait().await;
         if let Some(webhook) = &self.webhook {
             let on_drop = |reason: &str| self.record_dropped("webhook", reason);
             webhook.flush_on_shutdown(env, &on_drop).await;

@@ -54,6 +54,8 @@ struct RequestRecord {
     typed: Option<TypedMethod>,
     /// The default user until authentication has succeeded.
     user: User,
+    /// The user for whose chaos experiment a server makes the request.
+    author: Option<User>,
     attributes: Vec<RequestAttributes>,
     context: Arc<Mutex<AuditContext>>,
     /// `None` until the response starts.
@@ -143,6 +145,7 @@ impl AuditRecorder {
             grpc_method,
             typed: info.typed.clone(),
             user,
+            author: None,
             attributes,
             context,
             status_code,
@@ -188,6 +191,9 @@ impl AuditRecorder {
         let mut record = lock(shared);
         if *effective_user != record.user {
             record.base_event["impersonatedUser"] = effective_user.to_json();
+            record.author = effective_user
+                .in_group(kontiki_experiment::author::GROUP)
+                .then(|| effective_user.clone());
         }
         record.attributes = attributes.to_vec();
         let queued = record.write_events(Stage::RequestReceived);
@@ -317,6 +323,7 @@ impl RequestRecord {
             grpc_method: self.grpc_method.take(),
             typed: self.typed.take(),
             user: take(&mut self.user),
+            author: self.author.take(),
             attributes: take(&mut self.attributes),
             context: self.context.clone(),
             status_code: self.status_code,
@@ -326,14 +333,19 @@ impl RequestRecord {
             meter: None,
         };
         let finish = Box::pin(async move {
-            if let Err(error) = memory::reserve_for_response(bytes).await {
+            let reserving = memory::reserve_for_response(bytes);
+            if let Some(Err(error)) = record.audit.flushing.run_until_cancelled(reserving).await {
                 tracing::debug!(%error, "writing an audit event without reserved memory");
             }
             drop(record);
         });
         self.env.spawn(
             "audit-event",
-            Box::pin(async move { meter.run(finish).await }),
+            Box::pin(
+                self.audit
+                    .deferred
+                    .track_future(async move { meter.run(finish).await }),
+            ),
         );
     }
 
@@ -347,9 +359,13 @@ impl RequestRecord {
     }
 
     fn audit_config(&self, attrs: &RequestAttributes) -> Option<RequestAuditConfig> {
-        self.audit
-            .policy
-            .evaluate(&self.user, &attrs.verb, attrs.target())
+        let users = self.author.iter().chain([&self.user]);
+        let configs = users.filter_map(|user| {
+            self.audit
+                .policy
+                .evaluate(user, &attrs.verb, attrs.target())
+        });
+        configs.max_by_key(|config| config.level)
     }
 
     fn is_long_running(&self) -> bool {

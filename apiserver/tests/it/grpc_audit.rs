@@ -194,3 +194,26 @@ async fn each_write_of_a_transaction_has_its_own_name_and_violations() {
         );
     }
 }
+
+#[tokio::test]
+async fn policy_for_a_user_also_selects_the_requests_of_their_experiments() {
+    let dir = tempfile::tempdir().unwrap();
+    let rules = "\n- {level: Metadata, users: [ann], omitStages: [RequestReceived]}";
+    let server =
+        Server::start_with_security(&LocalKv::new(), audit_settings(dir.path(), rules, None)).await;
+    let admin = TypedClient::admin(&server)
+        .await
+        .with("impersonate-user", "ann");
+    for group in ["other", kontiki_experiment::author::GROUP] {
+        let client = admin.with("impersonate-group", group);
+        client
+            .call("core.v1.Pods/List", json!({}))
+            .await
+            .unwrap_err();
+    }
+    let [event] = Fixture { dir, server, admin }.events().await;
+    assert_eq!(
+        event["impersonatedUser"]["groups"][0],
+        kontiki_experiment::author::GROUP
+    );
+}
