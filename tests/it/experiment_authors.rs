@@ -113,8 +113,11 @@ fn experiment_passes_admission_and_flow_control_as_its_author() {
     let exec = json!({"exec": {"selector": "app=web", "command": ["true"]}});
     let http = json!({"http": {"service": "web", "port": 80}});
     let forged = json!({"author": {"username": "root", "groups": ["system:masters"]}});
+    // The first denial must end the run.
+    let deletes = ["0s", "1h"]
+        .map(|at| json!({"when": {"at": at}, "fault": "pod-delete", "where": {"pods": {}}}));
     for (name, spec, kind) in [
-        ("delete", fault("pod-delete"), "Pod"),
+        ("delete", json!({"schedule": deletes}), "Pod"),
         ("kill", fault("container-kill"), "Pod"),
         ("pause", fault("pod-pause"), "Pod"),
         ("exec", probe(&exec), "PodExecOptions"),

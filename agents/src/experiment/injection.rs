@@ -61,7 +61,10 @@ impl Progress {
     }
 
     fn is_refused(&self) -> bool {
-        matches!(self.error, Some(InjectError::Refused(_)))
+        matches!(
+            self.error,
+            Some(InjectError::Refused(_) | InjectError::Denied(_))
+        )
     }
 }
 
@@ -229,6 +232,12 @@ impl Injector<'_> {
         let error = refused
             .or(idle)
             .and_then(|progress| progress.error.as_ref());
+        if let Some(InjectError::Denied(reason)) = error {
+            self.ctx
+                .denial
+                .get_or_init(|| format!("a fault was refused: {reason}"));
+            self.ctx.is_stopped.send_replace(true);
+        }
         let effect = format!("{}: {hits}", self.entry.fault.info().hits);
         let now = millis(self.ctx.now());
         self.update(|status| {

@@ -25,6 +25,9 @@ pub enum InjectError {
     /// The fault can never be injected into this target.
     #[error("{0}")]
     Refused(String),
+    /// The experiment's author may not inject it.
+    #[error("{0}")]
+    Denied(String),
     /// A later attempt may succeed.
     #[error("{0}")]
     Unavailable(String),
@@ -33,7 +36,7 @@ pub enum InjectError {
 impl From<ApiError> for InjectError {
     fn from(error: ApiError) -> Self {
         if is_denial(&error) {
-            Self::Refused(error.to_string())
+            Self::Denied(error.to_string())
         } else {
             Self::Unavailable(error.to_string())
         }
@@ -117,7 +120,9 @@ pub async fn update_on_servers(
                 combined.calls.extend(status.calls);
                 combined.pod = combined.pod.take().or(status.pod);
             }
-            Err(refusal @ InjectError::Refused(_)) => return Err(refusal),
+            Err(refusal @ (InjectError::Refused(_) | InjectError::Denied(_))) => {
+                return Err(refusal);
+            }
             Err(error) => last_error = error,
         }
     }
