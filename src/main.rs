@@ -71,8 +71,14 @@ fn main() -> ExitCode {
         eprintln!("error: cannot start the thread that writes the log: {e}");
         return ExitCode::FAILURE;
     }
+    let is_daemon = is_daemon(&cli.command);
     let code = run(cli);
     telemetry::flush();
+    if is_daemon && code == ExitCode::FAILURE {
+        // The store can still be open. A normal exit would destroy RocksDB's global mutexes, and a
+        // thread that then uses one aborts the process.
+        signal_hook::low_level::exit(1);
+    }
     code
 }
 

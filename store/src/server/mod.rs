@@ -111,7 +111,9 @@ impl Store {
         {
             Ok(handle) => Ok(handle),
             Err(error) => {
+                let engine = Arc::downgrade(&node.engine());
                 node.shutdown().await;
+                close_engine(&*config.env, &engine, node).await;
                 Err(error)
             }
         }
@@ -465,25 +467,29 @@ impl StoreHandle {
         for server in peer_servers {
             server.stop().await;
         }
-        drop((service, listeners));
-        // Aborted tasks stop asynchronously and hold the engine until they do.
-        let deadline = env.now_mono().plus(SHUTDOWN_GRACE_PERIOD);
-        let Some(engine) = engine.upgrade() else {
-            return;
-        };
-        while Arc::strong_count(&engine) > 1 {
-            if env.now_mono() >= deadline {
-                tracing::warn!(
-                    "the store has stopped but is still referenced, so its files remain open"
-                );
-                return;
-            }
-            env.sleep(Duration::from_millis(2)).await;
-        }
-        // Dropping the last reference closes the files, which can be slow. Do it here, so that they
-        // are closed on return.
-        drop(tokio::task::spawn_blocking(move || drop(engine)).await);
+        close_engine(&*env, &engine, (service, listeners)).await;
     }
+}
+
+/// Drops the engine's `owners`, and returns when its files are closed.
+async fn close_engine(env: &dyn Env, engine: &Weak<dyn Engine>, owners: impl Send) {
+    let Some(engine) = engine.upgrade() else {
+        return;
+    };
+    drop(owners);
+    // Aborted tasks stop asynchronously and hold the engine until they do.
+    let deadline = env.now_mono().plus(SHUTDOWN_GRACE_PERIOD);
+    while Arc::strong_count(&engine) > 1 {
+        if env.now_mono() >= deadline {
+            tracing::warn!(
+                "the store has stopped but is still referenced, so its files remain open"
+            );
+            return;
+        }
+        env.sleep(Duration::from_millis(2)).await;
+    }
+    // Dropping the last reference closes the files, which can be slow.
+    drop(tokio::task::spawn_blocking(move || drop(engine)).await);
 }
 
 #[cfg(test)]

@@ -108,3 +108,22 @@ async fn data_and_watch_history_survive_restart() {
     assert_eq!(revisions, (15..=21).collect::<Vec<_>>());
     store.shutdown().await;
 }
+
+/// A process that exits while another thread closes RocksDB aborts.
+#[tokio::test]
+async fn failed_start_closes_the_database() {
+    let other = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
+    for _ in 0..10 {
+        let dir = tempfile::tempdir().unwrap();
+        let data = dir.path().join("data");
+        let mut config = StoreConfig::single_node("solo", data.clone(), Arc::new(SystemEnv::new()));
+        config.listen_peer = other.local_addr().unwrap();
+        assert!(Store::start(config).await.is_err());
+        let descriptors = std::fs::read_dir("/proc/self/fd").unwrap().flatten();
+        let mut files = descriptors.filter_map(|entry| entry.path().read_link().ok());
+        assert_eq!(
+            files.find(|file| file.starts_with(&data) && file.ends_with("LOG")),
+            None
+        );
+    }
+}
