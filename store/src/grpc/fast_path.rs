@@ -22,15 +22,13 @@ use prost::Message;
 use tonic::codegen::Service as _;
 use tonic::{Code, Status};
 
+pub(crate) use super::memory::MESSAGE_PREFIX_BYTES;
 use super::memory::decoded_txn_bytes;
 use super::middleware::{client_labels, go_code_name, grpc_type_of};
 use super::{Api, max_message_bytes};
 use crate::auth::{Caller, Peer};
 use crate::metrics::{HandledLabels, RpcLabels};
 use crate::service::Service;
-
-/// Size of the gRPC message prefix: a compression flag and a 4-byte length.
-pub(crate) const MESSAGE_PREFIX_BYTES: usize = 5;
 
 /// An RPC that the fast path serves.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

@@ -16,6 +16,7 @@ use prost::Message;
 use tonic::{Request, Response, Status};
 
 use super::Api;
+use super::write_response::Returned;
 use crate::auth::Caller;
 use crate::config::RequestLimits;
 
@@ -75,10 +76,13 @@ impl Api {
     ) -> Result<pb::PutResponse, Status> {
         self.ensure_not_learner()?;
         check_request_size(&req, self.service.request_limits)?;
+        let req = request::put_from_wire(req);
+        let returned = Returned::default().with_put(&req);
+        let _memory = self.reserve_response(caller, returned).await?;
         let res = self
             .service
             .for_caller(caller)
-            .put(request::put_from_wire(req))
+            .put(req)
             .await
             .map_err(|e| kv_status(&e))?;
         let header = self.header(res.revision);
@@ -106,6 +110,8 @@ impl Api {
         let res = if is_read_only(&txn) {
             Box::pin(self.read_metered(caller, || service.txn(txn.clone(), max_ops))).await?
         } else {
+            let returned = Returned::default().with_txn(&txn);
+            let _memory = self.reserve_response(caller, returned).await?;
             service.txn(txn, max_ops).await.map_err(|e| kv_status(&e))?
         };
         let header = self.header(res.revision);
@@ -192,10 +198,13 @@ impl pb::kv_server::Kv for Api {
         let caller = Caller::from_request(&req);
         let req = req.into_inner();
         check_request_size(&req, self.service.request_limits)?;
+        let req = request::delete_from_wire(req);
+        let returned = Returned::default().with_delete(&req);
+        let _memory = self.reserve_response(&caller, returned).await?;
         let res = self
             .service
             .for_caller(&caller)
-            .delete(request::delete_from_wire(req))
+            .delete(req)
             .await
             .map_err(|e| kv_status(&e))?;
         let header = self.header(res.revision);

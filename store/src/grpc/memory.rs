@@ -18,7 +18,7 @@ use crate::service::Service;
 pub(crate) const DECODED_ENTRY_BYTES: usize = 512;
 
 /// A compression flag and the length.
-const MESSAGE_PREFIX_BYTES: usize = 5;
+pub(crate) const MESSAGE_PREFIX_BYTES: usize = 5;
 
 /// etcd's clients recognize "too many requests" by its exact text.
 pub(crate) fn refusal_status(refusal: Refusal) -> Status {
@@ -75,7 +75,7 @@ pub(super) async fn admit_txn(
 }
 
 impl Api {
-    fn open_account(&self, caller: &Caller) -> Option<Account> {
+    pub(super) fn open_account(&self, caller: &Caller) -> Option<Account> {
         let holder = caller.peer.as_ref()?.holder();
         Some(self.service.client_memory.open(&holder, None))
     }

@@ -28,6 +28,7 @@ mod snapshot;
 mod tests;
 mod wait_queue;
 mod watch;
+mod write_response;
 
 use std::sync::Arc;
 

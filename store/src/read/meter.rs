@@ -15,7 +15,7 @@ use kontiki_mvcc::{Scan, Space, View, ViewError};
 use kontiki_proto::memory::{Account, Demand, Refusal};
 
 /// A result exists as read, as a message and encoded.
-const COPIES: usize = 3;
+pub(crate) const COPIES: usize = 3;
 
 /// Reservations grow in steps, so that few results take the budget's lock.
 const STEP_BYTES: usize = 64 << 10;

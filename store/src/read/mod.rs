@@ -173,6 +173,11 @@ impl Reader {
     /// The same as [`Reader::range`], except for read barrier errors.
     pub async fn range_local(&self, req: RangeReq) -> Result<RangeRes, KvError> {
         self.metrics.ranges.inc();
+        self.range_uncounted(req).await
+    }
+
+    /// Like [`Self::range_local`], for a read that no client has requested.
+    pub(crate) async fn range_uncounted(&self, req: RangeReq) -> Result<RangeRes, KvError> {
         // The count covers the whole range regardless of the limit, so only a single-key read is
         // certain to be cheap.
         if !req.range.is_single() || meter::is_active() {

@@ -55,6 +55,54 @@ async fn read_that_can_never_fit_is_refused_with_that_reason() {
 }
 
 #[tokio::test]
+async fn write_whose_response_can_never_fit_is_refused_and_changes_nothing() {
+    use pb::request_op::Request::{RequestPut, RequestRange};
+    let server = start_small_server().await;
+    let delete = |end: &'static str| pb::DeleteRangeRequest {
+        key: "k".into(),
+        range_end: end.into(),
+        prev_kv: true,
+    };
+    let put_and_read = |key| {
+        let put = pb::PutRequest {
+            key: "knew".into(),
+            value: vec![0; VALUE_BYTES].into(),
+            ..Default::default()
+        };
+        let requests = [
+            vec![RequestPut(put)],
+            vec![RequestRange(range(key, "")); 100],
+        ]
+        .concat();
+        let to_op = |request| pb::RequestOp {
+            request: Some(request),
+        };
+        pb::TxnRequest {
+            success: requests.into_iter().map(to_op).collect(),
+            ..Default::default()
+        }
+    };
+    for (code, message) in [
+        code_and_message(server.kv().delete_range(delete("l")).await.map(drop)),
+        code_and_message(server.kv().txn(put_and_read("k00")).await.map(drop)),
+        code_and_message(server.kv().txn(put_and_read("knew")).await.map(drop)),
+    ] {
+        assert_eq!(code, Code::ResourceExhausted);
+        assert!(message.contains("more than 16 MiB of memory"), "{message}");
+    }
+    let deleted = server
+        .kv()
+        .delete_range(delete("k03"))
+        .await
+        .unwrap()
+        .into_inner();
+    assert_eq!(
+        (deleted.prev_kvs.len(), deleted.header.unwrap().revision),
+        (3, 22)
+    );
+}
+
+#[tokio::test]
 async fn concurrent_large_reads_take_turns() {
     let server = start_small_server().await;
     let reads = [("k04", 4), ("", 1)]
