@@ -9,14 +9,15 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use bytes::Bytes;
-use futures::stream;
+use futures::{StreamExt as _, stream};
 use kontiki_base::kv::{
     Consistency, Event, EventKind, KeyValue, KvError, RangeReq, WatchMsg, WatchReq, WatchStream,
 };
 use kontiki_base::object::ObjectKey;
-use kontiki_base::{KeyRange, Revision};
+use kontiki_base::{KeyRange, Revision, limits};
 use kontiki_proto::api;
 use kontiki_registry::status::Status;
+use prost::Message as _;
 use serde::Deserialize;
 use serde::de::IgnoredAny;
 
@@ -72,17 +73,40 @@ pub(super) fn survey_stream(
     let initial_phase = SurveyPhase::SendKinds {
         after: Revision::new(request.after_revision.max(0)),
     };
-    Box::pin(stream::unfold(
-        Some((survey, initial_phase)),
-        |state| async move {
-            let (mut survey, phase) = state?;
-            match survey.next(phase).await {
-                Ok(Some((response, phase))) => Some((Ok(response), Some((survey, phase)))),
-                Ok(None) => None,
-                Err(error) => Some((Err(to_tonic(&Status::from(error))), None)),
+    let steps = stream::unfold(Some((survey, initial_phase)), |state| async move {
+        let (mut survey, phase) = state?;
+        match survey.next(phase).await {
+            Ok(Some((response, phase))) => {
+                let is_watching = matches!(phase, SurveyPhase::Watching(_));
+                let messages = split(response, is_watching).into_iter().map(Ok);
+                Some((messages.collect(), Some((survey, phase))))
             }
-        },
-    ))
+            Ok(None) => None,
+            Err(error) => Some((vec![Err(to_tonic(&Status::from(error)))], None)),
+        }
+    });
+    Box::pin(steps.flat_map(stream::iter))
+}
+
+/// Divides a response into messages of at most [`limits::MAX_GRPC_MESSAGE_BYTES`], or of one object.
+fn split(mut rest: api::SurveyResponse, is_watching: bool) -> Vec<api::SurveyResponse> {
+    let mut messages = Vec::new();
+    let mut bytes = 0;
+    for object in std::mem::take(&mut rest.objects) {
+        let size = object.encoded_len();
+        if bytes > 0 && bytes + size > limits::MAX_GRPC_MESSAGE_BYTES {
+            messages.push(api::SurveyResponse {
+                revision: if is_watching { object.revision - 1 } else { 0 },
+                kinds: std::mem::take(&mut rest.kinds),
+                objects: std::mem::take(&mut rest.objects),
+            });
+            bytes = 0;
+        }
+        bytes += size;
+        rest.objects.push(object);
+    }
+    messages.push(rest);
+    messages
 }
 
 impl Survey {

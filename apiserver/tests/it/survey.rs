@@ -1,7 +1,7 @@
 //! The `Survey` RPC, which streams the metadata of all objects and then their changes.
 
 use kontiki_base::Revision;
-use kontiki_base::kv::PutReq;
+use kontiki_base::kv::{Kv as _, Op, PutReq, Txn};
 use kontiki_mvcc::{Command, LocalKv};
 use kontiki_proto::api::resources_client::ResourcesClient;
 use kontiki_proto::api::{self};
@@ -209,4 +209,31 @@ async fn survey_reads_large_objects_in_small_batches() {
     }
     let counted = etcd.counted_keys.load(std::sync::atomic::Ordering::Relaxed);
     assert_eq!(counted, 0);
+}
+
+#[tokio::test]
+async fn large_revision_arrives_in_messages_that_a_default_client_accepts() {
+    let server = Server::start().await;
+    let object = json!({"metadata": {"uid": "u", "finalizers": vec!["x".repeat(100); 8_000]}});
+    let put = |number| {
+        Op::Put(PutReq {
+            key: format!("/registry/configmaps/default/m{number}").into(),
+            value: object.to_string().into(),
+            ..PutReq::default()
+        })
+    };
+    let txn = Txn {
+        success: (0..8).map(put).collect(),
+        ..Txn::default()
+    };
+    let request = api::SurveyRequest {
+        after_revision: server.kv.revisions().revision.get(),
+        without: Vec::new(),
+    };
+    let written = server.kv.txn(txn, None).await.unwrap().revision;
+
+    let mut client = ResourcesClient::new(server.grpc_channel(server.admin_identity()).await);
+    let mut stream = client.survey(request).await.unwrap().into_inner();
+    let (_, objects) = read_until(&mut stream, written).await;
+    assert_eq!(objects.iter().filter(|object| object.uid == "u").count(), 8);
 }
