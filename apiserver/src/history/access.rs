@@ -3,13 +3,14 @@
 //! A namespace can be deleted and created again for another tenant. Permissions within a namespace
 //! therefore reach back only to its creation.
 
-use kontiki_base::KeyRange;
-use kontiki_base::kv::{Kv, RangeReq};
+use kontiki_base::Revision;
+use kontiki_base::kv::{Consistency, Kv};
 use kontiki_registry::authz::{Decision, Target, User};
 
 use super::scan::Filter;
 use crate::authz::Authorizer;
 use crate::error::Result;
+use crate::storage::get::namespace_created;
 
 /// Authorizes the reads of one request.
 pub(super) struct Access<'a> {
@@ -73,12 +74,7 @@ impl Access<'_> {
         if self.namespace().is_empty() {
             return Ok(0);
         }
-        let key = format!("/registry/namespaces/{}", self.namespace());
-        let request = RangeReq {
-            keys_only: true,
-            ..RangeReq::new(KeyRange::single(key))
-        };
-        let namespace = kv.range(request).await?.kvs.pop();
-        Ok(namespace.map_or(i64::MAX, |kv| kv.create_revision.get()))
+        let created = namespace_created(kv, self.namespace(), Consistency::Linearizable).await?;
+        Ok(created.map_or(i64::MAX, Revision::get))
     }
 }

@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 
-use kontiki_base::kv::{Consistency, KeyValue, RangeReq};
+use kontiki_base::kv::{Consistency, KeyValue, Kv, RangeReq};
 use kontiki_base::{Code, KeyRange, Revision};
 use kontiki_proto::memory::SMALL_BYTES;
 use kontiki_registry::status::Status;
@@ -14,6 +14,22 @@ use super::store::Storage;
 use super::target::Target;
 use crate::error::Result;
 use crate::memory::{self, Demand, Reservation, estimate, objects};
+
+/// Returns the revision at which a namespace was created, if it exists.
+pub(crate) async fn namespace_created(
+    kv: &dyn Kv,
+    namespace: &str,
+    consistency: Consistency,
+) -> Result<Option<Revision>> {
+    let key = format!("/registry/namespaces/{namespace}");
+    let request = RangeReq {
+        keys_only: true,
+        consistency,
+        ..RangeReq::new(KeyRange::single(key))
+    };
+    let stored = kv.range(request).await?.kvs.pop();
+    Ok(stored.map(|stored| stored.create_revision))
+}
 
 /// The state of an object that a write is prepared against.
 #[derive(Clone, Debug)]

@@ -4,8 +4,8 @@
 //! therefore reach back only to its creation. An earlier revision counts as expired, to which
 //! clients react by listing again.
 
-use kontiki_base::kv::{Consistency, RangeReq};
-use kontiki_base::{KeyRange, Revision};
+use kontiki_base::Revision;
+use kontiki_base::kv::Consistency;
 use kontiki_registry::authz::{self, Decision, User};
 use kontiki_registry::resource_type::ResourceType;
 use kontiki_registry::status::Status;
@@ -14,6 +14,7 @@ use super::state::Verbs;
 use crate::error::Result;
 use crate::request::options::WatchStart;
 use crate::storage::Target;
+use crate::storage::get::namespace_created;
 use crate::storage::list::{ListRequest, Selection};
 
 impl Verbs {
@@ -98,15 +99,7 @@ impl Verbs {
             return Ok(());
         }
         // This member has the binding that has authorized the request, so it has its namespace too.
-        let request = RangeReq {
-            keys_only: true,
-            consistency: Consistency::Serializable,
-            ..RangeReq::new(KeyRange::single(format!(
-                "/registry/namespaces/{namespace}"
-            )))
-        };
-        let stored = self.storage.kv.range(request).await?.kvs.pop();
-        match stored.map(|stored| stored.create_revision) {
+        match namespace_created(&*self.storage.kv, namespace, Consistency::Serializable).await? {
             Some(created) if revision < created => Err(Status::expired(format!(
                 "too old resource version: {revision} ({created}): it is older than the namespace"
             ))),
