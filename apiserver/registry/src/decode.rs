@@ -159,7 +159,7 @@ fn normalize_resource(
 ) -> Result<Vec<String>, PruneError> {
     let mut unknown = normalize_and_prune(&resource_type.gvk(), object)?;
     if let Some(schema) = &resource_type.custom_schema {
-        unknown.extend(schema.prune_and_default(object)?);
+        unknown.extend(schema.prune(object)?);
         unknown.truncate(MAX_REPORTED_FIELDS);
     }
     Ok(unknown)

@@ -24,6 +24,7 @@ use super::inputs::AdmissionInputs;
 use super::object_checks::{check_depth, check_identity};
 use super::state::AdmissionChain;
 use crate::error::Result;
+use crate::memory::objects;
 use crate::request::options::WriteOptions;
 use crate::request::pending::PendingObjects;
 use crate::request::user::server_user;
@@ -254,7 +255,7 @@ impl AdmissionChain {
         let suffix = self.env.random_name_suffix();
         let request = attributes.to_admission_request(&suffix);
         if let Some(custom) = &custom {
-            custom.prune_and_default(&mut object)?;
+            objects::prune_and_default(&custom.schema, &mut object).await?;
         }
 
         let dispatcher = self

@@ -6,6 +6,7 @@ use super::error::PluginError;
 use super::security::check_node_delete;
 use super::state::AdmissionChain;
 use crate::error::Result;
+use crate::memory::objects;
 use crate::request::options::WriteOptions;
 use crate::storage::Target;
 use crate::storage::scale;
@@ -444,13 +445,16 @@ impl AdmissionDispatcher<'_> {
                 .map_err(PluginError::from);
         }
         let text = mutated.to_string();
-        let decoded = decode::decode_patched(
+        let mut decoded = decode::decode_patched(
             resource_type,
             mutated,
             || text.clone(),
             &[],
             FieldValidation::Ignore,
         )?;
+        if let Some(schema) = &resource_type.custom_schema {
+            objects::prune_and_default(schema, &mut decoded.object).await?;
+        }
         if version == 0 {
             Ok(decoded.object)
         } else {

@@ -55,6 +55,12 @@ fn of_nested_value(value: &Value, depth: usize) -> usize {
     }
 }
 
+/// Returns by how much a field enlarges its map. The field's own defaults can fill an empty map.
+pub(super) fn of_field(name: &str, value: &Value) -> usize {
+    let minimum = if value.is_object() { NODE_BYTES } else { 0 };
+    NODE_BYTES / ENTRIES_PER_NODE + name.len() + of_value(value).max(minimum)
+}
+
 /// Returns the decoded size of JSON, which need not be valid.
 pub(crate) fn of_json(json: &[u8]) -> usize {
     // For each open map or list, its separator and the number of entries so far.

@@ -2,6 +2,8 @@
 
 use bytes::Bytes;
 use kontiki_proto::memory::Demand;
+use kontiki_registry::status::Status;
+use kontiki_registry::structural::{PruneError, StructuralSchema};
 use serde_json::Value;
 
 use super::estimate;
@@ -131,4 +133,21 @@ pub(crate) async fn update(key: &Bytes, update: impl FnOnce() -> Result<Value>) 
         reservation.shrink_to(0);
     }
     Ok(object)
+}
+
+/// Prunes and defaults a custom resource. Its defaults can be far larger than the request, so memory
+/// is reserved for them first.
+pub(crate) async fn prune_and_default(schema: &StructuralSchema, object: &mut Value) -> Result<()> {
+    let bad_request = |error: PruneError| Status::bad_request(error.to_string());
+    let mut added = 0;
+    let count = |name: &str, value: &Value| added += estimate::of_field(name, value);
+    schema
+        .for_each_default(object, count)
+        .map_err(bad_request)?;
+    let bytes = (KEPT_COPIES + SCRATCH_COPIES) * added;
+    Reservation::begin().grow_to(bytes, Demand::Exact).await?;
+    schema
+        .prune_and_default(object)
+        .map(drop)
+        .map_err(bad_request)
 }

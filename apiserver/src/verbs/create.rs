@@ -15,6 +15,7 @@ use super::state::Verbs;
 use crate::admission::chain::{AdmittedObject, Attributes};
 use crate::admission::inputs::AdmissionInputs;
 use crate::error::Result;
+use crate::memory::objects;
 use crate::request::options::WriteOptions;
 use crate::storage::Target;
 use crate::storage::get::LiveObject;
@@ -119,7 +120,7 @@ impl Verbs {
                     "create not allowed while custom resource definition is terminating",
                 ));
             }
-            custom.prune_and_default(&mut object)?;
+            objects::prune_and_default(&custom.schema, &mut object).await?;
             if resource_type.has_status() {
                 // A create ignores the status, which may be incomplete and so fail validation.
                 kontiki_registry::json::remove_at(&mut object, &["status"]);

@@ -162,3 +162,41 @@ fn watch_of_several_selections_encodes_only_what_the_client_can_receive() {
     });
     assert!(allocated.bytes_max < 40 * MIB, "{allocated:?}");
 }
+
+#[test]
+fn defaults_of_a_custom_resource_are_reserved_before_they_are_applied() {
+    let fixture = Fixture::start();
+    let nest = |inner, _| json!({"type": "object", "default": {}, "properties": {"a": inner}});
+    let items = (0..30).fold(json!({"type": "string"}), nest);
+    let schema = json!({"type": "object", "properties": {"l": {"type": "array", "items": items}}});
+    let version = json!({"name": "v1", "served": true, "storage": true, "schema": {"openAPIV3Schema": schema}});
+    let crd = json!({
+        "metadata": {"name": "trees.example.com"},
+        "spec": {
+            "group": "example.com",
+            "scope": "Cluster",
+            "names": {"plural": "trees", "kind": "Tree"},
+            "versions": [version],
+        },
+    });
+    fixture.create(
+        "/apis/apiextensions.k8s.io/v1/customresourcedefinitions",
+        &crd,
+    );
+    let memory = fixture.server.handle.client_memory();
+    memory.set_limits(Limits::for_process(256 << 20));
+    let tree = json!({
+        "apiVersion": "example.com/v1",
+        "kind": "Tree",
+        "metadata": {"name": "a"},
+        "l": vec![json!({}); 5_000],
+    });
+    let allocated = fixture.measure(async {
+        let (code, status) = fixture
+            .server
+            .post("/apis/example.com/v1/trees", &tree)
+            .await;
+        assert_eq!(code, 413, "{status}");
+    });
+    assert!(allocated.bytes_max < 16 * MIB, "{}", allocated.bytes_max);
+}

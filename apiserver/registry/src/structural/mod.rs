@@ -111,6 +111,21 @@ impl StructuralSchema {
         pruning::prune_and_default(object, &self.root)
     }
 
+    /// Like [`Self::prune_and_default`], without the defaults.
+    pub(crate) fn prune(&self, object: &mut Value) -> Result<Vec<String>, PruneError> {
+        pruning::prune_object(object, &self.root)
+    }
+
+    /// Calls `visit` with the name and value of each field that defaulting would add to an object.
+    pub fn for_each_default(
+        &self,
+        object: &Value,
+        mut visit: impl FnMut(&str, &Value),
+    ) -> Result<(), PruneError> {
+        let mut remaining_bytes = limits::MAX_DEFAULTING_BYTES;
+        pruning::for_each_default(object, &self.root, &mut remaining_bytes, &mut visit)
+    }
+
     /// Validates an object, and stops after about
     /// [`MAX_REPORTED_FIELDS`](crate::schema::json::MAX_REPORTED_FIELDS) errors. `old` is the
     /// object being replaced. Errors in values that are unchanged from `old` are not reported

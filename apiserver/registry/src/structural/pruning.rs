@@ -30,21 +30,63 @@ struct PruneReport {
     metadata_error: Option<NormalizeError>,
 }
 
-/// Prunes and defaults an object, and returns the paths of the pruned fields. After an error, the
-/// object is still processed as far as possible.
+/// Prunes an object, and returns the paths of the pruned fields.
+pub(super) fn prune_object(object: &mut Value, schema: &Value) -> Result<Vec<String>, PruneError> {
+    let mut report = PruneReport::default();
+    prune(object, schema, &LazyPath::Root, &mut report);
+    report
+        .metadata_error
+        .map_or(Ok(report.unknown_fields), |error| Err(error.into()))
+}
+
+/// Like [`prune_object`], and fills in the defaults. After an error, the object is still processed
+/// as far as possible.
 pub(super) fn prune_and_default(
     object: &mut Value,
     schema: &Value,
 ) -> Result<Vec<String>, PruneError> {
-    let mut report = PruneReport::default();
-    prune(object, schema, &LazyPath::Root, &mut report);
+    let pruned = prune_object(object, schema);
     let mut remaining_bytes = limits::MAX_DEFAULTING_BYTES;
     if !apply_defaults(object, schema, &mut remaining_bytes) {
         return Err(PruneError::DefaultsTooLarge);
     }
-    report
-        .metadata_error
-        .map_or(Ok(report.unknown_fields), |error| Err(error.into()))
+    pruned
+}
+
+/// Calls `visit` with each field that [`prune_and_default`] would add.
+pub(super) fn for_each_default(
+    value: &Value,
+    schema: &Value,
+    remaining_bytes: &mut usize,
+    visit: &mut dyn FnMut(&str, &Value),
+) -> Result<(), PruneError> {
+    for item in value.as_array().into_iter().flatten() {
+        for_each_default(item, &schema["items"], remaining_bytes, visit)?;
+    }
+    let Some(map) = value.as_object() else {
+        return Ok(());
+    };
+    for (key, property) in schema["properties"].as_object().into_iter().flatten() {
+        if let Some(default) = missing_default(map.get(key), property) {
+            *remaining_bytes = remaining_bytes
+                .checked_sub(key.len() + approximate_size(default))
+                .ok_or(PruneError::DefaultsTooLarge)?;
+            visit(key, default);
+            for_each_default(default, property, remaining_bytes, visit)?;
+        }
+    }
+    for (key, value) in map {
+        if let Some(property) = field_schema(schema, key) {
+            for_each_default(value, property, remaining_bytes, visit)?;
+        }
+    }
+    Ok(())
+}
+
+/// Returns the default of a field, unless it has a value.
+fn missing_default<'a>(value: Option<&Value>, property: &'a Value) -> Option<&'a Value> {
+    let is_missing = value.is_none_or(|value| value.is_null() && property["nullable"] != true);
+    property.get("default").filter(|_| is_missing)
 }
 
 /// Prunes a value that is not a whole resource. Returns whether it had unknown fields.
@@ -113,10 +155,7 @@ fn apply_defaults(value: &mut Value, schema: &Value, remaining_bytes: &mut usize
     match value {
         Value::Object(map) => {
             for (key, property) in schema["properties"].as_object().into_iter().flatten() {
-                let is_missing = map
-                    .get(key)
-                    .is_none_or(|v| v.is_null() && property["nullable"] != true);
-                if let (true, Some(default)) = (is_missing, property.get("default")) {
+                if let Some(default) = missing_default(map.get(key), property) {
                     let Some(remaining) =
                         remaining_bytes.checked_sub(key.len() + approximate_size(default))
                     else {

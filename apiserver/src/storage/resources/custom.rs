@@ -36,13 +36,6 @@ pub(crate) struct CustomResourceInfo {
 }
 
 impl CustomResourceInfo {
-    pub(crate) fn prune_and_default(&self, object: &mut Value) -> Result<()> {
-        self.schema
-            .prune_and_default(object)
-            .map(drop)
-            .map_err(|e| Status::bad_request(e.to_string()))
-    }
-
     /// Removes an empty `status`, which the logic shared by all resources may have added although
     /// no client set it.
     #[allow(clippy::unused_self, reason = "applies only to custom resources")]
