@@ -6,17 +6,28 @@ use std::time::Duration;
 use kontiki_tests::cluster::kontiki_binary;
 use kontiki_tests::run;
 
-#[test]
-fn server_at_memory_limit_reports_it_and_keeps_running() {
-    let args = "bench kube --start --run create --pods 2000 --padding 250000 --clients 4 -- \
-                --memory 128Mi";
+/// Creates pods with an annotation of this size until the server refuses one with `message`.
+fn assert_refused(padding: usize, message: &str) {
+    let args = format!(
+        "bench kube --start --run create --pods 20000 --padding {padding} --clients 4 -- \
+         --memory 128Mi"
+    );
     let output = run(
         Command::new(kontiki_binary()).args(args.split(' ')),
         Duration::from_secs(150),
     );
     assert!(
-        output.stderr.contains("the server's memory is used up")
-            && !output.stderr.contains("exited unexpectedly"),
+        output.stderr.contains(message) && !output.stderr.contains("exited unexpectedly"),
         "{output:?}"
     );
+}
+
+#[test]
+fn server_at_memory_limit_reports_it_and_keeps_running() {
+    assert_refused(16_000, "the server's memory is used up");
+}
+
+#[test]
+fn namespace_cannot_hold_more_than_controllers_can_decode() {
+    assert_refused(250_000, "need too much memory");
 }

@@ -12,31 +12,33 @@ use k8s_openapi::Metadata;
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
 use serde::de::DeserializeOwned;
 
-use crate::meta;
+use crate::{decoded_size, meta};
 
 /// A cache is packed early after this many objects were unpacked, plus a share of its size.
 const MIN_UNPACKS_PER_SCAN: usize = 1_000;
 /// Packing scans the whole cache. This bounds the entries that are scanned per unpacked object.
 const ENTRIES_PER_UNPACK: usize = 64;
 /// A large object counts as several, so that the limit above also bounds the memory.
-const BYTES_PER_UNPACK: usize = 8 << 10;
-
-/// Estimates of the strings and lists that a decoded object allocates.
-const DECODED_BYTES_PER_JSON_BYTE: usize = 3;
-const MIN_DECODED_BYTES: usize = 1_500;
+const BYTES_PER_UNPACK: usize = 32 << 10;
 
 pub(crate) struct LazyObject<T> {
     /// Empty if the object was not created from JSON. Such an object is never packed.
     json: Bytes,
+    decoded_bytes: u32,
     decode: fn(&[u8]) -> Arc<T>,
     unpacked: OnceLock<Arc<T>>,
     accessed: AtomicBool,
+}
+
+fn estimate<T>(json: &[u8]) -> u32 {
+    u32::try_from(size_of::<T>() + decoded_size::of_json(json)).unwrap_or(u32::MAX)
 }
 
 impl<T: Metadata<Ty = ObjectMeta> + DeserializeOwned + Clone> LazyObject<T> {
     /// Creates an object that can be packed. `object` must be the decoded form of `json`.
     pub(crate) fn new(object: Arc<T>, json: Bytes) -> Self {
         Self {
+            decoded_bytes: estimate::<T>(&json),
             json,
             decode: |json| {
                 meta::decode_for_cache(json)
@@ -49,9 +51,10 @@ impl<T: Metadata<Ty = ObjectMeta> + DeserializeOwned + Clone> LazyObject<T> {
 }
 
 impl<T> LazyObject<T> {
-    /// Creates an object that is never packed.
-    pub(crate) fn pinned(object: Arc<T>) -> Self {
+    /// Creates an object that is never packed. `json` is empty if it was not decoded.
+    pub(crate) fn pinned(object: Arc<T>, json: &[u8]) -> Self {
         Self {
+            decoded_bytes: estimate::<T>(json),
             json: Bytes::new(),
             decode: |_| unreachable!("an object without JSON is never packed"),
             unpacked: object.into(),
@@ -73,10 +76,14 @@ impl<T> LazyObject<T> {
         self.unpacked.get().is_some()
     }
 
+    /// Returns the approximate size of the decoded struct, even while the object is packed.
+    pub(crate) const fn decoded_bytes(&self) -> usize {
+        self.decoded_bytes as usize
+    }
+
     /// Returns the approximate memory use of the decoded struct. The JSON is usually shared.
     pub(crate) fn unpacked_bytes(&self) -> usize {
-        let heap_bytes = (self.json.len() * DECODED_BYTES_PER_JSON_BYTE).max(MIN_DECODED_BYTES);
-        usize::from(self.is_unpacked()) * (size_of::<T>() + heap_bytes)
+        usize::from(self.is_unpacked()) * self.decoded_bytes()
     }
 
     /// Replaces the buffer with `json` if their contents are equal, so that only one copy stays in
@@ -99,6 +106,7 @@ impl<T> Clone for LazyObject<T> {
     fn clone(&self) -> Self {
         Self {
             json: self.json.clone(),
+            decoded_bytes: self.decoded_bytes,
             decode: self.decode,
             unpacked: self.unpacked.clone(),
             accessed: false.into(),
@@ -118,9 +126,8 @@ impl<T: std::fmt::Debug> std::fmt::Debug for LazyObject<T> {
 pub(crate) struct UnpackCounter(AtomicUsize);
 
 impl UnpackCounter {
-    /// Counts the unpacking of an object that has this JSON.
-    pub(crate) fn add(&self, json: &[u8]) {
-        let weight = 1 + json.len() / BYTES_PER_UNPACK;
+    pub(crate) fn add(&self, decoded_bytes: usize) {
+        let weight = 1 + decoded_bytes / BYTES_PER_UNPACK;
         self.0.fetch_add(weight, Ordering::Relaxed);
     }
 

@@ -30,6 +30,7 @@ pub mod cluster_state;
 pub mod conditions;
 pub mod controllers;
 pub mod decode;
+mod decoded_size;
 pub mod dns;
 pub mod dra;
 pub mod failover;

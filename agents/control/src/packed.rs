@@ -181,6 +181,10 @@ impl PackedPod {
         self.object.is_unpacked()
     }
 
+    pub(crate) const fn decoded_bytes(&self) -> usize {
+        self.object.decoded_bytes()
+    }
+
     pub(crate) fn unpacked_bytes(&self) -> usize {
         self.object.unpacked_bytes()
     }
@@ -199,7 +203,7 @@ impl From<Arc<Pod>> for PackedPod {
     fn from(pod: Arc<Pod>) -> Self {
         Self {
             summary: Arc::new(PodSummary::from_pod(&pod)),
-            object: LazyObject::pinned(pod),
+            object: LazyObject::pinned(pod, &[]),
         }
     }
 }

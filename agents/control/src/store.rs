@@ -9,6 +9,7 @@ use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
 use kontiki_base::Uid;
 use kontiki_base::object::ObjectKey;
 
+use crate::decoded_size::Excess;
 use crate::index::Index;
 use crate::lazy::{LazyObject, UnpackCounter};
 use crate::meta;
@@ -21,6 +22,7 @@ pub struct Store<T> {
     /// The objects without a controlling owner.
     orphans: BTreeSet<Arc<ObjectKey>>,
     unpacks: UnpackCounter,
+    pub(crate) excess: Excess,
 }
 
 impl<T> Default for Store<T> {
@@ -30,6 +32,7 @@ impl<T> Default for Store<T> {
             by_owner: Index::default(),
             orphans: BTreeSet::new(),
             unpacks: UnpackCounter::default(),
+            excess: Excess::default(),
         }
     }
 }
@@ -37,7 +40,7 @@ impl<T> Default for Store<T> {
 impl<T: Metadata<Ty = ObjectMeta>> Store<T> {
     fn unpack<'a>(&self, object: &'a LazyObject<T>) -> &'a Arc<T> {
         if !object.is_unpacked() {
-            self.unpacks.add(object.json());
+            self.unpacks.add(object.decoded_bytes());
         }
         object.unpack()
     }
@@ -89,7 +92,12 @@ impl<T: Metadata<Ty = ObjectMeta>> Store<T> {
 
     /// Inserts an object that is never packed, and returns the one that it replaces.
     pub fn upsert(&mut self, object: Arc<T>) -> Option<Arc<T>> {
-        self.insert(&object, LazyObject::pinned(object.clone()))
+        self.upsert_pinned(&object, &[])
+    }
+
+    /// Like [`Self::upsert`], for an object that was decoded from `json`.
+    pub(crate) fn upsert_pinned(&mut self, object: &Arc<T>, json: &[u8]) -> Option<Arc<T>> {
+        self.insert(object, LazyObject::pinned(object.clone(), json))
     }
 
     /// Inserts an object that was decoded from `json`, and returns the one that it replaces.
@@ -97,11 +105,9 @@ impl<T: Metadata<Ty = ObjectMeta>> Store<T> {
     where
         T: serde::de::DeserializeOwned + Clone,
     {
-        self.unpacks.add(json);
-        self.insert(
-            object,
-            LazyObject::new(object.clone(), Bytes::copy_from_slice(json)),
-        )
+        let entry = LazyObject::new(object.clone(), Bytes::copy_from_slice(json));
+        self.unpacks.add(entry.decoded_bytes());
+        self.insert(object, entry)
     }
 
     fn insert(&mut self, object: &T, entry: LazyObject<T>) -> Option<Arc<T>> {
@@ -111,13 +117,16 @@ impl<T: Metadata<Ty = ObjectMeta>> Store<T> {
             Some(owner) => self.by_owner.insert(owner, key.clone()),
             None => _ = self.orphans.insert(key.clone()),
         }
+        self.excess.add(&key.namespace, entry.decoded_bytes());
         self.objects.insert(key, entry);
         old
     }
 
     /// Removes an object and returns it.
     pub fn remove(&mut self, key: &ObjectKey) -> Option<Arc<T>> {
-        let old = self.objects.remove(key)?.unpack().clone();
+        let entry = self.objects.remove(key)?;
+        self.excess.remove(&key.namespace, entry.decoded_bytes());
+        let old = entry.unpack().clone();
         match meta::controller_uid(old.metadata()) {
             Some(owner) => self.by_owner.remove(&owner, key),
             None => self.orphans.remove(key),

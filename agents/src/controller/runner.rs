@@ -445,6 +445,7 @@ const fn is_reportable(code: Code, verb: Verb) -> bool {
         | Code::BadRequest
         | Code::AlreadyExists
         | Code::TooLarge
+        | Code::NoSpace
         // An admission webhook cannot be reached.
         | Code::Internal => true,
         // The client has waited and retried for long. Upstream reports these too.

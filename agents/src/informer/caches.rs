@@ -3,7 +3,9 @@
 
 use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicBool, AtomicI64, AtomicUsize, Ordering};
-use std::sync::{Arc, Mutex, OnceLock, PoisonError, RwLock, RwLockReadGuard, RwLockWriteGuard};
+use std::sync::{
+    Arc, Mutex, OnceLock, PoisonError, RwLock, RwLockReadGuard, RwLockWriteGuard, TryLockError,
+};
 use std::time::Duration;
 
 use kontiki_base::env::Env;
@@ -196,6 +198,16 @@ impl Caches {
     /// API server. It can be several seconds old.
     pub fn memory_bytes(&self) -> usize {
         self.memory_bytes.load(Ordering::Relaxed)
+    }
+
+    /// See [`ClusterState::oversized_namespaces`]. Returns `None` instead of waiting for the lock,
+    /// which a reconcile that hangs would block forever.
+    pub fn oversized_namespaces(&self, limit: usize) -> Option<Vec<String>> {
+        match self.state.try_read() {
+            Ok(state) => Some(state.oversized_namespaces(limit)),
+            Err(TryLockError::Poisoned(state)) => Some(state.get_ref().oversized_namespaces(limit)),
+            Err(TryLockError::WouldBlock) => None,
+        }
     }
 
     /// Updates [`Self::memory_bytes`]. Visits every object.

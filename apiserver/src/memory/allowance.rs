@@ -1,6 +1,8 @@
 //! How much memory the API server's caches may use, and what the server uses.
 
+use std::collections::BTreeSet;
 use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::{PoisonError, RwLock};
 
 use kontiki_base::Code;
 use kontiki_registry::status::Status;
@@ -31,19 +33,27 @@ pub struct MemoryUsage {
     pub event_bytes: usize,
 }
 
-/// Whether objects have filled the server's memory.
+/// Whether objects have filled the server's memory, or a namespace's share of it.
 #[derive(Default)]
-pub(crate) struct Exhaustion(AtomicBool);
+pub(crate) struct Exhaustion {
+    is_exhausted: AtomicBool,
+    full_namespaces: RwLock<BTreeSet<String>>,
+}
 
 impl Exhaustion {
     pub(crate) fn set(&self, is_exhausted: bool) {
-        self.0.store(is_exhausted, Ordering::Release);
+        self.is_exhausted.store(is_exhausted, Ordering::Release);
+    }
+
+    pub(crate) fn set_full_namespaces(&self, namespaces: Vec<String>) {
+        let full = self.full_namespaces.write();
+        *full.unwrap_or_else(PoisonError::into_inner) = namespaces.into_iter().collect();
     }
 
     /// Like [`Self::check`], for an update. Small changes such as a renewed Lease remain possible.
-    pub(crate) fn check_growth(&self, old: &Value, new: &Value) -> Result<()> {
+    pub(crate) fn check_growth(&self, namespace: &str, old: &Value, new: &Value) -> Result<()> {
         let steps = |object| estimate::of_value(object) / GROWTH_STEP_BYTES;
-        self.check().or_else(|error| {
+        self.check(namespace).or_else(|error| {
             if steps(new) > steps(old) {
                 Err(error)
             } else {
@@ -53,10 +63,21 @@ impl Exhaustion {
     }
 
     /// Fails while memory is exhausted. Called before an object is created.
-    pub(crate) fn check(&self) -> Result<()> {
-        if self.0.load(Ordering::Acquire) {
+    pub(crate) fn check(&self, namespace: &str) -> Result<()> {
+        if self.is_exhausted.load(Ordering::Acquire) {
             let message = "the server's memory is used up: delete objects, or give the servers \
                 more memory (--memory, or their cgroup's limit); `kontiki status` shows what uses it";
+            return Err(Status::new(Code::NoSpace, message));
+        }
+        let full = self.full_namespaces.read();
+        if full
+            .unwrap_or_else(PoisonError::into_inner)
+            .contains(namespace)
+        {
+            let message = format!(
+                "the pods and workloads in namespace {namespace} need too much memory in the \
+                 controllers: delete some, make them smaller, or give the servers more memory"
+            );
             return Err(Status::new(Code::NoSpace, message));
         }
         Ok(())

@@ -180,6 +180,11 @@ impl ApiHandle {
         self.parts.verbs.exhaustion.set(allowance.exhausted);
     }
 
+    /// Sets the namespaces in which creating or enlarging objects fails for lack of memory.
+    pub fn set_full_namespaces(&self, namespaces: Vec<String>) {
+        self.parts.verbs.exhaustion.set_full_namespaces(namespaces);
+    }
+
     /// Returns [`ApiConfig::client_memory`].
     pub fn client_memory(&self) -> &Budget {
         &self.parts.client_memory

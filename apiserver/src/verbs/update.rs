@@ -263,7 +263,8 @@ impl Verbs {
         };
         let new = self.admission.admit_update(attributes, object, old).await?;
         if !user.in_group("system:masters") && user.node_name().is_none() {
-            self.exhaustion.check_growth(old, &new.object)?;
+            self.exhaustion
+                .check_growth(&target.namespace, old, &new.object)?;
         }
         let mut prepared = self
             .prepare_admitted_update(target, new, old, current)

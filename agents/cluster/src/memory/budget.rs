@@ -43,6 +43,11 @@ impl Budget {
         BufferSizes::with_budget(self.0 / 16)
     }
 
+    /// Returns how much the controllers may need for the unusually large objects of one namespace.
+    pub(super) fn namespace_bytes(self) -> usize {
+        to_usize(self.0 / 8)
+    }
+
     pub(super) fn api_allowance(self, pressure: Pressure) -> MemoryAllowance {
         let share = if pressure == Pressure::None {
             self.0 / 32

@@ -32,6 +32,7 @@ pub const MEMORY_CONSUMERS: [&str; 7] = [
 
 /// Short, because writes can add tens of megabytes per second.
 const CHECK_INTERVAL: Duration = Duration::from_millis(200);
+const LOCK_RETRY_INTERVAL: Duration = Duration::from_millis(5);
 /// How often to consider releasing the store's caches. They are released under memory pressure, or
 /// if the last interval had fewer than [`MAX_IDLE_WRITES`] writes.
 const RELEASE_INTERVAL: Duration = Duration::from_secs(30);
@@ -125,6 +126,7 @@ impl MemoryManager {
     pub(crate) async fn run(&self, store: &StoreHandle, api: &ApiHandle, caches: &Caches) {
         tokio::join!(
             self.enforce_budget(store, api, caches),
+            self.limit_namespaces(api, caches),
             self.close_stalled_connections(),
             self.release_store_memory(store)
         );
@@ -137,7 +139,8 @@ impl MemoryManager {
             system::return_free_pages();
             let used = system::used_bytes();
             let api_usage = api.memory_usage();
-            let pressure = self.budget.pressure(used, api_usage.object_bytes as u64);
+            let object_bytes = api_usage.object_bytes + caches.memory_bytes();
+            let pressure = self.budget.pressure(used, object_bytes as u64);
             api.set_memory_allowance(self.budget.api_allowance(pressure));
             self.client_memory
                 .set_limits(self.budget.client_limits(used));
@@ -171,6 +174,17 @@ impl MemoryManager {
             self.is_exhausted
                 .store(pressure == Pressure::Critical, Ordering::Relaxed);
             self.usage.send_replace(holders);
+            sleep(CHECK_INTERVAL).await;
+        }
+    }
+
+    async fn limit_namespaces(&self, api: &ApiHandle, caches: &Caches) {
+        loop {
+            let Some(full) = caches.oversized_namespaces(self.budget.namespace_bytes()) else {
+                sleep(LOCK_RETRY_INTERVAL).await;
+                continue;
+            };
+            api.set_full_namespaces(full);
             sleep(CHECK_INTERVAL).await;
         }
     }

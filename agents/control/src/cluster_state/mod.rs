@@ -45,6 +45,7 @@ pub use pods::Pods;
 pub use service_index::{SERVICE_NAME_LABEL, ServiceIndex};
 pub use volume_index::{VolumeIndex, pvcs_of_pod};
 
+use crate::decoded_size::Excess;
 use crate::failover::Revocations;
 use crate::kind::{CachePolicy, Kind};
 use crate::meta;
@@ -192,7 +193,7 @@ where
                     old: if is_packed(kind) {
                         store.upsert_packable(&new, json)
                     } else {
-                        store.upsert(new.clone())
+                        store.upsert_pinned(&new, json)
                     },
                     new: Some(new),
                 }),
@@ -307,6 +308,13 @@ macro_rules! cluster_state {
             /// Returns the approximate memory use of all decoded objects. Visits every object.
             pub fn unpacked_bytes(&self) -> usize {
                 $(self.$field.unpacked_bytes() +)* self.pods.unpacked_bytes()
+            }
+
+            /// Returns the namespaces whose objects, when decoded, take `limit` bytes more than as
+            /// many ordinary ones.
+            pub fn oversized_namespaces(&self, limit: usize) -> Vec<String> {
+                let caches = [$(&self.$field.excess,)* &self.pods.excess];
+                Excess::namespaces_above(&caches, limit).collect()
             }
 
             /// Returns whether [`Self::pack_where_needed`] has work to do.

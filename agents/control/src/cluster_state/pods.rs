@@ -12,6 +12,7 @@ use kontiki_base::Uid;
 use kontiki_base::object::ObjectKey;
 use kontiki_machinery::hash::Fnv64;
 
+use crate::decoded_size::Excess;
 use crate::index::Index;
 use crate::lazy::UnpackCounter;
 use crate::meta::{self, Labels};
@@ -29,6 +30,7 @@ pub struct Pods {
     /// By creation time.
     terminated: BTreeSet<(i64, Arc<ObjectKey>)>,
     unpacks: UnpackCounter,
+    pub(super) excess: Excess,
 }
 
 fn label_hash(namespace: &str, key: &str, value: &str) -> u64 {
@@ -45,7 +47,7 @@ fn is_terminated(pod: &PodSummary) -> bool {
 impl Pods {
     fn unpack<'a>(&self, pod: &'a PackedPod) -> &'a Arc<Pod> {
         if !pod.is_unpacked() {
-            self.unpacks.add(pod.json());
+            self.unpacks.add(pod.decoded_bytes());
         }
         pod.unpack()
     }
@@ -201,7 +203,8 @@ impl Pods {
         }
         // The pod stays unpacked for now, because controllers are about to read it.
         let packed = PackedPod::new(pod.clone(), class, Bytes::copy_from_slice(json));
-        self.unpacks.add(json);
+        self.unpacks.add(packed.decoded_bytes());
+        self.excess.add(&key.namespace, packed.decoded_bytes());
         if is_terminated(&packed.summary) {
             self.terminated
                 .insert((packed.summary.creation_time_ms, key.clone()));
@@ -229,6 +232,7 @@ impl Pods {
     /// Removes a pod and returns it.
     pub(super) fn remove(&mut self, key: &ObjectKey) -> Option<Arc<Pod>> {
         let (shared_key, old) = self.pods.remove_entry(key)?;
+        self.excess.remove(&key.namespace, old.decoded_bytes());
         let class = &old.summary.class;
         if self.by_class.remove(class, key) {
             if let Some(owner) = &class.controller_uid {

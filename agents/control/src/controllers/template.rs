@@ -9,18 +9,15 @@ use kontiki_base::object::ObjectKey;
 
 use crate::cluster_state::ClusterState;
 use crate::kind::Kind;
-use crate::{meta, name};
+use crate::{decoded_size, meta, name};
 
 /// Returns how many objects one plan may create from a template: `limit`, or fewer if it is large.
 /// A plan holds all of its objects, decoded, until it has been executed.
 pub(crate) fn burst_size(template: &impl serde::Serialize, limit: usize) -> usize {
     const MAX_PLAN_BYTES: usize = 8 << 20;
-    const MAP_BYTES: usize = 640;
-    const VALUE_BYTES: usize = 64;
+    // A plan has each object as a JSON tree, which is about twice as large as its struct.
     let json = meta::to_json(template).to_string();
-    let bytes = json.len()
-        + json.matches('{').count() * MAP_BYTES
-        + json.matches(',').count() * VALUE_BYTES;
+    let bytes = 2 * (size_of::<Pod>() + decoded_size::of_json(json.as_bytes()));
     (MAX_PLAN_BYTES / bytes).max(1).min(limit)
 }
 

@@ -183,7 +183,7 @@ fn empty_namespace_selector_differs_from_absent_one() {
 
 #[test]
 fn plan_has_few_pods_of_a_large_template() {
-    for (variables, expected) in [(0, 500), (5_000, 2)] {
+    for (variables, expected) in [(0, 500), (5_000, 1)] {
         let mut cluster = Cluster::new(1);
         let mut controller = replication_controller(500);
         let env = vec![json!({"name": "A", "value": "b"}); variables];
