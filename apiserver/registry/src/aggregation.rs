@@ -23,6 +23,9 @@ pub fn check_service_endpoints(
     if service.is_null() {
         return Err(("ServiceNotFound", format!("{service_label} is not present")));
     }
+    if service["spec"]["type"] == "ExternalName" {
+        return Ok(());
+    }
     let port_number = int_at(reference, &["port"]).unwrap_or(443);
     let Some(port) = list_at(service, &["spec", "ports"])
         .iter()

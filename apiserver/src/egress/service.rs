@@ -4,6 +4,7 @@ use std::net::IpAddr;
 use std::time::Duration;
 
 use kontiki_base::{Code, Revision};
+use kontiki_registry::json::str_at;
 use kontiki_registry::status::Status;
 use serde_json::Value;
 use tokio::net::TcpStream;
@@ -79,21 +80,55 @@ impl Egress {
         &self,
         namespace: &str,
         service: &str,
-        port: &ServicePort,
+        port: u16,
     ) -> Result<BoxedStream> {
+        let endpoints = match self.resolve_external_name(namespace, service, port).await? {
+            Some(endpoints) => endpoints,
+            None => {
+                self.resolve_endpoints(namespace, service, &ServicePort::Number(port))
+                    .await?
+            }
+        };
         let mut outcome = Err(no_endpoints_error(service));
-        for endpoint in self
-            .resolve_endpoints(namespace, service, port)
-            .await?
-            .iter()
-            .take(MAX_DIAL_ATTEMPTS)
-        {
+        for endpoint in endpoints.iter().take(MAX_DIAL_ATTEMPTS) {
             outcome = endpoint.dial(self, namespace).await;
             if outcome.is_ok() {
                 break;
             }
         }
         outcome
+    }
+
+    /// Returns the addresses of a Service of type `ExternalName`, and `None` for other types.
+    async fn resolve_external_name(
+        &self,
+        namespace: &str,
+        service: &str,
+        port: u16,
+    ) -> Result<Option<Vec<Endpoint>>> {
+        let services = self.storage.builtin_type("", "v1", "services");
+        let target = Target::new(&services, namespace, service);
+        let external_name =
+            |object: &Value| {
+                let spec = &object["spec"];
+                Ok((spec["type"] == "ExternalName")
+                    .then(|| str_at(spec, &["externalName"]).to_owned()))
+            };
+        let Some(host) = self.storage.inspect(&target, external_name).await? else {
+            return Ok(None);
+        };
+        let addresses = self.resolver.lookup(&host, port).await.map_err(|error| {
+            Status::new(
+                Code::Unavailable,
+                format!("dial tcp: lookup {host}: {error}"),
+            )
+        })?;
+        let endpoints = addresses.iter().map(|address| Endpoint {
+            address: address.ip(),
+            port,
+            pod: None,
+        });
+        Ok(Some(endpoints.collect()))
     }
 
     /// Returns the ready endpoints of a Service port, starting at a random one. Fails if there are

@@ -21,7 +21,6 @@ use tokio::net::TcpStream;
 
 use super::error::{ConnectionError, WebhookCallError, root_cause};
 use super::pool::{ExternalServer, TlsMode};
-use super::service::ServicePort;
 use super::state::Egress;
 
 /// How much of an error response's body is quoted in the error message.
@@ -200,7 +199,7 @@ impl Egress {
         } = &server.endpoint;
         if let Some((namespace, name)) = service {
             let stream = self
-                .dial_service(namespace, name, &ServicePort::Number(*port))
+                .dial_service(namespace, name, *port)
                 .await
                 .map_err(|status| ConnectionError::Other(status.message))?;
             return self.handshake_external(server, stream).await;

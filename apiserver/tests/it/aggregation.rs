@@ -343,3 +343,21 @@ async fn request_header_ca_excludes_the_ca_of_nodes_and_csrs() {
     })
     .await;
 }
+
+#[tokio::test]
+async fn api_behind_an_external_name_is_reached() {
+    let server = Server::start().await;
+    let backend = MockServer::start(handle_request, Duration::ZERO).await;
+    let service = json!({
+        "metadata": {"name": "outside"},
+        "spec": {"type": "ExternalName", "externalName": "localhost"},
+    });
+    server
+        .must_create("/api/v1/namespaces/default/services", service)
+        .await;
+    let mut api = api_service(&backend, "outside");
+    api["spec"]["service"]["port"] = json!(backend.addr.port());
+    server.must_create(API_SERVICES, api).await;
+    server.wait_for_api_service_reason("Passed").await;
+    assert_eq!(server.get(PODS).await.0, 200);
+}

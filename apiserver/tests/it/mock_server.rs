@@ -30,7 +30,7 @@ pub(crate) struct Hang;
 
 /// A mock HTTPS server. It runs until the test ends.
 pub(crate) struct MockServer {
-    addr: SocketAddr,
+    pub(crate) addr: SocketAddr,
     ca_pem: String,
     requests: Arc<Mutex<Vec<Value>>>,
     connections: Arc<AtomicUsize>,
