@@ -63,6 +63,7 @@ pub use authn::credentials::StaticToken;
 pub use authn::oidc::provider::OidcSettings;
 pub use authn::token_file::TokenFileError;
 pub use authn::webhook::TokenWebhookSettings;
+pub use authz::config::{AuthorizationSettings, AuthorizationWebhookSettings, KubeconfigLoader};
 pub use certificates::signer::{SigningSettings, certificate_with_groups};
 pub use controllers::bootstrap::ServiceNetwork;
 pub use egress::remote::RemoteSettings;

@@ -49,7 +49,7 @@ const NODE_RULES: &[(&[&str], &str, &[&str])] = &[
         &["nodes"],
     ),
     (&["update", "patch"], "", &["nodes/status"]),
-    (&["get", "list", "watch", "create", "delete"], "", &["pods"]),
+    (&["create", "delete"], "", &["pods"]),
     (&["update", "patch"], "", &["pods/status"]),
     (&["create"], "", &["pods/eviction", "serviceaccounts/token"]),
     (
@@ -208,8 +208,8 @@ pub(crate) fn matches_path(patterns: &[impl AsRef<str>], path: &str) -> bool {
     })
 }
 
-/// Returns whether [`NODE_RULES`] allows the request. A node may write only its own Node, and may
-/// access only its own Lease and CSINode.
+/// Returns whether [`NODE_RULES`] allows the request. A node may access only its own Node, Lease and
+/// CSINode.
 fn is_allowed_for_node(node: &str, verb: &str, target: Target<'_>) -> bool {
     let Target::Resource {
         group,
@@ -231,13 +231,11 @@ fn is_allowed_for_node(node: &str, verb: &str, target: Target<'_>) -> bool {
     }) {
         return false;
     }
-    let is_read = matches!(verb, "get" | "list" | "watch");
     // A create request has no name in its path, so admission checks the name in the object.
     let is_own_object = name == node || (verb == "create" && name.is_empty());
     match (group, resource) {
-        ("", "nodes") => is_read || is_own_object,
         ("coordination.k8s.io", "leases") => namespace == "kube-node-lease" && is_own_object,
-        ("storage.k8s.io", "csinodes") => is_own_object,
+        ("", "nodes") | ("storage.k8s.io", "csinodes") => is_own_object,
         _ => true,
     }
 }
@@ -374,7 +372,7 @@ mod tests {
             (&anonymous, "get", Target::Path("/version"), true),
             (&anonymous, "get", Target::Path("/api"), false),
             (&anonymous, "post", Target::Path("/healthz"), false),
-            (&n1, "list", pods, true),
+            (&n1, "list", pods, false),
             (
                 &n1,
                 "create",

@@ -1,6 +1,7 @@
 //! Label and field selectors: parsing and matching, with the error messages of apimachinery
 //! `pkg/labels` and `pkg/fields`.
 
+pub mod review;
 mod validation;
 
 use std::collections::BTreeSet;

@@ -188,7 +188,8 @@ impl AdmissionChain {
             json::str_at(&object, &["metadata", "name"]),
         );
         crate::audit::context::record_created_name(&target.name);
-        self.admit_security_write(&request, &target, &mut object, None, options)?;
+        self.admit_security_write(&request, &target, &mut object, None, options)
+            .await?;
         self.restrict_pod_certificate_request(user, &target, &object)
             .await?;
         check_depth(&object)?;
@@ -310,7 +311,8 @@ impl AdmissionChain {
         }
 
         inputs.validate(&request, &object, Some(old), &options.warnings)?;
-        self.admit_security_write(&request, target, &mut object, Some(old), options)?;
+        self.admit_security_write(&request, target, &mut object, Some(old), options)
+            .await?;
         check_depth(&object)?;
         if let Some(dispatcher) = &dispatcher {
             Box::pin(dispatcher.validate(Some(&object), Some(old))).await?;

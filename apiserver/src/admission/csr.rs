@@ -64,7 +64,7 @@ impl AdmissionChain {
     }
 
     /// Admits a write to the `approval` or `status` subresource of a CSR.
-    pub(crate) fn admit_csr_status(
+    pub(crate) async fn admit_csr_status(
         &self,
         user: &User,
         target: &Target,
@@ -76,7 +76,7 @@ impl AdmissionChain {
             return Ok(());
         };
         let signer = csr::signer_name(old);
-        if !self.authorizer.allows_signer(user, verb, signer) {
+        if !self.authorizer.allows_signer(user, verb, signer).await {
             let reason =
                 format!("user not permitted to {verb} requests with signerName {signer:?}");
             return Err(Status::forbidden(

@@ -21,7 +21,7 @@ const REQUEST_VERB: &str = "request-podcertificate-signer";
 
 impl AdmissionChain {
     /// Admits a ClusterTrustBundle. One that names a signer needs the `attest` permission on it.
-    pub(super) fn admit_trust_bundle(
+    pub(super) async fn admit_trust_bundle(
         &self,
         user: &User,
         target: &Target,
@@ -37,7 +37,7 @@ impl AdmissionChain {
         let signer = signer_name(new);
         if signer.is_empty()
             || old.is_some_and(|old| changes_only_gc_fields(new, old))
-            || self.authorizer.allows_signer(user, "attest", signer)
+            || self.authorizer.allows_signer(user, "attest", signer).await
         {
             return Ok(());
         }
@@ -51,7 +51,7 @@ impl AdmissionChain {
 
     /// Admits a PodCertificateRequest. A change of its status needs the `sign` permission on the
     /// signer.
-    pub(super) fn admit_pod_certificate_request(
+    pub(super) async fn admit_pod_certificate_request(
         &self,
         user: &User,
         target: &Target,
@@ -63,7 +63,7 @@ impl AdmissionChain {
         match old {
             None => x509::validate_stub_request(new, &mut errors),
             Some(old) if semantic_eq(&new["status"], &old["status"]) => {}
-            Some(_) if !self.authorizer.allows_signer(user, "sign", signer) => {
+            Some(_) if !self.authorizer.allows_signer(user, "sign", signer).await => {
                 let detail = format!(
                     "User {:?} is not permitted to \"sign\" for signer {signer:?}",
                     user.name
@@ -108,7 +108,8 @@ impl AdmissionChain {
         };
         let is_exempt = self
             .authorizer
-            .allows_signer(user, REQUEST_VERB, signer_name(request));
+            .allows_signer(user, REQUEST_VERB, signer_name(request))
+            .await;
         check_subjects(request, subjects, is_exempt)
             .map_err(|denial| Status::forbidden(resource_type, &target.name, &denial.to_string()))
     }

@@ -6,13 +6,13 @@ use super::dispatcher::AdmissionDispatcher;
 use super::dispatcher::VersionedRequest;
 use super::error::PluginError;
 use crate::audit::context;
+use crate::authz::Checks;
 use crate::error::Result;
 use crate::storage::Target;
 use crate::storage::list::ListRequest;
 use crate::storage::list::Selection;
 use crate::storage::versions::to_served_version;
 use crate::util::env::EnvExt as _;
-use kontiki_registry::authz::Decision;
 use kontiki_registry::authz::Target as AuthzTarget;
 use kontiki_registry::authz::User;
 use kontiki_registry::cel::Val;
@@ -32,15 +32,19 @@ use serde_json::Value;
 use std::sync::Arc;
 
 impl AdmissionDispatcher<'_> {
-    /// Returns the function that answers the authorization checks of CEL expressions.
-    pub(super) fn authorize_fn(&self) -> impl Fn(&User, &str, AuthzTarget<'_>) -> bool + Sync {
-        move |user: &User, verb: &str, target: AuthzTarget<'_>| {
-            self.chain.authorizer.authorize(user, verb, target).0 == Decision::Allow
-        }
+    /// Evaluates CEL expressions with the `authorizer` variable.
+    pub(super) async fn with_authorizer<T>(&self, evaluate: impl Fn(Val<'_>) -> T) -> Result<T> {
+        let work = |checks: &Checks<'_>| {
+            let authorize = |user: &User, verb: &str, target: AuthzTarget<'_>| {
+                checks.allows(user, verb, target)
+            };
+            evaluate(self.cel_authorizer(&authorize))
+        };
+        Checks::new(&self.chain.authorizer).run(work).await
     }
 
     /// Returns the CEL `authorizer` variable for the requesting user.
-    pub(super) fn cel_authorizer<'v>(&self, authorize: AuthorizeFn<'v>) -> Val<'v> {
+    fn cel_authorizer<'v>(&self, authorize: AuthorizeFn<'v>) -> Val<'v> {
         let resource_type = &self.target.resource_type;
         let request = ResourceCheck {
             group: resource_type.group.clone(),
@@ -52,21 +56,23 @@ impl AdmissionDispatcher<'_> {
         Val::Authorizer(Arc::new(Authorizer::new(authorize, self.user, request)))
     }
 
-    fn with_policy_input<T>(
+    async fn with_policy_input<T>(
         &self,
         request: &VersionedRequest<'_>,
         params: Option<&Value>,
-        evaluate: impl FnOnce(&PolicyInput<'_>) -> T,
-    ) -> T {
-        let authorize = self.authorize_fn();
-        evaluate(&PolicyInput {
-            object: request.object.as_deref(),
-            old_object: request.old.as_deref(),
-            request: &request.request,
-            params,
-            namespace: self.namespace(),
-            authorizer: self.cel_authorizer(&authorize),
+        evaluate: impl Fn(&PolicyInput<'_>) -> T,
+    ) -> Result<T> {
+        self.with_authorizer(|authorizer| {
+            evaluate(&PolicyInput {
+                object: request.object.as_deref(),
+                old_object: request.old.as_deref(),
+                request: &request.request,
+                params,
+                namespace: self.namespace(),
+                authorizer,
+            })
         })
+        .await
     }
 
     /// Applies a mutating policy for each matching binding and parameter object. Returns whether
@@ -141,8 +147,9 @@ impl AdmissionDispatcher<'_> {
         let writer = custom
             .as_ref()
             .map_or(writer, |custom| writer.with_schema(custom.schema.root()));
-        let mutated =
-            self.with_policy_input(&request, params, |input| policy.mutate(input, &writer));
+        let mutated = self
+            .with_policy_input(&request, params, |input| policy.mutate(input, &writer))
+            .await?;
         match mutated.map_err(PluginError::other)? {
             Some(mutated) => self.decode_mutated(mutated, version, object).await,
             None => Ok(object.clone()),
@@ -197,10 +204,11 @@ impl AdmissionDispatcher<'_> {
                 match self.resolve_params(policy, binding).await {
                     Ok(param_objects) => {
                         for params in param_objects {
-                            let results =
-                                self.with_policy_input(&request, params.as_ref(), |input| {
+                            let results = self
+                                .with_policy_input(&request, params.as_ref(), |input| {
                                     policy.validate(input)
-                                });
+                                })
+                                .await?;
                             verdict = verdict.and(self.apply_validation_actions(
                                 policy,
                                 binding,

@@ -19,7 +19,7 @@ use crate::storage::Target;
 impl AdmissionChain {
     /// Runs admission for the resources that configure access control: certificates, mirror pods,
     /// flow control objects and RBAC objects.
-    pub(crate) fn admit_security_write(
+    pub(crate) async fn admit_security_write(
         &self,
         request: &Request<'_>,
         target: &Target,
@@ -38,22 +38,27 @@ impl AdmissionChain {
             }
             (csr::GROUP, trust_bundle::RESOURCE, _) => {
                 self.admit_trust_bundle(request.user, target, new, old)
+                    .await
             }
             (csr::GROUP, pod_certificate::RESOURCE, _) => {
                 self.admit_pod_certificate_request(request.user, target, new, old)
+                    .await
             }
             (kontiki_experiment::crd::GROUP, _, _) => {
                 super::experiments::record_author(request.user, new, old);
                 super::experiments::validate(self.experiments_enabled, target, new, old)
             }
             ("", "pods", None) => self.check_mirror_owner(request, new),
-            (csr::GROUP, csr::CSR_RESOURCE, Some(old)) => self.admit_csr_status(
-                request.user,
-                target,
-                request.subresource.map_or("", |sub| &sub.name),
-                new,
-                old,
-            ),
+            (csr::GROUP, csr::CSR_RESOURCE, Some(old)) => {
+                self.admit_csr_status(
+                    request.user,
+                    target,
+                    request.subresource.map_or("", |sub| &sub.name),
+                    new,
+                    old,
+                )
+                .await
+            }
             (flow::GROUP, plural, Some(old))
                 if flow::changes_mandatory_spec(plural, &target.name, new, old) =>
             {
@@ -74,6 +79,7 @@ impl AdmissionChain {
                 let pending = &options.pending;
                 self.authorizer
                     .check_escalation(request.user, target, new, old, pending)
+                    .await
             }
         }
     }

@@ -94,19 +94,22 @@ impl AdmissionDispatcher<'_> {
         if hook.match_conditions.is_empty() {
             return Ok(Some(request));
         }
-        let authorize = self.authorize_fn();
-        let matched = hook.match_conditions.evaluate(&[
-            (
-                "object",
-                expression::to_cel_value(request.object.as_deref()),
-            ),
-            (
-                "oldObject",
-                expression::to_cel_value(request.old.as_deref()),
-            ),
-            ("request", expression::to_cel_value(Some(&request.request))),
-            ("authorizer", self.cel_authorizer(&authorize)),
-        ]);
+        let matched = self
+            .with_authorizer(|authorizer| {
+                hook.match_conditions.evaluate(&[
+                    (
+                        "object",
+                        expression::to_cel_value(request.object.as_deref()),
+                    ),
+                    (
+                        "oldObject",
+                        expression::to_cel_value(request.old.as_deref()),
+                    ),
+                    ("request", expression::to_cel_value(Some(&request.request))),
+                    ("authorizer", authorizer),
+                ])
+            })
+            .await?;
         match matched {
             Ok(true) => Ok(Some(request)),
             Ok(false) => Ok(None),

@@ -20,11 +20,6 @@ use super::oidc::provider::{ALGORITHMS, OidcAuthenticator, OidcSettings, Provide
 use crate::error::ConfigError;
 use crate::util::config_file::{self, ReloadedFile};
 
-const API_VERSIONS: [&str; 3] = [
-    "apiserver.config.k8s.io/v1",
-    "apiserver.config.k8s.io/v1beta1",
-    "apiserver.config.k8s.io/v1alpha1",
-];
 /// How often the file is checked for changes.
 const RELOAD_INTERVAL: Duration = Duration::from_secs(2);
 /// How often the OIDC providers are probed.
@@ -89,18 +84,11 @@ pub(crate) struct AuthnConfig {
 
 impl AuthnConfig {
     async fn parse(text: &str) -> Result<Self, ConfigError> {
-        let document: Option<serde_json::Value> =
-            kontiki_proto::settings_file::parse_yaml(text).map_err(ConfigError::invalid)?;
-        let version = API_VERSIONS
-            .iter()
-            .find(|version| {
-                document
-                    .as_ref()
-                    .is_some_and(|fields| fields["apiVersion"] == **version)
-            })
-            .unwrap_or(&API_VERSIONS[0]);
-        let AuthenticationConfiguration { jwt, anonymous } =
-            config_file::parse(text, version, "AuthenticationConfiguration")?;
+        let AuthenticationConfiguration { jwt, anonymous } = config_file::from_document(
+            config_file::to_document(text)?,
+            &config_file::API_SERVER_VERSIONS,
+            "AuthenticationConfiguration",
+        )?;
         if anonymous
             .as_ref()
             .is_some_and(|anonymous| !anonymous.enabled && !anonymous.conditions.is_empty())
@@ -299,7 +287,7 @@ mod tests {
         let parse = async |jwt: Value| {
             AuthnConfig::parse(
                 &json!({
-                    "apiVersion": API_VERSIONS[1],
+                    "apiVersion": "apiserver.config.k8s.io/v1beta1",
                     "kind": "AuthenticationConfiguration",
                     "jwt": jwt,
                 })

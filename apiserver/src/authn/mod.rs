@@ -6,12 +6,10 @@
 //! - `bootstrap_token`: the tokens with which kubelets join.
 //! - `oidc`, `webhook`: tokens from external issuers.
 //! - `config`: the `AuthenticationConfiguration` file.
-//! - `cache`: caches verified tokens.
 //! - `error`: why a token is rejected.
 
 mod authenticator;
 pub(crate) mod bootstrap_token;
-mod cache;
 pub(crate) mod config;
 pub(crate) mod credentials;
 mod error;

@@ -16,12 +16,12 @@ use ring::digest::{SHA256, digest};
 use serde_json::{Value, json};
 use tokio::sync::Semaphore;
 
-use super::cache::TokenCache;
 use super::credentials::authenticated_user;
 use super::error::TokenError;
 use crate::egress::error::RemoteError;
 use crate::egress::remote::{RemoteClient, RemoteSettings};
 use crate::error::ConfigError;
+use crate::util::cache::ResultCache;
 
 /// How often a failing webhook is called to see whether it has recovered.
 const PROBE_INTERVAL: Duration = Duration::from_secs(3);
@@ -41,7 +41,7 @@ pub(crate) struct TokenWebhook {
     ttl: Duration,
     /// The time and status of each review. The key is a hash of the request, because a client can
     /// make the token arbitrarily long.
-    cache: TokenCache<(MonoTime, Value)>,
+    cache: ResultCache<(MonoTime, Value)>,
     call_permits: Semaphore,
     health: DependencyHealth,
 }
@@ -83,7 +83,7 @@ impl TokenWebhook {
             remote,
             version,
             ttl,
-            cache: TokenCache::default(),
+            cache: ResultCache::default(),
             call_permits: Semaphore::new(limits::MAX_CONCURRENT_TOKEN_REVIEWS),
             health: DependencyHealth::default(),
         })

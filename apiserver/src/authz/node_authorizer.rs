@@ -10,7 +10,7 @@ use std::sync::{Arc, Mutex, OnceLock, PoisonError};
 
 use bytes::Bytes;
 use kontiki_base::{Code, Revision, local_storage};
-use kontiki_registry::authz::{Target as AuthzTarget, User};
+use kontiki_registry::authz::{self, Decision};
 use kontiki_registry::json::str_at;
 use kontiki_registry::rbac::node_access::{self, NodeResource};
 use kontiki_registry::resource_type::ResourceType;
@@ -18,6 +18,7 @@ use kontiki_registry::selector::FieldSelector;
 use kontiki_registry::status::Status;
 use serde_json::Value;
 
+use super::request::{AccessDetails, AccessRequest, Opinion, Verdict};
 use crate::error::Result;
 use crate::storage::Storage;
 use crate::storage::cache::change::CachedObject;
@@ -121,13 +122,6 @@ impl PodsByNode {
     }
 }
 
-/// The selectors of a list or watch, as the client sent them.
-#[derive(Clone, Copy, Debug, Default)]
-pub(crate) struct Selectors<'a> {
-    pub(crate) labels: &'a str,
-    pub(crate) fields: &'a str,
-}
-
 /// Decides which objects are related to a node.
 pub(crate) struct NodeAuthorizer {
     storage: Arc<Storage>,
@@ -139,6 +133,41 @@ impl NodeAuthorizer {
         Self {
             storage,
             pods_by_node: PodsByNode::default(),
+        }
+    }
+
+    pub(super) fn authorize(&self, request: AccessRequest<'_>) -> Verdict {
+        let AccessRequest {
+            user,
+            verb,
+            target,
+            details,
+        } = request;
+        let Some(node) = user.node_name() else {
+            return Verdict::default();
+        };
+        if authz::authorize(user, verb, target) == Decision::Allow {
+            return Verdict::new(Opinion::Allow, "");
+        }
+        let Some(requested @ (kind, _, name)) = NodeResource::from_request(verb, target) else {
+            return Verdict::default();
+        };
+        if self.selects_own_objects(node, kind, name, details)
+            || self.is_related_to_node(node, requested)
+        {
+            let reason = "allowed by the node authorizer: the object is related to this node";
+            return Verdict::new(Opinion::Allow, reason);
+        }
+        let reason = match (kind, name) {
+            (NodeResource::Pod, "") => {
+                "can only list/watch pods with spec.nodeName field selector".into()
+            }
+            _ => format!("no relationship found between node '{node}' and this object"),
+        };
+        Verdict {
+            reason,
+            has_asked_nodes: true,
+            ..Verdict::default()
         }
     }
 
@@ -201,6 +230,9 @@ impl NodeAuthorizer {
             })
         };
         match kind {
+            NodeResource::Pod => pods
+                .iter()
+                .any(|pod| pod.object.name_and_parent() == (name, namespace)),
             NodeResource::VolumeAttachment
             | NodeResource::ResourceSlice
             | NodeResource::PodCertificateRequest => self
@@ -223,19 +255,23 @@ impl NodeAuthorizer {
     }
 
     /// Returns whether a list or watch can return only objects of this node: the PVs on its local
-    /// disk, or its PodCertificateRequests.
+    /// disk, or the objects that name it in `spec.nodeName`.
     fn selects_own_objects(
         &self,
         node: &str,
         kind: NodeResource,
-        selectors: Selectors<'_>,
+        name: &str,
+        selectors: AccessDetails<'_>,
     ) -> bool {
         match kind {
             NodeResource::Pv => {
                 let value = local_storage::node_label_value(node);
-                selectors.labels == format!("{}={value}", local_storage::NODE_LABEL)
+                name.is_empty()
+                    && selectors.labels == format!("{}={value}", local_storage::NODE_LABEL)
             }
-            NodeResource::PodCertificateRequest => {
+            NodeResource::Pod
+            | NodeResource::ResourceSlice
+            | NodeResource::PodCertificateRequest => {
                 FieldSelector::parse(&self.related_type(kind), selectors.fields)
                     .is_ok_and(|fields| fields.exact_match("spec.nodeName") == Some(node))
             }
@@ -247,13 +283,10 @@ impl NodeAuthorizer {
     ///
     /// Fails if that cannot be decided now. The node then continues with the data that it already
     /// has.
-    pub(crate) async fn recheck_node_access(
-        &self,
-        user: &User,
-        verb: &str,
-        target: AuthzTarget<'_>,
-        selectors: Selectors<'_>,
-    ) -> Result<bool> {
+    pub(super) async fn recheck_node_access(&self, request: AccessRequest<'_>) -> Result<bool> {
+        let AccessRequest {
+            user, verb, target, ..
+        } = request;
         let Some((node, requested @ (kind, namespace, name))) = user
             .node_name()
             .zip(NodeResource::from_request(verb, target))
@@ -261,7 +294,7 @@ impl NodeAuthorizer {
             return Ok(false);
         };
         if name.is_empty() {
-            return Ok(self.selects_own_objects(node, kind, selectors));
+            return Ok(false);
         }
         let not_synced = || {
             Status::new(
@@ -293,7 +326,8 @@ impl NodeAuthorizer {
         if verb == "get"
             && matches!(
                 kind,
-                NodeResource::Pv
+                NodeResource::Pod
+                    | NodeResource::Pv
                     | NodeResource::VolumeAttachment
                     | NodeResource::PodCertificateRequest
             )

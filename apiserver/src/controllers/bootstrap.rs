@@ -174,6 +174,10 @@ impl BootstrapController {
         self.ensure_service_cidr().await?;
         self.ensure_namespaces().await?;
         rbac::ensure_default_roles(&self.ctx).await?;
+        for (plural, object) in super::legacy_agents::missing_objects(&self.ctx.storage).await? {
+            self.ensure_object((kontiki_registry::rbac::GROUP, plural), "", object)
+                .await?;
+        }
         flow_control::ensure_defaults_and_status(&self.ctx).await?;
         self.ensure_system_objects().await?;
         match self.ensure_dns_service().await {

@@ -8,7 +8,7 @@ use std::sync::Arc;
 
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
-use kontiki_registry::authz::{Decision, Target as AuthzTarget, User};
+use kontiki_registry::authz::{Target as AuthzTarget, User};
 use kontiki_registry::csr::{self, CSR_RESOURCE, GROUP};
 use kontiki_registry::delete::DeleteOptions;
 use kontiki_registry::json::{ensure_list, list_at, set_at, str_at};
@@ -18,6 +18,7 @@ use serde_json::{Value, json};
 use super::context::ControllerContext;
 use super::reconcile_loop;
 use crate::authz::Authorizer;
+use crate::authz::Checks;
 use crate::certificates::pkcs10::ParsedCsr;
 use crate::certificates::signer::ReloadableSigner;
 use crate::error::Result;
@@ -49,6 +50,16 @@ impl CsrController {
 
     async fn reconcile(&self) -> Result<()> {
         reconcile_loop::defer_to_leader(&self.ctx).await;
+        let checks = Checks::new(&self.authorizer);
+        loop {
+            let outcome = self.advance_all(&checks).await;
+            if !checks.decide_pending().await? {
+                return outcome.and(checks.ensure_answered());
+            }
+        }
+    }
+
+    async fn advance_all(&self, checks: &Checks<'_>) -> Result<()> {
         let mut outcome = Ok(());
         for request in self
             .ctx
@@ -80,9 +91,11 @@ impl CsrController {
                         .await
                         .map(drop),
                 );
-            } else if self.next_state(&request).is_some() {
+            } else if self.next_state(&request, checks).is_some() {
                 let update = Update::internal(target, |live| {
-                    Ok(self.next_state(live).unwrap_or_else(|| live.clone()))
+                    Ok(self
+                        .next_state(live, checks)
+                        .unwrap_or_else(|| live.clone()))
                 });
                 outcome = outcome.and(
                     self.ctx
@@ -98,7 +111,7 @@ impl CsrController {
 
     /// Returns the CSR after its next step (approval or signing), or `None` if this controller has
     /// nothing to do.
-    fn next_state(&self, request: &Value) -> Option<Value> {
+    fn next_state(&self, request: &Value, checks: &Checks<'_>) -> Option<Value> {
         if !csr::has_builtin_signer(request) || csr::is_finished(request) {
             return None;
         }
@@ -111,7 +124,7 @@ impl CsrController {
             new
         };
         if csr::find_condition(request, "Approved").is_none() {
-            let permission = self.auto_approval_permission(request)?;
+            let permission = Self::auto_approval_permission(request, checks)?;
             return Some(with_condition(
                 "Approved",
                 "AutoApproved",
@@ -142,7 +155,7 @@ impl CsrController {
 
     /// Returns the CSR subresource, such as `nodeclient`, whose `create` permission lets the
     /// requester's CSR be approved automatically.
-    fn auto_approval_permission(&self, request: &Value) -> Option<&'static str> {
+    fn auto_approval_permission(request: &Value, checks: &Checks<'_>) -> Option<&'static str> {
         let groups = list_at(request, &["spec", "groups"])
             .iter()
             .filter_map(Value::as_str)
@@ -164,7 +177,7 @@ impl CsrController {
                     namespace: "",
                     name: "",
                 };
-                self.authorizer.authorize(&user, "create", permission).0 == Decision::Allow
+                checks.allows(&user, "create", permission)
             })
     }
 }

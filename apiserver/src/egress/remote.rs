@@ -36,6 +36,7 @@ pub struct RemoteSettings {
 pub(crate) struct RemoteClient {
     url: reqwest::Url,
     http: reqwest::Client,
+    timeout: Duration,
     token: Option<String>,
 }
 
@@ -76,8 +77,7 @@ impl RemoteClient {
             .tls_backend_preconfigured(config)
             .https_only(!is_plain_http)
             .no_proxy()
-            .dns_resolver(Resolver::default())
-            .timeout(REQUEST_TIMEOUT);
+            .dns_resolver(Resolver::default());
         if let Some(proxy) = &dial.proxy {
             let proxy = reqwest::Proxy::all(proxy.url());
             http = http.proxy(proxy.map_err(|e| ConfigError::Invalid(root_cause(&e)))?);
@@ -87,7 +87,16 @@ impl RemoteClient {
             .user_agent("kontiki-apiserver")
             .build()
             .map_err(|e| ConfigError::Invalid(root_cause(&e)))?;
-        Ok(Self { url, http, token })
+        Ok(Self {
+            url,
+            http,
+            timeout: REQUEST_TIMEOUT,
+            token,
+        })
+    }
+
+    pub(crate) fn with_timeout(self, timeout: Duration) -> Self {
+        Self { timeout, ..self }
     }
 
     /// Posts JSON to the configured URL, and returns the response body.
@@ -123,7 +132,11 @@ impl RemoteClient {
         if let Some(token) = &self.token {
             request = request.bearer_auth(token);
         }
-        let mut response = request.send().await.map_err(RemoteError::Transport)?;
+        let mut response = request
+            .timeout(self.timeout)
+            .send()
+            .await
+            .map_err(RemoteError::Transport)?;
         if !response.status().is_success() {
             return Err(RemoteError::Status(response.status()));
         }

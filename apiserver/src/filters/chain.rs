@@ -37,7 +37,7 @@ use super::max_in_flight::InFlightLimiter;
 use super::memory::{self, Connection};
 use crate::audit::backend::AuditBackend;
 use crate::authn::{Authenticator, credentials};
-use crate::authz::Authorizer;
+use crate::authz::{AccessDetails, Authorizer, Checks};
 use crate::error::Result;
 use crate::faults::leases::FaultLeases;
 use crate::memory::offload::Offload;
@@ -328,7 +328,13 @@ impl<H: Handler> HandlerChain<H> {
                 // The client must not get an object rewritten that it may not write.
                 let authorized = self
                     .authorizer
-                    .check_access(&user, &action.verb, action.target());
+                    .check_access(
+                        &user,
+                        &action.verb,
+                        action.target(),
+                        AccessDetails::of(&info),
+                    )
+                    .await;
                 if authorized.is_ok() {
                     faults::rewrite_object(&self.storage, &action.path).await?;
                 }
@@ -414,12 +420,13 @@ impl<H: Handler> HandlerChain<H> {
         let Some(requested) = ImpersonationRequest::from_headers(request.headers())? else {
             return Ok(caller.clone());
         };
-        let authorizer = |verb: &str, target: authz::Target<'_>| {
-            self.authorizer.authorize(caller, verb, target).0
-        };
+        let checks = Checks::new(&self.authorizer);
+        let authorizer =
+            |verb: &str, target: authz::Target<'_>| checks.decide(caller, verb, target);
         // Constrained impersonation depends on the verb and target, which for gRPC are in the
         // message.
-        let all_attributes = if requested.has_constrained_mode(caller, &authorizer) {
+        let is_constrained = checks.run(|_| requested.has_constrained_mode(caller, &authorizer));
+        let all_attributes = if is_constrained.await? {
             self.request_attributes(info, request).await?
         } else {
             vec![RequestAttributes::from_request_info(info)]
@@ -428,7 +435,9 @@ impl<H: Handler> HandlerChain<H> {
             .iter()
             .map(|attributes| (attributes.verb.as_str(), attributes.target()))
             .collect();
-        let granted = requested.authorize(caller, &actions, &authorizer)?;
+        let granted = checks
+            .run(|_| requested.clone().authorize(caller, &actions, &authorizer))
+            .await??;
         if let Some(verb) = &granted.constraint {
             audit_context.set_impersonation_constraint(verb);
         }
@@ -586,15 +595,7 @@ impl<H: Handler> HandlerChain<H> {
     ) -> Response<Body> {
         if let Err(status) = self
             .authorizer
-            .check_access_with_recheck(
-                &user,
-                info.verb(),
-                info.target(),
-                crate::authz::Selectors {
-                    labels: info.query.get("labelSelector"),
-                    fields: info.query.get("fieldSelector"),
-                },
-            )
+            .check_access(&user, info.verb(), info.target(), AccessDetails::of(&info))
             .await
         {
             return error_response(&status);

@@ -53,7 +53,7 @@ impl Mode {
 }
 
 /// The identity that a request's headers specify, without the groups that the server adds.
-#[derive(Debug)]
+#[derive(Clone, Debug)]
 pub(crate) struct ImpersonationRequest(User);
 
 /// An impersonation that was allowed.

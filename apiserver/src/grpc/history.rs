@@ -107,7 +107,8 @@ impl GrpcApi {
             self.authorize_collection(user, "list", &resource_type, namespace, labels, fields)
                 .await?;
         } else if fields.is_empty() {
-            self.authorize(user, "get", &resource_type, "", namespace, name)?;
+            self.authorize(user, "get", &resource_type, "", namespace, name)
+                .await?;
             convert::check_namespace(&resource_type, namespace)?;
             selection = selection.with_name(name)?;
         } else {

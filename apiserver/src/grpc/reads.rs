@@ -8,6 +8,7 @@ use super::context::{CallContext, trace_object_ref, trace_target};
 use super::convert::{self, FULL_OBJECT_SUBRESOURCES};
 use super::state::{GrpcApi, authz_target, check_verb_supported};
 use super::streams::{self, ResponseStream};
+use crate::authz::AccessDetails;
 use crate::error::Result;
 use crate::memory;
 use crate::request::options::{WatchRequest, WatchStart};
@@ -35,7 +36,7 @@ impl GrpcApi {
         let object_ref = convert::resolve_ref(&self.storage, request.r#ref.as_ref())?;
         let target = &object_ref.target;
         self.authorizer
-            .check_access_with_recheck(
+            .check_access(
                 user,
                 "get",
                 authz_target(
@@ -44,7 +45,7 @@ impl GrpcApi {
                     &target.namespace,
                     &target.name,
                 ),
-                crate::authz::Selectors::default(),
+                AccessDetails::version(&target.resource_type.version),
             )
             .await?;
         check_verb_supported("get", &target.resource_type, &object_ref.subresource)?;

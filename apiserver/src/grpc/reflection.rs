@@ -6,7 +6,7 @@ use std::sync::Arc;
 
 use axum::body::Body;
 use futures::TryStreamExt as _;
-use kontiki_registry::authz::{Decision, Target, User};
+use kontiki_registry::authz::Target;
 use kontiki_typed::files;
 use kontiki_typed::service::Service;
 use prost::Message as _;
@@ -40,11 +40,14 @@ const ANSWER_BYTES: usize = 3 << 20;
 
 pub(super) async fn serve(api: Arc<GrpcApi>, request: http::Request<Body>) -> http::Response<Body> {
     let service = tower::service_fn(
-        |request: tonic::Request<Streaming<ServerReflectionRequest>>| {
+        |request: tonic::Request<Streaming<ServerReflectionRequest>>| async {
             let (context, requests) = CallContext::split(request);
             let mut session = Session {
                 api: api.clone(),
-                user: context.user.clone(),
+                may_read_schemas: api
+                    .authorizer
+                    .allows(&context.user, "get", Target::Path("/openapi/v3"))
+                    .await,
                 sent: BTreeSet::new(),
             };
             let requests = requests.and_then(|request| async {
@@ -58,7 +61,7 @@ pub(super) async fn serve(api: Arc<GrpcApi>, request: http::Request<Body>) -> ht
                 message_response: Some(session.answer(request.message_request.as_ref())),
                 original_request: Some(request),
             });
-            std::future::ready(context.respond_with_stream(Ok(Box::pin(responses))))
+            context.respond_with_stream(Ok(Box::pin(responses)))
         },
     );
     let mut grpc = tonic::server::Grpc::new(ProstCodec::default())
@@ -69,7 +72,7 @@ pub(super) async fn serve(api: Arc<GrpcApi>, request: http::Request<Body>) -> ht
 /// One reflection stream.
 struct Session {
     api: Arc<GrpcApi>,
-    user: User,
+    may_read_schemas: bool,
     /// The built-in files that the client has.
     sent: BTreeSet<String>,
 }
@@ -106,14 +109,10 @@ impl Session {
 
     /// Returns the services of custom resources, if the user may read their schemas as OpenAPI.
     fn custom_services(&self) -> Vec<Arc<Service>> {
-        let (decision, _) =
-            self.api
-                .authorizer
-                .authorize(&self.user, "get", Target::Path("/openapi/v3"));
         let served = self.api.storage.kinds();
         let services = served.typed_services().iter();
         let visible = services.filter(|service| {
-            decision == Decision::Allow && service.resource_type.custom_schema.is_some()
+            self.may_read_schemas && service.resource_type.custom_schema.is_some()
         });
         visible.cloned().collect()
     }

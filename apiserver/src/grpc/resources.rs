@@ -11,6 +11,7 @@ use super::encoder::{Format, ObjectEncoder};
 use super::state::GrpcApi;
 use super::streams::ResponseStream;
 use super::{convert, failover, survey};
+use crate::authz::AccessDetails;
 use crate::error::Result;
 
 impl GrpcApi {
@@ -99,7 +100,8 @@ impl Resources for GrpcApi {
         };
         let allowed = self
             .authorizer
-            .check_access(&context.user, "watch", everything);
+            .check_access(&context.user, "watch", everything, AccessDetails::default())
+            .await;
         let start =
             |()| survey::survey_stream(self.storage.clone(), self.shutdown.clone(), request);
         let fail_over = |survey| failover::stream(&self.storage, &context, survey);

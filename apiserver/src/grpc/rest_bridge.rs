@@ -19,6 +19,7 @@ use percent_encoding::{AsciiSet, NON_ALPHANUMERIC, utf8_percent_encode};
 use serde_json::Value;
 
 use super::context::CallContext;
+use crate::authz::AccessDetails;
 use crate::authz::Authorizer;
 use crate::error::Result;
 use crate::memory::objects::{BYTE_COPIES, READ_COPIES};
@@ -135,12 +136,17 @@ pub(super) fn optional(value: Option<impl ToString>) -> String {
 }
 
 impl RestBridge {
-    fn authorize(&self, user: &User, request: &Request<Body>) -> Result<RequestInfo> {
-        let info = RequestInfo::from_request(request, &self.storage.kinds());
+    async fn authorize(
+        &self,
+        user: &User,
+        request: Request<Body>,
+    ) -> Result<(RequestInfo, Request<Body>)> {
+        let info = RequestInfo::from_request(&request, &self.storage.kinds());
         crate::audit::context::annotate(URI_ANNOTATION, &request.uri().to_string());
         self.authorizer
-            .check_access(user, info.verb(), info.target())?;
-        Ok(info)
+            .check_access(user, info.verb(), info.target(), AccessDetails::of(&info))
+            .await?;
+        Ok((info, request))
     }
 
     /// Serves a request, and returns the response whatever its status.
@@ -149,7 +155,7 @@ impl RestBridge {
         context: &CallContext,
         request: Request<Body>,
     ) -> Result<Response<Body>> {
-        let info = self.authorize(&context.user, &request)?;
+        let (info, request) = self.authorize(&context.user, request).await?;
         let user = context.user.clone();
         Ok(self.handler.serve(user, context.peer, info, request).await)
     }
@@ -208,7 +214,7 @@ impl RestBridge {
         context: &mut CallContext,
         request: Request<Body>,
     ) -> Result<(CommandInput, CommandOutput)> {
-        let info = self.authorize(&context.user, &request)?;
+        let (info, request) = self.authorize(&context.user, request).await?;
         let rest = self.rest.clone();
         let opening = rest.open_channels(context.user.clone(), context.peer, info, request);
         let (input, output, warnings) = Box::pin(opening).await?;

@@ -1,7 +1,7 @@
 //! What the response to a write shows of its object.
 
 use kontiki_proto::api;
-use kontiki_registry::authz::{Decision, User};
+use kontiki_registry::authz::User;
 use kontiki_typed::partial;
 use serde_json::{Map, Value, json};
 
@@ -13,7 +13,7 @@ use crate::verbs::commit::WriteResult;
 
 impl GrpcApi {
     /// Returns the object for the response to a create, an update or a patch.
-    pub(super) fn written_object(
+    pub(super) async fn written_object(
         &self,
         user: &User,
         result: &WriteResult,
@@ -24,25 +24,25 @@ impl GrpcApi {
                 let paths = ScalePaths::for_resource(&self.storage, &result.target.resource_type);
                 convert::from_json(&scale::from_parent(&paths, &result.object)?)
             }
-            "binding" => self.object_if_readable(user, result),
+            "binding" => self.object_if_readable(user, result).await,
             _ => convert::from_write_result(result),
         })
     }
 
     /// Returns the object for the response to a delete.
-    pub(super) fn deleted_object(&self, user: &User, result: &WriteResult) -> api::Object {
+    pub(super) async fn deleted_object(&self, user: &User, result: &WriteResult) -> api::Object {
         if result.deleted && !result.target.resource_type.strategy.return_deleted_object {
-            self.object_if_readable(user, result)
+            self.object_if_readable(user, result).await
         } else {
             convert::from_write_result(result)
         }
     }
 
     /// Where REST answers with a Status, a user who may not get the object sees only its identity.
-    fn object_if_readable(&self, user: &User, result: &WriteResult) -> api::Object {
+    async fn object_if_readable(&self, user: &User, result: &WriteResult) -> api::Object {
         let WriteResult { target, object, .. } = result;
         let target = authz_target(&target.resource_type, "", &target.namespace, &target.name);
-        if self.authorizer.authorize(user, "get", target).0 == Decision::Allow {
+        if self.authorizer.allows(user, "get", target).await {
             return convert::from_write_result(result);
         }
         let mut metadata: Map<String, Value> = ["name", "namespace", "uid", "resourceVersion"]

@@ -8,6 +8,7 @@ use kontiki_registry::status::Status;
 
 use super::encoding_cache::EncodingCache;
 use super::rest_bridge::RestBridge;
+use crate::authz::AccessDetails;
 use crate::authz::Authorizer;
 use crate::error::Result;
 use crate::extensions::Aggregator;
@@ -34,7 +35,7 @@ pub(crate) struct GrpcApi {
 impl GrpcApi {
     /// Authorizes a request as the REST front end does, and checks that the resource supports the
     /// verb.
-    pub(super) fn authorize(
+    pub(super) async fn authorize(
         &self,
         user: &User,
         verb: &str,
@@ -50,15 +51,18 @@ impl GrpcApi {
         } else {
             name
         };
-        self.authorizer.check_access(
-            user,
-            verb,
-            authz_target(resource_type, subresource, namespace, name),
-        )?;
+        self.authorizer
+            .check_access(
+                user,
+                verb,
+                authz_target(resource_type, subresource, namespace, name),
+                AccessDetails::version(&resource_type.version),
+            )
+            .await?;
         check_verb_supported(verb, resource_type, subresource)
     }
 
-    /// Authorizes a list or a watch, taking its label and field selectors into account.
+    /// Authorizes a request for a collection, taking its label and field selectors into account.
     pub(super) async fn authorize_collection(
         &self,
         user: &User,
@@ -68,6 +72,11 @@ impl GrpcApi {
         labels: &str,
         fields: &str,
     ) -> Result<()> {
+        let name = if verb == "deletecollection" {
+            ""
+        } else {
+            exact_name_match(fields)
+        };
         // Unlike a get, a list of one Namespace is not authorized in that namespace.
         let namespace = if resource_type.namespaced {
             namespace
@@ -75,11 +84,15 @@ impl GrpcApi {
             ""
         };
         self.authorizer
-            .check_access_with_recheck(
+            .check_access(
                 user,
                 verb,
-                authz::Target::for_resource(resource_type, "", namespace, exact_name_match(fields)),
-                crate::authz::Selectors { labels, fields },
+                authz::Target::for_resource(resource_type, "", namespace, name),
+                AccessDetails {
+                    version: &resource_type.version,
+                    labels,
+                    fields,
+                },
             )
             .await?;
         check_verb_supported(verb, resource_type, "")

@@ -75,11 +75,14 @@ impl GrpcApi {
             match &decoded.write {
                 WriteOp::Delete(target, delete_options) => {
                     self.add_delete_warnings(target, delete_options, options, warnings);
-                    objects.push(self.deleted_object(user, result));
+                    objects.push(self.deleted_object(user, result).await);
                 }
                 _ => {
                     self.add_object_warnings(result, decoded.subresource, options, warnings);
-                    objects.push(self.written_object(user, result, decoded.subresource)?);
+                    objects.push(
+                        self.written_object(user, result, decoded.subresource)
+                            .await?,
+                    );
                 }
             }
         }
@@ -157,10 +160,15 @@ impl GrpcApi {
                 WriteOp::Update(self.decode_apply(user, apply, &options).await?)
             }
             Write::Delete(delete) => {
-                let (target, delete_options) = self.decode_delete(user, delete)?;
+                let (target, delete_options) = self.decode_delete(user, delete).await?;
                 WriteOp::Delete(target, delete_options)
             }
-            Write::Check(check) => return self.decode_check(user, index, check).map(Entry::Check),
+            Write::Check(check) => {
+                return self
+                    .decode_check(user, index, check)
+                    .await
+                    .map(Entry::Check);
+            }
         };
         Ok(Entry::Write(Box::new(TransactionWrite {
             write,
@@ -169,7 +177,12 @@ impl GrpcApi {
         })))
     }
 
-    fn decode_check(&self, user: &User, operation: usize, check: &api::Check) -> Result<Check> {
+    async fn decode_check(
+        &self,
+        user: &User,
+        operation: usize,
+        check: &api::Check,
+    ) -> Result<Check> {
         let object = convert::resolve_ref(&self.storage, check.r#ref.as_ref())?;
         let target = object.target;
         self.authorize(
@@ -179,7 +192,8 @@ impl GrpcApi {
             "",
             &target.namespace,
             &target.name,
-        )?;
+        )
+        .await?;
         if !object.subresource.is_empty() || !target.resource_type.is_stored() {
             return Err(Status::bad_request(
                 "check.ref: must be a stored object, not a subresource",

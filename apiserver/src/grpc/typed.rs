@@ -176,7 +176,8 @@ impl GrpcApi {
             subresource,
             &namespace,
             &name,
-        )?;
+        )
+        .await?;
         let reservation = Reservation::begin();
         reservation
             .grow_to(2 * estimate::of_protobuf(&object.raw), Demand::AtMost)

@@ -86,6 +86,7 @@ impl GrpcApi {
             .await?;
         self.add_object_warnings(&result, &request.subresource, &options, warnings);
         self.written_object(user, &result, &request.subresource)
+            .await
     }
 
     async fn evict(
@@ -104,7 +105,8 @@ impl GrpcApi {
             &sub.name,
             &request.namespace,
             &request.name,
-        )?;
+        )
+        .await?;
         let mut body =
             decode_subresource_body(&sub, request.object.as_ref(), options, warnings).await?;
         // The request identifies the pod, so the Eviction may omit its name.
@@ -138,7 +140,8 @@ impl GrpcApi {
             "",
             &request.namespace,
             &request.name,
-        )?;
+        )
+        .await?;
         let mut object = convert::decode_object(
             &self.storage,
             resource_type,
@@ -183,7 +186,8 @@ impl GrpcApi {
             &sub.name,
             &request.namespace,
             &request.name,
-        )?;
+        )
+        .await?;
         let body =
             decode_subresource_body(&sub, request.object.as_ref(), options, warnings).await?;
         let account = Target::new(&resource_type, &request.namespace, &request.name);
@@ -213,7 +217,8 @@ impl GrpcApi {
             &request.subresource,
             &request.namespace,
             &request.name,
-        )?;
+        )
+        .await?;
         match request.subresource.as_str() {
             "" if resource_type.is_stored() => {
                 let mut object = convert::decode_object(
@@ -321,6 +326,7 @@ impl GrpcApi {
             .await?;
         self.add_object_warnings(result, subresource_name(object), options, warnings);
         self.written_object(user, result, subresource_name(object))
+            .await
     }
 
     pub(super) async fn decode_update<'a>(
@@ -339,7 +345,8 @@ impl GrpcApi {
             &object_ref.subresource,
             &target.namespace,
             &target.name,
-        )?;
+        )
+        .await?;
         let subresource = object_ref.resolve_subresource()?;
         if let Some(subresource) = subresource
             .as_ref()
@@ -478,7 +485,8 @@ impl GrpcApi {
             &object_ref.subresource,
             &target.namespace,
             &target.name,
-        )?;
+        )
+        .await?;
         let subresource = object_ref.resolve_subresource()?;
         if object_ref.subresource == SCALE {
             let change = self
@@ -546,7 +554,8 @@ impl GrpcApi {
             &object_ref.subresource,
             &target.namespace,
             &target.name,
-        )?;
+        )
+        .await?;
         let subresource = object_ref.resolve_subresource()?;
         let object = request
             .object
@@ -598,7 +607,7 @@ impl GrpcApi {
         }
         let options = context.write_options("Delete", request, request.options.as_ref())?;
         let CallContext { user, warnings, .. } = context;
-        let (target, delete_options) = self.decode_delete(user, request)?;
+        let (target, delete_options) = self.decode_delete(user, request).await?;
         let outcome = self
             .verbs
             .delete(user, &target, &delete_options, &options)
@@ -610,11 +619,11 @@ impl GrpcApi {
         self.add_delete_warnings(&target, &delete_options, &options, warnings);
         Ok(api::DeleteResponse {
             gone: result.deleted,
-            object: Some(self.deleted_object(user, &result)),
+            object: Some(self.deleted_object(user, &result).await),
         })
     }
 
-    pub(super) fn decode_delete(
+    pub(super) async fn decode_delete(
         &self,
         user: &User,
         request: &api::DeleteRequest,
@@ -628,7 +637,8 @@ impl GrpcApi {
             &object_ref.subresource,
             &target.namespace,
             &target.name,
-        )?;
+        )
+        .await?;
         if !object_ref.subresource.is_empty() {
             return Err(Status::method_not_allowed());
         }
@@ -649,17 +659,20 @@ impl GrpcApi {
         let options =
             context.write_options("DeleteCollection", request, request.options.as_ref())?;
         let CallContext { user, warnings, .. } = context;
+        let labels = &list.label_selector;
+        let fields = &list.field_selector;
         let list = convert::list_request(&self.storage, list)?;
         let selection = &list.selection;
         convert::check_namespace(&selection.resource_type, &selection.namespace)?;
-        self.authorize(
+        self.authorize_collection(
             user,
             "deletecollection",
             &selection.resource_type,
-            "",
             &selection.namespace,
-            "",
-        )?;
+            labels,
+            fields,
+        )
+        .await?;
         let delete_options = convert::base_delete_options(
             request.grace_period_seconds,
             &request.propagation_policy,

@@ -5,16 +5,17 @@
 
 use kontiki_base::Revision;
 use kontiki_base::kv::{Consistency, Kv};
-use kontiki_registry::authz::{Decision, Target, User};
+use kontiki_registry::authz::{Target, User};
 
 use super::scan::Filter;
-use crate::authz::Authorizer;
+use crate::authz::{AccessDetails, Authorizer, Checks};
 use crate::error::Result;
 use crate::storage::get::namespace_created;
 
 /// Authorizes the reads of one request.
 pub(super) struct Access<'a> {
     pub(super) authorizer: &'a Authorizer,
+    pub(super) checks: Checks<'a>,
     pub(super) user: &'a User,
     pub(super) filter: &'a Filter,
 }
@@ -48,17 +49,19 @@ impl Access<'_> {
     }
 
     /// Fails with 403 unless the user may read what the filter selects.
-    pub(super) fn check(&self) -> Result<()> {
+    pub(super) async fn check(&self) -> Result<()> {
         let (verb, target) = match &self.filter.resource {
             Some((group, plural)) => self.verb_and_target(group, plural, self.namespace()),
             None => ("get", Target::Path("/history")),
         };
-        self.authorizer.check_access(self.user, verb, target)
+        self.authorizer
+            .check_access(self.user, verb, target, AccessDetails::default())
+            .await
     }
 
     fn is_allowed_in(&self, group: &str, plural: &str, namespace: &str) -> bool {
         let (verb, target) = self.verb_and_target(group, plural, namespace);
-        self.authorizer.authorize(self.user, verb, target).0 == Decision::Allow
+        self.checks.allows(self.user, verb, target)
     }
 
     pub(super) fn is_allowed(&self, group: &str, plural: &str) -> bool {

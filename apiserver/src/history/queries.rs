@@ -18,6 +18,7 @@ use super::classify::begins_deletion;
 use super::layout::{Change, ResourceId};
 pub(crate) use super::scan::Filter;
 use super::scan::Scan;
+use crate::authz::Checks;
 use crate::error::Result;
 use crate::memory;
 use crate::memory::objects::BYTE_COPIES;
@@ -85,14 +86,29 @@ impl History {
         filter: &Filter,
         limit: usize,
     ) -> Result<(api::ChangePage, Vec<api::Change>)> {
-        let Verbs { storage, env, .. } = &*self.verbs;
         let access = Access {
             authorizer: &self.verbs.authorizer,
+            checks: Checks::new(&self.verbs.authorizer),
             user,
             filter,
         };
-        access.check()?;
+        access.check().await?;
         self.check_is_recorded(filter)?;
+        loop {
+            let page = self.read_page(&access, limit).await?;
+            if !access.checks.decide_pending().await? {
+                return access.checks.ensure_answered().map(|()| page);
+            }
+        }
+    }
+
+    async fn read_page(
+        &self,
+        access: &Access<'_>,
+        limit: usize,
+    ) -> Result<(api::ChangePage, Vec<api::Change>)> {
+        let Verbs { storage, env, .. } = &*self.verbs;
+        let filter = access.filter;
         let namespace_created = access.namespace_created(&*storage.kv).await?;
         let may_read = |id: &ResourceId| access.is_allowed(&id.group, &id.plural);
         let is_visible = |change: &Change| {
@@ -186,15 +202,19 @@ impl History {
         let Verbs { storage, env, .. } = &*self.verbs;
         let access = Access {
             authorizer: &self.verbs.authorizer,
+            checks: Checks::new(&self.verbs.authorizer),
             user,
             filter,
         };
-        let visible_from =
-            if access.is_allowed_everywhere(&resource_type.group, &resource_type.plural) {
-                0
-            } else {
-                access.namespace_created(&*storage.kv).await?
-            };
+        let ResourceType { group, plural, .. } = resource_type;
+        let everywhere = access
+            .checks
+            .run(|_| access.is_allowed_everywhere(group, plural));
+        let visible_from = if everywhere.await? {
+            0
+        } else {
+            access.namespace_created(&*storage.kv).await?
+        };
         let mut scan = Scan::open(&*storage.kv, &**env, filter, &|_| true).await?;
         if filter.since_ms < scan.state.complete_since_ms {
             return Err(Status::expired(format!(

@@ -82,6 +82,7 @@ impl ApiHandle {
                 .iter()
                 .filter_map(|webhook| webhook.problem()),
         );
+        problems.extend(security.authorizers.problems());
         problems.extend(security.keyring.problems());
         problems.extend(security.audit.iter().flat_map(|audit| audit.problems()));
         if !security.is_sandbox {

@@ -114,7 +114,11 @@ impl Parts {
             reject_anonymous: security.reject_anonymous,
             exempt_prefix: security.exempt_prefix,
         });
-        let authorizer = Arc::new(Authorizer::new(storage.clone()));
+        let authorizer = Arc::new(Authorizer::new(
+            env.clone(),
+            storage.clone(),
+            security.authorizers.clone(),
+        ));
         let converter = Arc::new(Converter {
             env: env.clone(),
             storage: storage.clone(),

@@ -11,6 +11,7 @@ use crate::audit::backend::{AuditBackend, AuditSettings};
 use crate::authn::config::Authenticators;
 use crate::authn::oidc::provider::OidcSettings;
 use crate::authn::webhook::{TokenWebhook, TokenWebhookSettings};
+use crate::authz::config::{AuthorizationSettings, Modes};
 use crate::certificates::signer::{CsrSigner, ReloadableSigner, SigningSettings};
 use crate::egress::tls::ClientIdentity;
 use crate::error::ConfigError;
@@ -31,6 +32,8 @@ pub struct SecuritySettings {
     pub authentication: Option<PathBuf>,
     /// Webhook that reviews the tokens that no other authenticator recognizes.
     pub token_webhook: Option<TokenWebhookSettings>,
+    /// Defaults to the authorizers Node and RBAC.
+    pub authorization: Option<AuthorizationSettings>,
     /// The CA that signs CSRs.
     pub signing: Option<SigningSettings>,
     /// API Priority and Fairness.
@@ -51,6 +54,7 @@ pub struct SecurityConfig {
     pub(super) exempt_prefix: Option<&'static str>,
     pub(super) authenticators: Arc<Authenticators>,
     pub(super) token_webhook: Option<Arc<TokenWebhook>>,
+    pub(super) authorizers: Arc<Modes>,
     pub(super) signer: Arc<ReloadableSigner>,
     pub(super) flow_controller: Arc<FlowController>,
     pub(super) audit: Option<Arc<AuditBackend>>,
@@ -104,6 +108,10 @@ impl SecurityConfig {
                     .await
                     .map_err(setting_error("the token webhook"))?,
             ));
+        }
+        if let Some(authorization) = settings.authorization {
+            let modes = Modes::open(authorization).await;
+            config.authorizers = Arc::new(modes.map_err(setting_error("authorization"))?);
         }
         if let Some(audit) = settings.audit {
             config.audit = Some(Arc::new(

@@ -151,6 +151,10 @@ fn all_tasks(parts: &Parts) -> Vec<(&'static str, BoxFuture<'static, ()>)> {
         ("history", history.boxed()),
         ("webhook-probe", webhook_probe.boxed()),
         ("oidc-probe", oidc_probe.boxed()),
+        (
+            "authorizers",
+            security.authorizers.clone().run(env.clone()).boxed(),
+        ),
         ("token-webhook-probe", token_probe.boxed()),
     ]
 }

@@ -2,7 +2,7 @@
 //! its pods.
 
 use kontiki_base::Code;
-use kontiki_registry::authz::{Decision, Target as AuthzTarget, User};
+use kontiki_registry::authz::{Target as AuthzTarget, User};
 use kontiki_registry::json::{go_quote, list_at, str_at};
 use kontiki_registry::status::Status;
 use serde_json::Value;
@@ -42,9 +42,8 @@ impl Subresources {
         if self.pod_needs_audience(pod, audience).await?
             || self
                 .authorizer
-                .authorize(node, AUDIENCE_VERB, authz_target)
-                .0
-                == Decision::Allow
+                .allows(node, AUDIENCE_VERB, authz_target)
+                .await
         {
             return Ok(());
         }

@@ -1,16 +1,18 @@
 //! Resources that are evaluated but not stored: access reviews, TokenReview, and the `bindings`
 //! resource.
 
-use kontiki_registry::authz::{self, Decision, User};
+use kontiki_registry::authz::User;
 use kontiki_registry::field::{Errors, Path};
 use kontiki_registry::json;
 use kontiki_registry::rbac::PolicyRule;
 use kontiki_registry::resource_type::ResourceType;
+use kontiki_registry::selector::review::{field_text, label_text};
 use kontiki_registry::status::Status;
 use serde_json::{Value, json};
 
 use super::state::Subresources;
 use crate::authn::TokenError;
+use crate::authz::{AccessDetails, AccessRequest, Opinion};
 use crate::error::Result;
 
 impl Subresources {
@@ -24,11 +26,11 @@ impl Subresources {
     ) -> Result<Value> {
         let spec = &object["spec"];
         Ok(match resource_type.kind.as_str() {
-            "SelfSubjectAccessReview" => self.review_access(user, spec),
-            "SubjectAccessReview" => self.review_access(&subject_user(spec), spec),
+            "SelfSubjectAccessReview" => self.review_access(user, spec).await,
+            "SubjectAccessReview" => self.review_access(&subject_user(spec), spec).await,
             "LocalSubjectAccessReview" => {
                 check_local_namespace(namespace, object)?;
-                self.review_access(&subject_user(spec), spec)
+                self.review_access(&subject_user(spec), spec).await
             }
             "SelfSubjectReview" => json!({"userInfo": user.to_json()}),
             "SelfSubjectRulesReview" => self.review_rules(user, json::str_at(spec, &["namespace"])),
@@ -37,36 +39,26 @@ impl Subresources {
         })
     }
 
-    fn review_access(&self, user: &User, spec: &Value) -> Value {
+    async fn review_access(&self, user: &User, spec: &Value) -> Value {
         let resource = &spec["resourceAttributes"];
-        let text = |v: &'_ Value, field: &str| v[field].as_str().unwrap_or_default().to_owned();
-        let (decision, reason) = if resource.is_object() {
-            let [group, plural, subresource, namespace, name] =
-                ["group", "resource", "subresource", "namespace", "name"]
-                    .map(|f| text(resource, f));
-            let target = authz::Target::Resource {
-                group: &group,
-                resource: &plural,
-                subresource: &subresource,
-                namespace: &namespace,
-                name: &name,
-            };
-            self.authorizer
-                .authorize(user, &text(resource, "verb"), target)
-        } else {
-            let path = &spec["nonResourceAttributes"];
-            self.authorizer.authorize(
-                user,
-                &text(path, "verb"),
-                authz::Target::Path(&text(path, "path")),
-            )
+        let details = AccessDetails {
+            version: json::str_at(resource, &["version"]),
+            labels: &label_text(&resource["labelSelector"]),
+            fields: &field_text(&resource["fieldSelector"]),
         };
-        match decision {
-            Decision::Allow if reason.is_empty() => json!({"allowed": true}),
-            Decision::Allow => json!({"allowed": true, "reason": reason}),
-            Decision::Deny(deny_reason) if deny_reason.is_empty() => json!({"allowed": false}),
-            Decision::Deny(deny_reason) => json!({"allowed": false, "reason": deny_reason}),
+        let request = AccessRequest::from_review(user, spec).with(details);
+        let verdict = self.authorizer.authorize(request).await;
+        let mut status = json!({"allowed": verdict.opinion == Opinion::Allow});
+        if verdict.opinion == Opinion::Deny {
+            status["denied"] = json!(true);
         }
+        if !verdict.reason.is_empty() {
+            status["reason"] = json!(verdict.reason);
+        }
+        if let Some(error) = verdict.error {
+            status["evaluationError"] = json!(error);
+        }
+        status
     }
 
     /// Lists what the user may do in a namespace, through RBAC and through the built-in rules.
@@ -89,8 +81,8 @@ impl Subresources {
         if !errors.is_empty() {
             status["evaluationError"] = json!(errors.join(", "));
         }
-        // The list is incomplete for a node, whose permissions depend on its pods.
-        if user.node_name().is_some() {
+        // A node's permissions depend on its pods, and a webhook cannot list what it allows.
+        if user.node_name().is_some() || self.authorizer.modes.has_webhook() {
             status["incomplete"] = json!(true);
         }
         status

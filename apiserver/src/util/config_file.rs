@@ -11,6 +11,12 @@ use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
+/// The versions of kube-apiserver's own configuration files, which all have the same fields.
+pub(crate) const API_SERVER_VERSIONS: [&str; 3] = [
+    "apiserver.config.k8s.io/v1",
+    "apiserver.config.k8s.io/v1beta1",
+    "apiserver.config.k8s.io/v1alpha1",
+];
 const RELOAD_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// A file that a running server reads again. Its file system may hang.
@@ -89,11 +95,28 @@ pub(crate) fn parse<T: DeserializeOwned>(
     api_version: &str,
     kind: &str,
 ) -> Result<T, ConfigError> {
+    from_document(to_document(text)?, &[api_version], kind)
+}
+
+pub(crate) fn to_document(text: &str) -> Result<Value, ConfigError> {
     let mut document: Value = settings_file::parse_yaml(text)
         .map_err(ConfigError::invalid)?
         .unwrap_or_default();
     remove_empty_fields(&mut document);
-    if document["apiVersion"] != api_version || document["kind"] != kind {
+    Ok(document)
+}
+
+/// Like [`parse`], for a document that can have any of `api_versions`. An error names the first.
+pub(crate) fn from_document<T: DeserializeOwned>(
+    mut document: Value,
+    api_versions: &[&str],
+    kind: &str,
+) -> Result<T, ConfigError> {
+    let is_known = api_versions
+        .iter()
+        .any(|version| document["apiVersion"] == *version);
+    if !is_known || document["kind"] != kind {
+        let api_version = api_versions.first().unwrap_or(&"");
         return Err(ConfigError::Invalid(format!(
             "expected `apiVersion: {api_version}` and `kind: {kind}`"
         )));

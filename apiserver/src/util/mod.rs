@@ -5,6 +5,7 @@
 //! - `keyed_mutex`: an async mutex per key.
 //! - `blocking`: blocking calls that may never return.
 //! - `body_tap`: observes an HTTP body as it streams.
+//! - `cache`: a bounded cache.
 //! - `conditions`: updates `status.conditions`.
 //! - `config_file`: reads Kubernetes-style configuration files.
 //! - `go_json`: JSON errors in the words of Go's decoder.
@@ -13,6 +14,7 @@
 
 pub(crate) mod blocking;
 pub(crate) mod body_tap;
+pub(crate) mod cache;
 pub(crate) mod conditions;
 pub(crate) mod config_file;
 pub(crate) mod env;

@@ -6,7 +6,7 @@
 
 use kontiki_base::Revision;
 use kontiki_base::kv::Consistency;
-use kontiki_registry::authz::{self, Decision, User};
+use kontiki_registry::authz::{self, User};
 use kontiki_registry::resource_type::ResourceType;
 use kontiki_registry::status::Status;
 
@@ -93,9 +93,7 @@ impl Verbs {
         namespace: &str,
         revision: Revision,
     ) -> Result<()> {
-        if namespace.is_empty()
-            || self.authorizer.authorize(user, verb, everywhere).0 == Decision::Allow
-        {
+        if namespace.is_empty() || self.authorizer.allows(user, verb, everywhere).await {
             return Ok(());
         }
         // This member has the binding that has authorized the request, so it has its namespace too.

@@ -18,6 +18,7 @@ use crate::admission::Admitted;
 use crate::admission::chain::{AdmittedObject, Attributes};
 use crate::admission::inputs::AdmissionInputs;
 use crate::admission::object_checks::check_identity;
+use crate::authz::AccessDetails;
 use crate::error::Result;
 use crate::memory::objects;
 use crate::request::options::WriteOptions;
@@ -337,11 +338,14 @@ impl Verbs {
             namespace,
             name,
         } = &update.target;
-        self.authorizer.check_access(
-            user,
-            "create",
-            authz::Target::for_resource(resource_type, "", namespace, name),
-        )?;
+        self.authorizer
+            .check_access(
+                user,
+                "create",
+                authz::Target::for_resource(resource_type, "", namespace, name),
+                AccessDetails::version(&resource_type.version),
+            )
+            .await?;
         if let Some(meta) = object["metadata"].as_object_mut() {
             meta.remove("resourceVersion");
             meta.remove("uid");

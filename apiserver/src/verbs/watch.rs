@@ -546,7 +546,11 @@ mod tests {
             None,
             false,
         ));
-        let authorizer = Arc::new(Authorizer::new(storage.clone()));
+        let authorizer = Arc::new(Authorizer::new(
+            env.clone(),
+            storage.clone(),
+            Arc::default(),
+        ));
         let converter = Arc::new(Converter {
             env: env.clone(),
             storage: storage.clone(),

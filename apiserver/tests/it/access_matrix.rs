@@ -87,8 +87,6 @@ impl Caller {
             "endpointslices.discovery.k8s.io",
             "namespaces",
             "networkpolicies.networking.k8s.io",
-            "nodes",
-            "pods",
             "runtimeclasses.node.k8s.io",
             "services",
         ];

@@ -554,7 +554,7 @@ async fn rest_requests_are_authenticated_and_authorized() {
         200,
         "a client certificate"
     );
-    let request = http::Request::get("https://localhost/api/v1/nodes")
+    let request = http::Request::get("https://localhost/api/v1/services")
         .body(Default::default())
         .unwrap();
     let node = Some(server.pki.issue("system:node:n1", &["system:nodes"]));

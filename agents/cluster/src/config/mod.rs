@@ -1,9 +1,10 @@
 //! The settings of `kontiki server` and `kontiki agent`. Each is both a flag and a key in
 //! `config.yaml`.
 //!
-//! - `server`: the server's flags, which include the next five.
+//! - `server`: the server's flags, which include the next six.
 //! - `machine`: installed servers, graceful shutdown and scheduled backups.
 //! - `security`: authentication, CSR signing, flow control, auditing and encryption at rest.
+//! - `authorization`: the authorizers; part of `security`.
 //! - `node_groups`: the cluster autoscaler.
 //! - `node_monitor`: heartbeats, and the detection of failed nodes.
 //! - `history`: the retention of the object history.
@@ -16,6 +17,7 @@
 //! - `check`: checks the files that a server's flags name.
 
 pub mod agent;
+mod authorization;
 pub mod check;
 pub mod file;
 mod history;

@@ -8,14 +8,14 @@ use anyhow::{Context as _, Result};
 use clap::{ArgAction, ArgGroup, Args};
 use kontiki_apiserver::{
     AuditLogMode, AuditLogSettings, AuditSettings, AuditWebhookSettings, FlowControlSettings,
-    KeyNames, OidcSettings, RemoteSettings, SecurityConfig, SecuritySettings, SigningSettings,
+    KeyNames, OidcSettings, SecurityConfig, SecuritySettings, SigningSettings,
     TokenWebhookSettings,
 };
 use kontiki_base::format;
 use kontiki_machinery::duration_flags::parse_duration;
 use kontiki_store::config::{Pem, StoreConfig};
 
-use crate::client::kubeconfig::Kubeconfig;
+use super::authorization::{AuthorizationArgs, load_webhook_config};
 use crate::host::files::read_file;
 
 const DEFAULT_OIDC_USERNAME_CLAIM: &str = "sub";
@@ -148,6 +148,9 @@ pub(crate) struct SecurityArgs {
         action = ArgAction::Set
     )]
     kubelet_insecure_tls: bool,
+
+    #[command(flatten)]
+    authorization: AuthorizationArgs,
 
     /// CA certificate that signs approved CertificateSigningRequests. It must be the same on all
     /// servers, and must not be a CA that the store trusts
@@ -293,12 +296,6 @@ fn parse_required_claim(text: &str) -> Result<(String, String)> {
         .context("expected CLAIM=VALUE")
 }
 
-fn load_webhook_config(kubeconfig: &Path) -> Result<RemoteSettings> {
-    Kubeconfig::read(&[kubeconfig.to_owned()])?
-        .webhook()
-        .with_context(|| format!("{} is not a valid webhook kubeconfig", kubeconfig.display()))
-}
-
 /// Returns the CAs that the store's peer and client ports trust.
 pub(crate) fn store_cas(store: &StoreConfig) -> Vec<Pem> {
     let client_ca = store
@@ -355,6 +352,7 @@ impl SecurityArgs {
             oidc: self.oidc_settings()?,
             authentication: self.authentication_config.clone(),
             token_webhook,
+            authorization: Some(self.authorization.settings()?),
             signing,
             flow_control: FlowControlSettings {
                 enabled: self.enable_priority_and_fairness,
@@ -378,7 +376,7 @@ impl SecurityArgs {
 
     /// Returns the name and value of each flag that should be the same on all servers. The path of a
     /// file may differ, so only its presence counts.
-    pub(crate) fn shared_settings(&self) -> [(&'static str, String); 5] {
+    pub(crate) fn shared_settings(&self) -> [(&'static str, String); 6] {
         let presence = |file: &Option<PathBuf>| if file.is_some() { "set" } else { "none" }.into();
         let issuer = self.oidc_issuer_url.as_deref().unwrap_or("none");
         [
@@ -392,6 +390,7 @@ impl SecurityArgs {
                 "--authentication-token-webhook-config-file",
                 presence(&self.token_webhook),
             ),
+            ("--authorization-mode", self.authorization.summary()),
             ("--oidc-issuer-url", issuer.into()),
         ]
     }

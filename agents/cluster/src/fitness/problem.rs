@@ -37,9 +37,9 @@ pub(super) const ROOT_CAUSES: [&str; 5] =
 
 /// The causes of failed calls to something outside the process.
 #[rustfmt::skip]
-pub(super) const DEPENDENCIES: [&str; 10] = [
-    "aggregated-api", "audit-webhook", "autoscaler-provider", "backup", "dns", "kms", "oidc", "otlp",
-    "token-webhook", "webhook",
+pub(super) const DEPENDENCIES: [&str; 11] = [
+    "aggregated-api", "audit-webhook", "authorization-webhook", "autoscaler-provider", "backup",
+    "dns", "kms", "oidc", "otlp", "token-webhook", "webhook",
 ];
 
 /// Returns a problem that is only reported.

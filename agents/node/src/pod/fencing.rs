@@ -10,6 +10,7 @@ use k8s_openapi::api::core::v1::Pod;
 use kontiki_base::env::MonoTime;
 use kontiki_base::object::ObjectKey;
 use kontiki_base::{Code, mutant};
+use kontiki_client::api::Scope;
 use kontiki_client::{AbortOnDrop, ApiError};
 use kontiki_control::failover::{self, FailoverLease};
 use kontiki_control::plan::PatchType;
@@ -147,6 +148,19 @@ impl LeaseRenewer {
         }
     }
 
+    /// A node may not get a pod that has replaced its own on another node.
+    async fn has_left_node(&self) -> Result<bool, RenewError> {
+        let ObjectKey { namespace, name } = &self.key;
+        let node = &self.ctx.node.node_name;
+        let scope = Scope {
+            namespace: namespace.clone(),
+            field_selector: format!("spec.nodeName={node},metadata.name={name}"),
+            ..Scope::default()
+        };
+        let (_, pods) = self.ctx.objects.client().list(Kind::Pod, &scope).await?;
+        Ok(pods.is_empty())
+    }
+
     async fn renew(&self) -> Result<(), RenewError> {
         let env = &self.ctx.env;
         let client = self.ctx.objects.client();
@@ -162,6 +176,9 @@ impl LeaseRenewer {
         }
         let pod: Pod = match client.get(Kind::Pod, &self.key).await {
             Err(error) if error.code == Code::NotFound => return Err(RenewError::PodTerminated),
+            Err(error) if error.code == Code::Forbidden && self.has_left_node().await? => {
+                return Err(RenewError::PodTerminated);
+            }
             response => response?.parse()?,
         };
         if meta::uid(&pod.metadata).0 != self.uid

@@ -24,9 +24,11 @@ pub enum NodeResource {
     ResourceClaim,
     ResourceSlice,
     PodCertificateRequest,
+    Pod,
 }
 
-const RESOURCES: [(NodeResource, &str, &str); 9] = [
+const RESOURCES: [(NodeResource, &str, &str); 10] = [
+    (NodeResource::Pod, "", "pods"),
     (NodeResource::Secret, "", "secrets"),
     (NodeResource::ConfigMap, "", "configmaps"),
     (NodeResource::ServiceAccount, "", "serviceaccounts"),

@@ -15,10 +15,10 @@ use serde_json::Value;
 
 use super::claims::{Claims, LEEWAY_SECS, LEGACY_ISSUER, LegacyClaims, ObjectRef, Validity};
 use super::signing_keys::{ALGORITHM, KeyCache, KeySet, PublicKey};
-use crate::authn::cache::TokenCache;
 use crate::authn::error::TokenError;
 use crate::error::Result;
 use crate::storage::{Storage, Target};
+use crate::util::cache::ResultCache;
 use crate::util::env::EnvExt as _;
 
 /// The issuer if none is configured.
@@ -31,7 +31,7 @@ pub(crate) struct TokenIssuer {
     /// The accepted issuers. New tokens use the first one.
     names: Vec<String>,
     keys: KeyCache,
-    verified_tokens: TokenCache<VerifiedToken>,
+    verified_tokens: ResultCache<VerifiedToken>,
 }
 
 impl TokenIssuer {
@@ -45,7 +45,7 @@ impl TokenIssuer {
             storage,
             names,
             keys: KeyCache::default(),
-            verified_tokens: TokenCache::default(),
+            verified_tokens: ResultCache::default(),
         }
     }
 

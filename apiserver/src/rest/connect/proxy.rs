@@ -54,7 +54,7 @@ pub(crate) async fn serve(request: &mut RestRequest) -> Result<Response<Body>> {
     let body = request.take_body();
     let (backend_response, backend_host) = if request.path.plural == "nodes" {
         if upgrade.is_some() {
-            authorize_node_upgrade(request)?;
+            authorize_node_upgrade(request).await?;
         }
         (
             connect_to_node(request)
@@ -330,7 +330,7 @@ async fn connect_to_node(request: &RestRequest) -> Result<AgentConnection> {
 
 /// Requires the `create` verb on `nodes/proxy`, because an upgraded connection to an agent can run
 /// commands in every pod on the node.
-fn authorize_node_upgrade(request: &RestRequest) -> Result<()> {
+async fn authorize_node_upgrade(request: &RestRequest) -> Result<()> {
     let target = authz::Target::Resource {
         group: "",
         resource: "nodes",
@@ -341,8 +341,8 @@ fn authorize_node_upgrade(request: &RestRequest) -> Result<()> {
     match request
         .api
         .authorizer
-        .authorize(&request.user, "create", target)
-        .0
+        .decide(&request.user, "create", target)
+        .await
     {
         Decision::Allow => Ok(()),
         Decision::Deny(reason) => Err(authz::forbidden(&request.user, "create", target, &reason)),

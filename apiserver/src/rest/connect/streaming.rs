@@ -100,7 +100,7 @@ pub(crate) async fn open_channels(request: &RestRequest) -> Result<(CommandInput
 
 /// Authorizes the request, and returns the pod's node and the URI of the request to its agent.
 async fn locate(request: &RestRequest) -> Result<(String, String)> {
-    authorize_create(request)?;
+    authorize_create(request).await?;
     let locate = |pod: &Value| {
         let uri = agent_uri(request, pod)?;
         match pod["spec"]["nodeName"].as_str().unwrap_or_default() {
@@ -204,7 +204,7 @@ async fn serve_translated(
 
 /// Requires the `create` verb. A WebSocket upgrade is a GET, but read access to pods must not allow
 /// running commands in them.
-fn authorize_create(request: &RestRequest) -> Result<()> {
+async fn authorize_create(request: &RestRequest) -> Result<()> {
     let path = &request.path;
     let target = authz::Target::Resource {
         group: &path.group,
@@ -216,8 +216,8 @@ fn authorize_create(request: &RestRequest) -> Result<()> {
     match request
         .api
         .authorizer
-        .authorize(&request.user, "create", target)
-        .0
+        .decide(&request.user, "create", target)
+        .await
     {
         Decision::Allow => Ok(()),
         Decision::Deny(reason) => Err(authz::forbidden(&request.user, "create", target, &reason)),

@@ -1,51 +1,46 @@
-//! A bounded cache of token authentication results, so that repeated requests with a token skip
-//! signature verification.
+//! A bounded cache for the results of authentication and authorization.
 
 use std::collections::HashMap;
 use std::sync::{Arc, Mutex, PoisonError};
 
 use kontiki_base::limits;
 
-/// A cache keyed by token, with two generations. When the new generation is full, the old one is
+/// A cache with two generations. When the new generation is full, the old one is
 /// dropped, along with all entries that were not used in the meantime.
-pub(super) struct TokenCache<T>(Mutex<[HashMap<Box<str>, Arc<T>>; 2]>);
+pub(crate) struct ResultCache<T>(Mutex<[HashMap<Box<str>, Arc<T>>; 2]>);
 
-impl<T> Default for TokenCache<T> {
+impl<T> Default for ResultCache<T> {
     fn default() -> Self {
         Self(Mutex::default())
     }
 }
 
-impl<T> TokenCache<T> {
-    /// Looks up a token and moves its entry to the new generation.
-    pub(super) fn get(&self, token: &str) -> Option<Arc<T>> {
+impl<T> ResultCache<T> {
+    /// Looks up a key and moves its entry to the new generation.
+    pub(crate) fn get(&self, key: &str) -> Option<Arc<T>> {
         let mut generations = self.0.lock().unwrap_or_else(PoisonError::into_inner);
-        if let Some(value) = generations[0].get(token) {
+        if let Some(value) = generations[0].get(key) {
             return Some(Arc::clone(value));
         }
-        let (key, value) = generations[1].remove_entry(token)?;
+        let (key, value) = generations[1].remove_entry(key)?;
         insert_into(&mut generations, key, &value);
         Some(value)
     }
 
-    pub(super) fn insert(&self, token: &str, value: &Arc<T>) {
+    pub(crate) fn insert(&self, key: &str, value: &Arc<T>) {
         insert_into(
             &mut self.0.lock().unwrap_or_else(PoisonError::into_inner),
-            token.into(),
+            key.into(),
             value,
         );
     }
 }
 
-fn insert_into<T>(
-    generations: &mut [HashMap<Box<str>, Arc<T>>; 2],
-    token: Box<str>,
-    value: &Arc<T>,
-) {
+fn insert_into<T>(generations: &mut [HashMap<Box<str>, Arc<T>>; 2], key: Box<str>, value: &Arc<T>) {
     if generations[0].len() >= limits::MAX_CACHED_TOKENS / 2 {
         generations[1] = std::mem::take(&mut generations[0]);
     }
-    generations[0].insert(token, Arc::clone(value));
+    generations[0].insert(key, Arc::clone(value));
 }
 
 #[cfg(test)]
@@ -54,7 +49,7 @@ mod tests {
 
     #[test]
     fn cache_keeps_recently_used_tokens() {
-        let cache = TokenCache::default();
+        let cache = ResultCache::default();
         cache.insert("often", &Arc::new(0));
         for i in 1..=2 * limits::MAX_CACHED_TOKENS {
             cache.insert(&i.to_string(), &Arc::new(i));
