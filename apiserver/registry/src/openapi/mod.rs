@@ -6,6 +6,7 @@
 //! in the index are computed without building the documents.
 
 mod custom;
+mod enums;
 pub mod gnostic;
 mod paths;
 mod schemas;
@@ -125,6 +126,16 @@ mod tests {
     use kontiki_base::object::Gvk;
 
     use super::*;
+
+    #[test]
+    fn enum_fields_list_their_values() {
+        let doc = document(&Registry::builtin(), "", "v1").unwrap();
+        let port = &doc["components"]["schemas"]["io.k8s.api.core.v1.ContainerPort"];
+        assert_eq!(
+            port["properties"]["protocol"]["enum"],
+            json!(["SCTP", "TCP", "UDP"])
+        );
+    }
 
     #[test]
     fn every_group_version_has_a_document_that_kubectl_can_use() {

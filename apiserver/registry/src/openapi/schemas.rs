@@ -173,6 +173,7 @@ fn published_schema(name: &str, raw: &Value) -> Value {
         _ => {}
     }
     correct_required_fields(name, &mut node);
+    super::enums::add(name, &mut node);
     wrap_references(&mut node);
     for (key, value) in extensions().get(&(name, ".")).into_iter().flatten() {
         node[*key] = value.clone();
