@@ -56,6 +56,7 @@ mod verbs;
 mod websocket;
 
 pub use admission::inputs::SERVICE_ALLOCATION_KEY;
+pub use admission::settings::AdmissionSettings;
 pub use audit::backend::AuditSettings;
 pub use audit::log_file::{AuditLogMode, AuditLogSettings};
 pub use audit::webhook::AuditWebhookSettings;

@@ -24,6 +24,14 @@ fn install_checks_every_file_before_it_saves_anything() {
             "--oidc-* flags have no effect",
         ),
         ("--token-auth-file bad", "not a valid token file"),
+        (
+            "--authorization-config bad",
+            "kind: AuthorizationConfiguration",
+        ),
+        (
+            "--admission-control-config-file bad",
+            "kind: AdmissionConfiguration",
+        ),
         ("--audit-policy-file bad --audit-log-path -", "kind: Policy"),
         (
             "--authentication-config bad",

@@ -50,6 +50,7 @@ pub(crate) struct AdmissionInputs {
     taken: Option<CachedAllocations>,
     service_cidrs: Vec<Value>,
     node_ports: NodePortRange,
+    config: Arc<admission::Config>,
     /// Keys that must still be at these revisions.
     pub(crate) preconditions: Vec<(Bytes, Revision)>,
     /// Additional writes for the same transaction.
@@ -87,6 +88,7 @@ impl AdmissionInputs {
             ingress_classes: &ingress_classes,
             limit_ranges: &limit_ranges,
             pods: &pods,
+            config: self.config.clone(),
             allocations: Allocations {
                 taken: self
                     .taken
@@ -170,9 +172,11 @@ impl AdmissionChain {
         pending: &PendingObjects,
     ) -> Result<AdmissionInputs> {
         let creating = old.is_none();
-        let required: RequiredObjects = admission::required_objects(request, object, old);
+        let required: RequiredObjects =
+            admission::required_objects(&self.plugins.config, request, object, old);
         let mut inputs = AdmissionInputs {
             node_ports: self.node_ports,
+            config: self.plugins.config.clone(),
             ..AdmissionInputs::default()
         };
         let mut is_namespace_pending = false;

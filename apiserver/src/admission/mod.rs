@@ -6,6 +6,7 @@
 //! - `inputs`: reads the objects that the built-in plugins need.
 //! - `object_checks`, `field_manager`: the checks and the field ownership of every object.
 //! - `security`, `csr`, `pod_certificates`: the plugins that guard privileges.
+//! - `settings`, `event_rate_limit`, `owner_references`: the plugins that flags turn on.
 //! - `experiments`: validates chaos experiments.
 //! - `config`: the configured webhooks, policies and bindings.
 //! - `dispatcher`: runs the policies and webhooks for one request, with reinvocation.
@@ -17,13 +18,16 @@ pub(crate) mod config;
 mod csr;
 mod dispatcher;
 mod error;
+mod event_rate_limit;
 mod experiments;
 pub(crate) mod field_manager;
 pub(crate) mod inputs;
 pub(crate) mod object_checks;
+mod owner_references;
 mod pod_certificates;
 mod policies;
 pub(crate) mod security;
+pub(crate) mod settings;
 mod state;
 mod taken;
 mod webhooks;

@@ -27,6 +27,14 @@ impl AdmissionChain {
         old: Option<&Value>,
         options: &WriteOptions,
     ) -> Result<()> {
+        if let Some(limit) = &self.plugins.event_rate_limit
+            && !options.dry_run
+        {
+            limit.admit(request, new, self.env.now_mono())?;
+        }
+        if self.plugins.checks_owner_references {
+            Box::pin(self.check_owner_references(request, target, new, old)).await?;
+        }
         let warnings = &options.warnings;
         match (
             target.resource_type.group.as_str(),

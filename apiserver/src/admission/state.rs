@@ -7,6 +7,7 @@ use kontiki_registry::admission::node_port::NodePortRange;
 use kontiki_base::env::Env;
 
 use super::config::DynamicAdmission;
+use super::settings::Plugins;
 use crate::authz::Authorizer;
 use crate::certificates::signer::ReloadableSigner;
 use crate::egress::Egress;
@@ -22,6 +23,7 @@ pub(crate) struct AdmissionChain {
     pub(crate) authorizer: Arc<Authorizer>,
     /// The configured admission webhooks and policies.
     pub(crate) dynamic: Arc<DynamicAdmission>,
+    pub(crate) plugins: Arc<Plugins>,
     pub(crate) signer: Arc<ReloadableSigner>,
     pub(crate) flow_control_enabled: bool,
     pub(crate) experiments_enabled: bool,

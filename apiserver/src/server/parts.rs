@@ -139,6 +139,7 @@ impl Parts {
             converter: converter.clone(),
             authorizer: authorizer.clone(),
             dynamic: Arc::default(),
+            plugins: security.admission_plugins.clone(),
             signer: security.signer.clone(),
             flow_control_enabled: security.flow_controller.settings.enabled,
             experiments_enabled: security.enable_experiments,

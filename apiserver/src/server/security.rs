@@ -7,6 +7,7 @@ use std::sync::Arc;
 use tokio::sync::watch;
 
 use super::tls::TlsConfig;
+use crate::admission::settings::{AdmissionSettings, Plugins};
 use crate::audit::backend::{AuditBackend, AuditSettings};
 use crate::authn::config::Authenticators;
 use crate::authn::oidc::provider::OidcSettings;
@@ -34,6 +35,7 @@ pub struct SecuritySettings {
     pub token_webhook: Option<TokenWebhookSettings>,
     /// Defaults to the authorizers Node and RBAC.
     pub authorization: Option<AuthorizationSettings>,
+    pub admission: AdmissionSettings,
     /// The CA that signs CSRs.
     pub signing: Option<SigningSettings>,
     /// API Priority and Fairness.
@@ -55,6 +57,7 @@ pub struct SecurityConfig {
     pub(super) authenticators: Arc<Authenticators>,
     pub(super) token_webhook: Option<Arc<TokenWebhook>>,
     pub(super) authorizers: Arc<Modes>,
+    pub(super) admission_plugins: Arc<Plugins>,
     pub(super) signer: Arc<ReloadableSigner>,
     pub(super) flow_controller: Arc<FlowController>,
     pub(super) audit: Option<Arc<AuditBackend>>,
@@ -82,6 +85,9 @@ impl SecurityConfig {
             flow_controller: Arc::new(FlowController::new(settings.flow_control)),
             keyring: Arc::new(
                 Keyring::open(settings.encryption).map_err(setting_error("encryption at rest"))?,
+            ),
+            admission_plugins: Arc::new(
+                Plugins::open(&settings.admission).map_err(setting_error("admission"))?,
             ),
             ..Self::default()
         };

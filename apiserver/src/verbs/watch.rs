@@ -564,6 +564,7 @@ mod tests {
             converter: converter.clone(),
             authorizer: authorizer.clone(),
             dynamic: Arc::default(),
+            plugins: Arc::default(),
             signer: Arc::default(),
             flow_control_enabled: true,
             node_ports: Default::default(),

@@ -55,6 +55,7 @@ mod node_authorizer;
 mod node_proxy;
 mod node_reads;
 mod node_restriction;
+mod optional_admission;
 mod pod_certificates;
 mod proxies;
 mod quotas;

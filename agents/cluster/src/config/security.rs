@@ -7,8 +7,8 @@ use std::time::Duration;
 use anyhow::{Context as _, Result};
 use clap::{ArgAction, ArgGroup, Args};
 use kontiki_apiserver::{
-    AuditLogMode, AuditLogSettings, AuditSettings, AuditWebhookSettings, FlowControlSettings,
-    KeyNames, OidcSettings, SecurityConfig, SecuritySettings, SigningSettings,
+    AdmissionSettings, AuditLogMode, AuditLogSettings, AuditSettings, AuditWebhookSettings,
+    FlowControlSettings, KeyNames, OidcSettings, SecurityConfig, SecuritySettings, SigningSettings,
     TokenWebhookSettings,
 };
 use kontiki_base::format;
@@ -22,6 +22,7 @@ const DEFAULT_OIDC_USERNAME_CLAIM: &str = "sub";
 const DEFAULT_OIDC_SIGNING_ALG: &str = "RS256";
 
 const AUTHN_HEADING: &str = "Authentication";
+const ADMISSION_HEADING: &str = "Admission";
 const CSR_HEADING: &str = "Certificate signing requests";
 const FLOW_CONTROL_HEADING: &str = "API Priority and Fairness";
 const AUDIT_HEADING: &str = "Audit log";
@@ -151,6 +152,16 @@ pub(crate) struct SecurityArgs {
 
     #[command(flatten)]
     authorization: AuthorizationArgs,
+
+    /// Admission plugins to run besides the default ones, such as AlwaysPullImages or
+    /// EventRateLimit
+    #[arg(long, help_heading = ADMISSION_HEADING, value_name = "LIST", value_delimiter = ',')]
+    enable_admission_plugins: Vec<String>,
+
+    /// AdmissionConfiguration file with the settings of PodSecurity, EventRateLimit and
+    /// PodNodeSelector
+    #[arg(long, help_heading = ADMISSION_HEADING, value_name = "FILE")]
+    admission_control_config_file: Option<PathBuf>,
 
     /// CA certificate that signs approved CertificateSigningRequests. It must be the same on all
     /// servers, and must not be a CA that the store trusts
@@ -353,6 +364,10 @@ impl SecurityArgs {
             authentication: self.authentication_config.clone(),
             token_webhook,
             authorization: Some(self.authorization.settings()?),
+            admission: AdmissionSettings {
+                plugins: self.enable_admission_plugins.clone(),
+                config_file: self.admission_control_config_file.clone(),
+            },
             signing,
             flow_control: FlowControlSettings {
                 enabled: self.enable_priority_and_fairness,
@@ -376,10 +391,20 @@ impl SecurityArgs {
 
     /// Returns the name and value of each flag that should be the same on all servers. The path of a
     /// file may differ, so only its presence counts.
-    pub(crate) fn shared_settings(&self) -> [(&'static str, String); 6] {
+    pub(crate) fn shared_settings(&self) -> [(&'static str, String); 8] {
         let presence = |file: &Option<PathBuf>| if file.is_some() { "set" } else { "none" }.into();
         let issuer = self.oidc_issuer_url.as_deref().unwrap_or("none");
+        let mut plugins = self.enable_admission_plugins.clone();
+        plugins.sort();
         [
+            (
+                "--admission-control-config-file",
+                presence(&self.admission_control_config_file),
+            ),
+            (
+                "--enable-admission-plugins",
+                format!("[{}]", plugins.join(",")),
+            ),
             ("--anonymous-auth", self.anonymous_auth.to_string()),
             ("--audit-policy-file", presence(&self.audit_policy_file)),
             (

@@ -16,6 +16,7 @@
 //! - [`storage_protection`]: the finalizers of PVs and PVCs.
 //! - `dra_admin_access`: admin access to devices.
 //! - [`service`], [`cluster_ip`], `ip_families`: allocation of cluster IPs and node ports.
+//! - [`optional`]: the plugins that are off by default.
 //! - `denial`: the error of the checks that end in a 403.
 
 pub mod allocation;
@@ -29,6 +30,7 @@ mod mountable_secrets;
 pub mod namespace_lifecycle;
 pub mod node_port;
 pub mod node_restriction;
+pub mod optional;
 pub mod pod;
 pub mod pod_certificate;
 mod pod_resize;
@@ -40,6 +42,8 @@ pub mod service;
 pub mod storage_protection;
 pub mod topology;
 
+use std::sync::Arc;
+
 use serde_json::Value;
 
 pub use self::denial::Denial;
@@ -47,6 +51,13 @@ use crate::authz::User;
 use crate::json::{semantic_eq, str_at};
 use crate::resource_type::{ResourceType, Subresource};
 use crate::status::Status;
+
+/// What an administrator has configured for these plugins.
+#[derive(Clone, Debug, Default)]
+pub struct Config {
+    pub pod_security: pod_security::Config,
+    pub optional: Vec<optional::Plugin>,
+}
 
 /// The objects that the API server must read before it can run admission for a request.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -89,6 +100,7 @@ pub struct RelatedObjects<'a> {
     pub limit_ranges: &'a [&'a Value],
     pub pods: &'a [&'a Value],
     pub allocations: service::Allocations<'a>,
+    pub config: Arc<Config>,
 }
 
 /// The attributes of a request that admission plugins use (upstream's `admission.Attributes`).
@@ -104,6 +116,12 @@ pub struct Request<'a> {
 }
 
 impl Request<'_> {
+    /// Returns the kind, if the request is for a whole object of the core group.
+    fn core_kind(&self) -> Option<&str> {
+        let is_core_object = self.resource_type.group.is_empty() && self.subresource.is_none();
+        is_core_object.then_some(&self.resource_type.kind)
+    }
+
     fn subresource_name(&self) -> &str {
         self.subresource.map_or("", |subresource| &subresource.name)
     }
@@ -123,9 +141,13 @@ pub struct ValidationOutcome {
 }
 
 /// Returns the objects that admission needs for creating `obj`, or for updating `old` to `obj`.
-pub fn required_objects(req: &Request<'_>, obj: &Value, old: Option<&Value>) -> RequiredObjects {
-    let is_core_object = req.resource_type.group.is_empty() && req.subresource.is_none();
-    let is_core_kind = |kind: &str| is_core_object && req.resource_type.kind == kind;
+pub fn required_objects(
+    config: &Config,
+    req: &Request<'_>,
+    obj: &Value,
+    old: Option<&Value>,
+) -> RequiredObjects {
+    let is_core_kind = |kind: &str| req.core_kind() == Some(kind);
     let is_pod_subresource = |name: &str| {
         req.resource_type.group.is_empty()
             && req.resource_type.kind == "Pod"
@@ -135,7 +157,10 @@ pub fn required_objects(req: &Request<'_>, obj: &Value, old: Option<&Value>) -> 
     let is_new_pod = is_core_kind("Pod") && old.is_none();
     let spec_field = |field: &str| obj["spec"][field].as_str().map(String::from);
     let pods_in_namespace = old
-        .filter(|old| is_core_kind("Namespace") && pod_security::must_check_existing_pods(obj, old))
+        .filter(|old| {
+            is_core_kind("Namespace")
+                && pod_security::must_check_existing_pods(&config.pod_security, obj, old)
+        })
         .map(|old| str_at(old, &["metadata", "name"]).into());
     RequiredObjects {
         namespace: req.resource_type.namespaced,
@@ -178,6 +203,7 @@ pub fn admit_create(
     ) {
         ("", "Pod") => {
             limit_ranger::apply_defaults(obj, related.limit_ranges);
+            mutate_optional(req, obj, None, related);
             pod::admit_create(req, obj, related)
         }
         ("", "Node") => {
@@ -201,6 +227,19 @@ pub fn admit_create(
     }
 }
 
+fn mutate_optional(
+    req: &Request<'_>,
+    obj: &mut Value,
+    old: Option<&Value>,
+    related: &RelatedObjects<'_>,
+) {
+    if req.core_kind() == Some("Pod") {
+        for plugin in &related.config.optional {
+            plugin.mutate_pod(obj, old, related.namespace);
+        }
+    }
+}
+
 /// Allocates the cluster IP and node ports of a new Service, and ignores other kinds. Call it after
 /// all mutations, because they may change the Service's type.
 pub fn allocate_service(
@@ -208,10 +247,7 @@ pub fn allocate_service(
     obj: &mut Value,
     related: &RelatedObjects<'_>,
 ) -> Result<(), Status> {
-    let is_service = req.subresource.is_none()
-        && req.resource_type.group.is_empty()
-        && req.resource_type.kind == "Service";
-    if is_service {
+    if req.core_kind() == Some("Service") {
         service::allocate(req.resource_type, obj, None, related.allocations)
     } else {
         Ok(())
@@ -227,10 +263,8 @@ pub fn admit_update(
     related: &RelatedObjects<'_>,
 ) -> Result<(), Status> {
     node_restriction::restrict_write(req, obj, Some(old))?;
-    if req.subresource.is_none()
-        && req.resource_type.group.is_empty()
-        && req.resource_type.kind == "Service"
-    {
+    mutate_optional(req, obj, Some(old), related);
+    if req.core_kind() == Some("Service") {
         service::allocate(req.resource_type, obj, Some(old), related.allocations)?;
     }
     Ok(())
@@ -289,7 +323,14 @@ pub fn validate(
         ("", "Namespace", "") => {
             pod_security::check_namespace(req.resource_type, obj, old)?;
             let warnings = old
-                .map(|old| pod_security::existing_pod_warnings(obj, old, related.pods))
+                .map(|old| {
+                    pod_security::existing_pod_warnings(
+                        &related.config.pod_security,
+                        obj,
+                        old,
+                        related.pods,
+                    )
+                })
                 .unwrap_or_default();
             return Ok(ValidationOutcome {
                 warnings,
@@ -310,9 +351,16 @@ pub fn validate(
         }
         _ => {}
     }
+    let kind = req.core_kind().unwrap_or_default();
+    for plugin in &related.config.optional {
+        plugin
+            .validate(kind, obj, old, related.namespace)
+            .map_err(forbidden)?;
+    }
+    let config = &related.config.pod_security;
     match (related.namespace, req.subresource_name()) {
-        (Some(namespace), "" | "ephemeralcontainers") => {
-            pod_security::check(req.resource_type, obj, old, namespace)
+        (Some(namespace), "" | "ephemeralcontainers") if !config.exempts_user(&req.user.name) => {
+            pod_security::check(config, req.resource_type, obj, old, namespace)
         }
         _ => Ok(ValidationOutcome::default()),
     }

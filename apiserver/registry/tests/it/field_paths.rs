@@ -30,6 +30,8 @@ const EXCEPTIONS: &[&str] = &[
     "cpu",
     "memory",
     "deprecated.daemonset.template.generation",
+    // A key in the configuration of PodNodeSelector.
+    "clusterDefaultNodeSelector",
     // The printers of PodMetrics and NodeMetrics, which an aggregated API server serves.
     "usage",
     "window",

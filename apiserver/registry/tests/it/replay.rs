@@ -88,7 +88,8 @@ impl Server {
             namespace: &route.namespace,
             name_suffix: "abcde",
         };
-        let required = admission::required_objects(&request, obj, old);
+        let required =
+            admission::required_objects(&admission::Config::default(), &request, obj, old);
         let services = self.services();
         let taken: std::collections::BTreeSet<_> = services
             .iter()

@@ -69,61 +69,64 @@ const MODES: [(&str, Mode); 3] = [
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) struct Policy([Standard; 3]);
 
-impl Policy {
-    /// Parses namespace labels, and also returns their validation errors. An unknown enforce level
-    /// falls back to `restricted`.
-    pub(super) fn from_labels(labels: &Value) -> (Self, Errors) {
-        let mut errors = Errors::default();
-        let mut policy = Self(
+impl Default for Policy {
+    fn default() -> Self {
+        Self(
             [Standard {
                 level: Level::Privileged,
                 version: None,
             }; 3],
-        );
+        )
+    }
+}
+
+impl Policy {
+    /// Sets a level or a version by the name of its label. Returns `None` if either is invalid.
+    pub(super) fn set(&mut self, key: &str, value: &str) -> Option<()> {
+        let versioned = key.strip_suffix("-version");
+        let (_, mode) = MODES
+            .iter()
+            .find(|(name, _)| *name == versioned.unwrap_or(key))?;
+        let standard = &mut self.0[*mode as usize];
+        match (versioned, value) {
+            (Some(_), "latest") => standard.version = None,
+            (Some(_), _) => standard.version = Some(parse_version(value)?),
+            (None, _) => standard.level = LEVELS.iter().find(|(name, _)| *name == value)?.1,
+        }
+        Some(())
+    }
+
+    /// Applies namespace labels, and also returns their validation errors. An unknown enforce level
+    /// falls back to `restricted`.
+    pub(super) fn with_labels(self, labels: &Value) -> (Self, Errors) {
+        let mut errors = Errors::default();
+        let mut policy = self;
         for (name, mode) in MODES {
-            let mut parse_label =
-                |label: String, detail: &str, accept: &mut dyn FnMut(&str) -> bool| {
-                    let key = format!("{LABEL_PREFIX}{label}");
-                    let Some(value) = labels.get(&key).and_then(Value::as_str) else {
-                        return;
-                    };
-                    if !accept(value) {
-                        errors.invalid(&Path::new("metadata.labels").key(&key), value, detail);
-                    }
-                };
-            let standard = &mut policy.0[mode as usize];
-            parse_label(
-                name.into(),
-                "must be one of privileged, baseline, restricted",
-                &mut |value| {
-                    let level = LEVELS
-                        .iter()
-                        .find(|(name, _)| *name == value)
-                        .map(|(_, level)| *level);
-                    let fallback = if mode == Mode::Enforce {
-                        Level::Restricted
-                    } else {
-                        Level::Privileged
-                    };
-                    standard.level = level.unwrap_or(fallback);
-                    level.is_some()
-                },
-            );
-            parse_label(
-                format!("{name}-version"),
-                "must be \"latest\" or \"v1.x\"",
-                &mut |value| {
-                    standard.version = parse_version(value);
-                    standard.version.is_some() || value == "latest"
-                },
-            );
+            let level = if mode == Mode::Enforce {
+                "restricted"
+            } else {
+                "privileged"
+            };
+            for (suffix, fallback, detail) in [
+                ("", level, "must be one of privileged, baseline, restricted"),
+                ("-version", "latest", "must be \"latest\" or \"v1.x\""),
+            ] {
+                let label = format!("{LABEL_PREFIX}{name}{suffix}");
+                let key = &label[LABEL_PREFIX.len()..];
+                if let Some(value) = labels[&label].as_str()
+                    && policy.set(key, value).is_none()
+                {
+                    errors.invalid(&Path::new("metadata.labels").key(&label), value, detail);
+                    policy.set(key, fallback);
+                }
+            }
         }
         // Unless it is set explicitly, the warn level is raised to the enforce level, so that
         // authors of pod templates get warnings.
         let has_label = |label: &str| labels.get(format!("{LABEL_PREFIX}{label}")).is_some();
         let enforced = policy.get(Mode::Enforce);
         let warned = &mut policy.0[Mode::Warn as usize];
-        if !has_label("warn") && enforced.level > warned.level {
+        if has_label("enforce") && !has_label("warn") && enforced.level > warned.level {
             warned.level = enforced.level;
             if !has_label("warn-version") {
                 warned.version = enforced.version;

@@ -4,6 +4,7 @@
 //! [`checks`] holds the table of checks, and [`labels`] parses the namespace labels.
 
 mod checks;
+mod config;
 mod labels;
 
 use std::collections::BTreeMap;
@@ -11,6 +12,7 @@ use std::collections::BTreeMap;
 use serde_json::Value;
 
 use self::checks::Violation;
+pub use self::config::Config;
 use self::labels::{Level, Mode, Policy, Standard};
 use super::ValidationOutcome;
 use crate::json::{at, go_quote, list_at, str_at};
@@ -27,6 +29,7 @@ pub const MAX_PODS_CHECKED: usize = 3_000;
 /// # Errors
 /// Returns Forbidden if a pod violates the enforce level. Templates are never rejected.
 pub fn check(
+    config: &Config,
     resource_type: &ResourceType,
     object: &Value,
     old: Option<&Value>,
@@ -35,11 +38,12 @@ pub fn check(
     let Some(template_path) = pod_template_path(resource_type) else {
         return Ok(ValidationOutcome::default());
     };
-    let (policy, _) = Policy::from_labels(&namespace["metadata"]["labels"]);
+    let policy = config.policy_of(namespace);
     let is_pod = resource_type.kind == "Pod";
     let pod = at(object, template_path);
     if policy.is_fully_privileged()
         || pod.is_null()
+        || config.exempts_pod(pod)
         || is_pod && old.is_some_and(|old| !is_significant_update(object, old))
     {
         return Ok(ValidationOutcome::default());
@@ -94,8 +98,8 @@ pub fn check_namespace(
     namespace: &Value,
     old: Option<&Value>,
 ) -> Result<(), Status> {
-    let (_, errors) = Policy::from_labels(&namespace["metadata"]["labels"]);
-    let old_errors = old.map(|old| Policy::from_labels(&old["metadata"]["labels"]).1);
+    let (_, errors) = Policy::default().with_labels(&namespace["metadata"]["labels"]);
+    let old_errors = old.map(|old| Policy::default().with_labels(&old["metadata"]["labels"]).1);
     if errors.is_empty() || old_errors.is_some_and(|old_errors| old_errors == errors) {
         return Ok(());
     }
@@ -108,26 +112,26 @@ pub fn check_namespace(
 
 /// Returns the new enforce standard if an update of the namespace may have made it stricter, so
 /// that existing pods must be checked against it.
-fn stricter_standard(new: &Value, old: &Value) -> Option<Standard> {
-    let enforced_standard = |namespace: &Value| {
-        Policy::from_labels(&namespace["metadata"]["labels"])
-            .0
-            .get(Mode::Enforce)
-    };
-    let new = enforced_standard(new);
-    let old = enforced_standard(old);
+fn stricter_standard(config: &Config, new: &Value, old: &Value) -> Option<Standard> {
+    let new = config.policy_of(new).get(Mode::Enforce);
+    let old = config.policy_of(old).get(Mode::Enforce);
     let is_relaxed = new.version == old.version && new.level <= old.level;
     (new != old && new.level != Level::Privileged && !is_relaxed).then_some(new)
 }
 
 /// Returns whether [`existing_pod_warnings`] needs the pods of the namespace for this update.
-pub fn must_check_existing_pods(new: &Value, old: &Value) -> bool {
-    stricter_standard(new, old).is_some()
+pub fn must_check_existing_pods(config: &Config, new: &Value, old: &Value) -> bool {
+    stricter_standard(config, new, old).is_some()
 }
 
 /// Returns warnings about the existing pods that violate the namespace's new enforce standard.
-pub fn existing_pod_warnings(new: &Value, old: &Value, pods: &[&Value]) -> Vec<String> {
-    let Some(standard) = stricter_standard(new, old) else {
+pub fn existing_pod_warnings(
+    config: &Config,
+    new: &Value,
+    old: &Value,
+    pods: &[&Value],
+) -> Vec<String> {
+    let Some(standard) = stricter_standard(config, new, old) else {
         return Vec::new();
     };
     let mut pods_by_reasons: BTreeMap<String, Vec<&str>> = BTreeMap::new();
@@ -136,7 +140,7 @@ pub fn existing_pod_warnings(new: &Value, old: &Value, pods: &[&Value]) -> Vec<S
             .iter()
             .map(|violation| violation.reason)
             .collect();
-        if !reasons.is_empty() {
+        if !reasons.is_empty() && !config.exempts_pod(pod) {
             pods_by_reasons
                 .entry(reasons.join(", "))
                 .or_default()
@@ -250,7 +254,14 @@ mod tests {
         let pod = json!({"metadata": {"name": "p"}, "spec": spec});
         let reason = "privileged (container \"c\" must not set securityContext.privileged=true)";
         let baseline = namespace(&[("enforce", "baseline")]);
-        let status = check(&builtin_type("", "pods"), &pod, None, &baseline).unwrap_err();
+        let status = check(
+            &Config::default(),
+            &builtin_type("", "pods"),
+            &pod,
+            None,
+            &baseline,
+        )
+        .unwrap_err();
         assert_eq!(
             (status.http_code, status.message),
             (
@@ -262,6 +273,7 @@ mod tests {
         );
         let deployment = json!({"metadata": {"name": "d"}, "spec": {"template": {"spec": spec}}});
         let outcome = check(
+            &Config::default(),
             &builtin_type("apps", "deployments"),
             &deployment,
             None,
@@ -278,29 +290,65 @@ mod tests {
         );
         let warning = namespace(&[("warn", "baseline"), ("warn-version", "v1.30")]);
         assert_eq!(
-            check(&builtin_type("", "pods"), &pod, None, &warning)
-                .unwrap()
-                .warnings,
+            check(
+                &Config::default(),
+                &builtin_type("", "pods"),
+                &pod,
+                None,
+                &warning
+            )
+            .unwrap()
+            .warnings,
             [format!(
                 "would violate PodSecurity \"baseline:v1.30\": {reason}"
             )]
         );
         assert_eq!(
-            check(&builtin_type("", "pods"), &pod, None, &namespace(&[])).unwrap(),
+            check(
+                &Config::default(),
+                &builtin_type("", "pods"),
+                &pod,
+                None,
+                &namespace(&[])
+            )
+            .unwrap(),
             ValidationOutcome::default()
         );
         assert_eq!(
-            check(&builtin_type("", "configmaps"), &json!({}), None, &baseline).unwrap(),
+            check(
+                &Config::default(),
+                &builtin_type("", "configmaps"),
+                &json!({}),
+                None,
+                &baseline
+            )
+            .unwrap(),
             ValidationOutcome::default()
         );
         let mut labelled = pod.clone();
         labelled["metadata"]["labels"] = json!({"a": "b"});
         assert!(
-            check(&builtin_type("", "pods"), &labelled, Some(&pod), &baseline).is_ok(),
+            check(
+                &Config::default(),
+                &builtin_type("", "pods"),
+                &labelled,
+                Some(&pod),
+                &baseline
+            )
+            .is_ok(),
             "a label change on an existing pod is not checked"
         );
         labelled["spec"]["containers"][0]["image"] = json!("j");
-        assert!(check(&builtin_type("", "pods"), &labelled, Some(&pod), &baseline).is_err());
+        assert!(
+            check(
+                &Config::default(),
+                &builtin_type("", "pods"),
+                &labelled,
+                Some(&pod),
+                &baseline
+            )
+            .is_err()
+        );
     }
 
     #[test]
@@ -347,7 +395,7 @@ mod tests {
         let privileged = namespace(&[]);
         let baseline = namespace(&[("enforce", "baseline")]);
         let restricted = namespace(&[("enforce", "restricted")]);
-        let warnings = existing_pod_warnings(&baseline, &privileged, &pods);
+        let warnings = existing_pod_warnings(&Config::default(), &baseline, &privileged, &pods);
         assert_eq!(
             warnings,
             [
@@ -362,7 +410,10 @@ mod tests {
             (&baseline, &restricted, false),
             (&restricted, &baseline, true),
         ] {
-            assert_eq!(must_check_existing_pods(new, old), expected);
+            assert_eq!(
+                must_check_existing_pods(&Config::default(), new, old),
+                expected
+            );
         }
     }
 }

@@ -1,0 +1,166 @@
+//! The plugins of `--enable-admission-plugins`, and their `AdmissionConfiguration`.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+
+use kontiki_registry::admission::Config;
+use kontiki_registry::admission::optional::Plugin;
+use serde::Deserialize;
+use serde_json::{Value, json};
+
+use super::event_rate_limit::EventRateLimit;
+use crate::error::ConfigError;
+use crate::util::config_file;
+
+/// Naming one of these changes nothing, because it cannot be turned off.
+const ALWAYS_ON: &str = "AlwaysAdmit CertificateApproval CertificateSigning \
+    CertificateSubjectRestriction ClusterTrustBundleAttest DefaultIngressClass DefaultStorageClass \
+    DefaultTolerationSeconds LimitRanger MutatingAdmissionPolicy MutatingAdmissionWebhook \
+    NamespaceExists NamespaceLifecycle NodeRestriction PersistentVolumeClaimResize \
+    PodResizeValidator PodTopologyLabels Priority ResourceQuota RuntimeClass ServiceAccount \
+    StorageObjectInUseProtection TaintNodesByCondition ValidatingAdmissionPolicy \
+    ValidatingAdmissionWebhook NodeDeclaredFeatureValidator";
+const OPTIONAL: &str = "AlwaysPullImages, DenyServiceExternalIPs, EventRateLimit, \
+    ExtendedResourceToleration, LimitPodHardAntiAffinityTopology, \
+    OwnerReferencesPermissionEnforcement and PodNodeSelector";
+const POD_SECURITY_VERSIONS: [&str; 3] = [
+    "pod-security.admission.config.k8s.io/v1",
+    "pod-security.admission.config.k8s.io/v1beta1",
+    "pod-security.admission.config.k8s.io/v1alpha1",
+];
+
+/// The admission flags of a server.
+#[derive(Clone, Debug, Default)]
+pub struct AdmissionSettings {
+    /// The names of the plugins to run besides the default ones.
+    pub plugins: Vec<String>,
+    /// The path of an `AdmissionConfiguration`.
+    pub config_file: Option<PathBuf>,
+}
+
+#[derive(Deserialize)]
+#[serde(deny_unknown_fields)]
+struct AdmissionConfiguration {
+    #[serde(default)]
+    plugins: Vec<PluginEntry>,
+}
+
+#[derive(Deserialize)]
+#[serde(deny_unknown_fields)]
+struct PluginEntry {
+    name: String,
+    /// Relative to the file that names it.
+    path: Option<PathBuf>,
+    configuration: Option<Value>,
+}
+
+/// Returns the configuration of each plugin that has one.
+fn read_configurations(file: &Path) -> Result<BTreeMap<String, Value>, ConfigError> {
+    let read = |path: &Path| config_file::to_document(&config_file::read(path)?);
+    let versions = ["apiserver.config.k8s.io/v1", "apiserver.k8s.io/v1alpha1"];
+    let AdmissionConfiguration { plugins } =
+        config_file::from_document(read(file)?, &versions, "AdmissionConfiguration")?;
+    let mut configurations = BTreeMap::new();
+    for PluginEntry {
+        name,
+        path,
+        configuration,
+    } in plugins
+    {
+        let configuration = match (configuration, path) {
+            (Some(configuration), _) => configuration,
+            (None, Some(path)) if path != Path::new("") => read(&file.with_file_name(path))?,
+            (None, _) => continue,
+        };
+        if configurations.insert(name.clone(), configuration).is_some() {
+            return Err(ConfigError::within(name, "is configured twice"));
+        }
+    }
+    Ok(configurations)
+}
+
+/// The configurable plugins of a server.
+#[derive(Default)]
+pub(crate) struct Plugins {
+    pub(super) config: Arc<Config>,
+    pub(super) event_rate_limit: Option<EventRateLimit>,
+    pub(super) checks_owner_references: bool,
+}
+
+impl Plugins {
+    pub(crate) fn open(settings: &AdmissionSettings) -> Result<Self, ConfigError> {
+        let file = settings.config_file.as_deref();
+        let mut configurations = file
+            .map(read_configurations)
+            .transpose()?
+            .unwrap_or_default();
+        let names = settings.plugins.iter().map(|name| name.trim());
+        let mut plugins = Self::default();
+        for name in BTreeSet::from_iter(names.chain(["PodSecurity"])) {
+            let enabled = plugins.enable(name, configurations.remove(name));
+            enabled.map_err(|error| ConfigError::within(name, error))?;
+        }
+        for name in configurations.keys() {
+            if is_always_on(name) {
+                return Err(ConfigError::within(name, NO_CONFIGURATION));
+            }
+            tracing::warn!(
+                plugin = name,
+                "a configured admission plugin is off: add it to --enable-admission-plugins"
+            );
+        }
+        Ok(plugins)
+    }
+
+    fn enable(&mut self, name: &str, configuration: Option<Value>) -> Result<(), ConfigError> {
+        let Config {
+            pod_security,
+            optional,
+        } = Arc::make_mut(&mut self.config);
+        match (name, configuration) {
+            ("PodSecurity", Some(document)) => {
+                let kind = "PodSecurityConfiguration";
+                *pod_security = config_file::from_document(document, &POD_SECURITY_VERSIONS, kind)?;
+            }
+            ("EventRateLimit", Some(document)) => {
+                self.event_rate_limit = Some(EventRateLimit::new(document)?)
+            }
+            ("EventRateLimit", None) => {
+                return Err(ConfigError::invalid(
+                    "needs its limits in --admission-control-config-file",
+                ));
+            }
+            ("PodNodeSelector", document) => {
+                let selectors = serde_path_to_error::deserialize(document.unwrap_or(json!({})));
+                optional.push(Plugin::PodNodeSelector(
+                    selectors.map_err(ConfigError::invalid)?,
+                ));
+            }
+            (_, Some(_)) => {
+                self.enable(name, None)?;
+                return Err(ConfigError::invalid(NO_CONFIGURATION));
+            }
+            ("AlwaysPullImages", _) => optional.push(Plugin::AlwaysPullImages),
+            ("DenyServiceExternalIPs", _) => optional.push(Plugin::DenyServiceExternalIPs),
+            ("ExtendedResourceToleration", _) => optional.push(Plugin::ExtendedResourceToleration),
+            ("LimitPodHardAntiAffinityTopology", _) => {
+                optional.push(Plugin::LimitPodHardAntiAffinityTopology)
+            }
+            ("OwnerReferencesPermissionEnforcement", _) => self.checks_owner_references = true,
+            _ if is_always_on(name) || matches!(name, "PodSecurity" | "") => {}
+            _ => {
+                return Err(ConfigError::Invalid(format!(
+                    "is not supported; the optional plugins are {OPTIONAL}"
+                )));
+            }
+        }
+        Ok(())
+    }
+}
+
+const NO_CONFIGURATION: &str = "takes no configuration in Kontiki: remove it from the file";
+
+fn is_always_on(name: &str) -> bool {
+    ALWAYS_ON.split(' ').any(|known| known == name)
+}
