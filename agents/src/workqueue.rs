@@ -255,6 +255,15 @@ impl<K: Ord + Clone + std::fmt::Debug> WorkQueue<K> {
         backoff
     }
 
+    /// Returns whether a key is queued, being processed, backing off, or due within `delay`.
+    pub(crate) fn is_expected(&self, key: &K, delay: Duration) -> bool {
+        let inner = self.lock();
+        let is_due = |at: &MonoTime| at.since(self.env.now_mono()) <= delay;
+        inner.states.contains_key(key)
+            || inner.failures.contains_key(key)
+            || inner.deadlines.get(key).is_some_and(is_due)
+    }
+
     /// Resets the backoff of a key after it has succeeded.
     pub fn forget(&self, key: &K) {
         self.lock().failures.remove(key);

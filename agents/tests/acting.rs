@@ -1080,3 +1080,27 @@ async fn informers_return_to_their_own_server() {
     })
     .await;
 }
+
+#[tokio::test]
+async fn resync_check_finds_a_key_that_is_not_queued() {
+    let api = FakeApiServer::new();
+    let server = start_server(&api.serve().await, &[], None).await;
+    let caches = &server.caches;
+    caches.wait_until(Caches::has_synced).await;
+    caches.set_enqueueing(true);
+    api.create(json!({"apiVersion": "v1", "kind": "Namespace", "metadata": {"name": "new"}}));
+    let revision = caches
+        .catch_up(&Vec::from_iter(Kind::watched()))
+        .await
+        .unwrap();
+    let mut check = kontiki_agents::informer::ResyncCheck::default();
+    let mut missed = || check.find_missed(caches, revision).concat();
+    assert!(!(missed() + &missed()).contains("queued new"));
+
+    caches.queue.clear();
+    assert!(
+        !missed().contains("queued new"),
+        "its event may be on the way"
+    );
+    assert!(missed().contains("service-account-controller has not queued new"));
+}

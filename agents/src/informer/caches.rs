@@ -34,7 +34,7 @@ use crate::workqueue::WorkQueue;
 const STALL_TIMEOUT: Duration = Duration::from_millis(200);
 
 /// Two ticks whose wall-clock times differ by more than this have a clock jump between them.
-const CLOCK_JUMP_MS: u64 = 60_000;
+pub(super) const CLOCK_JUMP_MS: u64 = 60_000;
 
 /// The size of an object's entry in the owner graph, from a heap profile.
 const INDEX_BYTES_PER_OBJECT: usize = 400;
@@ -372,7 +372,7 @@ impl Caches {
     ///
     /// The watch of a kind that does not change reports its progress only once a minute. The
     /// metadata informer then proves that there was no change, which saves a list of all pods.
-    fn is_current(&self, kind: Kind, target: Revision) -> bool {
+    pub(super) fn is_current(&self, kind: Kind, target: Revision) -> bool {
         let synced = self.synced_revision(kind);
         let last_change = &self.progress[kind.index()].last_change;
         // A listing does not show deletions, so the proof starts at its revision.

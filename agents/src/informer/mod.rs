@@ -7,6 +7,7 @@
 //! - `metadata`: watches the metadata of all objects on a single stream.
 //! - `dispatch`: applies a change to the caches and passes it on.
 //! - `handlers`: calls the controllers' event handlers.
+//! - `resync_check`: finds the keys that those have missed.
 //! - `scheduler_inbox`, `subscription`: changes that wait for the scheduler and for node sessions.
 //! - `feed_source`: the publisher of the node feed.
 //! - `unreadable`: Warning events for objects that cannot be decoded.
@@ -17,6 +18,7 @@ mod feed_source;
 mod handlers;
 mod metadata;
 mod reflector;
+mod resync_check;
 mod scheduler_inbox;
 mod subscription;
 mod unreadable;
@@ -28,6 +30,7 @@ pub use caches::{Caches, ExpectedWrite, JsonLookup, NotSynced};
 use kontiki_client::AbortOnDrop;
 use kontiki_control::Kind;
 use kontiki_proto::supervisor::restart_on_panic;
+pub use resync_check::ResyncCheck;
 pub use subscription::PodSubscription;
 
 /// An object that has not been accessed for one to two of these intervals is packed, which drops its

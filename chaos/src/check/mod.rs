@@ -247,6 +247,7 @@ pub fn owning_check(rule: &str) -> &str {
         Some(check) => check.name,
         None if matches!(rule, "sim" | "same-seed") => "coverage",
         None if matches!(rule, "step-aside" | "node-copy") => "service",
+        None if rule == "resync" => "converge",
         // All other such rules are Raft invariants.
         None => "raft",
     }

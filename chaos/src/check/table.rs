@@ -500,6 +500,11 @@ pub(super) const RULES: &[(&str, &str)] = &[
          condition DuplicateAgent",
     ),
     (
+        "resync",
+        "in a simulation, a resync of every controller would write nothing for a key that is not \
+         queued anyway",
+    ),
+    (
         "same-seed",
         "the same seed produces the same run, event by event",
     ),

@@ -7,6 +7,7 @@ use std::time::Duration;
 
 use anyhow::{Context as _, Result};
 use kontiki_agents::autoscale::AutoscalerState;
+use kontiki_agents::informer::ResyncCheck;
 use kontiki_agents::metrics::Metrics;
 use kontiki_agents::session::{self, Caller as SessionCaller, Liveness, SessionConfig};
 use kontiki_agents::{Caches, Controllers, ControllersConfig};
@@ -33,6 +34,7 @@ use crate::sim::transport::net::Net;
 
 /// The number of keys that are reconciled concurrently.
 const WORKERS: usize = 4;
+const RESYNC_CHECK_INTERVAL: Duration = Duration::from_secs(2);
 const MAX_EXPERIMENT_PODS: usize = 50;
 /// Small enough for some runs to drop routine changes.
 const HISTORY: HistorySettings = HistorySettings {
@@ -157,6 +159,7 @@ impl ControlPlane {
         };
         process.spawn(monitor.report(api_client::server_url(node_id), is_ready));
         process.spawn(caches.clone().run(std::future::pending()));
+        start_resync_check(member, process, &caches, oracle);
         let controllers = ControllersConfig {
             caches,
             leadership,
@@ -182,6 +185,31 @@ fn authorize(
         return Err(session::Denied::Unauthenticated);
     };
     claimed.authorize(&user.name, &user.groups)
+}
+
+/// Checks the rule `resync` until it is violated.
+fn start_resync_check(
+    member: &Member,
+    process: &Arc<SimProcess>,
+    caches: &Arc<Caches>,
+    oracle: &Arc<Oracle>,
+) {
+    let service = member.service().clone();
+    let status = member.consensus().status();
+    let caches = caches.clone();
+    let oracle = oracle.clone();
+    process.spawn(async move {
+        let mut check = ResyncCheck::default();
+        loop {
+            caches.env.sleep(RESYNC_CHECK_INTERVAL).await;
+            // The workers of a leader without a quorum stop when a write is fenced.
+            if status.borrow().leader.is_none() {
+                check = ResyncCheck::default();
+            } else if let Some(missed) = check.find_missed(&caches, service.revision()).pop() {
+                return oracle.report_violation("resync", missed);
+            }
+        }
+    });
 }
 
 fn start_monitor(
