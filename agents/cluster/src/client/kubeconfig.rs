@@ -152,22 +152,33 @@ impl Kubeconfig {
     }
 
     /// Resolves the current context as a webhook configuration, in which the CA and the user are
-    /// optional.
+    /// optional. Without a current context, the unnamed cluster and user apply, as in client-go.
     pub(crate) fn webhook(&self) -> Result<RemoteSettings> {
-        let context = self.find_entry(
-            "context",
-            self.current_context()
-                .context("the kubeconfig has no current-context")?,
-        )?;
-        let cluster =
-            self.find_entry("cluster", context.str_field("cluster").unwrap_or_default())?;
-        let no_user = Entry {
-            fields: &Value::Null,
-            ..context
+        let context = self
+            .current_context()
+            .map(|name| self.find_entry("context", name))
+            .transpose()?;
+        let name_of = |kind| {
+            context
+                .as_ref()
+                .and_then(|context| context.str_field(kind))
+                .unwrap_or_default()
         };
-        let user = context
-            .str_field("user")
-            .map_or(Ok(no_user), |name| self.find_entry("user", name))?;
+        ensure!(
+            context.is_some()
+                || self
+                    .entries("cluster")
+                    .any(|cluster| cluster.name.is_empty()),
+            "the kubeconfig has no current-context"
+        );
+        let cluster = self.find_entry("cluster", name_of("cluster"))?;
+        let user = match name_of("user") {
+            "" if self.entries("user").all(|user| !user.name.is_empty()) => Entry {
+                fields: &Value::Null,
+                ..cluster
+            },
+            name => self.find_entry("user", name)?,
+        };
         ensure!(
             user.fields["exec"].is_null(),
             "`exec` is not supported for webhooks: give user {:?} a token or a client certificate",
@@ -349,6 +360,17 @@ users:
 - {name: b, user: {exec: {command: echo, args: ['{"status": {"token": "made"}}']}}}
 - {name: c, user: {token: t, as: somebody}}
 "#;
+
+    #[test]
+    fn webhook_without_a_context_uses_the_unnamed_entries() {
+        let file = serde_json::json!({
+            "clusters": [{"cluster": {"server": "https://hook"}}],
+            "users": [{"user": {"token": "t"}}],
+        });
+        let remote = Kubeconfig(vec![(PathBuf::new(), file)]).webhook().unwrap();
+        assert_eq!(remote.url, "https://hook");
+        assert_eq!(remote.token.as_deref(), Some("t"));
+    }
 
     #[test]
     fn utf16_kubeconfig_and_token_file_are_read() {
