@@ -9,8 +9,8 @@ use k8s_openapi::api::core::v1::{Container, Volume};
 const STRUCT_BYTES: usize = 400;
 /// A string's header, and what the allocator adds to its text.
 const STRING_BYTES: usize = 32;
-/// An ordinary pod takes less than this.
-const ORDINARY_BYTES: usize = 32 << 10;
+/// A pod with a sidecar and a few volumes takes less than this.
+const ORDINARY_BYTES: usize = 64 << 10;
 
 /// Returns the approximate size of what decoding this JSON allocates, without `managedFields`.
 pub(crate) fn of_json(mut json: &[u8]) -> usize {

@@ -5,6 +5,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{PoisonError, RwLock};
 
 use kontiki_base::Code;
+use kontiki_registry::resource_type::ResourceType;
 use kontiki_registry::status::Status;
 use serde_json::Value;
 
@@ -51,9 +52,15 @@ impl Exhaustion {
     }
 
     /// Like [`Self::check`], for an update. Small changes such as a renewed Lease remain possible.
-    pub(crate) fn check_growth(&self, namespace: &str, old: &Value, new: &Value) -> Result<()> {
+    pub(crate) fn check_growth(
+        &self,
+        resource_type: &ResourceType,
+        namespace: &str,
+        old: &Value,
+        new: &Value,
+    ) -> Result<()> {
         let steps = |object| estimate::of_value(object) / GROWTH_STEP_BYTES;
-        self.check(namespace).or_else(|error| {
+        self.check(resource_type, namespace).or_else(|error| {
             if steps(new) > steps(old) {
                 Err(error)
             } else {
@@ -63,16 +70,22 @@ impl Exhaustion {
     }
 
     /// Fails while memory is exhausted. Called before an object is created.
-    pub(crate) fn check(&self, namespace: &str) -> Result<()> {
+    pub(crate) fn check(&self, resource_type: &ResourceType, namespace: &str) -> Result<()> {
         if self.is_exhausted.load(Ordering::Acquire) {
             let message = "the server's memory is used up: delete objects, or give the servers \
                 more memory (--memory, or their cgroup's limit); `kontiki status` shows what uses it";
             return Err(Status::new(Code::NoSpace, message));
         }
         let full = self.full_namespaces.read();
-        if full
-            .unwrap_or_else(PoisonError::into_inner)
-            .contains(namespace)
+        let is_limited = matches!(
+            (&*resource_type.group, &*resource_type.kind),
+            ("", "Pod" | "ReplicationController" | "Endpoints")
+                | ("apps" | "batch" | "discovery.k8s.io", _)
+        );
+        if is_limited
+            && full
+                .unwrap_or_else(PoisonError::into_inner)
+                .contains(namespace)
         {
             let message = format!(
                 "the pods and workloads in namespace {namespace} need too much memory in the \

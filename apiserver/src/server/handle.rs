@@ -181,7 +181,7 @@ impl ApiHandle {
         self.parts.verbs.exhaustion.set(allowance.exhausted);
     }
 
-    /// Sets the namespaces in which creating or enlarging objects fails for lack of memory.
+    /// Sets the namespaces in which creating or enlarging workloads fails for lack of memory.
     pub fn set_full_namespaces(&self, namespaces: Vec<String>) {
         self.parts.verbs.exhaustion.set_full_namespaces(namespaces);
     }

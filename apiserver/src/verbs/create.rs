@@ -108,10 +108,7 @@ impl Verbs {
             namespace,
             ..
         } = &new.target;
-        // Events tell users why nothing else can be created in a full namespace.
-        let is_event = resource_type.kind == "Event";
-        self.exhaustion
-            .check(if is_event { "" } else { namespace })?;
+        self.exhaustion.check(resource_type, namespace)?;
         let mut object = new.body.clone();
         let decision =
             write_preconditions::decide_write(resource_type, WriteVerb::Create, &object, None)?;

@@ -265,7 +265,7 @@ impl Verbs {
         let new = self.admission.admit_update(attributes, object, old).await?;
         if !user.in_group("system:masters") && user.node_name().is_none() {
             self.exhaustion
-                .check_growth(&target.namespace, old, &new.object)?;
+                .check_growth(resource_type, &target.namespace, old, &new.object)?;
         }
         let mut prepared = self
             .prepare_admitted_update(target, new, old, current)
