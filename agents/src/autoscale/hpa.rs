@@ -345,7 +345,21 @@ impl HpaReconciler {
         let selector = status.selector.unwrap_or_default();
         let pods = match self.select_pods(&selector) {
             Ok(pods) => pods,
-            Err(fault) => return Decision::failed(current, fault),
+            // Two HPAs with different bounds would undo each other's writes.
+            Err(fault) if fault.reason == "AmbiguousSelector" => {
+                return Decision::failed(current, fault);
+            }
+            // The replica bounds apply even without metrics.
+            Err(fault) => {
+                let now_ms = self.now_ms();
+                return hpa::decide(
+                    &hpa.spec,
+                    current,
+                    vec![Err(fault)],
+                    &mut self.history,
+                    now_ms,
+                );
+            }
         };
         let workload = Workload {
             spec: &hpa.spec,

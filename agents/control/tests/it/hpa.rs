@@ -467,3 +467,90 @@ fn hpa_scales_up_from_zero_only_if_it_scaled_to_zero_itself() {
         );
     }
 }
+
+#[test]
+fn failing_metric_does_not_restart_the_stabilization_window() {
+    let spec = hpa_spec(json!({}));
+    let outages: [fn(i64) -> bool; 2] = [|second| second % 120 == 60, |second| second < 200];
+    for fails_at in outages {
+        let mut history = History::default();
+        let mut journal = Journal::default();
+        let scaled_at = (0..900).step_by(15).find(|second| {
+            let reading = match fails_at(*second) {
+                true => Err(Failure::new("FailedGetExternalMetric", "")),
+                false => recommendation(2),
+            };
+            let decision = hpa::decide(&spec, 10, vec![reading], &mut history, second * 1_000);
+            journal.record(decision.clone(), second * 1_000);
+            decision.desired == 2
+        });
+        assert!(matches!(scaled_at, Some(300 | 315)), "{scaled_at:?}");
+        assert_eq!(journal.replay(&spec), journal.replica_timeline());
+    }
+}
+
+#[test]
+fn target_selector_can_use_the_label_index() {
+    let selector = hpa::labels::parse("app=web,tier in (a,b)").unwrap();
+    assert_eq!(json!(selector.match_labels), json!({ "app": "web" }));
+}
+
+/// Returns the replicas for two pods that each use one CPU, after `change` to the second one.
+fn replicas_with_changed_pod(spec: &Spec, change: &Value) -> Result<i32, String> {
+    let (mut pods, values) = parse_pods("1000 1000");
+    let mut pod = json!(*pods[1]);
+    merge(&mut pod["spec"], change);
+    pods[1] = Arc::new(serde_json::from_value(pod).unwrap());
+    let metric = Metric::from_spec(&spec.metrics.as_ref().unwrap()[0]).unwrap();
+    let workload = Workload {
+        spec,
+        current: 2,
+        observed: 2,
+        pods: &pods,
+        now: NOW,
+    };
+    let reading = hpa::compute_replicas(&metric, values, &workload);
+    reading
+        .map(|reading| reading.replicas)
+        .map_err(|failure| failure.message)
+}
+
+#[test]
+fn container_metric_fails_while_a_pod_lacks_the_container() {
+    let target = json!({ "type": "Utilization", "averageUtilization": 50 });
+    let source = json!({ "name": "cpu", "container": "c", "target": target });
+    let metric = json!({ "type": "ContainerResource", "containerResource": source });
+    let spec = hpa_spec(json!({ "metrics": [metric] }));
+    let renamed = json!({ "containers": [{ "name": "renamed" }] });
+    let error = replicas_with_changed_pod(&spec, &renamed).unwrap_err();
+    assert!(error.ends_with("container c not found in Pod 1"), "{error}");
+}
+
+#[test]
+fn pod_level_requests_include_overhead_and_allow_containers_without_requests() {
+    let large = json!({ "name": "a", "resources": { "requests": { "cpu": "3" } } });
+    for change in [
+        json!({ "resources": { "requests": { "cpu": "2" } }, "overhead": { "cpu": "1" } }),
+        json!({
+            "resources": { "requests": { "memory": "1Gi" } },
+            "containers": [large, { "name": "b" }],
+        }),
+    ] {
+        assert_eq!(
+            replicas_with_changed_pod(&cpu_spec(10), &change),
+            Ok(10),
+            "{change}"
+        );
+    }
+}
+
+#[test]
+fn memory_usage_is_reported_in_whole_bytes_with_binary_suffixes() {
+    let target = json!({ "type": "AverageValue", "averageValue": "1Mi" });
+    let metric = json!({ "type": "Resource", "resource": { "name": "memory", "target": target } });
+    let spec = hpa_spec(json!({ "metrics": [metric] }));
+    for (pods, expected) in [("1024000 3072000", "2Ki"), ("1000 2000", "1")] {
+        let (_, status) = calculate_replicas(&spec, 2, pods, None).unwrap();
+        assert_eq!(status["resource"]["current"]["averageValue"], expected);
+    }
+}

@@ -99,6 +99,8 @@ pub struct History {
     recommendations: TimeSeries,
     /// The replica delta of each scale event.
     scale_events: TimeSeries,
+    /// The metrics have failed since the last recommendation, which is no longer in effect.
+    is_interrupted: bool,
 }
 
 impl History {
@@ -107,25 +109,32 @@ impl History {
         push_sample(&mut self.scale_events, now_ms, to - from);
     }
 
+    /// A recommendation is in effect until the next one, or until the metrics fail. With an empty
+    /// history, the current replica count is taken as the last recommendation.
+    fn record_recommendation(&mut self, current: i32, recommended: Option<i32>, now_ms: i64) {
+        let series = &mut self.recommendations;
+        let was_interrupted = std::mem::replace(&mut self.is_interrupted, recommended.is_none());
+        let last = (!was_interrupted).then(|| series.pop_back().map_or(current, |(_, last)| last));
+        for value in last
+            .into_iter()
+            .chain(recommended.filter(|_| recommended != last))
+        {
+            push_sample(series, now_ms, value);
+        }
+    }
+
     /// Records the metrics' recommendation and applies stabilization, policies and bounds to it.
-    /// Returns the desired replica count and the constraints that changed it.
+    /// Without a recommendation, only the bounds apply. Returns the desired replica count and the
+    /// constraints that changed it.
     pub fn normalize_replicas(
         &mut self,
         spec: &Spec,
         current: i32,
-        recommended: i32,
+        recommended: Option<i32>,
         now_ms: i64,
     ) -> (i32, Vec<ScaleConstraint>) {
-        // A recommendation is in effect until the next one. With an empty history, the current
-        // replica count is taken as the last recommendation.
-        let last = self
-            .recommendations
-            .pop_back()
-            .map_or(current, |(_, last)| last);
-        push_sample(&mut self.recommendations, now_ms, last);
-        if last != recommended {
-            push_sample(&mut self.recommendations, now_ms, recommended);
-        }
+        self.record_recommendation(current, recommended, now_ms);
+        let recommended = recommended.unwrap_or(current);
         let up = recommended > current;
         let window = scaling_rules(spec, up)
             .and_then(|rules| rules.stabilization_window_seconds)

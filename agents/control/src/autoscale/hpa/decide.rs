@@ -37,8 +37,7 @@ pub fn decide(
         .max();
     let recommended =
         highest.filter(|highest| *highest >= current || readings.iter().all(Result::is_ok));
-    let (desired, constraints) =
-        history.normalize_replicas(spec, current, recommended.unwrap_or(current), now_ms);
+    let (desired, constraints) = history.normalize_replicas(spec, current, recommended, now_ms);
     Decision {
         current,
         readings,

@@ -85,12 +85,8 @@ impl Journal {
                 .get(index + 1)
                 .map_or(entry.until_ms + 1, |next| next.from_ms);
             for now in (entry.from_ms..end).step_by(1_000) {
-                let (desired, _) = history.normalize_replicas(
-                    spec,
-                    current,
-                    entry.decision.wanted.unwrap_or(current),
-                    now,
-                );
+                let (desired, _) =
+                    history.normalize_replicas(spec, current, entry.decision.wanted, now);
                 if desired != current {
                     history.record_scale_event(current, desired, now);
                     timeline.push((now, desired));

@@ -1,6 +1,8 @@
 //! Label selectors in string form, as used in a Scale's `status.selector` and in metrics API
 //! queries.
 
+use std::collections::BTreeMap;
+
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::{LabelSelector, LabelSelectorRequirement};
 use kontiki_machinery::selector::{self, LabelSyntaxError, Op, Requirement, Validator};
 
@@ -14,14 +16,23 @@ pub fn parse(text: &str) -> Option<LabelSelector> {
     let requirements = selector::parse(text, validator)
         .ok()
         .filter(|all| !all.is_empty())?;
+    // Equalities become `matchLabels`, because only those can use the pods' label index.
+    let mut labels = BTreeMap::new();
+    let mut expressions = Vec::new();
+    for requirement in requirements {
+        let expression = to_expression(requirement)?;
+        match expression.values.as_deref() {
+            Some([value])
+                if expression.operator == "In" && !labels.contains_key(&expression.key) =>
+            {
+                labels.insert(expression.key, value.clone());
+            }
+            _ => expressions.push(expression),
+        }
+    }
     Some(LabelSelector {
-        match_expressions: Some(
-            requirements
-                .into_iter()
-                .map(to_expression)
-                .collect::<Option<_>>()?,
-        ),
-        match_labels: None,
+        match_expressions: Some(expressions),
+        match_labels: Some(labels),
     })
 }
 
@@ -76,10 +87,10 @@ mod tests {
 
     #[test]
     fn selector_round_trips_through_string_form() {
-        let parsed = parse("a=b, c notin (d, e),!f,g.io/h,i!=j,k==l").unwrap();
+        let parsed = parse("a=b, c notin (d, e),!f,g.io/h,i!=j,k==l,k=m").unwrap();
         assert_eq!(
             to_string(&parsed),
-            "a in (b),c notin (d,e),!f,g.io/h,i notin (j),k in (l)"
+            "a=b,k=l,c notin (d,e),!f,g.io/h,i notin (j),k in (m)"
         );
         for invalid in ["", "a=b,", "a in (b", "a of (b)", "map[a:b]"] {
             assert_eq!(parse(invalid), None, "{invalid}");

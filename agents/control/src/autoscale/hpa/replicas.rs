@@ -14,7 +14,7 @@ use serde_json::{Value, json};
 
 use super::behavior::is_within_tolerance;
 use super::metric::{Metric, Source, Target};
-use crate::{meta, quantity};
+use crate::{meta, quantity, resources};
 
 /// For this long after a pod starts, its CPU sample counts only if the pod was ready during the
 /// whole sample window.
@@ -105,6 +105,8 @@ enum CalculationError {
          AverageValue"
     )]
     ZeroRequest,
+    #[error("container {container} not found in Pod {pod}")]
+    MissingContainer { container: String, pod: String },
     #[error("missing request for {resource} in container {container} of Pod {pod}")]
     MissingRequest {
         resource: String,
@@ -250,8 +252,11 @@ fn replicas_for_pods(
         }
     };
     let utilization = is_utilization.then(|| i32::try_from(usage(ready)).unwrap_or(i32::MAX));
-    let current =
-        json!({"averageValue": format_milli(mean(ready)), "averageUtilization": utilization});
+    let average = match (metric.source, i64::try_from(mean(ready) / 1_000)) {
+        (Source::Resource("memory", _), Ok(bytes)) => quantity::format_bytes(bytes),
+        _ => format_milli(mean(ready)),
+    };
+    let current = json!({"averageValue": average, "averageUtilization": utilization});
     let direction = usage(ready).cmp(&target_value);
     let mut adjusted = ready;
     let mut explanation = String::new();
@@ -380,8 +385,16 @@ fn pod_request(
         quantity::parse_milli(&r.as_ref()?.requests.as_ref()?.get(resource)?.0).map(i128::from)
     };
     let Some(spec) = &pod.spec else { return Ok(0) };
-    if let (None, Some(pod_level)) = (container_name, request_in(&spec.resources)) {
-        return Ok(pod_level);
+    let pod_level = spec.resources.as_ref().and_then(|r| r.requests.as_ref());
+    if container_name.is_none() && pod_level.is_some_and(|requests| !requests.is_empty()) {
+        let amount = i128::from(resources::requests(pod).get(resource));
+        if amount > 0 {
+            return Ok(if resource == "cpu" {
+                amount
+            } else {
+                amount * 1_000
+            });
+        }
     }
     let sidecars = spec
         .init_containers
@@ -393,6 +406,14 @@ fn pod_request(
         .iter()
         .chain(sidecars)
         .filter(|c| container_name.is_none_or(|name| name == c.name));
+    if let Some(name) = container_name
+        && containers.clone().next().is_none()
+    {
+        return Err(CalculationError::MissingContainer {
+            container: name.to_owned(),
+            pod: meta::name(&pod.metadata).to_owned(),
+        });
+    }
     let missing_request = |container: &str| CalculationError::MissingRequest {
         resource: resource.to_owned(),
         container: container.to_owned(),
