@@ -10,7 +10,7 @@ use k8s_openapi::apimachinery::pkg::apis::meta::v1::LabelSelector;
 use kontiki_base::{Revision, Uid};
 
 use crate::lazy::LazyObject;
-use crate::pending::{is_pending, priority};
+use crate::pending::{is_pending, is_unschedulable, priority};
 use crate::{meta, selector};
 
 /// The conditions that every running pod has.
@@ -76,6 +76,8 @@ pub struct PodSummary {
     pub ready: bool,
     /// The pod is waiting for Kontiki's scheduler.
     pub pending: bool,
+    /// The pod's scheduler, built in or not, has found no node for it.
+    pub unschedulable: bool,
     /// The pod has a `deletionTimestamp`.
     pub deleting: bool,
     /// The phase is `Succeeded` or `Failed`.
@@ -115,6 +117,7 @@ impl PodSummary {
             creation_time_ms: created.map_or(0, meta::millis),
             ready: meta::is_pod_ready(pod),
             pending: is_pending(pod),
+            unschedulable: is_unschedulable(pod),
             deleting: meta::is_deleting(&pod.metadata),
             terminal: meta::is_terminal(pod),
             has_pvcs: volumes.any(|volume| {

@@ -21,6 +21,14 @@ pub fn is_pending(pod: &Pod) -> bool {
     is_ours && !gated && meta::node_name(pod).is_empty() && meta::is_active(pod)
 }
 
+/// Returns whether the pod's scheduler, built in or not, has found no node for it.
+pub(crate) fn is_unschedulable(pod: &Pod) -> bool {
+    meta::node_name(pod).is_empty()
+        && meta::is_active(pod)
+        && meta::pod_condition(pod, "PodScheduled")
+            .is_some_and(|c| c.status == "False" && c.reason.as_deref() == Some("Unschedulable"))
+}
+
 /// Returns the pod's priority, which defaults to 0. Pods are scheduled by priority, then by how
 /// long they have waited.
 pub fn priority(pod: &Pod) -> i32 {
