@@ -105,7 +105,7 @@ async fn scan(mut autoscaler: ClusterAutoscaler) {
         let unschedulable: Vec<Uid> = caches
             .state()
             .pods
-            .matching(|pod| pod.pending)
+            .matching(|pod| pod.unschedulable)
             .filter(|pod| needs_scale_up(pod))
             .map(|pod| meta::uid(&pod.metadata))
             .collect();
@@ -143,7 +143,7 @@ impl ClusterAutoscaler {
         {
             Ok(groups) => {
                 let snapshot = self.caches.snapshot().clone();
-                let cluster = ClusterSimulator::new(&self.caches.state(), snapshot);
+                let cluster = ClusterSimulator::new(&self.caches.state(), snapshot, env.now_wall());
                 let plan = || self.planner.plan(cluster, &groups, env.now_mono());
                 self.caches.containment.track(work, plan)
             }

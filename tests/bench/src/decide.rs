@@ -4,7 +4,7 @@
 use std::time::Duration;
 
 use anyhow::{Result, bail, ensure};
-use kontiki_base::env::MonoTime;
+use kontiki_base::env::{MonoTime, WallMs};
 use kontiki_control::autoscale::cluster_autoscaler::{ClusterSimulator, NodeGroup, Planner, Step};
 use kontiki_control::cluster_state::Change;
 use kontiki_control::scheduler::Snapshot;
@@ -135,7 +135,7 @@ fn time_scale_up() -> Result<(usize, Duration)> {
     let groups: Vec<NodeGroup> = (0..NODE_GROUPS).map(group).collect();
     let start = Instant::now();
     let round = Planner::default().plan(
-        ClusterSimulator::new(&state, Snapshot::new()),
+        ClusterSimulator::new(&state, Snapshot::new(), WallMs(0)),
         &groups,
         MonoTime::default(),
     );

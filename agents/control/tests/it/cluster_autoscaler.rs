@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use kontiki_base::env::MonoTime;
+use kontiki_base::env::{MonoTime, WallMs};
 use kontiki_base::object::ObjectKey;
 use kontiki_control::autoscale::cluster_autoscaler::{
     ClusterSimulator, Instance, NodeGroup, Planner, Step, TO_BE_DELETED_TAINT,
@@ -114,7 +114,7 @@ impl Fixture {
             .all()
             .for_each(|pod| snapshot.upsert_pod(pod.clone()));
         let round = self.planner.plan(
-            ClusterSimulator::new(&self.state, snapshot),
+            ClusterSimulator::new(&self.state, snapshot, WallMs(minute.cast_signed() * 60_000)),
             &self.groups,
             now,
         );
@@ -406,4 +406,96 @@ fn scale_down_keeps_destination_nodes_and_min_size_and_pauses_in_outage() {
         fixture.run_round(0);
         assert_eq!(fixture.run_round(30), expected);
     }
+}
+
+/// Returns the overrides for a node that registered in minute 1.
+fn new_node_with_taint(key: &str) -> Value {
+    json!({
+        "metadata": { "creationTimestamp": "1970-01-01T00:01:00Z" },
+        "spec": { "taints": [{ "key": key, "effect": "NoSchedule" }] },
+    })
+}
+
+#[test]
+fn node_with_a_startup_taint_is_upcoming_until_provisioning_times_out() {
+    for key in [
+        "startup-taint.cluster-autoscaler.kubernetes.io/driver",
+        "ignore-taint.cluster-autoscaler.kubernetes.io/driver",
+        "node.cloudprovider.kubernetes.io/uninitialized",
+        "node.kubernetes.io/network-unavailable",
+        "node.cilium.io/agent-not-ready",
+    ] {
+        let mut fixture = Fixture::default();
+        fixture.add_group("g", 4, &[]).target = 1;
+        fixture.add_pods("web", 1, 4, "", &json!({}));
+        fixture.run_round(0);
+        fixture.groups.clear();
+        fixture.add_group("g", 4, &["a"]);
+        fixture.add_group("larger", 8, &[]);
+        fixture.upsert(Kind::Node, node("a", 4), &new_node_with_taint(key));
+        assert_eq!(fixture.run_round(1), NO_STEPS, "{key}");
+        assert_eq!(fixture.run_round(14), NO_STEPS, "{key}");
+        assert_eq!(fixture.run_round(15), ["larger +1"], "{key}");
+    }
+}
+
+#[test]
+fn template_node_does_not_inherit_status_taints() {
+    for key in [
+        "status-taint.cluster-autoscaler.kubernetes.io/busy",
+        "node.cloudprovider.kubernetes.io/shutdown",
+    ] {
+        let mut fixture = Fixture::default();
+        fixture.add_group("g", 4, &["a"]);
+        fixture.upsert(Kind::Node, node("a", 4), &new_node_with_taint(key));
+        fixture.add_pods("web", 1, 4, "", &json!({}));
+        assert_eq!(fixture.run_round(1), ["g +1"], "{key}");
+    }
+}
+
+#[test]
+fn broken_node_is_not_upcoming_and_a_mostly_broken_group_does_not_grow() {
+    let mut broken = new_node_with_taint("node.kubernetes.io/not-ready");
+    broken["status"] = json!({ "conditions": [{ "type": "Ready", "status": "False" }] });
+    for (names, expected) in [
+        (&["a"][..], "g +1"),
+        (&["a", "b", "c", "d"], "g: 4 of its 4 nodes are not ready"),
+    ] {
+        let mut fixture = Fixture::default();
+        fixture.add_group("g", 4, names);
+        for name in names {
+            fixture.upsert(Kind::Node, node(name, 4), &broken);
+        }
+        fixture.add_pods("web", 1, 4, "", &json!({}));
+        assert_eq!(fixture.run_round(60), [expected]);
+    }
+}
+
+#[test]
+fn unschedulable_pod_of_another_scheduler_triggers_a_scale_up() {
+    let mut fixture = Fixture::default();
+    fixture.add_group("g", 4, &[]);
+    fixture.add_pods(
+        "web",
+        1,
+        4,
+        "",
+        &json!({ "spec": { "schedulerName": "volcano" } }),
+    );
+    assert_eq!(fixture.run_round(0), ["g +1"]);
+}
+
+#[test]
+fn capacity_that_a_preemptor_waits_for_is_not_free() {
+    let mut fixture = Fixture::default();
+    fixture.add_group("g", 4, &["a"]);
+    fixture.add_pods(
+        "urgent",
+        1,
+        4,
+        "",
+        &json!({ "status": { "nominatedNodeName": "a" } }),
+    );
+    fixture.add_pods("web", 1, 4, "", &json!({}));
+    assert_eq!(fixture.run_round(0), ["g +1"]);
 }

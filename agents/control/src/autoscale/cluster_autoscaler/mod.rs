@@ -5,6 +5,7 @@
 
 mod node_group;
 mod planner;
+mod readiness;
 mod scale_down;
 mod scale_up;
 mod simulator;

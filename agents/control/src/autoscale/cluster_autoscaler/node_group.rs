@@ -5,7 +5,9 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use k8s_openapi::api::core::v1::Node;
+use kontiki_base::env::WallMs;
 
+use super::readiness::{is_ready, is_starting, is_transient_taint};
 use crate::meta;
 use crate::scheduler::Snapshot;
 
@@ -88,6 +90,7 @@ pub(super) struct GroupMembers<'a> {
     pub(super) group: &'a NodeGroup,
     pub(super) nodes: Vec<(&'a Instance, Arc<Node>)>,
     pub(super) unregistered: Vec<&'a Instance>,
+    now: WallMs,
 }
 
 pub(super) fn provider_id(node: &Node) -> Option<&str> {
@@ -109,6 +112,7 @@ pub(super) fn has_taint(node: &Node, key: &str) -> bool {
 pub(super) fn match_nodes_to_groups<'a>(
     groups: &'a [NodeGroup],
     snapshot: &Snapshot,
+    now: WallMs,
 ) -> (Vec<GroupMembers<'a>>, Vec<Arc<Node>>) {
     let mut ungrouped: BTreeMap<&str, &Arc<Node>> = snapshot
         .nodes()
@@ -120,6 +124,7 @@ pub(super) fn match_nodes_to_groups<'a>(
             group,
             nodes: Vec::new(),
             unregistered: Vec::new(),
+            now,
         };
         for instance in &group.instances {
             match ungrouped
@@ -137,6 +142,18 @@ pub(super) fn match_nodes_to_groups<'a>(
 }
 
 impl GroupMembers<'_> {
+    pub(super) fn is_starting(&self, node: &Node) -> bool {
+        is_starting(node, self.group.settings.max_provision_time, self.now)
+    }
+
+    /// Returns the number of nodes that are neither ready, nor starting, nor being removed.
+    pub(super) fn broken_count(&self) -> usize {
+        let unready = self.nodes.iter().filter(|(_, node)| !is_ready(node));
+        unready
+            .filter(|(_, node)| !self.is_starting(node) && !has_taint(node, TO_BE_DELETED_TAINT))
+            .count()
+    }
+
     /// Returns the number of instances that exist or are requested. Taking the larger number keeps
     /// a scale-up within bounds if the provider reports a target size below what it runs.
     pub(super) fn size(&self) -> usize {
@@ -150,16 +167,12 @@ impl GroupMembers<'_> {
     pub(super) fn template(&self) -> Option<Node> {
         let nodes = || self.nodes.iter().map(|(_, node)| node.as_ref());
         let mut node = nodes()
-            .find(|node| meta::is_node_ready(node))
+            .find(|node| is_ready(node))
             .or(self.group.template.as_ref())
             .or(nodes().next())?
             .clone();
         let spec = node.spec.get_or_insert_default();
-        let is_transient = |key: &str| {
-            key == TO_BE_DELETED_TAINT
-                || key.starts_with("node.kubernetes.io/")
-                || key.contains("-taint.cluster-autoscaler.")
-        };
+        let is_transient = |key: &str| key == TO_BE_DELETED_TAINT || is_transient_taint(key);
         spec.taints
             .get_or_insert_default()
             .retain(|taint| !is_transient(&taint.key));

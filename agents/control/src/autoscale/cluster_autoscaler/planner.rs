@@ -11,6 +11,7 @@ use kontiki_base::env::MonoTime;
 use kontiki_base::limits;
 
 use super::node_group::{self, GroupMembers, NodeGroup, TO_BE_DELETED_TAINT, has_taint};
+use super::readiness::{is_ready, is_unreachable};
 use super::scale_down;
 use super::scale_up::{self, ScaleUp};
 use super::simulator::{ClusterSimulator, is_daemon_or_mirror_pod};
@@ -26,7 +27,8 @@ const DELETE_AFTER_TAINT_DELAY: Duration = Duration::from_secs(2);
 /// drain.
 const MAX_SCALE_DOWN_PARALLELISM: usize = 10;
 /// Autoscaling stops when more than this many nodes, and more than this percentage of nodes, are
-/// unreachable. Resizing the cluster would not fix such an outage.
+/// unreachable. Resizing the cluster would not fix such an outage. A group with that many broken
+/// nodes is not scaled up.
 const OUTAGE_THRESHOLD: (usize, usize) = (3, 45);
 
 /// An action for the caller to execute.
@@ -90,13 +92,8 @@ fn name(node: &Node) -> &str {
     meta::name(&node.metadata)
 }
 
-fn is_unreachable(node: &Node) -> bool {
-    meta::node_condition_status(node, "Ready") == "Unknown"
-}
-
-fn is_starting(node: &Node) -> bool {
-    !is_unreachable(node)
-        && (!meta::is_node_ready(node) || has_taint(node, "node.kubernetes.io/not-ready"))
+fn is_outage(affected: usize, total: usize) -> bool {
+    affected > OUTAGE_THRESHOLD.0 && affected * 100 > total * OUTAGE_THRESHOLD.1
 }
 
 impl Planner {
@@ -141,9 +138,7 @@ impl Planner {
             .nodes()
             .filter(|(.., node)| is_unreachable(node) && !has_taint(node, TO_BE_DELETED_TAINT))
             .count();
-        if unreachable_count > OUTAGE_THRESHOLD.0
-            && unreachable_count * 100 > cluster.snapshot.nodes().count() * OUTAGE_THRESHOLD.1
-        {
+        if is_outage(unreachable_count, cluster.snapshot.node_count()) {
             self.unneeded.clear();
             iteration.report.push(format!(
                 "{unreachable_count} nodes are unreachable: autoscaling \
@@ -151,7 +146,8 @@ impl Planner {
             ));
             return iteration;
         }
-        let (all_members, ungrouped) = node_group::match_nodes_to_groups(groups, &cluster.snapshot);
+        let (all_members, ungrouped) =
+            node_group::match_nodes_to_groups(groups, &cluster.snapshot, cluster.now);
         self.update_timers(&cluster, &all_members, now);
         let is_terminated = |node: &&Arc<Node>| {
             self.instance_deleted.contains(name(node))
@@ -235,10 +231,9 @@ impl Planner {
 
     /// Returns how many nodes of the group's target size are not running yet.
     fn missing_node_count(&self, members: &GroupMembers<'_>) -> usize {
-        let started = members
-            .nodes
-            .iter()
-            .filter(|(_, node)| !is_starting(node) && !self.instance_deleted.contains(name(node)));
+        let started = members.nodes.iter().filter(|(_, node)| {
+            !members.is_starting(node) && !self.instance_deleted.contains(name(node))
+        });
         members.group.target.saturating_sub(started.count())
     }
 
@@ -338,6 +333,12 @@ impl Planner {
         }
         if is_overdue(self.below_target.get(&group.id)) {
             upcoming = 0;
+            if let Some((_, node)) = members.nodes.iter().find(|(_, n)| members.is_starting(n)) {
+                failure = Some(format!(
+                    "node {} did not become ready within {timeout:?}",
+                    name(node)
+                ));
+            }
             let decrease = group
                 .target
                 .saturating_sub(members.nodes.len() + members.unregistered.len());
@@ -388,6 +389,13 @@ impl Planner {
         for members in all_members {
             if let Some((_, reason)) = self.backoffs.get(&members.group.id) {
                 rejections.push(format!("{}: {reason}", members.group.id));
+                continue;
+            }
+            let broken = members.broken_count();
+            let total = members.nodes.len();
+            if is_outage(broken, total) {
+                let id = &members.group.id;
+                rejections.push(format!("{id}: {broken} of its {total} nodes are not ready"));
                 continue;
             }
             match scale_up::compute_expansion_option(cluster, members, &pods, cluster_size) {
@@ -469,7 +477,7 @@ impl Planner {
         let rank = |node: &Node| {
             (
                 !previously_unneeded.contains_key(name(node)),
-                meta::is_node_ready(node),
+                is_ready(node),
             )
         };
         candidates.sort_by(|a, b| {
@@ -499,7 +507,7 @@ impl Planner {
             let settings = all_members[index].group.settings;
             let since = previously_unneeded.get(name(node)).copied().unwrap_or(now);
             self.unneeded.insert(name(node).into(), since);
-            let required_time = if meta::is_node_ready(node) {
+            let required_time = if is_ready(node) {
                 settings.unneeded_time
             } else {
                 settings.unready_time

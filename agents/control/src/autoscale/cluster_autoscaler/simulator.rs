@@ -6,8 +6,10 @@ use std::sync::Arc;
 
 use k8s_openapi::api::core::v1::{Node, Pod};
 use k8s_openapi::api::policy::v1::PodDisruptionBudget;
+use kontiki_base::env::WallMs;
 
 use crate::node_affinity::matches_node_affinity;
+use crate::pending::is_unschedulable;
 use crate::resources::requests;
 use crate::scheduler::filter::PreparedPod;
 use crate::scheduler::{self, NamespaceLabels, Snapshot};
@@ -30,18 +32,28 @@ pub(super) fn is_daemon_or_mirror_pod(pod: &Pod) -> bool {
     })
 }
 
-/// Returns whether the scheduler has marked a pod unschedulable and is not preempting other pods
+/// Returns whether a scheduler has marked a pod unschedulable and is not preempting other pods
 /// for it.
 pub fn needs_scale_up(pod: &Pod) -> bool {
-    scheduler::is_pending(pod)
+    is_unschedulable(pod)
         && justifies_node(pod)
-        && meta::pod_condition(pod, "PodScheduled")
-            .is_some_and(|c| c.reason.as_deref() == Some("Unschedulable"))
         && pod
             .status
             .as_ref()
             .and_then(|status| status.nominated_node_name.as_deref())
             .is_none_or(str::is_empty)
+}
+
+/// Places preemptors on their nominated nodes, so that the capacity is not offered to other pods.
+fn assume_nominated_pods(snapshot: &mut Snapshot) {
+    let nominated: Vec<_> = snapshot.nominated_pods().cloned().collect();
+    for (pod, name) in nominated {
+        let node = snapshot.node(&name).and_then(|info| info.node.as_deref());
+        if justifies_node(&pod) && node.is_some_and(|node| untolerated_taint(&pod, node).is_none())
+        {
+            snapshot.assume(pod, &name);
+        }
+    }
 }
 
 /// The input of one autoscaler iteration. It owns its data, so informers keep running during the
@@ -53,6 +65,7 @@ pub struct ClusterSimulator {
     /// Pods that need a scale-up, largest requests first, with pods of the same controller
     /// adjacent.
     pub(super) pending: Vec<Arc<Pod>>,
+    pub(super) now: WallMs,
     namespaces: NamespaceLabels,
     /// One template pod per DaemonSet.
     daemon_set_pods: Vec<Pod>,
@@ -61,13 +74,14 @@ pub struct ClusterSimulator {
 
 impl ClusterSimulator {
     /// Creates a simulator from a copy of the scheduler's snapshot.
-    pub fn new(state: &ClusterState, snapshot: Snapshot) -> Self {
+    pub fn new(state: &ClusterState, mut snapshot: Snapshot, now: WallMs) -> Self {
+        assume_nominated_pods(&mut snapshot);
         let is_unscheduled = |pod: &&Arc<Pod>| {
             needs_scale_up(pod) && snapshot.assigned_pod(&meta::key(&pod.metadata)).is_none()
         };
         let mut pending: Vec<Arc<Pod>> = state
             .pods
-            .matching(|pod| pod.pending)
+            .matching(|pod| pod.unschedulable)
             .filter(is_unscheduled)
             .cloned()
             .collect();
@@ -100,6 +114,7 @@ impl ClusterSimulator {
             snapshot,
             pdbs: state.pdbs.clone(),
             pending,
+            now,
             namespaces: namespaces.collect(),
             daemon_set_pods: daemon_set_pods.collect(),
             simulated_node_count: 0,
