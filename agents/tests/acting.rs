@@ -10,6 +10,7 @@ mod common;
 mod containment;
 mod node_sessions;
 mod slow_webhooks;
+mod volume_binding;
 
 use std::collections::BTreeMap;
 use std::sync::Arc;

@@ -148,7 +148,8 @@ fn dispatch_change(caches: &Caches, kind: Kind, applied: &Applied, dirty: Vec<Re
         | Kind::StorageClass
         | Kind::CSIDriver
         | Kind::CSINode
-        | Kind::CSIStorageCapacity => {
+        | Kind::CSIStorageCapacity
+        | Kind::VolumeAttachment => {
             let event = if kind == Kind::PersistentVolumeClaim {
                 ClusterEvent::Pvc(key.clone())
             } else {

@@ -20,10 +20,10 @@ use kontiki_base::{Code, Term, Uid, limits, mutant};
 use kontiki_client::error::ApiError;
 use kontiki_client::events::Recorder;
 use kontiki_control::plan::{EventType, Plan, Regarding};
-use kontiki_control::scheduler::filter::Filter;
 use kontiki_control::scheduler::queue::{FLUSH_INTERVAL, SchedulingQueue};
 use kontiki_control::scheduler::{
-    self, ClusterEvent, Decision, NamespaceLabels, SCHEDULER_NAME, Unschedulable, preempt,
+    self, ClusterEvent, Decision, NamespaceLabels, PrebindError, SCHEDULER_NAME, Snapshot,
+    Unschedulable, preempt,
 };
 use kontiki_control::{Kind, meta};
 use kontiki_proto::supervisor::restart_on_panic;
@@ -170,18 +170,23 @@ impl Scheduler<'_> {
             .packed(key)
             .filter(|pod| pod.summary.pending)
             .cloned();
-        match pod.filter(|_| !self.caches.snapshot().is_assumed(key)) {
+        match pod.filter(|_| !self.caches.snapshot().is_binding(key)) {
             Some(pod) => self.queue.upsert(pod, self.caches.env.now_mono()),
             None => {
                 self.queue.remove(key);
                 self.reporter.withdraw(key);
-                self.release_held_devices(key);
+                self.unreserve(key);
             }
         }
     }
 
-    /// Offers the devices that are held for a pod's extended resources to other pods.
-    fn release_held_devices(&self, key: &ObjectKey) {
+    /// Offers the node and the devices that are held for a pod to other pods.
+    fn unreserve(&self, key: &ObjectKey) {
+        if let Some(node) = self.caches.snapshot().unreserve(key) {
+            self.caches
+                .scheduler_inbox
+                .push_event(ClusterEvent::Node(node));
+        }
         if self.caches.snapshot().devices.release_held(key) {
             self.caches
                 .scheduler_inbox
@@ -258,6 +263,57 @@ impl Scheduler<'_> {
         None
     }
 
+    /// Chooses a node, and assumes the pod there. Returns the decision, and the writes that must
+    /// precede the binding.
+    fn select_node(
+        &self,
+        pod: &Arc<Pod>,
+        snapshot: &mut Snapshot,
+        namespaces: &NamespaceLabels,
+    ) -> (Decision, Option<Plan>) {
+        let key = meta::key(&pod.metadata);
+        let mut vacated_node = snapshot.reserved_node(&key).map(str::to_owned);
+        let had_devices = snapshot.devices.release_held(&key);
+        let decision = scheduler::schedule(pod, snapshot, namespaces);
+        let mut claims = None;
+        if let Decision::Bind { node, .. } = &decision {
+            vacated_node = vacated_node.filter(|reserved| reserved != node);
+            claims = scheduler::plan_prebind(pod, node, snapshot);
+            if claims.is_none() {
+                // Mutant M38: the pod is not assumed, so its resources look free until the binding
+                // is observed.
+                mutant!("M38", snapshot.assume(pod.clone(), node), ());
+            }
+        }
+        let inbox = &self.caches.scheduler_inbox;
+        if let Some(node) = vacated_node {
+            inbox.push_event(ClusterEvent::Node(node));
+        }
+        if had_devices && claims.is_none() {
+            inbox.push_event(ClusterEvent::Devices);
+        }
+        (decision, claims)
+    }
+
+    /// Makes a pod that has a reserved node wait for a change of its claims.
+    fn wait_for_claims(&mut self, pod: &Arc<Pod>) {
+        let key = meta::key(&pod.metadata);
+        let now = self.caches.env.now_mono();
+        match scheduler::wait_for_claims(pod, &mut self.caches.snapshot(), now) {
+            Some(filters) => self.queue.wait_for_event(&key, filters, now),
+            None => self.queue.retry_with_backoff(&key, now),
+        }
+    }
+
+    fn fail_prebind(&mut self, pod: Arc<Pod>, error: &PrebindError, attempt_started: MonoTime) {
+        let key = meta::key(&pod.metadata);
+        self.unreserve(&key);
+        self.queue.retry_with_backoff(&key, attempt_started);
+        self.record_attempt("error", attempt_started);
+        let message = format!("running PreBind plugin \"VolumeBinding\": binding volumes: {error}");
+        self.report_error(pod, message);
+    }
+
     async fn attempt(
         &mut self,
         pod: Arc<Pod>,
@@ -266,42 +322,33 @@ impl Scheduler<'_> {
     ) -> Option<AssumedPod> {
         let key = meta::key(&pod.metadata);
         let attempt_started = self.caches.env.now_mono();
-        let (decision, claims) = {
+        let selection = {
             let mut snapshot = self.caches.snapshot();
-            let had_devices = snapshot.devices.release_held(&key);
-            let containment = &self.caches.containment;
-            let decision = containment.track(work, || {
-                scheduler::schedule(&pod, &mut snapshot, namespaces)
-            });
             // Checked under the snapshot's lock: capacity that is reserved for a pod that is
             // already gone would never be released.
-            let exists = self
-                .caches
-                .state()
-                .pods
-                .get(&key)
-                .is_some_and(|cached| cached.metadata.uid == pod.metadata.uid);
-            let claims = match &decision {
-                Decision::Bind { node, .. } if exists => {
-                    containment.track(work, || scheduler::plan_prebind(&pod, node, &mut snapshot))
-                }
-                _ => None,
-            };
-            if had_devices && claims.is_none() {
-                self.caches
-                    .scheduler_inbox
-                    .push_event(ClusterEvent::Devices);
-            }
-            if !exists {
+            let is_pending = self.caches.state().pods.get(&key).is_some_and(|cached| {
+                cached.metadata.uid == pod.metadata.uid && scheduler::is_pending(cached)
+            });
+            if !is_pending {
                 self.queue.remove(&key);
                 return None;
             }
-            if let (Decision::Bind { node, .. }, None) = (&decision, &claims) {
-                // Mutant M38: the pod is not assumed, so its resources look free until the binding
-                // is observed.
-                mutant!("M38", snapshot.assume(pod.clone(), node), ());
+            self.caches.containment.track(work, || {
+                scheduler::is_binding_volumes(&pod, &snapshot, attempt_started).map(|waits| {
+                    (!waits).then(|| self.select_node(&pod, &mut snapshot, namespaces))
+                })
+            })
+        };
+        let (decision, claims) = match selection {
+            Ok(Some(selected)) => selected,
+            Ok(None) => {
+                self.wait_for_claims(&pod);
+                return None;
             }
-            (decision, claims)
+            Err(error) => {
+                self.fail_prebind(pod, &error, attempt_started);
+                return None;
+            }
         };
         let algorithm_time = self.caches.env.now_mono().since(attempt_started);
         self.caches
@@ -457,15 +504,13 @@ impl Scheduler<'_> {
         let key = &meta::key(&pod.metadata);
         let now = self.caches.env.now_mono();
         match stopped {
-            None => self
-                .queue
-                .wait_for_event(key, [Filter::Volumes, Filter::Devices].into(), now),
+            None => self.wait_for_claims(&pod),
             Some(StopReason::Failed { error, object, .. }) if is_refusal(&error) => {
                 tracing::warn!(pod = %key, %error, "cannot reserve a claim for the pod; retrying");
                 let message = format!("cannot reserve claim {}: {}", object.name, error.message);
                 self.report_error(pod, message);
                 self.caches.snapshot().devices.forget(&object);
-                self.release_held_devices(key);
+                self.unreserve(key);
                 self.caches
                     .scheduler_inbox
                     .push_event(ClusterEvent::Devices);
@@ -504,7 +549,7 @@ impl Scheduler<'_> {
 
     /// Plans the deletion of pods of lower priority, if that lets the pod fit.
     async fn plan_preemption(
-        &self,
+        &mut self,
         pod: &Arc<Pod>,
         work: &Arc<Work>,
         namespaces: &NamespaceLabels,
@@ -540,6 +585,16 @@ impl Scheduler<'_> {
         let now = self.caches.env.now_wall();
         containment.track(work, || {
             let best = search.best_candidate(&pod, &mut snapshot, namespaces, &pdbs);
+            // No deletion follows for a victim that only has a reservation, and so no pod event.
+            for victim in best.iter().flat_map(|best| &best.victims) {
+                let key = meta::key(&victim.metadata);
+                if let Some(node) = snapshot.reserved_node(&key) {
+                    let event = ClusterEvent::Node(node.to_owned());
+                    self.caches.scheduler_inbox.push_event(event);
+                    self.queue
+                        .retry_with_backoff(&key, self.caches.env.now_mono());
+                }
+            }
             preempt::preempt(&pod, best.as_ref(), &mut snapshot, now)
         })
     }

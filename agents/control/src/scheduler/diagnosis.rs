@@ -10,6 +10,7 @@ use super::devices::{CompileSelector, DeviceInventory};
 use super::explain::{NodeVerdict, explain};
 use super::remedy::Remedy;
 use super::snapshot::Snapshot;
+use super::storage::StorageCache;
 use crate::cluster_state::ClusterState;
 use crate::controllers::node::explain::explain_unreachable_node;
 use crate::kind::Kind;
@@ -17,7 +18,7 @@ use crate::meta;
 use crate::pending::SCHEDULER_NAME;
 
 /// The kinds that the [`ClusterState`] must contain for a diagnosis.
-pub const REQUIRED_KINDS: [Kind; 16] = [
+pub const REQUIRED_KINDS: [Kind; 17] = [
     Kind::Namespace,
     Kind::Node,
     Kind::Pod,
@@ -27,6 +28,7 @@ pub const REQUIRED_KINDS: [Kind; 16] = [
     Kind::CSIDriver,
     Kind::CSINode,
     Kind::CSIStorageCapacity,
+    Kind::VolumeAttachment,
     Kind::DeviceClass,
     Kind::DeviceTaintRule,
     Kind::ResourceSlice,
@@ -180,10 +182,7 @@ fn diagnose_placement(
         .pods
         .all()
         .for_each(|pod| snapshot.upsert_pod(pod.clone()));
-    snapshot.storage.pvcs = state.pvcs.clone();
-    snapshot.storage.pvs = state.pvs.clone();
-    snapshot.storage.classes = state.storage_classes.clone();
-    snapshot.storage.csi_nodes = state.csi_nodes.clone();
+    snapshot.storage = StorageCache::from_state(state);
     snapshot.devices = DeviceInventory::from_state(state, compile_selector);
     let namespaces = state.namespaces.all().map(|ns| {
         (

@@ -40,6 +40,8 @@ pub enum Filter {
     PodAffinity,
     /// ResourceClaims.
     Devices,
+    /// No filter: the pod has a node, and waits for its PVCs to be bound.
+    PreBind,
 }
 
 /// Why a filter rejected a node.
@@ -174,6 +176,12 @@ impl<'a> PreparedPod<'a> {
             .collect()
     }
 
+    /// Disables the topology spread filter.
+    pub(super) fn without_topology_spread(mut self) -> Self {
+        self.checks.retain(|check| *check != Check::TopologySpread);
+        self
+    }
+
     /// Returns whether the presence of other pods can make a node feasible. In that case only pods
     /// that are really on their nodes may count.
     pub(super) fn depends_on_other_pods(&self) -> bool {
@@ -213,8 +221,12 @@ impl<'a> PreparedPod<'a> {
         };
         let mut checks = self.checks.iter().copied().filter(concerns_node);
         self.prefilter_error().is_some()
+            || self
+                .effective_requests(info)
+                .any(|(name, requested)| requested > info.allocatable.get(name))
             || info.node.as_deref().is_none_or(|node| {
                 checks.any(|check| self.cause(check, info, node, snapshot).is_some())
+                    || self.volumes.node_failure(node, &snapshot.storage).is_some()
             })
     }
 

@@ -17,6 +17,7 @@ use super::snapshot::{NodeInfo, Snapshot};
 use crate::cluster_state::{Delta, OldNew};
 use crate::controllers::storage::pod_pvcs;
 use crate::controllers::storage::provision::local_storage_dir;
+use crate::controllers::storage::pv_helpers::{claim_ref, claim_ref_key};
 use crate::dra::extended_resources::explicit_name;
 use crate::node_affinity::matches_node_affinity;
 use crate::pending::priority;
@@ -38,9 +39,9 @@ pub enum ClusterEvent {
     },
     /// A pod in this state started or stopped counting for pod affinity and topology spread.
     Topology(Arc<Pod>),
-    /// A PVC has changed.
+    /// A PVC, or the PV that it has claimed, has changed.
     Pvc(ObjectKey),
-    /// A PV, StorageClass, CSINode, CSIDriver or CSIStorageCapacity has changed.
+    /// An unclaimed PV, a StorageClass or a CSI object has changed, or a volume was detached.
     Storage,
     /// A DeviceClass, DeviceTaintRule, ResourceSlice or ResourceClaim has changed.
     Devices,
@@ -53,12 +54,19 @@ pub enum ClusterEvent {
 }
 
 impl ClusterEvent {
-    /// Returns the events caused by an update of a node, pod, namespace or DeviceClass. Most
+    /// Returns the events caused by an update of a node, pod, PV, namespace or DeviceClass. Most
     /// updates, such as status reports, cause none.
     pub fn from_delta(delta: &Delta) -> Vec<Self> {
         match delta {
             Delta::Node(pair) => node_event(pair).into_iter().collect(),
             Delta::Pod(pair) => pod_events(pair),
+            Delta::PersistentVolume(pair)
+                if pair.changed(|pv| (pv.spec.clone(), pv.metadata.labels.clone())) =>
+            {
+                let pvs = pair.old.iter().chain(&pair.new);
+                pvs.filter_map(|pv| Some(Self::Pvc(claim_ref_key(claim_ref(pv)?))))
+                    .collect()
+            }
             Delta::Namespace(pair)
                 if pair.new.is_some() && pair.changed(|ns| ns.metadata.labels.clone()) =>
             {
@@ -214,6 +222,10 @@ impl Rejection {
         let pod = &self.pod;
         let rejected_by = |filter| self.filters.contains(&filter);
         match event {
+            // The nomination of a pod that has just been given a node may not be observed yet.
+            ClusterEvent::Node(name) if rejected_by(Filter::PreBind) => {
+                nominated_node(pod).is_none_or(|node| node == name)
+            }
             // Any node can add or remove a topology domain. A nominated pod must give up a node
             // that it can no longer use.
             ClusterEvent::Node(name) => {

@@ -10,6 +10,7 @@
 //! - [`storage`], [`volumes`], `volume_limits`, `capacity`: the volume filters.
 //! - [`devices`]: dynamic resource allocation (DRA).
 //! - `prebind`: binds PVCs and allocates devices once a node is chosen.
+//! - `refusals`: the nodes on which provisioning has failed.
 //! - [`score`], `image_locality`: the score plugins.
 //! - [`preempt`], `victims`: preemption.
 //! - [`explain`](mod@explain): why each node is rejected, and the smallest change that would make
@@ -32,6 +33,7 @@ mod image_locality;
 mod prebind;
 pub mod preempt;
 pub mod queue;
+mod refusals;
 pub mod remedy;
 pub mod score;
 pub mod snapshot;
@@ -50,7 +52,7 @@ use filter::{Filter, PreparedPod};
 pub use hints::ClusterEvent;
 use k8s_openapi::api::core::v1::Pod;
 use kontiki_base::env::WallMs;
-pub use prebind::plan_prebind;
+pub use prebind::{PrebindError, is_binding_volumes, plan_prebind, wait_for_claims};
 use serde_json::{Value, json};
 use snapshot::NodeInfo;
 pub use snapshot::Snapshot;
@@ -152,6 +154,13 @@ pub fn num_feasible_nodes_to_find(nodes: usize) -> usize {
 /// Chooses a node for a pod. The search starts where the previous one ended, so that every node of
 /// a large cluster is considered in turn.
 pub fn schedule(pod: &Pod, snapshot: &mut Snapshot, namespaces: &NamespaceLabels) -> Decision {
+    if let Some(node) = prebind::confirm_reservation(pod, snapshot, namespaces) {
+        return Decision::Bind {
+            node,
+            score: 0,
+            feasible: 1,
+        };
+    }
     let mut cache = std::mem::take(&mut snapshot.node_matches);
     let matcher = cache.matcher(pod, snapshot.node_id_bound());
     // A nominated pod is not on its node yet, so it must not satisfy another pod's affinity or
@@ -190,11 +199,14 @@ fn find_node(
     let fits = |info: &&NodeInfo| {
         prepared.fits(info, snapshot) && without_nominated.is_none_or(|p| p.fits(info, snapshot))
     };
+    let refusals = snapshot.storage.refusals.of_pod(pod);
     // Try the nominated node first: pods were preempted there for this pod, or its volumes were
     // provisioned there.
-    let nominated = preempt::nominated_node(pod).and_then(|name| snapshot.node(name));
+    let nominated = preempt::nominated_node(pod)
+        .filter(|name| !refusals.contains_key(name))
+        .and_then(|name| snapshot.node(name));
     let mut evaluated = 0;
-    let feasible: Vec<&NodeInfo> = if let Some(info) = nominated.filter(fits) {
+    let mut feasible: Vec<&NodeInfo> = if let Some(info) = nominated.filter(fits) {
         vec![info]
     } else if let Some(names) = snapshot::node_match::named_nodes(pod) {
         let named = names.into_iter().filter_map(|name| snapshot.node(name));
@@ -207,6 +219,12 @@ fn find_node(
             .take(num_feasible_nodes_to_find(snapshot.node_count()))
             .collect()
     };
+    if !refusals.is_empty() {
+        // Keep the nodes that were never refused, or else the one that was refused longest ago.
+        let last_refusal = |info: &&NodeInfo| refusals.get(&*info.name).copied();
+        let oldest = feasible.iter().map(last_refusal).min().flatten();
+        feasible.retain(|info| last_refusal(info) == oldest);
+    }
     let selected = match feasible.as_slice() {
         [] => None,
         [only] => Some((&*only.name, 0)),

@@ -24,7 +24,8 @@ use crate::pending::{SCHEDULER_NAME, priority};
 use crate::plan::{Action, EventType, PatchType, Plan, Regarding};
 use crate::store::Store;
 
-/// The search stops at this many candidate nodes, or at a tenth of all nodes if that is more.
+/// The search stops at this many candidate nodes, or at a tenth of all nodes if that is more. It
+/// continues while every candidate violates a PDB.
 const MIN_CANDIDATE_NODES: usize = 100;
 /// How many nodes one step evaluates before other tasks may use the snapshot: for a pod that
 /// competes only for resources, and for any other pod.
@@ -100,7 +101,7 @@ pub(super) fn with_nominated_pods<T>(
 }
 
 /// Returns whether the pod may preempt now. It may not while lower-priority victims are still
-/// terminating on its nominated node.
+/// terminating on its nominated node, unless that node would reject it even without them.
 fn is_eligible_to_preempt(pod: &Pod, snapshot: &Snapshot) -> bool {
     let is_preempted = |victim: &Pod| {
         meta::pod_condition(victim, "DisruptionTarget")
@@ -110,13 +111,13 @@ fn is_eligible_to_preempt(pod: &Pod, snapshot: &Snapshot) -> bool {
         let summary = &assigned.pod.summary;
         summary.deleting && summary.priority < priority(pod) && is_preempted(&assigned.pod)
     };
-    let never = pod
-        .spec
-        .as_ref()
-        .and_then(|s| s.preemption_policy.as_deref())
-        == Some("Never");
     let info = nominated_node(pod).and_then(|node| snapshot.node(node));
-    !never && !info.is_some_and(|info| snapshot.pods_on(info).any(is_terminating_victim))
+    info.filter(|info| snapshot.pods_on(info).any(is_terminating_victim))
+        .is_none_or(|info| {
+            // Namespaces matter only to pod affinity, which this check does not read.
+            PreparedPod::new(pod, snapshot, &NamespaceLabels::new())
+                .is_rejected_by_node_itself(info, snapshot)
+        })
 }
 
 /// The search for the node with the lowest preemption cost. It runs in steps of a few nodes, so
@@ -127,27 +128,34 @@ pub struct CandidateSearch {
     /// The search stops at this many candidates.
     candidate_limit: usize,
     candidates: Vec<(Cost, Arc<str>)>,
+    has_candidate_within_pdbs: bool,
 }
 
 impl CandidateSearch {
-    /// Starts a search, or returns `None` if the pod may not preempt now.
+    /// Starts a search, or returns `None` if the pod must wait for its earlier victims.
     pub fn new(pod: &Pod, snapshot: &Snapshot) -> Option<Self> {
         if !is_eligible_to_preempt(pod, snapshot) {
             return None;
         }
-        let has_lower_priority_pods = snapshot
-            .lowest_priority()
-            .is_some_and(|lowest| lowest < priority(pod));
+        let policy = pod
+            .spec
+            .as_ref()
+            .and_then(|s| s.preemption_policy.as_deref());
+        let may_find_victims = policy != Some("Never")
+            && snapshot
+                .lowest_priority()
+                .is_some_and(|lowest| lowest < priority(pod));
         let count = snapshot.node_count();
         let nodes: Vec<Arc<str>> = snapshot
             .nodes_from(snapshot.next_start % count.max(1))
-            .take(if has_lower_priority_pods { count } else { 0 })
+            .take(if may_find_victims { count } else { 0 })
             .map(|info| info.name.clone())
             .collect();
         Some(Self {
             nodes: nodes.into_iter(),
             candidate_limit: MIN_CANDIDATE_NODES.max(count / 10),
             candidates: Vec::new(),
+            has_candidate_within_pdbs: false,
         })
     }
 
@@ -180,7 +188,9 @@ impl CandidateSearch {
                     ))
                     .map(|cost| (cost, node)),
                 );
-                if self.candidates.len() >= self.candidate_limit {
+                self.has_candidate_within_pdbs |=
+                    matches!(self.candidates.last(), Some(((0, ..), _)));
+                if self.has_candidate_within_pdbs && self.candidates.len() >= self.candidate_limit {
                     return false;
                 }
             }
@@ -197,7 +207,7 @@ impl CandidateSearch {
         namespaces: &NamespaceLabels,
         pdbs: &Store<PodDisruptionBudget>,
     ) -> Option<Candidate> {
-        self.candidates.sort_by_key(|(cost, _)| *cost);
+        self.candidates.sort();
         with_nominated_pods(pod, snapshot, |snapshot| {
             let prepared = PreparedPod::new(pod, snapshot, namespaces);
             self.candidates.into_iter().find_map(|(_, node)| {
@@ -256,6 +266,11 @@ pub fn preempt(
         .iter()
         .filter(|victim| !meta::is_deleting(&victim.metadata))
     {
+        // A pod that still waits for its volumes or devices only loses the node.
+        if snapshot.unreserve(&meta::key(&victim.metadata)).is_some() {
+            plan.push(nominate(victim, None, snapshot));
+            continue;
+        }
         let message = format!("{SCHEDULER_NAME}: preempting to accommodate a higher priority pod");
         let conditions =
             conditions_with(victim, "DisruptionTarget", PREEMPTION_REASON, &message, now);

@@ -1,14 +1,18 @@
 //! The scheduler's cache of storage objects.
 
+use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use k8s_openapi::api::core::v1::{PersistentVolume, PersistentVolumeClaim};
-use k8s_openapi::api::storage::v1::{CSIDriver, CSINode, CSIStorageCapacity, StorageClass};
+use k8s_openapi::api::storage::v1::{
+    CSIDriver, CSINode, CSIStorageCapacity, StorageClass, VolumeAttachment,
+};
 use kontiki_base::object::ObjectKey;
 
-use crate::cluster_state::Delta;
+use super::refusals::Refusals;
+use crate::cluster_state::{ClusterState, Delta};
 use crate::controllers::storage::pv_helpers::{
-    SELECTED_NODE, class_of_pvc, is_bound, is_delay_binding_mode,
+    SELECTED_NODE, claim_ref, class_of_pvc, is_bound, is_delay_binding_mode,
 };
 use crate::meta;
 use crate::store::Store;
@@ -23,14 +27,45 @@ pub struct StorageCache {
     pub csi_nodes: Store<CSINode>,
     pub drivers: Store<CSIDriver>,
     pub capacities: Store<CSIStorageCapacity>,
+    /// The name of the PV of each VolumeAttachment, by [`attachment_key`].
+    attachments: BTreeMap<(String, String), String>,
+    pub(super) refusals: Refusals,
+}
+
+/// Returns the names of the node and of the attachment.
+fn attachment_key(attachment: &VolumeAttachment) -> (String, String) {
+    (
+        attachment.spec.node_name.clone(),
+        meta::name(&attachment.metadata).to_owned(),
+    )
+}
+
+fn attachment_entry(attachment: &Arc<VolumeAttachment>) -> Option<((String, String), String)> {
+    let pv = attachment.spec.source.persistent_volume_name.clone()?;
+    Some((attachment_key(attachment), pv))
 }
 
 impl StorageCache {
+    pub fn from_state(state: &ClusterState) -> Self {
+        let attachments = state.volume_attachments.all();
+        Self {
+            pvcs: state.pvcs.clone(),
+            pvs: state.pvs.clone(),
+            classes: state.storage_classes.clone(),
+            csi_nodes: state.csi_nodes.clone(),
+            drivers: state.csi_drivers.clone(),
+            capacities: state.storage_capacities.clone(),
+            attachments: attachments.filter_map(attachment_entry).collect(),
+            refusals: Refusals::default(),
+        }
+    }
+
     /// Applies a change, and returns whether it can make a pending pod schedulable.
     pub fn apply(&mut self, delta: &Delta) -> bool {
         match delta {
             Delta::PersistentVolumeClaim(pair) => {
                 pair.apply_to(&mut self.pvcs);
+                self.refusals.observe(pair);
                 // Other changes to a PVC do not affect scheduling.
                 pair.changed(|pvc| {
                     let node = meta::annotation(&pvc.metadata, SELECTED_NODE).map(str::to_owned);
@@ -48,8 +83,9 @@ impl StorageCache {
             }
             Delta::PersistentVolume(pair) => {
                 pair.apply_to(&mut self.pvs);
-                // A bound PV counts too, because its PVC may have been observed first.
-                pair.changed(|pv| (pv.spec.clone(), pv.metadata.labels.clone()))
+                // A claimed PV concerns only its PVC, for which `ClusterEvent` has an event.
+                pair.latest().is_some_and(|pv| claim_ref(pv).is_none())
+                    && pair.changed(|pv| (pv.spec.clone(), pv.metadata.labels.clone()))
             }
             Delta::StorageClass(pair) => {
                 pair.apply_to(&mut self.classes);
@@ -67,8 +103,24 @@ impl StorageCache {
                 pair.apply_to(&mut self.capacities);
                 true
             }
+            Delta::VolumeAttachment(pair) => {
+                if let Some(old) = &pair.old {
+                    self.attachments.remove(&attachment_key(old));
+                }
+                self.attachments
+                    .extend(pair.new.as_ref().and_then(attachment_entry));
+                pair.new.is_none()
+            }
             _ => false,
         }
+    }
+
+    /// Returns the PVs that have a VolumeAttachment for the node.
+    pub(super) fn attached_pvs(&self, node: &str) -> impl Iterator<Item = &Arc<PersistentVolume>> {
+        self.attachments
+            .range((node.to_owned(), String::new())..)
+            .take_while(move |((other, _), _)| other == node)
+            .filter_map(|(_, pv)| self.pvs.get(&ObjectKey::new("", pv)))
     }
 
     pub fn storage_class(&self, pvc: &PersistentVolumeClaim) -> Option<&Arc<StorageClass>> {

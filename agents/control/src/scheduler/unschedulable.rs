@@ -26,7 +26,7 @@ struct Group {
 #[derive(Debug)]
 struct Member {
     signature: Signature,
-    /// The pod's PVCs, if the volume filters rejected a node.
+    /// The pod's PVCs, if it waits for them or the volume filters rejected a node.
     pvcs: Vec<ObjectKey>,
 }
 
@@ -58,7 +58,7 @@ impl UnschedulablePods {
             groups.insert(signature.clone());
         }
         let pvcs: Vec<ObjectKey> = pod_pvcs::keys(pod)
-            .filter(|_| filters.contains(&Filter::Volumes))
+            .filter(|_| filters.contains(&Filter::Volumes) || filters.contains(&Filter::PreBind))
             .collect();
         self.by_pvc
             .extend(pvcs.iter().map(|pvc| (pvc.clone(), key.clone())));

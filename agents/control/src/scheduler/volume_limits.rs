@@ -3,7 +3,7 @@
 
 use std::collections::BTreeSet;
 
-use k8s_openapi::api::core::v1::{Node, Pod};
+use k8s_openapi::api::core::v1::{Node, PersistentVolume, Pod};
 use kontiki_base::object::ObjectKey;
 
 use super::snapshot::Snapshot;
@@ -13,21 +13,31 @@ use crate::controllers::storage::pod_pvcs;
 use crate::controllers::storage::pv_helpers::{csi_source, volume_name};
 use crate::meta;
 
-/// Returns the pod's PVCs whose volumes belong to a driver or will be provisioned by it.
-fn pvcs_of_driver<'a>(
+/// Identifies a volume of a driver. Several PVs can name the same one.
+#[derive(PartialEq, Eq, PartialOrd, Ord)]
+enum VolumeId<'a> {
+    Handle(&'a str),
+    /// The volume of this PVC is not provisioned yet.
+    Pvc(ObjectKey),
+}
+
+fn volume_id<'a>(pv: &'a PersistentVolume, driver: &str) -> Option<VolumeId<'a>> {
+    let source = csi_source(pv).filter(|source| source.driver == driver)?;
+    Some(VolumeId::Handle(&source.volume_handle))
+}
+
+/// Returns the pod's volumes that belong to a driver or will be provisioned by it.
+fn volumes_of_driver<'a>(
     pod: &'a Pod,
     driver: &'a str,
     storage: &'a StorageCache,
-) -> impl Iterator<Item = ObjectKey> + 'a {
-    pod_pvcs::keys(pod).filter(move |key| {
-        storage.pvcs.get(key).is_some_and(|pvc| {
-            match storage.pvs.get(&ObjectKey::new("", volume_name(pvc))) {
-                Some(pv) => csi_source(pv).is_some_and(|source| source.driver == driver),
-                None => storage
-                    .storage_class(pvc)
-                    .is_some_and(|class| class.provisioner == driver),
-            }
-        })
+) -> impl Iterator<Item = VolumeId<'a>> + 'a {
+    pod_pvcs::keys(pod).filter_map(move |key| {
+        let pvc = storage.pvcs.get(&key)?;
+        if let Some(pv) = storage.pvs.get(&ObjectKey::new("", volume_name(pvc))) {
+            return volume_id(pv, driver);
+        }
+        (storage.storage_class(pvc)?.provisioner == driver).then_some(VolumeId::Pvc(key))
     })
 }
 
@@ -44,7 +54,7 @@ fn missing_driver<'a>(pod: &Pod, node: &str, storage: &'a StorageCache) -> Optio
         .filter(|driver| driver.spec.prevent_pod_scheduling_if_missing == Some(true))
         .map(|driver| meta::name(&driver.metadata))
         .find(|driver| {
-            !is_registered(driver) && pvcs_of_driver(pod, driver, storage).next().is_some()
+            !is_registered(driver) && volumes_of_driver(pod, driver, storage).next().is_some()
         })
 }
 
@@ -70,11 +80,14 @@ pub(super) fn check(pod: &Pod, node: &Node, snapshot: &Snapshot) -> Option<Failu
             let others = snapshot
                 .pods_on(snapshot.node(name)?)
                 .filter(|assigned| assigned.pod.summary.has_pvcs);
-            let attached: BTreeSet<ObjectKey> = others
-                .flat_map(|assigned| pvcs_of_driver(&assigned.pod, driver, storage))
+            // The volume of a deleted pod counts until it is detached.
+            let attached_pvs = storage.attached_pvs(name);
+            let attached: BTreeSet<VolumeId<'_>> = others
+                .flat_map(|assigned| volumes_of_driver(&assigned.pod, driver, storage))
+                .chain(attached_pvs.filter_map(|pv| volume_id(pv, driver)))
                 .collect();
-            let additional = pvcs_of_driver(pod, driver, storage)
-                .filter(|pvc| !attached.contains(pvc))
+            let additional = volumes_of_driver(pod, driver, storage)
+                .filter(|volume| !attached.contains(volume))
                 .collect::<BTreeSet<_>>()
                 .len();
             let detail = || {

@@ -119,13 +119,14 @@ impl PodVolumes {
             .iter()
             .map(|pvc| SufficientCapacity::for_pvc(pvc, &snapshot.storage))
             .collect();
-        if !volumes.unbound_pvcs.is_empty() {
+        let pvcs = || volumes.unbound_pvcs.iter();
+        if pvcs().any(|pvc| meta::annotation(&pvc.metadata, SELECTED_NODE).is_none()) {
             let is_candidate = |pv: &PersistentVolume| {
-                claim_ref(pv).is_none()
-                    || volumes
-                        .unbound_pvcs
-                        .iter()
-                        .any(|pvc| is_reserved_for(pv, pvc))
+                if claim_ref(pv).is_some() {
+                    return pvcs().any(|pvc| is_reserved_for(pv, pvc));
+                }
+                let chosen_for = snapshot.assumed_pvs.get(meta::name(&pv.metadata));
+                chosen_for.is_none_or(|key| pvcs().any(|pvc| meta::key(&pvc.metadata) == *key))
             };
             volumes.candidate_pvs = snapshot
                 .storage
@@ -197,13 +198,22 @@ impl PodVolumes {
     /// Returns why the pod cannot use its volumes on a node, or `None` if it can.
     pub(super) fn failure(&self, node: &Node, storage: &StorageCache) -> Option<FailureReason> {
         if let Some((pvc, other_pod)) = &self.rwop_conflict {
-            let reason = "node has pod using PersistentVolumeClaim with the same name and \
-                ReadWriteOncePod access mode";
+            let reason = "node(s) unavailable due to PersistentVolumeClaim with \
+                ReadWriteOncePod access mode already in-use by another pod";
             return Some((
                 reason,
                 format!("ReadWriteOncePod PVC {pvc} is in use by pod {other_pod}"),
             ));
         }
+        self.node_failure(node, storage)
+    }
+
+    /// Like [`Self::failure`], without the conflicts that preemption can resolve.
+    pub(super) fn node_failure(
+        &self,
+        node: &Node,
+        storage: &StorageCache,
+    ) -> Option<FailureReason> {
         for pv in &self.bound_pvs {
             let name = meta::name(&pv.metadata);
             if !matching::is_accessible_from(node, pv) {

@@ -26,6 +26,7 @@ mod resource_claims;
 mod scheduling;
 mod scheduling_queue;
 mod scheduling_remedies;
+mod scheduling_volumes;
 mod statefulsets;
 mod storage_protection;
 mod undecodable;

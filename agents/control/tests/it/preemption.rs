@@ -355,3 +355,65 @@ fn nominated_pod_does_not_hide_affinity_match_on_other_node() {
         "the matching pod on n1 is only nominated, while the one on n2 is running: {found:?}"
     );
 }
+
+#[test]
+fn preemptor_gives_up_a_nominated_node_that_it_can_no_longer_use() {
+    let condition =
+        json!({ "type": "DisruptionTarget", "status": "True", "reason": "PreemptionByScheduler" });
+    let terminating = json!({
+        "metadata": { "deletionTimestamp": "2024-01-01T00:00:00Z" },
+        "status": { "conditions": [condition] },
+    });
+    let mut s = two_nodes(&[
+        bound_to(pod("going", "3", terminating), "n1"),
+        running_pod("other", "3", 0, "n2", 1),
+    ]);
+    let nominated = json!({ "spec": { "priority": 50 }, "status": { "nominatedNodeName": "n1" } });
+    let p = pod("p", "3", nominated);
+    for (cpu, spec) in [
+        ("3", json!({ "unschedulable": true })),
+        (
+            "3",
+            json!({ "taints": [{ "key": "k", "effect": "NoSchedule" }] }),
+        ),
+        ("2", json!({})),
+    ] {
+        s.upsert_node(node("n1", cpu, json!({ "spec": spec })));
+        let found = select_victims(&mut s, &p, &Store::default());
+        assert_eq!(found, victims_on("n2", &["other"]), "{spec}");
+    }
+}
+
+#[test]
+fn unschedulable_pod_that_never_preempts_loses_its_nomination() {
+    let mut s = two_nodes(&[running_pod("a", "3", 0, "n1", 1)]);
+    let spec = json!({ "priority": 50, "preemptionPolicy": "Never" });
+    let p = pod(
+        "p",
+        "3",
+        json!({ "spec": spec, "status": { "nominatedNodeName": "n1" } }),
+    );
+    s.upsert_pod(p.clone());
+    assert_eq!(preemption_plan(&mut s, &p).actions.len(), 1);
+    assert_eq!(s.nominated_pods().count(), 0);
+}
+
+#[test]
+fn preemption_searches_until_a_candidate_violates_no_pdb() {
+    let mut s = Snapshot::new();
+    let add_victim = |s: &mut Snapshot, node: &str, app: &str| {
+        let labels = json!({ "metadata": { "labels": { "app": app } } });
+        s.upsert_pod(bound_to(pod(node, "3", labels), node));
+    };
+    for index in 100..400 {
+        let name = format!("n{index}");
+        s.upsert_node(node(&name, "3", Value::Null));
+        add_victim(&mut s, &name, "guarded");
+    }
+    for name in ["n150", "n210", "n275", "n333", "n399"] {
+        add_victim(&mut s, name, "free");
+        let found = find_candidate(&preemptor("3", 50), &mut s, &pdb_store("guarded", 0));
+        assert_eq!(found.flatten().unwrap().node, name);
+        add_victim(&mut s, name, "guarded");
+    }
+}

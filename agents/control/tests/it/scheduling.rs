@@ -691,3 +691,27 @@ fn huge_requests_do_not_affect_other_pods() {
         );
     }
 }
+
+#[test]
+fn node_sample_covers_all_zones_when_nodes_are_named_by_zone() {
+    let zone_label = "topology.kubernetes.io/zone";
+    let mut s = Snapshot::new();
+    for zone in ["a", "b", "c"] {
+        for index in 0..100 {
+            let labels = labelled(json!({ zone_label: zone }));
+            s.upsert_node(node(&format!("{zone}-{index}"), "4", labels));
+        }
+    }
+    let in_c = json!({ "key": zone_label, "operator": "In", "values": ["c"] });
+    let terms = json!([{ "weight": 1, "preference": { "matchExpressions": [in_c] } }]);
+    let affinity = json!({ "preferredDuringSchedulingIgnoredDuringExecution": terms });
+    let p = pod(
+        "p",
+        "1",
+        json!({ "spec": { "affinity": { "nodeAffinity": affinity } } }),
+    );
+    for _ in 0..10 {
+        let node = expect_scheduled(&mut s, &p);
+        assert!(node.starts_with("c-"), "{node}");
+    }
+}

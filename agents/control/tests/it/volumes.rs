@@ -95,20 +95,7 @@ pub(crate) fn snapshot(c: &Cluster) -> Snapshot {
         .pods
         .all()
         .for_each(|pod| snapshot.upsert_pod(pod.clone()));
-    let claims = c.state.pvcs.clone();
-    let volumes = c.state.pvs.clone();
-    let classes = c.state.storage_classes.clone();
-    let csi_nodes = c.state.csi_nodes.clone();
-    let drivers = c.state.csi_drivers.clone();
-    let capacities = c.state.storage_capacities.clone();
-    snapshot.storage = StorageCache {
-        pvcs: claims,
-        pvs: volumes,
-        classes,
-        csi_nodes,
-        drivers,
-        capacities,
-    };
+    snapshot.storage = StorageCache::from_state(&c.state);
     snapshot
 }
 
@@ -660,8 +647,8 @@ fn scheduler_places_pods_by_volume_topology() {
     c.apply(single_pod_pvc);
     assert_eq!(
         scheduling_result(&c, "p2"),
-        "0/3 nodes are available: 3 node has pod using PersistentVolumeClaim with the same name \
-         and ReadWriteOncePod access mode."
+        "0/3 nodes are available: 3 node(s) unavailable due to PersistentVolumeClaim with \
+         ReadWriteOncePod access mode already in-use by another pod."
     );
     c.apply(new_pvc("two", json!({})));
     c.apply(new_pvc("three", json!({})));

@@ -3,7 +3,8 @@
 //!
 //! An assumed pod is one that the scheduler is binding but has not yet observed as bound. An
 //! assumption never expires. It ends when the pod is observed as bound or deleted, or when the
-//! binding has definitely failed.
+//! binding has definitely failed. A pod that waits for its volumes or devices is assumed too, with
+//! a `Reservation`.
 //!
 //! - `nodes`, `topology`, `images`: the nodes, with indexes of their labels and images.
 //! - `pods`, `host_port`: the assigned pods, and what they use on their nodes.
@@ -35,8 +36,8 @@ pub use nodes::NodeInfo;
 use nodes::NodeTable;
 pub(super) use nodes::Utilization;
 pub use pods::AssignedPod;
-pub(super) use pods::Footprint;
 use pods::PodTable;
+pub(super) use pods::{Footprint, Reservation};
 pub(super) use slab::Id;
 pub(super) use topology::TopologyKey;
 
@@ -56,6 +57,8 @@ pub struct Snapshot {
     counts_by_priority: BTreeMap<i32, usize>,
     /// Pending pods with a nominated node, and that node.
     nominated: BTreeMap<ObjectKey, (Arc<Pod>, String)>,
+    /// The PVs of all reservations, and the PVC that each was chosen for.
+    pub(super) assumed_pvs: BTreeMap<String, ObjectKey>,
     /// PVCs, PVs and StorageClasses.
     pub storage: StorageCache,
     /// Devices and ResourceClaims.
@@ -112,6 +115,9 @@ impl Snapshot {
             return;
         };
         let old = self.pods.remove(id);
+        for (pv, _) in old.reservation.iter().flat_map(|r| &r.pvs) {
+            self.assumed_pvs.remove(pv);
+        }
         self.classes.remove_pod(&old.class, old.node);
         let priority = old.pod.summary.priority;
         if let Some(count) = self.counts_by_priority.get_mut(&priority) {
@@ -133,6 +139,37 @@ impl Snapshot {
         self.assign(AssignedPod::new(&pod, pod.clone().into(), true), node);
     }
 
+    /// Like [`Self::assume`], for a pod that must wait for its volumes or devices.
+    pub(super) fn reserve(&mut self, pod: Arc<Pod>, node: &str, reservation: Reservation) {
+        self.remove_pod(&meta::key(&pod.metadata));
+        let mut assigned = AssignedPod::new(&pod, pod.clone().into(), true);
+        assigned.reservation = Some(Box::new(reservation));
+        self.assign(assigned, node);
+    }
+
+    pub(super) fn reservation(&self, pod: &Pod) -> Option<(&NodeInfo, &Reservation)> {
+        let assigned = self.assigned_pod(&meta::key(&pod.metadata))?;
+        let reservation = assigned.reservation.as_deref()?;
+        (assigned.pod.metadata.uid == pod.metadata.uid)
+            .then(|| (&self.nodes[assigned.node], reservation))
+    }
+
+    /// Returns the node on which the pod waits for its volumes or devices.
+    pub fn reserved_node(&self, key: &ObjectKey) -> Option<&str> {
+        let assigned = self.assigned_pod(key)?;
+        assigned
+            .reservation
+            .as_ref()
+            .map(|_| self.node_of(assigned))
+    }
+
+    /// Drops the pod's reservation, if it has one, and returns its node.
+    pub fn unreserve(&mut self, key: &ObjectKey) -> Option<String> {
+        let node = self.reserved_node(key)?.to_owned();
+        self.remove_pod(key);
+        Some(node)
+    }
+
     /// Drops an assumption after the binding has definitely failed. A pod that was observed as
     /// bound in the meantime stays.
     pub fn forget(&mut self, key: &ObjectKey, uid: &Uid) {
@@ -151,7 +188,7 @@ impl Snapshot {
             .as_ref()
             .and_then(|s| s.nominated_node_name.clone())
             .filter(|node| !node.is_empty());
-        match node.filter(|_| meta::is_active(&pod)) {
+        match node.filter(|_| meta::is_active(&pod) && self.pods.id(&key).is_none()) {
             Some(node) => self.nominated.insert(key, (pod, node)),
             None => self.nominated.remove(&key),
         };
@@ -159,10 +196,7 @@ impl Snapshot {
 
     /// Returns the pending pods that have a nominated node, each with that node.
     pub fn nominated_pods(&self) -> impl Iterator<Item = &(Arc<Pod>, String)> {
-        self.nominated
-            .iter()
-            .filter(|(key, _)| self.pods.id(key).is_none())
-            .map(|(_, nomination)| nomination)
+        self.nominated.values()
     }
 
     /// Packs the pods that have not been accessed since the last call.
@@ -172,6 +206,9 @@ impl Snapshot {
 
     /// Accounts for a pod on a node. The pod is new, or was removed temporarily for a simulation.
     pub(super) fn assign(&mut self, mut assigned: AssignedPod, node: &str) {
+        if let Some(reservation) = &assigned.reservation {
+            self.assumed_pvs.extend(reservation.pvs.iter().cloned());
+        }
         assigned.node = self.nodes.id_or_insert(node);
         assigned.class = self.classes.add_pod(assigned.class, assigned.node);
         *self
@@ -190,14 +227,20 @@ impl Snapshot {
 
     /// Returns the existing nodes, sorted by name.
     pub fn nodes(&self) -> impl Iterator<Item = (&str, &NodeInfo, &Arc<Node>)> {
-        self.nodes_from(0)
+        self.nodes
+            .sorted
+            .iter()
+            .map(|id| &self.nodes[*id])
             .filter_map(|info| Some((&*info.name, info, info.node.as_ref()?)))
     }
 
-    /// Returns the existing nodes in the order of their names, rotated to begin at `start`.
+    /// Returns the existing nodes in search order, rotated to begin at `start`.
     pub(super) fn nodes_from(&self, start: usize) -> impl Iterator<Item = &NodeInfo> {
-        let (before, after) = self.nodes.sorted.split_at(start.min(self.node_count()));
-        after.iter().chain(before).map(|id| &self.nodes[*id])
+        let (before, after) = self
+            .nodes
+            .search_order
+            .split_at(start.min(self.node_count()));
+        after.iter().chain(before).map(|(_, id)| &self.nodes[*id])
     }
 
     /// Returns the number of nodes that exist.
@@ -263,6 +306,12 @@ impl Snapshot {
     /// Returns whether the pod is assumed and not yet observed as bound.
     pub fn is_assumed(&self, key: &ObjectKey) -> bool {
         self.assigned_pod(key).is_some_and(|p| p.assumed)
+    }
+
+    /// Returns whether the pod is assumed, and no longer waits for its volumes or devices.
+    pub fn is_binding(&self, key: &ObjectKey) -> bool {
+        self.assigned_pod(key)
+            .is_some_and(|p| p.assumed && p.reservation.is_none())
     }
 
     /// Returns the pods whose binding is in progress, so that the caller can check on those that

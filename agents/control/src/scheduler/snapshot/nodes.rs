@@ -5,6 +5,7 @@ use std::ops::{Index, IndexMut};
 use std::sync::Arc;
 
 use k8s_openapi::api::core::v1::{ContainerImage, Node, Taint};
+use kontiki_machinery::hash::Fnv64;
 
 use super::cpu_memory::{CpuMemory, cpu_memory};
 use super::images::ImageIndex;
@@ -106,6 +107,12 @@ fn images(node: &Node) -> Option<&[ContainerImage]> {
     node.status.as_ref()?.images.as_deref()
 }
 
+/// Hashes a node's name. The second round scatters names that differ only at the end.
+fn search_rank(name: &str) -> u64 {
+    let hash = Fnv64::new().chain(name).finish();
+    Fnv64::new().chain(hash.to_le_bytes()).finish()
+}
+
 /// The nodes that exist, and those that are known only from their pods.
 #[derive(Clone, Debug, Default)]
 pub(super) struct NodeTable {
@@ -113,6 +120,9 @@ pub(super) struct NodeTable {
     ids: BTreeMap<Arc<str>, Id>,
     /// The nodes that exist, sorted by name.
     pub(super) sorted: Vec<Id>,
+    /// The same nodes, sorted by [`search_rank`]. A search of a large cluster examines only a range
+    /// of them, which must not be a single zone or node pool.
+    pub(super) search_order: Vec<(u64, Id)>,
     pub(super) topology: TopologyIndex,
     pub(super) images: ImageIndex,
     last_generation: u64,
@@ -124,6 +134,8 @@ impl NodeTable {
         let id = self.id_or_insert(name);
         if let Err(position) = self.position(name) {
             self.sorted.insert(position, id);
+            self.search_order
+                .insert(self.search_position(name), (search_rank(name), id));
         }
         let info = &mut self.infos[id];
         let old = info.node.as_deref();
@@ -150,6 +162,7 @@ impl NodeTable {
             return;
         };
         let id = self.sorted.remove(position);
+        self.search_order.remove(self.search_position(name));
         let info = &mut self.infos[id];
         if let Some(old) = info.node.take() {
             self.images.remove(id, &old);
@@ -192,6 +205,12 @@ impl NodeTable {
     #[cfg(test)]
     pub(super) fn is_empty(&self) -> bool {
         self.ids.is_empty() && self.id_bound() == 0 && self.topology.is_empty()
+    }
+
+    fn search_position(&self, name: &str) -> usize {
+        let key = (search_rank(name), name);
+        self.search_order
+            .partition_point(|(rank, id)| (*rank, &*self.infos[*id].name) < key)
     }
 
     fn position(&self, name: &str) -> Result<usize, usize> {

@@ -8,6 +8,7 @@ use std::ops::Index;
 use std::sync::Arc;
 
 use k8s_openapi::api::core::v1::Pod;
+use kontiki_base::env::MonoTime;
 use kontiki_base::object::ObjectKey;
 
 use super::cpu_memory::{CpuMemory, cpu_memory};
@@ -28,12 +29,24 @@ pub(in crate::scheduler) struct Footprint {
     pub(in crate::scheduler) ports: Vec<HostPort>,
 }
 
+/// The state of an assumed pod that cannot be bound until its volumes and devices are ready.
+#[derive(Clone, Debug)]
+pub(in crate::scheduler) struct Reservation {
+    /// The name of each existing PV that was chosen, and its PVC.
+    pub(in crate::scheduler) pvs: Vec<(String, ObjectKey)>,
+    /// The last time that a provisioner refused the node before this reservation.
+    pub(in crate::scheduler) last_refusal: Option<u64>,
+    /// Set when the pod starts to wait.
+    pub(in crate::scheduler) deadline: Option<MonoTime>,
+}
+
 /// A pod that is bound to a node or assumed on it.
 #[derive(Clone, Debug)]
 pub struct AssignedPod {
     pub pod: PackedPod,
     /// Whether the pod is assumed and not yet observed as bound.
     pub assumed: bool,
+    pub(super) reservation: Option<Box<Reservation>>,
     name: Arc<str>,
     /// Set when the pod is added to the snapshot.
     pub(super) node: Id,
@@ -46,6 +59,7 @@ impl AssignedPod {
         Self {
             pod: packed,
             assumed,
+            reservation: None,
             name: meta::name(&pod.metadata).into(),
             node: Id::MAX,
             class: Arc::new(AffinityClass::of(pod)),
