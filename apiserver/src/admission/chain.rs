@@ -130,7 +130,7 @@ impl AdmissionChain {
                 custom.as_deref(),
                 &mut object,
                 None,
-                options,
+                field_manager::manager_name(&user.name, &options.manager),
                 None,
                 &now,
             );
@@ -297,7 +297,7 @@ impl AdmissionChain {
                     custom.as_deref(),
                     object,
                     Some(old),
-                    options,
+                    field_manager::manager_name(&user.name, &options.manager),
                     attributes.subresource_name(),
                     &now,
                 )

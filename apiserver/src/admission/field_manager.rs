@@ -4,8 +4,24 @@ use kontiki_registry::patch::{self, FieldWriter};
 use kontiki_registry::resource_type::ResourceType;
 use serde_json::Value;
 
-use crate::request::options::WriteOptions;
 use crate::storage::resources::custom::CustomResourceInfo;
+use crate::storage::writer::SERVER_PREFIX;
+
+/// Returns the name under which a write owns fields. A built-in controller sends its own name, for
+/// the object history. Tools such as Argo CD expect the name of upstream's component instead.
+pub(crate) fn manager_name<'a>(user: &str, requested: &'a str) -> &'a str {
+    match requested {
+        "" => "unknown",
+        _ if !user.starts_with(SERVER_PREFIX) => requested,
+        "default-scheduler" => "kube-scheduler",
+        "csi-controller" | "experiment-controller" => requested,
+        "generic-garbage-collector"
+        | "horizontal-pod-autoscaler"
+        | "root-ca-certificate-publisher" => "kube-controller-manager",
+        _ if requested.ends_with("-controller") => "kube-controller-manager",
+        _ => requested,
+    }
+}
 
 /// Records the fields that this write changes in the object's `managedFields`. `old` is the live
 /// object, if it exists.
@@ -14,15 +30,10 @@ pub(crate) fn track_update(
     custom: Option<&CustomResourceInfo>,
     object: &mut Value,
     old: Option<&Value>,
-    options: &WriteOptions,
+    manager: &str,
     subresource: Option<&str>,
     now: &str,
 ) {
-    let manager = if options.manager.is_empty() {
-        "unknown"
-    } else {
-        &options.manager
-    };
     let gvk = resource_type.gvk();
     let writer = configure_writer(
         resource_type.has_status(),

@@ -14,7 +14,7 @@ use super::keys::HISTORY_WRITER_KEY;
 const MAX_USER_BYTES: usize = 512;
 
 /// The user names of servers have this prefix.
-const SERVER_PREFIX: &str = "kontiki:";
+pub(crate) const SERVER_PREFIX: &str = "kontiki:";
 
 /// Returns the name under which a write is recorded. All controllers of a server share its user, so
 /// their field manager is appended: `kontiki:server-1 (job-controller)`. Servers that do not know

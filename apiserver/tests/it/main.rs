@@ -25,6 +25,7 @@ mod deny_all;
 mod dependencies;
 mod encodings;
 mod encryption;
+mod field_managers;
 mod flow_control;
 mod grpc;
 mod grpc_aggregated;
