@@ -517,7 +517,7 @@ impl Cluster {
     }
 
     /// Runs controllers and kubelets in random order until neither has work left. `check` is called
-    /// after every step.
+    /// after every step. A resync must then find nothing to do.
     pub(crate) fn settle(
         &mut self,
         may_be_ready: impl Fn(&Value) -> bool + Copy,
@@ -542,7 +542,7 @@ impl Cluster {
                 .filter(|requeue_time| *requeue_time <= horizon)
             {
                 Some(requeue_time) => self.now = requeue_time,
-                None => return,
+                None => return self.assert_idle(),
             }
         }
         panic!(
@@ -551,7 +551,8 @@ impl Cluster {
         );
     }
 
-    /// Reconciles every key once more and asserts that no controller plans a write.
+    /// Reconciles every key once more and asserts that no controller plans a write, or a timer
+    /// that it does not have yet. Either means that an event handler missed a change.
     pub(crate) fn assert_idle(&mut self) {
         for request in controllers::all_requests(&self.state) {
             let plan = self.reconcile(&request);
@@ -563,6 +564,11 @@ impl Cluster {
             assert!(
                 writes.is_empty(),
                 "{request:?} still plans writes: {writes:#?}"
+            );
+            let is_due = self.requeue_times.contains_key(&request) || self.queue.contains(&request);
+            assert!(
+                plan.requeue_delay.is_none() || is_due,
+                "{request:?} has no timer"
             );
         }
     }
