@@ -4,8 +4,10 @@
 //! The table gives each kind's API names, its scope, and whether
 //! [`ClusterState`](crate::ClusterState) caches its objects.
 
+use std::cmp::Ordering;
 use std::collections::BTreeMap;
 use std::fmt;
+use std::hash::{Hash, Hasher};
 use std::sync::{Mutex, PoisonError};
 
 use kontiki_base::limits;
@@ -24,7 +26,10 @@ pub enum CachePolicy {
 
 /// The names and scope of a kind that is not in the built-in table. All API versions count as one
 /// kind.
-#[derive(Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
+///
+/// Only the group and the plural identify a kind, as in storage keys. An object is therefore still
+/// found in the caches after its CRD was created again with another scope or kind name.
+#[derive(Debug)]
 pub struct KindInfo {
     pub group: String,
     /// The plural resource name used in URLs, such as `foos`.
@@ -32,6 +37,38 @@ pub struct KindInfo {
     /// The value of an object's `kind` field, such as `Foo`.
     pub kind: String,
     pub namespaced: bool,
+}
+
+impl KindInfo {
+    fn resource(&self) -> (&str, &str) {
+        (&self.group, &self.plural)
+    }
+}
+
+impl PartialEq for KindInfo {
+    fn eq(&self, other: &Self) -> bool {
+        self.resource() == other.resource()
+    }
+}
+
+impl Eq for KindInfo {}
+
+impl PartialOrd for KindInfo {
+    fn partial_cmp(&self, other: &Self) -> Option<Ordering> {
+        Some(self.cmp(other))
+    }
+}
+
+impl Ord for KindInfo {
+    fn cmp(&self, other: &Self) -> Ordering {
+        self.resource().cmp(&other.resource())
+    }
+}
+
+impl Hash for KindInfo {
+    fn hash<H: Hasher>(&self, state: &mut H) {
+        self.resource().hash(state);
+    }
 }
 
 /// Every kind outside the built-in table that this process has registered. Entries are never freed,
@@ -42,8 +79,8 @@ static REGISTRY: Mutex<Registry> = Mutex::new(Registry {
     by_kind: BTreeMap::new(),
 });
 
-/// Registered kinds by API group and either plural or kind name.
-type NameIndex = BTreeMap<(&'static str, &'static str), &'static KindInfo>;
+/// Registered kinds by API group and either plural or kind name, the latest registration last.
+type NameIndex = BTreeMap<(&'static str, &'static str), Vec<&'static KindInfo>>;
 
 struct Registry {
     count: usize,
@@ -229,22 +266,45 @@ impl Kind {
         builtin.or_else(|| lookup(&lock_registry().by_plural, group, plural))
     }
 
-    /// Registers a kind, or returns it if it is already known. Returns `info` as the error if the
-    /// registry is full.
+    /// Returns every registered kind with this one's group and kind name. There are several if a
+    /// CRD was created again with other names, or asks for the kind name of another CRD.
+    pub fn namesakes(self) -> Vec<Kind> {
+        let Kind::Other(info) = self else {
+            return Vec::new();
+        };
+        let registry = lock_registry();
+        let all = registrations(&registry.by_kind, &info.group, &info.kind);
+        all.iter().rev().map(|info| Kind::Other(info)).collect()
+    }
+
+    /// Registers a kind. Lookups of its names return it from then on. Returns `info` as the error
+    /// if it is new and the registry is full.
     pub fn register(info: KindInfo) -> Result<Kind, KindInfo> {
-        if let Some(known) =
-            Kind::from_resource(&info.group, &info.plural).filter(|kind| kind.name() == info.kind)
-        {
-            return Ok(known);
+        let is_builtin = |k: &&Kind| (k.group(), k.plural()) == info.resource();
+        if let Some(builtin) = Kind::ALL.iter().find(is_builtin) {
+            return Ok(*builtin);
         }
-        let mut registry = lock_registry();
-        if registry.count >= limits::MAX_CUSTOM_KINDS {
-            return Err(info);
+        let registry = &mut *lock_registry();
+        let known = registrations(&registry.by_plural, &info.group, &info.plural)
+            .iter()
+            .copied()
+            .find(|known| known.kind == info.kind && known.namespaced == info.namespaced);
+        let info: &'static KindInfo = match known {
+            Some(known) => known,
+            None if registry.count >= limits::MAX_CUSTOM_KINDS => return Err(info),
+            None => {
+                registry.count += 1;
+                Box::leak(Box::new(info))
+            }
+        };
+        for (index, name) in [
+            (&mut registry.by_plural, &info.plural),
+            (&mut registry.by_kind, &info.kind),
+        ] {
+            let all = index.entry((&info.group, name)).or_default();
+            all.retain(|other| !std::ptr::eq(*other, info));
+            all.push(info);
         }
-        let info: &'static KindInfo = Box::leak(Box::new(info));
-        registry.count += 1;
-        registry.by_plural.insert((&info.group, &info.plural), info);
-        registry.by_kind.insert((&info.group, &info.kind), info);
         Ok(Kind::Other(info))
     }
 
@@ -258,7 +318,17 @@ impl Kind {
 }
 
 fn lookup(index: &NameIndex, group: &str, name: &str) -> Option<Kind> {
-    index.get(&(group, name)).map(|info| Kind::Other(info))
+    registrations(index, group, name)
+        .last()
+        .map(|info| Kind::Other(info))
+}
+
+fn registrations<'a>(
+    index: &'a NameIndex,
+    group: &'a str,
+    name: &'a str,
+) -> &'a [&'static KindInfo] {
+    index.get(&(group, name)).map_or(&[], Vec::as_slice)
 }
 
 fn lock_registry() -> std::sync::MutexGuard<'static, Registry> {

@@ -179,6 +179,19 @@ impl OwnerGraph {
         self.entries.get(id)
     }
 
+    /// Returns the ID that a reference from `namespace` names, or `None` if its kind is unknown.
+    /// The owner need not exist. If the kind name is ambiguous, the owner's UID decides.
+    pub fn owner_id(&self, namespace: &str, owner: &OwnerReference) -> Option<ObjectId> {
+        let id = |kind: Kind| ObjectId {
+            kind,
+            key: ObjectKey::new(if kind.namespaced() { namespace } else { "" }, &owner.name),
+        };
+        let exists = |id: &ObjectId| self.get(id).is_some_and(|entry| entry.uid.0 == owner.uid);
+        let kind = Kind::from_gvk(&owner.api_version, &owner.kind)?;
+        let existing = kind.namesakes().into_iter().map(id).find(exists);
+        Some(existing.unwrap_or_else(|| id(kind)))
+    }
+
     /// Finds the object of this kind and UID in any namespace.
     pub fn find_by_uid(&self, kind: Kind, uid: &Uid) -> Option<&ObjectKey> {
         let exists = self.uid_hashes.contains_key(&fnv64(uid.0.as_bytes()));

@@ -11,7 +11,6 @@
 use std::time::Duration;
 
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::OwnerReference;
-use kontiki_base::object::ObjectKey;
 use kontiki_base::{Uid, mutant};
 use serde_json::{Value, json};
 
@@ -98,10 +97,9 @@ fn enqueue_affected(
         .into_iter()
         .flat_map(|old| old.owners.iter())
     {
-        let Some(kind) = Kind::from_gvk(&owner.api_version, &owner.kind) else {
+        let Some(owner) = graph.owner_id(&id.key.namespace, owner) else {
             continue;
         };
-        let owner = owner_id(id, kind, owner);
         if graph.get(&owner).is_some_and(|entry| entry.deleting) {
             enqueue.key(owner.to_key());
         }
@@ -120,8 +118,9 @@ fn enqueue_all(state: &ClusterState, enqueue: &mut Enqueue<'_>) {
 /// reconcile until one of them changes.
 fn has_only_live_owners(graph: &OwnerGraph, id: &ObjectId, entry: &GraphEntry) -> bool {
     entry.owners.iter().all(|owner| {
-        Kind::from_gvk(&owner.api_version, &owner.kind)
-            .and_then(|kind| graph.get(&owner_id(id, kind, owner)))
+        graph
+            .owner_id(&id.key.namespace, owner)
+            .and_then(|owner| graph.get(&owner))
             .is_some_and(|found| found.uid.0 == owner.uid && !found.deleting)
     })
 }
@@ -294,27 +293,15 @@ fn attempt_to_delete(graph: &OwnerGraph, id: &ObjectId, entry: &GraphEntry, plan
     });
 }
 
-fn owner_id(id: &ObjectId, kind: Kind, owner: &OwnerReference) -> ObjectId {
-    let namespace = if kind.namespaced() {
-        id.key.namespace.clone()
-    } else {
-        String::new()
-    };
-    ObjectId {
-        kind,
-        key: ObjectKey::new(namespace, owner.name.clone()),
-    }
-}
-
 fn classify_owner(graph: &OwnerGraph, id: &ObjectId, owner: &OwnerReference) -> OwnerState {
     // If the kind is unknown, the owner's absence cannot be verified.
-    let Some(kind) = Kind::from_gvk(&owner.api_version, &owner.kind) else {
+    let Some(owner_object) = graph.owner_id(&id.key.namespace, owner) else {
         return OwnerState::Solid;
     };
+    let kind = owner_object.kind;
     if kind.namespaced() && !id.kind.namespaced() {
         return OwnerState::InvalidScope;
     }
-    let owner_object = owner_id(id, kind, owner);
     if graph
         .get(&owner_object)
         .is_some_and(|entry| entry.uid.0.is_empty())
