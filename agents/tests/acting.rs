@@ -8,6 +8,7 @@
 
 mod common;
 mod containment;
+mod custom_scales;
 mod node_sessions;
 mod slow_webhooks;
 mod volume_binding;

@@ -4,12 +4,14 @@
 //! at the first one that fails permanently. The key is then reconciled again against the current
 //! state.
 
+use std::collections::BTreeSet;
 use std::time::Duration;
 
 use kontiki_base::object::ObjectKey;
 use kontiki_base::{Revision, Uid};
 use serde_json::Value;
 
+use crate::cluster_state::ObjectId;
 use crate::kind::Kind;
 
 /// The actions of one reconcile, and an optional delayed requeue.
@@ -21,6 +23,9 @@ pub struct Plan {
     pub requeue_delay: Option<Duration>,
     /// The actions do not depend on each other, so a failed action does not stop the rest.
     pub independent: bool,
+    /// Custom resources whose `scale` the controller needs before it can plan any action. The
+    /// runtime reads them into the cluster state, and reconciles the key again.
+    pub scale_reads: BTreeSet<ObjectId>,
 }
 
 impl Plan {

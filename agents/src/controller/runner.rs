@@ -310,6 +310,11 @@ impl Runner {
     }
 
     async fn execute(&self, key: &ReconcileRequest, plan: &Plan) -> Outcome {
+        if !plan.scale_reads.is_empty() {
+            Box::pin(self.caches.read_scales(&plan.scale_reads)).await;
+            self.caches.queue.add(key.clone());
+            return Outcome::NoOp;
+        }
         let controller = key.controller;
         if let Some(recheck) = plan.requeue_delay {
             self.caches.queue.add_after(key.clone(), recheck);

@@ -5,6 +5,7 @@
 //!   sessions of this process share.
 //! - `reflector`: lists and watches one kind.
 //! - `metadata`: watches the metadata of all objects on a single stream.
+//! - `scales`: reads the `scale` subresources of custom resources on demand.
 //! - `dispatch`: applies a change to the caches and passes it on.
 //! - `handlers`: calls the controllers' event handlers.
 //! - `resync_check`: finds the keys that those have missed.
@@ -19,6 +20,7 @@ mod handlers;
 mod metadata;
 mod reflector;
 mod resync_check;
+mod scales;
 mod scheduler_inbox;
 mod subscription;
 mod unreadable;

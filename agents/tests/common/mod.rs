@@ -309,11 +309,7 @@ fn key_of(object: &Value) -> ObjectKey {
 
 fn kind_of(request: Option<&pb::Resource>) -> Kind {
     let request = request.unwrap();
-    Kind::ALL
-        .iter()
-        .copied()
-        .find(|k| k.plural() == request.resource && k.group() == request.group)
-        .unwrap()
+    Kind::from_resource(&request.group, &request.resource).unwrap()
 }
 
 fn parse_ref(request: Option<&pb::ObjectRef>) -> (Kind, ObjectKey, String) {
@@ -323,6 +319,12 @@ fn parse_ref(request: Option<&pb::ObjectRef>) -> (Kind, ObjectKey, String) {
         ObjectKey::new(request.namespace.clone(), request.name.clone()),
         request.subresource.clone(),
     )
+}
+
+/// An object has a `scale` subresource if it has `spec.replicas`.
+fn scale_of(object: &Value) -> Option<Value> {
+    let replicas = object["spec"]["replicas"].as_i64()?;
+    Some(json!({ "metadata": object["metadata"], "spec": { "replicas": replicas } }))
 }
 
 fn to_wire(object: &Value) -> pb::Object {
@@ -618,9 +620,16 @@ impl Resources for ResourcesService {
     type SurveyStream = Stream<pb::SurveyResponse>;
 
     async fn get(&self, request: Request<pb::GetRequest>) -> Result<Response<pb::Object>, Status> {
-        let (kind, key, _) = parse_ref(request.get_ref().r#ref.as_ref());
+        let (kind, key, subresource) = parse_ref(request.get_ref().r#ref.as_ref());
         self.0
             .get(kind, &key)
+            .and_then(|o| {
+                if subresource == "scale" {
+                    scale_of(&o)
+                } else {
+                    Some(o)
+                }
+            })
             .map(|o| Response::new(to_wire(&o)))
             .ok_or_else(|| api_status(Code::NotFound, "not found"))
     }

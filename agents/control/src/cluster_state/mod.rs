@@ -3,6 +3,7 @@
 //!
 //! [`ClusterState::apply`] applies a watch event and returns the resulting [`Delta`]s.
 
+mod custom_scales;
 mod delta;
 mod device_taints;
 mod graph;
@@ -15,6 +16,7 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
+pub use custom_scales::{CustomScales, SCALE_READING_TTL, ScaleReading, ScaleUnreadable};
 pub use delta::{Delta, OldNew};
 pub use device_taints::{ClaimEviction, DeviceTaintIndex};
 pub use graph::{GraphEntry, ObjectId, OwnerGraph};
@@ -219,6 +221,7 @@ macro_rules! cluster_state {
             pub pods: Pods,
             /// The metadata and owner references of objects of every kind.
             pub graph: OwnerGraph,
+            pub custom_scales: CustomScales,
             /// Indexes from a volume to its PVs, attachments, PVCs and pods.
             pub volume_index: VolumeIndex,
             /// Indexes from a pod's labels to its Services, and from a Service to its
@@ -417,7 +420,10 @@ impl ClusterState {
     pub fn observe(&mut self, id: ObjectId, new: Option<GraphEntry>) -> Vec<Delta> {
         let old = match &new {
             Some(entry) => self.graph.upsert(id.clone(), entry.clone()),
-            None => self.graph.remove(&id),
+            None => {
+                self.custom_scales.remove(&id);
+                self.graph.remove(&id)
+            }
         };
         match (old, new) {
             // The object has replaced another one with the same name.

@@ -126,6 +126,11 @@ impl Pods {
             .into_iter()
     }
 
+    /// Returns the classes of the pods whose controlling owner has this UID.
+    pub fn classes_owned_by(&self, uid: &Uid) -> impl Iterator<Item = &Arc<PodClass>> {
+        self.classes_by_owner.get(uid)
+    }
+
     fn in_classes<'a>(
         &'a self,
         classes: impl Iterator<Item = &'a Arc<PodClass>>,

@@ -3,9 +3,10 @@
 
 use k8s_openapi::api::core::v1::Pod;
 use kontiki_base::Uid;
+use kontiki_base::env::WallMs;
 use kontiki_base::object::ObjectKey;
 
-use crate::cluster_state::ClusterState;
+use crate::cluster_state::{ClusterState, ObjectId, ScaleUnreadable};
 use crate::kind::Kind;
 use crate::meta;
 
@@ -24,17 +25,29 @@ pub enum ScaleError {
     UnsupportedKind { kind: String, api_version: String },
     #[error("found no controllers for pod {pod:?}")]
     ControllerNotFound { pod: String },
+    #[error("cannot read the scale subresource of {} {}: {cause}", owner.kind, owner.key)]
+    Unreadable {
+        owner: ObjectId,
+        cause: ScaleUnreadable,
+    },
+    #[error("the scale subresources of custom resources have not been read yet")]
+    NotRead(Vec<ObjectId>),
 }
 
 /// Returns the scale of the pod's controller, or `Ok(None)` if the pod has no controller. Fails if
 /// the controller does not exist or its kind is not supported.
-pub fn of_pod(state: &ClusterState, pod: &Pod) -> Result<Option<Scale>, ScaleError> {
+pub fn of_pod(state: &ClusterState, pod: &Pod, now: WallMs) -> Result<Option<Scale>, ScaleError> {
     let Some(owner) = meta::controller_of(&pod.metadata) else {
         return Ok(None);
     };
     let key = ObjectKey::new(meta::namespace(&pod.metadata), owner.name.clone());
     let uid = Uid(owner.uid.clone());
-    let scale = match Kind::from_gvk(&owner.api_version, &owner.kind) {
+    let id = state.graph.owner_id(&key.namespace, owner);
+    let scale = match id.as_ref().map(|id| id.kind) {
+        Some(Kind::Deployment) => of_deployment(state, &key, uid),
+        Some(Kind::Other(_)) => id
+            .and_then(|id| of_custom_resource(state, id, uid, now))
+            .transpose()?,
         Some(Kind::ReplicaSet) => of_replica_set(state, &key, &uid),
         Some(Kind::ReplicationController) => {
             let controller = state
@@ -75,22 +88,41 @@ fn of_replica_set(state: &ClusterState, key: &ObjectKey, uid: &Uid) -> Option<Sc
         .replica_sets
         .get(key)
         .filter(|set| meta::uid(&set.metadata) == *uid)?;
-    match meta::controller_of(&set.metadata).filter(|owner| owner.kind == Kind::Deployment.name()) {
-        None => Some(Scale {
-            owner: uid.clone(),
-            replicas: desired_replicas(set.spec.replicas),
+    let deployment = meta::controller_of(&set.metadata).and_then(|owner| {
+        let key = ObjectKey::new(&key.namespace, &owner.name);
+        of_deployment(state, &key, Uid(owner.uid.clone()))
+    });
+    Some(deployment.unwrap_or_else(|| Scale {
+        owner: uid.clone(),
+        replicas: desired_replicas(set.spec.replicas),
+    }))
+}
+
+fn of_deployment(state: &ClusterState, key: &ObjectKey, uid: Uid) -> Option<Scale> {
+    let deployment = state.deployments.get(key)?;
+    (meta::uid(&deployment.metadata) == uid).then(|| Scale {
+        owner: uid,
+        replicas: desired_replicas(deployment.spec.replicas),
+    })
+}
+
+/// Returns `None` if the object does not exist.
+fn of_custom_resource(
+    state: &ClusterState,
+    id: ObjectId,
+    uid: Uid,
+    now: WallMs,
+) -> Option<Result<Scale, ScaleError>> {
+    let entry = state.graph.get(&id).filter(|entry| entry.uid == uid)?;
+    let reading = state.custom_scales.get(&id, entry.revision, now);
+    Some(match reading.map(|reading| reading.replicas.clone()) {
+        Some(Ok(replicas)) => Ok(Scale {
+            owner: uid,
+            replicas,
         }),
-        Some(owner) => {
-            let deployment = state
-                .deployments
-                .get(&ObjectKey::new(key.namespace.clone(), owner.name.clone()))?;
-            let replicas = desired_replicas(deployment.spec.replicas);
-            (deployment.metadata.uid.as_ref() == Some(&owner.uid)).then(|| Scale {
-                owner: Uid(owner.uid.clone()),
-                replicas,
-            })
-        }
-    }
+        Some(Err(cause)) => Err(ScaleError::Unreadable { owner: id, cause }),
+        None => Err(ScaleError::NotRead(vec![id])),
+    })
 }
 
 /// Returns `spec.replicas`, which the API server defaults to 1.

@@ -6,7 +6,9 @@ use std::collections::{BTreeMap, BTreeSet};
 use kontiki_base::env::WallMs;
 use kontiki_base::object::ObjectKey;
 use kontiki_base::{Revision, Uid};
-use kontiki_control::cluster_state::{Change, ClusterState, GraphEntry, ObjectId};
+use kontiki_control::cluster_state::{
+    Change, ClusterState, GraphEntry, ObjectId, ScaleReading, ScaleUnreadable,
+};
 use kontiki_control::controllers::storage::pod_pvcs;
 use kontiki_control::controllers::{self, Controller, Input, ReconcileRequest};
 use kontiki_control::kind::CachePolicy;
@@ -125,6 +127,30 @@ impl Cluster {
             object["metadata"]["namespace"] = json!("d");
         }
         self.write_object(kind, object, "");
+    }
+
+    /// Changes an object with a merge patch, as a user would.
+    pub(crate) fn patch(&mut self, kind: Kind, name: &str, patch: Value) {
+        let mut object = self.get(kind, name).unwrap().clone();
+        merge(&mut object, &patch);
+        let subresource = if patch["status"].is_null() {
+            ""
+        } else {
+            "status"
+        };
+        self.write_object(kind, object, subresource);
+    }
+
+    pub(crate) fn names(&self, kind: Kind) -> Vec<String> {
+        let keys = self.objects.keys().filter(|(other, _)| *other == kind);
+        keys.map(|(_, key)| key.name.clone()).collect()
+    }
+
+    /// Like [`Self::settle`], but the clock stands still.
+    pub(crate) fn settle_now(&mut self) {
+        let has_settled = (0..5_000).any(|_| !(self.step() | self.kubelet_step(|_| true)));
+        assert!(has_settled, "not settled: {:?}", self.action_log.last());
+        self.assert_idle();
     }
 
     /// Writes an object's status subresource.
@@ -433,7 +459,24 @@ impl Cluster {
             now: self.now,
             failure: None,
         };
-        (request.controller.reconcile)(&input)
+        let plan = (request.controller.reconcile)(&input);
+        if plan.scale_reads.is_empty() {
+            return plan;
+        }
+        plan.scale_reads.iter().for_each(|id| self.read_scale(id));
+        self.reconcile(request)
+    }
+
+    /// An object has a `scale` subresource if it has `spec.replicas`.
+    fn read_scale(&mut self, id: &ObjectId) {
+        let replicas = self.objects[&(id.kind, id.key.clone())]["spec"]["replicas"].clone();
+        let reading = ScaleReading {
+            revision: Revision::new(self.revision),
+            time: self.now,
+            replicas: serde_json::from_value(replicas).map_err(|e| ScaleUnreadable(e.to_string())),
+        };
+        let state = &mut self.state;
+        state.custom_scales.insert(&state.graph, id, reading);
     }
 
     /// Reconciles one queued key, chosen at random, and executes the plan. Returns false if the
@@ -649,4 +692,20 @@ pub(crate) fn deployment(replicas: u32, surge: Value, unavailable: Value, image:
             },
         },
     })
+}
+
+pub(crate) fn manifest(kind: Kind, name: &str, spec: Value) -> Value {
+    json!({
+        "apiVersion": kind.api_version(),
+        "kind": kind.name(),
+        "metadata": { "name": name },
+        "spec": spec,
+    })
+}
+
+/// Returns a workload named `web` with two replicas. `spec` is merged into its spec.
+pub(crate) fn workload(kind: Kind, spec: Value) -> Value {
+    let mut all = deployment(2, json!(1), json!(0), "v1")["spec"].take();
+    merge(&mut all, &spec);
+    manifest(kind, "web", all)
 }

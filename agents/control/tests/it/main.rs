@@ -8,6 +8,7 @@ mod cluster_autoscaler;
 mod common;
 mod cronjobs;
 mod csi_sidecars;
+mod custom_owners;
 mod daemonsets;
 mod deployments;
 mod device_taints;

@@ -8,14 +8,16 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
+use k8s_openapi::Metadata;
 use k8s_openapi::api::core::v1::Pod;
 use k8s_openapi::api::policy::v1::{PodDisruptionBudget, PodDisruptionBudgetStatus};
-use k8s_openapi::apimachinery::pkg::apis::meta::v1::{Condition, Time};
+use k8s_openapi::apimachinery::pkg::apis::meta::v1::{Condition, ObjectMeta, Time};
 use k8s_openapi::apimachinery::pkg::util::intstr::IntOrString;
+use kontiki_base::Uid;
 use kontiki_base::env::WallMs;
 use serde_json::json;
 
-use crate::cluster_state::{ClusterState, Delta};
+use crate::cluster_state::{ClusterState, Delta, OldNew, SCALE_READING_TTL};
 use crate::controllers::controller::{Controller, Enqueue};
 use crate::controllers::input::Input;
 use crate::controllers::scale::{self, ScaleError};
@@ -60,44 +62,56 @@ fn on_change(state: &ClusterState, delta: &Delta, enqueue: &mut Enqueue<'_>) {
             });
         }
         Delta::Deployment(pair) if pair.changed(|d| d.spec.replicas) => {
-            let Some(deployment) = &pair.new else { return };
-            let template = deployment.spec.template.metadata.as_ref();
-            enqueue_matching(
-                meta::namespace(&deployment.metadata),
-                template.and_then(|m| m.labels.as_ref()),
-            );
+            enqueue_for_workload(state, pair, enqueue)
         }
-        Delta::ReplicaSet(pair) if pair.changed(|rs| rs.spec.replicas) => {
-            let Some(set) = &pair.new else { return };
-            let template = set.spec.template.as_ref().and_then(|t| t.metadata.as_ref());
-            enqueue_matching(
-                meta::namespace(&set.metadata),
-                template.and_then(|m| m.labels.as_ref()),
-            );
+        Delta::ReplicaSet(pair)
+            if pair.changed(|rs| (rs.spec.replicas, meta::controller_uid(&rs.metadata))) =>
+        {
+            enqueue_for_workload(state, pair, enqueue)
         }
         Delta::StatefulSet(pair) if pair.changed(|set| set.spec.replicas) => {
-            let Some(set) = &pair.new else { return };
-            let template = set.spec.template.metadata.as_ref();
-            enqueue_matching(
-                meta::namespace(&set.metadata),
-                template.and_then(|m| m.labels.as_ref()),
-            );
+            enqueue_for_workload(state, pair, enqueue)
         }
         Delta::ReplicationController(pair)
             if pair.changed(|rc| rc.spec.as_ref().and_then(|s| s.replicas)) =>
         {
-            let Some(controller) = &pair.new else { return };
-            let template = controller
-                .spec
-                .as_ref()
-                .and_then(|s| s.template.as_ref())
-                .and_then(|t| t.metadata.as_ref());
-            enqueue_matching(
-                meta::namespace(&controller.metadata),
-                template.and_then(|m| m.labels.as_ref()),
-            );
+            enqueue_for_workload(state, pair, enqueue)
+        }
+        Delta::Object { id, old, new } if matches!(id.kind, Kind::Other(_)) => {
+            if let Some(entry) = new.as_ref().or(old.as_ref()) {
+                enqueue_for_owner(state, &entry.uid, enqueue);
+            }
         }
         _ => {}
+    }
+}
+
+/// Enqueues the PDBs that select a pod of this workload, or of one of its ReplicaSets.
+fn enqueue_for_workload<T: Metadata<Ty = ObjectMeta>>(
+    state: &ClusterState,
+    pair: &OldNew<T>,
+    enqueue: &mut Enqueue<'_>,
+) {
+    let Some(workload) = pair.latest().filter(|_| !state.pdbs.is_empty()) else {
+        return;
+    };
+    let uid = meta::uid(workload.metadata());
+    enqueue_for_owner(state, &uid, enqueue);
+    for set in state.replica_sets.owned_by(&uid) {
+        enqueue_for_owner(state, &meta::uid(&set.metadata), enqueue);
+    }
+}
+
+/// Enqueues the PDBs that select a pod with this controller. The controller's template does not
+/// tell which those are, because operators and webhooks add labels to pods.
+fn enqueue_for_owner(state: &ClusterState, owner: &Uid, enqueue: &mut Enqueue<'_>) {
+    for class in state.pods.classes_owned_by(owner) {
+        for pdb in state.pdbs.in_namespace(&class.namespace) {
+            let selector = pdb.spec.as_ref().and_then(|spec| spec.selector.as_ref());
+            if selector.is_some_and(|selector| class.matches(selector)) {
+                enqueue.object(&pdb.metadata);
+            }
+        }
     }
 }
 
@@ -113,6 +127,7 @@ fn pdb_fields(pod: &Pod) -> impl PartialEq + use<> {
     (
         pod.metadata.labels.clone(),
         pod.metadata.uid.clone(),
+        meta::controller_uid(&pod.metadata),
         meta::is_pod_ready(pod),
         meta::is_deleting(&pod.metadata),
     )
@@ -149,7 +164,7 @@ pub fn reconcile(input: &Input<'_>) -> Plan {
     });
     let old = pdb.status.clone().unwrap_or_default();
     let mut events = Vec::new();
-    let new = match expected_pod_counts(pdb, &pods, input.state, &mut events) {
+    let new = match expected_pod_counts(pdb, &pods, input, &mut events) {
         Ok(counts) => {
             let disrupted = disrupted_pods(pdb, &pods, input.now, &mut plan);
             let new = compute_status(pdb, &old, counts, &pods, disrupted);
@@ -161,8 +176,15 @@ pub fn reconcile(input: &Input<'_>) -> Plan {
             };
             with_condition(new, is_allowed, reason, String::new(), input.now)
         }
+        Err(ScaleError::NotRead(owners)) => {
+            plan.scale_reads.extend(owners);
+            return plan;
+        }
         // Fail safe: allow no evictions while the expected pod count is unknown.
         Err(error) => {
+            if matches!(error, ScaleError::Unreadable { .. }) {
+                plan.requeue_after(SCALE_READING_TTL);
+            }
             let message = format!("Failed to calculate the number of expected pods: {error}");
             events.push((
                 EventType::Warning,
@@ -223,7 +245,7 @@ fn event_action(pdb: &PodDisruptionBudget, (event_type, reason, message): Pendin
 fn expected_pod_counts(
     pdb: &PodDisruptionBudget,
     pods: &[&Arc<Pod>],
-    state: &ClusterState,
+    input: &Input<'_>,
     events: &mut Vec<PendingEvent>,
 ) -> Result<PodCounts, ScaleError> {
     let Some(spec) = &pdb.spec else {
@@ -234,7 +256,7 @@ fn expected_pod_counts(
     };
     match (&spec.max_unavailable, &spec.min_available) {
         (Some(max_unavailable), _) => {
-            let expected = expected_scale(pods, state, events)?;
+            let expected = expected_scale(pods, input, events)?;
             Ok(PodCounts {
                 expected,
                 desired_healthy: (expected - scaled_value(max_unavailable, expected, true)).max(0),
@@ -245,7 +267,7 @@ fn expected_pod_counts(
             desired_healthy: *min_available,
         }),
         (None, Some(min_available)) => {
-            let expected = expected_scale(pods, state, events)?;
+            let expected = expected_scale(pods, input, events)?;
             Ok(PodCounts {
                 expected,
                 desired_healthy: scaled_value(min_available, expected, true),
@@ -261,16 +283,22 @@ fn expected_pod_counts(
 /// Sums the desired replicas of the pods' controllers. Pods without a controller are not counted.
 fn expected_scale(
     pods: &[&Arc<Pod>],
-    state: &ClusterState,
+    input: &Input<'_>,
     events: &mut Vec<PendingEvent>,
 ) -> Result<i32, ScaleError> {
     let mut scales = BTreeMap::new();
     let mut unmanaged = false;
+    let mut unread = Vec::new();
     for pod in pods {
-        match scale::of_pod(state, pod)? {
-            Some(scale) => drop(scales.insert(scale.owner, scale.replicas)),
-            None => unmanaged = true,
+        match scale::of_pod(input.state, pod, input.now) {
+            Ok(Some(scale)) => drop(scales.insert(scale.owner, scale.replicas)),
+            Ok(None) => unmanaged = true,
+            Err(ScaleError::NotRead(owners)) => unread.extend(owners),
+            Err(error) => return Err(error),
         }
+    }
+    if !unread.is_empty() {
+        return Err(ScaleError::NotRead(unread));
     }
     if unmanaged {
         let message = "Pods selected by this PodDisruptionBudget were found to be unmanaged. As a \
@@ -305,7 +333,10 @@ fn disrupted_pods(
             .saturating_sub(now.0);
         match u64::try_from(remaining_ms) {
             Ok(remaining_ms) => plan.requeue_after(Duration::from_millis(remaining_ms + 1)),
-            Err(_) => plan.push(remove_disrupted_pod(pdb, pod)),
+            Err(_) => {
+                plan.push(remove_disrupted_pod(pdb, pod));
+                plan.push(not_deleted_event(pdb, pod));
+            }
         }
         still_disrupted.insert(name.to_owned(), since.clone());
     }
@@ -331,6 +362,20 @@ fn remove_disrupted_pod(pdb: &PodDisruptionBudget, pod: &Pod) -> Action {
         }),
         subresource: "status",
         preconditions: vec![pod_alive],
+    }
+}
+
+fn not_deleted_event(pdb: &PodDisruptionBudget, pod: &Pod) -> Action {
+    let pdb = meta::key(&pdb.metadata);
+    Action::Event {
+        regarding: Regarding {
+            kind: Kind::Pod,
+            key: meta::key(&pod.metadata),
+            uid: meta::uid(&pod.metadata),
+        },
+        event_type: EventType::Warning,
+        reason: "NotDeleted",
+        message: format!("PDB {pdb} allowed the eviction of this pod, but it was not deleted"),
     }
 }
 
