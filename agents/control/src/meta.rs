@@ -264,8 +264,8 @@ const EMPTY_EQUALS_ABSENT: &[&str] = &[
     "volumeAttributes",
 ];
 
-/// Removes nulls, empty lists and empty maps, so that semantically equal pod templates compare
-/// equal.
+/// Removes nulls, empty lists and empty maps. Template hashes are computed from the result, so it
+/// must not change between versions.
 pub fn normalize(value: Value) -> Value {
     let is_omittable = |key: &str, value: &Value| match value {
         Value::Null => true,

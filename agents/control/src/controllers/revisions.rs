@@ -9,17 +9,21 @@
 
 use std::sync::Arc;
 
+use k8s_openapi::Metadata;
 use k8s_openapi::api::apps::v1::ControllerRevision;
 use k8s_openapi::api::core::v1::PodTemplateSpec;
+use k8s_openapi::apimachinery::pkg::apis::meta::v1::{LabelSelector, ObjectMeta};
 use kontiki_base::object::ObjectKey;
 use kontiki_machinery::hash::fnv32;
-use serde_json::{Value, json};
+use serde_json::json;
 
 use super::controller::Enqueue;
 use super::controller_ref::{self, Claimant, Ownership};
+use super::template_equality::canonical_form;
 use crate::cluster_state::{ClusterState, OldNew};
 use crate::kind::Kind;
 use crate::plan::{Action, PatchType, Plan};
+use crate::store::Store;
 use crate::{meta, name, selector};
 
 /// The pod label that identifies the pod's revision. Its value is the revision's hash ([`hash_of`])
@@ -84,8 +88,23 @@ const fn hash_label(owner: Kind) -> &'static str {
     }
 }
 
-/// Enqueues the controller of a changed revision, if it is of this kind.
-pub fn enqueue_owners(kind: Kind, pair: &OldNew<ControllerRevision>, enqueue: &mut Enqueue<'_>) {
+/// Enqueues the controller of a changed revision if it is of this kind or, for an orphan, the
+/// `owners` that could adopt it.
+pub fn enqueue_owners<T: Metadata<Ty = ObjectMeta>>(
+    kind: Kind,
+    pair: &OldNew<ControllerRevision>,
+    owners: &Store<T>,
+    selector_of: impl Fn(&T) -> &LabelSelector,
+    enqueue: &mut Enqueue<'_>,
+) {
+    if let Some(orphan) = pair.new.as_ref().map(|revision| &revision.metadata)
+        && meta::controller_of(orphan).is_none()
+    {
+        owners
+            .in_namespace(meta::namespace(orphan))
+            .filter(|owner| selector::matches(selector_of(owner), orphan.labels.as_ref()))
+            .for_each(|owner| enqueue.object(owner.metadata()));
+    }
     for revision in pair.both() {
         if let Some(owner) = meta::controller_of(&revision.metadata)
             .filter(|owner| Kind::from_gvk(&owner.api_version, &owner.kind) == Some(kind))
@@ -115,13 +134,9 @@ pub fn sync_history<'a>(
             meta::name(&r.metadata).to_owned(),
         )
     });
-    let desired = normalize_template(meta::to_json(template));
+    let desired = canonical_form(template);
     let matches_template = |revision: &ControllerRevision| {
-        revision
-            .data
-            .0
-            .pointer("/spec/template")
-            .is_some_and(|t| normalize_template(t.clone()) == desired)
+        template_of(revision).is_some_and(|t| canonical_form(&t) == desired)
     };
     let (mut duplicates, old): (Vec<_>, Vec<_>) = owned
         .into_iter()
@@ -159,7 +174,7 @@ pub fn sync_history<'a>(
         None if meta::is_deleting(claimant.owner)
             || !state.is_namespace_active(meta::namespace(claimant.owner)) => {}
         None => {
-            let hash = template_hash(&desired, collision_count);
+            let hash = template_hash(template, collision_count);
             let key = ObjectKey::new(
                 meta::namespace(claimant.owner),
                 revision_name(meta::name(claimant.owner), &hash),
@@ -217,18 +232,11 @@ fn claim_revisions<'a>(
     owned
 }
 
-/// Strips the `$patch` directive and empty values, so that semantically equal templates compare
-/// equal.
-fn normalize_template(mut template: Value) -> Value {
-    template
-        .as_object_mut()
-        .and_then(|map| map.remove("$patch"));
-    meta::normalize(template)
-}
-
-/// Hashes a normalized template. `collision_count` changes the result after a hash collision.
-fn template_hash(normalized: &Value, collision_count: Option<i32>) -> String {
-    let mut bytes = normalized.to_string().into_bytes();
+/// Hashes a template. `collision_count` changes the result after a hash collision.
+fn template_hash(template: &PodTemplateSpec, collision_count: Option<i32>) -> String {
+    let mut bytes = meta::normalize(meta::to_json(template))
+        .to_string()
+        .into_bytes();
     bytes.extend(
         collision_count
             .into_iter()

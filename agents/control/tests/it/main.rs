@@ -30,6 +30,7 @@ mod scheduling_remedies;
 mod scheduling_volumes;
 mod statefulsets;
 mod storage_protection;
+mod template_encodings;
 mod undecodable;
 mod unreachable_nodes;
 mod volumes;

@@ -36,9 +36,13 @@ pub const CONTROLLER: Controller = Controller {
 fn on_change(state: &ClusterState, delta: &Delta, enqueue: &mut Enqueue<'_>) {
     match delta {
         Delta::DaemonSet(OldNew { new: Some(set), .. }) => enqueue.object(&set.metadata),
-        Delta::ControllerRevision(pair) => {
-            revisions::enqueue_owners(Kind::DaemonSet, pair, enqueue)
-        }
+        Delta::ControllerRevision(pair) => revisions::enqueue_owners(
+            Kind::DaemonSet,
+            pair,
+            &state.daemon_sets,
+            |set| &set.spec.selector,
+            enqueue,
+        ),
         Delta::Pod(pair) => {
             let selects = |set: &DaemonSet, labels: Option<&Labels>| {
                 selector::matches(&set.spec.selector, labels)

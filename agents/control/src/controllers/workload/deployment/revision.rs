@@ -1,6 +1,7 @@
 //! Finds, names and creates the new ReplicaSet (the one with the current pod template), and
 //! maintains its revision number.
 
+use std::cmp::Reverse;
 use std::sync::Arc;
 
 use k8s_openapi::api::apps::v1::{Deployment, ReplicaSet};
@@ -14,6 +15,8 @@ use super::context::{
     POD_TEMPLATE_HASH_LABEL, REVISION_ANNOTATION, REVISION_HISTORY_ANNOTATION,
 };
 use super::status::SyncOutcome;
+use crate::controllers::template_equality::canonical_form;
+use crate::controllers::workload::replicaset::desired_replicas;
 use crate::kind::Kind;
 use crate::plan::{Action, EventType, PatchType, Plan};
 use crate::{meta, name};
@@ -41,32 +44,32 @@ pub fn revision_number(meta: &ObjectMeta) -> i64 {
         .unwrap_or(0)
 }
 
-/// Returns the template in a form suitable for comparison: without the hash label, nulls, and empty
-/// maps and lists.
-fn normalize_template(template: &PodTemplateSpec) -> Value {
+fn without_hash_label(template: &PodTemplateSpec) -> PodTemplateSpec {
     let mut template = template.clone();
     if let Some(labels) = template.metadata.as_mut().and_then(|m| m.labels.as_mut()) {
         labels.remove(POD_TEMPLATE_HASH_LABEL);
     }
-    meta::normalize(meta::to_json(&template))
+    template
 }
 
-fn template_of(deployment: &Deployment) -> PodTemplateSpec {
-    deployment.spec.template.clone()
-}
-
-/// Returns the oldest ReplicaSet that has the Deployment's template. `replica_sets` must be sorted
-/// by creation time.
+/// Returns the ReplicaSet that has the Deployment's template. `replica_sets` must be sorted by
+/// creation time.
+///
+/// Earlier versions rolled out templates that differed only in their encoding. Upstream's choice
+/// of the oldest match would roll those back, so the one in use comes first.
 pub(crate) fn find_new_replica_set<'a>(
     deployment: &Deployment,
     replica_sets: &[&'a Arc<ReplicaSet>],
 ) -> Option<&'a Arc<ReplicaSet>> {
-    let desired = normalize_template(&template_of(deployment));
-    replica_sets.iter().copied().find(|rs| {
+    let by_value = |template: &PodTemplateSpec| canonical_form(&without_hash_label(template));
+    let desired = by_value(&deployment.spec.template);
+    let mut candidates = replica_sets.to_vec();
+    candidates.sort_by_key(|rs| Reverse((desired_replicas(rs) > 0, revision_number(&rs.metadata))));
+    candidates.into_iter().find(|rs| {
         rs.spec
             .template
             .as_ref()
-            .is_some_and(|t| normalize_template(t) == desired)
+            .is_some_and(|t| by_value(t) == desired)
     })
 }
 
@@ -76,7 +79,8 @@ pub(crate) fn find_new_replica_set<'a>(
 /// stable hash works. This one is FNV-1a over the template's canonical JSON, encoded as Kubernetes
 /// encodes it.
 pub fn template_hash(deployment: &Deployment) -> String {
-    let mut bytes = normalize_template(&template_of(deployment))
+    let template = without_hash_label(&deployment.spec.template);
+    let mut bytes = meta::normalize(meta::to_json(&template))
         .to_string()
         .into_bytes();
     if let Some(count) = deployment.status.as_ref().and_then(|s| s.collision_count) {

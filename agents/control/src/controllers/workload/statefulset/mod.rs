@@ -53,9 +53,13 @@ fn on_change(state: &ClusterState, delta: &Delta, enqueue: &mut Enqueue<'_>) {
                 enqueue,
             );
         }
-        Delta::ControllerRevision(pair) => {
-            revisions::enqueue_owners(Kind::StatefulSet, pair, enqueue)
-        }
+        Delta::ControllerRevision(pair) => revisions::enqueue_owners(
+            Kind::StatefulSet,
+            pair,
+            &state.stateful_sets,
+            |set| &set.spec.selector,
+            enqueue,
+        ),
         // A pod may be waiting for its predecessor's PVC to be deleted, and a PVC that was deleted
         // must be recreated.
         Delta::PersistentVolumeClaim(pair)
@@ -151,12 +155,11 @@ pub fn reconcile(input: &Input<'_>) -> Plan {
                     .values()
                     .any(|pod| context::revision_of(pod) == name)
         };
-        revisions::truncate_history(
-            &history.old,
-            spec.revision_history_limit,
-            |r| is_in_use(meta::name(&r.metadata)),
-            &mut plan,
-        );
+        // Unlike for a DaemonSet, revisions in use do not count toward the limit.
+        let mut unused = [history.old, history.duplicates].concat();
+        unused.retain(|revision| !is_in_use(meta::name(&revision.metadata)));
+        unused.sort_by_key(|revision| revision.revision);
+        revisions::truncate_history(&unused, spec.revision_history_limit, |_| false, &mut plan);
     }
     plan
 }
