@@ -9,6 +9,7 @@ mod device_taints;
 mod graph;
 mod heartbeats;
 mod pods;
+mod schedule_changes;
 mod service_index;
 mod volume_index;
 
@@ -44,6 +45,7 @@ use kontiki_base::Uid;
 use kontiki_base::env::WallMs;
 use kontiki_base::object::ObjectKey;
 pub use pods::Pods;
+pub use schedule_changes::ScheduleChanges;
 pub use service_index::{SERVICE_NAME_LABEL, ServiceIndex};
 pub use volume_index::{VolumeIndex, pvcs_of_pod};
 
@@ -237,6 +239,7 @@ macro_rules! cluster_state {
             pub silence: crate::node_silence::ClusterSilence,
             /// Failover leases that the servers have revoked.
             pub revocations: Revocations,
+            pub schedule_changes: ScheduleChanges,
             /// Nodes that do not exist but have pods bound to them, with the time when that was
             /// first observed.
             missing_nodes: BTreeMap<String, WallMs>,
@@ -274,6 +277,7 @@ macro_rules! cluster_state {
                 for delta in &applied.deltas {
                     self.volume_index.observe(delta);
                     self.service_index.observe(delta);
+                    self.schedule_changes.observe(delta, self.last_tick);
                 }
                 self.pack_where_needed();
                 self.update_device_taints(&mut applied.deltas);

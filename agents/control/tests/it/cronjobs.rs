@@ -370,3 +370,40 @@ fn cronjob_resumes_after_a_clock_that_was_ahead_is_corrected() {
     assert_eq!(status(&c)["lastScheduleTime"], "2024-03-01T10:10:00Z");
     assert_eq!(status(&c)["lastSuccessfulTime"], "2024-03-01T10:10:01Z");
 }
+
+#[test]
+fn new_schedule_does_not_apply_to_the_past() {
+    let mut c = cluster_with_cron_job(1, json!({ "schedule": "0 3 * * *" }));
+    advance_to(&mut c, "14:00:00");
+    c.state.tick(c.now, Default::default());
+    c.patch(
+        Kind::CronJob,
+        "c",
+        json!({ "spec": { "schedule": "0 12,15 * * *" } }),
+    );
+    c.settle_now();
+    advance_to(&mut c, "15:00:01");
+    assert_eq!(job_names(&c), [job_name("15:00:00")]);
+}
+
+/// The API refuses such schedules now, but a migrated cluster can have them.
+#[test]
+fn time_zone_in_the_schedule_is_honored() {
+    for schedule in ["TZ=Asia/Tokyo 0 20 * * *", "CRON_TZ=Asia/Tokyo 0 20 * * *"] {
+        let mut c = cluster_with_cron_job(1, json!({ "schedule": schedule, "timeZone": "UTC" }));
+        advance_to(&mut c, "11:00:01");
+        assert_eq!(job_names(&c), [job_name("11:00:00")]);
+    }
+}
+
+#[test]
+fn cronjob_ignores_jobs_in_other_namespaces() {
+    let mut c = cluster_with_cron_job(1, json!({}));
+    advance_to(&mut c, "10:10:01");
+    let mut copy = c.get(Kind::Job, &job_name("10:10:00")).unwrap().clone();
+    copy["metadata"]["namespace"] = json!("other");
+    c.apply(copy);
+    let key = c.state.cron_jobs.keys().next().unwrap().clone();
+    let plan = c.run_controller(&controllers::workload::cronjob::CONTROLLER, &key);
+    assert!(plan.is_noop(), "{plan:?}");
+}

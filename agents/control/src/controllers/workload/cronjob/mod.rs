@@ -11,7 +11,7 @@ use std::time::Duration;
 
 use jiff::tz::TimeZone;
 use jobs::PendingEvent;
-use k8s_openapi::api::batch::v1::{CronJob, CronJobStatus, Job};
+use k8s_openapi::api::batch::v1::{CronJob, CronJobSpec, CronJobStatus, Job};
 use kontiki_base::env::WallMs;
 use kontiki_base::object::ObjectKey;
 use schedule::Schedule;
@@ -39,12 +39,20 @@ pub const CONTROLLER: Controller = Controller {
     min_interval: Duration::ZERO,
 };
 
-fn on_change(_: &ClusterState, delta: &Delta, enqueue: &mut Enqueue<'_>) {
+fn on_change(state: &ClusterState, delta: &Delta, enqueue: &mut Enqueue<'_>) {
     match delta {
         Delta::CronJob(OldNew {
             new: Some(cron_job),
             ..
         }) => enqueue.object(&cron_job.metadata),
+        // A CronJob that was observed before its namespace has no timer yet.
+        Delta::Namespace(OldNew {
+            old: None,
+            new: Some(ns),
+        }) => state
+            .cron_jobs
+            .in_namespace(meta::name(&ns.metadata))
+            .for_each(|cron_job| enqueue.object(&cron_job.metadata)),
         Delta::Job(pair)
             if pair.changed(|job| {
                 (
@@ -86,6 +94,19 @@ fn load_time_zone(name: &str) -> Option<TimeZone> {
     TimeZone::tzif(name, data).ok()
 }
 
+/// Returns the name of the time zone, and the schedule without it. Old versions of Kubernetes
+/// accepted a zone at the start of the schedule, which overrides `timeZone`.
+fn zone_and_schedule(spec: &CronJobSpec) -> (&str, &str) {
+    let split = |prefix| spec.schedule.strip_prefix(prefix)?.split_once(' ');
+    match split("TZ=").or_else(|| split("CRON_TZ=")) {
+        Some((zone, schedule)) => (zone, schedule.trim()),
+        None => (
+            spec.time_zone.as_deref().unwrap_or_default(),
+            &spec.schedule,
+        ),
+    }
+}
+
 /// A run that is due.
 struct ScheduledRun {
     /// The scheduled time, in seconds since the epoch.
@@ -104,6 +125,7 @@ pub fn reconcile(input: &Input<'_>) -> Plan {
         .state
         .jobs
         .owned_by(&meta::uid(&cron_job.metadata))
+        .filter(|job| job.metadata.namespace == cron_job.metadata.namespace)
         .collect();
     let mut events = Vec::new();
     let mut status = jobs::calculate_status(cron_job, &jobs, input.now, &mut events);
@@ -211,7 +233,7 @@ fn find_due_run(
 ) -> Option<ScheduledRun> {
     let spec = &cron_job.spec;
     let mut warn = |reason, message| events.push((EventType::Warning, reason, message));
-    let name = spec.time_zone.as_deref().unwrap_or_default();
+    let (name, text) = zone_and_schedule(spec);
     let Some(zone) = load_time_zone(name) else {
         warn(
             "UnknownTimeZone",
@@ -219,7 +241,7 @@ fn find_due_run(
         );
         return None;
     };
-    let schedule = match Schedule::parse(&spec.schedule, zone.clone()) {
+    let schedule = match Schedule::parse(text, zone.clone()) {
         Ok(schedule) => schedule,
         Err(error) => {
             warn(
@@ -251,10 +273,13 @@ fn find_due_run(
         .saturating_sub(input.now.0)
         .saturating_add(NEXT_SCHEDULE_DELAY_MS);
     plan.requeue_after(Duration::from_millis(u64::try_from(delay_ms).unwrap_or(0)));
-    // A scheduled time older than `startingDeadlineSeconds` is ignored.
+    // A time from before the schedule was changed, or older than `startingDeadlineSeconds`, is
+    // ignored.
+    let changed_at = input.state.schedule_changes.last(input.key, input.now);
     let cutoff_ms = spec
         .starting_deadline_seconds
-        .map(|seconds| input.now.0.saturating_sub(seconds.saturating_mul(1000)));
+        .map(|seconds| input.now.0.saturating_sub(seconds.saturating_mul(1000)))
+        .max(changed_at.map(|time| time.0));
     let scheduled_time = latest.filter(|scheduled_time| {
         cutoff_ms.is_none_or(|cutoff_ms| scheduled_time.saturating_mul(1000) > cutoff_ms)
     })?;
