@@ -24,6 +24,7 @@ mod preemption;
 mod proxy;
 mod quotas;
 mod resource_claims;
+mod resync;
 mod scheduling;
 mod scheduling_queue;
 mod scheduling_remedies;

@@ -384,3 +384,13 @@ fn short_silence_of_all_nodes_does_not_delay_the_detection_of_a_dead_one() {
     outage.advance(2, 2);
     assert_eq!(outage.nodes_with_ready_pods(), ["n0", "n1"]);
 }
+
+#[test]
+fn lost_replica_is_replaced_once_the_strategy_allows_it() {
+    let mut fixture = Fixture::new(&json!({ "strategy": { "type": "Recreate" } }));
+    fixture.advance_unreachable(10);
+    let patch = json!({ "spec": { "strategy": { "type": "RollingUpdate" } } });
+    fixture.cluster.patch(Kind::Deployment, "web", patch);
+    fixture.advance_unreachable(1);
+    assert_eq!(fixture.cluster.pods().count(), 2);
+}

@@ -50,8 +50,11 @@ fn on_change(state: &ClusterState, delta: &Delta, enqueue: &mut Enqueue<'_>) {
                 .filter(|ns| meta::is_deleting(&ns.metadata))
                 .for_each(|ns| enqueue.object(&ns.metadata))
         }
-        Delta::Object { id, new: None, .. }
-            if !id.key.namespace.is_empty() && !state.is_namespace_active(&id.key.namespace) =>
+        // The conditions count the remaining objects and their finalizers.
+        Delta::Object { id, old, new }
+            if old.as_ref().map(|o| &o.finalizers) != new.as_ref().map(|o| &o.finalizers)
+                && !id.key.namespace.is_empty()
+                && !state.is_namespace_active(&id.key.namespace) =>
         {
             enqueue.key(ObjectKey::new("", id.key.namespace.clone()));
         }

@@ -21,7 +21,7 @@ use kontiki_base::env::WallMs;
 use kontiki_base::object::ObjectKey;
 
 use super::usage;
-use crate::cluster_state::{ClusterState, Delta};
+use crate::cluster_state::{ClusterState, Delta, OldNew};
 use crate::controllers::controller::{Controller, Enqueue};
 use crate::controllers::input::Input;
 use crate::dra::extended_resources;
@@ -52,12 +52,16 @@ fn on_change(state: &ClusterState, delta: &Delta, enqueue: &mut Enqueue<'_>) {
             .for_each(|quota| enqueue.object(&quota.metadata))
     };
     match delta {
-        // Ignore changes to `status.used` alone: the API server's charges are already correct.
+        // Ignore the amounts in `status.used`: the API server's charges are already correct.
         Delta::ResourceQuota(pair)
             if pair.changed(|q| {
                 (
                     q.spec.clone(),
                     q.status.as_ref().and_then(|s| s.hard.clone()),
+                    q.status
+                        .as_ref()
+                        .and_then(|s| s.used.as_ref())
+                        .map(BTreeMap::len),
                 )
             }) =>
         {
@@ -74,13 +78,13 @@ fn on_change(state: &ClusterState, delta: &Delta, enqueue: &mut Enqueue<'_>) {
                     meta::is_deleting(&pod.metadata),
                     has_deadline(pod),
                 )
-            }) =>
+            }) || is_resized(state, pair) =>
         {
             pair.old
                 .iter()
                 .for_each(|pod| enqueue_quotas(meta::namespace(&pod.metadata)));
         }
-        Delta::Service(pair) if pair.new.is_none() => pair
+        Delta::Service(pair) if pair.changed(usage::of_service) => pair
             .old
             .iter()
             .for_each(|old| enqueue_quotas(meta::namespace(&old.metadata))),
@@ -108,6 +112,19 @@ fn on_change(state: &ClusterState, delta: &Delta, enqueue: &mut Enqueue<'_>) {
         Delta::Object { id, new: None, .. } => enqueue_quotas(&id.key.namespace),
         _ => {}
     }
+}
+
+/// Returns whether a new spec has changed the usage of a pod in a namespace that has a quota.
+fn is_resized(state: &ClusterState, pair: &OldNew<Pod>) -> bool {
+    let quotas = |pod: &Arc<Pod>| {
+        state
+            .quotas
+            .in_namespace(meta::namespace(&pod.metadata))
+            .count()
+    };
+    pair.changed(|pod| pod.metadata.generation)
+        && pair.latest().map_or(0, quotas) > 0
+        && pair.changed(|pod| usage::of_pod(pod, true))
 }
 
 fn has_deadline(pod: &Pod) -> bool {

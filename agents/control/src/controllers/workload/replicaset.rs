@@ -52,6 +52,17 @@ fn on_change(state: &ClusterState, delta: &Delta, enqueue: &mut Enqueue<'_>) {
                 .in_namespace(meta::name(&ns.metadata))
                 .for_each(|rs| enqueue.object(&rs.metadata));
         }
+        // The strategy decides whether a pod on a lost node is replaced.
+        Delta::Deployment(pair) if pair.changed(|d| d.spec.strategy.clone()) => {
+            let Some(deployment) = pair.latest() else {
+                return;
+            };
+            let uid = meta::uid(&deployment.metadata);
+            state
+                .replica_sets
+                .owned_by(&uid)
+                .for_each(|rs| enqueue.object(&rs.metadata));
+        }
         Delta::Node(pair) => {
             replicas::enqueue_owners_on_node(Kind::ReplicaSet, pair, state, enqueue)
         }
