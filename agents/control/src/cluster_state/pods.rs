@@ -27,8 +27,8 @@ pub struct Pods {
     /// By [`label_hash`]. A collision only adds candidates.
     classes_by_label: Index<u64, Arc<PodClass>>,
     by_node: Index<String, Arc<ObjectKey>>,
-    /// By creation time.
-    terminated: BTreeSet<(i64, Arc<ObjectKey>)>,
+    /// By [`gc_rank`].
+    terminated: BTreeSet<((bool, i64), Arc<ObjectKey>)>,
     unpacks: UnpackCounter,
     pub(super) excess: Excess,
 }
@@ -42,6 +42,13 @@ fn label_hash(namespace: &str, key: &str, value: &str) -> u64 {
 
 fn is_terminated(pod: &PodSummary) -> bool {
     pod.terminal && !pod.deleting
+}
+
+/// Orders terminated pods for garbage collection: evicted ones first, then by creation time.
+fn gc_rank(pod: &PackedPod) -> (bool, i64) {
+    let reason = pod.status.as_ref().and_then(|s| s.reason.as_deref());
+    let is_evicted = meta::phase(pod) == "Failed" && reason == Some("Evicted");
+    (!is_evicted, pod.summary.creation_time_ms)
 }
 
 impl Pods {
@@ -191,7 +198,7 @@ impl Pods {
         self.terminated.len()
     }
 
-    /// Returns the pods that [`Self::terminated_count`] counts, oldest first.
+    /// Returns the pods that [`Self::terminated_count`] counts: evicted first, then oldest first.
     pub fn terminated(&self) -> impl Iterator<Item = &Arc<Pod>> {
         self.terminated.iter().filter_map(|(_, key)| self.get(key))
     }
@@ -211,8 +218,7 @@ impl Pods {
         self.unpacks.add(packed.decoded_bytes());
         self.excess.add(&key.namespace, packed.decoded_bytes());
         if is_terminated(&packed.summary) {
-            self.terminated
-                .insert((packed.summary.creation_time_ms, key.clone()));
+            self.terminated.insert((gc_rank(&packed), key.clone()));
         }
         self.pods.insert(key, packed);
         old
@@ -249,8 +255,7 @@ impl Pods {
             }
         }
         self.by_node.remove(meta::node_name(&old), key);
-        self.terminated
-            .remove(&(old.summary.creation_time_ms, shared_key));
+        self.terminated.remove(&(gc_rank(&old), shared_key));
         Some(old.unpack().clone())
     }
 

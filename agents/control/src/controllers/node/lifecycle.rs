@@ -143,7 +143,16 @@ pub const CONTROLLER: Controller = Controller {
 
 fn on_change(state: &ClusterState, delta: &Delta, enqueue: &mut Enqueue<'_>) {
     match delta {
-        Delta::Node(pair) if pair.changed(|node| (node.spec.clone(), conditions(node))) => {
+        Delta::Node(pair)
+            if pair.changed(|node| {
+                (
+                    node.spec.clone(),
+                    conditions(node),
+                    zone_of(node),
+                    is_excluded(node),
+                )
+            }) =>
+        {
             enqueue.singleton()
         }
         // A pod on an unreachable node must not stay ready.
@@ -155,6 +164,10 @@ fn on_change(state: &ClusterState, delta: &Delta, enqueue: &mut Enqueue<'_>) {
         Delta::Tick { .. } if has_newly_unresponsive_node(state) => enqueue.singleton(),
         _ => {}
     }
+}
+
+fn is_excluded(node: &Node) -> bool {
+    meta::label(&node.metadata, EXCLUDE_DISRUPTION_LABEL).is_some()
 }
 
 fn conditions(node: &Node) -> Option<Vec<NodeCondition>> {
@@ -261,9 +274,20 @@ fn eviction_hold(state: &ClusterState, node: &Node) -> EvictionHold {
 
 /// Returns the key of a node's zone, in the form that upstream's metrics have.
 pub fn zone_of(node: &Node) -> String {
-    let label = |name| meta::label(&node.metadata, name).unwrap_or_default();
-    let region = label("topology.kubernetes.io/region");
-    let zone = label("topology.kubernetes.io/zone");
+    let label = |names: [&str; 2]| {
+        names
+            .iter()
+            .find_map(|name| meta::label(&node.metadata, name))
+            .unwrap_or_default()
+    };
+    let region = label([
+        "failure-domain.beta.kubernetes.io/region",
+        "topology.kubernetes.io/region",
+    ]);
+    let zone = label([
+        "failure-domain.beta.kubernetes.io/zone",
+        "topology.kubernetes.io/zone",
+    ]);
     if region.is_empty() && zone.is_empty() {
         return String::new();
     }
@@ -281,7 +305,7 @@ pub fn summarize_zones(state: &ClusterState) -> BTreeMap<String, Zone> {
     let mut zones: BTreeMap<_, Zone> = BTreeMap::new();
     for node in state.nodes.all() {
         let zone = zones.entry(zone_of(node)).or_default();
-        if meta::label(&node.metadata, EXCLUDE_DISRUPTION_LABEL).is_none() {
+        if !is_excluded(node) {
             // An unresponsive node counts as not ready immediately, even before its conditions are
             // updated.
             if meta::is_node_ready(node) && !is_unresponsive(state, node) {
@@ -383,12 +407,9 @@ fn sync_taints(node: &Node, zone: &mut Zone, hold: EvictionHold, now: WallMs, pl
         .and_then(|s| s.taints.clone())
         .unwrap_or_default();
     let is_managed = |t: &Taint| {
-        t.key == NOT_READY
-            || t.key == UNREACHABLE
-            || t.key == UNSCHEDULABLE
-            || CONDITION_TAINTS
-                .iter()
-                .any(|(_, key)| *key == t.key && t.effect == "NoSchedule")
+        let has_managed_key = [NOT_READY, UNREACHABLE, UNSCHEDULABLE].contains(&t.key.as_str())
+            || CONDITION_TAINTS.iter().any(|(_, key)| *key == t.key);
+        is_eviction_taint(t) || (has_managed_key && t.effect == "NoSchedule")
     };
     let mut desired: Vec<(&str, &str)> = Vec::new();
     let not_ready_key = match meta::node_condition_status(node, "Ready") {

@@ -94,6 +94,11 @@ pub fn reconcile(input: &Input<'_>) -> Plan {
     let Some(pod) = input.state.pods.get(input.key) else {
         return plan;
     };
+    let has_finalizers = pod.metadata.finalizers.iter().flatten().next().is_some();
+    let is_force_deleted = pod.metadata.deletion_grace_period_seconds == Some(0);
+    if has_finalizers && is_force_deleted && meta::is_terminal(pod) {
+        return plan;
+    }
     let node_name = meta::node_name(pod);
     if node_name.is_empty() {
         if meta::is_deleting(&pod.metadata) {
