@@ -101,7 +101,8 @@ pub fn claim_pods<'a>(
         let selected = selector::matches(claimant.selector, pod.metadata.labels.as_ref());
         match classify(owner, &pod.metadata, selected) {
             Ownership::Owned => owned.push(pod),
-            Ownership::Adopt if !meta::is_terminal(pod) => {
+            // A DaemonSet deletes its terminated pods, so it adopts them too.
+            Ownership::Adopt if !meta::is_terminal(pod) || claimant.kind == Kind::DaemonSet => {
                 plan.push(adopt(
                     claimant.kind,
                     owner,

@@ -1,7 +1,7 @@
 //! Pod helpers shared by several controllers: deletion ranking, condition updates and forced
 //! deletion.
 
-use std::cmp::Ordering;
+use std::cmp::{Ordering, Reverse};
 use std::collections::BTreeMap;
 
 use k8s_openapi::api::core::v1::Pod;
@@ -23,23 +23,15 @@ pub fn deletion_order(
     colocated: &BTreeMap<String, usize>,
     now: WallMs,
 ) -> Ordering {
-    let is_assigned = |p: &Pod| !meta::node_name(p).is_empty();
-    let phase = |p: &Pod| match meta::phase(p) {
-        "Running" => 2,
-        "Unknown" => 1,
-        _ => 0,
-    };
     let cost = |p: &Pod| {
         meta::annotation(&p.metadata, DELETION_COST_ANNOTATION)
             .and_then(|c| c.parse::<i32>().ok())
             .unwrap_or(0)
     };
     let rank = |p: &Pod| colocated.get(meta::node_name(p)).copied().unwrap_or(0);
-    let created = |p: &Pod| p.metadata.creation_timestamp.as_ref().map(meta::millis);
-    is_assigned(a)
-        .cmp(&is_assigned(b))
-        .then_with(|| phase(a).cmp(&phase(b)))
-        .then_with(|| meta::is_pod_ready(a).cmp(&meta::is_pod_ready(b)))
+
+    progress(a)
+        .cmp(&progress(b))
         .then_with(|| cost(a).cmp(&cost(b)))
         .then_with(|| rank(b).cmp(&rank(a)))
         .then_with(|| {
@@ -54,6 +46,36 @@ pub fn deletion_order(
         .then_with(|| a.metadata.uid.cmp(&b.metadata.uid))
 }
 
+/// Ranks a Job's pods for scale-down: the least is deleted first (upstream's `ActivePods`). Ages
+/// are compared exactly, because a deleted pod loses its work.
+pub(crate) fn job_deletion_rank(pod: &Pod) -> impl Ord + use<> {
+    let newest_first = |time: Option<i64>| time.map(Reverse);
+    (
+        progress(pod),
+        newest_first(meta::ready_since(pod)),
+        Reverse(max_restarts(pod)),
+        newest_first(created(pod)),
+    )
+}
+
+/// Returns how far a pod has come: whether it is scheduled, its phase, and whether it is ready.
+fn progress(pod: &Pod) -> (bool, u8, bool) {
+    let phase = match meta::phase(pod) {
+        "Running" => 2,
+        "Unknown" => 1,
+        _ => 0,
+    };
+    (
+        !meta::node_name(pod).is_empty(),
+        phase,
+        meta::is_pod_ready(pod),
+    )
+}
+
+fn created(pod: &Pod) -> Option<i64> {
+    pod.metadata.creation_timestamp.as_ref().map(meta::millis)
+}
+
 /// Buckets an age by powers of two, so that deletions spread evenly over pods of similar age. An
 /// unknown age is the youngest.
 fn age_bucket(since: Option<i64>, now: WallMs) -> u32 {
@@ -61,16 +83,22 @@ fn age_bucket(since: Option<i64>, now: WallMs) -> u32 {
     if seconds == 0 { 0 } else { seconds.ilog2() + 1 }
 }
 
-/// Returns the highest restart count among regular containers, and the highest among init
-/// containers.
+/// Returns the highest restart count among regular containers, and the highest among sidecars.
 fn max_restarts(pod: &Pod) -> (i32, i32) {
-    let max_count = |list: Option<&Vec<k8s_openapi::api::core::v1::ContainerStatus>>| {
-        list.into_iter().flatten().map(|c| c.restart_count).max()
+    let Some(status) = &pod.status else {
+        return (0, 0);
     };
-    let status = pod.status.as_ref();
-    let regular = max_count(status.and_then(|s| s.container_statuses.as_ref()));
-    let init = max_count(status.and_then(|s| s.init_container_statuses.as_ref()));
-    (regular.unwrap_or(0), init.unwrap_or(0))
+    let is_sidecar = |name: &str| {
+        let mut init = pod.spec.iter().flat_map(|s| &s.init_containers).flatten();
+        init.any(|c| c.name == name && c.restart_policy.as_deref() == Some("Always"))
+    };
+    let regular = status.container_statuses.iter().flatten();
+    let init = status.init_container_statuses.iter().flatten();
+    let sidecars = init.filter(|c| is_sidecar(&c.name));
+    (
+        regular.map(|c| c.restart_count).max().unwrap_or(0),
+        sidecars.map(|c| c.restart_count).max().unwrap_or(0),
+    )
 }
 
 /// Returns the pod's conditions as JSON, with the condition `type_` set to True.

@@ -36,3 +36,4 @@ mod undecodable;
 mod unreachable_nodes;
 mod volumes;
 mod workload;
+mod workload_edge_cases;

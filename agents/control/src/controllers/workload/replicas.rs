@@ -79,6 +79,10 @@ pub(super) fn reconcile(
     // The status is written first: if pod creation fails for lack of quota, the `ReplicaFailure`
     // condition must still be recorded.
     if Some(&status) != rs.status.as_ref() {
+        if owner.kind == Kind::ReplicaSet {
+            // To clients, an absent count means that it is unknown.
+            status.terminating_replicas.get_or_insert(0);
+        }
         let mut object = object();
         object["status"] = meta::to_json(&status);
         plan.push(Action::Update {

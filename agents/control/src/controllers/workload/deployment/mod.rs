@@ -117,9 +117,7 @@ pub fn reconcile(input: &Input<'_>) -> Plan {
         ..status::SyncOutcome::default()
     };
     if !meta::is_deleting(&deployment.metadata) {
-        if spec.paused == Some(true) {
-            scale_proportionally(&ctx, &mut plan);
-        } else if is_scaling_event(&ctx) {
+        if spec.paused == Some(true) || is_scaling_event(&ctx) {
             if !revision::sync_new_replica_set(&ctx, &mut outcome, &mut plan) {
                 scale_proportionally(&ctx, &mut plan);
             }
@@ -295,6 +293,7 @@ fn has_old_pods_running(ctx: &DeploymentContext<'_>, input: &Input<'_>) -> bool 
         let observed =
             rs.status.as_ref().and_then(|s| s.observed_generation) >= rs.metadata.generation;
         !observed
+            || rs.status.as_ref().is_some_and(|status| status.replicas > 0)
             || input
                 .state
                 .pods

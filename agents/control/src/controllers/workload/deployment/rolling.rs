@@ -7,7 +7,6 @@ use std::sync::Arc;
 use k8s_openapi::api::apps::v1::ReplicaSet;
 
 use super::super::replicaset::desired_replicas;
-use super::bounds::RolloutBounds;
 use super::context::{DESIRED_REPLICAS_ANNOTATION, DeploymentContext, MAX_REPLICAS_ANNOTATION};
 use crate::meta;
 
@@ -145,7 +144,7 @@ pub(crate) fn proportional_sizes<'a>(
         bounds.max_pods()
     };
     let size_change = allowed - active.iter().map(|rs| desired_replicas(rs)).sum::<i32>();
-    distribute(active, size_change, bounds)
+    distribute(active, size_change, ctx)
 }
 
 fn is_saturated(rs: &ReplicaSet, replicas: i32) -> bool {
@@ -159,7 +158,7 @@ fn is_saturated(rs: &ReplicaSet, replicas: i32) -> bool {
 fn distribute<'a>(
     mut active: Vec<&'a Arc<ReplicaSet>>,
     size_change: i32,
-    bounds: &RolloutBounds,
+    ctx: &DeploymentContext<'_>,
 ) -> Vec<(&'a Arc<ReplicaSet>, i32)> {
     let created = |rs: &Arc<ReplicaSet>| rs.metadata.creation_timestamp.as_ref().map(meta::millis);
     active.sort_by(|a, b| {
@@ -180,7 +179,7 @@ fn distribute<'a>(
         let share = if remaining == 0 {
             0
         } else {
-            proportion(rs, bounds, remaining)
+            proportion(rs, ctx, remaining)
         };
         sizes.push((rs, size + share));
         remaining -= share;
@@ -192,7 +191,8 @@ fn distribute<'a>(
 }
 
 /// Returns a ReplicaSet's share of a size change, limited to the `remaining` part of that change.
-fn proportion(rs: &ReplicaSet, bounds: &RolloutBounds, remaining: i32) -> i32 {
+fn proportion(rs: &ReplicaSet, ctx: &DeploymentContext<'_>, remaining: i32) -> i32 {
+    let bounds = &ctx.bounds;
     let size = desired_replicas(rs);
     if bounds.replicas == 0 {
         return -size;
@@ -200,8 +200,11 @@ fn proportion(rs: &ReplicaSet, bounds: &RolloutBounds, remaining: i32) -> i32 {
     let previous_max = meta::annotation(&rs.metadata, MAX_REPLICAS_ANNOTATION)
         .and_then(|m| m.parse::<i64>().ok())
         .filter(|m| *m > 0);
-    // Without the annotation, the current maximum is the best estimate.
-    let previous_max = previous_max.unwrap_or_else(|| i64::from(bounds.max_pods()).max(1));
+    // Without the annotation, the current number of pods is the best estimate.
+    let current = ctx.deployment.status.as_ref().and_then(|s| s.replicas);
+    let Some(previous_max) = previous_max.or(current.filter(|n| *n > 0).map(i64::from)) else {
+        return 0;
+    };
     let scaled = i64::from(size) * i64::from(bounds.max_pods());
     // Rounded half up; all operands are positive.
     let rounded = (2 * scaled + previous_max) / (2 * previous_max);

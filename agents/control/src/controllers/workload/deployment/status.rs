@@ -146,6 +146,8 @@ pub(crate) fn write_if_changed(
     if Some(&status) == ctx.deployment.status.as_ref() && revision == stored_revision {
         return;
     }
+    // To clients, an absent count means that it is unknown.
+    status.terminating_replicas.get_or_insert(0);
     let mut object = meta::to_json(ctx.deployment);
     object["status"] = meta::to_json(&status);
     // The annotation is written with the status, because writing it any other way would increment

@@ -1,11 +1,10 @@
 //! Creates and deletes a Job's pods (upstream's `manageJob`).
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
 
 use k8s_openapi::api::core::v1::{Container, EnvVar, EnvVarSource, ObjectFieldSelector, Pod};
-use kontiki_base::env::WallMs;
 use serde_json::json;
 
 use super::backoff;
@@ -15,7 +14,7 @@ use super::context::{
 use super::finish::JobProgress;
 use super::policy::{self, FailureAction};
 use crate::controllers::input::Input;
-use crate::controllers::pods::deletion_order;
+use crate::controllers::pods::job_deletion_rank;
 use crate::controllers::template::{self, PodNameGenerator};
 use crate::kind::Kind;
 use crate::meta;
@@ -124,7 +123,6 @@ pub(super) fn manage(
         ctx,
         &active,
         usize::try_from(active_count - desired).unwrap_or(0),
-        input.now,
     );
     if !surplus.is_empty() {
         delete_uncounted(ctx, &surplus[..surplus.len().min(MAX_POD_CHANGES)], plan);
@@ -150,15 +148,14 @@ pub(super) fn manage(
 }
 
 /// Returns the pods to delete: those with a duplicate or invalid index, and further pods until
-/// `excess` is reached, in the ReplicaSet deletion order.
+/// `excess` is reached.
 fn surplus_pods<'a>(
     ctx: &JobContext<'_>,
     active: &[&'a Arc<Pod>],
     excess: usize,
-    now: WallMs,
 ) -> Vec<&'a Arc<Pod>> {
     let mut ranked = active.to_vec();
-    ranked.sort_by(|a, b| deletion_order(a, b, &BTreeMap::new(), now));
+    ranked.sort_by_cached_key(|pod| job_deletion_rank(pod));
     let mut surplus = Vec::new();
     if ctx.is_indexed() {
         let mut seen_indexes = BTreeSet::new();

@@ -76,15 +76,19 @@ fn build_pvc(
 ) -> Value {
     let mut labels = template.metadata.labels.clone().unwrap_or_default();
     labels.extend(ctx.spec.selector.match_labels.clone().unwrap_or_default());
+    let mut owners = template.metadata.owner_references.clone();
+    if retention_policy_deletes(ctx).0 && meta::controller_of(&template.metadata).is_none() {
+        owners
+            .get_or_insert_default()
+            .push(meta::owner_ref(Kind::StatefulSet, &ctx.set.metadata));
+    }
     let metadata = ObjectMeta {
         name: Some(name),
         namespace: ctx.set.metadata.namespace.clone(),
         labels: Some(labels),
         annotations: template.metadata.annotations.clone(),
         finalizers: template.metadata.finalizers.clone(),
-        owner_references: retention_policy_deletes(ctx)
-            .0
-            .then(|| vec![meta::owner_ref(Kind::StatefulSet, &ctx.set.metadata)]),
+        owner_references: owners,
         ..ObjectMeta::default()
     };
     meta::to_json(&PersistentVolumeClaim {
