@@ -6,7 +6,9 @@ use k8s_openapi::api::core::v1::Service;
 use k8s_openapi::api::discovery::v1::EndpointSlice;
 use serde::{Deserialize, Serialize};
 
-/// A named port.
+use super::reverse::dashed_address;
+
+/// A port. Its name may be empty.
 #[derive(Clone, Debug, Deserialize, PartialEq, Eq, Serialize)]
 pub(super) struct Port {
     pub(super) name: String,
@@ -16,9 +18,8 @@ pub(super) struct Port {
 }
 
 impl Port {
-    /// Returns `None` for an unnamed port, which has no SRV record.
     fn new(name: Option<&str>, protocol: Option<&str>, number: i32) -> Option<Self> {
-        let name = name.filter(|name| !name.is_empty())?;
+        let name = name.unwrap_or_default();
         let protocol = protocol.unwrap_or("TCP").to_ascii_lowercase();
         Some(Self {
             name: name.to_ascii_lowercase(),
@@ -120,9 +121,7 @@ impl SliceInfo {
                 .iter()
                 .filter_map(|address| address.parse::<IpAddr>().ok())
             {
-                let host = hostname
-                    .clone()
-                    .unwrap_or_else(|| address.to_string().replace(['.', ':'], "-"));
+                let host = hostname.clone().unwrap_or_else(|| dashed_address(address));
                 endpoints.push(Endpoint {
                     host,
                     address,

@@ -4,6 +4,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
+use std::sync::Arc;
 
 use k8s_openapi::api::core::v1::Service;
 use k8s_openapi::api::discovery::v1::EndpointSlice;
@@ -29,9 +30,9 @@ pub struct DnsIndex {
     services: BTreeMap<ObjectKey, ServiceEntry>,
     /// The Service name of each slice. It is stored because the slice's label can change.
     service_by_slice: BTreeMap<ObjectKey, String>,
-    /// `(address, Service, slice name)` for PTR lookups. The slice name is empty for a cluster IP.
-    /// Otherwise it names the slice in which the address has an explicit hostname.
-    reverse_index: BTreeSet<(IpAddr, ObjectKey, String)>,
+    /// `(address, (Service, slice name))` for PTR lookups. The slice name is empty for a cluster
+    /// IP. The endpoints of a slice share the names, because every node indexes all endpoints.
+    reverse_index: BTreeSet<(IpAddr, Arc<(ObjectKey, String)>)>,
 }
 
 impl DnsIndex {
@@ -54,7 +55,7 @@ impl DnsIndex {
         self.reverse_index.extend(
             info.addresses
                 .iter()
-                .map(|address| (*address, key.clone(), String::new())),
+                .map(|address| (*address, Arc::new((key.clone(), String::new())))),
         );
         self.services.entry(key).or_default().service = Some(info);
     }
@@ -70,7 +71,7 @@ impl DnsIndex {
             .flat_map(|info| info.addresses)
         {
             self.reverse_index
-                .remove(&(address, key.clone(), String::new()));
+                .remove(&(address, Arc::new((key.clone(), String::new()))));
         }
         if entry.slices.is_empty() {
             self.services.remove(key);
@@ -111,9 +112,11 @@ impl DnsIndex {
     /// Inserts a slice, which must not be in the index yet.
     pub(super) fn insert_slice(&mut self, key: ObjectKey, service: &str, info: SliceInfo) {
         let owner = ObjectKey::new(key.namespace.as_str(), service);
-        let named = info.endpoints(true).filter(|endpoint| endpoint.named);
-        self.reverse_index
-            .extend(named.map(|endpoint| (endpoint.address, owner.clone(), key.name.clone())));
+        let source = Arc::new((owner.clone(), key.name.clone()));
+        for endpoint in info.endpoints(true) {
+            self.reverse_index
+                .insert((endpoint.address, Arc::clone(&source)));
+        }
         self.services
             .entry(owner)
             .or_default()
@@ -131,9 +134,10 @@ impl DnsIndex {
             return;
         };
         if let Some(info) = entry.slices.remove(&key.name) {
-            for endpoint in info.endpoints(true).filter(|endpoint| endpoint.named) {
+            let source = Arc::new((owner.clone(), key.name.clone()));
+            for endpoint in info.endpoints(true) {
                 self.reverse_index
-                    .remove(&(endpoint.address, owner.clone(), key.name.clone()));
+                    .remove(&(endpoint.address, Arc::clone(&source)));
             }
         }
         if entry.service.is_none() && entry.slices.is_empty() {
@@ -169,16 +173,16 @@ impl DnsIndex {
         in_namespace.any(|(_, entry)| entry.service.is_some())
     }
 
-    /// Returns the Services that use this address, each with the slice in which the address has an
-    /// explicit hostname (empty for a cluster IP).
+    /// Returns the Services that use this address, each with the slice that lists it (empty for a
+    /// cluster IP).
     pub(super) fn address_owners(
         &self,
         address: IpAddr,
     ) -> impl Iterator<Item = (&ObjectKey, &str)> {
-        let first = (address, ObjectKey::default(), String::new());
+        let first = (address, Arc::default());
         self.reverse_index
             .range(first..)
             .take_while(move |(ip, ..)| *ip == address)
-            .map(|(_, key, slice)| (key, slice.as_str()))
+            .map(|(_, source)| (&source.0, source.1.as_str()))
     }
 }

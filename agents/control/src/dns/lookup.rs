@@ -6,7 +6,7 @@ use kontiki_base::object::ObjectKey;
 use kontiki_machinery::cidr::IpNet;
 
 use super::answer::{Answer, QueryType, RecordData};
-use super::endpoint::{Port, ServiceInfo};
+use super::endpoint::{Endpoint, Port, ServiceInfo};
 use super::index::{DnsIndex, ServiceEntry};
 use super::reverse;
 use crate::cluster_network::ClusterNetwork;
@@ -66,7 +66,7 @@ impl DnsIndex {
             let labels: Vec<&str> = prefix.split_terminator('.').rev().collect();
             (
                 domain.to_owned(),
-                self.lookup_in_cluster_zone(domain, &labels),
+                self.lookup_in_cluster_zone(domain, &labels, query_type),
             )
         } else if let Some(address) = reverse::parse_reverse_name(&name) {
             let range = zones.cidrs.iter().find(|range| range.contains(&address));
@@ -110,7 +110,12 @@ impl DnsIndex {
 
     /// Returns the records of a name in the cluster domain, or `None` if the name does not exist.
     /// `labels` are in right-to-left order.
-    fn lookup_in_cluster_zone(&self, domain: &str, labels: &[&str]) -> Option<RecordSet> {
+    fn lookup_in_cluster_zone(
+        &self,
+        domain: &str,
+        labels: &[&str],
+        query_type: QueryType,
+    ) -> Option<RecordSet> {
         let records = match labels {
             [] => vec![RecordData::Soa, RecordData::Ns],
             ["dns-version"] => vec![RecordData::Txt(SCHEMA_VERSION)],
@@ -128,6 +133,7 @@ impl DnsIndex {
                     entry,
                     entry.service.as_ref()?,
                     sub_labels,
+                    query_type,
                 );
             }
             _ => return None,
@@ -135,9 +141,11 @@ impl DnsIndex {
         Some(records.into())
     }
 
-    /// Returns the PTR records of an address.
+    /// Returns the PTR records of an address. Explicit hostnames hide generated ones, so that the
+    /// name of a StatefulSet's pod does not depend on the other Services that select it.
     fn ptr_records(&self, domain: &str, address: IpAddr) -> Vec<RecordData> {
-        let mut records = Vec::new();
+        let mut explicit = Vec::new();
+        let mut generated = Vec::new();
         for (key, slice) in self.address_owners(address) {
             let Some((entry, service)) = self
                 .entry(key)
@@ -145,22 +153,25 @@ impl DnsIndex {
             else {
                 continue;
             };
-            if slice.is_empty() {
-                records.push(RecordData::Ptr(service_fqdn(key, domain)));
-            } else if service.headless {
-                let endpoints = entry
-                    .slices
-                    .get(slice)
-                    .into_iter()
-                    .flat_map(|slice| slice.endpoints(service.unready));
-                let named =
-                    endpoints.filter(|endpoint| endpoint.named && endpoint.address == address);
-                records.extend(named.map(|endpoint| {
-                    RecordData::Ptr(format!("{}.{}", endpoint.host, service_fqdn(key, domain)))
-                }));
+            let name = service_fqdn(key, domain);
+            let Some(slice) = entry.slices.get(slice) else {
+                return vec![RecordData::Ptr(name)];
+            };
+            let endpoints = slice.endpoints(service.unready);
+            for endpoint in endpoints.filter(|endpoint| endpoint.address == address) {
+                let records = if endpoint.named {
+                    &mut explicit
+                } else {
+                    &mut generated
+                };
+                records.push(RecordData::Ptr(format!("{}.{name}", endpoint.host)));
             }
         }
-        records
+        if explicit.is_empty() {
+            generated
+        } else {
+            explicit
+        }
     }
 }
 
@@ -174,55 +185,54 @@ fn lookup_service(
     entry: &ServiceEntry,
     service: &ServiceInfo,
     sub_labels: &[&str],
+    query_type: QueryType,
 ) -> Option<RecordSet> {
     if let Some(alias) = &service.alias {
         return sub_labels
             .is_empty()
             .then(|| vec![RecordData::Cname(alias.clone())].into());
     }
-    let address_records = |ips: Vec<IpAddr>| {
-        RecordSet::from(ips.into_iter().map(RecordData::Address).collect::<Vec<_>>())
-    };
-    let non_empty = |ips: Vec<IpAddr>| (!ips.is_empty()).then(|| address_records(ips));
-    match sub_labels {
-        [] if !service.headless => Some(address_records(service.addresses.clone())),
-        // The name of a headless Service without endpoints does not exist.
-        [] => non_empty(
-            entry
-                .slices
-                .values()
-                .flat_map(|slice| slice.endpoints(service.unready))
-                .map(|endpoint| endpoint.address)
-                .collect(),
-        ),
+    let (host, port) = match *sub_labels {
+        [] => (None, None),
         [protocol] if protocol.starts_with('_') => {
             let is_match = |port: &Port| protocol[1..] == port.protocol;
-            srv_ports(entry, service)
+            return srv_ports(entry, service)
                 .any(is_match)
-                .then(RecordSet::default)
+                .then(RecordSet::default);
         }
-        [host] => non_empty(
-            entry
-                .slices
-                .values()
-                .flat_map(|slice| slice.endpoints_with_host(host, service.unready))
-                .map(|endpoint| endpoint.address)
-                .collect(),
-        ),
-        [protocol, port] => {
-            let protocol = protocol.strip_prefix('_')?;
-            let port = port.strip_prefix('_')?;
-            let ips = srv_records(name, entry, service, |ips| {
-                ips.protocol == protocol && ips.name == port
-            });
-            (!ips.records.is_empty()).then_some(ips)
+        [host] => (Some(host), None),
+        [protocol, port] => (None, Some([protocol, port].map(strip_underscore))),
+        _ => return None,
+    };
+    let mut found = ServiceRecords {
+        name,
+        port,
+        query_type,
+        set: None,
+    };
+    if host.is_none() && !service.headless {
+        for address in &service.addresses {
+            found.add(None, *address, &service.ports);
         }
-        _ => None,
+        return found.set;
     }
+    for slice in entry.slices.values() {
+        let add = |e: &Endpoint| found.add(Some(&e.host), e.address, &slice.ports);
+        match host {
+            Some(host) => slice
+                .endpoints_with_host(host, service.unready)
+                .for_each(add),
+            None => slice.endpoints(service.unready).for_each(add),
+        }
+    }
+    found.set
 }
 
-/// Returns the named ports that have SRV records. A headless Service uses the ports of its
-/// endpoints.
+fn strip_underscore(label: &str) -> &str {
+    label.strip_prefix('_').unwrap_or(label)
+}
+
+/// Returns the ports that have SRV records. A headless Service uses the ports of its endpoints.
 fn srv_ports<'a>(
     entry: &'a ServiceEntry,
     service: &'a ServiceInfo,
@@ -235,44 +245,42 @@ fn srv_ports<'a>(
     own.chain(with_endpoints.flat_map(|slice| &slice.ports))
 }
 
-/// Returns the SRV records of the matching ports, with the addresses of their targets.
-fn srv_records(
-    name: &str,
-    entry: &ServiceEntry,
-    service: &ServiceInfo,
-    is_match: impl Fn(&Port) -> bool,
-) -> RecordSet {
-    let mut found = RecordSet::default();
-    if !service.headless {
-        found.records.extend(
-            service
-                .ports
-                .iter()
-                .filter(|port| is_match(port))
-                .map(|port| RecordData::Srv {
-                    port: port.number,
-                    host: name.to_owned(),
-                }),
-        );
-        found.additional.extend(
-            service
-                .addresses
-                .iter()
-                .map(|address| (name.to_owned(), *address)),
-        );
-        return found;
-    }
-    for slice in entry.slices.values() {
-        for port in slice.ports.iter().filter(|port| is_match(port)) {
-            for endpoint in slice.endpoints(service.unready) {
-                let host = format!("{}.{name}", endpoint.host);
-                found.records.push(RecordData::Srv {
-                    port: port.number,
-                    host: host.clone(),
-                });
-                found.additional.push((host, endpoint.address));
-            }
+/// Collects the answer for a name of a Service. As in CoreDNS, each such name has both address
+/// records and SRV records.
+struct ServiceRecords<'a> {
+    /// The Service's fully qualified name.
+    name: &'a str,
+    /// The protocol and port name that the query selects, or `None` for all ports.
+    port: Option<[&'a str; 2]>,
+    query_type: QueryType,
+    /// `None` until an address has matched, because the name does not exist without one.
+    set: Option<RecordSet>,
+}
+
+impl ServiceRecords<'_> {
+    /// Adds a cluster IP, or the address of the endpoint `host`.
+    fn add(&mut self, host: Option<&str>, address: IpAddr, ports: &[Port]) {
+        let is_selected = |port: &&Port| {
+            self.port
+                .is_none_or(|[protocol, name]| port.protocol == protocol && port.name == name)
+        };
+        let mut ports = ports.iter().filter(is_selected).peekable();
+        if self.port.is_some() && ports.peek().is_none() {
+            return;
+        }
+        let set = self.set.get_or_insert_default();
+        if self.query_type != QueryType::Srv {
+            set.records.push(RecordData::Address(address));
+            return;
+        }
+        let name = self.name;
+        let target = host.map_or_else(|| name.to_owned(), |host| format!("{host}.{name}"));
+        for port in ports {
+            set.records.push(RecordData::Srv {
+                port: port.number,
+                host: target.clone(),
+            });
+            set.additional.push((target.clone(), address));
         }
     }
-    found
 }

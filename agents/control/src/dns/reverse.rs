@@ -48,6 +48,15 @@ pub(super) fn parse_reverse_name(name: &str) -> Option<IpAddr> {
         .then(|| IpAddr::V6(Ipv6Addr::from_bits(bits)))
 }
 
+/// Formats an address as a host name, which must not end with a hyphen.
+pub(super) fn dashed_address(address: IpAddr) -> String {
+    let mut label = address.to_string().replace(['.', ':'], "-");
+    if label.ends_with('-') {
+        label.push('0');
+    }
+    label
+}
+
 /// Parses a label such as `10-0-0-1` or `fd00--1`.
 pub(super) fn parse_dashed_address(label: &str) -> Option<IpAddr> {
     let v4 = label.replace('-', ".").parse::<Ipv4Addr>().map(IpAddr::V4);

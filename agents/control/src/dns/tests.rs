@@ -216,7 +216,7 @@ fn service_records_match_specification() {
             ),
             (
                 "_https._tcp.kubernetes.default.svc.cluster.local. A",
-                NODATA,
+                "10.3.0.1",
             ),
             ("_tcp.kubernetes.default.svc.cluster.local. SRV", NODATA),
             ("_sctp.kubernetes.default.svc.cluster.local. SRV", NXDOMAIN),
@@ -465,4 +465,66 @@ fn checkpoint_round_trips() {
     let restored = DnsIndex::from_bytes(&index.to_bytes()).unwrap();
     assert_eq!(format!("{restored:?}"), format!("{index:?}"));
     assert!(DnsIndex::from_bytes(b"").is_none() && DnsIndex::from_bytes(b"{}").is_none());
+}
+
+#[test]
+fn srv_query_without_a_port_name_lists_all_ports() {
+    let api = "kubernetes.default.svc.cluster.local";
+    let late = "late.early.default.svc.cluster.local";
+    let late_ports = format!("80@{late} 443@{late} +late=10.4.0.6");
+    assert_answers(
+        &sample_index(),
+        &[
+            (
+                &format!("{api} SRV"),
+                &format!("53@{api} 80@{api} 443@{api} +kubernetes=10.3.0.1"),
+            ),
+            ("early.default.svc.cluster.local SRV", &late_ports),
+            (&format!("{late} SRV"), &late_ports),
+            ("empty.default.svc.cluster.local SRV", NXDOMAIN),
+            (
+                &format!("dns.udp.{api} SRV"),
+                &format!("53@{api} +kubernetes=10.3.0.1"),
+            ),
+        ],
+    );
+}
+
+#[test]
+fn every_ready_endpoint_has_a_ptr_record() {
+    let mut index = sample_index();
+    let endpoints = ["10.4.0.3", "10.4.0.100", "10.3.0.1"].map(|ip| ("", ip, true));
+    upsert_slice(&mut index, "default/k-2", "kubernetes", &endpoints);
+    let api = "kubernetes.default.svc.cluster.local";
+    let headless = "headless.default.svc.cluster.local";
+    assert_answers(
+        &index,
+        &[
+            ("9.0.4.10.in-addr.arpa PTR", &format!("10-4-0-9.{api}")),
+            ("10.0.4.10.in-addr.arpa PTR", &format!("api.{api}")),
+            (
+                "3.0.4.10.in-addr.arpa PTR",
+                &format!("10-4-0-3.{headless} 10-4-0-3.{api}"),
+            ),
+            ("4.0.4.10.in-addr.arpa PTR", "elsewhere"),
+            // A cluster IP and an explicit hostname hide generated names.
+            ("1.0.3.10.in-addr.arpa PTR", api),
+            ("100.0.4.10.in-addr.arpa PTR", &format!("my-pet.{headless}")),
+        ],
+    );
+}
+
+#[test]
+fn generated_hostname_does_not_end_with_a_hyphen() {
+    let mut index = sample_index();
+    upsert_slice(
+        &mut index,
+        "default/e-6",
+        "empty",
+        &[("", "fd00:1::", true)],
+    );
+    assert_answers(
+        &index,
+        &[("fd00-1--0.empty.default.svc.cluster.local AAAA", "fd00:1::")],
+    );
 }
