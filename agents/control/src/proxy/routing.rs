@@ -5,7 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, SocketAddr};
 
 use super::cidr::is_special;
-use super::service_addr::{Backends, NodeNetwork, ServiceAddr};
+use super::service_addr::{Backends, NodeNetwork, Protocol, ServiceAddr};
 use super::service_info::{Endpoint, Port, ServiceInfo, SliceInfo};
 
 /// Returns every address that a Service requests, with its backends. The caller removes the
@@ -20,7 +20,11 @@ pub(super) fn backends_by_addr<'a>(
         let candidates = port_endpoints(port, slices.clone());
         let cluster = topology_endpoints(&candidates);
         let local = usable_endpoints(candidates.iter().filter(|(_, e)| e.is_local));
+        let serving = candidates
+            .iter()
+            .filter(|(_, e)| port.protocol == Protocol::Udp && (e.ready || e.serving_terminating));
         let internal = Backends {
+            serving: serving.map(|(address, _)| *address).collect(),
             cluster: if service.internal_policy_local {
                 local.clone()
             } else {
@@ -33,6 +37,8 @@ pub(super) fn backends_by_addr<'a>(
             cluster,
             local: service.external_policy_local.then_some(local),
             affinity_seconds: service.affinity_seconds,
+            masquerade_all: !service.external_policy_local,
+            serving: internal.serving.clone(),
             source_ranges: None,
         };
         let mut insert = |address: IpAddr, number: u16, backends: &Backends| {

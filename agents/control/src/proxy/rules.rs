@@ -9,6 +9,10 @@
 //! For session affinity, the kernel stores each client's endpoint in [`AFFINITY_MAP`], by address
 //! and not by slot. If that address is no longer an endpoint of the Service address, a new one is
 //! picked.
+//!
+//! nft 1.0.6 cannot use a random number or the result of a lookup as part of a key, so the rules
+//! pass them on in the priority of the connection's first packet. They never touch the packet mark,
+//! whose bits belong to other software, such as `portmap`, Calico and policy routing.
 
 use std::collections::BTreeSet;
 use std::fmt::{self, Write as _};
@@ -27,8 +31,7 @@ pub const TABLE: &str = "kontiki-services";
 /// affinity.
 pub const AFFINITY_MAP: &str = "remembered";
 
-/// The number of the first slot. The slot is carried in the mark of a connection's first packet
-/// until the endpoint is looked up, so the value is one that no other software's rules match.
+/// The number of the first slot. As a packet priority, it is unlikely to name a traffic class.
 const FIRST_SLOT: u32 = 0x4b54_0000;
 /// The conntrack mark of connections that must be masqueraded.
 const MASQUERADE_MARK: &str = "0x4000";
@@ -45,29 +48,31 @@ struct AffinityKey {
     key_type: &'static str,
     /// The expression that yields the key.
     client: &'static str,
-    /// The statements that make the expression valid, and that undo this.
-    load: &'static str,
-    clear: &'static str,
+    /// A statement that must precede a lookup, and the key of that lookup.
+    lookup: (String, &'static str),
 }
 
 impl AffinityKey {
-    const fn of(family: IpFamily) -> Self {
+    fn of(family: IpFamily) -> Self {
         match family {
-            IpFamily::V4 => Self {
-                key_type: "ipv4_addr . ipv4_addr . inet_proto . inet_service",
-                client: "ip saddr . ip daddr . meta l4proto . th dport",
-                load: "",
-                clear: "",
-            },
-            // nft 1.0.6 cannot update a map whose key has more than 16 bytes. The key is therefore
-            // a hash, which is kept in the priority of the connection's first packet.
-            IpFamily::V6 => Self {
-                key_type: "classid",
-                client: "meta priority",
-                load: "meta priority set jhash ip6 saddr . ip6 daddr . meta l4proto . th dport \
-                    mod 4294967295 seed 0x1 ",
-                clear: "meta priority set none ",
-            },
+            IpFamily::V4 => {
+                let client = "ip saddr . ip daddr . meta l4proto . th dport";
+                Self {
+                    key_type: "ipv4_addr . ipv4_addr . inet_proto . inet_service",
+                    client,
+                    lookup: (String::new(), client),
+                }
+            }
+            // nft 1.0.6 cannot update a map whose key has more than 16 bytes, so the key is a hash.
+            IpFamily::V6 => {
+                let client = "jhash ip6 saddr . ip6 daddr . meta l4proto . th dport \
+                    mod 4294967295 seed 0x1";
+                Self {
+                    key_type: "classid",
+                    client,
+                    lookup: (format!("meta priority set {client} "), "meta priority"),
+                }
+            }
         }
     }
 }
@@ -136,9 +141,9 @@ impl Map {
             }
             Map::SourceRanges => format!("{service} . {addr}; flags interval"),
             Map::Endpoints | Map::LocalEndpoints => {
-                format!("{service} . mark : {addr} . inet_service")
+                format!("{service} . classid : {addr} . inet_service")
             }
-            Map::Slots | Map::LocalSlots => format!("{service} . mark : mark"),
+            Map::Slots | Map::LocalSlots => format!("{service} . classid : classid"),
             Map::Hairpin => format!("type {addr} . {addr}"),
         }
     }
@@ -158,8 +163,29 @@ impl fmt::Display for Map {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct Chain {
     is_local: bool,
+    masquerade_all: bool,
     endpoint_count: usize,
     affinity_seconds: Option<u32>,
+}
+
+impl Chain {
+    fn cluster(backends: &Backends) -> Self {
+        Self {
+            is_local: false,
+            masquerade_all: backends.masquerade_all,
+            endpoint_count: backends.cluster.len(),
+            affinity_seconds: backends.affinity_seconds,
+        }
+    }
+
+    fn local(backends: &Backends) -> Option<Self> {
+        Some(Self {
+            is_local: true,
+            masquerade_all: false,
+            endpoint_count: backends.local.as_ref()?.len(),
+            affinity_seconds: backends.affinity_seconds,
+        })
+    }
 }
 
 impl fmt::Display for Chain {
@@ -170,6 +196,9 @@ impl fmt::Display for Chain {
             if self.is_local { "near" } else { "any" },
             self.endpoint_count
         )?;
+        if self.masquerade_all {
+            f.write_str("-masquerade")?;
+        }
         self.affinity_seconds
             .map_or(Ok(()), |seconds| write!(f, "-{seconds}s"))
     }
@@ -177,35 +206,22 @@ impl fmt::Display for Chain {
 
 /// Returns the chains that these backends need.
 pub fn required_chains(backends: &Backends) -> impl Iterator<Item = Chain> {
-    let cluster_chain = (!backends.cluster.is_empty()).then_some(Chain {
-        is_local: false,
-        endpoint_count: backends.cluster.len(),
-        affinity_seconds: backends.affinity_seconds,
-    });
-    let local_chain = backends.local.as_ref().map(|local_chain| Chain {
-        is_local: true,
-        endpoint_count: local_chain.len(),
-        affinity_seconds: backends.affinity_seconds,
-    });
-    cluster_chain.into_iter().chain(local_chain)
+    let cluster_chain = (!backends.cluster.is_empty()).then_some(Chain::cluster(backends));
+    cluster_chain.into_iter().chain(Chain::local(backends))
 }
 
 /// Returns the map elements for one Service address.
 pub fn service_elements(addr: &ServiceAddr, backends: &Backends) -> Elements<Map> {
     let mut result = Elements::new();
     let mut put = |map: Map, key: String, value: String| result.insert((map, key), value);
-    let cluster_chain = Chain {
-        is_local: false,
-        endpoint_count: backends.cluster.len(),
-        affinity_seconds: backends.affinity_seconds,
-    };
+    let cluster_chain = Chain::cluster(backends);
     let local = backends.local.as_deref().unwrap_or_default();
     if backends.cluster.is_empty() && local.is_empty() {
         put(Map::NoEndpoints, addr.to_string(), "goto refuse".into());
         return result;
     }
     let mut verdict = format!("goto {cluster_chain}");
-    if backends.local.is_some() {
+    if let Some(local_chain) = Chain::local(backends) {
         // Clients on this node are treated as internal to the cluster.
         let internal_verdict = if backends.cluster.is_empty() {
             "goto refuse".to_owned()
@@ -213,14 +229,7 @@ pub fn service_elements(addr: &ServiceAddr, backends: &Backends) -> Elements<Map
             verdict
         };
         put(Map::InternalClients, addr.to_string(), internal_verdict);
-        verdict = format!(
-            "goto {}",
-            Chain {
-                is_local: true,
-                endpoint_count: local.len(),
-                affinity_seconds: backends.affinity_seconds
-            }
-        );
+        verdict = format!("goto {local_chain}");
     }
     if let Some(source_ranges) = &backends.source_ranges {
         put(Map::AllowedClients, addr.to_string(), verdict);
@@ -258,7 +267,7 @@ pub fn service_elements(addr: &ServiceAddr, backends: &Backends) -> Elements<Map
 }
 
 /// Returns the number by which the affinity map refers to an endpoint. It must fit into a packet
-/// mark, so it is the address in IPv4, and in IPv6 a hash that is neither zero nor `taken`.
+/// priority, so it is the address in IPv4, and in IPv6 a hash that is neither zero nor `taken`.
 fn affinity_id(endpoint: SocketAddr, taken: &mut BTreeSet<u32>) -> u32 {
     let mut id = match endpoint.ip() {
         IpAddr::V4(address) => return address.to_bits(),
@@ -303,7 +312,8 @@ pub fn render_base_table(node_network: &NodeNetwork) -> String {
     }
     let _ = write!(
         text,
-        "  map {AFFINITY_MAP} {{ type {affinity_type} : mark; flags dynamic,timeout; size 65535; }}
+        "  map {AFFINITY_MAP} {{ type {affinity_type} : classid; flags dynamic,timeout; \
+         size 65535; }}
   chain refuse {{
     meta l4proto tcp reject with tcp reset
     reject with {icmp} type port-unreachable
@@ -341,9 +351,11 @@ pub fn render_base_table(node_network: &NodeNetwork) -> String {
     for hook in ["input", "forward", "output"] {
         let first_rule = match hook {
             // To serve host ports on loopback, the node accepts packets from its pods to loopback
-            // addresses. Only replies may arrive that way.
+            // addresses. Only replies, and what a rule of the node redirects, may arrive that way.
             "input" if family == IpFamily::V4 => {
-                "    iifname != \"lo\" ip daddr 127.0.0.0/8 ct state new drop\n".to_owned()
+                "    iifname != \"lo\" ip daddr 127.0.0.0/8 ct state new ct status and dnat == 0 \
+                 drop\n"
+                    .to_owned()
             }
             // A reply that conntrack considers invalid would keep the pod's own source address. The
             // client does not know that address and would reset the connection.
@@ -370,6 +382,7 @@ pub fn render_chain(chain: Chain, node_network: &NodeNetwork) -> String {
     let key = service_key(node_network.family());
     let Chain {
         is_local,
+        masquerade_all,
         endpoint_count,
         affinity_seconds,
     } = chain;
@@ -380,6 +393,8 @@ pub fn render_chain(chain: Chain, node_network: &NodeNetwork) -> String {
     if is_local {
         rule(&format!("{ip} saddr {pod_cidr} {key} vmap @inside"));
         rule(&format!("fib saddr type local {key} vmap @inside"));
+    } else if masquerade_all {
+        rule(&format!("ct mark set ct mark or {MASQUERADE_MARK}"));
     } else {
         rule(&format!(
             "{ip} saddr != {pod_cidr} ct mark set ct mark or {MASQUERADE_MARK}"
@@ -394,31 +409,32 @@ pub fn render_chain(chain: Chain, node_network: &NodeNetwork) -> String {
         } else {
             (Map::Endpoints, Map::Slots)
         };
-        let dnat = format!("{HAS_PORTS} dnat {ip} to {key} . meta mark map @{endpoints}");
-        let pick_slot =
-            format!("meta mark set numgen random mod {endpoint_count} offset {FIRST_SLOT:#010x}");
+        let dnat = format!("{HAS_PORTS} dnat {ip} to {key} . meta priority map @{endpoints}");
+        let pick_slot = format!(
+            "meta priority set numgen random mod {endpoint_count} offset {FIRST_SLOT:#010x}"
+        );
         if let Some(seconds) = affinity_seconds {
             let AffinityKey {
                 client,
-                load,
-                clear,
+                lookup: (load, lookup_key),
                 ..
             } = AffinityKey::of(node_network.family());
-            let update_affinity =
-                format!("update @{AFFINITY_MAP} {{ {client} timeout {seconds}s : meta mark }}");
-            rule(&format!("{load}meta mark set 0"));
-            rule(&format!("meta mark set {client} map @{AFFINITY_MAP}"));
-            rule(&format!("meta mark != 0 {update_affinity}"));
-            rule(&format!("{clear}{dnat}"));
-            rule(&format!("{load}delete @{AFFINITY_MAP} {{ {client} : 0 }}"));
+            let recall = format!("{load}meta priority set {lookup_key} map @{AFFINITY_MAP}");
+            let update =
+                format!("update @{AFFINITY_MAP} {{ {client} timeout {seconds}s : meta priority }}");
+            rule(&format!("{recall} {update} {dnat}"));
+            rule(&format!(
+                "delete @{AFFINITY_MAP} {{ {client} : meta priority }}"
+            ));
             rule(&pick_slot);
-            rule(&format!("meta mark set {key} . meta mark map @{slots}"));
-            rule(&update_affinity);
-            rule(&format!("{clear}{dnat}"));
+            rule(&format!(
+                "meta priority set {key} . meta priority map @{slots}"
+            ));
+            rule(&update);
         } else {
             rule(&pick_slot);
-            rule(&dnat);
         }
+        rule(&dnat);
     }
     text.push_str("  }\n}\n");
     text

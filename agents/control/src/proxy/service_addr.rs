@@ -68,6 +68,11 @@ pub struct Backends {
     /// With `externalTrafficPolicy: Local`, the endpoints on this node. External connections go
     /// only to them and keep their source address.
     pub local: Option<Vec<SocketAddr>>,
+    /// Whether the connections of pods are masqueraded too. A pod of another node can reach an
+    /// external address through this node, and the reply must return the same way.
+    pub masquerade_all: bool,
+    /// For UDP, all endpoints that are serving. They keep their flows even if they get no new ones.
+    pub serving: BTreeSet<SocketAddr>,
     /// With session affinity, how long after its last connection a client still reaches the same
     /// endpoint.
     pub affinity_seconds: Option<u32>,

@@ -213,7 +213,7 @@ fn parse_endpoint(api_endpoint: &WireEndpoint, node_network: &NodeNetwork) -> Op
         address,
         ready,
         serving_terminating: conditions.terminating.unwrap_or(false)
-            && conditions.serving.unwrap_or(ready),
+            && conditions.serving.unwrap_or(true),
         is_local: api_endpoint.node_name.as_deref() == Some(&node_network.node),
         node_hint_matches: hints
             .for_nodes

@@ -26,7 +26,7 @@ const MAX_UNUSED_CHAINS: usize = 256;
 pub struct Update {
     /// The input for `nft -f -`, applied as one transaction. Empty if nothing changed.
     pub text: String,
-    /// The UDP Service addresses that changed, with their current endpoints.
+    /// The UDP Service addresses that changed, with their serving endpoints.
     udp_endpoints: BTreeMap<ServiceAddr, BTreeSet<SocketAddr>>,
     /// After a full sync, the Service CIDR. `udp_endpoints` then lists every address, so an
     /// unlisted address in this CIDR no longer exists.
@@ -330,7 +330,7 @@ impl Proxy {
                 }
             }
             if addr.protocol == Protocol::Udp {
-                udp_endpoints.insert(addr, new.iter().flat_map(Backends::endpoints).collect());
+                udp_endpoints.insert(addr, new.iter().flat_map(|b| b.serving.clone()).collect());
             }
             diff.remove(
                 old.map(|backends| rules::service_elements(&addr, &backends))
@@ -380,7 +380,7 @@ impl Proxy {
             .iter()
             .filter(|(addr, _)| addr.protocol == Protocol::Udp);
         let udp_endpoints = udp
-            .map(|(addr, (_, backends))| (*addr, backends.endpoints().collect()))
+            .map(|(addr, (_, backends))| (*addr, backends.serving.clone()))
             .collect();
         Update {
             text,

@@ -646,3 +646,44 @@ fn slice_relabelled_as_headless_is_no_longer_routed() {
     proxy.sync_incremental();
     assert_eq!(endpoints_of(&proxy, "10.96.0.5:80"), "");
 }
+
+#[test]
+fn udp_flows_stay_with_a_terminating_endpoint_while_it_serves() {
+    let mut proxy = Proxy::new(node_config());
+    let port = json!({ "name": "voice", "port": 5060, "protocol": "UDP" });
+    proxy.update_service(
+        &key("web"),
+        Some(&service(&json!({ "spec": { "ports": [port] } }))),
+    );
+    let addr = ServiceAddr {
+        address: IpAddr::from([10, 96, 0, 5]),
+        protocol: Protocol::Udp,
+        port: 5060,
+    };
+    for (endpoint, is_stale) in [
+        ("10.244.1.2 n1", false),
+        ("10.244.1.2 n1 leaving", false),
+        ("10.244.1.2 n1 leaving unready", true),
+    ] {
+        proxy.update_slice(&key("s"), Some(&slice(&port, &[endpoint, "10.244.1.3 n1"])));
+        for update in [proxy.sync_incremental(), proxy.sync_full()] {
+            let target = "10.244.1.2:5060".parse().unwrap();
+            assert_eq!(update.is_stale_flow(&addr, target), is_stale, "{endpoint}");
+        }
+    }
+}
+
+#[test]
+fn endpoint_without_a_serving_condition_is_serving() {
+    let mut proxy = Proxy::new(node_config());
+    let mut slice = slice(
+        &json!({ "name": "http", "port": 1 }),
+        &["10.244.1.2 n1 leaving"],
+    );
+    let endpoint = &mut slice.endpoints.as_mut().unwrap()[0];
+    endpoint.conditions.as_mut().unwrap().serving = None;
+    proxy.update_service(&key("web"), Some(&service(&json!({}))));
+    proxy.update_slice(&key("s"), Some(&slice));
+    proxy.sync_incremental();
+    assert_eq!(endpoints_of(&proxy, "10.96.0.5:80"), "2");
+}

@@ -569,3 +569,101 @@ fn agent_protects_cluster_ports_warns_about_host_ports_and_serves_healthz() {
     );
     stop.send(true).unwrap();
 }
+
+#[test]
+fn services_leave_the_packet_mark_alone() {
+    let Some(net) = TestNetwork::new() else {
+        return;
+    };
+    assert!(net.node.sh("nft 'add table ip other
+        add chain ip other early { type filter hook prerouting priority mangle; }
+        add rule ip other early meta mark set 0x10000
+        add chain ip other late { type nat hook postrouting priority srcnat; }
+        add rule ip other late meta mark != 0x10000 masquerade'"));
+    let mut proxy = Proxy::new(node_network());
+    set_endpoints(&mut proxy, "web", json!({ "port": 8080 }), &["10.244.1.3"]);
+    for affinity in ["ClientIP", "None"] {
+        let ports = json!([{ "port": 80 }]);
+        let spec = json!({ "clusterIP": "10.96.0.5", "ports": ports, "sessionAffinity": affinity });
+        set_service(&mut proxy, "web", spec);
+        net.apply(proxy.sync_full());
+        assert_eq!(
+            net.pods[0].probe("10.96.0.5:80", 2),
+            responses(["two 10.244.1.2"])
+        );
+    }
+}
+
+#[test]
+fn ipv6_client_keeps_its_endpoint_until_that_is_removed() {
+    let Some(net) = TestNetwork::new() else {
+        return;
+    };
+    assert!(net.node.sh("ip route add local fd00:1::/64 dev lo
+        ip addr add fd00:1::1/128 dev lo nodad
+        ip route add fd00:2::/112 dev eth0 src fd00:1::1"));
+    let listener = net
+        .node
+        .run(|| std::net::TcpListener::bind("[::]:8080").unwrap());
+    std::thread::spawn(move || {
+        for mut stream in listener.incoming().flatten() {
+            let _ = write!(stream, "{}", stream.local_addr().unwrap().ip());
+        }
+    });
+    let mut proxy = Proxy::new(NodeNetwork {
+        addresses: Vec::new(),
+        pod_cidr: "fd00:1::/64".parse().unwrap(),
+        service_cidr: "fd00:2::/112".parse().unwrap(),
+        ..node_network()
+    });
+    let ports = json!([{ "port": 80 }]);
+    let spec = json!({ "clusterIP": "fd00:2::5", "ports": ports, "sessionAffinity": "ClientIP" });
+    set_service(&mut proxy, "web", spec);
+    net.apply(proxy.sync_full());
+    let mut pods = vec!["fd00:1::2", "fd00:1::3", "fd00:1::4"];
+    for remaining in [2, 1] {
+        let mut slice = endpoint_slice("web", &json!({ "port": 8080 }), &pods);
+        slice["addressType"] = json!("IPv6");
+        proxy.update_slice(&key("web"), Some(&serde_json::from_value(slice).unwrap()));
+        net.apply(proxy.sync_incremental());
+        let chosen = net.node.probe("[fd00:2::5]:80", 12);
+        pods.retain(|pod| !chosen.contains(*pod));
+        assert_eq!((chosen.len(), pods.len()), (1, remaining), "{chosen:?}");
+    }
+}
+
+#[test]
+fn pods_are_masqueraded_at_external_addresses() {
+    let Some(net) = TestNetwork::new() else {
+        return;
+    };
+    let mut proxy = Proxy::new(node_network());
+    let ports = json!([{ "port": 80, "nodePort": 30080 }]);
+    let spec = json!({ "clusterIP": "10.96.0.5", "ports": ports, "externalIPs": ["192.0.2.1"] });
+    set_service(&mut proxy, "web", spec);
+    set_endpoints(&mut proxy, "web", json!({ "port": 8080 }), &["10.244.1.3"]);
+    net.apply(proxy.sync_full());
+    for address in ["10.240.0.11:30080", "192.0.2.1:80"] {
+        assert_eq!(net.pods[0].probe(address, 1), responses(["two 10.244.1.1"]));
+    }
+}
+
+#[test]
+fn another_program_can_redirect_pods_to_a_loopback_listener() {
+    let Some(net) = TestNetwork::new() else {
+        return;
+    };
+    assert!(
+        net.node
+            .sh("echo 1 > /proc/sys/net/ipv4/conf/p2/route_localnet
+        nft 'add table ip other
+        add chain ip other pre { type nat hook prerouting priority dstnat; }
+        add rule ip other pre ip daddr 192.0.2.1 dnat to 127.0.0.1'")
+    );
+    net.node.serve("proxy", 988);
+    net.apply(Proxy::new(node_network()).sync_full());
+    assert_eq!(
+        net.pods[0].probe("192.0.2.1:988", 1),
+        responses(["proxy 10.244.1.2"])
+    );
+}
