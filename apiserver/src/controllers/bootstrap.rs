@@ -449,7 +449,11 @@ impl BootstrapController {
             "metadata": {
                 "name": "kube-dns",
                 "namespace": "kube-system",
-                "labels": {"k8s-app": "kube-dns", "kubernetes.io/cluster-service": "true"},
+                "labels": {
+                    "k8s-app": "kube-dns",
+                    "kubernetes.io/cluster-service": "true",
+                    "service.kubernetes.io/service-proxy-name": "kontiki-dns",
+                },
             },
             "spec": {
                 "clusterIP": address,

@@ -13,6 +13,7 @@ mod daemonsets;
 mod deployments;
 mod device_taints;
 mod disruption;
+mod endpoints;
 mod extended_resources;
 mod hpa;
 mod jobs;

@@ -119,9 +119,7 @@ pub fn reconcile(input: &Input<'_>) -> Plan {
     let Some(pods) = selected_pods(service, state) else {
         return plan;
     };
-    if meta::is_deleting(&service.metadata)
-        || !state.is_namespace_active(meta::namespace(&service.metadata))
-    {
+    if existing.is_none() && !state.is_namespace_active(meta::namespace(&service.metadata)) {
         return plan;
     }
     let (subsets, truncated) = build_subsets(service, &pods);
@@ -264,21 +262,33 @@ fn build_subsets(service: &Service, pods: &[&Arc<Pod>]) -> (Vec<EndpointSubset>,
         }
     }
     let mut capacity = MAX_ADDRESSES;
-    let mut truncated = false;
-    let mut result = Vec::new();
-    for (ports, mut group) in groups {
-        for list in [&mut group.ready, &mut group.not_ready] {
-            list.sort_by(|a, b| {
-                (&a.ip, a.target_ref.as_ref().map(|t| &t.uid))
-                    .cmp(&(&b.ip, b.target_ref.as_ref().map(|t| &t.uid)))
-            });
-            truncated |= list.len() > capacity;
-            list.truncate(capacity);
-            capacity -= list.len();
-        }
-        result.push(build_subset(ports, group));
+    let ready = groups.values_mut().map(|group| &mut group.ready);
+    let mut truncated = sort_and_truncate(ready.collect(), &mut capacity);
+    let not_ready = groups.values_mut().map(|group| &mut group.not_ready);
+    truncated |= sort_and_truncate(not_ready.collect(), &mut capacity);
+    // A subset without addresses is invalid.
+    groups.retain(|_, group| !group.ready.is_empty() || !group.not_ready.is_empty());
+    let subsets = groups
+        .into_iter()
+        .map(|(ports, group)| build_subset(ports, group));
+    (subsets.collect(), truncated)
+}
+
+/// Divides `capacity` among the lists in proportion to their lengths, and subtracts what they use.
+/// Returns whether addresses were dropped.
+fn sort_and_truncate(lists: Vec<&mut Vec<EndpointAddress>>, capacity: &mut usize) -> bool {
+    let available = *capacity;
+    let total: usize = lists.iter().map(|list| list.len()).sum();
+    for list in lists {
+        list.sort_by(|a, b| {
+            (&a.ip, a.target_ref.as_ref().map(|t| &t.uid))
+                .cmp(&(&b.ip, b.target_ref.as_ref().map(|t| &t.uid)))
+        });
+        let share = (list.len() * available).div_ceil(total.max(1));
+        list.truncate(share.min(*capacity));
+        *capacity -= list.len();
     }
-    (result, truncated)
+    total > available
 }
 
 fn resolve_port(pod: &Pod, port: &ServicePort) -> Option<Port> {

@@ -18,9 +18,10 @@ use super::backends::{
     HEADLESS_LABEL, address, enqueue_for_pod, enqueue_services_of, hostname, is_headless,
     publishes_not_ready, selected_pods, target_port, target_ref,
 };
+use super::dns_service;
 use super::slices::{
     MANAGED_BY_LABEL, Ports, SERVICE_NAME_LABEL, SliceNameGenerator, delete, enqueue_service,
-    managed_slices, ports_of, to_endpoint_ports,
+    has_earlier_owner, managed_slices, ports_of, skip_creates_during_deletion, to_endpoint_ports,
 };
 use super::trigger_time::{TRIGGER_TIME_ANNOTATION, last_change_trigger_time};
 use crate::cluster_state::{ClusterState, Delta, OldNew};
@@ -73,7 +74,7 @@ fn on_change(state: &ClusterState, delta: &Delta, enqueue: &mut Enqueue<'_>) {
 }
 
 fn zone(node: &Node) -> Option<&str> {
-    meta::label(&node.metadata, "topology.kubernetes.io/zone")
+    meta::label(&node.metadata, "topology.kubernetes.io/zone").filter(|zone| !zone.is_empty())
 }
 
 fn enqueue_all(state: &ClusterState, enqueue: &mut Enqueue<'_>) {
@@ -91,13 +92,13 @@ pub fn reconcile(input: &Input<'_>) -> Plan {
     let Some(service) = state.services.get(input.key) else {
         return plan;
     };
-    let Some(pods) = selected_pods(service, state) else {
+    plan.actions
+        .extend(dns_service::update_proxy_label(service, state));
+    let Some(mut pods) = selected_pods(service, state) else {
         return plan;
     };
-    if meta::is_deleting(&service.metadata)
-        || !state.is_namespace_active(meta::namespace(&service.metadata))
-    {
-        return plan;
+    if !publishes_not_ready(service) {
+        pods.retain(|pod| !is_node_deleted(meta::node_name(pod), state));
     }
     let mut name_generator = SliceNameGenerator::new(&service.metadata, state);
     let families = address_types(service);
@@ -108,10 +109,15 @@ pub fn reconcile(input: &Input<'_>) -> Plan {
     }
     for family in families {
         let groups = desired_endpoints(service, &pods, family, state);
+        let mut changes = SliceChanges::default();
         let mut existing: BTreeMap<Ports, Vec<&Arc<EndpointSlice>>> = BTreeMap::new();
         for slice in managed_slices(state, input.key, MANAGER).filter(|s| s.address_type == family)
         {
-            existing.entry(ports_of(slice)).or_default().push(slice);
+            if has_earlier_owner(slice, &service.metadata) {
+                changes.obsolete.push(slice);
+            } else {
+                existing.entry(ports_of(slice)).or_default().push(slice);
+            }
         }
         let slices = existing.values().flatten().map(|slice| slice.as_ref());
         let template = SliceTemplate {
@@ -121,7 +127,6 @@ pub fn reconcile(input: &Input<'_>) -> Plan {
             trigger_time: last_change_trigger_time(service, &pods, family, slices),
             needs_placeholder: groups.values().all(Vec::is_empty),
         };
-        let mut changes = SliceChanges::default();
         for (ports, slices) in &existing {
             if !groups.contains_key(ports) {
                 changes
@@ -135,7 +140,16 @@ pub fn reconcile(input: &Input<'_>) -> Plan {
         }
         changes.finalize(&template, &mut name_generator, &mut plan);
     }
+    skip_creates_during_deletion(&service.metadata, state, &mut plan);
     plan
+}
+
+/// Nothing updates the readiness of a deleted node's pods until they are garbage-collected.
+fn is_node_deleted(name: &str, state: &ClusterState) -> bool {
+    let mut undecodable = state.graph.undecodable();
+    !name.is_empty()
+        && state.node(name).is_none()
+        && !undecodable.any(|id| id.kind == Kind::Node && id.key.name == name)
 }
 
 fn address_types(service: &Service) -> Vec<&'static str> {

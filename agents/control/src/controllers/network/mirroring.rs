@@ -2,7 +2,7 @@
 //! selector into EndpointSlices, so that consumers of slices see those addresses too (Kubernetes
 //! `pkg/controller/endpointslicemirroring`).
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 use std::sync::Arc;
 use std::time::Duration;
@@ -14,9 +14,9 @@ use serde_json::json;
 use super::backends::is_leader_election;
 use super::slices::{
     MANAGED_BY_LABEL, Ports, SERVICE_NAME_LABEL, SliceNameGenerator, delete, enqueue_service,
-    managed_slices, ports_of, to_endpoint_ports,
+    has_earlier_owner, managed_slices, ports_of, skip_creates_during_deletion, to_endpoint_ports,
 };
-use crate::cluster_state::{ClusterState, Delta};
+use crate::cluster_state::{ClusterState, Delta, OldNew};
 use crate::controllers::controller::{Controller, Enqueue};
 use crate::controllers::input::Input;
 use crate::kind::Kind;
@@ -30,7 +30,7 @@ const EXCLUDED_ANNOTATIONS: &[&str] = &[
     super::trigger_time::TRIGGER_TIME_ANNOTATION,
     "kubectl.kubernetes.io/last-applied-configuration",
 ];
-/// Addresses beyond this number in one subset are not mirrored.
+/// Addresses beyond this number are not mirrored. Subsets with the same ports count as one.
 const MAX_ADDRESSES_PER_SUBSET: usize = 1000;
 
 pub const CONTROLLER: Controller = Controller {
@@ -41,7 +41,7 @@ pub const CONTROLLER: Controller = Controller {
     min_interval: Duration::from_millis(100),
 };
 
-fn on_change(_: &ClusterState, delta: &Delta, enqueue: &mut Enqueue<'_>) {
+fn on_change(state: &ClusterState, delta: &Delta, enqueue: &mut Enqueue<'_>) {
     match delta {
         Delta::Service(pair) => pair
             .latest()
@@ -55,6 +55,14 @@ fn on_change(_: &ClusterState, delta: &Delta, enqueue: &mut Enqueue<'_>) {
             .both()
             .filter(|slice| is_mirror(slice))
             .for_each(|slice| enqueue_service(slice, enqueue)),
+        // No slice was created for Endpoints that were observed before their namespace.
+        Delta::Namespace(OldNew {
+            old: None,
+            new: Some(ns),
+        }) => state
+            .services
+            .in_namespace(meta::name(&ns.metadata))
+            .for_each(|service| enqueue.object(&service.metadata)),
         _ => {}
     }
 }
@@ -81,7 +89,9 @@ pub fn reconcile(input: &Input<'_>) -> Plan {
         return plan;
     };
     let mut existing: BTreeMap<GroupKey, Vec<&Arc<EndpointSlice>>> = BTreeMap::new();
-    for slice in managed_slices(state, input.key, MANAGER) {
+    let (obsolete, owned): (Vec<_>, Vec<_>) = managed_slices(state, input.key, MANAGER)
+        .partition(|slice| has_earlier_owner(slice, &endpoints.metadata));
+    for slice in owned {
         existing
             .entry((address_type(slice.address_type == "IPv6"), ports_of(slice)))
             .or_default()
@@ -111,7 +121,9 @@ pub fn reconcile(input: &Input<'_>) -> Plan {
     existing
         .into_values()
         .flatten()
+        .chain(obsolete)
         .for_each(|slice| plan.push(delete(slice)));
+    skip_creates_during_deletion(&endpoints.metadata, state, &mut plan);
     plan
 }
 
@@ -131,13 +143,12 @@ fn should_mirror(endpoints: &Endpoints, state: &ClusterState) -> bool {
     service.is_some_and(|service| !service.spec.as_ref().is_some_and(has_selector))
         && meta::label(&endpoints.metadata, SKIP_MIRROR_LABEL) != Some("true")
         && !is_leader_election(&endpoints.metadata)
-        && !meta::is_deleting(&endpoints.metadata)
-        && state.is_namespace_active(meta::namespace(&endpoints.metadata))
 }
 
 /// Groups the endpoints by address type and ports, and records a warning for skipped addresses.
 fn group_endpoints(endpoints: &Endpoints, plan: &mut Plan) -> BTreeMap<GroupKey, Vec<Endpoint>> {
     let mut groups: BTreeMap<GroupKey, Vec<Endpoint>> = BTreeMap::new();
+    let mut seen = BTreeSet::new();
     let mut invalid = 0;
     let mut skipped = 0;
     for subset in endpoints.subsets.iter().flatten() {
@@ -150,21 +161,25 @@ fn group_endpoints(endpoints: &Endpoints, plan: &mut Plan) -> BTreeMap<GroupKey,
                 .flatten()
                 .map(|a| (a, false)),
         );
-        let mut capacity = MAX_ADDRESSES_PER_SUBSET;
         for (address, ready) in addresses {
             let Ok(ip) = address.ip.parse::<IpAddr>() else {
                 invalid += 1;
                 continue;
             };
-            if capacity == 0 {
-                skipped += 1;
+            // EndpointSlices accept only the canonical form.
+            let ip = ip.to_canonical();
+            let uid = address.target_ref.as_ref().map(|target| &target.uid);
+            if !seen.insert((ports.clone(), ip, uid, &address.hostname)) {
                 continue;
             }
-            capacity -= 1;
-            groups
+            let group = groups
                 .entry((address_type(ip.is_ipv6()), ports.clone()))
-                .or_default()
-                .push(address_to_endpoint(address, ready));
+                .or_default();
+            if group.len() < MAX_ADDRESSES_PER_SUBSET {
+                group.push(address_to_endpoint(address, ip, ready));
+            } else {
+                skipped += 1;
+            }
         }
     }
     let mut warn = |count: usize, reason, message: String| {
@@ -210,9 +225,9 @@ fn subset_ports(subset: &EndpointSubset) -> Ports {
     ports
 }
 
-fn address_to_endpoint(address: &EndpointAddress, ready: bool) -> Endpoint {
+fn address_to_endpoint(address: &EndpointAddress, ip: IpAddr, ready: bool) -> Endpoint {
     Endpoint {
-        addresses: vec![address.ip.clone()],
+        addresses: vec![ip.to_string()],
         conditions: Some(EndpointConditions {
             ready: Some(ready),
             ..EndpointConditions::default()

@@ -1,6 +1,7 @@
 //! Service controllers: Endpoints, EndpointSlices, and the built-in load balancer.
 
 pub mod backends;
+mod dns_service;
 pub mod endpoints;
 pub mod endpointslice;
 pub mod mirroring;

@@ -11,7 +11,7 @@ use crate::cluster_state::ClusterState;
 pub(super) use crate::cluster_state::SERVICE_NAME_LABEL;
 use crate::controllers::controller::Enqueue;
 use crate::kind::Kind;
-use crate::plan::Action;
+use crate::plan::{Action, Plan};
 use crate::{meta, name};
 
 /// The label that names the controller that manages a slice.
@@ -119,4 +119,23 @@ impl<'a> SliceNameGenerator<'a> {
             }
         }
     }
+}
+
+/// Removes the creation of slices from `plan` if their owner or its namespace is being deleted.
+/// Existing slices are still updated, because a finalizer can keep them in use for a long time.
+pub(super) fn skip_creates_during_deletion(
+    owner: &ObjectMeta,
+    state: &ClusterState,
+    plan: &mut Plan,
+) {
+    if meta::is_deleting(owner) || !state.is_namespace_active(meta::namespace(owner)) {
+        plan.actions
+            .retain(|action| !matches!(action, Action::Create { .. }));
+    }
+}
+
+/// Returns whether the slice belongs to an earlier object with the name of `owner`. The garbage
+/// collector is about to delete such a slice.
+pub(super) fn has_earlier_owner(slice: &EndpointSlice, owner: &ObjectMeta) -> bool {
+    meta::controller_uid(&slice.metadata).is_some_and(|uid| uid != meta::uid(owner))
 }
