@@ -82,6 +82,8 @@ pub struct NetworkConfig {
     pub mtu: Option<u32>,
     /// The DNS servers of particular domains, in the order in which they are tried.
     pub stub_domains: BTreeMap<String, Vec<SocketAddr>>,
+    /// Replaces the host's `resolv.conf` for pods and for cluster DNS.
+    pub resolv_conf: Option<PathBuf>,
     /// Where the Service proxy serves its metrics, instead of kube-proxy's port on loopback.
     pub proxy_metrics_address: Option<SocketAddr>,
 }

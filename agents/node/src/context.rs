@@ -18,7 +18,7 @@ use crate::dns::DnsMetrics;
 use crate::eviction::policy::PressureCondition;
 use crate::faults::FaultLeases;
 use crate::host::paths::RootDir;
-use crate::host::resolv_conf::HostResolvConf;
+use crate::host::resolv_conf::ResolvConfFile;
 use crate::images::node_credentials::NodeCredentials;
 use crate::images::pull::PullLimiter;
 use crate::images::pull_records::PullRecords;
@@ -111,7 +111,7 @@ pub struct NodeSettings {
     /// Cluster DNS address. If empty, pods use the node's resolver.
     pub cluster_dns: String,
     pub cluster_domain: String,
-    pub resolv_conf: HostResolvConf,
+    pub resolv_conf: ResolvConfFile,
     pub node_name: String,
     /// The node's memory capacity, used to compute `oom_score_adj`.
     pub memory_bytes: i64,

@@ -4,6 +4,7 @@
 use std::collections::BTreeMap;
 use std::fmt::Display;
 use std::net::{IpAddr, Ipv6Addr, SocketAddr};
+use std::path::PathBuf;
 
 use anyhow::{Context as _, Result, anyhow, ensure};
 use clap::Args;
@@ -170,6 +171,11 @@ pub(crate) struct NodeNetworkArgs {
     #[arg(long, value_name = "LIST", value_delimiter = ',', value_parser = parse_stub_domain)]
     dns_stub_domains: Vec<(String, SocketAddr)>,
 
+    /// Resolver configuration that pods inherit and to which cluster DNS forwards [default:
+    /// /etc/resolv.conf, or systemd-resolved's upstream servers]
+    #[arg(long, value_name = "FILE")]
+    resolv_conf: Option<PathBuf>,
+
     /// Address on which the Service proxy serves kube-proxy's metrics, without authentication
     /// [default: 127.0.0.1:10249]
     #[arg(long, value_name = "ADDR")]
@@ -225,6 +231,7 @@ impl NodeNetworkArgs {
             backend: self.pod_network_backend,
             mtu: self.pod_mtu,
             stub_domains,
+            resolv_conf: self.resolv_conf.clone(),
             proxy_metrics_address: self.proxy_metrics_bind_address,
         })
     }

@@ -22,7 +22,7 @@ use crate::context::{NodeContext, NodeSettings, SessionState};
 use crate::faults::FaultLeases;
 use crate::host::blocking;
 use crate::host::paths::PLUGIN_DIRS;
-use crate::host::resolv_conf::HostResolvConf;
+use crate::host::resolv_conf::ResolvConfFile;
 use crate::images::node_credentials::NodeCredentials;
 use crate::images::pull::PullLimiter;
 use crate::images::pull_records::PullRecords;
@@ -314,7 +314,7 @@ fn build_context(
                 .map(|ip| ip.to_string())
                 .unwrap_or_default(),
             cluster_domain: config.network.cluster.domain.clone(),
-            resolv_conf: HostResolvConf::read_or_default(),
+            resolv_conf: ResolvConfFile::open(config.network.resolv_conf.clone()),
             node_name: config.name.clone(),
             memory_bytes: machine.memory_bytes,
             seccomp_dir: config.root_dir().join("seccomp"),

@@ -3,6 +3,9 @@
 //! The server listens on a private address and port, to which an nftables rule redirects queries.
 //! The host's port 53 stays free for other programs, and another Service proxy never sees a query
 //! for the `kube-dns` Service, which has no endpoints.
+//!
+//! Another CNI plugin, such as Calico, enforces egress policies after that redirection, and those
+//! allow port 53. For such a node, the port is rewritten only after all filters have run.
 
 use std::io;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
@@ -43,29 +46,71 @@ pub(super) fn canary(family: IpFamily) -> Canary {
 }
 
 /// The chains run before those of Service proxies and host ports, whose priority is -100.
-fn redirect_ruleset(dns_ip: IpAddr) -> String {
+fn redirect_ruleset(dns_ip: IpAddr, target: SocketAddr) -> String {
     let family = IpFamily::of(dns_ip);
     let ip = Syntax::of(family).ip;
-    let target = listen_address(family);
-    let chains = ["prerouting", "output"].map(|hook| {
-        format!(
-            "  chain {hook} {{
+    let mut chains = ["prerouting", "output"]
+        .map(|hook| {
+            format!(
+                "  chain {hook} {{
     type nat hook {hook} priority -105; policy accept;
     {ip} daddr {dns_ip} meta l4proto {{ tcp, udp }} th dport 53 dnat to {target}
   }}
 "
-        )
-    });
+            )
+        })
+        .concat();
+    if target.port() != LISTEN_PORT {
+        chains.push_str(&port_rewrite_chains(target));
+    }
     let delete = syntax::delete_table(family, TABLE);
-    format!("{delete}table {ip} {TABLE} {{\n{}}}\n", chains.concat())
+    format!("{delete}table {ip} {TABLE} {{\n{chains}}}\n")
+}
+
+/// The input hook has no DNAT, so these chains rewrite every packet: queries after conntrack and
+/// the filters have seen them, and responses before that.
+fn port_rewrite_chains(target: SocketAddr) -> String {
+    let address = target.ip();
+    let port = target.port();
+    let ip = Syntax::of(IpFamily::of(address)).ip;
+    format!(
+        "  chain queries {{
+    type filter hook input priority 1000; policy accept;
+    {ip} daddr {address} udp dport {port} udp dport set {LISTEN_PORT}
+    {ip} daddr {address} tcp dport {port} tcp dport set {LISTEN_PORT}
+  }}
+  chain responses {{
+    type filter hook output priority -350; policy accept;
+    {ip} saddr {address} udp sport {LISTEN_PORT} udp sport set {port}
+    {ip} saddr {address} tcp sport {LISTEN_PORT} tcp sport set {port}
+  }}
+"
+    )
+}
+
+/// Returns `wanted` if packet filters can be shown that port, or else [`LISTEN_PORT`]. Some kernels
+/// do not let a user namespace rewrite packets.
+pub(super) async fn supported_filtered_port(dns_ip: IpAddr, wanted: u16) -> u16 {
+    let target = SocketAddr::new(listen_address(IpFamily::of(dns_ip)).ip(), wanted);
+    let ruleset = redirect_ruleset(dns_ip, target);
+    if wanted != LISTEN_PORT
+        && let Err(error) = run("nft", &["--check", "-f", "-"], &ruleset).await
+    {
+        tracing::warn!(
+            %error,
+            "cannot rewrite DNS packets; egress policies must allow port {LISTEN_PORT}"
+        );
+        return LISTEN_PORT;
+    }
+    wanted
 }
 
 /// Adds both addresses to the loopback interface, redirects queries, and lets them through the
-/// iptables `INPUT` chain. Idempotent.
-pub(super) async fn assign(dns_ip: IpAddr) -> anyhow::Result<()> {
-    let listen = listen_address(IpFamily::of(dns_ip));
+/// iptables `INPUT` chain. Packet filters see them with the port `filtered_port`. Idempotent.
+pub(super) async fn assign(dns_ip: IpAddr, filtered_port: u16) -> anyhow::Result<()> {
+    let target = SocketAddr::new(listen_address(IpFamily::of(dns_ip)).ip(), filtered_port);
     // With the cluster DNS address on the node, its own processes need no route to reach it.
-    for ip in [dns_ip, listen.ip()] {
+    for ip in [dns_ip, target.ip()] {
         Netlink::connect()?
             .ensure_address(LOOPBACK, ip)
             .await
@@ -73,17 +118,22 @@ pub(super) async fn assign(dns_ip: IpAddr) -> anyhow::Result<()> {
     }
     let family = IpFamily::of(dns_ip);
     let was_redirected = canary(family).is_in_place().await.unwrap_or(false);
-    run("nft", &["-f", "-"], &redirect_ruleset(dns_ip)).await?;
-    if !was_redirected {
+    let rewrite = Canary {
+        chain: "queries",
+        ..canary(family)
+    };
+    let was_rewritten = rewrite.is_in_place().await.unwrap_or(false);
+    run("nft", &["-f", "-"], &redirect_ruleset(dns_ip, target)).await?;
+    if !was_redirected || was_rewritten != (filtered_port != LISTEN_PORT) {
         // A flow that began without the rule is never translated, as long as its client retries.
         let is_stale = |to: &ServiceAddr, endpoint| {
-            to.address == dns_ip && to.port == 53 && endpoint != listen
+            to.address == dns_ip && to.port == 53 && endpoint != target
         };
         conntrack::delete_udp_entries(family, is_stale)
             .await
             .context("cannot delete stale conntrack entries")?;
     }
-    open_firewall(listen).await
+    open_firewall(target).await
 }
 
 async fn open_firewall(address: SocketAddr) -> anyhow::Result<()> {
@@ -147,6 +197,7 @@ mod tests {
     use std::time::Duration;
 
     use super::*;
+    use crate::dns::upstream::DNS_PORT;
 
     /// Runs in a new network namespace, which is destroyed with the test's thread.
     #[tokio::test]
@@ -164,7 +215,7 @@ mod tests {
             io::ErrorKind::AddrNotAvailable
         );
         for _ in 0..2 {
-            assign(dns_ip).await.unwrap();
+            assign(dns_ip, LISTEN_PORT).await.unwrap();
         }
         let sockets = bind(address).await.unwrap();
         assert_eq!(
@@ -182,7 +233,7 @@ mod tests {
         run("nft", &["-f", "-"], &flush).await.unwrap();
         let client = UdpSocket::bind("0.0.0.0:0").await.unwrap();
         client.send_to(b"lost", (dns_ip, 53)).await.unwrap();
-        assign(dns_ip).await.unwrap();
+        assign(dns_ip, LISTEN_PORT).await.unwrap();
         client.send_to(b"retry", (dns_ip, 53)).await.unwrap();
         let mut buffer = [0; 16];
         let received = tokio::time::timeout(Duration::from_secs(10), sockets.0.recv(&mut buffer));
@@ -200,7 +251,7 @@ mod tests {
             .await
             .unwrap();
         for _ in 0..2 {
-            assign(dns_ip).await.unwrap();
+            assign(dns_ip, LISTEN_PORT).await.unwrap();
             let rules = run("iptables", &["-w", "-S", "INPUT"], "").await.unwrap();
             let rules: Vec<&str> = rules
                 .lines()
@@ -212,6 +263,39 @@ mod tests {
                 )
             };
             assert_eq!(rules, [rule("tcp"), rule("udp")]);
+        }
+    }
+
+    #[tokio::test]
+    async fn filter_of_another_cni_plugin_sees_port_53() {
+        if nix::sched::unshare(nix::sched::CloneFlags::CLONE_NEWNET).is_err()
+            || run("ip", &["link", "set", "lo", "up"], "").await.is_err()
+        {
+            kontiki_skip::skip("creating a network namespace requires root and the ip command");
+            return;
+        }
+        let policy = "add table inet cni
+            add chain inet cni input { type filter hook input priority filter; policy drop; }
+            add rule inet cni input ct state established accept
+            add rule inet cni input meta l4proto { tcp, udp } th dport 53 accept";
+        run("nft", &["-f", "-"], policy).await.unwrap();
+        for dns_ip in ["10.96.0.10", "fd00::a"].map(|ip| ip.parse::<IpAddr>().unwrap()) {
+            let family = IpFamily::of(dns_ip);
+            let port = supported_filtered_port(dns_ip, DNS_PORT).await;
+            assign(dns_ip, port).await.unwrap();
+            let (udp, _tcp) = bind(listen_address(family)).await.unwrap();
+            let _dnsmasq = bind((family.unspecified(), 53).into()).await.unwrap();
+            let exchange = async {
+                let client = UdpSocket::bind((family.unspecified(), 0)).await?;
+                client.connect((dns_ip, 53)).await?;
+                client.send(b"query").await?;
+                let (_, from) = udp.recv_from(&mut [0; 16]).await?;
+                udp.send_to(b"response", from).await?;
+                client.recv(&mut [0; 16]).await?;
+                tokio::net::TcpStream::connect((dns_ip, 53)).await
+            };
+            let result = tokio::time::timeout(Duration::from_secs(10), exchange).await;
+            result.unwrap().unwrap();
         }
     }
 }

@@ -28,6 +28,7 @@ mod upstream;
 mod wire;
 
 use std::net::IpAddr;
+use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -35,6 +36,7 @@ pub use address::{LISTEN_PORT, listen_address};
 use forward::Forwarder;
 use handler::QueryHandler;
 use kontiki_base::env::{Env, Task};
+use kontiki_control::cluster_network::Backend;
 use kontiki_control::dns::Zones;
 use kontiki_machinery::cidr::IpFamily;
 pub(super) use metrics::DnsMetrics;
@@ -53,6 +55,14 @@ const RETRY_DELAY: Duration = Duration::from_secs(5);
 /// How often the DNS address is assigned again and `resolv.conf` is reloaded. Reconfiguring the
 /// host's network can flush the address and change the nameservers.
 const RESYNC_INTERVAL: Duration = Duration::from_secs(30);
+
+/// How the DNS server is connected to its node.
+struct HostSettings {
+    dns_ip: IpAddr,
+    /// The destination port of queries, as the node's packet filters see it.
+    filtered_port: u16,
+    resolv_conf: Option<PathBuf>,
+}
 
 /// Serves DNS on `address` until the returned tasks are aborted. Services are indexed in a separate
 /// task, so that updates cannot delay queries.
@@ -83,25 +93,31 @@ pub(super) fn start(
             snapshot::run(&service_cache, &snapshot_path, &sync_env)
         );
     };
+    let host = HostSettings {
+        dns_ip: address,
+        filtered_port: match config.network.effective_backend() {
+            Backend::None => upstream::DNS_PORT,
+            _ => LISTEN_PORT,
+        },
+        resolv_conf: config.network.resolv_conf.clone(),
+    };
     vec![
         env.spawn(
             "DNS server",
-            Box::pin(serve(
-                address,
-                handler,
-                Arc::clone(problems),
-                Arc::clone(&env),
-            )),
+            Box::pin(serve(host, handler, Arc::clone(problems), Arc::clone(&env))),
         ),
         env.spawn("DNS service cache", Box::pin(sync_services)),
     ]
 }
 
-async fn reload_upstreams(handler: &QueryHandler, own_ip: IpAddr) {
-    match blocking::run(HostResolvConf::read).await {
-        Ok(resolv_conf) => handler
-            .forwarder
-            .set_servers(upstream::usable_servers(&resolv_conf, own_ip)),
+async fn reload_upstreams(handler: &QueryHandler, host: &HostSettings) {
+    let path = host.resolv_conf.clone();
+    let own_ip = host.dns_ip;
+    let servers = blocking::run(move || {
+        HostResolvConf::read(path.as_deref()).map(|conf| upstream::usable_servers(&conf, own_ip))
+    });
+    match servers.await {
+        Ok(servers) => handler.forwarder.set_servers(servers),
         Err(error) => {
             tracing::warn!(
                 %error,
@@ -112,14 +128,16 @@ async fn reload_upstreams(handler: &QueryHandler, own_ip: IpAddr) {
 }
 
 async fn serve(
-    dns_ip: IpAddr,
+    mut host: HostSettings,
     handler: Arc<QueryHandler>,
     problems: Arc<NetworkProblems>,
     env: Arc<dyn Env>,
 ) {
+    let dns_ip = host.dns_ip;
+    host.filtered_port = address::supported_filtered_port(dns_ip, host.filtered_port).await;
     let address = listen_address(IpFamily::of(dns_ip));
     loop {
-        let is_assigned = resync(dns_ip, &handler).await;
+        let is_assigned = resync(&host, &handler).await;
         // Try to bind even if a step has failed: the address may exist.
         match address::bind(address).await {
             Ok((udp, tcp)) => {
@@ -128,7 +146,7 @@ async fn serve(
                 tokio::join!(
                     listen::serve_udp(Arc::new(udp), &handler, &env),
                     listen::serve_tcp(tcp, &handler, &env),
-                    keep_in_sync(dns_ip, is_assigned, &handler, env.as_ref())
+                    keep_in_sync(&host, is_assigned, &handler, env.as_ref())
                 );
             }
             Err(error) => {
@@ -141,9 +159,9 @@ async fn serve(
 }
 
 /// Reloads the upstream servers and assigns the DNS address. Returns whether it is assigned.
-async fn resync(dns_ip: IpAddr, handler: &QueryHandler) -> bool {
-    reload_upstreams(handler, dns_ip).await;
-    let assigned = address::assign(dns_ip).await;
+async fn resync(host: &HostSettings, handler: &QueryHandler) -> bool {
+    reload_upstreams(handler, host).await;
+    let assigned = address::assign(host.dns_ip, host.filtered_port).await;
     assigned
         .inspect_err(|error| tracing::warn!("cannot set up the cluster DNS address: {error:#}"))
         .is_ok()
@@ -151,18 +169,19 @@ async fn resync(dns_ip: IpAddr, handler: &QueryHandler) -> bool {
 
 /// Never returns.
 async fn keep_in_sync(
-    dns_ip: IpAddr,
+    host: &HostSettings,
     mut is_assigned: bool,
     handler: &QueryHandler,
     env: &dyn Env,
 ) {
-    let canary = [address::canary(IpFamily::of(dns_ip))];
+    let family = IpFamily::of(host.dns_ip);
+    let canary = [address::canary(family)];
     loop {
         tokio::select! {
             () = env.sleep(if is_assigned { RESYNC_INTERVAL } else { RETRY_DELAY }) => {}
             () = wait_for_flush(env, &canary), if is_assigned => {}
-            () = address::wait_until_closed(env, IpFamily::of(dns_ip)), if is_assigned => {}
+            () = address::wait_until_closed(env, family), if is_assigned => {}
         }
-        is_assigned = resync(dns_ip, handler).await;
+        is_assigned = resync(host, handler).await;
     }
 }

@@ -2,7 +2,7 @@
 //! checks.
 
 use std::io;
-use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
+use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr, ToSocketAddrs as _};
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::sync::{Arc, Mutex, PoisonError, RwLock};
 use std::time::Duration;
@@ -31,18 +31,21 @@ const PROBE_INTERVAL: Duration = Duration::from_secs(1);
 /// least this far apart.
 const HEALTH_CHECK_DELAY: Duration = Duration::from_millis(500);
 
-/// Returns the node's nameservers, except those on loopback or unspecified addresses and this
-/// server itself (`own_ip`).
+/// Returns the node's nameservers, except this server itself (`own_ip`). Without any, it returns
+/// localhost, as the C library does. A local resolver that forwards a query back causes no loop,
+/// because identical queries share one upstream request. May block.
 pub(super) fn usable_servers(resolv_conf: &HostResolvConf, own_ip: IpAddr) -> Vec<SocketAddr> {
-    let servers = resolv_conf
-        .config
-        .servers
-        .iter()
-        .filter_map(|server| server.parse::<IpAddr>().ok());
+    let parse = |server: &String| {
+        let ip: IpAddr = server.split('%').next()?.parse().ok()?;
+        // Unlike `parse`, this accepts the zone of a link-local address.
+        let address = (server.as_str(), DNS_PORT).to_socket_addrs().ok()?.next()?;
+        (ip != own_ip).then_some(address)
+    };
+    let mut servers = Vec::from_iter(resolv_conf.config.servers.iter().filter_map(parse));
+    if servers.is_empty() {
+        servers.push((Ipv4Addr::LOCALHOST, DNS_PORT).into());
+    }
     servers
-        .filter(|ip| !ip.is_loopback() && !ip.is_unspecified() && *ip != own_ip)
-        .map(|ip| SocketAddr::new(ip, DNS_PORT))
-        .collect()
 }
 
 /// Sends queries to the upstream servers.
@@ -309,20 +312,25 @@ mod tests {
     use super::*;
 
     #[test]
-    fn usable_servers_exclude_loopback_and_own_address() {
+    fn usable_servers_include_loopback_but_not_the_own_address() {
         let resolv_conf = HostResolvConf::from_contents(
             "nameserver 127.0.0.53\nnameserver 10.96.0.10\nnameserver 192.0.2.1\nnameserver x\n\
-             nameserver fd00::1\n",
+             nameserver fd00::1\nnameserver fe80::1%lo\n",
             None,
         );
         let found = usable_servers(&resolv_conf, IpAddr::from([10, 96, 0, 10]));
         assert_eq!(
             found,
             [
-                "192.0.2.1:53".parse().unwrap(),
-                "[fd00::1]:53".parse().unwrap()
+                "127.0.0.53:53",
+                "192.0.2.1:53",
+                "[fd00::1]:53",
+                "[fe80::1%1]:53"
             ]
+            .map(|text| text.parse::<SocketAddr>().unwrap())
         );
+        let found = usable_servers(&HostResolvConf::default(), IpAddr::from([10, 96, 0, 10]));
+        assert_eq!(found, ["127.0.0.1:53".parse().unwrap()]);
     }
 
     #[test]

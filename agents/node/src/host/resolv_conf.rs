@@ -1,8 +1,48 @@
 //! Reads the host's `resolv.conf`, which pods inherit and the cluster DNS server forwards to.
 
 use std::io;
+use std::path::{Path, PathBuf};
+use std::sync::{Arc, Mutex, PoisonError};
 
 use kontiki_proto::cri as wire;
+
+use super::blocking;
+
+/// The node's `resolv.conf`, with its contents as of the last reload.
+#[derive(Clone, Debug, Default)]
+pub struct ResolvConfFile {
+    /// The value of `--resolv-conf`.
+    path: Option<PathBuf>,
+    latest: Arc<Mutex<HostResolvConf>>,
+}
+
+impl ResolvConfFile {
+    /// Reads the file for the first time. An error is only logged, because running pods do not need
+    /// the file. Blocks.
+    pub(crate) fn open(path: Option<PathBuf>) -> Self {
+        let latest = HostResolvConf::read(path.as_deref())
+            .inspect_err(|error| tracing::warn!(%error, "new pods cannot be started"))
+            .unwrap_or_default();
+        Self {
+            path,
+            latest: Arc::new(Mutex::new(latest)),
+        }
+    }
+
+    pub(crate) async fn reload(&self) -> io::Result<()> {
+        let path = self.path.clone();
+        let latest = blocking::run(move || HostResolvConf::read(path.as_deref())).await?;
+        *self.latest.lock().unwrap_or_else(PoisonError::into_inner) = latest;
+        Ok(())
+    }
+
+    pub(crate) fn latest(&self) -> HostResolvConf {
+        self.latest
+            .lock()
+            .unwrap_or_else(PoisonError::into_inner)
+            .clone()
+    }
+}
 
 /// The host's resolver configuration, as pods inherit it.
 #[derive(Clone, Debug, Default)]
@@ -12,9 +52,9 @@ pub struct HostResolvConf {
     /// Whether `config` differs from `/etc/resolv.conf`, which the runtime copies by default. If
     /// so, pods need an explicit configuration.
     pub needs_override: bool,
-    /// `/etc/resolv.conf` without the search domain `.`, if the file has it. musl fails on that
-    /// entry, so the runtime must not copy the file.
-    pub(crate) without_root_domain: Option<wire::DnsConfig>,
+    /// What pods on the host network get if the runtime must not copy `/etc/resolv.conf`: another
+    /// file was chosen, or it has the search domain `.`, on which musl fails.
+    pub(crate) host_network_override: Option<wire::DnsConfig>,
 }
 
 impl HostResolvConf {
@@ -28,7 +68,7 @@ impl HostResolvConf {
             .filter(|line| line.trim_start().starts_with("search"))
             .flat_map(str::split_whitespace)
             .any(|field| field == ".");
-        let without_root_domain = has_root_domain.then(|| config.clone());
+        let host_network_override = has_root_domain.then(|| config.clone());
         let is_loopback = |server: &String| {
             server
                 .parse::<std::net::IpAddr>()
@@ -42,40 +82,47 @@ impl HostResolvConf {
             Some(config) => Self {
                 config,
                 needs_override: true,
-                without_root_domain,
+                host_network_override,
             },
             None => Self {
                 config,
                 needs_override: has_root_domain,
-                without_root_domain,
+                host_network_override,
             },
         }
     }
 
-    /// Like [`Self::read`], but logs an error and returns a configuration without servers if the
-    /// files cannot be read. Blocks.
-    pub fn read_or_default() -> Self {
-        Self::read()
-            .inspect_err(|error| {
-                tracing::warn!(
-                    %error,
-                    "cannot read resolv.conf; pods will not inherit the node's DNS settings"
-                )
-            })
-            .unwrap_or_default()
-    }
-
-    /// Reads the host's configuration. A missing file counts as empty. Blocks.
-    pub(crate) fn read() -> io::Result<Self> {
-        let read_optional = |path: &str| match std::fs::read(path) {
+    /// Reads `path`, or else the host's files, which count as empty if they are missing. Blocks.
+    pub(crate) fn read(path: Option<&Path>) -> io::Result<Self> {
+        if let Some(path) = path {
+            let config = parse(&read_text(path)?);
+            return Ok(Self {
+                host_network_override: Some(config.clone()),
+                config,
+                needs_override: true,
+            });
+        }
+        let read_optional = |path: &str| match read_text(Path::new(path)) {
             Err(e) if e.kind() == io::ErrorKind::NotFound => Ok(None),
-            bytes => bytes.map(|bytes| Some(String::from_utf8_lossy(&bytes).into_owned())),
+            text => text.map(Some),
         };
         Ok(Self::from_contents(
             &read_optional("/etc/resolv.conf")?.unwrap_or_default(),
             read_optional("/run/systemd/resolve/resolv.conf")?.as_deref(),
         ))
     }
+}
+
+fn read_text(path: &Path) -> io::Result<String> {
+    let bytes = std::fs::read(path)
+        .map_err(|e| io::Error::new(e.kind(), format!("cannot read {}: {e}", path.display())))?;
+    Ok(String::from_utf8_lossy(&bytes).into_owned())
+}
+
+/// Adds a resolver option, such as `ndots:2`, in place of any earlier one of the same name.
+pub(crate) fn set_option(options: &mut Vec<String>, option: String) {
+    options.retain(|existing| existing.split(':').next() != option.split(':').next());
+    options.push(option);
 }
 
 /// Parses a `resolv.conf`.
@@ -92,7 +139,7 @@ fn parse(file: &str) -> wire::DnsConfig {
                     .map(|domain| domain.trim_end_matches('.').to_owned())
                     .collect()
             }
-            Some("options") => config.options.extend(fields),
+            Some("options") => fields.for_each(|option| set_option(&mut config.options, option)),
             _ => {}
         }
     }

@@ -119,7 +119,8 @@ pub(super) async fn apply(family: IpFamily, update: &Update) -> Result<(), Comma
     }
     if update.needs_conntrack_cleanup()
         && let Err(error) = conntrack::delete_udp_entries(family, |service_addr, endpoint| {
-            endpoint != dns::listen_address(family) && update.is_stale_flow(service_addr, endpoint)
+            endpoint.ip() != dns::listen_address(family).ip()
+                && update.is_stale_flow(service_addr, endpoint)
         })
         .await
     {

@@ -195,7 +195,7 @@ pub fn build_sandbox_config(
         dns_config: pod_dns_config(
             pod,
             (&node.cluster_dns, &node.cluster_domain),
-            &node.resolv_conf,
+            &node.resolv_conf.latest(),
         ),
         port_mappings: port_mappings(pod),
         labels: pod_labels(pod),

@@ -6,7 +6,7 @@ use std::collections::BTreeSet;
 use k8s_openapi::api::core::v1::Pod;
 use kontiki_proto::cri as wire;
 
-use crate::host::resolv_conf::HostResolvConf;
+use crate::host::resolv_conf::{HostResolvConf, set_option};
 use crate::pod_spec::spec;
 
 /// Resolvers ignore nameservers beyond this number.
@@ -14,6 +14,8 @@ const MAX_NAMESERVERS: usize = 3;
 /// Resolver limits for the search list: the number of domains and its total length.
 const MAX_SEARCH_DOMAINS: usize = 32;
 const MAX_SEARCH_LIST_BYTES: usize = 2_048;
+/// Some versions of glibc abort on a longer search domain.
+const MAX_DOMAIN_BYTES: usize = 253;
 
 /// Returns a pod's DNS configuration, or `None` if the runtime should copy the host's
 /// `resolv.conf`. `cluster_dns` is the cluster DNS address, or empty if there is none, and the
@@ -61,7 +63,7 @@ fn merged_dns_config(
         // The runtime copies the host's file only if the pod's configuration is empty.
         config = host.config.clone();
     } else if policy != "None" {
-        config = host.without_root_domain.clone().unwrap_or_default();
+        config = host.host_network_override.clone().unwrap_or_default();
     }
     if let Some(pod_config) = &spec.dns_config {
         config
@@ -72,16 +74,9 @@ fn merged_dns_config(
             .extend(pod_config.searches.iter().flatten().cloned());
         for option in pod_config.options.iter().flatten() {
             let name = option.name.as_deref().unwrap_or_default();
-            // The pod's option overrides an inherited one of the same name.
-            config
-                .options
-                .retain(|existing| existing.split(':').next() != Some(name));
-            config.options.push(
-                option
-                    .value
-                    .as_ref()
-                    .map_or(name.to_owned(), |value| format!("{name}:{value}")),
-            );
+            let value = option.value.as_ref().filter(|value| !value.is_empty());
+            let option = value.map_or(name.to_owned(), |value| format!("{name}:{value}"));
+            set_option(&mut config.options, option);
         }
     }
     for list in [&mut config.servers, &mut config.searches] {
@@ -105,6 +100,9 @@ fn truncate_to_limits(config: &mut wire::DnsConfig) -> Vec<String> {
     }
     let search_count = config.searches.len();
     config.searches.truncate(MAX_SEARCH_DOMAINS);
+    config
+        .searches
+        .retain(|domain| domain.len() <= MAX_DOMAIN_BYTES);
     while config.searches.join(" ").len() > MAX_SEARCH_LIST_BYTES {
         config.searches.pop();
     }
@@ -121,6 +119,7 @@ fn truncate_to_limits(config: &mut wire::DnsConfig) -> Vec<String> {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::host::resolv_conf::ResolvConfFile;
 
     #[test]
     fn loopback_stub_is_replaced_by_upstream_servers() {
@@ -284,6 +283,44 @@ mod tests {
                 ),
                 expected
             );
+        }
+    }
+
+    #[test]
+    fn entries_that_resolvers_misread_are_normalized() {
+        let file = format!("search {} a\noptions ndots:1 ndots:3\n", "x".repeat(254));
+        let spec = serde_json::json!({
+            "containers": [],
+            "dnsConfig": { "options": [{ "name": "edns0", "value": "" }] },
+        });
+        let pod = serde_json::from_value(serde_json::json!({ "spec": spec })).unwrap();
+        let host = HostResolvConf::from_contents(&file, None);
+        let config = pod_dns_config(&pod, ("", "cluster.local"), &host).unwrap();
+        assert_eq!(
+            [config.searches, config.options].concat(),
+            ["a", "ndots:3", "edns0"]
+        );
+    }
+
+    #[tokio::test]
+    async fn new_pods_get_the_current_contents_of_the_chosen_file() {
+        let dir = tempfile::tempdir().unwrap();
+        let path = dir.path().join("resolvers");
+        let file = ResolvConfFile::open(Some(path.clone()));
+        assert!(
+            file.reload()
+                .await
+                .unwrap_err()
+                .to_string()
+                .contains("resolvers")
+        );
+        for (server, host_network) in [("192.0.2.1", false), ("192.0.2.2", true)] {
+            std::fs::write(&path, format!("nameserver {server}")).unwrap();
+            file.reload().await.unwrap();
+            let spec = serde_json::json!({ "containers": [], "hostNetwork": host_network });
+            let pod = serde_json::from_value(serde_json::json!({ "spec": spec })).unwrap();
+            let config = pod_dns_config(&pod, ("", "cluster.local"), &file.latest());
+            assert_eq!(config.unwrap().servers, [server]);
         }
     }
 }

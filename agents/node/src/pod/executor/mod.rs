@@ -334,6 +334,9 @@ impl NodeContext {
                 "cannot allocate a user namespace: all ID ranges on this node are in use",
             )?;
         }
+        if !self.runtime.is_simulated() {
+            self.node.resolv_conf.reload().await?;
+        }
         let config = container_config::build_sandbox_config(
             &work.pod,
             attempt,
@@ -352,7 +355,7 @@ impl NodeContext {
             for message in resolv_conf::limit_warnings(
                 &work.pod,
                 (&self.node.cluster_dns, &self.node.cluster_domain),
-                &self.node.resolv_conf,
+                &self.node.resolv_conf.latest(),
             ) {
                 self.events.record_pod_event(
                     &work.pod,
