@@ -234,6 +234,9 @@ async fn serve(
         None => Arc::new(open_hollow_runtime(&args.data_dir, env.clone())?),
     };
     let policy = args.policy.into_policy(&args.data_dir)?;
+    if args.tls.installed && args.cri_socket.is_some() && !node_ip.is_loopback() {
+        kontiki_node::host::tuning::tune_kernel(!args.other_proxy).await;
+    }
     let config = NodeConfig {
         name: args.name,
         api,

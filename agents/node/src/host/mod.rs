@@ -13,6 +13,7 @@
 //! - [`paths`]: the root directory and the data directory
 //! - `socket`: gRPC channels over Unix domain sockets
 //! - `ttl_cache`: a bounded cache whose entries expire
+//! - [`tuning`]: the kernel settings that workloads expect of a node
 
 pub(crate) mod blocking;
 pub(crate) mod checkpoint;
@@ -28,3 +29,4 @@ pub mod resolv_conf;
 pub(crate) mod socket;
 pub(crate) mod sysctl;
 pub(crate) mod ttl_cache;
+pub mod tuning;
