@@ -1,28 +1,31 @@
 //! Runs exec, HTTP, gRPC and TCP probes, and lifecycle hooks (the kubelet's prober and handler
 //! runner).
+//!
+//! - `http_client`: sends a GET request as the kubelet does
+//! - `tls`, `tls_cbc`: the client's TLS settings
+
+mod http_client;
+mod tls;
+mod tls_cbc;
 
 use std::collections::BTreeMap;
-use std::sync::{Arc, LazyLock};
+use std::sync::Arc;
 use std::time::Duration;
 
 use anyhow::{Context as _, anyhow, bail};
 use k8s_openapi::api::core::v1::{Container, HTTPGetAction, HTTPHeader, LifecycleHandler, Probe};
 use k8s_openapi::apimachinery::pkg::util::intstr::IntOrString;
+use kontiki_base::BoxFuture;
 use kontiki_base::env::Env;
-use kontiki_base::format_error_chain;
-use reqwest::redirect::Policy;
 use tokio::net::TcpStream;
 use tonic::transport::Endpoint;
 use tonic_health::pb::HealthCheckRequest;
 use tonic_health::pb::health_check_response::ServingStatus;
 use tonic_health::pb::health_client::HealthClient;
 
+use self::http_client::{PROBE_USER_AGENT, connect};
 use crate::pod_spec::expansion::expand;
 use crate::runtime::{NetProbe, PodRuntime, RuntimeError};
-
-/// Maximum number of redirects that a probe follows. Go's HTTP client, which the kubelet uses, has
-/// the same limit.
-const MAX_REDIRECTS: usize = 10;
 
 /// How often a probe that cannot be run is attempted before it is discarded.
 const MAX_ATTEMPTS: usize = 3;
@@ -89,6 +92,23 @@ pub async fn run(
     target: &ProbeTarget,
     timeout: Duration,
 ) -> ProbeOutcome {
+    let mut attempts = 1;
+    loop {
+        match run_once(runtime, env, container, probe, target, timeout).await {
+            ProbeOutcome::Error(_) if attempts < MAX_ATTEMPTS => attempts += 1,
+            outcome => return outcome,
+        }
+    }
+}
+
+async fn run_once(
+    runtime: &dyn PodRuntime,
+    env: &Arc<dyn Env>,
+    container: &Container,
+    probe: &Probe,
+    target: &ProbeTarget,
+    timeout: Duration,
+) -> ProbeOutcome {
     let Some(exec) = &probe.exec else {
         return match build_net_probe(container, probe, &target.ip) {
             Ok(net) => run_net_probe(runtime, env, target, &net, timeout).await,
@@ -108,13 +128,7 @@ pub async fn run(
         .flatten()
         .map(|arg| expand(arg, &literals))
         .collect();
-    let mut attempts = 1;
-    loop {
-        match exec_probe(runtime, target, command.clone(), timeout).await {
-            ProbeOutcome::Error(_) if attempts < MAX_ATTEMPTS => attempts += 1,
-            outcome => return outcome,
-        }
-    }
+    exec_probe(runtime, target, command, timeout).await
 }
 
 fn build_net_probe(container: &Container, probe: &Probe, ip: &str) -> anyhow::Result<NetProbe> {
@@ -156,11 +170,17 @@ pub(crate) async fn run_net_probe(
     if let Some(result) = runtime.probe(&target.sandbox_id, net).await {
         return result.map_err(anyhow::Error::from).into();
     }
-    tokio::select! {
-        result = send_probe(net) => result,
-        () = env.sleep(timeout) => ProbeOutcome::Failure("context deadline exceeded \
-            (Client.Timeout exceeded while awaiting headers)".to_owned()),
-    }
+    Box::pin(send_probe(net, env.sleep(timeout))).await
+}
+
+/// Returns the path and the query, without the leading slash. The kubelet also accepts a whole URL,
+/// and ignores its scheme and host.
+fn relative_path(path: &str) -> &str {
+    let path = match path.split_once("://") {
+        Some(("http" | "https", rest)) => rest.trim_start_matches(|c| c != '/' && c != '?'),
+        _ => path,
+    };
+    path.strip_prefix('/').unwrap_or(path)
 }
 
 fn build_http_probe(
@@ -184,10 +204,7 @@ fn build_http_probe(
     };
     let path = http.path.as_deref().unwrap_or_default();
     Ok(NetProbe::Http {
-        url: format!(
-            "{scheme}://{host}:{port}/{}",
-            path.strip_prefix('/').unwrap_or(path)
-        ),
+        url: format!("{scheme}://{host}:{port}/{}", relative_path(path)),
         headers: http
             .http_headers
             .iter()
@@ -231,132 +248,77 @@ pub(crate) async fn exec_probe(
     }
 }
 
-async fn send_probe(probe: &NetProbe) -> ProbeOutcome {
+/// Runs `work` until `deadline` completes. An expired deadline must not be used again.
+async fn before<T>(
+    deadline: &mut BoxFuture<'_, ()>,
+    work: impl Future<Output = anyhow::Result<T>>,
+) -> anyhow::Result<T> {
+    tokio::select! {
+        biased;
+        result = work => result,
+        () = deadline => bail!("context deadline exceeded"),
+    }
+}
+
+async fn send_probe(probe: &NetProbe, mut deadline: BoxFuture<'_, ()>) -> ProbeOutcome {
     match probe {
         NetProbe::Http {
             url,
             headers,
             any_status,
-        } => http_get(url, headers, *any_status)
+        } => match before(&mut deadline, http_client::get(url, headers)).await {
+            Ok(_) if *any_status => ProbeOutcome::Success,
+            Ok(response) => judge_response(response, deadline).await,
+            Err(error) => ProbeOutcome::Failure(format!("Get {url:?}: {error:#}")),
+        },
+        NetProbe::Tcp { host, port } => before(&mut deadline, connect(host, *port))
             .await
-            .unwrap_or_else(ProbeOutcome::failure),
-        NetProbe::Tcp { host, port } => connect(host, *port).await.map(drop).into(),
+            .map(drop)
+            .into(),
         NetProbe::Grpc {
             host,
             port,
             service,
-        } => match connect(host, *port).await {
-            Ok(stream) => check_grpc_health(stream, service).await.into(),
-            Err(error) => ProbeOutcome::failure(error),
-        },
-    }
-}
-
-async fn connect(host: &str, port: u16) -> anyhow::Result<TcpStream> {
-    TcpStream::connect((host, port))
-        .await
-        .with_context(|| format!("dial tcp {host}:{port}"))
-}
-
-/// An HTTP client that behaves like the kubelet's. It does not verify certificates, because a probe
-/// checks health and not identity. It follows redirects within the same host, and returns a
-/// redirect to another host as the response.
-static HTTP_CLIENT: LazyLock<reqwest::Result<reqwest::Client>> = LazyLock::new(|| {
-    // `ring` is the only crypto provider in this binary. An error means that it is already
-    // installed.
-    drop(rustls::crypto::ring::default_provider().install_default());
-    let within_the_host = Policy::custom(|attempt| {
-        if attempt.previous().first().and_then(|url| url.host_str()) != attempt.url().host_str() {
-            attempt.stop()
-        } else if attempt.previous().len() >= MAX_REDIRECTS {
-            attempt.error(format!("stopped after {MAX_REDIRECTS} redirects"))
-        } else {
-            attempt.follow()
+        } => {
+            let check = async { check_grpc_health(connect(host, *port).await?, service).await };
+            before(&mut deadline, check).await.into()
         }
-    });
-    let builder = reqwest::Client::builder()
-        .user_agent("kube-probe/1.37")
-        .tls_danger_accept_invalid_certs(true);
-    // Every probe opens a new connection, as a new client of the pod would.
-    let builder = builder
-        .redirect(within_the_host)
-        .no_proxy()
-        .http1_only()
-        .pool_max_idle_per_host(0);
-    builder.build()
-});
-
-fn request_error(url: &str, error: reqwest::Error) -> anyhow::Error {
-    anyhow!("Get {url:?}: {}", format_error_chain(&error.without_url()))
+    }
 }
 
-async fn send_get(url: &str, headers: &[(String, String)]) -> anyhow::Result<reqwest::Response> {
-    let mut request = HTTP_CLIENT
-        .as_ref()
-        .map_err(|e| anyhow!(format_error_chain(e)))?
-        .get(url)
-        .header("Connection", "close");
-    for (name, value) in headers {
-        request = request.header(name, value);
+async fn judge_response(
+    response: http_client::Response,
+    mut deadline: BoxFuture<'_, ()>,
+) -> ProbeOutcome {
+    let status = response.status();
+    if !(200..400).contains(&status) {
+        return ProbeOutcome::Failure(format!("HTTP probe failed with statuscode: {status}"));
     }
-    request
-        .send()
-        .await
-        .map_err(|error| request_error(url, error))
-}
-
-/// Returns the first `limit` bytes of a response's body.
-async fn read_body(
-    url: &str,
-    mut response: reqwest::Response,
-    limit: usize,
-) -> anyhow::Result<String> {
-    let mut body = Vec::new();
-    while body.len() < limit
-        && let Some(chunk) = response
-            .chunk()
-            .await
-            .map_err(|error| request_error(url, error))?
-    {
-        body.extend_from_slice(&chunk);
+    match before(&mut deadline, response.read_body(MAX_OUTPUT_BYTES)).await {
+        Ok(_) if status < 300 => ProbeOutcome::Success,
+        Ok(body) => {
+            ProbeOutcome::Warning(format!("Probe terminated redirects, Response body: {body}"))
+        }
+        // As in the kubelet, this neither makes the container ready nor restarts it.
+        Err(error) => ProbeOutcome::Error(format!("cannot read the response body: {error:#}")),
     }
-    body.truncate(limit);
-    Ok(String::from_utf8_lossy(&body).into_owned())
 }
 
 /// Returns the first `limit` bytes at `url`. Fails unless the status is from 200 to 399.
 pub(crate) async fn fetch(url: &str, limit: usize) -> anyhow::Result<String> {
-    let response = send_get(url, &[]).await?;
-    let status = response.status().as_u16();
-    let body = read_body(url, response, limit).await?;
+    let describe = |error| anyhow!("Get {url:?}: {error:#}");
+    let response = http_client::get(url, &[]).await.map_err(describe)?;
+    let status = response.status();
+    let body = response.read_body(limit).await.map_err(describe)?;
     anyhow::ensure!((200..400).contains(&status), "status {status}: {body}");
     Ok(body)
-}
-
-async fn http_get(
-    url: &str,
-    headers: &[(String, String)],
-    any_status: bool,
-) -> anyhow::Result<ProbeOutcome> {
-    let response = send_get(url, headers).await?;
-    let status = response.status().as_u16();
-    if any_status || (200..300).contains(&status) {
-        return Ok(ProbeOutcome::Success);
-    }
-    if !(300..400).contains(&status) {
-        bail!("HTTP probe failed with statuscode: {status}");
-    }
-    let body = read_body(url, response, MAX_OUTPUT_BYTES).await?;
-    Ok(ProbeOutcome::Warning(format!(
-        "Probe terminated redirects, Response body: {body}"
-    )))
 }
 
 /// Calls `grpc.health.v1.Health/Check` for `service`.
 async fn check_grpc_health(stream: TcpStream, service: &str) -> anyhow::Result<()> {
     let peer = stream.peer_addr()?;
     let endpoint = Endpoint::from_shared(format!("http://{peer}"))
-        .and_then(|e| e.user_agent("kube-probe/1.37"));
+        .and_then(|e| e.user_agent(PROBE_USER_AGENT));
     // Use the existing connection and never reconnect: a probe is a single attempt.
     let mut stream = Some(hyper_util::rt::TokioIo::new(stream));
     let connector = tower::service_fn(move |_: http::Uri| {
@@ -499,6 +461,8 @@ pub async fn run_hook(
 
 #[cfg(test)]
 mod tests {
+    mod servers;
+
     use k8s_openapi::api::core::v1::GRPCAction;
     use kontiki_proto::env::SystemEnv;
     use rustls::pki_types::PrivateKeyDer;
@@ -772,10 +736,11 @@ mod tests {
             host: "127.0.0.1".into(),
             port,
         };
-        assert_eq!(send_probe(&probe).await, ProbeOutcome::Success);
+        let send = || Box::pin(send_probe(&probe, Box::pin(std::future::pending())));
+        assert_eq!(send().await, ProbeOutcome::Success);
         drop(listener);
         assert!(matches!(
-            send_probe(&probe).await,
+            send().await,
             ProbeOutcome::Failure(message) if message.contains("refused")
         ));
     }
