@@ -6,12 +6,21 @@
 //! first.
 
 use base64::Engine as _;
+use base64::engine::general_purpose::{GeneralPurpose, NO_PAD};
 use kontiki_control::Kind;
 use kontiki_proto::cri::AuthConfig;
 use serde_json::Value;
 
 use super::reference::{self, DOCKER_HUB, DOCKER_HUB_LEGACY};
 use crate::api::object_data::decode_data;
+
+/// Returns a field of a JSON object. Go's decoder, which defines the format, ignores case.
+pub(super) fn field<'a>(object: &'a Value, name: &str) -> Option<&'a Value> {
+    let mut fields = object.as_object()?.iter();
+    object
+        .get(name)
+        .or_else(|| fields.find_map(|(key, value)| key.eq_ignore_ascii_case(name).then_some(value)))
+}
 
 /// Returns a Secret's credentials by registry, from `.dockerconfigjson` or from the legacy
 /// `.dockercfg`, which has no `auths` wrapper.
@@ -22,8 +31,7 @@ pub(super) fn parse_docker_config(secret: &Value) -> Value {
             .get(key)
             .and_then(|bytes| serde_json::from_slice::<Value>(bytes).ok())
     };
-    let config =
-        read(".dockerconfigjson").and_then(|mut config| config.get_mut("auths").map(Value::take));
+    let config = read(".dockerconfigjson").and_then(|config| field(&config, "auths").cloned());
     config.or_else(|| read(".dockercfg")).unwrap_or_default()
 }
 
@@ -31,14 +39,18 @@ pub(super) fn parse_docker_config(secret: &Value) -> Value {
 /// registry name keep the order of their secrets.
 pub(super) fn matching_credentials(secrets: &[Value], image: &str) -> Vec<AuthConfig> {
     let (image_registry, path) = reference::split_registry(image);
-    let image = format!("{image_registry}/{path}");
+    // A key can name the image in its canonical form, or as the pod writes it.
+    let names = [
+        format!("{}/", reference::repository(image)),
+        format!("{image_registry}/{path}"),
+    ];
     let entries = secrets
         .iter()
         .flat_map(|auths| auths.as_object().into_iter().flatten());
     let mut matching: Vec<(usize, AuthConfig)> = entries
         .map(|(registry, auth)| (normalize_registry(registry), auth))
-        .filter(|(registry, _)| matches_image(registry, &image))
-        .map(|(s, a)| (s.len(), parse_auth(a)))
+        .filter(|(registry, _)| names.iter().any(|name| matches_image(registry, name)))
+        .flat_map(|(registry, entry)| parse_entry(entry).map(move |auth| (registry.len(), auth)))
         .collect();
     matching.sort_by_key(|(length, _)| std::cmp::Reverse(*length));
     let mut credentials: Vec<AuthConfig> = Vec::new();
@@ -51,7 +63,7 @@ pub(super) fn matching_credentials(secrets: &[Value], image: &str) -> Vec<AuthCo
 }
 
 /// Returns whether a registry name, with an optional path, matches an image. A `*` in the host
-/// matches within one DNS label.
+/// matches within one DNS label. The path matches as a plain prefix.
 pub(super) fn matches_image(registry: &str, image: &str) -> bool {
     let split = |text: &str| {
         text.split_once('/')
@@ -76,13 +88,7 @@ pub(super) fn matches_image(registry: &str, image: &str) -> bool {
             .iter()
             .zip(image_parts)
             .all(|(glob, part)| glob_matches(glob, part));
-    let is_path_boundary =
-        |rest: &str| path.is_empty() || rest.is_empty() || rest.starts_with(['/', '@', ':']);
-    same_host
-        && host_port == image_port
-        && image_path
-            .strip_prefix(path.as_str())
-            .is_some_and(is_path_boundary)
+    same_host && host_port == image_port && image_path.starts_with(&path)
 }
 
 /// Matches a glob with `*` and `?`. Runs in O(glob × text) time, which matters because a pod's
@@ -114,43 +120,64 @@ fn glob_matches(glob: &str, text: &str) -> bool {
     glob[g..].iter().all(|c| *c == b'*')
 }
 
-fn parse_auth(auth: &Value) -> AuthConfig {
-    let string_field = |field: &str| auth[field].as_str().unwrap_or_default().to_owned();
-    let mut username = string_field("username");
-    let mut password = string_field("password");
-    if username.is_empty() {
-        let decoded = base64::engine::general_purpose::STANDARD
-            .decode(string_field("auth"))
-            .ok()
-            .and_then(|b| String::from_utf8(b).ok());
-        if let Some((user, secret)) = decoded.as_deref().and_then(|d| d.split_once(':')) {
-            (username, password) = (user.to_owned(), secret.to_owned());
-        }
-    }
-    // The server address is left empty: the runtime would compare it with the registry that it
-    // contacts, and the two have different forms.
-    AuthConfig {
-        username,
-        password,
-        identity_token: string_field("identitytoken"),
-        ..AuthConfig::default()
-    }
+/// Decodes `USERNAME:PASSWORD` from base64 that may have line breaks, and may lack its padding.
+fn decode_auth(text: &str) -> Option<(String, String)> {
+    let config = NO_PAD.with_decode_allow_trailing_bits(true);
+    let text: String = text.split_ascii_whitespace().collect();
+    let bytes = GeneralPurpose::new(&base64::alphabet::STANDARD, config)
+        .decode(text.trim_end_matches('='))
+        .ok()?;
+    let (username, password) = std::str::from_utf8(&bytes).ok()?.split_once(':')?;
+    Some((username.to_owned(), password.to_owned()))
 }
 
-/// Converts a registry key to the form used in image names, without the scheme and the API version.
-fn normalize_registry(registry: &str) -> &str {
-    let registry = registry
+/// Returns the credentials in an entry's `auth`, which the kubelet prefers, and then those in its
+/// `username` and `password`.
+fn parse_entry(entry: &Value) -> impl Iterator<Item = AuthConfig> {
+    let text = move |name: &str| {
+        field(entry, name)
+            .and_then(Value::as_str)
+            .unwrap_or_default()
+            .to_owned()
+    };
+    let encoded = decode_auth(&text("auth"));
+    let plain = Some((text("username"), text("password")))
+        .filter(|(username, _)| encoded.is_none() || !username.is_empty());
+    // The server address is left empty: the runtime would compare it with the registry that it
+    // contacts, and the two have different forms.
+    encoded
+        .into_iter()
+        .chain(plain)
+        .map(move |(username, password)| AuthConfig {
+            username,
+            password,
+            identity_token: text("identitytoken"),
+            ..AuthConfig::default()
+        })
+}
+
+/// Converts a registry key, which can be a URL, to `HOST/PATH` without the API version.
+fn normalize_registry(key: &str) -> String {
+    let key = key
         .trim_start_matches("https://")
-        .trim_start_matches("http://")
-        .trim_end_matches('/');
-    let registry = registry
-        .strip_suffix("/v1")
-        .or_else(|| registry.strip_suffix("/v2"))
-        .unwrap_or(registry);
-    if registry == DOCKER_HUB_LEGACY {
-        DOCKER_HUB
-    } else {
-        registry
+        .trim_start_matches("http://");
+    let (authority, path) = key.split_once('/').unwrap_or((key, ""));
+    let host = match authority.rsplit('@').next().unwrap_or(authority) {
+        DOCKER_HUB_LEGACY => DOCKER_HUB,
+        host => host,
+    };
+    let path = path
+        .split(['?', '#'])
+        .next()
+        .unwrap_or(path)
+        .trim_start_matches('/');
+    let path = match path.trim_end_matches('/').rsplit_once('/') {
+        Some((prefix, "v1" | "v2")) => &path[..=prefix.len()],
+        _ => path,
+    };
+    match path.split_once('/').unwrap_or((path, "")) {
+        ("v1" | "v2", rest) => format!("{host}/{rest}"),
+        _ => format!("{host}/{path}"),
     }
 }
 
@@ -181,7 +208,7 @@ mod tests {
             ("reg.io/x:1", &["reg"]),
             ("reg.io/team/x", &["team", "reg"]),
             ("reg.io/team:1", &["team", "reg"]),
-            ("reg.io/teams/x", &["reg"]),
+            ("reg.io/teams/x", &["team", "reg"]),
             ("reg.io.evil.example/x", &[]),
             ("reg.io:5000/x", &[]),
             ("10.0.0.1:5000/x", &["a"]),
@@ -231,5 +258,43 @@ mod tests {
             users(&[parse_docker_config(&json!({"data": {"x": "eA=="}}))]),
             Vec::<String>::new()
         );
+    }
+
+    #[test]
+    fn entries_are_read_in_every_form_that_go_accepts() {
+        let entries = [
+            json!({"auth": "dXM6\r\ncHc=\n"}),
+            json!({"auth": "dXM6cHc"}),
+            json!({"auth": "dXM6cHd="}),
+            json!({"auth": "dXM6cHc=", "username": "other"}),
+            json!({"Username": "us", "PASSWORD": "pw"}),
+        ];
+        let first = entries.map(|entry| {
+            let auth = matching_credentials(&[json!({"reg.io": entry})], "reg.io/x").remove(0);
+            format!("{}:{}", auth.username, auth.password)
+        });
+        assert_eq!(first, ["us:pw"; 5]);
+        let config = base64::engine::general_purpose::STANDARD.encode(r#"{"Auths":{"a":{}}}"#);
+        let secret = json!({"data": {".dockerconfigjson": config}});
+        assert_eq!(parse_docker_config(&secret), json!({"a": {}}));
+    }
+
+    #[test]
+    fn registry_keys_and_image_names_are_normalized() {
+        let mut table = vec![
+            ("https://reg.io/v2/team", "reg.io/team/x", true),
+            ("https://me@reg.io/?a", "reg.io/x", true),
+            ("reg.io/v2", "reg.io/x", true),
+            ("reg.io/team/", "reg.io/team:1", true),
+            ("reg.io/team/", "reg.io/teams", false),
+            ("docker.io/library", "nginx", true),
+            ("https://index.docker.io/v1/", "index.docker.io/a/b", true),
+            ("[fd00::1]:5000", "[fd00::1]:5000/x", true),
+            ("", "nginx", false),
+        ];
+        table.retain(|&(key, image, matches)| {
+            matching_credentials(&[json!({key: user("u")})], image).len() != usize::from(matches)
+        });
+        assert_eq!(table, []);
     }
 }
