@@ -17,6 +17,7 @@ use crate::cgroups::CgroupDriver;
 use crate::eviction::policy::{EvictionPolicy, ImageGcPolicy};
 use crate::host::paths::RootDir;
 use crate::images::credential_provider::CredentialProviderConfig;
+use crate::images::docker_config;
 use crate::images::registries::Registries;
 use crate::logs::LogRotation;
 use crate::runtime::PodRuntime;
@@ -57,6 +58,14 @@ pub struct NodeConfig {
 impl NodeConfig {
     pub(crate) fn root_dir(&self) -> RootDir {
         RootDir::new(self.policy.root_dir.as_deref(), &self.data_dir)
+    }
+
+    /// Returns the files that may hold the node's registry credentials.
+    pub(crate) fn docker_configs(&self) -> Vec<PathBuf> {
+        if self.runtime.is_simulated() {
+            return Vec::new();
+        }
+        docker_config::search_paths(&self.root_dir(), &self.policy.docker_config_homes)
     }
 
     /// Returns the node's addresses: one per IP family, the primary one first.
@@ -135,6 +144,8 @@ pub struct NodePolicy {
     pub max_parallel_image_pulls: Option<NonZeroU16>,
     pub registries: Registries,
     pub credential_providers: Vec<CredentialProviderConfig>,
+    /// Home directories in which to look for a Docker configuration, after the root directory.
+    pub docker_config_homes: Vec<PathBuf>,
     /// Whether the node injects the faults of chaos experiments.
     pub enable_experiments: bool,
     /// `None` disables graceful node shutdown.

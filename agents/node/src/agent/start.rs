@@ -347,6 +347,7 @@ fn build_context(
         node_credentials: NodeCredentials::new(
             &config.policy.credential_providers,
             &config.policy.registries,
+            config.docker_configs(),
         ),
         is_shutting_down: watch::Sender::default(),
         session_state: watch::Sender::default(),
