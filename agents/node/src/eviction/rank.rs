@@ -17,7 +17,7 @@ use super::policy::{PressureCondition, Signal};
 use super::stats::{DiskUsage, PodUsage};
 use super::thresholds::MetThreshold;
 use crate::pod_spec::resources::{QosClass, limit};
-use crate::pod_spec::{containers, init_containers, is_static_pod_uid, spec};
+use crate::pod_spec::{containers, init_containers, is_sidecar, is_static_pod_uid, spec};
 
 const EPHEMERAL_STORAGE: &str = "ephemeral-storage";
 /// The priority of `system-cluster-critical`.
@@ -140,8 +140,8 @@ pub(crate) fn check_storage_limits(pod: &Pod, usage: &PodUsage) -> Option<String
             format_amount(EPHEMERAL_STORAGE, pod_limit)
         ));
     }
-    let mut all_containers = init_containers(pod).iter().chain(containers(pod));
-    let c = all_containers.find(|c| {
+    let sidecars = init_containers(pod).iter().filter(|c| is_sidecar(c));
+    let c = sidecars.chain(containers(pod)).find(|c| {
         exceeds(
             bytes(usage.writable_layers.get(&c.name)) + bytes(usage.logs.get(&c.name)),
             limit(c, EPHEMERAL_STORAGE),
@@ -323,5 +323,21 @@ mod tests {
             admitted(PressureCondition::DiskPressure),
             [false, false, true]
         );
+    }
+
+    #[test]
+    fn storage_limit_of_a_regular_init_container_evicts_no_pod() {
+        let container = |name: &str, limit: &str| {
+            let limits = serde_json::json!({"ephemeral-storage": limit});
+            serde_json::json!({"name": name, "resources": {"limits": limits}})
+        };
+        let pod = serde_json::json!({"spec": {
+            "initContainers": [container("init", "1")],
+            "containers": [container("app", "9")],
+        }});
+        let mut usage = PodUsage::default();
+        usage.logs.entry("init".into()).or_default().bytes = 5;
+        let pod = serde_json::from_value(pod).unwrap();
+        assert_eq!(check_storage_limits(&pod, &usage), None);
     }
 }
