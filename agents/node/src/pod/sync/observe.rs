@@ -240,13 +240,17 @@ fn to_observed_container(
     }
 }
 
-/// Reads the start of a termination message file. The container controls the file, so it can be of
+/// Reads the end of a termination message file. The container controls the file, so it can be of
 /// any size.
 fn read_message_file(file: &str) -> std::io::Result<Vec<u8>> {
-    use std::io::Read as _;
+    use std::io::{Read as _, Seek as _, SeekFrom};
+    let mut file = std::fs::File::open(file)?;
+    let size = file.metadata()?.len();
+    file.seek(SeekFrom::Start(
+        size.saturating_sub(MAX_TERMINATION_MESSAGE_BYTES),
+    ))?;
     let mut bytes = Vec::new();
-    std::fs::File::open(file)?
-        .take(MAX_TERMINATION_MESSAGE_BYTES)
+    file.take(MAX_TERMINATION_MESSAGE_BYTES)
         .read_to_end(&mut bytes)?;
     Ok(bytes)
 }
@@ -306,5 +310,13 @@ mod tests {
             }),
             ["10.0.0.2", "fd00::2"]
         );
+    }
+
+    #[test]
+    fn long_termination_message_keeps_its_end() {
+        let file = tempfile::NamedTempFile::new().unwrap();
+        std::fs::write(&file, "x".repeat(5_000) + "cause").unwrap();
+        let message = read_message_file(file.path().to_str().unwrap()).unwrap();
+        assert!(message.len() == 4_096 && message.ends_with(b"cause"));
     }
 }
