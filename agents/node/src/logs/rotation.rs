@@ -98,19 +98,16 @@ async fn rotate_if_needed(ctx: &LogContext<'_>, log: &ContainerLog) -> io::Resul
                 return rotate(ctx, &log.id, &path).await;
             }
             Ok(_) => return Ok(()),
-            // An agent that was killed after the rename has left the runtime writing to the rotated
-            // file.
-            Err(_) if !rotated_files(&path).await.unwrap_or_default().is_empty() => {
-                return ctx
-                    .runtime
-                    .reopen_log(&log.id)
-                    .await
-                    .map_err(io::Error::other);
-            }
-            Err(_) => {}
+            Err(error) if error.kind() == io::ErrorKind::NotFound => {}
+            Err(error) => return Err(error),
         }
     }
-    Ok(())
+    // Someone has deleted the log, or an agent was killed after it had renamed the log. The runtime
+    // still writes to that file.
+    ctx.runtime
+        .reopen_log(&log.id)
+        .await
+        .map_err(io::Error::other)
 }
 
 async fn rotate(ctx: &LogContext<'_>, id: &str, path: &Path) -> io::Result<()> {
@@ -202,5 +199,23 @@ mod tests {
             [next_suffix(&files, 3_000), next_suffix(&files, 500)],
             [3_000, 2_001]
         );
+    }
+
+    #[tokio::test]
+    async fn deleted_log_is_reopened() {
+        let env = Arc::new(SystemEnv::new());
+        let runtime = HollowRuntime::new(env.clone(), HollowOptions::default());
+        // The error of a runtime that is down shows that it was called.
+        runtime.interrupt(i64::MAX);
+        let dir = tempfile::tempdir().unwrap();
+        let ctx = LogContext {
+            runtime: &runtime,
+            env: env.as_ref(),
+            log_dir: dir.path(),
+            data_dir: dir.path(),
+            rotation: LogRotation::default(),
+        };
+        let result = rotate_if_needed(&ctx, &ContainerLog::default()).await;
+        assert!(result.unwrap_err().to_string().contains("not reachable"));
     }
 }
