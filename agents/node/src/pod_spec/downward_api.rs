@@ -4,6 +4,7 @@
 use std::collections::BTreeMap;
 
 use k8s_openapi::api::core::v1::{Container, Pod};
+use kontiki_machinery::quote::go_quote;
 
 use super::accessors::spec;
 use super::resources;
@@ -13,8 +14,8 @@ use super::resources;
 pub struct DownwardApiContext {
     pub host_ips: Vec<String>,
     pub pod_ips: Vec<String>,
-    /// The node's allocatable CPU in millicores and memory in bytes.
-    pub allocatable: (i64, i64),
+    /// The node's allocatable CPU in millicores, and memory and ephemeral storage in bytes.
+    pub allocatable: (i64, i64, i64),
 }
 
 /// Resolves a downward API `fieldPath`. Returns `None` if the path is not supported.
@@ -25,7 +26,7 @@ pub fn field_value(pod: &Pod, path: &str, downward: &DownwardApiContext) -> Opti
         let lines: Vec<String> = map
             .iter()
             .flatten()
-            .map(|(k, v)| format!("{k}={v:?}"))
+            .map(|(k, v)| format!("{k}={}", go_quote(v)))
             .collect();
         lines.join("\n")
     };
@@ -89,6 +90,7 @@ pub fn resource_value(
         ) {
             (0, "cpu") => downward.allocatable.0,
             (0, "memory") => downward.allocatable.1,
+            (0, _) => downward.allocatable.2,
             (n, _) => n,
         },
         _ => return None,
@@ -122,7 +124,7 @@ mod tests {
         let downward = DownwardApiContext {
             host_ips: vec!["1.1.1.1".into()],
             pod_ips: vec!["2.2.2.2".into()],
-            allocatable: (4_000, 1 << 30),
+            allocatable: (4_000, 1 << 30, 5 << 30),
         };
         assert_eq!(
             field_value(&pod, "metadata.labels['a']", &downward).as_deref(),
@@ -143,6 +145,7 @@ mod tests {
             ("limits.cpu", "1m", "250"),
             ("requests.memory", "1Mi", "3"),
             ("limits.memory", "1Mi", "1024"),
+            ("limits.ephemeral-storage", "1Gi", "5"),
         ];
         for (resource, divisor, value) in table {
             assert_eq!(
@@ -163,7 +166,7 @@ mod tests {
         });
         let pod: Pod = serde_json::from_value(serde_json::json!({"spec": spec})).unwrap();
         let downward = DownwardApiContext {
-            allocatable: (4_000, 1 << 30),
+            allocatable: (4_000, 1 << 30, 5 << 30),
             ..DownwardApiContext::default()
         };
         let value = |resource, divisor| {
@@ -180,5 +183,13 @@ mod tests {
             [value("limits.cpu", "1m"), value("limits.memory", "1Mi")],
             ["250", "64"]
         );
+    }
+
+    #[test]
+    fn annotations_are_quoted_as_go_reads_them() {
+        let mut pod = Pod::default();
+        pod.metadata.annotations = Some([("a".into(), "e\u{301}\u{1b}".into())].into());
+        let text = field_value(&pod, "metadata.annotations", &DownwardApiContext::default());
+        assert_eq!(text.unwrap(), "a=\"e\u{301}\\x1b\"");
     }
 }

@@ -121,7 +121,11 @@ impl NodeContext {
                 0 => self.allocatable.get(name),
                 limit => limit,
             };
-        let allocatable = (available("cpu"), available("memory"));
+        let allocatable = (
+            available("cpu"),
+            available("memory"),
+            available("ephemeral-storage"),
+        );
         DownwardApiContext {
             host_ips: self.host_ips.clone(),
             pod_ips,
