@@ -15,6 +15,7 @@ pub mod security;
 pub mod settings;
 pub(crate) mod userns;
 
+use super::lifecycle::admission::normalize_sysctl;
 use super::lifecycle::container_hash;
 use super::lifecycle::grace_period_seconds;
 use crate::context::NodeSettings;
@@ -97,6 +98,7 @@ pub fn hostname(pod: &Pod) -> String {
     let name = spec
         .hostname
         .clone()
+        .filter(|name| !name.is_empty())
         .or_else(|| pod.metadata.name.clone())
         .unwrap_or_default();
     name.chars()
@@ -132,6 +134,20 @@ fn kernel_hostname(pod: &Pod, cluster_domain: &str) -> Result<String, ContainerC
         )));
     }
     Ok(name)
+}
+
+/// Returns the pod's totals without its overhead. A runtime such as Kata sizes its VM by them.
+fn sandbox_resources(pod: &Pod) -> wire::LinuxContainerResources {
+    let mut pod = pod.clone();
+    pod.spec.get_or_insert_default().overhead = None;
+    let totals = resources::pod_resources(&pod);
+    wire::LinuxContainerResources {
+        cpu_period: resources::CPU_PERIOD_US,
+        cpu_quota: resources::cpu_quota(resources::limit_of(Some(&totals), "cpu")),
+        cpu_shares: resources::cpu_shares(resources::request_of(Some(&totals), "cpu")),
+        memory_limit_in_bytes: resources::limit_of(Some(&totals), "memory"),
+        ..Default::default()
+    }
 }
 
 /// Builds the CRI sandbox configuration of a pod.
@@ -198,19 +214,25 @@ pub fn build_sandbox_config(
             &node.resolv_conf.latest(),
         ),
         port_mappings: port_mappings(pod),
-        labels: pod_labels(pod),
+        labels: meta
+            .labels
+            .clone()
+            .into_iter()
+            .flatten()
+            .chain(pod_labels(pod))
+            .collect(),
         annotations,
         linux: Some(wire::LinuxPodSandboxConfig {
             cgroup_parent: settings.cgroup.clone(),
             sysctls: sysctls
-                .map(|s| (s.name.replace('/', "."), s.value.clone()))
+                .map(|s| (normalize_sysctl(&s.name), s.value.clone()))
                 .collect(),
             security_context: Some(security::sandbox_security_context(
                 pod,
                 settings.userns_base,
             )),
             overhead,
-            ..Default::default()
+            resources: Some(sandbox_resources(pod)),
         }),
     })
 }
@@ -285,6 +307,10 @@ pub fn verify_run_as_non_root(
             "container's runAsUser breaks non-root policy".into(),
         )),
         (Some(_), ..) => Ok(()),
+        // A runtime that truncates the ID to 32 bits could run the container as root.
+        (None, Some(uid), _) if uid > i64::from(i32::MAX) => Err(ContainerConfigError(format!(
+            "container has runAsNonRoot and its image's user ID {uid} is out of range"
+        ))),
         (None, Some(uid), _) if uid > 0 => Ok(()),
         (None, None, name) if !matches!(name, "" | "root") => Err(ContainerConfigError(format!(
             "container has runAsNonRoot and image has non-numeric user ({name}), cannot verify \
@@ -521,6 +547,7 @@ mod tests {
             (r#"{"runAsNonRoot":true}"#, image(None, ""), false),
             (r#"{"runAsNonRoot":true}"#, image(Some(0), ""), false),
             (r#"{"runAsNonRoot":true}"#, image(Some(7), ""), true),
+            (r#"{"runAsNonRoot":true}"#, image(Some(1 << 32), ""), false),
             (r#"{"runAsNonRoot":true}"#, image(None, "nginx"), false),
             (
                 r#"{"runAsNonRoot":true,"runAsUser":9}"#,
@@ -567,6 +594,7 @@ mod tests {
         };
         let table = [
             (serde_json::json!({}), Some("p")),
+            (serde_json::json!({"hostname": ""}), Some("p")),
             (
                 serde_json::json!({"hostname": "h", "subdomain": "s"}),
                 Some("h"),
@@ -616,5 +644,49 @@ mod tests {
         assert_eq!(cri_signal("SIGHUP"), Some(wire::Signal::Sighup));
         assert_eq!(cri_signal("SIGRTMIN+3"), Some(wire::Signal::Sigrtminplus3));
         assert_eq!(cri_signal("SIGRTMAX-1"), Some(wire::Signal::Sigrtmaxminus1));
+    }
+
+    fn sandbox_of(json: serde_json::Value) -> wire::PodSandboxConfig {
+        let node = NodeSettings::default();
+        let settings = PodSettings::default();
+        build_sandbox_config(&pod(json), 0, Path::new("/d"), &node, &settings).unwrap()
+    }
+
+    #[test]
+    fn sandbox_has_the_pod_labels_and_keeps_its_identity() {
+        let labels = serde_json::json!({"app": "web", label::POD_UID: "other"});
+        let sandbox = sandbox_of(serde_json::json!({"metadata": {"uid": "u", "labels": labels}}));
+        assert_eq!(sandbox.labels["app"], "web");
+        assert_eq!(sandbox.labels[label::POD_UID], "u");
+    }
+
+    #[test]
+    fn sandbox_resources_are_the_totals_without_overhead() {
+        let container = serde_json::json!({
+            "name": "c",
+            "resources": {"requests": {"cpu": "1"}, "limits": {"cpu": "3", "memory": "1Mi"}},
+        });
+        let sandbox = sandbox_of(serde_json::json!({
+            "spec": {"overhead": {"cpu": "1"}, "containers": [container, container]},
+        }));
+        let total = sandbox.linux.unwrap().resources.unwrap();
+        assert_eq!(
+            [
+                total.cpu_shares,
+                total.cpu_quota,
+                total.memory_limit_in_bytes
+            ],
+            [2_048, 600_000, 2 << 20]
+        );
+    }
+
+    #[test]
+    fn sysctl_keeps_the_dot_in_an_interface_name() {
+        for name in ["net/ipv4/conf/e.7/tag", "net.ipv4.conf.e/7.tag"] {
+            let context = serde_json::json!({"sysctls": [{"name": name, "value": "1"}]});
+            let sandbox = sandbox_of(serde_json::json!({"spec": {"securityContext": context}}));
+            let names = Vec::from_iter(sandbox.linux.unwrap().sysctls.into_keys());
+            assert_eq!(names, ["net.ipv4.conf.e/7.tag"]);
+        }
     }
 }

@@ -125,6 +125,15 @@ pub fn check_resize_fit(pod: &Pod, allocation: &NodeAllocation) -> Option<(&'sta
     insufficient_resource(pod, allocation).map(|(_, message)| ("Deferred", message))
 }
 
+/// Returns a sysctl's name with dots as separators. The first `.` or `/` is the separator, and the
+/// other character stands for a dot within a component, as in the interface name `eth0.7`.
+pub fn normalize_sysctl(name: &str) -> String {
+    if name.matches(['.', '/']).next() != Some("/") {
+        return name.to_owned();
+    }
+    Vec::from_iter(name.split('/').map(|part| part.replace('.', "/"))).join(".")
+}
+
 /// Returns a rejection if the pod sets a forbidden sysctl.
 ///
 /// `allowed` lists the sysctls that the administrator permits in addition to the safe ones. A
@@ -137,12 +146,10 @@ pub fn check_sysctls(pod: &Pod, allowed: &[String]) -> Option<PodFailure> {
         .and_then(|s| s.sysctls.as_ref())
         .into_iter()
         .flatten();
-    // The kernel treats `/` and `.` as equivalent separators.
-    let normalize = |name: &str| name.replace('/', ".");
-    sysctls.map(|s| normalize(&s.name)).find_map(|name| {
+    sysctls.map(|s| normalize_sysctl(&s.name)).find_map(|name| {
         let matches_pattern = |pattern: &String| match pattern.strip_suffix('*') {
-            Some(prefix) => name.starts_with(&normalize(prefix)),
-            None => name == normalize(pattern),
+            Some(prefix) => name.starts_with(&normalize_sysctl(prefix)),
+            None => name == normalize_sysctl(pattern),
         };
         let is_ipc = ["kernel.shm", "kernel.msg", "kernel.sem", "fs.mqueue."]
             .iter()
