@@ -139,6 +139,10 @@ pub struct NodePolicy {
     pub registration: Registration,
     /// Maximum number of pods. `None` uses the default.
     pub max_pods: Option<u32>,
+    /// Maximum number of processes and threads in each pod. `None` is unlimited.
+    pub pod_max_pids: Option<u32>,
+    /// Whether a container without a seccomp profile gets `RuntimeDefault`.
+    pub seccomp_default: bool,
     pub log_rotation: LogRotation,
     /// Maximum number of concurrent image pulls. `None` is unlimited.
     pub max_parallel_image_pulls: Option<NonZeroU16>,

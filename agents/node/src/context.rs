@@ -117,6 +117,8 @@ pub struct NodeSettings {
     pub memory_bytes: i64,
     /// Directory of the node's `Localhost` seccomp profiles.
     pub seccomp_dir: PathBuf,
+    /// Whether a container without a seccomp profile gets `RuntimeDefault`.
+    pub seccomp_default: bool,
     /// Host-specific paths that are masked in containers, in addition to the default ones.
     pub masked_paths: Vec<String>,
     /// Huge page sizes that the host supports, in bytes.

@@ -318,6 +318,7 @@ fn build_context(
             node_name: config.name.clone(),
             memory_bytes: machine.memory_bytes,
             seccomp_dir: config.root_dir().join("seccomp"),
+            seccomp_default: config.policy.seccomp_default,
             masked_paths: if config.runtime.is_simulated() {
                 Vec::new()
             } else {

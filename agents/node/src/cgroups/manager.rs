@@ -120,6 +120,16 @@ impl CgroupManager<'_> {
         })
     }
 
+    fn set_pid_limit(&self, cgroup: &str, limit: u32) -> io::Result<()> {
+        if !self.dirs(cgroup).any(|dir| dir.join("pids.max").exists()) {
+            return Err(io::Error::other(format!("{cgroup} has no pids controller")));
+        }
+        self.write(
+            cgroup,
+            &[("pids.max", limit.to_string(), format!("TasksMax={limit}"))],
+        )
+    }
+
     fn set_limits(
         &self,
         cgroup: &str,
@@ -316,6 +326,17 @@ pub async fn set_pod_limits(root: &str, driver: CgroupDriver, pod: &Pod) -> io::
         result
     })
     .await
+}
+
+/// Limits the number of processes and threads in a pod's cgroup.
+pub(crate) async fn set_pod_pid_limit(
+    root: &str,
+    driver: CgroupDriver,
+    pod: &Pod,
+    limit: u32,
+) -> io::Result<()> {
+    let cgroup = pod_cgroup(root, driver, pod);
+    configure(driver, move |manager| manager.set_pid_limit(&cgroup, limit)).await
 }
 
 /// Sets the limits of the parent cgroup of all pods, which exists once the first pod does. Does

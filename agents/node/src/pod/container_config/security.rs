@@ -333,9 +333,14 @@ pub fn container_security_context(
     let pod_context = spec(pod).security_context.as_ref();
     let privileged = is_privileged(container);
     let caps = container_context.and_then(|s| s.capabilities.as_ref());
+    let node_default = node.seccomp_default.then(|| SeccompProfile {
+        type_: "RuntimeDefault".into(),
+        localhost_profile: None,
+    });
     let profile = container_context
         .and_then(|s| s.seccomp_profile.as_ref())
-        .or_else(|| pod_context.and_then(|s| s.seccomp_profile.as_ref()));
+        .or_else(|| pod_context.and_then(|s| s.seccomp_profile.as_ref()))
+        .or(node_default.as_ref());
     let unmasked =
         privileged || container_context.and_then(|s| s.proc_mount.as_deref()) == Some("Unmasked");
     let paths = |list: &[&str]| {
@@ -790,6 +795,33 @@ mod tests {
                 .privileged,
                 privileged
             );
+        }
+    }
+
+    #[test]
+    fn default_seccomp_profile_applies_unless_the_container_opts_out() {
+        use wire::security_profile::ProfileType::{RuntimeDefault, Unconfined};
+        let node = NodeSettings {
+            seccomp_default: true,
+            ..NodeSettings::default()
+        };
+        for (context, expected) in [
+            ("{}", RuntimeDefault),
+            (r#"{"privileged":true}"#, Unconfined),
+            (r#"{"seccompProfile":{"type":"Unconfined"}}"#, Unconfined),
+        ] {
+            let container = Container {
+                security_context: serde_json::from_str(context).unwrap(),
+                ..Container::default()
+            };
+            let built = container_security_context(
+                &Pod::default(),
+                &container,
+                &node,
+                &PodSettings::default(),
+                &wire::Image::default(),
+            );
+            assert_eq!(built.seccomp.unwrap().profile_type(), expected, "{context}");
         }
     }
 }

@@ -410,6 +410,13 @@ impl NodeContext {
             )
             .await;
             METRICS.record_cgroup_change("update", elapsed);
+            if let Some(limit) = self.policy.pod_max_pids
+                && let Err(error) = cgroups::set_pod_pid_limit(root, driver, pod, limit).await
+            {
+                let message = format!("Cannot apply --pod-max-pids: {error}");
+                self.events
+                    .record_pod_event(pod, None, "Warning", "FailedPidLimit", &message);
+            }
             if let Err(error) = pod_result.and(root_result) {
                 tracing::info!(
                     %error,
