@@ -256,18 +256,30 @@ impl CgroupManager<'_> {
 /// and swap is disabled.
 pub(crate) fn unified_settings() -> Vec<(String, String)> {
     let agent_cgroup = std::fs::read_to_string("/proc/self/cgroup").unwrap_or_default();
-    supported_unified_settings(
-        &Path::new("/sys/fs/cgroup")
-            .join(agent_cgroup.trim().strip_prefix("0::/").unwrap_or("none")),
-    )
+    // A host with cgroup v2 can have named v1 hierarchies too, each with a line of its own.
+    let path = agent_cgroup
+        .lines()
+        .find_map(|line| line.strip_prefix("0::/"));
+    supported_unified_settings(&Path::new("/sys/fs/cgroup").join(path.unwrap_or_default()))
 }
 
-/// Returns the settings whose files exist in the agent's own cgroup. The runtime rejects files that
-/// the kernel does not support.
+/// Returns the settings whose files exist in the nearest cgroup with a memory controller, from the
+/// agent's own upwards. The runtime rejects files that the kernel does not support.
 fn supported_unified_settings(agent_cgroup: &Path) -> Vec<(String, String)> {
+    let nearest = agent_cgroup
+        .ancestors()
+        .find(|dir| dir.join("memory.max").exists());
+    // The root cgroup has no such files, but it lists the controllers that the runtime can enable.
+    let has_controller = agent_cgroup
+        .ancestors()
+        .filter_map(|dir| read_value(dir, "cgroup.controllers"))
+        .any(|names| names.split(' ').any(|name| name == "memory"));
     let settings = [("memory.oom.group", "1"), ("memory.swap.max", "0")].into_iter();
     settings
-        .filter(|(file, _)| agent_cgroup.join(file).exists())
+        .filter(|(file, _)| match nearest {
+            Some(dir) => dir.join(file).exists(),
+            None => has_controller && *file == "memory.oom.group",
+        })
         .map(|(file, value)| (file.into(), value.into()))
         .collect()
 }
@@ -606,5 +618,31 @@ mod tests {
             [manager.working_set("/k"), manager.working_set("/none")],
             [Some(700), None]
         );
+    }
+
+    #[test]
+    fn oom_group_is_set_although_the_agent_has_no_memory_controller() {
+        let root = tempfile::tempdir().unwrap();
+        let agent = root.path().join("node/agent");
+        let expected = [("memory.oom.group".to_owned(), "1".to_owned())];
+        std::fs::write(root.path().join("cgroup.controllers"), "cpu memory").unwrap();
+        assert_eq!(supported_unified_settings(&agent), expected);
+        let node = create_slice(root.path(), "node");
+        std::fs::write(node.join("memory.swap.max"), "max").unwrap();
+        assert_eq!(supported_unified_settings(&agent).len(), 2);
+    }
+
+    #[test]
+    fn pid_limit_is_set_or_fails() {
+        let root = tempfile::tempdir().unwrap();
+        let pod = create_slice(root.path(), "pod");
+        let manager = CgroupManager {
+            mounts: vec![root.path().display().to_string()],
+            systemd: Some(&|_, properties| assert_eq!(properties, ["TasksMax=64"])),
+        };
+        assert!(manager.set_pid_limit("/pod", 64).is_err());
+        std::fs::write(pod.join("pids.max"), "max").unwrap();
+        manager.set_pid_limit("/pod", 64).unwrap();
+        assert_eq!(read_value(&pod, "pids.max").unwrap(), "64");
     }
 }
