@@ -89,7 +89,11 @@ impl MachineInfo {
             (machine.cpu_milli, machine.memory_bytes, machine.pods) =
                 (capacity.cpu_milli, capacity.memory_bytes, capacity.pods);
         } else {
-            let cpus = std::thread::available_parallelism().map_or(1, std::num::NonZero::get);
+            // The agent's own CPU affinity and quota do not apply to pods.
+            let cpus =
+                count_cpus(&read_file("/sys/devices/system/cpu/online")).unwrap_or_else(|| {
+                    std::thread::available_parallelism().map_or(1, std::num::NonZero::get)
+                });
             machine.cpu_milli = i64::try_from(cpus).unwrap_or(1) * 1_000;
             machine.memory_bytes =
                 parse_memory_total(&read_file("/proc/meminfo")).unwrap_or(1 << 30);
@@ -195,6 +199,15 @@ fn read_huge_pages(dir: &Path) -> BTreeMap<i64, i64> {
         Some((size << 10, (size << 10).saturating_mul(count)))
     });
     pages.collect()
+}
+
+/// Counts the CPUs in a list such as `0-3,8`.
+fn count_cpus(list: &str) -> Option<usize> {
+    let count = |range: &str| {
+        let (first, last) = range.split_once('-').unwrap_or((range, range));
+        Some((first.parse::<u32>().ok()?..=last.parse().ok()?).count())
+    };
+    list.split(',').map(count).sum()
 }
 
 fn parse_os_image(release: &str) -> String {
@@ -431,6 +444,11 @@ pub fn build_node(
     labels.insert("kubernetes.io/arch".into(), architecture().into());
     let registration = &config.policy.registration;
     labels.extend(registration.labels.clone());
+    // Old charts still select nodes by the deprecated names.
+    for key in ["kubernetes.io/os", "kubernetes.io/arch"] {
+        let value = labels[key].clone();
+        labels.entry(format!("beta.{key}")).or_insert(value);
+    }
     // A simulated node stores no volumes, and reports the same path everywhere.
     let volumes = if config.runtime.is_simulated() {
         PathBuf::from("/hollow/volumes")
@@ -543,6 +561,7 @@ mod tests {
             "Debian 12"
         );
         assert_eq!(parse_os_image(""), "Linux");
+        assert_eq!(["0-3,8", ""].map(count_cpus), [Some(5), None]);
     }
 
     #[test]
