@@ -7,11 +7,13 @@
 //! - `work`, `error`: the input of a step, and its failure
 //! - `image_pull`: pulls a container's images and mounts its image volumes
 //! - `container_start`: creates and starts a container
+//! - `prune`: removes dead containers and sandboxes
 //! - `resize`: resizes a pod in place
 
 mod container_start;
 mod error;
 mod image_pull;
+mod prune;
 mod resize;
 mod work;
 
@@ -103,7 +105,7 @@ impl NodeContext {
             Step::Prune {
                 containers,
                 sandboxes,
-            } => self.prune(containers, sandboxes).await,
+            } => self.prune(work, containers, sandboxes).await,
             Step::UnprepareClaims => self.unprepare_claims(work).await,
             Step::ReleaseResources => self.release_resources(work).await,
             Step::CleanUp => self.clean_up(work).await,
@@ -533,30 +535,6 @@ impl NodeContext {
             .stop_container(id, remaining)
             .await
             .map_err(|e| step_error("FailedKillPod", e))
-    }
-
-    async fn prune(
-        &self,
-        containers: Vec<String>,
-        sandboxes: Vec<String>,
-    ) -> Result<(), StepError> {
-        for id in containers {
-            self.runtime
-                .remove_container(&id)
-                .await
-                .map_err(|e| step_error("FailedPrune", e))?;
-        }
-        for id in sandboxes {
-            self.runtime
-                .stop_sandbox(&id)
-                .await
-                .map_err(|e| step_error("FailedPrune", e))?;
-            self.runtime
-                .remove_sandbox(&id)
-                .await
-                .map_err(|e| step_error("FailedPrune", e))?;
-        }
-        Ok(())
     }
 
     async fn unprepare_claims(&self, work: &PodWork) -> Result<(), StepError> {
