@@ -1,6 +1,7 @@
 //! Pulls an image for a pod according to the pull policy (the kubelet's image manager).
 
 use std::num::NonZeroU16;
+use std::time::Duration;
 
 use k8s_openapi::api::core::v1::Pod;
 use kontiki_base::env::Env;
@@ -17,6 +18,10 @@ use crate::api::events::NodeEventRecorder;
 use crate::api::object_cache::ObjectCache;
 use crate::pod_spec::spec;
 use crate::runtime::{PodRuntime, RuntimeError};
+
+/// Interval at which a pull checks that its pod still needs it, so that a stalled pull does not
+/// hold up others. It is long, because the pod's replacement often needs the same image.
+const ABANDON_CHECK_INTERVAL: Duration = Duration::from_secs(1_800);
 
 /// Registry credentials and the Secret that they come from.
 type Credentials = (AuthConfig, SecretFingerprint);
@@ -55,6 +60,8 @@ pub(crate) struct ImagePuller<'a> {
     pub(crate) pull_records: &'a PullRecords,
     pub(crate) limiter: &'a PullLimiter,
     pub(crate) node_credentials: &'a NodeCredentials,
+    /// Returns whether the pod is terminating or has changed its images.
+    pub(crate) is_abandoned: &'a (dyn Fn() -> bool + Sync),
 }
 
 impl ImagePuller<'_> {
@@ -203,7 +210,11 @@ impl ImagePuller<'_> {
         if has_secrets {
             self.pull_records.begin(self.runtime, image).await?;
         }
-        let pulled = self.try_credentials(image, candidates).await;
+        let pulled = tokio::select! {
+            biased;
+            pulled = self.try_credentials(image, candidates) => pulled,
+            error = self.wait_until_abandoned() => Err(error),
+        };
         let outcome = pulled.as_ref().unwrap_or(&PullOutcome::Failed);
         let recorded = self
             .pull_records
@@ -211,6 +222,15 @@ impl ImagePuller<'_> {
             .await;
         pulled?;
         recorded
+    }
+
+    async fn wait_until_abandoned(&self) -> RuntimeError {
+        loop {
+            self.env.sleep(ABANDON_CHECK_INTERVAL).await;
+            if (self.is_abandoned)() {
+                return RuntimeError::Timeout("the pod no longer needs this pull".into());
+            }
+        }
     }
 
     /// Tries each credential in order. Pulls anonymously if there are none.

@@ -24,8 +24,10 @@ use crate::host::socket;
 const READ_TIMEOUT: Duration = Duration::from_secs(10);
 /// Timeout of mutating calls. Network setup and a first start take seconds on a busy host.
 const WRITE_TIMEOUT: Duration = Duration::from_secs(240);
-/// Timeout of an image pull.
-const PULL_TIMEOUT: Duration = Duration::from_secs(1_800);
+/// Timeout of an image pull. The kubelet has none, and a large image can take hours.
+const PULL_TIMEOUT: Duration = Duration::from_secs(24 * 3_600);
+/// A grace period can be longer than a gRPC deadline or Go's `time.Duration` can express.
+const MAX_TIMEOUT: Duration = Duration::from_secs(10 * 365 * 24 * 3_600);
 /// A list of a few thousand containers with labels exceeds gRPC's default limit of 4 MiB.
 const MAX_MESSAGE_BYTES: usize = 16 << 20;
 
@@ -98,7 +100,7 @@ impl CriRuntime {
 /// Builds a request with a deadline, which is also sent to the runtime.
 fn with_timeout<T>(message: T, timeout: Duration) -> tonic::Request<T> {
     let mut request = tonic::Request::new(message);
-    request.set_timeout(timeout);
+    request.set_timeout(timeout.min(MAX_TIMEOUT));
     request
 }
 
@@ -197,7 +199,7 @@ fn supports_cdi(config: &serde_json::Value) -> bool {
 }
 
 fn seconds(duration: Duration) -> i64 {
-    i64::try_from(duration.as_secs()).unwrap_or(i64::MAX)
+    i64::try_from(duration.min(MAX_TIMEOUT).as_secs()).unwrap_or(i64::MAX)
 }
 
 fn missing_field(field: &str) -> RuntimeError {
@@ -971,5 +973,11 @@ mod tests {
             runtime.version().await,
             Err(RuntimeError::Unreachable(_))
         ));
+    }
+
+    #[test]
+    fn longest_grace_period_fits_into_a_deadline() {
+        let request = with_timeout((), Duration::from_secs(i64::MAX.unsigned_abs()));
+        assert!(request.metadata().contains_key("grpc-timeout"));
     }
 }

@@ -25,6 +25,9 @@ use crate::{devices, logs, volumes};
 
 /// Interval at which the container's state is polled while its `postStart` hook runs.
 const HOOK_POLL_INTERVAL: Duration = Duration::from_secs(1);
+/// Kubernetes sets no limit, and hooks that restore data take hours. This only keeps a hung hook
+/// from blocking its container forever.
+const POST_START_TIMEOUT: Duration = Duration::from_secs(24 * 3_600);
 
 impl NodeContext {
     pub(crate) async fn start_container(
@@ -238,8 +241,6 @@ impl NodeContext {
             )
             .unwrap_or(30),
         );
-        // Kubernetes sets no time limit for the hook, but a hung hook would block the container
-        // forever.
         let outcome = tokio::select! {
             outcome = probes::run_hook(
                 self.runtime.as_ref(),
@@ -247,7 +248,7 @@ impl NodeContext {
                 container,
                 handler,
                 &target,
-                Duration::from_secs(600),
+                POST_START_TIMEOUT,
             ) => outcome,
             // The hook is pointless once the container has exited, and would delay a restart or the
             // pod's termination.
@@ -255,17 +256,10 @@ impl NodeContext {
         };
         let Err(error) = outcome else { return Ok(()) };
         self.report_failed_hook(work, &container.name, "PostStartHook", &error);
-        self.events.record_pod_event(
-            &work.pod,
-            Some(&container.name),
-            "Normal",
-            "Killing",
-            "FailedPostStartHook",
-        );
-        self.runtime
-            .stop_container(id, grace)
+        let reason = "FailedPostStartHook";
+        self.stop_container(work, id, &container.name, grace, reason, true)
             .await
-            .map_err(|e| step_error("PostStartHookError", e))?;
+            .map_err(|e| step_error("PostStartHookError", e.message))?;
         Err(step_error("PostStartHookError", error))
     }
 

@@ -13,6 +13,8 @@ impl NodeContext {
         let Some(c) = find_any_container(&work.pod, name) else {
             return Ok(());
         };
+        let is_abandoned = || work.pull_interest.strong_count() == 0;
+        let puller = self.image_puller(&is_abandoned);
         let mounted = spec(&work.pod)
             .volumes
             .iter()
@@ -30,7 +32,7 @@ impl NodeContext {
                 continue;
             }
             let reference = source.reference.as_deref().unwrap_or_default();
-            self.image_puller()
+            puller
                 .ensure_image(&work.pod, name, reference, source.pull_policy.as_deref())
                 .await?;
             if let Err(e) = image::mount(
@@ -56,7 +58,7 @@ impl NodeContext {
                 return Err(step_error("ImageVolumeMountFailed", message));
             }
         }
-        self.image_puller()
+        puller
             .ensure_image(
                 &work.pod,
                 name,
@@ -67,7 +69,7 @@ impl NodeContext {
             .map_err(StepError::from)
     }
 
-    fn image_puller(&self) -> ImagePuller<'_> {
+    fn image_puller<'a>(&'a self, is_abandoned: &'a (dyn Fn() -> bool + Sync)) -> ImagePuller<'a> {
         ImagePuller {
             runtime: self.runtime.as_ref(),
             env: self.env.as_ref(),
@@ -76,6 +78,7 @@ impl NodeContext {
             pull_records: &self.pull_records,
             limiter: &self.pull_limiter,
             node_credentials: &self.node_credentials,
+            is_abandoned,
         }
     }
 }

@@ -453,8 +453,10 @@ impl NodeContext {
         let Some(handler) = c.lifecycle.as_ref().and_then(|l| l.pre_stop.as_ref()) else {
             return;
         };
-        // A hook cannot run in a container that the runtime has lost.
-        if grace.is_zero() || !work.observed.running().any(|c| c.id == id) {
+        // A hook cannot run in a container that the runtime has lost. A container that this step
+        // has just started is not observed yet.
+        let observed = work.observed.containers.iter().find(|c| c.id == id);
+        if grace.is_zero() || observed.is_some_and(|c| !c.is_running()) {
             return;
         }
         let sandbox = work

@@ -1,6 +1,6 @@
 //! The input of a step.
 
-use std::sync::Arc;
+use std::sync::{Arc, Weak};
 
 use k8s_openapi::api::core::v1::Pod;
 
@@ -16,6 +16,8 @@ pub struct PodWork {
     pub userns_base: Option<u32>,
     /// Whether the pod was created with `spec.nodeName` instead of being bound by a scheduler.
     pub bypassed_scheduler: bool,
+    /// Expires when the pod terminates or changes its images.
+    pub pull_interest: Weak<()>,
 }
 
 impl PodWork {

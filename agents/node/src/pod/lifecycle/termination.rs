@@ -132,7 +132,7 @@ pub fn terminate_pod(
     decision: &mut Decision,
 ) {
     stop_in_order(pod, observed, pod_state, now_ms, decision);
-    // Do not wait for an image pull, which can take half an hour, or for the preStop hook of a
+    // Do not wait for an image pull, which can take hours, or for the preStop hook of a
     // container that has exited. Termination depends on neither.
     let is_busy = pod_state
         .in_flight

@@ -60,6 +60,8 @@ pub(super) struct PodEntry {
     pub(super) is_refreshing: bool,
     /// When the node first saw a new pod. `None` once the pod has been running.
     pub(super) pending_since_ms: Option<i64>,
+    /// Replaced to tell the image pulls in flight that the pod no longer needs them.
+    pub(super) pull_interest: Arc<()>,
 }
 
 impl PodEntry {
@@ -130,6 +132,7 @@ impl PodEntry {
             refresh_due_ms: now_ms + super::VOLUME_REFRESH_INTERVAL_MS,
             is_refreshing: false,
             pending_since_ms: needs_admission.then_some(now_ms),
+            pull_interest: Arc::new(()),
         }
     }
 
@@ -201,6 +204,11 @@ impl PodEntry {
         self.state
             .image_ready
             .retain(|name| image(&pod, name) == image(&self.pod, name));
+        let is_outdated =
+            |op: &Op| matches!(op, Op::Pull(name) if image(&pod, name) != image(&self.pod, name));
+        if self.state.in_flight.iter().any(is_outdated) {
+            self.pull_interest = Arc::new(());
+        }
         if let Some(sent) = &self.sent_status {
             let api_status = pod.status.take().unwrap_or_default();
             if is_same_status(&api_status, sent) {

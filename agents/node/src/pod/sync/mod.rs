@@ -615,6 +615,7 @@ impl SyncLoop {
             observed: Arc::clone(&entry.observed),
             userns_base,
             bypassed_scheduler: entry.bypassed_scheduler,
+            pull_interest: Arc::downgrade(&entry.pull_interest),
         };
         for step in steps {
             self.spawn_step(uid, &work, step);
@@ -637,6 +638,7 @@ impl SyncLoop {
         report::report_backoffs(entry, &self.ctx.events, now);
         if decide::should_terminate(&entry.pod, &entry.observed, &entry.state) {
             entry.state.terminating_since_ms.get_or_insert(now);
+            entry.pull_interest = Arc::new(());
         }
         let mut decision = decide::decide(&entry.pod, &entry.observed, &entry.state, now);
         let lease_retry_ms =
@@ -819,6 +821,7 @@ impl SyncLoop {
             observed: Arc::clone(&entry.observed),
             userns_base: None,
             bypassed_scheduler: false,
+            pull_interest: Arc::downgrade(&entry.pull_interest),
         };
         let ctx = Arc::clone(&self.ctx);
         let inputs = self.inputs.clone();
