@@ -1,9 +1,11 @@
 //! Tests of the whole node agent against an in-memory server and a simulated runtime.
 
+mod containers;
+mod node_object;
 mod sessions;
 
 use std::sync::Arc;
-use std::sync::atomic::{AtomicI64, AtomicU64, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicI64, AtomicU64, Ordering};
 use std::time::Duration;
 
 use kontiki_base::BoxFuture;
@@ -27,6 +29,8 @@ struct InstrumentedEnv {
     refreshes: AtomicU64,
     skipped_seconds: AtomicU64,
     wall_offset_ms: AtomicI64,
+    /// Whether sleeps of ten minutes or more pass 100,000 times as fast.
+    shortens_long_sleeps: AtomicBool,
 }
 
 impl Env for InstrumentedEnv {
@@ -38,7 +42,9 @@ impl Env for InstrumentedEnv {
 
     fn sleep(&self, d: Duration) -> BoxFuture<'static, ()> {
         self.sleeps.fetch_add(1, Ordering::Relaxed);
-        self.system.sleep(d)
+        let is_shortened = self.shortens_long_sleeps.load(Ordering::Relaxed) && d.as_secs() >= 600;
+        self.system
+            .sleep(if is_shortened { d / 100_000 } else { d })
     }
 
     fn now_mono(&self) -> MonoTime {

@@ -1,0 +1,104 @@
+//! Tests of slow pulls, `postStart` hooks, and the files of old container instances.
+
+use super::*;
+
+fn has_event(server: &FakeServer, text: &str) -> bool {
+    server.state().events.iter().any(|e| e.contains(text))
+}
+
+fn add_pod_with_hooks(fixture: &Fixture, post_start: [&str; 2]) {
+    let mut spec = single_container_spec("x:1");
+    spec["containers"][0]["lifecycle"] = json!({
+        "postStart": {"exec": {"command": post_start}},
+        "preStop": {"exec": {"command": ["exit", "1"]}},
+    });
+    fixture.add_pod("web", spec, json!({}));
+}
+
+#[tokio::test]
+async fn post_start_hook_may_take_an_hour() {
+    let fixture = Fixture::new().await;
+    fixture
+        .env
+        .shortens_long_sleeps
+        .store(true, Ordering::Relaxed);
+    add_pod_with_hooks(&fixture, ["sleep", "3600"]);
+    let has_failed = |s: &FakeServer| has_event(s, "FailedPostStartHook");
+    let has_ended = |s: &FakeServer| {
+        has_failed(s) || s.state().pods["web"]["status"]["containerStatuses"][0]["ready"] == true
+    };
+    fixture.wait_until("the hook ends", has_ended).await;
+    assert!(!has_failed(&fixture.server));
+}
+
+#[tokio::test]
+async fn pre_stop_hook_runs_after_a_failed_post_start_hook() {
+    let fixture = Fixture::new().await;
+    add_pod_with_hooks(&fixture, ["exit", "1"]);
+    let has_run = |s: &FakeServer| has_event(s, "FailedPreStopHook");
+    fixture.wait_until("the hook has run", has_run).await;
+}
+
+#[tokio::test]
+async fn slow_pull_is_canceled_once_its_pod_is_deleted() {
+    let mut fixture = Fixture::new().await;
+    fixture.stop().await;
+    fixture
+        .env
+        .shortens_long_sleeps
+        .store(true, Ordering::Relaxed);
+    let options = HollowOptions {
+        pull_delay: Duration::from_secs(1 << 30),
+        ..HollowOptions::default()
+    };
+    fixture.runtime = Arc::new(HollowRuntime::new(fixture.env.clone(), options));
+    fixture.start();
+    fixture.add_pod("web", single_container_spec("x:1"), json!({}));
+    fixture
+        .wait_until("the pull starts", |s| has_event(s, "Pulling"))
+        .await;
+    let is_canceled = |s: &FakeServer| has_event(s, "no longer needs");
+    assert!(!is_canceled(&fixture.server));
+    fixture.server.delete_pod("web", 5);
+    fixture.wait_until("the pull ends", is_canceled).await;
+}
+
+#[tokio::test]
+async fn files_of_an_old_instance_are_deleted_with_it() {
+    let fixture = Fixture::new().await;
+    fixture.runtime.require_volumes();
+    let create = |name: &str| {
+        let path = fixture.dir.path().join("pods").join(name);
+        std::fs::create_dir_all(path.parent().unwrap()).unwrap();
+        std::fs::write(&path, "text").unwrap();
+        path
+    };
+    let old = [
+        "d_web_web/c/0.log",
+        "d_web_web/c/0.log.17",
+        "web/containers/c/0",
+    ]
+    .map(create);
+    let kept = [
+        "d_web_web/c/1.log",
+        "d_web_web/c/2.log",
+        "d_web_web/b/0.log",
+    ]
+    .map(create);
+    fixture.add_pod("web", single_container_spec("x:0"), json!({}));
+    for attempt in 0..3 {
+        fixture.server.update_state(|s| {
+            s.pods.get_mut("web").unwrap()["spec"] = single_container_spec(&format!("x:{attempt}"));
+        });
+        let is_running = |s: &FakeServer| {
+            let status = &s.state().pods["web"]["status"]["containerStatuses"][0];
+            status["restartCount"] == attempt && status["ready"] == true
+        };
+        fixture.wait_until("the instance runs", is_running).await;
+    }
+    let are_deleted = |_: &FakeServer| !old.iter().any(|path| path.exists());
+    fixture
+        .wait_until("the files are deleted", are_deleted)
+        .await;
+    assert!(kept.iter().all(|path| path.exists()));
+}
