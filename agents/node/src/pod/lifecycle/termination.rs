@@ -4,9 +4,10 @@
 use k8s_openapi::api::core::v1::{Container, Pod};
 
 use super::pod_state::{Op, PodState};
+use super::restart_policy::RestartPolicy;
 use super::step::{Decision, Step};
 use super::{grace_period_seconds, is_deleted};
-use crate::pod_spec::{containers, init_containers, is_sidecar};
+use crate::pod_spec::{containers, find_container, init_containers, is_sidecar};
 use crate::runtime::observed::{ObservedContainer, ObservedPod, ObservedSandbox};
 
 /// Number of dead containers kept per name, in addition to the newest container, for their logs and
@@ -181,7 +182,9 @@ pub fn replace_sandbox(
         has_live_containers = true;
         let cause = StopCause {
             message: "Stopping container because the pod sandbox is no longer running",
-            restart: false,
+            // An exit code of 0 after the stop signal does not mean that the work is done.
+            restart: find_container(pod, &container.name)
+                .is_some_and(|c| RestartPolicy::of_container(pod, c) != RestartPolicy::Never),
         };
         request_stop(
             pod_state,

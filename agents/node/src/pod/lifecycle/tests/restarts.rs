@@ -217,3 +217,17 @@ fn dead_containers_are_pruned_except_the_latest() {
         }]
     );
 }
+
+/// A Job whose program exits with 0 on SIGTERM has not done its work.
+#[test]
+fn container_that_is_stopped_for_a_dead_sandbox_runs_again() {
+    for (policy, expected) in [("OnFailure", true), ("Never", false)] {
+        let pod = pod(policy);
+        let observed = with_stopped_sandbox(observe(&pod, &[("a", 0, running())]));
+        let steps = steps(&pod, &observed, &ready_state());
+        assert!(
+            matches!(steps[..], [Step::StopContainer { restart, .. }] if restart == expected),
+            "{policy}: {steps:?}"
+        );
+    }
+}
