@@ -29,6 +29,18 @@ fn parse_record(line: &[u8]) -> Option<Record<'_>> {
     })
 }
 
+/// Writes an RFC 3339 time with nine decimal places. Runtimes omit trailing zeros, but clients sort
+/// lines as text and cut the time off at a fixed column.
+fn write_timestamp(time: &[u8], out: &mut Vec<u8>) {
+    let (seconds, rest) = time.split_at(time.len().min("YYYY-MM-DDThh:mm:ss".len()));
+    let rest = rest.strip_prefix(b".").unwrap_or(rest);
+    let (fraction, zone) = rest.split_at(rest.iter().take_while(|b| b.is_ascii_digit()).count());
+    out.extend_from_slice(seconds);
+    out.push(b'.');
+    out.extend(fraction.iter().chain(std::iter::repeat(&b'0')).take(9));
+    out.extend_from_slice(zone);
+}
+
 /// Converts raw log data to the output that the client requested.
 #[derive(Debug, Default)]
 pub(super) struct LogFormatter {
@@ -91,7 +103,7 @@ impl LogFormatter {
             return;
         }
         if self.options.timestamps && !self.in_partial_line {
-            out.extend_from_slice(record.time);
+            write_timestamp(record.time, out);
             out.push(b' ');
         }
         out.extend_from_slice(record.text);
@@ -169,5 +181,15 @@ mod tests {
             .flat_map(|piece| formatter.feed(piece))
             .collect();
         assert_eq!(text, b"one\ntwo\nthree\n\n");
+    }
+
+    #[test]
+    fn timestamps_have_a_fixed_width() {
+        let log = b"2026-01-01T00:00:01.25Z stdout F a\n2026-01-01T00:00:02-05:00 stdout F b\n";
+        let options = LogOptions::parse("timestamps=true", 0).unwrap();
+        assert_eq!(
+            String::from_utf8(LogFormatter::new(options).feed(log)).unwrap(),
+            "2026-01-01T00:00:01.250000000Z a\n2026-01-01T00:00:02.000000000-05:00 b\n"
+        );
     }
 }
