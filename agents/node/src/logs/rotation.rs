@@ -2,6 +2,7 @@
 //! log collectors.
 
 use std::io;
+use std::os::unix::fs::{MetadataExt as _, OpenOptionsExt as _};
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
@@ -124,7 +125,31 @@ async fn rotate(ctx: &LogContext<'_>, id: &str, path: &Path) -> io::Result<()> {
     for file in &files[..surplus] {
         tokio::fs::remove_file(file).await?;
     }
+    // Log collectors may still be reading the newest rotated file.
+    for file in files[surplus..]
+        .iter()
+        .filter(|file| **file != rotated_path)
+    {
+        if file.extension().is_none_or(|extension| extension != "gz") {
+            blocking::with_path(file, compress).await?;
+        }
+    }
     Ok(())
+}
+
+/// Replaces a file with `FILE.gz`. If this is interrupted, the next rotation starts it again.
+fn compress(path: &Path) -> io::Result<()> {
+    let mut plain = std::fs::File::open(path)?;
+    let compressed = std::fs::File::options()
+        .write(true)
+        .create(true)
+        .truncate(true)
+        .mode(plain.metadata()?.mode())
+        .open(format!("{}.gz", path.display()))?;
+    let mut encoder = flate2::write::GzEncoder::new(compressed, flate2::Compression::fast());
+    io::copy(&mut plain, &mut encoder)?;
+    encoder.finish()?;
+    std::fs::remove_file(path)
 }
 
 /// Returns the suffix for the next rotated file: the current time, but greater than all existing
@@ -190,6 +215,10 @@ mod tests {
             rotate_if_needed(&ctx, &log).await.unwrap();
             assert_eq!(rotated_files(&path).await.unwrap().len(), rotated);
         }
+        let files = rotated_files(&path).await.unwrap();
+        let older = flate2::read::GzDecoder::new(std::fs::File::open(&files[0]).unwrap());
+        assert_eq!(io::read_to_string(older).unwrap(), "1234");
+        assert_eq!(std::fs::read_to_string(&files[1]).unwrap(), "1234");
     }
 
     #[test]
