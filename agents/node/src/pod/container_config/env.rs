@@ -64,7 +64,7 @@ pub async fn build_env_vars(
         else {
             continue;
         };
-        for (name, value) in prefixed_vars(prefix, decode_data(kind, &object)) {
+        for (name, value) in prefixed_vars(prefix, kind, &object) {
             set(&mut vars, name, value);
         }
     }
@@ -88,11 +88,14 @@ pub async fn build_env_vars(
 }
 
 /// Converts an object's data to variables for `envFrom`. Every key is accepted, even one that is
-/// not a valid shell variable name. Values that are not UTF-8 are skipped.
+/// not a valid shell variable name. `binaryData` and values that are not UTF-8 are skipped.
 fn prefixed_vars(
     prefix: &str,
-    entries: BTreeMap<String, Vec<u8>>,
+    kind: Kind,
+    object: &Value,
 ) -> impl Iterator<Item = (String, String)> {
+    let mut entries = decode_data(kind, object);
+    entries.retain(|key, _| object["data"].get(key).is_some());
     entries.into_iter().filter_map(move |(key, value)| {
         Some((format!("{prefix}{key}"), String::from_utf8(value).ok()?))
     })
@@ -263,7 +266,7 @@ mod tests {
     fn env_from_accepts_every_key() {
         let object =
             serde_json::json!({"data": {"data-1": "a", "x.y": "b"}, "binaryData": {"raw": "/w=="}});
-        let vars: Vec<_> = prefixed_vars("p-", decode_data(Kind::ConfigMap, &object)).collect();
+        let vars: Vec<_> = prefixed_vars("p-", Kind::ConfigMap, &object).collect();
         assert_eq!(
             vars,
             [
@@ -341,5 +344,12 @@ mod tests {
             ["DB_PORT", "DB_PORT_80_TCP", "DB_SERVICE_HOST"].map(|name| vars[name].as_str()),
             ["tcp://[fd00::5]:80", "tcp://[fd00::5]:80", "fd00::5"]
         );
+    }
+
+    #[test]
+    fn env_from_ignores_binary_data() {
+        // A variable with this NUL byte would keep the container from starting.
+        let object = serde_json::json!({"binaryData": {"raw": "AA=="}});
+        assert_eq!(prefixed_vars("", Kind::ConfigMap, &object).count(), 0);
     }
 }
