@@ -21,6 +21,8 @@ use kontiki_registry::validation::names;
 use self::images::{load_credential_providers, load_registries};
 
 const DEFAULT_PARALLEL_IMAGE_PULLS: NonZeroU16 = NonZeroU16::new(5).unwrap();
+/// The largest `pids.max` that the kernel accepts.
+const MAX_PIDS: i64 = 1 << 22;
 
 #[derive(Debug, Args)]
 pub(super) struct KubeletArgs {
@@ -49,6 +51,20 @@ pub(super) struct KubeletArgs {
         value_parser = clap::value_parser!(u32).range(..=i64::from(i32::MAX))
     )]
     max_pods: u32,
+
+    /// Maximum number of processes and threads in each new pod, or -1 for no limit
+    #[arg(long, value_name = "N", default_value_t = -1, allow_negative_numbers = true)]
+    #[arg(value_parser = clap::value_parser!(i32).range(-1..=MAX_PIDS))]
+    pod_max_pids: i32,
+
+    /// Give containers that set no seccomp profile the runtime's default profile
+    #[arg(long, value_name = "BOOL", action = ArgAction::Set, num_args = 0..=1)]
+    #[arg(
+        require_equals = true,
+        default_value_t = false,
+        default_missing_value = "true"
+    )]
+    seccomp_default: bool,
 
     /// Size at which a container's log file is rotated
     #[arg(long, value_name = "SIZE", default_value = "10Mi", value_parser = parse_log_size)]
@@ -219,6 +235,8 @@ impl KubeletArgs {
                 provider_id: self.provider_id.filter(|id| !id.is_empty()),
             },
             max_pods: Some(self.max_pods),
+            pod_max_pids: u32::try_from(self.pod_max_pids).ok().filter(|max| *max > 0),
+            seccomp_default: self.seccomp_default,
             log_rotation: LogRotation {
                 max_bytes: self.container_log_max_size,
                 max_files: self.container_log_max_files.into(),
@@ -270,6 +288,10 @@ mod tests {
             ])
         );
         assert_eq!(parsed.max_pods, Some(250));
+        assert!(parsed.pod_max_pids.is_none() && !parsed.seccomp_default);
+        let hardened = policy("--pod-max-pids 64 --seccomp-default").unwrap();
+        assert!(hardened.pod_max_pids == Some(64) && hardened.seccomp_default);
+        assert_eq!(policy("--pod-max-pids -1").unwrap().pod_max_pids, None);
         assert_eq!(parsed.max_parallel_image_pulls, NonZeroU16::new(1));
         assert_eq!(parsed.log_rotation.max_bytes, 1 << 20);
         assert_eq!(policy("").unwrap().log_rotation, LogRotation::default());
