@@ -17,6 +17,8 @@ pub mod dial;
 pub mod env;
 pub mod etcd;
 pub mod files;
+#[doc(hidden)]
+pub mod http2;
 pub mod jwt;
 pub mod line_writer;
 pub mod memory;

@@ -9,6 +9,8 @@ use hyper_util::rt::{TokioExecutor, TokioIo, TokioTimer};
 use hyper_util::server::conn::auto;
 use hyper_util::service::TowerToHyperService;
 use kontiki_base::env::{Env, Task};
+use kontiki_proto::http2::authority::AuthorityFixStream;
+use kontiki_proto::http2::frame::MAX_FRAME_BYTES;
 use kontiki_proto::memory::{Account, Refusal};
 use kontiki_proto::revocation::{RevokedKeys, client_key_id};
 use tokio::io::{AsyncRead, AsyncWrite};
@@ -16,9 +18,7 @@ use tokio::net::{TcpListener, TcpStream};
 use tokio::sync::{Semaphore, watch};
 use tokio_rustls::TlsAcceptor;
 
-use super::authority::AuthorityFixStream;
 use super::fast_path::FastPathStream;
-use super::frame::MAX_FRAME_BYTES;
 use super::memory;
 use crate::auth::Peer;
 use crate::config::ConnectionOptions;

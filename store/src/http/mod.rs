@@ -7,16 +7,11 @@
 //! - `gateway`: the JSON gateway.
 //! - `access`: CORS and the host allowlist.
 //! - `fast_path`: serves the most frequent RPCs directly on the connection.
-//! - `authority`: repairs the invalid `:authority` header of etcd 3.4 clients.
-//! - `frame`, `hpack`: the HTTP/2 framing and header compression that the last two need.
 
 mod access;
-mod authority;
 mod fast_path;
-mod frame;
 mod gateway;
 mod health;
-mod hpack;
 mod listener;
 mod memory;
 

@@ -17,6 +17,14 @@ use std::sync::Arc;
 
 use bytes::{Buf as _, BufMut as _, Bytes, BytesMut};
 use http::HeaderMap;
+use kontiki_proto::http2::authority::encode_header_frames;
+use kontiki_proto::http2::frame::{
+    CONTINUATION, DATA, DEFAULT_MAX_FRAME_BYTES, END_HEADERS, END_STREAM, FRAME_HEADER_BYTES,
+    Frame, GOAWAY, HEADERS, MAX_HEADER_BLOCK_BYTES, PADDED, PREFACE, PRIORITY_FRAME, RST_STREAM,
+    SETTINGS, WINDOW_UPDATE, check_expansion, protocol_error, put_frame_header,
+    strip_padding_and_priority,
+};
+use kontiki_proto::http2::hpack::{Decoder, MAX_TABLE_BYTES, put_string};
 use kontiki_proto::memory::Refusal;
 
 use super::memory::{BodyMemory, ConnectionMemory};
@@ -24,14 +32,6 @@ use super::send_queue::{DEFAULT_WINDOW, SendQueue};
 use super::stream::{PartialRequest, Stream, Streams};
 use crate::auth::Peer;
 use crate::grpc::fast_path::{FastPathService, MESSAGE_PREFIX_BYTES, RequestHead, RpcResponse};
-use crate::http::authority::encode_header_frames;
-use crate::http::frame::{
-    CONTINUATION, DATA, DEFAULT_MAX_FRAME_BYTES, END_HEADERS, END_STREAM, FRAME_HEADER_BYTES,
-    Frame, GOAWAY, HEADERS, MAX_HEADER_BLOCK_BYTES, PADDED, PREFACE, PRIORITY_FRAME, RST_STREAM,
-    SETTINGS, WINDOW_UPDATE, check_expansion, protocol_error, put_frame_header,
-    strip_padding_and_priority,
-};
-use crate::http::hpack::{Decoder, MAX_TABLE_BYTES, put_string};
 
 /// The flag that acknowledges a SETTINGS frame.
 const ACK: u8 = 0x1;
@@ -187,7 +187,7 @@ impl Demux {
                     let Some(length) = payload_length(input) else {
                         return Ok(());
                     };
-                    if length > crate::http::frame::MAX_FRAME_BYTES as usize {
+                    if length > kontiki_proto::http2::frame::MAX_FRAME_BYTES as usize {
                         // Let hyper report the oversized frame.
                         self.mode = Mode::Passthrough;
                     } else if input.len() < FRAME_HEADER_BYTES + length {

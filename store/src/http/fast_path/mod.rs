@@ -33,9 +33,9 @@ use futures::StreamExt as _;
 use futures::stream::FuturesUnordered;
 use kontiki_base::env::Env;
 use kontiki_base::{BoxFuture, limits};
+use kontiki_proto::http2::frame;
 use tokio::io::{AsyncRead, AsyncReadExt as _, AsyncWrite, ReadBuf};
 
-use super::frame;
 use crate::auth::Peer;
 use crate::grpc::fast_path::{FastPathService, RpcResponse};
 use crate::grpc::memory::refusal_status;

@@ -5,12 +5,12 @@ use std::collections::VecDeque;
 
 use bytes::{BufMut as _, Bytes, BytesMut};
 use kontiki_base::limits;
-
-use super::stream::Streams;
-use crate::http::frame::{
+use kontiki_proto::http2::frame::{
     DATA, DEFAULT_MAX_FRAME_BYTES, FRAME_HEADER_BYTES, Frame, GOAWAY, PING, WINDOW_UPDATE,
     put_frame_header,
 };
+
+use super::stream::Streams;
 
 /// The initial HTTP/2 flow-control window.
 pub(super) const DEFAULT_WINDOW: i64 = 65_535;

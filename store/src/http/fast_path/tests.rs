@@ -10,6 +10,11 @@ use kontiki_base::ids::Revision;
 use kontiki_base::limits;
 use kontiki_proto::env::SystemEnv;
 use kontiki_proto::etcd::etcdserverpb as pb;
+use kontiki_proto::http2::frame::{
+    CONTINUATION, DATA, END_HEADERS, END_STREAM, FRAME_HEADER_BYTES, HEADERS, MAX_EXPANDED_BYTES,
+    MAX_HEADER_BLOCK_BYTES, PREFACE, put_frame_header,
+};
+use kontiki_proto::http2::hpack::put_string;
 use proptest::prelude::*;
 use proptest::test_runner::RngSeed;
 use prost::Message as _;
@@ -20,11 +25,6 @@ use super::demux::Demux;
 use super::send_queue::DEFAULT_WINDOW;
 use crate::auth::Peer;
 use crate::grpc::fast_path::{FastPathService, MESSAGE_PREFIX_BYTES, RpcResponse};
-use crate::http::frame::{
-    CONTINUATION, DATA, END_HEADERS, END_STREAM, FRAME_HEADER_BYTES, HEADERS, MAX_EXPANDED_BYTES,
-    MAX_HEADER_BLOCK_BYTES, PREFACE, put_frame_header,
-};
-use crate::http::hpack::put_string;
 use crate::testing::test_member;
 
 const SETTINGS: u8 = 4;

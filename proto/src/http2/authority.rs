@@ -1,8 +1,9 @@
-//! Repairs the invalid HTTP/2 `:authority` header that etcd 3.4 clients send.
+//! Repairs the invalid HTTP/2 `:authority` header that some Go clients send.
 //!
 //! When etcd 3.4 clients (etcdctl, and every kube-apiserver built with that version) call one
-//! specific endpoint, they put a full URL such as `http://127.0.0.1:2379` in `:authority`. Go
-//! servers accept that, but hyper would reset the stream.
+//! specific endpoint, they put a full URL such as `http://127.0.0.1:2379` in `:authority`. A
+//! grpc-go client that dials a Unix socket by its path, as device plugins do, puts the path there.
+//! Go servers accept both, but hyper would reset the stream.
 //!
 //! The first request of each connection is therefore inspected. If its authority is valid, which is
 //! the usual case, the rest of the connection passes through unchanged. Otherwise every header
@@ -14,6 +15,7 @@ use std::task::{Context, Poll, ready};
 
 use bytes::BufMut;
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
+use tonic::transport::server::Connected;
 
 use super::frame::{
     CONTINUATION, DEFAULT_MAX_FRAME_BYTES, END_HEADERS, END_STREAM, FRAME_HEADER_BYTES, HEADERS,
@@ -202,7 +204,7 @@ impl AuthorityRewriter {
 
 /// Encodes `fields` as HEADERS and CONTINUATION frames, with a repaired authority. `end_stream` is
 /// [`END_STREAM`] or 0.
-pub(super) fn encode_header_frames(
+pub fn encode_header_frames(
     fields: &[Field],
     stream: [u8; 4],
     end_stream: u8,
@@ -268,7 +270,7 @@ fn repair_authority(authority: &[u8]) -> &[u8] {
 }
 
 /// Wraps a connection and repairs invalid `:authority` headers in the bytes read from it.
-pub(super) struct AuthorityFixStream<S> {
+pub struct AuthorityFixStream<S> {
     inner: S,
     rewriter: AuthorityRewriter,
     /// Output for the server. It has read the bytes before `read_pos`.
@@ -277,13 +279,22 @@ pub(super) struct AuthorityFixStream<S> {
 }
 
 impl<S> AuthorityFixStream<S> {
-    pub(super) fn new(inner: S) -> Self {
+    /// Wraps a connection from which nothing has been read yet.
+    pub fn new(inner: S) -> Self {
         Self {
             inner,
             rewriter: AuthorityRewriter::new(),
             out: Vec::new(),
             read_pos: 0,
         }
+    }
+}
+
+impl<S: Connected> Connected for AuthorityFixStream<S> {
+    type ConnectInfo = S::ConnectInfo;
+
+    fn connect_info(&self) -> Self::ConnectInfo {
+        self.inner.connect_info()
     }
 }
 
@@ -352,7 +363,7 @@ mod tests {
     use proptest::prelude::*;
 
     use super::*;
-    use crate::http::frame::{MAX_EXPANDED_BYTES, PADDED, PRIORITY};
+    use crate::http2::frame::{MAX_EXPANDED_BYTES, PADDED, PRIORITY};
 
     fn frame(kind: u8, flags: u8, payload: &[u8]) -> Vec<u8> {
         let length = u32::try_from(payload.len()).unwrap().to_be_bytes();

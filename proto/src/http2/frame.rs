@@ -1,60 +1,57 @@
 //! HTTP/2 framing (RFC 9113): the frame types, flags and limits, and helpers that read and write
 //! frames.
 
+#![allow(missing_docs, reason = "the names are those of the RFC")]
+
 use std::io;
 
 use bytes::{BufMut as _, BytesMut};
 
 /// The HTTP/2 connection preface.
-pub(super) const PREFACE: &[u8] = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n";
+pub const PREFACE: &[u8] = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n";
 
-pub(super) const FRAME_HEADER_BYTES: usize = 9;
+pub const FRAME_HEADER_BYTES: usize = 9;
 
 /// Frame types.
-pub(super) const DATA: u8 = 0;
-pub(super) const HEADERS: u8 = 1;
-pub(super) const PRIORITY_FRAME: u8 = 2;
-pub(super) const RST_STREAM: u8 = 3;
-pub(super) const SETTINGS: u8 = 4;
-pub(super) const PING: u8 = 6;
-pub(super) const GOAWAY: u8 = 7;
-pub(super) const WINDOW_UPDATE: u8 = 8;
-pub(super) const CONTINUATION: u8 = 9;
+pub const DATA: u8 = 0;
+pub const HEADERS: u8 = 1;
+pub const PRIORITY_FRAME: u8 = 2;
+pub const RST_STREAM: u8 = 3;
+pub const SETTINGS: u8 = 4;
+pub const PING: u8 = 6;
+pub const GOAWAY: u8 = 7;
+pub const WINDOW_UPDATE: u8 = 8;
+pub const CONTINUATION: u8 = 9;
 
 /// Frame flags.
-pub(super) const END_STREAM: u8 = 0x1;
-pub(super) const END_HEADERS: u8 = 0x4;
-pub(super) const PADDED: u8 = 0x8;
-pub(super) const PRIORITY: u8 = 0x20;
+pub const END_STREAM: u8 = 0x1;
+pub const END_HEADERS: u8 = 0x4;
+pub const PADDED: u8 = 0x8;
+pub const PRIORITY: u8 = 0x20;
 
 /// Maximum size of a header block. A client that sends more is disconnected. The limit is higher
 /// than hyper's own.
-pub(super) const MAX_HEADER_BLOCK_BYTES: usize = 1 << 20;
+pub const MAX_HEADER_BLOCK_BYTES: usize = 1 << 20;
 
 /// Maximum size to which the header blocks of one read may expand. One byte of a block can refer to
 /// 4 KiB of the HPACK table, and blocks are passed on without such references.
-pub(super) const MAX_EXPANDED_BYTES: usize = 16 << 20;
+pub const MAX_EXPANDED_BYTES: usize = 16 << 20;
 
 /// Maximum payload of a generated frame: the size that every HTTP/2 peer must accept.
-pub(super) const DEFAULT_MAX_FRAME_BYTES: usize = 16_384;
+pub const DEFAULT_MAX_FRAME_BYTES: usize = 16_384;
 
 /// Maximum payload of a frame that this server accepts.
-pub(super) const MAX_FRAME_BYTES: u32 = 64 << 10;
+pub const MAX_FRAME_BYTES: u32 = 64 << 10;
 
 /// A borrowed HTTP/2 frame.
-pub(super) struct Frame<'a> {
-    pub(super) kind: u8,
-    pub(super) header: &'a [u8],
-    pub(super) payload: &'a [u8],
+pub struct Frame<'a> {
+    pub kind: u8,
+    pub header: &'a [u8],
+    pub payload: &'a [u8],
 }
 
-pub(super) fn put_frame_header(
-    out: &mut BytesMut,
-    length: usize,
-    kind: u8,
-    flags: u8,
-    stream: u32,
-) {
+#[inline]
+pub fn put_frame_header(out: &mut BytesMut, length: usize, kind: u8, flags: u8, stream: u32) {
     let length = u32::try_from(length)
         .expect("frames are shorter than 16 MiB")
         .to_be_bytes();
@@ -64,12 +61,12 @@ pub(super) fn put_frame_header(
     ]);
 }
 
-pub(super) fn protocol_error(message: &str) -> io::Error {
+pub fn protocol_error(message: &str) -> io::Error {
     io::Error::new(io::ErrorKind::InvalidData, message)
 }
 
 /// Fails if one read has expanded to more than [`MAX_EXPANDED_BYTES`].
-pub(super) fn check_expansion(bytes: usize) -> io::Result<()> {
+pub fn check_expansion(bytes: usize) -> io::Result<()> {
     if bytes > MAX_EXPANDED_BYTES {
         Err(protocol_error("header blocks expand to too many bytes"))
     } else {
@@ -78,7 +75,8 @@ pub(super) fn check_expansion(bytes: usize) -> io::Result<()> {
 }
 
 /// Returns a frame's payload without its padding and priority fields.
-pub(super) fn strip_padding_and_priority(flags: u8, mut payload: &[u8]) -> io::Result<&[u8]> {
+#[inline]
+pub fn strip_padding_and_priority(flags: u8, mut payload: &[u8]) -> io::Result<&[u8]> {
     if flags & PADDED != 0 {
         let (pad, rest) = payload
             .split_first()

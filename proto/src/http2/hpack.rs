@@ -9,7 +9,7 @@ use httlib_huffman::{DecoderSpeed, decode as huffman};
 
 /// Maximum size of the dynamic table. This is the protocol's default, which this server does not
 /// change.
-pub(super) const MAX_TABLE_BYTES: usize = 4_096;
+pub const MAX_TABLE_BYTES: usize = 4_096;
 
 /// The size that an entry counts for in addition to its name and value.
 const ENTRY_OVERHEAD_BYTES: usize = 32;
@@ -18,7 +18,7 @@ const ENTRY_OVERHEAD_BYTES: usize = 32;
 const MAX_HEADER_LIST_BYTES: usize = 1 << 20;
 
 /// A header name and value.
-pub(super) type Field = (Bytes, Bytes);
+pub type Field = (Bytes, Bytes);
 
 /// The static table from RFC 7541, appendix A.
 const STATIC_TABLE: [(&str, &str); 61] = [
@@ -86,7 +86,7 @@ const STATIC_TABLE: [(&str, &str); 61] = [
 ];
 
 /// The HPACK decoding state of one connection.
-pub(super) struct Decoder {
+pub struct Decoder {
     /// The dynamic table, newest entry first.
     entries: VecDeque<Field>,
     bytes: usize,
@@ -95,8 +95,15 @@ pub(super) struct Decoder {
     version: u64,
 }
 
+impl Default for Decoder {
+    fn default() -> Self {
+        Self::new()
+    }
+}
+
 impl Decoder {
-    pub(super) const fn new() -> Self {
+    /// Returns a decoder with an empty dynamic table.
+    pub const fn new() -> Self {
         Self {
             entries: VecDeque::new(),
             bytes: 0,
@@ -107,12 +114,12 @@ impl Decoder {
 
     /// Returns the version of the dynamic table. While it is unchanged, identical blocks decode to
     /// identical fields.
-    pub(super) const fn version(&self) -> u64 {
+    pub const fn version(&self) -> u64 {
         self.version
     }
 
     /// Decodes a header block. Returns `None` if it is invalid.
-    pub(super) fn decode(&mut self, block: &[u8]) -> Option<Vec<Field>> {
+    pub fn decode(&mut self, block: &[u8]) -> Option<Vec<Field>> {
         let mut input = Input(block);
         let mut fields: Vec<Field> = Vec::new();
         let mut bytes = 0;
@@ -233,7 +240,7 @@ impl<'a> Input<'a> {
 }
 
 /// Appends an HPACK string literal without Huffman coding.
-pub(super) fn put_string(out: &mut Vec<u8>, text: &[u8]) {
+pub fn put_string(out: &mut Vec<u8>, text: &[u8]) {
     const MAX_PREFIX_VALUE: usize = 0x7f;
     if text.len() < MAX_PREFIX_VALUE {
         out.push(u8::try_from(text.len()).unwrap_or(0));
