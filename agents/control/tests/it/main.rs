@@ -15,6 +15,7 @@ mod device_taints;
 mod disruption;
 mod endpoints;
 mod extended_resources;
+mod generated_claims;
 mod hpa;
 mod jobs;
 mod kubelets;

@@ -7,6 +7,7 @@
 use std::time::Duration;
 
 use k8s_openapi::api::core::v1::{Pod, PodResourceClaim};
+use k8s_openapi::api::resource::v1::ResourceClaim;
 use kontiki_base::object::ObjectKey;
 use serde_json::{Value, json};
 
@@ -27,18 +28,33 @@ pub const CONTROLLER: Controller = Controller {
     min_interval: Duration::ZERO,
 };
 
+/// Returns whether a claim should have been generated for the pod, but belongs to something else.
+/// A claim that the pod already uses is never replaced.
+fn is_foreign(claim: &ResourceClaim, pod: &Pod, pod_claim: &PodResourceClaim) -> bool {
+    pod_claim.resource_claim_template_name.is_some()
+        && meta::controller_uid(&claim.metadata) != Some(meta::uid(&pod.metadata))
+        && !resource_claim::is_reserved_for(claim, pod)
+}
+
 /// Returns whether an active pod has a claim that does not exist yet or, if the pod is bound, is
 /// not reserved for it.
 fn needs_reconcile(pod: &Pod, state: &ClusterState) -> bool {
     let is_settled = |pod_claim| match resource_claim::claim_key(pod, pod_claim)
         .and_then(|key| state.resource_claims.get(&key))
     {
+        Some(claim) if is_foreign(claim, pod, pod_claim) => false,
         Some(claim) => {
             meta::node_name(pod).is_empty() || resource_claim::is_reserved_for(claim, pod)
         }
         None => false,
     };
     meta::is_active(pod) && !resource_claim::pod_claims(pod).iter().all(is_settled)
+}
+
+fn can_be_reserved(claim: &ResourceClaim) -> bool {
+    resource_claim::allocation(claim).is_some()
+        && !meta::is_deleting(&claim.metadata)
+        && resource_claim::consumers(claim).len() < resource_claim::MAX_CONSUMERS
 }
 
 fn on_change(state: &ClusterState, delta: &Delta, enqueue: &mut Enqueue<'_>) {
@@ -50,23 +66,24 @@ fn on_change(state: &ClusterState, delta: &Delta, enqueue: &mut Enqueue<'_>) {
             old: None,
             new: Some(template),
         }) => meta::namespace(&template.metadata),
-        Delta::ResourceClaim(pair) => match pair
-            .latest()
-            .map(|claim| (claim, meta::controller_of(&claim.metadata)))
-        {
-            Some((claim, Some(owner))) if owner.kind == Kind::Pod.name() => {
-                return enqueue.key(ObjectKey::new(
-                    meta::namespace(&claim.metadata),
-                    &owner.name,
-                ));
+        Delta::ResourceClaim(pair) => {
+            let owners = pair.both().filter_map(|claim| {
+                let owner = meta::controller_of(&claim.metadata)?;
+                let namespace = meta::namespace(&claim.metadata);
+                (owner.kind == Kind::Pod.name()).then(|| ObjectKey::new(namespace, &owner.name))
+            });
+            let mut is_generated = false;
+            for owner in owners {
+                is_generated = true;
+                enqueue.key(owner);
             }
-            Some((claim, _))
-                if pair.changed(|claim| resource_claim::allocation(claim).is_some()) =>
-            {
-                meta::namespace(&claim.metadata)
+            match pair.latest() {
+                Some(claim) if !is_generated && pair.changed(can_be_reserved) => {
+                    meta::namespace(&claim.metadata)
+                }
+                _ => return,
             }
-            _ => return,
-        },
+        }
         _ => return,
     };
     state
@@ -94,6 +111,30 @@ fn generate_claim_name(pod: &Pod, pod_claim: &PodResourceClaim) -> String {
     )
 }
 
+/// Returns the key of the claim that the pod uses, or of the one to create. A claim can exist
+/// without being in the pod's status, for example after a migration from Kubernetes.
+fn choose_claim(pod: &Pod, pod_claim: &PodResourceClaim, state: &ClusterState) -> ObjectKey {
+    let claims = &state.resource_claims;
+    let namespace = meta::namespace(&pod.metadata);
+    let recorded = resource_claim::claim_key(pod, pod_claim).filter(|key| {
+        !claims
+            .get(key)
+            .is_some_and(|claim| is_foreign(claim, pod, pod_claim))
+    });
+    let unrecorded = || {
+        let uid = meta::uid(&pod.metadata);
+        let claim = claims.owned_by(&uid).find(|claim| {
+            meta::namespace(&claim.metadata) == namespace
+                && meta::annotation(&claim.metadata, resource_claim::POD_CLAIM_NAME_ANNOTATION)
+                    == Some(pod_claim.name.as_str())
+        })?;
+        Some(meta::key(&claim.metadata))
+    };
+    recorded
+        .or_else(unrecorded)
+        .unwrap_or_else(|| ObjectKey::new(namespace, generate_claim_name(pod, pod_claim)))
+}
+
 pub fn reconcile(input: &Input<'_>) -> Plan {
     let mut plan = Plan::empty();
     let state = input.state;
@@ -116,9 +157,7 @@ pub fn reconcile(input: &Input<'_>) -> Plan {
         )
     };
     for pod_claim in resource_claim::pod_claims(pod) {
-        let key = resource_claim::claim_key(pod, pod_claim).unwrap_or_else(|| {
-            ObjectKey::new(&input.key.namespace, generate_claim_name(pod, pod_claim))
-        });
+        let key = choose_claim(pod, pod_claim, state);
         let claim = state.resource_claims.get(&key);
         let template = pod_claim.resource_claim_template_name.as_ref();
         match (
@@ -132,9 +171,7 @@ pub fn reconcile(input: &Input<'_>) -> Plan {
                 )
             }),
         ) {
-            (Some(claim), Some(_))
-                if meta::controller_uid(&claim.metadata) != Some(meta::uid(pod_meta)) =>
-            {
+            (Some(claim), Some(_)) if is_foreign(claim, pod, pod_claim) => {
                 plan.push(warn(format!(
                     "claim {}: ResourceClaim {key} was not created for this pod",
                     pod_claim.name
@@ -142,10 +179,7 @@ pub fn reconcile(input: &Input<'_>) -> Plan {
                 continue;
             }
             (Some(claim), _) => {
-                let can_reserve = resource_claim::allocation(claim).is_some()
-                    && !meta::is_deleting(&claim.metadata)
-                    && resource_claim::consumers(claim).len() < resource_claim::MAX_CONSUMERS;
-                if can_reserve
+                if can_be_reserved(claim)
                     && !meta::node_name(pod).is_empty()
                     && !resource_claim::is_reserved_for(claim, pod)
                 {

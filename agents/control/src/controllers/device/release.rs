@@ -1,7 +1,7 @@
 //! Releases ResourceClaims: removes finished pods from `status.reservedFor`, and deallocates a
 //! claim when its last consumer is removed.
 //!
-//! A claim that was generated for a pod is deleted once that pod is terminal.
+//! A claim that a pod owns is deleted once that pod is terminal.
 
 use std::time::Duration;
 
@@ -13,7 +13,6 @@ use crate::cluster_state::{ClusterState, Delta, OldNew};
 use crate::controllers::controller::{Controller, Enqueue};
 use crate::controllers::finalizers;
 use crate::controllers::input::Input;
-use crate::dra::extended_resources;
 use crate::kind::Kind;
 use crate::meta;
 use crate::plan::{Plan, Precondition};
@@ -26,15 +25,19 @@ pub const CONTROLLER: Controller = Controller {
     min_interval: Duration::ZERO,
 };
 
-fn on_change(_: &ClusterState, delta: &Delta, enqueue: &mut Enqueue<'_>) {
+fn on_change(state: &ClusterState, delta: &Delta, enqueue: &mut Enqueue<'_>) {
     match delta {
         Delta::ResourceClaim(OldNew {
             new: Some(claim), ..
         }) => enqueue.object(&claim.metadata),
-        Delta::Pod(pair) if pair.new.as_deref().is_none_or(resource_claim::is_pod_done) => pair
-            .both()
-            .flat_map(|pod| resource_claim::claim_keys(pod))
-            .for_each(|key| enqueue.key(key)),
+        Delta::Pod(pair) if pair.new.as_deref().is_none_or(resource_claim::is_pod_done) => {
+            for pod in pair.both() {
+                resource_claim::claim_keys(pod).for_each(|key| enqueue.key(key));
+                for claim in state.resource_claims.owned_by(&meta::uid(&pod.metadata)) {
+                    enqueue.object(&claim.metadata);
+                }
+            }
+        }
         _ => {}
     }
 }
@@ -94,10 +97,7 @@ pub fn reconcile(input: &Input<'_>) -> Plan {
         && has_finalizer
         && meta::is_deleting(claim_meta)
         && resource_claim::allocation(claim).is_some();
-    let owner_pod = meta::controller_of(claim_meta).filter(|_| {
-        meta::annotation(claim_meta, resource_claim::POD_CLAIM_NAME_ANNOTATION).is_some()
-            || extended_resources::is_generated(claim)
-    });
+    let owner_pod = meta::controller_of(claim_meta);
     if remaining.len() < resource_claim::consumers(claim).len() || should_deallocate {
         plan.push(resource_claim::retain_consumers(
             claim,
