@@ -13,13 +13,14 @@ use kontiki_proto::pod_resources::pod_resources_lister_server::{
     PodResourcesLister, PodResourcesListerServer,
 };
 use tokio::net::UnixListener;
-use tokio_stream::wrappers::UnixListenerStream;
+use tonic::body::Body;
 use tonic::{Request, Response, Status};
+use tower::util::MapRequest;
 
 use super::pod_registry::PodRegistry;
 use crate::devices::{self, DeviceInventory};
-use crate::host::blocking;
 use crate::host::paths::RootDir;
+use crate::host::{blocking, socket};
 use crate::pod_spec::{containers, init_containers, is_sidecar};
 
 pub(crate) const SOCKET: &str = "pod-resources/kubelet.sock";
@@ -40,6 +41,14 @@ fn bind(socket: &Path) -> io::Result<UnixListener> {
     }
 }
 
+/// `v1alpha1` has only `List`, and its messages are a subset of those of `v1`.
+fn route_v1alpha1(mut request: http::Request<Body>) -> http::Request<Body> {
+    if request.uri().path() == "/v1alpha1.PodResourcesLister/List" {
+        *request.uri_mut() = http::Uri::from_static("/v1.PodResourcesLister/List");
+    }
+    request
+}
+
 impl PodResourcesService {
     /// Serves the socket. Returns only after logging a failure.
     pub(crate) async fn serve(self) {
@@ -48,8 +57,8 @@ impl PodResourcesService {
             let listener = blocking::with_path(&socket, bind).await?;
             tonic::transport::Server::builder()
                 .serve_with_incoming(
-                    PodResourcesListerServer::new(self),
-                    UnixListenerStream::new(listener),
+                    MapRequest::new(PodResourcesListerServer::new(self), route_v1alpha1),
+                    socket::incoming(listener),
                 )
                 .await
                 .map_err(io::Error::other)
@@ -120,13 +129,11 @@ impl PodResourcesLister for PodResourcesService {
             pod_namespace,
         } = request.into_inner();
         let found = self.pod_registry.get_by_name(&pod_namespace, &pod_name);
-        let (pod, _) = found
-            .filter(|(pod, _)| !meta::is_terminal(pod))
-            .ok_or_else(|| {
-                Status::not_found(format!(
-                    "pod {pod_name} in namespace {pod_namespace} not found"
-                ))
-            })?;
+        let (pod, _) = found.ok_or_else(|| {
+            Status::not_found(format!(
+                "pod {pod_name} in namespace {pod_namespace} not found"
+            ))
+        })?;
         let pod_resources = Some(self.describe(&pod).await?);
         Ok(Response::new(wire::GetPodResourcesResponse {
             pod_resources,
@@ -140,7 +147,7 @@ mod tests {
     use serde_json::json;
 
     use super::*;
-    use crate::host::{checkpoint, socket};
+    use crate::host::checkpoint;
 
     #[tokio::test]
     async fn devices_of_active_pods_are_listed() {
@@ -202,7 +209,8 @@ mod tests {
         };
         let got = client.get(request("train")).await.unwrap().into_inner();
         assert_eq!(got.pod_resources.as_ref(), Some(pod));
-        let error = client.get(request("done")).await.unwrap_err();
+        client.get(request("done")).await.unwrap();
+        let error = client.get(request("unknown")).await.unwrap_err();
         assert_eq!(error.code(), tonic::Code::NotFound);
         server.abort();
     }
