@@ -779,12 +779,24 @@ impl Client {
         namespace: &str,
         limit: u32,
     ) -> Result<i64, ApiError> {
-        let op = format!("deletecollection {kind} {namespace}");
-        let list = pb::ListRequest {
-            resource: Some(to_wire_resource(kind)),
+        let scope = Scope {
             namespace: namespace.to_owned(),
+            ..Scope::default()
+        };
+        self.delete_selected(kind, &scope, limit).await
+    }
+
+    /// Like [`Self::delete_collection`], for the objects in `scope`.
+    pub async fn delete_selected(
+        &self,
+        kind: Kind,
+        scope: &Scope,
+        limit: u32,
+    ) -> Result<i64, ApiError> {
+        let op = format!("deletecollection {kind} {}", scope.namespace);
+        let list = pb::ListRequest {
             limit: limit.into(),
-            ..Default::default()
+            ..list_request(kind, scope)
         };
         let request = pb::DeleteCollectionRequest {
             list: Some(list),
