@@ -21,19 +21,19 @@ use serde::{Deserialize, Serialize};
 use super::inventory::{DeviceInventory, PluginResource};
 use crate::host::paths::{RootDir, pod_dir};
 use crate::host::{blocking, checkpoint};
-use crate::pod_spec::{init_containers, is_sidecar, resources};
+use crate::pod_spec::{containers, init_containers, is_sidecar, resources};
 
 const CHECKPOINT_FILE: &str = "devices.json";
 const PLUGIN_UNAVAILABLE: &str = "the device plugin is not running on this node";
 
 /// The devices of one resource that are allocated to one container.
-#[derive(Debug, Default, Serialize, Deserialize)]
+#[derive(Debug, Serialize, Deserialize)]
 struct DeviceAllocation {
     container: String,
     resource: String,
     ids: Vec<String>,
-    /// The sandbox ID. In a new sandbox, for example after a host reboot, the plugin is called
-    /// again.
+    /// The sandbox ID, or empty until a container starts. For a new sandbox, for example after a
+    /// host reboot, the plugin is called again.
     sandbox: String,
     /// The plugin's `ContainerAllocateResponse`, protobuf-encoded.
     needs: Vec<u8>,
@@ -64,9 +64,67 @@ pub(crate) async fn allocated_devices(
     Ok(allocations.into_iter().map(to_wire).collect())
 }
 
-/// Allocates the devices in a container's limits and returns the plugins' responses. Extended
-/// resources that no plugin has ever advertised are skipped, because they are only counted. So
-/// are those that the scheduler has allocated through DRA.
+/// A container's limit for the resource of one plugin.
+struct DeviceRequest<'a> {
+    container: &'a str,
+    resource: &'a str,
+    count: usize,
+    offered: PluginResource,
+}
+
+impl DeviceRequest<'_> {
+    fn find_in<'a>(&self, allocations: &'a [DeviceAllocation]) -> Option<&'a DeviceAllocation> {
+        allocations
+            .iter()
+            .find(|a| a.container == self.container && a.resource == self.resource)
+    }
+}
+
+/// Extended resources that no plugin has ever advertised are skipped, because they are only
+/// counted. So are those that the scheduler has allocated through DRA.
+fn device_requests<'a>(
+    inventory: &DeviceInventory,
+    pod: &Pod,
+    c: &'a Container,
+) -> Vec<DeviceRequest<'a>> {
+    let known = inventory.resources.borrow();
+    let limits = c.resources.iter().flat_map(|r| r.limits.iter().flatten());
+    let requests = limits.filter_map(|(resource, _)| {
+        let offered = known.get(resource)?;
+        let is_from_dra = request_mappings(pod)
+            .iter()
+            .any(|mapping| mapping.container_name == c.name && mapping.resource_name == *resource);
+        let count = usize::try_from(resources::limit(c, resource)).unwrap_or(0);
+        (count > 0 && !is_from_dra).then(|| DeviceRequest {
+            container: &c.name,
+            resource,
+            count,
+            offered: offered.clone(),
+        })
+    });
+    requests.collect()
+}
+
+/// Allocates the devices of all containers before a sandbox is created, because network plugins
+/// such as Multus look them up while they set up the sandbox.
+///
+/// # Errors
+/// Fails if some devices cannot be allocated now. The pod then gets none.
+pub(crate) async fn allocate_pod(
+    inventory: &DeviceInventory,
+    root_dir: &RootDir,
+    pod: &Pod,
+) -> anyhow::Result<()> {
+    let mut requests = Vec::new();
+    for c in init_containers(pod).iter().chain(containers(pod)) {
+        requests.extend(device_requests(inventory, pod, c));
+    }
+    satisfy(inventory, root_dir, pod, &requests, "").await?;
+    Ok(())
+}
+
+/// Returns the plugins' responses for a container that is about to start. Allocates what
+/// [`allocate_pod`] has not, for example because the plugin registered later.
 ///
 /// # Errors
 /// Fails if the devices cannot be allocated now.
@@ -77,172 +135,188 @@ pub(crate) async fn allocate(
     c: &Container,
     sandbox: &str,
 ) -> anyhow::Result<Vec<ContainerAllocateResponse>> {
+    let requests = device_requests(inventory, pod, c);
+    let allocations = satisfy(inventory, root_dir, pod, &requests, sandbox).await?;
     let mut responses = Vec::new();
-    for resource in c
-        .resources
-        .iter()
-        .flat_map(|r| r.limits.iter().flatten())
-        .map(|(name, _)| name)
-    {
-        let is_from_dra = request_mappings(pod)
-            .iter()
-            .any(|mapping| mapping.container_name == c.name && mapping.resource_name == *resource);
-        let count = usize::try_from(resources::limit(c, resource)).unwrap_or(0);
-        let Some(plugin_resource) = inventory
-            .resources
-            .borrow()
-            .get(resource)
-            .filter(|_| count > 0 && !is_from_dra)
-            .cloned()
-        else {
-            continue;
-        };
-        let _guard = inventory.allocation_lock.lock().await;
-        let allocation = DeviceAllocation {
-            container: c.name.clone(),
-            resource: resource.clone(),
-            sandbox: sandbox.to_owned(),
-            ..DeviceAllocation::default()
-        };
-        responses.push(
-            allocate_resource(allocation, count, &plugin_resource, root_dir, pod)
+    for request in &requests {
+        let allocation = request
+            .find_in(&allocations)
+            .expect("every request was satisfied");
+        if let Some((mut client, options)) = request.offered.plugin.clone()
+            && options.pre_start_required
+        {
+            let devices_ids = allocation.ids.clone();
+            let message = with_rpc_timeout(wire::PreStartContainerRequest { devices_ids });
+            client
+                .pre_start_container(message)
                 .await
-                .with_context(|| format!("cannot allocate {count} of {resource}"))?,
-        );
+                .map_err(plugin_error)
+                .with_context(|| format!("cannot initialize {}", request.resource))?;
+        }
+        responses.push(ContainerAllocateResponse::decode(&*allocation.needs)?);
     }
     Ok(responses)
 }
 
-async fn allocate_resource(
-    mut allocation: DeviceAllocation,
-    count: usize,
-    plugin_resource: &PluginResource,
+/// Allocates devices for the requests that have none in `sandbox`, and returns the pod's new
+/// checkpoint.
+async fn satisfy(
+    inventory: &DeviceInventory,
     root_dir: &RootDir,
     pod: &Pod,
-) -> anyhow::Result<ContainerAllocateResponse> {
+    requests: &[DeviceRequest<'_>],
+    sandbox: &str,
+) -> anyhow::Result<Vec<DeviceAllocation>> {
+    if requests.is_empty() {
+        return Ok(Vec::new());
+    }
+    let _guard = inventory.allocation_lock.lock().await;
     let dir = pod_dir(root_dir, &meta::uid(&pod.metadata).0);
-    let mut pod_allocations = load_allocations(&dir).await?;
-    pod_allocations.retain(|existing| existing.sandbox == allocation.sandbox);
-    if let Some(index) = pod_allocations.iter().position(|existing| {
-        (&existing.container, &existing.resource) == (&allocation.container, &allocation.resource)
-    }) {
-        allocation = pod_allocations.swap_remove(index);
-    } else {
-        let (mut client, _) = plugin_resource.plugin.clone().context(PLUGIN_UNAVAILABLE)?;
-        let mut in_use = BTreeSet::new();
-        let mut other_pod_dirs =
-            blocking::with_path(&root_dir.join("pods"), checkpoint::list).await?;
-        other_pod_dirs.retain(|other| *other != dir);
-        for other in &other_pod_dirs {
-            let other_allocations = load_allocations(other).await?;
-            in_use.extend(
-                other_allocations
-                    .into_iter()
-                    .filter(|existing| existing.resource == allocation.resource)
-                    .flat_map(|existing| existing.ids),
+    let (mut own, previous): (Vec<_>, Vec<_>) = load_allocations(&dir)
+        .await?
+        .into_iter()
+        .partition(|a| a.sandbox.is_empty() || a.sandbox == sandbox);
+    let mut is_changed = false;
+    for request in requests {
+        if request.find_in(&own).is_some() {
+            continue;
+        }
+        let taken = devices_of_other_pods(root_dir, &dir, request.resource).await?;
+        let candidates = Candidates::new(request, pod, &own, &previous, taken);
+        let allocation = allocate_from(request, candidates).await;
+        own.push(allocation.with_context(|| {
+            format!("cannot allocate {} of {}", request.count, request.resource)
+        })?);
+        is_changed = true;
+    }
+    for allocation in own.iter_mut().filter(|a| a.sandbox != sandbox) {
+        allocation.sandbox = sandbox.to_owned();
+        is_changed = true;
+    }
+    if is_changed {
+        checkpoint::save(&dir.join(CHECKPOINT_FILE), &own).await?;
+    }
+    Ok(own)
+}
+
+async fn devices_of_other_pods(
+    root_dir: &RootDir,
+    own_dir: &Path,
+    resource: &str,
+) -> io::Result<BTreeSet<String>> {
+    let mut ids = BTreeSet::new();
+    for dir in blocking::with_path(&root_dir.join("pods"), checkpoint::list).await? {
+        if dir != own_dir {
+            let allocations = load_allocations(&dir).await?.into_iter();
+            ids.extend(
+                allocations
+                    .filter(|a| a.resource == resource)
+                    .flat_map(|a| a.ids),
             );
         }
-        // Regular init containers have exited by the time another container starts, so their
-        // devices are reused.
-        pod_allocations.retain(|existing| {
-            !init_containers(pod).iter().any(|c| {
-                c.name == existing.container && c.name != allocation.container && !is_sidecar(c)
-            })
-        });
-        in_use.extend(
-            pod_allocations
-                .iter()
-                .filter(|existing| existing.resource == allocation.resource)
-                .flat_map(|existing| existing.ids.clone()),
-        );
-        allocation.ids = select_devices(plugin_resource, &in_use, count).await?;
-        let request = wire::AllocateRequest {
-            container_requests: vec![wire::ContainerAllocateRequest {
-                devices_ids: allocation.ids.clone(),
-            }],
-        };
-        let mut responses = client
-            .allocate(with_rpc_timeout(request))
-            .await
-            .map_err(plugin_error)?
-            .into_inner()
-            .container_responses;
-        allocation.needs = responses
-            .pop()
-            .context("the device plugin returned an empty Allocate response")?
-            .encode_to_vec();
-        let allocations: Vec<&DeviceAllocation> =
-            pod_allocations.iter().chain([&allocation]).collect();
-        checkpoint::save(&dir.join(CHECKPOINT_FILE), &allocations).await?;
     }
-    if let Some((mut client, _)) = plugin_resource
-        .plugin
-        .clone()
-        .filter(|(_, options)| options.pre_start_required)
-    {
-        client
-            .pre_start_container(with_rpc_timeout(wire::PreStartContainerRequest {
-                devices_ids: allocation.ids,
-            }))
-            .await
-            .map_err(plugin_error)?;
-    }
-    Ok(ContainerAllocateResponse::decode(
-        allocation.needs.as_slice(),
-    )?)
+    Ok(ids)
 }
 
-/// Selects `count` free devices. If the plugin supports `GetPreferredAllocation`, its preferred
-/// devices come first.
+/// The healthy devices that a container can get.
+struct Candidates {
+    /// Taken first: those of the pod's regular init containers, which the scheduler does not count
+    /// twice, and then those that the container had in the previous sandbox.
+    reused: Vec<String>,
+    free: Vec<String>,
+}
+
+impl Candidates {
+    fn new(
+        request: &DeviceRequest<'_>,
+        pod: &Pod,
+        own: &[DeviceAllocation],
+        previous: &[DeviceAllocation],
+        mut taken: BTreeSet<String>,
+    ) -> Self {
+        let mut of_init = BTreeSet::new();
+        for allocation in own.iter().filter(|a| a.resource == request.resource) {
+            let is_init = |c: &Container| c.name == allocation.container && !is_sidecar(c);
+            if init_containers(pod).iter().any(is_init) {
+                of_init.extend(&allocation.ids);
+            } else {
+                taken.extend(allocation.ids.iter().cloned());
+            }
+        }
+        let had = BTreeSet::from_iter(request.find_in(previous).into_iter().flat_map(|a| &a.ids));
+        let (mut reused, free): (Vec<_>, Vec<_>) = request
+            .offered
+            .healthy_ids()
+            .filter(|id| !taken.contains(*id))
+            .cloned()
+            .partition(|id| of_init.contains(id) || had.contains(id));
+        reused.sort_by_key(|id| (!of_init.contains(id), !had.contains(id)));
+        Self { reused, free }
+    }
+}
+
+async fn allocate_from(
+    request: &DeviceRequest<'_>,
+    candidates: Candidates,
+) -> anyhow::Result<DeviceAllocation> {
+    let (mut client, _) = request.offered.plugin.clone().context(PLUGIN_UNAVAILABLE)?;
+    let ids = select_devices(request, candidates).await?;
+    let devices_ids = ids.clone();
+    let container_requests = vec![wire::ContainerAllocateRequest { devices_ids }];
+    let message = with_rpc_timeout(wire::AllocateRequest { container_requests });
+    let response = client.allocate(message).await.map_err(plugin_error)?;
+    let needs = response
+        .get_ref()
+        .container_responses
+        .first()
+        .context("the device plugin returned an empty Allocate response")?;
+    Ok(DeviceAllocation {
+        container: request.container.to_owned(),
+        resource: request.resource.to_owned(),
+        ids,
+        sandbox: String::new(),
+        needs: needs.encode_to_vec(),
+    })
+}
+
+/// If the plugin supports `GetPreferredAllocation`, it chooses among the free devices.
 async fn select_devices(
-    plugin_resource: &PluginResource,
-    in_use: &BTreeSet<String>,
-    count: usize,
+    request: &DeviceRequest<'_>,
+    candidates: Candidates,
 ) -> anyhow::Result<Vec<String>> {
-    let mut free: Vec<String> = plugin_resource
-        .healthy_ids()
-        .filter(|id| !in_use.contains(*id))
-        .cloned()
-        .collect();
-    if free.len() < count {
+    let Candidates { reused, mut free } = candidates;
+    let mut available = [&reused[..], &free].concat();
+    if available.len() < request.count {
         bail!(
             "only {} of {} devices are healthy and free",
-            free.len(),
-            plugin_resource.devices.len()
+            available.len(),
+            request.offered.devices.len()
         );
     }
-    if let Some((mut client, _)) = plugin_resource
-        .plugin
-        .clone()
-        .filter(|(_, options)| options.get_preferred_allocation_available)
+    if let Some((mut client, options)) = request.offered.plugin.clone()
+        && options.get_preferred_allocation_available
+        && reused.len() < request.count
     {
-        let allocation_size = i32::try_from(count).unwrap_or(i32::MAX);
-        let request = wire::ContainerPreferredAllocationRequest {
-            available_device_ids: free.clone(),
-            allocation_size,
-            ..Default::default()
-        };
-        let response = client
-            .get_preferred_allocation(with_rpc_timeout(wire::PreferredAllocationRequest {
-                container_requests: vec![request],
-            }))
-            .await;
-        let preferred = response
+        available.sort();
+        let container_requests = vec![wire::ContainerPreferredAllocationRequest {
+            available_device_ids: available,
+            must_include_device_ids: reused.clone(),
+            allocation_size: i32::try_from(request.count).unwrap_or(i32::MAX),
+        }];
+        let message = with_rpc_timeout(wire::PreferredAllocationRequest { container_requests });
+        let response = client.get_preferred_allocation(message).await;
+        let responses = response
             .map_err(plugin_error)?
             .into_inner()
             .container_responses;
-        free.sort_by_key(|id| {
-            !preferred
-                .iter()
-                .any(|preference| preference.device_ids.contains(id))
-        });
+        let preferred: BTreeSet<_> = responses.into_iter().flat_map(|r| r.device_ids).collect();
+        free.sort_by_key(|id| !preferred.contains(id));
     }
-    free.truncate(count);
-    Ok(free)
+    Ok(reused.into_iter().chain(free).take(request.count).collect())
 }
 
-/// Applies a plugin's response to a container's configuration. Environment variables and
-/// annotations that the pod or the agent already set take precedence.
+/// Applies a plugin's response to a container's configuration. What the pod, the agent or another
+/// plugin has already set takes precedence.
 pub(crate) fn apply_allocation(
     response: ContainerAllocateResponse,
     config: &mut cri::ContainerConfig,
@@ -264,6 +338,13 @@ pub(crate) fn apply_allocation(
         read_only,
     } in response.mounts
     {
+        if config
+            .mounts
+            .iter()
+            .any(|m| m.container_path == container_path)
+        {
+            continue;
+        }
         config.mounts.push(cri::Mount {
             container_path,
             host_path,
@@ -277,18 +358,24 @@ pub(crate) fn apply_allocation(
         permissions,
     } in response.devices
     {
+        if config
+            .devices
+            .iter()
+            .any(|d| d.container_path == container_path)
+        {
+            continue;
+        }
         config.devices.push(cri::Device {
             container_path,
             host_path,
             permissions,
         });
     }
-    config.cdi_devices.extend(
-        response
-            .cdi_devices
-            .into_iter()
-            .map(|device| cri::CdiDevice { name: device.name }),
-    );
+    for wire::CdiDevice { name } in response.cdi_devices {
+        if config.cdi_devices.iter().all(|device| device.name != name) {
+            config.cdi_devices.push(cri::CdiDevice { name });
+        }
+    }
 }
 
 /// Frees the devices of a terminated pod by removing its checkpoint.
