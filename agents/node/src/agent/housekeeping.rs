@@ -16,7 +16,7 @@ use kontiki_control::{Kind, meta};
 use crate::context::NodeContext;
 use crate::eviction::headroom::Headroom;
 use crate::host::blocking;
-use crate::host::paths::RootDir;
+use crate::host::paths::{RootDir, pod_dir};
 use crate::pod_spec::is_static_pod_uid;
 use crate::runtime::{PodRuntime, label};
 use crate::server::PodRegistry;
@@ -75,6 +75,7 @@ pub(super) async fn run(ctx: Arc<NodeContext>) {
         root_dir: &ctx.root_dir,
         client: ctx.objects.client(),
         env: &ctx.env,
+        devices: &ctx.devices,
         trash_retention: ctx.policy.volume_trash_retention,
         space_check: Arc::new(Headroom {
             eviction: ctx.policy.eviction.clone(),
@@ -129,7 +130,7 @@ async fn configure_registries(ctx: &NodeContext) {
 
 /// Removes the files of pods that exist neither in the API nor in the runtime. The directories are
 /// listed first, so that a pod that is created concurrently is not taken for an orphan.
-async fn clean_up_orphaned_pods(
+pub(super) async fn clean_up_orphaned_pods(
     runtime: &dyn PodRuntime,
     client: &Client,
     node: &str,
@@ -154,6 +155,7 @@ async fn clean_up_orphaned_pods(
     for container in runtime.list_containers(None).await? {
         known.extend(container.labels.get(label::POD_UID).cloned());
     }
+    let mut result = Ok(());
     // The API does not know static pods by these UIDs.
     for uid in on_disk
         .difference(&known)
@@ -163,9 +165,16 @@ async fn clean_up_orphaned_pods(
         let pod_uid = uid.clone();
         blocking::with_path(log_dir, move |log_dir| remove_pod_logs(log_dir, &pod_uid)).await?;
         volumes::image::unmount(runtime, root_dir, uid).await?;
+        if let Err(error) = Box::pin(devices::dra::unprepare(root_dir, uid)).await {
+            // The pod's directory records what the next attempt must unprepare.
+            result = Err(error);
+            devices::release(&pod_dir(root_dir, uid)).await?;
+            volumes::release(root_dir, uid).await?;
+            continue;
+        }
         volumes::remove(root_dir, uid).await?;
     }
-    Ok(())
+    result
 }
 
 /// Returns the names in a directory. A missing directory counts as empty.

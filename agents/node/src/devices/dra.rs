@@ -5,42 +5,39 @@
 //! pod that uses it has terminated. A checkpoint in the pod's directory is written before any
 //! driver is called, so that a restarted agent knows what to unprepare.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::io;
-use std::path::{Path, PathBuf};
+use std::path::Path;
 
-use anyhow::{Context as _, anyhow, bail};
+use anyhow::{Context as _, bail, ensure};
 use k8s_openapi::api::core::v1::{Container, Pod};
 use k8s_openapi::api::resource::v1::ResourceClaim;
 use kontiki_base::object::ObjectKey;
 use kontiki_client::api::Client;
 use kontiki_client::csi::with_rpc_timeout;
 use kontiki_control::controllers::device::resource_claim;
+use kontiki_control::dra::claims::allocated_devices;
 use kontiki_control::dra::extended_resources;
 use kontiki_control::{Kind, meta};
 use kontiki_proto::dra as wire;
-use kontiki_proto::dra::dra_plugin_client::DraPluginClient;
-use kontiki_proto::plugin::PluginInfo;
 use kontiki_proto::pod_resources::{CdiDevice, ClaimResource, DynamicResource};
 use serde::{Deserialize, Serialize};
-use tokio::sync::RwLock;
-use tonic::transport::Channel;
+use tokio::sync::OwnedMutexGuard;
 
+use super::dra_drivers;
+use crate::host::blocking::{self, KeyedLocks};
+use crate::host::checkpoint;
 use crate::host::paths::{RootDir, pod_dir};
-use crate::host::{blocking, checkpoint, socket};
 
-/// The plugin type that a DRA driver reports at registration. `SERVICE` is the gRPC service that it
-/// must support.
-pub(crate) const PLUGIN_TYPE: &str = "DRAPlugin";
-const SERVICE: &str = "v1.DRAPlugin";
 const CHECKPOINT_FILE: &str = "claims.json";
+const NO_RESULT: &str = "the response has no result for the claim";
 /// Stands in for the name in `spec.resourceClaims` that the claim for a pod's extended resources
 /// does not have. It is not a valid name there.
 const EXTENDED_CLAIM: &str = "<extended-resources>";
 
-/// Pods prepare concurrently under the read lock. Unpreparing takes the write lock, so that a claim
-/// is not unprepared for one pod while it is being prepared for another.
-static PREPARE_LOCK: RwLock<()> = RwLock::const_new(());
+/// Held while a claim is added to a checkpoint and while it is unprepared, so that it is not
+/// unprepared for one pod while it is being prepared for another.
+static CLAIM_LOCKS: KeyedLocks = KeyedLocks::new();
 
 /// The checkpoint of one ResourceClaim of a pod.
 #[derive(Debug, Serialize, Deserialize)]
@@ -52,6 +49,9 @@ struct PreparedClaim {
     uid: String,
     /// The devices that each driver has prepared, by driver name.
     drivers: BTreeMap<String, Vec<PreparedDevice>>,
+    /// The allocated devices that no other claim may use, as `driver/pool/device`.
+    #[serde(default)]
+    exclusive_devices: BTreeSet<String>,
 }
 
 #[derive(Debug, Serialize, Deserialize)]
@@ -68,6 +68,32 @@ struct PreparedDevice {
 }
 
 impl PreparedClaim {
+    fn key(&self) -> String {
+        format!("{}/{}", self.namespace, self.name)
+    }
+
+    /// The name and the devices of a force-deleted pod's claim can be reused in the API while its
+    /// containers still run.
+    fn check_conflicts(&self, others: &[Self]) -> anyhow::Result<()> {
+        for old in others.iter().filter(|other| other.uid != self.uid) {
+            ensure!(
+                old.key() != self.key(),
+                "old ResourceClaim with same name {} and different UID {} still exists: waiting \
+                 for its pod to stop",
+                old.name,
+                old.uid
+            );
+            if let Some(device) = old
+                .exclusive_devices
+                .intersection(&self.exclusive_devices)
+                .next()
+            {
+                bail!("device {device} is still prepared for another pod: waiting for it to stop");
+            }
+        }
+        Ok(())
+    }
+
     fn to_wire(&self) -> Vec<wire::Claim> {
         vec![wire::Claim {
             namespace: self.namespace.clone(),
@@ -83,52 +109,25 @@ async fn load_claims(pod_dir: &Path) -> io::Result<Vec<PreparedClaim>> {
         .map(Option::unwrap_or_default)
 }
 
-fn driver_file(root_dir: &RootDir, name: &str) -> anyhow::Result<PathBuf> {
-    let is_valid = !name.is_empty()
-        && name
-            .chars()
-            .all(|c| c.is_ascii_alphanumeric() || c == '.' || c == '-');
-    is_valid
-        .then(|| {
-            root_dir
-                .data_dir()
-                .join("device-drivers")
-                .join(format!("{name}.json"))
-        })
-        .with_context(|| format!("invalid DRA driver name {name:?}"))
-}
-
-/// Records the endpoint of a DRA driver that has registered at `socket`.
-pub(crate) async fn register(
-    root_dir: &RootDir,
-    info: &PluginInfo,
-    socket: &Path,
-) -> anyhow::Result<()> {
-    if !info
-        .supported_versions
-        .iter()
-        .any(|version| version == SERVICE)
-    {
-        bail!(
-            "the node agent requires {SERVICE}, but the driver supports only: {}",
-            info.supported_versions.join(", ")
-        );
+/// Returns the claims of all pods except the one in `own_dir`.
+async fn load_other_claims(root_dir: &RootDir, own_dir: &Path) -> io::Result<Vec<PreparedClaim>> {
+    let mut claims = Vec::new();
+    for dir in blocking::with_path(&root_dir.join("pods"), checkpoint::list).await? {
+        if dir != own_dir {
+            claims.extend(load_claims(&dir).await?);
+        }
     }
-    let file = driver_file(root_dir, &info.name)?;
-    let endpoint = if info.endpoint.is_empty() {
-        socket
-    } else {
-        Path::new(&info.endpoint)
-    };
-    Ok(checkpoint::save(&file, &endpoint).await?)
+    Ok(claims)
 }
 
-async fn driver_client(root_dir: &RootDir, name: &str) -> anyhow::Result<DraPluginClient<Channel>> {
-    let file = driver_file(root_dir, name)?;
-    let endpoint: Option<PathBuf> = checkpoint::load(&file).await?;
-    Ok(DraPluginClient::new(socket::channel(
-        &endpoint.with_context(|| format!("DRA driver {name} is not registered on this node"))?,
-    )))
+/// Locks the claims in sorted order, so that two pods cannot deadlock.
+async fn lock_claims(claims: &[PreparedClaim]) -> Vec<OwnedMutexGuard<()>> {
+    let keys: BTreeSet<String> = claims.iter().map(PreparedClaim::key).collect();
+    let mut guards = Vec::new();
+    for key in keys {
+        guards.push(CLAIM_LOCKS.lock(key.as_ref()).await);
+    }
+    guards
 }
 
 async fn fetch_claims(pod: &Pod, client: &Client) -> anyhow::Result<Vec<PreparedClaim>> {
@@ -152,25 +151,25 @@ async fn fetch_claims(pod: &Pod, client: &Client) -> anyhow::Result<Vec<Prepared
             .get(Kind::ResourceClaim, &key)
             .await
             .and_then(|object| object.parse())?;
-        let Some(devices) = resource_claim::allocation(&claim)
-            .filter(|_| resource_claim::is_reserved_for(&claim, pod))
-        else {
-            bail!(
-                "ResourceClaim {key} is not reserved for this pod: only a scheduler can allocate \
-                 and reserve it"
-            );
-        };
-        let drivers = devices
-            .devices
-            .iter()
-            .flat_map(|claims| claims.results.iter().flatten())
-            .map(|result| (result.driver.clone(), Vec::new()));
+        ensure!(
+            resource_claim::allocation(&claim).is_some()
+                && resource_claim::is_reserved_for(&claim, pod),
+            "ResourceClaim {key} is not reserved for this pod: only a scheduler can allocate and \
+             reserve it"
+        );
+        let results = allocated_devices(&claim).iter();
+        let drivers = results.clone().map(|r| (r.driver.clone(), Vec::new()));
+        let exclusive_devices = results
+            .filter(|r| r.admin_access != Some(true) && r.share_id.is_none())
+            .map(|r| format!("{}/{}/{}", r.driver, r.pool, r.device))
+            .collect();
         claims.push(PreparedClaim {
             wish: name_in_pod.to_owned(),
             uid: meta::uid(&claim.metadata).0,
             namespace: key.namespace,
             name: key.name,
             drivers: drivers.collect(),
+            exclusive_devices,
         });
     }
     Ok(claims)
@@ -184,60 +183,66 @@ pub(crate) async fn prepare(pod: &Pod, root_dir: &RootDir, client: &Client) -> a
         return Ok(());
     }
     let dir = pod_dir(root_dir, &meta::uid(&pod.metadata).0);
-    let checkpointed = load_claims(&dir).await?;
-    let mut prepared = if checkpointed.is_empty() {
-        fetch_claims(pod, client).await?
-    } else {
-        checkpointed
-    };
-    // Check registration before writing the checkpoint: a driver that never registered has nothing
-    // to unprepare, and must not block the pod's termination.
-    let names: Vec<String> = prepared
-        .iter()
-        .flat_map(|claim| claim.drivers.keys().cloned())
-        .collect();
-    for name in &names {
-        driver_client(root_dir, name).await?;
+    let mut claims = load_claims(&dir).await?;
+    if claims.is_empty() {
+        claims = fetch_claims(pod, client).await?;
+        admit_claims(root_dir, &dir, &claims).await?;
     }
-    let _guard = PREPARE_LOCK.read().await;
-    checkpoint::save(&dir.join(CHECKPOINT_FILE), &prepared).await?;
-    for claim in &mut prepared {
-        let claims = claim.to_wire();
-        for (name, devices) in &mut claim.drivers {
-            let driver_error = |cause: &str| {
-                anyhow!(
-                    "DRA driver {name} failed to prepare ResourceClaim {}: {cause}",
-                    claim.name
-                )
-            };
-            let mut plugin = driver_client(root_dir, name).await?;
-            let response = plugin
-                .node_prepare_resources(with_rpc_timeout(wire::NodePrepareResourcesRequest {
-                    claims: claims.clone(),
-                }))
-                .await;
-            let response = response
-                .map_err(|e| driver_error(e.message()))?
-                .into_inner()
-                .claims
-                .remove(&claim.uid)
-                .ok_or_else(|| driver_error("the response has no result for the claim"))?;
-            if !response.error.is_empty() {
-                return Err(driver_error(&response.error));
-            }
-            *devices = response
-                .devices
-                .into_iter()
-                .map(|device| PreparedDevice {
-                    requests: device.request_names,
-                    names: device.cdi_device_ids,
-                    pool: device.pool_name,
-                    device: device.device_name,
-                })
-                .collect();
+    for claim in &mut claims {
+        let drivers: Vec<String> = claim.drivers.keys().cloned().collect();
+        for driver in drivers {
+            let devices = prepare_claim(root_dir, &driver, claim)
+                .await
+                .with_context(|| {
+                    format!(
+                        "DRA driver {driver} failed to prepare ResourceClaim {}",
+                        claim.name
+                    )
+                })?;
+            claim.drivers.insert(driver, devices);
         }
     }
-    Ok(checkpoint::save(&dir.join(CHECKPOINT_FILE), &prepared).await?)
+    Ok(checkpoint::save(&dir.join(CHECKPOINT_FILE), &claims).await?)
+}
+
+/// Writes a pod's first checkpoint, if its claims can be prepared now. Until then the pod has
+/// nothing to unprepare, so a missing driver does not block its termination.
+async fn admit_claims(
+    root_dir: &RootDir,
+    dir: &Path,
+    claims: &[PreparedClaim],
+) -> anyhow::Result<()> {
+    let _guards = lock_claims(claims).await;
+    let others = load_other_claims(root_dir, dir).await?;
+    for claim in claims {
+        for driver in claim.drivers.keys() {
+            dra_drivers::endpoint(root_dir, driver).await?;
+        }
+        claim.check_conflicts(&others)?;
+    }
+    Ok(checkpoint::save(&dir.join(CHECKPOINT_FILE), &claims).await?)
+}
+
+async fn prepare_claim(
+    root_dir: &RootDir,
+    driver: &str,
+    claim: &PreparedClaim,
+) -> anyhow::Result<Vec<PreparedDevice>> {
+    let mut response = dra_drivers::call(root_dir, driver, |mut plugin| async move {
+        let claims = claim.to_wire();
+        let request = with_rpc_timeout(wire::NodePrepareResourcesRequest { claims });
+        plugin.node_prepare_resources(request).await
+    })
+    .await?;
+    let result = response.claims.remove(&claim.uid).context(NO_RESULT)?;
+    ensure!(result.error.is_empty(), result.error);
+    let devices = result.devices.into_iter().map(|device| PreparedDevice {
+        requests: device.request_names,
+        names: device.cdi_device_ids,
+        pool: device.pool_name,
+        device: device.device_name,
+    });
+    Ok(devices.collect())
 }
 
 /// Returns the claims that a container uses, by their name in the pod, each with the request that
@@ -329,41 +334,36 @@ pub(crate) async fn unprepare(root_dir: &RootDir, uid: &str) -> anyhow::Result<(
     if prepared.is_empty() {
         return Ok(());
     }
-    let _guard = PREPARE_LOCK.write().await;
-    let mut other_pod_dirs = blocking::with_path(&root_dir.join("pods"), checkpoint::list).await?;
-    other_pod_dirs.retain(|other| *other != dir);
-    for other in &other_pod_dirs {
-        let other_claims = load_claims(other).await?;
-        prepared.retain(|claim| {
-            other_claims
-                .iter()
-                .all(|other_claim| other_claim.uid != claim.uid)
-        });
-    }
+    let _guards = lock_claims(&prepared).await;
+    let others = load_other_claims(root_dir, &dir).await?;
+    prepared.retain(|claim| others.iter().all(|other| other.uid != claim.uid));
     for claim in &prepared {
-        for name in claim.drivers.keys() {
-            let driver_error = |cause: &str| {
-                anyhow!(
-                    "DRA driver {name} failed to unprepare ResourceClaim {}: {cause}",
-                    claim.name
-                )
-            };
-            let mut plugin = driver_client(root_dir, name).await?;
-            let response = plugin
-                .node_unprepare_resources(with_rpc_timeout(wire::NodeUnprepareResourcesRequest {
-                    claims: claim.to_wire(),
-                }))
-                .await;
-            if let Some(failed) = response
-                .map_err(|e| driver_error(e.message()))?
-                .into_inner()
-                .claims
-                .values()
-                .find(|result| !result.error.is_empty())
-            {
-                return Err(driver_error(&failed.error));
-            }
+        for driver in claim.drivers.keys() {
+            unprepare_claim(root_dir, driver, claim)
+                .await
+                .with_context(|| {
+                    format!(
+                        "DRA driver {driver} failed to unprepare ResourceClaim {}",
+                        claim.name
+                    )
+                })?;
         }
     }
     Ok(tokio::fs::remove_file(dir.join(CHECKPOINT_FILE)).await?)
+}
+
+async fn unprepare_claim(
+    root_dir: &RootDir,
+    driver: &str,
+    claim: &PreparedClaim,
+) -> anyhow::Result<()> {
+    let mut response = dra_drivers::call(root_dir, driver, |mut plugin| async move {
+        let claims = claim.to_wire();
+        let request = with_rpc_timeout(wire::NodeUnprepareResourcesRequest { claims });
+        plugin.node_unprepare_resources(request).await
+    })
+    .await?;
+    let result = response.claims.remove(&claim.uid).context(NO_RESULT)?;
+    ensure!(result.error.is_empty(), result.error);
+    Ok(())
 }

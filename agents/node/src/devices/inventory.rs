@@ -1,7 +1,7 @@
 //! The devices that the node's device plugins advertise.
 
 use std::collections::BTreeMap;
-use std::path::Path;
+use std::path::{Path, PathBuf};
 
 use kontiki_proto::device::DevicePluginOptions;
 use kontiki_proto::device::device_plugin_client::DevicePluginClient;
@@ -9,6 +9,7 @@ use kontiki_proto::pod_resources::ContainerDevices;
 use tokio::sync::{Mutex, watch};
 use tonic::transport::Channel;
 
+use super::dra_drivers::DraDrivers;
 use crate::host::checkpoint;
 
 /// The file in the agent's data directory that lists every resource that a plugin has ever
@@ -35,10 +36,23 @@ impl PluginResource {
     }
 }
 
-/// All device plugin resources of the node, by resource name.
+/// The sockets of a registered device plugin.
+#[derive(Clone, Debug)]
+pub(super) struct PluginSockets {
+    /// The socket in `plugins_registry`, unless the plugin has registered at `kubelet.sock`.
+    pub(super) registration: Option<PathBuf>,
+    pub(super) endpoint: PathBuf,
+}
+
+/// The node's device plugins, by resource name, and its DRA drivers.
 #[derive(Debug, Default)]
 pub(crate) struct DeviceInventory {
     pub(super) resources: watch::Sender<BTreeMap<String, PluginResource>>,
+    /// The plugin that has registered last for each resource, or `None` after it has deregistered.
+    pub(super) plugins: watch::Sender<BTreeMap<String, watch::Sender<Option<PluginSockets>>>>,
+    pub(super) dra_drivers: DraDrivers,
+    /// Held while a resource is added to the checkpoint.
+    pub(super) registration_lock: Mutex<()>,
     /// Held while devices are selected and allocated.
     pub(super) allocation_lock: Mutex<()>,
 }

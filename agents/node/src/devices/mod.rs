@@ -7,14 +7,16 @@
 //! - `registration`, `inventory`: device plugins and the devices that they advertise
 //! - `allocate`: allocates those devices to containers
 //! - `dra`: prepares and unprepares ResourceClaims
+//! - `dra_drivers`: the running instances of DRA drivers
 //! - `cdi`: resolves CDI devices for runtimes that cannot
 
 mod allocate;
 pub(crate) mod cdi;
 pub(crate) mod dra;
+mod dra_drivers;
 mod inventory;
 mod registration;
 
-pub(crate) use allocate::{allocate, allocated_devices, apply_allocation, release};
+pub(crate) use allocate::{allocate, allocate_pod, allocated_devices, apply_allocation, release};
 pub(crate) use inventory::DeviceInventory;
-pub(crate) use registration::run_device_manager;
+pub(crate) use registration::{register_plugin, retain_plugins, run_device_manager};

@@ -1,14 +1,14 @@
-//! Device plugin registration: serves `kubelet.sock`, watches each plugin's devices, and reports
-//! them as the Node's capacity.
+//! Registration of device plugins, at `kubelet.sock` or through the plugin watcher. Watches each
+//! plugin's devices, and reports them as the Node's capacity.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::io;
 use std::os::unix::fs::{DirBuilderExt as _, FileTypeExt as _};
-use std::path::{Path, PathBuf};
+use std::path::{Component, Path};
 use std::sync::Arc;
 use std::time::Duration;
 
-use anyhow::anyhow;
+use anyhow::{bail, ensure};
 use kontiki_base::env::Env;
 use kontiki_base::limits;
 use kontiki_base::object::ObjectKey;
@@ -19,12 +19,12 @@ use kontiki_control::plan::PatchType;
 use kontiki_proto::device::device_plugin_client::DevicePluginClient;
 use kontiki_proto::device::registration_server::{Registration, RegistrationServer};
 use kontiki_proto::device::{Empty, RegisterRequest};
+use kontiki_proto::plugin::PluginInfo;
 use serde_json::{Value, json};
-use tokio::sync::Mutex;
-use tokio_stream::wrappers::UnixListenerStream;
+use tokio::sync::watch;
 use tonic::{Request, Response, Status};
 
-use super::inventory::{DeviceInventory, PluginResource, RESOURCES_CHECKPOINT_FILE};
+use super::inventory::{DeviceInventory, PluginResource, PluginSockets, RESOURCES_CHECKPOINT_FILE};
 use crate::host::paths::RootDir;
 use crate::host::{blocking, checkpoint, socket};
 
@@ -36,118 +36,196 @@ const RETRY_DELAY: Duration = Duration::from_secs(1);
 /// The patch is repeated at this interval because the Node object may have been recreated. A patch
 /// that changes nothing causes no write.
 const STATUS_RESYNC_INTERVAL: Duration = Duration::from_secs(60);
+/// How long the devices of a disconnected plugin still count as the Node's capacity.
+const DISCONNECT_GRACE_PERIOD: Duration = Duration::from_secs(300);
 
 struct RegistrationHandler {
     inventory: Arc<DeviceInventory>,
     root_dir: RootDir,
-    env: Arc<dyn Env>,
-    /// The task that watches each resource's plugin. A new registration replaces the previous task.
-    watchers: Mutex<BTreeMap<String, AbortOnDrop>>,
 }
 
-fn validate_request(request: &RegisterRequest) -> anyhow::Result<()> {
-    let RegisterRequest {
-        version,
-        endpoint,
-        resource_name: name,
-        ..
-    } = request;
+fn validate_plugin(name: &str, versions: &[String]) -> anyhow::Result<()> {
     let is_valid_part = |part: &str| {
         (1..=253).contains(&part.len())
             && part
                 .chars()
                 .all(|c| c.is_ascii_alphanumeric() || "-._".contains(c))
     };
-    if version != API_VERSION {
-        Err(anyhow!(
-            "unsupported device plugin API version {version:?}: only {API_VERSION} is supported"
-        ))
-    } else if !name.split_once('/').is_some_and(|(domain, rest)| {
-        is_valid_part(domain) && is_valid_part(rest) && !domain.ends_with("kubernetes.io")
-    }) {
-        Err(anyhow!(
-            "invalid resource name {name:?}: expected an extended resource name such as \
-             example.com/gpu"
-        ))
-    } else if Path::new(endpoint).file_name() != Some(endpoint.as_ref()) {
-        Err(anyhow!(
-            "invalid endpoint {endpoint:?}: expected the name of a socket in the same directory \
-             as kubelet.sock"
-        ))
-    } else {
-        Ok(())
-    }
+    ensure!(
+        versions.iter().any(|version| version == API_VERSION),
+        "unsupported device plugin API versions {versions:?}: only {API_VERSION} is supported"
+    );
+    ensure!(
+        name.split_once('/').is_some_and(|(domain, rest)| {
+            is_valid_part(domain) && is_valid_part(rest) && !domain.ends_with("kubernetes.io")
+        }),
+        "invalid resource name {name:?}: expected an extended resource name such as \
+         example.com/gpu"
+    );
+    Ok(())
+}
+
+fn validate_request(request: &RegisterRequest) -> anyhow::Result<()> {
+    validate_plugin(
+        &request.resource_name,
+        std::slice::from_ref(&request.version),
+    )?;
+    let endpoint = Path::new(&request.endpoint);
+    ensure!(
+        endpoint.file_name().is_some() && endpoint.components().all(|c| c != Component::ParentDir),
+        "invalid endpoint {endpoint:?}: expected a socket in or below the directory of kubelet.sock"
+    );
+    Ok(())
 }
 
 #[tonic::async_trait]
 impl Registration for RegistrationHandler {
     async fn register(&self, request: Request<RegisterRequest>) -> Result<Response<Empty>, Status> {
-        validate_request(request.get_ref())
-            .map_err(|e| Status::invalid_argument(format!("{e:#}")))?;
-        let RegisterRequest {
-            endpoint,
-            resource_name: name,
-            ..
-        } = request.into_inner();
-        let mut watchers = self.watchers.lock().await;
-        let resource_names: Vec<String> = self
-            .inventory
-            .resources
-            .borrow()
-            .keys()
-            .filter(|other| **other != name)
-            .chain([&name])
-            .cloned()
-            .collect();
-        if resource_names.len() > limits::MAX_DEVICE_PLUGINS {
-            return Err(Status::resource_exhausted(format!(
-                "too many device plugin resources on this node: remove unused ones from \
-                 {RESOURCES_CHECKPOINT_FILE}"
-            )));
-        }
-        checkpoint::save(
-            &self.root_dir.data_dir().join(RESOURCES_CHECKPOINT_FILE),
-            &resource_names,
+        let request = request.into_inner();
+        validate_request(&request).map_err(|e| Status::invalid_argument(format!("{e:#}")))?;
+        let dir = self.root_dir.join(SOCKET_DIR);
+        let sockets = PluginSockets {
+            registration: None,
+            endpoint: dir.join(request.endpoint.trim_start_matches('/')),
+        };
+        add_plugin(
+            &self.inventory,
+            &self.root_dir,
+            &request.resource_name,
+            sockets,
         )
-        .await
-        .map_err(|e| Status::internal(e.to_string()))?;
-        self.inventory
-            .resources
-            .send_modify(|resources| _ = resources.entry(name.clone()).or_default());
-        tracing::info!(resource = name, "device plugin registered");
-        let task = watch_plugin(
-            Arc::clone(&self.inventory),
-            name.clone(),
-            self.root_dir.join(SOCKET_DIR).join(endpoint),
-            Arc::clone(&self.env),
-        );
-        watchers.insert(name, AbortOnDrop::spawn(&self.env, "device plugin", task));
+        .await?;
         Ok(Response::new(Empty {}))
     }
 }
 
-/// Keeps the inventory up to date with one plugin, and reconnects when its stream ends.
+/// Registers a device plugin or a DRA driver that the plugin watcher has found at `socket`.
+pub(crate) async fn register_plugin(
+    inventory: &DeviceInventory,
+    root_dir: &RootDir,
+    info: &PluginInfo,
+    socket: &Path,
+) -> anyhow::Result<()> {
+    let endpoint = match info.endpoint.as_str() {
+        "" => socket,
+        endpoint => Path::new(endpoint),
+    };
+    match info.r#type.as_str() {
+        "DevicePlugin" => {
+            validate_plugin(&info.name, &info.supported_versions)?;
+            let sockets = PluginSockets {
+                registration: Some(socket.to_owned()),
+                endpoint: endpoint.to_owned(),
+            };
+            Ok(add_plugin(inventory, root_dir, &info.name, sockets).await?)
+        }
+        "DRAPlugin" => {
+            let drivers = &inventory.dra_drivers;
+            drivers.add_instance(root_dir, info, socket, endpoint).await
+        }
+        other => bail!("plugin type {other:?} is not supported by this node agent"),
+    }
+}
+
+/// Deregisters the device plugins and DRA drivers whose socket in `plugins_registry` is gone.
+pub(crate) async fn retain_plugins(
+    inventory: &DeviceInventory,
+    is_present: impl Fn(&Path) -> bool,
+) {
+    let is_gone =
+        |sockets: &mut PluginSockets| !sockets.registration.as_deref().is_none_or(&is_present);
+    for plugin in inventory.plugins.borrow().values() {
+        plugin.send_if_modified(|sockets| sockets.take_if(is_gone).is_some());
+    }
+    inventory.dra_drivers.retain_instances(is_present).await;
+}
+
+/// Makes a plugin the provider of a resource, in place of any earlier one.
+async fn add_plugin(
+    inventory: &DeviceInventory,
+    root_dir: &RootDir,
+    name: &str,
+    sockets: PluginSockets,
+) -> Result<(), Status> {
+    let _guard = inventory.registration_lock.lock().await;
+    let mut names: BTreeSet<String> = inventory.resources.borrow().keys().cloned().collect();
+    names.insert(name.to_owned());
+    if names.len() > limits::MAX_DEVICE_PLUGINS {
+        return Err(Status::resource_exhausted(format!(
+            "too many device plugin resources on this node: remove unused ones from \
+             {RESOURCES_CHECKPOINT_FILE}"
+        )));
+    }
+    checkpoint::save(&root_dir.data_dir().join(RESOURCES_CHECKPOINT_FILE), &names)
+        .await
+        .map_err(|e| Status::internal(e.to_string()))?;
+    inventory
+        .resources
+        .send_modify(|resources| _ = resources.entry(name.to_owned()).or_default());
+    inventory.plugins.send_modify(|plugins| {
+        let plugin = plugins.entry(name.to_owned()).or_default();
+        plugin.send_replace(Some(sockets));
+    });
+    tracing::info!(resource = name, "device plugin registered");
+    Ok(())
+}
+
+/// Runs [`watch_plugin`] for each resource. Never returns.
+async fn watch_plugins(inventory: &Arc<DeviceInventory>, env: &Arc<dyn Env>) {
+    let mut tasks = BTreeMap::new();
+    let mut plugins = inventory.plugins.subscribe();
+    plugins.mark_changed();
+    while plugins.changed().await.is_ok() {
+        for (name, plugin) in &*plugins.borrow_and_update() {
+            tasks.entry(name.clone()).or_insert_with(|| {
+                let task = watch_plugin(
+                    Arc::clone(inventory),
+                    name.clone(),
+                    plugin.subscribe(),
+                    Arc::clone(env),
+                );
+                AbortOnDrop::spawn(env, "device plugin", task)
+            });
+        }
+    }
+}
+
+/// Keeps the inventory up to date with the plugin of one resource, and reconnects when its stream
+/// ends.
 async fn watch_plugin(
     inventory: Arc<DeviceInventory>,
     name: String,
-    endpoint: PathBuf,
+    mut plugin: watch::Receiver<Option<PluginSockets>>,
     env: Arc<dyn Env>,
 ) {
+    let mut disconnected_at = env.now_mono();
     loop {
-        let result = list_and_watch_devices(&inventory, &name, &endpoint).await;
-        if inventory.resources.send_if_modified(|resources| {
-            resources
-                .get_mut(&name)
-                .and_then(|plugin_resource| plugin_resource.plugin.take())
-                .is_some()
-        }) {
+        let sockets = plugin.borrow_and_update().clone();
+        let result = match sockets {
+            Some(sockets) => tokio::select! {
+                result = list_and_watch_devices(&inventory, &name, &sockets.endpoint) => result,
+                Ok(()) = plugin.changed() => continue,
+            },
+            None => Err(Status::unavailable("its registration socket was removed")),
+        };
+        inventory.resources.send_if_modified(|resources| {
+            let resource = resources.entry(name.clone()).or_default();
+            if resource.plugin.take().is_none() {
+                return env.now_mono().since(disconnected_at) >= DISCONNECT_GRACE_PERIOD
+                    && !std::mem::take(&mut resource.devices).is_empty();
+            }
+            disconnected_at = env.now_mono();
             tracing::warn!(
                 resource = name,
                 ?result,
                 "device plugin disconnected; its devices cannot be allocated to new containers"
             );
+            true
+        });
+        tokio::select! {
+            () = env.sleep(RETRY_DELAY) => {}
+            Ok(()) = plugin.changed() => {}
         }
-        env.sleep(RETRY_DELAY).await;
     }
 }
 
@@ -198,7 +276,7 @@ fn bind_kubelet_socket(dir: &Path) -> io::Result<tokio::net::UnixListener> {
 }
 
 async fn serve(handler: RegistrationHandler) -> io::Result<()> {
-    let incoming = UnixListenerStream::new(
+    let incoming = socket::incoming(
         blocking::with_path(&handler.root_dir.join(SOCKET_DIR), bind_kubelet_socket).await?,
     );
     tonic::transport::Server::builder()
@@ -224,8 +302,8 @@ fn node_status_patch(resources: &BTreeMap<String, PluginResource>) -> Option<Val
     })
 }
 
-/// Serves plugin registration and keeps the Node's capacity and allocatable resources up to date.
-/// Never returns.
+/// Serves plugin registration, monitors DRA drivers, and keeps the Node's capacity and allocatable
+/// resources up to date. Never returns.
 pub(crate) async fn run_device_manager(
     inventory: &Arc<DeviceInventory>,
     root_dir: &RootDir,
@@ -236,8 +314,6 @@ pub(crate) async fn run_device_manager(
     let handler = RegistrationHandler {
         inventory: Arc::clone(inventory),
         root_dir: root_dir.clone(),
-        env: Arc::clone(env),
-        watchers: Mutex::default(),
     };
     let server = async {
         if let Err(error) = serve(handler).await {
@@ -277,12 +353,41 @@ pub(crate) async fn run_device_manager(
             }
         }
     };
-    tokio::join!(server, status_updater);
+    let dra_drivers = Box::pin(inventory.dra_drivers.monitor(root_dir, node_name, client));
+    tokio::join!(
+        server,
+        watch_plugins(inventory, env),
+        dra_drivers,
+        status_updater
+    );
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::testing::clock::TestClock;
+
+    #[tokio::test(start_paused = true)]
+    async fn capacity_of_a_disconnected_plugin_expires() {
+        let inventory = Arc::new(DeviceInventory::default());
+        inventory.resources.send_modify(|resources| {
+            resources.entry("gpu".into()).or_default().devices = [("a".into(), true)].into();
+        });
+        let clock = Arc::new(TestClock::default());
+        let (_sender, plugin) = watch::channel(None);
+        tokio::spawn(watch_plugin(
+            inventory.clone(),
+            "gpu".into(),
+            plugin,
+            clock.clone(),
+        ));
+        for capacity in ["1", "1", "0"] {
+            tokio::time::sleep(2 * RETRY_DELAY).await;
+            let patch = node_status_patch(&inventory.resources.borrow()).unwrap();
+            assert_eq!(patch["status"]["capacity"]["gpu"], capacity);
+            clock.advance(DISCONNECT_GRACE_PERIOD / 2);
+        }
+    }
 
     #[test]
     fn registration_validates_version_resource_name_and_endpoint() {

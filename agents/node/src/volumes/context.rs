@@ -9,6 +9,7 @@ use tokio::sync::watch;
 
 use super::trash::SpaceCheck;
 use crate::api::events::NodeEventRecorder;
+use crate::devices::DeviceInventory;
 use crate::host::paths::RootDir;
 
 /// The node on which the background tasks run.
@@ -17,6 +18,8 @@ pub struct VolumeContext<'a> {
     pub root_dir: &'a RootDir,
     pub client: &'a Client,
     pub env: &'a Arc<dyn Env>,
+    /// Receives the device plugins and DRA drivers that the plugin watcher finds.
+    pub(crate) devices: &'a DeviceInventory,
     /// How long the data of a deleted local volume stays in the trash.
     pub trash_retention: Duration,
     pub space_check: Arc<dyn SpaceCheck>,

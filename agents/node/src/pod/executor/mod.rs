@@ -216,6 +216,10 @@ impl NodeContext {
                 .record_pod_event(&work.pod, None, "Warning", "FailedMount", &e.to_string());
             step_error("ContainerCreating", e)
         })?;
+        // After an agent restart, the containers of a running pod must not wait for its drivers.
+        if work.observed.ready_sandbox().is_some() {
+            return Ok(());
+        }
         Box::pin(devices::dra::prepare(
             &work.pod,
             &self.root_dir,
@@ -343,6 +347,12 @@ impl NodeContext {
         if !self.runtime.is_simulated() {
             self.node.resolv_conf.reload().await?;
         }
+        Box::pin(devices::allocate_pod(
+            &self.devices,
+            &self.root_dir,
+            &work.pod,
+        ))
+        .await?;
         let config = container_config::build_sandbox_config(
             &work.pod,
             attempt,

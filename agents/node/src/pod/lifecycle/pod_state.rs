@@ -5,6 +5,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use k8s_openapi::api::core::v1::{Container, Pod, ResourceRequirements};
+use kontiki_control::dra::extended_resources;
 
 use super::backoff::Backoff;
 use super::probe::ContainerProbes;
@@ -188,7 +189,8 @@ impl PodState {
         let has_claims = spec(pod)
             .resource_claims
             .as_ref()
-            .is_some_and(|claims| !claims.is_empty());
+            .is_some_and(|claims| !claims.is_empty())
+            || extended_resources::claim_status(pod).is_some();
         has_claims && self.holds_resources && !self.claims_unprepared
     }
 

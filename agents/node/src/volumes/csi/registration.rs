@@ -1,4 +1,4 @@
-//! Plugin registration for CSI and DRA drivers, like the kubelet's plugin watcher.
+//! Plugin registration for CSI, DRA and device plugins, like the kubelet's plugin watcher.
 //!
 //! A driver creates a socket in the `plugins_registry` directory. The agent lists the CSI drivers
 //! in the node's `CSINode` object, and adds their topology to the Node's labels.
@@ -8,7 +8,6 @@ use std::os::unix::fs::{FileTypeExt as _, MetadataExt as _};
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-use anyhow::anyhow;
 use futures::stream::{self, FuturesUnordered, StreamExt as _};
 use kontiki_base::Code;
 use kontiki_base::env::Env;
@@ -25,7 +24,7 @@ use kontiki_proto::plugin::{InfoRequest, RegistrationStatus};
 use serde_json::{Value, json};
 
 use super::driver::{Driver, driver_error};
-use crate::devices::dra;
+use crate::devices::{self, DeviceInventory};
 use crate::host::paths::RootDir;
 use crate::host::{blocking, checkpoint, socket};
 use crate::volumes::context::VolumeContext;
@@ -38,21 +37,24 @@ const CSI_PLUGIN_TYPE: &str = "CSIPlugin";
 const MAX_UPDATE_ATTEMPTS: usize = 5;
 
 /// The inode and change time of a socket, to detect that a new socket has taken the same path.
-type SocketId = (u64, i64);
+type SocketId = (u64, i64, i64);
 
+/// Lists the sockets in a directory and its subdirectories, except for hidden files.
 fn list_sockets(dir: &Path) -> std::io::Result<BTreeMap<PathBuf, SocketId>> {
-    let identify = |path: PathBuf| {
-        // A plugin can remove its socket at any moment.
-        let metadata = path
-            .symlink_metadata()
-            .ok()
-            .filter(|m| m.file_type().is_socket())?;
-        Some((path, (metadata.ino(), metadata.ctime())))
-    };
-    Ok(checkpoint::list(dir)?
-        .into_iter()
-        .filter_map(identify)
-        .collect())
+    let mut sockets = BTreeMap::new();
+    for path in checkpoint::list(dir)? {
+        let name = path.file_name().unwrap_or_default();
+        match path.metadata() {
+            _ if name.as_encoded_bytes().starts_with(b".") => {}
+            Ok(m) if m.file_type().is_socket() => {
+                sockets.insert(path, (m.ino(), m.ctime(), m.ctime_nsec()));
+            }
+            Ok(m) if m.is_dir() && !path.is_symlink() => sockets.extend(list_sockets(&path)?),
+            // A plugin can remove its socket at any moment.
+            _ => {}
+        }
+    }
+    Ok(sockets)
 }
 
 /// The node with which drivers register.
@@ -61,6 +63,7 @@ pub(super) struct RegistrationContext<'a> {
     pub(super) node_name: &'a str,
     pub(super) root_dir: &'a RootDir,
     pub(super) client: &'a Client,
+    pub(super) devices: &'a DeviceInventory,
 }
 
 /// Registers and deregisters drivers as their sockets appear and disappear. Never returns.
@@ -69,6 +72,7 @@ pub(super) async fn run_plugin_watcher(ctx: &VolumeContext<'_>) {
         node_name: ctx.node_name,
         root_dir: ctx.root_dir,
         client: ctx.client,
+        devices: ctx.devices,
     };
     watch_sockets(registration, ctx.env.as_ref()).await;
 }
@@ -91,9 +95,17 @@ pub(super) async fn watch_sockets(registration: RegistrationContext<'_>, env: &d
     let mut pending: BTreeSet<(PathBuf, SocketId)> = BTreeSet::new();
     let mut attempts = FuturesUnordered::new();
     loop {
+        let mut finished = Vec::new();
         match blocking::with_path(&dir, list_sockets).await {
             Ok(present) => {
-                deregister_missing(registration, &mut registered, &present).await;
+                let deregister = async {
+                    let is_present = |path: &Path| present.contains_key(path);
+                    devices::retain_plugins(registration.devices, is_present).await;
+                    deregister_missing(registration, &mut registered, &present).await;
+                };
+                // The attempts must keep running: one may hold a lock that deregistration needs.
+                let running = attempts.by_ref().chain(stream::pending());
+                finished = running.take_until(deregister).collect().await;
                 for (path, socket_id) in present {
                     let is_registered = registered
                         .get(&path)
@@ -113,10 +125,11 @@ pub(super) async fn watch_sockets(registration: RegistrationContext<'_>, env: &d
                 );
             }
         }
-        let mut finished = attempts
+        let running = attempts
             .by_ref()
             .chain(stream::pending())
             .take_until(env.sleep(SCAN_INTERVAL));
+        let mut finished = stream::iter(finished).chain(running);
         while let Some((result, path, socket_id)) = finished.next().await {
             pending.remove(&(path.clone(), socket_id));
             match result {
@@ -174,7 +187,7 @@ async fn deregister_missing(
 }
 
 /// Queries a plugin's type and registers it. A CSI driver is added to the `CSINode` object, whereas
-/// DRA drivers publish their own presence to the cluster.
+/// other plugins are passed to the device manager.
 pub(super) async fn register(
     registration: RegistrationContext<'_>,
     path: &Path,
@@ -210,13 +223,8 @@ pub(super) async fn register(
             },
         )
         .await
-    } else if info.r#type == dra::PLUGIN_TYPE {
-        dra::register(registration.root_dir, &info, path).await
     } else {
-        Err(anyhow!(
-            "plugin type {:?} is not supported by this node agent",
-            info.r#type
-        ))
+        devices::register_plugin(registration.devices, registration.root_dir, &info, path).await
     };
     let error = outcome
         .as_ref()
@@ -230,11 +238,7 @@ pub(super) async fn register(
         }))
         .await;
     notified.map_err(driver_error)?;
-    if info.r#type == CSI_PLUGIN_TYPE {
-        outcome.map(|()| info.name)
-    } else {
-        Ok(info.name)
-    }
+    outcome.map(|()| info.name)
 }
 
 async fn register_csi_driver(

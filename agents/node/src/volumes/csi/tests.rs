@@ -289,6 +289,7 @@ async fn registered_driver_stages_and_publishes_volumes_until_the_last_pod_is_re
     assert_eq!(
         register(
             RegistrationContext {
+                devices: &Default::default(),
                 node_name: "n1",
                 root_dir: data,
                 client: &client
@@ -411,6 +412,7 @@ async fn driver_receives_tokens_and_mount_group_as_it_requests() {
         serve(&socket, &driver);
         register(
             RegistrationContext {
+                devices: &Default::default(),
                 node_name: "n1",
                 root_dir: &root_dir,
                 client: &client,
@@ -480,12 +482,14 @@ async fn hung_plugin_does_not_delay_the_registration_of_another() {
             tokio::time::sleep(std::time::Duration::from_millis(10)).await;
         }
     };
+    let devices = &Default::default();
     tokio::select! {
         () = watch_sockets(
             RegistrationContext {
                 node_name: "n1",
                 root_dir: &root_dir,
                 client: &client,
+                devices,
             },
             env.as_ref(),
         ) => panic!("the watcher returned"),

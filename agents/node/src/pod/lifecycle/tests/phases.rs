@@ -358,6 +358,21 @@ fn restart_all_rule_of_a_sidecar_does_not_restart_a_finished_pod() {
 }
 
 #[test]
+fn terminal_phase_waits_for_the_claim_of_extended_resources() {
+    let mut pod = pod_with(json!({"restartPolicy": "Never", "containers": [{ "name": "a" }]}));
+    pod.status
+        .get_or_insert_default()
+        .extended_resource_claim_status = Some(Default::default());
+    let observed = with_stopped_sandbox(observe(&pod, &[("a", 0, exited(0))]));
+    let pod_state = PodState {
+        holds_resources: true,
+        stopped_sandboxes: ["s0".to_owned()].into(),
+        ..ready_state()
+    };
+    assert_eq!(steps(&pod, &observed, &pod_state), [Step::UnprepareClaims]);
+}
+
+#[test]
 fn terminal_phase_waits_for_resource_claims_but_not_for_volumes() {
     let pod = pod_with(json!({
         "restartPolicy": "Never",
