@@ -20,13 +20,13 @@ use crate::api::object_cache::ObjectCache;
 use crate::config::NodeConfig;
 use crate::context::{NodeContext, NodeSettings, SessionState};
 use crate::faults::FaultLeases;
-use crate::host::blocking;
 use crate::host::paths::PLUGIN_DIRS;
 use crate::host::resolv_conf::ResolvConfFile;
+use crate::host::{blocking, plugin_access};
 use crate::images::node_credentials::NodeCredentials;
 use crate::images::pull::PullLimiter;
 use crate::images::pull_records::PullRecords;
-use crate::pod::container_config::security::thermal_throttle_paths;
+use crate::pod::container_config::security::{is_selinux_enabled, thermal_throttle_paths};
 use crate::pod::static_pods::file_source::FileSource;
 use crate::pod::static_pods::mirror;
 use crate::pod::static_pods::mirror::StaticPodState;
@@ -186,7 +186,7 @@ pub(crate) async fn start(config: NodeConfig, feed: Arc<FeedCache>) -> Result<St
 }
 
 /// Creates the agent's directories and detects the host's properties.
-async fn prepare_host(
+pub(crate) async fn prepare_host(
     config: &NodeConfig,
     client: &Client,
     feed: &Arc<FeedCache>,
@@ -225,6 +225,7 @@ async fn spawn_host_tasks(
 ) -> Result<watch::Sender<StaticPodState>, NodeError> {
     let env = &ctx.env;
     if !ctx.runtime.is_simulated() {
+        plugin_access::set_up(&ctx.root_dir, is_selinux_enabled()).await;
         ctx.faults.thaw_abandoned_containers().await;
         let task_ctx = Arc::clone(ctx);
         blocking::run_unless_simulated(false, move || {

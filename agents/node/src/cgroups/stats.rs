@@ -290,6 +290,7 @@ mod tests {
         let mount = |(name, fs_type, options): &(&str, &str, &str)| Mount {
             device: Default::default(),
             root: Default::default(),
+            is_shared: false,
             mount_point: dir.join(name),
             fs_type: (*fs_type).to_owned(),
             options: (*options).to_owned(),

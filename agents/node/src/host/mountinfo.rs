@@ -17,6 +17,8 @@ pub struct Mount {
     pub fs_type: String,
     /// Superblock options. For cgroup v1 they list the controllers.
     pub options: String,
+    /// Whether mounts below it propagate to its peers in other mount namespaces.
+    pub is_shared: bool,
 }
 
 /// Returns all mounts that are visible to this process, in the order in which they were mounted.
@@ -44,6 +46,9 @@ pub fn parse(text: &[u8]) -> Vec<Mount> {
             mount_point: PathBuf::from(unescape(fields.get(4)?)),
             fs_type: text(separator + 1)?,
             options: text(separator + 3).unwrap_or_default(),
+            is_shared: fields[6..separator]
+                .iter()
+                .any(|tag| tag.starts_with(b"shared:")),
         })
     };
     text.split(|b| *b == b'\n').filter_map(parse_line).collect()

@@ -14,7 +14,7 @@ use std::path::{Path, PathBuf};
 use anyhow::{Context as _, Result, ensure};
 
 use crate::host::paths::RootDir;
-use crate::host::{blocking, logind};
+use crate::host::{blocking, logind, plugin_access};
 use crate::images::registries::Registries;
 use crate::network::CONFLIST_FILE;
 use crate::runtime::cri::CriRuntime;
@@ -82,6 +82,9 @@ impl InstalledNode {
             }
         }
         pods::remove_cgroups(&self.cgroup_parent).await?;
+        if blocking::with_path(&self.root_dir, plugin_access::is_bound_to_itself).await? {
+            blocking::with_path(&self.root_dir, crate::volumes::unmount_below).await?;
+        }
         blocking::with_path(&self.log_dir, pods::remove_logs)
             .await
             .with_context(|| format!("cannot remove the logs in {}", self.log_dir.display()))?;
