@@ -5,6 +5,8 @@
 //! - `refused`: keeps pods stopped while another machine runs this node
 //! - `error`: startup errors
 
+#[cfg(test)]
+mod device_tests;
 mod error;
 mod housekeeping;
 mod refused;

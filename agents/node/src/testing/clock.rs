@@ -13,9 +13,18 @@ use kontiki_proto::env::SystemEnv;
 pub(crate) struct TestClock {
     system: SystemEnv,
     seconds: AtomicU64,
+    polls_fast: bool,
 }
 
 impl TestClock {
+    /// Shortens sleeps of one second, which is the interval of the loops that watch plugins.
+    pub(crate) fn with_fast_polling() -> Self {
+        Self {
+            polls_fast: true,
+            ..Self::default()
+        }
+    }
+
     pub(crate) fn advance(&self, by: Duration) {
         self.seconds.fetch_add(by.as_secs(), Ordering::Relaxed);
     }
@@ -27,7 +36,8 @@ impl Env for TestClock {
     }
 
     fn sleep(&self, d: Duration) -> BoxFuture<'static, ()> {
-        self.system.sleep(d)
+        let is_poll = self.polls_fast && d == Duration::from_secs(1);
+        self.system.sleep(if is_poll { d / 20 } else { d })
     }
 
     fn now_mono(&self) -> MonoTime {

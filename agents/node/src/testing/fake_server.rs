@@ -39,6 +39,8 @@ pub(crate) struct State {
     pub(crate) lost_heartbeats: usize,
     /// Recorded events, as "reason: message".
     pub(crate) events: Vec<String>,
+    /// The field selector of every DeleteCollection request.
+    pub(crate) deleted_collections: Vec<String>,
     pub(crate) tokens_issued: i64,
     /// The number of PodCertificateRequests that were created.
     pub(crate) certificate_requests: usize,
@@ -569,9 +571,11 @@ impl Resources for FakeServer {
 
     async fn delete_collection(
         &self,
-        _: Request<api::DeleteCollectionRequest>,
+        request: Request<api::DeleteCollectionRequest>,
     ) -> Result<Response<api::DeleteCollectionResponse>, Status> {
-        unimplemented()
+        let list = request.into_inner().list.unwrap_or_default();
+        self.state().deleted_collections.push(list.field_selector);
+        Ok(Response::new(api::DeleteCollectionResponse::default()))
     }
 
     async fn transact(

@@ -2,6 +2,7 @@
 
 mod containers;
 mod node_object;
+mod devices;
 mod sessions;
 
 use std::sync::Arc;

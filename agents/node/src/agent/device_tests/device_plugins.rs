@@ -1,0 +1,166 @@
+//! Registration of device plugins, and allocation of their devices.
+
+use k8s_openapi::api::core::v1::Pod;
+use kontiki_proto::device as wire;
+use kontiki_proto::device::registration_client::RegistrationClient;
+use serde_json::{Value, json};
+
+use super::fake_plugin::FakePlugin;
+use super::{DEVICE_SOCKET, TestNode, eventually};
+use crate::devices;
+use crate::host::{checkpoint, socket};
+use crate::pod_spec::find_container;
+
+const RESOURCE: &str = "a.io/gpu";
+
+async fn expect_allocatable(node: &TestNode, count: usize) {
+    eventually("the number of allocatable devices", async || {
+        let resources = node.inventory.allocatable_devices();
+        resources.iter().flat_map(|r| &r.device_ids).count() == count
+    })
+    .await;
+}
+
+async fn node_with_plugin(endpoint: &str) -> (TestNode, FakePlugin) {
+    let node = TestNode::start(tempfile::tempdir().unwrap()).await;
+    let path = node.root.join(format!("device-plugins/{endpoint}"));
+    let plugin = FakePlugin::serve(&path, "", "", "");
+    let request = wire::RegisterRequest {
+        version: "v1beta1".into(),
+        endpoint: endpoint.into(),
+        resource_name: RESOURCE.into(),
+        options: None,
+    };
+    let mut client = RegistrationClient::new(socket::channel(&node.root.join(DEVICE_SOCKET)));
+    client.register(request).await.unwrap();
+    expect_allocatable(&node, 4).await;
+    (node, plugin)
+}
+
+fn container(name: &str, count: usize) -> Value {
+    json!({"name": name, "resources": {"limits": {RESOURCE: count.to_string()}}})
+}
+
+fn pod(uid: &str, init: &[Value], containers: &[Value]) -> Pod {
+    let spec = json!({"initContainers": init, "containers": containers});
+    serde_json::from_value(json!({"metadata": {"uid": uid}, "spec": spec})).unwrap()
+}
+
+async fn create_sandbox(node: &TestNode, pod: &Pod) -> anyhow::Result<()> {
+    devices::allocate_pod(&node.inventory, &node.root, pod).await
+}
+
+async fn start(node: &TestNode, pod: &Pod, name: &str, sandbox: &str) {
+    let c = find_container(pod, name).unwrap();
+    let responses = devices::allocate(&node.inventory, &node.root, pod, c, sandbox).await;
+    assert_eq!(responses.unwrap().len(), 1);
+}
+
+async fn ids(node: &TestNode, pod: &Pod, name: &str) -> String {
+    let c = find_container(pod, name).unwrap();
+    let allocated = devices::allocated_devices(&node.root, pod, c)
+        .await
+        .unwrap();
+    allocated.into_iter().flat_map(|r| r.device_ids).collect()
+}
+
+#[tokio::test]
+async fn plugin_in_the_registry_offers_devices_until_its_socket_is_removed() {
+    let dir = tempfile::tempdir().unwrap();
+    let path = dir.path().join("plugins_registry/gpu.sock");
+    let plugin = FakePlugin::serve(&path, "DevicePlugin", RESOURCE, "v1beta1");
+    let node = TestNode::start(dir).await;
+    plugin.expect_call("registered true").await;
+    expect_allocatable(&node, 4).await;
+    std::fs::remove_file(path).unwrap();
+    expect_allocatable(&node, 0).await;
+}
+
+#[tokio::test]
+async fn watcher_searches_subdirectories_skips_hidden_sockets_and_retries() {
+    let dir = tempfile::tempdir().unwrap();
+    let [nested, hidden] = ["a.io/gpu.sock", ".gpu.sock"].map(|name| {
+        let path = dir.path().join("plugins_registry").join(name);
+        FakePlugin::serve(&path, "DevicePlugin", RESOURCE, "v0")
+    });
+    let _node = TestNode::start(dir).await;
+    nested.expect_call("registered false").await;
+    nested.expect_call("registered false").await;
+    assert!(hidden.take_calls().is_empty());
+}
+
+#[tokio::test]
+async fn endpoint_is_a_path_below_the_socket_directory() {
+    node_with_plugin("/vendor/gpu.sock").await;
+}
+
+#[tokio::test]
+async fn devices_are_allocated_once_before_the_sandbox_exists() {
+    let (node, plugin) = node_with_plugin("gpu.sock").await;
+    let too_large = pod("q", &[], &[container("c", 4), container("e", 1)]);
+    let pod = pod("p", &[], &[container("c", 1), container("none", 0)]);
+    for _ in 0..2 {
+        create_sandbox(&node, &pod).await.unwrap();
+        assert_eq!(ids(&node, &pod, "c").await, "d");
+    }
+    assert_eq!(plugin.take_calls(), ["prefer [] of abcd", "allocate d"]);
+    start(&node, &pod, "c", "s1").await;
+    assert_eq!(plugin.take_calls(), ["prestart d"]);
+
+    devices::release(&node.root.join("pods/p")).await.unwrap();
+    create_sandbox(&node, &too_large).await.unwrap_err();
+    assert_eq!(ids(&node, &too_large, "c").await, "");
+}
+
+#[tokio::test]
+async fn devices_of_init_containers_are_reused_but_not_those_of_sidecars() {
+    let (node, plugin) = node_with_plugin("gpu.sock").await;
+    let mut sidecar = container("sidecar", 1);
+    sidecar["restartPolicy"] = "Always".into();
+    let pod = pod("p", &[container("init", 2), sidecar], &[container("c", 2)]);
+    create_sandbox(&node, &pod).await.unwrap();
+    for (name, expected) in [("init", "da"), ("sidecar", "a"), ("c", "db")] {
+        start(&node, &pod, name, "s1").await;
+        assert_eq!(ids(&node, &pod, name).await, expected);
+    }
+    assert!(plugin.take_calls().contains(&"prefer [d] of bcd".into()));
+}
+
+#[tokio::test]
+async fn container_keeps_its_devices_after_an_upgrade_and_in_a_new_sandbox() {
+    let (node, plugin) = node_with_plugin("gpu.sock").await;
+    let pod = pod("p", &[], &[container("c", 1)]);
+    let saved = json!([
+        {"container": "c", "resource": RESOURCE, "ids": ["b"], "sandbox": "s1", "needs": []},
+    ]);
+    let file = node.root.join("pods/p/devices.json");
+    checkpoint::write(&file, &saved).unwrap();
+    start(&node, &pod, "c", "s1").await;
+    assert_eq!(plugin.take_calls(), ["prestart b"]);
+    create_sandbox(&node, &pod).await.unwrap();
+    start(&node, &pod, "c", "s2").await;
+    assert_eq!(plugin.take_calls(), ["allocate b", "prestart b"]);
+    let saved: Value = checkpoint::read(&file).unwrap().unwrap();
+    assert_eq!(saved[0]["sandbox"], "s2");
+}
+
+#[test]
+fn settings_that_several_plugins_request_are_applied_once() {
+    let response = wire::ContainerAllocateResponse {
+        mounts: vec![Default::default()],
+        devices: vec![Default::default()],
+        cdi_devices: vec![Default::default()],
+        ..Default::default()
+    };
+    let mut config = Default::default();
+    devices::apply_allocation(response.clone(), &mut config);
+    devices::apply_allocation(response, &mut config);
+    assert_eq!(
+        [
+            config.mounts.len(),
+            config.devices.len(),
+            config.cdi_devices.len()
+        ],
+        [1; 3]
+    );
+}
