@@ -67,6 +67,8 @@ impl Index {
 #[derive(Clone, Debug, Default)]
 pub struct VolumeIndex {
     pvs_by_volume: Index,
+    pvs_by_claim_ref: Index,
+    attachments_by_node: Index,
     attachments_by_pv: Index,
     pvcs_by_pv: Index,
     pods_by_pvc: Index,
@@ -75,11 +77,23 @@ pub struct VolumeIndex {
 impl VolumeIndex {
     pub(super) fn observe(&mut self, delta: &Delta) {
         match delta {
-            Delta::PersistentVolume(pair) => self.pvs_by_volume.update(pair, |pv| {
-                let source = pv.spec.as_ref()?.csi.as_ref()?;
-                Some(format!("{}^{}", source.driver, source.volume_handle))
-            }),
+            Delta::PersistentVolume(pair) => {
+                self.pvs_by_volume.update(pair, |pv| {
+                    let source = pv.spec.as_ref()?.csi.as_ref()?;
+                    Some(format!("{}^{}", source.driver, source.volume_handle))
+                });
+                self.pvs_by_claim_ref.update(pair, |pv| {
+                    let pvc = pv.spec.as_ref()?.claim_ref.as_ref()?;
+                    Some(format!(
+                        "{}/{}",
+                        pvc.namespace.as_ref()?,
+                        pvc.name.as_ref()?
+                    ))
+                });
+            }
             Delta::VolumeAttachment(pair) => {
+                self.attachments_by_node
+                    .update(pair, |attachment| [attachment.spec.node_name.clone()]);
                 self.attachments_by_pv.update(pair, |attachment| {
                     attachment.spec.source.persistent_volume_name.clone()
                 });
@@ -104,6 +118,17 @@ impl VolumeIndex {
     /// Returns the `VolumeAttachment`s of a PV.
     pub fn attachments(&self, pv: &str) -> impl Iterator<Item = &ObjectKey> + use<'_> {
         self.attachments_by_pv.get(pv)
+    }
+
+    /// Returns the `VolumeAttachment`s of a node.
+    pub fn attachments_on(&self, node: &str) -> impl Iterator<Item = &ObjectKey> + use<'_> {
+        self.attachments_by_node.get(node)
+    }
+
+    /// Returns the PVs whose `claimRef` names this PVC.
+    pub fn reserved_pvs(&self, pvc: &ObjectKey) -> impl Iterator<Item = &ObjectKey> + use<'_> {
+        self.pvs_by_claim_ref
+            .get(&format!("{}/{}", pvc.namespace, pvc.name))
     }
 
     /// Returns the PVCs whose `volumeName` is this PV.
