@@ -10,7 +10,7 @@ use std::time::Duration;
 use k8s_openapi::api::core::v1::{PersistentVolume, PersistentVolumeClaim};
 use kontiki_base::env::WallMs;
 use kontiki_base::object::ObjectKey;
-use serde_json::json;
+use serde_json::{Value, json};
 
 use super::matching::{self, MatchScope};
 use super::provision;
@@ -22,8 +22,11 @@ use crate::cluster_state::{ClusterState, Delta, OldNew};
 use crate::controllers::controller::{Controller, Enqueue};
 use crate::controllers::input::Input;
 use crate::kind::Kind;
-use crate::meta;
 use crate::plan::{EventType, Plan, Precondition};
+use crate::{meta, quantity};
+
+/// PV annotation: the size of the file system, while no node has finished an expansion.
+const PRE_RESIZE_CAPACITY: &str = "volume.alpha.kubernetes.io/pre-resize-capacity";
 
 pub const CONTROLLER: Controller = Controller {
     name: "persistentvolume-binder-controller",
@@ -135,7 +138,12 @@ fn sync_bound_claim(input: &Input<'_>, pvc: &PersistentVolumeClaim, plan: &mut P
         plan.push(pv_helpers::patch_status(
             Kind::PersistentVolumeClaim,
             &pvc.metadata,
-            json!({ "phase": "Lost" }),
+            json!({
+                "phase": "Lost",
+                "accessModes": null,
+                "capacity": null,
+                "currentVolumeAttributesClassName": null,
+            }),
             preconditions,
         ));
         plan.push(event_action(
@@ -160,6 +168,18 @@ fn sync_unbound_claim(input: &Input<'_>, pvc: &PersistentVolumeClaim, plan: &mut
             message,
         )
     };
+    let class = state
+        .storage_classes
+        .get(&ObjectKey::new("", class_of_pvc(pvc)));
+    let is_delayed = class.is_some_and(|class| pv_helpers::is_delay_binding_mode(class));
+    let scope = if is_delayed {
+        MatchScope::PreBound
+    } else {
+        MatchScope::All
+    };
+    if let Some(pv) = matching::find_matching_volume(pvc, state.pvs.all(), scope, &[]) {
+        return bind(pv, pvc, input.now, plan);
+    }
     let has_class = pvc
         .spec
         .as_ref()
@@ -174,18 +194,6 @@ fn sync_unbound_claim(input: &Input<'_>, pvc: &PersistentVolumeClaim, plan: &mut
             patch,
             Vec::new(),
         ));
-    }
-    let class = state
-        .storage_classes
-        .get(&ObjectKey::new("", class_of_pvc(pvc)));
-    let is_delayed = class.is_some_and(|class| pv_helpers::is_delay_binding_mode(class));
-    let scope = if is_delayed {
-        MatchScope::PreBound
-    } else {
-        MatchScope::All
-    };
-    if let Some(pv) = matching::find_matching_volume(pvc, state.pvs.all(), scope, &[]) {
-        return bind(pv, pvc, input.now, plan);
     }
     match class {
         Some(_) if is_delayed && meta::annotation(&pvc.metadata, SELECTED_NODE).is_none() => {
@@ -266,15 +274,7 @@ fn bind(pv: &PersistentVolume, pvc: &PersistentVolumeClaim, now: WallMs, plan: &
             Vec::new(),
         ));
     }
-    if pvc.status.as_ref().and_then(|s| s.phase.as_deref()) != Some("Bound") {
-        let pv_spec = pv.spec.as_ref();
-        let status = json!({
-            "phase": "Bound",
-            "accessModes": pv_spec.and_then(|s| s.access_modes.as_ref()),
-            "capacity": pv_spec.and_then(|s| s.capacity.as_ref()),
-            "currentVolumeAttributesClassName":
-                pv_spec.and_then(|s| s.volume_attributes_class_name.as_ref()),
-        });
+    if let Some(status) = bound_status_patch(pv, pvc) {
         plan.push(pv_helpers::patch_status(
             Kind::PersistentVolumeClaim,
             pvc_meta,
@@ -282,6 +282,27 @@ fn bind(pv: &PersistentVolume, pvc: &PersistentVolumeClaim, now: WallMs, plan: &
             Vec::new(),
         ));
     }
+}
+
+/// Returns what the status of a bound PVC lacks. The capacity is set only once, because a later
+/// difference from the PV's means that the volume is being expanded.
+fn bound_status_patch(pv: &PersistentVolume, pvc: &PersistentVolumeClaim) -> Option<Value> {
+    let spec = pv.spec.as_ref()?;
+    if let Some(status) = &pvc.status
+        && status.phase.as_deref() == Some("Bound")
+    {
+        return (status.access_modes != spec.access_modes)
+            .then(|| json!({ "accessModes": spec.access_modes }));
+    }
+    let capacity = meta::annotation(&pv.metadata, PRE_RESIZE_CAPACITY)
+        .filter(|size| quantity::parse_units(size).is_some())
+        .map_or_else(|| json!(spec.capacity), |size| json!({ "storage": size }));
+    Some(json!({
+        "phase": "Bound",
+        "accessModes": spec.access_modes,
+        "capacity": capacity,
+        "currentVolumeAttributesClassName": spec.volume_attributes_class_name,
+    }))
 }
 
 /// Returns the patch that sets the PV's `claimRef` to the PVC, or `None` if it is already set.

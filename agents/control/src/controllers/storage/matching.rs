@@ -35,7 +35,9 @@ pub fn find_mismatch(pv: &PersistentVolume, pvc: &PersistentVolumeClaim) -> Opti
         return Some("the PV or the PVC has no spec");
     };
     let access_modes = pv_spec.access_modes.as_deref().unwrap_or_default();
-    if pv_capacity_bytes(pv) < pvc_request_bytes(pvc) {
+    if meta::is_deleting(&pv.metadata) {
+        Some("the PV is being deleted")
+    } else if pv_capacity_bytes(pv) < pvc_request_bytes(pvc) {
         Some("requested PV is too small")
     } else if class_of_pvc(pvc) != class_of_pv(pv) {
         Some("storageClassName does not match")
@@ -103,7 +105,13 @@ pub fn find_matching_volume<'a>(
             true
         }
     };
-    let mut best: Option<(i64, &'a Arc<PersistentVolume>)> = None;
+    // The binder saves versatile PVs for the PVCs that need them. The scheduler goes by size alone.
+    let rank = |pv: &PersistentVolume| {
+        let modes = pv.spec.as_ref().and_then(|s| s.access_modes.as_ref());
+        let modes = modes.filter(|_| matches!(scope, MatchScope::All));
+        (modes.map(Vec::len), pv_capacity_bytes(pv))
+    };
+    let mut best = None;
     for pv in pvs {
         let is_unclaimed = claim_ref(pv).is_none();
         if meta::is_deleting(&pv.metadata)
@@ -130,8 +138,8 @@ pub fn find_matching_volume<'a>(
             && selected
             && find_mismatch(pv, pvc).is_none()
             && is_accessible(pv);
-        if is_candidate && best.is_none_or(|(best_bytes, _)| pv_capacity_bytes(pv) < best_bytes) {
-            best = Some((pv_capacity_bytes(pv), pv));
+        if is_candidate && best.is_none_or(|(best_rank, _)| rank(pv) < best_rank) {
+            best = Some((rank(pv), pv));
         }
     }
     best.map(|(_, pv)| pv)

@@ -28,8 +28,11 @@ pub const STORAGE_PROVISIONER: [&str; 2] = [
     "volume.kubernetes.io/storage-provisioner",
     "volume.beta.kubernetes.io/storage-provisioner",
 ];
-/// StorageClass annotation: PVCs that name no class get this one.
-const IS_DEFAULT_CLASS: &str = "storageclass.kubernetes.io/is-default-class";
+/// StorageClass annotations: PVCs that name no class get this one.
+const IS_DEFAULT_CLASS: [&str; 2] = [
+    "storageclass.kubernetes.io/is-default-class",
+    "storageclass.beta.kubernetes.io/is-default-class",
+];
 /// PV and PVC annotation that predates `spec.storageClassName`.
 const BETA_STORAGE_CLASS: &str = "volume.beta.kubernetes.io/storage-class";
 
@@ -58,13 +61,18 @@ pub fn class_of_pv(pv: &PersistentVolume) -> &str {
 /// Returns the name of the default StorageClass. If several are marked as default, the newest wins.
 pub fn default_class(state: &ClusterState) -> Option<&str> {
     let is_default = |class: &&std::sync::Arc<StorageClass>| {
-        meta::annotation(&class.metadata, IS_DEFAULT_CLASS) == Some("true")
+        IS_DEFAULT_CLASS
+            .iter()
+            .any(|key| meta::annotation(&class.metadata, key) == Some("true"))
     };
     let newest = state
         .storage_classes
         .all()
         .filter(is_default)
-        .max_by_key(|class| class.metadata.creation_timestamp.as_ref().map(meta::millis));
+        .max_by_key(|&class| {
+            let created = class.metadata.creation_timestamp.as_ref().map(meta::millis);
+            (created, std::cmp::Reverse(meta::name(&class.metadata)))
+        });
     newest.map(|class| meta::name(&class.metadata))
 }
 

@@ -33,25 +33,15 @@ pub const CONTROLLER: Controller = Controller {
 fn on_change(state: &ClusterState, delta: &Delta, enqueue: &mut Enqueue<'_>) {
     match delta {
         Delta::PersistentVolume(OldNew { new: Some(pv), .. }) => enqueue.object(&pv.metadata),
-        // When a PVC changes or is deleted, enqueue the PV that it names and, after a deletion,
-        // every PV that references it.
         Delta::PersistentVolumeClaim(pair) => {
-            for pvc in pair.both().filter(|pvc| !volume_name(pvc).is_empty()) {
-                enqueue.key(ObjectKey::new("", volume_name(pvc)));
-            }
-            if let OldNew {
-                old: Some(deleted_pvc),
-                new: None,
-            } = pair
-            {
-                let key = meta::key(&deleted_pvc.metadata);
-                let is_affected =
-                    |pv: &PersistentVolume| claim_ref(pv).is_some_and(|r| claim_ref_key(r) == key);
-                state
-                    .pvs
-                    .all()
-                    .filter(|pv| is_affected(pv))
-                    .for_each(|pv| enqueue.object(&pv.metadata));
+            for pvc in pair.both() {
+                if !volume_name(pvc).is_empty() {
+                    enqueue.key(ObjectKey::new("", volume_name(pvc)));
+                }
+                // Other PVs may be reserved for the same PVC.
+                for pv in state.volume_index.reserved_pvs(&meta::key(&pvc.metadata)) {
+                    enqueue.key(pv.clone());
+                }
             }
         }
         Delta::Node(OldNew {
