@@ -36,6 +36,7 @@ mod storage_protection;
 mod template_encodings;
 mod undecodable;
 mod unreachable_nodes;
+mod volume_binding;
 mod volumes;
 mod workload;
 mod workload_edge_cases;

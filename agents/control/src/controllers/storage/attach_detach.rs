@@ -54,6 +54,8 @@ const FORCE_DETACH_TIMEOUT_MS: i64 = 360_000;
 /// volumes of terminated pods.
 pub const MANAGED_ATTACH_ANNOTATION: &str =
     "volumes.kubernetes.io/controller-managed-attach-detach";
+/// Node annotation: the node agent also finds VolumeAttachments by [`kubelet_attachment_name`].
+pub const UPSTREAM_NAMES_ANNOTATION: &str = "csi.kontiki.dev/upstream-attachment-names";
 /// VolumeAttachment annotation: every pod that uses the volume has a failover lease. The node stops
 /// such pods when it is partitioned, so their objects outlive their containers.
 const FENCED_ANNOTATION: &str = "csi.kontiki.dev/fenced";
@@ -86,15 +88,15 @@ fn is_out_of_service(node: &Node) -> bool {
         .any(|taint| taint.key == OUT_OF_SERVICE)
 }
 
-/// Returns the name of the VolumeAttachment of a volume on a node. The name is deterministic, so
-/// the node agent can compute it too.
+/// Returns the name under which agents without [`UPSTREAM_NAMES_ANNOTATION`] look for a
+/// VolumeAttachment.
 pub fn attachment_name(volume_handle: &str, driver: &str, node: &str) -> String {
     let hash = |salt: &str| fnv64([salt, volume_handle, driver, node].join("\0").as_bytes());
     format!("csi-{:016x}{:016x}", hash("a"), hash("b"))
 }
 
-/// Returns the name under which upstream's kubelet looks for a VolumeAttachment.
-fn kubelet_attachment_name(volume_handle: &str, driver: &str, node: &str) -> String {
+/// Returns the name under which upstream's kubelet and CSI drivers look for a VolumeAttachment.
+pub fn kubelet_attachment_name(volume_handle: &str, driver: &str, node: &str) -> String {
     format!(
         "csi-{:x}",
         Sha256::digest([volume_handle, driver, node].concat())
@@ -159,7 +161,18 @@ fn pvs_of_volume<'a>(
         .map(AsRef::as_ref)
 }
 
-fn attachments_of_pv<'a>(
+pub(super) fn attachments_on_node<'a>(
+    state: &'a ClusterState,
+    node: &'a str,
+) -> impl Iterator<Item = &'a VolumeAttachment> {
+    state
+        .volume_index
+        .attachments_on(node)
+        .filter_map(|key| state.volume_attachments.get(key))
+        .map(AsRef::as_ref)
+}
+
+pub(super) fn attachments_of_pv<'a>(
     state: &'a ClusterState,
     pv_name: &'a str,
 ) -> impl Iterator<Item = &'a VolumeAttachment> {
@@ -272,15 +285,16 @@ fn on_change(state: &ClusterState, delta: &Delta, enqueue: &mut Enqueue<'_>) {
                     volumes_in_use(node).to_vec(),
                     meta::is_node_ready(node),
                     is_out_of_service(node),
+                    meta::annotation(&node.metadata, MANAGED_ATTACH_ANNOTATION).is_some(),
                 )
             }) =>
         {
             let name = pair.latest().map(|node| meta::name(&node.metadata));
-            state
-                .volume_attachments
-                .all()
-                .filter(|attachment| Some(attachment.spec.node_name.as_str()) == name)
+            attachments_on_node(state, name.unwrap_or_default())
                 .for_each(|attachment| enqueue_attachment(state, attachment, enqueue));
+        }
+        Delta::CSIDriver(pair) if pair.changed(|driver| driver.spec.attach_required) => {
+            enqueue_all(state, enqueue)
         }
         // A pod may be assigned to a node before its PVCs are bound.
         Delta::PersistentVolumeClaim(pair) if pair.changed(is_bound) => {
@@ -424,10 +438,10 @@ fn reconcile_on_node(input: &Input<'_>, node: &str, pv_name: &str, plan: &mut Pl
         ));
         return plan.requeue_after(MULTI_ATTACH_RETRY_DELAY);
     }
-    let name = if state
-        .node(node)
-        .is_some_and(|node| meta::runs_kubelet(node))
-    {
+    let name = if state.node(node).is_some_and(|node| {
+        meta::runs_kubelet(node)
+            || meta::annotation(&node.metadata, UPSTREAM_NAMES_ANNOTATION).is_some()
+    }) {
         kubelet_attachment_name(&source.volume_handle, &source.driver, node)
     } else {
         attachment_name(&source.volume_handle, &source.driver, node)

@@ -1,15 +1,15 @@
-//! Lists a node's attached CSI volumes in its `status.volumesAttached`, for which upstream's kubelet
-//! waits before it mounts a volume. Kontiki's agent reads the VolumeAttachments instead.
+//! Lists a node's attached CSI volumes in its `status.volumesAttached`. Upstream's kubelet waits
+//! for that before it mounts a volume, and Cluster API before it deletes a machine.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
 
-use k8s_openapi::api::core::v1::AttachedVolume;
+use k8s_openapi::api::core::v1::{AttachedVolume, Node};
 use k8s_openapi::api::storage::v1::VolumeAttachment;
 use kontiki_base::object::ObjectKey;
 use serde_json::json;
 
-use super::attach_detach::unique_volume_name;
+use super::attach_detach::{attachments_of_pv, attachments_on_node, unique_volume_name};
 use super::pv_helpers::{csi_source, patch_status};
 use crate::cluster_state::{ClusterState, Delta};
 use crate::controllers::controller::{Controller, Enqueue};
@@ -31,24 +31,39 @@ pub const CONTROLLER: Controller = Controller {
 };
 
 fn on_change(state: &ClusterState, delta: &Delta, enqueue: &mut Enqueue<'_>) {
-    let name = match delta {
-        Delta::VolumeAttachment(pair) => pair.latest().map(|va| va.spec.node_name.as_str()),
-        Delta::Node(pair) if pair.changed(meta::runs_kubelet) => {
-            pair.latest().map(|node| meta::name(&node.metadata))
+    let mut enqueue_node = |name: &str| enqueue.key(ObjectKey::new("", name));
+    match delta {
+        Delta::VolumeAttachment(pair) => {
+            pair.both().for_each(|va| enqueue_node(&va.spec.node_name))
         }
-        _ => None,
-    };
-    if let Some(node) = name.and_then(|name| state.node(name))
-        && meta::runs_kubelet(node)
-    {
-        enqueue.object(&node.metadata);
+        Delta::PersistentVolume(pair) if pair.changed(|pv| pv.metadata.uid.clone()) => pair
+            .both()
+            .flat_map(|pv| attachments_of_pv(state, meta::name(&pv.metadata)))
+            .for_each(|va| enqueue_node(&va.spec.node_name)),
+        Delta::Node(pair) if pair.changed(|node| listed_volumes(node).to_vec()) => pair
+            .both()
+            .filter(|node| has_volumes(state, node))
+            .for_each(|node| enqueue_node(meta::name(&node.metadata))),
+        _ => {}
     }
 }
 
 fn enqueue_all(state: &ClusterState, enqueue: &mut Enqueue<'_>) {
-    for node in state.nodes.all().filter(|node| meta::runs_kubelet(node)) {
+    for node in state.nodes.all().filter(|node| has_volumes(state, node)) {
         enqueue.object(&node.metadata);
     }
+}
+
+fn listed_volumes(node: &Node) -> &[AttachedVolume] {
+    let status = node.status.as_ref();
+    status
+        .and_then(|s| s.volumes_attached.as_deref())
+        .unwrap_or_default()
+}
+
+fn has_volumes(state: &ClusterState, node: &Node) -> bool {
+    let mut attachments = attachments_on_node(state, meta::name(&node.metadata));
+    attachments.next().is_some() || !listed_volumes(node).is_empty()
 }
 
 /// Returns the unique name of the attachment's volume, if the node may mount it.
@@ -64,23 +79,14 @@ fn attached_volume(state: &ClusterState, attachment: &VolumeAttachment) -> Optio
 fn reconcile(input: &Input<'_>) -> Plan {
     let mut plan = Plan::empty();
     let state = input.state;
-    let Some(node) = state
-        .node(&input.key.name)
-        .filter(|node| meta::runs_kubelet(node))
-    else {
+    let Some(node) = state.node(&input.key.name) else {
         return plan;
     };
-    let desired: BTreeSet<String> = state
-        .volume_attachments
-        .all()
-        .filter(|attachment| attachment.spec.node_name == input.key.name)
+    let desired: BTreeSet<String> = attachments_on_node(state, &input.key.name)
         .filter_map(|attachment| attached_volume(state, attachment))
         .collect();
-    let listed = node
-        .status
+    let (csi, mut volumes): (Vec<_>, Vec<_>) = listed_volumes(node)
         .iter()
-        .flat_map(|status| status.volumes_attached.iter().flatten());
-    let (csi, mut volumes): (Vec<_>, Vec<_>) = listed
         .cloned()
         .partition(|volume| volume.name.starts_with(CSI_PREFIX));
     if csi
