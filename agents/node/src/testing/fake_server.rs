@@ -369,6 +369,18 @@ impl NodeSession for FakeServer {
     }
 }
 
+fn merge_patch(target: &mut Value, patch: &Value) {
+    let Some(fields) = patch.as_object() else {
+        return target.clone_from(patch);
+    };
+    for (name, value) in fields {
+        merge_patch(&mut target[name], value);
+    }
+    if let Some(fields) = target.as_object_mut() {
+        fields.retain(|_, value| !value.is_null());
+    }
+}
+
 fn unimplemented<T>() -> Result<Response<T>, Status> {
     Err(Status::unimplemented("not implemented by the fake server"))
 }
@@ -518,15 +530,32 @@ impl Resources for FakeServer {
         Ok(Response::new(object))
     }
 
+    /// Updates a CSINode. As on a real server, the node ID of a listed driver is immutable.
     async fn update(
         &self,
-        _: Request<api::UpdateRequest>,
+        request: Request<api::UpdateRequest>,
     ) -> Result<Response<api::Object>, Status> {
-        unimplemented()
+        let object = request.into_inner().object.unwrap_or_default();
+        let value: Value = serde_json::from_slice(&object.raw).unwrap();
+        if value["kind"] != "CSINode" {
+            return unimplemented();
+        }
+        let key = format!("csinodes//{}", value["metadata"]["name"].as_str().unwrap());
+        let drivers = |object: &Value| object["spec"]["drivers"].as_array().cloned().unwrap();
+        let mut state = self.state();
+        for old in state.objects.get(&key).into_iter().flat_map(drivers) {
+            let changes =
+                |new: &Value| new["name"] == old["name"] && new["nodeID"] != old["nodeID"];
+            if drivers(&value).iter().any(changes) {
+                return Err(Status::invalid_argument("nodeID is immutable"));
+            }
+        }
+        state.objects.insert(key, value);
+        Ok(Response::new(object))
     }
 
-    /// Patches the metadata of a stored object. Any other patch is recorded as the count update of
-    /// a repeated event.
+    /// Merges a patch into a stored object. Any other patch is recorded as the count update of a
+    /// repeated event.
     async fn patch(
         &self,
         request: Request<api::PatchRequest>,
@@ -541,9 +570,7 @@ impl Resources for FakeServer {
             reference.name
         );
         if let Some(object) = self.state().objects.get_mut(&key) {
-            for (field, value) in patch["metadata"].as_object().into_iter().flatten() {
-                object["metadata"][field] = value.clone();
-            }
+            merge_patch(object, &patch);
             return Ok(Response::new(api::Object {
                 raw: object.to_string().into_bytes().into(),
                 ..Default::default()
