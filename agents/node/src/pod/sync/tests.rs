@@ -1,8 +1,8 @@
 //! Tests of the whole node agent against an in-memory server and a simulated runtime.
 
 mod containers;
-mod node_object;
 mod devices;
+mod node_object;
 mod sessions;
 
 use std::sync::Arc;

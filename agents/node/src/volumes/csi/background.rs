@@ -1,14 +1,17 @@
-//! Background tasks for CSI: plugin registration, reporting of `volumesInUse`, and node expansion.
+//! Background tasks for CSI: plugin registration, reporting of drivers and `volumesInUse`,
+//! unstaging, and node expansion.
 
 use std::time::Duration;
 
-use super::{expand, in_use, registration};
+use super::{expand, in_use, node_info, registration, staging};
 use crate::volumes::context::VolumeContext;
 
 /// The servers learn within this time that the node no longer uses a volume.
 const IN_USE_REPORT_INTERVAL: Duration = Duration::from_millis(500);
 /// Interval between checks of the PVCs for a pending node expansion.
 const EXPANSION_CHECK_INTERVAL: Duration = Duration::from_secs(10);
+/// Interval between checks that the Node and the CSINode still show what the agent has reported.
+const REPAIR_INTERVAL: Duration = Duration::from_secs(10);
 
 /// Runs all tasks. Never returns.
 pub(in crate::volumes) async fn run_csi_tasks(ctx: &VolumeContext<'_>) {
@@ -31,5 +34,20 @@ pub(in crate::volumes) async fn run_csi_tasks(ctx: &VolumeContext<'_>) {
             Box::pin(expand::expand_pending_volumes(ctx)).await;
         }
     };
-    tokio::join!(registration::run_plugin_watcher(ctx), reporter, expander);
+    let repairer = async {
+        loop {
+            ctx.env.sleep(REPAIR_INTERVAL).await;
+            let repair = node_info::repair(ctx.node_name, ctx.root_dir, ctx.client);
+            if let Err(error) = Box::pin(repair).await {
+                tracing::info!(%error, "cannot verify the node's CSI drivers in the API; retrying");
+            }
+        }
+    };
+    tokio::join!(
+        registration::run_plugin_watcher(ctx),
+        reporter,
+        expander,
+        repairer,
+        staging::run_unstager(ctx)
+    );
 }

@@ -28,6 +28,18 @@ pub(super) fn driver_error(status: tonic::Status) -> anyhow::Error {
     anyhow!("{}", status.message())
 }
 
+/// Returns whether the driver has given up a failed call, so that there is nothing to undo. After
+/// any other failure, the operation may still be running.
+pub(super) fn is_final(status: &tonic::Status) -> bool {
+    use tonic::Code::{Aborted, Cancelled, DeadlineExceeded, ResourceExhausted, Unavailable};
+    let is_transport_error = std::error::Error::source(status).is_some();
+    !is_transport_error
+        && !matches!(
+            status.code(),
+            Aborted | Cancelled | DeadlineExceeded | ResourceExhausted | Unavailable
+        )
+}
+
 /// A registered CSI driver. The registration survives agent restarts, because terminating pods need
 /// the driver to unpublish their volumes.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]

@@ -1,59 +1,72 @@
 //! CSI node expansion (`NodeExpandVolume`). After the driver's controller has enlarged a volume,
 //! the node expands it too, usually by growing its file system.
+//!
+//! csi-resizer hands an expansion over in the PVC's `allocatedResourceStatuses`, and starts no
+//! other until the node has finished or given up. The node therefore expands to the allocated size,
+//! even if the PVC requests more by now. Older resizers and the built-in one only raise the PV's
+//! capacity.
 
-use super::driver::Driver;
-use super::driver::absolute_path_string;
-use super::driver::driver_error;
-use super::in_use;
-use super::in_use::RECORD_FILE;
-use super::in_use::TARGET_DIR;
-use super::in_use::VolumeRecord;
-use crate::host::paths::RootDir;
-use crate::volumes::context::VolumeContext;
-use k8s_openapi::api::core::v1::PersistentVolume;
-use k8s_openapi::api::core::v1::PersistentVolumeClaim;
+use std::collections::BTreeMap;
+use std::path::Path;
+
+use k8s_openapi::api::core::v1::{
+    PersistentVolume, PersistentVolumeClaim, PersistentVolumeClaimCondition,
+};
+use k8s_openapi::apimachinery::pkg::api::resource::Quantity;
+use kontiki_base::env::WallMs;
 use kontiki_base::object::ObjectKey;
 use kontiki_client::api::Client;
-use kontiki_client::csi::build_volume_capability;
-use kontiki_client::csi::read_secret_data;
-use kontiki_client::csi::with_rpc_timeout;
-use kontiki_control::Kind;
-use kontiki_control::controllers::storage::expansion;
+use kontiki_client::csi::{build_volume_capability, read_secret_data, with_rpc_timeout};
+use kontiki_client::error::ApiError;
+use kontiki_control::controllers::storage::expansion::{self, FILE_SYSTEM_RESIZE_PENDING};
 use kontiki_control::controllers::storage::pv_helpers;
-use kontiki_control::meta;
 use kontiki_control::plan::PatchType;
+use kontiki_control::{Kind, meta, quantity};
 use kontiki_proto::csi as wire;
 use kontiki_proto::csi::node_service_capability::rpc::Type as NodeCapability;
-use serde_json::json;
-use std::path::Path;
+use serde_json::{Value, json};
+use tonic::Code;
+
+use super::driver::{Driver, absolute_path_string, driver_error, is_final};
+use super::in_use::{self, RECORD_FILE, TARGET_DIR, VolumeRecord};
+use crate::api::object_cache::ObjectCache;
+use crate::host::checkpoint;
+use crate::host::paths::RootDir;
+use crate::volumes::context::VolumeContext;
+
+const PENDING: &str = "NodeResizePending";
+const IN_PROGRESS: &str = "NodeResizeInProgress";
+const INFEASIBLE: &str = "NodeResizeInfeasible";
+const ERROR_CONDITION: &str = "NodeResizeError";
+/// The PVC conditions that a finished expansion removes.
+const RESIZE_CONDITIONS: [&str; 4] = [
+    "Resizing",
+    "ControllerResizeError",
+    FILE_SYSTEM_RESIZE_PENDING,
+    ERROR_CONDITION,
+];
+/// PVC annotation: the driver's controller expands the volume on its own.
+const NOT_REQUIRED_ANNOTATION: &str = "volume.kubernetes.io/node-expansion-not-required";
 
 /// Expands each mounted, expandable volume whose PVC has a pending node resize.
 pub(super) async fn expand_pending_volumes(ctx: &VolumeContext<'_>) {
-    let client = ctx.client;
     let volumes = match in_use::all_records(ctx.root_dir).await {
         Ok(volumes) => volumes,
         Err(error) => {
             return tracing::warn!(%error, "cannot list the node's CSI volumes; none is expanded");
         }
     };
-    for (volume_dir, record) in volumes {
-        let Some((namespace, name)) = &record.grows else {
-            continue;
+    for (dir, record) in &volumes {
+        let volume = MountedVolume {
+            dir,
+            record,
+            root_dir: ctx.root_dir,
+            client: ctx.client,
+            now: ctx.env.now_wall(),
         };
-        let object = client
-            .get(
-                Kind::PersistentVolumeClaim,
-                &ObjectKey::new(namespace, name),
-            )
-            .await;
-        let Some(pvc) = object
-            .and_then(|object| object.parse())
-            .ok()
-            .filter(expansion::is_node_resize_pending)
-        else {
-            continue;
-        };
-        if let Err(cause) = expand_volume(&pvc, &volume_dir, &record, ctx.root_dir, client).await {
+        if let Some(pvc) = volume.get_pvc().await
+            && let Err(cause) = volume.reconcile(&pvc).await
+        {
             let message = format!(
                 "driver {} on node {}: {cause:#}",
                 record.driver, ctx.node_name
@@ -69,71 +82,242 @@ pub(super) async fn expand_pending_volumes(ctx: &VolumeContext<'_>) {
     }
 }
 
-async fn expand_volume(
-    pvc: &PersistentVolumeClaim,
-    volume_dir: &Path,
+/// Expands a volume that has just been mounted, because its pod may be unable to start on a full
+/// file system. After a failure the pod starts anyway, and the periodic check takes over.
+pub(super) async fn expand_before_start(
+    dir: &Path,
     record: &VolumeRecord,
     root_dir: &RootDir,
-    client: &Client,
-) -> anyhow::Result<()> {
-    let object = client
-        .get(
-            Kind::PersistentVolume,
-            &ObjectKey::new("", pv_helpers::volume_name(pvc)),
-        )
-        .await;
-    let volume: PersistentVolume = object.and_then(|object| object.parse())?;
-    let Some(source) =
-        pv_helpers::csi_source(&volume).filter(|source| source.volume_handle == record.volume)
-    else {
-        return Ok(());
+    objects: &ObjectCache,
+) {
+    let volume = MountedVolume {
+        dir,
+        record,
+        root_dir,
+        client: objects.client(),
+        now: objects.now(),
     };
-    let _guard = in_use::lock_volume(&record.volume).await;
-    // The controller has not written the new size yet, or the pod has been removed in the meantime.
-    if pv_helpers::pv_capacity_bytes(&volume) < pv_helpers::pvc_request_bytes(pvc)
-        || !tokio::fs::try_exists(volume_dir.join(RECORD_FILE)).await?
+    if let Some(pvc) = volume.get_pvc().await
+        && let Err(error) = volume.reconcile(&pvc).await
     {
-        return Ok(());
+        tracing::warn!(volume = record.volume, "cannot expand a volume: {error:#}");
     }
-    let driver = Driver::find(root_dir, &record.driver).await?;
-    let request = wire::NodeExpandVolumeRequest {
-        volume_id: record.volume.clone(),
-        volume_path: absolute_path_string(&volume_dir.join(TARGET_DIR)),
-        capacity_range: Some(wire::CapacityRange {
-            required_bytes: pv_helpers::pv_capacity_bytes(&volume),
-            limit_bytes: 0,
-        }),
-        staging_target_path: record
-            .staging
-            .as_deref()
-            .map(absolute_path_string)
-            .unwrap_or_default(),
-        volume_capability: Some(build_volume_capability(
-            &volume,
-            driver
-                .node_capabilities()
-                .await?
-                .contains(&NodeCapability::SingleNodeMultiWriter),
-        )),
-        secrets: read_secret_data(client, source.node_expand_secret_ref.as_ref()).await?,
-    };
-    driver
-        .node_client()
-        .node_expand_volume(with_rpc_timeout(request))
-        .await
-        .map_err(driver_error)?;
-    let patch = json!({
-        "metadata": meta::optimistic_lock(&pvc.metadata),
-        "status": expansion::resize_finished_status(&meta::to_json(&volume)["spec"]["capacity"]),
+}
+
+fn storage(resources: Option<&BTreeMap<String, Quantity>>) -> Option<&Quantity> {
+    resources?.get("storage")
+}
+
+fn bytes(size: &Quantity) -> i64 {
+    quantity::parse_units(&size.0).unwrap_or(0)
+}
+
+fn resize_status(pvc: &PersistentVolumeClaim) -> Option<&str> {
+    let statuses = pvc.status.as_ref()?.allocated_resource_statuses.as_ref()?;
+    statuses.get("storage").map(String::as_str)
+}
+
+fn capacity_bytes(pvc: &PersistentVolumeClaim) -> Option<i64> {
+    storage(pvc.status.as_ref()?.capacity.as_ref()).map(bytes)
+}
+
+/// Returns the size of the expansion that waits for a node, if there is one.
+fn pending_size<'a>(
+    pvc: &'a PersistentVolumeClaim,
+    pv: &'a PersistentVolume,
+) -> Option<&'a Quantity> {
+    let allocated = storage(pvc.status.as_ref()?.allocated_resources.as_ref());
+    let pv_size = storage(pv.spec.as_ref()?.capacity.as_ref())?;
+    let has_grown = bytes(pv_size) > capacity_bytes(pvc)?;
+    match resize_status(pvc) {
+        Some(PENDING | IN_PROGRESS) => allocated.or(Some(pv_size)),
+        Some(_) => None,
+        // The condition can be written before the PV's new capacity.
+        None if expansion::is_node_resize_pending(pvc) => {
+            (has_grown || bytes(pv_size) >= pv_helpers::pvc_request_bytes(pvc)).then_some(pv_size)
+        }
+        None => (has_grown && allocated.is_none()).then_some(pv_size),
+    }
+}
+
+/// Returns whether every node must expand the volume, although the first one updates the PVC.
+fn is_expanded_on_every_node(pvc: &PersistentVolumeClaim) -> bool {
+    let mut modes = pvc
+        .spec
+        .iter()
+        .flat_map(|s| s.access_modes.iter().flatten());
+    modes.any(|mode| mode == "ReadWriteMany")
+        && meta::annotation(&pvc.metadata, NOT_REQUIRED_ANNOTATION).is_none()
+}
+
+fn conditions(
+    pvc: &PersistentVolumeClaim,
+) -> impl Iterator<Item = &PersistentVolumeClaimCondition> {
+    pvc.status
+        .iter()
+        .flat_map(|s| s.conditions.iter().flatten())
+}
+
+fn finished_status(pvc: &PersistentVolumeClaim, size: &Quantity) -> Value {
+    let others: Vec<_> = conditions(pvc)
+        .filter(|c| !RESIZE_CONDITIONS.contains(&c.type_.as_str()))
+        .collect();
+    let mut status = expansion::resize_finished_status(&json!({"storage": size}));
+    if !others.is_empty() {
+        status["conditions"] = json!(others);
+    }
+    status
+}
+
+/// Returns the PVC status patch for a final error. `INFEASIBLE` returns the PVC to the resizer,
+/// which is also right if the call keeps failing and the user has asked for another size.
+fn failed_status(
+    pvc: &PersistentVolumeClaim,
+    size: i64,
+    error: &tonic::Status,
+    now: WallMs,
+) -> Value {
+    let previous = conditions(pvc).find(|c| c.type_ == ERROR_CONDITION);
+    let since = previous.and_then(|c| c.last_transition_time.as_ref());
+    let condition = json!({
+        "type": ERROR_CONDITION,
+        "status": "True",
+        "message": format!("cannot expand the volume on the node: {}", error.message()),
+        "lastTransitionTime": meta::rfc3339(since.map_or(now, |time| WallMs(meta::millis(time)))),
     });
-    client
-        .patch(
-            Kind::PersistentVolumeClaim,
-            &meta::key(&pvc.metadata),
-            "status",
-            PatchType::Merge,
-            &patch,
-        )
-        .await?;
-    Ok(())
+    let others = conditions(pvc).filter(|c| c.type_ != ERROR_CONDITION);
+    let all: Vec<Value> = others.map(|c| json!(c)).chain([condition]).collect();
+    let mut status = json!({"conditions": all});
+    if matches!(
+        error.code(),
+        Code::InvalidArgument | Code::OutOfRange | Code::NotFound
+    ) || (previous.is_some() && size != pv_helpers::pvc_request_bytes(pvc))
+    {
+        status["allocatedResourceStatuses"] = json!({"storage": INFEASIBLE});
+    }
+    status
+}
+
+/// A volume of one pod.
+struct MountedVolume<'a> {
+    dir: &'a Path,
+    record: &'a VolumeRecord,
+    root_dir: &'a RootDir,
+    client: &'a Client,
+    now: WallMs,
+}
+
+impl MountedVolume<'_> {
+    /// Returns `None` if the volume is not expandable, or its PVC cannot be read at the moment.
+    async fn get_pvc(&self) -> Option<PersistentVolumeClaim> {
+        let (namespace, name) = self.record.grows.as_ref()?;
+        let key = ObjectKey::new(namespace, name);
+        let object = self.client.get(Kind::PersistentVolumeClaim, &key).await;
+        let pvc = object.and_then(|object| object.parse());
+        pvc.inspect_err(|error| tracing::debug!(%error, "cannot check a PVC for expansion"))
+            .ok()
+    }
+
+    async fn reconcile(&self, pvc: &PersistentVolumeClaim) -> anyhow::Result<()> {
+        let Some(capacity) = capacity_bytes(pvc) else {
+            return Ok(());
+        };
+        let is_resizing = resize_status(pvc).is_some()
+            || expansion::is_node_resize_pending(pvc)
+            || capacity < pv_helpers::pvc_request_bytes(pvc);
+        if !is_resizing && self.record.size == Some(capacity) {
+            return Ok(());
+        }
+        let key = ObjectKey::new("", pv_helpers::volume_name(pvc));
+        let pv: PersistentVolume = self
+            .client
+            .get(Kind::PersistentVolume, &key)
+            .await?
+            .parse()?;
+        if pv_helpers::csi_source(&pv).is_none_or(|s| s.volume_handle != self.record.volume) {
+            return Ok(());
+        }
+        let _guard = in_use::lock_volume(&self.record.volume).await;
+        let record_file = self.dir.join(RECORD_FILE);
+        // The pod may have been removed in the meantime.
+        let Some(mut record) = checkpoint::load::<VolumeRecord>(&record_file).await? else {
+            return Ok(());
+        };
+        let mut size = capacity;
+        if let Some(pending) = pending_size(pvc, &pv) {
+            self.expand_and_report(pvc.clone(), &pv, pending).await?;
+            size = bytes(pending);
+        } else if is_expanded_on_every_node(pvc) && record.size.is_some_and(|old| old < size) {
+            self.call_driver(&pv, size).await?.map_err(driver_error)?;
+        }
+        if record.size.replace(size) != Some(size) {
+            checkpoint::save(&record_file, &record).await?;
+        }
+        Ok(())
+    }
+
+    async fn expand_and_report(
+        &self,
+        mut pvc: PersistentVolumeClaim,
+        pv: &PersistentVolume,
+        size: &Quantity,
+    ) -> anyhow::Result<()> {
+        if resize_status(&pvc) == Some(PENDING) {
+            let status = json!({"allocatedResourceStatuses": {"storage": IN_PROGRESS}});
+            pvc = self.patch_status(&pvc, status).await?;
+        }
+        let result = self.call_driver(pv, bytes(size)).await?;
+        let status = match &result {
+            Ok(()) => Some(finished_status(&pvc, size)),
+            Err(error) => (is_final(error) && resize_status(&pvc).is_some())
+                .then(|| failed_status(&pvc, bytes(size), error, self.now)),
+        };
+        if let Some(status) = status {
+            self.patch_status(&pvc, status).await?;
+        }
+        result.map_err(driver_error)
+    }
+
+    /// Returns the outcome of `NodeExpandVolume`. Fails if the request cannot be built.
+    async fn call_driver(
+        &self,
+        pv: &PersistentVolume,
+        required_bytes: i64,
+    ) -> anyhow::Result<tonic::Result<()>> {
+        let driver = Driver::find(self.root_dir, &self.record.driver).await?;
+        let capabilities = driver.node_capabilities().await?;
+        let is_multi_writer = capabilities.contains(&NodeCapability::SingleNodeMultiWriter);
+        let secret = pv_helpers::csi_source(pv).and_then(|s| s.node_expand_secret_ref.as_ref());
+        let staging = self.record.staging.as_deref();
+        let request = with_rpc_timeout(wire::NodeExpandVolumeRequest {
+            volume_id: self.record.volume.clone(),
+            volume_path: absolute_path_string(&self.dir.join(TARGET_DIR)),
+            capacity_range: Some(wire::CapacityRange {
+                required_bytes,
+                limit_bytes: 0,
+            }),
+            staging_target_path: staging.map(absolute_path_string).unwrap_or_default(),
+            volume_capability: Some(build_volume_capability(pv, is_multi_writer)),
+            secrets: read_secret_data(self.client, secret).await?,
+        });
+        Ok(driver
+            .node_client()
+            .node_expand_volume(request)
+            .await
+            .map(drop))
+    }
+
+    async fn patch_status(
+        &self,
+        pvc: &PersistentVolumeClaim,
+        status: Value,
+    ) -> Result<PersistentVolumeClaim, ApiError> {
+        let patch = json!({"metadata": meta::optimistic_lock(&pvc.metadata), "status": status});
+        let kind = Kind::PersistentVolumeClaim;
+        let key = meta::key(&pvc.metadata);
+        self.client
+            .patch(kind, &key, "status", PatchType::Merge, &patch)
+            .await?
+            .parse()
+    }
 }

@@ -3,7 +3,7 @@
 //!
 //! Each volume is recorded next to its mount point before any driver call, so that pod teardown
 //! knows which driver to call, even after a restart. The servers do not detach a volume that the
-//! Node object lists.
+//! Node object lists. A staged volume has a second record, which outlives its pods.
 
 use std::collections::BTreeSet;
 use std::io;
@@ -15,7 +15,8 @@ use kontiki_control::Kind;
 use kontiki_control::controllers::storage::attach_detach::unique_volume_name;
 use kontiki_control::plan::PatchType;
 use serde::{Deserialize, Serialize};
-use serde_json::json;
+use serde_json::{Value, json};
+use sha2::{Digest as _, Sha256};
 use tokio::sync::{Mutex, OwnedMutexGuard};
 
 use crate::host::blocking::KeyedLocks;
@@ -27,6 +28,8 @@ pub(super) const CSI_VOLUMES_DIR: &str = "volumes/kubernetes.io~csi";
 /// The mount point in a volume's directory. The record file is next to it.
 pub(super) const TARGET_DIR: &str = "mount";
 pub(super) const RECORD_FILE: &str = "vol_data.json";
+/// The directory of the [`StagedVolume`] records, relative to the data directory.
+const STAGED_DIR: &str = "drivers/staged";
 
 /// Ensures that a driver gets only one call at a time for each volume.
 static VOLUME_LOCKS: KeyedLocks = KeyedLocks::new();
@@ -48,8 +51,7 @@ pub(super) struct VolumeRecord {
     pub(super) staging: Option<PathBuf>,
     /// Whether this is an inline ephemeral volume, which has the same lifetime as the pod.
     pub(super) inline: bool,
-    /// Whether the volume is still waiting to be attached, so that the driver has not been called
-    /// for this pod.
+    /// Whether the driver has certainly not published the volume for this pod.
     pub(super) waiting: bool,
     /// The namespace and name of the PVC, once the volume is mounted, if the driver supports node
     /// expansion.
@@ -57,6 +59,48 @@ pub(super) struct VolumeRecord {
     /// Whether the driver sets `requiresRepublish`, so that the volume is republished periodically
     /// to refresh its contents.
     pub(super) again: bool,
+    /// The size in bytes up to which this node has no expansion left to do.
+    pub(super) size: Option<i64>,
+}
+
+/// The checkpoint of a volume that may be staged on this node.
+#[derive(Clone, Debug, Serialize, Deserialize)]
+pub(super) struct StagedVolume {
+    pub(super) driver: String,
+    /// The volume handle.
+    pub(super) volume: String,
+    pub(super) path: PathBuf,
+}
+
+impl VolumeRecord {
+    pub(super) fn staged_volume(&self) -> Option<StagedVolume> {
+        Some(StagedVolume {
+            driver: self.driver.clone(),
+            volume: self.volume.clone(),
+            path: self.staging.clone()?,
+        })
+    }
+}
+
+impl StagedVolume {
+    pub(super) fn record_file(&self, root_dir: &RootDir) -> PathBuf {
+        let digest = Sha256::digest(self.path.as_os_str().as_encoded_bytes());
+        root_dir
+            .data_dir()
+            .join(STAGED_DIR)
+            .join(format!("{digest:x}.json"))
+    }
+}
+
+pub(super) async fn staged_volumes(root_dir: &RootDir) -> io::Result<Vec<StagedVolume>> {
+    blocking::with_path(&root_dir.data_dir().join(STAGED_DIR), |dir| {
+        let files = checkpoint::list(dir)?.into_iter();
+        files
+            .filter(|file| file.extension().is_some_and(|e| e == "json"))
+            .filter_map(|file| checkpoint::read(&file).transpose())
+            .collect()
+    })
+    .await
 }
 
 /// Returns the record of the volume mounted at `target`, or `None` if it is not a CSI volume.
@@ -100,18 +144,62 @@ pub(super) async fn all_records(root_dir: &RootDir) -> io::Result<Vec<(PathBuf, 
     Ok(pods?.into_iter().flatten().collect())
 }
 
+pub(super) async fn has_reported_volumes() -> bool {
+    let reported = REPORTED_IN_USE.lock().await;
+    reported.as_ref().is_some_and(|names| !names.is_empty())
+}
+
+/// Invalidates the last report if `node` does not show it, as after the Node was created again.
+pub(super) async fn verify_report(node: &Value) {
+    let listed = node["status"]["volumesInUse"].as_array();
+    let mut reported = REPORTED_IN_USE.lock().await;
+    reported.take_if(|names| !names.iter().eq(listed.into_iter().flatten()));
+}
+
 /// Updates the Node's `status.volumesInUse` to match the records.
 pub(super) async fn report_volumes_in_use(
     root_dir: &RootDir,
     node_name: &str,
     client: &Client,
 ) -> anyhow::Result<()> {
+    report(
+        &mut *REPORTED_IN_USE.lock().await,
+        root_dir,
+        node_name,
+        client,
+    )
+    .await
+}
+
+/// Like [`report_volumes_in_use`], but writes even if the records have not changed.
+pub(super) async fn confirm_volumes_in_use(
+    root_dir: &RootDir,
+    node_name: &str,
+    client: &Client,
+) -> anyhow::Result<()> {
     let mut reported = REPORTED_IN_USE.lock().await;
+    *reported = None;
+    report(&mut reported, root_dir, node_name, client).await
+}
+
+async fn report(
+    reported: &mut Option<BTreeSet<String>>,
+    root_dir: &RootDir,
+    node_name: &str,
+    client: &Client,
+) -> anyhow::Result<()> {
     let records = all_records(root_dir).await?;
+    // Read these last: a teardown writes one before it removes the record of the pod.
+    let staged = staged_volumes(root_dir).await?;
     let names: BTreeSet<String> = records
         .iter()
         .filter(|(_, record)| !record.inline)
         .map(|(_, record)| unique_volume_name(&record.driver, &record.volume))
+        .chain(
+            staged
+                .iter()
+                .map(|s| unique_volume_name(&s.driver, &s.volume)),
+        )
         .collect();
     // Clear the cached value first, because a write that fails may still have been applied.
     if reported.take().as_ref() != Some(&names) {

@@ -5,7 +5,8 @@
 //! calls that the kubelet would make.
 //!
 //! - `registration`, `driver`: the registered drivers and their clients
-//! - `publish`: stages and publishes volumes, and reverses that
+//! - `node_info`: lists the drivers in the CSINode and the Node
+//! - `staging`, `publish`: mount a volume on the node and for a pod, and reverse that
 //! - `in_use`: records the volumes in use, and reports them in the Node's status
 //! - `expand`, `usage`: node expansion and volume stats
 //! - `background`: runs the periodic tasks
@@ -14,8 +15,10 @@ mod background;
 mod driver;
 mod expand;
 mod in_use;
+mod node_info;
 mod publish;
 mod registration;
+mod staging;
 #[cfg(test)]
 mod tests;
 mod usage;

@@ -1,15 +1,18 @@
 //! Mounts CSI volumes for pods: waits for the attachment, stages the volume once per node
-//! (`NodeStageVolume`), and publishes it for the pod (`NodePublishVolume`). Teardown reverses these
-//! steps.
+//! (`NodeStageVolume`), and publishes it for the pod (`NodePublishVolume`). Teardown unpublishes
+//! it, and leaves the rest to `staging`.
 
 use super::driver::Driver;
 use super::driver::absolute_path_string;
 use super::driver::driver_error;
+use super::driver::is_final;
+use super::expand;
 use super::in_use;
 use super::in_use::CSI_VOLUMES_DIR;
 use super::in_use::RECORD_FILE;
 use super::in_use::TARGET_DIR;
 use super::in_use::VolumeRecord;
+use super::staging;
 use crate::api::object_cache::ObjectCache;
 use crate::host::blocking;
 use crate::host::checkpoint;
@@ -37,6 +40,7 @@ use kontiki_client::csi::read_secret_data;
 use kontiki_client::csi::with_rpc_timeout;
 use kontiki_control::Kind;
 use kontiki_control::controllers::storage::attach_detach::attachment_name;
+use kontiki_control::controllers::storage::attach_detach::kubelet_attachment_name;
 use kontiki_control::controllers::storage::pv_helpers;
 use kontiki_control::meta;
 use kontiki_proto::csi as wire;
@@ -236,71 +240,88 @@ pub(in crate::volumes) async fn publish(
         .join(meta::name(&volume.metadata));
     let staging = (!inline && capabilities.contains(&NodeCapability::StageUnstageVolume))
         .then(|| staging_dir(root_dir, source));
-    let name = source.driver.clone();
-    let is_republished = driver_spec.requires_republish == Some(true);
+    let record_file = volume_dir.join(RECORD_FILE);
+    let guard = in_use::lock_volume(&source.volume_handle).await;
+    let previous: Option<VolumeRecord> = checkpoint::load(&record_file).await?;
     let mut record = VolumeRecord {
-        driver: name,
+        driver: source.driver.clone(),
         volume: source.volume_handle.clone(),
         staging,
         inline,
-        waiting: true,
-        grows: None,
-        again: is_republished,
+        waiting: previous.as_ref().is_none_or(|record| record.waiting),
+        again: driver_spec.requires_republish == Some(true),
+        ..VolumeRecord::default()
     };
-    let _guard = in_use::lock_volume(&source.volume_handle).await;
-    if !tokio::fs::try_exists(volume_dir.join(RECORD_FILE))
-        .await
-        .with_context(|| volume_dir.display().to_string())?
-    {
-        checkpoint::save(&volume_dir.join(RECORD_FILE), &record).await?;
+    if previous.is_none() {
+        checkpoint::save(&record_file, &record).await?;
     }
     // Report the volume as in use before checking its attachment: a volume that is attached after
     // that point stays attached.
-    in_use::report_volumes_in_use(root_dir, node_name, client).await?;
+    if !inline {
+        in_use::confirm_volumes_in_use(root_dir, node_name, client).await?;
+    }
     let request = params
         .build_request(&volume_dir, &record, &driver_spec, &capabilities, objects)
         .await?;
-    record.waiting = false;
-    checkpoint::save(&volume_dir.join(RECORD_FILE), &record).await?;
-    if record.staging.is_some() {
-        stage(&driver, source, &request, client).await?;
+    if let Some(staged) = record.staged_volume() {
+        let request = stage_request(source, &request, client).await?;
+        staging::stage(&driver, &staged, request, root_dir).await?;
     }
     let writable = !request.readonly;
-    driver
-        .node_client()
-        .node_publish_volume(with_rpc_timeout(request))
-        .await
-        .map_err(driver_error)?;
+    publish_and_record(&driver, request, &mut record, &record_file).await?;
     if let Some(claim) =
         claim.filter(|_| writable && capabilities.contains(&NodeCapability::ExpandVolume))
     {
-        checkpoint::save(
-            &volume_dir.join(RECORD_FILE),
-            &VolumeRecord {
-                grows: Some((claim.namespace, claim.name)),
-                ..record
-            },
-        )
-        .await?;
+        record.grows = Some((claim.namespace, claim.name));
+        checkpoint::save(&record_file, &record).await?;
+        drop(guard);
+        Box::pin(expand::expand_before_start(
+            &volume_dir,
+            &record,
+            root_dir,
+            objects,
+        ))
+        .await;
     }
-    let policy = driver_spec
-        .fs_group_policy
-        .unwrap_or_else(|| "ReadWriteOnceWithFSType".into());
-    let is_read_write_once = volume
-        .spec
-        .iter()
-        .flat_map(|s| s.access_modes.iter().flatten())
-        .all(|mode| mode.starts_with("ReadWriteOnce"));
-    let has_fs_type = source
-        .fs_type
-        .as_ref()
-        .is_some_and(|fs_type| !fs_type.is_empty());
-    let allows_chown = policy == "File"
-        || (policy == "ReadWriteOnceWithFSType" && is_read_write_once && has_fs_type);
-    Ok((
-        volume_dir.join(TARGET_DIR),
-        writable && allows_chown && !capabilities.contains(&NodeCapability::VolumeMountGroup),
-    ))
+    let applies_fs_group = writable
+        && allows_fs_group(params, &driver_spec)
+        && !capabilities.contains(&NodeCapability::VolumeMountGroup);
+    Ok((volume_dir.join(TARGET_DIR), applies_fs_group))
+}
+
+/// Calls `NodePublishVolume`, and records whether the pod's teardown must undo that.
+async fn publish_and_record(
+    driver: &Driver,
+    request: wire::NodePublishVolumeRequest,
+    record: &mut VolumeRecord,
+    record_file: &Path,
+) -> anyhow::Result<()> {
+    let is_first_call = std::mem::replace(&mut record.waiting, false);
+    checkpoint::save(record_file, record).await?;
+    let result = driver
+        .node_client()
+        .node_publish_volume(with_rpc_timeout(request))
+        .await;
+    if is_first_call && result.as_ref().is_err_and(is_final) {
+        record.waiting = true;
+        checkpoint::save(record_file, record).await?;
+    }
+    result.map(drop).map_err(driver_error)
+}
+
+/// Returns whether the driver's `fsGroupPolicy` lets the agent change the volume's group.
+fn allows_fs_group(params: PublishParams<'_>, driver_spec: &CSIDriverSpec) -> bool {
+    let spec = params.volume.spec.as_ref();
+    // An inline volume has no access modes.
+    let is_read_write_once = spec
+        .and_then(|s| s.access_modes.as_ref())
+        .is_none_or(|modes| modes.iter().any(|mode| mode.starts_with("ReadWriteOnce")));
+    let fs_type = params.source.fs_type.as_deref().unwrap_or_default();
+    match driver_spec.fs_group_policy.as_deref() {
+        Some("File") => true,
+        Some("None") => false,
+        _ => is_read_write_once && !fs_type.is_empty(),
+    }
 }
 
 /// Returns the spec of the CSIDriver object, after checking the volume lifecycle mode. Any user who
@@ -329,21 +350,15 @@ async fn csi_driver_spec(
     })
 }
 
-async fn stage(
-    driver: &Driver,
+async fn stage_request(
     source: &CSIPersistentVolumeSource,
     publish_request: &wire::NodePublishVolumeRequest,
     client: &Client,
-) -> anyhow::Result<()> {
-    let staging = publish_request.staging_target_path.clone();
-    // The directory may already be a mount point, staged for another pod.
-    blocking::probe_volume(Path::new(&staging), |dir| std::fs::create_dir_all(dir))
-        .await
-        .with_context(|| staging.clone())?;
-    let request = wire::NodeStageVolumeRequest {
+) -> anyhow::Result<wire::NodeStageVolumeRequest> {
+    Ok(wire::NodeStageVolumeRequest {
         volume_id: publish_request.volume_id.clone(),
         publish_context: publish_request.publish_context.clone(),
-        staging_target_path: staging,
+        staging_target_path: publish_request.staging_target_path.clone(),
         volume_capability: publish_request.volume_capability.clone(),
         secrets: read_secret_data(client, source.node_stage_secret_ref.as_ref()).await?,
         volume_context: source
@@ -352,13 +367,7 @@ async fn stage(
             .into_iter()
             .flatten()
             .collect(),
-    };
-    driver
-        .node_client()
-        .node_stage_volume(with_rpc_timeout(request))
-        .await
-        .map(drop)
-        .map_err(driver_error)
+    })
 }
 
 /// Returns the staging path, where a volume is mounted once per node.
@@ -375,6 +384,29 @@ fn staging_dir(root_dir: &RootDir, source: &CSIPersistentVolumeSource) -> PathBu
     plugins.join(&source.driver).join(name).join("globalmount")
 }
 
+/// Finds the VolumeAttachment under upstream's name, or under that of earlier versions.
+async fn get_attachment(
+    source: &CSIPersistentVolumeSource,
+    node_name: &str,
+    client: &Client,
+) -> anyhow::Result<VolumeAttachment> {
+    for name in [
+        kubelet_attachment_name(&source.volume_handle, &source.driver, node_name),
+        attachment_name(&source.volume_handle, &source.driver, node_name),
+    ] {
+        match client
+            .get(Kind::VolumeAttachment, &ObjectKey::new("", name))
+            .await
+        {
+            // A node may read only its own existing VolumeAttachments, so a missing one can yield
+            // `Forbidden`.
+            Err(e) if matches!(e.code, Code::NotFound | Code::Forbidden) => {}
+            object => return Ok(object?.parse()?),
+        }
+    }
+    bail!("the volume is not attached to this node yet")
+}
+
 /// Returns the attachment metadata from the volume's VolumeAttachment for this node. Bypasses the
 /// cache, because the volume may be in the process of detaching.
 async fn publish_context(
@@ -382,22 +414,7 @@ async fn publish_context(
     node_name: &str,
     client: &Client,
 ) -> anyhow::Result<HashMap<String, String>> {
-    let key = ObjectKey::new(
-        "",
-        attachment_name(&source.volume_handle, &source.driver, node_name),
-    );
-    let volume_attachment: VolumeAttachment = match client
-        .get(Kind::VolumeAttachment, &key)
-        .await
-        .and_then(|object| object.parse())
-    {
-        // A node may read only its own existing VolumeAttachments, so a missing one can yield
-        // `Forbidden`.
-        Err(e) if matches!(e.code, Code::NotFound | Code::Forbidden) => {
-            bail!("the volume is not attached to this node yet");
-        }
-        object => object?,
-    };
+    let volume_attachment = get_attachment(source, node_name, client).await?;
     let status = volume_attachment
         .status
         .filter(|_| !meta::is_deleting(&volume_attachment.metadata))
@@ -469,7 +486,7 @@ async fn service_account_tokens(
     Ok((!tokens.is_null()).then(|| tokens.to_string()))
 }
 
-/// Unpublishes all CSI volumes of a pod, and unstages those that no other pod uses.
+/// Unpublishes all CSI volumes of a pod.
 ///
 /// # Errors
 /// Fails if a driver call fails. The pod's files are kept until it succeeds.
@@ -477,7 +494,11 @@ pub(in crate::volumes) async fn unpublish(root_dir: &RootDir, pod_path: &Path) -
     for (volume_dir, record) in blocking::with_path(pod_path, in_use::pod_records).await? {
         let _guard = in_use::lock_volume(&record.volume).await;
         if !record.waiting {
-            unpublish_and_unstage(root_dir, &volume_dir, &record).await?;
+            unpublish_one(root_dir, &volume_dir, &record).await?;
+            // Earlier versions staged volumes without recording that.
+            if let Some(staged) = record.staged_volume() {
+                staging::record(&staged, root_dir).await?;
+            }
         }
         // Remove the record last, so that an interrupted teardown starts over.
         tokio::fs::remove_file(volume_dir.join(RECORD_FILE)).await?;
@@ -485,7 +506,7 @@ pub(in crate::volumes) async fn unpublish(root_dir: &RootDir, pod_path: &Path) -
     Ok(())
 }
 
-async fn unpublish_and_unstage(
+async fn unpublish_one(
     root_dir: &RootDir,
     volume_dir: &Path,
     record: &VolumeRecord,
@@ -511,40 +532,5 @@ async fn unpublish_and_unstage(
         .node_unpublish_volume(with_rpc_timeout(request))
         .await
         .map(drop)
-        .or_else(ignore_not_found)?;
-    let Some(staging) = &record.staging else {
-        return Ok(());
-    };
-    if !in_use::all_records(root_dir)
-        .await?
-        .iter()
-        .any(|(other_dir, other)| {
-            other_dir != volume_dir && !other.waiting && other.staging == record.staging
-        })
-    {
-        let request = wire::NodeUnstageVolumeRequest {
-            volume_id: record.volume.clone(),
-            staging_target_path: absolute_path_string(staging),
-        };
-        driver
-            .node_client()
-            .node_unstage_volume(with_rpc_timeout(request))
-            .await
-            .map(drop)
-            .or_else(ignore_not_found)?;
-        // `remove_dir` removes only empty directories, so anything that is still mounted is left
-        // alone.
-        if let Err(error) = blocking::probe_volume(staging, |dir| {
-            dir.ancestors().take(2).try_for_each(std::fs::remove_dir)
-        })
-        .await
-        {
-            tracing::debug!(
-                dir = %staging.display(),
-                %error,
-                "the staging directory of a volume was not removed"
-            );
-        }
-    }
-    Ok(())
+        .or_else(ignore_not_found)
 }

@@ -9,21 +9,16 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use futures::stream::{self, FuturesUnordered, StreamExt as _};
-use kontiki_base::Code;
 use kontiki_base::env::Env;
-use kontiki_base::object::ObjectKey;
 use kontiki_client::api::Client;
 use kontiki_client::csi::with_rpc_timeout;
-use kontiki_client::error::ApiError;
-use kontiki_control::Kind;
-use kontiki_control::plan::PatchType;
 use kontiki_proto::csi as wire;
 use kontiki_proto::csi::identity_client::IdentityClient;
 use kontiki_proto::plugin::registration_client::RegistrationClient;
 use kontiki_proto::plugin::{InfoRequest, RegistrationStatus};
-use serde_json::{Value, json};
 
 use super::driver::{Driver, driver_error};
+use super::node_info;
 use crate::devices::{self, DeviceInventory};
 use crate::host::paths::RootDir;
 use crate::host::{blocking, checkpoint, socket};
@@ -33,8 +28,6 @@ use crate::volumes::context::VolumeContext;
 const SCAN_INTERVAL: Duration = Duration::from_secs(1);
 /// The plugin type that a CSI driver reports at registration.
 const CSI_PLUGIN_TYPE: &str = "CSIPlugin";
-/// Maximum attempts of an update that conflicts with other writers.
-const MAX_UPDATE_ATTEMPTS: usize = 5;
 
 /// The inode and change time of a socket, to detect that a new socket has taken the same path.
 type SocketId = (u64, i64, i64);
@@ -171,7 +164,13 @@ async fn deregister_missing(
         let removed = if has_other_socket {
             Ok(())
         } else {
-            update_csi_node(registration, name, None).await
+            node_info::uninstall(
+                name,
+                registration.node_name,
+                registration.root_dir,
+                registration.client,
+            )
+            .await
         };
         match removed {
             Ok(()) => drop(registered.remove(&path)),
@@ -245,96 +244,11 @@ async fn register_csi_driver(
     registration: RegistrationContext<'_>,
     driver: &Driver,
 ) -> anyhow::Result<()> {
-    let info = driver
-        .node_client()
-        .node_get_info(with_rpc_timeout(wire::NodeGetInfoRequest {}))
-        .await
-        .map_err(driver_error)?
-        .into_inner();
-    driver.save(registration.root_dir).await?;
-    let topology = info.accessible_topology.unwrap_or_default().segments;
-    if !topology.is_empty() {
-        let labels: Value = topology
-            .iter()
-            .map(|(key, value)| (key.clone(), Value::from(value.as_str())))
-            .collect();
-        let key = ObjectKey::new("", registration.node_name);
-        let patch = json!({"metadata": {"labels": labels}});
-        registration
-            .client
-            .patch(Kind::Node, &key, "", PatchType::Merge, &patch)
-            .await?;
-    }
-    let mut keys: Vec<&String> = topology.keys().collect();
-    keys.sort();
-    let mut entry = json!({"name": driver.name, "nodeID": info.node_id, "topologyKeys": keys});
-    if info.max_volumes_per_node > 0 {
-        entry["allocatable"] = json!({"count": info.max_volumes_per_node});
-    }
-    update_csi_node(registration, &driver.name, Some(entry)).await?;
-    Ok(())
-}
-
-/// Sets a driver's entry in the node's `CSINode` object, or removes it if `entry` is `None`.
-async fn update_csi_node(
-    registration: RegistrationContext<'_>,
-    name: &str,
-    entry: Option<Value>,
-) -> Result<(), ApiError> {
-    let client = registration.client;
-    let key = ObjectKey::new("", registration.node_name);
-    for _ in 0..MAX_UPDATE_ATTEMPTS {
-        let result = match client.get(Kind::CSINode, &key).await {
-            Ok(existing) => {
-                let mut object: Value = existing.parse()?;
-                let previous = object["spec"]["drivers"]
-                    .as_array()
-                    .cloned()
-                    .unwrap_or_default();
-                let mut drivers: Vec<Value> = previous
-                    .iter()
-                    .filter(|d| d["name"] != name)
-                    .cloned()
-                    .collect();
-                drivers.extend(entry.clone());
-                if drivers == previous {
-                    return Ok(());
-                }
-                object["spec"]["drivers"] = Value::Array(drivers);
-                client.update(Kind::CSINode, "", &object).await.map(drop)
-            }
-            Err(e) if e.code == Code::NotFound && entry.is_none() => return Ok(()),
-            Err(e) if e.code == Code::NotFound => {
-                let node: Value = client.get(Kind::Node, &key).await?.parse()?;
-                let owner = json!({
-                    "apiVersion": "v1",
-                    "kind": "Node",
-                    "name": key.name,
-                    "uid": node["metadata"]["uid"],
-                });
-                let drivers: Vec<&Value> = entry.iter().collect();
-                let object = json!({
-                    "apiVersion": "storage.k8s.io/v1",
-                    "kind": "CSINode",
-                    "metadata": { "name": key.name, "ownerReferences": [owner] },
-                    "spec": { "drivers": drivers },
-                });
-                client.create(Kind::CSINode, &object).await.map(drop)
-            }
-            Err(e) => return Err(e),
-        };
-        match result {
-            Err(e)
-                if matches!(
-                    e.code,
-                    Code::Conflict | Code::AlreadyExists | Code::FailedPrecondition
-                ) => {}
-            other => return other,
-        }
-    }
-    Err(ApiError::new(
-        format!("update drivers of CSINode {}", key.name),
-        Code::Conflict,
-        "too many conflicting updates",
-    ))
+    let RegistrationContext {
+        node_name,
+        root_dir,
+        client,
+        ..
+    } = registration;
+    node_info::install(driver, node_name, root_dir, client).await
 }

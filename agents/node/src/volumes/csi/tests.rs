@@ -24,16 +24,35 @@ use crate::pod_spec::downward_api::DownwardApiContext;
 use crate::testing::FakeServer;
 use crate::volumes::{PodCertificates, build_mounts, prepare, pvc_usage, refresh, remove};
 
+mod lifecycle;
+
+/// What a test changes about the driver.
+#[derive(Default)]
+struct Behavior {
+    /// The call that fails, and its error code.
+    failure: Option<(&'static str, tonic::Code)>,
+    info: Option<wire::NodeGetInfoResponse>,
+    lacks_mount_group: bool,
+}
+
 /// Creates directories instead of mounts, and records its calls and the last publish request.
 #[derive(Clone, Default)]
 struct FakeDriver(
     Arc<Mutex<Vec<String>>>,
     Arc<Mutex<Option<wire::NodePublishVolumeRequest>>>,
+    Arc<Mutex<Behavior>>,
 );
 
 impl FakeDriver {
     fn record_call(&self, call: impl Into<String>) {
         self.0.lock().unwrap().push(call.into());
+    }
+
+    fn respond<T: Default>(&self, call: &str) -> RpcResult<T> {
+        match self.2.lock().unwrap().failure {
+            Some((failing, code)) if failing == call => Err(Status::new(code, "injected")),
+            _ => Ok(Response::new(T::default())),
+        }
     }
 
     fn take_calls(&self) -> Vec<String> {
@@ -86,7 +105,7 @@ impl Node for FakeDriver {
             "stage {} on {}, secret {}",
             request.volume_id, request.publish_context["device"], request.secrets["key"]
         ));
-        Ok(Response::new(wire::NodeStageVolumeResponse {}))
+        self.respond("stage")
     }
 
     async fn node_unstage_volume(
@@ -94,7 +113,7 @@ impl Node for FakeDriver {
         request: Request<wire::NodeUnstageVolumeRequest>,
     ) -> RpcResult<wire::NodeUnstageVolumeResponse> {
         self.record_call(format!("unstage {}", request.into_inner().volume_id));
-        Ok(Response::new(wire::NodeUnstageVolumeResponse {}))
+        self.respond("unstage")
     }
 
     async fn node_publish_volume(
@@ -108,7 +127,7 @@ impl Node for FakeDriver {
             request.volume_id, request.volume_context["csi.storage.k8s.io/pod.name"]
         ));
         *self.1.lock().unwrap() = Some(request);
-        Ok(Response::new(wire::NodePublishVolumeResponse {}))
+        self.respond("publish")
     }
 
     async fn node_unpublish_volume(
@@ -133,9 +152,11 @@ impl Node for FakeDriver {
 
     async fn node_expand_volume(
         &self,
-        _: Request<wire::NodeExpandVolumeRequest>,
+        request: Request<wire::NodeExpandVolumeRequest>,
     ) -> RpcResult<wire::NodeExpandVolumeResponse> {
-        Err(Status::unimplemented(""))
+        let range = request.into_inner().capacity_range.unwrap();
+        self.record_call(format!("expand to {}", range.required_bytes));
+        self.respond("expand")
     }
 
     async fn node_get_capabilities(
@@ -148,11 +169,14 @@ impl Node for FakeDriver {
                 r#type: rpc_type.into(),
             })),
         };
-        let capabilities = vec![
+        let mut capabilities = vec![
             capability(rpc::Type::StageUnstageVolume),
             capability(rpc::Type::GetVolumeStats),
-            capability(rpc::Type::VolumeMountGroup),
+            capability(rpc::Type::ExpandVolume),
         ];
+        if !self.2.lock().unwrap().lacks_mount_group {
+            capabilities.push(capability(rpc::Type::VolumeMountGroup));
+        }
         Ok(Response::new(wire::NodeGetCapabilitiesResponse {
             capabilities,
         }))
@@ -162,6 +186,9 @@ impl Node for FakeDriver {
         &self,
         _: Request<wire::NodeGetInfoRequest>,
     ) -> RpcResult<wire::NodeGetInfoResponse> {
+        if let Some(info) = self.2.lock().unwrap().info.clone() {
+            return Ok(Response::new(info));
+        }
         let segments = [("example.com/rack".to_owned(), "r1".to_owned())].into();
         let accessible_topology = Some(wire::Topology { segments });
         Ok(Response::new(wire::NodeGetInfoResponse {
@@ -190,6 +217,15 @@ fn pod(uid: &str) -> Pod {
         json!({"metadata": {"name": uid, "namespace": "d", "uid": uid}, "spec": spec}),
     )
     .unwrap()
+}
+
+async fn remove_and_unstage(root_dir: &RootDir, uid: &str) {
+    remove(root_dir, uid).await.unwrap();
+    for staged in super::in_use::staged_volumes(root_dir).await.unwrap() {
+        super::staging::unstage_if_unused(&staged, root_dir)
+            .await
+            .unwrap();
+    }
 }
 
 fn objects() -> Vec<(String, Value)> {
@@ -369,13 +405,13 @@ async fn registered_driver_stages_and_publishes_volumes_until_the_last_pod_is_re
         data.join("pods/p1/volumes/kubernetes.io~csi/pv/mount")
     );
 
-    remove(data, "p1").await.unwrap();
+    remove_and_unstage(data, "p1").await;
     assert_eq!(
         driver.take_calls(),
         ["unpublish vol-1"],
         "another pod still uses the volume"
     );
-    remove(data, "p2").await.unwrap();
+    remove_and_unstage(data, "p2").await;
     assert_eq!(driver.take_calls(), ["unpublish vol-1", "unstage vol-1"]);
     assert!(!data.join("pods/p1").exists() && !data.join("pods/p2").exists());
 }

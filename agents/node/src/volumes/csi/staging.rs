@@ -1,0 +1,138 @@
+//! Stages CSI volumes (`NodeStageVolume`), and unstages those that no pod uses any more.
+//!
+//! Unstaging is a background task, so that a failing driver does not keep a pod from terminating.
+//! The volume stays in `status.volumesInUse`, and therefore attached, until the driver succeeds.
+
+use std::collections::BTreeSet;
+use std::io;
+use std::time::Duration;
+
+use anyhow::Context as _;
+use futures::stream::{self, FuturesUnordered, StreamExt as _};
+use kontiki_client::csi::with_rpc_timeout;
+use kontiki_proto::csi as wire;
+
+use super::driver::{Driver, absolute_path_string, driver_error, is_final};
+use super::in_use::{self, StagedVolume};
+use crate::host::paths::RootDir;
+use crate::host::{blocking, checkpoint};
+use crate::volumes::context::VolumeContext;
+
+const SCAN_INTERVAL: Duration = Duration::from_millis(500);
+const MAX_RETRY_DELAY: Duration = Duration::from_secs(30);
+
+/// Records a volume as staged, unless it already is. Returns whether the record is new.
+pub(super) async fn record(staged: &StagedVolume, root_dir: &RootDir) -> io::Result<bool> {
+    let file = staged.record_file(root_dir);
+    let is_new = !tokio::fs::try_exists(&file).await?;
+    if is_new {
+        checkpoint::save(&file, staged).await?;
+    }
+    Ok(is_new)
+}
+
+/// Stages a volume. The caller holds the volume's lock.
+pub(super) async fn stage(
+    driver: &Driver,
+    staged: &StagedVolume,
+    request: wire::NodeStageVolumeRequest,
+    root_dir: &RootDir,
+) -> anyhow::Result<()> {
+    // The directory may already be a mount point, staged for another pod.
+    blocking::probe_volume(&staged.path, |dir| std::fs::create_dir_all(dir))
+        .await
+        .with_context(|| staged.path.display().to_string())?;
+    let is_first_call = record(staged, root_dir).await?;
+    let result = driver
+        .node_client()
+        .node_stage_volume(with_rpc_timeout(request))
+        .await;
+    if is_first_call && result.as_ref().is_err_and(is_final) {
+        remove_files(staged, root_dir).await?;
+    }
+    result.map(drop).map_err(driver_error)
+}
+
+/// Unstages unused volumes, independently of each other. Never returns.
+pub(super) async fn run_unstager(ctx: &VolumeContext<'_>) {
+    let mut pending = BTreeSet::new();
+    let mut tasks = FuturesUnordered::new();
+    loop {
+        match unused_volumes(ctx.root_dir).await {
+            Ok(unused) => {
+                for staged in unused {
+                    if pending.insert(staged.path.clone()) {
+                        tasks.push(unstage_with_retries(staged, ctx));
+                    }
+                }
+            }
+            Err(error) => tracing::warn!(%error, "cannot list the staged CSI volumes; retrying"),
+        }
+        let mut finished = tasks
+            .by_ref()
+            .chain(stream::pending())
+            .take_until(ctx.env.sleep(SCAN_INTERVAL));
+        while let Some(staged) = finished.next().await {
+            pending.remove(&staged.path);
+        }
+    }
+}
+
+async fn unused_volumes(root_dir: &RootDir) -> io::Result<Vec<StagedVolume>> {
+    let mut staged = in_use::staged_volumes(root_dir).await?;
+    if !staged.is_empty() {
+        let records = in_use::all_records(root_dir).await?.into_iter();
+        let used: BTreeSet<_> = records.filter_map(|(_, record)| record.staging).collect();
+        staged.retain(|volume| !used.contains(&volume.path));
+    }
+    Ok(staged)
+}
+
+async fn unstage_with_retries(staged: StagedVolume, ctx: &VolumeContext<'_>) -> StagedVolume {
+    let mut delay = SCAN_INTERVAL;
+    while let Err(error) = unstage_if_unused(&staged, ctx.root_dir).await {
+        let StagedVolume { driver, volume, .. } = &staged;
+        let message = format!("cannot unstage volume {volume} of driver {driver}: {error:#}");
+        tracing::warn!("{message}; retrying");
+        ctx.events
+            .warn_node(ctx.node_name, "FailedUnmountDevice", &message);
+        ctx.env.sleep(delay).await;
+        delay = MAX_RETRY_DELAY.min(delay * 2);
+    }
+    staged
+}
+
+pub(super) async fn unstage_if_unused(
+    staged: &StagedVolume,
+    root_dir: &RootDir,
+) -> anyhow::Result<()> {
+    let _guard = in_use::lock_volume(&staged.volume).await;
+    let unused = unused_volumes(root_dir).await?;
+    if !unused.iter().any(|volume| volume.path == staged.path) {
+        return Ok(());
+    }
+    let request = wire::NodeUnstageVolumeRequest {
+        volume_id: staged.volume.clone(),
+        staging_target_path: absolute_path_string(&staged.path),
+    };
+    let mut client = Driver::find(root_dir, &staged.driver).await?.node_client();
+    match client.node_unstage_volume(with_rpc_timeout(request)).await {
+        Err(status) if status.code() != tonic::Code::NotFound => Err(driver_error(status)),
+        _ => Ok(remove_files(staged, root_dir).await?),
+    }
+}
+
+async fn remove_files(staged: &StagedVolume, root_dir: &RootDir) -> io::Result<()> {
+    // `remove_dir` removes only empty directories, so anything that is still mounted is left alone.
+    let removed = blocking::probe_volume(&staged.path, |dir| {
+        dir.ancestors().take(2).try_for_each(std::fs::remove_dir)
+    });
+    if let Err(error) = removed.await {
+        tracing::debug!(
+            dir = %staged.path.display(),
+            %error,
+            "the staging directory of a volume was not removed"
+        );
+    }
+    tokio::fs::remove_file(staged.record_file(root_dir)).await
+}

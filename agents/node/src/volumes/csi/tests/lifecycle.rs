@@ -1,0 +1,346 @@
+//! Tests of failing drivers, expansion and registration, with the background tasks running.
+
+use std::os::unix::fs::MetadataExt as _;
+use std::time::Duration;
+
+use kontiki_base::BoxFuture;
+use kontiki_base::env::{Env, MonoTime, Task, WallMs};
+use sha2::{Digest as _, Sha256};
+use tonic::Code;
+
+use super::*;
+use crate::api::events::NodeEventRecorder;
+use crate::eviction::headroom::Headroom;
+use crate::volumes::VolumeContext;
+use crate::volumes::csi::{Driver, node_info, run_csi_tasks};
+
+const NODE: &str = "nodes//n1";
+const CSI_NODE: &str = "csinodes//n1";
+const PV: &str = "persistentvolumes//pv";
+const PVC: &str = "persistentvolumeclaims/d/c";
+
+/// Shortens every interval of the background tasks.
+struct FastEnv(SystemEnv);
+
+impl Env for FastEnv {
+    fn spawn(&self, name: &'static str, task: BoxFuture<'static, ()>) -> Task {
+        self.0.spawn(name, task)
+    }
+
+    fn sleep(&self, _: Duration) -> BoxFuture<'static, ()> {
+        self.0.sleep(Duration::from_millis(20))
+    }
+
+    fn now_mono(&self) -> MonoTime {
+        self.0.now_mono()
+    }
+
+    fn now_wall(&self) -> WallMs {
+        self.0.now_wall()
+    }
+
+    fn random_u64(&self) -> u64 {
+        self.0.random_u64()
+    }
+}
+
+struct Fixture {
+    dir: tempfile::TempDir,
+    root_dir: RootDir,
+    server: FakeServer,
+    client: Client,
+    driver: FakeDriver,
+}
+
+impl Fixture {
+    async fn new() -> Self {
+        let dir = tempfile::tempdir().unwrap();
+        let server = FakeServer::new("");
+        let (url, _) = server.serve("127.0.0.1:0".parse().unwrap()).await;
+        server.state().objects.extend(objects());
+        let api = ApiConfig {
+            endpoints: vec![url],
+            ..ApiConfig::default()
+        };
+        let fixture = Self {
+            root_dir: RootDir::new(Some(dir.path()), &dir.path().join("data")),
+            client: Client::new(&api, Arc::new(SystemEnv::new())).unwrap(),
+            driver: FakeDriver::default(),
+            dir,
+            server,
+        };
+        serve(&fixture.dir.path().join("d.sock"), &fixture.driver);
+        fixture.register().await;
+        fixture
+    }
+
+    async fn register(&self) {
+        let driver = Driver {
+            name: "disks.example.com".into(),
+            endpoint: self.dir.path().join("d.sock"),
+        };
+        node_info::install(&driver, "n1", &self.root_dir, &self.client)
+            .await
+            .unwrap();
+    }
+
+    fn get(&self, key: &str) -> Value {
+        self.server
+            .state()
+            .objects
+            .get(key)
+            .cloned()
+            .unwrap_or_default()
+    }
+
+    fn edit(&self, key: &str, edit: impl FnOnce(&mut Value)) {
+        edit(self.server.state().objects.get_mut(key).unwrap());
+    }
+
+    fn fail(&self, failure: Option<(&'static str, Code)>) {
+        self.driver.2.lock().unwrap().failure = failure;
+    }
+
+    fn calls(&self, prefix: &str) -> usize {
+        let calls = self.driver.0.lock().unwrap();
+        calls.iter().filter(|call| call.starts_with(prefix)).count()
+    }
+
+    fn is_in_use(&self) -> bool {
+        !self.get(NODE)["status"]["volumesInUse"].is_null()
+    }
+
+    async fn prepare(&self, pod: &Pod) -> anyhow::Result<()> {
+        let cache = ObjectCache::new(self.client.clone(), Arc::new(SystemEnv::new()));
+        let (downward_api, certificates) = Default::default();
+        Ok(prepare(pod, &self.root_dir, &downward_api, &cache, &certificates).await?)
+    }
+
+    /// Starts the background tasks, as a restarted agent does, and runs them until `is_done`.
+    async fn run_until(&self, what: &str, is_done: impl Fn() -> bool) {
+        let env: Arc<dyn Env> = Arc::new(FastEnv(SystemEnv::new()));
+        let ctx = VolumeContext {
+            node_name: "n1",
+            root_dir: &self.root_dir,
+            client: &self.client,
+            env: &env,
+            devices: &Default::default(),
+            trash_retention: Duration::ZERO,
+            space_check: Arc::new(Headroom {
+                eviction: Default::default(),
+                image_dir: None,
+            }),
+            is_synced: &tokio::sync::watch::Sender::new(false),
+            events: &NodeEventRecorder::start(self.client.clone(), &env, "n1"),
+        };
+        let wait = async {
+            while !is_done() {
+                tokio::time::sleep(Duration::from_millis(5)).await;
+            }
+        };
+        tokio::select! {
+            () = Box::pin(run_csi_tasks(&ctx)) => panic!("the tasks returned"),
+            result = tokio::time::timeout(Duration::from_secs(60), wait) => result.expect(what),
+        }
+    }
+
+    /// Does what csi-resizer does after it has expanded the volume from 1 byte to 2.
+    fn expand_in_controller(&self, request: &str) {
+        self.edit(PV, |pv| pv["spec"]["capacity"] = json!({"storage": "2"}));
+        self.edit(PVC, |pvc| {
+            pvc["spec"]["resources"] = json!({"requests": {"storage": request}});
+            pvc["status"] = json!({
+                "capacity": {"storage": "1"},
+                "allocatedResources": {"storage": "2"},
+                "allocatedResourceStatuses": {"storage": "NodeResizePending"},
+                "conditions": [
+                    {"type": "ModifyingVolume", "status": "True"},
+                    {"type": "FileSystemResizePending", "status": "True"},
+                ],
+            });
+        });
+    }
+}
+
+#[tokio::test]
+async fn pvc_that_was_raised_again_is_expanded_to_its_allocated_size() {
+    let f = Fixture::new().await;
+    f.prepare(&pod("p")).await.unwrap();
+    f.expand_in_controller("3");
+    let expected = json!({
+        "capacity": {"storage": "2"},
+        "allocatedResources": {"storage": "2"},
+        "conditions": [{"type": "ModifyingVolume", "status": "True"}],
+    });
+    f.run_until("expanded", || f.get(PVC)["status"] == expected)
+        .await;
+    assert_eq!(f.calls("expand to 2"), 1);
+}
+
+#[tokio::test]
+async fn failed_expansion_is_reported_to_the_resizer() {
+    for (code, request, expected) in [
+        (Code::OutOfRange, "2", "NodeResizeInfeasible"),
+        (Code::Internal, "2", "NodeResizeInProgress"),
+        (Code::Internal, "3", "NodeResizeInfeasible"),
+    ] {
+        let f = Fixture::new().await;
+        f.prepare(&pod("p")).await.unwrap();
+        f.fail(Some(("expand", code)));
+        f.expand_in_controller(request);
+        f.run_until(expected, || {
+            let status = &f.get(PVC)["status"];
+            status["allocatedResourceStatuses"]["storage"] == expected
+                && status["conditions"][2]["type"] == "NodeResizeError"
+        })
+        .await;
+    }
+}
+
+#[tokio::test]
+async fn volume_is_expanded_before_its_pod_starts() {
+    let f = Fixture::new().await;
+    f.expand_in_controller("3");
+    // Older resizers do not track the expansion in the PVC.
+    f.edit(PVC, |pvc| {
+        pvc["status"] = json!({"capacity": {"storage": "1"}})
+    });
+    f.prepare(&pod("p")).await.unwrap();
+    assert_eq!(f.calls("expand to 2"), 1);
+    assert_eq!(f.get(PVC)["status"], json!({"capacity": {"storage": "2"}}));
+}
+
+#[tokio::test]
+async fn shared_volume_is_expanded_on_every_node() {
+    let f = Fixture::new().await;
+    f.edit(PVC, |pvc| {
+        pvc["spec"]["accessModes"] = json!(["ReadWriteMany"]);
+        pvc["status"] = json!({"capacity": {"storage": "1"}});
+    });
+    f.prepare(&pod("p")).await.unwrap();
+    f.expand_in_controller("2");
+    f.edit(PVC, |pvc| {
+        pvc["status"] = json!({"capacity": {"storage": "2"}})
+    });
+    f.run_until("expanded", || f.calls("expand to 2") == 1)
+        .await;
+}
+
+#[tokio::test]
+async fn failing_unstage_keeps_the_volume_in_use_but_not_the_pod() {
+    let f = Fixture::new().await;
+    f.prepare(&pod("p")).await.unwrap();
+    f.fail(Some(("unstage", Code::Internal)));
+    remove(&f.root_dir, "p").await.unwrap();
+    f.run_until("retried", || f.calls("unstage") > 2).await;
+    assert!(f.is_in_use());
+    f.fail(None);
+    f.run_until("released", || !f.is_in_use()).await;
+}
+
+#[tokio::test]
+async fn only_calls_that_may_have_had_an_effect_are_undone() {
+    for (failure, expected) in [
+        (("stage", Code::InvalidArgument), [0, 0]),
+        (("stage", Code::DeadlineExceeded), [0, 1]),
+        (("publish", Code::InvalidArgument), [0, 1]),
+        (("publish", Code::Aborted), [1, 1]),
+    ] {
+        let f = Fixture::new().await;
+        f.fail(Some(failure));
+        f.prepare(&pod("p")).await.unwrap_err();
+        remove(&f.root_dir, "p").await.unwrap();
+        f.run_until("released", || !f.is_in_use()).await;
+        assert_eq!(
+            [f.calls("unpublish"), f.calls("unstage")],
+            expected,
+            "{failure:?}"
+        );
+    }
+}
+
+#[tokio::test]
+async fn volume_of_an_earlier_version_is_unstaged() {
+    let f = Fixture::new().await;
+    let dir = f.root_dir.join("pods/p/volumes/kubernetes.io~csi/pv");
+    std::fs::create_dir_all(dir.join("mount")).unwrap();
+    let staging = f.root_dir.join("old/globalmount");
+    let record = json!({"driver": "disks.example.com", "volume": "vol-1", "staging": staging});
+    std::fs::write(dir.join("vol_data.json"), record.to_string()).unwrap();
+    remove(&f.root_dir, "p").await.unwrap();
+    f.run_until("unstaged", || f.calls("unstage") == 1).await;
+}
+
+#[tokio::test]
+async fn driver_registers_again_with_another_node_id() {
+    let f = Fixture::new().await;
+    f.driver.2.lock().unwrap().info = Some(wire::NodeGetInfoResponse {
+        node_id: "new".into(),
+        max_volumes_per_node: i64::MAX,
+        accessible_topology: None,
+    });
+    f.register().await;
+    let entry = &f.get(CSI_NODE)["spec"]["drivers"][0];
+    assert_eq!(entry["nodeID"], "new");
+    assert_eq!(entry["allocatable"]["count"], i32::MAX);
+    assert_eq!(
+        f.get(NODE)["metadata"]["annotations"]["csi.volume.kubernetes.io/nodeid"],
+        r#"{"disks.example.com":"new"}"#
+    );
+}
+
+#[tokio::test]
+async fn recreated_node_gets_its_drivers_and_volumes_back() {
+    let f = Fixture::new().await;
+    f.prepare(&pod("p")).await.unwrap();
+    f.edit(NODE, |node| {
+        *node = json!({"metadata": {"name": "n1", "uid": "new"}})
+    });
+    let is_owned = || f.get(CSI_NODE)["metadata"]["ownerReferences"][0]["uid"] == "new";
+    f.run_until("repaired", || f.is_in_use() && is_owned())
+        .await;
+    assert_eq!(f.get(NODE)["metadata"]["labels"]["example.com/rack"], "r1");
+    f.server.state().objects.remove(CSI_NODE);
+    f.run_until("created again", is_owned).await;
+}
+
+#[tokio::test]
+async fn attachment_is_found_under_upstreams_name() {
+    let f = Fixture::new().await;
+    let (old_key, attachment) = objects().pop().unwrap();
+    let digest = Sha256::digest("vol-1disks.example.comn1");
+    f.server.update_state(|state| {
+        state.objects.remove(&old_key);
+        state
+            .objects
+            .insert(format!("volumeattachments//csi-{digest:x}"), attachment);
+    });
+    f.prepare(&pod("p")).await.unwrap();
+}
+
+#[tokio::test]
+async fn block_volume_is_listed_in_the_pods_volume_devices() {
+    let f = Fixture::new().await;
+    f.edit(PV, |pv| pv["spec"]["volumeMode"] = json!("Block"));
+    f.prepare(&pod("p")).await.unwrap();
+    let link = f.root_dir.join("pods/p/volumeDevices/kubernetes.io~csi/pv");
+    assert!(link.exists() && link.read_link().unwrap().is_relative());
+    crate::volumes::release(&f.root_dir, "p").await.unwrap();
+    assert!(!link.is_symlink());
+}
+
+#[tokio::test]
+async fn fs_group_applies_if_any_access_mode_is_read_write_once() {
+    let f = Fixture::new().await;
+    f.driver.2.lock().unwrap().lacks_mount_group = true;
+    f.edit(PV, |pv| {
+        pv["spec"]["accessModes"] = json!(["ReadWriteOnce", "ReadOnlyMany"]);
+        pv["spec"]["csi"]["fsType"] = json!("ext4");
+    });
+    let mut pod = pod("p");
+    let security = json!({"fsGroup": nix::unistd::getgid().as_raw()});
+    pod.spec.as_mut().unwrap().security_context = serde_json::from_value(security).unwrap();
+    f.prepare(&pod).await.unwrap();
+    let target = f.root_dir.join("pods/p/volumes/kubernetes.io~csi/pv/mount");
+    assert_eq!(target.metadata().unwrap().mode() & 0o2070, 0o2070);
+}
