@@ -174,7 +174,7 @@ metadata: {name: ruled}
 spec:
   volumes: [{name: v, persistentVolumeClaim: {claimName: disk}}]
   containers:
-  - {name: stays, image: "kontiki.dev/demo:1", args: [exit, "1"], restartPolicy: Never}
+  - {name: stays, image: "kontiki.dev/demo:1", args: [exit, "1"], restartPolicy: Never, volumeMounts: [{name: v, mountPath: /v}]}
   - {name: returns, image: "kontiki.dev/demo:1", args: [exit, "42"], restartPolicy: Never, restartPolicyRules: [{action: Restart, exitCodes: {operator: In, values: [42]}}]}
 "#;
 

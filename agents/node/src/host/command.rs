@@ -1,4 +1,4 @@
-//! Runs the host's network commands (`nft`, `iptables`) and includes their stderr in errors.
+//! Runs the host's commands (`nft`, `iptables`, `mount`) and includes their stderr in errors.
 
 use std::io;
 use std::process::Stdio;

@@ -289,7 +289,7 @@ async fn volume_counts(server: &ServerState) -> MetricFamily {
         for volume in spec(&pod).volumes.iter().flatten() {
             let (plugin, is_set_up) =
                 volumes::volume_state(&server.ctx.root_dir, &pod, volume).await;
-            if !meta::is_terminal(&pod) {
+            if !meta::is_terminal(&pod) && volumes::is_needed(&pod, volume) {
                 *counts
                     .entry((plugin, "desired_state_of_world"))
                     .or_default() += 1.0;

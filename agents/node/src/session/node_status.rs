@@ -458,6 +458,7 @@ pub fn build_node(
     let annotations = json!({
         local_storage::DIRECTORY_ANNOTATION: volumes,
         attach_detach::MANAGED_ATTACH_ANNOTATION: "true",
+        attach_detach::UPSTREAM_NAMES_ANNOTATION: "true",
     });
     let allocatable = machine.allocatable();
     let mut capacity = allocatable.clone();

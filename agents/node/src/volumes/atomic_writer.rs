@@ -83,6 +83,7 @@ pub(super) fn write(dir: &Path, files: &Files, group: Option<u32>) -> io::Result
 }
 
 /// Creates the user-visible symlinks, and removes entries that earlier versions left behind.
+/// Other files and directories are mount points, and removing one would detach its mount.
 fn update_visible_links(dir: &Path, files: &Files) -> io::Result<()> {
     if std::fs::metadata(dir)?.mode() & 0o7777 != DIR_MODE {
         std::fs::set_permissions(dir, std::fs::Permissions::from_mode(DIR_MODE))?;
@@ -97,6 +98,8 @@ fn update_visible_links(dir: &Path, files: &Files) -> io::Result<()> {
         match std::fs::read_link(&visible) {
             Ok(link) if link == link_target => {}
             Err(e) if e.kind() == io::ErrorKind::NotFound => symlink(link_target, &visible)?,
+            // Not a symlink: a mount point hides this key.
+            Err(e) if e.kind() == io::ErrorKind::InvalidInput => {}
             _ => {
                 remove_any(&visible)?;
                 symlink(link_target, &visible)?;
@@ -105,8 +108,11 @@ fn update_visible_links(dir: &Path, files: &Files) -> io::Result<()> {
     }
     let current = std::fs::read_link(dir.join(DATA_LINK))?;
     for entry in std::fs::read_dir(dir)? {
-        let name = PathBuf::from(entry?.file_name());
-        if name != Path::new(DATA_LINK)
+        let entry = entry?;
+        let name = PathBuf::from(entry.file_name());
+        let is_own = entry.file_type()?.is_symlink() || is_reserved(&name);
+        if is_own
+            && name != Path::new(DATA_LINK)
             && name != current
             && !top_level_names.contains(name.as_path())
         {
@@ -114,6 +120,11 @@ fn update_visible_links(dir: &Path, files: &Files) -> io::Result<()> {
         }
     }
     Ok(())
+}
+
+/// Returns whether a path in a volume begins with a name that only the writer may use.
+pub(super) fn is_reserved(path: &Path) -> bool {
+    path.as_os_str().as_encoded_bytes().starts_with(b"..")
 }
 
 fn remove_any(path: &Path) -> io::Result<()> {
@@ -278,7 +289,7 @@ mod tests {
         std::fs::create_dir(dir.join("..v0")).unwrap();
         std::fs::create_dir(dir.join("..v2")).unwrap();
         symlink("..v2", dir.join("..data_tmp")).unwrap();
-        std::fs::create_dir(dir.join("gone")).unwrap();
+        symlink("..data/gone", dir.join("gone")).unwrap();
         write(dir, &desired, None).unwrap();
         assert_eq!(std::fs::read_to_string(dir.join("a")).unwrap(), "1");
         assert_eq!(

@@ -41,11 +41,19 @@ pub(super) fn for_pod(pod: &Pod) -> Option<FsGroup> {
     })
 }
 
+/// The files whose group or mode could not be changed.
+#[derive(Default)]
+struct Refusals {
+    count: u64,
+    last_error: Option<io::Error>,
+}
+
 impl FsGroup {
-    /// Applies the group to `dir` and everything in it.
+    /// Applies the group to `dir` and everything in it. Files that refuse the change, as on NFS
+    /// with `root_squash`, are skipped with one warning.
     ///
     /// # Errors
-    /// Returns file system errors.
+    /// Fails if a directory cannot be read.
     pub(super) fn apply_to(self, dir: &Path) -> io::Result<()> {
         let root = open_no_follow(None, dir.canonicalize()?.as_os_str())?;
         let stat = fstat(&root)?;
@@ -55,12 +63,22 @@ impl FsGroup {
         {
             return Ok(());
         }
-        self.apply_recursively(&root)
+        let mut refusals = Refusals::default();
+        self.apply_recursively(&root, &mut refusals)?;
+        if let Some(error) = refusals.last_error {
+            tracing::warn!(
+                dir = %dir.display(),
+                files = refusals.count,
+                %error,
+                "cannot apply fsGroup to some files of a volume"
+            );
+        }
+        Ok(())
     }
 
     /// Changes children before their parent, so that an interrupted walk leaves the root unchanged
     /// and `OnRootMismatch` does not skip the next one.
-    fn apply_recursively(self, fd: &OwnedFd) -> io::Result<()> {
+    fn apply_recursively(self, fd: &OwnedFd, refusals: &mut Refusals) -> io::Result<()> {
         let stat = fstat(fd)?;
         let kind = SFlag::from_bits_truncate(stat.st_mode) & SFlag::S_IFMT;
         if kind == SFlag::S_IFLNK {
@@ -71,7 +89,7 @@ impl FsGroup {
             for entry in std::fs::read_dir(&path)? {
                 match open_no_follow(Some(fd), &entry?.file_name()) {
                     Err(e) if e.kind() == io::ErrorKind::NotFound => {}
-                    child => self.apply_recursively(&child?)?,
+                    child => self.apply_recursively(&child?, refusals)?,
                 }
             }
         }
@@ -81,12 +99,18 @@ impl FsGroup {
             } else {
                 FILE_MODE_BITS
             };
+        let mut result = Ok(());
         if stat.st_gid != self.gid {
-            chown(&path, None, Some(self.gid))?;
+            result = chown(&path, None, Some(self.gid));
         }
         // `chown` clears the setuid and setgid bits.
         if stat.st_gid != self.gid || stat.st_mode & 0o7777 != mode {
-            std::fs::set_permissions(&path, std::fs::Permissions::from_mode(mode))?;
+            result =
+                std::fs::set_permissions(&path, std::fs::Permissions::from_mode(mode)).and(result);
+        }
+        if let Err(error) = result {
+            refusals.count += 1;
+            refusals.last_error = Some(error);
         }
         Ok(())
     }

@@ -51,6 +51,18 @@ pub(super) async fn prepare(source: &HostPathVolumeSource) -> anyhow::Result<()>
     checked.with_context(|| source.path.clone())?
 }
 
+/// Creates the missing directory of a source without a type, where the agent itself must open it.
+pub(super) async fn create_if_untyped(source: &HostPathVolumeSource) -> anyhow::Result<()> {
+    let is_untyped = source.type_.as_deref().unwrap_or_default().is_empty();
+    let created = blocking::probe_volume(Path::new(&source.path), move |path| {
+        if is_untyped && !path.try_exists()? {
+            create_with_mode(&path.to_string_lossy(), 0o755, true)?;
+        }
+        Ok(())
+    });
+    created.await.with_context(|| source.path.clone())
+}
+
 /// Checks the path's type, and creates the path if the type allows that.
 ///
 /// # Errors
@@ -62,13 +74,8 @@ fn check_or_create(path: &str, path_type: &str) -> anyhow::Result<()> {
         Err(e) => return Err(e).context(path.to_owned()),
     };
     if path_type.is_empty() {
-        // An empty type accepts anything. The runtime would also create a directory, but creating
-        // it here gives an error that names the path.
-        return if metadata.is_some() {
-            Ok(())
-        } else {
-            create_with_mode(path, 0o755, true).with_context(|| path.to_owned())
-        };
+        // An init container may still create the path. Otherwise the runtime creates a directory.
+        return Ok(());
     }
     let Some((_, description, has_type, mode)) =
         HOST_PATH_TYPES.iter().find(|(name, ..)| *name == path_type)

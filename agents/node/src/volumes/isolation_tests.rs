@@ -18,7 +18,7 @@ use crate::pod_spec::spec;
 
 /// Moves this thread to a new mount namespace, which the threads that it starts afterwards share.
 /// Returns false if that is not permitted.
-fn enter_mount_namespace() -> bool {
+pub(super) fn enter_mount_namespace() -> bool {
     if unshare(CloneFlags::CLONE_NEWNS).is_err() {
         kontiki_skip::skip("a mount namespace needs root");
         return false;

@@ -7,6 +7,7 @@ use std::path::{Path, PathBuf};
 use anyhow::Context as _;
 use serde::{Deserialize, Serialize};
 
+use super::local_mount::LocalMount;
 use super::paths::links_dir;
 use crate::host::paths::RootDir;
 use crate::host::{blocking, checkpoint};
@@ -26,6 +27,8 @@ pub(super) struct LinkInfo {
     pub(super) local_claim: Option<(String, String)>,
     /// Name of the PV, if it is also bind-mounted in the pod's directory.
     pub(super) mounted_pv: Option<String>,
+    /// The mount that the link leads to, if the agent has made it.
+    pub(super) mount: Option<LocalMount>,
 }
 
 /// Writes the info file and then the symlink, whose existence means that the volume is ready.

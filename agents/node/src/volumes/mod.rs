@@ -4,11 +4,11 @@
 //! volumes. Other volume types are rejected with an error that names the volume.
 //!
 //! - `prepare` sets up a pod's volumes and refreshes their contents, `mounts` builds a container's
-//!   mounts, and `remove` tears everything down.
+//!   mounts, and `remove` tears everything down. `nested` creates mount points inside volumes.
 //! - `sources` produces the files of configMap, secret, downwardAPI and projected volumes, with
 //!   `token`, `trust_bundle` and `pod_certificate`. `atomic_writer` writes them.
 //! - `pvc` resolves PVCs, `link` records where each such volume is, and `pv_mount` exposes `local`
-//!   PVs to backup tools.
+//!   PVs and block devices to backup tools. `local_mount` mounts `local` PVs that are devices.
 //! - `local` and `reclaim` provision and delete the volumes of the built-in local provisioner,
 //!   and `trash` keeps deleted ones for a while.
 //! - `csi` handles the volumes of CSI drivers that run on this node.
@@ -30,7 +30,9 @@ pub(crate) mod image;
 mod isolation_tests;
 mod link;
 mod local;
+mod local_mount;
 mod mounts;
+mod nested;
 mod paths;
 mod pod_certificate;
 mod prepare;
@@ -56,7 +58,10 @@ pub use local::local_volumes_dir;
 pub use mounts::{build_devices, build_mounts, release_sub_path_mounts};
 pub(crate) use paths::{clean_relative_path, volume_dir};
 pub use pod_certificate::PodCertificates;
-pub use prepare::{VolumeError, has_refreshable_volumes, prepare, refresh};
+pub use prepare::{
+    VolumeError, has_refreshable_volumes, is_needed, prepare, prepare_for_ephemeral_container,
+    refresh,
+};
 pub(crate) use reclaim::purge_trash;
 pub(crate) use remove::unmount_below;
 pub use remove::{release, remove};

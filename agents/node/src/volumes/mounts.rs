@@ -10,7 +10,7 @@ use k8s_openapi::api::core::v1::{Container, Pod, Volume, VolumeMount};
 use kontiki_proto::cri as wire;
 
 use super::paths::{clean_relative_path, is_linked, sub_paths_dir, volume_dir};
-use super::{link, pvc, subpath};
+use super::{host_path, link, nested, pvc, subpath};
 use crate::host::blocking;
 use crate::host::paths::RootDir;
 use crate::pod_spec::expansion::expand_with;
@@ -30,6 +30,7 @@ pub async fn build_mounts(
     env_vars: &BTreeMap<String, String>,
 ) -> anyhow::Result<Vec<wire::Mount>> {
     let mut cri_mounts = Vec::new();
+    let mut file_volumes = Vec::new();
     for (index, mount) in c.volume_mounts.iter().flatten().enumerate() {
         let volumes = spec(pod).volumes.as_deref().unwrap_or_default();
         let volume = volumes
@@ -42,12 +43,18 @@ pub async fn build_mounts(
             None if is_linked(volume) => linked_path(pod, volume, root_dir, false).await?,
             None => volume_dir(root_dir, pod, volume),
         };
+        if is_agent_managed(volume) && volume.image.is_none() {
+            file_volumes.push(host.clone());
+        }
         let selinux_relabel = needs_selinux_relabel(pod, volume, &host, root_dir).await?;
         let sub = resolve_sub_path(mount, env_vars)?;
         if !sub.as_os_str().is_empty() {
             let target = sub_paths_dir(root_dir, pod, &c.name).join(index.to_string());
             let relative_path = sub.clone();
             let create_missing = !is_agent_managed(volume);
+            if let Some(source) = &volume.host_path {
+                host_path::create_if_untyped(source).await?;
+            }
             // Mounts that the container makes there must appear in the volume itself, so use the
             // real path. Only privileged containers may request this.
             let mounted = if mount.mount_propagation.as_deref() == Some("Bidirectional") {
@@ -85,6 +92,7 @@ pub async fn build_mounts(
             ..Default::default()
         });
     }
+    nested::create_mount_points(&cri_mounts, &file_volumes).await?;
     Ok(cri_mounts)
 }
 

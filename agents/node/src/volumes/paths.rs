@@ -12,6 +12,9 @@ fn dir_of_pod(root_dir: &RootDir, pod: &Pod) -> PathBuf {
 
 pub(super) const LOCAL_VOLUMES_DIR: &str = "kubernetes.io~local-volume";
 
+/// The directory of the links to raw block volumes, relative to the pod's directory.
+pub(super) const DEVICES_DIR: &str = "volumeDevices";
+
 pub(super) const IMAGE_VOLUMES_DIR: &str = "kubernetes.io~image";
 
 /// Returns whether a volume is stored elsewhere and reached through a symlink in the pod's

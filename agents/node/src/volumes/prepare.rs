@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use anyhow::anyhow;
 use futures::future::join_all;
-use k8s_openapi::api::core::v1::{Pod, Volume};
+use k8s_openapi::api::core::v1::{Container, Pod, Volume};
 use nix::errno::Errno;
 use nix::mount::MsFlags;
 
@@ -21,7 +21,7 @@ use crate::host::blocking;
 use crate::host::paths::RootDir;
 use crate::metrics::{METRICS, timed};
 use crate::pod_spec::downward_api::DownwardApiContext;
-use crate::pod_spec::spec;
+use crate::pod_spec::{containers, init_containers, spec};
 
 /// A republish is abandoned after this time, because the next refresh of the pod's tokens waits for
 /// the current one.
@@ -74,7 +74,48 @@ pub fn has_refreshable_volumes(pod: &Pod) -> bool {
         .any(|volume| is_file_volume(volume) || is_linked(volume))
 }
 
-/// Sets up all volumes of a pod, concurrently and independently of each other. Idempotent.
+fn is_used_by(container: &Container, volume: &Volume) -> bool {
+    let mounts = container.volume_mounts.iter().flatten().map(|m| &m.name);
+    let devices = container.volume_devices.iter().flatten().map(|d| &d.name);
+    mounts.chain(devices).any(|name| *name == volume.name)
+}
+
+/// Returns whether a volume must be set up before the pod starts. An image volume only gets its
+/// mount point then, which an ephemeral container needs before its other volumes.
+pub fn is_needed(pod: &Pod, volume: &Volume) -> bool {
+    let mut all = init_containers(pod).iter().chain(containers(pod));
+    volume.image.is_some() || all.any(|container| is_used_by(container, volume))
+}
+
+/// Sets up the volumes that `container` uses and [`prepare`] has skipped. Idempotent.
+///
+/// # Errors
+/// Returns the error of the first volume that could not be set up.
+pub async fn prepare_for_ephemeral_container(
+    pod: &Pod,
+    container: &Container,
+    root_dir: &RootDir,
+    downward_api: &DownwardApiContext,
+    objects: &ObjectCache,
+    certificates: &PodCertificates,
+) -> Result<(), VolumeError> {
+    for volume in spec(pod).volumes.iter().flatten() {
+        if is_used_by(container, volume) && !is_needed(pod, volume) {
+            Box::pin(prepare_one(
+                pod,
+                volume,
+                root_dir,
+                downward_api,
+                objects,
+                certificates,
+            ))
+            .await?;
+        }
+    }
+    Ok(())
+}
+
+/// Sets up the volumes that a pod needs, concurrently and independently of each other. Idempotent.
 ///
 /// # Errors
 /// Returns the errors of all volumes that could not be set up.
@@ -89,6 +130,7 @@ pub async fn prepare(
         .volumes
         .iter()
         .flatten()
+        .filter(|volume| is_needed(pod, volume))
         .map(|volume| async move {
             let set_up = prepare_one(pod, volume, root_dir, downward_api, objects, certificates);
             let (result, elapsed) = timed(objects.env(), set_up).await;

@@ -12,11 +12,13 @@ use anyhow::{Context as _, anyhow, bail};
 use k8s_openapi::api::core::v1::{Node, PersistentVolume, PersistentVolumeClaim, Pod, Volume};
 use kontiki_base::local_storage;
 use kontiki_base::object::ObjectKey;
-use kontiki_control::controllers::storage::{matching, pv_helpers};
+use kontiki_control::controllers::finalizers;
+use kontiki_control::controllers::storage::{matching, pv_helpers, pvc_protection};
 use kontiki_control::{Kind, meta};
 use serde::de::DeserializeOwned;
 
 use super::link::{self, LinkInfo};
+use super::local_mount::LocalMount;
 use super::{csi, fs_group, host_path, local, pv_mount, tmpfs};
 use crate::api::object_cache::ObjectCache;
 use crate::host::blocking;
@@ -62,11 +64,11 @@ pub(super) async fn prepare(
     if let Some(current_target) = link::target(link).await? {
         // A running pod keeps its volume, even while no API server responds.
         if !needs_remount(&current_target).await? {
-            // The link survives a reboot, and the bind mount does not.
-            if let Some(name) = link::load_info(link)
-                .await?
-                .and_then(|info| info.mounted_pv)
-            {
+            // The link survives a reboot, and the mounts do not.
+            let info = link::load_info(link).await?.unwrap_or_default();
+            if let Some(mount) = info.mount {
+                mount.ensure().await?;
+            } else if let Some(name) = info.mounted_pv {
                 pv_mount::ensure(root_dir, pod, &name, &current_target).await?;
             }
             return Ok(());
@@ -112,7 +114,23 @@ pub(super) async fn prepare(
             pv.metadata.name.clone().filter(|_| {
                 is_local && root_dir.has_kubelet_layout() && !pv_helpers::is_block(&pv)
             });
-        (prepare_node_path(&pv, root_dir, objects).await?, is_local)
+        let mut path = prepare_node_path(&pv, root_dir, objects).await?;
+        if is_local
+            && !pv_helpers::is_block(&pv)
+            && let Some(mount) = LocalMount::for_pv(&pv, &path, pod, root_dir).await?
+        {
+            if !read_only {
+                mount.format_if_blank().await?;
+            }
+            mount.ensure().await?;
+            path.clone_from(&mount.target);
+            link_info.mounted_pv = None;
+            link_info.mount = Some(mount);
+        }
+        (
+            path,
+            is_local && !has_other_user(&link_info, root_dir).await?,
+        )
     };
     if let Some(group) = fs_group::for_pod(pod).filter(|_| applies_fs_group && writable_files) {
         blocking::change_volume(&path, move |path| group.apply_to(path))
@@ -122,7 +140,23 @@ pub(super) async fn prepare(
     if let Some(name) = &link_info.mounted_pv {
         pv_mount::ensure(root_dir, pod, name, &path).await?;
     }
+    if pv_helpers::is_block(&pv) {
+        pv_mount::link_device(root_dir, pod, &pv, &path).await?;
+    }
     link::create(link, path, &link_info).await
+}
+
+/// Returns whether another pod uses the same `local` PV, and could be locked out by a new
+/// `fsGroup`.
+async fn has_other_user(info: &LinkInfo, root_dir: &RootDir) -> std::io::Result<bool> {
+    if info.local_claim.is_none() {
+        return Ok(false);
+    }
+    let root_dir = root_dir.clone();
+    let all = blocking::run(move || link::load_all_infos(&root_dir)).await?;
+    Ok(all
+        .iter()
+        .any(|other| other.local_claim == info.local_claim))
 }
 
 /// Returns whether a CSI driver must mount the volume again.
@@ -215,6 +249,11 @@ async fn bound_pv(
             meta::key(&pod.metadata)
         );
     }
+    if meta::is_deleting(&pvc.metadata)
+        && !finalizers::contains(&pvc.metadata, pvc_protection::FINALIZER)
+    {
+        bail!("PVC {key} is being deleted");
+    }
     if !pv_helpers::is_bound(&pvc) {
         bail!("PVC {key} is not bound to a PV yet");
     }
@@ -268,8 +307,9 @@ async fn prepare_node_path(
         .mount_options
         .as_ref()
         .is_some_and(|options| !options.is_empty())
+        && (source.host_path.is_some() || is_provisioned_here(volume))
     {
-        bail!("mountOptions are not supported for local and hostPath PVs");
+        bail!("mountOptions are not supported for hostPath PVs or by the built-in provisioner");
     }
     if is_provisioned_here(volume) {
         return local::provision(volume, root_dir, objects).await;
@@ -279,16 +319,11 @@ async fn prepare_node_path(
         let expected_type = if is_block {
             "block device"
         } else {
-            "directory"
+            "directory or block device"
         };
         let probe = blocking::probe_volume(Path::new(&local.path), move |path| {
-            path.metadata().map(|found| {
-                if is_block {
-                    found.file_type().is_block_device()
-                } else {
-                    found.is_dir()
-                }
-            })
+            path.metadata()
+                .map(|found| found.file_type().is_block_device() || (!is_block && found.is_dir()))
         });
         let exists = match probe.await {
             Err(e) if e.kind() == std::io::ErrorKind::NotFound => false,
@@ -308,5 +343,6 @@ async fn prepare_node_path(
         .as_ref()
         .context("this type of PersistentVolume is not supported by this node agent")?;
     host_path::prepare(host_source).await?;
+    host_path::create_if_untyped(host_source).await?;
     Ok(PathBuf::from(&host_source.path))
 }

@@ -8,7 +8,7 @@ use nix::errno::Errno;
 use nix::mount::{MntFlags, MsFlags, mount, umount2};
 
 use super::csi;
-use super::paths::links_dir;
+use super::paths::{DEVICES_DIR, links_dir};
 use crate::host::paths::{RootDir, pod_dir};
 use crate::host::{blocking, mountinfo};
 
@@ -26,7 +26,12 @@ pub async fn remove(root_dir: &RootDir, uid: &str) -> io::Result<()> {
 /// # Errors
 /// Same as [`remove`].
 pub async fn release(root_dir: &RootDir, uid: &str) -> io::Result<()> {
-    tear_down(root_dir, uid, vec!["volumes".into(), links_dir(root_dir)]).await
+    tear_down(
+        root_dir,
+        uid,
+        vec!["volumes".into(), DEVICES_DIR.into(), links_dir(root_dir)],
+    )
+    .await
 }
 
 async fn tear_down(root_dir: &RootDir, uid: &str, subdirs: Vec<PathBuf>) -> io::Result<()> {

@@ -1,14 +1,13 @@
 //! Finishes the expansion of `local` volumes. The administrator enlarges the directory's file
-//! system or the raw device, and raises the capacity of the PersistentVolume. The node has nothing
-//! to resize, and only reports the new capacity in the PVC.
+//! system or the device, and raises the capacity of the PersistentVolume. The node grows a file
+//! system that it has mounted itself, and reports the new capacity in the PVC.
 
-use std::collections::BTreeSet;
+use std::collections::BTreeMap;
 use std::time::Duration;
 
 use k8s_openapi::api::core::v1::{PersistentVolume, PersistentVolumeClaim};
 use kontiki_base::object::ObjectKey;
 use kontiki_client::api::Client;
-use kontiki_client::error::ApiError;
 use kontiki_control::controllers::storage::{expansion, pv_helpers};
 use kontiki_control::plan::PatchType;
 use kontiki_control::{Kind, meta, quantity};
@@ -16,6 +15,7 @@ use serde_json::{Value, json};
 
 use super::context::VolumeContext;
 use super::link;
+use super::local_mount::LocalMount;
 use crate::host::blocking;
 use crate::host::paths::RootDir;
 
@@ -26,12 +26,12 @@ const CHECK_INTERVAL: Duration = Duration::from_secs(10);
 pub(super) async fn run(ctx: &VolumeContext<'_>) {
     loop {
         ctx.env.sleep(CHECK_INTERVAL).await;
-        for key in local_volume_pvcs(ctx.root_dir).await {
-            if let Err(error) = Box::pin(finish_expansion(&key, ctx.client)).await {
+        for (key, mount) in local_volume_pvcs(ctx.root_dir).await {
+            if let Err(error) = Box::pin(finish_expansion(&key, mount, ctx.client)).await {
                 tracing::info!(
                     claim = %key,
                     %error,
-                    "cannot check a local volume for expansion; retrying"
+                    "cannot check or expand a local volume; retrying"
                 );
             }
         }
@@ -39,22 +39,28 @@ pub(super) async fn run(ctx: &VolumeContext<'_>) {
 }
 
 /// Returns the PVCs of all `local` volumes that pods on this node use.
-pub(super) async fn local_volume_pvcs(root_dir: &RootDir) -> BTreeSet<ObjectKey> {
+pub(super) async fn local_volume_pvcs(
+    root_dir: &RootDir,
+) -> BTreeMap<ObjectKey, Option<LocalMount>> {
     let root_dir = root_dir.clone();
     match blocking::run(move || link::load_all_infos(&root_dir)).await {
         Ok(infos) => infos
             .into_iter()
-            .filter_map(|info| info.local_claim)
-            .map(|(namespace, name)| ObjectKey::new(namespace, name))
+            .filter_map(|info| Some((info.local_claim?, info.mount)))
+            .map(|((namespace, name), mount)| (ObjectKey::new(namespace, name), mount))
             .collect(),
         Err(error) => {
             tracing::warn!(%error, "cannot list the node's local volumes; none is expanded");
-            BTreeSet::new()
+            BTreeMap::new()
         }
     }
 }
 
-async fn finish_expansion(key: &ObjectKey, client: &Client) -> Result<(), ApiError> {
+async fn finish_expansion(
+    key: &ObjectKey,
+    mount: Option<LocalMount>,
+    client: &Client,
+) -> anyhow::Result<()> {
     let claim: PersistentVolumeClaim = client
         .get(Kind::PersistentVolumeClaim, key)
         .await?
@@ -70,6 +76,9 @@ async fn finish_expansion(key: &ObjectKey, client: &Client) -> Result<(), ApiErr
         .await?
         .parse()?;
     if let Some(patch) = status_patch(&claim, &volume) {
+        if let Some(mount) = mount {
+            mount.grow().await?;
+        }
         client
             .patch(
                 Kind::PersistentVolumeClaim,

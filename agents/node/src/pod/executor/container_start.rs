@@ -312,6 +312,16 @@ impl NodeContext {
         {
             return Err(missing);
         }
+        volumes::prepare_for_ephemeral_container(
+            &work.pod,
+            container,
+            &self.root_dir,
+            &self.downward_api_context(work),
+            &self.objects,
+            &self.certificates,
+        )
+        .await
+        .map_err(anyhow::Error::from)?;
         let env = build_env_vars(
             &work.pod,
             container,

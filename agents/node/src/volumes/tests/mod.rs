@@ -24,6 +24,8 @@ use crate::pod_spec::downward_api::DownwardApiContext;
 use crate::testing::FakeServer;
 
 mod certificates;
+mod local_pvs;
+mod mount_points;
 
 /// The system environment, with clocks that a test can advance.
 #[derive(Default)]
