@@ -1,10 +1,14 @@
 //! Node registration: creates the Node object from an agent's `Hello`, or updates the fields that
 //! the agent owns. Nothing is written if they already match.
+//!
+//! Like the kubelet, a running agent does not bring back a Node that was deleted. It still gets a
+//! session, through which it learns that its pods are deleted too.
 
 use kontiki_base::Code;
 use kontiki_base::object::ObjectKey;
 use kontiki_client::{ApiError, Client};
 use kontiki_control::Kind;
+use kontiki_control::controllers::storage::attach_detach::UPSTREAM_NAMES_ANNOTATION;
 use kontiki_control::plan::PatchType;
 use kontiki_proto::node::Hello;
 use serde_json::{Map, Value, json};
@@ -107,10 +111,18 @@ pub(super) async fn register_node(
         }
         annotations[machine::ANNOTATION] = own.as_annotation().into();
     }
+    let was_deleted = node["metadata"]["deletionTimestamp"].is_string();
     let key = ObjectKey::new("", hello.node_name.clone());
     for _ in 0..3 {
         let stored: Value = match client.get(Kind::Node, &key).await {
             Ok(object) => object.parse()?,
+            Err(e) if e.code == Code::NotFound && was_deleted => {
+                tracing::warn!(
+                    node = hello.node_name,
+                    "the Node was deleted; restart its agent to register it again"
+                );
+                return Ok(Registration::Done(conditions));
+            }
             Err(e) if e.code == Code::NotFound => {
                 node["apiVersion"] = json!("v1");
                 node["kind"] = json!("Node");
@@ -155,6 +167,13 @@ async fn update_node(
         if !changes.is_empty() {
             metadata.insert(field.into(), Value::Object(changes));
         }
+    }
+    // An agent that was rolled back knows only the old names of VolumeAttachments.
+    let knows_names =
+        |node: &Value| node["metadata"]["annotations"][UPSTREAM_NAMES_ANNOTATION].is_string();
+    if knows_names(stored) && !knows_names(desired) {
+        metadata.entry("annotations").or_insert(Value::Null)[UPSTREAM_NAMES_ANNOTATION] =
+            Value::Null;
     }
     let mut changes = json!({ "metadata": metadata });
     // The provider ID cannot be changed once it is set.
@@ -273,7 +292,10 @@ pub(super) async fn write_conditions(
     let node = &hello.node_name;
     let key = ObjectKey::new("", node);
     for _ in 0..3 {
-        let mut stored: Value = client.get(Kind::Node, &key).await?.parse()?;
+        let mut stored: Value = match client.get(Kind::Node, &key).await {
+            Err(e) if e.code == Code::NotFound => return Ok(()),
+            object => object?.parse()?,
+        };
         // A Node that was deleted and created again during the session has lost its whole status.
         if stored["status"]["allocatable"].is_null() {
             register_node(caches, client, hello, None).await?;

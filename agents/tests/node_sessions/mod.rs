@@ -374,3 +374,39 @@ async fn unfit_server_keeps_no_sessions_or_feeds_but_accepts_relayed_heartbeats(
     server.is_fit.send_replace(true);
     connect(&server, agent).await.unwrap();
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn deleted_node_returns_only_when_its_agent_restarts() {
+    let fake = FakeApiServer::new();
+    let server = start_server(&fake.serve().await, &[], Some(1)).await;
+    let deleted = hello_with_metadata("deletionTimestamp", json!("2026-01-01T00:00:00Z"));
+    connect(&server, deleted).await.unwrap().abort();
+    assert!(!fake.writes().contains(&"create nodes".to_owned()));
+    connect_until_decided(&server, hello(2, "10.0.0.1", "a"))
+        .await
+        .unwrap();
+    assert_eq!(registered_address(&fake), "10.0.0.1");
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn agent_that_was_rolled_back_gets_the_old_attachment_names() {
+    use kontiki_control::controllers::storage::attach_detach::UPSTREAM_NAMES_ANNOTATION;
+    let fake = FakeApiServer::new();
+    let server = start_server(&fake.serve().await, &[], Some(1)).await;
+    let annotation = || node(&fake)["metadata"]["annotations"][UPSTREAM_NAMES_ANNOTATION].clone();
+    let new = hello_with_metadata("annotations", json!({UPSTREAM_NAMES_ANNOTATION: "true"}));
+    connect(&server, new).await.unwrap().abort();
+    assert_eq!(annotation(), "true");
+    connect_until_decided(&server, hello(2, "10.0.0.1", "a"))
+        .await
+        .unwrap();
+    assert!(annotation().is_null());
+}
+
+fn hello_with_metadata(field: &str, value: Value) -> Hello {
+    let mut hello = hello(1, "10.0.0.1", "a");
+    let mut node: Value = serde_json::from_slice(&hello.node_json).unwrap();
+    node["metadata"][field] = value;
+    hello.node_json = node.to_string().into();
+    hello
+}

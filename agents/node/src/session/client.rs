@@ -6,7 +6,7 @@ use std::error::Error as _;
 use std::sync::Arc;
 use std::time::Duration;
 
-use kontiki_base::env::{Env, MonoTime};
+use kontiki_base::env::{Env, MonoTime, WallMs};
 use kontiki_base::limits;
 use kontiki_client::api::jittered;
 use kontiki_client::transport::{Channel, ServerPool};
@@ -191,9 +191,10 @@ impl<Input: From<SessionEvent>> Session<Input> {
         let hello = pb::Hello {
             node_name: self.node_name.clone(),
             boot: self.boot,
-            node_json: with_conditions(
+            node_json: node_for_hello(
                 &self.node_json.borrow(),
                 &self.heartbeat_data.borrow().conditions,
+                self.feed.is_own_node_deleted().then(|| self.env.now_wall()),
             )
             .into(),
             agent_address: self.address.clone(),
@@ -292,6 +293,7 @@ impl<Input: From<SessionEvent>> Session<Input> {
                         match message {
                             Down::Ack(ack) => {
                                 unacked_heartbeats = 0;
+                                self.feed.check_own_node(&self.node_name);
                                 // The server has had no time to relay the first one.
                                 unrelayed_heartbeats = if ack.leader_knows || ack.seq == 1 {
                                     0
@@ -388,8 +390,9 @@ impl<Input: From<SessionEvent>> Session<Input> {
 }
 
 /// Returns the Node object with the current conditions. Those from the agent's startup would mark
-/// the node as not ready on every reconnect.
-fn with_conditions(node: &[u8], conditions: &[u8]) -> Vec<u8> {
+/// the node as not ready on every reconnect. A `deletionTimestamp` tells the server not to create
+/// the Node again.
+fn node_for_hello(node: &[u8], conditions: &[u8], deleted_by: Option<WallMs>) -> Vec<u8> {
     let (Ok(mut object), Ok(conditions)) = (
         serde_json::from_slice::<serde_json::Value>(node),
         serde_json::from_slice(conditions),
@@ -397,6 +400,9 @@ fn with_conditions(node: &[u8], conditions: &[u8]) -> Vec<u8> {
         return node.to_vec();
     };
     object["status"]["conditions"] = conditions;
+    if let Some(time) = deleted_by {
+        object["metadata"]["deletionTimestamp"] = kontiki_control::meta::rfc3339(time).into();
+    }
     object.to_string().into_bytes()
 }
 
