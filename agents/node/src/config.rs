@@ -65,7 +65,7 @@ impl NodeConfig {
         if self.runtime.is_simulated() {
             return Vec::new();
         }
-        docker_config::search_paths(&self.root_dir(), &self.policy.docker_config_homes)
+        docker_config::search_paths(&self.root_dir())
     }
 
     /// Returns the node's addresses: one per IP family, the primary one first.
@@ -148,8 +148,6 @@ pub struct NodePolicy {
     pub max_parallel_image_pulls: Option<NonZeroU16>,
     pub registries: Registries,
     pub credential_providers: Vec<CredentialProviderConfig>,
-    /// Home directories in which to look for a Docker configuration, after the root directory.
-    pub docker_config_homes: Vec<PathBuf>,
     /// Whether the node injects the faults of chaos experiments.
     pub enable_experiments: bool,
     /// `None` disables graceful node shutdown.

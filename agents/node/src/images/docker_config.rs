@@ -11,13 +11,10 @@ use super::registry_auth::field;
 
 const LEGACY_FILE: &str = ".dockercfg";
 
-/// Returns the files to try, in the kubelet's order.
-pub(crate) fn search_paths(root_dir: &Path, homes: &[PathBuf]) -> Vec<PathBuf> {
-    let mut paths = vec![root_dir.join("config.json")];
-    paths.extend(homes.iter().map(|home| home.join(".docker/config.json")));
-    paths.push(root_dir.join(LEGACY_FILE));
-    paths.extend(homes.iter().map(|home| home.join(LEGACY_FILE)));
-    paths
+/// Returns the files to try, in order. The kubelet also reads root's home directory, which gives
+/// every pod the logins of the machine's administrator.
+pub(crate) fn search_paths(root_dir: &Path) -> Vec<PathBuf> {
+    vec![root_dir.join("config.json"), root_dir.join(LEGACY_FILE)]
 }
 
 /// Returns the credentials of the first valid file, by registry. Adds an error for each invalid

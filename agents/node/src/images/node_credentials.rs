@@ -66,17 +66,15 @@ mod tests {
     #[tokio::test]
     async fn first_valid_docker_config_of_the_node_is_used() {
         let dir = tempfile::tempdir().unwrap();
-        let paths = docker_config::search_paths(dir.path(), &[dir.path().join("home")]);
+        let paths = docker_config::search_paths(dir.path());
         let node = NodeCredentials::new(&[], &Registries::default(), paths);
         let env = crate::testing::clock::TestClock::default();
         assert_eq!(node.lookup("r.io/x", &env).await.0, []);
-        std::fs::create_dir_all(dir.path().join("home/.docker")).unwrap();
         let legacy = |user: &str| format!(r#"{{"r.io":{{"username":"{user}"}}}}"#);
         let current = |user: &str| format!(r#"{{"auths":{}}}"#, legacy(user));
         for (file, text, user, error_count) in [
             (".dockercfg", legacy("a"), "a", 0),
-            ("home/.docker/config.json", current("b"), "b", 0),
-            ("config.json", "{".into(), "b", 1),
+            ("config.json", "{".into(), "a", 1),
             ("config.json", current("c"), "c", 0),
         ] {
             std::fs::write(dir.path().join(file), text).unwrap();
