@@ -7,12 +7,15 @@ use crate::json::{map_at, set_at, str_at};
 /// The `DefaultStorageClass` admission plugin: gives a PVC without `storageClassName` the newest
 /// default StorageClass.
 pub fn default_storage_class(pvc: &mut Value, classes: &[&Value]) {
-    if pvc["spec"]["storageClassName"].is_string() {
+    let annotation = &pvc["metadata"]["annotations"]["volume.beta.kubernetes.io/storage-class"];
+    if pvc["spec"]["storageClassName"].is_string() || annotation.is_string() {
         return;
     }
-    if let Some(class) =
-        newest_default_class(classes, "storageclass.kubernetes.io/is-default-class")
-    {
+    let annotations = [
+        "storageclass.kubernetes.io/is-default-class",
+        "storageclass.beta.kubernetes.io/is-default-class",
+    ];
+    if let Some(class) = newest_default_class(classes, &annotations) {
         set_at(pvc, &["spec", "storageClassName"], json!(class));
     }
 }
@@ -26,18 +29,20 @@ pub fn default_ingress_class(ingress: &mut Value, classes: &[&Value]) {
         return;
     }
     if let Some(class) =
-        newest_default_class(classes, "ingressclass.kubernetes.io/is-default-class")
+        newest_default_class(classes, &["ingressclass.kubernetes.io/is-default-class"])
     {
         set_at(ingress, &["spec", "ingressClassName"], json!(class));
     }
 }
 
-/// Returns the name of the newest class that has the annotation. Ties go to the first name in
+/// Returns the name of the newest class that has an annotation. Ties go to the first name in
 /// alphabetical order.
-fn newest_default_class(classes: &[&Value], annotation: &str) -> Option<String> {
-    let defaults = classes
-        .iter()
-        .filter(|c| str_at(c, &["metadata", "annotations", annotation]) == "true");
+fn newest_default_class(classes: &[&Value], annotations: &[&str]) -> Option<String> {
+    let defaults = classes.iter().filter(|c| {
+        annotations
+            .iter()
+            .any(|key| c["metadata"]["annotations"][key] == "true")
+    });
     let key = |c: &&&Value| {
         (
             str_at(c, &["metadata", "creationTimestamp"]).to_string(),
@@ -52,6 +57,23 @@ fn newest_default_class(classes: &[&Value], annotation: &str) -> Option<String> 
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn beta_annotations_count() {
+        let annotated =
+            |key: &str| json!({"metadata": {"name": "a", "annotations": {key: "true"}}});
+        let class = annotated("storageclass.beta.kubernetes.io/is-default-class");
+        for (mut pvc, expected) in [
+            (json!({}), json!("a")),
+            (
+                annotated("volume.beta.kubernetes.io/storage-class"),
+                Value::Null,
+            ),
+        ] {
+            default_storage_class(&mut pvc, &[&class]);
+            assert_eq!(pvc["spec"]["storageClassName"], expected);
+        }
+    }
 
     #[test]
     fn newest_default_storage_class_wins() {
