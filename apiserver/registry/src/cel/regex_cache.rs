@@ -4,10 +4,9 @@ use std::collections::BTreeMap;
 use std::sync::{Arc, PoisonError, RwLock};
 
 use kontiki_base::limits;
-use regex::Regex;
 
 use super::{CostBudget, EvalError, fail};
-use crate::schema::pattern;
+use crate::schema::pattern::{self, Pattern};
 
 /// The size classes of a compiled regular expression. Each has a maximum size in bytes and a
 /// minimum cost of matching one byte, in ticks. A short pattern such as `\pL{50}` compiles to a
@@ -32,7 +31,7 @@ static SHARED_CACHE: RwLock<RegexCache> = RwLock::new(RegexCache::new());
 
 #[derive(Debug)]
 pub(super) struct CompiledRegex {
-    pub(super) regex: Regex,
+    pub(super) regex: Pattern,
     max_bytes: usize,
     /// The cost of matching one byte, in ticks.
     pub(super) ticks_per_byte: usize,

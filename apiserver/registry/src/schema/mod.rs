@@ -9,6 +9,7 @@
 //! - [`format`](mod@format), [`pattern`], `keywords`: OpenAPI string formats, regular expressions
 //!   and keywords, which structural schemas and CEL share.
 
+mod alphabet;
 pub mod budget;
 pub mod format;
 pub mod json;

@@ -3,8 +3,55 @@
 //! Patterns are translated because the syntaxes differ. In Go, `\d`, `\w`, `\s` and word boundaries
 //! are ASCII-only, and `[`, `&&`, `--` and `~~` are literals inside a character class.
 
+use std::borrow::Cow;
+use std::ops::Range;
+
 use kontiki_base::limits;
 use regex::{Regex, RegexBuilder};
+
+use super::alphabet::Alphabet;
+
+/// A compiled regular expression.
+#[derive(Debug)]
+pub struct Pattern {
+    regex: Regex,
+    /// Set if `regex` expects text that was translated to a smaller alphabet.
+    alphabet: Option<Alphabet>,
+}
+
+impl Pattern {
+    pub fn is_match(&self, text: &str) -> bool {
+        self.haystack(text).is_match()
+    }
+
+    pub(crate) fn haystack<'a>(&'a self, text: &'a str) -> Haystack<'a> {
+        let text = match &self.alphabet {
+            Some(alphabet) if !text.is_ascii() => alphabet.translate(text).into(),
+            _ => text.into(),
+        };
+        Haystack {
+            regex: &self.regex,
+            text,
+        }
+    }
+}
+
+/// A text that is prepared for searches with one pattern.
+pub(crate) struct Haystack<'a> {
+    regex: &'a Regex,
+    text: Cow<'a, str>,
+}
+
+impl Haystack<'_> {
+    pub(crate) fn is_match(&self) -> bool {
+        self.regex.is_match(&self.text)
+    }
+
+    /// Returns the byte ranges of the matches in the original text.
+    pub(crate) fn matches(&self) -> impl Iterator<Item = Range<usize>> {
+        self.regex.find_iter(&self.text).map(|found| found.range())
+    }
+}
 
 /// Why a pattern does not compile.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
@@ -17,14 +64,32 @@ pub enum PatternError {
 
 /// Compiles a pattern with Go's semantics. Matching runs in linear time. A pattern that compiles to
 /// more than [`limits::MAX_PATTERN_BYTES`] is an error.
-pub fn compile(go_pattern: &str) -> Result<Regex, PatternError> {
+pub fn compile(go_pattern: &str) -> Result<Pattern, PatternError> {
     compile_within(go_pattern, limits::MAX_PATTERN_BYTES)?.ok_or(PatternError::TooLarge)
 }
 
 /// Like [`compile`], with a lower size limit. Returns `None` if the compiled pattern needs more
 /// than `max_bytes`.
-pub fn compile_within(go_pattern: &str, max_bytes: usize) -> Result<Option<Regex>, PatternError> {
-    match RegexBuilder::new(&translate(go_pattern))
+pub fn compile_within(go_pattern: &str, max_bytes: usize) -> Result<Option<Pattern>, PatternError> {
+    let translated = translate(go_pattern);
+    if let Some(regex) = build(&translated, max_bytes)? {
+        return Ok(Some(Pattern {
+            regex,
+            alphabet: None,
+        }));
+    }
+    // Reducing the alphabet is slow, so it is only for callers that pay for the largest size.
+    if max_bytes >= limits::MAX_PATTERN_BYTES
+        && let Some((alphabet, reduced)) = Alphabet::reduce(&translated)
+    {
+        let alphabet = Some(alphabet);
+        return Ok(build(&reduced, max_bytes)?.map(|regex| Pattern { regex, alphabet }));
+    }
+    Ok(None)
+}
+
+fn build(translated: &str, max_bytes: usize) -> Result<Option<Regex>, PatternError> {
+    match RegexBuilder::new(translated)
         .octal(true)
         .size_limit(max_bytes)
         .dfa_size_limit(limits::MAX_PATTERN_BYTES)
@@ -49,46 +114,81 @@ pub fn compile_within(go_pattern: &str, max_bytes: usize) -> Result<Option<Regex
 fn translate(go_pattern: &str) -> String {
     let mut out = String::with_capacity(go_pattern.len() + 16);
     let mut rest = go_pattern;
-    let mut in_class = false;
     while let Some(c) = rest.chars().next() {
         let mut consumed = c.len_utf8();
         match c {
-            '\\' => consumed += translate_escape(&rest[1..], in_class, &mut out),
-            '[' if in_class => match rest.strip_prefix("[:").and_then(|r| r.find(":]")) {
-                // A named class: `[:alpha:]`.
-                Some(end) => {
-                    consumed = end + 4;
-                    out.push_str(&rest[..consumed]);
-                }
-                None => out.push_str("\\["),
-            },
-            '[' => {
-                in_class = true;
-                // A `]` directly after the opening bracket is a literal: `[]a]`, `[^]a]`.
-                let opening = if rest.starts_with("[^") { "[^" } else { "[" };
-                out.push_str(opening);
-                consumed = opening.len();
-                if rest[consumed..].starts_with(']') {
-                    out.push_str("\\]");
-                    consumed += 1;
-                }
-            }
-            ']' if in_class => {
-                in_class = false;
-                out.push(']');
-            }
-            '{' if !in_class && !starts_with_repetition(rest) => out.push_str("\\{"),
-            '&' | '~' if in_class => out.extend(['\\', c]),
-            // A range that ends with a dash.
-            '-' if in_class && rest.starts_with("--") => {
-                out.push_str("-\\-");
-                consumed = 2;
+            '\\' => consumed += translate_escape(&rest[1..], false, &mut out),
+            '[' => consumed += translate_class(&rest[1..], &mut out),
+            '{' if !starts_with_repetition(rest) => out.push_str("\\{"),
+            // Names are dropped, because Go allows duplicates and leading digits.
+            '(' => {
+                out.push('(');
+                consumed = after_group_name(rest).map_or(1, |after| rest.len() - after.len());
             }
             other => out.push(other),
         }
         rest = &rest[consumed..];
     }
     out
+}
+
+/// Returns the text after a leading `(?P<name>` or `(?<name>`.
+fn after_group_name(text: &str) -> Option<&str> {
+    let is_word = |c: char| c.is_ascii_alphanumeric() || c == '_';
+    let name = text
+        .strip_prefix("(?P<")
+        .or_else(|| text.strip_prefix("(?<"))?;
+    name.strip_prefix(is_word)?
+        .trim_start_matches(is_word)
+        .strip_prefix('>')
+}
+
+/// Translates the character class after a `[`, and returns the number of bytes consumed.
+fn translate_class(text: &str, out: &mut String) -> usize {
+    let items = text.strip_prefix('^').unwrap_or(text);
+    out.push_str(if text.starts_with('^') { "[^" } else { "[" });
+    let mut rest = items;
+    while !rest.is_empty() {
+        // A `]` directly after the opening bracket is a literal: `[]a]`, `[^]a]`.
+        if rest.starts_with(']') && rest.len() < items.len() {
+            out.push(']');
+            return text.len() - rest.len() + 1;
+        }
+        if let Some(after) = after_named_class(rest) {
+            out.push_str(&rest[..rest.len() - after.len()]);
+            rest = after;
+            continue;
+        }
+        let is_set = rest
+            .strip_prefix('\\')
+            .is_some_and(|escape| escape.starts_with(|c| "dDsSwWpP".contains(c)));
+        rest = translate_class_item(rest, out);
+        // A dash is a literal unless it is between two single characters.
+        if !is_set && rest.starts_with('-') && !rest.starts_with("-]") {
+            out.push('-');
+            rest = translate_class_item(&rest[1..], out);
+        }
+    }
+    text.len()
+}
+
+/// Returns the text after a leading class such as `[:alpha:]`.
+fn after_named_class(text: &str) -> Option<&str> {
+    let is_name = |c: char| c.is_ascii_lowercase() || c == '^';
+    text.strip_prefix("[:")?
+        .trim_start_matches(is_name)
+        .strip_prefix(":]")
+}
+
+/// Translates one character or escape sequence in a class, and returns the text after it.
+fn translate_class_item<'a>(text: &'a str, out: &mut String) -> &'a str {
+    let mut chars = text.chars();
+    match chars.next() {
+        Some('\\') => return &text[1 + translate_escape(chars.as_str(), true, out)..],
+        Some(c @ ('[' | ']' | '&' | '~' | '-')) => out.extend(['\\', c]),
+        other => out.extend(other),
+    }
+    chars.as_str()
 }
 
 /// Returns whether the text starts with `{n}`, `{n,}` or `{n,m}`. In Go any other brace is a
@@ -99,7 +199,10 @@ fn starts_with_repetition(text: &str) -> bool {
     let after_max = after_min
         .strip_prefix(',')
         .map_or(after_min, |max| max.trim_start_matches(is_digit));
-    text[1..].starts_with(is_digit) && after_max.starts_with('}')
+    let mut bounds = text[1..text.len() - after_max.len()].split(',');
+    text[1..].starts_with(is_digit)
+        && after_max.starts_with('}')
+        && !bounds.any(|bound| bound.len() > 1 && bound.starts_with('0'))
 }
 
 /// Translates the escape sequence after a backslash, and returns the number of bytes consumed from
@@ -125,9 +228,15 @@ fn translate_escape(rest: &str, in_class: bool, out: &mut String) -> usize {
             out.push_str(&regex::escape(text));
             return 1 + end;
         }
-        'p' | 'P' | 'x' if rest[1..].starts_with('{') => {
-            out.extend(['\\', c, '{']);
-            return 2;
+        'p' | 'P' | 'x' | '0'..='7' => {
+            let length = long_escape_length(rest);
+            match &rest[..length] {
+                // UTF-8 has no surrogates, and the `regex` crate does not know their category.
+                "p{Cs}" => out.push_str("\\P{Any}"),
+                "P{Cs}" => out.push_str("\\p{Any}"),
+                escape => out.extend(["\\", &escape.replace("p{^", "P{").replace("P{^", "p{")]),
+            }
+            return length;
         }
         c if c.is_ascii() && !c.is_ascii_alphanumeric() => {
             out.push_str(&format!("\\x{:02x}", c as u32))
@@ -135,6 +244,20 @@ fn translate_escape(rest: &str, in_class: bool, out: &mut String) -> usize {
         c => out.extend(['\\', c]),
     }
     c.len_utf8()
+}
+
+/// Returns the length of the Unicode class, or the hexadecimal or octal code, after a backslash.
+fn long_escape_length(text: &str) -> usize {
+    match text.as_bytes() {
+        [b'0'..=b'7', ..] => text
+            .bytes()
+            .take(3)
+            .take_while(|b| matches!(b, b'0'..=b'7'))
+            .count(),
+        [_, b'{', ..] => text.find('}').map_or(text.len(), |end| end + 1),
+        [b'x', ..] => text.floor_char_boundary(3),
+        _ => text.floor_char_boundary(2),
+    }
 }
 
 #[cfg(test)]
@@ -175,6 +298,15 @@ mod tests {
             let compiled = compile(pattern).unwrap_or_else(|e| panic!("{pattern}: {e}"));
             assert_eq!(compiled.is_match(text), expected, "{pattern} on {text}");
         }
+    }
+
+    #[test]
+    fn matches_in_a_reduced_alphabet_refer_to_the_original_text() {
+        let pattern = compile(r"\pL{1,100}").unwrap();
+        assert!(pattern.alphabet.is_some());
+        let text = "😀größe€中国";
+        let words = Vec::from_iter(pattern.haystack(text).matches().map(|range| &text[range]));
+        assert_eq!(words, ["größe", "中国"]);
     }
 
     #[test]

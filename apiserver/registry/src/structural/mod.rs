@@ -20,14 +20,13 @@ use std::sync::OnceLock;
 
 use kontiki_base::limits;
 use kontiki_machinery::hash::fnv64;
-use regex::Regex;
 use serde_json::{Map, Value, json};
 
 pub use self::pruning::PruneError;
 use crate::field::Errors;
 use crate::json::NULL;
 use crate::schema::keywords::{field_schema, list_map_keys};
-use crate::schema::pattern;
+use crate::schema::pattern::{self, Pattern};
 
 /// Fields that every object has, whatever its schema says.
 const RESOURCE_META_FIELDS: [&str; 3] = ["apiVersion", "kind", "metadata"];
@@ -41,7 +40,7 @@ const PARSING_STEPS_PER_BYTE: usize = 50;
 pub struct StructuralSchema {
     hash: u64,
     root: Value,
-    patterns: BTreeMap<String, Regex>,
+    patterns: BTreeMap<String, Pattern>,
     /// The rules are parsed when the first object is validated, because a schema is built whenever
     /// any CRD changes.
     programs: OnceLock<cel_rules::Programs>,

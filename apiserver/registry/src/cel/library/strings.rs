@@ -117,16 +117,16 @@ fn call_regex_function<'v>(
 ) -> CallResult<'v> {
     let pattern = regex_cache::get_or_compile(pattern, budget)?;
     budget.charge_ticks((text.len() + 1).saturating_mul(pattern.ticks_per_byte))?;
+    let haystack = pattern.regex.haystack(text);
     Ok(Some(match (name, rest, limit_argument(rest)) {
-        ("matches", [], _) => Val::Bool(pattern.regex.is_match(text)),
-        ("find", [], _) => Val::string(pattern.regex.find(text).map_or("", |found| found.as_str())),
+        ("matches", [], _) => Val::Bool(haystack.is_match()),
+        ("find", [], _) => Val::string(&text[haystack.matches().next().unwrap_or_default()]),
         ("findAll", _, Some(limit)) => {
             let mut matches = Vec::new();
-            for found in pattern.regex.find_iter(text).take(limit) {
+            for found in haystack.matches().take(limit) {
                 // Each search may scan the rest of the string before it returns a short match.
-                budget
-                    .charge_ticks(10 + (text.len() - found.end()) / 32 * pattern.ticks_per_byte)?;
-                matches.push(Val::string(found.as_str()));
+                budget.charge_ticks(10 + (text.len() - found.end) / 32 * pattern.ticks_per_byte)?;
+                matches.push(Val::string(&text[found]));
             }
             Val::list(matches)
         }
