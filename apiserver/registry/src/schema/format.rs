@@ -41,7 +41,7 @@ static FORMATS: &[(&str, FormatValidator)] = &[
     ("password", |_| true),
     ("rgbcolor", is_rgb_color),
     ("ssn", |s| has_digit_groups(s, &[3, 2, 4], &['-', ' '])),
-    ("uri", is_uri),
+    ("uri", super::uri::is_uri),
     ("uuid", |s| is_uuid(s, "", "")),
     ("uuid3", |s| is_uuid(s, "3", "")),
     ("uuid4", |s| is_uuid(s, "4", "89ab")),
@@ -238,45 +238,6 @@ fn is_rgb_color(s: &str) -> bool {
         && parts
             .iter()
             .all(|p| is_digits(p) && p.parse::<u8>().is_ok())
-}
-
-/// Accepts an absolute URI or an absolute path.
-fn is_uri(s: &str) -> bool {
-    if s.contains(|c: char| c.is_ascii_control()) || !has_valid_percent_escapes(s) {
-        return false;
-    }
-    if s.starts_with('/') {
-        return true;
-    }
-    let Some((scheme, rest)) = s.split_once(':') else {
-        return false;
-    };
-    let has_valid_scheme = scheme.starts_with(|c: char| c.is_ascii_alphabetic())
-        && scheme
-            .chars()
-            .all(|c| c.is_ascii_alphanumeric() || "+-.".contains(c));
-    let Some(rest) = rest.strip_prefix("//") else {
-        return has_valid_scheme;
-    };
-    let authority = rest.split(['/', '?', '#']).next().unwrap_or_default();
-    let host = authority.rsplit('@').next().unwrap_or_default();
-    let (host, port) = match host.strip_prefix('[').and_then(|h| h.split_once(']')) {
-        Some((_, port)) => ("", port),
-        None => host.split_at(host.find(':').unwrap_or(host.len())),
-    };
-    has_valid_scheme
-        && !host.contains([' ', '<', '>', '"'])
-        && (port.is_empty()
-            || port
-                .strip_prefix(':')
-                .is_some_and(|p| p.bytes().all(|b| b.is_ascii_digit())))
-}
-
-/// Returns whether every percent sign is followed by two hexadecimal digits.
-fn has_valid_percent_escapes(s: &str) -> bool {
-    s.split('%')
-        .skip(1)
-        .all(|after| after.get(..2).is_some_and(is_hex))
 }
 
 fn is_uuid(s: &str, version: &str, variant: &str) -> bool {

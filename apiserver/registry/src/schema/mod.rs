@@ -17,6 +17,7 @@ pub(crate) mod keywords;
 mod kinds;
 pub mod normalize;
 pub mod pattern;
+pub(crate) mod uri;
 pub mod yaml;
 
 use std::collections::{BTreeMap, BTreeSet};

@@ -9,7 +9,7 @@ use kontiki_machinery::cidr::{self, IpNet};
 use super::{CallResult, CostBudget, Result};
 use crate::cel::value::{MAP_ALLOC_STEPS, MapKey, SharedStr, Val};
 use crate::cel::{eval_error, fail};
-use crate::schema::format;
+use crate::schema::{format, uri};
 
 fn parse_ip(text: &str) -> Result<IpAddr> {
     match text.parse() {
@@ -121,7 +121,7 @@ fn call_url_function<'v>(name: &str, url: &str, budget: &mut CostBudget) -> Call
     let host = authority.rsplit('@').next().unwrap_or_default();
     let (hostname, port) = match host.strip_prefix('[').and_then(|h| h.split_once(']')) {
         Some((hostname, port)) => (hostname, port.trim_start_matches(':')),
-        None => host.split_once(':').unwrap_or((host, "")),
+        None => host.rsplit_once(':').unwrap_or((host, "")),
     };
     Ok(Some(match name {
         "getScheme" => Val::string(scheme.to_ascii_lowercase()),
@@ -149,10 +149,10 @@ fn escape_path(path: &str) -> String {
 fn parse_query<'v>(query: &str, budget: &mut CostBudget) -> Result<Val<'v>> {
     budget.charge_steps(MAP_ALLOC_STEPS)?;
     let mut values: BTreeMap<MapKey<'v>, Vec<Val<'v>>> = BTreeMap::new();
-    // Go skips a pair that has a semicolon.
+    // Go skips a pair that has a semicolon or an invalid escape.
     for pair in query
         .split('&')
-        .filter(|pair| !pair.is_empty() && !pair.contains(';'))
+        .filter(|pair| !pair.is_empty() && !pair.contains(';') && uri::has_valid_escapes(pair))
     {
         budget.charge_steps(5)?;
         let (key, value) = pair.split_once('=').unwrap_or((pair, ""));
@@ -171,7 +171,7 @@ fn parse_query<'v>(query: &str, budget: &mut CostBudget) -> Result<Val<'v>> {
     )))
 }
 
-/// Decodes a key or a value of a query string. Every `%` of a valid URL starts an escape.
+/// Decodes a key or a value of a query string. Every `%` must start an escape.
 fn query_unescape(text: &str) -> String {
     let text = text.replace('+', " ");
     let mut parts = text.split('%');
