@@ -59,13 +59,16 @@ pub fn default_stateful_set(obj: &mut Value) {
     set_default(spec, "revisionHistoryLimit", 10);
     set_default_str(spec, "podManagementPolicy", "OrderedReady");
     let strategy = ensure_map(obj, &["spec", "updateStrategy"]);
+    // Unlike the other workloads, a StatefulSet with an explicit type gets no `rollingUpdate`.
+    if !strategy.contains_key("type") {
+        set_default(strategy, "rollingUpdate", json!({}));
+    }
     set_default_str(strategy, "type", "RollingUpdate");
-    if strategy.get("type") == Some(&json!("RollingUpdate")) {
-        set_default(
-            ensure_map(obj, &["spec", "updateStrategy", "rollingUpdate"]),
-            "partition",
-            0,
-        );
+    if strategy["type"] == "RollingUpdate"
+        && let Some(Value::Object(rolling_update)) = strategy.get_mut("rollingUpdate")
+    {
+        set_default(rolling_update, "partition", 0);
+        set_default(rolling_update, "maxUnavailable", 1);
     }
     let retention = ensure_map(obj, &["spec", "persistentVolumeClaimRetentionPolicy"]);
     set_default_str(retention, "whenDeleted", "Retain");

@@ -59,6 +59,12 @@ fn defaults_match_upstream() {
             // The file was recorded with Kubernetes 1.36, and this default is new in 1.37.
             expected["spec"]["preventPodSchedulingIfMissing"] = false.into();
         }
+        if let Some(rolling_update) = expected.pointer_mut("/spec/updateStrategy/rollingUpdate")
+            && rolling_update["maxUnavailable"].is_null()
+        {
+            // `MaxUnavailableStatefulSet` is on by default in 1.37.
+            rolling_update["maxUnavailable"] = 1.into();
+        }
         let gvk = Gvk::from_api_version(
             input["apiVersion"].as_str().unwrap(),
             input["kind"].as_str().unwrap(),
