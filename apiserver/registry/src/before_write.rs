@@ -12,7 +12,7 @@ use crate::json::{Size, copy_at, ensure_map, int_at, remove_at, semantic_eq, set
 use crate::resource_type::{ResourceType, Subresource};
 use crate::status::Status;
 use crate::strategy::{GenerationPolicy, StatusMetadataPolicy};
-use crate::{disabled_fields, validation};
+use crate::{disabled_fields, stored_form, validation};
 
 /// Server-provided inputs for creating an object.
 #[derive(Clone, Debug)]
@@ -79,21 +79,29 @@ pub fn prepare_create(
     dedup_owner_references(obj);
     set_csr_requester(resource_type, obj, ctx.user);
     if resource_type.has_status() && !resource_type.strategy.allow_status_on_create {
-        set_at(obj, &["status"], json!({}));
+        remove_at(obj, &["status"]);
+        ensure_status(resource_type, obj);
     }
     disabled_fields::drop_fields(resource_type, obj, None);
     (resource_type.strategy.defaults)(obj);
     set_time_defaults(resource_type, obj, &Value::Null, ctx.now);
     check_size(obj, None)?;
     (resource_type.strategy.prepare_create)(obj);
-    if resource_type.has_status() && obj.get("status").is_none() {
-        set_at(obj, &["status"], json!({}));
-    }
+    ensure_status(resource_type, obj);
     let mut errors = Errors::default();
     validation::meta::validate_object_meta(resource_type.meta_rules(), obj, &mut errors);
     (resource_type.strategy.validate)(obj, &mut errors);
     (resource_type.strategy.validate_create)(obj, &mut errors);
-    reject_if_invalid(resource_type, obj, &errors)
+    reject_if_invalid(resource_type, obj, &errors)?;
+    stored_form::apply(&resource_type.gvk(), obj, &Value::Null);
+    Ok(())
+}
+
+/// Adds an empty status to a built-in object. A custom resource has one only if a client wrote it.
+fn ensure_status(resource_type: &ResourceType, obj: &mut Value) {
+    if resource_type.has_status() && resource_type.custom_schema.is_none() {
+        ensure_map(obj, &["status"]);
+    }
 }
 
 /// Overwrites the requester fields of a CSR with the authenticated user. Signers rely on these
@@ -205,15 +213,14 @@ pub fn prepare_update(
     if !is_status {
         set_time_defaults(resource_type, obj, old, now);
     }
+    stored_form::apply(&resource_type.gvk(), obj, old);
     check_size(obj, Some(old))?;
     if is_status {
         (resource_type.strategy.prepare_status)(obj, old);
     } else {
         (resource_type.strategy.prepare_update)(obj, old);
     }
-    if resource_type.has_status() && obj.get("status").is_none() {
-        set_at(obj, &["status"], json!({}));
-    }
+    ensure_status(resource_type, obj);
     if !is_status && should_bump_generation(resource_type, obj, old) {
         let generation = int_at(old, &["metadata", "generation"]).unwrap_or(0);
         set_at(
@@ -364,7 +371,7 @@ fn restrict_to_resize(obj: &mut Value, old: &Value) -> bool {
 }
 
 fn should_bump_generation(resource_type: &ResourceType, new: &Value, old: &Value) -> bool {
-    // Both objects are in decoded form, so plain equality is correct. `{}` differs from an absent
+    // Both objects are in stored form, so plain equality is correct. `{}` differs from an absent
     // field, which matters for selectors.
     let spec_changed = || new["spec"] != old["spec"];
     let metadata_changed =

@@ -9,6 +9,7 @@
 //! - [`admission`]: built-in admission plugins, as functions of the object and a little context.
 //! - [`dynamic_admission`]: admission webhooks and admission policies.
 //! - [`before_write`]: the steps that prepare a request's object for storage.
+//! - `stored_form`: Go's zero values, and updates that only spell stored content differently.
 //! - [`write_preconditions`], [`delete`]: the decision table for write preconditions, and deletion.
 //! - [`warnings`], [`gaps`]: warnings about objects that are still accepted, and about fields that
 //!   are stored but have no effect yet.
@@ -78,6 +79,7 @@ pub mod resource_type;
 pub mod schema;
 pub mod selector;
 pub mod status;
+mod stored_form;
 pub mod strategy;
 pub mod structural;
 pub mod time;

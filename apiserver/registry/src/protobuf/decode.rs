@@ -527,8 +527,8 @@ impl Decoder {
     }
 }
 
-/// Decodes a `Time` or `MicroTime`: field 1 is seconds, field 2 is nanoseconds. The zero time
-/// becomes `null`.
+/// Decodes a `Time` or `MicroTime`: field 1 is seconds, field 2 is nanoseconds. Go's zero time
+/// is an empty message, and becomes `null`.
 fn decode_time(bytes: &[u8], is_micro_time: bool) -> Result<Value> {
     let mut seconds = 0i64;
     let mut nanos = 0i32;
@@ -540,7 +540,7 @@ fn decode_time(bytes: &[u8], is_micro_time: bool) -> Result<Value> {
             _ => {}
         }
     }
-    if seconds == 0 && nanos == 0 {
+    if bytes.is_empty() {
         return Ok(Value::Null);
     }
     if !time::RFC3339_RANGE.contains(&seconds) || !(0..1_000_000_000).contains(&nanos) {

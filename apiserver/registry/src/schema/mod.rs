@@ -5,13 +5,15 @@
 //!
 //! - `kinds`: the k8s-openapi type of each built-in kind.
 //! - [`normalize`]: type checks, pruning and canonical values.
+//! - `implied`: the values that absent fields have in Go.
 //! - [`json`], [`yaml`], [`budget`]: parsing of untrusted documents, and its limits.
 //! - [`format`](mod@format), [`pattern`], `keywords`: OpenAPI string formats, regular expressions
-//!   and keywords, which structural schemas and CEL share.
+//!   and keywords, which structural schemas and CEL share. `uri` and `alphabet` serve them.
 
 mod alphabet;
 pub mod budget;
 pub mod format;
+mod implied;
 pub mod json;
 pub(crate) mod keywords;
 mod kinds;
@@ -98,6 +100,8 @@ pub struct StructSchema {
     /// Fields that are not serialized when they are empty, zero or false (non-pointer Go fields
     /// with `omitempty`).
     pub omit_empty: BTreeSet<String>,
+    /// Fields that Go always encodes, and the value that their absence stands for.
+    pub implied: BTreeMap<String, Value>,
 }
 
 impl StructSchema {
@@ -187,10 +191,21 @@ fn parse_struct(name: &str, definition: &Value) -> Option<StructSchema> {
         .filter(|(field, field_type)| is_omit_empty(name, field, field_type))
         .map(|(field, _)| field.clone())
         .collect();
+    let implied = fields
+        .iter()
+        .filter_map(|(field, field_type)| {
+            let flags = presence_flags(name, field);
+            Some((
+                field.clone(),
+                implied::implied_value(name, field, field_type, flags)?,
+            ))
+        })
+        .collect();
     Some(StructSchema {
         name: name.into(),
         fields,
         omit_empty: omitted,
+        implied,
     })
 }
 
@@ -218,12 +233,18 @@ fn field_presence() -> &'static BTreeMap<(String, &'static str), &'static str> {
     })
 }
 
-fn is_omit_empty(schema: &str, field: &str, field_type: &SchemaType) -> bool {
-    let flags = field_presence()
+fn presence_flags<'a>(schema: &str, field: &'a str) -> &'a str {
+    field_presence()
         .get(&(schema.to_string(), field))
         .copied()
-        .unwrap_or("");
+        .unwrap_or("")
+}
+
+fn is_omit_empty(schema: &str, field: &str, field_type: &SchemaType) -> bool {
+    let flags = presence_flags(schema, field);
     match field_type {
+        // An absent list of policies gets a default, but an empty one is invalid.
+        SchemaType::List(_) if schema.ends_with(".HPAScalingRules") => false,
         SchemaType::Map(_) | SchemaType::List(_) => !flags.contains("keep"),
         SchemaType::String
         | SchemaType::Bytes

@@ -10,8 +10,8 @@ use super::{
 use crate::defaults;
 use crate::field::{Errors, Path};
 use crate::json::{
-    at, copy_at, ensure_list, ensure_map, int_at, is_semantically_empty, list_at, semantic_eq,
-    str_at,
+    at, copy_at, ensure_list, ensure_map, int_at, is_semantically_empty, list_at, list_mut,
+    semantic_eq, set_at, str_at,
 };
 use crate::selector::LabelSelector;
 use crate::validation::field_value::FieldValue;
@@ -48,6 +48,8 @@ pub const REPLICA_SET: Strategy = Strategy {
 pub const STATEFUL_SET: Strategy = Strategy {
     name_rule: NameRule::Label,
     defaults: defaults::workload::default_stateful_set,
+    prepare_create: |set| set_claim_template_types(set, &Value::Null),
+    prepare_update: set_claim_template_types,
     validate: validate_stateful_set,
     validate_status: status::workload::validate_stateful_set_status,
     validate_update: validate_stateful_set_update,
@@ -254,6 +256,18 @@ fn validate_replica_set(obj: &Value, errors: &mut Errors) {
     validate_selector_and_template(&spec, "replicaset", errors);
 }
 
+/// Ignores the `apiVersion` and `kind` that a client sends in claim templates. Protobuf does not
+/// carry them, so they must not count as a change.
+fn set_claim_template_types(set: &mut Value, old: &Value) {
+    let claims = list_mut(set, &["spec", "volumeClaimTemplates"]);
+    for (index, claim) in claims.iter_mut().enumerate() {
+        for (field, default) in [("apiVersion", "v1"), ("kind", "PersistentVolumeClaim")] {
+            let stored = old["spec"]["volumeClaimTemplates"][index][field].as_str();
+            set_at(claim, &[field], json!(stored.unwrap_or(default)));
+        }
+    }
+}
+
 fn validate_stateful_set(obj: &Value, errors: &mut Errors) {
     let spec = FieldValue::from_field(obj, "spec");
     let policy = spec.get("podManagementPolicy");
@@ -336,10 +350,6 @@ fn validate_stateful_set_update(new: &Value, old: &Value, errors: &mut Errors) {
         "minReadySeconds",
     ] {
         copy_at(&mut masked_spec, &old["spec"], &[field]);
-    }
-    // Go clients send an absent service name as an empty string.
-    if str_at(&masked_spec, &["serviceName"]) == str_at(old, &["spec", "serviceName"]) {
-        copy_at(&mut masked_spec, &old["spec"], &["serviceName"]);
     }
     if !semantic_eq(&masked_spec, &old["spec"]) {
         errors.forbidden(&Path::new("spec"), IMMUTABLE_STATEFUL_SET_SPEC_MSG);

@@ -8,6 +8,7 @@ mod api_warnings;
 mod feature_gates;
 mod field_paths;
 mod fuzz;
+mod go_compatibility;
 mod golden;
 mod quota_usage;
 mod replay;
