@@ -177,9 +177,6 @@ impl AdmissionChain {
         before_write::prepare_create(resource_type, &mut object, &context)?;
         json::set_at(&mut object, MANAGED_FIELDS, managed_fields);
         codec::prune_empty_metadata(&mut object);
-        if let Some(custom) = &custom {
-            custom.remove_empty_status(&mut object);
-        }
 
         inputs.validate(&request, &object, None, &options.warnings)?;
         let target = Target::new(
@@ -282,7 +279,6 @@ impl AdmissionChain {
         ));
         before_write::prepare_update(resource_type, &mut object, old, subresource, &now)?;
         if let Some(custom) = &custom {
-            custom.remove_empty_status(&mut object);
             custom.validate(resource_type, &object, Some(old)).await?;
         }
         let inputs = self

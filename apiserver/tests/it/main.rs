@@ -21,6 +21,7 @@ mod connections;
 mod conversion;
 mod crds;
 mod csr;
+mod custom_status;
 mod deny_all;
 mod dependencies;
 mod encodings;

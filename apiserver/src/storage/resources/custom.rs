@@ -8,7 +8,7 @@ use kontiki_registry::printers::custom::CustomColumns;
 use kontiki_registry::resource_type::ResourceType;
 use kontiki_registry::status::Status;
 use kontiki_registry::structural::StructuralSchema;
-use serde_json::{Map, Value};
+use serde_json::Value;
 
 use super::conversion_webhook::ConversionWebhook;
 use crate::error::Result;
@@ -36,15 +36,6 @@ pub(crate) struct CustomResourceInfo {
 }
 
 impl CustomResourceInfo {
-    /// Removes an empty `status`, which the logic shared by all resources may have added although
-    /// no client set it.
-    #[allow(clippy::unused_self, reason = "applies only to custom resources")]
-    pub(crate) fn remove_empty_status(&self, object: &mut Value) {
-        if object["status"].as_object().is_some_and(Map::is_empty) {
-            kontiki_registry::json::remove_at(object, &["status"]);
-        }
-    }
-
     /// Validates an object against the schema. For an update, `old` is the object that it replaces.
     pub(crate) async fn validate(
         &self,

@@ -1,0 +1,54 @@
+//! A custom resource has exactly the `status` that its clients wrote, even an empty one.
+
+use serde_json::json;
+
+use crate::common::Server;
+use crate::helpers::eventually;
+
+#[tokio::test]
+async fn empty_status_is_neither_added_nor_removed() {
+    let schema = json!({"type": "object", "x-kubernetes-preserve-unknown-fields": true});
+    let schema = json!({"openAPIV3Schema": schema});
+    let crd = json!({"metadata": {"name": "things.example.com"}, "spec": {
+        "group": "example.com",
+        "scope": "Cluster",
+        "names": {"plural": "things", "kind": "Thing"},
+        "versions": [
+            {"name": "v1", "served": true, "storage": true, "schema": schema},
+            {"name": "v2", "served": true, "schema": schema, "subresources": {"status": {}}},
+        ],
+    }});
+    let server = Server::start().await;
+    server
+        .must_create(
+            "/apis/apiextensions.k8s.io/v1/customresourcedefinitions",
+            crd,
+        )
+        .await;
+    let things = "/apis/example.com/v2/things";
+    eventually("things are served", async || {
+        server.get(things).await.0 == 200
+    })
+    .await;
+    let thing = |name: &str| json!({"metadata": {"name": name}, "status": {}});
+
+    assert_eq!(
+        server.must_create(things, thing("a")).await.get("status"),
+        None
+    );
+    for (path, patch, expected) in [
+        ("a", json!({"spec": 1}), None),
+        ("a/status", json!({"status": {}}), Some(json!({}))),
+        ("a", json!({"spec": 2}), Some(json!({}))),
+        ("a/status", json!({"status": null}), None),
+    ] {
+        let (_, patched) = server
+            .merge_patch(&format!("{things}/{path}"), &patch)
+            .await;
+        assert_eq!(patched.get("status"), expected.as_ref(), "{patch}");
+    }
+    let without_subresource = server
+        .must_create("/apis/example.com/v1/things", thing("b"))
+        .await;
+    assert_eq!(without_subresource["status"], json!({}));
+}
