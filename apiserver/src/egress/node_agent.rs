@@ -164,6 +164,7 @@ impl Egress {
         let port = object["status"]["daemonEndpoints"]["kubeletEndpoint"]["Port"]
             .as_u64()
             .and_then(|p| u16::try_from(p).ok())
+            .filter(|port| *port != 0)
             .unwrap_or(10_250);
         let host = address_of("InternalIP")
             .or_else(|| address_of("Hostname"))
