@@ -86,14 +86,7 @@ fn needs_node_ports(service: &Value) -> bool {
 /// the fields that the new type does not use.
 fn prepare_update(service: &mut Value, old: &Value) {
     if needs_cluster_ip(service) && needs_cluster_ip(old) {
-        let omits_ip = is_empty_string(&service["spec"]["clusterIP"]);
-        if is_semantically_empty(&service["spec"]["clusterIPs"]) {
-            copy_at(service, old, &["spec", "clusterIPs"]);
-            if omits_ip {
-                copy_at(service, old, &["spec", "clusterIP"]);
-            }
-        }
-        for field in ["ipFamilies", "ipFamilyPolicy"] {
+        for field in ["clusterIP", "clusterIPs", "ipFamilies", "ipFamilyPolicy"] {
             if is_semantically_empty(&service["spec"][field]) || service["spec"][field] == "" {
                 copy_at(service, old, &["spec", field]);
             }
@@ -105,7 +98,6 @@ fn prepare_update(service: &mut Value, old: &Value) {
         .map(|old_port| (str_at(old_port, &["name"]), node_port(old_port)))
         .collect();
     let keeps_node_ports = needs_node_ports(service) && needs_node_ports(old);
-    let drops_node_ports = !needs_node_ports(service) && needs_node_ports(old);
     let requested: BTreeSet<i64> = list_at(service, &["spec", "ports"])
         .iter()
         .map(node_port)
@@ -120,16 +112,27 @@ fn prepare_update(service: &mut Value, old: &Value) {
             && !requested.contains(&old_node_port)
         {
             set_at(port, &["nodePort"], json!(old_node_port));
-        } else if drops_node_ports && node_port(port) == old_node_port {
-            set_at(port, &["nodePort"], Value::Null);
         }
     }
-    if str_at(service, &["spec", "type"]) == str_at(old, &["spec", "type"])
+    if needs_health_check_port(service)
         && int_at(service, &["spec", "healthCheckNodePort"]).unwrap_or(0) == 0
     {
         copy_at(service, old, &["spec", "healthCheckNodePort"]);
     }
     drop_type_dependent_fields(service, old);
+}
+
+fn needs_health_check_port(service: &Value) -> bool {
+    service["spec"]["type"] == "LoadBalancer" && service["spec"]["externalTrafficPolicy"] == "Local"
+}
+
+fn drop_unchanged_node_ports(service: &mut Value, old: &Value) {
+    let allocated = BTreeSet::from_iter(list_at(old, &["spec", "ports"]).iter().map(node_port));
+    for port in list_mut(service, &["spec", "ports"]) {
+        if allocated.contains(&node_port(port)) {
+            set_at(port, &["nodePort"], Value::Null);
+        }
+    }
 }
 
 /// Returns the node port, or 0 if none is allocated yet.
@@ -140,18 +143,27 @@ fn node_port(port: &Value) -> i64 {
 /// Clears the fields that no longer apply to the Service's type, unless this write changes them.
 fn drop_type_dependent_fields(service: &mut Value, old: &Value) {
     let service_type = str_at(service, &["spec", "type"]).to_string();
-    let is_external = matches!(service_type.as_str(), "NodePort" | "LoadBalancer")
-        || !is_semantically_empty(&service["spec"]["externalIPs"]);
+    let has_node_ports = matches!(service_type.as_str(), "NodePort" | "LoadBalancer");
+    let is_external = has_node_ports
+        || (service_type == "ClusterIP" && !is_semantically_empty(&service["spec"]["externalIPs"]));
+    let had_node_ports = matches!(str_at(old, &["spec", "type"]), "NodePort" | "LoadBalancer");
+    if had_node_ports && !has_node_ports {
+        drop_unchanged_node_ports(service, old);
+    }
+    if service_type != "LoadBalancer" {
+        set_at(service, &["status", "loadBalancer"], json!({}));
+    }
     for (field, applies) in [
         ("externalTrafficPolicy", is_external),
-        ("healthCheckNodePort", service_type == "LoadBalancer"),
+        ("healthCheckNodePort", needs_health_check_port(service)),
         (
             "allocateLoadBalancerNodePorts",
             service_type == "LoadBalancer",
         ),
         ("loadBalancerClass", service_type == "LoadBalancer"),
         ("internalTrafficPolicy", service_type != "ExternalName"),
-        ("externalName", service_type == "ExternalName"),
+        ("ipFamilies", service_type != "ExternalName"),
+        ("ipFamilyPolicy", service_type != "ExternalName"),
     ] {
         if !applies && semantic_eq(&service["spec"][field], &old["spec"][field]) {
             set_at(service, &["spec", field], Value::Null);
@@ -160,14 +172,10 @@ fn drop_type_dependent_fields(service: &mut Value, old: &Value) {
     if service_type == "ExternalName"
         && semantic_eq(&service["spec"]["clusterIP"], &old["spec"]["clusterIP"])
     {
-        for field in ["clusterIP", "clusterIPs", "ipFamilies", "ipFamilyPolicy"] {
+        for field in ["clusterIP", "clusterIPs"] {
             set_at(service, &["spec", field], Value::Null);
         }
     }
-}
-
-fn is_empty_string(v: &Value) -> bool {
-    v.as_str().unwrap_or("").is_empty()
 }
 
 const SERVICE_TYPES: &[&str] = &["ClusterIP", "ExternalName", "LoadBalancer", "NodePort"];
@@ -216,6 +224,22 @@ fn validate_service(service: &Value, errors: &mut Errors) {
     spec.get("type").check_one_of(errors, SERVICE_TYPES);
     validate_load_balancer_fields(service, &spec, errors);
     validate_traffic_policies(&spec, service_type, errors);
+    validate_topology_annotations(&service["metadata"]["annotations"], errors);
+}
+
+fn validate_topology_annotations(annotations: &Value, errors: &mut Errors) {
+    const MODE: &str = "service.kubernetes.io/topology-mode";
+    const HINTS: &str = "service.kubernetes.io/topology-aware-hints";
+    if let (Some(mode), Some(hints)) = (annotations.get(MODE), annotations.get(HINTS))
+        && mode != hints
+    {
+        let detail = format!("must match annotations[{HINTS}] when both are specified");
+        errors.invalid(
+            &Path::new("metadata.annotations").key(MODE),
+            mode.clone(),
+            detail,
+        );
+    }
 }
 
 fn validate_external_name(spec: &FieldValue<'_>, errors: &mut Errors) {
