@@ -11,9 +11,7 @@ use super::{
 };
 use crate::defaults;
 use crate::field::{Errors, Path};
-use crate::json::{
-    at, bool_at, ensure_map, int_at, list_at, list_mut, remove_at, semantic_eq, str_at,
-};
+use crate::json::{bool_at, ensure_map, int_at, list_at, list_mut, remove_at, semantic_eq, str_at};
 use crate::validation::field_value::FieldValue;
 use crate::validation::indexes::IndexesError;
 use crate::validation::meta::validate_label_selector;
@@ -26,6 +24,7 @@ pub const JOB: Strategy = Strategy {
     defaults: defaults::workload::default_job,
     prepare_create: generate_selector,
     validate: validate_job,
+    validate_create: validate_indexed_hostnames,
     validate_update: validate_job_update,
     validate_status: validation::status::job::validate_job_status,
     default_gc_policy: DefaultGcPolicy::Orphan,
@@ -71,6 +70,20 @@ fn generate_selector(job: &mut Value) {
         .or_insert(uid);
     // Default again: a Job without labels inherits the template's, including the generated ones.
     defaults::workload::default_job(job);
+}
+
+/// The pods of an Indexed Job have the hostname `NAME-INDEX`.
+fn validate_indexed_hostnames(job: &Value, errors: &mut Errors) {
+    let completions = int_at(job, &["spec", "completions"]).unwrap_or(0);
+    if job["spec"]["completionMode"] != "Indexed" || completions <= 0 {
+        return;
+    }
+    let name = str_at(job, &["metadata", "name"]);
+    let longest = format!("{name}-{}", completions - 1);
+    if !names::dns1123_label(&longest).is_empty() {
+        let detail = format!("the pod hostname {longest} would be an invalid DNS label");
+        errors.invalid(&Path::new("metadata.name"), name, detail);
+    }
 }
 
 fn validate_job(obj: &Value, errors: &mut Errors) {
@@ -135,6 +148,8 @@ fn validate_generated_selector(obj: &Value, spec: &FieldValue<'_>, errors: &mut 
 /// Limits for Indexed Jobs.
 const MAX_INDEXES: i64 = 100_000;
 const MAX_PARALLELISM: i64 = 100_000;
+/// Bounds the index lists in the status of a Job with more than [`MAX_INDEXES`] completions.
+const MAX_TRACKED_INDEXES: i64 = 10_000;
 
 /// Validates the spec of a Job or of a CronJob's job template.
 fn validate_job_spec(spec: &FieldValue<'_>, errors: &mut Errors) {
@@ -223,10 +238,18 @@ fn validate_completion_mode(spec: &FieldValue<'_>, errors: &mut Errors) {
             );
         }
     }
-    if per_index.is_set()
-        && !max_failed.is_set()
-        && completions.int().is_some_and(|n| n > MAX_INDEXES)
-    {
+    if !per_index.is_set() || completions.int().is_none_or(|n| n <= MAX_INDEXES) {
+        return;
+    }
+    for field in [&parallelism, &max_failed] {
+        if field.int().is_some_and(|n| n > MAX_TRACKED_INDEXES) {
+            field.invalid(
+                errors,
+                format!("must be at most {MAX_TRACKED_INDEXES} with this many completions"),
+            );
+        }
+    }
+    if !max_failed.is_set() {
         let detail = format!("must be specified when completions is above {MAX_INDEXES}");
         max_failed.required(errors, &detail);
     }
@@ -539,16 +562,6 @@ fn validate_cron_job(obj: &Value, errors: &mut Errors) {
             .get("manualSelector")
             .unsupported(errors, &["nil", "false"]);
     }
-    let labels = at(spec.value, &["jobTemplate", "metadata", "labels"]);
-    crate::validation::meta::validate_labels(
-        labels,
-        &spec
-            .path
-            .child("jobTemplate")
-            .child("metadata")
-            .child("labels"),
-        errors,
-    );
 }
 
 fn validate_time_zone(zone: &FieldValue<'_>, errors: &mut Errors) {

@@ -313,6 +313,13 @@ fn validate_stateful_set(obj: &Value, errors: &mut Errors) {
     // Add a volume for each claim template, so that the containers' mounts of those volumes
     // validate.
     let mut with_claim_volumes = obj.clone();
+    // The controller overwrites these fields in each pod.
+    for field in ["hostname", "subdomain"] {
+        crate::json::remove_at(
+            &mut with_claim_volumes,
+            &["spec", "template", "spec", field],
+        );
+    }
     let claims = list_at(spec.value, &["volumeClaimTemplates"]);
     if !claims.is_empty() {
         let volumes = ensure_list(

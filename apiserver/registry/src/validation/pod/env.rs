@@ -34,7 +34,8 @@ pub fn validate_env(
         for source in &sources {
             source
                 .get("name")
-                .check_required_format(errors, names::dns1123_subdomain);
+                // Upstream checks this name as a prefix, which may end with a dash.
+                .check_required_format(errors, |name| names::NameRule::Subdomain.check(name, true));
         }
         // Upstream reports these errors at the path of the list.
         let list_path = container.path.child("envFrom");
