@@ -212,6 +212,8 @@ pub fn prepare_update(
     (resource_type.strategy.defaults)(obj);
     if !is_status {
         set_time_defaults(resource_type, obj, old, now);
+    } else if resource_type.group.is_empty() && resource_type.kind == "PersistentVolume" {
+        crate::strategy::storage::set_phase_transition_time(obj, old, now);
     }
     stored_form::apply(&resource_type.gvk(), obj, old);
     check_size(obj, Some(old))?;

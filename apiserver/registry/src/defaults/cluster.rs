@@ -169,9 +169,13 @@ pub fn default_hpa_v2(obj: &mut Value) {
 
 /// Defaults an `autoscaling/v1` HorizontalPodAutoscaler.
 pub fn default_hpa_v1(obj: &mut Value) {
+    let annotations = &obj["metadata"]["annotations"];
+    let has_metrics = annotations["autoscaling.alpha.kubernetes.io/metrics"].is_string();
     let spec = ensure_map(obj, &["spec"]);
     set_default(spec, "minReplicas", 1);
-    set_default(spec, "targetCPUUtilizationPercentage", 80);
+    if !has_metrics {
+        set_default(spec, "targetCPUUtilizationPercentage", 80);
+    }
     let status = ensure_map(obj, &["status"]);
     set_default(status, "currentReplicas", 0);
     set_default(status, "desiredReplicas", 0);

@@ -6,7 +6,6 @@ use super::{GenerationPolicy, STATUS_WRITES_METADATA, Strategy, conversion};
 use crate::defaults;
 use crate::field::Errors;
 use crate::validation::field_value::FieldValue;
-use crate::validation::meta::validate_label_selector;
 use crate::validation::{names, status};
 
 /// The strategy for `autoscaling/v2`, the storage version.
@@ -45,6 +44,10 @@ fn validate_hpa(hpa: &Value, errors: &mut Errors) {
             max.int().unwrap_or(0),
             "must be greater than or equal to `minReplicas`",
         );
+    }
+    if let Some(percent @ ..=0) = spec.get("targetCPUUtilizationPercentage").int() {
+        let path = spec.path.child("targetCPUUtilizationPercentage");
+        errors.invalid(&path, percent, "must be greater than 0");
     }
     let target = spec.get("scaleTargetRef");
     validate_cross_version_reference(&target, errors);
@@ -163,11 +166,6 @@ fn validate_metric_source(source_field: &str, metric_source: &FieldValue<'_>, er
             metric
                 .get("name")
                 .check_required_format(errors, |n| names::path_segment(n, false));
-            validate_label_selector(
-                metric.get("selector").value,
-                &metric.path.child("selector"),
-                errors,
-            );
         }
     }
     let target = metric_source.get("target");

@@ -5,7 +5,7 @@ use serde_json::Value;
 use super::{DEFAULT_STRATEGY, SelectableField, Strategy};
 use crate::defaults;
 use crate::field::{Errors, Path};
-use crate::json::{map_at, semantic_eq, set_at, str_at};
+use crate::json::{ensure_map, list_mut, map_at, semantic_eq, set_at, str_at};
 use crate::validation::names;
 
 /// Maximum total size of the values in a ConfigMap or Secret.
@@ -30,9 +30,17 @@ pub const SECRET: Strategy = Strategy {
 const SECRET_SELECTABLE_FIELDS: &[SelectableField] = &[("type", |s| str_at(s, &["type"]).into())];
 
 pub const SERVICE_ACCOUNT: Strategy = Strategy {
+    prepare_create: keep_only_secret_names,
+    prepare_update: |account, _| keep_only_secret_names(account),
     return_deleted_object: true,
     ..DEFAULT_STRATEGY
 };
+
+fn keep_only_secret_names(account: &mut Value) {
+    for reference in list_mut(account, &["secrets"]) {
+        ensure_map(reference, &[]).retain(|field, _| field == "name");
+    }
+}
 
 /// Returns the number of bytes that a base64 string decodes to.
 fn decoded_len(text: &str) -> usize {

@@ -21,6 +21,12 @@ pub const ENDPOINTS: Strategy = Strategy {
 pub const ENDPOINT_SLICE: Strategy = Strategy {
     generation: GenerationPolicy::ContentAndLabels,
     defaults: defaults::network::default_endpoint_slice,
+    prepare_create: drop_deprecated_topology,
+    prepare_update: |slice, old| {
+        if slice["endpoints"] != old["endpoints"] {
+            drop_deprecated_topology(slice);
+        }
+    },
     validate: validate_endpoint_slice,
     validate_update: |new, old, errors| {
         errors.immutable(
@@ -31,6 +37,13 @@ pub const ENDPOINT_SLICE: Strategy = Strategy {
     },
     ..DEFAULT_STRATEGY
 };
+
+/// The field is read-only in `v1`.
+fn drop_deprecated_topology(slice: &mut Value) {
+    for endpoint in crate::json::list_mut(slice, &["endpoints"]) {
+        crate::json::remove_at(endpoint, &["deprecatedTopology"]);
+    }
+}
 
 fn validate_endpoints(obj: &Value, errors: &mut Errors) {
     for subset in FieldValue::from_field(obj, "subsets").items() {
@@ -137,8 +150,6 @@ fn validate_endpoint(endpoint: &FieldValue<'_>, address_type: &str, errors: &mut
             .get("nodeName")
             .check_format(errors, names::dns1123_subdomain);
     }
-    let topology = endpoint.get("deprecatedTopology");
-    crate::validation::meta::validate_labels(topology.value, &topology.path, errors);
     endpoint
         .get("hostname")
         .check_format_if_set(errors, names::dns1123_label);

@@ -5,12 +5,15 @@ use serde_json::Value;
 use super::{DEFAULT_STRATEGY, DefaultGcPolicy, SelectableField, Strategy, conversion};
 use crate::field::{Errors, Path};
 use crate::json::str_at;
+use crate::validation::names::NameRule;
 
 /// How long an Event stays in the store.
 const TTL_SECONDS: u32 = 3600;
 
 /// The strategy for core/v1 Events.
 pub const CORE_V1: Strategy = Strategy {
+    // Recorders derive the name from that of the object, such as the ClusterRole `system:node`.
+    name_rule: NameRule::PathSegment,
     validate: validate_core_event,
     allow_create_on_update: true,
     default_gc_policy: DefaultGcPolicy::Unsupported,
@@ -21,6 +24,7 @@ pub const CORE_V1: Strategy = Strategy {
 
 /// The strategy for `events.k8s.io/v1` Events, which are stored as core Events.
 pub const EVENTS_V1: Strategy = Strategy {
+    name_rule: NameRule::Subdomain,
     validate: validate_v1_event,
     validate_create: validate_v1_event_create,
     validate_update: validate_v1_event_update,
@@ -118,7 +122,8 @@ fn validate_event_namespace(event: &Value, object_field: &str, errors: &mut Erro
     let is_match = if object_namespace.is_empty() {
         ["default", "kube-system"].contains(&namespace)
     } else {
-        object_namespace == namespace
+        // Only events of the original API, which lack `eventTime`, must be next to their object.
+        object_namespace == namespace || !event["eventTime"].is_null()
     };
     if !is_match {
         errors.invalid(&path, object_namespace, "does not match event.namespace");

@@ -7,7 +7,7 @@ use serde_json::Value;
 use super::{DEFAULT_STRATEGY, SelectableField, StatusMetadataPolicy, Strategy};
 use crate::defaults;
 use crate::field::{Errors, Path};
-use crate::json::{bool_at, is_semantically_empty, list_at, semantic_eq, str_at};
+use crate::json::{bool_at, is_semantically_empty, list_at, semantic_eq, set_at, str_at};
 use crate::validation::field_value::FieldValue;
 use crate::validation::{names, net, status};
 
@@ -15,6 +15,16 @@ pub const STRATEGY: Strategy = Strategy {
     status_metadata: StatusMetadataPolicy::Writable,
     allow_status_on_create: true,
     defaults: defaults::cluster::default_node,
+    prepare_create: sync_pod_cidrs,
+    prepare_update: |node, old| {
+        // Earlier versions stored the two fields as they were sent.
+        if ["podCIDR", "podCIDRs"]
+            .iter()
+            .any(|field| node["spec"][field] != old["spec"][field])
+        {
+            sync_pod_cidrs(node);
+        }
+    },
     validate: validate_node,
     validate_update: validate_node_update,
     validate_status: |new, old, errors| {
@@ -28,6 +38,17 @@ pub const STRATEGY: Strategy = Strategy {
 const SELECTABLE_FIELDS: &[SelectableField] = &[("spec.unschedulable", |n| {
     bool_at(n, &["spec", "unschedulable"]).to_string()
 })];
+
+/// Keeps `podCIDR` equal to the first entry of `podCIDRs`. If they differ, `podCIDR` wins.
+fn sync_pod_cidrs(node: &mut Value) {
+    let cidr = node["spec"]["podCIDR"].clone();
+    let first = node["spec"]["podCIDRs"][0].clone();
+    if cidr.is_null() {
+        set_at(node, &["spec", "podCIDR"], first);
+    } else if cidr != first {
+        set_at(node, &["spec", "podCIDRs"], Value::Array(vec![cidr]));
+    }
+}
 
 fn validate_node(node: &Value, errors: &mut Errors) {
     // Upstream reports taint errors under `metadata`.

@@ -8,7 +8,7 @@ use serde_json::{Map, Value, json};
 use super::{DEFAULT_STRATEGY, GenerationPolicy, RETURNS_DELETED_OBJECT, Strategy};
 use crate::defaults;
 use crate::field::{Errors, Path};
-use crate::json::{copy_at, is_semantically_empty, semantic_eq, set_at, str_at};
+use crate::json::{copy_at, is_semantically_empty, list_mut, semantic_eq, set_at, str_at};
 use crate::validation::field_value::FieldValue;
 use crate::validation::meta::validate_label_selector;
 use crate::validation::pod::volumes::{is_pv_source, validate_csi_driver_name};
@@ -20,7 +20,12 @@ pub const PVC: Strategy = Strategy {
     defaults: defaults::cluster::default_pvc,
     prepare_create: prepare_pvc_create,
     validate: |pvc, errors| validate_pvc_spec(&FieldValue::from_field(pvc, "spec"), errors),
-    prepare_update: |pvc, _| normalize_data_sources(&mut pvc["spec"]),
+    prepare_update: |pvc, old| {
+        if old["spec"]["dataSource"].is_null() {
+            drop_unsupported_data_source(&mut pvc["spec"]);
+        }
+        normalize_data_sources(&mut pvc["spec"]);
+    },
     validate_update: validate_pvc_update,
     validate_status: status::cluster::validate_pvc_status,
     ..RETURNS_DELETED_OBJECT
@@ -28,7 +33,11 @@ pub const PVC: Strategy = Strategy {
 
 pub const PV: Strategy = Strategy {
     defaults: defaults::cluster::default_pv,
-    prepare_create: |pv| set_at(pv, &["status"], json!({"phase": "Pending"})),
+    prepare_create: |pv| {
+        let now = &pv["metadata"]["creationTimestamp"];
+        let status = json!({"phase": "Pending", "lastPhaseTransitionTime": now});
+        set_at(pv, &["status"], status);
+    },
     validate: |pv, errors| validate_pv_spec(&FieldValue::from_field(pv, "spec"), errors),
     validate_update: validate_pv_update,
     ..RETURNS_DELETED_OBJECT
@@ -128,7 +137,22 @@ pub const VOLUME_ATTRIBUTES_CLASS: Strategy = Strategy {
 
 fn prepare_pvc_create(pvc: &mut Value) {
     set_at(pvc, &["status"], json!({"phase": "Pending"}));
-    let spec = &mut pvc["spec"];
+    drop_unsupported_data_source(&mut pvc["spec"]);
+    normalize_data_sources(&mut pvc["spec"]);
+}
+
+/// Maintains `lastPhaseTransitionTime` in a PV's new status, unless the client has set a time.
+pub(crate) fn set_phase_transition_time(pv: &mut Value, old: &Value, now: &str) {
+    const PATH: &[&str] = &["status", "lastPhaseTransitionTime"];
+    if str_at(pv, PATH).is_empty() {
+        copy_at(pv, old, PATH);
+    }
+    if pv["status"]["phase"] != old["status"]["phase"] && str_at(pv, PATH) == str_at(old, PATH) {
+        set_at(pv, PATH, json!(now));
+    }
+}
+
+fn drop_unsupported_data_source(spec: &mut Value) {
     // The older `dataSource` field supports only PVCs and VolumeSnapshots. Other kinds have always
     // been dropped silently, and clients rely on that.
     let kind = (
@@ -144,7 +168,6 @@ fn prepare_pvc_create(pvc: &mut Value) {
     {
         set_at(spec, &["dataSource"], Value::Null);
     }
-    normalize_data_sources(spec);
 }
 
 /// Copies whichever of `dataSource` and `dataSourceRef` is set to the other, unless the source is
@@ -171,7 +194,7 @@ fn validate_pvc_update(new: &Value, old: &Value, errors: &mut Errors) {
     if str_at(old_spec, &["volumeName"]).is_empty() {
         copy_at(&mut masked_spec, old_spec, &["volumeName"]);
     }
-    if old_spec["storageClassName"].is_null() {
+    if validate_class_annotation_update(new, old, errors) {
         // A PVC that was created before a default StorageClass existed can be assigned one later.
         copy_at(&mut masked_spec, old_spec, &["storageClassName"]);
     }
@@ -225,6 +248,46 @@ fn validate_pvc_update(new: &Value, old: &Value, errors: &mut Errors) {
     }
 }
 
+/// Checks that the deprecated class annotation of a PVC is unchanged, or has moved to the spec.
+/// Returns whether the update may set `storageClassName`.
+fn validate_class_annotation_update(new: &Value, old: &Value, errors: &mut Errors) -> bool {
+    const KEY: &str = "volume.beta.kubernetes.io/storage-class";
+    let [class, old_class] = [new, old].map(|pvc| str_at(pvc, &["metadata", "annotations", KEY]));
+    let may_set = old["spec"]["storageClassName"].is_null()
+        && (old_class.is_empty() || new["spec"]["storageClassName"] == old_class);
+    let has_moved = may_set && class.is_empty();
+    if class != old_class && !has_moved {
+        errors.invalid(
+            &Path::new("metadata.annotations").child(KEY),
+            class,
+            "field is immutable",
+        );
+    }
+    may_set
+}
+
+/// Returns whether a PV's node affinity is unchanged, apart from beta labels that became stable.
+fn is_same_node_affinity(new: &Value, old: &Value) -> bool {
+    let mut upgraded = old.clone();
+    let terms = list_mut(&mut upgraded, &["required", "nodeSelectorTerms"]);
+    for (i, term) in terms.iter_mut().enumerate() {
+        for (j, requirement) in list_mut(term, &["matchExpressions"]).iter_mut().enumerate() {
+            let stable = match str_at(requirement, &["key"]) {
+                "beta.kubernetes.io/arch" => "kubernetes.io/arch",
+                "beta.kubernetes.io/instance-type" => "node.kubernetes.io/instance-type",
+                "beta.kubernetes.io/os" => "kubernetes.io/os",
+                "failure-domain.beta.kubernetes.io/region" => "topology.kubernetes.io/region",
+                "failure-domain.beta.kubernetes.io/zone" => "topology.kubernetes.io/zone",
+                _ => continue,
+            };
+            if new["required"]["nodeSelectorTerms"][i]["matchExpressions"][j]["key"] == stable {
+                requirement["key"] = json!(stable);
+            }
+        }
+    }
+    semantic_eq(new, &upgraded)
+}
+
 /// Returns the volume source of a PV spec, without `csi.controllerExpandSecretRef`.
 fn immutable_volume_source(spec: &Value) -> Value {
     let mut source: Map<String, Value> = spec
@@ -266,7 +329,7 @@ fn validate_pv_update(new: &Value, old: &Value, errors: &mut Errors) {
         &old_spec["volumeMode"],
     );
     if !old_spec["nodeAffinity"].is_null()
-        && !semantic_eq(&new_spec["nodeAffinity"], &old_spec["nodeAffinity"])
+        && !is_same_node_affinity(&new_spec["nodeAffinity"], &old_spec["nodeAffinity"])
     {
         let detail = "field is immutable, except for updating from beta label to GA";
         errors.invalid(
@@ -386,7 +449,7 @@ fn validate_csi_driver(object: &Value, errors: &mut Errors) {
 }
 
 /// Maximum length of the ID that a CSI driver assigns to a node.
-const MAX_NODE_ID_BYTES: usize = 192;
+const MAX_NODE_ID_BYTES: usize = 256;
 
 fn validate_csi_node(object: &Value, errors: &mut Errors) {
     let mut seen = BTreeSet::new();

@@ -14,4 +14,5 @@ mod quota_usage;
 mod replay;
 mod resource_types;
 mod typed_decoding;
+mod upstream_rules;
 mod validation_cases;

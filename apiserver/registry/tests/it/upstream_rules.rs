@@ -1,0 +1,109 @@
+//! Details of Kubernetes' strategies that change what is stored. Cases that are only accepted or
+//! refused are in `tests/mistakes`.
+
+use kontiki_base::object::Gvk;
+use kontiki_registry::resource_table::Registry;
+use serde_json::{Value, json};
+
+use crate::validation_cases::{apply_change, create, update};
+
+fn created(api_version: &str, kind: &str, mut object: Value) -> Value {
+    let gvk = Gvk::from_api_version(api_version, kind);
+    object["metadata"]["name"] = json!("a");
+    create(&Registry::builtin().kind(&gvk).unwrap(), object).unwrap()
+}
+
+fn updated(stored: &Value, change: &str) -> Value {
+    let [api_version, kind] = ["apiVersion", "kind"].map(|field| stored[field].as_str().unwrap());
+    let gvk = Gvk::from_api_version(api_version, kind);
+    let mut sent = stored.clone();
+    apply_change(&mut sent, change);
+    update(&Registry::builtin().kind(&gvk).unwrap(), stored, sent).unwrap()
+}
+
+fn load_balancer() -> Value {
+    created(
+        "v1",
+        "Service",
+        json!({"spec": {"type": "LoadBalancer", "ports": [{"port": 80}]}}),
+    )
+}
+
+#[test]
+fn node_ports_stay_when_their_allocation_is_turned_off() {
+    let stored = load_balancer();
+    let service = updated(&stored, "/spec/allocateLoadBalancerNodePorts=false");
+    assert_eq!(service["spec"]["ports"], stored["spec"]["ports"]);
+}
+
+#[test]
+fn former_load_balancer_loses_its_ingress_addresses() {
+    let mut stored = load_balancer();
+    stored["status"]["loadBalancer"] = json!({"ingress": [{"hostname": "a.example.com"}]});
+    let service = updated(&stored, r#"/spec/type="NodePort""#);
+    assert_eq!(service["status"]["loadBalancer"], json!({}));
+}
+
+#[test]
+fn unused_external_name_survives_an_update() {
+    let spec = json!({"externalName": "a.example.com", "ports": [{"port": 80}]});
+    let stored = created("v1", "Service", json!({"spec": spec}));
+    assert_eq!(
+        updated(&stored, r#"/metadata/labels/a="b""#)["spec"],
+        stored["spec"]
+    );
+}
+
+#[test]
+fn either_pod_cidr_field_sets_both() {
+    let both = json!({"podCIDR": "10.0.0.0/24", "podCIDRs": ["10.0.0.0/24"]});
+    for field in ["podCIDR", "podCIDRs"] {
+        let mut node = created("v1", "Node", json!({"spec": {field: both[field]}}));
+        apply_change(&mut node, "/spec/taints=");
+        assert_eq!(node["spec"], both);
+    }
+}
+
+#[test]
+fn v1_hpa_with_other_metrics_gets_no_cpu_target() {
+    let metrics = json!([{"type": "Resource", "resource": {"name": "memory"}}]).to_string();
+    let target = json!({"apiVersion": "apps/v1", "kind": "Deployment", "name": "a"});
+    let hpa = json!({
+        "metadata": {"annotations": {"autoscaling.alpha.kubernetes.io/metrics": metrics}},
+        "spec": {"scaleTargetRef": target, "maxReplicas": 2},
+    });
+    let stored = created("autoscaling/v1", "HorizontalPodAutoscaler", hpa);
+    assert_eq!(stored["spec"].get("targetCPUUtilizationPercentage"), None);
+}
+
+#[test]
+fn new_pv_has_a_phase_transition_time() {
+    let spec = json!({
+        "accessModes": ["ReadWriteOnce"],
+        "capacity": {"storage": "1Gi"},
+        "hostPath": {"path": "/a"},
+    });
+    let pv = created("v1", "PersistentVolume", json!({"spec": spec}));
+    assert_eq!(
+        pv["status"]["lastPhaseTransitionTime"],
+        pv["metadata"]["creationTimestamp"]
+    );
+}
+
+#[test]
+fn service_account_keeps_only_the_names_of_its_secrets() {
+    let account = created(
+        "v1",
+        "ServiceAccount",
+        json!({"secrets": [{"name": "s", "uid": "u"}]}),
+    );
+    assert_eq!(account["secrets"], json!([{"name": "s"}]));
+}
+
+#[test]
+fn deprecated_topology_is_dropped() {
+    let endpoint = json!({"addresses": ["10.0.0.1"], "deprecatedTopology": {"a": "b c"}});
+    let slice = json!({"addressType": "IPv4", "endpoints": [endpoint]});
+    let stored = created("discovery.k8s.io/v1", "EndpointSlice", slice);
+    assert_eq!(stored["endpoints"][0].get("deprecatedTopology"), None);
+}
