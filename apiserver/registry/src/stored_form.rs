@@ -26,15 +26,25 @@ pub(crate) fn apply(gvk: &Gvk, object: &mut Value, old: &Value) {
     {
         return;
     }
+    visit_object(gvk, object, old, Spelling::Stored);
+}
+
+/// Like [`apply`], but only adds values. To server-side apply, another spelling of a quantity is a
+/// change, as it is in Kubernetes.
+pub(crate) fn add_zero_values(gvk: &Gvk, object: &mut Value, old: &Value) {
+    visit_object(gvk, object, old, Spelling::Sent);
+}
+
+fn visit_object(gvk: &Gvk, object: &mut Value, old: &Value, spelling: Spelling) {
     let (Some(schema), Value::Object(fields)) = (schema_of(gvk), object) else {
         return;
     };
-    Spelling::Stored.adjust_presence(schema, fields, old);
+    spelling.adjust_presence(schema, fields, old);
     for (name, value) in fields {
         let spelling = match name.as_str() {
             "metadata" => continue,
             "status" => Spelling::Sent,
-            _ => Spelling::Stored,
+            _ => spelling,
         };
         spelling.visit_field(schema, name, value, &old[name]);
     }
@@ -53,8 +63,8 @@ impl Spelling {
         let Some(field_type) = schema.fields.get(name) else {
             return;
         };
-        let is_resource_list = matches!(field_type, SchemaType::Map(element) if **element == SchemaType::Quantity)
-            && schema.name.starts_with("io.k8s.api.core.");
+        let is_resource_list = schema.name.starts_with("io.k8s.api.core.")
+            && matches!(field_type, SchemaType::Map(item) if **item == SchemaType::Quantity);
         if is_resource_list && value != old {
             round_resource_list(Some(value));
         }
@@ -146,6 +156,12 @@ fn is_implied(schema: &StructSchema, name: &str, value: &Value) -> bool {
         }
         _ => value == implied,
     }
+}
+
+/// Compares two maps of quantities by value.
+pub(crate) fn is_same_resource_list(a: &Value, b: &Value) -> bool {
+    let mut entries = [a, b].into_iter().filter_map(Value::as_object).flatten();
+    entries.all(|(name, _)| is_same_quantity(&a[name], &b[name]))
 }
 
 fn is_same_quantity(a: &Value, b: &Value) -> bool {

@@ -7,10 +7,11 @@ use super::denial::Denial;
 use super::{RelatedObjects, Request, mountable_secrets, priority, topology};
 use crate::defaults::pod::add_default_tolerations;
 use crate::json::{
-    ensure_list, ensure_map, go_quote, is_semantically_empty, list_at, list_mut, map_at,
-    semantic_eq, set_at, str_at,
+    ensure_list, ensure_map, go_quote, is_semantically_empty, list_at, list_mut, map_at, set_at,
+    str_at,
 };
 use crate::status::Status;
+use crate::stored_form::is_same_resource_list;
 
 /// The mount path of the ServiceAccount token in containers.
 const TOKEN_MOUNT_PATH: &str = "/var/run/secrets/kubernetes.io/serviceaccount";
@@ -242,7 +243,7 @@ fn check_overhead(req: &Request<'_>, pod: &Value, class: Option<&Value>) -> Resu
         (true, false) => {
             reject("Pod Overhead set without corresponding RuntimeClass defined Overhead")
         }
-        (false, _) if semantic_eq(class_overhead, pod_overhead) => Ok(()),
+        (false, _) if is_same_resource_list(class_overhead, pod_overhead) => Ok(()),
         (false, _) => reject("Pod's Overhead doesn't match RuntimeClass's defined Overhead"),
     }
 }

@@ -24,8 +24,8 @@ pub(super) struct Alphabet {
 }
 
 impl Alphabet {
-    /// Returns the alphabet of a pattern and the pattern for that alphabet, or `None` if the pattern
-    /// is invalid or distinguishes too many groups.
+    /// Returns the alphabet of a pattern and the pattern for that alphabet, or `None` if the
+    /// pattern is invalid or distinguishes too many groups.
     pub(super) fn reduce(pattern: &str) -> Option<(Self, String)> {
         let mut parser = regex_syntax::ParserBuilder::new().octal(true).build();
         let hir = parser.parse(pattern).ok()?;

@@ -207,6 +207,25 @@ impl Normalizer {
         Ok(())
     }
 
+    /// Normalizes the schema in a union such as `JSONSchemaPropsOrBool`. Go decodes it with custom
+    /// code, which drops unknown fields without reporting them.
+    fn visit_union(
+        &mut self,
+        type_name: &str,
+        value: &mut Value,
+        path: &DecodePath<'_>,
+    ) -> Result<(), NormalizeError> {
+        let schema = type_name
+            .rsplit_once("Or")
+            .and_then(|(name, _)| struct_schema(name));
+        if let Some(schema) = schema.filter(|_| value.is_object()) {
+            let reported = self.unknown_paths.len();
+            self.visit_struct(schema, value, path)?;
+            self.unknown_paths.truncate(reported);
+        }
+        Ok(())
+    }
+
     fn visit_value(
         &mut self,
         field_type: &SchemaType,
@@ -217,7 +236,7 @@ impl Normalizer {
             (SchemaType::Any, _) => Ok(()),
             (SchemaType::Struct(target), _) => match target.schema() {
                 Some(schema) => self.visit_struct(schema, current, path),
-                None => Ok(()),
+                None => self.visit_union(&target.name, current, path),
             },
             (SchemaType::Map(element_type), Value::Object(map)) => {
                 for (key, value) in map.iter_mut() {

@@ -217,7 +217,7 @@ fn merge_config(
     if normalize_and_prune(writer.gvk, &mut normalized).is_err() {
         normalized.clone_from(&merged);
     }
-    crate::stored_form::apply(writer.gvk, &mut normalized, live);
+    crate::stored_form::add_zero_values(writer.gvk, &mut normalized, live);
     // Compare with the merged object, and use the normalized one only as a filter. In the
     // normalized object, applying `false` over another manager's `true` looks like a removed field,
     // which would cause no conflict.
