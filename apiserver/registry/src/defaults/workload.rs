@@ -94,6 +94,9 @@ pub fn default_daemon_set(obj: &mut Value) {
         let rolling_update = ensure_map(obj, &["spec", "updateStrategy", "rollingUpdate"]);
         set_default(rolling_update, "maxUnavailable", 1);
         set_default(rolling_update, "maxSurge", 0);
+    } else if let Some(Value::Object(unused)) = strategy.get_mut("rollingUpdate") {
+        set_default(unused, "maxUnavailable", 0);
+        set_default(unused, "maxSurge", 0);
     }
     set_default(
         ensure_map(obj, &["metadata", "annotations"]),

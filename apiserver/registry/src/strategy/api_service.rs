@@ -4,12 +4,17 @@ use serde_json::Value;
 
 use super::{STATUS_WRITES_METADATA, Strategy};
 use crate::field::{Errors, Path};
-use crate::json::str_at;
+use crate::json::{at_mut, set_default, str_at};
 use crate::validation::field_value::FieldValue;
 use crate::validation::names::{self, NameRule};
 
 pub const STRATEGY: Strategy = Strategy {
     name_rule: NameRule::PathSegment,
+    defaults: |object| {
+        if let Some(Value::Object(service)) = at_mut(object, &["spec", "service"]) {
+            set_default(service, "port", 443);
+        }
+    },
     validate: validate_api_service,
     ..STATUS_WRITES_METADATA
 };

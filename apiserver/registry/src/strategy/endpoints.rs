@@ -160,6 +160,6 @@ fn validate_endpoint(endpoint: &FieldValue<'_>, address_type: &str, errors: &mut
         if !seen.insert(zone.text()) {
             errors.duplicate(&zone.path, zone.text());
         }
-        zone.check_format(errors, names::qualified_name);
+        zone.check_format(errors, names::label_value);
     }
 }

@@ -15,7 +15,11 @@ pub const STRATEGY: Strategy = Strategy {
     status_metadata: StatusMetadataPolicy::Writable,
     allow_status_on_create: true,
     defaults: defaults::cluster::default_node,
-    prepare_create: sync_pod_cidrs,
+    prepare_create: |node| {
+        sync_pod_cidrs(node);
+        drop_config_status(node, &Value::Null);
+    },
+    prepare_status: drop_config_status,
     prepare_update: |node, old| {
         // Earlier versions stored the two fields as they were sent.
         if ["podCIDR", "podCIDRs"]
@@ -38,6 +42,14 @@ pub const STRATEGY: Strategy = Strategy {
 const SELECTABLE_FIELDS: &[SelectableField] = &[("spec.unschedulable", |n| {
     bool_at(n, &["spec", "unschedulable"]).to_string()
 })];
+
+/// Drops the status of dynamic kubelet configuration, which Kubernetes has removed, unless the
+/// stored node has one.
+fn drop_config_status(node: &mut Value, old: &Value) {
+    if old["status"]["config"].is_null() {
+        set_at(node, &["status", "config"], Value::Null);
+    }
+}
 
 /// Keeps `podCIDR` equal to the first entry of `podCIDRs`. If they differ, `podCIDR` wins.
 fn sync_pod_cidrs(node: &mut Value) {

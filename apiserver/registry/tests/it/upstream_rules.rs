@@ -2,10 +2,11 @@
 //! refused are in `tests/mistakes`.
 
 use kontiki_base::object::Gvk;
+use kontiki_registry::admission::{self, RelatedObjects};
 use kontiki_registry::resource_table::Registry;
 use serde_json::{Value, json};
 
-use crate::validation_cases::{apply_change, create, update};
+use crate::validation_cases::{apply_change, create, update, with_request};
 
 fn created(api_version: &str, kind: &str, mut object: Value) -> Value {
     let gvk = Gvk::from_api_version(api_version, kind);
@@ -106,4 +107,79 @@ fn deprecated_topology_is_dropped() {
     let slice = json!({"addressType": "IPv4", "endpoints": [endpoint]});
     let stored = created("discovery.k8s.io/v1", "EndpointSlice", slice);
     assert_eq!(stored["endpoints"][0].get("deprecatedTopology"), None);
+}
+
+#[test]
+fn dynamic_kubelet_configuration_is_dropped() {
+    let node = created(
+        "v1",
+        "Node",
+        json!({"spec": {"configSource": {}}, "status": {"config": {}}}),
+    );
+    assert_eq!(node["status"].get("config"), None);
+    assert_eq!(
+        updated(&node, "/spec/configSource={}")["spec"].get("configSource"),
+        None
+    );
+}
+
+#[test]
+fn api_service_port_defaults_to_443() {
+    let gvk = Gvk::from_api_version("apiregistration.k8s.io/v1", "APIService");
+    let mut object = json!({"spec": {"service": {"name": "a"}}});
+    (Registry::builtin().kind(&gvk).unwrap().strategy.defaults)(&mut object);
+    assert_eq!(object["spec"]["service"]["port"], 443);
+}
+
+#[test]
+fn zone_hint_is_a_label_value() {
+    let endpoint = json!({"addresses": ["10.0.0.1"], "hints": {"forZones": [{"name": ""}]}});
+    created(
+        "discovery.k8s.io/v1",
+        "EndpointSlice",
+        json!({"addressType": "IPv4", "endpoints": [endpoint]}),
+    );
+}
+
+#[test]
+fn schemas_of_list_items_and_map_values_are_normalized() {
+    let gvk = Gvk::from_api_version("apiextensions.k8s.io/v1", "CustomResourceDefinition");
+    let crd = |inner: Value| {
+        let schema = json!({"items": inner, "additionalProperties": inner});
+        json!({"spec": {"versions": [{"schema": {"openAPIV3Schema": schema}}]}})
+    };
+    let mut object = crd(json!({"type": "string", "nullable": false, "x-vendor": 1}));
+    let unknown = kontiki_registry::schema::normalize_and_prune(&gvk, &mut object);
+    assert_eq!(unknown, Ok(Vec::new()));
+    assert_eq!(object, crd(json!({"type": "string"})));
+}
+
+#[test]
+fn overhead_is_compared_with_the_runtime_class_by_value() {
+    let pods = Registry::builtin().resource("", "v1", "pods").unwrap();
+    let class = json!({"overhead": {"podFixed": {"memory": "1Ki"}}});
+    for (memory, is_admitted) in [("1024", true), ("1k", false)] {
+        let spec = json!({"runtimeClassName": "a", "overhead": {"memory": memory}});
+        let result = with_request(&pods, |request, related| {
+            let related = RelatedObjects {
+                namespace: related.namespace,
+                service_account: related.service_account,
+                runtime_class: Some(&class),
+                ..RelatedObjects::default()
+            };
+            admission::admit_create(request, &mut json!({"spec": spec}), &related)
+        });
+        assert_eq!(result.is_ok(), is_admitted, "{result:?}");
+    }
+}
+
+#[test]
+fn unused_rolling_update_of_a_daemon_set_gets_zeros() {
+    let strategy = json!({"type": "OnDelete", "rollingUpdate": {"maxSurge": 1}});
+    let mut set = json!({"spec": {"updateStrategy": strategy}});
+    kontiki_registry::defaults::workload::default_daemon_set(&mut set);
+    assert_eq!(
+        set["spec"]["updateStrategy"]["rollingUpdate"]["maxUnavailable"],
+        0
+    );
 }

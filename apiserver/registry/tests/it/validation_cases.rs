@@ -61,7 +61,7 @@ pub(crate) fn apply_change(object: &mut Value, step: &str) {
     }
 }
 
-fn with_request<T>(
+pub(crate) fn with_request<T>(
     resource_type: &ResourceType,
     callback: impl FnOnce(&Request<'_>, &RelatedObjects<'_>) -> T,
 ) -> T {
