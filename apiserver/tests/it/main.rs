@@ -74,6 +74,7 @@ mod transact;
 mod trust_bundles;
 mod typed_client;
 mod undecodable;
+mod upstream_parity;
 mod verbs;
 mod watch_resume;
 mod watches;
