@@ -1,7 +1,10 @@
 //! A test cluster that runs real containers through CRI, with kubectl helpers.
 
+use std::path::PathBuf;
+
 use kontiki_skip::have_root;
 use kontiki_tests::Cluster;
+use kontiki_tests::cluster::kontiki_binary;
 use kontiki_tests::run::have;
 
 use crate::cluster::eventually;
@@ -17,11 +20,17 @@ impl CriCluster {
 
     /// Like [`Self::start`], with more flags for `kontiki up`.
     pub(crate) fn start_with(nodes: u8, flags: &[&str]) -> Option<Self> {
+        Self::start_with_binary(kontiki_binary(), nodes, flags)
+    }
+
+    /// Like [`Self::start_with`], with another build.
+    pub(crate) fn start_with_binary(binary: PathBuf, nodes: u8, flags: &[&str]) -> Option<Self> {
         let required = ["containerd", "runc", "nft", "kubectl"];
         if !have_root() || !required.into_iter().all(have) {
             return None;
         }
-        let cluster = Cluster::start_with(1, nodes, &[&["--runtime", "cri"], flags].concat());
+        let flags = [&["--runtime", "cri"], flags].concat();
+        let cluster = Cluster::start_with_binary(binary, 1, nodes, &flags);
         cluster.kontiki(&["image", "demo"]).expect_ok();
         Some(Self(cluster))
     }

@@ -1,5 +1,5 @@
 //! Tests a rolling upgrade from an earlier version, and a rollback, one process at a time while
-//! clients write and watch.
+//! clients write and watch, and while real containers run.
 //!
 //! `KONTIKI_EARLIER=FILE cargo nextest run --run-ignored only upgrade:: --no-capture`
 
@@ -23,6 +23,8 @@ use tonic::Code;
 use tonic::transport::Channel;
 
 use crate::cluster::eventually;
+use crate::containers::CriCluster;
+use crate::drivers::{CSI_MANIFESTS, csi_driver_pod};
 use crate::guards::admin_client;
 
 const CLIENTS: usize = 50;
@@ -115,24 +117,30 @@ fn install_binary(build: &Path, target: &Path) {
     std::fs::rename(target.with_extension("new"), target).unwrap();
 }
 
-/// Stops each process of `group` in turn, so that `kontiki up` restarts it with the installed
-/// binary. Rolls out a Deployment after each restart.
+fn earlier_binary() -> PathBuf {
+    std::env::var_os("KONTIKI_EARLIER")
+        .expect("KONTIKI_EARLIER must be the path of an earlier kontiki binary")
+        .into()
+}
+
+/// Stops a process, which `kontiki up` restarts with the installed binary. Returns its old PID.
+fn restart(cluster: &Cluster, group: &str, index: usize) -> i64 {
+    let pid = || cluster.state()[group][index]["pid"].as_i64().unwrap();
+    let old_pid = pid();
+    assert!(old_pid > 0);
+    let killed = Command::new("kill").arg(old_pid.to_string()).status();
+    assert!(killed.unwrap().success());
+    eventually("the process has restarted", || {
+        ![0, old_pid].contains(&pid())
+    });
+    old_pid
+}
+
+/// Restarts each process of `group` in turn, and rolls out a Deployment after each restart.
 fn rolling_restart(cluster: &Cluster, group: &str) {
     let kubectl = |line: &str| cluster.kubectl(&line.split(' ').collect::<Vec<_>>());
     for index in 0..cluster.state()[group].as_array().unwrap().len() {
-        let pid = || cluster.state()[group][index]["pid"].as_i64().unwrap();
-        let old_pid = pid();
-        assert!(
-            old_pid > 0
-                && Command::new("kill")
-                    .arg(old_pid.to_string())
-                    .status()
-                    .unwrap()
-                    .success()
-        );
-        eventually("the process has restarted", || {
-            ![0, old_pid].contains(&pid())
-        });
+        let old_pid = restart(cluster, group, index);
         eventually("all servers are ready", || {
             (1..=3).all(|server| {
                 kubectl(&format!(
@@ -150,10 +158,7 @@ fn rolling_restart(cluster: &Cluster, group: &str) {
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "needs a build of an earlier version"]
 async fn rolling_upgrade_and_rollback_lose_no_writes_or_events() {
-    let earlier_binary = PathBuf::from(
-        std::env::var_os("KONTIKI_EARLIER")
-            .expect("KONTIKI_EARLIER must be the path of an earlier kontiki binary"),
-    );
+    let earlier_binary = earlier_binary();
     let dir = tempfile::tempdir().unwrap();
     let target = dir.path().join("kontiki");
     install_binary(&earlier_binary, &target);
@@ -206,4 +211,104 @@ async fn rolling_upgrade_and_rollback_lose_no_writes_or_events() {
         written.len() + 2
     );
     println!("{} writes, each seen by {CLIENTS} watchers", written.len());
+}
+
+const WORKLOAD_KINDS: [&str; 3] = ["Deployment", "StatefulSet", "Job"];
+
+/// Returns the manifests of a PVC and of a workload that mounts it. Both are called `name`.
+fn workload(kind: &str, name: &str, resource_field_ref: &Value) -> String {
+    let pvc = json!({
+        "apiVersion": "v1",
+        "kind": "PersistentVolumeClaim",
+        "metadata": {"name": name},
+        "spec": {
+            "storageClassName": "disks",
+            "accessModes": ["ReadWriteOnce"],
+            "resources": {"requests": {"storage": "1Mi"}},
+        },
+    });
+    let container = json!({
+        "name": "c",
+        "image": "kontiki.dev/demo:1",
+        "resources": {"limits": {"memory": "64Mi"}},
+        "env": [{"name": "GOMEMLIMIT", "valueFrom": {"resourceFieldRef": resource_field_ref}}],
+        "volumeMounts": [{"name": "data", "mountPath": "/data"}],
+    });
+    let mut spec = json!({"template": {
+        "metadata": {"labels": {"app": name}},
+        "spec": {
+            "containers": [container],
+            "volumes": [{"name": "data", "persistentVolumeClaim": {"claimName": name}}],
+        },
+    }});
+    let api_version = if kind == "Job" {
+        spec["template"]["spec"]["restartPolicy"] = json!("OnFailure");
+        "batch/v1"
+    } else {
+        spec["selector"] = json!({"matchLabels": {"app": name}});
+        "apps/v1"
+    };
+    let workload =
+        json!({"apiVersion": api_version, "kind": kind, "metadata": {"name": name}, "spec": spec});
+    format!("{pvc}\n{workload}")
+}
+
+/// Applies one workload of each kind, and waits until their pods run.
+fn run_workloads(cluster: &CriCluster, prefix: &str, resource_field_ref: &Value) {
+    for kind in WORKLOAD_KINDS {
+        let name = format!("{prefix}-{}", kind.to_lowercase());
+        cluster.apply(&workload(kind, &name, resource_field_ref));
+        cluster.wait_for_output(&format!("get pods -l app={name}"), "Running");
+    }
+}
+
+#[test]
+#[ignore = "needs a build of an earlier version"]
+fn upgrade_restarts_no_container_and_keeps_csi_volumes() {
+    let [dir, disks] = [(); 2].map(|()| tempfile::tempdir().unwrap());
+    let target = dir.path().join("kontiki");
+    install_binary(&earlier_binary(), &target);
+    let Some(cluster) = CriCluster::start_with_binary(target.clone(), 1, &[]) else {
+        return;
+    };
+    cluster.apply(CSI_MANIFESTS);
+    cluster.apply(&csi_driver_pod("node-1", disks.path()));
+    run_workloads(&cluster, "old", &json!({"resource": "limits.memory"}));
+    cluster.kubectl("exec old-statefulset-0 -- /demo write /data/f kept");
+    let old_containers = || {
+        let columns = "NAME:.metadata.name,DELETED:.metadata.deletionTimestamp,\
+                       ID:.status.containerStatuses[0].containerID,\
+                       STARTED:.status.containerStatuses[0].state.running.startedAt";
+        let pods = cluster.kubectl(&format!("get pods -o custom-columns={columns}"));
+        let old_pods = pods.lines().filter(|pod| pod.starts_with("old-"));
+        old_pods
+            .map(|pod| pod.split_whitespace().collect::<Vec<_>>().join(" "))
+            .collect::<Vec<_>>()
+    };
+    let before = old_containers();
+    assert_eq!(before.len(), WORKLOAD_KINDS.len());
+
+    install_binary(&kontiki_binary(), &target);
+    let as_go_writes_it = json!({"resource": "limits.memory", "divisor": "0"});
+    for group in ["servers", "nodes"] {
+        restart(&cluster.0, group, 0);
+        eventually("the server is ready", || {
+            cluster.0.kubectl(&["get", "--raw", "/readyz"]).success
+        });
+        run_workloads(&cluster, "old", &as_go_writes_it);
+        // Once new workloads run, the controllers and the agent have also seen the old ones.
+        run_workloads(&cluster, group, &as_go_writes_it);
+        assert_eq!(old_containers(), before, "after upgrading the {group}");
+    }
+
+    cluster.kubectl("delete pod old-statefulset-0");
+    cluster.wait_for_output("exec old-statefulset-0 -- /demo cat /data/f", "kept");
+    cluster.kubectl("delete deployments,statefulsets,jobs,pvc --all --wait=false");
+    eventually("all PVs and VolumeAttachments are deleted", || {
+        cluster
+            .kubectl("get pv,volumeattachments -o name")
+            .is_empty()
+    });
+    let journal = std::fs::read_to_string(disks.path().join("journal")).unwrap();
+    assert!(!journal.contains("WRONG"), "{journal}");
 }

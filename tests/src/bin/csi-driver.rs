@@ -264,7 +264,7 @@ impl Node for Driver {
     ) -> RpcResult<NodeGetInfoResponse> {
         Ok(Response::new(NodeGetInfoResponse {
             node_id: self.node_id.clone(),
-            max_volumes_per_node: 2,
+            max_volumes_per_node: 16,
             accessible_topology: None,
         }))
     }
