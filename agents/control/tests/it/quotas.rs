@@ -150,6 +150,24 @@ fn quota_waits_until_cache_has_caught_up() {
 }
 
 #[test]
+fn quota_is_checked_again_if_a_deletion_is_observed_before_its_charge() {
+    let mut c = Cluster::new(4);
+    c.apply(quota(json!({ "hard": { "pods": "5" } })));
+    c.settle_now();
+    // A pod was charged and deleted. The informer of quotas has not delivered the charge yet.
+    let key = ObjectKey::new("d", "q");
+    let mut entry = GraphEntry::from_metadata(&c.state.quotas.get(&key).unwrap().metadata);
+    entry.revision = Revision::new(1_000);
+    let id = kontiki_control::cluster_state::ObjectId {
+        kind: Kind::ResourceQuota,
+        key: key.clone(),
+    };
+    kontiki_control::controllers::observe(&mut c.state, id, Some(entry));
+    let plan = c.run_controller(&quota::CONTROLLER, &key);
+    assert_eq!(plan.requeue_delay.map(|delay| delay.as_secs()), Some(0));
+}
+
+#[test]
 fn replica_set_is_enqueued_when_quota_is_freed() {
     let mut c = Cluster::new(5);
     let selector = json!({ "matchLabels": { "a": "b" } });

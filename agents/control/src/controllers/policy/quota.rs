@@ -193,7 +193,8 @@ pub fn reconcile(input: &Input<'_>) -> Plan {
 }
 
 /// Returns whether the caches contain everything that had been charged when the quota was last
-/// written: every existing object, in its state at that time or later.
+/// written: every existing object, in its state at that time or later. The quota must be current
+/// too: a charge that arrives after the deletion of its object causes no recalculation.
 fn is_cache_current(state: &ClusterState, quota: &ResourceQuota) -> bool {
     fn is_store_current<T: Metadata<Ty = ObjectMeta>>(
         state: &ClusterState,
@@ -217,6 +218,7 @@ fn is_cache_current(state: &ClusterState, quota: &ResourceQuota) -> bool {
                 .packed(key)
                 .is_some_and(|cached| cached.summary.revision >= entry.revision)
         })
+        && is_store_current(state, Kind::ResourceQuota, &state.quotas, namespace)
         && is_store_current(state, Kind::Service, &state.services, namespace)
         && is_store_current(state, Kind::PersistentVolumeClaim, &state.pvcs, namespace)
         && is_store_current(
