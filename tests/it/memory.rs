@@ -7,10 +7,10 @@ use kontiki_tests::cluster::kontiki_binary;
 use kontiki_tests::run;
 
 /// Creates pods with an annotation of this size until the server refuses one with `message`.
-fn assert_refused(padding: usize, message: &str) {
+fn assert_refused(memory: &str, padding: usize, message: &str) {
     let args = format!(
         "bench kube --start --run create --pods 20000 --padding {padding} --clients 4 -- \
-         --memory 128Mi"
+         --memory {memory}"
     );
     let output = run(
         Command::new(kontiki_binary()).args(args.split(' ')),
@@ -24,10 +24,11 @@ fn assert_refused(padding: usize, message: &str) {
 
 #[test]
 fn server_at_memory_limit_reports_it_and_keeps_running() {
-    assert_refused(16_000, "the server's memory is used up");
+    assert_refused("128Mi", 16_000, "the server's memory is used up");
 }
 
 #[test]
 fn namespace_cannot_hold_more_than_controllers_can_decode() {
-    assert_refused(250_000, "need too much memory");
+    // With the smallest budget, the limit of the whole server can be reached first.
+    assert_refused("640Mi", 250_000, "need too much memory");
 }
