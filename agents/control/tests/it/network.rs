@@ -194,7 +194,8 @@ fn load_balancer_assigns_node_addresses() {
     run_controllers(&mut c);
     let all_ingress_ips =
         |c: &Cluster| ["first", "a-late", "near", "classy"].map(|name| ingress_ips(c, name));
-    assert_eq!(all_ingress_ips(&c), ["192.0.2.10 192.0.2.11", "", "", ""]);
+    let both = "192.0.2.10 192.0.2.11";
+    assert_eq!(all_ingress_ips(&c), [both, "", both, ""]);
     assert!(
         c.events
             .iter()
@@ -214,6 +215,10 @@ fn load_balancer_assigns_node_addresses() {
         { "addresses": ["10.0.0.1"], "nodeName": "n1" },
         { "addresses": ["10.0.0.2"], "nodeName": "n0", "conditions": { "ready": false } },
     ]);
+    c.apply(slice.clone());
+    run_controllers(&mut c);
+    // Without a ready endpoint, the Service keeps its last address.
+    slice["endpoints"][0]["conditions"] = json!({ "ready": false });
     c.apply(slice);
     let mut foreign_service = c.get(Kind::Service, "classy").unwrap().clone();
     foreign_service["status"]["loadBalancer"] =
@@ -226,7 +231,7 @@ fn load_balancer_assigns_node_addresses() {
     run_controllers(&mut c);
     assert_eq!(
         all_ingress_ips(&c),
-        ["", "192.0.2.10 192.0.2.11", "192.0.2.11", "198.51.100.1"]
+        ["", both, "192.0.2.11", "198.51.100.1"]
     );
     c.assert_idle();
 }

@@ -308,25 +308,29 @@ fn serving_addresses(
     service: &Service,
     nodes: &BTreeMap<&str, Vec<IpAddr>>,
 ) -> Vec<IpAddr> {
+    let all: BTreeSet<IpAddr> = nodes.values().flatten().copied().collect();
+    if !has_local_traffic_policy(service) {
+        return Vec::from_iter(all);
+    }
     let key = meta::key(&service.metadata);
-    let endpoint_nodes = has_local_traffic_policy(service).then(|| {
-        let slices = super::slices::slices_of(state, &key);
-        let endpoints = slices.flat_map(|slice| slice.endpoints.iter().flatten());
-        let ready =
-            endpoints.filter(|e| e.conditions.as_ref().and_then(|c| c.ready).unwrap_or(true));
-        ready
-            .filter_map(|e| e.node_name.as_deref())
-            .collect::<BTreeSet<_>>()
-    });
-    let serving = nodes.iter().filter(|(name, _)| {
-        endpoint_nodes
-            .as_ref()
-            .is_none_or(|endpoint_nodes| endpoint_nodes.contains(*name))
-    });
-    let mut addresses: Vec<IpAddr> = serving.flat_map(|(_, ips)| ips).copied().collect();
-    addresses.sort();
-    addresses.dedup();
-    addresses
+    let with_endpoint: BTreeSet<IpAddr> = super::slices::slices_of(state, &key)
+        .flat_map(|slice| slice.endpoints.iter().flatten())
+        .filter(|e| e.conditions.as_ref().and_then(|c| c.ready).unwrap_or(true))
+        .filter_map(|e| nodes.get(e.node_name.as_deref()?))
+        .flatten()
+        .copied()
+        .collect();
+    // A Service without ready endpoints has addresses too: terminating pods still serve, and some
+    // operators start their pods only when they know the address.
+    let published = current_ingress(service)
+        .iter()
+        .filter_map(|ingress| ingress.ip.as_ref()?.parse().ok())
+        .filter(|ip| all.contains(ip))
+        .collect();
+    let narrowed = [with_endpoint, published]
+        .into_iter()
+        .find(|ips| !ips.is_empty());
+    Vec::from_iter(narrowed.unwrap_or(all))
 }
 
 /// Returns the addresses to publish: the one that `loadBalancerIP` requests if a serving node has
