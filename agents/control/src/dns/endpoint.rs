@@ -7,6 +7,7 @@ use k8s_openapi::api::discovery::v1::EndpointSlice;
 use serde::{Deserialize, Serialize};
 
 use super::reverse::dashed_address;
+use crate::proxy::cidr::parse_legacy_address;
 
 /// A port. Its name may be empty.
 #[derive(Clone, Debug, Deserialize, PartialEq, Eq, Serialize)]
@@ -67,7 +68,7 @@ impl ServiceInfo {
             .flatten()
             .map(String::as_str)
             .chain([primary_ip])
-            .filter_map(|ip| ip.parse().ok())
+            .filter_map(parse_legacy_address)
             .collect();
         addresses.sort();
         addresses.dedup();
@@ -119,7 +120,7 @@ impl SliceInfo {
             for address in endpoint
                 .addresses
                 .iter()
-                .filter_map(|address| address.parse::<IpAddr>().ok())
+                .filter_map(|address| parse_legacy_address(address))
             {
                 let host = hostname.clone().unwrap_or_else(|| dashed_address(address));
                 endpoints.push(Endpoint {

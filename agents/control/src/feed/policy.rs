@@ -11,6 +11,7 @@ use k8s_openapi::apimachinery::pkg::util::intstr::IntOrString;
 use super::address_sets::SetSpec;
 use super::pod_index::{Namespaces, PodSelector};
 use super::topic::to_json;
+use crate::proxy::Cidr;
 use crate::proxy::Protocol;
 use crate::proxy::resolved::{Peer, Policy, Ports, Rule};
 
@@ -123,8 +124,11 @@ impl Parser<'_> {
     fn peer(&mut self, peer: NetworkPolicyPeer) -> Option<Peer> {
         if let Some(block) = peer.ip_block {
             let except = block.except.iter().flatten();
-            let except = except.filter_map(|range| range.parse().ok());
-            return Some(Peer::IpBlock(block.cidr.parse().ok()?, except.collect()));
+            let except = except.filter_map(|range| Cidr::parse_legacy(range));
+            return Some(Peer::IpBlock(
+                Cidr::parse_legacy(&block.cidr)?,
+                except.collect(),
+            ));
         }
         let selector = PodSelector {
             namespaces: match peer.namespace_selector {

@@ -7,6 +7,8 @@ use std::str::FromStr;
 use kontiki_machinery::cidr::{self, IpFamily, IpNet};
 use serde::{Deserialize, Serialize};
 
+const IPV4_MAPPED_PREFIX_LEN: u8 = 96;
+
 /// A network such as `10.244.1.0/24`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 #[serde(try_from = "String", into = "String")]
@@ -52,7 +54,28 @@ impl From<IpNet> for Cidr {
     }
 }
 
+/// Parses an address in an API object. Like Kubernetes, it reads octets with leading zeros as
+/// decimal, and an IPv4-mapped address as IPv4.
+pub(crate) fn parse_legacy_address(text: &str) -> Option<IpAddr> {
+    if let Ok(address) = text.parse::<IpAddr>() {
+        return Some(address.to_canonical());
+    }
+    let octets: Option<Vec<u8>> = text.split('.').map(|octet| octet.parse().ok()).collect();
+    <[u8; 4]>::try_from(octets?).ok().map(IpAddr::from)
+}
+
 impl Cidr {
+    /// Parses a range in an API object, with the spellings of [`parse_legacy_address`].
+    pub(crate) fn parse_legacy(text: &str) -> Option<Self> {
+        let (address_text, prefix_len) = text.trim().split_once('/')?;
+        let address = parse_legacy_address(address_text)?;
+        let mut prefix_len: u8 = prefix_len.parse().ok()?;
+        if address.is_ipv4() && address_text.contains(':') {
+            prefix_len = prefix_len.checked_sub(IPV4_MAPPED_PREFIX_LEN)?;
+        }
+        IpNet::new(address, prefix_len).ok().map(Self::from)
+    }
+
     pub fn family(self) -> IpFamily {
         IpFamily::of_cidr(self.0)
     }
@@ -97,6 +120,14 @@ pub fn remove_nested(mut ranges: Vec<Cidr>) -> Vec<Cidr> {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn legacy_spellings_name_the_same_range() {
+        for text in [" 10.020.0.001/016 ", "::ffff:10.20.0.0/112"] {
+            assert_eq!(Cidr::parse_legacy(text), "10.20.0.0/16".parse().ok());
+        }
+        assert_eq!(Cidr::parse_legacy("10.20.0/16"), None);
+    }
 
     #[test]
     fn cidrs_are_parsed_and_compared() {

@@ -10,7 +10,7 @@ use kontiki_base::Uid;
 use kontiki_base::object::ObjectKey;
 use kontiki_machinery::cidr::IpFamily;
 
-use super::cidr::{Cidr, is_special, remove_nested};
+use super::cidr::{Cidr, is_special, parse_legacy_address, remove_nested};
 use super::service_addr::{NodeNetwork, Protocol};
 use crate::meta;
 
@@ -59,7 +59,7 @@ fn valid_port(number: i32) -> Option<u16> {
 }
 
 fn parse_address(text: &str, family: IpFamily) -> Option<IpAddr> {
-    text.parse().ok().filter(|ip| IpFamily::of(*ip) == family)
+    parse_legacy_address(text).filter(|ip| IpFamily::of(*ip) == family)
 }
 
 fn parse_addresses(texts: &[String], family: IpFamily) -> Vec<IpAddr> {
@@ -124,7 +124,7 @@ impl ServiceInfo {
                 .collect(),
             source_ranges: source_ranges.map(|texts| {
                 // Ranges of only the other family admit nobody here, where kube-proxy admits all.
-                let ranges = texts.iter().filter_map(|text| text.parse::<Cidr>().ok());
+                let ranges = texts.iter().filter_map(|text| Cidr::parse_legacy(text));
                 remove_nested(ranges.filter(|range| range.family() == family).collect())
             }),
             affinity_seconds: (spec.session_affinity.as_deref() == Some("ClientIP")).then(|| {

@@ -289,6 +289,7 @@ impl Proxy {
                     .get(key)
                     .into_iter()
                     .flat_map(BTreeMap::values)
+                    .filter(|slice| !slice.ports.is_empty())
                     .flat_map(|slice| &slice.endpoints);
                 let local_ips: BTreeSet<_> = endpoints
                     .filter(|e| e.is_local && e.ready)

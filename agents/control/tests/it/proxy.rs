@@ -687,3 +687,32 @@ fn endpoint_without_a_serving_condition_is_serving() {
     proxy.sync_incremental();
     assert_eq!(endpoints_of(&proxy, "10.96.0.5:80"), "2");
 }
+
+/// Older versions of Kubernetes accepted these spellings, so a migrated cluster can have them.
+#[test]
+fn legacy_spellings_of_addresses_are_routed() {
+    let mut proxy = Proxy::new(node_config());
+    let web = service(&json!({ "spec": { "externalIPs": ["198.051.100.010"] } }));
+    let port = json!({ "name": "http", "port": 8080 });
+    let endpoints = slice(&port, &["10.244.001.020 n1", "::ffff:10.244.2.3 n2"]);
+    proxy.update_service(&key("web"), Some(&web));
+    proxy.update_slice(&key("web-1"), Some(&endpoints));
+    proxy.sync_full();
+    assert_eq!(endpoints_of(&proxy, "198.51.100.10:80"), "20 3");
+}
+
+#[test]
+fn health_check_counts_only_endpoints_with_a_port() {
+    let mut proxy = Proxy::new(node_config());
+    let spec = json!({
+        "type": "LoadBalancer",
+        "externalTrafficPolicy": "Local",
+        "healthCheckNodePort": 31_000,
+    });
+    proxy.update_service(&key("web"), Some(&service(&json!({ "spec": spec }))));
+    for (number, expected) in [(Some(8080), 1), (None, 0)] {
+        let port = json!({ "name": "http", "port": number });
+        proxy.update_slice(&key("web-1"), Some(&slice(&port, &["10.244.1.2 n1"])));
+        assert_eq!(proxy.health_checks()[&31_000].local_endpoints, expected);
+    }
+}

@@ -22,6 +22,7 @@ use crate::controllers::input::Input;
 use crate::kind::Kind;
 use crate::meta::{self, Labels};
 use crate::plan::{Action, EventType, Plan, Regarding};
+use crate::proxy::cidr::parse_legacy_address;
 
 const MANAGER: &str = "endpointslicemirroring-controller.k8s.io";
 const SKIP_MIRROR_LABEL: &str = "endpointslice.kubernetes.io/skip-mirror";
@@ -162,7 +163,7 @@ fn group_endpoints(endpoints: &Endpoints, plan: &mut Plan) -> BTreeMap<GroupKey,
                 .map(|a| (a, false)),
         );
         for (address, ready) in addresses {
-            let Ok(ip) = address.ip.parse::<IpAddr>() else {
+            let Some(ip) = parse_legacy_address(&address.ip) else {
                 invalid += 1;
                 continue;
             };
