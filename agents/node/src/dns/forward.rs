@@ -96,6 +96,22 @@ impl Forwarder {
         self.upstream.set_servers(servers);
     }
 
+    /// Describes the upstream servers that do not respond, if there are any.
+    pub(super) fn problem(&self) -> Option<String> {
+        let stubs = self.stubs.iter().map(|(_, upstream)| upstream);
+        let dead = stubs
+            .chain([&self.upstream])
+            .flat_map(|upstream| upstream.dead_servers());
+        let dead = Vec::from_iter(dead.map(|server| server.to_string()));
+        (!dead.is_empty()).then(|| {
+            format!(
+                "pods cannot resolve external names: no response from {}; check the node's \
+                 resolv.conf, --resolv-conf and --dns-stub-domains",
+                dead.join(", ")
+            )
+        })
+    }
+
     /// Returns a cached or fresh upstream response. Returns `None` if no server is configured, none
     /// responds, or too many queries are open.
     pub(super) async fn forward(

@@ -146,7 +146,7 @@ async fn serve(
                 tokio::join!(
                     listen::serve_udp(Arc::new(udp), &handler, &env),
                     listen::serve_tcp(tcp, &handler, &env),
-                    keep_in_sync(&host, is_assigned, &handler, env.as_ref())
+                    keep_in_sync(&host, is_assigned, &handler, &problems, env.as_ref())
                 );
             }
             Err(error) => {
@@ -172,6 +172,7 @@ async fn keep_in_sync(
     host: &HostSettings,
     mut is_assigned: bool,
     handler: &QueryHandler,
+    problems: &NetworkProblems,
     env: &dyn Env,
 ) {
     let family = IpFamily::of(host.dns_ip);
@@ -183,5 +184,6 @@ async fn keep_in_sync(
             () = address::wait_until_closed(env, family), if is_assigned => {}
         }
         is_assigned = resync(host, handler).await;
+        problems.set(Source::Dns, handler.forwarder.problem());
     }
 }

@@ -27,6 +27,9 @@ const QUERY_TIMEOUT: Duration = Duration::from_secs(4);
 const MAX_UNANSWERED_QUERIES: u32 = 8;
 /// While the servers are down, one query per interval is forwarded and the others fail immediately.
 const PROBE_INTERVAL: Duration = Duration::from_secs(1);
+/// Dead servers are reported for this long after the last query. Without queries, nothing would
+/// show that they have recovered.
+const OUTAGE_REPORT_TTL: Duration = Duration::from_secs(60);
 /// A query that is unanswered for this long triggers a health check of the servers. Checks are at
 /// least this far apart.
 const HEALTH_CHECK_DELAY: Duration = Duration::from_millis(500);
@@ -64,6 +67,7 @@ struct UpstreamHealth {
     unanswered: u32,
     /// The earliest time at which another query is forwarded while the servers are down.
     next_probe: MonoTime,
+    last_result: MonoTime,
     /// Number of responses so far.
     responses: u64,
     /// The earliest time for the next health check.
@@ -118,6 +122,18 @@ impl Upstream {
             health.next_probe = now.plus(PROBE_INTERVAL);
         }
         true
+    }
+
+    /// Returns the servers if they are down and pods still send queries for them.
+    pub(super) fn dead_servers(&self) -> Vec<SocketAddr> {
+        let servers = self.servers.read().unwrap_or_else(PoisonError::into_inner);
+        let health = self.health();
+        let is_recent = self.env.now_mono().since(health.last_result) < OUTAGE_REPORT_TTL;
+        if is_recent && health.unanswered >= MAX_UNANSWERED_QUERIES {
+            servers.clone()
+        } else {
+            Vec::new()
+        }
     }
 
     /// Returns the first usable response and its size in bytes, or else a refusal. Returns `None`
@@ -176,6 +192,7 @@ impl Upstream {
 
     fn record_result(&self, responded: bool) {
         let mut health = self.health();
+        health.last_result = self.env.now_mono();
         health.responses += u64::from(responded);
         health.unanswered = if responded {
             0
@@ -310,6 +327,22 @@ mod tests {
     use kontiki_proto::env::SystemEnv;
 
     use super::*;
+    use crate::testing::clock::TestClock;
+
+    #[test]
+    fn dead_servers_are_reported_while_they_get_queries() {
+        let clock = Arc::new(TestClock::default());
+        let upstream = Upstream::new(clock.clone());
+        let server = "192.0.2.1:53".parse().unwrap();
+        upstream.set_servers(vec![server]);
+        for _ in 0..MAX_UNANSWERED_QUERIES {
+            assert_eq!(upstream.dead_servers(), []);
+            upstream.record_result(false);
+        }
+        assert_eq!(upstream.dead_servers(), [server]);
+        clock.advance(OUTAGE_REPORT_TTL);
+        assert_eq!(upstream.dead_servers(), []);
+    }
 
     #[test]
     fn usable_servers_include_loopback_but_not_the_own_address() {
