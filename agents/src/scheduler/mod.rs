@@ -273,6 +273,7 @@ impl Scheduler<'_> {
     ) -> (Decision, Option<Plan>) {
         let key = meta::key(&pod.metadata);
         let mut vacated_node = snapshot.reserved_node(&key).map(str::to_owned);
+        snapshot.devices.now = self.caches.env.now_wall();
         let had_devices = snapshot.devices.release_held(&key);
         let decision = scheduler::schedule(pod, snapshot, namespaces);
         let mut claims = None;

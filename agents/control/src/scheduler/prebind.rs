@@ -22,11 +22,11 @@ use super::volumes::{PodVolumes, PvSource};
 use crate::controllers::storage::binder::bind_volume_to_claim;
 use crate::controllers::storage::pod_pvcs;
 use crate::controllers::storage::pv_helpers::{
-    SELECTED_NODE, is_bound, patch_if_unchanged, volume_name,
+    SELECTED_NODE, event_action, is_bound, patch_if_unchanged, volume_name,
 };
 use crate::kind::Kind;
 use crate::meta;
-use crate::plan::Plan;
+use crate::plan::{EventType, Plan};
 
 /// The default of kube-scheduler's `bindTimeoutSeconds`.
 const BIND_TIMEOUT: Duration = Duration::from_mins(10);
@@ -115,13 +115,21 @@ pub(super) fn confirm_reservation(
 pub fn plan_prebind(pod: &Arc<Pod>, node: &str, snapshot: &mut Snapshot) -> Option<Plan> {
     let pod_volumes = PodVolumes::new(pod, snapshot);
     let node_object = snapshot.node(node).and_then(|info| info.node.clone())?;
-    let actions = devices::PodClaims::new(pod, &snapshot.devices).reserve(
-        pod,
-        &node_object,
-        &mut snapshot.devices,
-    );
-    if pod_volumes.unbound_pvcs.is_empty() && actions.is_empty() {
+    let claims = devices::PodClaims::new(pod, &snapshot.devices);
+    let mut actions = claims.reserve(pod, &node_object, &mut snapshot.devices);
+    let awaits_devices = claims.awaits_binding_conditions(&snapshot.devices);
+    if pod_volumes.unbound_pvcs.is_empty() && actions.is_empty() && !awaits_devices {
         return None;
+    }
+    if awaits_devices && !actions.is_empty() {
+        let message = format!("waiting until the pod's devices are ready on node {node}");
+        actions.push(event_action(
+            Kind::Pod,
+            &pod.metadata,
+            EventType::Normal,
+            "BindingConditionsPending",
+            message,
+        ));
     }
     let mut plan = Plan {
         actions,

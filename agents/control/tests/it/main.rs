@@ -11,6 +11,8 @@ mod csi_sidecars;
 mod custom_owners;
 mod daemonsets;
 mod deployments;
+mod device_binding;
+mod device_sharing;
 mod device_taints;
 mod disruption;
 mod endpoints;

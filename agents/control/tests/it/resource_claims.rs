@@ -19,14 +19,15 @@ use crate::volumes;
 type Predicate = Box<dyn Fn(&str, &Value) -> Result<bool, &'static str> + Send + Sync>;
 
 /// A stand-in for the CEL compiler: an expression selects the devices whose names start with it,
-/// and `!` fails to evaluate.
+/// and `!PREFIX` selects all but those, for which it fails to evaluate.
 fn prefix_selector(expression: &str) -> Result<Predicate, Infallible> {
     let prefix = expression.to_owned();
     Ok(Box::new(move |_, device| {
-        if prefix == "!" {
-            Err("no such key")
-        } else {
-            Ok(device["name"].as_str().unwrap().starts_with(&prefix))
+        let name = device["name"].as_str().unwrap();
+        match prefix.strip_prefix('!') {
+            Some(failing) if name.starts_with(failing) => Err("no such key"),
+            Some(_) => Ok(true),
+            None => Ok(name.starts_with(&prefix)),
         }
     }))
 }
@@ -504,4 +505,48 @@ fn unschedulable_pod_releases_a_claim_that_is_allocated_but_unused() {
     let plan = release_claims(&pod, &snapshot.devices);
     assert!(plan.actions.iter().all(|action| c.execute(action)));
     assert_eq!(schedule_pod(&mut c, "p").as_deref(), Ok("n1"));
+}
+
+#[test]
+fn selector_may_fail_for_devices_that_the_search_does_not_reach() {
+    let mut c = cluster_with_devices();
+    for (claim, selector, expected) in [
+        ("p", "!b", "r=a0"),
+        ("q", "!a0", "r=a1"),
+        ("r", "!b", "fails for device b0"),
+    ] {
+        let devices = json!({"requests": [exact_request("r", selector, json!({}))]});
+        let outcome = allocate(&mut c, claim, devices);
+        assert!(outcome.contains(expected), "{outcome}");
+    }
+}
+
+#[test]
+fn each_class_keeps_the_order_of_its_configurations() {
+    let mut c = cluster_with_devices();
+    let config = |of| json!({"opaque": {"driver": "x.io", "parameters": {"of": of}}});
+    apply(
+        &mut c,
+        Kind::DeviceClass,
+        "other",
+        json!({"config": (["base", "class"].map(config))}),
+    );
+    let requests =
+        ["any", "other"].map(|class| exact_request(class, "", json!({"deviceClassName": class})));
+    allocate(&mut c, "p", json!({"requests": requests}));
+    let status = &c.get(Kind::ResourceClaim, "p").unwrap()["status"];
+    let last = &status["allocation"]["devices"]["config"][2];
+    assert_eq!(last["opaque"], config("class")["opaque"]);
+}
+
+#[test]
+fn alternative_that_leaves_no_room_for_a_later_request_is_skipped() {
+    let mut c = cluster_with_devices();
+    let devices: Value = (0..40).map(|i| json!({"name": format!("a{i}")})).collect();
+    apply_slice(&mut c, "s", &json!({"devices": devices}));
+    let alternatives = [("many", 32), ("one", 1)]
+        .map(|(name, count)| device_request("a", json!({"name": name, "count": count})));
+    let first = json!({"name": "r", "firstAvailable": alternatives});
+    let devices = json!({"requests": [first, exact_request("s", "a", json!({}))]});
+    assert_eq!(allocate(&mut c, "p", devices), "r/one=a0 s=a1");
 }

@@ -9,11 +9,14 @@ use k8s_openapi::api::resource::v1::{
     AllocationResult, Device, DeviceClass, DeviceTaint, DeviceTaintRule, ResourceClaim,
     ResourceSlice,
 };
+use kontiki_base::env::WallMs;
 use kontiki_base::object::ObjectKey;
 use kontiki_base::{Revision, mutant};
 
+use super::binding;
 use super::pool_validation::{self, PoolProblem};
 use super::selectors::{CachedSlice, CompileSelector, SelectorCache};
+use super::shares::{self, Share, Usage};
 use crate::cluster_state::{ClusterState, Delta, OldNew};
 use crate::controllers::device::resource_claim::{allocation, consumers};
 use crate::dra::extended_resources;
@@ -29,9 +32,10 @@ type PoolId = (String, String);
 #[derive(Clone, Debug, Default)]
 pub(super) struct Pool {
     slices: BTreeMap<String, Arc<CachedSlice>>,
-    /// The number of claims that each device is allocated to. It exceeds one only if another
-    /// allocator assigned the device twice.
-    allocated: BTreeMap<String, usize>,
+    /// The devices that have at least one allocation, by name.
+    allocated: BTreeMap<String, Usage>,
+    /// Whether any device has binding conditions.
+    delays_binding: bool,
     /// Why no device of the pool can be allocated.
     problem: Option<PoolProblem>,
 }
@@ -56,7 +60,15 @@ impl Pool {
             .latest_slices()
             .map(|slice| &slice.object.spec)
             .collect();
+        let mut devices = specs.iter().flat_map(|spec| spec.devices.iter().flatten());
+        let delays_binding = devices.any(|device| {
+            device
+                .binding_conditions
+                .as_ref()
+                .is_some_and(|c| !c.is_empty())
+        });
         self.problem = pool_validation::validate(&specs).err();
+        self.delays_binding = delays_binding;
     }
 
     /// Returns the amount of a shared counter that allocated devices leave unused, in milli-units.
@@ -143,6 +155,18 @@ impl<'a> DeviceRef<'a> {
         self.pool.allocated.contains_key(&self.device().name)
     }
 
+    /// Returns whether an allocation rules out any other, however small.
+    pub(super) fn is_taken(self) -> bool {
+        let usage = self.pool.allocated.get(&self.device().name);
+        usage.is_some_and(|usage| usage.is_exclusive() || !shares::is_shareable(self.device()))
+    }
+
+    /// Returns whether the existing shares leave enough capacity for `new` ones.
+    pub(super) fn has_capacity_for(self, new: &[&Share<'_>]) -> bool {
+        let usage = self.pool.allocated.get(&self.device().name);
+        shares::fit(self.device(), usage, new)
+    }
+
     /// Returns whether both refer to the same device.
     pub(super) fn is_same_device(self, other: Self) -> bool {
         std::ptr::eq(self.pool, other.pool) && self.device().name == other.device().name
@@ -193,6 +217,9 @@ pub struct DeviceInventory {
     /// The devices that were chosen for a pod's extended resources, by pod. They count as allocated
     /// while the pod's claim is being created, so that other pods do not create claims for them.
     held: BTreeMap<ObjectKey, Arc<AllocationResult>>,
+    /// The time of the current scheduling attempt. It dates allocations, and ends the wait for
+    /// their binding conditions.
+    pub now: WallMs,
 }
 
 impl DeviceInventory {
@@ -201,6 +228,7 @@ impl DeviceInventory {
         let mut inventory = Self {
             classes: state.device_classes.clone(),
             rules: state.device_taint_rules.clone(),
+            now: state.last_tick,
             ..Self::default()
         };
         inventory.set_selector_compiler(compile);
@@ -264,6 +292,8 @@ impl DeviceInventory {
         pair.apply_to(&mut self.claims);
         assumption_resolved
             || pair.changed(|claim| (allocation(claim).is_some(), consumers(claim).to_vec()))
+            || pair.changed(|claim| binding::is_pending(claim, allocation(claim)))
+            || pair.changed(|claim| binding::reported_failure(claim).is_some())
     }
 
     fn insert_slice(&mut self, slice: &Arc<ResourceSlice>) {
@@ -313,20 +343,18 @@ impl DeviceInventory {
             .filter(|result| result.admin_access != Some(true))
         {
             self.update_pool((result.driver.clone(), result.pool.clone()), |pool| {
-                let count = pool.allocated.remove(&result.device).unwrap_or(0);
-                let count = if is_allocated {
-                    count + 1
-                } else {
-                    count.saturating_sub(1)
-                };
-                pool.allocated
-                    .extend((count > 0).then(|| (result.device.clone(), count)));
+                let usage = pool.allocated.entry(result.device.clone()).or_default();
+                usage.count(result, is_allocated);
+                if usage.is_empty() {
+                    pool.allocated.remove(&result.device);
+                }
             });
         }
     }
 
     /// Counts the devices as allocated while the allocation is written to the claim.
-    pub(super) fn assume(&mut self, claim: &ResourceClaim, devices: AllocationResult) {
+    pub(super) fn assume(&mut self, claim: &ResourceClaim, mut devices: AllocationResult) {
+        devices.allocation_timestamp = Some(meta::time(self.now));
         // Mutant M87: devices count as allocated only once the informer reports the claim.
         mutant!("M87", self.count_allocation(&devices, true), ());
         self.assumed.insert(
@@ -412,9 +440,12 @@ impl DeviceInventory {
             .filter_map(|id| self.pools.get_key_value(id))
     }
 
-    /// Returns the devices that a node can access, whether allocated or not.
+    /// Returns the devices that a node can access, whether allocated or not. Pools whose devices
+    /// are ready at once come first.
     pub(super) fn accessible_devices(&self, node: &Node) -> Vec<DeviceRef<'_>> {
-        let slices = self.pools_near(node).flat_map(|(_, pool)| {
+        let mut pools: Vec<&Pool> = self.pools_near(node).map(|(_, pool)| pool).collect();
+        pools.sort_by_key(|pool| pool.delays_binding);
+        let slices = pools.into_iter().flat_map(|pool| {
             let slices = pool.current_slices().into_iter();
             slices.map(move |slice| (pool, slice))
         });

@@ -9,11 +9,11 @@ use k8s_openapi::api::resource::v1::{AllocationResult, ResourceClaim};
 use kontiki_base::object::ObjectKey;
 use serde_json::json;
 
-use super::allocation;
 use super::extended_claim::{ExtendedClaim, ExtendedResources};
 use super::inventory::DeviceInventory;
 use super::requests::{NodeRequest, claim_requests, request_alternatives};
 use super::search::{AllocationError, find_devices};
+use super::{allocation, binding};
 use crate::controllers::device::resource_claim::{self, MAX_CONSUMERS};
 use crate::controllers::storage::pv_helpers::patch_status;
 use crate::dra::extended_resources;
@@ -154,24 +154,24 @@ impl PodClaims {
             }
         };
         let claims = self.with_extended(extended.as_ref());
-        let is_inaccessible = |claim: &&&ResourceClaim| {
-            inventory
-                .allocation_of(claim)
-                .and_then(|allocated| allocated.node_selector.as_ref())
-                .is_some_and(|nodes| !selector::matches_node_selector(nodes, node))
-        };
-        match claims.iter().find(is_inaccessible) {
-            Some(claim) => Some((
-                "resourceclaim not available on the node",
-                format!(
-                    "claim {} is allocated devices that this node cannot access",
-                    meta::name(&claim.metadata)
-                ),
-            )),
+        match claims
+            .iter()
+            .find_map(|claim| unusable_allocation(claim, pod, node, inventory))
+        {
+            Some(detail) => Some(("resourceclaim not available on the node", detail)),
             None => allocate(&claims, node, inventory)
                 .err()
                 .map(|error| ("cannot allocate all claims", error.to_string())),
         }
+    }
+
+    /// Returns whether an allocated device has yet to meet its binding conditions.
+    pub(in crate::scheduler) fn awaits_binding_conditions(
+        &self,
+        inventory: &DeviceInventory,
+    ) -> bool {
+        let mut claims = self.claims.iter().chain(&self.extended.existing);
+        claims.any(|claim| binding::is_pending(claim, inventory.allocation_of(claim)))
     }
 
     /// Scores each node by how early the `firstAvailable` alternatives that it satisfies are in their
@@ -238,6 +238,22 @@ impl PodClaims {
         actions.extend(extended.iter().filter_map(|claim| publish(claim, pod)));
         actions
     }
+}
+
+/// Explains why the pod cannot use a claim's existing allocation on a node.
+fn unusable_allocation(
+    claim: &ResourceClaim,
+    pod: &Pod,
+    node: &Node,
+    inventory: &DeviceInventory,
+) -> Option<String> {
+    let name = meta::name(&claim.metadata);
+    if let Some(error) = binding::error(claim, pod, inventory.now) {
+        return Some(format!("claim {name}: {error}"));
+    }
+    let nodes = inventory.allocation_of(claim)?.node_selector.as_ref()?;
+    (!selector::matches_node_selector(nodes, node))
+        .then(|| format!("claim {name} is allocated devices that this node cannot access"))
 }
 
 /// Gives a request [`MAX_ALTERNATIVES`] points for its first alternative, and one less for each
@@ -319,7 +335,8 @@ fn allocate<'a>(
 }
 
 /// Releases the claims of an unschedulable pod that no other pod uses. Their devices tie the pod to
-/// one node, and other pods may need them.
+/// one node, and other pods may need them. The pod also leaves a shared claim whose devices have
+/// failed to bind, which is deallocated when the last pod has left.
 ///
 /// The claim for the pod's extended resources is deleted once it is released, because another node
 /// may need different requests.
@@ -329,22 +346,40 @@ pub fn release_claims(pod: &Pod, inventory: &DeviceInventory) -> Plan {
         .chain(extended.map(|claim| meta::key(&claim.metadata)))
         .collect();
     let claims = keys.iter().filter_map(|key| inventory.claims.get(key));
+    let has_failed = |claim: &ResourceClaim| binding::error(claim, pod, inventory.now).is_some();
+    // An assumed allocation cannot be forgotten, because its write may still succeed. Repeat the
+    // write, so that the next attempt can release it.
+    let unwritten = claims.clone().filter_map(|claim| {
+        let assumed = inventory.allocation_of(claim)?;
+        let is_extended = extended.is_some_and(|extended| Arc::ptr_eq(extended, claim));
+        (resource_claim::allocation(claim).is_none() && !is_extended)
+            .then(|| resource_claim::reserve(claim, pod, Some(assumed)))
+    });
     let idle = claims.clone().filter(|claim| {
         let is_tied_to_nodes = resource_claim::allocation(claim)
             .is_some_and(|allocation| allocation.node_selector.is_some());
         let is_extended = extended.is_some_and(|extended| Arc::ptr_eq(extended, claim));
-        is_tied_to_nodes && !is_extended && resource_claim::consumers(claim).is_empty()
+        (is_tied_to_nodes || has_failed(claim))
+            && !is_extended
+            && resource_claim::consumers(claim).is_empty()
     });
-    let exclusive = claims.filter(|claim| {
-        resource_claim::consumers(claim).len() == 1 && resource_claim::is_reserved_for(claim, pod)
+    let abandoned = claims.filter(|claim| {
+        resource_claim::is_reserved_for(claim, pod)
+            && (resource_claim::consumers(claim).len() == 1 || has_failed(claim))
     });
+    let leave = |claim: &Arc<ResourceClaim>| {
+        let mut others: Vec<_> = resource_claim::consumers(claim).iter().collect();
+        others.retain(|consumer| Some(&consumer.uid) != pod.metadata.uid.as_ref());
+        resource_claim::retain_consumers(claim, &others, Vec::new())
+    };
     let unused = extended.filter(|claim| {
         resource_claim::consumers(claim).is_empty() && !meta::is_deleting(&claim.metadata)
     });
     Plan {
-        actions: exclusive
-            .map(|claim| resource_claim::retain_consumers(claim, &[], Vec::new()))
+        actions: abandoned
+            .map(leave)
             .chain(idle.map(|claim| resource_claim::deallocate(claim)))
+            .chain(unwritten)
             .chain(unused.map(|claim| resource_claim::delete(claim)))
             .collect(),
         independent: true,

@@ -8,11 +8,12 @@ use kontiki_base::object::ObjectKey;
 
 use super::inventory::{DeviceInventory, DeviceRef};
 use super::selectors::SelectorError;
+use super::shares::{self, Share};
 use crate::dra::taints::{self, NO_EXECUTE, NO_SCHEDULE};
-use crate::{meta, quantity};
+use crate::meta;
 
 /// Why the candidate devices of a request cannot be determined.
-#[derive(Debug, thiserror::Error)]
+#[derive(Clone, Debug, thiserror::Error)]
 pub(super) enum RequestError {
     #[error("device class {0} does not exist")]
     ClassNotFound(String),
@@ -39,6 +40,9 @@ pub(super) struct Alternative<'a> {
     capacity: Option<&'a CapacityRequirements>,
 }
 
+/// A device that an alternative can get, and what it would consume if the device is shareable.
+pub(super) type Candidate<'a> = (DeviceRef<'a>, Share<'a>);
+
 /// The candidate devices for one alternative on one node.
 pub(super) struct Candidates<'a> {
     pub(super) alternative: Alternative<'a>,
@@ -46,7 +50,10 @@ pub(super) struct Candidates<'a> {
     /// The number of devices to allocate, which is at least one.
     pub(super) count: usize,
     /// The matching devices that can be allocated.
-    pub(super) free: Vec<DeviceRef<'a>>,
+    pub(super) free: Vec<Candidate<'a>>,
+    /// A selector has failed for the device after those. As in kube-scheduler, that matters only if
+    /// they do not suffice.
+    pub(super) error: Option<RequestError>,
     /// The number of matching devices, whether free or not.
     matching: usize,
     /// The number of matching devices with a taint that the request does not tolerate.
@@ -99,7 +106,7 @@ pub(super) fn request_alternatives(
     )
 }
 
-impl Alternative<'_> {
+impl<'a> Alternative<'a> {
     /// Returns whether a constraint or configuration with this request list applies to the
     /// alternative. An empty list applies to all requests.
     pub(super) fn is_listed_in(&self, requests: Option<&[String]>) -> bool {
@@ -122,8 +129,8 @@ impl Alternative<'_> {
             || tolerations.any(|toleration| taints::tolerates(toleration, taint))
     }
 
-    /// Returns whether a device matches the selectors and capacity requests. The class's selectors
-    /// run first, because the request's may use attributes that only devices of that class have.
+    /// Returns whether a device matches the selectors. The class's selectors run first, because the
+    /// request's may use attributes that only devices of that class have.
     fn matches(
         &self,
         device_ref: DeviceRef<'_>,
@@ -151,69 +158,102 @@ impl Alternative<'_> {
                 return Ok(false);
             }
         }
-        let mut required = self
+        Ok(true)
+    }
+
+    /// Returns what the alternative needs of each of the device's capacities, or `None` if even an
+    /// unused device cannot provide that.
+    fn share_of(&self, device_ref: DeviceRef<'a>) -> Option<Share<'a>> {
+        let requests = self
             .capacity
-            .iter()
-            .flat_map(|capacity| capacity.requests.iter().flatten());
-        Ok(required.all(|(name, minimum)| {
-            device_ref
-                .find_qualified(device_ref.device().capacity.as_ref(), name)
-                .is_some_and(|available| {
-                    quantity::parse_milli(&available.value.0) >= quantity::parse_milli(&minimum.0)
-                })
-        }))
+            .and_then(|capacity| capacity.requests.as_ref());
+        let capacities = device_ref.device().capacity.as_ref();
+        for (name, _) in requests.into_iter().flatten() {
+            device_ref.find_qualified(capacities, name)?;
+        }
+        if requests.is_none() && !shares::is_shareable(device_ref.device()) {
+            return Some(Share::new());
+        }
+        capacities
+            .into_iter()
+            .flatten()
+            .map(|(name, capacity)| {
+                let requested = device_ref.find_qualified(requests, name);
+                Some((name.as_str(), shares::consumption(capacity, requested)?))
+            })
+            .collect()
     }
 
     fn can_allocate(&self, device_ref: DeviceRef<'_>) -> bool {
-        let device = device_ref.device();
-        let binds_immediately = device.binding_conditions.as_ref().is_none_or(Vec::is_empty);
-        binds_immediately && (self.admin_access || !device_ref.is_allocated())
+        self.admin_access || !device_ref.is_taken()
+    }
+}
+
+impl<'a> Candidates<'a> {
+    fn find(
+        alternative: Alternative<'a>,
+        devices: &[DeviceRef<'a>],
+        inventory: &'a DeviceInventory,
+    ) -> Result<Self, RequestError> {
+        let class = inventory
+            .classes
+            .get(&ObjectKey::new("", alternative.class))
+            .ok_or_else(|| RequestError::ClassNotFound(alternative.class.to_owned()))?;
+        let mut free = Vec::new();
+        let mut error = None;
+        for &device_ref in devices {
+            match alternative.matches(device_ref, class, inventory) {
+                Ok(true) => free.extend(Some(device_ref).zip(alternative.share_of(device_ref))),
+                Err(cause) if alternative.wants_all() => return Err(cause),
+                Err(cause) if alternative.can_allocate(device_ref) => {
+                    error = Some(cause);
+                    break;
+                }
+                Ok(false) | Err(_) => {}
+            }
+        }
+        let matching = free.len();
+        free.retain(|(device_ref, share)| {
+            alternative.admin_access || share.is_empty() || device_ref.has_capacity_for(&[share])
+        });
+        // A request for all devices does without the shared ones that are full.
+        let with_capacity = free.len();
+        free.retain(|(device_ref, _)| {
+            let mut taints = inventory.taints_of(*device_ref);
+            taints.all(|taint| alternative.tolerates(taint))
+        });
+        let tainted = with_capacity - free.len();
+        free.retain(|(device_ref, _)| alternative.can_allocate(*device_ref));
+        Ok(Self {
+            count: alternative.count.unwrap_or(with_capacity).max(1),
+            alternative,
+            class,
+            free,
+            error,
+            matching,
+            tainted,
+        })
     }
 }
 
 impl<'a> NodeRequest<'a> {
-    /// Finds the candidates for a request. Fails if a DeviceClass is missing or a selector cannot
-    /// be evaluated.
+    /// Finds the candidates for a request. A selector that fails is a mistake in the claim, which
+    /// must not be hidden by falling back to a later alternative.
     pub(super) fn new(
         claim: &'a ResourceClaim,
         request: &'a DeviceRequest,
         devices: &[DeviceRef<'a>],
         inventory: &'a DeviceInventory,
     ) -> Result<Self, RequestError> {
-        let find_candidates = |alternative: Alternative<'a>| {
-            let class = inventory
-                .classes
-                .get(&ObjectKey::new("", alternative.class))
-                .ok_or_else(|| RequestError::ClassNotFound(alternative.class.to_owned()))?;
-            let mut free = Vec::new();
-            for device_ref in devices {
-                free.extend(
-                    alternative
-                        .matches(*device_ref, class, inventory)?
-                        .then_some(*device_ref),
-                );
+        let mut alternatives: Vec<Candidates<'a>> = Vec::new();
+        for alternative in request_alternatives(request) {
+            if alternatives.last().is_none_or(|last| last.error.is_none()) {
+                alternatives.push(Candidates::find(alternative, devices, inventory)?);
             }
-            let matching = free.len();
-            free.retain(|device_ref| {
-                let mut taints = inventory.taints_of(*device_ref);
-                taints.all(|taint| alternative.tolerates(taint))
-            });
-            let tainted = matching - free.len();
-            free.retain(|device_ref| alternative.can_allocate(*device_ref));
-            Ok(Candidates {
-                count: alternative.count.unwrap_or(matching).max(1),
-                alternative,
-                class,
-                free,
-                matching,
-                tainted,
-            })
-        };
+        }
         Ok(Self {
             claim,
-            alternatives: request_alternatives(request)
-                .map(find_candidates)
-                .collect::<Result<_, RequestError>>()?,
+            alternatives,
         })
     }
 

@@ -1,9 +1,12 @@
 //! A backtracking search for the first set of devices that satisfies all requests and constraints.
 
+use std::collections::BTreeMap;
+
 use k8s_openapi::api::resource::v1::{DeviceConstraint, ResourceClaim};
 
 use super::inventory::{DeviceRef, consumed_counters};
-use super::requests::{Candidates, NodeRequest, RequestError};
+use super::requests::{Candidate, Candidates, NodeRequest, RequestError};
+use super::shares::{Share, is_shareable};
 
 /// The number of devices tried on one node before the search gives up. Constraints can make the
 /// search exponential.
@@ -28,8 +31,8 @@ pub(super) enum AllocationError {
     )]
     TooManyAttempts,
     #[error(
-        "the free devices do not meet all requests, constraints and counters together, with at \
-         most {MAX_DEVICES_PER_CLAIM} devices per claim"
+        "the free devices do not meet all requests, constraints, capacities and counters \
+         together, with at most {MAX_DEVICES_PER_CLAIM} devices per claim"
     )]
     Unsatisfiable,
 }
@@ -40,6 +43,7 @@ pub(super) struct Pick<'a> {
     pub(super) claim: &'a ResourceClaim,
     pub(super) candidates: &'a Candidates<'a>,
     pub(super) device_ref: DeviceRef<'a>,
+    pub(super) share: &'a Share<'a>,
 }
 
 struct Search<'a> {
@@ -51,6 +55,14 @@ struct Search<'a> {
 pub(super) fn find_devices<'a>(
     requests: &'a [NodeRequest<'a>],
 ) -> Result<Vec<Pick<'a>>, AllocationError> {
+    run_search(requests).map_err(|error| {
+        let mut alternatives = requests.iter().flat_map(|request| &request.alternatives);
+        let selector_error = alternatives.find_map(|candidates| candidates.error.clone());
+        selector_error.map_or(error, AllocationError::Request)
+    })
+}
+
+fn run_search<'a>(requests: &'a [NodeRequest<'a>]) -> Result<Vec<Pick<'a>>, AllocationError> {
     if let Some(shortage) = requests.iter().find_map(NodeRequest::shortage) {
         return Err(AllocationError::Shortage(shortage));
     }
@@ -75,7 +87,21 @@ impl<'a> Search<'a> {
             .iter()
             .filter(|pick| std::ptr::eq(pick.claim, request.claim))
             .count();
+        // Leave room for the claim's later requests. Otherwise the search would try every
+        // combination of devices for an alternative that is too large.
+        let later_device_count = rest
+            .iter()
+            .filter(|later| std::ptr::eq(later.claim, request.claim))
+            .filter_map(|later| {
+                later
+                    .alternatives
+                    .iter()
+                    .map(|candidates| candidates.count)
+                    .min()
+            })
+            .fold(0, usize::saturating_add);
         let device_limit = (MAX_DEVICES_PER_CLAIM - claim_device_count)
+            .saturating_sub(later_device_count)
             .min(MAX_DEVICES_PER_POD - self.picks.len());
         request
             .alternatives
@@ -97,7 +123,7 @@ impl<'a> Search<'a> {
         &mut self,
         claim: &'a ResourceClaim,
         candidates: &'a Candidates<'a>,
-        available: &[DeviceRef<'a>],
+        available: &'a [Candidate<'a>],
         remaining: usize,
         rest: &'a [NodeRequest<'a>],
     ) -> bool {
@@ -106,10 +132,12 @@ impl<'a> Search<'a> {
         }
         for index in 0..(available.len() + 1).saturating_sub(remaining) {
             self.attempts += 1;
+            let (device_ref, share) = &available[index];
             let pick = Pick {
                 claim,
                 candidates,
-                device_ref: available[index],
+                device_ref: *device_ref,
+                share,
             };
             if self.attempts > MAX_ATTEMPTS {
                 break;
@@ -143,10 +171,28 @@ impl<'a> Search<'a> {
             .iter()
             .flat_map(|spec| &spec.devices)
             .flat_map(|devices| devices.constraints.iter().flatten());
-        !self.picks.iter().any(conflicts)
+        (is_shareable(new.device_ref.device()) || !self.picks.iter().any(conflicts))
             && constraints.all(|constraint| self.satisfies_constraint(constraint, new))
             && (new.candidates.alternative.admin_access
-                || self.has_sufficient_counters(new.device_ref))
+                || self.has_sufficient_capacity(new)
+                    && self.has_sufficient_counters(new.device_ref))
+    }
+
+    /// Returns the picks that consume capacity and counters.
+    fn consuming_picks(&self) -> impl Iterator<Item = &Pick<'a>> {
+        let picks = self.picks.iter();
+        picks.filter(|pick| !pick.candidates.alternative.admin_access)
+    }
+
+    fn has_sufficient_capacity(&self, new: Pick<'a>) -> bool {
+        if new.share.is_empty() {
+            return true;
+        }
+        let same_device = self
+            .consuming_picks()
+            .filter(|pick| pick.device_ref.is_same_device(new.device_ref));
+        let shares: Vec<_> = same_device.chain([&new]).map(|pick| pick.share).collect();
+        new.device_ref.has_capacity_for(&shares)
     }
 
     fn satisfies_constraint(&self, constraint: &DeviceConstraint, new: Pick<'a>) -> bool {
@@ -180,15 +226,24 @@ impl<'a> Search<'a> {
     }
 
     /// Returns whether the pool's shared counters suffice for the device. Overlapping partitions of
-    /// a device consume the same counters.
+    /// a device consume the same counters. Only the first share of a device consumes them.
     fn has_sufficient_counters(&self, device_ref: DeviceRef<'a>) -> bool {
-        consumed_counters(device_ref.device()).all(|(counter, amount)| {
-            let same_pool = self.picks.iter().filter(|pick| {
-                std::ptr::eq(pick.device_ref.pool, device_ref.pool)
-                    && !pick.candidates.alternative.admin_access
-            });
-            let consumed = same_pool
-                .flat_map(|pick| consumed_counters(pick.device_ref.device()))
+        let device = device_ref.device();
+        if device.consumes_counters.is_none() || device_ref.is_allocated() {
+            return true;
+        }
+        let picked: BTreeMap<_, _> = self
+            .consuming_picks()
+            .map(|pick| pick.device_ref)
+            .filter(|other| std::ptr::eq(other.pool, device_ref.pool) && !other.is_allocated())
+            .map(|other| (&other.device().name, other.device()))
+            .filter(|(name, _)| **name != device.name)
+            .collect();
+        consumed_counters(device).all(|(counter, amount)| {
+            let consumed = picked
+                .values()
+                .copied()
+                .flat_map(consumed_counters)
                 .filter(|(id, _)| *id == counter);
             consumed
                 .map(|(_, amount)| amount)
