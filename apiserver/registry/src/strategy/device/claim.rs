@@ -92,22 +92,6 @@ pub(super) fn validate_claim(claim: &Value, errors: &mut Errors) {
             consumer.duplicate(errors);
         }
     }
-    let allocated: BTreeSet<[&str; 3]> = results.list().iter().map(device_id).collect();
-    for device in status
-        .get("devices")
-        .items()
-        .filter(|device| !allocated.contains(&device_id(device.value)))
-    {
-        errors.invalid(
-            &device.path,
-            device.get("device").text(),
-            "must be an allocated device in the claim",
-        );
-    }
-}
-
-fn device_id(device: &Value) -> [&str; 3] {
-    ["driver", "pool", "device"].map(|field| device[field].as_str().unwrap_or_default())
 }
 
 /// Returns a copy with today's defaults. An object that an earlier version stored may lack some,

@@ -4,11 +4,17 @@
 //! - `slice`: validation of ResourceSlices.
 //! - `claim`: validation of ResourceClaims and their status, ResourceClaimTemplates and
 //!   DeviceClasses.
+//! - `request_policy`: the amounts in which claims can consume a shared device.
+//! - `allocated`: share IDs, binding conditions, and what drivers report of allocated devices.
 //! - `taint`: device taints and DeviceTaintRules.
 //! - `common`: name formats and list checks that the others use.
 
+mod allocated;
 mod claim;
 mod common;
+mod request_policy;
+#[cfg(test)]
+mod sharing_tests;
 mod slice;
 mod taint;
 
@@ -42,6 +48,7 @@ pub const RESOURCE_CLAIM: Strategy = Strategy {
     validate_status: |new, old, errors| {
         claim::validate_claim(new, errors);
         claim::validate_claim_update(new, old, errors);
+        allocated::validate_status(new, old, errors);
     },
     ..RETURNS_DELETED_OBJECT
 };

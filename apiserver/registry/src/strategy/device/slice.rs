@@ -136,6 +136,8 @@ fn validate_device(device: &FieldValue<'_>, per_device_selection: bool, errors: 
             );
         }
     }
+    super::request_policy::validate_policies(device, errors);
+    super::allocated::validate_binding_conditions(device, errors);
     device.get("taints").check_max_items(errors, 16);
     for taint in device.get("taints").items() {
         super::taint::validate_taint(&taint, errors);
