@@ -46,17 +46,25 @@ impl SufficientCapacity {
         }))
     }
 
-    /// Returns whether the node can access one of the capacities. A capacity without a topology is
-    /// accessible from no node.
-    pub(super) fn is_accessible_from(&self, node: &Node) -> bool {
-        let is_accessible = |capacity: &Arc<CSIStorageCapacity>| {
+    /// Returns the capacities that the node can access. One without a topology is accessible from
+    /// no node.
+    fn accessible_from(&self, node: &Node) -> impl Iterator<Item = &Arc<CSIStorageCapacity>> {
+        self.0.iter().flatten().filter(|capacity| {
             capacity
                 .node_topology
                 .as_ref()
                 .is_some_and(|topology| selector::matches(topology, node.metadata.labels.as_ref()))
-        };
-        self.0
-            .as_ref()
-            .is_none_or(|capacities| capacities.iter().any(is_accessible))
+        })
+    }
+
+    pub(super) fn is_accessible_from(&self, node: &Node) -> bool {
+        self.0.is_none() || self.accessible_from(node).next().is_some()
+    }
+
+    /// Returns the free bytes of the largest capacity that the node can access, if they are known.
+    pub(super) fn free_bytes(&self, node: &Node) -> Option<i64> {
+        self.accessible_from(node)
+            .filter_map(|capacity| quantity::parse_units(&capacity.capacity.as_ref()?.0))
+            .max()
     }
 }

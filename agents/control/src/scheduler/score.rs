@@ -147,7 +147,26 @@ pub(super) fn score_nodes(
     if let Some(scores) = device_scores(pod, feasible, snapshot) {
         add(2, scores);
     }
+    if !prepared.volumes.unbound_pvcs.is_empty() {
+        let score = |info: &&NodeInfo| storage_score(prepared, info, snapshot).unwrap_or(0);
+        add(1, feasible.iter().map(score).collect());
+    }
     total
+}
+
+/// Scores a node like `VolumeBinding`: the percentage of storage that the pod's unbound PVCs leave
+/// free, averaged over their classes. Returns `None` if the node's storage is unknown.
+fn storage_score(prepared: &PreparedPod<'_>, info: &NodeInfo, snapshot: &Snapshot) -> Option<i64> {
+    let classes = prepared
+        .volumes
+        .utilization_by_class(info.node.as_ref()?, &snapshot.storage);
+    let sum: i64 = classes
+        .values()
+        .filter(|(available, requested)| requested < available)
+        .map(|(available, requested)| MAX_NODE_SCORE - percent(*requested, *available))
+        .sum();
+    let count = i64::try_from(classes.len()).ok()?;
+    (sum + count / 2).checked_div(count)
 }
 
 /// Scores nodes like `DynamicResources`, or returns `None` if the pod has no preference.

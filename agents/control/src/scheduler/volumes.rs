@@ -1,6 +1,7 @@
 //! Filters nodes by a pod's volumes (kube-scheduler's VolumeRestrictions, VolumeBinding and
 //! VolumeZone plugins).
 
+use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use k8s_openapi::api::core::v1::{Node, PersistentVolume, PersistentVolumeClaim, Pod};
@@ -14,7 +15,8 @@ use crate::controllers::storage::matching::{self, MatchScope};
 use crate::controllers::storage::pod_pvcs;
 use crate::controllers::storage::provision::local_storage_dir;
 use crate::controllers::storage::pv_helpers::{
-    SELECTED_NODE, claim_ref, is_bound, is_reserved_for, pvc_request_bytes, volume_name,
+    SELECTED_NODE, claim_ref, class_of_pvc, is_bound, is_reserved_for, pv_capacity_bytes,
+    pvc_request_bytes, volume_name,
 };
 use crate::meta;
 
@@ -188,7 +190,13 @@ impl PodVolumes {
             self.bound_pvs
                 .push(pv.ok_or_else(volume_not_found)?.clone());
         } else if storage.is_wait_for_first_consumer(pvc) && volume_name(pvc).is_empty() {
-            self.unbound_pvcs.push(pvc.clone());
+            if !self
+                .unbound_pvcs
+                .iter()
+                .any(|other| Arc::ptr_eq(other, pvc))
+            {
+                self.unbound_pvcs.push(pvc.clone());
+            }
         } else {
             return Err(PvcError::UnboundImmediate);
         }
@@ -256,6 +264,31 @@ impl PodVolumes {
         ))
     }
 
+    /// Returns the available and the requested bytes of each StorageClass on a node: those of the
+    /// existing PVs that the pod would get or, if there are none, those that drivers publish.
+    pub(super) fn utilization_by_class(
+        &self,
+        node: &Node,
+        storage: &StorageCache,
+    ) -> BTreeMap<&str, (i64, i64)> {
+        let sources = self.find_pv_sources(node, storage).unwrap_or_default();
+        let binds_pvs = sources.iter().any(|s| matches!(s, PvSource::Existing(_)));
+        let mut classes: BTreeMap<&str, (i64, i64)> = BTreeMap::new();
+        for ((pvc, capacity), source) in self.unbound_pvcs.iter().zip(&self.capacities).zip(sources)
+        {
+            let bytes = match source {
+                PvSource::Existing(pv) => Some(pv_capacity_bytes(pv)),
+                PvSource::Provisioned => capacity.free_bytes(node).filter(|_| !binds_pvs),
+            };
+            let Some(bytes) = bytes else { continue };
+            let (available, requested) = classes.entry(class_of_pvc(pvc)).or_default();
+            // The new volumes of a class all come out of the same capacity.
+            *available = bytes.saturating_add(if binds_pvs { *available } else { 0 });
+            *requested = requested.saturating_add(pvc_request_bytes(pvc));
+        }
+        classes
+    }
+
     /// Returns the PV source of each unbound PVC if the pod is placed on this node.
     pub(super) fn find_pv_sources(
         &self,
@@ -274,17 +307,13 @@ impl PodVolumes {
                     node: other.to_owned(),
                 });
             }
-            let found = matching::find_matching_volume(
-                pvc,
-                self.candidate_pvs.iter(),
-                MatchScope::OnNode(node),
-                &matched_pvs,
-            )
-            .filter(|_| selected.is_none());
-            if let Some(reserved) = self
-                .candidate_pvs
-                .iter()
-                .find(|pv| found.is_none() && selected.is_none() && is_reserved_for(pv, pvc))
+            let find = |scope| {
+                matching::find_matching_volume(pvc, self.candidate_pvs.iter(), scope, &matched_pvs)
+                    .filter(|_| selected.is_none())
+            };
+            let found = find(MatchScope::OnNode(node));
+            if found.is_none()
+                && let Some(reserved) = find(MatchScope::PreBound)
             {
                 return Err(BindError::ReservedElsewhere {
                     pvc: name.to_owned(),

@@ -191,3 +191,67 @@ fn reservation_is_dropped_when_its_node_is_removed() {
     assert_eq!(fixture.attempt(&pod_with_pvc("a")), None);
     assert_eq!(fixture.snapshot.assumed().count(), 0);
 }
+
+#[test]
+fn node_with_more_free_storage_is_preferred() {
+    for kind in [Kind::CSIStorageCapacity, Kind::PersistentVolume] {
+        for (sizes, expected) in [(["9Gi", "2Gi"], "n1"), (["2Gi", "9Gi"], "n2")] {
+            let mut fixture = Fixture::new("csi");
+            fixture.snapshot.upsert_node(node("n2", "4", Value::Null));
+            fixture.upsert(
+                Kind::CSIDriver,
+                "csi",
+                json!({ "spec": { "storageCapacity": true } }),
+            );
+            for (node, size) in ["n1", "n2"].into_iter().zip(sizes) {
+                fixture.upsert(kind, node, storage_on(kind, node, size));
+            }
+            let resources = json!({ "requests": { "storage": "1Gi" } });
+            let spec = json!({ "storageClassName": "class", "resources": resources });
+            fixture.upsert(Kind::PersistentVolumeClaim, "a", json!({ "spec": spec }));
+            assert_eq!(
+                fixture.attempt(&pod_with_pvc("a")).unwrap(),
+                expected,
+                "{kind}"
+            );
+        }
+    }
+}
+
+/// Returns a CSIStorageCapacity or a PV that only one node can access.
+fn storage_on(kind: Kind, node: &str, size: &str) -> Value {
+    let is_node = json!({ "key": "kubernetes.io/hostname", "operator": "In", "values": [node] });
+    let term = json!({ "matchExpressions": [is_node] });
+    if kind == Kind::CSIStorageCapacity {
+        return json!({ "storageClassName": "class", "capacity": size, "nodeTopology": term });
+    }
+    json!({ "spec": {
+        "storageClassName": "class",
+        "capacity": { "storage": size },
+        "nodeAffinity": { "required": { "nodeSelectorTerms": [term] } },
+    } })
+}
+
+#[test]
+fn pvc_that_a_pod_names_twice_needs_one_pv() {
+    let mut fixture = Fixture::new("kubernetes.io/no-provisioner");
+    let pv = json!({ "spec": { "storageClassName": "class" } });
+    fixture.upsert(Kind::PersistentVolume, "pv", pv);
+    fixture.upsert_pvc("a", "", &json!({}));
+    let volume = |name| json!({ "name": name, "persistentVolumeClaim": { "claimName": "a" } });
+    let p = pod(
+        "p",
+        "1",
+        json!({ "spec": { "volumes": [volume("v"), volume("w")] } }),
+    );
+    assert!(fixture.attempt(&p).is_some());
+}
+
+#[test]
+fn unusable_reserved_pv_does_not_prevent_provisioning() {
+    let mut fixture = Fixture::new("csi");
+    let spec = json!({ "volumeMode": "Block", "claimRef": { "namespace": "d", "name": "a" } });
+    fixture.upsert(Kind::PersistentVolume, "pv", json!({ "spec": spec }));
+    fixture.upsert_pvc("a", "", &json!({}));
+    assert!(fixture.attempt(&pod_with_pvc("a")).is_some());
+}
