@@ -11,6 +11,8 @@
     reason = "a test may panic when it cannot continue"
 )]
 
+mod rest;
+
 use std::collections::BTreeMap;
 use std::pin::Pin;
 use std::sync::atomic::{AtomicUsize, Ordering};
@@ -50,6 +52,10 @@ pub struct State {
     pub unserved: Option<Kind>,
     /// Delay before watches deliver changes.
     pub lag: Duration,
+    /// The documents of aggregated APIs, by path.
+    pub rest: BTreeMap<String, Value>,
+    /// Those documents cannot be replaced.
+    pub is_rest_read_only: bool,
 }
 
 pub struct FakeApiServer {
@@ -129,7 +135,7 @@ impl State {
         object
     }
 
-    fn put(&mut self, kind: Kind, object: Value) -> Value {
+    pub fn put(&mut self, kind: Kind, object: Value) -> Value {
         let key = key_of(&object);
         let is_new = !self.objects.contains_key(&(kind, key.clone()));
         let object = self.append_history(
@@ -379,6 +385,7 @@ impl FakeApiServer {
         tokio::spawn(
             tonic::transport::Server::builder()
                 .add_service(service)
+                .add_service(rest::RestService(self.clone()))
                 .serve_with_incoming(incoming),
         );
         url
@@ -437,7 +444,13 @@ impl FakeApiServer {
 
     /// Drops the history and closes all watches.
     pub fn compact(&self) {
+        self.compact_after(|_| {});
+    }
+
+    /// Like [`Self::compact`], after changes that no watch delivers.
+    pub fn compact_after(&self, change: impl FnOnce(&mut State)) {
         self.with_state(|s| {
+            change(s);
             s.compacted = s.revision;
             s.history.clear();
         });
@@ -497,7 +510,7 @@ impl FakeApiServer {
             };
             vec![pb::SurveyResponse {
                 revision: current_revision,
-                kinds: Vec::new(),
+                kinds: entries.iter().filter_map(custom_kind_names).collect(),
                 objects: entries.iter().map(changed).collect(),
             }]
         })?;
@@ -569,6 +582,15 @@ impl FakeApiServer {
             stream,
         )))
     }
+}
+
+fn custom_kind_names((_, _, kind, _): &HistoryEntry) -> Option<pb::KindNames> {
+    matches!(kind, Kind::Other(_)).then(|| pb::KindNames {
+        group: kind.group().into(),
+        resource: kind.plural().into(),
+        kind: kind.name().into(),
+        namespaced: kind.namespaced(),
+    })
 }
 
 fn to_wire_metadata(kind: Kind, object: &Value, deleted: bool) -> pb::ObjectMetadata {
