@@ -161,6 +161,11 @@ fn dispatch_change(caches: &Caches, kind: Kind, applied: &Applied, dirty: Vec<Re
                 }
             }
         }
+        Kind::Service => {
+            for seen in &applied.deltas {
+                caches.snapshot().services.observe(seen);
+            }
+        }
         Kind::DeviceClass | Kind::DeviceTaintRule | Kind::ResourceSlice | Kind::ResourceClaim => {
             for seen in &applied.deltas {
                 if caches.snapshot().devices.apply(seen) {

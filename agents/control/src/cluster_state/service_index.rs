@@ -30,13 +30,17 @@ fn selector_of(service: &Service) -> Option<(Vec<String>, Vec<String>)> {
     (!selector.is_empty()).then(|| selector.into_iter().unzip())
 }
 
+fn values_of(keys: &[String], labels: Option<&Labels>) -> Option<Vec<String>> {
+    keys.iter().map(|key| labels?.get(key).cloned()).collect()
+}
+
 fn service_of(slice: &EndpointSlice) -> Option<ObjectKey> {
     let name = meta::label(&slice.metadata, SERVICE_NAME_LABEL)?;
     Some(ObjectKey::new(meta::namespace(&slice.metadata), name))
 }
 
 impl ServiceIndex {
-    pub(super) fn observe(&mut self, delta: &Delta) {
+    pub fn observe(&mut self, delta: &Delta) {
         match delta {
             Delta::Service(pair) => {
                 pair.old
@@ -92,9 +96,7 @@ impl ServiceIndex {
     pub fn selecting(&self, namespace: &str, labels: Option<&Labels>) -> Vec<ObjectKey> {
         let mut services = Vec::new();
         for (keys, names) in self.selectors.get(namespace).into_iter().flatten() {
-            let values: Option<Vec<String>> =
-                keys.iter().map(|key| labels?.get(key).cloned()).collect();
-            if let Some(values) = values {
+            if let Some(values) = values_of(keys, labels) {
                 services.extend(
                     names
                         .get(&values)
@@ -103,6 +105,17 @@ impl ServiceIndex {
             }
         }
         services
+    }
+
+    /// Returns those of `labels` by which any Service in a namespace selects them.
+    pub(crate) fn selected_labels(&self, namespace: &str, labels: Option<&Labels>) -> Labels {
+        let mut selected = Labels::new();
+        for (keys, names) in self.selectors.get(namespace).into_iter().flatten() {
+            if let Some(values) = values_of(keys, labels).filter(|values| names.count(values) > 0) {
+                selected.extend(keys.iter().cloned().zip(values));
+            }
+        }
+        selected
     }
 
     /// Returns the EndpointSlices that are labeled with a Service's name, in order.

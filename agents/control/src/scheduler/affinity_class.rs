@@ -241,6 +241,17 @@ impl PodSelector {
         }
     }
 
+    pub(super) fn of_labels(namespace: &str, labels: &Labels) -> Self {
+        let requirements = labels
+            .iter()
+            .map(|(key, value)| Requirement::single(key, Op::In, value));
+        Self {
+            namespaces: vec![namespace.to_owned()],
+            namespace_selector: None,
+            labels: requirements.collect(),
+        }
+    }
+
     pub(super) fn selects(&self, class: &AffinityClass, namespaces: &NamespaceLabels) -> bool {
         let selects_namespace = |requirements: &Vec<Requirement>| {
             let labels = namespaces.get(&*class.namespace);

@@ -8,6 +8,8 @@ use super::affinity_class::{AffinityClass, NamespaceLabels, PodSelector};
 use super::domain_sums::DomainSums;
 use super::snapshot::node_match::NodeMatcher;
 use super::snapshot::{NodeInfo, Snapshot, TopologyKey};
+use crate::kind::Kind;
+use crate::meta;
 
 const HOSTNAME_LABEL: &str = "kubernetes.io/hostname";
 const ZONE_LABEL: &str = "topology.kubernetes.io/zone";
@@ -209,7 +211,7 @@ pub(super) fn costs(
     snapshot: &Snapshot,
 ) -> Vec<Option<i64>> {
     if constraints(matcher.pod).is_empty() {
-        return default_costs(class, feasible, snapshot);
+        return default_costs(matcher.pod, class, feasible, snapshot);
     }
     let set = ConstraintSet::new(matcher, "ScheduleAnyway", snapshot);
     if set.constraints.is_empty() {
@@ -229,19 +231,46 @@ pub(super) fn costs(
         .collect()
 }
 
-/// Applies the default constraints to a pod that has a controller and no constraints of its own:
-/// `maxSkew` 3 over hosts and 5 over zones. They count the pods of the same controller.
+/// Returns whether the pod's controller is of a kind whose selector kube-scheduler knows.
+fn is_replica(pod: &Pod) -> bool {
+    let kinds = [
+        Kind::ReplicaSet,
+        Kind::ReplicationController,
+        Kind::StatefulSet,
+    ];
+    meta::controller_of(&pod.metadata)
+        .and_then(|owner| Kind::from_gvk(&owner.api_version, &owner.kind))
+        .is_some_and(|kind| kinds.contains(&kind))
+}
+
+/// Applies the default constraints to a pod that has none of its own: `maxSkew` 3 over hosts and 5
+/// over zones. They count the pods that are in all of its Services. For a replica, and for a pod
+/// without a Service, they count only pods of the same controller.
 fn default_costs(
+    pod: &Pod,
     class: &AffinityClass,
     feasible: &[&NodeInfo],
     snapshot: &Snapshot,
 ) -> Vec<Option<i64>> {
-    let siblings: Vec<_> = class
-        .controller_uid
-        .iter()
-        .flat_map(|uid| snapshot.classes.controlled_by(uid))
-        .filter(|pods| !pods.class.is_deleting)
-        .collect();
+    let labels = snapshot
+        .services
+        .selected_labels(&class.namespace, pod.metadata.labels.as_ref());
+    let selector = PodSelector::of_labels(&class.namespace, &labels);
+    let namespaces = NamespaceLabels::new();
+    let mut siblings: Vec<_> = if labels.is_empty() || is_replica(pod) {
+        class
+            .controller_uid
+            .iter()
+            .flat_map(|uid| snapshot.classes.controlled_by(uid))
+            .filter(|pods| selector.selects(pods.class, &namespaces))
+            .collect()
+    } else {
+        snapshot
+            .classes
+            .selected_by(&selector, &namespaces)
+            .collect()
+    };
+    siblings.retain(|pods| !pods.class.is_deleting);
     if siblings.is_empty() {
         return Vec::new();
     }

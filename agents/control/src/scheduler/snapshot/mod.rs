@@ -43,6 +43,7 @@ pub(super) use topology::TopologyKey;
 
 use super::devices::DeviceInventory;
 use super::storage::StorageCache;
+use crate::cluster_state::ServiceIndex;
 use crate::meta;
 use crate::packed::PackedPod;
 use node_match::NodeMatchCache;
@@ -63,6 +64,8 @@ pub struct Snapshot {
     pub storage: StorageCache,
     /// Devices and ResourceClaims.
     pub devices: DeviceInventory,
+    /// The selectors of Services, whose pods are spread by default.
+    pub services: ServiceIndex,
     pub(super) node_matches: NodeMatchCache,
     /// Where the next search for feasible nodes starts.
     pub(super) next_start: usize,
