@@ -10,6 +10,7 @@ mod common;
 mod containment;
 mod custom_scales;
 mod node_sessions;
+mod relists;
 mod scheduler_inputs;
 mod slow_webhooks;
 mod volume_binding;

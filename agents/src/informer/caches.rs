@@ -16,7 +16,7 @@ use kontiki_client::api::Client;
 use kontiki_client::error::{ApiError, ConfigError};
 use kontiki_control::Kind;
 use kontiki_control::cluster_state::{ClusterState, Delta, ObjectId, Settings};
-use kontiki_control::controllers::{self, ReconcileRequest};
+use kontiki_control::controllers::{self, Controller, ReconcileRequest};
 use kontiki_control::kind::CachePolicy;
 use kontiki_control::scheduler::Snapshot;
 use tokio::sync::{Notify, watch};
@@ -258,6 +258,14 @@ impl Caches {
         let count = keys.len();
         keys.into_iter().for_each(|key| self.queue.add_resync(key));
         count
+    }
+
+    /// Enqueues every key of one controller, after a change that its event handlers cannot see.
+    pub(super) fn resync_controller(&self, controller: &Controller) {
+        if self.enqueueing.load(Ordering::Acquire) {
+            let keys = handlers::requests_of(controller, &self.state());
+            keys.into_iter().for_each(|key| self.queue.add_resync(key));
+        }
     }
 
     /// Ends the quarantine of the objects that have changed or been deleted.

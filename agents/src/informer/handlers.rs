@@ -43,6 +43,15 @@ pub(super) fn all_requests(state: &ClusterState) -> Vec<ReconcileRequest> {
     collect(|controller, enqueue| (controller.enqueue_all)(state, enqueue))
 }
 
+/// Returns a request for every key of one controller.
+pub(super) fn requests_of(wanted: &Controller, state: &ClusterState) -> Vec<ReconcileRequest> {
+    collect(|controller, enqueue| {
+        if controller == wanted {
+            (controller.enqueue_all)(state, enqueue);
+        }
+    })
+}
+
 fn collect(handler: impl Fn(&Controller, &mut Enqueue<'_>)) -> Vec<ReconcileRequest> {
     controllers::collect_requests(|controller, enqueue| {
         if let Err(payload) = catch_unwind(AssertUnwindSafe(|| handler(controller, enqueue))) {

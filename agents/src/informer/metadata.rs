@@ -16,6 +16,8 @@ use kontiki_client::api::jittered;
 use kontiki_client::error::ApiError;
 use kontiki_control::Kind;
 use kontiki_control::cluster_state::{GraphEntry, ObjectId};
+use kontiki_control::controllers::cluster::gc;
+use kontiki_control::controllers::policy::quota;
 use kontiki_control::kind::KindInfo;
 use kontiki_proto::api as pb;
 
@@ -88,20 +90,7 @@ async fn consume_stream(caches: &Caches, synced_revision: &mut Revision) -> Resu
         };
         let Some(message) = message else { break };
         for kind in message.kinds {
-            let names = KindInfo {
-                group: kind.group,
-                plural: kind.resource,
-                kind: kind.kind,
-                namespaced: kind.namespaced,
-            };
-            if let Err(names) = Kind::register(names) {
-                tracing::warn!(
-                    group = names.group,
-                    kind = names.kind,
-                    "too many kinds; objects of this kind will not be garbage-collected or \
-                     deleted with their namespace"
-                );
-            }
+            register_kind(caches, kind);
         }
         let mut entries: Vec<(ObjectId, Option<GraphEntry>)> = message
             .objects
@@ -124,10 +113,36 @@ async fn consume_stream(caches: &Caches, synced_revision: &mut Revision) -> Resu
             );
         }
         apply_metadata(caches, entries, revision);
+        if *synced_revision == Revision::ZERO && revision > Revision::ZERO {
+            // A list does not show the objects that were charged and deleted before it.
+            caches.resync_controller(&quota::CONTROLLER);
+        }
         *synced_revision = revision.max(*synced_revision);
         caches.queue.wait_for_capacity().await;
     }
     Ok(())
+}
+
+fn register_kind(caches: &Caches, kind: pb::KindNames) {
+    let scope_has_changed = Kind::from_gvk(&format!("{}/", kind.group), &kind.kind)
+        .is_some_and(|known| known.namespaced() != kind.namespaced);
+    let names = KindInfo {
+        group: kind.group,
+        plural: kind.resource,
+        kind: kind.kind,
+        namespaced: kind.namespaced,
+    };
+    if let Err(names) = Kind::register(names) {
+        tracing::warn!(
+            group = names.group,
+            kind = names.kind,
+            "too many kinds; objects of this kind will not be garbage-collected or \
+             deleted with their namespace"
+        );
+    } else if scope_has_changed {
+        // The scope decides which object an owner reference means, and whether it is valid.
+        caches.resync_controller(&gc::CONTROLLER);
+    }
 }
 
 /// Converts object metadata to a graph entry, whose row is `None` for a deleted object. Returns

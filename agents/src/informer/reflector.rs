@@ -11,6 +11,7 @@ use kontiki_base::object::ObjectKey;
 use kontiki_base::{Code, Revision};
 use kontiki_client::api::{Scope, WatchEvent, jittered};
 use kontiki_client::error::ApiError;
+use kontiki_control::controllers::policy::quota;
 use kontiki_control::kind::CachePolicy;
 use kontiki_control::{Kind, meta};
 
@@ -92,6 +93,9 @@ async fn list(caches: &Caches, kind: Kind) -> Result<Revision, ApiError> {
     caches.progress[kind.index()]
         .revision
         .store(revision.get(), Ordering::Release);
+    if quota::KINDS_WITH_VARIABLE_USAGE.contains(&kind) {
+        caches.resync_controller(&quota::CONTROLLER);
+    }
     notify_progress(caches, kind);
     Ok(revision)
 }

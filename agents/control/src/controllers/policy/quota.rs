@@ -36,6 +36,11 @@ const CACHE_SYNC_RETRY_DELAY: Duration = Duration::from_millis(10);
 /// How often usage is recalculated if nothing changes.
 const RESYNC_INTERVAL: Duration = Duration::from_secs(300);
 
+/// The kinds whose objects can come to use less than they were charged. A relist hides that for an
+/// object that is new to the cache.
+pub const KINDS_WITH_VARIABLE_USAGE: [Kind; 3] =
+    [Kind::Pod, Kind::Service, Kind::PersistentVolumeClaim];
+
 pub const CONTROLLER: Controller = Controller {
     name: "resourcequota-controller",
     reconcile,
