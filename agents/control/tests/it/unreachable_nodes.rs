@@ -11,7 +11,7 @@ use kontiki_control::failover::{ANNOTATION, FailoverLease};
 use kontiki_control::{Kind, meta};
 use serde_json::{Value, json};
 
-use crate::common::{Cluster, deployment, is_active, is_ready, merge};
+use crate::common::{Cluster, deployment, is_active, is_ready, manifest, merge};
 
 /// A Deployment with one pod, whose node the tests make unreachable.
 struct Fixture {
@@ -391,6 +391,19 @@ fn lost_replica_is_replaced_once_the_strategy_allows_it() {
     fixture.advance_unreachable(10);
     let patch = json!({ "spec": { "strategy": { "type": "RollingUpdate" } } });
     fixture.cluster.patch(Kind::Deployment, "web", patch);
+    fixture.advance_unreachable(1);
+    assert_eq!(fixture.cluster.pods().count(), 2);
+}
+
+#[test]
+fn lost_replica_is_replaced_once_its_shared_pvc_is_observed() {
+    let volume = json!({ "name": "v", "persistentVolumeClaim": { "claimName": "data" } });
+    let mut fixture = Fixture::new(&json!({ "template": { "spec": { "volumes": [volume] } } }));
+    fixture.advance_unreachable(10);
+    let spec = json!({ "accessModes": ["ReadWriteMany"] });
+    fixture
+        .cluster
+        .apply(manifest(Kind::PersistentVolumeClaim, "data", spec));
     fixture.advance_unreachable(1);
     assert_eq!(fixture.cluster.pods().count(), 2);
 }

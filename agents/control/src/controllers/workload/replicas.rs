@@ -7,7 +7,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use k8s_openapi::api::apps::v1::{ReplicaSet, ReplicaSetCondition, ReplicaSetStatus};
-use k8s_openapi::api::core::v1::{Node, Pod};
+use k8s_openapi::api::core::v1::{Node, PersistentVolumeClaim, Pod};
 use kontiki_base::env::WallMs;
 use kontiki_base::object::ObjectKey;
 use serde_json::Value;
@@ -117,7 +117,39 @@ pub(super) fn enqueue_owners_on_node(
     else {
         return;
     };
-    for pod in state.pods_on_node(meta::name(&node.metadata)) {
+    enqueue_owners(
+        kind,
+        state.pods_on_node(meta::name(&node.metadata)),
+        enqueue,
+    );
+}
+
+/// Enqueues the owners of this kind that have a pod with this PVC on an unreachable node. The
+/// PVC's access modes decide whether that pod is replaced.
+pub(super) fn enqueue_owners_with_pvc(
+    kind: Kind,
+    pair: &OldNew<PersistentVolumeClaim>,
+    state: &ClusterState,
+    enqueue: &mut Enqueue<'_>,
+) {
+    let access_modes = |pvc: &PersistentVolumeClaim| pvc.spec.as_ref()?.access_modes.clone();
+    let Some(pvc) = pair.latest().filter(|_| pair.changed(access_modes)) else {
+        return;
+    };
+    let pods = state
+        .volume_index
+        .pods(&meta::key(&pvc.metadata))
+        .filter_map(|key| state.pods.get(key))
+        .filter(|pod| Reachability::of_pod(pod, state) != Reachability::Reachable);
+    enqueue_owners(kind, pods, enqueue);
+}
+
+fn enqueue_owners<'a>(
+    kind: Kind,
+    pods: impl Iterator<Item = &'a Arc<Pod>>,
+    enqueue: &mut Enqueue<'_>,
+) {
+    for pod in pods {
         if let Some(owner) =
             meta::controller_of(&pod.metadata).filter(|owner| owner.kind == kind.name())
         {

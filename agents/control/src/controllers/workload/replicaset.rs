@@ -63,6 +63,9 @@ fn on_change(state: &ClusterState, delta: &Delta, enqueue: &mut Enqueue<'_>) {
                 .owned_by(&uid)
                 .for_each(|rs| enqueue.object(&rs.metadata));
         }
+        Delta::PersistentVolumeClaim(pair) => {
+            replicas::enqueue_owners_with_pvc(Kind::ReplicaSet, pair, state, enqueue)
+        }
         Delta::Node(pair) => {
             replicas::enqueue_owners_on_node(Kind::ReplicaSet, pair, state, enqueue)
         }
