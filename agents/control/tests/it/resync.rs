@@ -102,6 +102,23 @@ fn terminating_namespace_reports_the_remaining_finalizers() {
     c.settle_now();
 }
 
+#[test]
+fn cronjob_starts_its_run_when_another_job_frees_the_name() {
+    let mut c = Cluster::new(1);
+    c.apply(manifest(
+        Kind::CronJob,
+        "c",
+        json!({ "schedule": "* * * * *" }),
+    ));
+    c.now.0 += 60_000;
+    let name = format!("c-{}", c.now.0 / 60_000);
+    c.apply(manifest(Kind::Job, &name, json!({})));
+    c.settle_now();
+    c.remove_object(Kind::Job, &ObjectKey::new("d", &name));
+    c.settle_now();
+    assert_eq!(c.names(Kind::Job), [name]);
+}
+
 const APPLIED_KINDS: [Kind; 7] = [
     Kind::Deployment,
     Kind::ReplicaSet,

@@ -8,6 +8,7 @@ use k8s_openapi::api::batch::v1::{CronJob, CronJobSpec, CronJobStatus, Job};
 use k8s_openapi::api::core::v1::ObjectReference;
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::{ObjectMeta, Time};
 use kontiki_base::env::WallMs;
+use kontiki_base::object::ObjectKey;
 
 use crate::controllers::workload::job::context::is_finished;
 use crate::kind::Kind;
@@ -176,6 +177,12 @@ pub(super) fn delete(job: &Job, plan: &mut Plan, events: &mut Vec<PendingEvent>)
 /// request creates only one Job.
 pub(super) fn job_name(cron_job: &CronJob, time: i64) -> String {
     format!("{}-{}", meta::name(&cron_job.metadata), time.div_euclid(60))
+}
+
+/// Returns the key of the CronJob for which [`job_name`] could return this Job's name.
+pub(super) fn cron_job_named_by(job: &Job) -> Option<ObjectKey> {
+    let (name, _) = meta::name(&job.metadata).rsplit_once('-')?;
+    Some(ObjectKey::new(meta::namespace(&job.metadata), name))
 }
 
 /// Builds the Job for a scheduled time.

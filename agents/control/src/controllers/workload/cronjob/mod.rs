@@ -63,6 +63,13 @@ fn on_change(state: &ClusterState, delta: &Delta, enqueue: &mut Enqueue<'_>) {
             }) =>
         {
             for job in pair.both() {
+                // A Job of another owner may have had the name that a run needs.
+                if pair.new.is_none()
+                    && let Some(key) = jobs::cron_job_named_by(job)
+                    && state.cron_jobs.get(&key).is_some()
+                {
+                    enqueue.key(key);
+                }
                 if let Some(owner) = meta::controller_of(&job.metadata)
                     .filter(|owner| owner.kind == Kind::CronJob.name())
                 {
@@ -234,6 +241,10 @@ fn find_due_run(
     let spec = &cron_job.spec;
     let mut warn = |reason, message| events.push((EventType::Warning, reason, message));
     let (name, text) = zone_and_schedule(spec);
+    if text != spec.schedule {
+        let advice = "move the time zone from spec.schedule to spec.timeZone";
+        warn("UnsupportedSchedule", advice.to_owned());
+    }
     let Some(zone) = load_time_zone(name) else {
         warn(
             "UnknownTimeZone",
