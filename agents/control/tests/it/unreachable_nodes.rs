@@ -407,3 +407,29 @@ fn lost_replica_is_replaced_once_its_shared_pvc_is_observed() {
     fixture.advance_unreachable(1);
     assert_eq!(fixture.cluster.pods().count(), 2);
 }
+
+#[test]
+fn toleration_keeps_running_when_a_node_that_is_not_ready_becomes_unreachable() {
+    for (not_ready_seconds, remaining) in [(Some(30), 10), (Some(40), 20), (None, 30)] {
+        let tolerations = json!([
+            { "key": "node.kubernetes.io/not-ready", "tolerationSeconds": not_ready_seconds },
+            { "key": "node.kubernetes.io/unreachable", "tolerationSeconds": 30 },
+        ]);
+        let spec = json!({ "tolerations": tolerations });
+        let mut fixture = Fixture::new(&json!({ "template": { "spec": spec } }));
+        let status = json!({ "conditions": [{ "type": "Ready", "status": "False" }] });
+        fixture
+            .cluster
+            .patch(Kind::Node, &fixture.node_name, json!({ "status": status }));
+        fixture.advance(20, &[]);
+        for (seconds, is_evicted) in [(remaining, false), (1, true)] {
+            fixture.advance_unreachable(seconds);
+            let pod = fixture.original_pod().unwrap();
+            assert_eq!(
+                meta::is_deleting(&pod.metadata),
+                is_evicted,
+                "{not_ready_seconds:?}"
+            );
+        }
+    }
+}

@@ -150,6 +150,7 @@ fn on_change(state: &ClusterState, delta: &Delta, enqueue: &mut Enqueue<'_>) {
                     conditions(node),
                     zone_of(node),
                     is_excluded(node),
+                    outdated_beta_labels(node),
                 )
             }) =>
         {
@@ -231,6 +232,13 @@ pub fn reconcile(input: &Input<'_>) -> Plan {
             mark_pods_not_ready(input.state, node, input.now, &mut plan);
         }
     }
+    let label_patches = input
+        .state
+        .nodes
+        .all()
+        .filter_map(|node| sync_beta_labels(node));
+    let limit = MAX_ACTIONS_PER_PLAN.saturating_sub(plan.actions.len());
+    plan.actions.extend(label_patches.take(limit));
     if plan.actions.len() >= MAX_ACTIONS_PER_PLAN {
         plan.requeue_after(Duration::from_millis(100));
     }
@@ -239,6 +247,30 @@ pub fn reconcile(input: &Input<'_>) -> Plan {
     } else {
         plan
     }
+}
+
+/// Returns the values that the node's deprecated labels lack. Old manifests still select by them.
+fn outdated_beta_labels(node: &Node) -> BTreeMap<&'static str, String> {
+    let label = |key| meta::label(&node.metadata, key);
+    ["beta.kubernetes.io/arch", "beta.kubernetes.io/os"]
+        .into_iter()
+        .filter_map(|beta| {
+            let value = label(beta.strip_prefix("beta.")?)?;
+            (label(beta) != Some(value)).then(|| (beta, value.to_owned()))
+        })
+        .collect()
+}
+
+fn sync_beta_labels(node: &Node) -> Option<Action> {
+    let labels = outdated_beta_labels(node);
+    (!labels.is_empty()).then(|| Action::Patch {
+        kind: Kind::Node,
+        key: meta::key(&node.metadata),
+        patch_type: PatchType::Merge,
+        patch: json!({ "metadata": { "uid": node.metadata.uid, "labels": labels } }),
+        subresource: "",
+        preconditions: Vec::new(),
+    })
 }
 
 /// Which evictions are suspended for a node.
@@ -440,11 +472,19 @@ fn sync_taints(node: &Node, zone: &mut Zone, hold: EvictionHold, now: WallMs, pl
     if node.spec.as_ref().and_then(|s| s.unschedulable) == Some(true) {
         desired.push((UNSCHEDULABLE, "NoSchedule"));
     }
+    // A node that alternates between not ready and unreachable must not keep its pods forever.
+    let evicting_since = current
+        .iter()
+        .find(|t| is_eviction_taint(t))
+        .and_then(|t| t.time_added.clone());
     let new_taint = |key: &str, effect: &str| Taint {
         key: key.to_owned(),
         effect: effect.to_owned(),
         value: None,
-        time_added: Some(meta::time(now)),
+        time_added: evicting_since
+            .clone()
+            .filter(|_| effect == "NoExecute")
+            .or(Some(meta::time(now))),
     };
     let has_key_and_effect =
         |t: &Taint, (key, effect): (&str, &str)| t.key == key && t.effect == effect;

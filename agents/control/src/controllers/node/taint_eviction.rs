@@ -4,7 +4,7 @@
 
 use std::time::Duration;
 
-use k8s_openapi::api::core::v1::{Node, Pod};
+use k8s_openapi::api::core::v1::{Node, Pod, Taint, Toleration};
 use kontiki_base::env::WallMs;
 use kontiki_base::mutant;
 use serde_json::json;
@@ -16,7 +16,7 @@ use crate::controllers::pods::{conditions_with, status_patch};
 use crate::kind::Kind;
 use crate::meta;
 use crate::plan::{Action, EventType, Plan, Regarding};
-use crate::taint::tolerates;
+use crate::taint::{NOT_READY, UNREACHABLE, tolerates};
 
 /// When a pod must be evicted from its node.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -50,13 +50,49 @@ pub fn eviction_time(pod: &Pod, node: &Node, state: &ClusterState, now: WallMs) 
                 .unwrap_or(now)
                 .0
                 .max(scheduled_at_ms(pod));
-            let expiry = since.saturating_add(seconds.max(0).saturating_mul(1000));
+            let expiry = expiry_after_swap(taint, taints, tolerations, since, seconds)
+                .unwrap_or(i64::MIN)
+                .max(expiry_ms(since, seconds));
             earliest = Some(earliest.map_or(expiry, |a| a.min(expiry)));
         }
     }
     earliest.map_or(EvictionTime::Never, |earliest| {
         EvictionTime::At(WallMs(earliest))
     })
+}
+
+fn expiry_ms(since: i64, seconds: i64) -> i64 {
+    since.saturating_add(seconds.max(0).saturating_mul(1000))
+}
+
+/// When a node changes between not ready and unreachable, the new NoExecute taint inherits the time
+/// of the old one, and the new NoSchedule taint has the time of the change. A pod that tolerated
+/// the old taint for longer keeps that time, but for at most `seconds` after the change.
+fn expiry_after_swap(
+    taint: &Taint,
+    taints: &[Taint],
+    tolerations: &[Toleration],
+    since: i64,
+    seconds: i64,
+) -> Option<i64> {
+    let old_key = match taint.key.as_str() {
+        NOT_READY => UNREACHABLE,
+        UNREACHABLE => NOT_READY,
+        _ => return None,
+    };
+    let old = Taint {
+        key: old_key.into(),
+        ..taint.clone()
+    };
+    let old_seconds = tolerations
+        .iter()
+        .find(|t| tolerates(t, &old))?
+        .toleration_seconds;
+    let no_schedule = taints
+        .iter()
+        .find(|t| t.key == taint.key && t.effect == "NoSchedule")?;
+    let changed_at = meta::millis(no_schedule.time_added.as_ref()?);
+    Some(expiry_ms(changed_at, seconds).min(expiry_ms(since, old_seconds.unwrap_or(i64::MAX))))
 }
 
 /// Returns when the pod was scheduled, or else when it was created, in milliseconds since the Unix
