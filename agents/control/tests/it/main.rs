@@ -10,6 +10,7 @@ mod cronjobs;
 mod csi_sidecars;
 mod custom_owners;
 mod daemonsets;
+mod deployment_rollback;
 mod deployments;
 mod device_binding;
 mod device_sharing;

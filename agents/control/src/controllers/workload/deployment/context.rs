@@ -20,6 +20,8 @@ pub const MAX_REPLICAS_ANNOTATION: &str = "deployment.kubernetes.io/max-replicas
 pub const REVISION_ANNOTATION: &str = "deployment.kubernetes.io/revision";
 /// The earlier revision numbers of a template that was rolled back to.
 pub const REVISION_HISTORY_ANNOTATION: &str = "deployment.kubernetes.io/revision-history";
+/// On a Deployment: the revision to roll back to, or 0 for the previous one.
+pub const ROLLBACK_ANNOTATION: &str = "deprecated.deployment.rollback.to";
 /// The label that distinguishes the pods of different templates.
 pub const POD_TEMPLATE_HASH_LABEL: &str = "pod-template-hash";
 

@@ -8,6 +8,7 @@
 pub mod bounds;
 pub mod context;
 pub mod revision;
+mod rollback;
 pub mod rolling;
 pub mod status;
 
@@ -111,6 +112,9 @@ pub fn reconcile(input: &Input<'_>) -> Plan {
         // A ReplicaSet is being adopted or released. Deciding without it would create a second one
         // for its template.
         return plan;
+    }
+    if let Some(revision) = rollback::requested_revision(deployment) {
+        return rollback::plan(&ctx, revision);
     }
     let mut outcome = status::SyncOutcome {
         has_collision: has_hash_collision(&ctx, input),

@@ -12,7 +12,7 @@ use serde_json::{Map, Value, json};
 
 use super::context::{
     DESIRED_REPLICAS_ANNOTATION, DeploymentContext, MAX_REPLICAS_ANNOTATION,
-    POD_TEMPLATE_HASH_LABEL, REVISION_ANNOTATION, REVISION_HISTORY_ANNOTATION,
+    POD_TEMPLATE_HASH_LABEL, REVISION_ANNOTATION, REVISION_HISTORY_ANNOTATION, ROLLBACK_ANNOTATION,
 };
 use super::status::SyncOutcome;
 use crate::controllers::template_equality::canonical_form;
@@ -22,13 +22,13 @@ use crate::plan::{Action, EventType, PatchType, Plan};
 use crate::{meta, name};
 
 /// Deployment annotations that are not copied to its ReplicaSets.
-const ANNOTATIONS_TO_SKIP: &[&str] = &[
+pub(super) const ANNOTATIONS_TO_SKIP: &[&str] = &[
     "kubectl.kubernetes.io/last-applied-configuration",
     REVISION_ANNOTATION,
     REVISION_HISTORY_ANNOTATION,
     DESIRED_REPLICAS_ANNOTATION,
     MAX_REPLICAS_ANNOTATION,
-    "deprecated.deployment.rollback.to",
+    ROLLBACK_ANNOTATION,
 ];
 
 /// Maximum length of an object's name.
@@ -44,7 +44,7 @@ pub fn revision_number(meta: &ObjectMeta) -> i64 {
         .unwrap_or(0)
 }
 
-fn without_hash_label(template: &PodTemplateSpec) -> PodTemplateSpec {
+pub(super) fn without_hash_label(template: &PodTemplateSpec) -> PodTemplateSpec {
     let mut template = template.clone();
     if let Some(labels) = template.metadata.as_mut().and_then(|m| m.labels.as_mut()) {
         labels.remove(POD_TEMPLATE_HASH_LABEL);
