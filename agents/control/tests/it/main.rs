@@ -6,6 +6,7 @@
 mod cluster;
 mod cluster_autoscaler;
 mod common;
+mod controller_reports;
 mod cronjobs;
 mod csi_sidecars;
 mod custom_owners;

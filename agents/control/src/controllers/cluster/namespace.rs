@@ -188,14 +188,18 @@ fn update_status(
                 .iter()
                 .find(|c| c.type_ == type_ && c.status == status)
                 .and_then(|c| c.last_transition_time.clone());
+            let position = conditions.iter().position(|c| c.type_ == type_);
             conditions.retain(|c| c.type_ != type_);
-            conditions.push(NamespaceCondition {
-                type_: type_.into(),
-                status: status.into(),
-                reason: Some(reason.into()),
-                message: Some(message),
-                last_transition_time: Some(transition_time.unwrap_or_else(|| meta::time(now))),
-            });
+            conditions.insert(
+                position.unwrap_or(conditions.len()),
+                NamespaceCondition {
+                    type_: type_.into(),
+                    status: status.into(),
+                    reason: Some(reason.into()),
+                    message: Some(message),
+                    last_transition_time: Some(transition_time.unwrap_or_else(|| meta::time(now))),
+                },
+            );
         }
     };
     set_condition(
@@ -221,7 +225,7 @@ fn update_status(
         ("ContentDeletionFailed", "ContentDeleted"),
         message,
     );
-    let remaining: Vec<String> = content
+    let mut remaining: Vec<String> = content
         .iter()
         .map(|(kind, n)| {
             format!(
@@ -231,6 +235,7 @@ fn update_status(
             )
         })
         .collect();
+    remaining.sort();
     let message = if remaining.is_empty() {
         "All content successfully removed".into()
     } else {

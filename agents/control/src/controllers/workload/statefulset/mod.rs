@@ -208,13 +208,14 @@ fn report_plan_failure(ctx: &StatefulSetContext<'_>, input: &Input<'_>, plan: &m
     let name = &failure.object.name;
     let is_pod = identity::parse_ordinal(set_name, name).is_some();
     let (verb, reason) = match failure.verb {
-        Verb::Create if is_pod || failure.code != Code::AlreadyExists => ("create", "FailedCreate"),
-        Verb::Delete => ("delete", "FailedDelete"),
-        Verb::Update | Verb::Patch if name != set_name => ("update", "FailedUpdate"),
+        Verb::Create if is_pod || failure.code != Code::AlreadyExists => ("Create", "FailedCreate"),
+        Verb::Delete => ("Delete", "FailedDelete"),
+        Verb::Update | Verb::Patch if name != set_name => ("Update", "FailedUpdate"),
         _ => return,
     };
+    let noun = if is_pod { "Pod " } else { "" };
     let message = format!(
-        "{verb} {name} in StatefulSet {set_name} failed error: {}",
+        "{verb} {noun}{name} in StatefulSet {set_name} failed error: {}",
         failure.message
     );
     plan.push(ctx.event(EventType::Warning, reason, message));

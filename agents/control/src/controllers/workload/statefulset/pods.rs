@@ -89,7 +89,7 @@ fn create_pod(
     };
     let pod = identity::build_pod(ctx, revision, ordinal);
     let message = format!(
-        "create Pod {} in StatefulSet {} successful",
+        "Create Pod {} in StatefulSet {} successful",
         meta::name(&pod.metadata),
         meta::name(&ctx.set.metadata)
     );
@@ -105,7 +105,7 @@ fn delete_pod(ctx: &StatefulSetContext<'_>, pod: &Pod, plan: &mut Plan) {
     let key = meta::key(&pod.metadata);
     let uid = meta::uid(&pod.metadata);
     let message = format!(
-        "delete Pod {} in StatefulSet {} successful",
+        "Delete Pod {} in StatefulSet {} successful",
         key.name,
         meta::name(&ctx.set.metadata)
     );

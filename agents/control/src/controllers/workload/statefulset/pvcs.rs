@@ -45,18 +45,24 @@ pub(super) fn create_missing(
 ) -> bool {
     let pod_name = identity::pod_name(ctx, ordinal);
     let uid = pod.and_then(|pod| pod.metadata.uid.as_deref());
+    let set_name = meta::name(&ctx.set.metadata);
     let mut is_usable = true;
     for template in pvc_templates(ctx) {
         let name = pvc_name_for(template, &pod_name);
         match get_pvc(ctx, &name) {
-            Some(pvc) => {
-                is_usable &= !meta::is_deleting(&pvc.metadata)
-                    && !has_stale_owner(ctx, &pvc.metadata, &pod_name, uid)
+            Some(pvc) if meta::is_deleting(&pvc.metadata) => {
+                is_usable = false;
+                let message = format!(
+                    "Create Pod {pod_name} in StatefulSet {set_name} failed error: pvc {name} is \
+                     being deleted"
+                );
+                let event = ctx.event(EventType::Warning, "FailedCreate", message);
+                plan.actions.extend(pod.is_none().then_some(event));
             }
+            Some(pvc) => is_usable &= !has_stale_owner(ctx, &pvc.metadata, &pod_name, uid),
             None => {
-                let set_name = meta::name(&ctx.set.metadata);
                 let message =
-                    format!("create Claim {name} Pod {pod_name} in StatefulSet {set_name} success");
+                    format!("Create Claim {name} Pod {pod_name} in StatefulSet {set_name} success");
                 plan.push(Action::Create {
                     kind: Kind::PersistentVolumeClaim,
                     object: build_pvc(ctx, template, name),
@@ -160,13 +166,20 @@ pub(super) fn sync_owner_refs(
             .cloned()
             .partition(is_managed_ref);
         let desired_ref = match retention_policy_deletes(ctx) {
-            // Another controller owns this PVC.
-            _ if owners.iter().any(|o| o.controller == Some(true)) => None,
+            (false, false) => None,
+            _ if owners.iter().any(|o| o.controller == Some(true)) => {
+                let message = format!(
+                    "The retention policy does not apply to PVC {}, which has another controller",
+                    meta::name(pvc)
+                );
+                plan.push(ctx.event(EventType::Warning, "ConflictingController", message));
+                None
+            }
             (_, true) if !ctx.ordinals().contains(&ordinal) => {
                 Some(meta::owner_ref(Kind::Pod, &pod.metadata))
             }
             (true, _) => Some(meta::owner_ref(Kind::StatefulSet, set)),
-            (false, _) => None,
+            (false, true) => None,
         };
         if managed_refs.iter().ne(desired_ref.iter()) {
             owners.extend(desired_ref);
