@@ -9,6 +9,7 @@
 //! - `fair_limit`: keeps writes that wait for a webhook from holding up the others.
 //! - [`scheduler`]: the scheduling loop, which binds pods in batches.
 //! - [`autoscale`]: resource usage, and the loops that scale pods and nodes.
+//! - `aggregated_scale`: the `scale` subresources of aggregated APIs, for HPAs and PDBs.
 //! - [`experiment`]: runs chaos experiments.
 //! - `sidecars`: calls CSI drivers that are deployed without the provisioner, attacher and resizer
 //!   sidecars.
@@ -26,6 +27,7 @@
 //! session::service(SessionConfig { caches, leadership, liveness, autoscaling, … })
 //! ```
 
+mod aggregated_scale;
 pub mod autoscale;
 pub mod component_metrics;
 pub mod containment;

@@ -6,6 +6,7 @@
     reason = "a test may panic when it cannot continue"
 )]
 
+mod aggregated_scales;
 mod common;
 mod containment;
 mod custom_scales;

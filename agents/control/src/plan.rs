@@ -11,7 +11,7 @@ use kontiki_base::object::ObjectKey;
 use kontiki_base::{Revision, Uid};
 use serde_json::Value;
 
-use crate::cluster_state::ObjectId;
+use crate::cluster_state::ScaleSource;
 use crate::kind::Kind;
 
 /// The actions of one reconcile, and an optional delayed requeue.
@@ -23,9 +23,9 @@ pub struct Plan {
     pub requeue_delay: Option<Duration>,
     /// The actions do not depend on each other, so a failed action does not stop the rest.
     pub independent: bool,
-    /// Custom resources whose `scale` the controller needs before it can plan any action. The
+    /// The objects whose `scale` the controller needs before it can plan any action. The
     /// runtime reads them into the cluster state, and reconciles the key again.
-    pub scale_reads: BTreeSet<ObjectId>,
+    pub scale_reads: BTreeSet<ScaleSource>,
 }
 
 impl Plan {

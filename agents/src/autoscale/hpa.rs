@@ -32,7 +32,7 @@ use tokio::sync::{Notify, Semaphore};
 
 use super::adapters;
 use super::state::AutoscalerState;
-use super::target::{TargetError, resolve_kind};
+use super::target::{ScaleTarget, TargetError};
 use crate::containment::Work;
 use crate::controller::term_guard::TermGuard;
 use crate::informer::Caches;
@@ -47,6 +47,8 @@ const SYNC_PERIOD: Duration = Duration::from_secs(15);
 /// Time until a new leader has a sample from every node. Until then, it does not report missing
 /// metrics.
 const WARM_UP_PERIOD: Duration = Duration::from_secs(7);
+/// Events expire, so the warnings of a lasting failure are repeated.
+const WARNING_INTERVAL: Duration = Duration::from_mins(5);
 /// Maximum number of concurrent scale reads and, separately, of concurrent adapter queries.
 const MAX_CONCURRENT_REQUESTS: usize = 32;
 
@@ -165,8 +167,8 @@ struct HpaReconciler {
     cached_readings: BTreeMap<usize, (MonoTime, Result<Reading, Failure>)>,
     /// The last written status, and when it was written.
     status: (Status, MonoTime),
-    /// The reason of the last Warning event.
-    last_warning: Option<String>,
+    /// When each Warning event that still applies was last recorded, by reason.
+    warned_at: BTreeMap<String, MonoTime>,
 }
 
 impl HpaReconciler {
@@ -180,7 +182,7 @@ impl HpaReconciler {
             history: History::default(),
             cached_readings: BTreeMap::new(),
             status,
-            last_warning: None,
+            warned_at: BTreeMap::new(),
         }
     }
 
@@ -230,7 +232,7 @@ impl HpaReconciler {
     }
 
     async fn reconcile(&mut self, work: &Arc<Work>) -> Result<(), ApiError> {
-        let (kind, mut scale) = match self.get_scale().await {
+        let (target, mut scale) = match self.get_scale().await {
             Ok(found) => found,
             Err(error) => {
                 self.ctx.selectors().remove(&self.key);
@@ -253,25 +255,17 @@ impl HpaReconciler {
                 self.write_status(&decision, None).await?;
             }
             scale.spec.get_or_insert_default().replicas = Some(desired);
-            match self
-                .ctx
-                .client
-                .update(kind, "scale", &meta::to_json(&scale))
-                .await
-            {
-                Ok(_) => self
+            match target.update(&self.ctx.client, &scale).await {
+                Ok(()) => self
                     .history
                     .record_scale_event(current, desired, self.now_ms()),
                 Err(error) if matches!(error.code, Code::Conflict | Code::Fenced) => {
                     return Err(error);
                 }
                 Err(error) => {
-                    return self
-                        .report_unable_to_scale(
-                            current,
-                            Failure::new("FailedUpdateScale", error.message),
-                        )
-                        .await;
+                    let message = format!("{}; error: {}", decision.event_message(), error.message);
+                    let fault = Failure::new("FailedUpdateScale", message);
+                    return self.report_unable_to_scale(current, fault).await;
                 }
             }
             self.record_event(
@@ -298,29 +292,14 @@ impl HpaReconciler {
         self.write_status(&decision, Some(&fault)).await
     }
 
-    async fn get_scale(&self) -> Result<(Kind, Scale), TargetError> {
-        let target = &self.hpa.spec.scale_target_ref;
-        let kind = resolve_kind(target)?;
-        let key = ObjectKey::new(self.key.namespace.clone(), target.name.clone());
-        if !kind.namespaced() {
-            return Err(TargetError::NotNamespaced {
-                kind: target.kind.clone(),
-            });
-        }
+    async fn get_scale(&self) -> Result<(ScaleTarget, Scale), TargetError> {
         let _permit = self.ctx.scale_permits.acquire().await;
-        let scale = self
-            .ctx
-            .client
-            .get_subresource(kind, &key, "scale")
-            .await
-            .and_then(|object| object.parse());
-        scale
-            .map(|scale| (kind, scale))
-            .map_err(|error| TargetError::ScaleUnreadable {
-                kind,
-                name: key.name,
-                message: error.message,
-            })
+        ScaleTarget::read(
+            &self.ctx.client,
+            &self.key.namespace,
+            &self.hpa.spec.scale_target_ref,
+        )
+        .await
     }
 
     async fn compute_decision(&mut self, scale: &Scale, work: &Arc<Work>) -> Decision {
@@ -494,17 +473,18 @@ impl HpaReconciler {
             .record(CONTROLLER_NAME, regarding, event_type, reason, message);
     }
 
-    /// Adds a decision to the journal, and records a Warning event if the decision has a new fault.
+    /// Adds a decision to the journal, and records its warnings unless that was done recently.
     fn record_decision(&mut self, decision: &Decision) {
-        let previous_warning = std::mem::replace(
-            &mut self.last_warning,
-            decision.first_failure().map(|fault| fault.reason.clone()),
-        );
-        if let Some(fault) = decision
-            .first_failure()
-            .filter(|_| previous_warning != self.last_warning)
-        {
-            self.record_event(EventType::Warning, &fault.reason, fault.message.clone());
+        let now = self.now();
+        let earlier = std::mem::take(&mut self.warned_at);
+        for Failure { reason, message } in decision.warnings() {
+            let recent = earlier
+                .get(&reason)
+                .filter(|at| now.since(**at) < WARNING_INTERVAL);
+            if recent.is_none() {
+                self.record_event(EventType::Warning, &reason, message);
+            }
+            self.warned_at.insert(reason, *recent.unwrap_or(&now));
         }
         let ctx = &self.ctx;
         ctx.autoscaling
@@ -543,7 +523,13 @@ impl HpaReconciler {
                     PatchType::Merge,
                     &patch,
                 )
-                .await?;
+                .await
+                .inspect_err(|error| {
+                    if !matches!(error.code, Code::Conflict | Code::Fenced | Code::NotFound) {
+                        let message = error.message.clone();
+                        self.record_event(EventType::Warning, "FailedUpdateStatus", message);
+                    }
+                })?;
             self.status = (new, self.now());
         }
         Ok(())

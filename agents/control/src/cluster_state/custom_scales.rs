@@ -1,16 +1,30 @@
-//! The `scale` subresources of custom resources. They have no informer, so the runtime reads them
-//! when a plan [asks for them](crate::Plan::scale_reads).
+//! The `scale` subresources of custom resources and aggregated APIs. They have no informer, so the
+//! runtime reads them when a plan [asks for them](crate::Plan::scale_reads).
 
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use kontiki_base::Revision;
 use kontiki_base::env::WallMs;
+use kontiki_base::object::ObjectKey;
+use kontiki_base::{Revision, Uid};
 
-use super::graph::{ObjectId, OwnerGraph};
+use super::graph::ObjectId;
 
 /// How long a reading is used. Its result also depends on the CRD and on conversion webhooks.
 pub const SCALE_READING_TTL: Duration = Duration::from_secs(10);
+
+/// An object whose `scale` subresource must be read.
+#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub enum ScaleSource {
+    CustomResource(ObjectId),
+    /// An object of a kind that this cluster does not store.
+    Aggregated {
+        api_version: String,
+        kind: String,
+        key: ObjectKey,
+        uid: Uid,
+    },
+}
 
 /// The result of reading one `scale` subresource.
 #[derive(Clone, Debug)]
@@ -26,32 +40,34 @@ pub struct ScaleReading {
 #[error("{0}")]
 pub struct ScaleUnreadable(pub String);
 
-/// Holds at most one reading for each object in the owner graph.
+impl ScaleReading {
+    fn is_fresh(&self, now: WallMs) -> bool {
+        Duration::from_millis(now.0.abs_diff(self.time.0)) < SCALE_READING_TTL
+    }
+}
+
+/// The readings that had not expired at the last tick.
 #[derive(Clone, Debug, Default)]
-pub struct CustomScales(BTreeMap<ObjectId, ScaleReading>);
+pub struct CustomScales(BTreeMap<ScaleSource, ScaleReading>);
 
 impl CustomScales {
-    /// Stores a reading, unless its object has been deleted.
-    pub fn insert(&mut self, graph: &OwnerGraph, id: &ObjectId, reading: ScaleReading) {
-        if graph.get(id).is_some() {
-            self.0.insert(id.clone(), reading);
-        }
+    pub fn insert(&mut self, source: ScaleSource, reading: ScaleReading) {
+        self.0.insert(source, reading);
     }
 
-    pub(super) fn remove(&mut self, id: &ObjectId) {
-        self.0.remove(id);
+    pub(super) fn remove_expired(&mut self, now: WallMs) {
+        self.0.retain(|_, reading| reading.is_fresh(now));
     }
 
     /// Returns the reading, if it has not expired and reflects the object at `revision`.
     pub(crate) fn get(
         &self,
-        id: &ObjectId,
+        source: &ScaleSource,
         revision: Revision,
         now: WallMs,
     ) -> Option<&ScaleReading> {
-        self.0.get(id).filter(|reading| {
-            let age = Duration::from_millis(now.0.abs_diff(reading.time.0));
-            reading.revision >= revision && age < SCALE_READING_TTL
-        })
+        self.0
+            .get(source)
+            .filter(|reading| reading.revision >= revision && reading.is_fresh(now))
     }
 }

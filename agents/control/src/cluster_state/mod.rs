@@ -17,7 +17,9 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
-pub use custom_scales::{CustomScales, SCALE_READING_TTL, ScaleReading, ScaleUnreadable};
+pub use custom_scales::{
+    CustomScales, SCALE_READING_TTL, ScaleReading, ScaleSource, ScaleUnreadable,
+};
 pub use delta::{Delta, OldNew};
 pub use device_taints::{ClaimEviction, DeviceTaintIndex};
 pub use graph::{GraphEntry, ObjectId, OwnerGraph};
@@ -424,10 +426,7 @@ impl ClusterState {
     pub fn observe(&mut self, id: ObjectId, new: Option<GraphEntry>) -> Vec<Delta> {
         let old = match &new {
             Some(entry) => self.graph.upsert(id.clone(), entry.clone()),
-            None => {
-                self.custom_scales.remove(&id);
-                self.graph.remove(&id)
-            }
+            None => self.graph.remove(&id),
         };
         match (old, new) {
             // The object has replaced another one with the same name.
@@ -539,6 +538,7 @@ impl ClusterState {
         self.update_silence();
         self.last_tick = now;
         self.device_taints.tick(now);
+        self.custom_scales.remove_expired(now);
         let nodes = &self.nodes;
         let exists = |node: &str| nodes.get(&ObjectKey::new("", node)).is_some();
         self.missing_nodes

@@ -2,11 +2,12 @@
 //! disruption controller).
 
 use k8s_openapi::api::core::v1::Pod;
-use kontiki_base::Uid;
+use k8s_openapi::apimachinery::pkg::apis::meta::v1::OwnerReference;
 use kontiki_base::env::WallMs;
 use kontiki_base::object::ObjectKey;
+use kontiki_base::{Revision, Uid};
 
-use crate::cluster_state::{ClusterState, ObjectId, ScaleUnreadable};
+use crate::cluster_state::{ClusterState, ObjectId, ScaleSource, ScaleUnreadable};
 use crate::kind::Kind;
 use crate::meta;
 
@@ -25,13 +26,14 @@ pub enum ScaleError {
     UnsupportedKind { kind: String, api_version: String },
     #[error("found no controllers for pod {pod:?}")]
     ControllerNotFound { pod: String },
-    #[error("cannot read the scale subresource of {} {}: {cause}", owner.kind, owner.key)]
+    #[error("cannot read the scale subresource of {kind} {name}: {cause}")]
     Unreadable {
-        owner: ObjectId,
+        kind: String,
+        name: String,
         cause: ScaleUnreadable,
     },
-    #[error("the scale subresources of custom resources have not been read yet")]
-    NotRead(Vec<ObjectId>),
+    #[error("the scale subresources of the controllers have not been read yet")]
+    NotRead(Vec<ScaleSource>),
 }
 
 /// Returns the scale of the pod's controller, or `Ok(None)` if the pod has no controller. Fails if
@@ -46,8 +48,17 @@ pub fn of_pod(state: &ClusterState, pod: &Pod, now: WallMs) -> Result<Option<Sca
     let scale = match id.as_ref().map(|id| id.kind) {
         Some(Kind::Deployment) => of_deployment(state, &key, uid),
         Some(Kind::Other(_)) => id
-            .and_then(|id| of_custom_resource(state, id, uid, now))
+            .and_then(|id| of_custom_resource(state, id, owner, now))
             .transpose()?,
+        None => {
+            let source = ScaleSource::Aggregated {
+                api_version: owner.api_version.clone(),
+                kind: owner.kind.clone(),
+                key,
+                uid,
+            };
+            Some(from_reading(state, source, Revision::ZERO, owner, now)?)
+        }
         Some(Kind::ReplicaSet) => of_replica_set(state, &key, &uid),
         Some(Kind::ReplicationController) => {
             let controller = state
@@ -110,19 +121,43 @@ fn of_deployment(state: &ClusterState, key: &ObjectKey, uid: Uid) -> Option<Scal
 fn of_custom_resource(
     state: &ClusterState,
     id: ObjectId,
-    uid: Uid,
+    owner: &OwnerReference,
     now: WallMs,
 ) -> Option<Result<Scale, ScaleError>> {
-    let entry = state.graph.get(&id).filter(|entry| entry.uid == uid)?;
-    let reading = state.custom_scales.get(&id, entry.revision, now);
-    Some(match reading.map(|reading| reading.replicas.clone()) {
+    let entry = state
+        .graph
+        .get(&id)
+        .filter(|entry| entry.uid.0 == owner.uid)?;
+    let source = ScaleSource::CustomResource(id);
+    Some(from_reading(state, source, entry.revision, owner, now))
+}
+
+fn from_reading(
+    state: &ClusterState,
+    source: ScaleSource,
+    revision: Revision,
+    owner: &OwnerReference,
+    now: WallMs,
+) -> Result<Scale, ScaleError> {
+    let reading = state.custom_scales.get(&source, revision, now);
+    match reading.map(|reading| reading.replicas.clone()) {
         Some(Ok(replicas)) => Ok(Scale {
-            owner: uid,
+            owner: Uid(owner.uid.clone()),
             replicas,
         }),
-        Some(Err(cause)) => Err(ScaleError::Unreadable { owner: id, cause }),
-        None => Err(ScaleError::NotRead(vec![id])),
-    })
+        Some(Err(cause)) => Err(ScaleError::Unreadable {
+            kind: owner.kind.clone(),
+            name: owner.name.clone(),
+            cause,
+        }),
+        None => Err(ScaleError::NotRead(vec![source])),
+    }
+}
+
+/// Returns whether the scale of the pod's controller can change without any event.
+pub fn needs_polling(pod: &Pod) -> bool {
+    meta::controller_of(&pod.metadata)
+        .is_some_and(|owner| Kind::from_gvk(&owner.api_version, &owner.kind).is_none())
 }
 
 /// Returns `spec.replicas`, which the API server defaults to 1.

@@ -7,7 +7,7 @@ use kontiki_base::env::WallMs;
 use kontiki_base::object::ObjectKey;
 use kontiki_base::{Revision, Uid};
 use kontiki_control::cluster_state::{
-    Change, ClusterState, GraphEntry, ObjectId, ScaleReading, ScaleUnreadable,
+    Change, ClusterState, GraphEntry, ObjectId, ScaleReading, ScaleSource, ScaleUnreadable,
 };
 use kontiki_control::controllers::storage::pod_pvcs;
 use kontiki_control::controllers::{self, Controller, Input, ReconcileRequest};
@@ -45,6 +45,8 @@ pub(crate) struct Cluster {
     pub(crate) events: Vec<String>,
     /// Every action in order. Two runs with the same seed must produce the same log.
     pub(crate) action_log: Vec<String>,
+    /// The scale of every object of an aggregated API.
+    pub(crate) aggregated_replicas: Option<i32>,
     revision: i64,
 }
 
@@ -86,6 +88,7 @@ impl Cluster {
             writes: 0,
             events: Vec::new(),
             action_log: Vec::new(),
+            aggregated_replicas: None,
             revision: 1,
         };
         c.apply(json!({
@@ -468,15 +471,19 @@ impl Cluster {
     }
 
     /// An object has a `scale` subresource if it has `spec.replicas`.
-    fn read_scale(&mut self, id: &ObjectId) {
-        let replicas = self.objects[&(id.kind, id.key.clone())]["spec"]["replicas"].clone();
+    fn read_scale(&mut self, source: &ScaleSource) {
+        let replicas = match source {
+            ScaleSource::CustomResource(id) => {
+                self.objects[&(id.kind, id.key.clone())]["spec"]["replicas"].clone()
+            }
+            ScaleSource::Aggregated { .. } => json!(self.aggregated_replicas),
+        };
         let reading = ScaleReading {
             revision: Revision::new(self.revision),
             time: self.now,
             replicas: serde_json::from_value(replicas).map_err(|e| ScaleUnreadable(e.to_string())),
         };
-        let state = &mut self.state;
-        state.custom_scales.insert(&state.graph, id, reading);
+        self.state.custom_scales.insert(source.clone(), reading);
     }
 
     /// Reconciles one queued key, chosen at random, and executes the plan. Returns false if the

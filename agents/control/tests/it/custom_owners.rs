@@ -94,3 +94,21 @@ fn pdb_follows_the_scale_of_a_custom_resource() {
     let status = &c.get(Kind::PodDisruptionBudget, "b").unwrap()["status"];
     assert_eq!(status["disruptionsAllowed"], 1);
 }
+
+#[test]
+fn pdb_polls_the_scale_of_an_aggregated_owner() {
+    let mut c = Cluster::new(1);
+    let mut pod = manifest(Kind::Pod, "p", json!({}));
+    pod["metadata"]["ownerReferences"] =
+        json!([{ "apiVersion": "poll.test/v1", "kind": "Herd", "controller": true }]);
+    c.apply(pod);
+    let spec = json!({ "selector": {}, "maxUnavailable": 1 });
+    c.apply(manifest(Kind::PodDisruptionBudget, "b", spec));
+    for replicas in [2, 5] {
+        c.aggregated_replicas = Some(replicas);
+        c.now.0 += 10_000;
+        c.settle_now();
+        let status = &c.get(Kind::PodDisruptionBudget, "b").unwrap()["status"];
+        assert_eq!(status["expectedPods"], replicas);
+    }
+}

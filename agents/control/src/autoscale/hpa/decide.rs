@@ -64,6 +64,27 @@ impl Decision {
             .find_map(|reading| reading.as_ref().err())
     }
 
+    /// Returns the Warning events for this decision, with Kubernetes' reasons.
+    pub fn warnings(&self) -> Vec<Failure> {
+        let Some(first) = self.first_failure() else {
+            return Vec::new();
+        };
+        match first.reason.as_str() {
+            // Scaling a workload to zero is the documented way to pause its HPA.
+            "ScalingDisabled" => Vec::new(),
+            "FailedGetScale" => vec![first.clone()],
+            "FailedUpdateScale" => vec![Failure::new("FailedRescale", &first.message)],
+            _ => {
+                let failures = self.readings.iter().filter_map(|r| r.as_ref().err());
+                let summary = self
+                    .wanted
+                    .is_none()
+                    .then(|| Failure::new("FailedComputeMetricsReplicas", &first.message));
+                failures.cloned().chain(summary).collect()
+            }
+        }
+    }
+
     /// Returns the name of the metric that determined the recommendation.
     pub(super) fn deciding_metric(&self) -> &str {
         self.readings
@@ -85,5 +106,26 @@ impl Decision {
             false => "Current number of replicas above Spec.MaxReplicas".into(),
         };
         format!("New size: {}; reason: {reason}", self.desired)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn each_failing_metric_is_reported_and_a_paused_hpa_is_not() {
+        let failures =
+            ["FailedGetPodsMetric", "FailedGetObjectMetric"].map(|reason| Failure::new(reason, ""));
+        let decision = Decision {
+            readings: failures.clone().map(Err).into(),
+            wanted: Some(3),
+            ..Decision::default()
+        };
+        assert_eq!(decision.warnings(), failures);
+        assert_eq!(
+            Decision::failed(0, Failure::new("ScalingDisabled", "")).warnings(),
+            []
+        );
     }
 }

@@ -166,6 +166,9 @@ pub fn reconcile(input: &Input<'_>) -> Plan {
     let mut events = Vec::new();
     let new = match expected_pod_counts(pdb, &pods, input, &mut events) {
         Ok(counts) => {
+            if depends_on_scale(pdb) && pods.iter().any(|pod| scale::needs_polling(pod)) {
+                plan.requeue_after(SCALE_READING_TTL);
+            }
             let disrupted = disrupted_pods(pdb, &pods, input.now, &mut plan);
             let new = compute_status(pdb, &old, counts, &pods, disrupted);
             let is_allowed = new.disruptions_allowed > Some(0);
@@ -237,6 +240,12 @@ fn event_action(pdb: &PodDisruptionBudget, (event_type, reason, message): Pendin
         reason,
         message,
     }
+}
+
+fn depends_on_scale(pdb: &PodDisruptionBudget) -> bool {
+    pdb.spec.as_ref().is_some_and(|spec| {
+        spec.max_unavailable.is_some() || matches!(spec.min_available, Some(IntOrString::String(_)))
+    })
 }
 
 /// Computes the expected and desired healthy pod counts. An integer `minAvailable` is compared with
