@@ -222,6 +222,7 @@ kinds! {
     CSIDriver                  "storage.k8s.io"             "v1"    "csidrivers"               Cluster Full;
     CSINode                    "storage.k8s.io"             "v1"    "csinodes"                 Cluster Full;
     CSIStorageCapacity         "storage.k8s.io"             "v1"    "csistoragecapacities"     Ns      Full;
+    VolumeAttributesClass      "storage.k8s.io"             "v1"    "volumeattributesclasses"  Cluster Full;
     DeviceClass                "resource.k8s.io"            "v1"    "deviceclasses"            Cluster Full;
     DeviceTaintRule            "resource.k8s.io"            "v1"    "devicetaintrules"         Cluster Full;
     ResourceSlice              "resource.k8s.io"            "v1"    "resourceslices"           Cluster Full;

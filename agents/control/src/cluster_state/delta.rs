@@ -21,7 +21,7 @@ use k8s_openapi::api::resource::v1::{
     DeviceClass, DeviceTaintRule, ResourceClaim, ResourceClaimTemplate, ResourceSlice,
 };
 use k8s_openapi::api::storage::v1::{
-    CSIDriver, CSINode, CSIStorageCapacity, StorageClass, VolumeAttachment,
+    CSIDriver, CSINode, CSIStorageCapacity, StorageClass, VolumeAttachment, VolumeAttributesClass,
 };
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
 use kontiki_base::object::ObjectKey;
@@ -124,6 +124,7 @@ pub enum Delta {
     CSIDriver(OldNew<CSIDriver>),
     CSINode(OldNew<CSINode>),
     CSIStorageCapacity(OldNew<CSIStorageCapacity>),
+    VolumeAttributesClass(OldNew<VolumeAttributesClass>),
     DeviceClass(OldNew<DeviceClass>),
     DeviceTaintRule(OldNew<DeviceTaintRule>),
     ResourceSlice(OldNew<ResourceSlice>),

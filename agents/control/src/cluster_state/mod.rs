@@ -40,7 +40,7 @@ use k8s_openapi::api::resource::v1::{
     DeviceClass, DeviceTaintRule, ResourceClaim, ResourceClaimTemplate, ResourceSlice,
 };
 use k8s_openapi::api::storage::v1::{
-    CSIDriver, CSINode, CSIStorageCapacity, StorageClass, VolumeAttachment,
+    CSIDriver, CSINode, CSIStorageCapacity, StorageClass, VolumeAttachment, VolumeAttributesClass,
 };
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
 use kontiki_base::Uid;
@@ -49,7 +49,7 @@ use kontiki_base::object::ObjectKey;
 pub use pods::Pods;
 pub use schedule_changes::ScheduleChanges;
 pub use service_index::{SERVICE_NAME_LABEL, ServiceIndex};
-pub use volume_index::{VolumeIndex, pvcs_of_pod};
+pub use volume_index::{VolumeIndex, attributes_classes, pvcs_of_pod};
 
 use crate::decoded_size::Excess;
 use crate::failover::Revocations;
@@ -404,6 +404,7 @@ cluster_state! {
     CSIDriver csi_drivers;
     CSINode csi_nodes;
     CSIStorageCapacity storage_capacities;
+    VolumeAttributesClass volume_attributes_classes;
     DeviceClass device_classes;
     DeviceTaintRule device_taint_rules;
     ResourceSlice resource_slices;

@@ -4,7 +4,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use k8s_openapi::Metadata;
-use k8s_openapi::api::core::v1::Pod;
+use k8s_openapi::api::core::v1::{PersistentVolumeClaim, Pod};
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
 use kontiki_base::object::ObjectKey;
 
@@ -25,6 +25,28 @@ pub fn pvcs_of_pod(pod: &Pod) -> impl Iterator<Item = (String, bool)> {
             (None, None) => None,
         },
     )
+}
+
+/// Returns the VolumeAttributesClasses that a PVC refers to: the desired one, the current one, and
+/// the target of a modification in progress.
+pub fn attributes_classes(pvc: &PersistentVolumeClaim) -> Vec<&str> {
+    let status = pvc.status.as_ref();
+    let desired = pvc
+        .spec
+        .as_ref()
+        .and_then(|s| s.volume_attributes_class_name.as_deref());
+    let current = status.and_then(|s| s.current_volume_attributes_class_name.as_deref());
+    let target = status.and_then(|s| {
+        s.modify_volume_status
+            .as_ref()?
+            .target_volume_attributes_class_name
+            .as_deref()
+    });
+    [desired, current, target]
+        .into_iter()
+        .flatten()
+        .filter(|name| !name.is_empty())
+        .collect()
 }
 
 /// Maps a referenced value to the keys of the objects that refer to it.
@@ -72,6 +94,8 @@ pub struct VolumeIndex {
     attachments_by_pv: Index,
     pvcs_by_pv: Index,
     pods_by_pvc: Index,
+    pvs_by_attributes_class: Index,
+    pvcs_by_attributes_class: Index,
 }
 
 impl VolumeIndex {
@@ -81,6 +105,9 @@ impl VolumeIndex {
                 self.pvs_by_volume.update(pair, |pv| {
                     let source = pv.spec.as_ref()?.csi.as_ref()?;
                     Some(format!("{}^{}", source.driver, source.volume_handle))
+                });
+                self.pvs_by_attributes_class.update(pair, |pv| {
+                    pv.spec.as_ref()?.volume_attributes_class_name.clone()
                 });
                 self.pvs_by_claim_ref.update(pair, |pv| {
                     let pvc = pv.spec.as_ref()?.claim_ref.as_ref()?;
@@ -98,9 +125,13 @@ impl VolumeIndex {
                     attachment.spec.source.persistent_volume_name.clone()
                 });
             }
-            Delta::PersistentVolumeClaim(pair) => self
-                .pvcs_by_pv
-                .update(pair, |pvc| pvc.spec.as_ref()?.volume_name.clone()),
+            Delta::PersistentVolumeClaim(pair) => {
+                self.pvcs_by_pv
+                    .update(pair, |pvc| pvc.spec.as_ref()?.volume_name.clone());
+                self.pvcs_by_attributes_class.update(pair, |pvc| {
+                    Vec::from_iter(attributes_classes(pvc).into_iter().map(str::to_owned))
+                });
+            }
             Delta::Pod(pair) => self.pods_by_pvc.update(pair, |pod| {
                 pvcs_of_pod(pod)
                     .map(|(name, _)| format!("{}/{name}", meta::namespace(&pod.metadata)))
@@ -134,6 +165,12 @@ impl VolumeIndex {
     /// Returns the PVCs whose `volumeName` is this PV.
     pub fn pvcs(&self, pv: &str) -> impl Iterator<Item = &ObjectKey> + use<'_> {
         self.pvcs_by_pv.get(pv)
+    }
+
+    /// Returns whether a PV or a PVC refers to a VolumeAttributesClass.
+    pub fn uses_attributes_class(&self, name: &str) -> bool {
+        self.pvs_by_attributes_class.0.contains_key(name)
+            || self.pvcs_by_attributes_class.0.contains_key(name)
     }
 
     /// Returns the pods that refer to a PVC.

@@ -54,6 +54,10 @@ const KEY_KINDS: &[(&str, Kind)] = &[
     ("statefulset-controller", Kind::StatefulSet),
     ("taint-eviction-controller", Kind::Pod),
     ("ttl-after-finished-controller", Kind::Job),
+    (
+        "volumeattributesclass-protection-controller",
+        Kind::VolumeAttributesClass,
+    ),
     ("volumes-attached-controller", Kind::Node),
 ];
 

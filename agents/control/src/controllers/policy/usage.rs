@@ -15,6 +15,7 @@ use kontiki_base::env::WallMs;
 use kontiki_base::object::ObjectKey;
 
 use crate::cluster_state::OldNew;
+pub use crate::cluster_state::attributes_classes;
 use crate::dra::extended_resources::{IMPLICIT_PREFIX, explicit_name};
 use crate::kind::Kind;
 use crate::resources::{self, Resources};
@@ -338,28 +339,6 @@ pub fn matches_pod(quota: &ResourceQuota, pod: &Pod) -> bool {
             .is_some_and(has_cross_namespace_affinity),
         _ => false,
     })
-}
-
-/// Returns the VolumeAttributesClasses that a PVC refers to: the desired one, the current one, and
-/// the target of a modification in progress.
-pub fn attributes_classes(pvc: &PersistentVolumeClaim) -> Vec<&str> {
-    let status = pvc.status.as_ref();
-    let desired = pvc
-        .spec
-        .as_ref()
-        .and_then(|s| s.volume_attributes_class_name.as_deref());
-    let current = status.and_then(|s| s.current_volume_attributes_class_name.as_deref());
-    let target = status.and_then(|s| {
-        s.modify_volume_status
-            .as_ref()?
-            .target_volume_attributes_class_name
-            .as_deref()
-    });
-    [desired, current, target]
-        .into_iter()
-        .flatten()
-        .filter(|name| !name.is_empty())
-        .collect()
 }
 
 /// Returns whether the PVC is in all of the quota's scopes.
