@@ -40,6 +40,7 @@ mod storage_protection;
 mod template_encodings;
 mod undecodable;
 mod unreachable_nodes;
+mod volume_attributes;
 mod volume_binding;
 mod volumes;
 mod workload;

@@ -10,7 +10,8 @@
 //!   without sidecars.
 //! - [`expansion`]: volume expansion.
 //! - [`ephemeral`]: creates the PVCs of generic ephemeral volumes.
-//! - [`pvc_protection`], [`pv_protection`]: delay the deletion of objects that are in use.
+//! - [`pvc_protection`], [`pv_protection`], [`vac_protection`]: delay the deletion of objects that
+//!   are in use.
 //! - [`pod_pvcs`], [`pv_helpers`]: helpers shared with the scheduler and the node agent.
 
 pub mod attach_detach;
@@ -25,6 +26,7 @@ pub mod pv_protection;
 pub mod pvc_protection;
 pub mod reclaim;
 pub mod sidecars;
+pub mod vac_protection;
 pub mod volumes_attached;
 
 use super::controller::Controller;
@@ -38,4 +40,5 @@ pub const CONTROLLERS: &[&Controller] = &[
     &expansion::CONTROLLER,
     &reclaim::CONTROLLER,
     &pv_protection::CONTROLLER,
+    &vac_protection::CONTROLLER,
 ];

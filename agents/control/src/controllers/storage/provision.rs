@@ -12,7 +12,7 @@ use serde_json::{Value, json};
 use super::pv_helpers::{
     PROVISIONED_BY, SELECTED_NODE, STORAGE_PROVISIONER, event_action, patch_if_unchanged,
 };
-use crate::cluster_state::ClusterState;
+use crate::cluster_state::{ClusterState, attributes_classes};
 use crate::kind::Kind;
 use crate::meta;
 use crate::plan::{Action, EventType, Plan, Precondition};
@@ -153,6 +153,8 @@ fn find_unsupported_feature(pvc: &PersistentVolumeClaim, class: &StorageClass) -
         Some("volumeMode Block is not supported: the volume is a directory".into())
     } else if spec.data_source.is_some() || spec.data_source_ref.is_some() {
         Some("dataSource and dataSourceRef are not supported for local volumes".into())
+    } else if !attributes_classes(pvc).is_empty() {
+        Some("volumeAttributesClassName is not supported: the volume is a directory".into())
     } else if spec.selector.is_some() {
         Some("claim Selector is not supported".into())
     } else if let Some((name, _)) = parameter {
