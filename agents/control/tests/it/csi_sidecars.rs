@@ -510,3 +510,25 @@ fn scheduler_respects_csi_volume_limit() {
     );
     assert_eq!(reasons_against_n0(&fixture, "sharing"), "");
 }
+
+#[test]
+fn attach_error_tells_the_node_that_its_limit_is_reached() {
+    let call = DriverCall {
+        kind: Kind::VolumeAttachment,
+        object_meta: Default::default(),
+        nodes: Vec::new(),
+        volume: Default::default(),
+        secret: None,
+        operation: CsiOperation::Attach("n0".into()),
+    };
+    for (error, code) in [
+        (DriverError::ResourceExhausted(String::new()), json!(8)),
+        (DriverError::Rejected(String::new()), Value::Null),
+    ] {
+        let plan = plan_after_call(&call, &Err(error), kontiki_base::env::WallMs(0));
+        let [kontiki_control::plan::Action::Patch { patch, .. }] = &plan.actions[..] else {
+            panic!("{plan:?}");
+        };
+        assert_eq!(patch["status"]["attachError"].get("errorCode"), Some(&code));
+    }
+}

@@ -46,6 +46,9 @@ pub const CONTROLLER: Controller = Controller {
 /// Delay before a volume that is attached to another node is reconciled again.
 const MULTI_ATTACH_RETRY_DELAY: Duration = Duration::from_secs(10);
 
+/// How long an attacher may stay silent before the pods get an event.
+const ATTACH_TIMEOUT_MS: i64 = 120_000;
+
 /// How long to wait for a node that is not ready before its volumes are force-detached, as in
 /// Kubernetes.
 const FORCE_DETACH_TIMEOUT_MS: i64 = 360_000;
@@ -391,11 +394,14 @@ fn reconcile_on_node(input: &Input<'_>, node: &str, pv_name: &str, plan: &mut Pl
         .pods_on_node(node)
         .filter(|pod| uses_volume(pod))
         .collect();
+    let is_required = requires_attachment(state, pv_name);
     let fenced = pods.iter().all(|pod| is_fenced(pod)).then_some("true");
     for attachment in on_this_node.iter().filter(|attachment| {
         is_managed_attachment(attachment) && !meta::is_deleting(&attachment.metadata)
     }) {
-        if pods.is_empty() {
+        if !is_required {
+            plan.push(delete_attachment(attachment));
+        } else if pods.is_empty() {
             detach(input, pv_name, attachment, plan);
         } else if meta::annotation(&attachment.metadata, FENCED_ANNOTATION) != fenced {
             let patch = json!({ "metadata": { "annotations": { FENCED_ANNOTATION: fenced } } });
@@ -407,17 +413,31 @@ fn reconcile_on_node(input: &Input<'_>, node: &str, pv_name: &str, plan: &mut Pl
             ));
         }
     }
-    let Some(first_pod) = pods.first() else {
+    if pods.is_empty() || !is_required {
         return;
-    };
+    }
     let pv = state.pvs.get(&ObjectKey::new("", pv_name));
     let Some((pv, source)) = pv.and_then(|pv| Some((pv, csi_source(pv)?))) else {
         return;
     };
-    let driver = state.csi_drivers.get(&ObjectKey::new("", &source.driver));
-    if !on_this_node.is_empty()
-        || driver.is_some_and(|driver| driver.spec.attach_required == Some(false))
-    {
+    let warn = |message: &str, plan: &mut Plan| {
+        for pod in &pods {
+            plan.push(event_action(
+                Kind::Pod,
+                &pod.metadata,
+                EventType::Warning,
+                "FailedAttachVolume",
+                message,
+            ));
+        }
+    };
+    if let Some(attachment) = on_this_node.first() {
+        if let Some(cause) = attach_failure(input, attachment, plan) {
+            warn(
+                &format!("AttachVolume.Attach failed for volume {pv_name:?} : {cause}"),
+                plan,
+            );
+        }
         return;
     }
     if let Some(other) = on_other_nodes
@@ -429,13 +449,7 @@ fn reconcile_on_node(input: &Input<'_>, node: &str, pv_name: &str, plan: &mut Pl
              node {} and can't be attached to another",
             other.spec.node_name
         );
-        plan.push(event_action(
-            Kind::Pod,
-            &first_pod.metadata,
-            EventType::Warning,
-            "FailedAttachVolume",
-            message,
-        ));
+        warn(&message, plan);
         return plan.requeue_after(MULTI_ATTACH_RETRY_DELAY);
     }
     let name = if state.node(node).is_some_and(|node| {
@@ -461,6 +475,37 @@ fn reconcile_on_node(input: &Input<'_>, node: &str, pv_name: &str, plan: &mut Pl
         object,
         preconditions: Vec::new(),
     });
+}
+
+fn requires_attachment(state: &ClusterState, pv_name: &str) -> bool {
+    csi_source_of_pv(state, pv_name)
+        .and_then(|source| state.csi_drivers.get(&ObjectKey::new("", &source.driver)))
+        .is_none_or(|driver| driver.spec.attach_required != Some(false))
+}
+
+/// Returns why an attachment has failed. While its attacher still has time, sets a timer instead.
+fn attach_failure(
+    input: &Input<'_>,
+    attachment: &VolumeAttachment,
+    plan: &mut Plan,
+) -> Option<String> {
+    let status = attachment.status.as_ref();
+    if status.is_some_and(|s| s.attached) || meta::is_deleting(&attachment.metadata) {
+        return None;
+    }
+    if let Some(error) = status.and_then(|s| s.attach_error.as_ref()) {
+        return error.message.clone();
+    }
+    let created_ms = meta::millis(attachment.metadata.creation_timestamp.as_ref()?);
+    if let Ok(remaining_ms @ 1..) = u64::try_from(created_ms + ATTACH_TIMEOUT_MS - input.now.0) {
+        plan.requeue_after(Duration::from_millis(remaining_ms));
+        return None;
+    }
+    Some(format!(
+        "no attacher of driver {} has responded: start one, or set attachRequired: false in the \
+         CSIDriver",
+        attachment.spec.attacher
+    ))
 }
 
 /// Deletes an attachment that no pod needs, once nothing on its node can write to the volume.
@@ -489,16 +534,17 @@ fn detach(input: &Input<'_>, pv_name: &str, attachment: &VolumeAttachment, plan:
             return plan.requeue_after(Duration::from_millis(remaining_ms));
         }
     }
-    let kind = Kind::VolumeAttachment;
-    let key = meta::key(&attachment.metadata);
-    let uid = meta::uid(&attachment.metadata);
-    plan.push(Action::Delete {
-        kind,
-        key,
-        uid,
+    plan.push(delete_attachment(attachment));
+}
+
+fn delete_attachment(attachment: &VolumeAttachment) -> Action {
+    Action::Delete {
+        kind: Kind::VolumeAttachment,
+        key: meta::key(&attachment.metadata),
+        uid: meta::uid(&attachment.metadata),
         expected_revision: None,
         grace_period_seconds: None,
         propagation: None,
         preconditions: Vec::new(),
-    });
+    }
 }

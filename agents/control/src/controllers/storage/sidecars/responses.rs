@@ -16,6 +16,8 @@ use crate::plan::{Action, EventType, Plan};
 
 /// The maximum length that the API accepts for a VolumeAttachment's error message.
 const MAX_ATTACH_ERROR_BYTES: usize = 1_024;
+/// The gRPC code from which a node learns that it cannot attach more volumes.
+const RESOURCE_EXHAUSTED: i32 = 8;
 
 /// Returns the plan that records the outcome of a call.
 pub fn plan_after_call(
@@ -114,7 +116,9 @@ fn on_failure(call: &DriverCall, call_error: &DriverError, now: WallMs) -> Vec<A
     let message = call_error.to_string();
     let warning =
         |reason| event_action(call.kind, object_meta, EventType::Warning, reason, &message);
+    let is_exhausted = matches!(call_error, DriverError::ResourceExhausted(_));
     let volume_error = json!({
+        "errorCode": is_exhausted.then_some(RESOURCE_EXHAUSTED),
         "message": message[..message.floor_char_boundary(MAX_ATTACH_ERROR_BYTES)],
         "time": meta::rfc3339(now),
     });
