@@ -1,10 +1,13 @@
 //! Edge cases of the PV binder and of the attach/detach controller.
 
 use kontiki_base::object::ObjectKey;
+use kontiki_control::controllers::input::{Input, PlanFailure};
+use kontiki_control::controllers::storage::{binder, ephemeral, reclaim};
+use kontiki_control::plan::Action;
 use kontiki_control::{Kind, meta};
 use serde_json::{Value, json};
 
-use crate::common::{Cluster, merge};
+use crate::common::{Cluster, manifest, merge};
 use crate::volumes::{cluster_with_storage, new_pv, new_pvc};
 
 const PVC: Kind = Kind::PersistentVolumeClaim;
@@ -175,4 +178,217 @@ fn volume_is_attached_when_its_driver_begins_to_require_that() {
     c.remove_object(Kind::CSIDriver, &ObjectKey::new("", "d.example.com"));
     while c.step() {}
     assert_eq!(attachments(&c).len(), 1);
+}
+
+fn count_events(c: &Cluster, prefix: &str) -> usize {
+    c.events.iter().filter(|e| e.starts_with(prefix)).count()
+}
+
+#[test]
+fn pvc_that_cannot_be_bound_returns_to_pending() {
+    for volume_name in [None, Some("missing"), Some("small")] {
+        let mut c = Cluster::new(1);
+        c.apply(new_pv(
+            "small",
+            json!({"spec": {"capacity": {"storage": "1"}}}),
+        ));
+        c.apply(new_pvc("c", json!({"spec": {"volumeName": volume_name}})));
+        let status = json!({"phase": "Bound", "capacity": {"storage": "1Gi"}});
+        c.patch(PVC, "c", json!({"status": status}));
+        c.settle_now();
+        assert_eq!(pvc(&c)["status"], json!({"phase": "Pending"}));
+    }
+}
+
+#[test]
+fn pvc_waits_until_its_best_pv_is_available_or_gone() {
+    for (phase, expected) in [("Pending", "a"), ("Released", "a"), ("Failed", "b")] {
+        let mut c = Cluster::new(1);
+        apply(
+            &mut c,
+            new_pv("b", json!({"spec": {"capacity": {"storage": "2Gi"}}})),
+        );
+        c.apply(new_pv("a", json!({})));
+        c.patch(PV, "a", json!({"status": {"phase": phase}}));
+        c.apply(new_pvc("c", json!({})));
+        let plan = c.run_controller(&binder::CONTROLLER, &ObjectKey::new("d", "c"));
+        assert!(plan.actions.is_empty(), "{plan:?}");
+        c.queue
+            .retain(|r| r.controller.name != binder::CONTROLLER.name);
+        if expected == "b" {
+            c.remove_object(PV, &ObjectKey::new("", "a"));
+        }
+        c.settle_now();
+        assert_eq!(pvc(&c)["spec"]["volumeName"], expected);
+    }
+}
+
+#[test]
+fn reserved_pv_with_another_volume_mode_is_reported() {
+    let mut c = Cluster::new(1);
+    apply(&mut c, new_pvc("c", json!({})));
+    let reference = json!({"namespace": "d", "name": "c", "uid": pvc(&c)["metadata"]["uid"]});
+    apply(
+        &mut c,
+        new_pv(
+            "v",
+            json!({"spec": {"claimRef": reference, "volumeMode": "Block"}}),
+        ),
+    );
+    assert!(count_events(&c, "VolumeMismatch") >= 2);
+}
+
+#[test]
+fn waiting_pvc_names_its_unschedulable_pod() {
+    let mut c = cluster_with_storage(1);
+    apply(
+        &mut c,
+        new_pvc("c", json!({"spec": {"storageClassName": "local"}})),
+    );
+    let volume = json!({"name": "v", "persistentVolumeClaim": {"claimName": "c"}});
+    c.apply(manifest(
+        Kind::Pod,
+        "p",
+        json!({"containers": [], "volumes": [volume]}),
+    ));
+    let condition = json!({"type": "PodScheduled", "status": "False"});
+    c.patch(
+        Kind::Pod,
+        "p",
+        json!({"status": {"conditions": [condition]}}),
+    );
+    while c.step() {}
+    assert_eq!(
+        count_events(&c, "WaitForPodScheduled: waiting for pod p "),
+        1
+    );
+}
+
+fn local_pv(pvc_name: &str) -> Value {
+    let pv = json!({
+        "metadata": {"annotations": {"pv.kubernetes.io/provisioned-by": "kontiki.dev/local"}},
+        "spec": {"claimRef": {"namespace": "d", "name": pvc_name, "uid": "gone"}},
+    });
+    new_pv("v", pv)
+}
+
+#[test]
+fn released_pv_is_deleted_only_if_nobody_has_changed_it() {
+    let mut c = Cluster::new(1);
+    apply(&mut c, local_pv("c"));
+    c.patch(
+        PV,
+        "v",
+        json!({"spec": {"persistentVolumeReclaimPolicy": "Delete"}}),
+    );
+    let plan = c.run_controller(&reclaim::CONTROLLER, &ObjectKey::new("", "v"));
+    let [
+        Action::Delete {
+            expected_revision, ..
+        },
+    ] = &plan.actions[..]
+    else {
+        panic!("{plan:?}");
+    };
+    assert!(expected_revision.is_some());
+}
+
+#[test]
+fn misbound_pvc_does_not_expand_the_pv_of_another() {
+    let mut c = Cluster::new(1);
+    apply(&mut c, local_pv("other"));
+    let misbound = json!({
+        "metadata": {"annotations": {"pv.kubernetes.io/bind-completed": "yes"}},
+        "spec": {"volumeName": "v", "resources": {"requests": {"storage": "2Gi"}}},
+    });
+    apply(&mut c, new_pvc("c", misbound));
+    c.patch(
+        PVC,
+        "c",
+        json!({"status": {"capacity": {"storage": "1Gi"}}}),
+    );
+    c.settle_now();
+    assert_eq!(
+        c.get(PV, "v").unwrap()["spec"]["capacity"]["storage"],
+        "1Gi"
+    );
+}
+
+#[test]
+fn raised_pvc_says_that_it_waits_for_a_resizer() {
+    let mut c = Cluster::new(1);
+    use_csi_volume(&mut c, "c");
+    edit(
+        &mut c,
+        PVC,
+        "c",
+        &json!({"spec": {"resources": {"requests": {"storage": "2Gi"}}}}),
+    );
+    assert_eq!(count_events(&c, "ExternalExpanding"), 1);
+}
+
+#[test]
+fn attachment_is_deleted_when_its_driver_no_longer_requires_it() {
+    let mut c = Cluster::new(1);
+    use_csi_volume(&mut c, "v");
+    let in_use = json!({"status": {"volumesInUse": ["kubernetes.io/csi/d.example.com^v"]}});
+    c.patch(Kind::Node, "n0", in_use);
+    apply(
+        &mut c,
+        manifest(
+            Kind::CSIDriver,
+            "d.example.com",
+            json!({"attachRequired": false}),
+        ),
+    );
+    assert!(attachments(&c).is_empty());
+    c.assert_idle();
+}
+
+#[test]
+fn pod_learns_that_its_attachment_is_late_or_has_failed() {
+    let mut c = Cluster::new(1);
+    use_csi_volume(&mut c, "v");
+    assert_eq!(count_events(&c, "FailedAttachVolume"), 0);
+    c.now.0 += 120_000;
+    while c.step() {}
+    assert_eq!(
+        count_events(&c, "FailedAttachVolume: AttachVolume.Attach failed"),
+        1
+    );
+    let status = json!({"attached": false, "attachError": {"message": "no slot"}});
+    c.patch(
+        Kind::VolumeAttachment,
+        &attachments(&c)[0],
+        json!({"status": status}),
+    );
+    while c.step() {}
+    assert!(c.events.iter().any(|event| event.ends_with("no slot")));
+}
+
+#[test]
+fn pod_learns_why_its_ephemeral_pvc_is_refused() {
+    let mut c = Cluster::new(1);
+    let volume = json!({"name": "v", "ephemeral": {"volumeClaimTemplate": {"spec": {}}}});
+    c.apply(manifest(
+        Kind::Pod,
+        "p",
+        json!({"containers": [], "volumes": [volume]}),
+    ));
+    let plan = ephemeral::reconcile(&Input {
+        key: &ObjectKey::new("d", "p"),
+        state: &c.state,
+        now: c.now,
+        failure: Some(&PlanFailure {
+            code: kontiki_base::Code::Forbidden,
+            message: "exceeded quota".into(),
+            object: ObjectKey::new("d", "p-v"),
+            verb: kontiki_control::plan::Verb::Create,
+        }),
+    });
+    c.execute(&plan.actions[0]);
+    assert_eq!(
+        count_events(&c, "FailedBinding: ephemeral volume v: exceeded quota"),
+        1
+    );
 }

@@ -13,16 +13,16 @@ use kontiki_base::object::ObjectKey;
 use serde_json::{Value, json};
 
 use super::matching::{self, MatchScope};
-use super::provision;
 use super::pv_helpers::{
     self, BIND_COMPLETED, BOUND_BY_CONTROLLER, SELECTED_NODE, claim_ref, claim_ref_key,
     class_of_pv, class_of_pvc, event_action, is_reserved_for, patch_if_unchanged, volume_name,
 };
+use super::{pod_pvcs, provision};
 use crate::cluster_state::{ClusterState, Delta, OldNew};
 use crate::controllers::controller::{Controller, Enqueue};
 use crate::controllers::input::Input;
 use crate::kind::Kind;
-use crate::plan::{EventType, Plan, Precondition};
+use crate::plan::{Action, EventType, Plan, Precondition};
 use crate::{meta, quantity};
 
 /// PV annotation: the size of the file system, while no node has finished an expansion.
@@ -53,8 +53,11 @@ fn on_change(state: &ClusterState, delta: &Delta, enqueue: &mut Enqueue<'_>) {
             pair.both()
                 .filter_map(|pv| claim_ref(pv))
                 .for_each(|reference| enqueue.key(claim_ref_key(reference)));
-            // An unbound PVC may be waiting for a PV that has become available.
-            if let Some(available_pv) = pair.new.as_ref().filter(|new| claim_ref(new).is_none()) {
+            // An unbound PVC may be waiting for a PV that has become available, or was about to.
+            let unclaimed = pair.new.iter().filter(|new| claim_ref(new).is_none());
+            for available_pv in
+                unclaimed.chain(pair.old.iter().filter(|old| is_becoming_available(old)))
+            {
                 let name = meta::name(&available_pv.metadata);
                 enqueue_unbound(
                     &|pvc| {
@@ -63,6 +66,13 @@ fn on_change(state: &ClusterState, delta: &Delta, enqueue: &mut Enqueue<'_>) {
                     enqueue,
                 );
             }
+        }
+        // The scheduler has found no node for the pod, which the events of its PVCs should say.
+        Delta::Pod(OldNew {
+            old: Some(_),
+            new: Some(pod),
+        }) if meta::node_name(pod).is_empty() => {
+            pod_pvcs::keys(pod).for_each(|key| enqueue.key(key));
         }
         Delta::StorageClass(pair) => {
             let name = pair
@@ -93,14 +103,68 @@ pub fn reconcile(input: &Input<'_>) -> Plan {
     };
     if meta::annotation(&pvc.metadata, BIND_COMPLETED).is_some() {
         sync_bound_claim(input, pvc, &mut plan);
-    } else if meta::is_deleting(&pvc.metadata) {
+        return plan;
+    }
+    if meta::is_deleting(&pvc.metadata) {
         // Binding does not start for a PVC that is being deleted.
     } else if volume_name(pvc).is_empty() {
         sync_unbound_claim(input, pvc, &mut plan);
     } else {
         sync_prebound_claim(input, pvc, &mut plan);
     }
+    let phase = pvc.status.as_ref().and_then(|s| s.phase.as_deref());
+    let is_waiting = plan
+        .actions
+        .iter()
+        .all(|a| matches!(a, Action::Event { .. }));
+    if is_waiting && phase.is_some_and(|phase| phase != "Pending") {
+        plan.push(clear_status(pvc, "Pending", Vec::new()));
+    }
     plan
+}
+
+/// Sets the phase of a PVC that has no PV, and removes what its status says about one.
+fn clear_status(
+    pvc: &PersistentVolumeClaim,
+    phase: &str,
+    preconditions: Vec<Precondition>,
+) -> Action {
+    let status = json!({
+        "phase": phase,
+        "accessModes": null,
+        "capacity": null,
+        "currentVolumeAttributesClassName": null,
+    });
+    pv_helpers::patch_status(
+        Kind::PersistentVolumeClaim,
+        &pvc.metadata,
+        status,
+        preconditions,
+    )
+}
+
+/// Returns whether the reclaimer has yet to mark an unclaimed PV as `Available`.
+fn is_becoming_available(pv: &PersistentVolume) -> bool {
+    let phase = pv.status.as_ref().and_then(|s| s.phase.as_deref());
+    claim_ref(pv).is_none() && phase.is_some_and(|phase| phase != "Available")
+}
+
+/// Returns the reason and message of the event for a PVC whose binding is up to the scheduler.
+fn describe_delay(input: &Input<'_>) -> (&'static str, String) {
+    let pods = input.state.volume_index.pods(input.key);
+    let unscheduled = pods
+        .filter_map(|key| input.state.pods.get(key))
+        .find(|pod| meta::node_name(pod).is_empty() && meta::is_active(pod));
+    match unscheduled.map(|pod| meta::name(&pod.metadata)) {
+        Some(name) => (
+            "WaitForPodScheduled",
+            format!("waiting for pod {name} to be scheduled"),
+        ),
+        None => (
+            "WaitForFirstConsumer",
+            "waiting for first consumer to be created before binding".into(),
+        ),
+    }
 }
 
 /// Verifies that a bound PVC still has its PV, and marks the PVC as `Lost` otherwise.
@@ -135,17 +199,7 @@ fn sync_bound_claim(input: &Input<'_>, pvc: &PersistentVolumeClaim, plan: &mut P
         }
     };
     if pvc.status.as_ref().and_then(|s| s.phase.as_deref()) != Some("Lost") {
-        plan.push(pv_helpers::patch_status(
-            Kind::PersistentVolumeClaim,
-            &pvc.metadata,
-            json!({
-                "phase": "Lost",
-                "accessModes": null,
-                "capacity": null,
-                "currentVolumeAttributesClassName": null,
-            }),
-            preconditions,
-        ));
+        plan.push(clear_status(pvc, "Lost", preconditions));
         plan.push(event_action(
             Kind::PersistentVolumeClaim,
             &pvc.metadata,
@@ -178,7 +232,11 @@ fn sync_unbound_claim(input: &Input<'_>, pvc: &PersistentVolumeClaim, plan: &mut
         MatchScope::All
     };
     if let Some(pv) = matching::find_matching_volume(pvc, state.pvs.all(), scope, &[]) {
-        return bind(pv, pvc, input.now, plan);
+        // Wait instead of provisioning an empty volume for a PVC that was created with its PV.
+        if !is_becoming_available(pv) {
+            bind(pv, pvc, input.now, plan);
+        }
+        return;
     }
     let has_class = pvc
         .spec
@@ -197,11 +255,8 @@ fn sync_unbound_claim(input: &Input<'_>, pvc: &PersistentVolumeClaim, plan: &mut
     }
     match class {
         Some(_) if is_delayed && meta::annotation(&pvc.metadata, SELECTED_NODE).is_none() => {
-            plan.push(event(
-                EventType::Normal,
-                "WaitForFirstConsumer",
-                "waiting for first consumer to be created before binding",
-            ));
+            let (reason, message) = describe_delay(input);
+            plan.push(event(EventType::Normal, reason, &message));
         }
         Some(class) => provision::provision_claim(state, pvc, class, plan),
         None if class_of_pvc(pvc).is_empty() => {
@@ -306,10 +361,7 @@ fn bound_status_patch(pv: &PersistentVolume, pvc: &PersistentVolumeClaim) -> Opt
 }
 
 /// Returns the patch that sets the PV's `claimRef` to the PVC, or `None` if it is already set.
-pub fn bind_volume_to_claim(
-    pv: &PersistentVolume,
-    pvc: &PersistentVolumeClaim,
-) -> Option<crate::plan::Action> {
+pub fn bind_volume_to_claim(pv: &PersistentVolume, pvc: &PersistentVolumeClaim) -> Option<Action> {
     let current_ref = claim_ref(pv);
     if current_ref.is_some_and(|r| r.uid.is_some() && r.uid == pvc.metadata.uid) {
         return None;

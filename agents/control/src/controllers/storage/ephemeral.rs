@@ -107,6 +107,16 @@ pub fn reconcile(input: &Input<'_>) -> Plan {
                 ));
             }
             None => {
+                if let Some(failure) = input.failure.filter(|f| f.object.name == name) {
+                    let message = format!("ephemeral volume {}: {}", volume.name, failure.message);
+                    plan.push(event_action(
+                        Kind::Pod,
+                        pod_meta,
+                        EventType::Warning,
+                        "FailedBinding",
+                        message,
+                    ));
+                }
                 let template_meta = template.metadata.clone().unwrap_or_default();
                 let object = json!({
                     "apiVersion": "v1",

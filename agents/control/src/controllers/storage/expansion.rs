@@ -52,6 +52,13 @@ fn on_change(_: &ClusterState, delta: &Delta, enqueue: &mut Enqueue<'_>) {
     {
         enqueue.object(&pvc.metadata);
     }
+    // The informer may deliver a PV's binding after the PVC's.
+    if let Delta::PersistentVolume(pair) = delta
+        && pair.changed(|pv| pv_helpers::claim_ref(pv).cloned())
+        && let Some(pvc) = pair.new.as_deref().and_then(pv_helpers::claim_ref)
+    {
+        enqueue.key(pv_helpers::claim_ref_key(pvc));
+    }
 }
 
 fn enqueue_all(state: &ClusterState, enqueue: &mut Enqueue<'_>) {
@@ -74,15 +81,13 @@ pub fn reconcile(input: &Input<'_>) -> Plan {
         return plan;
     };
     let pv = input.state.pvs.get(&ObjectKey::new("", volume_name(pvc)));
-    let local_pv = pv.filter(|pv| {
-        meta::annotation(&pv.metadata, PROVISIONED_BY) == Some(local_storage::PROVISIONER)
-    });
+    let pv = pv.filter(|pv| pv_helpers::is_reserved_for(pv, pvc));
     let current_bytes = pvc
         .status
         .as_ref()
         .and_then(|s| s.capacity.as_ref()?.get("storage"))
         .and_then(|q| quantity::parse_units(&q.0));
-    let (Some(pv), Some(current_bytes)) = (local_pv, current_bytes) else {
+    let (Some(pv), Some(current_bytes)) = (pv, current_bytes) else {
         return plan;
     };
     let requested = pvc
@@ -90,6 +95,18 @@ pub fn reconcile(input: &Input<'_>) -> Plan {
         .as_ref()
         .and_then(|s| s.resources.as_ref()?.requests.as_ref()?.get("storage"));
     if meta::is_deleting(&pvc.metadata) || pvc_request_bytes(pvc) <= current_bytes {
+        return plan;
+    }
+    if meta::annotation(&pv.metadata, PROVISIONED_BY) != Some(local_storage::PROVISIONER) {
+        if pv_capacity_bytes(pv) < pvc_request_bytes(pvc) {
+            plan.push(event_action(
+                Kind::PersistentVolumeClaim,
+                &pvc.metadata,
+                EventType::Normal,
+                "ExternalExpanding",
+                "waiting for the volume's driver or an administrator to expand the PV",
+            ));
+        }
         return plan;
     }
     let capacity = json!({ "capacity": { "storage": requested } });

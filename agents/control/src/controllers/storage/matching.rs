@@ -8,7 +8,8 @@ use k8s_openapi::api::core::v1::{
 use k8s_openapi::api::storage::v1::StorageClass;
 
 use super::pv_helpers::{
-    claim_ref, class_of_pv, class_of_pvc, is_reserved_for, pv_capacity_bytes, pvc_request_bytes,
+    claim_ref, class_of_pv, class_of_pvc, is_block, is_reserved_for, pv_capacity_bytes,
+    pvc_request_bytes,
 };
 use crate::{meta, selector};
 
@@ -23,9 +24,10 @@ pub enum MatchScope<'a> {
     OnNode(&'a Node),
 }
 
-/// Returns the volume mode, which defaults to `Filesystem`.
-fn effective_volume_mode(mode: Option<&String>) -> &str {
-    mode.map_or("Filesystem", String::as_str)
+/// Returns whether the PV and the PVC are both raw block volumes, or both file systems.
+pub(super) fn has_same_volume_mode(pv: &PersistentVolume, pvc: &PersistentVolumeClaim) -> bool {
+    let mode = pvc.spec.as_ref().and_then(|s| s.volume_mode.as_deref());
+    is_block(pv) == (mode == Some("Block"))
 }
 
 /// Returns the reason why the PV does not satisfy the PVC, or `None` if it does (upstream's
@@ -51,9 +53,7 @@ pub fn find_mismatch(pv: &PersistentVolume, pvc: &PersistentVolumeClaim) -> Opti
             .unwrap_or_default()
     {
         Some("volumeAttributesClassName does not match")
-    } else if effective_volume_mode(pv_spec.volume_mode.as_ref())
-        != effective_volume_mode(pvc_spec.volume_mode.as_ref())
-    {
+    } else if !has_same_volume_mode(pv, pvc) {
         Some("incompatible volumeMode")
     } else if !pvc_spec
         .access_modes
@@ -120,12 +120,9 @@ pub fn find_matching_volume<'a>(
         {
             continue;
         }
-        let same_mode =
-            effective_volume_mode(pv.spec.as_ref().and_then(|s| s.volume_mode.as_ref()))
-                == effective_volume_mode(pvc_spec.volume_mode.as_ref());
         if !is_unclaimed {
             // A pre-bound PV does not have to match the PVC's StorageClass or selector.
-            if same_mode && pv_capacity_bytes(pv) >= pvc_request_bytes(pvc) {
+            if has_same_volume_mode(pv, pvc) && pv_capacity_bytes(pv) >= pvc_request_bytes(pvc) {
                 return is_accessible(pv).then_some(pv);
             }
             continue;

@@ -4,7 +4,7 @@
 
 use std::time::Duration;
 
-use k8s_openapi::api::core::v1::PersistentVolume;
+use k8s_openapi::api::core::v1::{PersistentVolume, PersistentVolumeClaim};
 use kontiki_base::object::ObjectKey;
 use kontiki_base::{Uid, local_storage};
 use serde_json::{Value, json};
@@ -13,7 +13,7 @@ use super::pv_helpers::{
     BOUND_BY_CONTROLLER, PROVISIONED_BY, claim_ref, claim_ref_key, deleter, event_action,
     patch_if_unchanged, set_pv_phase, volume_name,
 };
-use super::pv_protection;
+use super::{matching, pv_protection};
 use crate::cluster_state::{ClusterState, Delta, OldNew};
 use crate::controllers::controller::{Controller, Enqueue};
 use crate::controllers::finalizers;
@@ -104,11 +104,35 @@ pub fn reconcile(input: &Input<'_>) -> Plan {
             plan.actions
                 .extend(set_pv_phase(pv, "Bound", None, input.now, Vec::new()));
         }
-        // The binder is about to set the PVC's `volumeName`.
-        Some("") => {}
+        // The binder is about to set the PVC's `volumeName`, if it can.
+        Some("") => {
+            if let Some(pvc) = pvc.filter(|pvc| !matching::has_same_volume_mode(pv, pvc)) {
+                report_mode_mismatch(pv, pvc, &mut plan);
+            }
+        }
         Some(_) => unbind_volume(input, pv, &mut plan),
     }
     plan
+}
+
+fn report_mode_mismatch(pv: &PersistentVolume, pvc: &PersistentVolumeClaim, plan: &mut Plan) {
+    let message = format!(
+        "cannot bind PV {} to PVC {}: their volumeMode differs",
+        meta::name(&pv.metadata),
+        meta::key(&pvc.metadata)
+    );
+    for (kind, object) in [
+        (Kind::PersistentVolume, &pv.metadata),
+        (Kind::PersistentVolumeClaim, &pvc.metadata),
+    ] {
+        plan.push(event_action(
+            kind,
+            object,
+            EventType::Warning,
+            "VolumeMismatch",
+            &message,
+        ));
+    }
 }
 
 /// Handles a PV whose PVC is bound to a different PV.
@@ -169,6 +193,11 @@ fn release_volume(
     }
     let (reason, message) = match (reclaim_policy(pv), deleter(pv)) {
         ("Delete", Some(local_storage::PROVISIONER)) if !meta::is_deleting(pv_meta) => {
+            // An administrator may just have retained or rebound the PV, so only the revision that
+            // shows the release is deleted.
+            if !matches!(current_phase, Some("Released" | "Failed")) {
+                return;
+            }
             let key = meta::key(pv_meta);
             let uid = meta::uid(pv_meta);
             // The data is deleted first: a finalizer keeps the PV object until the node has removed
@@ -177,7 +206,7 @@ fn release_volume(
                 kind: Kind::PersistentVolume,
                 key,
                 uid,
-                expected_revision: None,
+                expected_revision: Some(meta::revision(pv_meta)),
                 grace_period_seconds: None,
                 propagation: None,
                 preconditions: vec![precondition],
