@@ -18,6 +18,21 @@ pub fn pod_claims(pod: &Pod) -> &[PodResourceClaim] {
         .unwrap_or_default()
 }
 
+/// Returns false if the pod's status says that no ResourceClaim is generated for this template.
+pub fn is_needed(pod: &Pod, pod_claim: &PodResourceClaim) -> bool {
+    let mut statuses = pod
+        .status
+        .iter()
+        .flat_map(|s| s.resource_claim_statuses.iter().flatten());
+    pod_claim.resource_claim_name.is_some()
+        || !statuses.any(|s| s.name == pod_claim.name && s.resource_claim_name.is_none())
+}
+
+/// Returns the entries of the pod's `spec.resourceClaims` that need a ResourceClaim.
+pub fn needed_claims(pod: &Pod) -> impl Iterator<Item = &PodResourceClaim> {
+    pod_claims(pod).iter().filter(|claim| is_needed(pod, claim))
+}
+
 /// Returns the key of the ResourceClaim that `pod_claim` refers to, or `None` if it has not been
 /// created from its template yet.
 pub fn claim_key(pod: &Pod, pod_claim: &PodResourceClaim) -> Option<ObjectKey> {

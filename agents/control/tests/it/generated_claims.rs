@@ -5,7 +5,7 @@ use kontiki_control::controllers::device::resource_claim::POD_CLAIM_NAME_ANNOTAT
 use serde_json::{Value, json};
 
 use crate::common::Cluster;
-use crate::resource_claims::{apply, cluster_with_devices, create_pod};
+use crate::resource_claims::{apply, cluster_with_devices, create_pod, schedule_pod};
 
 /// Returns a cluster whose pod `p` waits for the template `t`.
 fn cluster_with_pod() -> Cluster {
@@ -72,4 +72,20 @@ fn claim_of_a_finished_pod_is_deleted_even_without_the_annotation() {
     create_owned_claim(&mut c, json!({}));
     set_pod_status(&mut c, "phase", "Failed".into());
     assert_eq!(c.get(Kind::ResourceClaim, "owned"), None);
+}
+
+#[test]
+fn status_entry_without_a_name_means_that_no_claim_is_needed() {
+    let mut c = cluster_with_pod();
+    set_pod_status(&mut c, "resourceClaimStatuses", json!([{"name": "w"}]));
+    apply(
+        &mut c,
+        Kind::ResourceClaimTemplate,
+        "t",
+        json!({"spec": {}}),
+    );
+    while c.step() {}
+    assert_eq!(recorded_claim(&c), None);
+    assert!(c.names(Kind::ResourceClaim).is_empty());
+    schedule_pod(&mut c, "p").unwrap();
 }

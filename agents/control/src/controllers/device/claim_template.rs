@@ -48,7 +48,7 @@ fn needs_reconcile(pod: &Pod, state: &ClusterState) -> bool {
         }
         None => false,
     };
-    meta::is_active(pod) && !resource_claim::pod_claims(pod).iter().all(is_settled)
+    meta::is_active(pod) && !resource_claim::needed_claims(pod).all(is_settled)
 }
 
 fn can_be_reserved(claim: &ResourceClaim) -> bool {
@@ -157,6 +157,10 @@ pub fn reconcile(input: &Input<'_>) -> Plan {
         )
     };
     for pod_claim in resource_claim::pod_claims(pod) {
+        if !resource_claim::is_needed(pod, pod_claim) {
+            claim_statuses.push(json!({"name": pod_claim.name}));
+            continue;
+        }
         let key = choose_claim(pod, pod_claim, state);
         let claim = state.resource_claims.get(&key);
         let template = pod_claim.resource_claim_template_name.as_ref();

@@ -8,7 +8,8 @@ use serde_json::{Value, json};
 
 use crate::controllers::finalizers;
 pub use crate::dra::claims::{
-    allocation, claim_key, claim_keys, consumers, is_reserved_for, pod_claims,
+    allocation, claim_key, claim_keys, consumers, is_needed, is_reserved_for, needed_claims,
+    pod_claims,
 };
 use crate::kind::Kind;
 use crate::meta;

@@ -98,8 +98,7 @@ impl PodClaims {
             Some(claim) if meta::is_deleting(&claim.metadata) => {
                 Err(ClaimError::Deleting(meta::name(&claim.metadata).to_owned()))
             }
-            _ => resource_claim::pod_claims(pod)
-                .iter()
+            _ => resource_claim::needed_claims(pod)
                 .map(|pod_claim| resolve_claim(pod, pod_claim, inventory).cloned())
                 .collect(),
         };
