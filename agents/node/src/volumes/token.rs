@@ -42,12 +42,18 @@ impl TokenValidity {
         })
     }
 
-    /// Returns whether the token is due for renewal, normally after 80% of the requested lifetime.
+    /// Returns whether the token is due for renewal, normally after 80% of the requested lifetime,
+    /// or of a shorter one that the server has granted.
     fn needs_renewal(self, requested_ttl: i64, now: i64) -> bool {
-        now >= self.issued_at + (requested_ttl / 5 * 4).min(MAX_TOKEN_AGE_SECONDS)
-            || now >= self.expires_at
+        let ttl = requested_ttl.min(self.expires_at - self.issued_at);
+        now >= self.issued_at + (ttl / 5 * 4).min(MAX_TOKEN_AGE_SECONDS)
             || now + MAX_CLOCK_SKEW_SECONDS < self.issued_at
     }
+}
+
+/// Returns when a token expires, in seconds since the epoch.
+pub(super) fn expires_at(token: &str) -> Option<i64> {
+    Some(TokenValidity::of(token.as_bytes())?.expires_at)
 }
 
 /// Returns the token for a projected file: `existing` (the file's current content) if it is not due
@@ -150,6 +156,9 @@ mod tests {
             ((0, 31_536_000), 3_607, 2_900, true),
             ((0, 31_536_000), 31_536_000, 86_399, false),
             ((0, 31_536_000), 31_536_000, 86_400, true),
+            // The API server has shortened the lifetime.
+            ((0, 600), 3_600, 479, false),
+            ((0, 600), 3_600, 480, true),
             ((0, 600), 3_600, 600, true),
             // The node's clock was set back.
             ((1_000, 1_600), 600, 990, false),
