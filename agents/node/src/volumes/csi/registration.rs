@@ -9,7 +9,7 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use futures::stream::{self, FuturesUnordered, StreamExt as _};
-use kontiki_base::env::Env;
+use kontiki_base::env::{Env, MonoTime};
 use kontiki_client::api::Client;
 use kontiki_client::csi::with_rpc_timeout;
 use kontiki_proto::csi as wire;
@@ -26,6 +26,7 @@ use crate::volumes::context::VolumeContext;
 
 /// Interval between scans of the registration directory.
 const SCAN_INTERVAL: Duration = Duration::from_secs(1);
+const MAX_RETRY_DELAY: Duration = Duration::from_secs(30);
 /// The plugin type that a CSI driver reports at registration.
 const CSI_PLUGIN_TYPE: &str = "CSIPlugin";
 
@@ -73,6 +74,27 @@ pub(super) async fn run_plugin_watcher(ctx: &VolumeContext<'_>) {
 /// The driver name of each registered socket.
 type RegisteredSockets = BTreeMap<PathBuf, (SocketId, String)>;
 
+/// The back-off of a socket whose registration has failed. The first retry has no delay, because
+/// the plugin may not have been ready yet.
+struct Retry {
+    failed_at: MonoTime,
+    delay: Duration,
+}
+
+impl Retry {
+    fn after(previous: Option<&Self>, failed_at: MonoTime) -> Self {
+        let delay = previous.map_or(Duration::ZERO, |retry| retry.delay * 2 + SCAN_INTERVAL);
+        Self {
+            failed_at,
+            delay: delay.min(MAX_RETRY_DELAY),
+        }
+    }
+
+    fn is_due(&self, now: MonoTime) -> bool {
+        now.since(self.failed_at) >= self.delay
+    }
+}
+
 /// Registers plugins concurrently, so that an unresponsive plugin does not delay the others. Never
 /// returns.
 pub(super) async fn watch_sockets(registration: RegistrationContext<'_>, env: &dyn Env) {
@@ -86,6 +108,7 @@ pub(super) async fn watch_sockets(registration: RegistrationContext<'_>, env: &d
     }
     let mut registered = RegisteredSockets::new();
     let mut pending: BTreeSet<(PathBuf, SocketId)> = BTreeSet::new();
+    let mut retries: BTreeMap<(PathBuf, SocketId), Retry> = BTreeMap::new();
     let mut attempts = FuturesUnordered::new();
     loop {
         let mut finished = Vec::new();
@@ -99,11 +122,14 @@ pub(super) async fn watch_sockets(registration: RegistrationContext<'_>, env: &d
                 // The attempts must keep running: one may hold a lock that deregistration needs.
                 let running = attempts.by_ref().chain(stream::pending());
                 finished = running.take_until(deregister).collect().await;
+                retries.retain(|(path, socket_id), _| present.get(path) == Some(socket_id));
                 for (path, socket_id) in present {
                     let is_registered = registered
                         .get(&path)
                         .is_some_and(|(known_id, _)| *known_id == socket_id);
-                    if !is_registered && pending.insert((path.clone(), socket_id)) {
+                    let key = (path.clone(), socket_id);
+                    let is_due = retries.get(&key).is_none_or(|r| r.is_due(env.now_mono()));
+                    if !is_registered && is_due && pending.insert(key) {
                         attempts.push(async move {
                             (register(registration, &path).await, path, socket_id)
                         });
@@ -124,14 +150,16 @@ pub(super) async fn watch_sockets(registration: RegistrationContext<'_>, env: &d
             .take_until(env.sleep(SCAN_INTERVAL));
         let mut finished = stream::iter(finished).chain(running);
         while let Some((result, path, socket_id)) = finished.next().await {
-            pending.remove(&(path.clone(), socket_id));
+            let key = (path.clone(), socket_id);
+            pending.remove(&key);
             match result {
                 Ok(name) => {
                     tracing::info!(driver = name, socket = %path.display(), "plugin registered");
                     registered.insert(path, (socket_id, name));
                 }
-                // The plugin may not be ready yet.
                 Err(error) => {
+                    let retry = Retry::after(retries.get(&key), env.now_mono());
+                    retries.insert(key, retry);
                     tracing::info!(
                         socket = %path.display(),
                         error = format!("{error:#}"),
