@@ -29,6 +29,8 @@ pub(super) struct LinkInfo {
     pub(super) mounted_pv: Option<String>,
     /// The mount that the link leads to, if the agent has made it.
     pub(super) mount: Option<LocalMount>,
+    /// The supplemental group that the PV gives to the pod's containers.
+    pub(super) gid: Option<u32>,
 }
 
 /// Writes the info file and then the symlink, whose existence means that the volume is ready.

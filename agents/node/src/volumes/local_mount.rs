@@ -13,7 +13,7 @@ use kontiki_control::meta;
 use serde::{Deserialize, Serialize};
 
 use super::paths::{LOCAL_VOLUMES_DIR, clean_relative_path, plugin_dir};
-use super::tmpfs;
+use super::{fsck, tmpfs};
 use crate::host::blocking::{self, KeyedLocks};
 use crate::host::command;
 use crate::host::paths::RootDir;
@@ -31,6 +31,9 @@ pub(super) struct LocalMount {
     /// `None` for a directory.
     fs_type: Option<String>,
     options: Vec<String>,
+    /// Whether the device is neither formatted nor repaired.
+    #[serde(default)]
+    read_only: bool,
 }
 
 impl LocalMount {
@@ -39,6 +42,7 @@ impl LocalMount {
         pv: &PersistentVolume,
         path: &Path,
         pod: &Pod,
+        read_only: bool,
         root_dir: &RootDir,
     ) -> anyhow::Result<Option<Self>> {
         let spec = pv.spec.as_ref();
@@ -66,6 +70,7 @@ impl LocalMount {
             source: std::path::absolute(path)?,
             target: std::path::absolute(plugin_dir(root_dir, pod, plugin).join(name))?,
             fs_type: is_device.then(|| fs_type.to_owned()),
+            read_only: read_only || options.iter().any(|option| option == "ro"),
             options,
         }))
     }
@@ -73,7 +78,7 @@ impl LocalMount {
     /// Creates the file system, unless the device has any signature: that of another file system, a
     /// partition table or a RAID member.
     pub(super) async fn format_if_blank(&self) -> anyhow::Result<()> {
-        let Some(fs_type) = &self.fs_type else {
+        let Some(fs_type) = self.fs_type.as_ref().filter(|_| !self.read_only) else {
             return Ok(());
         };
         ensure!(
@@ -110,6 +115,9 @@ impl LocalMount {
         });
         if is_mounted.await.with_context(|| target.to_string())? {
             return Ok(());
+        }
+        if self.fs_type.is_some() && !self.read_only {
+            Box::pin(fsck::repair(&self.source)).await?;
         }
         let mut args = match &self.fs_type {
             Some(fs_type) => vec!["-t", fs_type],

@@ -8,7 +8,8 @@
 //! - `sources` produces the files of configMap, secret, downwardAPI and projected volumes, with
 //!   `token`, `trust_bundle` and `pod_certificate`. `atomic_writer` writes them.
 //! - `pvc` resolves PVCs, `link` records where each such volume is, and `pv_mount` exposes `local`
-//!   PVs and block devices to backup tools. `local_mount` mounts `local` PVs that are devices.
+//!   PVs and block devices to backup tools. `local_mount` mounts `local` PVs that are devices,
+//!   after `fsck`.
 //! - `local` and `reclaim` provision and delete the volumes of the built-in local provisioner,
 //!   and `trash` keeps deleted ones for a while.
 //! - `csi` handles the volumes of CSI drivers that run on this node.
@@ -24,6 +25,7 @@ mod context;
 mod csi;
 mod empty_dir;
 mod fs_group;
+mod fsck;
 mod host_path;
 pub(crate) mod image;
 #[cfg(test)]
@@ -55,6 +57,7 @@ pub use background::run_background_tasks;
 pub use context::VolumeContext;
 pub(crate) use csi::Driver;
 pub use local::local_volumes_dir;
+pub(crate) use mounts::add_pv_groups;
 pub use mounts::{build_devices, build_mounts, release_sub_path_mounts};
 pub(crate) use paths::{clean_relative_path, volume_dir};
 pub use pod_certificate::PodCertificates;

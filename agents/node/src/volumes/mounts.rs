@@ -196,6 +196,27 @@ pub async fn build_devices(
     Ok(cri_devices)
 }
 
+/// Adds the groups that the pod's PVs name to the supplemental groups of a container.
+pub(crate) async fn add_pv_groups(
+    pod: &Pod,
+    root_dir: &RootDir,
+    config: &mut wire::ContainerConfig,
+) -> io::Result<()> {
+    for volume in spec(pod).volumes.iter().flatten() {
+        if is_linked(volume)
+            && let Some(info) = link::load_info(&volume_dir(root_dir, pod, volume)).await?
+            && let Some(gid) = info.gid.map(i64::from)
+        {
+            let linux = config.linux.get_or_insert_default();
+            let security = linux.security_context.get_or_insert_default();
+            if !security.supplemental_groups.contains(&gid) {
+                security.supplemental_groups.push(gid);
+            }
+        }
+    }
+    Ok(())
+}
+
 /// Returns whether the agent provides the volume's files, so that the pod may not write them, as
 /// for configMap, secret and image volumes.
 fn is_agent_managed(volume: &Volume) -> bool {

@@ -23,6 +23,10 @@ use super::{csi, fs_group, host_path, local, pv_mount, tmpfs};
 use crate::api::object_cache::ObjectCache;
 use crate::host::blocking;
 use crate::host::paths::RootDir;
+use crate::pod_spec::{containers, init_containers};
+
+/// PV annotation: a group that has access to the volume.
+const GID_ANNOTATION: &str = "pv.beta.kubernetes.io/gid";
 
 /// Returns the name of a volume's PVC, and whether the PVC was created for this pod (a generic
 /// ephemeral volume).
@@ -78,13 +82,17 @@ pub(super) async fn prepare(
             .with_context(|| link.display().to_string())?;
     }
     let mut pv = resolve_pv(pod, volume, objects).await?;
+    check_volume_mode(pod, &volume.name, &pv)?;
     if volume.csi.is_some() && root_dir.has_kubelet_layout() {
         // The PV's name becomes the directory's, and the kubelet uses the volume's name for it.
         pv.metadata.name = Some(volume.name.clone());
     }
     let read_only = is_read_only(volume);
     let writable_files = !read_only && !pv_helpers::is_block(&pv);
-    let mut link_info = LinkInfo::default();
+    let mut link_info = LinkInfo {
+        gid: meta::annotation(&pv.metadata, GID_ANNOTATION).and_then(|gid| gid.parse().ok()),
+        ..LinkInfo::default()
+    };
     let (path, applies_fs_group) = if let Some(source) = pv_helpers::csi_source(&pv) {
         let (path, applies_fs_group) = csi::publish(
             csi::PublishParams {
@@ -117,11 +125,9 @@ pub(super) async fn prepare(
         let mut path = prepare_node_path(&pv, root_dir, objects).await?;
         if is_local
             && !pv_helpers::is_block(&pv)
-            && let Some(mount) = LocalMount::for_pv(&pv, &path, pod, root_dir).await?
+            && let Some(mount) = LocalMount::for_pv(&pv, &path, pod, read_only, root_dir).await?
         {
-            if !read_only {
-                mount.format_if_blank().await?;
-            }
+            mount.format_if_blank().await?;
             mount.ensure().await?;
             path.clone_from(&mount.target);
             link_info.mounted_pv = None;
@@ -144,6 +150,20 @@ pub(super) async fn prepare(
         pv_mount::link_device(root_dir, pod, &pv, &path).await?;
     }
     link::create(link, path, &link_info).await
+}
+
+/// Checks that the containers use a file system as a mount, and a raw block volume as a device.
+fn check_volume_mode(pod: &Pod, name: &str, pv: &PersistentVolume) -> anyhow::Result<()> {
+    let is_block = pv_helpers::is_block(pv);
+    for c in init_containers(pod).iter().chain(containers(pod)) {
+        if is_block && c.volume_mounts.iter().flatten().any(|m| m.name == name) {
+            bail!("volume {name} has volumeMode Block, but is specified in volumeMounts");
+        }
+        if !is_block && c.volume_devices.iter().flatten().any(|d| d.name == name) {
+            bail!("volume {name} has volumeMode Filesystem, but is specified in volumeDevices");
+        }
+    }
+    Ok(())
 }
 
 /// Returns whether another pod uses the same `local` PV, and could be locked out by a new

@@ -6,6 +6,7 @@ use nix::mount::{MsFlags, mount, umount};
 use nix::sys::statvfs::{FsFlags, statvfs};
 
 use super::*;
+use crate::host::command;
 use crate::volumes::isolation_tests::enter_mount_namespace;
 
 async fn fixture_with_pv(spec: Value, fs_group: u32) -> Fixture {
@@ -52,6 +53,19 @@ async fn directory_is_mounted_with_its_mount_options() {
 
 struct LoopDevice(String);
 
+impl LoopDevice {
+    fn attach(file: &std::path::Path) -> Option<Self> {
+        let output = Command::new("losetup")
+            .args(["--find", "--show"])
+            .arg(file)
+            .output();
+        let output = output.ok().filter(|output| output.status.success())?;
+        Some(Self(
+            String::from_utf8_lossy(&output.stdout).trim().to_owned(),
+        ))
+    }
+}
+
 impl Drop for LoopDevice {
     fn drop(&mut self) {
         drop(Command::new("losetup").args(["-d", &self.0]).status());
@@ -65,14 +79,9 @@ async fn device_is_formatted_once_and_mounted_again_after_a_reboot() {
     }
     let disk = tempfile::NamedTempFile::new().unwrap();
     disk.as_file().set_len(8 << 20).unwrap();
-    let output = Command::new("losetup")
-        .args(["--find", "--show"])
-        .arg(disk.path())
-        .output();
-    let Some(output) = output.ok().filter(|output| output.status.success()) else {
+    let Some(device) = LoopDevice::attach(disk.path()) else {
         return kontiki_skip::skip("needs a loop device");
     };
-    let device = LoopDevice(String::from_utf8_lossy(&output.stdout).trim().to_owned());
     let mut fixture = fixture_with_pv(json!({"local": {"path": device.0}}), 7).await;
     fixture.kubelet_dir = Some(fixture.dir.path().join("kubelet"));
     fixture.prepare().await;
@@ -121,5 +130,57 @@ async fn deleted_pvc_is_mounted_only_while_it_is_protected() {
             pvc["metadata"]["finalizers"] = json!([finalizer]);
         });
         assert_eq!(fixture.try_prepare().await.is_ok(), is_mounted);
+    }
+}
+
+#[tokio::test]
+async fn device_is_checked_before_it_is_mounted() {
+    if !enter_mount_namespace() {
+        return;
+    }
+    for (damage, is_repairable) in [("sif <2> links_count 9", true), ("clri <2>", false)] {
+        let disk = tempfile::NamedTempFile::new().unwrap();
+        disk.as_file().set_len(8 << 20).unwrap();
+        let Some(device) = LoopDevice::attach(disk.path()) else {
+            return kontiki_skip::skip("needs a loop device");
+        };
+        command::run("mkfs.ext4", &["-F", &device.0], "")
+            .await
+            .unwrap();
+        let script = format!("{damage}\nssv state 2\n");
+        command::run("debugfs", &["-w", "-f", "-", &device.0], &script)
+            .await
+            .unwrap();
+        let fixture = fixture_with_pv(json!({"local": {"path": device.0}}), 7).await;
+        let result = fixture.try_prepare().await;
+        if is_repairable {
+            let path = PathBuf::from(&fixture.container_mounts().await[0].0);
+            let links = path.metadata().unwrap().nlink();
+            fixture.remove().await;
+            assert_eq!(links, 3);
+        } else {
+            assert!(result.unwrap_err().contains("fsck cannot repair"));
+        }
+    }
+}
+
+#[tokio::test]
+async fn gid_annotation_adds_one_supplemental_group() {
+    for (gid, expected) in [("42", Some(vec![42])), ("staff", None), ("", None)] {
+        let dir = tempfile::tempdir().unwrap();
+        let fixture = fixture_with_pv(json!({"hostPath": {"path": dir.path()}}), 7).await;
+        fixture.server.update_state(|state| {
+            let pv = state.objects.get_mut("persistentvolumes//pvc-1").unwrap();
+            pv["metadata"]["annotations"]["pv.beta.kubernetes.io/gid"] = json!(gid);
+        });
+        fixture.prepare().await;
+        let mut config = kontiki_proto::cri::ContainerConfig::default();
+        for _ in 0..2 {
+            crate::volumes::add_pv_groups(&fixture.pod, &fixture.root_dir(), &mut config)
+                .await
+                .unwrap();
+        }
+        let security = config.linux.and_then(|linux| linux.security_context);
+        assert_eq!(security.map(|s| s.supplemental_groups), expected);
     }
 }
