@@ -15,7 +15,7 @@ use super::paths::{is_linked, volume_dir};
 use super::pod_certificate::PodCertificates;
 use super::sources::{PayloadBuilder, is_secret};
 use super::stats::volume_state;
-use super::{atomic_writer, host_path, pvc, tmpfs};
+use super::{atomic_writer, csi, host_path, pvc, tmpfs};
 use crate::api::object_cache::ObjectCache;
 use crate::host::blocking;
 use crate::host::paths::RootDir;
@@ -46,6 +46,17 @@ pub enum VolumeError {
     /// More than one volume failed.
     #[error("{}", .0.iter().map(ToString::to_string).collect::<Vec<_>>().join("; "))]
     Several(Vec<VolumeError>),
+}
+
+impl VolumeError {
+    /// Returns whether the pod should fail, because its node cannot attach one of its volumes.
+    pub(crate) fn is_attach_limit_exceeded(&self) -> bool {
+        match self {
+            Self::SetUp { cause, .. } => cause.is::<csi::AttachLimitExceeded>(),
+            Self::Io { .. } => false,
+            Self::Several(errors) => errors.iter().any(Self::is_attach_limit_exceeded),
+        }
+    }
 }
 
 fn combine_results(results: Vec<Result<(), VolumeError>>) -> Result<(), VolumeError> {

@@ -3,7 +3,7 @@
 
 use std::time::Duration;
 
-use super::{expand, in_use, node_info, registration, staging};
+use super::{expand, in_use, limits, node_info, registration, staging};
 use crate::volumes::context::VolumeContext;
 
 /// The servers learn within this time that the node no longer uses a volume.
@@ -48,6 +48,7 @@ pub(in crate::volumes) async fn run_csi_tasks(ctx: &VolumeContext<'_>) {
         reporter,
         expander,
         repairer,
+        Box::pin(limits::run_updater(ctx)),
         staging::run_unstager(ctx)
     );
 }

@@ -28,7 +28,8 @@ use serde_json::{Value, json};
 use tonic::Code;
 
 use super::driver::{Driver, absolute_path_string, driver_error, is_final};
-use super::in_use::{self, RECORD_FILE, TARGET_DIR, VolumeRecord};
+use super::in_use::{self, VolumeRecord};
+use super::paths::RECORD_FILE;
 use crate::api::object_cache::ObjectCache;
 use crate::host::checkpoint;
 use crate::host::paths::RootDir;
@@ -56,7 +57,7 @@ pub(super) async fn expand_pending_volumes(ctx: &VolumeContext<'_>) {
             return tracing::warn!(%error, "cannot list the node's CSI volumes; none is expanded");
         }
     };
-    for (dir, record) in &volumes {
+    for (dir, record) in volumes.iter().flatten() {
         let volume = MountedVolume {
             dir,
             record,
@@ -291,7 +292,7 @@ impl MountedVolume<'_> {
         let staging = self.record.staging.as_deref();
         let request = with_rpc_timeout(wire::NodeExpandVolumeRequest {
             volume_id: self.record.volume.clone(),
-            volume_path: absolute_path_string(&self.dir.join(TARGET_DIR)),
+            volume_path: absolute_path_string(&self.record.target(self.dir)),
             capacity_range: Some(wire::CapacityRange {
                 required_bytes,
                 limit_bytes: 0,

@@ -1,11 +1,11 @@
 //! Tracks the CSI volumes in use on this node, in checkpoint files and in the Node's
 //! `status.volumesInUse`.
 //!
-//! Each volume is recorded next to its mount point before any driver call, so that pod teardown
+//! Each volume is recorded in its pod's directory before any driver call, so that pod teardown
 //! knows which driver to call, even after a restart. The servers do not detach a volume that the
 //! Node object lists. A staged volume has a second record, which outlives its pods.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::io;
 use std::path::{Path, PathBuf};
 
@@ -19,15 +19,11 @@ use serde_json::{Value, json};
 use sha2::{Digest as _, Sha256};
 use tokio::sync::{Mutex, OwnedMutexGuard};
 
+use super::paths::{CSI_VOLUMES_DIR, RECORD_FILE, TARGET_DIR, volume_dir_of};
 use crate::host::blocking::KeyedLocks;
 use crate::host::paths::RootDir;
 use crate::host::{blocking, checkpoint};
 
-/// The directory of CSI volumes, relative to the pod's directory.
-pub(super) const CSI_VOLUMES_DIR: &str = "volumes/kubernetes.io~csi";
-/// The mount point in a volume's directory. The record file is next to it.
-pub(super) const TARGET_DIR: &str = "mount";
-pub(super) const RECORD_FILE: &str = "vol_data.json";
 /// The directory of the [`StagedVolume`] records, relative to the data directory.
 const STAGED_DIR: &str = "drivers/staged";
 
@@ -61,6 +57,11 @@ pub(super) struct VolumeRecord {
     pub(super) again: bool,
     /// The size in bytes up to which this node has no expansion left to do.
     pub(super) size: Option<i64>,
+    /// The target path of a raw block volume, unless it is published like a file system.
+    pub(super) block_target: Option<PathBuf>,
+    /// The keys of the kubelet's file, for the drivers and tools that read it.
+    #[serde(flatten)]
+    pub(super) kubelet_keys: BTreeMap<String, Value>,
 }
 
 /// The checkpoint of a volume that may be staged on this node.
@@ -73,6 +74,12 @@ pub(super) struct StagedVolume {
 }
 
 impl VolumeRecord {
+    pub(super) fn target(&self, volume_dir: &Path) -> PathBuf {
+        self.block_target
+            .clone()
+            .unwrap_or_else(|| volume_dir.join(TARGET_DIR))
+    }
+
     pub(super) fn staged_volume(&self) -> Option<StagedVolume> {
         Some(StagedVolume {
             driver: self.driver.clone(),
@@ -105,35 +112,28 @@ pub(super) async fn staged_volumes(root_dir: &RootDir) -> io::Result<Vec<StagedV
 
 /// Returns the record of the volume mounted at `target`, or `None` if it is not a CSI volume.
 pub(super) async fn load_record(target: &Path) -> io::Result<Option<VolumeRecord>> {
-    if !is_target_path(target) {
-        return Ok(None);
+    match volume_dir_of(target) {
+        Some(dir) => checkpoint::load(&dir.join(RECORD_FILE)).await,
+        None => Ok(None),
     }
-    checkpoint::load(&target.with_file_name(RECORD_FILE)).await
 }
 
-/// Returns whether a path has the form of a CSI target path. Only the form is checked, because the
-/// parent directory of any other volume may be on a hung mount.
-pub(in crate::volumes) fn is_target_path(path: &Path) -> bool {
-    path.ends_with(TARGET_DIR)
-        && path
-            .ancestors()
-            .nth(2)
-            .is_some_and(|dir| dir.ends_with(CSI_VOLUMES_DIR))
+/// A volume's directory and its record, or the reason why the record cannot be read.
+type ReadRecord = io::Result<(PathBuf, VolumeRecord)>;
+
+/// Returns the CSI volumes of one pod.
+pub(super) fn pod_records(pod_dir: &Path) -> io::Result<Vec<ReadRecord>> {
+    let read = |dir: PathBuf| {
+        let record = checkpoint::read(&dir.join(RECORD_FILE)).transpose()?;
+        Some(record.map(|record| (dir, record)))
+    };
+    let dirs = checkpoint::list(&pod_dir.join(CSI_VOLUMES_DIR))?;
+    Ok(dirs.into_iter().filter_map(read).collect())
 }
 
-/// Returns the CSI volumes of one pod, each with its directory.
-pub(super) fn pod_records(pod_dir: &Path) -> io::Result<Vec<(PathBuf, VolumeRecord)>> {
-    let mut records = Vec::new();
-    for volume_dir in checkpoint::list(&pod_dir.join(CSI_VOLUMES_DIR))? {
-        records.extend(
-            checkpoint::read(&volume_dir.join(RECORD_FILE))?.map(|record| (volume_dir, record)),
-        );
-    }
-    Ok(records)
-}
-
-/// Returns the CSI volumes of all pods, each with its directory.
-pub(super) async fn all_records(root_dir: &RootDir) -> io::Result<Vec<(PathBuf, VolumeRecord)>> {
+/// Returns the CSI volumes of all pods. Callers that only add to the node's volumes skip unreadable
+/// records, which the refresh and the teardown of their own pods report.
+pub(super) async fn all_records(root_dir: &RootDir) -> io::Result<Vec<ReadRecord>> {
     let pods: io::Result<Vec<_>> = blocking::with_path(&root_dir.join("pods"), |dir| {
         checkpoint::list(dir)?
             .iter()
@@ -191,8 +191,9 @@ async fn report(
     let records = all_records(root_dir).await?;
     // Read these last: a teardown writes one before it removes the record of the pod.
     let staged = staged_volumes(root_dir).await?;
-    let names: BTreeSet<String> = records
+    let mut names: BTreeSet<String> = records
         .iter()
+        .flatten()
         .filter(|(_, record)| !record.inline)
         .map(|(_, record)| unique_volume_name(&record.driver, &record.volume))
         .chain(
@@ -201,6 +202,18 @@ async fn report(
                 .map(|s| unique_volume_name(&s.driver, &s.volume)),
         )
         .collect();
+    if records.iter().any(Result::is_err) {
+        // An unreadable record can be that of any volume, so none is released.
+        let node: Value = client
+            .get(Kind::Node, &ObjectKey::new("", node_name))
+            .await?
+            .parse()?;
+        let listed = node["status"]["volumesInUse"]
+            .as_array()
+            .into_iter()
+            .flatten();
+        names.extend(listed.filter_map(Value::as_str).map(str::to_owned));
+    }
     // Clear the cached value first, because a write that fails may still have been applied.
     if reported.take().as_ref() != Some(&names) {
         let patch =

@@ -38,6 +38,15 @@ struct DriverInfo {
 }
 
 impl DriverInfo {
+    async fn query(driver: &Driver) -> anyhow::Result<Self> {
+        let request = with_rpc_timeout(NodeGetInfoRequest {});
+        let response = driver.node_client().node_get_info(request).await;
+        Ok(Self::new(
+            &driver.name,
+            response.map_err(driver_error)?.into_inner(),
+        ))
+    }
+
     fn new(name: &str, info: NodeGetInfoResponse) -> Self {
         let topology = BTreeMap::from_iter(info.accessible_topology.unwrap_or_default().segments);
         let mut entry = json!({"name": name, "nodeID": info.node_id});
@@ -64,9 +73,7 @@ pub(super) async fn install(
     root_dir: &RootDir,
     client: &Client,
 ) -> anyhow::Result<()> {
-    let request = with_rpc_timeout(NodeGetInfoRequest {});
-    let response = driver.node_client().node_get_info(request).await;
-    let info = DriverInfo::new(&driver.name, response.map_err(driver_error)?.into_inner());
+    let info = DriverInfo::query(driver).await?;
     driver.save(root_dir).await?;
     if !info.topology.is_empty() {
         patch_node(node_name, json!({"labels": info.topology}), client).await?;
@@ -78,6 +85,35 @@ pub(super) async fn install(
         .entry(root_dir.to_path_buf())
         .or_default()
         .extend(drivers);
+    Ok(())
+}
+
+pub(super) async fn registered_drivers(root_dir: &RootDir) -> Vec<String> {
+    let registered = REGISTERED.lock().await;
+    registered
+        .get(&**root_dir)
+        .into_iter()
+        .flat_map(Drivers::keys)
+        .cloned()
+        .collect()
+}
+
+/// Asks a driver for its volume limit, and publishes a new one if the driver is still registered.
+pub(super) async fn update_limit(
+    name: &str,
+    node_name: &str,
+    root_dir: &RootDir,
+    client: &Client,
+) -> anyhow::Result<()> {
+    let latest = DriverInfo::query(&Driver::find(root_dir, name).await?).await?;
+    let mut registered = REGISTERED.lock().await;
+    if let Some(drivers) = registered.get_mut(&**root_dir)
+        && let Some(Some(info)) = drivers.get_mut(name)
+        && info.entry["allocatable"] != latest.entry["allocatable"]
+    {
+        info.entry["allocatable"] = latest.entry["allocatable"].clone();
+        publish(drivers, node_name, client).await?;
+    }
     Ok(())
 }
 

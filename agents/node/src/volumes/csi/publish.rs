@@ -8,16 +8,16 @@ use super::driver::driver_error;
 use super::driver::is_final;
 use super::expand;
 use super::in_use;
-use super::in_use::CSI_VOLUMES_DIR;
-use super::in_use::RECORD_FILE;
-use super::in_use::TARGET_DIR;
 use super::in_use::VolumeRecord;
+use super::limits::{self, AttachLimitExceeded};
+use super::paths::{self, CSI_VOLUMES_DIR, RECORD_FILE};
 use super::staging;
 use crate::api::object_cache::ObjectCache;
 use crate::host::blocking;
 use crate::host::checkpoint;
 use crate::host::paths::{RootDir, pod_dir};
 use crate::time::to_time;
+use crate::volumes::subpath;
 use crate::volumes::tmpfs;
 use crate::volumes::token;
 use anyhow::Context as _;
@@ -49,8 +49,7 @@ use kontiki_proto::csi::volume_capability::AccessType;
 use serde::Deserialize as _;
 use serde_json::Value;
 use serde_json::json;
-use sha2::{Digest as _, Sha256};
-use std::collections::HashMap;
+use std::collections::{BTreeMap, HashMap};
 use std::io;
 use std::path::Path;
 use std::path::PathBuf;
@@ -92,7 +91,10 @@ pub(in crate::volumes) fn inline_pv(
 /// Returns whether a CSI volume was published here and is no longer mounted, as after a host
 /// reboot. The pod would otherwise write to a plain directory.
 pub(in crate::volumes) fn is_unmounted(target: &Path) -> io::Result<bool> {
-    if !in_use::is_target_path(target) || !target.with_file_name(RECORD_FILE).try_exists()? {
+    let Some(volume_dir) = paths::volume_dir_of(target) else {
+        return Ok(false);
+    };
+    if !volume_dir.join(RECORD_FILE).try_exists()? {
         return Ok(false);
     }
     // A mount point that is missing or broken, as after a crash of a FUSE daemon, is published
@@ -112,6 +114,56 @@ pub(in crate::volumes) struct PublishParams<'a> {
 }
 
 impl PublishParams<'_> {
+    /// Returns the record for a first or repeated attempt. A volume keeps its paths.
+    async fn new_record(
+        self,
+        previous: Option<&VolumeRecord>,
+        capabilities: &[NodeCapability],
+        root_dir: &RootDir,
+    ) -> anyhow::Result<VolumeRecord> {
+        let name = meta::name(&self.volume.metadata);
+        let inline = pv_helpers::claim_ref(self.volume).is_none();
+        let has_block_paths = pv_helpers::is_block(self.volume) && root_dir.has_kubelet_layout();
+        let staging = if inline || !capabilities.contains(&NodeCapability::StageUnstageVolume) {
+            None
+        } else if has_block_paths {
+            Some(staging::choose_block_path(root_dir, name, self.source).await?)
+        } else {
+            Some(paths::staging_dir(root_dir, self.source))
+        };
+        let pod_uid = meta::uid(&self.pod.metadata).0;
+        Ok(VolumeRecord {
+            driver: self.source.driver.clone(),
+            volume: self.source.volume_handle.clone(),
+            staging,
+            inline,
+            waiting: previous.is_none_or(|record| record.waiting),
+            block_target: match previous {
+                Some(record) => record.block_target.clone(),
+                None => has_block_paths.then(|| paths::block_target(root_dir, name, &pod_uid)),
+            },
+            kubelet_keys: self.kubelet_keys(inline),
+            ..VolumeRecord::default()
+        })
+    }
+
+    fn kubelet_keys(self, inline: bool) -> BTreeMap<String, Value> {
+        let source = self.source;
+        let node_name = meta::node_name(self.pod);
+        let attachment = kubelet_attachment_name(&source.volume_handle, &source.driver, node_name);
+        let mode = if inline { "Ephemeral" } else { "Persistent" };
+        let keys = [
+            ("specVolID", meta::name(&self.volume.metadata)),
+            ("volumeHandle", source.volume_handle.as_str()),
+            ("driverName", source.driver.as_str()),
+            ("nodeName", node_name),
+            ("attachmentID", attachment.as_str()),
+            ("volumeLifecycleMode", mode),
+        ];
+        keys.map(|(key, value)| (key.to_owned(), json!(value)))
+            .into()
+    }
+
     async fn build_request(
         self,
         volume_dir: &Path,
@@ -126,7 +178,7 @@ impl PublishParams<'_> {
         let mut request = wire::NodePublishVolumeRequest {
             volume_id: source.volume_handle.clone(),
             publish_context: if requires_attach {
-                publish_context(source, meta::node_name(self.pod), client).await?
+                publish_context(self, driver_spec, objects).await?
             } else {
                 HashMap::new()
             },
@@ -135,7 +187,7 @@ impl PublishParams<'_> {
                 .as_deref()
                 .map(absolute_path_string)
                 .unwrap_or_default(),
-            target_path: absolute_path_string(&volume_dir.join(TARGET_DIR)),
+            target_path: absolute_path_string(&record.target(volume_dir)),
             volume_capability: Some(self.capability(capabilities)),
             readonly: self.read_only || source.read_only == Some(true),
             secrets: read_secret_data(client, source.node_publish_secret_ref.as_ref()).await?,
@@ -194,15 +246,17 @@ pub(in crate::volumes) async fn republish(
     objects: &ObjectCache,
 ) -> anyhow::Result<()> {
     let _guard = in_use::lock_volume(&params.source.volume_handle).await;
-    let (Some(record), Some(volume_dir)) = (in_use::load_record(target).await?, target.parent())
-    else {
+    let (Some(record), Some(volume_dir)) = (
+        in_use::load_record(target).await?,
+        paths::volume_dir_of(target),
+    ) else {
         return Ok(());
     };
     let driver = Driver::find(root_dir, &record.driver).await?;
     let driver_spec = csi_driver_spec(&record.driver, record.inline, objects).await?;
     let capabilities = driver.node_capabilities().await?;
     let request = params
-        .build_request(volume_dir, &record, &driver_spec, &capabilities, objects)
+        .build_request(&volume_dir, &record, &driver_spec, &capabilities, objects)
         .await?;
     driver
         .node_client()
@@ -238,20 +292,13 @@ pub(in crate::volumes) async fn publish(
     let volume_dir = pod_dir(root_dir, &meta::uid(&pod.metadata).0)
         .join(CSI_VOLUMES_DIR)
         .join(meta::name(&volume.metadata));
-    let staging = (!inline && capabilities.contains(&NodeCapability::StageUnstageVolume))
-        .then(|| staging_dir(root_dir, source));
     let record_file = volume_dir.join(RECORD_FILE);
     let guard = in_use::lock_volume(&source.volume_handle).await;
     let previous: Option<VolumeRecord> = checkpoint::load(&record_file).await?;
-    let mut record = VolumeRecord {
-        driver: source.driver.clone(),
-        volume: source.volume_handle.clone(),
-        staging,
-        inline,
-        waiting: previous.as_ref().is_none_or(|record| record.waiting),
-        again: driver_spec.requires_republish == Some(true),
-        ..VolumeRecord::default()
-    };
+    let mut record = params
+        .new_record(previous.as_ref(), &capabilities, root_dir)
+        .await?;
+    record.again = driver_spec.requires_republish == Some(true);
     if previous.is_none() {
         checkpoint::save(&record_file, &record).await?;
     }
@@ -262,7 +309,15 @@ pub(in crate::volumes) async fn publish(
     }
     let request = params
         .build_request(&volume_dir, &record, &driver_spec, &capabilities, objects)
-        .await?;
+        .await;
+    if request
+        .as_ref()
+        .is_err_and(anyhow::Error::is::<AttachLimitExceeded>)
+    {
+        // The scheduler must learn of the new limit before it places the pod's replacement.
+        Box::pin(limits::refresh(&driver.name, node_name, root_dir, client)).await;
+    }
+    let request = request?;
     if let Some(staged) = record.staged_volume() {
         let request = stage_request(source, &request, client).await?;
         staging::stage(&driver, &staged, request, root_dir).await?;
@@ -286,7 +341,7 @@ pub(in crate::volumes) async fn publish(
     let applies_fs_group = writable
         && allows_fs_group(params, &driver_spec)
         && !capabilities.contains(&NodeCapability::VolumeMountGroup);
-    Ok((volume_dir.join(TARGET_DIR), applies_fs_group))
+    Ok((record.target(&volume_dir), applies_fs_group))
 }
 
 /// Calls `NodePublishVolume`, and records whether the pod's teardown must undo that.
@@ -296,6 +351,11 @@ async fn publish_and_record(
     record: &mut VolumeRecord,
     record_file: &Path,
 ) -> anyhow::Result<()> {
+    if let Some(dir) = record.block_target.as_deref().and_then(Path::parent) {
+        tokio::fs::create_dir_all(dir)
+            .await
+            .with_context(|| dir.display().to_string())?;
+    }
     let is_first_call = std::mem::replace(&mut record.waiting, false);
     checkpoint::save(record_file, record).await?;
     let result = driver
@@ -370,20 +430,6 @@ async fn stage_request(
     })
 }
 
-/// Returns the staging path, where a volume is mounted once per node.
-fn staging_dir(root_dir: &RootDir, source: &CSIPersistentVolumeSource) -> PathBuf {
-    let plugins = std::path::absolute(&**root_dir)
-        .unwrap_or_else(|_| root_dir.to_path_buf())
-        .join("plugins/kubernetes.io/csi");
-    let name = if root_dir.has_kubelet_layout() {
-        let digest = Sha256::digest(&source.volume_handle);
-        digest.iter().map(|byte| format!("{byte:02x}")).collect()
-    } else {
-        attachment_name(&source.volume_handle, &source.driver, "")
-    };
-    plugins.join(&source.driver).join(name).join("globalmount")
-}
-
 /// Finds the VolumeAttachment under upstream's name, or under that of earlier versions.
 async fn get_attachment(
     source: &CSIPersistentVolumeSource,
@@ -410,15 +456,17 @@ async fn get_attachment(
 /// Returns the attachment metadata from the volume's VolumeAttachment for this node. Bypasses the
 /// cache, because the volume may be in the process of detaching.
 async fn publish_context(
-    source: &CSIPersistentVolumeSource,
-    node_name: &str,
-    client: &Client,
+    params: PublishParams<'_>,
+    driver_spec: &CSIDriverSpec,
+    objects: &ObjectCache,
 ) -> anyhow::Result<HashMap<String, String>> {
-    let volume_attachment = get_attachment(source, node_name, client).await?;
+    let node_name = meta::node_name(params.pod);
+    let volume_attachment = get_attachment(params.source, node_name, objects.client()).await?;
     let status = volume_attachment
         .status
         .filter(|_| !meta::is_deleting(&volume_attachment.metadata))
         .unwrap_or_default();
+    limits::check_attachment(&status, params.pod, driver_spec, objects.now())?;
     match status.attach_error.and_then(|e| e.message) {
         _ if status.attached => Ok(status.attachment_metadata.into_iter().flatten().collect()),
         Some(message) => Err(anyhow!(
@@ -478,9 +526,10 @@ async fn service_account_tokens(
             objects,
         )
         .await?;
+        let expires_at = token::expires_at(&token).unwrap_or(objects.now().0 / 1_000 + seconds);
         tokens[&token_request.audience] = json!({
             "token": token,
-            "expirationTimestamp": to_time(objects.now().0 + seconds * 1_000),
+            "expirationTimestamp": to_time(expires_at * 1_000),
         });
     }
     Ok((!tokens.is_null()).then(|| tokens.to_string()))
@@ -491,7 +540,8 @@ async fn service_account_tokens(
 /// # Errors
 /// Fails if a driver call fails. The pod's files are kept until it succeeds.
 pub(in crate::volumes) async fn unpublish(root_dir: &RootDir, pod_path: &Path) -> io::Result<()> {
-    for (volume_dir, record) in blocking::with_path(pod_path, in_use::pod_records).await? {
+    for entry in blocking::with_path(pod_path, in_use::pod_records).await? {
+        let (volume_dir, record) = entry?;
         let _guard = in_use::lock_volume(&record.volume).await;
         if !record.waiting {
             unpublish_one(root_dir, &volume_dir, &record).await?;
@@ -500,10 +550,27 @@ pub(in crate::volumes) async fn unpublish(root_dir: &RootDir, pod_path: &Path) -
                 staging::record(&staged, root_dir).await?;
             }
         }
+        if let Some(target) = &record.block_target {
+            blocking::change_volume(target, remove_block_target).await?;
+        }
         // Remove the record last, so that an interrupted teardown starts over.
         tokio::fs::remove_file(volume_dir.join(RECORD_FILE)).await?;
     }
     Ok(())
+}
+
+/// Removes what a driver has left at a target path, and the PV's directory after its last pod.
+fn remove_block_target(target: &Path) -> io::Result<()> {
+    use io::ErrorKind::{DirectoryNotEmpty, NotFound};
+    let tolerate = |e: io::Error| match e.kind() {
+        NotFound | DirectoryNotEmpty => Ok(()),
+        _ => Err(e),
+    };
+    subpath::unmount(target).or_else(tolerate)?;
+    target
+        .parent()
+        .map_or(Ok(()), std::fs::remove_dir)
+        .or_else(tolerate)
 }
 
 async fn unpublish_one(
@@ -525,7 +592,7 @@ async fn unpublish_one(
     };
     let request = wire::NodeUnpublishVolumeRequest {
         volume_id: record.volume.clone(),
-        target_path: absolute_path_string(&volume_dir.join(TARGET_DIR)),
+        target_path: absolute_path_string(&record.target(volume_dir)),
     };
     driver
         .node_client()

@@ -5,15 +5,18 @@
 
 use std::collections::BTreeSet;
 use std::io;
+use std::path::PathBuf;
 use std::time::Duration;
 
-use anyhow::Context as _;
+use anyhow::{Context as _, ensure};
 use futures::stream::{self, FuturesUnordered, StreamExt as _};
+use k8s_openapi::api::core::v1::CSIPersistentVolumeSource;
 use kontiki_client::csi::with_rpc_timeout;
 use kontiki_proto::csi as wire;
 
 use super::driver::{Driver, absolute_path_string, driver_error, is_final};
 use super::in_use::{self, StagedVolume};
+use super::paths;
 use crate::host::paths::RootDir;
 use crate::host::{blocking, checkpoint};
 use crate::volumes::context::VolumeContext;
@@ -29,6 +32,33 @@ pub(super) async fn record(staged: &StagedVolume, root_dir: &RootDir) -> io::Res
         checkpoint::save(&file, staged).await?;
     }
     Ok(is_new)
+}
+
+/// Returns the staging path of a raw block volume. CSI allows only one for each volume, so a path
+/// that an earlier version or another PV has chosen stays. The caller holds the volume's lock.
+pub(super) async fn choose_block_path(
+    root_dir: &RootDir,
+    pv_name: &str,
+    source: &CSIPersistentVolumeSource,
+) -> anyhow::Result<PathBuf> {
+    let mut staged = in_use::staged_volumes(root_dir).await?;
+    let records = in_use::all_records(root_dir).await?;
+    staged.extend(
+        records
+            .iter()
+            .flatten()
+            .filter_map(|(_, record)| record.staged_volume()),
+    );
+    let is_same = |s: &&StagedVolume| s.driver == source.driver && s.volume == source.volume_handle;
+    if let Some(same) = staged.iter().find(is_same) {
+        return Ok(same.path.clone());
+    }
+    let path = paths::block_staging_dir(root_dir, pv_name);
+    ensure!(
+        staged.iter().all(|other| other.path != path),
+        "the volume of an earlier PV with the name {pv_name} is still staged"
+    );
+    Ok(path)
 }
 
 /// Stages a volume. The caller holds the volume's lock.
@@ -81,8 +111,11 @@ pub(super) async fn run_unstager(ctx: &VolumeContext<'_>) {
 async fn unused_volumes(root_dir: &RootDir) -> io::Result<Vec<StagedVolume>> {
     let mut staged = in_use::staged_volumes(root_dir).await?;
     if !staged.is_empty() {
-        let records = in_use::all_records(root_dir).await?.into_iter();
-        let used: BTreeSet<_> = records.filter_map(|(_, record)| record.staging).collect();
+        let records = io::Result::<Vec<_>>::from_iter(in_use::all_records(root_dir).await?)?;
+        let used: BTreeSet<_> = records
+            .into_iter()
+            .filter_map(|(_, record)| record.staging)
+            .collect();
         staged.retain(|volume| !used.contains(&volume.path));
     }
     Ok(staged)
@@ -125,7 +158,14 @@ pub(super) async fn unstage_if_unused(
 async fn remove_files(staged: &StagedVolume, root_dir: &RootDir) -> io::Result<()> {
     // `remove_dir` removes only empty directories, so anything that is still mounted is left alone.
     let removed = blocking::probe_volume(&staged.path, |dir| {
-        dir.ancestors().take(2).try_for_each(std::fs::remove_dir)
+        let depth = if dir.ends_with(paths::GLOBAL_MOUNT_DIR) {
+            2
+        } else {
+            1
+        };
+        dir.ancestors()
+            .take(depth)
+            .try_for_each(std::fs::remove_dir)
     });
     if let Err(error) = removed.await {
         tracing::debug!(

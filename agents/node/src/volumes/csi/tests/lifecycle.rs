@@ -14,6 +14,9 @@ use crate::eviction::headroom::Headroom;
 use crate::volumes::VolumeContext;
 use crate::volumes::csi::{Driver, node_info, run_csi_tasks};
 
+mod limits;
+mod paths;
+
 const NODE: &str = "nodes//n1";
 const CSI_NODE: &str = "csinodes//n1";
 const PV: &str = "persistentvolumes//pv";
@@ -48,6 +51,7 @@ struct Fixture {
     dir: tempfile::TempDir,
     root_dir: RootDir,
     server: FakeServer,
+    api: ApiConfig,
     client: Client,
     driver: FakeDriver,
 }
@@ -66,6 +70,7 @@ impl Fixture {
             root_dir: RootDir::new(Some(dir.path()), &dir.path().join("data")),
             client: Client::new(&api, Arc::new(SystemEnv::new())).unwrap(),
             driver: FakeDriver::default(),
+            api,
             dir,
             server,
         };
@@ -316,17 +321,6 @@ async fn attachment_is_found_under_upstreams_name() {
             .insert(format!("volumeattachments//csi-{digest:x}"), attachment);
     });
     f.prepare(&pod("p")).await.unwrap();
-}
-
-#[tokio::test]
-async fn block_volume_is_listed_in_the_pods_volume_devices() {
-    let f = Fixture::new().await;
-    f.edit(PV, |pv| pv["spec"]["volumeMode"] = json!("Block"));
-    f.prepare(&pod("p")).await.unwrap();
-    let link = f.root_dir.join("pods/p/volumeDevices/kubernetes.io~csi/pv");
-    assert!(link.exists() && link.read_link().unwrap().is_relative());
-    crate::volumes::release(&f.root_dir, "p").await.unwrap();
-    assert!(!link.is_symlink());
 }
 
 #[tokio::test]
