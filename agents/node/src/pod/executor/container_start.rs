@@ -96,6 +96,9 @@ impl NodeContext {
             config.devices = volumes::build_devices(&work.pod, container, &self.root_dir)
                 .await
                 .map_err(|e| config_failed(&e))?;
+            volumes::add_pv_groups(&work.pod, &self.root_dir, &mut config)
+                .await
+                .map_err(|e| config_failed(&e))?;
             Box::pin(self.add_devices(work, container, sandbox, &mut config))
                 .await
                 .map_err(|e| config_failed(&e))?;

@@ -214,6 +214,9 @@ impl NodeContext {
         result.map_err(|e| {
             self.events
                 .record_pod_event(&work.pod, None, "Warning", "FailedMount", &e.to_string());
+            if e.is_attach_limit_exceeded() && work.observed.sandboxes.is_empty() {
+                return admission_error("VolumeAttachmentLimitExceeded", &e.to_string());
+            }
             step_error("ContainerCreating", e)
         })?;
         // After an agent restart, the containers of a running pod must not wait for its drivers.

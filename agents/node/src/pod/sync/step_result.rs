@@ -15,7 +15,7 @@ const RESIZE_RETRY_DELAY_MS: i64 = 5_000;
 pub(super) fn apply(pod_state: &mut PodState, step: Step, result: Result<(), StepError>, now: i64) {
     match (step, result) {
         (Step::Admit, Ok(())) => (pod_state.needs_admission, pod_state.pod_blocked) = (false, None),
-        (Step::Admit, Err(e)) if e.is_permanent => {
+        (Step::Admit | Step::PrepareVolumes, Err(e)) if e.is_permanent => {
             pod_state.failure = Some(PodFailure {
                 reason: e.reason,
                 message: e.message,
