@@ -25,6 +25,7 @@ use serde::{Deserialize, Serialize};
 use tokio::sync::OwnedMutexGuard;
 
 use super::dra_drivers;
+use super::dra_health::DeviceKey;
 use crate::host::blocking::{self, KeyedLocks};
 use crate::host::checkpoint;
 use crate::host::paths::{RootDir, pod_dir};
@@ -65,6 +66,19 @@ struct PreparedDevice {
     pool: String,
     #[serde(default)]
     device: String,
+}
+
+impl PreparedDevice {
+    /// A driver may report a subrequest (`request/subrequest`), whereas a container names only the
+    /// request, or none to get all devices.
+    fn satisfies(&self, request: Option<&str>) -> bool {
+        request.is_none_or(str::is_empty)
+            || self.requests.is_empty()
+            || self
+                .requests
+                .iter()
+                .any(|own| own.split('/').next() == request)
+    }
 }
 
 impl PreparedClaim {
@@ -132,7 +146,7 @@ async fn lock_claims(claims: &[PreparedClaim]) -> Vec<OwnedMutexGuard<()>> {
 
 async fn fetch_claims(pod: &Pod, client: &Client) -> anyhow::Result<Vec<PreparedClaim>> {
     let mut keys = Vec::new();
-    for pod_claim in resource_claim::pod_claims(pod) {
+    for pod_claim in resource_claim::needed_claims(pod) {
         let key = resource_claim::claim_key(pod, pod_claim).with_context(|| {
             format!(
                 "the ResourceClaim for pod claim {} has not been created from its template yet",
@@ -249,7 +263,14 @@ async fn prepare_claim(
 /// the container is limited to.
 fn used_claims<'a>(pod: &'a Pod, c: &'a Container) -> Vec<(&'a str, Option<&'a str>)> {
     let named = c.resources.iter().flat_map(|r| r.claims.iter().flatten());
-    let named = named.map(|claim| (claim.name.as_str(), claim.request.as_deref()));
+    let is_skipped = |name: &str| {
+        resource_claim::pod_claims(pod)
+            .iter()
+            .any(|claim| claim.name == name && !resource_claim::is_needed(pod, claim))
+    };
+    let named = named
+        .filter(|claim| !is_skipped(&claim.name))
+        .map(|claim| (claim.name.as_str(), claim.request.as_deref()));
     let extended = extended_resources::request_mappings(pod)
         .iter()
         .filter(|mapping| mapping.container_name == c.name)
@@ -309,15 +330,11 @@ pub(crate) async fn container_cdi_devices(
             .iter()
             .find(|claim| claim.wish == name_in_pod)
             .with_context(|| format!("pod claim {name_in_pod} is not prepared"))?;
-        // A driver may report a subrequest (`request/subrequest`), whereas a container names only
-        // the request.
-        let is_requested = |request: &String| {
-            only_request
-                .is_none_or(|name| name.is_empty() || request.split('/').next() == Some(name))
-        };
-        let devices = claim.drivers.values().flatten().filter(|device| {
-            device.requests.is_empty() || device.requests.iter().any(is_requested)
-        });
+        let devices = claim
+            .drivers
+            .values()
+            .flatten()
+            .filter(|device| device.satisfies(only_request));
         for name in devices.flat_map(|device| &device.names) {
             if !names.contains(name) {
                 names.push(name.clone());
@@ -325,6 +342,40 @@ pub(crate) async fn container_cdi_devices(
         }
     }
     Ok(names)
+}
+
+/// Returns the devices of a container's named claims, each with its resource name and ID in
+/// `allocatedResourcesStatus`.
+pub(super) async fn status_devices(
+    root_dir: &RootDir,
+    pod: &Pod,
+    c: &Container,
+) -> io::Result<Vec<(String, String, DeviceKey)>> {
+    let claims = load_claims(&pod_dir(root_dir, &meta::uid(&pod.metadata).0)).await?;
+    let mut found = Vec::new();
+    for (name, request) in used_claims(pod, c) {
+        let resource = match request {
+            _ if name == EXTENDED_CLAIM => continue,
+            None | Some("") => format!("claim:{name}"),
+            Some(request) => format!("claim:{name}/{request}"),
+        };
+        let claim = claims.iter().filter(|claim| claim.wish == name);
+        for (driver, devices) in claim.flat_map(|claim| &claim.drivers) {
+            for device in devices.iter().filter(|device| device.satisfies(request)) {
+                let key = DeviceKey {
+                    driver: driver.clone(),
+                    name: format!("{}/{}", device.pool, device.device),
+                };
+                let id = device
+                    .names
+                    .first()
+                    .cloned()
+                    .unwrap_or_else(|| format!("{driver}/{}", key.name));
+                found.push((resource.clone(), id, key));
+            }
+        }
+    }
+    Ok(found)
 }
 
 /// Unprepares the claims of a terminated pod, except those that another pod on this node uses.

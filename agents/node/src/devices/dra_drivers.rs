@@ -26,6 +26,7 @@ use tonic::transport::Channel;
 use tonic::{Code, Response, Status};
 use tower::util::MapRequest;
 
+use super::dra_health::HealthSource;
 use crate::host::paths::RootDir;
 use crate::host::{blocking, checkpoint, socket};
 
@@ -104,6 +105,7 @@ struct Instance {
     socket: PathBuf,
     endpoint: PathBuf,
     connection: Option<IdleConnection>,
+    health: Option<HealthSource>,
 }
 
 impl Instance {
@@ -197,6 +199,7 @@ impl DraDrivers {
             socket: socket.to_owned(),
             endpoint: endpoint.to_owned(),
             connection: None,
+            health: HealthSource::new(endpoint, offered),
         });
         driver.select_instance(root_dir, &info.name).await.map(drop)
     }
@@ -207,6 +210,16 @@ impl DraDrivers {
                 .instances
                 .retain(|instance| is_present(&instance.socket));
         }
+    }
+
+    /// Returns the health service of the instance of each driver that receives calls.
+    pub(super) async fn health_sources(&self) -> BTreeMap<String, HealthSource> {
+        let drivers = self.0.lock().await;
+        let sources = drivers.iter().filter_map(|(name, driver)| {
+            let instance = driver.instances.iter().rfind(|i| i.connection.is_some())?;
+            Some((name.clone(), instance.health.clone()?))
+        });
+        sources.collect()
     }
 
     /// Checks the connections and deletes ResourceSlices. Never returns.

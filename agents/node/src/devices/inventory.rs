@@ -10,6 +10,7 @@ use tokio::sync::{Mutex, watch};
 use tonic::transport::Channel;
 
 use super::dra_drivers::DraDrivers;
+use super::dra_health::DraHealth;
 use crate::host::checkpoint;
 
 /// The file in the agent's data directory that lists every resource that a plugin has ever
@@ -51,6 +52,7 @@ pub(crate) struct DeviceInventory {
     /// The plugin that has registered last for each resource, or `None` after it has deregistered.
     pub(super) plugins: watch::Sender<BTreeMap<String, watch::Sender<Option<PluginSockets>>>>,
     pub(super) dra_drivers: DraDrivers,
+    pub(super) dra_health: DraHealth,
     /// Held while a resource is added to the checkpoint.
     pub(super) registration_lock: Mutex<()>,
     /// Held while devices are selected and allocated.
@@ -70,8 +72,14 @@ impl DeviceInventory {
     /// Restores the resource names that an earlier agent knew, so that a container waits for its
     /// plugin to reconnect instead of starting without its devices.
     pub(crate) fn restore_from_checkpoint(&self, data_dir: &Path) -> std::io::Result<()> {
-        let names: Vec<String> =
-            checkpoint::read(&data_dir.join(RESOURCES_CHECKPOINT_FILE))?.unwrap_or_default();
+        let names: Vec<String> = match checkpoint::read(&data_dir.join(RESOURCES_CHECKPOINT_FILE)) {
+            // The file is corrupt. The plugins register again, which rewrites it.
+            Err(error) if error.raw_os_error().is_none() => {
+                tracing::warn!(%error, "ignoring the list of device plugin resources");
+                Vec::new()
+            }
+            names => names?.unwrap_or_default(),
+        };
         self.resources.send_replace(
             names
                 .into_iter()

@@ -8,15 +8,19 @@
 //! - `allocate`: allocates those devices to containers
 //! - `dra`: prepares and unprepares ResourceClaims
 //! - `dra_drivers`: the running instances of DRA drivers
+//! - `health`, `dra_health`: the health of devices, in container statuses and from DRA drivers
 //! - `cdi`: resolves CDI devices for runtimes that cannot
 
 mod allocate;
 pub(crate) mod cdi;
 pub(crate) mod dra;
 mod dra_drivers;
+mod dra_health;
+mod health;
 mod inventory;
 mod registration;
 
 pub(crate) use allocate::{allocate, allocate_pod, allocated_devices, apply_allocation, release};
+pub(crate) use health::PodDevices;
 pub(crate) use inventory::DeviceInventory;
 pub(crate) use registration::{register_plugin, retain_plugins, run_device_manager};

@@ -24,6 +24,7 @@ use serde_json::{Value, json};
 use tokio::sync::watch;
 use tonic::{Request, Response, Status};
 
+use super::dra_health::HealthSource;
 use super::inventory::{DeviceInventory, PluginResource, PluginSockets, RESOURCES_CHECKPOINT_FILE};
 use crate::host::paths::RootDir;
 use crate::host::{blocking, checkpoint, socket};
@@ -259,6 +260,25 @@ async fn list_and_watch_devices(
     Ok(())
 }
 
+/// Keeps one health stream open to each DRA driver that offers one. Never returns.
+async fn watch_dra_health(inventory: &DeviceInventory, env: &Arc<dyn Env>) {
+    let mut streams: BTreeMap<String, (HealthSource, AbortOnDrop)> = BTreeMap::new();
+    loop {
+        let sources = inventory.dra_drivers.health_sources().await;
+        streams.retain(|driver, (source, _)| sources.get(driver) == Some(&*source));
+        inventory
+            .dra_health
+            .retain_drivers(|driver| streams.contains_key(driver));
+        for (driver, source) in sources {
+            streams.entry(driver.clone()).or_insert_with(|| {
+                let task = inventory.dra_health.add_driver(driver, source.clone(), env);
+                (source, task)
+            });
+        }
+        env.sleep(RETRY_DELAY).await;
+    }
+}
+
 fn bind_kubelet_socket(dir: &Path) -> io::Result<tokio::net::UnixListener> {
     // Restrict access, because a plugin controls what is mounted into containers.
     std::fs::DirBuilder::new()
@@ -358,6 +378,7 @@ pub(crate) async fn run_device_manager(
         server,
         watch_plugins(inventory, env),
         dra_drivers,
+        watch_dra_health(inventory, env),
         status_updater
     );
 }

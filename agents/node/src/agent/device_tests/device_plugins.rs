@@ -84,8 +84,13 @@ async fn watcher_searches_subdirectories_skips_hidden_sockets_and_retries() {
         FakePlugin::serve(&path, "DevicePlugin", RESOURCE, "v0")
     });
     let _node = TestNode::start(dir).await;
-    nested.expect_call("registered false").await;
-    nested.expect_call("registered false").await;
+    let mut calls = Vec::new();
+    eventually("the plugin is retried", async || {
+        calls.extend(nested.take_calls());
+        calls.len() > 1
+    })
+    .await;
+    assert_eq!(calls[..2], ["registered false"; 2]);
     assert!(hidden.take_calls().is_empty());
 }
 
@@ -163,4 +168,34 @@ fn settings_that_several_plugins_request_are_applied_once() {
         ],
         [1; 3]
     );
+}
+
+#[tokio::test]
+async fn refused_plugin_is_retried_with_a_back_off() {
+    let node = TestNode::start(tempfile::tempdir().unwrap()).await;
+    let serve = |name: &str, version| {
+        let path = node.root.join("plugins_registry").join(name);
+        FakePlugin::serve(&path, "DevicePlugin", RESOURCE, version)
+    };
+    let refused = serve("refused", "v0");
+    // Each of these registrations needs another scan.
+    for name in ["a", "b", "c", "d", "e"] {
+        serve(name, "v1beta1").expect_call("registered true").await;
+    }
+    let mut attempts = refused.take_calls().len();
+    assert!(attempts <= 2, "{attempts}");
+    eventually("the plugin is retried", async || {
+        node.clock.advance(std::time::Duration::from_secs(30));
+        attempts += refused.take_calls().len();
+        attempts > 2
+    })
+    .await;
+}
+
+#[test]
+fn corrupt_list_of_resources_does_not_stop_the_agent() {
+    let dir = tempfile::tempdir().unwrap();
+    std::fs::write(dir.path().join("device-resources.json"), "[").unwrap();
+    let inventory = devices::DeviceInventory::default();
+    inventory.restore_from_checkpoint(dir.path()).unwrap();
 }

@@ -179,3 +179,23 @@ async fn claims_of_a_pod_that_was_deleted_while_no_agent_ran_are_unprepared() {
     let remaining = checkpoint::list(&node.root.join("pods")).unwrap();
     assert_eq!(remaining, [node.root.join("pods/p-1")]);
 }
+
+#[tokio::test]
+async fn container_starts_without_a_claim_that_its_pod_does_not_need() {
+    let node = TestNode::start(tempfile::tempdir().unwrap()).await;
+    let pod = json!({
+        "metadata": {"name": "p", "namespace": "d", "uid": "1"},
+        "spec": {
+            "containers": [{"name": "c", "resources": {"claims": [{"name": "w"}]}}],
+            "resourceClaims": [{"name": "w", "resourceClaimTemplateName": "t"}],
+        },
+        "status": {"resourceClaimStatuses": [{"name": "w"}]},
+    });
+    let pod: Pod = serde_json::from_value(pod).unwrap();
+    Box::pin(dra::prepare(&pod, &node.root, &node.client))
+        .await
+        .unwrap();
+    let container = &crate::pod_spec::containers(&pod)[0];
+    let devices = dra::container_cdi_devices(&pod, container, &node.root).await;
+    assert!(devices.unwrap().is_empty());
+}

@@ -2,6 +2,7 @@
 
 use std::path::Path;
 use std::sync::{Arc, Mutex};
+use std::task::{Context, Poll};
 
 use futures::{StreamExt as _, stream};
 use kontiki_proto::device::device_plugin_server::{DevicePlugin, DevicePluginServer};
@@ -10,6 +11,7 @@ use kontiki_proto::plugin::registration_server::{Registration, RegistrationServe
 use kontiki_proto::{device, dra, plugin};
 use tokio::sync::watch;
 use tokio_stream::wrappers::UnixListenerStream;
+use tonic::body::Body;
 use tonic::{Request, Response, Status};
 use tower::util::MapRequest;
 
@@ -29,7 +31,7 @@ impl FakePlugin {
                 r#type: kind.into(),
                 name: name.into(),
                 endpoint: String::new(),
-                supported_versions: vec![version.into()],
+                supported_versions: version.split(' ').map(str::to_owned).collect(),
             },
             calls: Arc::default(),
             is_stopped: watch::Sender::default(),
@@ -38,18 +40,16 @@ impl FakePlugin {
         let incoming = UnixListenerStream::new(tokio::net::UnixListener::bind(socket).unwrap());
         let routes = tonic::service::Routes::new(RegistrationServer::new(plugin.clone()))
             .add_service(DevicePluginServer::new(plugin.clone()))
-            .add_service(DraPluginServer::new(plugin.clone()));
+            .add_service(DraPluginServer::new(plugin.clone()))
+            .add_service(HealthServer(plugin.clone()));
         let is_beta = version == "v1beta1.DRAPlugin";
-        let service = MapRequest::new(
-            routes,
-            move |mut request: http::Request<tonic::body::Body>| {
-                if is_beta {
-                    let path = request.uri().path().replace("dra.v1.", "unknown.");
-                    *request.uri_mut() = path.replace("dra.v1beta1.", "dra.v1.").parse().unwrap();
-                }
-                request
-            },
-        );
+        let service = MapRequest::new(routes, move |mut request: http::Request<Body>| {
+            if is_beta {
+                let path = request.uri().path().replace("dra.v1.", "unknown.");
+                *request.uri_mut() = path.replace("dra.v1beta1.", "dra.v1.").parse().unwrap();
+            }
+            request
+        });
         let server = tonic::transport::Server::builder();
         let stopped = plugin.clone().stopped();
         tokio::spawn(server.serve_with_incoming_shutdown(service, incoming, stopped));
@@ -194,5 +194,35 @@ impl DraPlugin for FakePlugin {
             self.clone().stopped().await;
         }
         reply
+    }
+}
+
+/// Reports once that device `0` of pool `p` is unhealthy for 60 seconds, with the message `hot`.
+#[derive(Clone)]
+struct HealthServer(FakePlugin);
+
+impl tonic::server::NamedService for HealthServer {
+    const NAME: &'static str = "v1alpha1.DRAResourceHealth";
+}
+
+impl tower::Service<http::Request<Body>> for HealthServer {
+    type Response = http::Response<Body>;
+    type Error = std::convert::Infallible;
+    type Future = std::future::Ready<Result<Self::Response, Self::Error>>;
+
+    fn poll_ready(&mut self, _: &mut Context<'_>) -> Poll<Result<(), Self::Error>> {
+        Poll::Ready(Ok(()))
+    }
+
+    fn call(&mut self, request: http::Request<Body>) -> Self::Future {
+        const MESSAGE: &[u8] =
+            b"\0\0\0\0\x15\x0a\x13\x0a\x06\x0a\x01p\x12\x010\x10\x02\x18\x01\x20\x3c\x2a\x03hot";
+        assert!(request.uri().path().ends_with("/NodeWatchResources"));
+        let frame = hyper::body::Frame::data(bytes::Bytes::from_static(MESSAGE));
+        let frames = stream::iter([Ok::<_, Status>(frame)])
+            .chain(stream::pending())
+            .take_until(self.0.clone().stopped());
+        let body = Body::new(http_body_util::StreamBody::new(frames));
+        std::future::ready(Ok(http::Response::new(body)))
     }
 }

@@ -3,12 +3,14 @@
 //!
 //! - `fake_plugin`: a device plugin and DRA driver
 //! - `device_plugins`, `dra_drivers`: registration, allocation and preparation
+//! - `health`: the health of devices in container statuses
 //! - `go_clients`: what grpc-go sends
 
 mod device_plugins;
 mod dra_drivers;
 mod fake_plugin;
 mod go_clients;
+mod health;
 
 use std::sync::Arc;
 use std::time::Duration;
